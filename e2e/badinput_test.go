@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
 )
 
@@ -181,12 +182,12 @@ func TestAStrangerAtAMembersAddressLeavesTheClusterUntouched(t *testing.T) {
 }
 
 // filled starts a cluster with acknowledged writes that every node holds.
-func filled(t *testing.T) (*harness.Cluster, *load) {
+func filled(t *testing.T) (*harness.Cluster, *workload.Registers) {
 	t.Helper()
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
-	stop := l.run(1)
-	l.waitWrites("to fill the cluster")
+	stop := l.Run(1)
+	l.WaitWrites("to fill the cluster")
 	stop()
 	// Three copies of everything, so that damage to one of them must not lose anything.
 	c.Until("all replicas caught up", func(ctx context.Context) error {
@@ -252,10 +253,10 @@ func TestATruncatedWALTailLosesNothing(t *testing.T) {
 			t.Errorf("the node ended with %d:\n%s", code, harness.Tail(c.Nodes[2].LogPath, 3))
 		}
 	}
-	stop := l.run(2)
-	l.waitWrites("after the cut")
+	stop := l.Run(2)
+	l.WaitWrites("after the cut")
 	stop()
-	l.judge(2)
+	l.Judge(2)
 }
 
 func TestAFlippedBitInATableLosesNothing(t *testing.T) {
@@ -294,10 +295,10 @@ func TestAFlippedBitInATableLosesNothing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	stop := l.run(2)
-	l.waitWrites("with a damaged table on one node")
+	stop := l.Run(2)
+	l.WaitWrites("with a damaged table on one node")
 	stop()
-	l.judge(2)
+	l.Judge(2)
 	if !n.Proc.Running() {
 		if code, _ := n.Proc.Wait(0); code != 13 && code != 1 {
 			t.Errorf("the damaged node ended with %d, want 13 (or 1 if it was found later):\n%s", code,

@@ -15,12 +15,13 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 const damagedFill = 3 * mib // bytes of a shard
 
 // damaged starts three nodes with some data, in tables or still in the log of the last one, which it leaves killed.
-func damaged(t *testing.T, tables bool) (c *harness.Cluster, l *load, victim int) {
+func damaged(t *testing.T, tables bool) (c *harness.Cluster, l *workload.Registers, victim int) {
 	t.Helper()
 	const shards = 4
 	victim = 2
@@ -29,14 +30,14 @@ func damaged(t *testing.T, tables bool) (c *harness.Cluster, l *load, victim int
 		n.Args = append(n.Args, "--memtable", "4MiB")
 	}
 	c.StartAll()
-	c.Init(splitsOf(shards))
+	c.Init(workload.Splits(shards))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	l = newLoadOf(t, db, shards, 6)
-	stop := l.run(1)
+	l = workload.NewRegisters(t, db, shards, 6)
+	stop := l.Run(1)
 	for i := range shards {
 		fill(t, db, i, damagedFill)
 	}
-	l.waitWrites("to fill the cluster")
+	l.WaitWrites("to fill the cluster")
 	stop()
 	c.Kill(victim)
 	if tables { // a start writes the log out
@@ -110,7 +111,7 @@ func startDamaged(c *harness.Cluster, i int) (serves bool) {
 
 // mend replaces what a damaged node has lost: all of it if the node ended, else the replicas that have stopped. It
 // returns how many replicas that were.
-func mend(t *testing.T, c *harness.Cluster, l *load, victim int, id uint64) int {
+func mend(t *testing.T, c *harness.Cluster, l *workload.Registers, victim int, id uint64) int {
 	t.Helper()
 	if n := c.Nodes[victim]; !n.Proc.Running() {
 		code, _ := n.Proc.Wait(0)
@@ -144,7 +145,7 @@ func mend(t *testing.T, c *harness.Cluster, l *load, victim int, id uint64) int 
 			return err
 		})
 	}
-	l.waitWrites("with damaged replicas")
+	l.WaitWrites("with damaged replicas")
 	for _, s := range lost {
 		c.Do(harness.Remove(s, id))
 		c.Do(harness.Add(s, id))
@@ -159,7 +160,7 @@ func leadFrom(t *testing.T, c *harness.Cluster, id uint64) {
 		if s.GetShardId() == 1 {
 			continue
 		}
-		err := harness.Until(t.Context(), harness.Patience, func(ctx context.Context) error {
+		err := workload.Until(t.Context(), harness.Patience, func(ctx context.Context) error {
 			_, err := c.Admin.TransferLeader(ctx, s.GetShardId(), id)
 			if errors.Is(err, admin.ErrConflict) {
 				t.Logf("s%d: %v", s.GetShardId(), err) // it has met the damage already
@@ -202,13 +203,13 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 		}
 	}
 	startDamaged(c, victim)
-	stop := l.run(2)
-	l.waitWrites("with a damaged table")
+	stop := l.Run(2)
+	l.WaitWrites("with a damaged table")
 	if c.Nodes[victim].Proc.Running() {
 		leadFrom(t, c, id)
 	}
-	for i := range l.shards { // an error for a while perhaps, until another replica leads; never a wrong value
-		checkFill(t, l.dbs[0], i, damagedFill)
+	for i := range l.Shards { // an error for a while perhaps, until another replica leads; never a wrong value
+		checkFill(t, l.DBs[0], i, damagedFill)
 	}
 	if c.Nodes[victim].Proc.Running() {
 		if j := verifyOnce(t, c); j.GetState() == admin.JobDone && len(j.GetFindings()) == 0 {
@@ -221,10 +222,10 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 	stop()
 	c.WaitHealthy()
 	c.Verify()
-	for i := range l.shards {
-		checkFill(t, l.dbs[0], i, damagedFill)
+	for i := range l.Shards {
+		checkFill(t, l.DBs[0], i, damagedFill)
 	}
-	l.judge(2)
+	l.Judge(2)
 }
 
 func TestADamagedLogIsNeverBelieved(t *testing.T) {
@@ -235,8 +236,8 @@ func TestADamagedLogIsNeverBelieved(t *testing.T) {
 		flip(t, log, 0.9)
 	}
 	startDamaged(c, victim)
-	stop := l.run(2)
-	l.waitWrites("with a damaged log")
+	stop := l.Run(2)
+	l.WaitWrites("with a damaged log")
 	if c.Nodes[victim].Proc.Running() {
 		verifyOnce(t, c)
 	}
@@ -245,10 +246,10 @@ func TestADamagedLogIsNeverBelieved(t *testing.T) {
 	stop()
 	c.WaitHealthy()
 	c.Verify()
-	for i := range l.shards {
-		checkFill(t, l.dbs[0], i, damagedFill)
+	for i := range l.Shards {
+		checkFill(t, l.DBs[0], i, damagedFill)
 	}
-	l.judge(2)
+	l.Judge(2)
 }
 
 // damagedID is the id of a node that does not run.

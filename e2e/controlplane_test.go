@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 type setBalance = sharddv1.SetBalanceRequest
@@ -70,7 +71,7 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.InitOn(splitsOf(shards), 0, 1, 2)
+	c.InitOn(workload.Splits(shards), 0, 1, 2)
 	for i := 3; i < 6; i++ {
 		c.Join(i)
 	}
@@ -81,7 +82,7 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 	for i := range c.Nodes {
 		where[c.ID(i)] = map[bool]string{true: "meta", false: "data"}[i < 3]
 	}
-	if err := harness.Until(t.Context(), 6*harness.Patience, func(context.Context) error {
+	if err := workload.Until(t.Context(), 6*harness.Patience, func(context.Context) error {
 		for _, s := range c.Shards() {
 			want := "data"
 			if s.GetShardId() == 1 {
@@ -97,34 +98,34 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 	}); err != nil {
 		t.Fatalf("meta and data apart: %v", err)
 	}
-	l := newLoadOf(t, c.DB(client.WithTimeout(20*time.Second)), shards, roamers)
+	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, roamers)
 	for round, fresh := range []bool{false, true} {
-		stop := l.run(round)
-		l.waitWrites("before the control plane goes")
+		stop := l.Run(round)
+		l.WaitWrites("before the control plane goes")
 		if fresh {
-			l.churn(c)
+			churn(t, c, shards)
 		}
-		before := l.counts()
-		l.resetGaps()
+		before := l.Counts()
+		l.ResetGaps()
 		c.Kill(0)
 		c.Kill(1)
 		timer := time.NewTimer(down) // not a wait for a condition: the time for which it is down
 		<-timer.C
-		l.waitWrites("without a control plane")
-		after := l.counts()
-		r := downRound{Fresh: fresh, Acked: after.acked - before.acked, Errors: map[string]int{},
-			GapMS: float64(quantile(l.gaps(), 1).Microseconds()) / 1000}
-		for class, n := range after.classes {
-			if d := n - before.classes[class]; d > 0 {
+		l.WaitWrites("without a control plane")
+		after := l.Counts()
+		r := downRound{Fresh: fresh, Acked: after.Acked - before.Acked, Errors: map[string]int{},
+			GapMS: float64(quantile(l.Gaps(), 1).Microseconds()) / 1000}
+		for class, n := range after.Errors {
+			if d := n - before.Errors[class]; d > 0 {
 				r.Errors[class] = d
 				t.Errorf("%d operations failed with %s while the control plane was down", d, class)
 			}
 		}
 		c.Start(0)
 		c.Start(1)
-		l.waitWrites("after the control plane is back")
+		l.WaitWrites("after the control plane is back")
 		stop()
-		l.judge(round)
+		l.Judge(round)
 		f.Rounds = append(f.Rounds, r)
 		t.Logf("%+v", r)
 	}
@@ -135,28 +136,28 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 }
 
 // churn splits every shard but the system's own under the load, moves leaderships, and returns as soon as that is done.
-func (l *load) churn(c *harness.Cluster) {
-	l.t.Helper()
+func churn(t *testing.T, c *harness.Cluster, shards int) {
+	t.Helper()
 	var ids []uint64
-	for i := range l.shards {
+	for i := range shards {
 		key := fmt.Appendf(nil, "%02d/reg", i)
-		id, err := c.Begin(l.t.Context(), harness.Split(c.ShardOf(key).GetShardId(), key))
+		id, err := c.Begin(t.Context(), harness.Split(c.ShardOf(key).GetShardId(), key))
 		if err != nil {
-			l.t.Fatalf("split at %q: %v", key, err)
+			t.Fatalf("split at %q: %v", key, err)
 		}
 		ids = append(ids, id)
 	}
 	for _, id := range ids {
-		if j, err := c.Await(l.t.Context(), id, harness.Patience); err != nil || j.GetState() != admin.JobDone {
-			l.t.Fatalf("split: %v, %s", err, harness.Steps(j))
+		if j, err := c.Await(t.Context(), id, harness.Patience); err != nil || j.GetState() != admin.JobDone {
+			t.Fatalf("split: %v, %s", err, harness.Steps(j))
 		}
 	}
-	for i := range l.shards {
+	for i := range shards {
 		s := c.ShardOf(fmt.Appendf(nil, "%02d/reg", i))
 		to := s.GetReplicas()[i%3].GetNodeId()
-		ctx, cancel := context.WithTimeout(l.t.Context(), 10*time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		if _, err := c.Admin.TransferLeader(ctx, s.GetShardId(), to); err != nil {
-			l.t.Logf("transfer s%d to n%d: %v", s.GetShardId(), to, err) // it leads there already
+			t.Logf("transfer s%d to n%d: %v", s.GetShardId(), to, err) // it leads there already
 		}
 		cancel()
 	}

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // Hazard: each of many clients kept a connection to every node; the nodes had no file descriptor left for their own files, and
@@ -23,7 +24,7 @@ func TestConnectionsOfClientsLeaveTheStoreItsFiles(t *testing.T) {
 		n.Args = []string{"--memtable", "1MiB", "--cache", "16MiB"} // many flushes, each of which opens files
 	}
 	c.StartAll()
-	c.Init(splitsOf(3))
+	c.Init(workload.Splits(3))
 	there := c.DB()
 	for shard := range 3 {
 		fill(t, there, shard, 1) // it is connected to all nodes now

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // Disks fill up: first that of one node, which hands its leaderships over and at last takes no appends any more, then
@@ -25,11 +26,11 @@ func TestFullDisksRefuseWritesAndRecover(t *testing.T) {
 			"--memtable", "4MiB", "--cache", "8MiB")
 	}
 	c.StartAll()
-	c.Init(splitsOf(shards))
+	c.Init(workload.Splits(shards))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	l := newLoadOf(t, db, shards, 4)
-	stop := l.run(1)
-	l.waitWrites("with room")
+	l := workload.NewRegisters(t, db, shards, 4)
+	stop := l.Run(1)
+	l.WaitWrites("with room")
 	level := func(i int, want string) {
 		t.Helper()
 		c.Until(fmt.Sprintf("disk of node %d is %s", i, want), func(context.Context) error {
@@ -49,11 +50,11 @@ func TestFullDisksRefuseWritesAndRecover(t *testing.T) {
 		}
 		return nil
 	})
-	l.waitWrites("with one disk short of space")
+	l.WaitWrites("with one disk short of space")
 
 	disks[2].Fill(critical / 2)
 	level(2, "critical")
-	l.waitWrites("with one disk full")
+	l.WaitWrites("with one disk full")
 	stop()
 
 	key := func(i int) []byte { return fmt.Appendf(nil, "%02d/space", i) }
@@ -95,11 +96,11 @@ func TestFullDisksRefuseWritesAndRecover(t *testing.T) {
 		level(i, "ok")
 	}
 	c.WaitHealthy()
-	stop = l.run(2)
-	l.waitWrites("with room again")
+	stop = l.Run(2)
+	l.WaitWrites("with room again")
 	stop()
 	c.Verify()
-	l.judge(2)
+	l.Judge(2)
 }
 
 // Two disks of three fill up to the last byte that a node may use, and stay full while all nodes restart: every shard is
@@ -115,7 +116,7 @@ func TestTwoFullDisksOfThreeServeReadsAndDeletes(t *testing.T) {
 			"--memtable", "4MiB", "--cache", "8MiB")
 	}
 	c.StartAll()
-	c.Init(splitsOf(shards))
+	c.Init(workload.Splits(shards))
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	key := func(i int, name string) []byte { return fmt.Appendf(nil, "%02d/%s", i, name) }
 	for i := range shards {

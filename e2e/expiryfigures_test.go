@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // sixteenShards starts three nodes. Shards begin at "01" to "15".
@@ -101,7 +102,7 @@ func TestFiguresOfExpiry(t *testing.T) {
 		return values, heap
 	}
 	keyOf := func(i int64) []byte { return fmt.Appendf(nil, "%02d/%08x", i/perBatch%16, uint32(i)*2654435761) }
-	lives := make([]atomic.Pointer[lifetime], rows)
+	lives := make([]atomic.Pointer[workload.Lifetime], rows)
 	var next, reads, foundGone atomic.Int64
 	var writers, readers sync.WaitGroup
 	report("at the start")
@@ -121,7 +122,7 @@ func TestFiguresOfExpiry(t *testing.T) {
 					t.Error(err)
 				}
 				for i, ttl := range ttls {
-					lives[i].Store(new(lifetimeOf(began, ttl)))
+					lives[i].Store(new(workload.LifetimeOf(began, ttl)))
 				}
 			}
 		})
@@ -136,10 +137,10 @@ func TestFiguresOfExpiry(t *testing.T) {
 				if lives[i].Load() == nil {
 					continue
 				}
-				gone, err := lives[i].Load().get(ctx, all, keyOf(i), []client.ReadOption{client.AtFollower()}[:i%2]...)
+				gone, err := lives[i].Load().Get(ctx, all, keyOf(i), []client.ReadOption{client.AtFollower()}[:i%2]...)
 				if reads.Add(1); gone {
 					foundGone.Add(1)
-					lives[i].Store(&lifetime{latest: time.Now()})
+					lives[i].Store(&workload.Lifetime{Latest: time.Now()})
 				}
 				if _, putErr := all.Put(ctx, fmt.Appendf(nil, "%02d-%d", i%16, i%1000), nil); err != nil || putErr != nil {
 					t.Error(err, putErr)

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // failover is what writers see when leaderships move: because a node is killed, because they are handed over, and
@@ -92,7 +93,7 @@ func TestFiguresOfFailover(t *testing.T) {
 	}
 	c := harness.New(t, binaries(t), nodes)
 	c.StartAll()
-	c.Init(splitsOf(shards))
+	c.Init(workload.Splits(shards))
 	c.WaitHealthy()
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	var keys [][]byte

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -15,6 +14,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // roundResult is what one round of a fault under load showed.
@@ -44,57 +44,63 @@ type results struct {
 	Rounds  []roundResult `json:"rounds"`
 }
 
+const (
+	shards  = 64 // of newCluster
+	roamers = 16 // clients besides the one that each shard has
+)
+
+// newLoad is the load for newCluster.
+func newLoad(t *testing.T, db *client.DB) *workload.Registers {
+	return workload.NewRegisters(t, db, shards, roamers)
+}
+
+// quantile of a list that is sorted in place.
+func quantile(d []time.Duration, q float64) time.Duration {
+	slices.Sort(d)
+	return d[min(len(d)-1, int(q*float64(len(d))))]
+}
+
 // newCluster starts three nodes with 64 shards.
 func newCluster(t *testing.T) *harness.Cluster {
 	t.Helper()
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(shardSplits())
+	c.Init(workload.Splits(shards))
 	return c
 }
 
 // faultRound runs load, lets fault hurt the node with most leaders, waits until every shard takes writes again, mends
 // the node, and judges the history.
-func faultRound(c *harness.Cluster, l *load, round int, fault, mend func(victim int)) roundResult {
-	l.t.Helper()
+func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, mend func(victim int)) roundResult {
+	t := c.T()
+	t.Helper()
 	c.WaitHealthy()
-	stop := l.run(round)
-	l.waitWrites("before the fault")
+	stop := l.Run(round)
+	l.WaitWrites("before the fault")
 	victim, leaders := c.Busiest()
-	before := l.counts()
-	l.resetGaps()
+	before := l.Counts()
+	l.ResetGaps()
 	fault(victim)
-	l.waitWrites("after the fault")
-	gaps := l.gaps()
+	l.WaitWrites("after the fault")
+	gaps := l.Gaps()
 	mend(victim)
-	l.waitWrites("after the node is back")
+	l.WaitWrites("after the node is back")
 	stop()
-	r := roundResult{Round: round, Victim: victim, Leaders: leaders, Operations: l.judge(round)}
-	after := l.counts()
-	r.Acked, r.Errors = after.acked-before.acked, map[string]int{}
-	for class, n := range after.classes {
-		if d := n - before.classes[class]; d > 0 {
+	r := roundResult{Round: round, Victim: victim, Leaders: leaders, Operations: l.Judge(round)}
+	after := l.Counts()
+	r.Acked, r.Errors = after.Acked-before.Acked, map[string]int{}
+	for class, n := range after.Errors {
+		if d := n - before.Errors[class]; d > 0 {
 			r.Errors[class] = d
 		}
 	}
 	ms := func(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
 	r.GapP50MS, r.GapP90MS, r.GapMaxMS = ms(quantile(gaps, 0.5)), ms(quantile(gaps, 0.9)), ms(slices.Max(gaps))
-	l.t.Logf("round %d: node %d with %d leaders; longest write gap of a shard: median %.0f ms, p90 %.0f ms, "+
+	t.Logf("round %d: node %d with %d leaders; longest write gap of a shard: median %.0f ms, p90 %.0f ms, "+
 		"worst %.0f ms; %d operations, %d acknowledged writes, errors %v",
 		round, victim, leaders, r.GapP50MS, r.GapP90MS, r.GapMaxMS,
 		r.Operations, r.Acked, r.Errors)
 	return r
-}
-
-type counts struct {
-	acked   int
-	classes map[string]int
-}
-
-func (l *load) counts() counts {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return counts{acked: l.mu.acked, classes: maps.Clone(l.mu.classes)}
 }
 
 func TestKillingTheBusiestNodeLosesNothing(t *testing.T) {
@@ -110,7 +116,7 @@ func TestKillingTheBusiestNodeLosesNothing(t *testing.T) {
 	}
 	c.StartAll()
 	c.WaitHealthy()
-	l.compareLedger()
+	l.CompareLedger()
 	file.finish()
 }
 
@@ -127,30 +133,30 @@ func TestAPausedLeaderNeitherBlocksNorLies(t *testing.T) {
 func TestAFullRestartUnderLoadLosesNothing(t *testing.T) {
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
-	stop := l.run(1)
-	l.waitWrites("before the restart")
+	stop := l.Run(1)
+	l.WaitWrites("before the restart")
 	for i := range c.Nodes {
 		c.Kill(i)
 	}
 	c.StartAll()
-	l.waitWrites("after all nodes were killed and started")
+	l.WaitWrites("after all nodes were killed and started")
 	stop()
-	l.judge(1)
+	l.Judge(1)
 
 	// Once more the gentle way: every node ends with 0, within its time.
-	stop = l.run(2)
-	l.waitWrites("before the rolling restart")
+	stop = l.Run(2)
+	l.WaitWrites("before the rolling restart")
 	for i, n := range c.Nodes {
 		code, err := n.Proc.Stop(harness.Patience)
 		if err != nil || code != 0 {
 			t.Fatalf("graceful stop of node %d: exit code %d, %v", i, code, err)
 		}
-		l.waitWrites("while a node is down")
+		l.WaitWrites("while a node is down")
 		c.Start(i)
 		c.WaitHealthy()
 	}
 	stop()
-	l.judge(2)
+	l.Judge(2)
 }
 
 func TestAClusterWithoutAMajorityRefusesAndRecovers(t *testing.T) {

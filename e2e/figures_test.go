@@ -83,7 +83,7 @@ func cpuOf(t *testing.T, c *harness.Cluster) time.Duration {
 }
 
 // scrape reads the metrics without labels of one node.
-func scrape(t *testing.T, addr string) map[string]float64 {
+func scrape(t testing.TB, addr string) map[string]float64 {
 	t.Helper()
 	out := map[string]float64{}
 	for line := range strings.Lines(get(t, "http://"+addr+"/metrics")) {
@@ -119,7 +119,7 @@ func heapAlloc(ctx context.Context, addr string) (uint64, error) {
 	return 0, fmt.Errorf("heap profile of %s names no HeapAlloc", addr)
 }
 
-func get(t *testing.T, url string) string {
+func get(t testing.TB, url string) string {
 	t.Helper()
 	body, err := fetch(t.Context(), url)
 	if err != nil {

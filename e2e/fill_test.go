@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 const fillValue = 16 << 10 // bytes
@@ -52,7 +53,7 @@ func eachFiller(t *testing.T, bytes int, do func(ctx context.Context, i int) err
 	for c := range clients {
 		wg.Go(func() {
 			for i := c; i*fillValue < bytes && !t.Failed(); i += clients {
-				if err := harness.Until(t.Context(), harness.Patience, func(ctx context.Context) error {
+				if err := workload.Until(t.Context(), harness.Patience, func(ctx context.Context) error {
 					return do(ctx, i)
 				}); err != nil {
 					t.Errorf("filler %d: %v", i, err)

@@ -9,6 +9,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // A cluster begins as one node, gets two more and a replica of every shard on each, the system's own included, all
@@ -17,10 +18,10 @@ func TestAClusterGrowsFromOneNodeAndOutlivesIt(t *testing.T) {
 	const shards, roamers = 6, 10
 	c := harness.New(t, binaries(t), 3)
 	c.Start(0)
-	c.InitOn(splitsOf(shards), 0)
-	l := newLoadOf(t, c.DB(client.WithTimeout(20*time.Second)), shards, roamers)
-	stop := l.run(1)
-	l.waitWrites("on one node")
+	c.InitOn(workload.Splits(shards), 0)
+	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, roamers)
+	stop := l.Run(1)
+	l.WaitWrites("on one node")
 	second, third := c.Join(1), c.Join(2)
 	var adds []*sharddv1.JobSpec
 	for _, to := range []uint64{second, third} {
@@ -38,12 +39,12 @@ func TestAClusterGrowsFromOneNodeAndOutlivesIt(t *testing.T) {
 		}
 		return nil
 	})
-	l.waitWrites("with three nodes")
+	l.WaitWrites("with three nodes")
 	c.Verify()
 	c.Kill(0)
-	l.waitWrites("without the first node")
+	l.WaitWrites("without the first node")
 	stop()
-	l.judge(1)
+	l.Judge(1)
 	c.Start(0)
 	c.WaitHealthy()
 	c.Verify()

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // growth is how a cluster that begins as one node with one empty shard comes to rest as five nodes.
@@ -130,7 +131,7 @@ func ycsbProperties(t *testing.T, workload string, records, clients int) ycsb.Pr
 // checkYCSB scans everything and counts: every record is there once.
 func checkYCSB(t *testing.T, db *client.DB, records int) {
 	t.Helper()
-	if err := harness.Until(t.Context(), harness.Patience, func(context.Context) error {
+	if err := workload.Until(t.Context(), harness.Patience, func(context.Context) error {
 		n := 0
 		for _, err := range db.All().Scan(t.Context(), client.KeysOnly()) {
 			if err != nil {

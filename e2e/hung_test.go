@@ -7,6 +7,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // A node that leads the meta shard hangs, and operations have 400 ms. Clients that know their way, and those that begin
@@ -16,7 +17,7 @@ func TestANodeThatHangsCostsShortDeadlinesLittle(t *testing.T) {
 	const limit = 400 * time.Millisecond
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(splitsOf(6))
+	c.Init(workload.Splits(6))
 	c.WaitHealthy()
 	hung := 0
 	for i := range c.Nodes {

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -328,7 +329,7 @@ func (s *idleRun) restart(nodes ...int) *idleRestart {
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for _, i := range nodes {
-			err := harness.Until(s.t.Context(), harness.Patience, func(ctx context.Context) error {
+			err := workload.Until(s.t.Context(), harness.Patience, func(ctx context.Context) error {
 				_, err := readyz(ctx, s.c.Nodes[i].HTTP)
 				return err
 			})
@@ -352,7 +353,7 @@ func (s *idleRun) read(addrs []string) {
 	ctx, cancel := context.WithTimeout(s.t.Context(), harness.Patience)
 	defer cancel()
 	var db *client.DB
-	err := harness.Until(ctx, harness.Patience, func(ctx context.Context) (err error) {
+	err := workload.Until(ctx, harness.Patience, func(ctx context.Context) (err error) {
 		db, err = client.Open(ctx, addrs, client.WithTimeout(harness.Patience))
 		return err
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // catchUp is how a follower came back, in bytes.
@@ -77,7 +78,7 @@ func TestFiguresOfFollowersThatLag(t *testing.T) {
 	}
 	link := c.PutBehindProxy(2)
 	c.StartAll()
-	c.InitOn(splitsOf(1), 0, 1, 2)
+	c.InitOn(workload.Splits(1), 0, 1, 2)
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	fill(t, db, 0, 12*mib)
 	caughtUp(t, c)

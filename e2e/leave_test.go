@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // One client per shard writes without a pause while the node that leads most of them is told to stop: it hands every
@@ -20,7 +21,7 @@ func TestAStoppedNodeHandsItsLeadershipsOver(t *testing.T) {
 	const shards = 48
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(splitsOf(shards))
+	c.Init(workload.Splits(shards))
 	c.WaitHealthy()
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	stop := make(chan struct{})

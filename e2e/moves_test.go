@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 const (
@@ -104,14 +105,14 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.InitOn(splitsOf(shards), 0, 1, 2)
+	c.InitOn(workload.Splits(shards), 0, 1, 2)
 	c.Join(3)
 	c.Join(4)
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	for i := range shards {
 		fill(t, db, i, 1*mib)
 	}
-	l := newLoadOf(t, db, shards, roamers)
+	l := workload.NewRegisters(t, db, shards, roamers)
 	joint := watchJoint(t, c)
 	for round := len(f.Rounds) + 1; round <= moves/movesPerRound && !t.Failed(); round++ {
 		r := movesUnderLoad(c, l, round)
@@ -126,7 +127,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 	}
 	c.WaitHealthy()
 	c.Verify()
-	l.compareLedger()
+	l.CompareLedger()
 	c.WaitSettled()
 	c.StopAll()
 	if err := c.CheckStores(); err != nil {
@@ -141,14 +142,14 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 }
 
 // movesUnderLoad makes movesPerRound moves; in two of them a node is killed while the job runs.
-func movesUnderLoad(c *harness.Cluster, l *load, round int) movesRound {
-	t := l.t
+func movesUnderLoad(c *harness.Cluster, l *workload.Registers, round int) movesRound {
+	t := c.T()
 	t.Helper()
 	r := movesRound{Round: round, Seed: rand.Uint64(), Errors: map[string]int{}}
 	t.Logf("round %d with seed %d", round, r.Seed)
 	rnd := rand.New(rand.NewPCG(r.Seed, 0))
-	before, from := l.counts(), time.Now()
-	stop := l.run(round)
+	before, from := l.Counts(), time.Now()
+	stop := l.Run(round)
 	var took []time.Duration
 	for r.Moves < movesPerRound {
 		shard, source, target, ok := pickMove(c, rnd, c.Shards())
@@ -168,7 +169,7 @@ func movesUnderLoad(c *harness.Cluster, l *load, round int) movesRound {
 			r.Kills++
 			victim := rnd.IntN(len(c.Nodes))
 			c.Kill(victim)
-			l.waitWrites("with a node killed in a move")
+			l.WaitWrites("with a node killed in a move")
 			c.Start(victim)
 		}
 		j, err := c.Await(t.Context(), id, 2*harness.Patience)
@@ -187,11 +188,11 @@ func movesUnderLoad(c *harness.Cluster, l *load, round int) movesRound {
 	}
 	stop()
 	r.Seconds = time.Since(from).Seconds()
-	r.Operations = l.judge(round)
-	after := l.counts()
-	r.Acked = after.acked - before.acked
-	for class, n := range after.classes {
-		if d := n - before.classes[class]; d > 0 {
+	r.Operations = l.Judge(round)
+	after := l.Counts()
+	r.Acked = after.Acked - before.Acked
+	for class, n := range after.Errors {
+		if d := n - before.Errors[class]; d > 0 {
 			r.Errors[class] = d
 		}
 	}

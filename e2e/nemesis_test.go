@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -36,8 +37,9 @@ const (
 type nemesis struct {
 	t        *testing.T
 	c        *harness.Cluster
-	l        *load
-	txns     *txnLoad // nil until the cluster has version 2
+	l        *workload.Registers
+	txns     *workload.Transactions // nil until the cluster has version 2
+	counted  *txnMetrics            // set with txns
 	rnd      *rand.Rand
 	disks    []*harness.Disk // nil where this machine lets a test make none
 	older    []int           // nodes that still run the release before
@@ -96,23 +98,24 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	}
 	n.startOlder()
 	n.c.StartAll()
-	n.c.InitOn(shardSplits(), 0, 1, 2, 3, 4)
+	n.c.InitOn(workload.Splits(shards), 0, 1, 2, 3, 4)
 	n.l = newLoad(t, n.c.DB(client.WithTimeout(20*time.Second)))
-	n.l.dbs = append(n.l.dbs, n.l.dbs[0], n.c.DB(client.WithoutSessions())) // for a third of the clients
+	n.l.DBs = append(n.l.DBs, n.l.DBs[0], n.c.DB(client.WithoutSessions())) // for a third of the clients
 	n.healthy("at the beginning")
 	deck := []fault{}
 	// However short the time and slow the machine, transactions get a round, and a round gets a fault.
 	for round, from := 1, time.Now(); (time.Since(from) < span || n.txns == nil) && !t.Failed(); round++ {
-		stop, finishTxns := n.l.run(round), func() {}
+		stop, finishTxns := n.l.Run(round), func() {}
 		if len(n.older) == 0 {
 			if n.txns == nil {
-				n.txns, deck = newTxnLoad(t, n.c, seed), nil
+				n.txns = workload.NewTransactions(t, n.c.DB(), n.c.DB(client.WithoutSessions()), seed)
+				n.counted, deck = newTxnMetrics(t, n.c), nil
 			}
-			finishTxns = n.txns.run(round)
+			finishTxns = n.txns.Run(round)
 			n.merge()
 			n.spreadTxnKeys()
 		}
-		n.l.waitWrites("before the faults")
+		n.l.WaitWrites("before the faults")
 		for i := 0; i < faultsPerRound && (time.Since(from) < span || i == 0 || len(n.older) > 0) && !t.Failed(); i++ {
 			if len(n.older) > 0 && (i%3 == 0 || time.Since(from) > span/6) {
 				if n.upgrade(); len(n.older) == 0 {
@@ -134,7 +137,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 		}
 		stop()
 		finishTxns()
-		t.Logf("round %d: %d operations are linearizable", round, n.l.judge(round))
+		t.Logf("round %d: %d operations are linearizable", round, n.l.Judge(round))
 	}
 	n.healthy("at the end")
 	if len(n.flipped) > 0 { // the comparison reads all rows, and so meets damage that nothing has met since it came about
@@ -152,9 +155,10 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	})
 	n.c.WaitSettled(n.flipped...)
 	if n.txns != nil {
-		n.txns.waitNoParts()
-		n.txns.waitSwept()
-		n.txns.report()
+		n.counted.waitNoParts()
+		n.txns.WaitSwept()
+		n.txns.Report()
+		n.counted.report()
 		t.Logf("jobs done beside transactions: %v", n.jobsDone)
 	}
 	n.c.Verify()
@@ -186,11 +190,12 @@ func (n *nemesis) run(f *fault) {
 	}
 	mend()
 	mended := time.Now()
-	n.worst[f.name] = max(n.worst[f.name], n.l.probe("after: "+f.name, writableWithin))
-	n.l.waitWrites("after: " + f.name)
+	n.worst[f.name] = max(n.worst[f.name], n.l.Probe("after: "+f.name, writableWithin))
+	n.l.WaitWrites("after: " + f.name)
 	n.healthy("after: " + f.name)
 	if n.txns != nil {
-		n.txns.afterFault(f.name, mended)
+		n.txns.AfterFault(f.name, mended)
+		n.counted.read()
 	}
 }
 
@@ -198,10 +203,10 @@ func (n *nemesis) run(f *fault) {
 // now: a shard whose replica stops for it has lost two of three, and takes writes again once the fault at hand is over.
 func (n *nemesis) waitWritesDuring(fault string) {
 	n.t.Helper()
-	from := n.l.now()
+	from := n.l.Now()
 	n.c.Until("writes during: "+fault, func(context.Context) error {
-		err := n.l.written(from)
-		if err == nil || n.l.now()-from < writableWithin {
+		err := n.l.Written(from)
+		if err == nil || n.l.Now()-from < writableWithin {
 			return err
 		}
 		out, _, _ := n.c.Ctl("health", "-o", "json")
@@ -382,7 +387,7 @@ func (n *nemesis) jobs(specs ...*sharddv1.JobSpec) (mend func()) {
 func (n *nemesis) split() (mend func()) {
 	keys := [][]byte{fmt.Appendf(nil, "%02d/reg/", n.rnd.IntN(shards))}
 	if n.txns != nil {
-		for _, boundaries := range txnBoundaries() {
+		for _, boundaries := range workload.TransactionBoundaries() {
 			_, unused := n.divide(boundaries)
 			keys = append(keys, unused[:min(1, len(unused))]...)
 		}
@@ -394,7 +399,7 @@ func (n *nemesis) split() (mend func()) {
 func (n *nemesis) merge() (mend func()) {
 	keys := [][]byte{fmt.Appendf(nil, "%02d", 1+n.rnd.IntN(shards-1))}
 	if n.txns != nil {
-		for _, boundaries := range txnBoundaries() {
+		for _, boundaries := range workload.TransactionBoundaries() {
 			used, _ := n.divide(boundaries)
 			keys = append(keys, used[:min(1, len(used))]...)
 		}
@@ -416,7 +421,7 @@ func (n *nemesis) spreadTxnKeys() {
 	n.c.Until("the keys of transactions are spread", func(context.Context) error {
 		n.c.WaitTiles()
 		var keys [][]byte
-		for _, boundaries := range txnBoundaries() {
+		for _, boundaries := range workload.TransactionBoundaries() {
 			used, unused := n.divide(boundaries)
 			keys = append(keys, unused[:max(0, splits-len(used))]...)
 		}
@@ -446,7 +451,7 @@ func (n *nemesis) divide(keys [][]byte) (used, unused [][]byte) {
 func (n *nemesis) move() (mend func()) {
 	choices := [][]*sharddv1.ShardInfo{n.c.Shards()}
 	if n.txns != nil {
-		for _, keys := range txnBoundaries() {
+		for _, keys := range workload.TransactionBoundaries() {
 			choices = append(choices, []*sharddv1.ShardInfo{n.c.ShardOf(keys[n.rnd.IntN(len(keys))])})
 		}
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // leaseLength is the default of the time for which stores promise each other support.
@@ -75,12 +76,12 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 	}
 	c := harness.New(t, binaries(t), nodes)
 	c.StartAll()
-	c.Init(splitsOf(shards))
-	l := newLoadOf(t, c.DB(), shards, roamers)
+	c.Init(workload.Splits(shards))
+	l := workload.NewRegisters(t, c.DB(), shards, roamers)
 	for range 3 { // each with routes of its own
-		l.dbs = append(l.dbs, c.DB())
+		l.DBs = append(l.DBs, c.DB())
 	}
-	l.timeout = leaseLength // so that clients go on to the next leader while the last one is stopped
+	l.Timeout = leaseLength // so that clients go on to the next leader while the last one is stopped
 	for group := len(f.Groups) + 1; f.pauses() < pauses && !t.Failed(); group++ {
 		g := pauseGroup(c, l, group, min(perGroup, pauses-f.pauses()))
 		t.Logf("group %d: %+v", group, g)
@@ -99,17 +100,17 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 	}
 }
 
-func pauseGroup(c *harness.Cluster, l *load, group, pauses int) pausesOfOne {
-	t := l.t
+func pauseGroup(c *harness.Cluster, l *workload.Registers, group, pauses int) pausesOfOne {
+	t := c.T()
 	t.Helper()
 	g := pausesOfOne{Group: group, Seed: rand.Uint64(), Errors: map[string]int{}}
 	t.Logf("group %d with seed %d", group, g.Seed)
 	rnd := rand.New(rand.NewPCG(g.Seed, 0))
 	c.WaitHealthy()
-	before, leased, from := l.counts(), leaseReads(t, c), time.Now()
-	stop := l.run(group)
-	l.waitWrites("before the pauses")
-	l.resetGaps()
+	before, leased, from := l.Counts(), leaseReads(t, c), time.Now()
+	stop := l.Run(group)
+	l.WaitWrites("before the pauses")
+	l.ResetGaps()
 	wait := func(d time.Duration) { // not for a condition: for a random point of the load
 		select {
 		case <-time.After(d):
@@ -126,19 +127,19 @@ func pauseGroup(c *harness.Cluster, l *load, group, pauses int) pausesOfOne {
 		c.Resume(victim)
 		g.PausesMS = append(g.PausesMS, float64(length.Milliseconds()))
 		if rnd.IntN(2) == 0 {
-			l.waitWrites(fmt.Sprintf("after node %d was paused for %s", victim, length))
+			l.WaitWrites(fmt.Sprintf("after node %d was paused for %s", victim, length))
 		}
 	}
-	l.waitWrites("after the pauses")
-	gaps := l.gaps()
+	l.WaitWrites("after the pauses")
+	gaps := l.Gaps()
 	stop()
 	g.Seconds = time.Since(from).Seconds()
 	g.LeaseReads = leaseReads(t, c) - leased
-	g.Operations = l.judge(group)
-	after := l.counts()
-	g.Acked = after.acked - before.acked
-	for class, n := range after.classes {
-		if d := n - before.classes[class]; d > 0 {
+	g.Operations = l.Judge(group)
+	after := l.Counts()
+	g.Acked = after.Acked - before.Acked
+	for class, n := range after.Errors {
+		if d := n - before.Errors[class]; d > 0 {
 			g.Errors[class] = d
 		}
 	}
@@ -148,7 +149,7 @@ func pauseGroup(c *harness.Cluster, l *load, group, pauses int) pausesOfOne {
 }
 
 // leaseReads is how many reads all nodes have answered by a lease.
-func leaseReads(t *testing.T, c *harness.Cluster) int {
+func leaseReads(t testing.TB, c *harness.Cluster) int {
 	t.Helper()
 	var sum float64
 	for _, n := range c.Nodes {

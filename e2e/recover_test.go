@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
 )
 
@@ -20,7 +21,7 @@ func TestTwoOfThreeNodesAreLostForEver(t *testing.T) {
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.InitOn(splitsOf(shards), 0, 1, 2)
+	c.InitOn(workload.Splits(shards), 0, 1, 2)
 	c.WaitHealthy()
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	key := func(s, n int) []byte { return fmt.Appendf(nil, "%02d-%03d", s, n) }

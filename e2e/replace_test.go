@@ -7,6 +7,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // Every node of a cluster of three is lost with its disk, one after the other, and comes back empty under the same
@@ -15,15 +16,15 @@ func TestEveryNodeIsReplacedUnderLoad(t *testing.T) {
 	n := scale(4, 4, 16) // shards
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(splitsOf(n))
-	l := newLoadOf(t, c.DB(client.WithTimeout(20*time.Second)), n, 10)
-	stop := l.run(1)
-	l.waitWrites("before the first loss")
+	c.Init(workload.Splits(n))
+	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), n, 10)
+	stop := l.Run(1)
+	l.WaitWrites("before the first loss")
 	for i := range c.Nodes {
 		old := c.ID(i)
 		c.Kill(i)
 		c.Wipe(i)
-		l.waitWrites("while a node is lost")
+		l.WaitWrites("while a node is lost")
 		now := c.Join(i)
 		if now == old {
 			t.Fatalf("node %d came back empty as n%d, which it was before", i, old)
@@ -41,11 +42,11 @@ func TestEveryNodeIsReplacedUnderLoad(t *testing.T) {
 		}
 		c.Do(moves...)
 		c.WaitHealthy()
-		l.waitWrites("after the node was replaced")
+		l.WaitWrites("after the node was replaced")
 	}
 	c.Verify()
 	stop()
-	l.judge(1)
+	l.Judge(1)
 	c.WaitSettled()
 	c.StopAll()
 	if err := c.CheckStores(); err != nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // splitMergeRounds is the result of many rounds of {split, write, merge}; a run that was interrupted goes on after the
@@ -76,12 +77,12 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 	for i := range nodes {
 		c.Start(i)
 	}
-	c.InitOn(splitsOf(shards), 0, 1, 2)
+	c.InitOn(workload.Splits(shards), 0, 1, 2)
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	for i := range shards {
 		fill(t, db, i, mib/2)
 	}
-	l := newLoadOf(t, db, shards, roamers)
+	l := workload.NewRegisters(t, db, shards, roamers)
 	for group := len(f.Groups) + 1; f.rounds() < rounds && !t.Failed(); group++ {
 		g := splitMergeGroup(c, links, l, group, min(roundsPerGroup, rounds-f.rounds()))
 		t.Logf("group %d: %+v", group, g)
@@ -111,22 +112,22 @@ func longResult(t *testing.T, dir, name string) string {
 	return filepath.Join(resultsDir(t, dir), name)
 }
 
-func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *load, group, rounds int) splitMergeJudged {
-	t := l.t
+func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Registers, group, rounds int) splitMergeJudged {
+	t := c.T()
 	t.Helper()
 	g := splitMergeJudged{Group: group, Seed: rand.Uint64(), Errors: map[string]int{}}
 	t.Logf("group %d with seed %d", group, g.Seed)
 	rnd := rand.New(rand.NewPCG(g.Seed, 0))
-	before, from := l.counts(), time.Now()
-	stop := l.run(group)
-	l.waitWrites("before the rounds")
+	before, from := l.Counts(), time.Now()
+	stop := l.Run(group)
+	l.WaitWrites("before the rounds")
 	var splits, merges []time.Duration
 	for g.Rounds < rounds && !t.Failed() {
 		// Split inside the keys that the load uses: ledger and registers of one prefix fall on either side.
-		prefix := rnd.IntN(l.shards)
-		key := fmt.Appendf(nil, "%02d/reg/%d/%d", prefix, group, rnd.IntN(registers))
+		prefix := rnd.IntN(l.Shards)
+		key := fmt.Appendf(nil, "%02d/reg/%d/%d", prefix, group, rnd.IntN(workload.RegistersPerShard))
 		if rnd.IntN(3) == 0 {
-			key = fmt.Appendf(nil, "%02d/led/%d", prefix, rnd.IntN(l.shards+l.roamers))
+			key = fmt.Appendf(nil, "%02d/led/%d", prefix, rnd.IntN(l.Shards+l.Roamers))
 		}
 		shard := c.ShardOf(key)
 		id, err := c.Begin(t.Context(), harness.Split(shard.GetShardId(), key))
@@ -141,7 +142,7 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *load, group,
 			splits = append(splits, time.Since(began))
 		}
 		mend()
-		l.waitWrites("after a split")
+		l.WaitWrites("after a split")
 		c.WaitTiles()
 		left := c.ShardOf(fmt.Appendf(nil, "%02d", prefix))
 		for right := harness.RightOf(c.Shards(), left); right != nil && inPrefix(right, prefix) && !t.Failed(); {
@@ -156,7 +157,7 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *load, group,
 				merges = append(merges, time.Since(began))
 			}
 			mend()
-			l.waitWrites("after a merge")
+			l.WaitWrites("after a merge")
 			c.WaitTiles()
 			left = c.ShardOf(fmt.Appendf(nil, "%02d", prefix))
 			right = harness.RightOf(c.Shards(), left)
@@ -165,11 +166,11 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *load, group,
 	}
 	stop()
 	g.Seconds = time.Since(from).Seconds()
-	g.Operations = l.judge(group)
-	after := l.counts()
-	g.Acked = after.acked - before.acked
-	for class, n := range after.classes {
-		if d := n - before.classes[class]; d > 0 {
+	g.Operations = l.Judge(group)
+	after := l.Counts()
+	g.Acked = after.Acked - before.Acked
+	for class, n := range after.Errors {
+		if d := n - before.Errors[class]; d > 0 {
 			g.Errors[class] = d
 		}
 	}
@@ -191,9 +192,9 @@ func inPrefix(s *sharddv1.ShardInfo, prefix int) bool {
 
 // disturb hurts the cluster while a job runs: it moves a leadership, cuts a link, kills a node, or does nothing. The
 // returned func mends what it broke.
-func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l *load, rnd *rand.Rand,
+func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l *workload.Registers, rnd *rand.Rand,
 	shard *sharddv1.ShardInfo) (mend func()) {
-	t := l.t
+	t := c.T()
 	t.Helper()
 	nothing := func() {}
 	switch p := rnd.IntN(10); {
@@ -210,13 +211,13 @@ func (g *splitMergeJudged) disturb(c *harness.Cluster, links []*harness.Proxy, l
 		link := links[rnd.IntN(len(links))]
 		link.Cut()
 		g.Cuts++
-		l.waitWrites("with a link cut")
+		l.WaitWrites("with a link cut")
 		return link.Mend
 	case p < 6:
 		victim := rnd.IntN(len(c.Nodes))
 		c.Kill(victim)
 		g.Kills++
-		l.waitWrites("with a node killed")
+		l.WaitWrites("with a node killed")
 		return func() { c.Start(victim) }
 	}
 	return nothing

@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 const mib = 1 << 20
@@ -37,7 +38,7 @@ func newSnapshotCluster(t *testing.T, rate string) *snapshotCluster {
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.InitOn(splitsOf(2), 0, 1, 2)
+	c.InitOn(workload.Splits(2), 0, 1, 2)
 	s.fourth = c.Join(3)
 	return s
 }
@@ -127,19 +128,19 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	c := newSnapshotCluster(t, fmt.Sprintf("%dMiB", rate))
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	fill(t, db, 0, size)
-	l := newLoadOf(t, db, 2, 4)
-	stop := l.run(1)
-	l.waitWrites("before the first snapshot")
+	l := workload.NewRegisters(t, db, 2, 4)
+	stop := l.Run(1)
+	l.WaitWrites("before the first snapshot")
 	add, remove := harness.Add(bigShard, c.fourth), harness.Remove(bigShard, c.fourth)
 
 	phase := func(format string, args ...any) {
-		t.Logf("%6.1f s: "+format, append([]any{l.now().Seconds()}, args...)...)
+		t.Logf("%6.1f s: "+format, append([]any{l.Now().Seconds()}, args...)...)
 	}
 	phase("receiver killed in mid-stream")
 	job := c.begin(add)
 	c.midStream(1)
 	c.Kill(3)
-	l.waitWrites("while the receiver is down")
+	l.WaitWrites("while the receiver is down")
 	c.Start(3)
 	c.end(job, admin.JobDone)
 	c.Do(remove)
@@ -148,7 +149,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	job = c.begin(add)
 	sender := c.midStream(1)
 	c.Kill(sender)
-	l.waitWrites("while the sender is down")
+	l.WaitWrites("while the sender is down")
 	c.Start(sender)
 	c.end(job, admin.JobDone)
 	c.Do(remove)
@@ -178,7 +179,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	job = c.begin(add)
 	c.midStream(17 * mib) // past the first chunk, which need not be sent again
 	c.link.Cut()
-	l.waitWrites("while the link is cut")
+	l.WaitWrites("while the link is cut")
 	c.link.Mend()
 	c.end(job, admin.JobDone)
 	sent := c.sent() - before
@@ -198,7 +199,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	phase("all judged")
 	stop()
 	c.Verify()
-	l.judge(1)
+	l.Judge(1)
 	c.WaitSettled()
 	c.StopAll()
 	if err := c.CheckStores(); err != nil {

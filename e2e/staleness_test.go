@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // counter is a key that one client counts up, and when which value was acknowledged.
@@ -55,7 +56,7 @@ func (c *counter) count(ctx context.Context, db *client.DB) {
 func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(splitsOf(4))
+	c.Init(workload.Splits(4))
 	c.WaitHealthy()
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	counters := make([]*counter, 4)

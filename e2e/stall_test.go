@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // stalls is how long clients cannot write while their shard is split or merged.
@@ -81,7 +82,7 @@ func (w *gapWriters) take(t *testing.T) []time.Duration {
 	copy(from, w.count)
 	w.mu.Unlock()
 	var out []time.Duration
-	if err := harness.Until(t.Context(), harness.Patience, func(context.Context) error {
+	if err := workload.Until(t.Context(), harness.Patience, func(context.Context) error {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		for i := range w.count {
@@ -112,7 +113,7 @@ func TestFiguresOfSplitAndMergeStalls(t *testing.T) {
 	}
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(splitsOf(2))
+	c.Init(workload.Splits(2))
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	fill(t, db, 0, 4*mib)
 	var keys [][]byte
@@ -233,7 +234,7 @@ func TestFiguresOfAHotRange(t *testing.T) {
 		t.Fatal(err)
 	}
 	began := time.Now()
-	if err := harness.Until(t.Context(), 6*harness.Patience, func(context.Context) error {
+	if err := workload.Until(t.Context(), 6*harness.Patience, func(context.Context) error {
 		measure(length) // the load goes on until it has been dealt with
 		h.Shards, h.Leaders = 0, map[string]int{}
 		for _, s := range c.Shards() {

@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
@@ -21,7 +22,7 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 	const shards = 6
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
-	c.Init(splitsOf(shards))
+	c.Init(workload.Splits(shards))
 	var cluster base.ClusterID
 	c.Until("cluster id", func(ctx context.Context) error {
 		st, err := c.Admin.ClusterStatus(ctx)
@@ -29,7 +30,7 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 		return err
 	})
 	ca := pkitest.New(t, cluster)
-	l := newLoadOf(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
+	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
 	files := make([]pki.Files, len(c.Nodes))
 	restart := func(what string, i int, more ...string) {
 		t.Helper()
@@ -40,16 +41,16 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 		c.Nodes[i].Args = append([]string{"--tls-cert", f.Cert, "--tls-key", f.Key, "--tls-ca", f.CA}, more...)
 		c.Start(i)
 		c.WaitHealthy()
-		l.waitWrites(what)
+		l.WaitWrites(what)
 	}
-	stop := l.run(1)
-	l.waitWrites("without TLS")
+	stop := l.Run(1)
+	l.WaitWrites("without TLS")
 	for i := range c.Nodes {
 		files[i] = ca.Node(base.StoreID(c.ID(i)))
 		restart("with a node that takes both", i, "--tls-mode", "accept")
 	}
 	stop()
-	l.judge(1)
+	l.Judge(1)
 
 	ops := ca.Client("ops")
 	flags := []string{"--tls-ca", ops.CA, "--tls-cert", ops.Cert, "--tls-key", ops.Key}
@@ -59,9 +60,9 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 	}
 	_ = c.Admin.Close()
 	c.Admin = secure
-	l.dbs = []*client.DB{c.DB(client.WithTimeout(20*time.Second), client.WithTLS(ops.CA, ops.Cert, ops.Key))}
-	stop = l.run(2)
-	l.waitWrites("of a client with TLS")
+	l.DBs = []*client.DB{c.DB(client.WithTimeout(20*time.Second), client.WithTLS(ops.CA, ops.Cert, ops.Key))}
+	stop = l.Run(2)
+	l.WaitWrites("of a client with TLS")
 	for i := range c.Nodes {
 		restart("with a node that takes only TLS", i)
 	}
@@ -73,10 +74,10 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 			}
 		}
 	}
-	l.waitWrites("with renewed certificates")
+	l.WaitWrites("with renewed certificates")
 	stop()
-	t.Logf("%d operations", l.judge(2))
-	if failed := l.counts().classes; len(failed) > 0 {
+	t.Logf("%d operations", l.Judge(2))
+	if failed := l.Counts().Errors; len(failed) > 0 {
 		t.Errorf("operations have failed: %v", failed)
 	}
 	c.Verify()

@@ -9,6 +9,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
 )
 
@@ -24,9 +25,9 @@ func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 		c.Use(i, old)
 	}
 	c.StartAll()
-	c.Init(splitsOf(shards))
-	l := newLoadOf(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
-	stop := l.run(1)
+	c.Init(workload.Splits(shards))
+	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
+	stop := l.Run(1)
 	change := func(i int, bin harness.Binaries, what string) {
 		t.Helper()
 		if code, err := c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
@@ -35,7 +36,7 @@ func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 		c.Use(i, bin)
 		c.Start(i)
 		c.WaitHealthy()
-		l.waitWrites(what)
+		l.WaitWrites(what)
 	}
 	change(0, today, "with one node upgraded")
 	if out, _, code := c.Ctl("upgrade", "finalize"); code == 0 {
@@ -53,15 +54,15 @@ func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 	c.Do(harness.Split(first.GetShardId(), []byte("00/m")))
 	c.WaitTiles() // the merge looks its right shard up in the index
 	c.Do(&sharddv1.JobSpec{Kind: admin.KindMerge, ShardId: first.GetShardId()})
-	l.waitWrites("after a split and a merge among nodes of both releases")
+	l.WaitWrites("after a split and a merge among nodes of both releases")
 	change(2, today, "with all nodes upgraded")
 	out, errOut, code := c.Ctl("upgrade", "finalize", "--timeout", "60s")
 	if code != 0 || !strings.Contains(out, "version  3") {
 		t.Fatalf("finalize: %d\n%s%s", code, out, errOut)
 	}
-	l.waitWrites("after the upgrade")
+	l.WaitWrites("after the upgrade")
 	stop()
-	t.Logf("%d operations", l.judge(1))
+	t.Logf("%d operations", l.Judge(1))
 	c.Verify()
 
 	if code, err := c.Nodes[0].Proc.Stop(harness.Patience); err != nil || code != 0 {
@@ -75,5 +76,5 @@ func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 	c.Use(0, today)
 	c.Start(0)
 	c.WaitHealthy()
-	l.compareLedger()
+	l.CompareLedger()
 }

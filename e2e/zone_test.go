@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // zoneLoss is the loss of one of three zones, and a decommission, under load.
@@ -60,7 +61,7 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	for _, i := range []int{0, 2, 4} {
 		c.Start(i)
 	}
-	c.InitOn(splitsOf(shards), 0, 2, 4)
+	c.InitOn(workload.Splits(shards), 0, 2, 4)
 	for _, i := range []int{1, 3, 5} {
 		c.Join(i)
 	}
@@ -72,14 +73,14 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 		t.Fatalf("spread over six nodes: %v", err)
 	}
 	spreadOverZones(c, zone, nil)
-	l := newLoadOf(t, db, shards, roamers)
-	stop := l.run(1)
-	l.waitWrites("before the loss")
-	l.resetGaps()
+	l := workload.NewRegisters(t, db, shards, roamers)
+	stop := l.Run(1)
+	l.WaitWrites("before the loss")
+	l.ResetGaps()
 	c.Kill(0)
 	c.Kill(1)
-	l.waitWrites("after zone a was lost")
-	gaps := l.gaps()
+	l.WaitWrites("after zone a was lost")
+	gaps := l.Gaps()
 	z.GapMedianMS = float64(quantile(gaps, 0.5).Microseconds()) / 1000
 	z.GapWorstMS = float64(quantile(gaps, 1).Microseconds()) / 1000
 	began := time.Now()
@@ -88,12 +89,12 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	spreadOverZones(c, zone, map[int]bool{0: true, 1: true})
 	z.HealedSec = time.Since(began).Seconds()
 	stop()
-	l.judge(1)
+	l.Judge(1)
 
 	// Decommission of a node, under load.
-	before := l.counts()
-	stop = l.run(2)
-	l.waitWrites("before the decommission")
+	before := l.Counts()
+	stop = l.Run(2)
+	l.WaitWrites("before the decommission")
 	node := c.ID(2)
 	plan, err := c.Admin.Decommission(t.Context(), node, true)
 	if err != nil || len(plan.GetBlocked()) > 0 {
@@ -112,11 +113,11 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	}
 	z.DecommissionSec = time.Since(began).Seconds()
 	stop()
-	l.judge(2)
-	after := l.counts()
-	z.Acked, z.DecommissionErrors = after.acked, map[string]int{}
-	for class, n := range after.classes {
-		if d := n - before.classes[class]; d > 0 {
+	l.Judge(2)
+	after := l.Counts()
+	z.Acked, z.DecommissionErrors = after.Acked, map[string]int{}
+	for class, n := range after.Errors {
+		if d := n - before.Errors[class]; d > 0 {
 			z.DecommissionErrors[class] = d
 			t.Errorf("%d operations failed with %s while n%d was decommissioned", d, class, node)
 		}
@@ -143,7 +144,7 @@ func spreadOverZones(c *harness.Cluster, zone []string, gone map[int]bool) {
 			zoneOf[c.ID(i)] = zone[i]
 		}
 	}
-	err := harness.Until(c.T().Context(), 6*harness.Patience, func(context.Context) error {
+	err := workload.Until(c.T().Context(), 6*harness.Patience, func(context.Context) error {
 		for _, s := range c.Shards() {
 			if err := overZones(s, zoneOf); err != nil {
 				return err

@@ -9,15 +9,15 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // Patience is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
-const Patience = 90 * time.Second
+const Patience = workload.Patience
 
 // Node is one member and its process, if it runs.
 type Node struct {
@@ -207,34 +207,8 @@ func (c *Cluster) signal(i int, sig syscall.Signal) {
 // Until repeats try until it succeeds; the test fails after Patience.
 func (c *Cluster) Until(what string, try func(ctx context.Context) error) {
 	c.t.Helper()
-	if err := Until(c.t.Context(), Patience, try); err != nil {
+	if err := workload.Until(c.t.Context(), Patience, try); err != nil {
 		c.t.Fatalf("%s: %v", what, err)
-	}
-}
-
-// Until repeats try, each for at most 5 s, until it succeeds, patience is over or ctx ends; it returns try's last
-// error.
-func Until(ctx context.Context, patience time.Duration, try func(ctx context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	var last error
-	for {
-		one, stop := context.WithTimeout(ctx, 5*time.Second)
-		err := try(one)
-		stop()
-		if err == nil {
-			return nil
-		}
-		if ctx.Err() == nil || last == nil {
-			last = err
-		}
-		timer := time.NewTimer(50 * time.Millisecond)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
-			return fmt.Errorf("not within %s: %w", patience, last)
-		case <-timer.C:
-		}
 	}
 }
 

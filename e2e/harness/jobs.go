@@ -11,19 +11,20 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // Begin starts a job, once the node that is to get a replica is known to be healthy. A start whose answer was lost is looked
 // up among the running jobs, so that it is not made twice.
 func (c *Cluster) Begin(ctx context.Context, spec *sharddv1.JobSpec) (uint64, error) {
 	if to := spec.GetToNode(); to != 0 {
-		if err := Until(ctx, Patience, func(ctx context.Context) error { return c.mayGetReplicas(ctx, to) }); err != nil {
+		if err := workload.Until(ctx, Patience, func(ctx context.Context) error { return c.mayGetReplicas(ctx, to) }); err != nil {
 			return 0, err
 		}
 	}
 	var id uint64
 	var refused error
-	err := Until(ctx, Patience, func(ctx context.Context) error {
+	err := workload.Until(ctx, Patience, func(ctx context.Context) error {
 		j, err := c.Admin.StartJob(ctx, spec, false)
 		if err == nil {
 			id = j.GetJobId()
@@ -50,7 +51,7 @@ func (c *Cluster) Begin(ctx context.Context, spec *sharddv1.JobSpec) (uint64, er
 // fails only when ctx ends or the job has not ended within the time given.
 func (c *Cluster) Await(ctx context.Context, id uint64, limit time.Duration) (*sharddv1.Job, error) {
 	var last *sharddv1.Job
-	err := Until(ctx, limit, func(ctx context.Context) error {
+	err := workload.Until(ctx, limit, func(ctx context.Context) error {
 		j, err := c.Admin.GetJob(ctx, id)
 		if err != nil {
 			return err

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -135,7 +136,7 @@ func (c *Cluster) Spread(ctx context.Context) (replicas, leaders uint32, err err
 func (c *Cluster) Quiet(quiet time.Duration, rounds uint64, limit time.Duration) (*sharddv1.BalanceStatusResponse, error) {
 	c.t.Helper()
 	var last *sharddv1.BalanceStatusResponse
-	err := Until(c.t.Context(), limit, func(ctx context.Context) error {
+	err := workload.Until(c.t.Context(), limit, func(ctx context.Context) error {
 		st, err := c.Admin.BalanceStatus(ctx)
 		if err != nil {
 			return err

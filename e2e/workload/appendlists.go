@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -17,7 +17,7 @@ import (
 
 const (
 	listSlots      = 16  // lists in use at a time; two of them share a shard with each other and with the plain load
-	firstListShard = 24  // of shardSplits
+	firstListShard = 24  // of Splits(64)
 	listLife       = 256 // elements that are given out before all lists are replaced, so that they stay short
 	hotLists       = 6   // that the clients of one beat choose from
 	listBeat       = 530 * time.Millisecond
@@ -35,8 +35,8 @@ type appendLists struct {
 	}
 }
 
-func (a *appendLists) workload() workload {
-	return workload{
+func (a *appendLists) workload() clientSet {
+	return clientSet{
 		beat:    listBeat,
 		clients: []func(*txnClient){a.write, a.write, a.write, a.write, a.read},
 		work:    []string{"lists: update", "lists: batch", "lists: swap", "lists: get", "lists: view", "lists: snapshot"},

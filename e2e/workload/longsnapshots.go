@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -31,8 +31,8 @@ type longSnapshot struct {
 	rows   string   // as first read
 }
 
-func (s *longSnapshots) workload(lists *appendLists) workload {
-	return workload{
+func (s *longSnapshots) workload(lists *appendLists) clientSet {
+	return clientSet{
 		beat:    730 * time.Millisecond,
 		clients: []func(*txnClient){func(c *txnClient) { s.step(c, lists) }},
 		work:    []string{"long snapshot: read again"},

@@ -1,33 +1,29 @@
-package e2e
+package workload
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/history"
 )
 
 const (
-	shards     = 64 // of newCluster
-	roamers    = 16 // clients besides the one that each shard has
-	registers  = 16 // registers of a shard that one round uses
+	// RegistersPerShard is how many registers of a shard one round uses.
+	RegistersPerShard = 16
+
 	checkLimit = 2 * time.Minute
 )
 
-// shardSplits divides the keys into 64 shards by two leading digits.
-func shardSplits() [][]byte { return splitsOf(shards) }
-
-// splitsOf divides the keys into up to 100 shards by two leading digits.
-func splitsOf(n int) [][]byte {
+// Splits divides the keys into up to 100 shards by two leading digits.
+func Splits(n int) [][]byte {
 	var out [][]byte
 	for i := 1; i < n; i++ {
 		out = append(out, fmt.Appendf(nil, "%02d", i))
@@ -35,19 +31,21 @@ func splitsOf(n int) [][]byte {
 	return out
 }
 
-// load is a set of clients that write and read all shards until stopped: one client for each shard, so that a shard's
+// Registers is a set of clients that write and read all shards until stopped: one client for each shard, so that a shard's
 // pause shows in that shard alone, and some that roam. Each key's history goes to rec, writes of keys that are written
 // once to ledger.
-type load struct {
-	t       *testing.T
-	dbs     []*client.DB // a client keeps to one
-	shards  int
-	roamers int
-	timeout time.Duration // of an operation
-	rec     history.Recorder
-	ledger  *history.Ledger
-	start   time.Time
-	seed    uint64
+type Registers struct {
+	// The exported fields may be changed between rounds, except for Shards.
+	DBs     []*client.DB // each client uses one of them
+	Shards  int
+	Roamers int           // clients besides the one that each shard has
+	Timeout time.Duration // of an operation
+
+	t      *testing.T
+	rec    history.Recorder
+	ledger *history.Ledger
+	start  time.Time
+	seed   uint64
 
 	mu struct {
 		sync.Mutex
@@ -58,18 +56,16 @@ type load struct {
 	}
 }
 
-// shardStat is what is known of the writes of one shard. Times are since load.start.
+// shardStat is what is known of the writes of one shard. Times are since Registers.start.
 type shardStat struct {
 	lastAck  time.Duration // when the last acknowledged write returned
 	lastCall time.Duration // the latest call among acknowledged writes
-	gap      time.Duration // longest time between two acknowledgements since resetGaps
+	gap      time.Duration // longest time between two acknowledgements since ResetGaps
 }
 
-func newLoad(t *testing.T, db *client.DB) *load { return newLoadOf(t, db, shards, roamers) }
-
-// newLoadOf is a load of shards + roamers clients over so many shards, as splitsOf makes them.
-func newLoadOf(t *testing.T, db *client.DB, shards, roamers int) *load {
-	l := &load{t: t, dbs: []*client.DB{db}, shards: shards, roamers: roamers, timeout: 20 * time.Second,
+// NewRegisters prepares shards + roamers clients for the shards that Splits(shards) makes. Run starts them.
+func NewRegisters(t *testing.T, db *client.DB, shards, roamers int) *Registers {
+	l := &Registers{t: t, DBs: []*client.DB{db}, Shards: shards, Roamers: roamers, Timeout: 20 * time.Second,
 		ledger: history.NewLedger(), start: time.Now(), seed: rand.Uint64()}
 	l.mu.shard = make([]shardStat, shards)
 	l.mu.classes = map[string]int{}
@@ -77,19 +73,20 @@ func newLoadOf(t *testing.T, db *client.DB, shards, roamers int) *load {
 	return l
 }
 
-func (l *load) now() time.Duration { return time.Since(l.start) }
+// Now is the time since NewRegisters.
+func (l *Registers) Now() time.Duration { return time.Since(l.start) }
 
-// run starts the clients of one round; the returned func stops and joins them.
-func (l *load) run(round int) (stop func()) {
+// Run starts the clients of one round; the returned func stops and joins them.
+func (l *Registers) Run(round int) (stop func()) {
 	ctx, cancel := context.WithCancel(l.t.Context())
 	var wg sync.WaitGroup
-	for i := range l.shards + l.roamers {
+	for i := range l.Shards + l.Roamers {
 		wg.Go(func() {
-			c := &loadClient{load: l, id: i, round: round, rnd: rand.New(rand.NewPCG(l.seed, uint64(round*1000+i)))}
+			c := &registerClient{Registers: l, id: i, round: round, rnd: rand.New(rand.NewPCG(l.seed, uint64(round*1000+i)))}
 			for n := 0; ctx.Err() == nil; n++ {
 				shard := i
-				if i >= l.shards {
-					shard = c.rnd.IntN(l.shards)
+				if i >= l.Shards {
+					shard = c.rnd.IntN(l.Shards)
 				}
 				c.step(shard, n)
 			}
@@ -106,20 +103,20 @@ func (l *load) run(round int) (stop func()) {
 // slowOperation is how long an operation may take that leaves no line in the log of the test.
 const slowOperation = 8 * time.Second
 
-type loadClient struct {
-	*load
+type registerClient struct {
+	*Registers
 	did   string // the last operation, and how it ended
 	id    int
 	round int
 	rnd   *rand.Rand
 }
 
-func (c *loadClient) db() *client.DB { return c.dbs[c.id%len(c.dbs)] }
+func (c *registerClient) db() *client.DB { return c.DBs[c.id%len(c.DBs)] }
 
 // step runs one operation, or a read and the swap that follows from it.
-func (c *loadClient) step(shard, n int) {
+func (c *registerClient) step(shard, n int) {
 	// Not the round's context: an operation under way at the end of a round is seen to its end.
-	ctx, cancel := context.WithTimeout(context.Background(), c.timeout)
+	ctx, cancel := context.WithTimeout(context.Background(), c.Timeout)
 	defer cancel()
 	began := time.Now()
 	defer func() {
@@ -127,11 +124,11 @@ func (c *loadClient) step(shard, n int) {
 			c.t.Logf("%s to shard %d of the load took %s: %s", began.Format("15:04:05.000"), shard, took.Round(time.Millisecond), c.did)
 		}
 	}()
-	if c.id < c.shards && n%8 == 0 {
+	if c.id < c.Shards && n%8 == 0 {
 		c.insert(ctx, shard)
 		return
 	}
-	key := fmt.Sprintf("%02d/reg/%d/%d", shard, c.round, c.rnd.IntN(registers))
+	key := fmt.Sprintf("%02d/reg/%d/%d", shard, c.round, c.rnd.IntN(RegistersPerShard))
 	switch p := c.rnd.IntN(100); {
 	case p < 50:
 		c.put(ctx, shard, key)
@@ -144,7 +141,7 @@ func (c *loadClient) step(shard, n int) {
 	}
 }
 
-func (c *loadClient) unique() string {
+func (c *registerClient) unique() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.mu.seq++
@@ -152,10 +149,10 @@ func (c *loadClient) unique() string {
 }
 
 // insert writes a key of the ledger.
-func (c *loadClient) insert(ctx context.Context, shard int) {
+func (c *registerClient) insert(ctx context.Context, shard int) {
 	v := c.unique()
 	key := fmt.Sprintf("%02d/led/%s", shard, v)
-	call := c.now()
+	call := c.Now()
 	_, err := c.db().All().Put(ctx, []byte(key), []byte(v))
 	c.did = fmt.Sprintf("insert %s: %v", key, err)
 	switch c.outcome(shard, call, err) {
@@ -166,22 +163,22 @@ func (c *loadClient) insert(ctx context.Context, shard int) {
 	}
 }
 
-func (c *loadClient) put(ctx context.Context, shard int, key string) {
-	op := history.Op{Client: c.id, Key: key, Kind: history.Put, New: c.unique(), Call: c.now()}
+func (c *registerClient) put(ctx context.Context, shard int, key string) {
+	op := history.Op{Client: c.id, Key: key, Kind: history.Put, New: c.unique(), Call: c.Now()}
 	_, err := c.db().All().Put(ctx, []byte(key), []byte(op.New))
 	c.did = fmt.Sprintf("put %s: %v", key, err)
 	c.record(op, c.outcome(shard, op.Call, err))
 }
 
-func (c *loadClient) del(ctx context.Context, shard int, key string) {
-	op := history.Op{Client: c.id, Key: key, Kind: history.Delete, Call: c.now()}
+func (c *registerClient) del(ctx context.Context, shard int, key string) {
+	op := history.Op{Client: c.id, Key: key, Kind: history.Delete, Call: c.Now()}
 	err := c.db().All().Delete(ctx, []byte(key))
 	c.did = fmt.Sprintf("delete %s: %v", key, err)
 	c.record(op, c.outcome(shard, op.Call, err))
 }
 
-func (c *loadClient) get(ctx context.Context, key string) (version uint64, value string, ok bool) {
-	op := history.Op{Client: c.id, Key: key, Kind: history.Get, Call: c.now()}
+func (c *registerClient) get(ctx context.Context, key string) (version uint64, value string, ok bool) {
+	op := history.Op{Client: c.id, Key: key, Kind: history.Get, Call: c.Now()}
 	var opts []client.ReadOption
 	if c.rnd != nil && c.rnd.IntN(3) == 0 { // the judge has none
 		opts = append(opts, client.AtFollower()) // as fresh as at the leader
@@ -192,21 +189,21 @@ func (c *loadClient) get(ctx context.Context, key string) (version uint64, value
 		c.failed(err)
 		return 0, "", false
 	}
-	op.Saw, op.Return = string(v.Bytes), c.now()
+	op.Saw, op.Return = string(v.Bytes), c.Now()
 	c.rec.Add(op)
 	return v.Version, op.Saw, true
 }
 
-func (c *loadClient) swap(ctx context.Context, shard int, key string) {
+func (c *registerClient) swap(ctx context.Context, shard int, key string) {
 	version, value, ok := c.get(ctx, key)
 	if !ok {
 		return
 	}
-	op := history.Op{Client: c.id, Key: key, Kind: history.Swap, Old: value, New: c.unique(), Call: c.now()}
+	op := history.Op{Client: c.id, Key: key, Kind: history.Swap, Old: value, New: c.unique(), Call: c.Now()}
 	_, err := c.db().All().CompareAndSwap(ctx, []byte(key), version, []byte(op.New))
 	c.did += fmt.Sprintf("; swap: %v", err)
 	if errors.Is(err, client.ErrConflict) {
-		op.Conflict, op.Return = true, c.now()
+		op.Conflict, op.Return = true, c.Now()
 		c.rec.Add(op)
 		return
 	}
@@ -222,9 +219,9 @@ const (
 )
 
 // outcome sorts the result of a write and counts it.
-func (c *loadClient) outcome(shard int, call time.Duration, err error) outcome {
+func (c *registerClient) outcome(shard int, call time.Duration, err error) outcome {
 	if err == nil {
-		now := c.now()
+		now := c.Now()
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		s := &c.mu.shard[shard]
@@ -240,7 +237,7 @@ func (c *loadClient) outcome(shard int, call time.Duration, err error) outcome {
 	return nothing
 }
 
-func (c *loadClient) failed(err error) {
+func (c *registerClient) failed(err error) {
 	class := ycsb.ErrorClass(err)
 	c.mu.Lock()
 	c.mu.classes[class]++
@@ -254,15 +251,28 @@ func (c *loadClient) failed(err error) {
 	}
 }
 
-func (c *loadClient) record(op history.Op, o outcome) {
-	op.Return, op.Unknown = c.now(), o == unknown
+func (c *registerClient) record(op history.Op, o outcome) {
+	op.Return, op.Unknown = c.Now(), o == unknown
 	if o != nothing {
 		c.rec.Add(op)
 	}
 }
 
-// resetGaps forgets the gaps so far; a gap that is open goes on.
-func (l *load) resetGaps() {
+// Counts are the outcomes of the operations so far.
+type Counts struct {
+	Acked  int            // acknowledged writes
+	Errors map[string]int // failed operations by class
+}
+
+// Counts returns the totals of all rounds.
+func (l *Registers) Counts() Counts {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return Counts{Acked: l.mu.acked, Errors: maps.Clone(l.mu.classes)}
+}
+
+// ResetGaps forgets the gaps so far; a gap that is open goes on.
+func (l *Registers) ResetGaps() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for i := range l.mu.shard {
@@ -270,29 +280,29 @@ func (l *load) resetGaps() {
 	}
 }
 
-// gaps is the longest time without an acknowledged write, shard by shard, since resetGaps.
-func (l *load) gaps() []time.Duration {
+// Gaps is the longest time without an acknowledged write, shard by shard, since ResetGaps.
+func (l *Registers) Gaps() []time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	out := make([]time.Duration, l.shards)
+	out := make([]time.Duration, l.Shards)
 	for i := range l.mu.shard {
 		out[i] = l.mu.shard[i].gap
 	}
 	return out
 }
 
-// waitWrites waits until each shard's own client has had a write acknowledged that it called from now on.
-func (l *load) waitWrites(why string) {
+// WaitWrites waits until each shard's own client has had a write acknowledged that it called from now on.
+func (l *Registers) WaitWrites(why string) {
 	l.t.Helper()
-	from := l.now()
-	err := harness.Until(l.t.Context(), harness.Patience, func(context.Context) error { return l.written(from) })
+	from := l.Now()
+	err := Until(l.t.Context(), Patience, func(context.Context) error { return l.Written(from) })
 	if err != nil {
 		l.t.Fatalf("writes %s: %v", why, err)
 	}
 }
 
-// written fails while the own client of a shard has no write acknowledged that it called since from.
-func (l *load) written(from time.Duration) error {
+// Written fails while the own client of a shard has no write acknowledged that it called since from.
+func (l *Registers) Written(from time.Duration) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var idle []int
@@ -302,23 +312,23 @@ func (l *load) written(from time.Duration) error {
 		}
 	}
 	if len(idle) > 0 {
-		return fmt.Errorf("%d of %d shards take no writes: %v; errors so far: %v", len(idle), l.shards, idle, l.mu.classes)
+		return fmt.Errorf("%d of %d shards take no writes: %v; errors so far: %v", len(idle), l.Shards, idle, l.mu.classes)
 	}
 	return nil
 }
 
-// probe writes to every shard at once, again until it is acknowledged, and returns how long that took for the last one. The
+// Probe writes to every shard at once, again until it is acknowledged, and returns how long that took for the last one. The
 // clients of the load do not show it: each may still wait for the answer of a node that has gone.
-func (l *load) probe(why string, limit time.Duration) time.Duration {
+func (l *Registers) Probe(why string, limit time.Duration) time.Duration {
 	l.t.Helper()
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(l.t.Context(), limit)
 	defer cancel()
-	errs := make([]error, l.shards)
+	errs := make([]error, l.Shards)
 	var wg sync.WaitGroup
-	for shard := range l.shards {
+	for shard := range l.Shards {
 		wg.Go(func() {
-			c := &loadClient{load: l, id: shard}
+			c := &registerClient{Registers: l, id: shard}
 			for try := 0; ; try++ {
 				one, stop := context.WithTimeout(ctx, time.Second)
 				v := c.unique()
@@ -346,15 +356,15 @@ func (l *load) probe(why string, limit time.Duration) time.Duration {
 	return time.Since(began)
 }
 
-// judge reads every register and the whole ledger back and checks both. Call it with no clients running.
-func (l *load) judge(round int) (operations int) {
+// Judge reads every register and the whole ledger back and checks both. Call it with no clients running.
+func (l *Registers) Judge(round int) (operations int) {
 	l.t.Helper()
-	c := &loadClient{load: l, id: l.shards + l.roamers}
-	for shard := range l.shards {
-		for r := range registers {
+	c := &registerClient{Registers: l, id: l.Shards + l.Roamers}
+	for shard := range l.Shards {
+		for r := range RegistersPerShard {
 			key := fmt.Sprintf("%02d/reg/%d/%d", shard, round, r)
 			var version uint64
-			err := harness.Until(l.t.Context(), harness.Patience, func(ctx context.Context) error {
+			err := Until(l.t.Context(), Patience, func(ctx context.Context) error {
 				var ok bool
 				if version, _, ok = c.get(ctx, key); !ok {
 					return fmt.Errorf("key %s cannot be read", key)
@@ -370,17 +380,18 @@ func (l *load) judge(round int) (operations int) {
 	if err := history.Check(ops, checkLimit); err != nil {
 		l.t.Errorf("round %d, %d operations: %v", round, len(ops), err)
 	}
-	l.compareLedger()
+	l.CompareLedger()
 	return len(ops)
 }
 
-func (l *load) compareLedger() {
+// CompareLedger scans the keys that are written once, and fails the test if an acknowledged one is missing.
+func (l *Registers) CompareLedger() {
 	l.t.Helper()
 	found := map[string]string{}
-	for shard := range l.shards {
+	for shard := range l.Shards {
 		prefix := fmt.Appendf(nil, "%02d/led/", shard)
-		err := harness.Until(l.t.Context(), harness.Patience, func(ctx context.Context) error {
-			for row, err := range l.dbs[0].Prefix(prefix).Scan(ctx) {
+		err := Until(l.t.Context(), Patience, func(ctx context.Context) error {
+			for row, err := range l.DBs[0].Prefix(prefix).Scan(ctx) {
 				if err != nil {
 					return err
 				}
@@ -395,10 +406,4 @@ func (l *load) compareLedger() {
 	if err := l.ledger.Compare(found); err != nil {
 		l.t.Error(err)
 	}
-}
-
-// quantile of a list that is sorted in place.
-func quantile(d []time.Duration, q float64) time.Duration {
-	slices.Sort(d)
-	return d[min(len(d)-1, int(q*float64(len(d))))]
 }

@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/history"
 )
 
@@ -22,7 +21,7 @@ func watchBoundaries() (keys [][]byte) {
 
 // watchWorkload writes keys of several shards under two watches, one of which keeps going on from its cursor. judge compares
 // their events with the writes, once those have stopped.
-func (l *txnLoad) watchWorkload(round int) (_ workload, judge func()) {
+func (l *Transactions) watchWorkload(round int) (_ clientSet, judge func()) {
 	keys := watchBoundaries()
 	for i := range keys {
 		keys[i] = fmt.Append(keys[i], round)
@@ -36,7 +35,7 @@ func (l *txnLoad) watchWorkload(round int) (_ workload, judge func()) {
 	}
 	catchUp := func(c *txnClient) { c.read("watch: catch up", load.CatchUp) }
 	judge = func() {
-		ctx, cancel := context.WithTimeout(l.t.Context(), harness.Patience)
+		ctx, cancel := context.WithTimeout(l.t.Context(), Patience)
 		defer cancel()
 		err := load.CatchUp(ctx)
 		stopSteady()
@@ -49,13 +48,13 @@ func (l *txnLoad) watchWorkload(round int) (_ workload, judge func()) {
 		l.t.Logf("round %d: checked %d changes and %d marks of watches, with %d resets", round, changes,
 			load.Count(client.EventMark), load.Count(client.EventReset))
 	}
-	return workload{
+	return clientSet{
 		beat: 200 * time.Millisecond, clients: []func(*txnClient){write, write, catchUp}, work: []string{"watch: catch up", "watch: write"},
 	}, judge
 }
 
 // reportWatches fails if the checker has had nothing to judge: watches that only ever began anew would pass it.
-func (l *txnLoad) reportWatches() {
+func (l *Transactions) reportWatches() {
 	l.t.Helper()
 	l.t.Logf("watches: %d changes were checked for holes, repetitions and disorder; %d resets", l.watched.changes, l.watched.resets)
 	if l.watched.changes == 0 {

@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -16,29 +16,30 @@ import (
 // and merge with theirs.
 var expiringPrefixes = [][]byte{[]byte("a-expiring/"), []byte("m-expiring/")}
 
-// lifetime is what the writer of a row knows of its end. Nodes and clients of a test share a clock.
-type lifetime struct{ earliest, latest time.Time }
+// Lifetime is what the writer of a row knows of its end. Nodes and clients of a test share a clock.
+type Lifetime struct{ Earliest, Latest time.Time }
 
-func lifetimeOf(putBegan time.Time, ttl time.Duration) lifetime {
-	return lifetime{putBegan.Add(ttl), time.Now().Add(ttl + 2*time.Millisecond)}
+// LifetimeOf is the lifetime of a row whose Put began at putBegan and has just returned.
+func LifetimeOf(putBegan time.Time, ttl time.Duration) Lifetime {
+	return Lifetime{putBegan.Add(ttl), time.Now().Add(ttl + 2*time.Millisecond)}
 }
 
-// get reads a row, and fails if it is gone early or there late.
-func (l lifetime) get(ctx context.Context, r *client.Range, key []byte, opts ...client.ReadOption) (gone bool, err error) {
+// Get reads a row, and fails if it is gone early or there late.
+func (l Lifetime) Get(ctx context.Context, r *client.Range, key []byte, opts ...client.ReadOption) (gone bool, err error) {
 	began := time.Now()
 	_, err = r.Get(ctx, key, opts...)
 	switch gone = errors.Is(err, client.ErrNotFound); {
-	case gone && time.Now().Before(l.earliest):
-		return gone, fmt.Errorf("%s has expired %s early", key, time.Until(l.earliest))
-	case err == nil && began.After(l.latest):
-		return gone, fmt.Errorf("%s is there %s after its end", key, began.Sub(l.latest))
+	case gone && time.Now().Before(l.Earliest):
+		return gone, fmt.Errorf("%s has expired %s early", key, time.Until(l.Earliest))
+	case err == nil && began.After(l.Latest):
+		return gone, fmt.Errorf("%s is there %s after its end", key, began.Sub(l.Latest))
 	case gone:
 		return gone, nil
 	}
 	return gone, err
 }
 
-func expiringWorkload(round int) workload {
+func expiringWorkload(round int) clientSet {
 	counters := [][]byte{fmt.Append(nil, "a-counter/", round), fmt.Append(nil, "m-counter/", round)}
 	var least, most atomic.Int64
 	add := func(c *txnClient) {
@@ -66,7 +67,7 @@ func expiringWorkload(round int) workload {
 			return nil
 		})
 	}
-	return workload{
+	return clientSet{
 		beat: 730 * time.Millisecond, clients: []func(*txnClient){add, add, audit, watchRowExpire},
 		work: []string{"counters: view", "counters: add", "expiry: get"},
 	}
@@ -83,10 +84,10 @@ func watchRowExpire(c *txnClient) {
 	}) != history.Committed {
 		return
 	}
-	life, seenGone := lifetimeOf(began, ttl), 0
-	<-time.After(time.Until(life.earliest) - 10*time.Millisecond)
+	life, seenGone := LifetimeOf(began, ttl), 0
+	<-time.After(time.Until(life.Earliest) - 10*time.Millisecond)
 	for i := 0; i < 20 && seenGone < 3 && c.read("expiry: get", func(ctx context.Context) error {
-		gone, err := life.get(ctx, all, key, []client.ReadOption{client.AtFollower()}[:i%2]...)
+		gone, err := life.Get(ctx, all, key, []client.ReadOption{client.AtFollower()}[:i%2]...)
 		if gone {
 			seenGone++
 		} else if err == nil && seenGone > 0 {
@@ -98,10 +99,10 @@ func watchRowExpire(c *txnClient) {
 	}
 }
 
-// waitSwept waits until no expiring row is left. It reads snapshots, which remove none.
-func (l *txnLoad) waitSwept() {
+// WaitSwept waits until no expiring row is left. It reads snapshots, which remove none.
+func (l *Transactions) WaitSwept() {
 	l.t.Helper()
-	l.c.Until("all expired rows are swept", func(ctx context.Context) error {
+	mustUntil(l.t, "all expired rows are swept", func(ctx context.Context) error {
 		ranges := rangesOf(l.db, expiringPrefixes...)
 		s, err := l.db.Snapshot(ctx, ranges...)
 		if err != nil {

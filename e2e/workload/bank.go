@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -18,8 +18,8 @@ const (
 	openingBalance = 100
 )
 
-func bankWorkload() workload {
-	return workload{
+func bankWorkload() clientSet {
+	return clientSet{
 		beat:    610 * time.Millisecond,
 		clients: []func(*txnClient){transfer, transfer, transfer, auditBank},
 		work:    []string{"bank: transfer", "bank: view by gets", "bank: view by scan", "bank: snapshot"},

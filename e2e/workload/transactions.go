@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -8,19 +8,17 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/history"
 )
 
-// workload is a set of clients that run transactions over the same keys.
-type workload struct {
+// clientSet is a set of clients that run transactions over the same keys.
+type clientSet struct {
 	// All its clients start an operation at each beat. So they contend, although they leave the processor idle most of the time.
 	beat    time.Duration
 	clients []func(*txnClient)
@@ -28,19 +26,16 @@ type workload struct {
 	work []string
 }
 
-// txnLoad runs the workloads of transactions. It needs cluster version 2.
-type txnLoad struct {
+// Transactions runs the workloads of transactions. It needs cluster version 2.
+type Transactions struct {
 	t         *testing.T
-	c         *harness.Cluster
 	db, bare  *client.DB // with and without sessions
 	seed      uint64
 	start     time.Time
 	lists     *appendLists // of this round
-	workloads []workload   // of this round
+	workloads []clientSet  // of this round
 	snapshots longSnapshots
 	watched   struct{ changes, resets int } // in all rounds
-	// metrics has the last reading of each process: counters start anew with it.
-	metrics map[*harness.Proc]map[string]float64
 
 	mu struct {
 		sync.Mutex
@@ -50,12 +45,12 @@ type txnLoad struct {
 	}
 }
 
-func newTxnLoad(t *testing.T, c *harness.Cluster, seed uint64) *txnLoad {
+// NewTransactions opens the accounts of the bank. db has sessions, and bare was opened with client.WithoutSessions.
+func NewTransactions(t *testing.T, db, bare *client.DB, seed uint64) *Transactions {
 	t.Helper()
-	l := &txnLoad{t: t, c: c, db: c.DB(), bare: c.DB(client.WithoutSessions()), seed: seed, start: time.Now(),
-		metrics: map[*harness.Proc]map[string]float64{}}
+	l := &Transactions{t: t, db: db, bare: bare, seed: seed, start: time.Now()}
 	l.mu.counts, l.mu.lastOK = map[string]map[string]int{}, map[string]time.Duration{}
-	ctx, cancel := context.WithTimeout(t.Context(), harness.Patience)
+	ctx, cancel := context.WithTimeout(t.Context(), Patience)
 	defer cancel()
 	if err := openAccounts(ctx, l.db); err != nil {
 		t.Fatalf("open the accounts: %v", err)
@@ -63,19 +58,19 @@ func newTxnLoad(t *testing.T, c *harness.Cluster, seed uint64) *txnLoad {
 	return l
 }
 
-func (l *txnLoad) now() time.Duration { return time.Since(l.start) }
+func (l *Transactions) now() time.Duration { return time.Since(l.start) }
 
-// txnBoundaries returns, for each workload, the keys at which shards may be split so that its keys lie on both sides.
-func txnBoundaries() [][][]byte {
+// TransactionBoundaries returns, for each workload, the keys at which shards may be split so that its keys lie on both sides.
+func TransactionBoundaries() [][][]byte {
 	return [][][]byte{accountKeys()[1:], indexBoundaries(), listBoundaries()[1:], watchBoundaries()[1:]}
 }
 
-// run starts the clients of one round. finish waits until they have done every kind of work, stops them and judges the round.
-func (l *txnLoad) run(round int) (finish func()) {
+// Run starts the clients of one round. finish waits until they have done every kind of work, stops them and judges the round.
+func (l *Transactions) Run(round int) (finish func()) {
 	ctx, cancel := context.WithCancel(l.t.Context())
 	var wg sync.WaitGroup
 	l.lists = &appendLists{round: round}
-	l.workloads = []workload{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round)}
+	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round)}
 	watches, judgeWatches := l.watchWorkload(round)
 	l.workloads = append(l.workloads, watches)
 	from, id := l.now(), 0
@@ -109,8 +104,8 @@ func (l *txnLoad) run(round int) (finish func()) {
 	}
 }
 
-// afterFault waits until every workload has gone on since a fault was mended.
-func (l *txnLoad) afterFault(name string, mended time.Time) {
+// AfterFault waits until every workload has gone on since a fault was mended.
+func (l *Transactions) AfterFault(name string, mended time.Time) {
 	l.t.Helper()
 	var work []string
 	for _, w := range l.workloads {
@@ -118,13 +113,12 @@ func (l *txnLoad) afterFault(name string, mended time.Time) {
 	}
 	l.snapshots.faults.Add(1)
 	l.waitFor("after: "+name, mended.Sub(l.start), work)
-	l.readMetrics()
 }
 
 // waitFor waits until each of the operations has succeeded in a call since from.
-func (l *txnLoad) waitFor(when string, from time.Duration, ops []string) {
+func (l *Transactions) waitFor(when string, from time.Duration, ops []string) {
 	l.t.Helper()
-	l.c.Until("transactions "+when, func(context.Context) error {
+	mustUntil(l.t, "transactions "+when, func(context.Context) error {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		for _, op := range ops {
@@ -137,9 +131,9 @@ func (l *txnLoad) waitFor(when string, from time.Duration, ops []string) {
 }
 
 // judge checks what the clients of a round have left behind, and the history of its lists.
-func (l *txnLoad) judge(round int) {
+func (l *Transactions) judge(round int) {
 	l.t.Helper()
-	ctx, cancel := context.WithTimeout(l.t.Context(), harness.Patience)
+	ctx, cancel := context.WithTimeout(l.t.Context(), Patience)
 	defer cancel()
 	var final history.Lists
 	err := l.db.View(ctx, func(tx *client.Txn) (err error) {
@@ -156,30 +150,8 @@ func (l *txnLoad) judge(round int) {
 	l.t.Logf("round %d: %d transactions on %d lists are strictly serializable", round, len(l.lists.mu.txns), len(final))
 }
 
-// readMetrics needs all nodes to run.
-func (l *txnLoad) readMetrics() {
-	l.t.Helper()
-	for _, n := range l.c.Nodes {
-		l.metrics[n.Proc] = scrape(l.t, n.HTTP)
-	}
-}
-
-// waitNoParts waits until no replica has a lock or a record of a batch.
-func (l *txnLoad) waitNoParts() {
-	l.t.Helper()
-	l.c.Until("all batches are forgotten", func(context.Context) error {
-		l.readMetrics()
-		for i, n := range l.c.Nodes {
-			if bytes, ok := l.metrics[n.Proc]["shardd_shard_part_bytes"]; !ok || bytes != 0 {
-				return fmt.Errorf("node %d has %.0f bytes of parts (it has the metric: %t)", i, bytes, ok)
-			}
-		}
-		return nil
-	})
-}
-
-// report logs what clients and nodes have counted. It misses what a node has counted just before its end.
-func (l *txnLoad) report() {
+// Report logs what the clients have counted, and fails the test if no watch has delivered a change.
+func (l *Transactions) Report() {
 	l.t.Helper()
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -191,30 +163,13 @@ func (l *txnLoad) report() {
 		}
 	}
 	l.t.Logf("long snapshots read unchanged after 0 to %d faults: %v times", snapshotFaults, l.mu.unchanged)
-	tries := l.byOutcome("shardd_txn_tries_total")
-	l.t.Logf("all of these: %v; tries over several shards: %v; recoveries: %v", all, tries, l.byOutcome("shardd_txn_recoveries_total"))
-	if tries["committed"] == 0 {
-		l.t.Error("no transaction has reached over several shards")
-	}
+	l.t.Logf("all of these: %v", all)
 	l.reportWatches()
-}
-
-// byOutcome sums a counter over all processes.
-func (l *txnLoad) byOutcome(counter string) map[string]int {
-	sums := map[string]int{}
-	for _, metrics := range l.metrics {
-		for name, v := range metrics {
-			if label, ok := strings.CutPrefix(name, counter+`{outcome="`); ok {
-				sums[strings.TrimSuffix(label, `"}`)] += int(v)
-			}
-		}
-	}
-	return sums
 }
 
 // txnClient runs one operation at a time.
 type txnClient struct {
-	load *txnLoad
+	load *Transactions
 	id   int
 	db   *client.DB
 	rnd  *rand.Rand

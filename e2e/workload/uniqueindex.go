@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"context"
@@ -26,8 +26,8 @@ const (
 	indexUsers  = 6
 )
 
-func indexWorkload() workload {
-	return workload{
+func indexWorkload() clientSet {
+	return clientSet{
 		beat:    670 * time.Millisecond,
 		clients: []func(*txnClient){changeIndex, changeIndex, changeIndex, viewIndex},
 		work:    []string{"index: view", "index: claim", "index: rename", "index: release", "index: delete range"},

@@ -1,0 +1,45 @@
+package workload
+
+import (
+	"context"
+	"fmt"
+	"testing"
+	"time"
+)
+
+// Patience is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
+const Patience = 90 * time.Second
+
+// Until repeats try, each for at most 5 s, until it succeeds, patience is over or ctx ends; it returns try's last
+// error.
+func Until(ctx context.Context, patience time.Duration, try func(ctx context.Context) error) error {
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	var last error
+	for {
+		one, stop := context.WithTimeout(ctx, 5*time.Second)
+		err := try(one)
+		stop()
+		if err == nil {
+			return nil
+		}
+		if ctx.Err() == nil || last == nil {
+			last = err
+		}
+		timer := time.NewTimer(50 * time.Millisecond)
+		select {
+		case <-ctx.Done():
+			timer.Stop()
+			return fmt.Errorf("not within %s: %w", patience, last)
+		case <-timer.C:
+		}
+	}
+}
+
+// mustUntil repeats try until it succeeds; the test fails after Patience.
+func mustUntil(t *testing.T, what string, try func(ctx context.Context) error) {
+	t.Helper()
+	if err := Until(t.Context(), Patience, try); err != nil {
+		t.Fatalf("%s: %v", what, err)
+	}
+}
