@@ -35,7 +35,7 @@ func damaged(t *testing.T, tables bool) (c *harness.Cluster, l *workload.Registe
 	l = workload.NewRegisters(t, db, shards, 6)
 	stop := l.Run(1)
 	for i := range shards {
-		fill(t, db, i, damagedFill)
+		workload.Fill(t, db, i, damagedFill)
 	}
 	l.WaitWrites("to fill the cluster")
 	stop()
@@ -209,7 +209,7 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 		leadFrom(t, c, id)
 	}
 	for i := range l.Shards { // an error for a while perhaps, until another replica leads; never a wrong value
-		checkFill(t, l.DBs[0], i, damagedFill)
+		workload.CheckFill(t, l.DBs[0], i, damagedFill)
 	}
 	if c.Nodes[victim].Proc.Running() {
 		if j := verifyOnce(t, c); j.GetState() == admin.JobDone && len(j.GetFindings()) == 0 {
@@ -223,7 +223,7 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 	c.WaitHealthy()
 	c.Verify()
 	for i := range l.Shards {
-		checkFill(t, l.DBs[0], i, damagedFill)
+		workload.CheckFill(t, l.DBs[0], i, damagedFill)
 	}
 	l.Judge(2)
 }
@@ -247,7 +247,7 @@ func TestADamagedLogIsNeverBelieved(t *testing.T) {
 	c.WaitHealthy()
 	c.Verify()
 	for i := range l.Shards {
-		checkFill(t, l.DBs[0], i, damagedFill)
+		workload.CheckFill(t, l.DBs[0], i, damagedFill)
 	}
 	l.Judge(2)
 }

@@ -27,7 +27,7 @@ func TestConnectionsOfClientsLeaveTheStoreItsFiles(t *testing.T) {
 	c.Init(workload.Splits(3))
 	there := c.DB()
 	for shard := range 3 {
-		fill(t, there, shard, 1) // it is connected to all nodes now
+		workload.Fill(t, there, shard, 1) // it is connected to all nodes now
 	}
 
 	refused := 0
@@ -46,7 +46,7 @@ func TestConnectionsOfClientsLeaveTheStoreItsFiles(t *testing.T) {
 		}
 	}
 	for shard := range 3 {
-		fill(t, there, shard, 3*mib)
+		workload.Fill(t, there, shard, 3*mib)
 	}
 	c.Until("a refusal is a finding of health", func(ctx context.Context) error {
 		for _, n := range c.Nodes {

@@ -54,12 +54,6 @@ func newLoad(t *testing.T, db *client.DB) *workload.Registers {
 	return workload.NewRegisters(t, db, shards, roamers)
 }
 
-// quantile of a list that is sorted in place.
-func quantile(d []time.Duration, q float64) time.Duration {
-	slices.Sort(d)
-	return d[min(len(d)-1, int(q*float64(len(d))))]
-}
-
 // newCluster starts three nodes with 64 shards.
 func newCluster(t *testing.T) *harness.Cluster {
 	t.Helper()
@@ -95,7 +89,7 @@ func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, men
 		}
 	}
 	ms := func(d time.Duration) float64 { return float64(d.Microseconds()) / 1000 }
-	r.GapP50MS, r.GapP90MS, r.GapMaxMS = ms(quantile(gaps, 0.5)), ms(quantile(gaps, 0.9)), ms(slices.Max(gaps))
+	r.GapP50MS, r.GapP90MS, r.GapMaxMS = ms(workload.Quantile(gaps, 0.5)), ms(workload.Quantile(gaps, 0.9)), ms(slices.Max(gaps))
 	t.Logf("round %d: node %d with %d leaders; longest write gap of a shard: median %.0f ms, p90 %.0f ms, "+
 		"worst %.0f ms; %d operations, %d acknowledged writes, errors %v",
 		round, victim, leaders, r.GapP50MS, r.GapP90MS, r.GapMaxMS,
@@ -203,7 +197,7 @@ func openResults(t *testing.T, name string) *resultFile {
 	if os.Getenv("SHARDD_E2E") != "long" {
 		return f
 	}
-	f.path = filepath.Join(resultsDir(t, name), name+".json")
+	f.path = filepath.Join(harness.ResultsDir(t, name), name+".json")
 	b, err := os.ReadFile(f.partial())
 	if errors.Is(err, fs.ErrNotExist) {
 		return f

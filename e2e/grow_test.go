@@ -33,7 +33,7 @@ func TestAClusterGrowsFromOneNodeAndOutlivesIt(t *testing.T) {
 	// The index of shards follows the shards' own descriptors with the next reports.
 	c.Until("three voters of every shard", func(context.Context) error {
 		for _, s := range c.Shards() {
-			if n := voters(s); n != 3 || len(s.GetReplicas()) != 3 {
+			if n := harness.Voters(s); n != 3 || len(s.GetReplicas()) != 3 {
 				return fmt.Errorf("s%d has %v", s.GetShardId(), s.GetReplicas())
 			}
 		}
@@ -48,14 +48,4 @@ func TestAClusterGrowsFromOneNodeAndOutlivesIt(t *testing.T) {
 	c.Start(0)
 	c.WaitHealthy()
 	c.Verify()
-}
-
-func voters(s *sharddv1.ShardInfo) int {
-	n := 0
-	for _, r := range s.GetReplicas() {
-		if r.GetRole() == "voter" {
-			n++
-		}
-	}
-	return n
 }

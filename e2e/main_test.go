@@ -4,7 +4,6 @@ package e2e
 
 import (
 	"flag"
-	"fmt"
 	"os"
 	"testing"
 
@@ -15,40 +14,18 @@ import (
 // (about two minutes) or long (see bench/results).
 func TestMain(m *testing.M) {
 	flag.Parse()
-	os.Exit(run(m))
-}
-
-func run(m *testing.M) int {
 	if testing.Short() {
-		return m.Run() // every test skips itself
+		os.Exit(m.Run()) // every test skips itself
 	}
-	dir, err := os.MkdirTemp("", "shardd-e2e-bin-")
-	if err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	defer os.RemoveAll(dir)
-	if _, err := harness.Build(dir); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	if err := os.Setenv(binariesEnv, dir); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		return 1
-	}
-	return m.Run()
+	os.Exit(harness.RunWithBinaries(m))
 }
-
-// binariesEnv hands the folder of the binaries from TestMain to the tests.
-const binariesEnv = "SHARDD_E2E_BIN"
 
 func binaries(t *testing.T) harness.Binaries {
 	t.Helper()
 	if testing.Short() {
 		t.Skip("starts real processes; not with -short")
 	}
-	dir := os.Getenv(binariesEnv)
-	return harness.Binaries{Shardd: dir + "/shardd", Shardctl: dir + "/shardctl"}
+	return harness.Built()
 }
 
 // scale is how many rounds the tests that repeat themselves run.

@@ -61,7 +61,7 @@ func (f *movesFile) open(t *testing.T) {
 	if os.Getenv("SHARDD_E2E") != "long" {
 		return
 	}
-	f.path = filepath.Join(resultsDir(t, "moves"), "moves.json")
+	f.path = filepath.Join(harness.ResultsDir(t, "moves"), "moves.json")
 	b, err := os.ReadFile(f.path + ".partial")
 	if errors.Is(err, fs.ErrNotExist) {
 		return
@@ -110,7 +110,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 	c.Join(4)
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	for i := range shards {
-		fill(t, db, i, 1*mib)
+		workload.Fill(t, db, i, 1*mib)
 	}
 	l := workload.NewRegisters(t, db, shards, roamers)
 	joint := watchJoint(t, c)
@@ -196,8 +196,8 @@ func movesUnderLoad(c *harness.Cluster, l *workload.Registers, round int) movesR
 			r.Errors[class] = d
 		}
 	}
-	r.MedianMS = float64(quantile(took, 0.5).Milliseconds())
-	r.SlowestMS = float64(quantile(took, 1).Milliseconds())
+	r.MedianMS = float64(workload.Quantile(took, 0.5).Milliseconds())
+	r.SlowestMS = float64(workload.Quantile(took, 1).Milliseconds())
 	return r
 }
 

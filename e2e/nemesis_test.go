@@ -150,7 +150,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	}
 	// The stores are checked against the descriptors, so no move or merge may be under way when the nodes stop.
 	n.c.Until("pause the driver", func(ctx context.Context) error {
-		_, err := n.c.Admin.SetBalance(ctx, &setBalance{Pause: []string{"all"}})
+		_, err := n.c.Admin.SetBalance(ctx, &sharddv1.SetBalanceRequest{Pause: []string{"all"}})
 		return err
 	})
 	n.c.WaitSettled(n.flipped...)

@@ -68,7 +68,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 		LeaseMS: float64(leaseLength.Milliseconds()), Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -count 1 -timeout 2h -v -run " + t.Name() + " ./e2e"}
 	path := longResult(t, "pauses", "pauses.json")
-	if path != "" && readResult(t, path, f) {
+	if path != "" && harness.ReadResult(t, path, f) {
 		t.Logf("going on after %d pauses", f.pauses())
 	}
 	if f.pauses() >= pauses {
@@ -87,7 +87,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 		t.Logf("group %d: %+v", group, g)
 		f.Groups = append(f.Groups, g)
 		if path != "" && !t.Failed() {
-			putResult(t, path, f)
+			harness.PutResult(t, path, f)
 		}
 	}
 	if f.leaseReads() == 0 {
@@ -144,7 +144,7 @@ func pauseGroup(c *harness.Cluster, l *workload.Registers, group, pauses int) pa
 		}
 	}
 	g.GapMaxMS = float64(slices.Max(gaps).Microseconds()) / 1000
-	g.GapP50MS = float64(quantile(gaps, 0.5).Microseconds()) / 1000
+	g.GapP50MS = float64(workload.Quantile(gaps, 0.5).Microseconds()) / 1000
 	return g
 }
 
@@ -153,7 +153,7 @@ func leaseReads(t testing.TB, c *harness.Cluster) int {
 	t.Helper()
 	var sum float64
 	for _, n := range c.Nodes {
-		m := scrape(t, n.HTTP)
+		m := harness.Scrape(t, n.HTTP)
 		sum += m["shardd_shard_lease_reads_total"] + m["shardd_shard_lease_index_reads_total"]
 	}
 	return int(sum)

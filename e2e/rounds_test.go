@@ -66,7 +66,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 		Command: "SHARDD_E2E=long go test -count 1 -timeout 4h -v -run " + t.Name() + " ./e2e"}
 	path := longResult(t, "splitmerge", "rounds.json")
 	if path != "" {
-		readResult(t, path, f)
+		harness.ReadResult(t, path, f)
 	}
 	c := harness.New(t, binaries(t), nodes)
 	var links []*harness.Proxy
@@ -80,7 +80,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 	c.InitOn(workload.Splits(shards), 0, 1, 2)
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	for i := range shards {
-		fill(t, db, i, mib/2)
+		workload.Fill(t, db, i, mib/2)
 	}
 	l := workload.NewRegisters(t, db, shards, roamers)
 	for group := len(f.Groups) + 1; f.rounds() < rounds && !t.Failed(); group++ {
@@ -88,13 +88,13 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 		t.Logf("group %d: %+v", group, g)
 		f.Groups = append(f.Groups, g)
 		if path != "" && !t.Failed() {
-			putResult(t, path, f)
+			harness.PutResult(t, path, f)
 		}
 	}
 	c.WaitHealthy()
 	c.Verify()
 	for i := range shards {
-		checkFill(t, db, i, mib/2)
+		workload.CheckFill(t, db, i, mib/2)
 	}
 	c.WaitSettled()
 	c.StopAll()
@@ -109,7 +109,7 @@ func longResult(t *testing.T, dir, name string) string {
 	if scale(0, 0, 1) == 0 {
 		return ""
 	}
-	return filepath.Join(resultsDir(t, dir), name)
+	return filepath.Join(harness.ResultsDir(t, dir), name)
 }
 
 func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Registers, group, rounds int) splitMergeJudged {
@@ -175,10 +175,10 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Reg
 		}
 	}
 	if len(splits) > 0 {
-		g.SplitMS = float64(quantile(splits, 0.5).Microseconds()) / 1000
+		g.SplitMS = float64(workload.Quantile(splits, 0.5).Microseconds()) / 1000
 	}
 	if len(merges) > 0 {
-		g.MergeMS = float64(quantile(merges, 0.5).Microseconds()) / 1000
+		g.MergeMS = float64(workload.Quantile(merges, 0.5).Microseconds()) / 1000
 	}
 	return g
 }

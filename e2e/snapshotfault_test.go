@@ -117,7 +117,7 @@ func (s *snapshotCluster) sent() (sum float64) {
 	s.t.Helper()
 	for _, n := range s.Nodes {
 		if n.Proc.Running() {
-			sum += scrape(s.t, n.HTTP)["shardd_snapshotter_sent_bytes_total"]
+			sum += harness.Scrape(s.t, n.HTTP)["shardd_snapshotter_sent_bytes_total"]
 		}
 	}
 	return sum
@@ -127,7 +127,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 	size, rate := scale(20, 32, 128)*mib, scale(10, 8, 16)
 	c := newSnapshotCluster(t, fmt.Sprintf("%dMiB", rate))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	fill(t, db, 0, size)
+	workload.Fill(t, db, 0, size)
 	l := workload.NewRegisters(t, db, 2, 4)
 	stop := l.Run(1)
 	l.WaitWrites("before the first snapshot")
@@ -168,7 +168,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 		if err != nil {
 			return err
 		}
-		if n := voters(d.GetShard()); n != 3 || len(d.GetShard().GetReplicas()) != 3 {
+		if n := harness.Voters(d.GetShard()); n != 3 || len(d.GetShard().GetReplicas()) != 3 {
 			return fmt.Errorf("replicas %v", d.GetShard().GetReplicas())
 		}
 		return nil
@@ -190,7 +190,7 @@ func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
 
 	phase("source removed in mid-stream")
 	c.Kill(3)
-	fill(t, db, 0, 6*mib) // more than the log keeps
+	workload.Fill(t, db, 0, 6*mib) // more than the log keeps
 	c.Start(3)
 	c.midStream(1)
 	source := c.leader()

@@ -25,7 +25,7 @@ func newTxnMetrics(t *testing.T, c *harness.Cluster) *txnMetrics {
 func (m *txnMetrics) read() {
 	m.t.Helper()
 	for _, n := range m.c.Nodes {
-		m.last[n.Proc] = scrape(m.t, n.HTTP)
+		m.last[n.Proc] = harness.Scrape(m.t, n.HTTP)
 	}
 }
 

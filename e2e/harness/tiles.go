@@ -151,3 +151,14 @@ func (c *Cluster) Quiet(quiet time.Duration, rounds uint64, limit time.Duration)
 	})
 	return last, err
 }
+
+// Voters counts the voters of a shard.
+func Voters(s *sharddv1.ShardInfo) int {
+	n := 0
+	for _, r := range s.GetReplicas() {
+		if r.GetRole() == "voter" {
+			n++
+		}
+	}
+	return n
+}

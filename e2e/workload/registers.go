@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -406,4 +407,10 @@ func (l *Registers) CompareLedger() {
 	if err := l.ledger.Compare(found); err != nil {
 		l.t.Error(err)
 	}
+}
+
+// Quantile returns the q-quantile of d, which it sorts in place.
+func Quantile(d []time.Duration, q float64) time.Duration {
+	slices.Sort(d)
+	return d[min(len(d)-1, int(q*float64(len(d))))]
 }

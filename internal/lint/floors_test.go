@@ -66,6 +66,8 @@ var floors = map[string]int{
 	"cmd/shardctl": 6,
 	"e2e/...":      6,
 
+	"bench/figures": 6, // tests only
+
 	"client/clienttest":   6, // runs nodes
 	"client/examples/...": 6,
 }

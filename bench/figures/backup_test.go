@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"bytes"
@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/config"
@@ -47,12 +48,12 @@ func TestFiguresOfBackups(t *testing.T) {
 	disk := f.diskRate(min(size, 2<<30))
 	t.Logf("disk: %.0f MB/s, written in sequence and synced", disk)
 
-	l := &transferLedger{shards: f.generate("generated")}
-	source := clusterWithBackups(t, 3, f.dir, nil)
+	l := &workload.TransferLedger{Shards: f.generate("generated")}
+	source := harness.StartWithBackups(t, harness.Built(), 3, f.dir, nil)
 	f.restore(source, "generated")
 	source.Do(&sharddv1.JobSpec{Kind: admin.KindScatter, Start: base.UserStart(), End: base.UserEnd()}) // the leaders
 
-	stop := l.start(source, 100*time.Millisecond)
+	stop := l.Start(t, source.DB(), 100*time.Millisecond)
 	idle := func() { time.Sleep(min(max(time.Duration(size>>28), 3), 30) * time.Second) }
 	f.underLoad(source, "warming up", idle)
 	alone := f.underLoad(source, "alone", idle)
@@ -60,9 +61,9 @@ func TestFiguresOfBackups(t *testing.T) {
 	for rate := range strings.SplitSeq(cmp.Or(os.Getenv("SHARDD_BACKUP_RATES"), "64MiB,0"), ",") {
 		f.must(os.RemoveAll(filepath.Join(f.dir, "taken")))
 		during := f.underLoad(source, "during the backup", func() {
-			before = l.counts()
-			moved, took := backupCommand(source, "create", "taken", "--rate", rate)
-			after = l.counts()
+			before = l.Counts()
+			moved, took := source.Backup("create", "taken", "--rate", rate)
+			after = l.Counts()
 			speed := float64(moved.Bytes) / 1e6 / took.Seconds()
 			t.Logf("backup with --rate %s: %d MiB in %.1f s, %.0f MB/s, %.2f of the disk's", rate, moved.Bytes>>20, took.Seconds(), speed, speed/disk)
 		})
@@ -73,10 +74,10 @@ func TestFiguresOfBackups(t *testing.T) {
 	stop()
 	f.discard(source)
 
-	target := clusterWithBackups(t, 3, f.dir, nil)
+	target := harness.StartWithBackups(t, harness.Built(), 3, f.dir, nil)
 	f.restore(target, "taken")
-	l.check(target, "", before, after)
-	t.Logf("the ledger over %d shards equals a moment of the backup", len(l.shards))
+	l.Check(t, target.DB(), "", before, after)
+	t.Logf("the ledger over %d shards equals a moment of the backup", len(l.Shards))
 	found := int64(0)
 	for row, err := range target.DB().All().Scan(t.Context(), client.KeysOnly(), client.Parallel(4)) {
 		if f.must(err); !bytes.Contains(row.Key, []byte("/account")) && !bytes.HasPrefix(row.Key, []byte("transfers/")) {
@@ -97,7 +98,7 @@ func TestFiguresOfBackups(t *testing.T) {
 
 // incremental updates random records between two backups.
 func (f backupFigures) incremental(c *harness.Cluster, changes string) {
-	full, took := backupCommand(c, "create", "again", "--rate", "0")
+	full, took := c.Backup("create", "again", "--rate", "0")
 	f.Logf("backup without load: %d MiB in %.1f s, %.0f MB/s", full.Bytes>>20, took.Seconds(), float64(full.Bytes)/1e6/took.Seconds())
 	p := f.load.Clone()
 	maps.Copy(p, ycsb.Properties{"operationcount": changes, "threadcount": "16", "readproportion": "0", "updateproportion": "1",
@@ -106,7 +107,7 @@ func (f backupFigures) incremental(c *harness.Cluster, changes string) {
 	f.must(err)
 	_, err = ycsb.Run(f.Context(), ycsb.Config{DB: db, Name: "a", Properties: p})
 	f.must(err)
-	moved, took := backupCommand(c, "create", "again", "--rate", "0", "--incremental")
+	moved, took := c.Backup("create", "again", "--rate", "0", "--incremental")
 	f.Logf("incremental backup after %s updates: read %d KiB and wrote %d KiB in %.1f s", changes, moved.ReadBytes>>10, moved.WrittenBytes>>10,
 		took.Seconds())
 }
@@ -192,7 +193,7 @@ func (f backupFigures) generate(url string) (firsts [][]byte) {
 // restore uses a backup up. The clock stops when the command ends: by then all replicas have the rows on disk.
 func (f backupFigures) restore(c *harness.Cluster, url string) {
 	f.Cleanup(func() { f.discard(c) })
-	moved, took := backupCommand(c, "restore", url)
+	moved, took := c.Backup("restore", url)
 	f.Logf("restore of the %s backup: %d MiB in %.1f s, %.0f MB/s", url, moved.Bytes>>20, took.Seconds(), float64(moved.Bytes)/1e6/took.Seconds())
 	f.must(os.RemoveAll(filepath.Join(f.dir, url)))
 	c.WaitHealthy()

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -46,11 +46,11 @@ func TestFiguresOfGrowthFromOneNodeToFive(t *testing.T) {
 		g.SplitMiB, g.LoadedMiB = 16, 1536
 		quiet, rounds, limit = 3*time.Minute, 100, 40*time.Minute
 	}
-	if readResult(t, path, g) {
+	if harness.ReadResult(t, path, g) {
 		t.Logf("%s is there: not measured again: %+v", path, g)
 		return
 	}
-	c := harness.New(t, binaries(t), g.Nodes)
+	c := harness.New(t, harness.Built(), g.Nodes)
 	for _, n := range c.Nodes {
 		n.Balance = true
 		n.Args = append(n.Args, "--split-size", fmt.Sprintf("%dMiB", g.SplitMiB), "--memtable", "16MiB", "--cache", "64MiB",
@@ -83,8 +83,8 @@ func TestFiguresOfGrowthFromOneNodeToFive(t *testing.T) {
 	})
 	for _, s := range c.Shards() {
 		g.Shards++
-		if voters(s) != 3 {
-			t.Errorf("s%d has %d voters", s.GetShardId(), voters(s))
+		if harness.Voters(s) != 3 {
+			t.Errorf("s%d has %d voters", s.GetShardId(), harness.Voters(s))
 		}
 	}
 	if g.Shards < g.LoadedMiB/g.SplitMiB/2 {
@@ -99,7 +99,7 @@ func TestFiguresOfGrowthFromOneNodeToFive(t *testing.T) {
 	c.Verify()
 	t.Logf("%+v", g)
 	if !t.Failed() {
-		putResult(t, path, g)
+		harness.PutResult(t, path, g)
 	}
 }
 

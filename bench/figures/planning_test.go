@@ -1,4 +1,4 @@
-package sim_test
+package figures
 
 import (
 	"encoding/json"
@@ -55,7 +55,7 @@ type planningFigures struct {
 	Runs    []planning   `json:"runs"`
 }
 
-const planningCommand = "SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run TestFiguresOfPlanning ./placement/sim"
+const planningCommand = "SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run TestFiguresOfPlanning ./bench/figures"
 
 // TestFiguresOfPlanning measures what planning costs. The cost must follow the number of changes, not the number of
 // shards. With SHARDD_E2E=figures it also plans for a million shards, and writes bench/results/sim/planning.json. The
@@ -67,7 +67,7 @@ func TestFiguresOfPlanning(t *testing.T) {
 		sizes, repeats = [][2]int{{1000, 100_000}, {1000, 300_000}, {1000, 1_000_000}}, 5
 	}
 	f := planningFigures{Command: planningCommand, Machine: ycsb.DescribeMachine()}
-	path := filepath.Join("..", "..", "bench", "results", "sim", "planning.json")
+	path := filepath.Join("..", "results", "sim", "planning.json")
 	if full {
 		if text, err := os.ReadFile(path); err == nil {
 			var old planningFigures

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -22,7 +22,7 @@ func sixteenShards(t *testing.T) *harness.Cluster {
 	if os.Getenv("SHARDD_E2E") != "figures" {
 		t.Skip("measures; runs with SHARDD_E2E=figures")
 	}
-	c := harness.New(t, binaries(t), 3)
+	c := harness.New(t, harness.Built(), 3)
 	for _, n := range c.Nodes {
 		n.Args = append(n.Args, "--pprof")
 	}
@@ -89,7 +89,7 @@ func TestFiguresOfExpiry(t *testing.T) {
 	all := c.DB().All()
 	sum := func(metric string) (n float64) {
 		for _, node := range c.Nodes {
-			n += scrape(t, node.HTTP)[metric]
+			n += harness.Scrape(t, node.HTTP)[metric]
 		}
 		return n
 	}

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -43,7 +43,7 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	path := filepath.Join(dir, "zoneloss.json")
 	z := &zoneLoss{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Nodes: 6, Shards: shards,
 		Clients: shards + roamers}
-	if readResult(t, path, z) {
+	if harness.ReadResult(t, path, z) {
 		t.Logf("%s is there: not measured again: %+v", path, z)
 		return
 	}
@@ -51,7 +51,7 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	if full {
 		fillEach = 8 * mib
 	}
-	c := harness.New(t, binaries(t), 8)
+	c := harness.New(t, harness.Built(), 8)
 	zone := []string{"a", "a", "b", "b", "c", "c", "a", "a"}
 	for i, n := range c.Nodes {
 		n.Balance = true
@@ -67,7 +67,7 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	}
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	for i := range shards {
-		fill(t, db, i, fillEach)
+		workload.Fill(t, db, i, fillEach)
 	}
 	if _, err := c.Quiet(5*time.Second, 5, 4*harness.Patience); err != nil {
 		t.Fatalf("spread over six nodes: %v", err)
@@ -81,8 +81,8 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	c.Kill(1)
 	l.WaitWrites("after zone a was lost")
 	gaps := l.Gaps()
-	z.GapMedianMS = float64(quantile(gaps, 0.5).Microseconds()) / 1000
-	z.GapWorstMS = float64(quantile(gaps, 1).Microseconds()) / 1000
+	z.GapMedianMS = float64(workload.Quantile(gaps, 0.5).Microseconds()) / 1000
+	z.GapWorstMS = float64(workload.Quantile(gaps, 1).Microseconds()) / 1000
 	began := time.Now()
 	c.Join(6)
 	c.Join(7)
@@ -131,7 +131,7 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	c.Verify()
 	t.Logf("%+v", z)
 	if !t.Failed() {
-		putResult(t, path, z)
+		harness.PutResult(t, path, z)
 	}
 }
 

@@ -1,11 +1,10 @@
-package e2e
+package figures
 
 import (
 	"bytes"
 	"context"
 	"fmt"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -15,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -64,7 +64,7 @@ func TestFiguresOfForegroundBesideSnapshots(t *testing.T) {
 		pairs, length, warm = 5, 20*time.Second, 10*time.Second
 	}
 	path := filepath.Join(dir, "foreground.json")
-	if want := *f; readResult(t, path, f) && (f.Machine != want.Machine || f.Limit != want.Limit ||
+	if want := *f; harness.ReadResult(t, path, f) && (f.Machine != want.Machine || f.Limit != want.Limit ||
 		f.ShardMiB != want.ShardMiB || f.Records != want.Records || f.Target != want.Target) {
 		t.Fatalf("%s was measured with other settings or on another machine: remove it to measure anew", path)
 	}
@@ -82,7 +82,7 @@ func TestFiguresOfForegroundBesideSnapshots(t *testing.T) {
 				f.Windows = append(f.Windows, w)
 				f.sum()
 				if !t.Failed() {
-					putResult(t, path, f)
+					harness.PutResult(t, path, f)
 				}
 			}
 		}
@@ -102,7 +102,7 @@ type foregroundRun struct {
 
 func newForegroundRun(t *testing.T, f *foreground) *foregroundRun {
 	t.Helper()
-	c := harness.New(t, binaries(t), 4)
+	c := harness.New(t, harness.Built(), 4)
 	for i := range 3 {
 		c.Start(i)
 	}
@@ -115,7 +115,7 @@ func newForegroundRun(t *testing.T, f *foreground) *foregroundRun {
 		}
 	}
 	began := time.Now()
-	fill(t, s.db, 0, f.ShardMiB*mib)
+	workload.Fill(t, s.db, 0, f.ShardMiB*mib)
 	t.Logf("filled s%d with %d MiB in %s", s.big, f.ShardMiB, time.Since(began).Round(time.Second))
 	db, err := ycsb.NewClient(s.db, s.properties("closed"))
 	if err == nil {
@@ -227,10 +227,10 @@ func (s *foregroundRun) job(kind string, begin func(context.Context) (uint64, er
 func (s *foregroundRun) streamed() (bytes, installed float64) {
 	s.t.Helper()
 	for _, n := range s.c.Nodes[:3] {
-		bytes += scrape(s.t, n.HTTP)["shardd_snapshotter_sent_bytes_total"]
+		bytes += harness.Scrape(s.t, n.HTTP)["shardd_snapshotter_sent_bytes_total"]
 	}
 	name := `shardd_snapshotter_ended_total{result="received",side="receive"}`
-	return bytes, scrape(s.t, s.c.Nodes[3].HTTP)[name]
+	return bytes, harness.Scrape(s.t, s.c.Nodes[3].HTTP)[name]
 }
 
 func (f *foreground) done(load string) (n int) {
@@ -251,15 +251,6 @@ func (f *foreground) median(load string, stream bool, get func(w window) float64
 		}
 	}
 	return median(all)
-}
-
-// median is 0 for no figures.
-func median(all []float64) float64 {
-	if len(all) == 0 {
-		return 0
-	}
-	slices.Sort(all)
-	return (all[len(all)/2] + all[(len(all)-1)/2]) / 2
 }
 
 func (f *foreground) sum() {

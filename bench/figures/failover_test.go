@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -84,14 +84,14 @@ func TestFiguresOfFailover(t *testing.T) {
 	if full {
 		f.Times, transfers, restarts = 50, 100, 4
 	}
-	if readResult(t, path, f) {
+	if harness.ReadResult(t, path, f) {
 		t.Logf("going on after %d kills", len(f.Kills))
 	}
 	if f.Restart.Count > 0 {
 		t.Logf("%s is there: not measured again", path)
 		return
 	}
-	c := harness.New(t, binaries(t), nodes)
+	c := harness.New(t, harness.Built(), nodes)
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	c.WaitHealthy()
@@ -112,7 +112,7 @@ func TestFiguresOfFailover(t *testing.T) {
 		clear(w.errors)
 		w.mu.Unlock()
 		if !t.Failed() {
-			putResult(t, path, f)
+			harness.PutResult(t, path, f)
 		}
 	}
 

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -7,15 +7,12 @@ import (
 	"testing"
 	"time"
 
-	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 )
-
-type setBalance = sharddv1.SetBalanceRequest
 
 // controlPlane is what clients see while the meta shard has no quorum.
 type controlPlane struct {
@@ -55,11 +52,11 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 		down = time.Minute
 	}
 	f.DownSec = down.Seconds()
-	if readResult(t, path, f) {
+	if harness.ReadResult(t, path, f) {
 		t.Logf("%s is there: not measured again: %+v", path, f)
 		return
 	}
-	c := harness.New(t, binaries(t), 6)
+	c := harness.New(t, harness.Built(), 6)
 	for i, n := range c.Nodes {
 		pool := "meta"
 		if i >= 3 {
@@ -114,7 +111,7 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 		l.WaitWrites("without a control plane")
 		after := l.Counts()
 		r := downRound{Fresh: fresh, Acked: after.Acked - before.Acked, Errors: map[string]int{},
-			GapMS: float64(quantile(l.Gaps(), 1).Microseconds()) / 1000}
+			GapMS: float64(workload.Quantile(l.Gaps(), 1).Microseconds()) / 1000}
 		for class, n := range after.Errors {
 			if d := n - before.Errors[class]; d > 0 {
 				r.Errors[class] = d
@@ -131,7 +128,7 @@ func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
 	}
 	c.WaitTiles()
 	if !t.Failed() {
-		putResult(t, path, f)
+		harness.PutResult(t, path, f)
 	}
 }
 

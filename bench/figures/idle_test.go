@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -90,7 +90,7 @@ func TestFiguresOfIdleShards(t *testing.T) {
 	if full {
 		f.Shards, s.watch, s.after, s.rest = 10_000, time.Minute, 15*time.Second, 135*time.Second
 	}
-	readResult(t, s.path, f)
+	harness.ReadResult(t, s.path, f)
 	s.f = f
 	if f.Base == nil {
 		s.make(1)
@@ -135,7 +135,7 @@ func (s *idleRun) key(i int) []byte { return fmt.Appendf(nil, "%06d", i) }
 // make starts three nodes with so many shards and waits until all sleep; it returns the seconds until they had leaders.
 func (s *idleRun) make(shards int) float64 {
 	s.t.Helper()
-	s.c, s.shards = harness.New(s.t, binaries(s.t), 3), shards
+	s.c, s.shards = harness.New(s.t, harness.Built(), 3), shards
 	for _, n := range s.c.Nodes {
 		n.Balance, n.Args = true, append(n.Args, "--pprof", "--merge-size=-1")
 	}
@@ -162,7 +162,7 @@ func (s *idleRun) save(what string, v any) {
 	s.t.Helper()
 	s.t.Logf("%s: %+v", what, v)
 	if !s.t.Failed() {
-		putResult(s.t, s.path, s.f)
+		harness.PutResult(s.t, s.path, s.f)
 	}
 }
 
@@ -252,7 +252,7 @@ func (s *idleRun) sum() (sum nodeSums) {
 			continue
 		}
 		sum.nodes++
-		for name, v := range scrape(s.t, n.HTTP) {
+		for name, v := range harness.Scrape(s.t, n.HTTP) {
 			name, _, _ = strings.Cut(name, "{")
 			switch name {
 			case "process_cpu_seconds_total":
@@ -400,7 +400,7 @@ func (s *idleRun) lose() *lostNode {
 	}
 	s.untilAsleep()
 	before := s.sum()
-	dead := scrape(s.t, s.c.Nodes[victim].HTTP)
+	dead := harness.Scrape(s.t, s.c.Nodes[victim].HTTP)
 	before.cpu -= dead["process_cpu_seconds_total"]
 	before.runOut -= dead["shardd_shard_run_outs_total"]
 	began := time.Now()

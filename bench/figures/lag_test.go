@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -67,11 +67,11 @@ func TestFiguresOfFollowersThatLag(t *testing.T) {
 	path := filepath.Join(dir, "lag.json")
 	out := lag{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), LinkBitsPerSecond: 256_000, EntryCacheMiB: 16,
 		InFlightMiB: 8, QueueMiB: 64}
-	if readResult(t, path, &out) {
+	if harness.ReadResult(t, path, &out) {
 		putText(t, filepath.Join(dir, "lag.md"), out.table())
 		return
 	}
-	c := harness.New(t, binaries(t), 3)
+	c := harness.New(t, harness.Built(), 3)
 	for _, n := range c.Nodes {
 		n.Args = append(n.Args, "--pprof", "--log-floor", "1MiB", "--log-shard-cap", "4MiB", "--entry-cache", "16MiB",
 			"--memtable", "8MiB", "--cache", "8MiB")
@@ -80,12 +80,12 @@ func TestFiguresOfFollowersThatLag(t *testing.T) {
 	c.StartAll()
 	c.InitOn(workload.Splits(1), 0, 1, 2)
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	fill(t, db, 0, 12*mib)
+	workload.Fill(t, db, 0, 12*mib)
 	caughtUp(t, c)
 
 	gap := func(bytes int) catchUp {
 		c.Kill(2)
-		fill(t, db, 0, bytes)
+		workload.Fill(t, db, 0, bytes)
 		log, snapshots := bytesSent(t, c)
 		c.Start(2)
 		caughtUp(t, c)
@@ -143,27 +143,8 @@ func TestFiguresOfFollowersThatLag(t *testing.T) {
 	if t.Failed() {
 		return
 	}
-	putResult(t, path, out)
+	harness.PutResult(t, path, out)
 	putText(t, filepath.Join(dir, "lag.md"), out.table())
-}
-
-// peakHeap is the most live heap that a node had until ctx ended, in bytes.
-func peakHeap(ctx context.Context, t *testing.T, n *harness.Node) (most float64) {
-	tick := time.NewTicker(2 * time.Second)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return most
-		case <-tick.C:
-			heap, err := heapAlloc(ctx, n.HTTP)
-			if err != nil && ctx.Err() == nil {
-				t.Error(err)
-				return most
-			}
-			most = max(most, float64(heap))
-		}
-	}
 }
 
 // overwrite writes 1 KiB values from 16 clients until ctx ends, and returns the bytes that were acknowledged.
@@ -222,16 +203,9 @@ func caughtUp(t *testing.T, c *harness.Cluster) {
 func bytesSent(t *testing.T, c *harness.Cluster) (log, snapshots float64) {
 	t.Helper()
 	for _, n := range c.Nodes[:2] {
-		m := scrape(t, n.HTTP)
+		m := harness.Scrape(t, n.HTTP)
 		log += m[`shardd_transport_sent_bytes_total{lane="bulk"}`]
 		snapshots += m["shardd_snapshotter_sent_bytes_total"]
 	}
 	return log, snapshots
-}
-
-// memory is a node's live heap after a collection and its resident memory, in bytes.
-func memory(t *testing.T, n *harness.Node) (heap, rss float64) {
-	t.Helper()
-	heap = float64(liveHeap(t, n.HTTP))
-	return heap, scrape(t, n.HTTP)["process_resident_memory_bytes"]
 }

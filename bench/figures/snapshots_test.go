@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -32,7 +33,7 @@ func TestFiguresOfSnapshots(t *testing.T) {
 }
 
 func measureSnapshots(t *testing.T, shards int, length time.Duration) (heldP99 time.Duration) {
-	c := harness.New(t, binaries(t), 3)
+	c := harness.New(t, harness.Built(), 3)
 	c.StartAll()
 	var splits [][]byte
 	for i := 1; i < shards; i++ {
@@ -99,8 +100,8 @@ func measureSnapshots(t *testing.T, shards int, length time.Duration) (heldP99 t
 	})
 	t.Logf("%d snapshots in %d holds; survey includes the wait for the shards' rest", len(times["writes held"]), tries)
 	for _, what := range []string{"writes held", "survey", "hold", "pin", "release", "publish", "puts, alone", "puts, with snapshots"} {
-		ms := func(q float64) float64 { return quantile(times[what], q).Seconds() * 1000 }
+		ms := func(q float64) float64 { return workload.Quantile(times[what], q).Seconds() * 1000 }
 		t.Logf("%-20s  p50 %7.1f  p90 %7.1f  p99 %7.1f  max %7.1f ms", what, ms(0.5), ms(0.9), ms(0.99), ms(1))
 	}
-	return quantile(times["writes held"], 0.99)
+	return workload.Quantile(times["writes held"], 0.99)
 }

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
@@ -107,15 +108,15 @@ func TestFiguresOfSplitAndMergeStalls(t *testing.T) {
 	if full {
 		s.Times = 50
 	}
-	if readResult(t, path, s) {
+	if harness.ReadResult(t, path, s) {
 		t.Logf("%s is there: not measured again: %+v", path, s)
 		return
 	}
-	c := harness.New(t, binaries(t), 3)
+	c := harness.New(t, harness.Built(), 3)
 	c.StartAll()
 	c.Init(workload.Splits(2))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	fill(t, db, 0, 4*mib)
+	workload.Fill(t, db, 0, 4*mib)
 	var keys [][]byte
 	for i := range s.Writers {
 		keys = append(keys, fmt.Appendf(nil, "00/w/%d", i))
@@ -153,7 +154,9 @@ func TestFiguresOfSplitAndMergeStalls(t *testing.T) {
 		c.WaitTiles()
 	}
 	stop()
-	ms := func(d []time.Duration, q float64) float64 { return float64(quantile(d, q).Microseconds()) / 1000 }
+	ms := func(d []time.Duration, q float64) float64 {
+		return float64(workload.Quantile(d, q).Microseconds()) / 1000
+	}
 	s.IdleP50MS, s.IdleP99MS, s.IdleMaxMS = ms(idle, 0.5), ms(idle, 0.99), ms(idle, 1)
 	s.SplitP50MS, s.SplitP99MS, s.SplitMaxMS = ms(split, 0.5), ms(split, 0.99), ms(split, 1)
 	s.MergeP50MS, s.MergeP99MS, s.MergeMaxMS = ms(merge, 0.5), ms(merge, 0.99), ms(merge, 1)
@@ -163,7 +166,7 @@ func TestFiguresOfSplitAndMergeStalls(t *testing.T) {
 		t.Errorf("writes failed: %v", w.errors)
 	}
 	if !t.Failed() {
-		putResult(t, path, s)
+		harness.PutResult(t, path, s)
 	}
 }
 
@@ -196,18 +199,18 @@ func TestFiguresOfAHotRange(t *testing.T) {
 	if full {
 		h.Records, h.Clients, length, requests, parts = 100_000, 128, 20*time.Second, "2000", 3
 	}
-	if readResult(t, path, h) {
+	if harness.ReadResult(t, path, h) {
 		t.Logf("%s is there: not measured again: %+v", path, h)
 		return
 	}
-	c := harness.New(t, binaries(t), 3)
+	c := harness.New(t, harness.Built(), 3)
 	for _, n := range c.Nodes {
 		n.Balance = true
 		n.Args = append(n.Args, "--split-load-requests", requests)
 	}
 	c.StartAll()
 	c.Init(nil)
-	if _, err := c.Admin.SetBalance(t.Context(), &setBalance{Pause: []string{"all"}}); err != nil {
+	if _, err := c.Admin.SetBalance(t.Context(), &sharddv1.SetBalanceRequest{Pause: []string{"all"}}); err != nil {
 		t.Fatal(err)
 	}
 	db := c.DB(client.WithTimeout(30 * time.Second))
@@ -230,7 +233,7 @@ func TestFiguresOfAHotRange(t *testing.T) {
 		return r.Total.OpsPerSec, r.Total.Latency.P99
 	}
 	h.Before, h.BeforeP99 = measure(length)
-	if _, err := c.Admin.SetBalance(t.Context(), &setBalance{Resume: []string{"all"}}); err != nil {
+	if _, err := c.Admin.SetBalance(t.Context(), &sharddv1.SetBalanceRequest{Resume: []string{"all"}}); err != nil {
 		t.Fatal(err)
 	}
 	began := time.Now()
@@ -259,6 +262,6 @@ func TestFiguresOfAHotRange(t *testing.T) {
 	checkYCSB(t, db, h.Records)
 	t.Logf("%+v", h)
 	if !t.Failed() {
-		putResult(t, path, h)
+		harness.PutResult(t, path, h)
 	}
 }

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -57,7 +57,7 @@ func TestFiguresOfRestart(t *testing.T) {
 		for _, mb := range sizes {
 			path := filepath.Join(dir, fmt.Sprintf("r%d-m%d.json", n, mb))
 			cell := restartCell{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), Replicas: n, MiB: mb}
-			if !readResult(t, path, &cell) {
+			if !harness.ReadResult(t, path, &cell) {
 				if s == nil {
 					s = newRestartStore(t, n)
 				}
@@ -68,7 +68,7 @@ func TestFiguresOfRestart(t *testing.T) {
 					t.Logf("%d replicas, %d MiB: %+v", n, mb, r)
 					cell.Starts = append(cell.Starts, r)
 				}
-				putResult(t, path, cell)
+				harness.PutResult(t, path, cell)
 			}
 			cells = append(cells, cell)
 		}
@@ -77,7 +77,7 @@ func TestFiguresOfRestart(t *testing.T) {
 		}
 	}
 	fit := fitRestart(cells)
-	putResult(t, filepath.Join(dir, "slopes.json"), fit)
+	harness.PutResult(t, filepath.Join(dir, "slopes.json"), fit)
 	putText(t, filepath.Join(dir, "table.md"), restartTable(cells, fit))
 }
 
@@ -90,7 +90,7 @@ type restartStore struct {
 
 func newRestartStore(t *testing.T, shards int) *restartStore {
 	t.Helper()
-	s := &restartStore{t: t, c: harness.New(t, binaries(t), 1), shards: shards}
+	s := &restartStore{t: t, c: harness.New(t, harness.Built(), 1), shards: shards}
 	var splits [][]byte
 	for i := 1; i < shards; i++ {
 		splits = append(splits, s.key(i))
@@ -213,7 +213,7 @@ func (s *restartStore) restart() (r restartTimes) {
 		r.AllReads = since()
 	})
 	both.Wait()
-	use := scrape(s.t, n.HTTP)
+	use := harness.Scrape(s.t, n.HTTP)
 	r.RSS, r.CPU = use["process_resident_memory_bytes"]/mib, use["process_cpu_seconds_total"]
 	s.c.Kill(0)
 	if s.t.Failed() {

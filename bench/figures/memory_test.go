@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"context"
@@ -43,7 +43,7 @@ func TestFiguresOfLittleMemory(t *testing.T) {
 		f.Records, limits, repeats, length = 200_000, []int64{0, 512, 256}, 3, 20*time.Second
 	}
 	path := filepath.Join(dir, "memory.json")
-	readResult(t, path, f)
+	harness.ReadResult(t, path, f)
 	for len(f.Cells) < repeats*len(limits) {
 		cell, ok := f.measure(t, limits[len(f.Cells)%len(limits)], length)
 		if !ok {
@@ -54,7 +54,7 @@ func TestFiguresOfLittleMemory(t *testing.T) {
 			t.Errorf("nodes with %d MiB were killed %d times and did %.0f operations a second", cell.LimitMiB, cell.Killed, cell.OpsPerSec)
 		}
 		f.Cells = append(f.Cells, cell)
-		putResult(t, path, f)
+		harness.PutResult(t, path, f)
 	}
 	putText(t, filepath.Join(dir, "memory.md"), f.table(limits))
 }
@@ -62,7 +62,7 @@ func TestFiguresOfLittleMemory(t *testing.T) {
 func (f *memoryFigures) measure(t *testing.T, mib int64, length time.Duration) (cell memoryCell, ok bool) {
 	cell.LimitMiB = mib
 	t.Run(fmt.Sprintf("%dMiB", mib), func(t *testing.T) {
-		c := harness.New(t, binaries(t), 3)
+		c := harness.New(t, harness.Built(), 3)
 		var groups []*harness.MemoryGroup
 		for i := range c.Nodes {
 			groups = append(groups, c.LimitMemory(i, mib<<20))

@@ -1,4 +1,4 @@
-package e2e
+package figures
 
 import (
 	"cmp"
@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 const (
@@ -38,7 +39,7 @@ func watchedCluster(t *testing.T) *harness.Cluster {
 	if os.Getenv("SHARDD_E2E") != "figures" {
 		t.Skip("measures; runs with SHARDD_E2E=figures")
 	}
-	c := harness.New(t, binaries(t), 3)
+	c := harness.New(t, harness.Built(), 3)
 	for _, n := range c.Nodes {
 		n.Args = append(n.Args, "--pprof")
 	}
@@ -132,8 +133,8 @@ func measureWatches(t *testing.T, watchers int, copies int64) {
 		})
 	}
 	for _, n := range c.Nodes {
-		if dir := os.Getenv("SHARDD_WATCH_PROFILES"); dir != "" && scrape(t, n.HTTP)["shardd_watch_open"] > 0 {
-			profile := get(t, fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", n.HTTP, max(seconds/4, 1)))
+		if dir := os.Getenv("SHARDD_WATCH_PROFILES"); dir != "" && harness.Scrape(t, n.HTTP)["shardd_watch_open"] > 0 {
+			profile := harness.Get(t, fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%d", n.HTTP, max(seconds/4, 1)))
 			if err := os.WriteFile(filepath.Join(dir, filepath.Base(t.Name())+".pprof"), []byte(profile), 0o600); err != nil {
 				t.Error(err)
 			}
@@ -143,7 +144,7 @@ func measureWatches(t *testing.T, watchers int, copies int64) {
 	t.Logf("%.0f changes written a second, of %d offered", float64(written.Load())/time.Since(began).Seconds(), rate)
 	if await("all changes are delivered", &delivered, written.Load()*copies); watchers > 0 && !t.Failed() {
 		t.Logf("%.0f events delivered a second; delay p50 %s, p99 %s", float64(delivered.Load())/time.Since(began).Seconds(),
-			quantile(delays, 0.5).Round(time.Millisecond), quantile(delays, 0.99).Round(time.Millisecond))
+			workload.Quantile(delays, 0.5).Round(time.Millisecond), workload.Quantile(delays, 0.99).Round(time.Millisecond))
 	}
 }
 

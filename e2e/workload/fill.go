@@ -1,4 +1,4 @@
-package e2e
+package workload
 
 import (
 	"bytes"
@@ -9,21 +9,19 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/client"
-	"github.com/shardd/shardd/e2e/harness"
-	"github.com/shardd/shardd/e2e/workload"
 )
 
 const fillValue = 16 << 10 // bytes
 
-// filler is the key and the incompressible value at a place of a shard of splitsOf.
+// filler is the key and the incompressible value at a place of a shard of Splits.
 func filler(shard, i int) (key, value []byte) {
 	value = make([]byte, fillValue)
 	_, _ = rand.NewChaCha8([32]byte{byte(shard), byte(i), byte(i >> 8)}).Read(value) // never fails
 	return fmt.Appendf(nil, "%02d/fill/%06d", shard, i), value
 }
 
-// fill writes about so many bytes into a shard of splitsOf, under keys that no load uses.
-func fill(t *testing.T, db *client.DB, shard, bytes int) {
+// Fill writes about so many bytes into a shard of Splits, under keys that no load uses.
+func Fill(t *testing.T, db *client.DB, shard, bytes int) {
 	t.Helper()
 	eachFiller(t, bytes, func(ctx context.Context, i int) error {
 		key, value := filler(shard, i)
@@ -32,8 +30,8 @@ func fill(t *testing.T, db *client.DB, shard, bytes int) {
 	})
 }
 
-// checkFill reads back what fill wrote, every byte of it.
-func checkFill(t *testing.T, db *client.DB, shard, size int) {
+// CheckFill reads back what Fill wrote, every byte of it.
+func CheckFill(t *testing.T, db *client.DB, shard, size int) {
 	t.Helper()
 	eachFiller(t, size, func(ctx context.Context, i int) error {
 		key, want := filler(shard, i)
@@ -53,7 +51,7 @@ func eachFiller(t *testing.T, bytes int, do func(ctx context.Context, i int) err
 	for c := range clients {
 		wg.Go(func() {
 			for i := c; i*fillValue < bytes && !t.Failed(); i += clients {
-				if err := workload.Until(t.Context(), harness.Patience, func(ctx context.Context) error {
+				if err := Until(t.Context(), Patience, func(ctx context.Context) error {
 					return do(ctx, i)
 				}); err != nil {
 					t.Errorf("filler %d: %v", i, err)

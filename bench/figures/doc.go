@@ -1,0 +1,10 @@
+// Package figures has the measurements behind docs/performance.md that need a cluster of real processes or the placement
+// simulator. Each is a test named TestFigures*, which also checks that the cluster gave correct results.
+//
+// SHARDD_E2E chooses the size:
+//
+//	figures  full size, one measurement at a time; results go to bench/results
+//	short    a smoke run at the smallest size, in parallel; it checks no speed and writes only to temporary folders
+//
+// Without SHARDD_E2E, all tests skip.
+package figures

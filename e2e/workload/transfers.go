@@ -1,0 +1,113 @@
+package workload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/client"
+)
+
+// TransferLedger has tellers that each keep an account in every shard, and count their transfers in the same batch. A teller's
+// count determines all its balances.
+type TransferLedger struct {
+	Shards [][]byte // a prefix in each
+	acked  [4]atomic.Int64
+}
+
+func (l *TransferLedger) key(teller, account int) []byte {
+	return fmt.Appendf(nil, "%s/account%d", l.Shards[account], teller)
+}
+
+func (l *TransferLedger) countKey(teller int) []byte { return fmt.Appendf(nil, "transfers/%d", teller) }
+
+// book applies a teller's nth transfer to its balances.
+func (l *TransferLedger) book(balances []int64, teller int, n int64) (from, to int) {
+	order := rand.New(rand.NewPCG(uint64(teller), uint64(n))).Perm(len(balances))
+	balances[order[0]] -= n
+	balances[order[1]] += n
+	return order[0], order[1]
+}
+
+// Start runs the tellers, which pause after each attempt. It returns once each has made some transfers.
+func (l *TransferLedger) Start(t *testing.T, db *client.DB, pause time.Duration) (stop func()) {
+	t.Helper()
+	all := db.All()
+	ctx, cancel := context.WithCancel(t.Context())
+	var wg sync.WaitGroup
+	for teller := range l.acked {
+		wg.Go(func() {
+			balances := make([]int64, len(l.Shards))
+			for n := int64(1); ; n++ {
+				from, to := l.book(balances, teller, n)
+				b := client.NewBatch()
+				if n == 1 {
+					b.IfAbsent(l.countKey(teller))
+				} else {
+					b.IfValue(l.countKey(teller), fmt.Append(nil, n-1))
+				}
+				b.Put(l.countKey(teller), fmt.Append(nil, n)).
+					Put(l.key(teller, from), fmt.Append(nil, balances[from])).Put(l.key(teller, to), fmt.Append(nil, balances[to]))
+				for done := false; !done; time.Sleep(pause) {
+					_, err := all.Batch(ctx, b)
+					if ctx.Err() != nil {
+						return
+					}
+					done = err == nil || errors.Is(err, client.ErrConflict) // with an earlier try
+				}
+				l.acked[teller].Store(n)
+			}
+		})
+	}
+	stop = func() { cancel(); wg.Wait() }
+	t.Cleanup(stop)
+	mustUntil(t, "all tellers work", func(context.Context) error {
+		if counts := l.Counts(); slices.Min(counts) < 10 {
+			return fmt.Errorf("transfers: %v", counts)
+		}
+		return nil
+	})
+	return stop
+}
+
+// Counts returns the acknowledged transfers of each teller.
+func (l *TransferLedger) Counts() (counts []int64) {
+	for i := range l.acked {
+		counts = append(counts, l.acked[i].Load())
+	}
+	return counts
+}
+
+// Check fails the test unless the ledger under a prefix is a consistent snapshot from between two results of Counts.
+func (l *TransferLedger) Check(t *testing.T, db *client.DB, prefix string, before, after []int64) {
+	t.Helper()
+	all := db.All()
+	for teller := range l.acked {
+		keys := [][]byte{append([]byte(prefix), l.countKey(teller)...)}
+		for account := range l.Shards {
+			keys = append(keys, append([]byte(prefix), l.key(teller, account)...))
+		}
+		got := make([]int64, len(keys))
+		mustUntil(t, "the ledger is read", func(ctx context.Context) error {
+			values, err := all.MultiGet(ctx, keys)
+			for i, v := range values {
+				got[i], _ = strconv.ParseInt(string(v.Bytes), 10, 64) // an account without a row has nothing
+			}
+			return err
+		})
+		want := make([]int64, len(l.Shards))
+		for n := range got[0] {
+			l.book(want, teller, n+1)
+		}
+		if got[0] < before[teller] || got[0] > after[teller]+1 || !slices.Equal(got[1:], want) {
+			t.Fatalf("teller %d has %v after %d transfers, want %v after %d to %d", teller, got[1:], got[0], want, before[teller], after[teller]+1)
+		}
+	}
+}
