@@ -58,6 +58,9 @@ const (
 	maxGaps = 256 // with bounds of at most 4 KiB each
 	// gapWait bounds how long a scan waits for writers that have not seen its watch. Past it nothing is learned.
 	gapWait = time.Millisecond
+	// gapSpins bounds the same wait by the number of yields, because the virtual time of tests does not pass during a spin.
+	// On a real clock gapWait ends first.
+	gapSpins = 1 << 15
 )
 
 // begin lets a writer in: what it puts cuts the gaps. end is called with the result once the write is visible, never if it
@@ -167,8 +170,8 @@ func (g *gaps) watch(lo []byte) *gapWatch {
 	g.any.Store(true)
 	g.turn.Store(t + 1)
 	g.mu.Unlock()
-	for start := time.Now(); g.writers[t&1].Load() != 0; runtime.Gosched() {
-		if time.Since(start) > gapWait {
+	for start, spins := time.Now(), 0; g.writers[t&1].Load() != 0; runtime.Gosched() {
+		if spins++; spins > gapSpins || time.Since(start) > gapWait {
 			g.learn(w, nil)
 			g.missed.Add(1)
 			return nil

@@ -24,12 +24,14 @@ type Config struct {
 	Listen string
 	// Listener is served in place of Listen, for tests. The node closes it. Nil: the node listens itself.
 	Listener net.Listener
-	// Dial makes the gRPC connections to other nodes, for tests. The TLS mode accept does not use it. Nil: TCP.
+	// Dial makes the connections to other nodes, for tests. The TLS mode accept does not use it. Nil: TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Advertise is the host:port under which other nodes and clients reach this one. Default: the bound address.
 	Advertise string
 	// HTTP is the host:port of the web console, /metrics, /livez and /readyz. Empty: no HTTP server.
 	HTTP string
+	// HTTPListener is served in place of HTTP, for tests. The node closes it. Nil: the node listens itself.
+	HTTPListener net.Listener
 	// Console says who gets the web console. Default: callers with a certificate or a token, and those on this machine.
 	Console Console
 	// Join lists addresses of members to ask when the directory holds no ident. A member only checks that they belong

@@ -189,7 +189,7 @@ func (rc *reachability) connect(ctx context.Context) (again bool) {
 			continue
 		}
 		wg.Go(func() {
-			errs[i] = dialOnce(ctx, addr)
+			errs[i] = dialOnce(ctx, rc.m.n.cfg.Dial, addr)
 			mute[i] = errs[i] == nil && heard != nil && !heard[s] && rc.answersWithoutBeingHeard(ctx, s, addr)
 		})
 	}
@@ -251,9 +251,16 @@ func (rc *reachability) answersWithoutBeingHeard(ctx context.Context, s base.Sto
 	return err == nil && st.GetClusterId() == m.cluster.String() && base.StoreID(st.GetNodeId()) == s
 }
 
-func dialOnce(ctx context.Context, addr string) error {
-	d := net.Dialer{Timeout: reachTimeout}
-	c, err := d.DialContext(ctx, "tcp", addr)
+// dialOnce opens a connection and closes it. A nil dial means TCP.
+func dialOnce(ctx context.Context, dial func(context.Context, string) (net.Conn, error), addr string) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, reachTimeout)
+	defer cancel()
+	var c net.Conn
+	if dial != nil {
+		c, err = dial(ctx, addr)
+	} else {
+		c, err = new(net.Dialer).DialContext(ctx, "tcp", addr)
+	}
 	if err != nil {
 		return err
 	}

@@ -158,10 +158,12 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.addr == "" {
 		n.addr = n.lis.Addr().String()
 	}
-	if cfg.HTTP != "" {
+	if n.httpLis = cfg.HTTPListener; n.httpLis == nil && cfg.HTTP != "" {
 		if n.httpLis, err = net.Listen("tcp", cfg.HTTP); err != nil {
 			return nil, fmt.Errorf("listen on http address %s: %w", cfg.HTTP, err)
 		}
+	}
+	if n.httpLis != nil {
 		n.limitHTTPConnections()
 	}
 	dial := n.dialOptions()
