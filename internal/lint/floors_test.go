@@ -27,6 +27,8 @@ var floors = map[string]int{
 	"transport":        1,
 	"transport/simnet": 1,
 
+	"internal/testcluster": 2, // gives nodes their disks; tests only
+
 	"shard/admission": 2,
 	"shard/apply":     2,
 	"shard/changelog": 2,

@@ -1,0 +1,202 @@
+package testcluster
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/memnet"
+)
+
+// Process is what a machine runs. *node.Node implements it.
+type Process interface {
+	// Run serves until ctx ends, and then stops gracefully.
+	Run(ctx context.Context) error
+	// Kill makes Run return at once.
+	Kill()
+}
+
+// Env is what a machine gives to one run of a process. Its fields go into those of node.Config with the same names.
+type Env struct {
+	FS       *engine.FS
+	Listen   string
+	Listener net.Listener
+	Dial     func(ctx context.Context, addr string) (net.Conn, error)
+	Clock    clock.Clock
+}
+
+// Machine keeps its address, disk and clock while processes come and go. It is safe for concurrent use, but two calls of
+// Start must not overlap.
+type Machine struct {
+	Host  *memnet.Host
+	Clock *Clock
+
+	// mu is never held while waiting, because a goroutine that waits for a mutex stops virtual time.
+	mu struct {
+		sync.Mutex
+		addr string
+		disk *engine.FS
+		last *run // nil before the first start
+	}
+}
+
+// run is one process from its start to its end.
+type run struct {
+	process Process
+	stop    context.CancelFunc
+	killed  atomic.Bool
+	done    chan struct{}
+	err     error // valid once done is closed
+}
+
+// String returns the name of the machine.
+func (m *Machine) String() string { return m.Host.String() }
+
+// Addr returns the address at which the machine's process listens.
+func (m *Machine) Addr() string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.mu.addr
+}
+
+// SetAddr sets the address for the next start.
+func (m *Machine) SetAddr(addr string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.mu.addr = addr
+}
+
+// Disk returns the machine's disk. Crash replaces it.
+func (m *Machine) Disk() *engine.FS {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.mu.disk
+}
+
+// SetDisk sets the disk for the next start.
+func (m *Machine) SetDisk(disk *engine.FS) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.mu.disk = disk
+}
+
+// Start runs the process that build returns. An error of build is returned as it is.
+func (m *Machine) Start(build func(Env) (Process, error)) error {
+	if m.Running() {
+		return fmt.Errorf("%s is already running", m)
+	}
+	lis, err := m.Host.Listen(m.Addr())
+	if err != nil {
+		return err
+	}
+	r := &run{done: make(chan struct{})}
+	r.process, err = build(Env{
+		FS: m.Disk(), Listen: lis.Addr().String(), Listener: fencedListener{lis, r}, Clock: m.Clock,
+		Dial: func(ctx context.Context, addr string) (net.Conn, error) { return r.fence(m.Host.Dial(ctx, addr)) },
+	})
+	if err != nil {
+		_ = lis.Close() // build may have closed it
+		return err
+	}
+	var ctx context.Context
+	ctx, r.stop = context.WithCancel(context.Background())
+	m.mu.Lock()
+	m.mu.last = r
+	m.mu.Unlock()
+	go func() {
+		defer close(r.done)
+		defer r.stop()
+		r.err = r.process.Run(ctx)
+		_ = lis.Close() // the process has usually closed it
+	}()
+	return nil
+}
+
+// fence keeps a killed process from using a new connection while it winds down.
+func (r *run) fence(c net.Conn, err error) (net.Conn, error) {
+	if err == nil && r.killed.Load() {
+		_ = c.Close() // the kill may have closed it
+	}
+	return c, err
+}
+
+type fencedListener struct {
+	net.Listener
+	run *run
+}
+
+func (l fencedListener) Accept() (net.Conn, error) { return l.run.fence(l.Listener.Accept()) }
+
+func (m *Machine) lastRun() *run {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.mu.last
+}
+
+// Done returns a channel that is closed when the last process has ended, or that is closed already if there was none.
+func (m *Machine) Done() <-chan struct{} {
+	if r := m.lastRun(); r != nil {
+		return r.done
+	}
+	done := make(chan struct{})
+	close(done)
+	return done
+}
+
+// Running reports whether a process runs.
+func (m *Machine) Running() bool {
+	select {
+	case <-m.Done():
+		return false
+	default:
+		return true
+	}
+}
+
+// Wait waits until the last process has ended, and returns its error.
+func (m *Machine) Wait() error {
+	r := m.lastRun()
+	if r == nil {
+		return nil
+	}
+	<-r.done
+	return r.err
+}
+
+// Stop ends the process as SIGTERM does, and returns its error.
+func (m *Machine) Stop() error {
+	if r := m.lastRun(); r != nil {
+		r.stop()
+	}
+	return m.Wait()
+}
+
+// Kill ends the process at once and returns its error. Its connections close after what it has already sent. The disk keeps
+// everything, including what the process writes while it winds down.
+func (m *Machine) Kill() error { return m.kill(func() {}) }
+
+// Crash is Kill with a loss of power. The disk keeps what was synced. It keeps each other block and name with a
+// probability of keepPercent (0 to 100), drawn from seed, so writes may be torn. Crash returns the error of the process,
+// which may have noticed that its disk is gone.
+func (m *Machine) Crash(keepPercent int, seed int64) error {
+	return m.kill(func() { m.SetDisk(m.Disk().PowerOff(keepPercent, seed)) })
+}
+
+// kill calls silenced once nothing that the process does can reach the network.
+func (m *Machine) kill(silenced func()) error {
+	r := m.lastRun()
+	if r == nil {
+		silenced()
+		return nil
+	}
+	r.killed.Store(true)
+	m.Host.CloseConns()
+	silenced()
+	r.process.Kill()
+	r.stop()
+	return m.Wait()
+}
