@@ -41,6 +41,9 @@ type Registers struct {
 	Shards  int
 	Roamers int           // clients besides the one that each shard has
 	Timeout time.Duration // of an operation
+	// Pause is the mean of the random time that a client waits between two operations. With 0 the clients take all the CPU
+	// time that they can get.
+	Pause time.Duration
 
 	t      *testing.T
 	rec    history.Recorder
@@ -90,6 +93,7 @@ func (l *Registers) Run(round int) (stop func()) {
 					shard = c.rnd.IntN(l.Shards)
 				}
 				c.step(shard, n)
+				c.pause(ctx)
 			}
 		})
 	}
@@ -113,6 +117,16 @@ type registerClient struct {
 }
 
 func (c *registerClient) db() *client.DB { return c.DBs[c.id%len(c.DBs)] }
+
+func (c *registerClient) pause(ctx context.Context) {
+	if c.Pause <= 0 {
+		return
+	}
+	select {
+	case <-time.After(time.Duration(c.rnd.Int64N(int64(2 * c.Pause)))):
+	case <-ctx.Done():
+	}
+}
 
 // step runs one operation, or a read and the swap that follows from it.
 func (c *registerClient) step(shard, n int) {
