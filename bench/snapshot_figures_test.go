@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -40,14 +41,15 @@ type snapshotFigures struct {
 const snapshotCommand = "SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run TestFiguresOfSnapshotThroughput ./bench"
 
 // Snapshot throughput over loopback, unthrottled, beside plain copies of the same bytes, in turn and in one run.
+// Package bench/figures describes the environment variables.
 func TestFiguresOfSnapshotThroughput(t *testing.T) {
-	if testing.Short() {
-		t.Skip("copies a shard of 16 MiB six times; not with -short")
+	if os.Getenv("SHARDD_E2E") == "" || testing.Short() {
+		t.Skip("runs with SHARDD_E2E=short (a smoke run) or SHARDD_E2E=figures (full size), and not with -short")
 	}
 	full := os.Getenv("SHARDD_E2E") == "figures"
 	dir, rounds, mib := t.TempDir(), 2, 16
 	if full {
-		dir, rounds, mib = filepath.Join("results", "snapshot"), 5, 2048
+		dir, rounds, mib = filepath.Join(cmp.Or(os.Getenv("SHARDD_FIGURES_DIR"), "results"), "snapshot"), 5, 2048
 	}
 	mib = snapshotMiB(t, mib)
 	if err := os.MkdirAll(dir, 0o755); err != nil {

@@ -35,10 +35,8 @@ import (
 //	SHARDD_BACKUP_OPS     YCSB operations a second; 0, which is as many as 64 clients get
 //	SHARDD_BACKUP_CHANGES rows that change between a full and an incremental backup of the restored cluster; unset: no such backups
 func TestFiguresOfBackups(t *testing.T) {
-	if os.Getenv("SHARDD_E2E") != "figures" {
-		t.Skip("measures; runs with SHARDD_E2E=figures")
-	}
-	size, err := config.ParseBytes(cmp.Or(os.Getenv("SHARDD_BACKUP_SIZE"), "10GiB"))
+	begin(t)
+	size, err := config.ParseBytes(cmp.Or(os.Getenv("SHARDD_BACKUP_SIZE"), sized("1MiB", "10GiB")))
 	f := backupFigures{T: t, dir: t.TempDir()}
 	f.must(err)
 	records := size >> 10
@@ -53,12 +51,12 @@ func TestFiguresOfBackups(t *testing.T) {
 	f.restore(source, "generated")
 	source.Do(&sharddv1.JobSpec{Kind: admin.KindScatter, Start: base.UserStart(), End: base.UserEnd()}) // the leaders
 
-	stop := l.Start(t, source.DB(), 100*time.Millisecond)
-	idle := func() { time.Sleep(min(max(time.Duration(size>>28), 3), 30) * time.Second) }
+	stop := l.Start(t, source.DB(), sized(20*time.Millisecond, 100*time.Millisecond))
+	idle := func() { time.Sleep(sized(100*time.Millisecond, min(max(time.Duration(size>>28), 3), 30)*time.Second)) }
 	f.underLoad(source, "warming up", idle)
 	alone := f.underLoad(source, "alone", idle)
 	var before, after []int64
-	for rate := range strings.SplitSeq(cmp.Or(os.Getenv("SHARDD_BACKUP_RATES"), "64MiB,0"), ",") {
+	for rate := range strings.SplitSeq(cmp.Or(os.Getenv("SHARDD_BACKUP_RATES"), sized("0", "64MiB,0")), ",") {
 		f.must(os.RemoveAll(filepath.Join(f.dir, "taken")))
 		during := f.underLoad(source, "during the backup", func() {
 			before = l.Counts()
@@ -91,7 +89,7 @@ func TestFiguresOfBackups(t *testing.T) {
 		t.Fatal(out, errOut)
 	}
 	t.Log("all replicas are equal")
-	if changes := os.Getenv("SHARDD_BACKUP_CHANGES"); changes != "" {
+	if changes := cmp.Or(os.Getenv("SHARDD_BACKUP_CHANGES"), sized("20", "")); changes != "" {
 		f.incremental(target, changes)
 	}
 }
@@ -170,7 +168,7 @@ func (f backupFigures) generate(url string) (firsts [][]byte) {
 	f.must(err)
 	defer storage.Close()
 	m := &backup.Manifest{ID: backup.NewID(time.Now()), Moment: time.Now()}
-	w, perShard := backup.Writer{Storage: storage, ID: m.ID}, min(len(keys)/8, 160<<10)
+	w, perShard := backup.Writer{Storage: storage, ID: m.ID}, min(len(keys)/sized(2, 8), 160<<10)
 	var span backup.Span
 	for at := 0; at < len(keys); at += perShard {
 		if span = (backup.Span{Start: span.End}); at+perShard < len(keys) {
@@ -210,7 +208,7 @@ func (f backupFigures) discard(c *harness.Cluster) {
 // underLoad runs YCSB A for as long as work takes, and returns its p99.
 func (f backupFigures) underLoad(c *harness.Cluster, what string, work func()) float64 {
 	p := f.load.Clone()
-	p["threadcount"], p["target"] = "64", cmp.Or(os.Getenv("SHARDD_BACKUP_OPS"), "0")
+	p["threadcount"], p["target"] = "64", cmp.Or(os.Getenv("SHARDD_BACKUP_OPS"), sized("200", "0"))
 	p.Bound(0, time.Hour)
 	db, err := ycsb.NewClient(c.DB(), p)
 	f.must(err)

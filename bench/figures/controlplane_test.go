@@ -43,20 +43,18 @@ rules:
 // The meta shard lives on three nodes, all data on three others; two of the meta nodes are killed for a while. Clients
 // with known routes see no error, also if shards were split and leaderships moved just before.
 func TestFiguresOfAControlPlaneThatIsDown(t *testing.T) {
-	const shards, roamers = 12, 12
-	dir, full := figures(t, "controlplane")
+	begin(t)
+	shards, roamers := sized(2, 12), sized(0, 12)
+	dir := resultsDir(t, "controlplane")
 	path := filepath.Join(dir, "down.json")
 	f := &controlPlane{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t)}
-	down := 5 * time.Second
-	if full {
-		down = time.Minute
-	}
+	down := sized(500*time.Millisecond, time.Minute)
 	f.DownSec = down.Seconds()
 	if harness.ReadResult(t, path, f) {
 		t.Logf("%s is there: not measured again: %+v", path, f)
 		return
 	}
-	c := harness.New(t, harness.Built(), 6)
+	c := newCluster(t, 6)
 	for i, n := range c.Nodes {
 		pool := "meta"
 		if i >= 3 {

@@ -6,5 +6,8 @@
 //	figures  full size, one measurement at a time; results go to bench/results
 //	short    a smoke run at the smallest size, in parallel; it checks no speed and writes only to temporary folders
 //
-// Without SHARDD_E2E, all tests skip.
+// Without SHARDD_E2E, all tests skip. A run at full size does not measure again what it finds in the results. To measure anew,
+// set SHARDD_FIGURES_DIR to the absolute path of another folder.
+//
+// TestFiguresOfSnapshotThroughput is in package bench, beside the benchmarks whose code it shares.
 package figures

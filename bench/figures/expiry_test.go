@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -17,28 +16,21 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 )
 
-// sixteenShards starts three nodes. Shards begin at "01" to "15".
-func sixteenShards(t *testing.T) *harness.Cluster {
-	if os.Getenv("SHARDD_E2E") != "figures" {
-		t.Skip("measures; runs with SHARDD_E2E=figures")
-	}
-	c := harness.New(t, harness.Built(), 3)
+// startShards starts three nodes with the shards of workload.Splits, and with further flags.
+func startShards(t *testing.T, shards int, flags ...string) *harness.Cluster {
+	c := newCluster(t, 3)
 	for _, n := range c.Nodes {
-		n.Args = append(n.Args, "--pprof")
+		n.Args = append(append(n.Args, "--pprof"), flags...)
 	}
 	c.StartAll()
-	var splits [][]byte
-	for i := 1; i < 16; i++ {
-		splits = append(splits, fmt.Appendf(nil, "%02d", i))
-	}
-	c.Init(splits)
-	c.WaitHealthy()
+	c.Init(workload.Splits(shards))
 	return c
 }
 
 // 64 writers on one key, in three ways that take turns.
 func TestFiguresOfACounter(t *testing.T) {
-	all, ctx := sixteenShards(t).DB().All(), t.Context()
+	begin(t)
+	all, ctx := startShards(t, sized(1, 16)).DB().All(), t.Context()
 	ways := map[string]func(key []byte) error{
 		"put": func(key []byte) error { _, err := all.Put(ctx, key, []byte("1")); return err },
 		"add": func(key []byte) error { _, err := all.Add(ctx, key, 1); return err },
@@ -49,16 +41,16 @@ func TestFiguresOfACounter(t *testing.T) {
 			return err
 		},
 	}
-	const turns = 7
+	turns, turn := sized(1, 7), sized(50*time.Millisecond, time.Second)
 	hits, lost := map[string]int64{}, map[string]int64{}
 	for range turns {
 		for name, write := range ways {
 			var mu sync.Mutex
 			var wg sync.WaitGroup
-			end := time.Now().Add(time.Second)
+			end := time.Now().Add(turn)
 			for range 64 {
 				wg.Go(func() {
-					for time.Now().Before(end) {
+					for first := true; first || time.Now().Before(end); first = false {
 						err := write([]byte(name))
 						mu.Lock()
 						if err == nil {
@@ -74,7 +66,8 @@ func TestFiguresOfACounter(t *testing.T) {
 		}
 	}
 	for name := range ways {
-		t.Logf("%-25s %6d a second, %.1f lost races each", name, hits[name]/turns, float64(lost[name])/float64(hits[name]))
+		t.Logf("%-25s %6.0f a second, %.1f lost races each", name, float64(hits[name])/float64(turns)/turn.Seconds(),
+			float64(lost[name])/float64(hits[name]))
 		if v, err := all.Get(ctx, []byte(name)); name != "put" && string(v.Bytes) != fmt.Sprint(hits[name]) {
 			t.Errorf("%s: the counter is %s after %d hits: %v", name, v.Bytes, hits[name], err)
 		}
@@ -84,8 +77,11 @@ func TestFiguresOfACounter(t *testing.T) {
 // A million rows of 300 bytes live for 1 to 60 s. They are written at 10,000 a second, while 8 clients read them at random and put
 // other keys.
 func TestFiguresOfExpiry(t *testing.T) {
-	const rows, perBatch, perSecond = 1_000_000, 50, 10_000
-	c, ctx := sixteenShards(t), t.Context()
+	beginAtOnce(t) // the nodes reclaim space 10 to 20 s after the last expiry
+	const perBatch, perSecond = 50, 10_000
+	rows, longestTTLMS := sized[int64](10_000, 1_000_000), sized(2000, 60_000)
+	// A smoke run needs a small memtable to get values into files, and one shard with enough expired bytes for a compaction.
+	c, ctx := startShards(t, sized(1, 16), sized([]string{"--memtable", "1MiB"}, nil)...), t.Context()
 	all := c.DB().All()
 	sum := func(metric string) (n float64) {
 		for _, node := range c.Nodes {
@@ -105,6 +101,30 @@ func TestFiguresOfExpiry(t *testing.T) {
 	lives := make([]atomic.Pointer[workload.Lifetime], rows)
 	var next, reads, foundGone atomic.Int64
 	var writers, readers sync.WaitGroup
+	reading, stop := context.WithCancel(ctx)
+	defer readers.Wait()
+	defer stop()
+	var told, latest atomic.Int64
+	var watching atomic.Bool
+	readers.Go(func() {
+		for ev, err := range all.Watch(reading) {
+			switch {
+			case err != nil && reading.Err() == nil:
+				t.Error(err)
+			case ev.Kind == client.EventMark:
+				watching.Store(true)
+			case ev.Expired:
+				told.Add(1)
+				latest.Store(max(latest.Load(), int64(time.Since(ev.Expires))))
+			}
+		}
+	})
+	c.Until("the watch has begun", func(context.Context) error {
+		if !watching.Load() {
+			return errors.New("it has delivered no mark")
+		}
+		return nil
+	})
 	report("at the start")
 	start := time.Now()
 	for range 32 {
@@ -115,7 +135,7 @@ func TestFiguresOfExpiry(t *testing.T) {
 				b, ttls, began := client.NewBatch(), map[int64]time.Duration{}, time.Now()
 				for i := end - perBatch; i < end; i++ {
 					_, _ = random.Read(value)
-					ttls[i] = time.Duration(1000+rand.N(59_000)) * time.Millisecond
+					ttls[i] = time.Duration(1000+rand.N(longestTTLMS-1000)) * time.Millisecond
 					b.PutWith(keyOf(i), value, client.TTL(ttls[i]))
 				}
 				if _, err := all.Batch(ctx, b); err != nil {
@@ -127,10 +147,7 @@ func TestFiguresOfExpiry(t *testing.T) {
 			}
 		})
 	}
-	reading, stop := context.WithCancel(ctx)
-	defer readers.Wait()
-	defer stop()
-	for range 8 {
+	for range sized(2, 8) {
 		readers.Go(func() {
 			for tick := time.Tick(10 * time.Millisecond); reading.Err() == nil && !t.Failed(); <-tick {
 				i := rand.N(min(next.Load()+1, rows))
@@ -148,17 +165,6 @@ func TestFiguresOfExpiry(t *testing.T) {
 			}
 		})
 	}
-	var told, latest atomic.Int64
-	readers.Go(func() {
-		for ev, err := range all.Watch(reading) {
-			if err != nil && reading.Err() == nil {
-				t.Error(err)
-			} else if ev.Expired {
-				told.Add(1)
-				latest.Store(max(latest.Load(), int64(time.Since(ev.Expires))))
-			}
-		}
-	})
 	writers.Wait()
 	peak, peakHeap := report(fmt.Sprintf("written in %.0f s", time.Since(start).Seconds()))
 	await := func(what string, done func() bool) {
@@ -170,9 +176,9 @@ func TestFiguresOfExpiry(t *testing.T) {
 		}
 		report(fmt.Sprintf("%s after %.0f s", what, time.Since(start).Seconds()))
 	}
-	await("all have expired", func() bool { return sum("shardd_expired_rows_total") >= 3*rows && told.Load() == rows })
+	await("all have expired", func() bool { return sum("shardd_expired_rows_total") >= float64(3*rows) && told.Load() == rows })
 	stop()
-	if t.Logf("a watcher heard of each at most %s after its end", time.Duration(latest.Load())); latest.Load() > int64(2*time.Second) {
+	if t.Logf("a watcher heard of each at most %s after its end", time.Duration(latest.Load())); fullSize() && latest.Load() > int64(2*time.Second) {
 		t.Error("want at most 2s")
 	}
 	t.Logf("%d reads, %d of rows that were gone; %.0f met a row before the sweeper", reads.Load(), foundGone.Load(), sum("shardd_expiry_read_waits_total"))
@@ -181,5 +187,7 @@ func TestFiguresOfExpiry(t *testing.T) {
 			100*sum(`shardd_expiry_delay_seconds_bucket{le="`+le+`"}`)/sum("shardd_expiry_delay_seconds_count"))
 	}
 	await("the space is back", func() bool { return sum("shardd_engine_blob_bytes")/3/(1<<20) < peak/20 })
-	await("the memory is back", func() bool { return float64(liveHeap(t, c.Nodes[0].HTTP)) < peakHeap/2 })
+	if fullSize() { // the rows of a smoke run are a small part of the heap
+		await("the memory is back", func() bool { return float64(liveHeap(t, c.Nodes[0].HTTP)) < peakHeap/2 })
+	}
 }

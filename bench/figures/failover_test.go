@@ -75,15 +75,14 @@ func inMS(ds []time.Duration) (ms []float64) {
 
 // How long writers of a shard wait when its leader is killed, hands over, or is stopped and started.
 func TestFiguresOfFailover(t *testing.T) {
-	const shards, nodes = 16, 3
-	dir, full := figures(t, "failover")
+	begin(t)
+	const nodes = 3
+	shards := sized(2, 16)
+	dir := resultsDir(t, "failover")
 	path := filepath.Join(dir, "failover.json")
 	f := &failover{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Nodes: nodes, Shards: shards,
-		Writers: shards, Times: 2, Errors: map[string]int{}}
-	transfers, restarts := 3, 1
-	if full {
-		f.Times, transfers, restarts = 50, 100, 4
-	}
+		Writers: shards, Times: sized(1, 50), Errors: map[string]int{}}
+	transfers, restarts := sized(1, 100), sized(1, 4)
 	if harness.ReadResult(t, path, f) {
 		t.Logf("going on after %d kills", len(f.Kills))
 	}
@@ -91,7 +90,7 @@ func TestFiguresOfFailover(t *testing.T) {
 		t.Logf("%s is there: not measured again", path)
 		return
 	}
-	c := harness.New(t, harness.Built(), nodes)
+	c := newCluster(t, nodes)
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	c.WaitHealthy()

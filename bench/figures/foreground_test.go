@@ -55,13 +55,14 @@ const snapshotLimit = "32 MiB/s" // the default of snapshot-send-limit and snaps
 // The latency of YCSB B, on 16 shards of three nodes, while snapshots of another shard go from its leader to a fourth
 // node at the default limit, in windows that alternate with windows without them.
 func TestFiguresOfForegroundBesideSnapshots(t *testing.T) {
-	dir, full := figures(t, "snapshot")
-	f := &foreground{Machine: ycsb.DescribeMachine(), Limit: snapshotLimit, ShardMiB: 24, Records: 2000, Clients: 64,
-		Target: 500, Command: figuresCommand(t)}
-	pairs, length, warm := 1, 2*time.Second, time.Second
-	if full {
-		f.ShardMiB, f.Records, f.Target = 1024, 100_000, 5000
-		pairs, length, warm = 5, 20*time.Second, 10*time.Second
+	begin(t)
+	dir := resultsDir(t, "snapshot")
+	f := &foreground{Machine: ycsb.DescribeMachine(), Limit: snapshotLimit, ShardMiB: 2, Records: 500, Clients: 8,
+		Target: 1000, Command: figuresCommand(t)}
+	const length, warm = 20 * time.Second, 10 * time.Second
+	pairs := 1
+	if fullSize() {
+		f.ShardMiB, f.Records, f.Clients, f.Target, pairs = 1024, 100_000, 64, 5000, 5
 	}
 	path := filepath.Join(dir, "foreground.json")
 	if want := *f; harness.ReadResult(t, path, f) && (f.Machine != want.Machine || f.Limit != want.Limit ||
@@ -102,11 +103,11 @@ type foregroundRun struct {
 
 func newForegroundRun(t *testing.T, f *foreground) *foregroundRun {
 	t.Helper()
-	c := harness.New(t, harness.Built(), 4)
+	c := newCluster(t, 4)
 	for i := range 3 {
 		c.Start(i)
 	}
-	c.InitOn(append([][]byte{[]byte("1")}, ycsbSplits(t, 16, f.Records)...), 0, 1, 2)
+	c.InitOn(append([][]byte{[]byte("1")}, ycsbSplits(t, sized(2, 16), f.Records)...), 0, 1, 2)
 	s := &foregroundRun{foreground: f, t: t, c: c, db: c.DB(client.WithTimeout(30 * time.Second))}
 	s.extra = c.Join(3)
 	for _, sh := range c.Shards() {
@@ -143,7 +144,7 @@ func (s *foregroundRun) properties(load string) ycsb.Properties {
 func (s *foregroundRun) ycsb(load string, length time.Duration) *ycsb.Report {
 	s.t.Helper()
 	p := s.properties(load)
-	p.Bound(0, length)
+	boundYCSB(p, length)
 	db, err := ycsb.NewClient(s.db, p)
 	if err != nil {
 		s.t.Fatal(err)
@@ -168,6 +169,9 @@ func (s *foregroundRun) window(load string, stream bool, length time.Duration) w
 		ReadP99: r.Op("READ").Latency.P99, UpdateP99: r.Op("UPDATE").Latency.P99, ReadP50: r.Op("READ").Latency.P50,
 		UpdateP50: r.Op("UPDATE").Latency.P50, Errors: r.Total.ErrorCount}
 	w.Cores = (cpuOf(s.t, s.c) - cpu).Seconds() / time.Since(began).Seconds()
+	if stream && !fullSize() {
+		s.waitStreamed(bytes) // a short window can fall between two snapshots
+	}
 	nowBytes, nowInstalled := s.streamed()
 	w.Streamed, w.Snapshots = (nowBytes-bytes)/mib, nowInstalled-installed
 	stop()
@@ -196,16 +200,22 @@ func (s *foregroundRun) stream() (stop func()) {
 			}
 		}
 	}()
-	s.c.Until("snapshot stream begins", func(context.Context) error {
-		if now, _ := s.streamed(); now == before {
-			return fmt.Errorf("nothing of s%d has been sent to n%d", s.big, s.extra)
-		}
-		return nil
-	})
+	s.waitStreamed(before)
 	return func() {
 		cancel()
 		<-done
 	}
+}
+
+// waitStreamed waits until the nodes have sent more than so many bytes of snapshots.
+func (s *foregroundRun) waitStreamed(bytes float64) {
+	s.t.Helper()
+	s.c.Until("snapshots flow", func(context.Context) error {
+		if now, _ := s.streamed(); now == bytes {
+			return fmt.Errorf("nothing of s%d has been sent to n%d", s.big, s.extra)
+		}
+		return nil
+	})
 }
 
 // job runs one to its end; a failure fails the test.

@@ -2,6 +2,7 @@ package figures
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"strconv"
@@ -38,11 +39,12 @@ type growth struct {
 // A node grows to five by joins; one empty shard takes a YCSB load, splits by size and spreads by itself, until nothing
 // is left to do and nothing is done.
 func TestFiguresOfGrowthFromOneNodeToFive(t *testing.T) {
-	dir, full := figures(t, "growth")
+	beginAtOnce(t) // the driver waits 5 s before each split
+	dir := resultsDir(t, "growth")
 	path := filepath.Join(dir, "growth.json")
-	g := &growth{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Nodes: 5, SplitMiB: 1, LoadedMiB: 12}
-	quiet, rounds, limit := 5*time.Second, uint64(5), 4*time.Minute
-	if full {
+	g := &growth{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Nodes: 5, SplitMiB: 1, LoadedMiB: 2}
+	quiet, rounds, limit := 6*time.Second, uint64(5), 4*time.Minute
+	if fullSize() {
 		g.SplitMiB, g.LoadedMiB = 16, 1536
 		quiet, rounds, limit = 3*time.Minute, 100, 40*time.Minute
 	}
@@ -50,7 +52,7 @@ func TestFiguresOfGrowthFromOneNodeToFive(t *testing.T) {
 		t.Logf("%s is there: not measured again: %+v", path, g)
 		return
 	}
-	c := harness.New(t, harness.Built(), g.Nodes)
+	c := newCluster(t, g.Nodes)
 	for _, n := range c.Nodes {
 		n.Balance = true
 		n.Args = append(n.Args, "--split-size", fmt.Sprintf("%dMiB", g.SplitMiB), "--memtable", "16MiB", "--cache", "64MiB",
@@ -66,6 +68,12 @@ func TestFiguresOfGrowthFromOneNodeToFive(t *testing.T) {
 	g.LoadErrors = loadYCSB(t, db, g.LoadedMiB<<10)
 	g.LoadSec = time.Since(began).Seconds()
 	loaded := time.Now()
+	c.Until("the first shard has split", func(context.Context) error {
+		if len(c.Shards()) < 3 { // one of them is the meta shard
+			return errors.New("there is one user shard")
+		}
+		return nil
+	})
 	st, err := c.Quiet(quiet, rounds, limit)
 	if err != nil {
 		t.Fatalf("the cluster does not come to rest: %v", err)

@@ -81,13 +81,11 @@ type lostNode struct {
 
 // What many shards cost while nobody uses them, how long they take to come back, and what the loss of a node does.
 func TestFiguresOfIdleShards(t *testing.T) {
-	dir, full := figures(t, "idle")
-	if !full {
-		t.Skip("most of it is waiting, for which a run of CI has no time; what idle shards do is tested in shard")
-	}
-	s := &idleRun{t: t, path: filepath.Join(dir, "scale.json"), watch: 3 * time.Second, after: 2 * time.Second, full: full}
-	f := &idleFigures{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), Shards: 300}
-	if full {
+	begin(t)
+	dir := resultsDir(t, "idle")
+	s := &idleRun{t: t, path: filepath.Join(dir, "scale.json"), watch: 200 * time.Millisecond}
+	f := &idleFigures{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), Shards: 100}
+	if fullSize() {
 		f.Shards, s.watch, s.after, s.rest = 10_000, time.Minute, 15*time.Second, 135*time.Second
 	}
 	harness.ReadResult(t, s.path, f)
@@ -104,11 +102,8 @@ func TestFiguresOfIdleShards(t *testing.T) {
 		s.measure()
 		s.end()
 	}
-	if full {
-		return
-	}
 	switch {
-	case f.Asleep.Messages > float64(f.Shards)/10:
+	case fullSize() && f.Asleep.Messages > float64(f.Shards)/10:
 		t.Errorf("%d shards that sleep send %.1f messages a second", f.Shards, f.Asleep.Messages)
 	case f.Asleep.Heap <= f.Base.Heap:
 		t.Errorf("live heap of %d shards is %d bytes, of one shard %d: nothing was measured", f.Shards, f.Asleep.Heap, f.Base.Heap)
@@ -122,7 +117,6 @@ type idleRun struct {
 	t    *testing.T
 	f    *idleFigures
 	path string
-	full bool
 	// For how long they are watched, after how long, and how long before that if they sleep: Go collects once more, two
 	// minutes after the last use.
 	watch, after, rest time.Duration
@@ -135,7 +129,7 @@ func (s *idleRun) key(i int) []byte { return fmt.Appendf(nil, "%06d", i) }
 // make starts three nodes with so many shards and waits until all sleep; it returns the seconds until they had leaders.
 func (s *idleRun) make(shards int) float64 {
 	s.t.Helper()
-	s.c, s.shards = harness.New(s.t, harness.Built(), 3), shards
+	s.c, s.shards = newCluster(s.t, 3), shards
 	for _, n := range s.c.Nodes {
 		n.Balance, n.Args = true, append(n.Args, "--pprof", "--merge-size=-1")
 	}
@@ -429,11 +423,19 @@ func (s *idleRun) lose() *lostNode {
 	l.P50, l.Worst = g.P50, g.Max
 	l.P99 = ms[min(len(ms)-1, len(ms)*99/100)]
 	s.c.WaitServing()
-	for _, info := range s.c.Shards() {
-		if was, ok := terms[info.GetShardId()]; ok {
-			l.Terms += float64(info.GetTerm()-was) / float64(len(keys))
+	s.c.Until("the index of shards has the new terms", func(context.Context) error {
+		var steps uint64
+		for _, info := range s.c.Shards() {
+			if was, ok := terms[info.GetShardId()]; ok {
+				if info.GetTerm() <= was {
+					return fmt.Errorf("s%d is still at term %d", info.GetShardId(), info.GetTerm())
+				}
+				steps += info.GetTerm() - was
+			}
 		}
-	}
+		l.Terms = float64(steps) / float64(len(keys))
+		return nil
+	})
 	l.RunOuts = (after.runOut - before.runOut) / float64(len(keys))
 	s.settle(0)
 	watch := s.watch

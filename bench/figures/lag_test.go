@@ -63,7 +63,8 @@ func (l *lag) table() string {
 // A follower that was away comes back through the log when it missed little and through a snapshot when it missed much;
 // one behind a slow link costs its leader bounded memory.
 func TestFiguresOfFollowersThatLag(t *testing.T) {
-	dir, full := figures(t, "lag")
+	begin(t)
+	dir := resultsDir(t, "lag")
 	path := filepath.Join(dir, "lag.json")
 	out := lag{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), LinkBitsPerSecond: 256_000, EntryCacheMiB: 16,
 		InFlightMiB: 8, QueueMiB: 64}
@@ -71,7 +72,7 @@ func TestFiguresOfFollowersThatLag(t *testing.T) {
 		putText(t, filepath.Join(dir, "lag.md"), out.table())
 		return
 	}
-	c := harness.New(t, harness.Built(), 3)
+	c := newCluster(t, 3)
 	for _, n := range c.Nodes {
 		n.Args = append(n.Args, "--pprof", "--log-floor", "1MiB", "--log-shard-cap", "4MiB", "--entry-cache", "16MiB",
 			"--memtable", "8MiB", "--cache", "8MiB")
@@ -109,10 +110,7 @@ func TestFiguresOfFollowersThatLag(t *testing.T) {
 			return err
 		})
 	}
-	watch := 9 * time.Second
-	if full {
-		watch = 3 * time.Minute
-	}
+	watch := sized(450*time.Millisecond, 3*time.Minute)
 	// Memtables and caches fill up first: they are not what the slow follower costs.
 	warm, cancel := context.WithTimeout(t.Context(), watch/3)
 	overwrite(warm, t, db)

@@ -1,7 +1,10 @@
 package figures
 
 import (
+	"cmp"
+	"flag"
 	"os"
+	"path/filepath"
 	"slices"
 	"testing"
 
@@ -10,27 +13,88 @@ import (
 
 const mib = 1 << 20
 
+// smokeAtOnce is how many figures a smoke run works on at a time. They wait more than they compute.
+const smokeAtOnce = 5
+
+// smokeSlots has an element for each figure that counts towards smokeAtOnce.
+var smokeSlots = make(chan struct{}, smokeAtOnce)
+
 // TestMain builds the binaries once, unless all tests are going to skip.
 func TestMain(m *testing.M) {
-	if os.Getenv("SHARDD_E2E") == "" {
+	// smokeSlots limits the parallel tests. The default of -parallel, the number of cores, would leave the machine idle.
+	if err := flag.Set("test.parallel", "100"); err != nil {
+		panic(err)
+	}
+	flag.Parse()
+	if !enabled() {
 		os.Exit(m.Run())
 	}
 	os.Exit(harness.RunWithBinaries(m))
 }
 
-// figures returns the folder that the figures of this run go to: bench/results if SHARDD_E2E=figures, so that a run that
-// was interrupted goes on where it stopped; a temporary one otherwise, for a run of a tenth. Without SHARDD_E2E the test is
-// skipped: all tests of this package together must end within the ten minutes that go test gives them. CI runs the tenth,
-// but for idle shards and the hot range, which mostly wait.
-func figures(t *testing.T, name string) (dir string, full bool) {
+func enabled() bool { return os.Getenv("SHARDD_E2E") != "" && !testing.Short() }
+
+// fullSize reports whether this run measures. Otherwise it is a smoke run, in which no assertion may depend on speed.
+func fullSize() bool { return os.Getenv("SHARDD_E2E") == "figures" }
+
+// sized chooses a value by the size of the run.
+func sized[T any](smoke, full T) T {
+	if fullSize() {
+		return full
+	}
+	return smoke
+}
+
+// begin is the first call of a figure. At full size the figure has the machine to itself. In a smoke run it waits for a slot.
+func begin(t *testing.T) {
 	t.Helper()
-	if os.Getenv("SHARDD_E2E") == "" {
-		t.Skip("measures; runs with SHARDD_E2E=short (a tenth, as in CI) or figures")
+	beginAtOnce(t)
+	if !fullSize() {
+		smokeSlots <- struct{}{}
+		t.Cleanup(func() { <-smokeSlots })
 	}
-	if os.Getenv("SHARDD_E2E") != "figures" {
-		return t.TempDir(), false
+}
+
+// beginAtOnce is begin for a figure that spends most of a smoke run waiting for a timer of the nodes. It needs no slot.
+func beginAtOnce(t *testing.T) {
+	t.Helper()
+	skipUnlessEnabled(t)
+	if !fullSize() {
+		t.Parallel()
 	}
-	return harness.ResultsDir(t, name), true
+}
+
+func skipUnlessEnabled(t *testing.T) {
+	t.Helper()
+	if !enabled() {
+		t.Skip("runs with SHARDD_E2E=short (a smoke run) or SHARDD_E2E=figures (full size), and not with -short")
+	}
+}
+
+// resultsDir returns the folder for the results of a figure. An interrupted run at full size continues after what it finds there.
+func resultsDir(t *testing.T, name string) string {
+	t.Helper()
+	if !fullSize() {
+		return t.TempDir()
+	}
+	dir := filepath.Join(cmp.Or(os.Getenv("SHARDD_FIGURES_DIR"), filepath.Join("..", "results")), name)
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// newCluster prepares a cluster. A smoke run has dozens of nodes at a time, so it does without what costs each of them disk space
+// or memory.
+func newCluster(t *testing.T, nodes int) *harness.Cluster {
+	t.Helper()
+	c := harness.New(t, harness.Built(), nodes)
+	if !fullSize() {
+		for _, n := range c.Nodes {
+			n.Args = append(n.Args, "--disk-reserve=-1", "--huge-pages=false")
+		}
+	}
+	return c
 }
 
 // figuresCommand is how the test that runs is run at full length.

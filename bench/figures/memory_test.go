@@ -36,11 +36,13 @@ type memoryFigures struct {
 // YCSB A on three nodes, each in a memory cgroup of its own, without a limit and with small ones in turn. The records do not
 // fit into the caches of the small ones.
 func TestFiguresOfLittleMemory(t *testing.T) {
-	dir, full := figures(t, "memory")
-	f := &memoryFigures{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), Records: 5000, Clients: 64}
-	limits, repeats, length := []int64{0, 256}, 1, 2*time.Second
-	if full {
-		f.Records, limits, repeats, length = 200_000, []int64{0, 512, 256}, 3, 20*time.Second
+	begin(t)
+	dir := resultsDir(t, "memory")
+	f := &memoryFigures{Command: figuresCommand(t), Machine: ycsb.DescribeMachine(), Records: 500, Clients: 64}
+	const length = 20 * time.Second
+	limits, repeats := []int64{0, 256}, 1
+	if fullSize() {
+		f.Records, limits, repeats = 200_000, []int64{0, 512, 256}, 3
 	}
 	path := filepath.Join(dir, "memory.json")
 	harness.ReadResult(t, path, f)
@@ -62,13 +64,13 @@ func TestFiguresOfLittleMemory(t *testing.T) {
 func (f *memoryFigures) measure(t *testing.T, mib int64, length time.Duration) (cell memoryCell, ok bool) {
 	cell.LimitMiB = mib
 	t.Run(fmt.Sprintf("%dMiB", mib), func(t *testing.T) {
-		c := harness.New(t, harness.Built(), 3)
+		c := newCluster(t, 3)
 		var groups []*harness.MemoryGroup
 		for i := range c.Nodes {
 			groups = append(groups, c.LimitMemory(i, mib<<20))
 		}
 		c.StartAll()
-		c.Init(ycsbSplits(t, 16, f.Records))
+		c.Init(ycsbSplits(t, sized(2, 16), f.Records))
 		stop, done := make(chan struct{}), make(chan struct{})
 		go func() {
 			defer close(done)
@@ -108,7 +110,7 @@ func (f *memoryFigures) run(t *testing.T, db *client.DB, do func(context.Context
 	}
 	p["recordcount"], p["threadcount"] = strconv.Itoa(f.Records), strconv.Itoa(f.Clients)
 	if length > 0 {
-		p.Bound(0, length)
+		boundYCSB(p, length)
 	}
 	to, err := ycsb.NewClient(db, p)
 	if err != nil {

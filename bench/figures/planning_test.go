@@ -1,10 +1,8 @@
 package figures
 
 import (
-	"encoding/json"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -14,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/sim"
@@ -55,52 +54,24 @@ type planningFigures struct {
 	Runs    []planning   `json:"runs"`
 }
 
-const planningCommand = "SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run TestFiguresOfPlanning ./bench/figures"
-
 // TestFiguresOfPlanning measures what planning costs. The cost must follow the number of changes, not the number of
-// shards. With SHARDD_E2E=figures it also plans for a million shards, and writes bench/results/sim/planning.json. The
-// test checks how many shards were looked at, but no times.
+// shards. At full size it plans for up to a million shards. The test checks how many shards were looked at, but no times.
 func TestFiguresOfPlanning(t *testing.T) {
+	skipUnlessEnabled(t) // never in parallel, because it reads the CPU time and the heap of the whole process
 	sizes, repeats := [][2]int{{30, 1000}, {30, 4000}}, 3
-	full := os.Getenv("SHARDD_E2E") == "figures"
-	if full {
+	if fullSize() {
 		sizes, repeats = [][2]int{{1000, 100_000}, {1000, 300_000}, {1000, 1_000_000}}, 5
 	}
-	f := planningFigures{Command: planningCommand, Machine: ycsb.DescribeMachine()}
-	path := filepath.Join("..", "results", "sim", "planning.json")
-	if full {
-		if text, err := os.ReadFile(path); err == nil {
-			var old planningFigures
-			if err := json.Unmarshal(text, &old); err != nil {
-				t.Fatal(err)
-			}
-			if old.Machine != f.Machine {
-				t.Fatalf("%s is of %s: move it away to measure anew", path, old.Machine)
-			}
-			f.Runs = old.Runs // an interrupted run goes on after the last size in it
-		}
+	path := filepath.Join(resultsDir(t, "sim"), "planning.json")
+	f := planningFigures{Command: figuresCommand(t), Machine: ycsb.DescribeMachine()}
+	if machine := f.Machine; harness.ReadResult(t, path, &f) && f.Machine != machine {
+		t.Fatalf("%s is of %s: move it away to measure anew", path, f.Machine)
 	}
-	for _, size := range sizes[min(len(f.Runs), len(sizes)):] {
+	for _, size := range sizes[min(len(f.Runs), len(sizes)):] { // an interrupted run continues after the last size in the file
 		p := measurePlanning(t, size[0], size[1], repeats)
 		t.Logf("%+v", p)
 		f.Runs = append(f.Runs, p)
-		if full {
-			writePlanning(t, path, &f)
-		}
-	}
-}
-
-func writePlanning(t *testing.T, path string, f *planningFigures) {
-	t.Helper()
-	text, err := json.MarshalIndent(f, "", "  ")
-	if err == nil {
-		err = os.MkdirAll(filepath.Dir(path), 0o755)
-	}
-	if err == nil {
-		err = os.WriteFile(path, append(text, '\n'), 0o644)
-	}
-	if err != nil {
-		t.Fatal(err)
+		harness.PutResult(t, path, f)
 	}
 }
 

@@ -46,9 +46,10 @@ type restartCell struct {
 // The time from the start of a process to its first answers, for stores of more and more replicas and data, all of it
 // ingested. Each start follows a SIGKILL and finds none of the store's files in the page cache.
 func TestFiguresOfRestart(t *testing.T) {
-	dir, full := figures(t, "restart")
-	replicas, sizes, starts := []int{1, 100}, []int{0, 16}, 1
-	if full {
+	begin(t)
+	dir := resultsDir(t, "restart")
+	replicas, sizes, starts := []int{1, 8}, []int{0, 1}, 1
+	if fullSize() {
 		replicas, sizes, starts = []int{1, 500, 1000, 2000}, []int{0, 1024, 2048}, 5
 	}
 	var cells []restartCell
@@ -90,7 +91,7 @@ type restartStore struct {
 
 func newRestartStore(t *testing.T, shards int) *restartStore {
 	t.Helper()
-	s := &restartStore{t: t, c: harness.New(t, harness.Built(), 1), shards: shards}
+	s := &restartStore{t: t, c: newCluster(t, 1), shards: shards}
 	var splits [][]byte
 	for i := 1; i < shards; i++ {
 		splits = append(splits, s.key(i))

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"sync"
 	"testing"
 	"time"
@@ -12,7 +11,6 @@ import (
 	"google.golang.org/grpc"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/transport"
 )
@@ -21,8 +19,10 @@ import (
 // can. "writes held" is the longest time for which any node held its leaders, by that node's clock, also in tries
 // that were given up.
 func TestFiguresOfSnapshots(t *testing.T) {
-	if os.Getenv("SHARDD_E2E") != "figures" {
-		t.Skip("measures; runs with SHARDD_E2E=figures")
+	begin(t)
+	if !fullSize() {
+		measureSnapshots(t, 8, 200*time.Millisecond)
+		return
 	}
 	t.Run("100 shards", func(t *testing.T) {
 		if p99 := measureSnapshots(t, 100, 40*time.Second); p99 > 30*time.Millisecond {
@@ -33,7 +33,7 @@ func TestFiguresOfSnapshots(t *testing.T) {
 }
 
 func measureSnapshots(t *testing.T, shards int, length time.Duration) (heldP99 time.Duration) {
-	c := harness.New(t, harness.Built(), 3)
+	c := newCluster(t, 3)
 	c.StartAll()
 	var splits [][]byte
 	for i := 1; i < shards; i++ {
@@ -61,10 +61,10 @@ func measureSnapshots(t *testing.T, shards int, length time.Duration) (heldP99 t
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		defer cancel()
-		for range 64 {
+		for range sized(4, 64) {
 			wg.Go(func() {
 				random, value := rand.NewChaCha8([32]byte{byte(rand.Int())}), make([]byte, 1<<10)
-				for ctx.Err() == nil {
+				for first := true; first || ctx.Err() == nil; first = false {
 					_, _ = random.Read(value)
 					began := time.Now()
 					if _, err := all.Put(t.Context(), fmt.Appendf(nil, "%04d/%d", rand.N(shards), rand.N(100_000/shards)), value); err != nil {
@@ -75,14 +75,14 @@ func measureSnapshots(t *testing.T, shards int, length time.Duration) (heldP99 t
 				}
 			})
 		}
-		for ctx.Err() == nil {
+		for first := true; first || ctx.Err() == nil; first = false {
 			f(ctx)
 		}
 		mu.Lock()
 		defer mu.Unlock()
 		t.Logf("%s: %.0f a second", what, float64(len(times[what]))/length.Seconds())
 	}
-	loaded("puts, alone", 4*time.Second, func(ctx context.Context) { <-ctx.Done() })
+	loaded("puts, alone", min(4*time.Second, length), func(ctx context.Context) { <-ctx.Done() })
 	tries := 0
 	loaded("puts, with snapshots", length, func(context.Context) {
 		v, err := views.OpenView(t.Context(), &sharddv1.OpenViewRequest{})

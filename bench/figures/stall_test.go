@@ -66,6 +66,7 @@ func (w *gapWriters) run(t *testing.T, db *client.DB, keys [][]byte) (stop func(
 					w.errors[ycsb.ErrorClass(err)]++
 				}
 				w.mu.Unlock()
+				time.Sleep(sized(10*time.Millisecond, 0)) // a smoke run leaves the processor to other tests
 			}
 		})
 	}
@@ -102,21 +103,19 @@ func (w *gapWriters) take(t *testing.T) []time.Duration {
 
 // What clients of a shard see of its splits and merges: the longest pause in their writes.
 func TestFiguresOfSplitAndMergeStalls(t *testing.T) {
-	dir, full := figures(t, "stalls")
+	begin(t)
+	dir := resultsDir(t, "stalls")
 	path := filepath.Join(dir, "stalls.json")
-	s := &stalls{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Writers: 8, Times: 3}
-	if full {
-		s.Times = 50
-	}
+	s := &stalls{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Writers: sized(2, 8), Times: sized(1, 50)}
 	if harness.ReadResult(t, path, s) {
 		t.Logf("%s is there: not measured again: %+v", path, s)
 		return
 	}
-	c := harness.New(t, harness.Built(), 3)
+	c := newCluster(t, 3)
 	c.StartAll()
 	c.Init(workload.Splits(2))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	workload.Fill(t, db, 0, 4*mib)
+	workload.Fill(t, db, 0, sized(mib/4, 4*mib))
 	var keys [][]byte
 	for i := range s.Writers {
 		keys = append(keys, fmt.Appendf(nil, "00/w/%d", i))
@@ -140,7 +139,7 @@ func TestFiguresOfSplitAndMergeStalls(t *testing.T) {
 	}
 	for range s.Times {
 		w.take(t)
-		timer := time.NewTimer(500 * time.Millisecond) // not a wait for a condition: as long as a job takes, about
+		timer := time.NewTimer(sized(50*time.Millisecond, 500*time.Millisecond)) // not a wait for a condition: as long as a job takes, about
 		<-timer.C
 		idle = append(idle, w.take(t)...)
 		left := c.ShardOf([]byte("00"))
@@ -189,21 +188,20 @@ type hotRange struct {
 
 // One shard under a zipfian load is split by load, and the leaders of its parts are spread over the nodes.
 func TestFiguresOfAHotRange(t *testing.T) {
-	dir, full := figures(t, "hotrange")
-	if !full {
-		t.Skip("it waits for splits by load, for which a run of CI has no time; placement/sim has them in scripts")
-	}
+	beginAtOnce(t) // the driver splits no shard by load in its first minute
+	dir := resultsDir(t, "hotrange")
 	path := filepath.Join(dir, "hotrange.json")
-	h := &hotRange{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Records: 5000, Clients: 32}
-	length, requests, parts := 2*time.Second, "200", 2
-	if full {
-		h.Records, h.Clients, length, requests, parts = 100_000, 128, 20*time.Second, "2000", 3
+	h := &hotRange{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Records: 1000, Clients: 16}
+	const length = 20 * time.Second
+	requests, parts := "20", 2
+	if fullSize() {
+		h.Records, h.Clients, requests, parts = 100_000, 128, "2000", 3
 	}
 	if harness.ReadResult(t, path, h) {
 		t.Logf("%s is there: not measured again: %+v", path, h)
 		return
 	}
-	c := harness.New(t, harness.Built(), 3)
+	c := newCluster(t, 3)
 	for _, n := range c.Nodes {
 		n.Balance = true
 		n.Args = append(n.Args, "--split-load-requests", requests)
@@ -215,10 +213,11 @@ func TestFiguresOfAHotRange(t *testing.T) {
 	}
 	db := c.DB(client.WithTimeout(30 * time.Second))
 	loadYCSB(t, db, h.Records)
-	measure := func(length time.Duration) (ops, p99 float64) {
+	measure := func() (ops, p99 float64) {
 		p := ycsbProperties(t, "a", h.Records, h.Clients)
 		p["requestdistribution"] = "zipfian"
-		p.Bound(0, length)
+		p["target"] = sized("200", "0")
+		boundYCSB(p, length)
 		d, err := ycsb.NewClient(db, p)
 		if err != nil {
 			t.Fatal(err)
@@ -232,13 +231,13 @@ func TestFiguresOfAHotRange(t *testing.T) {
 		}
 		return r.Total.OpsPerSec, r.Total.Latency.P99
 	}
-	h.Before, h.BeforeP99 = measure(length)
+	h.Before, h.BeforeP99 = measure()
 	if _, err := c.Admin.SetBalance(t.Context(), &sharddv1.SetBalanceRequest{Resume: []string{"all"}}); err != nil {
 		t.Fatal(err)
 	}
 	began := time.Now()
 	if err := workload.Until(t.Context(), 6*harness.Patience, func(context.Context) error {
-		measure(length) // the load goes on until it has been dealt with
+		measure() // the load goes on until it has been dealt with
 		h.Shards, h.Leaders = 0, map[string]int{}
 		for _, s := range c.Shards() {
 			if s.GetShardId() == 1 {
@@ -248,7 +247,7 @@ func TestFiguresOfAHotRange(t *testing.T) {
 			h.Leaders[fmt.Sprintf("n%d", s.GetLeader())]++
 		}
 		// A leader stays where it is for a minute after a split: only the full run waits for that.
-		if h.Shards < parts || full && len(h.Leaders) < parts {
+		if h.Shards < parts || fullSize() && len(h.Leaders) < parts {
 			return fmt.Errorf("%d shards, leaders %v", h.Shards, h.Leaders)
 		}
 		return nil
@@ -256,7 +255,7 @@ func TestFiguresOfAHotRange(t *testing.T) {
 		t.Fatalf("the hot shard is not spread: %v", err)
 	}
 	h.Seconds = time.Since(began).Seconds()
-	h.After, h.AfterP99 = measure(length)
+	h.After, h.AfterP99 = measure()
 	h.Ratio = h.After / h.Before
 	c.WaitTiles()
 	checkYCSB(t, db, h.Records)

@@ -54,7 +54,7 @@ func memory(t *testing.T, n *harness.Node) (heap, rss float64) {
 
 // peakHeap is the most live heap that a node had until ctx ended, in bytes.
 func peakHeap(ctx context.Context, t *testing.T, n *harness.Node) (most float64) {
-	tick := time.NewTicker(2 * time.Second)
+	tick := time.NewTicker(sized(200*time.Millisecond, 2*time.Second))
 	defer tick.Stop()
 	for {
 		select {

@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	figureWatchers   = 100
+	watchedPrefixes  = 100
 	watchedValueSize = 64
 )
 
@@ -36,10 +36,7 @@ func watchSetting(t *testing.T, name string, otherwise int) int {
 
 // watchedCluster starts three processes with ten shards, over keys that begin with two digits.
 func watchedCluster(t *testing.T) *harness.Cluster {
-	if os.Getenv("SHARDD_E2E") != "figures" {
-		t.Skip("measures; runs with SHARDD_E2E=figures")
-	}
-	c := harness.New(t, harness.Built(), 3)
+	c := newCluster(t, 3)
 	for _, n := range c.Nodes {
 		n.Args = append(n.Args, "--pprof")
 	}
@@ -57,9 +54,11 @@ func watchedCluster(t *testing.T) *harness.Cluster {
 // hundredth of the keys, or all of them. The delay is from the call of the write to the watcher. SHARDD_WATCH_PROFILES names a
 // folder for CPU profiles of the watchers' node; -cpuprofile gives that of the clients.
 func TestFiguresOfWatches(t *testing.T) {
+	begin(t)
+	watchers := sized(4, watchedPrefixes)
 	t.Run("unwatched", func(t *testing.T) { measureWatches(t, 0, 0) })
-	t.Run("disjoint", func(t *testing.T) { measureWatches(t, figureWatchers, 1) })
-	t.Run("fan-out", func(t *testing.T) { measureWatches(t, figureWatchers, figureWatchers) })
+	t.Run("disjoint", func(t *testing.T) { measureWatches(t, watchers, 1) })
+	t.Run("fan-out", func(t *testing.T) { measureWatches(t, watchers, int64(watchers)) })
 }
 
 // measureWatches has each change go to copies of the watchers.
@@ -67,7 +66,7 @@ func measureWatches(t *testing.T, watchers int, copies int64) {
 	const batch = 200
 	const backlog = 50_000 // changes; writers then wait, so that the rate is one that the watchers can keep up
 	c := watchedCluster(t)
-	rate, seconds := watchSetting(t, "RATE", 110_000), watchSetting(t, "SECONDS", 20)
+	rate, seconds := watchSetting(t, "RATE", sized(2000, 110_000)), watchSetting(t, "SECONDS", sized(1, 20))
 	db, all, origin := c.DB(), c.DB(client.WithTimeout(harness.Patience)).All(), time.Now()
 	ctx, cancel := context.WithCancel(t.Context())
 	var watching, writing sync.WaitGroup
@@ -112,17 +111,18 @@ func measureWatches(t *testing.T, watchers int, copies int64) {
 	}
 	await("all watchers have a mark", &ready, int64(watchers))
 	began := time.Now()
-	for range 16 {
+	for range sized(1, 16) {
 		writing.Go(func() {
-			for value := make([]byte, watchedValueSize); time.Since(began).Seconds() < float64(seconds) && ctx.Err() == nil; {
+			value := make([]byte, watchedValueSize)
+			for first := true; first || time.Since(began).Seconds() < float64(seconds) && ctx.Err() == nil; first = false {
 				time.Sleep(time.Until(began.Add(time.Duration(offered.Add(batch)) * time.Second / time.Duration(rate))))
 				for written.Load()*copies-delivered.Load() > backlog*copies && ctx.Err() == nil {
 					time.Sleep(time.Millisecond)
 				}
 				binary.BigEndian.PutUint64(value, uint64(time.Since(origin)))
-				b, prefix, first := client.NewBatch(), rand.N(figureWatchers), rand.N(10_000)
+				b, prefix, from := client.NewBatch(), rand.N(sized(4, watchedPrefixes)), rand.N(10_000)
 				for i := range batch {
-					b.Put(fmt.Appendf(nil, "%02d/%08d", prefix, first+i), value)
+					b.Put(fmt.Appendf(nil, "%02d/%08d", prefix, from+i), value)
 				}
 				if _, err := all.Batch(t.Context(), b); err != nil {
 					t.Error(err)
@@ -150,9 +150,10 @@ func measureWatches(t *testing.T, watchers int, copies int64) {
 
 // A mirror of SHARDD_WATCH_ROWS rows is made while a client changes them, and is then compared with a scan.
 func TestFiguresOfAMirror(t *testing.T) {
+	begin(t)
 	const batch = 2000
 	c := watchedCluster(t)
-	rows, all := watchSetting(t, "ROWS", 10_000_000), c.DB(client.WithTimeout(harness.Patience)).All()
+	rows, all := watchSetting(t, "ROWS", sized(4000, 10_000_000)), c.DB(client.WithTimeout(harness.Patience)).All()
 	key := func(i int) []byte { return fmt.Appendf(nil, "%02d/%08d", i*100/rows, i) }
 	var writing sync.WaitGroup
 	var next atomic.Int64

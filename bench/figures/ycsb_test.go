@@ -12,15 +12,17 @@ import (
 
 // YCSB A to F on three processes, 16 shards, 1 KiB records, fsync on, with 64 and with 256 clients.
 func TestFiguresOfYCSB(t *testing.T) {
-	bin := harness.Built()
-	dir, full := figures(t, "ycsb")
+	begin(t)
+	dir := resultsDir(t, "ycsb")
 	cfg := bench.MatrixConfig{Dir: dir, AnyCluster: true, Progress: func(s string) { t.Log(s) }}
-	if !full {
-		cfg.Records, cfg.Duration, cfg.Warmup, cfg.Clients = 2000, 2*time.Second, 500*time.Millisecond, []int{64}
+	if !fullSize() {
+		// The cells end by their number of operations, so that each has some on a busy machine too.
+		cfg.Records, cfg.Duration, cfg.Warmup, cfg.Clients = 500, harness.Patience, time.Millisecond, []int{64}
+		cfg.Overrides = []string{"operationcount=500"}
 	}
-	c := harness.New(t, bin, 3)
+	c := newCluster(t, 3)
 	c.StartAll()
-	c.Init(ycsbSplits(t, 16, 100_000))
+	c.Init(ycsbSplits(t, sized(4, 16), 100_000))
 	c.WaitHealthy()
 	cfg.Endpoints = c.Addrs()
 	cells, err := bench.Matrix(t.Context(), cfg)
@@ -38,6 +40,11 @@ func TestFiguresOfYCSB(t *testing.T) {
 		}
 	}
 	t.Logf("\n%s", bench.Table(cells))
+}
+
+// boundYCSB ends a run at full size after length. A smoke run ends after a few operations, however long they take.
+func boundYCSB(p ycsb.Properties, length time.Duration) {
+	p.Bound(sized[int64](200, 0), sized(harness.Patience, length))
 }
 
 // ycsbSplits divides the keys of that many YCSB records evenly.

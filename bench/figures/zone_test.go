@@ -38,8 +38,9 @@ type zoneLoss struct {
 // Six nodes in three zones; a zone dies under load and all shards serve; two new nodes take its place and the shards are
 // spread over three zones again; then a node is decommissioned under load and nobody notices.
 func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
-	const shards, roamers = 24, 24
-	dir, full := figures(t, "zones")
+	beginAtOnce(t) // a node counts as down after 10 s at the earliest
+	shards, roamers := sized(2, 24), sized(0, 24)
+	dir := resultsDir(t, "zones")
 	path := filepath.Join(dir, "zoneloss.json")
 	z := &zoneLoss{Machine: ycsb.DescribeMachine(), Command: figuresCommand(t), Nodes: 6, Shards: shards,
 		Clients: shards + roamers}
@@ -47,16 +48,13 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 		t.Logf("%s is there: not measured again: %+v", path, z)
 		return
 	}
-	fillEach := mib / 4
-	if full {
-		fillEach = 8 * mib
-	}
-	c := harness.New(t, harness.Built(), 8)
+	fillEach := sized(mib/16, 8*mib)
+	c := newCluster(t, 8)
 	zone := []string{"a", "a", "b", "b", "c", "c", "a", "a"}
 	for i, n := range c.Nodes {
 		n.Balance = true
-		n.Args = append(n.Args, "--labels", "zone="+zone[i], "--down-after", "20s", "--memtable", "16MiB", "--cache", "32MiB",
-			"--entry-cache", "32MiB")
+		n.Args = append(n.Args, "--labels", "zone="+zone[i], "--down-after", sized("10s", "20s"), "--memtable", "16MiB",
+			"--cache", "32MiB", "--entry-cache", "32MiB")
 	}
 	for _, i := range []int{0, 2, 4} {
 		c.Start(i)
@@ -69,10 +67,22 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	for i := range shards {
 		workload.Fill(t, db, i, fillEach)
 	}
-	if _, err := c.Quiet(5*time.Second, 5, 4*harness.Patience); err != nil {
+	if _, err := c.Quiet(sized(time.Second, 5*time.Second), sized[uint64](1, 5), 4*harness.Patience); err != nil {
 		t.Fatalf("spread over six nodes: %v", err)
 	}
 	spreadOverZones(c, zone, nil)
+	if !fullSize() {
+		// A new meta leader would wait a minute for reports from the lost nodes before it repairs anything.
+		meta := c.Shards()[0]
+		for _, r := range meta.GetReplicas() {
+			if to := r.GetNodeId(); to == c.ID(4) || to == c.ID(5) {
+				c.Until("zone c leads the meta shard", func(ctx context.Context) error {
+					_, err := c.Admin.TransferLeader(ctx, meta.GetShardId(), to)
+					return err
+				})
+			}
+		}
+	}
 	l := workload.NewRegisters(t, db, shards, roamers)
 	stop := l.Run(1)
 	l.WaitWrites("before the loss")
