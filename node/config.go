@@ -24,7 +24,7 @@ type Config struct {
 	Listen string
 	// Listener is served in place of Listen, for tests. The node closes it. Nil: the node listens itself.
 	Listener net.Listener
-	// Dial makes the connections to other nodes, for tests. The TLS mode accept does not use it. Nil: TCP.
+	// Dial makes the connections to other nodes, for tests. Nil: TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Advertise is the host:port under which other nodes and clients reach this one. Default: the bound address.
 	Advertise string

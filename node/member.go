@@ -155,7 +155,7 @@ func newMember(n *Node) (*member, error) {
 		Peers: metPeers{m.addresses, n.copies, m.peers.connected}, Tally: m.tally.own, Told: n.copies.rememberTally,
 		HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer, Logger: log, Registerer: n.reg, Fenced: m.fenced, Misplaced: m.peers.misplaced,
 		Gate: n.gate, Speaks: n.speaks, Heard: func(clusterversion.Version) { m.reporter.sendNow() },
-		DialOptions: n.dialOptions(),
+		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial),
 	})
 	late.to = m.transport
 	m.local = serve.NewSender(id.Store, m.store, m.mux, n.cfg.Clock)

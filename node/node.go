@@ -166,7 +166,7 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.httpLis != nil {
 		n.limitHTTPConnections()
 	}
-	dial := n.dialOptions()
+	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
 	n.conns, n.bulk = newConnPool(append(transport.DialOptions(), dial...)), newConnPool(append(snapshotter.DialOptions(), dial...))
 	n.copies = newCopyDetector(n)
 	n.reg.MustRegister(newCheckMetrics(n))
@@ -179,14 +179,6 @@ func New(cfg Config) (_ *Node, err error) {
 		close(n.identSet)
 	}
 	return n, nil
-}
-
-// dialOptions returns what all connections to other nodes need beside the options of their kind.
-func (n *Node) dialOptions() []grpc.DialOption {
-	if n.cfg.Dial == nil {
-		return n.secure.tls.DialOptions()
-	}
-	return append([]grpc.DialOption{grpc.WithContextDialer(n.cfg.Dial)}, n.secure.tls.DialOptions()...)
 }
 
 // Kill makes Run return without handing leaderships over or answering open requests, for tests.

@@ -17,14 +17,29 @@ import (
 )
 
 // DialOptions returns what a connection to a node needs in addition to DialOptions of the package, behind them.
-func (t *TLS) DialOptions() []grpc.DialOption {
-	switch t.Mode() {
-	case TLSOff:
-		return nil
-	case TLSAccept:
-		return []grpc.DialOption{grpc.WithTransportCredentials(dialler{t}), grpc.WithContextDialer(t.dialEither)}
+func (t *TLS) DialOptions() []grpc.DialOption { return t.DialOptionsVia(nil) }
+
+// DialOptionsVia is DialOptions for connections that dial makes. A nil dial means TCP.
+func (t *TLS) DialOptionsVia(dial func(ctx context.Context, addr string) (net.Conn, error)) (opts []grpc.DialOption) {
+	if t.Mode() != TLSOff {
+		opts = append(opts, grpc.WithTransportCredentials(dialler{t}))
 	}
-	return []grpc.DialOption{grpc.WithTransportCredentials(dialler{t})}
+	switch {
+	case t.Mode() == TLSAccept:
+		if dial == nil {
+			dial = dialTCP
+		}
+		either := func(ctx context.Context, addr string) (net.Conn, error) { return t.dialEither(ctx, dial, addr) }
+		opts = append(opts, grpc.WithContextDialer(either))
+	case dial != nil:
+		opts = append(opts, grpc.WithContextDialer(dial))
+	}
+	return opts
+}
+
+func dialTCP(ctx context.Context, addr string) (net.Conn, error) {
+	d := net.Dialer{KeepAlive: -1} // gRPC has pings of its own
+	return d.DialContext(ctx, "tcp", addr)
 }
 
 // dialler is the client's side of gRPC's credentials.
@@ -85,9 +100,8 @@ func (t *TLS) meet(ctx context.Context, raw net.Conn) (*sealed, error) {
 
 // dialEither dials a node that may speak TLS or not. One that does not says so with its first bytes, before it has read
 // anything, so finding out takes no longer than one more connection.
-func (t *TLS) dialEither(ctx context.Context, addr string) (net.Conn, error) {
-	d := net.Dialer{KeepAlive: -1} // gRPC has pings of its own
-	raw, err := d.DialContext(ctx, "tcp", addr)
+func (t *TLS) dialEither(ctx context.Context, dial func(context.Context, string) (net.Conn, error), addr string) (net.Conn, error) {
+	raw, err := dial(ctx, addr)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +114,7 @@ func (t *TLS) dialEither(ctx context.Context, addr string) (net.Conn, error) {
 	if !errors.Is(err, errPlain) {
 		return nil, err
 	}
-	return d.DialContext(ctx, "tcp", addr)
+	return dial(ctx, addr)
 }
 
 // handshakeError says what a failed handshake means.
