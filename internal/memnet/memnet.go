@@ -47,6 +47,8 @@ type Link struct {
 	// Firewalled cuts both directions of the connections that the first host dials. Connections that the second host dials
 	// keep working.
 	Firewalled bool
+	// Refused makes the dials of the first host fail, as if nobody listened. Open connections keep working.
+	Refused bool
 }
 
 type route struct{ from, to *Host }
@@ -232,7 +234,7 @@ func (h *Host) dial(ctx context.Context, to netip.AddrPort) (*conn, error) {
 func (h *Host) connectLocked(to netip.AddrPort) (*conn, error) {
 	n := h.net
 	l := n.listeners[to]
-	if l == nil {
+	if l == nil || n.links[route{h, l.host}].Refused {
 		return nil, syscall.ECONNREFUSED
 	}
 	if len(n.dialPorts) > lastPort-firstDialPort {

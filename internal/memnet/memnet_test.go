@@ -169,6 +169,19 @@ func TestAnUnpluggedHostEndsItsConnectionsSilently(t *testing.T) {
 	})
 }
 
+func TestALinkThatRefusesDialsKeepsItsConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		p.net.ChangeLink(p.a, p.b, func(l *Link) { l.Refused = true })
+		if _, err := p.a.Dial(t.Context(), p.atB.Addr().String()); !errors.Is(err, syscall.ECONNREFUSED) {
+			t.Errorf("a new connection: %v", err)
+		}
+		if delay(t, p.dialled, p.taken) != BaseLatency || dialTime(t, p.b, p.atA) != 2*BaseLatency {
+			t.Error("an open connection or a dial in the other direction is affected")
+		}
+	})
+}
+
 func TestAnAddressHasOneListener(t *testing.T) {
 	p := newPair(t)
 	if _, err := p.a.Listen(p.atB.Addr().String()); !errors.Is(err, syscall.EADDRINUSE) {
