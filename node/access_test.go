@@ -54,6 +54,10 @@ func (p *proc) allows(principal string, verb access.Verb, key string) bool {
 }
 
 func TestAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
+	inVirtualTime(t, testAnAccessDocumentReachesAllNodesAndStays)
+}
+
+func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
@@ -136,7 +140,10 @@ func TestAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 
 // An empty Behind says that the document is in force everywhere. A new leader of the meta shard has no reports to tell that by, and
 // it gets the calls again whose answer was lost with the old one.
+//
+// This test runs on the real clock, because it holds a mutex of the node, and waiting for a mutex stops virtual time.
 func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {
+	t.Parallel()
 	ps := startProcs(t, 1)
 	initAll(t, ps[0], ps, 1)
 	late := newProc(t, "late") // it gets no replica, and so cannot lead
@@ -161,6 +168,10 @@ func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {
 }
 
 func TestAnApplyOfAccessThatOutlivesItsLeadershipLearnsWhoHasTheDocument(t *testing.T) {
+	inVirtualTime(t, testAnApplyOfAccessThatOutlivesItsLeadershipLearnsWhoHasTheDocument)
+}
+
+func testAnApplyOfAccessThatOutlivesItsLeadershipLearnsWhoHasTheDocument(t *testing.T) {
 	ps := securedProcs(t, pkitest.New(t, base.ClusterID{}), 3)
 	applyRights(t, ps[0], "  - {name: shop}\n")
 	eventually(t, "a node that does not lead finds only the one behind of which nothing is known", func(ctx context.Context) error {

@@ -57,6 +57,10 @@ func (p *proc) job(spec *pb.JobSpec) *pb.Job {
 // TestAClusterIsGrownDrainedAndVerifiedByJobs does by jobs what an operator does: three replicas of all shards, the
 // meta shard included, a move under writes, a drain of the node that leads the meta shard, a verify.
 func TestAClusterIsGrownDrainedAndVerifiedByJobs(t *testing.T) {
+	inVirtualTime(t, testAClusterIsGrownDrainedAndVerifiedByJobs)
+}
+
+func testAClusterIsGrownDrainedAndVerifiedByJobs(t *testing.T) {
 	const shards = 3
 	ps := growProcs(t, 4, shards)
 	l := newLedger(startSeed(t))
@@ -114,6 +118,10 @@ func TestAClusterIsGrownDrainedAndVerifiedByJobs(t *testing.T) {
 
 // TestAMoveGoesOnWhenTheMetaLeaderDies kills the runner of a job in its middle, with its target not up yet.
 func TestAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
+	inVirtualTime(t, testAMoveGoesOnWhenTheMetaLeaderDies)
+}
+
+func testAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 	const shards = 1
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, shards)

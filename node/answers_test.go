@@ -20,12 +20,15 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
 )
 
 // Hazard: a few hundred clients that scanned large values at the same time took the memory of a node.
-func TestAnswersAreBoundedInSum(t *testing.T) {
+func TestAnswersAreBoundedInSum(t *testing.T) { inVirtualTime(t, testAnswersAreBoundedInSum) }
+
+func testAnswersAreBoundedInSum(t *testing.T) {
 	p := newProc(t, "a")
 	p.tune = func(c *Config) { c.Settings.MemoryBytes = 256 << 20 }
 	p.start()
@@ -77,6 +80,10 @@ func TestAnswersAreBoundedInSum(t *testing.T) {
 
 // What a client has not read when it leaves must not count for good.
 func TestAnAnswerEndsWithItsConnection(t *testing.T) {
+	inVirtualTime(t, testAnAnswerEndsWithItsConnection)
+}
+
+func testAnAnswerEndsWithItsConnection(t *testing.T) {
 	p := newProc(t, "a").start()
 	initAll(t, p, []*proc{p}, 1)
 	value := bytes.Repeat([]byte("v"), 1<<20)
@@ -85,10 +92,7 @@ func TestAnAnswerEndsWithItsConnection(t *testing.T) {
 		return err
 	})
 	for range 3 {
-		cc, err := grpc.NewClient("passthrough:///"+p.addr, transport.DialOptions()...)
-		if err != nil {
-			t.Fatal(err)
-		}
+		cc := p.connect()
 		// A stream that is never read: the answer stays with the server.
 		s, err := cc.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, pb.KVService_Get_FullMethodName)
 		if err == nil {
@@ -152,6 +156,10 @@ func (c *stuckConn) Write(b []byte) (int, error) {
 
 // Hazard: a few clients that sent large messages slowly, or not to their end, took the memory of a node.
 func TestUnfinishedMessagesAreBoundedInSum(t *testing.T) {
+	testcluster.Run(t, testUnfinishedMessagesAreBoundedInSum) // not in parallel, because it measures the heap
+}
+
+func testUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 	const size, limit, perConn = 1 << 20, 8 << 20, 320 << 10 // gRPC has two buffers of 128 KiB for each connection
 	p := newProc(t, "a")
 	p.tune = func(c *Config) { c.Settings.MessageBytes = limit }
@@ -164,57 +172,57 @@ func TestUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 		return int(m.HeapAlloc)
 	}
 	for _, clients := range []int{20, 200} {
-		t.Run(fmt.Sprint(clients), func(t *testing.T) {
-			before := heap()
-			ctx, cancel := context.WithCancel(context.Background())
-			var stuck, refused, lost atomic.Int64
-			var wg sync.WaitGroup
-			var conns []*grpc.ClientConn
-			for range clients {
-				cc, err := grpc.NewClient("passthrough:///"+p.addr, grpc.WithTransportCredentials(insecure.NewCredentials()),
-					grpc.WithReadBufferSize(1<<10), grpc.WithWriteBufferSize(32<<10),
-					grpc.WithContextDialer(func(dial context.Context, addr string) (net.Conn, error) {
-						c, err := (&net.Dialer{}).DialContext(dial, "tcp", addr)
-						return &stuckConn{Conn: c, left: size - 64<<10, stuck: &stuck, over: ctx.Done()}, err
-					}))
-				if err != nil {
-					t.Fatal(err)
-				}
-				conns = append(conns, cc)
-				wg.Go(func() {
-					err := cc.Invoke(ctx, pb.KVService_Put_FullMethodName, payload, nil, grpc.ForceCodecV2(payload))
-					if code := status.Code(err); code == codes.ResourceExhausted {
-						refused.Add(1)
-					} else if code == codes.Unavailable && ctx.Err() == nil {
-						lost.Add(1) // whoever is stuck for half a minute answers no ping, and another one takes its room
-					} else if ctx.Err() == nil {
-						t.Errorf("a message without an end was answered: %v", err)
-					}
-				})
+		before := heap()
+		ctx, cancel := context.WithCancel(context.Background())
+		var stuck, refused, lost atomic.Int64
+		var wg sync.WaitGroup
+		var conns []*grpc.ClientConn
+		for range clients {
+			cc, err := grpc.NewClient("passthrough:///"+p.Addr(), grpc.WithTransportCredentials(insecure.NewCredentials()),
+				grpc.WithReadBufferSize(1<<10), grpc.WithWriteBufferSize(32<<10),
+				grpc.WithContextDialer(func(dial context.Context, addr string) (net.Conn, error) {
+					c, err := clusterOf(t).Dial(dial, addr)
+					return &stuckConn{Conn: c, left: size - 64<<10, stuck: &stuck, over: ctx.Done()}, err
+				}))
+			if err != nil {
+				t.Fatal(err)
 			}
-			want := int64(clients - limit/size)
-			eventually(t, "every message is refused or nearly there", func(context.Context) error {
-				if n := refused.Load(); n+lost.Load() < want || n+stuck.Load() < int64(clients) {
-					return fmt.Errorf("%d refused, %d nearly there", refused.Load(), stuck.Load())
+			conns = append(conns, cc)
+			wg.Go(func() {
+				err := cc.Invoke(ctx, pb.KVService_Put_FullMethodName, payload, nil, grpc.ForceCodecV2(payload))
+				if code := status.Code(err); code == codes.ResourceExhausted {
+					refused.Add(1)
+				} else if code == codes.Unavailable && ctx.Err() == nil {
+					lost.Add(1) // whoever is stuck for half a minute answers no ping, and another one takes its room
+				} else if ctx.Err() == nil {
+					t.Errorf("a message without an end was answered: %v", err)
 				}
-				return nil
 			})
-			grown := heap() - before
-			t.Logf("%d unfinished messages of %d MiB: heap grown by %d MiB, %d refused", clients, size>>20, grown>>20, refused.Load())
-			if most := limit + clients*perConn + 16<<20; grown > most {
-				t.Errorf("the heap has grown by %d MiB, more than %d", grown>>20, most>>20)
+		}
+		want := int64(clients - limit/size)
+		eventually(t, "every message is refused or nearly there", func(context.Context) error {
+			if n := refused.Load(); n+lost.Load() < want || n+stuck.Load() < int64(clients) {
+				return fmt.Errorf("%d refused, %d nearly there", refused.Load(), stuck.Load())
 			}
-			cancel()
-			for _, cc := range conns {
-				cc.Close()
-			}
-			wg.Wait()
+			return nil
 		})
+		grown := heap() - before
+		t.Logf("%d unfinished messages of %d MiB: heap grown by %d MiB, %d refused", clients, size>>20, grown>>20, refused.Load())
+		if most := limit + clients*perConn + 16<<20; grown > most {
+			t.Errorf("the heap has grown by %d MiB, more than %d", grown>>20, most>>20)
+		}
+		cancel()
+		for _, cc := range conns {
+			cc.Close()
+		}
+		wg.Wait()
 	}
 }
 
 // Hazard: what was short for a moment was reported as damage, or not at all.
-func TestHealthNamesAShortageOfFiles(t *testing.T) {
+func TestHealthNamesAShortageOfFiles(t *testing.T) { inVirtualTime(t, testHealthNamesAShortageOfFiles) }
+
+func testHealthNamesAShortageOfFiles(t *testing.T) {
 	p := newProc(t, "a")
 	p.tune = func(c *Config) { c.MaxFiles = 150 }
 	p.start()
@@ -237,18 +245,8 @@ func TestHealthNamesAShortageOfFiles(t *testing.T) {
 	if c := files(); !c.Ok {
 		t.Fatalf("before: %v", c)
 	}
-	var open []net.Conn
-	defer func() {
-		for _, c := range open {
-			c.Close()
-		}
-	}()
 	for range p.n.files.conns + 1 {
-		c, err := net.Dial("tcp", p.addr)
-		if err != nil {
-			t.Fatal(err)
-		}
-		open = append(open, c)
+		dialRaw(t, p.Addr())
 	}
 	eventually(t, "the refusal is a finding", func(context.Context) error {
 		if files().Ok {

@@ -6,13 +6,11 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -20,7 +18,6 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/transport"
 )
 
 // audited gives a node an audit log, and returns its path.
@@ -69,7 +66,9 @@ next:
 
 // Changes and denials have a line at the node that was asked, with who, what, where and the outcome, and nothing that is secret.
 // A job says who asked for it, wherever its record is.
-func TestTheAuditLogSaysWhoDidWhat(t *testing.T) {
+func TestTheAuditLogSaysWhoDidWhat(t *testing.T) { inVirtualTime(t, testTheAuditLogSaysWhoDidWhat) }
+
+func testTheAuditLogSaysWhoDidWhat(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	var ps []*proc
 	var paths []string
@@ -101,11 +100,7 @@ func TestTheAuditLogSaysWhoDidWhat(t *testing.T) {
 	})
 
 	shop := ca.Client("shop")
-	cc, err := grpc.NewClient("passthrough:///"+ps[at].addr, append(transport.DialOptions(), dialAs(t, shop)...)...)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer cc.Close()
+	cc := ps[at].connect(dialAs(t, shop)...)
 	if _, err := pb.NewAdminServiceClient(cc).CancelJob(ctx, &pb.CancelJobRequest{JobId: 1}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("cancel: %v", err)
 	}
@@ -121,7 +116,7 @@ func TestTheAuditLogSaysWhoDidWhat(t *testing.T) {
 		!strings.HasPrefix(status.Convert(err).Message(), "shop may not write") {
 		t.Errorf("put: %v", err)
 	}
-	db, err := client.Open(ctx, []string{ps[at].addr}, client.WithTLS(shop.CA, shop.Cert, shop.Key))
+	db, err := openDB(ctx, t, []string{ps[at].Addr()}, client.WithTLS(shop.CA, shop.Cert, shop.Key))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -133,10 +128,7 @@ func TestTheAuditLogSaysWhoDidWhat(t *testing.T) {
 		}
 	}
 	db.Close()
-	plain, err := net.Dial("tcp", ps[at].addr)
-	if err != nil {
-		t.Fatal(err)
-	}
+	plain := dialRaw(t, ps[at].Addr())
 	if _, err := fmt.Fprint(plain, "PRI * HTTP/2.0\r\n\r\n"); err != nil {
 		t.Fatal(err)
 	}
@@ -198,6 +190,10 @@ func TestTheAuditLogSaysWhoDidWhat(t *testing.T) {
 
 // Without TLS nobody is named, and the host is: in the log, and in the job whichever node has its record.
 func TestWithoutTLSRecordsNameTheHost(t *testing.T) {
+	inVirtualTime(t, testWithoutTLSRecordsNameTheHost)
+}
+
+func testWithoutTLSRecordsNameTheHost(t *testing.T) {
 	ps := startAudited(t, 2)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
@@ -209,7 +205,7 @@ func TestWithoutTLSRecordsNameTheHost(t *testing.T) {
 		}
 	}
 	late := newProc(t, "late")
-	late.join = []string{ps[0].addr}
+	late.join = []string{ps[0].Addr()}
 	late.start()
 	eventually(t, "a node joins", func(ctx context.Context) error {
 		if st, err := late.admin().NodeStatus(ctx, &pb.NodeStatusRequest{}); err != nil || st.Waiting != "" {

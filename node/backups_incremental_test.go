@@ -38,6 +38,10 @@ func (c *backupCluster) restore(prefix, to string) {
 }
 
 func TestAnIncrementalBackupOfALargeShardReadsOnlyItsChanges(t *testing.T) {
+	inVirtualTime(t, testAnIncrementalBackupOfALargeShardReadsOnlyItsChanges)
+}
+
+func testAnIncrementalBackupOfALargeShardReadsOnlyItsChanges(t *testing.T) {
 	c := startBackupCluster(t)
 	key, value := func(i int) []byte { return fmt.Appendf(nil, "k003-%04d", i) }, []byte(strings.Repeat("v", 1000))
 	for i := 0; i < 2000; i += 500 {
@@ -62,6 +66,10 @@ func TestAnIncrementalBackupOfALargeShardReadsOnlyItsChanges(t *testing.T) {
 
 // Random writes and one event come before each incremental backup, which must have what a scan finds.
 func TestIncrementalBackupsMissNothing(t *testing.T) {
+	inVirtualTime(t, testIncrementalBackupsMissNothing)
+}
+
+func testIncrementalBackupsMissNothing(t *testing.T) {
 	if testing.Short() {
 		t.Skip("moves shards and restarts a node; not with -short")
 	}

@@ -45,10 +45,10 @@ func startBackupCluster(t *testing.T) *backupCluster {
 	}
 	initAll(t, c.procs[0], c.procs, backupShards)
 	var err error
-	c.admin, err = admin.Open(addrs(c.procs))
+	c.admin, err = admin.Open(addrs(c.procs), inMemory(t))
 	c.check(err)
 	t.Cleanup(func() { c.admin.Close() })
-	c.db, err = client.Open(testContext(t), addrs(c.procs))
+	c.db, err = openDB(testContext(t), t, addrs(c.procs))
 	c.check(err)
 	t.Cleanup(func() { c.db.Close() })
 	for i := range backupShards {
@@ -118,6 +118,10 @@ func (c *backupCluster) awaitFile(id string, names ...string) {
 }
 
 func TestAnIncrementalBackupReadsOnlyShardsThatHaveChanged(t *testing.T) {
+	inVirtualTime(t, testAnIncrementalBackupReadsOnlyShardsThatHaveChanged)
+}
+
+func testAnIncrementalBackupReadsOnlyShardsThatHaveChanged(t *testing.T) {
 	c := startBackupCluster(t)
 	full, _ := c.read(c.create(&pb.BackupSpec{Incremental: true}))
 	c.put(1, "small", "second")
@@ -142,12 +146,12 @@ func TestAnIncrementalBackupReadsOnlyShardsThatHaveChanged(t *testing.T) {
 }
 
 func TestABackupIsOfOneMomentWhoeverDies(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("waits for elections; not with -short")
 	}
 	for _, who := range []string{"coordinator", "another", "all"} {
-		t.Run(who, func(t *testing.T) {
-			t.Parallel()
+		runInVirtualTime(t, who, func(t *testing.T) {
 			c := startBackupCluster(t)
 			before, id := maps.Clone(c.rows), c.create(&pb.BackupSpec{Rate: 16 << 10})
 			c.awaitFile(id, "progress.json", "manifest.json")
@@ -174,6 +178,10 @@ func TestABackupIsOfOneMomentWhoeverDies(t *testing.T) {
 }
 
 func TestABackupThatIsCancelledLeavesNothing(t *testing.T) {
+	inVirtualTime(t, testABackupThatIsCancelledLeavesNothing)
+}
+
+func testABackupThatIsCancelledLeavesNothing(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for the coordinator's report; not with -short")
 	}
@@ -197,6 +205,10 @@ func TestABackupThatIsCancelledLeavesNothing(t *testing.T) {
 }
 
 func TestRetentionWaitsForAnUnfinishedRestore(t *testing.T) {
+	inVirtualTime(t, testRetentionWaitsForAnUnfinishedRestore)
+}
+
+func testRetentionWaitsForAnUnfinishedRestore(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for a schedule; not with -short")
 	}

@@ -108,6 +108,10 @@ func (s *dyingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, do
 // The Prepares or the Resolves reach each subset of three shards. Then one shard is split between the keys of the batches,
 // and two are merged.
 func TestACoordinatorMayDieAtEveryStep(t *testing.T) {
+	inVirtualTime(t, testACoordinatorMayDieAtEveryStep)
+}
+
+func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 	p := newProc(t, "p").start()
 	initAll(t, p, []*proc{p}, 3)
 	settled(t, p, 3)
@@ -167,6 +171,10 @@ func TestACoordinatorMayDieAtEveryStep(t *testing.T) {
 }
 
 func TestACopyOfAWriteHappensOnceWhateverBecomesOfItsShard(t *testing.T) {
+	inVirtualTime(t, testACopyOfAWriteHappensOnceWhateverBecomesOfItsShard)
+}
+
+func testACopyOfAWriteHappensOnceWhateverBecomesOfItsShard(t *testing.T) {
 	p := newProc(t, "p").start()
 	initAll(t, p, []*proc{p}, 2)
 	settled(t, p, 2)
@@ -198,7 +206,7 @@ func TestACopyOfAWriteHappensOnceWhateverBecomesOfItsShard(t *testing.T) {
 	check("a crash")
 
 	joined := newProc(t, "joined")
-	joined.join = []string{p.addr}
+	joined.join = []string{p.Addr()}
 	joined.start()
 	p.job(&pb.JobSpec{Kind: "move", ShardId: uint64(d.Shard), FromNode: 1, ToNode: 2})
 	check("a move by a snapshot")

@@ -17,6 +17,10 @@ import (
 )
 
 func TestThreeNodesServeEveryKeyOnEveryNode(t *testing.T) {
+	inVirtualTime(t, testThreeNodesServeEveryKeyOnEveryNode)
+}
+
+func testThreeNodesServeEveryKeyOnEveryNode(t *testing.T) {
 	ps := startProcs(t, 3)
 	for _, p := range ps {
 		st, err := p.admin().NodeStatus(testContext(t), &pb.NodeStatusRequest{})
@@ -58,6 +62,10 @@ func TestThreeNodesServeEveryKeyOnEveryNode(t *testing.T) {
 }
 
 func TestConcurrentInitsMakeOneCluster(t *testing.T) {
+	inVirtualTime(t, testConcurrentInitsMakeOneCluster)
+}
+
+func testConcurrentInitsMakeOneCluster(t *testing.T) {
 	ps := startProcs(t, 3)
 	var wg sync.WaitGroup
 	ids := make([]*pb.InitResponse, 6)
@@ -90,9 +98,10 @@ func TestConcurrentInitsMakeOneCluster(t *testing.T) {
 }
 
 func TestInitGoesOnAfterTheFounderWasKilled(t *testing.T) {
+	t.Parallel()
 	for _, point := range []string{"meta replica written", "ident written", "node adopted"} {
 		for _, keep := range []int{0, 50, 100} {
-			t.Run(fmt.Sprintf("%s, %d%% kept", point, keep), func(t *testing.T) {
+			runInVirtualTime(t, fmt.Sprintf("%s, %d%% kept", point, keep), func(t *testing.T) {
 				killAt(t, point, keep, func(ps []*proc) []*proc { return ps[:1] })
 			})
 		}
@@ -100,15 +109,17 @@ func TestInitGoesOnAfterTheFounderWasKilled(t *testing.T) {
 }
 
 func TestInitGoesOnAfterAnAdoptedNodeWasKilled(t *testing.T) {
+	t.Parallel()
 	for _, point := range []string{"meta replica written", "ident written"} {
-		t.Run(point, func(t *testing.T) { killAt(t, point, 50, func(ps []*proc) []*proc { return ps[1:] }) })
+		runInVirtualTime(t, point, func(t *testing.T) { killAt(t, point, 50, func(ps []*proc) []*proc { return ps[1:] }) })
 	}
 }
 
 func TestInitGoesOnAfterTheMetaLeaderWasKilled(t *testing.T) {
+	t.Parallel()
 	for _, point := range []string{"replicas made", "flags cleared"} {
 		for _, keep := range []int{0, 100} {
-			t.Run(fmt.Sprintf("%s, %d%% kept", point, keep), func(t *testing.T) {
+			runInVirtualTime(t, fmt.Sprintf("%s, %d%% kept", point, keep), func(t *testing.T) {
 				killAt(t, point, keep, func(ps []*proc) []*proc { return ps })
 			})
 		}
@@ -119,7 +130,7 @@ func TestInitGoesOnAfterTheMetaLeaderWasKilled(t *testing.T) {
 // expects one finished cluster. arm picks from the nodes in the order of their addresses, founder first.
 func killAt(t *testing.T, point string, keep int, arm func([]*proc) []*proc) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 3))
+	ps := startProcs(t, 3)
 	killed := make(chan *proc, 1)
 	var once sync.Once
 	for _, p := range arm(ps) {
@@ -128,8 +139,7 @@ func killAt(t *testing.T, point string, keep int, arm func([]*proc) []*proc) {
 				return
 			}
 			once.Do(func() {
-				p.fs = p.fs.PowerOff(keep, seed)
-				close(p.n.halt)
+				p.powerOff(keep, seed)
 				killed <- p
 			})
 		}
@@ -176,6 +186,10 @@ func killAt(t *testing.T, point string, keep int, arm func([]*proc) []*proc) {
 }
 
 func TestAfterAFullRestartIdentsLeadToTheMetaShard(t *testing.T) {
+	inVirtualTime(t, testAfterAFullRestartIdentsLeadToTheMetaShard)
+}
+
+func testAfterAFullRestartIdentsLeadToTheMetaShard(t *testing.T) {
 	seed := startSeed(t)
 	ps := startProcs(t, 3)
 	id := initAll(t, ps[0], ps, 8).ClusterId
@@ -202,7 +216,9 @@ func TestAfterAFullRestartIdentsLeadToTheMetaShard(t *testing.T) {
 	}
 }
 
-func TestNodeOfAnotherClusterRefuses(t *testing.T) {
+func TestNodeOfAnotherClusterRefuses(t *testing.T) { inVirtualTime(t, testNodeOfAnotherClusterRefuses) }
+
+func testNodeOfAnotherClusterRefuses(t *testing.T) {
 	ps := startProcs(t, 3)
 	one, two := ps[:1], ps[1:]
 	initAll(t, one[0], one, 1)
@@ -237,7 +253,9 @@ func TestNodeOfAnotherClusterRefuses(t *testing.T) {
 	}
 }
 
-func TestFourthNodeJoinsAndServes(t *testing.T) {
+func TestFourthNodeJoinsAndServes(t *testing.T) { inVirtualTime(t, testFourthNodeJoinsAndServes) }
+
+func testFourthNodeJoinsAndServes(t *testing.T) {
 	seed := startSeed(t)
 	ps := startProcs(t, 3)
 	late := newProc(t, "late")
@@ -250,7 +268,7 @@ func TestFourthNodeJoinsAndServes(t *testing.T) {
 			return err
 		}
 		for _, n := range nodes.Nodes {
-			if n.Address == late.addr && n.NodeId == 4 && n.Alive {
+			if n.Address == late.Addr() && n.NodeId == 4 && n.Alive {
 				return nil
 			}
 		}
@@ -272,13 +290,14 @@ func TestFourthNodeJoinsAndServes(t *testing.T) {
 
 // eachBirth runs a test on a cluster of three that was made at once, and on one that grew.
 func eachBirth(t *testing.T, test func(t *testing.T, ps []*proc)) {
-	t.Run("founded", func(t *testing.T) {
+	t.Parallel()
+	runInVirtualTime(t, "founded", func(t *testing.T) {
 		ps := startProcs(t, 3)
 		initAll(t, ps[0], ps, 2)
 		settled(t, ps[0], 2)
 		test(t, ps)
 	})
-	t.Run("grown", func(t *testing.T) {
+	runInVirtualTime(t, "grown", func(t *testing.T) {
 		ps := growProcs(t, 3, 2)
 		for _, id := range allShards(2) {
 			ps[0].add(id, ps[1].store())
@@ -289,6 +308,10 @@ func eachBirth(t *testing.T, test func(t *testing.T, ps []*proc)) {
 }
 
 func TestStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
+	inVirtualTime(t, testStoppingNodeHandsItsLeadershipsOver)
+}
+
+func testStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 12)
 	settled(t, ps[0], 12)
@@ -310,7 +333,9 @@ func TestStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
 	l.check(t, ps[2])
 }
 
-func TestTransferLeaderFromAnyNode(t *testing.T) {
+func TestTransferLeaderFromAnyNode(t *testing.T) { inVirtualTime(t, testTransferLeaderFromAnyNode) }
+
+func testTransferLeaderFromAnyNode(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 3)
 	settled(t, ps[0], 3)
@@ -340,7 +365,9 @@ func TestTransferLeaderFromAnyNode(t *testing.T) {
 	}
 }
 
+// This test binds a real TCP port, so it runs on the real clock.
 func TestNewRefusesADirectoryInUseWithItsExitCode(t *testing.T) {
+	t.Parallel()
 	p := newProc(t, "p").start()
 	cfg := p.config()
 	cfg.Listen = "127.0.0.1:0"
@@ -348,9 +375,14 @@ func TestNewRefusesADirectoryInUseWithItsExitCode(t *testing.T) {
 	if engine.ExitCode(err) != engine.ExitInUse {
 		t.Errorf("second node on one directory: %v", err)
 	}
-	cfg = newProc(t, "q").config()
-	cfg.Listen = p.addr
-	if _, err := New(cfg); err == nil || !strings.Contains(err.Error(), p.addr) {
+	cfg.FS = engine.NewMemFS()
+	first, err := New(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer first.closeAll()
+	cfg.FS, cfg.Listen = engine.NewMemFS(), first.Addr()
+	if _, err := New(cfg); err == nil || !strings.Contains(err.Error(), first.Addr()) {
 		t.Errorf("second node on one port: %v", err)
 	}
 	var open *engine.OpenError

@@ -78,6 +78,10 @@ func (v *visitor) watchConsole(views string) (until func(string) string) {
 }
 
 func TestTheConsoleShowsAndDoesWhatTheGuardAllows(t *testing.T) {
+	inVirtualTime(t, testTheConsoleShowsAndDoesWhatTheGuardAllows)
+}
+
+func testTheConsoleShowsAndDoesWhatTheGuardAllows(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "")
 	p.http = "127.0.0.1:0"
@@ -154,7 +158,9 @@ tokenKeys: [{name: k, key: %q}]
 	}
 }
 
-func TestTheConsoleOfAPlainCluster(t *testing.T) {
+func TestTheConsoleOfAPlainCluster(t *testing.T) { inVirtualTime(t, testTheConsoleOfAPlainCluster) }
+
+func testTheConsoleOfAPlainCluster(t *testing.T) {
 	var ps []*proc
 	for _, c := range []struct {
 		mode   string
@@ -178,6 +184,6 @@ func TestTheConsoleOfAPlainCluster(t *testing.T) {
 	sees := local.watchConsole("health")
 	sees(`],"ok":true}`)
 	ps[2].halt()
-	sees("no answer at " + ps[2].addr)
+	sees("no answer at " + ps[2].Addr())
 	local.consoleSays("health", "", 200, `],"ok":false}`)
 }

@@ -18,22 +18,14 @@ import (
 	"github.com/shardd/shardd/placement/plan"
 )
 
-// balanced makes the placement driver of a node work, fast.
-func balanced(cfg *Config) {
-	cfg.Settings.NoBalance = false
-	cfg.Settings.PlanInterval = 50 * time.Millisecond
-}
+// balanced makes the placement driver of a node work.
+func balanced(cfg *Config) { cfg.Settings.NoBalance = false }
 
 // balancedProcs makes a cluster of one node whose driver works, and n-1 nodes that have joined it.
-func balancedProcs(t *testing.T, n, shards int, tunes ...func(*Config)) []*proc {
+func balancedProcs(t *testing.T, n, shards int) []*proc {
 	t.Helper()
 	p := newProc(t, "p0")
-	p.tune = func(cfg *Config) {
-		balanced(cfg)
-		for _, tune := range tunes {
-			tune(cfg)
-		}
-	}
+	p.tune = balanced
 	ps := []*proc{p.start()}
 	if _, err := p.admin().Init(testContext(t), &pb.InitRequest{Splits: splitKeys(shards)}); err != nil {
 		t.Fatal(err)
@@ -74,6 +66,10 @@ func counts(ctx context.Context, p *proc) (voters, leaders map[uint64]int, err e
 }
 
 func TestAClusterThatGrowsFromOneNodeSpreadsByItself(t *testing.T) {
+	inVirtualTime(t, testAClusterThatGrowsFromOneNodeSpreadsByItself)
+}
+
+func testAClusterThatGrowsFromOneNodeSpreadsByItself(t *testing.T) {
 	const shards = 8
 	ps := balancedProcs(t, 1, shards)
 	l := newLedger(startSeed(t))
@@ -123,8 +119,12 @@ func atRest(t *testing.T, p *proc) *pb.BalanceStatusResponse {
 }
 
 func TestAPausedDriverDoesNothingAndResumes(t *testing.T) {
+	inVirtualTime(t, testAPausedDriverDoesNothingAndResumes)
+}
+
+func testAPausedDriverDoesNothingAndResumes(t *testing.T) {
 	const shards = 2
-	ps := balancedProcs(t, 1, shards, keepLeaders)
+	ps := balancedProcs(t, 1, shards)
 	ctx := testContext(t)
 	got, err := ps[0].admin().SetBalance(ctx, &pb.SetBalanceRequest{
 		Pause: []string{"all"}, Limits: &pb.BalanceLimits{Operators: 3, DownAfterMs: 20_000},
@@ -173,7 +173,9 @@ func TestAPausedDriverDoesNothingAndResumes(t *testing.T) {
 	}
 }
 
-func TestADecommissionEmptiesItsNode(t *testing.T) {
+func TestADecommissionEmptiesItsNode(t *testing.T) { inVirtualTime(t, testADecommissionEmptiesItsNode) }
+
+func testADecommissionEmptiesItsNode(t *testing.T) {
 	const shards = 4
 	ps := balancedProcs(t, 3, shards)
 	l := newLedger(startSeed(t))
@@ -236,6 +238,10 @@ func TestADecommissionEmptiesItsNode(t *testing.T) {
 }
 
 func TestOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
+	inVirtualTime(t, testOperatorsGoOnWhenTheMetaLeaderChanges)
+}
+
+func testOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 	if testing.Short() {
 		t.Skip("four nodes for a minute, several under the race detector; not with -short")
 	}
@@ -286,6 +292,10 @@ func TestOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 }
 
 func TestRulesThatAreAppliedMoveReplicas(t *testing.T) {
+	inVirtualTime(t, testRulesThatAreAppliedMoveReplicas)
+}
+
+func testRulesThatAreAppliedMoveReplicas(t *testing.T) {
 	const shards = 2
 	ps := balancedProcs(t, 4, shards)
 	atRest(t, ps[0])
@@ -325,12 +335,14 @@ func TestRulesThatAreAppliedMoveReplicas(t *testing.T) {
 	}
 }
 
-func TestTheDriverSaysWhy(t *testing.T) {
+func TestTheDriverSaysWhy(t *testing.T) { inVirtualTime(t, testTheDriverSaysWhy) }
+
+func testTheDriverSaysWhy(t *testing.T) {
 	if testing.Short() {
 		t.Skip("four nodes for a minute, several under the race detector; not with -short")
 	}
 	const shards = 3
-	ps := balancedProcs(t, 3, shards, keepLeaders) // the journal is lost with the leader
+	ps := balancedProcs(t, 3, shards)
 	st := atRest(t, ps[0])
 	if len(st.Recent) == 0 || st.Term == 0 || st.Rounds == 0 {
 		t.Errorf("%v", st)
@@ -384,12 +396,11 @@ func TestTheDriverSaysWhy(t *testing.T) {
 }
 
 func TestANewMetaLeaderSimulatesTheWholeCluster(t *testing.T) {
-	var ps []*proc
-	for i := range 3 {
-		p := newProc(t, fmt.Sprint("p", i))
-		p.tune = func(cfg *Config) { cfg.Settings.ReportInterval = time.Second }
-		ps = append(ps, p.start())
-	}
+	inVirtualTime(t, testANewMetaLeaderSimulatesTheWholeCluster)
+}
+
+func testANewMetaLeaderSimulatesTheWholeCluster(t *testing.T) {
+	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 8)
 	settled(t, ps[0], 8)
 	var next *proc
@@ -425,8 +436,12 @@ func driving(t *testing.T, ps ...*proc) *proc {
 }
 
 func TestANewMetaLeaderMovesNothingBeforeAllNodesReport(t *testing.T) {
+	inVirtualTime(t, testANewMetaLeaderMovesNothingBeforeAllNodesReport)
+}
+
+func testANewMetaLeaderMovesNothingBeforeAllNodesReport(t *testing.T) {
 	const shards = 3
-	ps := balancedProcs(t, 0, shards, keepLeaders)
+	ps := balancedProcs(t, 0, shards)
 	for i := 1; i < 4; i++ {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.join = addrs(ps)
@@ -500,6 +515,10 @@ func TestANewMetaLeaderMovesNothingBeforeAllNodesReport(t *testing.T) {
 }
 
 func TestReplicasOfADeadNodeAreReplaced(t *testing.T) {
+	inVirtualTime(t, testReplicasOfADeadNodeAreReplaced)
+}
+
+func testReplicasOfADeadNodeAreReplaced(t *testing.T) {
 	const shards = 3
 	ps := balancedProcs(t, 0, shards)
 	for i := 0; i < 3; i++ {
@@ -533,8 +552,12 @@ func TestReplicasOfADeadNodeAreReplaced(t *testing.T) {
 }
 
 func TestTheDigestCorrectsTheViewOfTheMetaLeader(t *testing.T) {
+	inVirtualTime(t, testTheDigestCorrectsTheViewOfTheMetaLeader)
+}
+
+func testTheDigestCorrectsTheViewOfTheMetaLeader(t *testing.T) {
 	const shards = 2
-	ps := balancedProcs(t, 2, shards, keepLeaders)
+	ps := balancedProcs(t, 2, shards)
 	atRest(t, ps[0])
 	lead := driving(t, ps...)
 	other := ps[0]
@@ -572,6 +595,10 @@ func TestTheDigestCorrectsTheViewOfTheMetaLeader(t *testing.T) {
 }
 
 func TestShardsSplitBySizeAndAtKeysAndSpread(t *testing.T) {
+	inVirtualTime(t, testShardsSplitBySizeAndAtKeysAndSpread)
+}
+
+func testShardsSplitBySizeAndAtKeysAndSpread(t *testing.T) {
 	p := newProc(t, "p0")
 	p.tune = func(cfg *Config) {
 		balanced(cfg)
@@ -701,6 +728,10 @@ func TestAnEndedOperatorIsInFlightUntilTheViewShowsIt(t *testing.T) {
 }
 
 func TestNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
+	inVirtualTime(t, testNoMoveIsTakenBackBeforeItIsReported)
+}
+
+func testNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
 	if testing.Short() {
 		t.Skip("four nodes for a minute, several under the race detector; not with -short")
 	}
@@ -709,11 +740,7 @@ func TestNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
 	for i := range 4 {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.join = addrs(ps)
-		p.tune = func(cfg *Config) {
-			balanced(cfg)
-			keepLeaders(cfg)
-			cfg.Settings.ReportInterval = time.Second
-		}
+		p.tune = balanced
 		p.start()
 		if i > 0 {
 			p.ready()
@@ -768,6 +795,10 @@ func TestOperatorsOfAnEarlierDriverGetADeadline(t *testing.T) {
 
 // The free space that a node reports is above its limit, and the shard does not fit into what is between them.
 func TestAReplicaGoesToANodeWithRoomForIt(t *testing.T) {
+	inVirtualTime(t, testAReplicaGoesToANodeWithRoomForIt)
+}
+
+func testAReplicaGoesToANodeWithRoomForIt(t *testing.T) {
 	ps := balancedProcs(t, 1, 1)
 	value, rng := make([]byte, 64<<10), rand.NewChaCha8([32]byte{1}) // which cannot be compressed
 	for i := range 48 {                                              // 3 MiB
@@ -780,7 +811,7 @@ func TestAReplicaGoesToANodeWithRoomForIt(t *testing.T) {
 	full := newProc(t, "full")
 	full.join, full.tune = addrs(ps), balanced
 	_, _, low, _ := ps[0].n.eng.Space()
-	full.fs.SetFree(low + 300_000)
+	full.Disk().SetFree(low + 300_000)
 	full.start().ready()
 
 	var tried bool

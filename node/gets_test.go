@@ -34,7 +34,11 @@ func (c *draggingClock) Boot() time.Duration {
 }
 
 func TestSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
-	dragging := &draggingClock{Clock: clock.System()}
+	inVirtualTime(t, testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain)
+}
+
+func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
+	dragging := &draggingClock{Clock: clock.Process()}
 	p, d := oneNodeWith(t, func(c *Config) { c.Clock = dragging })
 	c := openOps(t, p, transport.ClassClient)
 	// One row alone fills what a stream may hold of answers, and another is absent.

@@ -4,12 +4,10 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
-	"net/http"
 	"strings"
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -23,6 +21,10 @@ import (
 
 // A principal uses its keys and nothing else, in every way in which it can ask.
 func TestAPrincipalMayDoWhatItsGrantsAllow(t *testing.T) {
+	inVirtualTime(t, testAPrincipalMayDoWhatItsGrantsAllow)
+}
+
+func testAPrincipalMayDoWhatItsGrantsAllow(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	var ps []*proc
 	for id := base.StoreID(1); id <= 3; id++ {
@@ -41,11 +43,7 @@ func TestAPrincipalMayDoWhatItsGrantsAllow(t *testing.T) {
 	}
 
 	shop := ca.Client("shop")
-	cc, err := grpc.NewClient("passthrough:///"+ps[0].addr, append(transport.DialOptions(), dialAs(t, shop)...)...)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer cc.Close()
+	cc := ps[0].connect(dialAs(t, shop)...)
 	kv, adm := pb.NewKVServiceClient(cc), pb.NewAdminServiceClient(cc)
 	if _, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("shop/1"), Value: []byte("v")}); err != nil {
 		t.Error(err)
@@ -69,7 +67,7 @@ func TestAPrincipalMayDoWhatItsGrantsAllow(t *testing.T) {
 		t.Errorf("status: %v", err)
 	}
 
-	db, err := client.Open(ctx, addrs(ps), client.WithTLS(shop.CA, shop.Cert, shop.Key))
+	db, err := openDB(ctx, t, addrs(ps), client.WithTLS(shop.CA, shop.Cert, shop.Key))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -117,6 +115,10 @@ func TestAPrincipalMayDoWhatItsGrantsAllow(t *testing.T) {
 
 // A token and the HTTP pages are for the same principals.
 func TestTokensAndPagesFollowTheAccessDocument(t *testing.T) {
+	inVirtualTime(t, testTokensAndPagesFollowTheAccessDocument)
+}
+
+func testTokensAndPagesFollowTheAccessDocument(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "")
 	p.http = "127.0.0.1:0"
@@ -157,11 +159,7 @@ func TestTokensAndPagesFollowTheAccessDocument(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		opts := append(transport.DialOptions(), dialAs(t, pki.Files{CA: ca.File})...)
-		cc, err := grpc.NewClient("passthrough:///"+p.addr, append(opts, transport.Token(token))...)
-		if err != nil {
-			t.Fatal(err)
-		}
+		cc := p.connect(append(dialAs(t, pki.Files{CA: ca.File}), transport.Token(token))...)
 		if _, err := pb.NewKVServiceClient(cc).Get(ctx, &pb.GetRequest{Key: []byte(c.key)}); status.Code(err) != c.want {
 			t.Errorf("token %s: %v, want %s", c.name, err, c.want)
 		}
@@ -179,8 +177,7 @@ func TestTokensAndPagesFollowTheAccessDocument(t *testing.T) {
 			}
 			cfg.Certificates = []tls.Certificate{pair}
 		}
-		web := &http.Client{Transport: &http.Transport{TLSClientConfig: cfg, DisableKeepAlives: true}}
-		resp, err := web.Get("https://" + p.n.HTTPAddr() + path)
+		resp, err := webClient(t, cfg).Get("https://" + p.n.HTTPAddr() + path)
 		if err != nil {
 			t.Fatal(err)
 		}

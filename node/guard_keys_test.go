@@ -419,6 +419,10 @@ func (k *keysTest) ask() {
 // A principal uses the keys of its grants and nothing else, and learns of no other, whichever way it asks: at leaders,
 // followers and nodes without a replica, before and after splits and merges, with a route that is right or old.
 func TestNoKeyOutsideTheGrantsIsUsedOrShown(t *testing.T) {
+	inVirtualTime(t, testNoKeyOutsideTheGrantsIsUsedOrShown)
+}
+
+func testNoKeyOutsideTheGrantsIsUsedOrShown(t *testing.T) {
 	seed := startSeed(t)
 	rng := rand.New(rand.NewPCG(uint64(seed), 1))
 	ca := pkitest.New(t, base.ClusterID{})
@@ -437,7 +441,7 @@ func TestNoKeyOutsideTheGrantsIsUsedOrShown(t *testing.T) {
 		k.as = append(k.as, v)
 	}
 	var err error
-	if k.db, err = client.Open(ctx, addrs(k.ps), client.WithTLS(shop.CA, shop.Cert, shop.Key)); err != nil {
+	if k.db, err = openDB(ctx, t, addrs(k.ps), client.WithTLS(shop.CA, shop.Cert, shop.Key)); err != nil {
 		t.Fatal(err)
 	}
 	defer k.db.Close()

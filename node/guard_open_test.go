@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -15,7 +14,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/wire"
@@ -64,6 +62,10 @@ func soon(t *testing.T, what string, f func() bool) {
 
 // What is open is judged by the document that is in force, not by the one under which it was opened.
 func TestChangesOfRightsHoldForWhatIsOpen(t *testing.T) {
+	inVirtualTime(t, testChangesOfRightsHoldForWhatIsOpen)
+}
+
+func testChangesOfRightsHoldForWhatIsOpen(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	ps := securedProcs(t, ca, 1)
 	const shop = "  - {name: shop, grants: [{on: {prefix: shop/}, may: [read, write]}]}\n"
@@ -123,6 +125,10 @@ func TestChangesOfRightsHoldForWhatIsOpen(t *testing.T) {
 
 // A node whose certificate is revoked is neither heard nor told anything, and comes back with a new one.
 func TestANodeWithARevokedCertificateIsCutOff(t *testing.T) {
+	inVirtualTime(t, testANodeWithARevokedCertificateIsCutOff)
+}
+
+func testANodeWithARevokedCertificateIsCutOff(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	ps := securedProcs(t, ca, 3)
 	out := ps[2]
@@ -177,6 +183,10 @@ func TestANodeWithARevokedCertificateIsCutOff(t *testing.T) {
 // A certificate is looked at when a connection opens: one that expires later does not end it, so that nobody is cut off who
 // has renewed the files in time.
 func TestAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
+	inVirtualTime(t, testAnOpenConnectionOutlivesItsCertificate)
+}
+
+func testAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	ps := securedProcs(t, ca, 1)
 	const life = 3 * time.Second // certificates know whole seconds
@@ -195,12 +205,7 @@ func TestAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the certificate expires", func(context.Context) error {
-		if time.Now().Before(pair.Leaf.NotAfter.Add(time.Second)) {
-			return errPending
-		}
-		return nil
-	})
+	time.Sleep(time.Until(pair.Leaf.NotAfter.Add(time.Second)))
 	late := &visitor{name: "late", files: files}
 	late.connect(t, ps[0])
 	if got := untilTold(ctx, func() string { return status(late) }); got != denied {
@@ -213,6 +218,10 @@ func TestAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
 
 // A node that is removed while it runs loses what it has open, is told why, and ends.
 func TestARemovedNodeIsToldOverTLSAndEnds(t *testing.T) {
+	inVirtualTime(t, testARemovedNodeIsToldOverTLSAndEnds)
+}
+
+func testARemovedNodeIsToldOverTLSAndEnds(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	ps := securedProcs(t, ca, 3)
 	out := ps[2]
@@ -222,17 +231,21 @@ func TestARemovedNodeIsToldOverTLSAndEnds(t *testing.T) {
 		}
 	}
 	select {
-	case <-out.done:
+	case <-out.Done():
 	case <-testContext(t).Done():
 		t.Fatal("it runs on")
 	}
-	if code := engine.ExitCode(out.err); code != engine.ExitOtherStore {
-		t.Errorf("it ends with exit code %d: %v", code, out.err)
+	if code := engine.ExitCode(out.Wait()); code != engine.ExitOtherStore {
+		t.Errorf("it ends with exit code %d: %v", code, out.Wait())
 	}
 }
 
 // While TLS is rolled out, callers without it are believed if they say that they are nodes; everybody else needs a name.
 func TestWithoutTLSOnlyNodesAreBelieved(t *testing.T) {
+	inVirtualTime(t, testWithoutTLSOnlyNodesAreBelieved)
+}
+
+func testWithoutTLSOnlyNodesAreBelieved(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "accept")
 	p.http = "127.0.0.1:0"
@@ -267,20 +280,14 @@ func TestWithoutTLSOnlyNodesAreBelieved(t *testing.T) {
 	}
 }
 
-// laterClock is the machine's, with another calendar time.
-type laterClock struct {
-	clock.Clock
-	by atomic.Int64
-}
-
-func (c *laterClock) Wall() time.Time { return c.Clock.Wall().Add(time.Duration(c.by.Load())) }
-
 // A token ends for an open stream as well.
 func TestAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
+	inVirtualTime(t, testAnOpenStreamEndsItsRightsWithItsToken)
+}
+
+func testAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
-	p, now := newProc(t, "1"), &laterClock{Clock: clock.System()}
-	p.tune = func(c *Config) { c.Clock = now }
-	p.withTLS(ca, 1, "").start()
+	p := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
 	sign, err := pki.NewSigner()
 	if err != nil {
@@ -305,6 +312,6 @@ func TestAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
 		if err != nil || (a.Flags&wire.FlagDenied != 0) != (want != "") || !strings.Contains(string(a.Payload), want) {
 			t.Errorf("%v %s %q, want %q", err, a.Code, a.Payload, want)
 		}
-		now.by.Store(int64(2 * time.Hour))
+		p.Clock.SetOffset(2 * time.Hour)
 	}
 }

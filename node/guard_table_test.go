@@ -65,20 +65,12 @@ func (v *visitor) connect(t *testing.T, to *proc) {
 		}
 		config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
 	}
-	opts := append(transport.DialOptions(), grpc.WithTransportCredentials(credentials.NewTLS(config)))
+	security := credentials.NewTLS(config)
 	if v.plain {
-		opts = append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		security = insecure.NewCredentials()
 	}
-	cc, err := grpc.NewClient("passthrough:///"+to.addr, opts...)
-	if err != nil {
-		t.Fatal(err)
-	}
-	transport := &http.Transport{TLSClientConfig: config}
-	v.proc, v.web = &proc{t: t, name: v.name, conn: cc, n: to.n}, &http.Client{Transport: transport}
-	t.Cleanup(func() {
-		cc.Close()
-		transport.CloseIdleConnections()
-	})
+	v.proc = &proc{t: t, name: v.name, conn: to.connect(grpc.WithTransportCredentials(security)), n: to.n}
+	v.web = webClient(t, config)
 }
 
 // with adds the visitor's token to a call.
@@ -281,7 +273,10 @@ func serialOf(t *testing.T, f pki.Files) string {
 }
 
 // Every route of the running server answers every kind of caller as the table says. A route that is not in the table fails.
+//
+// This test runs on the real clock, because pprof's pages wait for the Go runtime, which stops virtual time.
 func TestWhoMayCallWhat(t *testing.T) {
+	t.Parallel()
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "")
 	tune := p.tune

@@ -1,16 +1,18 @@
 package node
 
 import (
-	"bytes"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"math/rand/v2"
+	"net"
+	"net/http"
 	"os"
-	"slices"
 	"strconv"
+	"sync"
 	"testing"
 	"time"
 
@@ -18,7 +20,8 @@ import (
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -27,12 +30,37 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // patience bounds every wait for a condition; it is never what a passing test waits for.
 const patience = 60 * time.Second
 
-// proc is a node as a process would be: it can be stopped, killed and started again on what its disk holds.
+// inVirtualTime runs a test in virtual time, in parallel with others. Nodes keep their production timeouts there, and a busy
+// machine causes no election. The test cannot have subtests, but a subtest can call inVirtualTime.
+//
+// A test that does not call it uses the same machines on the real clock, and says why it must.
+func inVirtualTime(t *testing.T, test func(*testing.T)) {
+	t.Parallel()
+	testcluster.Run(t, test)
+}
+
+// runInVirtualTime is t.Run for a subtest in virtual time.
+func runInVirtualTime(t *testing.T, name string, test func(*testing.T)) {
+	t.Run(name, func(t *testing.T) { inVirtualTime(t, test) })
+}
+
+// clusters maps each running *testing.T to its *testcluster.Cluster, so that helpers need only t.
+var clusters sync.Map
+
+// clusterOf returns the machines and the network of a test. A subtest does not share those of its parent.
+func clusterOf(t *testing.T) *testcluster.Cluster {
+	c, known := clusters.LoadOrStore(t, testcluster.New(1))
+	if !known {
+		t.Cleanup(func() { clusters.Delete(t) })
+	}
+	return c.(*testcluster.Cluster)
+}
+
+// proc is a node on a machine of the test's cluster. It can be stopped, killed and started again on what its disk holds.
 type proc struct {
+	*testcluster.Machine
 	t    *testing.T
 	name string
-	fs   *engine.FS
-	addr string
 	join []string
 	http string
 	tune func(*Config) // changes the configuration of the next start
@@ -40,15 +68,12 @@ type proc struct {
 	dial []grpc.DialOption
 
 	n    *Node
-	stop context.CancelFunc
-	done chan struct{}
-	err  error
 	conn *grpc.ClientConn
 }
 
 // startSeed returns SHARDD_SEED or a fresh seed, and prints it if the test fails.
 func startSeed(t *testing.T) int64 {
-	s := time.Now().UnixNano()
+	s := rand.Int64() // virtual time always starts at the same moment
 	if v, err := strconv.ParseInt(os.Getenv("SHARDD_SEED"), 10, 64); err == nil {
 		s = v
 	}
@@ -61,21 +86,21 @@ func startSeed(t *testing.T) int64 {
 }
 
 func newProc(t *testing.T, name string) *proc {
-	return &proc{t: t, name: name, fs: engine.NewMemFS(), addr: "127.0.0.1:0"}
+	return &proc{Machine: clusterOf(t).Add(name), t: t, name: name}
 }
 
+// config returns the configuration of the next start, without its connections to the network.
 func (p *proc) config() Config {
 	var w io.Writer = io.Discard
 	if os.Getenv("SHARDD_TEST_LOG") != "" {
 		w = os.Stderr
 	}
 	cfg := Config{
-		DataDir: "data", FS: p.fs, Listen: p.addr, HTTP: p.http, Join: p.join, Version: "test",
+		DataDir: "data", FS: p.Disk(), Listen: p.Addr(), Clock: p.Clock, HTTP: p.http, Join: p.join, Version: "test",
 		Labels: map[string]string{"name": p.name},
 		Logger: slog.New(slog.NewTextHandler(w, nil)).With("proc", p.name),
 		Settings: Settings{
-			Tick: 10 * time.Millisecond, Workers: 1, ApplyWorkers: 1, ReportInterval: 100 * time.Millisecond,
-			CacheBytes: 1 << 20, MemTableBytes: 1 << 20, RowCacheBytes: 1 << 20,
+			Workers: 1, ApplyWorkers: 1, CacheBytes: 1 << 20, MemTableBytes: 1 << 20, RowCacheBytes: 1 << 20,
 			NoBalance: true, // most tests place replicas by hand
 		},
 		Fatal: func(err error) { p.t.Logf("%s: fatal: %v", p.name, err) },
@@ -86,68 +111,105 @@ func (p *proc) config() Config {
 	return cfg
 }
 
-// keepLeaders is for tests of what only a leader remembers, in which no leader dies. Other nodes here elect after 100 to 250 ms of
-// silence, which a busy machine causes by itself. Elections cannot be off altogether: retries of snapshots go by their time-out.
-func keepLeaders(cfg *Config) {
-	const silence = 4 * time.Second
-	cfg.Settings.ElectionTick, cfg.Settings.LeaseSupport = int(silence/cfg.Settings.Tick), silence
-}
-
 func (p *proc) start() *proc {
 	p.t.Helper()
-	n, err := New(p.config())
-	if err != nil {
+	if err := p.Start(p.build); err != nil {
 		p.t.Fatalf("%s: %v", p.name, err)
 	}
-	p.addr, p.n, p.done = n.Addr(), n, make(chan struct{})
-	if p.made != nil {
-		p.made(n)
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	p.stop = cancel
-	done := p.done
-	go func() {
-		defer close(done)
-		p.err = n.Run(ctx)
-	}()
-	cc, err := grpc.NewClient("passthrough:///"+p.addr, append(transport.DialOptions(), p.dial...)...)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	p.conn = cc
-	p.t.Cleanup(func() {
-		cancel()
-		<-done
-		cc.Close()
-	})
+	p.conn = p.connect(p.dial...)
+	p.t.Cleanup(func() { _ = p.Stop() }) // a test that cares how the node ends has looked by now
 	return p
+}
+
+func (p *proc) build(env testcluster.Env) (_ testcluster.Process, err error) {
+	cfg := p.config()
+	cfg.Listener, cfg.Dial = env.Listener, env.Dial
+	if cfg.HTTP != "" {
+		if cfg.HTTPListener, err = p.Host.Listen(cfg.HTTP); err != nil {
+			return nil, err
+		}
+	}
+	if p.n, err = New(cfg); err != nil {
+		return nil, err
+	}
+	if p.made != nil {
+		p.made(p.n)
+	}
+	return p.n, nil
 }
 
 // term stops the node as SIGTERM would and returns what Run returned.
 func (p *proc) term() error {
-	p.stop()
-	<-p.done
-	p.conn.Close()
-	return p.err
+	defer p.conn.Close()
+	return p.Stop()
 }
 
 // kill stops the node at once and leaves what a power loss now would: unsynced blocks kept with a chance.
 func (p *proc) kill(keepPercent int, seed int64) {
-	p.fs = p.fs.PowerOff(keepPercent, seed)
-	p.halt()
+	_ = p.Crash(keepPercent, seed) // the node may have noticed that its disk is gone
+	p.conn.Close()
 }
 
+// powerOff is kill for the node's own goroutines: it does not wait for the node to end. The test calls halt afterwards.
+func (p *proc) powerOff(keepPercent int, seed int64) {
+	p.SetDisk(p.Disk().PowerOff(keepPercent, seed))
+	p.n.Kill()
+}
+
+// halt stops the node at once. Its disk keeps everything.
 func (p *proc) halt() {
-	if !isClosed(p.n.halt) {
-		close(p.n.halt)
-	}
-	<-p.done
+	_ = p.Kill() // Wait returns the same error
 	p.conn.Close()
+}
+
+// moveAddr gives the node a new address for its next start.
+func (p *proc) moveAddr() { p.SetAddr(clusterOf(p.t).Net.NewAddr()) }
+
+// inMemory makes a gRPC client dial on the test's network.
+func inMemory(t *testing.T) grpc.DialOption { return grpc.WithContextDialer(clusterOf(t).Dial) }
+
+// connect returns a new gRPC connection to the node, which is closed at the end of the test.
+func (p *proc) connect(opts ...grpc.DialOption) *grpc.ClientConn {
+	p.t.Helper()
+	cc, err := grpc.NewClient("passthrough:///"+p.Addr(), append(append(transport.DialOptions(), inMemory(p.t)), opts...)...)
+	if err != nil {
+		p.t.Fatal(err)
+	}
+	p.t.Cleanup(func() { cc.Close() })
+	return cc
+}
+
+// dialRaw opens a connection on the test's network, which is closed at the end of the test.
+func dialRaw(t *testing.T, addr string) net.Conn {
+	t.Helper()
+	c, err := clusterOf(t).Dial(testContext(t), addr)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// openDB is client.Open on the test's network.
+func openDB(ctx context.Context, t *testing.T, endpoints []string, opts ...client.Option) (*client.DB, error) {
+	return client.Open(ctx, endpoints, append(opts, client.WithDialOptions(inMemory(t)))...)
+}
+
+// webClient returns an HTTP client on the test's network. It needs a config only for HTTPS.
+func webClient(t *testing.T, config *tls.Config) *http.Client {
+	c := clusterOf(t)
+	tr := &http.Transport{
+		TLSClientConfig: config,
+		DialContext:     func(ctx context.Context, _, addr string) (net.Conn, error) { return c.Dial(ctx, addr) },
+	}
+	t.Cleanup(tr.CloseIdleConnections)
+	return &http.Client{Transport: tr}
 }
 
 func (p *proc) admin() pb.AdminServiceClient { return pb.NewAdminServiceClient(p.conn) }
 func (p *proc) kv() pb.KVServiceClient       { return pb.NewKVServiceClient(p.conn) }
 
+// startProcs starts nodes that belong to no cluster. The first has the lowest address, so it becomes the founder.
 func startProcs(t *testing.T, n int) []*proc {
 	t.Helper()
 	var out []*proc
@@ -159,16 +221,9 @@ func startProcs(t *testing.T, n int) []*proc {
 
 func addrs(ps []*proc) (out []string) {
 	for _, p := range ps {
-		out = append(out, p.addr)
+		out = append(out, p.Addr())
 	}
 	return out
-}
-
-// byAddress sorts so that the founder comes first.
-func byAddress(ps []*proc) []*proc {
-	ps = slices.Clone(ps)
-	slices.SortFunc(ps, func(a, b *proc) int { return bytes.Compare([]byte(a.addr), []byte(b.addr)) })
-	return ps
 }
 
 func splitKeys(shards int) (out [][]byte) {
@@ -197,14 +252,12 @@ func initAll(t *testing.T, at *proc, ps []*proc, shards int) *pb.InitResponse {
 	return resp
 }
 
-// eventually waits until f returns nil.
+// eventually waits until f returns nil. It asks less and less often, because each try costs CPU time and waiting costs none.
 func eventually(t *testing.T, what string, f func(ctx context.Context) error) {
 	t.Helper()
 	ctx := testContext(t)
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
 	var before error // of the last try that had time
-	for {
+	for gap := time.Millisecond; ; gap = min(2*gap, 200*time.Millisecond) {
 		err := f(ctx)
 		if err == nil {
 			return
@@ -215,7 +268,7 @@ func eventually(t *testing.T, what string, f func(ctx context.Context) error) {
 		select {
 		case <-ctx.Done():
 			t.Fatalf("%s: %v; before: %v", what, err, before)
-		case <-tick.C:
+		case <-time.After(gap):
 		}
 	}
 }

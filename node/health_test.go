@@ -56,6 +56,10 @@ func webOf(t *testing.T) (ps []*proc) {
 }
 
 func TestHealthFailsIfNoFurtherNodeMayBeLost(t *testing.T) {
+	inVirtualTime(t, testHealthFailsIfNoFurtherNodeMayBeLost)
+}
+
+func testHealthFailsIfNoFurtherNodeMayBeLost(t *testing.T) {
 	ps := webOf(t)
 	initAll(t, ps[0], ps, 3)
 	eventually(t, "nothing is found", func(ctx context.Context) error {
@@ -82,7 +86,9 @@ func TestHealthFailsIfNoFurtherNodeMayBeLost(t *testing.T) {
 	})
 }
 
-func TestAClusterOfOneNodeIsHealthy(t *testing.T) {
+func TestAClusterOfOneNodeIsHealthy(t *testing.T) { inVirtualTime(t, testAClusterOfOneNodeIsHealthy) }
+
+func testAClusterOfOneNodeIsHealthy(t *testing.T) {
 	p := newProc(t, "p").start()
 	initAll(t, p, []*proc{p}, 2)
 	st, err := p.admin().ClusterStatus(testContext(t), &pb.ClusterStatusRequest{})
@@ -97,7 +103,9 @@ func TestAClusterOfOneNodeIsHealthy(t *testing.T) {
 }
 
 // A dead node shows as soon as its report is late, not once it has been silent for as long as a slow one may be.
-func TestStatusShowsADeadNodeAtOnce(t *testing.T) {
+func TestStatusShowsADeadNodeAtOnce(t *testing.T) { inVirtualTime(t, testStatusShowsADeadNodeAtOnce) }
+
+func testStatusShowsADeadNodeAtOnce(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	victim := ps[2]
@@ -123,6 +131,10 @@ func TestStatusShowsADeadNodeAtOnce(t *testing.T) {
 
 // Right after an election the new leader of the meta shard has no reports yet: it asks before it shows or judges anybody.
 func TestANewMetaLeaderWaitsForReportsBeforeItJudges(t *testing.T) {
+	inVirtualTime(t, testANewMetaLeaderWaitsForReportsBeforeItJudges)
+}
+
+func testANewMetaLeaderWaitsForReportsBeforeItJudges(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
 	dead := ps[2]
@@ -151,6 +163,10 @@ func TestANewMetaLeaderWaitsForReportsBeforeItJudges(t *testing.T) {
 }
 
 func TestWithoutTheMetaShardNodesStayReady(t *testing.T) {
+	inVirtualTime(t, testWithoutTheMetaShardNodesStayReady)
+}
+
+func testWithoutTheMetaShardNodesStayReady(t *testing.T) {
 	ps := webOf(t)
 	initAll(t, ps[0], ps, 2)
 	left := ps[0]
@@ -193,8 +209,9 @@ func hazardCluster(t *testing.T, shards int, tune func(*Config)) []*proc {
 
 func (p *proc) check(path string) (code int, body string) {
 	p.t.Helper()
-	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	resp, err := client.Get("http://" + p.n.HTTPAddr() + path)
+	web := webClient(p.t, nil)
+	defer web.CloseIdleConnections()
+	resp, err := web.Get("http://" + p.n.HTTPAddr() + path)
 	if err != nil {
 		p.t.Fatal(err)
 	}
@@ -235,12 +252,15 @@ func gather(t *testing.T, p *proc, shards int) {
 
 // cockroach#41691, hashicorp/raft#503: a node whose disk stood still kept its leaderships, and with them the cluster,
 // for minutes. It must say what is wrong, by name, and lose them, also those of shards that nobody writes to.
+//
+// This test runs on the real clock, because writers wait for mutexes behind a stalled disk, which stops virtual time.
 func TestANodeWithAStalledDiskLeadsNothingAndSaysSo(t *testing.T) {
+	t.Parallel()
 	const shards = 4
 	ps := hazardCluster(t, shards, nil)
 	sick := ps[1]
 	gather(t, sick, shards)
-	release := sync.OnceFunc(sick.fs.HoldSyncs())
+	release := sync.OnceFunc(sick.Disk().HoldSyncs())
 	t.Cleanup(release)
 
 	// Nothing is written by the test: the store's own probe finds out.
@@ -279,6 +299,10 @@ func TestANodeWithAStalledDiskLeadsNothingAndSaysSo(t *testing.T) {
 // tikv#5420, #10562: a full disk made a node that cannot restart, and took its peers along. It must end, be refused with
 // its own exit code while there is no space, and catch up once there is; nobody else notices more than a lost node.
 func TestAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
+	inVirtualTime(t, testAFullDiskEndsItsNodeAndNobodyElse)
+}
+
+func testAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 	const shards = 4
 	ended := make(chan error, 1)
 	ps := hazardCluster(t, shards, nil)
@@ -295,7 +319,7 @@ func TestAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 4*shards, shards)
 
-	sick.fs.FailWrites(syscall.ENOSPC)
+	sick.Disk().FailWrites(syscall.ENOSPC)
 	select {
 	case err := <-ended: // its own reports, probes and logs are writes enough
 		if !errors.Is(err, syscall.ENOSPC) {
@@ -310,7 +334,7 @@ func TestAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 	if _, err := New(sick.config()); engine.ExitCode(err) != engine.ExitNoSpace || !errors.Is(err, syscall.ENOSPC) {
 		t.Errorf("start on a full disk: %v", err)
 	}
-	sick.fs.FailWrites(nil)
+	sick.Disk().FailWrites(nil)
 	sick.start()
 	l.check(t, sick)
 	gather(t, sick, shards) // it has what it needs to lead again
@@ -318,6 +342,10 @@ func TestAFullDiskEndsItsNodeAndNobodyElse(t *testing.T) {
 
 // etcd#22214: a blocked log line froze the store. The log of every node here is a pipe that nobody reads.
 func TestNodesServeWhileNobodyReadsTheirLogs(t *testing.T) {
+	inVirtualTime(t, testNodesServeWhileNobodyReadsTheirLogs)
+}
+
+func testNodesServeWhileNobodyReadsTheirLogs(t *testing.T) {
 	const shards = 4
 	gate := make(chan struct{})
 	var writes atomic.Int64
@@ -360,6 +388,10 @@ func (f writerFunc) Write(b []byte) (int, error) { return f(b) }
 // pd#9138, cockroach#15898: ids repeated, or shrank, when the leadership of the control plane changed. Nodes join here
 // through all members at once while the meta shard's leadership moves, and once its leader is killed.
 func TestNodeIDsNeverRepeatAcrossMetaLeaders(t *testing.T) {
+	inVirtualTime(t, testNodeIDsNeverRepeatAcrossMetaLeaders)
+}
+
+func testNodeIDsNeverRepeatAcrossMetaLeaders(t *testing.T) {
 	ps := hazardCluster(t, 1, nil)
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
@@ -376,7 +408,7 @@ func TestNodeIDsNeverRepeatAcrossMetaLeaders(t *testing.T) {
 				// As a node does: ask members in turn until one answers, always with the same nonce.
 				for try := w; ctx.Err() == nil; try++ {
 					resp, err := pb.NewInternalServiceClient(ps[try%2].conn).Join(ctx, &pb.JoinRequest{
-						Address: fmt.Sprintf("127.0.0.1:%d", 1+w*10000+i), Nonce: []byte(nonce), Versions: ps[0].n.ownVersions(),
+						Address: fmt.Sprintf("127.0.0.2:%d", 1+w*10000+i), Nonce: []byte(nonce), Versions: ps[0].n.ownVersions(),
 					})
 					if err != nil {
 						continue
@@ -458,6 +490,10 @@ func (u unread) Write([]byte) (int, error) {
 
 // Hazard: four clients that did not read the metrics kept everybody else from them.
 func TestClientsThatDoNotReadMetricsDelayNobody(t *testing.T) {
+	inVirtualTime(t, testClientsThatDoNotReadMetricsDelayNobody)
+}
+
+func testClientsThatDoNotReadMetricsDelayNobody(t *testing.T) {
 	p := newProc(t, "a")
 	p.http = "127.0.0.1:0"
 	p.start()
@@ -526,19 +562,23 @@ func (p *proc) level(want engine.SpaceLevel, by *proc) {
 }
 
 func TestANodeLowOnDiskLeadsNothingUntilItHasSpace(t *testing.T) {
+	inVirtualTime(t, testANodeLowOnDiskLeadsNothingUntilItHasSpace)
+}
+
+func testANodeLowOnDiskLeadsNothingUntilItHasSpace(t *testing.T) {
 	const shards = 3
 	var ps []*proc
 	for i := range 3 {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.tune = func(c *Config) { c.Settings.LowSpaceBytes, c.Settings.CriticalSpaceBytes = 1<<30, 1<<20 }
-		p.fs.SetFree(1 << 40)
+		p.Disk().SetFree(1 << 40)
 		ps = append(ps, p.start())
 	}
 	initAll(t, ps[0], ps, shards)
 	settled(t, ps[0], shards)
 	full := ps[1]
 	gather(t, full, shards)
-	full.fs.SetFree(1 << 29)
+	full.Disk().SetFree(1 << 29)
 	full.level(engine.SpaceLow, ps[0])
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 4*shards, shards) // goes through because the leaderships go
@@ -548,14 +588,14 @@ func TestANodeLowOnDiskLeadsNothingUntilItHasSpace(t *testing.T) {
 		}
 		return nil
 	})
-	full.fs.SetFree(1 << 19)
+	full.Disk().SetFree(1 << 19)
 	full.level(engine.SpaceCritical, ps[0])
 	h, err := full.admin().Health(testContext(t), &pb.HealthRequest{})
 	if err != nil || h.Ok {
 		t.Errorf("its health: %v %v", h, err)
 	}
 	l.put(t, ps[0], 4*shards, shards) // without it: the other two are a quorum
-	full.fs.SetFree(1 << 40)
+	full.Disk().SetFree(1 << 40)
 	full.level(engine.SpaceOK, ps[2])
 	full.ready()
 	gather(t, full, shards)
@@ -563,14 +603,18 @@ func TestANodeLowOnDiskLeadsNothingUntilItHasSpace(t *testing.T) {
 }
 
 func TestOnlyNodeShortOfSpaceServesReadsAndDeletes(t *testing.T) {
+	inVirtualTime(t, testOnlyNodeShortOfSpaceServesReadsAndDeletes)
+}
+
+func testOnlyNodeShortOfSpaceServesReadsAndDeletes(t *testing.T) {
 	p := newProc(t, "p")
 	p.tune = func(c *Config) { c.Settings.LowSpaceBytes, c.Settings.CriticalSpaceBytes = 1<<30, 1<<20 }
-	p.fs.SetFree(1 << 40)
+	p.Disk().SetFree(1 << 40)
 	p.start()
 	initAll(t, p, []*proc{p}, 1)
 	l := newLedger(startSeed(t))
 	l.put(t, p, 5, 1)
-	p.fs.SetFree(1 << 29)
+	p.Disk().SetFree(1 << 29)
 	p.level(engine.SpaceLow, p)
 	eventually(t, "a write is refused for the reason", func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, patience/100)
@@ -587,11 +631,15 @@ func TestOnlyNodeShortOfSpaceServesReadsAndDeletes(t *testing.T) {
 			t.Errorf("delete: %v", err)
 		}
 	}
-	p.fs.SetFree(1 << 40)
+	p.Disk().SetFree(1 << 40)
 	l.put(t, p, 5, 1)
 }
 
 func TestReplicaOverADamagedFileStopsAndIsReplaced(t *testing.T) {
+	inVirtualTime(t, testReplicaOverADamagedFileStopsAndIsReplaced)
+}
+
+func testReplicaOverADamagedFileStopsAndIsReplaced(t *testing.T) {
 	const shards = 2
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, shards)
@@ -645,6 +693,10 @@ func TestReplicaOverADamagedFileStopsAndIsReplaced(t *testing.T) {
 }
 
 func TestDamagedFileOfUnknownContentStopsNothing(t *testing.T) {
+	inVirtualTime(t, testDamagedFileOfUnknownContentStopsNothing)
+}
+
+func testDamagedFileOfUnknownContentStopsNothing(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)

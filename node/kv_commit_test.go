@@ -26,6 +26,7 @@ import (
 // unaryCaller makes the calls of transactions: it reads at one node and commits at another.
 type unaryCaller struct {
 	*testing.T
+	ps             []*proc
 	reader, writer pb.KVServiceClient
 }
 
@@ -58,11 +59,14 @@ func (c unaryCaller) commit(want codes.Code, tokens [][]byte, steps ...*pb.Batch
 }
 
 func TestUnaryTransactions(t *testing.T) {
-	ps := startProcs(t, 3)
-	initAll(t, ps[0], ps, 3)
-	settled(t, ps[0], 3)
+	t.Parallel()
 	run := func(name string, f func(c unaryCaller)) {
-		t.Run(name, func(t *testing.T) { f(unaryCaller{t, ps[0].kv(), ps[1].kv()}) })
+		runInVirtualTime(t, name, func(t *testing.T) {
+			ps := startProcs(t, 3)
+			initAll(t, ps[0], ps, 3)
+			settled(t, ps[0], 3)
+			f(unaryCaller{t, ps, ps[0].kv(), ps[1].kv()})
+		})
 	}
 
 	run("of two that have read the same, one commits", func(c unaryCaller) {
@@ -166,11 +170,11 @@ func TestUnaryTransactions(t *testing.T) {
 				r, _ := p.admin().ListLocks(ctx, &pb.ListLocksRequest{})
 				seen = append(seen, len(slices.DeleteFunc(r.GetLocks(), func(l *pb.Lock) bool { return l.State != "claimed" })))
 			}
-			for _, p := range ps {
+			for _, p := range c.ps {
 				count(p)
 			}
 			_, err = c.writer.Commit(ctx, &pb.CommitRequest{Steps: steps[:1], Claim: claim.Claim})
-			if count(ps[0]); err != nil || !slices.Equal(seen, []int{2, 2, 2, 0}) {
+			if count(c.ps[0]); err != nil || !slices.Equal(seen, []int{2, 2, 2, 0}) {
 				return fmt.Errorf("claims seen: %v, commit: %v", seen, err)
 			}
 			return nil
@@ -183,7 +187,7 @@ func TestUnaryTransactions(t *testing.T) {
 		binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now().Add(time.Second))) // above any seal floor so far
 		var follower *proc
 		eventually(c.T, "a follower has the lock", func(ctx context.Context) error {
-			for _, follower = range ps {
+			for _, follower = range c.ps {
 				if slices.ContainsFunc(follower.n.member.Load().store.Contended(), func(s shard.ShardParts) bool {
 					return !s.Leads && s.Parts.Find(part.ID, 0) != nil
 				}) {
@@ -191,10 +195,10 @@ func TestUnaryTransactions(t *testing.T) {
 				}
 			}
 			op := wire.Op{Code: wire.OpPrepare, Flags: wire.FlagNoWait, Key: step.Key, Value: part.Encode()}
-			a, err := ps[0].n.member.Load().router.Do(ctx, op)
+			a, err := c.ps[0].n.member.Load().router.Do(ctx, op)
 			return fmt.Errorf("prepare: %s, %v", a.Code, err)
 		})
-		for _, p := range ps {
+		for _, p := range c.ps {
 			if p != follower {
 				p.halt()
 			}

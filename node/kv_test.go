@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"io"
-	"net/http"
 	"strings"
 	"testing"
 	"time"
@@ -21,6 +19,10 @@ import (
 )
 
 func TestUnaryInterfaceKeepsItsDocumentedCodes(t *testing.T) {
+	inVirtualTime(t, testUnaryInterfaceKeepsItsDocumentedCodes)
+}
+
+func testUnaryInterfaceKeepsItsDocumentedCodes(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 3) // split at k001 and k002
 	settled(t, ps[0], 3)
@@ -77,6 +79,10 @@ func putStep(k, v string) *pb.BatchStep {
 }
 
 func TestUnaryScanPagesOverShardsBothWays(t *testing.T) {
+	inVirtualTime(t, testUnaryScanPagesOverShardsBothWays)
+}
+
+func testUnaryScanPagesOverShardsBothWays(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 4)
 	ctx := testContext(t)
@@ -145,6 +151,10 @@ func TestUnaryScanPagesOverShardsBothWays(t *testing.T) {
 }
 
 func TestLookupWorksWithoutTheMetaShard(t *testing.T) {
+	inVirtualTime(t, testLookupWorksWithoutTheMetaShard)
+}
+
+func testLookupWorksWithoutTheMetaShard(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 4)
 	settled(t, ps[0], 4)
@@ -189,23 +199,14 @@ func TestLookupWorksWithoutTheMetaShard(t *testing.T) {
 }
 
 func TestHTTPServesMetricsAndNamedChecks(t *testing.T) {
+	inVirtualTime(t, testHTTPServesMetricsAndNamedChecks)
+}
+
+func testHTTPServesMetricsAndNamedChecks(t *testing.T) {
 	p := newProc(t, "p")
 	p.http = "127.0.0.1:0"
 	p.start()
-	get := func(path string) (int, string) {
-		t.Helper()
-		tr := &http.Transport{DisableKeepAlives: true}
-		resp, err := (&http.Client{Transport: tr}).Get("http://" + p.n.HTTPAddr() + path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer resp.Body.Close()
-		b, err := io.ReadAll(resp.Body)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return resp.StatusCode, string(b)
-	}
+	get := p.check
 	if code, body := get("/readyz"); code != 503 || !strings.Contains(body, "ident: "+waitingText) {
 		t.Errorf("readyz of an empty node: %d %s", code, body)
 	}
@@ -240,6 +241,10 @@ func TestHTTPServesMetricsAndNamedChecks(t *testing.T) {
 const defaultReceive = 4 << 20
 
 func TestUnaryAnswersFitADefaultClient(t *testing.T) {
+	inVirtualTime(t, testUnaryAnswersFitADefaultClient)
+}
+
+func testUnaryAnswersFitADefaultClient(t *testing.T) {
 	p := newProc(t, "p")
 	p.start()
 	initAll(t, p, []*proc{p}, 1)
@@ -318,6 +323,10 @@ func counted(t *testing.T, p *proc, name, value string) float64 {
 }
 
 func TestEveryNodeServesLinearizableReadsOfItsReplicas(t *testing.T) {
+	inVirtualTime(t, testEveryNodeServesLinearizableReadsOfItsReplicas)
+}
+
+func testEveryNodeServesLinearizableReadsOfItsReplicas(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 4)
 	settled(t, ps[0], 4)
@@ -353,6 +362,10 @@ func TestEveryNodeServesLinearizableReadsOfItsReplicas(t *testing.T) {
 
 // While a shard has no leader, a follower goes on with stale reads as long as it can prove the bound, and with no others.
 func TestAStaleReadOutlivesTheLeaderByItsBound(t *testing.T) {
+	inVirtualTime(t, testAStaleReadOutlivesTheLeaderByItsBound)
+}
+
+func testAStaleReadOutlivesTheLeaderByItsBound(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
@@ -400,6 +413,10 @@ func TestAStaleReadOutlivesTheLeaderByItsBound(t *testing.T) {
 }
 
 func TestReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
+	inVirtualTime(t, testReadIndexesAreGivenToNodesOfTheClusterOnly)
+}
+
+func testReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
 	p, d := oneNode(t)
 	m := p.n.member.Load()
 	ask := op(d, wire.OpReadIndex, 1, "", "")
@@ -424,6 +441,10 @@ func TestReadIndexesAreGivenToNodesOfTheClusterOnly(t *testing.T) {
 }
 
 func TestLookUpsTellTheLabelsOfAllNodes(t *testing.T) {
+	inVirtualTime(t, testLookUpsTellTheLabelsOfAllNodes)
+}
+
+func testLookUpsTellTheLabelsOfAllNodes(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
 	settled(t, ps[0], 2)

@@ -3,16 +3,14 @@ package node
 import (
 	"context"
 	"fmt"
-	"io"
-	"net"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/shard/liveness"
 )
 
@@ -53,16 +51,20 @@ func mutual(t *testing.T, ps []*proc) {
 }
 
 func TestStoresSupportEachOtherAcrossRestarts(t *testing.T) {
+	inVirtualTime(t, testStoresSupportEachOtherAcrossRestarts)
+}
+
+func testStoresSupportEachOtherAcrossRestarts(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
 	settled(t, ps[0], 2)
 	mutual(t, ps)
+	const supportMs = 800 // eight ticks
 	_, first, err := livenessOf(testContext(t), ps[1], 0)
-	if err != nil || first.SupportMs != 250 || first.QuietMs != 0 {
+	if err != nil || first.SupportMs != supportMs || first.QuietMs != 0 {
 		t.Errorf("%v, %v", first, err)
 	}
-	const most = 4 * 250 // on a machine without processor time to spare promises get longer
-	if id, _ := ps[2].n.eng.Ident(); id.LongestPromise < 250*time.Millisecond || id.LongestPromise > most*time.Millisecond {
+	if id, _ := ps[2].n.eng.Ident(); id.LongestPromise != supportMs*time.Millisecond {
 		t.Errorf("the promise on disk is %s", id.LongestPromise)
 	}
 
@@ -82,10 +84,10 @@ func TestStoresSupportEachOtherAcrossRestarts(t *testing.T) {
 	ps[2].start()
 	mutual(t, ps)
 	v, resp, err := livenessOf(testContext(t), ps[2], uint64(ps[0].store()))
-	if err != nil || v.Gives.Incarnation != resp.Incarnation || resp.SupportMs != 600_000 || resp.QuietMs > most {
+	if err != nil || v.Gives.Incarnation != resp.Incarnation || resp.SupportMs != 600_000 || resp.QuietMs > supportMs {
 		t.Errorf("%v, %v", resp, err)
 	}
-	if v, _, err = livenessOf(testContext(t), ps[0], dead); err != nil || v.Incarnation != resp.Incarnation || v.Has.LeftMs > most {
+	if v, _, err = livenessOf(testContext(t), ps[0], dead); err != nil || v.Incarnation != resp.Incarnation || v.Has.LeftMs > supportMs {
 		t.Errorf("another one says %v, %v", v, err)
 	}
 
@@ -105,84 +107,15 @@ func TestStoresSupportEachOtherAcrossRestarts(t *testing.T) {
 	mutual(t, ps[:2])
 }
 
-// door lets connections through to a node. Once it is shut, those that are open go on and new ones are refused.
-type door struct {
-	t    *testing.T
-	addr string
-	lis  net.Listener
-	wg   sync.WaitGroup
-	mu   sync.Mutex
-	ends []net.Conn
-}
-
-func newDoor(t *testing.T) *door {
-	d := &door{t: t, addr: "127.0.0.1:0"}
-	t.Cleanup(func() {
-		d.shut()
-		d.mu.Lock()
-		for _, c := range d.ends {
-			c.Close()
-		}
-		d.mu.Unlock()
-		d.wg.Wait()
-	})
-	return d
-}
-
-func (d *door) open(to string) {
-	d.t.Helper()
-	lis, err := net.Listen("tcp", d.addr)
-	if err != nil {
-		d.t.Fatal(err)
-	}
-	d.lis, d.addr = lis, lis.Addr().String()
-	d.wg.Go(func() {
-		for {
-			in, err := lis.Accept()
-			if err != nil {
-				return
-			}
-			out, err := net.Dial("tcp", to)
-			if err != nil {
-				in.Close()
-				continue
-			}
-			d.mu.Lock()
-			d.ends = append(d.ends, in, out)
-			d.mu.Unlock()
-			pipe := func(a, b net.Conn) {
-				_, _ = io.Copy(a, b)
-				a.Close()
-				b.Close()
-			}
-			d.wg.Go(func() { pipe(in, out) })
-			d.wg.Go(func() { pipe(out, in) })
-		}
-	})
-}
-
-func (d *door) shut() {
-	if d.lis != nil {
-		d.lis.Close()
-		d.lis = nil
-	}
-}
-
 // The connections of before stay, so that its peers and its meta leader miss nothing.
 func TestAnUnreachableNodeLeadsNothingAndSaysSo(t *testing.T) {
+	inVirtualTime(t, testAnUnreachableNodeLeadsNothingAndSaysSo)
+}
+
+func testAnUnreachableNodeLeadsNothingAndSaysSo(t *testing.T) {
 	const shards = 4
-	d := newDoor(t)
-	free, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	inner := free.Addr().String()
-	free.Close()
-	d.open(inner)
-	shut := newProc(t, "shut")
-	shut.addr = inner
-	shut.tune = func(c *Config) { c.Advertise = d.addr }
-	ps := []*proc{shut.start(), newProc(t, "b").start(), newProc(t, "c").start()}
+	ps := startProcs(t, 3)
+	shut, network := ps[0], clusterOf(t).Net
 	initAll(t, ps[0], ps, shards)
 	settled(t, ps[1], shards)
 	mutual(t, ps)
@@ -223,17 +156,19 @@ func TestAnUnreachableNodeLeadsNothingAndSaysSo(t *testing.T) {
 		t.Fatalf("%v, %v", c, err)
 	}
 
-	d.shut()
+	for _, p := range ps {
+		network.ChangeLink(p.Host, shut.Host, func(l *memnet.Link) { l.Refused = true })
+	}
 	eventually(t, "its leaderships leave, and it says why", func(ctx context.Context) error {
 		c, err := check(ctx)
-		if err == nil && (c.Ok || !strings.Contains(c.Detail, d.addr) || leads() > 0) {
+		if err == nil && (c.Ok || !strings.Contains(c.Detail, shut.Addr()) || leads() > 0) {
 			err = fmt.Errorf("%d led, %v", leads(), c)
 		}
 		return err
 	})
 	mutual(t, ps) // by the connections that are open
 
-	d.open(inner)
+	network.Heal()
 	eventually(t, "it may lead again", func(ctx context.Context) error {
 		c, err := check(ctx)
 		if err == nil && !c.Ok {
@@ -245,13 +180,12 @@ func TestAnUnreachableNodeLeadsNothingAndSaysSo(t *testing.T) {
 
 // Its peers answer it and cannot tell it that nothing of theirs arrives.
 func TestANodeLearnsThatItsAddressIsWrong(t *testing.T) {
+	inVirtualTime(t, testANodeLearnsThatItsAddressIsWrong)
+}
+
+func testANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 	const shards = 2
-	gone, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	wrong := gone.Addr().String()
-	gone.Close()
+	wrong := clusterOf(t).Net.NewAddr()
 	ps := []*proc{newProc(t, "a").start(), newProc(t, "b").start(), newProc(t, "c").start()}
 	initAll(t, ps[0], ps, shards)
 	settled(t, ps[0], shards)
@@ -261,7 +195,8 @@ func TestANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 		t.Fatal(err)
 	}
 	// At its old port a peer could reach it before that peer has heard of the wrong address.
-	lost.addr, lost.tune = "127.0.0.1:0", func(c *Config) { c.Advertise = wrong }
+	lost.moveAddr()
+	lost.tune = func(c *Config) { c.Advertise = wrong }
 	lost.start()
 
 	eventually(t, "it says what is wrong", func(ctx context.Context) error {
@@ -292,7 +227,8 @@ func TestANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 	if err := lost.term(); err != nil {
 		t.Fatal(err)
 	}
-	lost.tune, lost.addr = nil, "127.0.0.1:0"
+	lost.moveAddr()
+	lost.tune = nil
 	lost.start()
 	eventually(t, "all is well again", func(ctx context.Context) error {
 		st, err := ps[0].admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})

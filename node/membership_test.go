@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/shard"
 )
@@ -163,6 +164,10 @@ func allShards(shards int) (out []base.ShardID) {
 }
 
 func TestClusterGrowsFromOneNodeAndReplacesEveryNode(t *testing.T) {
+	inVirtualTime(t, testClusterGrowsFromOneNodeAndReplacesEveryNode)
+}
+
+func testClusterGrowsFromOneNodeAndReplacesEveryNode(t *testing.T) {
 	const shards = 3
 	ps := growProcs(t, 3, shards)
 	l := newLedger(startSeed(t))
@@ -230,6 +235,10 @@ func TestClusterGrowsFromOneNodeAndReplacesEveryNode(t *testing.T) {
 }
 
 func TestANodeFindsTheMetaShardAfterAllItsMembersMoved(t *testing.T) {
+	inVirtualTime(t, testANodeFindsTheMetaShardAfterAllItsMembersMoved)
+}
+
+func testANodeFindsTheMetaShardAfterAllItsMembersMoved(t *testing.T) {
 	const shards = 1
 	ps := growProcs(t, 4, shards)
 	sleeper := ps[3]
@@ -262,7 +271,9 @@ func TestANodeFindsTheMetaShardAfterAllItsMembersMoved(t *testing.T) {
 	}
 }
 
-func TestAnOrphanIsRemovedOnProof(t *testing.T) {
+func TestAnOrphanIsRemovedOnProof(t *testing.T) { inVirtualTime(t, testAnOrphanIsRemovedOnProof) }
+
+func testAnOrphanIsRemovedOnProof(t *testing.T) {
 	const shards = 2
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, shards)
@@ -315,6 +326,10 @@ func TestAnOrphanWithoutProofStays(t *testing.T) {
 }
 
 func TestWipedNodeComesBackAsANewStore(t *testing.T) {
+	inVirtualTime(t, testWipedNodeComesBackAsANewStore)
+}
+
+func testWipedNodeComesBackAsANewStore(t *testing.T) {
 	const shards = 2
 	ps := growProcs(t, 3, shards)
 	for _, id := range allShards(shards) {
@@ -326,7 +341,7 @@ func TestWipedNodeComesBackAsANewStore(t *testing.T) {
 	indexed(t, ps[0], shards, ps...)
 	old, victim := ps[2].store(), ps[2]
 	victim.halt()
-	victim.fs = newProc(t, "").fs
+	victim.SetDisk(engine.NewMemFS())
 	victim.join = addrs(ps[:2])
 	victim.start()
 	victim.ready()
@@ -353,8 +368,12 @@ func TestWipedNodeComesBackAsANewStore(t *testing.T) {
 }
 
 func TestARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
+	inVirtualTime(t, testARemovedNodeIsReplacedAndNeverComesBack)
+}
+
+func testARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 4))
+	ps := startProcs(t, 4)
 	initAll(t, ps[0], ps, 4)
 	settled(t, ps[0], 4)
 	l := newLedger(seed)
@@ -400,8 +419,12 @@ func TestARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 // TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt: with two of three nodes down neither may be struck out, since a shard
 // has no quorum without it; a recovery is for that.
 func TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
+	inVirtualTime(t, testANodeIsNotRemovedAsDeadWhereAShardNeedsIt)
+}
+
+func testANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 5))
+	ps := startProcs(t, 5)
 	initAll(t, ps[0], ps, 5)
 	settled(t, ps[0], 5)
 	// The meta shard is on the first three; shards on (1,2,3), (2,3,4), (3,4,5), (4,5,1), (5,1,2) of them.
@@ -427,7 +450,11 @@ func TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
 
 // TestADecommissionedNodeIsRemovedWhileItRuns and ends by itself.
 func TestADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
-	ps := byAddress(startProcs(t, 4))
+	inVirtualTime(t, testADecommissionedNodeIsRemovedWhileItRuns)
+}
+
+func testADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
+	ps := startProcs(t, 4)
 	initAll(t, ps[0], ps, 2)
 	settled(t, ps[0], 2)
 	victim := ps[3]
@@ -444,11 +471,11 @@ func TestADecommissionedNodeIsRemovedWhileItRuns(t *testing.T) {
 		return err
 	})
 	select {
-	case <-victim.done:
+	case <-victim.Done():
 	case <-time.After(patience):
 		t.Fatal("it goes on")
 	}
-	if victim.err == nil || !strings.Contains(victim.err.Error(), "removed from the cluster") {
-		t.Errorf("it ended with %v", victim.err)
+	if victim.Wait() == nil || !strings.Contains(victim.Wait().Error(), "removed from the cluster") {
+		t.Errorf("it ended with %v", victim.Wait())
 	}
 }

@@ -66,7 +66,9 @@ func mergeFirst(t *testing.T, p *proc) (d *base.Descriptor, took time.Duration) 
 }
 
 // Clients with old routes go on without an error: what they ask for at the shard that is gone they are sent to find.
-func TestClientsDoNotNoticeAMerge(t *testing.T) {
+func TestClientsDoNotNoticeAMerge(t *testing.T) { inVirtualTime(t, testClientsDoNotNoticeAMerge) }
+
+func testClientsDoNotNoticeAMerge(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 4)
 	settled(t, ps[0], 4)
@@ -131,7 +133,9 @@ func TestClientsDoNotNoticeAMerge(t *testing.T) {
 }
 
 // The index follows a merge without waiting for the next regular report.
-func TestTheIndexHasAMergeAtOnce(t *testing.T) {
+func TestTheIndexHasAMergeAtOnce(t *testing.T) { inVirtualTime(t, testTheIndexHasAMergeAtOnce) }
+
+func testTheIndexHasAMergeAtOnce(t *testing.T) {
 	var ps []*proc
 	for i := range 3 {
 		p := newProc(t, fmt.Sprintf("p%d", i))
@@ -189,6 +193,10 @@ func freezeFirst(t *testing.T, p *proc) (q shard.MergeQuestion, frozen *base.Des
 }
 
 func TestAFrozenShardThawsIfItsMergeIsAbandoned(t *testing.T) {
+	inVirtualTime(t, testAFrozenShardThawsIfItsMergeIsAbandoned)
+}
+
+func testAFrozenShardThawsIfItsMergeIsAbandoned(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")
@@ -219,6 +227,10 @@ func TestAFrozenShardThawsIfItsMergeIsAbandoned(t *testing.T) {
 }
 
 func TestAMergeThatAReplicaDoesNotConfirmIsAborted(t *testing.T) {
+	inVirtualTime(t, testAMergeThatAReplicaDoesNotConfirmIsAborted)
+}
+
+func testAMergeThatAReplicaDoesNotConfirmIsAborted(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")
@@ -248,6 +260,10 @@ func TestAMergeThatAReplicaDoesNotConfirmIsAborted(t *testing.T) {
 
 // A store that was cut off while a shard was merged, moved away and forgotten removes what it still has of it.
 func TestAStaleReplicaOfAMergedShardIsRemoved(t *testing.T) {
+	inVirtualTime(t, testAStaleReplicaOfAMergedShardIsRemoved)
+}
+
+func testAStaleReplicaOfAMergedShardIsRemoved(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")
@@ -289,6 +305,10 @@ func TestAShardFrozenForTooLongIsAFinding(t *testing.T) {
 }
 
 func TestAFrozenShardIsThawedOnRequest(t *testing.T) {
+	inVirtualTime(t, testAFrozenShardIsThawedOnRequest)
+}
+
+func testAFrozenShardIsThawedOnRequest(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")
@@ -314,6 +334,10 @@ func TestAFrozenShardIsThawedOnRequest(t *testing.T) {
 // Releases that kept no record of how long a shard has ended where it does leave the question to the stores of the frozen
 // shard: each must still have its replica.
 func TestAMergeWithoutARecordIsResolvedByTheReplicasLeft(t *testing.T) {
+	inVirtualTime(t, testAMergeWithoutARecordIsResolvedByTheReplicasLeft)
+}
+
+func testAMergeWithoutARecordIsResolvedByTheReplicasLeft(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")

@@ -189,6 +189,10 @@ func clusterOfOne(t *testing.T) *proc {
 }
 
 func TestThePageOfTheMetricsIsUpToDate(t *testing.T) {
+	inVirtualTime(t, testThePageOfTheMetricsIsUpToDate)
+}
+
+func testThePageOfTheMetricsIsUpToDate(t *testing.T) {
 	sections := make([][]*metricDoc, len(metricSections))
 	for name, d := range metricDocs(t, clusterOfOne(t).n) {
 		s := sectionOf(name)

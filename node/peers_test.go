@@ -36,8 +36,8 @@ func booksAgree(t *testing.T, ps []*proc) {
 	eventually(t, "address books", func(context.Context) error {
 		for _, p := range ps {
 			for _, q := range ps {
-				if addr, _ := p.member().addresses.Addr(q.store()); p != q && addr != q.addr {
-					return fmt.Errorf("%s has %s at %s, it is at %s", p.store(), q.store(), addr, q.addr)
+				if addr, _ := p.member().addresses.Addr(q.store()); p != q && addr != q.Addr() {
+					return fmt.Errorf("%s has %s at %s, it is at %s", p.store(), q.store(), addr, q.Addr())
 				}
 			}
 		}
@@ -51,8 +51,9 @@ func exchanged(t *testing.T, ps []*proc) {
 	l := newLedger(startSeed(t))
 	l.put(t, ps[0], 10, 2)
 	stopAll(t, ps)
-	ps[0].addr, ps[1].addr, ps[2].addr = ps[1].addr, ps[2].addr, ps[0].addr
-	for _, p := range ps {
+	before := addrs(ps)
+	for i, p := range ps {
+		p.SetAddr(before[(i+1)%3])
 		p.join = nil
 		p.start()
 	}
@@ -64,6 +65,10 @@ func exchanged(t *testing.T, ps []*proc) {
 }
 
 func TestNodesWithNewAddressesComeBackWithJoin(t *testing.T) {
+	inVirtualTime(t, testNodesWithNewAddressesComeBackWithJoin)
+}
+
+func testNodesWithNewAddressesComeBackWithJoin(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
 	l := newLedger(startSeed(t))
@@ -71,7 +76,7 @@ func TestNodesWithNewAddressesComeBackWithJoin(t *testing.T) {
 	settled(t, ps[0], 2)
 	stopAll(t, ps)
 	for _, p := range ps {
-		p.addr = "127.0.0.1:0"
+		p.moveAddr()
 	}
 	for _, p := range ps {
 		p.start()
@@ -86,7 +91,7 @@ func TestNodesWithNewAddressesComeBackWithJoin(t *testing.T) {
 		})
 	}
 	stopAll(t, ps)
-	ps[0].join, ps[1].join, ps[2].join = []string{ps[1].addr}, []string{ps[2].addr}, []string{ps[1].addr}
+	ps[0].join, ps[1].join, ps[2].join = []string{ps[1].Addr()}, []string{ps[2].Addr()}, []string{ps[1].Addr()}
 	for _, p := range ps {
 		p.start()
 	}
@@ -97,6 +102,10 @@ func TestNodesWithNewAddressesComeBackWithJoin(t *testing.T) {
 
 // Of several addresses of --join one belongs to another cluster now: that is no reason to end. That all do is.
 func TestAMemberEndsIfAllJoinAddressesAreOfAnotherCluster(t *testing.T) {
+	inVirtualTime(t, testAMemberEndsIfAllJoinAddressesAreOfAnotherCluster)
+}
+
+func testAMemberEndsIfAllJoinAddressesAreOfAnotherCluster(t *testing.T) {
 	ps := startProcs(t, 2)
 	initAll(t, ps[0], ps, 1)
 	other := newProc(t, "other").start()
@@ -104,21 +113,21 @@ func TestAMemberEndsIfAllJoinAddressesAreOfAnotherCluster(t *testing.T) {
 	if err := ps[1].term(); err != nil {
 		t.Fatal(err)
 	}
-	ps[1].join = []string{other.addr, ps[0].addr}
+	ps[1].join = []string{other.Addr(), ps[0].Addr()}
 	ps[1].start()
 	settled(t, ps[1], 1)
 	if err := ps[1].term(); err != nil {
 		t.Fatalf("it has ended: %v", err)
 	}
-	ps[1].join = []string{other.addr}
+	ps[1].join = []string{other.Addr()}
 	ps[1].start()
 	select {
-	case <-ps[1].done:
+	case <-ps[1].Done():
 	case <-testContext(t).Done():
 		t.Fatal("it goes on")
 	}
-	if engine.ExitCode(ps[1].err) != engine.ExitOtherCluster {
-		t.Errorf("ended with %v", ps[1].err)
+	if engine.ExitCode(ps[1].Wait()) != engine.ExitOtherCluster {
+		t.Errorf("ended with %v", ps[1].Wait())
 	}
 }
 
@@ -146,7 +155,7 @@ func TestAddressesThatNobodyCanReachAreRefused(t *testing.T) {
 func stranger(t *testing.T, of *proc) *proc {
 	t.Helper()
 	s := newProc(t, "stranger")
-	s.addr = of.addr
+	s.SetAddr(of.Addr())
 	s.start()
 	initAll(t, s, []*proc{s}, 2)
 	settled(t, s, 2)
@@ -156,6 +165,10 @@ func stranger(t *testing.T, of *proc) *proc {
 // The only replicas are on a node whose address another cluster gets. What the nodes that are left forward is for the node
 // that they knew there: writes, reads, calls, and the registration of a node that joins.
 func TestNoCallIsForwardedToAnotherCluster(t *testing.T) {
+	inVirtualTime(t, testNoCallIsForwardedToAnotherCluster)
+}
+
+func testNoCallIsForwardedToAnotherCluster(t *testing.T) {
 	ps := growProcs(t, 2, 2)
 	eventually(t, "put", func(ctx context.Context) error {
 		_, err := ps[1].kv().Put(ctx, &pb.PutRequest{Key: []byte("k000"), Value: []byte("ours")})
@@ -164,7 +177,7 @@ func TestNoCallIsForwardedToAnotherCluster(t *testing.T) {
 	ps[0].halt()
 	s := stranger(t, ps[0])
 	late := newProc(t, "late")
-	late.join = []string{ps[1].addr}
+	late.join = []string{ps[1].Addr()}
 	late.start()
 
 	short := func() context.Context {
@@ -216,12 +229,16 @@ func TestNoCallIsForwardedToAnotherCluster(t *testing.T) {
 	if late.n.self() != 0 {
 		t.Errorf("the node that joins was registered as %s", late.n.self())
 	}
-	if isClosed(ps[1].done) {
-		t.Errorf("the node that is left has ended: %v", ps[1].err)
+	if !ps[1].Running() {
+		t.Errorf("the node that is left has ended: %v", ps[1].Wait())
 	}
 }
 
 func TestANodeRefusesWhatIsNotMeantForIt(t *testing.T) {
+	inVirtualTime(t, testANodeRefusesWhatIsNotMeantForIt)
+}
+
+func testANodeRefusesWhatIsNotMeantForIt(t *testing.T) {
 	p := newProc(t, "p").start()
 	id := initAll(t, p, []*proc{p}, 1).ClusterId
 	other := strings.Repeat("ab", 16)
@@ -261,11 +278,15 @@ func TestANodeRefusesWhatIsNotMeantForIt(t *testing.T) {
 
 // Everything is refused that goes from one node to another by a name that is not the other's.
 func TestConnectionsNameTheNodeThatIsMeant(t *testing.T) {
+	inVirtualTime(t, testConnectionsNameTheNodeThatIsMeant)
+}
+
+func testConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 	ps := startProcs(t, 2)
 	initAll(t, ps[0], ps, 1)
 	m := ps[0].member()
 	other := ps[1].store()
-	wrong := nodeAddr{other + 7, ps[1].addr}
+	wrong := nodeAddr{other + 7, ps[1].Addr()}
 	m.addresses.learn(addressMap(map[uint64]string{uint64(wrong.id): wrong.addr}))
 	ways := map[string]func() error{
 		"operations": func() error {
@@ -298,6 +319,10 @@ func TestConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 }
 
 func TestANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
+	inVirtualTime(t, testANodeThatIsBackIsNotReportedAsDown)
+}
+
+func testANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
 	asker, back := newProc(t, "asker"), newProc(t, "back")
 	asker.made = func(n *Node) { // by itself gRPC does not dial again within the test
 		never := grpc.WithConnectParams(grpc.ConnectParams{
@@ -313,7 +338,7 @@ func TestANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
 	}
 	var conns []*transport.Conn
 	for _, pool := range []*connPool{asker.n.conns, asker.n.bulk} {
-		cc, err := pool.to(back.addr)
+		cc, err := pool.to(back.Addr())
 		if err != nil {
 			t.Fatal(err)
 		}

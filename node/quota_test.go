@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"testing"
 	"time"
@@ -59,12 +58,7 @@ principals:
 
 func (l *limited) dialAs(f pki.Files) *grpc.ClientConn {
 	l.t.Helper()
-	cc, err := grpc.NewClient("passthrough:///"+l.addr, append(transport.DialOptions(), dialAs(l.t, f)...)...)
-	if err != nil {
-		l.t.Fatal(err)
-	}
-	l.t.Cleanup(func() { cc.Close() })
-	return cc
+	return l.connect(dialAs(l.t, f)...)
 }
 
 func get(ctx context.Context, cc *grpc.ClientConn) error {
@@ -114,6 +108,10 @@ func (l *limited) wantRefused(err error, words string) {
 }
 
 func TestAPrincipalMayMakeSoManyRequestsASecond(t *testing.T) {
+	inVirtualTime(t, testAPrincipalMayMakeSoManyRequestsASecond)
+}
+
+func testAPrincipalMayMakeSoManyRequestsASecond(t *testing.T) {
 	l := newLimited(t)
 	l.limit("requests: 40")
 	ctx, shop, web := testContext(t), l.dialAs(l.shop), l.dialAs(l.web)
@@ -131,7 +129,7 @@ func TestAPrincipalMayMakeSoManyRequestsASecond(t *testing.T) {
 	}
 
 	// The client waits for its turn, and says why if the deadline comes first.
-	db, err := client.Open(ctx, []string{l.addr}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key))
+	db, err := openDB(ctx, t, []string{l.Addr()}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -174,6 +172,10 @@ func TestAPrincipalMayMakeSoManyRequestsASecond(t *testing.T) {
 }
 
 func TestAPrincipalMayHaveSoManyStreams(t *testing.T) {
+	inVirtualTime(t, testAPrincipalMayHaveSoManyStreams)
+}
+
+func testAPrincipalMayHaveSoManyStreams(t *testing.T) {
 	l := newLimited(t)
 	l.limit("streams: 2")
 	ctx, cc := testContext(t), l.dialAs(l.shop)
@@ -188,7 +190,7 @@ func TestAPrincipalMayHaveSoManyStreams(t *testing.T) {
 	_, err = transport.OpenBatch(ctx, cc, transport.ClassClient)
 	l.wantRefused(err, "2 streams and calls")
 	l.wantRefused(get(ctx, cc), "2 streams and calls")
-	db, err := client.Open(ctx, []string{l.addr}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key))
+	db, err := openDB(ctx, t, []string{l.Addr()}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -215,6 +217,10 @@ func TestAPrincipalMayHaveSoManyStreams(t *testing.T) {
 }
 
 func TestAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
+	inVirtualTime(t, testAPrincipalMayHaveSoManyBytesUnderWay)
+}
+
+func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 	l := newLimited(t)
 	l.limit("bytes: 8MiB")
 	l.conn.Close()
@@ -260,6 +266,10 @@ func TestAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 }
 
 func TestAPrincipalMayHaveSoManyConnections(t *testing.T) {
+	inVirtualTime(t, testAPrincipalMayHaveSoManyConnections)
+}
+
+func testAPrincipalMayHaveSoManyConnections(t *testing.T) {
 	l := newLimited(t)
 	l.limit("connections: 2")
 	ctx := testContext(t)
@@ -272,7 +282,7 @@ func TestAPrincipalMayHaveSoManyConnections(t *testing.T) {
 	l.wantRefused(get(ctx, three), "2 connections")
 	hasty, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if db, err := client.Open(hasty, []string{l.addr}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key)); err == nil {
+	if db, err := openDB(hasty, t, []string{l.Addr()}, client.WithTLS(l.shop.CA, l.shop.Cert, l.shop.Key)); err == nil {
 		db.Close()
 		t.Error("the client has one more")
 	} else if !strings.Contains(err.Error(), "shop is at the limit of 2 connections") {
@@ -293,6 +303,10 @@ func TestAPrincipalMayHaveSoManyConnections(t *testing.T) {
 
 // One host that opens all it can leaves some for others, and for nodes on the same host.
 func TestOneHostDoesNotGetAllConnections(t *testing.T) {
+	inVirtualTime(t, testOneHostDoesNotGetAllConnections)
+}
+
+func testOneHostDoesNotGetAllConnections(t *testing.T) {
 	p := newProc(t, "a")
 	p.tune = func(c *Config) { c.MaxFiles = 400 }
 	p.start()
@@ -302,11 +316,7 @@ func TestOneHostDoesNotGetAllConnections(t *testing.T) {
 		t.Fatalf("one host may have %d of %d connections", most, clients)
 	}
 	for range most {
-		c, err := net.Dial("tcp", p.addr)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer c.Close()
+		dialRaw(t, p.Addr())
 	}
 	eventually(t, "the host has all that it may have", func(context.Context) error {
 		for _, u := range p.n.quotas.table.Usage() {
@@ -316,11 +326,7 @@ func TestOneHostDoesNotGetAllConnections(t *testing.T) {
 		}
 		return errors.New("not yet")
 	})
-	cc, err := grpc.NewClient("passthrough:///"+p.addr, transport.DialOptions()...)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer cc.Close()
+	cc := p.connect()
 	if err := get(testContext(t), cc); status.Code(err) != codes.ResourceExhausted {
 		t.Errorf("one more: %v", err)
 	}

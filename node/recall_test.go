@@ -18,13 +18,13 @@ func refused(t *testing.T, p *proc, says string) engine.Ident {
 	t.Helper()
 	p.start()
 	select {
-	case <-p.done:
+	case <-p.Done():
 	case <-testContext(t).Done():
 		t.Fatalf("%s goes on", p.name)
 	}
 	p.conn.Close()
-	if engine.ExitCode(p.err) != engine.ExitOtherStore || !strings.Contains(p.err.Error(), says) {
-		t.Fatalf("%s ended with %v (exit code %d), want 12 and %q", p.name, p.err, engine.ExitCode(p.err), says)
+	if engine.ExitCode(p.Wait()) != engine.ExitOtherStore || !strings.Contains(p.Wait().Error(), says) {
+		t.Fatalf("%s ended with %v (exit code %d), want 12 and %q", p.name, p.Wait(), engine.ExitCode(p.Wait()), says)
 	}
 	id, _ := p.n.eng.Ident()
 	return id
@@ -56,10 +56,10 @@ func copiedDirectory(t *testing.T, ps []*proc) {
 	l.put(t, ps[0], 10, 2)
 	tallied(t, ps[0], ps[2], 0)
 	copied := newProc(t, "copy")
-	copied.fs = ps[2].fs.CrashClone(100, 1)
+	copied.SetDisk(ps[2].Disk().CrashClone(100, 1))
 	before := refused(t, copied, "")
-	if isClosed(ps[2].done) {
-		t.Fatalf("the original ended: %v", ps[2].err)
+	if !ps[2].Running() {
+		t.Fatalf("the original ended: %v", ps[2].Wait())
 	}
 	l.put(t, ps[2], 10, 2)
 	for _, p := range ps[:2] {
@@ -84,15 +84,15 @@ func oldDirectory(t *testing.T, ps []*proc) {
 	if err := ps[2].term(); err != nil {
 		t.Fatal(err)
 	}
-	old, had := ps[2].fs.CrashClone(100, 1), tallyOf(ps[2])
+	old, had := ps[2].Disk().CrashClone(100, 1), tallyOf(ps[2])
 	ps[2].start()
 	settled(t, ps[2], 2)
 	tallied(t, ps[0], ps[2], had) // a life of less than a second may pass without this one node hearing of it
 	if err := ps[2].term(); err != nil {
 		t.Fatal(err)
 	}
-	latest := ps[2].fs
-	ps[2].fs = old
+	latest := ps[2].Disk()
+	ps[2].SetDisk(old)
 	for range 3 {
 		refused(t, ps[2], "old copy")
 	}
@@ -117,22 +117,24 @@ func oldDirectory(t *testing.T, ps []*proc) {
 	ps[2].start()
 	ps[0].start()
 	select {
-	case <-ps[2].done:
+	case <-ps[2].Done():
 	case <-testContext(t).Done():
 		t.Fatal("it goes on beside a node that remembers more")
 	}
-	if engine.ExitCode(ps[2].err) != engine.ExitOtherStore {
-		t.Errorf("ended with %v", ps[2].err)
+	if engine.ExitCode(ps[2].Wait()) != engine.ExitOtherStore {
+		t.Errorf("ended with %v", ps[2].Wait())
 	}
 	ps[1].start()
 	newLedger(startSeed(t)).put(t, ps[0], 10, 2)
-	ps[2].fs = latest
+	ps[2].SetDisk(latest)
 	ps[2].start()
 	settled(t, ps[2], 2)
 }
 
 // Two of three nodes come back from old copies and go on together. The third one has acknowledged writes that they lack.
-func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) {
+func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) { inVirtualTime(t, testANodeKeepsAwayFromAnOldCopy) }
+
+func testANodeKeepsAwayFromAnOldCopy(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
@@ -144,7 +146,7 @@ func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) {
 	var old []*engine.FS
 	var had []uint64
 	for _, p := range ps[:2] {
-		old, had = append(old, p.fs.CrashClone(100, 1)), append(had, tallyOf(p))
+		old, had = append(old, p.Disk().CrashClone(100, 1)), append(had, tallyOf(p))
 	}
 	l.put(t, ps[0], 10, 1)
 	for i, p := range ps[:2] {
@@ -156,7 +158,7 @@ func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) {
 		}
 	}
 	for i, p := range ps[:2] {
-		p.fs = old[i]
+		p.SetDisk(old[i])
 		p.start()
 	}
 	newLedger(startSeed(t)).put(t, ps[0], 5, 1)
@@ -197,6 +199,10 @@ func TestANodeKeepsAwayFromAnOldCopy(t *testing.T) {
 
 // A replica that has more than its leader stops, and waits for a person: health says so, the node serves on.
 func TestAReplicaKeptAsideWaitsForAPerson(t *testing.T) {
+	inVirtualTime(t, testAReplicaKeptAsideWaitsForAPerson)
+}
+
+func testAReplicaKeptAsideWaitsForAPerson(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)

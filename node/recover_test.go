@@ -90,16 +90,18 @@ func refusedForGood(t *testing.T, p *proc) {
 	t.Helper()
 	p.start()
 	select {
-	case <-p.done:
+	case <-p.Done():
 	case <-testContext(t).Done():
 		t.Fatalf("%s goes on", p.name)
 	}
-	if engine.ExitCode(p.err) != engine.ExitOtherStore || !strings.Contains(p.err.Error(), "removed from the cluster") {
-		t.Errorf("%s ended with %v", p.name, p.err)
+	if engine.ExitCode(p.Wait()) != engine.ExitOtherStore || !strings.Contains(p.Wait().Error(), "removed from the cluster") {
+		t.Errorf("%s ended with %v", p.name, p.Wait())
 	}
 }
 
-func TestOneNodeOfThreeGoesOnAlone(t *testing.T) {
+func TestOneNodeOfThreeGoesOnAlone(t *testing.T) { inVirtualTime(t, testOneNodeOfThreeGoesOnAlone) }
+
+func testOneNodeOfThreeGoesOnAlone(t *testing.T) {
 	seed := startSeed(t)
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 4)
@@ -140,7 +142,7 @@ func TestOneNodeOfThreeGoesOnAlone(t *testing.T) {
 	}
 	// The cluster grows again; its nodes and shards get ids that nobody has had.
 	fresh := newProc(t, "fresh")
-	fresh.join = []string{p.addr}
+	fresh.join = []string{p.Addr()}
 	fresh.start()
 	eventually(t, "a new node", func(ctx context.Context) error {
 		nodes, err := p.admin().ListNodes(ctx, &pb.ListNodesRequest{})
@@ -194,8 +196,12 @@ func runJob(t *testing.T, p *proc, spec *pb.JobSpec) {
 // TestLossOfThreeOfFiveNodesIsRecovered: each shard has three replicas in a row of the five nodes, so
 // that one of them, and the meta shard, has none left.
 func TestLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
+	inVirtualTime(t, testLossOfThreeOfFiveNodesIsRecovered)
+}
+
+func testLossOfThreeOfFiveNodesIsRecovered(t *testing.T) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 5))
+	ps := startProcs(t, 5)
 	initAll(t, ps[0], ps, 5)
 	settled(t, ps[0], 5)
 	l := newLedger(seed)
@@ -260,13 +266,14 @@ func settledAnew(t *testing.T, p *proc, shards int) *pb.ClusterStatusResponse {
 // TestARecoveryGoesOnAfterACrash kills a survivor, the coordinator or another one, at a step of the recovery; started
 // again, everything is recovered, without anybody asking.
 func TestARecoveryGoesOnAfterACrash(t *testing.T) {
+	t.Parallel()
 	for _, c := range []struct {
 		who   int // of the survivors: 0 coordinates
 		point string
 	}{{0, "recovery on record"}, {0, "shard recovered"}, {1, "shard recovered"}} {
-		t.Run(fmt.Sprintf("survivor %d at %s", c.who, c.point), func(t *testing.T) {
+		runInVirtualTime(t, fmt.Sprintf("survivor %d at %s", c.who, c.point), func(t *testing.T) {
 			seed := startSeed(t)
-			ps := byAddress(startProcs(t, 5))
+			ps := startProcs(t, 5)
 			initAll(t, ps[0], ps, 5)
 			settled(t, ps[0], 5)
 			var failed []uint64
@@ -288,8 +295,7 @@ func TestARecoveryGoesOnAfterACrash(t *testing.T) {
 			victim.n.crash = func(at string) {
 				if at == c.point {
 					once.Do(func() {
-						victim.fs = victim.fs.PowerOff(50, seed)
-						close(victim.n.halt)
+						victim.powerOff(50, seed)
 						close(killed)
 					})
 				}
@@ -321,8 +327,12 @@ func TestARecoveryGoesOnAfterACrash(t *testing.T) {
 
 // TestAnotherNodeTakesARecoveryOver when the coordinator does not answer; the old one, back again, is none any more.
 func TestAnotherNodeTakesARecoveryOver(t *testing.T) {
+	inVirtualTime(t, testAnotherNodeTakesARecoveryOver)
+}
+
+func testAnotherNodeTakesARecoveryOver(t *testing.T) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 5))
+	ps := startProcs(t, 5)
 	initAll(t, ps[0], ps, 5)
 	settled(t, ps[0], 5)
 	failed := []uint64{ps[0].id(t), ps[2].id(t), ps[4].id(t)}
@@ -369,8 +379,12 @@ func TestAnotherNodeTakesARecoveryOver(t *testing.T) {
 }
 
 func TestARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
+	inVirtualTime(t, testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe)
+}
+
+func testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 3))
+	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
 	settled(t, ps[0], 2)
 	ids := []uint64{ps[0].id(t), ps[1].id(t), ps[2].id(t)}
@@ -421,8 +435,12 @@ func TestARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 
 // TestARecoveryCanBeCancelledBeforeItChangesAnything: a survivor that is away keeps it at its first stage.
 func TestARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
+	inVirtualTime(t, testARecoveryCanBeCancelledBeforeItChangesAnything)
+}
+
+func testARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 	seed := startSeed(t)
-	ps := byAddress(startProcs(t, 5))
+	ps := startProcs(t, 5)
 	initAll(t, ps[0], ps, 5)
 	settled(t, ps[0], 5)
 	l := newLedger(seed)
@@ -440,8 +458,7 @@ func TestARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 	plan := planned(t, at, failed)
 	at.n.crash = func(point string) { // between its own record and the word to the others
 		if point == "recovery on record" && !isClosed(away.n.halt) {
-			away.fs = away.fs.PowerOff(100, seed)
-			close(away.n.halt)
+			away.powerOff(100, seed)
 		}
 	}
 	begin(t, at, failed, plan)
@@ -482,6 +499,10 @@ func TestARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 
 // TestTheDriverAddsReplicasAfterARecovery: nodes that join get replicas of everything, and the lost ones do not come back.
 func TestTheDriverAddsReplicasAfterARecovery(t *testing.T) {
+	inVirtualTime(t, testTheDriverAddsReplicasAfterARecovery)
+}
+
+func testTheDriverAddsReplicasAfterARecovery(t *testing.T) {
 	const shards = 4
 	seed := startSeed(t)
 	ps := balancedProcs(t, 3, shards)
@@ -530,6 +551,10 @@ func TestTheDriverAddsReplicasAfterARecovery(t *testing.T) {
 
 // All that is left of the first range is a replica that has met a damaged file.
 func TestAFaultedReplicaIsGivenUpOnlyOnConsent(t *testing.T) {
+	inVirtualTime(t, testAFaultedReplicaIsGivenUpOnlyOnConsent)
+}
+
+func testAFaultedReplicaIsGivenUpOnlyOnConsent(t *testing.T) {
 	seed := startSeed(t)
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
@@ -608,8 +633,9 @@ func leaderOf(t *testing.T, ps []*proc, id base.ShardID) (lead *proc) {
 
 // All nodes run, and nothing is lost: whichever of the two stops, the other one has everything.
 func TestOneOfTwoVotersGoesOnIfTheOtherIsFaulted(t *testing.T) {
+	t.Parallel()
 	for _, leads := range []bool{false, true} {
-		t.Run(fmt.Sprintf("the leader stops %t", leads), func(t *testing.T) {
+		runInVirtualTime(t, fmt.Sprintf("the leader stops %t", leads), func(t *testing.T) {
 			seed := startSeed(t)
 			ps := startProcs(t, 3)
 			initAll(t, ps[0], ps, 1)
@@ -662,6 +688,10 @@ func TestAReplicaKeptAsideIsNotGivenUp(t *testing.T) {
 
 // Of three voters one is down and one has stopped: the third may lack what those two have acknowledged.
 func TestHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
+	inVirtualTime(t, testHealthNamesTheRemedyForShardsWithoutAQuorum)
+}
+
+func testHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
 	seed := startSeed(t)
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)

@@ -122,7 +122,7 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 					t.Fatalf("%s: %v, %v", data, err, in)
 				}
 				p := newProc(t, fmt.Sprintf("p%d", i))
-				p.addr = fmt.Sprintf("127.65.5.%d:22400", i)
+				p.SetAddr(fmt.Sprintf("127.65.5.%d:22400", i))
 				p.tune = func(cfg *Config) {
 					cfg.DataDir, cfg.FS = data, nil
 					cfg.Settings.ReserveBytes, cfg.Settings.UpgradeSettle = -1, time.Hour

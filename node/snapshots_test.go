@@ -16,6 +16,10 @@ import (
 )
 
 func TestSnapshotShowsItsProgressAndObeysItsLimits(t *testing.T) {
+	inVirtualTime(t, testSnapshotShowsItsProgressAndObeysItsLimits)
+}
+
+func testSnapshotShowsItsProgressAndObeysItsLimits(t *testing.T) {
 	ps := growProcs(t, 2, 1)
 	rng := rand.New(rand.NewPCG(uint64(startSeed(t)), 3))
 	for i := range 48 {

@@ -64,7 +64,9 @@ func splitAt(t *testing.T, ps []*proc, ids []uint64, keys ...string) *pb.SplitSh
 }
 
 // Clients with old routes go on without an error: the answers to them name both sides.
-func TestClientsDoNotNoticeASplit(t *testing.T) {
+func TestClientsDoNotNoticeASplit(t *testing.T) { inVirtualTime(t, testClientsDoNotNoticeASplit) }
+
+func testClientsDoNotNoticeASplit(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 2)
 	settled(t, ps[0], 2)
@@ -115,7 +117,9 @@ func TestClientsDoNotNoticeASplit(t *testing.T) {
 }
 
 // The index follows a split without waiting for the next regular report.
-func TestTheIndexHasASplitAtOnce(t *testing.T) {
+func TestTheIndexHasASplitAtOnce(t *testing.T) { inVirtualTime(t, testTheIndexHasASplitAtOnce) }
+
+func testTheIndexHasASplitAtOnce(t *testing.T) {
 	var ps []*proc
 	for i := range 3 {
 		p := newProc(t, fmt.Sprintf("p%d", i))
@@ -165,6 +169,10 @@ func (p *proc) splitRequest(id base.ShardID) *pb.SplitShardRequest {
 func (p *proc) internal() pb.InternalServiceClient { return pb.NewInternalServiceClient(p.conn) }
 
 func TestSplitKeysMakePartsOfEqualSize(t *testing.T) {
+	inVirtualTime(t, testSplitKeysMakePartsOfEqualSize)
+}
+
+func testSplitKeysMakePartsOfEqualSize(t *testing.T) {
 	p := startProcs(t, 1)[0]
 	initAll(t, p, []*proc{p}, 1)
 	settled(t, p, 1)
@@ -219,7 +227,9 @@ func userBound(key []byte) []byte {
 	return key[1:]
 }
 
-func TestASplitThatCannotBeSaysWhy(t *testing.T) {
+func TestASplitThatCannotBeSaysWhy(t *testing.T) { inVirtualTime(t, testASplitThatCannotBeSaysWhy) }
+
+func testASplitThatCannotBeSaysWhy(t *testing.T) {
 	p := startProcs(t, 1)[0]
 	initAll(t, p, []*proc{p}, 1)
 	settled(t, p, 1)
@@ -252,6 +262,10 @@ func TestASplitThatCannotBeSaysWhy(t *testing.T) {
 }
 
 func TestLeadersNameHotKeysAndSplitKeys(t *testing.T) {
+	inVirtualTime(t, testLeadersNameHotKeysAndSplitKeys)
+}
+
+func testLeadersNameHotKeysAndSplitKeys(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
@@ -301,6 +315,10 @@ func TestLeadersNameHotKeysAndSplitKeys(t *testing.T) {
 }
 
 func TestClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
+	inVirtualTime(t, testClusterSettingsDecideWhenAShardIsFull)
+}
+
+func testClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
 	p := newProc(t, "p")
 	p.tune = func(c *Config) { c.Settings.SplitBytes = 32 << 10 }
 	p.start()

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net"
 	"strings"
 	"testing"
 
@@ -115,6 +114,10 @@ func op(d *base.Descriptor, code wire.OpCode, req uint64, key, value string) wir
 }
 
 func TestFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
+	inVirtualTime(t, testFrameOfManyOperationsIsAnsweredOnce)
+}
+
+func testFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
 	p, d := oneNode(t)
 	c := openOps(t, p, transport.ClassClient)
 	var ops []wire.Op
@@ -160,6 +163,10 @@ func TestFrameOfManyOperationsIsAnsweredOnce(t *testing.T) {
 }
 
 func TestClientStreamMayNotTouchTheSystemSpace(t *testing.T) {
+	inVirtualTime(t, testClientStreamMayNotTouchTheSystemSpace)
+}
+
+func testClientStreamMayNotTouchTheSystemSpace(t *testing.T) {
 	p, d := oneNode(t)
 	meta := *d
 	meta.Shard = base.MetaShard
@@ -195,6 +202,10 @@ func TestClientStreamMayNotTouchTheSystemSpace(t *testing.T) {
 }
 
 func TestAnOperationOverALimitIsRefusedAndTheNextServed(t *testing.T) {
+	inVirtualTime(t, testAnOperationOverALimitIsRefusedAndTheNextServed)
+}
+
+func testAnOperationOverALimitIsRefusedAndTheNextServed(t *testing.T) {
 	p, d := oneNode(t)
 	c := openOps(t, p, transport.ClassClient)
 	flags := op(d, wire.OpGet, 3, "a", "")
@@ -220,6 +231,10 @@ func TestAnOperationOverALimitIsRefusedAndTheNextServed(t *testing.T) {
 }
 
 func TestAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
+	inVirtualTime(t, testAnUnreadableFrameEndsOnlyItsStream)
+}
+
+func testAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
 	p, d := oneNode(t)
 	good := op(d, wire.OpGet, 7, "a", "")
 	raw := good.Append(nil)
@@ -250,6 +265,10 @@ func TestAnUnreadableFrameEndsOnlyItsStream(t *testing.T) {
 }
 
 func TestStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
+	inVirtualTime(t, testStreamPastItsLimitIsAnsweredBusy)
+}
+
+func testStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
 	p, d := oneNodeWith(t, func(c *Config) { c.Settings.StreamOps = 4 })
 	c := openOps(t, p, transport.ClassClient)
 	var ops []wire.Op
@@ -277,13 +296,17 @@ func TestStreamPastItsLimitIsAnsweredBusy(t *testing.T) {
 }
 
 func TestGarbageOnThePortsLeavesTheNodeServing(t *testing.T) {
+	inVirtualTime(t, testGarbageOnThePortsLeavesTheNodeServing)
+}
+
+func testGarbageOnThePortsLeavesTheNodeServing(t *testing.T) {
 	p := newProc(t, "p")
 	p.http = "127.0.0.1:0"
 	p.start()
 	initAll(t, p, []*proc{p}, 2)
 	seed := startSeed(t)
 	rng := rand.New(rand.NewPCG(uint64(seed), 3))
-	for _, addr := range []string{p.addr, p.n.HTTPAddr()} {
+	for _, addr := range []string{p.Addr(), p.n.HTTPAddr()} {
 		for i := range 20 {
 			junk := make([]byte, 1+rng.IntN(4096))
 			for j := range junk {
@@ -292,10 +315,7 @@ func TestGarbageOnThePortsLeavesTheNodeServing(t *testing.T) {
 			if i%3 == 0 {
 				junk = append([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"), junk...)
 			}
-			conn, err := net.Dial("tcp", addr)
-			if err != nil {
-				t.Fatal(err)
-			}
+			conn := dialRaw(t, addr)
 			if _, err := conn.Write(junk); err != nil {
 				t.Log(err) // the node may close first
 			}
@@ -310,23 +330,28 @@ func TestGarbageOnThePortsLeavesTheNodeServing(t *testing.T) {
 	}
 }
 
-func TestDrainAnswersWhatIsOpen(t *testing.T) {
+func TestDrainAnswersWhatIsOpen(t *testing.T) { inVirtualTime(t, testDrainAnswersWhatIsOpen) }
+
+func testDrainAnswersWhatIsOpen(t *testing.T) {
 	p, d := oneNode(t)
 	c := openOps(t, p, transport.ClassClient)
 	c.send(op(d, wire.OpPut, 1, "k", "v"))
 	c.answers(1)
-	p.stop()
+	stopped := make(chan error, 1)
+	go func() { stopped <- p.Stop() }()
 	if _, err := c.next(); status.Code(err) != codes.Unavailable {
 		t.Errorf("stream of a stopped node: %v", err)
 	}
-	if <-p.done; p.err != nil {
-		t.Error(p.err)
+	if err := <-stopped; err != nil {
+		t.Error(err)
 	}
 }
 
 // A client that sends nonsense and is slow to read holds itself up, not the node's memory; once it reads, everything is
 // answered.
-func TestUnreadRefusalsStopTheReader(t *testing.T) {
+func TestUnreadRefusalsStopTheReader(t *testing.T) { inVirtualTime(t, testUnreadRefusalsStopTheReader) }
+
+func testUnreadRefusalsStopTheReader(t *testing.T) {
 	ps := startProcs(t, 1)
 	initAll(t, ps[0], ps, 1)
 	c := openOps(t, ps[0], transport.ClassClient)
@@ -361,7 +386,9 @@ func TestUnreadRefusalsStopTheReader(t *testing.T) {
 	}
 }
 
-func TestStagesOfTracedRequestsAddUp(t *testing.T) {
+func TestStagesOfTracedRequestsAddUp(t *testing.T) { inVirtualTime(t, testStagesOfTracedRequestsAddUp) }
+
+func testStagesOfTracedRequestsAddUp(t *testing.T) {
 	p, d := oneNode(t)
 	c := openOps(t, p, transport.ClassClient)
 	for i := range uint64(20) {
@@ -407,6 +434,10 @@ func TestStagesOfTracedRequestsAddUp(t *testing.T) {
 
 // A client sends its writes once the node has greeted. A refusal after that would make them ambiguous.
 func TestANodeThatCannotServeRefusesAStreamBeforeItGreets(t *testing.T) {
+	inVirtualTime(t, testANodeThatCannotServeRefusesAStreamBeforeItGreets)
+}
+
+func testANodeThatCannotServeRefusesAStreamBeforeItGreets(t *testing.T) {
 	p := newProc(t, "a").start()
 	refused := func(why string) {
 		t.Helper()

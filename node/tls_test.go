@@ -46,6 +46,10 @@ func dialAs(t *testing.T, f pki.Files) []grpc.DialOption {
 
 // Nodes have the numbers of their certificates and the cluster has the id of its CA, in whatever order they come.
 func TestNodesHaveTheNumbersOfTheirCertificates(t *testing.T) {
+	inVirtualTime(t, testNodesHaveTheNumbersOfTheirCertificates)
+}
+
+func testNodesHaveTheNumbersOfTheirCertificates(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	var first []*proc
 	for _, id := range []base.StoreID{4, 1, 2} {
@@ -57,7 +61,7 @@ func TestNodesHaveTheNumbersOfTheirCertificates(t *testing.T) {
 	settled(t, first[0], 3)
 	join := func(id base.StoreID) *proc {
 		p := newProc(t, fmt.Sprint(id)).withTLS(ca, id, "")
-		p.join = []string{first[1].addr}
+		p.join = []string{first[1].Addr()}
 		return p.start()
 	}
 	late := join(7)
@@ -76,29 +80,33 @@ func TestNodesHaveTheNumbersOfTheirCertificates(t *testing.T) {
 	newLedger(startSeed(t)).put(t, late, 10, 3)
 	for _, taken := range []base.StoreID{7, 2} {
 		p := join(taken)
-		<-p.done
-		if p.err == nil || !strings.Contains(p.err.Error(), "`shardctl certs node 8` makes it") {
-			t.Errorf("a second n%d ends with %v", taken, p.err)
+		<-p.Done()
+		if p.Wait() == nil || !strings.Contains(p.Wait().Error(), "`shardctl certs node 8` makes it") {
+			t.Errorf("a second n%d ends with %v", taken, p.Wait())
 		}
 	}
 }
 
 // A node whose answer to the join was lost is not another one when it starts again.
 func TestANodeThatEndedWhileItJoinedKeepsItsNumber(t *testing.T) {
+	inVirtualTime(t, testANodeThatEndedWhileItJoinedKeepsItsNumber)
+}
+
+func testANodeThatEndedWhileItJoinedKeepsItsNumber(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	first := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, first, []*proc{first}, 1)
 	p := newProc(t, "2").withTLS(ca, 2, "")
-	p.join = []string{first.addr}
+	p.join = []string{first.Addr()}
 	p.made = func(n *Node) {
 		n.crash = func(point string) {
 			if point == "meta replica written" {
-				close(n.halt)
+				n.Kill()
 			}
 		}
 	}
 	p.start()
-	<-p.done
+	<-p.Done()
 	p.made = nil
 	p.start()
 	eventually(t, "node joins", func(ctx context.Context) error {
@@ -111,6 +119,10 @@ func TestANodeThatEndedWhileItJoinedKeepsItsNumber(t *testing.T) {
 }
 
 func TestOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
+	inVirtualTime(t, testOnlyNodesMakeCallsBetweenNodes)
+}
+
+func testOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
@@ -152,10 +164,7 @@ func TestOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
 			return err
 		}, codes.Unauthenticated},
 	} {
-		cc, err := grpc.NewClient("passthrough:///"+p.addr, append(transport.DialOptions(), dialAs(t, c.as)...)...)
-		if err != nil {
-			t.Fatal(err)
-		}
+		cc := p.connect(dialAs(t, c.as)...)
 		if c.call == nil {
 			c.call = func(ctx context.Context, cc *grpc.ClientConn) error {
 				_, err := pb.NewInternalServiceClient(cc).Report(ctx, report)
@@ -171,6 +180,10 @@ func TestOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
 
 // Nodes with and without TLS work in one cluster while it moves, whoever is restarted.
 func TestNodesWithAndWithoutTLSWorkTogether(t *testing.T) {
+	inVirtualTime(t, testNodesWithAndWithoutTLSWorkTogether)
+}
+
+func testNodesWithAndWithoutTLSWorkTogether(t *testing.T) {
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, 3)
 	st := settled(t, ps[0], 3)
@@ -204,6 +217,10 @@ func TestNodesWithAndWithoutTLSWorkTogether(t *testing.T) {
 }
 
 func TestACertificateHasToBeThatOfTheDirectory(t *testing.T) {
+	inVirtualTime(t, testACertificateHasToBeThatOfTheDirectory)
+}
+
+func testACertificateHasToBeThatOfTheDirectory(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, p, []*proc{p}, 1)

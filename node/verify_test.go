@@ -24,6 +24,10 @@ func (p *proc) verified(id base.ShardID, rate uint64) []string {
 }
 
 func TestVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
+	inVirtualTime(t, testVerifyFindsTheReplicaThatDiffersAndWhere)
+}
+
+func testVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
 	const shards = 1
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, shards)
@@ -75,6 +79,10 @@ func TestVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
 }
 
 func TestVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
+	inVirtualTime(t, testVerifySaysWhichReplicaCannotAnswer)
+}
+
+func testVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 	const shards = 1
 	ps := startProcs(t, 3)
 	initAll(t, ps[0], ps, shards)
@@ -82,7 +90,6 @@ func TestVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 	if err := ps[2].term(); err != nil {
 		t.Fatal(err)
 	}
-	ps[0].member().verifier.patience = 200 * time.Millisecond
 	f := ps[0].verified(2, 0)
 	if len(f) != 1 || !strings.Contains(f[0], "on n") || !strings.Contains(f[0], "cannot be compared: no progress for ") {
 		t.Errorf("findings %q", f)
@@ -90,6 +97,10 @@ func TestVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 }
 
 func TestVerifyReadsNoFasterThanAsked(t *testing.T) {
+	inVirtualTime(t, testVerifyReadsNoFasterThanAsked)
+}
+
+func testVerifyReadsNoFasterThanAsked(t *testing.T) {
 	for _, c := range []struct {
 		read, rate uint64
 		took, want time.Duration

@@ -27,9 +27,7 @@ func olderProcs(t *testing.T, n int, settle time.Duration) []*proc {
 	for i := range n {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.made = firstRelease
-		p.tune = func(cfg *Config) {
-			cfg.Settings.PlanInterval, cfg.Settings.UpgradeSettle = 50*time.Millisecond, settle
-		}
+		p.tune = func(cfg *Config) { cfg.Settings.UpgradeSettle = settle }
 		ps = append(ps, p.start())
 	}
 	initAll(t, ps[0], ps, 2)
@@ -74,6 +72,10 @@ func reached(t *testing.T, ps []*proc, want clusterversion.Version) {
 }
 
 func TestANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
+	inVirtualTime(t, testANewClusterBeginsWithTheHighestCommonVersion)
+}
+
+func testANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 	ps := startProcs(t, 2)
 	initAll(t, ps[0], ps, 1)
 	reached(t, ps, clusterversion.Latest)
@@ -100,6 +102,10 @@ func TestANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 }
 
 func TestTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
+	inVirtualTime(t, testTheVersionRisesOnceAllNodesSpeakIt)
+}
+
+func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	ps := olderProcs(t, 3, 0)
 	finalize := func(p *proc) (*pb.ClusterVersionResponse, error) {
 		resp, err := p.admin().SetClusterVersion(testContext(t), &pb.SetClusterVersionRequest{Finalize: true})
@@ -122,7 +128,7 @@ func TestTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	ps[0].upgrade() // whoever leads the meta shard now has never heard of the node that is down
 	eventually(t, "the node that is down is named", func(ctx context.Context) error {
 		_, err := finalize(ps[1])
-		if want := lastID.String() + " (" + last.addr + ") does not report"; !strings.Contains(fmt.Sprint(err), want) {
+		if want := lastID.String() + " (" + last.Addr() + ") does not report"; !strings.Contains(fmt.Sprint(err), want) {
 			return fmt.Errorf("finalize: %v", err)
 		}
 		return nil
@@ -155,14 +161,18 @@ func TestTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	}
 	last.made = firstRelease
 	last.start()
-	<-last.done
-	if engine.ExitCode(last.err) != engine.ExitNewerFormat ||
-		!strings.Contains(last.err.Error(), lastID.String()+" speaks cluster version 1, the cluster is at 3") {
-		t.Errorf("it ended with %v", last.err)
+	<-last.Done()
+	if engine.ExitCode(last.Wait()) != engine.ExitNewerFormat ||
+		!strings.Contains(last.Wait().Error(), lastID.String()+" speaks cluster version 1, the cluster is at 3") {
+		t.Errorf("it ended with %v", last.Wait())
 	}
 }
 
 func TestTheClusterRisesByItselfUnlessItIsPaused(t *testing.T) {
+	inVirtualTime(t, testTheClusterRisesByItselfUnlessItIsPaused)
+}
+
+func testTheClusterRisesByItselfUnlessItIsPaused(t *testing.T) {
 	ps := olderProcs(t, 1, -1)
 	p, yes, no := ps[0], true, false
 	set := func(paused *bool) {

@@ -7,7 +7,6 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -15,10 +14,13 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/transport"
 )
 
 func TestViewsShowAPrincipalOnlyWhatItMayRead(t *testing.T) {
+	inVirtualTime(t, testViewsShowAPrincipalOnlyWhatItMayRead)
+}
+
+func testViewsShowAPrincipalOnlyWhatItMayRead(t *testing.T) {
 	check := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -39,9 +41,7 @@ func TestViewsShowAPrincipalOnlyWhatItMayRead(t *testing.T) {
 		"  - name: shop\n    grants: [{on: {prefix: a/}, may: [read, write]}, {on: {prefix: z/}, may: [read]}]\n"})
 	check(err)
 	files := ca.Client("shop")
-	cc, err := grpc.NewClient("passthrough:///"+p.addr, append(transport.DialOptions(), dialAs(t, files)...)...)
-	check(err)
-	defer cc.Close()
+	cc := p.connect(dialAs(t, files)...)
 	shop, ops := pb.NewViewServiceClient(cc), pb.NewViewServiceClient(p.conn)
 
 	others, err := ops.OpenView(ctx, &pb.OpenViewRequest{TtlMs: 600_000, Ranges: []*pb.ViewRange{{Start: []byte("a/"), End: []byte("secret")}}})
@@ -71,7 +71,7 @@ func TestViewsShowAPrincipalOnlyWhatItMayRead(t *testing.T) {
 	check(errOf(ops.CloseView(ctx, &pb.CloseViewRequest{ViewId: own.ViewId})))
 
 	// A View that always loses ends on a snapshot of all that the principal has.
-	db, err := client.Open(ctx, []string{p.addr}, client.WithTLS(files.CA, files.Cert, files.Key))
+	db, err := openDB(ctx, t, []string{p.Addr()}, client.WithTLS(files.CA, files.Cert, files.Key))
 	check(err)
 	defer db.Close()
 	runs := 0

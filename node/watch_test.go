@@ -13,7 +13,9 @@ import (
 	"github.com/shardd/shardd/internal/pki/pkitest"
 )
 
-func TestAWatchEndsWithItsRights(t *testing.T) {
+func TestAWatchEndsWithItsRights(t *testing.T) { inVirtualTime(t, testAWatchEndsWithItsRights) }
+
+func testAWatchEndsWithItsRights(t *testing.T) {
 	ca, ctx := pkitest.New(t, base.ClusterID{}), testContext(t)
 	p := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
@@ -37,7 +39,7 @@ func TestAWatchEndsWithItsRights(t *testing.T) {
 	}
 	apply(mayRead("a/"))
 	files := ca.Client("shop")
-	db, err := client.Open(ctx, []string{p.addr}, client.WithTLS(files.CA, files.Cert, files.Key))
+	db, err := openDB(ctx, t, []string{p.Addr()}, client.WithTLS(files.CA, files.Cert, files.Key))
 	if err != nil {
 		t.Fatal(err)
 	}
