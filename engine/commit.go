@@ -221,6 +221,12 @@ func (w *syncWaiter) run() {
 // Pebble calls synced: the process is about to end, and its successor decides from what is on disk.
 func (w *syncWaiter) finish(it *syncItem) {
 	w.oldest.Store(int64(it.start))
+	if d := w.e.opts.FS.logDelay.Load(); d > 0 && walPos(w.e.wal.synced.Load()) < it.pos {
+		select {
+		case <-time.After(time.Duration(d)):
+		case <-w.e.closing:
+		}
+	}
 	w.e.wal.syncTo(it.pos)
 	if it.b != nil {
 		if err := it.b.SyncWait(); err != nil {

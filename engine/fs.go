@@ -3,10 +3,12 @@ package engine
 import (
 	"errors"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -20,6 +22,7 @@ type FS struct {
 	free  atomic.Uint64          // SetFree's bytes and one, 0 for none
 
 	failOpens atomic.Pointer[error] // of files that are there
+	logDelay  atomic.Int64          // DelayLogSyncs's duration
 
 	// twice keeps CrashClone out of the recycling of a log and the linking of a table, in which Pebble's memory file
 	// system takes its lock for reading twice: a clone that begins in between would block both for ever.
@@ -92,6 +95,46 @@ func (f *FS) FailWrites(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.mu.failWrites = err
+}
+
+// DelayLogSyncs makes every later sync that a commit waits for take d longer; 0 undoes it. Unlike HoldSyncs it waits with no
+// lock of the engine held, so it works in the virtual time of testing/synctest.
+func (f *FS) DelayLogSyncs(d time.Duration) { f.logDelay.Store(int64(d)) }
+
+// Files returns the sizes of the files in a directory, by name. It is for tests that damage a store with EditFile.
+func (f *FS) Files(dir string) (map[string]int64, error) {
+	names, err := f.inner.List(dir)
+	if err != nil {
+		return nil, err
+	}
+	sizes := map[string]int64{}
+	for _, name := range names {
+		info, err := f.inner.Stat(f.inner.PathJoin(dir, name))
+		if err != nil {
+			return nil, err
+		}
+		if !info.IsDir() {
+			sizes[name] = info.Size()
+		}
+	}
+	return sizes, nil
+}
+
+// EditFile durably replaces the content of a file by what edit makes of it. No engine may have the file open.
+func (f *FS) EditFile(path string, edit func([]byte) []byte) error {
+	file, err := f.inner.Open(path)
+	if err != nil {
+		return err
+	}
+	data, err := io.ReadAll(file)
+	if err := errors.Join(err, file.Close()); err != nil {
+		return err
+	}
+	if file, err = f.inner.Create(path, vfs.WriteCategoryUnspecified); err != nil {
+		return err
+	}
+	_, err = file.Write(edit(data))
+	return errors.Join(err, file.Sync(), file.Close(), syncDir(f.inner, f.inner.PathDir(path)))
 }
 
 // HoldSyncs makes every later sync wait, as a stalled disk does, until the returned function is called.
