@@ -37,6 +37,7 @@ type appendLists struct {
 
 func (a *appendLists) workload() clientSet {
 	return clientSet{
+		name:    "lists",
 		beat:    listBeat,
 		clients: []func(*txnClient){a.write, a.write, a.write, a.write, a.read},
 		work:    []string{"lists: update", "lists: batch", "lists: swap", "lists: get", "lists: view", "lists: snapshot"},

@@ -20,6 +20,7 @@ const (
 
 func bankWorkload() clientSet {
 	return clientSet{
+		name:    "bank",
 		beat:    610 * time.Millisecond,
 		clients: []func(*txnClient){transfer, transfer, transfer, auditBank},
 		work:    []string{"bank: transfer", "bank: view by gets", "bank: view by scan", "bank: snapshot"},

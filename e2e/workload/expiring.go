@@ -68,6 +68,7 @@ func expiringWorkload(round int) clientSet {
 		})
 	}
 	return clientSet{
+		name: "expiry",
 		beat: 730 * time.Millisecond, clients: []func(*txnClient){add, add, audit, watchRowExpire},
 		work: []string{"counters: view", "counters: add", "expiry: get"},
 	}
@@ -86,6 +87,8 @@ func watchRowExpire(c *txnClient) {
 	}
 	life, seenGone := LifetimeOf(began, ttl), 0
 	<-time.After(time.Until(life.Earliest) - 10*time.Millisecond)
+	// One wrong clock may stamp the row, and another one may end it.
+	life.Earliest, life.Latest = life.Earliest.Add(-2*c.load.ClockError), life.Latest.Add(2*c.load.ClockError)
 	for i := 0; i < 20 && seenGone < 3 && c.read("expiry: get", func(ctx context.Context) error {
 		gone, err := life.Get(ctx, all, key, []client.ReadOption{client.AtFollower()}[:i%2]...)
 		if gone {

@@ -33,6 +33,7 @@ type longSnapshot struct {
 
 func (s *longSnapshots) workload(lists *appendLists) clientSet {
 	return clientSet{
+		name:    "long snapshots",
 		beat:    730 * time.Millisecond,
 		clients: []func(*txnClient){func(c *txnClient) { s.step(c, lists) }},
 		work:    []string{"long snapshot: read again"},
@@ -52,6 +53,14 @@ func (s *longSnapshots) step(c *txnClient, lists *appendLists) {
 	if len(s.held) == 0 || s.held[len(s.held)-1].faults < faults {
 		s.take(c, lists)
 	}
+}
+
+// CloseSnapshots closes the snapshots that have outlasted their round. No round may be running.
+func (l *Transactions) CloseSnapshots() {
+	for _, h := range l.snapshots.held {
+		_ = h.Close() // it expires otherwise
+	}
+	l.snapshots.held = nil
 }
 
 // take checks a new snapshot with the other workloads, so that later reads only have to be the same.

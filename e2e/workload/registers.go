@@ -44,12 +44,14 @@ type Registers struct {
 	// Pause is the mean of the random time that a client waits between two operations. With 0 the clients take all the CPU
 	// time that they can get.
 	Pause time.Duration
+	Pace  Pacer  // nil: only Pause holds the clients back
+	Keys  int    // how many registers of a shard a round uses, at most RegistersPerShard
+	Seed  uint64 // decides the operations
 
 	t      *testing.T
 	rec    history.Recorder
 	ledger *history.Ledger
 	start  time.Time
-	seed   uint64
 
 	mu struct {
 		sync.Mutex
@@ -70,10 +72,14 @@ type shardStat struct {
 // NewRegisters prepares shards + roamers clients for the shards that Splits(shards) makes. Run starts them.
 func NewRegisters(t *testing.T, db *client.DB, shards, roamers int) *Registers {
 	l := &Registers{t: t, DBs: []*client.DB{db}, Shards: shards, Roamers: roamers, Timeout: 20 * time.Second,
-		ledger: history.NewLedger(), start: time.Now(), seed: rand.Uint64()}
+		ledger: history.NewLedger(), start: time.Now(), Keys: RegistersPerShard, Seed: rand.Uint64()}
 	l.mu.shard = make([]shardStat, shards)
 	l.mu.classes = map[string]int{}
-	t.Logf("load with seed %d", l.seed)
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("the registers had the seed %d", l.Seed)
+		}
+	})
 	return l
 }
 
@@ -86,8 +92,8 @@ func (l *Registers) Run(round int) (stop func()) {
 	var wg sync.WaitGroup
 	for i := range l.Shards + l.Roamers {
 		wg.Go(func() {
-			c := &registerClient{Registers: l, id: i, round: round, rnd: rand.New(rand.NewPCG(l.seed, uint64(round*1000+i)))}
-			for n := 0; ctx.Err() == nil; n++ {
+			c := &registerClient{Registers: l, id: i, round: round, rnd: rand.New(rand.NewPCG(l.Seed, uint64(round*1000+i)))}
+			for n := 0; l.Pace.wait(ctx, "registers"); n++ {
 				shard := i
 				if i >= l.Shards {
 					shard = c.rnd.IntN(l.Shards)
@@ -105,7 +111,8 @@ func (l *Registers) Run(round int) (stop func()) {
 	return stop
 }
 
-// slowOperation is how long an operation may take that leaves no line in the log of the test.
+// slowOperation is how long an operation may take that leaves no line in the log of the test. Paced clients leave none,
+// because the faults of the simulator overlap and make many operations slow.
 const slowOperation = 8 * time.Second
 
 type registerClient struct {
@@ -135,7 +142,7 @@ func (c *registerClient) step(shard, n int) {
 	defer cancel()
 	began := time.Now()
 	defer func() {
-		if took := time.Since(began); took > slowOperation {
+		if took := time.Since(began); took > slowOperation && c.Pace == nil {
 			c.t.Logf("%s to shard %d of the load took %s: %s", began.Format("15:04:05.000"), shard, took.Round(time.Millisecond), c.did)
 		}
 	}()
@@ -143,10 +150,13 @@ func (c *registerClient) step(shard, n int) {
 		c.insert(ctx, shard)
 		return
 	}
-	key := fmt.Sprintf("%02d/reg/%d/%d", shard, c.round, c.rnd.IntN(RegistersPerShard))
+	key := fmt.Sprintf("%02d/reg/%d/%d", shard, c.round, c.rnd.IntN(c.Keys))
 	switch p := c.rnd.IntN(100); {
 	case p < 50:
 		c.put(ctx, shard, key)
+		if p < 25 && len(c.DBs) > 1 {
+			c.readBack(ctx, key)
+		}
 	case p < 55:
 		c.del(ctx, shard, key)
 	case p < 75:
@@ -183,6 +193,13 @@ func (c *registerClient) put(ctx context.Context, shard int, key string) {
 	_, err := c.db().All().Put(ctx, []byte(key), []byte(op.New))
 	c.did = fmt.Sprintf("put %s: %v", key, err)
 	c.record(op, c.outcome(shard, op.Call, err))
+}
+
+// readBack reads a key that was just written, through another DB. That DB may still take a deposed leader for the current one.
+func (c *registerClient) readBack(ctx context.Context, key string) {
+	other := *c
+	other.id += 1 + c.rnd.IntN(len(c.DBs)-1)
+	other.get(ctx, key)
 }
 
 func (c *registerClient) del(ctx context.Context, shard int, key string) {
@@ -376,7 +393,7 @@ func (l *Registers) Judge(round int) (operations int) {
 	l.t.Helper()
 	c := &registerClient{Registers: l, id: l.Shards + l.Roamers}
 	for shard := range l.Shards {
-		for r := range RegistersPerShard {
+		for r := range l.Keys {
 			key := fmt.Sprintf("%02d/reg/%d/%d", shard, round, r)
 			var version uint64
 			err := Until(l.t.Context(), Patience, func(ctx context.Context) error {

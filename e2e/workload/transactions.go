@@ -19,6 +19,7 @@ import (
 
 // clientSet is a set of clients that run transactions over the same keys.
 type clientSet struct {
+	name string // for the Pacer
 	// All its clients start an operation at each beat. So they contend, although they leave the processor idle most of the time.
 	beat    time.Duration
 	clients []func(*txnClient)
@@ -28,6 +29,13 @@ type clientSet struct {
 
 // Transactions runs the workloads of transactions. It needs cluster version 2.
 type Transactions struct {
+	// The exported fields may be changed between rounds.
+
+	// Pace replaces the beats of the workloads. A round then ends without waiting for every kind of operation to succeed.
+	Pace Pacer
+	// ClockError bounds how far the wall clock of any node is from that of the clients.
+	ClockError time.Duration
+
 	t         *testing.T
 	db, bare  *client.DB // with and without sessions
 	seed      uint64
@@ -70,13 +78,16 @@ func (l *Transactions) Run(round int) (finish func()) {
 	ctx, cancel := context.WithCancel(l.t.Context())
 	var wg sync.WaitGroup
 	l.lists = &appendLists{round: round}
-	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round)}
+	l.workloads = []clientSet{bankWorkload(), indexWorkload(), l.lists.workload(), l.snapshots.workload(l.lists), expiringWorkload(round),
+		singleKeyWorkload(round)}
 	watches, judgeWatches := l.watchWorkload(round)
 	l.workloads = append(l.workloads, watches)
 	from, id := l.now(), 0
 	var work []string
 	for _, w := range l.workloads {
-		work = append(work, w.work...)
+		if l.Pace == nil {
+			work = append(work, w.work...)
+		}
 		for i, step := range w.clients {
 			id++
 			c := &txnClient{load: l, id: id, db: l.db, rnd: rand.New(rand.NewPCG(l.seed, uint64(round*1000+id)))}
@@ -84,7 +95,7 @@ func (l *Transactions) Run(round int) (finish func()) {
 				c.db = l.bare
 			}
 			wg.Go(func() {
-				for c.turn = i; c.awaitBeat(ctx, w.beat); c.turn++ {
+				for c.turn = i; c.awaitBeat(ctx, &w); c.turn++ {
 					step(c)
 				}
 			})
@@ -167,6 +178,17 @@ func (l *Transactions) Report() {
 	l.reportWatches()
 }
 
+// Succeeded returns how often each kind of operation has succeeded.
+func (l *Transactions) Succeeded() map[string]int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	out := map[string]int{}
+	for op, outcomes := range l.mu.counts {
+		out[op] = outcomes["ok"]
+	}
+	return out
+}
+
 // txnClient runs one operation at a time.
 type txnClient struct {
 	load *Transactions
@@ -178,9 +200,12 @@ type txnClient struct {
 
 // awaitBeat reports whether the client is to go on. A random delay lets it meet the others at any of their steps,
 // on a quick machine as on a slow one.
-func (c *txnClient) awaitBeat(ctx context.Context, beat time.Duration) bool {
+func (c *txnClient) awaitBeat(ctx context.Context, w *clientSet) bool {
+	if c.load.Pace != nil {
+		return c.load.Pace.wait(ctx, w.name) && !c.load.t.Failed()
+	}
 	select {
-	case <-time.After(beat - c.load.now()%beat + c.upTo(time.Millisecond<<c.rnd.IntN(7))):
+	case <-time.After(w.beat - c.load.now()%w.beat + c.upTo(time.Millisecond<<c.rnd.IntN(7))):
 		return !c.load.t.Failed()
 	case <-ctx.Done():
 		return false
@@ -229,7 +254,7 @@ func (c *txnClient) do(op string, timeout time.Duration, f func(context.Context)
 	case !slices.Contains([]string{"unavailable", "overloaded", "disk_full", "timeout"}, class):
 		l.t.Errorf("%s client %d, %s: %v", time.Now().Format("15:04:05.000"), c.id, op, err)
 	}
-	if took := l.now() - call; took > slowOperation {
+	if took := l.now() - call; took > slowOperation && l.Pace == nil {
 		l.t.Logf("%s %s took %s: %v", l.start.Add(call).Format("15:04:05.000"), op, took.Round(time.Millisecond), err)
 	}
 	l.mu.Lock()

@@ -19,6 +19,7 @@ import (
 // count determines all its balances.
 type TransferLedger struct {
 	Shards [][]byte // a prefix in each
+	Pace   Pacer    // nil: only the pause of Start holds the tellers back
 	acked  [4]atomic.Int64
 }
 
@@ -56,6 +57,9 @@ func (l *TransferLedger) Start(t *testing.T, db *client.DB, pause time.Duration)
 				b.Put(l.countKey(teller), fmt.Append(nil, n)).
 					Put(l.key(teller, from), fmt.Append(nil, balances[from])).Put(l.key(teller, to), fmt.Append(nil, balances[to]))
 				for done := false; !done; time.Sleep(pause) {
+					if !l.Pace.wait(ctx, "transfers") {
+						return
+					}
 					_, err := all.Batch(ctx, b)
 					if ctx.Err() != nil {
 						return
@@ -68,8 +72,12 @@ func (l *TransferLedger) Start(t *testing.T, db *client.DB, pause time.Duration)
 	}
 	stop = func() { cancel(); wg.Wait() }
 	t.Cleanup(stop)
+	least := int64(10)
+	if l.Pace != nil {
+		least = 1
+	}
 	mustUntil(t, "all tellers work", func(context.Context) error {
-		if counts := l.Counts(); slices.Min(counts) < 10 {
+		if counts := l.Counts(); slices.Min(counts) < least {
 			return fmt.Errorf("transfers: %v", counts)
 		}
 		return nil

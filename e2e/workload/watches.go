@@ -49,6 +49,7 @@ func (l *Transactions) watchWorkload(round int) (_ clientSet, judge func()) {
 			load.Count(client.EventMark), load.Count(client.EventReset))
 	}
 	return clientSet{
+		name: "watches",
 		beat: 200 * time.Millisecond, clients: []func(*txnClient){write, write, catchUp}, work: []string{"watch: catch up", "watch: write"},
 	}, judge
 }

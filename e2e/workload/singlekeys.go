@@ -1,0 +1,145 @@
+package workload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/e2e/history"
+)
+
+// singleKeys runs the writes that modify one key in place, which do harm if they happen twice. It also reads with a bound on
+// staleness.
+type singleKeys struct {
+	counter, journal []byte
+
+	mu      sync.Mutex
+	begun   int64                   // additions that may have happened
+	sums    map[int64]time.Duration // when each sum was returned
+	entries map[string]history.Outcome
+}
+
+func singleKeyWorkload(round int) clientSet {
+	s := &singleKeys{
+		counter: fmt.Append(nil, "c-single/counter/", round), journal: fmt.Append(nil, "s-single/journal/", round),
+		sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{},
+	}
+	return clientSet{
+		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit},
+		work: []string{"single keys: add", "single keys: append", "single keys: touch", "single keys: stale get", "single keys: get"},
+	}
+}
+
+// least returns the highest sum that was returned before a time.
+func (s *singleKeys) least(before time.Duration) (least int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for sum, at := range s.sums {
+		if at < before {
+			least = max(least, sum)
+		}
+	}
+	return least
+}
+
+func (s *singleKeys) countBegun(n int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.begun += n
+}
+
+func (s *singleKeys) add(c *txnClient) {
+	least := s.least(c.load.now())
+	s.countBegun(1)
+	if c.write("single keys: add", func(ctx context.Context) error {
+		sum, err := c.db.All().Add(ctx, s.counter, 1)
+		if err != nil {
+			return err
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if _, twice := s.sums[sum]; twice || sum <= least || sum > s.begun {
+			return fmt.Errorf("an addition returns %d, want a new sum from %d to %d", sum, least+1, s.begun)
+		}
+		s.sums[sum] = c.load.now()
+		return nil
+	}) == history.Aborted {
+		s.countBegun(-1)
+	}
+}
+
+func (s *singleKeys) append(c *txnClient) {
+	if c.turn%4 == 3 { // it must leave the value as it is
+		c.write("single keys: touch", func(ctx context.Context) error {
+			_, err := c.db.All().Touch(ctx, s.journal, 24*time.Hour+2*c.load.ClockError)
+			if errors.Is(err, client.ErrNotFound) {
+				return errDeclined
+			}
+			return err
+		})
+		return
+	}
+	entry := strconv.Itoa(c.turn)
+	record := func(o history.Outcome) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.entries[entry] = o
+	}
+	record(history.Ambiguous)
+	record(c.write("single keys: append", func(ctx context.Context) error {
+		_, err := c.db.All().Append(ctx, s.journal, []byte(entry+" "))
+		return err
+	}))
+}
+
+func (s *singleKeys) audit(c *txnClient) {
+	bound := time.Millisecond << c.rnd.IntN(14)
+	least := s.least(c.load.now() - bound)
+	c.read("single keys: stale get", func(ctx context.Context) error {
+		v, err := c.db.All().Get(ctx, s.counter, client.Stale(bound))
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		if sum, _ := strconv.ParseInt(string(v.Bytes), 10, 64); sum < least { // an absent key counts as 0
+			return fmt.Errorf("the counter is %d, but it was %d more than %s before the read", sum, least, bound)
+		}
+		return nil
+	})
+	var acked []string
+	s.mu.Lock()
+	for entry, outcome := range s.entries {
+		if outcome == history.Committed {
+			acked = append(acked, entry)
+		}
+	}
+	s.mu.Unlock()
+	c.read("single keys: get", func(ctx context.Context) error {
+		v, err := c.db.All().Get(ctx, s.journal)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		return s.checkJournal(strings.Fields(string(v.Bytes)), acked)
+	})
+}
+
+func (s *singleKeys) checkJournal(found, acked []string) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i, entry := range found {
+		if outcome, ok := s.entries[entry]; !ok || outcome == history.Aborted || slices.Contains(found[:i], entry) {
+			return fmt.Errorf("the entry %s was appended twice, or although it failed: %v", entry, found)
+		}
+	}
+	for _, entry := range acked {
+		if !slices.Contains(found, entry) {
+			return fmt.Errorf("the acknowledged entry %s is lost: %v", entry, found)
+		}
+	}
+	return nil
+}
