@@ -1,0 +1,175 @@
+package simulator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
+)
+
+// The limits within which a cluster must recover once its faults have ended.
+const (
+	servedWithin  = 30 * time.Second
+	healthyWithin = 5 * time.Minute
+)
+
+// health returns the checks that `shardctl health` would show as failed.
+func (c *cluster) health(ctx context.Context) error {
+	st, err := c.admin.ClusterStatus(ctx)
+	if err != nil {
+		return err
+	}
+	asker := verdict.Asker{
+		At:       func(n *pb.NodeInfo) (verdict.Node, error) { return c.admin.At(n.GetAddress()), nil },
+		NoAnswer: func(_ string, err error) string { return err.Error() },
+	}
+	var errs []error
+	for _, check := range append(verdict.OfCluster(st), asker.OfNodes(ctx, st)...) {
+		if !check.OK {
+			errs = append(errs, fmt.Errorf("%s %s: %s", check.Where, check.Name, check.Detail))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// repair does what an operator would do after a storm, and no more. It ends drains, removes decommissioned nodes, replaces
+// lost ones, and follows the advice of health. It returns when health passes and every job has ended.
+func (c *cluster) repair() {
+	c.await("the cluster becomes healthy", healthyWithin, func(ctx context.Context) error {
+		if err := c.repairMembers(ctx); err != nil {
+			return err
+		}
+		if err := c.health(ctx); err != nil {
+			for _, m := range c.all() {
+				if m.damaged && strings.Contains(err.Error(), m.String()+" damage: damaged files") {
+					c.timeline.note("%s is restarted, as health advises", m)
+					c.ended(m, m.Stop())
+					c.restart(m)
+				}
+			}
+			return err
+		}
+		return c.jobsEnded(ctx)
+	})
+}
+
+func (c *cluster) repairMembers(ctx context.Context) error {
+	nodes, err := c.admin.ListNodes(ctx)
+	if err != nil {
+		return err
+	}
+	for _, m := range c.all() {
+		at := slices.IndexFunc(nodes, func(n *pb.NodeInfo) bool { return n.GetNodeId() == m.id.Load() })
+		switch {
+		case m.id.Load() == 0:
+			err = errors.Join(err, c.learnID(ctx, m))
+		case at < 0:
+			err = errors.Join(err, fmt.Errorf("%s is not listed", m))
+		case !m.Running():
+			err = errors.Join(err, c.replace(ctx, m))
+		case nodes[at].GetCommission() == "decommissioned":
+			c.timeline.note("%s is stopped and removed", m)
+			c.ended(m, m.Stop())
+			err = errors.Join(err, c.remove(m, false))
+		case nodes[at].GetCommission() != "":
+			err = errors.Join(err, fmt.Errorf("%s is %s", m, nodes[at].GetCommission()))
+		case nodes[at].GetDraining() != "":
+			err = errors.Join(err, c.admin.Undrain(ctx, m.id.Load()))
+		}
+	}
+	return err
+}
+
+// replace removes a node that has lost its data, and has an empty one join.
+func (c *cluster) replace(ctx context.Context, m *member) error {
+	if c.ended(m, m.Wait()); !m.damaged {
+		c.timeline.fail("%s does not run, although its data is intact", m)
+		return nil
+	}
+	fresh := c.addMember()
+	c.release(fresh)
+	c.timeline.note("%s joins, and %s is removed as dead", fresh, m)
+	c.restart(fresh)
+	return errors.Join(c.remove(m, true), c.learnID(ctx, fresh))
+}
+
+func (c *cluster) remove(m *member, dead bool) error {
+	c.forget(m)
+	c.await(m.String()+" can be removed", healthyWithin, func(ctx context.Context) error {
+		_, err := c.admin.RemoveNode(ctx, m.id.Load(), dead)
+		return err
+	})
+	return fmt.Errorf("%s has just been removed", m)
+}
+
+func (c *cluster) jobsEnded(ctx context.Context) error {
+	jobs, err := c.admin.ListJobs(ctx, true, 0)
+	if len(jobs) > 0 {
+		return fmt.Errorf("%d jobs run, among them j%d: %s", len(jobs), jobs[0].GetJobId(), harness.Steps(jobs[0]))
+	}
+	return err
+}
+
+// checkEveryKeyIsServed writes to every shard and reads from it. A damaged replica may need the repair first, so this runs
+// before the repair only if nothing is damaged.
+func (c *cluster) checkEveryKeyIsServed(db *client.DB) {
+	c.await("every key is served", servedWithin, func(ctx context.Context) error {
+		shards, err := c.shards(ctx)
+		if err != nil {
+			return err
+		}
+		if err := harness.Tile(shards); err != nil {
+			return err
+		}
+		for _, s := range shards[1:] {
+			key := append(s.GetStart()[len(base.UserStart()):], 0) // no workload has such a key
+			if err := db.All().Delete(ctx, key); err != nil {
+				return fmt.Errorf("s%d: %w", s.GetShardId(), err)
+			}
+			if _, err := db.All().Get(ctx, key); !errors.Is(err, client.ErrNotFound) {
+				return fmt.Errorf("s%d: a read of a deleted key: %v", s.GetShardId(), err)
+			}
+		}
+		return nil
+	})
+}
+
+// checkReplicasAreEqual has the cluster compare all replicas row by row. That also reads whatever is damaged.
+func (c *cluster) checkReplicasAreEqual() {
+	var job *pb.Job
+	c.await("the replicas can be compared", healthyWithin, func(ctx context.Context) (err error) {
+		if job == nil {
+			job, err = c.admin.StartJob(ctx, &pb.JobSpec{Kind: admin.KindVerify}, false)
+			return errors.Join(err, errors.New("the job has just begun"))
+		}
+		now, err := c.admin.GetJob(ctx, job.GetJobId())
+		if err != nil {
+			return err
+		}
+		if job = now; !admin.Ended(job) {
+			return errors.New(harness.Steps(job))
+		}
+		return nil
+	})
+	damaged := slices.ContainsFunc(c.all(), func(m *member) bool { return m.damaged })
+	for _, finding := range job.GetFindings() {
+		if damaged && !strings.Contains(finding, "differs") {
+			c.timeline.note("verify: %s", finding)
+		} else {
+			c.timeline.fail("verify: %s", finding)
+		}
+	}
+	if job.GetState() != admin.JobDone && !damaged {
+		c.timeline.fail("verify: %s", harness.Steps(job))
+	}
+	c.must("verify", nil)
+}

@@ -1,0 +1,127 @@
+package simulator
+
+import (
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/node"
+)
+
+// registerPrefixes is the number of key prefixes that the register workload uses.
+const registerPrefixes = 3
+
+// scenario is what a seed has chosen before the cluster starts. Each seed stresses a few workloads and a few faults, because
+// a bug that needs one fault several times in a row hardly shows in an even mix.
+type scenario struct {
+	nodes    int
+	splits   [][]byte
+	settings node.Settings
+
+	latency    time.Duration // of every link
+	syncTime   time.Duration // of every disk
+	clockError time.Duration // bounds the jumps of wall clocks
+
+	workloads map[string]float64 // the probability that each workload takes part in a pulse
+	faults    []fault            // the deck that faults are drawn from; the favourites are in it several times
+	favourite []string
+}
+
+// dice draws the random choices of one goroutine.
+type dice struct{ *rand.Rand }
+
+func newDice(seed uint64) dice { return dice{rand.New(rand.NewPCG(seed, 0))} }
+
+// fork returns dice for another goroutine.
+func (d dice) fork() dice { return newDice(d.Uint64()) }
+
+func (d dice) oneIn(n int) bool { return d.IntN(n) == 0 }
+
+// between returns a duration from lo to hi. Each order of magnitude is equally likely.
+func (d dice) between(lo, hi time.Duration) time.Duration {
+	return time.Duration(float64(lo) * math.Pow(float64(hi)/float64(lo), d.Float64())).Round(10 * time.Microsecond)
+}
+
+func pick[T any](d dice, choices ...T) T { return choices[d.IntN(len(choices))] }
+
+func shuffled[T any](d dice, items []T) []T {
+	items = slices.Clone(items)
+	d.Shuffle(len(items), func(i, j int) { items[i], items[j] = items[j], items[i] })
+	return items
+}
+
+// splitKeys returns the keys at which a split divides the keys of a workload.
+func splitKeys() [][]byte {
+	keys := slices.Concat(workload.TransactionBoundaries()...)
+	for i := range registerPrefixes {
+		keys = append(keys, fmt.Appendf(nil, "%02d/fill/000004", i), fmt.Appendf(nil, "%02d/reg/", i))
+	}
+	return append(keys, append(transferShards(), []byte("c-single/"), []byte("s-single/"), []byte("transfers/"))...)
+}
+
+func newScenario(d dice) *scenario {
+	s := &scenario{
+		nodes:      pick(d, 1, 3, 3, 3, 3, 3, 4, 4, 5),
+		latency:    pick(d, 0, 0, time.Millisecond, 5*time.Millisecond),
+		syncTime:   pick(d, 200*time.Microsecond, time.Millisecond, 5*time.Millisecond, 20*time.Millisecond),
+		clockError: pick(d, 0, 0, 500*time.Millisecond, 30*time.Second, time.Hour),
+		workloads:  map[string]float64{},
+		settings: node.Settings{
+			Workers: pick(d, 1, 2), ApplyWorkers: pick(d, 1, 2),
+			NoLeases: d.oneIn(8), NoSleep: d.oneIn(12), NoOverlap: d.oneIn(6), NoBalance: d.oneIn(6),
+			MemTableBytes: pick[int64](d, 256<<10, 1<<20), CacheBytes: 4 << 20, RowCacheBytes: pick[int64](d, -1, 1<<20),
+			EntryCacheBytes: pick[int64](d, 64<<10, 4<<20), ReserveBytes: -1,
+			Compression: pick(d, engine.CompressFast, engine.CompressBalanced),
+			DownAfter:   pick(d, 0, 20*time.Second), MergeAge: pick(d, 0, 0, time.Minute),
+		},
+	}
+	if d.oneIn(2) { // a follower that is behind gets a snapshot
+		s.settings.LogFloorBytes, s.settings.LogSpareBytes, s.settings.LogShardCapBytes = 1<<10, 1<<10, 4<<10
+	}
+	if d.oneIn(2) {
+		s.settings.WatchHistoryBytes = 64 << 10
+	}
+	for _, keys := range shuffled(d, workload.TransactionBoundaries())[:2+d.IntN(3)] {
+		s.splits = append(s.splits, pick(d, keys...))
+	}
+	s.splits = append(s.splits, []byte("01"), pick(d, transferShards()[1:]...))
+	slices.SortFunc(s.splits, slices.Compare)
+
+	for i, name := range shuffled(d, workload.Names()) {
+		if s.workloads[name] = 0.04; i < 2 {
+			s.workloads[name] = 0.6
+		}
+	}
+	s.workloads["registers"] = 1
+
+	for _, f := range shuffled(d, allFaults()) {
+		copies := f.weight
+		if len(s.favourite) < 4 {
+			s.favourite, copies = append(s.favourite, f.name), 6*copies
+		}
+		s.faults = append(s.faults, slices.Repeat([]fault{f}, copies)...)
+	}
+	return s
+}
+
+func (s *scenario) String() string {
+	var busy []string
+	for _, name := range workload.Names() {
+		if s.workloads[name] > 0.5 {
+			busy = append(busy, name)
+		}
+	}
+	c := &s.settings
+	return fmt.Sprintf("%d nodes, splits at %q\n"+
+		"latency %s, syncs take %s, clocks may be wrong by %s\n"+
+		"leases %t, sleep %t, overlap %t, balance %t, workers %d+%d, memtable %d KiB, short logs %t, down-after %s, merge-age %s (0s: default)\n"+
+		"busiest workloads: %s\nmost frequent faults: %s",
+		s.nodes, s.splits, s.latency, s.syncTime, s.clockError,
+		!c.NoLeases, !c.NoSleep, !c.NoOverlap, !c.NoBalance, c.Workers, c.ApplyWorkers, c.MemTableBytes>>10, c.LogFloorBytes > 0, c.DownAfter, c.MergeAge,
+		strings.Join(busy, ", "), strings.Join(s.favourite, ", "))
+}

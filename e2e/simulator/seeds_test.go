@@ -1,0 +1,175 @@
+package simulator
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/testcluster"
+)
+
+// resultMark begins the line in which a simulation prints its result.
+const resultMark = "covered: "
+
+// TestSimulation runs the seed in SHARDD_SEED, or fresh seeds: for the minutes in SHARDD_TORTURE, or else two of them.
+func TestSimulation(t *testing.T) {
+	if text := os.Getenv("SHARDD_SEED"); text != "" {
+		seed, err := strconv.ParseInt(text, 10, 64)
+		if err != nil {
+			t.Fatalf("SHARDD_SEED is %q, want the number that a failed simulation has printed", text)
+		}
+		runSeed(t, seed)
+		return
+	}
+	var minutes float64
+	if text := os.Getenv("SHARDD_TORTURE"); text != "" {
+		var err error
+		if minutes, err = strconv.ParseFloat(text, 64); err != nil || !(minutes > 0) {
+			t.Fatalf("SHARDD_TORTURE is %q, want a number of minutes", text)
+		}
+	} else if testing.Short() {
+		t.Skip("simulates whole clusters; not with -short")
+	}
+	end := time.Now().Add(time.Duration(minutes * float64(time.Minute)))
+	if deadline, ok := t.Deadline(); ok && minutes > 0 && deadline.Before(end.Add(time.Minute)) {
+		t.Fatalf("go test would time out before %g minutes have passed: add -timeout 0", minutes)
+	}
+	var sum totals
+	var workers sync.WaitGroup
+	var started atomic.Int64
+	for range runtime.GOMAXPROCS(0) {
+		workers.Go(func() {
+			for !t.Failed() && (started.Add(1) <= 2 || time.Now().Before(end)) {
+				runInChild(t, rand.Int64N(1<<40)+1, &sum)
+			}
+		})
+	}
+	workers.Wait()
+	t.Log(&sum)
+}
+
+// runInChild runs a seed in a process of its own. So a panic or a hang cannot hide the seed and the timeline, and the CPU time
+// and the goroutines of one simulation can be counted.
+func runInChild(t *testing.T, seed int64, sum *totals) {
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSimulation$", "-test.v")
+	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", seed))
+	out, err := cmd.CombinedOutput()
+	var r result
+	if err == nil {
+		_, text, _ := bytes.Cut(out, []byte(resultMark))
+		err = json.NewDecoder(bytes.NewReader(text)).Decode(&r)
+	}
+	if err != nil {
+		t.Errorf("seed %d: %v\n%s\nRepeat it with: SHARDD_SEED=%d go test -v -count 10 -failfast -run TestSimulation ./e2e/simulator", seed, err, out, seed)
+		return
+	}
+	sum.add(&r, cmd.ProcessState.UserTime()+cmd.ProcessState.SystemTime())
+}
+
+// runSeed runs one simulation in this process. If it fails, the log of the nodes stays in a file.
+func runSeed(t *testing.T, seed int64) {
+	// One thread is much cheaper, because idle threads spin. Two threads find races that one cannot.
+	threads := 1
+	if seed%4 == 0 {
+		threads = 2
+	}
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(threads))
+	defer debug.SetGCPercent(debug.SetGCPercent(400))
+
+	file, err := os.CreateTemp("", fmt.Sprintf("shardd-simulation-%d-*.log", seed))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() {
+		if file.Close(); !t.Failed() {
+			os.Remove(file.Name())
+		}
+	}()
+	t.Logf("unless the simulation passes, the log of the nodes stays in %s", file.Name())
+
+	var progress atomic.Int64
+	defer watchForHang(&progress)()
+	testcluster.Run(t, func(t *testing.T) {
+		t.Cleanup(every(newDice(0), time.Second, func() { progress.Add(1) }))
+		text, err := json.Marshal(simulate(t, seed, slog.New(slog.NewTextHandler(file, nil))))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Logf("%s%s", resultMark, text)
+	})
+}
+
+// watchForHang ends the process with all stacks if progress stands still for a minute of real time.
+func watchForHang(progress *atomic.Int64) (stop func()) {
+	done := make(chan struct{})
+	go func() {
+		for last := int64(-1); last != progress.Load(); {
+			last = progress.Load()
+			select {
+			case <-done:
+				return
+			case <-time.After(time.Minute):
+			}
+		}
+		debug.SetTraceback("all")
+		panic("virtual time stands still: a goroutine spins, or waits for a mutex whose holder waits for time to pass")
+	}()
+	return func() { close(done) }
+}
+
+// totals adds up the results of simulations.
+type totals struct {
+	mu sync.Mutex
+	result
+	seeds int
+	cpu   time.Duration
+}
+
+func (s *totals) add(r *result, cpu time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.seeds++; s.seeds == 1 {
+		s.Faults, s.Operations = map[string]int{}, map[string]int{}
+	}
+	s.cpu += cpu
+	s.ClusterTime += r.ClusterTime
+	s.StormTime += r.StormTime
+	for name, n := range r.Faults {
+		s.Faults[name] += n
+	}
+	for name, n := range r.Operations {
+		s.Operations[name] += n
+	}
+}
+
+func (s *totals) String() string {
+	if s.seeds == 0 {
+		return "no seed has passed"
+	}
+	list := func(counts map[string]int) string {
+		var items []string
+		total := 0
+		for _, name := range slices.Sorted(maps.Keys(counts)) {
+			items, total = append(items, fmt.Sprintf("%7d %s", counts[name], name)), total+counts[name]
+		}
+		return fmt.Sprintf("%d\n%s", total, strings.Join(items, "\n"))
+	}
+	return fmt.Sprintf("%d seeds have passed: %s of cluster time, %.0f %% of it in storms of faults\n"+
+		"%s of CPU time: %.0f minutes of cluster time per CPU minute\nfaults: %s\noperations that succeeded: %s",
+		s.seeds, s.ClusterTime.Round(time.Second), 100*s.StormTime.Seconds()/s.ClusterTime.Seconds(),
+		s.cpu.Round(time.Second), s.ClusterTime.Seconds()/s.cpu.Seconds(), list(s.Faults), list(s.Operations))
+}

@@ -1,0 +1,140 @@
+package simulator
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/e2e/workload"
+)
+
+const (
+	rounds  = 4
+	clients = 3
+	// fillBytes of large values go under each prefix of the registers, so that there are tables, flushes and larger snapshots.
+	fillBytes = 128 << 10
+	// liveBytes bounds the size of all rows.
+	liveBytes = registerPrefixes*fillBytes + 256<<10
+)
+
+// result is what one simulation has covered.
+type result struct {
+	ClusterTime time.Duration
+	StormTime   time.Duration  // the part of ClusterTime with faults
+	Faults      map[string]int // that have taken place
+	Operations  map[string]int // that have succeeded
+}
+
+// simulation is one cluster from its first start to its last stop.
+type simulation struct {
+	*cluster
+	dice         dice
+	rhythm       *rhythm
+	db           *client.DB
+	registers    *workload.Registers
+	transactions *workload.Transactions
+	transfers    *workload.TransferLedger
+	result       result
+}
+
+// simulate runs a seed. It must be called in virtual time.
+func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
+	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{t}
+	scenario := newScenario(d)
+	tl.note("seed %d\n%s", seed, scenario)
+	s := &simulation{cluster: startCluster(t, seed, scenario, tl, nodeLog), dice: d, rhythm: newRhythm(d.fork(), scenario.workloads)}
+	s.result.Faults = map[string]int{}
+	s.repair()
+
+	stopTransfers := s.startWorkloads()
+	for round := 1; round <= rounds; round++ {
+		s.runRound(round)
+	}
+	stopTransfers()
+	s.transfers.Check(t, s.db, "", s.transfers.Counts(), s.transfers.Counts())
+	s.transactions.CloseSnapshots()
+	s.checkExpiredRowsAreSwept()
+	s.checkBaseline(liveBytes)
+	tl.note("the nodes are back at their baseline")
+	s.checkStores()
+
+	s.result.ClusterTime, s.result.Operations = time.Since(began), s.transactions.Succeeded()
+	s.result.Operations["registers: write"] = s.registers.Counts().Acked
+	for _, n := range s.transfers.Counts() {
+		s.result.Operations["transfers: batch"] += int(n)
+	}
+	return s.result
+}
+
+func (s *simulation) startWorkloads() (stopTransfers func()) {
+	s.db = s.openClient("client1")
+	second, bare := s.openClient("client2"), s.openClient("client3", client.WithoutSessions())
+
+	s.registers = workload.NewRegisters(s.t, s.db, registerPrefixes, 2)
+	s.registers.DBs, s.registers.Pace = []*client.DB{s.db, second, bare}, s.rhythm.wait
+	s.registers.Keys, s.registers.Seed = 2, s.dice.Uint64()
+
+	s.transactions = workload.NewTransactions(s.t, second, bare, s.dice.Uint64())
+	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError
+
+	for prefix := range registerPrefixes {
+		workload.Fill(s.t, s.db, prefix, fillBytes)
+	}
+	s.transfers = &workload.TransferLedger{Shards: transferShards(), Pace: s.rhythm.wait}
+	defer every(s.dice.fork(), time.Second, s.rhythm.pulseAll)()
+	return s.transfers.Start(s.t, s.db, 0)
+}
+
+// runRound runs a storm under load, and then checks progress and safety.
+func (s *simulation) runRound(round int) {
+	s.timeline.note("---- round %d", round)
+	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
+	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, transfers: s.transfers}
+	began := time.Now()
+	storm.run(s.dice.fork())
+	ended := time.Now()
+	s.result.StormTime += ended.Sub(began)
+	for name, n := range storm.happened {
+		s.result.Faults[name] += n
+	}
+	s.must("storm", nil)
+	s.timeline.note("all faults have ended")
+
+	s.openAdmin()
+	if !slices.ContainsFunc(s.all(), func(m *member) bool { return m.damaged }) {
+		s.checkEveryKeyIsServed(s.db)
+	}
+	s.repair()
+	s.checkReplicasAreEqual()
+	s.repair()
+	s.checkEveryKeyIsServed(s.db)
+	s.timeline.note("the cluster is healthy, and its replicas are equal")
+
+	stopPulses := every(s.dice.fork(), 2*time.Second, s.rhythm.pulseAll)
+	defer stopPulses()
+	s.transactions.AfterFault("the storm", ended)
+	stopPulses()
+	stopRegisters()
+	finishTransactions()
+	s.timeline.note("%d operations on registers were checked", s.registers.Judge(round))
+	workload.CheckFill(s.t, s.db, round%registerPrefixes, fillBytes)
+	workload.Fill(s.t, s.db, round%registerPrefixes, fillBytes)
+	if restored := storm.restored; restored != nil {
+		s.transfers.Check(s.t, s.db, restored.prefix, restored.before, restored.after)
+		s.await("the restored copy is deleted", servedWithin, func(ctx context.Context) error {
+			return s.db.Prefix([]byte(restored.prefix)).DeleteAll(ctx)
+		})
+	}
+	s.must("round", nil)
+}
+
+// checkExpiredRowsAreSwept moves all clocks past the TTLs that a wrong clock has set, and waits for the sweepers.
+func (s *simulation) checkExpiredRowsAreSwept() {
+	for _, m := range s.all() {
+		m.Clock.SetOffset(s.scenario.clockError)
+	}
+	s.transactions.WaitSwept()
+}

@@ -1,0 +1,99 @@
+package simulator
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/e2e/workload"
+)
+
+const (
+	faultsPerStorm = 24
+	// pulsePeriod is the mean time between the pulses that no fault causes.
+	pulsePeriod = 2 * time.Second
+)
+
+// storm is a series of faults that overlap. It begins on a healthy cluster.
+type storm struct {
+	cluster   *cluster
+	round     int
+	rhythm    *rhythm
+	transfers *workload.TransferLedger
+	nodes     []uint64      // the ids of the members at the beginning
+	restored  *restoredCopy // nil if there was no restore; valid after the storm
+
+	mu       sync.Mutex
+	shards   []*pb.ShardInfo // as last listed
+	done     map[string]bool
+	happened map[string]int // by fault
+}
+
+// once reports whether something is asked for the first time in this storm.
+func (s *storm) once(what string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	first := !s.done[what]
+	s.done[what] = true
+	return first
+}
+
+// mayLoseANode reports whether a fault may destroy data on one node. Every shard must keep a quorum, and the placement driver
+// must be there to replace what is lost.
+func (s *storm) mayLoseANode() bool {
+	return len(s.nodes) >= 3 && !s.cluster.scenario.settings.NoBalance && s.once("a change of members")
+}
+
+// knownShards returns the shards in key order, the meta shard first. The list may be out of date.
+func (s *storm) knownShards() []*pb.ShardInfo {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.shards
+}
+
+func (s *storm) listShards(ctx context.Context) error {
+	shards, err := s.cluster.shards(ctx)
+	if err == nil && len(shards) > 1 {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.shards = shards
+	}
+	return err
+}
+
+// run returns when all faults have ended.
+func (s *storm) run(d dice) {
+	c := s.cluster
+	s.done, s.happened = map[string]bool{}, map[string]int{}
+	for _, m := range c.all() {
+		s.nodes = append(s.nodes, m.id.Load())
+	}
+	c.await("the shards are listed", time.Minute, s.listShards)
+	defer every(d.fork(), pulsePeriod, s.rhythm.pulse)()
+	defer every(d.fork(), 5*time.Second, func() {
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		_ = s.listShards(ctx) // the old list will do
+	})()
+	var incidents sync.WaitGroup
+	for i := 0; i < faultsPerStorm && !c.t.Failed(); i++ {
+		f := pick(d, c.scenario.faults...)
+		in := &incident{cluster: c, storm: s, dice: d.fork(), lasts: d.between(200*time.Millisecond, time.Minute).Round(time.Millisecond)}
+		incidents.Go(func() {
+			happened := f.run(in)
+			c.release(in.victims...)
+			if happened {
+				s.mu.Lock()
+				defer s.mu.Unlock()
+				s.happened[f.name]++
+			}
+		})
+		if d.oneIn(3) { // the next fault meets the first steps of this one
+			time.Sleep(d.between(time.Millisecond, 500*time.Millisecond))
+		} else {
+			time.Sleep(d.between(time.Second, 30*time.Second))
+		}
+	}
+	incidents.Wait()
+}
