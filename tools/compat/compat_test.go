@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -22,6 +23,7 @@ func Open(Options) error { return nil }
 `,
 	"internal/cli/exit.go":    "package cli\n\nconst ExitConflict = 6\n\nconst Width = 80\n",
 	"internal/other/other.go": "package other\n\nfunc Gone() {}\n",
+	"client/internal/x/x.go":  "package x\n\nfunc Gone() {}\n",
 	"api/buf.yaml":            "version: v2\nbreaking:\n  use:\n    - FILE\n",
 	"api/small/v1/small.proto": `syntax = "proto3";
 
@@ -95,6 +97,7 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 			"./internal/cli.ExitConflict: value changed from 6 to 7"},
 		{"other constant of cli", "Go API", "internal/cli/exit.go", "= 80", "= 90", ""},
 		{"removed function of an internal package", "Go API", "internal/other/other.go", "func Gone() {}", "", ""},
+		{"removed function of a nested internal package", "Go API", "client/internal/x/x.go", "func Gone() {}", "", ""},
 		{"new field", "Go API", "client/client.go", "Limit int", "Limit, More int", ""},
 
 		{"removed field", "protobuf", "api/small/v1/small.proto", "  uint64 version = 2;\n", "",
@@ -151,30 +154,72 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 	}
 }
 
+// commitAll commits everything in the repository at dir, and returns the commit.
+func commitAll(t *testing.T, dir string) string {
+	t.Helper()
+	var out []byte
+	for _, args := range [][]string{{"init"}, {"add", "."}, {"commit", "--no-gpg-sign", "-m", "release"}, {"rev-parse", "HEAD"}} {
+		git := exec.Command("git", append([]string{"-C", dir, "-c", "user.name=test", "-c", "user.email=test@example.test"}, args...)...)
+		var err error
+		if out, err = git.CombinedOutput(); err != nil {
+			t.Fatalf("git %s: %v: %s", args[0], err, out)
+		}
+	}
+	return strings.TrimSpace(string(out))
+}
+
+func writeFile(t *testing.T, file, text string) {
+	t.Helper()
+	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// The first release has Open, the second one has Close in its place, and the checkout has neither.
 func TestABreakIsReportedUntilItIsAllowedWithAReason(t *testing.T) {
-	old, today := tree(t, "", "", ""), tree(t, "client/client.go", "func Open(Options) error { return nil }", "")
+	root := tree(t, "", "", "")
+	first := commitAll(t, root)
+	client := filepath.Join(root, "client", "client.go")
+	writeFile(t, client, strings.Replace(released["client/client.go"], "Open", "Close", 1))
+	second := commitAll(t, root)
+	writeFile(t, client, strings.Replace(released["client/client.go"], "Open", "open", 1))
+
+	const (
+		allowOpen  = "./client.Open: removed  # nobody has it"
+		allowClose = "./client.Close: removed  # nobody has it"
+	)
+	breaks := func(commit, name string) string {
+		return "made for " + commit + ":\n\n    ./client." + name + ": removed\n\nBring it back"
+	}
+	works := func(commit string) string { return "What was made for " + commit + " works" }
 	for _, tc := range []struct {
-		name, list string
-		ok         bool
-		want       string
+		name string
+		list []string
+		ok   bool
+		want []string
 	}{
-		{"not allowed", "", false, "    ./client.Open: removed\n\nBring it back"},
-		{"allowed", "./client.*: removed  # nobody has it\n", true, "What was made for abc works"},
-		{"allowed for nothing", "./client.*: removed  # nobody has it\n./x: removed  # nor this\n", false,
-			`remove the line "./x: removed"`},
+		{"not allowed", []string{second, first}, false, []string{breaks(second, "Close"), breaks(first, "Open")}},
+		{"allowed against the earlier release only", []string{second, first, allowOpen}, false,
+			[]string{breaks(second, "Close"), works(first)}},
+		{"allowed against the wrong release", []string{second, allowClose, allowOpen, first}, false,
+			[]string{works(second), breaks(first, "Open"), `remove the line "./client.Open: removed"`}},
+		{"allowed", []string{second, "", "# Why.", allowClose, first, "./client.*: removed  # nobody has it"}, true,
+			[]string{works(second), works(first)}},
+		{"allowed against every release", []string{second, first, everyRelease, allowClose, allowOpen}, true,
+			[]string{works(second), works(first)}},
+		{"allowed for nothing", []string{second, allowClose, everyRelease, "./x: removed  # nor this"}, false,
+			[]string{`remove the line "./x: removed"`}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			file := filepath.Join(t.TempDir(), "released.txt")
-			if err := os.WriteFile(file, []byte("abc\n\n# Why.\n"+tc.list), 0o644); err != nil {
-				t.Fatal(err)
-			}
-			rel, err := readRelease(file)
-			if err != nil {
-				t.Fatal(err)
-			}
+			writeFile(t, filepath.Join(root, "api", "released.txt"), strings.Join(tc.list, "\n"))
 			var out bytes.Buffer
-			if ok, err := compare(&out, rel, old, today); err != nil || ok != tc.ok || !strings.Contains(out.String(), tc.want) {
-				t.Errorf("%v, %v, want %v and %q in\n%s", ok, err, tc.ok, tc.want, out.String())
+			if ok, err := run(&out, root); err != nil || ok != tc.ok {
+				t.Errorf("got %v, %v, want %v:\n%s", ok, err, tc.ok, &out)
+			}
+			for _, want := range tc.want {
+				if !strings.Contains(out.String(), want) {
+					t.Errorf("want %q in\n%s", want, &out)
+				}
 			}
 		})
 	}
@@ -182,11 +227,19 @@ func TestABreakIsReportedUntilItIsAllowedWithAReason(t *testing.T) {
 
 func TestAListWithoutReasonsIsRefused(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "released.txt")
-	if err := os.WriteFile(file, []byte("abc\n./client.Open: removed\n"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := readRelease(file); err == nil || !strings.Contains(err.Error(), "has no reason") {
+	writeFile(t, file, "abc1234\n./client.Open: removed\n")
+	if _, err := readReleases(file); err == nil || !strings.Contains(err.Error(), "has no reason") {
 		t.Error(err)
+	}
+}
+
+func TestAListMustBeginWithTheLatestRelease(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "released.txt")
+	for _, list := range []string{"", "# Releases.\nabc1234\n", everyRelease + "\nabc1234\n"} {
+		writeFile(t, file, list)
+		if _, err := readReleases(file); err == nil || !strings.Contains(err.Error(), "the first line must be the commit") {
+			t.Errorf("%q: %v", list, err)
+		}
 	}
 }
 

@@ -2,6 +2,10 @@ package main
 
 import (
 	"fmt"
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"go/types"
 	"os"
 	"slices"
 	"strings"
@@ -11,7 +15,7 @@ import (
 	"golang.org/x/tools/go/packages"
 )
 
-// private are the folders whose packages are for this repository only.
+// private are the folders whose packages are for this repository only. So is each folder named internal, at any depth.
 var private = []string{"bench", "cmd", "e2e", "internal", "tools"}
 
 // codes is the package of shardctl's exit codes. Of it only the Exit constants are compared.
@@ -21,10 +25,9 @@ func goAPI(old, today string) ([]string, error) {
 	var modules [2]*apidiff.Module
 	var errs [2]error
 	var wg sync.WaitGroup
-	wg.Go(func() {
-		modules[0], errs[0] = loadAPI(packages.Config{Dir: old, Env: append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=", "GOWORK=off")})
-	})
-	wg.Go(func() { modules[1], errs[1] = loadAPI(packages.Config{Dir: today}) })
+	for i, dir := range []string{old, today} {
+		wg.Go(func() { modules[i], errs[i] = loadAPI(dir) })
+	}
 	wg.Wait()
 	for _, err := range errs {
 		if err != nil {
@@ -40,9 +43,9 @@ func goAPI(old, today string) ([]string, error) {
 	return out, nil
 }
 
-// loadAPI builds the public packages of the module in cfg.Dir and reads what they export.
-func loadAPI(cfg packages.Config) (*apidiff.Module, error) {
-	entries, err := os.ReadDir(cfg.Dir)
+// loadAPI reads what the public packages of the module in dir export.
+func loadAPI(dir string) (*apidiff.Module, error) {
+	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, err
 	}
@@ -52,18 +55,58 @@ func loadAPI(cfg packages.Config) (*apidiff.Module, error) {
 			patterns = append(patterns, "./"+e.Name()+"/...")
 		}
 	}
-	cfg.Mode = packages.NeedName | packages.NeedModule | packages.NeedTypes
-	pkgs, err := packages.Load(&cfg, patterns...)
+	pkgs, err := packages.Load(&packages.Config{
+		Dir:  dir,
+		Env:  append(os.Environ(), "CGO_ENABLED=0", "GOFLAGS=-buildvcs=false", "GOWORK=off"),
+		Mode: packages.NeedName | packages.NeedModule | packages.NeedFiles | packages.NeedImports | packages.NeedDeps,
+	}, patterns...)
 	if err != nil {
 		return nil, err
 	}
+	fset := token.NewFileSet()
+	for p := range packages.Postorder(pkgs) {
+		if err := checkDeclarations(fset, p); err != nil {
+			return nil, fmt.Errorf("load %s: %w", p.PkgPath, err)
+		}
+	}
 	m := &apidiff.Module{}
 	for _, p := range pkgs {
-		if len(p.Errors) > 0 {
-			return nil, fmt.Errorf("load %s: %w", p.PkgPath, p.Errors[0])
-		}
 		m.Path = p.Module.Path
-		m.Packages = append(m.Packages, p.Types)
+		path := "." + strings.TrimPrefix(p.PkgPath, m.Path)
+		if path == codes || !slices.Contains(strings.Split(path, "/"), "internal") {
+			m.Packages = append(m.Packages, p.Types)
+		}
 	}
 	return m, nil
+}
+
+// checkDeclarations sets p.Types from the source of p, whose imports must have their types already. It skips the bodies
+// of functions. If packages.Load were asked for the types, it would compile each release, which takes much longer.
+func checkDeclarations(fset *token.FileSet, p *packages.Package) (err error) {
+	if len(p.Errors) > 0 {
+		return p.Errors[0]
+	}
+	if p.PkgPath == "unsafe" {
+		p.Types = types.Unsafe
+		return nil
+	}
+	files := make([]*ast.File, len(p.GoFiles))
+	for i, name := range p.GoFiles {
+		if files[i], err = parser.ParseFile(fset, name, nil, parser.SkipObjectResolution); err != nil {
+			return err
+		}
+	}
+	cfg := types.Config{IgnoreFuncBodies: true, Importer: imports(p.Imports)}
+	p.Types, err = cfg.Check(p.PkgPath, fset, files, nil)
+	return err
+}
+
+// imports is a types.Importer for the imports of one package.
+type imports map[string]*packages.Package
+
+func (m imports) Import(path string) (*types.Package, error) {
+	if p := m[path]; p != nil {
+		return p.Types, nil
+	}
+	return nil, fmt.Errorf("go list did not report the import %q", path)
 }

@@ -1,12 +1,10 @@
-// Command compat compares this checkout with the released commit that api/released.txt names, and fails if something made
-// for that one would break: a Go program, a gRPC client, a script with its flags, settings, exit codes and JSON, or a
-// dashboard. It takes the release out of the git history and writes nothing into the checkout.
+// Command compat compares this checkout with each released commit that api/released.txt names, and fails if something made
+// for one of them would break: a Go program, a gRPC client, a script with its flags, settings, exit codes and JSON, or a
+// dashboard. It takes the releases out of the git history and writes nothing into the checkout.
 //
 //	go run -C tools ./compat
 //
-// Whoever makes a release moves it on, and thereby drops the breaks that were allowed since the last one:
-//
-//	git rev-parse --short=12 HEAD >api/released.txt
+// Whoever makes a release adds its commit as the new first line of api/released.txt.
 //
 // It compares the exported API of the public packages, the .proto files, the reference pages of the commands and settings,
 // which tests keep true, the JSON that the commands print and the names of metrics. The last two are read out of the
@@ -51,24 +49,43 @@ func main() {
 	}
 }
 
-// run compares the checkout at root with the release that it names, and reports whether nothing breaks.
+// run compares the checkout at root with the releases that it names, and reports whether nothing breaks.
 func run(w io.Writer, root string) (bool, error) {
-	rel, err := readRelease(filepath.Join(root, "api", "released.txt"))
+	releases, err := readReleases(filepath.Join(root, "api", "released.txt"))
 	if err != nil {
 		return false, err
 	}
-	old, err := os.MkdirTemp("", "shardd-released-")
+	tmp, err := os.MkdirTemp("", "shardd-released-")
 	if err != nil {
 		return false, err
 	}
-	defer os.RemoveAll(old)
-	if err := checkOut(root, rel.commit, old); err != nil {
-		return false, err
+	defer os.RemoveAll(tmp)
+	ok := true
+	for _, rel := range releases {
+		old := filepath.Join(tmp, rel.commit)
+		if err := checkOut(root, rel.commit, old); err != nil {
+			return false, err
+		}
+		works, err := compare(w, rel, old, root)
+		if err != nil {
+			return false, fmt.Errorf("compare with %s: %w", rel.commit, err)
+		}
+		ok = ok && works
 	}
-	return compare(w, rel, old, root)
+	// An allowance for every release is needed as long as one release needs it, so this comes after all comparisons.
+	reported := map[*allowance]bool{}
+	for _, rel := range releases {
+		for _, a := range rel.allowed {
+			if !a.used && !reported[a] {
+				ok, reported[a] = false, true
+				fmt.Fprintf(w, "api/released.txt allows a break that is not there: remove the line %q.\n", a.text)
+			}
+		}
+	}
+	return ok, nil
 }
 
-// compare runs all checks and writes what breaks and what to do about it.
+// compare runs all checks against one release, and writes what breaks and what to do about it.
 func compare(w io.Writer, rel *release, old, today string) (bool, error) {
 	ok := true
 	for _, c := range checks {
@@ -86,18 +103,11 @@ func compare(w io.Writer, rel *release, old, today string) (bool, error) {
 		}
 		fmt.Fprintf(w, "\n%s\n\n", c.todo)
 	}
-	if !ok {
-		fmt.Fprint(w, "Where no program, script or dashboard can notice, add the line to api/released.txt, followed by\n"+
-			"two blanks, # and the reason.\n")
-	}
-	for _, a := range rel.allowed {
-		if !a.used {
-			ok = false
-			fmt.Fprintf(w, "api/released.txt allows a break that is not there: remove the line %q.\n", a.text)
-		}
-	}
 	if ok {
 		fmt.Fprintf(w, "What was made for %s works with this checkout.\n", rel.commit)
+	} else {
+		fmt.Fprintf(w, "Where no program, script or dashboard can notice, add the line to api/released.txt below %s,\n"+
+			"followed by two blanks, # and the reason.\n", rel.commit)
 	}
 	return ok, nil
 }

@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// release is api/released.txt: the commit, then the breaks that are allowed.
+// release is a released commit and the breaks that are allowed against it.
 type release struct {
 	commit  string
 	allowed []*allowance
@@ -23,30 +23,45 @@ type allowance struct {
 	used bool
 }
 
-func readRelease(file string) (*release, error) {
+// everyRelease is the heading, in place of a commit, of the breaks that are allowed against all releases.
+const everyRelease = "every release"
+
+var commitID = regexp.MustCompile(`^[0-9a-f]{7,40}$`)
+
+// readReleases parses api/released.txt and returns its releases, the latest first. A line with a commit begins a release,
+// and the lines below it are the breaks that are allowed against that release only.
+func readReleases(file string) ([]*release, error) {
 	b, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
 	}
-	r := &release{}
+	if first, _, _ := strings.Cut(string(b), "\n"); !commitID.MatchString(first) {
+		return nil, fmt.Errorf("%s: the first line must be the commit of the latest release, because scripts read it: got %q", file, first)
+	}
+	var releases []*release
+	var general release
+	var section *release
 	for line := range strings.Lines(string(b)) {
 		line = strings.TrimSpace(line)
 		switch text, reason, _ := strings.Cut(line, "  #"); {
 		case line == "" || line[0] == '#':
-		case r.commit == "":
-			r.commit = line
+		case line == everyRelease:
+			section = &general
+		case commitID.MatchString(line):
+			section = &release{commit: line}
+			releases = append(releases, section)
 		case strings.TrimSpace(reason) == "":
 			return nil, fmt.Errorf("%s: %q has no reason: add two blanks, # and why nobody can notice", file, line)
 		default:
 			text = strings.TrimSpace(text)
 			re := "^" + strings.ReplaceAll(regexp.QuoteMeta(text), `\*`, ".*") + "$"
-			r.allowed = append(r.allowed, &allowance{text: text, re: regexp.MustCompile(re)})
+			section.allowed = append(section.allowed, &allowance{text: text, re: regexp.MustCompile(re)})
 		}
 	}
-	if r.commit == "" {
-		return nil, fmt.Errorf("%s names no commit", file)
+	for _, r := range releases {
+		r.allowed = append(r.allowed, general.allowed...)
 	}
-	return r, nil
+	return releases, nil
 }
 
 // forbidden returns what is not allowed.
