@@ -2,7 +2,6 @@ package node
 
 import (
 	"archive/tar"
-	"bufio"
 	"bytes"
 	"compress/gzip"
 	"context"
@@ -12,13 +11,13 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"strconv"
 	"testing"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // unpack extracts the data directories of an earlier release.
@@ -56,82 +55,113 @@ func unpack(t *testing.T, name string) (dir string) {
 	}
 }
 
+// fixtureRow is a row as an earlier release has printed it.
 type fixtureRow struct {
-	Key       *string `json:"key"`
-	KeyBase64 []byte  `json:"key_base64"`
-	Value     string  `json:"value"`
-	Version   string  `json:"version"`
+	Key       string `json:"key"`
+	KeyBase64 []byte `json:"key_base64"` // in place of Key, if the key is not text
+	Value     string `json:"value"`
+	Version   uint64 `json:"version,string"`
+	Expires   int64  `json:"expires_unix_ms"`
 }
 
-// checkRows compares everything that a node serves with what the earlier release read.
-func checkRows(ctx context.Context, p *proc, file string) error {
+// readJSONLines decodes a file with one object a line. It fails the test if there is none.
+func readJSONLines[T any](t *testing.T, file string) (out []T) {
+	t.Helper()
 	b, err := os.ReadFile(file)
-	if err != nil {
-		return err
+	if err != nil || len(b) == 0 {
+		t.Fatalf("%s has %d bytes: %v", file, len(b), err)
 	}
-	var got []*pb.Row
-	for start := []byte(nil); ; {
-		page, err := p.kv().Scan(ctx, &pb.ScanRequest{Start: start})
-		if err != nil {
-			return err
+	for line := range bytes.Lines(b) {
+		var v T
+		if err := json.Unmarshal(line, &v); err != nil {
+			t.Fatalf("%s: %v", file, err)
 		}
-		got = append(got, page.Rows...)
-		if start = page.Next; len(start) == 0 {
-			break
+		out = append(out, v)
+	}
+	return out
+}
+
+// scanFixture returns all rows that a node serves. It waits until the cluster serves, and until no key is locked.
+func scanFixture(t *testing.T, p *proc) (rows []fixtureRow) {
+	t.Helper()
+	eventually(t, p.name+" serves a scan", func(ctx context.Context) error {
+		rows = nil
+		for start := []byte(nil); ; {
+			page, err := p.kv().Scan(ctx, &pb.ScanRequest{Start: start, Read: &pb.ReadOptions{WithExpiry: true}})
+			if err != nil {
+				return err
+			}
+			for _, r := range page.Rows {
+				rows = append(rows, fixtureRow{Key: string(r.Key), Value: string(r.Value), Version: r.Version, Expires: r.ExpiresUnixMs})
+			}
+			if start = page.Next; len(start) == 0 {
+				return nil
+			}
+		}
+	})
+	return rows
+}
+
+func (r fixtureRow) String() string {
+	return fmt.Sprintf("%q = %q at version %d, expiry %d", r.Key+string(r.KeyBase64), r.Value, r.Version, r.Expires)
+}
+
+func compareRows(t *testing.T, when string, got, want []fixtureRow) {
+	t.Helper()
+	for i := range min(len(got), len(want)) {
+		if got[i].String() != want[i].String() {
+			t.Fatalf("%s: row %d is\n%s, want\n%s", when, i, got[i], want[i])
 		}
 	}
-	n := 0
-	for s := bufio.NewScanner(bytes.NewReader(b)); s.Scan(); n++ {
-		var want fixtureRow
-		if err := json.Unmarshal(s.Bytes(), &want); err != nil {
-			return err
-		}
-		key := want.KeyBase64
-		if want.Key != nil {
-			key = []byte(*want.Key)
-		}
-		if n >= len(got) {
-			return fmt.Errorf("%d rows, %q is missing", len(got), key)
-		}
-		if r := got[n]; !bytes.Equal(r.Key, key) || string(r.Value) != want.Value ||
-			strconv.FormatUint(r.Version, 10) != want.Version {
-			return fmt.Errorf("row %d is %q = %.20q at %d, want %q = %.20q at %s", n, r.Key, r.Value, r.Version, key, want.Value,
-				want.Version)
-		}
+	if len(got) != len(want) {
+		t.Fatalf("%s: %d rows, want %d", when, len(got), len(want))
 	}
-	if n == 0 || n != len(got) {
-		return fmt.Errorf("%d rows, want %d", len(got), n)
+}
+
+// fixtureProc returns node i of an unpacked cluster, at the address that it had, and the identity in its directory. The node does
+// not run yet. Its directory must pass an inspection.
+func fixtureProc(t *testing.T, dir string, i int) (*proc, *engine.Ident) {
+	t.Helper()
+	data := filepath.Join(dir, fmt.Sprintf("n%d", i))
+	in, err := engine.Inspect(engine.Options{Dir: data})
+	if err != nil || len(in.Problems) > 0 {
+		t.Fatalf("%s: %v, %v", data, err, in)
 	}
-	return nil
+	p := newProc(t, fmt.Sprintf("p%d", i))
+	p.SetAddr(fmt.Sprintf("127.65.5.%d:22400", i))
+	p.tune = func(cfg *Config) {
+		cfg.DataDir, cfg.FS = data, nil
+		cfg.Settings.ReserveBytes, cfg.Settings.UpgradeSettle = -1, time.Hour
+	}
+	return p, in.Ident
+}
+
+// setWall makes the wall clocks of nodes jump to a time.
+func setWall(to time.Time, ps ...*proc) {
+	for _, p := range ps {
+		p.Clock.SetOffset(time.Until(to))
+	}
 }
 
 // TestAClusterWrittenByAnEarlierReleaseOpensWhole starts the nodes of each release in testdata where they were.
 func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
+	t.Parallel()
 	for _, release := range []struct {
 		name    string
 		version clusterversion.Version // that its clusters are at
-	}{{"first-release", clusterversion.V1}} {
-		t.Run(release.name, func(t *testing.T) {
+	}{{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}} {
+		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
 			dir := unpack(t, filepath.Join(from, "cluster.tar.gz"))
+			rows := readJSONLines[fixtureRow](t, filepath.Join(from, "rows.jsonl"))
 			var ps []*proc
 			for i := 1; i <= 4; i++ {
-				data := filepath.Join(dir, fmt.Sprintf("n%d", i))
-				in, err := engine.Inspect(engine.Options{Dir: data})
-				if err != nil || len(in.Problems) > 0 {
-					t.Fatalf("%s: %v, %v", data, err, in)
-				}
-				p := newProc(t, fmt.Sprintf("p%d", i))
-				p.SetAddr(fmt.Sprintf("127.65.5.%d:22400", i))
-				p.tune = func(cfg *Config) {
-					cfg.DataDir, cfg.FS = data, nil
-					cfg.Settings.ReserveBytes, cfg.Settings.UpgradeSettle = -1, time.Hour
-				}
+				p, _ := fixtureProc(t, dir, i)
+				setWall(wire.TimeOf(rows[0].Version).Add(time.Hour), p)
 				ps = append(ps, p.start())
 			}
-			rows := filepath.Join(from, "rows.jsonl")
 			for _, p := range ps {
-				eventually(t, p.name+" serves every row", func(ctx context.Context) error { return checkRows(ctx, p, rows) })
+				compareRows(t, p.name+" before the upgrade", scanFixture(t, p), rows)
 			}
 			checkSettings(t, ps[0])
 			for _, p := range ps {
@@ -145,7 +175,7 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 			})
 			reached(t, ps, clusterversion.Latest)
 			for _, p := range ps {
-				eventually(t, p.name+" still serves every row", func(ctx context.Context) error { return checkRows(ctx, p, rows) })
+				compareRows(t, p.name+" after the upgrade", scanFixture(t, p), rows)
 			}
 		})
 	}
