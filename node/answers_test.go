@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
@@ -91,9 +92,13 @@ func testAnAnswerEndsWithItsConnection(t *testing.T) {
 		_, err := p.kv().Put(ctx, &pb.PutRequest{Key: []byte("k"), Value: value})
 		return err
 	})
+	cc, cluster := p.connect(), clusterOf(t)
+	if err := get(testContext(t), cc); err != nil { // opens the connection
+		t.Fatal(err)
+	}
+	// No answer arrives from now on, so those that exceed the network's window stay with the server.
+	cluster.Net.ChangeLink(p.Host, cluster.Clients, func(l *memnet.Link) { l.Cut = true })
 	for range 3 {
-		cc := p.connect()
-		// A stream that is never read: the answer stays with the server.
 		s, err := cc.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, pb.KVService_Get_FullMethodName)
 		if err == nil {
 			err = errors.Join(s.SendMsg(&pb.GetRequest{Key: []byte("k")}), s.CloseSend())
@@ -101,8 +106,13 @@ func testAnAnswerEndsWithItsConnection(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		cc.Close()
 	}
+	time.Sleep(time.Second)
+	if p.n.requests.AnswerBytes() == 0 {
+		t.Fatal("the server holds no answer")
+	}
+	cc.Close()
+	cluster.Net.Heal()
 	eventually(t, "all room is given back", func(context.Context) error {
 		runtime.GC()
 		if n := p.n.requests.AnswerBytes(); n != 0 {

@@ -105,14 +105,10 @@ func (c *backupCluster) read(id string) (*pb.BackupJob, map[string]string) {
 	return j, rows
 }
 
-// awaitFile waits until a backup has one of some files.
-func (c *backupCluster) awaitFile(id string, names ...string) {
-	eventually(c.t, "a file of the backup", func(context.Context) (err error) {
-		for _, name := range names {
-			if _, err = os.Stat(c.dir + "/" + id + "/" + name); err == nil {
-				break
-			}
-		}
+// awaitProgress waits until a running backup has recorded its progress.
+func (c *backupCluster) awaitProgress(id string) {
+	eventually(c.t, "the progress of the backup", func(context.Context) error {
+		_, err := os.Stat(c.dir + "/" + id + "/progress.json")
 		return err
 	})
 }
@@ -147,14 +143,11 @@ func testAnIncrementalBackupReadsOnlyShardsThatHaveChanged(t *testing.T) {
 
 func TestABackupIsOfOneMomentWhoeverDies(t *testing.T) {
 	t.Parallel()
-	if testing.Short() {
-		t.Skip("waits for elections; not with -short")
-	}
 	for _, who := range []string{"coordinator", "another", "all"} {
 		runInVirtualTime(t, who, func(t *testing.T) {
 			c := startBackupCluster(t)
 			before, id := maps.Clone(c.rows), c.create(&pb.BackupSpec{Rate: 16 << 10})
-			c.awaitFile(id, "progress.json", "manifest.json")
+			c.awaitProgress(id)
 			c.put(0, "small", "second")
 			between := maps.Clone(c.rows)
 			c.put(backupShards-1, "small", "second")
@@ -182,15 +175,12 @@ func TestABackupThatIsCancelledLeavesNothing(t *testing.T) {
 }
 
 func testABackupThatIsCancelledLeavesNothing(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for the coordinator's report; not with -short")
-	}
 	c := startBackupCluster(t)
 	for i := range 10 { // five minutes at the rate
 		c.put(backupShards-1, fmt.Sprint(i), strings.Repeat("x", 512<<10))
 	}
 	id := c.create(&pb.BackupSpec{Rate: 16 << 10})
-	c.awaitFile(id, "progress.json")
+	c.awaitProgress(id)
 	for _, id := range []string{c.create(&pb.BackupSpec{}), id} {
 		_, err := c.admin.CancelBackup(testContext(t), id)
 		c.check(err)
@@ -209,9 +199,6 @@ func TestRetentionWaitsForAnUnfinishedRestore(t *testing.T) {
 }
 
 func testRetentionWaitsForAnUnfinishedRestore(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for a schedule; not with -short")
-	}
 	c := startBackupCluster(t)
 	eventually(t, "the record of a restore", func(ctx context.Context) error {
 		return metaKV{c.procs[0].n.member.Load().router}.Apply(ctx, []wire.Sub{{Code: wire.OpPut, Key: []byte{base.SpaceSystem, 't', 1}}})

@@ -2,7 +2,6 @@ package node
 
 import (
 	"context"
-	"net"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -115,7 +114,11 @@ func (b *breaker) StartJob(ctx context.Context, _ *pb.StartJobRequest) (*pb.Star
 }
 
 func TestAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	inVirtualTime(t, testAStartOfAJobThatMayHaveArrivedIsNotRepeated)
+}
+
+func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
+	lis, err := clusterOf(t).Net.NewHost("breaker").Listen("127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -124,7 +127,7 @@ func TestAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 	pb.RegisterAdminServiceServer(s, b)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(lis) }()
-	cc, err := grpc.NewClient(lis.Addr().String(), transport.DialOptions()...)
+	cc, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(transport.DialOptions(), inMemory(t))...)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -242,16 +243,19 @@ func TestOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 }
 
 func testOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
-	if testing.Short() {
-		t.Skip("four nodes for a minute, several under the race detector; not with -short")
-	}
 	const shards = 6
 	ps := balancedProcs(t, 3, shards)
 	atRest(t, ps[0])
 	ps = append(ps, joinBalanced(t, "p3", ps...), joinBalanced(t, "p4", ps...))
+	network := clusterOf(t).Net
+	for _, from := range ps[:3] { // moves to the new nodes take long enough to be interrupted
+		for _, to := range ps[3:] {
+			network.ChangeLink(from.Host, to.Host, func(l *memnet.Link) { l.Latency = 200 * time.Millisecond })
+		}
+	}
 	eventually(t, "operators run", func(ctx context.Context) error {
 		st, err := ps[0].balance(ctx)
-		if err == nil && len(st.Running)+len(st.Recent) == 0 {
+		if err == nil && len(st.Running) == 0 {
 			err = errPending
 		}
 		return err
@@ -271,6 +275,7 @@ func testOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 		}
 		pause(testContext(t), 300*time.Millisecond)
 	}
+	network.Heal()
 	atRest(t, ps[4])
 	eventually(t, "replicas are spread over five nodes", func(ctx context.Context) error {
 		voters, _, err := counts(ctx, ps[1])
@@ -338,9 +343,6 @@ func testRulesThatAreAppliedMoveReplicas(t *testing.T) {
 func TestTheDriverSaysWhy(t *testing.T) { inVirtualTime(t, testTheDriverSaysWhy) }
 
 func testTheDriverSaysWhy(t *testing.T) {
-	if testing.Short() {
-		t.Skip("four nodes for a minute, several under the race detector; not with -short")
-	}
 	const shards = 3
 	ps := balancedProcs(t, 3, shards)
 	st := atRest(t, ps[0])
@@ -732,15 +734,15 @@ func TestNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
 }
 
 func testNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
-	if testing.Short() {
-		t.Skip("four nodes for a minute, several under the race detector; not with -short")
-	}
-	// A small shard moves in less time than lies between two reports.
+	// A small shard moves in less time than lies between two reports, and the driver plans many times before the next one.
 	var ps []*proc
 	for i := range 4 {
 		p := newProc(t, fmt.Sprintf("p%d", i))
 		p.join = addrs(ps)
-		p.tune = balanced
+		p.tune = func(cfg *Config) {
+			balanced(cfg)
+			cfg.Settings.PlanInterval = 50 * time.Millisecond
+		}
 		p.start()
 		if i > 0 {
 			p.ready()

@@ -15,18 +15,13 @@ import (
 )
 
 // draggingClock jumps ahead each time that it is read while slow is set, so that every look-up seems to have waited for the disk.
-// Once stopped it stands still, so that none does, however busy the machine is.
 type draggingClock struct {
 	clock.Clock
-	slow    atomic.Bool
-	ahead   atomic.Int64
-	stopped atomic.Int64 // at that time; 0: it runs
+	slow  atomic.Bool
+	ahead atomic.Int64
 }
 
 func (c *draggingClock) Boot() time.Duration {
-	if at := c.stopped.Load(); at != 0 {
-		return time.Duration(at)
-	}
 	if c.slow.Load() {
 		c.ahead.Add(int64(110 * time.Microsecond))
 	}
@@ -103,7 +98,5 @@ func testSlowGetsRunBesideTheirStreamUntilTheyAreFastAgain(t *testing.T) {
 	pages("the pages are given back", func(n int64) bool { return n == 0 })
 
 	dragging.slow.Store(false)
-	dragging.stopped.Store(int64(dragging.Boot() + time.Millisecond))
-	defer dragging.stopped.Store(0)
 	until("the stream runs them itself", func() bool { return read(gets[:10]) == 0 })
 }

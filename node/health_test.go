@@ -124,7 +124,7 @@ func testStatusShowsADeadNodeAtOnce(t *testing.T) {
 		}
 		return nil
 	})
-	if d := time.Since(from); d > 8*time.Second { // well below placement.AliveFor, on the slowest machine
+	if d := time.Since(from); d > 2*time.Second {
 		t.Errorf("it took %s", d)
 	}
 }
@@ -516,6 +516,7 @@ func testClientsThatDoNotReadMetricsDelayNobody(t *testing.T) {
 	ended.Wait()
 }
 
+// This test runs on the real clock, because its subject is the write deadline of a TCP connection.
 func TestAnAnswerThatNobodyReadsEnds(t *testing.T) {
 	ended := make(chan error, 1)
 	server := httptest.NewServer(withTimeout(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

@@ -159,26 +159,23 @@ func TestUnaryTransactions(t *testing.T) {
 
 	run("every node lists a claim until its commit", func(c unaryCaller) {
 		steps := []*pb.BatchStep{putStep("c", ""), putStep("y", "")}
-		// An election or a stall of the machine may end a claim early.
-		eventually(c.T, "claim and commit", func(ctx context.Context) error {
-			claim, err := c.reader.Claim(ctx, &pb.ClaimRequest{Steps: steps, HoldMs: 5000})
-			if err != nil {
-				return err
-			}
-			var seen []int
-			count := func(p *proc) {
-				r, _ := p.admin().ListLocks(ctx, &pb.ListLocksRequest{})
-				seen = append(seen, len(slices.DeleteFunc(r.GetLocks(), func(l *pb.Lock) bool { return l.State != "claimed" })))
-			}
-			for _, p := range c.ps {
-				count(p)
-			}
-			_, err = c.writer.Commit(ctx, &pb.CommitRequest{Steps: steps[:1], Claim: claim.Claim})
-			if count(c.ps[0]); err != nil || !slices.Equal(seen, []int{2, 2, 2, 0}) {
-				return fmt.Errorf("claims seen: %v, commit: %v", seen, err)
-			}
-			return nil
-		})
+		ctx := testContext(c.T)
+		claim, err := c.reader.Claim(ctx, &pb.ClaimRequest{Steps: steps, HoldMs: 5000})
+		if err != nil {
+			c.Fatal(err)
+		}
+		var seen []int
+		count := func(p *proc) {
+			r, _ := p.admin().ListLocks(ctx, &pb.ListLocksRequest{})
+			seen = append(seen, len(slices.DeleteFunc(r.GetLocks(), func(l *pb.Lock) bool { return l.State != "claimed" })))
+		}
+		for _, p := range c.ps {
+			count(p)
+		}
+		_, err = c.writer.Commit(ctx, &pb.CommitRequest{Steps: steps[:1], Claim: claim.Claim})
+		if count(c.ps[0]); err != nil || !slices.Equal(seen, []int{2, 2, 2, 0}) {
+			c.Errorf("claims seen: %v, commit: %v", seen, err)
+		}
 	})
 
 	run("locks are listed without a quorum", func(c unaryCaller) {

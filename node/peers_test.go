@@ -181,7 +181,7 @@ func testNoCallIsForwardedToAnotherCluster(t *testing.T) {
 	late.start()
 
 	short := func() context.Context {
-		ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		t.Cleanup(cancel)
 		return ctx
 	}

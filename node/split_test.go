@@ -101,7 +101,7 @@ func testClientsDoNotNoticeASplit(t *testing.T) {
 		t.Errorf("%d descriptors", len(again.Descriptors))
 	}
 	settled(t, ps[1], 5)
-	for i := range written { // a busy machine may have been faster with the splits
+	for i := range written {
 		eventually(t, "writes", func(context.Context) error {
 			if written[i].Load() == 0 {
 				return errors.New("nothing was written")

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
@@ -389,7 +390,9 @@ func testUnreadRefusalsStopTheReader(t *testing.T) {
 func TestStagesOfTracedRequestsAddUp(t *testing.T) { inVirtualTime(t, testStagesOfTracedRequestsAddUp) }
 
 func testStagesOfTracedRequestsAddUp(t *testing.T) {
-	p, d := oneNode(t)
+	dragging := &draggingClock{Clock: clock.Process()}
+	p, d := oneNodeWith(t, func(c *Config) { c.Clock = dragging })
+	dragging.slow.Store(true) // computing takes no virtual time, so every stage would take 0
 	c := openOps(t, p, transport.ClassClient)
 	for i := range uint64(20) {
 		c.send(op(d, wire.OpPut, 2*i, "k", fmt.Sprint(i)), op(d, wire.OpGet, 2*i+1, "k", ""))
@@ -427,7 +430,7 @@ func testStagesOfTracedRequestsAddUp(t *testing.T) {
 		t.Fatalf("stages %v", resp.Stages)
 	}
 	// A pass's time is from its beginning, so that stages may overlap by a pass; they leave no gap.
-	if sum < total.GetSeconds()*0.999 {
+	if total.GetSeconds() == 0 || sum < total.GetSeconds()*0.999 {
 		t.Errorf("stages take %f s of %f", sum, total.GetSeconds())
 	}
 }

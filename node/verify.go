@@ -36,8 +36,8 @@ const (
 	verifyPoll  = 100 * time.Millisecond
 	// verifyFirst is the first pause between two questions, which doubles up to verifyPoll: a small shard is done at once.
 	verifyFirst = 5 * time.Millisecond
-	// defaultVerifyPatience is how long a replica may show no progress.
-	defaultVerifyPatience = 30 * time.Second
+	// verifyPatience is how long a replica may show no progress when replicas are compared.
+	verifyPatience = 30 * time.Second
 )
 
 // Verify implements InternalService.
@@ -212,7 +212,7 @@ func (v *verification) collect(ctx context.Context, report func(done, total uint
 // ask asks one member how far it is.
 func (v *verification) ask(ctx context.Context, p *part) {
 	resp, err := v.checksumAt(ctx, p.replica.Store)
-	now, patience := v.m.clock.Boot(), v.m.verifier.patience
+	now := v.m.clock.Boot()
 	if err != nil {
 		p.lastErr = status.Convert(err).Message()
 		if c := status.Code(err); c == codes.NotFound || c == codes.FailedPrecondition {
@@ -239,9 +239,9 @@ func (v *verification) ask(ctx context.Context, p *part) {
 			}
 		}
 	}
-	if !p.over && now-p.moved > patience {
+	if !p.over && now-p.moved > verifyPatience {
 		p.over = true
-		p.why = fmt.Sprintf("no progress for %s", patience)
+		p.why = fmt.Sprintf("no progress for %s", verifyPatience)
 		switch {
 		case p.lastErr != "":
 			p.why += ": " + p.lastErr
@@ -371,11 +371,10 @@ const (
 
 // verifier computes and keeps the checksums of this store, and compares them with those of others.
 type verifier struct {
-	m        *member
-	clock    clock.Clock
-	bytes    prometheus.Counter
-	wake     chan struct{} // capacity 1
-	patience time.Duration // how long a replica may show no progress when replicas are compared
+	m     *member
+	clock clock.Clock
+	bytes prometheus.Counter
+	wake  chan struct{} // capacity 1
 
 	mu struct {
 		sync.Mutex
@@ -409,7 +408,7 @@ type checksum struct {
 
 func newVerifier(m *member) *verifier {
 	v := &verifier{
-		m: m, clock: m.clock, bytes: m.n.metrics.verified, wake: make(chan struct{}, 1), patience: defaultVerifyPatience,
+		m: m, clock: m.clock, bytes: m.n.metrics.verified, wake: make(chan struct{}, 1),
 	}
 	v.mu.sums = make(map[sumKey]*checksum)
 	return v

@@ -91,7 +91,7 @@ func testVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 		t.Fatal(err)
 	}
 	f := ps[0].verified(2, 0)
-	if len(f) != 1 || !strings.Contains(f[0], "on n") || !strings.Contains(f[0], "cannot be compared: no progress for ") {
+	if len(f) != 1 || !strings.Contains(f[0], "on n") || !strings.Contains(f[0], "cannot be compared: no progress for 30s") {
 		t.Errorf("findings %q", f)
 	}
 }
