@@ -1,0 +1,92 @@
+package simulator
+
+// edit replaces a piece of product code. file is relative to the repository root, and old occurs exactly once in it.
+type edit struct{ file, old, new string }
+
+// removedRule describes the product without one of its safety rules.
+type removedRule struct {
+	code  string // of docs/design/rules.md, such as "R1"
+	what  string // one sentence: what the product does without the rule
+	edits []edit
+}
+
+// removedRules returns the safety rules whose removal the simulator has to find, one at a time.
+func removedRules() []removedRule {
+	return []removedRule{
+		{
+			code: "R1",
+			what: "Replicas acknowledge, commit and apply Raft entries before they have synced them.",
+			edits: []edit{
+				{"shard/overlap/overlap.go", "return d.syncs == 0 || index <= d.durable", "return true"},
+			},
+		},
+		{
+			code: "D2",
+			what: "A running store records a checkpoint before its batches are in tables, so the replay after a crash skips them.",
+			edits: []edit{
+				{"engine/checkpoint.go", "c.mu.marks[done].seq <= c.flushedSeq.Load()", "(!c.isClosing() || c.mu.marks[done].seq <= c.flushedSeq.Load())"},
+			},
+		},
+		{
+			code: "V3",
+			what: "A leader answers reads from its lease although no quorum supports it.",
+			edits: []edit{
+				{"shard/lease.go", "if need > 0 {", "if false && need > 0 {"},
+			},
+		},
+		{
+			code: "T1",
+			what: "A merge drops the prepared parts and the locks of the right-hand shard.",
+			edits: []edit{
+				{"shard/apply/parts.go", "range right.All() {", "range right.All()[:0] {"},
+			},
+		},
+		{
+			code: "A1",
+			what: "A shard applies a write again although its session has recorded that write or a later one.",
+			edits: []edit{
+				{"shard/apply/sessions.go", "case s.Sequence == rec.sequence:", "case false && s.Sequence == rec.sequence:"},
+				{"shard/apply/sessions.go", "case s.Sequence < rec.sequence:", "case false && s.Sequence < rec.sequence:"},
+			},
+		},
+		{
+			code: "A2",
+			what: "A split gives the new shard no session records, so a write that is retried there happens twice.",
+			edits: []edit{
+				{"engine/boundary.go", "b.copySessions(left, st.Shard, r.Atomic.SessionFloor)", ""},
+			},
+		},
+		{
+			code: "T3",
+			what: "A shard prepares a part after a Seal has reported it missing, so an aborted batch commits in some shards.",
+			edits: []edit{
+				{"shard/apply/parts.go", "if asked.ID.Born() <=", "if false && asked.ID.Born() <="},
+			},
+		},
+		{
+			code: "C1",
+			what: "A view includes the prepared writes of a batch although another part of that batch is not prepared.",
+			edits: []edit{
+				{"node/views/batches.go", "return nil\n\t\tdefault:", "default:"},
+			},
+		},
+		{
+			code: "E1",
+			what: "A replica hides a row that is due by its own clock, before any log entry has removed the row.",
+			edits: []edit{
+				{
+					"shard/reads.go", "return appendAnswer(buf[:at], op, a.Version, due.answer())",
+					"a.Code, h, out = wire.NotFound, engine.ValueHeader{}, buf",
+				},
+				{"shard/reads.go", "if err == nil && page.due.steps != nil {", "if false && page.due.steps != nil {"},
+			},
+		},
+		{
+			code: "N1",
+			what: "A node serves a watcher from a history that does not reach back to the watcher's position, and reports no gap.",
+			edits: []edit{
+				{"node/watch/poll.go", "return p.Value > src.reader.Stamp", "return false"},
+			},
+		},
+	}
+}
