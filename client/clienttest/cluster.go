@@ -1,19 +1,30 @@
 // Package clienttest runs a Shardd cluster inside a test, and makes it fail in the ways that a program has to survive.
 //
-//	c := clienttest.Start(t)
-//	users := c.Client(t).Prefix([]byte("users/"))
-//	c.LoseAnswers(1)
-//	_, err := users.Put(ctx, key, value) // sent twice, and stored once
-//	c.Leader(t, key).Crash(t)
-//	v, err := users.Get(ctx, key) // served by the next leader
+//	synctest.Test(t, func(t *testing.T) {
+//		c := clienttest.Start(t)
+//		users := c.Client(t).Prefix([]byte("users/"))
+//		c.LoseAnswers(1)
+//		_, err := users.Put(ctx, key, value) // sent twice, and stored once
+//		c.Leader(t, key).Crash(t)
+//		v, err := users.Get(ctx, key) // served by the next leader
+//	})
 //
-// The nodes are the ones of shardd, with their stores in memory and shorter time-outs. All connections pass a proxy on
-// loopback, which injects the faults of the network. The placement driver is off, so shards split only when the test says
-// so. Clusters share nothing, and tests with a cluster each may run in parallel.
+// The nodes are the ones of shardd. Their disks and the network between them are in memory. The placement driver is off,
+// so shards split only when the test says so. Clusters share nothing, and tests with a cluster each may run in parallel.
+//
+// # Virtual time
+//
+// Inside testing/synctest the cluster opens no socket, and its nodes have their production timeouts. Time advances only
+// when all goroutines wait, so waiting costs little and a busy machine causes no election. Each packet takes 200 µs. Clients
+// reach the nodes through [Cluster.Client] or [Cluster.Dial]. The order in which goroutines run stays random.
+//
+// # The real clock
+//
+// Outside testing/synctest the nodes have shorter timeouts, and [Cluster.Endpoints] are real loopback addresses. Use this
+// mode for a program that runs in another process or needs real sockets.
 //
 // Methods that take a testing.TB wait until they are done and call Fatal on it otherwise, so they belong on the goroutine
-// of that test. The other methods may be called from any goroutine. Time is real: the package does not work inside
-// testing/synctest.
+// of that test. The other methods may be called from any goroutine; in virtual time, from any goroutine of the same bubble.
 package clienttest
 
 import (
@@ -21,6 +32,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"slices"
 	"testing"
 	"time"
@@ -29,12 +41,16 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
-// waitLimit bounds each wait for the cluster. It is long because machines that run tests are often overloaded.
-const waitLimit = time.Minute
+const (
+	// waitLimit bounds each wait for the cluster. It is long because machines that run tests are often overloaded.
+	waitLimit = time.Minute
+	// lingerTime is longer than the timeouts with which gRPC closes a connection in the background.
+	lingerTime = 10 * time.Second
+)
 
 // Option changes how a cluster is set up.
 type Option func(*options)
@@ -65,9 +81,12 @@ func WithNodeConfig(f func(i int, cfg *node.Config)) Option {
 
 // Cluster is a running cluster.
 type Cluster struct {
-	options options
-	net     *network
-	nodes   []*Node
+	options  options
+	virtual  bool // the cluster runs inside testing/synctest
+	machines *testcluster.Cluster
+	gateway  *gateway // nil in virtual time
+	losses   losses
+	nodes    []*Node
 	// The faults of the network spare these two.
 	admin *admin.Client
 	db    *client.DB
@@ -97,11 +116,7 @@ func New(ctx context.Context, opts ...Option) (*Cluster, error) {
 	if o.nodes < 1 {
 		return nil, fmt.Errorf("clienttest: WithNodes(%d): a cluster needs at least one node", o.nodes)
 	}
-	nw, err := newNetwork(o.nodes)
-	if err != nil {
-		return nil, fmt.Errorf("clienttest: %w", err)
-	}
-	c := &Cluster{options: o, net: nw}
+	c := &Cluster{options: o, virtual: testcluster.InVirtualTime(), machines: testcluster.New(1)}
 	ctx, cancel := context.WithTimeout(ctx, waitLimit)
 	defer cancel()
 	if err := c.start(ctx); err != nil {
@@ -111,15 +126,22 @@ func New(ctx context.Context, opts ...Option) (*Cluster, error) {
 }
 
 func (c *Cluster) start(ctx context.Context) (err error) {
+	if !c.virtual {
+		if c.gateway, err = startGateway(c.options.nodes, c.Dial); err != nil {
+			return err
+		}
+	}
 	for i := range c.options.nodes {
-		n := &Node{cluster: c, index: i}
-		n.mu.fs = engine.NewMemFS()
+		n := &Node{cluster: c, index: i, machine: c.machines.Add(fmt.Sprint("node ", i)), busy: make(chan struct{}, 1)}
+		if c.gateway != nil {
+			n.machine.SetAddr(c.gateway.listeners[i].Addr().String())
+		}
 		c.nodes = append(c.nodes, n)
 		if err := n.start(); err != nil {
 			return err
 		}
 	}
-	dial := grpc.WithContextDialer(c.net.dialer(fromControl))
+	dial := grpc.WithContextDialer(c.machines.Net.NewHost("control").Dial)
 	if c.admin, err = admin.Open(c.Endpoints(), dial); err != nil {
 		return err
 	}
@@ -148,7 +170,8 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 	})
 }
 
-// Close ends all nodes and joins all goroutines. It reports the nodes that have failed by themselves.
+// Close ends all nodes and joins all goroutines. It reports the nodes that have failed by themselves. In virtual time
+// it lets ten seconds pass, in which the goroutines of closed connections end.
 func (c *Cluster) Close() error {
 	var errs []error
 	if c.db != nil {
@@ -157,9 +180,14 @@ func (c *Cluster) Close() error {
 	if c.admin != nil {
 		errs = append(errs, c.admin.Close())
 	}
-	c.net.close()
+	if c.gateway != nil {
+		c.gateway.close()
+	}
 	for _, n := range c.nodes {
-		errs = append(errs, n.end(func(p *process) { p.node.Kill() }))
+		errs = append(errs, n.end(n.machine.Kill))
+	}
+	if c.virtual {
+		time.Sleep(lingerTime) // virtual time stops when the test returns, and synctest fails if a goroutine is left
 	}
 	return errors.Join(errs...)
 }
@@ -167,12 +195,36 @@ func (c *Cluster) Close() error {
 // Nodes returns all nodes, running or not, always in the same order.
 func (c *Cluster) Nodes() []*Node { return slices.Clone(c.nodes) }
 
-// Endpoints returns the addresses of the nodes. Faults apply to every client that uses them, also in another process.
-func (c *Cluster) Endpoints() []string { return slices.Clone(c.net.addrs) }
+// Endpoints returns the addresses of the nodes. On the real clock they are loopback addresses, and faults apply to every
+// client that uses them, also in another process. In virtual time only Dial leads to them.
+func (c *Cluster) Endpoints() []string {
+	addrs := make([]string, len(c.nodes))
+	for i, n := range c.nodes {
+		addrs[i] = n.Addr()
+	}
+	return addrs
+}
+
+// Dial connects to one of Endpoints as a client, so all faults apply. A program that opens its own clients needs it in
+// virtual time, and may use it on the real clock:
+//
+//	dial := grpc.WithContextDialer(c.Dial)
+//	db, err := client.Open(ctx, c.Endpoints(), client.WithDialOptions(dial))
+//	a, err := admin.Open(c.Endpoints(), dial)
+func (c *Cluster) Dial(ctx context.Context, addr string) (net.Conn, error) {
+	conn, err := c.machines.Dial(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	return &lossyConn{Conn: conn, losses: &c.losses, writes: newWriteWatcher()}, nil
+}
 
 // Client opens a client, which is closed when the test ends.
 func (c *Cluster) Client(t testing.TB, opts ...client.Option) (db *client.DB) {
 	t.Helper()
+	if c.virtual {
+		opts = append([]client.Option{client.WithDialOptions(grpc.WithContextDialer(c.Dial))}, opts...)
+	}
 	must(t, "open a client", func(ctx context.Context) (err error) {
 		db, err = client.Open(ctx, c.Endpoints(), opts...)
 		return err

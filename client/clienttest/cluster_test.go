@@ -3,18 +3,30 @@ package clienttest_test
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/client/clienttest"
 	"github.com/shardd/shardd/node"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// onBothClocks runs a test as a user would. On the real clock it covers the TCP gateway and the shorter timeouts.
+func onBothClocks(t *testing.T, test func(*testing.T)) {
+	t.Parallel()
+	t.Run("virtual time", func(t *testing.T) { synctest.Test(t, test) })
+	t.Run("real clock", test)
+}
 
 func open(t *testing.T, c *clienttest.Cluster) *client.Range {
 	return c.Client(t, client.WithTimeout(time.Minute)).All()
@@ -41,8 +53,9 @@ func briefly(t *testing.T) context.Context {
 	return ctx
 }
 
-func TestFaultsBetweenClientAndNode(t *testing.T) {
-	t.Parallel()
+func TestFaultsBetweenClientAndNode(t *testing.T) { onBothClocks(t, testFaultsBetweenClientAndNode) }
+
+func testFaultsBetweenClientAndNode(t *testing.T) {
 	c := clienttest.Start(t, clienttest.WithNodes(1))
 	repeating, version := open(t, c), uint64(0)
 	for _, lose := range []func(int){c.LoseAnswers, c.LoseWrites} {
@@ -99,8 +112,9 @@ func TestFaultsBetweenClientAndNode(t *testing.T) {
 	wantStored(t, r, "a")
 }
 
-func TestDataOutlivesCrashesAndStops(t *testing.T) {
-	t.Parallel()
+func TestDataOutlivesCrashesAndStops(t *testing.T) { onBothClocks(t, testDataOutlivesCrashesAndStops) }
+
+func testDataOutlivesCrashesAndStops(t *testing.T) {
 	c := clienttest.Start(t)
 	r := open(t, c)
 	put(t, r, "a")
@@ -124,8 +138,9 @@ func TestDataOutlivesCrashesAndStops(t *testing.T) {
 	wantStored(t, r, "b")
 }
 
-func TestFaultsBetweenNodes(t *testing.T) {
-	t.Parallel()
+func TestFaultsBetweenNodes(t *testing.T) { onBothClocks(t, testFaultsBetweenNodes) }
+
+func testFaultsBetweenNodes(t *testing.T) {
 	c := clienttest.Start(t, clienttest.WithSplits([]byte("x")))
 	r, key := open(t, c), []byte("a")
 	put(t, r, "a")
@@ -174,7 +189,9 @@ func TestFaultsBetweenNodes(t *testing.T) {
 	wantStored(t, r, "c")
 }
 
-func TestBadOptionsAreRefused(t *testing.T) {
+func TestBadOptionsAreRefused(t *testing.T) { onBothClocks(t, testBadOptionsAreRefused) }
+
+func testBadOptionsAreRefused(t *testing.T) {
 	for want, opt := range map[string]clienttest.Option{
 		"at least one node": clienttest.WithNodes(0),
 		"split":             clienttest.WithSplits(nil),
@@ -188,4 +205,123 @@ func TestBadOptionsAreRefused(t *testing.T) {
 			t.Errorf("got %v, want %q", err, want)
 		}
 	}
+}
+
+func TestAProgramDialsTheClusterItself(t *testing.T) {
+	onBothClocks(t, func(t *testing.T) {
+		c := clienttest.Start(t, clienttest.WithNodes(1))
+		dial := grpc.WithContextDialer(c.Dial)
+		db, err := client.Open(t.Context(), c.Endpoints(), client.WithDialOptions(dial), client.WithoutSessions())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		put(t, db.All(), "a")
+		c.LoseAnswers(1)
+		if _, err := db.All().Put(t.Context(), []byte("b"), nil); !errors.Is(err, client.ErrAmbiguous) {
+			t.Errorf("a lost answer: %v", err)
+		}
+		a, err := admin.Open(c.Endpoints(), dial)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer a.Close()
+		if st, err := a.NodeStatus(t.Context()); err != nil || st.GetNodeId() != c.Nodes()[0].ID() {
+			t.Errorf("%v: %v", st, err)
+		}
+		c.Isolate(c.Nodes()[0]) // the test ends with connections across the cut
+		if _, err := a.NodeStatus(briefly(t)); err == nil {
+			t.Error("the program's admin client reaches an isolated node")
+		}
+		if _, err := c.Admin().NodeStatus(t.Context()); err != nil {
+			t.Errorf("the cluster's admin client: %v", err)
+		}
+	})
+}
+
+func TestVirtualTimeHasTheProductionTimeouts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
+			if s := cfg.Settings; s.Tick+s.LeaseSupport+s.ReportInterval+cfg.StopTimeout != 0 || s.ElectionTick != 0 {
+				t.Errorf("a timeout is set: %+v", cfg)
+			}
+		}))
+		r, key := open(t, c), []byte("a")
+		if _, err := r.PutWith(t.Context(), key, key, client.TTL(time.Minute)); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Minute - time.Second)
+		wantStored(t, r, "a")
+		time.Sleep(2 * time.Second)
+		if _, err := r.Get(t.Context(), key); !errors.Is(err, client.ErrNotFound) {
+			t.Errorf("after the TTL: %v", err)
+		}
+	})
+}
+
+func TestALeaderThatCannotSendIsReplaced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t)
+		r, key := open(t, c), []byte("a")
+		put(t, r, "a")
+		mute := c.Leader(t, key)
+		others := slices.DeleteFunc(c.Nodes(), func(n *clienttest.Node) bool { return n == mute })
+		c.CutOneWay(mute, others[0])
+		if put(t, r, "b"); c.Leader(t, key) != mute {
+			t.Fatalf("%s has a quorum and does not lead", mute)
+		}
+		c.CutOneWay(mute, others[1])
+		if put(t, r, "c"); c.Leader(t, key) == mute {
+			t.Fatalf("%s leads although nobody hears it", mute)
+		}
+		c.Heal()
+		c.TransferLeader(t, key, mute)
+		wantStored(t, r, "c")
+	})
+}
+
+func TestLostPacketsDelayOperations(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := clienttest.Start(t)
+		r := open(t, c)
+		slowest := func() (d time.Duration) {
+			for range 50 {
+				start := time.Now()
+				put(t, r, "a")
+				d = max(d, time.Since(start))
+			}
+			return d
+		}
+		const retransmission = 200 * time.Millisecond
+		if d := slowest(); d >= retransmission {
+			t.Errorf("without loss, a write took %s", d)
+		}
+		for name, setLoss := range map[string]func(float64){"clients": c.SetPacketLoss, "peers": c.SetPeerPacketLoss} {
+			setLoss(0.3)
+			if d := slowest(); d < retransmission/2 {
+				t.Errorf("with loss for %s, the slowest write took %s", name, d)
+			}
+			c.Heal()
+			time.Sleep(15 * time.Second) // the last retransmissions arrive
+		}
+	})
+}
+
+// A goroutine that waited for a mutex of the node would stop virtual time, and the node would never end.
+func TestMetricsCanBeReadWhileANodeStops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := clienttest.Start(t).Nodes()[0]
+		var reader sync.WaitGroup
+		reader.Go(func() {
+			for ; ; time.Sleep(100 * time.Microsecond) {
+				if families, err := n.Metrics().Gather(); err != nil {
+					t.Error(err)
+				} else if len(families) == 0 {
+					return
+				}
+			}
+		})
+		n.Stop(t)
+		reader.Wait()
+	})
 }

@@ -4,14 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"sync"
+	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -20,19 +21,16 @@ type Node struct {
 	cluster *Cluster
 	index   int
 	id      uint64
+	machine *testcluster.Machine
 
-	mu struct {
-		sync.Mutex
-		fs      *engine.FS
-		process *process // nil while the node is down
-	}
+	// busy is held while the node starts or ends. It is a channel, because waiting for a mutex would stop virtual time.
+	busy    chan struct{}
+	process atomic.Pointer[process] // nil while the node is down
 }
 
 // process is a node from one start to its end.
 type process struct {
 	node  *node.Node
-	stop  context.CancelFunc
-	done  chan error // what Run has returned
 	fatal chan error // the first failure of the store
 }
 
@@ -40,25 +38,23 @@ type process struct {
 func (n *Node) ID() uint64 { return n.id }
 
 // Addr returns the address of the node, host:port.
-func (n *Node) Addr() string { return n.cluster.net.addrs[n.index] }
+func (n *Node) Addr() string { return n.machine.Addr() }
 
 // String names the node as logs and errors do.
 func (n *Node) String() string { return fmt.Sprintf("n%d", n.id) }
 
 // Metrics returns the metrics of the node since its last start. A node that is down has none.
 func (n *Node) Metrics() prometheus.Gatherer {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	if n.mu.process == nil {
-		return prometheus.Gatherers{}
+	if p := n.process.Load(); p != nil {
+		return p.node.Metrics()
 	}
-	return n.mu.process.node.Metrics()
+	return prometheus.Gatherers{}
 }
 
 // Stop ends the node as SIGTERM does: it hands its leaderships over and answers open requests. A node that is down stays so.
 func (n *Node) Stop(t testing.TB) {
 	t.Helper()
-	if err := n.end(func(p *process) { p.stop() }); err != nil {
+	if err := n.end(n.machine.Stop); err != nil {
 		t.Fatalf("clienttest: stop: %v", err)
 	}
 }
@@ -67,12 +63,7 @@ func (n *Node) Stop(t testing.TB) {
 // A node that is down stays so.
 func (n *Node) Crash(t testing.TB) {
 	t.Helper()
-	err := n.end(func(p *process) {
-		// The network goes first, so that the node cannot acknowledge anything that the copy of its disk lacks.
-		n.cluster.net.detach(n.index)
-		n.mu.fs = n.mu.fs.CrashClone(0, 0)
-		p.node.Kill()
-	})
+	err := n.end(func() error { return n.machine.Crash(0, 0) })
 	if err != nil {
 		t.Fatalf("clienttest: crash: %v", err)
 	}
@@ -93,38 +84,40 @@ func (n *Node) Restart(t testing.TB) {
 }
 
 func (n *Node) start() error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	// Each start takes a new port behind the proxy, because another process may have taken the last one.
-	lis, err := net.Listen("tcp", anyLoopbackPort)
-	if err != nil {
-		return err
+	n.busy <- struct{}{}
+	defer func() { <-n.busy }()
+	p := &process{fatal: make(chan error, 1)}
+	err := n.machine.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
+		cfg := n.config(env)
+		cfg.Fatal = func(err error) { p.fatal <- err } // the default would end the test binary
+		for _, f := range n.cluster.options.configure {
+			f(n.index, &cfg)
+		}
+		p.node, err = node.New(cfg)
+		return p.node, err
+	})
+	if err == nil {
+		n.process.Store(p)
 	}
-	c, p := n.cluster, &process{done: make(chan error, 1), fatal: make(chan error, 1)}
+	return err
+}
+
+func (n *Node) config(env testcluster.Env) node.Config {
 	cfg := node.Config{
-		DataDir: "data", FS: n.mu.fs, Listen: lis.Addr().String(), Listener: lis, Advertise: n.Addr(), Dial: c.net.dialer(n.index),
-		Logger: c.options.logger, Version: "clienttest", StopTimeout: 2 * time.Second,
-		Fatal: func(err error) { p.fatal <- err }, // the default would end the test binary
+		DataDir: "data", FS: env.FS, Listen: env.Listen, Listener: env.Listener, Advertise: env.Listen, Dial: env.Dial,
+		Clock: env.Clock, Logger: n.cluster.options.logger, Version: "clienttest",
 		Settings: node.Settings{
-			Tick: 20 * time.Millisecond, ElectionTick: 20, LeaseSupport: 400 * time.Millisecond,
-			ReportInterval: 100 * time.Millisecond, Workers: 1, ApplyWorkers: 1, NoBalance: true,
+			Workers: 1, ApplyWorkers: 1, NoBalance: true,
 			CacheBytes: 8 << 20, MemTableBytes: 8 << 20, EntryCacheBytes: 8 << 20, RowCacheBytes: 1 << 20, ReserveBytes: -1,
 			SplitBytes: -1, // without the driver a full shard would refuse writes for ever
 		},
 	}
-	for _, f := range c.options.configure {
-		f(n.index, &cfg)
+	if !n.cluster.virtual {
+		s := &cfg.Settings
+		s.Tick, s.ElectionTick, s.LeaseSupport = 20*time.Millisecond, 20, 400*time.Millisecond
+		s.ReportInterval, cfg.StopTimeout = 100*time.Millisecond, 2*time.Second
 	}
-	if p.node, err = node.New(cfg); err != nil {
-		_ = lis.Close() // New may have closed it
-		return err
-	}
-	var ctx context.Context
-	ctx, p.stop = context.WithCancel(context.Background())
-	c.net.attach(n.index, lis.Addr().String())
-	go func() { p.done <- p.node.Run(ctx) }()
-	n.mu.process = p
-	return nil
+	return cfg
 }
 
 // awaitServing returns the id of the node once it takes requests.
@@ -139,23 +132,23 @@ func (n *Node) awaitServing(ctx context.Context) (id uint64, err error) {
 	return id, err
 }
 
-// end calls signal with the node locked, and waits for the process. It does nothing if the node is down.
-func (n *Node) end(signal func(*process)) error {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	p := n.mu.process
+// end ends the process by one of the machine's methods, and reports what has failed in it. It does nothing if the node is
+// down.
+func (n *Node) end(how func() error) error {
+	n.busy <- struct{}{}
+	defer func() { <-n.busy }()
+	p := n.process.Swap(nil)
 	if p == nil {
 		return nil
 	}
-	signal(p)
-	p.stop()
-	err := <-p.done
-	n.cluster.net.detach(n.index)
-	n.mu.process = nil
+	errs := []error{how()}
+	n.machine.Host.CloseConns()
 	if len(p.fatal) > 0 {
-		err = errors.Join(<-p.fatal, err)
+		errs = append(errs, <-p.fatal)
 	}
-	if err != nil {
+	// A node that crashes may notice that its disk is gone.
+	errs = slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, engine.ErrPowerOff) })
+	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("node %s: %w", n, err)
 	}
 	return nil

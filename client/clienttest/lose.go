@@ -2,7 +2,10 @@ package clienttest
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
+	"io"
+	"net"
 	"sync"
 
 	"golang.org/x/net/http2"
@@ -17,7 +20,60 @@ const (
 	greeting = "SHARDOPS"
 )
 
-// writeWatcher finds writes and their answers in the bytes of a client's connection. So the proxy can lose exactly those,
+// direction is one half of a client's connection.
+type direction int
+
+const (
+	toNode direction = iota
+	toClient
+)
+
+// losses counts the writes and the answers that have yet to be lost.
+type losses struct {
+	mu   sync.Mutex
+	left [2]int // by direction
+}
+
+func (l *losses) set(dir direction, n int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.left[dir] = n
+}
+
+// take reports whether bytes that complete n writes, or n answers, are lost.
+func (l *losses) take(dir direction, n int) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if n == 0 || l.left[dir] <= 0 {
+		return false
+	}
+	l.left[dir] -= n
+	return true
+}
+
+// lossyConn is the client's end of a connection. It breaks instead of carrying a write or an answer that has to be lost.
+type lossyConn struct {
+	net.Conn
+	losses *losses
+	writes *writeWatcher
+}
+
+func (c *lossyConn) Write(b []byte) (int, error) {
+	if c.losses.take(toNode, c.writes.count(toNode, b)) {
+		return len(b), c.Close()
+	}
+	return c.Conn.Write(b)
+}
+
+func (c *lossyConn) Read(b []byte) (int, error) {
+	n, err := c.Conn.Read(b)
+	if c.losses.take(toClient, c.writes.count(toClient, b[:n])) {
+		return 0, cmp.Or(c.Close(), io.EOF)
+	}
+	return n, err
+}
+
+// writeWatcher finds writes and their answers in the bytes of a client's connection. So lossyConn can lose exactly those,
 // and neither the client nor the node needs a hook for tests.
 type writeWatcher struct {
 	mu      sync.Mutex
