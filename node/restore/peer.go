@@ -86,10 +86,10 @@ func (s *Service) awaitReplica(ctx context.Context, id base.ShardID) (uint64, er
 }
 
 func (s *Service) stageTables(set engine.TableSet, size uint64, fill func(engine.RowFunc) error) error {
-	if !s.calls.TryRLock() {
+	if !s.calls.TryAcquire(1) {
 		return errStopping
 	}
-	defer s.calls.RUnlock()
+	defer s.calls.Release(1)
 	err := s.cfg.Engine.StageTables(set, size, fill)
 	select {
 	case s.staged <- struct{}{}:
@@ -172,10 +172,10 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 
 // CopyRows implements RestorePeerService.
 func (s *Service) CopyRows(req *pb.CopyRowsRequest, out pb.RestorePeerService_CopyRowsServer) error {
-	if !s.calls.TryRLock() {
+	if !s.calls.TryAcquire(1) {
 		return errStopping
 	}
-	defer s.calls.RUnlock()
+	defer s.calls.Release(1)
 	const pageBytes, rowOverhead = 512 << 10, 100
 	set := engine.TableSet{Shard: base.ShardID(req.ShardId), ID: req.Id, Version: req.Version}
 	page, size := &pb.CopyRowsResponse{}, 0

@@ -60,10 +60,10 @@ type job struct {
 
 // Restore implements RestoreService. It calls report on the caller's goroutine.
 func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report func(*pb.RestoreResponse) error) error {
-	if !s.calls.TryRLock() {
+	if !s.calls.TryAcquire(1) {
 		return errStopping
 	}
-	defer s.calls.RUnlock()
+	defer s.calls.Release(1)
 	j, err := s.newJob(ctx, req)
 	if err != nil {
 		return err

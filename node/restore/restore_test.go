@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -122,122 +123,125 @@ func (f *fixture) wantRows(prefix string, cut, from, to int) {
 }
 
 func TestRestoresIntoALiveCluster(t *testing.T) {
-	f := start(t, clienttest.WithNodes(1), clienttest.WithSplits([]byte("a/k150"), []byte("a/z")))
-	neighbour, stop := context.WithCancel(f.ctx)
-	var wg sync.WaitGroup
-	defer wg.Wait()
-	defer stop()
-	wg.Go(func() {
-		for ; neighbour.Err() == nil; time.Sleep(time.Millisecond) {
-			_, _ = f.db.All().Put(neighbour, []byte("a0"), nil)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, clienttest.WithNodes(1), clienttest.WithSplits([]byte("a/k150"), []byte("a/z")))
+		neighbour, stop := context.WithCancel(f.ctx)
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		defer stop()
+		wg.Go(func() {
+			for ; neighbour.Err() == nil; time.Sleep(10 * time.Millisecond) {
+				_, _ = f.db.All().Put(neighbour, []byte("a0"), nil)
+			}
+		})
+		f.restore(&pb.RestoreRequest{Url: location, ToPrefix: []byte("a/"), DryRun: true}, codes.OK)
+		f.wantRows("a/", 0, 0, 0)
+		if p := f.restore(under("a/"), codes.OK); p.Rows != rows || p.Bytes != p.TotalBytes {
+			t.Fatal(p)
 		}
+		f.wantRows("a/", 0, 0, rows)
+		f.restore(under("a/"), codes.AlreadyExists)
+
+		f.restore(&pb.RestoreRequest{Url: location, Prefix: []byte("k12"), ToPrefix: []byte("\xff")}, codes.OK)
+		f.wantRows("\xff", 3, 120, 130)
+		restore := sync.OnceFunc(func() { f.restore(&pb.RestoreRequest{Url: location, Prefix: []byte("k2")}, codes.OK) })
+		for ev, err := range f.db.Prefix([]byte("k")).Watch(f.ctx, client.ResetIfLost()) {
+			if f.must(err); ev.Kind == client.EventMark {
+				restore()
+			} else if ev.Kind == client.EventRow {
+				break
+			}
+		}
+		f.wantRows("k", 1, 200, 300)
+
+		f.restore(&pb.RestoreRequest{Url: location}, codes.AlreadyExists)
+		f.restore(&pb.RestoreRequest{Url: "other"}, codes.NotFound)
+		f.restore(&pb.RestoreRequest{}, codes.InvalidArgument)
+		f.restore(&pb.RestoreRequest{Url: location, BackupId: "yesterday"}, codes.InvalidArgument)
+		f.restore(under(strings.Repeat("x", 4094)), codes.InvalidArgument)
+
+		f.disk.SetFree(lowSpace + 10)
+		f.restore(under("b/"), codes.ResourceExhausted)
+
+		storage, err := backup.Open(location, backup.Access{Dir: f.dir})
+		f.must(err)
+		defer storage.Close()
+		newer := &backup.Manifest{ID: backup.NewID(time.Now().Add(time.Hour)), Span: f.manifest.Shards[0].Span, Shards: f.manifest.Shards[:1]}
+		f.must(backup.WriteManifest(f.ctx, storage, newer))
+		f.restore(under("c/"), codes.InvalidArgument)
 	})
-	f.restore(&pb.RestoreRequest{Url: location, ToPrefix: []byte("a/"), DryRun: true}, codes.OK)
-	f.wantRows("a/", 0, 0, 0)
-	if p := f.restore(under("a/"), codes.OK); p.Rows != rows || p.Bytes != p.TotalBytes {
-		t.Fatal(p)
-	}
-	f.wantRows("a/", 0, 0, rows)
-	f.restore(under("a/"), codes.AlreadyExists)
-
-	f.restore(&pb.RestoreRequest{Url: location, Prefix: []byte("k12"), ToPrefix: []byte("\xff")}, codes.OK)
-	f.wantRows("\xff", 3, 120, 130)
-	restore := sync.OnceFunc(func() { f.restore(&pb.RestoreRequest{Url: location, Prefix: []byte("k2")}, codes.OK) })
-	for ev, err := range f.db.Prefix([]byte("k")).Watch(f.ctx, client.ResetIfLost()) {
-		if f.must(err); ev.Kind == client.EventMark {
-			restore()
-		} else if ev.Kind == client.EventRow {
-			break
-		}
-	}
-	f.wantRows("k", 1, 200, 300)
-
-	f.restore(&pb.RestoreRequest{Url: location}, codes.AlreadyExists)
-	f.restore(&pb.RestoreRequest{Url: "other"}, codes.NotFound)
-	f.restore(&pb.RestoreRequest{}, codes.InvalidArgument)
-	f.restore(&pb.RestoreRequest{Url: location, BackupId: "yesterday"}, codes.InvalidArgument)
-	f.restore(under(strings.Repeat("x", 4094)), codes.InvalidArgument)
-
-	f.disk.SetFree(lowSpace + 10)
-	f.restore(under("b/"), codes.ResourceExhausted)
-
-	storage, err := backup.Open(location, backup.Access{Dir: f.dir})
-	f.must(err)
-	defer storage.Close()
-	newer := &backup.Manifest{ID: backup.NewID(time.Now().Add(time.Hour)), Span: f.manifest.Shards[0].Span, Shards: f.manifest.Shards[:1]}
-	f.must(backup.WriteManifest(f.ctx, storage, newer))
-	f.restore(under("c/"), codes.InvalidArgument)
 }
 
 func TestARestoreGoesOnWhereItHasStopped(t *testing.T) {
-	f := start(t, clienttest.WithNodes(1))
-	path := filepath.Join(f.dir, location, f.manifest.Shards[3].Files[0].Data.Path)
-	f.must(os.Rename(path, path+".away"))
-	req := under("a/")
-	req.BytesPerSecond = 1 << 20 // one piece after the other
-	f.restore(req, codes.DataLoss)
-	f.wantRows("a/", 0, 0, 300)
-	f.must(os.Rename(path+".away", path))
-	f.Nodes()[0].Crash(t)
-	f.Nodes()[0].Restart(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t, clienttest.WithNodes(1))
+		path := filepath.Join(f.dir, location, f.manifest.Shards[3].Files[0].Data.Path)
+		f.must(os.Rename(path, path+".away"))
+		req := under("a/")
+		req.BytesPerSecond = 1 << 20 // one piece after the other
+		f.restore(req, codes.DataLoss)
+		f.wantRows("a/", 0, 0, 300)
+		f.must(os.Rename(path+".away", path))
+		f.Nodes()[0].Crash(t)
+		f.Nodes()[0].Restart(t)
 
-	_, err := f.db.All().Put(f.ctx, []byte("a/k350"), nil)
-	f.must(err)
-	f.restore(req, codes.AlreadyExists)
-	b := client.NewBatch().IfValue([]byte("a/k350"), nil).Delete([]byte("a/k350"))
-	for i := range 100 {
-		b.Delete(append([]byte("a/"), keyOf(i)...))
-	}
-	_, err = f.db.All().Batch(f.ctx, b)
-	f.must(err)
-	if p := f.restore(req, codes.OK); p.ResumedRows != 200 || p.Rows != rows {
-		t.Fatal(p)
-	}
-	f.wantRows("a/", 0, 0, rows)
+		_, err := f.db.All().Put(f.ctx, []byte("a/k350"), nil)
+		f.must(err)
+		f.restore(req, codes.AlreadyExists)
+		b := client.NewBatch().IfValue([]byte("a/k350"), nil).Delete([]byte("a/k350"))
+		for i := range 100 {
+			b.Delete(append([]byte("a/"), keyOf(i)...))
+		}
+		_, err = f.db.All().Batch(f.ctx, b)
+		f.must(err)
+		if p := f.restore(req, codes.OK); p.ResumedRows != 200 || p.Rows != rows {
+			t.Fatal(p)
+		}
+		f.wantRows("a/", 0, 0, rows)
+	})
 }
 
 func TestARestoreOutlivesItsCoordinator(t *testing.T) {
-	if testing.Short() {
-		t.Skip("takes seconds")
-	}
-	f := start(t)
-	req := under("a/")
-	req.BytesPerSecond = 3000
-	var crashed *clienttest.Node
-	_, err := f.Admin().Restore(f.ctx, req, func(p *pb.RestoreResponse) {
-		for _, n := range f.Nodes() {
-			families, _ := n.Metrics().Gather()
-			for _, m := range families {
-				// Not near the end, whose report may be on its way.
-				if crashed == nil && p.Rows > 0 && p.Rows < rows && m.GetName() == "shardd_restore_running" && m.Metric[0].Gauge.GetValue() > 0 {
-					crashed = n
-					n.Crash(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := start(t)
+		req := under("a/")
+		req.BytesPerSecond = 3000
+		var crashed *clienttest.Node
+		_, err := f.Admin().Restore(f.ctx, req, func(p *pb.RestoreResponse) {
+			for _, n := range f.Nodes() {
+				families, _ := n.Metrics().Gather()
+				for _, m := range families {
+					// Not near the end, whose report may be on its way.
+					if crashed == nil && p.Rows > 0 && p.Rows < rows && m.GetName() == "shardd_restore_running" && m.Metric[0].Gauge.GetValue() > 0 {
+						crashed = n
+						n.Crash(t)
+					}
 				}
 			}
+		})
+		f.must(err)
+		f.must(os.RemoveAll(filepath.Join(f.dir, location)))
+		if crashed == nil {
+			t.Fatal("the restore ended before its coordinator could be crashed")
 		}
-	})
-	f.must(err)
-	f.must(os.RemoveAll(filepath.Join(f.dir, location)))
-	if crashed != nil {
 		crashed.Restart(t)
 		f.TransferLeader(t, []byte("a/k399"), crashed)
-	}
-	f.wantRows("a/", 0, 0, rows)
+		f.wantRows("a/", 0, 0, rows)
+	})
 }
 
 func TestReplicasCopyTablesThatOnlyOneHas(t *testing.T) {
-	t.Run("the leader", func(t *testing.T) { stageOnOne(t, true) })
-	t.Run("a follower", func(t *testing.T) { stageOnOne(t, false) })
+	t.Run("the leader", func(t *testing.T) { synctest.Test(t, func(t *testing.T) { stageOnOne(t, true) }) })
+	t.Run("a follower", func(t *testing.T) { synctest.Test(t, func(t *testing.T) { stageOnOne(t, false) }) })
 }
 
 func stageOnOne(t *testing.T, onLeader bool) {
-	t.Parallel()
 	f := start(t)
 	cmd := wire.Ingest{Version: wire.StampAt(time.Now().Add(10 * time.Minute)), Rows: rows, Span: wire.Span{Start: []byte{2}, End: []byte{3}}}
 	files, err := json.Marshal(f.manifest.Files())
 	f.must(err)
 	peer := func(n *clienttest.Node) pb.RestorePeerServiceClient {
-		cc, err := grpc.NewClient(n.Addr(), transport.DialOptions()...)
+		cc, err := grpc.NewClient(n.Addr(), append(transport.DialOptions(), grpc.WithContextDialer(f.Dial))...)
 		f.must(err)
 		t.Cleanup(func() { cc.Close() })
 		return pb.NewRestorePeerServiceClient(cc)

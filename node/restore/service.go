@@ -10,10 +10,12 @@ import (
 	"errors"
 	"io/fs"
 	"log/slog"
+	"math"
 	"sync"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -75,7 +77,9 @@ type Service struct {
 	staging chan struct{} // a token for each set that is being written
 	staged  chan struct{} // capacity 1: there are tables to look after
 	missing chan missingTables
-	calls   sync.RWMutex // held shared by calls that use the engine, and by Run for good at its end
+	// Each call that uses the engine holds one unit of calls, and Run takes all of them for good at its end. Calls wait for
+	// the network meanwhile, so a mutex would stop the clock of a test in virtual time.
+	calls *semaphore.Weighted
 
 	running              prometheus.Gauge
 	stagedBytes, retries prometheus.Counter
@@ -85,6 +89,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
+		calls:   semaphore.NewWeighted(math.MaxInt64),
 		running: prometheus.NewGauge(prometheus.GaugeOpts{Name: "shardd_restore_running", Help: "Restores that this node coordinates."}),
 		stagedBytes: prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_restore_staged_bytes_total",
 			Help: "Bytes of keys and values that this node has read from backups and written as tables."}),
@@ -112,8 +117,7 @@ func (s *Service) Run(ctx context.Context) error {
 		}
 	}
 	wg.Wait()
-	s.calls.Lock()
-	return nil
+	return s.calls.Acquire(context.WithoutCancel(ctx), math.MaxInt64)
 }
 
 // sweep takes and returns since when each staged set is known. An abandoned one is not simply deleted, since its entry may be in
