@@ -56,6 +56,8 @@ type Config struct {
 	Audit Audit
 	// Tracing exports OpenTelemetry spans of sampled requests. Default: off.
 	Tracing Tracing
+	// DialTracing makes the connections to Tracing.Endpoint, for tests. Nil: TCP.
+	DialTracing func(ctx context.Context, addr string) (net.Conn, error)
 	// Settings tunes the store; see there.
 	Settings Settings
 	// SettingsText has the settings by their names in the settings file. The node only shows it, to `shardctl doctor`.

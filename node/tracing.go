@@ -67,7 +67,7 @@ func (t *tracers) open(n *Node) (err error) {
 	}
 	t.pipeline, err = otlp.Open(otlp.Config{
 		Endpoint: cfg.Endpoint, HTTP: cfg.Protocol == "http", Instance: cmp.Or(n.cfg.Advertise, n.lis.Addr().String()),
-		Version: n.cfg.Version, Logger: n.log, Spans: spans,
+		Version: n.cfg.Version, Logger: n.log, Spans: spans, Dial: n.cfg.DialTracing,
 	})
 	if err != nil {
 		return err

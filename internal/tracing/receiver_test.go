@@ -6,7 +6,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"net/http/httptest"
 	"slices"
 	"strings"
 	"sync"
@@ -18,12 +17,14 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/tracing"
 )
 
-// receiver is an OTLP receiver on loopback, for both protocols.
+// receiver is an OTLP receiver on a network in memory, for both protocols.
 type receiver struct {
 	collector.UnimplementedTraceServiceServer
+	host             *memnet.Host
 	grpcURL, httpURL string
 	raw              recording
 
@@ -32,15 +33,21 @@ type receiver struct {
 }
 
 func startReceiver(t *testing.T) *receiver {
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
+	r, server := &receiver{host: memnet.New(1).NewHost("receiver")}, grpc.NewServer()
+	listen := func() (lis net.Listener, url string) {
+		lis, err := r.host.Listen("127.0.0.1:0")
+		if err != nil {
+			t.Fatal(err)
+		}
+		return lis, "http://" + lis.Addr().String()
 	}
-	r, server := &receiver{}, grpc.NewServer()
+	var grpcListener, httpListener net.Listener
+	grpcListener, r.grpcURL = listen()
+	httpListener, r.httpURL = listen()
 	collector.RegisterTraceServiceServer(server, r)
-	go server.Serve(lis)
+	go server.Serve(grpcListener)
 	t.Cleanup(server.Stop)
-	web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
+	web := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		var export collector.ExportTraceServiceRequest
 		body, err := io.ReadAll(req.Body)
 		if err != nil || req.URL.Path != "/v1/traces" || proto.Unmarshal(body, &export) != nil {
@@ -48,9 +55,9 @@ func startReceiver(t *testing.T) *receiver {
 			return
 		}
 		r.Export(req.Context(), &export)
-	}))
-	t.Cleanup(web.Close)
-	r.grpcURL, r.httpURL = "http://"+lis.Addr().String(), web.URL
+	})}
+	go web.Serve(httpListener)
+	t.Cleanup(func() { web.Close() })
 	return r
 }
 
@@ -99,7 +106,7 @@ func (r *receiver) paths() (paths []string) {
 // await waits until all the paths have arrived.
 func (r *receiver) await(t *testing.T, want ...string) {
 	t.Helper()
-	for start := time.Now(); ; time.Sleep(20 * time.Millisecond) {
+	for start := time.Now(); ; time.Sleep(200 * time.Millisecond) {
 		have := r.paths()
 		if want = slices.DeleteFunc(want, func(p string) bool { return slices.Contains(have, p) }); len(want) == 0 {
 			return

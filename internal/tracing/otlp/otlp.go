@@ -6,6 +6,8 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
+	"net/http"
 	"net/url"
 	"sync/atomic"
 	"time"
@@ -17,6 +19,7 @@ import (
 	"go.opentelemetry.io/otel/sdk/resource"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/tracing"
 )
@@ -37,6 +40,8 @@ type Config struct {
 	Version  string
 	Logger   *slog.Logger
 	Spans    *prometheus.CounterVec // by result: exported, failed or dropped
+	// Dial replaces TCP, for tests. It may be nil.
+	Dial func(ctx context.Context, addr string) (net.Conn, error)
 }
 
 // Pipeline takes spans from its Tracer to the receiver.
@@ -72,7 +77,11 @@ func Open(cfg Config) (*Pipeline, error) {
 
 func newClient(cfg Config) (sdktrace.SpanExporter, error) {
 	if !cfg.HTTP {
-		return otlptracegrpc.New(context.Background(), otlptracegrpc.WithEndpointURL(cfg.Endpoint))
+		opts := []otlptracegrpc.Option{otlptracegrpc.WithEndpointURL(cfg.Endpoint)}
+		if cfg.Dial != nil {
+			opts = append(opts, otlptracegrpc.WithDialOption(grpc.WithContextDialer(cfg.Dial)))
+		}
+		return otlptracegrpc.New(context.Background(), opts...)
 	}
 	u, err := url.Parse(cfg.Endpoint)
 	if err != nil {
@@ -81,7 +90,13 @@ func newClient(cfg Config) (sdktrace.SpanExporter, error) {
 	if u.Path == "" || u.Path == "/" {
 		u.Path = "/v1/traces"
 	}
-	return otlptracehttp.New(context.Background(), otlptracehttp.WithEndpointURL(u.String()))
+	opts := []otlptracehttp.Option{otlptracehttp.WithEndpointURL(u.String())}
+	if cfg.Dial != nil {
+		opts = append(opts, otlptracehttp.WithHTTPClient(&http.Client{Transport: &http.Transport{
+			DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return cfg.Dial(ctx, addr) },
+		}}))
+	}
+	return otlptracehttp.New(context.Background(), opts...)
 }
 
 // Tracer returns a tracer that records every span.
