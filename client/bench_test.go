@@ -7,7 +7,7 @@ import (
 
 // BenchmarkGet reads one key of 1 KiB over a loopback connection from a node in memory: the client's whole path.
 func BenchmarkGet(b *testing.B) {
-	db := openFake(b, startFake(b))
+	db := openFake(b, startFakeOnTCP(b))
 	ctx, key := context.Background(), []byte("key")
 	if _, err := db.All().Put(ctx, key, make([]byte, 1<<10)); err != nil {
 		b.Fatal(err)

@@ -5,21 +5,22 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testcluster"
 )
 
 func openFake(t testing.TB, n *fakeNode, opts ...client.Option) *client.DB {
 	t.Helper()
-	db, err := client.Open(context.Background(), []string{n.addr}, opts...)
+	db, err := n.net.open(context.Background(), []string{n.addr}, opts...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -31,9 +32,10 @@ func openFake(t testing.TB, n *fakeNode, opts ...client.Option) *client.DB {
 	return db
 }
 
+// This test runs on the real clock, because it covers the dialer that uses TCP.
 func TestOperationsOverRealConnections(t *testing.T) {
 	t.Cleanup(func() { goleak.VerifyNone(t) })
-	n := startFake(t, "m")
+	n := startFakeOnTCP(t, "m")
 	db := openFake(t, n)
 	ctx := context.Background()
 	all := db.All()
@@ -111,245 +113,250 @@ func TestOperationsOverRealConnections(t *testing.T) {
 }
 
 func TestScanOfARange(t *testing.T) {
-	n := startFake(t, "k030", "k060")
-	db := openFake(t, n)
-	ctx := context.Background()
-	value := bytes.Repeat([]byte("v"), 20<<10) // so that a page holds about a dozen rows
-	for i := range 100 {
-		if _, err := db.All().Put(ctx, fmt.Appendf(nil, "k%03d", i), value); err != nil {
-			t.Fatal(err)
-		}
-	}
-	r, err := db.Range([]byte("k010"), []byte("k090"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, tc := range []struct {
-		name        string
-		opts        []client.ScanOption
-		first, last string
-		rows        int
-	}{
-		{"forward", nil, "k010", "k089", 80},
-		{"reverse", []client.ScanOption{client.Reverse()}, "k089", "k010", 80},
-		{"prefetch", []client.ScanOption{client.Prefetch()}, "k010", "k089", 80},
-		{"side by side", []client.ScanOption{client.Parallel(3), client.Budget(300 << 10)}, "k010", "k089", 80},
-		{"side by side in reverse, to a limit", []client.ScanOption{client.Parallel(2), client.Reverse(), client.Limit(61)},
-			"k089", "k029", 61},
-		{"limit", []client.ScanOption{client.Limit(37)}, "k010", "k046", 37},
-		{"all", []client.ScanOption{client.Limit(37), client.Reverse(), client.KeysOnly(), client.Prefetch()},
-			"k089", "k053", 37},
-	} {
-		var keys []string
-		for row, err := range r.Scan(ctx, tc.opts...) {
-			if err != nil {
+	testcluster.Run(t, func(t *testing.T) {
+		n := startFake(t, "k030", "k060")
+		db := openFake(t, n)
+		ctx := context.Background()
+		value := bytes.Repeat([]byte("v"), 20<<10) // so that a page holds about a dozen rows
+		for i := range 100 {
+			if _, err := db.All().Put(ctx, fmt.Appendf(nil, "k%03d", i), value); err != nil {
 				t.Fatal(err)
 			}
-			if want := !strings.Contains(tc.name, "all"); want != bytes.Equal(row.Value, value) || row.Version == 0 {
-				t.Fatalf("%s: row %s has %d bytes, version %d", tc.name, row.Key, len(row.Value), row.Version)
+		}
+		r, err := db.Range([]byte("k010"), []byte("k090"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, tc := range []struct {
+			name        string
+			opts        []client.ScanOption
+			first, last string
+			rows        int
+		}{
+			{"forward", nil, "k010", "k089", 80},
+			{"reverse", []client.ScanOption{client.Reverse()}, "k089", "k010", 80},
+			{"prefetch", []client.ScanOption{client.Prefetch()}, "k010", "k089", 80},
+			{"side by side", []client.ScanOption{client.Parallel(3), client.Budget(300 << 10)}, "k010", "k089", 80},
+			{"side by side in reverse, to a limit", []client.ScanOption{client.Parallel(2), client.Reverse(), client.Limit(61)},
+				"k089", "k029", 61},
+			{"limit", []client.ScanOption{client.Limit(37)}, "k010", "k046", 37},
+			{"all", []client.ScanOption{client.Limit(37), client.Reverse(), client.KeysOnly(), client.Prefetch()},
+				"k089", "k053", 37},
+		} {
+			var keys []string
+			for row, err := range r.Scan(ctx, tc.opts...) {
+				if err != nil {
+					t.Fatal(err)
+				}
+				if want := !strings.Contains(tc.name, "all"); want != bytes.Equal(row.Value, value) || row.Version == 0 {
+					t.Fatalf("%s: row %s has %d bytes, version %d", tc.name, row.Key, len(row.Value), row.Version)
+				}
+				keys = append(keys, string(row.Key))
 			}
-			keys = append(keys, string(row.Key))
+			if len(keys) != tc.rows || keys[0] != tc.first || keys[len(keys)-1] != tc.last {
+				t.Errorf("%s: %d rows from %s to %s", tc.name, len(keys), keys[0], keys[len(keys)-1])
+			}
 		}
-		if len(keys) != tc.rows || keys[0] != tc.first || keys[len(keys)-1] != tc.last {
-			t.Errorf("%s: %d rows from %s to %s", tc.name, len(keys), keys[0], keys[len(keys)-1])
-		}
-	}
+	})
 }
 
 func TestMistakesAreRefusedBeforeAnyIO(t *testing.T) {
-	n := startFake(t)
-	db := openFake(t, n)
-	ctx := context.Background()
-	users := db.Prefix([]byte("users/"))
-	ops, lookups := n.ops.Load(), n.lookups.Load()
-	big, huge := make([]byte, base.MaxKeySize+1), make([]byte, base.MaxValueSize+1)
-	copy(big, "users/")
-	fourMiB := client.NewBatch()
-	for range 5 {
-		fourMiB.Put([]byte("users/a"), huge[:base.MaxValueSize])
-	}
-	in, out := []byte("users/a"), []byte("zebra")
-	second := func(_ any, err error) error { return err }
-	for _, tc := range []struct {
-		name string
-		err  error
-		want error
-		text string
-	}{
-		{"get outside", second(users.Get(ctx, out)), client.ErrOutOfRange, "users0"},
-		{"get below", second(users.Get(ctx, []byte("users"))), client.ErrOutOfRange, "users/"},
-		{"multi-get outside", second(users.MultiGet(ctx, [][]byte{in, out})), client.ErrOutOfRange, "zebra"},
-		{"put outside", second(users.Put(ctx, out, nil)), client.ErrOutOfRange, ""},
-		{"delete outside", users.Delete(ctx, out), client.ErrOutOfRange, ""},
-		{"swap outside", second(users.CompareAndSwap(ctx, out, 1, nil)), client.ErrOutOfRange, ""},
-		{"batch outside", second(users.Batch(ctx, client.NewBatch().Put(in, nil).Delete(out))),
-			client.ErrOutOfRange, "step 1"},
-		{"condition outside", second(users.Batch(ctx, client.NewBatch().IfAbsent(out).Delete(in))),
-			client.ErrOutOfRange, "step 0"},
-		{"range delete outside", second(users.Batch(ctx, client.NewBatch().DeleteRange(in, out))), client.ErrOutOfRange, ""},
-		{"empty key", second(users.Get(ctx, nil)), client.ErrInvalid, "empty key"},
-		{"empty key in batch", second(users.Batch(ctx, client.NewBatch().Put(nil, nil))), client.ErrInvalid, "empty key"},
-		{"oversized key", second(users.Put(ctx, big, nil)), client.ErrInvalid, "4096"},
-		{"oversized value", second(users.Put(ctx, in, huge)), client.ErrInvalid, "1048576"},
-		{"oversized key in batch", second(users.Batch(ctx, client.NewBatch().Delete(big))), client.ErrInvalid, "4096"},
-		{"oversized value in batch", second(users.Batch(ctx, client.NewBatch().Put(in, huge))), client.ErrInvalid, "1048576"},
-		{"oversized batch", second(users.Batch(ctx, fourMiB)), client.ErrInvalid, "4194304"},
-		{"empty batch", second(users.Batch(ctx, client.NewBatch())), client.ErrInvalid, "no steps"},
-		{"empty range delete", second(users.Batch(ctx, client.NewBatch().DeleteRange(in, in))), client.ErrInvalid, ""},
-		{"empty range", second(db.Range(in, in)), client.ErrInvalid, "empty"},
-		{"empty end", second(db.Range(nil, []byte{})), client.ErrInvalid, "empty"},
-		{"inverted range", second(db.Range(out, in)), client.ErrInvalid, "inverted"},
-		{"oversized bound", second(db.Range(big, nil)), client.ErrInvalid, "4096"},
-		{"oversized prefix", db.Prefix(append(big, 'x')).DeleteAll(ctx), client.ErrInvalid, "4096"},
-	} {
-		var oe *client.OpError
-		if !errors.Is(tc.err, tc.want) || !errors.As(tc.err, &oe) || oe.Attempts != 0 ||
-			!strings.Contains(tc.err.Error(), tc.text) {
-			t.Errorf("%s: %v, want %v with %q", tc.name, tc.err, tc.want, tc.text)
+	testcluster.Run(t, func(t *testing.T) {
+		n := startFake(t)
+		db := openFake(t, n)
+		ctx := context.Background()
+		users := db.Prefix([]byte("users/"))
+		ops, lookups := n.ops.Load(), n.lookups.Load()
+		big, huge := make([]byte, base.MaxKeySize+1), make([]byte, base.MaxValueSize+1)
+		copy(big, "users/")
+		fourMiB := client.NewBatch()
+		for range 5 {
+			fourMiB.Put([]byte("users/a"), huge[:base.MaxValueSize])
 		}
-	}
-	for _, err := range users.Scan(ctx, client.Limit(-1)) {
-		if !errors.Is(err, client.ErrInvalid) {
-			t.Errorf("negative limit: %v", err)
+		in, out := []byte("users/a"), []byte("zebra")
+		second := func(_ any, err error) error { return err }
+		for _, tc := range []struct {
+			name string
+			err  error
+			want error
+			text string
+		}{
+			{"get outside", second(users.Get(ctx, out)), client.ErrOutOfRange, "users0"},
+			{"get below", second(users.Get(ctx, []byte("users"))), client.ErrOutOfRange, "users/"},
+			{"multi-get outside", second(users.MultiGet(ctx, [][]byte{in, out})), client.ErrOutOfRange, "zebra"},
+			{"put outside", second(users.Put(ctx, out, nil)), client.ErrOutOfRange, ""},
+			{"delete outside", users.Delete(ctx, out), client.ErrOutOfRange, ""},
+			{"swap outside", second(users.CompareAndSwap(ctx, out, 1, nil)), client.ErrOutOfRange, ""},
+			{"batch outside", second(users.Batch(ctx, client.NewBatch().Put(in, nil).Delete(out))),
+				client.ErrOutOfRange, "step 1"},
+			{"condition outside", second(users.Batch(ctx, client.NewBatch().IfAbsent(out).Delete(in))),
+				client.ErrOutOfRange, "step 0"},
+			{"range delete outside", second(users.Batch(ctx, client.NewBatch().DeleteRange(in, out))), client.ErrOutOfRange, ""},
+			{"empty key", second(users.Get(ctx, nil)), client.ErrInvalid, "empty key"},
+			{"empty key in batch", second(users.Batch(ctx, client.NewBatch().Put(nil, nil))), client.ErrInvalid, "empty key"},
+			{"oversized key", second(users.Put(ctx, big, nil)), client.ErrInvalid, "4096"},
+			{"oversized value", second(users.Put(ctx, in, huge)), client.ErrInvalid, "1048576"},
+			{"oversized key in batch", second(users.Batch(ctx, client.NewBatch().Delete(big))), client.ErrInvalid, "4096"},
+			{"oversized value in batch", second(users.Batch(ctx, client.NewBatch().Put(in, huge))), client.ErrInvalid, "1048576"},
+			{"oversized batch", second(users.Batch(ctx, fourMiB)), client.ErrInvalid, "4194304"},
+			{"empty batch", second(users.Batch(ctx, client.NewBatch())), client.ErrInvalid, "no steps"},
+			{"empty range delete", second(users.Batch(ctx, client.NewBatch().DeleteRange(in, in))), client.ErrInvalid, ""},
+			{"empty range", second(db.Range(in, in)), client.ErrInvalid, "empty"},
+			{"empty end", second(db.Range(nil, []byte{})), client.ErrInvalid, "empty"},
+			{"inverted range", second(db.Range(out, in)), client.ErrInvalid, "inverted"},
+			{"oversized bound", second(db.Range(big, nil)), client.ErrInvalid, "4096"},
+			{"oversized prefix", db.Prefix(append(big, 'x')).DeleteAll(ctx), client.ErrInvalid, "4096"},
+		} {
+			var oe *client.OpError
+			if !errors.Is(tc.err, tc.want) || !errors.As(tc.err, &oe) || oe.Attempts != 0 ||
+				!strings.Contains(tc.err.Error(), tc.text) {
+				t.Errorf("%s: %v, want %v with %q", tc.name, tc.err, tc.want, tc.text)
+			}
 		}
-	}
-	if n.ops.Load() != ops || n.lookups.Load() != lookups {
-		t.Errorf("%d operations and %d look-ups were sent", n.ops.Load()-ops, n.lookups.Load()-lookups)
-	}
-	if _, err := users.Put(ctx, in, huge[:base.MaxValueSize]); err != nil {
-		t.Errorf("largest value: %v", err)
-	}
-	if _, err := users.Put(ctx, big[:base.MaxKeySize], nil); err != nil {
-		t.Errorf("largest key: %v", err)
-	}
+		for _, err := range users.Scan(ctx, client.Limit(-1)) {
+			if !errors.Is(err, client.ErrInvalid) {
+				t.Errorf("negative limit: %v", err)
+			}
+		}
+		if n.ops.Load() != ops || n.lookups.Load() != lookups {
+			t.Errorf("%d operations and %d look-ups were sent", n.ops.Load()-ops, n.lookups.Load()-lookups)
+		}
+		if _, err := users.Put(ctx, in, huge[:base.MaxValueSize]); err != nil {
+			t.Errorf("largest value: %v", err)
+		}
+		if _, err := users.Put(ctx, big[:base.MaxKeySize], nil); err != nil {
+			t.Errorf("largest key: %v", err)
+		}
+	})
 }
 
 func TestBrokenStreamIsAmbiguousForWritesAndRepeatedForReads(t *testing.T) {
-	n := startFake(t)
-	db := openFake(t, n, client.WithoutSessions())
-	ctx := context.Background()
-	if _, err := db.All().Put(ctx, []byte("k"), []byte("v")); err != nil {
-		t.Fatal(err)
-	}
-	n.mute.Store(true)
-	at := n.ops.Load() + 1
-	var wg sync.WaitGroup
-	wg.Go(func() {
-		<-n.muted // it has arrived and will not be answered
-		n.breakStreams()
+	testcluster.Run(t, func(t *testing.T) {
+		n := startFake(t)
+		db := openFake(t, n, client.WithoutSessions())
+		ctx := context.Background()
+		if _, err := db.All().Put(ctx, []byte("k"), []byte("v")); err != nil {
+			t.Fatal(err)
+		}
+		n.mute.Store(true)
+		at := n.ops.Load() + 1
+		var wg sync.WaitGroup
+		wg.Go(func() {
+			<-n.muted // it has arrived and will not be answered
+			n.breakStreams()
+		})
+		_, err := db.All().Put(ctx, []byte("k"), []byte("w"))
+		wg.Wait()
+		var oe *client.OpError
+		if !errors.Is(err, client.ErrAmbiguous) || !errors.As(err, &oe) || oe.Attempts != 1 || oe.Node != 1 || oe.Shard != 2 {
+			t.Errorf("write: %v", err)
+		}
+		if n.ops.Load() != at {
+			t.Errorf("the write was sent %d times", n.ops.Load()-at+1)
+		}
+		wg.Go(func() {
+			<-n.muted
+			n.mute.Store(false)
+			n.breakStreams()
+		})
+		v, err := db.All().Get(ctx, []byte("k"))
+		wg.Wait()
+		if err != nil || string(v.Bytes) != "v" {
+			t.Errorf("read: %q, %v", v.Bytes, err)
+		}
 	})
-	_, err := db.All().Put(ctx, []byte("k"), []byte("w"))
-	wg.Wait()
-	var oe *client.OpError
-	if !errors.Is(err, client.ErrAmbiguous) || !errors.As(err, &oe) || oe.Attempts != 1 || oe.Node != 1 || oe.Shard != 2 {
-		t.Errorf("write: %v", err)
-	}
-	if n.ops.Load() != at {
-		t.Errorf("the write was sent %d times", n.ops.Load()-at+1)
-	}
-	wg.Go(func() {
-		<-n.muted
-		n.mute.Store(false)
-		n.breakStreams()
-	})
-	v, err := db.All().Get(ctx, []byte("k"))
-	wg.Wait()
-	if err != nil || string(v.Bytes) != "v" {
-		t.Errorf("read: %q, %v", v.Bytes, err)
-	}
 }
 
 func TestConcurrentOperationsShareFrames(t *testing.T) {
-	n := startFake(t, "b", "c")
-	db := openFake(t, n)
-	ctx := context.Background()
-	keys := make([][]byte, 1000)
-	for i := range keys {
-		keys[i] = fmt.Appendf(nil, "%c%d", 'a'+i%4, i)
-	}
-	frames := n.frames.Load()
-	if _, err := db.All().MultiGet(ctx, keys); err != nil {
-		t.Fatal(err)
-	}
-	if got := n.frames.Load() - frames; got != 1 {
-		t.Errorf("1000 gets at one node took %d frames", got)
-	}
-	var wg sync.WaitGroup
-	for g := range 16 {
-		wg.Go(func() {
-			for i := range 50 {
-				k, v := fmt.Appendf(nil, "%c-%d-%d", 'a'+i%4, g, i), fmt.Appendf(nil, "%d.%d", g, i)
-				if _, err := db.All().Put(ctx, k, v); err != nil {
-					t.Error(err)
+	testcluster.Run(t, func(t *testing.T) {
+		n := startFake(t, "b", "c")
+		db := openFake(t, n)
+		ctx := context.Background()
+		keys := make([][]byte, 1000)
+		for i := range keys {
+			keys[i] = fmt.Appendf(nil, "%c%d", 'a'+i%4, i)
+		}
+		frames := n.frames.Load()
+		if _, err := db.All().MultiGet(ctx, keys); err != nil {
+			t.Fatal(err)
+		}
+		if got := n.frames.Load() - frames; got != 1 {
+			t.Errorf("1000 gets at one node took %d frames", got)
+		}
+		var wg sync.WaitGroup
+		for g := range 16 {
+			wg.Go(func() {
+				for i := range 50 {
+					k, v := fmt.Appendf(nil, "%c-%d-%d", 'a'+i%4, g, i), fmt.Appendf(nil, "%d.%d", g, i)
+					if _, err := db.All().Put(ctx, k, v); err != nil {
+						t.Error(err)
+					}
+					if got, err := db.All().Get(ctx, k); err != nil || !bytes.Equal(got.Bytes, v) {
+						t.Errorf("%s: %q, %v", k, got.Bytes, err)
+					}
 				}
-				if got, err := db.All().Get(ctx, k); err != nil || !bytes.Equal(got.Bytes, v) {
-					t.Errorf("%s: %q, %v", k, got.Bytes, err)
-				}
-			}
-		})
-	}
-	wg.Wait()
+			})
+		}
+		wg.Wait()
+	})
 }
 
 func TestOpenAsksTheNextEndpointAndGivesUpAtTheDeadline(t *testing.T) {
-	t.Cleanup(func() { goleak.VerifyNone(t) })
-	n := startFake(t)
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	dead := lis.Addr().String()
-	lis.Close()
-	db, err := client.Open(context.Background(), []string{dead, n.addr})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := db.All().Put(context.Background(), []byte("k"), nil); err != nil {
-		t.Error(err)
-	}
-	db.Close()
+	synctest.Test(t, func(t *testing.T) {
+		n := startFake(t)
+		dead := n.net.NewAddr()
+		db, err := n.net.open(context.Background(), []string{dead, n.addr})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := db.All().Put(context.Background(), []byte("k"), nil); err != nil {
+			t.Error(err)
+		}
+		db.Close()
 
-	ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
-	defer cancel()
-	_, err = client.Open(ctx, []string{dead})
-	if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), dead) {
-		t.Errorf("dead endpoint: %v", err)
-	}
-	n.refuse.Store(true)
-	ctx, cancel = context.WithTimeout(context.Background(), 200*time.Millisecond)
-	defer cancel()
-	if _, err := client.Open(ctx, []string{n.addr}); !errors.Is(err, client.ErrUnavailable) ||
-		!strings.Contains(err.Error(), "meta shard has no leader") {
-		t.Errorf("endpoint without a meta shard: %v", err)
-	}
-	if _, err := client.Open(ctx, nil); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("no endpoint: %v", err)
-	}
+		ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
+		defer cancel()
+		_, err = n.net.open(ctx, []string{dead})
+		if !errors.Is(err, client.ErrUnavailable) || !strings.Contains(err.Error(), dead) {
+			t.Errorf("dead endpoint: %v", err)
+		}
+		n.refuse.Store(true)
+		ctx, cancel = context.WithTimeout(context.Background(), 200*time.Millisecond)
+		defer cancel()
+		if _, err := n.net.open(ctx, []string{n.addr}); !errors.Is(err, client.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "meta shard has no leader") {
+			t.Errorf("endpoint without a meta shard: %v", err)
+		}
+		if _, err := n.net.open(ctx, nil); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("no endpoint: %v", err)
+		}
+	})
 }
 
 func TestClosedClientRefusesEverything(t *testing.T) {
-	t.Cleanup(func() { goleak.VerifyNone(t) })
-	n := startFake(t)
-	db := openFake(t, n)
-	ctx := context.Background()
-	if err := db.Close(); err != nil {
-		t.Fatal(err)
-	}
-	all := db.All()
-	_, err1 := all.Get(ctx, []byte("k"))
-	_, err2 := all.MultiGet(ctx, [][]byte{[]byte("k")})
-	_, err3 := all.Put(ctx, []byte("k"), nil)
-	_, err4 := all.Shards(ctx)
-	errs := []error{err1, err2, err3, err4, all.DeleteAll(ctx)}
-	for _, err := range all.Scan(ctx) {
-		errs = append(errs, err)
-	}
-	for i, err := range errs {
-		if !errors.Is(err, client.ErrClosed) {
-			t.Errorf("call %d: %v", i, err)
+	synctest.Test(t, func(t *testing.T) {
+		n := startFake(t)
+		db := openFake(t, n)
+		ctx := context.Background()
+		if err := db.Close(); err != nil {
+			t.Fatal(err)
 		}
-	}
-	if len(errs) != 6 {
-		t.Errorf("%d results", len(errs))
-	}
+		all := db.All()
+		_, err1 := all.Get(ctx, []byte("k"))
+		_, err2 := all.MultiGet(ctx, [][]byte{[]byte("k")})
+		_, err3 := all.Put(ctx, []byte("k"), nil)
+		_, err4 := all.Shards(ctx)
+		errs := []error{err1, err2, err3, err4, all.DeleteAll(ctx)}
+		for _, err := range all.Scan(ctx) {
+			errs = append(errs, err)
+		}
+		for i, err := range errs {
+			if !errors.Is(err, client.ErrClosed) {
+				t.Errorf("call %d: %v", i, err)
+			}
+		}
+		if len(errs) != 6 {
+			t.Errorf("%d results", len(errs))
+		}
+	})
 }

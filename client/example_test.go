@@ -9,21 +9,22 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/clienttest"
 )
 
 // exampleDB opens a client on a cluster of one node in this process. A program of yours calls client.Open with the
 // addresses of its nodes.
 func exampleDB(ctx context.Context, splits ...string) (*client.DB, func()) {
-	c, err := startCluster(ctx, 1, splits...)
+	c, err := clienttest.New(ctx, clienttest.WithNodes(1), splitAt(splits...))
 	if err != nil {
 		log.Fatal(err)
 	}
-	db, err := client.Open(ctx, c.endpoints)
+	db, err := client.Open(ctx, c.Endpoints())
 	if err != nil {
 		log.Fatal(err)
 	}
 	return db, func() {
-		if err := errors.Join(db.Close(), c.stop()); err != nil {
+		if err := errors.Join(db.Close(), c.Close()); err != nil {
 			log.Fatal(err)
 		}
 	}

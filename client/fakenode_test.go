@@ -18,6 +18,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
@@ -30,6 +31,7 @@ type fakeNode struct {
 	sharddv1.UnimplementedAdminServiceServer
 	cluster string // what it answers when asked who it is; it does not say so by itself
 	addr    string
+	net     network // the zero value: the node listens on loopback
 	server  *grpc.Server
 	ops     atomic.Int64
 	frames  atomic.Int64
@@ -47,13 +49,61 @@ type fakeNode struct {
 	streams map[*transport.Stream]chan struct{}
 }
 
-func startFake(t testing.TB, splits ...string) *fakeNode {
-	t.Helper()
-	return startFakeAt(t, "127.0.0.1:0", "", splits...)
+// network is a network in memory, on which one host runs the clients and the fake nodes of a test.
+type network struct {
+	*memnet.Network
+	host *memnet.Host
 }
 
-func startFakeAt(t testing.TB, addr, cluster string, splits ...string) *fakeNode {
+func newNetwork() network {
+	n := memnet.New(1)
+	return network{n, n.NewHost("test")}
+}
+
+// listen listens at a new address until the test ends.
+func (nw network) listen(t testing.TB) net.Listener { return nw.listenAt(t, nw.NewAddr()) }
+
+func (nw network) listenAt(t testing.TB, addr string) net.Listener {
 	t.Helper()
+	lis := succeeds(nw.host.Listen(addr))(t)
+	t.Cleanup(func() { _ = lis.Close() }) // a server may have closed it
+	return lis
+}
+
+// open is client.Open on this network.
+func (nw network) open(ctx context.Context, endpoints []string, opts ...client.Option) (*client.DB, error) {
+	if nw.host != nil {
+		opts = append(opts, dialling(nw.host.Dial))
+	}
+	return client.Open(ctx, endpoints, opts...)
+}
+
+type dialFunc = func(ctx context.Context, addr string) (net.Conn, error)
+
+func dialling(dial dialFunc) client.Option {
+	return client.WithDialOptions(grpc.WithContextDialer(dial))
+}
+
+// startFake starts a node on a network in memory of its own.
+func startFake(t testing.TB, splits ...string) *fakeNode {
+	t.Helper()
+	nw := newNetwork()
+	return nw.startFake(t, nw.NewAddr(), "", splits...)
+}
+
+func (nw network) startFake(t testing.TB, addr, cluster string, splits ...string) *fakeNode {
+	t.Helper()
+	n := serveFake(t, nw.listenAt(t, addr), cluster, splits)
+	n.net = nw
+	return n
+}
+
+func startFakeOnTCP(t testing.TB, splits ...string) *fakeNode {
+	t.Helper()
+	return serveFake(t, succeeds(net.Listen("tcp", "127.0.0.1:0"))(t), "", splits)
+}
+
+func serveFake(t testing.TB, lis net.Listener, cluster string, splits []string) *fakeNode {
 	n := &fakeNode{cluster: cluster, rows: map[string]client.Value{}, streams: map[*transport.Stream]chan struct{}{},
 		muted: make(chan struct{}, 16)}
 	lo := base.UserStart()
@@ -67,10 +117,6 @@ func startFakeAt(t testing.TB, addr, cluster string, splits ...string) *fakeNode
 			Replicas: []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}},
 		})
 		lo = hi
-	}
-	lis, err := net.Listen("tcp", addr)
-	if err != nil {
-		t.Fatal(err)
 	}
 	n.addr = lis.Addr().String()
 	n.server = grpc.NewServer(transport.ServerOptions()...)

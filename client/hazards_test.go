@@ -10,13 +10,14 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/testcluster"
 )
 
-// swallower forwards TCP connections until it is told to swallow what passes over those that are open: they stay open,
+// swallower forwards connections until it is told to swallow what passes over those that are open: they stay open,
 // and neither side hears of the other, as behind a balancer that has lost its state. New ones are forwarded.
 type swallower struct {
 	lis    net.Listener
-	target string
+	target func() (net.Conn, error)
 	wg     sync.WaitGroup
 
 	mu    sync.Mutex
@@ -24,13 +25,10 @@ type swallower struct {
 	holes []chan struct{} // one per pair of connections
 }
 
-func newSwallower(t *testing.T, target string) *swallower {
+func newSwallower(t *testing.T, nw network, target string) *swallower {
 	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	s := &swallower{lis: lis, target: target}
+	lis := nw.listen(t)
+	s := &swallower{lis: lis, target: func() (net.Conn, error) { return nw.host.Dial(t.Context(), target) }}
 	s.wg.Go(s.accept)
 	t.Cleanup(func() {
 		lis.Close()
@@ -50,7 +48,7 @@ func (s *swallower) accept() {
 		if err != nil {
 			return
 		}
-		out, err := net.Dial("tcp", s.target)
+		out, err := s.target()
 		if err != nil {
 			in.Close()
 			continue
@@ -102,38 +100,39 @@ func (s *swallower) swallow() int {
 // gRPC's keepalive gives the connection up and the client dials again. What it says until then is true: a read has
 // failed, a write that was on its way is of unknown outcome and is not sent twice.
 func TestAClientFindsBackFromAHalfOpenConnection(t *testing.T) {
-	t.Parallel() // it mostly waits for the keepalive, whose least time is gRPC's
-	n := startFake(t)
-	p := newSwallower(t, n.addr)
-	n.addr = p.lis.Addr().String() // what look-ups tell
-	db := openFake(t, n)
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
-	defer cancel()
-	all := db.All()
-	if _, err := all.Put(ctx, []byte("k"), []byte("1")); err != nil {
-		t.Fatal(err)
-	}
-	if p.swallow() == 0 {
-		t.Fatal("no connection was open")
-	}
-	once, stop := context.WithTimeout(ctx, 500*time.Millisecond)
-	defer stop()
-	if _, err := all.Put(once, []byte("k"), []byte("2")); !errors.Is(err, client.ErrAmbiguous) {
-		t.Errorf("a write into the hole: %v", err)
-	}
-	for {
-		v, err := all.Get(ctx, []byte("k"))
-		if err == nil {
-			if string(v.Bytes) != "1" {
-				t.Errorf("read %q: the write into the hole was sent again", v.Bytes)
+	testcluster.Run(t, func(t *testing.T) {
+		n := startFake(t)
+		p := newSwallower(t, n.net, n.addr)
+		n.addr = p.lis.Addr().String() // what look-ups tell
+		db := openFake(t, n)
+		ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+		defer cancel()
+		all := db.All()
+		if _, err := all.Put(ctx, []byte("k"), []byte("1")); err != nil {
+			t.Fatal(err)
+		}
+		if p.swallow() == 0 {
+			t.Fatal("no connection was open")
+		}
+		once, stop := context.WithTimeout(ctx, 500*time.Millisecond)
+		defer stop()
+		if _, err := all.Put(once, []byte("k"), []byte("2")); !errors.Is(err, client.ErrAmbiguous) {
+			t.Errorf("a write into the hole: %v", err)
+		}
+		for {
+			v, err := all.Get(ctx, []byte("k"))
+			if err == nil {
+				if string(v.Bytes) != "1" {
+					t.Errorf("read %q: the write into the hole was sent again", v.Bytes)
+				}
+				break
 			}
-			break
+			if !errors.Is(err, client.ErrUnavailable) || ctx.Err() != nil {
+				t.Fatalf("read: %v", err)
+			}
 		}
-		if !errors.Is(err, client.ErrUnavailable) || ctx.Err() != nil {
-			t.Fatalf("read: %v", err)
+		if _, err := all.Put(ctx, []byte("k"), []byte("3")); err != nil {
+			t.Error(err)
 		}
-	}
-	if _, err := all.Put(ctx, []byte("k"), []byte("3")); err != nil {
-		t.Error(err)
-	}
+	})
 }

@@ -3,64 +3,62 @@ package client_test
 import (
 	"context"
 	"errors"
-	"net"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testcluster"
 )
 
 // blackHole takes connections and never says a word.
-func blackHole(t *testing.T) string {
-	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = lis.Close() })
-	return lis.Addr().String() // the kernel completes the handshakes
-}
+func blackHole(t *testing.T, nw network) string { return nw.listen(t).Addr().String() }
 
 func TestAnEndpointThatHangsCostsALookUpLittle(t *testing.T) {
-	n := startFake(t)
-	ctx, cancel := context.WithTimeout(t.Context(), 800*time.Millisecond) // below lookupTry
-	defer cancel()
-	db, err := client.Open(ctx, []string{blackHole(t), blackHole(t), n.addr})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	if _, err := db.All().Put(ctx, []byte("k"), nil); err != nil {
-		t.Error(err)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		n := startFake(t)
+		ctx, cancel := context.WithTimeout(t.Context(), 800*time.Millisecond) // below lookupTry
+		defer cancel()
+		db, err := n.net.open(ctx, []string{blackHole(t, n.net), blackHole(t, n.net), n.addr})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		if _, err := db.All().Put(ctx, []byte("k"), nil); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // The other replicas go on naming the node as the leader, so the route is right and nobody has a reason to look it up again.
 func TestALeaderThatHasMovedToAnotherAddressIsFound(t *testing.T) {
-	before, follower, after := startFake(t), startFake(t), startFake(t)
-	for _, n := range []*fakeNode{before, follower, after} {
-		n.shards[0].Replicas = []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}, {Replica: 2, Store: 2, Role: base.RoleVoter}}
-		n.shards[0].NextReplicaID = 3
-	}
-	follower.leader = 1
-	follower.book = map[uint64]string{1: before.addr, 2: follower.addr}
-	db, err := client.Open(t.Context(), []string{follower.addr}, client.WithTimeout(5*time.Second))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	if _, err := db.All().Put(t.Context(), []byte("k"), []byte("1")); err != nil {
-		t.Fatal(err)
-	}
-	follower.mu.Lock()
-	follower.book = map[uint64]string{1: after.addr, 2: follower.addr}
-	follower.mu.Unlock()
-	before.server.Stop()
-	if _, err := db.All().Get(t.Context(), []byte("k")); !errors.Is(err, client.ErrNotFound) { // not a write: one may break with the stream
-		t.Fatal(err)
-	}
-	if after.ops.Load() == 0 {
-		t.Error("the node was not asked at its new address")
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		start := func() *fakeNode { return nw.startFake(t, nw.NewAddr(), "") }
+		before, follower, after := start(), start(), start()
+		for _, n := range []*fakeNode{before, follower, after} {
+			n.shards[0].Replicas = []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}, {Replica: 2, Store: 2, Role: base.RoleVoter}}
+			n.shards[0].NextReplicaID = 3
+		}
+		follower.leader = 1
+		follower.book = map[uint64]string{1: before.addr, 2: follower.addr}
+		db, err := nw.open(t.Context(), []string{follower.addr}, client.WithTimeout(5*time.Second))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("1")); err != nil {
+			t.Fatal(err)
+		}
+		follower.mu.Lock()
+		follower.book = map[uint64]string{1: after.addr, 2: follower.addr}
+		follower.mu.Unlock()
+		before.server.Stop()
+		if _, err := db.All().Get(t.Context(), []byte("k")); !errors.Is(err, client.ErrNotFound) { // not a write: one may break with the stream
+			t.Fatal(err)
+		}
+		if after.ops.Load() == 0 {
+			t.Error("the node was not asked at its new address")
+		}
+	})
 }

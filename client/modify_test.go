@@ -8,6 +8,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -24,13 +25,13 @@ import (
 // shiftedClock has its wall time set by a test.
 type shiftedClock struct {
 	clock.Clock
-	by atomic.Int64
+	by *atomic.Int64
 }
 
-func (c *shiftedClock) Wall() time.Time { return time.Now().Add(time.Duration(c.by.Load())) }
+func (c shiftedClock) Wall() time.Time { return c.Clock.Wall().Add(time.Duration(c.by.Load())) }
 
-func succeeds[T any](v T, err error) func(*testing.T) T {
-	return func(t *testing.T) T {
+func succeeds[T any](v T, err error) func(testing.TB) T {
+	return func(t testing.TB) T {
 		t.Helper()
 		if err != nil {
 			t.Fatal(err)
@@ -39,123 +40,144 @@ func succeeds[T any](v T, err error) func(*testing.T) T {
 	}
 }
 
+func unaryClient(t *testing.T, c *clienttest.Cluster) pb.KVServiceClient {
+	cc := succeeds(grpc.NewClient(c.Endpoints()[0], append(transport.DialOptions(), grpc.WithContextDialer(c.Dial))...))(t)
+	t.Cleanup(func() { _ = cc.Close() })
+	return pb.NewKVServiceClient(cc)
+}
+
 // Keys from "m" on lie in a second shard.
 func TestModifiedAndExpiringRows(t *testing.T) {
-	wall := &shiftedClock{Clock: clock.System()}
-	c := clienttest.Start(t, clienttest.WithSplits([]byte("m")), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) { cfg.Clock = wall }))
-	db, ctx := c.Client(t, client.WithTimeout(time.Minute)), t.Context()
-	all := db.All()
-	cc := succeeds(grpc.NewClient(c.Endpoints()[0], transport.DialOptions()...))(t)
-	defer cc.Close()
-	unary := pb.NewKVServiceClient(cc)
-
 	t.Run("each add gets a sum of its own, also if it is sent again", func(t *testing.T) {
-		defer c.Heal()
-		c.LoseAnswers(2)
-		sums := make([]int64, 64)
-		var wg sync.WaitGroup
-		for i := range sums {
-			wg.Go(func() { sums[i], _ = all.Add(ctx, []byte("count"), 1) })
-		}
-		wg.Wait()
-		if slices.Sort(sums); sums[0] != 1 || sums[63] != 64 || len(slices.Compact(sums)) != 64 {
-			t.Errorf("sums %v", sums)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, splitAt("m"))
+			all, ctx := c.Client(t).All(), t.Context()
+			c.LoseAnswers(2)
+			sums := make([]int64, 64)
+			var wg sync.WaitGroup
+			for i := range sums {
+				wg.Go(func() { sums[i], _ = all.Add(ctx, []byte("count"), 1) })
+			}
+			wg.Wait()
+			if slices.Sort(sums); sums[0] != 1 || sums[63] != 64 || len(slices.Compact(sums)) != 64 {
+				t.Errorf("sums %v", sums)
+			}
+		})
 	})
 
 	t.Run("a batch over shards names its failed step and value", func(t *testing.T) {
-		for _, value := range []string{"text", strings.Repeat("large", 1000)} {
-			version := succeeds(all.Put(ctx, []byte("name"), []byte(value)))(t)
-			_, err := all.Batch(ctx, client.NewBatch().Add([]byte("b"), 1).PutIfGreater([]byte("name"), []byte("a")).ReturnValue())
-			if e, ok := errors.AsType[*client.ConflictError](err); !ok || e.Step != 1 || string(e.Value.Bytes) != value || e.Value.Version != version {
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, splitAt("m"))
+			all, ctx := c.Client(t).All(), t.Context()
+			for _, value := range []string{"text", strings.Repeat("large", 1000)} {
+				version := succeeds(all.Put(ctx, []byte("name"), []byte(value)))(t)
+				_, err := all.Batch(ctx, client.NewBatch().Add([]byte("b"), 1).PutIfGreater([]byte("name"), []byte("a")).ReturnValue())
+				if e, ok := errors.AsType[*client.ConflictError](err); !ok || e.Step != 1 || string(e.Value.Bytes) != value || e.Value.Version != version {
+					t.Errorf("%v", err)
+				}
+			}
+			_, err := all.Batch(ctx, client.NewBatch().Add([]byte("b"), 1).Add([]byte("name"), 1))
+			if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), `key "name": the value is not a whole number`) {
 				t.Errorf("%v", err)
 			}
-		}
-		_, err := all.Batch(ctx, client.NewBatch().Add([]byte("b"), 1).Add([]byte("name"), 1))
-		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), `key "name": the value is not a whole number`) {
-			t.Errorf("%v", err)
-		}
-		succeeds(all.Batch(ctx, client.NewBatch().Add([]byte("b"), 5).Append([]byte("name"), []byte("!"))))(t)
-		if n := succeeds(all.Max(ctx, []byte("b"), 2))(t); n != 5 {
-			t.Errorf("b is %d", n)
-		}
+			succeeds(all.Batch(ctx, client.NewBatch().Add([]byte("b"), 5).Append([]byte("name"), []byte("!"))))(t)
+			if n := succeeds(all.Max(ctx, []byte("b"), 2))(t); n != 5 {
+				t.Errorf("b is %d", n)
+			}
+		})
 	})
 
 	t.Run("the unary API", func(t *testing.T) {
-		step := &pb.ModifyStep{Key: []byte("u"), TtlMs: 86_400_000, Operation: &pb.ModifyStep_Add{Add: -4}}
-		req := &pb.BatchRequest{Steps: []*pb.BatchStep{{Step: &pb.BatchStep_Modify{Modify: step}}}, ReturnValue: true}
-		sum := succeeds(unary.Batch(ctx, req))(t).Number
-		got := succeeds(unary.Get(ctx, &pb.GetRequest{Key: step.Key, Read: &pb.ReadOptions{WithExpiry: true}}))(t)
-		if sum != -4 || string(got.Value) != "-4" || time.Until(time.UnixMilli(got.ExpiresUnixMs)).Round(time.Hour) != 24*time.Hour {
-			t.Errorf("sum %d, then %v", sum, got)
-		}
-		step.Operation = &pb.ModifyStep_PutIfGreater{}
-		_, err := unary.Batch(ctx, req)
-		if d := status.Convert(err).Details(); len(d) != 2 || string(d[1].(*pb.Row).Value) != "-4" {
-			t.Errorf("%v with %v", err, d)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, splitAt("m"))
+			unary, ctx := unaryClient(t, c), t.Context()
+			step := &pb.ModifyStep{Key: []byte("u"), TtlMs: 86_400_000, Operation: &pb.ModifyStep_Add{Add: -4}}
+			req := &pb.BatchRequest{Steps: []*pb.BatchStep{{Step: &pb.BatchStep_Modify{Modify: step}}}, ReturnValue: true}
+			sum := succeeds(unary.Batch(ctx, req))(t).Number
+			got := succeeds(unary.Get(ctx, &pb.GetRequest{Key: step.Key, Read: &pb.ReadOptions{WithExpiry: true}}))(t)
+			if sum != -4 || string(got.Value) != "-4" || time.Until(time.UnixMilli(got.ExpiresUnixMs)).Round(time.Hour) != 24*time.Hour {
+				t.Errorf("sum %d, then %v", sum, got)
+			}
+			step.Operation = &pb.ModifyStep_PutIfGreater{}
+			_, err := unary.Batch(ctx, req)
+			if d := status.Convert(err).Details(); len(d) != 2 || string(d[1].(*pb.Row).Value) != "-4" {
+				t.Errorf("%v with %v", err, d)
+			}
+		})
 	})
 
 	t.Run("rows that nobody reads are swept on all replicas", func(t *testing.T) {
-		succeeds(all.Batch(ctx, client.NewBatch().PutWith([]byte("a"), nil, client.TTL(time.Millisecond)).
-			PutWith([]byte("z"), nil, client.ExpireAt(time.Unix(1, 0)))))(t)
-		for _, n := range c.Nodes() {
-			for deadline, expired := time.Now().Add(time.Minute), 0.0; expired != 2; time.Sleep(20 * time.Millisecond) {
-				for _, family := range succeeds(n.Metrics().Gather())(t) {
-					if family.GetName() == "shardd_expired_rows_total" {
-						expired = family.Metric[0].Counter.GetValue()
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, splitAt("m"))
+			all, ctx := c.Client(t).All(), t.Context()
+			succeeds(all.Batch(ctx, client.NewBatch().PutWith([]byte("a"), nil, client.TTL(time.Millisecond)).
+				PutWith([]byte("z"), nil, client.ExpireAt(time.Unix(1, 0)))))(t)
+			for _, n := range c.Nodes() {
+				for deadline, expired := time.Now().Add(time.Minute), 0.0; expired != 2; time.Sleep(200 * time.Millisecond) {
+					for _, family := range succeeds(n.Metrics().Gather())(t) {
+						if family.GetName() == "shardd_expired_rows_total" {
+							expired = family.Metric[0].Counter.GetValue()
+						}
+					}
+					if time.Now().After(deadline) {
+						t.Fatalf("%s has removed %g rows", n, expired)
 					}
 				}
-				if time.Now().After(deadline) {
-					t.Fatalf("%s has removed %g rows", n, expired)
-				}
 			}
-		}
+		})
 	})
 
 	t.Run("what a reader has found expired does not come back with the clock", func(t *testing.T) {
-		count := func(opts ...client.ScanOption) (n int) {
-			for row, err := range db.Prefix([]byte("scan/")).Scan(ctx, append(opts, client.WithExpiry())...) {
-				if n++; err != nil || row.Expires.IsZero() != (string(row.Key) == "scan/last") {
-					t.Fatalf("%+v: %v", row, err)
+		synctest.Test(t, func(t *testing.T) {
+			var shifted atomic.Int64
+			c := clienttest.Start(t, splitAt("m"), clienttest.WithNodeConfig(func(_ int, cfg *node.Config) {
+				cfg.Clock = shiftedClock{cfg.Clock, &shifted}
+			}))
+			db, ctx := c.Client(t), t.Context()
+			all, unary := db.All(), unaryClient(t, c)
+			count := func(opts ...client.ScanOption) (n int) {
+				for row, err := range db.Prefix([]byte("scan/")).Scan(ctx, append(opts, client.WithExpiry())...) {
+					if n++; err != nil || row.Expires.IsZero() != (string(row.Key) == "scan/last") {
+						t.Fatalf("%+v: %v", row, err)
+					}
+				}
+				return n
+			}
+			ttl, b := client.TTL(10*time.Minute), client.NewBatch().Put([]byte("scan/last"), nil)
+			for i := range 100 {
+				b.PutWith(fmt.Appendf(nil, "scan/%02000d", i), nil, ttl) // more than one Expire takes
+			}
+			readers := map[string]func(key []byte) error{
+				"get":      func(k []byte) error { _, err := all.Get(ctx, k); return err },
+				"follower": func(k []byte) error { _, err := all.Get(ctx, k, client.AtFollower()); return err },
+				"touch":    func(k []byte) error { _, err := all.Touch(ctx, k, time.Hour); return err },
+				"txn": func(k []byte) error {
+					return db.View(ctx, func(tx *client.Txn) error { _, err := tx.Get(k); return err })
+				},
+				"unary": func(k []byte) error {
+					if len(succeeds(unary.MultiGet(ctx, &pb.MultiGetRequest{Keys: [][]byte{k}}))(t).Rows) == 0 {
+						return client.ErrNotFound
+					}
+					return nil
+				},
+			}
+			for key := range readers {
+				b.PutWith([]byte(key), nil, ttl)
+			}
+			if succeeds(all.Batch(ctx, b))(t); count() != 101 {
+				t.Fatal("rows have gone early")
+			}
+			for _, shift := range []time.Duration{11 * time.Minute, 0} {
+				shifted.Store(int64(shift))
+				for key, read := range readers {
+					if err := read([]byte(key)); !errors.Is(err, client.ErrNotFound) {
+						t.Errorf("%s at %s: %v", key, shift, err)
+					}
+				}
+				if n := count(client.Limit(2)); n != 1 {
+					t.Errorf("%d rows at %s", n, shift)
 				}
 			}
-			return n
-		}
-		ttl, b := client.TTL(10*time.Minute), client.NewBatch().Put([]byte("scan/last"), nil)
-		for i := range 100 {
-			b.PutWith(fmt.Appendf(nil, "scan/%02000d", i), nil, ttl) // more than one Expire takes
-		}
-		readers := map[string]func(key []byte) error{
-			"get":      func(k []byte) error { _, err := all.Get(ctx, k); return err },
-			"follower": func(k []byte) error { _, err := all.Get(ctx, k, client.AtFollower()); return err },
-			"touch":    func(k []byte) error { _, err := all.Touch(ctx, k, time.Hour); return err },
-			"txn": func(k []byte) error {
-				return db.View(ctx, func(tx *client.Txn) error { _, err := tx.Get(k); return err })
-			},
-			"unary": func(k []byte) error {
-				if len(succeeds(unary.MultiGet(ctx, &pb.MultiGetRequest{Keys: [][]byte{k}}))(t).Rows) == 0 {
-					return client.ErrNotFound
-				}
-				return nil
-			},
-		}
-		for key := range readers {
-			b.PutWith([]byte(key), nil, ttl)
-		}
-		if succeeds(all.Batch(ctx, b))(t); count() != 101 {
-			t.Fatal("rows have gone early")
-		}
-		for _, shift := range []time.Duration{11 * time.Minute, 0} {
-			wall.by.Store(int64(shift))
-			for key, read := range readers {
-				if err := read([]byte(key)); !errors.Is(err, client.ErrNotFound) {
-					t.Errorf("%s at %s: %v", key, shift, err)
-				}
-			}
-			if n := count(client.Limit(2)); n != 1 {
-				t.Errorf("%d rows at %s", n, shift)
-			}
-		}
+		})
 	})
 }

@@ -38,6 +38,7 @@ func (s *shower) Lookup(ctx context.Context, _ *sharddv1.LookupRequest) (*shardd
 	return nil, errors.New("that was all")
 }
 
+// This test runs on the real clock, because it covers TLS over TCP. It waits for no timeout.
 func TestClientsShowTheirCertificateOrToken(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	own, err := pki.Load(ca.Node(1), pki.Options{Node: true})

@@ -3,69 +3,62 @@ package client_test
 import (
 	"context"
 	"errors"
-	"log/slog"
+	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
-// startStranger starts a node at an address that another one had, and makes a cluster of it alone.
-func startStranger(t *testing.T, addr string) (cluster string, own *client.DB) {
-	t.Helper()
-	n, err := node.New(node.Config{
-		DataDir: "stranger", FS: engine.NewMemFS(), Listen: addr, Logger: slog.New(slog.DiscardHandler),
-		StopTimeout: 2 * time.Second,
-		Settings: node.Settings{
-			Tick: 20 * time.Millisecond, ReportInterval: 100 * time.Millisecond,
-			CacheBytes: 8 << 20, MemTableBytes: 8 << 20, EntryCacheBytes: 8 << 20, NoBalance: true,
-		},
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- n.Run(ctx) }()
-	t.Cleanup(func() {
-		cancel()
-		if err := <-done; err != nil {
-			t.Errorf("stranger: %v", err)
-		}
-	})
-	a, err := admin.Open([]string{addr})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer a.Close()
-	made, err := a.Init(t.Context(), []string{addr}, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	own, err = client.Open(t.Context(), []string{addr}, client.WithCluster(made.GetClusterId()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = own.Close() })
-	return made.GetClusterId(), own
+// takeover is a cluster whose first address can pass to the only node of another cluster.
+type takeover struct {
+	*clienttest.Cluster
+	stranger atomic.Pointer[clienttest.Cluster]
 }
 
-func clusterOf(t *testing.T, endpoint string) string {
+func startTakeover(t *testing.T, opts ...clienttest.Option) *takeover {
+	c, first := &takeover{}, ""
+	c.Cluster = clienttest.Start(t, append(opts, clienttest.WithNodeConfig(func(i int, cfg *node.Config) {
+		if i == 0 {
+			first = cfg.Advertise
+		}
+		cfg.Dial = c.redirect(first, cfg.Dial)
+	}))...)
+	return c
+}
+
+// redirect makes dial reach the stranger at an address, once there is a stranger.
+func (c *takeover) redirect(taken string, dial dialFunc) dialFunc {
+	return func(ctx context.Context, addr string) (net.Conn, error) {
+		if s := c.stranger.Load(); s != nil && addr == taken {
+			return s.Dial(ctx, s.Endpoints()[0])
+		}
+		return dial(ctx, addr)
+	}
+}
+
+func (c *takeover) dialOption() client.Option { return dialling(c.redirect(c.Endpoints()[0], c.Dial)) }
+
+// replaceFirstNode stops the first node, and gives its address to a new cluster. It returns that cluster's id and a client.
+func (c *takeover) replaceFirstNode(t *testing.T) (cluster string, own *client.DB) {
+	c.Nodes()[0].Stop(t)
+	stranger := clienttest.Start(t, clienttest.WithNodes(1))
+	c.stranger.Store(stranger)
+	cluster = clusterOf(t, stranger)
+	return cluster, stranger.Client(t, client.WithCluster(cluster))
+}
+
+func clusterOf(t *testing.T, c *clienttest.Cluster) string {
 	t.Helper()
-	a, err := admin.Open([]string{endpoint})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer a.Close()
-	st, err := a.NodeStatus(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	return st.GetClusterId()
+	return succeeds(c.Admin().NodeStatus(t.Context()))(t).GetClusterId()
 }
 
 // nothingThere fails if a cluster has any key.
@@ -78,142 +71,123 @@ func nothingThere(t *testing.T, db *client.DB) {
 
 // An address passes from a cluster's only node to a node of another cluster while a client of the first is idle.
 func TestAClientOfAClusterThatIsGoneDoesNotUseTheNextOneAtItsAddress(t *testing.T) {
-	ours, err := startCluster(t.Context(), 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer ours.stop()
-	addr := ours.endpoints[0]
-	db, err := client.Open(t.Context(), ours.endpoints)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	if _, err := db.All().Put(t.Context(), []byte("k"), []byte("ours")); err != nil {
-		t.Fatal(err)
-	}
-	us := clusterOf(t, addr)
-	if err := ours.stop(); err != nil {
-		t.Fatal(err)
-	}
-	them, theirs := startStranger(t, addr)
-
-	short := func() context.Context {
-		ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
-		t.Cleanup(cancel)
-		return ctx
-	}
-	_, perr := db.All().Put(short(), []byte("k"), []byte("lost"))
-	_, gerr := db.All().Get(short(), []byte("k"))
-	var serr error
-	for _, serr = range db.All().Scan(short()) {
-	}
-	for what, err := range map[string]error{"put": perr, "get": gerr, "scan": serr} {
-		if !errors.Is(err, client.ErrUnavailable) || !errors.Is(err, client.ErrOtherCluster) ||
-			errors.Is(err, client.ErrAmbiguous) || errors.Is(err, client.ErrNotFound) {
-			t.Errorf("%s: %v", what, err)
-		} else if !strings.Contains(err.Error(), us) || !strings.Contains(err.Error(), them) {
-			t.Errorf("%s: the text does not name both clusters: %v", what, err)
+	testcluster.Run(t, func(t *testing.T) {
+		ours := startTakeover(t, clienttest.WithNodes(1))
+		db := ours.Client(t, ours.dialOption())
+		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("ours")); err != nil {
+			t.Fatal(err)
 		}
-	}
-	nothingThere(t, theirs)
+		us := clusterOf(t, ours.Cluster)
+		them, theirs := ours.replaceFirstNode(t)
 
-	if _, err := client.Open(short(), []string{addr}, client.WithCluster(us)); !errors.Is(err, client.ErrOtherCluster) {
-		t.Errorf("open with the id of another cluster: %v", err)
-	}
-	if _, err := client.Open(short(), []string{addr}, client.WithCluster("mine")); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("open with an id that is none: %v", err)
-	}
+		short := func() context.Context {
+			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+			t.Cleanup(cancel)
+			return ctx
+		}
+		_, perr := db.All().Put(short(), []byte("k"), []byte("lost"))
+		_, gerr := db.All().Get(short(), []byte("k"))
+		var serr error
+		for _, serr = range db.All().Scan(short()) {
+		}
+		for what, err := range map[string]error{"put": perr, "get": gerr, "scan": serr} {
+			if !errors.Is(err, client.ErrUnavailable) || !errors.Is(err, client.ErrOtherCluster) ||
+				errors.Is(err, client.ErrAmbiguous) || errors.Is(err, client.ErrNotFound) {
+				t.Errorf("%s: %v", what, err)
+			} else if !strings.Contains(err.Error(), us) || !strings.Contains(err.Error(), them) {
+				t.Errorf("%s: the text does not name both clusters: %v", what, err)
+			}
+		}
+		nothingThere(t, theirs)
+
+		if _, err := client.Open(short(), ours.Endpoints(), ours.dialOption(), client.WithCluster(us)); !errors.Is(err, client.ErrOtherCluster) {
+			t.Errorf("open with the id of another cluster: %v", err)
+		}
+		if _, err := client.Open(short(), ours.Endpoints(), ours.dialOption(), client.WithCluster("mine")); !errors.Is(err, client.ErrInvalid) {
+			t.Errorf("open with an id that is none: %v", err)
+		}
+	})
 }
 
 func TestAClientGoesOnWhereAnAddressWentToAnotherCluster(t *testing.T) {
-	ours, err := startCluster(t.Context(), 3, "g", "p")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer ours.stop()
-	db, err := client.Open(t.Context(), ours.endpoints)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	keys := []string{"a", "h", "q"}
-	for _, k := range keys {
-		if _, err := db.All().Put(t.Context(), []byte(k), []byte("1")); err != nil {
-			t.Fatal(err)
+	testcluster.Run(t, func(t *testing.T) {
+		ours := startTakeover(t, splitAt("g", "p"))
+		db := ours.Client(t, ours.dialOption())
+		keys := []string{"a", "h", "q"}
+		for _, k := range keys {
+			if _, err := db.All().Put(t.Context(), []byte(k), []byte("1")); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	if err := ours.stops[0](); err != nil {
-		t.Fatal(err)
-	}
-	_, theirs := startStranger(t, ours.endpoints[0])
-	for _, k := range keys {
-		if v, err := db.All().Get(t.Context(), []byte(k)); err != nil || string(v.Bytes) != "1" {
-			t.Errorf("get %s: %q, %v", k, v.Bytes, err)
+		_, theirs := ours.replaceFirstNode(t)
+		for _, k := range keys {
+			if v, err := db.All().Get(t.Context(), []byte(k)); err != nil || string(v.Bytes) != "1" {
+				t.Errorf("get %s: %q, %v", k, v.Bytes, err)
+			}
+			if _, err := db.All().Put(t.Context(), []byte(k), []byte("2")); err != nil {
+				t.Errorf("put %s: %v", k, err)
+			}
 		}
-		if _, err := db.All().Put(t.Context(), []byte(k), []byte("2")); err != nil {
-			t.Errorf("put %s: %v", k, err)
-		}
-	}
-	nothingThere(t, theirs)
+		nothingThere(t, theirs)
+	})
 }
 
 // Nodes of older versions do not look for whom a stream is meant, and do not say who they are.
 func TestNodesThatDoNotNameThemselvesAreAskedWhoTheyAre(t *testing.T) {
-	us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
-	old := startFakeAt(t, "127.0.0.1:0", us)
-	db, err := client.Open(t.Context(), []string{old.addr})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer db.Close()
-	if _, err := db.All().Put(t.Context(), []byte("k"), []byte("1")); err != nil {
-		t.Fatal(err)
-	}
-	old.server.Stop()
-	stranger := startFakeAt(t, old.addr, them)
-	short := func() context.Context {
-		ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
-		t.Cleanup(cancel)
-		return ctx
-	}
-	// A read first: the stream to the node that went may not have ended yet, and what a write on it did is unknown.
-	if _, err := db.All().Get(short(), []byte("k")); !errors.Is(err, client.ErrOtherCluster) {
-		t.Errorf("get: %v", err)
-	}
-	_, err = db.All().Put(short(), []byte("k"), []byte("2"))
-	if !errors.Is(err, client.ErrOtherCluster) || errors.Is(err, client.ErrAmbiguous) || !strings.Contains(err.Error(), them) {
-		t.Errorf("put: %v", err)
-	}
-	if n := stranger.ops.Load(); n != 0 {
-		t.Errorf("the other cluster was given %d operations", n)
-	}
-	stranger.server.Stop()
-	startFakeAt(t, old.addr, us)
-	if _, err := db.All().Put(t.Context(), []byte("k"), []byte("3")); err != nil {
-		t.Errorf("put after the right node is back: %v", err)
-	}
-}
-
-func TestAnAdminClientStaysWithTheClusterThatItNames(t *testing.T) {
-	ours, err := startCluster(t.Context(), 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer ours.stop()
-	addr := ours.endpoints[0]
-	us := clusterOf(t, addr)
-	for id, want := range map[string]error{us: nil, "": nil, "000102030405060708090a0b0c0d0e0f": admin.ErrUnreachable} {
-		a, err := admin.Open([]string{addr}, admin.WithCluster(id))
+	testcluster.Run(t, func(t *testing.T) {
+		us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
+		nw := newNetwork()
+		old := nw.startFake(t, nw.NewAddr(), us)
+		db, err := nw.open(t.Context(), []string{old.addr})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.ListNodes(t.Context()); !errors.Is(err, want) {
-			t.Errorf("cluster %q: %v, want %v", id, err, want)
+		defer db.Close()
+		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("1")); err != nil {
+			t.Fatal(err)
 		}
-		a.Close()
-	}
-	if _, err := admin.Open([]string{addr}, admin.WithCluster("mine")); !errors.Is(err, admin.ErrInvalid) {
-		t.Error(err)
-	}
+		old.server.Stop()
+		stranger := nw.startFake(t, old.addr, them)
+		short := func() context.Context {
+			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+			t.Cleanup(cancel)
+			return ctx
+		}
+		// A read first: the stream to the node that went may not have ended yet, and what a write on it did is unknown.
+		if _, err := db.All().Get(short(), []byte("k")); !errors.Is(err, client.ErrOtherCluster) {
+			t.Errorf("get: %v", err)
+		}
+		_, err = db.All().Put(short(), []byte("k"), []byte("2"))
+		if !errors.Is(err, client.ErrOtherCluster) || errors.Is(err, client.ErrAmbiguous) || !strings.Contains(err.Error(), them) {
+			t.Errorf("put: %v", err)
+		}
+		if n := stranger.ops.Load(); n != 0 {
+			t.Errorf("the other cluster was given %d operations", n)
+		}
+		stranger.server.Stop()
+		nw.startFake(t, old.addr, us)
+		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("3")); err != nil {
+			t.Errorf("put after the right node is back: %v", err)
+		}
+	})
+}
+
+func TestAnAdminClientStaysWithTheClusterThatItNames(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		ours := clienttest.Start(t, clienttest.WithNodes(1))
+		addr, us := ours.Endpoints()[0], clusterOf(t, ours)
+		for id, want := range map[string]error{us: nil, "": nil, "000102030405060708090a0b0c0d0e0f": admin.ErrUnreachable} {
+			a, err := admin.Open([]string{addr}, admin.WithCluster(id), grpc.WithContextDialer(ours.Dial))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if _, err := a.ListNodes(t.Context()); !errors.Is(err, want) {
+				t.Errorf("cluster %q: %v, want %v", id, err, want)
+			}
+			a.Close()
+		}
+		if _, err := admin.Open([]string{addr}, admin.WithCluster("mine")); !errors.Is(err, admin.ErrInvalid) {
+			t.Error(err)
+		}
+	})
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/shardd/shardd/client"
@@ -26,14 +27,14 @@ func TestTransactions(t *testing.T) {
 		"crossing": testCrossingBatchesAllHappen,
 		"limits":   testLimitsOfATxn,
 	}
-	var splits [][]byte
-	for _, name := range slices.Sorted(maps.Keys(cases)) {
-		splits = append(splits, []byte(name+"/h"), []byte(name+"/p"))
-	}
-	c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits(splits...))
-	db := c.Client(t, client.WithTimeout(time.Minute))
-	for _, name := range slices.Sorted(maps.Keys(cases)) {
-		t.Run(name, func(t *testing.T) { cases[name](t, txnCase{db.Prefix([]byte(name + "/")), c, db, name + "/"}) })
+	for name, test := range cases {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := clienttest.Start(t, clienttest.WithNodes(1), splitAt(name+"/h", name+"/p"))
+				db := c.Client(t)
+				test(t, txnCase{db.Prefix([]byte(name + "/")), c, db, name + "/"})
+			})
+		})
 	}
 }
 

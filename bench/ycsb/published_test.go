@@ -3,6 +3,7 @@ package ycsb
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"github.com/shardd/shardd/client/clienttest"
 )
@@ -21,33 +22,35 @@ const (
 )
 
 func TestThePublishedTemplateLoadsAndRunsOnACluster(t *testing.T) {
-	db := clienttest.Start(t, clienttest.WithNodes(1)).Client(t)
-	config := func(p Properties) Config {
-		p["recordcount"], p["operationcount"] = "50", "100" // as with -p
-		store, err := NewClient(db, p)
-		if err != nil {
+	synctest.Test(t, func(t *testing.T) {
+		db := clienttest.Start(t, clienttest.WithNodes(1)).Client(t)
+		config := func(p Properties) Config {
+			p["recordcount"], p["operationcount"] = "50", "100" // as with -p
+			store, err := NewClient(db, p)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return Config{DB: store, Properties: p}
+		}
+		file := func(settings string) Properties {
+			p := Properties{}
+			if err := p.Read(strings.NewReader(strings.Join(strings.Fields(settings), "\r\n"))); err != nil {
+				t.Fatal(err)
+			}
+			return p
+		}
+		if _, err := Load(t.Context(), config(file(templateSettings))); err != nil {
 			t.Fatal(err)
 		}
-		return Config{DB: store, Properties: p}
-	}
-	file := func(settings string) Properties {
-		p := Properties{}
-		if err := p.Read(strings.NewReader(strings.Join(strings.Fields(settings), "\r\n"))); err != nil {
-			t.Fatal(err)
+		// Workload C names no table, and has to find the same records.
+		for _, p := range []Properties{mustWorkload(t, "c"), file(templateSettings), file(templateSettings + " " + optionalSettings)} {
+			r, err := Run(t.Context(), config(p))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if r.Total.Count != 100 || r.Total.ErrorCount != 0 {
+				t.Errorf("%d operations, errors %v", r.Total.Count, r.ErrorExamples)
+			}
 		}
-		return p
-	}
-	if _, err := Load(t.Context(), config(file(templateSettings))); err != nil {
-		t.Fatal(err)
-	}
-	// Workload C names no table, and has to find the same records.
-	for _, p := range []Properties{mustWorkload(t, "c"), file(templateSettings), file(templateSettings + " " + optionalSettings)} {
-		r, err := Run(t.Context(), config(p))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if r.Total.Count != 100 || r.Total.ErrorCount != 0 {
-			t.Errorf("%d operations, errors %v", r.Total.Count, r.ErrorExamples)
-		}
-	}
+	})
 }

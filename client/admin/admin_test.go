@@ -4,18 +4,19 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
-	"go.uber.org/goleak"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/memnet"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -52,9 +53,21 @@ func (f *fake) ListShards(_ context.Context, r *sharddv1.ListShardsRequest) (*sh
 	return resp, nil
 }
 
-func start(t *testing.T, f sharddv1.AdminServiceServer) string {
+// network is a network in memory, on which one host runs the clients and the fake nodes of a test.
+type network struct {
+	*memnet.Network
+	host *memnet.Host
+}
+
+func newNetwork() network {
+	n := memnet.New(1)
+	return network{n, n.NewHost("test")}
+}
+
+// start serves f at a new address until the test ends.
+func (nw network) start(t *testing.T, f sharddv1.AdminServiceServer) string {
 	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	lis, err := nw.host.Listen(nw.NewAddr())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,9 +84,9 @@ func start(t *testing.T, f sharddv1.AdminServiceServer) string {
 	return lis.Addr().String()
 }
 
-func open(t *testing.T, endpoints ...string) *admin.Client {
+func (nw network) open(t *testing.T, endpoints ...string) *admin.Client {
 	t.Helper()
-	c, err := admin.Open(endpoints)
+	c, err := admin.Open(endpoints, grpc.WithContextDialer(nw.host.Dial))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,84 +98,83 @@ func open(t *testing.T, endpoints ...string) *admin.Client {
 	return c
 }
 
-func deadAddr(t *testing.T) string {
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer lis.Close()
-	return lis.Addr().String()
-}
-
 func TestTheNextEndpointIsAskedWhenOneCannotServe(t *testing.T) {
-	t.Cleanup(func() { goleak.VerifyNone(t) })
-	unavailable, good := &fake{fail: status.Error(codes.Unavailable, "no quorum")}, &fake{}
-	c := open(t, deadAddr(t), start(t, unavailable), start(t, &fake{silent: true}), start(t, good))
-	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-	defer cancel()
-	resp, err := c.NodeStatus(ctx)
-	if err != nil || resp.GetNodeId() != 7 || unavailable.calls != 1 || good.calls != 1 {
-		t.Errorf("%v, %v after %d and %d calls", resp, err, unavailable.calls, good.calls)
-	}
-	if _, err := c.At(c.Endpoints()[1]).NodeStatus(ctx); !errors.Is(err, admin.ErrUnreachable) || unavailable.calls != 2 {
-		t.Errorf("view of one endpoint: %v", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		nw := newNetwork()
+		unavailable, good := &fake{fail: status.Error(codes.Unavailable, "no quorum")}, &fake{}
+		c := nw.open(t, nw.NewAddr(), nw.start(t, unavailable), nw.start(t, &fake{silent: true}), nw.start(t, good))
+		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
+		defer cancel()
+		resp, err := c.NodeStatus(ctx)
+		if err != nil || resp.GetNodeId() != 7 || unavailable.calls != 1 || good.calls != 1 {
+			t.Errorf("%v, %v after %d and %d calls", resp, err, unavailable.calls, good.calls)
+		}
+		if _, err := c.At(c.Endpoints()[1]).NodeStatus(ctx); !errors.Is(err, admin.ErrUnreachable) || unavailable.calls != 2 {
+			t.Errorf("view of one endpoint: %v", err)
+		}
+	})
 }
 
 func TestErrorsSayKindEndpointAndRemedy(t *testing.T) {
-	for code, want := range map[codes.Code]error{
-		codes.NotFound:           admin.ErrNotFound,
-		codes.FailedPrecondition: admin.ErrConflict,
-		codes.AlreadyExists:      admin.ErrConflict,
-		codes.InvalidArgument:    admin.ErrInvalid,
-		codes.Internal:           admin.ErrFailed,
-		codes.DeadlineExceeded:   admin.ErrTimedOut,
-		codes.Unavailable:        admin.ErrUnreachable,
-	} {
-		f, second := &fake{fail: status.Error(code, "because")}, &fake{fail: status.Error(code, "because")}
-		addr := start(t, f)
-		_, err := open(t, addr, start(t, second)).TransferLeader(context.Background(), 12, 3)
-		var e *admin.Error
-		if !errors.Is(err, want) || !errors.As(err, &e) || e.Code != code || f.calls != 1 {
-			t.Errorf("%s: %v after %d calls", code, err, f.calls)
-		}
-		for _, part := range []string{"transfer leader of s12 to n3", addr, "because"} {
-			if !strings.Contains(err.Error(), part) {
-				t.Errorf("%s: %q lacks %q", code, err, part)
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		for code, want := range map[codes.Code]error{
+			codes.NotFound:           admin.ErrNotFound,
+			codes.FailedPrecondition: admin.ErrConflict,
+			codes.AlreadyExists:      admin.ErrConflict,
+			codes.InvalidArgument:    admin.ErrInvalid,
+			codes.Internal:           admin.ErrFailed,
+			codes.DeadlineExceeded:   admin.ErrTimedOut,
+			codes.Unavailable:        admin.ErrUnreachable,
+		} {
+			f, second := &fake{fail: status.Error(code, "because")}, &fake{fail: status.Error(code, "because")}
+			addr := nw.start(t, f)
+			_, err := nw.open(t, addr, nw.start(t, second)).TransferLeader(context.Background(), 12, 3)
+			var e *admin.Error
+			if !errors.Is(err, want) || !errors.As(err, &e) || e.Code != code || f.calls != 1 {
+				t.Errorf("%s: %v after %d calls", code, err, f.calls)
+			}
+			for _, part := range []string{"transfer leader of s12 to n3", addr, "because"} {
+				if !strings.Contains(err.Error(), part) {
+					t.Errorf("%s: %q lacks %q", code, err, part)
+				}
+			}
+			if again := code == codes.Unavailable || code == codes.DeadlineExceeded; again != (second.calls == 1) {
+				t.Errorf("%s: the second endpoint was asked %d times", code, second.calls)
 			}
 		}
-		if again := code == codes.Unavailable || code == codes.DeadlineExceeded; again != (second.calls == 1) {
-			t.Errorf("%s: the second endpoint was asked %d times", code, second.calls)
+		_, err := nw.open(t, nw.start(t, &fake{})).Health(context.Background())
+		if !errors.Is(err, admin.ErrUnsupported) || !strings.Contains(err.Error(), "not a shardd node") {
+			t.Errorf("a server without the call: %v", err)
 		}
-	}
-	_, err := open(t, start(t, &fake{})).Health(context.Background())
-	if !errors.Is(err, admin.ErrUnsupported) || !strings.Contains(err.Error(), "not a shardd node") {
-		t.Errorf("a server without the call: %v", err)
-	}
-	if _, err := admin.Open(nil); !errors.Is(err, admin.ErrInvalid) {
-		t.Errorf("no endpoint: %v", err)
-	}
+		if _, err := admin.Open(nil); !errors.Is(err, admin.ErrInvalid) {
+			t.Errorf("no endpoint: %v", err)
+		}
+	})
 }
 
 func TestListShardsFollowsPages(t *testing.T) {
-	f := &fake{}
-	id := uint64(0)
-	for range 3 {
-		var page []*sharddv1.ShardInfo
-		for range 4 {
-			id++
-			page = append(page, &sharddv1.ShardInfo{ShardId: id})
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		f := &fake{}
+		id := uint64(0)
+		for range 3 {
+			var page []*sharddv1.ShardInfo
+			for range 4 {
+				id++
+				page = append(page, &sharddv1.ShardInfo{ShardId: id})
+			}
+			f.pages = append(f.pages, page)
 		}
-		f.pages = append(f.pages, page)
-	}
-	c := open(t, start(t, f))
-	want := uint64(0)
-	for s, err := range c.ListShards(context.Background()) {
-		if want++; err != nil || s.GetShardId() != want {
-			t.Fatal(fmt.Sprint(s, err))
+		c := nw.open(t, nw.start(t, f))
+		want := uint64(0)
+		for s, err := range c.ListShards(context.Background()) {
+			if want++; err != nil || s.GetShardId() != want {
+				t.Fatal(fmt.Sprint(s, err))
+			}
 		}
-	}
-	if want != 12 {
-		t.Errorf("%d shards", want)
-	}
+		if want != 12 {
+			t.Errorf("%d shards", want)
+		}
+	})
 }

@@ -11,6 +11,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/testcluster"
 )
 
 // driverFake answers the calls about the placement driver as fake does.
@@ -51,63 +52,75 @@ func (f *driverFake) RecoverQuorum(
 }
 
 func TestADecommissionIsBegunAtOneNodeOnly(t *testing.T) {
-	lost, second := &driverFake{}, &driverFake{}
-	lost.fail = status.Error(codes.Unavailable, "connection reset")
-	c := open(t, deadAddr(t), start(t, lost), start(t, second))
-	_, err := c.Decommission(context.Background(), 3, false)
-	if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have been started all the same") {
-		t.Errorf("lost answer: %v", err)
-	}
-	if lost.begun != 1 || second.begun != 0 {
-		t.Errorf("begun %d times at the first node that answers, %d times at the second", lost.begun, second.begun)
-	}
-	if r, err := c.Decommission(context.Background(), 3, true); err != nil || r.GetJob().GetJobId() != 4 {
-		t.Errorf("plan: %v, %v", r, err)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		lost, second := &driverFake{}, &driverFake{}
+		lost.fail = status.Error(codes.Unavailable, "connection reset")
+		c := nw.open(t, nw.NewAddr(), nw.start(t, lost), nw.start(t, second))
+		_, err := c.Decommission(context.Background(), 3, false)
+		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have been started all the same") {
+			t.Errorf("lost answer: %v", err)
+		}
+		if lost.begun != 1 || second.begun != 0 {
+			t.Errorf("begun %d times at the first node that answers, %d times at the second", lost.begun, second.begun)
+		}
+		if r, err := c.Decommission(context.Background(), 3, true); err != nil || r.GetJob().GetJobId() != 4 {
+			t.Errorf("plan: %v, %v", r, err)
+		}
+	})
 }
 
 func TestRulesAreAppliedOverTheRevisionThatWasSeen(t *testing.T) {
-	f := &driverFake{}
-	c := open(t, start(t, f))
-	if _, err := c.CheckZones(context.Background(), "rules", 7); err != nil || !f.applied.GetDryRun() {
-		t.Errorf("check: %v, %v", f.applied, err)
-	}
-	r, err := c.ApplyZones(context.Background(), "rules", 7)
-	if err != nil || r.GetRevision() != 8 || f.applied.GetDryRun() || f.applied.GetRevision() != 7 {
-		t.Errorf("apply: %v, %v, %v", r, f.applied, err)
-	}
-	f.fail = status.Error(codes.FailedPrecondition, "the rules have revision 9")
-	if _, err := c.ApplyZones(context.Background(), "rules", 7); !errors.Is(err, admin.ErrConflict) {
-		t.Errorf("stale revision: %v", err)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		f := &driverFake{}
+		c := nw.open(t, nw.start(t, f))
+		if _, err := c.CheckZones(context.Background(), "rules", 7); err != nil || !f.applied.GetDryRun() {
+			t.Errorf("check: %v, %v", f.applied, err)
+		}
+		r, err := c.ApplyZones(context.Background(), "rules", 7)
+		if err != nil || r.GetRevision() != 8 || f.applied.GetDryRun() || f.applied.GetRevision() != 7 {
+			t.Errorf("apply: %v, %v, %v", r, f.applied, err)
+		}
+		f.fail = status.Error(codes.FailedPrecondition, "the rules have revision 9")
+		if _, err := c.ApplyZones(context.Background(), "rules", 7); !errors.Is(err, admin.ErrConflict) {
+			t.Errorf("stale revision: %v", err)
+		}
+	})
 }
 
 func TestWhyNamesItsSubject(t *testing.T) {
-	f := &driverFake{}
-	c := open(t, start(t, f))
-	for _, k := range []struct {
-		ask func(context.Context, uint64, uint32) (*sharddv1.WhyResponse, error)
-		is  func() uint64
-	}{
-		{c.WhyShard, func() uint64 { return f.asked.GetShardId() }},
-		{c.WhyNode, func() uint64 { return f.asked.GetNodeId() }},
-		{c.WhyOperator, func() uint64 { return f.asked.GetOperatorId() }},
-	} {
-		if _, err := k.ask(context.Background(), 12, 5); err != nil || k.is() != 12 || f.asked.GetLimit() != 5 {
-			t.Errorf("asked %v, %v", f.asked, err)
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		f := &driverFake{}
+		c := nw.open(t, nw.start(t, f))
+		for _, k := range []struct {
+			ask func(context.Context, uint64, uint32) (*sharddv1.WhyResponse, error)
+			is  func() uint64
+		}{
+			{c.WhyShard, func() uint64 { return f.asked.GetShardId() }},
+			{c.WhyNode, func() uint64 { return f.asked.GetNodeId() }},
+			{c.WhyOperator, func() uint64 { return f.asked.GetOperatorId() }},
+		} {
+			if _, err := k.ask(context.Background(), 12, 5); err != nil || k.is() != 12 || f.asked.GetLimit() != 5 {
+				t.Errorf("asked %v, %v", f.asked, err)
+			}
 		}
-	}
+	})
 }
 
 func TestARecoveryCarriesTheTokenOfItsPlan(t *testing.T) {
-	f := &driverFake{}
-	c := open(t, start(t, f))
-	plan, err := c.PlanRecovery(context.Background(), []uint64{2, 3})
-	if err != nil || f.recovery.GetAction() != "plan" {
-		t.Fatalf("plan: %v, %v", f.recovery, err)
-	}
-	if _, err := c.StartRecovery(context.Background(), []uint64{2, 3}, plan.GetPlanToken()); err != nil ||
-		f.recovery.GetAction() != "start" || f.recovery.GetPlanToken() != "t" || len(f.recovery.GetFailedNodes()) != 2 {
-		t.Errorf("start: %v, %v", f.recovery, err)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		f := &driverFake{}
+		c := nw.open(t, nw.start(t, f))
+		plan, err := c.PlanRecovery(context.Background(), []uint64{2, 3})
+		if err != nil || f.recovery.GetAction() != "plan" {
+			t.Fatalf("plan: %v, %v", f.recovery, err)
+		}
+		if _, err := c.StartRecovery(context.Background(), []uint64{2, 3}, plan.GetPlanToken()); err != nil ||
+			f.recovery.GetAction() != "start" || f.recovery.GetPlanToken() != "t" || len(f.recovery.GetFailedNodes()) != 2 {
+			t.Errorf("start: %v, %v", f.recovery, err)
+		}
+	})
 }

@@ -12,6 +12,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/testcluster"
 )
 
 // cutOff lives and answers for itself, but does not reach the leader of the meta shard.
@@ -38,23 +39,26 @@ func (*whole) ListNodes(context.Context, *sharddv1.ListNodesRequest) (*sharddv1.
 }
 
 func TestAnEndpointThatIsCutOffIsPassedBy(t *testing.T) {
-	cut, good := &cutOff{}, &whole{}
-	c := open(t, start(t, cut), start(t, good))
-	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-	defer cancel()
-	if jobs, err := c.ListJobs(ctx, true, 1); err != nil || len(jobs) != 0 {
-		t.Errorf("list of jobs: %v", err)
-	}
-	if nodes, err := c.ListNodes(ctx); err != nil || len(nodes) != 1 {
-		t.Errorf("list of nodes: %v, %v", nodes, err)
-	}
-	spec := &sharddv1.JobSpec{Kind: admin.KindVerify}
-	if _, err := c.StartJob(ctx, spec, false); err != nil || cut.started != 0 || good.started != 1 {
-		t.Errorf("job: %v; begun %d times at the node that is cut off, %d at the other", err, cut.started, good.started)
-	}
-	if _, err := c.TransferLeader(ctx, 12, 3); err != nil || cut.calls != 0 {
-		t.Errorf("transfer: %v; asked of the node that is cut off %d times", err, cut.calls)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		cut, good := &cutOff{}, &whole{}
+		c := nw.open(t, nw.start(t, cut), nw.start(t, good))
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		defer cancel()
+		if jobs, err := c.ListJobs(ctx, true, 1); err != nil || len(jobs) != 0 {
+			t.Errorf("list of jobs: %v", err)
+		}
+		if nodes, err := c.ListNodes(ctx); err != nil || len(nodes) != 1 {
+			t.Errorf("list of nodes: %v, %v", nodes, err)
+		}
+		spec := &sharddv1.JobSpec{Kind: admin.KindVerify}
+		if _, err := c.StartJob(ctx, spec, false); err != nil || cut.started != 0 || good.started != 1 {
+			t.Errorf("job: %v; begun %d times at the node that is cut off, %d at the other", err, cut.started, good.started)
+		}
+		if _, err := c.TransferLeader(ctx, 12, 3); err != nil || cut.calls != 0 {
+			t.Errorf("transfer: %v; asked of the node that is cut off %d times", err, cut.calls)
+		}
+	})
 }
 
 // hung takes every question and answers none.
@@ -70,23 +74,29 @@ func (h *hung) ListNodes(ctx context.Context, _ *sharddv1.ListNodesRequest) (*sh
 }
 
 func TestAnEndpointThatHangsIsWaitedForOnce(t *testing.T) {
-	h := &hung{}
-	c := open(t, start(t, h), start(t, &whole{}))
-	for range 3 {
-		if _, err := c.ListNodes(t.Context()); err != nil {
-			t.Fatal(err)
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		h := &hung{}
+		c := nw.open(t, nw.start(t, h), nw.start(t, &whole{}))
+		for range 3 {
+			if _, err := c.ListNodes(t.Context()); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	if n := h.asked.Load(); n != 1 {
-		t.Errorf("it was asked %d times", n)
-	}
+		if n := h.asked.Load(); n != 1 {
+			t.Errorf("it was asked %d times", n)
+		}
+	})
 }
 
 func TestACallThatItsContextEndsMatchesTheContextsError(t *testing.T) {
-	ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
-	defer cancel()
-	_, err := open(t, start(t, &cutOff{})).ListJobs(ctx, true, 1)
-	if !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, admin.ErrTimedOut) {
-		t.Error(err)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		ctx, cancel := context.WithTimeout(context.Background(), 50*time.Millisecond)
+		defer cancel()
+		_, err := nw.open(t, nw.start(t, &cutOff{})).ListJobs(ctx, true, 1)
+		if !errors.Is(err, context.DeadlineExceeded) || !errors.Is(err, admin.ErrTimedOut) {
+			t.Error(err)
+		}
+	})
 }

@@ -26,6 +26,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/memnet"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -192,47 +193,58 @@ func TestShardsComeInPages(t *testing.T) {
 }
 
 func TestStreamsSendChangesAreBoundedAndEndWithTheConsole(t *testing.T) {
-	c, backend, mux := newConsole(t, 3)
-	server := httptest.NewServer(mux)
-	t.Cleanup(server.Close)
-	open := func(query string, want int) *bufio.Scanner {
-		t.Helper()
-		resp, err := (&http.Client{Timeout: time.Minute}).Get(server.URL + Path + "api/events?views=shards" + query)
+	synctest.Test(t, func(t *testing.T) {
+		c, backend, mux := newConsole(t, 3)
+		host := memnet.New(1).NewHost("test")
+		lis, err := host.Listen("127.0.0.1:0")
 		if err != nil {
 			t.Fatal(err)
 		}
-		t.Cleanup(func() { resp.Body.Close() })
-		if resp.StatusCode != want {
-			t.Fatalf("%s, want %d", resp.Status, want)
+		server := &http.Server{Handler: mux}
+		go server.Serve(lis)
+		t.Cleanup(func() { server.Close() })
+		web := &http.Client{Timeout: time.Minute, Transport: &http.Transport{
+			DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return host.Dial(ctx, addr) },
+		}}
+		open := func(query string, want int) *bufio.Scanner {
+			t.Helper()
+			resp, err := web.Get("http://" + lis.Addr().String() + Path + "api/events?views=shards" + query)
+			if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(func() { resp.Body.Close() })
+			if resp.StatusCode != want {
+				t.Fatalf("%s, want %d", resp.Status, want)
+			}
+			return bufio.NewScanner(resp.Body)
 		}
-		return bufio.NewScanner(resp.Body)
-	}
-	lines := open("", http.StatusOK)
-	expect := func(changed, all int) {
-		t.Helper()
-		for lines.Scan() && lines.Text() != "event: shards" {
+		lines := open("", http.StatusOK)
+		expect := func(changed, all int) {
+			t.Helper()
+			for lines.Scan() && lines.Text() != "event: shards" {
+			}
+			lines.Scan()
+			var page shardPage
+			err := json.Unmarshal([]byte(strings.TrimPrefix(lines.Text(), "data: ")), &page)
+			if err != nil || len(page.Shards) != changed || len(page.Order) != all {
+				t.Fatalf("%s (%v), want %d changed of %d", lines.Text(), err, changed, all)
+			}
 		}
-		lines.Scan()
-		var page shardPage
-		err := json.Unmarshal([]byte(strings.TrimPrefix(lines.Text(), "data: ")), &page)
-		if err != nil || len(page.Shards) != changed || len(page.Order) != all {
-			t.Fatalf("%s (%v), want %d changed of %d", lines.Text(), err, changed, all)
-		}
-	}
-	expect(3, 3)
-	backend.count.Store(4)
-	expect(1, 4)
-	backend.count.Store(3)
-	expect(0, 3)
+		expect(3, 3)
+		backend.count.Store(4)
+		expect(1, 4)
+		backend.count.Store(3)
+		expect(0, 3)
 
-	open("&guest", http.StatusTooManyRequests)
-	open("", http.StatusOK)
-	open("", http.StatusTooManyRequests)
-	c.Close()
-	if c.mu.streams != 0 {
-		t.Errorf("%d streams after Close", c.mu.streams)
-	}
-	open("", http.StatusServiceUnavailable)
+		open("&guest", http.StatusTooManyRequests)
+		open("", http.StatusOK)
+		open("", http.StatusTooManyRequests)
+		c.Close()
+		if c.mu.streams != 0 {
+			t.Errorf("%d streams after Close", c.mu.streams)
+		}
+		open("", http.StatusServiceUnavailable)
+	})
 }
 
 // stalled is the connection of a client that reads nothing.

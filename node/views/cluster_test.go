@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -50,7 +51,7 @@ func wantRows(t *testing.T, rows iter.Seq2[client.Row, error], want string) {
 	}
 }
 
-// fixture is a cluster whose shards begin at b, c and d, and that is empty at the start of each test.
+// fixture is a cluster whose shards begin at b, c and d.
 type fixture struct {
 	*clienttest.Cluster
 	db *client.DB
@@ -77,20 +78,22 @@ func (f fixture) snapshot(t *testing.T, ranges ...*client.Range) *client.Snapsho
 const maxViews = 8
 
 func TestSnapshotsInACluster(t *testing.T) {
-	c := clienttest.Start(t, clienttest.WithSplits([]byte("b"), []byte("c"), []byte("d")),
-		clienttest.WithNodeConfig(func(_ int, cfg *node.Config) { cfg.Settings.MaxViews = maxViews }))
-	f := fixture{c, c.Client(t, client.WithTimeout(2*time.Minute))}
-	run := func(name string, test func(*testing.T)) {
-		check(t, f.db.All().DeleteAll(t.Context()))
-		t.Run(name, test)
+	run := func(name string, test func(fixture, *testing.T)) {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := clienttest.Start(t, clienttest.WithSplits([]byte("b"), []byte("c"), []byte("d")),
+					clienttest.WithNodeConfig(func(_ int, cfg *node.Config) { cfg.Settings.MaxViews = maxViews }))
+				test(fixture{c, c.Client(t)}, t)
+			})
+		})
 	}
-	run("reads", f.reads)
-	run("renewal", f.renewal)
-	run("batches are whole", f.batchesAreWhole)
-	run("a View that loses", f.viewThatLoses)
-	run("a View that is too large", f.viewThatIsTooLarge)
-	run("nodes that die", f.nodesThatDie)
-	run("limit and close", f.limitAndClose)
+	run("reads", fixture.reads)
+	run("renewal", fixture.renewal)
+	run("batches are whole", fixture.batchesAreWhole)
+	run("a View that loses", fixture.viewThatLoses)
+	run("a View that is too large", fixture.viewThatIsTooLarge)
+	run("nodes that die", fixture.nodesThatDie)
+	run("limit and close", fixture.limitAndClose)
 }
 
 func (f fixture) reads(t *testing.T) {
@@ -116,7 +119,7 @@ func (f fixture) reads(t *testing.T) {
 	fails(t, err, client.ErrClosed)
 }
 
-// Only the client is told of a short time to live, so that a slow machine loses nothing.
+// The client is told of a short time to live, so that it renews soon.
 func (f fixture) renewal(t *testing.T) {
 	var renewed atomic.Int32
 	watch := func(ctx context.Context, method string, req, resp any, cc *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -128,7 +131,7 @@ func (f fixture) renewal(t *testing.T) {
 		}
 		return err
 	}
-	f.db = f.Client(t, client.WithTimeout(2*time.Minute), client.WithDialOptions(grpc.WithChainUnaryInterceptor(watch)))
+	f.db = f.Client(t, client.WithDialOptions(grpc.WithChainUnaryInterceptor(watch)))
 	f.snapshot(t)
 	eventually(t, "two renewals", func() bool { return renewed.Load() >= 2 })
 }
@@ -159,7 +162,7 @@ func (f fixture) batchesAreWhole(t *testing.T) {
 	}
 	middle, err := f.db.Range([]byte("b"), []byte("d"))
 	check(t, err)
-	for i, began := 0, time.Now(); i < 2 || time.Since(began) < time.Second; i++ {
+	for i := range 30 {
 		var before [writers]uint64
 		for w := range writers {
 			before[w] = acknowledged[w].Load()
@@ -222,7 +225,7 @@ func (f fixture) nodesThatDie(t *testing.T) {
 	nodes[0].Restart(t)
 
 	// The node that has restarted knows neither plan nor copy.
-	cc, err := grpc.NewClient(nodes[0].Addr(), transport.DialOptions()...)
+	cc, err := grpc.NewClient(nodes[0].Addr(), append(transport.DialOptions(), grpc.WithContextDialer(f.Dial))...)
 	check(t, err)
 	defer cc.Close()
 	var resp *pb.GetInViewResponse
@@ -253,7 +256,7 @@ func (f fixture) limitAndClose(t *testing.T) {
 	if fails(t, err, client.ErrOverloaded); !strings.Contains(fmt.Sprint(err), "max-views") {
 		t.Errorf("no remedy: %v", err)
 	}
-	t.Log("close:", f.Admin().CloseView(ctx, first.ID())) // after a late answer its repeat finds nothing
+	check(t, f.Admin().CloseView(ctx, first.ID()))
 	eventually(t, "the reader hears of the close", func() bool {
 		_, err = first.Get(ctx, []byte("a1"))
 		return errors.Is(err, client.ErrSnapshotLost)
@@ -267,7 +270,7 @@ func (f fixture) limitAndClose(t *testing.T) {
 
 func eventually(t *testing.T, what string, holds func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(time.Minute); !holds(); time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(time.Minute); !holds(); time.Sleep(50 * time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatalf("not within a minute: %s", what)
 		}

@@ -11,12 +11,11 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -31,7 +30,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const patience = 2 * time.Minute
+const (
+	patience     = 2 * time.Minute
+	pollInterval = 100 * time.Millisecond
+)
 
 type cluster struct {
 	*clienttest.Cluster
@@ -42,15 +44,6 @@ type cluster struct {
 
 // start returns a cluster with the shards [, m) and [m, ).
 func start(t *testing.T, nodes int, opts ...clienttest.Option) *cluster {
-	t.Helper()
-	if nodes > 1 && testing.Short() {
-		t.Skip("takes seconds")
-	}
-	t.Parallel()
-	return startAlone(t, nodes, opts...)
-}
-
-func startAlone(t *testing.T, nodes int, opts ...clienttest.Option) *cluster {
 	t.Helper()
 	c := clienttest.Start(t, append(opts, clienttest.WithNodes(nodes), clienttest.WithSplits([]byte("m")))...)
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
@@ -71,7 +64,7 @@ func (c *cluster) check(err error) {
 
 func (c *cluster) until(what string, reached func() bool) {
 	c.t.Helper()
-	for ; !reached(); time.Sleep(5 * time.Millisecond) {
+	for ; !reached(); time.Sleep(pollInterval) {
 		if c.ctx.Err() != nil {
 			c.t.Fatalf("waited in vain until %s", what)
 		}
@@ -153,174 +146,184 @@ func (r reader) expect(want ...string) (ev client.Event) {
 }
 
 func TestRowsAreFollowedByEveryKindOfChange(t *testing.T) {
-	c := start(t, 1)
-	c.run(client.NewBatch().Put([]byte("b1"), []byte("old")).Put([]byte("z"), nil))
-	if n := gauge(c.Nodes()[0], "shardd_watch_history_bytes"); n != 0 {
-		t.Errorf("%.0f bytes of history without a watch", n)
-	}
-	r := c.db.Prefix([]byte("b"))
-	w, fromNow := c.watch(r), c.watch(r, client.FromNow())
-	cursor, err := client.ParseCursor(w.expect("row b1 old", "mark").Cursor.String())
-	c.check(err)
-	fromNow.expect("mark")
-	c.put("a", "outside")
-	overShards := c.run(client.NewBatch().Put([]byte("b1"), []byte("new")).Put([]byte("z"), nil))
-	c.run(client.NewBatch().Put([]byte("b1"), []byte("brief")).Delete([]byte("b1")))
-	c.check(c.db.All().DeleteAll(c.ctx))
-	c.run(client.NewBatch().PutWith([]byte("b2"), []byte("x"), client.TTL(time.Millisecond)))
-	changes := []string{"put b1 new", "put b1 brief", "delete b1", "delete-range b c", "put b2 x", "delete b2"}
-	for _, w := range []reader{w, fromNow, c.watch(r, client.FromCursor(cursor))} {
-		if last := w.expect(changes...); !last.Expired || last.Expires.IsZero() {
-			t.Errorf("the expiry came as %+v", last)
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 1)
+		c.run(client.NewBatch().Put([]byte("b1"), []byte("old")).Put([]byte("z"), nil))
+		if n := gauge(c.Nodes()[0], "shardd_watch_history_bytes"); n != 0 {
+			t.Errorf("%.0f bytes of history without a watch", n)
 		}
-	}
-	c.watch(r, client.FromVersion(overShards)).expect(changes[1:]...)
+		r := c.db.Prefix([]byte("b"))
+		w, fromNow := c.watch(r), c.watch(r, client.FromNow())
+		cursor, err := client.ParseCursor(w.expect("row b1 old", "mark").Cursor.String())
+		c.check(err)
+		fromNow.expect("mark")
+		c.put("a", "outside")
+		overShards := c.run(client.NewBatch().Put([]byte("b1"), []byte("new")).Put([]byte("z"), nil))
+		c.run(client.NewBatch().Put([]byte("b1"), []byte("brief")).Delete([]byte("b1")))
+		c.check(c.db.All().DeleteAll(c.ctx))
+		c.run(client.NewBatch().PutWith([]byte("b2"), []byte("x"), client.TTL(time.Millisecond)))
+		changes := []string{"put b1 new", "put b1 brief", "delete b1", "delete-range b c", "put b2 x", "delete b2"}
+		for _, w := range []reader{w, fromNow, c.watch(r, client.FromCursor(cursor))} {
+			if last := w.expect(changes...); !last.Expired || last.Expires.IsZero() {
+				t.Errorf("the expiry came as %+v", last)
+			}
+		}
+		c.watch(r, client.FromVersion(overShards)).expect(changes[1:]...)
+	})
 }
 
 func TestWithoutAHistoryOnlyUnchangedKeysGoOn(t *testing.T) {
-	c := start(t, 1)
-	a, b, d := c.put("a", "1"), c.put("b", "1"), c.put("d", "1")
-	c.put("b", "2")
-	c.watch(c.db.Prefix([]byte("a")), client.FromVersion(a)).expect("mark")
-	c.watch(c.db.Key([]byte("b")), client.FromVersion(b)).expect("lost")
-	c.check(c.db.All().Delete(c.ctx, []byte("d")))
-	c.watch(c.db.Key([]byte("d")), client.FromVersion(d)).expect("lost")
-	w := c.watch(c.db.Key([]byte("a")), client.FromVersion(a))
-	w.expect("mark")
-	c.put("a", "2")
-	w.expect("put a 2")
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 1)
+		a, b, d := c.put("a", "1"), c.put("b", "1"), c.put("d", "1")
+		c.put("b", "2")
+		c.watch(c.db.Prefix([]byte("a")), client.FromVersion(a)).expect("mark")
+		c.watch(c.db.Key([]byte("b")), client.FromVersion(b)).expect("lost")
+		c.check(c.db.All().Delete(c.ctx, []byte("d")))
+		c.watch(c.db.Key([]byte("d")), client.FromVersion(d)).expect("lost")
+		w := c.watch(c.db.Key([]byte("a")), client.FromVersion(a))
+		w.expect("mark")
+		c.put("a", "2")
+		w.expect("put a 2")
+	})
 }
 
 func TestALateReaderBeginsAnewWithTheKeysConcerned(t *testing.T) {
-	const limit = 32 << 10
-	c := start(t, 1, withHistory(limit))
-	c.put("z", "kept")
-	cursor := client.FromCursor(c.watch(c.db.All()).expect("row z kept", "mark").Cursor)
-	for range 8 {
-		c.put("a", strings.Repeat("x", limit/4))
-	}
-	if n := gauge(c.Nodes()[0], "shardd_watch_history_bytes"); n > limit {
-		t.Errorf("%.0f bytes of history, at most %d", n, limit)
-	}
-	c.watch(c.db.All(), cursor).expect("lost")
-	c.watch(c.db.All(), cursor, client.ResetIfLost()).expect("reset  m", "row a xxxxxxxx", "mark")
+	synctest.Test(t, func(t *testing.T) {
+		const limit = 32 << 10
+		c := start(t, 1, withHistory(limit))
+		c.put("z", "kept")
+		cursor := client.FromCursor(c.watch(c.db.All()).expect("row z kept", "mark").Cursor)
+		for range 8 {
+			c.put("a", strings.Repeat("x", limit/4))
+		}
+		if n := gauge(c.Nodes()[0], "shardd_watch_history_bytes"); n > limit {
+			t.Errorf("%.0f bytes of history, at most %d", n, limit)
+		}
+		c.watch(c.db.All(), cursor).expect("lost")
+		c.watch(c.db.All(), cursor, client.ResetIfLost()).expect("reset  m", "row a xxxxxxxx", "mark")
+	})
 }
 
 func TestAMirrorEqualsItsRangeAfterLostChanges(t *testing.T) {
-	const limit = 32 << 10
-	c := start(t, 1, withHistory(limit))
-	b := client.NewBatch()
-	for i := range 900 { // several pages
-		b.Put(fmt.Appendf(nil, "%c%d", 'a'+i%26, i), bytes.Repeat([]byte{byte(i)}, 1000))
-	}
-	c.run(b)
-	m, err := c.db.All().Mirror(c.ctx)
-	c.check(err)
-	defer m.Close()
-	for _, b := range []*client.Batch{
-		client.NewBatch().Delete([]byte("a0")).DeleteRange([]byte("c"), []byte("e")),
-		client.NewBatch().Delete([]byte("b1")).Put([]byte("f"), make([]byte, 2*limit)), // no history can hold it
-	} {
-		c.check(m.Wait(c.ctx, []byte("a"), c.run(b.Put([]byte("a"), nil))))
-		var want, got []string
-		for row, err := range c.db.All().Scan(c.ctx) {
-			c.check(err)
-			if v, _ := m.Get(row.Key); v.Version != row.Version || !bytes.Equal(v.Bytes, row.Value) {
-				t.Fatalf("%q has version %d, want %d", row.Key, v.Version, row.Version)
+	synctest.Test(t, func(t *testing.T) {
+		const limit = 32 << 10
+		c := start(t, 1, withHistory(limit))
+		b := client.NewBatch()
+		for i := range 900 { // several pages
+			b.Put(fmt.Appendf(nil, "%c%d", 'a'+i%26, i), bytes.Repeat([]byte{byte(i)}, 1000))
+		}
+		c.run(b)
+		m, err := c.db.All().Mirror(c.ctx)
+		c.check(err)
+		defer m.Close()
+		for _, b := range []*client.Batch{
+			client.NewBatch().Delete([]byte("a0")).DeleteRange([]byte("c"), []byte("e")),
+			client.NewBatch().Delete([]byte("b1")).Put([]byte("f"), make([]byte, 2*limit)), // no history can hold it
+		} {
+			c.check(m.Wait(c.ctx, []byte("a"), c.run(b.Put([]byte("a"), nil))))
+			var want, got []string
+			for row, err := range c.db.All().Scan(c.ctx) {
+				c.check(err)
+				if v, _ := m.Get(row.Key); v.Version != row.Version || !bytes.Equal(v.Bytes, row.Value) {
+					t.Fatalf("%q has version %d, want %d", row.Key, v.Version, row.Version)
+				}
+				want = append(want, string(row.Key))
 			}
-			want = append(want, string(row.Key))
+			for key := range m.Scan(nil, nil) {
+				got = append(got, string(key))
+			}
+			if !slices.Equal(got, want) || m.Len() != len(want) || m.Err() != nil {
+				t.Fatalf("%d rows, want %d: %v", len(got), len(want), m.Err())
+			}
 		}
-		for key := range m.Scan(nil, nil) {
-			got = append(got, string(key))
+		if m.Close(); !errors.Is(m.Err(), client.ErrClosed) {
+			t.Errorf("after Close: %v", m.Err())
 		}
-		if !slices.Equal(got, want) || m.Len() != len(want) || m.Err() != nil {
-			t.Fatalf("%d rows, want %d: %v", len(got), len(want), m.Err())
-		}
-	}
-	if m.Close(); !errors.Is(m.Err(), client.ErrClosed) {
-		t.Errorf("after Close: %v", m.Err())
-	}
+	})
 }
 
 func TestPlainGRPCClientsWatchAndHoldUpNoStop(t *testing.T) {
-	c := start(t, 1)
-	cc, err := grpc.NewClient(c.Endpoints()[0], grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10))
-	c.check(err)
-	defer cc.Close()
-	untilMark := func(req *pb.WatchRequest) (events []*pb.WatchEvent, cursor string, err error) {
-		stream, err := pb.NewWatchServiceClient(cc).Watch(c.ctx, req)
-		for resp := new(pb.WatchResponse); err == nil && resp.Mark == nil; {
-			resp, err = stream.Recv()
-			events, cursor = append(events, resp.GetEvents()...), resp.GetCursor()
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 1)
+		cc := c.dial(c.Endpoints()[0])
+		untilMark := func(req *pb.WatchRequest) (events []*pb.WatchEvent, cursor string, err error) {
+			stream, err := pb.NewWatchServiceClient(cc).Watch(c.ctx, req)
+			for resp := new(pb.WatchResponse); err == nil && resp.Mark == nil; {
+				resp, err = stream.Recv()
+				events, cursor = append(events, resp.GetEvents()...), resp.GetCursor()
+			}
+			return events, cursor, err
 		}
-		return events, cursor, err
-	}
-	from := func(cursor string) *pb.WatchRequest {
-		return &pb.WatchRequest{From: &pb.WatchRequest_Cursor{Cursor: cursor}}
-	}
-	req := &pb.WatchRequest{}
-	for _, kind := range []pb.WatchEvent_Kind{pb.WatchEvent_KIND_ROW, pb.WatchEvent_KIND_PUT} {
-		version := c.put("a", "v")
-		events, cursor, err := untilMark(req)
-		if c.check(err); len(events) != 1 || events[0].Kind != kind || string(events[0].Key) != "a" || events[0].Version != version {
-			t.Fatalf("got %v, want one %s", events, kind)
+		from := func(cursor string) *pb.WatchRequest {
+			return &pb.WatchRequest{From: &pb.WatchRequest_Cursor{Cursor: cursor}}
 		}
-		req = from(cursor)
-	}
-	foreign, err := feed.ParseCursor(req.GetCursor())
-	c.check(err)
-	ahead := feed.Cursor{Positions: slices.Clone(foreign.Positions)} // as after a recovery that has lost writes
-	ahead.Positions[0].Value.Stamp += 1 << 60
-	foreign.Cluster[0]++
-	for req, want := range map[*pb.WatchRequest]codes.Code{
-		{Start: []byte("b"), End: []byte("a")}:   codes.InvalidArgument,
-		{Start: make([]byte, 2*base.MaxKeySize)}: codes.InvalidArgument,
-		from(req.GetCursor()[1:]):                codes.InvalidArgument,
-		from(foreign.String()):                   codes.InvalidArgument,
-		from(ahead.String()):                     codes.OutOfRange,
-	} {
-		if _, _, err := untilMark(req); status.Code(err) != want {
-			t.Errorf("%.80s: %v, want %s", req, err, want)
+		req := &pb.WatchRequest{}
+		for _, kind := range []pb.WatchEvent_Kind{pb.WatchEvent_KIND_ROW, pb.WatchEvent_KIND_PUT} {
+			version := c.put("a", "v")
+			events, cursor, err := untilMark(req)
+			if c.check(err); len(events) != 1 || events[0].Kind != kind || string(events[0].Key) != "a" || events[0].Version != version {
+				t.Fatalf("got %v, want one %s", events, kind)
+			}
+			req = from(cursor)
 		}
-	}
-	for range 4 { // nobody reads the first streams any more
-		c.put("a", strings.Repeat("x", 256<<10))
-	}
-	c.until("a watch is blocked", func() bool {
-		list, _ := c.Admin().ListWatches(c.ctx)
-		return strings.Contains(list.String(), "blocked")
+		foreign, err := feed.ParseCursor(req.GetCursor())
+		c.check(err)
+		ahead := feed.Cursor{Positions: slices.Clone(foreign.Positions)} // as after a recovery that has lost writes
+		ahead.Positions[0].Value.Stamp += 1 << 60
+		foreign.Cluster[0]++
+		for req, want := range map[*pb.WatchRequest]codes.Code{
+			{Start: []byte("b"), End: []byte("a")}:   codes.InvalidArgument,
+			{Start: make([]byte, 2*base.MaxKeySize)}: codes.InvalidArgument,
+			from(req.GetCursor()[1:]):                codes.InvalidArgument,
+			from(foreign.String()):                   codes.InvalidArgument,
+			from(ahead.String()):                     codes.OutOfRange,
+		} {
+			if _, _, err := untilMark(req); status.Code(err) != want {
+				t.Errorf("%.80s: %v, want %s", req, err, want)
+			}
+		}
+		for range 4 { // nobody reads the first streams any more
+			c.put("a", strings.Repeat("x", 256<<10))
+		}
+		c.until("a watch is blocked", func() bool {
+			list, _ := c.Admin().ListWatches(c.ctx)
+			return strings.Contains(list.String(), "blocked")
+		})
+		c.Nodes()[0].Stop(t)
 	})
-	c.Nodes()[0].Stop(t)
 }
 
 func TestAWatchLeavesANodeThatIsCutOff(t *testing.T) {
-	c := start(t, 3)
-	w := c.watch(c.db.All())
-	w.expect("mark")
-	c.awaitStandby()
-	c.put("a", "1")
-	w.expect("put a 1")
-	c.Partition(c.gateway())
-	c.put("a", "2")
-	c.put("a", "3")
-	w.expect("put a 2", "put a 3")
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 3)
+		w := c.watch(c.db.All())
+		w.expect("mark")
+		c.awaitStandby()
+		c.put("a", "1")
+		w.expect("put a 1")
+		c.Partition(c.gateway())
+		c.put("a", "2")
+		c.put("a", "3")
+		w.expect("put a 2", "put a 3")
+	})
 }
 
 func TestAWatchSaysThatItIsStalledAndGoesOn(t *testing.T) {
-	c := start(t, 1)
-	db, err := client.Open(c.ctx, c.Endpoints(), client.WithTimeout(100*time.Millisecond))
-	c.check(err)
-	defer db.Close()
-	w := c.watch(db.All())
-	w.expect("mark")
-	c.Nodes()[0].Crash(t)
-	if ev := w.expect("stalled"); !errors.Is(ev.Err, client.ErrUnavailable) {
-		t.Errorf("stalled by %v", ev.Err)
-	}
-	c.Nodes()[0].Restart(t)
-	w.expect("mark")
-	c.put("a", "1")
-	w.expect("put a 1")
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 1)
+		db := c.Client(t, client.WithTimeout(100*time.Millisecond))
+		w := c.watch(db.All())
+		w.expect("mark")
+		c.Nodes()[0].Crash(t)
+		if ev := w.expect("stalled"); !errors.Is(ev.Err, client.ErrUnavailable) {
+			t.Errorf("stalled by %v", ev.Err)
+		}
+		c.Nodes()[0].Restart(t)
+		w.expect("mark")
+		c.put("a", "1")
+		w.expect("put a 1")
+	})
 }
 
 // job runs what spec makes of the shards, until it has succeeded.
@@ -332,7 +335,7 @@ func (c *cluster) job(spec func([]client.ShardInfo) *pb.JobSpec) {
 			return true
 		}
 		j, err := c.Admin().StartJob(c.ctx, spec(shards), false)
-		for ; err == nil && !admin.Ended(j); time.Sleep(5 * time.Millisecond) {
+		for ; err == nil && !admin.Ended(j); time.Sleep(pollInterval) {
 			j, err = c.Admin().GetJob(c.ctx, j.JobId)
 		}
 		return j.GetState() == admin.JobDone
@@ -340,52 +343,54 @@ func (c *cluster) job(spec func([]client.ShardInfo) *pb.JobSpec) {
 }
 
 func TestNoChangeIsLostToSplitsMergesMovesAndCrashes(t *testing.T) {
-	c := start(t, 4)
-	load := history.NewWatchLoad(bytes.Fields([]byte("a b c f g h n o p x y z")))
-	defer load.Watch(c.db.All(), false)()
-	defer load.Watch(c.db.All(), true)()
-	c.check(load.CatchUp(c.ctx))
-	c.awaitStandby()
-	writing, stop := context.WithCancel(c.ctx)
-	var writers sync.WaitGroup
-	defer writers.Wait()
-	defer stop()
-	for i := range uint64(3) {
-		writers.Go(func() {
-			for rnd := rand.New(rand.NewPCG(i, 0)); writing.Err() == nil; time.Sleep(2 * time.Millisecond) {
-				_ = load.Write(c.ctx, c.db, rnd) // recorded
-			}
-		})
-	}
-	move := func(s []client.ShardInfo) *pb.JobSpec {
-		i := slices.IndexFunc(c.Nodes(), func(n *clienttest.Node) bool { return !slices.Contains(s[0].Nodes, n.ID()) })
-		return &pb.JobSpec{Kind: admin.KindMove, ShardId: s[0].ID, FromNode: s[0].Nodes[0], ToNode: c.Nodes()[max(i, 0)].ID()}
-	}
-	merge := func(s []client.ShardInfo) *pb.JobSpec {
-		if len(s) < 2 {
-			return nil
-		}
-		return &pb.JobSpec{Kind: "merge", ShardId: s[0].ID, RightShardId: s[1].ID}
-	}
-	for i, fault := range []func(){
-		func() { c.Split(t, []byte("f")) },
-		func() { t.Cleanup(load.Watch(c.db.All(), false)) }, // its rows are read among writes
-		func() { c.job(merge) },
-		func() { c.job(move) },
-		func() { c.job(move) },
-		func() { c.job(move) }, // no replica of the beginning is left
-		func() { c.gateway().Crash(t) },
-	} {
-		c.awaitStandby()
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 4)
+		load := history.NewWatchLoad(bytes.Fields([]byte("a b c f g h n o p x y z")))
+		defer load.Watch(c.db.All(), false)()
+		defer load.Watch(c.db.All(), true)()
 		c.check(load.CatchUp(c.ctx))
-		fault()
-		if c.check(load.CatchUp(c.ctx)); load.Count(client.EventReset) > 0 {
-			t.Fatalf("a watch had to begin anew after step %d", i)
+		c.awaitStandby()
+		writing, stop := context.WithCancel(c.ctx)
+		var writers sync.WaitGroup
+		defer writers.Wait()
+		defer stop()
+		for i := range uint64(3) {
+			writers.Go(func() {
+				for rnd := rand.New(rand.NewPCG(i, 0)); writing.Err() == nil; time.Sleep(20 * time.Millisecond) {
+					_ = load.Write(c.ctx, c.db, rnd) // recorded
+				}
+			})
 		}
-	}
-	stop()
-	writers.Wait()
-	c.check(load.CatchUp(c.ctx))
-	c.check(load.Check())
-	t.Logf("%d puts and %d marks", load.Count(client.EventPut), load.Count(client.EventMark))
+		move := func(s []client.ShardInfo) *pb.JobSpec {
+			i := slices.IndexFunc(c.Nodes(), func(n *clienttest.Node) bool { return !slices.Contains(s[0].Nodes, n.ID()) })
+			return &pb.JobSpec{Kind: admin.KindMove, ShardId: s[0].ID, FromNode: s[0].Nodes[0], ToNode: c.Nodes()[max(i, 0)].ID()}
+		}
+		merge := func(s []client.ShardInfo) *pb.JobSpec {
+			if len(s) < 2 {
+				return nil
+			}
+			return &pb.JobSpec{Kind: "merge", ShardId: s[0].ID, RightShardId: s[1].ID}
+		}
+		for i, fault := range []func(){
+			func() { c.Split(t, []byte("f")) },
+			func() { t.Cleanup(load.Watch(c.db.All(), false)) }, // its rows are read among writes
+			func() { c.job(merge) },
+			func() { c.job(move) },
+			func() { c.job(move) },
+			func() { c.job(move) }, // no replica of the beginning is left
+			func() { c.gateway().Crash(t) },
+		} {
+			c.awaitStandby()
+			c.check(load.CatchUp(c.ctx))
+			fault()
+			if c.check(load.CatchUp(c.ctx)); load.Count(client.EventReset) > 0 {
+				t.Fatalf("a watch had to begin anew after step %d", i)
+			}
+		}
+		stop()
+		writers.Wait()
+		c.check(load.CatchUp(c.ctx))
+		c.check(load.Check())
+		t.Logf("%d puts and %d marks", load.Count(client.EventPut), load.Count(client.EventMark))
+	})
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -25,7 +26,8 @@ func withMemory(bytes int64) clienttest.Option {
 
 // dial returns a plain connection that takes little of what nobody reads.
 func (c *cluster) dial(endpoint string) *grpc.ClientConn {
-	cc, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10))
+	cc, err := grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(64<<10),
+		grpc.WithContextDialer(c.Dial))
 	c.check(err)
 	c.t.Cleanup(func() { _ = cc.Close() })
 	return cc
@@ -42,114 +44,120 @@ func (c *cluster) putRows(prefix string, rows int) {
 
 // It does not run in parallel, since it counts what the process allocates.
 func TestThousandsOfWatchersThatReadNothingStayWithinTheirMemory(t *testing.T) {
-	const watchers, memory, budget = 2000, 1 << 30, 32 << 20
-	c := startAlone(t, 1, withMemory(memory))
-	c.putRows("a", 100)
-	n, service := c.Nodes()[0], pb.NewWatchServiceClient(c.dial(c.Endpoints()[0]))
-	var before, after runtime.MemStats
-	runtime.ReadMemStats(&before)
-	stuck, leave := context.WithCancel(c.ctx)
-	defer leave()
-	for i := range watchers {
-		_, err := service.Watch(stuck, &pb.WatchRequest{Packed: i%2 == 0})
-		c.check(err)
-	}
-	c.until("most watchers wait for memory", func() bool {
-		if unsent := gauge(n, "shardd_watch_unsent_bytes"); unsent > budget {
-			t.Fatalf("%.0f bytes are unsent, at most %d", unsent, budget)
+	synctest.Test(t, func(t *testing.T) {
+		const watchers, memory, budget = 2000, 1 << 30, 32 << 20
+		c := start(t, 1, withMemory(memory))
+		c.putRows("a", 100)
+		n, service := c.Nodes()[0], pb.NewWatchServiceClient(c.dial(c.Endpoints()[0]))
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		stuck, leave := context.WithCancel(c.ctx)
+		defer leave()
+		for i := range watchers {
+			_, err := service.Watch(stuck, &pb.WatchRequest{Packed: i%2 == 0})
+			c.check(err)
 		}
-		return gauge(n, "shardd_watch_memory_waits_total") >= watchers*3/4
+		c.until("most watchers wait for memory", func() bool {
+			if unsent := gauge(n, "shardd_watch_unsent_bytes"); unsent > budget {
+				t.Fatalf("%.0f bytes are unsent, at most %d", unsent, budget)
+			}
+			return gauge(n, "shardd_watch_memory_waits_total") >= watchers*3/4
+		})
+		// A page for each would be 256 KiB.
+		runtime.ReadMemStats(&after)
+		each := (after.TotalAlloc - before.TotalAlloc) / watchers
+		if t.Logf("client and node have allocated %d KiB for each watcher", each>>10); each > 128<<10 {
+			t.Error("want at most 128 KiB")
+		}
+		lock := c.watch(c.db.Key([]byte("lock")))
+		lock.expect("mark")
+		c.put("lock", "taken")
+		lock.expect("put lock taken")
+		leave()
+		m, err := c.db.Prefix([]byte("a")).Mirror(c.ctx)
+		c.check(err)
+		if m.Close(); m.Len() != 100 {
+			t.Errorf("a mirror has %d rows afterwards", m.Len())
+		}
+		c.until("all memory is back", func() bool { return gauge(n, "shardd_watch_unsent_bytes") == 0 })
 	})
-	// A page for each would be 256 KiB.
-	runtime.ReadMemStats(&after)
-	each := (after.TotalAlloc - before.TotalAlloc) / watchers
-	if t.Logf("client and node have allocated %d KiB for each watcher", each>>10); each > 128<<10 {
-		t.Error("want at most 128 KiB")
-	}
-	lock := c.watch(c.db.Key([]byte("lock")))
-	lock.expect("mark")
-	c.put("lock", "taken")
-	lock.expect("put lock taken")
-	leave()
-	m, err := c.db.Prefix([]byte("a")).Mirror(c.ctx)
-	c.check(err)
-	if m.Close(); m.Len() != 100 {
-		t.Errorf("a mirror has %d rows afterwards", m.Len())
-	}
-	c.until("all memory is back", func() bool { return gauge(n, "shardd_watch_unsent_bytes") == 0 })
 }
 
 func TestAPollKeepsToTheMemoryOfItsCaller(t *testing.T) {
-	c := start(t, 1)
-	c.putRows("a", 10)
-	start, end := base.UserKey([]byte("a")), base.UserKey([]byte("b"))
-	poll := func(maxBytes uint32) *pb.PollChangesResponse {
-		resp, err := pb.NewWatchPeerServiceClient(c.dial(c.Endpoints()[0])).PollChanges(c.ctx, &pb.PollChangesRequest{
-			Start: start, End: end, Pieces: []*pb.WatchPiece{{Start: start, End: end}}, MaxBytes: maxBytes,
-		})
-		c.check(err)
-		return resp
-	}
-	for maxBytes, events := range map[uint32]uint32{4 << 10: 0, 16 << 10: 1} {
-		resp := poll(maxBytes)
-		if resp.Events != events || len(resp.PackedEvents) > int(maxBytes) || !resp.More || poll(resp.NeedBytes).Events != 10 {
-			t.Errorf("with %d bytes: %d events of %d bytes, and needs %d", maxBytes, resp.Events, len(resp.PackedEvents), resp.NeedBytes)
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 1)
+		c.putRows("a", 10)
+		start, end := base.UserKey([]byte("a")), base.UserKey([]byte("b"))
+		poll := func(maxBytes uint32) *pb.PollChangesResponse {
+			resp, err := pb.NewWatchPeerServiceClient(c.dial(c.Endpoints()[0])).PollChanges(c.ctx, &pb.PollChangesRequest{
+				Start: start, End: end, Pieces: []*pb.WatchPiece{{Start: start, End: end}}, MaxBytes: maxBytes,
+			})
+			c.check(err)
+			return resp
 		}
-	}
-	if resp := poll(0); resp.Events != 10 || resp.More { // as from a node that does not know the field
-		t.Errorf("without a bound: %d events", resp.Events)
-	}
+		for maxBytes, events := range map[uint32]uint32{4 << 10: 0, 16 << 10: 1} {
+			resp := poll(maxBytes)
+			if resp.Events != events || len(resp.PackedEvents) > int(maxBytes) || !resp.More || poll(resp.NeedBytes).Events != 10 {
+				t.Errorf("with %d bytes: %d events of %d bytes, and needs %d", maxBytes, resp.Events, len(resp.PackedEvents), resp.NeedBytes)
+			}
+		}
+		if resp := poll(0); resp.Events != 10 || resp.More { // as from a node that does not know the field
+			t.Errorf("without a bound: %d events", resp.Events)
+		}
+	})
 }
 
 // The responses for the watchers of a node without a replica are together larger than its memory, and that of the node it polls.
 func TestWatchersTakeTurnsWithTheMemoryOfTwoNodes(t *testing.T) {
-	const watchers, rows = 40, 30
-	c := start(t, 4, withMemory(256<<20))
-	shards, err := c.db.All().Shards(c.ctx)
-	c.check(err)
-	var service pb.WatchServiceClient
-	for i, n := range c.Nodes() {
-		if !slices.Contains(shards[0].Nodes, n.ID()) {
-			service = pb.NewWatchServiceClient(c.dial(c.Endpoints()[i]))
+	synctest.Test(t, func(t *testing.T) {
+		const watchers, rows = 40, 30
+		c := start(t, 4, withMemory(256<<20))
+		shards, err := c.db.All().Shards(c.ctx)
+		c.check(err)
+		var service pb.WatchServiceClient
+		for i, n := range c.Nodes() {
+			if !slices.Contains(shards[0].Nodes, n.ID()) {
+				service = pb.NewWatchServiceClient(c.dial(c.Endpoints()[i]))
+			}
 		}
-	}
-	c.putRows("a", rows)
-	var marked, done sync.WaitGroup
-	marked.Add(watchers)
-	for range watchers {
-		done.Go(func() {
-			hasRows := sync.OnceFunc(marked.Done)
-			defer hasRows()
-			req := &pb.WatchRequest{End: []byte("m")}
-			for seen := 0; seen < 2*rows && c.ctx.Err() == nil; {
-				stream, err := service.Watch(c.ctx, req)
-				for kept := seen; err == nil && seen < 2*rows; {
-					var resp *pb.WatchResponse
-					if resp, err = stream.Recv(); err != nil { // a starved machine may keep it waiting for too long
-						seen = kept
-					}
-					for _, e := range resp.GetEvents() {
-						if want := fmt.Sprintf("a%03d", seen%rows); string(e.Key) != want || (e.Kind == pb.WatchEvent_KIND_ROW) != (seen < rows) {
-							t.Errorf("event %d is %s of %s", seen, e.Kind, e.Key)
-							return
+		c.putRows("a", rows)
+		var marked, done sync.WaitGroup
+		marked.Add(watchers)
+		for range watchers {
+			done.Go(func() {
+				hasRows := sync.OnceFunc(marked.Done)
+				defer hasRows()
+				req := &pb.WatchRequest{End: []byte("m")}
+				for seen := 0; seen < 2*rows && c.ctx.Err() == nil; {
+					stream, err := service.Watch(c.ctx, req)
+					for kept := seen; err == nil && seen < 2*rows; {
+						var resp *pb.WatchResponse
+						if resp, err = stream.Recv(); err != nil { // a starved machine may keep it waiting for too long
+							seen = kept
 						}
-						seen++
-					}
-					if resp.GetCursor() != "" {
-						kept, req.From = seen, &pb.WatchRequest_Cursor{Cursor: resp.Cursor}
-					}
-					if resp != nil && resp.Mark != nil {
-						hasRows()
+						for _, e := range resp.GetEvents() {
+							if want := fmt.Sprintf("a%03d", seen%rows); string(e.Key) != want || (e.Kind == pb.WatchEvent_KIND_ROW) != (seen < rows) {
+								t.Errorf("event %d is %s of %s", seen, e.Kind, e.Key)
+								return
+							}
+							seen++
+						}
+						if resp.GetCursor() != "" {
+							kept, req.From = seen, &pb.WatchRequest_Cursor{Cursor: resp.Cursor}
+						}
+						if resp != nil && resp.Mark != nil {
+							hasRows()
+						}
 					}
 				}
-			}
-		})
-	}
-	marked.Wait()
-	c.putRows("a", rows)
-	done.Wait()
-	c.check(c.ctx.Err())
-	for _, n := range c.Nodes() {
-		c.until("all memory is back", func() bool { return gauge(n, "shardd_watch_unsent_bytes") == 0 })
-	}
+			})
+		}
+		marked.Wait()
+		c.putRows("a", rows)
+		done.Wait()
+		c.check(c.ctx.Err())
+		for _, n := range c.Nodes() {
+			c.until("all memory is back", func() bool { return gauge(n, "shardd_watch_unsent_bytes") == 0 })
+		}
+	})
 }

@@ -7,50 +7,57 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
+	"testing/synctest"
+
+	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
 )
 
 func TestBank(t *testing.T) {
-	c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits([]byte("b/2")))
-	db, ctx := c.Client(t, client.WithTimeout(time.Minute)), t.Context()
-
 	t.Run("the program runs", func(t *testing.T) {
-		var out strings.Builder
-		if err := run(ctx, c.Endpoints(), &out); err != nil || out.String() != "paid 60\nnot enough money\nada has 40, tom has 60\n" {
-			t.Fatalf("printed %q: %v", out.String(), err)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits([]byte("b/2")))
+			dial := client.WithDialOptions(grpc.WithContextDialer(c.Dial))
+			var out strings.Builder
+			if err := run(t.Context(), c.Endpoints(), &out, dial); err != nil || out.String() != "paid 60\nnot enough money\nada has 40, tom has 60\n" {
+				t.Fatalf("printed %q: %v", out.String(), err)
+			}
+		})
 	})
 
 	t.Run("each transfer between shards happens once", func(t *testing.T) {
-		accounts, from, to := db.Prefix([]byte("b/")), []byte("b/1"), []byte("b/2")
-		if _, err := accounts.Batch(ctx, client.NewBatch().Put(from, []byte("100")).Put(to, []byte("0"))); err != nil {
-			t.Fatal(err)
-		}
-		if err := Transfer(ctx, accounts, from, []byte("b/nobody"), 1); !errors.Is(err, client.ErrNotFound) {
-			t.Fatalf("to an unknown account: %v", err)
-		}
-		c.LoseAnswers(2)
-		c.LoseWrites(1)
-		var payers sync.WaitGroup
-		for range 3 {
-			payers.Go(func() {
-				for range 5 {
-					if err := Transfer(ctx, accounts, from, to, 2); err != nil {
-						t.Error(err)
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, clienttest.WithNodes(1), clienttest.WithSplits([]byte("b/2")))
+			db, ctx := c.Client(t), t.Context()
+			accounts, from, to := db.Prefix([]byte("b/")), []byte("b/1"), []byte("b/2")
+			if _, err := accounts.Batch(ctx, client.NewBatch().Put(from, []byte("100")).Put(to, []byte("0"))); err != nil {
+				t.Fatal(err)
+			}
+			if err := Transfer(ctx, accounts, from, []byte("b/nobody"), 1); !errors.Is(err, client.ErrNotFound) {
+				t.Fatalf("to an unknown account: %v", err)
+			}
+			c.LoseAnswers(2)
+			c.LoseWrites(1)
+			var payers sync.WaitGroup
+			for range 3 {
+				payers.Go(func() {
+					for range 5 {
+						if err := Transfer(ctx, accounts, from, to, 2); err != nil {
+							t.Error(err)
+						}
+						if b, err := Balances(ctx, accounts); err != nil || b["b/1"]+b["b/2"] != 100 {
+							t.Errorf("meanwhile: %v, %v", b, err)
+						}
 					}
-					if b, err := Balances(ctx, accounts); err != nil || b["b/1"]+b["b/2"] != 100 {
-						t.Errorf("meanwhile: %v, %v", b, err)
-					}
-				}
-			})
-		}
-		payers.Wait()
-		if b, err := Balances(ctx, accounts); err != nil || b["b/1"] != 70 || b["b/2"] != 30 {
-			t.Errorf("after 15 transfers of 2: %v, %v", b, err)
-		}
+				})
+			}
+			payers.Wait()
+			if b, err := Balances(ctx, accounts); err != nil || b["b/1"] != 70 || b["b/2"] != 30 {
+				t.Errorf("after 15 transfers of 2: %v, %v", b, err)
+			}
+		})
 	})
 }
 

@@ -23,8 +23,8 @@ func main() {
 	}
 }
 
-func run(ctx context.Context, endpoints []string, out io.Writer) error {
-	db, err := client.Open(ctx, endpoints)
+func run(ctx context.Context, endpoints []string, out io.Writer, opts ...client.Option) error {
+	db, err := client.Open(ctx, endpoints, opts...)
 	if err != nil {
 		return err
 	}

@@ -20,6 +20,7 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
+// This test runs on the real clock, because it pauses real processes.
 func TestAPausedLeaderWritesNoNumberTwice(t *testing.T) {
 	c := clienttest.Start(t, clienttest.WithNodes(1))
 	out, in, err := os.Pipe()
