@@ -16,20 +16,20 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
 // backupUser runs shardctl against a cluster of its own.
 type backupUser struct {
 	*testing.T
+	site      site
 	endpoints string
 }
 
 func newBackupUser(t *testing.T, tune func(*node.Config)) backupUser {
-	if testing.Short() {
-		t.Skip("starts a cluster; not with -short")
-	}
-	u := backupUser{t, strings.Join(runNodes(t, 3, tune), ",")}
+	s := newSite(t)
+	u := backupUser{t, s, strings.Join(s.startNodes(3, tune), ",")}
 	u.run("init --shards 4 --nodes "+u.endpoints, 0, "")
 	u.run("health --wait 60s", 0, "")
 	return u
@@ -38,7 +38,7 @@ func newBackupUser(t *testing.T, tune func(*node.Config)) backupUser {
 // run checks the exit code of a command and a pattern in what it prints, and returns its output.
 func (u backupUser) run(line string, code int, pattern string, more ...string) string {
 	u.Helper()
-	got, out, errOut := execute(u.T, u.endpoints, append(strings.Fields(line+" --timeout 2m"), more...)...)
+	got, out, errOut := u.site.execute(u.endpoints, append(strings.Fields(line+" --timeout 2m"), more...)...)
 	if got != code || !regexp.MustCompile(pattern).MatchString(out+errOut) || strings.Contains(out+errOut, "SECRET") {
 		u.Fatalf("%s: exit code %d, want %d and %q:\n%s%s", line, got, code, pattern, out, errOut)
 	}
@@ -54,7 +54,7 @@ func (u backupUser) list(url string) (list []backupJSON) {
 
 func (u backupUser) until(what string, holds func() bool) {
 	u.Helper()
-	for deadline := time.Now().Add(2 * time.Minute); !holds(); pause(u.Context(), 50*time.Millisecond) {
+	for deadline := time.Now().Add(2 * time.Minute); !holds(); time.Sleep(pollInterval) {
 		if time.Now().After(deadline) {
 			u.Fatalf("no %s", what)
 		}
@@ -91,38 +91,42 @@ func (u backupUser) tour(url string) {
 }
 
 func TestBackupsInAFolder(t *testing.T) {
-	dir, audit := t.TempDir(), t.TempDir()
-	u := newBackupUser(t, func(c *node.Config) {
-		c.Settings.Backup.Dir, c.Audit.Log = dir, filepath.Join(audit, filepath.Base(c.DataDir))
-	})
-	u.run("backup create "+audit, cli.ExitUsage, "backup-dir")
-	u.run("backup create s3://id:SECRET@bucket", cli.ExitUsage, "no credentials")
-	u.run("backup delete --yes s3://id:SECRET@bucket 20300101-000000.000", cli.ExitUsage, "no credentials")
-	u.run("backup create b --start b --end a", cli.ExitUsage, "below the end")
-	u.run("backup schedule set s b --cron daily", cli.ExitUsage, "@daily")
-	u.tour("b")
-	u.until("line in the audit log, or one with a secret", func() bool {
-		text, _ := exec.Command("sh", "-c", `cat "$0"/*`, audit).Output()
-		return strings.Contains(string(text), `"schedule":"s"`) && !strings.Contains(string(text), "SECRET")
-	})
+	testcluster.Run(t, func(t *testing.T) {
+		dir, audit := t.TempDir(), t.TempDir()
+		u := newBackupUser(t, func(c *node.Config) {
+			c.Settings.Backup.Dir, c.Audit.Log = dir, filepath.Join(audit, filepath.Base(c.DataDir))
+		})
+		u.run("backup create "+audit, cli.ExitUsage, "backup-dir")
+		u.run("backup create s3://id:SECRET@bucket", cli.ExitUsage, "no credentials")
+		u.run("backup delete --yes s3://id:SECRET@bucket 20300101-000000.000", cli.ExitUsage, "no credentials")
+		u.run("backup create b --start b --end a", cli.ExitUsage, "below the end")
+		u.run("backup schedule set s b --cron daily", cli.ExitUsage, "@daily")
+		u.tour("b")
+		u.until("line in the audit log, or one with a secret", func() bool {
+			text, _ := exec.Command("sh", "-c", `cat "$0"/*`, audit).Output()
+			return strings.Contains(string(text), `"schedule":"s"`) && !strings.Contains(string(text), "SECRET")
+		})
 
-	files, _ := filepath.Glob(dir + "/b/*/data/*.rows")
-	for _, f := range files {
-		if err := os.Truncate(f, 9); err != nil {
-			t.Fatal(err)
+		files, _ := filepath.Glob(dir + "/b/*/data/*.rows")
+		for _, f := range files {
+			if err := os.Truncate(f, 9); err != nil {
+				t.Fatal(err)
+			}
 		}
-	}
-	u.run("backup verify b", cli.ExitFailed, `\.rows is damaged`)
-	backupUser{t, refusing(t)}.run("backup verify --direct -o json "+dir+"/b", cli.ExitFailed, `"ok": false`)
+		u.run("backup verify b", cli.ExitFailed, `\.rows is damaged`)
+		backupUser{t, u.site, u.site.refusing()}.run("backup verify --direct -o json "+dir+"/b", cli.ExitFailed, `"ok": false`)
+	})
 }
 
 func TestAFolderThatIsNotSharedIsNoticed(t *testing.T) {
-	u := newBackupUser(t, func(c *node.Config) { c.Settings.Backup.Dir = t.TempDir() })
-	u.run("backup create b", cli.ExitFailed, "is not shared")
-	u.run("backup schedule set s b", 0, "")
-	u.until("finding", func() bool {
-		code, out, _ := execute(t, u.endpoints, "health")
-		return code == cli.ExitUnhealthy && strings.Contains(out, "backup schedule list")
+	testcluster.Run(t, func(t *testing.T) {
+		u := newBackupUser(t, func(c *node.Config) { c.Settings.Backup.Dir = t.TempDir() })
+		u.run("backup create b", cli.ExitFailed, "is not shared")
+		u.run("backup schedule set s b", 0, "")
+		u.until("finding", func() bool {
+			code, out, _ := u.site.execute(u.endpoints, "health")
+			return code == cli.ExitUnhealthy && strings.Contains(out, "backup schedule list")
+		})
 	})
 }
 
@@ -147,6 +151,7 @@ func startMinIO(t *testing.T, user, password string) string {
 	return l.Addr().String()
 }
 
+// This test runs on the real clock, because MinIO is a real process.
 func TestBackupsInS3(t *testing.T) {
 	const user, password = "tester", "SECRET#of/the+test"
 	t.Setenv("AWS_PROFILE", "")

@@ -3,8 +3,6 @@ package main
 import (
 	"encoding/json"
 	"log/slog"
-	"net"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -14,62 +12,53 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testcluster"
 )
-
-// execute runs shardctl in this process.
-func execute(t *testing.T, endpoints string, args ...string) (code int, stdout, stderr string) {
-	env := map[string]string{"SHARDCTL_ENDPOINTS": endpoints, "SHARDCTL_CONFIG": os.DevNull}
-	var out, errOut locked
-	code = cli.Execute(t.Context(), newRoot(func(name string) string { return env[name] }), args, strings.NewReader(""), &out, &errOut)
-	return code, out.b.String(), errOut.b.String()
-}
 
 // Every command that asks a cluster exits with 7 if there is none, says so in JSON, and refuses an unknown -o with 2.
 func TestAllCommandsFailAlike(t *testing.T) {
-	gone, v := refusing(t), &vault{t: t, dir: t.TempDir()}
-	words := map[string]string{"NODE": "n1", "SHARD": "s2", "JOB": "j1", "VERSION": "1", "PRINCIPAL": "ops",
-		"FILE": v.file("f", "principals: [{name: ops, grants: [{admin: true}]}]\n")}
-	special := map[string][]string{
-		"why": {"s2"}, "move": {"s2", "--from=n1", "--to=n2"}, "split": {"s2"}, "scatter": {"s2"}, "recover-quorum": {"--failed=n2"},
-		"zip": {filepath.Join(v.dir, "a.zip")}, "import": {v.file("rows", `{"key":"a","value":"b"}`)}, "top": {"--once"},
-		"txn": {"del", "a"}, "etcd": {"http://" + gone},
-	}
-	var wg sync.WaitGroup
-	var visit func(c *cobra.Command)
-	visit = func(c *cobra.Command) {
-		if c.Hidden || strings.Contains(" certs context completion splits ", " "+c.Name()+" ") {
-			return // they need no cluster
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		gone, v := s.refusing(), &vault{t: t, dir: t.TempDir()}
+		words := map[string]string{"NODE": "n1", "SHARD": "s2", "JOB": "j1", "VERSION": "1", "PRINCIPAL": "ops",
+			"FILE": v.file("f", "principals: [{name: ops, grants: [{admin: true}]}]\n")}
+		special := map[string][]string{
+			"why": {"s2"}, "move": {"s2", "--from=n1", "--to=n2"}, "split": {"s2"}, "scatter": {"s2"}, "recover-quorum": {"--failed=n2"},
+			"zip": {filepath.Join(v.dir, "a.zip")}, "import": {v.file("rows", `{"key":"a","value":"b"}`)}, "top": {"--once"},
+			"txn": {"del", "a"}, "etcd": {"http://" + refusing(t)},
 		}
-		for _, sub := range c.Commands() {
-			visit(sub)
-		}
-		if !c.Runnable() {
-			return
-		}
-		args := append(strings.Fields(c.CommandPath())[1:], special[c.Name()]...)
-		if required, _, _ := strings.Cut(c.Use, "["); special[c.Name()] == nil {
-			for _, w := range strings.Fields(required)[1:] {
-				args = append(args, orElse(words[w], w))
+		var wg sync.WaitGroup
+		var visit func(c *cobra.Command)
+		visit = func(c *cobra.Command) {
+			if c.Hidden || strings.Contains(" certs context completion splits ", " "+c.Name()+" ") {
+				return // they need no cluster
 			}
-		}
-		wg.Go(func() {
-			code, stderr := cli.ExitTimeout, ""
-			for _, timeout := range []string{"300ms", "3s", "30s"} { // on a busy machine the time is over before the refusal comes
-				if code != cli.ExitUnreachable {
-					code, _, stderr = execute(t, gone, append(args, "-o", "json", "--timeout", timeout)...)
+			for _, sub := range c.Commands() {
+				visit(sub)
+			}
+			if !c.Runnable() {
+				return
+			}
+			args := append(strings.Fields(c.CommandPath())[1:], special[c.Name()]...)
+			if required, _, _ := strings.Cut(c.Use, "["); special[c.Name()] == nil {
+				for _, w := range strings.Fields(required)[1:] {
+					args = append(args, orElse(words[w], w))
 				}
 			}
-			var failure struct{ ExitCode int }
-			if err := json.Unmarshal([]byte(stderr), &failure); err != nil || code != cli.ExitUnreachable || failure.ExitCode != code {
-				t.Errorf("%v -o json: exit code %d, %s", args, code, stderr)
-			}
-			if code, _, stderr := execute(t, gone, append(args, "-o", "xml", "--timeout", "1s")...); code != cli.ExitUsage {
-				t.Errorf("%v -o xml: exit code %d, %s", args, code, stderr)
-			}
-		})
-	}
-	visit(newRoot(func(string) string { return "" }))
-	wg.Wait()
+			wg.Go(func() {
+				code, _, stderr := s.execute(gone, append(args, "-o", "json", "--timeout", "300ms")...)
+				var failure struct{ ExitCode int }
+				if err := json.Unmarshal([]byte(stderr), &failure); err != nil || code != cli.ExitUnreachable || failure.ExitCode != code {
+					t.Errorf("%v -o json: exit code %d, %s", args, code, stderr)
+				}
+				if code, _, stderr := s.execute(gone, append(args, "-o", "xml", "--timeout", "1s")...); code != cli.ExitUsage {
+					t.Errorf("%v -o xml: exit code %d, %s", args, code, stderr)
+				}
+			})
+		}
+		visit(newRoot(func(string) string { return "" }, network{}))
+		wg.Wait()
+	})
 }
 
 func TestOnlyATerminalGetsValuesQuoted(t *testing.T) {
@@ -95,15 +84,12 @@ func TestANameMeansOneMember(t *testing.T) {
 }
 
 func TestCompletionGivesUpOnAnEndpointThatHangs(t *testing.T) {
-	t.Parallel()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	if code, out, _ := execute(t, l.Addr().String(), "__complete", "why", ""); code != 0 || out != "shard\nnode\noperator\nkey\nwrites\n:36\n" {
-		t.Errorf("exit code %d, %q", code, out)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		if code, out, _ := s.execute(s.listen().Addr().String(), "__complete", "why", ""); code != 0 || out != "shard\nnode\noperator\nkey\nwrites\n:36\n" {
+			t.Errorf("exit code %d, %q", code, out)
+		}
+	})
 }
 
 func TestWarningsOfTheClientAreShownAtOnceOrKeptForJSON(t *testing.T) {

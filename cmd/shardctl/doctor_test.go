@@ -16,33 +16,27 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/doctor"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
 // planted is in every key, value and password of the test.
 const planted = "zqmarkedwx"
 
-type clockAhead struct{ clock.Clock }
-
-func (c clockAhead) Wall() time.Time { return c.Clock.Wall().Add(time.Hour) }
-
 // namedCluster is db-1 to db-3. The clock of db-3 is wrong, and one of its settings differs.
 type namedCluster struct {
+	site
 	addrs, ids []string
-	stops      []func()
 	token      string
 	log        locked
 }
@@ -52,33 +46,19 @@ func startNamed(t *testing.T) *namedCluster {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &namedCluster{token: token}
+	c := &namedCluster{site: newSite(t), token: token}
 	for i := range 3 {
-		cfg := node.Config{DataDir: "data", FS: engine.NewMemFS(), Listen: "127.0.0.1:0", Version: "test", Name: fmt.Sprint("db-", i+1),
-			Logger: slog.New(slog.NewTextHandler(&c.log, nil)), StopTimeout: time.Second, Labels: map[string]string{"mistake": token},
-			SettingsText: map[string]string{"merge-age": "10m0s", "audit-log": token, "url": "https://me:" + planted + "@collector/?t=" + planted},
-			Settings: node.Settings{Tick: 50 * time.Millisecond, ReportInterval: 100 * time.Millisecond, CacheBytes: 8 << 20,
-				MemTableBytes: 8 << 20, EntryCacheBytes: 8 << 20, PlanInterval: 100 * time.Millisecond}}
-		if i == 2 {
-			cfg.Clock, cfg.SettingsText["merge-age"] = clockAhead{clock.System()}, "1h0m0s"
-		}
-		n, err := node.New(cfg)
-		if err != nil {
-			t.Fatal(err)
-		}
-		ctx, cancel := context.WithCancel(context.Background())
-		ended := make(chan error, 1)
-		go func() { ended <- n.Run(ctx) }()
-		stop := sync.OnceFunc(func() {
-			cancel()
-			if err := <-ended; err != nil {
-				t.Error(err)
+		c.addrs = append(c.addrs, c.startNodes(1, func(cfg *node.Config) {
+			cfg.Name, cfg.Labels, cfg.Settings.NoBalance = fmt.Sprint("db-", i+1), map[string]string{"mistake": token}, false
+			cfg.Logger = slog.New(slog.NewTextHandler(&c.log, nil))
+			cfg.SettingsText = map[string]string{"merge-age": "10m0s", "audit-log": token, "url": "https://me:" + planted + "@collector/?t=" + planted}
+			if i == 2 {
+				c.Machines()[i].Clock.SetOffset(time.Hour)
+				cfg.SettingsText["merge-age"] = "1h0m0s"
 			}
-		})
-		t.Cleanup(stop)
-		c.addrs, c.stops = append(c.addrs, n.Addr()), append(c.stops, stop)
+		})...)
 	}
-	if code, _, stderr := execute(t, c.addrs[0], append([]string{"init", "--timeout=2m", "--split", "a" + planted}, c.addrs...)...); code != 0 {
+	if code, _, stderr := c.execute(c.addrs[0], append([]string{"init", "--timeout=2m", "--split", "a" + planted}, c.addrs...)...); code != 0 {
 		t.Fatal(stderr)
 	}
 	for i := range 3 {
@@ -87,12 +67,18 @@ func startNamed(t *testing.T) *namedCluster {
 	return c
 }
 
-// patiently repeats try until it succeeds. The time-out grows, so that a quick machine waits little for what is down and a
-// busy one has enough.
-func patiently(t *testing.T, try func(timeout time.Duration) error) {
+// stop stops the node with the given index.
+func (c *namedCluster) stop(i int) {
+	if err := c.Machines()[i].Stop(); err != nil {
+		c.t.Error(err)
+	}
+}
+
+// patiently repeats try until it succeeds.
+func patiently(t *testing.T, try func() error) {
 	t.Helper()
-	for start := time.Now(); ; time.Sleep(50 * time.Millisecond) {
-		err := try(time.Second + time.Since(start)/2)
+	for start := time.Now(); ; time.Sleep(pollInterval) {
+		err := try()
 		if err == nil {
 			return
 		}
@@ -105,8 +91,8 @@ func patiently(t *testing.T, try func(timeout time.Duration) error) {
 // await runs a command at db-1 until it has an exit code and its output matches.
 func (c *namedCluster) await(t *testing.T, want int, pattern string, args ...string) (match []string) {
 	t.Helper()
-	patiently(t, func(timeout time.Duration) error {
-		code, stdout, stderr := execute(t, c.addrs[0], slices.Insert(slices.Clone(args), 1, "--timeout="+timeout.String())...)
+	patiently(t, func() error {
+		code, stdout, stderr := c.execute(c.addrs[0], args...)
 		if match = regexp.MustCompile(pattern).FindStringSubmatch(stdout + stderr); match == nil || code != want {
 			return fmt.Errorf("%v: exit code %d, want %d and %s in:\n%s%s", args, code, want, pattern, stdout, stderr)
 		}
@@ -130,9 +116,9 @@ func (c *namedCluster) awaitZip(t *testing.T, want map[string]string) {
 			v.needles[form] = secret
 		}
 	}
-	patiently(t, func(timeout time.Duration) (err error) {
+	patiently(t, func() (err error) {
 		file := filepath.Join(t.TempDir(), "debug.zip")
-		if code, _, stderr := execute(t, c.addrs[0], "debug", "zip", file, "--timeout="+timeout.String()); code != 0 {
+		if code, _, stderr := c.execute(c.addrs[0], "debug", "zip", file); code != 0 {
 			return errors.New(stderr)
 		}
 		c.await(t, cli.ExitUsage, "exists", "debug", "zip", file)
@@ -158,15 +144,16 @@ func (c *namedCluster) awaitZip(t *testing.T, want map[string]string) {
 }
 
 func TestDiagnosingANamedCluster(t *testing.T) {
-	c := startNamed(t)
-	first, second, third := c.ids[0], c.ids[1], c.ids[2]
-	rules := (&vault{t: t, dir: t.TempDir()}).file("rules.yaml", fmt.Sprintf("# %s\nrules:\n"+
-		"  - {name: one, prefix: r%[1]s/, split: {delimiter: %[1]s, count: 1}}\n  - {name: two, prefix: '0xff%[1]x00'}\n", planted))
-	c.await(t, 0, "version", "put", "k"+planted, planted)
-	c.await(t, 0, "", "zones", "apply", "--yes", "-f", rules)
-	c.await(t, 0, planted, "jobs", "list") // the driver splits where the rules begin
+	testcluster.Run(t, func(t *testing.T) {
+		c := startNamed(t)
+		first, second, third := c.ids[0], c.ids[1], c.ids[2]
+		rules := (&vault{t: t, dir: t.TempDir()}).file("rules.yaml", fmt.Sprintf("# %s\nrules:\n"+
+			"  - {name: one, prefix: r%[1]s/, split: {delimiter: %[1]s, count: 1}}\n  - {name: two, prefix: '0xff%[1]x00'}\n", planted))
+		c.await(t, 0, "version", "put", "k"+planted, planted)
+		c.await(t, 0, "", "zones", "apply", "--yes", "-f", rules)
+		c.await(t, 0, planted, "jobs", "list") // the driver splits where the rules begin
 
-	t.Run("names are shown and taken", func(t *testing.T) {
+		// Names are shown and accepted.
 		c.await(t, 0, second+" +db-2", "status")
 		c.await(t, 0, `"name": "db-2"`, "nodes", "list", "-o", "json")
 		c.await(t, 0, second+` \(db-2\) +answers`, "health")
@@ -177,36 +164,36 @@ func TestDiagnosingANamedCluster(t *testing.T) {
 		c.await(t, 0, `^\[\s+\{\s+"node": "`+second, "nodes", "liveness", "--node", "db-2", "-o", "json")
 		c.await(t, cli.ExitUsage, "are both "+second, "shards", "move", "s2", "--from", second, "--to", "db-2")
 		c.await(t, cli.ExitUsage, "Did you mean db-2", "nodes", "drain", "db2")
-	})
-	t.Run("completion is live", func(t *testing.T) {
+
+		// Completion is live.
 		for line, want := range map[string]string{
 			"nodes drain d": `^(db-\d\t.*\n){3}:36`, "nodes drain n1 d": `^:4`, "shards move s2 --to n": `^(n\d\tdb-.*\n){3}:36`,
 			"shards split s": "^s1\tsystem\ns2\t", "verify --shard s2": "^s2\t", "jobs watch j": `^j\d+\t`, "why db-1": "^db-1\t" + first,
 			"why shard s": "^s1\t", "unsafe recover-quorum --failed n1,db-3": "^n1,db-3\t", "debug latency --node db-2": "^db-2\t",
-			"nodes drain --endpoints " + refusing(t) + " d": "^:36",
+			"nodes drain --endpoints " + c.refusing() + " d": "^:36",
 		} {
 			c.await(t, 0, want, strings.Fields("__complete "+line)...)
 		}
-	})
-	t.Run("doctor finds the clock and the setting", func(t *testing.T) {
+
+		// Doctor finds the clock and the setting.
 		c.await(t, cli.ExitUnhealthy, third+` \(db-3\) +BAD +1h0m0s ahead(?s:.*)timedatectl(?s:.*)1 bad, 2 ok`, "doctor", "clock")
 		c.await(t, 0, "restart "+third+" with `shardd start --merge-age=10m0s`", "doctor", "settings")
 		c.await(t, cli.ExitUnhealthy, `"ok": false(?s:.*"round_trip_us"){6}`, "doctor", "settings", "--strict", "-o", "json")
 		c.await(t, 0, `(?s:.*of 9 syncs){3}`, "doctor", "disk.sync", "--all")
-	})
-	t.Run("one port leads to all nodes", func(t *testing.T) {
+
+		// One port leads to all nodes.
 		a, err := admin.Open(c.addrs[:1], grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			if addr != c.addrs[0] {
 				return nil, io.ErrClosedPipe
 			}
-			return new(net.Dialer).DialContext(ctx, "tcp", addr)
+			return c.Dial(ctx, addr)
 		}))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer a.Close()
-		patiently(t, func(timeout time.Duration) error {
-			s, err := takeSurvey(t.Context(), &conn{endpoints: c.addrs[:1], timeout: timeout}, a)
+		patiently(t, func() error {
+			s, err := takeSurvey(t.Context(), &conn{endpoints: c.addrs[:1], timeout: 10 * time.Second}, a)
 			if err == nil && !slices.ContainsFunc(s.Nodes, func(n *doctor.Node) bool {
 				return n.String() == third && n.Relay == c.addrs[0] && n.Report.GetStatus().GetName() == "db-3"
 			}) {
@@ -214,9 +201,9 @@ func TestDiagnosingANamedCluster(t *testing.T) {
 			}
 			return err
 		})
-	})
-	t.Run("the zip has everything but keys and secrets", func(t *testing.T) {
-		patiently(t, func(time.Duration) error {
+
+		// The zip has everything but keys and secrets.
+		patiently(t, func() error {
 			c.log.mu.Lock()
 			defer c.log.mu.Unlock()
 			if !regexp.MustCompile(fmt.Sprintf("%s|%[1]x", planted)).Match(c.log.b.Bytes()) {
@@ -236,15 +223,15 @@ func TestDiagnosingANamedCluster(t *testing.T) {
 			}
 		}
 		c.awaitZip(t, want)
-	})
-	t.Run("a node is down", func(t *testing.T) {
+
+		// A node is down.
 		c.await(t, 0, "", "shards", "transfer-leader", "s1", "--to", "db-3") // the next leader knows the name from the record alone
-		c.stops[2]()
+		c.stop(2)
 		c.await(t, 0, third+` +db-3 +\S+ +down`, "nodes", "list")
 		c.await(t, cli.ExitUnhealthy, `node.answers +`+third+` \(db-3\) +BAD(?s:.*)1 bad, 2 ok`, "doctor", "network.reach")
-	})
-	t.Run("the meta shard is down", func(t *testing.T) {
-		c.stops[1]()
+
+		// The meta shard is down.
+		c.stop(1)
 		c.await(t, cli.ExitUnhealthy, `node.answers +`+second+` +BAD(?s:.*)cluster.meta +cluster +BAD(?s:.*)disk.sync +`+first, "doctor")
 		c.awaitZip(t, map[string]string{"manifest.json": "nodes/" + second + "(?s:.*)cluster/", "nodes/" + first + "/metrics.txt": "shardd_"})
 	})

@@ -9,22 +9,23 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
+	"github.com/shardd/shardd/internal/testcluster"
 )
 
 const etcdFixture = "../../internal/etcd/testdata/3.4.16.db"
 
 // commandsOnANode starts a cluster. What it returns runs shardctl, and wants an exit code and a pattern in the output.
 func commandsOnANode(t *testing.T) func(code int, pattern string, args ...string) string {
-	if testing.Short() {
-		t.Skip("starts a cluster; not with -short")
-	}
-	node := startNodes(t, 1)[0]
+	s := newSite(t)
+	node := s.startNodes(1)[0]
 	run := func(code int, pattern string, args ...string) string {
 		t.Helper()
-		got, stdout, stderr := execute(t, node, append(args, "--timeout=2m")...)
+		got, stdout, stderr := s.execute(node, append(args, "--timeout=2m")...)
 		if got != code || !regexp.MustCompile("(?s)"+pattern).MatchString(stdout+stderr) {
 			t.Fatalf("%.80q: exit code %d, want %d and %q:\n%s%s", args, got, code, pattern, stdout, stderr)
 		}
@@ -35,32 +36,35 @@ func commandsOnANode(t *testing.T) func(code int, pattern string, args ...string
 }
 
 func TestImportOfAnEtcdSnapshot(t *testing.T) {
-	run := commandsOnANode(t)
-	in := func(code int, pattern string, args ...string) {
-		t.Helper()
-		run(code, pattern, append([]string{"import", "etcd", etcdFixture}, args...)...)
-	}
-	in(cli.ExitUsage, `key "/long/k+": the key has 4097 bytes.*nothing was written`)
-	in(cli.ExitUsage, `"bad": 1.*"key": "/long/k.*"hash_checked": true.*"revision": 17`, "--check", "-o", "json")
-	in(cli.ExitUsage, "nothing is left", "--prefix=/other/a", "--to-prefix=")
-	in(0, "checked 1 row", "--prefix=/long/", "--to-prefix=", "--check")
-	run(0, "exported 0 rows", "export")
+	testcluster.Run(t, func(t *testing.T) {
+		run := commandsOnANode(t)
+		in := func(code int, pattern string, args ...string) {
+			t.Helper()
+			run(code, pattern, append([]string{"import", "etcd", etcdFixture}, args...)...)
+		}
+		in(cli.ExitUsage, `key "/long/k+": the key has 4097 bytes.*nothing was written`)
+		in(cli.ExitUsage, `"bad": 1.*"key": "/long/k.*"hash_checked": true.*"revision": 17`, "--check", "-o", "json")
+		in(cli.ExitUsage, "nothing is left", "--prefix=/other/a", "--to-prefix=")
+		in(0, "checked 1 row", "--prefix=/long/", "--to-prefix=", "--check")
+		run(0, "exported 0 rows", "export")
 
-	in(0, "imported 8 rows", "--skip-bad")
-	run(0, "^again\n$", "get", "/app/back")
-	run(cli.ExitNotFound, "", "get", "/app/deleted")
-	run(0, `expires in (1h|5\dm)`, "ttl", "/app/leased")
-	in(0, "imported 5 rows.*with a lease: 1", "--prefix=/app/", "--leases=skip")
-	in(0, "imported 3 rows", "--prefix=/app/", "--to-prefix=b/", "--leases=permanent", fmt.Sprintf("--from=file17:%x", "/app/changed"))
-	run(0, "does not expire", "ttl", "b/leased")
+		in(0, "imported 8 rows", "--skip-bad")
+		run(0, "^again\n$", "get", "/app/back")
+		run(cli.ExitNotFound, "", "get", "/app/deleted")
+		run(0, `expires in (1h|5\dm)`, "ttl", "/app/leased")
+		in(0, "imported 5 rows.*with a lease: 1", "--prefix=/app/", "--leases=skip")
+		in(0, "imported 3 rows", "--prefix=/app/", "--to-prefix=b/", "--leases=permanent", fmt.Sprintf("--from=file17:%x", "/app/changed"))
+		run(0, "does not expire", "ttl", "b/leased")
 
-	in(cli.ExitUsage, "is not a position in", fmt.Sprintf("--from=17:%x", "/app/changed"))
-	run(cli.ExitUsage, "shardctl import etcd FILE", "import", etcdFixture)
-	run(cli.ExitUsage, "no default", "import", "etcd")
-	run(cli.ExitUsage, "want http://", "import", "etcd", refusing(t))
-	run(cli.ExitUnreachable, "Is etcd running", "export", "etcd", "http://"+refusing(t), "--check")
+		in(cli.ExitUsage, "is not a position in", fmt.Sprintf("--from=17:%x", "/app/changed"))
+		run(cli.ExitUsage, "shardctl import etcd FILE", "import", etcdFixture)
+		run(cli.ExitUsage, "no default", "import", "etcd")
+		run(cli.ExitUsage, "want http://", "import", "etcd", refusing(t))
+		run(cli.ExitUnreachable, "Is etcd running", "export", "etcd", "http://"+refusing(t), "--check")
+	})
 }
 
+// This test runs on the real clock, because etcd is a real process.
 func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 	server := etcdtest.Start(t, "--max-request-bytes=5000")
 	run := commandsOnANode(t)
@@ -88,61 +92,63 @@ func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 }
 
 func TestAnExportToEtcdIsOfOneMoment(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts a cluster; not with -short")
-	}
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
-	ctx, node := t.Context(), startNodes(t, 1)[0]
-	if code, _, stderr := execute(t, node, "init", "--timeout=2m"); code != 0 {
-		t.Fatal(stderr)
-	}
-	db, err := client.Open(ctx, []string{node}, client.WithTimeout(2*time.Minute))
-	must(err)
-	defer db.Close()
-	const rows = 8 // of half a page each
-	writeAll := func(fill byte) {
-		for i := range rows {
-			_, err := db.All().PutWith(ctx, []byte{'a' + byte(i)}, bytes.Repeat([]byte{fill}, 512<<10), client.TTL(time.Hour))
-			must(err)
-		}
-	}
-	for _, noSnapshot := range []bool{false, true} {
-		writeAll('1')
-		var got []byte
-		done := new(rowProgress)
-		for row, err := range (&etcdExport{noSnapshot: noSnapshot}).rows(ctx, db, done) {
-			if must(err); len(got) == 0 {
-				writeAll('2')
-			}
-			if got = append(got, row.Value[0]); row.Expires.IsZero() {
-				t.Errorf("%q has lost its expiry", row.Key)
+	testcluster.Run(t, func(t *testing.T) {
+		must := func(err error) {
+			t.Helper()
+			if err != nil {
+				t.Fatal(err)
 			}
 		}
-		if same := string(got) == strings.Repeat("1", rows); same == noSnapshot || *done.oneMoment != same || len(got) != rows {
-			t.Errorf("--no-snapshot=%t: values %s, one moment: %t", noSnapshot, got, *done.oneMoment)
+		s := newSite(t)
+		ctx, node := t.Context(), s.startNodes(1)[0]
+		if code, _, stderr := s.execute(node, "init", "--timeout=2m"); code != 0 {
+			t.Fatal(stderr)
 		}
-	}
+		db, err := client.Open(ctx, []string{node}, client.WithDialOptions(grpc.WithContextDialer(s.Dial)))
+		must(err)
+		defer db.Close()
+		const rows = 8 // of half a page each
+		writeAll := func(fill byte) {
+			for i := range rows {
+				_, err := db.All().PutWith(ctx, []byte{'a' + byte(i)}, bytes.Repeat([]byte{fill}, 512<<10), client.TTL(time.Hour))
+				must(err)
+			}
+		}
+		for _, noSnapshot := range []bool{false, true} {
+			writeAll('1')
+			var got []byte
+			done := new(rowProgress)
+			for row, err := range (&etcdExport{noSnapshot: noSnapshot}).rows(ctx, db, done) {
+				if must(err); len(got) == 0 {
+					writeAll('2')
+				}
+				if got = append(got, row.Value[0]); row.Expires.IsZero() {
+					t.Errorf("%q has lost its expiry", row.Key)
+				}
+			}
+			if same := string(got) == strings.Repeat("1", rows); same == noSnapshot || *done.oneMoment != same || len(got) != rows {
+				t.Errorf("--no-snapshot=%t: values %s, one moment: %t", noSnapshot, got, *done.oneMoment)
+			}
+		}
+	})
 }
 
 func TestExportAndImportKeepExpiries(t *testing.T) {
-	run, v := commandsOnANode(t), &vault{t: t, dir: t.TempDir()}
-	run(0, "", "put", "a", "1", "--ttl=1h")
-	run(0, "", "put", "b", "2")
-	want := run(0, `a,1,,,2\S+Z\nb,2,,,\n`, "export", "--format=csv")
-	for _, name := range []string{"rows.jsonl", "rows.csv"} {
-		name = filepath.Join(v.dir, name)
-		run(0, "", "export", name)
-		run(0, "", "import", name, "--no-expiry")
-		run(0, "does not expire", "ttl", "a")
-		run(0, "rows that expire: 1", "import", name)
-		run(0, regexp.QuoteMeta(want), "export", "--format=csv")
-	}
-	run(0, "imported 0 rows.*expired already: 1", "import", v.file("old.csv", "key;value;Shardd Expires\nc;3;2001-01-01 00:00:00Z\n"))
-	run(0, "imported 1 row", "import", v.file("foreign", `{"key":"c","value":"3","expires":"2001-01-01T00:00:00Z"}`))
-	run(cli.ExitUsage, "line 2: shardd_expires is", "import", v.file("bad.csv", "key,value,shardd_expires\nc,3,1/2/2030\n"))
+	testcluster.Run(t, func(t *testing.T) {
+		run, v := commandsOnANode(t), &vault{t: t, dir: t.TempDir()}
+		run(0, "", "put", "a", "1", "--ttl=1h")
+		run(0, "", "put", "b", "2")
+		want := run(0, `a,1,,,2\S+Z\nb,2,,,\n`, "export", "--format=csv")
+		for _, name := range []string{"rows.jsonl", "rows.csv"} {
+			name = filepath.Join(v.dir, name)
+			run(0, "", "export", name)
+			run(0, "", "import", name, "--no-expiry")
+			run(0, "does not expire", "ttl", "a")
+			run(0, "rows that expire: 1", "import", name)
+			run(0, regexp.QuoteMeta(want), "export", "--format=csv")
+		}
+		run(0, "imported 0 rows.*expired already: 1", "import", v.file("old.csv", "key;value;Shardd Expires\nc;3;1999-01-01 00:00:00Z\n"))
+		run(0, "imported 1 row", "import", v.file("foreign", `{"key":"c","value":"3","expires":"1999-01-01T00:00:00Z"}`))
+		run(cli.ExitUsage, "line 2: shardd_expires is", "import", v.file("bad.csv", "key,value,shardd_expires\nc,3,1/2/2030\n"))
+	})
 }

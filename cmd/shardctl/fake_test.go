@@ -285,6 +285,7 @@ func startFake(t *testing.T) string {
 	return lis.Addr().String()
 }
 
+// These scripts run on the real clock, because they give real processes a terminal and send them signals.
 func TestScriptsWithAFakeCluster(t *testing.T) {
 	addrs := map[string]string{} // each script has its own, so that the ids of its jobs are known
 	for _, name := range []string{"jobs", "watch", "views", "boundaries", "decommission", "why", "balance", "zones", "hot", "upgrade",

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"strings"
 	"syscall"
 	"time"
@@ -65,7 +64,7 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
 				asked.endpoints = nodes
 			}
 			return asked.withAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				awaitListening(ctx, nodes, dial)
+				awaitListening(ctx, nodes, o.network.probe)
 				r, err := a.Init(ctx, nodes, splits)
 				if err != nil {
 					return err
@@ -115,14 +114,6 @@ func awaitListening(ctx context.Context, addrs []string, dial func(ctx context.C
 			}
 		}
 	}
-}
-
-func dial(ctx context.Context, addr string) error {
-	c, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
-	if err != nil {
-		return err
-	}
-	return c.Close()
 }
 
 // growText says how a cluster of one node becomes one that outlives the loss of a node.

@@ -14,12 +14,14 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
 
 // leaveLocks prepares a part in the only user shard of a single node, as a coordinator would that then hangs.
-func leaveLocks(t *testing.T, addr string, steps ...wire.Sub) {
+func leaveLocks(at site, addr string, steps ...wire.Sub) {
+	t := at.t
 	t.Helper()
 	part := wire.Part{ID: wire.TxnID{15: 0xab}, Patience: time.Hour, Coordinator: 1, Client: "192.0.2.7:4711",
 		Spans: []wire.Span{{Start: base.UserStart(), End: base.UserEnd()}}}
@@ -27,7 +29,7 @@ func leaveLocks(t *testing.T, addr string, steps ...wire.Sub) {
 	for _, s := range steps {
 		part.Steps = s.Append(part.Steps)
 	}
-	cc, err := grpc.NewClient("passthrough:///"+addr, transport.DialOptions()...)
+	cc, err := grpc.NewClient("passthrough:///"+addr, append(transport.DialOptions(), grpc.WithContextDialer(at.Dial))...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -52,52 +54,54 @@ func leaveLocks(t *testing.T, addr string, steps ...wire.Sub) {
 }
 
 func TestLocksAreShownWithWhoWaits(t *testing.T) {
-	t.Parallel()
-	addr := startNodes(t, 1)[0]
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
-	defer cancel()
-	await := func(want string, args ...string) {
-		t.Helper()
-		for tick := time.Tick(20 * time.Millisecond); ; <-tick {
-			code, out, errOut := execute(t, addr, append(args, "--timeout=1m")...)
-			if code == 0 && regexp.MustCompile(want).MatchString(out) {
-				return
-			}
-			if ctx.Err() != nil {
-				t.Fatalf("%v: exit code %d, want %s in\n%s%s", args, code, want, out, errOut)
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		addr := s.startNodes(1)[0]
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
+		defer cancel()
+		await := func(want string, args ...string) {
+			t.Helper()
+			for tick := time.Tick(pollInterval); ; <-tick {
+				code, out, errOut := s.execute(addr, append(args, "--timeout=1m")...)
+				if code == 0 && regexp.MustCompile(want).MatchString(out) {
+					return
+				}
+				if ctx.Err() != nil {
+					t.Fatalf("%v: exit code %d, want %s in\n%s%s", args, code, want, out, errOut)
+				}
 			}
 		}
-	}
-	await("1 shard\n", "init", "--shards=1")
-	await("version", "put", "other", "1")
-	await("^nothing is locked", "locks")
-	key := func(s string) []byte { return base.UserKey([]byte("secret" + s)) }
-	leaveLocks(t, addr, wire.Sub{Code: wire.OpCheckAbsent, Key: key("/a")}, wire.Sub{Code: wire.OpPut, Key: key("/a")},
-		wire.Sub{Code: wire.OpCheckAbsent, Key: key("\x1b")}, wire.Sub{Code: wire.OpDeleteRange, Key: key("/x"), Value: base.UserEnd()})
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		execute(t, addr, "get", "secret/a", "--timeout=2m") // until the test ends
-	}()
-	t.Cleanup(func() { <-ended })
+		await("1 shard\n", "init", "--shards=1")
+		await("version", "put", "other", "1")
+		await("^nothing is locked", "locks")
+		key := func(s string) []byte { return base.UserKey([]byte("secret" + s)) }
+		leaveLocks(s, addr, wire.Sub{Code: wire.OpCheckAbsent, Key: key("/a")}, wire.Sub{Code: wire.OpPut, Key: key("/a")},
+			wire.Sub{Code: wire.OpCheckAbsent, Key: key("\x1b")}, wire.Sub{Code: wire.OpDeleteRange, Key: key("/x"), Value: base.UserEnd()})
+		ended := make(chan struct{})
+		go func() {
+			defer close(ended)
+			s.execute(addr, "get", "secret/a", "--timeout=2m") // until the test ends
+		}()
+		t.Cleanup(func() { <-ended })
 
-	const held = `s2 +held +\dm\S* +0{14}ab +n1 +192.0.2.7:4711 +exclusive +`
-	await(held+`secret/a\n +exclusive +secret/x \.\. last\n +shared +"secret\\x1b"\n`+
-		`s2 +get waits +\S+ +0{14}ab +- +- +shared +secret/a\n(?s:.*)has no quorum`, "locks")
-	await("There are more", "debug", "locks", "--limit=1")
-	await("^nothing is locked", "locks", "s1")
-	await(`\nlocks\n.*\n  `+held+`secret/x \.\. last\n\n`, "why", "key", "z")
-	await(`\nlocks\n  nothing is locked`, "why", "key", "other")
-	await(`"key": "secret/a"`, "why", "s2", "-o=json")
+		const held = `s2 +held +\dm\S* +0{14}ab +n1 +192.0.2.7:4711 +exclusive +`
+		await(held+`secret/a\n +exclusive +secret/x \.\. last\n +shared +"secret\\x1b"\n`+
+			`s2 +get waits +\S+ +0{14}ab +- +- +shared +secret/a\n(?s:.*)has no quorum`, "locks")
+		await("There are more", "debug", "locks", "--limit=1")
+		await("^nothing is locked", "locks", "s1")
+		await(`\nlocks\n.*\n  `+held+`secret/x \.\. last\n\n`, "why", "key", "z")
+		await(`\nlocks\n  nothing is locked`, "why", "key", "other")
+		await(`"key": "secret/a"`, "why", "s2", "-o=json")
 
-	name := filepath.Join(t.TempDir(), "debug.zip")
-	await("files", "debug", "zip", name)
-	z, err := zip.OpenReader(name)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer z.Close()
-	if b, err := fs.ReadFile(z, "locks.json"); !strings.Contains(string(b), "00ab") || strings.Contains(string(b), "secret") {
-		t.Errorf("locks.json: %s, %v", b, err)
-	}
+		name := filepath.Join(t.TempDir(), "debug.zip")
+		await("files", "debug", "zip", name)
+		z, err := zip.OpenReader(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer z.Close()
+		if b, err := fs.ReadFile(z, "locks.json"); !strings.Contains(string(b), "00ab") || strings.Contains(string(b), "secret") {
+			t.Errorf("locks.json: %s, %v", b, err)
+		}
+	})
 }

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"os"
 	"os/signal"
 	"slices"
@@ -28,7 +29,7 @@ import (
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
-	code := cli.Execute(ctx, newRoot(os.Getenv), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
+	code := cli.Execute(ctx, newRoot(os.Getenv, network{}), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
 	stop()
 	os.Exit(code)
 }
@@ -41,9 +42,30 @@ Next, without a cluster:  shardd start --data-dir data/first 2>shardd.log &
 Next, with one:           shardctl status --endpoints HOST:PORT
 `
 
+// network is the way to the nodes. The zero value is TCP; tests use a network in memory.
+type network struct {
+	dial    func(ctx context.Context, addr string) (net.Conn, error)
+	options []admin.Option // make the clients use dial
+}
+
+// probe opens a connection to addr and closes it.
+func (n network) probe(ctx context.Context, addr string) error {
+	if n.dial == nil {
+		n.dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "tcp", addr)
+		}
+	}
+	c, err := n.dial(ctx, addr)
+	if err != nil {
+		return err
+	}
+	return c.Close()
+}
+
 // conn is what every verb needs to reach a cluster.
 type conn struct {
 	getenv    func(string) string
+	network   network
 	endpoints []string
 	timeout   time.Duration
 	output    string
@@ -55,8 +77,8 @@ type conn struct {
 	notices   *notices // nil before a command runs
 }
 
-func newRoot(getenv func(string) string) *cobra.Command {
-	o := &conn{getenv: getenv}
+func newRoot(getenv func(string) string, nw network) *cobra.Command {
+	o := &conn{getenv: getenv, network: nw}
 	root := &cobra.Command{
 		Use:   "shardctl",
 		Short: "Make, inspect and use a Shardd cluster",
@@ -188,7 +210,8 @@ func (o *conn) openAdmin() (*admin.Client, error) {
 	if o.from.err != nil {
 		return nil, o.from.err
 	}
-	return admin.Open(o.endpoints, append(o.security.forAdmin(), admin.WithCluster(o.cluster))...)
+	opts := append(o.security.forAdmin(), admin.WithCluster(o.cluster))
+	return admin.Open(o.endpoints, append(opts, o.network.options...)...)
 }
 
 // format checks -o against the forms that a verb has.
@@ -271,7 +294,7 @@ func (o *conn) open(ctx context.Context) (*client.DB, error) {
 		return nil, o.from.err
 	}
 	opts := append(o.security.forClient(), client.WithTimeout(o.timeout), client.WithLabels(o.labels), client.WithCluster(o.cluster),
-		client.WithLogger(slog.New(o.notices)))
+		client.WithLogger(slog.New(o.notices)), client.WithDialOptions(o.network.options...))
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	watch := time.AfterFunc(joinTime, func() {

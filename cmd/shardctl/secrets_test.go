@@ -12,6 +12,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"maps"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -30,6 +31,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
 
@@ -109,69 +111,65 @@ func (l *locked) Write(b []byte) (int, error) {
 
 // Whatever is done right or wrong with keys and tokens, they are in their files only.
 func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
-	ca := pkitest.New(t, base.ClusterID{})
-	v := &vault{t: t, needles: map[string]string{}, dir: t.TempDir()}
-	own, ops, shop := ca.Node(1, "127.0.0.1"), ca.Client("ops"), ca.Client("shop")
-	opsKey, opsDER := v.key(ops.Key)
-	v.key(own.Key)
-	v.key(shop.Key)
-	caKey, err := ca.Pair.KeyPEM()
-	if err != nil {
-		t.Fatal(err)
-	}
-	v.key(v.file("ca.key", string(caKey)))
-	signer, stranger := newTestSigner(t), newTestSigner(t)
-	signerPEM, err := signer.PEM()
-	if err != nil {
-		t.Fatal(err)
-	}
-	signerFile := v.file("token.key", string(signerPEM))
-	signerText, _ := v.key(signerFile)
-	made := func(s *pki.Signer, cluster base.ClusterID, from time.Time) string {
-		token, err := s.Token(pki.Identity{Cluster: cluster, Principal: "shop"}, from, time.Hour)
+	testcluster.Run(t, func(t *testing.T) {
+		ca := pkitest.New(t, base.ClusterID{})
+		v := &vault{t: t, needles: map[string]string{}, dir: t.TempDir()}
+		own, ops, shop := ca.Node(1, "127.0.0.1"), ca.Client("ops"), ca.Client("shop")
+		opsKey, opsDER := v.key(ops.Key)
+		v.key(own.Key)
+		v.key(shop.Key)
+		caKey, err := ca.Pair.KeyPEM()
 		if err != nil {
 			t.Fatal(err)
 		}
-		return token
-	}
-	now := time.Now()
-	good := made(signer, ca.Cluster, now)
-	tokens := map[string]string{
-		"good": good, "expired": made(signer, ca.Cluster, now.Add(-3*time.Hour)),
-		"of another cluster": made(signer, base.ClusterID{7}, now), "of a stranger": made(stranger, ca.Cluster, now),
-		"changed": good[:len(good)-8] + "AAAAAAAA", "cut": good[:len(good)-20], "twice": good + "\n" + good, "with Bearer": "Bearer " + good,
-		"long": made(signer, ca.Cluster, now) + strings.Repeat("x", 5000), "a password": "correct-horse-battery-staple-3f9c",
-		"password with blanks": "open sesame, open sesame now",
-		"a key in one line":    strings.Join(strings.Split(strings.TrimSpace(signerText), "\n")[1:2], ""),
-	}
-	data, log := t.TempDir(), &locked{}
-	var said bytes.Buffer // what commands and nodes have answered
-	t.Run("calls", func(t *testing.T) {
-		n, err := node.New(node.Config{DataDir: data, Listen: "127.0.0.1:0", HTTP: "127.0.0.1:0", Version: "test",
-			TLS:         node.TLS{Cert: own.Cert, Key: own.Key, CA: own.CA, Mode: "accept"},
-			Audit:       node.Audit{Log: filepath.Join(data, "audit.log")},
-			Logger:      slog.New(slog.NewJSONHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug})),
-			StopTimeout: 5 * time.Second, Settings: node.Settings{Tick: 20 * time.Millisecond, CacheBytes: 8 << 20, MemTableBytes: 8 << 20,
-				EntryCacheBytes: 8 << 20, NoBalance: true}})
+		v.key(v.file("ca.key", string(caKey)))
+		signer, stranger := newTestSigner(t), newTestSigner(t)
+		signerPEM, err := signer.PEM()
 		if err != nil {
 			t.Fatal(err)
 		}
-		ctx, stop := context.WithCancel(context.Background())
-		ended := make(chan error, 1)
-		go func() { ended <- n.Run(ctx) }()
-		defer func() {
-			stop()
-			if err := <-ended; err != nil {
-				t.Error(err)
+		signerFile := v.file("token.key", string(signerPEM))
+		signerText, _ := v.key(signerFile)
+		made := func(s *pki.Signer, cluster base.ClusterID, from time.Time) string {
+			token, err := s.Token(pki.Identity{Cluster: cluster, Principal: "shop"}, from, time.Hour)
+			if err != nil {
+				t.Fatal(err)
 			}
-		}()
-		at := n.Addr()
+			return token
+		}
+		now := time.Now()
+		good := made(signer, ca.Cluster, now)
+		tokens := map[string]string{
+			"good": good, "expired": made(signer, ca.Cluster, now.Add(-3*time.Hour)),
+			"of another cluster": made(signer, base.ClusterID{7}, now), "of a stranger": made(stranger, ca.Cluster, now),
+			"changed": good[:len(good)-8] + "AAAAAAAA", "cut": good[:len(good)-20], "twice": good + "\n" + good, "with Bearer": "Bearer " + good,
+			"long": made(signer, ca.Cluster, now) + strings.Repeat("x", 5000), "a password": "correct-horse-battery-staple-3f9c",
+			"password with blanks": "open sesame, open sesame now",
+			"a key in one line":    strings.Join(strings.Split(strings.TrimSpace(signerText), "\n")[1:2], ""),
+		}
+		data, log := t.TempDir(), &locked{}
+		var said bytes.Buffer // what commands and nodes have answered
+		s := newSite(t)
+		var web net.Listener
+		at := s.startNodes(1, func(cfg *node.Config) {
+			var err error
+			if web, err = s.Machines()[0].Host.Listen(s.Net.NewAddr()); err != nil {
+				t.Fatal(err)
+			}
+			cfg.HTTP, cfg.HTTPListener = web.Addr().String(), web
+			cfg.TLS = node.TLS{Cert: own.Cert, Key: own.Key, CA: own.CA, Mode: "accept"}
+			cfg.Audit.Log = filepath.Join(data, "audit.log")
+			cfg.Logger = slog.New(slog.NewJSONHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+			// The test searches real files. Their disk may be nearly full.
+			cfg.FS, cfg.DataDir = nil, data
+			cfg.Settings.LowSpaceBytes = 128 << 20
+		})[0]
 		run := func(want int, env map[string]string, args ...string) {
 			t.Helper()
 			var out bytes.Buffer
 			all := map[string]string{"SHARDCTL_ENDPOINTS": at, "SHARDCTL_CONFIG": os.DevNull}
 			maps.Copy(all, env)
-			code := cli.Execute(t.Context(), newRoot(func(name string) string { return all[name] }), args, strings.NewReader(""), &out, &out)
+			code := cli.Execute(t.Context(), newRoot(func(name string) string { return all[name] }, networkOf(s.Dial)), args, strings.NewReader(""), &out, &out)
 			fmt.Fprintf(&said, "\n--- exit code %d\n%s", code, out.Bytes())
 			if code != want {
 				t.Errorf("%.200q: exit code %d, want %d: %s", args, code, want, pki.Redact(out.String()))
@@ -196,15 +194,16 @@ func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
 			run(want, map[string]string{"SHARDCTL_TLS_CA": ca.File, "SHARDCTL_TOKEN": token}, "get", "shop/1", "--timeout", "3s")
 			run(want, nil, "get", "shop/1", "--timeout", "3s", "--tls-ca", ca.File, "--token-file", file)
 			run(want, nil, "access", "explain", "shop", "shop/1", "--timeout", "3s", "--tls-ca", ca.File, "--token-file", file)
-			bare(t, &said, n, ops, token)
+			s.bare(&said, at, web.Addr().String(), ops, token)
 		}
 		for _, f := range []pki.Files{{CA: ca.File, Cert: ops.Key, Key: ops.Cert}, {CA: ca.File, Cert: ops.Cert, Key: shop.Key}, {CA: ops.Key},
 			{CA: ca.File, Cert: ops.Cert, Key: v.file("good.token", good)}, {CA: ca.File, Cert: ops.Cert, Key: v.file("cut.key", opsKey[:len(opsKey)-60])},
 			{CA: ca.File, Cert: ops.Cert, Key: opsKey}, {CA: good, Cert: ops.Cert, Key: ops.Key}} {
 			run(cli.ExitUsage, as(f), "nodes", "list", "--timeout", "3s")
 			run(cli.ExitUsage, as(f), "get", "k", "--timeout", "3s")
-			if _, err := node.New(node.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", Logger: slog.New(slog.NewTextHandler(log, nil)),
-				TLS: node.TLS{Cert: f.Cert, Key: f.Key, CA: f.CA}}); err == nil {
+			lis := s.listen()
+			if _, err := node.New(node.Config{DataDir: t.TempDir(), Listen: lis.Addr().String(), Listener: lis,
+				Logger: slog.New(slog.NewTextHandler(log, nil)), TLS: node.TLS{Cert: f.Cert, Key: f.Key, CA: f.CA}}); err == nil {
 				t.Error("a node starts with the files of another kind")
 			} else {
 				fmt.Fprintln(&said, err)
@@ -227,24 +226,27 @@ func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
 		run(cli.ExitOK, nil, "certs", "token-key", "--key", signerFile)
 		run(cli.ExitOK, as(ops), "health", "-o", "json")
 		run(cli.ExitOK, as(ops), "access", "show")
-	})
-	v.search("an answer or error", said.Bytes())
-	v.search("the log", log.b.Bytes())
-	if !bytes.Contains(log.b.Bytes(), []byte(`"level":"DEBUG"`)) {
-		t.Error("the log has no lines of the level debug")
-	}
-	files := 0
-	if err := filepath.WalkDir(data, func(path string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
-			return err
+		if err := s.Machines()[0].Stop(); err != nil {
+			t.Error(err)
 		}
-		files++
-		b, err := os.ReadFile(path)
-		v.search(path, b)
-		return err
-	}); err != nil || files < 3 {
-		t.Errorf("%d files of data, %v", files, err)
-	}
+		v.search("an answer or error", said.Bytes())
+		v.search("the log", log.b.Bytes())
+		if !bytes.Contains(log.b.Bytes(), []byte(`"level":"DEBUG"`)) {
+			t.Error("the log has no lines of the level debug")
+		}
+		files := 0
+		if err := filepath.WalkDir(data, func(path string, d fs.DirEntry, err error) error {
+			if err != nil || d.IsDir() {
+				return err
+			}
+			files++
+			b, err := os.ReadFile(path)
+			v.search(path, b)
+			return err
+		}); err != nil || files < 3 {
+			t.Errorf("%d files of data, %v", files, err)
+		}
+	})
 }
 
 func newTestSigner(t *testing.T) *pki.Signer {
@@ -257,10 +259,11 @@ func newTestSigner(t *testing.T) *pki.Signer {
 }
 
 // bare shows a token where shardctl would not: without TLS, in the header of HTTP, as a parameter of a page.
-func bare(t *testing.T, said io.Writer, n *node.Node, as pki.Files, token string) {
+func (s site) bare(said io.Writer, addr, httpAddr string, as pki.Files, token string) {
+	t := s.t
 	t.Helper()
 	token = strings.ReplaceAll(token, "\n", " ")
-	cc, err := grpc.NewClient("passthrough:///"+n.Addr(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	cc, err := grpc.NewClient("passthrough:///"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(s.Dial))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -276,10 +279,13 @@ func bare(t *testing.T, said io.Writer, n *node.Node, as pki.Files, token string
 	if err != nil {
 		t.Fatal(err)
 	}
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: own.ClientConfig(), DisableKeepAlives: true}}
+	web := &http.Client{Transport: &http.Transport{
+		TLSClientConfig: own.ClientConfig(), DisableKeepAlives: true,
+		DialContext: func(ctx context.Context, _, addr string) (net.Conn, error) { return s.Dial(ctx, addr) },
+	}}
 	for _, scheme := range []string{"http", "https"} {
 		for _, page := range []string{"/metrics", "/readyz?verbose", "/metrics?access_token=" + url.QueryEscape(token)} {
-			req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, scheme+"://"+n.HTTPAddr()+page, nil)
+			req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, scheme+"://"+httpAddr+page, nil)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -1,20 +1,15 @@
 package main
 
 import (
-	"context"
 	"flag"
 	"fmt"
-	"log/slog"
 	"os"
-	"strings"
 	"testing"
-	"time"
 
 	"github.com/rogpeppe/go-internal/testscript"
 	"golang.org/x/sys/unix"
 
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/node"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files and the reference page")
@@ -23,7 +18,7 @@ func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){"shardctl": main})
 }
 
-// refusing returns an address where connections are refused until the test ends: it is taken, and nobody listens.
+// refusing returns a loopback address where connections are refused until the test ends: it is taken, and nobody listens.
 func refusing(t *testing.T) string {
 	t.Helper()
 	s, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM, 0)
@@ -42,6 +37,7 @@ func refusing(t *testing.T) string {
 	return fmt.Sprintf("127.0.0.1:%d", at.(*unix.SockaddrInet4).Port)
 }
 
+// These scripts run on the real clock, because they test shardctl as a real process that dials TCP.
 func TestScriptsWithoutACluster(t *testing.T) {
 	gone := []string{refusing(t), refusing(t), refusing(t)}
 	t.Run("group", func(t *testing.T) {
@@ -58,7 +54,7 @@ func TestScriptsWithoutACluster(t *testing.T) {
 
 func TestReferencePageIsCurrent(t *testing.T) {
 	const page = "../../docs/reference/shardctl.md"
-	want := cli.Reference(newRoot(func(string) string { return "" }), "go test ./cmd/shardctl -update")
+	want := cli.Reference(newRoot(func(string) string { return "" }, network{}), "go test ./cmd/shardctl -update")
 	if *update {
 		if err := os.WriteFile(page, []byte(want), 0o644); err != nil {
 			t.Fatal(err)
@@ -88,84 +84,4 @@ func TestEvenSplitsAreEven(t *testing.T) {
 			last = at
 		}
 	}
-}
-
-// startNodes runs nodes in this process until the test ends and returns their addresses; they join a cluster through
-// the addresses in join, if there are any.
-func startNodes(t *testing.T, n int, join ...string) []string {
-	t.Helper()
-	return runNodes(t, n, func(*node.Config) {}, join...)
-}
-
-// startDriven is startNodes with the placement driver at work, a node in each zone.
-func startDriven(t *testing.T, zones []string, join ...string) []string {
-	t.Helper()
-	i := 0
-	return runNodes(t, len(zones), func(cfg *node.Config) {
-		cfg.Settings.NoBalance = false
-		cfg.Settings.PlanInterval, cfg.Settings.ReportInterval = 100*time.Millisecond, 100*time.Millisecond
-		// The script reads the driver's journal, which is lost with its leader, and no node dies in it.
-		cfg.Settings.ElectionTick, cfg.Settings.LeaseSupport = 200, 4*time.Second
-		cfg.Labels = map[string]string{"zone": zones[i]}
-		i++
-	}, join...)
-}
-
-func runNodes(t *testing.T, n int, tune func(*node.Config), join ...string) []string {
-	t.Helper()
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, n)
-	var addrs []string
-	for range n {
-		cfg := node.Config{DataDir: t.TempDir(), Listen: "127.0.0.1:0", HTTP: "127.0.0.1:0", Version: "test",
-			Join:   join,
-			Logger: slog.New(slog.DiscardHandler), Labels: map[string]string{"zone": "a"}, StopTimeout: 5 * time.Second,
-			Settings: node.Settings{Tick: 20 * time.Millisecond, CacheBytes: 8 << 20, MemTableBytes: 8 << 20,
-				EntryCacheBytes: 8 << 20, NoBalance: true}}
-		tune(&cfg)
-		nd, err := node.New(cfg)
-		if err != nil {
-			t.Fatal(err)
-		}
-		addrs = append(addrs, nd.Addr())
-		go func() { ended <- nd.Run(ctx) }()
-	}
-	t.Cleanup(func() {
-		cancel()
-		for range n {
-			if err := <-ended; err != nil {
-				t.Errorf("a node ended with %v", err)
-			}
-		}
-	})
-	return addrs
-}
-
-func TestScriptsWithACluster(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts a cluster; not with -short")
-	}
-	addrs := startNodes(t, 3)
-	lonely := startNodes(t, 1)
-	first := startNodes(t, 1)
-	joining := startNodes(t, 2, first...)
-	driven := startDriven(t, []string{"a"})
-	driven = append(driven, startDriven(t, []string{"b", "c", "d"}, driven...)...)
-	gone, other := refusing(t), startNodes(t, 1)
-	// The scripts run in parallel as subtests; the group holds the cleanup back until they have ended.
-	t.Run("group", func(t *testing.T) {
-		testscript.Run(t, testscript.Params{Dir: "testdata/cluster", UpdateScripts: *update, RequireExplicitExec: true,
-			Setup: func(env *testscript.Env) error {
-				env.Setenv("SHARDCTL_ENDPOINTS", strings.Join(addrs, ","))
-				env.Setenv("FIRST", addrs[0])
-				env.Setenv("GONE", gone)
-				env.Setenv("OTHER", other[0])
-				env.Setenv("WAITING", lonely[0])
-				env.Setenv("DRIVEN", strings.Join(driven, ","))
-				env.Setenv("FOUNDER", driven[0])
-				env.Setenv("ALONE", first[0])
-				env.Setenv("GROWN", strings.Join(append(joining, first...), ","))
-				return nil
-			}})
-	})
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"net"
 	"strings"
 	"testing"
 	"time"
@@ -14,6 +13,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/transport"
 )
@@ -37,11 +37,8 @@ func (n *someNode) Health(context.Context, *sharddv1.HealthRequest) (*sharddv1.H
 	return &sharddv1.HealthResponse{Ok: true}, nil
 }
 
-func (n *someNode) serve(t *testing.T, cluster string, node uint64) (addr string) {
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+func (n *someNode) serve(at site, cluster string, node uint64) (addr string) {
+	t, lis := at.t, at.listen()
 	s := grpc.NewServer(transport.ServerOptions()...)
 	n.status.ClusterId, n.status.NodeId, n.status.Address = cluster, node, lis.Addr().String()
 	sharddv1.RegisterAdminServiceServer(s, n)
@@ -57,74 +54,83 @@ func (n *someNode) serve(t *testing.T, cluster string, node uint64) (addr string
 }
 
 func TestHealthShowsWhoReallyAnswers(t *testing.T) {
-	us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
-	var nodes []*sharddv1.NodeInfo
-	for i, who := range []struct { // at the address of n1, n2, ...
-		cluster string
-		node    uint64
-	}{{us, 1}, {us, 4}, {them, 1}, {"", 0}} {
-		addr := (&someNode{nodes: &nodes}).serve(t, who.cluster, who.node)
-		nodes = append(nodes, &sharddv1.NodeInfo{NodeId: uint64(i + 1), Address: addr, Alive: true})
-	}
-	a, err := admin.Open([]string{nodes[0].Address})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer a.Close()
-	checks, err := health(t.Context(), a, &conn{timeout: 10 * time.Second, endpoints: a.Endpoints()})
-	if err == nil {
-		t.Error("all is well")
-	}
-	found := map[string]verdict.Check{}
-	for _, c := range checks {
-		if c.Name == "answers" {
-			found[c.Where] = c
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
+		var nodes []*sharddv1.NodeInfo
+		for i, who := range []struct { // at the address of n1, n2, ...
+			cluster string
+			node    uint64
+		}{{us, 1}, {us, 4}, {them, 1}, {"", 0}} {
+			addr := (&someNode{nodes: &nodes}).serve(s, who.cluster, who.node)
+			nodes = append(nodes, &sharddv1.NodeInfo{NodeId: uint64(i + 1), Address: addr, Alive: true})
 		}
-	}
-	for where, want := range map[string]struct {
-		ok     bool
-		detail string
-		who    verdict.Answerer
-	}{
-		"n1": {true, nodes[0].Address, verdict.Answerer{Address: nodes[0].Address, Cluster: us, Node: 1}},
-		"n2": {false, "answers n4, not n2", verdict.Answerer{Address: nodes[1].Address, Cluster: us, Node: 4}},
-		"n3": {false, "answers n1 of another cluster, " + them, verdict.Answerer{Address: nodes[2].Address, Cluster: them, Node: 1}},
-		"n4": {false, "belongs to no cluster", verdict.Answerer{Address: nodes[3].Address, Cluster: "", Node: 0}},
-	} {
-		c := found[where]
-		if c.OK != want.ok || !strings.Contains(c.Detail, want.detail) || c.Answers == nil || *c.Answers != want.who {
-			t.Errorf("%s: %+v, answers %+v", where, c, c.Answers)
+		a, err := admin.Open([]string{nodes[0].Address}, grpc.WithContextDialer(s.Dial))
+		if err != nil {
+			t.Fatal(err)
 		}
-	}
+		defer a.Close()
+		checks, err := health(t.Context(), a, &conn{network: networkOf(s.Dial), timeout: 10 * time.Second, endpoints: a.Endpoints()})
+		if err == nil {
+			t.Error("all is well")
+		}
+		found := map[string]verdict.Check{}
+		for _, c := range checks {
+			if c.Name == "answers" {
+				found[c.Where] = c
+			}
+		}
+		for where, want := range map[string]struct {
+			ok     bool
+			detail string
+			who    verdict.Answerer
+		}{
+			"n1": {true, nodes[0].Address, verdict.Answerer{Address: nodes[0].Address, Cluster: us, Node: 1}},
+			"n2": {false, "answers n4, not n2", verdict.Answerer{Address: nodes[1].Address, Cluster: us, Node: 4}},
+			"n3": {false, "answers n1 of another cluster, " + them, verdict.Answerer{Address: nodes[2].Address, Cluster: them, Node: 1}},
+			"n4": {false, "belongs to no cluster", verdict.Answerer{Address: nodes[3].Address, Cluster: "", Node: 0}},
+		} {
+			c := found[where]
+			if c.OK != want.ok || !strings.Contains(c.Detail, want.detail) || c.Answers == nil || *c.Answers != want.who {
+				t.Errorf("%s: %+v, answers %+v", where, c, c.Answers)
+			}
+		}
+	})
 }
 
 func TestAnUnreachableClusterIsToldFromOneThatIsNotMadeYet(t *testing.T) {
-	fresh, member := (&someNode{}).serve(t, "", 0), (&someNode{}).serve(t, strings.Repeat("a1", 16), 1)
-	gone := refusing(t)
-	refused := errors.New("look up shards: dial tcp " + gone + ": connect: connection refused")
-	for _, tc := range []struct {
-		endpoints []string
-		want      string
-	}{
-		{[]string{gone, fresh}, "the node at " + fresh + " belongs to no cluster"},
-		{[]string{fresh, member}, "the node at " + fresh + " answers, but finds no leader"},
-		{[]string{gone}, "no answer from " + gone + ": connection refused"},
-	} {
-		err := (&conn{endpoints: tc.endpoints}).unreachable(refused)
-		if !strings.HasPrefix(err.Error(), tc.want) || cli.ExitCode(err) != cli.ExitUnreachable {
-			t.Errorf("%v: %v, exit code %d", tc.endpoints, err, cli.ExitCode(err))
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		fresh, member := (&someNode{}).serve(s, "", 0), (&someNode{}).serve(s, strings.Repeat("a1", 16), 1)
+		gone := s.refusing()
+		refused := errors.New("look up shards: dial tcp " + gone + ": connect: connection refused")
+		for _, tc := range []struct {
+			endpoints []string
+			want      string
+		}{
+			{[]string{gone, fresh}, "the node at " + fresh + " belongs to no cluster"},
+			{[]string{fresh, member}, "the node at " + fresh + " answers, but finds no leader"},
+			{[]string{gone}, "no answer from " + gone + ": connection refused"},
+		} {
+			err := (&conn{network: networkOf(s.Dial), endpoints: tc.endpoints}).unreachable(refused)
+			if !strings.HasPrefix(err.Error(), tc.want) || cli.ExitCode(err) != cli.ExitUnreachable {
+				t.Errorf("%v: %v, exit code %d", tc.endpoints, err, cli.ExitCode(err))
+			}
 		}
-	}
+	})
 }
 
 func TestHealthNamesEndpointsOfAnotherCluster(t *testing.T) {
-	us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
-	ours, theirs := (&someNode{}).serve(t, us, 1), (&someNode{}).serve(t, them, 1)
-	o := &conn{endpoints: []string{ours, theirs}}
-	got := o.strangers(&sharddv1.ClusterStatusResponse{ClusterId: us, Nodes: []*sharddv1.NodeInfo{{NodeId: 1, Address: ours}}})
-	if len(got) != 1 || got[0].OK || got[0].Where != theirs || !strings.Contains(got[0].Detail, them) {
-		t.Errorf("%+v", got)
-	}
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
+		ours, theirs := (&someNode{}).serve(s, us, 1), (&someNode{}).serve(s, them, 1)
+		o := &conn{network: networkOf(s.Dial), endpoints: []string{ours, theirs}}
+		got := o.strangers(&sharddv1.ClusterStatusResponse{ClusterId: us, Nodes: []*sharddv1.NodeInfo{{NodeId: 1, Address: ours}}})
+		if len(got) != 1 || got[0].OK || got[0].Where != theirs || !strings.Contains(got[0].Detail, them) {
+			t.Errorf("%+v", got)
+		}
+	})
 }
 
 func TestATableOfNodesSaysOnlyWhatIsKnown(t *testing.T) {
