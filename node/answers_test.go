@@ -184,7 +184,7 @@ func testUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 	for _, clients := range []int{20, 200} {
 		before := heap()
 		ctx, cancel := context.WithCancel(context.Background())
-		var stuck, refused, lost atomic.Int64
+		var stuck, refused atomic.Int64
 		var wg sync.WaitGroup
 		var conns []*grpc.ClientConn
 		for range clients {
@@ -200,10 +200,8 @@ func testUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 			conns = append(conns, cc)
 			wg.Go(func() {
 				err := cc.Invoke(ctx, pb.KVService_Put_FullMethodName, payload, nil, grpc.ForceCodecV2(payload))
-				if code := status.Code(err); code == codes.ResourceExhausted {
+				if status.Code(err) == codes.ResourceExhausted {
 					refused.Add(1)
-				} else if code == codes.Unavailable && ctx.Err() == nil {
-					lost.Add(1) // whoever is stuck for half a minute answers no ping, and another one takes its room
 				} else if ctx.Err() == nil {
 					t.Errorf("a message without an end was answered: %v", err)
 				}
@@ -211,7 +209,7 @@ func testUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 		}
 		want := int64(clients - limit/size)
 		eventually(t, "every message is refused or nearly there", func(context.Context) error {
-			if n := refused.Load(); n+lost.Load() < want || n+stuck.Load() < int64(clients) {
+			if n := refused.Load(); n < want || n+stuck.Load() < int64(clients) {
 				return fmt.Errorf("%d refused, %d nearly there", refused.Load(), stuck.Load())
 			}
 			return nil
