@@ -82,7 +82,7 @@ func (c *cluster) repairMembers(ctx context.Context) error {
 			err = errors.Join(err, c.remove(m, false))
 		case nodes[at].GetCommission() != "":
 			err = errors.Join(err, fmt.Errorf("%s is %s", m, nodes[at].GetCommission()))
-		case nodes[at].GetDraining() != "":
+		case nodes[at].GetDraining() != "none":
 			err = errors.Join(err, c.admin.Undrain(ctx, m.id.Load()))
 		}
 	}

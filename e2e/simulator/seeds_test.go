@@ -2,6 +2,7 @@ package simulator
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"fmt"
 	"log/slog"
@@ -48,36 +49,71 @@ func TestSimulation(t *testing.T) {
 	if deadline, ok := t.Deadline(); ok && minutes > 0 && deadline.Before(end.Add(time.Minute)) {
 		t.Fatalf("go test would time out before %g minutes have passed: add -timeout 0", minutes)
 	}
-	var sum totals
+	sum, failures := search(t.Context(), os.Args[0], end)
+	for _, f := range failures {
+		t.Errorf("seed %d: %v\n%s\nRepeat it with: SHARDD_SEED=%d go test -v -count 10 -failfast -run TestSimulation ./e2e/simulator",
+			f.seed, f.err, f.output, f.seed)
+	}
+	t.Log(sum)
+}
+
+// failure is a simulation that has failed.
+type failure struct {
+	seed   int64
+	err    error
+	output string
+}
+
+func (f *failure) tail(n int) string {
+	lines := strings.Split(f.output, "\n")
+	return strings.Join(lines[max(0, len(lines)-n):], "\n")
+}
+
+// search runs fresh seeds with a binary of this test, one per core. It starts at least two, and no more after the end or a
+// failure.
+func search(ctx context.Context, binary string, end time.Time) (sum *totals, failures []failure) {
+	sum = &totals{result: result{Faults: map[string]int{}, Operations: map[string]int{}}}
+	var mu sync.Mutex
+	started := 0
+	goOn := func() bool {
+		mu.Lock()
+		defer mu.Unlock()
+		started++
+		return len(failures) == 0 && (started <= 2 || time.Now().Before(end))
+	}
 	var workers sync.WaitGroup
-	var started atomic.Int64
 	for range runtime.GOMAXPROCS(0) {
 		workers.Go(func() {
-			for !t.Failed() && (started.Add(1) <= 2 || time.Now().Before(end)) {
-				runInChild(t, rand.Int64N(1<<40)+1, &sum)
+			for goOn() {
+				r, cpu, failed := runInChild(ctx, binary, rand.Int64N(1<<40)+1)
+				mu.Lock()
+				if failed != nil {
+					failures = append(failures, *failed)
+				} else {
+					sum.add(&r, cpu)
+				}
+				mu.Unlock()
 			}
 		})
 	}
 	workers.Wait()
-	t.Log(&sum)
+	return sum, failures
 }
 
 // runInChild runs a seed in a process of its own. So a panic or a hang cannot hide the seed and the timeline, and the CPU time
 // and the goroutines of one simulation can be counted.
-func runInChild(t *testing.T, seed int64, sum *totals) {
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestSimulation$", "-test.v")
+func runInChild(ctx context.Context, binary string, seed int64) (r result, cpu time.Duration, _ *failure) {
+	cmd := exec.CommandContext(ctx, binary, "-test.run=^TestSimulation$", "-test.v")
 	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", seed))
 	out, err := cmd.CombinedOutput()
-	var r result
 	if err == nil {
 		_, text, _ := bytes.Cut(out, []byte(resultMark))
 		err = json.NewDecoder(bytes.NewReader(text)).Decode(&r)
 	}
 	if err != nil {
-		t.Errorf("seed %d: %v\n%s\nRepeat it with: SHARDD_SEED=%d go test -v -count 10 -failfast -run TestSimulation ./e2e/simulator", seed, err, out, seed)
-		return
+		return r, 0, &failure{seed, err, string(out)}
 	}
-	sum.add(&r, cmd.ProcessState.UserTime()+cmd.ProcessState.SystemTime())
+	return r, cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime(), nil
 }
 
 // runSeed runs one simulation in this process. If it fails, the log of the nodes stays in a file.
@@ -133,18 +169,13 @@ func watchForHang(progress *atomic.Int64) (stop func()) {
 
 // totals adds up the results of simulations.
 type totals struct {
-	mu sync.Mutex
 	result
 	seeds int
 	cpu   time.Duration
 }
 
 func (s *totals) add(r *result, cpu time.Duration) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.seeds++; s.seeds == 1 {
-		s.Faults, s.Operations = map[string]int{}, map[string]int{}
-	}
+	s.seeds++
 	s.cpu += cpu
 	s.ClusterTime += r.ClusterTime
 	s.StormTime += r.StormTime

@@ -1,0 +1,93 @@
+package simulator
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+)
+
+// removalLimit is for how long the simulator may look for one removed rule.
+const removalLimit = 5 * time.Minute
+
+// apply returns the edited sources by their absolute paths.
+func (r *removedRule) apply() (map[string]string, error) {
+	sources := map[string]string{}
+	for _, e := range r.edits {
+		path, err := filepath.Abs(filepath.Join("..", "..", e.file))
+		if err != nil {
+			return nil, err
+		}
+		if _, ok := sources[path]; !ok {
+			text, err := os.ReadFile(path)
+			if err != nil {
+				return nil, err
+			}
+			sources[path] = string(text)
+		}
+		if n := strings.Count(sources[path], e.old); n != 1 {
+			return nil, fmt.Errorf("%s has %q %d times: change rules_test.go so that it removes %s from today's code", e.file, e.old, n, r.code)
+		}
+		sources[path] = strings.Replace(sources[path], e.old, e.new, 1)
+	}
+	return sources, nil
+}
+
+// build compiles the simulator against the product without the rule. The checkout stays as it is.
+func (r *removedRule) build(t *testing.T) (binary string) {
+	sources, err := r.apply()
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	write := func(name, text string) string {
+		path := filepath.Join(dir, name)
+		if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		return path
+	}
+	overlay := struct{ Replace map[string]string }{map[string]string{}}
+	for path, text := range sources {
+		overlay.Replace[path] = write(fmt.Sprint(len(overlay.Replace), ".go"), text)
+	}
+	text, err := json.Marshal(overlay)
+	if err != nil {
+		t.Fatal(err)
+	}
+	binary = filepath.Join(dir, "simulator.test")
+	if out, err := exec.Command("go", "test", "-c", "-vet=off", "-overlay", write("overlay.json", string(text)), "-o", binary).CombinedOutput(); err != nil {
+		t.Fatalf("build: %v\n%s", err, out)
+	}
+	return binary
+}
+
+func TestTheEditsThatRemoveRulesFitTheCode(t *testing.T) {
+	for _, r := range removedRules() {
+		if _, err := r.apply(); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// TestARemovedRuleIsFound tests the simulator itself. Read the failure that it logs for each rule: it must be the rule's.
+func TestARemovedRuleIsFound(t *testing.T) {
+	if os.Getenv("SHARDD_E2E") != "long" {
+		t.Skip("builds the product once for each rule; set SHARDD_E2E=long")
+	}
+	for _, r := range removedRules() {
+		t.Run(r.code, func(t *testing.T) {
+			binary := r.build(t)
+			t.Setenv("TMPDIR", t.TempDir()) // for the logs of the failed simulations
+			sum, failures := search(t.Context(), binary, time.Now().Add(removalLimit))
+			if len(failures) == 0 {
+				t.Fatalf("%s This is not found in %s of cluster time.", r.what, sum.ClusterTime.Round(time.Minute))
+			}
+			t.Logf("%s\nFound after %d clean seeds, by seed %d:\n%s", r.what, sum.seeds, failures[0].seed, failures[0].tail(30))
+		})
+	}
+}
