@@ -205,6 +205,31 @@ func TestADrainEmptiesItsNodeUntilUndrain(t *testing.T) {
 	}
 }
 
+// Scatters, decommissions and merges move replicas with the same code as a drain.
+func TestADrainGivesUpItsMovesToANodeThatIsRemoved(t *testing.T) {
+	b := newBench(t)
+	r, _ := b.runner(4)
+	setAlive := func(id base.StoreID, alive bool) {
+		b.fakeCluster.mu.Lock()
+		defer b.fakeCluster.mu.Unlock()
+		b.fakeCluster.mu.nodes[id] = placement.NodeStatus{Alive: alive, Level: placement.LevelOK}
+	}
+	setAlive(5, false)
+	b.fakeCluster.mu.Lock()
+	b.fakeCluster.mu.refuse["s2 promote n4 demote n1"] = callErrorf(ErrAborted, "n4 does not answer")
+	b.fakeCluster.mu.Unlock()
+	b.start(r, placement.JobSpec{Kind: placement.JobDrain, From: 1, Replicas: true})
+	b.awaitChange("s2 add-learner n4")
+
+	setAlive(4, false)
+	setAlive(5, true)
+	if err := b.dir.SetCommission(testContext(t), 4, placement.Removed); err != nil {
+		t.Fatal(err)
+	}
+	r.Marks.Forget()
+	b.awaitChange("s2 remove n4")
+}
+
 func TestUndrainCancelsTheRunningDrain(t *testing.T) {
 	b := newBench(t)
 	r, _ := b.runner(4)
