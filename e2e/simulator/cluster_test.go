@@ -17,6 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
@@ -273,7 +274,31 @@ func (c *cluster) must(what string, err error) {
 
 // await ends the simulation unless try succeeds within limit.
 func (c *cluster) await(what string, limit time.Duration, try func(context.Context) error) {
-	c.must("expected that "+what, c.retry(limit, try))
+	err := c.retry(limit, try)
+	if err != nil {
+		c.describe()
+	}
+	c.must("expected that "+what, err)
+}
+
+// describe notes the shards and the running jobs, as far as the cluster tells them.
+func (c *cluster) describe() {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	shards, err := c.shards(ctx)
+	jobs, jobsErr := c.admin.ListJobs(ctx, true, 0)
+	lines := []string{fmt.Sprintf("the state of the cluster (errors: %v):", errors.Join(err, jobsErr))}
+	for _, s := range shards {
+		line := fmt.Sprintf("s%d from %q, led by n%d:", s.GetShardId(), s.GetStart(), s.GetLeader())
+		for _, r := range s.GetReplicas() {
+			line += fmt.Sprintf(" n%d/%d %s", r.GetNodeId(), r.GetReplicaId(), r.GetRole())
+		}
+		lines = append(lines, line)
+	}
+	for _, j := range jobs {
+		lines = append(lines, fmt.Sprintf("j%d %s", j.GetJobId(), harness.Steps(j)))
+	}
+	c.timeline.note("%s", strings.Join(lines, "\n"))
 }
 
 // retry calls try until it succeeds, limit has passed, or the simulation has failed.
