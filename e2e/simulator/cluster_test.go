@@ -121,6 +121,7 @@ func (c *cluster) addMember() *member {
 }
 
 func (c *cluster) forget(m *member) {
+	c.network.removeHost(m.Host)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.members = slices.DeleteFunc(c.members, func(other *member) bool { return other == m })

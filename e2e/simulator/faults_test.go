@@ -31,8 +31,9 @@ func allFaults() []fault {
 		{"partition", 3, (*incident).partition},
 		{"one-way cut", 2, (*incident).oneWayCut},
 		{"broken connections", 2, (*incident).breakConnections},
+		{"lost responses", 2, (*incident).loseResponses},
 		{"slow network", 2, (*incident).slowNetwork},
-		{"clock jump", 1, (*incident).clockJump},
+		{"clock jump", 2, (*incident).clockJump},
 		{"slow disk", 1, (*incident).slowDisk},
 		{"low disk space", 1, (*incident).lowSpace},
 		{"full disk", 1, (*incident).fullDisk},
@@ -73,7 +74,13 @@ func (in *incident) victim() *member {
 // strike returns when clients have operations in flight, and notes what is about to happen to them.
 func (in *incident) strike(format string, args ...any) {
 	in.storm.rhythm.pulse()
-	time.Sleep(in.dice.between(pulseSpread/4, pulseSpread+4*(in.scenario.syncTime+in.scenario.latency)))
+	if in.dice.oneIn(3) { // the instant of an acknowledgement, when the write is least safe
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		in.storm.registers.Insert(ctx, in.dice.IntN(registerPrefixes))
+	} else {
+		time.Sleep(in.dice.between(pulseSpread/4, pulseSpread+2*in.scenario.writeTime()))
+	}
 	in.timeline.note(format, args...)
 }
 
@@ -240,6 +247,26 @@ func (in *incident) breakConnections() bool {
 	return true
 }
 
+// loseResponses lets requests of clients through, but no response. The shards may change before the clients send them again.
+func (in *incident) loseResponses() bool {
+	nodes := hostsOf(in.all())
+	clients := in.network.hostsExcept(nodes)
+	in.timeline.note("no response reaches a client")
+	heal := in.network.inject(nodes, clients, memnet.Link{Cut: true})
+	in.storm.rhythm.pulseAll()
+	time.Sleep(pulseSpread + 2*in.scenario.writeTime())
+	for range in.dice.IntN(3) {
+		pick(in.dice, in.split, in.split, in.merge, in.move, in.transferLeader)()
+	}
+	time.Sleep(in.dice.between(10*time.Millisecond, 2*time.Second))
+	in.timeline.note("the clients lose their connections, and can connect again")
+	for _, host := range clients {
+		host.CloseConns()
+	}
+	heal()
+	return true
+}
+
 func (in *incident) slowNetwork() bool {
 	m := in.victim()
 	if m == nil {
@@ -263,11 +290,13 @@ func (in *incident) clockJump() bool {
 		return false
 	}
 	offset := pick[time.Duration](in.dice, -1, 1) * in.dice.between(in.scenario.clockError/4, in.scenario.clockError)
-	in.strike("the clock of %s jumps by %s, for %s", m, offset, in.lasts)
+	in.strike("the clock of %s jumps to an error of %s", m, offset)
 	m.Clock.SetOffset(offset)
 	in.endure(false)
-	in.strike("the clock of %s is right again", m)
-	m.Clock.SetOffset(0)
+	if in.dice.oneIn(2) {
+		in.strike("the clock of %s is right again", m)
+		m.Clock.SetOffset(0)
+	}
 	return true
 }
 

@@ -32,6 +32,10 @@ func (n *network) addHost(h *memnet.Host) {
 	n.change(func() { n.hosts = append(n.hosts, h) })
 }
 
+func (n *network) removeHost(h *memnet.Host) {
+	n.change(func() { n.hosts = without(n.hosts, []*memnet.Host{h}) })
+}
+
 // hostsExcept returns the hosts of all nodes and clients but the given ones.
 func (n *network) hostsExcept(some []*memnet.Host) []*memnet.Host {
 	n.mu.Lock()

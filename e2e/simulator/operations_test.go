@@ -18,7 +18,7 @@ import (
 
 const (
 	maxNodes  = 5
-	maxShards = 14
+	maxShards = 20
 )
 
 // request makes one call while clients work, and notes a refusal. It reports whether the call succeeded.
@@ -40,8 +40,10 @@ func (in *incident) job(spec *pb.JobSpec, format string, args ...any) bool {
 		if _, err := in.admin.StartJob(ctx, spec, false); err != nil {
 			return err
 		}
-		time.Sleep(in.dice.between(time.Millisecond, 300*time.Millisecond))
-		in.storm.rhythm.pulse()
+		for range 4 {
+			in.storm.rhythm.pulseAll()
+			time.Sleep(in.dice.between(in.scenario.writeTime(), 4*in.scenario.writeTime()))
+		}
 		return nil
 	}, format, args...)
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/node"
 )
 
@@ -108,6 +109,9 @@ func newScenario(d dice) *scenario {
 	}
 	return s
 }
+
+// writeTime is about how long a write takes without faults.
+func (s *scenario) writeTime() time.Duration { return s.syncTime + 4*(s.latency+memnet.BaseLatency) }
 
 func (s *scenario) String() string {
 	var busy []string

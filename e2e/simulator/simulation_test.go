@@ -92,7 +92,7 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 func (s *simulation) runRound(round int) {
 	s.timeline.note("---- round %d", round)
 	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
-	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, transfers: s.transfers}
+	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers}
 	began := time.Now()
 	storm.run(s.dice.fork())
 	ended := time.Now()

@@ -20,6 +20,7 @@ type storm struct {
 	cluster   *cluster
 	round     int
 	rhythm    *rhythm
+	registers *workload.Registers
 	transfers *workload.TransferLedger
 	nodes     []uint64      // the ids of the members at the beginning
 	restored  *restoredCopy // nil if there was no restore; valid after the storm

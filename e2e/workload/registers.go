@@ -173,6 +173,11 @@ func (c *registerClient) unique() string {
 	return fmt.Sprintf("%d-%d", c.id, c.mu.seq)
 }
 
+// Insert writes one key of the ledger under the prefix of a shard, and returns as soon as it has the response.
+func (l *Registers) Insert(ctx context.Context, shard int) {
+	(&registerClient{Registers: l, id: shard}).insert(ctx, shard)
+}
+
 // insert writes a key of the ledger.
 func (c *registerClient) insert(ctx context.Context, shard int) {
 	v := c.unique()
