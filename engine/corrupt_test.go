@@ -86,6 +86,9 @@ func dataTable(t *testing.T, o Options) (name string, lo, hi []byte) {
 }
 
 func TestADamagedTableIsReportedOnceWithItsKeysAndNeverAnswersWrong(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for where, at := range map[string]int{"block": 50, "footer": -10, "index": -1000} {
 		t.Run(where, func(t *testing.T) {
 			fs := NewMemFS()

@@ -32,6 +32,9 @@ func crashes(t *testing.T, fs *FS, seed int64) (clones []*FS) {
 }
 
 func TestACrashAtAnyMomentOfTheFirstOpenLeavesADirectoryThatOpens(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	_, seed := seeded(t)
 	clones := crashes(t, NewMemFS(), seed)
 	if len(clones) < 60 {
@@ -78,6 +81,9 @@ func TestCrashesDuringOpenAnyNumberOfTimesLoseNothing(t *testing.T) {
 // TestACrashKeepsWhatIsSyncedAndAPrefixOfTheRest commits numbered batches, each of which replaces the number under its
 // shard's key and adds a log entry, and crashes at every synced boundary and between.
 func TestACrashKeepsWhatIsSyncedAndAPrefixOfTheRest(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	fs := NewMemFS()
 	o := testOptions(t, fs)
@@ -264,6 +270,9 @@ func damagedLog(t *testing.T, options func(testing.TB, *FS) Options) {
 }
 
 func TestAFlippedBitInATableIsAnErrorAndNeverAWrongValue(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, _ := seeded(t)
 	fs := NewMemFS()
 	filled(t, fs)

@@ -173,6 +173,9 @@ func flipCheck(t *testing.T, e *Engine, st ReplicaState, what string) bool {
 // TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn: a start refuses with the name of the file and what to do, or
 // serves all that is whole, and a second start does not serve less. Once the others are removed nothing meets the damage.
 func TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, _ := seeded(t)
 	fs := NewMemFS()
 	o := testOptions(t, fs)

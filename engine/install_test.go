@@ -128,6 +128,9 @@ func (c installCase) snapshotOf(t testing.TB) (*SnapshotMeta, []*Chunk, []row) {
 }
 
 func TestAnInstallIsAtomicAcrossACrashAtAnyMoment(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, c := range installCases {
 		for n := range 4 {
 			flushed, batch := n&1 != 0, n&2 != 0

@@ -101,6 +101,9 @@ func compareLogs(t *testing.T, l *Log, want *raft.MemoryStorage, pick func(n uin
 }
 
 func TestLogAnswersLikeRaftsMemoryStorageUnderAppendsConflictsTruncationsAndReopens(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, _ := seeded(t)
 	for _, cacheBytes := range []int64{1, 4 << 10, 1 << 20} {
 		t.Run(fmt.Sprint(cacheBytes), func(t *testing.T) {
@@ -321,6 +324,9 @@ func TestEntriesHandedOutStayAsTheyWere(t *testing.T) {
 }
 
 func TestTheCacheEvictsTheOldestRunsOfAllLogsAndKeepsItsBudget(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	fs := NewMemFS()
 	o := testOptions(t, fs)
 	o.EntryCacheBytes = 4 * runBytes

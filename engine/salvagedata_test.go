@@ -57,6 +57,9 @@ func layeredStore(t *testing.T, o Options, rng *rand.Rand) (rows [][]byte, files
 // Damage is met late, so several files may have some by then. Each salvage removes the file that it knows of, whatever else
 // is damaged, and a replica that is not marked has all its rows.
 func TestSalvageLeavesNoDamagedFile(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for seed := range *salvageSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 0))

@@ -305,6 +305,9 @@ func TestChunksStayWithinOneSpanAndResumeAnywhere(t *testing.T) {
 
 // TestAnyShardStateArrivesByteForByte installs random shards over random older states of the same shard.
 func TestAnyShardStateArrivesByteForByte(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, _ := seeded(t)
 	for round := range 25 {
 		src, dst := newEngine(t), newEngine(t)

@@ -119,6 +119,9 @@ func TestARangeInMemoryIsDividedIntoHalvesByAScanOfItsKeys(t *testing.T) {
 }
 
 func TestALargeRangeIsDividedByItsTablesWithoutAScan(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	o := testOptions(t, NewMemFS())
 	o.MemTableBytes = 512 << 10
 	e := mustOpen(t, o)

@@ -108,6 +108,9 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 // at most, unsynced, and crashes after every batch: what is left must open, and hold every entry above what is
 // truncated.
 func TestACrashAroundTruncationLeavesALogThatStartsAtOrBelowWhatIsApplied(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	fs := NewMemFS()
 	o := testOptions(t, fs)

@@ -216,6 +216,9 @@ func crashesAtEveryStep(fs *FS, seed int64, oneIn int, note func(*FS)) (stop fun
 
 // The store begins with Pebble's log and moves over on the way.
 func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	fs := NewMemFS()
 	o := smallWAL(pebbleLogOptions(t, fs))

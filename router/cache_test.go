@@ -74,6 +74,9 @@ func history(rnd *rand.Rand, keys, steps int) (ever, last []*base.Descriptor) {
 }
 
 func TestCacheKeepsTheNewestOfWhatOverlapsInAnyOrderOfArrival(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	seed := uint64(time.Now().UnixNano())
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	for round := range 200 {

@@ -516,6 +516,9 @@ func sessionText(t *testing.T, e *engine.Engine, shard base.ShardID) (out string
 // TestACrashAroundAMergeLeavesAllOfAStepOrNothing: at each sync of freeze, commit, abort and thaw, at the leader of both
 // shards and at a follower. A power loss of one store, or of all, at the end forgets nothing of what was published.
 func TestACrashAroundAMergeLeavesAllOfAStepOrNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, step := range mergeSteps() {
 		for _, leads := range []bool{true, false} {
 			t.Run(fmt.Sprintf("%s, leader %t", step.name, leads), func(t *testing.T) {

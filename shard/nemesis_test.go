@@ -611,6 +611,9 @@ func TestAShardGrowsFromOneVoterToThreeAndMovesToOtherStores(t *testing.T) {
 // not joint, every acknowledged write is on every member, and no store holds a replica that the descriptor does not
 // list once those that missed their removal have the proof.
 func TestRandomMovesUnderCrashesAndCutsLoseNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	seeds.Each(t, 4, func(t *testing.T, seed int64) {
 		m := &moves{c: newCluster(t, 5, small), rng: rand.New(rand.NewPCG(uint64(seed), 4)), want: map[string]string{}}
 		m.c.create(desc(7, "", "", 1, 2, 3))

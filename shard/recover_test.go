@@ -157,6 +157,9 @@ func TestTheLastReplicaBecomesTheOnlyVoter(t *testing.T) {
 // TestACrashDuringARecoveryIsRepeated restarts from every sync, finds the old replica, the settled one or the new one, and
 // in each case the repeated call ends the same.
 func TestACrashDuringARecoveryIsRepeated(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 3, nil)
 	d := desc(7, "", "", 1, 2, 3)
 	c.create(d)

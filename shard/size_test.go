@@ -39,6 +39,9 @@ func (n *testNode) size(shard base.ShardID) (bytes uint64, age time.Duration) {
 }
 
 func TestTheSizeFollowsWritesInMemtablesAndTables(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "m", 1))
 	c.create(desc(8, "m", "", 1))
@@ -125,6 +128,9 @@ func TestAfterARangeDeletionTheSizeShrinks(t *testing.T) {
 }
 
 func TestAnotherRangeIsMeasuredAtOnce(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "", 1))
 	n := c.nodes[1]

@@ -122,6 +122,9 @@ func TestAShortPauseOfTheHolderKeepsTheEpoch(t *testing.T) {
 // With beats as far apart as by default, and in step as on one machine, one body that is lost, whichever it is, ends no support
 // on either side, while a round trip takes some milliseconds.
 func TestOneLostBodyEndsNoSupport(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, promise := range []time.Duration{600 * ms, 800 * ms, time.Second, 3 * time.Second} {
 		lost := 0
 		for phase := time.Duration(0); phase < promise; phase += 3 * ms {

@@ -21,6 +21,9 @@ import (
 // and hold no replica on any disk that the descriptor does not list, once those that missed their removal have the
 // proof.
 func TestACrashAtAnySyncOfAMoveLeavesOneMembership(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	withAndWithoutLeases(t, crashAtEachBoundaryOfAMove)
 }
 
