@@ -3,6 +3,7 @@ package harness
 import (
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 
@@ -57,23 +58,23 @@ func (d *Disk) Free() int64 {
 // same time may make that less.
 func (d *Disk) Fill(left int64) {
 	d.c.t.Helper()
-	f, err := os.OpenFile(d.junk(), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
+	f, err := os.OpenFile(d.junk(), os.O_CREATE|os.O_WRONLY, 0o644)
 	if err != nil {
 		d.c.t.Fatal(err)
 	}
 	defer f.Close()
-	buf := make([]byte, 1<<20)
-	for {
-		free := d.Free()
-		if free <= left {
-			return
+	size, err := f.Seek(0, io.SeekEnd)
+	// In steps, because the file system needs some space for itself. Allocating is much quicker than writing.
+	for free := d.Free(); err == nil && free > left; free = d.Free() {
+		step := min(1<<20, free-left)
+		if err = unix.Fallocate(int(f.Fd()), 0, size, step); err == nil {
+			size += step
+		} else if errors.Is(err, unix.EINTR) {
+			err = nil
 		}
-		if _, err := f.Write(buf[:min(int64(len(buf)), free-left)]); err != nil {
-			if errors.Is(err, unix.ENOSPC) {
-				return
-			}
-			d.c.t.Fatal(err)
-		}
+	}
+	if err != nil && !errors.Is(err, unix.ENOSPC) {
+		d.c.t.Fatalf("fill %s: %v", d.path, err)
 	}
 }
 
