@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -21,6 +22,7 @@ import (
 )
 
 func TestBadOperationsAreRefusedByNameAndHarmNothing(t *testing.T) {
+	parallel(t)
 	c := newCluster(t)
 	db := c.DB()
 	all, ctx := db.All(), t.Context()
@@ -71,6 +73,7 @@ func TestBadOperationsAreRefusedByNameAndHarmNothing(t *testing.T) {
 }
 
 func TestBadFlagsAndSettingsAreRefusedByName(t *testing.T) {
+	parallel(t)
 	bin := binaries(t)
 	dir := t.TempDir()
 	settings := filepath.Join(dir, "s.yaml")
@@ -92,6 +95,7 @@ func TestBadFlagsAndSettingsAreRefusedByName(t *testing.T) {
 }
 
 func TestASecondProcessOnOneDirectoryIsRefused(t *testing.T) {
+	parallel(t)
 	bin := binaries(t)
 	c := harness.New(t, bin, 1)
 	c.StartAll()
@@ -106,6 +110,7 @@ func TestASecondProcessOnOneDirectoryIsRefused(t *testing.T) {
 }
 
 func TestANodeToldToJoinAnotherClusterThanItsOwnRefuses(t *testing.T) {
+	parallel(t)
 	bin := binaries(t)
 	ours, theirs := harness.New(t, bin, 1), harness.New(t, bin, 1)
 	for _, c := range []*harness.Cluster{ours, theirs} {
@@ -140,6 +145,7 @@ func TestANodeToldToJoinAnotherClusterThanItsOwnRefuses(t *testing.T) {
 }
 
 func TestAStrangerAtAMembersAddressLeavesTheClusterUntouched(t *testing.T) {
+	parallel(t)
 	bin := binaries(t)
 	ours, theirs := harness.New(t, bin, 3), harness.New(t, bin, 3)
 	for _, c := range []*harness.Cluster{ours, theirs} {
@@ -232,6 +238,7 @@ func newest(t *testing.T, dir, suffix string) string {
 }
 
 func TestATruncatedWALTailLosesNothing(t *testing.T) {
+	parallel(t)
 	c, l := filled(t)
 	c.Kill(2)
 	wal := newest(t, c.Nodes[2].Dir, ".wal")
@@ -260,6 +267,7 @@ func TestATruncatedWALTailLosesNothing(t *testing.T) {
 }
 
 func TestAFlippedBitInATableLosesNothing(t *testing.T) {
+	parallel(t)
 	c, l := filled(t)
 	// A start replays the log into tables.
 	const victim = 2
@@ -309,6 +317,7 @@ func TestAFlippedBitInATableLosesNothing(t *testing.T) {
 }
 
 func TestGarbageOnEveryPortHarmsNothing(t *testing.T) {
+	parallel(t)
 	c := newCluster(t)
 	db := c.DB()
 	seed := rand.Uint64()
@@ -333,13 +342,17 @@ func TestGarbageOnEveryPortHarmsNothing(t *testing.T) {
 		"TLS hello": {0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03},
 	}
 	for name, bytes := range pieces {
+		var wg sync.WaitGroup
 		for _, n := range c.Nodes {
 			for _, addr := range []string{n.Addr, n.HTTP} {
-				if err := throw(addr, bytes); err != nil {
-					t.Errorf("%s at %s: %v", name, addr, err)
-				}
+				wg.Go(func() {
+					if err := throw(addr, bytes); err != nil {
+						t.Errorf("%s at %s: %v", name, addr, err)
+					}
+				})
 			}
 		}
+		wg.Wait()
 	}
 	for i, n := range c.Nodes {
 		if !n.Proc.Running() {

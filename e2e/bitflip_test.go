@@ -32,7 +32,7 @@ func damaged(t *testing.T, tables bool) (c *harness.Cluster, l *workload.Registe
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	l = workload.NewRegisters(t, db, shards, 6)
+	l = newRegisters(t, db, shards, 6)
 	stop := l.Run(1)
 	for i := range shards {
 		workload.Fill(t, db, i, damagedFill)
@@ -190,6 +190,7 @@ func verifyOnce(t *testing.T, c *harness.Cluster) *sharddv1.Job {
 }
 
 func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
+	parallel(t)
 	c, l, victim := damaged(t, true)
 	id := damagedID(t, c, victim)
 	// Large values lie in files of their own, beside the tables of keys. The tables of the same size are those of the Raft
@@ -197,7 +198,7 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 	for _, values := range large(t, c.Nodes[victim].Dir, ".blob", 256<<10) {
 		flip(t, values, 0.4)
 	}
-	if os.Getenv("SHARDD_E2E") == "long" {
+	if long() {
 		for _, table := range large(t, c.Nodes[victim].Dir, ".sst", 256<<10) {
 			flip(t, table, 0.4)
 		}
@@ -229,6 +230,7 @@ func TestADamagedTableIsQuarantinedAndReplaced(t *testing.T) {
 }
 
 func TestADamagedLogIsNeverBelieved(t *testing.T) {
+	parallel(t)
 	c, l, victim := damaged(t, false)
 	id := damagedID(t, c, victim)
 	for _, log := range large(t, c.Nodes[victim].Dir, ".wal", 4<<10) {

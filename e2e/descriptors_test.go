@@ -17,6 +17,7 @@ import (
 // Hazard: each of many clients kept a connection to every node; the nodes had no file descriptor left for their own files, and
 // replicas stopped until all nodes were restarted.
 func TestConnectionsOfClientsLeaveTheStoreItsFiles(t *testing.T) {
+	parallel(t)
 	const files = 256
 	c := harness.New(t, binaries(t), 3)
 	for _, n := range c.Nodes {

@@ -16,6 +16,7 @@ import (
 // Disks fill up: first that of one node, which hands its leaderships over and at last takes no appends any more, then
 // all of them, when writes are refused by name while reads and deletes go on. With the space everything comes back.
 func TestFullDisksRefuseWritesAndRecover(t *testing.T) {
+	parallel(t)
 	const disk, low, critical = 192 * mib, 64 * mib, 24 * mib
 	const shards = 4
 	c := harness.New(t, binaries(t), 3)
@@ -28,7 +29,7 @@ func TestFullDisksRefuseWritesAndRecover(t *testing.T) {
 	c.StartAll()
 	c.Init(workload.Splits(shards))
 	db := c.DB(client.WithTimeout(20 * time.Second))
-	l := workload.NewRegisters(t, db, shards, 4)
+	l := newRegisters(t, db, shards, 4)
 	stop := l.Run(1)
 	l.WaitWrites("with room")
 	level := func(i int, want string) {
@@ -106,6 +107,7 @@ func TestFullDisksRefuseWritesAndRecover(t *testing.T) {
 // Two disks of three fill up to the last byte that a node may use, and stay full while all nodes restart: every shard is
 // read and deletes are taken all the time, writes are refused at once and name the nodes, and space ends it by itself.
 func TestTwoFullDisksOfThreeServeReadsAndDeletes(t *testing.T) {
+	parallel(t)
 	const disk, critical = 128 * mib, 24 * mib
 	const shards = 4
 	c := harness.New(t, binaries(t), 3)

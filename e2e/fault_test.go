@@ -51,7 +51,7 @@ const (
 
 // newLoad is the load for newCluster.
 func newLoad(t *testing.T, db *client.DB) *workload.Registers {
-	return workload.NewRegisters(t, db, shards, roamers)
+	return newRegisters(t, db, shards, roamers)
 }
 
 // newCluster starts three nodes with 64 shards.
@@ -98,10 +98,11 @@ func faultRound(c *harness.Cluster, l *workload.Registers, round int, fault, men
 }
 
 func TestKillingTheBusiestNodeLosesNothing(t *testing.T) {
+	parallel(t)
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
 	file := openResults(t, "kill-leader")
-	for round := len(file.Rounds) + 1; round <= scale(1, 1, 60) && !t.Failed(); round++ {
+	for round := len(file.Rounds) + 1; round <= scale(1, 60) && !t.Failed(); round++ {
 		file.add(faultRound(c, l, round, c.Kill, c.Start))
 	}
 	// All nodes at once, as by a power cut: what was acknowledged is on the disks of a majority.
@@ -115,16 +116,18 @@ func TestKillingTheBusiestNodeLosesNothing(t *testing.T) {
 }
 
 func TestAPausedLeaderNeitherBlocksNorLies(t *testing.T) {
+	parallel(t)
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
 	file := openResults(t, "pause-leader")
-	for round := len(file.Rounds) + 1; round <= scale(1, 1, 30) && !t.Failed(); round++ {
+	for round := len(file.Rounds) + 1; round <= scale(1, 30) && !t.Failed(); round++ {
 		file.add(faultRound(c, l, round, c.Pause, c.Resume))
 	}
 	file.finish()
 }
 
 func TestAFullRestartUnderLoadLosesNothing(t *testing.T) {
+	parallel(t)
 	c := newCluster(t)
 	l := newLoad(t, c.DB(client.WithTimeout(20*time.Second)))
 	stop := l.Run(1)
@@ -154,6 +157,7 @@ func TestAFullRestartUnderLoadLosesNothing(t *testing.T) {
 }
 
 func TestAClusterWithoutAMajorityRefusesAndRecovers(t *testing.T) {
+	parallel(t)
 	c := newCluster(t)
 	db := c.DB()
 	ctx := t.Context()
@@ -194,7 +198,7 @@ func openResults(t *testing.T, name string) *resultFile {
 	f := &resultFile{t: t, results: results{Test: t.Name(), Machine: ycsb.DescribeMachine(), Nodes: 3, Shards: shards,
 		Clients: shards + roamers, Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -timeout 4h -run " + t.Name() + " ./e2e"}}
-	if os.Getenv("SHARDD_E2E") != "long" {
+	if !long() {
 		return f
 	}
 	f.path = filepath.Join(harness.ResultsDir(t, name), name+".json")

@@ -15,11 +15,12 @@ import (
 // A cluster begins as one node, gets two more and a replica of every shard on each, the system's own included, all
 // under load; then the first node dies and nothing is missed.
 func TestAClusterGrowsFromOneNodeAndOutlivesIt(t *testing.T) {
+	parallel(t)
 	const shards, roamers = 6, 10
 	c := harness.New(t, binaries(t), 3)
 	c.Start(0)
 	c.InitOn(workload.Splits(shards), 0)
-	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, roamers)
+	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, roamers)
 	stop := l.Run(1)
 	l.WaitWrites("on one node")
 	second, third := c.Join(1), c.Join(2)

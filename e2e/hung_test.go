@@ -12,7 +12,7 @@ import (
 
 // A node that leads the meta shard hangs, and operations have 400 ms. Clients that know their way, and those that begin
 // now and were given the address of the hung node first, go on at once on shards that others lead; the shards that it
-// led are served as soon as they have another leader.
+// led are served as soon as they have another leader. The test runs alone because of these bounds.
 func TestANodeThatHangsCostsShortDeadlinesLittle(t *testing.T) {
 	const limit = 400 * time.Millisecond
 	c := harness.New(t, binaries(t), 3)

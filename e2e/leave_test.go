@@ -16,7 +16,7 @@ import (
 )
 
 // One client per shard writes without a pause while the node that leads most of them is told to stop: it hands every
-// leadership over first, so that no write fails and none waits for long.
+// leadership over first, so that no write fails and none waits for long. The test runs alone because it saturates the CPU.
 func TestAStoppedNodeHandsItsLeadershipsOver(t *testing.T) {
 	const shards = 48
 	c := harness.New(t, binaries(t), 3)

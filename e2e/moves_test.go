@@ -58,7 +58,7 @@ type movesFile struct {
 
 func (f *movesFile) open(t *testing.T) {
 	t.Helper()
-	if os.Getenv("SHARDD_E2E") != "long" {
+	if !long() {
 		return
 	}
 	f.path = filepath.Join(harness.ResultsDir(t, "moves"), "moves.json")
@@ -92,7 +92,8 @@ func (f *movesFile) write(t *testing.T, suffix string) {
 // Replicas of all shards, the system's own included, move among five nodes at random while 64 clients read and write
 // (half and half, as YCSB A, with deletes and conditional writes among them) and nodes are killed and started again.
 func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
-	moves := scale(10, 10, 200)
+	parallel(t)
+	moves := scale(10, 200)
 	const shards, roamers = 8, 56
 	f := &movesFile{Test: t.Name(), Machine: ycsb.DescribeMachine(), Nodes: 5, Shards: shards, Clients: shards + roamers,
 		Started: time.Now().UTC().Truncate(time.Second),
@@ -112,7 +113,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 	for i := range shards {
 		workload.Fill(t, db, i, 1*mib)
 	}
-	l := workload.NewRegisters(t, db, shards, roamers)
+	l := newRegisters(t, db, shards, roamers)
 	joint := watchJoint(t, c)
 	for round := len(f.Rounds) + 1; round <= moves/movesPerRound && !t.Failed(); round++ {
 		r := movesUnderLoad(c, l, round)

@@ -19,6 +19,7 @@ import (
 // Directories are copied with cp -a, as backups and volume snapshots do it: one of a node that runs, one of a node that is
 // stopped and goes on later. Each start of a copy is refused, also while its original runs, which does not notice.
 func TestCopiesOfADataDirectoryAreRefused(t *testing.T) {
+	parallel(t)
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
 	c.Init(nil)

@@ -17,6 +17,7 @@ import (
 
 // TestThePageOnSecurityWorksAsPrinted types every command of the page into one shell, in a folder with the binaries.
 func TestThePageOnSecurityWorksAsPrinted(t *testing.T) {
+	parallel(t)
 	b := binaries(t)
 	if _, err := exec.LookPath("openssl"); err != nil {
 		t.Skip("the page has commands of openssl, which is not installed")

@@ -62,8 +62,9 @@ func (f *leaderPauses) leaseReads() (n int) {
 // frozen. Whoever wakes up must not answer from what it knew: histories are linearizable, and nothing acknowledged is
 // lost. Clients that have heard of the new leaders work beside ones that go on asking the old ones.
 func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
+	parallel(t)
 	const shards, roamers, nodes, perGroup = 8, 24, 3, 10
-	pauses := scale(2, 4, 200)
+	pauses := scale(4, 200)
 	f := &leaderPauses{Machine: ycsb.DescribeMachine(), Nodes: nodes, Shards: shards, Clients: shards + roamers,
 		LeaseMS: float64(leaseLength.Milliseconds()), Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -count 1 -timeout 2h -v -run " + t.Name() + " ./e2e"}
@@ -77,7 +78,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 	c := harness.New(t, binaries(t), nodes)
 	c.StartAll()
 	c.Init(workload.Splits(shards))
-	l := workload.NewRegisters(t, c.DB(), shards, roamers)
+	l := newRegisters(t, c.DB(), shards, roamers)
 	for range 3 { // each with routes of its own
 		l.DBs = append(l.DBs, c.DB())
 	}

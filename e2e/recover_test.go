@@ -16,6 +16,7 @@ import (
 // plans, is given the phrase, and follows it to its end; what the last node had is there, it serves alone, a lost node that
 // comes back is refused, and the cluster grows again.
 func TestTwoOfThreeNodesAreLostForEver(t *testing.T) {
+	parallel(t)
 	const shards, rows = 6, 50
 	c := harness.New(t, binaries(t), 4)
 	for i := range 3 {

@@ -13,11 +13,12 @@ import (
 // Every node of a cluster of three is lost with its disk, one after the other, and comes back empty under the same
 // address: it is a new store then, and gets the replicas that the old one had.
 func TestEveryNodeIsReplacedUnderLoad(t *testing.T) {
-	n := scale(4, 4, 16) // shards
+	parallel(t)
+	n := scale(4, 16) // shards
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
 	c.Init(workload.Splits(n))
-	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), n, 10)
+	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), n, 10)
 	stop := l.Run(1)
 	l.WaitWrites("before the first loss")
 	for i := range c.Nodes {

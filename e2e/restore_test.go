@@ -11,6 +11,7 @@ import (
 )
 
 func TestARestoredClusterEqualsTheMomentOfItsBackup(t *testing.T) {
+	parallel(t)
 	dir, l := t.TempDir(), &workload.TransferLedger{Shards: [][]byte{[]byte("a"), []byte("b"), []byte("c"), []byte("d")}}
 	source := harness.StartWithBackups(t, binaries(t), 3, dir, l.Shards[1:])
 	stop := l.Start(t, source.DB(), time.Millisecond)

@@ -59,8 +59,9 @@ const roundsPerGroup = 10
 // Shards are split and merged back, round after round, while clients write and read on both sides and leaderships move,
 // links are cut and nodes are killed: the shards tile the key space, scans are exact, histories linearizable.
 func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
+	parallel(t)
 	const shards, roamers, nodes = 6, 18, 3
-	rounds := scale(3, 3, 300)
+	rounds := scale(3, 300)
 	f := &splitMergeRounds{Machine: ycsb.DescribeMachine(), Nodes: nodes, Shards: shards, Clients: shards + roamers,
 		Started: time.Now().UTC().Truncate(time.Second),
 		Command: "SHARDD_E2E=long go test -count 1 -timeout 4h -v -run " + t.Name() + " ./e2e"}
@@ -82,7 +83,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 	for i := range shards {
 		workload.Fill(t, db, i, mib/2)
 	}
-	l := workload.NewRegisters(t, db, shards, roamers)
+	l := newRegisters(t, db, shards, roamers)
 	for group := len(f.Groups) + 1; f.rounds() < rounds && !t.Failed(); group++ {
 		g := splitMergeGroup(c, links, l, group, min(roundsPerGroup, rounds-f.rounds()))
 		t.Logf("group %d: %+v", group, g)
@@ -106,7 +107,7 @@ func TestRoundsOfSplitAndMergeUnderFaults(t *testing.T) {
 // longResult is where a long run keeps its result; empty in any other run.
 func longResult(t *testing.T, dir, name string) string {
 	t.Helper()
-	if scale(0, 0, 1) == 0 {
+	if !long() {
 		return ""
 	}
 	return filepath.Join(harness.ResultsDir(t, dir), name)
@@ -183,7 +184,7 @@ func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Reg
 	return g
 }
 
-// inPrefix reports whether a shard begins inside the keys of one prefix of splitsOf.
+// inPrefix reports whether a shard begins inside the keys of one prefix of workload.Splits.
 func inPrefix(s *sharddv1.ShardInfo, prefix int) bool {
 	p := fmt.Sprintf("%02d", prefix)
 	start := s.GetStart()

@@ -19,6 +19,7 @@ import (
 
 // Hazard: a few hundred clients with large values took all the memory of a small container, and the kernel killed the node.
 // Here they scan, read and write in every way that there is while a snapshot goes from one node to the other.
+// The test runs alone because it saturates the CPU.
 func TestNodesWithLittleMemoryLive(t *testing.T) {
 	const values, size, conns = 96, 500 << 10, 12
 	c := harness.New(t, binaries(t), 2)

@@ -124,11 +124,12 @@ func (s *snapshotCluster) sent() (sum float64) {
 }
 
 func TestSnapshotsOutliveWhatHappensToTheirEnds(t *testing.T) {
-	size, rate := scale(20, 32, 128)*mib, scale(10, 8, 16)
+	parallel(t)
+	size, rate := scale(32, 128)*mib, scale(8, 16)
 	c := newSnapshotCluster(t, fmt.Sprintf("%dMiB", rate))
 	db := c.DB(client.WithTimeout(20 * time.Second))
 	workload.Fill(t, db, 0, size)
-	l := workload.NewRegisters(t, db, 2, 4)
+	l := newRegisters(t, db, 2, 4)
 	stop := l.Run(1)
 	l.WaitWrites("before the first snapshot")
 	add, remove := harness.Add(bigShard, c.fourth), harness.Remove(bigShard, c.fourth)

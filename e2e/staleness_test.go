@@ -48,12 +48,14 @@ func (c *counter) count(ctx context.Context, db *client.DB) {
 		c.mu.Lock()
 		c.acked = append(c.acked, at)
 		c.mu.Unlock()
+		time.Sleep(pause(4))
 	}
 }
 
 // TestStaleReadsKeepTheirBoundWhileNodesArePaused counts up keys, pauses and kills nodes, and reads with bounds at
 // whatever replica serves.
 func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
+	parallel(t)
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
 	c.Init(workload.Splits(4))
@@ -71,7 +73,7 @@ func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
 	for i := range 8 {
 		clients.Go(func() {
 			rnd := rand.New(rand.NewPCG(uint64(i), rand.Uint64()))
-			for ctx.Err() == nil {
+			for ; ctx.Err() == nil; time.Sleep(pause(4)) {
 				k := counters[rnd.IntN(len(counters))]
 				d := []time.Duration{20, 100, 400, 1500, 5000}[rnd.IntN(5)] * time.Millisecond
 				try, cancel := context.WithTimeout(context.Background(), 10*time.Second)
@@ -96,7 +98,7 @@ func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("faults with seed %d", seed)
 	faults := rand.New(rand.NewPCG(seed, seed))
-	for round := range scale(6, 6, 200) {
+	for round := range scale(6, 200) {
 		victim := faults.IntN(len(c.Nodes))
 		if round%6 == 5 {
 			c.Kill(victim)

@@ -19,6 +19,7 @@ import (
 // A cluster that speaks plain moves to TLS by two rolling restarts, with its clients in between, and its certificates are
 // renewed while it runs. No operation fails.
 func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
+	parallel(t)
 	const shards = 6
 	c := harness.New(t, binaries(t), 3)
 	c.StartAll()
@@ -30,7 +31,7 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 		return err
 	})
 	ca := pkitest.New(t, cluster)
-	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
+	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
 	files := make([]pki.Files, len(c.Nodes))
 	restart := func(what string, i int, more ...string) {
 		t.Helper()

@@ -1,6 +1,10 @@
 package e2e
 
 import (
+	"bytes"
+	"context"
+	"math/rand/v2"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -11,23 +15,52 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// A cluster of the first release is upgraded node by node under load, one of the nodes goes back in between, a shard is
-// split and merged while both releases work together, and the upgrade is finalized. The old release refuses its directory
-// then.
+// A cluster of each release is upgraded node by node under load, one of the nodes goes back in between, a shard is split and
+// merged while both releases work together, and the upgrade is finalized. If that raises the cluster version, the old release
+// then refuses its directory. Otherwise it still serves from it.
 func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
-	today := binaries(t)
-	old := harness.FirstRelease(t, today)
+	today, releases := binaries(t), map[string]harness.Binaries{}
+	for _, commit := range harness.Releases(t) {
+		releases[commit] = harness.Release(t, today, commit) // the compiler runs while no other test does
+	}
+	parallel(t)
+	for commit, old := range releases {
+		t.Run("from "+commit, func(t *testing.T) {
+			parallel(t)
+			upgradeUnderLoad(t, old, today)
+		})
+	}
+}
+
+func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	const shards = 6
 	c := harness.New(t, today, 3)
 	for i := range c.Nodes {
 		c.Use(i, old)
 	}
 	c.StartAll()
-	c.Init(workload.Splits(shards))
-	l := workload.NewRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
-	stop := l.Run(1)
+	splits := workload.Splits(shards)
+	for _, keys := range workload.TransactionBoundaries() {
+		splits = append(splits, keys[len(keys)/2])
+	}
+	slices.SortFunc(splits, bytes.Compare)
+	c.Init(splits)
+	var before clusterversion.Version
+	c.Until("the cluster version", func(ctx context.Context) error {
+		st, err := c.Admin.NodeStatus(ctx)
+		before = max(clusterversion.V1, clusterversion.Version(st.GetVersions().GetCluster())) // the first release names none
+		return err
+	})
+	raises := before < clusterversion.Latest
+	t.Logf("from cluster version %s to %s", before, clusterversion.Latest)
+	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
+	stop, finishTxns := l.Run(1), func() {}
+	if before >= clusterversion.V2 {
+		finishTxns = workload.NewTransactions(t, c.DB(), c.DB(client.WithoutSessions()), rand.Uint64()).Run(1)
+	}
 	change := func(i int, bin harness.Binaries, what string) {
 		t.Helper()
 		if code, err := c.Nodes[i].Proc.Stop(harness.Patience); err != nil || code != 0 {
@@ -39,7 +72,7 @@ func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 		l.WaitWrites(what)
 	}
 	change(0, today, "with one node upgraded")
-	if out, _, code := c.Ctl("upgrade", "finalize"); code == 0 {
+	if out, _, code := c.Ctl("upgrade", "finalize"); raises && code == 0 {
 		t.Errorf("an upgrade is finalized with nodes of the older release: %s", out)
 	}
 	change(0, old, "with the node back at the older release")
@@ -57,14 +90,23 @@ func TestAClusterIsUpgradedUnderLoad(t *testing.T) {
 	l.WaitWrites("after a split and a merge among nodes of both releases")
 	change(2, today, "with all nodes upgraded")
 	out, errOut, code := c.Ctl("upgrade", "finalize", "--timeout", "60s")
-	if code != 0 || !strings.Contains(out, "version  3") {
+	if code != 0 || !strings.Contains(out, "version  "+clusterversion.Latest.String()) {
 		t.Fatalf("finalize: %d\n%s%s", code, out, errOut)
 	}
 	l.WaitWrites("after the upgrade")
 	stop()
+	finishTxns()
 	t.Logf("%d operations", l.Judge(1))
 	c.Verify()
 
+	if !raises {
+		stop = l.Run(2)
+		change(0, old, "with a node back at the older release after the upgrade")
+		stop()
+		l.Judge(2)
+		c.Verify()
+		return
+	}
 	if code, err := c.Nodes[0].Proc.Stop(harness.Patience); err != nil || code != 0 {
 		t.Fatal(code, err)
 	}

@@ -24,13 +24,19 @@ func Build(dir string) (Binaries, error) {
 	if err != nil {
 		return Binaries{}, err
 	}
-	cmd := exec.Command("go", "build", "-o", dir+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
-	cmd.Dir = root
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	cmd := goBuild(root, "-o", dir+string(filepath.Separator), "./cmd/shardd", "./cmd/shardctl")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return Binaries{}, fmt.Errorf("build the commands: %w\n%s", err, out)
 	}
 	return Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}, nil
+}
+
+// goBuild returns a go build without cgo in dir. To save CPU time it links no debug information, and the compiler collects
+// garbage less often. Neither changes what the build cache may reuse.
+func goBuild(dir string, args ...string) *exec.Cmd {
+	cmd := exec.Command("go", append([]string{"build", "-ldflags=-w"}, args...)...)
+	cmd.Dir, cmd.Env = dir, append(os.Environ(), "CGO_ENABLED=0", "GOGC=400")
+	return cmd
 }
 
 // ModuleRoot is the top folder of the checkout.

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -13,23 +14,39 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// firstRelease is the commit that today's nodes must work with in one cluster, and whose data directories they open.
-const firstRelease = "655a71c"
+// Releases returns the commits in api/released.txt, the latest first. Today's nodes must work in one cluster with each of them.
+func Releases(t testing.TB) []string {
+	t.Helper()
+	root, err := ModuleRoot()
+	if err != nil {
+		t.Fatal(err)
+	}
+	list, err := os.ReadFile(filepath.Join(root, "api", "released.txt"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	commits := releaseLine.FindAllString(string(list), -1)
+	if len(commits) == 0 {
+		t.Fatal("api/released.txt names no release")
+	}
+	return commits
+}
+
+var releaseLine = regexp.MustCompile(`(?m)^[0-9a-f]{7,40}$`)
 
 var building sync.Mutex
 
-// FirstRelease returns the commands of the first release, built from the history of the checkout once for a run, beside the
-// given ones of today. Without that history the test is skipped, but fails in the short runs of CI.
-func FirstRelease(t testing.TB, today Binaries) Binaries {
+// Release returns the given commands of today, with the shardd of a released commit in place of today's. It builds that from
+// the history of the checkout, once for a run. Without that history the test is skipped, but fails in the short runs of CI.
+func Release(t testing.TB, today Binaries, commit string) Binaries {
 	t.Helper()
 	building.Lock()
 	defer building.Unlock()
-	dir := filepath.Join(filepath.Dir(today.Shardd), "release-"+firstRelease)
-	bin := Binaries{Shardd: filepath.Join(dir, "shardd"), Shardctl: filepath.Join(dir, "shardctl")}
-	if _, err := os.Stat(bin.Shardctl); err == nil { // written last
+	bin := Binaries{Shardd: today.Shardd + "-" + commit, Shardctl: today.Shardctl}
+	if _, err := os.Stat(bin.Shardd); err == nil {
 		return bin
 	}
-	err := buildCommit(dir, firstRelease)
+	err := buildCommit(bin.Shardd, commit)
 	var missing *noHistoryError
 	if errors.As(err, &missing) && os.Getenv("SHARDD_E2E") != "short" {
 		t.Skip(err)
@@ -50,8 +67,8 @@ func (e *noHistoryError) Error() string {
 		"`git fetch --unshallow` brings it", e.commit, e.err)
 }
 
-// buildCommit builds the commands of a commit into dir.
-func buildCommit(dir, commit string) error {
+// buildCommit builds the shardd of a commit as the file binary.
+func buildCommit(binary, commit string) error {
 	root, err := ModuleRoot()
 	if err != nil {
 		return err
@@ -81,15 +98,10 @@ func buildCommit(dir, commit string) error {
 	if out, err := exec.Command("tar", "-C", src, "-xf", archive).CombinedOutput(); err != nil {
 		return fmt.Errorf("unpack %s: %w\n%s", commit, err, out)
 	}
-	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return err
-	}
-	for _, name := range []string{"shardd", "shardctl"} {
-		cmd := exec.Command("go", "build", "-buildvcs=false", "-o", filepath.Join(dir, name), "./cmd/"+name)
-		cmd.Dir, cmd.Env = src, append(os.Environ(), "CGO_ENABLED=0", "GOWORK=off")
-		if out, err := cmd.CombinedOutput(); err != nil {
-			return fmt.Errorf("build %s of %s: %w\n%s", name, commit, err, out)
-		}
+	cmd := goBuild(src, "-buildvcs=false", "-o", binary, "./cmd/shardd")
+	cmd.Env = append(cmd.Env, "GOWORK=off")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("build shardd of %s: %w\n%s", commit, err, out)
 	}
 	return nil
 }

@@ -25,7 +25,10 @@ const (
 	nemesisNodes = 5
 	// writableWithin is how soon after the end of a fault every shard has to take writes.
 	writableWithin = 10 * time.Second
-	// faultsPerRound come one after the other under one load, whose history is judged at the end of the round.
+	// healthGap lies between two runs of `shardctl health`. In a tight loop it would take more CPU time than the nodes.
+	healthGap = 300 * time.Millisecond
+	// faultsPerRound come one after the other under one load, whose history is judged at the end of the round. The short run
+	// has all kinds of faults in one round.
 	faultsPerRound = 6
 )
 
@@ -75,11 +78,16 @@ var faults = []fault{
 	{name: "move", hurt: (*nemesis).move, anytime: true},
 }
 
+// The long run lasts an hour. The short run ends once each kind of fault has happened beside the transactions. It is the
+// longest of the parallel tests, and the name of this file lets it start first.
 func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
-	span := time.Duration(scale(20, 360, 3600)) * time.Second
+	const span = time.Hour
+	today, releases := binaries(t), harness.Releases(t)
+	first := harness.Release(t, today, releases[len(releases)-1]) // the compiler runs while no other test does
+	parallel(t)
 	seed := rand.Uint64()
-	t.Logf("nemesis of %s with seed %d", span, seed)
-	n := &nemesis{t: t, c: harness.New(t, binaries(t), nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
+	t.Logf("nemesis with seed %d", seed)
+	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
 		count: map[string]int{}, jobsDone: map[string]int{}, worst: map[string]time.Duration{}}
 	n.rotten = n.victim()
 	for i, nd := range n.c.Nodes {
@@ -96,15 +104,19 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 			t.Logf("no full and no stalled disks: %v", err)
 		}
 	}
-	n.startOlder()
+	n.startOlder(first)
 	n.c.StartAll()
 	n.c.InitOn(workload.Splits(shards), 0, 1, 2, 3, 4)
 	n.l = newLoad(t, n.c.DB(client.WithTimeout(20*time.Second)))
 	n.l.DBs = append(n.l.DBs, n.l.DBs[0], n.c.DB(client.WithoutSessions())) // for a third of the clients
 	n.healthy("at the beginning")
 	deck := []fault{}
-	// However short the time and slow the machine, transactions get a round, and a round gets a fault.
-	for round, from := 1, time.Now(); (time.Since(from) < span || n.txns == nil) && !t.Failed(); round++ {
+	from, drawn := time.Now(), 0 // drawn counts the faults that were taken from the deck beside transactions
+	goOn := func() bool { return long() && time.Since(from) < span || !long() && drawn < len(faults) }
+	// Once this holds, the remaining nodes are upgraded without faults in between.
+	mixedEnough := func() bool { return long() && time.Since(from) > span/6 || !long() && len(n.older) < nemesisNodes-1 }
+	// However slow the machine, transactions get a round, and a round gets a fault.
+	for round := 1; (goOn() || n.txns == nil) && !t.Failed(); round++ {
 		stop, finishTxns := n.l.Run(round), func() {}
 		if len(n.older) == 0 {
 			if n.txns == nil {
@@ -116,8 +128,8 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 			n.spreadTxnKeys()
 		}
 		n.l.WaitWrites("before the faults")
-		for i := 0; i < faultsPerRound && (time.Since(from) < span || i == 0 || len(n.older) > 0) && !t.Failed(); i++ {
-			if len(n.older) > 0 && (i%3 == 0 || time.Since(from) > span/6) {
+		for i := 0; i < scale(len(faults), faultsPerRound) && (goOn() || i == 0 || len(n.older) > 0) && !t.Failed(); i++ {
+			if len(n.older) > 0 && (i%3 == 0 || mixedEnough()) {
 				if n.upgrade(); len(n.older) == 0 {
 					break
 				}
@@ -129,6 +141,9 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 			}
 			f := deck[0]
 			deck = deck[1:]
+			if n.txns != nil {
+				drawn++
+			}
 			if f.disk && n.disks == nil || !f.anytime && len(n.older) > 0 {
 				i--
 				continue
@@ -183,6 +198,7 @@ func (n *nemesis) run(f *fault) {
 	if f.ill {
 		n.c.Until("health fails during: "+f.name, func(context.Context) error {
 			if out, _, code := n.c.Ctl("health"); code != 4 {
+				time.Sleep(healthGap)
 				return fmt.Errorf("exit code %d:\n%s", code, out)
 			}
 			return nil
@@ -253,6 +269,7 @@ func (n *nemesis) healthy(when string) {
 				n.revive(v, id)
 			}
 		}
+		time.Sleep(healthGap)
 		return fmt.Errorf("exit code %d: %s%s", code, stderr, strings.Join(bad, "\n"))
 	})
 }
@@ -464,9 +481,8 @@ func (n *nemesis) move() (mend func()) {
 	return n.jobs(specs...)
 }
 
-// startOlder has the nodes begin with the first release.
-func (n *nemesis) startOlder() {
-	bin := harness.FirstRelease(n.t, binaries(n.t))
+// startOlder has the nodes begin with an earlier release.
+func (n *nemesis) startOlder(bin harness.Binaries) {
 	for i := range n.c.Nodes {
 		n.c.Use(i, bin)
 		n.older = append(n.older, i)
