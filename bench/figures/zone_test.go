@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -71,17 +72,10 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 		t.Fatalf("spread over six nodes: %v", err)
 	}
 	spreadOverZones(c, zone, nil)
+	resume := func() {}
 	if !fullSize() {
 		// A new meta leader would wait a minute for reports from the lost nodes before it repairs anything.
-		meta := c.Shards()[0]
-		for _, r := range meta.GetReplicas() {
-			if to := r.GetNodeId(); to == c.ID(4) || to == c.ID(5) {
-				c.Until("zone c leads the meta shard", func(ctx context.Context) error {
-					_, err := c.Admin.TransferLeader(ctx, meta.GetShardId(), to)
-					return err
-				})
-			}
-		}
+		resume = holdMetaLeaderOn(c, c.ID(4), c.ID(5))
 	}
 	l := workload.NewRegisters(t, db, shards, roamers)
 	stop := l.Run(1)
@@ -93,6 +87,7 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	gaps := l.Gaps()
 	z.GapMedianMS = float64(workload.Quantile(gaps, 0.5).Microseconds()) / 1000
 	z.GapWorstMS = float64(workload.Quantile(gaps, 1).Microseconds()) / 1000
+	resume()
 	began := time.Now()
 	c.Join(6)
 	c.Join(7)
@@ -143,6 +138,30 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	if !t.Failed() {
 		harness.PutResult(t, path, z)
 	}
+}
+
+// holdMetaLeaderOn makes one of the nodes lead the meta shard. It pauses the placement driver, which could undo that.
+func holdMetaLeaderOn(c *harness.Cluster, nodes ...uint64) (resume func()) {
+	c.T().Helper()
+	set := func(req *sharddv1.SetBalanceRequest) {
+		c.Until("pause or resume the driver", func(ctx context.Context) error {
+			_, err := c.Admin.SetBalance(ctx, req)
+			return err
+		})
+	}
+	set(&sharddv1.SetBalanceRequest{Pause: []string{"all"}})
+	c.WaitSettled()
+	c.Until("transfer the meta shard's leadership", func(ctx context.Context) error {
+		meta := c.Shards()[0]
+		for _, r := range meta.GetReplicas() {
+			if slices.Contains(nodes, r.GetNodeId()) {
+				_, err := c.Admin.TransferLeader(ctx, meta.GetShardId(), r.GetNodeId())
+				return err
+			}
+		}
+		return fmt.Errorf("it has no replica on the nodes %v", nodes)
+	})
+	return func() { set(&sharddv1.SetBalanceRequest{Resume: []string{"all"}}) }
 }
 
 // spreadOverZones waits until every shard has three voters in three zones, none of them on a node that is gone.
