@@ -127,7 +127,7 @@ func (c *cluster) checkStores() {
 		store, err := engine.Inspect(engine.Options{Dir: dataDir, FS: m.Disk(), CacheBytes: 1 << 20, Logger: c.nodeLog})
 		c.must("inspect the store of "+m.String(), err)
 		if len(store.Problems) > 0 || store.Ident.Store != base.StoreID(m.id.Load()) {
-			c.timeline.fail("the store of %s belongs to %s and has the problems %v", m, store.Ident.Store, store.Problems)
+			c.timeline.Errorf("the store of %s belongs to %s and has the problems %v", m, store.Ident.Store, store.Problems)
 		}
 	}
 }

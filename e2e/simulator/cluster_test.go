@@ -222,7 +222,7 @@ func (c *cluster) ended(m *member, err error) {
 	select {
 	case fatal := <-m.fatal:
 		if !errors.Is(fatal, engine.ErrPowerOff) {
-			c.timeline.fail("the store of %s has failed: %v", m, fatal)
+			c.timeline.Errorf("the store of %s has failed: %v", m, fatal)
 		}
 		return
 	default:
@@ -230,9 +230,9 @@ func (c *cluster) ended(m *member, err error) {
 	switch code := engine.ExitCode(err); {
 	case err == nil, errors.Is(err, engine.ErrPowerOff):
 	case m.damaged && (code == engine.ExitCorrupt || code == engine.ExitOtherStore):
-		c.timeline.note("%s refuses its damaged directory: %v", m, err)
+		c.timeline.Logf("%s refuses its damaged directory: %v", m, err)
 	default:
-		c.timeline.fail("%s has ended: %v", m, err)
+		c.timeline.Errorf("%s has ended: %v", m, err)
 	}
 }
 
@@ -248,7 +248,7 @@ func (c *cluster) learnID(ctx context.Context, m *member) error {
 	if st.GetWaiting() != "" {
 		return errors.New(st.GetWaiting())
 	}
-	c.timeline.note("%s at %s serves as n%d", m.Machine, m.Addr(), st.GetNodeId())
+	c.timeline.Logf("%s at %s serves as n%d", m.Machine, m.Addr(), st.GetNodeId())
 	m.id.Store(st.GetNodeId())
 	return nil
 }
@@ -266,7 +266,7 @@ func (c *cluster) shards(ctx context.Context) (shards []*pb.ShardInfo, _ error) 
 // must ends the simulation on an error. Like await, it belongs on the goroutine of the test.
 func (c *cluster) must(what string, err error) {
 	if err != nil {
-		c.timeline.fail("%s: %v", what, err)
+		c.timeline.Errorf("%s: %v", what, err)
 	}
 	if c.t.Failed() {
 		c.t.FailNow()
@@ -299,7 +299,7 @@ func (c *cluster) describe() {
 	for _, j := range jobs {
 		lines = append(lines, fmt.Sprintf("j%d %s", j.GetJobId(), harness.Steps(j)))
 	}
-	c.timeline.note("%s", strings.Join(lines, "\n"))
+	c.timeline.Logf("%s", strings.Join(lines, "\n"))
 }
 
 // retry calls try until it succeeds, limit has passed, or the simulation has failed.

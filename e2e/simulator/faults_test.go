@@ -81,7 +81,7 @@ func (in *incident) strike(format string, args ...any) {
 	} else {
 		time.Sleep(in.dice.between(pulseSpread/4, pulseSpread+2*in.scenario.writeTime()))
 	}
-	in.timeline.note(format, args...)
+	in.timeline.Logf(format, args...)
 }
 
 // healthNotices is how long a node may be down, cut off or out of space before health must fail.
@@ -102,7 +102,7 @@ func (in *incident) endure(unhealthy bool) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
 	if in.health(ctx) == nil {
-		in.timeline.fail("health passes, although the fault of %s has lasted for %s", in.victims, in.lasts)
+		in.timeline.Errorf("health passes, although the fault of %s has lasted for %s", in.victims, in.lasts)
 	}
 }
 
@@ -115,7 +115,7 @@ func (in *incident) outage(how string, end func(*member)) bool {
 	in.strike("%s %s, for %s", m, how, in.lasts)
 	end(m)
 	in.endure(true)
-	in.timeline.note("%s starts", m)
+	in.timeline.Logf("%s starts", m)
 	m.Host.Plug()
 	in.cluster.restart(m)
 	return true
@@ -159,7 +159,7 @@ func (in *incident) powerLossOfAll() bool {
 	// A node that comes late lets the others elect a leader from what they have kept.
 	in.eachVictim(func(d dice, m *member) {
 		time.Sleep(d.between(100*time.Millisecond, 10*time.Second))
-		in.timeline.note("%s starts", m)
+		in.timeline.Logf("%s starts", m)
 		in.cluster.restart(m)
 	})
 	return true
@@ -251,7 +251,7 @@ func (in *incident) breakConnections() bool {
 func (in *incident) loseResponses() bool {
 	nodes := hostsOf(in.all())
 	clients := in.network.hostsExcept(nodes)
-	in.timeline.note("no response reaches a client")
+	in.timeline.Logf("no response reaches a client")
 	heal := in.network.inject(nodes, clients, memnet.Link{Cut: true})
 	in.storm.rhythm.pulseAll()
 	time.Sleep(pulseSpread + 2*in.scenario.writeTime())
@@ -259,7 +259,7 @@ func (in *incident) loseResponses() bool {
 		pick(in.dice, in.split, in.split, in.merge, in.move, in.transferLeader)()
 	}
 	time.Sleep(in.dice.between(10*time.Millisecond, 2*time.Second))
-	in.timeline.note("the clients lose their connections, and can connect again")
+	in.timeline.Logf("the clients lose their connections, and can connect again")
 	for _, host := range clients {
 		host.CloseConns()
 	}
@@ -314,7 +314,7 @@ func (in *incident) slowDisk() bool {
 		in.crash(in.dice, m)
 		in.cluster.restart(m)
 	} else {
-		in.timeline.note("the disk of %s is fast again", m)
+		in.timeline.Logf("the disk of %s is fast again", m)
 		m.Disk().DelayLogSyncs(in.scenario.syncTime)
 	}
 	return true
@@ -329,7 +329,7 @@ func (in *incident) lowSpace() bool {
 	in.strike("the disk of %s is nearly full, for %s", m, in.lasts)
 	m.Disk().SetFree(1 << 20)
 	in.endure(true)
-	in.timeline.note("the disk of %s has space again", m)
+	in.timeline.Logf("the disk of %s has space again", m)
 	m.Disk().SetFree(freeBytes)
 	return true
 }
@@ -350,16 +350,16 @@ func (in *incident) fullDisk() bool {
 	case <-m.fatal:
 	case <-m.Done(): // it has met damage, or was still starting
 	case <-time.After(healthNotices):
-		in.timeline.fail("the store of %s has not noticed that its writes fail", m)
+		in.timeline.Errorf("the store of %s has not noticed that its writes fail", m)
 	}
 	_ = m.Crash(100, 0) // shardd exits when its store fails
 	fill()
 	if err := in.launch(m); engine.ExitCode(err) != engine.ExitNoSpace && (err == nil || !m.damaged) {
-		in.timeline.fail("%s starts on a full disk with %v, want exit code %d", m, err, engine.ExitNoSpace)
+		in.timeline.Errorf("%s starts on a full disk with %v, want exit code %d", m, err, engine.ExitNoSpace)
 		return true
 	}
 	in.endure(true)
-	in.timeline.note("%s starts with space on its disk", m)
+	in.timeline.Logf("%s starts with space on its disk", m)
 	in.cluster.restart(m)
 	return true
 }
@@ -378,7 +378,7 @@ func (in *incident) damageFile() bool {
 		if err == nil && len(names) > 0 {
 			name := pick(in.dice, names...)
 			at := in.dice.Int64N(sizes[name])
-			in.timeline.note("a bit of byte %d of %d flips in %s", at, sizes[name], name)
+			in.timeline.Logf("a bit of byte %d of %d flips in %s", at, sizes[name], name)
 			m.damaged = true
 			err = m.Disk().EditFile(path.Join(dataDir, name), func(data []byte) []byte {
 				data[at] ^= 1 << in.dice.IntN(8)
@@ -386,7 +386,7 @@ func (in *incident) damageFile() bool {
 			})
 		}
 		if err != nil {
-			in.timeline.fail("damage a file of %s: %v", m, err)
+			in.timeline.Errorf("damage a file of %s: %v", m, err)
 		}
 	})
 }

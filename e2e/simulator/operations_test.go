@@ -29,7 +29,7 @@ func (in *incident) request(call func(context.Context) error, format string, arg
 	in.strike("%s", what)
 	err := call(ctx)
 	if err != nil {
-		in.timeline.note("%s: %v", what, err)
+		in.timeline.Logf("%s: %v", what, err)
 	}
 	return err == nil
 }
@@ -105,7 +105,7 @@ func (in *incident) addNode() bool {
 	// Health does not know a node before it has joined, so no other fault may expect that.
 	for _, m := range in.victims {
 		if err := in.retry(10*time.Minute, func(ctx context.Context) error { return in.learnID(ctx, m) }); err != nil {
-			in.timeline.fail("%s does not join: %v", m, err)
+			in.timeline.Errorf("%s does not join: %v", m, err)
 		}
 	}
 	return true
@@ -157,7 +157,7 @@ func (in *incident) backUpAndRestore() bool {
 		return err
 	})
 	if err != nil || job.GetState() != pb.BackupState_BACKUP_STATE_DONE {
-		in.timeline.fail("backup %s is not done: %v: %v", id, job, err)
+		in.timeline.Errorf("backup %s is not done: %v: %v", id, job, err)
 		return true
 	}
 	restored.after = in.storm.transfers.Counts()
@@ -169,16 +169,16 @@ func (in *incident) backUpAndRestore() bool {
 		defer cancel()
 		_, err := in.admin.Restore(ctx, req, nil)
 		if err != nil {
-			in.timeline.note("restore: %v", err)
+			in.timeline.Logf("restore: %v", err)
 		}
 		if errors.Is(err, admin.ErrConflict) { // the try before may have been done, without its response
 			return nil
 		}
 		return err
 	}); err != nil {
-		in.timeline.fail("backup %s is not restored: %v", id, err)
+		in.timeline.Errorf("backup %s is not restored: %v", id, err)
 	}
-	in.timeline.note("the restore has ended")
+	in.timeline.Logf("the restore has ended")
 	in.storm.restored = restored
 	return true
 }

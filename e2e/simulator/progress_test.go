@@ -51,7 +51,7 @@ func (c *cluster) repair() {
 		if err := c.health(ctx); err != nil {
 			for _, m := range c.all() {
 				if m.damaged && strings.Contains(err.Error(), m.String()+" damage: damaged files") {
-					c.timeline.note("%s is restarted, as health advises", m)
+					c.timeline.Logf("%s is restarted, as health advises", m)
 					c.ended(m, m.Stop())
 					c.restart(m)
 				}
@@ -77,7 +77,7 @@ func (c *cluster) repairMembers(ctx context.Context) error {
 		case !m.Running():
 			err = errors.Join(err, c.replace(ctx, m))
 		case nodes[at].GetCommission() == "decommissioned":
-			c.timeline.note("%s is stopped and removed", m)
+			c.timeline.Logf("%s is stopped and removed", m)
 			c.ended(m, m.Stop())
 			err = errors.Join(err, c.remove(m, false))
 		case nodes[at].GetCommission() != "":
@@ -92,12 +92,12 @@ func (c *cluster) repairMembers(ctx context.Context) error {
 // replace removes a node that has lost its data, and has an empty one join.
 func (c *cluster) replace(ctx context.Context, m *member) error {
 	if c.ended(m, m.Wait()); !m.damaged {
-		c.timeline.fail("%s does not run, although its data is intact", m)
+		c.timeline.Errorf("%s does not run, although its data is intact", m)
 		return nil
 	}
 	fresh := c.addMember()
 	c.release(fresh)
-	c.timeline.note("%s joins, and %s is removed as dead", fresh, m)
+	c.timeline.Logf("%s joins, and %s is removed as dead", fresh, m)
 	c.restart(fresh)
 	return errors.Join(c.remove(m, true), c.learnID(ctx, fresh))
 }
@@ -163,13 +163,13 @@ func (c *cluster) checkReplicasAreEqual() {
 	damaged := slices.ContainsFunc(c.all(), func(m *member) bool { return m.damaged })
 	for _, finding := range job.GetFindings() {
 		if damaged && !strings.Contains(finding, "differs") {
-			c.timeline.note("verify: %s", finding)
+			c.timeline.Logf("verify: %s", finding)
 		} else {
-			c.timeline.fail("verify: %s", finding)
+			c.timeline.Errorf("verify: %s", finding)
 		}
 	}
 	if job.GetState() != admin.JobDone && !damaged {
-		c.timeline.fail("verify: %s", harness.Steps(job))
+		c.timeline.Errorf("verify: %s", harness.Steps(job))
 	}
 	c.must("verify", nil)
 }

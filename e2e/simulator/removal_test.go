@@ -87,7 +87,7 @@ func TestARemovedRuleIsFound(t *testing.T) {
 			if len(failures) == 0 {
 				t.Fatalf("%s This is not found in %s of cluster time.", r.what, sum.ClusterTime.Round(time.Minute))
 			}
-			t.Logf("%s\nFound after %d clean seeds, by seed %d:\n%s", r.what, sum.seeds, failures[0].seed, failures[0].tail(30))
+			t.Logf("%s\nFound after %d clean seeds, by seed %d:\n%s", r.what, sum.seeds, failures[0].seed, failures[0].cause())
 		})
 	}
 }

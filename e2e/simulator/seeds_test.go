@@ -51,8 +51,8 @@ func TestSimulation(t *testing.T) {
 	}
 	sum, failures := search(t.Context(), os.Args[0], end)
 	for _, f := range failures {
-		t.Errorf("seed %d: %v\n%s\nRepeat it with: SHARDD_SEED=%d go test -v -count 10 -failfast -run TestSimulation ./e2e/simulator",
-			f.seed, f.err, f.output, f.seed)
+		t.Errorf("%s\nSeed %d has failed (%v):\n%s\nRepeat it with: SHARDD_SEED=%d go test -count 10 -failfast -run TestSimulation ./e2e/simulator",
+			f.output, f.seed, f.err, f.cause(), f.seed)
 	}
 	t.Log(sum)
 }
@@ -64,9 +64,13 @@ type failure struct {
 	output string
 }
 
-func (f *failure) tail(n int) string {
+// cause returns the first lines of the first failure or panic.
+func (f *failure) cause() string {
 	lines := strings.Split(f.output, "\n")
-	return strings.Join(lines[max(0, len(lines)-n):], "\n")
+	first := max(0, slices.IndexFunc(lines, func(line string) bool {
+		return strings.Contains(line, failureMark) || strings.HasPrefix(line, "panic: ") || strings.HasPrefix(line, "fatal error: ")
+	}))
+	return strings.Join(lines[first:min(first+4, len(lines))], "\n")
 }
 
 // search runs fresh seeds with a binary of this test, one per core. It starts at least two, and no more after the end or a

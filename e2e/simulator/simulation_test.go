@@ -44,7 +44,7 @@ type simulation struct {
 func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{t}
 	scenario := newScenario(d)
-	tl.note("seed %d\n%s", seed, scenario)
+	tl.Logf("seed %d\n%s", seed, scenario)
 	s := &simulation{cluster: startCluster(t, seed, scenario, tl, nodeLog), dice: d, rhythm: newRhythm(d.fork(), scenario.workloads)}
 	s.result.Faults = map[string]int{}
 	s.repair()
@@ -54,11 +54,11 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		s.runRound(round)
 	}
 	stopTransfers()
-	s.transfers.Check(t, s.db, "", s.transfers.Counts(), s.transfers.Counts())
+	s.transfers.Check(tl, s.db, "", s.transfers.Counts(), s.transfers.Counts())
 	s.transactions.CloseSnapshots()
 	s.checkExpiredRowsAreSwept()
 	s.checkBaseline(liveBytes)
-	tl.note("the nodes are back at their baseline")
+	tl.Logf("the nodes are back at their baseline")
 	s.checkStores()
 
 	s.result.ClusterTime, s.result.Operations = time.Since(began), s.transactions.Succeeded()
@@ -73,24 +73,24 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 	s.db = s.openClient("client1")
 	second, bare := s.openClient("client2"), s.openClient("client3", client.WithoutSessions())
 
-	s.registers = workload.NewRegisters(s.t, s.db, registerPrefixes, 2)
+	s.registers = workload.NewRegisters(s.timeline, s.db, registerPrefixes, 2)
 	s.registers.DBs, s.registers.Pace = []*client.DB{s.db, second, bare}, s.rhythm.wait
 	s.registers.Keys, s.registers.Seed = 2, s.dice.Uint64()
 
-	s.transactions = workload.NewTransactions(s.t, second, bare, s.dice.Uint64())
+	s.transactions = workload.NewTransactions(s.timeline, second, bare, s.dice.Uint64())
 	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError
 
 	for prefix := range registerPrefixes {
-		workload.Fill(s.t, s.db, prefix, fillBytes)
+		workload.Fill(s.timeline, s.db, prefix, fillBytes)
 	}
 	s.transfers = &workload.TransferLedger{Shards: transferShards(), Pace: s.rhythm.wait}
 	defer every(s.dice.fork(), time.Second, s.rhythm.pulseAll)()
-	return s.transfers.Start(s.t, s.db, 0)
+	return s.transfers.Start(s.timeline, s.db, 0)
 }
 
 // runRound runs a storm under load, and then checks progress and safety.
 func (s *simulation) runRound(round int) {
-	s.timeline.note("---- round %d", round)
+	s.timeline.Logf("---- round %d", round)
 	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
 	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers}
 	began := time.Now()
@@ -101,7 +101,7 @@ func (s *simulation) runRound(round int) {
 		s.result.Faults[name] += n
 	}
 	s.must("storm", nil)
-	s.timeline.note("all faults have ended")
+	s.timeline.Logf("all faults have ended")
 
 	s.openAdmin()
 	if !slices.ContainsFunc(s.all(), func(m *member) bool { return m.damaged }) {
@@ -111,7 +111,7 @@ func (s *simulation) runRound(round int) {
 	s.checkReplicasAreEqual()
 	s.repair()
 	s.checkEveryKeyIsServed(s.db)
-	s.timeline.note("the cluster is healthy, and its replicas are equal")
+	s.timeline.Logf("the cluster is healthy, and its replicas are equal")
 
 	stopPulses := every(s.dice.fork(), 2*time.Second, s.rhythm.pulseAll)
 	defer stopPulses()
@@ -119,11 +119,11 @@ func (s *simulation) runRound(round int) {
 	stopPulses()
 	stopRegisters()
 	finishTransactions()
-	s.timeline.note("%d operations on registers were checked", s.registers.Judge(round))
-	workload.CheckFill(s.t, s.db, round%registerPrefixes, fillBytes)
-	workload.Fill(s.t, s.db, round%registerPrefixes, fillBytes)
+	s.timeline.Logf("%d operations on registers were checked", s.registers.Judge(round))
+	workload.CheckFill(s.timeline, s.db, round%registerPrefixes, fillBytes)
+	workload.Fill(s.timeline, s.db, round%registerPrefixes, fillBytes)
 	if restored := storm.restored; restored != nil {
-		s.transfers.Check(s.t, s.db, restored.prefix, restored.before, restored.after)
+		s.transfers.Check(s.timeline, s.db, restored.prefix, restored.before, restored.after)
 		s.await("the restored copy is deleted", servedWithin, func(ctx context.Context) error {
 			return s.db.Prefix([]byte(restored.prefix)).DeleteAll(ctx)
 		})

@@ -7,18 +7,28 @@ import (
 	"time"
 )
 
-// timeline writes what happens to the output of the test, with the virtual time. The workloads and the log of the nodes show
-// the same time.
-type timeline struct{ t *testing.T }
+// failureMark begins each failure in a timeline.
+const failureMark = "FAILURE: "
 
-func (tl *timeline) note(format string, args ...any) {
+// timeline writes what happens to the output of the test, with the virtual time that the log of the nodes also shows. It is
+// the testing.TB of the workloads, so their findings appear in it too.
+type timeline struct{ *testing.T }
+
+func (tl *timeline) Logf(format string, args ...any) {
 	const layout = "15:04:05.000  "
-	text := strings.ReplaceAll(fmt.Sprintf(format, args...), "\n", "\n"+strings.Repeat(" ", len(layout)))
-	fmt.Fprintln(tl.t.Output(), time.Now().UTC().Format(layout)+text)
+	text := strings.ReplaceAll(strings.TrimSpace(fmt.Sprintf(format, args...)), "\n", "\n"+strings.Repeat(" ", len(layout)))
+	fmt.Fprintln(tl.Output(), time.Now().UTC().Format(layout)+text)
 }
 
-// fail notes a failure, and lets the simulation run until its next check.
-func (tl *timeline) fail(format string, args ...any) {
-	tl.note("FAILURE: "+format, args...)
-	tl.t.Fail()
+// Errorf notes a failure. The simulation runs on until its next check.
+func (tl *timeline) Errorf(format string, args ...any) {
+	tl.Logf(failureMark+format, args...)
+	tl.Fail()
+}
+
+func (tl *timeline) Error(args ...any) { tl.Errorf("%s", fmt.Sprintln(args...)) }
+
+func (tl *timeline) Fatalf(format string, args ...any) {
+	tl.Errorf(format, args...)
+	tl.FailNow()
 }

@@ -21,7 +21,7 @@ func filler(shard, i int) (key, value []byte) {
 }
 
 // Fill writes about so many bytes into a shard of Splits, under keys that no load uses.
-func Fill(t *testing.T, db *client.DB, shard, bytes int) {
+func Fill(t testing.TB, db *client.DB, shard, bytes int) {
 	t.Helper()
 	eachFiller(t, bytes, func(ctx context.Context, i int) error {
 		key, value := filler(shard, i)
@@ -31,7 +31,7 @@ func Fill(t *testing.T, db *client.DB, shard, bytes int) {
 }
 
 // CheckFill reads back what Fill wrote, every byte of it.
-func CheckFill(t *testing.T, db *client.DB, shard, size int) {
+func CheckFill(t testing.TB, db *client.DB, shard, size int) {
 	t.Helper()
 	eachFiller(t, size, func(ctx context.Context, i int) error {
 		key, want := filler(shard, i)
@@ -44,7 +44,7 @@ func CheckFill(t *testing.T, db *client.DB, shard, size int) {
 }
 
 // eachFiller calls do for each place, from a few goroutines, until it succeeds.
-func eachFiller(t *testing.T, bytes int, do func(ctx context.Context, i int) error) {
+func eachFiller(t testing.TB, bytes int, do func(ctx context.Context, i int) error) {
 	t.Helper()
 	const clients = 8
 	var wg sync.WaitGroup

@@ -48,7 +48,7 @@ type Registers struct {
 	Keys  int    // how many registers of a shard a round uses, at most RegistersPerShard
 	Seed  uint64 // decides the operations
 
-	t      *testing.T
+	t      testing.TB
 	rec    history.Recorder
 	ledger *history.Ledger
 	start  time.Time
@@ -70,7 +70,7 @@ type shardStat struct {
 }
 
 // NewRegisters prepares shards + roamers clients for the shards that Splits(shards) makes. Run starts them.
-func NewRegisters(t *testing.T, db *client.DB, shards, roamers int) *Registers {
+func NewRegisters(t testing.TB, db *client.DB, shards, roamers int) *Registers {
 	l := &Registers{t: t, DBs: []*client.DB{db}, Shards: shards, Roamers: roamers, Timeout: 20 * time.Second,
 		ledger: history.NewLedger(), start: time.Now(), Keys: RegistersPerShard, Seed: rand.Uint64()}
 	l.mu.shard = make([]shardStat, shards)

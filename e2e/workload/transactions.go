@@ -36,7 +36,7 @@ type Transactions struct {
 	// ClockError bounds how far the wall clock of any node is from that of the clients.
 	ClockError time.Duration
 
-	t         *testing.T
+	t         testing.TB
 	db, bare  *client.DB // with and without sessions
 	seed      uint64
 	start     time.Time
@@ -54,7 +54,7 @@ type Transactions struct {
 }
 
 // NewTransactions opens the accounts of the bank. db has sessions, and bare was opened with client.WithoutSessions.
-func NewTransactions(t *testing.T, db, bare *client.DB, seed uint64) *Transactions {
+func NewTransactions(t testing.TB, db, bare *client.DB, seed uint64) *Transactions {
 	t.Helper()
 	l := &Transactions{t: t, db: db, bare: bare, seed: seed, start: time.Now()}
 	l.mu.counts, l.mu.lastOK = map[string]map[string]int{}, map[string]time.Duration{}
@@ -252,7 +252,7 @@ func (c *txnClient) do(op string, timeout time.Duration, f func(context.Context)
 	case errors.Is(err, client.ErrConflict):
 		class = "conflict"
 	case !slices.Contains([]string{"unavailable", "overloaded", "disk_full", "timeout"}, class):
-		l.t.Errorf("%s client %d, %s: %v", time.Now().Format("15:04:05.000"), c.id, op, err)
+		l.t.Errorf("%s, by client %d at %s: %v", op, c.id, time.Now().Format("15:04:05.000"), err)
 	}
 	if took := l.now() - call; took > slowOperation && l.Pace == nil {
 		l.t.Logf("%s %s took %s: %v", l.start.Add(call).Format("15:04:05.000"), op, took.Round(time.Millisecond), err)

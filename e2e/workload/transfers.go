@@ -38,7 +38,7 @@ func (l *TransferLedger) book(balances []int64, teller int, n int64) (from, to i
 }
 
 // Start runs the tellers, which pause after each attempt. It returns once each has made some transfers.
-func (l *TransferLedger) Start(t *testing.T, db *client.DB, pause time.Duration) (stop func()) {
+func (l *TransferLedger) Start(t testing.TB, db *client.DB, pause time.Duration) (stop func()) {
 	t.Helper()
 	all := db.All()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -94,7 +94,7 @@ func (l *TransferLedger) Counts() (counts []int64) {
 }
 
 // Check fails the test unless the ledger under a prefix is a consistent snapshot from between two results of Counts.
-func (l *TransferLedger) Check(t *testing.T, db *client.DB, prefix string, before, after []int64) {
+func (l *TransferLedger) Check(t testing.TB, db *client.DB, prefix string, before, after []int64) {
 	t.Helper()
 	all := db.All()
 	for teller := range l.acked {
