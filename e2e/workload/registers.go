@@ -51,7 +51,7 @@ type Registers struct {
 	t      testing.TB
 	rec    history.Recorder
 	ledger *history.Ledger
-	start  time.Time
+	clock  *stopwatch
 
 	mu struct {
 		sync.Mutex
@@ -62,7 +62,7 @@ type Registers struct {
 	}
 }
 
-// shardStat is what is known of the writes of one shard. Times are since Registers.start.
+// shardStat is what is known of the writes of one shard. Times are since NewRegisters.
 type shardStat struct {
 	lastAck  time.Duration // when the last acknowledged write returned
 	lastCall time.Duration // the latest call among acknowledged writes
@@ -72,7 +72,7 @@ type shardStat struct {
 // NewRegisters prepares shards + roamers clients for the shards that Splits(shards) makes. Run starts them.
 func NewRegisters(t testing.TB, db *client.DB, shards, roamers int) *Registers {
 	l := &Registers{t: t, DBs: []*client.DB{db}, Shards: shards, Roamers: roamers, Timeout: 20 * time.Second,
-		ledger: history.NewLedger(), start: time.Now(), Keys: RegistersPerShard, Seed: rand.Uint64()}
+		ledger: history.NewLedger(), clock: newStopwatch(), Keys: RegistersPerShard, Seed: rand.Uint64()}
 	l.mu.shard = make([]shardStat, shards)
 	l.mu.classes = map[string]int{}
 	t.Cleanup(func() {
@@ -84,7 +84,7 @@ func NewRegisters(t testing.TB, db *client.DB, shards, roamers int) *Registers {
 }
 
 // Now is the time since NewRegisters.
-func (l *Registers) Now() time.Duration { return time.Since(l.start) }
+func (l *Registers) Now() time.Duration { return l.clock.now() }
 
 // Run starts the clients of one round; the returned func stops and joins them.
 func (l *Registers) Run(round int) (stop func()) {

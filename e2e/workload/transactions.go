@@ -39,7 +39,7 @@ type Transactions struct {
 	t         testing.TB
 	db, bare  *client.DB // with and without sessions
 	seed      uint64
-	start     time.Time
+	clock     *stopwatch
 	lists     *appendLists // of this round
 	workloads []clientSet  // of this round
 	snapshots longSnapshots
@@ -56,7 +56,7 @@ type Transactions struct {
 // NewTransactions opens the accounts of the bank. db has sessions, and bare was opened with client.WithoutSessions.
 func NewTransactions(t testing.TB, db, bare *client.DB, seed uint64) *Transactions {
 	t.Helper()
-	l := &Transactions{t: t, db: db, bare: bare, seed: seed, start: time.Now()}
+	l := &Transactions{t: t, db: db, bare: bare, seed: seed, clock: newStopwatch()}
 	l.mu.counts, l.mu.lastOK = map[string]map[string]int{}, map[string]time.Duration{}
 	ctx, cancel := context.WithTimeout(t.Context(), Patience)
 	defer cancel()
@@ -66,7 +66,7 @@ func NewTransactions(t testing.TB, db, bare *client.DB, seed uint64) *Transactio
 	return l
 }
 
-func (l *Transactions) now() time.Duration { return time.Since(l.start) }
+func (l *Transactions) now() time.Duration { return l.clock.now() }
 
 // TransactionBoundaries returns, for each workload, the keys at which shards may be split so that its keys lie on both sides.
 func TransactionBoundaries() [][][]byte {
@@ -123,7 +123,7 @@ func (l *Transactions) AfterFault(name string, mended time.Time) {
 		work = append(work, w.work[0])
 	}
 	l.snapshots.faults.Add(1)
-	l.waitFor("after: "+name, mended.Sub(l.start), work)
+	l.waitFor("after: "+name, mended.Sub(l.clock.start), work)
 }
 
 // waitFor waits until each of the operations has succeeded in a call since from.
@@ -255,7 +255,7 @@ func (c *txnClient) do(op string, timeout time.Duration, f func(context.Context)
 		l.t.Errorf("%s, by client %d at %s: %v", op, c.id, time.Now().Format("15:04:05.000"), err)
 	}
 	if took := l.now() - call; took > slowOperation && l.Pace == nil {
-		l.t.Logf("%s %s took %s: %v", l.start.Add(call).Format("15:04:05.000"), op, took.Round(time.Millisecond), err)
+		l.t.Logf("%s %s took %s: %v", l.clock.start.Add(call).Format("15:04:05.000"), op, took.Round(time.Millisecond), err)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
