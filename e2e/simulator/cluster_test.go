@@ -57,7 +57,8 @@ type member struct {
 	// These belong to whoever has claimed the member, and to the simulation between storms.
 	node    *node.Node // of the last start
 	fatal   chan error // the failure of that node's store
-	damaged bool       // a file has been damaged, and the node may refuse it
+	damaged bool       // the disk is lost, or may hold a damaged file
+	flipped []string   // the files that were damaged
 }
 
 func (m *member) String() string {

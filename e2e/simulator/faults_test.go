@@ -57,15 +57,16 @@ type incident struct {
 	dice    dice
 	lasts   time.Duration
 	victims []*member // released when the incident ends
+	target  uint64    // the id of the only node that may be the victim; 0: any
 }
 
 // victim claims a node, in two cases out of three the leader of some shard. It returns nil if other faults hold all nodes.
 func (in *incident) victim() *member {
-	var leader uint64
-	if shards := in.storm.knownShards(); !in.dice.oneIn(3) {
-		leader = pick(in.dice, shards...).GetLeader()
+	prefer := in.target
+	if prefer == 0 && !in.dice.oneIn(3) {
+		prefer = pick(in.dice, in.storm.knownShards()...).GetLeader()
 	}
-	if in.victims = in.claim(in.dice, 1, leader); len(in.victims) == 0 {
+	if in.victims = in.claim(in.dice, 1, prefer); len(in.victims) == 0 || in.target != 0 && in.victims[0].id.Load() != in.target {
 		return nil
 	}
 	return in.victims[0]
@@ -366,7 +367,7 @@ func (in *incident) fullDisk() bool {
 
 // damageFile flips a bit in a table of a node that is down. The repair after the storm finds it, if nothing else has.
 func (in *incident) damageFile() bool {
-	if !in.storm.mayLoseANode() {
+	if in.target = in.storm.suspect; !in.storm.mayLoseANode() {
 		return false
 	}
 	return in.outage("is killed, and a file is damaged", func(m *member) {
@@ -379,7 +380,7 @@ func (in *incident) damageFile() bool {
 			name := pick(in.dice, names...)
 			at := in.dice.Int64N(sizes[name])
 			in.timeline.Logf("a bit of byte %d of %d flips in %s", at, sizes[name], name)
-			m.damaged = true
+			m.damaged, m.flipped = true, append(m.flipped, name)
 			err = m.Disk().EditFile(path.Join(dataDir, name), func(data []byte) []byte {
 				data[at] ^= 1 << in.dice.IntN(8)
 				return data
@@ -393,7 +394,7 @@ func (in *incident) damageFile() bool {
 
 // loseNode destroys a node for good. The repair after the storm replaces it.
 func (in *incident) loseNode() bool {
-	if !in.storm.mayLoseANode() {
+	if in.target = in.storm.suspect; !in.storm.mayLoseANode() {
 		return false
 	}
 	m := in.victim()

@@ -2,6 +2,7 @@ package simulator
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"time"
 
@@ -22,8 +23,11 @@ type storm struct {
 	rhythm    *rhythm
 	registers *workload.Registers
 	transfers *workload.TransferLedger
-	nodes     []uint64      // the ids of the members at the beginning
-	restored  *restoredCopy // nil if there was no restore; valid after the storm
+	nodes     []uint64 // the ids of the members at the beginning
+	// suspect is the id of a node that still has a damaged file from an earlier storm, or 0. That damage may be met at any time,
+	// so no other node may lose data.
+	suspect  uint64
+	restored *restoredCopy // nil if there was no restore; valid after the storm
 
 	mu       sync.Mutex
 	shards   []*pb.ShardInfo // as last listed
@@ -69,6 +73,12 @@ func (s *storm) run(d dice) {
 	s.done, s.happened = map[string]bool{}, map[string]int{}
 	for _, m := range c.all() {
 		s.nodes = append(s.nodes, m.id.Load())
+		if files, err := m.Disk().Files(dataDir); err == nil { // it fails if the store deletes a file meanwhile
+			m.damaged = slices.ContainsFunc(m.flipped, func(name string) bool { return files[name] > 0 })
+		}
+		if m.damaged {
+			s.suspect = m.id.Load()
+		}
 	}
 	c.await("the shards are listed", time.Minute, s.listShards)
 	defer every(d.fork(), pulsePeriod, s.rhythm.pulse)()
