@@ -66,9 +66,12 @@ var floors = map[string]int{
 
 	"cmd/shardd":   6,
 	"cmd/shardctl": 6,
-	"e2e/...":      6,
 
-	"bench/figures": 6, // tests only
+	"e2e/history":  5,
+	"e2e/workload": 6,
+	"e2e/...":      7,
+
+	"bench/figures": 7, // tests only
 
 	"client/clienttest":   6, // runs nodes
 	"client/examples/...": 6,
