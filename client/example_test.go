@@ -13,7 +13,7 @@ import (
 )
 
 // exampleDB opens a client on a cluster of one node in this process. A program of yours calls client.Open with the
-// addresses of its nodes.
+// addresses of its nodes. The cluster runs on the real clock, because testing/synctest needs a testing.T.
 func exampleDB(ctx context.Context, splits ...string) (*client.DB, func()) {
 	c, err := clienttest.New(ctx, clienttest.WithNodes(1), splitAt(splits...))
 	if err != nil {

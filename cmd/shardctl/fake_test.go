@@ -265,13 +265,8 @@ func (f *fakeCluster) SetSnapshotLimits(
 	return &sharddv1.SetSnapshotLimitsResponse{SendBytesPerSecond: f.limits[0], ReceiveBytesPerSecond: f.limits[1]}, nil
 }
 
-// startFake serves a fake cluster until the test ends and returns its address.
-func startFake(t *testing.T) string {
-	t.Helper()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+// serveFake serves a fake cluster until the test ends and returns its address.
+func serveFake(t *testing.T, lis net.Listener) string {
 	s := grpc.NewServer(transport.ServerOptions()...)
 	sharddv1.RegisterAdminServiceServer(s, &fakeCluster{addr: lis.Addr().String(), limits: [2]uint64{64 << 20, 64 << 20}})
 	served := make(chan error, 1)
@@ -285,24 +280,29 @@ func startFake(t *testing.T) string {
 	return lis.Addr().String()
 }
 
-// These scripts run on the real clock, because they give real processes a terminal and send them signals.
+// fakeEnv returns the variables of a script with a fake cluster at addr. The first endpoint is down.
+func fakeEnv(addr, gone string) map[string]string {
+	return map[string]string{"SHARDCTL_ENDPOINTS": gone + "," + addr, "GONE": gone, "ADDR": addr}
+}
+
 func TestScriptsWithAFakeCluster(t *testing.T) {
-	addrs := map[string]string{} // each script has its own, so that the ids of its jobs are known
-	for _, name := range []string{"jobs", "watch", "views", "boundaries", "decommission", "why", "balance", "zones", "hot", "upgrade",
-		"recover", "access"} {
-		addrs[name] = startFake(t)
-	}
+	runScripts(t, "testdata/fake", func(s site, _ string) map[string]string { return fakeEnv(serveFake(s.t, s.listen()), s.refusing()) })
+}
+
+// These scripts run on the real clock, because they give a real process a terminal, a signal or a time zone.
+func TestScriptsWithARealProcess(t *testing.T) {
 	gone := refusing(t)
-	t.Run("group", func(t *testing.T) {
-		testscript.Run(t, testscript.Params{Dir: "testdata/fake", UpdateScripts: *update, RequireExplicitExec: true,
-			Setup: func(env *testscript.Env) error {
-				name := env.WorkDir[strings.LastIndex(env.WorkDir, "script-")+len("script-"):]
-				env.Setenv("SHARDCTL_ENDPOINTS", gone+","+addrs[name])
-				env.Setenv("GONE", gone)
-				env.Setenv("ADDR", addrs[name])
-				return nil
-			}})
-	})
+	testscript.Run(t, testscript.Params{Dir: "testdata/process", UpdateScripts: *update, RequireExplicitExec: true,
+		Setup: func(env *testscript.Env) error {
+			lis, err := net.Listen("tcp", "127.0.0.1:0") // each script has its own cluster, so that the ids of its jobs are known
+			if err != nil {
+				return err
+			}
+			for name, value := range fakeEnv(serveFake(t, lis), gone) {
+				env.Setenv(name, value)
+			}
+			return nil
+		}})
 }
 
 // fakeDriver is the state of the placement driver of a fakeCluster, guarded by its mutex.

@@ -112,8 +112,12 @@ func (s site) nodesFor(script string) map[string]string {
 	}
 }
 
-func TestScriptsWithACluster(t *testing.T) {
-	files, err := filepath.Glob("testdata/cluster/*.txt")
+func TestScriptsWithACluster(t *testing.T) { runScripts(t, "testdata/cluster", site.nodesFor) }
+
+// runScripts runs each script in dir as a subtest, in virtual time and on a site of its own. setup starts what a script
+// needs there, and returns its variables.
+func runScripts(t *testing.T, dir string, setup func(s site, script string) map[string]string) {
+	files, err := filepath.Glob(dir + "/*.txt")
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no scripts: %v", err)
 	}
@@ -122,7 +126,7 @@ func TestScriptsWithACluster(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			testcluster.Run(t, func(t *testing.T) {
 				s := newSite(t)
-				runScript(t, file, networkOf(s.Dial), s.nodesFor(name))
+				runScript(t, file, networkOf(s.Dial), setup(s, name))
 			})
 		})
 	}
