@@ -1,9 +1,13 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-big bench-release bench-secure bench-atomic
+.PHONY: test simulate test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-big bench-release bench-secure bench-atomic bench-figures
 
-test: ## all tests
+test: ## all tests but the long end-to-end ones
 	go test ./...
+
+MINUTES = 10
+simulate: ## random clusters under random faults, in virtual time, for MINUTES of real time
+	SHARDD_TORTURE=$(MINUTES) go test -count 1 -timeout 0 -v -run TestSimulation ./e2e/simulator
 
 test-console: ## the web console in Chromium, with screenshots in build/console; a few minutes
 	go test -C tools/browser -count 1 -v .
@@ -35,6 +39,9 @@ bench-micro: ## the stages of the hot path beside the figures of the last releas
 
 bench-micro-baseline: ## keep the figures of this version for those to come
 	$(MICRO) > bench/results/micro/release.txt
+
+bench-figures: ## the measurements of bench/figures at full size, into build/figures, resumable; needs 55 GB of disk
+	SHARDD_E2E=figures SHARDD_FIGURES_DIR=$(CURDIR)/build/figures go test -count 1 -p 1 -timeout 4h -v -run '^TestFigures' ./bench ./bench/figures
 
 # ARGS goes to the program of bench-peers, -peers-short, -shards, -big and -release: make bench-big ARGS='--gib 2 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
