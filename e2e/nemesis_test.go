@@ -78,13 +78,12 @@ var faults = []fault{
 	{name: "move", hurt: (*nemesis).move, anytime: true},
 }
 
-// The long run lasts an hour. The short run ends once each kind of fault has happened beside the transactions. It is the
-// longest of the parallel tests, and the name of this file lets it start first.
+// The long run lasts an hour. The short run ends once each kind of fault has happened beside the transactions. The test runs
+// alone because it asserts writableWithin.
 func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	const span = time.Hour
 	today, releases := binaries(t), harness.Releases(t)
-	first := harness.Release(t, today, releases[len(releases)-1]) // the compiler runs while no other test does
-	parallel(t)
+	first := harness.Release(t, today, releases[len(releases)-1])
 	seed := rand.Uint64()
 	t.Logf("nemesis with seed %d", seed)
 	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
