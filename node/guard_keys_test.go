@@ -423,6 +423,9 @@ func TestNoKeyOutsideTheGrantsIsUsedOrShown(t *testing.T) {
 }
 
 func testNoKeyOutsideTheGrantsIsUsedOrShown(t *testing.T) {
+	if testing.Short() {
+		t.Skip("makes thousands of calls over TLS, which is slow under the race detector; not with -short")
+	}
 	seed := startSeed(t)
 	rng := rand.New(rand.NewPCG(uint64(seed), 1))
 	ca := pkitest.New(t, base.ClusterID{})

@@ -245,6 +245,9 @@ func TestUnaryAnswersFitADefaultClient(t *testing.T) {
 }
 
 func testUnaryAnswersFitADefaultClient(t *testing.T) {
+	if testing.Short() {
+		t.Skip("writes and scans 100,000 rows, which is slow under the race detector; not with -short")
+	}
 	p := newProc(t, "p")
 	p.start()
 	initAll(t, p, []*proc{p}, 1)
