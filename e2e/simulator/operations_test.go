@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
 )
 
 // The faults in this file are the work of an operator. The cluster may refuse each request, and a job may fail, because other
@@ -40,7 +41,7 @@ func (in *incident) job(spec *pb.JobSpec, format string, args ...any) bool {
 		if _, err := in.admin.StartJob(ctx, spec, false); err != nil {
 			return err
 		}
-		for range 4 {
+		for range 3 {
 			in.storm.rhythm.pulseAll()
 			time.Sleep(in.dice.between(in.scenario.writeTime(), 4*in.scenario.writeTime()))
 		}
@@ -50,6 +51,9 @@ func (in *incident) job(spec *pb.JobSpec, format string, args ...any) bool {
 
 func (in *incident) split() bool {
 	key := pick(in.dice, splitKeys()...)
+	if in.dice.oneIn(2) { // a write that is sent again to the new shard shows if it happens twice
+		key = pick(in.dice, workload.SingleKeys(in.storm.round)...)
+	}
 	return len(in.storm.knownShards()) < maxShards && in.job(harness.Split(0, key), "split at %q", key)
 }
 

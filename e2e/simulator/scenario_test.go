@@ -62,7 +62,7 @@ func splitKeys() [][]byte {
 	for i := range registerPrefixes {
 		keys = append(keys, fmt.Appendf(nil, "%02d/fill/000004", i), fmt.Appendf(nil, "%02d/reg/", i))
 	}
-	return append(keys, append(transferShards(), []byte("c-single/"), []byte("s-single/"), []byte("transfers/"))...)
+	return append(keys, append(transferShards(), []byte("transfers/"))...)
 }
 
 func newScenario(d dice) *scenario {

@@ -13,7 +13,7 @@ import (
 const (
 	faultsPerStorm = 24
 	// pulsePeriod is the mean time between the pulses that no fault causes.
-	pulsePeriod = 2 * time.Second
+	pulsePeriod = 5 * time.Second
 )
 
 // storm is a series of faults that overlap. It begins on a healthy cluster.

@@ -25,11 +25,14 @@ type singleKeys struct {
 	entries map[string]history.Outcome
 }
 
+// SingleKeys returns the keys that a round of Transactions modifies in place.
+func SingleKeys(round int) [][]byte {
+	return [][]byte{fmt.Append(nil, "c-single/counter/", round), fmt.Append(nil, "s-single/journal/", round)}
+}
+
 func singleKeyWorkload(round int) clientSet {
-	s := &singleKeys{
-		counter: fmt.Append(nil, "c-single/counter/", round), journal: fmt.Append(nil, "s-single/journal/", round),
-		sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{},
-	}
+	keys := SingleKeys(round)
+	s := &singleKeys{counter: keys[0], journal: keys[1], sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{}}
 	return clientSet{
 		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit},
 		work: []string{"single keys: add", "single keys: append", "single keys: touch", "single keys: stale get", "single keys: get"},
