@@ -170,6 +170,9 @@ func TestUnfinishedMessagesAreBoundedInSum(t *testing.T) {
 }
 
 func testUnfinishedMessagesAreBoundedInSum(t *testing.T) {
+	if testing.Short() {
+		t.Skip("opens 220 connections, which is slow under the race detector; not with -short")
+	}
 	const size, limit, perConn = 1 << 20, 8 << 20, 320 << 10 // gRPC has two buffers of 128 KiB for each connection
 	p := newProc(t, "a")
 	p.tune = func(c *Config) { c.Settings.MessageBytes = limit }

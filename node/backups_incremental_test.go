@@ -70,6 +70,9 @@ func TestIncrementalBackupsMissNothing(t *testing.T) {
 }
 
 func testIncrementalBackupsMissNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("makes eight backups of nine shards, which is slow under the race detector; not with -short")
+	}
 	c, rng := startBackupCluster(t), rand.New(rand.NewPCG(uint64(startSeed(t)), 1))
 	key := func(i int) []byte { return fmt.Appendf(nil, "k%03d-%02d", i/100, i%100) }
 	write := func(n int) {

@@ -142,6 +142,9 @@ func testAnIncrementalBackupReadsOnlyShardsThatHaveChanged(t *testing.T) {
 }
 
 func TestABackupIsOfOneMomentWhoeverDies(t *testing.T) {
+	if testing.Short() {
+		t.Skip("runs three clusters of nine shards, which is slow under the race detector; not with -short")
+	}
 	t.Parallel()
 	for _, who := range []string{"coordinator", "another", "all"} {
 		runInVirtualTime(t, who, func(t *testing.T) {

@@ -98,6 +98,9 @@ func testConcurrentInitsMakeOneCluster(t *testing.T) {
 }
 
 func TestInitGoesOnAfterTheFounderWasKilled(t *testing.T) {
+	if testing.Short() {
+		t.Skip("runs nine clusters, which is slow under the race detector; not with -short")
+	}
 	t.Parallel()
 	for _, point := range []string{"meta replica written", "ident written", "node adopted"} {
 		for _, keep := range []int{0, 50, 100} {

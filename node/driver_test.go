@@ -243,6 +243,9 @@ func TestOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 }
 
 func testOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
+	if testing.Short() {
+		t.Skip("balances five nodes, which is slow under the race detector; not with -short")
+	}
 	const shards = 6
 	ps := balancedProcs(t, 3, shards)
 	atRest(t, ps[0])
@@ -442,6 +445,9 @@ func TestANewMetaLeaderMovesNothingBeforeAllNodesReport(t *testing.T) {
 }
 
 func testANewMetaLeaderMovesNothingBeforeAllNodesReport(t *testing.T) {
+	if testing.Short() {
+		t.Skip("balances four nodes, which is slow under the race detector; not with -short")
+	}
 	const shards = 3
 	ps := balancedProcs(t, 0, shards)
 	for i := 1; i < 4; i++ {
@@ -801,6 +807,9 @@ func TestAReplicaGoesToANodeWithRoomForIt(t *testing.T) {
 }
 
 func testAReplicaGoesToANodeWithRoomForIt(t *testing.T) {
+	if testing.Short() {
+		t.Skip("copies a shard of 3 MiB, which is slow under the race detector; not with -short")
+	}
 	ps := balancedProcs(t, 1, 1)
 	value, rng := make([]byte, 64<<10), rand.NewChaCha8([32]byte{1}) // which cannot be compressed
 	for i := range 48 {                                              // 3 MiB

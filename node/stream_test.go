@@ -353,6 +353,9 @@ func testDrainAnswersWhatIsOpen(t *testing.T) {
 func TestUnreadRefusalsStopTheReader(t *testing.T) { inVirtualTime(t, testUnreadRefusalsStopTheReader) }
 
 func testUnreadRefusalsStopTheReader(t *testing.T) {
+	if testing.Short() {
+		t.Skip("sends 300,000 operations, which is slow under the race detector; not with -short")
+	}
 	ps := startProcs(t, 1)
 	initAll(t, ps[0], ps, 1)
 	c := openOps(t, ps[0], transport.ClassClient)
