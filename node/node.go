@@ -109,6 +109,7 @@ func New(cfg Config) (_ *Node, err error) {
 		cfg: cfg, log: cfg.Logger, reg: prometheus.NewRegistry(), born: cfg.Clock.Boot(),
 		init: make(chan struct{}, 1), identSet: make(chan struct{}), serving: make(chan struct{}),
 		drain: make(chan struct{}), fail: make(chan error, 1), halt: make(chan struct{}),
+		lis: cfg.Listener, httpLis: cfg.HTTPListener,
 	}
 	n.log = n.recentLog.Tee(n.log)
 	n.reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -143,10 +144,10 @@ func New(cfg Config) (_ *Node, err error) {
 	n.quotas.open(n)
 	n.readAccess()
 	n.openAudit()
-	if cfg.Listener != nil {
-		n.lis = cfg.Listener
-	} else if n.lis, err = net.Listen("tcp", cfg.Listen); err != nil {
-		return nil, fmt.Errorf("listen on %s: %w", cfg.Listen, err)
+	if n.lis == nil {
+		if n.lis, err = net.Listen("tcp", cfg.Listen); err != nil {
+			return nil, fmt.Errorf("listen on %s: %w", cfg.Listen, err)
+		}
 	}
 	n.warnOpen()
 	if err := n.tracers.open(n); err != nil {
@@ -158,7 +159,7 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.addr == "" {
 		n.addr = n.lis.Addr().String()
 	}
-	if n.httpLis = cfg.HTTPListener; n.httpLis == nil && cfg.HTTP != "" {
+	if n.httpLis == nil && cfg.HTTP != "" {
 		if n.httpLis, err = net.Listen("tcp", cfg.HTTP); err != nil {
 			return nil, fmt.Errorf("listen on http address %s: %w", cfg.HTTP, err)
 		}
