@@ -139,7 +139,7 @@ func (in *incident) restart() bool {
 
 func (in *incident) newAddress() bool {
 	// A node or a client finds the new address by asking at an old one.
-	if len(in.all()) < 3 || !in.storm.once("a change of addresses") {
+	if len(in.storm.nodes) < 3 || !in.storm.once("a change of addresses") {
 		return false
 	}
 	addr := in.machines.Net.NewAddr()
@@ -232,7 +232,7 @@ func (in *incident) oneWayCut() bool {
 		{"cannot receive from", others, own, memnet.Link{Cut: true}},
 		{"cannot be dialled by", others, own, memnet.Link{Firewalled: true}},
 	}...)
-	unhealthy := len(in.all()) > 1
+	unhealthy := len(in.storm.nodes) > 1 // a single node has no peer to miss
 	in.strike("%s %s %s, for %s", m, kind.what, whom, in.lasts)
 	return in.linkOutage(in.network.inject(kind.from, kind.to, kind.link), unhealthy)
 }

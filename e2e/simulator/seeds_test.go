@@ -23,8 +23,14 @@ import (
 	"github.com/shardd/shardd/internal/testcluster"
 )
 
-// resultMark begins the line in which a simulation prints its result.
-const resultMark = "covered: "
+const (
+	// resultMark begins the line in which a simulation prints its result.
+	resultMark = "covered: "
+	// longestSimulation is about ten times the usual cluster time of a seed.
+	longestSimulation = 2 * time.Hour
+	// seedsForAllOperations is the number of seeds in which every kind of operation must have succeeded.
+	seedsForAllOperations = 8
+)
 
 // TestSimulation runs the seed in SHARDD_SEED, or fresh seeds: for the minutes in SHARDD_TORTURE, or else two of them.
 func TestSimulation(t *testing.T) {
@@ -55,6 +61,11 @@ func TestSimulation(t *testing.T) {
 			f.output, f.seed, f.err, f.cause(), f.seed)
 	}
 	t.Log(sum)
+	for name, n := range sum.Operations {
+		if n == 0 && sum.seeds >= seedsForAllOperations {
+			t.Errorf("%q has not succeeded once in %d seeds", name, sum.seeds)
+		}
+	}
 }
 
 // failure is a simulation that has failed.
@@ -144,7 +155,12 @@ func runSeed(t *testing.T, seed int64) {
 	var progress atomic.Int64
 	defer watchForHang(&progress)()
 	testcluster.Run(t, func(t *testing.T) {
-		t.Cleanup(every(newDice(0), time.Second, func() { progress.Add(1) }))
+		began := time.Now()
+		t.Cleanup(every(newDice(0), time.Second, func() {
+			if progress.Add(1); time.Since(began) > longestSimulation {
+				abort("the simulation does not end: a call that has no timeout never returns")
+			}
+		}))
 		text, err := json.Marshal(simulate(t, seed, slog.New(slog.NewTextHandler(file, nil))))
 		if err != nil {
 			t.Fatal(err)
@@ -153,7 +169,13 @@ func runSeed(t *testing.T, seed int64) {
 	})
 }
 
-// watchForHang ends the process with all stacks if progress stands still for a minute of real time.
+// abort ends the process with the stacks of all goroutines.
+func abort(why string) {
+	debug.SetTraceback("all")
+	panic(why)
+}
+
+// watchForHang aborts if progress stands still for a minute of real time.
 func watchForHang(progress *atomic.Int64) (stop func()) {
 	done := make(chan struct{})
 	go func() {
@@ -165,8 +187,7 @@ func watchForHang(progress *atomic.Int64) (stop func()) {
 			case <-time.After(time.Minute):
 			}
 		}
-		debug.SetTraceback("all")
-		panic("virtual time stands still: a goroutine spins, or waits for a mutex whose holder waits for time to pass")
+		abort("virtual time stands still: a goroutine spins, or waits for a mutex whose holder waits for time to pass")
 	}()
 	return func() { close(done) }
 }

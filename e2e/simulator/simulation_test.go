@@ -2,6 +2,7 @@ package simulator
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"slices"
 	"testing"
@@ -55,6 +56,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	}
 	stopTransfers()
 	s.transfers.Check(tl, s.db, "", s.transfers.Counts(), s.transfers.Counts())
+	s.transactions.Report()
 	s.transactions.CloseSnapshots()
 	s.checkExpiredRowsAreSwept()
 	s.checkBaseline(liveBytes)
@@ -115,7 +117,16 @@ func (s *simulation) runRound(round int) {
 
 	stopPulses := every(s.dice.fork(), 2*time.Second, s.rhythm.pulseAll)
 	defer stopPulses()
+	transferred := s.transfers.Counts()
 	s.transactions.AfterFault("the storm", ended)
+	s.await("every teller goes on", time.Minute, func(context.Context) error {
+		for teller, n := range s.transfers.Counts() {
+			if n == transferred[teller] {
+				return fmt.Errorf("teller %d stays at transfer %d", teller, n)
+			}
+		}
+		return nil
+	})
 	stopPulses()
 	stopRegisters()
 	finishTransactions()
