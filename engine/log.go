@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -634,20 +635,24 @@ func (r *ring) dropLocked(k int) (freed int64) {
 	return freed
 }
 
-// evict removes the run that starts at start, if it is still the oldest of the ring.
+// evict removes the run that starts at start, and all older runs of the ring. There are older ones if another worker has taken
+// them from the list and has not evicted them yet. Skipping this run for their sake would leave it without a place in the list,
+// and nothing behind it could be evicted again.
 func (r *ring) evict(start uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.mu.starts) == 0 || r.mu.starts[0] != start {
+	older := slices.Index(r.mu.starts, start)
+	if older < 0 {
 		r.cache.stale.Add(-1)
 		return
 	}
 	k := len(r.mu.ents)
-	if len(r.mu.starts) > 1 {
-		k = int(r.mu.starts[1] - r.mu.ents[0].Index)
+	if len(r.mu.starts) > older+1 {
+		k = int(r.mu.starts[older+1] - r.mu.ents[0].Index)
 	}
+	r.cache.stale.Add(int64(older))
 	// The run's own place in the list is gone already: take it out first, so that it does not count as stale.
-	r.mu.starts = append(r.mu.starts[:0], r.mu.starts[1:]...)
+	r.mu.starts = slices.Delete(r.mu.starts, 0, older+1)
 	r.cache.bytes.Add(-r.dropLocked(k))
 }
 

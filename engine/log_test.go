@@ -380,6 +380,25 @@ func TestTheCacheEvictsTheOldestRunsOfAllLogsAndKeepsItsBudget(t *testing.T) {
 	}
 }
 
+func TestTheCacheKeepsItsBudgetWhenTwoWorkersEvictOutOfOrder(t *testing.T) {
+	c := &entryCache{budget: 4 * runBytes}
+	r := &ring{cache: c}
+	appendRuns := func(from, to uint64) {
+		for index := from; index <= to; index++ {
+			r.append([]raftpb.Entry{{Index: index, Data: make([]byte, runBytes)}})
+		}
+	}
+	appendRuns(1, 3)
+	first, _ := c.popOldest()
+	second, _ := c.popOldest()
+	r.evict(second.start)
+	r.evict(first.start)
+	appendRuns(4, 20)
+	if n, stale := c.bytes.Load(), c.stale.Load(); n > c.budget || stale != 0 {
+		t.Errorf("%d bytes in a cache of %d, and %d stale runs", n, c.budget, stale)
+	}
+}
+
 func TestManyWorkersShareTheCache(t *testing.T) {
 	rng, _ := seeded(t)
 	fs := NewMemFS()
