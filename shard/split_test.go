@@ -566,11 +566,11 @@ func sessionIDs(t *testing.T, e *engine.Engine, shard base.ShardID) (out []uint6
 // TestACrashAroundASplitLeavesTheWholeShardOrAllOfItsParts: at each sync of a leader and of a follower, with sessions
 // and without, and with an uninitialised right-hand replica in the way.
 func TestACrashAroundASplitLeavesTheWholeShardOrAllOfItsParts(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, leads := range []bool{true, false} {
 		for _, voted := range []bool{false, true} {
-			if leads && voted && testing.Short() {
-				continue
-			}
 			t.Run(fmt.Sprintf("leader %t, voted %t", leads, voted), func(t *testing.T) {
 				c := newCluster(t, 3, nil)
 				c.create(desc(7, "a", "z", 1, 2, 3))

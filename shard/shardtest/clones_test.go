@@ -21,6 +21,9 @@ import (
 // keep every promise made so far: terms and votes (observer.boots), acknowledged appends, acknowledged writes. Its state
 // must be what its log says, before and after, and no write that was definitely refused may turn up.
 func TestACrashOfAllStoresAtAnySyncedBoundaryLosesNothingPromised(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	withAndWithoutLeases(t, func(t *testing.T, leases bool) {
 		eachSeed(t, 1, func(t *testing.T, seed int64) { crashAtEachBoundary(t, seed, leases) })
 	})
@@ -29,9 +32,6 @@ func TestACrashOfAllStoresAtAnySyncedBoundaryLosesNothingPromised(t *testing.T) 
 func crashAtEachBoundary(t *testing.T, seed int64, leases bool) {
 	rng := rand.New(rand.NewPCG(uint64(seed), 2))
 	boundaries := 30
-	if testing.Short() {
-		boundaries = 12
-	}
 	tune := func(c *shard.Config) { c.EntryBytes, c.MaxSizePerMsg = 300, 400 }
 	simulateWith(t, seed, 3, leases, tune, func(s *sim) {
 		run := &cloneRun{s: s, rng: rng, replay: newReplayer(t)}
