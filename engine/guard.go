@@ -37,6 +37,11 @@ type guardFile struct {
 func isSST(name string) bool   { return strings.HasSuffix(name, ".sst") }
 func isTable(name string) bool { return isSST(name) || strings.HasSuffix(name, ".blob") }
 
+// isPebblesTable reports whether a file is a table of the database, and not one that is staged for it.
+func (g guardFS) isPebblesTable(name string) bool {
+	return isTable(name) && g.PathDir(name) == g.PathDir(g.e.path(reserveName))
+}
+
 // frozen reports whether a change of the named file must not reach the disk any more.
 func (g guardFS) frozen(name string) bool { return g.e.fatal.stopped.Load() && !isTable(name) }
 
@@ -94,7 +99,7 @@ func (g guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) 
 			return nil, err
 		}
 	}
-	if isTable(name) && g.PathDir(name) == g.PathDir(g.e.path(reserveName)) { // of Pebble's own making
+	if g.isPebblesTable(name) {
 		g.e.space.wait()
 		g.e.checkpoints.beforeTable()
 		if !isSST(name) {
@@ -167,7 +172,7 @@ func (g guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err e
 		return err
 	})
 	if err != nil {
-		if isTable(name) && errors.Is(err, os.ErrNotExist) {
+		if g.isPebblesTable(name) && errors.Is(err, os.ErrNotExist) { // a staged table may be dropped at any time
 			g.e.damage.found(name, nil, err.Error())
 			return nil, fmt.Errorf("%v: %w", err, ErrCorrupt) // without the system's error, which Pebble looks for
 		}

@@ -105,3 +105,25 @@ func TestAFullDiskOnlyDelaysAnIngestion(t *testing.T) {
 		}
 	}
 }
+
+func TestASetThatIsDroppedWhileItIsReadIsNoDamage(t *testing.T) {
+	e := mustOpen(t, testOptions(t, NewMemFS()))
+	defer mustClose(t, e)
+	set := TableSet{Shard: 2, ID: 1, Version: 7}
+	if err := e.StageTables(set, 1<<10, tenRows); err != nil {
+		t.Fatal(err)
+	}
+	// The reader has found the set in the list, and then the files go.
+	staged, _ := e.stagedSet(set)
+	if err := e.fs.RemoveAll(e.dirOf(staged)); err != nil {
+		t.Fatal(err)
+	}
+	if err := e.ReadTables(set, func(_, _ []byte, _ uint64) error { return nil }); !errors.Is(err, ErrNotStaged) {
+		t.Errorf("got %v, want ErrNotStaged", err)
+	}
+	e.damage.mu.Lock()
+	defer e.damage.mu.Unlock()
+	if len(e.damage.mu.seen) > 0 {
+		t.Errorf("reported as damaged: %v", e.damage.mu.seen)
+	}
+}
