@@ -145,31 +145,32 @@ func (c *cluster) checkEveryKeyIsServed(db *client.DB) {
 
 // checkReplicasAreEqual has the cluster compare all replicas row by row. That also reads whatever is damaged.
 func (c *cluster) checkReplicasAreEqual() {
-	var job *pb.Job
-	c.await("the replicas can be compared", healthyWithin, func(ctx context.Context) (err error) {
-		if job == nil {
-			job, err = c.admin.StartJob(ctx, &pb.JobSpec{Kind: admin.KindVerify}, false)
+	damaged := slices.ContainsFunc(c.all(), func(m *member) bool { return m.damaged })
+	var id uint64 // of the running job
+	c.await("all replicas can be compared", healthyWithin, func(ctx context.Context) error {
+		if id == 0 {
+			job, err := c.admin.StartJob(ctx, &pb.JobSpec{Kind: admin.KindVerify}, false)
+			id = job.GetJobId()
 			return errors.Join(err, errors.New("the job has just begun"))
 		}
-		now, err := c.admin.GetJob(ctx, job.GetJobId())
+		job, err := c.admin.GetJob(ctx, id)
 		if err != nil {
 			return err
 		}
-		if job = now; !admin.Ended(job) {
+		if !admin.Ended(job) {
 			return errors.New(harness.Steps(job))
+		}
+		for _, finding := range job.GetFindings() {
+			if strings.Contains(finding, "differs") {
+				c.timeline.Errorf("verify: %s", finding)
+			} else {
+				c.timeline.Logf("verify: %s", finding)
+			}
+		}
+		// A replica that the placement driver is moving cannot be compared now. One that has stopped at damage needs the repair.
+		if id = 0; !damaged && (job.GetState() != admin.JobDone || len(job.GetFindings()) > 0) {
+			return fmt.Errorf("%s: %q", harness.Steps(job), job.GetFindings())
 		}
 		return nil
 	})
-	damaged := slices.ContainsFunc(c.all(), func(m *member) bool { return m.damaged })
-	for _, finding := range job.GetFindings() {
-		if damaged && !strings.Contains(finding, "differs") {
-			c.timeline.Logf("verify: %s", finding)
-		} else {
-			c.timeline.Errorf("verify: %s", finding)
-		}
-	}
-	if job.GetState() != admin.JobDone && !damaged {
-		c.timeline.Errorf("verify: %s", harness.Steps(job))
-	}
-	c.must("verify", nil)
 }
