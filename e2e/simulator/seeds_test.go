@@ -32,30 +32,34 @@ const (
 	seedsForAllOperations = 8
 )
 
-// TestSimulation runs the seed in SHARDD_SEED, or fresh seeds: for the minutes in SHARDD_TORTURE, or else two of them.
+// TestSimulation runs the seeds 1 and 2, unless the environment says otherwise. SHARDD_SEED alone runs that seed. SHARDD_TORTURE
+// runs seeds for that many minutes, counting up from SHARDD_SEED or else from a random one.
 func TestSimulation(t *testing.T) {
-	if text := os.Getenv("SHARDD_SEED"); text != "" {
-		seed, err := strconv.ParseInt(text, 10, 64)
-		if err != nil {
-			t.Fatalf("SHARDD_SEED is %q, want the number that a failed simulation has printed", text)
-		}
-		runSeed(t, seed)
-		return
-	}
-	var minutes float64
+	first, minutes := int64(1), 0.0
+	var err error
 	if text := os.Getenv("SHARDD_TORTURE"); text != "" {
-		var err error
 		if minutes, err = strconv.ParseFloat(text, 64); err != nil || !(minutes > 0) {
 			t.Fatalf("SHARDD_TORTURE is %q, want a number of minutes", text)
 		}
-	} else if testing.Short() {
+		first = randomSeed()
+	}
+	if text := os.Getenv("SHARDD_SEED"); text != "" {
+		if first, err = strconv.ParseInt(text, 10, 64); err != nil {
+			t.Fatalf("SHARDD_SEED is %q, want a whole number", text)
+		}
+		if minutes == 0 {
+			runSeed(t, first)
+			return
+		}
+	}
+	if testing.Short() && minutes == 0 {
 		t.Skip("simulates whole clusters; not with -short")
 	}
 	end := time.Now().Add(time.Duration(minutes * float64(time.Minute)))
 	if deadline, ok := t.Deadline(); ok && minutes > 0 && deadline.Before(end.Add(time.Minute)) {
 		t.Fatalf("go test would time out before %g minutes have passed: add -timeout 0", minutes)
 	}
-	sum, failures := search(t.Context(), os.Args[0], end)
+	sum, failures := search(t.Context(), os.Args[0], first, end)
 	for _, f := range failures {
 		t.Errorf("%s\nSeed %d has failed (%v):\n%s\nRepeat it with: SHARDD_SEED=%d go test -count 10 -failfast -run TestSimulation ./e2e/simulator",
 			f.output, f.seed, f.err, f.cause(), f.seed)
@@ -84,23 +88,25 @@ func (f *failure) cause() string {
 	return strings.Join(lines[first:min(first+4, len(lines))], "\n")
 }
 
-// search runs fresh seeds with a binary of this test, one per core. It starts at least two, and no more after the end or a
-// failure.
-func search(ctx context.Context, binary string, end time.Time) (sum *totals, failures []failure) {
+func randomSeed() int64 { return rand.Int64N(1<<40) + 1 }
+
+// search runs the seeds from first on with a binary of this test, one per core. It starts at least two, and no more after the
+// end or a failure.
+func search(ctx context.Context, binary string, first int64, end time.Time) (sum *totals, failures []failure) {
 	sum = &totals{result: result{Faults: map[string]int{}, Operations: map[string]int{}}}
 	var mu sync.Mutex
-	started := 0
-	goOn := func() bool {
+	started := int64(0)
+	next := func() (seed int64, ok bool) {
 		mu.Lock()
 		defer mu.Unlock()
 		started++
-		return len(failures) == 0 && (started <= 2 || time.Now().Before(end))
+		return first + started - 1, len(failures) == 0 && (started <= 2 || time.Now().Before(end))
 	}
 	var workers sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {
 		workers.Go(func() {
-			for goOn() {
-				r, cpu, failed := runInChild(ctx, binary, rand.Int64N(1<<40)+1)
+			for seed, ok := next(); ok; seed, ok = next() {
+				r, cpu, failed := runInChild(ctx, binary, seed)
 				mu.Lock()
 				if failed != nil {
 					failures = append(failures, *failed)
@@ -119,7 +125,7 @@ func search(ctx context.Context, binary string, end time.Time) (sum *totals, fai
 // and the goroutines of one simulation can be counted.
 func runInChild(ctx context.Context, binary string, seed int64) (r result, cpu time.Duration, _ *failure) {
 	cmd := exec.CommandContext(ctx, binary, "-test.run=^TestSimulation$", "-test.v")
-	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", seed))
+	cmd.Env = append(os.Environ(), fmt.Sprint("SHARDD_SEED=", seed), "SHARDD_TORTURE=")
 	out, err := cmd.CombinedOutput()
 	if err == nil {
 		_, text, _ := bytes.Cut(out, []byte(resultMark))
