@@ -62,3 +62,31 @@ func TestALeaderThatHasMovedToAnotherAddressIsFound(t *testing.T) {
 		}
 	})
 }
+
+// The other replicas name the new node as the leader, so the route stays valid and nothing else causes a lookup.
+func TestALeaderThatHasJoinedSinceTheLastLookupIsFound(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		leader, follower := nw.startFake(t, nw.NewAddr(), ""), nw.startFake(t, nw.NewAddr(), "")
+		for _, n := range []*fakeNode{leader, follower} {
+			n.shards[0].Replicas = []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}, {Replica: 2, Store: 2, Role: base.RoleVoter}}
+			n.shards[0].NextReplicaID = 3
+		}
+		follower.leader = 1
+		follower.book = map[uint64]string{2: follower.addr}
+		db, err := nw.open(t.Context(), []string{follower.addr}, client.WithTimeout(5*time.Second))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		if _, err := db.All().Get(t.Context(), []byte("k")); !errors.Is(err, client.ErrUnavailable) {
+			t.Fatalf("while nobody knows the leader's address: %v", err)
+		}
+		follower.mu.Lock()
+		follower.book = map[uint64]string{1: leader.addr, 2: follower.addr}
+		follower.mu.Unlock()
+		if _, err := db.All().Put(t.Context(), []byte("k"), []byte("1")); err != nil {
+			t.Fatal(err)
+		}
+	})
+}

@@ -94,8 +94,10 @@ func (n *nodes) redial(addr string, old *transport.Conn) (*transport.Conn, error
 // route that it knows while they name this node as the leader, and would never hear of another address.
 func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
 	addr := n.addr(to)
-	if addr == "" {
-		return nil, fmt.Errorf("no address known for %s", to)
+	if addr == "" { // it has joined since the last lookup
+		if addr = n.lookUpAddr(ctx, to); addr == "" {
+			return nil, fmt.Errorf("no address known for %s", to)
+		}
 	}
 	if !slices.Contains(n.seeds, addr) && n.unreached.trying(to, addr) && n.seedOf(to) == "" {
 		n.findSeed(ctx, to)
@@ -104,15 +106,20 @@ func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, 
 	if err == nil || ctx.Err() != nil {
 		return s, err
 	}
-	ask, cancel := context.WithTimeout(ctx, whereTimeout)
-	defer cancel()
-	if _, lerr := n.Lookup(ask, base.UserStart(), false); lerr != nil {
-		return nil, err
-	}
-	if next := n.addr(to); next != addr {
+	if next := n.lookUpAddr(ctx, to); next != "" && next != addr {
 		return n.openAt(ctx, to, next)
 	}
 	return nil, err
+}
+
+// lookUpAddr asks the cluster for the address of a node. It returns "" if no node answers or knows it.
+func (n *nodes) lookUpAddr(ctx context.Context, of base.StoreID) string {
+	ctx, cancel := context.WithTimeout(ctx, whereTimeout)
+	defer cancel()
+	if _, err := n.Lookup(ctx, base.UserStart(), false); err != nil {
+		return ""
+	}
+	return n.addr(of)
 }
 
 // seedOf returns an endpoint at which a node has answered, "" if there is none. It may differ from the address that the node
