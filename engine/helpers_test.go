@@ -155,14 +155,19 @@ func entries(term, from uint64, datas ...string) []raftpb.Entry {
 // setHook has f called at every step of the file system, one call at a time; nil ends that.
 func setHook(fs *FS, f func()) {
 	if f == nil {
-		fs.hook.Store(nil)
+		if old := fs.hook.Swap(nil); old != nil {
+			(*old)() // waits for a call of a background job, which may still write the test's variables
+		}
 		return
 	}
 	var mu sync.Mutex
-	locked := func() {
+	var locked func()
+	locked = func() {
 		mu.Lock()
 		defer mu.Unlock()
-		f()
+		if fs.hook.Load() == &locked {
+			f()
+		}
 	}
 	fs.hook.Store(&locked)
 }
