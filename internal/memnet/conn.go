@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"sync"
 	"syscall"
 	"time"
@@ -108,8 +109,10 @@ func (s *stream) endArrivedLocked() bool {
 	if len(s.packets) == 0 || s.net.blockedLocked(s.route, s.dialled) {
 		return false
 	}
-	last := s.packets[len(s.packets)-1]
-	return last.data == nil && time.Since(last.sent) >= BaseLatency+s.net.links[s.route].Latency
+	// The end must not overtake a delayed packet. Otherwise writes would fail while reads still wait, and gRPC retries calls on
+	// such a connection in a loop that stops virtual time.
+	inFlight := func(p packet) bool { return time.Since(p.sent) < BaseLatency+s.net.links[s.route].Latency }
+	return s.packets[len(s.packets)-1].data == nil && !slices.ContainsFunc(s.packets, inFlight)
 }
 
 func (c *conn) Read(b []byte) (int, error) {

@@ -182,6 +182,22 @@ func TestALinkThatRefusesDialsKeepsItsConnections(t *testing.T) {
 	})
 }
 
+func TestWritesFailNoEarlierThanReadsEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPair(t)
+		p.net.ChangeLink(p.b, p.a, func(l *Link) { l.Loss = 1 })
+		if _, err := p.taken.Write([]byte{1}); err != nil {
+			t.Fatal(err)
+		}
+		p.net.Heal()
+		p.b.CloseConns()
+		time.Sleep(RetransmitTimeout)
+		if _, err := p.dialled.Write([]byte{1}); err != nil {
+			t.Errorf("the end of the connection has overtaken a lost packet: %v", err)
+		}
+	})
+}
+
 func TestAnAddressHasOneListener(t *testing.T) {
 	p := newPair(t)
 	if _, err := p.a.Listen(p.atB.Addr().String()); !errors.Is(err, syscall.EADDRINUSE) {
