@@ -13,6 +13,7 @@ tool (
 
 require (
 	github.com/goreleaser/nfpm/v2 v2.47.0
+	golang.org/x/crypto/x509roots/fallback v0.0.0-20261202032733-168022f7de66
 	golang.org/x/exp v0.0.0-20261014143641-f0251eb4aa3e
 	golang.org/x/tools v0.52.0
 	k8s.io/api v0.34.0

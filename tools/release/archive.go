@@ -93,9 +93,14 @@ func writeTar(name, top string, entries []entry, date time.Time) error {
 	return errors.Join(err, w.Close(), z.Close(), f.Close())
 }
 
-// image packs what `docker build` needs: the Dockerfile and the binaries for Linux.
+// image packs what `docker build` needs: the Dockerfile, the public CA roots and the binaries for Linux.
 func (r *release) image() error {
+	roots := filepath.Join(r.manual, rootsName)
+	if err := os.WriteFile(roots, publicRoots(), 0o644); err != nil {
+		return err
+	}
 	all := []entry{
+		{"etc", "", 0o755}, {"etc/ssl", "", 0o755}, {"etc/ssl/certs", "", 0o755}, {"etc/ssl/certs/" + rootsName, roots, 0o644},
 		{"Dockerfile", r.file("image/Dockerfile"), 0o644}, {"compose.yaml", r.file("image/compose.yaml"), 0o644},
 		{"LICENSE", filepath.Join(r.src, "LICENSE"), 0o644}, {licenses, filepath.Join(r.manual, licenses), 0o644}, {"data", "", 0o700},
 	}

@@ -1,9 +1,10 @@
-# Nothing but the two static binaries: no shell, no packages.
+# Nothing but the two static binaries and the public CA roots: no shell, no packages.
 #
 #   docker build -t shardd:0.2.0 - <shardd-0.2.0-image.tar.gz
 FROM scratch
 ARG TARGETARCH
 COPY LICENSE THIRD-PARTY-LICENSES /licenses/
+COPY etc/ /etc/
 COPY ${TARGETARCH}/ /usr/bin/
 # A new volume takes over the owner of the directory that it covers.
 COPY --chown=65532:65532 data /data
