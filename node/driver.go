@@ -414,12 +414,13 @@ func errorText(err error) string { return status.Convert(err).Message() }
 // leadership is one term in which this node leads the meta shard and so runs the driver.
 type leadership struct {
 	*driver
-	term    uint64
-	ctx     context.Context // ends with the leadership
-	wg      sync.WaitGroup  // operators that begin, and transfers
-	founded bool            // the making of the cluster has ended
-	trimmed time.Duration   // Boot time of the last look for lives of shards that are no more
-	trimAt  base.ShardID
+	term     uint64
+	ctx      context.Context // ends with the leadership
+	wg       sync.WaitGroup  // operators that begin, and transfers
+	founded  bool            // the making of the cluster has ended
+	trimmed  time.Duration   // Boot time of the last look for lives of shards that are no more
+	trimWall int64           // wall time at the end of the last complete look, in Unix milliseconds
+	trimAt   base.ShardID
 }
 
 func (w *leadership) d() *driver { return w.driver }
@@ -492,9 +493,13 @@ func (w *leadership) writeLives() {
 	if w.trimmed != 0 && now-w.trimmed < lifeTrim && w.trimAt == 0 {
 		return
 	}
-	before := w.m.clock.Wall().Add(-lifeKept).UnixMilli()
+	// The earlier of two readings counts, so that a clock that is ahead for a moment removes nothing early.
+	wall := w.m.clock.Wall().UnixMilli()
+	before := min(wall, w.trimWall) - lifeKept.Milliseconds()
 	next, err := w.m.dir.TrimLives(ctx, f, uint64(max(before, 0)), w.trimAt)
 	if err == nil {
-		w.trimmed, w.trimAt = now, next
+		if w.trimmed, w.trimAt = now, next; next == 0 {
+			w.trimWall = wall
+		}
 	}
 }

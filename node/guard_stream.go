@@ -26,18 +26,21 @@ type streamRights struct {
 	pass  *pass
 	none  string    // why it may do nothing, "" if it may do something
 	until time.Time // end of the client's token; zero: it has a certificate
+	// recheck is the boot time at which none is worked out again. A token may have looked expired only because the clock was wrong.
+	recheck time.Duration
 }
 
 func (g *streamGuard) rights() *streamRights {
 	m := g.n.member.Load()
 	held := m.access.held.Load()
-	if r := g.now.Load(); r != nil && r.held == held && (r.until.IsZero() || m.clock.Wall().Before(r.until)) {
+	if r := g.now.Load(); r != nil && r.held == held && (r.until.IsZero() || m.clock.Wall().Before(r.until)) &&
+		(r.none == "" || m.clock.Boot() < r.recheck) {
 		return r
 	}
 	r := &streamRights{held: held}
 	p, err := guard{g.n}.admit(g.ctx, clientStream)
 	if r.pass = p; err != nil {
-		r.none = status.Convert(err).Message()
+		r.none, r.recheck = status.Convert(err).Message(), m.clock.Boot()+time.Second
 	} else {
 		r.until = p.who.until
 	}

@@ -181,7 +181,7 @@ func TestUnaryTransactions(t *testing.T) {
 	run("locks are listed without a quorum", func(c unaryCaller) {
 		step := wire.Sub{Code: wire.OpDelete, Key: base.UserKey([]byte("d"))}
 		part := wire.Part{Patience: time.Hour, Spans: []wire.Span{step.Span()}, Steps: step.Append(nil)}
-		binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now().Add(time.Second))) // above any seal floor so far
+		binary.BigEndian.PutUint64(part.ID[:], wire.StampAt(time.Now().Add(time.Hour))) // above any seal floor, as after a clock was ahead
 		var follower *proc
 		eventually(c.T, "a follower has the lock", func(ctx context.Context) error {
 			for _, follower = range c.ps {
@@ -202,7 +202,7 @@ func TestUnaryTransactions(t *testing.T) {
 		}
 		eventually(c.T, "it lists the lock", func(ctx context.Context) error {
 			r, err := follower.admin().ListLocks(ctx, &pb.ListLocksRequest{Key: []byte("d")})
-			if err != nil || len(r.UnreachableNodes) != 2 || len(r.Locks) != 1 || r.Locks[0].Leader {
+			if err != nil || len(r.UnreachableNodes) != 2 || len(r.Locks) != 1 || r.Locks[0].Leader || r.Locks[0].AgeMs == 0 {
 				return fmt.Errorf("%v, %v", r, err)
 			}
 			return nil

@@ -90,8 +90,10 @@ func localLocks(m *member, req *pb.ListLocksRequest) *pb.ListLocksResponse {
 			}
 		}
 		for _, p := range s.Parts.Locked() {
+			// The stamps of tries stay ahead after a clock was ahead.
+			age := max(now.Sub(wire.TimeOf(p.ID.Born())), m.batches.SeenFor(p.ID))
 			add(&pb.Lock{
-				State: "held", Operation: wire.OpBatch.String(), AgeMs: uint64(max(now.Sub(wire.TimeOf(p.ID.Born())).Milliseconds(), 0)),
+				State: "held", Operation: wire.OpBatch.String(), AgeMs: uint64(age.Milliseconds()),
 				BatchId: batchID(p), Coordinator: uint64(p.Coordinator), Client: strings.ToValidUTF8(p.Client, "?"),
 			}, &p.Locks)
 		}

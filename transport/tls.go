@@ -55,10 +55,10 @@ type TLS struct {
 	own     *pki.Credentials
 	mode    TLSMode
 	log     *slog.Logger
-	logged  atomic.Int64 // when a refusal was last logged, in Unix nanoseconds
+	logged  atomic.Pointer[time.Time] // when a refusal was last logged; a Time is immune to jumps of the wall clock
 	opened  *prometheus.CounterVec
 	refused *prometheus.CounterVec
-	plain   atomic.Int64 // when a connection without TLS was last accepted, in Unix nanoseconds
+	plain   atomic.Pointer[time.Time] // when a connection without TLS was last accepted
 	hear    func(from net.Addr, err error)
 
 	revocation revocation
@@ -94,8 +94,10 @@ func (t *TLS) OnRefused(f func(from net.Addr, err error)) { t.hear = f }
 
 // PlainSince returns how long ago a connection without TLS was last accepted; false if none was.
 func (t *TLS) PlainSince() (time.Duration, bool) {
-	at := t.plain.Load()
-	return time.Since(time.Unix(0, at)), at != 0
+	if at := t.plain.Load(); at != nil {
+		return time.Since(*at), true
+	}
+	return 0, false
 }
 
 // Remote is who is at the other end of a connection, by its certificate. The identity is zero if it has shown none.
@@ -207,7 +209,7 @@ func (t *TLS) greet(c net.Conn, protocol string, tell func(net.Conn)) (net.Conn,
 			tell(in)
 			return nil, nil, errPlain
 		}
-		t.plain.Store(time.Now().UnixNano())
+		t.plain.Store(new(time.Now()))
 		t.opened.WithLabelValues("plain").Inc()
 		return in, plainInfo, nil
 	}
@@ -262,8 +264,8 @@ func (t *TLS) refuse(reason string, c net.Conn, err error) {
 	if t.hear != nil && !errors.Is(err, io.EOF) {
 		t.hear(c.RemoteAddr(), err)
 	}
-	now, last := time.Now().UnixNano(), t.logged.Load()
-	if errors.Is(err, io.EOF) || now-last < int64(logEvery) || !t.logged.CompareAndSwap(last, now) {
+	last := t.logged.Load()
+	if errors.Is(err, io.EOF) || last != nil && time.Since(*last) < logEvery || !t.logged.CompareAndSwap(last, new(time.Now())) {
 		return
 	}
 	t.log.Warn("connection refused", "from", c.RemoteAddr().String(), "err", err)

@@ -140,7 +140,7 @@ func (l *Listener) Gone(from string, still time.Duration) bool {
 		return true
 	}
 	c := v.(*conn)
-	if time.Since(time.Unix(0, max(c.wrote.Load(), c.born.UnixNano()))) < still {
+	if time.Since(c.born)-time.Duration(c.wrote.Load()) < still {
 		return false
 	}
 	_ = c.Conn.Close() // the server finds out, and closes the rest
@@ -285,7 +285,7 @@ type conn struct {
 	answers answers
 	large   large
 	isNode  atomic.Bool
-	wrote   atomic.Int64 // when the last bytes got away, in Unix nanoseconds; of clients only
+	wrote   atomic.Int64 // when the last bytes got away, in nanoseconds since born; of clients only
 
 	once sync.Once
 	err  error
@@ -339,7 +339,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	}
 	c.answers.scan(b, &c.large)
 	n, err := c.inner.Write(b)
-	c.wrote.Store(time.Now().UnixNano())
+	c.wrote.Store(int64(time.Since(c.born)))
 	return n, err
 }
 

@@ -38,7 +38,7 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 	defer wg.Wait()
 	var running atomic.Int32
 	logs := rate.NewLimiter(1, 10)
-	tries := make(map[wire.TxnID]*watched)
+	tries := c.watching.tries
 	for {
 		if len(tries) == 0 {
 			select {
@@ -74,9 +74,21 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 	}
 }
 
+// SeenFor returns for how long this node has had records of a try, by its boot clock, or 0.
+func (c *Coordinator) SeenFor(id wire.TxnID) time.Duration {
+	c.watching.Lock()
+	defer c.watching.Unlock()
+	if w := c.watching.tries[id]; w != nil {
+		return c.cfg.Clock.Boot() - w.since
+	}
+	return 0
+}
+
 // overdue brings tries up to date and returns those that are to be recovered here. Those that were tried last come last,
 // so that batches with a shard that is down do not keep the others waiting.
 func (c *Coordinator) overdue(tries map[wire.TxnID]*watched, now time.Duration) (due []*watched) {
+	c.watching.Lock()
+	defer c.watching.Unlock()
 	for _, w := range tries {
 		w.seen, w.part = false, nil
 	}

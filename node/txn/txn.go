@@ -52,11 +52,16 @@ type Coordinator struct {
 		closed   bool
 		resolved []resolvedPart
 	}
+	watching struct {
+		sync.Mutex
+		tries map[wire.TxnID]*watched // only recoverLoop changes it
+	}
 }
 
 // New returns a Coordinator. It takes batches until Run has ended.
 func New(cfg Config) *Coordinator {
 	c := &Coordinator{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1)}
+	c.watching.tries = make(map[wire.TxnID]*watched)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c
 }
