@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/placement"
@@ -236,6 +237,9 @@ func (c Config) Validate() error {
 	}
 	if err := base.CheckNodeName(c.Name); c.Name != "" && err != nil {
 		bad("name: %w", err)
+	}
+	if err := backup.CheckAccess(c.Settings.Backup); err != nil {
+		bad("%w", err)
 	}
 	checkAddr := func(name, addr string) {
 		if _, _, err := net.SplitHostPort(addr); err != nil {

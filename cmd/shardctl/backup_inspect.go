@@ -22,8 +22,9 @@ const (
 	directFlag = "read the storage from here, without a cluster"
 	directHelp = `
 
-With --direct no cluster is needed. A folder is then one of this machine, and S3 is reached by AWS_ENDPOINT_URL, AWS_REGION, and
-AWS_SHARED_CREDENTIALS_FILE or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.`
+With --direct no cluster is needed. A folder is then one of this machine, and S3 is reached by AWS_ENDPOINT_URL, AWS_REGION,
+AWS_CA_BUNDLE, and AWS_SHARED_CREDENTIALS_FILE or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. SHARDD_BACKUP_S3_ADDRESSING,
+SHARDD_BACKUP_S3_AUTH and SHARDD_BACKUP_S3_AUTH_ENDPOINT work as they do for a node.`
 )
 
 // backupReader is admin.Client or directReader.
@@ -57,9 +58,14 @@ func (d directReader) open(url string) (backup.Storage, error) {
 	if endpoint == "" {
 		return nil, cli.Usagef("set AWS_ENDPOINT_URL to the address of the S3 service, as https://HOST[:PORT]")
 	}
-	return backup.Open(url, backup.Access{
-		S3Endpoint: endpoint, S3Region: d.getenv("AWS_REGION"), S3CredentialsFile: d.getenv("AWS_SHARED_CREDENTIALS_FILE"),
-	})
+	access := backup.Access{
+		S3Endpoint: endpoint, S3Region: d.getenv("AWS_REGION"), S3Addressing: d.getenv("SHARDD_BACKUP_S3_ADDRESSING"),
+		S3Auth: d.getenv("SHARDD_BACKUP_S3_AUTH"), S3AuthEndpoint: d.getenv("SHARDD_BACKUP_S3_AUTH_ENDPOINT"),
+	}
+	if cmp.Or(access.S3Auth, "keys") == "keys" {
+		access.S3CredentialsFile = d.getenv("AWS_SHARED_CREDENTIALS_FILE")
+	}
+	return backup.Open(url, access)
 }
 
 // with runs f on a location, and gives errors the exit codes that they have through a node.
@@ -128,8 +134,8 @@ func newBackupList(o *conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "list URL",
 		Short: "List the backups at a URL",
-		Long: `List the complete backups at a URL, the oldest first. An id is the time in UTC at which the backup was asked for. SIZE is
-that of its keys and values, and ADDED what it has added to the storage.` + directHelp,
+		Long: `List the complete backups at a URL, the oldest first. An id is the time in UTC at which the backup was asked for, or later
+if a clock has been ahead: ids only rise. SIZE is that of its keys and values, and ADDED what it has added to the storage.` + directHelp,
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])

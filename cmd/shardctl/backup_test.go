@@ -99,6 +99,8 @@ func TestBackupsInAFolder(t *testing.T) {
 		u.run("backup create "+audit, cli.ExitUsage, "backup-dir")
 		u.run("backup create s3://id:SECRET@bucket", cli.ExitUsage, "no credentials")
 		u.run("backup delete --yes s3://id:SECRET@bucket 20300101-000000.000", cli.ExitUsage, "no credentials")
+		u.run("backup create s3:bucket/b", cli.ExitUsage, "mistyped")
+		u.run("backup list s3//bucket/b", cli.ExitUsage, "mistyped")
 		u.run("backup create b --start b --end a", cli.ExitUsage, "below the end")
 		u.run("backup schedule set s b --cron daily", cli.ExitUsage, "@daily")
 		u.tour("b")

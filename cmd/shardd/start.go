@@ -133,6 +133,7 @@ func nodeSettings(cfg *config.Config) node.Settings {
 		MaxViews: cfg.MaxViews, ViewDiskBytes: uint64(max(cfg.ViewDiskBytes, 0)), WatchHistoryBytes: max(cfg.WatchHistory, 0),
 		Backup: node.BackupAccess{
 			Dir: cfg.BackupDir, S3Endpoint: cfg.BackupS3Endpoint, S3Region: cfg.BackupS3Region, S3CredentialsFile: cfg.BackupS3CredentialsFile,
+			S3CAFile: cfg.BackupS3CA, S3Addressing: cfg.BackupS3Addressing, S3Auth: cfg.BackupS3Auth, S3AuthEndpoint: cfg.BackupS3AuthEndpoint,
 		},
 		LogFactor: cfg.LogFactor, LogFloorBytes: cfg.LogFloorBytes, LogShardCapBytes: cfg.LogShardCapBytes,
 		LogStoreCapBytes: cfg.LogStoreCapBytes, LogSpareBytes: cfg.LogSpareBytes,

@@ -196,8 +196,8 @@ func TestAnyDamageIsFound(t *testing.T) {
 func TestLocationsAreConfinedAndShowNoSecrets(t *testing.T) {
 	dir, outside := t.TempDir(), t.TempDir()
 	check(os.Symlink(outside, filepath.Join(dir, "link")))
-	keys := filepath.Join(outside, "keys")
-	check(os.WriteFile(keys, []byte("[default]\naws_secret_access_key SECRET\n"), 0o600))
+	keysFile := filepath.Join(outside, "keys")
+	check(os.WriteFile(keysFile, []byte("[default]\naws_secret_access_key SECRET\n"), 0o600))
 	for _, c := range []struct {
 		url    string
 		access Access
@@ -206,13 +206,21 @@ func TestLocationsAreConfinedAndShowNoSecrets(t *testing.T) {
 		{"b", Access{}, "--backup-dir"}, {"../b", Access{Dir: dir}, "backup-dir"}, {"file://" + outside, Access{Dir: dir}, "backup-dir"},
 		{"link/b", Access{Dir: dir}, "backup-dir"}, {"b", Access{Dir: dir + "/none"}, "mounted"}, {"file://b", Access{Dir: dir}, "three slashes"},
 		{"gs://bucket", Access{Dir: dir}, "s3://"}, {"s3:/bucket", Access{Dir: dir}, "s3://"}, {"s3://bucket", Access{}, "backup-s3-endpoint"},
+		{"s3:bucket/b", Access{Dir: dir}, "mistyped"}, {"s3//bucket", Access{}, "mistyped"}, {"S3;//bucket", Access{Dir: dir}, "mistyped"},
+		{"file:b", Access{Dir: dir}, "mistyped"}, {"~/b", Access{Dir: dir}, "mistyped"}, {"b ", Access{Dir: dir}, "mistyped"},
+		{`s3:\\bucket`, Access{Dir: dir}, "mistyped"}, {"s3://host:9000/bucket", Access{}, "belongs in the setting"},
+		{"s3://https://host/bucket", Access{}, "belongs in the setting"}, {"s3://", Access{}, "s3://BUCKET"},
 		{"s3://id:SECRET@bucket", Access{}, "credentials"}, {"s3://bucket?key=SECRET", Access{}, "credentials"},
 	} {
 		if _, err := Open(c.url, c.access); !errors.Is(err, ErrLocation) || !strings.Contains(err.Error(), c.names) || strings.Contains(err.Error(), "SECRET") {
 			t.Errorf("%s: %v", c.url, err)
 		}
 	}
-	if _, err := loadCredentials(keys); err == nil || strings.Contains(err.Error(), "SECRET") {
+	check(os.Mkdir(filepath.Join(dir, "s3:old"), 0o700))
+	for _, url := range []string{"s3:old", "s3", "s3-copy/prod", "prod:2030", "two words"} {
+		check(must(Open(url, Access{Dir: dir})).Close())
+	}
+	if _, err := (keys{keysFile}).Retrieve(); err == nil || strings.Contains(err.Error(), "SECRET") {
 		t.Errorf("broken credentials: %v", err)
 	}
 	if _, err := ReadManifest(t.Context(), openDir(t, dir), ""); !errors.Is(err, fs.ErrNotExist) {

@@ -33,7 +33,7 @@ func within[T any](ctx context.Context, limit time.Duration, call func(context.C
 	for ended, grace := ctx.Done(), (<-chan time.Time)(nil); ; {
 		select {
 		case err := <-done:
-			return result, err
+			return result, explainDenial(err)
 		case <-ended:
 			ended, grace = nil, time.After(cancelGrace)
 		case <-grace:

@@ -4,13 +4,16 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/md5"
 	"crypto/sha256"
+	"crypto/x509"
+	"encoding/base64"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"net/http"
-	"net/url"
 	"os"
 	"path"
 	"strings"
@@ -19,7 +22,6 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
-	"gopkg.in/ini.v1"
 )
 
 // stallTimeout ends a transfer whose connection has gone silent: it bounds one upload, and one read of a download.
@@ -28,29 +30,42 @@ const stallTimeout = 5 * time.Minute
 // bucket is a location in an S3 service. Each object is one PUT, so no unfinished multipart upload is ever left to pay for.
 type bucket struct {
 	core         *minio.Core
+	creds        *credentials.Credentials
 	transport    *http.Transport
 	name, prefix string
 }
 
 func openBucket(location string, a Access) (Storage, error) {
 	name, prefix, _ := strings.Cut(location, "/")
+	if strings.Contains(name, ":") {
+		return nil, fmt.Errorf("%w: want s3://BUCKET/PATH; the address of the service belongs in the setting backup-s3-endpoint", ErrLocation)
+	}
 	if err := s3utils.CheckValidBucketName(name); err != nil {
 		return nil, fmt.Errorf("%w: want s3://BUCKET/PATH: %v", ErrLocation, err)
 	}
-	u, err := url.Parse(a.S3Endpoint)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil || strings.Trim(u.Path, "/")+u.RawQuery != "" {
+	if a.S3Endpoint == "" {
 		return nil, fmt.Errorf("%w: set backup-s3-endpoint to the address of the S3 service, as https://HOST[:PORT]", ErrLocation)
 	}
-	creds, err := loadCredentials(a.S3CredentialsFile)
+	if err := CheckAccess(a); err != nil {
+		return nil, fmt.Errorf("%w: %v", ErrLocation, err)
+	}
+	u, _ := parseEndpoint(a.S3Endpoint) // it was checked
+	transport, err := newTransport(a)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %v", ErrLocation, err)
+	}
+	provider, err := newProvider(a, transport)
 	if err != nil {
 		return nil, err
 	}
-	b := &bucket{name: name, prefix: path.Clean("/" + prefix)[1:]}
-	if b.transport, err = minio.DefaultTransport(u.Scheme == "https"); err != nil {
-		return nil, err
+	b := &bucket{
+		name: name, prefix: path.Clean("/" + prefix)[1:], transport: transport,
+		creds: credentials.New(checkedProvider{provider, cmp.Or(a.S3Auth, authKeys)}),
 	}
+	lookup := map[string]minio.BucketLookupType{"path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}[a.S3Addressing]
 	b.core, err = minio.NewCore(u.Host, &minio.Options{
-		Creds: creds, Secure: u.Scheme == "https", Transport: b.transport, Region: a.S3Region, MaxRetries: 4,
+		Creds: b.creds, Secure: u.Scheme == "https", Region: a.S3Region, BucketLookup: lookup, MaxRetries: 4,
+		Transport: s3Only{cmp.Or(a.s3Transport, http.RoundTripper(transport))},
 	})
 	if err != nil {
 		return nil, fmt.Errorf("%w: backup-s3-endpoint: %v", ErrLocation, err)
@@ -58,28 +73,31 @@ func openBucket(location string, a Access) (Storage, error) {
 	return b, nil
 }
 
-// loadCredentials uses none of the library's providers, which may run programs and ask other hosts.
-func loadCredentials(file string) (*credentials.Credentials, error) {
-	get := os.Getenv
-	missing := "set backup-s3-credentials-file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-	if file != "" {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			return nil, fmt.Errorf("%w: backup-s3-credentials-file: %v", ErrLocation, err)
-		}
-		profile := cmp.Or(os.Getenv("AWS_PROFILE"), "default")
-		missing = fmt.Sprintf("%s must be UTF-8 text with the lines [%s], aws_access_key_id = ... and aws_secret_access_key = ...", file, profile)
-		parsed, err := ini.LoadSources(ini.LoadOptions{Insensitive: true, SpaceBeforeInlineComment: true}, text)
-		if err != nil { // which quotes the line, perhaps with the secret
-			parsed = ini.Empty()
-		}
-		get = func(key string) string { return parsed.Section(profile).Key(key).String() }
+// newTransport returns a transport that trusts the machine's CAs and those of the settings.
+func newTransport(a Access) (*http.Transport, error) {
+	if a.S3Auth != authWebIdentity && strings.HasPrefix(a.S3Endpoint, "http:") {
+		return minio.DefaultTransport(false)
 	}
-	id, secret := get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY")
-	if id == "" || secret == "" {
-		return nil, fmt.Errorf("%w: no credentials for S3: %s", ErrLocation, missing)
+	transport, err := minio.DefaultTransport(true)
+	if file := cmp.Or(a.S3CAFile, os.Getenv("AWS_CA_BUNDLE")); file != "" && err == nil {
+		transport.TLSClientConfig.RootCAs, err = loadRoots(file)
 	}
-	return credentials.NewStaticV4(id, secret, get("AWS_SESSION_TOKEN")), nil
+	return transport, err
+}
+
+func loadRoots(file string) (*x509.CertPool, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, fmt.Errorf("read the CA of S3 (backup-s3-ca or AWS_CA_BUNDLE): %v", err)
+	}
+	roots, err := x509.SystemCertPool()
+	if err != nil {
+		roots = x509.NewCertPool()
+	}
+	if !roots.AppendCertsFromPEM(text) {
+		return nil, fmt.Errorf("%s has no certificate in PEM format: backup-s3-ca or AWS_CA_BUNDLE must name the CA of S3", file)
+	}
+	return roots, nil
 }
 
 func (b *bucket) URL() string { return "s3://" + path.Join(b.name, b.prefix) }
@@ -89,35 +107,39 @@ func (b *bucket) Close() error {
 	return nil
 }
 
-func (b *bucket) explain(verb, name string, err error) error {
-	switch resp := minio.ToErrorResponse(err); {
-	case err == nil:
-		return nil
-	case resp.Code == minio.NoSuchKey:
-		err = fs.ErrNotExist
-	case resp.Code == minio.NoSuchBucket:
-		return fmt.Errorf("%w: the bucket %s does not exist; create it first", ErrLocation, b.name)
-	case resp.StatusCode == http.StatusForbidden:
-		return fmt.Errorf("%w: S3 refuses to %s %s/%s (%s); check the credentials and their rights", ErrLocation, verb, b.URL(), name, resp.Code)
+// call makes a request. If the keys are refused it repeats the request once, because they may just have been replaced.
+func (b *bucket) call(verb, name string, request func() error) error {
+	err := b.explain(verb, name, request())
+	if errors.Is(err, ErrAuthentication) {
+		b.creds.Expire()
+		err = b.explain(verb, name, request())
 	}
-	return fmt.Errorf("%s %s/%s: %w", verb, b.URL(), name, err)
+	return err
 }
 
 func (b *bucket) Put(ctx context.Context, name string, data []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, stallTimeout)
 	defer cancel()
-	sum := sha256.Sum256(data) // the service checks it; the option only spares a signature for each chunk
-	_, err := b.core.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)), "", hex.EncodeToString(sum[:]),
-		minio.PutObjectOptions{DisableContentSha256: true})
-	return b.explain("write", name, err)
+	// The service checks both sums. A bucket with Object Lock requires a checksum header, and Content-MD5 is the one that all
+	// providers know. The option only spares a signature for each chunk.
+	sum, checksum := sha256.Sum256(data), md5.Sum(data)
+	return b.call("write", name, func() error {
+		_, err := b.core.PutObject(ctx, b.name, path.Join(b.prefix, name), bytes.NewReader(data), int64(len(data)),
+			base64.StdEncoding.EncodeToString(checksum[:]), hex.EncodeToString(sum[:]), minio.PutObjectOptions{DisableContentSha256: true})
+		return err
+	})
 }
 
 func (b *bucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	body, _, _, err := b.core.GetObject(ctx, b.name, path.Join(b.prefix, name), minio.GetObjectOptions{})
-	if err != nil {
+	var body io.ReadCloser
+	if err := b.call("read", name, func() (err error) {
+		defer time.AfterFunc(stallTimeout, cancel).Stop()
+		body, _, _, err = b.core.GetObject(ctx, b.name, path.Join(b.prefix, name), minio.GetObjectOptions{})
+		return err
+	}); err != nil {
 		cancel()
-		return nil, b.explain("read", name, err)
+		return nil, err
 	}
 	return download{body, cancel}, nil
 }
@@ -141,20 +163,42 @@ func (d download) Close() error {
 	return d.body.Close()
 }
 
-func (b *bucket) List(ctx context.Context, dir string) ([]Entry, error) {
+func (b *bucket) List(ctx context.Context, dir string) (out []Entry, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, stallTimeout)
+	defer cancel()
 	prefix := strings.TrimPrefix(path.Join(b.prefix, dir)+"/", "/")
-	var out []Entry
-	for o := range b.core.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
-		if o.Err != nil {
-			return nil, b.explain("list", dir, o.Err)
+	err := b.call("list", dir, func() error {
+		out = nil
+		for o := range b.core.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
+			if o.Err != nil {
+				return o.Err
+			}
+			if name, isDir := strings.CutSuffix(strings.TrimPrefix(o.Key, prefix), "/"); name != "" {
+				out = append(out, Entry{Name: name, Size: o.Size, IsDir: isDir})
+			}
 		}
-		if name, isDir := strings.CutSuffix(strings.TrimPrefix(o.Key, prefix), "/"); name != "" {
-			out = append(out, Entry{Name: name, Size: o.Size, IsDir: isDir})
+		return ctx.Err() // the iterator ends without an error then
+	})
+	if errors.Is(err, fs.ErrNotExist) { // gateways to file systems say this of an empty folder
+		if len(out) == 0 {
+			return nil, nil
 		}
+		err = fmt.Errorf("the listing of %s/%s breaks off", b.URL(), dir)
 	}
-	return out, ctx.Err() // the iterator ends without a word then
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (b *bucket) Delete(ctx context.Context, name string) error {
-	return b.explain("delete", name, b.core.RemoveObject(ctx, b.name, path.Join(b.prefix, name), minio.RemoveObjectOptions{}))
+	ctx, cancel := context.WithTimeout(ctx, stallTimeout)
+	defer cancel()
+	err := b.call("delete", name, func() error {
+		return b.core.RemoveObject(ctx, b.name, path.Join(b.prefix, name), minio.RemoveObjectOptions{})
+	})
+	if errors.Is(err, fs.ErrNotExist) { // Amazon reports success, but not all providers do
+		return nil
+	}
+	return err
 }

@@ -22,9 +22,21 @@ type folder struct {
 	root *os.Root
 	dir  string     // in root
 	pace rate.Limit // chunks a second
+	// group is the id of the group that may write to root, or noGroup. Nodes with different user ids share the folder through it.
+	group int
 }
 
 func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
+	// A folder of such a name that exists stays usable, because it may hold backups.
+	if path := dir; looksMistyped(dir) {
+		if !filepath.IsAbs(dir) {
+			path = filepath.Join(root, dir)
+		}
+		if _, err := os.Stat(path); err != nil || root == "" {
+			return nil, fmt.Errorf("%w: this looks mistyped; want s3://BUCKET/PATH, file:///FOLDER, or the plain name of a folder in "+
+				"backup-dir. To use that name all the same, create the folder first", ErrLocation)
+		}
+	}
 	if root == "" {
 		return nil, fmt.Errorf("%w: no folder is allowed for backups; start every node with --backup-dir, a folder that they share", ErrLocation)
 	}
@@ -40,13 +52,17 @@ func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
 		return nil, fmt.Errorf("%w: %s lies outside %s, the folder that the setting backup-dir allows", ErrLocation, dir, root)
 	}
 	r, err := os.OpenRoot(root)
-	if err != nil {
+	if errors.Is(err, fs.ErrPermission) {
+		return nil, fmt.Errorf("%w: %v", ErrLocation, explainDenial(err))
+	} else if err != nil {
 		return nil, fmt.Errorf("%w: backup-dir has to be created or mounted: %v", ErrLocation, err)
 	}
-	if _, err := r.Stat(rel + "/."); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if _, err := r.Stat(rel + "/."); errors.Is(err, fs.ErrPermission) {
+		return nil, errors.Join(fmt.Errorf("%w: %v", ErrLocation, explainDenial(err)), r.Close())
+	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, errors.Join(fmt.Errorf("%w: %s is no folder inside backup-dir: %v", ErrLocation, dir, errors.Unwrap(err)), r.Close())
 	}
-	f := &folder{root: r, dir: rel, pace: rate.Inf}
+	f := &folder{root: r, dir: rel, pace: rate.Inf, group: sharingGroup(r)}
 	if bytesPerSecond != 0 {
 		f.pace = rate.Limit(bytesPerSecond) / writeChunk
 	}
@@ -69,6 +85,7 @@ func (f *folder) Put(ctx context.Context, name string, data []byte) error {
 	if err != nil {
 		return err
 	}
+	f.share(file, 0o040)
 	if err = errors.Join(f.writeSynced(ctx, file, data), file.Close(), ctx.Err()); err == nil {
 		err = f.root.Rename(temp, name)
 	}
@@ -100,7 +117,7 @@ func (f *folder) makeDir(dir string) error {
 	if err := f.makeDir(filepath.Dir(dir)); err != nil {
 		return err
 	}
-	if err := f.root.Mkdir(dir, 0o750); err != nil && !errors.Is(err, fs.ErrExist) {
+	if err := f.mkdir(dir); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return f.syncDir(filepath.Dir(dir))

@@ -17,12 +17,20 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"regexp"
+	"slices"
 	"strings"
 )
 
 var (
 	// ErrLocation marks a URL that is wrong, or that the settings or the storage do not allow. Trying again does not help.
 	ErrLocation = errors.New("bad location")
+	// ErrAuthentication is an ErrLocation for keys that are missing or refused. It may pass, as when keys are being rotated or a
+	// clock is wrong, so a job that has begun tries again.
+	ErrAuthentication = fmt.Errorf("%w", ErrLocation)
 	// ErrDamaged marks a file or manifest that is not as it was written.
 	ErrDamaged = errors.New("damaged")
 )
@@ -59,8 +67,60 @@ type Access struct {
 	S3Region string
 	// S3CredentialsFile is a shared credentials file of AWS. Empty: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
 	S3CredentialsFile string
+	// S3CAFile has PEM certificates that are trusted beside those of the machine. Empty: AWS_CA_BUNDLE.
+	S3CAFile string
+	// S3Addressing is "path" for HOST/BUCKET, or "virtual" for BUCKET.HOST. Empty or "auto": virtual at the providers that are
+	// known to want it.
+	S3Addressing string
+	// S3Auth is the source of the keys: "keys" (the default), "web-identity" or "instance-role".
+	S3Auth string
+	// S3AuthEndpoint is the URL of the token service or the metadata service. Empty: the usual one.
+	S3AuthEndpoint string
 	// FolderRate spreads the writing of each file in a folder over time, in bytes a second. 0: as fast as the disk takes it.
 	FolderRate uint64
+
+	s3Transport http.RoundTripper // nil: the network
+}
+
+// WithS3Transport returns an Access whose requests to S3 go to t and not to the network. Simulations need that.
+func WithS3Transport(a Access, t http.RoundTripper) Access {
+	a.s3Transport = t
+	return a
+}
+
+// CheckAccess refuses settings that cannot work. It contacts nobody.
+func CheckAccess(a Access) error {
+	endpoint, err := parseEndpoint(a.S3Endpoint)
+	if a.S3Endpoint != "" && (err != nil || strings.Trim(endpoint.Path, "/") != "") {
+		return errors.New("backup-s3-endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT], without a bucket or keys")
+	}
+	role := a.S3Auth == authWebIdentity || a.S3Auth == authInstanceRole
+	switch _, err := parseEndpoint(a.S3AuthEndpoint); {
+	case !slices.Contains([]string{"", "auto", "path", "virtual"}, a.S3Addressing):
+		return fmt.Errorf("backup-s3-addressing is %q: give auto, path or virtual", a.S3Addressing)
+	case a.S3Addressing == "virtual" && endpoint != nil && net.ParseIP(endpoint.Hostname()) != nil:
+		return errors.New("backup-s3-addressing is virtual, so backup-s3-endpoint needs a host name in place of an IP address")
+	case !role && a.S3Auth != "" && a.S3Auth != authKeys:
+		return fmt.Errorf("backup-s3-auth is %q: give keys, web-identity or instance-role", a.S3Auth)
+	case role && a.S3CredentialsFile != "":
+		return fmt.Errorf("backup-s3-auth is %s, which does not use backup-s3-credentials-file: leave out one of them", a.S3Auth)
+	case a.S3AuthEndpoint != "" && !role:
+		return errors.New("backup-s3-auth-endpoint is for roles: set backup-s3-auth to web-identity or instance-role")
+	case a.S3AuthEndpoint != "" && err != nil:
+		return errors.New("backup-s3-auth-endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT]")
+	case a.S3CAFile != "":
+		_, err := loadRoots(a.S3CAFile)
+		return err
+	}
+	return nil
+}
+
+func parseEndpoint(text string) (*url.URL, error) {
+	u, err := url.Parse(text)
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || u.User != nil || u.RawQuery != "" {
+		return nil, errors.New("not the URL of a service")
+	}
+	return u, nil
 }
 
 const maxURL = 1024
@@ -81,15 +141,26 @@ func CheckURL(url string) error {
 	return nil
 }
 
+// looksMistyped reports whether the name of a folder was probably meant as something else: a URL, a path in a home directory,
+// or the same name without the white space around it.
+func looksMistyped(dir string) bool {
+	return regexp.MustCompile(`(?i)^(s3[an]?|file|gs|gcs|azure|https?|minio|nfs)([:;]|//)|^[~\s]|\s$|\\`).MatchString(dir)
+}
+
 // Open returns the location of a URL: s3://BUCKET/PATH, file:///FOLDER, /FOLDER, or a folder relative to a.Dir. It creates nothing.
-func Open(url string, a Access) (Storage, error) {
+func Open(url string, a Access) (s Storage, err error) {
 	if err := CheckURL(url); err != nil {
 		return nil, err
 	}
 	if rest, ok := strings.CutPrefix(url, "s3://"); ok {
-		return openBucket(rest, a)
+		s, err = openBucket(rest, a)
+	} else {
+		s, err = within(context.Background(), openTimeout, func(context.Context) (Storage, error) {
+			return openFolder(strings.TrimPrefix(url, "file://"), a.Dir, a.FolderRate)
+		})
 	}
-	return within(context.Background(), openTimeout, func(context.Context) (Storage, error) {
-		return openFolder(strings.TrimPrefix(url, "file://"), a.Dir, a.FolderRate)
-	})
+	if err != nil {
+		return nil, err
+	}
+	return confirmed{s}, nil
 }

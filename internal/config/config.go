@@ -76,6 +76,7 @@ type Config struct {
 	WatchHistory  int64
 
 	BackupDir, BackupS3Endpoint, BackupS3Region, BackupS3CredentialsFile string
+	BackupS3CA, BackupS3Addressing, BackupS3Auth, BackupS3AuthEndpoint   string
 
 	LogFactor        int
 	LogFloorBytes    int64
@@ -259,6 +260,15 @@ func Table(c *Config) []*Setting {
 		{Name: "backup-s3-region", Value: stringVar(&c.BackupS3Region, ""), Doc: "Region of the buckets. Empty: the service is asked."},
 		{Name: "backup-s3-credentials-file", Value: stringVar(&c.BackupS3CredentialsFile, ""), Doc: "AWS credentials file with the " +
 			"keys for S3; changes need no restart. Empty: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."},
+		{Name: "backup-s3-ca", Value: stringVar(&c.BackupS3CA, ""), Doc: "PEM file with the CA of the S3 service, which is trusted " +
+			"beside those of the machine. Empty: AWS_CA_BUNDLE."},
+		{Name: "backup-s3-addressing", Value: enumVar(&c.BackupS3Addressing, "auto", "auto", "path", "virtual"), Doc: "Where a request " +
+			"names the bucket. path: HOST/BUCKET. virtual: BUCKET.HOST. auto: virtual at Amazon, Google and Alibaba, and path elsewhere."},
+		{Name: "backup-s3-auth", Value: enumVar(&c.BackupS3Auth, "keys", "keys", "web-identity", "instance-role"), Doc: "Source of the " +
+			"keys for S3. keys: the file or the environment. web-identity: the token in AWS_WEB_IDENTITY_TOKEN_FILE, for the role " +
+			"AWS_ROLE_ARN. instance-role: the metadata service of the machine or container."},
+		{Name: "backup-s3-auth-endpoint", Value: stringVar(&c.BackupS3AuthEndpoint, ""), Doc: "URL of the token service or the metadata " +
+			"service for backup-s3-auth. Empty: the provider's usual one."},
 
 		{Name: "log-factor", Value: intVar(&c.LogFactor, 4, 1, 1000), Doc: "A follower is fed from the Raft log while the " +
 			"log is at most this many times the size of the shard; beyond that a snapshot is cheaper."},

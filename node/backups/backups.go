@@ -1,12 +1,14 @@
 // Package backups makes the backups of a cluster (docs/design/backup.md).
 //
-//	catalog.go   the record of jobs and schedules in the meta shard
-//	serve.go     the calls of admins, at any node
-//	schedule.go  when backups are due, and which ones are kept
-//	job.go       the life of a job, on the leader of the meta shard
-//	copy.go      its middle: the shards of a view are handed out to the nodes
-//	shard.go     a node writes one shard
-//	track.go     which keys were written since the last backup
+//	catalog.go    the record of jobs and schedules in the meta shard
+//	serve.go      the calls of admins, at any node
+//	cron.go       the syntax of a schedule's times
+//	schedule.go   when backups are due
+//	retention.go  which ones are kept, and how far the clock is believed
+//	job.go        the life of a job, on the leader of the meta shard
+//	copy.go       its middle: the shards of a view are handed out to the nodes
+//	shard.go      a node writes one shard
+//	track.go      which keys were written since the last backup
 //
 // Rows go from each node straight to the storage, never through the coordinator.
 package backups
@@ -87,6 +89,7 @@ type Service struct {
 	writers sync.Pool     // of *fileWriter, for their buffers
 
 	trackers trackers
+	time     timekeeper
 
 	mu struct {
 		sync.Mutex
@@ -98,6 +101,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	return &Service{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer, cfg.Engine), wake: make(chan struct{}, 1), writing: make(chan struct{}, 1),
+		time: timekeeper{clock: cfg.Clock},
 	}
 }
 
@@ -119,6 +123,7 @@ func (s *Service) WakeBackups(context.Context, *pb.WakeBackupsRequest) (*pb.Wake
 func (s *Service) Run(ctx context.Context) {
 	defer s.trackers.drop(func(*tracker) bool { return true })
 	for ctx.Err() == nil {
+		s.time.read() // on every node, so that the next coordinator knows its clock already
 		wait := clock.UntilAligned(idlePoll)
 		if s.cfg.Leads() && s.cfg.Gate.Allows(clusterversion.V2) {
 			wait = min(wait, s.poll(ctx))
@@ -138,7 +143,9 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	var next *pb.BackupJob
 	var wait time.Duration
 	err := s.update(ctx, func(c catalog) error {
-		wait = c.queueDue(s.cfg.Clock.Wall())
+		r := s.time.read()
+		c.forgetFuture(r)
+		wait = c.queueDue(r.now, time.Time{})
 		next = c.claim(s.cfg.Node, s.nowMS())
 		return nil
 	})
@@ -182,6 +189,14 @@ func statusOf(err error) error {
 		code = codes.NotFound
 	}
 	return status.Error(code, err.Error())
+}
+
+// jobStatusOf is statusOf for a job that has begun. Its keys have worked before, so it waits for them to work again.
+func jobStatusOf(err error) error {
+	if errors.Is(err, backup.ErrAuthentication) {
+		return status.Error(codes.Unknown, err.Error())
+	}
+	return statusOf(err)
 }
 
 // isFinal reports whether trying again is of no use.

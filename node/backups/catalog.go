@@ -118,8 +118,11 @@ func spanOf(spec *pb.BackupSpec) backup.Span {
 
 func sameTarget(a, b *pb.BackupSpec) bool { return a.Url == b.Url && spanOf(a).Equal(spanOf(b)) }
 
-// add queues a job. Its id is above all before it, whatever the clocks say.
-func (c catalog) add(j *pb.BackupJob, now time.Time) {
+// add queues a job. Its id is above all before it and above floor, whatever the clocks say.
+func (c catalog) add(j *pb.BackupJob, now, floor time.Time) {
+	if n := len(c.Jobs); floor.After(now) && (n == 0 || backup.NewID(floor) > c.Jobs[n-1].Id) {
+		now = floor.Add(time.Minute) // clear of the ids that the other cluster goes on to use
+	}
 	j.Id, j.State, j.Progress = backup.NewID(now), queued, &pb.BackupProgress{}
 	if n := len(c.Jobs); n > 0 && j.Id <= c.Jobs[n-1].Id {
 		last, _ := backup.ParseID(c.Jobs[n-1].Id) // it was made here

@@ -28,8 +28,6 @@ const (
 	maxTries   = 28
 	firstPause = 100 * time.Millisecond
 	lastPause  = 30 * time.Second
-	// restoreHold is for how long an interrupted restore suspends retention, which could delete its backup.
-	restoreHold = 24 * time.Hour
 )
 
 var errReplaced = errors.New("another node coordinates the job")
@@ -156,10 +154,15 @@ func (j *job) advance(ctx context.Context, failure error) (now *pb.BackupJob, er
 	return now, err
 }
 
-// retry opens the location anew for each try of a step, which takes up renewed credentials.
+// withStorage runs f on the job's location, and returns a status.
+func (j *job) withStorage(f func(backup.Storage) error) error {
+	return jobStatusOf(withStorage(j.claimed.Spec.Url, j.s.cfg.Access, f))
+}
+
+// retry opens the location again for each try of a step.
 func (j *job) retry(ctx context.Context, step func(context.Context, backup.Storage) error) error {
 	for {
-		err := j.s.withStorage(j.claimed.Spec.Url, func(st backup.Storage) error { return step(ctx, st) })
+		err := j.withStorage(func(st backup.Storage) error { return step(ctx, st) })
 		if err == nil || isFinal(err) || ctx.Err() != nil {
 			j.tried(nil)
 			return err
@@ -197,7 +200,7 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 }
 
 func (j *job) end(ctx context.Context, state pb.BackupState, failure error) error {
-	err := j.s.withStorage(j.claimed.Spec.Url, func(st backup.Storage) error { return j.cleanUp(ctx, st, state) })
+	err := j.withStorage(func(st backup.Storage) error { return j.cleanUp(ctx, st, state) })
 	if err != nil && failure == nil {
 		failure = fmt.Errorf("files that are no longer needed were not removed: %s", textOf(err))
 	}
@@ -258,7 +261,7 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 	}
 	if last, err := j.s.cfg.LastRestore(ctx, j.s.cfg.Meta); err != nil {
 		return err
-	} else if j.s.cfg.Clock.Wall().Sub(last) < restoreHold {
+	} else if j.s.time.restoreHolds(last) {
 		j.log.Info("no backups are deleted while a restore is unfinished")
 		return nil
 	}
@@ -266,7 +269,7 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 	if err := j.record(ctx, func(c catalog, r *pb.BackupJob) { sc = c.scheduleOf(r) }); err != nil || sc == nil {
 		return err
 	}
-	for _, id := range expired(list, j.s.cfg.Cluster.String(), sc, j.s.nowMS()) {
+	for _, id := range expired(list, j.s.cfg.Cluster.String(), sc, j.s.time.read()) {
 		if err := backup.DeleteManifest(ctx, st, id); err != nil {
 			return err
 		}

@@ -6,9 +6,11 @@ import (
 	"regexp"
 	"slices"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
@@ -27,16 +29,16 @@ func invalid(format string, args ...any) error {
 
 // withStorage runs f on a location, and returns a status.
 func (s *Service) withStorage(url string, f func(backup.Storage) error) error {
-	return withStorage(url, s.cfg.Access, f)
+	return statusOf(withStorage(url, s.cfg.Access, f))
 }
 
 func withStorage(url string, access backup.Access, f func(backup.Storage) error) error {
 	st, err := backup.Open(url, access)
 	if err != nil {
-		return statusOf(err)
+		return err
 	}
 	defer st.Close()
-	return statusOf(f(st))
+	return f(st)
 }
 
 // change updates the catalog for an admin, and tells the coordinator.
@@ -95,7 +97,23 @@ func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	return s.checkNodes(ctx, spec.Url, "")
 }
 
-func (s *Service) queue(ctx context.Context, asked *pb.BackupJob) (j *pb.BackupJob, err error) {
+// idFloor returns the time of the highest id at a URL if that lies in the future, and otherwise the zero time. The highest id
+// counts as the newest backup, and the catalog does not know those of an earlier cluster.
+func (s *Service) idFloor(ctx context.Context, url string) (floor time.Time, err error) {
+	err = s.withStorage(url, func(st backup.Storage) error {
+		ids, err := backup.IDs(ctx, st)
+		for _, id := range ids {
+			if t, _ := backup.ParseID(id); isFuture(t, s.cfg.Clock.Wall()) && t.Year() < 9999 { // ids end with that year
+				floor = t
+			}
+		}
+		return err
+	})
+	return floor, err
+}
+
+// queue adds a job whose id is above floor.
+func (s *Service) queue(ctx context.Context, asked *pb.BackupJob, floor time.Time) (j *pb.BackupJob, err error) {
 	if len(asked.Token) > maxToken {
 		return nil, invalid("token of %d bytes, at most %d", len(asked.Token), maxToken)
 	}
@@ -107,7 +125,7 @@ func (s *Service) queue(ctx context.Context, asked *pb.BackupJob) (j *pb.BackupJ
 			return status.Errorf(codes.FailedPrecondition, "%d backup jobs are queued: wait, or cancel some (`shardctl backup status`)", len(open))
 		}
 		j = asked
-		c.add(j, s.cfg.Clock.Wall())
+		c.add(j, s.cfg.Clock.Wall(), floor)
 		return nil
 	})
 	return j, err
@@ -118,7 +136,11 @@ func (s *Service) CreateBackup(ctx context.Context, req *pb.CreateBackupRequest)
 	if err := s.checkSpec(ctx, req.Spec); err != nil {
 		return nil, err
 	}
-	j, err := s.queue(ctx, &pb.BackupJob{Spec: req.Spec, Token: req.Token})
+	floor, err := s.idFloor(ctx, req.Spec.Url)
+	if err != nil {
+		return nil, err
+	}
+	j, err := s.queue(ctx, &pb.BackupJob{Spec: req.Spec, Token: req.Token}, floor)
 	return &pb.CreateBackupResponse{Job: j}, err
 }
 
@@ -135,7 +157,7 @@ func (s *Service) DeleteBackup(ctx context.Context, req *pb.DeleteBackupRequest)
 	}); err != nil {
 		return nil, err
 	}
-	j, err := s.queue(ctx, &pb.BackupJob{Spec: &pb.BackupSpec{Url: req.Url}, Deletes: req.Id, Token: req.Token})
+	j, err := s.queue(ctx, &pb.BackupJob{Spec: &pb.BackupSpec{Url: req.Url}, Deletes: req.Id, Token: req.Token}, time.Time{})
 	return &pb.DeleteBackupResponse{Job: j}, err
 }
 
@@ -186,13 +208,16 @@ func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest)
 	return resp, err
 }
 
+// checkSchedule also brings the times into the form that the catalog keeps.
 func (s *Service) checkSchedule(ctx context.Context, sc *pb.BackupSchedule) error {
 	if !regexp.MustCompile(`^\w[\w.-]{0,62}$`).MatchString(sc.GetName()) {
 		return invalid("the name of a schedule has 1 to 63 letters, digits, dots, dashes and underscores")
 	}
-	if err := checkCron(sc.Cron, s.cfg.Clock.Wall()); err != nil {
+	times, err := parseCron(sc.Cron, s.cfg.Clock.Wall())
+	if err != nil {
 		return invalid(`times %.64q: %v; examples are "30 2 * * *", "@daily" and "@every 6h"`, sc.Cron, err)
 	}
+	sc.Cron = times
 	if sc.Keep == 0 {
 		return invalid("a schedule must keep at least one backup")
 	}
@@ -203,6 +228,10 @@ func (s *Service) checkSchedule(ctx context.Context, sc *pb.BackupSchedule) erro
 func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupScheduleRequest) (*pb.SetBackupScheduleResponse, error) {
 	asked, resp := req.Schedule, &pb.SetBackupScheduleResponse{}
 	if err := s.checkSchedule(ctx, asked); err != nil {
+		return nil, err
+	}
+	floor, err := s.idFloor(ctx, asked.Spec.Url)
+	if err != nil {
 		return nil, err
 	}
 	return resp, s.change(ctx, func(c catalog) error {
@@ -220,7 +249,10 @@ func (s *Service) SetBackupSchedule(ctx context.Context, req *pb.SetBackupSchedu
 			sc.NextMs = unixMS(nextRun(asked, s.cfg.Clock.Wall()))
 		}
 		sc.Spec, sc.Cron, sc.Keep, sc.KeepMs, sc.FullEveryMs = asked.Spec, asked.Cron, asked.Keep, asked.KeepMs, asked.FullEveryMs
-		resp.Schedule = sc
+		resp.Schedule = proto.CloneOf(sc)
+		if !floor.IsZero() { // the coordinator does not look at the location before it chooses an id
+			c.queueDue(s.cfg.Clock.Wall(), floor)
+		}
 		return nil
 	})
 }

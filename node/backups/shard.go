@@ -40,12 +40,16 @@ type fileWriter struct {
 
 // CheckBackupLocation implements BackupPeerService.
 func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLocationRequest) (*pb.CheckBackupLocationResponse, error) {
-	return &pb.CheckBackupLocationResponse{}, s.withStorage(req.Url, func(st backup.Storage) error {
+	err := withStorage(req.Url, s.cfg.Access, func(st backup.Storage) error {
 		if _, err := backup.IDs(ctx, st); err != nil || req.Id == "" {
 			return err
 		}
 		return checkShared(ctx, st, req.Id)
 	})
+	if req.Id != "" {
+		err = jobStatusOf(err)
+	}
+	return &pb.CheckBackupLocationResponse{}, statusOf(err)
 }
 
 // checkShared fails unless this node sees what the coordinator has written.
@@ -72,7 +76,7 @@ func (s *Service) backUpShard(ctx context.Context, req *pb.BackUpShardRequest, s
 	err := w.write(ctx)
 	stop()
 	if err != nil {
-		return statusOf(err)
+		return jobStatusOf(err)
 	}
 	last := w.news()
 	if last.ShardJson, err = json.Marshal(w.shard); err != nil {

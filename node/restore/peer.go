@@ -67,7 +67,9 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 	if err == nil {
 		resp.Stamp, err = s.cfg.Store.Stamp(id)
 	}
-	if err != nil {
+	if errors.Is(err, backup.ErrAuthentication) { // the coordinator tries again, since the keys may be in rotation
+		return nil, status.Error(codes.Unknown, err.Error())
+	} else if err != nil {
 		return nil, statusOf(err)
 	}
 	return resp, nil

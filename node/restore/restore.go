@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"math"
 	"slices"
@@ -143,7 +144,11 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string) (*back
 	}
 	ids, err := backup.IDs(ctx, storage)
 	for _, id := range ids[max(len(ids)-comparedBackups, 0):] {
-		if other, err := backup.ReadManifest(ctx, storage, id); err == nil && (other.Cluster != m.Cluster || !m.Covers(other.Span)) {
+		switch other, err := backup.ReadManifest(ctx, storage, id); {
+		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged):
+		case err != nil: // it may be the one that shows the difference
+			return nil, fmt.Errorf("compare the newest backup with %s, which giving an ID avoids: %w", id, err)
+		case other.Cluster != m.Cluster || !m.Covers(other.Span):
 			return nil, fmt.Errorf("%w: it has backups of different clusters or keys: give the ID of one from `shardctl backup list %s`",
 				backup.ErrLocation, storage.URL())
 		}

@@ -1,0 +1,51 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"path"
+	"slices"
+	"strings"
+)
+
+// confirmed is a Storage that reports an object as missing only if two responses agree (B5). Callers delete files, pass over
+// backups and fail jobs because something is missing. A proxy, a cache or a network file system can be wrong about that once.
+type confirmed struct{ Storage }
+
+// Get fails with fs.ErrNotExist only if the listing of the object's folder lacks it too.
+func (c confirmed) Get(ctx context.Context, name string) (io.ReadCloser, error) {
+	r, err := c.Storage.Get(ctx, name)
+	if !errors.Is(err, fs.ErrNotExist) {
+		return r, err
+	}
+	dir, file := path.Split(name)
+	entries, listErr := c.Storage.List(ctx, strings.TrimSuffix(dir, "/"))
+	if listErr != nil {
+		return nil, listErr
+	}
+	if !slices.ContainsFunc(entries, func(e Entry) bool { return e.Name == file && !e.IsDir }) {
+		return nil, err
+	}
+	if r, err = c.Storage.Get(ctx, name); errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("the storage lists %s/%s but does not find it; try again, and check any cache in front of the storage", c.URL(), name)
+	}
+	return r, err
+}
+
+// List returns the union of two listings.
+func (c confirmed) List(ctx context.Context, dir string) ([]Entry, error) {
+	first, err := c.Storage.List(ctx, dir)
+	if err != nil {
+		return nil, err
+	}
+	second, err := c.Storage.List(ctx, dir)
+	if err != nil {
+		return nil, err
+	}
+	all := append(second, first...) // the sort is stable, so the later size counts
+	slices.SortStableFunc(all, func(a, b Entry) int { return strings.Compare(a.Name, b.Name) })
+	return slices.CompactFunc(all, func(a, b Entry) bool { return a.Name == b.Name && a.IsDir == b.IsDir }), nil
+}

@@ -1,0 +1,147 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/backup/s3test"
+)
+
+const s3URL = "s3://" + s3test.Bucket + "/prod"
+
+// s3Cluster is one node with one row, and an S3 service in memory.
+type s3Cluster struct {
+	*backupCluster
+	s3   *s3test.Server
+	keys string
+}
+
+// startS3Cluster starts a cluster. Two clusters may share a service.
+func startS3Cluster(t *testing.T, name string, s3 *s3test.Server) s3Cluster {
+	c := s3Cluster{&backupCluster{t: t, rows: map[string]string{}}, s3, filepath.Join(t.TempDir(), "keys")}
+	s3test.WriteKeys(t, c.keys, "FIRST")
+	p := newProc(t, name)
+	p.tune = func(cfg *Config) {
+		cfg.Settings.Backup = backup.WithS3Transport(backup.Access{S3Endpoint: "http://s3.test", S3CredentialsFile: c.keys}, s3)
+	}
+	c.procs = []*proc{p.start()}
+	initAll(t, p, c.procs, 2)
+	var err error
+	c.admin, err = admin.Open(addrs(c.procs), inMemory(t))
+	c.check(err)
+	t.Cleanup(func() { c.admin.Close() })
+	c.db, err = openDB(testContext(t), t, addrs(c.procs))
+	c.check(err)
+	t.Cleanup(func() { c.db.Close() })
+	c.put(0, "small", "first")
+	return c
+}
+
+func (c s3Cluster) backUp(spec *pb.BackupSpec) (id string) {
+	c.t.Helper()
+	spec.Url = s3URL
+	j, err := c.admin.CreateBackup(testContext(c.t), spec)
+	c.check(err)
+	return c.wait(j.Id, pb.BackupState_BACKUP_STATE_DONE).Id
+}
+
+func (c s3Cluster) list() []*pb.BackupInfo {
+	c.t.Helper()
+	list, err := c.admin.ListBackups(testContext(c.t), s3URL)
+	c.check(err)
+	return list
+}
+
+func TestAScheduleOutlivesAClockThatWasWrong(t *testing.T) {
+	for name, offset := range map[string]time.Duration{"ahead": 720 * time.Hour, "behind": -720 * time.Hour} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			c := startS3Cluster(t, "p", new(s3test.Server))
+			_, err := c.admin.SetBackupSchedule(testContext(t), &pb.BackupSchedule{
+				Name: "s", Cron: "@every 5s", Keep: 1, KeepMs: 7 * 24 * 3600_000, Spec: &pb.BackupSpec{Url: s3URL},
+			})
+			c.check(err)
+			time.Sleep(2 * time.Second)
+			first := c.list()[0].Id
+			c.procs[0].Clock.SetOffset(offset)
+			time.Sleep(20 * time.Second)
+			c.procs[0].Clock.SetOffset(0)
+			before := len(c.list())
+			time.Sleep(25 * time.Second)
+			if list := c.list(); len(list) < before+2 || list[0].Id != first {
+				t.Errorf("%d backups since %s have become %v", before, first, list)
+			}
+		})
+	}
+}
+
+func TestANewClustersBackupsCountAsNewerThanThoseFromTheFuture(t *testing.T) {
+	for name, scheduled := range map[string]bool{"by hand": false, "scheduled": true} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			old := startS3Cluster(t, "old", new(s3test.Server))
+			old.procs[0].Clock.SetOffset(720 * time.Hour)
+			future := old.backUp(&pb.BackupSpec{})
+			c := startS3Cluster(t, "new", old.s3)
+			if scheduled {
+				_, err := c.admin.SetBackupSchedule(testContext(t), &pb.BackupSchedule{Name: "s", Cron: "0 0 * * 7", Keep: 1, Spec: &pb.BackupSpec{Url: s3URL}})
+				c.check(err)
+				time.Sleep(5 * time.Second)
+			} else {
+				c.backUp(&pb.BackupSpec{})
+			}
+			if list := c.list(); len(list) != 2 || list[0].Id != future {
+				t.Errorf("%s is not the older one of %v", future, list)
+			}
+		})
+	}
+}
+
+func TestABackupWaitsForKeysThatComeLate(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startS3Cluster(t, "p", new(s3test.Server))
+		revoked := false
+		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			if !revoked && strings.HasSuffix(key, ".rows") {
+				revoked = true
+				time.AfterFunc(5*time.Second, func() { s3test.WriteKeys(t, c.keys, "SECOND") })
+			}
+			refused := revoked && s3test.SignedBy(r, "FIRST")
+			if refused {
+				s3test.Error(w, http.StatusForbidden, "InvalidAccessKeyId")
+			}
+			return refused
+		})
+		c.backUp(&pb.BackupSpec{})
+		s3test.WriteKeys(t, c.keys, "FIRST")
+		if _, err := c.admin.CreateBackup(testContext(t), &pb.BackupSpec{Url: s3URL}); !errors.Is(err, admin.ErrInvalid) {
+			t.Errorf("a new backup with revoked keys: %v", err)
+		}
+	})
+}
+
+func TestARestoreChoosesNoBackupWhileAnotherCannotBeRead(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startS3Cluster(t, "p", new(s3test.Server))
+		whole := c.backUp(&pb.BackupSpec{})
+		c.backUp(&pb.BackupSpec{StartKey: []byte("x")})
+		c.s3.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			lost := strings.HasSuffix(key, whole+"/manifest.json")
+			if lost {
+				http.NotFound(w, r)
+			}
+			return lost
+		})
+		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+		defer cancel()
+		if _, err := c.admin.Restore(ctx, &pb.RestoreRequest{Url: s3URL, DryRun: true}, nil); err == nil || !strings.Contains(err.Error(), "not from S3") {
+			t.Errorf("the restore ends with %v", err)
+		}
+	})
+}
