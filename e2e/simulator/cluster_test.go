@@ -41,7 +41,7 @@ type cluster struct {
 	machines *testcluster.Cluster
 	network  *network
 	admin    *admin.Client // the faults of links spare its connections
-	backups  string        // the folder for backups
+	backups  backupStorage
 
 	mu      sync.Mutex
 	members []*member
@@ -69,7 +69,7 @@ func (m *member) String() string {
 }
 
 func startCluster(t *testing.T, seed int64, s *scenario, tl *timeline, nodeLog *slog.Logger) *cluster {
-	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: t.TempDir()}
+	c := &cluster{t: t, scenario: s, timeline: tl, nodeLog: nodeLog, machines: testcluster.New(seed), backups: newBackupStorage(t)}
 	c.network = newNetwork(c.machines.Net, s.latency)
 	t.Cleanup(func() {
 		c.machines.Net.Heal()
@@ -199,7 +199,7 @@ func (c *cluster) launch(m *member) error {
 		join = slices.DeleteFunc(c.addrs(), func(addr string) bool { return addr == m.Addr() })
 	}
 	fatal, settings := make(chan error, 1), c.scenario.settings
-	settings.Backup.Dir = c.backups
+	settings.Backup = c.backups.access
 	return m.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
 		m.fatal = fatal
 		m.node, err = node.New(node.Config{

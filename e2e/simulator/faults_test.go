@@ -47,6 +47,8 @@ func allFaults() []fault {
 		{"move", 2, (*incident).move},
 		{"leader transfer", 2, (*incident).transferLeader},
 		{"backup and restore", 2, (*incident).backUpAndRestore},
+		{"wrong response of S3", 1, (*incident).wrongResponseOfS3},
+		{"clock ahead of a schedule", 2, (*incident).clockAheadOfSchedule},
 	}
 }
 

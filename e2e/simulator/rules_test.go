@@ -82,6 +82,28 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "B5",
+			what: "One response of the storage is enough to take a backup for missing.",
+			edits: []edit{
+				{"internal/backup/storage.go", "return confirmed{s}, nil", "return s, nil"},
+				{"internal/backup/bucket_errors.go", "if foreign {", "if false && foreign {"},
+			},
+		},
+		{
+			code: "B6",
+			what: "A schedule waits for a time that it has worked out while the clock was ahead.",
+			edits: []edit{
+				{"node/backups/backups.go", "c.forgetFuture(r)", ""},
+			},
+		},
+		{
+			code: "B7",
+			what: "Retention believes a clock that has just jumped.",
+			edits: []edit{
+				{"node/backups/retention.go", "return r.steady >= min(d, clockSettles)", "return true"},
+			},
+		},
+		{
 			code: "N1",
 			what: "A node serves a watcher from a history that does not reach back to the watcher's position, and reports no gap.",
 			edits: []edit{
