@@ -457,13 +457,14 @@ func (c *cluster) readIndex(n *testNode, shard base.ShardID, a *answers, deadlin
 	return req
 }
 
-// put writes and waits for the answer, which must be OK.
+// put writes at the leader and waits for the answer, which must be OK. If an election is running, put waits for its end:
+// Raft draws its timeouts at random, so no number of ticks rules out a split vote.
 func (c *cluster) put(shard base.ShardID, key, value string) wire.Answer {
 	c.t.Helper()
-	n := c.leader(shard)
-	if n == nil {
-		c.t.Fatalf("put %s: no leader", key)
+	if c.leader(shard) == nil {
+		c.until("a leader for put "+key, func() bool { return c.leader(shard) != nil })
 	}
+	n := c.leader(shard)
 	a := newAnswers(c.t)
 	o := op(wire.OpPut, shard, key, value)
 	o.Version = version(n, shard)
