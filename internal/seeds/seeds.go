@@ -31,13 +31,16 @@ func Uneventful(t *testing.T, format string, args ...any) {
 }
 
 // Each calls f in subtests with seeds: SHARDD_SEED alone, or n fresh ones that count, or as many as fit into SHARDD_TORTURE
-// minutes.
+// minutes. With -short one seed is enough.
 func Each(t *testing.T, n int, f func(t *testing.T, seed int64)) {
 	t.Helper()
+	if testing.Short() {
+		n = 1
+	}
 	Until(t, n, func() string { return "" }, f)
 }
 
-// Until is Each, and goes on while lacks names something that none of the seeds has brought about.
+// Until is like Each, but does not lower n with -short. It goes on while lacks names something that none of the seeds has brought about.
 func Until(t *testing.T, n int, lacks func() string, f func(t *testing.T, seed int64)) {
 	t.Helper()
 	if s := os.Getenv("SHARDD_SEED"); s != "" {

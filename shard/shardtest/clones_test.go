@@ -25,7 +25,7 @@ func TestACrashOfAllStoresAtAnySyncedBoundaryLosesNothingPromised(t *testing.T) 
 		t.Skip("slow; not with -short")
 	}
 	withAndWithoutLeases(t, func(t *testing.T, leases bool) {
-		eachSeed(t, 1, func(t *testing.T, seed int64) { crashAtEachBoundary(t, seed, leases) })
+		seeds.Each(t, 1, func(t *testing.T, seed int64) { crashAtEachBoundary(t, seed, leases) })
 	})
 }
 

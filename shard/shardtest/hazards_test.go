@@ -178,7 +178,7 @@ func TestCrashesWhileAStoreOpensLeaveAStoreThatOpens(t *testing.T) {
 	rng := rand.New(rand.NewPCG(uint64(seed), 5))
 	obs := newObserver(t)
 	disks := []*engine.FS{engine.NewMemFS(), engine.NewMemFS(), engine.NewMemFS()}
-	const rounds = 12
+	rounds := fewerIfShort(12)
 	// A bubble a round: the opens that are watched run in real time, between them.
 	for round := range rounds {
 		synctest.Test(t, func(t *testing.T) {

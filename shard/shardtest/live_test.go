@@ -514,7 +514,7 @@ func TestClustersUnderFaultsKeepRaftsPropertiesAndAreLinearizable(t *testing.T) 
 		stores, replicas, shards, seeds int
 	}{{3, 3, 4, 4}, {5, 5, 3, 3}, {5, 3, 6, 3}} {
 		t.Run(fmt.Sprintf("%d stores, %d replicas, %d shards", size.stores, size.replicas, size.shards), func(t *testing.T) {
-			eachSeed(t, size.seeds, func(t *testing.T, seed int64) {
+			seeds.Each(t, size.seeds, func(t *testing.T, seed int64) {
 				var c *live
 				synctest.Test(t, func(t *testing.T) {
 					c = runLive(t, seed, size.stores, size.replicas, size.shards, time.Minute)

@@ -30,7 +30,7 @@ func TestACrashAtAnySyncOfAMoveLeavesOneMembership(t *testing.T) {
 func crashAtEachBoundaryOfAMove(t *testing.T, leases bool) {
 	for _, leaver := range []base.StoreID{1, 2} {
 		t.Run(fmt.Sprintf("of %s, led by n1", leaver), func(t *testing.T) {
-			eachSeed(t, 1, func(t *testing.T, seed int64) {
+			seeds.Each(t, 1, func(t *testing.T, seed int64) {
 				simulateWith(t, seed, 4, leases, nil, func(s *sim) {
 					m := &moveRun{s: s}
 					d := desc(7, "", "", 1, 2, 3, 4)

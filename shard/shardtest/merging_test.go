@@ -203,7 +203,7 @@ func TestLeaseReadsUnderAllFaultsAreLinearizable(t *testing.T) {
 		}
 		return ""
 	}
-	seeds.Until(t, halfIfShort(5), lacks, func(t *testing.T, seed int64) {
+	seeds.Until(t, fewerIfShort(5), lacks, func(t *testing.T, seed int64) {
 		var c *live
 		how := course{stores: 3, splits: true, merges: true, lasts: 90 * time.Second}
 		synctest.Test(t, func(t *testing.T) { c = runMoving(t, seed, how) })

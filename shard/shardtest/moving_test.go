@@ -464,7 +464,7 @@ func (m *moving) compare() {
 // successors, cut off or crashed, reads and writes stay linearizable, no replica votes twice, and at the end every store
 // has the replicas that the descriptors list, and no others.
 func TestReplicasMoveUnderFaultsAndNothingIsLost(t *testing.T) {
-	eachSeed(t, 6, func(t *testing.T, seed int64) {
+	seeds.Each(t, 6, func(t *testing.T, seed int64) {
 		var c *live
 		synctest.Test(t, func(t *testing.T) { c = runMoving(t, seed, course{stores: 5, lasts: time.Minute}) })
 		if t.Failed() {

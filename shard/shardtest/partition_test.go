@@ -19,8 +19,7 @@ type link struct{ from, to base.StoreID }
 // shouts, writes go through within three election time-outs; and without such a pair nobody claims a write. A vote that
 // is split (a term without a leader) costs a time-out more, as chance has it.
 func TestAConnectedPairServesWithinThreeElectionTimeouts(t *testing.T) {
-	t.Run("without leases", func(t *testing.T) { everyPartition(t, false) })
-	t.Run("with leases", func(t *testing.T) { everyPartition(t, true) })
+	withAndWithoutLeases(t, everyPartition)
 }
 
 func everyPartition(t *testing.T, leases bool) {

@@ -7,8 +7,6 @@ import (
 	_ "unsafe" // for linkname
 
 	_ "go.etcd.io/etcd/raft/v3" // globalRand
-
-	"github.com/shardd/shardd/internal/seeds"
 )
 
 // lockedRand has the layout of raft's type of that name.
@@ -28,15 +26,10 @@ func seedRaft(seed int64) {
 	raftRand.rand = rand.New(rand.NewSource(seed))
 }
 
-// eachSeed calls f with n seeds, half as many with -short.
-func eachSeed(t *testing.T, n int, f func(t *testing.T, seed int64)) {
-	t.Helper()
-	seeds.Each(t, halfIfShort(n), f)
-}
-
-func halfIfShort(n int) int {
+// fewerIfShort returns n, or a third of it with -short.
+func fewerIfShort(n int) int {
 	if testing.Short() {
-		return (n + 1) / 2
+		return (n + 2) / 3
 	}
 	return n
 }

@@ -181,7 +181,7 @@ func (m *moving) tiles() {
 // crashes and old messages at once. Reads and writes stay linearizable, no replica votes twice, the shards tile the key
 // space, and every store ends up with the replicas that the descriptors list, and no others.
 func TestShardsSplitAndMoveUnderFaultsAndNothingIsLost(t *testing.T) {
-	eachSeed(t, 6, func(t *testing.T, seed int64) {
+	seeds.Each(t, 6, func(t *testing.T, seed int64) {
 		var c *live
 		synctest.Test(t, func(t *testing.T) { c = runMoving(t, seed, course{stores: 5, splits: true, lasts: time.Minute}) })
 		if t.Failed() {
