@@ -26,7 +26,7 @@ func (s *snapshots) Send(r shard.SnapshotRequest) {
 	}
 	s.service.Send(snapshotter.Request{
 		Shard: r.Shard, From: r.From, To: r.To, ToStore: r.ToStore, Term: r.Term, Index: r.Index, Priority: p,
-		Done: r.Done,
+		Done: r.Done, Queued: r.Queued,
 	})
 }
 

@@ -15,7 +15,7 @@ import (
 
 // Log compaction. Every replica decides by itself, on its ticks, when to truncate its log (L4). A log over its budget
 // is cut down to half of it, so that one truncation pays for many entries. A truncation never goes above what is
-// applied, nor above what a snapshot in flight needs or what a follower can get more cheaply from the log than by a
+// applied, nor above what a snapshot has pinned (catchup.go) or what a follower can get more cheaply from the log than by a
 // snapshot. The deletes of a pass go into one batch without a sync; the engine's log orders them behind the applied
 // state that allows them. After a crash before they are durable, the log is longer.
 //
@@ -33,12 +33,12 @@ import (
 // Compaction says how much of the raft logs is kept, in bytes unless said otherwise.
 type Compaction struct {
 	FloorBytes    uint64 // every log may have so much: 1 MiB
-	ShardCapBytes uint64 // no log has more, even if a follower needs it: 64 MiB
+	ShardCapBytes uint64 // no log has more, except for a snapshot and the catch-up after it: 64 MiB
 	StoreCapBytes uint64 // nor have all together: 1 GiB
 	SpareBytes    uint64 // of all logs that are written to together, if nobody is known to need more: 16 MiB
 	Factor        uint64 // log bytes per byte of the shard: 4. More feeds longer outages from the log
-	// PinTimeout is for how long a snapshot in flight keeps the log above its index, 10 min. A snapshot that takes
-	// longer is useless if the log has been truncated by then.
+	// PinTimeout is for how long a snapshot in flight keeps the log above its index. A snapshot that takes longer is
+	// useless if the log has been truncated by then. 0: until it ends, since a large shard may need any time.
 	PinTimeout time.Duration
 }
 
@@ -48,7 +48,6 @@ func (c Compaction) withDefaults() Compaction {
 	orElse(&c.StoreCapBytes, 1<<30)
 	orElse(&c.SpareBytes, 16<<20)
 	orElse(&c.Factor, 4)
-	orElse(&c.PinTimeout, 10*time.Minute)
 	return c
 }
 
@@ -77,6 +76,9 @@ func (c *logCompactor) compact(r *replica, ticks int) {
 	rw := &r.worker
 	rw.compaction.follow(rw.leads, rw.term, ticks)
 	rw.compaction.age(r.applied.Load(), ticks, c.w.store.cfg.ElectionTick)
+	if len(rw.sending)+len(rw.catching) > 0 {
+		c.movePins(r)
+	}
 	first, to, at := c.cut(r)
 	if at == nil {
 		return
@@ -181,11 +183,7 @@ func (c *logCompactor) budget(r *replica) uint64 {
 func (c *logCompactor) mayTruncate(r *replica, first, last, bytes, budget uint64, spare bool) uint64 {
 	rw := &r.worker
 	limit := min(r.applied.Load(), last) // the batch of the applied state is in the engine's log before the truncation
-	now := c.w.now
-	if spare {
-		now = 0 // a member needs the snapshot in flight, however long it takes
-	}
-	if pin, ok := rw.pinned(now, c.w.store.cfg.Compaction.PinTimeout); ok {
+	if pin, ok := rw.pinned(); ok {
 		limit = min(limit, pin)
 	}
 	switch {
@@ -220,21 +218,6 @@ func (c *logCompactor) mayTruncate(r *replica, first, last, bytes, budget uint64
 		}
 	})
 	return limit
-}
-
-// pinned returns the lowest index above which a snapshot in flight needs the log. A snapshot that takes too long is
-// ignored, since a stuck one would keep the log for ever.
-func (f *followerSnapshots) pinned(now, timeout time.Duration) (index uint64, ok bool) {
-	for i := range f.sending {
-		s := &f.sending[i]
-		if now-s.Started > timeout {
-			continue
-		}
-		if !ok || s.Index < index {
-			index, ok = s.Index, true
-		}
-	}
-	return index, ok
 }
 
 // entryBytes and entriesOf convert between entries and bytes by the log's average entry.

@@ -47,6 +47,7 @@ type metrics struct {
 	truncations      prometheus.Counter
 	truncatedEntries prometheus.Counter
 	truncatedBytes   prometheus.Counter
+	abandoned        prometheus.Counter
 
 	measures prometheus.Counter
 
@@ -122,6 +123,8 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		truncations:      counter("log_truncations_total", "Truncations of raft logs."),
 		truncatedEntries: counter("log_truncated_entries_total", "Log entries truncated."),
 		truncatedBytes:   counter("log_truncated_bytes_total", "Bytes of log entries truncated."),
+		abandoned: counter("catch_ups_abandoned_total", "Times that a leader stopped keeping its log for a follower that had "+
+			"been sent a snapshot. If it keeps rising, the follower does not catch up: the leader's log names the cause."),
 
 		created:   counter("replicas_created_total", "Replicas created, by a message or with a new shard."),
 		removed:   counter("replicas_removed_total", "Replicas removed."),
@@ -153,6 +156,7 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		m.proposals, m.commitSeconds, m.applied, m.applyEntries, m.applyGroups, m.readIndexes, m.readyReads,
 		m.followerReads, m.indexAsks, m.overlapped, m.exclusive,
 		m.busy, m.refusal, m.drops, m.faults, m.keptAside, m.forgotten, m.leaders, m.measures, m.truncations, m.truncatedEntries, m.truncatedBytes,
+		m.abandoned,
 		m.created, m.removed, m.installed, m.ignored, m.snapshots, m.snapshotFailures, m.installSeconds, m.declines,
 		m.freezes, m.merges, m.leaseReads, m.ignoredVotes, m.elections, m.stepDowns, m.yields)
 	reg.MustRegister(newSizeMetrics(s))

@@ -146,7 +146,7 @@ func (r *replica) releaseBuffers() {
 	}
 	// mayQuiesce has seen that these are empty.
 	rw.writes, rw.unbound, rw.pending, rw.tracked, rw.asked, rw.calls = nil, nil, nil, nil, nil, nil
-	rw.reads, rw.indexes, rw.sending, rw.reports, rw.feeds = nil, nil, nil, nil, nil
+	rw.reads, rw.indexes, rw.sending, rw.catching, rw.reports, rw.feeds = nil, nil, nil, nil, nil, nil
 }
 
 func (r *replica) quiesce() {
@@ -169,7 +169,7 @@ func (w *worker) mayQuiesce(r *replica) bool {
 	case rw.election.queued || rw.campaign != noCampaign || rw.ticks > 0,
 		len(rw.writes)+len(rw.unbound)+len(rw.pending)+len(rw.tracked)+len(rw.asked)+len(rw.calls) > 0,
 		r.in.readCount.Load() > 0 || len(rw.reads)+len(rw.indexes) > 0,
-		rw.transfer != nil || rw.change != nil || rw.withheld || len(rw.sending)+len(rw.reports) > 0,
+		rw.transfer != nil || rw.change != nil || rw.withheld || len(rw.sending)+len(rw.catching)+len(rw.reports) > 0,
 		r.applyQueue.bytes.Load() > 0 || st.Applied < st.Commit || rw.rn.HasReady(),
 		rw.idle < longLogTicks && w.logs.isLong(r):
 		return false

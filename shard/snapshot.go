@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/raft/v3"
@@ -39,6 +40,9 @@ type SnapshotRequest struct {
 	Index    uint64 // the snapshot must be at this index or above
 	Recovery bool   // the follower is a voter: before moves, which are to learners
 	Done     func(error)
+	// Queued tells the leader that the snapshot waits for its turn and has read nothing, so that no log is kept for it
+	// meanwhile. A sender that has called it with true calls it with false before it reads the shard. It never blocks.
+	Queued func(bool)
 }
 
 // sendingSnapshot is a snapshot between MsgSnap and Done. The log must not be truncated above Index in the meantime.
@@ -47,8 +51,11 @@ type sendingSnapshot struct {
 	Index   uint64
 	Started time.Duration // on Clock.Boot
 
-	term uint64 // of the latest MsgSnap that it answers
-	id   uint64
+	term     uint64 // of the latest MsgSnap that it answers
+	id       uint64
+	queued   *atomic.Bool // set by the sender; Index and Started move on meanwhile
+	unpinned bool         // the log is no longer kept for it
+	offered  uint64       // the index that raft knows
 }
 
 // snapshotDone is the outcome of a snapshot, for the worker.
@@ -67,8 +74,9 @@ type snapshotReport struct {
 
 // followerSnapshots are the snapshots that a leader has sent to its followers. It belongs to the worker.
 type followerSnapshots struct {
-	sending []sendingSnapshot
-	reports []snapshotReport
+	sending  []sendingSnapshot
+	catching []catchUp
+	reports  []snapshotReport
 }
 
 // maxSnapshotWait is the longest time for which a receiver can hold back the next attempt.
@@ -91,8 +99,9 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 			return
 		}
 	}
-	id := s.sends.Add(1)
-	f.sending = append(f.sending, sendingSnapshot{To: to, Index: index, Started: now, term: m.Term, id: id})
+	id, queued := s.sends.Add(1), new(atomic.Bool)
+	f.endCatchUp(to)
+	f.sending = append(f.sending, sendingSnapshot{To: to, Index: index, Started: now, term: m.Term, id: id, queued: queued, offered: index})
 	recovery := false
 	if rep, ok := r.desc.Load().Replica(to); ok {
 		recovery = rep.Role != base.RoleLearner
@@ -105,12 +114,12 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	}
 	s.cfg.Snapshots.Send(SnapshotRequest{
 		Shard: r.shard, From: r.id, To: to, ToStore: store, Term: m.Term, Index: index, Recovery: recovery,
-		Done: ended,
+		Done: ended, Queued: queued.Store,
 	})
 }
 
-// takeSent turns outcomes into reports and lets the log be truncated again.
-func (f *followerSnapshots) takeSent(r *replica, sent []snapshotDone) {
+// takeSent turns outcomes into reports. After a failure the log may be truncated again.
+func (f *followerSnapshots) takeSent(r *replica, sent []snapshotDone, now time.Duration) {
 	s := r.store
 	for _, d := range sent {
 		at := slices.IndexFunc(f.sending, func(s sendingSnapshot) bool { return s.id == d.id })
@@ -126,6 +135,13 @@ func (f *followerSnapshots) takeSent(r *replica, sent []snapshotDone) {
 			report.ticks = retryTicks(&s.cfg, d.err)
 			s.log.Warn("snapshot not installed", "replica", r.String(), "to", base.ReplicaName(r.shard, snap.To),
 				"error", d.err, "again in", time.Duration(report.ticks)*s.cfg.Tick)
+		} else {
+			f.beginCatchUp(r, &snap, now)
+			if first, _ := r.worker.log.Bounds(); first > snap.offered+1 {
+				// Raft would go on from the index that it knows, which is truncated, and ask for another snapshot. The
+				// follower's own response names the real index, and should come first.
+				report.ticks = s.cfg.ElectionTick
+			}
 		}
 		f.reports = append(f.reports, report)
 	}
@@ -152,7 +168,7 @@ func (f *followerSnapshots) reportSnapshots(rn *raft.RawNode, ticks int) {
 		if st.RaftState != raft.StateLeader || st.Term != p.term {
 			continue
 		}
-		if p.ticks -= ticks; p.err != nil && p.ticks > 0 {
+		if p.ticks -= ticks; p.ticks > 0 {
 			keep = append(keep, p)
 			continue
 		}

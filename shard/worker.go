@@ -452,7 +452,7 @@ func (w *worker) step(r *replica) {
 		rn.ReportUnreachable(uint64(id))
 	}
 	if len(seldom.sent) > 0 {
-		r.worker.takeSent(r, seldom.sent)
+		r.worker.takeSent(r, seldom.sent, w.now)
 	}
 	if len(r.worker.reports) > 0 {
 		r.worker.reportSnapshots(rn, r.worker.ticks)

@@ -50,6 +50,12 @@ func newJob(s *Service, req Request) *job {
 	return j
 }
 
+func (j *job) setQueued(queued bool) {
+	if j.req.Queued != nil {
+		j.req.Queued(queued)
+	}
+}
+
 // cause is why the job was cancelled, or otherwise if it was not.
 func (j *job) cause(otherwise error) error {
 	if err := context.Cause(j.ctx); err != nil {
@@ -109,6 +115,7 @@ func (s *Service) runJob(j *job) {
 		j.asked = now
 	}
 	j.attempts++
+	j.setQueued(false)
 	err := s.sendSnapshot(j)
 	now = s.cfg.Clock.Boot()
 	var d *DeclinedError
@@ -117,6 +124,7 @@ func (s *Service) runJob(j *job) {
 		j.meter.decline(d)
 		if again := now + d.Wait; d.Wait > 0 && again < j.asked+s.cfg.Timeouts.Reserve {
 			j.meter.enter(Waiting)
+			j.setQueued(true) // the next attempt opens a new view
 			s.log.Debug("snapshot put off", slog.String("shard", j.req.Shard.String()),
 				slog.String("to", j.req.ToStore.String()), slog.String("reason", d.Reason), slog.Duration("wait", d.Wait))
 			if s.queue.leave(j, true, again) {

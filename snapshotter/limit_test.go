@@ -247,6 +247,23 @@ func TestNoMoreSnapshotsAreReceivedThanSlots(t *testing.T) {
 	}
 }
 
+// The leader keeps no log for a snapshot that is queued, so the snapshot must hold what the shard had when it left the queue.
+func TestASnapshotReadsNothingWhileItIsQueued(t *testing.T) {
+	p := newPair(t, options{})
+	d := p.testShard(10, 10, 100)
+	var calls []bool
+	if err := p.await(p.send(d, func(r *Request) {
+		r.Queued = func(queued bool) {
+			if calls = append(calls, queued); !queued {
+				p.write(d, 20, 100, 200)
+			}
+		}
+	})); err != nil || !slices.Equal(calls, []bool{true, false}) {
+		t.Fatalf("Queued was called with %v; %v", calls, err)
+	}
+	p.same(d, contents(t, p.from.engine, d), 200)
+}
+
 func TestTheMemoryBudgetIsKept(t *testing.T) {
 	b := newBudget(100)
 	ctx := t.Context()

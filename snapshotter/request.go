@@ -45,6 +45,9 @@ type Request struct {
 	// block. See DeclinedError, ErrReplaced, ErrStopped; engine.ErrCorrupt means that the local replica cannot be read,
 	// engine.ErrNoReplica that it is gone. Everything else is worth another try later.
 	Done func(error)
+	// Queued may be nil. It is called with true when the request begins to wait for a slot, and with false before the replica
+	// is read. The leader need not keep its log for the snapshot in between. It must not block.
+	Queued func(bool)
 }
 
 var (

@@ -74,6 +74,7 @@ func (s *Service) Register(r grpc.ServiceRegistrar) { sharddv1.RegisterSnapshotS
 // waits or runs replaces that one, which ends with ErrReplaced. Requests made before Run wait for it.
 func (s *Service) Send(req Request) {
 	j := newJob(s, req)
+	j.setQueued(true)
 	old, ok := s.queue.add(j)
 	if old != nil {
 		old.cancel(ErrReplaced)

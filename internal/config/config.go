@@ -275,9 +275,9 @@ func Table(c *Config) []*Setting {
 		{Name: "log-floor", Value: bytesVar(&c.LogFloorBytes, 1<<20), Doc: "Raft log that every shard may keep for its " +
 			"followers, however small it is."},
 		{Name: "log-shard-cap", Value: bytesVar(&c.LogShardCapBytes, 64<<20), Doc: "Most Raft log that one shard keeps for " +
-			"a follower, however large it is."},
+			"a follower, however large it is. The log behind a snapshot may be longer while its follower is catching up."},
 		{Name: "log-store-cap", Value: bytesVar(&c.LogStoreCapBytes, 1<<30), Doc: "Most Raft log of all shards together; " +
-			"past it the largest logs are cut first."},
+			"past it the largest logs are cut first, except what a follower needs to catch up after a snapshot."},
 		{Name: "log-spare", Value: bytesVar(&c.LogSpareBytes, 16<<20), Doc: "Raft log of all shards that are written to " +
 			"together that is kept though no follower is known to lack it: what a node that takes over a leadership can feed to one " +
 			"that stopped with the old leader. More costs compactions: what outlives three memtables of writes goes into the tables."},
