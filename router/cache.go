@@ -111,6 +111,17 @@ func (c *cache) insert(d *base.Descriptor, leader, guess base.StoreID) bool {
 	return true
 }
 
+// dropNewer removes the entries that would keep insert from taking d.
+func (c *cache) dropNewer(d *base.Descriptor) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, o := range c.overlapsLocked(d) {
+		if same := o.desc.Shard == d.Shard && o.desc.Epoch == d.Epoch; !same && !d.Epoch.Newer(o.desc.Epoch) {
+			c.mu.tree.Delete(item{start: o.desc.Start})
+		}
+	}
+}
+
 // covers reports whether the range of d lies in that of o.
 func covers(o, d *base.Descriptor) bool {
 	return bytes.Compare(o.Start, d.Start) <= 0 && bytes.Compare(d.End, o.End) <= 0

@@ -281,7 +281,7 @@ func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, er
 	if e := r.cached(req); e != nil && e != bad {
 		return e, nil // somebody else has repaired it
 	}
-	if err := r.ask(ctx, key, req.clip && req.reverse); err != nil {
+	if err := r.ask(ctx, key, req.clip && req.reverse, req.attempts+req.failures >= distrustAfter); err != nil {
 		return nil, fmt.Errorf("look up a shard: %w: %w", err, ErrNotSent)
 	}
 	if e := r.cached(req); e != nil {
@@ -290,13 +290,22 @@ func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, er
 	return nil, fmt.Errorf("look up a shard: the directory knows none for this key: %w", ErrNotSent)
 }
 
-// ask puts one question to the Directory and takes its answer into the cache.
-func (r *Router) ask(ctx context.Context, key []byte, reverse bool) error {
+// distrustAfter is the number of failed attempts after which the Directory overrules cached routes with newer epochs. A cluster
+// that is built again with its certificates keeps its id, but its epochs start over. If the Directory is only behind, the
+// shard's response brings the newer route back.
+const distrustAfter = 6
+
+// ask puts one question to the Directory and takes its answer into the cache. With overrule set, the answer also replaces
+// newer routes.
+func (r *Router) ask(ctx context.Context, key []byte, reverse, overrule bool) error {
 	ctx, cancel := context.WithTimeout(ctx, r.cfg.LookupTimeout)
 	defer cancel()
 	r.metrics.lookups.Inc()
 	routes, err := r.lookup(ctx, key, reverse)
 	for _, rt := range routes {
+		if overrule {
+			r.cache.dropNewer(rt.Desc)
+		}
 		r.cache.insert(rt.Desc, rt.Leader, 0)
 	}
 	return err
