@@ -2,12 +2,12 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"iter"
 	"math"
-	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -20,7 +20,8 @@ import (
 )
 
 // ErrWatchLost says that no node has the next changes of a watch: its reader was too slow or too late, all replicas of a shard
-// have restarted, or a restore has replaced the rows. Begin anew with the rows, or see ResetIfLost.
+// have restarted, a restore has replaced the rows, or the cluster was recovered or built again. Begin anew with the rows, or see
+// ResetIfLost.
 var ErrWatchLost = errors.New("the watch is lost")
 
 // EventKind says what an Event tells.
@@ -108,7 +109,7 @@ func FromVersion(v uint64) WatchOption {
 func FromCursor(c *Cursor) WatchOption {
 	return func(w *watch) {
 		if w.beginAt(feed.Position{}); c != nil {
-			w.cursor = feed.Cursor{Cluster: c.c.Cluster, Positions: slices.Clone(c.c.Positions)}
+			w.cursor = c.c.Clone()
 		}
 	}
 }
@@ -309,13 +310,14 @@ func (w *watch) deliver(resp *sharddv1.WatchResponse) error {
 		if err != nil {
 			return status.Errorf(codes.OutOfRange, "progress: %v", err)
 		}
-		w.cursor.Cluster = progress.Cluster
+		// A node of an older release names no origin.
+		w.cursor.Cluster, w.cursor.Origin = progress.Cluster, cmp.Or(progress.Origin, w.cursor.Origin)
 		for _, p := range progress.Positions {
 			w.cursor.Positions.Set(p.Start, p.End, p.Value)
 		}
 	}
 	if resp.Mark != nil {
-		c := &Cursor{feed.Cursor{Cluster: w.cursor.Cluster, Positions: slices.Clone(w.cursor.Positions)}}
+		c := &Cursor{w.cursor.Clone()}
 		if !w.yield(Event{Kind: EventMark, Version: *resp.Mark, Cursor: c}, nil) {
 			return errBrokenOff
 		}

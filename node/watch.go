@@ -13,12 +13,13 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/watch"
+	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/transport"
 )
 
 func newWatches(m *member, cluster base.ClusterID) *watch.Service {
 	return watch.New(watch.Config{
-		Cluster: cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate,
+		Cluster: cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
 		Peers: func() []base.StoreID { return slices.Collect(maps.Keys(m.addresses.all())) },
 		Dial: func(id base.StoreID) (grpc.ClientConnInterface, error) {
 			addr, ok := m.addresses.Addr(id)
@@ -31,6 +32,17 @@ func newWatches(m *member, cluster base.ClusterID) *watch.Service {
 		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.answers / 4,
 		Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
 	})
+}
+
+// createdMS returns the time of the cluster's init. The record never changes, so a local replica of the meta shard may answer
+// without a quorum.
+func (m *member) createdMS(ctx context.Context) (uint64, error) {
+	if _, v, ok, err := m.n.eng.Get(placement.ClusterKey(), nil); err == nil && ok {
+		c, err := placement.DecodeCluster(v)
+		return c.CreatedMS, err
+	}
+	c, err := m.dir.Cluster(ctx)
+	return c.CreatedMS, err
 }
 
 // watchService passes the calls of watches on to the member.

@@ -21,7 +21,8 @@ const (
 // Cluster is the record of the cluster itself.
 type Cluster struct {
 	ID base.ClusterID
-	// CreatedMS is the wall time of Init in Unix milliseconds. It is only shown to people.
+	// CreatedMS is the wall time of Init in Unix milliseconds. It tells apart clusters that have the same id
+	// because they were made with the same certificates.
 	CreatedMS uint64
 }
 

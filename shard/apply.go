@@ -427,6 +427,7 @@ func (aw *applyWorker) applyAll(runs []*applyRun) {
 	}
 	for _, run := range runs {
 		aw.store.announceLocks(run.r)
+		run.r.announceSkips()
 	}
 	if err := aw.store.engine.Commit(b, false); err != nil {
 		for _, run := range runs {

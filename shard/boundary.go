@@ -273,6 +273,7 @@ func (h *halt) publish(out *boundaryOutcome) {
 	r, s := h.r, h.store
 	st := r.machine.Applied()
 	own := func() {
+		r.announceSkips()
 		r.state.Lock()
 		r.state.applied = st
 		r.state.Unlock()

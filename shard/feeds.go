@@ -156,6 +156,17 @@ func (f Feed) Position() (feed.Position, error) {
 	return p, f.check()
 }
 
+// Skipped reports whether the replica knows that its keys have never been at a stamp, and returns the last one below it at
+// which they were. It covers the stamps up to that of an earlier call of Position.
+func (f Feed) Skipped(stamp uint64) (below uint64, skipped bool) { return f.r.skips.Load().Find(stamp) }
+
+// announceSkips publishes what the machine has skipped. The caller owns the machine.
+func (r *replica) announceSkips() {
+	if s := r.machine.Skips(); s != r.skips.Load() {
+		r.skips.Store(s)
+	}
+}
+
 // Page says what Feed.Rows has read.
 type Page struct {
 	End     []byte // it has looked at the keys below

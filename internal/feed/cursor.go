@@ -1,11 +1,13 @@
 package feed
 
 import (
+	"cmp"
 	"encoding/base64"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"slices"
 	"strings"
 
 	"github.com/shardd/shardd/internal/base"
@@ -32,11 +34,17 @@ type Position struct {
 
 // Cursor is the positions of a reader.
 type Cursor struct {
-	Cluster   base.ClusterID // zero until a node has answered
+	Cluster base.ClusterID // zero until a node has answered
+	// Origin tells clusters with the same id apart: a cluster that is built again keeps the id of its certificates. 0: not known.
+	Origin    uint32
 	Positions Map[Position]
 }
 
 const cursorFormat = 1
+
+// originShift puts the origin into the upper half of each encoded epoch, which no epoch reaches. Releases that know no origin
+// can read such a cursor, and their clients hand the origin back unchanged.
+const originShift = 32
 
 // MaxCursorText bounds the text of a cursor, in bytes. A shard takes about 40 and its bounds.
 const MaxCursorText = 4 << 20
@@ -46,7 +54,8 @@ func (c Cursor) Encode() []byte {
 	b := append([]byte{cursorFormat}, c.Cluster[:]...)
 	for _, p := range c.Positions {
 		b = appendBytes(appendBytes(b, p.Start), p.End)
-		for _, n := range [...]uint64{uint64(p.Value.Phase), p.Value.Stamp, p.Value.Stamp - p.Value.Mark, p.Value.Epoch} {
+		epoch := uint64(c.Origin)<<originShift | p.Value.Epoch
+		for _, n := range [...]uint64{uint64(p.Value.Phase), p.Value.Stamp, p.Value.Stamp - p.Value.Mark, epoch} {
 			b = binary.AppendUvarint(b, n)
 		}
 	}
@@ -69,9 +78,16 @@ func DecodeCursor(b []byte) (c Cursor, err error) {
 		if d.failed || start < last || start >= end || phase > uint64(Following) {
 			return Cursor{}, ErrMalformed
 		}
+		c.Origin, p.Epoch = cmp.Or(c.Origin, uint32(p.Epoch>>originShift)), p.Epoch&(1<<originShift-1)
 		c.Positions, last = c.Positions.Add(start, end, p), end
 	}
 	return c, nil
+}
+
+// Clone returns a copy that shares no memory.
+func (c Cursor) Clone() Cursor {
+	c.Positions = slices.Clone(c.Positions)
+	return c
 }
 
 // String returns the cursor as one word.

@@ -39,7 +39,7 @@ func TestAMapEqualsAnArray(t *testing.T) {
 
 func samples() (*Event, Cursor) {
 	return &Event{Kind: Put, Key: []byte("key"), Value: []byte("value"), Version: 300, Stamp: 302, Expiry: 900},
-		Cursor{base.ClusterID{1}, Map[Position]{
+		Cursor{Cluster: base.ClusterID{1}, Positions: Map[Position]{
 			{"a", "b", Position{Phase: Following, Stamp: 302, Mark: 299, Epoch: 4}},
 			{"b", "c", Position{Phase: NeedsStart, Mark: math.MaxUint64}},
 		}}
@@ -61,6 +61,19 @@ func TestEncodingsStayAndRefuseTheirPrefixes(t *testing.T) {
 	for n := range len(text) + 1 {
 		if got, err := ParseCursor(text[:n] + "\r\n"); (err == nil) != (n == len(text)) || err == nil && !reflect.DeepEqual(got, cursor) {
 			t.Errorf("%d letters: %+v, %v", n, got, err)
+		}
+	}
+}
+
+// An older release takes the origin for a part of the epoch. It hands it back, except for the keys that it has served itself.
+func TestTheOriginOfACursorPassesThroughOlderReleases(t *testing.T) {
+	_, want := samples()
+	want.Origin = math.MaxUint32
+	old := Cursor{Cluster: want.Cluster, Positions: slices.Clone(want.Positions)}
+	old.Positions[1].Value.Epoch |= uint64(want.Origin) << originShift
+	for _, c := range []Cursor{want, old} {
+		if got, err := DecodeCursor(c.Encode()); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("%+v becomes %+v, %v", c, got, err)
 		}
 	}
 }

@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/placement/recovery"
 )
 
 // Reading whole shards from this node's own copy, as backups do.
@@ -45,10 +46,21 @@ func (s *Service) inCopy(id string, span wire.Span, f func(*viewCopy, *pb.ViewSh
 // there: whatever changes a row raises the shard's stamp. It is empty if open batches lie over the rows (B2).
 func (s *Service) State(id string, start, end []byte) (state string, err error) {
 	err = s.inCopy(id, spanOf(start, end), func(c *viewCopy, sh *pb.ViewShard) (err error) {
-		state, err = c.state(sh)
+		if state, err = c.state(sh); state != "" {
+			state += s.recoveriesOf(base.ShardID(sh.ShardId))
+		}
 		return err
 	})
 	return state, err
+}
+
+// recoveriesOf returns what tells the states of a shard before and after a recovery of its quorum apart. A recovery may take the
+// stamp back. If stamps are ahead of the clock they then count up to the same value again, with other rows.
+func (s *Service) recoveriesOf(id base.ShardID) string {
+	if d, ok := s.cfg.Store.Descriptor(id); ok && d != nil && d.Epoch.Version >= recovery.Jump {
+		return fmt.Sprintf("+%d", d.Epoch.Version/recovery.Jump)
+	}
+	return ""
 }
 
 func (c *viewCopy) state(sh *pb.ViewShard) (string, error) {

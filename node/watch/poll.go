@@ -44,6 +44,7 @@ var (
 	errNoReplica = errors.New("no replica is here")
 	errNotKept   = errors.New("they are older than what the nodes keep")
 	errRecovered = errors.New("the shard was recovered from a lost quorum")
+	errDiverged  = errors.New("the watcher has seen writes that the cluster no longer has")
 )
 
 func positionOf(p *pb.WatchPiece) feed.Position {
@@ -187,8 +188,8 @@ func (p *poll) confirm(ctx context.Context, sources []source) []source {
 			p.answer(src, later, nil)
 		} else if err := src.locate(ctx); err != nil {
 			p.answer(src, unavailable, err)
-		} else if src.diverged() {
-			p.answer(src, gap, errRecovered)
+		} else if err := src.diverged(); err != nil {
+			p.answer(src, gap, err)
 		} else {
 			out = append(out, src)
 		}
@@ -212,14 +213,25 @@ func (src *source) locate(ctx context.Context) (err error) {
 	if err == nil && src.reader.Phase == feed.NeedsStart {
 		from := min(src.reader.Mark, src.replica.Mark)
 		src.reader = feed.Position{Phase: feed.Following, Stamp: from, Mark: from, Epoch: src.replica.Epoch}
+		if below, skipped := src.Skipped(from); skipped { // a version, unlike a position, may come from another shard
+			src.reader.Stamp = below
+		}
 	}
 	return err
 }
 
-// diverged reports whether the reader may have seen writes that a recovery has given up.
-func (src *source) diverged() bool {
-	return src.reader.Phase == feed.Following &&
-		(src.reader.Stamp > src.replica.Stamp || src.replica.Epoch > src.reader.Epoch+recovery.Jump/2)
+// diverged returns an error if the reader may have seen writes that the shard does not have (N7).
+func (src *source) diverged() error {
+	_, skipped := src.Skipped(src.reader.Stamp)
+	switch {
+	case src.reader.Phase != feed.Following:
+		return nil
+	case src.replica.Epoch > src.reader.Epoch+recovery.Jump/2:
+		return errRecovered
+	case src.reader.Stamp > src.replica.Stamp || skipped:
+		return errDiverged
+	}
+	return nil
 }
 
 // reachedBy reports whether a history with this floor has all that the reader lacks (N1). Floors only rise.

@@ -71,7 +71,7 @@ func (o *sender) sendEvents(ev events, r *room, progress feed.Map[feed.Position]
 	if !o.w.req.Packed {
 		return o.sendPublic(ev.parts, r)
 	}
-	resp := &pb.WatchResponse{PackedProgress: feed.Cursor{Cluster: s.cfg.Cluster, Positions: progress}.Encode()}
+	resp := &pb.WatchResponse{PackedProgress: feed.Cursor{Cluster: s.cfg.Cluster, Origin: o.w.origin, Positions: progress}.Encode()}
 	return o.sendHeld(r, func(gone func()) any {
 		return &transport.Spliced{Message: resp, Field: packedEvents, Parts: ev.parts, Gone: gone}
 	})
@@ -120,7 +120,7 @@ func publicEvent(e *feed.Event) *pb.WatchEvent {
 func (o *sender) sendCursor(mark *uint64) error {
 	resp := &pb.WatchResponse{Mark: mark}
 	if !o.w.req.Packed {
-		c := feed.Cursor{Cluster: o.w.s.cfg.Cluster}
+		c := feed.Cursor{Cluster: o.w.s.cfg.Cluster, Origin: o.w.origin}
 		for _, p := range o.w.pieces {
 			c.Positions = c.Positions.Add(p.Start, p.End, p.Value.Position)
 		}

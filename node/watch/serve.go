@@ -41,7 +41,7 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 		return status.Errorf(codes.FailedPrecondition, "watches need cluster version 2, and the cluster is at %s: upgrade all nodes, "+
 			"and see `shardctl upgrade status`", s.cfg.Gate.Active())
 	}
-	span, positions, err := s.startOf(req)
+	span, cursor, err := s.startOf(req)
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
@@ -50,11 +50,15 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 		return status.Errorf(codes.ResourceExhausted, "%s serves %d watches, the most for its memory: watch a prefix in place of "+
 			"many keys, and see `shardctl watches`", s.cfg.Node, s.cfg.MaxWatches)
 	}
+	begin, err := s.checkOrigin(stream.Context(), span, cursor)
+	if err != nil {
+		return err
+	}
 	ctx, end := context.WithCancelCause(stream.Context())
 	defer end(nil)
-	w := &watcher{s: s, req: req, span: span, caller: caller, began: time.Now(), moved: true,
+	w := &watcher{s: s, req: req, span: span, origin: begin.origin, caller: caller, began: time.Now(), moved: true,
 		peers: make(map[base.StoreID]*peer), results: make(chan func() error)}
-	for _, p := range positions {
+	for _, p := range cursor.Positions {
 		w.pieces = w.pieces.Add(p.Start, p.End, piece{Position: p.Value, node: s.cfg.Node})
 	}
 	w.out = sender{w: w, stream: stream, lastCursor: w.began, tooSlow: time.AfterFunc(sendTimeout, func() {
@@ -69,11 +73,7 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	defer s.watches.Delete(w)
 	go func() { // only the return of the handler ends a Send that its reader blocks
 		defer s.running.Done()
-		err := w.run(ctx)
-		if ctx.Err() == nil && !w.out.failed {
-			_ = w.out.sendCursor(nil) // so that nothing is repeated; err is what the reader has to hear
-		}
-		end(err)
+		end(w.serve(ctx, begin.lost))
 		w.calls.Wait()
 	}()
 	select {
@@ -84,17 +84,33 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	}
 }
 
+// serve sends the responses of a watch, and returns what the reader has to hear at its end. lost is why the reader has to begin
+// anew, or nil.
+func (w *watcher) serve(ctx context.Context, lost error) error {
+	if lost != nil {
+		// No cursor may follow a failure here: it would put this cluster's origin on the positions of another.
+		if err := w.lose(string(w.span.Start), string(w.span.End), lost.Error()); err != nil {
+			return err
+		}
+	}
+	err := w.run(ctx)
+	if ctx.Err() == nil && !w.out.failed {
+		_ = w.out.sendCursor(nil) // so that nothing is repeated
+	}
+	return err
+}
+
 // startOf returns the keys of a request, and where it begins with them.
-func (s *Service) startOf(req *pb.WatchRequest) (span wire.Span, _ feed.Map[feed.Position], _ error) {
+func (s *Service) startOf(req *pb.WatchRequest) (span wire.Span, _ feed.Cursor, _ error) {
 	if n := max(len(req.Start), len(req.End)); n > base.MaxKeySize+1 {
-		return span, nil, fmt.Errorf("bound of %d bytes, at most %d", n, base.MaxKeySize+1)
+		return span, feed.Cursor{}, fmt.Errorf("bound of %d bytes, at most %d", n, base.MaxKeySize+1)
 	}
 	if span = (wire.Span{Start: base.UserKey(req.Start), End: base.UserEnd()}); len(req.End) > 0 {
 		span.End = base.UserKey(req.End)
 	}
 	start, end := string(span.Start), string(span.End)
 	if start >= end {
-		return span, nil, fmt.Errorf("range %s: the start must lie below the end", rangeText(start, end))
+		return span, feed.Cursor{}, fmt.Errorf("range %s: the start must lie below the end", rangeText(start, end))
 	}
 	var at feed.Position
 	switch from := req.From.(type) {
@@ -114,9 +130,9 @@ func (s *Service) startOf(req *pb.WatchRequest) (span wire.Span, _ feed.Map[feed
 		case !c.Positions.Tiles(start, end):
 			err = fmt.Errorf("the cursor is of another range than %s: watch that, or begin without one", rangeText(start, end))
 		}
-		return span, c.Positions, err
+		return span, c, err
 	}
-	return span, feed.Map[feed.Position]{{Start: start, End: end, Value: at}}, nil
+	return span, feed.Cursor{Positions: feed.Map[feed.Position]{{Start: start, End: end, Value: at}}}, nil
 }
 
 // listTimeout bounds the wait for the watches of other nodes.

@@ -2,6 +2,7 @@
 // if it can, and has the others stand by. A poll names the reader's positions, so any poll may be dropped or repeated.
 //
 //	serve.go    the calls of clients
+//	origin.go   whether a reader has come from an earlier cluster with the same id
 //	watcher.go  one watch: whom it polls for which keys, and its marks
 //	send.go     responses
 //	poll.go     the answer to a poll
@@ -24,6 +25,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
@@ -36,6 +38,9 @@ type Config struct {
 	Store   *shard.Store
 	Router  *router.Router
 	Gate    *clusterversion.Gate
+	Clock   clock.Clock
+	// CreatedMS returns the time of the cluster's init from its record, in Unix milliseconds.
+	CreatedMS func(context.Context) (uint64, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
@@ -53,9 +58,10 @@ type Config struct {
 
 // Service serves the calls of WatchService and WatchPeerService.
 type Service struct {
-	cfg     Config
-	open    atomic.Int64
-	watches sync.Map // *watcher, as keys
+	cfg       Config
+	open      atomic.Int64
+	createdMS atomic.Uint64 // 0 until a watch has needed it
+	watches   sync.Map      // *watcher, as keys
 	// A watch holds room while it polls another node. With one budget, two nodes could each wait for the other.
 	forClients, forNodes *budget
 

@@ -93,6 +93,7 @@ type watcher struct {
 	s      *Service
 	req    *pb.WatchRequest
 	span   wire.Span
+	origin uint32 // of the cluster
 	caller Caller
 	began  time.Time
 	out    sender
@@ -407,22 +408,29 @@ func (w *watcher) giveUp() error {
 		}
 	}
 	for _, p := range lost {
-		w.s.lost.Inc()
-		if time.Since(w.warned) > time.Minute {
-			w.warned = time.Now()
-			w.s.cfg.Logger.Info("a watcher has lost changes and has to begin anew", "who", w.caller.Name, "why", p.Value)
-		}
-		if !w.req.ResetIfLost {
-			return status.Errorf(codes.OutOfRange, "changes of %s are missing: %s; begin anew with the rows", rangeText(p.Start, p.End), p.Value)
-		}
-		w.pieces.Update(p.Start, p.End, func(old piece) piece { return piece{node: w.choose(old.replicas, nil), replicas: old.replicas} })
-		reset := feed.Event{Kind: feed.Reset, Key: []byte(p.Start), Value: []byte(p.End)}
-		ev := events{parts: [][]byte{reset.Append(nil)}, count: 1}
-		if err := w.out.sendEvents(ev, nil, feed.Map[feed.Position]{{Start: p.Start, End: p.End}}); err != nil {
+		if err := w.lose(p.Start, p.End, p.Value); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// lose tells the reader that changes of [start, end) are missing: by an error, or by a reset after which the rows follow.
+func (w *watcher) lose(start, end, why string) error {
+	w.s.lost.Inc()
+	if time.Since(w.warned) > time.Minute {
+		w.warned = time.Now()
+		w.s.cfg.Logger.Info("a watcher has lost changes and has to begin anew", "who", w.caller.Name, "why", why)
+	}
+	if !w.req.ResetIfLost {
+		return status.Errorf(codes.OutOfRange, "changes of %s are missing: %s; begin anew with the rows", rangeText(start, end), why)
+	}
+	w.pieces.Update(start, end, func(old piece) piece {
+		return piece{node: cmp.Or(w.choose(old.replicas, nil), w.s.cfg.Node), replicas: old.replicas}
+	})
+	reset := feed.Event{Kind: feed.Reset, Key: []byte(start), Value: []byte(end)}
+	ev := events{parts: [][]byte{reset.Append(nil)}, count: 1}
+	return w.out.sendEvents(ev, nil, feed.Map[feed.Position]{{Start: start, End: end}})
 }
 
 func rangeText(start, end string) string {

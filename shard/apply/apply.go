@@ -140,6 +140,9 @@ func (r *run) entry(e *raftpb.Entry) error {
 	}
 	op := &r.decoded
 	r.now, r.copied = h.Stamp, 0
+	if e.Term != r.m.writeTerm && h.Count > 0 && r.m.state.Freeze == nil {
+		r.m.noteSkip(e.Term, h.Stamp)
+	}
 	for r.op = 0; len(data) > 0; r.op++ {
 		if _, data, err = wire.DecodeOp(data, op); err != nil {
 			return fmt.Errorf("operation %d: %w: %w", r.op, err, base.ErrCorrupt)
@@ -593,6 +596,9 @@ type Machine struct {
 	removed uint64 // no row was removed at a higher stamp
 	cacheID uint64 // of its entries in Sessions; 0: it has none
 
+	skips     *Skips
+	writeTerm uint64 // of the last entry that has raised the stamp
+
 	// Sessions spares the machine reads of session records. It may be nil, and changes no result.
 	Sessions *SessionCache
 
@@ -662,6 +668,7 @@ func (m *Machine) ApplyBoundary(
 	if err := m.checkNext(index, term); err != nil {
 		return m.fault(err)
 	}
+	merged := d != nil && string(d.End) > string(m.desc.End)
 	if d != nil {
 		old := m.desc
 		if d.Shard != old.Shard || string(d.Start) != string(old.Start) || old.Epoch.Newer(d.Epoch) {
@@ -673,6 +680,11 @@ func (m *Machine) ApplyBoundary(
 	if st != nil {
 		if st.Stamp < m.state.Stamp {
 			return m.fault(fmt.Errorf("boundary entry %d: version stamp falls from %d to %d", index, m.state.Stamp, st.Stamp))
+		}
+		if merged {
+			m.skips = nil // the other shard may have had those stamps
+		} else if term != m.writeTerm && st.Stamp > m.state.Stamp {
+			m.noteSkip(term, st.Stamp)
 		}
 		m.state = *st
 		m.removed, m.cacheID = st.Stamp, 0 // a merge brings the history and the sessions of another shard

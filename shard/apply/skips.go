@@ -1,0 +1,43 @@
+package apply
+
+import "slices"
+
+// maxSkips bounds the skips that a machine remembers. The first ones after a start are those that matter. There is more than
+// one because the machine may first apply entries that earlier leaders have left in its log.
+const maxSkips = 4
+
+// Skips lists ranges of stamps that a shard has never had, because its stamp jumped over them with the first write of a term.
+//
+// A cluster that was built again, or started from old copies of its disks, jumps over the stamps of the writes that it lacks.
+// So a reader who has one of them has seen another history (N7). A value never changes, and nil is empty.
+type Skips struct{ ranges []skip }
+
+// skip is the stamps between two that the shard has had.
+type skip struct{ after, before uint64 }
+
+// Find reports whether a stamp was skipped, and returns the last stamp below it that the shard has had.
+func (s *Skips) Find(stamp uint64) (below uint64, skipped bool) {
+	if s != nil {
+		for _, r := range s.ranges {
+			if r.after < stamp && stamp < r.before {
+				return r.after, true
+			}
+		}
+	}
+	return 0, false
+}
+
+// Skips returns what the machine has skipped since it was made. Like Removed, it is no part of the state.
+func (m *Machine) Skips() *Skips { return m.skips }
+
+// noteSkip records that the first write of a term takes the shard's stamp to next.
+func (m *Machine) noteSkip(term, next uint64) {
+	m.writeTerm = term
+	var known []skip
+	if m.skips != nil {
+		known = m.skips.ranges
+	}
+	if len(known) < maxSkips && next > m.state.Stamp+1 {
+		m.skips = &Skips{append(slices.Clip(known), skip{m.state.Stamp, next})}
+	}
+}
