@@ -49,6 +49,8 @@ func allFaults() []fault {
 		{"backup and restore", 2, (*incident).backUpAndRestore},
 		{"wrong response of S3", 1, (*incident).wrongResponseOfS3},
 		{"clock ahead of a schedule", 2, (*incident).clockAheadOfSchedule},
+		{"snapshot of a busy shard", 2, (*incident).snapshotOfBusyShard},
+		{"rebuilt cluster", 1, (*incident).rebuildCluster},
 	}
 }
 

@@ -110,5 +110,26 @@ func removedRules() []removedRule {
 				{"node/watch/poll.go", "return p.Value > src.reader.Stamp", "return false"},
 			},
 		},
+		{
+			code: "N6",
+			what: "A node takes the cursor of an earlier cluster with the same id for one of its own cluster.",
+			edits: []edit{
+				{"node/watch/origin.go", "if c.Origin != 0 && c.Origin != b.origin {", "if false {"},
+			},
+		},
+		{
+			code: "N7",
+			what: "A replica serves a watcher whose position is a stamp that the shard has never had.",
+			edits: []edit{
+				{"node/watch/poll.go", "src.replica.Stamp || skipped:", "src.replica.Stamp || false && skipped:"},
+			},
+		},
+		{
+			code: "L6",
+			what: "A leader cuts its log to the budget as soon as a snapshot is installed, although the follower lacks it.",
+			edits: []edit{
+				{"shard/catchup.go", "if !s.unpinned {", "if false {"},
+			},
+		},
 	}
 }
