@@ -99,7 +99,11 @@ func FromNow() WatchOption { return FromVersion(math.MaxUint64) }
 // FromVersion is FromNow, and also delivers the earlier changes with a version above v. Nodes have those only if the same
 // Range was being watched then. Otherwise the watch is lost, unless they can tell that there were none.
 //
-// It suits a key that was just read. Each shard counts its own versions, so use FromCursor to go on with a watch.
+// It suits the Range of one key (DB.Key) that was just read, with 0 for a key that was found absent. If the key has changed
+// since the read, the watch may be lost; with ResetIfLost it delivers the key's present state instead. Version 0 names no moment,
+// so a key that is absent again counts as unchanged.
+//
+// Each shard counts its own versions, so use FromCursor to go on with a watch.
 func FromVersion(v uint64) WatchOption {
 	return func(w *watch) { w.beginAt(feed.Position{Phase: feed.NeedsStart, Mark: v}) }
 }

@@ -188,6 +188,24 @@ func TestWithoutAHistoryOnlyUnchangedKeysGoOn(t *testing.T) {
 	})
 }
 
+func TestAWatchBeginsAtAKeyThatWasFoundAbsent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := start(t, 1)
+		c.put("a", "1")
+		c.put("b", "1")
+		c.check(c.db.All().Delete(c.ctx, []byte("a")))
+		for _, key := range []string{"a", "c"} { // the one was deleted, and the other has never existed
+			w := c.watch(c.db.Key([]byte(key)), client.FromVersion(0))
+			w.expect("mark")
+			c.put(key, "2")
+			w.expect("put " + key + " 2")
+		}
+		// A key that was created after the read is not passed over in silence, and neither is a deletion in a range.
+		c.watch(c.db.Key([]byte("b")), client.FromVersion(0)).expect("lost")
+		c.watch(c.db.Prefix([]byte("d")), client.FromVersion(0)).expect("lost")
+	})
+}
+
 func TestALateReaderBeginsAnewWithTheKeysConcerned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit = 32 << 10

@@ -130,6 +130,7 @@ type source struct {
 	shard.Feed
 	reader, replica feed.Position
 	offset          uint64
+	fromAbsent      bool // the reader begins with this poll, at version 0
 	caughtUp        func(context.Context) error
 }
 
@@ -212,6 +213,7 @@ func (src *source) locate(ctx context.Context) (err error) {
 	}
 	if err == nil && src.reader.Phase == feed.NeedsStart {
 		from := min(src.reader.Mark, src.replica.Mark)
+		src.fromAbsent = src.reader.Mark == 0
 		src.reader = feed.Position{Phase: feed.Following, Stamp: from, Mark: from, Epoch: src.replica.Epoch}
 		if below, skipped := src.Skipped(from); skipped { // a version, unlike a position, may come from another shard
 			src.reader.Stamp = below
@@ -399,8 +401,9 @@ func (src *source) proveUnchanged() (shard.Page, error) {
 		newest = max(newest, e.Version)
 		return newest <= src.reader.Mark
 	})
-	// The only key still has the reader's version, so removals were of other rows.
-	same := newest != 0 && newest == src.reader.Mark && string(src.Span.End) == string(src.Span.Start)+"\x00"
+	// The only key still has the reader's version, so removals were of other rows. A reader who has found it absent names no
+	// moment, so earlier removals of the key itself do not count either.
+	same := (newest != 0 || src.fromAbsent) && newest == src.reader.Mark && string(src.Span.End) == string(src.Span.Start)+"\x00"
 	if err == nil && !same && (newest > src.reader.Mark || page.Removed > src.reader.Stamp) {
 		err = errNotKept
 	}
