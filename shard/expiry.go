@@ -47,7 +47,7 @@ func appendExpire(steps, key []byte) []byte {
 
 // dueRows collects the rows that have to go before a read may be answered.
 type dueRows struct {
-	r     *replica
+	clock clock.Clock
 	now   uint64 // 0 until a row has an expiry
 	steps []byte
 }
@@ -55,12 +55,12 @@ type dueRows struct {
 // add notes a row that has an expiry, if it is due.
 func (d *dueRows) add(op *wire.Op, key []byte, expiry uint64) bool {
 	if d.now == 0 {
-		d.now = wire.StampAt(d.r.store.clock.Wall().Add(-time.Duration(op.MaxAge) * time.Millisecond))
+		d.now = wire.StampAt(d.clock.Wall().Add(-time.Duration(op.MaxAge) * time.Millisecond))
 		if op.Began != 0 { // or a scan would never end where rows expire all the time
 			d.now = min(d.now, op.Began)
 		}
 	}
-	if expiry > d.now || d.r.locks.Load().parts().Keeps(key) {
+	if expiry > d.now {
 		return false
 	}
 	d.steps = appendExpire(d.steps, key)
@@ -109,6 +109,16 @@ func (f waiterFunc) Complete(_ uint64, a wire.Answer) { f(a) }
 // AwaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too. Before it runs again, op.Began must be due.Arg.
 func (w *sweeper) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 	w.reads.Inc()
+	// A locked row cannot be removed (E2), and the read may neither return it nor call it absent (E1). So the read waits as a
+	// writer of the row would. It cannot starve, since a due row takes no further shared locks.
+	if r := w.store.serving(op.Shard); r != nil && len(r.locks.Load().parts().Locked()) > 0 {
+		l, rows := r.locks.Load(), wire.FootprintOf(bytes.Clone(due.Payload))
+		if l.parts().Holder(&rows) != nil {
+			req.Version = op.Version
+			l.queue.addRead(wire.OpGet, rows, req)
+			return
+		}
+	}
 	w.expire(wire.Op{Shard: op.Shard, Version: op.Version, Key: op.Key, Value: due.Payload}, req.Deadline, func(a wire.Answer) {
 		if a.Req = req.Req; a.Code == wire.Ambiguous {
 			a.Code = wire.Unavailable

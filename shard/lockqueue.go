@@ -19,6 +19,9 @@ import (
 //	write    waits for everything but reads, and leaves the queue when it goes to the log
 //	prepare  waits for everything but gets, and stays until its locks are published
 //	claim    waits like a write, and stays until its owner's write takes its place, or its time is over
+//
+// A claim that its owner sends again takes the place of the earlier one, so a claim may last for long. A write that only renews
+// TTLs must not wait until its rows have expired. It passes a claim that has been there for a third of the TTL.
 type lockQueue struct {
 	r      *replica
 	table  *atomic.Pointer[lockTable]
@@ -44,6 +47,7 @@ type queued struct {
 	owner   uint64        // of a claim
 	hold    time.Duration // the same
 	until   time.Duration // when a granted claim ends
+	passAt  time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
 	granted bool
 	gone    bool
 
@@ -79,8 +83,12 @@ func (e *queued) yieldsTo(o *queued) bool {
 }
 
 // blockedLocked reports whether a request at a place in the list has to wait.
-func (q *lockQueue) blockedLocked(e *queued, at int) bool {
+func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 	parts := q.table.Load().parts
+	urgent := e.passAt != 0 && now >= e.passAt
+	if urgent {
+		at, e.behind = 0, nil
+	}
 	if e.code == wire.OpPrepare && len(parts.Of(e.try)) > 0 {
 		at, e.behind = 0, nil // after a merge, those before it may be waiting for another part of its own try
 	}
@@ -89,13 +97,24 @@ func (q *lockQueue) blockedLocked(e *queued, at int) bool {
 	}
 	e.behind, e.holder = nil, nil
 	for i, o := range slices.Backward(q.mu.list) { // the last one in the way goes last
-		if !o.gone && (i < at || o.granted) && e.yieldsTo(o) {
+		if !o.gone && (i < at || o.granted) && !(urgent && o.code == wire.OpClaim) && e.yieldsTo(o) {
 			e.behind = o
 			return true
 		}
 	}
 	e.holder = parts.Holder(&e.keys)
 	return e.holder != nil
+}
+
+// passTimeLocked returns the passAt of a write that renews a TTL.
+func (q *lockQueue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
+	var first time.Duration
+	for _, o := range q.mu.list {
+		if at := o.since + ttl/3; o.code == wire.OpClaim && !o.gone && (first == 0 || at < first) && e.yieldsTo(o) {
+			first = at
+		}
+	}
+	return first
 }
 
 // addWrite sends a write on to the log, now or in its turn, or returns the answer that ends it.
@@ -120,17 +139,26 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 	} else {
 		e.keys = op.Footprint()
 	}
+	ttl := op.RenewedTTL()
 	q.mu.Lock()
 	at := len(q.mu.list)
-	if op.Code >= wire.OpBatch && op.Arg != 0 && q.dropClaimLocked(op.Arg) {
-		at = 0 // it has waited for its turn as the claim
-		defer q.advance()
+	if op.Code >= wire.OpBatch && op.Arg != 0 {
+		if claim := q.dropClaimLocked(op.Arg); claim != nil {
+			at = 0 // it has waited for its turn as the claim
+			if op.Code == wire.OpClaim {
+				e.since = claim.since
+			}
+			defer q.advance()
+		}
 	}
 	if op.Code == wire.OpClaim && len(op.Value) == 0 {
 		q.mu.Unlock()
 		return wire.Answer{Code: wire.OK}, false
 	}
-	blocked := q.blockedLocked(e, at)
+	if ttl > 0 {
+		e.passAt = q.passTimeLocked(e, ttl)
+	}
+	blocked := q.blockedLocked(e, at, now)
 	if blocked && op.Flags&wire.FlagNoWait != 0 {
 		q.mu.Unlock()
 		return apply.Locked(e.holder), false
@@ -152,9 +180,10 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 	return wire.Answer{}, true
 }
 
-// addRead lets a read wait that has met a lock.
-func (q *lockQueue) addRead(op *wire.Op, req *WriteRequest, now time.Duration) {
-	e := &queued{q: q, code: op.Code, keys: op.Footprint(), req: *req, since: now}
+// addRead lets a read wait for the locks that conflict with keys.
+func (q *lockQueue) addRead(code wire.OpCode, keys wire.Footprint, req ReadRequest) {
+	w := WriteRequest{Version: req.Version, Req: req.Req, Deadline: req.Deadline, Waiter: req.Waiter}
+	e := &queued{q: q, code: code, keys: keys, req: w, since: q.r.store.clock.Boot()}
 	q.mu.Lock()
 	ok := q.insertLocked(e, len(q.mu.list))
 	q.mu.Unlock()
@@ -182,14 +211,18 @@ func (q *lockQueue) insertLocked(e *queued, at int) bool {
 	return true
 }
 
-// dropClaimLocked ends the granted claim of an owner, and reports whether there was one.
-func (q *lockQueue) dropClaimLocked(owner uint64) (found bool) {
+// dropClaimLocked ends the claims of an owner, and returns the one that was granted, or nil.
+func (q *lockQueue) dropClaimLocked(owner uint64) (granted *queued) {
 	for _, e := range q.mu.list {
-		if e.owner == owner && e.granted && !e.gone {
-			e.gone, found = true, true
+		switch {
+		case e.owner != owner || e.gone:
+		case e.granted:
+			e.gone, granted = true, e
+		default:
+			e.req.Deadline = 0 // advance answers it; if it were granted later, nobody would give it up
 		}
 	}
-	return found
+	return granted
 }
 
 func (q *lockQueue) look() {
@@ -221,7 +254,7 @@ func (q *lockQueue) advance() {
 		case e.gone, e.granted:
 		case !leads || now >= e.req.Deadline: // a follower hears of a Resolve late
 			e.gone, ended = true, append(ended, e)
-		case e.req.Version != version || !q.blockedLocked(e, i): // an old route is refused further on
+		case e.req.Version != version || !q.blockedLocked(e, i, now): // an old route is refused further on
 			e.granted, e.gone, e.behind, ready = true, !e.stays(), nil, append(ready, e)
 		}
 	}

@@ -214,8 +214,8 @@ func (l *locks) AwaitLocks(op *wire.Op, req ReadRequest) {
 		req.Waiter.Complete(req.Req, s.absentFor(op))
 		return
 	}
-	w := WriteRequest{Version: op.Version, Req: req.Req, Deadline: req.Deadline, Waiter: req.Waiter}
-	locksOf(r).queue.addRead(op, &w, s.clock.Boot())
+	req.Version = op.Version
+	locksOf(r).queue.addRead(op.Code, op.Footprint(), req)
 }
 
 // Coordinates reports whether this store is the one to coordinate a Transact: it leads the shard of its key. If not, it

@@ -533,7 +533,7 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 			return appendAnswer(buf[:at], op, a.Version, apply.Locked(holder))
 		}
 	}
-	if due := (dueRows{r: r}); h.Expiry != 0 && due.add(op, op.Key, h.Expiry) {
+	if due := (dueRows{clock: s.clock}); h.Expiry != 0 && due.add(op, op.Key, h.Expiry) {
 		return appendAnswer(buf[:at], op, a.Version, due.answer())
 	}
 	if op.Flags&wire.FlagExpiry != 0 {
@@ -580,7 +580,7 @@ func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
 	buf = a.AppendHeader(buf, 0)
 	page := pageBounds{
 		rows: s.pageRows(rows), size: s.pageBytes(size), keysOnly: op.Flags&wire.FlagKeysOnly != 0,
-		work: s.cfg.ScanWork, end: end, due: dueRows{r: r},
+		work: s.cfg.ScanWork, end: end, due: dueRows{clock: s.clock},
 	}
 	buf, more, next, err := page.rowsOf(op, it, buf)
 	if err == nil && page.due.steps != nil {

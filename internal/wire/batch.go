@@ -206,7 +206,7 @@ func validateSteps(steps []byte) error {
 	return nil
 }
 
-// MaxClaim is the longest time for which a claim holds.
+// MaxClaim is the longest time for which a claim holds, unless its owner renews it by sending it again.
 const MaxClaim = 5 * time.Second
 
 const claimHeaderSize = 4

@@ -67,6 +67,35 @@ func (o *Op) CopiesRows() bool {
 	return false
 }
 
+// StartsTTL reports whether a step of a valid operation has a TTL, which counts from the time of its log entry.
+func (o *Op) StartsTTL() bool {
+	for _, s := range Steps(o.Steps()) {
+		if s.Modifies() && s.Code != OpPutUntil && s.Arg != 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// RenewedTTL returns the shortest TTL of a valid Batch whose only writes are Touch steps, and 0 for any other operation.
+func (o *Op) RenewedTTL() (shortest time.Duration) {
+	if o.Code != OpBatch {
+		return 0
+	}
+	for _, s := range Steps(o.Value) {
+		if s.IsCheck() {
+			continue
+		}
+		if s.Code != OpTouch {
+			return 0
+		}
+		if ttl := time.Duration(s.Arg) * time.Millisecond; shortest == 0 || ttl < shortest {
+			shortest = ttl
+		}
+	}
+	return shortest
+}
+
 // EntryCopiesRows reports whether any operation in the data of an entry does.
 func EntryCopiesRows(data []byte) bool {
 	if KindOf(data) != EntryData {

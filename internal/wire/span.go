@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"slices"
 	"sort"
+
+	"github.com/shardd/shardd/internal/base"
 )
 
 // Span is the routing keys of [Start, End).
@@ -11,6 +13,22 @@ type Span struct{ Start, End []byte }
 
 // SpanOf returns the span of one key.
 func SpanOf(key []byte) Span { return Span{key, append(key[:len(key):len(key)], 0)} }
+
+// ShortBound returns a bound that divides the keys as b does, and that an operation may carry. The bound right behind a key of
+// the maximum length is a byte too long. No key begins with such a key, so the end of its prefix does the same. Any other bound
+// is returned as it is.
+func ShortBound(b []byte) []byte {
+	if last := base.MaxKeySize + 1; len(b) == last+1 && b[last] == 0 {
+		return base.PrefixEnd(b[:last])
+	}
+	return b
+}
+
+// Shortened returns the span with short bounds; see ShortBound. ok is false if that shows that it has no keys.
+func (s Span) Shortened() (_ Span, ok bool) {
+	short := Span{ShortBound(s.Start), ShortBound(s.End)}
+	return short, string(s.Start) >= string(s.End) || string(short.Start) < string(short.End)
+}
 
 // Contains reports whether key lies in the span.
 func (s Span) Contains(key []byte) bool {

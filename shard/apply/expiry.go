@@ -10,7 +10,7 @@ import (
 
 func (r *run) due(cur current) bool { return cur.expiry != 0 && cur.expiry <= r.now }
 
-// Keeps reports whether a prepared part depends on the row of a key, so that it cannot expire.
+// Keeps reports whether a prepared part depends on the row of a key, so that it cannot be removed.
 func (t *Parts) Keeps(key []byte) bool {
 	return len(t.Locked()) > 0 && t.Holder(&wire.Footprint{Writes: wire.Spans{wire.SpanOf(key)}}) != nil
 }
