@@ -35,7 +35,7 @@ func (b *Batch) DeleteRange(lo, hi []byte) *Batch {
 	if hi != nil {
 		end = base.UserKey(hi)
 	}
-	return b.append(&wire.Sub{Code: wire.OpDeleteRange, Key: base.UserKey(lo), Value: end})
+	return b.append(&wire.Sub{Code: wire.OpDeleteRange, Key: wire.ShortBound(base.UserKey(lo)), Value: wire.ShortBound(end)})
 }
 
 // IfAbsent requires that the key does not exist.
@@ -111,7 +111,7 @@ func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none 
 			first = s.Key
 		}
 		if bytes.Compare(s.Key, r.from) < 0 || bytes.Compare(s.Key, r.to) >= 0 ||
-			s.Code == wire.OpDeleteRange && bytes.Compare(s.Value, r.to) > 0 {
+			s.Code == wire.OpDeleteRange && bytes.Compare(s.Value, wire.ShortBound(r.to)) > 0 {
 			return none, opError(op, s.Key[1:], fmt.Errorf("step %d: %w", i, r.outside()))
 		}
 	}

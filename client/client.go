@@ -37,7 +37,7 @@ type options struct {
 	noSessions bool
 }
 
-// WithTimeout bounds operations whose context has no deadline. Default 10 s.
+// WithTimeout bounds operations whose context has no deadline. Default, also for 0 or less: 10 s.
 func WithTimeout(d time.Duration) Option { return func(o *options) { o.timeout = d } }
 
 // WithoutSessions has every write sent once: one whose answer is lost ends with ErrAmbiguous at once. Default: the client
@@ -113,9 +113,12 @@ type DB struct {
 // are, or with ErrUnavailable at the deadline of ctx (default: that of WithTimeout). More endpoints than one let the
 // client start while a node is down; nodes that are not listed are found by asking.
 func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) {
-	o := options{timeout: 10 * time.Second, logger: slog.New(slog.DiscardHandler)}
+	o := options{logger: slog.New(slog.DiscardHandler)}
 	for _, opt := range opts {
 		opt(&o)
+	}
+	if o.timeout <= 0 {
+		o.timeout = 10 * time.Second
 	}
 	if endpoints = base.Addresses(endpoints); len(endpoints) == 0 {
 		return nil, fmt.Errorf("open: no endpoints, give at least one host:port: %w", ErrInvalid)
@@ -175,7 +178,8 @@ func (db *DB) Prefix(p []byte) *Range {
 }
 
 // Range returns the Range [lo, hi). A nil lo is the start and a nil hi the end of the key space. An empty or inverted
-// range is refused with ErrInvalid.
+// range is refused with ErrInvalid. So is a bound that is longer than a key may be, except that hi may be any key and a zero
+// byte, which makes that key the last one of the range.
 func (db *DB) Range(lo, hi []byte) (*Range, error) {
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
 		what := "inverted"
@@ -185,7 +189,7 @@ func (db *DB) Range(lo, hi []byte) (*Range, error) {
 		return nil, opError("range", lo, fmt.Errorf("%s range [%q, %q): the start must lie below the end: %w",
 			what, shorten(lo), shorten(hi), ErrInvalid))
 	}
-	for _, k := range [][]byte{lo, hi} {
+	for _, k := range [][]byte{lo, wire.ShortBound(base.UserKey(hi))[1:]} {
 		if len(k) > base.MaxKeySize {
 			return nil, opError("range", k, fmt.Errorf("bound of %d bytes, at most %d: %w", len(k), base.MaxKeySize, ErrInvalid))
 		}

@@ -10,7 +10,8 @@
 // row by row; View and DB.Snapshot read one moment. DeleteAll is atomic shard by shard.
 // The options AtFollower and Stale let any replica serve a read, the nearest one first.
 //
-// Errors are *OpError and match one of the sentinels of this package with errors.Is. ErrAmbiguous is the only one after
+// Errors of operations are *OpError. With errors.Is they match one of the sentinels of this package or, for a watch or a
+// mirror whose context has ended, the error of the context. ErrAmbiguous is the only one after
 // which a write may have happened; every other error of a write is definite. The client itself repeats reads and writes
 // until the context's deadline (or the default of WithTimeout), and a write that is repeated happens once. So callers need
 // no retry loop of their own.

@@ -3,6 +3,7 @@ package client
 import (
 	"bytes"
 	"context"
+	"errors"
 	"iter"
 	"slices"
 	"sync"
@@ -34,7 +35,7 @@ type Mirror struct {
 type mirrorRow struct {
 	data    []byte // key and value
 	version uint64
-	expires int64 // in Unix nanoseconds; 0: never
+	expires int64 // in Unix milliseconds; 0: never
 	keyLen  uint32
 	era     uint32 // in which it came
 }
@@ -52,7 +53,7 @@ func (r mirrorRow) key() []byte { return r.data[:r.keyLen:r.keyLen] }
 func (r mirrorRow) value() Value {
 	v := Value{Bytes: slices.Clip(r.data[r.keyLen:]), Version: r.version}
 	if r.expires != 0 {
-		v.Expires = time.Unix(0, r.expires)
+		v.Expires = time.UnixMilli(r.expires)
 	}
 	return v
 }
@@ -80,8 +81,10 @@ func (r *Range) Mirror(ctx context.Context) (*Mirror, error) {
 		}
 		return m.cursor != nil || stalled != nil
 	})
-	if err == nil {
-		err = stalled
+	if err == nil && stalled != nil {
+		if err = stalled; !errors.As(err, new(*OpError)) {
+			err = opError("mirror", r.lo, err)
+		}
 	}
 	if err != nil {
 		m.Close()
@@ -97,7 +100,7 @@ func (m *Mirror) apply(ev *Event, err error) {
 	case EventRow, EventPut:
 		row := mirrorRow{data: slices.Concat(ev.Key, ev.Value), keyLen: uint32(len(ev.Key)), version: ev.Version, era: m.era}
 		if !ev.Expires.IsZero() {
-			row.expires = ev.Expires.UnixNano()
+			row.expires = max(1, ev.Expires.UnixMilli())
 		}
 		m.rows.ReplaceOrInsert(row)
 		if m.cursor == nil {

@@ -22,8 +22,11 @@ type writeOptions struct {
 	err         error
 }
 
-// TTL has a row expire d after the write, by the clock of its shard's leader. From then on no read or condition finds it, and
-// watchers see it go. d is from a millisecond to 100 years.
+// TTL has a row expire d after its shard has accepted the write, by the clock of the shard's leader. That moment lies within the
+// call, after any wait for locks. d is from a millisecond to 100 years.
+//
+// From then on no read or condition finds the row, and watchers see it go. Only a Stale read, a Snapshot (so also a View that has
+// fallen back on one) and the first rows of a watch may have it until it is removed, usually within a second.
 //
 // Put replaces a row with its expiry. CompareAndSwap, Add, Max, Min, Append and PutIfGreater keep the expiry; for the last five,
 // TTL applies only if they create the row.

@@ -33,6 +33,8 @@ type Range struct {
 // Bounds returns the bounds; a nil hi is the end of the key space.
 func (r *Range) Bounds() (lo, hi []byte) { return r.lo, r.hi }
 
+func (r *Range) span() wire.Span { return wire.Span{Start: r.from, End: r.to} }
+
 // Put stores a value and returns its version. The row does not expire; see PutWith.
 func (r *Range) Put(ctx context.Context, key, value []byte) (version uint64, err error) {
 	return r.write(ctx, "put", key, wire.Op{Code: wire.OpPut, Value: value})

@@ -50,7 +50,7 @@ func (db *DB) Snapshot(ctx context.Context, ranges ...*Range) (*Snapshot, error)
 		if r == nil {
 			return nil, opError("snapshot", nil, fmt.Errorf("range %d is nil: %w", i, ErrInvalid))
 		}
-		spans[i] = wire.Span{Start: r.from, End: r.to}
+		spans[i] = r.span()
 	}
 	return db.snapshot(ctx, wire.Union(spans), false)
 }
@@ -211,7 +211,7 @@ func (s *Snapshot) Scan(ctx context.Context, r *Range, opts ...ScanOption) iter.
 			ctx = ob.ctx
 		}
 		if err = r.checkScan(&o); err == nil {
-			err = s.scan(ctx, wire.Span{Start: r.from, End: r.to}, o, func(row Row) bool { return yield(row, nil) })
+			err = s.scan(ctx, r.span(), o, func(row Row) bool { return yield(row, nil) })
 		}
 		if err != nil {
 			err = opError(op, r.lo, err)

@@ -20,8 +20,8 @@ import (
 const Uncommitted uint64 = math.MaxUint64
 
 // Txn is one run of the function of Update or View. Its reads see its own writes, which stay in the client until the
-// function has returned. Any error but ErrNotFound fails the transaction, whatever the function returns. A Txn is not safe
-// for concurrent use, and is valid until the function returns.
+// function has returned. Any error but ErrNotFound and the conflict of IfValue fails the transaction, whatever the function
+// returns. A Txn is not safe for concurrent use, and is valid until the function returns.
 type Txn struct {
 	ctx      context.Context
 	scope    *Range
@@ -34,6 +34,7 @@ type Txn struct {
 	scanned   int               // rows
 	versions  map[string]uint64 // of the keys in reads, so that one that is read again is not listed again
 	writes    writeSet
+	fences    []byte // the encoded conditions of IfValue
 
 	snapshot *Snapshot   // that a View reads; nil: it reads at the leaders
 	asked    []wire.Span // see ask
@@ -70,7 +71,7 @@ func (tx *Txn) checkSize(op string, key []byte) error {
 		s := tx.reads[tx.counted].Condition()
 		tx.readBytes += s.Size()
 	}
-	switch size := tx.readBytes + tx.writes.bytes; {
+	switch size := tx.readBytes + len(tx.fences) + tx.writes.bytes; {
 	case size > base.MaxBatchSize:
 		return tx.fail(opError(op, key, fmt.Errorf("%w: %d bytes of writes and of keys that it has read, at most %d: divide it: %w",
 			errTooLarge, size, base.MaxBatchSize, ErrInvalid)))
@@ -133,6 +134,40 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 	return values, tx.checkSize(op, keys[0])
 }
 
+// IfValue has the transaction commit only while a key holds a value. Unlike after Get, an Update neither loses to a write that
+// leaves the value as it is, such as Touch, nor claims the key. So it can be fenced by a row that is renewed meanwhile.
+//
+// If the key does not hold the value now, IfValue returns a ConflictError for the function to return. That alone does not fail
+// the transaction.
+func (tx *Txn) IfValue(key, value []byte) error {
+	const op = "if-value"
+	if err := tx.fail(tx.scope.check(op, key, value)); err != nil {
+		return err
+	}
+	fence := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
+	v, own := tx.writes.get(fence.Key)
+	if !tx.writable { // a View has no commit that could check the value
+		values, err := tx.MultiGet([][]byte{key})
+		if err != nil {
+			return err
+		}
+		v = values[0]
+	} else if !own {
+		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: fence.Key})
+		if err != nil {
+			return tx.fail(opError(op, key, err))
+		}
+		v = Value{Bytes: a.Payload, Version: a.Arg}
+	}
+	if !v.Exists() || !bytes.Equal(v.Bytes, value) {
+		return opError(op, key, &ConflictError{Version: v.Version})
+	}
+	if tx.writable && !own {
+		tx.fences = fence.Append(tx.fences)
+	}
+	return tx.checkSize(op, key)
+}
+
 // Scan iterates over the rows of r, which lies within the Range of the transaction. The transaction depends on the keys up
 // to the last row that its caller has taken, or on all of r if the loop comes to its end: no row appears or goes there
 // until it commits. Writes made during the loop do not show in it. Of the options it heeds Limit, Reverse and KeysOnly.
@@ -147,12 +182,12 @@ func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 			yield(Row{}, tx.fail(opError(op, r.lo, err)))
 			return
 		}
-		if tx.ask(wire.Span{Start: r.from, End: r.to}); tx.snapshot != nil {
+		if tx.ask(r.span()); tx.snapshot != nil {
 			tx.snapshot.Scan(tx.ctx, r, opts...)(func(row Row, err error) bool { return yield(row, tx.fail(err)) && err == nil })
 			return
 		}
 		rows := 0
-		for row, err := range tx.writes.over(wire.Span{Start: r.from, End: r.to}, o, tx.scanStored) {
+		for row, err := range tx.writes.over(r.span(), o, tx.scanStored) {
 			if err != nil {
 				err = opError(op, r.lo, err)
 			}
@@ -189,7 +224,7 @@ func (r *Range) covers(o *Range) error {
 // Put stores a value. Key and value are copied.
 func (tx *Txn) Put(key, value []byte) error { return tx.write("put", wire.OpPut, key, value) }
 
-// PutWith is Put with TTL, KeepTTL or ExpireAt. A TTL counts from the commit.
+// PutWith is Put with TTL, KeepTTL or ExpireAt. A TTL begins during the commit, not at this call.
 func (tx *Txn) PutWith(key, value []byte, opts ...WriteOption) error {
 	return tx.write("put", wire.OpPut, key, value, opts...)
 }
@@ -214,8 +249,8 @@ func (tx *Txn) DeleteAll(r *Range) error {
 	if err := tx.scope.covers(r); err != nil {
 		return tx.fail(opError(op, r.lo, err))
 	}
-	if tx.checkWritable(op, r.lo) == nil {
-		tx.writes.clear(wire.Span{Start: r.from, End: r.to})
+	if span, ok := r.span().Shortened(); tx.checkWritable(op, r.lo) == nil && ok {
+		tx.writes.clear(span)
 	}
 	return tx.checkSize(op, r.lo)
 }

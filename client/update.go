@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/wire"
@@ -24,35 +25,42 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 //
 // When another writer has come in between, fn runs again. So it must have no effects but through tx, and must not panic or
 // loop on reads that contradict each other: such a run is thrown away, with its error. After two losses the transaction
-// claims its keys, and other writers wait for it.
+// claims its keys. Other writers then wait until it commits, at most for a second plus twice the time that its last run took.
 //
 // All runs together end at the deadline of ctx (default: that of WithTimeout), with ErrConflict if they have lost until
 // then. A transaction may have 4 MiB of writes and keys that it has read, and scan 10,000 rows; beyond that it fails with
 // ErrInvalid. Other errors are those of Batch.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
-	var lost []byte // the steps of the last run
+	var lost []byte // the steps of the last run, without its fences
 	var took time.Duration
 	return r.transact(ctx, "update", func(ctx context.Context, losses int) (bool, error) {
 		var claim router.Claim
-		if losses >= claimAfter {
-			claim = r.db.router.Claim(ctx, lost, claimTime+2*took)
+		hold := claimTime + 2*took
+		// Nobody is made to wait for a run that will not end in time.
+		if deadline, _ := ctx.Deadline(); losses >= claimAfter && time.Until(deadline) > took {
+			claim = r.db.router.Claim(ctx, 0, lost, min(hold, time.Until(deadline)))
 			defer r.db.router.Unclaim(ctx, claim)
 		}
 		tx, began := newTxn(ctx, r, true), time.Now()
-		result := tx.run(fn)
+		result := tx.run(func(tx *Txn) error {
+			defer r.db.router.KeepClaim(ctx, claim, hold)()
+			return fn(tx)
+		})
 		if took = time.Since(began); tx.err != nil {
 			return true, tx.err
 		}
-		if lost = tx.reads.Conditions(nil); result == nil {
-			lost = tx.writes.steps(lost)
+		steps := tx.reads.Conditions(slices.Clip(tx.fences))
+		if result == nil {
+			steps = tx.writes.steps(steps)
 		}
-		if (result != nil || tx.writes.bytes == 0) && (losses < claimAfter || len(tx.reads) <= 1) {
+		lost = steps[len(tx.fences):]
+		if (result != nil || tx.writes.bytes == 0) && len(tx.fences) == 0 && (losses < claimAfter || len(tx.reads) <= 1) {
 			return tx.confirm(result)
 		}
-		a, _, err := r.db.do(ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: lost})
+		a, _, err := r.db.do(ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
 		if err != nil {
 			var first wire.Sub
-			_, _ = wire.DecodeSub(lost, &first) // encoded here
+			_, _ = wire.DecodeSub(steps, &first) // encoded here
 			return true, opError("update", first.Key[1:], err)
 		}
 		return a.Code == wire.OK, result

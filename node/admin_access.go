@@ -173,7 +173,9 @@ func (s *adminService) ExplainAccess(ctx context.Context, req *pb.ExplainAccessR
 	}
 	on := access.Keys{From: req.Key, To: req.To}
 	switch {
-	case len(req.Key) > base.MaxKeySize || len(req.To) > base.MaxKeySize || len(req.Key) == 0 && req.To == nil:
+	case max(len(req.Key), len(req.To)) > base.MaxKeySize+1: // a bound may lie right behind a key
+		return nil, status.Errorf(codes.InvalidArgument, "key or bound of %d bytes, at most %d", max(len(req.Key), len(req.To)), base.MaxKeySize)
+	case req.To == nil && (len(req.Key) == 0 || len(req.Key) > base.MaxKeySize):
 		return nil, status.Errorf(codes.InvalidArgument, "key of %d bytes, want 1 to %d", len(req.Key), base.MaxKeySize)
 	case req.To == nil:
 		on = access.OneKey(req.Key)

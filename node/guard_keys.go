@@ -28,6 +28,9 @@ func deniedRange(r *access.Rights, verb access.Verb, from, to []byte) denial {
 	if len(to) > 0 && bytes.Compare(from, to) >= 0 || r.May(verb, from, to) { // nor is there a range without keys
 		return denial{}
 	}
+	if len(from) == base.MaxKeySize && bytes.Equal(to, base.PrefixEnd(from)) { // the range of one key; see wire.ShortBound
+		return deniedKey(r, verb, from)
+	}
 	return denial{verb, access.Keys{From: from, To: to}}
 }
 

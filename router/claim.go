@@ -1,8 +1,10 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
+	"sync"
 	"time"
 
 	"github.com/shardd/shardd/internal/wire"
@@ -13,11 +15,16 @@ import (
 type Claim struct {
 	Owner uint64   // Arg of the Batch that uses the claim up
 	Keys  [][]byte // one of each shard that was asked
+
+	pieces []Piece   // that were granted
+	began  time.Time // before the first one was asked for
 }
 
 // Claim claims the keys of valid steps for a time, shard by shard in key order, so that claims never wait for each other
-// in a circle (T6). It stops at the first shard that fails.
-func (r *Router) Claim(ctx context.Context, steps []byte, d time.Duration) Claim {
+// in a circle (T6). It stops at the first shard that fails. A time above wire.MaxClaim needs KeepClaim.
+//
+// With an owner of 0 it makes a new claim. Otherwise it renews the claim of that owner, and no other writer comes in between.
+func (r *Router) Claim(ctx context.Context, owner uint64, steps []byte, d time.Duration) Claim {
 	var bare []byte
 	for _, s := range wire.Steps(steps) {
 		switch s.Code {
@@ -28,15 +35,54 @@ func (r *Router) Claim(ctx context.Context, steps []byte, d time.Duration) Claim
 		}
 		bare = s.Append(bare)
 	}
-	c := Claim{Owner: max(1, rand.Uint64())}
+	c := Claim{Owner: cmp.Or(owner, rand.Uint64(), 1), began: time.Now()}
 	pieces, _ := r.Cut(ctx, bare) // the transaction will meet that error itself
-	for _, p := range pieces {
-		c.Keys = append(c.Keys, p.Span.Start)
-		if _, err := r.Do(ctx, wire.Op{Code: wire.OpClaim, Key: p.Span.Start, Arg: c.Owner, Value: wire.ClaimValue(d, p.Steps)}); err != nil {
+	for i := range pieces {
+		c.Keys = append(c.Keys, pieces[i].Span.Start)
+		if _, err := r.Do(ctx, c.op(&pieces[i], d)); err != nil {
 			break
 		}
+		c.pieces = pieces[:i+1]
 	}
 	return c
+}
+
+func (c *Claim) op(p *Piece, d time.Duration) wire.Op {
+	return wire.Op{Code: wire.OpClaim, Key: p.Span.Start, Arg: c.Owner, Value: wire.ClaimValue(d, p.Steps)}
+}
+
+// renewClaimEvery leaves time for two more renewals before a claim ends.
+const renewClaimEvery = wire.MaxClaim / 3
+
+// KeepClaim renews a claim that was made for d, until d has passed or ctx ends. Leaders grant wire.MaxClaim at a time, so a
+// client that dies holds others up for no longer than that. The caller calls stop before it uses the claim or gives it up.
+func (r *Router) KeepClaim(ctx context.Context, c Claim, d time.Duration) (stop func()) {
+	if d <= wire.MaxClaim || len(c.pieces) == 0 {
+		return func() {}
+	}
+	ctx, cancel := context.WithTimeout(ctx, d)
+	until, _ := ctx.Deadline()
+	var renewer sync.WaitGroup
+	renewer.Go(func() {
+		for last := c.began; ; {
+			if r.pause(ctx, time.Until(last.Add(renewClaimEvery))); ctx.Err() != nil {
+				return
+			}
+			last = time.Now()
+			ops := make([]wire.Op, len(c.pieces))
+			for i := range ops {
+				ops[i] = c.op(&c.pieces[i], max(until.Sub(last), 0))
+			}
+			// A shard that does not answer must not delay the next renewal in the others.
+			round, cancel := context.WithTimeout(ctx, renewClaimEvery)
+			r.DoMany(round, ops)
+			cancel()
+		}
+	})
+	return func() {
+		cancel()
+		renewer.Wait()
+	}
 }
 
 // unclaimTimeout bounds Unclaim. A claim ends by itself too.

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"iter"
+	"math"
+	"slices"
 
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -26,6 +28,17 @@ func (rd *Read) Condition() wire.Sub {
 
 // ReadSet is all that a transaction has read.
 type ReadSet []Read
+
+// expiryGuard returns a read of the row of a page that expires first. The condition on a page counts rows until they are removed,
+// but the condition on a key fails as soon as its row is due. A stamp that no real read has marks it, also within a read token.
+func expiryGuard(row *wire.Row) Read {
+	return Read{Key: bytes.Clone(row.Key), Version: row.Version, Stamps: wire.Stamps{Before: math.MaxUint64}}
+}
+
+// WithoutGuards returns the reads without the expiry guards of scans, which only a commit needs.
+func (rs ReadSet) WithoutGuards() ReadSet {
+	return slices.DeleteFunc(slices.Clone(rs), func(rd Read) bool { return rd.End == nil && rd.Stamps.Before == math.MaxUint64 })
+}
 
 // Conditions appends the encoded conditions of all reads to buf.
 func (rs ReadSet) Conditions(buf []byte) []byte {
@@ -54,10 +67,16 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 }
 
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
-// caller has come. Of the options it heeds Reverse, KeysOnly and Limit.
+// caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly and Limit.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
-		c := newCursor(r, lo, hi, ScanOptions{Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit})
+		span, ok := wire.Span{Start: lo, End: hi}.Shortened()
+		if !ok {
+			return
+		}
+		c := newCursor(r, span.Start, span.End, ScanOptions{
+			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true},
+		})
 		c.stamps = true
 		for last := false; !last; {
 			from, to := c.lo, c.hi
@@ -81,10 +100,18 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 				}
 			}
 			var row wire.Row
+			var guardAt int
+			var firstExpiry uint64
 			for b := p.rows; len(b) > 0; {
 				b, _ = wire.DecodeRow(b, &row) // fetch has walked it
 				rd := &(*rs)[at]
 				rd.Rows, rd.Version = rd.Rows+1, max(rd.Version, row.Version)
+				if row.Expiry != 0 && firstExpiry == 0 {
+					guardAt, *rs = len(*rs), append(*rs, Read{})
+				}
+				if row.Expiry != 0 && (firstExpiry == 0 || row.Expiry < firstExpiry) {
+					firstExpiry, (*rs)[guardAt] = row.Expiry, expiryGuard(&row)
+				}
 				if reach(row.Key, successor(row.Key)); !yield(row, nil) {
 					return
 				}
@@ -102,7 +129,7 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 // A key that was absent twice may have come and gone. So absent keys and ranges count as changed if their shard has removed
 // any row since (T9).
 func (r *Router) Unchanged(ctx context.Context, rs ReadSet) (bool, error) {
-	if len(rs) <= 1 {
+	if rs = rs.WithoutGuards(); len(rs) <= 1 {
 		return true, nil
 	}
 	var points, again ReadSet

@@ -7,7 +7,6 @@ import (
 	"iter"
 	"math"
 
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -62,6 +61,11 @@ func (r *Router) ScanWhile(ctx context.Context, lo, hi []byte, o ScanOptions,
 
 // pages returns what reads the pages of a scan in order, and what ends it.
 func (r *Router) pages(ctx context.Context, lo, hi []byte, o ScanOptions) (next func() (page, error), stop func()) {
+	span, ok := wire.Span{Start: lo, End: hi}.Shortened()
+	if !ok {
+		return func() (page, error) { return page{last: true}, nil }, func() {}
+	}
+	lo, hi = span.Start, span.End
 	if o.Parallel > 1 && bytes.Compare(lo, hi) < 0 {
 		w := newWide(ctx, r, lo, hi, o)
 		return w.next, w.stop
@@ -221,19 +225,17 @@ func walk(payload []byte, most int) (rows, lastKey []byte, n int, err error) {
 	return payload[:len(payload)-len(b)], row.Key, n, nil
 }
 
-// successor returns the smallest routing key above k that the limits allow. A key of the largest size has no
-// extension, so what follows it is the next key that does not start with it.
-func successor(k []byte) []byte {
-	if len(k) > base.MaxKeySize {
-		return base.PrefixEnd(k)
-	}
-	return append(k[:len(k):len(k)], 0)
-}
+// successor returns the smallest routing key above k that the limits allow.
+func successor(k []byte) []byte { return wire.ShortBound(wire.SpanOf(k).End) }
 
 // DeleteRange removes every key of [lo, hi), one shard after the other, and returns how many shards took part. It is
 // atomic within a shard only; on error the shards before the failed one are done.
 func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, err error) {
-	for {
+	span, ok := wire.Span{Start: lo, End: hi}.Shortened()
+	if !ok {
+		return 0, nil
+	}
+	for lo, hi = span.Start, span.End; ; {
 		req := request{clip: true, lo: lo, hi: hi}
 		r.prepare(ctx, &req, wire.Op{Code: wire.OpDeleteRange, Key: lo, Value: hi})
 		r.run(ctx, &req)
@@ -254,6 +256,11 @@ func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, er
 // Shards returns the shards that overlap [lo, hi) in key order, as the Directory knows them.
 func (r *Router) Shards(ctx context.Context, lo, hi []byte) ([]Route, error) {
 	var out []Route
+	if span, ok := (wire.Span{Start: lo, End: hi}).Shortened(); ok {
+		lo, hi = span.Start, span.End
+	} else { // no key lies between the bounds, and no shard begins there
+		lo, hi = lo[:len(lo)-1], span.End
+	}
 	req := request{clip: true, lo: lo, hi: hi}
 	r.prepare(ctx, &req, wire.Op{Code: wire.OpScan, Key: lo, Value: hi})
 	defer r.release(&req)

@@ -43,8 +43,8 @@ type Lock struct {
 	stopped chan struct{}
 }
 
-// TryAcquire takes the lock under a key, or fails with ErrHeld. Others see holder as its name. If the process dies, or TryAcquire
-// fails midway, the lock is free after ttl.
+// TryAcquire takes the lock under a key, or fails with ErrHeld. Others see holder as its name. If the process dies, the lock
+// is free after ttl. If TryAcquire fails midway, it frees the lock as Release does.
 func TryAcquire(ctx context.Context, db *client.DB, key []byte, holder string, ttl time.Duration) (*Lock, error) {
 	if ttl < MinTTL {
 		return nil, fmt.Errorf("lock with a TTL of %s, at least %s: %w", ttl, MinTTL, client.ErrInvalid)
@@ -56,6 +56,9 @@ func TryAcquire(ctx context.Context, db *client.DB, key []byte, holder string, t
 		return nil, fmt.Errorf("%w by %q", ErrHeld, holderIn(c.Value.Bytes))
 	} else if ok {
 		return nil, ErrHeld
+	} else if errors.Is(err, client.ErrAmbiguous) {
+		_ = l.free(ctx) // the row expires otherwise
+		return nil, err
 	} else if err != nil {
 		return nil, err
 	}
@@ -64,6 +67,7 @@ func TryAcquire(ctx context.Context, db *client.DB, key []byte, holder string, t
 		if _, err := l.rows.Batch(ctx, l.Batch().Touch(l.key, ttl)); errors.Is(err, client.ErrConflict) {
 			return nil, ErrHeld
 		} else if err != nil {
+			_ = l.free(ctx) // the row expires otherwise
 			return nil, err
 		}
 	}
@@ -135,21 +139,42 @@ func (l *Lock) Token() uint64 { return l.token }
 // Batch returns a batch that happens only while the lock is held. Otherwise it fails with a client.ConflictError of step 0.
 func (l *Lock) Batch() *client.Batch { return client.NewBatch().IfValue(l.key, l.value) }
 
-// Check has a transaction commit only while the lock is held, or fails with ErrLost. Call it last: a renewal between Check and
-// the commit has the transaction run again.
+// Check has a transaction commit only while the lock is held, or fails with ErrLost. It may be called at any point of the
+// transaction. Renewals of the lock do not disturb an Update, and do not wait for it.
 func (l *Lock) Check(tx *client.Txn) error {
-	v, err := tx.Get(l.key)
-	if errors.Is(err, client.ErrNotFound) || err == nil && !bytes.Equal(v.Bytes, l.value) {
+	err := tx.IfValue(l.key, l.value)
+	if errors.Is(err, client.ErrConflict) {
 		return ErrLost
 	}
 	return err
 }
 
 // Release frees the lock, or fails with ErrLost if it was not held any more. After any other error it is free within its TTL.
+// Release goes on for up to a second after ctx has ended, so it may be deferred with the context of the work.
 func (l *Lock) Release(ctx context.Context) error {
 	l.end(fmt.Errorf("%w: released", ErrLost))
 	<-l.stopped
-	_, err := l.rows.Batch(ctx, l.Batch().Delete(l.key))
+	return l.free(ctx)
+}
+
+// releaseGrace is how long a release outlasts its context.
+const releaseGrace = time.Second
+
+// free deletes the row if it is still that of this lock.
+func (l *Lock) free(ctx context.Context) error {
+	late, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	defer context.AfterFunc(ctx, func() {
+		pause(late, releaseGrace)
+		cancel()
+	})()
+	bounded := late
+	if deadline, ok := ctx.Deadline(); ok { // without one, the timeout of the client applies
+		var stop context.CancelFunc
+		bounded, stop = context.WithTimeout(late, max(time.Until(deadline), 0)+releaseGrace)
+		defer stop()
+	}
+	_, err := l.rows.Batch(bounded, l.Batch().Delete(l.key))
 	if errors.Is(err, client.ErrConflict) {
 		return ErrLost
 	}

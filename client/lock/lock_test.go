@@ -66,6 +66,106 @@ func TestLocks(t *testing.T) {
 		})
 	})
 
+	// Each transaction takes most of the lock's TTL, and loses twice to another writer so that it claims its keys.
+	key := []byte("lock")
+	for name, fence := range map[string]func(*client.Txn, *lock.Lock, func()) error{
+		"Check comes first": func(tx *client.Txn, l *lock.Lock, work func()) error { defer work(); return l.Check(tx) },
+		"Check comes last":  func(tx *client.Txn, l *lock.Lock, work func()) error { work(); return l.Check(tx) },
+		"its row is read": func(tx *client.Txn, _ *lock.Lock, work func()) error {
+			work()
+			_, err := tx.Get(key)
+			return err
+		},
+	} {
+		t.Run("a claim does not starve the lock if "+name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ctx, db := start(t)
+				l, err := lock.Acquire(ctx, db, key, "ada", 5*time.Second)
+				is(t, err, nil)
+				runs := 0
+				is(t, db.Update(ctx, func(tx *client.Txn) error {
+					_, _ = tx.Get([]byte("a"))
+					if runs++; runs <= 2 {
+						_, _ = db.All().Add(ctx, []byte("a"), 1)
+					} else {
+						go lock.TryAcquire(ctx, db, key, "bob", time.Hour) // waits in front of the renewal, if the row is claimed
+					}
+					return errors.Join(tx.Put([]byte("z"), nil), fence(tx, l, func() { time.Sleep(4900 * time.Millisecond) }))
+				}), nil)
+				if runs != 3 {
+					t.Errorf("%d runs, want 3", runs)
+				}
+				is(t, l.Context().Err(), nil)
+				is(t, l.Release(ctx), nil)
+			})
+		})
+	}
+
+	t.Run("a transaction does not commit if the lock is lost after Check", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, db := start(t)
+			l, err := lock.Acquire(ctx, db, key, "ada", time.Hour)
+			is(t, err, nil)
+			is(t, db.View(ctx, l.Check), nil)
+			is(t, db.Update(ctx, func(tx *client.Txn) error {
+				defer l.Release(ctx)
+				return errors.Join(l.Check(tx), tx.Put([]byte("z"), nil))
+			}), lock.ErrLost)
+			_, err = db.All().Get(ctx, []byte("z"))
+			is(t, err, client.ErrNotFound)
+			is(t, db.View(ctx, l.Check), lock.ErrLost)
+		})
+	})
+
+	t.Run("a context that has ended leaves no lock behind", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			c := clienttest.Start(t, clienttest.WithNodes(1))
+			db := c.Client(t)
+			c.SetLatency(10 * time.Millisecond)
+			acquire := func(limit time.Duration) (context.Context, context.CancelFunc, *lock.Lock, error) {
+				ctx, cancel := context.WithTimeout(t.Context(), limit)
+				t.Cleanup(cancel)
+				l, err := lock.TryAcquire(ctx, db, key, "ada", time.Hour)
+				return ctx, cancel, l, err
+			}
+			ctx, cancel, l, err := acquire(time.Minute)
+			is(t, err, nil)
+			cancel()
+			is(t, l.Release(ctx), nil)
+
+			ctx, _, l, err = acquire(time.Second)
+			is(t, err, nil)
+			<-ctx.Done()
+			is(t, l.Release(ctx), nil)
+
+			_, _, _, err = acquire(15 * time.Millisecond) // the write arrives, and its answer is too late
+			is(t, err, client.ErrAmbiguous)
+
+			ctx, cancel, l, err = acquire(time.Minute)
+			is(t, err, nil)
+			c.Isolate(c.Nodes()[0])
+			cancel()
+			began := time.Now()
+			if err := l.Release(ctx); err == nil || time.Since(began) > time.Second {
+				t.Errorf("without a cluster, Release returns %v after %s", err, time.Since(began))
+			}
+		})
+	})
+
+	t.Run("the key may have the maximum length", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, db := start(t)
+			long := []byte(strings.Repeat("k", 4096))
+			ada, err := lock.Acquire(ctx, db, long, "ada", time.Hour)
+			is(t, err, nil)
+			is(t, db.Update(ctx, ada.Check), nil)
+			time.AfterFunc(time.Second, func() { _ = ada.Release(ctx) })
+			bob, err := lock.Acquire(ctx, db, long, "bob", time.Hour)
+			is(t, err, nil)
+			is(t, bob.Release(ctx), nil)
+		})
+	})
+
 	t.Run("a leader renews, hears of its loss and stands again", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, db := start(t)

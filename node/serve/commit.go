@@ -54,16 +54,17 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 		}
 		resp.Rows = append(resp.Rows, next)
 	}
+	pages := reads.WithoutGuards()
 	if len(resp.Rows) == o.Limit {
-		switch last := reads[len(reads)-1]; {
+		switch last := pages[len(pages)-1]; {
 		case o.Reverse && !bytes.Equal(last.Key, lo):
 			resp.Next = last.Key[1:]
 		case !o.Reverse && !bytes.Equal(last.End, hi):
 			resp.Next = last.End[1:]
 		}
 	}
-	if resp.ReadToken = encodeToken(readToken, reads); len(reads) > wire.MaxCheckedRanges || len(resp.ReadToken) > scanTokenBytes {
-		return nil, invalid("the scan has crossed too many shards or deleted rows for a transaction (%d pages): narrow its range", len(reads))
+	if resp.ReadToken = encodeToken(readToken, reads); len(pages) > wire.MaxCheckedRanges || len(resp.ReadToken) > scanTokenBytes {
+		return nil, invalid("the scan has crossed too many shards or deleted rows for a transaction (%d pages): narrow its range", len(pages))
 	}
 	return resp, nil
 }
@@ -130,7 +131,7 @@ func confirm(ctx context.Context, r *router.Router, reads router.ReadSet, n int)
 	ctx, cancel := withDefaultTimeout(ctx)
 	defer cancel()
 	// Unchanged takes a single read for a whole transaction, which needs no check. So each part has at least two.
-	n = max(n, 2)
+	n, reads = max(n, 2), reads.WithoutGuards()
 	for at := 0; at < len(reads); at += n {
 		same, err := r.Unchanged(ctx, reads[max(0, min(at, len(reads)-2)):min(at+n, len(reads))])
 		if err != nil {
@@ -175,9 +176,13 @@ func (k *kvService) Claim(ctx context.Context, req *pb.ClaimRequest) (*pb.ClaimR
 	if len(steps) == 0 {
 		return nil, invalid("nothing to claim: pass the read tokens and steps of the Commit that has lost")
 	}
+	renewed, err := decodeClaim(req.Claim)
+	if err != nil {
+		return nil, err
+	}
 	claiming, cancel := withDefaultTimeout(ctx)
 	defer cancel()
-	claim := m.Router.Claim(claiming, steps, hold)
+	claim := m.Router.Claim(claiming, renewed.Owner, steps, hold)
 	if err := ctx.Err(); err != nil { // nobody would end it
 		m.Router.Unclaim(ctx, claim)
 		return nil, statusOf(err)

@@ -21,6 +21,9 @@ type batch struct {
 
 	ordered  bool          // a try has met a lock: the parts go one by one, and wait (T6)
 	patience time.Duration // of the next try
+	// startsTTL says that a step has a TTL, which begins at the Prepare of its part. No Prepare of such a batch may wait for
+	// a lock, or the TTLs of the other parts would run meanwhile. The batch waits with a claim instead.
+	startsTTL bool
 	// unsure says that a try was found "not prepared" by a Seal. That is also the answer once recovery has committed the try
 	// and all shards have forgotten it. Only the session can tell the two apart (A5).
 	unsure bool
@@ -71,6 +74,8 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	ctx, cancel := context.WithTimeout(b.c.ctx, timeout)
 	defer cancel()
 	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
+	b.startsTTL = b.op.StartsTTL()
+	var claim router.Claim
 	t := b.try(ctx)
 	for t.outcome > committed && t.outcome < failed && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
 		if b.release(ctx, t); ctx.Err() != nil {
@@ -79,6 +84,13 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 		b.ordered = b.ordered || t.outcome == locked
 		if t.outcome == sealed {
 			b.patience = min(2*b.patience, maxPatience)
+		}
+		if b.ordered && b.startsTTL {
+			b.c.cfg.Router.Unclaim(ctx, claim)
+			if claim = b.c.cfg.Router.Claim(ctx, 0, b.op.Value, b.patience); ctx.Err() != nil {
+				break
+			}
+			b.op.Arg = claim.Owner
 		}
 		t = b.try(ctx)
 	}
@@ -90,7 +102,22 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	}
 	b.op, t.pieces = wire.Op{}, nil
 	done(a)
-	ctx, cancel = context.WithTimeout(b.c.ctx, resolveTimeout)
+	if t.outcome != committed { // otherwise the Prepares have used the claim up
+		b.c.cfg.Router.Unclaim(ctx, claim)
+	}
+	b.finish(t)
+}
+
+// finish ends the last try after the client has its answer. The client's deadline does not apply: it may be the very reason
+// why the try is undecided, and recovery would leave the keys locked for the try's whole patience.
+func (b *batch) finish(t *try) {
+	if t.outcome == undecided {
+		ctx, cancel := context.WithTimeout(b.c.ctx, resolveTimeout)
+		defer cancel()
+		t.outcome = committed
+		b.decide(ctx, t)
+	}
+	ctx, cancel := context.WithTimeout(b.c.ctx, resolveTimeout)
 	defer cancel()
 	b.release(ctx, t)
 }
@@ -139,22 +166,27 @@ func (b *batch) try(ctx context.Context) *try {
 		b.prepare(ctx, t, ops)
 	}
 	if t.outcome == committed && len(t.unknown) > 0 {
-		// A Prepare is never sent twice (T2), and the lost one may still arrive (T3).
-		version, err := b.c.seal(ctx, t.id, t.locked, t.unknown)
-		switch {
-		case err != nil:
-			t.end(undecided, textAnswer(wire.Ambiguous, reasonOf(err)))
-		case version == 0:
-			b.unsure = true
-			t.end(sealed, wire.Answer{Code: wire.TimedOut})
-		}
-		t.version = max(t.version, version)
+		b.decide(ctx, t)
 	}
 	if t.outcome == committed {
 		t.answer = wire.Answer{Code: wire.OK, Arg: t.version}
 	}
 	b.c.metrics.tries.WithLabelValues(t.outcome.String()).Inc()
 	return t
+}
+
+// decide finds the outcome of a try whose parts are all prepared, except that some Prepares have no answer.
+func (b *batch) decide(ctx context.Context, t *try) {
+	// A Prepare is never sent twice (T2), and the lost one may still arrive (T3).
+	version, err := b.c.seal(ctx, t.id, t.locked, t.unknown)
+	switch {
+	case err != nil:
+		t.end(undecided, textAnswer(wire.Ambiguous, reasonOf(err)))
+	case version == 0:
+		b.unsure = true
+		t.end(sealed, wire.Answer{Code: wire.TimedOut})
+	}
+	t.version = max(t.version, version)
 }
 
 // end notes the outcome of a part. Of conditions that do not hold, the client hears of the first that was checked.
@@ -196,7 +228,7 @@ func (b *batch) cut(ctx context.Context, t *try) []wire.Op {
 			part.Spans, part.Session = spans, b.op.Session
 		}
 		ops[i] = wire.Op{Code: wire.OpPrepare, Flags: b.op.Flags & wire.FlagReturnValue, Key: p.Span.Start, Arg: b.op.Arg, Value: part.Encode()}
-		if !b.ordered && i < len(ops)-1 { // whoever waits holds only lower keys (T6)
+		if !b.ordered && (i < len(ops)-1 || b.startsTTL) { // whoever waits holds only lower keys (T6)
 			ops[i].Flags |= wire.FlagNoWait
 		}
 	}

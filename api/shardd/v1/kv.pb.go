@@ -1668,7 +1668,10 @@ type ClaimRequest struct {
 	ReadTokens [][]byte               `protobuf:"bytes,1,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
 	Steps      []*BatchStep           `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
 	// For how long others wait at most: 0 means 1000, the limit is 5000.
-	HoldMs        uint32 `protobuf:"varint,3,opt,name=hold_ms,json=holdMs,proto3" json:"hold_ms,omitempty"`
+	HoldMs uint32 `protobuf:"varint,3,opt,name=hold_ms,json=holdMs,proto3" json:"hold_ms,omitempty"`
+	// The result of an earlier Claim of this run, to renew it for another hold_ms. No other writer comes in between. A run that
+	// takes longer than the limit of hold_ms repeats its request with this field every two seconds, and uses the latest result.
+	Claim         []byte `protobuf:"bytes,4,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1722,6 +1725,13 @@ func (x *ClaimRequest) GetHoldMs() uint32 {
 		return x.HoldMs
 	}
 	return 0
+}
+
+func (x *ClaimRequest) GetClaim() []byte {
+	if x != nil {
+		return x.Claim
+	}
+	return nil
 }
 
 type ClaimResponse struct {
@@ -1885,12 +1895,13 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\x05steps\x18\x02 \x03(\v2\x14.shardd.v1.BatchStepR\x05steps\x12\x14\n" +
 	"\x05claim\x18\x03 \x01(\fR\x05claim\"*\n" +
 	"\x0eCommitResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"t\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"\x8a\x01\n" +
 	"\fClaimRequest\x12\x1f\n" +
 	"\vread_tokens\x18\x01 \x03(\fR\n" +
 	"readTokens\x12*\n" +
 	"\x05steps\x18\x02 \x03(\v2\x14.shardd.v1.BatchStepR\x05steps\x12\x17\n" +
-	"\ahold_ms\x18\x03 \x01(\rR\x06holdMs\"%\n" +
+	"\ahold_ms\x18\x03 \x01(\rR\x06holdMs\x12\x14\n" +
+	"\x05claim\x18\x04 \x01(\fR\x05claim\"%\n" +
 	"\rClaimResponse\x12\x14\n" +
 	"\x05claim\x18\x01 \x01(\fR\x05claim2\xb9\x04\n" +
 	"\tKVService\x124\n" +
