@@ -142,7 +142,8 @@ func (n *Node) limitConnections() {
 	n.intake = intake.Listen(n.lis, intake.Config{
 		Conns: n.files.conns, Kept: n.files.kept, Node: fromNode, Remedy: n.files.remedy,
 		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: transport.MaxMessageSize,
-		Accounts: &n.quotas, UserTimeout: transport.UserTimeout, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,
+		UserTimeout: transport.ClientUserTimeout, NodeUserTimeout: transport.UserTimeout,
+		Accounts: &n.quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,
 	})
 	n.lis = n.intake
 }

@@ -29,6 +29,9 @@ const (
 	clientPing = 10 * time.Second
 	// The accepting side only wants its memory back. Each timer of gRPC's wakes an idle process by itself.
 	serverPing = 30 * time.Second
+	// serverPingTimeout is gRPC's default. Its C core (Python, Ruby, C++) may read an idle connection only every 5 s. If the
+	// connection is closed by then, the client's next write fails with an unknown outcome.
+	serverPingTimeout = 20 * time.Second
 	// Peer links ping on their own, faster and in step with the process's other ticks.
 	linkPing      = time.Hour
 	pingTimeout   = 3 * time.Second
@@ -40,8 +43,11 @@ const (
 	minPingPeriod = time.Second
 )
 
-// UserTimeout is for how long a kernel keeps trying to deliver what a server has sent.
+// UserTimeout is for how long a kernel keeps trying to deliver what a node has sent to another node.
 const UserTimeout = pingTimeout
+
+// ClientUserTimeout is UserTimeout for what a node sends to a client. It also runs while the client's receive buffer is full.
+const ClientUserTimeout = serverPingTimeout
 
 // ServerOptions returns what a gRPC server of a node needs: the codec for raw frames and protobuf, buffers, windows,
 // message limit and keepalive. It has no credentials.
@@ -55,7 +61,7 @@ func ServerOptions() []grpc.ServerOption {
 		grpc.MaxRecvMsgSize(MaxMessageSize),
 		grpc.MaxSendMsgSize(MaxMessageSize),
 		grpc.ConnectionTimeout(dialTimeout),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPing, Timeout: pingTimeout}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: serverPing, Timeout: serverPingTimeout}),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: minPingPeriod, PermitWithoutStream: true}),
 	}
 }

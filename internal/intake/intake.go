@@ -24,8 +24,8 @@ type Config struct {
 	// Node tells by the path of a connection's first request whether a node has opened it.
 	Node func(path string) bool
 	// UserTimeout is for how long the other side's kernel may leave bytes unacknowledged: gRPC sets it only on connections
-	// that it knows.
-	UserTimeout time.Duration
+	// that it knows. NodeUserTimeout replaces it once a connection turns out to be a node's.
+	UserTimeout, NodeUserTimeout time.Duration
 	// Remedy is what the log tells people to do when connections are refused.
 	Remedy     string
 	Logger     *slog.Logger
@@ -324,6 +324,7 @@ func (c *conn) Read(b []byte) (int, error) {
 			return 0, errTurnedAway
 		}
 		if isNode {
+			SetUserTimeout(c.Conn, c.l.cfg.NodeUserTimeout)
 			c.isNode.Store(true)
 			c.frames.off = true
 			c.large.close()
