@@ -16,6 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/transport"
 )
 
 // page is one of the HTTP server, with its pattern.
@@ -31,14 +32,8 @@ func (n *Node) pages() []page {
 	}))
 	out := []page{
 		{"GET /metrics", metrics.ServeHTTP},
-		{"GET /livez", func(w http.ResponseWriter, r *http.Request) {
-			c := &pb.HealthCheck{Name: "engine", Ok: true, Detail: "ok"}
-			if err := n.Alive(); err != nil {
-				c.Ok, c.Detail = false, err.Error()
-			}
-			writeChecks(w, r, []*pb.HealthCheck{c})
-		}},
-		{"GET /readyz", func(w http.ResponseWriter, r *http.Request) { writeChecks(w, r, n.readiness()) }},
+		{"GET /livez", probePage(n.livez)},
+		{"GET /readyz", probePage(n.readyz)},
 	}
 	if n.cfg.Console.Mode != "off" {
 		for _, r := range n.console.Routes() {
@@ -80,13 +75,35 @@ func (n *Node) newHTTP() *http.Server {
 	}
 }
 
-// writeChecks answers 200 or 503: with failed checks only, or with ?verbose with all of them.
-func writeChecks(w http.ResponseWriter, r *http.Request, checks []*pb.HealthCheck) {
+// probes returns the pages that are served without TLS in every mode.
+func (n *Node) probes() map[string]transport.Probe {
+	return map[string]transport.Probe{"/livez": n.livez, "/readyz": n.readyz}
+}
+
+func (n *Node) livez(r *http.Request) (code int, text string) {
+	c := &pb.HealthCheck{Name: "engine", Ok: true, Detail: "ok"}
+	if err := n.Alive(); err != nil {
+		c.Ok, c.Detail = false, err.Error()
+	}
+	return checksText(r, []*pb.HealthCheck{c})
+}
+
+func (n *Node) readyz(r *http.Request) (code int, text string) { return checksText(r, n.readiness()) }
+
+func probePage(p transport.Probe) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		code, text := p(r)
+		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+		w.WriteHeader(code)
+		fmt.Fprint(w, text)
+	}
+}
+
+// checksText answers 200 or 503: with failed checks only, or with ?verbose with all of them.
+func checksText(r *http.Request, checks []*pb.HealthCheck) (code int, text string) {
 	_, verbose := r.URL.Query()["verbose"]
 	var b strings.Builder
-	ok := true
 	for _, c := range checks {
-		ok = ok && c.Ok
 		switch {
 		case !c.Ok:
 			fmt.Fprintf(&b, "[-] %s: %s\n", c.Name, c.Detail)
@@ -94,13 +111,10 @@ func writeChecks(w http.ResponseWriter, r *http.Request, checks []*pb.HealthChec
 			fmt.Fprintf(&b, "[+] %s: %s\n", c.Name, c.Detail)
 		}
 	}
-	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	if ok {
-		b.WriteString("ok\n")
-	} else {
-		w.WriteHeader(http.StatusServiceUnavailable)
+	if !healthy(checks) {
+		return http.StatusServiceUnavailable, b.String()
 	}
-	fmt.Fprint(w, b.String())
+	return http.StatusOK, b.String() + "ok\n"
 }
 
 // A client that does not read its answer must not hold up others. Work that is bounded in number, such as gathering

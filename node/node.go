@@ -273,7 +273,7 @@ func (n *Node) Run(ctx context.Context) error {
 	if n.httpLis != nil {
 		web = n.newHTTP()
 		wg.Go(func() {
-			if err := web.Serve(n.secure.tls.Listen(n.httpLis)); err != nil && !errors.Is(err, http.ErrServerClosed) {
+			if err := web.Serve(n.secure.tls.ListenWithProbes(n.httpLis, n.probes())); err != nil && !errors.Is(err, http.ErrServerClosed) {
 				n.failWith(fmt.Errorf("serve http %s: %w", n.httpLis.Addr(), err))
 			}
 		})

@@ -167,13 +167,13 @@ type sealed struct {
 // its own.
 func (c *sealed) Close() error { return c.raw.Close() }
 
-// opening is a connection whose first byte was read to tell TLS from plain.
+// opening is a connection whose first bytes were read to tell TLS from plain.
 type opening struct {
 	net.Conn
 	first []byte
 }
 
-// Read returns the first byte again.
+// Read returns the first bytes again.
 func (c *opening) Read(b []byte) (int, error) {
 	if len(c.first) > 0 && len(b) > 0 {
 		n := copy(b, c.first)
@@ -196,14 +196,17 @@ const (
 var errPlain = errors.New("the other end speaks no TLS")
 
 // greet opens an accepted connection for a protocol, by its name in TLS. Who speaks plain and may not is given an answer by
-// tell.
-func (t *TLS) greet(c net.Conn, protocol string, tell func(net.Conn)) (net.Conn, *authInfo, error) {
+// tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
+func (t *TLS) greet(c net.Conn, protocol string, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *authInfo, error) {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(c, first); err != nil {
 		return nil, nil, err // often somebody who only looked whether the port is open
 	}
 	in := &opening{Conn: c, first: first}
 	if first[0] != handshakeRecord {
+		if probe != nil && probe(in) {
+			return nil, nil, io.EOF
+		}
 		if t.mode == TLSRequire {
 			t.refuse(refusedPlain, c, errPlain)
 			tell(in)
@@ -286,7 +289,7 @@ type acceptor struct{ t *TLS }
 func (a acceptor) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	var who *authInfo
 	open := func(c net.Conn) (in net.Conn, other intake.Other, err error) {
-		if in, who, err = a.t.greet(c, "h2", answerPlain); err == nil {
+		if in, who, err = a.t.greet(c, "h2", nil, answerPlain); err == nil {
 			other = intake.Other{MayBeNode: !who.Encrypted || who.Node != 0, Principal: who.Principal}
 		}
 		return in, other, err

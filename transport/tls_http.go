@@ -1,10 +1,14 @@
 package transport
 
 import (
+	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"io"
 	"net"
+	"net/http"
+	"strings"
 	"time"
 
 	grpcpeer "google.golang.org/grpc/peer"
@@ -12,11 +16,20 @@ import (
 
 // Listen returns l for an HTTP server, whose connections then speak what the mode allows. With ConnContext as the server's,
 // CallerOf works in its handlers.
-func (t *TLS) Listen(l net.Listener) net.Listener {
+func (t *TLS) Listen(l net.Listener) net.Listener { return t.ListenWithProbes(l, nil) }
+
+// Probe returns the status code and the text that answer a health probe.
+type Probe func(*http.Request) (code int, text string)
+
+// ListenWithProbes is Listen, but it answers a GET or HEAD of the paths in probes without TLS too. A kubelet or a load balancer
+// then needs no change when TLS is turned on. Such a connection ends after its one request, never reaches the HTTP server,
+// and does not count as a client without TLS. A request with credentials is no probe: its sender should learn that they
+// were not encrypted.
+func (t *TLS) ListenWithProbes(l net.Listener, probes map[string]Probe) net.Listener {
 	if t.Mode() == TLSOff {
 		return l
 	}
-	return &webListener{Listener: l, t: t}
+	return &webListener{Listener: l, t: t, probes: probes}
 }
 
 // ConnContext is for http.Server.
@@ -29,7 +42,8 @@ func (t *TLS) ConnContext(ctx context.Context, c net.Conn) context.Context {
 
 type webListener struct {
 	net.Listener
-	t *TLS
+	t      *TLS
+	probes map[string]Probe
 }
 
 // Accept does no handshake: one that is slow must not hold up the next connection.
@@ -38,13 +52,13 @@ func (l *webListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &webConn{Conn: c, t: l.t, who: new(authInfo)}, nil
+	return &webConn{Conn: c, l: l, who: new(authInfo)}, nil
 }
 
 // webConn opens with its first Read, which the server bounds in time.
 type webConn struct {
 	net.Conn
-	t      *TLS
+	l      *webListener
 	inner  net.Conn // nil: not open yet
 	who    *authInfo
 	failed error
@@ -53,7 +67,7 @@ type webConn struct {
 // Read implements net.Conn.
 func (c *webConn) Read(b []byte) (int, error) {
 	if c.inner == nil && c.failed == nil {
-		inner, who, err := c.t.greet(c.Conn, "http/1.1", answerPlainHTTP)
+		inner, who, err := c.l.t.greet(c.Conn, "http/1.1", c.l.answerProbe, answerPlainHTTP)
 		if err != nil {
 			c.failed = err
 		} else {
@@ -74,15 +88,41 @@ func (c *webConn) Write(b []byte) (int, error) {
 	return c.inner.Write(b)
 }
 
+// maxPlainRequest bounds what is read of a request that the HTTP server does not get, in bytes.
+const maxPlainRequest = 8 << 10
+
+// answerProbe answers the first request of a plain connection if it is a probe. Otherwise it leaves the request to be read again.
+func (l *webListener) answerProbe(c *opening) bool {
+	var seen bytes.Buffer
+	r, err := http.ReadRequest(bufio.NewReader(io.TeeReader(io.LimitReader(c, maxPlainRequest), &seen)))
+	if err != nil || l.probes[r.URL.Path] == nil || r.Method != http.MethodGet && r.Method != http.MethodHead ||
+		r.Header.Get("Authorization") != "" {
+		c.first = seen.Bytes()
+		return false
+	}
+	code, text := l.probes[r.URL.Path](r)
+	writeLastResponse(c, r, code, text)
+	return true
+}
+
 // answerPlainHTTP tells a browser that the address begins with https.
 func answerPlainHTTP(c net.Conn) {
-	const most = 8 << 10
-	if _, err := c.Read(make([]byte, most)); err != nil { // answered before it has sent all, it might not read the answer
+	if _, err := c.Read(make([]byte, maxPlainRequest)); err != nil { // answered before it has sent all, it might not read the answer
 		return
 	}
-	_, err := io.WriteString(c, "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n"+
-		"This address takes only HTTPS.\n")
-	if err == nil && c.SetReadDeadline(time.Now().Add(time.Second)) == nil {
-		_, _ = c.Read(make([]byte, most)) // until it has closed the connection
+	writeLastResponse(c, nil, http.StatusBadRequest, "This address takes only HTTPS.\n")
+	linger(c)
+}
+
+// writeLastResponse answers a request, which may be nil, and announces the end of the connection.
+func writeLastResponse(c net.Conn, r *http.Request, code int, text string) {
+	resp := http.Response{
+		Request: r, StatusCode: code, ProtoMajor: 1, ProtoMinor: 1, Close: true,
+		Header: http.Header{"Content-Type": {"text/plain; charset=utf-8"}},
+		Body:   io.NopCloser(strings.NewReader(text)), ContentLength: int64(len(text)),
+	}
+	var out bytes.Buffer
+	if resp.Write(&out) == nil && c.SetWriteDeadline(time.Now().Add(dialTimeout)) == nil {
+		_, _ = c.Write(out.Bytes()) // the connection ends in any case
 	}
 }

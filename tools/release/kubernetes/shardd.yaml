@@ -99,6 +99,7 @@ spec:
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: http, containerPort: 7410}
+          # The node answers these two paths without TLS also when it has certificates.
           startupProbe: # a store that recovers after a crash takes its time, and would only begin anew
             httpGet: {path: /livez, port: http}
             periodSeconds: 5
