@@ -35,7 +35,7 @@ type kvService struct {
 
 func userKey(k []byte) ([]byte, error) {
 	if len(k) == 0 || len(k) > base.MaxKeySize {
-		return nil, status.Errorf(codes.InvalidArgument, "key of %d bytes, want 1 to %d", len(k), base.MaxKeySize)
+		return nil, invalid("key of %d bytes, want 1 to %d", len(k), base.MaxKeySize)
 	}
 	return base.UserKey(k), nil
 }
@@ -43,14 +43,14 @@ func userKey(k []byte) ([]byte, error) {
 // userRange maps a range of user keys, an empty end meaning the end of the space.
 func userRange(start, end []byte) (lo, hi []byte, err error) {
 	if len(start) > base.MaxKeySize || len(end) > base.MaxKeySize {
-		return nil, nil, status.Errorf(codes.InvalidArgument, "range bound over %d bytes", base.MaxKeySize)
+		return nil, nil, invalid("range bound over %d bytes", base.MaxKeySize)
 	}
 	lo, hi = base.UserKey(start), base.UserEnd()
 	if len(end) > 0 {
 		hi = base.UserKey(end)
 	}
 	if bytes.Compare(lo, hi) >= 0 {
-		return nil, nil, status.Errorf(codes.InvalidArgument, "range start %q is not below its end %q", start, end)
+		return nil, nil, invalid("range start %q is not below its end %q", start, end)
 	}
 	return lo, hi, nil
 }
@@ -69,7 +69,7 @@ func (k *kvService) do(ctx context.Context, op wire.Op) (wire.Answer, error) {
 		if op.Code == wire.OpBatch {
 			return a, batchFailed(ctx, m.Router, &op, &a)
 		}
-		return a, status.Errorf(codes.FailedPrecondition, "the key has version %d (0: absent)", a.Arg)
+		return a, notDone(codes.FailedPrecondition, "the key has version %d (0: absent)", a.Arg)
 	}
 	return a, nil
 }
@@ -116,7 +116,7 @@ func (k *kvService) Get(ctx context.Context, req *pb.GetRequest) (*pb.GetRespons
 		return &pb.GetResponse{Value: a.Payload, Version: a.Arg, ReadToken: encodeToken(readToken, router.ReadSet{read})}, nil
 	}
 	if a.Code == wire.NotFound {
-		return nil, status.Errorf(codes.NotFound, "no key %q", req.Key)
+		return nil, notDone(codes.NotFound, "no key %q", req.Key)
 	}
 	expires := cutExpiry(&op, &a)
 	return &pb.GetResponse{Value: a.Payload, Version: a.Arg, ExpiresUnixMs: expires}, nil
@@ -129,7 +129,7 @@ func (k *kvService) MultiGet(ctx context.Context, req *pb.MultiGetRequest) (*pb.
 		return nil, err
 	}
 	if len(req.Keys) > maxMultiGet {
-		return nil, status.Errorf(codes.InvalidArgument, "%d keys, at most %d", len(req.Keys), maxMultiGet)
+		return nil, invalid("%d keys, at most %d", len(req.Keys), maxMultiGet)
 	}
 	ops := make([]wire.Op, len(req.Keys))
 	for i, k := range req.Keys {
@@ -229,8 +229,14 @@ func appendSteps(buf []byte, steps []*pb.BatchStep) ([]byte, error) {
 	return buf, nil
 }
 
+// notDone is the status of a call that has changed nothing. kv.proto promises an outcome with every error, so this service
+// makes no status without one.
+func notDone(code codes.Code, format string, args ...any) error {
+	return transport.WithOutcome(code, transport.NotDone, fmt.Sprintf(format, args...))
+}
+
 func invalid(format string, args ...any) error {
-	return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, fmt.Sprintf(format, args...))
+	return notDone(codes.InvalidArgument, format, args...)
 }
 
 // subOf translates one step of a Batch.
@@ -261,10 +267,10 @@ func subOf(step *pb.BatchStep) (sub wire.Sub, err error) {
 		case *pb.CheckStep_Value:
 			sub.Code, sub.Value = wire.OpCheckValue, c.Value
 		default:
-			err = status.Error(codes.InvalidArgument, "check without a condition")
+			err = invalid("check without a condition")
 		}
 	default:
-		err = status.Error(codes.InvalidArgument, "empty step")
+		err = invalid("empty step")
 	}
 	return sub, err
 }
@@ -291,7 +297,7 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 		limit = scanRows
 	}
 	if limit > maxScanRows {
-		return nil, status.Errorf(codes.InvalidArgument, "limit of %d rows, at most %d", limit, maxScanRows)
+		return nil, invalid("limit of %d rows, at most %d", limit, maxScanRows)
 	}
 	mode, err := readMode(req.Read)
 	if err != nil {
@@ -383,7 +389,7 @@ parts:
 				encoded, size = encoded+rowSize(row), size+len(row.Key)+len(row.Value)
 			}
 			if size > maxReply && !req.Paged {
-				return nil, status.Errorf(codes.InvalidArgument, "the values take more than %d bytes: ask for fewer keys, or set "+
+				return nil, invalid("the values take more than %d bytes: ask for fewer keys, or set "+
 					"paged", maxReply)
 			}
 			if req.Paged && !page.take(encoded) {
