@@ -258,6 +258,9 @@ func (c Config) Validate() error {
 	}
 	if c.HTTP != "" {
 		checkAddr("http address", c.HTTP)
+		if samePort(c.Listen, c.HTTP) {
+			bad("listen address %s and http address %s have the same port: give --http another one", c.Listen, c.HTTP)
+		}
 	}
 	for _, j := range c.Join {
 		checkAddr("join address", j)
@@ -307,6 +310,13 @@ func (c Config) Validate() error {
 	return errors.Join(append(errs, engine.Options{
 		Dir: c.DataDir, MemTableBytes: s.MemTableBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
 	}.Validate())...)
+}
+
+// samePort reports whether only one of two addresses can be listened on.
+func samePort(a, b string) bool {
+	hostA, portA, errA := net.SplitHostPort(a)
+	hostB, portB, errB := net.SplitHostPort(b)
+	return errA == nil && errB == nil && portA == portB && portA != "0" && (hostA == hostB || unspecified(hostA) || unspecified(hostB))
 }
 
 func unspecified(host string) bool {

@@ -2,6 +2,8 @@ package main
 
 import (
 	"context"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -25,6 +27,7 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--backup-s3-endpoint http://s3.test/b":   "without a bucket",
 		"--backup-s3-ca check_test.go":            "PEM",
 		"--backup-s3-auth-endpoint http://[::1]":  "is for roles",
+		"--listen 127.0.0.1:1 --http :1":          "have the same port",
 		"--name n2":                               "looks like an id",
 		"--name a,b":                              "is not a name",
 	} {
@@ -41,5 +44,40 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		if said[0] != said[1] || !strings.Contains(said[0], want) {
 			t.Errorf("%.40s: %q, want %q from both", flags, said, want)
 		}
+	}
+}
+
+func TestConfigCheckLooksAtTheMachine(t *testing.T) {
+	withoutSettings(t)
+	dir := t.TempDir()
+	file, closed := filepath.Join(dir, "file"), filepath.Join(dir, "closed")
+	if err := os.WriteFile(file, nil, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Mkdir(closed, 0o500); err != nil {
+		t.Fatal(err)
+	}
+	type outcome struct {
+		code int
+		says string
+	}
+	cases := map[string]outcome{
+		dir + "/new/data":           {cli.ExitOK, ""},
+		file:                        {cli.ExitUsage, "is not a directory"},
+		file + "/data":              {cli.ExitUsage, "is not a directory"},
+		dir + " --http 192.0.2.1:1": {cli.ExitOK, "192.0.2.1 is no address of this machine"}, // reserved for documentation
+	}
+	if os.Geteuid() != 0 {
+		cases[closed+"/data"] = outcome{cli.ExitOK, "cannot write to " + closed}
+	}
+	for flags, want := range cases {
+		var out, errOut strings.Builder
+		code := cli.Execute(t.Context(), newRoot(), strings.Fields("config check --data-dir "+flags), nil, &out, &errOut)
+		if said := errOut.String(); code != want.code || !strings.Contains(said, want.says) || want.says == "" && said != "" {
+			t.Errorf("%s: exit code %d, %q; want %v", flags, code, said, want)
+		}
+	}
+	if made, err := os.ReadDir(dir); err != nil || len(made) != 2 {
+		t.Errorf("the check has changed the directory: %v, %v", made, err)
 	}
 }

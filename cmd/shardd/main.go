@@ -14,6 +14,7 @@ import (
 )
 
 func main() {
+	cli.AbortOnCrash()
 	ctx, stop := untilSignal(os.Stderr)
 	code := cli.Execute(ctx, newRoot(), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
 	stop()
@@ -29,7 +30,8 @@ const exitHelp = `Exit codes:
   12  the data directory belongs to another node or to one that was removed, or an older copy of it came back
   13  the data is corrupt
   14  no space left on the disk
-  15  the data was written by a newer version`
+  15  the data was written by a newer version
+ 134  crashed, or ended by a watchdog (SIGABRT); the stacks are on standard error`
 
 func newRoot() *cobra.Command {
 	root := &cobra.Command{
@@ -57,6 +59,12 @@ func newConfig() *cobra.Command {
 	check := &cobra.Command{
 		Use:   "check",
 		Short: "Say whether start would accept the settings; opens nothing but the files of certificates",
+		Long: `Say whether start would accept the settings. It reads the certificates, and exits with 2 if start would refuse them or a
+setting. It warns if this user cannot write to the data directory, or if an address is not one of this machine; run it as
+the node's user, with the node's environment.
+
+It can run beside a running node, so it does not open the store or bind the ports. Only a start finds a port that is in use,
+damaged data, or a certificate of another node than the data belongs to.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			cfg, table, err := config.Load(c.Flags(), os.Environ())
 			if err != nil {
@@ -65,6 +73,13 @@ func newConfig() *cobra.Command {
 			tls, err := checkSettings(cfg)
 			if err != nil {
 				return badConfig(err)
+			}
+			warnings, err := checkMachine(cfg)
+			if err != nil {
+				return badConfig(err)
+			}
+			for _, w := range warnings {
+				fmt.Fprintln(c.ErrOrStderr(), "warning: start would fail here: "+w)
 			}
 			n := map[config.Source]int{}
 			for _, s := range table {

@@ -13,7 +13,10 @@ import (
 var update = flag.Bool("update", false, "rewrite the golden files and the reference page")
 
 func TestMain(m *testing.M) {
-	testscript.Main(m, map[string]func(){"shardd": main})
+	testscript.Main(m, map[string]func(){"shardd": func() {
+		panicOnSignal()
+		main()
+	}})
 }
 
 func TestScripts(t *testing.T) {

@@ -3,10 +3,12 @@ package main
 import (
 	"bufio"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -112,5 +114,35 @@ func TestANodeUnderNohupIgnoresItsTerminal(t *testing.T) {
 	}
 	if err := cmd.Wait(); err != nil {
 		t.Error(err)
+	}
+}
+
+// panicOnSignal lets a test make the command panic, with SIGUSR1.
+func panicOnSignal() {
+	signals := make(chan os.Signal, 1)
+	signal.Notify(signals, syscall.SIGUSR1)
+	go func() { panic(<-signals) }()
+}
+
+// Hazard: Go ends a crashed program with exit code 2, after which the unit does not restart the node.
+func TestACrashIsNotTakenForABadSetting(t *testing.T) {
+	if regexp.MustCompile(`(?m)^RestartPreventExitStatus=.*(ABRT|134)`).MatchString(packaged(t, "linux/shardd.service")) {
+		t.Error("the unit does not restart a node after SIGABRT")
+	}
+	t.Setenv("GOTRACEBACK", "")
+	for sig, says := range map[syscall.Signal]string{syscall.SIGABRT: "SIGABRT: abort", syscall.SIGUSR1: "panic: "} {
+		cmd, log := startProcess(t, "sh", "-c", `ulimit -S -c "$(ulimit -H -c)"; exec "$0" "$@"`)
+		limits, err := os.ReadFile(fmt.Sprintf("/proc/%d/limits", cmd.Process.Pid))
+		if err != nil || !regexp.MustCompile(`Max core file size +0 `).Match(limits) {
+			t.Fatalf("a crash would write the node's memory to disk: %v\n%s", err, limits)
+		}
+		if err := cmd.Process.Signal(sig); err != nil {
+			t.Fatal(err)
+		}
+		stacks, _ := io.ReadAll(log)
+		err = cmd.Wait()
+		if cmd.ProcessState.Sys().(syscall.WaitStatus).Signal() != syscall.SIGABRT || !strings.Contains(string(stacks), says) {
+			t.Errorf("after %s the node ends with %v, and says:\n%.500s", sig, err, stacks)
+		}
 	}
 }

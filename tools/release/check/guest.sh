@@ -31,7 +31,7 @@ check_tar() {
 }
 
 unit() { systemctl show --value --property "$1" shardd; }
-restarted() { [ "$(unit NRestarts) $(unit ActiveState)" = "1 active" ]; }
+restarted() { [ "$(unit NRestarts) $(unit ActiveState)" = "$1 active" ]; }
 
 # package INSTALL UPGRADE REMOVE takes a package through its life with these three commands.
 package() {
@@ -47,7 +47,9 @@ package() {
 	[ "$(stat -c %U "/proc/$(unit MainPID)")" = shardd ]
 
 	systemctl kill --signal KILL --kill-who main shardd
-	eventually restarted
+	eventually restarted 1
+	systemctl kill --signal ABRT --kill-who main shardd # as the watchdog does
+	eventually restarted 2
 	[ "$(shardctl get --raw greeting --timeout 2m)" = hello ]
 
 	systemctl stop shardd
