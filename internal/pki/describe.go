@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 )
@@ -73,10 +74,10 @@ func Describe(file, ca string, now time.Time) ([]Description, error) {
 		d := describe(c, now)
 		d.File = file
 		if !d.CA {
-			d.checkChain(certs[i:], trusted, ca, now)
+			d.checkChain(slices.Concat(certs[i:], certs[:i]), trusted, ca, now)
 		}
 		if i == 0 {
-			d.checkKey(c)
+			d.checkKey(certs)
 		}
 		out = append(out, d)
 	}
@@ -125,6 +126,9 @@ func describe(c *x509.Certificate, now time.Time) Description {
 		add("serial number", d.Serial, false, "revokes it, in the access document")
 	}
 	add("key", keyKind(c.PublicKey), false, "any that TLS 1.3 knows")
+	if why := unfitForTLS(c.PublicKey); why != "" && !d.CA {
+		d.Problems = append(d.Problems, why)
+	}
 	switch left := c.NotAfter.Sub(now); {
 	case left < 0:
 		d.Problems = append(d.Problems, "it has expired on "+day(c.NotAfter)+"; "+d.renew())
@@ -190,17 +194,32 @@ func (d *Description) checkChain(certs []*x509.Certificate, trusted *x509.CertPo
 	if now.After(d.Until) || now.Before(d.From) {
 		return // that is said
 	}
-	chains, err := verify(trusted, certs, now, x509.ExtKeyUsageAny)
-	if err == nil {
-		_, err = new(loaded).whoIs(certs[0], chains)
+	// As in a handshake, the CAs above the certificate have to allow each use too.
+	uses := []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	if d.Identity.Node != 0 {
+		uses = append(uses, x509.ExtKeyUsageServerAuth)
 	}
-	if err != nil && len(d.Problems) == 0 {
-		d.Problems = append(d.Problems, fmt.Sprintf("nobody who trusts %s accepts it: %v", ca, err))
+	var until time.Time
+	for _, use := range uses {
+		chains, err := verify(trusted, certs, now, use)
+		if err == nil {
+			_, err = new(loaded).whoIs(certs[0], chains)
+		}
+		if err != nil {
+			if len(d.Problems) == 0 {
+				d.Problems = append(d.Problems, fmt.Sprintf("nobody who trusts %s accepts it: %v", ca, err))
+			}
+			return
+		}
+		until = validUntil(chains)
+	}
+	if until.Before(d.Until) {
+		d.Notes = append(d.Notes, "it is accepted only until "+day(until)+", when a CA above it ends")
 	}
 }
 
 // checkKey looks at the private key beside the certificate, if there is one.
-func (d *Description) checkKey(c *x509.Certificate) {
+func (d *Description) checkKey(certs []*x509.Certificate) {
 	name := strings.TrimSuffix(d.File, filepath.Ext(d.File)) + ".key"
 	if _, err := os.Stat(name); name == d.File || errors.Is(err, os.ErrNotExist) {
 		return
@@ -211,7 +230,7 @@ func (d *Description) checkKey(c *x509.Certificate) {
 		k, err = parseKey(name, text)
 	}
 	if err == nil {
-		_, err = Files{Cert: d.File, Key: name}.pair([]*x509.Certificate{c}, k)
+		_, err = Files{Cert: d.File, Key: name}.pair(certs, k)
 	}
 	if err != nil {
 		d.Problems = append(d.Problems, err.Error())

@@ -2,6 +2,8 @@ package pki
 
 import (
 	"crypto"
+	"crypto/ecdsa"
+	"crypto/rsa"
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
@@ -81,6 +83,9 @@ func (f Files) parse(texts [3][]byte, o Options) (*loaded, error) {
 		return nil, err
 	}
 	leaf := certs[0]
+	if why := unfitForTLS(leaf.PublicKey); why != "" {
+		return nil, &FileError{File: f.Cert, Cause: why, Remedy: "have it made with ECDSA P-256, Ed25519, or RSA of 2048 bits or more"}
+	}
 	if l.id, err = f.owner(leaf, o.Node); err != nil {
 		return nil, err
 	}
@@ -204,14 +209,34 @@ func (f Files) checkNode(l *loaded, certs []*x509.Certificate, now time.Time) (u
 			return until, &FileError{File: f.Cert, Cause: "no node will accept it with the CA in " + f.CA + ": " + err.Error(),
 				Remedy: "have it signed by that CA, or name the CA that has signed it", Err: err}
 		}
-		until = time.Time{}
-		for _, chain := range chains {
-			if end := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }); end.NotAfter.After(until) {
-				until = end.NotAfter
-			}
-		}
+		until = validUntil(chains)
 	}
 	return until, nil
+}
+
+// validUntil returns when the last of the chains loses a certificate.
+func validUntil(chains [][]*x509.Certificate) (until time.Time) {
+	for _, chain := range chains {
+		if end := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }); end.NotAfter.After(until) {
+			until = end.NotAfter
+		}
+	}
+	return until
+}
+
+// unfitForTLS says why no handshake can be signed with a key, "" if one can. Such a key is valid in a certificate.
+func unfitForTLS(key crypto.PublicKey) string {
+	unfit := false
+	switch k := key.(type) {
+	case *ecdsa.PublicKey:
+		unfit = k.Curve.Params().BitSize < 256
+	case *rsa.PublicKey:
+		unfit = k.N.BitLen() < 1024
+	}
+	if !unfit {
+		return ""
+	}
+	return "TLS 1.3 cannot use a key of the kind " + keyKind(key)
 }
 
 func verify(roots *x509.CertPool, certs []*x509.Certificate, now time.Time, use x509.ExtKeyUsage) ([][]*x509.Certificate, error) {
