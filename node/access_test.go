@@ -66,7 +66,7 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 		t.Fatalf("at first: %v %v", r, err)
 	}
 	if r, err := ps[1].admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: accessText, DryRun: true}); err != nil ||
-		len(r.Diff) != 4 || len(r.Warnings) != 1 {
+		len(r.Diff) != 4 || len(r.Warnings) != 2 || !strings.HasPrefix(r.Warnings[1], "error: whoever applies") {
 		t.Errorf("tried: %v %v", r, err)
 	}
 	if _, err := ps[1].admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: accessText}); status.Code(err) !=

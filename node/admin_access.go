@@ -83,16 +83,15 @@ func applyAccess(ctx context.Context, m *member, who caller, req *pb.ApplyAccess
 		}
 	}
 	resp.Warnings = accessWarnings(old, next, who)
-	if req.DryRun {
+	refusal := whyNoAccessChange(m, who, req.Yaml, now.Version+1)
+	if req.DryRun && status.Code(refusal) != codes.InvalidArgument {
+		if refusal != nil { // not an error of the call, since `shardctl access diff` wants the changes all the same
+			resp.Warnings = append(resp.Warnings, "error: "+status.Convert(refusal).Message())
+		}
 		return resp, nil
 	}
-	if !m.gate.Allows(clusterversion.V2) {
-		return nil, status.Error(codes.FailedPrecondition, "some nodes run a release that knows no access document, and would "+
-			"allow everything: finish the upgrade first (shardctl upgrade status)")
-	}
-	if who.anonymous() {
-		return nil, status.Error(codes.FailedPrecondition, "whoever applies an access document has to show a certificate: from "+
-			"then on callers without one may do nothing, and you could not take it back")
+	if refusal != nil {
+		return nil, refusal
 	}
 	rec, err := m.dir.UpdateAccess(ctx, func(present placement.Access) (placement.Access, error) {
 		if present.Version != now.Version {
@@ -120,6 +119,24 @@ func applyAccess(ctx context.Context, m *member, who caller, req *pb.ApplyAccess
 	}
 	resp.Behind = m.access.await(ctx, live, rec.Version)
 	return resp, nil
+}
+
+// whyNoAccessChange returns the status with which a valid document is refused as the given version, or nil.
+func whyNoAccessChange(m *member, who caller, yaml string, version uint64) error {
+	text, err := access.WithVersion(yaml, version)
+	switch {
+	case err != nil:
+		return status.Error(codes.InvalidArgument, err.Error())
+	case len(text) > placement.MaxAccess:
+		return status.Errorf(codes.InvalidArgument, "access document of %d bytes, at most %d", len(text), placement.MaxAccess)
+	case !m.gate.Allows(clusterversion.V2):
+		return status.Error(codes.FailedPrecondition, "some nodes run a release that knows no access document, and would "+
+			"allow everything: finish the upgrade first (shardctl upgrade status)")
+	case who.anonymous():
+		return status.Error(codes.FailedPrecondition, "whoever applies an access document has to show a certificate: from "+
+			"then on callers without one may do nothing, and you could not take it back")
+	}
+	return nil
 }
 
 func staleAccess(is, named uint64) error {

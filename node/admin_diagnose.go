@@ -64,7 +64,7 @@ func (s *adminService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*
 	}
 	n := s.n
 	resp := &pb.DiagnoseResponse{
-		System: sysinfo.System(os.DirFS("/")), Checks: append(n.allChecks(), n.damageFinding()), Settings: make(map[string]string),
+		System: sysinfo.System(os.DirFS("/")), Checks: n.allChecks(), Settings: make(map[string]string),
 	}
 	if resp.Status, err = s.NodeStatus(ctx, nil); err != nil {
 		return nil, err
@@ -82,7 +82,10 @@ func (s *adminService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	var wg sync.WaitGroup
-	if m := n.member.Load(); m != nil {
+	if m := n.member.Load(); m == nil {
+		resp.Checks = append(resp.Checks, n.damageFinding())
+	} else {
+		resp.Checks = append(resp.Checks, m.localFindings()...)
 		peers := m.addresses.all()
 		delete(peers, m.self)
 		resp.Peers = make([]*pb.PeerProbe, len(peers))
@@ -139,6 +142,8 @@ func pingPeer(ctx context.Context, m *member, to nodeAddr) *pb.PeerProbe {
 	}
 	if p.RoundTripMicros == 0 {
 		p.Error = status.Convert(err).Message()
+	} else if ctx.Err() == nil {
+		p.Error = m.peers.whyNoNewConnection(ctx, to.addr)
 	}
 	return p
 }

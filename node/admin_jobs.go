@@ -26,6 +26,9 @@ func (s *adminService) StartJob(ctx context.Context, req *pb.StartJobRequest) (*
 		if err == nil {
 			j, err = m.jobs.Start(ctx, spec, req.DryRun)
 		}
+		if err == nil && req.DryRun {
+			err = m.addObstacles(ctx, j)
+		}
 		if err != nil {
 			return nil, notBegun(jobStatus(err)) // Start says ErrMayHaveStarted where it may have
 		}

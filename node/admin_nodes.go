@@ -304,7 +304,8 @@ func (t *clusterFindings) checks() []*pb.HealthCheck {
 	}
 	stopped := &pb.HealthCheck{Name: "replicas stopped", Ok: t.stopped.n == 0, Detail: "none"}
 	if !stopped.Ok {
-		stopped.Detail = t.stopped.text(fmt.Sprintf("%d after a fault", t.stopped.n))
+		stopped.Detail = t.stopped.text(fmt.Sprintf("%d after a fault", t.stopped.n)) +
+			"; `shardctl why SHARD` says whether the placement driver can replace them"
 	}
 	return []*pb.HealthCheck{spare, short, stopped}
 }
@@ -340,7 +341,7 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 	if _, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false); err != nil {
 		return nil, err
 	}
-	nodes, err := m.jobs.AwaitReports(ctx, 0, []base.StoreID{node})
+	nodes, err := m.reportedNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -373,45 +374,6 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 		m.driver.poke()
 	}
 	return resp, nil
-}
-
-// blockers returns one line for each reason why shards have no node to go to.
-func (m *member) blockers(node base.StoreID, nodes map[base.StoreID]placement.NodeStatus, shards []*base.Descriptor) (
-	out []string) {
-	p := m.rules.get()
-	pick := jobCluster{m}.Picker(node)
-	type blocked struct {
-		count int
-		first base.ShardID
-		why   string
-	}
-	var order []string
-	by := make(map[string]*blocked)
-	for _, d := range shards {
-		to, why := pick(d, nodes)
-		if to != 0 {
-			continue
-		}
-		e := p.effective(d.Start)
-		key := fmt.Sprintf("rule %s wants %d replicas: no other node could take", e.Name, e.Replicas)
-		b := by[key+why]
-		if b == nil {
-			b = &blocked{first: d.Shard, why: why}
-			by[key+why] = b
-			order = append(order, key+why)
-			b.why = key + " %s (" + why + "): add a node that could, or mend those"
-		}
-		b.count++
-	}
-	for _, key := range order {
-		b := by[key]
-		what := fmt.Sprintf("the replica of %s", b.first)
-		if b.count > 1 {
-			what = fmt.Sprintf("the replicas of %d shards, %s first of them", b.count, b.first)
-		}
-		out = append(out, fmt.Sprintf(b.why, what))
-	}
-	return out
 }
 
 // moveTime estimates from the limits of snapshots how long replicas take to leave one node, in ms.
@@ -514,13 +476,16 @@ func (m *member) checkEmpty(ctx context.Context, id base.StoreID, listing []*bas
 		return directoryStatus(err)
 	}
 	st := m.reports.view.Stores()[id]
+	remedy := fmt.Sprintf("decommission it first (`shardctl nodes decommission %s --wait`)", id)
+	if !st.Alive {
+		remedy = fmt.Sprintf("it is down; if it is gone for good, run `shardctl nodes remove %s --dead`, else start it and %s", id, remedy)
+	}
 	switch c := marks.Commissions[id]; {
 	case len(listing) > 0:
 		return status.Errorf(codes.FailedPrecondition,
-			"%s has replicas of %d shards, %s among them: decommission it first, or say that it is dead", id, len(listing),
-			listing[0].Shard)
+			"%s has replicas of %d shards, %s among them: %s", id, len(listing), listing[0].Shard, remedy)
 	case c != placement.Decommissioned && c != placement.Removed:
-		return status.Errorf(codes.FailedPrecondition, "%s has not been decommissioned: decommission it first", id)
+		return status.Errorf(codes.FailedPrecondition, "%s has not been decommissioned: %s", id, remedy)
 	case st.Alive && st.Replicas > 0:
 		return status.Errorf(codes.Aborted, "%s still drops %d replicas: try again in a moment", id, st.Replicas)
 	}

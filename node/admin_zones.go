@@ -41,6 +41,9 @@ func (s *adminService) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest
 }
 
 func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.ApplyZonesResponse, error) {
+	if len(req.Yaml) > placement.MaxRules {
+		return nil, status.Errorf(codes.InvalidArgument, "rules of %d bytes, at most %d", len(req.Yaml), placement.MaxRules)
+	}
 	next, err := rules.Parse("rules", []byte(req.Yaml))
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())

@@ -92,7 +92,7 @@ func testChangesOfRightsHoldForWhatIsOpen(t *testing.T) {
 	}
 	answers := func() [3]string {
 		_, err := v.kv().Get(ctx, &pb.GetRequest{Key: []byte("shop/1")})
-		return [3]string{get(), verdict(err), v.visit(ctx, "/metrics")}
+		return [3]string{get(), letInOrDenied(err), v.visit(ctx, "/metrics")}
 	}
 	if got := answers(); got != [3]string{letIn, letIn, letIn} {
 		t.Fatalf("at first: %q", got)
@@ -196,7 +196,7 @@ func testAnOpenConnectionOutlivesItsCertificate(t *testing.T) {
 	ctx := testContext(t)
 	status := func(v *visitor) string {
 		_, err := v.admin().NodeStatus(ctx, &pb.NodeStatusRequest{})
-		return verdict(err)
+		return letInOrDenied(err)
 	}
 	if got := status(open); got != letIn {
 		t.Fatal(got)

@@ -155,10 +155,10 @@ func (v *visitor) call(ctx context.Context, method string, stream bool) string {
 	default:
 		err = v.conn.Invoke(ctx, method, req, &emptypb.Empty{})
 	}
-	return verdict(err)
+	return letInOrDenied(err)
 }
 
-func verdict(err error) string {
+func letInOrDenied(err error) string {
 	switch status.Code(err) {
 	case codes.PermissionDenied, codes.Unauthenticated:
 		return denied
@@ -175,7 +175,7 @@ func verdict(err error) string {
 func (v *visitor) operate(ctx context.Context) string {
 	s, err := transport.OpenBatch(ctx, v.conn, transport.ClassClient)
 	if err != nil {
-		return verdict(errors.Unwrap(err))
+		return letInOrDenied(errors.Unwrap(err))
 	}
 	defer s.Close()
 	op := wire.Op{Code: wire.OpGet, Shard: 2, Version: 1, Req: 1, Key: base.UserKey([]byte("own/k"))}

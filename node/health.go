@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -159,8 +160,13 @@ func (m *member) ready() error {
 
 // findings are those of this node.
 func (m *member) findings(ctx context.Context) []*pb.HealthCheck {
-	out := append(m.peerFindings(ctx), m.n.damageFinding(), m.access.finding(), admissionFinding(m.self, m.store.Admission()),
-		logFinding(m.n.eng.WALStatus(), !m.n.cfg.Settings.NoOverlap))
+	return append(m.peerFindings(ctx), m.localFindings()...)
+}
+
+// localFindings are those that need no call to another node.
+func (m *member) localFindings() []*pb.HealthCheck {
+	out := []*pb.HealthCheck{m.n.damageFinding(), m.access.finding(), admissionFinding(m.self, m.store.Admission()),
+		logFinding(m.n.eng.WALStatus(), !m.n.cfg.Settings.NoOverlap)}
 	if err := m.backups.Trouble(); err != nil {
 		out = append(out, &pb.HealthCheck{Name: "backups", Detail: err.Error()})
 	}
@@ -189,6 +195,13 @@ func (m *member) peerFindings(ctx context.Context) []*pb.HealthCheck {
 			c.Ok, c.Detail = false, fmt.Sprintf("at %s answers a node of cluster %s", peers[id], noneIfEmpty(st.GetClusterId()))
 		case base.StoreID(st.GetNodeId()) != id:
 			c.Ok, c.Detail = false, fmt.Sprintf("at %s answers %s", peers[id], base.StoreID(st.GetNodeId()))
+		default:
+			if why := m.peers.whyNoNewConnection(ctx, peers[id]); why != "" {
+				c.Ok, c.Detail = false, peers[id]+": "+why
+			}
+		}
+		if verdict.TLSCause(c.Detail) != "" {
+			c.Detail += "; " + verdict.TLSRemedy
 		}
 		out[i] = c
 		return nil

@@ -124,28 +124,34 @@ func (c jobCluster) Find(ctx context.Context, key []byte) (*base.Descriptor, err
 	return shards[0].Desc, nil
 }
 
+// splitRequest returns the request for a split, without the ids of the new shards.
+func (c jobCluster) splitRequest(ask jobs.SplitCommand) *pb.SplitShardRequest {
+	d := ask.Desc
+	limits := c.m.splits.target(d)
+	req := &pb.SplitShardRequest{
+		ClusterId: c.m.cluster[:], ShardId: uint64(d.Shard), ConfVer: d.Epoch.ConfVer, Version: d.Epoch.Version,
+		Keys: ask.Keys, Parts: ask.Parts, TargetBytes: limits.bytes,
+		GroupDelimiter: limits.delimiter, GroupCount: limits.count, GroupPrefix: limits.prefix,
+	}
+	if len(ask.Keys) == 0 {
+		req.By = ask.By.String()
+	}
+	return req
+}
+
 func (c jobCluster) Split(ctx context.Context, ask jobs.SplitCommand) error {
-	m, d := c.m, ask.Desc
-	limits := m.splits.target(d)
+	m, d, req := c.m, ask.Desc, c.splitRequest(ask)
 	fresh := len(ask.Keys)
 	if fresh == 0 {
 		fresh = int(ask.Parts)
 		if fresh == 0 {
-			fresh = int(ask.Bytes/max(limits.bytes, 1)) + 2
+			fresh = int(ask.Bytes/max(req.TargetBytes, 1)) + 2
 		}
 		fresh = min(max(fresh-1, 1), maxSplitParts)
 	}
 	first, err := m.dir.AllocIDs(ctx, placement.ShardIDs, fresh)
 	if err != nil {
 		return callError(directoryStatus(err))
-	}
-	req := &pb.SplitShardRequest{
-		ClusterId: m.cluster[:], ShardId: uint64(d.Shard), ConfVer: d.Epoch.ConfVer, Version: d.Epoch.Version,
-		Keys: ask.Keys, Parts: ask.Parts, TargetBytes: limits.bytes,
-		GroupDelimiter: limits.delimiter, GroupCount: limits.count, GroupPrefix: limits.prefix,
-	}
-	if len(ask.Keys) == 0 {
-		req.By = ask.By.String()
 	}
 	for i := range fresh {
 		req.NewShardIds = append(req.NewShardIds, first+uint64(i))

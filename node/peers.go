@@ -13,11 +13,14 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/transport"
 )
@@ -281,6 +284,30 @@ func (ps *peers) dialSnapshots(id base.StoreID) (grpc.ClientConnInterface, error
 		return nil, err
 	}
 	return ps.caller.To(cc, id), nil
+}
+
+// whyNoNewConnection opens a connection to a peer and closes it again. It returns why that fails, or "". An open connection
+// proves nothing about the next one: it outlives a change of certificates, of a firewall and of DNS.
+func (ps *peers) whyNoNewConnection(ctx context.Context, addr string) string {
+	const roundTrips = 3 // TCP, TLS and the call
+	ctx, cancel := context.WithTimeout(ctx, roundTrips*probeTimeout)
+	defer cancel()
+	pool := newConnPool(ps.m.n.conns.options)
+	defer pool.close()
+	cc, err := pool.to(addr)
+	if err != nil {
+		return verdict.NoNewConnection + err.Error()
+	}
+	// A call of InternalService gets one of the connections that the peer keeps for nodes.
+	_, err = pb.NewInternalServiceClient(cc).Ping(ctx, &pb.PingRequest{ClusterId: ps.m.cluster[:]})
+	s := status.Convert(err)
+	if cause := verdict.TLSCause(s.Message()); cause != "" {
+		return verdict.NoNewConnection + cause
+	}
+	if (s.Code() == codes.Unavailable || s.Code() == codes.DeadlineExceeded) && transport.OutcomeIn(err) == "" {
+		return verdict.NoNewConnection + s.Message()
+	}
+	return "" // any answer of the peer will do: it may be starting, or run a release without Ping
 }
 
 // connected is called when a node has connected to this one. Calls and snapshots have connections of their own, which

@@ -217,7 +217,7 @@ func (r *copyDetector) ask(ctx context.Context, q question, serving bool) error 
 		return r.n.exitError(engine.ExitOtherStore, fmt.Errorf("%s. Others have let it in while this node was away, so writes "+
 			"that only this directory has would be overwritten: it stays as it is. `shardd debug store` shows what it has. To "+
 			"keep them, stop %s and start this node first. To give them up, start on an empty directory with --join, and take "+
-			"%s out with `shardctl nodes remove`", text, q.store, id.Store))
+			"%s out with `shardctl nodes remove %[3]s --dead`", text, q.store, id.Store))
 	}
 	r.confirm(q.store)
 	return nil
@@ -227,8 +227,8 @@ func (r *copyDetector) ask(ctx context.Context, q question, serving bool) error 
 func (r *copyDetector) oldCopy(self base.StoreID, where string, own, remembered *pb.Memory) error {
 	return r.n.exitError(engine.ExitOtherStore, fmt.Errorf("this is an old copy of the data of %s: it ends at %s, %s remembers %s. "+
 		"What the node has promised since is not here, so it must not run. Start it on its latest directory; if that is lost, "+
-		"start on an empty one with --join, and take %s out with `shardctl nodes remove`",
-		self, memoryText(own), where, memoryText(remembered), self))
+		"start on an empty one with --join, and take %[1]s out with `shardctl nodes remove %[1]s --dead`",
+		self, memoryText(own), where, memoryText(remembered)))
 }
 
 // confirm lets raft messages pass between this store and another.
@@ -371,7 +371,8 @@ func (s *internalService) Recall(ctx context.Context, req *pb.RecallRequest) (*p
 func (r *copyDetector) remembersMore(asker base.StoreID, where string, id *engine.Ident, req *pb.RecallRequest, resp *pb.RecallResponse) {
 	if !req.Serving && resp.Serving && resp.Confirmed {
 		text := fmt.Sprintf("%s remembers more of this node than it has (%s, not %s) and keeps out: it may have acknowledged "+
-			"writes that are lost here", where, memoryText(req.Remembered), memoryText(resp.Own))
+			"writes that are lost here. To keep them, stop this node and start %[4]s first; to give them up, run "+
+			"`shardctl nodes remove %[4]s --dead`", where, memoryText(req.Remembered), memoryText(resp.Own), asker)
 		r.copies.WithLabelValues("others-keep-out").Inc()
 		r.n.log.Error("this node runs on an older copy of its data", "detail", text)
 		r.mu.Lock()

@@ -98,6 +98,9 @@ func (sp *splits) sides(ctx context.Context, req *pb.SplitShardRequest) ([]shard
 		}
 		keys, shares = chosen.keys, chosen.shares
 	}
+	if len(req.NewShardIds) == 0 { // checked after the keys are chosen, since a dry run sends none: see splitObstacles
+		return nil, status.Errorf(codes.InvalidArgument, "split s%d: no ids for new shards", req.ShardId)
+	}
 	if len(keys) > len(req.NewShardIds) {
 		return nil, status.Errorf(codes.InvalidArgument, "split s%d: %d keys, but ids for %d new shards",
 			req.ShardId, len(keys), len(req.NewShardIds))
@@ -176,9 +179,6 @@ func (sp *splits) chooseKeys(ctx context.Context, req *pb.SplitShardRequest) (ch
 		// Split would find out, but a scan comes before it.
 		return chosenKeys{}, status.Errorf(codes.FailedPrecondition, "split %s: its epoch is %s, not %s", id, d.Epoch, want)
 	}
-	if len(req.NewShardIds) == 0 {
-		return chosenKeys{}, status.Errorf(codes.InvalidArgument, "split %s: no ids for new shards", id)
-	}
 	var groups []engine.KeyGroup
 	if req.GroupCount > 0 {
 		if len(req.GroupDelimiter) == 0 {
@@ -204,7 +204,7 @@ func (sp *splits) keysBySize(ctx context.Context, req *pb.SplitShardRequest, gro
 	defer sp.choosing.release()
 	id := base.ShardID(req.ShardId)
 	div, err := sp.m.store.SplitKeys(ctx, id, engine.SplitOptions{
-		Parts: int(min(req.Parts, 1<<16)), TargetBytes: req.TargetBytes, MaxKeys: len(req.NewShardIds), Groups: groups,
+		Parts: int(min(req.Parts, 1<<16)), TargetBytes: req.TargetBytes, MaxKeys: max(len(req.NewShardIds), 1), Groups: groups,
 	})
 	switch {
 	case errors.Is(err, engine.ErrOneGroup):

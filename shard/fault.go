@@ -263,7 +263,7 @@ func (f *faults) quarantine(r *replica, why string) {
 	f.mu.Unlock()
 	f.store.metrics.keptAside.Inc()
 	f.fault(r, base.KeptAside+why+": acknowledged writes may be nowhere else. With the node stopped, `shardd debug store` shows "+
-		"what is here; `shardctl shards remove` gives it up", nil)
+		"what is here; `shardctl shards remove-replica SHARD --from NODE` gives it up", nil)
 }
 
 // KeptAside returns the names and reasons of the replicas here that are kept aside.

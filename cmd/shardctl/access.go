@@ -209,6 +209,11 @@ func (o *conn) applyAccess(c *cobra.Command, text string, dryRun, yes, asJSON bo
 	if err := accessChange(out, checked); err != nil {
 		return err
 	}
+	for _, w := range checked.GetWarnings() {
+		if why, refused := strings.CutPrefix(w, "error: "); refused && len(checked.GetDiff()) > 0 {
+			return cli.Fail(cli.ExitConflict, "Nothing was changed.", "%s", why)
+		}
+	}
 	if dryRun || len(checked.GetDiff()) == 0 {
 		if asJSON {
 			return cli.JSON(c.OutOrStdout(), toAppliedAccess(checked, false))

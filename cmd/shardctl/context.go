@@ -317,6 +317,11 @@ variable, a context or the default.`,
 			if o.from.err != nil {
 				return o.from.err
 			}
+			if a, err := o.openAdmin(); err != nil { // reads the files, and dials nobody
+				fmt.Fprintf(c.ErrOrStderr(), "warning: commands would fail with these: %s\n", pki.Redact(err.Error()))
+			} else {
+				defer a.Close()
+			}
 			return showSettled(c.OutOrStdout(), o, asJSON)
 		},
 	}

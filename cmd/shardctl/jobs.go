@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -12,6 +13,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/placement"
 )
 
 func newJobs(o *conn) *cobra.Command {
@@ -238,7 +240,7 @@ func (f *jobFlags) add(c *cobra.Command) {
 const jobHelp = `
 
 The work is a job that the cluster goes on with by itself. Its id is printed; --wait follows it and exits with its
-result: 0 done, 1 failed, 8 cancelled.`
+result: 0 done, 1 failed, 8 cancelled. A dry run exits with 6 if something is in the way.`
 
 // startJob begins a job and follows it or prints its id; with --dry-run it only prints the plan.
 func (o *conn) startJob(c *cobra.Command, spec *sharddv1.JobSpec, f *jobFlags) error {
@@ -256,9 +258,9 @@ func (o *conn) startJob(c *cobra.Command, spec *sharddv1.JobSpec, f *jobFlags) e
 	out := c.OutOrStdout()
 	switch {
 	case f.dryRun && asJSON:
-		return cli.JSON(out, toJobJSON(started))
+		return cmp.Or(cli.JSON(out, toJobJSON(started)), planFailure(started))
 	case f.dryRun:
-		return printPlan(c, started)
+		return cmp.Or(printPlan(c, started), planFailure(started))
 	case admin.Ended(started): // there was nothing to do, or the job cannot be done
 		return endJob(c, started, asJSON)
 	case f.wait:
@@ -280,6 +282,16 @@ func (o *conn) withWatch(c *cobra.Command, id uint64, last *sharddv1.Job, asJSON
 	}
 	defer a.Close()
 	return o.explain(c.Context(), o.watchJob(c, a, id, last, asJSON))
+}
+
+// planFailure is the error of a dry run whose job could not finish, nil if nothing is in its way.
+func planFailure(j *sharddv1.Job) error {
+	for _, s := range j.GetSteps() {
+		if s.GetName() == placement.StepBlocked {
+			return cli.Fail(cli.ExitConflict, "Nothing was started.", "%s would not finish as things are: %s", jobTitle(j.GetSpec()), s.GetDetail())
+		}
+	}
+	return nil
 }
 
 // printPlan prints the steps that a job would take.

@@ -25,9 +25,11 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/contexts"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 func main() {
+	cli.AbortOnCrash()
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 	code := cli.Execute(ctx, newRoot(os.Getenv, network{}), os.Args[1:], os.Stdin, os.Stdout, os.Stderr)
 	stop()
@@ -482,6 +484,9 @@ var reasons = []struct{ part, text string }{
 
 // dialReason returns the part of a connection's error that reasons knows, or all of the error if it knows none.
 func dialReason(text string) string {
+	if cause := verdict.TLSCause(text); cause != "" { // gRPC wraps it in the texts of other reasons
+		return cause
+	}
 	for _, r := range reasons {
 		if strings.Contains(text, r.part) {
 			return orElse(r.text, r.part)

@@ -234,7 +234,7 @@ func newHealth(o *conn) *cobra.Command {
 		Long: `Check every node of the cluster and every shard. Exits with 0 only if all is well and one more node may be lost: each
 node answers, reaches the others and passes its own checks; each shard has a leader and the replicas that its rule wants,
 all of them up. A cluster of one or two nodes has no node to spare: that is said, but is no fault. Exits with 4 if something
-is wrong, 7 if no endpoint answers.
+is wrong, 7 if no endpoint answers. A node that is gone for good counts as wrong until "shardctl nodes remove" takes it out.
 
 With --wait it asks again until all is well or the time is over.`,
 		Example: "  shardctl health --wait 30s",
@@ -304,7 +304,13 @@ func health(ctx context.Context, a *admin.Client, o *conn) ([]verdict.Check, err
 	}
 	checks := slices.Concat(asker.OfNodes(ctx, st), o.strangers(st), verdict.OfCluster(st))
 	if bad := verdict.Failed(checks); bad > 0 {
-		return checks, cli.Fail(cli.ExitUnhealthy, "", "unhealthy: %d of %d checks are bad", bad, len(checks))
+		var next []string // the table wraps its lines, and these commands are to be copied
+		for _, n := range st.GetNodes() {
+			if out := verdict.WayOut(n); out != "" {
+				next = append(next, out+".")
+			}
+		}
+		return checks, cli.Fail(cli.ExitUnhealthy, strings.Join(next, "\n"), "unhealthy: %d of %d checks are bad", bad, len(checks))
 	}
 	return checks, nil
 }

@@ -12,6 +12,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/doctor"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // survey is what all nodes have measured, and the way to each of them.
@@ -34,7 +35,9 @@ func takeSurvey(ctx context.Context, o *conn, a *admin.Client) (*survey, error) 
 		var err error
 		if listed, err = a.ListNodes(first); err != nil {
 			s.MetaError = cause(err)
+			return
 		}
+		s.Driver, _ = a.BalanceStatus(first) // without it, its check is skipped
 	})
 	endpoints, errs := make([]*doctor.Node, len(o.endpoints)), make([]error, len(o.endpoints))
 	for i, e := range o.endpoints {
@@ -61,7 +64,8 @@ func takeSurvey(ctx context.Context, o *conn, a *admin.Client) (*survey, error) 
 	}
 	for _, n := range listed {
 		if id := n.GetNodeId(); members[id] == nil && !removed(n) {
-			members[id] = &doctor.Node{ID: id, Name: n.GetName(), Address: n.GetAddress(), Version: n.GetVersion()}
+			members[id] = &doctor.Node{ID: id, Name: n.GetName(), Address: n.GetAddress(), Version: n.GetVersion(),
+				WayOut: verdict.WayOut(n)}
 		}
 	}
 	for _, n := range endpoints {
@@ -111,6 +115,9 @@ func surveyMember(ctx context.Context, a *admin.Client, n *doctor.Node, relay st
 	defer cancel()
 	if st, err := a.At(n.Address).NodeStatus(direct); err != nil || st.GetNodeId() != n.ID {
 		n.Relay = relay
+		if err != nil {
+			n.DirectError = cause(err)
+		}
 	}
 	r, err := a.At(cmp.Or(n.Relay, n.Address)).Diagnose(ctx, n.ID)
 	if err == nil {
@@ -123,7 +130,11 @@ func surveyMember(ctx context.Context, a *admin.Client, n *doctor.Node, relay st
 func takeReport(n *doctor.Node, st *sharddv1.NodeStatusResponse, r *sharddv1.DiagnoseResponse) {
 	n.Name, n.Version, n.Report = st.GetName(), st.GetVersion(), r
 	for _, p := range r.GetPeers() {
-		p.Error = dialReason(p.GetError())
+		if why, ok := strings.CutPrefix(p.GetError(), verdict.NoNewConnection); ok {
+			p.Error = verdict.NoNewConnection + dialReason(why)
+		} else {
+			p.Error = dialReason(p.GetError())
+		}
 	}
 }
 

@@ -308,10 +308,9 @@ func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint6
 		return listed(w, "in the way", r.GetProblems())
 	}
 	if len(r.GetShards()) == 0 {
-		if _, err := fmt.Fprintf(w, "without %s no shard lacks a quorum: nothing to recover\n", nodeNames(failed)); err != nil {
-			return err
-		}
-		return nil
+		_, err := fmt.Fprintf(w, "without %s no shard lacks a quorum: nothing to recover\n"+
+			"`shardctl nodes remove NODE --dead` takes a lost node out of the cluster.\n", nodeNames(failed))
+		return err
 	}
 	if err := cli.Fields(w, "lost for ever", nodeNames(failed), "to recover",
 		cli.Count(len(r.GetShards()), "shard")+" without a quorum"); err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -32,7 +33,7 @@ back any more. See docs/howto/upgrade.md.`,
 		Short: "Show the cluster's version, and what the next one waits for",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return o.withVersion(c, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
-				v, err := a.ClusterVersion(ctx)
+				v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.ClusterVersion(ctx) })
 				if errors.Is(err, admin.ErrUnsupported) {
 					return firstVersion(), nil
 				}
@@ -52,7 +53,10 @@ older release, and may be repeated.`,
 		Use:   "pause",
 		Short: "Keep the cluster from going to its next version by itself",
 		Long: `Keep the cluster from going to its next version by itself, until "shardctl upgrade resume". Nodes can go back to the
-release before for as long. The pause is kept by the cluster over restarts.`,
+release before for as long. The pause is kept by the cluster over restarts.
+
+The first release cannot keep a pause. When upgrading from it, upgrade one node, move the leadership of the meta shard there
+("shardctl shards transfer-leader s1 --to NODE"), and pause then. No clock runs before the last node is upgraded.`,
 		RunE: func(c *cobra.Command, _ []string) error { return o.setVersion(c, &yes) },
 	}, &cobra.Command{
 		Use:   "resume",
@@ -68,6 +72,23 @@ func firstVersion() *sharddv1.ClusterVersionResponse {
 		"the node that leads the meta shard runs the first release: start the newer one there"}}
 }
 
+// orAtMetaLeader makes a call, and repeats it at the leader of the meta shard if the endpoint does not know it. During an
+// upgrade the leader may run the new release while the endpoint does not.
+func orAtMetaLeader(ctx context.Context, a *admin.Client, call func(*admin.Client) (*sharddv1.ClusterVersionResponse, error)) (
+	*sharddv1.ClusterVersionResponse, error) {
+	v, err := call(a)
+	if !errors.Is(err, admin.ErrUnsupported) {
+		return v, err
+	}
+	nodes, _ := a.ListNodes(ctx) // without them the first error stands
+	if at := slices.IndexFunc(nodes, (*sharddv1.NodeInfo).GetMetaLeader); at >= 0 {
+		if v, lerr := call(a.At(nodes[at].GetAddress())); !errors.Is(lerr, admin.ErrUnreachable) {
+			return v, lerr
+		}
+	}
+	return nil, err
+}
+
 func (o *conn) setVersion(c *cobra.Command, paused *bool) error {
 	return o.withVersion(c, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
 		return setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Paused: paused})
@@ -76,12 +97,15 @@ func (o *conn) setVersion(c *cobra.Command, paused *bool) error {
 
 func setVersion(ctx context.Context, a *admin.Client, req *sharddv1.SetClusterVersionRequest) (
 	*sharddv1.ClusterVersionResponse, error) {
-	v, err := a.SetClusterVersion(ctx, req)
-	if errors.Is(err, admin.ErrUnsupported) {
-		return nil, cli.Fail(cli.ExitConflict, "Start the newer release on all nodes first; `shardctl nodes list` shows which "+
-			"speak version 1 only.", "the node that leads the meta shard runs the first release, which knows no cluster version")
+	v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.SetClusterVersion(ctx, req) })
+	if !errors.Is(err, admin.ErrUnsupported) {
+		return v, err
 	}
-	return v, err
+	next := "Start the newer release on all nodes first; `shardctl nodes list` shows which speak version 1 only."
+	if req.GetPaused() {
+		next = "No clock runs yet. Upgrade one node, run `shardctl shards transfer-leader s1 --to NODE` with it, and pause then."
+	}
+	return nil, cli.Fail(cli.ExitConflict, next, "the node that leads the meta shard runs the first release, which knows no cluster version")
 }
 
 // finalize asks for the next version and waits until the cluster is there.

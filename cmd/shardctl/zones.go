@@ -214,15 +214,16 @@ func (o *conn) applyZones(c *cobra.Command, yaml string, dryRun, yes, asJSON boo
 		return cli.Fail(cli.ExitConflict, "Change the rules, or add nodes first. Nothing was changed.",
 			"the present nodes can never satisfy these rules (errors: %d)", n)
 	}
+	// A file that was cut off, or a variable that was not set, must not move every replica.
+	if saysNothing(yaml) && len(checked.GetDiff()) > 0 {
+		return cli.Fail(cli.ExitUsage, "If that is meant, write `rules: []` into it. Nothing was changed.",
+			"the file is empty: the rules that there are would go")
+	}
 	if dryRun || len(checked.GetDiff()) == 0 {
 		if asJSON {
 			return cli.JSON(c.OutOrStdout(), toAppliedJSON(checked, revision, false))
 		}
 		return nil
-	}
-	if saysNothing(yaml) { // a file that was cut off, or a variable that was not set, must not move every replica
-		return cli.Fail(cli.ExitUsage, "If that is meant, write `rules: []` into it. Nothing was changed.",
-			"the file is empty: the rules that there are would go")
 	}
 	if !yes {
 		if err := agree(c, "\nMake these the rules?", "--yes"); err != nil {

@@ -3,12 +3,14 @@
 package doctor
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // Cluster is everything that was found out.
@@ -16,6 +18,8 @@ type Cluster struct {
 	Nodes []*Node
 	// MetaError says why the meta shard has not listed the nodes; empty: it has.
 	MetaError string
+	// Driver is the state of the placement driver; nil: it is not known.
+	Driver *pb.BalanceStatusResponse
 }
 
 // Node is what was found out about one node.
@@ -29,6 +33,10 @@ type Node struct {
 	Error string
 	// Relay is the endpoint that has passed the question on, because the node's own address did not answer.
 	Relay string
+	// DirectError says why its own address did not answer.
+	DirectError string
+	// WayOut is the remedy for a member that the meta shard knows to be down.
+	WayOut string
 }
 
 // String returns the id of the node, or its address if it has none.
@@ -102,6 +110,7 @@ var checks = []check{
 	{name: "limits.memory", report: memory},
 	{name: "limits.cpu", report: cpu},
 	{name: "settings.unsafe", report: unsafeSettings},
+	{name: "settings.driver", cluster: driverSettings},
 	{name: "settings.differ", cluster: differingSettings},
 	{name: "settings.names", cluster: duplicateNames},
 	{name: "settings.versions", cluster: versions},
@@ -141,11 +150,15 @@ func Judge(c *Cluster) (out []Result) {
 
 func answers(n *Node) Result {
 	switch {
+	case verdict.TLSCause(n.Error) != "":
+		return result(grade(true, n.ID != 0), verdict.TLSRemedy, "at %s: %s", n.Address, n.Error)
 	case n.Error != "" && n.ID == 0:
 		return result(Warn, "start the node, or leave the address out of `--endpoints`", "%s", n.Error)
 	case n.Error != "":
-		return result(Bad, fmt.Sprintf("start it, e.g. `systemctl start shardd`; if it is lost for ever, `shardctl nodes remove %s --dead`", n),
-			"at %s: %s", n.Address, n.Error)
+		remedy := fmt.Sprintf("start it, e.g. `systemctl start shardd`; if it is lost for ever, `shardctl nodes remove %s --dead`", n)
+		return result(Bad, cmp.Or(n.WayOut, remedy), "at %s: %s", n.Address, n.Error)
+	case verdict.TLSCause(n.DirectError) != "":
+		return result(Bad, verdict.TLSRemedy, "only through %s; at %s: %s", n.Relay, n.Address, n.DirectError)
 	case n.Report == nil:
 		return result(Skipped, "", "it runs an older release, which cannot measure; docs/howto/upgrade.md says how to upgrade it")
 	case n.Relay != "":

@@ -13,7 +13,7 @@ import (
 
 // sound returns three nodes with default settings and nothing to find.
 func sound() *Cluster {
-	c := &Cluster{}
+	c := &Cluster{Driver: &pb.BalanceStatusResponse{}}
 	for id := uint64(1); id <= 3; id++ {
 		r := &pb.DiagnoseResponse{
 			Status:   &pb.NodeStatusResponse{Tls: &pb.TLS{Mode: "off"}},
@@ -78,6 +78,11 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"network.latency n1 warn", "--tick 300ms", func() { r.Peers[1].RoundTripMicros = 150e3 }},
 		{"", "", func() { r.Peers[1].RoundTripMicros = 150e3; set("tick", "300ms") }},
 		{"network.reach n1 bad", "n3 at c:1 (no route)", func() { r.Peers[1] = &pb.PeerProbe{NodeId: 3, Address: "c:1", Error: "no route"} }},
+		{"network.reach n1 bad", "certs show", func() { r.Peers[1].Error = "a new one fails: TLS: x509: unknown authority" }},
+		{"node.answers n1 bad", "certs show", func() { n.Relay, n.DirectError = "b:1", "TLS: x509: unknown authority" }},
+		{"node.answers n1 bad", "certs show", func() { n.Report, n.Error = nil, "the other end refuses the certificate shown by this one" }},
+		{"settings.driver cluster warn", "balance resume", func() { c.Driver.Paused = []string{"merge", "repair"} }},
+		{"settings.driver cluster warn", "down-after is 10s", func() { c.Driver.Limits = &pb.BalanceLimits{DownAfterMs: 10_000} }},
 		{"limits.files n1 warn", "ulimit -n 65536", func() { r.System.MaxFiles = 1024 }},
 		{"limits.files n1 bad", "ulimit -n 131072", func() { r.System.OpenFiles = 65000 }},
 		{"limits.memory n1 bad", "--cache 1024MiB", func() { r.Settings["cache"] = "8GiB" }},

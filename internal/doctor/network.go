@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // Leases run on boot time, so no offset makes a read stale. It misorders logs and the versions of different shards, and a
@@ -38,9 +39,12 @@ func clockOffset(_ *Cluster, n *Node) Result {
 func (c *Cluster) down(id uint64) bool {
 	return !slices.ContainsFunc(c.Nodes, func(n *Node) bool {
 		return n.ID == id && n.Error == "" ||
-			slices.ContainsFunc(n.Report.GetPeers(), func(p *pb.PeerProbe) bool { return p.GetNodeId() == id && p.GetError() == "" })
+			slices.ContainsFunc(n.Report.GetPeers(), func(p *pb.PeerProbe) bool { return p.GetNodeId() == id && answered(p) })
 	})
 }
+
+// answered reports whether a peer has answered at least on an open connection.
+func answered(p *pb.PeerProbe) bool { return p.GetError() == "" || p.GetRoundTripMicros() > 0 }
 
 // reach leaves out the links to a node that is down: that node has its own finding.
 func reach(c *Cluster, n *Node) Result {
@@ -55,6 +59,8 @@ func reach(c *Cluster, n *Node) Result {
 		}
 	}
 	switch {
+	case slices.ContainsFunc(broken, func(why string) bool { return verdict.TLSCause(why) != "" }):
+		return result(Bad, verdict.TLSRemedy, "cannot reach %s", strings.Join(broken, ", "))
 	case len(broken) > 0:
 		return result(Bad, fmt.Sprintf("open the firewall, or correct the other node's --advertise; `shardctl version --endpoints %s` on the "+
 			"machine of %s tries the way", address, n), "cannot reach %s", strings.Join(broken, ", "))

@@ -67,6 +67,24 @@ func unsafeSettings(_ *Cluster, n *Node) Result {
 	return result(Warn, "restart it with `shardd start "+strings.Join(flags, " ")+"`", "%s", strings.Join(found, "; "))
 }
 
+// driverSettings judges what was set for the whole cluster with `shardctl balance`, which overrides the settings of the nodes.
+func driverSettings(c *Cluster) (out []Result) {
+	if c.Driver == nil {
+		return []Result{result(Skipped, "", "the placement driver has not answered")}
+	}
+	if slices.Contains(c.Driver.GetPaused(), "repair") {
+		out = append(out, result(Warn, "`shardctl balance resume`", "repair is paused: lost replicas are not replaced"))
+	}
+	if after := time.Duration(c.Driver.GetLimits().GetDownAfterMs()) * time.Millisecond; after > 0 && after < time.Minute {
+		out = append(out, result(Warn, "`shardctl balance limits --set down-after=5m`",
+			"down-after is %s: a reboot has all of a node's data copied", after))
+	}
+	if len(out) == 0 {
+		return []Result{result(OK, "", "lost replicas are replaced")}
+	}
+	return out
+}
+
 // Settings that should be the same on all nodes. With different timing, followers depose leaders that live. Of the others
 // it depends on who leads which value holds.
 var (

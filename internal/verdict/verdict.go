@@ -57,7 +57,7 @@ func OfCluster(st *pb.ClusterStatusResponse) (checks []Check) {
 	}
 	count("shards made", st.GetShardsCreating(), "are still being made")
 	count("leaders", st.GetShardsWithoutLeader(), "have no leader")
-	count("replicas", st.GetShardsUnderReplicated(), "have a replica down")
+	count("replicas", st.GetShardsUnderReplicated(), "have a replica down; start its node, or join a node that can take the replica")
 	return appendChecks(checks, "cluster", st.GetFindings())
 }
 
@@ -114,6 +114,13 @@ func (a Asker) OfNode(ctx context.Context, cluster string, n *pb.NodeInfo) []Che
 	}
 	if !first.OK && n.GetAlive() && n.GetUnhealthy() != "" {
 		first.Detail += "; the node says of itself: " + n.GetUnhealthy()
+	}
+	switch out := WayOut(n); {
+	case first.OK:
+	case err != nil && TLSCause(err.Error()) != "":
+		first.Detail += "; " + TLSRemedy
+	case out != "":
+		first.Detail += "; " + out
 	}
 	checks := appendChecks([]Check{first}, first.Where, slices.Concat(health.GetChecks(), health.GetFindings()))
 	for i := range checks {

@@ -240,10 +240,6 @@ func TestUndrainCancelsTheRunningDrain(t *testing.T) {
 	j := b.start(r, placement.JobSpec{Kind: placement.JobDrain, From: 1, Replicas: true})
 	var busy *placement.BusyError
 	eventually(t, "the drain locks a shard", func(ctx context.Context) error {
-		_, err := r.Start(ctx, placement.JobSpec{Kind: placement.JobRemoveReplica, Shard: 2, From: 3}, true)
-		if err != nil {
-			return err
-		}
 		probe := &placement.Job{
 			Spec: placement.JobSpec{Kind: placement.JobPromote, Shard: 2, To: 3}, State: placement.JobRunning,
 		}
@@ -258,6 +254,10 @@ func TestUndrainCancelsTheRunningDrain(t *testing.T) {
 	})
 	if busy.Job != j.ID {
 		t.Errorf("s2 is locked by %s", busy.Job)
+	}
+	_, err := r.Start(testContext(t), placement.JobSpec{Kind: placement.JobRemoveReplica, Shard: 2, From: 3}, true)
+	if !errors.As(err, &busy) || busy.Job != j.ID {
+		t.Errorf("a dry run on the locked shard: %v", err)
 	}
 	if err := r.Undrain(testContext(t), 1); err != nil {
 		t.Fatal(err)

@@ -54,7 +54,7 @@ func (r *Runner) planSplit(ctx context.Context, s placement.JobSpec) (*placement
 	}
 	for _, k := range s.Keys {
 		if !now.Desc.Contains(k) || bytes.Equal(k, now.Desc.Start) {
-			return nil, Refusal("shardctl shards find KEY shows the shard of a key", "key %x does not lie inside %s", k,
+			return nil, Refusal("shardctl shards locate KEY shows the shard of a key", "key %x does not lie inside %s", k,
 				now.Desc)
 		}
 	}

@@ -50,12 +50,13 @@ func (r *Runner) Start(ctx context.Context, s placement.JobSpec, dry bool) (*pla
 }
 
 // planFree plans a job of a person. One of the driver's that is in its way is cancelled first: people come before it.
+// A dry run is refused whenever the job would be, and cancels nothing.
 func (r *Runner) planFree(ctx context.Context, s placement.JobSpec, dry bool) (*placement.Job, error) {
 	until := r.clock.Boot() + driverYields
 	for cancelled := placement.JobID(0); ; {
 		j, err := r.Plan(ctx, s, dry)
-		if err != nil || dry {
-			return j, err
+		if err != nil {
+			return nil, err
 		}
 		err = r.dir.Busy(ctx, j)
 		var busy *placement.BusyError
@@ -65,6 +66,9 @@ func (r *Runner) planFree(ctx context.Context, s placement.JobSpec, dry bool) (*
 		other, oerr := r.dir.Job(ctx, busy.Job)
 		if oerr == nil && !other.State.Ended() && other.Spec.Origin != placement.OriginDriver || r.clock.Boot() >= until {
 			return nil, err
+		}
+		if dry {
+			return j, nil
 		}
 		if busy.Job != cancelled {
 			if _, cerr := r.Cancel(ctx, busy.Job); cerr != nil && !errors.Is(cerr, placement.ErrEnded) {
@@ -181,7 +185,7 @@ func (r *Runner) planDrain(ctx context.Context, s placement.JobSpec, dry bool) (
 	nodes[s.From] = node
 	w := placement.DrainInput{Nodes: nodes, Shards: shards, Now: r.clock.Boot(), Pick: r.cluster.Picker(s.From)}
 	j.Steps = placement.NextDrain(j, w).Steps
-	if dry && s.Replicas {
+	if dry {
 		j.Steps = placement.PlanDrain(j, w, func(id base.ShardID) uint64 {
 			look, cancel := context.WithTimeout(ctx, time.Second)
 			defer cancel()

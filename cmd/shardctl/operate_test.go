@@ -1,0 +1,200 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/node"
+	"github.com/shardd/shardd/transport"
+)
+
+// operator runs commands at one endpoint of a site. Patterns see the output with each run of white space as one blank.
+type operator struct {
+	site
+	endpoint string
+	flags    []string
+}
+
+func (o operator) try(code int, pattern, command string) error {
+	got, stdout, stderr := o.execute(o.endpoint, append(strings.Fields(command), o.flags...)...)
+	if got != code || !regexp.MustCompile(pattern).MatchString(strings.Join(strings.Fields(stdout+stderr), " ")) {
+		return fmt.Errorf("%s: exit code %d, want %d and %s in:\n%s%s", command, got, code, pattern, stdout, stderr)
+	}
+	return nil
+}
+
+// run wants an exit code and output at once.
+func (o operator) run(code int, pattern, command string) {
+	o.t.Helper()
+	if err := o.try(code, pattern, command); err != nil {
+		o.t.Fatal(err)
+	}
+}
+
+// await repeats a command until it has an exit code and output.
+func (o operator) await(code int, pattern, command string) {
+	o.t.Helper()
+	patiently(o.t, func() error { return o.try(code, pattern, command) })
+}
+
+// grow starts a cluster of one node, with all shards there, and joins more. The node with index i has the id i+1.
+func grow(t *testing.T, nodes int, splits string) operator {
+	s := newSite(t)
+	o := operator{site: s, endpoint: s.startNodes(1)[0]}
+	o.run(0, "made", "init "+splits)
+	for id := 2; id <= nodes; id++ {
+		s.startNodes(1, joining(o.endpoint))
+		o.await(0, fmt.Sprintf(`n%d \S+ up`, id), "nodes list")
+	}
+	return o
+}
+
+func (o operator) stop(id int) {
+	o.t.Helper()
+	if err := o.Machines()[id-1].Stop(); err != nil {
+		o.t.Fatal(err)
+	}
+	o.await(0, fmt.Sprintf(`n%d \S+ down`, id), "nodes list")
+}
+
+func TestHealthNamesTheCommandThatEndsANodesFinding(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		o := grow(t, 3, "")
+		o.run(0, "done", "nodes decommission n2 --wait")
+		o.stop(2)
+		o.stop(3)
+		for _, command := range []string{"health", "health -o json", "doctor node"} {
+			o.run(cli.ExitUnhealthy, "`shardctl nodes remove n2`.*`shardctl nodes remove n3 --dead`", command)
+		}
+		o.run(cli.ExitConflict, "`shardctl nodes remove n3 --dead`", "nodes remove n3")
+		o.run(0, "nodes remove NODE --dead", "unsafe recover-quorum --failed n2,n3 --dry-run")
+		o.run(0, "removed", "nodes remove n2")
+		o.run(0, "removed", "nodes remove n3 --dead --yes")
+		o.await(0, "", "health")
+	})
+}
+
+// Each obstacle is one at which the job itself fails or waits.
+func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		o := grow(t, 3, "--split m")
+		o.run(cli.ExitConflict, "less than two keys", "shards split s2 --dry-run")
+		o.run(cli.ExitFailed, "less than two keys", "shards split s2 --wait")
+		o.run(0, "", "put a 1")
+		o.run(0, "", "put b 1")
+		o.run(0, "not started", "shards split s2 --dry-run")
+		o.run(0, `s2 first \.\. m `, "shards list")
+		o.run(0, "not started", "shards merge s2 --dry-run")
+		o.run(0, "not started", "nodes drain n1 --replicas --dry-run")
+
+		for _, shard := range []string{"s2", "s3"} {
+			o.run(0, "done", "shards add-replica "+shard+" --to n2 --learner --wait")
+		}
+		o.run(cli.ExitConflict, `"blocked".*s2 has a learner on n2`, "shards merge s2 --dry-run -o json")
+		o.run(cli.ExitFailed, "voters only", "shards merge s2 --wait")
+
+		o.run(0, "job j", "nodes drain n1") // it waits, since n1 has the only voters
+		o.run(cli.ExitConflict, "n1 is busy with job", "nodes drain n1 --replicas --dry-run")
+		o.run(cli.ExitConflict, "n1 is busy with job", "nodes drain n1 --replicas")
+		o.run(0, "", "nodes undrain n1")
+		o.await(0, "", "nodes drain n1 --replicas --dry-run")
+
+		for _, shard := range []string{"s2", "s3"} {
+			o.run(0, "done", "shards promote "+shard+" --on n2 --wait")
+			o.run(0, "done", "shards add-replica "+shard+" --to n3 --wait")
+		}
+		o.await(cli.ExitConflict, "no other node could take", "nodes drain n2 --replicas --dry-run")
+		o.stop(3)
+		o.await(cli.ExitConflict, "on n3, which is down", "shards merge s2 --dry-run")
+		o.stop(2)
+		o.run(cli.ExitConflict, "no quorum: s2 s3", "nodes decommission n2 --dry-run")
+		o.run(cli.ExitConflict, "no quorum: s3", "shards split --at x --dry-run")
+
+		document := (&vault{t: t, dir: t.TempDir()}).file("access.yaml", "principals: [{name: ops, grants: [{admin: true}]}]\n")
+		o.run(cli.ExitConflict, "has to show a certificate", "access apply --dry-run "+document)
+		o.run(0, "warning: commands would fail", "context show --tls-ca "+document)
+	})
+}
+
+// Hazard: connections outlive a change of certificates, so all looks well until the next restart cuts a node off.
+func TestChecksFindANodeWithAnotherCA(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		s, ca := newSite(t), pkitest.New(t, base.ClusterID{})
+		read := func(name string) string {
+			b, err := os.ReadFile(name)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return string(b)
+		}
+		var dirs []*vault
+		var addrs []string
+		install := func(v *vault, f pki.Files) node.TLS {
+			return node.TLS{CA: v.file("ca.crt", read(f.CA)), Cert: v.file("tls.crt", read(f.Cert)), Key: v.file("tls.key", read(f.Key))}
+		}
+		for id := range base.StoreID(2) {
+			dirs = append(dirs, &vault{t: t, dir: t.TempDir()})
+			addrs = append(addrs, s.startNodes(1, func(cfg *node.Config) { cfg.TLS = install(dirs[id], ca.Node(id+1)) })...)
+		}
+		me := ca.Client("ops")
+		o := operator{s, addrs[0], []string{"--tls-ca", me.CA, "--tls-cert", me.Cert, "--tls-key", me.Key}}
+		o.run(0, "made", "init "+strings.Join(addrs, " "))
+		o.await(0, "", "health")
+		o.run(0, "", "doctor node network")
+
+		next := pkitest.New(t, ca.Cluster)
+		rekeyed := next.Node(2)
+		install(dirs[1], rekeyed)
+		const evidence = "open connections still work, but a new one fails: TLS: .*unknown authority"
+		o.run(cli.ExitUnhealthy, "node.answers n2 BAD .*unknown authority.*n1 BAD .*"+evidence+".*n2 BAD .*"+evidence+".*CA file", "doctor node network")
+		o.run(cli.ExitUnhealthy, "n2 answers BAD .*unknown authority.*CA file", "health")
+
+		// The remedy works only once both nodes have both CAs.
+		both := read(ca.File) + read(next.File)
+		o.flags[1] = dirs[1].file("ca.crt", both)
+		o.run(cli.ExitUnhealthy, "n1 reaches n2 BAD .*"+evidence+".*n2 reaches n1 BAD .*refuses the certificate.*CA file", "health")
+		dirs[0].file("ca.crt", both)
+		o.run(0, "", "health")
+		o.run(0, "", "doctor node network")
+	})
+}
+
+// firstRelease is a node that knows no cluster versions.
+type firstRelease struct {
+	sharddv1.UnimplementedAdminServiceServer
+	leader *sharddv1.NodeInfo
+}
+
+func (f firstRelease) ListNodes(context.Context, *sharddv1.ListNodesRequest) (*sharddv1.ListNodesResponse, error) {
+	return &sharddv1.ListNodesResponse{Nodes: []*sharddv1.NodeInfo{f.leader}}, nil
+}
+
+func TestAnUpgradeIsPausedOnceANewNodeLeads(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		upgraded := grow(t, 1, "")
+		old := func(leader string) operator {
+			lis, srv := upgraded.listen(), grpc.NewServer(transport.ServerOptions()...)
+			addr := lis.Addr().String()
+			sharddv1.RegisterAdminServiceServer(srv, firstRelease{leader: &sharddv1.NodeInfo{Address: orElse(leader, addr), MetaLeader: true}})
+			go func() { _ = srv.Serve(lis) }() // it ends with Stop
+			t.Cleanup(srv.Stop)
+			return operator{site: upgraded.site, endpoint: addr}
+		}
+		old("").run(cli.ExitConflict, "`shardctl shards transfer-leader s1 --to NODE`", "upgrade pause")
+		follower := old(upgraded.endpoint)
+		follower.run(0, "paused", "upgrade pause")
+		follower.run(0, "paused", "upgrade status")
+	})
+}
