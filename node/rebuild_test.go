@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
@@ -29,8 +30,11 @@ type rebuildTest struct {
 
 func newRebuildTest(t *testing.T, nodes int) *rebuildTest {
 	c, ca := &rebuildTest{t: t}, pkitest.New(t, base.ClusterID{})
+	backups := t.TempDir()
 	for i := range nodes {
-		c.ps = append(c.ps, newProc(t, fmt.Sprint(i+1)).withTLS(ca, base.StoreID(i+1), "").start())
+		p := newProc(t, fmt.Sprint(i+1))
+		p.tune = func(cfg *Config) { cfg.Settings.Backup.Dir = backups }
+		c.ps = append(c.ps, p.withTLS(ca, base.StoreID(i+1), "").start())
 	}
 	initAll(t, c.ps[0], c.ps, 1)
 	settled(t, c.ps[0], 1)
@@ -218,6 +222,40 @@ func TestARecoveryOfAQuorumBeginsANewHistory(t *testing.T) {
 		}
 		c.put("later")
 		c.wantCursorLost(c.after)
+	})
+}
+
+func TestARebuiltClusterKeepsTheBackupsOfTheEarlierOne(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := newRebuildTest(t, 1)
+		a, err := admin.Open(addrs(c.ps), append(c.ps[0].dial, inMemory(t))...)
+		c.check(err)
+		defer a.Close()
+		backUpFor := func(d time.Duration) (newest string) {
+			eventually(t, "a schedule", func(ctx context.Context) error {
+				_, err := a.SetBackupSchedule(ctx, &pb.BackupSchedule{Name: "s", Cron: "@every 5s", Keep: 1, Spec: &pb.BackupSpec{Url: "."}})
+				return err
+			})
+			time.Sleep(d)
+			catalog, err := a.BackupStatus(testContext(t))
+			c.check(err)
+			for _, j := range catalog.GetJobs() {
+				newest = max(newest, j.GetId())
+			}
+			return newest
+		}
+		c.put("svc/1")
+		earlier := backUpFor(7 * time.Second)
+		c.ps[0].halt()
+		time.Sleep(time.Minute)
+		c.rebuild(c.ps, 0)
+		backUpFor(17 * time.Second)
+		if _, err := a.Restore(testContext(t), &pb.RestoreRequest{Url: "."}, nil); err == nil || !strings.Contains(err.Error(), "give the ID") {
+			t.Errorf("a restore without an ID: %v", err)
+		}
+		_, err = a.Restore(testContext(t), &pb.RestoreRequest{Url: ".", BackupId: earlier}, nil)
+		c.check(err)
+		c.want("row svc/1, mark", c.keys)
 	})
 }
 

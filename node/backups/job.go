@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/placement"
 )
 
 // The life of a job. After a crash the next coordinator goes on in the state that the catalog has.
@@ -269,7 +270,12 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 	if err := j.record(ctx, func(c catalog, r *pb.BackupJob) { sc = c.scheduleOf(r) }); err != nil || sc == nil {
 		return err
 	}
-	for _, id := range expired(list, j.s.cfg.Cluster.String(), sc, j.s.time.read()) {
+	cluster, err := placement.NewDirectory(j.s.cfg.Meta).Cluster(ctx)
+	if err != nil {
+		return err
+	}
+	now := j.s.time.read()
+	for _, id := range expired(madeSince(list, timeOf(cluster.CreatedMS), now.now), j.s.cfg.Cluster.String(), sc, now) {
 		if err := backup.DeleteManifest(ctx, st, id); err != nil {
 			return err
 		}

@@ -103,6 +103,18 @@ func expired(list []*pb.BackupInfo, cluster string, sc *pb.BackupSchedule, r rea
 	return ids
 }
 
+// madeSince leaves out the backups that are older than the cluster. A cluster that was built again has the id of the earlier
+// one, whose backups may be the only copy of its data.
+func madeSince(list []*pb.BackupInfo, created, now time.Time) []*pb.BackupInfo {
+	if isFuture(created, now) { // a clock was ahead at init
+		return list
+	}
+	return slices.DeleteFunc(list, func(b *pb.BackupInfo) bool {
+		asked, err := backup.ParseID(b.Id)
+		return err == nil && isFuture(created, asked)
+	})
+}
+
 // hasPlausibleTime reports false for a backup from the future, and for one from before its id. Ids only rise, so an id that is not
 // in the future itself shows that the clock was behind.
 func hasPlausibleTime(b *pb.BackupInfo, now time.Time) bool {

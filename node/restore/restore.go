@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
 )
 
@@ -103,7 +104,11 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 		return nil, statusOf(err)
 	}
 	defer storage.Close()
-	m, err := chooseBackup(ctx, storage, req.BackupId)
+	cluster, err := placement.NewDirectory(s.cfg.Meta).Cluster(ctx)
+	if err != nil {
+		return nil, status.Error(codes.Unavailable, err.Error())
+	}
+	m, err := chooseBackup(ctx, storage, req.BackupId, cluster)
 	if err != nil {
 		return nil, statusOf(err)
 	}
@@ -137,10 +142,14 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 
 // chooseBackup takes the newest backup for an empty id, unless recent ones are of other keys or clusters: then the newest may
 // lack much of what the caller expects.
-func chooseBackup(ctx context.Context, storage backup.Storage, id string) (*backup.Manifest, error) {
+func chooseBackup(ctx context.Context, storage backup.Storage, id string, own placement.Cluster) (*backup.Manifest, error) {
 	m, err := backup.ReadManifest(ctx, storage, id)
 	if err != nil || id != "" {
 		return m, err
+	}
+	// A cluster that was built again has the id of the earlier one.
+	earlier := func(m *backup.Manifest) bool {
+		return m.Cluster == own.ID.String() && m.Moment.Before(time.UnixMilli(int64(own.CreatedMS)))
 	}
 	ids, err := backup.IDs(ctx, storage)
 	for _, id := range ids[max(len(ids)-comparedBackups, 0):] {
@@ -148,7 +157,7 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string) (*back
 		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged):
 		case err != nil: // it may be the one that shows the difference
 			return nil, fmt.Errorf("compare the newest backup with %s, which giving an ID avoids: %w", id, err)
-		case other.Cluster != m.Cluster || !m.Covers(other.Span):
+		case other.Cluster != m.Cluster || earlier(other) != earlier(m) || !m.Covers(other.Span):
 			return nil, fmt.Errorf("%w: it has backups of different clusters or keys: give the ID of one from `shardctl backup list %s`",
 				backup.ErrLocation, storage.URL())
 		}
