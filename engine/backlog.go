@@ -3,6 +3,8 @@ package engine
 import (
 	"sync"
 	"time"
+
+	"github.com/cockroachdb/pebble/v2"
 )
 
 // Backlog is what compactions have yet to do, and what they were given so far. Sizes are bytes of tables and of the values
@@ -35,6 +37,7 @@ type backlog struct {
 		running int
 		since   time.Duration // when running left 0
 		busy    time.Duration // before that
+		avoided time.Duration // until when Pebble avoids the tables of a compaction that has failed
 	}
 }
 
@@ -54,6 +57,25 @@ func (b *backlog) compactionEnded() {
 	if b.mu.running--; b.mu.running == 0 {
 		b.mu.busy += b.e.now() - b.mu.since
 	}
+}
+
+// Pebble 2.1 leaves the tables of a failed compaction alone for so long, and for longer if it has met damage.
+const avoidedAfterFailure, avoidedAfterDamage = 30 * time.Second, 5 * time.Minute
+
+func (b *backlog) compactionFailed(err error) {
+	d := avoidedAfterFailure
+	if pebble.IsCorruptionError(err) {
+		d = avoidedAfterDamage
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.mu.avoided = max(b.mu.avoided, b.e.now()+d)
+}
+
+func (b *backlog) failedLately() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.e.now() < b.mu.avoided
 }
 
 func (b *backlog) busyTime() time.Duration {
@@ -101,6 +123,8 @@ func (b *backlog) Backlog() (l Backlog, ok bool) {
 		l.Blocked = "the disk is full"
 	} else if b.e.damage.held.Load() > 0 {
 		l.Blocked = "they have met a damaged file"
+	} else if b.failedLately() {
+		l.Blocked = "one of them has failed"
 	}
 	return l, true
 }

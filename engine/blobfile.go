@@ -4,81 +4,109 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
+	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/cockroachdb/pebble/v2/objstorage"
-	"github.com/cockroachdb/pebble/v2/sstable"
-	"github.com/cockroachdb/pebble/v2/sstable/blob"
-	"github.com/cockroachdb/pebble/v2/sstable/block"
-	"github.com/cockroachdb/pebble/v2/sstable/colblk"
-	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// Files of separated values that Pebble rewrites. Pebble 2.1 panics where a rewrite reads a damaged block: it reports the
-// damage without saying which file. So the whole file is read before, on the goroutine of the rewrite, once that has let
-// go of Pebble's locks: when it creates its output. A file that is damaged is not rewritten, and reported like any other.
+// blobRewrites decides when Pebble copies values from one blob file to another. Pebble has two ways to do that.
+//
+// A rewrite copies the values that tables still refer to, and drops the garbage. Pebble picks the file with the most
+// garbage, until the share of garbage in all files is below a target. Rewrites run only while the reclaimer allows them.
+//
+// A compaction copies the values of its rows when its tables refer to too many files (blobdepth.go). It does not while a blob
+// file is damaged, because it would fail there again and again. Nor does it when the disk may lack the room.
+type blobRewrites struct {
+	e       *Engine
+	carried atomic.Int64 // compactions of the reclaimer that must not copy values
 
-// rewriteBegins takes note of the file that is about to be rewritten, one at a time. Pebble's lock is held.
-func (d *damage) rewriteBegins(i pebble.BlobFileRewriteInfo) {
-	path := d.path(fmt.Sprintf("%s.blob", i.Input.DiskFileNum))
-	d.rewrite.Store(&path)
+	mu struct { // taken under Pebble's locks
+		sync.Mutex
+		target float64 // share of garbage at which rewrites stop
+		budget int64   // bytes of files that may still be rewritten; no rewrite begins without any
+		input  string  // the name of the file that is being rewritten, or empty
+		err    error   // why rewrites have stopped early
+	}
 }
 
-// mayRewrite is asked before a file of values is created, and refuses the output of a rewrite whose input is damaged.
-func (d *damage) mayRewrite() error {
-	path := d.rewrite.Load()
-	if path == nil || !underPebble("(*DB).runBlobFileRewriteLocked") {
+// errNoRoom says that garbage stays, because what is live beside it cannot be copied.
+var errNoRoom = errors.New("the disk lacks the room to copy live rows: free some space, or delete more rows")
+
+// govern has Pebble ask for the policy before each compaction.
+func (w *blobRewrites) govern(po *pebble.Options) {
+	usual := po.Experimental.ValueSeparationPolicy
+	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
+		p := usual()
+		damaged := w.e.damage.hasDamagedValues()
+		if damaged || w.carried.Load() > 0 {
+			p.MaxBlobReferenceDepth = math.MaxInt32
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		if w.mu.budget > 0 && !damaged {
+			p.TargetGarbageRatio = w.mu.target
+		}
+		return p
+	}
+}
+
+// allow lets Pebble rewrite files of up to budget bytes, until the garbage is down to the target.
+func (w *blobRewrites) allow(target float64, budget uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.target, w.mu.budget, w.mu.err = target, int64(budget), nil
+}
+
+// state reports whether a rewrite runs and whether another may begin, and returns the error that has stopped them.
+func (w *blobRewrites) state() (running, allowed bool, err error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.mu.input != "", w.mu.budget > 0, w.mu.err
+}
+
+// began and ended follow Pebble's events. It rewrites one file at a time.
+func (w *blobRewrites) began(i pebble.BlobFileRewriteInfo) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.input = fmt.Sprintf("%s.blob", i.Input.DiskFileNum)
+}
+
+func (w *blobRewrites) ended(i pebble.BlobFileRewriteInfo) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.input = ""
+	switch {
+	case errors.Is(i.Err, pebble.ErrCancelledCompaction): // the file has become garbage altogether
+	case i.Err != nil, i.Output.ValueSize >= i.Input.ValueSize: // Pebble would pick the same file again at once
+		w.mu.budget, w.mu.err = 0, i.Err
+	default:
+		w.mu.budget -= int64(i.Input.Size)
+	}
+}
+
+// mayCreate is asked before a blob file is created. It refuses the output of a rewrite that could not be finished: Pebble 2.1
+// panics when a rewrite reads a damaged block, and a blob file that meets a full disk stops the store. The check runs here
+// because the rewrite has let go of Pebble's locks by now.
+func (w *blobRewrites) mayCreate() error {
+	w.mu.Lock()
+	name := w.mu.input
+	w.mu.Unlock()
+	if name == "" || !underPebble("(*DB).runBlobFileRewriteLocked") {
 		return nil
 	}
-	err := checkBlobFile(d.opts.FS.inner, *path)
-	if err == nil || !errors.Is(err, ErrCorrupt) {
+	inv, err := takeInventory(w.e.db)
+	if err != nil {
 		return err
 	}
-	d.found(*path, nil, err.Error())
-	return fmt.Errorf("rewrite %s: %s", *path, oneLine(err.Error())) // no mark of Pebble's: it would look for its report
-}
-
-// checkBlobFile reads a file of separated values to its end and checks every block.
-func checkBlobFile(fs vfs.FS, path string) (err error) {
-	fail := func(err error) error {
-		return fmt.Errorf("file of values %s: %w", fs.PathBase(path), readError(err))
+	if b := inv.blob(name); b != nil && !w.e.hasRoomFor(b.liveBytes()) {
+		return errNoRoom
 	}
-	file, err := fs.Open(path, vfs.SequentialReadsOption)
-	if err != nil {
-		return fail(err)
+	err = checkStored(context.Background(), w.e.fs, w.e.path(name), nil)
+	if !errors.Is(err, ErrCorrupt) {
+		return err
 	}
-	readable, err := sstable.NewSimpleReadable(file)
-	if err != nil {
-		return fail(errors.Join(err, file.Close()))
-	}
-	ctx := context.Background()
-	r, err := blob.NewFileReader(ctx, readable, blob.FileReaderOptions{})
-	if err != nil {
-		return fail(errors.Join(err, readable.Close()))
-	}
-	defer func() { err = errors.Join(err, r.Close()) }()
-	index, err := r.ReadIndexBlock(ctx, block.NoReadEnv, nil)
-	if err != nil {
-		return fail(err)
-	}
-	defer index.Release()
-	// The index: how many blocks of the first writing are mapped to present ones, in 4 bytes, a column with the mapping,
-	// and one with the offset of each block and of the end of the last.
-	const customHeader, offsetsColumn = 4, 1
-	var d colblk.BlockDecoder
-	d.Init(index.BlockData(), customHeader)
-	offsets := colblk.DecodeColumn(&d, offsetsColumn, d.Rows()+1, colblk.DataTypeUint, colblk.DecodeUnsafeUints)
-	var rh objstorage.ReadHandle
-	for i := range d.Rows() {
-		at, end := offsets.At(i), offsets.At(i+1)
-		if end < at+block.TrailerLen {
-			return fail(fmt.Errorf("block %d ends at %d and begins at %d: %w", i, end, at, ErrCorrupt))
-		}
-		b, err := r.ReadValueBlock(ctx, block.NoReadEnv, rh, block.Handle{Offset: at, Length: end - at - block.TrailerLen})
-		if err != nil {
-			return fail(fmt.Errorf("block %d at byte %d: %w", i, at, err))
-		}
-		b.Release()
-	}
-	return nil
+	w.e.damage.found(w.e.path(name), nil, err.Error())
+	return fmt.Errorf("rewrite %s: %s", name, oneLine(err.Error())) // no mark of Pebble's: it would look for its report
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"math/rand/v2"
 	"testing"
-	"time"
 )
 
 // noise returns bytes that do not compress, the same ones for each i.
@@ -15,11 +14,10 @@ func noise(i, size int) []byte {
 	return b
 }
 
-// garbageStore has one file of separated values most of which nobody refers to any more, so that Pebble rewrites it as
-// soon as it is old enough.
+// garbageStore has one file of separated values most of which nobody refers to any more, so that a pass of the reclaimer
+// has it rewritten.
 func garbageStore(t *testing.T, o Options) (blob string) {
 	t.Helper()
-	o.rewriteAge = time.Hour
 	e := mustOpen(t, o)
 	for _, size := range []int{3000, 10} { // the second round leaves garbage of two thirds
 		commit(t, e, false, func(b *Batch) {
@@ -48,13 +46,14 @@ func TestAFileOfValuesIsRewrittenWhenMostOfItIsGarbage(t *testing.T) {
 	fs := NewMemFS()
 	o := testOptions(t, fs)
 	old := garbageStore(t, o)
-	o.rewriteAge = time.Nanosecond
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
-	waitFor(t, "a rewrite", func() bool {
-		now := filesWith(t, fs, ".blob")
-		return len(now) == 1 && now[0] != old
-	})
+	if err := reclaimNow(t, e); err != nil {
+		t.Fatal(err)
+	}
+	if now := filesWith(t, fs, ".blob"); len(now) != 1 || now[0] == old {
+		t.Fatalf("%s has become %s", old, now)
+	}
 	for i := 0; i < 300; i += 3 {
 		if _, v, ok, err := e.Get(userKey(i), nil); !ok || err != nil || !bytes.Equal(v, noise(i, 3000)) {
 			t.Fatal(i, ok, err)
@@ -70,15 +69,19 @@ func TestARewriteOfADamagedFileOfValuesIsRefusedAndReported(t *testing.T) {
 			fs := NewMemFS()
 			o := testOptions(t, fs)
 			damageTable(t, fs, garbageStore(t, o), at)
-			o.rewriteAge, o.damageHold = time.Nanosecond, 20*time.Millisecond
 			r := newReported(&o)
 			for range 2 {
 				e := mustOpen(t, o)
-				lo, hi := r.next(t)
-				if bytes.Compare(lo, userKey(0)) > 0 || bytes.Compare(hi, userKey(297)) <= 0 {
-					t.Errorf("reported [%x, %x)", lo, hi)
+				if err := reclaimNow(t, e); err == nil {
+					t.Error("the pass has not failed")
 				}
-				// One value is enough: Pebble looks for the flipped bit each time, which takes half a second of a processor.
+				first, last := 0, 297
+				if where == "value" {
+					first, last = lost, lost
+				}
+				if lo, hi := r.next(t); !bytes.Equal(lo, userKey(first)) || !bytes.Equal(hi, append(userKey(last), 0)) {
+					t.Errorf("reported [%q, %q)", lo, hi)
+				}
 				if _, _, _, err := e.Get(userKey(lost), nil); !errors.Is(err, ErrCorrupt) {
 					t.Errorf("a lost value: %v", err)
 				}

@@ -190,7 +190,7 @@ func (v *View) chunk(span byte, lo, hi []byte, targetBytes int) (c *Chunk, next 
 			err = w.Set(it.Key(), value)
 		}
 		if err != nil {
-			err = fmt.Errorf("value of %x: %w", it.Key(), readError(err))
+			err = fmt.Errorf("value of %x: %w", it.Key(), v.e.damage.readError(err))
 			return nil, nil, errors.Join(err, w.Close())
 		}
 		c.Rows++

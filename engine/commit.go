@@ -105,6 +105,7 @@ func (e *Engine) write(b *Batch, sync bool) (it syncItem, err error) {
 			e.trackers.end(tracked)
 			e.heads.noteDeleted(b.deleted)
 			e.expiries.committed(b)
+			e.reclaimer.noteWrite()
 		}
 	}
 	if err != nil {

@@ -2,6 +2,7 @@ package engine
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -12,7 +13,6 @@ import (
 	"os"
 	"runtime"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -29,6 +29,9 @@ import (
 // statistics of a table again at once after a failure, for ever. So a background job that meets damage is held for a
 // minute before it learns of it (docs/design/storage.md#damaged-tables). While it is held its tables
 // count as being compacted, which keeps them from being picked again, and one more compaction may run in its place.
+//
+// Damaged blob files (S7). Pebble raises no event for their blocks, so every read of a value passes its error to met. No job is
+// held for them: compactions read no values while a blob file is damaged (blobfile.go), and the file is repaired (repair.go).
 
 // damageHold is for how long a background job that met damage is held.
 const damageHold = time.Minute
@@ -38,7 +41,8 @@ const maxCorruptFiles = 1000
 
 // CorruptFile is a damaged table, or a file of values that tables refer to. Lo and Hi are the bounds of the keys in it,
 // [Lo, Hi), as the engine stores them; nil if unknown. A file that several tables share is listed for each of them that
-// met the damage.
+// met the damage. A file of values is listed for each shard that has lost rows in it, with the bounds of those rows, or
+// once without bounds if no row is lost.
 type CorruptFile struct {
 	Path   string
 	Lo, Hi []byte
@@ -47,28 +51,38 @@ type CorruptFile struct {
 // damage knows the damaged files of the store, announces them, and holds Pebble's jobs off them.
 type damage struct {
 	*core
-	opened  atomic.Bool  // Pebble is open: before, it waits for its jobs, which then must not be held
-	held    atomic.Int64 // background jobs that are held now
-	wake    chan struct{}
-	joined  chan struct{}
-	rewrite atomic.Pointer[string] // the file of values whose rewrite was begun last
-	salvage sync.Mutex             // held over Salvage, and while a damaged file is located
+	opened   atomic.Bool  // Pebble is open: before, it waits for its jobs, which then must not be held
+	held     atomic.Int64 // background jobs that are held now
+	wake     chan struct{}
+	joined   chan struct{}
+	located  chan struct{} // capacity 1: a file was announced, and the repairer has work
+	repairer *repairer
+	blobs    atomic.Pointer[[]string] // the names of the blob files in seen; nil if there are none
+	salvage  sync.Mutex               // held over Salvage, and while a damaged file is located
 
 	mu struct {
 		sync.Mutex
-		seen  map[string]string // the path, by path and bounds
-		queue []CorruptFile     // not announced yet
-		files []CorruptFile
+		seen     map[string]string // the path, by path and bounds
+		queue    []CorruptFile     // not announced yet
+		files    []CorruptFile
+		repaired int // files that were in files
 	}
 }
 
-func (d *damage) init(c *core) {
-	d.core = c
+func (d *damage) init(c *core, r *repairer) {
+	d.core, d.repairer, d.located = c, r, make(chan struct{}, 1)
 	d.wake, d.joined = make(chan struct{}, 1), make(chan struct{})
 	d.mu.seen = make(map[string]string)
 }
 
-// CorruptFiles returns the damaged files met since the store was opened.
+// RepairedFiles returns how many damaged files the store has got rid of since it was opened.
+func (d *damage) RepairedFiles() int {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.mu.repaired
+}
+
+// CorruptFiles returns the damaged files that were met since the store was opened and are still in use.
 func (d *damage) CorruptFiles() []CorruptFile {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -119,7 +133,7 @@ func (d *damage) found(path string, b *pebble.KeyRange, detail string) {
 		d.events.log(slog.LevelError, "damaged file", slog.String("file", path),
 			slog.String("keys", fmt.Sprintf("[%x, %x)", f.Lo, f.Hi)), slog.String("detail", oneLine(detail)))
 	}
-	if !d.opened.Load() || !onBackgroundJob() {
+	if !d.opened.Load() || isBlob(path) && d.hasDamagedValues() || !onBackgroundJob() {
 		return
 	}
 	d.held.Add(1)
@@ -129,6 +143,70 @@ func (d *damage) found(path string, b *pebble.KeyRange, detail string) {
 	select {
 	case <-hold.C:
 	case <-d.closing:
+	}
+}
+
+// met reports the damaged blob file that is behind an error of Pebble, if there is one. Only the text of the error names it.
+func (d *damage) met(err error) {
+	if err == nil || !pebble.IsCorruptionError(err) || pebble.ExtractDataCorruptionInfo(err) != nil {
+		return
+	}
+	_, rest, _ := strings.Cut(err.Error(), "pebble: file ")
+	number, _, _ := strings.Cut(rest, ":")
+	path := d.path(number + ".blob")
+	if _, missing := d.opts.FS.inner.Stat(path); missing == nil {
+		d.found(path, nil, err.Error())
+	}
+}
+
+// readError is the function of that name for the read of a value that may lie in a blob file.
+func (d *damage) readError(err error) error {
+	d.met(err)
+	return readError(err)
+}
+
+// hasDamagedValues reports whether a blob file is known to be damaged. It takes no lock.
+func (d *damage) hasDamagedValues() bool { return d.blobs.Load() != nil }
+
+func (d *damage) damagedBlobs() []string {
+	if names := d.blobs.Load(); names != nil {
+		return *names
+	}
+	return nil
+}
+
+func (d *damage) isDamagedBlob(name string) bool { return slices.Contains(d.damagedBlobs(), name) }
+
+// damagedTableIn returns the name of a table with keys in a range that is known to be damaged, or an empty string.
+func (d *damage) damagedTableIn(inv *inventory, r keyRangeOf) string {
+	for _, f := range d.CorruptFiles() {
+		if name := d.opts.FS.inner.PathBase(f.Path); isSST(name) && slices.ContainsFunc(inv.rangesOf(name), r.overlaps) {
+			return name
+		}
+	}
+	return ""
+}
+
+// listBlobsLocked brings blobs up to date with seen.
+func (d *damage) listBlobsLocked() {
+	var names []string
+	for _, path := range d.mu.seen {
+		if name := d.opts.FS.inner.PathBase(path); isBlob(name) && !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+	if names == nil {
+		d.blobs.Store(nil)
+	} else {
+		d.blobs.Store(&names)
+	}
+}
+
+// noteLost queues lost rows of a blob file for OnCorrupt, unless they were announced. The file itself has to be announced first.
+func (d *damage) noteLost(path string, keys keyRangeOf) {
+	files := slices.DeleteFunc(d.CorruptFiles(), func(f CorruptFile) bool { return f.Path != path })
+	if len(files) > 0 && !slices.ContainsFunc(files, func(f CorruptFile) bool { return keyRangeOf{f.Lo, f.Hi}.contains(keys) }) {
+		d.note(CorruptFile{Path: path, Lo: keys.lo, Hi: keys.hi})
 	}
 }
 
@@ -142,10 +220,8 @@ func (d *damage) note(f CorruptFile) bool {
 	}
 	d.mu.seen[key] = f.Path
 	d.mu.queue = append(d.mu.queue, f)
-	select {
-	case d.wake <- struct{}{}:
-	default:
-	}
+	d.listBlobsLocked()
+	notify(d.wake)
 	return true
 }
 
@@ -200,33 +276,31 @@ func (d *damage) poll() (worked bool) {
 		select {
 		case <-d.closing: // nobody may be there any more
 		default:
-			if d.opts.OnCorrupt != nil {
+			if d.opts.OnCorrupt != nil && (f.Hi != nil || !isBlob(f.Path)) {
 				d.opts.OnCorrupt(bytes.Clone(f.Lo), bytes.Clone(f.Hi))
 			}
 		}
 	}
+	notify(d.located)
 	return true
 }
 
-// locate finds out which keys a damaged file concerns, a range for each table: what was cut out of a table between two
-// others is not concerned. It takes note of the file, unless no table needs it any more; then it returns nothing.
+// locate finds out which keys a damaged file concerns. It takes note of the file, unless no table needs it any more; then it
+// returns nothing.
 func (d *damage) locate(f CorruptFile) (all []CorruptFile) {
 	d.salvage.Lock() // else a file could be noted that is just being rewritten
 	defer d.salvage.Unlock()
-	ranges, err := tablesOf(d.db, d.opts.FS.inner.PathBase(f.Path))
-	switch {
-	case err != nil:
+	ranges, damaged, err := d.concerned(f)
+	if err != nil {
 		d.events.log(slog.LevelWarn, "keys of a damaged file", slog.String("file", f.Path), slog.String("error", err.Error()))
-		all = append(all, f)
-	case len(ranges) == 0 && f.Hi != nil:
+	} else if !damaged {
 		return nil
-	case len(ranges) == 0 || f.Hi != nil:
-		all = append(all, f)
 	}
-	for i := range ranges {
-		if f.Hi == nil {
-			all = append(all, CorruptFile{Path: f.Path, Lo: ranges[i].lo, Hi: ranges[i].hi})
-		}
+	for _, r := range ranges {
+		all = append(all, CorruptFile{Path: f.Path, Lo: r.lo, Hi: r.hi})
+	}
+	if all == nil {
+		all = append(all, f)
 	}
 	d.record(f.Path)
 	d.mu.Lock()
@@ -235,43 +309,100 @@ func (d *damage) locate(f CorruptFile) (all []CorruptFile) {
 	return all
 }
 
-// settle forgets the damage that was rewritten, and leaves the rest noted for the next start. salvage is held.
-func (d *damage) settle() error {
-	var left []string
-	gone := func(f CorruptFile) bool {
-		name := d.opts.FS.inner.PathBase(f.Path)
-		ranges, err := tablesOf(d.db, name)
-		if err == nil && len(ranges) == 0 {
-			return true
-		}
-		if !slices.Contains(left, name) {
-			left = append(left, name)
-		}
-		return false
+// concerned returns the keys that a file without bounds concerns. For a table that is a range for each part of it that is in
+// use: what was cut out of a table between two others is not concerned. For a blob file it is the rows that cannot be read.
+func (d *damage) concerned(f CorruptFile) (ranges []keyRangeOf, damaged bool, err error) {
+	inv, err := takeInventory(d.db)
+	if err != nil {
+		return nil, false, err
 	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.mu.queue = slices.DeleteFunc(d.mu.queue, gone)
-	d.mu.files = slices.DeleteFunc(d.mu.files, gone)
-	return d.writeRecord(left)
+	name := d.opts.FS.inner.PathBase(f.Path)
+	ranges = inv.rangesOf(name)
+	switch {
+	case len(ranges) == 0 || f.Hi != nil:
+		return nil, len(ranges) > 0, nil
+	case isBlob(name):
+		ranges, err = d.repairer.lostRowsOf(inv, inv.blob(name))
+		return ranges, true, err
+	case checkStored(context.Background(), d.opts.FS.inner, f.Path, nil) == nil: // the disk has failed only for a moment
+		d.forget(func(path string) bool { return path == f.Path })
+		return nil, false, nil
+	}
+	return ranges, true, nil
 }
 
-// refersTo reports whether a table lies in the file of a name, or has values there.
-func refersTo(t *pebble.SSTableInfo, name string) bool {
-	num, kind, _ := strings.Cut(name, ".")
-	n, err := strconv.ParseUint(num, 10, 64)
+// forget drops files from what is known in memory.
+func (d *damage) forget(gone func(path string) bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	repaired := make(map[string]bool)
+	d.mu.files = slices.DeleteFunc(d.mu.files, func(f CorruptFile) bool {
+		if gone(f.Path) {
+			repaired[f.Path] = true
+		}
+		return repaired[f.Path]
+	})
+	d.mu.queue = slices.DeleteFunc(d.mu.queue, func(f CorruptFile) bool { return gone(f.Path) })
+	maps.DeleteFunc(d.mu.seen, func(_, path string) bool { return gone(path) })
+	d.listBlobsLocked()
+	for path := range repaired {
+		d.mu.repaired++
+		d.metrics.repairedFiles.Inc()
+		d.events.log(slog.LevelInfo, "a damaged file is no longer in use", slog.String("file", path))
+	}
+}
+
+// forgetDeleted forgets the damaged files that are no longer in use.
+func (d *damage) forgetDeleted() error {
+	d.salvage.Lock()
+	defer d.salvage.Unlock()
+	_, err := d.pruneLocked()
+	return err
+}
+
+// pruneLocked is forgetDeleted while salvage is held. It returns the names of the other damaged files.
+func (d *damage) pruneLocked() (left []string, err error) {
+	known := d.known() // before the inventory, which would lack a file that is newer
+	inv, err := takeInventory(d.db)
 	if err != nil {
-		return false
+		return nil, err
 	}
-	if kind != "blob" {
-		return uint64(t.BackingSSTNum) == n
+	inUse := inv.files()
+	left = slices.DeleteFunc(slices.Clone(known), func(name string) bool { return inUse[name] == 0 })
+	if len(left) == len(known) {
+		return left, nil
 	}
-	for _, id := range t.GetBlobReferenceFiles() { // a file keeps its number until it is rewritten
-		if uint64(id) == n {
+	d.forget(func(path string) bool {
+		name := d.opts.FS.inner.PathBase(path)
+		return slices.Contains(known, name) && inUse[name] == 0
+	})
+	if d.fatal.stopped.Load() {
+		return left, nil
+	}
+	return left, d.writeRecord(left)
+}
+
+// settle ends a salvage. It forgets the files that were rewritten, or that turn out to be whole, and reports the others again:
+// they stay noted for the next start. salvage is held.
+func (d *damage) settle() error {
+	left, err := d.pruneLocked()
+	if err != nil {
+		return err
+	}
+	return d.writeRecord(slices.DeleteFunc(left, func(name string) bool {
+		path := d.path(name)
+		if checkStored(context.Background(), d.opts.FS.inner, path, nil) == nil {
+			d.forget(func(other string) bool { return other == path })
 			return true
 		}
-	}
-	return false
+		d.mu.Lock()
+		reported := slices.Contains(slices.Collect(maps.Values(d.mu.seen)), path)
+		d.mu.Unlock()
+		if !reported {
+			d.note(CorruptFile{Path: path})
+		}
+		return false
+	}))
 }
 
 // keyRange turns the bounds in Pebble's event into a range with an exclusive end; nil for those of a blob file, which

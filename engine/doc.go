@@ -42,13 +42,18 @@
 //	versions     up to which version of the cluster the directory may hold formats        version.go
 //	space        free space, and the RESERVE file                                         space.go
 //	shortages    calls that wait for file descriptors or memory                           shortage.go
-//	damage       damaged files: announced, noted for the next start, held off Pebble      corrupt.go, blobfile.go
+//	damage       damaged files: announced, noted for the next start, held off Pebble      corrupt.go, checksums.go
+//	repairer     gets rid of damaged blob files                                           repair.go
+//	scrubber     reads all files slowly to find damage                                    scrub.go
 //	flushes      how far memtables are in tables                                          flush.go
 //	views        open views, and the excises that must not meet them                      view.go
 //	snapshots    those that are received: staged, then installed                          staging.go, install.go
 //	tableSets    rows of a restore that wait for their log entry, in ingest/              tablesets.go
 //	expiries     which rows expire when                                                   expiry.go
-//	reclaims     where so many have expired that a compaction pays                        reclaim.go
+//	expiredRanges  where so many have expired that a compaction pays                      expired.go
+//	reclaimer    gives the space of deleted and overwritten rows back                     reclaim.go, garbage.go
+//	blobRewrites when Pebble may copy values to new blob files                            blobfile.go
+//	mover        gets rows out of particular files                                        mover.go, inventory.go
 //	trackers     which keys were written since a backup                                   tracker.go
 //	ingester     replaces all keys of a range by tables                                   ingest.go
 //	gaps, heads  what scans need not walk over                                            gaps.go
@@ -71,6 +76,7 @@
 //	                                  event logger: queue -> slog
 //	                                  damage: calls OnCorrupt
 //	                                  checkpoints
+//	                                  upkeep: reclaim, repair, scrub
 //
 // A Batch belongs to one goroutine at a time. A Log belongs to its replica's worker, except for what its comment lists.
 // Everything else may be called from anywhere. The goroutines start in Open and are joined by Close.

@@ -25,7 +25,8 @@ type Engine struct {
 	snapshots
 	tableSets
 	expiries
-	reclaims
+	expiredRanges
+	reclaimer
 	trackers
 	backlog
 
@@ -39,6 +40,12 @@ type Engine struct {
 	heads       heads
 	rows        rowCache
 	cache       entryCache
+
+	blobRewrites blobRewrites
+	mover        mover
+	repairer     repairer
+	scrubber     scrubber
+	upkeep       upkeep
 
 	batches sync.Pool // of *Batch, empty
 	iters   sync.Pool // of *Iter, closed
@@ -67,11 +74,13 @@ func (e *Engine) Close() error {
 	e.life.closed = true
 	e.life.Unlock()
 
+	e.upkeep.cancel()
 	if !e.fatal.pebbleDead.Load() {
 		e.heads.joined.Wait()
 		e.trackers.joined.Wait()
 	}
 	e.endWaits()
+	e.upkeep.join(&e.core)
 	e.probe.close()
 	e.syncs.close()
 	if !e.fatal.pebbleDead.Load() { // else a callback may be inside Pebble

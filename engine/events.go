@@ -163,16 +163,21 @@ func newListener(e *Engine) *pebble.EventListener {
 			m.compactions.Inc()
 			m.compactionSeconds.Add(i.TotalDuration.Seconds())
 			if i.Err != nil && !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an ingestion came between
+				e.damage.met(i.Err)
+				e.backlog.compactionFailed(i.Err)
 				compactions.log(log, slog.LevelWarn, "compaction failed", i.Err)
 				return
 			}
 			log.log(slog.LevelDebug, "compaction", slog.String("detail", i.String()))
 		},
 		BlobFileRewriteBegin: func(i pebble.BlobFileRewriteInfo) {
-			e.damage.rewriteBegins(i)
+			e.blobRewrites.began(i)
 			e.backlog.compactionBegan() // it takes the place of one
 		},
-		BlobFileRewriteEnd: func(pebble.BlobFileRewriteInfo) { e.backlog.compactionEnded() },
+		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
+			e.blobRewrites.ended(i)
+			e.backlog.compactionEnded()
+		},
 		WALCreated: func(i pebble.WALCreateInfo) {
 			if i.Err == nil {
 				e.flushes.logCreated()

@@ -103,7 +103,7 @@ func (g guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) 
 		g.e.space.wait()
 		g.e.checkpoints.beforeTable()
 		if !isSST(name) {
-			if err := g.e.damage.mayRewrite(); err != nil {
+			if err := g.e.blobRewrites.mayCreate(); err != nil {
 				return nil, err
 			}
 		}
@@ -177,6 +177,9 @@ func (g guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err e
 			return nil, fmt.Errorf("%v: %w", err, ErrCorrupt) // without the system's error, which Pebble looks for
 		}
 		return nil, err
+	}
+	if g.isPebblesTable(name) {
+		file = &checkedFile{File: file, damage: &g.e.damage, path: name, name: g.PathBase(name)}
 	}
 	if isTable(name) && !isSST(name) {
 		if err := checkBlobFooter(file); err != nil {

@@ -42,9 +42,9 @@ func seeded(t testing.TB) (*rand.Rand, int64) {
 	return rand.New(rand.NewPCG(uint64(seed), 1)), seed
 }
 
-// testOptions fail the test on a fatal error.
+// testOptions fail the test on a fatal error. The store changes no files by itself after some time.
 func testOptions(t testing.TB, fs *FS) Options {
-	return Options{Dir: testDir, FS: fs, ProbeInterval: -1, Fatal: func(err error) { t.Errorf("fatal: %v", err) }}
+	return Options{Dir: testDir, FS: fs, ProbeInterval: -1, noUpkeep: true, Fatal: func(err error) { t.Errorf("fatal: %v", err) }}
 }
 
 // pebbleLogOptions are those of a store that still writes Pebble's log, with its raft entries in Pebble.

@@ -20,6 +20,8 @@ type ingester struct {
 	rows        *rowCache
 	gaps        *gaps
 	tracked     *trackers
+	mover       *mover
+	reclaimer   *reclaimer
 }
 
 // ingest runs IngestAndExcise on a goroutine of its own: Fatalf ends the goroutine that it is on. It flushes first: for
@@ -45,6 +47,9 @@ func (g *ingester) ingest(files []string, span pebble.KeyRange) error {
 }
 
 func (g *ingester) exciseAndIngest(files []string, span pebble.KeyRange) error {
+	g.mover.ingests.RLock()
+	defer g.mover.ingests.RUnlock()
+	defer g.reclaimer.noteWrite()
 	flushed, end := g.views.announce(span)
 	defer end()
 	if err := g.checkpoints.flushAll(); err != nil {

@@ -59,8 +59,11 @@ func BenchmarkLargeStore(b *testing.B) {
 			{"small-tables", []func(*pebble.Options){smallTables}},
 		} {
 			b.Run(strconv.Itoa(valueBytes)+"B/"+v.name, func(b *testing.B) {
-				// A run takes about a hundredth of the time of one at full size.
-				po := Options{MemTableBytes: 32 << 20, rewriteAge: 5 * time.Minute / 100}.withDefaults().pebbleOptions()
+				po := Options{MemTableBytes: 32 << 20}.withDefaults().pebbleOptions()
+				// These stand in for the reclaimer. A run takes about a hundredth of the time of one at full size.
+				policy := po.Experimental.ValueSeparationPolicy()
+				policy.RewriteMinimumAge, policy.TargetGarbageRatio = reclaimEvery/100, 0.2
+				po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy { return policy }
 				for _, change := range v.changes {
 					change(po)
 				}

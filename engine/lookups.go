@@ -34,7 +34,7 @@ func (l *Lookups) Get(key, buf []byte) (h ValueHeader, value []byte, ok bool, er
 		}
 		l.Close() // an iterator may keep its error, and the next row may be whole
 	}
-	return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, readError(err))
+	return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, l.e.damage.readError(err))
 }
 
 func (l *Lookups) seek(key []byte) (h ValueHeader, value []byte, ok bool, err error) {

@@ -26,6 +26,8 @@ type engineMetrics struct {
 	chunkBytesBuilt, chunkBytesStaged             prometheus.Counter
 	installSeconds                                prometheus.Counter
 	checkpoints, spilledBytes, walReferencedBytes prometheus.Counter
+	reclaimedBytes, scrubbedBytes, scrubs         prometheus.Counter
+	repairedFiles                                 prometheus.Counter
 	walSyncSeconds                                prometheus.Histogram // collected with, or in the place of, Pebble's
 	walBytes                                      atomic.Uint64
 	all                                           []prometheus.Collector
@@ -49,6 +51,10 @@ func (m *engineMetrics) init() {
 	counter(&m.shortages, "shortages_total", "Operations on files made again for lack of file descriptors or memory.")
 	counter(&m.corruptions, "corruptions_total", "Damaged blocks or files found.")
 	counter(&m.salvaged, "damaged_replicas_total", "Replicas that have lost records to a damaged file, found at the start.")
+	counter(&m.repairedFiles, "repaired_files_total", "Damaged files that the store has got rid of. If it keeps rising, replace the disk.")
+	counter(&m.scrubs, "scrubs_total", "Times that the scrub has read all files. It rises once in scrub-interval.")
+	counter(&m.scrubbedBytes, "scrubbed_bytes_total", "Bytes of the files that the scrub has been through.")
+	counter(&m.reclaimedBytes, "reclaimed_bytes_total", "Bytes by which the store has shrunk while it reclaimed the space of deleted and overwritten rows.")
 	counter(&m.cacheHits, "entry_cache_hits_total", "Reads of raft entries answered from memory.")
 	counter(&m.cacheMisses, "entry_cache_misses_total", "Reads of raft entries that went to disk.")
 	counter(&m.cacheMissBytes, "entry_cache_miss_bytes_total", "Bytes of raft entries read from disk.")

@@ -54,6 +54,7 @@ func Open(o Options) (*Engine, error) {
 	e.checkpoints.start()
 	e.probe.start(e)
 	go e.damage.run()
+	e.upkeep.start(e)
 	return e, nil
 }
 
@@ -70,9 +71,12 @@ func assemble(o Options) *Engine {
 	e.cache.init(o.EntryCacheBytes)
 	e.rows.init(o.RowCacheBytes)
 	e.space.core, e.shortages.core = &e.core, &e.core
-	e.damage.init(&e.core)
+	e.damage.init(&e.core, &e.repairer)
+	e.reclaimer.init(e)
+	e.blobRewrites.e, e.mover.e, e.repairer.e = e, e, e
+	e.scrubber = scrubber{core: &e.core, damage: &e.damage}
 	e.expiries.init(e)
-	e.reclaims.e, e.trackers.e = e, e
+	e.expiredRanges.e, e.trackers.e = e, e
 	e.backlog.init(e)
 	e.flushes.core = &e.core
 	e.identRecord.e, e.views.e, e.snapshots.e, e.heads.e = e, e, e, e
@@ -80,6 +84,7 @@ func assemble(o Options) *Engine {
 	e.versions.core, e.versions.ident, e.versions.checkpoints = &e.core, &e.identRecord, &e.checkpoints
 	e.ingester = ingester{
 		core: &e.core, damage: &e.damage, checkpoints: &e.checkpoints, views: &e.views, rows: &e.rows, gaps: &e.gaps, tracked: &e.trackers,
+		mover: &e.mover, reclaimer: &e.reclaimer,
 	}
 	return e
 }
@@ -153,6 +158,7 @@ func (e *Engine) openDB() (err error) {
 	po := e.opts.pebbleOptions()
 	e.blobDepth.init(&e.opts)
 	e.blobDepth.govern(po)
+	e.blobRewrites.govern(po)
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == markerReady
 	po.Logger = pebbleLogger{&e.core}

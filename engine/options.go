@@ -52,6 +52,8 @@ type Options struct {
 	StagingBytes int64
 	// DiskSlow is how long a write or sync may take before it is reported as slow; default 2 s. Not used in memory.
 	DiskSlow time.Duration
+	// ScrubInterval is the time in which all tables and blob files are read once to find damage; default 24 h. Negative: never.
+	ScrubInterval time.Duration
 
 	// LowSpaceBytes is the free space on the disk below which Space says SpaceLow, in bytes; default 3 % of the disk,
 	// at least 512 MiB and at most 8 GiB. Raise it if the store grows fast compared with how fast somebody reacts.
@@ -68,7 +70,8 @@ type Options struct {
 	Gate *clusterversion.Gate
 
 	// OnCorrupt is called for each damaged file with the bounds of the keys in it, [lo, hi), as the engine stores them:
-	// data families as routing keys; LocalShards explains others. Both are nil if it is not known which keys. It runs on
+	// data families as routing keys; LocalShards explains others. Both are nil if it is not known which keys. For a
+	// blob file it is called once for each shard that has lost rows, with the bounds of those rows. It runs on
 	// a goroutine of the engine's own that Close joins: it may call the engine, but not Close, nor wait for it.
 	OnCorrupt func(lo, hi []byte)
 
@@ -77,10 +80,11 @@ type Options struct {
 	// goroutine and while Pebble's locks are held: it must not call the engine, and Close only from elsewhere.
 	Fatal func(error)
 
-	damageHold, spaceWait, rewriteAge time.Duration // see the constants; tests shorten them
-	batchInstall                      int           // see the constant; negative: every snapshot is ingested
-	segmentBytes                      int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
-	blockBytes                        int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
+	noUpkeep              bool          // tests reclaim, repair and scrub by hand
+	damageHold, spaceWait time.Duration // see the constants; tests shorten them
+	batchInstall          int           // see the constant; negative: every snapshot is ingested
+	segmentBytes          int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
+	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 }
 
 // maxMemTables is how many full memtables stop writes.
@@ -129,8 +133,8 @@ func (o Options) withDefaults() Options {
 			o.segmentBytes /= 4
 		}
 	}
-	if o.rewriteAge == 0 {
-		o.rewriteAge = 5 * time.Minute
+	if o.ScrubInterval == 0 {
+		o.ScrubInterval = defaultScrubInterval
 	}
 	if o.spaceWait == 0 {
 		o.spaceWait = spaceWait
@@ -243,14 +247,15 @@ func (o Options) pebbleOptions() *pebble.Options {
 
 	po.Experimental.EnableColumnarBlocks = func() bool { return true } // needed by value separation; cheaper seeks
 	// Values from 256 bytes on live in blob files, which compactions carry along by reference: half of the write cost
-	// of 1 KiB records. Blob files with a fifth of garbage are rewritten once they are old enough to have settled.
+	// of 1 KiB records. Blob files are rewritten only when the reclaimer allows it (see blobRewrites), and then at any
+	// age: a file that was written while the clock was ahead has a negative one.
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		return pebble.ValueSeparationPolicy{
 			Enabled:               true,
 			MinimumSize:           256,
 			MaxBlobReferenceDepth: minBlobDepth, // see blobDepth
-			RewriteMinimumAge:     o.rewriteAge,
-			TargetGarbageRatio:    0.2,
+			RewriteMinimumAge:     -100 * 365 * 24 * time.Hour,
+			TargetGarbageRatio:    1,
 		}
 	}
 	// Such an ingestion would be durable only in Pebble's log. Ours flush first anyway.

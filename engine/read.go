@@ -38,8 +38,11 @@ func (e *Engine) lookUp(key, buf []byte, keep bool) (h ValueHeader, value []byte
 	if err == nil {
 		value = append(buf, user...)
 	}
-	if err = errors.Join(err, closer.Close()); err != nil {
-		return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, readError(err))
+	if cerr := closer.Close(); cerr != nil { // Pebble returns no bytes for a value that it cannot read, and says why here
+		err = e.damage.readError(cerr)
+	}
+	if err != nil {
+		return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, err)
 	}
 	if keep {
 		e.rows.put(ticket, key, h, value[len(buf):])
@@ -136,7 +139,7 @@ func (i *Iter) decode() {
 	}
 	if err != nil {
 		i.header, i.value = ValueHeader{}, nil
-		i.err = fmt.Errorf("value of %x: %w", i.it.Key(), readError(err))
+		i.err = fmt.Errorf("value of %x: %w", i.it.Key(), i.e.damage.readError(err))
 	}
 }
 

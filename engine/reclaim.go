@@ -1,110 +1,452 @@
 package engine
 
 import (
-	"bytes"
+	"cmp"
 	"context"
 	"errors"
+	"log/slog"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
-	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 )
 
-// Pebble gives the space of deleted rows back when later writes push the tombstones down. Rows expire after their writers have
-// gone, so the store compacts a range itself once most of it has expired. That never rewrites more than it frees.
-
+// Reclaiming space (S6). Pebble drops deleted and overwritten rows only when later writes push the newer entries down to them, which
+// never happens on a store that is idle or full. So the reclaimer makes passes of three steps:
+//
+//	Keys    It measures each region (garbage.go), and compacts those with too much garbage. That drops old entries, and with
+//	        them their references to values in blob files.
+//	Values  It lets Pebble rewrite the blob files with the most garbage (blobfile.go).
+//	Files   It waits until Pebble has deleted the old files.
+//
+// It keeps nothing on disk. A start is followed by a pass, and a store that nobody writes to makes no more.
 const (
-	reclaimBytes  = 1 << 20   // less is not worth a flush
-	reclaimForget = time.Hour // after the last expiry in a range that was not worth it
+	// reclaimTick is how often the reclaimer looks whether a pass is due.
+	reclaimTick = 5 * time.Second
+	// reclaimQuiet is the time without writes after which a pass begins. reclaimEvery is the longest time between two passes
+	// while writes go on, and reclaimEveryWhenLow that time while the disk is short of space.
+	reclaimQuiet        = 10 * time.Second
+	reclaimEvery        = 4 * time.Minute
+	reclaimEveryWhenLow = 20 * time.Second
+	// censusBudget is how many entries a pass scans in regions that turn out to have little garbage. The next pass goes on
+	// with the other regions.
+	censusBudget = 4 << 20
+	// restPerEntry delays the next pass for each entry of that kind, so that frequent passes take little CPU time.
+	restPerEntry = reclaimEvery / censusBudget
+	// reclaimPoll is how often a pass looks at the work that Pebble does for it, and reclaimStall how long it waits while none is done.
+	reclaimPoll, reclaimStall = 50 * time.Millisecond, 30 * time.Second
 )
 
-// expiredRange is the keys from first to last, among which rows of a shard have expired.
-type expiredRange struct {
-	shard       base.ShardID
-	first, last []byte
-	rows, bytes uint64
-	at          time.Duration
+// tolerance is how much garbage a pass leaves.
+type tolerance struct {
+	keys   float64 // dead bytes for each live byte of a region
+	values float64 // share of the bytes in blob files that no table refers to
+	bytes  uint64  // less than this is not worth a compaction
+	budget uint64  // see censusBudget; 0: none
 }
 
-func (r *expiredRange) add(o expiredRange) {
-	if r.rows == 0 || bytes.Compare(o.first, r.first) < 0 {
-		r.first = append(r.first[:0], o.first...)
-	}
-	if bytes.Compare(o.last, r.last) > 0 {
-		r.last = append(r.last[:0], o.last...)
-	}
-	r.rows, r.bytes = r.rows+o.rows, r.bytes+o.bytes
+// hasRoomFor reports whether background work may write so many bytes now. It leaves a quarter of the free space to the log.
+func (r *reclaimer) hasRoomFor(bytes uint64) bool {
+	free, _, _ := r.e.opts.FS.usage(r.e.opts.Dir)
+	return bytes <= free/4*3
 }
 
-// Expired is Unindex for a row that the batch deletes since it has expired, and counts it.
-func (b *Batch) Expired(shard base.ShardID, x Expiring, valueBytes int) {
-	b.Unindex(x)
-	if n := len(b.expired); n == 0 || b.expired[n-1].shard != shard {
-		b.expired = append(b.expired, expiredRange{shard: shard})
+// toleranceAt returns the tolerance of the passes that nobody has asked for. With enough space a store takes at most
+// (1 + 1/8) / (1 - 1/5) = 1.41 times its live bytes after a pass.
+func (r *reclaimer) toleranceAt(level SpaceLevel) tolerance {
+	t := tolerance{keys: 1.0 / 8, values: 1.0 / 5, bytes: uint64(min(r.e.opts.MemTableBytes/16, reclaimBytes)), budget: censusBudget}
+	if level != SpaceOK {
+		t.keys, t.values = 1.0/32, 1.0/32
 	}
-	size := valueLen(ValueHeader{Expiry: x.Expiry}, valueBytes) + len(x.Key)
-	b.expired[len(b.expired)-1].add(expiredRange{first: x.Key, last: x.Key, rows: 1, bytes: uint64(size)})
+	return t
 }
 
-// reclaims is the part of an engine that knows where rows have expired.
-type reclaims struct {
-	e  *Engine
+// requestedTolerance is that of StartReclaim.
+func requestedTolerance() tolerance { return tolerance{keys: 0.01, values: 0.01} }
+
+// ReclaimStep names a step of a pass that reclaims space.
+type ReclaimStep string
+
+// The steps, in their order.
+const (
+	ReclaimWaiting ReclaimStep = "waiting" // for an earlier pass to end
+	ReclaimKeys    ReclaimStep = "keys"    // tables are measured and compacted
+	ReclaimValues  ReclaimStep = "values"  // blob files are rewritten
+	ReclaimFiles   ReclaimStep = "files"   // old files are deleted
+	ReclaimDone    ReclaimStep = "done"
+)
+
+// ReclaimStatus describes the last pass that StartReclaim has asked for.
+type ReclaimStatus struct {
+	Step                  ReclaimStep // empty if none was asked for since the engine was opened
+	DoneBytes, TotalBytes uint64      // of the step
+	UsedBefore            uint64      // bytes of the store when it was asked for
+	Err                   error       // why a pass that is done has left garbage
+}
+
+// reclaimer is the part of an engine that gives the space of garbage back.
+type reclaimer struct {
+	e         *Engine
+	written   atomic.Bool   // keys have changed since the last tick
+	wake      chan struct{} // capacity 1
+	compacted chan struct{} // capacity 1
+	lines     limited
+
 	mu struct {
 		sync.Mutex
-		rows   uint64
-		ranges map[base.ShardID]*expiredRange
+		status    ReclaimStatus
+		compacted keyRangeOf // since TakeCompacted
+	}
+
+	loop struct { // belongs to run
+		level             SpaceLevel
+		changed           bool // something was written, or space became short, since the last pass began
+		again             bool // the last pass has found garbage, and may have left some
+		left              []region
+		wrote, ended, due time.Duration // when keys last changed, the last pass ended, and its rest ends
 	}
 }
 
-func (c *reclaims) noteExpired(r expiredRange) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.mu.ranges == nil {
-		c.mu.ranges = make(map[base.ShardID]*expiredRange)
-	}
-	if c.mu.ranges[r.shard] == nil {
-		c.mu.ranges[r.shard] = &expiredRange{shard: r.shard}
-	}
-	c.mu.ranges[r.shard].add(r)
-	c.mu.ranges[r.shard].at, c.mu.rows = r.at, c.mu.rows+r.rows
+func (r *reclaimer) init(e *Engine) {
+	r.e, r.wake, r.compacted = e, make(chan struct{}, 1), make(chan struct{}, 1)
+	r.written.Store(true) // an earlier run may have left garbage
 }
 
-// ExpiredRows returns how many rows have expired since the engine was opened.
-func (c *reclaims) ExpiredRows() uint64 {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.mu.rows
+// noteWrite is called for each batch with keys and each ingestion.
+func (r *reclaimer) noteWrite() {
+	if !r.written.Load() {
+		r.written.Store(true)
+	}
 }
 
-// ReclaimExpired compacts the ranges of which at least half has expired, and nothing for the time quiet. It returns the bytes of
-// their expired rows.
-func (c *reclaims) ReclaimExpired(ctx context.Context, quiet time.Duration) (freed uint64, err error) {
-	for _, r := range c.quietRanges(quiet) {
-		end := append(r.last, 0)
-		if 2*r.bytes < c.e.ApproxBytes(r.first, end) {
-			continue
+// StartReclaim has the store give back the space of all rows that were deleted or overwritten before the call, down to about 2 %
+// of garbage. It returns at once; ReclaimStatus shows the progress.
+func (r *reclaimer) StartReclaim() {
+	_, used := r.e.DiskStats()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.status = ReclaimStatus{Step: ReclaimWaiting, UsedBefore: used}
+	notify(r.wake)
+}
+
+// ReclaimStatus returns how far the work of the last StartReclaim is.
+func (r *reclaimer) ReclaimStatus() ReclaimStatus {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.mu.status
+}
+
+func (r *reclaimer) noteCompacted(keys keyRangeOf) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.compacted = r.mu.compacted.hull(keys)
+	notify(r.compacted)
+}
+
+// Compacted returns a channel, for one reader, that has a value when TakeCompacted has a range.
+func (r *reclaimer) Compacted() <-chan struct{} { return r.compacted }
+
+// TakeCompacted returns a range that covers all garbage that was dropped since the last call, or nils. ApproxBytes has fallen there.
+func (r *reclaimer) TakeCompacted() (lo, hi []byte) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	keys := r.mu.compacted
+	r.mu.compacted = keyRangeOf{}
+	return keys.lo, keys.hi
+}
+
+func (r *reclaimer) run(ctx context.Context) {
+	for sleep(ctx, clock.UntilAligned(reclaimTick), r.wake) {
+		r.poll(ctx)
+	}
+}
+
+// poll makes a pass if one is due.
+func (r *reclaimer) poll(ctx context.Context) {
+	l, now := &r.loop, r.e.now()
+	level, _, _, _ := r.e.Space()
+	if r.written.Swap(false) {
+		l.changed, l.wrote = true, now
+	}
+	l.changed = l.changed || level > l.level
+	l.level = level
+	p := &reclaimPass{reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
+	quiet := now-l.wrote >= reclaimQuiet
+	switch {
+	case p.requested:
+		p.tolerance = requestedTolerance()
+	case !l.changed && !l.again && len(l.left) == 0:
+		return
+	case level != SpaceOK && now >= min(l.due, l.ended+reclaimEveryWhenLow):
+	case l.changed && quiet && now >= l.due:
+	case now-l.ended < reclaimEvery:
+		return
+	}
+	if !l.changed && !p.requested {
+		p.regions = l.left
+	}
+	p.shortenLog = p.requested || quiet || level != SpaceOK
+
+	_, before := r.e.DiskStats()
+	err := p.run(ctx)
+	l.changed, l.again, l.left = false, p.found || err != nil, p.regions
+	l.ended = r.e.now()
+	l.due = l.ended + time.Duration(p.scanned)*restPerEntry
+	if p.large {
+		l.due = l.ended + reclaimEvery // each of its passes flushes
+	}
+	if errors.Is(err, errNoRoom) || errors.Is(err, ErrCorrupt) {
+		l.due = max(l.due, l.ended+reclaimEveryWhenLow)
+	}
+	p.report(func(s *ReclaimStatus) { s.Step, s.DoneBytes, s.TotalBytes, s.Err = ReclaimDone, 0, 0, err })
+	if ctx.Err() != nil {
+		return
+	}
+	if _, after := r.e.DiskStats(); p.found && after < before {
+		r.e.metrics.reclaimedBytes.Add(float64(before - after))
+		r.e.events.log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
+			slog.Duration("took", l.ended-now))
+	}
+	if err != nil {
+		r.lines.log(r.e.events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
+	}
+}
+
+func (r *reclaimer) takeRequest() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.mu.status.Step != ReclaimWaiting {
+		return false
+	}
+	r.mu.status.Step = ReclaimKeys
+	return true
+}
+
+// reclaimPass is one pass of the reclaimer.
+type reclaimPass struct {
+	*reclaimer
+	tolerance  tolerance
+	requested  bool
+	shortenLog bool // few writes are expected, so the segments of the write-ahead log are given back too
+
+	regions []region // that are still to be measured; empty at the start: all
+	scanned uint64   // entries in regions that were left as they are
+	large   bool     // the store is too large to be scanned as a whole
+	found   bool     // too much garbage
+}
+
+// report changes the status, unless nobody has asked for this pass or a newer request waits.
+func (p *reclaimPass) report(change func(*ReclaimStatus)) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.requested && p.mu.status.Step != ReclaimWaiting {
+		change(&p.mu.status)
+	}
+}
+
+func (p *reclaimPass) progress(step ReclaimStep, done, total uint64) {
+	p.report(func(s *ReclaimStatus) { s.Step, s.DoneBytes, s.TotalBytes = step, min(done, total), total })
+}
+
+// run does all that it can, and returns the first error of each step.
+func (p *reclaimPass) run(ctx context.Context) error {
+	var err error
+	if p.requested { // it moves Raft entries to the tables, so it comes before those are measured
+		err = p.flush()
+	}
+	err = errors.Join(err, p.compactRegions(ctx), p.rewriteValues(ctx))
+	if ctx.Err() != nil || !p.found && !p.requested {
+		return err
+	}
+	if p.shortenLog && !p.requested {
+		err = errors.Join(err, p.flush())
+	}
+	p.awaitDeletions(ctx)
+	return err
+}
+
+// flush writes the memtables to tables, if they fit on the disk.
+func (p *reclaimPass) flush() error {
+	e := p.e
+	unflushed := e.db.Metrics().WAL.Size
+	if _, logged := e.wal.usage(); p.shortenLog && e.hasRoomFor(unflushed+logged) {
+		return e.checkpoints.flushAll()
+	}
+	if !e.hasRoomFor(unflushed) {
+		return errNoRoom
+	}
+	return e.flushes.flush()
+}
+
+// plan lists the regions. A store that is too large to be scanned as a whole leaves out those without a sign of garbage.
+func (p *reclaimPass) plan() error {
+	list := func() (entries float64, err error) {
+		inv, err := takeInventory(p.e.db)
+		if err == nil {
+			p.regions = regionsOf(inv, uint64(p.e.opts.tableBytes()))
 		}
-		c.mu.Lock()
-		delete(c.mu.ranges, r.shard)
-		c.mu.Unlock()
-		if err := errors.Join(ctx.Err(), c.e.db.Compact(ctx, r.first, end, false)); err != nil {
-			return freed, err
+		for i := range p.regions {
+			entries += p.regions[i].entries
 		}
-		freed += r.bytes
+		return entries, err
 	}
-	return freed, nil
+	entries, err := list()
+	if err != nil || p.tolerance.budget == 0 || entries <= float64(p.tolerance.budget) {
+		return err
+	}
+	p.large = true
+	if err := p.flush(); err != nil { // only tables give such signs
+		return err
+	}
+	_, err = list()
+	p.regions = slices.DeleteFunc(p.regions, func(r region) bool { return r.suspected() == 0 })
+	return err
 }
 
-func (c *reclaims) quietRanges(quiet time.Duration) (out []expiredRange) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for shard, r := range c.mu.ranges {
-		if age := c.e.now() - r.at; age > reclaimForget {
-			delete(c.mu.ranges, shard)
-		} else if age >= quiet && r.bytes >= reclaimBytes {
-			out = append(out, expiredRange{shard: shard})
-			out[len(out)-1].add(*r)
+func (p *reclaimPass) compactRegions(ctx context.Context) (failure error) {
+	if len(p.regions) == 0 {
+		failure = p.plan()
+	}
+	var done, total float64
+	for i := range p.regions {
+		total += p.regions[i].bytes
+	}
+	for len(p.regions) > 0 && ctx.Err() == nil && (p.tolerance.budget == 0 || p.scanned < p.tolerance.budget) {
+		p.progress(ReclaimKeys, uint64(done), uint64(total))
+		r := p.regions[0]
+		p.regions, done = p.regions[1:], done+r.bytes
+		err := p.compactRegion(ctx, r.keyRangeOf)
+		if failure = cmp.Or(failure, err); errors.Is(err, errBusy) {
+			break
 		}
 	}
-	return out
+	return cmp.Or(failure, ctx.Err())
+}
+
+// compactRegion compacts a range if it has too much garbage.
+func (p *reclaimPass) compactRegion(ctx context.Context, r keyRangeOf) error {
+	e := p.e
+	inv, err := takeInventory(e.db)
+	if err != nil {
+		return err
+	}
+	c, err := takeCensus(ctx, e.db, inv, r)
+	p.scanned += c.entries
+	if err != nil {
+		return err
+	}
+	wastes := func(t listedTable) bool { return t.overlaps(r) && isDataKey(t.lo) && t.wastes(p.tolerance.keys) }
+	if !p.tooMuch(c) && !slices.ContainsFunc(inv.tables, wastes) {
+		return nil
+	}
+	if name := e.damage.damagedTableIn(inv, r); name != "" {
+		return &damageError{errors.New("file " + name + " cannot be compacted until a restart has rewritten it")}
+	}
+	need := roomToCompact(inv, r, c) + e.db.Metrics().WAL.Size
+	if !e.hasRoomFor(need) {
+		if p.awaitDeletions(ctx); !e.hasRoomFor(need) {
+			return errNoRoom
+		}
+	}
+	p.found, p.scanned = true, p.scanned-c.entries
+	err = e.mover.rewrite(ctx, r, func(t *listedTable) bool {
+		if wastes(*t) {
+			return true
+		}
+		own, err := takeCensus(ctx, e.db, inv, t.keyRangeOf) // it may hold entries that a view needed when it was written
+		return err == nil && p.tooMuch(own)
+	})
+	p.noteCompacted(r)
+	return err
+}
+
+func (p *reclaimPass) tooMuch(c census) bool {
+	return c.dead > p.tolerance.bytes && float64(c.dead) > p.tolerance.keys*float64(c.live)
+}
+
+// excessValues returns how many bytes of garbage the blob files have to lose, and the size of those files.
+func (p *reclaimPass) excessValues() (excess, fileBytes uint64) {
+	b := p.e.db.Metrics().BlobFiles
+	allowed := uint64(float64(b.ReferencedValueSize) / (1 - p.tolerance.values))
+	return b.ValueSize - min(allowed, b.ValueSize), b.LiveSize
+}
+
+func (p *reclaimPass) rewriteValues(ctx context.Context) error {
+	e := p.e
+	total, fileBytes := p.excessValues()
+	if total <= p.tolerance.bytes || ctx.Err() != nil {
+		return nil
+	}
+	p.progress(ReclaimValues, 0, total)
+	if e.damage.hasDamagedValues() {
+		return p.evacuateValues(ctx)
+	}
+	p.found = true
+	// The budget ends the step on a store that makes garbage as fast as it is dropped.
+	e.blobRewrites.allow(p.tolerance.values, fileBytes)
+	defer e.blobRewrites.allow(0, 0)
+	if err := p.flush(); err != nil { // Pebble looks for work at the end of a flush
+		return err
+	}
+	for last, active := total, e.now(); ; {
+		running, allowed, err := e.blobRewrites.state()
+		excess, _ := p.excessValues()
+		p.progress(ReclaimValues, total-min(excess, total), total)
+		switch {
+		case running || excess < last:
+			active = e.now()
+		case excess <= 1 || !allowed || e.damage.hasDamagedValues(): // Pebble may round the other way
+			return err
+		case e.now()-active > reclaimStall:
+			return errBusy
+		}
+		if last = excess; !sleep(ctx, reclaimPoll, nil) {
+			return ctx.Err()
+		}
+	}
+}
+
+// evacuateValues takes the place of Pebble's rewrites while a blob file is damaged, since Pebble would pick that file again and
+// again. The damage lasts if the only replica of a shard has lost rows.
+func (p *reclaimPass) evacuateValues(ctx context.Context) error {
+	e := p.e
+	inv, err := takeInventory(e.db)
+	if err != nil {
+		return err
+	}
+	blobs := slices.DeleteFunc(slices.Clone(inv.blobs), func(b listedBlob) bool {
+		return e.damage.isDamagedBlob(b.file) || b.liveShare() >= 1-p.tolerance.values
+	})
+	if len(blobs) == 0 {
+		return nil
+	}
+	slices.SortFunc(blobs, func(a, b listedBlob) int { return cmp.Compare(a.liveShare(), b.liveShare()) })
+	n := 0
+	for need := uint64(0); n < len(blobs) && e.hasRoomFor(need+blobs[n].liveBytes()); n++ {
+		need += blobs[n].liveBytes()
+	}
+	if n == 0 {
+		return errNoRoom
+	}
+	p.found = true
+	return e.mover.evacuate(ctx, inv, blobs[:n], func([]byte) {}) // the repairer hears of a file in which a read fails
+}
+
+// awaitDeletions waits for the files that no reader needs any more. Pebble paces their deletion.
+func (p *reclaimPass) awaitDeletions(ctx context.Context) {
+	obsolete := func() uint64 {
+		m := p.e.db.Metrics()
+		return m.Table.ObsoleteSize + m.BlobFiles.ObsoleteSize
+	}
+	total := obsolete()
+	for left, end := total, p.e.now()+reclaimStall; left > 0 && p.e.now() < end; left = obsolete() {
+		if len(p.regions) == 0 {
+			p.progress(ReclaimFiles, total-min(left, total), total)
+		}
+		if !sleep(ctx, reclaimPoll, nil) {
+			return
+		}
+	}
 }

@@ -2,11 +2,11 @@ package engine
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
-	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/shardd/shardd/internal/base"
@@ -22,21 +22,12 @@ import (
 type keyRangeOf struct{ lo, hi []byte }
 
 // tablesOf returns the ranges of the tables that lie in a file, or that refer to it.
-func tablesOf(db *pebble.DB, name string) (out []keyRangeOf, err error) {
-	levels, err := db.SSTables()
+func tablesOf(db *pebble.DB, name string) ([]keyRangeOf, error) {
+	inv, err := takeInventory(db)
 	if err != nil {
 		return nil, err
 	}
-	for _, level := range levels {
-		for i := range level {
-			t := &level[i]
-			if !refersTo(t, name) {
-				continue
-			}
-			out = append(out, keyRangeOf{bytes.Clone(t.Smallest.UserKey), endOf(t)})
-		}
-	}
-	return out, nil
+	return inv.rangesOf(name), nil
 }
 
 // endOf returns the exclusive end of the keys of a table. Its largest key may be one already: that of a deletion.
@@ -216,13 +207,7 @@ func (s *salvager) checkFile(name string) error {
 	if known {
 		return err
 	}
-	path := s.e.path(name)
-	var sst []byte
-	if strings.HasSuffix(name, ".blob") {
-		err = checkBlobFile(s.e.fs, path)
-	} else if sst, err = readWhole(s.e.fs, path); err == nil {
-		err = validateTable(sst)
-	}
+	err = checkStored(context.Background(), s.e.fs, s.e.path(name), nil)
 	if err = ignoreMissing(err); err != nil {
 		err = fmt.Errorf("file %s: %w", name, err)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
@@ -104,6 +105,16 @@ func validateTable(sst []byte) (err error) {
 	if err != nil {
 		return tableError(err)
 	}
+	for _, h := range blocksOf(l) {
+		if err := block.ValidateChecksum(block.ChecksumTypeCRC32c, sst[h.Offset:], h); err != nil {
+			return tableError(err)
+		}
+	}
+	return nil
+}
+
+// blocksOf returns all blocks of a table.
+func blocksOf(l *sstable.Layout) []block.Handle {
 	blocks := append([]block.Handle{
 		l.TopIndex, l.RangeDel, l.RangeKey, l.ValueIndex, l.Properties, l.MetaIndex, l.BlobReferenceIndex,
 	}, l.Index...)
@@ -114,15 +125,7 @@ func validateTable(sst []byte) (err error) {
 	for i := range l.Filter {
 		blocks = append(blocks, l.Filter[i].Handle)
 	}
-	for _, h := range blocks {
-		if h.Length == 0 {
-			continue // there is none
-		}
-		if err := block.ValidateChecksum(block.ChecksumTypeCRC32c, sst[h.Offset:], h); err != nil {
-			return tableError(err)
-		}
-	}
-	return nil
+	return slices.DeleteFunc(blocks, func(h block.Handle) bool { return h.Length == 0 }) // the table has none of that kind
 }
 
 // tableRows is what a walk over a table has found.

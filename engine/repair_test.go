@@ -1,0 +1,310 @@
+package engine
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+const (
+	spreadShards, spreadRows = 4, 120
+	// spreadValue is larger than a block, so that one damaged block costs one row.
+	spreadValue = 2100
+)
+
+// damagedValue is a closed store whose one blob file has rows of all its shards. The value of one row is damaged.
+type damagedValue struct {
+	o    Options
+	rows rowSet
+	file string
+	lost int
+}
+
+func newDamagedValue(t *testing.T, rewritten bool) *damagedValue {
+	d := &damagedValue{o: upkeptOptions(t), rows: rowSet{}, lost: 70}
+	d.o.MemTableBytes, d.o.ScrubInterval = 1<<20, -1
+	o := d.o
+	o.noUpkeep = true
+	e := mustOpen(t, o)
+	commit(t, e, false, func(b *Batch) {
+		for s, each := 0, spreadRows/spreadShards; s < spreadShards; s++ {
+			b.CreateReplica(testDesc(base.ShardID(s+1), string(userKey(s * each)[1:]), string(userKey((s + 1) * each)[1:])), 1, 1, nil)
+		}
+	})
+	d.rows.write(t, e, spreadRows, always(spreadValue))
+	settleTables(t, e)
+	if rewritten { // the file gets a name that differs from its id
+		d.rows.write(t, e, 20, always(0))
+		if err := reclaimNow(t, e); err != nil {
+			t.Fatal(err)
+		}
+	}
+	mustClose(t, e)
+	files := filesWith(t, o.FS, ".blob")
+	if len(files) != 1 {
+		t.Fatal(files)
+	}
+	d.file = files[0]
+	damageTable(t, o.FS, d.file, bytes.Index(readFile(t, o.FS, d.file), d.rows[d.lost][1000:1020]))
+	return d
+}
+
+// checkReported fails unless exactly the lost row was announced.
+func (d *damagedValue) checkReported(t *testing.T, e *Engine, r *reported) {
+	t.Helper()
+	lo, hi := r.next(t)
+	if synctest.Wait(); !bytes.Equal(lo, userKey(d.lost)) || !bytes.Equal(hi, append(userKey(d.lost), 0)) || len(r.ch) > 0 {
+		t.Errorf("reported [%q, %q) and %d more ranges", lo, hi, len(r.ch))
+	}
+	if files := e.CorruptFiles(); len(files) != 1 || !slices.Equal(e.DamagedFiles(), []string{d.file}) {
+		t.Errorf("listed %+v, and noted %s for the next start", files, e.DamagedFiles())
+	}
+}
+
+func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T) {
+	drain := func(it *Iter, err error) error {
+		for ; err == nil && it.Valid(); it.Next() {
+			it.Value()
+		}
+		return errors.Join(err, it.Close())
+	}
+	inView := func(e *Engine, read func(*View) error) error {
+		v, err := e.OpenView(3)
+		if err != nil {
+			return err
+		}
+		return errors.Join(read(v), v.Close())
+	}
+	for name, meet := range map[string]func(*testing.T, *Engine, []byte) error{
+		"get": func(_ *testing.T, e *Engine, key []byte) error {
+			_, _, _, err := e.Get(key, nil)
+			return err
+		},
+		"scan": func(_ *testing.T, e *Engine, _ []byte) error {
+			return drain(e.NewIter(base.UserStart(), base.UserEnd(), false))
+		},
+		"lookups": func(_ *testing.T, e *Engine, key []byte) error {
+			l := e.NewLookups()
+			defer l.Close()
+			l.calls = singleLookups
+			_, _, _, err := l.Get(key, nil)
+			return err
+		},
+		"view": func(_ *testing.T, e *Engine, _ []byte) error {
+			return inView(e, func(v *View) error { return drain(v.NewIter(v.Desc().Start, v.Desc().End)) })
+		},
+		"snapshot": func(_ *testing.T, e *Engine, _ []byte) error {
+			return inView(e, func(v *View) error {
+				_, _, err := v.chunk(SpanData, v.Desc().Start, v.Desc().End, 1<<20)
+				return err
+			})
+		},
+		"compaction": func(t *testing.T, e *Engine, _ []byte) error {
+			e.blobDepth.most = 0 // it copies all values
+			commit(t, e, false, func(b *Batch) { b.Delete(append(userKey(50), 0)) })
+			err := e.mover.compact(t.Context(), keyRangeOf{base.UserStart(), base.UserEnd()})
+			if b, _ := e.Backlog(); b.Blocked == "" {
+				t.Error("admission would limit writes for a compaction that has failed")
+			}
+			if err := e.mover.compact(t.Context(), keyRangeOf{base.UserStart(), base.UserEnd()}); err != nil {
+				t.Errorf("the next compaction fails too: %v", err)
+			}
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			if testing.Short() && name != "get" {
+				t.Skip("slow; not with -short")
+			}
+			synctest.Test(t, func(t *testing.T) {
+				d := newDamagedValue(t, name == "scan")
+				r := newReported(&d.o)
+				e := mustOpen(t, d.o)
+				defer mustClose(t, e)
+				synctest.Wait()
+				if err := meet(t, e, userKey(d.lost)); !errors.Is(err, ErrCorrupt) {
+					t.Fatalf("the damage was not met: %v", err)
+				}
+				time.Sleep(time.Minute)
+				d.checkReported(t, e, r)
+				if err := e.mover.move(t.Context(), [][]byte{userKey(d.lost)}); err != nil {
+					t.Fatal(err)
+				}
+				if _, _, _, err := e.Get(userKey(d.lost), nil); err == nil || !strings.Contains(err.Error(), d.file) {
+					t.Errorf("a read of the lost row ends with %v", err)
+				}
+
+				commit(t, e, false, func(b *Batch) { b.Delete(userKey(d.lost)) }) // as the removal of its replica does
+				delete(d.rows, d.lost)
+				time.Sleep(2 * time.Minute)
+				if slices.Contains(filesWith(t, d.o.FS, ".blob"), d.file) || len(e.CorruptFiles())+len(e.DamagedFiles()) > 0 || e.RepairedFiles() != 1 {
+					t.Errorf("%s is not repaired: %+v", d.file, e.CorruptFiles())
+				}
+				d.rows.check(t, e, spreadRows)
+			})
+		})
+	}
+}
+
+// The only voter of a shard keeps its lost row. The damage stays known over a restart, and does not keep space from returning.
+func TestDamageThatLastsStaysReportedAndSpaceStillReturns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDamagedValue(t, false)
+		r := newReported(&d.o)
+		e := mustOpen(t, d.o)
+		commit(t, e, true, func(b *Batch) {
+			desc := testDesc(3, string(userKey(60)[1:]), string(userKey(90)[1:]))
+			desc.Replicas = desc.Replicas[:1]
+			b.SetDescriptor(desc)
+		})
+		_, _, _, _ = e.Get(userKey(d.lost), nil)
+		d.checkReported(t, e, r)
+		mustClose(t, e)
+
+		e = mustOpen(t, d.o)
+		defer mustClose(t, e)
+		if lost, err := e.Salvage(); lost != 0 || err != nil {
+			t.Fatal(lost, err)
+		}
+		d.checkReported(t, e, r)
+		time.Sleep(time.Minute)
+		damaged := len(readFile(t, d.o.FS, d.file))
+		d.rows.write(t, e, spreadRows, nineOfTen(0))
+		time.Sleep(10 * time.Minute)
+		if got := storedBytes(t, d.o.FS) - damaged; got > d.rows.bytes()*3/2+smallOverhead {
+			t.Errorf("the other files take %d bytes for %d live ones", got, d.rows.bytes())
+		}
+		d.rows.check(t, e, d.lost)
+	})
+}
+
+func TestTheScrubFindsDamageThatNobodyReads(t *testing.T) {
+	t.Run("value", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			d := newDamagedValue(t, true)
+			d.o.ScrubInterval = 0
+			r := newReported(&d.o)
+			e := mustOpen(t, d.o)
+			defer mustClose(t, e)
+			if time.Sleep(scrubDelay - time.Second); len(r.ch) > 0 {
+				t.Fatal("something else has met the damage")
+			}
+			d.checkReported(t, e, r)
+		})
+	})
+	for _, how := range []string{"flipped", "cut", "deleted"} {
+		t.Run("table "+how, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				o := upkeptOptions(t)
+				o.ScrubInterval = time.Hour
+				corruptStore(t, o, 2)
+				name, lo, hi := dataTable(t, o)
+				r := newReported(&o)
+				e := mustOpen(t, o)
+				defer mustClose(t, e)
+				if time.Sleep(time.Hour / 2); counted(e.metrics.scrubs) != 1 || len(r.ch) > 0 {
+					t.Fatalf("%v scrubs of a whole store have made %d reports", counted(e.metrics.scrubs), len(r.ch))
+				}
+				switch how {
+				case "flipped":
+					damageTable(t, o.FS, name, 50)
+				case "cut":
+					writeFile(t, o.FS, name, readFile(t, o.FS, name)[:100])
+				default:
+					if err := o.FS.inner.Remove(testDir + "/" + name); err != nil {
+						t.Fatal(err)
+					}
+				}
+				time.Sleep(time.Hour)
+				if gotLo, gotHi := r.next(t); !bytes.Equal(gotLo, lo) || !bytes.Equal(gotHi, hi) {
+					t.Errorf("reported [%x, %x), want [%x, %x)", gotLo, gotHi, lo, hi)
+				}
+			})
+		})
+	}
+}
+
+func TestTheScrubIsSlow(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := upkeptOptions(t)
+		o.noUpkeep, o.MemTableBytes = true, 4<<20
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		rowSet{}.write(t, e, 20, always(100<<10))
+		settleTables(t, e)
+		began := time.Now()
+		if err := e.scrubber.scrub(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		read := counted(e.metrics.scrubbedBytes)
+		if took := time.Since(began); read < 20*100<<10 || (read-scrubStep)/took.Seconds() > 1.01*minScrubRate {
+			t.Errorf("%.0f bytes in %s", read, took)
+		}
+	})
+}
+
+// badSectorFS fails the reads of one byte of a file, as a disk does that cannot read a sector.
+type badSectorFS struct {
+	vfs.FS
+	path string
+	at   int64
+}
+
+type badSectorFile struct {
+	vfs.File
+	at int64
+}
+
+func (fs badSectorFS) Open(path string, opts ...vfs.OpenOption) (vfs.File, error) {
+	file, err := fs.FS.Open(path, opts...)
+	if err == nil && path == fs.path {
+		file = badSectorFile{file, fs.at}
+	}
+	return file, err
+}
+
+func (f badSectorFile) ReadAt(p []byte, off int64) (int, error) {
+	if off <= f.at && f.at < off+int64(len(p)) {
+		return 0, fmt.Errorf("read: %w", syscall.EIO)
+	}
+	return f.File.ReadAt(p, off)
+}
+
+func TestASectorThatCannotBeReadIsDamage(t *testing.T) {
+	for _, kind := range []string{".sst", ".blob"} {
+		t.Run(kind, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				o := upkeptOptions(t)
+				o.noUpkeep = true
+				e := mustOpen(t, o)
+				rowSet{}.write(t, e, 10, always(spreadValue))
+				settleTables(t, e)
+				mustClose(t, e)
+				files := filesWith(t, o.FS, kind)
+				o.FS.inner = badSectorFS{o.FS.inner, testDir + "/" + files[0], 10}
+				r := newReported(&o)
+				e = mustOpen(t, o)
+				defer mustClose(t, e)
+				if _, _, _, err := e.Get(userKey(0), nil); !errors.Is(err, ErrCorrupt) {
+					t.Fatalf("the read ends with %v", err)
+				}
+				if lo, _ := r.next(t); !bytes.Equal(lo, userKey(0)) {
+					t.Errorf("reported from %q", lo)
+				}
+				if _, err := e.Salvage(); err != nil || len(e.DamagedFiles()) > 0 {
+					t.Errorf("a start leaves %s: %v", e.DamagedFiles(), err)
+				}
+			})
+		})
+	}
+}
