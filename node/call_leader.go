@@ -162,6 +162,11 @@ func repeatOf(req any) repeat {
 		return repeatSets // the ids in them tell the first one's work
 	case *pb.BackupStatusRequest, *pb.ListBackupsRequest, *pb.VerifyBackupRequest:
 		return repeatReads
+	case *pb.ReclaimRequest:
+		if r.Start {
+			return repeatSets
+		}
+		return repeatReads
 	case *pb.VerifyRequest, *pb.ShardKeysRequest, *pb.MergeDecisionRequest:
 		return repeatReads
 	case *pb.InitRequest, *pb.CancelJobRequest, *pb.UndrainRequest, *pb.SetSnapshotLimitsRequest, *pb.SetBalanceRequest,

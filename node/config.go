@@ -149,6 +149,8 @@ type Settings struct {
 	LowSpaceBytes      int64
 	CriticalSpaceBytes int64
 	ReserveBytes       int64
+	// ScrubInterval is the time in which all files of data are read once to find damage. Default 24 h. Negative: never.
+	ScrubInterval time.Duration
 	// SplitBytes is the size at which shards split, SplitLoadRequests and SplitLoadBytes the requests per second, and their
 	// bytes, at which they split by load; see shard.SplitLimits for the defaults. Negative: never. What is set for the
 	// cluster comes before the first two.

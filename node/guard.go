@@ -88,6 +88,7 @@ var audiences = map[string]audience{
 	pb.AdminService_CancelJob_FullMethodName:         forAdmins,
 	pb.AdminService_Undrain_FullMethodName:           forAdmins,
 	pb.AdminService_SetSnapshotLimits_FullMethodName: forAdmins,
+	pb.AdminService_Reclaim_FullMethodName:           forAdmins,
 	pb.AdminService_Why_FullMethodName:               forAdmins,
 	pb.AdminService_BalanceStatus_FullMethodName:     forAdmins,
 	pb.AdminService_SetBalance_FullMethodName:        forAdmins,

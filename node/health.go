@@ -268,11 +268,21 @@ func (n *Node) damageFinding() *pb.HealthCheck {
 	}
 	c := &pb.HealthCheck{Name: "damage", Ok: len(files) == 0 && stopped == 0, Detail: "none met"}
 	if c.Ok {
+		if repaired := n.eng.RepairedFiles(); repaired > 0 {
+			c.Detail = fmt.Sprintf("none left; damaged files repaired since the start: %d. If damage comes back, replace the disk", repaired)
+		}
 		return c
 	}
 	var says []string
 	if len(files) > 0 {
-		says = append(says, "damaged files: "+strings.Join(files, " ")+". A restart of the node rewrites what is left of them")
+		says = append(says, "damaged files: "+strings.Join(files, " "))
+	}
+	if slices.ContainsFunc(files, func(name string) bool { return filepath.Ext(name) == ".sst" }) {
+		says = append(says, "A restart of the node rewrites what is left of damaged tables")
+	}
+	if slices.ContainsFunc(files, func(name string) bool { return filepath.Ext(name) == ".blob" }) {
+		says = append(says, "The node drops a damaged file of values once the replicas that have lost rows in it are replaced. "+
+			"If a shard has no other replica, overwrite, delete or restore those rows; the node's log names them")
 	}
 	if stopped > 0 {
 		says = append(says, fmt.Sprintf("%d replicas have stopped: the placement driver replaces them, or remove them and add "+

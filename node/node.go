@@ -133,7 +133,7 @@ func New(cfg Config) (_ *Node, err error) {
 		EntryCacheBytes: cfg.Settings.EntryCacheBytes, StagingBytes: cfg.Settings.StagingBytes,
 		RowCacheBytes: cfg.Settings.RowCacheBytes,
 		LowSpaceBytes: cfg.Settings.LowSpaceBytes, CriticalSpaceBytes: cfg.Settings.CriticalSpaceBytes,
-		ReserveBytes: cfg.Settings.ReserveBytes, OnCorrupt: n.corrupt,
+		ReserveBytes: cfg.Settings.ReserveBytes, OnCorrupt: n.corrupt, ScrubInterval: cfg.Settings.ScrubInterval,
 	})
 	if err != nil {
 		return nil, err

@@ -261,7 +261,9 @@ func (n *Node) corrupt(lo, hi []byte) {
 // quarantineKnown stops the replicas that files touch which were found damaged before the member existed.
 func (m *member) quarantineKnown() {
 	for _, f := range m.n.eng.CorruptFiles() {
-		m.n.corrupt(f.Lo, f.Hi)
+		if f.Hi != nil {
+			m.n.corrupt(f.Lo, f.Hi)
+		}
 	}
 }
 

@@ -344,4 +344,5 @@ func (w *sweeper) startSweeper(ctx context.Context, wg *sync.WaitGroup) {
 	wg.Go(func() { w.runSweeps(ctx) })
 	wg.Go(func() { w.runRechecks(ctx) })
 	wg.Go(func() { w.runReclaims(ctx) })
+	wg.Go(func() { followCompactions(ctx, w.store) })
 }

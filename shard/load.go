@@ -2,6 +2,7 @@ package shard
 
 import (
 	"bytes"
+	"context"
 	"math"
 	"sync"
 	"sync/atomic"
@@ -512,6 +513,27 @@ func sameRange(a, b *base.Descriptor) bool {
 func (s *shardSize) forget() {
 	s.stale.Store(true)
 	s.due.Store(0)
+}
+
+// followCompactions has the shards measured again from which the engine has dropped garbage. An idle shard would otherwise keep
+// its old size for up to an hour.
+func followCompactions(ctx context.Context, s *Store) {
+	for {
+		select {
+		case <-s.engine.Compacted():
+		case <-ctx.Done():
+			return
+		}
+		lo, hi := s.engine.TakeCompacted()
+		s.mu.RLock()
+		for _, r := range s.mu.replicas {
+			if d := r.desc.Load(); d != nil && bytes.Compare(lo, d.End) < 0 && bytes.Compare(d.Start, hi) < 0 {
+				r.size.forget()
+				s.changes.mark(r)
+			}
+		}
+		s.mu.RUnlock()
+	}
 }
 
 // countWritten counts what a committed run of apply has changed.

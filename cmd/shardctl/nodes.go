@@ -38,7 +38,7 @@ func newNodes(o *conn) *cobra.Command {
 			})
 		},
 	}, newNodesDrain(o), newNodesUndrain(o), newNodesDecommission(o), newNodesRecommission(o), newNodesRemove(o),
-		newNodesLiveness(o))
+		newNodesLiveness(o), newNodesReclaim(o))
 	return c
 }
 

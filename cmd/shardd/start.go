@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -138,7 +139,8 @@ func nodeSettings(cfg *config.Config) node.Settings {
 		LogFactor: cfg.LogFactor, LogFloorBytes: cfg.LogFloorBytes, LogShardCapBytes: cfg.LogShardCapBytes,
 		LogStoreCapBytes: cfg.LogStoreCapBytes, LogSpareBytes: cfg.LogSpareBytes,
 		LowSpaceBytes: cfg.LowSpaceBytes, CriticalSpaceBytes: cfg.CriticalSpaceBytes, ReserveBytes: cfg.ReserveBytes,
-		SplitBytes: cfg.SplitBytes, SplitLoadRequests: orNever(float64(cfg.SplitLoadRequests)),
+		ScrubInterval: cmp.Or(cfg.ScrubInterval, -1),
+		SplitBytes:    cfg.SplitBytes, SplitLoadRequests: orNever(float64(cfg.SplitLoadRequests)),
 		SplitLoadBytes: float64(cfg.SplitLoadBytes),
 		NoBalance:      !cfg.Balance, DownAfter: cfg.DownAfter, MergeBytes: cfg.MergeBytes, MergeAge: cfg.MergeAge,
 		UpgradeSettle: orAtOnce(cfg.UpgradeSettle),

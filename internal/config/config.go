@@ -87,6 +87,7 @@ type Config struct {
 	LowSpaceBytes      int64
 	CriticalSpaceBytes int64
 	ReserveBytes       int64
+	ScrubInterval      time.Duration
 
 	SplitBytes        int64 // -1: never by size
 	SplitLoadRequests int   // a second; 0: never by requests
@@ -288,6 +289,9 @@ func Table(c *Config) []*Setting {
 			"the node refuse appends too. 0: a quarter of disk-low."},
 		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Doc: "Size of a file that is given up at a start on a " +
 			"full disk, so that recovery has room. 0: 1% of the disk, at most 256MiB; -1: none."},
+		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, 24*time.Hour), Doc: "Time in which the node reads all its " +
+			"tables and files of values once, to find damage while other replicas are still good. The first scrub begins a minute " +
+			"after the start. 0: never."},
 
 		{Name: "split-size", Value: bytesVar(&c.SplitBytes, 256<<20), Doc: "Size on disk at which a shard is split. At " +
 			"twice that its leader refuses writes that add bytes until it is. Smaller shards move and recover sooner, and " +
@@ -362,6 +366,8 @@ func (c *Config) Validate() error {
 		return fmt.Errorf("split-load-bytes is %d: it must be above 0, or -1 for no splits by bytes", c.SplitLoadBytes)
 	case c.RowCacheBytes < 1<<20 && c.RowCacheBytes != -1:
 		return fmt.Errorf("row-cache is %s: it must be at least 1MiB, or -1 for none", FormatBytes(c.RowCacheBytes))
+	case c.ScrubInterval != 0 && c.ScrubInterval < time.Second:
+		return fmt.Errorf("scrub-interval is %s: give at least 1s, or 0 for no scrub", c.ScrubInterval)
 	case c.MergeAge < 0:
 		return fmt.Errorf("merge-age is %s: it may not be negative", c.MergeAge)
 	case c.UpgradeSettle < 0:

@@ -7869,6 +7869,165 @@ func (x *SetClusterVersionResponse) GetState() *ClusterVersionResponse {
 	return nil
 }
 
+type ReclaimRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node that is meant; the one that is asked passes the call on. 0: the one that is asked.
+	NodeId uint64 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Begin the work. Otherwise the call only returns the progress of the last one that did.
+	Start         bool `protobuf:"varint,2,opt,name=start,proto3" json:"start,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReclaimRequest) Reset() {
+	*x = ReclaimRequest{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReclaimRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReclaimRequest) ProtoMessage() {}
+
+func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReclaimRequest.ProtoReflect.Descriptor instead.
+func (*ReclaimRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
+}
+
+func (x *ReclaimRequest) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *ReclaimRequest) GetStart() bool {
+	if x != nil {
+		return x.Start
+	}
+	return false
+}
+
+type ReclaimResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// waiting, keys, values, files or done, in that order. Empty if no call has begun the work since the node was started.
+	Step string `protobuf:"bytes,2,opt,name=step,proto3" json:"step,omitempty"`
+	// The progress of the step.
+	DoneBytes  uint64 `protobuf:"varint,3,opt,name=done_bytes,json=doneBytes,proto3" json:"done_bytes,omitempty"`
+	TotalBytes uint64 `protobuf:"varint,4,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	// What the node's store took on disk when the work was asked for, and takes now.
+	UsedBytesBefore uint64 `protobuf:"varint,5,opt,name=used_bytes_before,json=usedBytesBefore,proto3" json:"used_bytes_before,omitempty"`
+	UsedBytes       uint64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// On the store's file system; 0 if unknown.
+	FreeBytes uint64 `protobuf:"varint,7,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`
+	// Why work that is done has left garbage; empty if it has not.
+	Error         string `protobuf:"bytes,8,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReclaimResponse) Reset() {
+	*x = ReclaimResponse{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReclaimResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReclaimResponse) ProtoMessage() {}
+
+func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReclaimResponse.ProtoReflect.Descriptor instead.
+func (*ReclaimResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
+}
+
+func (x *ReclaimResponse) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *ReclaimResponse) GetStep() string {
+	if x != nil {
+		return x.Step
+	}
+	return ""
+}
+
+func (x *ReclaimResponse) GetDoneBytes() uint64 {
+	if x != nil {
+		return x.DoneBytes
+	}
+	return 0
+}
+
+func (x *ReclaimResponse) GetTotalBytes() uint64 {
+	if x != nil {
+		return x.TotalBytes
+	}
+	return 0
+}
+
+func (x *ReclaimResponse) GetUsedBytesBefore() uint64 {
+	if x != nil {
+		return x.UsedBytesBefore
+	}
+	return 0
+}
+
+func (x *ReclaimResponse) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *ReclaimResponse) GetFreeBytes() uint64 {
+	if x != nil {
+		return x.FreeBytes
+	}
+	return 0
+}
+
+func (x *ReclaimResponse) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 type DiagnoseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The node that is meant; the one that is asked passes the call on. 0: the one that is asked.
@@ -7879,7 +8038,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7891,7 +8050,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7904,7 +8063,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *DiagnoseRequest) GetNodeId() uint64 {
@@ -7931,7 +8090,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7943,7 +8102,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7956,7 +8115,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *DiagnoseResponse) GetStatus() *NodeStatusResponse {
@@ -8023,7 +8182,7 @@ type DiskStats struct {
 
 func (x *DiskStats) Reset() {
 	*x = DiskStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8035,7 +8194,7 @@ func (x *DiskStats) String() string {
 func (*DiskStats) ProtoMessage() {}
 
 func (x *DiskStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8048,7 +8207,7 @@ func (x *DiskStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStats.ProtoReflect.Descriptor instead.
 func (*DiskStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *DiskStats) GetSyncMicros() []uint64 {
@@ -8123,7 +8282,7 @@ type SystemStats struct {
 
 func (x *SystemStats) Reset() {
 	*x = SystemStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8135,7 +8294,7 @@ func (x *SystemStats) String() string {
 func (*SystemStats) ProtoMessage() {}
 
 func (x *SystemStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8148,7 +8307,7 @@ func (x *SystemStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SystemStats.ProtoReflect.Descriptor instead.
 func (*SystemStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *SystemStats) GetOpenFiles() uint64 {
@@ -8238,7 +8397,7 @@ type PeerProbe struct {
 
 func (x *PeerProbe) Reset() {
 	*x = PeerProbe{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8250,7 +8409,7 @@ func (x *PeerProbe) String() string {
 func (*PeerProbe) ProtoMessage() {}
 
 func (x *PeerProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8263,7 +8422,7 @@ func (x *PeerProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerProbe.ProtoReflect.Descriptor instead.
 func (*PeerProbe) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *PeerProbe) GetNodeId() uint64 {
@@ -8311,7 +8470,7 @@ type DebugInfoRequest struct {
 
 func (x *DebugInfoRequest) Reset() {
 	*x = DebugInfoRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8323,7 +8482,7 @@ func (x *DebugInfoRequest) String() string {
 func (*DebugInfoRequest) ProtoMessage() {}
 
 func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8336,7 +8495,7 @@ func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoRequest.ProtoReflect.Descriptor instead.
 func (*DebugInfoRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *DebugInfoRequest) GetNodeId() uint64 {
@@ -8360,7 +8519,7 @@ type DebugInfoResponse struct {
 
 func (x *DebugInfoResponse) Reset() {
 	*x = DebugInfoResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8372,7 +8531,7 @@ func (x *DebugInfoResponse) String() string {
 func (*DebugInfoResponse) ProtoMessage() {}
 
 func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8385,7 +8544,7 @@ func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoResponse.ProtoReflect.Descriptor instead.
 func (*DebugInfoResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *DebugInfoResponse) GetMetrics() []byte {
@@ -8425,7 +8584,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8437,7 +8596,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8450,7 +8609,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *ListLocksRequest) GetShardId() uint64 {
@@ -8495,7 +8654,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8507,7 +8666,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8520,7 +8679,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *ListLocksResponse) GetLocks() []*Lock {
@@ -8571,7 +8730,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8583,7 +8742,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8596,7 +8755,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *Lock) GetShardId() uint64 {
@@ -8689,7 +8848,7 @@ type LockedKeys struct {
 
 func (x *LockedKeys) Reset() {
 	*x = LockedKeys{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8701,7 +8860,7 @@ func (x *LockedKeys) String() string {
 func (*LockedKeys) ProtoMessage() {}
 
 func (x *LockedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8714,7 +8873,7 @@ func (x *LockedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockedKeys.ProtoReflect.Descriptor instead.
 func (*LockedKeys) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *LockedKeys) GetStart() []byte {
@@ -9388,7 +9547,23 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x06paused\x18\x02 \x01(\bH\x00R\x06paused\x88\x01\x01B\t\n" +
 	"\a_paused\"T\n" +
 	"\x19SetClusterVersionResponse\x127\n" +
-	"\x05state\x18\x01 \x01(\v2!.shardd.v1.ClusterVersionResponseR\x05state\"*\n" +
+	"\x05state\x18\x01 \x01(\v2!.shardd.v1.ClusterVersionResponseR\x05state\"?\n" +
+	"\x0eReclaimRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\bR\x05start\"\xfe\x01\n" +
+	"\x0fReclaimResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
+	"\x04step\x18\x02 \x01(\tR\x04step\x12\x1d\n" +
+	"\n" +
+	"done_bytes\x18\x03 \x01(\x04R\tdoneBytes\x12\x1f\n" +
+	"\vtotal_bytes\x18\x04 \x01(\x04R\n" +
+	"totalBytes\x12*\n" +
+	"\x11used_bytes_before\x18\x05 \x01(\x04R\x0fusedBytesBefore\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x06 \x01(\x04R\tusedBytes\x12\x1d\n" +
+	"\n" +
+	"free_bytes\x18\a \x01(\x04R\tfreeBytes\x12\x14\n" +
+	"\x05error\x18\b \x01(\tR\x05error\"*\n" +
 	"\x0fDiagnoseRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\"\x83\x03\n" +
 	"\x10DiagnoseResponse\x125\n" +
@@ -9468,7 +9643,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"LockedKeys\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
-	"\texclusive\x18\x03 \x01(\bR\texclusive2\xcd\x18\n" +
+	"\texclusive\x18\x03 \x01(\bR\texclusive2\x8f\x19\n" +
 	"\fAdminService\x127\n" +
 	"\x04Init\x12\x16.shardd.v1.InitRequest\x1a\x17.shardd.v1.InitResponse\x12I\n" +
 	"\n" +
@@ -9487,7 +9662,8 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\tCancelJob\x12\x1b.shardd.v1.CancelJobRequest\x1a\x1c.shardd.v1.CancelJobResponse\x12@\n" +
 	"\aUndrain\x12\x19.shardd.v1.UndrainRequest\x1a\x1a.shardd.v1.UndrainResponse\x12^\n" +
 	"\x11SetSnapshotLimits\x12#.shardd.v1.SetSnapshotLimitsRequest\x1a$.shardd.v1.SetSnapshotLimitsResponse\x12R\n" +
-	"\rListSnapshots\x12\x1f.shardd.v1.ListSnapshotsRequest\x1a .shardd.v1.ListSnapshotsResponse\x12C\n" +
+	"\rListSnapshots\x12\x1f.shardd.v1.ListSnapshotsRequest\x1a .shardd.v1.ListSnapshotsResponse\x12@\n" +
+	"\aReclaim\x12\x19.shardd.v1.ReclaimRequest\x1a\x1a.shardd.v1.ReclaimResponse\x12C\n" +
 	"\bLiveness\x12\x1a.shardd.v1.LivenessRequest\x1a\x1b.shardd.v1.LivenessResponse\x12@\n" +
 	"\aLatency\x12\x19.shardd.v1.LatencyRequest\x1a\x1a.shardd.v1.LatencyResponse\x124\n" +
 	"\x03Why\x12\x15.shardd.v1.WhyRequest\x1a\x16.shardd.v1.WhyResponse\x12R\n" +
@@ -9532,7 +9708,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 129)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 131)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -9646,32 +9822,34 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*ClusterVersionResponse)(nil),    // 109: shardd.v1.ClusterVersionResponse
 	(*SetClusterVersionRequest)(nil),  // 110: shardd.v1.SetClusterVersionRequest
 	(*SetClusterVersionResponse)(nil), // 111: shardd.v1.SetClusterVersionResponse
-	(*DiagnoseRequest)(nil),           // 112: shardd.v1.DiagnoseRequest
-	(*DiagnoseResponse)(nil),          // 113: shardd.v1.DiagnoseResponse
-	(*DiskStats)(nil),                 // 114: shardd.v1.DiskStats
-	(*SystemStats)(nil),               // 115: shardd.v1.SystemStats
-	(*PeerProbe)(nil),                 // 116: shardd.v1.PeerProbe
-	(*DebugInfoRequest)(nil),          // 117: shardd.v1.DebugInfoRequest
-	(*DebugInfoResponse)(nil),         // 118: shardd.v1.DebugInfoResponse
-	(*ListLocksRequest)(nil),          // 119: shardd.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 120: shardd.v1.ListLocksResponse
-	(*Lock)(nil),                      // 121: shardd.v1.Lock
-	(*LockedKeys)(nil),                // 122: shardd.v1.LockedKeys
-	nil,                               // 123: shardd.v1.NodeStatusResponse.LabelsEntry
-	nil,                               // 124: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 125: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 126: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 127: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 128: shardd.v1.DiagnoseResponse.SettingsEntry
+	(*ReclaimRequest)(nil),            // 112: shardd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),           // 113: shardd.v1.ReclaimResponse
+	(*DiagnoseRequest)(nil),           // 114: shardd.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),          // 115: shardd.v1.DiagnoseResponse
+	(*DiskStats)(nil),                 // 116: shardd.v1.DiskStats
+	(*SystemStats)(nil),               // 117: shardd.v1.SystemStats
+	(*PeerProbe)(nil),                 // 118: shardd.v1.PeerProbe
+	(*DebugInfoRequest)(nil),          // 119: shardd.v1.DebugInfoRequest
+	(*DebugInfoResponse)(nil),         // 120: shardd.v1.DebugInfoResponse
+	(*ListLocksRequest)(nil),          // 121: shardd.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 122: shardd.v1.ListLocksResponse
+	(*Lock)(nil),                      // 123: shardd.v1.Lock
+	(*LockedKeys)(nil),                // 124: shardd.v1.LockedKeys
+	nil,                               // 125: shardd.v1.NodeStatusResponse.LabelsEntry
+	nil,                               // 126: shardd.v1.NodeInfo.LabelsEntry
+	nil,                               // 127: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 128: shardd.v1.LookupResponse.LabelsEntry
+	nil,                               // 129: shardd.v1.NodeLabels.LabelsEntry
+	nil,                               // 130: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
-	123, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
+	125, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
 	0,   // 1: shardd.v1.NodeStatusResponse.versions:type_name -> shardd.v1.Versions
 	1,   // 2: shardd.v1.NodeStatusResponse.tls:type_name -> shardd.v1.TLS
 	10,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
 	25,  // 4: shardd.v1.ClusterStatusResponse.findings:type_name -> shardd.v1.HealthCheck
 	10,  // 5: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
-	124, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	126, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
 	11,  // 7: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
 	0,   // 8: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
 	1,   // 9: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
@@ -9684,9 +9862,9 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	25,  // 16: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
 	25,  // 17: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
 	30,  // 18: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	125, // 19: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	126, // 20: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	127, // 21: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	127, // 19: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	128, // 20: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	129, // 21: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
 	31,  // 22: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
 	32,  // 23: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
 	31,  // 24: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
@@ -9724,13 +9902,13 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	106, // 56: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
 	109, // 57: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
 	5,   // 58: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	114, // 59: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	115, // 60: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	116, // 61: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	128, // 62: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	116, // 59: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	117, // 60: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	118, // 61: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	130, // 62: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
 	25,  // 63: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	121, // 64: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	122, // 65: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	123, // 64: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	124, // 65: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
 	29,  // 66: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
 	2,   // 67: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
 	4,   // 68: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
@@ -9748,78 +9926,80 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	42,  // 80: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
 	44,  // 81: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
 	46,  // 82: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	52,  // 83: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	49,  // 84: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	56,  // 85: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	60,  // 86: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	65,  // 87: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	67,  // 88: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	71,  // 89: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	73,  // 90: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	75,  // 91: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	78,  // 92: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	80,  // 93: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	82,  // 94: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	85,  // 95: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	89,  // 96: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	92,  // 97: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	94,  // 98: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	97,  // 99: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	99,  // 100: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	101, // 101: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	103, // 102: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	105, // 103: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	108, // 104: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	110, // 105: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	112, // 106: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	117, // 107: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	119, // 108: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	27,  // 109: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 110: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 111: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 112: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	9,   // 113: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	13,  // 114: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	19,  // 115: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	23,  // 116: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	17,  // 117: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	26,  // 118: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	35,  // 119: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	37,  // 120: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	39,  // 121: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	41,  // 122: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	43,  // 123: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	45,  // 124: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	47,  // 125: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	53,  // 126: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	50,  // 127: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	59,  // 128: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	62,  // 129: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	66,  // 130: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	70,  // 131: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	72,  // 132: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	74,  // 133: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	77,  // 134: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	79,  // 135: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	81,  // 136: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	84,  // 137: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	86,  // 138: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	91,  // 139: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	93,  // 140: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	96,  // 141: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	98,  // 142: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	100, // 143: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	102, // 144: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	104, // 145: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	107, // 146: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	109, // 147: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	111, // 148: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	113, // 149: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	118, // 150: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	120, // 151: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	28,  // 152: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	110, // [110:153] is the sub-list for method output_type
-	67,  // [67:110] is the sub-list for method input_type
+	112, // 83: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	52,  // 84: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	49,  // 85: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	56,  // 86: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	60,  // 87: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	65,  // 88: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	67,  // 89: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	71,  // 90: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	73,  // 91: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	75,  // 92: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	78,  // 93: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	80,  // 94: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	82,  // 95: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	85,  // 96: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	89,  // 97: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	92,  // 98: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	94,  // 99: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	97,  // 100: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	99,  // 101: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	101, // 102: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	103, // 103: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	105, // 104: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	108, // 105: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	110, // 106: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	114, // 107: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	119, // 108: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	121, // 109: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	27,  // 110: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 111: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 112: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 113: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	9,   // 114: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	13,  // 115: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	19,  // 116: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	23,  // 117: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	17,  // 118: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	26,  // 119: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	35,  // 120: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	37,  // 121: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	39,  // 122: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	41,  // 123: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	43,  // 124: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	45,  // 125: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	47,  // 126: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	113, // 127: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	53,  // 128: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	50,  // 129: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	59,  // 130: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	62,  // 131: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	66,  // 132: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	70,  // 133: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	72,  // 134: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	74,  // 135: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	77,  // 136: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	79,  // 137: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	81,  // 138: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	84,  // 139: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	86,  // 140: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	91,  // 141: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	93,  // 142: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	96,  // 143: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	98,  // 144: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	100, // 145: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	102, // 146: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	104, // 147: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	107, // 148: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	109, // 149: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	111, // 150: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	115, // 151: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	120, // 152: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	122, // 153: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	28,  // 154: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	111, // [111:155] is the sub-list for method output_type
+	67,  // [67:111] is the sub-list for method input_type
 	67,  // [67:67] is the sub-list for extension type_name
 	67,  // [67:67] is the sub-list for extension extendee
 	0,   // [0:67] is the sub-list for field type_name
@@ -9839,14 +10019,14 @@ func file_shardd_v1_admin_proto_init() {
 	file_shardd_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
 	file_shardd_v1_admin_proto_msgTypes[110].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[116].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   129,
+			NumMessages:   131,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -35,6 +35,7 @@ const (
 	AdminService_Undrain_FullMethodName           = "/shardd.v1.AdminService/Undrain"
 	AdminService_SetSnapshotLimits_FullMethodName = "/shardd.v1.AdminService/SetSnapshotLimits"
 	AdminService_ListSnapshots_FullMethodName     = "/shardd.v1.AdminService/ListSnapshots"
+	AdminService_Reclaim_FullMethodName           = "/shardd.v1.AdminService/Reclaim"
 	AdminService_Liveness_FullMethodName          = "/shardd.v1.AdminService/Liveness"
 	AdminService_Latency_FullMethodName           = "/shardd.v1.AdminService/Latency"
 	AdminService_Why_FullMethodName               = "/shardd.v1.AdminService/Why"
@@ -102,6 +103,8 @@ type AdminServiceClient interface {
 	SetSnapshotLimits(ctx context.Context, in *SetSnapshotLimitsRequest, opts ...grpc.CallOption) (*SetSnapshotLimitsResponse, error)
 	// ListSnapshots returns the snapshot streams of the node that answers.
 	ListSnapshots(ctx context.Context, in *ListSnapshotsRequest, opts ...grpc.CallOption) (*ListSnapshotsResponse, error)
+	// Reclaim has a node give back the disk space of deleted and overwritten rows now, or says how far that is. It needs no quorum.
+	Reclaim(ctx context.Context, in *ReclaimRequest, opts ...grpc.CallOption) (*ReclaimResponse, error)
 	// Liveness returns what the node that answers and the others promise each other at this moment.
 	Liveness(ctx context.Context, in *LivenessRequest, opts ...grpc.CallOption) (*LivenessResponse, error)
 	// Latency returns what the node that answers knows of the stages of sampled requests, since it was started.
@@ -318,6 +321,16 @@ func (c *adminServiceClient) ListSnapshots(ctx context.Context, in *ListSnapshot
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListSnapshotsResponse)
 	err := c.cc.Invoke(ctx, AdminService_ListSnapshots_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) Reclaim(ctx context.Context, in *ReclaimRequest, opts ...grpc.CallOption) (*ReclaimResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReclaimResponse)
+	err := c.cc.Invoke(ctx, AdminService_Reclaim_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -623,6 +636,8 @@ type AdminServiceServer interface {
 	SetSnapshotLimits(context.Context, *SetSnapshotLimitsRequest) (*SetSnapshotLimitsResponse, error)
 	// ListSnapshots returns the snapshot streams of the node that answers.
 	ListSnapshots(context.Context, *ListSnapshotsRequest) (*ListSnapshotsResponse, error)
+	// Reclaim has a node give back the disk space of deleted and overwritten rows now, or says how far that is. It needs no quorum.
+	Reclaim(context.Context, *ReclaimRequest) (*ReclaimResponse, error)
 	// Liveness returns what the node that answers and the others promise each other at this moment.
 	Liveness(context.Context, *LivenessRequest) (*LivenessResponse, error)
 	// Latency returns what the node that answers knows of the stages of sampled requests, since it was started.
@@ -732,6 +747,9 @@ func (UnimplementedAdminServiceServer) SetSnapshotLimits(context.Context, *SetSn
 }
 func (UnimplementedAdminServiceServer) ListSnapshots(context.Context, *ListSnapshotsRequest) (*ListSnapshotsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListSnapshots not implemented")
+}
+func (UnimplementedAdminServiceServer) Reclaim(context.Context, *ReclaimRequest) (*ReclaimResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Reclaim not implemented")
 }
 func (UnimplementedAdminServiceServer) Liveness(context.Context, *LivenessRequest) (*LivenessResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Liveness not implemented")
@@ -1116,6 +1134,24 @@ func _AdminService_ListSnapshots_Handler(srv interface{}, ctx context.Context, d
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).ListSnapshots(ctx, req.(*ListSnapshotsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_Reclaim_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReclaimRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).Reclaim(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_Reclaim_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).Reclaim(ctx, req.(*ReclaimRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1658,6 +1694,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListSnapshots",
 			Handler:    _AdminService_ListSnapshots_Handler,
+		},
+		{
+			MethodName: "Reclaim",
+			Handler:    _AdminService_Reclaim_Handler,
 		},
 		{
 			MethodName: "Liveness",
