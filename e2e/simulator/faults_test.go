@@ -38,6 +38,8 @@ func allFaults() []fault {
 		{"low disk space", 1, (*incident).lowSpace},
 		{"full disk", 1, (*incident).fullDisk},
 		{"damaged file", 1, (*incident).damageFile},
+		{"zeroed values", 1, (*incident).zeroValues},
+		{"mass deletion", 1, (*incident).massDeletion},
 		{"lost node", 1, (*incident).loseNode},
 		{"new node", 1, (*incident).addNode},
 		{"decommission", 1, (*incident).decommission},

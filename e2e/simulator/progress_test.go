@@ -50,7 +50,9 @@ func (c *cluster) repair() {
 		}
 		if err := c.health(ctx); err != nil {
 			for _, m := range c.all() {
-				if m.damaged && strings.Contains(err.Error(), m.String()+" damage: damaged files") {
+				if m.damaged && slices.ContainsFunc(strings.Split(err.Error(), "\n"), func(check string) bool {
+					return strings.HasPrefix(check, m.String()+" damage: ") && strings.Contains(check, "A restart of the node")
+				}) {
 					c.timeline.Logf("%s is restarted, as health advises", m)
 					c.ended(m, m.Stop())
 					c.restart(m)

@@ -28,6 +28,27 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "S6",
+			what: "A store leaves deleted and overwritten rows to the compactions that later writes cause.",
+			edits: []edit{
+				{"engine/reclaim.go", "case !l.changed && !l.again && len(l.left) == 0:", "case !p.requested:"},
+			},
+		},
+		{
+			code: "S7",
+			what: "A read that meets a damaged block of values fails, and nobody hears of the file.",
+			edits: []edit{
+				{"engine/corrupt.go", "missing == nil {", "false && missing == nil {"},
+			},
+		},
+		{
+			code: "S8",
+			what: "A store has no scrub, so damage stays until something reads it.",
+			edits: []edit{
+				{"engine/upkeep.go", "if e.opts.ScrubInterval > 0 {", "if false {"},
+			},
+		},
+		{
 			code: "V3",
 			what: "A leader answers reads from its lease although no quorum supports it.",
 			edits: []edit{

@@ -61,6 +61,8 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.checkExpiredRowsAreSwept()
 	s.checkBaseline(liveBytes)
 	tl.Logf("the nodes are back at their baseline")
+	s.checkSpaceReturns()
+	s.checkADamagedValueIsRepaired(s.dice.oneIn(2))
 	s.checkStores()
 
 	s.result.ClusterTime, s.result.Operations = time.Since(began), s.transactions.Succeeded()
@@ -108,6 +110,8 @@ func (s *simulation) runRound(round int) {
 	s.openAdmin()
 	if !slices.ContainsFunc(s.all(), func(m *member) bool { return m.damaged }) {
 		s.checkEveryKeyIsServed(s.db)
+	} else {
+		time.Sleep(scrubbedWithin) // or damage may come to light after the operator has left
 	}
 	s.repair()
 	s.checkReplicasAreEqual()
