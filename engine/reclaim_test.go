@@ -159,14 +159,6 @@ func TestSpaceReturnsByItself(t *testing.T) {
 				t.Fatal(err)
 			}
 		}},
-		"deletes that a snapshot has outlived": {fill: always(1000), change: func(t *testing.T, e *Engine, s rowSet) {
-			snapshot := e.db.NewSnapshot()
-			s.write(t, e, rows, nineOfTen(10))
-			settleTables(t, e)
-			if err := snapshot.Close(); err != nil {
-				t.Fatal(err)
-			}
-		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if testing.Short() && !c.low {
@@ -205,6 +197,31 @@ func TestSpaceReturnsByItself(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The flush under an open view writes the old and the new value of a row into one table, where no scan sees the old one.
+func TestSpaceReturnsThatAViewHasKept(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const rows = 300
+		o, s := upkeptOptions(t), rowSet{}
+		o.MemTableBytes = 1 << 20
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		commit(t, e, false, func(b *Batch) { b.CreateReplica(testDesc(1, "a", "z"), 1, 1, nil) })
+		settleTables(t, e)
+		s.write(t, e, rows, always(1000))
+		v, err := e.OpenView(1)
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.write(t, e, rows, nineOfTen(10))
+		if err := errors.Join(e.flush(), v.Close()); err != nil || storedBytes(t, o.FS) < rows*1000 {
+			t.Fatalf("the view has kept %d bytes: %v", storedBytes(t, o.FS), err)
+		}
+		time.Sleep(10 * time.Minute)
+		s.checkSpace(t, e, o.FS)
+		s.check(t, e, rows)
+	})
 }
 
 func TestAStoreWithoutGarbageIsLeftAlone(t *testing.T) {
