@@ -107,6 +107,7 @@ func removedRules() []removedRule {
 			what: "One response of the storage is enough to take a backup for missing.",
 			edits: []edit{
 				{"internal/backup/storage.go", "return confirmed{s}, nil", "return s, nil"},
+				{"internal/backup/confirmed.go", "ReadManifest(ctx, s, id); !errors", "ReadManifest(ctx, s, id); true || !errors"},
 				{"internal/backup/bucket_errors.go", "if foreign {", "if false && foreign {"},
 			},
 		},

@@ -91,6 +91,70 @@ func TestAWrongResponseCostsNoBackup(t *testing.T) {
 	}
 }
 
+// TestAnOutageThatLooksEmptyCostsNoBackup makes the storage say that nothing exists, in valid responses of S3. The outage begins
+// at each request in turn. Listings have one folder on a page, so it also begins between pages.
+func TestAnOutageThatLooksEmptyCostsNoBackup(t *testing.T) {
+	server, a := s3InMemory(t)
+	s, ctx := openS3(t, a), t.Context()
+	rows, _ := sample()
+	dropped := rows.backUp(t, s, 1, 4, nil)
+	older := rows.backUp(t, s, 2, 4, nil)
+	newest := rows.backUp(t, s, 3, 4, dropped.Files())
+	check(DeleteManifest(ctx, s, dropped.ID))
+	ids := []string{dropped.ID, older.ID, newest.ID}
+	searches := map[string]func() error{
+		"garbage": func() error {
+			if garbage, _ := Garbage(ctx, s, "c", "", newest.ID); len(garbage) > 0 {
+				return fmt.Errorf("%v would be deleted", garbage)
+			}
+			return nil
+		},
+		"newest": func() error {
+			if m, err := ReadManifest(ctx, s, ""); err == nil && m.ID != newest.ID {
+				return fmt.Errorf("%s is chosen", m.ID)
+			}
+			return nil
+		},
+	}
+	for name, search := range searches {
+		for _, emptyListing := range []bool{false, true} {
+			for _, length := range []int{2, 3, 8} {
+				for at, requests := 0, 1; at < requests; at++ {
+					requests = 0
+					server.SetHook(func(w http.ResponseWriter, r *http.Request, _ string) bool {
+						query, down := r.URL.Query(), requests >= at && requests < at+length
+						switch requests++; {
+						case down && emptyListing && query.Has("list-type"):
+							fmt.Fprint(w, "<ListBucketResult/>")
+						case down:
+							s3test.Error(w, http.StatusNotFound, "NoSuchKey")
+						case query.Get("prefix") == "prod/":
+							page := len(query.Get("continuation-token"))
+							fmt.Fprintf(w, "<ListBucketResult><IsTruncated>%t</IsTruncated><NextContinuationToken>%s</NextContinuationToken>"+
+								"<CommonPrefixes><Prefix>prod/%s/</Prefix></CommonPrefixes></ListBucketResult>",
+								page+1 < len(ids), strings.Repeat("x", page+1), ids[page])
+						default:
+							return false
+						}
+						return true
+					})
+					if err := search(); err != nil {
+						t.Errorf("%s, %d wrong responses from request %d on, empty listings %t: %v", name, length, at, emptyListing, err)
+					}
+				}
+			}
+		}
+	}
+}
+
+func TestAnEmptyFolderIsNoOutage(t *testing.T) {
+	dir := t.TempDir()
+	check(os.Mkdir(filepath.Join(dir, NewID(time.Unix(1, 0))), 0o700)) // as after a crash before the first file
+	if list, err := List(t.Context(), openDir(t, dir)); err != nil || len(list) > 0 {
+		t.Errorf("%v, %v", list, err)
+	}
+}
+
 func TestAListedManifestThatCannotBeReadIsNotPassedOver(t *testing.T) {
 	server, a := s3InMemory(t)
 	s := openS3(t, a)

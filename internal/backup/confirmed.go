@@ -45,7 +45,35 @@ func (c confirmed) List(ctx context.Context, dir string) ([]Entry, error) {
 	if err != nil {
 		return nil, err
 	}
+	// If an outage began between two pages of the first listing, both listings lack the newest backups.
+	if dir == "" && len(first) > 0 && len(second) == 0 {
+		if second, err = c.Storage.List(ctx, dir); err != nil {
+			return nil, err
+		} else if len(second) == 0 {
+			return nil, vanished(c)
+		}
+	}
 	all := append(second, first...) // the sort is stable, so the later size counts
 	slices.SortStableFunc(all, func(a, b Entry) int { return strings.Compare(a.Name, b.Name) })
 	return slices.CompactFunc(all, func(a, b Entry) bool { return a.Name == b.Name && a.IsDir == b.IsDir }), nil
+}
+
+// ReadListed is ReadManifest for an id that IDs has returned. During an outage all responses may agree that nothing exists. So
+// the manifest counts as missing only if it is still missing after the storage has shown that it works, by listing something.
+func ReadListed(ctx context.Context, s Storage, id string) (*Manifest, error) {
+	if m, err := ReadManifest(ctx, s, id); !errors.Is(err, fs.ErrNotExist) {
+		return m, err
+	}
+	for _, dir := range []string{id, ""} { // the backup's own folder may really be empty
+		if entries, err := s.List(ctx, dir); err != nil {
+			return nil, err
+		} else if len(entries) > 0 {
+			return ReadManifest(ctx, s, id)
+		}
+	}
+	return nil, vanished(s)
+}
+
+func vanished(s Storage) error {
+	return fmt.Errorf("%s had backups a moment ago and now looks empty; try again, and check the mount or any proxy in front of the storage", s.URL())
 }

@@ -37,7 +37,7 @@ func (m *Manifest) info() *pb.BackupInfo {
 func List(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ error) {
 	ids, err := IDs(ctx, s)
 	for _, id := range ids {
-		switch m, err := ReadManifest(ctx, s, id); {
+		switch m, err := ReadListed(ctx, s, id); {
 		case err == nil:
 			list = append(list, m.info())
 		case errors.Is(err, ErrDamaged), errors.Is(err, ErrLocation):

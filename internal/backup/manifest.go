@@ -254,7 +254,7 @@ func Newest(ctx context.Context, s Storage, wanted func(*Manifest) bool) (*Manif
 		return nil, err
 	}
 	for _, id := range slices.Backward(ids) {
-		if m, err := ReadManifest(ctx, s, id); err == nil && wanted(m) || err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if m, err := ReadListed(ctx, s, id); err == nil && wanted(m) || err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return m, err
 		}
 	}

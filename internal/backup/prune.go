@@ -56,7 +56,7 @@ func Garbage(ctx context.Context, s Storage, cluster, first, last string) ([]str
 		if id < first { // a backup names no files of later ones
 			continue
 		}
-		if m, err := ReadManifest(ctx, s, id); err == nil {
+		if m, err := ReadListed(ctx, s, id); err == nil {
 			needed[id] = true
 			for _, f := range m.Files() {
 				for _, o := range f.Objects() {

@@ -152,11 +152,14 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string, own pl
 		return m.Cluster == own.ID.String() && m.Moment.Before(time.UnixMilli(int64(own.CreatedMS)))
 	}
 	ids, err := backup.IDs(ctx, storage)
+	if err == nil && !slices.Contains(ids, m.ID) {
+		return nil, fmt.Errorf("%s no longer lists its newest backup %s: try again, or give an ID", storage.URL(), m.ID)
+	}
 	for _, id := range ids[max(len(ids)-comparedBackups, 0):] {
-		switch other, err := backup.ReadManifest(ctx, storage, id); {
+		switch other, err := backup.ReadListed(ctx, storage, id); {
 		case errors.Is(err, fs.ErrNotExist), errors.Is(err, backup.ErrDamaged):
 		case err != nil: // it may be the one that shows the difference
-			return nil, fmt.Errorf("compare the newest backup with %s, which giving an ID avoids: %w", id, err)
+			return nil, fmt.Errorf("compare the newest backup with %s: %w; try again, or give an ID", id, err)
 		case other.Cluster != m.Cluster || earlier(other) != earlier(m) || !m.Covers(other.Span):
 			return nil, fmt.Errorf("%w: it has backups of different clusters or keys: give the ID of one from `shardctl backup list %s`",
 				backup.ErrLocation, storage.URL())
