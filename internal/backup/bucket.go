@@ -16,6 +16,7 @@ import (
 	"net/http"
 	"os"
 	"path"
+	"regexp"
 	"strings"
 	"time"
 
@@ -37,7 +38,8 @@ type bucket struct {
 
 func openBucket(location string, a Access) (Storage, error) {
 	name, prefix, _ := strings.Cut(location, "/")
-	if strings.Contains(name, ":") {
+	// A colon alone is no mistake: Ceph names the bucket of a tenant TENANT:BUCKET.
+	if regexp.MustCompile(`:\d{0,5}$`).MatchString(name) {
 		return nil, fmt.Errorf("%w: want s3://BUCKET/PATH; the address of the service belongs in the setting backup-s3-endpoint", ErrLocation)
 	}
 	if err := s3utils.CheckValidBucketName(name); err != nil {
@@ -139,6 +141,9 @@ func (b *bucket) Get(ctx context.Context, name string) (io.ReadCloser, error) {
 		return err
 	}); err != nil {
 		cancel()
+		if errors.Is(err, errForeign404) { // some proxies replace every 404 of S3 with a page of their own; a listing decides
+			err = fmt.Errorf("%w: %v", fs.ErrNotExist, err)
+		}
 		return nil, err
 	}
 	return download{body, cancel}, nil

@@ -20,6 +20,10 @@ import (
 // peekBytes of a response are enough to find its first XML element.
 const peekBytes = 4 << 10
 
+const foreignRemedy = "check any proxy in front of the service, and the settings backup-s3-endpoint and backup-s3-addressing"
+
+var errForeign404 = errors.New("the response (status 404) is not from S3; " + foreignRemedy)
+
 // s3Only turns responses that cannot be from S3 into errors, which the library retries. Left to itself, the library takes any
 // 404 page for a missing object, and any XML or XHTML page for an empty listing.
 type s3Only struct{ http.RoundTripper }
@@ -40,8 +44,10 @@ func (t s3Only) RoundTrip(req *http.Request) (*http.Response, error) {
 	}
 	if foreign {
 		resp.Body.Close()
-		return nil, fmt.Errorf("the response (status %d) is not from S3; check any proxy in front of the service, and the settings "+
-			"backup-s3-endpoint and backup-s3-addressing", resp.StatusCode)
+		if resp.StatusCode == http.StatusNotFound {
+			return nil, errForeign404
+		}
+		return nil, fmt.Errorf("the response (status %d) is not from S3; %s", resp.StatusCode, foreignRemedy)
 	}
 	// The library accepts only the status of success that Amazon uses for each method.
 	switch {

@@ -172,6 +172,29 @@ func TestAListedManifestThatCannotBeReadIsNotPassedOver(t *testing.T) {
 	}
 }
 
+func TestAProxyMayReplaceEvery404WithItsOwnPage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, a := s3InMemory(t)
+		written := map[string]bool{}
+		server.SetHook(func(w http.ResponseWriter, r *http.Request, key string) bool {
+			written[key] = written[key] || r.Method == http.MethodPut
+			missing := key != "" && !written[key]
+			if missing {
+				http.NotFound(w, r)
+			}
+			return missing
+		})
+		s := openS3(t, a)
+		rows, _ := sample()
+		rows.expectIn(t, s, rows.backUp(t, s, 1, 4, nil).ID)
+	})
+}
+
+func TestABucketMayBelongToATenant(t *testing.T) {
+	_, a := s3InMemory(t)
+	check(must(Open("s3://tenant:bucket/prod", a)).Close())
+}
+
 func TestTheResponsesOfOtherProviders(t *testing.T) {
 	retry := errors.New("worth a retry")
 	synctest.Test(t, func(t *testing.T) {

@@ -30,7 +30,7 @@ func (c confirmed) Get(ctx context.Context, name string) (io.ReadCloser, error) 
 		return nil, err
 	}
 	if r, err = c.Storage.Get(ctx, name); errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("the storage lists %s/%s but does not find it; try again, and check any cache in front of the storage", c.URL(), name)
+		return nil, fmt.Errorf("the storage lists %s but does not find it; try again, and check any cache in front of the storage (%v)", name, err)
 	}
 	return r, err
 }
