@@ -10,6 +10,12 @@ import (
 // BackupAccess holds the settings backup-dir and backup-s3-*.
 type BackupAccess = backup.Access
 
+func (n *Node) warnS3Endpoint() {
+	if err := backup.CheckEndpoint(n.cfg.Settings.Backup.S3Endpoint); err != nil {
+		n.log.Warn("backups to S3 will fail", "err", err)
+	}
+}
+
 func newBackups(m *member) *backups.Service {
 	return backups.New(backups.Config{
 		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: metaKV{m.router}, Views: m.views, Gate: m.gate,

@@ -150,6 +150,7 @@ func New(cfg Config) (_ *Node, err error) {
 		}
 	}
 	n.warnOpen()
+	n.warnS3Endpoint()
 	if err := n.tracers.open(n); err != nil {
 		return nil, err
 	}

@@ -23,8 +23,6 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--heartbeat-ticks 4":                     "three times",
 		"--labels a=" + strings.Repeat("x", 2000): "1024 bytes",
 		"--labels a=\xff":                         "not UTF-8",
-		"--backup-s3-endpoint s3.test:9000":       "https://HOST",
-		"--backup-s3-endpoint http://s3.test/b":   "without a bucket",
 		"--backup-s3-ca check_test.go":            "PEM",
 		"--backup-s3-auth-endpoint http://[::1]":  "is for roles",
 		"--listen 127.0.0.1:1 --http :1":          "have the same port",

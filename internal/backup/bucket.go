@@ -48,7 +48,7 @@ func openBucket(location string, a Access) (Storage, error) {
 	if a.S3Endpoint == "" {
 		return nil, fmt.Errorf("%w: set backup-s3-endpoint to the address of the S3 service, as https://HOST[:PORT]", ErrLocation)
 	}
-	if err := CheckAccess(a); err != nil {
+	if err := cmp.Or(CheckEndpoint(a.S3Endpoint), CheckAccess(a)); err != nil {
 		return nil, fmt.Errorf("%w: %v", ErrLocation, err)
 	}
 	u, _ := parseEndpoint(a.S3Endpoint) // it was checked

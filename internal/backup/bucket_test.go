@@ -195,6 +195,19 @@ func TestABucketMayBelongToATenant(t *testing.T) {
 	check(must(Open("s3://tenant:bucket/prod", a)).Close())
 }
 
+func TestAMalformedEndpointStopsOnlyBackupsToS3(t *testing.T) {
+	for _, endpoint := range []string{"s3.test:9000", "http://s3.test/bucket", "https://id:SECRET@s3.test"} {
+		a := Access{S3Endpoint: endpoint}
+		if err := CheckAccess(a); err != nil {
+			t.Errorf("%s stops a node: %v", endpoint, err)
+		}
+		if _, err := Open("s3://bucket", a); !errors.Is(err, ErrLocation) || !strings.Contains(err.Error(), "https://HOST") ||
+			strings.Contains(err.Error(), "SECRET") {
+			t.Errorf("%s: %v", endpoint, err)
+		}
+	}
+}
+
 func TestTheResponsesOfOtherProviders(t *testing.T) {
 	retry := errors.New("worth a retry")
 	synctest.Test(t, func(t *testing.T) {

@@ -88,12 +88,18 @@ func WithS3Transport(a Access, t http.RoundTripper) Access {
 	return a
 }
 
-// CheckAccess refuses settings that cannot work. It contacts nobody.
-func CheckAccess(a Access) error {
-	endpoint, err := parseEndpoint(a.S3Endpoint)
-	if a.S3Endpoint != "" && (err != nil || strings.Trim(endpoint.Path, "/") != "") {
+// CheckEndpoint refuses an S3Endpoint that is set and malformed. A node only warns of that at its start: earlier releases ran with
+// such a setting, and an upgrade must not stop them.
+func CheckEndpoint(text string) error {
+	if endpoint, err := parseEndpoint(text); text != "" && (err != nil || strings.Trim(endpoint.Path, "/") != "") {
 		return errors.New("backup-s3-endpoint must have the form https://HOST[:PORT] or http://HOST[:PORT], without a bucket or keys")
 	}
+	return nil
+}
+
+// CheckAccess refuses the other settings that cannot work. It contacts nobody.
+func CheckAccess(a Access) error {
+	endpoint, _ := parseEndpoint(a.S3Endpoint) // nil if there is none, or it is malformed
 	role := a.S3Auth == authWebIdentity || a.S3Auth == authInstanceRole
 	switch _, err := parseEndpoint(a.S3AuthEndpoint); {
 	case !slices.Contains([]string{"", "auto", "path", "virtual"}, a.S3Addressing):
