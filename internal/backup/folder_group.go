@@ -25,9 +25,16 @@ func sharingGroup(root *os.Root) int {
 
 func groupOf(info fs.FileInfo) int { return int(info.Sys().(*syscall.Stat_t).Gid) }
 
+// ownedFile is the part of an os.File that share needs.
+type ownedFile interface {
+	Stat() (fs.FileInfo, error)
+	Chown(uid, gid int) error
+	Chmod(fs.FileMode) error
+}
+
 // share gives a new file or folder to the group, with some rights. It ignores failures: nodes of one user do not need the
 // rights, and any other node reports the denial with its remedy.
-func (f *folder) share(file *os.File, rights fs.FileMode) {
+func (f *folder) share(file ownedFile, rights fs.FileMode) {
 	if f.group == noGroup {
 		return
 	}
@@ -35,8 +42,10 @@ func (f *folder) share(file *os.File, rights fs.FileMode) {
 	if err != nil || groupOf(info) != f.group && file.Chown(-1, f.group) != nil {
 		return
 	}
-	if info.Mode()&rights != rights {
-		_ = file.Chmod(info.Mode() | rights)
+	// The systemd unit forbids any mode with the setgid bit, even one that a folder has inherited. The folder can do without the
+	// bit, because everything in it is given to the group here.
+	if mode := info.Mode() | rights; mode != info.Mode() && file.Chmod(mode) != nil {
+		_ = file.Chmod(mode &^ fs.ModeSetgid)
 	}
 }
 
@@ -69,6 +78,5 @@ func explainDenial(err error) error {
 		return err
 	}
 	return fmt.Errorf("%w (this process has user id %d and group id %d). Give all nodes the same user id, or put them in one group "+
-		"and run `chgrp -R GROUP` and `chmod -R g+rwX` on backup-dir and `chmod g+s` on its folders; under systemd, also set UMask=0007",
-		err, os.Geteuid(), os.Getegid())
+		"and run `chgrp -R GROUP` and `chmod -R g+rwX` on backup-dir", err, os.Geteuid(), os.Getegid())
 }

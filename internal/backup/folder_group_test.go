@@ -39,3 +39,27 @@ func TestAFolderOfAGroupStaysOpenToTheGroup(t *testing.T) {
 		t.Errorf("a denial names no remedy: %v", err)
 	}
 }
+
+// restrictedFile is a file under systemd's RestrictSUIDSGID.
+type restrictedFile struct{ *os.File }
+
+func (f restrictedFile) Chmod(mode fs.FileMode) error {
+	if mode&fs.ModeSetgid != 0 {
+		return syscall.EPERM
+	}
+	return f.File.Chmod(mode)
+}
+
+func TestAFolderIsSharedUnderTheSystemdUnit(t *testing.T) {
+	dir := must(os.Open(t.TempDir()))
+	defer dir.Close()
+	check(dir.Chmod(0o700 | fs.ModeSetgid)) // a new folder in one of mode 2770, with UMask=0077
+	(&folder{group: groupOf(must(dir.Stat()))}).share(restrictedFile{dir}, 0o070)
+	if mode := must(dir.Stat()).Mode(); mode.Perm() != 0o770 {
+		t.Errorf("the folder has mode %s", mode)
+	}
+	unit := string(must(os.ReadFile("../../tools/release/linux/shardd.service")))
+	if strings.LastIndex(unit, "\nSystemCallFilter=@chown\n") < strings.LastIndex(unit, "\nSystemCallFilter=~") {
+		t.Error("the unit does not let a node give files to the group")
+	}
+}
