@@ -61,6 +61,7 @@ func newScheduleSet(o *conn) *cobra.Command {
 		Use:   "set NAME URL",
 		Short: "Add a schedule, or replace the one of that name",
 		Long: `Add a schedule, or replace the one of that name. A backup begins at once if the schedule is new or its last one had an error.
+If neither day field of --cron is a plain *, a day that matches either counts: "0 0 */2 * 1" runs on odd days and also on Mondays.
 
 After each good backup, those of the schedule are deleted that are neither among the newest --keep nor younger than --keep-for.
 Files that a kept backup needs stay, and so do backups that the schedule has not made.`,

@@ -72,6 +72,20 @@ func TestTimesAreTakenAsCrontabTakesThem(t *testing.T) {
 	}
 }
 
+// Stored schedules rely on this, and a coordinator of an earlier release reads the same text.
+func TestAStepInADayFieldMatchesBesideTheOtherDayField(t *testing.T) {
+	at := time.Date(2030, 1, 10, 0, 0, 0, 0, time.UTC)
+	text, err := parseCron("0 0 */2 * 1", at)
+	var days []int
+	for range 4 {
+		at = nextRun(&pb.BackupSchedule{Cron: text}, at)
+		days = append(days, at.Day())
+	}
+	if want := []int{11, 13, 14, 15}; err != nil || !slices.Equal(days, want) { // the 14th is a Monday
+		t.Errorf("backups on days %v, want %v: %v", days, want, err)
+	}
+}
+
 func TestAScheduleForgetsTheTimesOfAClockThatWasAhead(t *testing.T) {
 	now := time.Date(2030, 1, 1, 12, 0, 0, 0, time.UTC)
 	ahead := now.AddDate(0, 1, 0)
