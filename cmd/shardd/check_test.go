@@ -79,3 +79,12 @@ func TestConfigCheckLooksAtTheMachine(t *testing.T) {
 		t.Errorf("the check has changed the directory: %v, %v", made, err)
 	}
 }
+
+func TestAMalformedS3EndpointIsOnlyAWarning(t *testing.T) {
+	withoutSettings(t)
+	var out strings.Builder
+	args := []string{"config", "check", "--data-dir", t.TempDir(), "--backup-s3-endpoint", "s3.test:9000"}
+	if code := cli.Execute(t.Context(), newRoot(), args, nil, &out, &out); code != 0 || !strings.Contains(out.String(), "https://HOST") {
+		t.Errorf("exit code %d: %s", code, &out)
+	}
+}

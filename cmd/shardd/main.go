@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
 )
@@ -80,6 +81,9 @@ damaged data, or a certificate of another node than the data belongs to.`,
 			}
 			for _, w := range warnings {
 				fmt.Fprintln(c.ErrOrStderr(), "warning: start would fail here: "+w)
+			}
+			if err := backup.CheckEndpoint(cfg.BackupS3Endpoint); err != nil {
+				fmt.Fprintln(c.ErrOrStderr(), "warning: backups to S3 will fail:", err)
 			}
 			n := map[config.Source]int{}
 			for _, s := range table {
