@@ -365,7 +365,7 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 	if _, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false); err != nil {
 		return nil, err
 	}
-	nodes, err := m.reportedNodes(ctx)
+	nodes, err := dryRun{m}.reportedNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -377,7 +377,7 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 		return nil, err
 	}
 	resp := &pb.DecommissionNodeResponse{Replicas: uint32(len(shards))}
-	resp.Blocked = m.blockers(node, nodes, shards)
+	resp.Blocked = dryRun{m}.blockers(node, nodes, shards)
 	m.plan.mu.Lock()
 	if v := m.plan.view; v != nil {
 		if st := v.Store(node); st != nil {

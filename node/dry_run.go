@@ -20,16 +20,19 @@ import (
 // A dry run of a job is refused whenever its start would be, because both are planned by the same code. This file looks for
 // obstacles that a job meets only after it has started, and at which it fails or waits. It changes nothing.
 
+// dryRun finds the obstacles of jobs. It runs on the leader of the meta shard.
+type dryRun struct{ m *member }
+
 type nodeStatuses = map[base.StoreID]placement.NodeStatus
 
 // reportedNodes returns the nodes. A new leader of the meta shard first waits for their reports, so that it takes none for down.
-func (m *member) reportedNodes(ctx context.Context) (nodeStatuses, error) {
-	return m.jobs.AwaitReports(ctx, 0, m.peers.ids())
+func (dry dryRun) reportedNodes(ctx context.Context) (nodeStatuses, error) {
+	return dry.m.jobs.AwaitReports(ctx, 0, dry.m.peers.ids())
 }
 
 // addObstacles ends the plan of a dry run with a step that names its obstacles, if it has any.
-func (m *member) addObstacles(ctx context.Context, j *placement.Job) error {
-	found, err := m.obstacles(ctx, &j.Spec)
+func (dry dryRun) addObstacles(ctx context.Context, j *placement.Job) error {
+	found, err := dry.obstacles(ctx, &j.Spec)
 	if err != nil || len(found) == 0 {
 		return err
 	}
@@ -41,29 +44,29 @@ func (m *member) addObstacles(ctx context.Context, j *placement.Job) error {
 	return nil
 }
 
-func (m *member) obstacles(ctx context.Context, s *placement.JobSpec) ([]string, error) {
-	nodes, err := m.reportedNodes(ctx)
+func (dry dryRun) obstacles(ctx context.Context, s *placement.JobSpec) ([]string, error) {
+	nodes, err := dry.reportedNodes(ctx)
 	if err != nil {
 		return nil, err
 	}
 	switch {
 	case s.Kind == placement.JobDecommission, s.Kind == placement.JobDrain && s.Replicas:
-		shards, err := m.jobs.Holding(ctx, s.From)
+		shards, err := dry.m.jobs.Holding(ctx, s.From)
 		if err != nil {
 			return nil, err
 		}
-		return m.blockers(s.From, nodes, shards), nil
+		return dry.blockers(s.From, nodes, shards), nil
 	case s.Kind == placement.JobMerge:
-		return m.mergeObstacles(ctx, s, nodes)
+		return dry.mergeObstacles(ctx, s, nodes)
 	case s.Kind == placement.JobSplit && len(s.Keys) == 0:
-		return m.splitObstacles(ctx, s)
+		return dry.splitObstacles(ctx, s)
 	case s.Kind == placement.JobSplit:
 		var shards []*base.Descriptor
 		for _, key := range s.Keys { // they ascend
 			if len(shards) > 0 && shards[len(shards)-1].Contains(key) {
 				continue
 			}
-			d, err := jobCluster{m}.Find(ctx, key)
+			d, err := jobCluster{dry.m}.Find(ctx, key)
 			if err != nil {
 				return nil, err
 			}
@@ -89,9 +92,9 @@ func withoutQuorum(shards []*base.Descriptor, nodes nodeStatuses) []string {
 }
 
 // mergeObstacles knows that a merge needs voters only, and a confirmation from every node of the left shard.
-func (m *member) mergeObstacles(ctx context.Context, s *placement.JobSpec, nodes nodeStatuses) (out []string, err error) {
+func (dry dryRun) mergeObstacles(ctx context.Context, s *placement.JobSpec, nodes nodeStatuses) (out []string, err error) {
 	for _, id := range []base.ShardID{s.Shard, s.Right} {
-		now, err := m.shardStatus(ctx, id)
+		now, err := dry.m.shardStatus(ctx, id)
 		if err != nil {
 			return nil, err
 		}
@@ -109,13 +112,13 @@ func (m *member) mergeObstacles(ctx context.Context, s *placement.JobSpec, nodes
 
 // splitObstacles has the leader choose the keys of a split. The request brings no ids for new shards, so a leader of any
 // release refuses it in the end, with InvalidArgument.
-func (m *member) splitObstacles(ctx context.Context, s *placement.JobSpec) ([]string, error) {
-	now, err := m.shardStatus(ctx, s.Shard)
+func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) ([]string, error) {
+	now, err := dry.m.shardStatus(ctx, s.Shard)
 	if err != nil {
 		return nil, err
 	}
-	req := jobCluster{m}.splitRequest(jobs.SplitCommand{Desc: now.Desc, By: s.By, Parts: s.Parts})
-	_, _, err = callLeader(ctx, m, s.Shard, req, (*internalService).SplitShard, pb.InternalServiceClient.SplitShard)
+	req := jobCluster{dry.m}.splitRequest(jobs.SplitCommand{Desc: now.Desc, By: s.By, Parts: s.Parts})
+	_, _, err = callLeader(ctx, dry.m, s.Shard, req, (*internalService).SplitShard, pb.InternalServiceClient.SplitShard)
 	switch status.Code(err) {
 	case codes.InvalidArgument:
 		return nil, nil
@@ -126,17 +129,17 @@ func (m *member) splitObstacles(ctx context.Context, s *placement.JobSpec) ([]st
 }
 
 // blockers returns one line for each reason why shards cannot leave a node.
-func (m *member) blockers(node base.StoreID, nodes nodeStatuses, shards []*base.Descriptor) []string {
+func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base.Descriptor) []string {
 	sizes := make(map[base.ShardID]uint64, len(shards))
-	m.plan.mu.Lock()
-	if v := m.plan.view; v != nil {
+	dry.m.plan.mu.Lock()
+	if v := dry.m.plan.view; v != nil {
 		for _, d := range shards {
 			if sh := v.Shard(d.Shard); sh != nil {
 				sizes[d.Shard] = sh.Size
 			}
 		}
 	}
-	m.plan.mu.Unlock()
+	dry.m.plan.mu.Unlock()
 
 	type reason struct {
 		rule, why string
@@ -144,7 +147,7 @@ func (m *member) blockers(node base.StoreID, nodes nodeStatuses, shards []*base.
 	}
 	var order []reason
 	stuck := make(map[reason][]base.ShardID)
-	p, pick := m.rules.get(), jobCluster{m}.Picker(node)
+	p, pick := dry.m.rules.get(), jobCluster{dry.m}.Picker(node)
 	after := maps.Clone(nodes)
 	for _, d := range shards {
 		why := placeReplica(d, sizes[d.Shard], after, pick)
