@@ -254,9 +254,10 @@ func TestATruncatedWALTailLosesNothing(t *testing.T) {
 	// The cut may have taken entries that this node had acknowledged: no crash does that. Such a replica stops, with the
 	// reason, as soon as its leader speaks to it; the node, its other replicas and all shards go on. Where the cut has taken what
 	// its peers remember of the store, the node refuses to run, as on any old copy, and the others go on without it.
+	// It refuses the directory as damaged if its own WITNESS file knows of what was cut.
 	c.WaitServing()
 	if p := c.Nodes[2].Proc; !p.Running() {
-		if code, _ := p.Wait(0); code != engine.ExitOtherStore {
+		if code, _ := p.Wait(0); code != engine.ExitOtherStore && code != engine.ExitCorrupt {
 			t.Errorf("the node ended with %d:\n%s", code, harness.Tail(c.Nodes[2].LogPath, 3))
 		}
 	}

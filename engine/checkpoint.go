@@ -30,6 +30,7 @@ type checkpoints struct {
 	*core
 	wal     *wal
 	flushes *flushes
+	witness *witness
 	depth   *blobDepth // it follows the same flushes
 	wake    chan struct{}
 	joined  chan struct{} // nil unless the goroutine runs
@@ -56,7 +57,8 @@ type checkpointMark struct {
 
 func (c *checkpoints) init(e *Engine) {
 	c.core, c.wal, c.flushes, c.wake = &e.core, &e.wal, &e.flushes, make(chan struct{}, 1)
-	c.depth = &e.blobDepth
+	c.depth, c.witness = &e.blobDepth, &e.witness
+	c.witness.core, c.witness.wake = &e.core, make(chan struct{}, 1)
 	w := c.wal
 	w.core, w.files, w.rotated = &e.core, e.fs, c.signal
 	w.mu.logs, w.mu.sizes = make(recentLogs), make(map[uint32]int64)
@@ -81,10 +83,7 @@ func (c *checkpoints) begin() error {
 		n = max(n, have+1)
 	}
 	start := posOf(n, 0)
-	w.framing = framing{block: maxBlock, salt: rand.Uint64()}
-	if c.opts.FS.mem != nil {
-		w.framing.block = memBlock
-	}
+	w.framing = framing{block: c.opts.FS.frameBlock(), salt: rand.Uint64()}
 	w.mu.Lock()
 	w.mu.sizes, w.mu.free, w.mu.first, w.mu.open = sizes, nil, n, frame{pos: start}
 	w.mu.Unlock()
@@ -110,10 +109,8 @@ func (c *checkpoints) begin() error {
 }
 
 func (c *checkpoints) freeSegments() int {
-	if free, total, known := c.opts.FS.usage(c.opts.Dir); known {
-		if low, _ := c.opts.thresholds(total); free < low {
-			return 0
-		}
+	if c.spaceIsLow() {
+		return 0
 	}
 	return freeSegments
 }
@@ -173,15 +170,19 @@ func (c *checkpoints) record(m checkpointMark, pos walPos) {
 	}
 }
 
+// recordLocked writes the two copies one after the other, so that a write that a power loss destroys leaves one of them whole.
 func (c *checkpoints) recordLocked(next checkpoint) error {
+	next.manifest = c.witness.manifestEnd()
 	file, err := c.fs.OpenReadWrite(c.path(checkpointName), vfs.WriteCategoryUnspecified)
 	if err == nil {
-		if _, err = file.Write(appendCheckpoint(nil, next)); err == nil {
-			err = file.SyncData()
+		b := appendCheckpoint(nil, next)
+		if err = overwrite(file, b[:maxBlock], 0); err == nil {
+			err = overwrite(file, b[maxBlock:], maxBlock)
 		}
 		err = errors.Join(err, file.Close())
 	}
 	if err == nil {
+		c.witness.checkpointWritten(next)
 		err = c.failure() // the guard has made a success of it
 	}
 	if err != nil {
@@ -202,6 +203,9 @@ func (c *checkpoints) run() {
 	for last := false; !last; {
 		select {
 		case <-c.wake:
+		case <-c.witness.wake:
+			c.witness.recordLogs(c.wal)
+			continue
 		case <-forced.done:
 			c.noteFlushed(forced.seq)
 			forced = forcedFlush{}
@@ -235,8 +239,7 @@ func (c *checkpoints) poll(forced *forcedFlush) (err error) {
 	c.file.Lock()
 	from := c.file.entries
 	c.file.Unlock()
-	// Where flushes are behind, Pebble would hold the next write, and Close with it. The end of a flush brings another poll.
-	behind := c.db.Metrics().MemTable.Size >= uint64((maxMemTables-1)*c.opts.MemTableBytes)
+	behind := c.flushesAreBehind() // the end of a flush brings another poll
 	entries := max(posOf(current-min(current, keptSegments), 0), from, c.mu.newest.entries)
 	if !behind && (entries > c.mu.newest.entries || c.wal.end() > c.mu.newest.redo) {
 		if err := c.markLocked(entries); err != nil {
@@ -255,6 +258,69 @@ func (c *checkpoints) poll(forced *forcedFlush) (err error) {
 		}
 	}
 	return c.settleLocked(done)
+}
+
+// flushesAreBehind reports whether Pebble might hold the next write, and Close with it.
+func (c *checkpoints) flushesAreBehind() bool {
+	return c.db.Metrics().MemTable.Size >= uint64((maxMemTables-1)*c.opts.MemTableBytes)
+}
+
+// finish takes the checkpoint of an orderly stop, after which the tables hold everything and no start reads the log (rule D4).
+// Commits and the goroutine have ended. If the checkpoint cannot be taken, the next start replays the log as after a crash.
+func (c *checkpoints) finish() {
+	if c.fatal.stopped.Load() {
+		return
+	}
+	if err := c.emptyLog(); err != nil && !c.fatal.stopped.Load() {
+		c.events.log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log", slog.String("reason", oneLine(err.Error())))
+	}
+}
+
+func (c *checkpoints) emptyLog() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	own := c.wal.on.Load()
+	c.file.Lock()
+	empty := own && c.wal.end() == c.file.entries
+	c.file.Unlock()
+	if empty {
+		return nil
+	}
+	need := startBytes + withSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes())
+	if free, _, _ := c.opts.FS.usage(c.opts.Dir); free < need {
+		return fmt.Errorf("it may need %d MiB, and %d MiB are free", wholeMiB(need), free>>20)
+	}
+	// Pebble repeats a failed flush for ever and holds writes meanwhile, so nothing is written while flushes are behind.
+	failed := c.flushes.wait()
+	defer c.flushes.unwait(failed)
+	pace := func() error {
+		for !c.fatal.stopped.Load() && c.flushesAreBehind() {
+			select {
+			case <-c.wake:
+			case err := <-failed:
+				return err
+			case <-c.fatal.ch:
+			}
+		}
+		return c.failure()
+	}
+	if own {
+		c.wal.syncTo(c.wal.end())
+		end := walPos(c.wal.synced.Load())
+		if err := c.spill(end, pace); err != nil {
+			return err
+		}
+		if err := c.markLocked(end); err != nil {
+			return err
+		}
+	}
+	if err := pace(); err != nil {
+		return err
+	}
+	if err := c.flushes.flushUntil(nil); err != nil {
+		return err
+	}
+	return c.settleLocked(len(c.mu.marks))
 }
 
 // flushAll brings everything that has been committed into Pebble's tables, and sees to it that no start replays any of it. An
@@ -280,12 +346,12 @@ func (c *checkpoints) spillAll() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.end())
-	return c.spill(walPos(c.wal.synced.Load()))
+	return c.spill(walPos(c.wal.synced.Load()), c.failure)
 }
 
 // markLocked spills the entries before a frame and adds a mark.
 func (c *checkpoints) markLocked(entries walPos) error {
-	if err := c.spill(entries); err != nil {
+	if err := c.spill(entries, c.failure); err != nil {
 		c.fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
 	}
 	if c.fatal.stopped.Load() {
@@ -340,13 +406,16 @@ func (m recentLogs) before(pos walPos) (all []spilled) {
 }
 
 // spill moves the recent entries before a position, which is synced, into Pebble. A damaged one is stored without bytes, so
-// that it costs the replica that reads it and not the store.
-func (c *checkpoints) spill(pos walPos) error {
+// that it costs the replica that reads it and not the store. It calls ready before each portion, and ends with its error.
+func (c *checkpoints) spill(pos walPos, ready func() error) error {
 	w := c.wal
 	w.mu.Lock()
 	all := w.mu.logs.before(pos)
 	w.mu.Unlock()
 	return readSpilled(c.core, all, func(some []spilled) error {
+		if err := ready(); err != nil {
+			return err
+		}
 		b := c.db.NewBatch()
 		defer b.Close()
 		w.commits.Lock()
@@ -422,5 +491,6 @@ func (c *checkpoints) close() error {
 	if c.wal.on.Load() && !c.fatal.stopped.Load() {
 		c.record(checkpointMark{}, c.wal.end())
 	}
+	c.witness.recordLogs(c.wal)
 	return c.wal.closeFile()
 }

@@ -73,7 +73,7 @@ func (e *Engine) commitAsync(b *Batch, done func()) error {
 			return err
 		}
 	}
-	it.done, it.start = done, start
+	it.done, it.start, it.data = done, start, len(b.logOps) > 0 || b.hasKeys()
 	e.syncs.push(it)
 	return nil
 }
@@ -142,6 +142,7 @@ type syncItem struct {
 	b     *pebble.Batch // if it is in Pebble's
 	done  func()        // nil if nobody waits
 	start time.Duration
+	data  bool // it is more than a probe
 }
 
 // syncWaiter waits for syncs, in order.
@@ -239,6 +240,9 @@ func (w *syncWaiter) finish(it *syncItem) {
 	}
 	now := w.e.now()
 	w.finished.Store(int64(now))
+	if it.data {
+		w.e.witness.committed.Store(true)
+	}
 	if it.done != nil {
 		w.e.metrics.commitSeconds.Observe((now - it.start).Seconds())
 		it.done()
@@ -281,6 +285,7 @@ func (p *probe) run() {
 		select {
 		case <-tick.C:
 			p.e.space.poll() // first: on a full disk the probe may wait
+			p.e.witness.tick()
 			p.poll()
 			tick.Reset(clock.UntilAligned(p.e.opts.ProbeInterval))
 		case took := <-p.asked:

@@ -2,6 +2,7 @@ package engine
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -18,7 +19,8 @@ const grantEvery = 100 * time.Millisecond
 // a compaction has ended, a flush may have raised the limit, or the timer fires, and never under that lock. Forget: once
 // Pebble says that nothing waits of what was refused before it was asked, the timer is not set again.
 type compactions struct {
-	db pebble.DBForCompaction
+	db     pebble.DBForCompaction
+	paused atomic.Bool // none begins: the store is starting on a full disk, or stopping
 
 	mu struct { // taken after the database's locks, never before
 		sync.Mutex
@@ -105,7 +107,9 @@ func (s *compactions) MeasureCPU(pebble.CompactionGoroutineKind) {}
 func (s *compactions) CumulativeStats(pebble.CompactionGrantHandleStats) {}
 
 // roomLocked reports whether one more may run. The call takes no lock of the database's.
-func (s *compactions) roomLocked() bool { return s.db.GetAllowedWithoutPermission() > s.mu.running }
+func (s *compactions) roomLocked() bool {
+	return !s.paused.Load() && s.db.GetAllowedWithoutPermission() > s.mu.running
+}
 
 // armLocked has grant called after d, unless it is about to be.
 func (s *compactions) armLocked(d time.Duration) {

@@ -40,7 +40,7 @@
 //	core         what all share: options, database, clock, counters, the first failure    core.go
 //	identRecord  the store span: who we are, whom we know, fences, tallies                ident.go, fences.go, tally.go, access.go
 //	versions     up to which version of the cluster the directory may hold formats        version.go
-//	space        free space, and the RESERVE file                                         space.go
+//	space        free space, and the RESERVE file                                         space.go, reserve.go
 //	shortages    calls that wait for file descriptors or memory                           shortage.go
 //	damage       damaged files: announced, noted for the next start, held off Pebble      corrupt.go, checksums.go
 //	repairer     gets rid of damaged blob files                                           repair.go
@@ -60,10 +60,12 @@
 //	rows, cache  rows and raft entries in memory                                          rowcache.go, log.go
 //	wal          the write-ahead log, and where recent raft entries are in it             wal.go, walindex.go, walformat.go
 //	checkpoints  give its old segments up                                                 checkpoint.go
+//	witness      how far the other files have been synced                                 witness.go
 //	syncs, probe syncs under way, and a write a second when there are none                commit.go
 //
 // What is done once has a type for the time that it takes: salvager (salvage.go, salvagedata.go), inspector (inspect.go),
-// splitter (splitkeys.go), replay (replay.go). The Engine itself opens and closes, commits, and reads.
+// splitter (splitkeys.go), replay (replay.go), rowSalvage (salvagerows.go, salvagetables.go, salvagelog.go). The Engine
+// itself opens and closes, commits, and reads.
 //
 // # Threads
 //
@@ -86,19 +88,21 @@
 // Beside Pebble's files there is STORE, the marker that the directory is ours (marker.go). It is written and synced
 // before Pebble creates anything and rewritten when Pebble's first open has finished, so that a directory that holds
 // something else, or that has lost its database, is refused instead of filled or silently emptied. What Pebble would
-// read as "never written" after damage, or would panic at, is looked for before (precheck.go, records.go).
+// read as "never written" after damage, or would panic at, is looked for before (precheck.go, manifest.go, records.go).
+// WITNESS shows a file that has lost its end or is an older copy (witness.go).
 //
 // Snapshots that are being received are in staging/ (staging.go), which Open empties; what they install is ingested in
 // one step with the replica's records (install.go).
 //
 // The write-ahead log is the files *.wal and CHECKPOINT. Below clusterversion.V3 it is Pebble's, *.log.
 //
-// RESERVE is space that is given back when a start finds the disk full (space.go).
+// RESERVE is space that is given back when a start finds the disk full (reserve.go).
 //
 // # Failure
 //
 // Damaged tables cost their readers an error each, and are reported with their keys (corrupt.go). A full disk is told
-// from an almost full one before it is met (space.go); Inspect reads the directory of a store that is stopped.
+// from an almost full one before it is met (space.go); Inspect reads the directory of a store that is stopped,
+// and SalvageRows the rows of one that does not start.
 //
 // The first failed sync, or failed write of log or manifest, stops the store and freezes the directory as a power loss
 // would (guard.go). Reads go on, writes fail with ErrStopped, Close works and joins everything.

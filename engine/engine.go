@@ -32,6 +32,8 @@ type Engine struct {
 
 	wal         wal
 	checkpoints checkpoints
+	witness     witness
+	scheduler   *compactions
 	blobDepth   blobDepth
 	syncs       syncWaiter
 	probe       probe
@@ -62,9 +64,10 @@ type Engine struct {
 	}
 }
 
-// Close stops the engine: it waits for batches in flight, joins its goroutines and closes Pebble. All iterators must be
-// closed and no other call be in progress or follow, but for SyncAge, DiskStats and metrics. After a failure of Pebble
-// itself it leaves Pebble as it is, since Pebble's locks may be held for ever, and returns the failure.
+// Close stops the engine: it waits for batches in flight, joins its goroutines, moves the write-ahead log into tables if the
+// disk has room for that, and closes Pebble. All iterators must be closed and no other call be in progress or follow, but for
+// SyncAge, DiskStats and metrics. After a failure of Pebble itself it leaves Pebble as it is, since Pebble's locks may be
+// held for ever, and returns the failure.
 func (e *Engine) Close() error {
 	e.life.Lock()
 	if e.life.closed {
@@ -87,6 +90,8 @@ func (e *Engine) Close() error {
 		<-e.damage.joined
 		<-e.checkpoints.joined
 	}
+	e.scheduler.paused.Store(true) // Pebble's Close would wait for a compaction that the last flush begins
+	e.checkpoints.finish()
 	e.unregister()
 	var err error
 	if e.fatal.pebbleDead.Load() {

@@ -47,7 +47,8 @@ func remedies(code int) string {
 	case ExitOtherStore:
 		return "it belongs to another store, to one that was removed from its cluster, or is an old copy: choose another directory"
 	case ExitCorrupt:
-		return "damaged or not a shardd directory: keep it for inspection and start this node on an empty one"
+		return "damaged or not a shardd directory: keep it for inspection and start this node on an empty one; " +
+			"if no other node has its data, `shardd debug salvage` reads out the rows that are left"
 	case ExitNoSpace:
 		return "no space left: free some and start again"
 	case ExitNewerFormat:

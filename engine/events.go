@@ -141,7 +141,7 @@ func (p pebbleLogger) Fatalf(format string, args ...any) {
 }
 
 // newListener wires Pebble's events to the log and the counters. It runs on Pebble's goroutines, some of them under
-// Pebble's locks: nothing in it waits.
+// Pebble's locks: nothing in it waits, unless it says so.
 func newListener(e *Engine) *pebble.EventListener {
 	m, log := &e.metrics, e.events
 	var background, compactions, flushes limited
@@ -177,6 +177,11 @@ func newListener(e *Engine) *pebble.EventListener {
 		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
 			e.blobRewrites.ended(i)
 			e.backlog.compactionEnded()
+		},
+		ManifestCreated: func(i pebble.ManifestCreateInfo) {
+			if i.Err == nil {
+				e.witness.manifestInUse(i.Path) // this one waits for a sync, as Pebble has just done itself
+			}
 		},
 		WALCreated: func(i pebble.WALCreateInfo) {
 			if i.Err == nil {

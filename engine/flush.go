@@ -44,7 +44,10 @@ func (f *flushes) FlushEpoch() FlushEpoch {
 }
 
 // flush writes the memtable to tables, or says why that cannot be done now.
-func (f *flushes) flush() error {
+func (f *flushes) flush() error { return f.flushUntil(f.closing) }
+
+// flushUntil is flush that gives up when closing is closed.
+func (f *flushes) flushUntil(closing <-chan struct{}) error {
 	failed := f.wait()
 	defer f.unwait(failed)
 	done, err := f.db.AsyncFlush()
@@ -58,7 +61,7 @@ func (f *flushes) flush() error {
 		return err
 	case <-f.fatal.ch:
 		return f.stopErr()
-	case <-f.closing:
+	case <-closing:
 		return errors.New("the store is closing")
 	}
 }

@@ -23,6 +23,7 @@ type FS struct {
 
 	failOpens atomic.Pointer[error] // of files that are there
 	logDelay  atomic.Int64          // DelayLogSyncs's duration
+	limit     atomic.Pointer[spaceLimit]
 
 	// twice keeps CrashClone out of the recycling of a log and the linking of a table, in which Pebble's memory file
 	// system takes its lock for reading twice: a clone that begins in between would block both for ever.
@@ -43,6 +44,8 @@ type FS struct {
 		syncGate         chan struct{} // syncs wait while it is open
 		gateSuffix       string        // of the files whose syncs do; "" all
 		held             int           // syncs that wait now
+		tearName         string        // see TearOverwrite
+		tearSkip         int
 	}
 }
 

@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -31,7 +32,8 @@ type guardFile struct {
 	g      guardFS
 	name   string
 	table  bool
-	direct bool // its writes go past the system's cache of files
+	direct bool  // its writes go past the system's cache of files
+	offset int64 // of the next Write
 }
 
 func isSST(name string) bool   { return strings.HasSuffix(name, ".sst") }
@@ -241,11 +243,12 @@ func (f *guardFile) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-func (f *guardFile) write(p []byte) (int, error) {
-	if err := f.g.fs.writing(f.name); err != nil {
+func (f *guardFile) write(p []byte) (n int, err error) {
+	if err := cmp.Or(f.g.fs.writing(f.name), f.g.fs.fits(f.File, f.offset+int64(len(p)))); err != nil {
 		return 0, &os.PathError{Op: "write", Path: f.name, Err: err}
 	}
-	n, err := f.File.Write(p)
+	defer func() { f.offset += int64(n) }()
+	n, err = f.File.Write(p)
 	if f.direct && errors.Is(err, syscall.EINVAL) { // the file system wants another alignment
 		f.direct = false
 		setDirect(f.Fd(), false)
@@ -255,6 +258,18 @@ func (f *guardFile) write(p []byte) (int, error) {
 	return n, err
 }
 
+// WriteAt is for the small files that are overwritten in place.
+func (f *guardFile) WriteAt(p []byte, offset int64) (int, error) {
+	if f.frozen() {
+		return len(p), nil
+	}
+	err := f.g.e.shortages.patiently(func() error { return f.g.fs.overwriting(f.File, f.name, p, offset) })
+	if err != nil {
+		err = &os.PathError{Op: "write", Path: f.name, Err: err}
+	}
+	return len(p), f.g.judge(f.name, err, false)
+}
+
 func (f *guardFile) sync(do func() error) error {
 	if f.frozen() {
 		return nil
@@ -262,8 +277,17 @@ func (f *guardFile) sync(do func() error) error {
 	return f.g.judge(f.name, f.g.fs.syncing(f.name, do), true)
 }
 
-func (f *guardFile) Sync() error     { return f.sync(f.File.Sync) }
-func (f *guardFile) SyncData() error { return f.sync(f.File.SyncData) }
+func (f *guardFile) Sync() error     { return f.syncAll(f.File.Sync) }
+func (f *guardFile) SyncData() error { return f.syncAll(f.File.SyncData) }
+
+// syncAll runs a sync that makes all written bytes durable, and tells the witness.
+func (f *guardFile) syncAll(do func() error) error {
+	err := f.sync(do)
+	if err == nil && f.offset > 0 && !f.g.e.fatal.stopped.Load() && !strings.HasSuffix(f.name, segmentSuffix) {
+		f.g.e.witness.fileSynced(f.name, f.offset)
+	}
+	return err
+}
 
 // SyncTo starts the write-back of what Pebble has written; it promises nothing, unless it is a whole sync.
 func (f *guardFile) SyncTo(length int64) (full bool, err error) {

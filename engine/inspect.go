@@ -13,7 +13,6 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 )
 
@@ -125,17 +124,11 @@ func (in *inspector) run() (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	for _, check := range []func(vfs.FS, string) error{checkPebbleFormat, checkManifest, checkLastLog} {
-		if err := check(fs, dir); err != nil {
-			return err
-		}
+	checked, err := checkStore(&e.core, format, state)
+	if err != nil {
+		return err
 	}
-	var logged *replay
-	if versionOf(format) >= clusterversion.V3 {
-		if logged, err = checkWAL(&e.core); err != nil {
-			return err
-		}
-	}
+	logged := checked.logged
 	if info, err := fs.Stat(e.path(reserveName)); err == nil {
 		in.out.ReserveBytes = uint64(info.Size())
 	}
@@ -167,7 +160,7 @@ func (in *inspector) run() (err error) {
 			in.out.UsedBytes += uint64(n)
 		}
 	}
-	if err := checkBlobs(e.db, fs, dir); err != nil {
+	if err := checked.manifest.checkBlobs(&e.core); err != nil {
 		in.problem(0, "%v", err)
 	}
 	in.out.Damaged = e.DamagedFiles()

@@ -6,6 +6,7 @@ import (
 	"io"
 	"log/slog"
 	"runtime/debug"
+	"strings"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -16,8 +17,9 @@ import (
 
 // Open opens or creates the store in Options.Dir.
 //
-// Stages: look (refuse what is not ours, before anything is touched), lock, mark the directory as ours, check manifest
-// and logs, let Pebble recover, replay our log, read the ident. A crash in any of them leaves a directory that opens again.
+// Stages: look (refuse what is not ours, before anything is touched), lock, check manifest and logs, check the free space,
+// mark the directory as ours, let Pebble recover, replay our log, read the ident. A crash in any of them leaves a directory
+// that opens again.
 // Everything that is replayed has been flushed and synced when Open returns: entries that an earlier life wrote
 // but never synced may be acknowledged now.
 //
@@ -49,6 +51,7 @@ func Open(o Options) (*Engine, error) {
 		e.events.close()
 		return nil, err
 	}
+	e.scheduler.paused.Store(false)
 	e.space.poll()
 	e.syncs.start(e)
 	e.checkpoints.start()
@@ -71,6 +74,8 @@ func assemble(o Options) *Engine {
 	e.cache.init(o.EntryCacheBytes)
 	e.rows.init(o.RowCacheBytes)
 	e.space.core, e.shortages.core = &e.core, &e.core
+	e.space.reserve = reserve{core: &e.core, wal: &e.wal}
+	e.scheduler = newCompactions()
 	e.damage.init(&e.core, &e.repairer)
 	e.reclaimer.init(e)
 	e.blobRewrites.e, e.mover.e, e.repairer.e = e, e, e
@@ -101,7 +106,7 @@ func (e *Engine) openDB() (err error) {
 	if e.lock, err = lockDir(fs, dir); err != nil {
 		return err
 	}
-	e.fsClose = func() error { return nil }
+	e.fsClose = e.witness.close
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, e.wal.closeFile(), e.lock.Close(), e.fsClose())
@@ -112,44 +117,36 @@ func (e *Engine) openDB() (err error) {
 	if err != nil {
 		return err
 	}
-	if err := e.space.freeReserve(); err != nil {
-		return err
-	}
 	if !found {
 		state = markerCreating
 	}
-	e.versions.marked = max(versionOf(format), e.opts.Gate.Active())
-	hasWAL := state == markerReady && versionOf(format) >= clusterversion.V3
-	needsWAL := e.versions.marked >= clusterversion.V3
-	if state == markerReady && needsWAL && !hasWAL { // before the marker, which says that there is one
-		if err := e.checkpoints.begin(); err != nil {
-			return err
-		}
-		hasWAL = true
+	checked, err := checkStore(&e.core, format, state)
+	if err == nil {
+		err = checked.manifest.checkBlobs(&e.core)
 	}
-	if !found || e.versions.marked > versionOf(format) {
-		if err := e.mark(fs, state); err != nil {
-			return err
-		}
+	if err != nil {
+		return err
 	}
+	e.witness.mu.witnessed = checked.seen
 	if err := fs.RemoveAll(fs.PathJoin(dir, stagingDir)); err != nil { // no snapshot outlives its process
 		return fmt.Errorf("remove staging: %w", err)
 	}
-	if err := checkPebbleFormat(fs, dir); err != nil {
+	short, err := e.space.reserve.makeRoom(checked)
+	if err != nil {
 		return err
 	}
-	if err := checkManifest(fs, dir); err != nil {
+	e.versions.marked = max(versionOf(format), e.opts.Gate.Active())
+	logged, needsWAL := checked.logged, e.versions.marked >= clusterversion.V3
+	if logged != nil {
+		err = e.secureWAL(logged, short)
+	} else if state == markerReady && needsWAL { // before the marker, which says that there is one
+		err = e.checkpoints.begin()
+	}
+	if err != nil {
 		return err
 	}
-	if err := checkLastLog(fs, dir); err != nil {
-		return err
-	}
-	var logged *replay
-	if hasWAL {
-		if logged, err = checkWAL(&e.core); err != nil {
-			return err
-		}
-		if err := e.secureWAL(logged); err != nil {
+	if !found || e.versions.marked > versionOf(format) {
+		if err := e.mark(fs, state); err != nil {
 			return err
 		}
 	}
@@ -167,14 +164,18 @@ func (e *Engine) openDB() (err error) {
 		held := int(e.damage.held.Load()) // holds need no processor
 		return 1 + held, compactionConcurrency() + held
 	}
-	po.Experimental.CompactionScheduler = newCompactions()
+	po.Experimental.CompactionScheduler = e.scheduler
+	if short {
+		e.pauseCompactions(po.EventListener)
+	}
 	po.Cache = pebble.NewCache(e.opts.CacheBytes)
 	defer po.Cache.Unref() // Pebble has its own reference
 	po.FS = fs
 	if e.opts.FS.mem == nil {
 		// Below the guard, whose waits are not the disk's.
-		checked, closer := vfs.WithDiskHealthChecks(e.opts.FS.inner, e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
-		po.FS, e.fsClose = guardFS{FS: checked, fs: e.opts.FS, e: e}, closer.Close
+		timed, closer := vfs.WithDiskHealthChecks(e.opts.FS.inner, e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
+		po.FS = guardFS{FS: timed, fs: e.opts.FS, e: e}
+		e.fsClose = func() error { return errors.Join(e.witness.close(), closer.Close()) }
 	}
 	e.wal.files = po.FS
 	if e.db, err = e.openPebble(po); err != nil {
@@ -187,11 +188,20 @@ func (e *Engine) openDB() (err error) {
 	return nil
 }
 
+// pauseCompactions keeps compactions from taking the space of the replay, unless the replay cannot go on without them.
+func (e *Engine) pauseCompactions(l *pebble.EventListener) {
+	e.scheduler.paused.Store(true)
+	stalled := l.WriteStallBegin
+	l.WriteStallBegin = func(i pebble.WriteStallBeginInfo) {
+		if strings.Contains(i.Reason, "L0") {
+			e.scheduler.paused.Store(false)
+		}
+		stalled(i)
+	}
+}
+
 // finishOpen makes a store of an open Pebble: it replays the write-ahead log, if there is one, and begins the next.
 func (e *Engine) finishOpen(state byte, logged *replay) error {
-	if err := checkBlobs(e.db, e.fs, e.opts.Dir); err != nil {
-		return err
-	}
 	if logged != nil {
 		if err := e.recoverWAL(logged); err != nil {
 			return err
@@ -256,6 +266,9 @@ func (e *Engine) closeDB(db *pebble.DB) error {
 // mark writes the STORE marker, through the guard, which turns its errors into a failure of the store.
 func (e *Engine) mark(fs vfs.FS, state byte) error {
 	err := writeMarker(fs, e.opts.Dir, formatOf(e.versions.marked), state)
+	if err == nil {
+		e.witness.markerWritten(formatOf(e.versions.marked), state)
+	}
 	if e.fatal.stopped.Load() {
 		return e.failure()
 	}

@@ -62,7 +62,8 @@ type Options struct {
 	// LowSpaceBytes. It must hold what is under way when writes are cut off: a few memtables.
 	CriticalSpaceBytes int64
 	// ReserveBytes is the size of the file that is kept to be freed when the store starts on a full disk, in bytes;
-	// default 1 % of the disk, at most 256 MiB. Negative: none.
+	// default what a replay of the write-ahead log needs, and at least 1 % of the disk or 256 MiB, whichever is less.
+	// Negative: none.
 	ReserveBytes int64
 
 	// Gate is the cluster's version, below which the store writes nothing that older members do not know. Open lifts it to

@@ -4,37 +4,60 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
-	"strconv"
+	"slices"
 	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// Checks of a directory that Pebble does not make. Two files decide what the rest means, and Pebble reads both only up
-// to the first record that does not check, and takes what follows as never written. That is right for a write that a
-// crash tore; after damage it loses acknowledged data without a word. So both are looked through before Pebble opens
-// them.
+// Checks of a directory that Pebble does not make. Pebble reads its manifest and its newest log only up to the first record that
+// does not check, and takes what follows as never written. That is right for a write that a crash tore. After damage it loses
+// acknowledged data silently, and Pebble then deletes the tables that it no longer knows. So every file that decides what the
+// others mean is checked by itself, and against the witness, before Pebble opens.
 
-// checkManifest refuses a damaged manifest. Every edit in it is synced before the next is written, so a crash tears at
-// most the last. A directory without a database passes.
-func checkManifest(fs vfs.FS, dir string) error {
-	desc, err := pebble.Peek(dir, fs)
-	if err != nil {
-		return err
+const logSuffix = ".log"
+
+// checkedStore is what checkStore has learned about a directory.
+type checkedStore struct {
+	seen           witnessed
+	manifest       *manifestState
+	logged         *replay // nil if the store has no write-ahead log of its own
+	pebbleLogBytes uint64  // that Pebble will replay
+}
+
+// checkStore refuses a directory that has lost something, given its STORE marker. It changes nothing.
+func checkStore(c *core, format uint32, state byte) (s *checkedStore, err error) {
+	s = &checkedStore{}
+	if s.seen, err = readWitness(c); err != nil {
+		return nil, err
 	}
-	if !desc.Exists {
-		return nil
+	if format < s.seen.format || state < s.seen.state {
+		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, and a later one had %d and %d: %w",
+			markerName, format, state, s.seen.format, s.seen.state, ErrCorrupt)
 	}
-	b, err := readWhole(fs, desc.ManifestFilename)
-	if err == nil {
-		err = checkRecords(b)
+	s.seen.format, s.seen.state = format, state
+	if err := checkPebbleFormat(c.fs, c.opts.Dir); err != nil {
+		return nil, err
 	}
-	if err != nil {
-		return fmt.Errorf("manifest %s: %w", fs.PathBase(desc.ManifestFilename), err)
+	if state == markerReady && versionOf(format) >= clusterversion.V3 {
+		if s.logged, err = checkWAL(c, &s.seen.checkpoint); err != nil {
+			return nil, err
+		}
+		if s.seen.manifest.before(s.logged.manifest) {
+			s.seen.manifest = s.logged.manifest
+		}
 	}
-	return nil
+	if s.manifest, err = checkManifest(c.fs, c.opts.Dir); err != nil {
+		return nil, err
+	}
+	if err := s.manifest.reaches(s.seen.manifest); err != nil {
+		return nil, err
+	}
+	s.pebbleLogBytes, err = checkPebbleLogs(c, s.manifest.firstLog, s.seen.logs[:])
+	return s, err
 }
 
 // optionsError names the OPTIONS file if that is why Pebble has not opened the directory: its own error does not.
@@ -51,66 +74,50 @@ func optionsError(fs vfs.FS, dir string, err error) error {
 	return fmt.Errorf("options file %s: %w", fs.PathBase(desc.OptionsFilename), err)
 }
 
-// checkLastLog refuses the newest write-ahead log if it is damaged within what had been synced. Pebble is strict about
-// the older ones, but about this one it looks for proof only from the next block of 32 KiB on.
-func checkLastLog(fs vfs.FS, dir string) error {
-	names, err := fs.List(dir)
+// checkPebbleLogs refuses Pebble's write-ahead logs from first on if they lack something that had been synced, and returns their
+// bytes. Pebble does not miss a log that is gone or cut, and in the newest it looks for proof of damage only from the next block
+// of 32 KiB on.
+func checkPebbleLogs(c *core, first uint64, synced []fileEnd) (bytes uint64, err error) {
+	nums, err := listPebbleLogs(c, first)
 	if err != nil {
-		return err
+		return 0, err
 	}
-	last, num := "", uint64(0)
-	for _, n := range names {
-		if v, err := strconv.ParseUint(strings.TrimSuffix(n, ".log"), 10, 64); err == nil && isLog(n) && v >= num {
-			last, num = n, v
+	ends := make(map[uint64]int)
+	for i, num := range nums {
+		b, err := readWhole(c.fs, c.path(logName(num)))
+		if err == nil && i == len(nums)-1 {
+			err = checkLog(b, uint32(num))
 		}
-	}
-	if last == "" {
-		return nil
-	}
-	b, err := readWhole(fs, fs.PathJoin(dir, last))
-	if err == nil {
-		err = checkLog(b, uint32(num))
-	}
-	if err != nil {
-		return fmt.Errorf("write-ahead log %s: %w", last, err)
-	}
-	return nil
-}
-
-// checkBlobs refuses a directory in which files of separated values are gone or cut. Pebble compares only the other
-// tables with its manifest, and panics later. Compactions that are at work already may change both sides of the
-// comparison, so it must come out badly twice with nothing in between.
-func checkBlobs(db *pebble.DB, fs vfs.FS, dir string) error {
-	for {
-		before := db.Metrics()
-		names, err := fs.List(dir)
 		if err != nil {
-			return err
+			return 0, fmt.Errorf("write-ahead log %s: %w", logName(num), err)
 		}
-		var found uint64
-		for _, n := range names {
-			if !isTable(n) || isSST(n) {
-				continue
-			}
-			info, err := fs.Stat(fs.PathJoin(dir, n))
-			if err == nil {
-				found += uint64(info.Size())
-			} else if !errors.Is(err, os.ErrNotExist) {
-				return err
-			}
-		}
-		if found >= before.BlobFiles.LiveSize { // some may be obsolete
-			return nil
-		}
-		after := db.Metrics()
-		if after.BlobFiles.LiveSize == before.BlobFiles.LiveSize && after.Compact.Count == before.Compact.Count &&
-			after.Compact.NumInProgress == 0 && after.Flush.Count == before.Flush.Count {
-			return fmt.Errorf("%d bytes of separated values, of %d: %w", found, before.BlobFiles.LiveSize, ErrCorrupt)
+		ends[num] = walkRecords(b, 0, uint32(num), func([]byte) {})
+		bytes += uint64(ends[num])
+	}
+	for _, want := range synced {
+		if want.num >= first && ends[want.num] < int(want.size) {
+			return 0, fmt.Errorf("write-ahead log %s is gone or has lost its end: %d bytes are whole, and %d were synced: %w",
+				logName(want.num), ends[want.num], want.size, ErrCorrupt)
 		}
 	}
+	return bytes, nil
 }
 
-func isLog(name string) bool { return strings.HasSuffix(name, ".log") }
+// listPebbleLogs returns the numbers of Pebble's logs from first on, ascending.
+func listPebbleLogs(c *core, first uint64) (nums []uint64, err error) {
+	names, err := c.fs.List(c.opts.Dir)
+	for _, name := range names {
+		if num, ok := fileNumber(name, "", logSuffix); ok && num >= first {
+			nums = append(nums, num)
+		}
+	}
+	slices.Sort(nums)
+	return nums, err
+}
+
+func logName(num uint64) string { return fmt.Sprintf("%06d%s", num, logSuffix) }
+
+func isLog(name string) bool { return strings.HasSuffix(name, logSuffix) }
 
 func readWhole(fs vfs.FS, name string) ([]byte, error) {
 	file, err := fs.Open(name)

@@ -36,6 +36,7 @@ type chunk struct {
 	part   byte // chunkFull, chunkFirst, middle, chunkLast
 	logNum uint32
 	synced uint64
+	start  int // position of its payload
 	end    int // position behind it
 }
 
@@ -50,7 +51,7 @@ func chunkAt(b []byte, at int) (c chunk, ok bool) {
 	}
 	kind := (typ - 1) / 4
 	header += int([...]int{0, 4, 12}[kind])
-	c = chunk{part: (typ-1)%4 + 1, end: at + header + int(binary.LittleEndian.Uint16(b[at+4:]))}
+	c = chunk{part: (typ-1)%4 + 1, start: at + header, end: at + header + int(binary.LittleEndian.Uint16(b[at+4:]))}
 	if c.end > len(b) || at/chunkBlock != (c.end-1)/chunkBlock || !chunkCRC(b[at:c.end]) {
 		return chunk{}, false
 	}
@@ -81,6 +82,44 @@ func padding(b []byte, at int) int {
 		return rest
 	}
 	return 0
+}
+
+// walkRecords calls f for each whole record from a position on, until a chunk does not check or is of another log than num, which
+// is 0 for a manifest. It returns how far the file is whole: for a manifest that is the end of a record. A log may have been
+// synced within a record, so there it is the end of a chunk, or of the padding or the trailer behind it.
+func walkRecords(b []byte, at int, num uint32, f func(record []byte)) (whole int) {
+	var record []byte
+	begun := false
+	for whole = at; at < len(b); {
+		if n := padding(b, at); n > 0 {
+			at += n
+			continue
+		}
+		c, ok := chunkAt(b, at)
+		if !ok || c.logNum != num {
+			break
+		}
+		if c.part == chunkFull || c.part == chunkFirst {
+			record, begun = record[:0], true
+		}
+		record, at = append(record, b[c.start:c.end]...), c.end
+		if begun && (c.part == chunkFull || c.part == chunkLast) {
+			f(record)
+			whole, begun = at, false
+		}
+	}
+	if num == 0 {
+		return whole
+	}
+	if trailer := logTrailer(num); bytes.HasPrefix(b[min(at, len(b)):], trailer) {
+		at += len(trailer)
+	}
+	return at
+}
+
+// logTrailer returns what ends a log that was closed in order: a chunk of nothing, without a crc, of the next log number.
+func logTrailer(num uint32) []byte {
+	return binary.LittleEndian.AppendUint32([]byte{chunkHeader - 1: 5}, num+1)
 }
 
 // checkRecords looks through a file in which every record was synced before the next was written. A crash tears at most
@@ -177,15 +216,12 @@ func checkLog(b []byte, num uint32) error {
 	return nil
 }
 
-// closedAfter looks behind a bad chunk for the trailer of a log that was closed in order, with all of it synced: a chunk of
-// nothing, without a crc, of the next log number. It stands right behind a chunk of this log, which may be the bad one. What
-// an older log has left in a recycled file names lower numbers.
+// closedAfter looks behind a bad chunk for the trailer of a log that was closed in order, with all of it synced. It stands
+// right behind a chunk of this log, which may be the bad one. What an older log has left in a recycled file names lower numbers.
 func closedAfter(b []byte, at int, num uint32) (end int, ok bool) {
-	var trailer [chunkHeader + 4]byte
-	trailer[6] = 5
-	binary.LittleEndian.PutUint32(trailer[7:], num+1)
+	trailer := logTrailer(num)
 	for from := at; ; {
-		i := bytes.Index(b[from:], trailer[:])
+		i := bytes.Index(b[from:], trailer)
 		if i < 0 {
 			return 0, false
 		}

@@ -51,8 +51,8 @@ func listSegments(c *core) (map[uint32]int64, error) {
 }
 
 // checkWAL finds the end of the log. A frame that does not check is a torn write only if nothing says that it was synced:
-// no later frame, and not the checkpoint.
-func checkWAL(c *core) (r *replay, err error) {
+// no later frame, not the checkpoint, and not the one that the witness has seen.
+func checkWAL(c *core, seen *checkpoint) (r *replay, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("write-ahead log: %w", err)
@@ -66,7 +66,11 @@ func checkWAL(c *core) (r *replay, err error) {
 	if err == nil {
 		r.checkpoint, err = decodeCheckpoint(b)
 	}
+	if err == nil && r.before(seen) {
+		err = fmt.Errorf("%s is an old copy: it begins the log at %s, and a later one at %s: %w", checkpointName, r.checkpoint.redo, seen.redo, ErrCorrupt)
+	}
 	if err == nil {
+		r.synced = max(r.synced, seen.synced)
 		r.end, err = r.eachFrame(func([]byte, walPos) error { return nil })
 	}
 	if err != nil {
@@ -211,7 +215,7 @@ func (r *replay) appendValue(repr []byte, p *walPart, segment uint32, values *se
 
 // secureWAL makes a log that has been checked durable to its end. On a disk that is short of space it deletes the segments
 // that were kept for reuse, since the replay needs room for tables.
-func (e *Engine) secureWAL(r *replay) error {
+func (e *Engine) secureWAL(r *replay, short bool) error {
 	// The last frame may be the only one in its segment, or the last of the one before.
 	for n := max(r.entries.segment(), r.end.segment()-1); n <= r.end.segment(); n++ {
 		file, err := e.fs.OpenReadWrite(e.path(segmentName(n)), vfs.WriteCategoryUnspecified)
@@ -226,7 +230,7 @@ func (e *Engine) secureWAL(r *replay) error {
 	c.synced = r.end
 	e.checkpoints.file.Lock()
 	defer e.checkpoints.file.Unlock()
-	if err := e.checkpoints.recordLocked(c); err != nil || e.checkpoints.freeSegments() > 0 {
+	if err := e.checkpoints.recordLocked(c); err != nil || !short {
 		return err
 	}
 	sizes, err := listSegments(&e.core)

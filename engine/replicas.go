@@ -237,7 +237,7 @@ func checkOverlaps(states []ReplicaState) error {
 }
 
 // scanSpan calls f for every record of a span keyed by shard; f must not keep v.
-func scanSpan(db *pebble.DB, span byte, f func(shard base.ShardID, v []byte) error) (err error) {
+func scanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) error) (err error) {
 	lo, hi := spanBounds(span)
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {

@@ -1,11 +1,8 @@
 package engine
 
 import (
-	"errors"
 	"log/slog"
 	"math"
-	"os"
-	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -22,20 +19,12 @@ import (
 //	free < critical          SpaceCritical  only what frees space or is tiny may be written
 //
 // A level is left upwards only at an eighth above its threshold, so that it does not flap.
-//
-// The RESERVE file is space for a start on a full disk: recovery flushes what it replays, and a store that cannot flush
-// cannot start, nor be emptied. Open deletes the file when it finds less than critical free, and it comes back, at Open
-// or later, once the disk has room for it above low.
 const (
-	reserveName = "RESERVE"
-
-	lowFraction     = 0.03
-	minLowSpace     = 512 << 20
-	maxLowSpace     = 8 << 30
-	criticalOfLow   = 4
-	reserveFraction = 0.01
-	maxReserve      = 256 << 20 // a start flushes the live entries of up to forcedSegments, and a memtable
-	hysteresisOf    = 8
+	lowFraction   = 0.03
+	minLowSpace   = 512 << 20
+	maxLowSpace   = 8 << 30
+	criticalOfLow = 4
+	hysteresisOf  = 8
 )
 
 // SpaceLevel says how full the store's disk is.
@@ -68,7 +57,7 @@ type space struct {
 	free          atomic.Uint64
 	total         atomic.Uint64
 	low, critical atomic.Uint64
-	reserve       bool         // the file is there, whole
+	reserve       reserve
 	retryAt       atomic.Int64 // now() from which on tables are created again whatever is free
 }
 
@@ -96,17 +85,6 @@ func (o *Options) thresholds(total uint64) (low, critical uint64) {
 		critical = min(uint64(o.CriticalSpaceBytes), low)
 	}
 	return low, critical
-}
-
-// reserveBytes returns the size of the RESERVE file on a disk of total bytes, 0 for none.
-func (o *Options) reserveBytes(total uint64) int64 {
-	switch {
-	case o.ReserveBytes < 0:
-		return 0
-	case o.ReserveBytes > 0:
-		return o.ReserveBytes
-	}
-	return min(int64(reserveFraction*float64(total)), maxReserve)
 }
 
 // levelOf returns the level that free bytes mean after the level old.
@@ -153,59 +131,16 @@ func (s *space) poll() {
 			slog.String("to", level.String()), slog.Uint64("free_bytes", free), slog.Uint64("low_bytes", low),
 			slog.Uint64("critical_bytes", critical))
 	}
-	if size := s.opts.reserveBytes(total); known && !s.reserve && size > 0 && level == SpaceOK &&
-		free >= uint64(size)+low && !s.fatal.stopped.Load() {
-		s.reserve = s.makeReserve(size)
+	if known && level == SpaceOK && !s.fatal.stopped.Load() {
+		s.reserve.grow(free, total, low)
 	}
 }
 
-// freeReserve runs in Open before anything is written: it deletes the RESERVE file if space is critical, and otherwise
-// notes whether a whole one is there.
-func (s *space) freeReserve() error {
-	fs, name := s.opts.FS.inner, s.path(reserveName)
-	info, err := fs.Stat(name)
-	if errors.Is(err, os.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	free, total, known := s.opts.FS.usage(s.opts.Dir)
-	_, critical := s.opts.thresholds(total)
-	want := s.opts.reserveBytes(total)
-	if info.Size() == want && (!known || free >= critical) {
-		s.reserve = true
-		return nil
-	}
-	if err := fs.Remove(name); err != nil {
-		return err
-	}
-	if known && free < critical {
-		s.events.log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
-			slog.Int64("reserve_bytes", info.Size()), slog.Uint64("free_bytes", free))
-	}
-	return nil
-}
-
-// makeReserve writes the RESERVE file and reports whether it is there. Any failure of it is of no consequence. It goes
-// past the guard, which would stop the store for a full disk. Its bytes need not be synced, only taken.
-func (s *space) makeReserve(size int64) bool {
-	fs, name := s.opts.FS.inner, s.path(reserveName)
-	file, err := fs.Create(name, vfs.WriteCategoryUnspecified)
-	if err != nil {
-		return false
-	}
-	if err = s.preallocate(file, size); err != nil && !vfs.IsNoSpaceError(err) {
-		err = fillFile(file, size)
-	}
-	if err = errors.Join(err, file.Close()); err != nil {
-		s.events.log(slog.LevelWarn, "no reserve for a start on a full disk", slog.String("error", err.Error()))
-		if err := fs.Remove(name); err != nil {
-			s.events.log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
-		}
-		return false
-	}
-	return true
+// spaceIsLow looks at the disk, and reports whether less than the low threshold is free.
+func (c *core) spaceIsLow() bool {
+	free, total, _ := c.opts.FS.usage(c.opts.Dir)
+	low, _ := c.opts.thresholds(total)
+	return free < low
 }
 
 // A flush or compaction that finds the disk full is started again by Pebble at once. So once a table could not be
@@ -242,45 +177,21 @@ func (s *space) wait() {
 	}
 }
 
-// preallocate takes size bytes of the disk without writing them; an error means that this cannot be had here.
-func (s *space) preallocate(file vfs.File, size int64) error {
-	if s.opts.FS.mem != nil || runtime.GOOS != "linux" { // where Preallocate does nothing
-		return errors.ErrUnsupported
-	}
-	if err := file.Preallocate(0, size); err != nil {
-		return err
-	}
-	_, err := file.WriteAt([]byte{0}, size-1) // the length, by which freeReserve knows a whole file
-	return err
-}
-
-// fillFile writes size bytes that no file system compresses to nothing.
-func fillFile(file vfs.File, size int64) error {
-	block := make([]byte, 1<<20)
-	state := uint64(size) | 1
-	for i := range block {
-		state ^= state << 13
-		state ^= state >> 7
-		state ^= state << 17
-		block[i] = byte(state)
-	}
-	for left := size; left > 0; left -= int64(len(block)) {
-		if _, err := file.Write(block[:min(left, int64(len(block)))]); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // FreeUnknown is the number of bytes with which SetFree takes its override back.
 const FreeUnknown = math.MaxUint64
 
 // SetFree makes the file system say that bytes are free, whatever is; FreeUnknown undoes it. For tests of what the
 // layers above do when the disk gets full. The next call of Engine.Space sees it.
-func (f *FS) SetFree(bytes uint64) { f.free.Store(bytes + 1) }
+func (f *FS) SetFree(bytes uint64) {
+	f.free.Store(bytes + 1)
+	f.limit.Store(nil)
+}
 
 // setFree returns the override.
 func (f *FS) setFree() (bytes uint64, ok bool) {
+	if free, limited := f.limitedFree(); limited {
+		return free, true
+	}
 	v := f.free.Load()
 	return v - 1, v != 0
 }

@@ -86,6 +86,7 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	})
 	mustClose(t, e)
 	writeFile(t, fs, markerName, appendMarker(nil, 1, markerReady))
+	remove(t, fs, witnessName) // such a store has none
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
 	st := loadReplica(t, e, 7)

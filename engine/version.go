@@ -91,6 +91,7 @@ func (s *versions) AcceptVersion(v clusterversion.Version) error {
 	if err := writeMarker(s.fs, s.opts.Dir, formatOf(v), markerReady); err != nil {
 		return fmt.Errorf("mark the store for cluster version %s: %w", v, err)
 	}
+	s.checkpoints.witness.markerWritten(formatOf(v), markerReady)
 	if s.fatal.stopped.Load() { // the guard has made a success of it
 		return s.stopErr()
 	}

@@ -253,7 +253,7 @@ func (w *wal) createSegment(n uint32) (file vfs.File, err error) {
 	name := w.path(segmentName(n))
 	if reuse {
 		file, err = w.files.ReuseForWrite(w.path(segmentName(old)), name, vfs.WriteCategoryUnspecified)
-	} else if file, err = w.files.Create(name, vfs.WriteCategoryUnspecified); err == nil {
+	} else if file, err = w.files.Create(name, vfs.WriteCategoryUnspecified); err == nil && !w.spaceIsLow() {
 		_ = file.Preallocate(0, int64(w.opts.segmentBytes)) // against fragments; a full disk is met by the write
 	}
 	if err != nil {
@@ -276,8 +276,9 @@ func (w *wal) release(first uint32, keep int) error {
 	}
 	w.readers.Unlock()
 	slices.Sort(w.mu.free)
-	surplus := slices.Clone(w.mu.free[min(keep, len(w.mu.free)):])
-	w.mu.free = w.mu.free[:len(w.mu.free)-len(surplus)]
+	// The newest ones stay: until they are reused, SalvageRows can replay them in place of a flush that is lost.
+	surplus := slices.Clone(w.mu.free[:max(0, len(w.mu.free)-keep)])
+	w.mu.free = w.mu.free[len(surplus):]
 	for _, n := range surplus {
 		delete(w.mu.sizes, n)
 	}

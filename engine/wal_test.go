@@ -429,6 +429,7 @@ func TestALogThatHasLostAPartIsRefusedWithTheNameOfTheFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	flushed := fs.CrashClone(0, 1)
+	fs.SetFree(0) // the stop has no room for a checkpoint
 	mustClose(t, e)
 	names := filesWith(t, running, segmentSuffix)
 	first, middle, last := names[0], names[1], names[len(names)-1]

@@ -24,6 +24,7 @@ import (
 //	            'b' uv length | bytes            \  together a batch of Pebble, as in Pebble's own log
 //	            'r' uv length | uv position      /  the bytes stand in an entry, earlier in the log
 //	CHECKPOINT  twice, 4 KiB apart: u8 version | u32 block | u64 salt | u64 entries | u64 redo | u64 synced | u32 crc
+//	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros from a release that does not know them
 //
 // The tag is the frame's position plus a salt that is drawn at each start. So neither what a reused file held before nor a
 // value that looks like a frame is taken for one. A frame is written only when the one before it is durable, and never into
@@ -44,7 +45,9 @@ const (
 
 	segmentSuffix  = ".wal"
 	checkpointName = "CHECKPOINT"
-	checkpointLen  = 1 + 4 + 4*8 + crcLen
+	checkpointLen  = 1 + checkpointFieldsLen + crcLen
+
+	checkpointFieldsLen = 4 + 4*8
 )
 
 func segmentName(n uint32) string { return fmt.Sprintf("%06d%s", n, segmentSuffix) }
@@ -76,6 +79,14 @@ func cutShort(err error) error {
 type framing struct {
 	block int
 	salt  uint64
+}
+
+// frameBlock returns the size to which frames are padded on this file system.
+func (f *FS) frameBlock() int {
+	if f.mem != nil {
+		return memBlock
+	}
+	return maxBlock
 }
 
 func (f framing) padded(n int) int { return (n + f.block - 1) / f.block * f.block }
@@ -193,41 +204,64 @@ type checkpoint struct {
 	entries walPos // a frame: raft entries before it are truncated, or in Pebble's tables
 	redo    walPos // batches before it are in Pebble's tables; those behind it refer to nothing before entries
 	synced  walPos // the log reaches at least this far, and Pebble's tables no further
+
+	manifest fileEnd // it lists those tables once it reaches this far
 }
 
-// appendCheckpoint writes the whole file. It is overwritten in place, which needs no free space, and a sector is written whole
-// or not at all. The second copy stands in for a damaged first.
-func appendCheckpoint(b []byte, c checkpoint) []byte {
-	one := binary.BigEndian.AppendUint32([]byte{layoutV1}, uint32(c.block))
+// before reports whether c was recorded earlier than other.
+func (c *checkpoint) before(other *checkpoint) bool {
+	return c.entries < other.entries || c.redo < other.redo
+}
+
+func (c *checkpoint) appendFields(b []byte) []byte {
+	b = binary.BigEndian.AppendUint32(b, uint32(c.block))
 	for _, v := range [...]uint64{c.salt, uint64(c.entries), uint64(c.redo), uint64(c.synced)} {
-		one = binary.BigEndian.AppendUint64(one, v)
+		b = binary.BigEndian.AppendUint64(b, v)
 	}
-	one = sealCRC(one)
-	b = append(append(b, one...), make([]byte, maxBlock-len(one))...)
-	return append(b, one...)
+	return b
 }
 
-func decodeCheckpoint(file []byte) (c checkpoint, err error) {
-	const what = checkpointName
+func checkpointFields(b []byte) checkpoint {
+	return checkpoint{
+		framing: framing{block: int(binary.BigEndian.Uint32(b)), salt: u64at(b, 4)},
+		entries: walPos(u64at(b, 12)), redo: walPos(u64at(b, 20)), synced: walPos(u64at(b, 28)),
+	}
+}
+
+// appendCheckpoint returns the whole file. It is overwritten in place, which needs no free space. Each copy stands in for the other.
+func appendCheckpoint(b []byte, c checkpoint) []byte {
+	one := sealCRC(c.appendFields([]byte{layoutV1}))
+	first := make([]byte, maxBlock)
+	copy(first[copy(first, one):], sealCRC(c.manifest.append(nil)))
+	return append(append(b, first...), one...)
+}
+
+// decodeCheckpoint returns the newer one of the copies that are whole.
+func decodeCheckpoint(file []byte) (checkpoint, error) {
 	if len(file) != maxBlock+checkpointLen {
-		return c, fmt.Errorf("%s: %d bytes: %w", what, len(file), ErrCorrupt)
+		return checkpoint{}, fmt.Errorf("%s: %d bytes: %w", checkpointName, len(file), ErrCorrupt)
 	}
-	b, err := openCRC(what, file[:checkpointLen])
-	if err != nil {
-		b, err = openCRC(what, file[maxBlock:])
+	c, err := decodeCheckpointCopy(file[:checkpointLen])
+	second, secondErr := decodeCheckpointCopy(file[maxBlock:])
+	if secondErr == nil && !errors.Is(err, base.ErrNewer) && (err != nil || c.before(&second) || c.synced < second.synced) {
+		c, err = second, nil
 	}
+	if b, err := openCRC(checkpointName, file[checkpointLen:][:fileEndLen+crcLen]); err == nil {
+		c.manifest = fileEndAt(b, 0)
+	}
+	return c, err
+}
+
+func decodeCheckpointCopy(one []byte) (c checkpoint, err error) {
+	b, err := openCRC(checkpointName, one)
 	if err == nil {
-		err = checkLayout(what, b, checkpointLen-crcLen, true)
+		err = checkLayout(checkpointName, b, checkpointLen-crcLen, true)
 	}
 	if err != nil {
 		return c, err
 	}
-	c = checkpoint{
-		framing: framing{block: int(binary.BigEndian.Uint32(b[1:])), salt: u64at(b, 5)},
-		entries: walPos(u64at(b, 13)), redo: walPos(u64at(b, 21)), synced: walPos(u64at(b, 29)),
-	}
-	if c.block <= 0 || c.block > maxBlock || c.entries > c.redo || c.redo > c.synced {
-		return c, fmt.Errorf("%s contradicts itself: %w", what, ErrCorrupt)
+	if c = checkpointFields(b[1:]); c.block <= 0 || c.block > maxBlock || c.entries > c.redo || c.redo > c.synced {
+		return c, fmt.Errorf("%s contradicts itself: %w", checkpointName, ErrCorrupt)
 	}
 	return c, nil
 }

@@ -227,6 +227,18 @@ func (w *wal) recentBounds(shard base.ShardID) (first, last, term, bytes uint64)
 	return l.first, l.end() - 1, l.entries[len(l.entries)-1].term, bytes
 }
 
+// recentBytes returns at most how much all recent entries take in tables.
+func (w *wal) recentBytes() (bytes uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, l := range w.mu.logs {
+		for i := range l.entries {
+			bytes += uint64(l.entries[i].size) + logKeyLen + keyOverhead
+		}
+	}
+	return bytes
+}
+
 // readRecent returns the recent entries from lo on and below hi, as stored, up to the first that passes limit bytes. If lo
 // is not recent it returns none, and the index below which, or below hi, the entries are in Pebble.
 func (w *wal) readRecent(shard base.ShardID, lo, hi, limit uint64) (stored [][]byte, storedBelow uint64, err error) {

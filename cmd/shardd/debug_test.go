@@ -81,6 +81,7 @@ func TestDebugStorePrintsWhatAStoppedNodeHas(t *testing.T) {
 			for _, varying := range []string{"used", "free on disk"} {
 				out = regexp.MustCompile(`(?m)^(`+varying+` +).*$`).ReplaceAllString(out, "${1}SIZE")
 			}
+			out = regexp.MustCompile(`(?m)^(s5 .* 0 B +)[\d.]+ (Ki)?B +`).ReplaceAllString(out, "${1}SIZE        ")
 			golden := filepath.Join("testdata", "debug_"+name+".txt")
 			if *update {
 				if err := os.WriteFile(golden, []byte(out), 0o644); err != nil {

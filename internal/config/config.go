@@ -288,7 +288,8 @@ func Table(c *Config) []*Setting {
 		{Name: "disk-critical", Value: bytesVar(&c.CriticalSpaceBytes, 0), Doc: "Free disk space below which followers on " +
 			"the node refuse appends too. 0: a quarter of disk-low."},
 		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Doc: "Size of a file that is given up at a start on a " +
-			"full disk, so that recovery has room. 0: 1% of the disk, at most 256MiB; -1: none."},
+			"full disk, so that recovery has room. 0: it grows with the write-ahead log to what a replay needs, from 1% of the " +
+			"disk or 256MiB, whichever is less; -1: none."},
 		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, 24*time.Hour), Doc: "Time in which the node reads all its " +
 			"tables and files of values once, to find damage while other replicas are still good. The first scrub begins a minute " +
 			"after the start. 0: never."},

@@ -1,0 +1,230 @@
+package engine
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// Pebble's manifest, which the engine reads before Pebble does. Each record is an edit: a list of fields, each with a tag in
+// front. Numbers are unsigned varints, and bytes have their length in front. These are the fields that Pebble 2.1 writes for
+// a database without range keys. Pebble's own decoder is not exported.
+const (
+	manifestPrefix = "MANIFEST-"
+
+	tagComparer       = 1   // bytes
+	tagFirstLog       = 2   // number
+	tagNextFile       = 3   // number
+	tagLastSequence   = 4   // number
+	tagDeletedTable   = 6   // level | table
+	tagPreviousLog    = 9   // number
+	tagTable          = 100 // level | table | size | smallest key | largest key | two sequence numbers
+	tagTableWithMore  = 103 // the same | further fields | moreEnd
+	tagBacking        = 105 // file | size: a file of which tables are parts
+	tagDeletedBacking = 106 // file
+	tagBlob           = 107 // id | file | size | size of the values | time
+	tagDeletedBlob    = 108 // id | file
+
+	// Further fields of a table. All others are bytes.
+	moreEnd     = 1
+	moreBacking = 66 // file
+	moreBlobs   = 69 // depth | count | count x { id | size of the values }
+
+	keyTrailerLen = 8 // sequence number and kind, behind a key
+)
+
+// manifestState is what the whole records of a manifest say.
+type manifestState struct {
+	fileEnd
+	firstLog uint64 // Pebble's logs before this one are flushed
+	tables   map[uint64]listedTable
+	backings map[uint64]bool
+	blobs    map[uint64]uint64 // sizes, by file number
+}
+
+// listedTable has the keys in [lo, hi), and lies in a file that it may share with others.
+type listedTable struct {
+	file   uint64
+	lo, hi []byte
+}
+
+func manifestName(num uint64) string { return fmt.Sprintf("%s%06d", manifestPrefix, num) }
+func tableName(num uint64) string    { return fmt.Sprintf("%06d.sst", num) }
+func blobName(num uint64) string     { return fmt.Sprintf("%06d.blob", num) }
+
+func newManifestState(num uint64) *manifestState {
+	return &manifestState{
+		fileEnd: fileEnd{num: num}, tables: map[uint64]listedTable{}, backings: map[uint64]bool{}, blobs: map[uint64]uint64{},
+	}
+}
+
+// checkManifest reads the manifest in use, and refuses a damaged one. Every edit in it is synced before the next is written, so
+// a crash tears at most the last. A directory without a database has an empty one with the number 0.
+func checkManifest(fs vfs.FS, dir string) (*manifestState, error) {
+	desc, err := pebble.Peek(dir, fs)
+	if err != nil || !desc.Exists {
+		return newManifestState(0), err
+	}
+	name := fs.PathBase(desc.ManifestFilename)
+	num, _ := fileNumber(name, manifestPrefix, "")
+	m := newManifestState(num)
+	b, err := readWhole(fs, desc.ManifestFilename)
+	if err == nil {
+		err = checkRecords(b)
+	}
+	if err == nil {
+		m.size = uint64(walkRecords(b, 0, 0, func(edit []byte) { err = errors.Join(err, m.apply(edit)) }))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("manifest %s: %w", name, err)
+	}
+	return m, nil
+}
+
+// editReader decodes the fields of an edit. After an error it returns zeros.
+type editReader struct {
+	rest []byte
+	bad  bool
+}
+
+func (r *editReader) number() uint64 {
+	v, n := binary.Uvarint(r.rest)
+	if n <= 0 {
+		r.rest, r.bad = nil, true
+		return 0
+	}
+	r.rest = r.rest[n:]
+	return v
+}
+
+func (r *editReader) skip(numbers uint64) {
+	for ; numbers > 0 && !r.bad; numbers-- {
+		r.number()
+	}
+}
+
+func (r *editReader) bytes() (b []byte) {
+	n := r.number()
+	if n > uint64(len(r.rest)) {
+		r.rest, r.bad = nil, true
+		return nil
+	}
+	b, r.rest = r.rest[:n], r.rest[n:]
+	return b
+}
+
+func (r *editReader) key() []byte {
+	b := r.bytes()
+	return bytes.Clone(b[:max(0, len(b)-keyTrailerLen)])
+}
+
+func (r *editReader) table(more bool) (num uint64, t listedTable) {
+	r.skip(1)
+	num = r.number()
+	r.skip(1)
+	t = listedTable{file: num, lo: r.key(), hi: append(r.key(), 0)}
+	r.skip(2)
+	for more && !r.bad {
+		switch r.number() {
+		case moreEnd:
+			more = false
+		case moreBacking:
+			t.file = r.number()
+		case moreBlobs:
+			r.skip(1)
+			r.skip(2 * r.number())
+		default:
+			r.bytes()
+		}
+	}
+	return num, t
+}
+
+// apply takes one edit.
+func (m *manifestState) apply(edit []byte) error {
+	r := editReader{rest: edit}
+	for len(r.rest) > 0 {
+		switch tag := r.number(); tag {
+		case tagComparer:
+			r.bytes()
+		case tagFirstLog:
+			m.firstLog = r.number()
+		case tagNextFile, tagLastSequence, tagPreviousLog:
+			r.skip(1)
+		case tagDeletedTable:
+			r.skip(1)
+			delete(m.tables, r.number())
+		case tagTable, tagTableWithMore:
+			num, t := r.table(tag == tagTableWithMore)
+			m.tables[num] = t
+		case tagBacking:
+			m.backings[r.number()] = true
+			r.skip(1)
+		case tagDeletedBacking:
+			delete(m.backings, r.number())
+		case tagBlob:
+			r.skip(1)
+			file := r.number()
+			m.blobs[file] = r.number()
+			r.skip(2)
+		case tagDeletedBlob:
+			r.skip(1)
+			delete(m.blobs, r.number())
+		default:
+			return fmt.Errorf("an edit has the unknown field %d: %w", tag, ErrCorrupt)
+		}
+	}
+	if r.bad {
+		return fmt.Errorf("an edit does not follow its layout: %w", ErrCorrupt)
+	}
+	return nil
+}
+
+// files returns the names of the tables and the files of values that are in use.
+func (m *manifestState) files() map[string]bool {
+	names := make(map[string]bool)
+	for _, t := range m.tables {
+		names[tableName(t.file)] = true
+	}
+	for num := range m.backings {
+		names[tableName(num)] = true
+	}
+	for num := range m.blobs {
+		names[blobName(num)] = true
+	}
+	return names
+}
+
+// reaches fails if the manifest has less than was once synced.
+func (m *manifestState) reaches(synced fileEnd) error {
+	switch {
+	case !m.before(synced):
+		return nil
+	case m.num == synced.num:
+		return fmt.Errorf("manifest %s has lost its end: %d bytes are whole, and %d were synced: %w", manifestName(m.num), m.size, synced.size, ErrCorrupt)
+	}
+	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w", manifestName(synced.num), ErrCorrupt)
+}
+
+// checkBlobs refuses a directory in which a file of separated values is gone or cut. Pebble compares only the tables with its
+// manifest, and panics later.
+func (m *manifestState) checkBlobs(c *core) error {
+	for _, num := range slices.Sorted(maps.Keys(m.blobs)) {
+		switch info, err := c.fs.Stat(c.path(blobName(num))); {
+		case errors.Is(err, os.ErrNotExist):
+			return fmt.Errorf("the file of separated values %s is gone: %w", blobName(num), ErrCorrupt)
+		case err != nil:
+			return err
+		case uint64(info.Size()) < m.blobs[num]:
+			return fmt.Errorf("the file of separated values %s has %d of %d bytes: %w", blobName(num), info.Size(), m.blobs[num], ErrCorrupt)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,226 @@
+package engine
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"runtime"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// Space for a start. A start writes what it replays to tables, and a store that cannot do so can neither start nor be emptied.
+// The RESERVE file holds that space. It grows with the write-ahead log, as long as the disk stays above the low threshold.
+//
+// A start first works out what it needs. If that is more than it can get, it changes nothing and says how much to free: a
+// replay that fails half-way would leave tables behind, and the next one would need the same space again.
+const (
+	reserveName = "RESERVE"
+
+	reserveFraction = 0.01
+	maxBaseReserve  = 256 << 20
+
+	// startBytes covers the small files of a start, and the unused ends of blocks.
+	startBytes = 512 << 10
+	// keyOverhead is at most what a key takes in a table beyond its bytes in a batch: sequence number, offsets and filter.
+	keyOverhead = 16
+	// manifestBytesPerFile is a generous size of the entry for one table or file of values.
+	manifestBytesPerFile = 1 << 10
+)
+
+// reserve keeps the RESERVE file. Its methods run in Open, or under the lock of space.
+type reserve struct {
+	*core
+	wal  *wal
+	size int64 // of the file
+}
+
+// reserveBytes returns the least size of the RESERVE file on a disk of total bytes, 0 for none.
+func (o *Options) reserveBytes(total uint64) int64 {
+	switch {
+	case o.ReserveBytes < 0:
+		return 0
+	case o.ReserveBytes > 0:
+		return o.ReserveBytes
+	}
+	return min(int64(reserveFraction*float64(total)), maxBaseReserve)
+}
+
+// reserveFor returns the size of the RESERVE file beside a write-ahead log of so many segments. A replay writes a value at most
+// twice, as a raft entry and as a row. One more segment allows for growth until the next look at the disk.
+func (o *Options) reserveFor(total uint64, segments int) int64 {
+	size := o.reserveBytes(total)
+	if o.ReserveBytes != 0 || size == 0 {
+		return size
+	}
+	return max(size, 2*int64(segments+1)*int64(o.segmentBytes)+startBytes)
+}
+
+// grow makes or extends the file if the disk has room for that above low. A failure is of no consequence.
+func (r *reserve) grow(free, total, low uint64) {
+	segments, _ := r.wal.usage()
+	if !r.wal.on.Load() {
+		segments = maxMemTables // Pebble's logs hold as much as the memtables, and each byte is replayed once
+	}
+	want := r.opts.reserveFor(total, segments)
+	if want <= r.size || free < uint64(want-r.size)+low {
+		return
+	}
+	// The file bypasses the guard, which would stop the store on a full disk. Its bytes need not be synced, only taken.
+	file, err := r.opts.FS.inner.OpenReadWrite(r.path(reserveName), vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return
+	}
+	if err = r.preallocate(file, want); err != nil && !vfs.IsNoSpaceError(err) {
+		err = fillFile(file, r.size, want)
+	}
+	if err = errors.Join(err, file.Close()); err == nil {
+		r.size = want
+		return
+	}
+	r.events.log(slog.LevelWarn, "the reserve for a start on a full disk is too small", slog.String("error", err.Error()))
+	if r.size == 0 {
+		if err := r.remove(); err != nil {
+			r.events.log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
+		}
+	}
+}
+
+func (r *reserve) remove() error {
+	r.size = 0
+	return ignoreMissing(r.opts.FS.inner.Remove(r.path(reserveName)))
+}
+
+// preallocate takes size bytes of the disk without writing them; an error means that this cannot be had here.
+func (r *reserve) preallocate(file vfs.File, size int64) error {
+	if r.opts.FS.mem != nil || runtime.GOOS != "linux" { // where Preallocate does nothing
+		return errors.ErrUnsupported
+	}
+	if err := file.Preallocate(0, size); err != nil {
+		return err
+	}
+	_, err := file.WriteAt([]byte{0}, size-1) // the length, by which a start knows how much the file holds
+	return err
+}
+
+// fillFile extends a file to size with bytes that no file system compresses to nothing.
+func fillFile(file vfs.File, from, size int64) error {
+	block := make([]byte, 1<<20)
+	state := uint64(size) | 1
+	for i := range block {
+		state ^= state << 13
+		state ^= state >> 7
+		state ^= state << 17
+		block[i] = byte(state)
+	}
+	for at := from; at < size; at += int64(len(block)) {
+		if _, err := file.WriteAt(block[:min(size-at, int64(len(block)))], at); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// makeRoom runs in Open before anything is written. It refuses a start that cannot get the space that it needs, and otherwise
+// gives the reserve back if that is necessary. It reports whether space is short.
+func (r *reserve) makeRoom(found *checkedStore) (short bool, err error) {
+	if info, err := r.opts.FS.inner.Stat(r.path(reserveName)); err == nil {
+		r.size = info.Size()
+	} else if !errors.Is(err, os.ErrNotExist) {
+		return false, err
+	}
+	free, total, known := r.opts.FS.usage(r.opts.Dir)
+	low, critical := r.opts.thresholds(total)
+	var plan startPlan
+	if known {
+		if plan, err = planStart(r.core, found, free); err != nil {
+			return false, err
+		}
+	}
+	if have := free + uint64(r.size) + plan.unused; known && have < plan.need {
+		return true, &OpenError{Code: ExitNoSpace, Dir: r.opts.Dir, Err: fmt.Errorf(
+			"a start needs %d MiB to replay the write-ahead log and can get %d MiB, the reserve included: free at least %d MiB on this disk",
+			wholeMiB(plan.need), have>>20, wholeMiB(plan.need-have))}
+	}
+	if short = free < low+plan.need; short {
+		for _, name := range plan.leftovers {
+			if err := r.fs.Remove(r.path(name)); err != nil {
+				return short, err
+			}
+		}
+	}
+	switch {
+	case r.size > 0 && free < max(critical, plan.need):
+		r.events.log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
+			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.need))
+		err = r.remove()
+	case r.size > r.opts.reserveFor(total, maxSegments+1): // the settings have changed
+		err = r.remove()
+	}
+	return short, err
+}
+
+func wholeMiB(bytes uint64) uint64 { return (bytes + 1<<20 - 1) >> 20 }
+
+// startPlan is the space that a start needs, and what it can free beside the reserve.
+type startPlan struct {
+	need      uint64   // an upper bound, which ignores compression
+	unused    uint64   // bytes of the leftovers, and of the segments before the checkpoint
+	leftovers []string // tables that the manifest does not list: their job did not finish, or they were about to be deleted
+}
+
+// planStart leaves the write-ahead log out of need if free is so large that it fits in any case.
+func planStart(c *core, found *checkedStore, free uint64) (p startPlan, err error) {
+	names, err := c.fs.List(c.opts.Dir)
+	if err != nil {
+		return p, err
+	}
+	var logged uint64
+	inUse := found.manifest.files()
+	for _, name := range names {
+		segment, isSegment := segmentNumber(name)
+		_, numbered := tableNumber(name)
+		leftover := numbered && found.manifest.num != 0 && !inUse[name]
+		if !leftover && (!isSegment || found.logged == nil) {
+			continue
+		}
+		info, err := c.fs.Stat(c.path(name))
+		if err != nil {
+			return p, err
+		}
+		switch size := uint64(info.Size()); {
+		case leftover:
+			p.unused, p.leftovers = p.unused+size, append(p.leftovers, name)
+		case segment < found.logged.entries.segment():
+			p.unused += size
+		default:
+			logged += size
+		}
+	}
+	// Pebble begins a new manifest, which lists all files.
+	p.need = startBytes + min(found.manifest.size, uint64(len(inUse))*manifestBytesPerFile) + withSlack(found.pebbleLogBytes)
+	const worstGrowth = 8 // of the log on its way into tables, if all its entries are empty
+	if logged == 0 || free >= p.need+worstGrowth*logged {
+		return p, nil
+	}
+	var b pebble.Batch
+	err = found.logged.redo(&b, func() error {
+		p.need += withSlack(uint64(b.Len()) + keyOverhead*uint64(b.Count()))
+		b.Reset()
+		return nil
+	})
+	return p, err
+}
+
+// withSlack adds room for indexes, checksums and footers to the bytes that go into tables.
+func withSlack(bytes uint64) uint64 { return bytes + bytes/32 }
+
+// tableNumber returns the number of a table or a file of values.
+func tableNumber(name string) (uint64, bool) {
+	if num, ok := fileNumber(name, "", ".sst"); ok {
+		return num, true
+	}
+	return fileNumber(name, "", ".blob")
+}

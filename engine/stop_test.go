@@ -1,0 +1,95 @@
+package engine
+
+import (
+	"bytes"
+	"errors"
+	"math"
+	"syscall"
+	"testing"
+)
+
+// checkFilled fails unless a store has the rows and the entries that fillWAL has written for shard 7, without truncation.
+func checkFilled(t *testing.T, o Options, n int) {
+	t.Helper()
+	e := mustOpen(t, o)
+	defer mustClose(t, e)
+	ents, err := mustLog(t, e, loadReplica(t, e, 7)).Entries(InitialIndex+1, InitialIndex+1+uint64(n), math.MaxUint64)
+	if err != nil || len(ents) != n {
+		t.Fatalf("%d of %d entries: %v", len(ents), n, err)
+	}
+	for i := range n {
+		if _, v, _, err := e.Get(userKey(i), nil); err != nil || !bytes.Equal(v, ents[i].Data[20:]) {
+			t.Fatalf("row %d is missing or wrong: %v", i, err)
+		}
+	}
+}
+
+// fillAndSync writes n rows and their entries, and makes them durable.
+func fillAndSync(t *testing.T, e *Engine, n int) {
+	t.Helper()
+	fillWAL(t, e, mustLog(t, e, newReplica(t, e, 7)), n, false)
+	commit(t, e, true, func(b *Batch) { b.Delete(userKey(n)) })
+}
+
+// Rule D4. The entries fill more memtables than Pebble allows at once.
+func TestAnOrderlyStopLeavesNothingThatAStartNeedsInTheLog(t *testing.T) {
+	fs := NewMemFS()
+	o := testOptions(t, fs)
+	o.segmentBytes, o.MemTableBytes = 64<<10, 64<<10
+	e := mustOpen(t, o)
+	fillAndSync(t, e, 350)
+	mustClose(t, e)
+	for _, name := range filesWith(t, fs, segmentSuffix) {
+		writeFile(t, fs, name, noise(1, len(readFile(t, fs, name))))
+	}
+	checkFilled(t, o, 350)
+}
+
+func TestAStopThatCannotWriteTablesEndsAndLosesNothing(t *testing.T) {
+	for name, fill := range map[string]func(*FS){
+		"known to be full": func(fs *FS) { fs.LimitSpace(testDir, 0) },
+		"found to be full": func(fs *FS) { failTables(fs, syscall.ENOSPC) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			fs := NewMemFS()
+			o := testOptions(t, fs)
+			e := mustOpen(t, o)
+			fillAndSync(t, e, 20)
+			fill(fs)
+			mustClose(t, e)
+			o.FS = fs.CrashClone(0, 1)
+			checkFilled(t, o, 20)
+		})
+	}
+}
+
+// Rule D6.
+func TestAPowerLossThatDestroysAWriteOfTheCheckpointLosesNothing(t *testing.T) {
+	for _, c := range []struct {
+		name string
+		skip int
+	}{{checkpointName, 0}, {checkpointName, 1}, {checkpointName, 2}, {checkpointName, 3}, {witnessName, 0}, {witnessName, 1}} {
+		fs := NewMemFS()
+		o := testOptions(t, fs)
+		o.Fatal = func(error) {}
+		e := mustOpen(t, o)
+		fillAndSync(t, e, 5)
+		fs.TearOverwrite(c.name, c.skip)
+		if err := e.Close(); !errors.Is(err, ErrPowerOff) {
+			t.Fatalf("%+v: %v", c, err)
+		}
+		checkFilled(t, testOptions(t, fs.PowerOff(0, 1)), 5)
+	}
+}
+
+func TestTheNewerCopyOfTheCheckpointCounts(t *testing.T) {
+	older := checkpoint{framing: framing{block: memBlock}, entries: 1, redo: 2, synced: 3}
+	newer := older
+	newer.redo++
+	a, b := appendCheckpoint(nil, older), appendCheckpoint(nil, newer)
+	for _, file := range [][]byte{append(a[:maxBlock:maxBlock], b[maxBlock:]...), append(b[:maxBlock:maxBlock], a[maxBlock:]...)} {
+		if got, err := decodeCheckpoint(file); err != nil || got != newer {
+			t.Errorf("%+v, %v", got, err)
+		}
+	}
+}

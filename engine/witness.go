@@ -1,0 +1,238 @@
+package engine
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+)
+
+// The WITNESS file says how far the other files of the store have been synced (rule D3). A file that has lost its end, or that
+// was replaced by an older copy, is valid by its own checksums. Only a second file can show that it once held more.
+//
+// Every number in it is a lower bound, and is written after the fact that it states has become durable. So an old or missing
+// WITNESS never refuses a good store, and releases that do not know the file may use the directory in between.
+//
+//	STORE, CHECKPOINT, the manifest   recorded after each sync, before anything depends on that sync
+//	the write-ahead logs              recorded once a second if something was committed, so that commits wait for one sync only
+//
+// Layout, big-endian and within one sector:
+//
+//	u8 version | u32 format | u8 state | u64 manifest | u64 its size | u32 block | u64 salt | u64 entries | u64 redo
+//	| u64 synced | 16 x { u64 log of Pebble | u64 its size } | u32 crc
+const (
+	witnessName = "WITNESS"
+	// witnessedLogs is more than the number of Pebble's logs that can wait for a flush.
+	witnessedLogs = 16
+	witnessLen    = 1 + 4 + 1 + fileEndLen + checkpointFieldsLen + witnessedLogs*fileEndLen + crcLen
+	fileEndLen    = 8 + 8
+)
+
+// fileEnd is the synced end of one of Pebble's numbered files. The zero value says nothing.
+type fileEnd struct{ num, size uint64 }
+
+func (a fileEnd) before(b fileEnd) bool { return a.num < b.num || a.num == b.num && a.size < b.size }
+
+func (a fileEnd) append(b []byte) []byte {
+	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, a.num), a.size)
+}
+
+func fileEndAt(b []byte, at int) fileEnd { return fileEnd{u64at(b, at), u64at(b, at+8)} }
+
+// fileNumber returns the number in a name that has the given text around it.
+func fileNumber(name, prefix, suffix string) (uint64, bool) {
+	rest, hasPrefix := strings.CutPrefix(name, prefix)
+	digits, hasSuffix := strings.CutSuffix(rest, suffix)
+	n, err := strconv.ParseUint(digits, 10, 64)
+	return n, hasPrefix && hasSuffix && err == nil
+}
+
+// witnessed is the content of the WITNESS file.
+type witnessed struct {
+	format     uint32 // of the STORE marker
+	state      byte
+	manifest   fileEnd
+	checkpoint checkpoint             // without its manifest; synced may be ahead of that in CHECKPOINT
+	logs       [witnessedLogs]fileEnd // Pebble's, newest first
+}
+
+func appendWitness(b []byte, w *witnessed) []byte {
+	one := append(binary.BigEndian.AppendUint32([]byte{layoutV1}, w.format), w.state)
+	one = w.checkpoint.appendFields(w.manifest.append(one))
+	for _, log := range w.logs {
+		one = log.append(one)
+	}
+	return append(b, sealCRC(one)...)
+}
+
+func decodeWitness(file []byte) (w witnessed, err error) {
+	b, err := openCRC(witnessName, file)
+	if err == nil {
+		err = checkLayout(witnessName, b, witnessLen-crcLen, true)
+	}
+	if err != nil {
+		return w, err
+	}
+	w.format, w.state, w.manifest = binary.BigEndian.Uint32(b[1:]), b[5], fileEndAt(b, 6)
+	b = b[6+fileEndLen:]
+	w.checkpoint = checkpointFields(b)
+	for i := range w.logs {
+		w.logs[i] = fileEndAt(b, checkpointFieldsLen+i*fileEndLen)
+	}
+	return w, nil
+}
+
+// readWitness returns the zero value if the file is missing or damaged: it holds no data, and is written again.
+func readWitness(c *core) (witnessed, error) {
+	b, err := readWhole(c.fs, c.path(witnessName))
+	if errors.Is(err, os.ErrNotExist) {
+		return witnessed{}, nil
+	} else if err != nil {
+		return witnessed{}, err
+	}
+	w, err := decodeWitness(b[:min(len(b), witnessLen)])
+	if err != nil {
+		c.events.log(slog.LevelWarn, "the other files of the store are checked without "+witnessName, slog.String("reason", err.Error()))
+	}
+	return w, nil
+}
+
+// witness is the part of an engine that keeps the WITNESS file. A failed write of it stops the store.
+type witness struct {
+	*core
+	committed atomic.Bool   // a commit was acknowledged since the ends of the logs were recorded
+	wake      chan struct{} // asks the goroutine of checkpoints to record them
+
+	mu struct { // never held over a call of the disk
+		sync.Mutex
+		witnessed
+	}
+	writer struct { // held over write and sync; taken before mu
+		sync.Mutex
+		file    vfs.File
+		written witnessed
+	}
+}
+
+// update changes what is known, and returns when that is durable or the store has stopped.
+func (w *witness) update(change func(*witnessed)) {
+	w.writer.Lock()
+	defer w.writer.Unlock()
+	w.mu.Lock()
+	change(&w.mu.witnessed)
+	next := w.mu.witnessed
+	w.mu.Unlock()
+	if next == w.writer.written || w.fatal.stopped.Load() {
+		return
+	}
+	if err := w.writeLocked(&next); err != nil {
+		w.fail(fmt.Errorf("write %s: %w", witnessName, err))
+	}
+	w.writer.written = next
+}
+
+func (w *witness) writeLocked(next *witnessed) (err error) {
+	if w.writer.file == nil {
+		if w.writer.file, err = w.fs.OpenReadWrite(w.path(witnessName), vfs.WriteCategoryUnspecified); err != nil {
+			return err
+		}
+		// This also covers a STORE marker that an earlier process renamed and did not sync.
+		if err := syncDir(w.fs, w.opts.Dir); err != nil {
+			return err
+		}
+	}
+	return overwrite(w.writer.file, appendWitness(nil, next), 0)
+}
+
+// overwrite durably replaces a part of a file.
+func overwrite(file vfs.File, b []byte, offset int64) error {
+	if _, err := file.WriteAt(b, offset); err != nil {
+		return err
+	}
+	return file.SyncData()
+}
+
+func (w *witness) markerWritten(format uint32, state byte) {
+	w.update(func(v *witnessed) { v.format, v.state = format, state })
+}
+
+func (w *witness) checkpointWritten(c checkpoint) {
+	w.update(func(v *witnessed) {
+		c.manifest, c.synced = fileEnd{}, max(c.synced, v.checkpoint.synced)
+		v.checkpoint = c
+	})
+}
+
+func (w *witness) manifestEnd() fileEnd {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.mu.manifest
+}
+
+// manifestInUse records a manifest that is synced to its end, and that Pebble's marker file names.
+func (w *witness) manifestInUse(path string) {
+	if w.fatal.stopped.Load() {
+		return // the file may not exist
+	}
+	fs := w.opts.FS.inner
+	info, err := fs.Stat(path)
+	if err != nil {
+		w.fail(err)
+		return
+	}
+	num, _ := fileNumber(fs.PathBase(path), manifestPrefix, "")
+	w.update(func(v *witnessed) { v.manifest = fileEnd{num, uint64(info.Size())} })
+}
+
+// fileSynced is called after each sync of a file, with the number of bytes that were appended to it.
+func (w *witness) fileSynced(path string, size int64) {
+	name := w.opts.FS.inner.PathBase(path)
+	// A new manifest is synced before Pebble switches to it, and does not count until then.
+	if num, ok := fileNumber(name, manifestPrefix, ""); ok && num == w.manifestEnd().num {
+		w.manifestInUse(path)
+	} else if num, ok := fileNumber(name, "", logSuffix); ok {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		if logs := &w.mu.logs; num >= logs[0].num {
+			if num > logs[0].num {
+				copy(logs[1:], logs[:])
+			}
+			logs[0] = fileEnd{num, uint64(size)}
+		}
+	}
+}
+
+// tick has the ends of the logs recorded if there were commits. It does not wait.
+func (w *witness) tick() {
+	if w.committed.Swap(false) {
+		select {
+		case w.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// recordLogs records how far the write-ahead logs are synced.
+func (w *witness) recordLogs(own *wal) {
+	w.update(func(v *witnessed) {
+		if own.on.Load() {
+			v.checkpoint.synced = max(v.checkpoint.synced, walPos(own.synced.Load()))
+		}
+	})
+}
+
+func (w *witness) close() error {
+	w.writer.Lock()
+	defer w.writer.Unlock()
+	if w.writer.file == nil {
+		return nil
+	}
+	return w.writer.file.Close()
+}
