@@ -18,7 +18,7 @@ func newDebug() *cobra.Command {
 		Use:   "debug",
 		Short: "Look into the data directory of a stopped node",
 	}
-	c.AddCommand(newDebugStore())
+	c.AddCommand(newDebugStore(), newDebugSalvage())
 	return c
 }
 
@@ -55,7 +55,7 @@ Exit codes: 0 nothing found, 13 problems found or not readable as a store, 10 in
 			}
 			if n := len(in.Problems); n > 0 {
 				return cli.Fail(engine.ExitCorrupt, "Keep the directory for inspection and start the node on an empty one; "+
-					"the other replicas of its shards feed it.", "%s has %s", in.Dir, cli.Count(n, "problem"))
+					"the other replicas of its shards feed it. If there are none, `shardd debug salvage` reads out its rows.", "%s has %s", in.Dir, cli.Count(n, "problem"))
 			}
 			return nil
 		},

@@ -1,0 +1,158 @@
+package main
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+func newDebugSalvage() *cobra.Command {
+	return &cobra.Command{
+		Use:   "salvage DIR [FILE]",
+		Short: "Write the readable rows of a node that does not start, for shardctl import",
+		Long: `Write the rows that can still be read in the data directory of a stopped node to FILE, or to standard output, as the JSON
+lines that shardctl import reads. Use it when the node does not start and no other node has its data. Damaged or missing
+files are stepped over. Nothing in the directory is changed, and one that a process has open is refused.
+
+Standard error lists the keys that are in doubt, each range with its reason. There a row may be missing, may have an
+earlier value, or may have been deleted. All other rows are as the node had them. Rows keep their expiry times. Versions,
+the access document and the settings of the cluster are not written. docs/runbooks/salvage.md leads through it.
+
+Exit codes: 0 nothing is in doubt, 13 some keys are in doubt or DIR holds no store, 10 in use, 15 written by a newer version.`,
+		Example: "  shardd debug salvage /var/lib/shardd rows.jsonl 2> doubts.txt\n  shardctl import rows.jsonl",
+		Args:    cobra.RangeArgs(1, 2),
+		RunE: func(c *cobra.Command, args []string) error {
+			if info, err := os.Stat(args[0]); err != nil {
+				return cli.Usagef("%w", err)
+			} else if !info.IsDir() {
+				return cli.Usagef("%s is not a directory", args[0])
+			}
+			s := &salvage{c: c, dir: args[0]}
+			if len(args) == 1 || args[1] == "-" {
+				return s.report(s.write(c.OutOrStdout()))
+			}
+			return s.report(s.writeFile(args[1]))
+		},
+	}
+}
+
+// salvage is one run of `debug salvage`.
+type salvage struct {
+	c            *cobra.Command
+	dir          string
+	rows, doubts int
+}
+
+// salvagedRow is a line as `shardctl export` writes it. Bytes that are not UTF-8 are in base64.
+type salvagedRow struct {
+	Key         *string   `json:"key,omitempty"`
+	KeyBase64   []byte    `json:"key_base64,omitempty"`
+	Value       *string   `json:"value,omitempty"`
+	ValueBase64 []byte    `json:"value_base64,omitempty"`
+	Expires     time.Time `json:"shardd_expires,omitzero"`
+}
+
+func textOrBytes(b []byte) (*string, []byte) {
+	if !utf8.Valid(b) {
+		return nil, b
+	}
+	text := string(b)
+	return &text, nil
+}
+
+// writeFile leaves no file behind unless it has all rows that could be read.
+func (s *salvage) writeFile(name string) error {
+	dir, dirErr := os.Stat(s.dir)
+	if parent, err := os.Stat(filepath.Dir(name)); err == nil && dirErr == nil && os.SameFile(parent, dir) {
+		return cli.Fail(cli.ExitUsage, "Name a file on another disk.", "%s is in the data directory, which has to stay as it is", name)
+	}
+	file, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if errors.Is(err, fs.ErrExist) {
+		return cli.Fail(cli.ExitUsage, "Name another file, or delete it.", "%s exists", name)
+	} else if err != nil {
+		return cli.Usagef("%w", err)
+	}
+	if err = s.write(file); err == nil {
+		err = file.Sync()
+	}
+	if err = errors.Join(err, file.Close()); err != nil {
+		return errors.Join(err, os.Remove(name))
+	}
+	return nil
+}
+
+func (s *salvage) write(out io.Writer) error {
+	buffered := bufio.NewWriterSize(out, 256<<10)
+	enc := json.NewEncoder(buffered)
+	enc.SetEscapeHTML(false)
+	err := engine.SalvageRows(engine.Options{Dir: s.dir}, func(key, value []byte, expiry uint64) error {
+		if err := s.c.Context().Err(); err != nil {
+			return err
+		}
+		var row salvagedRow
+		row.Key, row.KeyBase64 = textOrBytes(key[1:])
+		row.Value, row.ValueBase64 = textOrBytes(value)
+		if expiry != 0 {
+			row.Expires = wire.TimeOf(expiry).UTC()
+		}
+		s.rows++
+		return enc.Encode(&row)
+	}, func(l engine.Loss) {
+		s.doubts++
+		fmt.Fprintf(s.c.ErrOrStderr(), "in doubt: %s: %s\n", keysOf(l.Lo, l.Hi), l.Reason)
+	})
+	if engine.ExitCode(err) != 0 {
+		return startError(err)
+	} else if err != nil {
+		return err
+	}
+	return buffered.Flush()
+}
+
+// keysOf describes the user keys in a range of routing keys.
+func keysOf(lo, hi []byte) string {
+	from := "keys"
+	if !bytes.Equal(lo, base.UserStart()) {
+		from = "keys from " + cli.Quote(lo[1:])
+		if before, ok := bytes.CutSuffix(lo, []byte{0}); ok {
+			from = "keys after " + cli.Quote(before[1:])
+		}
+	}
+	last, inclusive := bytes.CutSuffix(hi, []byte{0})
+	switch {
+	case bytes.Equal(hi, base.UserEnd()):
+		return "all " + from
+	case !inclusive:
+		return from + " before " + cli.Quote(hi[1:])
+	case bytes.Equal(last, lo):
+		return "key " + cli.Quote(lo[1:])
+	}
+	return from + " up to " + cli.Quote(last[1:])
+}
+
+func (s *salvage) report(err error) error {
+	if err != nil {
+		return err
+	}
+	if s.doubts > 0 {
+		return cli.Fail(engine.ExitCorrupt, "`shardctl import` reads the rows; check the keys that are in doubt afterwards.",
+			"salvaged %s, with %s of keys in doubt", cli.Count(s.rows, "row"), cli.Count(s.doubts, "range"))
+	}
+	_, err = fmt.Fprintf(s.c.ErrOrStderr(), "salvaged %s; nothing is in doubt\n", cli.Count(s.rows, "row"))
+	return err
+}

@@ -1,0 +1,265 @@
+package engine
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/shardd/shardd/internal/clusterversion"
+)
+
+// agedStore is a store that has been through restarts, ingestions and a change of version, with earlier copies of its disk.
+type agedStore struct {
+	*walModel
+	options          Options
+	earlier          []*FS
+	crashed, stopped *FS
+	written          map[string]bool // each key with each value that it has had
+	staged           TableSet
+}
+
+func ageStore(t *testing.T, version clusterversion.Version) *agedStore {
+	fs := NewMemFS()
+	fs.SetFree(1 << 40)
+	o := pebbleLogOptions(t, fs)
+	o.Gate = clusterversion.NewGate(clusterversion.V1)
+	o.segmentBytes, o.MemTableBytes, o.blockBytes, o.ReserveBytes, o.CacheBytes = 8<<10, 128<<10, 1<<10, 100, 1<<20
+	s := &agedStore{walModel: newWALModel(t, rand.New(rand.NewPCG(1, 1)), mustOpen(t, o)), options: o, written: map[string]bool{}}
+	steps := func(n int) {
+		s.earlier = append(s.earlier, fs.CrashClone(100, 1))
+		for range n {
+			s.step()
+			for k, v := range s.rows {
+				s.written[k+string(v)] = true
+			}
+		}
+	}
+	steps(20)
+	if err := s.e.AcceptVersion(version); err != nil {
+		t.Fatal(err)
+	}
+	steps(30)
+	mustClose(t, s.e)
+	steps(0)
+	s.e = mustOpen(t, o)
+	for i := range s.logs {
+		s.logs[i] = mustLog(t, s.e, loadReplica(t, s.e, walDesc(i).Shard))
+	}
+	steps(40)
+	steps(5)
+	s.ingest(0)
+	steps(30)
+	steps(10)
+	s.staged = TableSet{Shard: 1, ID: 1, Version: 1}
+	if err := s.e.StageTables(s.staged, 1, func(add RowFunc) error { return add(userKey(1), userValue(1), 0) }); err != nil {
+		t.Fatal(err)
+	}
+	writeFile(t, fs, damagedName, []byte("000001.sst\n"))
+	commit(t, s.e, true, func(b *Batch) { b.Delete(userKey(0)) })
+	s.e.witness.recordLogs(&s.e.wal) // a second passes
+	s.crashed = fs.CrashClone(100, 1)
+	mustClose(t, s.e)
+	s.stopped = fs
+	return s
+}
+
+// kindOf returns a name without its numbers.
+func kindOf(name string) string { return regexp.MustCompile(`[0-9]+`).ReplaceAllString(name, "") }
+
+// eachLoss calls check with a copy of the disk for each way in which a file can lose something. Of each kind of file it takes the
+// oldest and the two newest.
+func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, how string)) {
+	sizes, err := from.Files(testDir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	byKind := map[string][]string{}
+	staged := strings.TrimPrefix(s.e.tablePath(s.e.dirOf(stagedSet{TableSet: s.staged, tables: 1}), 0), testDir+"/")
+	for _, name := range append(slices.Sorted(maps.Keys(sizes)), staged) {
+		names := append(byKind[kindOf(name)], name)
+		if len(names) > 3 {
+			names = slices.Delete(names, 1, 2)
+		}
+		byKind[kindOf(name)] = names
+	}
+	for _, kind := range []string{".sst", ".blob", "MANIFEST-", "OPTIONS-", markerName, witnessName, reserveName, "marker.manifest..MANIFEST-"} {
+		if byKind[kind] == nil {
+			t.Fatalf("no file of the kind %s among %v", kind, sizes)
+		}
+	}
+	for _, name := range slices.Concat(slices.Collect(maps.Values(byKind))...) {
+		fs := from.CrashClone(100, 1)
+		remove(t, fs, name)
+		check(fs, name, "missing")
+		whole := readFile(t, from, name)
+		n, tried := len(whole), [][]byte{whole}
+		try := func(how string, content []byte) {
+			if !slices.ContainsFunc(tried, func(b []byte) bool { return bytes.Equal(b, content) }) {
+				tried = append(tried, content)
+				fs := from.CrashClone(100, 1)
+				writeFile(t, fs, name, content)
+				check(fs, name, how)
+			}
+		}
+		try("empty", nil)
+		try("without its last byte", whole[:max(n-1, 0)])
+		try("halved", whole[:n/2])
+		try("zeroed", make([]byte, n))
+		try("zeroed at its start", append(make([]byte, n/4), whole[n/4:]...))
+		try("zeroed at its end", append(bytes.Clone(whole[:n/2]), make([]byte, n-n/2)...))
+		for i, old := range s.earlier {
+			if _, err := old.inner.Stat(testDir + "/" + name); err == nil {
+				try(fmt.Sprintf("as in copy %d", i), readFile(t, old, name))
+			}
+		}
+	}
+}
+
+// startsWhole reports whether the store starts and can be read. It fails the test if the store serves anything but its last state.
+func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
+	o := s.options
+	o.FS, o.Gate, o.damageHold = fs, clusterversion.NewGate(clusterversion.V1), time.Minute
+	e, err := Open(o)
+	if err != nil {
+		if ExitCode(err) != ExitCorrupt {
+			t.Errorf("%s: %v", what, err)
+		}
+		return false
+	}
+	defer mustClose(t, e)
+	if _, err := readTo(e.db, []byte{spaceLocal}, []byte{dataEnd}); errors.Is(err, ErrCorrupt) {
+		return false
+	}
+	s.check(e, len(s.states)-1, what)
+	rows := 0
+	err = e.ReadTables(s.staged, func(key, value []byte, _ uint64) error {
+		if rows++; !bytes.Equal(key, userKey(1)) || !bytes.Equal(value, userValue(1)) {
+			t.Errorf("%s: the staged row %q is wrong", what, key)
+		}
+		return nil
+	})
+	if err == nil && rows != 1 {
+		t.Errorf("%s: %d staged rows", what, rows)
+	}
+	return err == nil
+}
+
+// salvagesWhole reports whether all rows are salvaged without a doubt. It fails the test if a row is wrong and not in doubt.
+func (s *agedStore) salvagesWhole(t *testing.T, fs *FS, what string) bool {
+	rows, losses := salvageAll(t, fs)
+	losses = slices.DeleteFunc(losses, func(l Loss) bool { return strings.Contains(l.Reason, "had not applied") }) // the model has not either
+	for k, v := range rows {
+		if !s.written[k+string(v)] {
+			t.Errorf("%s: %q is salvaged with a value that it never had", what, k)
+		}
+	}
+	checkSalvaged(t, what, rows, s.rows, losses)
+	return len(losses) == 0
+}
+
+// Rule D3.
+func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
+	for _, version := range []clusterversion.Version{clusterversion.V2, clusterversion.V3} {
+		s := ageStore(t, version)
+		for end, from := range map[string]*FS{"a crash": s.crashed, "a stop": s.stopped} {
+			s.eachLoss(t, from, func(fs *FS, name, how string) {
+				what := fmt.Sprintf("%s after %s, %s %s", version, end, name, how)
+				salvaged, started := s.salvagesWhole(t, fs, what), s.startsWhole(t, fs, what)
+				needless := slices.Contains([]string{witnessName, reserveName, damagedName, "LOCK"}, name) ||
+					end == "a stop" && strings.HasSuffix(name, segmentSuffix) && how != "missing"
+				if needless && !started {
+					t.Errorf("%s: the store does not serve, though it does not need the file", what)
+				}
+				if !salvaged && (needless || name == markerName || name == checkpointName || strings.HasPrefix(name, "OPTIONS") ||
+					strings.HasPrefix(name, "marker.") || strings.HasPrefix(name, manifestPrefix) && how == "without its last byte") {
+					t.Errorf("%s: salvaged rows are in doubt", what)
+				}
+			})
+		}
+	}
+}
+
+func TestAManifestThatHasLostAnEditIsRefusedBeforePebbleDeletesItsTables(t *testing.T) {
+	for _, lost := range []string{"", witnessName} { // CHECKPOINT knows it too
+		fs := NewMemFS()
+		filled(t, fs)
+		name := currentManifest(t, fs)
+		whole := readFile(t, fs, name)
+		writeFile(t, fs, name, whole[:len(whole)/2])
+		if lost != "" {
+			remove(t, fs, lost)
+		}
+		_, inspected := Inspect(testOptions(t, fs))
+		_, opened := Open(testOptions(t, fs))
+		for _, err := range []error{inspected, opened} {
+			if ExitCode(err) != ExitCorrupt || !strings.Contains(err.Error(), name+" has lost its end") {
+				t.Fatalf("without %q: %v", lost, err)
+			}
+		}
+		writeFile(t, fs, name, whole)
+		e := mustOpen(t, testOptions(t, fs))
+		if _, _, ok, err := e.Get(userKey(119), nil); !ok || err != nil {
+			t.Errorf("with the manifest back: %t, %v", ok, err)
+		}
+		mustClose(t, e)
+	}
+}
+
+func TestAMissingFileOfValuesIsNotHiddenByALeftover(t *testing.T) {
+	fs := NewMemFS()
+	filled(t, fs)
+	name := filesWith(t, fs, ".blob")[0]
+	writeFile(t, fs, blobName(999), readFile(t, fs, name))
+	remove(t, fs, name)
+	if _, err := Open(testOptions(t, fs)); ExitCode(err) != ExitCorrupt || !strings.Contains(err.Error(), name) {
+		t.Fatal(err)
+	}
+}
+
+func TestTheEndOfTheLogIsWitnessedWithinASecondAndNotAgainWhileIdle(t *testing.T) {
+	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
+		synctest.Test(t, func(t *testing.T) {
+			fs := NewMemFS()
+			o := options(t, fs)
+			o.ProbeInterval = time.Second
+			e := mustOpen(t, o)
+			defer mustClose(t, e)
+			commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, userValue(1)) })
+			time.Sleep(time.Second)
+			synctest.Wait()
+			o.FS = fs.CrashClone(0, 1)
+			for _, name := range append(filesWith(t, fs, segmentSuffix), filesWith(t, fs, logSuffix)...) {
+				writeFile(t, o.FS, name, nil)
+			}
+			wantRefusal(t, o, ExitCorrupt)
+			before := readFile(t, fs, witnessName)
+			time.Sleep(time.Minute)
+			if !bytes.Equal(readFile(t, fs, witnessName), before) {
+				t.Error("an idle store writes its witness")
+			}
+		})
+	})
+}
+
+func TestTheLayoutOfTheWitnessMatchesTheGoldenFile(t *testing.T) {
+	want := witnessed{format: 5, state: markerReady, manifest: fileEnd{7, 300}, logs: [witnessedLogs]fileEnd{{9, 100}, {8, 200}}}
+	want.checkpoint = checkpoint{framing: framing{block: maxBlock, salt: 0x1122}, entries: posOf(1, 64), redo: posOf(2, 100), synced: posOf(3, 0)}
+	file := appendWitness(nil, &want)
+	checkGolden(t, "witness", file)
+	if got, err := decodeWitness(file); err != nil || got != want || len(file) > sector {
+		t.Errorf("%d bytes: %+v, %v", len(file), got, err)
+	}
+	want.checkpoint.manifest = want.manifest
+	checkGolden(t, "wal_checkpoint_manifest", appendCheckpoint(nil, want.checkpoint)[checkpointLen:][:fileEndLen+crcLen])
+}

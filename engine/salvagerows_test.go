@@ -1,0 +1,161 @@
+package engine
+
+import (
+	"bytes"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// salvageAll leaves out the losses about keys of which the store has no replica.
+func salvageAll(t *testing.T, fs *FS) (rows map[string][]byte, losses []Loss) {
+	t.Helper()
+	rows = map[string][]byte{}
+	before, _ := fs.Files(testDir)
+	var last []byte
+	err := SalvageRows(Options{Dir: testDir, FS: fs, CacheBytes: 1 << 20, MemTableBytes: 64 << 10}, func(key, value []byte, _ uint64) error {
+		if bytes.Compare(key, last) <= 0 {
+			t.Errorf("%q comes after %q", key, last)
+		}
+		last, rows[string(key)] = bytes.Clone(key), bytes.Clone(value)
+		return nil
+	}, func(l Loss) {
+		if !strings.HasPrefix(l.Reason, "no replica") {
+			losses = append(losses, l)
+		}
+	})
+	if after, _ := fs.Files(testDir); err != nil || !maps.Equal(before, after) {
+		t.Fatalf("salvage: %v; the files were %v, and are %v", err, before, after)
+	}
+	return rows, losses
+}
+
+// checkSalvaged fails if a row differs though it is not in doubt, and returns how many differ.
+func checkSalvaged(t *testing.T, what string, got, want map[string][]byte, losses []Loss) (differ int) {
+	t.Helper()
+	keys := maps.Clone(want)
+	maps.Copy(keys, got)
+	for k := range keys {
+		g, have := got[k]
+		if w, wanted := want[k]; have == wanted && bytes.Equal(g, w) {
+			continue
+		}
+		differ++
+		if !slices.ContainsFunc(losses, func(l Loss) bool { return string(l.Lo) <= k && k < string(l.Hi) }) {
+			t.Errorf("%s: the salvaged row %q is wrong, and not in doubt: %q", what, k, losses)
+		}
+	}
+	return differ
+}
+
+// storeToSalvage has two generations of tables and a log behind them. Every tenth value is separated.
+func storeToSalvage(t *testing.T, options func(testing.TB, *FS) Options) (fs *FS, rows map[string][]byte) {
+	o := options(t, NewMemFS())
+	o.blockBytes = 1 << 10
+	e := mustOpen(t, o)
+	defer mustClose(t, e)
+	rows = map[string][]byte{}
+	put := func(generation, from, step int) {
+		for i := from; i < 600; i += step {
+			key, value := userKey(i), noise(generation*1000+i, 40)
+			if i%10 == 0 {
+				value = noise(generation*1000+i, 300)
+			}
+			commit(t, e, generation == 3, func(b *Batch) { b.Put(key, ValueHeader{Version: 1}, value) })
+			rows[string(key)] = value
+		}
+	}
+	put(1, 0, 1)
+	err := e.checkpoints.flushAll()
+	put(2, 0, 3)
+	commit(t, e, false, func(b *Batch) {
+		b.DeleteRange(userKey(100), userKey(110))
+		b.Delete(userKey(201))
+	})
+	maps.DeleteFunc(rows, func(k string, _ []byte) bool {
+		return k >= string(userKey(100)) && k < string(userKey(110)) || k == string(userKey(201))
+	})
+	if err := errors.Join(err, e.checkpoints.flushAll()); err != nil {
+		t.Fatal(err)
+	}
+	put(3, 1, 20)
+	return o.FS.CrashClone(100, 1), rows
+}
+
+func TestSalvageLosesOnlyTheRowsThatTheDamageTouches(t *testing.T) {
+	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
+		from, want := storeToSalvage(t, options)
+		tables, blobs, manifest := filesWith(t, from, ".sst"), filesWith(t, from, ".blob"), currentManifest(t, from)
+		logs := append(filesWith(t, from, logSuffix), filesWith(t, from, segmentSuffix)...)
+		log := logs[len(logs)-1]
+		flip := func(name string, fromEnd ...int) func(*FS) {
+			return func(fs *FS) {
+				b := readFile(t, fs, name)
+				for _, n := range fromEnd {
+					b[len(b)-n] ^= 4
+				}
+				writeFile(t, fs, name, b)
+			}
+		}
+		gone := func(names ...string) func(*FS) {
+			return func(fs *FS) {
+				for _, name := range names {
+					_ = fs.inner.Remove(testDir + "/" + name) // a store with Pebble's log has no CHECKPOINT
+				}
+			}
+		}
+		for what, c := range map[string]struct {
+			damage      func(*FS)
+			least, most int // rows that differ
+		}{
+			"nothing":                       {gone(), 0, 0},
+			"two blocks of the older table": {flip(tables[0], 8000, 20_000), 1, 45},
+			"a block of the newer table":    {flip(tables[1], 5000), 1, 45},
+			"the newer table":               {gone(tables[1]), 150, 211},
+			"a block of values":             {flip(blobs[0], 5000), 1, 4},
+			"a file of values":              {gone(blobs[0]), 39, 39},
+			"a commit in the log":           {flip(log, 1000), 0, 1},
+			"a bit of the manifest":         {flip(manifest, 150), 0, 0},
+			"the manifest":                  {gone(manifest), 0, 59}, // the separated values, unless the log has them
+			"the manifest and the log":      {gone(append(logs, manifest)...), 88, 89},
+			"both checkpoints":              {gone(checkpointName, witnessName), 0, 0},
+		} {
+			fs := from.CrashClone(100, 1)
+			c.damage(fs)
+			rows, losses := salvageAll(t, fs)
+			if n := checkSalvaged(t, what, rows, want, losses); n < c.least || n > c.most {
+				t.Errorf("%s: %d rows differ, want %d to %d: %q", what, n, c.least, c.most, losses)
+			}
+		}
+	})
+}
+
+func TestSalvageReportsWritesThatAreNotInRows(t *testing.T) {
+	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
+		fs := NewMemFS()
+		e := mustOpen(t, options(t, fs))
+		st := newReplica(t, e, 7)
+		newReplica(t, e, 8)
+		l := mustLog(t, e, st)
+		commit(t, e, true, func(b *Batch) { l.Append(b, entries(6, InitialIndex+1, "not applied")) })
+		if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, nil); ExitCode(err) != ExitInUse {
+			t.Errorf("while the store is open: %v", err)
+		}
+		crashed := fs.CrashClone(0, 1)
+		mustClose(t, e)
+		for _, fs := range []*FS{crashed, fs} {
+			var got []Loss
+			if err := SalvageRows(Options{Dir: testDir, FS: fs}, nil, func(l Loss) { got = append(got, l) }); err != nil {
+				t.Fatal(err)
+			}
+			if len(got) != 3 || !bytes.Equal(got[0].Lo, base.UserStart()) || !bytes.Equal(got[2].Hi, base.UserEnd()) ||
+				!bytes.Equal(got[1].Lo, st.Desc.Start) || !strings.Contains(got[1].Reason, "s7 had not applied") {
+				t.Errorf("%q", got)
+			}
+		}
+	})
+}
