@@ -28,6 +28,34 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "D3",
+			what: "A store starts although its manifest has lost edits that were synced.",
+			edits: []edit{
+				{"engine/precheck.go", "s.manifest.reaches(s.seen.manifest); err != nil", "s.manifest.reaches(s.seen.manifest); false"},
+			},
+		},
+		{
+			code: "D4",
+			what: "An orderly stop takes no checkpoint, so the next start needs the write-ahead log.",
+			edits: []edit{
+				{"engine/engine.go", "e.checkpoints.finish()", ""},
+			},
+		},
+		{
+			code: "D5",
+			what: "A start begins its replay although the disk has no room for it.",
+			edits: []edit{
+				{"engine/reserve.go", "known && have < plan.need", "false && have < plan.need"},
+			},
+		},
+		{
+			code: "D6",
+			what: "Both copies of CHECKPOINT are overwritten by one write.",
+			edits: []edit{
+				{"engine/checkpoint.go", "overwrite(file, b[:maxBlock], 0); err == nil", "overwrite(file, b, 0); false"},
+			},
+		},
+		{
 			code: "S6",
 			what: "A store leaves deleted and overwritten rows to the compactions that later writes cause.",
 			edits: []edit{
