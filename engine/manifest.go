@@ -44,13 +44,13 @@ const (
 type manifestState struct {
 	fileEnd
 	firstLog uint64 // Pebble's logs before this one are flushed
-	tables   map[uint64]listedTable
+	tables   map[uint64]manifestTable
 	backings map[uint64]bool
 	blobs    map[uint64]uint64 // sizes, by file number
 }
 
-// listedTable has the keys in [lo, hi), and lies in a file that it may share with others.
-type listedTable struct {
+// manifestTable has the keys in [lo, hi), and lies in a file that it may share with others.
+type manifestTable struct {
 	file   uint64
 	lo, hi []byte
 }
@@ -61,7 +61,7 @@ func blobName(num uint64) string     { return fmt.Sprintf("%06d.blob", num) }
 
 func newManifestState(num uint64) *manifestState {
 	return &manifestState{
-		fileEnd: fileEnd{num: num}, tables: map[uint64]listedTable{}, backings: map[uint64]bool{}, blobs: map[uint64]uint64{},
+		fileEnd: fileEnd{num: num}, tables: map[uint64]manifestTable{}, backings: map[uint64]bool{}, blobs: map[uint64]uint64{},
 	}
 }
 
@@ -125,11 +125,11 @@ func (r *editReader) key() []byte {
 	return bytes.Clone(b[:max(0, len(b)-keyTrailerLen)])
 }
 
-func (r *editReader) table(more bool) (num uint64, t listedTable) {
+func (r *editReader) table(more bool) (num uint64, t manifestTable) {
 	r.skip(1)
 	num = r.number()
 	r.skip(1)
-	t = listedTable{file: num, lo: r.key(), hi: append(r.key(), 0)}
+	t = manifestTable{file: num, lo: r.key(), hi: append(r.key(), 0)}
 	r.skip(2)
 	for more && !r.bad {
 		switch r.number() {

@@ -55,7 +55,7 @@ func surveyTables(s *rowSalvage, names []string, synced fileEnd) *tableSurvey {
 		s.loseAny("it is not known which tables are current: %v", err)
 		t.addUnlisted(names)
 	}
-	byFile := make(map[string][]listedTable)
+	byFile := make(map[string][]manifestTable)
 	for _, table := range t.manifest.tables {
 		byFile[tableName(table.file)] = append(byFile[tableName(table.file)], table)
 	}

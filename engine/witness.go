@@ -212,10 +212,7 @@ func (w *witness) fileSynced(path string, size int64) {
 // tick has the ends of the logs recorded if there were commits. It does not wait.
 func (w *witness) tick() {
 	if w.committed.Swap(false) {
-		select {
-		case w.wake <- struct{}{}:
-		default:
-		}
+		notify(w.wake)
 	}
 }
 
