@@ -3,12 +3,12 @@ package transport
 import (
 	"context"
 	"fmt"
-	"os"
 	"strings"
 
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // ClientTLS returns what has a client speak TLS, in addition to DialOptions. ca is the file of the CA that has signed the
@@ -32,7 +32,7 @@ func TokenFile(name string) grpc.DialOption {
 		if err := pki.CheckFileName(name); err != nil {
 			return "", err
 		}
-		b, err := os.ReadFile(name)
+		b, err := userfile.ReadText(name)
 		if err != nil {
 			return "", fmt.Errorf("token: %w", err)
 		}

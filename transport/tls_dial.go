@@ -160,6 +160,16 @@ func TLSMismatch(err error) bool {
 		strings.Contains(text, failedTLS)
 }
 
+// CertificateRefused reports whether each node that err has a line about has refused the caller's certificate.
+func CertificateRefused(err error) bool {
+	for line := range strings.SplitSeq(err.Error(), "\n") {
+		if !strings.Contains(line, refusesUs) {
+			return false
+		}
+	}
+	return true
+}
+
 // failedTLS begins the error of every other handshake that both ends have spoken TLS in.
 const failedTLS = "TLS: "
 

@@ -14,8 +14,7 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 //go:embed workloads
@@ -127,21 +126,28 @@ func (p Properties) Load(path string) error {
 	return nil
 }
 
+// maxBadLines keeps the error for a wrong file short.
+const maxBadLines = 20
+
 // Read adds properties in the format of a property file: key=value or key: value a line, # and ! for comments, in UTF-8 or in
-// UTF-16 with its mark. It reports every bad line, and changes nothing if there is one.
+// UTF-16 with its mark. It reports the first bad lines, and changes nothing if there is one.
 func (p Properties) Read(r io.Reader) error {
 	var errs []error
 	got := Properties{}
-	lines := bufio.NewScanner(transform.NewReader(r, unicode.BOMOverride(transform.Nop)))
+	text, err := userfile.ReadAll(r)
+	if err != nil {
+		return err
+	}
+	lines := bufio.NewScanner(userfile.Text(bytes.NewReader(text)))
 	lines.Split(scanLine)
-	for n := 1; lines.Scan(); n++ {
+	for n := 1; len(errs) < maxBadLines && lines.Scan(); n++ {
 		line := strings.TrimSpace(lines.Text())
 		if line == "" || line[0] == '#' || line[0] == '!' {
 			continue
 		}
 		at := strings.IndexAny(line, "=:")
 		if at < 0 {
-			errs = append(errs, fmt.Errorf("line %d: %q is not key=value", n, line))
+			errs = append(errs, fmt.Errorf("line %d: %.80q is not key=value", n, line))
 			continue
 		}
 		if err := got.Set(strings.TrimSpace(line[:at]), strings.TrimSpace(line[at+1:])); err != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/node"
 )
 
@@ -249,7 +250,7 @@ type demoState struct {
 func newDemoCluster(ctx context.Context, dir string, count int, log *slog.Logger) (*demoCluster, error) {
 	var st demoState
 	path := filepath.Join(dir, demoFile)
-	b, err := os.ReadFile(path)
+	b, err := userfile.Read(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 	case err != nil:

@@ -1,6 +1,12 @@
 package base
 
-import "strings"
+import (
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+)
 
 // Address returns the address of a node as host:port from how people write one: with blanks around it, or with http:// or
 // https:// before it and a slash behind, as other systems have them. Whether TLS is used does not depend on it.
@@ -23,4 +29,19 @@ func Addresses(list []string) []string {
 		}
 	}
 	return out
+}
+
+// CheckAddress says why the result of Address cannot be that of a node. It does not repeat an address that may hold a password.
+func CheckAddress(s string) error {
+	host, port, err := net.SplitHostPort(s)
+	switch {
+	case strings.Contains(s, "@"):
+		return errors.New("wants host:port without a user or a password")
+	case err != nil || strings.ContainsAny(host, "/\\ ,;?#\"'"):
+		return fmt.Errorf("%q is not host:port (such as 127.0.0.1:7400)", s)
+	}
+	if _, err := strconv.ParseUint(port, 10, 16); err != nil {
+		return fmt.Errorf("%q: port %q is not a number from 0 to 65535", s, port)
+	}
+	return nil
 }

@@ -202,3 +202,20 @@ func FuzzYAML(f *testing.F) {
 		_ = fromYAML(Table(&Config{}), "f", bytes.NewReader(b)) // must not panic
 	})
 }
+
+func TestAWrongFileOrAddressIsRefused(t *testing.T) {
+	for arg, want := range map[string]string{
+		"--config=/dev/zero":                          "too large",
+		"--join=http:/10.0.0.1:7400":                  "is not host:port",
+		"--join=http//10.0.0.1:7400":                  "is not host:port",
+		"--join=ada:s3cr3t@10.0.0.1:7400":             "without a user or a password",
+		"--trace-endpoint=http://collector:43170000":  "a port from 1 to 65535",
+		"--trace-endpoint=https://ada:1#s3cr3t@host/": "without a user",
+	} {
+		name, value, _ := strings.Cut(arg[2:], "=")
+		variable := "SHARDD_" + strings.ToUpper(strings.ReplaceAll(name, "-", "_")) + "=" + value
+		if _, _, err := load(t, "", []string{variable}); err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "s3cr3t") {
+			t.Errorf("%s: %v", arg, err)
+		}
+	}
+}

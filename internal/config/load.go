@@ -11,6 +11,8 @@ import (
 
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // EnvFile names the settings file when --config is not given.
@@ -97,7 +99,7 @@ func fromFile(table []*Setting, path string) error {
 }
 
 func fromYAML(table []*Setting, path string, r io.Reader) error {
-	file, err := io.ReadAll(r)
+	file, err := userfile.ReadAll(r)
 	if err != nil {
 		return fmt.Errorf("read settings file %s: %w", path, err)
 	}

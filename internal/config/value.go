@@ -3,7 +3,6 @@ package config
 import (
 	"errors"
 	"fmt"
-	"net"
 	"slices"
 	"sort"
 	"strconv"
@@ -105,12 +104,8 @@ func parseAddr(s string) (string, error) {
 	if s == "" {
 		return "", nil
 	}
-	_, port, err := net.SplitHostPort(s)
-	if err != nil {
-		return "", fmt.Errorf("%q is not host:port (such as 127.0.0.1:7400)", s)
-	}
-	if n, err := strconv.Atoi(port); err != nil || n < 0 || n > 65535 {
-		return "", fmt.Errorf("%q: port %q is not a number from 0 to 65535", s, port)
+	if err := base.CheckAddress(s); err != nil {
+		return "", err
 	}
 	return s, nil
 }

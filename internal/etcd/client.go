@@ -7,7 +7,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"net/url"
-	"os"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -23,6 +22,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 const (
@@ -87,7 +87,7 @@ func (cfg *Config) dial(address string, secure *tls.Config) (*grpc.ClientConn, e
 func (cfg *Config) tls() (*tls.Config, error) {
 	secure := &tls.Config{MinVersion: tls.VersionTLS12}
 	if cfg.CA != "" {
-		pem, err := os.ReadFile(cfg.CA)
+		pem, err := userfile.ReadText(cfg.CA)
 		if err != nil {
 			return nil, cli.Usagef("--etcd-cacert: %w", err)
 		}
@@ -96,13 +96,25 @@ func (cfg *Config) tls() (*tls.Config, error) {
 		}
 	}
 	if cfg.Cert != "" {
-		pair, err := tls.LoadX509KeyPair(cfg.Cert, cfg.Key)
+		pair, err := loadKeyPair(cfg.Cert, cfg.Key)
 		if err != nil {
 			return nil, cli.Usagef("--etcd-cert and --etcd-key: %w", err)
 		}
 		secure.Certificates = []tls.Certificate{pair}
 	}
 	return secure, nil
+}
+
+func loadKeyPair(certFile, keyFile string) (tls.Certificate, error) {
+	cert, err := userfile.ReadText(certFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	key, err := userfile.ReadText(keyFile)
+	if err != nil {
+		return tls.Certificate{}, err
+	}
+	return tls.X509KeyPair(cert, key)
 }
 
 // Close ends the connections.

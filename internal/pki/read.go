@@ -10,9 +10,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"strings"
 	"unicode/utf16"
+
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // FileError says what is wrong with a file, and what to do about it. It never holds what is in a key.
@@ -31,23 +32,12 @@ func (e *FileError) Unwrap() error { return e.Err }
 
 const begin = "-----BEGIN "
 
-// maxFile is more than a bundle of all public CAs has.
-const maxFile = 4 << 20
-
 // readFile returns what is in a file of certificates or a key.
 func readFile(name string) ([]byte, error) {
 	if err := CheckFileName(name); err != nil {
 		return nil, err
 	}
-	st, err := os.Stat(name)
-	if err == nil && st.Size() > maxFile {
-		return nil, &FileError{File: name, Cause: fmt.Sprintf("has %d bytes, too many for certificates or a key", st.Size()),
-			Remedy: "name another file"}
-	}
-	var b []byte
-	if err == nil {
-		b, err = os.ReadFile(name)
-	}
+	b, err := userfile.Read(name)
 	if err != nil {
 		return nil, unreadable(name, err)
 	}
@@ -67,6 +57,9 @@ func unreadable(name string, err error) error {
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		remedy = "`shardctl certs` makes certificates and keys"
+	case errors.Is(err, userfile.ErrTooLarge):
+		return &FileError{File: name, Cause: fmt.Sprintf("has more than %d bytes, too many for certificates or a key", userfile.Limit),
+			Remedy: "name another file", Err: err}
 	case errors.Is(err, fs.ErrPermission):
 		remedy = "give it to the user that runs this process"
 	}

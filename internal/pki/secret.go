@@ -17,7 +17,8 @@ func IsSecret(text string) bool {
 var secrets = regexp.MustCompile(`(?s)-----BEGIN [A-Z0-9 ]*PRIVATE KEY.*?(?:-----END [A-Z0-9 ]*PRIVATE KEY-----|$)|` +
 	`\beyJ[A-Za-z0-9_-]{14,}(?:\.[A-Za-z0-9_-]*)+`)
 
-var urlPassword = regexp.MustCompile(`(://[^\s/:@]*:)[^\s/]+@`)
+// urlPassword allows slashes in the password, since the secret keys of S3 have them.
+var urlPassword = regexp.MustCompile(`(://[^\s/:@]*:)\S+@`)
 
 // Redact takes tokens, private keys and the passwords of URLs out of a text that people or logs will see.
 func Redact(text string) string {

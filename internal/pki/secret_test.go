@@ -41,3 +41,9 @@ func TestSecretsAreNotTakenForNames(t *testing.T) {
 		}
 	}
 }
+
+func TestThePasswordOfAURLIsRedactedWithItsSlashes(t *testing.T) {
+	if got := Redact("open https://ID:ab/cd+ef@s3.example.com/x: refused"); got != "open https://ID:(secret)@s3.example.com/x: refused" {
+		t.Error(got)
+	}
+}

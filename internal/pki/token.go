@@ -27,7 +27,7 @@ const maxToken = 4 << 10
 
 // TokenKey is the public half of a key that signs tokens.
 type TokenKey struct {
-	Name   string // for people, in an access document
+	Name   string // in an access document; a token may name its key by this, or by ID
 	Public ed25519.PublicKey
 }
 
@@ -119,13 +119,18 @@ type Token struct {
 // Verifier checks tokens.
 type Verifier struct {
 	cluster base.ClusterID
-	keys    map[string]TokenKey
+	keys    map[string]TokenKey // by what "kid" may be
 }
 
 // NewVerifier takes tokens for a cluster that one of the keys has signed.
 func NewVerifier(cluster base.ClusterID, keys ...TokenKey) *Verifier {
 	v := &Verifier{cluster: cluster, keys: map[string]TokenKey{}}
 	for _, k := range keys {
+		if k.Name != "" {
+			v.keys[k.Name] = k
+		}
+	}
+	for _, k := range keys { // an ID wins over an equal name
 		v.keys[k.ID()] = k
 	}
 	return v
@@ -165,7 +170,7 @@ func (v *Verifier) Verify(token string, now time.Time) (Token, error) {
 var (
 	errCritical   = errors.New("the token needs an extension that is not known here")
 	errUnknownKey = errors.New("the token is signed with a key that the access document does not hold: " +
-		"`shardctl certs token-key` prints what to put there")
+		"`shardctl certs token-key` prints what to put there, and \"kid\" in the token's header must be the name of that key")
 )
 
 // explainToken puts the library's errors, which may quote the token, into words of our own.

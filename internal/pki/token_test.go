@@ -45,6 +45,23 @@ func TestATokenStandsForItsPrincipalUntilItEnds(t *testing.T) {
 	}
 }
 
+func TestATokenMayNameItsKeyAsTheDocumentDoes(t *testing.T) {
+	s, other, now := signer(t), signer(t), time.Unix(1_800_000_000, 0)
+	v := NewVerifier(testCluster, TokenKey{"k1", s.Key().Public}, TokenKey{s.Key().ID(), other.Key().Public}, TokenKey{"k2", other.Key().Public})
+	for kid, want := range map[string]string{"k1": "", s.Key().ID(): "", "k2": "signature", "k3": `"kid"`, "": `"kid"`} {
+		j := jwt.NewWithClaims(jwt.SigningMethodEdDSA, jwt.RegisteredClaims{Subject: "shop", Audience: jwt.ClaimStrings{testCluster.String()},
+			ExpiresAt: jwt.NewNumericDate(now.Add(time.Hour))})
+		j.Header["kid"] = kid
+		text, err := j.SignedString(s.key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := v.Verify(text, now); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("kid %q: %v", kid, err)
+		}
+	}
+}
+
 func TestTokensThatProveNothingAreRefused(t *testing.T) {
 	s, now := signer(t), time.Unix(1_800_000_000, 0)
 	good := jwt.RegisteredClaims{Subject: "shop", Audience: jwt.ClaimStrings{testCluster.String()},
