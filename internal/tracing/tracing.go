@@ -7,6 +7,8 @@ package tracing
 import (
 	"errors"
 	"net/url"
+	"strconv"
+	"strings"
 
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/codes"
@@ -49,8 +51,11 @@ func CheckEndpoint(endpoint string) error {
 	switch {
 	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "":
 		return errors.New("wants the URL of an OTLP receiver: http://HOST:PORT, or https://HOST:PORT for TLS")
-	case u.User != nil || u.RawQuery != "":
+	case strings.Contains(endpoint, "@") || u.RawQuery != "":
 		return errors.New("wants a URL without a user, a password or a query: put credentials into OTEL_EXPORTER_OTLP_HEADERS")
+	}
+	if port, err := strconv.ParseUint(u.Port(), 10, 16); u.Port() != "" && (err != nil || port == 0) {
+		return errors.New("wants a URL with a port from 1 to 65535")
 	}
 	return nil
 }

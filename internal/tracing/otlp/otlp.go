@@ -21,6 +21,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
 
+	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/tracing"
 )
 
@@ -50,24 +51,25 @@ type Pipeline struct {
 	abort    context.CancelFunc
 }
 
-// Open starts a Pipeline. It does not wait for the receiver.
+// Open starts a Pipeline. It does not wait for the receiver. It removes malformed OTLP variables from the environment.
 func Open(cfg Config) (*Pipeline, error) {
+	headers := cleanEnvironment(cfg.Logger, cfg.HTTP)
 	client, err := newClient(cfg)
 	if err != nil {
-		return nil, fmt.Errorf("export traces to %s: %w", cfg.Endpoint, err)
+		return nil, fmt.Errorf("export traces to %s: %s", redact.Secrets(cfg.Endpoint), withoutSecrets(err, headers))
 	}
 	// The environment comes last, so that OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES win.
 	res, err := resource.New(context.Background(), resource.WithAttributes(
 		attribute.String("service.name", "shardd"), attribute.String("service.version", cfg.Version),
 		attribute.String("service.instance.id", cfg.Instance),
 	), resource.WithFromEnv())
-	if err != nil {
-		cfg.Logger.Warn("a part of OTEL_RESOURCE_ATTRIBUTES is ignored: write key=value, separated by commas", "err", err)
+	if err != nil { // which quotes that part
+		cfg.Logger.Warn("a part of OTEL_RESOURCE_ATTRIBUTES is ignored: write key=value, separated by commas")
 	}
 	aborted, abort := context.WithCancel(context.Background())
 	q := &queue{dropped: cfg.Spans.WithLabelValues("dropped")}
 	q.SpanProcessor = sdktrace.NewBatchSpanProcessor(
-		&exporter{SpanExporter: client, cfg: cfg, queued: &q.length, aborted: aborted},
+		&exporter{SpanExporter: client, cfg: cfg, headers: headers, queued: &q.length, aborted: aborted},
 		sdktrace.WithMaxQueueSize(maxQueued), sdktrace.WithBatchTimeout(batchDelay), sdktrace.WithExportTimeout(exportTimeout))
 	// The node samples before it starts a span, because the SDK allocates for spans that it does not sample.
 	return &Pipeline{abort: abort, provider: sdktrace.NewTracerProvider(
@@ -132,6 +134,7 @@ func (q *queue) OnEnd(s sdktrace.ReadOnlySpan) {
 type exporter struct {
 	sdktrace.SpanExporter
 	cfg     Config
+	headers []string // their values, which are secrets
 	queued  *atomic.Int64
 	aborted context.Context
 	failing bool
@@ -148,9 +151,9 @@ func (e *exporter) ExportSpans(ctx context.Context, spans []sdktrace.ReadOnlySpa
 	switch {
 	case err != nil && !e.failing:
 		e.cfg.Logger.Warn("traces are not exported: check the receiver, --trace-endpoint and --trace-protocol",
-			"endpoint", e.cfg.Endpoint, "err", err)
+			"endpoint", redact.Secrets(e.cfg.Endpoint), "err", withoutSecrets(err, e.headers))
 	case err == nil && e.failing:
-		e.cfg.Logger.Info("traces are exported again", "endpoint", e.cfg.Endpoint)
+		e.cfg.Logger.Info("traces are exported again", "endpoint", redact.Secrets(e.cfg.Endpoint))
 	}
 	result := "exported"
 	if e.failing = err != nil; e.failing {
