@@ -47,7 +47,7 @@ func (s *adminService) ApplyAccess(ctx context.Context, req *pb.ApplyAccessReque
 }
 
 func applyAccess(ctx context.Context, m *member, who caller, req *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error) {
-	next, err := access.Parse("access document", []byte(req.Yaml))
+	next, err := access.ParseNew("access document", []byte(req.Yaml))
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
@@ -161,7 +161,7 @@ func accessWarnings(old, next *access.Document, who caller) (out []string) {
 			out = append(out, fmt.Sprintf("principal %s has no grants: it may do nothing", p.Name))
 		}
 	}
-	return out
+	return append(out, access.Doubts(old, next)...)
 }
 
 // ExplainAccess implements AdminService. It answers by the document that this node decides by.

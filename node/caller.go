@@ -84,8 +84,8 @@ func bearerIn(values []string) string {
 	if len(values) != 1 {
 		return ""
 	}
-	token, _ := strings.CutPrefix(values[0], "Bearer ")
-	if token == values[0] {
+	scheme, token, _ := strings.Cut(values[0], " ")
+	if !strings.EqualFold(scheme, "Bearer") { // HTTP ignores its case
 		return ""
 	}
 	return token

@@ -321,7 +321,8 @@ func (e *keyError) GRPCStatus() *status.Status { return status.Convert(e.error) 
 
 // call makes a call for a caller who may call the method, if its keys and its subject allow it.
 func (g guard) call(ctx context.Context, p *pass, method string, req any, next grpc.UnaryHandler) (any, error) {
-	if audiences[method] != byKeys {
+	rule := audiences[method]
+	if rule != byKeys {
 		ctx = withRequester(ctx, p.who)
 	} else if done, err := g.n.quotas.call(p.who, req); err != nil {
 		return nil, err
@@ -329,10 +330,18 @@ func (g guard) call(ctx context.Context, p *pass, method string, req any, next g
 		defer done()
 	}
 	ctx = withViewCaller(ctx, p, method)
+	if rule == forAdmins && p.rights != nil && !changes(req) { // such as the verification of a backup, which may take long
+		var resp any
+		err := g.whileAllowed(ctx, method, func(ctx context.Context) (err error) {
+			resp, err = next(ctx, req)
+			return err
+		})
+		return resp, err
+	}
 	if p.free() {
 		return next(ctx, req)
 	}
-	if audiences[method] == byKeys {
+	if rule == byKeys {
 		if d := deniedIn(p.rights, req); d.verb != 0 {
 			return nil, &keyError{
 				transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.principal, d.verb, d.on)), d,

@@ -97,18 +97,19 @@ func narrowRoutes(p *pass, req *pb.LookupRequest, resp *pb.LookupResponse) error
 		}
 		if d = narrow(r, d, asked, req.Reverse); d != nil {
 			routes = append(routes, &pb.Route{Descriptor_: d.Append(nil), Leader: rt.Leader})
+		} else if i == 0 { // with only the shards further down, the client would ask again until its deadline
+			// The shard's start is not named, since the caller may not know it.
+			return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may not read the keys just below "+
+				"the end of the range; `shardctl access explain` names the grant that would allow it", p.who))
 		}
-	}
-	if len(routes) == 0 && len(resp.Routes) > 0 {
-		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, "no grant allows anything in the shard below this key")
 	}
 	resp.Routes = routes
 	return nil
 }
 
-// narrow returns a descriptor without bounds that the caller may not know; nil if it may do nothing there. A part of the
-// range does no harm to a router: the epoch is that of the shard. asked, if given, stays in the range or, in reverse, its
-// end.
+// narrow returns a descriptor without bounds that the caller may not know; nil if it may do nothing there or, in reverse,
+// nothing below asked. A part of the range does no harm to a router: the epoch is that of the shard. asked, if given, stays in
+// the range or, in reverse, its end.
 func narrow(r *access.Rights, d *base.Descriptor, asked []byte, reverse bool) *base.Descriptor {
 	if d.Start[0] != base.SpaceUser {
 		return d // the meta shard has fixed bounds
@@ -121,11 +122,11 @@ func narrow(r *access.Rights, d *base.Descriptor, asked []byte, reverse bool) *b
 			out.End = base.UserKey(hull.To)
 		}
 	}
-	if asked == nil || !any && reverse {
-		if !any {
-			return nil
-		}
+	switch {
+	case asked == nil && any:
 		return &out
+	case asked == nil, reverse && (!any || bytes.Compare(out.Start, asked) >= 0):
+		return nil
 	}
 	first, last := asked, append(bytes.Clone(asked), 0)
 	if reverse {

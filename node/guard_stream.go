@@ -2,9 +2,11 @@ package node
 
 import (
 	"context"
+	"sync"
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/wire"
@@ -25,6 +27,7 @@ type streamRights struct {
 	held  *heldAccess
 	pass  *pass
 	none  string    // why it may do nothing, "" if it may do something
+	err   error     // the same as a status
 	until time.Time // end of the client's token; zero: it has a certificate
 	// recheck is the boot time at which none is worked out again. A token may have looked expired only because the clock was wrong.
 	recheck time.Duration
@@ -40,7 +43,7 @@ func (g *streamGuard) rights() *streamRights {
 	r := &streamRights{held: held}
 	p, err := guard{g.n}.admit(g.ctx, clientStream)
 	if r.pass = p; err != nil {
-		r.none, r.recheck = status.Convert(err).Message(), m.clock.Boot()+time.Second
+		r.none, r.err, r.recheck = status.Convert(err).Message(), err, m.clock.Boot()+time.Second
 	} else {
 		r.until = p.who.until
 	}
@@ -74,4 +77,41 @@ func (g *streamGuard) Answered(a *wire.Answer) {
 	if r := g.rights(); r.none == "" && !r.pass.free() {
 		narrowAnswer(r.pass.rights, a)
 	}
+}
+
+// recheckEvery is how often the caller of a long call is checked again.
+const recheckEvery = 200 * time.Millisecond
+
+// whileAllowed runs a call that was let in, and cancels it once its caller would not be let in any more.
+func (g guard) whileAllowed(ctx context.Context, method string, call func(context.Context) error) error {
+	allowed, cancel := context.WithCancel(ctx)
+	var refusal error
+	var checker sync.WaitGroup
+	checker.Go(func() {
+		defer cancel()
+		for refusal == nil {
+			select {
+			case <-allowed.Done():
+				return
+			case <-time.After(recheckEvery):
+				_, refusal = g.admit(ctx, method)
+			}
+		}
+	})
+	err := call(allowed)
+	cancel()
+	checker.Wait()
+	if err != nil && refusal != nil {
+		return endOfRights(refusal)
+	}
+	return err
+}
+
+// endOfRights returns the status that ends an open call whose caller would now be refused. If only its token or certificate is no
+// longer good, the client is to call again, with a newer one if it has one. Otherwise that call is refused with the exact reason.
+func endOfRights(refusal error) error {
+	if status.Code(refusal) == codes.Unauthenticated {
+		return status.Error(codes.Unavailable, status.Convert(refusal).Message())
+	}
+	return status.Error(status.Code(refusal), status.Convert(refusal).Message()) // without NOT_DONE: a part may have been done
 }

@@ -119,12 +119,14 @@ func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_Re
 		return err
 	}
 	recorded := false
-	err = m.restores.Restore(withRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
-		if !recorded {
-			s.n.audit.called(ctx, p, method, req, restoreBegun{req.Url, progress.BackupId}, nil, time.Since(began))
-			recorded = true
-		}
-		return out.Send(progress)
+	err = guard{s.n}.whileAllowed(ctx, method, func(ctx context.Context) error {
+		return m.restores.Restore(withRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
+			if !recorded {
+				s.n.audit.called(ctx, p, method, req, restoreBegun{req.Url, progress.BackupId}, nil, time.Since(began))
+				recorded = true
+			}
+			return out.Send(progress)
+		})
 	})
 	if err != nil && backup.CheckURL(req.Url) == nil { // a refused URL may hold a secret
 		s.n.audit.called(ctx, p, method, req, nil, err, time.Since(began))

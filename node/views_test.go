@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -81,5 +82,59 @@ func testViewsShowAPrincipalOnlyWhatItMayRead(t *testing.T) {
 	}))
 	if runs != 5 {
 		t.Errorf("%d runs, want three losses, a miss and one more", runs)
+	}
+}
+
+func TestOnePrincipalLeavesViewsAndWatchesForOthers(t *testing.T) {
+	inVirtualTime(t, testOnePrincipalLeavesViewsAndWatchesForOthers)
+}
+
+func testOnePrincipalLeavesViewsAndWatchesForOthers(t *testing.T) {
+	if testing.Short() {
+		t.Skip("opens hundreds of watches")
+	}
+	ca, ctx := pkitest.New(t, base.ClusterID{}), testContext(t)
+	var ps []*proc
+	for id := range base.StoreID(3) {
+		p := newProc(t, fmt.Sprint(id+1))
+		p.tune = func(c *Config) { c.Settings.MaxViews, c.Settings.MemoryBytes = 4, 128<<20 }
+		ps = append(ps, p.withTLS(ca, id+1, "").start())
+	}
+	initAll(t, ps[0], ps, 1)
+	settled(t, ps[0], 1)
+	applyRights(t, ps[0], "  - {name: leaky, grants: [{on: all, may: [read]}]}\n  - {name: shop, grants: [{on: all, may: [read]}]}\n")
+	var leaky []*grpc.ClientConn
+	for _, p := range ps {
+		leaky = append(leaky, p.connect(dialAs(t, ca.Client("leaky"))...))
+	}
+	shop := ps[0].connect(dialAs(t, ca.Client("shop"))...)
+	open := func(cc *grpc.ClientConn) error {
+		_, err := pb.NewViewServiceClient(cc).OpenView(ctx, &pb.OpenViewRequest{TtlMs: 600_000})
+		return err
+	}
+	watching, stop := context.WithCancel(ctx)
+	defer stop()
+	watch := func(cc *grpc.ClientConn) error {
+		stream, err := pb.NewWatchServiceClient(cc).Watch(watching, &pb.WatchRequest{Start: []byte("a"), End: []byte("b")})
+		if err == nil {
+			_, err = stream.Recv()
+		}
+		return err
+	}
+	for _, kind := range []struct {
+		take  func(*grpc.ClientConn) error
+		at    []*grpc.ClientConn
+		share string
+	}{{open, leaky, "leaky has 3 views"}, {watch, leaky[:1], "leaky has 375 watches"}} {
+		var err error
+		for i := 0; err == nil; i++ {
+			err = kind.take(kind.at[i%len(kind.at)])
+		}
+		if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), kind.share) {
+			t.Errorf("got %v, want %q", err, kind.share)
+		}
+		if err := kind.take(shop); err != nil {
+			t.Errorf("after %q: %v", kind.share, err)
+		}
 	}
 }

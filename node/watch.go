@@ -68,21 +68,22 @@ func (s watchService) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingSer
 		return err
 	}
 	defer done()
-	return m.watches.Watch(req, stream, watch.Caller{Name: who.name(), Allowed: allowed})
+	return m.watches.Watch(req, stream, watch.Caller{Name: who.name(), Principal: who.principal, Allowed: allowed})
 }
 
 // mayWatch decides by the access document and the token as they are now.
 func (g *streamGuard) mayWatch(req *pb.WatchRequest) (err error) {
 	r := g.rights()
 	p := r.pass
-	if r.none != "" {
-		// The client calls again, with a newer token or certificate if it has one. That call is refused with the exact reason.
-		return transport.WithOutcome(codes.Unavailable, transport.NotDone, r.none)
+	if r.err != nil {
+		err = endOfRights(r.err)
+		g.n.audit.refused(p.who, pb.WatchService_Watch_FullMethodName, err)
+		return err
 	}
 	if p.free() {
 		return nil
 	}
-	if d := deniedRange(p.rights, access.Read, req.Start, req.End); d.verb != 0 {
+	if d := deniedRange(p.rights, access.Watch, req.Start, req.End); d.verb != 0 {
 		err = &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.principal, d.verb, d.on)), d}
 		g.n.audit.called(g.ctx, p, pb.WatchService_Watch_FullMethodName, req, nil, err, 0)
 	}

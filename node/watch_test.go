@@ -7,6 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
@@ -61,5 +64,30 @@ func testAWatchEndsWithItsRights(t *testing.T) {
 		if !errors.Is(err, client.ErrDenied) || m.Len() != 0 {
 			t.Fatalf("without the right to %s: %d rows, %v", step.prefix, m.Len(), err)
 		}
+	}
+}
+
+func TestAnOpenWatchOfARevokedPrincipalEndsAsADenial(t *testing.T) {
+	inVirtualTime(t, testAnOpenWatchOfARevokedPrincipalEndsAsADenial)
+}
+
+func testAnOpenWatchOfARevokedPrincipalEndsAsADenial(t *testing.T) {
+	ca := pkitest.New(t, base.ClusterID{})
+	p := securedProcs(t, ca, 1)[0]
+	const shop = "  - {name: shop, grants: [{on: all, may: [watch]}]}\n"
+	applyRights(t, p, shop)
+	stream, err := pb.NewWatchServiceClient(p.connect(dialAs(t, ca.Client("shop"))...)).Watch(testContext(t), &pb.WatchRequest{})
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	applyRights(t, p, shop+"revoked: [{principal: shop}]\n")
+	for err == nil {
+		_, err = stream.Recv()
+	}
+	if status.Code(err) != codes.PermissionDenied {
+		t.Error(err)
 	}
 }

@@ -3,7 +3,6 @@ package admin
 import (
 	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -58,7 +57,7 @@ func (c *Client) WaitBackup(ctx context.Context, id string, progress func(*shard
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, 250*time.Millisecond) {
 		catalog, err := c.BackupStatus(ctx)
 		switch i := slices.IndexFunc(catalog.GetJobs(), func(j *sharddv1.BackupJob) bool { return j.Id == id }); {
-		case ctx.Err() == nil && (errors.Is(err, ErrUnreachable) || errors.Is(err, ErrTimedOut)):
+		case ctx.Err() == nil && mayPass(err):
 		case err != nil:
 			return nil, err
 		case i < 0:

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/transport"
 )
 
 // Kinds of failure; match them with errors.Is.
@@ -67,6 +68,11 @@ func (e *Error) Unwrap() []error {
 		return []error{e.Kind}
 	}
 	return []error{e.Kind, e.Err}
+}
+
+// mayPass reports whether a call that has failed may succeed a moment later.
+func mayPass(err error) bool {
+	return errors.Is(err, ErrUnreachable) && !transport.CertificateRefused(err) || errors.Is(err, ErrTimedOut)
 }
 
 // pace is how long a call may take where the context has no deadline, and how the endpoints are asked.

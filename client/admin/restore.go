@@ -39,7 +39,7 @@ func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, prog
 		if last.GetPhase() == "done" {
 			return last, nil
 		}
-		if ctx.Err() != nil || time.Since(heard) > restorePatience || !errors.Is(err, ErrUnreachable) && !errors.Is(err, ErrTimedOut) {
+		if ctx.Err() != nil || time.Since(heard) > restorePatience || !mayPass(err) {
 			return last, err
 		}
 		select {

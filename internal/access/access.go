@@ -27,7 +27,7 @@ const (
 // Verb is what a principal does to keys, or a set of such verbs.
 type Verb uint8
 
-// Verbs. A condition on a key reads it.
+// Verbs. A condition on a key reads it. A grant of Read allows Watch too.
 const (
 	Read Verb = 1 << iota
 	Write
@@ -48,6 +48,14 @@ func (v Verb) names() (out []string) {
 		}
 	}
 	return out
+}
+
+// allows reports whether a grant of these verbs allows one of the wanted ones.
+func (v Verb) allows(wanted Verb) bool {
+	if v&Read != 0 {
+		v |= Watch
+	}
+	return v&wanted != 0
 }
 
 // ParseVerb returns the verb with a name.
@@ -97,21 +105,6 @@ type TokenKey struct {
 	Name string
 	Key  string
 	line int
-}
-
-// NormalSerial returns the serial number of a certificate in the one form that is compared: hex digits in lower case
-// without leading zeros. Colons between the digits and 0x before them are left out, since openssl and browsers print
-// those. It returns "" if s is no such number.
-func NormalSerial(s string) string {
-	s = strings.ToLower(strings.ReplaceAll(strings.TrimSpace(s), ":", ""))
-	s = strings.TrimPrefix(s, "0x")
-	if s == "" || len(s) > 128 || strings.Trim(s, "0123456789abcdef") != "" {
-		return ""
-	}
-	if s = strings.TrimLeft(s, "0"); s == "" {
-		return "0"
-	}
-	return s
 }
 
 // Keys is the interval of user keys [From, To). If To is empty, it reaches to the end.

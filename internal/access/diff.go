@@ -1,6 +1,7 @@
 package access
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -21,6 +22,32 @@ func Diff(old, next *Document) []string {
 			is = is[1:]
 		default:
 			was, is = was[1:], is[1:]
+		}
+	}
+	return out
+}
+
+// Doubts names what is new in the next document, is valid, and may still name nothing.
+func Doubts(old, next *Document) (out []string) {
+	if old == nil {
+		old = &Document{}
+	}
+	for _, r := range next.revocations() {
+		named := func(p Principal) bool { return p.Name == r.Principal }
+		switch {
+		case slices.Contains(old.Revoked, r):
+		case len(r.Serial) > 1 && len(r.Serial) < decimalFrom && onlyDecimalDigits(r.Serial):
+			out = append(out, fmt.Sprintf(`serial %s is read as hex; if it is decimal, write "%s"`, r.Serial, decimalAsHex(r.Serial)))
+		case r.Principal != "" && !slices.ContainsFunc(old.Principals, named) && !slices.ContainsFunc(next.Principals, named):
+			out = append(out, fmt.Sprintf("%s is revoked, but no principal has that name: check its spelling", short([]byte(r.Principal))))
+		}
+	}
+	before := old.Compile()
+	for _, p := range next.Principals {
+		for _, g := range p.Grants {
+			if _, had := before.Of(p.Name).Hull(g.On); !had && bytes.HasSuffix(g.On.From, []byte("*")) {
+				out = append(out, fmt.Sprintf("the * in the grant of %s on %s is no wildcard: a prefix needs none", short([]byte(p.Name)), g.On))
+			}
 		}
 	}
 	return out

@@ -49,7 +49,7 @@ func (s *Set) Explain(principal string, verb Verb, on Keys) Explanation {
 		return x
 	}
 	for _, g := range p.sorted() {
-		if g.May&verb != 0 && g.On.overlaps(on) {
+		if g.May.allows(verb) && g.On.overlaps(on) {
 			x.Grants = append(x.Grants, g)
 		}
 	}

@@ -44,12 +44,18 @@ func (e *ParseError) Error() string {
 }
 
 // Parse reads a document. file is the name of the file in errors. All errors are *ParseError.
-func Parse(file string, content []byte) (*Document, error) {
+func Parse(file string, content []byte) (*Document, error) { return parse(file, content, false) }
+
+// ParseNew is Parse for a document that is about to be applied. It also refuses mistakes that earlier releases have accepted,
+// and that therefore must not make a stored document unreadable.
+func ParseNew(file string, content []byte) (*Document, error) { return parse(file, content, true) }
+
+func parse(file string, content []byte, isNew bool) (*Document, error) {
 	text, err := Text(content)
 	if err != nil {
 		return nil, &ParseError{file, []Problem{{Text: err.Error()}}}
 	}
-	p := &parser{text: text}
+	p := &parser{text: text, isNew: isNew}
 	p.noSecrets()
 	var d *Document
 	if len(p.problems) == 0 { // other errors may quote the text
@@ -77,6 +83,7 @@ func (p *parser) noSecrets() {
 
 type parser struct {
 	text     string
+	isNew    bool // see ParseNew
 	problems []Problem
 	// place is where offset last was. Keys come in the order of the text, so that it is walked once.
 	place struct{ at, line, column int }
@@ -357,6 +364,8 @@ func (p *parser) revocation(n *yaml.Node) (r Revocation) {
 		"serial": func(v *yaml.Node) {
 			if r.Serial = NormalSerial(p.scalar(v, "serial")); r.Serial == "" {
 				p.fail(v.Line, "serial: want the hex digits of a certificate's serial number")
+			} else if err := checkSerial(v.Value); err != nil && p.isNew {
+				p.fail(v.Line, "serial: %v", err)
 			}
 		},
 	})

@@ -252,3 +252,38 @@ func FuzzParse(f *testing.F) {
 		}
 	})
 }
+
+func TestASerialThatNamesNoCertificateIsRefusedButStaysReadable(t *testing.T) {
+	const decimal = "730750818665451459101842416358141509827966271487" // 2^159 - 1
+	for serial, want := range map[string]string{
+		decimal:                          `write "0x7fffffffffffffffffffffffffffffffffffffff"`,
+		"18446744073709551615":           `write "0xffffffffffffffff"`,
+		strings.Repeat("AB:", 31) + "AB": "is it a fingerprint?",
+		"0x" + decimal:                   "",
+		"10:00:00:00:00:00:00:00:00:01":  "",
+		"00" + strings.Repeat("f", 40):   "",
+		"1000":                           "",
+	} {
+		text := []byte("principals: [{name: a, grants: {admin: true}}]\nrevoked: [{serial: '" + serial + "'}]")
+		if _, err := ParseNew("f", text); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v", serial, err)
+		}
+		if _, err := ParseNew("f", mustParse(t, string(text)).Marshal()); err != nil {
+			t.Errorf("%s in the canonical text: %v", serial, err)
+		}
+	}
+}
+
+func TestNewEntriesThatMayNameNothingAreDoubted(t *testing.T) {
+	const admin = "principals:\n- {name: ops, grants: {admin: true}}\n"
+	old := mustParse(t, admin+"- {name: eve}\n")
+	next := mustParse(t, admin+"- {name: shop, grants: {on: {prefix: 'shop/*'}, may: read}}\n"+
+		"revoked: [{principal: eve}, {principal: Eve}, {serial: 4096}, {serial: 4f2a}]")
+	got := Doubts(old, next)
+	if len(got) != 3 || !strings.HasPrefix(got[0], "Eve is revoked") || !strings.Contains(got[1], `"0x1000"`) || !strings.Contains(got[2], "no wildcard") {
+		t.Errorf("%q", got)
+	}
+	if got := Doubts(next, next); got != nil {
+		t.Errorf("without a change: %q", got)
+	}
+}

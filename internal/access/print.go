@@ -49,7 +49,7 @@ func (d *Document) Marshal() []byte {
 			n := &yaml.Node{Kind: yaml.MappingNode, Style: yaml.FlowStyle}
 			if r.Serial != "" {
 				// In quotes, since some programs would take 123 or 1e5 for numbers.
-				put(n, "serial", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: r.Serial, Style: yaml.DoubleQuotedStyle})
+				put(n, "serial", &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: serialText(r.Serial), Style: yaml.DoubleQuotedStyle})
 			} else {
 				put(n, "principal", str(r.Principal))
 			}

@@ -52,7 +52,7 @@ func (p *Principal) rights() *Rights {
 		var all []Keys
 		for _, g := range p.Grants {
 			r.admin = r.admin || g.Admin
-			if g.May&v == 0 || g.On.Empty() {
+			if !g.May.allows(v) || g.On.Empty() {
 				continue
 			}
 			if g.On.open() {

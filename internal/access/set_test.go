@@ -145,7 +145,9 @@ func covered(p *Principal, v Verb, on Keys) bool {
 		}
 	}
 	return !slices.ContainsFunc(points, func(key []byte) bool {
-		return !slices.ContainsFunc(p.Grants, func(g Grant) bool { return g.May&v != 0 && in(g.On, key) })
+		return !slices.ContainsFunc(p.Grants, func(g Grant) bool {
+			return (g.May&v != 0 || v == Watch && g.May&Read != 0) && in(g.On, key)
+		})
 	})
 }
 

@@ -21,7 +21,7 @@ func (s *Service) SurveyShards(ctx context.Context, req *pb.SurveyShardsRequest)
 	if err != nil {
 		return nil, err
 	}
-	resp := &pb.SurveyShardsResponse{RestUs: uint64(rest.Microseconds()), Refusal: textOf(s.table.room())}
+	resp := &pb.SurveyShardsResponse{RestUs: uint64(rest.Microseconds()), Refusal: textOf(s.table.room(req.Principal))}
 	for _, d := range descs {
 		resp.Shards = append(resp.Shards, &pb.HeldShard{EncodedDescriptor: d.Append(nil)})
 	}
@@ -131,7 +131,7 @@ func (s *Service) PinShards(ctx context.Context, req *pb.PinShardsRequest) (*pb.
 	if err != nil {
 		return nil, err
 	}
-	if err := s.table.addCopy(req.ViewId, data); err != nil {
+	if err := s.table.addCopy(req.ViewId, req.Principal, data); err != nil {
 		_ = data.Close() // the refusal is the error to report
 		return nil, err
 	}

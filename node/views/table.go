@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/quota"
 )
 
 const (
@@ -46,6 +47,7 @@ type ending struct{ reason, text string }
 type entry struct {
 	plan            *plan             // nil: not published yet
 	data            *engine.MultiView // nil: the node only passes reads on
+	principal       string            // whose share the copy counts against; "": nobody's
 	opened, expires time.Duration
 	kept            uint64 // bytes, see sweep
 }
@@ -73,20 +75,30 @@ func newTable(cfg *Config, m *metrics) *table {
 	return t
 }
 
-// room returns why the node takes no more copies, or nil.
-func (t *table) room() error {
+// room returns why the node takes no more copies for a principal, or nil.
+func (t *table) room(principal string) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.roomLocked()
+	return t.roomLocked(principal)
 }
 
-func (t *table) roomLocked() error {
+func (t *table) roomLocked(principal string) error {
 	if t.diskShort() {
 		return status.Error(codes.ResourceExhausted, "the disk is short of space, and a view would keep more: see `shardctl health`")
 	}
 	if t.mu.copies >= t.cfg.MaxViews {
 		return status.Errorf(codes.ResourceExhausted, "%d views are open, which is the limit: close some (`shardctl views list`), "+
 			"or raise max-views", t.mu.copies)
+	}
+	held := 0
+	for _, e := range t.mu.entries {
+		if principal != "" && e.principal == principal {
+			held++
+		}
+	}
+	if !quota.WithinShare(held, t.cfg.MaxViews-t.mu.copies) {
+		return status.Errorf(codes.ResourceExhausted, "%s has %d views open, and the rest is kept for others and for backups: close "+
+			"some (`shardctl views list`), or raise max-views", principal, held)
 	}
 	return nil
 }
@@ -97,17 +109,17 @@ func (t *table) diskShort() bool {
 }
 
 // addCopy takes data over, unless it fails.
-func (t *table) addCopy(id string, data *engine.MultiView) error {
+func (t *table) addCopy(id, principal string, data *engine.MultiView) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, ended := t.mu.endings[id]; ended || t.mu.entries[id] != nil {
 		return status.Error(codeNoCopy, "the copy comes too late")
 	}
-	if err := t.roomLocked(); err != nil {
+	if err := t.roomLocked(principal); err != nil {
 		return err
 	}
 	now := t.cfg.Clock.Boot()
-	t.mu.entries[id] = &entry{data: data, opened: now, expires: now + unpublishedTTL}
+	t.mu.entries[id] = &entry{data: data, principal: principal, opened: now, expires: now + unpublishedTTL}
 	t.mu.copies++
 	t.metrics.open.Inc()
 	t.poke()

@@ -35,7 +35,7 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 	defer s.table.close()
 	open := func(id string) error {
 		data := must(e.OpenMultiView([]*base.Descriptor{shardOver("", "").desc}))
-		if err := s.table.addCopy(id, data); err != nil {
+		if err := s.table.addCopy(id, "", data); err != nil {
 			data.Close()
 			return err
 		}

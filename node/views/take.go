@@ -266,7 +266,8 @@ func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
 			err = t.shards.check(t.toHold)
 		}
 	}
-	rs := callAll(s, bind(s, s.SurveyShards, peerClient.SurveyShards), toEach(t.nodes, &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold)}))
+	req := &pb.SurveyShardsRequest{Ranges: rangesOf(t.toHold), Principal: t.caller.Principal}
+	rs := callAll(s, bind(s, s.SurveyShards, peerClient.SurveyShards), toEach(t.nodes, req))
 	rs.until(ctx, func(r reply[pb.SurveyShardsResponse]) bool {
 		take(r)
 		return err == nil
@@ -325,7 +326,7 @@ func (t *try) pin(ctx context.Context) error {
 		t.read = append(t.read, h)
 		for _, rep := range h.desc.Replicas {
 			if reqs[rep.Store] == nil {
-				reqs[rep.Store] = &pb.PinShardsRequest{ViewId: t.id}
+				reqs[rep.Store] = &pb.PinShardsRequest{ViewId: t.id, Principal: t.caller.Principal}
 			}
 			reqs[rep.Store].Shards = append(reqs[rep.Store].Shards, &pb.ShardPosition{
 				ShardId: uint64(h.desc.Shard), Index: h.Index, Wait: slices.Contains(h.CaughtUp, uint64(rep.Store)),

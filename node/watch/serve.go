@@ -30,7 +30,8 @@ const (
 
 // Caller is who watches.
 type Caller struct {
-	Name string // for people
+	Name      string // for people
+	Principal string // "" if the caller has no name
 	// Allowed is asked before each response. Its error ends the watch.
 	Allowed func() error
 }
@@ -45,8 +46,13 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	if err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
-	defer s.open.Add(-1)
-	if s.open.Add(1) > int64(s.cfg.MaxWatches) {
+	switch held, free, ok := s.open.Take(caller.Principal, s.cfg.MaxWatches); {
+	case ok:
+		defer s.open.Release(caller.Principal)
+	case free > 0:
+		return status.Errorf(codes.ResourceExhausted, "%s has %d watches at %s, and the rest is kept for others: watch a prefix in "+
+			"place of many keys, and see `shardctl watches`", caller.Principal, held, s.cfg.Node)
+	default:
 		return status.Errorf(codes.ResourceExhausted, "%s serves %d watches, the most for its memory: watch a prefix in place of "+
 			"many keys, and see `shardctl watches`", s.cfg.Node, s.cfg.MaxWatches)
 	}

@@ -27,6 +27,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 )
@@ -59,7 +60,7 @@ type Config struct {
 // Service serves the calls of WatchService and WatchPeerService.
 type Service struct {
 	cfg       Config
-	open      atomic.Int64
+	open      quota.Slots
 	createdMS atomic.Uint64 // 0 until a watch has needed it
 	watches   sync.Map      // *watcher, as keys
 	// A watch holds room while it polls another node. With one budget, two nodes could each wait for the other.
@@ -93,7 +94,7 @@ func New(cfg Config) *Service {
 	waits := counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
 		"look for blocked readers in `shardctl watches`, or give the node more memory.")
 	s.forClients, s.forNodes = newBudget(cfg.MaxUnsentBytes, &cfg, waits), newBudget(cfg.MaxUnsentBytes/4, &cfg, waits)
-	gauge("shardd_watch_open", "Watches of this node's clients. `shardctl watches` names their owners.", s.open.Load)
+	gauge("shardd_watch_open", "Watches of this node's clients. `shardctl watches` names their owners.", s.open.Taken)
 	gauge("shardd_watch_unsent_bytes", "Events that wait for their readers. `shardctl watches` shows slow ones as blocked.", func() int64 {
 		return s.forClients.used.Load() + s.forNodes.used.Load()
 	})

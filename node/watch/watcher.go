@@ -349,7 +349,7 @@ func (w *watcher) take(node base.StoreID, c *call, got polled) error {
 // pace is the pause between two polls of a node, in which changes gather. A poll costs as much as hundreds of changes, and more
 // with each shard. A change that comes alone does not wait.
 func (w *watcher) pace() time.Duration {
-	return min(time.Duration(w.s.open.Load())*time.Millisecond, 25*time.Millisecond) + time.Duration(len(w.pieces))*20*time.Microsecond
+	return min(time.Duration(w.s.open.Taken())*time.Millisecond, 25*time.Millisecond) + time.Duration(len(w.pieces))*20*time.Microsecond
 }
 
 // answered returns a piece after its node's answer.

@@ -824,8 +824,10 @@ func (x *ViewInfo) GetKeptBytes() map[uint64]uint64 {
 }
 
 type SurveyShardsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ranges        []*ViewRange           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Ranges []*ViewRange           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	// The principal whose share of the views the copy would count against. Empty: none.
+	Principal     string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -865,6 +867,13 @@ func (x *SurveyShardsRequest) GetRanges() []*ViewRange {
 		return x.Ranges
 	}
 	return nil
+}
+
+func (x *SurveyShardsRequest) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
 }
 
 type SurveyShardsResponse struct {
@@ -1220,9 +1229,11 @@ func (x *ShardPosition) GetWait() bool {
 }
 
 type PinShardsRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	Shards        []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	Shards []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
+	// The principal whose share of the views the copy counts against. Empty: none.
+	Principal     string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1269,6 +1280,13 @@ func (x *PinShardsRequest) GetShards() []*ShardPosition {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *PinShardsRequest) GetPrincipal() string {
+	if x != nil {
+		return x.Principal
+	}
+	return ""
 }
 
 type PinShardsResponse struct {
@@ -2237,9 +2255,10 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"kept_bytes\x18\x06 \x03(\v2\".shardd.v1.ViewInfo.KeptBytesEntryR\tkeptBytes\x1a<\n" +
 	"\x0eKeptBytesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"C\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"a\n" +
 	"\x13SurveyShardsRequest\x12,\n" +
-	"\x06ranges\x18\x01 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\"w\n" +
+	"\x06ranges\x18\x01 \x03(\v2\x14.shardd.v1.ViewRangeR\x06ranges\x12\x1c\n" +
+	"\tprincipal\x18\x02 \x01(\tR\tprincipal\"w\n" +
 	"\x14SurveyShardsResponse\x12,\n" +
 	"\x06shards\x18\x01 \x03(\v2\x14.shardd.v1.HeldShardR\x06shards\x12\x17\n" +
 	"\arest_us\x18\x02 \x01(\x04R\x06restUs\x12\x18\n" +
@@ -2261,10 +2280,11 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\rShardPosition\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x12\n" +
-	"\x04wait\x18\x03 \x01(\bR\x04wait\"]\n" +
+	"\x04wait\x18\x03 \x01(\bR\x04wait\"{\n" +
 	"\x10PinShardsRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\x120\n" +
-	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\"0\n" +
+	"\x06shards\x18\x02 \x03(\v2\x18.shardd.v1.ShardPositionR\x06shards\x12\x1c\n" +
+	"\tprincipal\x18\x03 \x01(\tR\tprincipal\"0\n" +
 	"\x11PinShardsResponse\x12\x1b\n" +
 	"\tshard_ids\x18\x01 \x03(\x04R\bshardIds\"a\n" +
 	"\x14ReleaseShardsRequest\x12\x17\n" +
