@@ -114,7 +114,7 @@ func readAccess(c *cobra.Command, file string) (string, error) {
 	if name == "-" {
 		name = "standard input"
 	}
-	if _, err := access.Parse(name, b); err != nil {
+	if _, err := access.ParseNew(name, b); err != nil {
 		return "", cli.Fail(cli.ExitUsage, "docs/reference/access.md describes the file.", "%w", err)
 	}
 	return access.Text(b)

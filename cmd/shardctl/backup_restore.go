@@ -82,6 +82,10 @@ func runRestore(c backupCall, o *conn, req *sharddv1.RestoreRequest) error {
 	if erase(); err != nil {
 		return explainRestore(c.long, o, p, err)
 	}
+	if len(req.Prefix) > 0 && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
+		return cli.Fail(cli.ExitNotFound, "Check --prefix, and the ID of the backup.", "backup %s has no row that begins with %s",
+			p.BackupId, cli.Quote(req.Prefix))
+	}
 	took := time.Since(began)
 	start, end := viewBounds(&sharddv1.ViewRange{Start: p.Start, End: p.End})
 	out := restoreJSON{

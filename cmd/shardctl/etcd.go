@@ -4,16 +4,16 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
 
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 const etcdPasswordVariable = "SHARDCTL_ETCD_PASSWORD"
@@ -105,7 +105,7 @@ func (f *etcdFlags) client(c *cobra.Command, o *conn, urls string) (*etcd.Client
 	if f.passwordFile != "" {
 		b, err := readInput("etcd-password-file", f.passwordFile, c.InOrStdin())
 		if err == nil {
-			b, _, err = transform.Bytes(unicode.BOMOverride(transform.Nop), b)
+			b, err = io.ReadAll(userfile.Text(bytes.NewReader(b)))
 		}
 		if err != nil {
 			return nil, err

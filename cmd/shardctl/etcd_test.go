@@ -46,6 +46,7 @@ func TestImportOfAnEtcdSnapshot(t *testing.T) {
 		in(cli.ExitUsage, `"bad": 1.*"key": "/long/k.*"hash_checked": true.*"revision": 17`, "--check", "-o", "json")
 		in(cli.ExitUsage, "nothing is left", "--prefix=/other/a", "--to-prefix=")
 		in(0, "checked 1 row", "--prefix=/long/", "--to-prefix=", "--check")
+		in(cli.ExitNotFound, "no key in .* begins with app/", "--prefix=app/")
 		run(0, "exported 0 rows", "export")
 
 		in(0, "imported 8 rows", "--skip-bad")

@@ -13,7 +13,10 @@ import (
 	"io/fs"
 	"iter"
 	"os"
+	"regexp"
+	"strings"
 	"time"
+	"unicode"
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
@@ -23,13 +26,10 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// longest is the longest row of a file: a value of the largest size, each byte escaped.
-const longest = 16 << 20
-
 // expiresColumn holds a row's expiry. Files of other programs may have an "expires" of their own, which must not delete rows.
 const expiresColumn = "shardd_expires"
 
-// columns of a CSV file of rows. Bytes that are not UTF-8 stand in the third and fourth.
+// columns of a CSV file of rows. Bytes that are not plain text stand in the third and fourth.
 var rowColumns = []string{"key", "value", "key_base64", "value_base64", expiresColumn}
 
 type exportFlags struct {
@@ -46,8 +46,8 @@ func newExport(o *conn) *cobra.Command {
 		Use:   "export [FILE]",
 		Short: "Write rows to a file, or to standard output, for shardctl import and other programs",
 		Long: `Write rows to a file, or to standard output, in key order: one JSON object a line with "key", "value" and "version", or
-CSV with a heading. Bytes that are not UTF-8 stand as base64 under "key_base64" and "value_base64". A row that expires has
-that time under "shardd_expires".
+CSV with a heading. Bytes that are not UTF-8 stand as base64 under "key_base64" and "value_base64". In CSV, so does text with
+control characters, and text that a spreadsheet would take for a formula. A row that expires has that time under "shardd_expires".
 
 Rows are read page by page while the cluster serves: each page is consistent, all together are not one snapshot. An export
 that was interrupted goes on with --resume after the last row in the file.`,
@@ -218,8 +218,7 @@ func (r *jsonRow) key() []byte {
 }
 
 func jsonRows(out *bufio.Writer) (write func(client.Row) error, flush func() error) {
-	enc := json.NewEncoder(out)
-	enc.SetEscapeHTML(false)
+	enc := cli.NewJSONEncoder(out)
 	return func(row client.Row) error {
 		line := withValue(withKey(withVersion(row.Version), row.Key), row.Value)
 		if !row.Expires.IsZero() {
@@ -235,11 +234,10 @@ func csvRows(out *bufio.Writer) (write func(client.Row) error, flush func() erro
 	return func(row client.Row) error {
 			cells := make([]string, len(rowColumns))
 			for i, b := range [][]byte{row.Key, row.Value} {
-				// A reader of CSV takes the two bytes of a line end for one.
-				if utf8.Valid(b) && !bytes.ContainsRune(b, '\r') {
+				if staysText(b) {
 					cells[i] = string(b)
-				} else {
-					cells[i+2] = base64.StdEncoding.EncodeToString(b)
+				} else if cells[i+2] = base64.StdEncoding.EncodeToString(b); cells[i+2][0] == '+' {
+					cells[i+2] = "\n" + cells[i+2] // no formula begins so, and decoders of base64 skip line feeds
 				}
 			}
 			if !row.Expires.IsZero() {
@@ -250,4 +248,29 @@ func csvRows(out *bufio.Writer) (write func(client.Row) error, flush func() erro
 			w.Flush()
 			return errors.Join(heading, w.Error(), out.Flush())
 		}
+}
+
+var negativeNumber = regexp.MustCompile(`^-\d+(\.\d+)?$`)
+
+// staysText reports whether bytes may stand in a cell as they are: they steer no terminal, and no spreadsheet runs them. A
+// spreadsheet that expects another separator begins a cell after each semicolon, tab and line feed, so those places count too.
+func staysText(b []byte) bool {
+	if !utf8.Valid(b) {
+		return false
+	}
+	atStart := true
+	for i, r := range string(b) {
+		switch {
+		case r == ';', r == '\n', r == '\t' && i > 0:
+			atStart = true
+		case cli.IsControl(r):
+			return false
+		case !atStart, r == '"', unicode.IsSpace(r):
+		case strings.ContainsRune("=+-@＝＋－＠", r):
+			return negativeNumber.Match(b)
+		default:
+			atStart = false
+		}
+	}
+	return true
 }

@@ -1,33 +1,20 @@
 package main
 
 import (
-	"bufio"
 	"bytes"
-	"cmp"
 	"context"
-	"encoding/base64"
-	"encoding/csv"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"slices"
 	"sort"
-	"strconv"
-	"strings"
 	"sync"
-	"time"
-	"unicode/utf8"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/internal/etcd"
 )
 
 // Rows are written part by part. A part is written as batches, one or more for each shard, several at a time; all of them are
@@ -60,7 +47,8 @@ func newImport(o *conn) *cobra.Command {
 
   JSON lines   {"key": "a", "value": "1"}; "key_base64" and "value_base64" for bytes. A value that is no string is stored as
                the JSON that it is. Other names are left out.
-  CSV          columns of any separator; those with the headings "key" and "value", or --key and --value
+  CSV          columns between commas, semicolons or tabs; those with the headings "key" and "value", or --key and --value.
+               A cell is stored as it is. A row with more cells than headings is refused.
 
 A row with a time under "shardd_expires", such as 2030-01-31T12:00:00Z, expires then. If that is past, the row is left out.
 
@@ -151,24 +139,10 @@ type importer struct {
 	stored int   // all lines up to this one are stored
 	failed error // of the cluster
 
-	mu     sync.Mutex
-	starts [][]byte // of the shards, as far as known
-}
+	found, keyless int // rows of a file from --from-line on: those with a key, and those with neither a key nor a value
 
-// addLine is add for a row of a file, with the text of its expiry.
-func (im *importer) addLine(line int, row importRow, expires string) error {
-	if expires = strings.TrimSpace(expires); expires != "" && !im.flags.noExpiry {
-		at, err := time.Parse(time.RFC3339, strings.Replace(expires, " ", "T", 1))
-		if err != nil {
-			return fmt.Errorf("%s is %q: want a time with its zone, such as 2030-01-31T12:00:00Z, or --no-expiry", expiresColumn, expires)
-		}
-		if at.Before(time.Now()) {
-			im.done.expired++
-			return nil
-		}
-		row.expiry = client.ExpireAt(at)
-	}
-	return im.add(line, row)
+	mu     sync.Mutex
+	shards []client.ShardInfo // those that rows have gone to, by their start
 }
 
 // add takes a row, and writes what has gathered once that is enough for a part.
@@ -199,164 +173,6 @@ func (im *importer) flush() error {
 	return nil
 }
 
-func (im *importer) read(in io.Reader, name string) error {
-	text := bufio.NewReaderSize(transform.NewReader(in, unicode.BOMOverride(transform.Nop)), 64<<10)
-	if magic, _ := text.Peek(2); string(magic) == "\x1f\x8b" {
-		return cli.Usagef("%s is compressed with gzip: `zcat FILE | shardctl import -` reads it, with --format csv if it is CSV", name)
-	}
-	if head, _ := text.Peek(20); etcd.IsSnapshot(head) {
-		return cli.Usagef("%s looks like a snapshot of etcd: `shardctl import etcd FILE` reads it", name)
-	}
-	read := im.jsonLines
-	if im.flags.format == "csv" {
-		read = im.table
-	}
-	err := read(text, name)
-	if err == nil || im.db == nil { // a check counts the good rows before a bad one
-		err = cmp.Or(err, im.flush())
-	}
-	if im.failed != nil {
-		return im.failed
-	}
-	return err
-}
-
-func (im *importer) jsonLines(text *bufio.Reader, name string) error {
-	lines := bufio.NewScanner(text)
-	lines.Buffer(make([]byte, 64<<10), longest)
-	lines.Split(anyLine)
-	n := 1
-	for ; lines.Scan(); n++ {
-		if n < im.flags.from || len(bytes.TrimSpace(lines.Bytes())) == 0 {
-			continue
-		}
-		row, expires, err := parseRow(lines.Bytes())
-		if err == nil {
-			err = im.addLine(n, row, expires)
-		}
-		if err != nil {
-			return cli.Usagef("%s line %d: %w", name, n, err)
-		}
-	}
-	if err := lines.Err(); err != nil {
-		return cli.Usagef("%s line %d: %w", name, n, err)
-	}
-	return nil
-}
-
-var errNotUTF8 = errors.New(`is not UTF-8: save the file as UTF-8, and put bytes that are no text under "key_base64" or "value_base64"`)
-
-// parseRow reads a line of JSON. What it returns is its own.
-func parseRow(line []byte) (_ importRow, expires string, err error) {
-	switch {
-	case !utf8.Valid(line): // encoding/json would store U+FFFD for each such byte
-		return importRow{}, "", errNotUTF8
-	case bytes.HasPrefix(bytes.TrimSpace(line), []byte("[")):
-		return importRow{}, "", errors.New("begins a JSON array, and one object a line is wanted: `jq -c '.[]' FILE` writes that")
-	}
-	var row jsonRow
-	if err := json.Unmarshal(line, &row); err != nil {
-		return importRow{}, "", fmt.Errorf("is no JSON object with a key and a value (CSV needs --format csv): %w", err)
-	}
-	var text string
-	var value []byte
-	switch {
-	case row.Value == nil && row.ValueBase64 == nil:
-		return importRow{}, "", errors.New(`has no "value"`)
-	case row.Value == nil:
-		value = row.ValueBase64
-	case json.Unmarshal(row.Value, &text) == nil && row.Value[0] == '"':
-		value = []byte(text)
-	default:
-		value = row.Value
-	}
-	return importRow{key: row.key(), value: value}, row.Expires, nil
-}
-
-func (im *importer) table(text *bufio.Reader, name string) error {
-	text = csvLineEnds(text)
-	sep := separator(text)
-	head, err := text.Peek(text.Size())
-	switch {
-	case err != nil && !errors.Is(err, io.EOF):
-		return cli.Usagef("%s: %w", name, err)
-	case len(bytes.TrimSpace(head)) == 0:
-		return cli.Usagef("%s is empty: keys and values are wanted", name)
-	case sep == 0 && bytes.ContainsRune(head, ','):
-		sep = ',' // two columns are needed, so the comma in user1,5 is no decimal one
-	case sep == 0:
-		return cli.Usagef("%s has one column only: keys and values are wanted", name)
-	}
-	t := table{what: name, sep: sep, columns: []string{im.flags.key, im.flags.value}}
-	var extra [3]int // which cells hold the key and the value as base64, and the expiry; 0 for none
-	for i, heading := range extraHeadings(t, head) {
-		if heading != "" {
-			extra[i], t.columns = len(t.columns), append(t.columns, heading)
-		}
-	}
-	return t.read(text, func(line int, cells []string) error {
-		if line < im.flags.from {
-			return nil
-		}
-		row := []string{cells[0], cells[1]}
-		for i, at := range extra[:2] {
-			if !utf8.ValidString(row[i]) {
-				return errNotUTF8
-			}
-			if at > 0 && cells[at] != "" {
-				b, err := base64.StdEncoding.DecodeString(cells[at])
-				if err != nil {
-					return fmt.Errorf("%s: %w", t.columns[at], err)
-				}
-				row[i] = string(b)
-			}
-		}
-		if row[0] == "" && row[1] == "" {
-			return nil
-		}
-		expires := ""
-		if at := extra[2]; at > 0 {
-			expires = cells[at]
-		}
-		return im.addLine(line, importRow{key: []byte(row[0]), value: []byte(row[1])}, expires)
-	})
-}
-
-// extraHeadings returns the headings of the columns in which an export keeps the keys and the values that are no text, and the
-// expiries, or "" where the table has none. A spreadsheet may have moved, quoted or respelled them, and a column that is missed
-// loses data silently.
-func extraHeadings(t table, head []byte) (found [3]string) {
-	plain := func(s string) string {
-		return strings.NewReplacer("_", "", " ", "", "-", "").Replace(strings.ToLower(s))
-	}
-	rows := csv.NewReader(bytes.NewReader(head))
-	rows.Comma, rows.FieldsPerRecord, rows.LazyQuotes = t.sep, -1, true
-	at := make([]int, len(t.columns))
-	for i, c := range t.columns {
-		at[i], _ = strconv.Atoi(c) // headings fills in the columns that have names
-	}
-	for {
-		row, err := rows.Read()
-		if err != nil {
-			return found
-		}
-		if !t.headings(row, at) {
-			continue
-		}
-		if i := slices.IndexFunc(row, func(cell string) bool { return plain(cell) == plain(expiresColumn) }); i >= 0 {
-			found[2] = strings.TrimSpace(row[i])
-		}
-		for i, column := range at {
-			for _, cell := range row {
-				if column >= 1 && column <= len(row) && plain(cell) == plain(row[column-1])+"base64" {
-					found[i] = strings.TrimSpace(cell)
-				}
-			}
-		}
-		return found
-	}
-}
-
 // store writes all rows or fails.
 func (im *importer) store(rows []importRow) error {
 	slices.SortStableFunc(rows, func(a, b importRow) int { return bytes.Compare(a.key, b.key) })
@@ -369,15 +185,14 @@ func (im *importer) store(rows []importRow) error {
 	rows = last
 	ctx, cancel := context.WithCancelCause(im.ctx)
 	defer cancel(nil)
-	if im.starts == nil {
-		if err := im.learn(ctx); err != nil {
-			return err
-		}
-	}
 	var writers sync.WaitGroup
 	free := make(chan struct{}, im.flags.parallel)
 	for len(rows) > 0 && ctx.Err() == nil {
-		n := im.together(rows)
+		n, err := im.together(ctx, rows)
+		if err != nil {
+			cancel(err)
+			break
+		}
 		batch := rows[:n]
 		rows = rows[n:]
 		free <- struct{}{}
@@ -393,36 +208,54 @@ func (im *importer) store(rows []importRow) error {
 }
 
 // together returns how many of the sorted rows go into one batch: the next ones of one shard.
-func (im *importer) together(rows []importRow) int {
-	im.mu.Lock()
-	defer im.mu.Unlock()
-	shard := func(key []byte) int {
-		return sort.Search(len(im.starts), func(i int) bool { return bytes.Compare(im.starts[i], key) > 0 })
+func (im *importer) together(ctx context.Context, rows []importRow) (int, error) {
+	shard, err := im.shardOf(ctx, rows[0].key)
+	if err != nil {
+		return 0, err
 	}
-	first, size := shard(rows[0].key), 0
+	size := 0
 	for i, r := range rows {
 		size += len(r.key) + len(r.value)
-		if i > 0 && (i == batchRows || size > batchBytes || shard(r.key) != first) {
-			return i
+		if i > 0 && (i == batchRows || size > batchBytes || !endsAbove(shard, r.key)) {
+			return i, nil
 		}
 	}
-	return len(rows)
+	return len(rows), nil
 }
 
-// learn asks where the shards begin.
-func (im *importer) learn(ctx context.Context) error {
-	shards, err := im.db.All().Shards(ctx)
-	if err != nil {
-		return err
+func endsAbove(s client.ShardInfo, key []byte) bool {
+	return s.End == nil || bytes.Compare(key, s.End) < 0
+}
+
+// shardOf returns the shard of a key. It asks only about keys that are written, because the caller may have no right to others.
+func (im *importer) shardOf(ctx context.Context, key []byte) (client.ShardInfo, error) {
+	above := func(key []byte) int {
+		return sort.Search(len(im.shards), func(i int) bool { return bytes.Compare(im.shards[i].Start, key) > 0 })
 	}
-	starts := make([][]byte, 0, len(shards))
-	for _, s := range shards {
-		starts = append(starts, s.Start)
+	im.mu.Lock()
+	if i := above(key); i > 0 && endsAbove(im.shards[i-1], key) {
+		defer im.mu.Unlock()
+		return im.shards[i-1], nil
+	}
+	im.mu.Unlock()
+	one := im.db.Key(key)
+	if len(key) == base.MaxKeySize { // the key behind it is too long for a bound
+		one = im.db.Prefix(key)
+	}
+	found, err := one.Shards(ctx)
+	if err != nil {
+		return client.ShardInfo{}, err
 	}
 	im.mu.Lock()
 	defer im.mu.Unlock()
-	im.starts = starts
-	return nil
+	im.shards = slices.Insert(im.shards, above(found[0].Start), found[0])
+	return found[0], nil
+}
+
+func (im *importer) forgetShards() {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.shards = nil
 }
 
 // write stores rows of what was one shard a moment ago. Writing them twice does no harm.
@@ -441,11 +274,12 @@ func (im *importer) write(ctx context.Context, rows []importRow) error {
 		case err == nil:
 			return nil
 		case errors.Is(err, client.ErrCrossShard) && len(rows) > 1: // it was split meanwhile
-			if err := im.learn(ctx); err != nil {
-				return err
-			}
+			im.forgetShards()
 			for len(rows) > 0 {
-				n := min(im.together(rows), (len(rows)+1)/2)
+				n, err := im.together(ctx, rows[:(len(rows)+1)/2])
+				if err != nil {
+					return err
+				}
 				if err := im.write(ctx, rows[:n]); err != nil {
 					return err
 				}

@@ -87,6 +87,10 @@ func (f *etcdImport) run(ctx context.Context, o *conn, c *cobra.Command, db *cli
 		return cli.Fail(cli.ExitUsage, "Change them in etcd, or leave them out with --skip-bad.",
 			"%s cannot be stored in Shardd; nothing was written", cli.Count(done.bad, "row"))
 	}
+	if err == nil && f.prefix != "" && f.from == "" && done.rows+done.bad+done.leased+done.expired == 0 {
+		return cli.Fail(cli.ExitNotFound, "Keys of etcd often begin with a slash. Without --prefix, all keys are copied.",
+			"no key in %s begins with %s", name, cli.Quote([]byte(f.prefix)))
+	}
 	if err == nil && db != nil {
 		done, err = f.pass(ctx, c, db)
 	}

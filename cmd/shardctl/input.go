@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // confirm asks the user to type a phrase and fails unless the answer is that phrase. If standard input is no terminal,
@@ -106,16 +107,16 @@ func number(what, letter, arg string) (uint64, error) {
 	return n, nil
 }
 
-// readInput reads a file that a flag names; - is standard input.
+// readInput reads a small file that a flag names; - is standard input.
 func readInput(flag, name string, in io.Reader) ([]byte, error) {
 	if name == "-" {
-		b, err := io.ReadAll(in)
+		b, err := userfile.ReadAll(in)
 		if err != nil {
-			return nil, fmt.Errorf("read standard input: %w", err)
+			return nil, cli.Usagef("read standard input: %w", err)
 		}
 		return b, nil
 	}
-	b, err := os.ReadFile(name)
+	b, err := userfile.Read(name)
 	if err != nil {
 		return nil, cli.Usagef("--%s: %w", flag, err)
 	}
@@ -136,38 +137,6 @@ func readYAML(flag, name string, in io.Reader) (string, error) {
 		return "", cli.Usagef("--%s %s: %w", flag, name, err)
 	}
 	return text, nil
-}
-
-// csvLineEnds returns the text with line feeds if its first row ends with a lone carriage return, as in Excel's "CSV (Macintosh)".
-// encoding/csv would take such a file for one row.
-func csvLineEnds(text *bufio.Reader) *bufio.Reader {
-	head, _ := text.Peek(text.Size()) // whoever reads on meets the error again
-	quoted := false
-	for i, c := range head {
-		switch {
-		case c == '"':
-			quoted = !quoted
-		case quoted:
-		case c == '\n':
-			return text
-		case c == '\r' && i+1 < len(head) && head[i+1] != '\n':
-			return bufio.NewReaderSize(crToLF{text}, text.Size())
-		}
-	}
-	return text
-}
-
-type crToLF struct{ in io.Reader }
-
-// Read implements io.Reader.
-func (r crToLF) Read(p []byte) (int, error) {
-	n, err := r.in.Read(p)
-	for i, c := range p[:n] {
-		if c == '\r' {
-			p[i] = '\n'
-		}
-	}
-	return n, err
 }
 
 // bytesFlag reads the size that a flag gives. An empty text is 0.

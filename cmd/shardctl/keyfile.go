@@ -6,15 +6,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"os"
 	"slices"
-	"strconv"
 	"strings"
 
-	"golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
-
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // keyFile is a file of keys that a flag names: one key a line, as shardctl prints keys, or a table whose name ends in .csv or
@@ -37,43 +36,89 @@ func (f keyFile) read(stdin io.Reader) ([][]byte, error) {
 		defer file.Close()
 		in = file
 	}
-	text := bufio.NewReaderSize(transform.NewReader(in, unicode.BOMOverride(transform.Nop)), 64<<10)
-	if isTable(f.name) {
-		text = csvLineEnds(text)
-	}
-	var keys [][]byte
+	text, keys := userfile.Text(in), &keyList{sample: f.flag == "sample"}
+	t := table{name: f.name, what: "--" + f.flag + " " + f.name, columns: []string{f.column}}
 	var err error
-	if sep := f.separator(text); sep != 0 {
-		keys, err = f.table(text, sep)
+	if t.sep = f.separator(t, text); t.sep != 0 {
+		err = f.table(t, text, keys)
 	} else {
-		keys, err = f.lines(text)
+		err = f.lines(text, keys)
 	}
-	if e := new(cli.Error); err != nil && !errors.As(err, &e) {
-		return nil, fmt.Errorf("read %s: %w", f.name, err)
+	if err == nil {
+		return keys.keys, nil
 	}
-	return keys, err
+	if e := new(cli.Error); !errors.As(err, &e) {
+		err = fmt.Errorf("read %s: %w", f.name, err)
+	}
+	return nil, err
 }
 
-func (f keyFile) lines(text io.Reader) ([][]byte, error) {
-	var keys [][]byte
-	lines := bufio.NewScanner(text)
-	lines.Split(anyLine)
-	for n := 1; lines.Scan(); n++ {
+const (
+	// maxKeyList bounds the memory of a keyList.
+	maxKeyList = 32 << 20
+	// keyOverhead is the memory that a key takes beside its bytes.
+	keyOverhead = 32
+	// maxKeyLine is room for the longest key with each byte escaped.
+	maxKeyLine = 64 << 10
+)
+
+// keyList gathers the keys of a file. When it is full, a sample drops a random half of its keys, and any other list fails.
+type keyList struct {
+	sample bool
+	keys   [][]byte
+	bytes  int
+	odds   uint64   // a sample takes a key if these bits of a random number are 0
+	random rand.PCG // not seeded, so that a file always gives the same sample
+}
+
+func (l *keyList) add(key []byte) error {
+	if len(key) > base.MaxKeySize {
+		return fmt.Errorf("the key has %d bytes, at most %d", len(key), base.MaxKeySize)
+	}
+	if l.random.Uint64()&l.odds != 0 {
+		return nil
+	}
+	l.keys = append(l.keys, key)
+	if l.bytes += len(key) + keyOverhead; l.bytes <= maxKeyList {
+		return nil
+	}
+	if !l.sample {
+		return fmt.Errorf("%d keys are too many to split at; `shardctl shards split --sample FILE --parts N` picks some", len(l.keys))
+	}
+	l.odds = l.odds<<1 | 1
+	l.keys = slices.DeleteFunc(l.keys, func(key []byte) bool {
+		drop := l.random.Uint64()&1 == 0
+		if drop {
+			l.bytes -= len(key) + keyOverhead
+		}
+		return drop
+	})
+	return nil
+}
+
+func (f keyFile) lines(text io.Reader, keys *keyList) error {
+	lines, n := scanLines(text, maxKeyLine), 1
+	for ; lines.Scan(); n++ {
 		line := string(bytes.TrimSpace(lines.Bytes()))
 		if line == "" {
 			continue
 		}
-		if len(keys) == 0 && !f.hex && heading(line) {
-			return nil, cli.Usagef("--%s %s line %d is %q: if that is a heading, delete it; if it is a key, write it as %[4]q, with the quotes",
+		if len(keys.keys) == 0 && !f.hex && heading(line) {
+			return cli.Usagef("--%s %s line %d is %q: if that is a heading, delete it; if it is a key, write it as %[4]q, with the quotes",
 				f.flag, f.name, n, line)
 		}
 		k, err := readKey(line, f.hex)
-		if err != nil {
-			return nil, cli.Usagef("--%s %s line %d: %w", f.flag, f.name, n, err)
+		if err == nil {
+			err = keys.add(k)
 		}
-		keys = append(keys, k)
+		if err != nil {
+			return cli.Usagef("--%s %s line %d: %w", f.flag, f.name, n, err)
+		}
 	}
-	return keys, lines.Err()
+	if errors.Is(lines.Err(), bufio.ErrTooLong) {
+		return cli.Usagef("--%s %s line %d is too long: want one key a line, of at most %d bytes", f.flag, f.name, n, base.MaxKeySize)
+	}
+	return lines.Err()
 }
 
 // heading reports whether the first line of a list of keys says what the list is.
@@ -82,43 +127,27 @@ func heading(line string) bool {
 	return slices.Contains([]string{"key", "keys", "splitkey", "splitkeys", "startkey", "startkeys"}, word)
 }
 
-// anyLine is bufio.ScanLines that also ends a line at a lone carriage return.
-func anyLine(data []byte, atEOF bool) (int, []byte, error) {
-	end := bytes.IndexAny(data, "\r\n")
-	switch {
-	case end < 0 && atEOF && len(data) > 0:
-		return len(data), data, nil
-	case end < 0 || data[end] == '\r' && end+1 == len(data) && !atEOF: // a line feed may follow
-		return 0, nil, nil
-	case data[end] == '\r' && end+1 < len(data) && data[end+1] == '\n':
-		return end + 2, data[:end], nil
-	}
-	return end + 1, data[:end], nil
-}
-
 // separator returns what stands between the columns of a table, 0 if the file is a list of keys. A table is known by its
 // name. One with a single column is a list, unless the user names its heading.
-func (f keyFile) separator(text *bufio.Reader) rune {
+func (f keyFile) separator(t table, text *bufio.Reader) rune {
 	if !isTable(f.name) {
 		return 0
 	}
-	_, err := strconv.Atoi(f.column)
-	byNumber := err == nil
-	if sep := separator(text); sep != 0 || f.flag != "sample" && byNumber {
+	if sep := t.separator(tableHead(text)); sep != 0 || f.flag != "sample" && !t.named() {
 		return sep
 	}
 	return ',' // a sample has always been read by the rules of CSV
 }
 
-func (f keyFile) table(text io.Reader, sep rune) ([][]byte, error) {
-	var keys [][]byte
-	err := table{what: "--" + f.flag + " " + f.name, sep: sep, columns: []string{f.column}}.read(text, func(line int, cells []string) error {
+func (f keyFile) table(t table, text *bufio.Reader, keys *keyList) error {
+	return t.read(text, func(_ int, cells []string) error {
 		if cells[0] == "" {
 			return nil
 		}
 		k, err := cli.Key(cells[0], f.hex)
-		keys = append(keys, bytes.Clone(k))
-		return err
+		if err != nil {
+			return err
+		}
+		return keys.add(k)
 	})
-	return keys, err
 }

@@ -4,9 +4,12 @@ import (
 	"encoding/binary"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"unicode/utf16"
+
+	"github.com/shardd/shardd/internal/base"
 )
 
 func utf16le(s string) string {
@@ -55,6 +58,7 @@ func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 		{"-", "1", "Split key\na\nb\n", `line 1 is "Split key": if that is a heading, delete it`},
 		{"k.csv", "mail", "id;user\n1;a\n", `has no columns ["mail"]; it begins with id, user`},
 		{"k.csv", "2", "Users\n1;a\n2;b\n", "line 1 has 1 columns, and column 2 is wanted"},
+		{"k.csv", "user", "user\nLovelace, Ada\nb\n", "line 2 has 2 cells below 1 heading"},
 		{"k.csv", "0", "1;a\n2;b\n", `--column "0": want its number`},
 	} {
 		name := tc.name
@@ -71,5 +75,22 @@ func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 	}
 	if keys, err := (keyFile{flag: "keys-file", name: "-"}).read(strings.NewReader("\"key\"\nuser\n")); err != nil || len(keys) != 2 {
 		t.Errorf("a quoted key that looks like a heading: %q, %v", keys, err)
+	}
+}
+
+func TestALargeSampleIsThinnedOutEvenly(t *testing.T) {
+	const count = 4 * maxKeyList / base.MaxKeySize
+	l, keys := keyList{sample: true}, make([]byte, count+base.MaxKeySize)
+	for i := range keys {
+		keys[i] = byte(2 * i / count)
+	}
+	for i := range count {
+		if err := l.add(keys[i:][:base.MaxKeySize]); err != nil {
+			t.Fatal(err)
+		}
+	}
+	second := slices.IndexFunc(l.keys, func(key []byte) bool { return key[0] == 1 })
+	if l.bytes > maxKeyList || second < len(l.keys)*45/100 || second > len(l.keys)*55/100 {
+		t.Errorf("%d bytes in %d keys, of which %d are from the first half", l.bytes, len(l.keys), second)
 	}
 }

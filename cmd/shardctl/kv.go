@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/hex"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"strconv"
@@ -354,8 +353,7 @@ func (f *scanFlags) run(
 		opts = append(opts, client.KeysOnly())
 	}
 	out := bufio.NewWriterSize(c.OutOrStdout(), 64<<10)
-	enc := json.NewEncoder(out)
-	enc.SetEscapeHTML(false)
+	enc := cli.NewJSONEncoder(out)
 	for row, err := range r.Scan(ctx, opts...) {
 		if err != nil {
 			_ = out.Flush() // the rows before the error are of use; the error matters more than one of writing

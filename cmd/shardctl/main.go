@@ -26,6 +26,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/contexts"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/transport"
 )
 
 func main() {
@@ -103,7 +104,7 @@ Exit codes:
    6  conflict: a condition did not hold, nothing was written
    7  unreachable: no endpoint answered
    8  the job was cancelled
-   9  denied: the access document does not allow it
+   9  denied: the access document does not allow it, or the nodes refuse your certificate
  130  Ctrl-C; a job that was watched goes on`,
 		Version: cli.ReadVersion().String(),
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
@@ -152,8 +153,9 @@ func (o *conn) check() error {
 		return err
 	}
 	for _, e := range o.endpoints {
-		if !strings.Contains(e, ":") {
-			return cli.Usagef("endpoint %q is not host:port (such as %s)", e, defaultEndpoint)
+		// gRPC also resolves targets of its own form.
+		if err := base.CheckAddress(e); err != nil && !strings.HasPrefix(e, "dns:/") && !strings.HasPrefix(e, "unix:") {
+			return cli.Usagef("endpoint %w", err)
 		}
 	}
 	if o.timeout <= 0 {
@@ -411,6 +413,9 @@ func (o *conn) whyUnreachable(err error) error {
 		}
 	}
 	if what, next := o.security.mismatch(text); what != "" {
+		if transport.CertificateRefused(errors.New(text)) {
+			return cli.Fail(cli.ExitDenied, next, "%s", what)
+		}
 		return cli.Fail(cli.ExitUnreachable, next, "%s", what)
 	}
 	up := o.whoIsUp()

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/transport"
 )
 
 func newStatus(o *conn) *cobra.Command {
@@ -269,7 +270,7 @@ func waitHealthy(ctx context.Context, a *admin.Client, o *conn, wait time.Durati
 		if err == nil {
 			return checks, nil
 		}
-		if time.Now().After(deadline) || ctx.Err() != nil {
+		if time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) || transport.CertificateRefused(err) {
 			return checks, err
 		}
 		timer := time.NewTimer(200 * time.Millisecond)

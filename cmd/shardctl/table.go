@@ -3,8 +3,10 @@ package main
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/csv"
 	"errors"
+	"fmt"
 	"io"
 	"regexp"
 	"slices"
@@ -14,11 +16,16 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// table reads columns of a file as spreadsheets save it.
+// maxColumns bounds the cells of a row, each of which takes memory. It is four times what a spreadsheet has.
+const maxColumns = 1 << 16
+
+// table reads columns of a file as spreadsheets save it. A cell is passed on byte for byte, or its row is refused.
 type table struct {
+	name    string // of the file
 	what    string // the file, for errors
 	sep     rune
 	columns []string // numbers from 1, or headings
+	from    int      // rows before this line are left out
 }
 
 func isTable(name string) bool {
@@ -26,15 +33,46 @@ func isTable(name string) bool {
 	return strings.HasSuffix(name, ".csv") || strings.HasSuffix(name, ".tsv")
 }
 
-// separator finds out what stands between the columns of a text, 0 if it has only one. It leaves the text unread. The best one
-// gives the most lines the same number of columns; commas win a draw, unless all of them are in numbers.
-func separator(text *bufio.Reader) rune {
-	head, _ := text.Peek(text.Size()) // an error is met again by whoever reads on
-	if at := bytes.LastIndexAny(head, "\r\n"); at > 0 {
+// tableHead returns the first lines of a text, with line feeds as their ends, and leaves the text unread.
+func tableHead(text *bufio.Reader) []byte {
+	head, _ := text.Peek(text.Size()) // whoever reads on meets the error again
+	cut := len(head) == text.Size()
+	head = bytes.ReplaceAll(bytes.ReplaceAll(head, []byte("\r\n"), []byte("\n")), []byte("\r"), []byte("\n"))
+	if at := bytes.LastIndexByte(head, '\n'); cut && at > 0 {
 		head = head[:at]
 	}
+	return head
+}
+
+// sepLine is the first line by which a spreadsheet is told of the separator.
+var sepLine = regexp.MustCompile(`^"?(?i:sep)=([,;\t|])`)
+
+// separator finds out what stands between the columns, 0 if there is only one. The one that yields the wanted headings is right,
+// whatever the cells below them hold.
+func (t table) separator(head []byte) rune {
+	if m := sepLine.FindSubmatch(head); m != nil {
+		return rune(m[1][0])
+	}
+	likely := t.likelySeparator(head)
+	if t.named() {
+		for _, t.sep = range []rune{cmp.Or(likely, ','), ',', ';', '\t', '|'} {
+			if t.headingRow(head) != nil {
+				return t.sep
+			}
+		}
+	}
+	return likely
+}
+
+// likelySeparator returns the separator that gives the most lines the same number of columns. Tabs win a draw in a .tsv file. In
+// others commas do, unless all of them are in numbers.
+func (t table) likelySeparator(head []byte) rune {
+	candidates := []rune{',', ';', '\t'}
+	if strings.HasSuffix(strings.ToLower(t.name), ".tsv") {
+		candidates = []rune{'\t', ',', ';'}
+	}
 	best, most := rune(0), 0
-	for _, sep := range []rune{',', ';', '\t'} {
+	for _, sep := range candidates {
 		if sep == ',' && !bytes.ContainsRune(decimalComma.ReplaceAll(head, nil), ',') {
 			continue
 		}
@@ -47,11 +85,16 @@ func separator(text *bufio.Reader) rune {
 
 var decimalComma = regexp.MustCompile(`\d,\d`)
 
-// alike returns how many lines have the most frequent number of columns above one.
-func alike(text []byte, sep rune) (most int) {
-	rows := csv.NewReader(bytes.NewReader(text))
+// lenientRows reads the head of a table for a guess.
+func lenientRows(head []byte, sep rune) *csv.Reader {
+	rows := csv.NewReader(bytes.NewReader(head))
 	rows.Comma, rows.FieldsPerRecord, rows.LazyQuotes, rows.ReuseRecord = sep, -1, true, true
-	counts := make(map[int]int)
+	return rows
+}
+
+// alike returns how many lines have the most frequent number of columns above one.
+func alike(head []byte, sep rune) (most int) {
+	rows, counts := lenientRows(head, sep), make(map[int]int)
 	for {
 		row, err := rows.Read()
 		if err != nil {
@@ -64,57 +107,86 @@ func alike(text []byte, sep rune) (most int) {
 	}
 }
 
-// read calls each with the line and the cells of every row, in the order of the columns. If a column is named by its heading,
-// the rows begin below the line of headings, whatever stands above. The cells of a line of blanks are empty.
-func (t table) read(text io.Reader, each func(line int, cells []string) error) error {
-	at, named := make([]int, len(t.columns)), false
+// named reports whether a column is named by its heading.
+func (t table) named() bool {
+	return slices.ContainsFunc(t.columns, func(c string) bool {
+		_, err := strconv.Atoi(c)
+		return err != nil
+	})
+}
+
+// headingRow returns the first row that has all wanted headings, or nil.
+func (t table) headingRow(head []byte) []string {
+	for rows := lenientRows(head, t.sep); ; {
+		if row, err := rows.Read(); err != nil {
+			return nil
+		} else if !slices.Contains(t.positions(row), 0) {
+			return row
+		}
+	}
+}
+
+// positions returns the number of each wanted column by a row of headings, and 0 for a heading that the row lacks.
+func (t table) positions(headings []string) []int {
+	at := make([]int, len(t.columns))
 	for i, c := range t.columns {
-		n, err := strconv.Atoi(c)
-		if named = named || err != nil; c == "" || err == nil && n < 1 {
+		var err error
+		if at[i], err = strconv.Atoi(c); err != nil {
+			at[i] = 1 + slices.IndexFunc(headings, isHeading(c))
+		}
+	}
+	return at
+}
+
+func isHeading(name string) func(cell string) bool {
+	return func(cell string) bool { return strings.EqualFold(strings.TrimSpace(cell), name) }
+}
+
+func hasText(cells []string) bool {
+	return slices.ContainsFunc(cells, func(cell string) bool { return cell != "" })
+}
+
+// read calls each with the line and the wanted cells of every row that is not blank. If a column is named by its heading, the
+// rows begin below the line of headings, whatever stands above.
+func (t table) read(text *bufio.Reader, each func(line int, cells []string) error) error {
+	for _, c := range t.columns {
+		if n, err := strconv.Atoi(c); c == "" || err == nil && n < 1 {
 			return cli.Usagef("--column %q: want its number, from 1, or its heading", c)
 		}
-		at[i] = n
 	}
-	var first []string
-	cells := make([]string, len(at))
-	rows := csv.NewReader(text)
+	rows := csv.NewReader(&csvSource{in: text, sep: byte(t.sep), line: 1, rowLine: 1})
 	rows.Comma, rows.FieldsPerRecord, rows.ReuseRecord = t.sep, -1, true
+	at, widths := t.positions(nil), rowWidths{sep: t.sep}
+	if t.named() {
+		headings, err := t.readHeadings(rows, int64(text.Size()))
+		if err != nil {
+			return err
+		}
+		at, widths.headings = t.positions(headings), len(headings)
+	}
+	cells := make([]string, len(at))
 	for {
-		row, err := rows.Read()
+		row, line, err := t.next(rows)
 		switch {
-		case errors.Is(err, io.EOF) && named:
-			return cli.Usagef("%s has no columns %q; it begins with %s", t.what, t.columns, strings.Join(first, ", "))
 		case errors.Is(err, io.EOF):
+			if err := widths.end(); err != nil {
+				return cli.Usagef("%s %w", t.what, err)
+			}
 			return nil
 		case err != nil:
-			return cli.Usagef("%s: %w", t.what, err)
-		}
-		line, _ := rows.FieldPos(0)
-		if line == 1 && strings.HasPrefix(strings.ToLower(row[0]), "sep=") {
-			continue // how a spreadsheet is told of the separator
-		}
-		if named {
-			if first == nil {
-				first = slices.Clone(row)
-			}
-			named = !t.headings(row, at)
-			// Spaces are data in CSV, unless the headings show that the writer puts one after each separator. The reader would
-			// trim tabs too, and with them empty cells.
-			rows.TrimLeadingSpace = !named && t.sep != '\t' && len(row) > 1 &&
-				!slices.ContainsFunc(row[1:], func(cell string) bool { return !strings.HasPrefix(cell, " ") })
+			return err
+		case line < t.from:
 			continue
 		}
-		empty := !slices.ContainsFunc(row, func(cell string) bool { return cell != "" }) || len(row) == 1 && strings.TrimSpace(row[0]) == ""
+		if last := slices.Max(at); len(row) < last {
+			return cli.Usagef("%s line %d has %d columns, and column %d is wanted; rows below a heading are read if the column is "+
+				"named by it", t.what, line, len(row), last)
+		}
+		if err := widths.check(line, row); err != nil {
+			return cli.Usagef("%s %w", t.what, err)
+		}
 		for i, column := range at {
-			switch {
-			case empty:
-				cells[i] = ""
-			case len(row) < column:
-				return cli.Usagef("%s line %d has %d columns, and column %d is wanted; rows below a heading are read if the column is "+
-					"named by it", t.what, line, len(row), column)
-			default:
-				cells[i] = row[column-1] // CSV has its own quotes: what is between them is the text itself
-			}
+			cells[i] = row[column-1] // CSV has its own quotes: what is between them is the text itself
 		}
 		if err := each(line, cells); err != nil {
 			return cli.Usagef("%s line %d: %w", t.what, line, err)
@@ -122,16 +194,150 @@ func (t table) read(text io.Reader, each func(line int, cells []string) error) e
 	}
 }
 
-// headings finds the columns in a row and reports whether all are there.
-func (t table) headings(row []string, at []int) bool {
-	for i, c := range t.columns {
-		if _, err := strconv.Atoi(c); err == nil {
-			continue
+// next returns the next row that is not blank, or io.EOF.
+func (t table) next(rows *csv.Reader) (row []string, line int, err error) {
+	for {
+		switch row, err = rows.Read(); {
+		case errors.Is(err, io.EOF):
+			return nil, 0, err
+		case errors.Is(err, csv.ErrBareQuote), errors.Is(err, csv.ErrQuote):
+			return nil, 0, cli.Usagef(`%s: %w; put a cell that has quotes between quotes, and write each of its own as ""`, t.what, err)
+		case err != nil:
+			return nil, 0, cli.Usagef("%s: %w", t.what, err)
 		}
-		at[i] = 1 + slices.IndexFunc(row, func(cell string) bool { return strings.EqualFold(strings.TrimSpace(cell), c) })
-		if at[i] == 0 {
-			return false
+		line, _ = rows.FieldPos(0)
+		blank := !hasText(row) || len(row) == 1 && strings.TrimSpace(row[0]) == ""
+		namesSep := line == 1 && strings.EqualFold(strings.TrimSuffix(row[0], string(t.sep)), "sep=") && !hasText(row[1:])
+		if !blank && !namesSep {
+			return row, line, nil
 		}
 	}
-	return true
+}
+
+// readHeadings reads up to the row of headings, which has to begin within so many bytes.
+func (t table) readHeadings(rows *csv.Reader, within int64) ([]string, error) {
+	first := ""
+	for rows.InputOffset() < within {
+		row, line, err := t.next(rows)
+		if errors.Is(err, io.EOF) {
+			break
+		} else if err != nil {
+			return nil, err
+		}
+		first = cmp.Or(first, strings.Join(row, ", "))
+		at := t.positions(row)
+		if slices.Contains(at, 0) {
+			continue
+		}
+		for i, c := range t.columns {
+			if at[i] < len(row) && isHeading(c)(row[at[i]-1]) && slices.ContainsFunc(row[at[i]:], isHeading(c)) {
+				return nil, cli.Usagef("%s line %d has the heading %q twice: rename one", t.what, line, c)
+			}
+		}
+		// Spaces are data in CSV, unless the headings show that the writer puts one after each separator. The reader would trim
+		// tabs too, and with them empty cells.
+		rows.TrimLeadingSpace = t.sep != '\t' && len(row) > 1 &&
+			!slices.ContainsFunc(row[1:], func(cell string) bool { return !strings.HasPrefix(cell, " ") })
+		return row, nil
+	}
+	return nil, cli.Usagef("%s has no columns %q; it begins with %s", t.what, t.columns, cli.QuoteText([]byte(first[:min(len(first), 200)])))
+}
+
+// rowWidths finds rows in which a separator without quotes has cut a cell in two.
+type rowWidths struct {
+	sep              rune
+	headings         int // 0: there are none
+	first, firstLine int // the width and the line of the first row
+	rows             int
+}
+
+// check refuses a row with more cells than there are headings. Some programs end each row with a separator, so empty cells may
+// follow if all rows have them. Without headings, all rows must have the same width.
+func (w *rowWidths) check(line int, row []string) error {
+	if w.rows++; w.rows == 1 {
+		w.first, w.firstLine = len(row), line
+	}
+	switch n := len(row); {
+	case w.headings > 0 && n > w.headings && (hasText(row[w.headings:]) || n != w.first):
+		return w.tooWide(line, n)
+	case w.headings > 0 && w.first > w.headings && n != w.first:
+		return w.tooWide(w.firstLine, w.first)
+	case w.headings == 0 && n != w.first:
+		return fmt.Errorf("line %d has %d cells, and line %d has %d: put quotes around a cell that holds %q", line, n, w.firstLine, w.first, w.sep)
+	}
+	return nil
+}
+
+// end refuses an only row that ends with a separator, since no other row shows that the separator is no part of its last cell.
+func (w *rowWidths) end() error {
+	if w.rows == 1 && w.headings > 0 && w.first > w.headings {
+		return w.tooWide(w.firstLine, w.first)
+	}
+	return nil
+}
+
+func (w *rowWidths) tooWide(line, cells int) error {
+	return fmt.Errorf("line %d has %d cells below %s: put quotes around a cell that holds %q, or add a heading", line, cells,
+		cli.Count(w.headings, "heading"), w.sep)
+}
+
+// csvSource prepares a text for encoding/csv, which has three gaps. It turns CR LF within quotes into LF, so csvSource doubles
+// that CR. It takes a file whose rows end with a lone CR, as Excel's "CSV (Macintosh)" does, for one row. And it reads a row of
+// any size into memory, which after one stray quote is the rest of the file.
+type csvSource struct {
+	in  *bufio.Reader
+	sep byte
+
+	quoted        bool
+	oweCR         bool // the second one of a doubled CR
+	ends          byte // '\r' if the first row has ended with a lone CR, '\n' if with anything else, 0 before that
+	line, rowLine int  // the present line, and the first one of its row
+	size, cells   int  // of the present row
+}
+
+// Read implements io.Reader.
+func (s *csvSource) Read(p []byte) (int, error) {
+	for n := range p {
+		if s.oweCR {
+			p[n], s.oweCR = '\r', false
+			continue
+		}
+		c, err := s.in.ReadByte()
+		if err != nil {
+			return n, err
+		}
+		switch {
+		case c == '"':
+			s.quoted = !s.quoted
+		case c == s.sep && !s.quoted:
+			s.cells++
+		case c == '\r':
+			next, _ := s.in.Peek(1) // the next read meets the error again
+			if string(next) == "\n" {
+				s.oweCR = s.quoted
+			} else if !s.quoted && s.ends != '\n' {
+				c, s.ends = '\n', '\r'
+			}
+		}
+		p[n] = c
+		if s.size++; c == '\n' {
+			if s.line++; !s.quoted {
+				s.ends, s.rowLine, s.size, s.cells = cmp.Or(s.ends, '\n'), s.line, 0, 0
+			}
+		}
+		if s.size > longest || s.cells >= maxColumns {
+			return n, s.tooLarge()
+		}
+	}
+	return len(p), nil
+}
+
+func (s *csvSource) tooLarge() error {
+	switch {
+	case s.quoted:
+		return fmt.Errorf("a quote in the row at line %d is not closed within %s: close it, or remove it", s.rowLine, cli.Bytes(longest))
+	case s.size > longest:
+		return fmt.Errorf("line %d is too long: a row has at most %s", s.rowLine, cli.Bytes(longest))
+	}
+	return fmt.Errorf("line %d has too many cells: a row has at most %d", s.rowLine, maxColumns)
 }

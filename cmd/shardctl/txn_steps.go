@@ -15,13 +15,11 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	textunicode "golang.org/x/text/encoding/unicode"
-	"golang.org/x/text/transform"
-
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -153,14 +151,7 @@ func (p *stepParser) file(name string, in io.Reader) error {
 		defer f.Close()
 		in = f
 	}
-	text := bufio.NewReader(in)
-	if bom, _ := text.Peek(3); string(bom) == "\ufeff" {
-		_, _ = text.Discard(len(bom)) // or the decoder would replace bytes that are not UTF-8 silently
-	}
-	lines := bufio.NewScanner(transform.NewReader(text, textunicode.BOMOverride(transform.Nop)))
-	lines.Buffer(nil, longest)
-	lines.Split(anyLine)
-	n := 1
+	lines, n := scanLines(userfile.Text(in), longest), 1
 	for ; lines.Scan(); n++ {
 		words, err := stepWords(lines.Text())
 		if len(words) > 0 {
@@ -176,6 +167,9 @@ func (p *stepParser) file(name string, in io.Reader) error {
 	return lines.Err()
 }
 
+// maxStepWords is far more than any step has. It bounds the memory that a line of a wrong file takes.
+const maxStepWords = 1024
+
 // stepWords splits a line at blanks, and takes the quotes off its words.
 func stepWords(line string) (words []string, err error) {
 	const blanks = " \t"
@@ -186,6 +180,9 @@ func stepWords(line string) (words []string, err error) {
 		return nil, errors.New(`is not UTF-8 text: save the file as UTF-8, and write other bytes as in "\xff"`)
 	}
 	for ; line != ""; line = strings.TrimLeft(line, blanks) {
+		if len(words) == maxStepWords {
+			return nil, errors.New("has too many words for a step: put quotes around a value with blanks")
+		}
 		word := line
 		if line[0] == '"' {
 			word, err = strconv.QuotedPrefix(line)

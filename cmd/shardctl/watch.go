@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -155,9 +154,7 @@ func (f *watchFlags) print(w io.Writer, ev client.Event, asJSON bool) error {
 	if !ev.Expires.IsZero() {
 		object["expires"] = ev.Expires.UTC()
 	}
-	enc := json.NewEncoder(w)
-	enc.SetEscapeHTML(false)
-	return enc.Encode(object)
+	return cli.NewJSONEncoder(w).Encode(object)
 }
 
 type openWatchJSON struct {
