@@ -48,7 +48,9 @@ func (im *importer) read(in io.Reader, name string) error {
 	case im.flags.from > 1:
 		return cli.Usagef("--from-line %d: %s has no row from that line on", im.flags.from, name)
 	}
-	return nil // as from the export of an empty cluster
+	// The export of an empty cluster is like this, but so is the output of a program that has failed.
+	fmt.Fprintf(im.done.c.ErrOrStderr(), "warning: %s has no rows\n", name)
+	return nil
 }
 
 // addLine is add for a row of a file, with the text of its expiry.

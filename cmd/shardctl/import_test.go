@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/userfile"
 )
@@ -121,7 +123,7 @@ func TestImportStoresACellAsItIsOrRefusesItsRow(t *testing.T) {
 	}
 }
 
-func TestAnImportThatMatchesNoRowFails(t *testing.T) {
+func TestAnImportThatMatchesNoRowSaysSo(t *testing.T) {
 	for _, tc := range []struct {
 		flags     importFlags
 		text, err string
@@ -131,9 +133,12 @@ func TestAnImportThatMatchesNoRowFails(t *testing.T) {
 		{importFlags{}, "", ""}, // the exports of an empty cluster
 		{importFlags{format: "csv", key: "key", value: "value"}, "key,value\n", ""},
 	} {
-		err := (&importer{flags: &tc.flags, done: &rowProgress{}}).read(strings.NewReader(tc.text), "file")
-		if (err == nil) != (tc.err == "") || err != nil && !strings.Contains(err.Error(), tc.err) {
-			t.Errorf("%q: %v", tc.text, err)
+		var c cobra.Command
+		var warning strings.Builder
+		c.SetErr(&warning)
+		err := (&importer{flags: &tc.flags, done: newRowProgress(&c, "checked")}).read(strings.NewReader(tc.text), "file")
+		if tc.err == "" && (err != nil || warning.Len() == 0) || tc.err != "" && (err == nil || !strings.Contains(err.Error(), tc.err)) {
+			t.Errorf("%q: %v, %q", tc.text, err, warning.String())
 		}
 	}
 }
