@@ -39,28 +39,38 @@ type budget struct {
 		sync.Mutex
 		lent   map[*room]time.Time // to gRPC, since when
 		looked time.Time
+		shares map[string]*semaphore.Weighted // what each principal that has watched may still take
 	}
 }
 
 func newBudget(limit int64, cfg *Config, waits prometheus.Counter) *budget {
 	b := &budget{limit: limit, free: semaphore.NewWeighted(limit), gone: cfg.Gone, log: cfg.Logger, waits: waits}
-	b.mu.lent = make(map[*room]time.Time)
+	b.mu.lent, b.mu.shares = make(map[*room]time.Time), make(map[string]*semaphore.Weighted)
 	return b
 }
 
-// cost returns what a response of some bytes takes of the budget.
-func (b *budget) cost(bytes int) int64 {
-	if bytes <= smallResponse {
-		return 0
+// shareLimit is the most that the responses to one principal hold together.
+func (b *budget) shareLimit() int64 { return b.limit * 3 / 4 }
+
+// shareOf returns the share of a principal, and nil for callers without a name.
+func (b *budget) shareOf(principal string) *semaphore.Weighted {
+	if principal == "" {
+		return nil
 	}
-	return min(int64(bytes), b.limit)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.mu.shares[principal] == nil {
+		b.mu.shares[principal] = semaphore.NewWeighted(b.shareLimit())
+	}
+	return b.mu.shares[principal]
 }
 
-// room is the share of one response. It has one owner, who calls release in the end.
+// room is what one response has of a budget. It has one owner, who calls release in the end.
 type room struct {
 	all   *budget
-	to    string // address of the reader
-	bytes int    // that fit
+	share *semaphore.Weighted // of the reader's principal; may be nil
+	to    string              // address of the reader
+	bytes int                 // that fit
 	taken atomic.Int64
 	users atomic.Int32 // the owner, and the messages that gRPC holds
 }
@@ -75,18 +85,44 @@ func (b *budget) newRoom(ctx context.Context) *room {
 	return r
 }
 
+// cost returns what a response of some bytes takes of the budget.
+func (r *room) cost(bytes int) int64 {
+	switch {
+	case bytes <= smallResponse:
+		return 0
+	case r.share != nil:
+		return min(int64(bytes), r.all.shareLimit())
+	}
+	return min(int64(bytes), r.all.limit)
+}
+
 // fit reports whether the room holds so many bytes. It grows if the budget has them at once and nobody waits.
 func (r *room) fit(bytes int) bool {
 	if bytes <= r.bytes {
 		return true
 	}
 	bytes = max(bytes, r.bytes+roomStep)
-	more := r.all.cost(bytes) - r.taken.Load()
-	if more > 0 && !r.all.free.TryAcquire(more) {
+	more := r.cost(bytes) - r.taken.Load()
+	if more > 0 && !r.acquire(more, (*semaphore.Weighted).TryAcquire) {
 		return false
 	}
 	r.grown(bytes, more)
 	return true
+}
+
+// acquire takes from the principal's share first, so that its watches do not queue before those of others once that is used up.
+func (r *room) acquire(cost int64, take func(*semaphore.Weighted, int64) bool) bool {
+	if r.share == nil {
+		return take(r.all.free, cost)
+	}
+	if !take(r.share, cost) {
+		return false
+	}
+	ok := take(r.all.free, cost)
+	if !ok {
+		r.share.Release(cost)
+	}
+	return ok
 }
 
 func (r *room) grown(bytes int, cost int64) {
@@ -102,23 +138,26 @@ func (r *room) wait(ctx context.Context, bytes int, patience time.Duration) bool
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	defer time.AfterFunc(lookAfter, r.all.dropUnread).Stop()
-	if r.all.free.Acquire(ctx, r.all.cost(bytes)) != nil {
+	if !r.acquire(r.cost(bytes), func(from *semaphore.Weighted, n int64) bool { return from.Acquire(ctx, n) == nil }) {
 		return false
 	}
-	r.grown(max(bytes, smallResponse), r.all.cost(bytes))
+	r.grown(max(bytes, smallResponse), r.cost(bytes))
 	return true
 }
 
 // shrink gives back what a response does not need that fits.
 func (r *room) shrink(bytes int) {
 	r.bytes = max(bytes, smallResponse)
-	r.keep(r.all.cost(bytes))
+	r.keep(r.cost(bytes))
 }
 
 func (r *room) keep(cost int64) {
 	if less := r.taken.Swap(cost) - cost; less > 0 {
 		r.all.used.Add(-less)
 		r.all.free.Release(less)
+		if r.share != nil {
+			r.share.Release(less)
+		}
 	}
 }
 

@@ -145,3 +145,31 @@ func TestTheWaitForEarlierResponsesIsNotHeldAgainstAReader(t *testing.T) {
 		}
 	})
 }
+
+func TestTheReadersOfOnePrincipalLeaveMemoryForOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const quarter = 64 << 10
+		all := testBudget(4*quarter, func(string, time.Duration) bool { return false })
+		roomOf := func(principal string) *room {
+			r := all.newRoom(t.Context())
+			r.share = all.shareOf(principal)
+			return r
+		}
+		stuck, second, other, granted := roomOf("slow"), roomOf("slow"), roomOf("shop"), make(chan bool)
+		if !stuck.fit(3*quarter) || second.fit(quarter) {
+			t.Fatal("a principal's share is not three quarters")
+		}
+		go func() { granted <- second.wait(t.Context(), 2*quarter, stallAfter) }()
+		synctest.Wait()
+		if !other.fit(quarter) || roomOf("shop").fit(quarter) {
+			t.Error("another principal does not get exactly the rest")
+		}
+		if stuck.release(); !<-granted {
+			t.Error("a share does not come back")
+		}
+		second.release()
+		if other.release(); all.used.Load() != 0 || !all.shareOf("shop").TryAcquire(3*quarter) {
+			t.Error("room is lost")
+		}
+	})
+}

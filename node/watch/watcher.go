@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -95,6 +96,7 @@ type watcher struct {
 	span   wire.Span
 	origin uint32 // of the cluster
 	caller Caller
+	share  *semaphore.Weighted // of its principal in the budget; may be nil
 	began  time.Time
 	out    sender
 	state  atomic.Value // string
@@ -194,6 +196,7 @@ func (w *watcher) poll(ctx context.Context, node base.StoreID, pieces []*feed.Pi
 	r := p.room
 	if p.room = nil; r == nil {
 		r = w.s.forClients.newRoom(ctx)
+		r.share = w.share
 	}
 	if len(pieces) == 0 {
 		r.shrink(0)
