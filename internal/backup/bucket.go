@@ -23,6 +23,8 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
+
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // stallTimeout ends a transfer whose connection has gone silent: it bounds one upload, and one read of a download.
@@ -88,7 +90,7 @@ func newTransport(a Access) (*http.Transport, error) {
 }
 
 func loadRoots(file string) (*x509.CertPool, error) {
-	text, err := os.ReadFile(file)
+	text, err := userfile.ReadText(file)
 	if err != nil {
 		return nil, fmt.Errorf("read the CA of S3 (backup-s3-ca or AWS_CA_BUNDLE): %v", err)
 	}

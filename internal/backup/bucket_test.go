@@ -388,3 +388,18 @@ func TestNoRoleIsTriedByDefault(t *testing.T) {
 		}
 	}
 }
+
+func TestAWrongFileInThePlaceOfKeysOrACAIsRefused(t *testing.T) {
+	_, a := s3InMemory(t)
+	keys, ca := a, a
+	keys.S3CredentialsFile, ca.S3CAFile = "/dev/zero", "/dev/zero"
+	for _, a := range []Access{keys, ca} {
+		s, err := Open("s3://bucket", a)
+		if err == nil {
+			err = errors.Join(s.Put(t.Context(), "a", nil), s.Close())
+		}
+		if err == nil || !strings.Contains(err.Error(), "too large") {
+			t.Errorf("%+v: %v", a, err)
+		}
+	}
+}

@@ -11,6 +11,8 @@ import (
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
 	"gopkg.in/ini.v1"
+
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // The values of Access.S3Auth. Only the last two contact another host than the S3 service.
@@ -36,7 +38,7 @@ func newProvider(a Access, transport *http.Transport) (credentials.Provider, err
 		return &credentials.STSWebIdentity{
 			Client: client, STSEndpoint: stsEndpoint(a), RoleARN: os.Getenv("AWS_ROLE_ARN"),
 			GetWebIDTokenExpiry: func() (*credentials.WebIdentityToken, error) {
-				token, err := os.ReadFile(tokenFile) // each time, because Kubernetes renews it
+				token, err := userfile.ReadText(tokenFile) // each time, because Kubernetes renews it
 				return &credentials.WebIdentityToken{Token: strings.TrimSpace(string(token))}, err
 			},
 		}, nil
@@ -86,7 +88,7 @@ func (k keys) Retrieve() (v credentials.Value, _ error) {
 	get := os.Getenv
 	missing := "set backup-s3-credentials-file, or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or backup-s3-auth for a role"
 	if k.file != "" {
-		text, err := os.ReadFile(k.file)
+		text, err := userfile.ReadText(k.file)
 		if err != nil {
 			return v, fmt.Errorf("backup-s3-credentials-file: %v", err)
 		}

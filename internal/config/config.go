@@ -259,9 +259,9 @@ func Table(c *Config) []*Setting {
 		{Name: "backup-s3-endpoint", Value: stringVar(&c.BackupS3Endpoint, ""), Doc: "S3 service for backups at s3:// URLs, as " +
 			"https://HOST[:PORT]. Empty: no backups in S3."},
 		{Name: "backup-s3-region", Value: stringVar(&c.BackupS3Region, ""), Doc: "Region of the buckets. Empty: the service is asked."},
-		{Name: "backup-s3-credentials-file", Value: stringVar(&c.BackupS3CredentialsFile, ""), Doc: "AWS credentials file with the " +
+		{Name: "backup-s3-credentials-file", Value: fileVar(&c.BackupS3CredentialsFile), Doc: "AWS credentials file with the " +
 			"keys for S3; changes need no restart. Empty: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."},
-		{Name: "backup-s3-ca", Value: stringVar(&c.BackupS3CA, ""), Doc: "PEM file with the CA of the S3 service, which is trusted " +
+		{Name: "backup-s3-ca", Value: fileVar(&c.BackupS3CA), Doc: "PEM file with the CA of the S3 service, which is trusted " +
 			"beside those of the machine. Empty: AWS_CA_BUNDLE."},
 		{Name: "backup-s3-addressing", Value: enumVar(&c.BackupS3Addressing, "auto", "auto", "path", "virtual"), Doc: "Where a request " +
 			"names the bucket. path: HOST/BUCKET. virtual: BUCKET.HOST. auto: virtual at Amazon, Google and Alibaba, and path elsewhere."},
