@@ -238,11 +238,7 @@ func (im *importer) shardOf(ctx context.Context, key []byte) (client.ShardInfo, 
 		return im.shards[i-1], nil
 	}
 	im.mu.Unlock()
-	one := im.db.Key(key)
-	if len(key) == base.MaxKeySize { // the key behind it is too long for a bound
-		one = im.db.Prefix(key)
-	}
-	found, err := one.Shards(ctx)
+	found, err := im.db.Key(key).Shards(ctx)
 	if err != nil {
 		return client.ShardInfo{}, err
 	}
