@@ -38,7 +38,7 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 		hold := claimTime + 2*took
 		// Nobody is made to wait for a run that will not end in time.
 		if deadline, _ := ctx.Deadline(); losses >= claimAfter && time.Until(deadline) > took {
-			claim = r.db.router.Claim(ctx, 0, lost, min(hold, time.Until(deadline)))
+			claim = r.db.router.Claim(ctx, lost, min(hold, time.Until(deadline)))
 			defer r.db.router.Unclaim(ctx, claim)
 		}
 		tx, began := newTxn(ctx, r, true), time.Now()

@@ -87,7 +87,7 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 		}
 		if b.ordered && b.startsTTL {
 			b.c.cfg.Router.Unclaim(ctx, claim)
-			if claim = b.c.cfg.Router.Claim(ctx, 0, b.op.Value, b.patience); ctx.Err() != nil {
+			if claim = b.c.cfg.Router.Claim(ctx, b.op.Value, b.patience); ctx.Err() != nil {
 				break
 			}
 			b.op.Arg = claim.Owner
