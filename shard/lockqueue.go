@@ -21,7 +21,8 @@ import (
 //	claim    waits like a write, and stays until its owner's write takes its place, or its time is over
 //
 // A claim that its owner sends again takes the place of the earlier one, so a claim may last for long. A write that only renews
-// TTLs must not wait until its rows have expired. It passes a claim that has been there for a third of the TTL.
+// TTLs must not wait until its rows have expired. It passes claims and waiting requests once one in its way has been there for a
+// third of the TTL.
 type lockQueue struct {
 	r      *replica
 	table  *atomic.Pointer[lockTable]
@@ -106,11 +107,12 @@ func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 	return e.holder != nil
 }
 
-// passTimeLocked returns the passAt of a write that renews a TTL.
+// passTimeLocked returns the passAt of a write that renews a TTL. Every request in its way counts, since that request may itself
+// be waiting for a claim on other keys.
 func (q *lockQueue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
 	var first time.Duration
 	for _, o := range q.mu.list {
-		if at := o.since + ttl/3; o.code == wire.OpClaim && !o.gone && (first == 0 || at < first) && e.yieldsTo(o) {
+		if at := o.since + ttl/3; !o.gone && (first == 0 || at < first) && e.yieldsTo(o) {
 			first = at
 		}
 	}

@@ -101,6 +101,31 @@ func TestLocks(t *testing.T) {
 		})
 	}
 
+	t.Run("a fenced write that waits for a claim does not starve the lock", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, db := start(t)
+			l, err := lock.Acquire(ctx, db, key, "ada", lock.MinTTL)
+			is(t, err, nil)
+			hot, runs, fenced := []byte("a"), 0, make(chan error, 1)
+			is(t, db.Update(ctx, func(tx *client.Txn) error {
+				_, _ = tx.Get(hot)
+				if runs++; runs <= 2 {
+					_, _ = db.All().Add(ctx, hot, 1)
+				} else if runs == 3 {
+					go func() {
+						_, err := db.All().Batch(ctx, l.Batch().Delete(hot))
+						fenced <- err
+					}()
+				}
+				time.Sleep(4 * time.Second)
+				return tx.Put(hot, nil)
+			}), nil)
+			is(t, context.Cause(l.Context()), nil)
+			is(t, <-fenced, nil)
+			is(t, l.Release(ctx), nil)
+		})
+	})
+
 	t.Run("a transaction does not commit if the lock is lost after Check", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, db := start(t)
