@@ -138,34 +138,32 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 // leaves the value as it is, such as Touch, nor claims the key. So it can be fenced by a row that is renewed meanwhile.
 //
 // If the key does not hold the value now, IfValue returns a ConflictError for the function to return. That alone does not fail
-// the transaction.
+// the transaction, which then depends on the key as after Get.
 func (tx *Txn) IfValue(key, value []byte) error {
 	const op = "if-value"
 	if err := tx.fail(tx.scope.check(op, key, value)); err != nil {
 		return err
 	}
 	fence := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
-	v, own := tx.writes.get(fence.Key)
-	if !tx.writable { // a View has no commit that could check the value
-		values, err := tx.MultiGet([][]byte{key})
-		if err != nil {
-			return err
-		}
-		v = values[0]
-	} else if !own {
+	if _, own := tx.writes.get(fence.Key); tx.writable && !own {
 		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: fence.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
 		}
-		v = Value{Bytes: a.Payload, Version: a.Arg}
+		if a.Code == wire.OK && bytes.Equal(a.Payload, value) {
+			tx.fences = fence.Append(tx.fences)
+			return tx.checkSize(op, key)
+		}
 	}
-	if !v.Exists() || !bytes.Equal(v.Bytes, value) {
+	// No condition can say that a value differs, and a View has no commit. In both cases the key is read as by Get.
+	values, err := tx.MultiGet([][]byte{key})
+	if err != nil {
+		return err
+	}
+	if v := values[0]; !v.Exists() || !bytes.Equal(v.Bytes, value) {
 		return opError(op, key, &ConflictError{Version: v.Version})
 	}
-	if tx.writable && !own {
-		tx.fences = fence.Append(tx.fences)
-	}
-	return tx.checkSize(op, key)
+	return nil
 }
 
 // Scan iterates over the rows of r, which lies within the Range of the transaction. The transaction depends on the keys up

@@ -126,6 +126,27 @@ func TestLocks(t *testing.T) {
 		})
 	})
 
+	t.Run("a transaction that goes on after a failed Check depends on that result", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, db := start(t)
+			l, err := lock.Acquire(ctx, db, key, "ada", time.Hour)
+			is(t, err, nil)
+			row, err := db.All().Get(ctx, key)
+			is(t, err, nil)
+			is(t, db.All().Delete(ctx, key), nil)
+			is(t, db.Update(ctx, func(tx *client.Txn) error {
+				if l.Check(tx) == nil {
+					return nil
+				}
+				_, err := db.All().Put(ctx, key, row.Bytes) // from now on Check succeeds
+				return errors.Join(err, tx.Put([]byte("abandoned"), nil))
+			}), nil)
+			_, err = db.All().Get(ctx, []byte("abandoned"))
+			is(t, err, client.ErrNotFound)
+			is(t, l.Release(ctx), nil)
+		})
+	})
+
 	t.Run("a transaction does not commit if the lock is lost after Check", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, db := start(t)
