@@ -169,6 +169,22 @@ func TestAClientAndItsMirrorOutliveARebuild(t *testing.T) {
 	})
 }
 
+func TestAClientOutlivesARebuildWithTheSameEpochsAndOtherBounds(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c, ctx := newRebuildTest(t, 1), testContext(t)
+		for _, bound := range []string{"m", "c"} {
+			c.rebuild(c.ps, 0)
+			split := &pb.JobSpec{Kind: "split", Keys: [][]byte{base.UserKey([]byte(bound))}}
+			_, err := c.ps[0].admin().StartJob(ctx, &pb.StartJobRequest{Spec: split})
+			c.check(err)
+			settled(t, c.ps[0], 2)
+			c.put("a")
+			_, err = c.db.All().Batch(ctx, client.NewBatch().Put([]byte("a"), nil).Put([]byte("d"), nil))
+			c.check(err)
+		}
+	})
+}
+
 func TestWatchersOfAClusterThatStartsFromOldCopiesBeginAnew(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := newRebuildTest(t, 1)

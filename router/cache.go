@@ -2,6 +2,7 @@ package router
 
 import (
 	"bytes"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -111,12 +112,14 @@ func (c *cache) insert(d *base.Descriptor, leader, guess base.StoreID) bool {
 	return true
 }
 
-// dropNewer removes the entries that would keep insert from taking d.
-func (c *cache) dropNewer(d *base.Descriptor) {
+// dropConflicting removes the entries that would keep insert from taking d as it is. A cluster that was built again may have
+// the same shard at the same epoch with other bounds or replicas.
+func (c *cache) dropConflicting(d *base.Descriptor) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, o := range c.overlapsLocked(d) {
-		if same := o.desc.Shard == d.Shard && o.desc.Epoch == d.Epoch; !same && !d.Epoch.Newer(o.desc.Epoch) {
+		same := o.desc.Shard == d.Shard && o.desc.Epoch == d.Epoch && covers(d, o.desc) && slices.Equal(o.desc.Replicas, d.Replicas)
+		if !same && !d.Epoch.Newer(o.desc.Epoch) {
 			c.mu.tree.Delete(item{start: o.desc.Start})
 		}
 	}

@@ -185,3 +185,19 @@ func TestPartsOfOneShardGrowTogether(t *testing.T) {
 		t.Error("a shard that was split off is not there")
 	}
 }
+
+// A cluster that was built again has the same shards and epochs as the earlier one.
+func TestARouteAtTheSameEpochIsDroppedOnlyIfItDiffers(t *testing.T) {
+	moved := desc(2, key(0), key(9), 1)
+	moved.Replicas[0].Store = 9
+	for _, d := range []*base.Descriptor{moved, desc(2, key(0), key(5), 1)} {
+		c := newCache()
+		c.insert(desc(2, key(0), key(9), 1), 0, 0)
+		if c.dropConflicting(d); !c.insert(d, 0, 0) {
+			t.Errorf("the cache has %v, want %s", c.all(), d)
+		}
+		if c.dropConflicting(d.Clone()); len(c.all()) != 1 {
+			t.Errorf("%s was dropped for an equal route", d)
+		}
+	}
+}

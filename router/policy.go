@@ -1,6 +1,7 @@
 package router
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -31,6 +32,8 @@ func decide(write bool, a *wire.Answer, err error) action {
 	switch {
 	case err == nil && a.Code == wire.DiskFull && a.Arg == wire.DiskFullForGood:
 		return refuse // no other leader has room either
+	case err == nil && isMisrouted(a):
+		return search
 	case err == nil:
 		return decideCode(write, a.Code)
 	case errors.Is(err, ErrNotSent):
@@ -47,6 +50,12 @@ func decide(write bool, a *wire.Answer, err error) action {
 		return refuse
 	}
 	return another
+}
+
+// isMisrouted reports whether a shard has refused a key that the route has in its range, although the epochs agree. That happens
+// if the route is from before the cluster was built again. The answer has no code of its own.
+func isMisrouted(a *wire.Answer) bool {
+	return a.Code == wire.Invalid && a.Flags&wire.FlagDenied == 0 && bytes.Contains(a.Payload, []byte(`" is outside the range of s`))
 }
 
 func decideCode(write bool, c wire.Code) action {

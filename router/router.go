@@ -296,7 +296,7 @@ func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, er
 const distrustAfter = 6
 
 // ask puts one question to the Directory and takes its answer into the cache. With overrule set, the answer also replaces
-// newer routes.
+// routes that are not older.
 func (r *Router) ask(ctx context.Context, key []byte, reverse, overrule bool) error {
 	ctx, cancel := context.WithTimeout(ctx, r.cfg.LookupTimeout)
 	defer cancel()
@@ -304,7 +304,7 @@ func (r *Router) ask(ctx context.Context, key []byte, reverse, overrule bool) er
 	routes, err := r.lookup(ctx, key, reverse)
 	for _, rt := range routes {
 		if overrule {
-			r.cache.dropNewer(rt.Desc)
+			r.cache.dropConflicting(rt.Desc)
 		}
 		r.cache.insert(rt.Desc, rt.Leader, 0)
 	}
