@@ -27,7 +27,7 @@ func (s *adminService) StartJob(ctx context.Context, req *pb.StartJobRequest) (*
 			j, err = m.jobs.Start(ctx, spec, req.DryRun)
 		}
 		if err == nil && req.DryRun {
-			err = dryRun{m}.addObstacles(ctx, j)
+			dryRun{m}.addObstacles(ctx, j)
 		}
 		if err != nil {
 			return nil, notBegun(jobStatus(err)) // Start says ErrMayHaveStarted where it may have

@@ -388,6 +388,10 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 	resp.TookMs = m.moveTime(resp.Bytes, resp.Replicas)
 	spec := placement.JobSpec{Kind: placement.JobDecommission, From: node, Asker: m.asker(ctx)}
 	j, err := m.jobs.Start(ctx, spec, dry)
+	if busy := new(placement.BusyError); dry && errors.As(err, &busy) { // a dry run lists what is in the way, with its figures
+		resp.Blocked = append(resp.Blocked, err.Error())
+		j, err = m.jobs.Plan(ctx, spec, dry)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -1,12 +1,14 @@
 package node
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -30,51 +32,102 @@ func (dry dryRun) reportedNodes(ctx context.Context) (nodeStatuses, error) {
 	return dry.m.jobs.AwaitReports(ctx, 0, dry.m.peers.ids())
 }
 
-// addObstacles ends the plan of a dry run with a step that names its obstacles, if it has any.
-func (dry dryRun) addObstacles(ctx context.Context, j *placement.Job) error {
-	found, err := dry.obstacles(ctx, &j.Spec)
-	if err != nil || len(found) == 0 {
-		return err
-	}
-	if len(found) > maxNames {
-		found = append(found[:maxNames], fmt.Sprintf("and %d more", len(found)-maxNames))
-	}
-	j.Steps = slices.DeleteFunc(j.Steps, func(s placement.Step) bool { return s.Name == placement.StepBlocked })
-	j.Steps = append(j.Steps, placement.Step{Name: placement.StepBlocked, State: placement.StepWaiting, Detail: strings.Join(found, "; ")})
-	return nil
+// obstacles are what a job would meet, one line each.
+type obstacles struct {
+	// fatal ones make the job fail at once, and so fail the dry run too.
+	fatal []string
+	// passing ones make the job wait or leave shards out. They end when a node comes back, for example.
+	passing []string
 }
 
-func (dry dryRun) obstacles(ctx context.Context, s *placement.JobSpec) ([]string, error) {
+// addObstacles ends the plan of a dry run with a step that names its obstacles, if it has any. The search gets half of the
+// caller's time. If it fails, the plan says so and is returned all the same, because the job itself would start.
+func (dry dryRun) addObstacles(ctx context.Context, j *placement.Job) {
+	if end, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/2)
+		defer cancel()
+	}
+	found, err := dry.find(ctx, j)
+	if err != nil {
+		j.Steps = append(j.Steps, placement.Step{
+			Name: "look for obstacles", State: placement.StepSkipped, Detail: "not done: " + status.Convert(err).Message(),
+		})
+		return
+	}
+	lines := slices.Concat(found.fatal, found.passing)
+	if len(lines) == 0 {
+		return
+	}
+	if len(lines) > maxNames {
+		lines = append(lines[:maxNames], fmt.Sprintf("and %d more", len(lines)-maxNames))
+	}
+	step := placement.Step{Name: placement.StepBlocked, State: placement.StepWaiting, Detail: strings.Join(lines, "; ")}
+	if len(found.fatal) > 0 {
+		step.State = placement.StepFailed
+	}
+	j.Steps = append(slices.DeleteFunc(j.Steps, func(s placement.Step) bool { return s.Name == placement.StepBlocked }), step)
+}
+
+func (dry dryRun) find(ctx context.Context, j *placement.Job) (obstacles, error) {
 	nodes, err := dry.reportedNodes(ctx)
 	if err != nil {
-		return nil, err
+		return obstacles{}, err
 	}
-	switch {
+	var shards []*base.Descriptor // those that need a quorum; the plan has asked the leader of a shard that the job names
+	switch s := &j.Spec; {
 	case s.Kind == placement.JobDecommission, s.Kind == placement.JobDrain && s.Replicas:
-		shards, err := dry.m.jobs.Holding(ctx, s.From)
-		if err != nil {
-			return nil, err
+		if shards, err = dry.m.jobs.Holding(ctx, s.From); err != nil {
+			return obstacles{}, err
 		}
-		return dry.blockers(s.From, nodes, shards), nil
+		return obstacles{passing: dry.blockers(s.From, nodes, shards)}, nil
 	case s.Kind == placement.JobMerge:
-		return dry.mergeObstacles(ctx, s, nodes)
+		return dry.mergeObstacles(ctx, j, nodes)
 	case s.Kind == placement.JobSplit && len(s.Keys) == 0:
 		return dry.splitObstacles(ctx, s)
 	case s.Kind == placement.JobSplit:
-		var shards []*base.Descriptor
-		for _, key := range s.Keys { // they ascend
-			if len(shards) > 0 && shards[len(shards)-1].Contains(key) {
-				continue
-			}
-			d, err := jobCluster{dry.m}.Find(ctx, key)
-			if err != nil {
-				return nil, err
-			}
-			shards = append(shards, d)
-		}
-		return withoutQuorum(shards, nodes), nil
+		shards, err = dry.shardsOf(ctx, s.Keys)
+	case s.Kind == placement.JobVerify && s.Shard == 0:
+		shards, err = dry.shardsIn(ctx, base.UserStart(), base.UserEnd())
+	case s.Kind == placement.JobScatter && s.Shard == 0:
+		shards, err = dry.shardsIn(ctx, s.Start, s.End)
 	}
-	return nil, nil
+	return obstacles{passing: withoutQuorum(shards, nodes)}, err
+}
+
+// shardsOf returns the shards that contain the keys, which ascend.
+func (dry dryRun) shardsOf(ctx context.Context, keys [][]byte) (shards []*base.Descriptor, err error) {
+	for _, key := range keys {
+		if len(shards) > 0 && shards[len(shards)-1].Contains(key) {
+			continue
+		}
+		d, err := jobCluster(dry).Find(ctx, key)
+		if err != nil {
+			return nil, err
+		}
+		shards = append(shards, d)
+	}
+	return shards, nil
+}
+
+// shardsIn returns the shards that overlap a range of keys.
+func (dry dryRun) shardsIn(ctx context.Context, start, end []byte) (shards []*base.Descriptor, err error) {
+	const perPage = 256
+	for {
+		page, err := dry.m.dir.Lookup(ctx, start, perPage, false)
+		if err != nil {
+			return nil, err
+		}
+		for _, s := range page {
+			if bytes.Compare(s.Desc.Start, end) >= 0 {
+				return shards, nil
+			}
+			shards, start = append(shards, s.Desc), s.Desc.End
+		}
+		if len(page) < perPage {
+			return shards, nil
+		}
+	}
 }
 
 // withoutQuorum returns a line about the shards that can change nothing because most of their voters are down, if there are any.
@@ -91,19 +144,25 @@ func withoutQuorum(shards []*base.Descriptor, nodes nodeStatuses) []string {
 	return []string{lost.text("no quorum") + "; start the nodes that are down, or see docs/runbooks/quorum-loss.md"}
 }
 
-// mergeObstacles knows that a merge needs voters only, and a confirmation from every node of the left shard.
-func (dry dryRun) mergeObstacles(ctx context.Context, s *placement.JobSpec, nodes nodeStatuses) (out []string, err error) {
-	for _, id := range []base.ShardID{s.Shard, s.Right} {
+// mergeObstacles checks that both shards have voters only, and that every node of the left shard is up to confirm the merge.
+func (dry dryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes nodeStatuses) (out obstacles, err error) {
+	// A job that holds one of the shards is the driver's, or the plan would have been refused. A merge cancels that job, and
+	// the learner of a cancelled move is removed.
+	learners := &out.fatal
+	if dry.m.dir.Busy(ctx, j) != nil {
+		learners = &out.passing
+	}
+	for _, id := range []base.ShardID{j.Spec.Shard, j.Spec.Right} {
 		now, err := dry.m.shardStatus(ctx, id)
 		if err != nil {
-			return nil, err
+			return obstacles{}, err
 		}
 		for _, r := range now.Desc.Replicas {
 			switch {
 			case r.Role == base.RoleLearner:
-				out = append(out, fmt.Sprintf("%s has a learner on %s: promote or remove it", id, r.Store))
-			case id == s.Shard && !nodes[r.Store].Alive:
-				out = append(out, fmt.Sprintf("%s has a replica on %s, which is down: start it, or move the replica", id, r.Store))
+				*learners = append(*learners, fmt.Sprintf("%s has a learner on %s: promote or remove it", id, r.Store))
+			case id == j.Spec.Shard && !nodes[r.Store].Alive:
+				out.passing = append(out.passing, fmt.Sprintf("%s has a replica on %s, which is down: start it, or move the replica", id, r.Store))
 			}
 		}
 	}
@@ -112,20 +171,25 @@ func (dry dryRun) mergeObstacles(ctx context.Context, s *placement.JobSpec, node
 
 // splitObstacles has the leader choose the keys of a split. The request brings no ids for new shards, so a leader of any
 // release refuses it in the end, with InvalidArgument.
-func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) ([]string, error) {
-	now, err := dry.m.shardStatus(ctx, s.Shard)
+func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obstacles, error) {
+	asked, err := dry.m.shardStatus(ctx, s.Shard)
 	if err != nil {
-		return nil, err
+		return obstacles{}, err
 	}
-	req := jobCluster{dry.m}.splitRequest(jobs.SplitCommand{Desc: now.Desc, By: s.By, Parts: s.Parts})
+	req := jobCluster(dry).splitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
 	_, _, err = callLeader(ctx, dry.m, s.Shard, req, (*internalService).SplitShard, pb.InternalServiceClient.SplitShard)
+	why := []string{status.Convert(err).Message()}
 	switch status.Code(err) {
 	case codes.InvalidArgument:
-		return nil, nil
-	case codes.FailedPrecondition, codes.Aborted:
-		return []string{status.Convert(err).Message()}, nil
+		return obstacles{}, nil
+	case codes.Aborted:
+		return obstacles{passing: why}, nil
+	case codes.FailedPrecondition: // as for the job, the refusal stands only if the shard has not changed meanwhile
+		if now, err := dry.m.shardStatus(ctx, s.Shard); err == nil && now.Desc.Epoch == asked.Desc.Epoch {
+			return obstacles{fatal: why}, nil
+		}
 	}
-	return nil, err
+	return obstacles{}, err
 }
 
 // blockers returns one line for each reason why shards cannot leave a node.
@@ -147,7 +211,7 @@ func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base
 	}
 	var order []reason
 	stuck := make(map[reason][]base.ShardID)
-	p, pick := dry.m.rules.get(), jobCluster{dry.m}.Picker(node)
+	p, pick := dry.m.rules.get(), jobCluster(dry).Picker(node)
 	after := maps.Clone(nodes)
 	for _, d := range shards {
 		why := placeReplica(d, sizes[d.Shard], after, pick)

@@ -178,17 +178,15 @@ func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked []stri
 	return start, blocked
 }
 
-// StepBlocked names the last step of a dry run whose job could not finish as things are. Its Detail says why.
+// StepBlocked names the last step of a dry run whose job would meet obstacles, which its Detail lists. Its State is
+// StepFailed if the job would fail at once, else StepWaiting.
 const StepBlocked = "blocked"
 
 // PlanDrain returns the steps of a whole drain for a dry run, with the target of each replica. It asks bytes for the
 // sizes of the listed shards only.
 func PlanDrain(j *Job, w DrainInput, bytes func(base.ShardID) uint64) []Step {
 	const most = maxSteps - 4
-	start, blocked := []Move(nil), blockedLeaders(j, w)
-	if j.Spec.Replicas {
-		start, blocked = chooseMoves(j, w, len(w.Shards))
-	}
+	start, blocked := chooseMoves(j, w, len(w.Shards))
 	steps := drainSteps(&Job{Spec: j.Spec}, &DrainAction{}, uint64(w.Nodes[j.Spec.From].Leaders), "", nil)[:2]
 	for _, m := range start[:min(len(start), most)] {
 		steps = append(steps, Step{Name: fmt.Sprintf("%s to %s", m.Shard, m.To), Bytes: bytes(m.Shard)})

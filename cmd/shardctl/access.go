@@ -211,6 +211,11 @@ func (o *conn) applyAccess(c *cobra.Command, text string, dryRun, yes, asJSON bo
 	}
 	for _, w := range checked.GetWarnings() {
 		if why, refused := strings.CutPrefix(w, "error: "); refused && len(checked.GetDiff()) > 0 {
+			if asJSON && dryRun {
+				if err := cli.JSON(c.OutOrStdout(), toAppliedAccess(checked, false)); err != nil {
+					return err
+				}
+			}
 			return cli.Fail(cli.ExitConflict, "Nothing was changed.", "%s", why)
 		}
 	}

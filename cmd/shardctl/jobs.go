@@ -240,7 +240,7 @@ func (f *jobFlags) add(c *cobra.Command) {
 const jobHelp = `
 
 The work is a job that the cluster goes on with by itself. Its id is printed; --wait follows it and exits with its
-result: 0 done, 1 failed, 8 cancelled. A dry run exits with 6 if something is in the way.`
+result: 0 done, 1 failed, 8 cancelled. A dry run exits with 6 if the job would be refused or would fail at once.`
 
 // startJob begins a job and follows it or prints its id; with --dry-run it only prints the plan.
 func (o *conn) startJob(c *cobra.Command, spec *sharddv1.JobSpec, f *jobFlags) error {
@@ -284,11 +284,11 @@ func (o *conn) withWatch(c *cobra.Command, id uint64, last *sharddv1.Job, asJSON
 	return o.explain(c.Context(), o.watchJob(c, a, id, last, asJSON))
 }
 
-// planFailure is the error of a dry run whose job could not finish, nil if nothing is in its way.
+// planFailure is the error of a dry run whose job would fail at once. What a job would only wait for is no error.
 func planFailure(j *sharddv1.Job) error {
 	for _, s := range j.GetSteps() {
-		if s.GetName() == placement.StepBlocked {
-			return cli.Fail(cli.ExitConflict, "Nothing was started.", "%s would not finish as things are: %s", jobTitle(j.GetSpec()), s.GetDetail())
+		if s.GetName() == placement.StepBlocked && s.GetState() == placement.StepFailed.String() {
+			return cli.Fail(cli.ExitConflict, "Nothing was started.", "%s would fail: %s", jobTitle(j.GetSpec()), s.GetDetail())
 		}
 	}
 	return nil

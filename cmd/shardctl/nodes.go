@@ -300,7 +300,9 @@ node in a zone that a rule asks for) is said at once, with --dry-run before anyt
 "shardctl why NODE": the job then waits, and goes on when that is mended.
 
 After it "shardctl nodes remove" strikes the node from the cluster. "shardctl nodes recommission" takes it back at any
-time before; replicas that have left do not return by it.` + jobHelp,
+time before; replicas that have left do not return by it.
+
+A dry run exits with 6 if something is in the way, even if the job would only wait for it.` + jobHelp,
 		Example: `  shardctl nodes decommission n3 --dry-run
   shardctl nodes decommission n3 --wait`,
 		Args: cobra.ExactArgs(1),

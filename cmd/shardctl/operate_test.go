@@ -86,7 +86,7 @@ func TestHealthNamesTheCommandThatEndsANodesFinding(t *testing.T) {
 	})
 }
 
-// Each obstacle is one at which the job itself fails or waits.
+// A dry run fails where its job is refused or fails at once. It only lists what the job would wait for.
 func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		o := grow(t, 3, "--split m")
@@ -95,6 +95,7 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 		o.run(0, "", "put a 1")
 		o.run(0, "", "put b 1")
 		o.run(0, "not started", "shards split s2 --dry-run")
+		o.run(0, "blocked .*too few requests", "shards split s2 --by load --dry-run")
 		o.run(0, `s2 first \.\. m `, "shards list")
 		o.run(0, "not started", "shards merge s2 --dry-run")
 		o.run(0, "not started", "nodes drain n1 --replicas --dry-run")
@@ -108,6 +109,7 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 		o.run(0, "job j", "nodes drain n1") // it waits, since n1 has the only voters
 		o.run(cli.ExitConflict, "n1 is busy with job", "nodes drain n1 --replicas --dry-run")
 		o.run(cli.ExitConflict, "n1 is busy with job", "nodes drain n1 --replicas")
+		o.run(cli.ExitConflict, `"replicas": 3,.*"blocked": .*n1 is busy with job`, "nodes decommission n1 --dry-run -o json")
 		o.run(0, "", "nodes undrain n1")
 		o.await(0, "", "nodes drain n1 --replicas --dry-run")
 
@@ -115,15 +117,18 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 			o.run(0, "done", "shards promote "+shard+" --on n2 --wait")
 			o.run(0, "done", "shards add-replica "+shard+" --to n3 --wait")
 		}
-		o.await(cli.ExitConflict, "no other node could take", "nodes drain n2 --replicas --dry-run")
+		o.await(0, "blocked .*no other node could take", "nodes drain n2 --replicas --dry-run")
 		o.stop(3)
-		o.await(cli.ExitConflict, "on n3, which is down", "shards merge s2 --dry-run")
+		o.await(0, "blocked .*on n3, which is down", "shards merge s2 --dry-run")
 		o.stop(2)
 		o.run(cli.ExitConflict, "no quorum: s2 s3", "nodes decommission n2 --dry-run")
-		o.run(cli.ExitConflict, "no quorum: s3", "shards split --at x --dry-run")
+		o.run(0, "blocked no quorum: s3;", "shards split --at x --dry-run")
+		o.run(0, "blocked no quorum: s2 s3;", "verify --dry-run")
+		o.run(0, "blocked no quorum: s3;", "shards scatter --from x --to y --dry-run")
 
 		document := (&vault{t: t, dir: t.TempDir()}).file("access.yaml", "principals: [{name: ops, grants: [{admin: true}]}]\n")
 		o.run(cli.ExitConflict, "has to show a certificate", "access apply --dry-run "+document)
+		o.run(cli.ExitConflict, `"applied": false`, "access apply --dry-run -o json "+document)
 		o.run(0, "warning: commands would fail", "context show --tls-ca "+document)
 	})
 }
