@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -84,6 +85,17 @@ func TestHealthNamesTheCommandThatEndsANodesFinding(t *testing.T) {
 		o.run(0, "removed", "nodes remove n3 --dead --yes")
 		o.await(0, "", "health")
 	})
+}
+
+func TestHealthAsksALargeClusterLessOften(t *testing.T) {
+	for _, c := range []struct {
+		checks     int
+		left, want time.Duration
+	}{{50, time.Minute, 200 * time.Millisecond}, {3000, time.Minute, 3 * time.Second}, {3000, time.Second, time.Second}} {
+		if got := healthPause(c.checks, c.left); got != c.want {
+			t.Errorf("%d checks, %s left: a pause of %s, want %s", c.checks, c.left, got, c.want)
+		}
+	}
 }
 
 // A dry run fails where its job is refused or fails at once. It only lists what the job would wait for.

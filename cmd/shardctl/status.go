@@ -273,13 +273,19 @@ func waitHealthy(ctx context.Context, a *admin.Client, o *conn, wait time.Durati
 		if time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) || transport.CertificateRefused(err) {
 			return checks, err
 		}
-		timer := time.NewTimer(200 * time.Millisecond)
+		timer := time.NewTimer(healthPause(len(checks), time.Until(deadline)))
 		select {
 		case <-ctx.Done():
 		case <-timer.C:
 		}
 		timer.Stop()
 	}
+}
+
+// healthPause is the time between two rounds of `health --wait`. In a round each node opens a connection to every other one, and
+// each pair is a check. A millisecond per check therefore keeps the whole cluster at about 1,000 handshakes a second at most.
+func healthPause(checks int, left time.Duration) time.Duration {
+	return max(200*time.Millisecond, min(time.Duration(checks)*time.Millisecond, left))
 }
 
 // health asks every node and the cluster. The error, if any, sums up what is wrong.
