@@ -133,7 +133,7 @@ func TestACrashIsNotTakenForABadSetting(t *testing.T) {
 	for sig, says := range map[syscall.Signal]string{syscall.SIGABRT: "SIGABRT: abort", syscall.SIGUSR1: "panic: "} {
 		cmd, log := startProcess(t, "sh", "-c", `ulimit -S -c "$(ulimit -H -c)"; exec "$0" "$@"`)
 		limits, err := os.ReadFile(fmt.Sprintf("/proc/%d/limits", cmd.Process.Pid))
-		if err != nil || !regexp.MustCompile(`Max core file size +0 `).Match(limits) {
+		if err != nil || !regexp.MustCompile(`Max core file size +(1|0 +0) `).Match(limits) {
 			t.Fatalf("a crash would write the node's memory to disk: %v\n%s", err, limits)
 		}
 		if err := cmd.Process.Signal(sig); err != nil {

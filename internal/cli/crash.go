@@ -14,7 +14,8 @@ func AbortOnCrash() {
 	debug.SetTraceback("crash")
 	var limit syscall.Rlimit
 	if os.Getenv("GOTRACEBACK") != "crash" && syscall.Getrlimit(syscall.RLIMIT_CORE, &limit) == nil {
-		limit.Cur = 0
+		// Linux ignores a limit of 0 if it pipes cores to a program such as apport. A limit of 1 stops those too.
+		limit.Cur = min(1, limit.Max)
 		_ = syscall.Setrlimit(syscall.RLIMIT_CORE, &limit) // lowering a limit needs no privilege
 	}
 }
