@@ -90,6 +90,7 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 	var compose struct {
 		Services map[string]struct {
 			Entrypoint, Command []string
+			Init                bool
 		}
 	}
 	if err := yaml.Unmarshal([]byte(packaged(t, "image/compose.yaml")), &compose); err != nil {
@@ -99,6 +100,9 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 	for name, s := range compose.Services {
 		if len(s.Entrypoint) == 0 {
 			checkStart(t, "compose.yaml: "+name, s.Command)
+			if !s.Init {
+				t.Errorf("compose.yaml: %s runs as process 1, which a crash ends with exit code 2", name)
+			}
 			nodes++
 		}
 	}
@@ -108,7 +112,10 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 			Kind string
 			Spec struct {
 				Template struct {
-					Spec struct{ Containers []struct{ Args []string } }
+					Spec struct {
+						Containers []struct{ Args []string }
+						SharePIDs  bool `yaml:"shareProcessNamespace"`
+					}
 				}
 			}
 		}
@@ -119,6 +126,9 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 			args := strings.Join(object.Spec.Template.Spec.Containers[0].Args, "\n")
 			args = strings.NewReplacer("$(POD_NAME)", "shardd-0", "$(POD_NAMESPACE)", "default").Replace(args)
 			checkStart(t, "kubernetes/shardd.yaml", strings.Split(args, "\n"))
+			if !object.Spec.Template.Spec.SharePIDs {
+				t.Error("kubernetes/shardd.yaml: the node runs as process 1, which a crash ends with exit code 2")
+			}
 			nodes++
 		}
 	}

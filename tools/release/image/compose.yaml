@@ -10,6 +10,7 @@ x-node: &node
   image: shardd:0.2.0
   build: .
   restart: unless-stopped
+  init: true # as process 1, a node that crashes would exit with 2, the code of a bad setting
   stop_grace_period: 60s
   read_only: true
   cap_drop: [ALL]

@@ -58,6 +58,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
+      shareProcessNamespace: true # as process 1, a node that crashes would exit with 2, the code of a bad setting
       terminationGracePeriodSeconds: 60 # more than --stop-timeout
       securityContext:
         runAsNonRoot: true
