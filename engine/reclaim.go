@@ -373,6 +373,9 @@ func (p *reclaimPass) excessValues() (excess, fileBytes uint64) {
 	return b.ValueSize - min(allowed, b.ValueSize), b.LiveSize
 }
 
+// errDamagedValues says why garbage is left in blob files.
+var errDamagedValues = errors.New("a file of values is damaged, and keeps its space until it is repaired")
+
 func (p *reclaimPass) rewriteValues(ctx context.Context) error {
 	e := p.e
 	total, fileBytes := p.excessValues()
@@ -381,7 +384,11 @@ func (p *reclaimPass) rewriteValues(ctx context.Context) error {
 	}
 	p.progress(ReclaimValues, 0, total)
 	if e.damage.hasDamagedValues() {
-		return p.evacuateValues(ctx)
+		err := p.evacuateValues(ctx)
+		if excess, _ := p.excessValues(); err == nil && excess > 1 && p.requested {
+			return errDamagedValues
+		}
+		return err
 	}
 	p.found = true
 	// The budget ends the step on a store that makes garbage as fast as it is dropped.
@@ -397,8 +404,10 @@ func (p *reclaimPass) rewriteValues(ctx context.Context) error {
 		switch {
 		case running || excess < last:
 			active = e.now()
-		case excess <= 1 || !allowed || e.damage.hasDamagedValues(): // Pebble may round the other way
+		case excess <= 1 || !allowed: // Pebble may round the other way
 			return err
+		case e.damage.hasDamagedValues(): // Pebble begins no more rewrites
+			return errDamagedValues
 		case e.now()-active > reclaimStall:
 			return errBusy
 		}
