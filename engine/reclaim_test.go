@@ -191,7 +191,8 @@ func TestSpaceReturnsByItself(t *testing.T) {
 				}
 				s.checkSpace(t, e, o.FS)
 				s.check(t, e, rows)
-				if lo, hi := e.TakeCompacted(); hi == nil || bytes.Compare(lo, userKey(rows)) > 0 {
+				// Tombstones that have reached a table may be compacted by Pebble first. On a full disk the pass comes before that.
+				if lo, hi := e.TakeCompacted(); c.low && (hi == nil || bytes.Compare(lo, userKey(rows)) > 0) {
 					t.Errorf("the compacted range is [%q, %q)", lo, hi)
 				}
 			})
@@ -249,10 +250,11 @@ func TestAStoreWithoutGarbageIsLeftAlone(t *testing.T) {
 func TestAReclaimWritesNothingThatTheDiskHasNoRoomFor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o, s := upkeptOptions(t), rowSet{}
-		o.noUpkeep = true
+		o.noUpkeep, o.MemTableBytes = true, 2<<20
 		e := mustOpen(t, o)
 		defer mustClose(t, e)
 		s.write(t, e, 500, always(1000))
+		settleTables(t, e) // or one flush may take both the rows and their tombstones
 		s.write(t, e, 500, nineOfTen(0))
 		if err := e.checkpoints.flushAll(); err != nil {
 			t.Fatal(err)
@@ -286,11 +288,12 @@ func TestALargeStoreIsMeasuredInPartsWithTheLikeliestFirst(t *testing.T) {
 			s.write(t, e, rows, only(8<<10, func(i int) bool { return i/300 == third }))
 			settleTables(t, e)
 		}
-		s.write(t, e, rows, only(0, func(i int) bool { return i == 1 || i == 301 }))
+		// Overwrites, since Pebble may compact tombstones by itself.
+		s.write(t, e, rows, only(10, func(i int) bool { return i == 1 || i == 301 }))
 		if err := e.flush(); err != nil {
 			t.Fatal(err)
 		}
-		s.write(t, e, rows, only(0, func(i int) bool { return i >= 650 }))
+		s.write(t, e, rows, only(10, func(i int) bool { return i >= 650 }))
 		p := &reclaimPass{reclaimer: &e.reclaimer, tolerance: e.toleranceAt(SpaceOK)}
 		p.tolerance.budget = 100
 		if err := p.run(t.Context()); err != nil || len(p.regions) != 1 {
