@@ -51,14 +51,17 @@ func (in *incident) loseEndOfFile() bool {
 		in.strike("%s is stopped", m)
 		in.ended(m, m.Stop())
 	}
-	name := pick(in.dice, "MANIFEST-", "MANIFEST-", "MANIFEST-", "CHECKPOINT", "WITNESS", "STORE")
+	name, how := "MANIFEST-", "loses its last byte" // nothing else shows that: the lost edit is mostly a flush
+	if in.dice.oneIn(2) {
+		name = pick(in.dice, name, "CHECKPOINT", "WITNESS", "STORE")
+		how = pick(in.dice, how, "loses its end", "ends in zeros", "is an older copy")
+	}
 	for _, file := range slices.Backward(in.files(m)) {
 		if strings.HasPrefix(file, name) && !strings.HasSuffix(file, ".tmp") {
 			name = file
 			break
 		}
 	}
-	how := pick(in.dice, "loses its last byte", "loses its end", "ends in zeros", "is an older copy")
 	in.timeline.Logf("%s of %s %s, and the node starts", name, m, how)
 	whole := in.edit(m, name, func(data []byte) []byte {
 		keep := in.dice.IntN(len(data) + 1)
@@ -122,7 +125,15 @@ func (in *incident) startOnFullDisk() bool {
 	if m == nil || m.damaged {
 		return false
 	}
-	free := in.dice.Uint64N(32 << 10)
+	// A node that starts with little space keeps no spare segments, which would be enough for a small replay.
+	in.strike("%s is killed, and starts with little space, for %s", m, in.lasts)
+	in.ended(m, m.Crash(100, 0))
+	m.Disk().SetFree(256 << 20)
+	if err := in.launch(m); err != nil {
+		in.ended(m, err)
+	}
+	in.endure(false)
+	free := in.dice.Uint64N(8 << 10)
 	in.strike("%s is killed, and starts with %d bytes free", m, free)
 	in.ended(m, m.Crash(100, 0))
 	before := in.files(m)
