@@ -254,3 +254,32 @@ func flipOnce(t *testing.T, rng *rand.Rand, from *FS, name string) (outcome stri
 	}
 	return "stopped some"
 }
+
+func TestADamagedValueAtTheEdgeOfAShardCostsItsNeighbourNothing(t *testing.T) {
+	for _, row := range []int{0, flipRows - 1} {
+		fs := NewMemFS()
+		o := testOptions(t, fs)
+		o.blockBytes = 2 << 10
+		flipStore(t, o)
+		key, _ := flipRow(7, row)
+		value := noise(1, 3000)
+		// The rows of the neighbours put the table of the damaged value across both borders.
+		edit(t, fs, func(b *Batch) {
+			for _, shard := range []int{5, 9} {
+				k, v := flipRow(shard, 1)
+				b.Put(k, ValueHeader{Version: 99}, v)
+			}
+			b.Put(key, ValueHeader{Version: 100}, value)
+		})
+		blobs := filesWith(t, fs, ".blob")
+		name := blobs[len(blobs)-1]
+		b := readFile(t, fs, name)
+		b[len(b)/2] ^= 1
+		writeFile(t, fs, name, b)
+		writeFile(t, fs, damagedName, []byte(name))
+		whole, err := flipLife(t, o, name)
+		if err != nil || !whole[6] || whole[7] || !whole[8] {
+			t.Errorf("row %d: whole are %v: %v", row, whole, err)
+		}
+	}
+}

@@ -122,11 +122,12 @@ func (s *salvager) dataRange(name string, lo, hi []byte) (lost int, err error) {
 			to = hi
 		}
 	}
+	lostKeys := keysWithin(s.e.db, from, to)
 	var marked []base.ShardID
 	alone := base.ShardID(0)
 	err = scanSpan(s.e.db, spanDesc, func(shard base.ShardID, v []byte) error {
 		d, err := decodeStoredDesc(shard, v)
-		if err != nil || bytes.Compare(d.Start, to) >= 0 || bytes.Compare(from, d.End) >= 0 {
+		if err != nil || bytes.Compare(d.Start, lostKeys.hi) >= 0 || bytes.Compare(lostKeys.lo, d.End) >= 0 {
 			return err
 		}
 		if voters := ConfStateOf(d).Voters; len(voters) == 1 {
@@ -230,6 +231,27 @@ func (s *salvager) checkLocal() error {
 		}
 	}
 	return nil
+}
+
+// keysWithin narrows [lo, hi) to its first and last key, where those can be read. If only values are damaged, the shard of the
+// readable row beside them has lost nothing.
+func keysWithin(db *pebble.DB, lo, hi []byte) keyRangeOf {
+	r := keyRangeOf{lo, hi}
+	if bytes.Compare(lo, hi) >= 0 {
+		return r
+	}
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
+	if err != nil {
+		return r
+	}
+	defer func() { _ = it.Close() }() // after an error the range stays wide
+	if it.First() {
+		r.lo = bytes.Clone(it.Key())
+	}
+	if it.Last() {
+		r.hi = keyAfter(it.Key())
+	}
+	return r
 }
 
 // readableFrom returns the lowest key from which on all rows up to hi can be read, going down; hi if the last one cannot.
