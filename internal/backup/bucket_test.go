@@ -403,3 +403,15 @@ func TestAWrongFileInThePlaceOfKeysOrACAIsRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestACredentialsFileMayHaveAnyLineEnds(t *testing.T) {
+	for _, end := range []string{"\n", "\r\n", "\r"} {
+		file := filepath.Join(t.TempDir(), "credentials")
+		lines := []string{"# for backups", "[default]", "aws_access_key_id = ID", "aws_secret_access_key = secret", ""}
+		check(os.WriteFile(file, []byte(strings.Join(lines, end)), 0o600))
+		t.Setenv("AWS_PROFILE", "")
+		if v, err := (keys{file}).Retrieve(); err != nil || v.AccessKeyID != "ID" || v.SecretAccessKey != "secret" {
+			t.Errorf("%q: %+v, %v", end, v, err)
+		}
+	}
+}

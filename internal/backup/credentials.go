@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -94,6 +95,7 @@ func (k keys) Retrieve() (v credentials.Value, _ error) {
 		}
 		profile := cmp.Or(os.Getenv("AWS_PROFILE"), "default")
 		missing = fmt.Sprintf("%s must be UTF-8 text with the lines [%s], aws_access_key_id = ... and aws_secret_access_key = ...", k.file, profile)
+		text = bytes.ReplaceAll(text, []byte("\r"), []byte("\n")) // the parser takes a lone CR for a part of the line
 		parsed, err := ini.LoadSources(ini.LoadOptions{Insensitive: true, SpaceBeforeInlineComment: true}, text)
 		if err != nil { // which quotes the line, perhaps with the secret
 			parsed = ini.Empty()
