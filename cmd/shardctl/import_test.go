@@ -161,7 +161,10 @@ func TestAnExpiryIsReadWithAnySpellingOfItsOffset(t *testing.T) {
 }
 
 func TestAnExportStaysTextAndComesBackByteForByte(t *testing.T) {
-	plain := []string{"a=b", "-12.5", "a, \"b\"\nc", "a\tb", "é", " x ", `{"x": [1,-2]}`}
+	plain := []string{
+		"a=b", "-12.5", "a, \"b\"\nc", "a\tb", "é", " x ", `{"x": [1,-2]}`,
+		"a\nkey;value\nb;1\nc;2\nd;3\n", "a\nkey\tvalue\nb\t1\nc\t2\nd\t3\n", // tables within a cell
+	}
 	texts := append([]string{
 		"=1+1", "+1", "-1+A1", "@SUM(A1)", " =1", "\tx", "a;=1+1", "a\n=1", "a;\"=1", "\x1b]0;x\a", "a\r\nb", "\u009b2J", "a\x7f", "\u202ecba",
 		"\xfb\x5f\xb5", // +1+1 in base64

@@ -48,16 +48,19 @@ func tableHead(text *bufio.Reader) []byte {
 var sepLine = regexp.MustCompile(`^"?(?i:sep)=([,;\t|])`)
 
 // separator finds out what stands between the columns, 0 if there is only one. The one that yields the wanted headings is right,
-// whatever the cells below them hold.
+// whatever the cells below them hold. The first line is tried alone first, because a cell may hold a table with such headings.
 func (t table) separator(head []byte) rune {
 	if m := sepLine.FindSubmatch(head); m != nil {
 		return rune(m[1][0])
 	}
 	likely := t.likelySeparator(head)
 	if t.named() {
-		for _, t.sep = range []rune{cmp.Or(likely, ','), ',', ';', '\t', '|'} {
-			if t.headingRow(head) != nil {
-				return t.sep
+		first, _, _ := bytes.Cut(head, []byte("\n"))
+		for _, lines := range [][]byte{first, head} {
+			for _, t.sep = range []rune{cmp.Or(likely, ','), ',', ';', '\t', '|'} {
+				if t.headingRow(lines) != nil {
+					return t.sep
+				}
 			}
 		}
 	}
