@@ -232,11 +232,44 @@ type messages struct {
 	limit   int64
 	used    atomic.Int64
 	refused atomic.Uint64
+
+	mu   sync.Mutex // taken after large.mu
+	held map[owner]int64
+}
+
+// owner is whose share a message takes: a principal's, or that of all callers with a token at one host. The zero value has no share.
+type owner struct{ principal, host string }
+
+// take finds room for n bytes, or makes it if it must. An owner gets at most three quarters of the limit, or one message.
+func (m *messages) take(who owner, n int64, must bool) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	overShare := who != owner{} && m.held[who] > 0 && m.held[who]+n > m.limit*3/4
+	if !must && (overShare || m.used.Load()+n > m.limit) {
+		m.refused.Add(1)
+		return false
+	}
+	if m.held == nil {
+		m.held = make(map[owner]int64)
+	}
+	m.held[who] += n
+	m.used.Add(n)
+	return true
+}
+
+func (m *messages) give(who owner, n int64) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.used.Add(-n)
+	if m.held[who] -= n; m.held[who] == 0 {
+		delete(m.held, who)
+	}
 }
 
 // large is the share of one connection in messages. It is locked for large messages only.
 type large struct {
-	all *messages
+	all   *messages
+	owner owner // set before the first message
 
 	mu     sync.Mutex
 	taken  map[uint32]int64 // by stream
@@ -250,9 +283,7 @@ func (l *large) take(stream uint32, n int64, must bool) bool {
 	if l.closed {
 		return true // nobody waits for it any more
 	}
-	if used := l.all.used.Add(n); used > l.all.limit && !must {
-		l.all.used.Add(-n)
-		l.all.refused.Add(1)
+	if !l.all.take(l.owner, n, must) {
 		return false
 	}
 	if l.taken == nil {
@@ -267,7 +298,7 @@ func (l *large) give(stream uint32) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if n, ok := l.taken[stream]; ok {
-		l.all.used.Add(-n)
+		l.all.give(l.owner, n)
 		delete(l.taken, stream)
 	}
 }
@@ -277,7 +308,7 @@ func (l *large) close() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, n := range l.taken {
-		l.all.used.Add(-n)
+		l.all.give(l.owner, n)
 	}
 	l.taken, l.closed = nil, true
 }

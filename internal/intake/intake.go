@@ -300,6 +300,9 @@ func (c *conn) Open(open func(net.Conn) (net.Conn, Other, error)) error {
 	c.l.mu.Lock()
 	defer c.l.mu.Unlock()
 	c.inner, c.other = inner, other
+	if c.large.owner.principal = other.Principal; other == (Other{}) { // only a token will name it
+		c.large.owner.host, _, _ = net.SplitHostPort(c.Conn.RemoteAddr().String())
+	}
 	if other.Principal != "" && c.kind == client { // it was counted for its host
 		if c.l.leaveLocked(c); !c.l.enterLocked(c) {
 			c.l.tryLocked(c)

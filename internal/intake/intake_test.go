@@ -396,3 +396,37 @@ func TestWhatIsLookedAtIsInsideOfTheLayer(t *testing.T) {
 		}
 	}
 }
+
+func TestOneOwnerLeavesRoomForTheMessagesOfOthers(t *testing.T) {
+	const size = 1 << 20
+	for _, greedy := range []Other{{Principal: "greedy"}, {}} {
+		l := listen(t, Config{Conns: 10, MessageBytes: 4 * size, MaxMessage: 8 * size, Opened: true})
+		// begin opens a connection and announces a large message on it.
+		begin := func(who Other) net.Conn {
+			dial(t, l, nil)
+			c, err := l.Accept()
+			if err == nil {
+				err = c.(Layer).Open(func(c net.Conn) (net.Conn, Other, error) { return c, who, nil })
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			c.(*conn).frames.scan(newScript(t).ask(1, "/kv/Put").message(1, size, 10).Bytes())
+			return c
+		}
+		var conns []net.Conn
+		for range 5 {
+			conns = append(conns, begin(greedy))
+		}
+		conns = append(conns, begin(Other{Principal: "modest"}))
+		if m := &l.messages; m.refused.Load() != 2 || m.held[owner{principal: "modest"}] != size {
+			t.Errorf("%+v: %d refused, held: %v", greedy, m.refused.Load(), m.held)
+		}
+		for _, c := range conns {
+			c.Close()
+		}
+		if m := &l.messages; m.used.Load() != 0 || len(m.held) != 0 {
+			t.Errorf("%+v: %d bytes are still counted: %v", greedy, m.used.Load(), m.held)
+		}
+	}
+}

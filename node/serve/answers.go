@@ -27,6 +27,8 @@ import (
 //
 // While a read waits for room, no other read may keep it out. A read without a result, for example from a shard without a
 // leader, gives its room back until a result comes (parked). A client that does not read its answer loses its connection.
+//
+// One principal gets at most three quarters of the budget. Its further reads wait for that share, not in the queue of all.
 type answerBudget struct {
 	limit int64
 	// gone reports whether the connection from an address is closed. It closes a connection on which nothing could be
@@ -39,7 +41,24 @@ type answerBudget struct {
 		used    int64
 		waiting list.List // of *held, first come first served
 		holding list.List // of *held
+		shares  map[string]*answerShare
 	}
+}
+
+// answerShare is the part of the budget that one principal uses. Its fields but next are guarded by answerBudget.mu.
+type answerShare struct {
+	next    atomic.Pointer[heldAnswer] // the first one that waits
+	used    int64                      // by reads that have room, or wait in the queue of all
+	waiting list.List                  // of *heldAnswer
+}
+
+func (a *answerBudget) shareLimit() int64 { return a.limit * 3 / 4 }
+
+type principalKey struct{}
+
+// WithPrincipal names the principal whose share of the memory the answer of a call takes.
+func WithPrincipal(ctx context.Context, name string) context.Context {
+	return context.WithValue(ctx, principalKey{}, name)
 }
 
 const (
@@ -55,24 +74,29 @@ const (
 
 // heldAnswer is the room of one read in the budget.
 type heldAnswer struct {
-	all     *answerBudget
-	bytes   int64 // wanted, or had
-	from    string
-	since   time.Time
-	granted chan struct{}
+	all       *answerBudget
+	bytes     int64 // wanted, or had
+	from      string
+	principal string // "": it has no share
+	since     time.Time
+	granted   chan struct{}
 
 	// Guarded by answers.mu.
-	at     *list.Element // in holding; nil: it has no room
-	come   bool          // there is something in it
-	sent   bool          // the answer has been given to gRPC
-	parked bool
+	share   *answerShare  // of its principal; may be nil
+	queued  *list.Element // in a queue, while it waits
+	inShare bool          // it counts in share.used
+	at      *list.Element // in holding; nil: it has no room
+	come    bool          // there is something in it
+	sent    bool          // the answer has been given to gRPC
+	parked  bool
 }
 
 // admit waits for room until ctx ends, and at most for the default time of a read.
 func (a *answerBudget) admit(ctx context.Context, h *heldAnswer) error {
 	a.mu.Lock()
 	h.granted = make(chan struct{})
-	at := a.mu.waiting.PushBack(h)
+	a.enqueueLocked(h)
+	share := h.share
 	a.admitWaitingLocked()
 	a.mu.Unlock()
 	select {
@@ -88,7 +112,7 @@ func (a *answerBudget) admit(ctx context.Context, h *heldAnswer) error {
 		case <-h.granted:
 			return nil
 		case <-look.C:
-			if a.next.Load() == h {
+			if a.next.Load() == h || share != nil && share.next.Load() == h {
 				a.dropStalled()
 			}
 			continue
@@ -100,10 +124,58 @@ func (a *answerBudget) admit(ctx context.Context, h *heldAnswer) error {
 		if h.at != nil {
 			return nil // granted meanwhile
 		}
-		a.mu.waiting.Remove(at)
+		why := fmt.Sprintf("other answers take all of the %d bytes that there are for them", a.limit)
+		if share != nil && !h.inShare {
+			why = fmt.Sprintf("other answers to %s take all of the %d bytes that one principal gets: read them sooner, or make "+
+				"fewer calls at a time", h.principal, a.shareLimit())
+			share.waiting.Remove(h.queued)
+		} else {
+			a.mu.waiting.Remove(h.queued)
+		}
+		a.leaveShareLocked(h)
 		a.admitWaitingLocked() // those behind may want less
-		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone,
-			fmt.Sprintf("other answers take all of the %d bytes that there are for them", a.limit))
+		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why)
+	}
+}
+
+func (a *answerBudget) enqueueLocked(h *heldAnswer) {
+	if h.principal == "" {
+		h.queued = a.mu.waiting.PushBack(h)
+		return
+	}
+	if h.share = a.mu.shares[h.principal]; h.share == nil {
+		if a.mu.shares == nil {
+			a.mu.shares = make(map[string]*answerShare)
+		}
+		h.share = new(answerShare)
+		a.mu.shares[h.principal] = h.share
+	}
+	h.queued = h.share.waiting.PushBack(h)
+	a.promoteLocked(h.share)
+}
+
+// promoteLocked moves the reads that fit into a share to the queue of all.
+func (a *answerBudget) promoteLocked(s *answerShare) {
+	for e := s.waiting.Front(); e != nil; e = s.waiting.Front() {
+		h := e.Value.(*heldAnswer)
+		if s.used+h.bytes > a.shareLimit() && s.used > 0 {
+			s.next.Store(h)
+			return
+		}
+		s.waiting.Remove(e)
+		s.used += h.bytes
+		h.inShare, h.queued = true, a.mu.waiting.PushBack(h)
+	}
+	s.next.Store(nil)
+}
+
+func (a *answerBudget) leaveShareLocked(h *heldAnswer) {
+	if h.inShare {
+		h.share.used -= h.bytes
+		h.inShare = false
+	}
+	if h.share != nil {
+		a.promoteLocked(h.share)
 	}
 }
 
@@ -151,6 +223,7 @@ func (a *answerBudget) removeLocked(h *heldAnswer) {
 		a.mu.used -= h.bytes
 		a.mu.holding.Remove(h.at)
 		h.at = nil
+		a.leaveShareLocked(h)
 	}
 }
 
@@ -181,6 +254,12 @@ func (h *heldAnswer) grow(n int64) bool {
 	if a.mu.used+n > a.limit && a.mu.used > h.bytes {
 		return false
 	}
+	if h.inShare {
+		if h.share.used+n > a.shareLimit() && h.share.used > h.bytes {
+			return false
+		}
+		h.share.used += n
+	}
 	h.bytes += n
 	a.mu.used += n
 	return true
@@ -193,6 +272,10 @@ func (h *heldAnswer) shrink(n int64) {
 	defer a.mu.Unlock()
 	if h.at != nil {
 		a.mu.used += n - h.bytes
+		if h.inShare {
+			h.share.used += n - h.bytes
+			a.promoteLocked(h.share)
+		}
 		h.bytes, h.sent = n, true
 	}
 	a.admitWaitingLocked()
@@ -236,6 +319,7 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 		return next(ctx, req)
 	}
 	h := &heldAnswer{all: a, bytes: min(most, a.limit)}
+	h.principal, _ = ctx.Value(principalKey{}).(string)
 	if p, ok := peer.FromContext(ctx); ok {
 		h.from = p.Addr.String()
 	}

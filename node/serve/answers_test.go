@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"runtime"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -72,4 +74,46 @@ func TestAReadGivesUpWithItsCaller(t *testing.T) {
 	if err := a.admit(ctx, a.one()); err == nil || a.mu.waiting.Len() != 0 {
 		t.Fatalf("%v, %d wait", err, a.mu.waiting.Len())
 	}
+}
+
+func TestOnePrincipalLeavesRoomForTheAnswersOfOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := &answerBudget{limit: 4, gone: func(string, time.Duration) bool { return false }} // its clients read very slowly
+		admitted, refused := make(chan *heldAnswer, 10), make(chan error, 10)
+		read := func(principal string) {
+			h := a.one()
+			h.principal = principal
+			if err := a.admit(t.Context(), h); err != nil {
+				refused <- err
+				return
+			}
+			h.shrink(1)
+			admitted <- h
+		}
+		for range 6 {
+			go read("greedy")
+		}
+		if synctest.Wait(); len(admitted) != 3 {
+			t.Fatalf("one principal has %d of 4", len(admitted))
+		}
+		go read("modest")
+		if synctest.Wait(); len(admitted) != 4 {
+			t.Fatal("another principal has to wait")
+		}
+		(<-admitted).release()
+		if synctest.Wait(); len(admitted) != 4 {
+			t.Fatal("the room that a principal has freed does not go to its next read")
+		}
+		for range 2 {
+			if err := <-refused; !strings.Contains(err.Error(), "answers to greedy") {
+				t.Error(err)
+			}
+		}
+		for range 4 {
+			(<-admitted).release()
+		}
+		if s := a.mu.shares["greedy"]; a.mu.used != 0 || s.used != 0 || s.waiting.Len() != 0 {
+			t.Errorf("%d in use, %d by the principal, %d waiting", a.mu.used, s.used, s.waiting.Len())
+		}
+	})
 }
