@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -201,6 +202,8 @@ type pass struct {
 	// set is the document by which it was let in; nil: there is none, and everything is allowed.
 	set    *access.Set
 	rights *access.Rights
+	// tokenTime is the time at which the caller's token has to be valid; zero: now.
+	tokenTime time.Time
 }
 
 // free reports whether the caller may do everything.
@@ -208,7 +211,12 @@ func (p *pass) free() bool { return p.set == nil || p.who.node != 0 || p.rights.
 
 // admit decides whether the caller may call a method at all. It says who that is in any case.
 func (g guard) admit(ctx context.Context, method string) (*pass, error) {
-	p := &pass{who: callerOf(ctx)}
+	return g.admitSince(ctx, method, time.Time{})
+}
+
+// admitSince is admit for a call that began at some time. Its token has to have been valid then.
+func (g guard) admitSince(ctx context.Context, method string, began time.Time) (*pass, error) {
+	p := &pass{who: callerOf(ctx), tokenTime: began}
 	rule := audiences[method]
 	if rule == forAnybody || rule == 0 { // what is not registered is answered so
 		return p, nil
@@ -255,7 +263,11 @@ func (g guard) identify(p *pass, token string, held *heldAccess) error {
 		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
 			"the cluster has no access document, which would hold the keys for tokens: use a certificate")
 	}
-	t, err := held.tokens.Verify(token, g.n.cfg.Clock.Wall())
+	at := p.tokenTime
+	if at.IsZero() {
+		at = g.n.cfg.Clock.Wall()
+	}
+	t, err := held.tokens.Verify(token, at)
 	if err != nil {
 		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone, err.Error())
 	}
@@ -328,6 +340,9 @@ func (g guard) call(ctx context.Context, p *pass, method string, req any, next g
 		return nil, err
 	} else {
 		defer done()
+		if p.who.principal != "" {
+			ctx = serve.WithPrincipal(ctx, p.who.principal)
+		}
 	}
 	ctx = withViewCaller(ctx, p, method)
 	if rule == forAdmins && p.rights != nil && !changes(req) { // such as the verification of a backup, which may take long

@@ -82,9 +82,11 @@ func (g *streamGuard) Answered(a *wire.Answer) {
 // recheckEvery is how often the caller of a long call is checked again.
 const recheckEvery = 200 * time.Millisecond
 
-// whileAllowed runs a call that was let in, and cancels it once its caller would not be let in any more.
+// whileAllowed runs a call that was let in, and cancels it once its caller would not be let in any more. Time alone does not
+// end it: the call may take longer than any token lives, and the clock may be wrong for a moment.
 func (g guard) whileAllowed(ctx context.Context, method string, call func(context.Context) error) error {
 	allowed, cancel := context.WithCancel(ctx)
+	began := g.n.cfg.Clock.Wall()
 	var refusal error
 	var checker sync.WaitGroup
 	checker.Go(func() {
@@ -94,7 +96,7 @@ func (g guard) whileAllowed(ctx context.Context, method string, call func(contex
 			case <-allowed.Done():
 				return
 			case <-time.After(recheckEvery):
-				_, refusal = g.admit(ctx, method)
+				_, refusal = g.admitSince(ctx, method, began)
 			}
 		}
 	})

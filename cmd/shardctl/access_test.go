@@ -170,3 +170,36 @@ revoked: [{principal: eve}, {serial: "0x%s"}]
 		}
 	})
 }
+
+func TestARestoreOutlivesItsTokenButNotTheKeyOfTheToken(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSecuredSite(t)
+		signer, err := pki.NewSigner()
+		if err != nil {
+			t.Fatal(err)
+		}
+		const eve = "- {name: eve, grants: [{admin: true}]}\n"
+		s.apply(eve + fmt.Sprintf("tokenKeys: [{name: login, key: %q}]\n", signer.Key()))
+		s.run("ops", 0, "", "put a/1 "+strings.Repeat("x", 500<<10))
+		s.run("ops", 0, "", "backup create prod")
+		restore := func(to string, want int) {
+			token, err := signer.Token(pki.Identity{Cluster: s.ca.Cluster, Principal: "eve"}, time.Now(), 5*time.Second)
+			if err != nil {
+				t.Fatal(err)
+			}
+			code, _, stderr := s.execute(s.node, "backup", "restore", "prod", "--to-prefix", to, "--rate", "16KiB",
+				"--tls-ca", s.ca.File, "--token-file", s.file("token", token))
+			if code != want {
+				t.Errorf("restore to %s: exit code %d, want %d: %s", to, code, want, stderr)
+			}
+		}
+		restore("first/", 0)
+		applied := make(chan struct{})
+		time.AfterFunc(2*time.Second, func() {
+			defer close(applied)
+			s.apply(eve)
+		})
+		restore("second/", cli.ExitDenied)
+		<-applied
+	})
+}
