@@ -111,7 +111,8 @@ type DB struct {
 
 // Open connects to a cluster through any of its nodes (host:port) and returns once one of them has told where the keys
 // are, or with ErrUnavailable at the deadline of ctx (default: that of WithTimeout). More endpoints than one let the
-// client start while a node is down; nodes that are not listed are found by asking.
+// client start while a node is down; nodes that are not listed are found by asking. If the nodes refuse the client, it fails at once
+// with ErrDenied.
 func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) {
 	o := options{logger: slog.New(slog.DiscardHandler)}
 	for _, opt := range opts {

@@ -39,8 +39,8 @@ var (
 	// ErrOtherCluster says that at an endpoint a node of another cluster answers than the one that the client speaks with.
 	// It comes with ErrUnavailable, if no node of the right cluster could serve the operation either.
 	ErrOtherCluster = transport.ErrOtherCluster
-	// ErrDenied says that the cluster's access document does not let this client do it. The text names who the client is and
-	// what would allow it; no retry can help.
+	// ErrDenied says that the cluster's access document does not let this client do it, or that most nodes refuse the client's
+	// certificate. The text names the cause; no retry can help until that is removed.
 	ErrDenied = router.ErrDenied
 	// ErrInvalid says that the operation breaks a limit or rule that the text names; no retry can help.
 	ErrInvalid = router.ErrInvalid

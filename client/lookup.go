@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -56,6 +57,7 @@ func (n *nodes) Lookup(ctx context.Context, key []byte, reverse bool) ([]router.
 	timer := time.NewTimer(hedge)
 	defer timer.Stop()
 	var errs []error
+	var refused refusals
 	for ask(); len(waiting) > 0; {
 		select {
 		case a := <-answers:
@@ -70,6 +72,7 @@ func (n *nodes) Lookup(ctx context.Context, key []byte, reverse bool) ([]router.
 			if code := status.Code(a.err); code == codes.PermissionDenied || code == codes.Unauthenticated {
 				return nil, fmt.Errorf("%w: %s", ErrDenied, status.Convert(a.err).Message()) // by every node
 			}
+			refused.note(addrs[a.at], a.err)
 			errs = append(errs, fmt.Errorf("%s: %w", addrs[a.at], a.err))
 			if ctx.Err() == nil && next < len(addrs) {
 				ask()
@@ -85,8 +88,11 @@ func (n *nodes) Lookup(ctx context.Context, key []byte, reverse bool) ([]router.
 			for at := range waiting {
 				errs = append(errs, fmt.Errorf("%s: %w", addrs[at], ctx.Err()))
 			}
-			return nil, errors.Join(errs...)
+			return nil, cmp.Or(refused.denial(len(addrs)), errors.Join(errs...))
 		}
+	}
+	if err := refused.denial(len(addrs)); err != nil {
+		return nil, err
 	}
 	err := errors.Join(errs...)
 	if end := n.hopeless.Load(); end != nil && !slices.ContainsFunc(errs, func(err error) bool { return !transport.TLSMismatch(err) }) {

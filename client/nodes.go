@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -95,8 +96,9 @@ func (n *nodes) redial(addr string, old *transport.Conn) (*transport.Conn, error
 func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
 	addr := n.addr(to)
 	if addr == "" { // it has joined since the last lookup
-		if addr = n.lookUpAddr(ctx, to); addr == "" {
-			return nil, fmt.Errorf("no address known for %s", to)
+		var denial error
+		if addr, denial = n.lookUpAddr(ctx, to); addr == "" {
+			return nil, cmp.Or(denial, fmt.Errorf("no address known for %s", to))
 		}
 	}
 	if !slices.Contains(n.seeds, addr) && n.unreached.trying(to, addr) && n.seedOf(to) == "" {
@@ -106,20 +108,25 @@ func (n *nodes) open(ctx context.Context, to base.StoreID) (router.FrameStream, 
 	if err == nil || ctx.Err() != nil {
 		return s, err
 	}
-	if next := n.lookUpAddr(ctx, to); next != "" && next != addr {
+	next, denial := n.lookUpAddr(ctx, to)
+	if next != "" && next != addr {
 		return n.openAt(ctx, to, next)
 	}
-	return nil, err
+	return nil, cmp.Or(denial, err)
 }
 
-// lookUpAddr asks the cluster for the address of a node. It returns "" if no node answers or knows it.
-func (n *nodes) lookUpAddr(ctx context.Context, of base.StoreID) string {
+// lookUpAddr asks the cluster for the address of a node. It returns "" if no node answers or knows it, and an error only if
+// the cluster refuses the client's certificate.
+func (n *nodes) lookUpAddr(ctx context.Context, of base.StoreID) (addr string, denial error) {
 	ctx, cancel := context.WithTimeout(ctx, whereTimeout)
 	defer cancel()
-	if _, err := n.Lookup(ctx, base.UserStart(), false); err != nil {
-		return ""
+	switch _, err := n.Lookup(ctx, base.UserStart(), false); {
+	case errors.Is(err, errCertificateRefused):
+		return "", err
+	case err != nil:
+		return "", nil
 	}
-	return n.addr(of)
+	return n.addr(of), nil
 }
 
 // seedOf returns an endpoint at which a node has answered, "" if there is none. It may differ from the address that the node

@@ -38,6 +38,7 @@ func callViews[Q, R any](
 	n, last := db.nodes, error(nil)
 	for limit := viewAttempt; ; {
 		addrs := n.candidates()
+		var refused refusals
 		for i := 0; i < len(addrs) && ctx.Err() == nil; i++ {
 			cc, err := n.conn(addrs[i])
 			if err != nil {
@@ -51,6 +52,7 @@ func callViews[Q, R any](
 				n.learn(addrs[i], nil) // it is asked first from now on
 				return resp, nil
 			}
+			refused.note(addrs[i], err)
 			final, failure := viewError(err)
 			if final {
 				return nil, failure
@@ -62,6 +64,9 @@ func callViews[Q, R any](
 				last = failure
 			}
 			n.rank(addrs, len(addrs), map[int]bool{i: true})
+		}
+		if err := refused.denial(len(addrs)); err != nil {
+			return nil, err
 		}
 		if !sleep(ctx, viewPause) {
 			return nil, fmt.Errorf("%w: %w", cmp.Or(last, ErrUnavailable), ctx.Err())

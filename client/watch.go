@@ -182,11 +182,12 @@ func (w *watch) run(ctx context.Context) error {
 	for silence := watchSilence; ; sleep(ctx, min(viewPause+time.Since(w.quietSince)/10, time.Second)) {
 		addrs := db.nodes.candidates()
 		var tooOld error // one node may not have heard of an upgrade yet
+		var refused refusals
 		for i, addr := range addrs {
 			before := w.quietSince
 			err := w.follow(ctx, addr, silence)
 			if w.quietSince != before {
-				silence = watchSilence
+				silence, refused = watchSilence, refusals{}
 			} else if err == errSilent {
 				silence += time.Second // the link may be too slow for a response
 			}
@@ -198,6 +199,7 @@ func (w *watch) run(ctx context.Context) error {
 			case db.closed.Load():
 				return ErrClosed
 			}
+			refused.note(addr, err)
 			old := status.Code(err) == codes.FailedPrecondition
 			final, err := watchError(err)
 			if old {
@@ -211,6 +213,9 @@ func (w *watch) run(ctx context.Context) error {
 					return errBrokenOff
 				}
 			}
+		}
+		if err := refused.denial(len(addrs)); err != nil {
+			return err
 		}
 		if tooOld != nil && w.cursor.Cluster == (feed.Cursor{}).Cluster { // no node has ever served it
 			return tooOld

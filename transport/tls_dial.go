@@ -160,14 +160,15 @@ func TLSMismatch(err error) bool {
 		strings.Contains(text, failedTLS)
 }
 
-// CertificateRefused reports whether each node that err has a line about has refused the caller's certificate.
+// CertificateRefused reports whether most of the nodes that err has a line about have refused the caller's certificate.
 func CertificateRefused(err error) bool {
-	for line := range strings.SplitSeq(err.Error(), "\n") {
-		if !strings.Contains(line, refusesUs) {
-			return false
+	lines, refused := 0, 0
+	for line := range strings.Lines(err.Error()) {
+		if lines++; strings.Contains(line, refusesUs) {
+			refused++
 		}
 	}
-	return true
+	return 2*refused > lines
 }
 
 // failedTLS begins the error of every other handshake that both ends have spoken TLS in.

@@ -31,6 +31,7 @@ var (
 	// ErrUnsupported says that the endpoint does not know the call.
 	ErrUnsupported = errors.New("not supported")
 	// ErrDenied says that the cluster's access document does not let the caller do it; the text says what would.
+	// An error also matches it, beside ErrUnreachable, if the nodes refuse the caller's certificate.
 	ErrDenied = errors.New("permission denied")
 	// ErrFailed says that the node failed the call for another reason.
 	ErrFailed = errors.New("failed")
@@ -70,9 +71,14 @@ func (e *Error) Unwrap() []error {
 	return []error{e.Kind, e.Err}
 }
 
+// Is matches ErrDenied if most of the endpoints have refused the caller's certificate. Kind is ErrUnreachable then.
+func (e *Error) Is(target error) bool {
+	return target == ErrDenied && e.Kind == ErrUnreachable && e.Err != nil && transport.CertificateRefused(e.Err)
+}
+
 // mayPass reports whether a call that has failed may succeed a moment later.
 func mayPass(err error) bool {
-	return errors.Is(err, ErrUnreachable) && !transport.CertificateRefused(err) || errors.Is(err, ErrTimedOut)
+	return errors.Is(err, ErrUnreachable) && !errors.Is(err, ErrDenied) || errors.Is(err, ErrTimedOut)
 }
 
 // pace is how long a call may take where the context has no deadline, and how the endpoints are asked.
@@ -170,6 +176,9 @@ func newError(name string, asked []string, code codes.Code, err error) *Error {
 	switch code {
 	case codes.Unavailable:
 		e.Kind, e.Remedy = ErrUnreachable, "check the endpoints and that the nodes run and have a quorum"
+		if e.Is(ErrDenied) {
+			e.Remedy = "use a certificate that is not revoked, not expired, and signed by the cluster's CA"
+		}
 	case codes.Canceled:
 		e.Kind = ErrTimedOut
 	case codes.DeadlineExceeded:

@@ -14,7 +14,6 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
-	"github.com/shardd/shardd/transport"
 )
 
 // Watching a job is a loop: ask, show, wait. The job runs in the cluster and goes on whatever happens to shardctl. If a
@@ -93,7 +92,7 @@ func (w *watcher) follow(ctx context.Context, last *sharddv1.Job) (*sharddv1.Job
 
 // askAgain reports whether the same question may succeed at another node, or at the same node a moment later.
 func askAgain(err error) bool {
-	return errors.Is(err, admin.ErrUnreachable) && !transport.CertificateRefused(err) || errors.Is(err, admin.ErrTimedOut)
+	return errors.Is(err, admin.ErrUnreachable) && !errors.Is(err, admin.ErrDenied) || errors.Is(err, admin.ErrTimedOut)
 }
 
 func pause(ctx context.Context, d time.Duration) {

@@ -335,6 +335,12 @@ func (o *conn) nowhere() error {
 	return noCluster(cli.ExitUnreachable, up[0])
 }
 
+// deniedByRules reports whether the access document forbids an admin call, so that every node would deny it. A refused
+// certificate does not count: it may be the fault of the one node that was asked.
+func deniedByRules(err error) bool {
+	return errors.Is(err, admin.ErrDenied) && !errors.Is(err, admin.ErrUnreachable)
+}
+
 const mayHaveHappened = "The write may or may not have happened: read before you write again."
 
 // explain gives an error of the client its exit code and advice.
@@ -350,7 +356,9 @@ func (o *conn) explain(ctx context.Context, err error) error {
 	switch {
 	case errors.Is(err, client.ErrNotFound), errors.Is(err, admin.ErrNotFound):
 		code = cli.ExitNotFound
-	case errors.Is(err, client.ErrDenied), errors.Is(err, admin.ErrDenied):
+	case errors.Is(err, client.ErrDenied) && transport.CertificateRefused(err):
+		return o.unreachable(err)
+	case errors.Is(err, client.ErrDenied), deniedByRules(err):
 		code = cli.ExitDenied
 	case errors.Is(err, admin.ErrConflict):
 		code = cli.ExitConflict

@@ -112,7 +112,7 @@ func startReclaims(c *cobra.Command, o *conn, args []string) (nodes []*reclaimin
 			wg.Go(func() { n.take(a.StartReclaim(ctx, n.id)) })
 		}
 		wg.Wait()
-		if i := slices.IndexFunc(nodes, func(n *reclaiming) bool { return errors.Is(n.err, admin.ErrDenied) }); i >= 0 {
+		if i := slices.IndexFunc(nodes, func(n *reclaiming) bool { return deniedByRules(n.err) }); i >= 0 {
 			return nodes[i].err
 		}
 		return err

@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/verdict"
-	"github.com/shardd/shardd/transport"
 )
 
 func newStatus(o *conn) *cobra.Command {
@@ -270,7 +269,7 @@ func waitHealthy(ctx context.Context, a *admin.Client, o *conn, wait time.Durati
 		if err == nil {
 			return checks, nil
 		}
-		if time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) || transport.CertificateRefused(err) {
+		if time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) {
 			return checks, err
 		}
 		timer := time.NewTimer(healthPause(len(checks), time.Until(deadline)))

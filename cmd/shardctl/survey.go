@@ -44,7 +44,7 @@ func takeSurvey(ctx context.Context, o *conn, a *admin.Client) (*survey, error) 
 		wg.Go(func() { endpoints[i], errs[i] = surveyEndpoint(first, a, e) })
 	}
 	wg.Wait()
-	if i := slices.IndexFunc(errs, func(err error) bool { return errors.Is(err, admin.ErrDenied) }); i >= 0 {
+	if i := slices.IndexFunc(errs, deniedByRules); i >= 0 {
 		return nil, errs[i]
 	}
 	if !slices.Contains(errs, nil) && !errors.Is(ctx.Err(), context.Canceled) {
