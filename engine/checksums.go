@@ -67,8 +67,10 @@ func checkStored(ctx context.Context, fs vfs.FS, path string, limit *rate.Limite
 		if p := recover(); p != nil {
 			err = fmt.Errorf("pebble found the file inconsistent: %v: %w", p, ErrCorrupt)
 		}
-		if unreadable(err) {
+		if errors.Is(err, io.EOF) { // which would pass for the regular end of the file
 			err = fmt.Errorf("%v: %w", err, ErrCorrupt)
+		} else if unreadable(err) {
+			err = fmt.Errorf("%w: %w", err, ErrCorrupt)
 		}
 		err = errors.Join(readError(err), file.Close())
 	}()

@@ -16,6 +16,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -35,6 +36,9 @@ import (
 
 // damageHold is for how long a background job that met damage is held.
 const damageHold = time.Minute
+
+// rereadPause is for how long the disk may fail the reads of a file before the file counts as damaged.
+const rereadPause = 5 * time.Second
 
 // maxCorruptFiles bounds what is remembered; a disk with more damage than that needs no list.
 const maxCorruptFiles = 1000
@@ -272,6 +276,11 @@ func (d *damage) poll() (worked bool) {
 	f := d.mu.queue[0]
 	d.mu.queue = d.mu.queue[1:]
 	d.mu.Unlock()
+	if f.Hi == nil && d.turnsOutWhole(f.Path) {
+		d.forget(func(path string) bool { return path == f.Path })
+		d.events.log(slog.LevelWarn, "a file that could not be read is whole: the disk has failed only for a moment", slog.String("file", f.Path))
+		return true
+	}
 	for _, f := range d.locate(f) {
 		select {
 		case <-d.closing: // nobody may be there any more
@@ -283,6 +292,25 @@ func (d *damage) poll() (worked bool) {
 	}
 	notify(d.located)
 	return true
+}
+
+// turnsOutWhole reads a reported file again, and reports whether all its checksums match. If the disk fails that read too, it
+// gets a second chance: storage that several nodes share may be away for a moment, and must not stop their replicas together.
+func (d *damage) turnsOutWhole(path string) bool {
+	if d.isClosing() {
+		return false // the next start checks the file
+	}
+	err := checkStored(context.Background(), d.opts.FS.inner, path, nil)
+	if errors.Is(err, syscall.EIO) {
+		pause := time.NewTimer(rereadPause)
+		defer pause.Stop()
+		select {
+		case <-pause.C:
+			err = checkStored(context.Background(), d.opts.FS.inner, path, nil)
+		case <-d.closing:
+		}
+	}
+	return err == nil
 }
 
 // locate finds out which keys a damaged file concerns. It takes note of the file, unless no table needs it any more; then it
@@ -324,9 +352,6 @@ func (d *damage) concerned(f CorruptFile) (ranges []keyRangeOf, damaged bool, er
 	case isBlob(name):
 		ranges, err = d.repairer.lostRowsOf(inv, inv.blob(name))
 		return ranges, true, err
-	case checkStored(context.Background(), d.opts.FS.inner, f.Path, nil) == nil: // the disk has failed only for a moment
-		d.forget(func(path string) bool { return path == f.Path })
-		return nil, false, nil
 	}
 	return ranges, true, nil
 }

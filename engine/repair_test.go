@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/internal/base"
@@ -303,6 +305,69 @@ func TestASectorThatCannotBeReadIsDamage(t *testing.T) {
 				}
 				if _, err := e.Salvage(); err != nil || len(e.DamagedFiles()) > 0 {
 					t.Errorf("a start leaves %s: %v", e.DamagedFiles(), err)
+				}
+			})
+		})
+	}
+}
+
+// hookedFS calls opening before a file is opened.
+type hookedFS struct {
+	vfs.FS
+	opening func(path string) (failReads bool)
+}
+
+func (fs hookedFS) Open(path string, opts ...vfs.OpenOption) (vfs.File, error) {
+	if fs.opening(path) {
+		return badSectorFS{fs.FS, path, 10}.Open(path, opts...)
+	}
+	return fs.FS.Open(path, opts...)
+}
+
+func TestAWholeFileStopsNoReplica(t *testing.T) {
+	for _, c := range []struct {
+		name, kind string
+		deleted    bool
+	}{
+		{name: "the reads of a table fail for a second", kind: ".sst"},
+		{name: "the reads of a file of values fail for a second", kind: ".blob"},
+		{name: "a table is deleted while it is read again", kind: ".sst", deleted: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				o := upkeptOptions(t)
+				o.noUpkeep = true
+				e := mustOpen(t, o)
+				rowSet{}.write(t, e, 10, always(spreadValue))
+				settleTables(t, e)
+				mustClose(t, e)
+				file, healed := testDir+"/"+filesWith(t, o.FS, c.kind)[0], time.Now().Add(time.Second)
+				var failing, deleting atomic.Bool
+				o.FS.inner = hookedFS{o.FS.inner, func(path string) bool {
+					if path == file && deleting.Swap(false) {
+						if err := e.ingester.ingest(nil, pebble.KeyRange{Start: base.UserStart(), End: base.UserEnd()}); err != nil {
+							t.Error(err)
+						}
+						time.Sleep(time.Second) // Pebble deletes the file
+					}
+					return path == file && failing.Load() && time.Now().Before(healed)
+				}}
+				r := newReported(&o)
+				e = mustOpen(t, o)
+				defer mustClose(t, e)
+				synctest.Wait()
+				if c.deleted {
+					deleting.Store(true)
+					e.damage.found(file, nil, "a read has failed")
+				} else {
+					failing.Store(true)
+					if err := e.scrubber.scrub(t.Context()); err != nil || counted(e.metrics.corruptions) == 0 {
+						t.Fatalf("the scrub has met no failure: %v", err)
+					}
+				}
+				time.Sleep(time.Minute)
+				if len(r.ch) > 0 || len(e.CorruptFiles()) > 0 || e.damage.hasDamagedValues() {
+					t.Errorf("%d ranges were reported, and %+v are listed", len(r.ch), e.CorruptFiles())
 				}
 			})
 		})
