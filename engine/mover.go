@@ -56,7 +56,7 @@ func (m *mover) move(ctx context.Context, keys [][]byte) error {
 		if ok && err == nil { // a damaged value comes as an empty one with an error
 			err = b.Set(key, value, nil)
 		}
-		if err != nil && !errors.Is(err, ErrCorrupt) {
+		if err = e.damage.readError(err); err != nil && !errors.Is(err, ErrCorrupt) {
 			return err
 		}
 	}

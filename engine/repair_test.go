@@ -111,6 +111,12 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 				return err
 			})
 		},
+		"move": func(t *testing.T, e *Engine, key []byte) error {
+			if err := e.mover.move(t.Context(), [][]byte{key}); err != nil || !e.damage.hasDamagedValues() {
+				return err
+			}
+			return ErrCorrupt // a move leaves the row out, and does not fail
+		},
 		"compaction": func(t *testing.T, e *Engine, _ []byte) error {
 			e.blobDepth.most = 0 // it copies all values
 			commit(t, e, false, func(b *Batch) { b.Delete(append(userKey(50), 0)) })
