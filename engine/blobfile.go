@@ -96,7 +96,12 @@ func (w *blobRewrites) mayCreate() error {
 	if name == "" || !underPebble("(*DB).runBlobFileRewriteLocked") {
 		return nil
 	}
-	inv, err := takeInventory(w.e.db)
+	return w.checkInput(name)
+}
+
+// checkInput returns why a blob file cannot be rewritten now, or nil.
+func (w *blobRewrites) checkInput(name string) error {
+	inv, err := w.inventoryUnlessClosed()
 	if err != nil {
 		return err
 	}
@@ -109,4 +114,15 @@ func (w *blobRewrites) mayCreate() error {
 	}
 	w.e.damage.found(w.e.path(name), nil, err.Error())
 	return fmt.Errorf("rewrite %s: %s", name, oneLine(err.Error())) // no mark of Pebble's: it would look for its report
+}
+
+// inventoryUnlessClosed is takeInventory for Pebble's own jobs. They outlast the start of Pebble's Close, after which a new
+// iterator panics.
+func (w *blobRewrites) inventoryUnlessClosed() (*inventory, error) {
+	w.e.life.RLock()
+	defer w.e.life.RUnlock()
+	if w.e.life.closed {
+		return nil, pebble.ErrCancelledCompaction
+	}
+	return takeInventory(w.e.db)
 }

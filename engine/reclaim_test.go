@@ -351,3 +351,11 @@ func TestMovingRowsChangesNoRow(t *testing.T) {
 	defer mustClose(t, e)
 	s.check(t, e, rows)
 }
+
+func TestARewriteOfValuesThatBeginsDuringCloseIsCancelled(t *testing.T) {
+	e := mustOpen(t, upkeptOptions(t))
+	mustClose(t, e)
+	if err := e.blobRewrites.checkInput("000007.blob"); !errors.Is(err, pebble.ErrCancelledCompaction) {
+		t.Errorf("the check ends with %v", err)
+	}
+}
