@@ -105,8 +105,10 @@ func (w *blobRewrites) checkInput(name string) error {
 	if err != nil {
 		return err
 	}
-	if b := inv.blob(name); b != nil && !w.e.hasRoomFor(b.liveBytes()) {
-		return errNoRoom
+	if b := inv.blob(name); b != nil {
+		if err := w.e.mayCopy(b.liveBytes()); err != nil {
+			return err
+		}
 	}
 	err = checkStored(context.Background(), w.e.fs, w.e.path(name), nil)
 	if !errors.Is(err, ErrCorrupt) {

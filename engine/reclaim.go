@@ -53,6 +53,26 @@ func (r *reclaimer) hasRoomFor(bytes uint64) bool {
 	return bytes <= free/4*3
 }
 
+// errViewsKeepFiles says that garbage stays, because the work would only use space up for now.
+var errViewsKeepFiles = errors.New("the disk is short of space, and an open view, a backup or a snapshot keeps the old files until it ends")
+
+// mayCopy returns why background work must not copy so many live bytes to new files now, or nil. An open view keeps all files
+// of its moment, so each copy then adds to the store. That must not take the disk to a worse level.
+func (r *reclaimer) mayCopy(bytes uint64) error {
+	if !r.hasRoomFor(bytes) {
+		return errNoRoom
+	}
+	free, total, _ := r.e.opts.FS.usage(r.e.opts.Dir)
+	keep, critical := r.e.opts.thresholds(total)
+	if free < keep {
+		keep = critical
+	}
+	if free-min(bytes, free) < keep && r.e.views.anyOpen() {
+		return errViewsKeepFiles
+	}
+	return nil
+}
+
 // toleranceAt returns the tolerance of the passes that nobody has asked for. With enough space a store takes at most
 // (1 + 1/8) / (1 - 1/5) = 1.41 times its live bytes after a pass.
 func (r *reclaimer) toleranceAt(level SpaceLevel) tolerance {
@@ -105,6 +125,7 @@ type reclaimer struct {
 		changed           bool // something was written, or space became short, since the last pass began
 		again             bool // the last pass has found garbage, and may have left some
 		left              []region
+		obsolete          uint64        // obsoleteBytes at the last tick
 		wrote, ended, due time.Duration // when keys last changed, the last pass ended, and its rest ends
 	}
 }
@@ -172,6 +193,7 @@ func (r *reclaimer) poll(ctx context.Context) {
 	}
 	l.changed = l.changed || level > l.level
 	l.level = level
+	r.deleteReleasedFiles()
 	p := &reclaimPass{reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
 	quiet := now-l.wrote >= reclaimQuiet
 	switch {
@@ -197,7 +219,7 @@ func (r *reclaimer) poll(ctx context.Context) {
 	if p.large {
 		l.due = l.ended + reclaimEvery // each of its passes flushes
 	}
-	if errors.Is(err, errNoRoom) || errors.Is(err, ErrCorrupt) {
+	if errors.Is(err, errNoRoom) || errors.Is(err, errViewsKeepFiles) || errors.Is(err, ErrCorrupt) {
 		l.due = max(l.due, l.ended+reclaimEveryWhenLow)
 	}
 	p.report(func(s *ReclaimStatus) { s.Step, s.DoneBytes, s.TotalBytes, s.Err = ReclaimDone, 0, 0, err })
@@ -211,6 +233,25 @@ func (r *reclaimer) poll(ctx context.Context) {
 	}
 	if err != nil {
 		r.lines.log(r.e.events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
+	}
+}
+
+// obsoleteBytes returns the size of the files that no reader needs any more.
+func (r *reclaimer) obsoleteBytes() uint64 {
+	m := r.e.db.Metrics()
+	return m.Table.ObsoleteSize + m.BlobFiles.ObsoleteSize
+}
+
+// deleteReleasedFiles has Pebble delete the files that a view has kept. Pebble does not look for them when the view is closed,
+// but only after its next flush or compaction, which an idle store never makes.
+func (r *reclaimer) deleteReleasedFiles() {
+	last := r.loop.obsolete
+	r.loop.obsolete = r.obsoleteBytes()
+	if last == 0 || last != r.loop.obsolete || r.e.checkpoints.flushesAreBehind() || !r.hasRoomFor(r.e.db.Metrics().WAL.Size) {
+		return
+	}
+	if err := r.e.flushes.flush(); err != nil && !r.e.isClosing() {
+		r.lines.log(r.e.events, slog.LevelWarn, "files that a view has kept cannot be deleted now", err)
 	}
 }
 
@@ -345,9 +386,10 @@ func (p *reclaimPass) compactRegion(ctx context.Context, r keyRangeOf) error {
 		return &damageError{errors.New("file " + name + " cannot be compacted until a restart has rewritten it")}
 	}
 	need := roomToCompact(inv, r, c) + e.db.Metrics().WAL.Size
-	if !e.hasRoomFor(need) {
-		if p.awaitDeletions(ctx); !e.hasRoomFor(need) {
-			return errNoRoom
+	if p.mayCopy(need) != nil {
+		p.awaitDeletions(ctx)
+		if err := p.mayCopy(need); err != nil {
+			return err
 		}
 	}
 	p.found, p.scanned = true, p.scanned-c.entries
@@ -433,11 +475,14 @@ func (p *reclaimPass) evacuateValues(ctx context.Context) error {
 	}
 	slices.SortFunc(blobs, func(a, b listedBlob) int { return cmp.Compare(a.liveShare(), b.liveShare()) })
 	n := 0
-	for need := uint64(0); n < len(blobs) && e.hasRoomFor(need+blobs[n].liveBytes()); n++ {
+	for need := uint64(0); n < len(blobs); n++ {
 		need += blobs[n].liveBytes()
+		if err = p.mayCopy(need); err != nil {
+			break
+		}
 	}
 	if n == 0 {
-		return errNoRoom
+		return err
 	}
 	p.found = true
 	return e.mover.evacuate(ctx, inv, blobs[:n], func([]byte) {}) // the repairer hears of a file in which a read fails
@@ -445,12 +490,8 @@ func (p *reclaimPass) evacuateValues(ctx context.Context) error {
 
 // awaitDeletions waits for the files that no reader needs any more. Pebble paces their deletion.
 func (p *reclaimPass) awaitDeletions(ctx context.Context) {
-	obsolete := func() uint64 {
-		m := p.e.db.Metrics()
-		return m.Table.ObsoleteSize + m.BlobFiles.ObsoleteSize
-	}
-	total := obsolete()
-	for left, end := total, p.e.now()+reclaimStall; left > 0 && p.e.now() < end; left = obsolete() {
+	total := p.obsoleteBytes()
+	for left, end := total, p.e.now()+reclaimStall; left > 0 && p.e.now() < end; left = p.obsoleteBytes() {
 		if len(p.regions) == 0 {
 			p.progress(ReclaimFiles, total-min(left, total), total)
 		}

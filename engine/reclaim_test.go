@@ -359,3 +359,40 @@ func TestARewriteOfValuesThatBeginsDuringCloseIsCancelled(t *testing.T) {
 		t.Errorf("the check ends with %v", err)
 	}
 }
+
+func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
+	const rows, critical = 500, 1 << 20
+	for name, free := range map[string]uint64{"enough space": 64 << 20, "low space": critical + 64<<10} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				o, s := upkeptOptions(t), rowSet{}
+				o.LowSpaceBytes, o.CriticalSpaceBytes = 4*critical, critical
+				e := mustOpen(t, o)
+				defer mustClose(t, e)
+				commit(t, e, false, func(b *Batch) { b.CreateReplica(testDesc(1, "a", "z"), 1, 1, nil) })
+				s.write(t, e, rows, always(1000))
+				settleTables(t, e)
+				v, err := e.OpenView(1)
+				if err != nil {
+					t.Fatal(err)
+				}
+				s.write(t, e, rows, only(10, func(i int) bool { return i%2 == 0 }))
+				if err := e.checkpoints.flushAll(); err != nil {
+					t.Error(err)
+				}
+				synctest.Wait()
+				o.FS.LimitSpace(testDir, free)
+				time.Sleep(10 * time.Minute)
+				if level, left, _, _ := e.Space(); level == SpaceCritical {
+					t.Errorf("%d of %d free bytes are left", left, free)
+				}
+				if err := v.Close(); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(time.Minute)
+				s.checkSpace(t, e, o.FS)
+				s.check(t, e, rows)
+			})
+		})
+	}
+}

@@ -73,8 +73,8 @@ func (r *repairer) repair(ctx context.Context, name string) error {
 	if blob == nil {
 		return nil
 	}
-	if !e.hasRoomFor(blob.liveBytes()) {
-		return fmt.Errorf("file %s: %w", name, errNoRoom)
+	if err := e.mayCopy(blob.liveBytes()); err != nil {
+		return fmt.Errorf("file %s: %w", name, err)
 	}
 	// More rows may be lost than at first: the damage may have grown, or the block cache may have hidden it.
 	lost := newLostRows(e.db)

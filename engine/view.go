@@ -122,6 +122,12 @@ func (s *views) pin(v *View, records []pebble.KeyRange) error {
 	return nil
 }
 
+func (s *views) anyOpen() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.mu.open) > 0
+}
+
 func (v *View) overlaps(span pebble.KeyRange) bool {
 	return slices.ContainsFunc(v.data, func(own pebble.KeyRange) bool { return rangesOverlap(own, span) })
 }
