@@ -119,16 +119,52 @@ func takeCensus(ctx context.Context, db *pebble.DB, inv *inventory, r keyRangeOf
 	return c, errors.Join(readError(it.Close()), ctx.Err())
 }
 
-// roomToCompact returns about how many bytes a compaction of the range writes before it frees any.
-func roomToCompact(inv *inventory, r keyRangeOf, c census) uint64 {
+// inputsOf returns the tables that a compaction of a range reads, and the keys that it rewrites in the last level. Those may reach
+// far beyond the range: Pebble merges a whole table with all that lies below it.
+func inputsOf(inv *inventory, r keyRangeOf) (inputs []listedTable, bottom keyRangeOf) {
+	asked := keyRangeOf{r.lo, keyAfter(r.hi)} // Pebble includes the end
+	bottom = r
+	for above, rest := r, inv.tables; len(rest) > 0; {
+		n := sort.Search(len(rest), func(i int) bool { return rest[i].level > rest[0].level })
+		level, pushed := rest[:n], r // pushed covers the tables that go down from this level
+		for grown := true; grown; {
+			grown = false
+			for i := range level {
+				t := &level[i]
+				goesDown := t.overlaps(asked) || t.level == 0 && t.overlaps(pushed) // tables of L0 overlap each other
+				if goesDown && !t.lastLevel && !pushed.contains(t.keyRangeOf) {
+					pushed, grown = pushed.hull(t.keyRangeOf), true
+				}
+			}
+		}
+		for i := range level {
+			if t := &level[i]; t.overlaps(above) || t.overlaps(pushed) {
+				if inputs = append(inputs, *t); t.lastLevel {
+					bottom = bottom.hull(t.keyRangeOf)
+				}
+			}
+		}
+		// A table that has nothing below it in this level is moved down whole.
+		if slices.ContainsFunc(level, func(t listedTable) bool { return t.overlaps(above) }) {
+			above = pushed
+		} else {
+			above = above.hull(pushed)
+		}
+		rest = rest[n:]
+	}
+	return inputs, bottom
+}
+
+// roomToCompact returns about how many bytes a compaction of some tables writes before it frees any. inline is that of a census
+// of the range bottom.
+func roomToCompact(inputs []listedTable, bottom keyRangeOf, inline uint64) uint64 {
 	var inside, across uint64
-	for i := range inv.tables {
-		switch t := &inv.tables[i]; {
-		case r.contains(t.keyRangeOf):
+	for i := range inputs {
+		if t := &inputs[i]; bottom.contains(t.keyRangeOf) {
 			inside += t.bytes
-		case r.overlaps(t.keyRangeOf):
+		} else {
 			across += t.bytes
 		}
 	}
-	return min(inside, c.inline) + across
+	return min(inside, inline) + across
 }

@@ -20,6 +20,7 @@ type listedTable struct {
 	keyRangeOf
 	id        uint64
 	file      string
+	level     int
 	lastLevel bool
 	virtual   bool
 
@@ -68,7 +69,7 @@ func takeInventory(db *pebble.DB) (*inventory, error) {
 			table := listedTable{
 				keyRangeOf: keyRangeOf{bytes.Clone(info.Smallest.UserKey), endOf(&info)},
 				id:         uint64(t.TableNum), file: fmt.Sprintf("%s.sst", t.TableBacking.DiskFileNum),
-				lastLevel: level == len(version.Levels)-1, virtual: t.Virtual,
+				level: level, lastLevel: level == len(version.Levels)-1, virtual: t.Virtual,
 				bytes: t.Size, valueBytes: t.EstimatedReferenceSize(), fileBytes: t.TableBacking.Size,
 				entries: t.Size/32 + 1, // a guess, until Pebble has loaded the statistics
 			}

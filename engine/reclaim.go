@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -385,12 +386,8 @@ func (p *reclaimPass) compactRegion(ctx context.Context, r keyRangeOf) error {
 	if name := e.damage.damagedTableIn(inv, r); name != "" {
 		return &damageError{errors.New("file " + name + " cannot be compacted until a restart has rewritten it")}
 	}
-	need := roomToCompact(inv, r, c) + e.db.Metrics().WAL.Size
-	if p.mayCopy(need) != nil {
-		p.awaitDeletions(ctx)
-		if err := p.mayCopy(need); err != nil {
-			return err
-		}
+	if err := p.mayCompact(ctx, inv, r, c); err != nil {
+		return err
 	}
 	p.found, p.scanned = true, p.scanned-c.entries
 	err = e.mover.rewrite(ctx, r, func(t *listedTable) bool {
@@ -402,6 +399,26 @@ func (p *reclaimPass) compactRegion(ctx context.Context, r keyRangeOf) error {
 	})
 	p.noteCompacted(r)
 	return err
+}
+
+// mayCompact returns why the disk cannot take a compaction of a range now, or nil. c is the census of the range.
+func (p *reclaimPass) mayCompact(ctx context.Context, inv *inventory, r keyRangeOf, c census) (err error) {
+	inputs, bottom := inputsOf(inv, r)
+	unflushed := p.e.db.Metrics().WAL.Size
+	if p.mayCopy(roomToCompact(inputs, bottom, math.MaxUint64)+unflushed) == nil {
+		return nil
+	}
+	if !r.contains(bottom) { // the room may still do for what is live
+		if c, err = takeCensus(ctx, p.e.db, inv, bottom); err != nil {
+			return err
+		}
+		p.scanned += c.entries
+	}
+	need := roomToCompact(inputs, bottom, c.inline) + unflushed
+	if p.mayCopy(need) != nil {
+		p.awaitDeletions(ctx)
+	}
+	return p.mayCopy(need)
 }
 
 func (p *reclaimPass) tooMuch(c census) bool {

@@ -396,3 +396,25 @@ func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
 		})
 	}
 }
+
+func TestTheRoomForACompactionCountsAllTablesThatItRewrites(t *testing.T) {
+	table := func(level int, lo, hi string, size uint64) listedTable {
+		return listedTable{keyRangeOf: keyRangeOf{[]byte(lo), []byte(hi)}, level: level, lastLevel: level == 6, bytes: size}
+	}
+	last := []listedTable{table(6, "a", "b", 100), table(6, "b", "c", 100), table(6, "c", "d", 100), table(6, "d", "e", 100)}
+	for name, c := range map[string]struct {
+		above []listedTable
+		want  uint64
+	}{
+		"a narrow table":            {[]listedTable{table(0, "a", "aa", 1)}, 101},
+		"a wide table":              {[]listedTable{table(0, "a", "dd", 1)}, 401},
+		"a table at the end":        {[]listedTable{table(5, "b", "bb", 1)}, 201},
+		"a chain of tables in L0":   {[]listedTable{table(0, "bb", "cc", 1), table(0, "a", "bc", 1)}, 302},
+		"a wide table over a level": {[]listedTable{table(0, "a", "dd", 1), table(5, "a", "aa", 10), table(5, "c", "dd", 10)}, 121},
+	} {
+		inputs, bottom := inputsOf(&inventory{tables: append(c.above, last...)}, last[0].keyRangeOf)
+		if got := roomToCompact(inputs, bottom, 1000); got != c.want {
+			t.Errorf("%s: %d bytes, want %d", name, got, c.want)
+		}
+	}
+}
