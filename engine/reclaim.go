@@ -77,7 +77,7 @@ func (r *reclaimer) mayCopy(bytes uint64) error {
 // toleranceAt returns the tolerance of the passes that nobody has asked for. With enough space a store takes at most
 // (1 + 1/8) / (1 - 1/5) = 1.41 times its live bytes after a pass.
 func (r *reclaimer) toleranceAt(level SpaceLevel) tolerance {
-	t := tolerance{keys: 1.0 / 8, values: 1.0 / 5, bytes: uint64(min(r.e.opts.MemTableBytes/16, reclaimBytes)), budget: censusBudget}
+	t := tolerance{keys: 1.0 / 8, values: 1.0 / 5, bytes: uint64(min(r.e.opts.MemTableBytes/16, reclaimBytes)), budget: r.budget}
 	if level != SpaceOK {
 		t.keys, t.values = 1.0/32, 1.0/32
 	}
@@ -114,6 +114,7 @@ type reclaimer struct {
 	wake      chan struct{} // capacity 1
 	compacted chan struct{} // capacity 1
 	lines     limited
+	budget    uint64 // censusBudget; tests lower it
 
 	mu struct {
 		sync.Mutex
@@ -133,6 +134,7 @@ type reclaimer struct {
 
 func (r *reclaimer) init(e *Engine) {
 	r.e, r.wake, r.compacted = e, make(chan struct{}, 1), make(chan struct{}, 1)
+	r.budget = censusBudget
 	r.written.Store(true) // an earlier run may have left garbage
 }
 
@@ -209,12 +211,17 @@ func (r *reclaimer) poll(ctx context.Context) {
 	}
 	if !l.changed && !p.requested {
 		p.regions = l.left
+	} else {
+		p.resumed = l.left
 	}
 	p.shortenLog = p.requested || quiet || level != SpaceOK
 
 	_, before := r.e.DiskStats()
+	compactions := r.e.db.Metrics().Compact.Count
 	err := p.run(ctx)
-	l.changed, l.again, l.left = false, p.found || err != nil, p.regions
+	// Garbage that no compaction has touched, as in a table of the local space with nothing above it, would stay the next time too.
+	l.again = err != nil || p.found && r.e.db.Metrics().Compact.Count != compactions
+	l.changed, l.left = p.postponed, p.regions
 	l.ended = r.e.now()
 	l.due = l.ended + time.Duration(p.scanned)*restPerEntry
 	if p.large {
@@ -273,10 +280,12 @@ type reclaimPass struct {
 	requested  bool
 	shortenLog bool // few writes are expected, so the segments of the write-ahead log are given back too
 
-	regions []region // that are still to be measured; empty at the start: all
-	scanned uint64   // entries in regions that were left as they are
-	large   bool     // the store is too large to be scanned as a whole
-	found   bool     // too much garbage
+	regions   []region // that are still to be measured; empty at the start: all
+	resumed   []region // that earlier passes have left; they are measured too if this pass cannot finish its own
+	postponed bool     // it has left some of its own regions for those, so a later pass has to list them again
+	scanned   uint64   // entries in regions that were left as they are
+	large     bool     // the store is too large to be scanned as a whole
+	found     bool     // too much garbage
 }
 
 // report changes the status, unless nobody has asked for this pass or a newer request waits.
@@ -298,7 +307,14 @@ func (p *reclaimPass) run(ctx context.Context) error {
 	if p.requested { // it moves Raft entries to the tables, so it comes before those are measured
 		err = p.flush()
 	}
-	err = errors.Join(err, p.compactRegions(ctx), p.rewriteValues(ctx))
+	err = errors.Join(err, p.compactRegions(ctx))
+	if len(p.regions) > 0 && len(p.resumed) > 0 && !errors.Is(err, errBusy) {
+		// While writes go on, the same regions may come first in every pass, and the others would never be measured.
+		p.regions, p.postponed = p.resumed, true
+		p.tolerance.budget += p.scanned
+		err = errors.Join(err, p.compactRegions(ctx))
+	}
+	err = errors.Join(err, p.rewriteValues(ctx))
 	if ctx.Err() != nil || !p.found && !p.requested {
 		return err
 	}

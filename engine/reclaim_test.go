@@ -418,3 +418,66 @@ func TestTheRoomForACompactionCountsAllTablesThatItRewrites(t *testing.T) {
 		}
 	}
 }
+
+func TestABusyLargeStoreReachesEveryRegion(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
+	synctest.Test(t, func(t *testing.T) {
+		const rows = 600
+		o, s := upkeptOptions(t), rowSet{}
+		o.noUpkeep, o.MemTableBytes = true, 4<<20
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		for half := range 2 { // a region each
+			s.write(t, e, rows, only(8<<10, func(i int) bool { return i/300 == half }))
+			settleTables(t, e)
+		}
+		commit(t, e, false, func(b *Batch) { // new rows make the first region the most suspected, though it has no garbage
+			for i := range 2000 {
+				b.Put(append(userKey(i%100), byte(i/100)), ValueHeader{Version: 1}, nil)
+			}
+		})
+		if err := e.flush(); err != nil {
+			t.Fatal(err)
+		}
+		s.write(t, e, rows, only(10, func(i int) bool { return i >= 400 && i < 500 }))
+		e.reclaimer.budget = 100
+		for range 3 {
+			time.Sleep(reclaimEvery)
+			e.reclaimer.noteWrite()
+			e.reclaimer.poll(t.Context())
+		}
+		if got := e.ApproxBytes(userKey(300), userKey(rows)); got > 250*8<<10 {
+			t.Errorf("the region with the garbage still has %d bytes", got)
+		}
+	})
+}
+
+func TestPassesEndWhereGarbageCannotBeDropped(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := upkeptOptions(t)
+		o.MemTableBytes, o.ScrubInterval = 1<<20, -1
+		e := mustOpen(t, o)
+		defer mustClose(t, e)
+		commit(t, e, false, func(b *Batch) { b.CreateReplica(testDesc(1, "a", "z"), 1, 1, nil) })
+		settleTables(t, e)
+		// The view has the flush keep both values of a local key, in a table that is then only moved down.
+		key := []byte{spaceLocal, 0xf0}
+		rowSet{}.write(t, e, 1, always(10))
+		err := e.db.Set(key, noise(1, 100<<10), pebble.NoSync)
+		v, verr := e.OpenView(1)
+		if err := errors.Join(err, verr); err != nil {
+			t.Fatal(err)
+		}
+		if err := errors.Join(e.db.Set(key, nil, pebble.NoSync), e.flush(), v.Close()); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(10 * time.Minute)
+		before := e.FlushEpoch()
+		time.Sleep(time.Hour)
+		if after := e.FlushEpoch(); after != before {
+			t.Errorf("an idle store has made %d flushes", after.Now-before.Now)
+		}
+	})
+}
