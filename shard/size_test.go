@@ -111,19 +111,14 @@ func TestAfterARangeDeletionTheSizeShrinks(t *testing.T) {
 	a := newAnswers(t)
 	c.write(n, op(wire.OpDeleteRange, 7, "a", string(base.UserKey([]byte("b")))), a, 0)
 	c.until("the deletion", func() bool { return a.missing() == 0 })
-	deadline := time.Now().Add(time.Minute)
-	for i := 0; ; i++ {
-		// Fills the memtable that has the tombstone, or Pebble would flush it in ten seconds of its own; and then those whose
-		// flushes start compactions, if the tables with the rows hold something else too and cannot just be dropped.
-		c.put(8, fmt.Sprintf("m%05d", i), incompressible(16<<10, i))
-		c.clock.pass(time.Minute)
-		got, _ := n.size(7)
-		if got < full/10 {
-			break
-		}
-		if time.Now().After(deadline) {
-			t.Fatalf("%d bytes of %d a minute later", got, full)
-		}
+	// The engine would drop the rows by itself, but on the real clock.
+	n.eng.StartReclaim()
+	for n.eng.ReclaimStatus().Step != engine.ReclaimDone {
+		time.Sleep(time.Millisecond)
+	}
+	c.clock.pass(time.Minute)
+	if got, _ := n.size(7); got >= full/10 {
+		t.Errorf("%d bytes of %d after a reclaim, which has ended with %v", got, full, n.eng.ReclaimStatus().Err)
 	}
 }
 
