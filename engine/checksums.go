@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
@@ -37,10 +39,27 @@ type checkedFile struct {
 	vfs.File
 	damage     *damage
 	path, name string
+	gaveUp     atomic.Bool // the disk has failed a read for all of rereadPause
+}
+
+// readPatiently repeats a read that the disk fails, for up to rereadPause. A reader that hears of damage stops its replica.
+func (f *checkedFile) readPatiently(p []byte, off int64) (int, error) {
+	n, err := f.File.ReadAt(p, off)
+	if err == nil || !errors.Is(err, syscall.EIO) || f.gaveUp.Load() {
+		return n, err
+	}
+	for end := f.damage.now() + rereadPause; f.damage.now() < end && !f.damage.isClosing(); {
+		time.Sleep(rereadPause / 20)
+		if n, err = f.File.ReadAt(p, off); !errors.Is(err, syscall.EIO) {
+			return n, err
+		}
+	}
+	f.gaveUp.Store(true)
+	return n, err
 }
 
 func (f *checkedFile) ReadAt(p []byte, off int64) (int, error) {
-	n, err := f.File.ReadAt(p, off)
+	n, err := f.readPatiently(p, off)
 	switch {
 	case n < len(p) && unreadable(err):
 		// Without the system's error, which would pass for the regular end of the file.

@@ -379,3 +379,49 @@ func TestAWholeFileStopsNoReplica(t *testing.T) {
 		})
 	}
 }
+
+// briefFailureFS fails all reads of one file until a moment.
+type briefFailureFS struct {
+	vfs.FS
+	path  string
+	until time.Time
+}
+
+type briefFailureFile struct {
+	vfs.File
+	until time.Time
+}
+
+func (fs briefFailureFS) Open(path string, opts ...vfs.OpenOption) (vfs.File, error) {
+	file, err := fs.FS.Open(path, opts...)
+	if err == nil && path == fs.path {
+		file = briefFailureFile{file, fs.until}
+	}
+	return file, err
+}
+
+func (f briefFailureFile) ReadAt(p []byte, off int64) (int, error) {
+	if time.Now().Before(f.until) {
+		return 0, fmt.Errorf("read: %w", syscall.EIO)
+	}
+	return f.File.ReadAt(p, off)
+}
+
+func TestAReadOutlastsABriefFailureOfTheDisk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o, s := upkeptOptions(t), rowSet{}
+		o.noUpkeep = true
+		e := mustOpen(t, o)
+		s.write(t, e, 10, always(spreadValue))
+		settleTables(t, e)
+		mustClose(t, e)
+		healed := time.Now().Add(time.Second)
+		o.FS.inner = briefFailureFS{o.FS.inner, testDir + "/" + filesWith(t, o.FS, ".blob")[0], healed}
+		e = mustOpen(t, o)
+		defer mustClose(t, e)
+		s.check(t, e, 10)
+		if time.Now().Before(healed) || counted(e.metrics.corruptions) > 0 {
+			t.Errorf("the reads did not wait for the disk, or counted as damage %v times", counted(e.metrics.corruptions))
+		}
+	})
+}
