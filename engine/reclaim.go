@@ -38,6 +38,8 @@ const (
 	restPerEntry = reclaimEvery / censusBudget
 	// reclaimPoll is how often a pass looks at the work that Pebble does for it, and reclaimStall how long it waits while none is done.
 	reclaimPoll, reclaimStall = 50 * time.Millisecond, 30 * time.Second
+	// deletionStall is the time without a deletion after which Pebble is taken to have overlooked the obsolete files.
+	deletionStall = 3 * time.Second
 )
 
 // tolerance is how much garbage a pass leaves.
@@ -127,7 +129,8 @@ type reclaimer struct {
 		changed           bool // something was written, or space became short, since the last pass began
 		again             bool // the last pass has found garbage, and may have left some
 		left              []region
-		obsolete          uint64        // obsoleteBytes at the last tick
+		obsolete          uint64        // obsoleteBytes at the last look
+		obsoleteSince     time.Duration // when that last changed
 		wrote, ended, due time.Duration // when keys last changed, the last pass ended, and its rest ends
 	}
 }
@@ -253,9 +256,15 @@ func (r *reclaimer) obsoleteBytes() uint64 {
 // deleteReleasedFiles has Pebble delete the files that a view has kept. Pebble does not look for them when the view is closed,
 // but only after its next flush or compaction, which an idle store never makes.
 func (r *reclaimer) deleteReleasedFiles() {
-	last := r.loop.obsolete
-	r.loop.obsolete = r.obsoleteBytes()
-	if last == 0 || last != r.loop.obsolete || r.e.checkpoints.flushesAreBehind() || !r.hasRoomFor(r.e.db.Metrics().WAL.Size) {
+	l, now := &r.loop, r.e.now()
+	if obsolete := r.obsoleteBytes(); obsolete != l.obsolete {
+		l.obsolete, l.obsoleteSince = obsolete, now
+	}
+	if l.obsolete == 0 || now-l.obsoleteSince < deletionStall {
+		return
+	}
+	l.obsoleteSince = now
+	if r.e.checkpoints.flushesAreBehind() || !r.hasRoomFor(r.e.db.Metrics().WAL.Size) {
 		return
 	}
 	if err := r.e.flushes.flush(); err != nil && !r.e.isClosing() {
@@ -525,6 +534,7 @@ func (p *reclaimPass) evacuateValues(ctx context.Context) error {
 func (p *reclaimPass) awaitDeletions(ctx context.Context) {
 	total := p.obsoleteBytes()
 	for left, end := total, p.e.now()+reclaimStall; left > 0 && p.e.now() < end; left = p.obsoleteBytes() {
+		p.deleteReleasedFiles()
 		if len(p.regions) == 0 {
 			p.progress(ReclaimFiles, total-min(left, total), total)
 		}
