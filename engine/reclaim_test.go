@@ -362,7 +362,7 @@ func TestARewriteOfValuesThatBeginsDuringCloseIsCancelled(t *testing.T) {
 
 func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
 	const rows, critical = 500, 1 << 20
-	for name, free := range map[string]uint64{"enough space": 64 << 20, "low space": critical + 64<<10} {
+	for name, free := range map[string]uint64{"enough space": 64 << 20, "low space": critical + 4<<10} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				o, s := upkeptOptions(t), rowSet{}
@@ -380,11 +380,11 @@ func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
 				if err := e.checkpoints.flushAll(); err != nil {
 					t.Error(err)
 				}
-				synctest.Wait()
-				o.FS.LimitSpace(testDir, free)
+				before := storedBytes(t, o.FS)
+				o.FS.SetFree(free)
 				time.Sleep(10 * time.Minute)
-				if level, left, _, _ := e.Space(); level == SpaceCritical {
-					t.Errorf("%d of %d free bytes are left", left, free)
+				if grown := storedBytes(t, o.FS) - before; grown > int(free-critical) {
+					t.Errorf("the store has grown by %d bytes, which makes the disk critical", grown)
 				}
 				if err := v.Close(); err != nil {
 					t.Fatal(err)
