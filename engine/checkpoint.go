@@ -302,7 +302,14 @@ func (c *checkpoints) emptyLog() error {
 			case <-c.fatal.ch:
 			}
 		}
-		return c.failure()
+		if err := c.failure(); err != nil {
+			return err
+		}
+		// Only a compaction ends a stall at maxSublevels, and a stop begins none. Each flush in flight may add a sublevel.
+		if depth := c.db.Metrics().Levels[0].Sublevels; depth >= maxSublevels-2*maxMemTables {
+			return fmt.Errorf("compactions are behind: L0 has %d sublevels", depth)
+		}
+		return nil
 	}
 	if own {
 		c.wal.syncTo(c.wal.end())

@@ -91,6 +91,9 @@ type Options struct {
 // maxMemTables is how many full memtables stop writes.
 const maxMemTables = 4
 
+// maxSublevels is the depth of L0 that stops writes and flushes.
+const maxSublevels = 400
+
 // defaultOpenFiles is below the usual limit of 1,024 descriptors.
 const defaultOpenFiles = 1000
 
@@ -198,7 +201,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 		// lasts as long as the compaction under way, and its leaderships go. At 24 a bulk load of 10 GiB on two cores
 		// stopped one for 20 s. A deep L0 makes gets look at more filters, and a compaction out of it cheaper per byte.
 		L0CompactionThreshold: 8,
-		L0StopWritesThreshold: 400,
+		L0StopWritesThreshold: maxSublevels,
 		// The level below L0 is as large as what a compaction out of L0 brings. A smaller one overflows at once, and adds a
 		// level that every row has to pass and every get to look at.
 		LBaseMaxBytes: o.baseLevelBytes(),

@@ -63,6 +63,25 @@ func TestAStopThatCannotWriteTablesEndsAndLosesNothing(t *testing.T) {
 	}
 }
 
+func TestAStopDoesNotWaitForCompactionsThatAreBehind(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
+	o := testOptions(t, NewMemFS())
+	o.MemTableBytes, o.segmentBytes = 64<<10, 1<<20
+	e := mustOpen(t, o)
+	e.scheduler.paused.Store(true)
+	for e.db.Metrics().Levels[0].Sublevels < maxSublevels {
+		commit(t, e, false, func(b *Batch) { b.Put(userKey(100), ValueHeader{Version: 1}, nil) })
+		if err := e.db.Flush(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	fillAndSync(t, e, 2)
+	mustClose(t, e)
+	checkFilled(t, o, 2)
+}
+
 // Rule D6.
 func TestAPowerLossThatDestroysAWriteOfTheCheckpointLosesNothing(t *testing.T) {
 	for _, c := range []struct {
