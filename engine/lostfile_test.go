@@ -13,6 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/cockroachdb/pebble/v2/vfs"
+
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -214,6 +216,39 @@ func TestAManifestThatHasLostAnEditIsRefusedBeforePebbleDeletesItsTables(t *test
 		}
 		mustClose(t, e)
 	}
+}
+
+// A kill may come before the sync of an edit, or between that sync and the witness. A start with nothing to replay goes on with
+// that manifest.
+func TestAStartSyncsAndWitnessesTheManifestThatItFinds(t *testing.T) {
+	fs := NewMemFS()
+	filled(t, fs)
+	name := currentManifest(t, fs)
+	whole := readFile(t, fs, name)
+	writeFile(t, fs, name, whole[:len(whole)-1])
+	file, err := fs.inner.OpenReadWrite(testDir+"/"+name, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = file.WriteAt(bytes.Clone(whole), 0)
+	err = errors.Join(err, file.Close(), fs.EditFile(testDir+"/"+checkpointName, func(b []byte) []byte {
+		clear(b[checkpointLen:maxBlock])
+		return b
+	}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	remove(t, fs, witnessName)
+
+	e := mustOpen(t, testOptions(t, fs))
+	defer mustClose(t, e)
+	mustClose(t, mustOpen(t, testOptions(t, fs.CrashClone(0, 1))))
+
+	cut := fs.CrashClone(100, 1)
+	name = currentManifest(t, cut)
+	whole = readFile(t, cut, name)
+	writeFile(t, cut, name, whole[:len(whole)-1])
+	wantRefusal(t, testOptions(t, cut), ExitCorrupt)
 }
 
 func TestAMissingFileOfValuesIsNotHiddenByALeftover(t *testing.T) {

@@ -124,10 +124,12 @@ func (e *Engine) openDB() (err error) {
 	if err == nil {
 		err = checked.manifest.checkBlobs(&e.core)
 	}
+	if err == nil {
+		err = e.witness.adopt(checked)
+	}
 	if err != nil {
 		return err
 	}
-	e.witness.mu.witnessed = checked.seen
 	if err := fs.RemoveAll(fs.PathJoin(dir, stagingDir)); err != nil { // no snapshot outlives its process
 		return fmt.Errorf("remove staging: %w", err)
 	}
@@ -149,6 +151,10 @@ func (e *Engine) openDB() (err error) {
 		if err := e.mark(fs, state); err != nil {
 			return err
 		}
+	}
+	e.witness.update(func(*witnessed) {}) // writes what was adopted, unless the steps above have done so
+	if err := e.failure(); err != nil {
+		return err
 	}
 	e.wal.on.Store(needsWAL)
 

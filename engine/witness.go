@@ -121,6 +121,26 @@ type witness struct {
 	}
 }
 
+// adopt takes over what a start has found. The manifest may be ahead of the witness, and after a kill even ahead of the disk. The
+// start is about to act on all its edits, so they are synced here and count from now on.
+func (w *witness) adopt(found *checkedStore) error {
+	seen := found.seen
+	if m := found.manifest.fileEnd; seen.manifest.before(m) {
+		file, err := w.fs.OpenReadWrite(w.path(manifestName(m.num)), vfs.WriteCategoryUnspecified)
+		if err != nil {
+			return err
+		}
+		if err := errors.Join(file.Sync(), file.Close(), syncDir(w.fs, w.opts.Dir), w.failure()); err != nil {
+			return err
+		}
+		seen.manifest = m
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.witnessed = seen
+	return nil
+}
+
 // update changes what is known, and returns when that is durable or the store has stopped.
 func (w *witness) update(change func(*witnessed)) {
 	w.writer.Lock()
