@@ -46,6 +46,7 @@ type checkpoints struct {
 	file struct { // held over a write of CHECKPOINT
 		sync.Mutex
 		checkpoint
+		secondDamaged bool // the first copy is the only whole one, so it is written last
 	}
 }
 
@@ -176,8 +177,14 @@ func (c *checkpoints) recordLocked(next checkpoint) error {
 	file, err := c.fs.OpenReadWrite(c.path(checkpointName), vfs.WriteCategoryUnspecified)
 	if err == nil {
 		b := appendCheckpoint(nil, next)
-		if err = overwrite(file, b[:maxBlock], 0); err == nil {
-			err = overwrite(file, b[maxBlock:], maxBlock)
+		copies := []struct{ from, to int }{{0, maxBlock}, {maxBlock, len(b)}}
+		if c.file.secondDamaged {
+			slices.Reverse(copies)
+		}
+		for _, one := range copies {
+			if err == nil {
+				err = overwrite(file, b[one.from:one.to], int64(one.from))
+			}
 		}
 		err = errors.Join(err, file.Close())
 	}
@@ -188,7 +195,7 @@ func (c *checkpoints) recordLocked(next checkpoint) error {
 	if err != nil {
 		return fmt.Errorf("write %s: %w", checkpointName, err)
 	}
-	c.file.checkpoint = next
+	c.file.checkpoint, c.file.secondDamaged = next, false
 	return nil
 }
 

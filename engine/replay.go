@@ -29,6 +29,8 @@ type replay struct {
 	checkpoint
 	end     walPos // behind the last whole frame
 	segment []byte // the one at hand
+
+	secondDamaged bool // the second copy in CHECKPOINT does not check
 }
 
 // listSegments returns the sizes of the segments in the directory.
@@ -70,7 +72,8 @@ func checkWAL(c *core, seen *checkpoint) (r *replay, err error) {
 		err = fmt.Errorf("%s is an old copy: it begins the log at %s, and a later one at %s: %w", checkpointName, r.checkpoint.redo, seen.redo, ErrCorrupt)
 	}
 	if err == nil {
-		r.synced = max(r.synced, seen.synced)
+		_, secondErr := decodeCheckpointCopy(b[maxBlock:])
+		r.synced, r.secondDamaged = max(r.synced, seen.synced), secondErr != nil
 		r.end, err = r.eachFrame(func([]byte, walPos) error { return nil })
 	}
 	if err != nil {
@@ -230,6 +233,7 @@ func (e *Engine) secureWAL(r *replay, short bool) error {
 	c.synced = r.end
 	e.checkpoints.file.Lock()
 	defer e.checkpoints.file.Unlock()
+	e.checkpoints.file.secondDamaged = r.secondDamaged
 	if err := e.checkpoints.recordLocked(c); err != nil || !short {
 		return err
 	}

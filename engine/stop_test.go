@@ -97,6 +97,13 @@ func TestAPowerLossThatDestroysAWriteOfTheCheckpointLosesNothing(t *testing.T) {
 		if err := e.Close(); !errors.Is(err, ErrPowerOff) {
 			t.Fatalf("%+v: %v", c, err)
 		}
+		fs = fs.PowerOff(0, 1)
+		checkFilled(t, testOptions(t, fs.CrashClone(0, 1)), 5)
+
+		fs.TearOverwrite(checkpointName, 0) // the power fails again during the start
+		if _, err := Open(testOptions(t, fs)); !errors.Is(err, ErrPowerOff) {
+			t.Fatalf("%+v: %v", c, err)
+		}
 		checkFilled(t, testOptions(t, fs.PowerOff(0, 1)), 5)
 	}
 }

@@ -52,7 +52,7 @@ func removedRules() []removedRule {
 			code: "D6",
 			what: "Both copies of CHECKPOINT are overwritten by one write.",
 			edits: []edit{
-				{"engine/checkpoint.go", "overwrite(file, b[:maxBlock], 0); err == nil", "overwrite(file, b, 0); false"},
+				{"engine/checkpoint.go", "{{0, maxBlock}, {maxBlock, len(b)}}", "{{0, len(b)}}"},
 			},
 		},
 		{
