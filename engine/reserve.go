@@ -26,7 +26,7 @@ const (
 	startBytes = 512 << 10
 	// keyOverhead is at most what a key takes in a table beyond its bytes in a batch: sequence number, offsets and filter.
 	keyOverhead = 16
-	// manifestBytesPerFile is a generous size of the entry for one table or file of values.
+	// manifestBytesPerFile is a generous size of the entry for one table or file of values, without its keys.
 	manifestBytesPerFile = 1 << 10
 )
 
@@ -199,8 +199,12 @@ func planStart(c *core, found *checkedStore, free uint64) (p startPlan, err erro
 			logged += size
 		}
 	}
-	// Pebble begins a new manifest, which lists all files.
-	p.need = startBytes + min(found.manifest.size, uint64(len(inUse))*manifestBytesPerFile) + withSlack(found.pebbleLogBytes)
+	// Pebble begins a new manifest, which lists all files, and each table with its first and last key.
+	listing := uint64(len(found.manifest.tables)+len(found.manifest.blobs)) * manifestBytesPerFile
+	for _, t := range found.manifest.tables {
+		listing += uint64(len(t.lo) + len(t.hi))
+	}
+	p.need = startBytes + min(found.manifest.size, listing) + withSlack(found.pebbleLogBytes)
 	const worstGrowth = 8 // of the log on its way into tables, if all its entries are empty
 	if logged == 0 || free >= p.need+worstGrowth*logged {
 		return p, nil

@@ -53,6 +53,26 @@ func TestAStartThatLacksSpaceChangesNothingAndSaysHowMuchToFree(t *testing.T) {
 	})
 }
 
+func TestTheSpaceForAStartCountsTheKeysInItsNewManifest(t *testing.T) {
+	o := testOptions(t, NewMemFS())
+	e := mustOpen(t, o)
+	defer mustClose(t, e)
+	e.scheduler.paused.Store(true)
+	for i := range 5 {
+		commit(t, e, false, func(b *Batch) { b.Put(append(userKey(i), noise(i, 4000)...), ValueHeader{Version: 1}, nil) })
+		if err := e.checkpoints.flushAll(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	found, err := checkStore(&e.core, formatOf(e.AcceptedVersion()), markerReady)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if plan, err := planStart(&e.core, found, 1<<40); err != nil || plan.need < startBytes+5*2*4000 {
+		t.Errorf("%d bytes beyond the small files: %v", plan.need-startBytes, err)
+	}
+}
+
 func TestTheReserveGrowsToWhatAReplayNeeds(t *testing.T) {
 	o := crashWithALongLog(t, testOptions(t, NewMemFS()))
 	o.FS.LimitSpace(testDir, 0)
