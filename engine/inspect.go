@@ -8,6 +8,7 @@ import (
 	"maps"
 	"os"
 	"slices"
+	"syscall"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -439,12 +440,16 @@ var errReadOnly = errors.New("opened for inspection only")
 type readOnlyFS struct{ vfs.FS }
 
 // Lock takes the lock of a file that exists, which leaves no trace. Without one, as in a copy, nobody has the directory
-// open.
+// open. A file system that is mounted read-only, as a failing disk often is, allows a shared lock only.
 func (f readOnlyFS) Lock(name string) (io.Closer, error) {
 	if _, err := f.Stat(name); errors.Is(err, os.ErrNotExist) {
 		return io.NopCloser(nil), nil
 	}
-	return f.FS.Lock(name)
+	lock, err := f.FS.Lock(name)
+	if errors.Is(err, syscall.EROFS) {
+		return lockForReading(name)
+	}
+	return lock, err
 }
 
 func (readOnlyFS) deny(op, name string) error {
