@@ -9,6 +9,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -249,6 +251,44 @@ func TestAStartSyncsAndWitnessesTheManifestThatItFinds(t *testing.T) {
 	whole = readFile(t, cut, name)
 	writeFile(t, cut, name, whole[:len(whole)-1])
 	wantRefusal(t, testOptions(t, cut), ExitCorrupt)
+}
+
+// badSector fails all access to one file until it is removed.
+type badSector struct {
+	vfs.FS
+	path    string
+	removed atomic.Bool
+}
+
+func (f *badSector) Open(path string, opts ...vfs.OpenOption) (vfs.File, error) {
+	if path == f.path && !f.removed.Load() {
+		return nil, syscall.EIO
+	}
+	return f.FS.Open(path, opts...)
+}
+
+func (f *badSector) OpenReadWrite(path string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+	if path == f.path && !f.removed.Load() {
+		return nil, syscall.EIO
+	}
+	return f.FS.OpenReadWrite(path, c, opts...)
+}
+
+func (f *badSector) Remove(path string) error {
+	if path == f.path {
+		f.removed.Store(true)
+	}
+	return f.FS.Remove(path)
+}
+
+func TestAWitnessThatTheDiskCannotReadIsReplaced(t *testing.T) {
+	fs := NewMemFS()
+	filled(t, fs)
+	fs.inner = &badSector{FS: fs.inner, path: testDir + "/" + witnessName}
+	mustClose(t, mustOpen(t, testOptions(t, fs)))
+	if w, err := decodeWitness(readFile(t, fs, witnessName)); err != nil || w.manifest.size == 0 {
+		t.Errorf("%+v, %v", w, err)
+	}
 }
 
 func TestAMissingFileOfValuesIsNotHiddenByALeftover(t *testing.T) {

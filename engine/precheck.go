@@ -23,6 +23,7 @@ const logSuffix = ".log"
 // checkedStore is what checkStore has learned about a directory.
 type checkedStore struct {
 	seen           witnessed
+	noWitness      bool // WITNESS is missing or damaged
 	manifest       *manifestState
 	logged         *replay // nil if the store has no write-ahead log of its own
 	pebbleLogBytes uint64  // that Pebble will replay
@@ -34,6 +35,7 @@ func checkStore(c *core, format uint32, state byte) (s *checkedStore, err error)
 	if s.seen, err = readWitness(c); err != nil {
 		return nil, err
 	}
+	s.noWitness = s.seen == witnessed{}
 	if format < s.seen.format || state < s.seen.state {
 		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, and a later one had %d and %d: %w",
 			markerName, format, state, s.seen.format, s.seen.state, ErrCorrupt)

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -89,15 +90,18 @@ func decodeWitness(file []byte) (w witnessed, err error) {
 	return w, nil
 }
 
-// readWitness returns the zero value if the file is missing or damaged: it holds no data, and is written again.
-func readWitness(c *core) (witnessed, error) {
+// readWitness returns the zero value if the file is missing or damaged: it holds no data, and is written again. A sector that a
+// power loss has torn may be unreadable, which counts as damage too.
+func readWitness(c *core) (w witnessed, err error) {
 	b, err := readWhole(c.fs, c.path(witnessName))
-	if errors.Is(err, os.ErrNotExist) {
-		return witnessed{}, nil
-	} else if err != nil {
-		return witnessed{}, err
+	switch {
+	case err == nil:
+		w, err = decodeWitness(b[:min(len(b), witnessLen)])
+	case errors.Is(err, os.ErrNotExist):
+		return w, nil
+	case !errors.Is(err, syscall.EIO):
+		return w, err
 	}
-	w, err := decodeWitness(b[:min(len(b), witnessLen)])
 	if err != nil {
 		c.events.log(slog.LevelWarn, "the other files of the store are checked without "+witnessName, slog.String("reason", err.Error()))
 	}
@@ -124,6 +128,11 @@ type witness struct {
 // adopt takes over what a start has found. The manifest may be ahead of the witness, and after a kill even ahead of the disk. The
 // start is about to act on all its edits, so they are synced here and count from now on.
 func (w *witness) adopt(found *checkedStore) error {
+	if found.noWitness { // a write into an unreadable sector may fail, so the next one goes to a new file
+		if err := ignoreMissing(w.fs.Remove(w.path(witnessName))); err != nil {
+			return err
+		}
+	}
 	seen := found.seen
 	if m := found.manifest.fileEnd; seen.manifest.before(m) {
 		file, err := w.fs.OpenReadWrite(w.path(manifestName(m.num)), vfs.WriteCategoryUnspecified)
