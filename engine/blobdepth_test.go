@@ -7,6 +7,9 @@ import (
 
 // TestValuesAreRewrittenForGarbageButNotForGrowth: each flush spans all keys, so that all files of values overlap.
 func TestValuesAreRewrittenForGarbageButNotForGrowth(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	const flushes, rows = minBlobDepth * 3 / 2, 20
 	for name, grows := range map[string]bool{"new keys": true, "the same keys": false} {
 		t.Run(name, func(t *testing.T) {

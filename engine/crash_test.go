@@ -54,6 +54,9 @@ func TestACrashAtAnyMomentOfTheFirstOpenLeavesADirectoryThatOpens(t *testing.T) 
 }
 
 func TestCrashesDuringOpenAnyNumberOfTimesLoseNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	for _, fresh := range []bool{true, false} {
 		fs := NewMemFS()
@@ -363,6 +366,9 @@ func readAll(t *testing.T, fs *FS, rng *rand.Rand, what string) (errs int) {
 }
 
 func TestAFailureLeavesTheDirectoryAsAPowerLossWould(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	for round := range 25 {
 		fs := NewMemFS()

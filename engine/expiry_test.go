@@ -62,6 +62,9 @@ func TestASnapshotBringsItsExpiries(t *testing.T) {
 }
 
 func TestADamagedIndexOfExpiriesIsMadeAnew(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	const rows = 20_000
 	fs := NewMemFS()
 	o := testOptions(t, fs)
@@ -123,6 +126,9 @@ func TestPruningStopsAtItsBytesOfValues(t *testing.T) {
 
 // TestASweepReadsNoLiveRows counts the blocks that finding and checking the due rows takes, beside few and many other rows.
 func TestASweepReadsNoLiveRows(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	blocks := func(live int) int64 {
 		e := mustOpen(t, testOptions(t, NewMemFS()))
 		defer mustClose(t, e)

@@ -45,6 +45,9 @@ func TestAGapThatIsYoungerThanAViewHidesNothingInIt(t *testing.T) {
 // While a write is stuck, on a disk that stands still or behind compactions, nothing is learned from a walk to the head:
 // walking again and again would only take processor time from what the write waits for.
 func TestHeadsAreNotWalkedToAgainAndAgainWhileAWriteIsStuck(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	o := testOptions(t, NewMemFS())
 	o.MemTableBytes = 64 << 20 // no flush forgets the deleted rows
 	e := mustOpen(t, o)

@@ -237,6 +237,9 @@ func (c installCase) checkAfter(t *testing.T, e *Engine, in Install, want []row)
 }
 
 func TestAFailingDiskDuringAnInstallLeavesTheOldReplicaOrTheNewOne(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	boom := errors.New("the disk is gone")
 	c := installCases[4]
@@ -406,7 +409,11 @@ func installsBesideWrites(t *testing.T, batch bool) {
 			}
 		})
 	}
-	for range 40 {
+	installs := 40
+	if testing.Short() {
+		installs = 8
+	}
+	for range installs {
 		in := installOf(mustStage(t, dst, m, chunks))
 		mustInstall(t, dst, in)
 	}
@@ -435,6 +442,9 @@ func installsBesideWrites(t *testing.T, batch bool) {
 
 // TestAnInstallOverADamagedTableSucceedsOrIsRefused damages the tables that the excise has to cut.
 func TestAnInstallOverADamagedTableSucceedsOrIsRefused(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, _ := seeded(t)
 	c := installCases[2]
 	m, chunks, want := c.snapshotOf(t)

@@ -194,6 +194,9 @@ func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 
 // The head of a queue is found without a walk over what was taken from it.
 func TestTheHeadOfAQueueIsFoundAtOnce(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	e := newEngine(t)
 	const taken = 100_000
 	putRows(t, e, 0, taken+10)

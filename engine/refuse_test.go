@@ -366,6 +366,9 @@ func TestAFullDiskIsRefusedAndOpensAgainWithSpace(t *testing.T) {
 }
 
 func TestAFullDiskAtAnyMomentOfOpenIsRefusedAndOpensAgain(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, fresh := range []bool{true, false} {
 		base := NewMemFS()
 		if !fresh {

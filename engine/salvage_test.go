@@ -248,6 +248,9 @@ func filterOf(t *testing.T, fs *FS, name string) int {
 
 // A filter says which keys a table may hold. Scans do not read it, reads of single keys do.
 func TestADamagedFilterCostsNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	t.Run("local", func(t *testing.T) {
 		fs := NewMemFS()
 		o := testOptions(t, fs)

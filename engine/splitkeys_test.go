@@ -175,6 +175,9 @@ func TestALargeRangeIsDividedByItsTablesWithoutAScan(t *testing.T) {
 }
 
 func TestTablesThatLeaveTooMuchInDoubtAreNotReliedOn(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	o := testOptions(t, NewMemFS())
 	o.MemTableBytes = 512 << 10
 	e := mustOpen(t, o)

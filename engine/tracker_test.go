@@ -83,6 +83,9 @@ func TestATrackerMissesNoWrite(t *testing.T) {
 }
 
 func TestABusyRangeDoesNotBlurAQuietOne(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	o := testOptions(t, NewMemFS())
 	o.CacheBytes, o.blockBytes = 1<<20, 1<<10
 	e := mustOpen(t, o)

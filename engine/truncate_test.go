@@ -232,6 +232,9 @@ func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T
 }
 
 func TestALogThatWasLongKeepsNoMemoryOnceTruncated(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	e := newEngine(t)
 	l := mustLog(t, e, newReplica(t, e, 7))
 	last := uint64(InitialIndex)

@@ -278,6 +278,9 @@ func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 }
 
 func TestACrashDuringReplayLosesNothing(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	rng, seed := seeded(t)
 	fs := NewMemFS()
 	o := smallWAL(testOptions(t, fs))

@@ -51,6 +51,9 @@ func mutual(t *testing.T, ps []*proc) {
 }
 
 func TestStoresSupportEachOtherAcrossRestarts(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, testStoresSupportEachOtherAcrossRestarts)
 }
 

@@ -419,6 +419,9 @@ func testARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 // TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt: with two of three nodes down neither may be struck out, since a shard
 // has no quorum without it; a recovery is for that.
 func TestANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, testANodeIsNotRemovedAsDeadWhereAShardNeedsIt)
 }
 

@@ -276,6 +276,9 @@ func TestARebuiltClusterKeepsTheBackupsOfTheEarlierOne(t *testing.T) {
 }
 
 func TestANodeOfTheEarlierClusterDoesNotJoinTheRebuiltOne(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, func(t *testing.T) {
 		c := newRebuildTest(t, 3)
 		c.seeLostRow()

@@ -43,6 +43,9 @@ func putBulk(t *testing.T, ps []*proc) {
 }
 
 func TestTheSizesOfIdleShardsFollowDeletes(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, func(t *testing.T) {
 		ps := startProcs(t, 1)
 		initAll(t, ps[0], ps, 2)
@@ -71,6 +74,9 @@ func TestTheSizesOfIdleShardsFollowDeletes(t *testing.T) {
 }
 
 func TestADamagedValueCostsOneReplicaAndHealsWithoutAnOperator(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, func(t *testing.T) {
 		var ps []*proc
 		for i := range 3 {

@@ -435,6 +435,9 @@ func testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 
 // TestARecoveryCanBeCancelledBeforeItChangesAnything: a survivor that is away keeps it at its first stage.
 func TestARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, testARecoveryCanBeCancelledBeforeItChangesAnything)
 }
 
@@ -499,6 +502,9 @@ func testARecoveryCanBeCancelledBeforeItChangesAnything(t *testing.T) {
 
 // TestTheDriverAddsReplicasAfterARecovery: nodes that join get replicas of everything, and the lost ones do not come back.
 func TestTheDriverAddsReplicasAfterARecovery(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, testTheDriverAddsReplicasAfterARecovery)
 }
 
@@ -688,6 +694,9 @@ func TestAReplicaKeptAsideIsNotGivenUp(t *testing.T) {
 
 // Of three voters one is down and one has stopped: the third may lack what those two have acknowledged.
 func TestHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	inVirtualTime(t, testHealthNamesTheRemedyForShardsWithoutAQuorum)
 }
 

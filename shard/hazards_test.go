@@ -77,6 +77,9 @@ func TestATransferIsAnsweredAlsoIfRaftPanicsBeforeIt(t *testing.T) {
 
 // Slow followers of many groups that come back at once must not fill the memory (rules R7 and L2).
 func TestWhatOnePassSendsIsBounded(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	const groups, writes, size, limit = 16, 64, 8 << 10, 1 << 20
 	c := newCluster(t, 3, func(cfg *Config) { cfg.EntryBytes, cfg.PassBytes = size, limit })
 	shard := func(i int) base.ShardID { return base.ShardID(100 + i) }
@@ -114,6 +117,9 @@ func TestWhatOnePassSendsIsBounded(t *testing.T) {
 }
 
 func TestABatchOfTheStateMachinesIsBounded(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	const groups, size = 24, 1 << 20
 	c := newCluster(t, 1, nil)
 	n := c.nodes[1]

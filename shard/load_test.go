@@ -226,6 +226,9 @@ func TestTheSidesOfASplitStartWithTheirPartOfLoadAndSize(t *testing.T) {
 }
 
 func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 1, func(cfg *Config) { cfg.Split.Requests = 1000 })
 	c.create(desc(7, "", "", 1))
 	n := c.nodes[1]
@@ -295,6 +298,9 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 }
 
 func TestWritesCountForTheSplitAtTheLeader(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 3, func(cfg *Config) { cfg.Split.Requests = 40 })
 	c.create(desc(7, "", "", 1, 2, 3))
 	for i := range 2500 { // less than a window

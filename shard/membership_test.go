@@ -611,6 +611,9 @@ func TestALeaderThatIsNoVoterAnyMoreServesNobodyAndHandsOver(t *testing.T) {
 
 // Whoever leads while the shard is joint leaves, at whatever point the leader before was lost.
 func TestNoShardStaysJointWhenItsLeadersDie(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for after := range 12 {
 		for _, target := range []base.StoreID{1, 2} { // the leader itself, or a follower, is demoted
 			c := newCluster(t, 4, nil)

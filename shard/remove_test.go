@@ -58,6 +58,9 @@ func (c *cluster) removeReplica(n *testNode, shard base.ShardID, id base.Replica
 // TestARemovalIsOneStep: a crash at any sync around the application of the conf change leaves the whole replica, which
 // then removes itself, or its mark and nothing else (hazard tikv#1262).
 func TestARemovalIsOneStep(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 4, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")

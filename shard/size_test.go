@@ -97,6 +97,9 @@ func TestNobodyMeasuresWhatNobodyWrites(t *testing.T) {
 }
 
 func TestAfterARangeDeletionTheSizeShrinks(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	c := newCluster(t, 1, nil)
 	c.create(desc(7, "", "m", 1))
 	c.create(desc(8, "m", "", 1))

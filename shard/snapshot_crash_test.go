@@ -13,6 +13,9 @@ import (
 // TestACrashDuringAnInstallationLeavesTheOldOrTheNewReplica does so over no replica, an uninitialised one that has
 // voted, and one with a log and data.
 func TestACrashDuringAnInstallationLeavesTheOldOrTheNewReplica(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, what := range []string{"none", "uninitialised", "initialised"} {
 		t.Run(what, func(t *testing.T) {
 			c, _ := pair(t, nil)

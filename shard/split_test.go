@@ -343,6 +343,9 @@ func TestASplitMayComeWithTheSnapshotOfTheLeftSide(t *testing.T) {
 // TestARightSideThatWasRemovedBeforeALateSplitIsDropped: hazards tikv#5852, yugabyte#27056. Its half goes with its data,
 // whether only the mark is left of it or a newer replica waits for its snapshot, and whatever crashes.
 func TestARightSideThatWasRemovedBeforeALateSplitIsDropped(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
 	for _, newer := range []bool{false, true} {
 		t.Run(fmt.Sprint("newer ", newer), func(t *testing.T) {
 			c, n := late(t, nil)

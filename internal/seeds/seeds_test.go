@@ -12,13 +12,17 @@ func TestASeedThatDoesNotCountIsReplaced(t *testing.T) {
 	runs := 0
 	Each(t, 3, func(t *testing.T, _ int64) {
 		synctest.Test(t, func(t *testing.T) {
-			if runs++; runs == 2 {
+			if runs++; runs == 1 {
 				Uneventful(t, "no crash")
 			}
 		})
 	})
-	if runs != 4 {
-		t.Errorf("%d runs, want 4", runs)
+	want := 4
+	if testing.Short() {
+		want = 2
+	}
+	if runs != want {
+		t.Errorf("%d runs, want %d", runs, want)
 	}
 }
 
