@@ -80,11 +80,11 @@ func TestConfigCheckLooksAtTheMachine(t *testing.T) {
 	}
 }
 
-func TestAMalformedS3EndpointIsOnlyAWarning(t *testing.T) {
+func TestConfigCheckRefusesAMalformedS3Endpoint(t *testing.T) {
 	withoutSettings(t)
 	var out strings.Builder
 	args := []string{"config", "check", "--data-dir", t.TempDir(), "--backup-s3-endpoint", "s3.test:9000"}
-	if code := cli.Execute(t.Context(), newRoot(), args, nil, &out, &out); code != 0 || !strings.Contains(out.String(), "https://HOST") {
+	if code := cli.Execute(t.Context(), newRoot(), args, nil, &out, &out); code != 2 || !strings.Contains(out.String(), "https://HOST") {
 		t.Errorf("exit code %d: %s", code, &out)
 	}
 }

@@ -61,8 +61,9 @@ func newConfig() *cobra.Command {
 		Use:   "check",
 		Short: "Say whether start would accept the settings; opens nothing but the files of certificates",
 		Long: `Say whether start would accept the settings. It reads the certificates, and exits with 2 if start would refuse them or a
-setting. It warns if this user cannot write to the data directory, or if an address is not one of this machine; run it as
-the node's user, with the node's environment.
+setting. It also exits with 2 for a malformed backup-s3-endpoint, of which start only warns. It warns if this user cannot
+write to the data directory, or if an address is not one of this machine; run it as the node's user, with the node's
+environment.
 
 It can run beside a running node, so it does not open the store or bind the ports. Only a start finds a port that is in use,
 damaged data, or a certificate of another node than the data belongs to.`,
@@ -83,7 +84,7 @@ damaged data, or a certificate of another node than the data belongs to.`,
 				fmt.Fprintln(c.ErrOrStderr(), "warning: start would fail here: "+w)
 			}
 			if err := backup.CheckEndpoint(cfg.BackupS3Endpoint); err != nil {
-				fmt.Fprintln(c.ErrOrStderr(), "warning: backups to S3 will fail:", err)
+				return badConfig(fmt.Errorf("backups to S3 would fail: %w", err))
 			}
 			n := map[config.Source]int{}
 			for _, s := range table {
