@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -49,8 +50,17 @@ func TestCopiesOfADataDirectoryAreRefused(t *testing.T) {
 	copied := func(what string) *harness.Node {
 		t.Helper()
 		to := filepath.Join(c.Dir, what)
+		// cp is not atomic. If it read the log before a write and WITNESS after it, the copy would be refused as damaged
+		// before any peer sees it. So the copy gets the WITNESS from before, as a volume snapshot would.
+		witness, err := os.ReadFile(filepath.Join(original.Dir, "WITNESS"))
+		if err != nil {
+			t.Fatal(err)
+		}
 		if out, err := exec.Command("cp", "-a", original.Dir, to).CombinedOutput(); err != nil {
 			t.Fatalf("cp: %v\n%s", err, out)
+		}
+		if err := os.WriteFile(filepath.Join(to, "WITNESS"), witness, 0o600); err != nil {
+			t.Fatal(err)
 		}
 		other := harness.New(t, binaries(t), 1).Nodes[0] // its ports
 		other.Dir = to
