@@ -1,0 +1,31 @@
+// Package ctxutil has the waits that background loops share: a sleep that a context ends, and a signal that wakes it early.
+package ctxutil
+
+import (
+	"context"
+	"time"
+)
+
+// Sleep waits until d has passed or ctx has ended. It reports whether ctx is still live.
+func Sleep(ctx context.Context, d time.Duration) bool { return SleepOrWake(ctx, d, nil) }
+
+// SleepOrWake is like Sleep, but it also returns when it receives from wake.
+func SleepOrWake(ctx context.Context, d time.Duration, wake <-chan struct{}) bool {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+	case <-wake:
+	case <-ctx.Done():
+	}
+	return ctx.Err() == nil
+}
+
+// Poke wakes the loop that receives from wake, and never blocks. With a buffer of one, no signal is lost, and signals
+// that arrive while the loop is busy count as one.
+func Poke(wake chan<- struct{}) {
+	select {
+	case wake <- struct{}{}:
+	default:
+	}
+}
