@@ -1,6 +1,6 @@
-// Package lint holds, as tests, the rules of the repository that the compiler does not check: the import floors, what
-// may not be imported or called where, the size of source files and types, texts that must not name a machine, and pages
-// whose links, rules and tests have to exist. It has no code of its own and nothing imports it.
+// Package lint holds tests for the rules of the repository that the compiler does not check: the import layers, what may
+// not be imported or called where, the size of source files, texts that must not name a machine, and the links, rules
+// and tests that the docs cite. It has no code of its own, and nothing imports it.
 //
-// A new package needs a line in the table of floors_test.go.
+// A new package needs a row in the table in layers_test.go, unless it is below an internal directory.
 package lint

@@ -15,13 +15,14 @@ import (
 
 const module = "github.com/shardd/shardd"
 
-// floors says where each package stands; a package imports lower floors only, or its parent or sub-package on the same
-// one. A name that ends in /... stands for all packages below it. See docs/ for the picture.
-var floors = map[string]int{
+// layers gives the layer of each package. A package may import lower layers. Within its own layer it may import its parent
+// and its sub-packages, and the packages below X/internal may import each other. A name that ends in /... stands for all
+// packages below it. CONTRIBUTING.md has the picture.
+var layers = map[string]int{
 	"api/...":      0,
 	"internal/...": 0, // these may import each other and api
 
-	"engine":           1,
+	"engine/...":       1,
 	"shard/overlap":    1,
 	"shard/sched":      1,
 	"transport":        1,
@@ -55,17 +56,18 @@ var floors = map[string]int{
 	"node/restore": 4,
 	"node/views":   4,
 	"node/watch":   4,
-	"node":         5,
 	"client":       4,
 	"client/admin": 4,
 
-	"client/lock": 5,
+	"node":              5,
+	"node/internal/...": 5,
+	"client/lock":       5,
 
 	"bench":      5,
 	"bench/ycsb": 5,
 
-	"cmd/shardd":   6,
-	"cmd/shardctl": 6,
+	"cmd/shardd":       6,
+	"cmd/shardctl/...": 6,
 
 	"e2e/history":  5,
 	"e2e/workload": 6,
@@ -83,12 +85,12 @@ var only = []struct {
 	users []string
 	why   string
 }{
-	{"github.com/cockroachdb/pebble", []string{"engine"}, "engine is the only code that knows Pebble"},
-	{"go.etcd.io/etcd/raft/v3$", []string{"engine", "shard", "shard/overlap"},
+	{"github.com/cockroachdb/pebble", []string{"engine/..."}, "engine is the only code that knows Pebble"},
+	{"go.etcd.io/etcd/raft/v3$", []string{"engine/...", "shard", "shard/overlap"},
 		"shard drives raft; engine may use its storage interface and errors"},
 	{"go.etcd.io/etcd/raft/v3/raftpb",
-		[]string{"engine", "shard", "shard/apply", "shard/overlap", "transport", "transport/simnet", "snapshotter", "internal/wire"},
-		"raft messages are for the floors that carry, store and step them"},
+		[]string{"engine/...", "shard", "shard/apply", "shard/overlap", "transport", "transport/simnet", "snapshotter", "internal/wire"},
+		"raft messages are for the layers that carry, store and step them"},
 	{"go.etcd.io/etcd/raft/v3/confchange", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/quorum", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
@@ -98,7 +100,7 @@ var only = []struct {
 	{"go.etcd.io/bbolt", []string{"internal/etcd"}, "only import and export know etcd"},
 }
 
-// never lists dependencies that the floors alone would allow: on packages of ours direct or not, on others direct only.
+// never lists dependencies that the layers alone would allow: on packages of ours direct or not, on others direct only.
 // Both sides cover what is below them, unless from ends in $.
 var never = []struct {
 	from string
@@ -131,7 +133,7 @@ type goPackage struct {
 	XTestImports []string
 }
 
-func TestImportsFollowTheFloors(t *testing.T) {
+func TestImportsFollowTheLayers(t *testing.T) {
 	pkgs := listPackages(t)
 	if len(pkgs) < 5 {
 		t.Fatalf("go list found %d packages", len(pkgs))
@@ -173,17 +175,21 @@ func breaches(pkgs []goPackage) []string {
 	}
 	for _, p := range pkgs {
 		from := local(p.ImportPath)
-		floor, ok := floorOf(from)
+		layer, ok := layerOf(from)
 		if !ok {
-			breach("%s is on no floor: add it to the table floors in internal/lint/floors_test.go", from)
+			breach("%s is in no layer: add it to the table layers in internal/lint/layers_test.go", from)
 			continue
 		}
 		for _, imp := range p.Imports {
 			if to, ok := ours(imp); ok {
-				f, known := floorOf(to)
-				sideways := f == floor && (floor == 0 || related(from, to))
-				if known && f >= floor && !sideways {
-					breach("%s (floor %d) imports %s (floor %d): only lower floors may be imported", from, floor, to, f)
+				f, known := layerOf(to)
+				owner, isPart := ownerOf(from)
+				if isPart && to == owner {
+					breach("%s imports %s, which it is a part of: pass the part what it uses", from, to)
+				}
+				sideways := f == layer && (layer == 0 || related(from, to) || isPart && under(owner, to))
+				if known && f >= layer && !sideways {
+					breach("%s (layer %d) imports %s (layer %d): only lower layers may be imported", from, layer, to, f)
 				}
 			}
 			for _, rule := range only {
@@ -216,7 +222,7 @@ func breaches(pkgs []goPackage) []string {
 
 // reaches returns the dependency of p that is to or below it, or "".
 func reaches(p goPackage, to string) string {
-	if _, ok := floorOf(to); ok {
+	if _, ok := layerOf(to); ok {
 		for _, imp := range p.Deps {
 			if o, ok := ours(imp); ok && under(to, o) {
 				return o
@@ -232,11 +238,11 @@ func reaches(p goPackage, to string) string {
 	return ""
 }
 
-func floorOf(pkg string) (int, bool) {
-	if f, ok := floors[pkg]; ok {
+func layerOf(pkg string) (int, bool) {
+	if f, ok := layers[pkg]; ok {
 		return f, true
 	}
-	for pattern, f := range floors {
+	for pattern, f := range layers {
 		if matches(pattern, pkg) {
 			return f, true
 		}
@@ -253,6 +259,12 @@ func matches(pattern, pkg string) bool {
 }
 
 func under(dir, pkg string) bool { return pkg == dir || strings.HasPrefix(pkg, dir+"/") }
+
+// ownerOf returns X for a package below X/internal.
+func ownerOf(pkg string) (string, bool) {
+	owner, _, ok := strings.Cut(pkg, "/internal/")
+	return owner, ok
+}
 
 func related(a, b string) bool { return under(a, b) || under(b, a) }
 
@@ -286,20 +298,24 @@ func TestBreachesAreFound(t *testing.T) {
 		pkgs []goPackage
 		want string // empty: allowed
 	}{
-		{"lower floor", []goPackage{{ImportPath: m + "shard", Imports: []string{m + "engine", m + "shard/apply"},
+		{"lower layer", []goPackage{{ImportPath: m + "shard", Imports: []string{m + "engine", m + "shard/apply"},
 			Deps: []string{m + "engine", m + "shard/apply"}}}, ""},
-		{"sub-package on the same floor", []goPackage{{ImportPath: m + "client/admin", Imports: []string{m + "client"}}},
+		{"sub-package in the same layer", []goPackage{{ImportPath: m + "client/admin", Imports: []string{m + "client"}}},
 			""},
 		{"internal imports internal", []goPackage{{ImportPath: m + "internal/wire", Imports: []string{m + "internal/base"}}},
 			""},
-		{"same floor", []goPackage{{ImportPath: m + "engine", Imports: []string{m + "transport"}}}, "only lower floors"},
-		{"higher floor", []goPackage{{ImportPath: m + "engine", Imports: []string{m + "shard"}}}, "only lower floors"},
-		{"sub-package on a higher floor", []goPackage{{ImportPath: m + "shard/apply", Imports: []string{m + "shard"}}},
-			"only lower floors"},
+		{"part imports another part", []goPackage{{ImportPath: m + "engine/internal/wal",
+			Imports: []string{m + "engine/internal/layout"}}}, ""},
+		{"part imports its owner", []goPackage{{ImportPath: m + "node/internal/admin", Imports: []string{m + "node"}}},
+			"which it is a part of"},
+		{"same layer", []goPackage{{ImportPath: m + "engine", Imports: []string{m + "transport"}}}, "only lower layers"},
+		{"higher layer", []goPackage{{ImportPath: m + "engine", Imports: []string{m + "shard"}}}, "only lower layers"},
+		{"sub-package in a higher layer", []goPackage{{ImportPath: m + "shard/apply", Imports: []string{m + "shard"}}},
+			"only lower layers"},
 		{"internal imports engine", []goPackage{{ImportPath: m + "internal/x", Imports: []string{m + "engine"}}},
-			"only lower floors"},
-		{"unknown package", []goPackage{{ImportPath: m + "newthing"}}, "newthing is on no floor: add it"},
-		{"unknown sub-package", []goPackage{{ImportPath: m + "shard/newthing"}}, "is on no floor"},
+			"only lower layers"},
+		{"unknown package", []goPackage{{ImportPath: m + "newthing"}}, "newthing is in no layer: add it"},
+		{"unknown sub-package", []goPackage{{ImportPath: m + "shard/newthing"}}, "is in no layer"},
 		{"pebble in shard", []goPackage{{ImportPath: m + "shard", Imports: []string{"github.com/cockroachdb/pebble/v2"}}},
 			"only code that knows Pebble"},
 		{"pebble's vfs in node", []goPackage{{ImportPath: m + "node",
@@ -315,7 +331,7 @@ func TestBreachesAreFound(t *testing.T) {
 			"goes through these"},
 		{"grpc in api", []goPackage{{ImportPath: m + "api/shardd/v1", Imports: []string{"google.golang.org/grpc"}}}, ""},
 		{"grpc in a test", []goPackage{{ImportPath: m + "router", TestImports: []string{"google.golang.org/grpc"}}}, ""},
-		{"higher floor in a test", []goPackage{{ImportPath: m + "engine", XTestImports: []string{m + "node"}}}, ""},
+		{"higher layer in a test", []goPackage{{ImportPath: m + "engine", XTestImports: []string{m + "node"}}}, ""},
 		{"shard reaches transport", []goPackage{{ImportPath: m + "shard", Deps: []string{m + "transport"}}},
 			"shard depends on transport"},
 		{"shard/sched reaches snapshotter", []goPackage{{ImportPath: m + "shard/sched", Deps: []string{m + "snapshotter"}}},
