@@ -15,16 +15,21 @@ var released = map[string]string{
 	"go.mod": "module example.test/small\n\ngo 1.26\n",
 	"client/client.go": `package client
 
+import "example.test/small/client/internal/x"
+
+type Moved = x.Moved
+
 type Options struct{ Limit int }
 
 type Hook interface{ Done() }
 
 func Open(Options) error { return nil }
 `,
-	"internal/cli/exit.go":    "package cli\n\nconst ExitConflict = 6\n\nconst Width = 80\n",
-	"internal/other/other.go": "package other\n\nfunc Gone() {}\n",
-	"client/internal/x/x.go":  "package x\n\nfunc Gone() {}\n",
-	"api/buf.yaml":            "version: v2\nbreaking:\n  use:\n    - FILE\n",
+	"internal/cli/exit.go":            "package cli\n\nconst ExitConflict = 6\n\nconst Width = 80\n",
+	"internal/other/other.go":         "package other\n\nfunc Gone() {}\n",
+	"client/internal/x/x.go":          "package x\n\nfunc Gone() {}\n\ntype Moved struct{ Size int }\n\ntype Options struct{ Limit int }\n",
+	"cmd/shardctl/internal/kv/get.go": "package kv\n\ntype getJSON struct {\n\tValue string `json:\"value\"`\n}\n",
+	"api/buf.yaml":                    "version: v2\nbreaking:\n  use:\n    - FILE\n",
 	"api/small/v1/small.proto": `syntax = "proto3";
 
 package small.v1;
@@ -98,6 +103,9 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 		{"other constant of cli", "Go API", "internal/cli/exit.go", "= 80", "= 90", ""},
 		{"removed function of an internal package", "Go API", "internal/other/other.go", "func Gone() {}", "", ""},
 		{"removed function of a nested internal package", "Go API", "client/internal/x/x.go", "func Gone() {}", "", ""},
+		{"type moved behind an alias", "Go API", "client/client.go", "Options struct{ Limit int }", "Options = x.Options", ""},
+		{"removed field behind an alias", "Go API", "client/internal/x/x.go", "Size int", "size int",
+			"./client.Moved.Size: removed"},
 		{"new field", "Go API", "client/client.go", "Limit int", "Limit, More int", ""},
 
 		{"removed field", "protobuf", "api/small/v1/small.proto", "  uint64 version = 2;\n", "",
@@ -133,6 +141,8 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 		{"key that may be left out", "JSON", "cmd/shardctl/rows.go", `json:"key"`, `json:"key,omitempty"`,
 			`cmd/shardctl: rowJSON: key "key" changed from string to string, if any`},
 		{"key that is always there", "JSON", "cmd/shardctl/rows.go", `json:"size,omitempty"`, `json:"size"`, ""},
+		{"removed key in a sub-package", "JSON", "cmd/shardctl/internal/kv/get.go", `json:"value"`, `json:"v"`,
+			`cmd/shardctl: kv.getJSON: key "value" removed`},
 		{"renamed type", "JSON", "cmd/shardctl/rows.go", "rowJSON", "row", ""},
 		{"removed key of a map", "JSON", "cmd/shardctl/status.go", `"nodes": 2`, `"members": 2`,
 			`cmd/shardctl: status: key "nodes" removed`},

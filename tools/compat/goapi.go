@@ -74,10 +74,26 @@ func loadAPI(dir string) (*apidiff.Module, error) {
 		m.Path = p.Module.Path
 		path := "." + strings.TrimPrefix(p.PkgPath, m.Path)
 		if path == codes || !slices.Contains(strings.Split(path, "/"), "internal") {
+			adoptAliasedTypes(p.Types)
 			m.Packages = append(m.Packages, p.Types)
 		}
 	}
 	return m, nil
+}
+
+// adoptAliasedTypes treats a type below p/internal as declared in p if p exports an alias for it. Otherwise apidiff would
+// report the move of a type as a break, and would never compare its fields and methods again.
+func adoptAliasedTypes(p *types.Package) {
+	for _, name := range p.Scope().Names() {
+		alias, ok := p.Scope().Lookup(name).(*types.TypeName)
+		if !ok || !alias.Exported() {
+			continue
+		}
+		named, ok := types.Unalias(alias.Type()).(*types.Named)
+		if ok && named.Obj().Pkg() != nil && strings.HasPrefix(named.Obj().Pkg().Path(), p.Path()+"/internal/") {
+			*named.Obj() = *types.NewTypeName(alias.Pos(), p, name, named)
+		}
+	}
 }
 
 // checkDeclarations sets p.Types from the source of p, whose imports must have their types already. It skips the bodies

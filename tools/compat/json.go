@@ -83,11 +83,15 @@ func objects(dir string) (map[string]object, error) {
 		}
 		out[name][key] = kind
 	}
-	err := sources(dir, func(_ string, f *ast.File) {
+	err := sources(dir, func(path string, f *ast.File) {
+		pkg := "" // keeps types apart that have the same name in two packages below dir
+		if filepath.Dir(path) != dir {
+			pkg = f.Name.Name + "."
+		}
 		for _, d := range f.Decls {
 			name := ""
 			if fn, ok := d.(*ast.FuncDecl); ok {
-				name = fn.Name.Name
+				name = pkg + fn.Name.Name
 			}
 			ast.Inspect(d, func(n ast.Node) bool {
 				switch n := n.(type) {
@@ -95,7 +99,7 @@ func objects(dir string) (map[string]object, error) {
 					if st, ok := n.Type.(*ast.StructType); ok {
 						for _, field := range st.Fields.List {
 							if key, omitted := jsonKey(field); key != "" {
-								add(n.Name.Name, key, jsonKind(field.Type)+omitted)
+								add(pkg+n.Name.Name, key, jsonKind(field.Type)+omitted)
 							}
 						}
 					}

@@ -39,6 +39,7 @@ func metricNames(root string) (map[string]bool, error) {
 	out := map[string]bool{}
 	err := sources(root, func(path string, f *ast.File) {
 		dir, _ := filepath.Rel(root, filepath.Dir(path))
+		dir, _, _ = strings.Cut(dir, "/internal/") // a metric may move between the parts of a package
 		exports := false
 		for _, i := range f.Imports {
 			exports = exports || strings.Contains(i.Path.Value, "prometheus/client_golang")
