@@ -62,6 +62,7 @@ type damage struct {
 	located  chan struct{} // capacity 1: a file was announced, and the repairer has work
 	repairer *repairer
 	blobs    atomic.Pointer[[]string] // the names of the blob files in seen; nil if there are none
+	tables   atomic.Bool              // seen has a table
 	salvage  sync.Mutex               // held over Salvage, and while a damaged file is located
 
 	mu struct {
@@ -191,14 +192,49 @@ func (d *damage) damagedTableIn(inv *inventory, r keyRangeOf) string {
 	return ""
 }
 
-// listBlobsLocked brings blobs up to date with seen.
+// extraCompactions returns how many compactions may run beyond the usual limit: a held job uses no CPU. Pebble asks only after
+// a flush or a compaction, perhaps between two holds, so a damaged table counts even while no job is held.
+func (d *damage) extraCompactions() int {
+	held := int(d.held.Load())
+	if d.tables.Load() {
+		return max(held, 1)
+	}
+	return held
+}
+
+// narrowFS is the file system that Pebble gets. While a table is damaged, it keeps Pebble from widening compactions.
+//
+// Pebble adds to a compaction out of L0 every other table of L0 that needs no further table of the level below, even if the keys
+// do not overlap. Healthy tables would then fail together with a damaged table at every attempt, and pile up until writes stop.
+// The only limit on the widening that can change at run time is half of the free disk space, so narrowFS reports almost none.
+// Pebble's only other use of the figure is to delete obsolete files faster.
+type narrowFS struct {
+	vfs.FS
+	damagedTables *atomic.Bool
+}
+
+func (f narrowFS) GetDiskUsage(dir string) (vfs.DiskUsage, error) {
+	if f.damagedTables.Load() {
+		return vfs.DiskUsage{AvailBytes: 1, TotalBytes: 1}, nil // 100 % free, so that Pebble does not warn
+	}
+	if u, err := f.FS.GetDiskUsage(dir); !errors.Is(err, vfs.ErrUnsupported) {
+		return u, err
+	}
+	return vfs.DiskUsage{AvailBytes: 1 << 50, TotalBytes: 1 << 50}, nil // after an error Pebble would keep the last figure
+}
+
+// listBlobsLocked brings blobs and tables up to date with seen.
 func (d *damage) listBlobsLocked() {
 	var names []string
+	tables := false
 	for _, path := range d.mu.seen {
-		if name := d.opts.FS.inner.PathBase(path); isBlob(name) && !slices.Contains(names, name) {
+		name := d.opts.FS.inner.PathBase(path)
+		tables = tables || isSST(name)
+		if isBlob(name) && !slices.Contains(names, name) {
 			names = append(names, name)
 		}
 	}
+	d.tables.Store(tables)
 	if names == nil {
 		d.blobs.Store(nil)
 	} else {

@@ -253,7 +253,13 @@ func TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOth
 	if n := int(counter(t, e.metrics.backgroundErrors)); float64(n) > 2+took.Seconds()/o.damageHold.Seconds()*2 {
 		t.Errorf("%d failures in %s with a hold of %s", n, took, o.damageHold)
 	}
-	for i := range 40 { // elsewhere, life goes on, compactions included
+	// Other keys are still compacted. At most three of their tables are flushed between two attempts at the damaged table.
+	// That is too few to start a compaction, so every attempt finds them in L0 and could take them along.
+	for i := range 40 {
+		if i%3 == 0 {
+			failed := counter(t, e.metrics.backgroundErrors)
+			waitFor(t, "another failed compaction", func() bool { return counter(t, e.metrics.backgroundErrors) > failed })
+		}
 		put(500_000)
 		if _, _, ok, err := e.Get(userKey(500_000+i), nil); !ok || err != nil {
 			t.Fatal(ok, err)

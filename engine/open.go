@@ -167,8 +167,8 @@ func (e *Engine) openDB() (err error) {
 	po.Logger = pebbleLogger{&e.core}
 	po.EventListener = newListener(e)
 	po.CompactionConcurrencyRange = func() (int, int) {
-		held := int(e.damage.held.Load()) // holds need no processor
-		return 1 + held, compactionConcurrency() + held
+		extra := e.damage.extraCompactions()
+		return 1 + extra, compactionConcurrency() + extra
 	}
 	po.Experimental.CompactionScheduler = e.scheduler
 	if short {
@@ -184,6 +184,7 @@ func (e *Engine) openDB() (err error) {
 		e.fsClose = func() error { return errors.Join(e.witness.close(), closer.Close()) }
 	}
 	e.wal.files = po.FS
+	po.FS = narrowFS{po.FS, &e.damage.tables}
 	if e.db, err = e.openPebble(po); err != nil {
 		return optionsError(fs, dir, err)
 	}
