@@ -236,11 +236,11 @@ func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testi
 	e := mustOpen(t, o)
 	failTables(fs, syscall.ENOSPC)
 	commit(t, e, true, func(b *Batch) { b.SetMark(7, ReplicaMark{NextReplicaID: 3}) })
+	start := time.Now() // before the first attempt, however late this goroutine runs again
 	done, err := e.db.AsyncFlush()
 	if err != nil {
 		t.Fatal(err)
 	}
-	start := time.Now()
 	waitFor(t, "ten tries", func() bool { return counter(t, e.metrics.backgroundErrors) >= 10 })
 	took := time.Since(start)
 	if least := 8 * o.spaceWait; took < least {
