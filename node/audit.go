@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -17,10 +16,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/audit"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/console"
-	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
 // Audit says where the node records who has changed the cluster and who was denied what. Default: nowhere.
@@ -84,7 +82,7 @@ func eventOf(who caller, call string) audit.Event {
 
 // callName is the short name of a method. Those that are not served have one name: callers could make up any number.
 func callName(method string) string {
-	if audiences[method] == 0 {
+	if rpcpolicy.Of(method).Allow == 0 {
 		return "unknown"
 	}
 	return path.Base(method)
@@ -111,8 +109,8 @@ func (a *auditor) called(ctx context.Context, p *pass, method string, req, resp 
 		return
 	}
 	denied := denies(err)
-	joined := err == nil && method == pb.InternalService_Join_FullMethodName
-	if !denied && !joined && (audiences[method] != forAdmins || !changes(req)) {
+	policy := rpcpolicy.Of(method)
+	if !denied && !(err == nil && policy.AuditSuccess) && (policy.Allow != rpcpolicy.Admins || !rpcpolicy.Changes(req)) {
 		return
 	}
 	hop := isHop(ctx)
@@ -124,7 +122,7 @@ func (a *auditor) called(ctx context.Context, p *pass, method string, req, resp 
 	if !denied {
 		e.Millis = float64(took.Microseconds()) / 1000
 	}
-	if m, ok := req.(proto.Message); ok && audiences[method] == forAdmins {
+	if m, ok := req.(proto.Message); ok && policy.Allow == rpcpolicy.Admins {
 		e.Details = func() map[string]any { return a.log.Request(m) }
 	}
 	var d *keyError
@@ -136,40 +134,12 @@ func (a *auditor) called(ctx context.Context, p *pass, method string, req, resp 
 	case err != nil:
 		e.Outcome = status.Code(err).String()
 	default:
-		e.Outcome, e.Result = audit.OK, resultOf(resp)
+		e.Outcome = audit.OK
+		if policy.AuditResult != nil {
+			e.Result = policy.AuditResult(req, resp)
+		}
 	}
 	a.log.Add(e)
-}
-
-// changes reports whether a request of an admin changes anything, as far as is known.
-func changes(req any) bool {
-	if r, ok := req.(*pb.RecoverQuorumRequest); ok && r.Action == "status" { // shardctl asks for it each second
-		return false
-	}
-	return repeatOf(req) != repeatReads
-}
-
-// resultOf returns what a call has made that other records name.
-func resultOf(resp any) map[string]any {
-	switch r := resp.(type) {
-	case interface{ GetJob() *pb.Job }:
-		if id := r.GetJob().GetJobId(); id != 0 {
-			return map[string]any{"job_id": placement.JobID(id).String()}
-		}
-	case interface{ GetJob() *pb.BackupJob }: // not from the request: a URL that is refused may hold a secret
-		return map[string]any{"backup_id": cmp.Or(r.GetJob().GetDeletes(), r.GetJob().GetId()), "url": r.GetJob().GetSpec().GetUrl()}
-	case interface{ GetSchedule() *pb.BackupSchedule }:
-		return map[string]any{"schedule": r.GetSchedule().GetName(), "cron": r.GetSchedule().GetCron(), "url": r.GetSchedule().GetSpec().GetUrl()}
-	case restoreBegun:
-		return map[string]any{"backup_id": r.backup, "url": r.url}
-	case *pb.JoinResponse:
-		return map[string]any{"node_id": base.StoreID(r.NodeId).String()}
-	case *pb.ApplyAccessResponse:
-		return map[string]any{"version": r.Version}
-	case *pb.ApplyZonesResponse:
-		return map[string]any{"revision": r.Revision}
-	}
-	return nil
 }
 
 // opCalls names the operations of a stream like the calls that do the same.
@@ -204,8 +174,8 @@ func (a *auditor) connection(from net.Addr, err error) {
 
 // page records that somebody was denied a page, or has seen a profile, which shows what is in memory. What the console
 // changes is recorded with its call.
-func (a *auditor) page(r *http.Request, who caller, pattern string, rule audience, err error) {
-	if a.log == nil || err == nil && (rule != forAdmins || pattern == "" || strings.Contains(pattern, console.Path)) ||
+func (a *auditor) page(r *http.Request, who caller, pattern string, rule rpcpolicy.Callers, err error) {
+	if a.log == nil || err == nil && (rule != rpcpolicy.Admins || pattern == "" || strings.Contains(pattern, console.Path)) ||
 		status.Code(err) == codes.Unavailable {
 		return
 	}

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -32,7 +33,7 @@ type leaderAnswer interface {
 
 // callLeader makes a call of InternalService at the leader of a shard, and returns which node that is. If this node
 // leads, the call stays in the process, because a firewall may block the node's own address. A call that must not be
-// repeated (see repeatOf) ends with Unknown once it may have arrived. Other errors are those of atLeader.
+// repeated (see rpcpolicy.MayRetry) ends with Unknown once it may have arrived. Other errors are those of atLeader.
 func callLeader[Req any, Resp leaderAnswer](
 	ctx context.Context, m *member, id base.ShardID, req Req,
 	local func(*internalService, context.Context, Req) (Resp, error),
@@ -126,75 +127,10 @@ func followLeader(ctx context.Context, d *base.Descriptor, first base.StoreID, l
 // leaderTimeout bounds the search for a leader together with the call at it.
 const leaderTimeout = 10 * time.Second
 
-// repeat says whether a call to a leader may be repeated after it may have arrived.
-type repeat uint8
-
-const (
-	repeatUnlisted repeat = iota // as repeatNever
-	repeatNever                  // it begins something, or a second one would be refused because of the first
-	repeatReads                  // it changes nothing
-	repeatSets                   // it brings about a state: a second one finds it
-)
-
-// repeatOf classifies by its request every call of AdminService, and every call of InternalService to the leader of a
-// shard. A call that is not listed is never repeated.
-func repeatOf(req any) repeat {
-	switch r := req.(type) {
-	case *pb.StartJobRequest:
-		return readsIf(r.DryRun)
-	case *pb.DecommissionNodeRequest:
-		return readsIf(r.DryRun)
-	case *pb.ApplyZonesRequest: // the revision that it names is gone after the first
-		return readsIf(r.DryRun)
-	case *pb.RestoreRequest:
-		return readsIf(r.DryRun)
-	case *pb.ApplyAccessRequest:
-		return readsIf(r.DryRun)
-	case *pb.RecoverQuorumRequest: // this node's own; a start is known by its token
-		return repeatSets
-	case *pb.ChangeReplicasRequest:
-		if r.ConfVer == 0 { // a second one would be made on top of the first
-			return repeatNever
-		}
-		return repeatSets
-	case *pb.SplitShardRequest, *pb.FreezeShardRequest, *pb.CommitMergeRequest, *pb.AbortMergeRequest, *pb.EndFreezeRequest,
-		*pb.ReportRequest:
-		return repeatSets // the ids in them tell the first one's work
-	case *pb.BackupStatusRequest, *pb.ListBackupsRequest, *pb.VerifyBackupRequest:
-		return repeatReads
-	case *pb.ReclaimRequest:
-		if r.Start {
-			return repeatSets
-		}
-		return repeatReads
-	case *pb.VerifyRequest, *pb.ShardKeysRequest, *pb.MergeDecisionRequest:
-		return repeatReads
-	case *pb.InitRequest, *pb.CancelJobRequest, *pb.UndrainRequest, *pb.SetSnapshotLimitsRequest, *pb.SetBalanceRequest,
-		*pb.RecommissionNodeRequest, *pb.RemoveNodeRequest, *pb.TransferLeaderRequest, *pb.ThawShardRequest,
-		*pb.SetClusterVersionRequest:
-		return repeatSets
-	case *pb.NodeStatusRequest, *pb.ClusterStatusRequest, *pb.ListNodesRequest, *pb.ListShardsRequest, *pb.ListWatchesRequest,
-		*pb.DescribeShardRequest, *pb.HealthRequest, *pb.ListJobsRequest, *pb.GetJobRequest, *pb.ListSnapshotsRequest,
-		*pb.LivenessRequest, *pb.LatencyRequest, *pb.WhyRequest, *pb.BalanceStatusRequest, *pb.SimulateRequest,
-		*pb.GetZonesRequest, *pb.ExplainZonesRequest, *pb.ShardLogRequest, *pb.TopRequest, *pb.HotKeysRequest,
-		*pb.HotMapRequest, *pb.ClusterVersionRequest, *pb.GetAccessRequest, *pb.ExplainAccessRequest, *pb.AccessUsageRequest,
-		*pb.DiagnoseRequest, *pb.DebugInfoRequest, *pb.ListLocksRequest:
-		return repeatReads
-	}
-	return repeatUnlisted
-}
-
-func readsIf(dry bool) repeat {
-	if dry {
-		return repeatReads
-	}
-	return repeatNever
-}
-
 // unlessRepeatable decides what follows an Unavailable: nil if the call may be repeated, else the error to end with. who
 // names the called node.
 func unlessRepeatable(req any, who string, at *peer.Peer, err error) error {
-	if repeatOf(req) >= repeatReads || !mayHaveArrived(at, err) {
+	if rpcpolicy.MayRetry(req) || !mayHaveArrived(at, err) {
 		return nil
 	}
 	return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown, fmt.Sprintf(
@@ -210,7 +146,7 @@ func mayHaveArrived(at *peer.Peer, err error) bool {
 }
 
 // callMetaLeader runs a call of AdminService on the leader of the meta shard, and waits while no leader is known. A call
-// that must not be repeated (see repeatOf) ends with Unknown once it may have arrived.
+// that must not be repeated (see rpcpolicy.MayRetry) ends with Unknown once it may have arrived.
 func callMetaLeader[Req, Resp any](
 	ctx context.Context, n *Node, req Req,
 	local func(context.Context, *member, Req) (Resp, error),
@@ -240,7 +176,7 @@ func callMetaLeader[Req, Resp any](
 				return resp, status.Error(codes.Unavailable, cerr.Error())
 			}
 			limit, at := wait, peer.Peer{}
-			if repeatOf(req) <= repeatNever {
+			if !rpcpolicy.MayRetry(req) {
 				limit = ctx // it is given up only with its caller
 			}
 			resp, err = remote(pb.NewAdminServiceClient(cc), withHop(limit), req, grpc.Peer(&at))

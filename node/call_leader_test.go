@@ -10,44 +10,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/reflect/protoregistry"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/transport"
 )
-
-func TestEveryAdminCallSaysIfItMayBeRepeated(t *testing.T) {
-	methods := pb.File_shardd_v1_admin_proto.Services().ByName("AdminService").Methods()
-	for i := range methods.Len() {
-		kind, err := protoregistry.GlobalTypes.FindMessageByName(methods.Get(i).Input().FullName())
-		if err != nil {
-			t.Fatal(err)
-		}
-		if repeatOf(kind.New().Interface()) == repeatUnlisted {
-			t.Errorf("%s is not listed in repeatOf", methods.Get(i).Name())
-		}
-	}
-}
-
-func TestEveryCallToALeaderSaysIfItMayBeRepeated(t *testing.T) {
-	methods := pb.File_shardd_v1_internal_proto.Services().ByName("InternalService").Methods()
-	for i := range methods.Len() {
-		if methods.Get(i).Output().Fields().ByName("not_leader") == nil {
-			continue
-		}
-		kind, err := protoregistry.GlobalTypes.FindMessageByName(methods.Get(i).Input().FullName())
-		if err != nil {
-			t.Fatal(err)
-		}
-		if repeatOf(kind.New().Interface()) == repeatUnlisted {
-			t.Errorf("%s is not listed in repeatOf", methods.Get(i).Name())
-		}
-	}
-	if repeatOf(&pb.ChangeReplicasRequest{}) != repeatNever || repeatOf(&pb.ChangeReplicasRequest{ConfVer: 7}) != repeatSets {
-		t.Error("a change of replicas may be repeated if and only if it names the ConfVer")
-	}
-}
 
 func TestTheLeaderIsFoundByHints(t *testing.T) {
 	old, moved := descOn(2, 1, 2, 3), descOn(2, 4, 5, 6)

@@ -20,6 +20,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
 // Console says who gets the web console on the HTTP address. An access document, if there is one, holds in every mode.
@@ -69,12 +70,12 @@ func newConsole(n *Node) *console.Console {
 
 // Identify implements console.Backend.
 func (b consoleBackend) Identify(r *http.Request) (console.Viewer, error) {
-	p, err := guard{b.n}.visit(r, forPrincipals)
+	p, err := guard{b.n}.visit(r, rpcpolicy.Principals)
 	if err == nil && p.who.anonymous() {
 		err = b.anonymous.Check(r)
 	}
 	if err != nil {
-		b.n.audit.page(r, p.who, r.Pattern, forPrincipals, err)
+		b.n.audit.page(r, p.who, r.Pattern, rpcpolicy.Principals, err)
 		return console.Viewer{}, err
 	}
 	v := console.Viewer{Admin: p.free(), Client: pb.NewAdminServiceClient(guardedConn{b.n, r})}
@@ -98,7 +99,7 @@ func (b consoleBackend) Peer(address string) (pb.AdminServiceClient, error) {
 
 // OpenStream implements console.Backend. As with gRPC, no quota keeps an admin from looking.
 func (b consoleBackend) OpenStream(r *http.Request) (done func(), err error) {
-	p, err := guard{b.n}.visit(r, forPrincipals)
+	p, err := guard{b.n}.visit(r, rpcpolicy.Principals)
 	if err != nil {
 		return nil, err
 	}

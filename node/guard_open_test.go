@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -264,7 +265,7 @@ func testWithoutTLSOnlyNodesAreBelieved(t *testing.T) {
 		{ctx, pb.KVService_Get_FullMethodName, denied},
 		{ctx, pb.AdminService_ClusterStatus_FullMethodName, denied},
 		{ctx, pb.AdminService_ListShards_FullMethodName, denied},
-		{ctx, clientStream, denied},
+		{ctx, rpcpolicy.ClientStream, denied},
 		{ctx, pb.AdminService_NodeStatus_FullMethodName, letIn},
 		{ctx, pb.InternalService_Report_FullMethodName, letIn},
 		{hop, pb.AdminService_ListShards_FullMethodName, letIn},

@@ -12,65 +12,42 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 
 // Some answers name keys beside what was asked for: where shards begin and end, and which keys are busy. A key that the
 // caller may not read is replaced by a hash, so that lines of a list can still be told apart.
 
-// hidden returns a routing key as the caller may see it.
-func (s *accessCopy) hidden(r *access.Rights, key []byte) []byte {
-	if len(key) <= 1 || key[0] == base.SpaceUser && r.MayKey(access.Read, key[1:]) {
-		return key
-	}
-	return base.UserKey(fmt.Appendf(nil, "hidden:%08x", uint32(maphash.Bytes(s.seed, key))))
+// viewer implements rpcpolicy.Viewer.
+type viewer struct {
+	*pass
+	seed maphash.Seed
 }
 
-// hideKeys takes out of an answer what the caller may not know. The answer belongs to this call.
-func (s *accessCopy) hideKeys(p *pass, req, resp any) error {
-	r := p.rights
-	switch a := resp.(type) {
-	case *pb.TopResponse:
-		for _, sh := range a.Shards {
-			sh.Start, sh.End, sh.HotKey = s.hidden(r, sh.Start), s.hidden(r, sh.End), s.hidden(r, sh.HotKey)
-		}
-	case *pb.HotKeysResponse:
-		for _, k := range a.Keys {
-			k.Key = s.hidden(r, k.Key)
-		}
-	case *pb.HotMapResponse:
-		bounds := make([][]byte, len(a.Bounds)) // the history of the map may own the old ones
-		for i, k := range a.Bounds {
-			bounds[i] = s.hidden(r, k)
-		}
-		a.Bounds = bounds
-	case *pb.ListLocksResponse:
-		return s.hideLocks(p, req.(*pb.ListLocksRequest), a)
-	case *pb.ListViewsResponse:
-		for _, v := range a.Views {
-			for _, kr := range v.Ranges {
-				if !r.May(access.Read, kr.Start, kr.End) {
-					kr.Start, kr.End = s.hidden(r, base.UserKey(kr.Start))[1:], s.hidden(r, base.UserKey(kr.End))[1:]
-				}
-			}
-		}
-	case *pb.LookupResponse:
-		return narrowRoutes(p, req.(*pb.LookupRequest), a)
+func (v viewer) Hide(key []byte) []byte {
+	if len(key) <= 1 || key[0] == base.SpaceUser && v.rights.MayKey(access.Read, key[1:]) {
+		return key
+	}
+	return base.UserKey(fmt.Appendf(nil, "hidden:%08x", uint32(maphash.Bytes(v.seed, key))))
+}
+
+func (v viewer) MayRead(start, end []byte) bool { return v.rights.May(access.Read, start, end) }
+
+func (v viewer) RequireRead(key []byte) error {
+	if d := deniedKey(v.rights, access.Read, key); d.verb != 0 {
+		return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, v.set.Denied(v.who.principal, d.verb, d.on)), d}
 	}
 	return nil
 }
 
-// hideLocks denies a question about a key that the caller may not read, since the answer would confirm a guess.
-func (s *accessCopy) hideLocks(p *pass, req *pb.ListLocksRequest, resp *pb.ListLocksResponse) error {
-	r := p.rights
-	if d := deniedKey(r, access.Read, req.Key); d.verb != 0 {
-		return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.principal, d.verb, d.on)), d}
-	}
-	for _, l := range resp.Locks {
-		l.Client = ""
-		for _, k := range l.Keys {
-			k.Start, k.End = s.hidden(r, k.Start), s.hidden(r, k.End)
-		}
+// hideKeys removes from a response the keys that the caller may not know. It edits the response in place.
+func (s *accessCopy) hideKeys(p *pass, method string, req, resp any) error {
+	switch policy := rpcpolicy.Of(method); {
+	case policy.Redact != nil:
+		return policy.Redact(viewer{p, s.seed}, req, resp)
+	case policy.NarrowRoutes:
+		return narrowRoutes(p, req.(*pb.LookupRequest), resp.(*pb.LookupResponse))
 	}
 	return nil
 }

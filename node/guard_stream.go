@@ -10,9 +10,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
-
-const clientStream = "/shardd.v1.Ops/Client"
 
 // streamGuard implements serve.Guard. A stream may outlive many access documents, so that the rights of its client are
 // looked up anew with each.
@@ -41,7 +40,7 @@ func (g *streamGuard) rights() *streamRights {
 		return r
 	}
 	r := &streamRights{held: held}
-	p, err := guard{g.n}.admit(g.ctx, clientStream)
+	p, err := guard{g.n}.admit(g.ctx, rpcpolicy.ClientStream)
 	if r.pass = p; err != nil {
 		r.none, r.err, r.recheck = status.Convert(err).Message(), err, m.clock.Boot()+time.Second
 	} else {

@@ -34,6 +34,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -142,7 +143,7 @@ func (v *visitor) call(ctx context.Context, method string, stream bool) string {
 	}
 	var err error
 	switch {
-	case method == clientStream:
+	case method == rpcpolicy.ClientStream:
 		return v.operate(ctx)
 	case stream:
 		desc := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}

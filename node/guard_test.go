@@ -2,29 +2,13 @@ package node
 
 import (
 	"fmt"
-	"strings"
 	"testing"
-
-	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
-
-func TestAMethodWithoutAnAudienceKeepsTheNodeFromStarting(t *testing.T) {
-	services := map[string]grpc.ServiceInfo{
-		"shardd.v1.KVService": {Methods: []grpc.MethodInfo{{Name: "Get"}, {Name: "Put"}}},
-	}
-	if err := checkAudiences(methodsOf(services)); err != nil {
-		t.Error(err)
-	}
-	services["shardd.v1.New"] = grpc.ServiceInfo{Methods: []grpc.MethodInfo{{Name: "B"}, {Name: "A"}}}
-	if err := checkAudiences(methodsOf(services)); err == nil || !strings.Contains(err.Error(), "/shardd.v1.New/A, /shardd.v1.New/B") {
-		t.Errorf("%v", err)
-	}
-}
 
 func shopRights(t *testing.T) *access.Rights {
 	t.Helper()

@@ -219,11 +219,11 @@ func TestLocksHideWhatTheCallerMayNotRead(t *testing.T) {
 	resp := &pb.ListLocksResponse{Locks: []*pb.Lock{{Client: "secret:1", Keys: []*pb.LockedKeys{
 		{Start: []byte("\x02r/1"), End: []byte("\x02secret")}, {Start: []byte("\x02secret")},
 	}}}}
-	if err := s.hideKeys(p, &pb.ListLocksRequest{}, resp); err != nil || strings.Contains(resp.String(), "secret") ||
+	if err := s.hideKeys(p, pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{}, resp); err != nil || strings.Contains(resp.String(), "secret") ||
 		!strings.Contains(resp.String(), "r/1") {
 		t.Errorf("%v, %v", resp, err)
 	}
-	if err := s.hideKeys(p, &pb.ListLocksRequest{Key: []byte("secret")}, resp); status.Code(err) != codes.PermissionDenied {
+	if err := s.hideKeys(p, pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{Key: []byte("secret")}, resp); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("a question about a hidden key: %v", err)
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/node/txn"
@@ -218,7 +219,7 @@ func (m *member) run(ctx context.Context) error {
 	part("store", m.store.Run)
 	m.transport.Register(n.late)
 	m.snapshots.service.Register(n.late)
-	if err := checkAudiences(n.late.methods()); err != nil {
+	if err := rpcpolicy.CheckListed(n.late.methods()); err != nil {
 		n.failWith(err)
 	}
 	part("transport", m.transport.Run)

@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/snapshotter"
 	"github.com/shardd/shardd/transport"
@@ -174,7 +175,7 @@ func New(cfg Config) (_ *Node, err error) {
 	n.reg.MustRegister(newCheckMetrics(n))
 	n.console = newConsole(n)
 	n.newServer()
-	if err := checkAudiences(methodsOf(n.server.GetServiceInfo())); err != nil {
+	if err := rpcpolicy.CheckListed(methodsOf(n.server.GetServiceInfo())); err != nil {
 		return nil, err
 	}
 	if _, ok := n.eng.Ident(); ok {

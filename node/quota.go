@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
 )
@@ -159,7 +160,7 @@ func (q *quotas) call(who caller, req any) (done func(), err error) {
 // stream is the server's interceptor. It refuses a stream of operations before it is greeted, so that its client knows that
 // nothing on it was done.
 func (q *quotas) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-	if info.FullMethod != clientStream {
+	if info.FullMethod != rpcpolicy.ClientStream {
 		return next(srv, ss)
 	}
 	who, counted := q.streamOf(ss.Context())

@@ -97,9 +97,6 @@ type restoreService struct {
 	n *Node
 }
 
-// restoreBegun is the result of a restore for the audit log.
-type restoreBegun struct{ url, backup string }
-
 func registerRestores(n *Node) {
 	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
@@ -122,7 +119,7 @@ func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	err = guard{s.n}.whileAllowed(ctx, method, func(ctx context.Context) error {
 		return m.restores.Restore(withRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
 			if !recorded {
-				s.n.audit.called(ctx, p, method, req, restoreBegun{req.Url, progress.BackupId}, nil, time.Since(began))
+				s.n.audit.called(ctx, p, method, req, progress, nil, time.Since(began))
 				recorded = true
 			}
 			return out.Send(progress)

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -84,10 +85,10 @@ func (s *security) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServer
 func (s *security) web(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// The server routes by the escaped path, so a path that reads otherwise when it is unescaped is not trusted.
-		open := r.URL.RawPath == "" && pageAudiences[knownPage(r.URL.Path)] == forAnybody
+		open := r.URL.RawPath == "" && rpcpolicy.OfPage(rpcpolicy.KnownPage(r.URL.Path)) == rpcpolicy.Anybody
 		if who := transport.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil && bearerIn(r.Header["Authorization"]) == "" && !open {
 			text := "a certificate of the cluster is needed, or a token; only /livez and /readyz are served without"
-			s.audit.page(r, callerOf(r.Context()), knownPage(r.URL.Path), forPrincipals, errors.New(text))
+			s.audit.page(r, callerOf(r.Context()), rpcpolicy.KnownPage(r.URL.Path), rpcpolicy.Principals, errors.New(text))
 			http.Error(w, text, http.StatusForbidden)
 			return
 		}
