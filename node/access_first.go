@@ -6,6 +6,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/node/internal/caller"
 )
 
 // firstLimit bounds how long a node tries to write the first access document.
@@ -16,14 +17,14 @@ const firstLimit = time.Minute
 // document, which `shardctl status` says.
 func (s *accessCopy) writeFirst(ctx context.Context) {
 	who := s.m.n.founder.Load()
-	if who == nil || who.principal == "" {
+	if who == nil || who.Principal == "" {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.WithValue(ctx, requesterKey{}, *who), firstLimit)
+	ctx, cancel := context.WithTimeout(caller.WithRequester(ctx, *who), firstLimit)
 	defer cancel()
 	none := uint64(0)
 	req := &pb.ApplyAccessRequest{
-		Yaml:    "# Written by init, whose caller is the admin.\n" + string(access.First(who.principal).Marshal()),
+		Yaml:    "# Written by init, whose caller is the admin.\n" + string(access.First(who.Principal).Marshal()),
 		Version: &none,
 	}
 	var err error
@@ -43,7 +44,7 @@ func (s *accessCopy) writeFirst(ctx context.Context) {
 func (s *accessCopy) awaitFirst(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leadersTimeout)
 	defer cancel()
-	for who := s.m.n.founder.Load(); who != nil && who.principal != "" && s.version() == 0 && ctx.Err() == nil; {
+	for who := s.m.n.founder.Load(); who != nil && who.Principal != "" && s.version() == 0 && ctx.Err() == nil; {
 		pause(ctx, initPoll)
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/node/internal/caller"
 )
 
 const accessText = `principals:
@@ -45,7 +46,7 @@ func metaLeader(t *testing.T, ps []*proc) (lead *member) {
 // applyAs applies an access document in the name of a principal.
 func applyAs(t *testing.T, ps []*proc, principal, yaml string) (resp *pb.ApplyAccessResponse, err error) {
 	t.Helper()
-	return applyAccess(testContext(t), metaLeader(t, ps), caller{principal: principal}, &pb.ApplyAccessRequest{Yaml: yaml})
+	return applyAccess(testContext(t), metaLeader(t, ps), caller.Identity{Principal: principal}, &pb.ApplyAccessRequest{Yaml: yaml})
 }
 
 func (p *proc) allows(principal string, verb access.Verb, key string) bool {

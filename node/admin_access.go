@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -42,11 +43,11 @@ func (s *adminService) GetAccess(ctx context.Context, req *pb.GetAccessRequest) 
 func (s *adminService) ApplyAccess(ctx context.Context, req *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error) {
 	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, req *pb.ApplyAccessRequest) (
 		*pb.ApplyAccessResponse, error) {
-		return applyAccess(ctx, m, requester(ctx), req)
+		return applyAccess(ctx, m, caller.Requester(ctx), req)
 	}, pb.AdminServiceClient.ApplyAccess)
 }
 
-func applyAccess(ctx context.Context, m *member, who caller, req *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error) {
+func applyAccess(ctx context.Context, m *member, who caller.Identity, req *pb.ApplyAccessRequest) (*pb.ApplyAccessResponse, error) {
 	next, err := access.ParseNew("access document", []byte(req.Yaml))
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
@@ -122,7 +123,7 @@ func applyAccess(ctx context.Context, m *member, who caller, req *pb.ApplyAccess
 }
 
 // whyNoAccessChange returns the status with which a valid document is refused as the given version, or nil.
-func whyNoAccessChange(m *member, who caller, yaml string, version uint64) error {
+func whyNoAccessChange(m *member, who caller.Identity, yaml string, version uint64) error {
 	text, err := access.WithVersion(yaml, version)
 	switch {
 	case err != nil:
@@ -132,7 +133,7 @@ func whyNoAccessChange(m *member, who caller, yaml string, version uint64) error
 	case !m.gate.Allows(clusterversion.V2):
 		return status.Error(codes.FailedPrecondition, "some nodes run a release that knows no access document, and would "+
 			"allow everything: finish the upgrade first (shardctl upgrade status)")
-	case who.anonymous():
+	case who.Anonymous():
 		return status.Error(codes.FailedPrecondition, "whoever applies an access document has to show a certificate: from "+
 			"then on callers without one may do nothing, and you could not take it back")
 	}
@@ -149,12 +150,12 @@ func staleAccess(is, named uint64) error {
 }
 
 // accessWarnings says what a document does that its author may not have meant.
-func accessWarnings(old, next *access.Document, who caller) (out []string) {
+func accessWarnings(old, next *access.Document, who caller.Identity) (out []string) {
 	if old == nil {
 		out = append(out, "this is the first access document: from then on everything is denied that it does not allow")
 	}
-	if admins := next.Admins(); who.principal != "" && !slices.Contains(admins, who.principal) {
-		out = append(out, fmt.Sprintf("you are %s, and will not be an admin: only %s can change it back", who.principal, admins[0]))
+	if admins := next.Admins(); who.Principal != "" && !slices.Contains(admins, who.Principal) {
+		out = append(out, fmt.Sprintf("you are %s, and will not be an admin: only %s can change it back", who.Principal, admins[0]))
 	}
 	for _, p := range next.Principals {
 		if len(p.Grants) == 0 {
@@ -178,14 +179,14 @@ func (s *adminService) ExplainAccess(ctx context.Context, req *pb.ExplainAccessR
 	if !ok {
 		return nil, status.Errorf(codes.InvalidArgument, "unknown verb %.32q, want read, write or watch", req.May)
 	}
-	principal, who := req.Principal, requester(ctx)
-	if principal == "" && who.node != 0 {
+	principal, who := req.Principal, caller.Requester(ctx)
+	if principal == "" && who.Node != 0 {
 		return &pb.ExplainAccessResponse{Allowed: true, Why: "nodes may do everything"}, nil
 	}
 	if principal == "" {
-		principal = who.principal
+		principal = who.Principal
 	}
-	if err := access.CheckName(principal); err != nil && !who.anonymous() {
+	if err := access.CheckName(principal); err != nil && !who.Anonymous() {
 		return nil, status.Errorf(codes.InvalidArgument, "principal %.64q %v", req.Principal, err)
 	}
 	on := access.Keys{From: req.Key, To: req.To}

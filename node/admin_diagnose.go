@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/sysinfo"
+	"github.com/shardd/shardd/node/internal/caller"
 )
 
 // What `shardctl doctor`, `shardctl locks` and `shardctl debug zip` ask of a node. None of it needs the meta shard, since it is asked when
@@ -60,7 +61,7 @@ func (s *adminService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*
 		return nil, err
 	}
 	if other != nil {
-		return other.Diagnose(withHop(ctx), &pb.DiagnoseRequest{})
+		return other.Diagnose(caller.Forward(ctx), &pb.DiagnoseRequest{})
 	}
 	n := s.n
 	resp := &pb.DiagnoseResponse{
@@ -164,7 +165,7 @@ func (s *adminService) DebugInfo(ctx context.Context, req *pb.DebugInfoRequest) 
 		return nil, err
 	}
 	if other != nil {
-		return other.DebugInfo(withHop(ctx), &pb.DebugInfoRequest{})
+		return other.DebugInfo(caller.Forward(ctx), &pb.DebugInfoRequest{})
 	}
 	var metrics, stacks bytes.Buffer
 	families, err := s.n.Metrics().Gather()

@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/shard/liveness"
@@ -149,7 +150,7 @@ func (s *adminService) Reclaim(ctx context.Context, req *pb.ReclaimRequest) (*pb
 		return nil, err
 	}
 	if other != nil {
-		return other.Reclaim(withHop(ctx), &pb.ReclaimRequest{Start: req.Start})
+		return other.Reclaim(caller.Forward(ctx), &pb.ReclaimRequest{Start: req.Start})
 	}
 	eng := s.n.eng
 	if req.Start {

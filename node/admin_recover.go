@@ -12,6 +12,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/placement/recovery"
 )
 
@@ -153,7 +154,7 @@ func (r *recoverer) continueRecovery(ctx context.Context, old *engine.Recovery, 
 
 func (r *recoverer) forward(ctx context.Context, to base.StoreID, req *pb.RecoverQuorumRequest) (
 	*pb.RecoverQuorumResponse, error) {
-	if isHop(ctx) {
+	if caller.IsForwarded(ctx) {
 		return nil, status.Errorf(codes.Unavailable, "the coordinator is %s", to)
 	}
 	addr, ok := r.m.addresses.Addr(to)
@@ -164,7 +165,7 @@ func (r *recoverer) forward(ctx context.Context, to base.StoreID, req *pb.Recove
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	ctx, cancel := context.WithTimeout(withHop(ctx), callTimeout)
+	ctx, cancel := context.WithTimeout(caller.Forward(ctx), callTimeout)
 	defer cancel()
 	return pb.NewAdminServiceClient(cc).RecoverQuorum(ctx, req)
 }

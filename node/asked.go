@@ -7,6 +7,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -15,7 +16,7 @@ func (m *member) asker(ctx context.Context) string {
 	if !m.gate.Allows(clusterversion.V2) {
 		return ""
 	}
-	return requester(ctx).name()
+	return caller.Requester(ctx).Name()
 }
 
 // askedBy says who asked for a job: the placement driver, whoever is recorded, or else only that it was a user.

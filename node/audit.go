@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
@@ -72,9 +73,9 @@ func (a *auditor) check() *pb.HealthCheck {
 }
 
 // eventOf returns an event with what is known of the caller.
-func eventOf(who caller, call string) audit.Event {
-	e := audit.Event{Certificate: who.serial, Token: who.token, Host: who.from, Call: call}
-	if !who.anonymous() {
+func eventOf(who caller.Identity, call string) audit.Event {
+	e := audit.Event{Certificate: who.Serial, Token: who.TokenID, Host: who.Host, Call: call}
+	if !who.Anonymous() {
 		e.Who = who.String()
 	}
 	return e
@@ -94,7 +95,7 @@ func denies(err error) bool {
 }
 
 // refused records that somebody may not call a method at all.
-func (a *auditor) refused(who caller, method string, err error) {
+func (a *auditor) refused(who caller.Identity, method string, err error) {
 	if a.log == nil || !denies(err) {
 		return
 	}
@@ -113,8 +114,8 @@ func (a *auditor) called(ctx context.Context, p *pass, method string, req, resp 
 	if !denied && !(err == nil && policy.AuditSuccess) && (policy.Allow != rpcpolicy.Admins || !rpcpolicy.Changes(req)) {
 		return
 	}
-	hop := isHop(ctx)
-	if hop && p.who.node != 0 { // the other node has recorded it
+	hop := caller.IsForwarded(ctx)
+	if hop && p.who.Node != 0 { // the other node has recorded it
 		return
 	}
 	e := eventOf(p.who, callName(method))
@@ -149,7 +150,7 @@ var opCalls = map[wire.OpCode]string{
 }
 
 // operation records an operation on a stream that was denied.
-func (a *auditor) operation(who caller, op *wire.Op, d denial, reason string) {
+func (a *auditor) operation(who caller.Identity, op *wire.Op, d denial, reason string) {
 	if a.log == nil {
 		return
 	}
@@ -166,7 +167,7 @@ func (a *auditor) connection(from net.Addr, err error) {
 	if a.log == nil {
 		return
 	}
-	who := caller{from: hostOf(from.String())}
+	who := caller.Identity{Host: caller.HostOf(from.String())}
 	e := eventOf(who, "connect")
 	e.Outcome, e.Reason = audit.Denied, err.Error()
 	a.log.Add(e)
@@ -174,7 +175,7 @@ func (a *auditor) connection(from net.Addr, err error) {
 
 // page records that somebody was denied a page, or has seen a profile, which shows what is in memory. What the console
 // changes is recorded with its call.
-func (a *auditor) page(r *http.Request, who caller, pattern string, rule rpcpolicy.Callers, err error) {
+func (a *auditor) page(r *http.Request, who caller.Identity, pattern string, rule rpcpolicy.Callers, err error) {
 	if a.log == nil || err == nil && (rule != rpcpolicy.Admins || pattern == "" || strings.Contains(pattern, console.Path)) ||
 		status.Code(err) == codes.Unavailable {
 		return
@@ -185,7 +186,7 @@ func (a *auditor) page(r *http.Request, who caller, pattern string, rule rpcpoli
 	if pattern == "" {
 		pattern = "unknown page"
 	}
-	who.from = hostOf(r.RemoteAddr)
+	who.Host = caller.HostOf(r.RemoteAddr)
 	e := eventOf(who, pattern)
 	e.Outcome, e.Details = audit.OK, func() map[string]any { return map[string]any{"path": r.URL.Path} }
 	if err != nil {

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -47,12 +48,12 @@ func (s *adminService) Init(ctx context.Context, req *pb.InitRequest) (*pb.InitR
 	}
 	slices.Sort(nodes)
 	nodes = slices.Compact(nodes)
-	if _, ok := n.eng.Ident(); !ok && !isHop(ctx) && nodes[0] != n.addr {
+	if _, ok := n.eng.Ident(); !ok && !caller.IsForwarded(ctx) && nodes[0] != n.addr {
 		cc, err := n.conns.to(nodes[0])
 		if err != nil {
 			return nil, status.Error(codes.Unavailable, err.Error())
 		}
-		resp, err := pb.NewAdminServiceClient(cc).Init(withHop(ctx), &pb.InitRequest{Nodes: nodes, Splits: req.Splits})
+		resp, err := pb.NewAdminServiceClient(cc).Init(caller.Forward(ctx), &pb.InitRequest{Nodes: nodes, Splits: req.Splits})
 		if err != nil {
 			return nil, status.Errorf(status.Code(err), "init by %s: %s", nodes[0], status.Convert(err).Message())
 		}
@@ -95,7 +96,7 @@ func (n *Node) bootstrap(ctx context.Context, nodes []string, splits [][]byte) (
 	f.Version = v
 	meta, _ := f.Descriptors()
 	n.log.Info("making a cluster", "version", uint32(v), "cluster", c.ID.String(), "nodes", nodes, "shards", len(f.Splits)+1)
-	who := requester(ctx)
+	who := caller.Requester(ctx)
 	n.founder.Store(&who) // before the node becomes a member, which writes the first access document
 	if err := n.writeIdent(identOf(c.ID, f.Nodes[0].ID, meta, bootstrapAddrs(f)), f.Contents(), v); err != nil {
 		n.founder.Store(nil)

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
@@ -166,7 +167,7 @@ func callMetaLeader[Req, Resp any](
 			m.reports.enterTerm(term)
 			return local(ctx, m, req)
 		}
-		if isHop(ctx) {
+		if caller.IsForwarded(ctx) {
 			return resp, transport.WithOutcome(codes.Unavailable, transport.NotDone,
 				fmt.Sprintf("%s does not lead the meta shard; the leader is %s", m.self, lead))
 		}
@@ -179,7 +180,7 @@ func callMetaLeader[Req, Resp any](
 			if !rpcpolicy.MayRetry(req) {
 				limit = ctx // it is given up only with its caller
 			}
-			resp, err = remote(pb.NewAdminServiceClient(cc), withHop(limit), req, grpc.Peer(&at))
+			resp, err = remote(pb.NewAdminServiceClient(cc), caller.Forward(limit), req, grpc.Peer(&at))
 			if status.Code(err) != codes.Unavailable {
 				return resp, err
 			}

@@ -20,6 +20,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
@@ -59,7 +60,7 @@ func newConsole(n *Node) *console.Console {
 	}
 	return console.New(console.Config{
 		Backend: consoleBackend{n, console.Anonymous{
-			Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, hostOf(n.addr), hostOf(n.cfg.HTTP)},
+			Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)},
 		}},
 		// Streams and other requests each get so many, which leaves half of the connections to probes and scrapes.
 		MaxViewers: min(n.files.http/4, maxViewers),
@@ -71,7 +72,7 @@ func newConsole(n *Node) *console.Console {
 // Identify implements console.Backend.
 func (b consoleBackend) Identify(r *http.Request) (console.Viewer, error) {
 	p, err := guard{b.n}.visit(r, rpcpolicy.Principals)
-	if err == nil && p.who.anonymous() {
+	if err == nil && p.who.Anonymous() {
 		err = b.anonymous.Check(r)
 	}
 	if err != nil {
@@ -79,11 +80,11 @@ func (b consoleBackend) Identify(r *http.Request) (console.Viewer, error) {
 		return console.Viewer{}, err
 	}
 	v := console.Viewer{Admin: p.free(), Client: pb.NewAdminServiceClient(guardedConn{b.n, r})}
-	if !p.who.anonymous() {
+	if !p.who.Anonymous() {
 		v.Name = p.who.String()
 	}
 	if !v.Admin {
-		v.Scope = fmt.Sprintf("%d/%s", p.set.Document().Version, p.who.principal)
+		v.Scope = fmt.Sprintf("%d/%s", p.set.Document().Version, p.who.Principal)
 	}
 	return v, nil
 }

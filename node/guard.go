@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
@@ -34,7 +35,7 @@ func methodsOf(services map[string]grpc.ServiceInfo) (out []string) {
 
 // pass is what the guard found of a caller.
 type pass struct {
-	who caller
+	who caller.Identity
 	// set is the document by which it was let in; nil: there is none, and everything is allowed.
 	set    *access.Set
 	rights *access.Rights
@@ -43,7 +44,7 @@ type pass struct {
 }
 
 // free reports whether the caller may do everything.
-func (p *pass) free() bool { return p.set == nil || p.who.node != 0 || p.rights.Admin() }
+func (p *pass) free() bool { return p.set == nil || p.who.Node != 0 || p.rights.Admin() }
 
 // admit decides whether the caller may call a method at all. It says who that is in any case.
 func (g guard) admit(ctx context.Context, method string) (*pass, error) {
@@ -52,7 +53,7 @@ func (g guard) admit(ctx context.Context, method string) (*pass, error) {
 
 // admitSince is admit for a call that began at some time. Its token has to have been valid then.
 func (g guard) admitSince(ctx context.Context, method string, began time.Time) (*pass, error) {
-	p := &pass{who: callerOf(ctx), tokenTime: began}
+	p := &pass{who: caller.Of(ctx), tokenTime: began}
 	rule := rpcpolicy.Of(method).Allow
 	if rule == rpcpolicy.Anybody || rule == 0 { // what is not registered is answered so
 		return p, nil
@@ -61,10 +62,10 @@ func (g guard) admitSince(ctx context.Context, method string, began time.Time) (
 		return p, err
 	}
 	held := g.n.heldNow()
-	if err := g.identify(p, bearer(ctx), held); err != nil {
+	if err := g.identify(p, caller.Token(ctx), held); err != nil {
 		return p, err
 	}
-	if held == nil || !p.who.encrypted && (rule == rpcpolicy.Nodes || isHop(ctx) || method == pb.AdminService_NodeStatus_FullMethodName) {
+	if held == nil || !p.who.Encrypted && (rule == rpcpolicy.Nodes || caller.IsForwarded(ctx) || method == pb.AdminService_NodeStatus_FullMethodName) {
 		return p, nil // the mode of TLS lets such connections in, and nodes use them while it is rolled out
 	}
 	p.set = held.set
@@ -72,9 +73,9 @@ func (g guard) admitSince(ctx context.Context, method string, began time.Time) (
 }
 
 // removed refuses a node that was removed from the cluster: its certificate is good for longer.
-func (g guard) removed(who caller) error {
-	if m := g.n.member.Load(); m != nil && who.encrypted && who.node != 0 && m.addresses.isFenced(who.node) {
-		return removedStatus(who.node)
+func (g guard) removed(who caller.Identity) error {
+	if m := g.n.member.Load(); m != nil && who.Encrypted && who.Node != 0 && m.addresses.isFenced(who.Node) {
+		return removedStatus(who.Node)
 	}
 	return nil
 }
@@ -82,7 +83,7 @@ func (g guard) removed(who caller) error {
 // identify takes the name of the caller from a token. One that comes with a certificate, or without encryption, says nothing.
 func (g guard) identify(p *pass, token string, held *heldAccess) error {
 	switch {
-	case token == "" || !p.who.encrypted || p.who.serial != "":
+	case token == "" || !p.who.Encrypted || p.who.Serial != "":
 		return nil
 	case held == nil && g.n.member.Load() == nil:
 		return transport.WithOutcome(codes.Unavailable, transport.NotDone, "the node is no member yet, and cannot check a token")
@@ -98,7 +99,7 @@ func (g guard) identify(p *pass, token string, held *heldAccess) error {
 	if err != nil {
 		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone, err.Error())
 	}
-	p.who.principal, p.who.until, p.who.token = t.Principal, t.Expires, t.ID
+	p.who.Principal, p.who.TokenExpiry, p.who.TokenID = t.Principal, t.Expires, t.ID
 	return nil
 }
 
@@ -107,24 +108,24 @@ func (p *pass) enter(what string, rule rpcpolicy.Callers) error {
 	deny := func(format string, args ...any) error {
 		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf(format, args...))
 	}
-	if p.who.serial != "" && p.set.RevokedSerial(p.who.serial) {
+	if p.who.Serial != "" && p.set.RevokedSerial(p.who.Serial) {
 		// Not PermissionDenied: by that a node learns that it was removed for good.
 		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
-			fmt.Sprintf("the certificate %s of %s is revoked: use another one", p.who.serial, p.who))
+			fmt.Sprintf("the certificate %s of %s is revoked: use another one", p.who.Serial, p.who))
 	}
-	if p.who.node != 0 {
+	if p.who.Node != 0 {
 		return nil
 	}
 	if rule == rpcpolicy.Nodes {
 		return deny("%s may not call %s: that is for nodes", p.who, what)
 	}
-	if p.who.anonymous() {
+	if p.who.Anonymous() {
 		return deny("%s may not call %s: the cluster has an access document, and wants a certificate, or a token over TLS", p.who, what)
 	}
-	p.rights = p.set.Of(p.who.principal)
+	p.rights = p.set.Of(p.who.Principal)
 	x := p.set.Document()
 	switch {
-	case x.Revokes(p.who.principal):
+	case x.Revokes(p.who.Principal):
 		return deny("%s is revoked", p.who)
 	case p.rights == nil:
 		return deny("%s may not call %s: the access document does not name this principal; an admin can add it (shardctl access "+
@@ -162,13 +163,13 @@ func (e *keyError) GRPCStatus() *status.Status { return status.Convert(e.error) 
 func (g guard) call(ctx context.Context, p *pass, method string, req any, next grpc.UnaryHandler) (any, error) {
 	rule := rpcpolicy.Of(method).Allow
 	if rule != rpcpolicy.ByKeys {
-		ctx = withRequester(ctx, p.who)
+		ctx = caller.WithRequester(ctx, p.who)
 	} else if done, err := g.n.quotas.call(p.who, req); err != nil {
 		return nil, err
 	} else {
 		defer done()
-		if p.who.principal != "" {
-			ctx = serve.WithPrincipal(ctx, p.who.principal)
+		if p.who.Principal != "" {
+			ctx = serve.WithPrincipal(ctx, p.who.Principal)
 		}
 	}
 	ctx = withViewCaller(ctx, p, method)
@@ -186,11 +187,11 @@ func (g guard) call(ctx context.Context, p *pass, method string, req any, next g
 	if rule == rpcpolicy.ByKeys {
 		if d := deniedIn(p.rights, req); d.verb != 0 {
 			return nil, &keyError{
-				transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.principal, d.verb, d.on)), d,
+				transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d,
 			}
 		}
 	}
-	if q, ok := req.(*pb.ExplainAccessRequest); ok && q.Principal != "" && q.Principal != p.who.principal {
+	if q, ok := req.(*pb.ExplainAccessRequest); ok && q.Principal != "" && q.Principal != p.who.Principal {
 		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may ask only about itself", p.who))
 	}
 	resp, err := next(ctx, req)

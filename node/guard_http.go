@@ -3,6 +3,7 @@ package node
 import (
 	"net/http"
 
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -39,11 +40,11 @@ func (g guard) pages(mux *http.ServeMux) http.Handler {
 
 // visit decides whether a request may see a page, and says whose it is.
 func (g guard) visit(r *http.Request, rule rpcpolicy.Callers) (*pass, error) {
-	p, held := &pass{who: callerOf(r.Context())}, g.n.heldNow()
+	p, held := &pass{who: caller.Of(r.Context())}, g.n.heldNow()
 	if err := g.removed(p.who); err != nil {
 		return p, err
 	}
-	if err := g.identify(p, bearerIn(r.Header["Authorization"]), held); err != nil || held == nil {
+	if err := g.identify(p, caller.TokenIn(r.Header["Authorization"]), held); err != nil || held == nil {
 		return p, err
 	}
 	p.set = held.set

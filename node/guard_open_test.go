@@ -256,7 +256,7 @@ func testWithoutTLSOnlyNodesAreBelieved(t *testing.T) {
 	v := &visitor{name: "plain", plain: true}
 	v.connect(t, p)
 	ctx := testContext(t)
-	hop := metadata.AppendToOutgoingContext(ctx, hopKey, "1")
+	hop := metadata.AppendToOutgoingContext(ctx, "shardd-hop", "1")
 	for _, c := range []struct {
 		ctx    context.Context
 		method string

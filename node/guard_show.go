@@ -36,7 +36,7 @@ func (v viewer) MayRead(start, end []byte) bool { return v.rights.May(access.Rea
 
 func (v viewer) RequireRead(key []byte) error {
 	if d := deniedKey(v.rights, access.Read, key); d.verb != 0 {
-		return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, v.set.Denied(v.who.principal, d.verb, d.on)), d}
+		return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, v.set.Denied(v.who.Principal, d.verb, d.on)), d}
 	}
 	return nil
 }
@@ -59,7 +59,7 @@ func narrowRoutes(p *pass, req *pb.LookupRequest, resp *pb.LookupResponse) error
 	if key := req.Key[1:]; !req.Reverse && len(key) > 0 && req.Key[0] == base.SpaceUser {
 		if _, any := r.Hull(access.OneKey(key)); !any {
 			d := denial{access.Read | access.Write, access.OneKey(key)}
-			return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.principal, d.verb, d.on)), d}
+			return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d}
 		}
 	}
 	var routes []*pb.Route

@@ -44,7 +44,7 @@ func (g *streamGuard) rights() *streamRights {
 	if r.pass = p; err != nil {
 		r.none, r.err, r.recheck = status.Convert(err).Message(), err, m.clock.Boot()+time.Second
 	} else {
-		r.until = p.who.until
+		r.until = p.who.TokenExpiry
 	}
 	g.now.Store(r)
 	return r
@@ -65,7 +65,7 @@ func (g *streamGuard) Denied(op *wire.Op) string {
 		return ""
 	}
 	g.n.audit.operation(r.pass.who, op, d, "")
-	return r.pass.set.Denied(r.pass.who.principal, d.verb, d.on)
+	return r.pass.set.Denied(r.pass.who.Principal, d.verb, d.on)
 }
 
 // Answered implements serve.Guard.

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -215,7 +216,7 @@ func TestLocksHideWhatTheCallerMayNotRead(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, p := &accessCopy{seed: maphash.MakeSeed()}, &pass{who: caller{principal: "shop"}, set: d.Compile(), rights: d.Compile().Of("shop")}
+	s, p := &accessCopy{seed: maphash.MakeSeed()}, &pass{who: caller.Identity{Principal: "shop"}, set: d.Compile(), rights: d.Compile().Of("shop")}
 	resp := &pb.ListLocksResponse{Locks: []*pb.Lock{{Client: "secret:1", Keys: []*pb.LockedKeys{
 		{Start: []byte("\x02r/1"), End: []byte("\x02secret")}, {Start: []byte("\x02secret")},
 	}}}}

@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -40,7 +41,7 @@ func clusterLocks(ctx context.Context, m *member, req *pb.ListLocksRequest) *pb.
 	if end, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(end)/2)
 	}
-	ctx, cancel := context.WithTimeout(withHop(ctx), limit)
+	ctx, cancel := context.WithTimeout(caller.Forward(ctx), limit)
 	defer cancel()
 	peers := m.addresses.all()
 	delete(peers, m.self)

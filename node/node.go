@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/snapshotter"
@@ -76,9 +77,9 @@ type Node struct {
 	leaving  atomic.Bool // hands its leaderships over; stopping follows
 	stopping atomic.Bool
 
-	firstAccess *heldAccess            // the access document on disk at the start; nil: none
-	heardAccess atomic.Pointer[[]byte] // the access document that another node has told last; nil: none
-	founder     atomic.Pointer[caller] // who had this node make the cluster in this life; nil: nobody
+	firstAccess *heldAccess                     // the access document on disk at the start; nil: none
+	heardAccess atomic.Pointer[[]byte]          // the access document that another node has told last; nil: none
+	founder     atomic.Pointer[caller.Identity] // who had this node make the cluster in this life; nil: nobody
 
 	// For tests: halt closed means stop at once, as a kill would; crash is asked at each named point and may halt.
 	halt  chan struct{}

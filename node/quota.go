@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
@@ -85,11 +86,11 @@ func (q *quotas) use(set *access.Set) {
 }
 
 // countedAs returns whom a caller is counted for.
-func countedAs(c caller) quota.Who {
-	if c.principal != "" {
-		return quota.Who{Principal: c.principal}
+func countedAs(c caller.Identity) quota.Who {
+	if c.Principal != "" {
+		return quota.Who{Principal: c.Principal}
 	}
-	return quota.Who{Host: c.from}
+	return quota.Who{Host: c.Host}
 }
 
 // overLimit is the status of a call or stream that is refused.
@@ -117,8 +118,8 @@ func (q *quotas) Refused(why error, stream uint32) []byte {
 }
 
 // call counts a call of KVService until done is called.
-func (q *quotas) call(who caller, req any) (done func(), err error) {
-	if who.node != 0 {
+func (q *quotas) call(who caller.Identity, req any) (done func(), err error) {
+	if who.Node != 0 {
 		return func() {}, nil
 	}
 	a, r := q.table.Open(countedAs(who), quota.Streams)
@@ -186,7 +187,7 @@ func (q *quotas) ofStream(stream context.Context) *quota.Account {
 
 // streamOf returns for whom a stream is counted; false: it is a node's.
 func (q *quotas) streamOf(ctx context.Context) (quota.Who, bool) {
-	p := &pass{who: callerOf(ctx)}
-	_ = guard{q.n}.identify(p, bearer(ctx), q.n.heldNow()) // with a bad token it has no name, and its operations are denied
-	return countedAs(p.who), p.who.node == 0
+	p := &pass{who: caller.Of(ctx)}
+	_ = guard{q.n}.identify(p, caller.Token(ctx), q.n.heldNow()) // with a bad token it has no name, and its operations are denied
+	return countedAs(p.who), p.who.Node == 0
 }

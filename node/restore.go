@@ -11,6 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
@@ -117,7 +118,7 @@ func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	}
 	recorded := false
 	err = guard{s.n}.whileAllowed(ctx, method, func(ctx context.Context) error {
-		return m.restores.Restore(withRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
+		return m.restores.Restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
 			if !recorded {
 				s.n.audit.called(ctx, p, method, req, progress, nil, time.Since(began))
 				recorded = true

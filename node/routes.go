@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/router"
 )
 
@@ -107,7 +108,7 @@ func (s *routeService) Lookup(ctx context.Context, req *pb.LookupRequest) (*pb.L
 	if limit == 0 {
 		limit = lookupLimit
 	}
-	routes, err := m.routes.lookup(ctx, req.Key, min(limit, maxLookupLimit), req.Reverse, isHop(ctx))
+	routes, err := m.routes.lookup(ctx, req.Key, min(limit, maxLookupLimit), req.Reverse, caller.IsForwarded(ctx))
 	if err != nil {
 		return nil, directoryStatus(err)
 	}
@@ -192,7 +193,7 @@ func (rt *routes) forwardLookup(ctx context.Context, lead base.StoreID, key []by
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := shareOfDeadline(withHop(ctx), 3)
+	ctx, cancel := shareOfDeadline(caller.Forward(ctx), 3)
 	defer cancel()
 	resp, err := pb.NewRouteServiceClient(cc).Lookup(ctx, &pb.LookupRequest{
 		Key: key, Limit: uint32(limit), Reverse: reverse,

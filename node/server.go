@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/grpc/status"
 
@@ -120,26 +119,6 @@ func (l *lateServices) serve(_ any, ss grpc.ServerStream) error {
 
 // waitingText is what a node says that has no ident yet.
 const waitingText = "waiting for init or join"
-
-// hopKey marks a call that one node forwards to another: it is not forwarded again.
-const hopKey = "shardd-hop"
-
-func withHop(ctx context.Context) context.Context {
-	ctx = metadata.AppendToOutgoingContext(ctx, hopKey, "1")
-	who := requester(ctx)
-	if who.principal != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, callerKey, who.principal)
-	}
-	if name := who.name(); name != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, askerKey, name)
-	}
-	return ctx
-}
-
-func isHop(ctx context.Context) bool {
-	md, _ := metadata.FromIncomingContext(ctx)
-	return len(md.Get(hopKey)) > 0
-}
 
 // needMember returns the running member, or the status that says what the node waits for.
 func (n *Node) needMember() (*member, error) {

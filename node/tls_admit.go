@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
@@ -31,7 +32,7 @@ func (s *security) admit(ctx context.Context, method string, req any) error {
 		return nil
 	}
 	if !fromNode(method) {
-		if who.Certificate == nil && bearer(ctx) == "" && !strings.HasPrefix(method, healthMethods) {
+		if who.Certificate == nil && caller.Token(ctx) == "" && !strings.HasPrefix(method, healthMethods) {
 			return transport.WithOutcome(codes.Unauthenticated, transport.NotDone, "a certificate is needed: give shardctl --tls-cert and --tls-key, "+
 				"and client.WithTLS the same files")
 		}
@@ -66,7 +67,7 @@ func claimed(req any) base.StoreID {
 
 func (s *security) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	if err := s.admit(ctx, info.FullMethod, req); err != nil {
-		s.audit.refused(callerOf(ctx), info.FullMethod, err)
+		s.audit.refused(caller.Of(ctx), info.FullMethod, err)
 		return nil, err
 	}
 	return next(ctx, req)
@@ -74,7 +75,7 @@ func (s *security) unary(ctx context.Context, req any, info *grpc.UnaryServerInf
 
 func (s *security) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
 	if err := s.admit(ss.Context(), info.FullMethod, nil); err != nil {
-		s.audit.refused(callerOf(ss.Context()), info.FullMethod, err)
+		s.audit.refused(caller.Of(ss.Context()), info.FullMethod, err)
 		return err
 	}
 	return next(srv, ss)
@@ -86,9 +87,9 @@ func (s *security) web(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// The server routes by the escaped path, so a path that reads otherwise when it is unescaped is not trusted.
 		open := r.URL.RawPath == "" && rpcpolicy.OfPage(rpcpolicy.KnownPage(r.URL.Path)) == rpcpolicy.Anybody
-		if who := transport.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil && bearerIn(r.Header["Authorization"]) == "" && !open {
+		if who := transport.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil && caller.TokenIn(r.Header["Authorization"]) == "" && !open {
 			text := "a certificate of the cluster is needed, or a token; only /livez and /readyz are served without"
-			s.audit.page(r, callerOf(r.Context()), rpcpolicy.KnownPage(r.URL.Path), rpcpolicy.Principals, errors.New(text))
+			s.audit.page(r, caller.Of(r.Context()), rpcpolicy.KnownPage(r.URL.Path), rpcpolicy.Principals, errors.New(text))
 			http.Error(w, text, http.StatusForbidden)
 			return
 		}

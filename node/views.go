@@ -28,7 +28,7 @@ func withViewCaller(ctx context.Context, p *pass, method string) context.Context
 	if !strings.HasPrefix(method, "/shardd.v1.ViewService/") {
 		return ctx
 	}
-	return views.WithCaller(ctx, views.Caller{Name: p.who.name(), Principal: p.who.principal, Admin: p.free()})
+	return views.WithCaller(ctx, views.Caller{Name: p.who.Name(), Principal: p.who.Principal, Admin: p.free()})
 }
 
 // deniedView checks the ranges of a new view, or narrows them if the request asks for that. A narrowed range may still have

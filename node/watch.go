@@ -68,7 +68,7 @@ func (s watchService) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingSer
 		return err
 	}
 	defer done()
-	return m.watches.Watch(req, stream, watch.Caller{Name: who.name(), Principal: who.principal, Allowed: allowed})
+	return m.watches.Watch(req, stream, watch.Caller{Name: who.Name(), Principal: who.Principal, Allowed: allowed})
 }
 
 // mayWatch decides by the access document and the token as they are now.
@@ -84,7 +84,7 @@ func (g *streamGuard) mayWatch(req *pb.WatchRequest) (err error) {
 		return nil
 	}
 	if d := deniedRange(p.rights, access.Watch, req.Start, req.End); d.verb != 0 {
-		err = &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.principal, d.verb, d.on)), d}
+		err = &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d}
 		g.n.audit.called(g.ctx, p, pb.WatchService_Watch_FullMethodName, req, nil, err, 0)
 	}
 	return err
