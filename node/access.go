@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -268,13 +269,13 @@ func (s *accessCopy) await(ctx context.Context, nodes []uint64, version uint64) 
 	defer cancel()
 	for {
 		nodes = s.behind(nodes, version)
-		if _, leads := s.m.meta.leads(); !leads && len(nodes) > 0 {
+		if _, leads := s.m.meta.Leads(); !leads && len(nodes) > 0 {
 			nodes = s.behindAtLeader(ctx, nodes, version)
 		}
 		if len(nodes) == 0 || ctx.Err() != nil {
 			return nodes
 		}
-		pause(ctx, initPoll)
+		pause(ctx, cluster.PollInterval)
 	}
 }
 

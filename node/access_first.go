@@ -7,6 +7,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 )
 
 // firstLimit bounds how long a node tries to write the first access document.
@@ -32,7 +33,7 @@ func (s *accessCopy) writeFirst(ctx context.Context) {
 		if _, err = (&adminService{n: s.m.n}).ApplyAccess(ctx, req); err == nil {
 			return
 		}
-		pause(ctx, initPoll)
+		pause(ctx, cluster.PollInterval)
 	}
 	if s.version() == 0 {
 		s.m.log.Warn("no access document was written, so that everybody with a certificate may do everything", "err", err,
@@ -45,6 +46,6 @@ func (s *accessCopy) awaitFirst(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leadersTimeout)
 	defer cancel()
 	for who := s.m.n.founder.Load(); who != nil && who.Principal != "" && s.version() == 0 && ctx.Err() == nil; {
-		pause(ctx, initPoll)
+		pause(ctx, cluster.PollInterval)
 	}
 }

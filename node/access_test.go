@@ -31,7 +31,7 @@ func metaLeader(t *testing.T, ps []*proc) (lead *member) {
 	eventually(t, "a leader of the meta shard", func(context.Context) error {
 		for _, p := range ps {
 			if m := p.n.member.Load(); m != nil {
-				if term, leads := m.meta.leads(); leads {
+				if term, leads := m.meta.Leads(); leads {
 					m.reports.enterTerm(term)
 					lead = m
 					return nil

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -22,7 +23,7 @@ func (s *adminService) GetAccess(ctx context.Context, req *pb.GetAccessRequest) 
 	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, _ *pb.GetAccessRequest) (
 		*pb.GetAccessResponse, error) {
 		if err := m.access.refresh(ctx, 0); err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		h := m.access.held.Load()
 		if h == nil {
@@ -30,7 +31,7 @@ func (s *adminService) GetAccess(ctx context.Context, req *pb.GetAccessRequest) 
 		}
 		live, err := m.access.liveNodes(ctx)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		return &pb.GetAccessResponse{
 			Yaml: h.record.YAML, Version: h.record.Version, AppliedBy: h.record.By, AppliedUnixMs: h.record.UnixMS,
@@ -55,11 +56,11 @@ func applyAccess(ctx context.Context, m *member, who caller.Identity, req *pb.Ap
 	var live []uint64 // none is waited for in a dry run
 	if !req.DryRun {
 		if live, err = m.access.liveNodes(ctx); err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 	}
 	if err := m.access.refresh(ctx, 0); err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	var old *access.Document
 	var now placement.Access
@@ -108,7 +109,7 @@ func applyAccess(ctx context.Context, m *member, who caller.Identity, req *pb.Ap
 	case errors.Is(err, placement.ErrStale):
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	case err != nil:
-		return nil, writeStatus(err)
+		return nil, cluster.WriteStatus(err)
 	}
 	resp.Version = rec.Version
 	m.log.Info("access document applied", "version", rec.Version, "by", rec.By, "changes", len(resp.Diff))

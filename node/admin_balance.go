@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
@@ -30,9 +31,9 @@ func (s *adminService) BalanceStatus(ctx context.Context, req *pb.BalanceStatusR
 func balanceStatus(ctx context.Context, m *member, _ *pb.BalanceStatusRequest) (*pb.BalanceStatusResponse, error) {
 	p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
-	term, leads := m.meta.leads()
+	term, leads := m.meta.Leads()
 	if !leads {
 		return nil, status.Errorf(codes.Unavailable, "%s does not lead the meta shard any more", m.self)
 	}
@@ -165,7 +166,7 @@ func setBalance(ctx context.Context, m *member, req *pb.SetBalanceRequest) (*pb.
 		for _, name := range set.names {
 			part, err := placement.ParsePart(name)
 			if err != nil {
-				return nil, directoryStatus(err)
+				return nil, cluster.DirectoryStatus(err)
 			}
 			*set.to |= part
 		}
@@ -192,11 +193,11 @@ func setBalance(ctx context.Context, m *member, req *pb.SetBalanceRequest) (*pb.
 		return nil
 	})
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	m.driver.poke()
 	cfg := p.planConfig()
@@ -223,7 +224,7 @@ func why(ctx context.Context, m *member, req *pb.WhyRequest) (*pb.WhyResponse, e
 	limit = min(limit, maxWhyDecisions)
 	p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	var job *placement.Job
 	op, isOp := req.Subject.(*pb.WhyRequest_OperatorId)
@@ -344,14 +345,14 @@ func simulate(ctx context.Context, m *member, req *pb.SimulateRequest) (*pb.Simu
 	p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false)
 	if err == nil {
 		// A new leader of the meta shard would simulate a cluster without shards, and find that nothing has to move.
-		_, err = m.jobs.AwaitReports(ctx, 0, append(slices.Collect(maps.Keys(m.addresses.all())), m.self))
+		_, err = m.jobs.AwaitReports(ctx, 0, append(slices.Collect(maps.Keys(m.addresses.All())), m.self))
 	}
 	if err == nil {
-		term, _ := m.meta.leads()
+		term, _ := m.meta.Leads()
 		err = m.reports.updateMembers(ctx, term)
 	}
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	if len(req.AddNodes) > maxAdded {
 		return nil, status.Errorf(codes.InvalidArgument, "%d nodes to add, at most %d", len(req.AddNodes), maxAdded)

@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/sysinfo"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 )
 
 // What `shardctl doctor`, `shardctl locks` and `shardctl debug zip` ask of a node. None of it needs the meta shard, since it is asked when
@@ -47,7 +48,7 @@ func (s *adminService) relayTo(id base.StoreID) (pb.AdminServiceClient, error) {
 	if !ok {
 		return nil, status.Errorf(codes.NotFound, "%s knows no node %s", m.self, id)
 	}
-	cc, err := m.peers.to(nodeAddr{id, addr})
+	cc, err := m.peers.To(cluster.NodeAddr{ID: id, Addr: addr})
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
@@ -87,11 +88,11 @@ func (s *adminService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*
 		resp.Checks = append(resp.Checks, n.damageFinding())
 	} else {
 		resp.Checks = append(resp.Checks, m.localFindings()...)
-		peers := m.addresses.all()
+		peers := m.addresses.All()
 		delete(peers, m.self)
 		resp.Peers = make([]*pb.PeerProbe, len(peers))
 		for i, id := range slices.Sorted(maps.Keys(peers)) {
-			wg.Go(func() { resp.Peers[i] = pingPeer(ctx, m, nodeAddr{id, peers[id]}) })
+			wg.Go(func() { resp.Peers[i] = pingPeer(ctx, m, cluster.NodeAddr{ID: id, Addr: peers[id]}) })
 		}
 	}
 	resp.Disk = measureDisk(ctx, n)
@@ -123,9 +124,9 @@ func measureDisk(ctx context.Context, n *Node) *pb.DiskStats {
 
 // pingPeer measures the round trip to a peer and the offset of its clock by Cristian's algorithm. The quickest call counts,
 // because it bounds the error best.
-func pingPeer(ctx context.Context, m *member, to nodeAddr) *pb.PeerProbe {
-	p := &pb.PeerProbe{NodeId: uint64(to.id), Address: to.addr}
-	c, err := m.peers.internalAt(to)
+func pingPeer(ctx context.Context, m *member, to cluster.NodeAddr) *pb.PeerProbe {
+	p := &pb.PeerProbe{NodeId: uint64(to.ID), Address: to.Addr}
+	c, err := m.peers.InternalAt(to)
 	for i := 0; i < pingSamples && err == nil; i++ {
 		var resp *pb.PingResponse
 		from, sent := m.clock.Boot(), m.clock.Wall()
@@ -144,7 +145,7 @@ func pingPeer(ctx context.Context, m *member, to nodeAddr) *pb.PeerProbe {
 	if p.RoundTripMicros == 0 {
 		p.Error = status.Convert(err).Message()
 	} else if ctx.Err() == nil {
-		p.Error = m.peers.whyNoNewConnection(ctx, to.addr)
+		p.Error = m.peers.WhyNoNewConnection(ctx, to.Addr)
 	}
 	return p
 }

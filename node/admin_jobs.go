@@ -9,6 +9,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -30,7 +31,7 @@ func (s *adminService) StartJob(ctx context.Context, req *pb.StartJobRequest) (*
 			dryRun{m}.addObstacles(ctx, j)
 		}
 		if err != nil {
-			return nil, notBegun(jobStatus(err)) // Start says ErrMayHaveStarted where it may have
+			return nil, cluster.NotBegun(jobStatus(err)) // Start says ErrMayHaveStarted where it may have
 		}
 		return &pb.StartJobResponse{Job: jobProto(j)}, nil
 	}, pb.AdminServiceClient.StartJob)
@@ -46,7 +47,7 @@ func (s *adminService) ListJobs(ctx context.Context, req *pb.ListJobsRequest) (*
 		}
 		jobs, err := m.dir.Jobs(ctx, req.Running, min(limit, 2*placement.EndedJobs))
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		resp := &pb.ListJobsResponse{}
 		for _, j := range jobs {
@@ -61,7 +62,7 @@ func (s *adminService) GetJob(ctx context.Context, req *pb.GetJobRequest) (*pb.G
 	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, req *pb.GetJobRequest) (*pb.GetJobResponse, error) {
 		j, err := m.dir.Job(ctx, placement.JobID(req.JobId))
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		return &pb.GetJobResponse{Job: jobProto(m.jobs.Fresh(j))}, nil
 	}, pb.AdminServiceClient.GetJob)
@@ -107,7 +108,7 @@ func jobStatus(err error) error {
 	if _, ok := status.FromError(err); ok {
 		return err
 	}
-	return directoryStatus(err)
+	return cluster.DirectoryStatus(err)
 }
 
 // jobProto turns a job into its message.

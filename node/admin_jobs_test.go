@@ -133,7 +133,7 @@ func testAMoveGoesOnWhenTheMetaLeaderDies(t *testing.T) {
 	var lead *proc
 	eventually(t, "meta leader", func(context.Context) error {
 		for _, p := range ps {
-			if _, ok := p.member().meta.leads(); ok {
+			if _, ok := p.member().meta.Leads(); ok {
 				lead = p
 				return nil
 			}

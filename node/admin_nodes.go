@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/shard/liveness"
@@ -104,19 +105,19 @@ func listNodes(ctx context.Context, m *member, _ *pb.ListNodesRequest) (*pb.List
 func (m *member) nodeInfos(ctx context.Context) ([]*pb.NodeInfo, error) {
 	records, err := m.dir.Nodes(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	marks, err := jobs.ReadMarks(ctx, m.dir) // a person has just seen a job end: no cache
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	heard := m.probeNodes(ctx, records)
 	stores := m.reports.view.Stores()
 	names, err := m.dir.NodeNames(ctx) // after the reports: a node that has reported has its name
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
-	lead := m.meta.leader()
+	lead := m.meta.Leader()
 	out := make([]*pb.NodeInfo, 0, len(records))
 	for _, r := range records {
 		info := &pb.NodeInfo{
@@ -206,14 +207,14 @@ func clusterStatus(ctx context.Context, m *member, _ *pb.ClusterStatusRequest) (
 		return nil, err
 	}
 	resp := &pb.ClusterStatusResponse{
-		ClusterId: m.cluster.String(), Nodes: nodes, MetaLeader: uint64(m.meta.leader()), ClusterVersion: uint32(m.gate.Active()),
+		ClusterId: m.cluster.String(), Nodes: nodes, MetaLeader: uint64(m.meta.Leader()), ClusterVersion: uint32(m.gate.Active()),
 		AccessVersion: m.access.version(),
 	}
 	tally := newClusterFindings(m.rules.get(), nodes)
 	for after := []byte(nil); ; {
 		page, next, err := m.dir.ListShards(ctx, after, listPage)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		for _, info := range m.reports.shardInfos(page) {
 			resp.Shards++
@@ -349,7 +350,7 @@ func (s *adminService) DecommissionNode(ctx context.Context, req *pb.Decommissio
 		*pb.DecommissionNodeResponse, error) {
 		resp, err := m.decommission(ctx, base.StoreID(req.NodeId), req.DryRun)
 		if err != nil {
-			return nil, notBegun(jobStatus(err)) // as of StartJob
+			return nil, cluster.NotBegun(jobStatus(err)) // as of StartJob
 		}
 		return resp, nil
 	}, pb.AdminServiceClient.DecommissionNode)
@@ -441,7 +442,7 @@ func removeNode(ctx context.Context, m *member, req *pb.RemoveNodeRequest) (*pb.
 	id := base.StoreID(req.NodeId)
 	nodes, err := m.dir.Nodes(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	at := slices.IndexFunc(nodes, func(n placement.Node) bool { return n.ID == id })
 	if at < 0 {
@@ -464,10 +465,10 @@ func removeNode(ctx context.Context, m *member, req *pb.RemoveNodeRequest) (*pb.
 		return nil, err
 	}
 	if err := m.dir.SetCommission(ctx, id, placement.Removed); err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	m.jobs.Marks.Forget()
-	m.learnFences([]uint64{req.NodeId})
+	m.fences.Learn([]uint64{req.NodeId})
 	m.spreadFence(ctx, id, nodes)
 	if err := m.cancelJobsFor(ctx, []base.StoreID{id}); err != nil {
 		return nil, err // it may be repeated
@@ -481,7 +482,7 @@ func (m *member) shardsListing(ctx context.Context, id base.StoreID) (out []*bas
 	for after := []byte(nil); ; {
 		page, next, err := m.dir.ListShards(ctx, after, listPage)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		for _, s := range page {
 			d := s.Desc
@@ -502,7 +503,7 @@ func (m *member) shardsListing(ctx context.Context, id base.StoreID) (out []*bas
 func (m *member) checkEmpty(ctx context.Context, id base.StoreID, listing []*base.Descriptor) error {
 	marks, err := jobs.ReadMarks(ctx, m.dir)
 	if err != nil {
-		return directoryStatus(err)
+		return cluster.DirectoryStatus(err)
 	}
 	st := m.reports.view.Stores()[id]
 	remedy := fmt.Sprintf("decommission it first (`shardctl nodes decommission %s --wait`)", id)
@@ -556,9 +557,9 @@ func (m *member) nodesThatAnswer(ctx context.Context, nodes []placement.Node, wh
 		if n.ID == m.self || !which(n.ID) {
 			return nil
 		}
-		ask, cancel := context.WithTimeout(ctx, probeTimeout)
+		ask, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
 		defer cancel()
-		st, err := m.n.askStatus(ask, n.Address)
+		st, err := m.n.conns.NodeStatus(ask, n.Address)
 		if err == nil && st.ClusterId == m.cluster.String() && base.StoreID(st.NodeId) == n.ID {
 			mu.Lock()
 			defer mu.Unlock()
@@ -594,7 +595,7 @@ func survivesWithout(d *base.Descriptor, without base.StoreID, alive func(base.S
 func (m *member) cancelJobsFor(ctx context.Context, gone []base.StoreID) error {
 	jobs, err := m.dir.RunningJobs(ctx)
 	if err != nil {
-		return directoryStatus(err)
+		return cluster.DirectoryStatus(err)
 	}
 	for _, j := range jobs {
 		empties := j.Spec.Kind == placement.JobDrain || j.Spec.Kind == placement.JobDecommission
@@ -603,7 +604,7 @@ func (m *member) cancelJobsFor(ctx context.Context, gone []base.StoreID) error {
 		}
 		_, err := m.jobs.Cancel(ctx, j.ID)
 		if err != nil && !errors.Is(err, placement.ErrEnded) && !errors.Is(err, placement.ErrNotFound) {
-			return directoryStatus(err)
+			return cluster.DirectoryStatus(err)
 		}
 		m.log.Info("job cancelled: its node is gone", "job", j.ID.String())
 	}
@@ -613,14 +614,14 @@ func (m *member) cancelJobsFor(ctx context.Context, gone []base.StoreID) error {
 // spreadFence has the reachable nodes fence a removed node now.
 func (m *member) spreadFence(ctx context.Context, id base.StoreID, nodes []placement.Node) {
 	req := &pb.FenceStoresRequest{ClusterId: m.cluster[:], Nodes: []uint64{uint64(id)}}
-	ctx, cancel := context.WithTimeout(ctx, forwardTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	defer cancel()
 	err := inParallel(len(nodes), func(i int) error {
 		to := nodes[i].ID
-		if to == id || to == m.self || m.addresses.isFenced(to) {
+		if to == id || to == m.self || m.addresses.IsFenced(to) {
 			return nil
 		}
-		c, err := m.peers.internal(to)
+		c, err := m.peers.Internal(to)
 		if err == nil {
 			_, err = c.FenceStores(ctx, req)
 		}

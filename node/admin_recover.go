@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement/recovery"
 )
 
@@ -161,11 +162,11 @@ func (r *recoverer) forward(ctx context.Context, to base.StoreID, req *pb.Recove
 	if !ok {
 		return nil, status.Errorf(codes.Unavailable, "address of %s is unknown", to)
 	}
-	cc, err := r.m.peers.to(nodeAddr{to, addr})
+	cc, err := r.m.peers.To(cluster.NodeAddr{ID: to, Addr: addr})
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	ctx, cancel := context.WithTimeout(caller.Forward(ctx), callTimeout)
+	ctx, cancel := context.WithTimeout(caller.Forward(ctx), cluster.CallTimeout)
 	defer cancel()
 	return pb.NewAdminServiceClient(cc).RecoverQuorum(ctx, req)
 }
@@ -233,7 +234,7 @@ func (r *recoverer) cancelOnRequest(ctx context.Context, req *pb.RecoverQuorumRe
 			resp.Stage, resp.Shards = now.Recovery.Stage.String(), slices.Clone(r.mu.shards)
 			return resp, nil
 		}
-		pause(ctx, initPoll)
+		pause(ctx, cluster.PollInterval)
 	}
 	return nil, status.Error(codes.Unavailable, "the recovery is being called off; not all nodes have answered yet")
 }

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -33,7 +34,7 @@ func listShards(ctx context.Context, m *member, req *pb.ListShardsRequest) (*pb.
 	}
 	page, next, err := m.dir.ListShards(ctx, req.After, min(limit, maxListPage))
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.ListShardsResponse{Next: next}
 	for _, info := range m.reports.shardInfos(page) {
@@ -65,7 +66,7 @@ func (s *adminService) DescribeShard(ctx context.Context, req *pb.DescribeShardR
 	if err != nil {
 		return nil, err
 	}
-	d, err := m.routes.find(ctx, base.ShardID(req.ShardId))
+	d, err := m.routes.Find(ctx, base.ShardID(req.ShardId))
 	if err != nil {
 		return nil, err
 	}
@@ -94,7 +95,7 @@ func (s *adminService) DescribeShard(ctx context.Context, req *pb.DescribeShardR
 		resp.Replicas = append(resp.Replicas, st)
 	}
 	if info.leader == 0 {
-		info.leader = m.routes.leaderOf(d)
+		info.leader = m.routes.LeaderOf(d)
 	}
 	resp.Shard = info.proto()
 	return resp, nil
@@ -109,7 +110,7 @@ func (s *adminService) TransferLeader(ctx context.Context, req *pb.TransferLeade
 		return nil, err
 	}
 	sh, to := base.ShardID(req.ShardId), base.StoreID(req.ToNode)
-	d, err := m.routes.find(ctx, sh)
+	d, err := m.routes.Find(ctx, sh)
 	if err != nil {
 		return nil, err
 	}
@@ -122,7 +123,7 @@ func (s *adminService) TransferLeader(ctx context.Context, req *pb.TransferLeade
 			return nil, status.Errorf(codes.FailedPrecondition, "%s has no voter on %s", sh, to)
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*cluster.CallTimeout)
 	defer cancel()
 	from, term, err := m.moveLeader(ctx, sh, to)
 	if err != nil {
@@ -138,11 +139,11 @@ func (s *adminService) ThawShard(ctx context.Context, req *pb.ThawShardRequest) 
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, 3*leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 3*cluster.LeaderTimeout)
 	defer cancel()
 	end := &pb.EndFreezeRequest{ClusterId: m.cluster[:], ShardId: req.ShardId}
-	resp, _, err := callLeader(
-		ctx, m, base.ShardID(req.ShardId), end, (*internalService).EndFreeze, pb.InternalServiceClient.EndFreeze)
+	resp, _, err := cluster.CallLeader(
+		ctx, m.routes, base.ShardID(req.ShardId), end, (&internalService{n: m.n}).EndFreeze, pb.InternalServiceClient.EndFreeze)
 	if err != nil {
 		return nil, err
 	}
@@ -200,7 +201,7 @@ func (s *adminService) ShardLog(ctx context.Context, req *pb.ShardLogRequest) (*
 		id := base.ShardID(req.ShardId)
 		events, err := m.dir.Life(ctx, id, limit)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		m.nameAskers(ctx, id, events)
 		resp := &pb.ShardLogResponse{}
@@ -213,7 +214,7 @@ func (s *adminService) ShardLog(ctx context.Context, req *pb.ShardLogRequest) (*
 			return resp, nil
 		}
 		// None that this or an earlier driver has seen; but is there such a shard?
-		if _, err := m.routes.find(ctx, id); err != nil {
+		if _, err := m.routes.Find(ctx, id); err != nil {
 			return nil, err
 		}
 		return resp, nil
@@ -390,9 +391,9 @@ func (s *adminService) HotKeys(ctx context.Context, req *pb.HotKeysRequest) (*pb
 	}
 	id := base.ShardID(req.ShardId)
 	ask := &pb.ShardKeysRequest{ClusterId: m.cluster[:], ShardId: req.ShardId, What: "hot", Limit: min(limit, maxHotKeys)}
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 	defer cancel()
-	resp, at, err := callLeader(ctx, m, id, ask, (*internalService).ShardKeys, pb.InternalServiceClient.ShardKeys)
+	resp, at, err := cluster.CallLeader(ctx, m.routes, id, ask, (&internalService{n: m.n}).ShardKeys, pb.InternalServiceClient.ShardKeys)
 	if err != nil {
 		return nil, err
 	}

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
@@ -25,7 +26,7 @@ func (s *adminService) GetZones(ctx context.Context, req *pb.GetZonesRequest) (*
 		*pb.GetZonesResponse, error) {
 		p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		yaml := p.yaml
 		if p.revision == 0 {
@@ -50,11 +51,11 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 	}
 	old, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true)
 	if err == nil {
-		term, _ := m.meta.leads()
+		term, _ := m.meta.Leads()
 		err = m.reports.updateMembers(ctx, term)
 	}
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	if req.Revision != 0 && req.Revision != old.revision {
 		return nil, status.Errorf(codes.FailedPrecondition,
@@ -96,7 +97,7 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 	case errors.Is(err, placement.ErrStale):
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	case err != nil:
-		return nil, writeStatus(err)
+		return nil, cluster.WriteStatus(err)
 	}
 	resp.Revision = rec.Revision
 	m.log.Info("placement rules applied", "revision", rec.Revision, "was", old.revision, "changes", len(resp.Diff))
@@ -131,13 +132,13 @@ func (s *adminService) ExplainZones(ctx context.Context, req *pb.ExplainZonesReq
 func explainZones(ctx context.Context, m *member, req *pb.ExplainZonesRequest) (*pb.ExplainZonesResponse, error) {
 	p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false)
 	if err == nil {
-		term, _ := m.meta.leads()
+		term, _ := m.meta.Leads()
 		err = m.reports.updateMembers(ctx, term)
 	}
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
-	d, err := m.routes.find(ctx, base.ShardID(req.ShardId))
+	d, err := m.routes.Find(ctx, base.ShardID(req.ShardId))
 	if err != nil {
 		return nil, err
 	}

@@ -4,6 +4,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/restore"
 )
 
@@ -18,13 +19,13 @@ func (n *Node) warnS3Endpoint() {
 
 func newBackups(m *member) *backups.Service {
 	return backups.New(backups.Config{
-		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: metaKV{m.router}, Views: m.views, Gate: m.gate,
-		Engine: m.n.eng, Leader: m.meta.leader,
+		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router}, Views: m.views, Gate: m.gate,
+		Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: func() bool {
-			_, leads := m.meta.leads()
+			_, leads := m.meta.Leads()
 			return leads
 		},
-		Peers: m.peers.ids, Dial: m.peers.dial, LastRestore: restore.LastActive,
+		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive,
 		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})
 }

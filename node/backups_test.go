@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
 )
 
 const backupShards = 9
@@ -155,7 +156,7 @@ func TestABackupIsOfOneMomentWhoeverDies(t *testing.T) {
 			between := maps.Clone(c.rows)
 			c.put(backupShards-1, "small", "second")
 			at := max(0, slices.IndexFunc(c.procs, func(p *proc) bool {
-				_, leads := p.n.member.Load().meta.leads()
+				_, leads := p.n.member.Load().meta.Leads()
 				return leads
 			}))
 			victims := map[string][]*proc{"coordinator": {c.procs[at]}, "another": {c.procs[(at+1)%3]}, "all": c.procs}[who]
@@ -204,7 +205,7 @@ func TestRetentionWaitsForAnUnfinishedRestore(t *testing.T) {
 func testRetentionWaitsForAnUnfinishedRestore(t *testing.T) {
 	c := startBackupCluster(t)
 	eventually(t, "the record of a restore", func(ctx context.Context) error {
-		return metaKV{c.procs[0].n.member.Load().router}.Apply(ctx, []wire.Sub{{Code: wire.OpPut, Key: []byte{base.SpaceSystem, 't', 1}}})
+		return cluster.MetaKV{Router: c.procs[0].n.member.Load().router}.Apply(ctx, []wire.Sub{{Code: wire.OpPut, Key: []byte{base.SpaceSystem, 't', 1}}})
 	})
 	_, err := c.admin.SetBackupSchedule(testContext(t), &pb.BackupSchedule{Name: "s", Cron: "@every 1s", Keep: 1, Spec: &pb.BackupSpec{Url: "."}})
 	c.check(err)

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -34,11 +35,6 @@ import (
 // After writeIdent, all that is left to do follows from the bootstrap record in the meta shard. A second Init on any node
 // finds the ident and waits for the same end.
 
-const (
-	preflightTimeout = 5 * time.Second
-	initPoll         = 25 * time.Millisecond
-)
-
 // Init implements AdminService.
 func (s *adminService) Init(ctx context.Context, req *pb.InitRequest) (*pb.InitResponse, error) {
 	n := s.n
@@ -49,7 +45,7 @@ func (s *adminService) Init(ctx context.Context, req *pb.InitRequest) (*pb.InitR
 	slices.Sort(nodes)
 	nodes = slices.Compact(nodes)
 	if _, ok := n.eng.Ident(); !ok && !caller.IsForwarded(ctx) && nodes[0] != n.addr {
-		cc, err := n.conns.to(nodes[0])
+		cc, err := n.conns.To(nodes[0])
 		if err != nil {
 			return nil, status.Error(codes.Unavailable, err.Error())
 		}
@@ -118,7 +114,7 @@ func (n *Node) preflight(ctx context.Context, nodes []string) ([]placement.Node,
 		if i == 0 || addr == n.addr {
 			continue
 		}
-		st, err := n.askStatus(ctx, addr)
+		st, err := n.conns.NodeStatus(ctx, addr)
 		if err != nil {
 			return nil, 0, status.Errorf(codes.Unavailable, "node %s does not answer, nothing was changed: %v",
 				addr, status.Convert(err).Message())
@@ -153,7 +149,7 @@ func (n *Node) checkMembers(ctx context.Context, nodes []string) error {
 		if addr == n.addr {
 			continue
 		}
-		st, err := n.askStatus(ctx, addr)
+		st, err := n.conns.NodeStatus(ctx, addr)
 		if err == nil && st.ClusterId != "" && st.ClusterId != id.Cluster.String() {
 			return status.Errorf(codes.FailedPrecondition,
 				"node %s belongs to cluster %s, %s to %s (exit code %d): name nodes of one cluster, or empty ones",
@@ -161,16 +157,6 @@ func (n *Node) checkMembers(ctx context.Context, nodes []string) error {
 		}
 	}
 	return nil
-}
-
-func (n *Node) askStatus(ctx context.Context, addr string) (*pb.NodeStatusResponse, error) {
-	cc, err := n.conns.to(addr)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, preflightTimeout)
-	defer cancel()
-	return pb.NewAdminServiceClient(cc).NodeStatus(ctx, &pb.NodeStatusRequest{})
 }
 
 // awaitBootstrap waits until the cluster is complete, or ctx ends. The work goes on without the caller.
@@ -183,7 +169,7 @@ func (n *Node) awaitBootstrap(ctx context.Context, nodes []string, existed bool)
 		return nil, status.Error(codes.Unavailable, "the node is stopping; init goes on when it is back")
 	}
 	m := n.member.Load()
-	t := time.NewTicker(initPoll)
+	t := time.NewTicker(cluster.PollInterval)
 	defer t.Stop()
 	for {
 		f, err := m.dir.Bootstrap(ctx)
@@ -212,7 +198,7 @@ func (n *Node) awaitLeaders(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leadersTimeout)
 	defer cancel()
 	ctx = metadata.NewIncomingContext(ctx, nil) // Init may have been forwarded here; this question may travel on
-	t := time.NewTicker(initPoll)
+	t := time.NewTicker(cluster.PollInterval)
 	defer t.Stop()
 	for {
 		st, err := (&adminService{n: n}).ClusterStatus(ctx, &pb.ClusterStatusRequest{})
@@ -241,7 +227,7 @@ func notFinished(ctx context.Context, err error) error {
 func (m *member) initDone(ctx context.Context, nodes []string, existed bool) (*pb.InitResponse, error) {
 	records, err := m.dir.Nodes(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	members := map[string]bool{m.n.addr: true}
 	for _, r := range records {
@@ -251,7 +237,7 @@ func (m *member) initDone(ctx context.Context, nodes []string, existed bool) (*p
 		if !existed || members[addr] {
 			continue
 		}
-		if st, err := m.n.askStatus(ctx, addr); err == nil && st.ClusterId == "" {
+		if st, err := m.n.conns.NodeStatus(ctx, addr); err == nil && st.ClusterId == "" {
 			return nil, status.Errorf(codes.FailedPrecondition,
 				"cluster %s exists and node %s does not belong to it: start that node with --join", m.cluster, addr)
 		}
@@ -260,7 +246,7 @@ func (m *member) initDone(ctx context.Context, nodes []string, existed bool) (*p
 	for after := []byte(nil); ; {
 		page, next, err := m.dir.ListShards(ctx, after, 1000)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		for _, s := range page {
 			if bytes.Compare(s.Desc.Start, base.UserEnd()) < 0 {
@@ -282,9 +268,6 @@ func bootstrapAddrs(f *placement.Bootstrap) map[base.StoreID]string {
 	return out
 }
 
-// callTimeout bounds one call to another node in the loops.
-const callTimeout = 5 * time.Second
-
 const (
 	bootstrapPoll = 50 * time.Millisecond
 	// createPage is how many shards are made before their flags are cleared.
@@ -302,7 +285,7 @@ func (m *member) bootstrapLoop(ctx context.Context) {
 	adopted := map[base.StoreID]bool{m.self: true}
 	var last string
 	for {
-		if !m.meta.isHere() {
+		if !m.meta.IsHere() {
 			if pause(ctx, m.n.cfg.Settings.ReportInterval); ctx.Err() != nil {
 				return
 			}
@@ -310,7 +293,7 @@ func (m *member) bootstrapLoop(ctx context.Context) {
 		}
 		f, err := m.pendingBootstrap()
 		if err == nil && f == nil {
-			if m.meta.isHere() { // it was there when the record was not
+			if m.meta.IsHere() { // it was there when the record was not
 				return
 			}
 			continue
@@ -345,7 +328,7 @@ func (m *member) pendingBootstrap() (*placement.Bootstrap, error) {
 
 // advanceBootstrap takes the next steps that are up to this node. adopted has the nodes that are members already.
 func (m *member) advanceBootstrap(ctx context.Context, f *placement.Bootstrap, adopted map[base.StoreID]bool) error {
-	_, leads := m.meta.leads()
+	_, leads := m.meta.Leads()
 	if !leads && m.self != f.Nodes[0].ID {
 		return nil
 	}
@@ -353,7 +336,7 @@ func (m *member) advanceBootstrap(ctx context.Context, f *placement.Bootstrap, a
 	// first addresses has lost its disk and must not come back under its old id. The first node need not ask during its
 	// first life, and without a quorum there is nobody to ask.
 	if leads || m.incarnation > 1 {
-		ask, cancel := context.WithTimeout(ctx, forwardTimeout)
+		ask, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
 		now, err := m.dir.Bootstrap(ask)
 		cancel()
 		if err == nil && now == nil {
@@ -361,7 +344,7 @@ func (m *member) advanceBootstrap(ctx context.Context, f *placement.Bootstrap, a
 		}
 	}
 	errs := []error{m.adoptAll(ctx, f, adopted)}
-	if _, leads = m.meta.leads(); !leads {
+	if _, leads = m.meta.Leads(); !leads {
 		return errors.Join(errs...)
 	}
 	open, err := m.createShards(ctx)
@@ -422,11 +405,11 @@ func (m *member) adoptAll(ctx context.Context, f *placement.Bootstrap, adopted m
 }
 
 func (m *member) adopt(ctx context.Context, r placement.Node, req *pb.AdoptRequest) error {
-	cc, err := m.n.conns.to(r.Address)
+	cc, err := m.n.conns.To(r.Address)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
 	_, err = pb.NewInternalServiceClient(cc).Adopt(ctx, req)
 	return err
@@ -506,7 +489,7 @@ func (m *member) createAt(ctx context.Context, id base.StoreID, descs []*base.De
 	if id == m.self {
 		return m.create(descs)
 	}
-	c, err := m.peers.internal(id)
+	c, err := m.peers.Internal(id)
 	if err != nil {
 		return err
 	}
@@ -514,7 +497,7 @@ func (m *member) createAt(ctx context.Context, id base.StoreID, descs []*base.De
 	for _, d := range descs {
 		req.Descriptors = append(req.Descriptors, d.Append(nil))
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*cluster.CallTimeout)
 	defer cancel()
 	_, err = c.CreateReplicas(ctx, req)
 	return err
@@ -625,7 +608,7 @@ func identOf(c base.ClusterID, self base.StoreID, meta *base.Descriptor, addrs m
 // Adopt implements InternalService: the first node makes this one a member.
 func (s *internalService) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.AdoptResponse, error) {
 	n := s.n
-	cluster, err := clusterID(req.ClusterId)
+	c, err := clusterID(req.ClusterId)
 	if err != nil {
 		return nil, err
 	}
@@ -638,8 +621,8 @@ func (s *internalService) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.
 	}
 	defer n.unlockInit()
 	if id, ok := n.eng.Ident(); ok {
-		if id.Cluster != cluster {
-			return nil, otherCluster(n.addr, id.Cluster, cluster)
+		if id.Cluster != c {
+			return nil, otherCluster(n.addr, id.Cluster, c)
 		}
 		if id.Store != base.StoreID(req.NodeId) {
 			return nil, status.Errorf(codes.FailedPrecondition,
@@ -647,7 +630,7 @@ func (s *internalService) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.
 		}
 		return &pb.AdoptResponse{Incarnation: id.Incarnation}, nil
 	}
-	if err := n.secure.checkNumber(cluster, base.StoreID(req.NodeId)); err != nil {
+	if err := n.secure.checkNumber(c, base.StoreID(req.NodeId)); err != nil {
 		return nil, status.Errorf(codes.FailedPrecondition, "adopt: %v", err)
 	}
 	contents := make([]placement.Pair, len(req.MetaData))
@@ -657,7 +640,7 @@ func (s *internalService) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.
 		}
 		contents[i] = placement.Pair{Key: kv.Key, Value: kv.Value}
 	}
-	if err := n.writeIdent(identOf(cluster, base.StoreID(req.NodeId), meta, addressMap(req.Addresses)), contents,
+	if err := n.writeIdent(identOf(c, base.StoreID(req.NodeId), meta, cluster.AddressMap(req.Addresses)), contents,
 		clusterversion.Version(req.Versions.GetCluster())); err != nil {
 		return nil, status.Errorf(codes.Internal, "adopt: %v", err)
 	}
@@ -677,14 +660,6 @@ func clusterID(b []byte) (c base.ClusterID, err error) {
 	}
 	copy(c[:], b)
 	return c, nil
-}
-
-func addressMap(in map[uint64]string) map[base.StoreID]string {
-	out := make(map[base.StoreID]string, len(in))
-	for id, a := range in {
-		out[base.StoreID(id)] = a
-	}
-	return out
 }
 
 // joinLoop asks the members at Config.Join for membership. It ends when one of them agrees, when the node becomes a
@@ -722,7 +697,7 @@ func (n *Node) join(ctx context.Context, addr string, nonce []byte) (done bool, 
 	if addr == n.addr {
 		return false, nil
 	}
-	cc, err := n.conns.to(addr)
+	cc, err := n.conns.To(addr)
 	if err != nil {
 		return false, err
 	}
@@ -735,11 +710,11 @@ func (n *Node) join(ctx context.Context, addr string, nonce []byte) (done bool, 
 	if err != nil {
 		return joinRefused(err)
 	}
-	cluster, err := clusterID(resp.ClusterId)
+	c, err := clusterID(resp.ClusterId)
 	if err != nil {
 		return false, err
 	}
-	if err := n.secure.checkNumber(cluster, base.StoreID(resp.NodeId)); err != nil {
+	if err := n.secure.checkNumber(c, base.StoreID(resp.NodeId)); err != nil {
 		return true, fmt.Errorf("join %s: %w", addr, err)
 	}
 	meta, _, err := base.DecodeDescriptor(resp.MetaDescriptor)
@@ -754,7 +729,7 @@ func (n *Node) join(ctx context.Context, addr string, nonce []byte) (done bool, 
 		return true, nil
 	}
 	n.hearAccess(resp.Access)
-	return true, n.writeIdent(identOf(cluster, base.StoreID(resp.NodeId), meta, addressMap(resp.Addresses)), nil,
+	return true, n.writeIdent(identOf(c, base.StoreID(resp.NodeId), meta, cluster.AddressMap(resp.Addresses)), nil,
 		clusterversion.Version(resp.Versions.GetCluster()))
 }
 
@@ -767,7 +742,7 @@ func (s *internalService) Join(ctx context.Context, req *pb.JoinRequest) (*pb.Jo
 	// One of the first nodes may have --join set as well. It is then adopted under the id in the first contents.
 	f, err := m.dir.Bootstrap(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	if f != nil {
 		return nil, status.Error(codes.Unavailable, "the cluster is still being made: ask again")
@@ -778,10 +753,10 @@ func (s *internalService) Join(ctx context.Context, req *pb.JoinRequest) (*pb.Jo
 	}
 	nodes, err := m.dir.Nodes(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.JoinResponse{
-		ClusterId: m.cluster[:], NodeId: uint64(id), MetaDescriptor: m.meta.desc().Append(nil), Addresses: map[uint64]string{},
+		ClusterId: m.cluster[:], NodeId: uint64(id), MetaDescriptor: m.meta.Desc().Append(nil), Addresses: map[uint64]string{},
 		Versions: m.n.ownVersions(), Access: m.n.eng.Access(),
 	}
 	for _, r := range nodes {

@@ -91,7 +91,7 @@ func (b consoleBackend) Identify(r *http.Request) (console.Viewer, error) {
 
 // Peer implements console.Backend.
 func (b consoleBackend) Peer(address string) (pb.AdminServiceClient, error) {
-	cc, err := b.n.conns.to(address)
+	cc, err := b.n.conns.To(address)
 	if err != nil {
 		return nil, err
 	}

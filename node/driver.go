@@ -62,7 +62,7 @@ func (d *driver) poke() { poke(d.wake) }
 // run drives whenever this node leads the meta shard, until ctx ends.
 func (d *driver) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		if term, ok := d.m.meta.leads(); ok {
+		if term, ok := d.m.meta.Leads(); ok {
 			d.m.reports.enterTerm(term)
 			d.lead(ctx, term)
 			d.metrics.idle()
@@ -427,7 +427,7 @@ func (w *leadership) d() *driver { return w.driver }
 
 // leads reports whether this node still leads the meta shard at the term.
 func (w *leadership) leads() bool {
-	term, ok := w.m.meta.leads()
+	term, ok := w.m.meta.Leads()
 	return ok && term == w.term && w.ctx.Err() == nil
 }
 

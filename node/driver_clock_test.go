@@ -17,7 +17,7 @@ func TestAClockThatIsAheadOnceTrimsNoHistory(t *testing.T) {
 		w := &leadership{driver: &driver{m: m}, ctx: t.Context()}
 		const merged = base.ShardID(99)
 		eventually(t, "the history of a merged shard", func(ctx context.Context) error {
-			w.term, _ = m.meta.leads()
+			w.term, _ = m.meta.Leads()
 			token, ok := w.heldToken()
 			if !ok {
 				return errPending

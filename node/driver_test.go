@@ -430,7 +430,7 @@ func driving(t *testing.T, ps ...*proc) *proc {
 	var out *proc
 	eventually(t, "a node drives", func(context.Context) error {
 		for _, p := range ps {
-			if _, leads := p.member().meta.leads(); leads {
+			if _, leads := p.member().meta.Leads(); leads {
 				out = p
 				return nil
 			}
@@ -477,7 +477,7 @@ func testANewMetaLeaderMovesNothingBeforeAllNodesReport(t *testing.T) {
 	for _, p := range ps[1:] { // whose time-out is short
 		switch {
 		case p == old:
-		case next == nil && p.member().meta.isHere():
+		case next == nil && p.member().meta.IsHere():
 			next = p
 		default:
 			away = p

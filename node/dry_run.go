@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -29,7 +30,7 @@ type nodeStatuses = map[base.StoreID]placement.NodeStatus
 
 // reportedNodes returns the nodes. A new leader of the meta shard first waits for their reports, so that it takes none for down.
 func (dry dryRun) reportedNodes(ctx context.Context) (nodeStatuses, error) {
-	return dry.m.jobs.AwaitReports(ctx, 0, dry.m.peers.ids())
+	return dry.m.jobs.AwaitReports(ctx, 0, dry.m.peers.IDs())
 }
 
 // obstacles are what a job would meet, one line each.
@@ -177,7 +178,7 @@ func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obs
 		return obstacles{}, err
 	}
 	req := jobCluster(dry).splitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
-	_, _, err = callLeader(ctx, dry.m, s.Shard, req, (*internalService).SplitShard, pb.InternalServiceClient.SplitShard)
+	_, _, err = cluster.CallLeader(ctx, dry.m.routes, s.Shard, req, (&internalService{n: dry.m.n}).SplitShard, pb.InternalServiceClient.SplitShard)
 	why := []string{status.Convert(err).Message()}
 	switch status.Code(err) {
 	case codes.InvalidArgument:

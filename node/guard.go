@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
@@ -74,8 +75,8 @@ func (g guard) admitSince(ctx context.Context, method string, began time.Time) (
 
 // removed refuses a node that was removed from the cluster: its certificate is good for longer.
 func (g guard) removed(who caller.Identity) error {
-	if m := g.n.member.Load(); m != nil && who.Encrypted && who.Node != 0 && m.addresses.isFenced(who.Node) {
-		return removedStatus(who.Node)
+	if m := g.n.member.Load(); m != nil && who.Encrypted && who.Node != 0 && m.addresses.IsFenced(who.Node) {
+		return cluster.RemovedStatus(who.Node)
 	}
 	return nil
 }

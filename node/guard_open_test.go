@@ -227,7 +227,7 @@ func testARemovedNodeIsToldOverTLSAndEnds(t *testing.T) {
 	ps := securedProcs(t, ca, 3)
 	out := ps[2]
 	for _, p := range ps[:2] {
-		if err := p.member().changeFences(engine.FenceChange{Add: []engine.Fence{{Store: out.store()}}}); err != nil {
+		if err := p.member().fences.Change(engine.FenceChange{Add: []engine.Fence{{Store: out.store()}}}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -312,7 +312,7 @@ tokenKeys: [{name: k, key: %q}]
 `, serialOf(t, byName["serial"].files), serialOf(t, byName["node-serial"].files), sign.Key())}); err != nil || len(r.Behind) > 0 {
 		t.Fatalf("%v %v", r, err)
 	}
-	if err := p.member().changeFences(engine.FenceChange{Add: []engine.Fence{{Store: 9}}}); err != nil {
+	if err := p.member().fences.Change(engine.FenceChange{Add: []engine.Fence{{Store: 9}}}); err != nil {
 		t.Fatal(err)
 	}
 	// While one profile is taken another one is refused at once, to those who may.

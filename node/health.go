@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -106,9 +107,9 @@ const metaSilence = 5 * time.Second
 
 // metaReachable says when the meta leader last answered.
 func (m *member) metaReachable() error {
-	at := time.Duration(m.meta.answered.Load())
+	at := m.meta.LastReport()
 	if at == 0 {
-		if err := m.peers.findsNobody(); err != nil {
+		if err := m.peers.Isolated(); err != nil {
 			return fmt.Errorf("the meta shard's leader has not answered yet: %w", err)
 		}
 		return errors.New("the meta shard's leader has not answered yet")
@@ -141,7 +142,7 @@ func (n *Node) readiness() []*pb.HealthCheck {
 // metaHeardOrLate reports whether the node has been in touch with the rest of the cluster, or had its time to be.
 func (n *Node) metaHeardOrLate() bool {
 	m := n.member.Load()
-	return m != nil && (m.meta.answered.Load() != 0 || m.clock.Boot()-n.born > metaGrace)
+	return m != nil && (m.meta.LastReport() != 0 || m.clock.Boot()-n.born > metaGrace)
 }
 
 // ready returns the first failed check of readiness.
@@ -176,7 +177,7 @@ func (m *member) localFindings() []*pb.HealthCheck {
 // peerFindings calls every other member at its address. A peer that others can reach may be out of reach for this node,
 // and a shard may need just that connection.
 func (m *member) peerFindings(ctx context.Context) []*pb.HealthCheck {
-	peers := m.addresses.all()
+	peers := m.addresses.All()
 	ids := slices.Sorted(maps.Keys(peers))
 	out := make([]*pb.HealthCheck, len(ids))
 	_ = inParallel(len(ids), func(i int) error {
@@ -184,10 +185,10 @@ func (m *member) peerFindings(ctx context.Context) []*pb.HealthCheck {
 		if id == m.self {
 			return nil
 		}
-		ask, cancel := context.WithTimeout(ctx, probeTimeout)
+		ask, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
 		defer cancel()
 		c := &pb.HealthCheck{Name: "reaches " + id.String(), Ok: true, Detail: peers[id]}
-		st, err := m.n.askStatus(ask, peers[id])
+		st, err := m.n.conns.NodeStatus(ask, peers[id])
 		switch {
 		case err != nil:
 			c.Ok, c.Detail = false, fmt.Sprintf("%s does not answer %s: %v", peers[id], m.self, err)
@@ -196,7 +197,7 @@ func (m *member) peerFindings(ctx context.Context) []*pb.HealthCheck {
 		case base.StoreID(st.GetNodeId()) != id:
 			c.Ok, c.Detail = false, fmt.Sprintf("at %s answers %s", peers[id], base.StoreID(st.GetNodeId()))
 		default:
-			if why := m.peers.whyNoNewConnection(ctx, peers[id]); why != "" {
+			if why := m.peers.WhyNoNewConnection(ctx, peers[id]); why != "" {
 				c.Ok, c.Detail = false, peers[id]+": "+why
 			}
 		}
@@ -224,7 +225,7 @@ func (m *member) probeNodes(ctx context.Context, records []placement.Node) map[b
 	stores := m.reports.view.Stores()
 	var silent []placement.Node
 	for _, r := range records {
-		if st, ok := stores[r.ID]; (!ok || st.LastSeen > late) && !m.addresses.isFenced(r.ID) {
+		if st, ok := stores[r.ID]; (!ok || st.LastSeen > late) && !m.addresses.IsFenced(r.ID) {
 			silent = append(silent, r)
 		}
 	}

@@ -66,7 +66,7 @@ func (x *indexUpdates) add(term uint64, states []placement.ReplicaState) {
 
 // learn has the index record descriptors that a leader has just applied, before the next report of that leader.
 func (x *indexUpdates) learn(encoded [][]byte) {
-	term, leads := x.m.meta.leads()
+	term, leads := x.m.meta.Leads()
 	if !leads {
 		return
 	}
@@ -160,7 +160,7 @@ func (x *indexUpdates) update(ctx context.Context) error {
 	if behind == 0 {
 		return nil
 	}
-	switch now, leads := m.meta.leads(); {
+	switch now, leads := m.meta.Leads(); {
 	case now > term || now == 0: // 0: it has no replica of the meta shard any more
 		return nil // the new leader gets full reports
 	case !leads || now != term:

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
@@ -41,7 +42,7 @@ func callError(err error) error {
 	return out
 }
 
-func (c jobCluster) Leads() (uint64, bool) { return c.m.meta.leads() }
+func (c jobCluster) Leads() (uint64, bool) { return c.m.meta.Leads() }
 
 func (c jobCluster) Shard(ctx context.Context, id base.ShardID) (*placement.ShardStatus, error) {
 	now, err := c.m.shardStatus(ctx, id)
@@ -116,7 +117,7 @@ func (c jobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.NodeS
 func (c jobCluster) Find(ctx context.Context, key []byte) (*base.Descriptor, error) {
 	shards, err := c.m.dir.Lookup(ctx, key, 1, false)
 	if err != nil {
-		return nil, callError(directoryStatus(err))
+		return nil, callError(cluster.DirectoryStatus(err))
 	}
 	if len(shards) == 0 || !shards[0].Desc.Contains(key) {
 		return nil, fmt.Errorf("the index has no shard for %x", key)
@@ -151,12 +152,12 @@ func (c jobCluster) Split(ctx context.Context, ask jobs.SplitCommand) error {
 	}
 	first, err := m.dir.AllocIDs(ctx, placement.ShardIDs, fresh)
 	if err != nil {
-		return callError(directoryStatus(err))
+		return callError(cluster.DirectoryStatus(err))
 	}
 	for i := range fresh {
 		req.NewShardIds = append(req.NewShardIds, first+uint64(i))
 	}
-	resp, _, err := callLeader(ctx, m, d.Shard, req, (*internalService).SplitShard, pb.InternalServiceClient.SplitShard)
+	resp, _, err := cluster.CallLeader(ctx, m.routes, d.Shard, req, (&internalService{n: m.n}).SplitShard, pb.InternalServiceClient.SplitShard)
 	if err != nil {
 		return callError(err)
 	}
@@ -258,7 +259,7 @@ func (c jobCluster) Listing(id base.StoreID) (out []*base.Descriptor) {
 	return out
 }
 
-func (c jobCluster) Leader(d *base.Descriptor) base.StoreID { return c.m.routes.leaderOf(d) }
+func (c jobCluster) Leader(d *base.Descriptor) base.StoreID { return c.m.routes.LeaderOf(d) }
 
 // Fits judges by the rules whether a replica may go to another node.
 func (c jobCluster) Fits() func(d *base.Descriptor, from, to base.StoreID) bool {

@@ -247,7 +247,7 @@ func (rc *reachability) answersWithoutBeingHeard(ctx context.Context, s base.Sto
 	}
 	ctx, cancel := context.WithTimeout(ctx, reachTimeout)
 	defer cancel()
-	st, err := m.n.askStatus(ctx, addr)
+	st, err := m.n.conns.NodeStatus(ctx, addr)
 	return err == nil && st.GetClusterId() == m.cluster.String() && base.StoreID(st.GetNodeId()) == s
 }
 

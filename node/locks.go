@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -43,14 +44,14 @@ func clusterLocks(ctx context.Context, m *member, req *pb.ListLocksRequest) *pb.
 	}
 	ctx, cancel := context.WithTimeout(caller.Forward(ctx), limit)
 	defer cancel()
-	peers := m.addresses.all()
+	peers := m.addresses.All()
 	delete(peers, m.self)
 	ids := slices.Sorted(maps.Keys(peers))
 	answers, errs := make([]*pb.ListLocksResponse, len(ids)), make([]error, len(ids))
 	var wg sync.WaitGroup
 	for i, id := range ids {
 		wg.Go(func() {
-			cc, err := m.peers.to(nodeAddr{id, peers[id]})
+			cc, err := m.peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})
 			if errs[i] = err; err == nil {
 				answers[i], errs[i] = pb.NewAdminServiceClient(cc).ListLocks(ctx,
 					&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})

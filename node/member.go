@@ -3,6 +3,7 @@ package node
 import (
 	"cmp"
 	"context"
+	"crypto/x509"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -13,8 +14,10 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/serve"
@@ -38,7 +41,7 @@ type member struct {
 	cluster     base.ClusterID
 	self        base.StoreID
 	incarnation uint64
-	background  backgroundCalls
+	background  cluster.Background
 
 	// The way of a request, from the router down.
 	served    serve.Member // what requests are served with
@@ -47,7 +50,7 @@ type member struct {
 	views     *views.Service
 	backups   *backups.Service
 	watches   *watch.Service
-	routes    *routes
+	routes    *cluster.Routes
 	local     *serve.Sender
 	mux       *router.Mux
 	store     *shard.Store
@@ -56,9 +59,9 @@ type member struct {
 	restores  *restore.Service
 
 	// The other nodes.
-	addresses    *addressBook
-	peers        *peers
-	labels       *labelCache
+	addresses    *cluster.AddressBook
+	peers        *cluster.Peers
+	fences       *cluster.Fences
 	liveness     *support
 	reachability *reachability
 	tally        *tally
@@ -73,7 +76,7 @@ type member struct {
 	diskStalls diskStalls
 
 	// The meta shard, and what its leader is told.
-	meta     *metaShard
+	meta     *cluster.Meta
 	dir      *placement.Directory
 	reporter *reporter
 	access   *accessCopy
@@ -102,13 +105,22 @@ func newMember(n *Node) (*member, error) {
 	log := n.log.With("node", id.Store.String())
 	m := &member{
 		n: n, log: log, clock: n.cfg.Clock, gate: n.gate, cluster: id.Cluster, self: id.Store, incarnation: inc,
-		addresses: newAddressBook(n.eng, log, id),
+		addresses: cluster.NewAddressBook(n.eng, log),
 	}
-	m.routes, m.snapshots = &routes{m: m}, &snapshots{m: m}
-	m.peers, m.labels, m.reachability, m.tally = newPeers(m), &labelCache{m: m}, &reachability{m: m}, newTally(m)
+	m.peers = cluster.NewPeers(cluster.PeersConfig{
+		Self: cluster.Self{Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Addr: n.addr},
+		Book: m.addresses, Conns: n.conns, SnapshotConns: n.bulk, Join: n.cfg.Join, Started: n.born, Background: &m.background,
+		ReachedMeta: func() bool { return m.meta.LastReport() != 0 },
+		Exit:        func(code int, err error) { n.failWith(n.exitError(code, err)) },
+		Clock:       m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
+	})
+	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
+	metaKV := &cluster.MetaKV{} // gets the router below: the router needs the directory to find shards
+	m.dir = placement.NewDirectory(metaKV)
+	m.snapshots, m.reachability, m.tally = &snapshots{m: m}, &reachability{m: m}, newTally(m)
 	m.splits, m.merges, m.orphans = newSplits(m), &merges{m: m}, newOrphans(m)
 	m.verifier, m.recoverer = newVerifier(m), newRecoverer(m)
-	m.meta, m.reporter = newMetaShard(m, id.Meta), newReporter(m)
+	m.reporter = newReporter(m)
 	m.access = newAccessCopy(m)
 	m.reports, m.index, m.versions, m.rules = newReports(m), newIndexUpdates(m), &versions{m: m}, &policyCache{node: &n.cfg.Settings}
 	s := &n.cfg.Settings
@@ -116,7 +128,7 @@ func newMember(n *Node) (*member, error) {
 	if m.liveness, err = newSupport(m); err != nil {
 		return nil, err
 	}
-	m.mux = router.NewMux(m.peers.openStream, router.MuxConfig{Buffer: transport.GetBuffer, Logger: log, Registerer: n.reg})
+	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{Buffer: transport.GetBuffer, Logger: log, Registerer: n.reg})
 	m.store, err = shard.New(shard.Config{
 		Gate:  n.gate,
 		Store: id.Store, Incarnation: inc, Engine: n.eng, Sender: late, Clock: n.cfg.Clock, Logger: log,
@@ -148,13 +160,17 @@ func newMember(n *Node) (*member, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start store %s: %w", id.Store, err)
 	}
+	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.enterTerm})
+	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
+		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.reports.view, Nodes: m.reports.nodes, Labels: n.cfg.Labels,
+	})
 	if err := m.snapshots.open(); err != nil {
 		return nil, err
 	}
 	m.transport = transport.New(transport.Config{
 		Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Address: n.addr, Handler: m.store,
-		Peers: metPeers{m.addresses, n.copies, m.peers.connected}, Tally: m.tally.own, Told: n.copies.rememberTally,
-		HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer, Logger: log, Registerer: n.reg, Fenced: m.fenced, Misplaced: m.peers.misplaced,
+		Peers: metPeers{m.addresses, n.copies, m.peers.Redial}, Tally: m.tally.own, Told: n.copies.rememberTally,
+		HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer, Logger: log, Registerer: n.reg, Fenced: m.fences.Rejected, Misplaced: m.peers.Misplaced,
 		Gate: n.gate, Speaks: n.speaks, Heard: func(clusterversion.Version) { m.reporter.sendNow() },
 		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial),
 	})
@@ -162,21 +178,35 @@ func newMember(n *Node) (*member, error) {
 	m.local = serve.NewSender(id.Store, m.store, m.mux, n.cfg.Clock)
 	m.local.Tracer = n.tracers.requests
 	m.router = router.New(router.Config{
-		Directory: m.routes, Sender: m.local, Logger: log, Registerer: n.reg, Near: m.labels.distance, Tracer: n.tracers.router,
+		Directory: m.routes, Sender: m.local, Logger: log, Registerer: n.reg, Near: m.routes.Nearness, Tracer: n.tracers.router,
 		Sessions: true, CrossShard: true,
 	})
+	metaKV.Router = m.router
 	m.batches = txn.New(txn.Config{Node: id.Store, Store: m.store, Router: m.router, Clock: m.clock, Logger: log, Registerer: n.reg})
 	m.local.Batches = m.batches
 	m.views = newViews(m)
 	m.backups = newBackups(m)
-	m.watches = newWatches(m, id.Cluster)
+	m.watches = newWatches(m)
 	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches}
-	m.dir = placement.NewDirectory(metaKV{m.router})
 	m.restores = newRestores(m)
 	m.jobs = jobs.New(jobCluster{m}, m.dir, n.cfg.Clock, log, n.reg)
 	m.driver = newDriver(m, newDriverMetrics(n.reg))
 	m.jobs.OnEnd, m.index.changed = m.driver.jobEnded, m.driver.poke
 	return m, nil
+}
+
+// enforceFences disconnects the nodes that a change fences, and readmits the nodes whose fence it lifts.
+func (m *member) enforceFences(c engine.FenceChange) {
+	for _, f := range c.Add {
+		m.transport.Fence(f.Store)
+		m.n.secure.tls.End("the node was removed", func(c *x509.Certificate) bool {
+			id, err := pki.IdentityOf(c)
+			return err == nil && id.Node == f.Store
+		})
+	}
+	for _, s := range c.Lift {
+		m.transport.Unfence(s)
+	}
 }
 
 // lateSender is the Sender of the store. The store and the transport need each other to be made, so it is set before both
@@ -193,7 +223,7 @@ func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {
 		m.jobs.LeaderChanged()
 		m.backups.Wake()
 		if leader != 0 {
-			m.meta.hint.Store(uint64(leader))
+			m.meta.SetHint(leader)
 		}
 	}
 	m.liveness.wakePeers()
@@ -239,9 +269,9 @@ func (m *member) run(ctx context.Context) error {
 	background.Go(func() { m.reporter.run(loops) })
 	background.Go(func() { m.bootstrapLoop(loops) })
 	background.Go(func() { m.access.writeFirst(loops) })
-	background.Go(func() { m.peers.rejoin(loops) })
-	background.Go(func() { m.peers.warnWhileAlone(loops) })
-	background.Go(func() { m.checkRemoved(loops) })
+	background.Go(func() { m.peers.Rejoin(loops) })
+	background.Go(func() { m.peers.WarnWhileIsolated(loops) })
+	background.Go(func() { m.fences.CheckRemoved(loops, n.cfg.Settings.ReportInterval) })
 	background.Go(func() { m.recoverer.run(loops) })
 	background.Go(func() { m.spaceLoop(loops) })
 	background.Go(func() { m.index.run(loops) })
@@ -249,7 +279,7 @@ func (m *member) run(ctx context.Context) error {
 	background.Go(func() { m.jobs.Run(loops) })
 	background.Go(func() { m.backups.Run(views.WithCaller(loops, views.Caller{Name: "backup", Admin: true})) })
 	background.Go(func() { m.driver.run(loops) })
-	background.Go(func() { m.background.run(loops) })
+	background.Go(func() { m.background.Run(loops) })
 	background.Go(func() { m.liveness.run(loops) })
 	background.Go(func() { m.tally.run(loops) })
 	background.Go(func() { m.reachability.run(loops) })
@@ -338,47 +368,4 @@ func (m *member) handLeadershipsOver(ctx context.Context, limit time.Duration) {
 		return
 	}
 	m.log.Info("leaderships handed over", "moved", moved, "took", took)
-}
-
-// backgroundCalls calls other nodes for callers that must not block, such as workers of the store. It takes calls from
-// the moment it is made. They run after run has begun, and end with its context.
-type backgroundCalls struct {
-	mu struct {
-		sync.Mutex
-		ctx    context.Context // nil: not running
-		queued []func(context.Context)
-		closed bool
-	}
-	wg sync.WaitGroup
-}
-
-// Add runs f on a goroutine of its own. After the end of run it is dropped.
-func (a *backgroundCalls) Add(f func(context.Context)) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	switch {
-	case a.mu.closed:
-	case a.mu.ctx == nil:
-		a.mu.queued = append(a.mu.queued, f)
-	default:
-		ctx := a.mu.ctx
-		a.wg.Go(func() { f(ctx) })
-	}
-}
-
-// run lets questions run until ctx ends, and waits for the last of them.
-func (a *backgroundCalls) run(ctx context.Context) {
-	a.mu.Lock()
-	a.mu.ctx = ctx
-	queued := a.mu.queued
-	a.mu.queued = nil
-	for _, f := range queued {
-		a.wg.Go(func() { f(ctx) })
-	}
-	a.mu.Unlock()
-	<-ctx.Done()
-	a.mu.Lock()
-	a.mu.closed = true
-	a.mu.Unlock()
-	a.wg.Wait()
 }

@@ -209,7 +209,7 @@ func testClusterGrowsFromOneNodeAndReplacesEveryNode(t *testing.T) {
 	indexed(t, ps[0], shards, ps...)
 	for _, p := range ps {
 		l.check(t, p)
-		if d := p.member().meta.desc(); !gone(old[0].store())(d) {
+		if d := p.member().meta.Desc(); !gone(old[0].store())(d) {
 			t.Errorf("%s knows the meta shard as %s", p.name, d)
 		}
 	}
@@ -260,7 +260,7 @@ func testANodeFindsTheMetaShardAfterAllItsMembersMoved(t *testing.T) {
 	l.put(t, sleeper, 10, shards)
 	l.check(t, ps[1])
 	eventually(t, "it learns the descriptor", func(context.Context) error {
-		if d := sleeper.member().meta.desc(); gone(ps[2].store())(d) {
+		if d := sleeper.member().meta.Desc(); gone(ps[2].store())(d) {
 			return fmt.Errorf("it knows %s", d)
 		}
 		return nil
@@ -401,7 +401,7 @@ func testARemovedNodeIsReplacedAndNeverComesBack(t *testing.T) {
 		return err
 	})
 	for _, p := range ps[:3] { // those that answer know at once
-		if !p.n.member.Load().addresses.isFenced(base.StoreID(id)) {
+		if !p.n.member.Load().addresses.IsFenced(base.StoreID(id)) {
 			t.Errorf("%s has not fenced it", p.name)
 		}
 	}
@@ -441,7 +441,7 @@ func testANodeIsNotRemovedAsDeadWhereAShardNeedsIt(t *testing.T) {
 		}
 		return nil
 	})
-	if ps[0].n.member.Load().addresses.isFenced(base.StoreID(ids[0])) {
+	if ps[0].n.member.Load().addresses.IsFenced(base.StoreID(ids[0])) {
 		t.Error("it was fenced all the same")
 	}
 	ps[3].start()

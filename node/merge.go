@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -156,14 +157,14 @@ func (a *mergeAttempt) run(ctx context.Context, l, r *base.Descriptor) (*base.De
 
 func (a *mergeAttempt) freeze(ctx context.Context, r *base.Descriptor) (index uint64, d *base.Descriptor, err error) {
 	m := a.m
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout) // a shard that has lost its quorum has no leader for long
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout) // a shard that has lost its quorum has no leader for long
 	defer cancel()
 	req := &pb.FreezeShardRequest{
 		ClusterId: m.cluster[:], ShardId: uint64(a.q.Right), MergeId: a.q.ID,
 		ConfVer: r.Epoch.ConfVer, Version: r.Epoch.Version,
 		IntoShardId: uint64(a.q.Left), IntoConfVer: a.q.Epoch.ConfVer, IntoVersion: a.q.Epoch.Version,
 	}
-	resp, at, err := callLeader(ctx, m, a.q.Right, req, (*internalService).FreezeShard, pb.InternalServiceClient.FreezeShard)
+	resp, at, err := cluster.CallLeader(ctx, m.routes, a.q.Right, req, (&internalService{n: m.n}).FreezeShard, pb.InternalServiceClient.FreezeShard)
 	if err != nil {
 		return 0, nil, err
 	}
@@ -202,7 +203,7 @@ func (a *mergeAttempt) confirm(ctx context.Context, d *base.Descriptor, index ui
 }
 
 func (a *mergeAttempt) confirmAt(ctx context.Context, rep base.ReplicaDesc, index uint64) error {
-	c, err := a.m.peers.internalOf(rep.Store)
+	c, err := a.m.peers.InternalOf(rep.Store)
 	if err != nil {
 		return status.Error(codes.Unavailable, err.Error())
 	}
@@ -222,13 +223,13 @@ func (a *mergeAttempt) confirmAt(ctx context.Context, rep base.ReplicaDesc, inde
 
 func (a *mergeAttempt) commit(ctx context.Context, right *base.Descriptor, index uint64) (d *base.Descriptor, err error) {
 	m := a.m
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 	defer cancel()
 	req := &pb.CommitMergeRequest{
 		ClusterId: m.cluster[:], ShardId: uint64(a.q.Left), MergeId: a.q.ID,
 		ConfVer: a.q.Epoch.ConfVer, Version: a.q.Epoch.Version, RightDescriptor: right.Append(nil), FreezeIndex: index,
 	}
-	resp, at, err := callLeader(ctx, m, a.q.Left, req, (*internalService).CommitMerge, pb.InternalServiceClient.CommitMerge)
+	resp, at, err := cluster.CallLeader(ctx, m.routes, a.q.Left, req, (&internalService{n: m.n}).CommitMerge, pb.InternalServiceClient.CommitMerge)
 	if err != nil {
 		return nil, err
 	}
@@ -242,7 +243,7 @@ func (a *mergeAttempt) commit(ctx context.Context, right *base.Descriptor, index
 // the reason once the decision is certain. If the merge was committed after all, it sets committed and returns nil.
 func (a *mergeAttempt) abort(ctx context.Context, why error, committed *bool) error {
 	a.note(mergeAbort)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaderTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), cluster.LeaderTimeout)
 	defer cancel()
 	out, err := a.m.merges.abort(ctx, a.q)
 	switch {
@@ -276,17 +277,17 @@ func (s *internalService) FreezeShard(ctx context.Context, req *pb.FreezeShardRe
 	case err != nil:
 		return nil, err
 	case lead != nil:
-		return &pb.FreezeShardResponse{NotLeader: true, Leader: uint64(lead.leader)}, nil
+		return &pb.FreezeShardResponse{NotLeader: true, Leader: uint64(lead.Leader)}, nil
 	}
 	return &pb.FreezeShardResponse{Index: index, Descriptor_: d.Append(nil)}, nil
 }
 
 // splitLeaderError tells a node that does not lead from other outcomes of a boundary command.
-func splitLeaderError(err error) (*notLeaderError, error) {
+func splitLeaderError(err error) (*cluster.NotLeaderError, error) {
 	if err == nil {
 		return nil, nil
 	}
-	var not *notLeaderError
+	var not *cluster.NotLeaderError
 	if err = boundaryStatus(err); errors.As(err, &not) {
 		return not, nil
 	}
@@ -335,7 +336,7 @@ func (s *internalService) CommitMerge(ctx context.Context, req *pb.CommitMergeRe
 	case err != nil:
 		return nil, err
 	case lead != nil:
-		return &pb.CommitMergeResponse{NotLeader: true, Leader: uint64(lead.leader)}, nil
+		return &pb.CommitMergeResponse{NotLeader: true, Leader: uint64(lead.Leader)}, nil
 	}
 	return &pb.CommitMergeResponse{Descriptor_: d.Append(nil)}, nil
 }
@@ -361,7 +362,7 @@ func (s *internalService) AbortMerge(ctx context.Context, req *pb.AbortMergeRequ
 	case err != nil:
 		return nil, err
 	case lead != nil:
-		return &pb.AbortMergeResponse{NotLeader: true, Leader: uint64(lead.leader)}, nil
+		return &pb.AbortMergeResponse{NotLeader: true, Leader: uint64(lead.Leader)}, nil
 	}
 	return &pb.AbortMergeResponse{Decision: out.String()}, nil
 }
@@ -417,7 +418,7 @@ func (mg *merges) decisionAt(ctx context.Context, q shard.MergeQuestion, id base
 	if id != q.Left {
 		req.NeighbourId = uint64(id)
 	}
-	resp, _, err := callLeader(ctx, mg.m, id, req, (*internalService).MergeDecision, pb.InternalServiceClient.MergeDecision)
+	resp, _, err := cluster.CallLeader(ctx, mg.m.routes, id, req, (&internalService{n: mg.m.n}).MergeDecision, pb.InternalServiceClient.MergeDecision)
 	if err != nil {
 		return out, err
 	}
@@ -430,7 +431,7 @@ func (mg *merges) abort(ctx context.Context, q shard.MergeQuestion) (out shard.M
 		ClusterId: mg.m.cluster[:], ShardId: uint64(q.Left), MergeId: q.ID, ConfVer: q.Epoch.ConfVer, Version: q.Epoch.Version,
 		RightShardId: uint64(q.Right), RightStart: []byte(q.Start),
 	}
-	resp, _, err := callLeader(ctx, mg.m, q.Left, req, (*internalService).AbortMerge, pb.InternalServiceClient.AbortMerge)
+	resp, _, err := cluster.CallLeader(ctx, mg.m.routes, q.Left, req, (&internalService{n: mg.m.n}).AbortMerge, pb.InternalServiceClient.AbortMerge)
 	if err != nil {
 		return out, err
 	}
@@ -441,7 +442,7 @@ func (mg *merges) abort(ctx context.Context, q shard.MergeQuestion) (out shard.M
 func (mg *merges) AskMerge(q shard.MergeQuestion, abort bool, done func(shard.MergeOutcome)) {
 	m := mg.m
 	m.background.Add(func(ctx context.Context) {
-		ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+		ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 		defer cancel()
 		out, err := mg.resolve(ctx, q, abort)
 		if err != nil {
@@ -468,7 +469,7 @@ func (mg *merges) resolve(ctx context.Context, q shard.MergeQuestion, abort bool
 		ask = mg.abort
 	}
 	// The index may still have a shard that is gone. Half of the time is therefore kept for the other sources.
-	first, cancel := context.WithTimeout(ctx, leaderTimeout/2)
+	first, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout/2)
 	out, err := ask(first, q)
 	cancel()
 	if err == nil && out != apply.MergeUnknown {
@@ -500,7 +501,7 @@ func (mg *merges) resolve(ctx context.Context, q shard.MergeQuestion, abort bool
 func (mg *merges) neighbourOf(ctx context.Context, q shard.MergeQuestion) (*base.Descriptor, error) {
 	shards, err := mg.m.dir.Lookup(ctx, []byte(q.Start), 1, true)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	if len(shards) == 0 || string(shards[0].Desc.Start) >= q.Start || string(shards[0].Desc.End) < q.Start {
 		return nil, status.Errorf(codes.Unavailable, "the index has none yet")
@@ -573,7 +574,7 @@ func (s *internalService) EndFreeze(ctx context.Context, req *pb.EndFreezeReques
 		if err != nil {
 			return nil, err
 		}
-		return &pb.EndFreezeResponse{NotLeader: true, Leader: uint64(lead.leader)}, nil
+		return &pb.EndFreezeResponse{NotLeader: true, Leader: uint64(lead.Leader)}, nil
 	}
 	m.log.Info("shard thawed on request", "shard", id.String(), "merge", f.ID, "into", f.Into.String())
 	return &pb.EndFreezeResponse{Thawed: true, MergeId: f.ID, IntoShardId: uint64(f.Into)}, nil

@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/snapshotter"
@@ -53,8 +54,8 @@ type Node struct {
 	server  *grpc.Server
 	late    *lateServices // the transport's services, which exist only once the node is a member
 	health  *health.Server
-	conns   *connPool
-	bulk    *connPool // for snapshots alone
+	conns   *cluster.ConnPool
+	bulk    *cluster.ConnPool // for snapshots alone
 	copies  *copyDetector
 	metrics *metrics
 
@@ -171,7 +172,7 @@ func New(cfg Config) (_ *Node, err error) {
 		n.limitHTTPConnections()
 	}
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
-	n.conns, n.bulk = newConnPool(append(transport.DialOptions(), dial...)), newConnPool(append(snapshotter.DialOptions(), dial...))
+	n.conns, n.bulk = cluster.NewConnPool(append(transport.DialOptions(), dial...)), cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
 	n.copies = newCopyDetector(n)
 	n.reg.MustRegister(newCheckMetrics(n))
 	n.console = newConsole(n)
@@ -247,9 +248,9 @@ func (n *Node) closeAll() error {
 			}
 		}
 	}
-	for _, c := range []*connPool{n.conns, n.bulk} {
+	for _, c := range []*cluster.ConnPool{n.conns, n.bulk} {
 		if c != nil {
-			c.close()
+			c.Close()
 		}
 	}
 	n.audit.close()
@@ -366,4 +367,23 @@ func (n *Node) publicHTTP() string {
 		return bound
 	}
 	return net.JoinHostPort(host, port)
+}
+
+// identity says who this node is when others call it. It is zero while the node belongs to no cluster.
+func (n *Node) identity() transport.Identity {
+	if m := n.member.Load(); m != nil {
+		return transport.Identity{Cluster: m.cluster, Node: m.self, Incarnation: m.incarnation}
+	}
+	if !isClosed(n.identSet) {
+		return transport.Identity{}
+	}
+	id, _ := n.eng.Ident()
+	return transport.Identity{Cluster: id.Cluster, Node: id.Store, Incarnation: id.Incarnation}
+}
+
+// identify is look for a node that may not be a member yet.
+func (n *Node) identify(addr string) {
+	if m := n.member.Load(); m != nil && addr != "" && !n.stopping.Load() {
+		m.peers.Identify(addr)
+	}
 }

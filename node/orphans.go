@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -100,7 +101,7 @@ func (or *orphans) reconcile(ctx context.Context) {
 // ask looks for a proof of removal, and removes the replica if there is one.
 func (or *orphans) ask(ctx context.Context, o shard.Orphan) {
 	m := or.m
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 	defer cancel()
 	proof := or.proofOfRemoval(ctx, o)
 	name := base.ReplicaName(o.Shard, o.Replica)
@@ -167,7 +168,7 @@ func (or *orphans) proofOfRemoval(ctx context.Context, o shard.Orphan) (p proofO
 		return p
 	}
 	if o.Shard == base.MetaShard {
-		members(m.meta.desc())
+		members(m.meta.Desc())
 		return p
 	}
 	own, owner, err := or.indexedDescs(ctx, o)
@@ -179,7 +180,7 @@ func (or *orphans) proofOfRemoval(ctx context.Context, o shard.Orphan) (p proofO
 		return p
 	}
 	members(owner)
-	for at := range m.addresses.all() {
+	for at := range m.addresses.All() {
 		ask(at)
 	}
 	return p
@@ -200,7 +201,7 @@ func (or *orphans) indexedDescs(ctx context.Context, o shard.Orphan) (own, owner
 			return owner, owner, nil
 		}
 	}
-	own, err = or.m.routes.findInIndex(ctx, o.Shard)
+	own, err = or.m.routes.FindInIndex(ctx, o.Shard)
 	return own, owner, err
 }
 
@@ -284,7 +285,7 @@ func (or *orphans) removeFaultedVoter(ctx context.Context, o shard.Orphan) {
 		return
 	}
 	if d.Shard == base.MetaShard {
-		m.meta.learn(d)
+		m.meta.Learn(d)
 	}
 	m.log.Warn("one of two voters goes on alone: the other one is faulted; every quorum had this one, so nothing is lost",
 		"replica", name, "faulted", other.Store.String(), "reason", resp.Status.Faulted)

@@ -17,6 +17,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -286,15 +287,15 @@ func testConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 	initAll(t, ps[0], ps, 1)
 	m := ps[0].member()
 	other := ps[1].store()
-	wrong := nodeAddr{other + 7, ps[1].Addr()}
-	m.addresses.learn(addressMap(map[uint64]string{uint64(wrong.id): wrong.addr}))
+	wrong := cluster.NodeAddr{ID: other + 7, Addr: ps[1].Addr()}
+	m.peers.LearnAddresses(map[uint64]string{uint64(wrong.ID): wrong.Addr})
 	ways := map[string]func() error{
 		"operations": func() error {
-			_, err := m.peers.openStream(testContext(t), wrong.id)
+			_, err := m.peers.OpenStream(testContext(t), wrong.ID)
 			return err
 		},
 		"snapshots": func() error {
-			cc, err := m.peers.dialSnapshots(wrong.id)
+			cc, err := m.peers.DialSnapshots(wrong.ID)
 			if err != nil {
 				return err
 			}
@@ -302,7 +303,7 @@ func testConnectionsNameTheNodeThatIsMeant(t *testing.T) {
 			return err
 		},
 		"calls": func() error {
-			c, err := m.peers.internalAt(wrong)
+			c, err := m.peers.InternalAt(wrong)
 			if err != nil {
 				return err
 			}
@@ -328,7 +329,7 @@ func testANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
 		never := grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{BaseDelay: time.Hour, MaxDelay: time.Hour}, MinConnectTimeout: patience,
 		})
-		n.conns.options, n.bulk.options = append(n.conns.options, never), append(n.bulk.options, never)
+		n.conns.Options, n.bulk.Options = append(n.conns.Options, never), append(n.bulk.Options, never)
 	}
 	ps := []*proc{asker.start(), back.start(), newProc(t, "third").start()}
 	initAll(t, asker, ps, 1)
@@ -337,8 +338,8 @@ func testANodeThatIsBackIsNotReportedAsDown(t *testing.T) {
 		t.Fatal(err)
 	}
 	var conns []*transport.Conn
-	for _, pool := range []*connPool{asker.n.conns, asker.n.bulk} {
-		cc, err := pool.to(back.Addr())
+	for _, pool := range []*cluster.ConnPool{asker.n.conns, asker.n.bulk} {
+		cc, err := pool.To(back.Addr())
 		if err != nil {
 			t.Fatal(err)
 		}

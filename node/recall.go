@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
 )
@@ -155,7 +156,7 @@ func (r *copyDetector) checkAtStart(ctx context.Context) error {
 			}
 		case <-dial.C:
 			for s, addr := range open {
-				if cc, err := r.n.conns.to(addr); err != nil || cc.GetState() != connectivity.Ready {
+				if cc, err := r.n.conns.To(addr); err != nil || cc.GetState() != connectivity.Ready {
 					delete(open, s)
 				}
 			}
@@ -171,7 +172,7 @@ func (r *copyDetector) checkAtStart(ctx context.Context) error {
 // ask asks one node and compares both memories. An *engine.OpenError ends this node. After any other error the two nodes
 // do not exchange raft messages for now.
 func (r *copyDetector) ask(ctx context.Context, q question, serving bool) error {
-	cc, err := r.n.conns.to(q.addr)
+	cc, err := r.n.conns.To(q.addr)
 	if err != nil {
 		return err
 	}
@@ -294,14 +295,14 @@ func (r *copyDetector) wanted(q question) {
 
 // metPeers is the address book for raft messages. It gives out a store only after the two have compared their memories.
 type metPeers struct {
-	*addressBook
+	*cluster.AddressBook
 	recall    *copyDetector
 	connected func(addr string)
 }
 
 // Addr implements transport.Peers.
 func (p metPeers) Addr(id base.StoreID) (string, bool) {
-	addr, ok := p.addressBook.Addr(id)
+	addr, ok := p.AddressBook.Addr(id)
 	if ok && !p.recall.hasMet(id) {
 		p.recall.wanted(question{id, addr})
 		return "", false
@@ -311,11 +312,11 @@ func (p metPeers) Addr(id base.StoreID) (string, bool) {
 
 // Hello implements transport.Peers.
 func (p metPeers) Hello(id base.StoreID, addr string, incarnation uint64) error {
-	if !p.recall.hasMet(id) && !p.addressBook.isFenced(id) {
+	if !p.recall.hasMet(id) && !p.AddressBook.IsFenced(id) {
 		p.recall.wanted(question{id, addr})
 		return fmt.Errorf("%s has not said yet what it remembers of this node", id)
 	}
-	if err := p.addressBook.Hello(id, addr, incarnation); err != nil {
+	if err := p.AddressBook.Hello(id, addr, incarnation); err != nil {
 		return err
 	}
 	p.connected(addr)
@@ -538,7 +539,7 @@ func (r *copyDetector) reportForgotten(m *member, on base.StoreID, f shard.Forgo
 	r.asks.Go(func() {
 		ctx, cancel := context.WithTimeout(r.ctx, recallLimit)
 		defer cancel()
-		c, err := m.peers.internal(on)
+		c, err := m.peers.Internal(on)
 		var resp *pb.ForgottenResponse
 		if err == nil {
 			resp, err = c.Forgotten(ctx, &pb.ForgottenRequest{

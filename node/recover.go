@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/recovery"
 )
@@ -101,7 +102,7 @@ func (r *recoverer) resume() {
 	}
 	next := *old
 	if old.Stage == engine.RecoveryCancelled {
-		if !slices.ContainsFunc(old.Failed, r.m.addresses.isFenced) {
+		if !slices.ContainsFunc(old.Failed, r.m.addresses.IsFenced) {
 			return
 		}
 	} else {
@@ -194,17 +195,17 @@ func (r *recoverer) announceToOthers(ctx context.Context, rec *engine.Recovery) 
 	req := &pb.FenceStoresRequest{
 		ClusterId: m.cluster[:], Nodes: numbers(rec.Failed), RecoveryId: rec.ID, Coordinator: uint64(rec.Coordinator),
 		Stage: rec.Stage.String(), PlanToken: rec.Token[:], Survivors: numbers(rec.Survivors),
-		MetaDescriptor: m.meta.desc().Append(nil),
+		MetaDescriptor: m.meta.Desc().Append(nil),
 	}
 	return onStores(rec.Survivors, func(s base.StoreID) error {
 		if s == m.self {
 			return nil
 		}
-		c, err := m.peers.internal(s)
+		c, err := m.peers.Internal(s)
 		if err != nil {
 			return status.Errorf(codes.Unavailable, "%s: %v", s, err)
 		}
-		ask, cancel := context.WithTimeout(ctx, callTimeout)
+		ask, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 		defer cancel()
 		if _, err = c.FenceStores(ask, req); err != nil {
 			return status.Errorf(status.Code(err), "%s: %s", s, status.Convert(err).Message())
@@ -378,7 +379,7 @@ func (r *recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *
 		} else {
 			id, err := m.dir.AllocIDs(ctx, placement.ShardIDs, 1)
 			if err != nil {
-				return directoryStatus(err)
+				return cluster.DirectoryStatus(err)
 			}
 			d.Shard = base.ShardID(id)
 		}
@@ -389,7 +390,7 @@ func (r *recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *
 		return err
 	}
 	if d.Shard == base.MetaShard {
-		m.meta.learn(d)
+		m.meta.Learn(d)
 	}
 	m.log.Warn("shard recovered", "recovery", rec.ID, "node", at.String(), "shard", d.String(), "loss", s.Loss)
 	r.note(d.Shard, at, s)
@@ -421,7 +422,7 @@ func (r *recoverer) writeLives(ctx context.Context) {
 	if len(lives) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, forwardTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	defer cancel()
 	if err := r.m.dir.AddRecovered(ctx, lives); err != nil {
 		return
@@ -468,7 +469,7 @@ func (r *recoverer) recreatedMeta(g *survey, plan *recovery.Plan) ([]*pb.KeyValu
 // skipIDs makes a recreated meta shard give out no id twice. It leaves one that was not lost alone.
 func (r *recoverer) skipIDs(ctx context.Context, g *survey) error {
 	m := r.m
-	if m.meta.desc().Epoch.ConfVer < recovery.Jump {
+	if m.meta.Desc().Epoch.ConfVer < recovery.Jump {
 		return nil
 	}
 	var shard base.ShardID
@@ -487,7 +488,7 @@ func (r *recoverer) skipIDs(ctx context.Context, g *survey) error {
 		{placement.JobIDs, 0, marginJobs},
 	} {
 		if err := m.dir.SkipIDs(ctx, c.kind, c.seen, c.margin); err != nil {
-			return directoryStatus(err)
+			return cluster.DirectoryStatus(err)
 		}
 	}
 	return nil
@@ -498,7 +499,7 @@ func (r *recoverer) finish(ctx context.Context, rec *engine.Recovery) error {
 	m := r.m
 	for _, s := range rec.Failed {
 		err := m.dir.SetCommission(ctx, s, placement.Removed)
-		if err := directoryStatusOf(err); err != nil {
+		if err := cluster.DirectoryStatusOf(err); err != nil {
 			return err
 		}
 	}

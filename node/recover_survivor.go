@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement/recovery"
 	"github.com/shardd/shardd/shard"
 )
@@ -28,22 +29,19 @@ type survey struct {
 	problems []string
 }
 
-// probeTimeout bounds the question to a failed node whether it lives.
-const probeTimeout = time.Second
-
 // takeSurvey asks the survivors of a recovery, or all known nodes if there is no such list. It then asks the failed nodes
 // whether they live after all.
 func (r *recoverer) takeSurvey(ctx context.Context, failed, survivors []base.StoreID, recoveryID uint64) *survey {
 	m := r.m
-	g := &survey{nodes: make(map[base.StoreID]*pb.InventoryResponse), addrs: m.addresses.all()}
+	g := &survey{nodes: make(map[base.StoreID]*pb.InventoryResponse), addrs: m.addresses.All()}
 	g.addrs[m.self] = m.n.addr
-	for _, rep := range m.meta.desc().Replicas { // address books may no longer have them
-		if addr, ok := m.addresses.last(rep.Store); ok && g.addrs[rep.Store] == "" {
+	for _, rep := range m.meta.Desc().Replicas { // address books may no longer have them
+		if addr, ok := m.addresses.LastAddr(rep.Store); ok && g.addrs[rep.Store] == "" {
 			g.addrs[rep.Store] = addr
 		}
 	}
 	for _, f := range failed {
-		if addr, ok := m.addresses.last(f); ok {
+		if addr, ok := m.addresses.LastAddr(f); ok {
 			g.addrs[f] = addr
 		}
 	}
@@ -102,7 +100,7 @@ func (r *recoverer) surveyRound(ctx context.Context, g *survey, ask []base.Store
 	for _, id := range ask {
 		addr := g.addrs[id]
 		wg.Go(func() {
-			inv, err := r.askInventory(ctx, nodeAddr{id, addr}, recoveryID)
+			inv, err := r.askInventory(ctx, cluster.NodeAddr{ID: id, Addr: addr}, recoveryID)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
@@ -150,9 +148,9 @@ func (r *recoverer) probe(ctx context.Context, g *survey, failed []base.StoreID)
 			continue
 		}
 		wg.Go(func() {
-			ask, cancel := context.WithTimeout(ctx, probeTimeout)
+			ask, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
 			defer cancel()
-			st, err := m.n.askStatus(ask, addr)
+			st, err := m.n.conns.NodeStatus(ask, addr)
 			if err == nil && st.ClusterId == m.cluster.String() && base.StoreID(st.NodeId) == f {
 				add("%s is alive, it answers at %s: stop it first if what it has is to be given up", f, addr)
 			}
@@ -176,8 +174,8 @@ func (s *internalService) Inventory(ctx context.Context, req *pb.InventoryReques
 	if err != nil {
 		return nil, err
 	}
-	if id := base.StoreID(req.AskingNode); m.addresses.isFenced(id) {
-		return nil, removedStatus(id)
+	if id := base.StoreID(req.AskingNode); m.addresses.IsFenced(id) {
+		return nil, cluster.RemovedStatus(id)
 	}
 	return m.recoverer.inventory(ctx, req)
 }
@@ -194,7 +192,7 @@ func (r *recoverer) inventory(ctx context.Context, req *pb.InventoryRequest) (*p
 		NodeId: uint64(m.self), Addresses: map[uint64]string{uint64(m.self): m.n.addr}, HttpAddress: m.n.publicHTTP(),
 		Labels: m.n.cfg.Labels, Version: m.n.cfg.Version, Incarnation: m.incarnation,
 	}
-	for s, addr := range m.addresses.all() {
+	for s, addr := range m.addresses.All() {
 		resp.Addresses[uint64(s)] = addr
 	}
 	for _, f := range id.Fences {
@@ -236,21 +234,21 @@ func numbers(ids []base.StoreID) (out []uint64) {
 }
 
 // askInventory asks a node for all pages of its inventory, and joins them.
-func (r *recoverer) askInventory(ctx context.Context, p nodeAddr, recoveryID uint64) (*pb.InventoryResponse, error) {
+func (r *recoverer) askInventory(ctx context.Context, p cluster.NodeAddr, recoveryID uint64) (*pb.InventoryResponse, error) {
 	m := r.m
 	var whole *pb.InventoryResponse
 	req := &pb.InventoryRequest{ClusterId: m.cluster[:], RecoveryId: recoveryID}
 	for {
 		var page *pb.InventoryResponse
 		var err error
-		if p.id == m.self {
+		if p.ID == m.self {
 			page, err = r.inventory(ctx, req)
 		} else {
-			c, cerr := m.peers.internalAt(p)
+			c, cerr := m.peers.InternalAt(p)
 			if cerr != nil {
 				return nil, cerr
 			}
-			ask, cancel := context.WithTimeout(ctx, callTimeout)
+			ask, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 			page, err = c.Inventory(ask, req)
 			cancel()
 		}
@@ -331,7 +329,7 @@ func (r *recoverer) recoverHere(ctx context.Context, req *pb.RecoverReplicaReque
 	}
 	err := r.recoverOne(ctx, req, d)
 	if err == nil && d != nil && d.Shard == base.MetaShard {
-		m.meta.learn(d)
+		m.meta.Learn(d)
 	}
 	if perr := m.n.crashPoint("shard recovered"); perr != nil {
 		return perr
@@ -378,12 +376,12 @@ func recoverStatus(err error) error {
 func (r *recoverer) askRecover(ctx context.Context, at base.StoreID, req *pb.RecoverReplicaRequest) error {
 	m := r.m
 	req.ClusterId = m.cluster[:]
-	ctx, cancel := context.WithTimeout(ctx, 2*callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*cluster.CallTimeout)
 	defer cancel()
 	if at == m.self {
 		return r.recoverHere(ctx, req)
 	}
-	c, err := m.peers.internal(at)
+	c, err := m.peers.Internal(at)
 	if err != nil {
 		return status.Error(codes.Unavailable, err.Error())
 	}
@@ -400,4 +398,79 @@ func dropRequest(recoveryID uint64, d recovery.Drop, proof *base.Descriptor) *pb
 		req.Descriptor_ = proof.Append(nil)
 	}
 	return req
+}
+
+// FenceStores implements InternalService.
+func (s *internalService) FenceStores(ctx context.Context, req *pb.FenceStoresRequest) (*pb.FenceStoresResponse, error) {
+	m, err := s.member(ctx, req.ClusterId)
+	if err != nil {
+		return nil, err
+	}
+	c, err := fenceChange(req)
+	if err == nil && slices.Contains(req.Nodes, uint64(m.self)) && c.Recovery == nil {
+		err = cluster.RemovedStatus(m.self)
+	}
+	if err == nil {
+		err = m.takeFences(c)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if len(req.MetaDescriptor) > 0 {
+		d, _, err := base.DecodeDescriptor(req.MetaDescriptor)
+		if err != nil {
+			return nil, status.Errorf(codes.InvalidArgument, "fence: meta descriptor: %v", err)
+		}
+		m.meta.Learn(d)
+	}
+	return &pb.FenceStoresResponse{}, nil
+}
+
+// takeFences changes the fences after all steps of an earlier recovery on this node have ended.
+func (m *member) takeFences(c engine.FenceChange) error {
+	m.recoverer.here.Lock()
+	defer m.recoverer.here.Unlock()
+	var stale *engine.StaleRecoveryError
+	switch err := m.fences.Change(c); {
+	case errors.As(err, &stale):
+		return status.Error(codes.Aborted, err.Error())
+	case err != nil:
+		return status.Errorf(codes.FailedPrecondition, "%v", err)
+	}
+	return nil
+}
+
+// fenceChange reads a request.
+func fenceChange(req *pb.FenceStoresRequest) (c engine.FenceChange, err error) {
+	stores := func(ids []uint64) (out []base.StoreID) {
+		for _, id := range ids {
+			out = append(out, base.StoreID(id))
+		}
+		slices.Sort(out)
+		return out
+	}
+	failed := stores(req.Nodes)
+	if req.RecoveryId != 0 {
+		r := &engine.Recovery{
+			ID: req.RecoveryId, Coordinator: base.StoreID(req.Coordinator), Failed: failed, Survivors: stores(req.Survivors),
+		}
+		if len(req.PlanToken) != len(r.Token) {
+			return c, status.Errorf(codes.InvalidArgument, "fence: token of %d bytes", len(req.PlanToken))
+		}
+		copy(r.Token[:], req.PlanToken)
+		for s := engine.RecoveryFence; s <= engine.RecoveryStopped; s++ {
+			if s.String() == req.Stage {
+				r.Stage = s
+			}
+		}
+		c.Recovery = r
+	}
+	if c.Recovery != nil && c.Recovery.Stage == engine.RecoveryCancelled {
+		c.Lift = failed
+		return c, nil
+	}
+	for _, s := range failed {
+		c.Add = append(c.Add, engine.Fence{Store: s, Recovery: req.RecoveryId})
+	}
+	return c, nil
 }

@@ -168,7 +168,7 @@ func testOneNodeOfThreeGoesOnAlone(t *testing.T) {
 	if st := recovered(t, p); st.Stage != "done" {
 		t.Errorf("after a restart: %v", st)
 	}
-	if !fresh.n.member.Load().addresses.isFenced(base.StoreID(failed[0])) {
+	if !fresh.n.member.Load().addresses.IsFenced(base.StoreID(failed[0])) {
 		t.Error("a node that came later does not know who was given up")
 	}
 }

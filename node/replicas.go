@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -38,7 +39,7 @@ func (m *member) changeReplicas(ctx context.Context, id base.ShardID, confVer ui
 			Op: names[c.Op], NodeId: uint64(c.Store), ReplicaId: uint64(c.Replica),
 		})
 	}
-	resp, at, err := callLeader(ctx, m, id, req, (*internalService).ChangeReplicas, pb.InternalServiceClient.ChangeReplicas)
+	resp, at, err := cluster.CallLeader(ctx, m.routes, id, req, (&internalService{n: m.n}).ChangeReplicas, pb.InternalServiceClient.ChangeReplicas)
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +50,7 @@ func (m *member) changeReplicas(ctx context.Context, id base.ShardID, confVer ui
 	return d, nil
 }
 
-// changeReplicasHere changes the members of a shard that this store leads; *notLeaderError if it does not.
+// changeReplicasHere changes the members of a shard that this store leads; *cluster.NotLeaderError if it does not.
 func (m *member) changeReplicasHere(ctx context.Context, id base.ShardID, confVer uint64, changes []shard.ReplicaChange) (
 	*base.Descriptor, error) {
 	d, err := m.store.ChangeReplicas(ctx, id, confVer, changes)
@@ -65,7 +66,7 @@ func (m *member) changeReplicasHere(ctx context.Context, id base.ShardID, confVe
 	case errors.Is(err, shard.ErrAmbiguousChange):
 		return nil, status.Error(codes.Unknown, err.Error())
 	}
-	return nil, leadStatus(err)
+	return nil, cluster.LeadStatus(err)
 }
 
 // ChangeReplicas implements InternalService.
@@ -90,10 +91,10 @@ func (s *internalService) ChangeReplicas(ctx context.Context, req *pb.ChangeRepl
 		})
 	}
 	d, err := m.changeReplicasHere(ctx, base.ShardID(req.ShardId), req.ConfVer, changes)
-	var not *notLeaderError
+	var not *cluster.NotLeaderError
 	switch {
 	case errors.As(err, &not):
-		return &pb.ChangeReplicasResponse{NotLeader: true, Leader: uint64(not.leader)}, nil
+		return &pb.ChangeReplicasResponse{NotLeader: true, Leader: uint64(not.Leader)}, nil
 	case err != nil:
 		return nil, err
 	}
@@ -104,13 +105,13 @@ func (s *internalService) ChangeReplicas(ctx context.Context, req *pb.ChangeRepl
 // before, and the new term. Errors are those of changeReplicas.
 func (m *member) moveLeader(ctx context.Context, id base.ShardID, to base.StoreID) (
 	from base.StoreID, term uint64, err error) {
-	err = m.atLeader(ctx, id, func(at base.StoreID) error {
+	err = m.routes.AtLeader(ctx, id, func(at base.StoreID) error {
 		t, leader, err := m.askTransfer(ctx, at, id, to)
 		switch {
 		case err != nil:
 			return err
 		case t == 0:
-			return &notLeaderError{leader}
+			return &cluster.NotLeaderError{Leader: leader}
 		}
 		from, term = at, t
 		return nil
@@ -121,20 +122,20 @@ func (m *member) moveLeader(ctx context.Context, id base.ShardID, to base.StoreI
 // shardStatus asks the leader of a shard for its applied descriptor and the progress of its members, and each member for
 // what only it knows. Unavailable: no leader could be asked.
 func (m *member) shardStatus(ctx context.Context, id base.ShardID) (*placement.ShardStatus, error) {
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 	defer cancel()
 	var lead *pb.ReplicaResponse
 	var at base.StoreID
-	err := m.atLeader(ctx, id, func(a base.StoreID) (err error) {
+	err := m.routes.AtLeader(ctx, id, func(a base.StoreID) (err error) {
 		at = a
 		lead, err = m.askReplica(ctx, a, id)
 		switch {
 		case status.Code(err) == codes.NotFound:
-			return &notLeaderError{}
+			return &cluster.NotLeaderError{}
 		case err != nil:
 			return err
 		case lead.Status.RaftState != raftLeader:
-			return &notLeaderError{base.StoreID(lead.Status.Lead)}
+			return &cluster.NotLeaderError{Leader: base.StoreID(lead.Status.Lead)}
 		}
 		return nil
 	})
@@ -146,7 +147,7 @@ func (m *member) shardStatus(ctx context.Context, id base.ShardID) (*placement.S
 		return nil, status.Errorf(codes.DataLoss, "descriptor of %s at %s: %v", id, at, err)
 	}
 	out := &placement.ShardStatus{Desc: d, Leader: at, Term: lead.Status.Term}
-	ask, stop := context.WithTimeout(ctx, forwardTimeout)
+	ask, stop := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	answers := m.askReplicas(ask, d)
 	stop()
 	waits := false
@@ -244,11 +245,11 @@ func (m *member) askReplica(ctx context.Context, at base.StoreID, id base.ShardI
 	if at == m.self {
 		resp, err = m.replicaHere(ctx, id)
 	} else {
-		c, cerr := m.peers.internal(at)
+		c, cerr := m.peers.Internal(at)
 		if cerr != nil {
 			return nil, status.Error(codes.Unavailable, cerr.Error())
 		}
-		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 		defer cancel()
 		resp, err = c.Replica(ctx, &pb.ReplicaRequest{ClusterId: m.cluster[:], ShardId: uint64(id)})
 	}
@@ -309,7 +310,7 @@ func (m *member) askTransfer(ctx context.Context, at base.StoreID, sh base.Shard
 	if at == m.self {
 		return m.transfer(ctx, sh, to)
 	}
-	c, err := m.peers.internal(at)
+	c, err := m.peers.Internal(at)
 	if err != nil {
 		return 0, 0, status.Error(codes.Unavailable, err.Error())
 	}
@@ -346,13 +347,13 @@ func (s *internalService) Transfer(ctx context.Context, req *pb.TransferRequest)
 // does, 0 if unknown.
 func (m *member) transfer(ctx context.Context, s base.ShardID, to base.StoreID) (uint64, base.StoreID, error) {
 	term, err := m.store.Transfer(ctx, s, to)
-	err = leadStatus(err)
-	var not *notLeaderError
+	err = cluster.LeadStatus(err)
+	var not *cluster.NotLeaderError
 	switch {
 	case err == nil:
 		return term, 0, nil
 	case errors.As(err, &not):
-		return 0, not.leader, nil
+		return 0, not.Leader, nil
 	}
 	return 0, 0, err
 }

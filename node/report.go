@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
 )
@@ -68,12 +69,12 @@ func (rp *reporter) run(ctx context.Context) {
 			return
 		}
 		if err == nil {
-			m.meta.answered.Store(int64(max(m.clock.Boot(), 1)))
+			m.meta.NoteReport()
 			m.n.metrics.reports.WithLabelValues("answered").Inc()
 			last = ""
 		} else {
 			m.n.metrics.reports.WithLabelValues("failed").Inc()
-			if m.meta.answered.Load() == 0 || m.meta.leader() == 0 {
+			if m.meta.LastReport() == 0 || m.meta.Leader() == 0 {
 				pause = min(pause, firstReports)
 			} else if err.Error() != last {
 				last = err.Error()
@@ -81,7 +82,7 @@ func (rp *reporter) run(ctx context.Context) {
 			}
 		}
 		if d, ok := m.store.Descriptor(base.MetaShard); ok {
-			m.meta.learn(d)
+			m.meta.Learn(d)
 		}
 		m.n.setHealth(m.ready() == nil)
 		if !rp.await(ctx, pause) {
@@ -119,7 +120,7 @@ func (rp *reporter) await(ctx context.Context, interval time.Duration) bool {
 // report sends one report and applies the answer.
 func (rp *reporter) report(ctx context.Context) error {
 	m := rp.m
-	lead := m.meta.leader()
+	lead := m.meta.Leader()
 	if lead == 0 {
 		var err error
 		if lead, err = rp.findMetaLeader(ctx); err != nil {
@@ -134,14 +135,14 @@ func (rp *reporter) report(ctx context.Context) error {
 	req := rp.nodeReport(0, 0)
 	answered := rp.addReplicas(ctx, m.store, req)
 	addr, _ := m.addresses.Addr(lead)
-	resp, err := rp.send(ctx, nodeAddr{lead, addr}, req)
+	resp, err := rp.send(ctx, cluster.NodeAddr{ID: lead, Addr: addr}, req)
 	if err != nil {
 		return err
 	}
 	answered()
 	s.full = resp.WantFull
 	rp.setUnfitStores(resp.Unfit)
-	m.learnFences(resp.Fenced)
+	m.fences.Learn(resp.Fenced)
 	m.splits.applySettings(resp.SplitBytes, resp.SplitRequests)
 	m.applyDrainMode(resp.Draining)
 	return nil
@@ -165,74 +166,74 @@ func (rp *reporter) mayLead(id base.StoreID) bool {
 // findMetaLeader asks the next place for the leader of the meta shard, with a report that says nothing of replicas.
 func (rp *reporter) findMetaLeader(ctx context.Context) (base.StoreID, error) {
 	m := rp.m
-	places := m.meta.candidates()
+	places := m.meta.Candidates()
 	p := places[rp.sent.turn%len(places)]
 	req := rp.nodeReport(m.store.Counts())
 	if _, err := rp.send(ctx, p, req); err != nil {
 		return 0, err
 	}
 	rp.sent.full = true // that was no report that deltas could build on
-	if lead := m.meta.leader(); lead != 0 {
+	if lead := m.meta.Leader(); lead != 0 {
 		return lead, nil
 	}
-	return base.StoreID(m.meta.hint.Load()), nil
+	return m.meta.Hint(), nil
 }
 
 // send sends a report to a node, and learns from the answer where the meta shard is. It fails unless the receiver leads
 // the meta shard.
-func (rp *reporter) send(ctx context.Context, p nodeAddr, req *pb.ReportRequest) (*pb.ReportResponse, error) {
+func (rp *reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.ReportRequest) (*pb.ReportResponse, error) {
 	m := rp.m
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
 	var resp *pb.ReportResponse
 	var err error
 	switch {
-	case p.id == m.self:
+	case p.ID == m.self:
 		resp, err = m.reports.receive(ctx, req)
-	case p.addr == "":
-		err = fmt.Errorf("address of %s is unknown", p.id)
+	case p.Addr == "":
+		err = fmt.Errorf("address of %s is unknown", p.ID)
 	default:
 		var c pb.InternalServiceClient
-		if c, err = m.peers.internalAt(p); err == nil {
+		if c, err = m.peers.InternalAt(p); err == nil {
 			resp, err = c.Report(ctx, req)
 		}
 	}
-	who := p.addr
-	if p.id != 0 {
-		who = p.id.String()
+	who := p.Addr
+	if p.ID != 0 {
+		who = p.ID.String()
 	}
 	if err != nil {
-		m.ifRemoved(err)
+		m.fences.ExitIfRemoved(err)
 		rp.sent.turn++
-		m.meta.hint.CompareAndSwap(uint64(p.id), 0)
+		m.meta.DropHint(p.ID)
 		return nil, fmt.Errorf("report to %s: %w", who, err)
 	}
 	if err := m.versions.learn(resp.Versions); err != nil {
 		return nil, err
 	}
 	m.n.hearAccess(resp.Access)
-	if p.id != m.self {
-		m.addresses.met.Store(true)
+	if p.ID != m.self {
+		m.addresses.NoteContact()
 	}
-	m.peers.learnAddresses(addressMap(resp.Addresses))
+	m.peers.LearnAddresses(resp.Addresses)
 	if len(resp.MetaDescriptor) > 0 {
 		d, _, err := base.DecodeDescriptor(resp.MetaDescriptor)
 		if err != nil {
 			return nil, fmt.Errorf("answer to the report to %s: %w", who, err)
 		}
-		m.meta.learn(d)
+		m.meta.Learn(d)
 	}
 	if resp.NotLeader {
 		rp.sent.turn++
 		// A node that names itself, or this node, gives no useful hint.
-		if hint := base.StoreID(resp.Leader); hint != p.id && hint != m.self {
-			m.meta.hint.Store(resp.Leader)
+		if hint := base.StoreID(resp.Leader); hint != p.ID && hint != m.self {
+			m.meta.SetHint(base.StoreID(resp.Leader))
 		} else {
-			m.meta.hint.CompareAndSwap(uint64(p.id), 0)
+			m.meta.DropHint(p.ID)
 		}
 		return nil, fmt.Errorf("report to %s: it does not lead the meta shard", who)
 	}
-	m.meta.hint.Store(resp.Leader)
+	m.meta.SetHint(base.StoreID(resp.Leader))
 	return resp, nil
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -51,14 +52,14 @@ func (s *internalService) Report(ctx context.Context, req *pb.ReportRequest) (*p
 // shard.
 func (r *reports) receive(ctx context.Context, req *pb.ReportRequest) (*pb.ReportResponse, error) {
 	m := r.m
-	if id := base.StoreID(req.NodeId); m.addresses.isFenced(id) {
-		return nil, removedStatus(id)
+	if id := base.StoreID(req.NodeId); m.addresses.IsFenced(id) {
+		return nil, cluster.RemovedStatus(id)
 	}
-	term, leads := m.meta.leads()
-	resp := &pb.ReportResponse{MetaDescriptor: m.meta.desc().Append(nil), Addresses: make(map[uint64]string)}
+	term, leads := m.meta.Leads()
+	resp := &pb.ReportResponse{MetaDescriptor: m.meta.Desc().Append(nil), Addresses: make(map[uint64]string)}
 	if !leads {
-		resp.NotLeader, resp.Leader = true, uint64(m.meta.leader())
-		for id, addr := range m.addresses.all() {
+		resp.NotLeader, resp.Leader = true, uint64(m.meta.Leader())
+		for id, addr := range m.addresses.All() {
 			resp.Addresses[uint64(id)] = addr
 		}
 		resp.Addresses[uint64(m.self)] = m.n.addr
@@ -105,21 +106,21 @@ func (r *reports) receive(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	}
 	r.enterTerm(term)
 	if err := r.register(ctx, &report.Node, req.Name); err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	full, err := r.add(term, report)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	lost, err := m.plan.report(term, planReport(req, descs, m.clock.Boot()))
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	m.index.add(term, report.States)
 	m.n.secure.learn(report.Node.ID, req.Tls)
 	nodes, err := r.nodes(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	for _, n := range nodes {
 		resp.Addresses[uint64(n.ID)] = n.Address
@@ -328,4 +329,19 @@ func (r *reports) updateMembers(ctx context.Context, term uint64) error {
 		}
 	}
 	return nil
+}
+
+// removedNodes lists the nodes that the meta shard has as removed, for the answers to reports.
+func (m *member) removedNodes(ctx context.Context) (out []uint64) {
+	marks, err := m.jobs.Marks.All(ctx, m.dir, m.clock.Boot())
+	if err != nil {
+		return nil // the next report asks again
+	}
+	for id, c := range marks.Commissions {
+		if c == placement.Removed {
+			out = append(out, uint64(id))
+		}
+	}
+	slices.Sort(out)
+	return out
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
@@ -20,8 +21,8 @@ import (
 func newRestores(m *member) *restore.Service {
 	n, c := m.n, restoreCluster{m}
 	return restore.New(restore.Config{
-		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: metaKV{m.router}, Gate: m.gate, Storage: n.cfg.Settings.Backup,
-		Nodes: c.nodes, Dial: m.peers.dial, Locate: c.locate, AtLeader: m.atLeader, Rules: c.rules, Split: c.split, Scatter: c.scatter,
+		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate, Storage: n.cfg.Settings.Backup,
+		Nodes: c.nodes, Dial: m.peers.Dial, Locate: c.locate, AtLeader: m.routes.AtLeader, Rules: c.rules, Split: c.split, Scatter: c.scatter,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})
 }
@@ -30,7 +31,7 @@ func newRestores(m *member) *restore.Service {
 type restoreCluster struct{ m *member }
 
 func (c restoreCluster) nodes() int {
-	all := c.m.addresses.all()
+	all := c.m.addresses.All()
 	if _, ok := all[c.m.self]; ok {
 		return len(all)
 	}
@@ -66,7 +67,7 @@ func (c restoreCluster) rules(ctx context.Context) (restore.SplitRules, error) {
 }
 
 func (c restoreCluster) split(ctx context.Context, d *base.Descriptor, keys [][]byte) error {
-	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
 	defer cancel()
 	return jobCluster(c).Split(ctx, jobs.SplitCommand{Desc: d, Keys: keys})
 }
@@ -80,7 +81,7 @@ func (c restoreCluster) scatter(ctx context.Context, span wire.Span) error {
 	if err != nil {
 		return err
 	}
-	for ; ; pause(ctx, initPoll) {
+	for ; ; pause(ctx, cluster.PollInterval) {
 		switch j, err := c.m.dir.Job(ctx, placement.JobID(started.Job.JobId)); {
 		case err != nil:
 			return err

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -33,7 +34,7 @@ func (n *Node) newServer() {
 	healthpb.RegisterHealthServer(n.server, n.health)
 	pb.RegisterAdminServiceServer(n.server, &adminService{n: n})
 	pb.RegisterInternalServiceServer(n.server, &internalService{n: n})
-	pb.RegisterRouteServiceServer(n.server, &routeService{n: n})
+	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
 	registerRestores(n)
 	n.requests.Register(n.server)
 	registerViews(n)
@@ -169,4 +170,17 @@ func (s *internalService) member(_ context.Context, cluster []byte) (*member, er
 		return nil, otherCluster(s.n.addr, id.Cluster, c)
 	}
 	return s.n.needMember()
+}
+
+// callMetaLeader runs an RPC of AdminService on the meta leader; see cluster.CallMetaLeader.
+func callMetaLeader[Req, Resp any](
+	ctx context.Context, n *Node, req Req,
+	local func(context.Context, *member, Req) (Resp, error),
+	remote func(pb.AdminServiceClient, context.Context, Req, ...grpc.CallOption) (Resp, error),
+) (resp Resp, err error) {
+	m, err := n.needMember()
+	if err != nil {
+		return resp, err
+	}
+	return cluster.CallMetaLeader(ctx, m.meta, req, func(ctx context.Context, req Req) (Resp, error) { return local(ctx, m, req) }, remote)
 }

@@ -5,7 +5,9 @@ import (
 	"fmt"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/snapshotter"
@@ -34,7 +36,7 @@ func (s *snapshots) Send(r shard.SnapshotRequest) {
 func (s *snapshots) open() error {
 	m := s.m
 	svc, err := snapshotter.New(snapshotter.Config{
-		Engine: m.n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.dialSnapshots,
+		Engine: m.n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
 		Logger: m.log, Registerer: m.n.reg, Clock: m.clock,
 		MemoryBytes: m.n.memory.snapshots, ChunkBytes: m.n.memory.chunk,
 		SendBytesPerSecond: m.n.cfg.Settings.SnapshotSendBytes, ReceiveBytesPerSecond: m.n.cfg.Settings.SnapshotReceiveBytes,
@@ -64,7 +66,7 @@ func (s *snapshots) of(ctx context.Context, at base.StoreID, id base.ShardID) *p
 	m := s.m
 	list := s.progress()
 	if at != m.self {
-		c, err := m.peers.internal(at)
+		c, err := m.peers.Internal(at)
 		if err != nil {
 			return nil
 		}
@@ -87,4 +89,18 @@ func (s *snapshots) of(ctx context.Context, at base.StoreID, id base.ShardID) *p
 		}
 	}
 	return nil
+}
+
+// fencedTarget takes no snapshot from a fenced store.
+type fencedTarget struct {
+	*shard.Store
+	book *cluster.AddressBook
+}
+
+// AcceptSnapshot implements snapshotter.Target.
+func (t fencedTarget) AcceptSnapshot(meta *engine.SnapshotMeta) error {
+	if t.book.IsFenced(meta.FromStore) {
+		return &shard.DeclinedError{Shard: meta.Shard, Replica: meta.To, Reason: "the sender was removed from the cluster"}
+	}
+	return t.Store.AcceptSnapshot(meta)
 }

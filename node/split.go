@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -33,10 +34,10 @@ func (s *internalService) SplitShard(ctx context.Context, req *pb.SplitShardRequ
 		return nil, err
 	}
 	descs, err := m.splits.split(ctx, req)
-	var not *notLeaderError
+	var not *cluster.NotLeaderError
 	switch {
 	case errors.As(err, &not):
-		return &pb.SplitShardResponse{NotLeader: true, Leader: uint64(not.leader)}, nil
+		return &pb.SplitShardResponse{NotLeader: true, Leader: uint64(not.Leader)}, nil
 	case err != nil:
 		return nil, err
 	}
@@ -48,7 +49,7 @@ func (s *internalService) SplitShard(ctx context.Context, req *pb.SplitShardRequ
 }
 
 // split splits a shard that this store leads, and returns the descriptors of its parts from left to right.
-// *notLeaderError: it does not lead. Other errors are gRPC statuses. FailedPrecondition is a refusal that stands, Aborted
+// *cluster.NotLeaderError: it does not lead. Other errors are gRPC statuses. FailedPrecondition is a refusal that stands, Aborted
 // one that may pass. After Unknown the shard may be split or not: look at it, then decide.
 func (sp *splits) split(ctx context.Context, req *pb.SplitShardRequest) ([]*base.Descriptor, error) {
 	id := base.ShardID(req.ShardId)
@@ -128,7 +129,7 @@ func boundaryStatus(err error) error {
 	case errors.Is(err, shard.ErrAmbiguousBoundary):
 		return status.Error(codes.Unknown, err.Error())
 	}
-	return leadStatus(err)
+	return cluster.LeadStatus(err)
 }
 
 // maxSplitParts bounds the new shards of one split that the leader chooses.
@@ -167,13 +168,13 @@ type chosenKeys struct {
 const choosers = 2
 
 // chooseKeys chooses the keys of a split that names none: by size or by load, never inside a group of keys, and no more
-// than there are ids for. *notLeaderError: this store does not lead the shard. FailedPrecondition: there is no such key,
+// than there are ids for. *cluster.NotLeaderError: this store does not lead the shard. FailedPrecondition: there is no such key,
 // unless the data or the load changes. Aborted: too little is known yet.
 func (sp *splits) chooseKeys(ctx context.Context, req *pb.SplitShardRequest) (chosenKeys, error) {
 	id := base.ShardID(req.ShardId)
 	d, ok := sp.m.store.Descriptor(id)
 	if !ok {
-		return chosenKeys{}, &notLeaderError{}
+		return chosenKeys{}, &cluster.NotLeaderError{}
 	}
 	if want := (base.Epoch{ConfVer: req.ConfVer, Version: req.Version}); d.Epoch != want {
 		// Split would find out, but a scan comes before it.
@@ -215,7 +216,7 @@ func (sp *splits) keysBySize(ctx context.Context, req *pb.SplitShardRequest, gro
 	case errors.Is(err, engine.ErrCorrupt):
 		return chosenKeys{}, status.Errorf(codes.DataLoss, "split %s: %v", id, err)
 	case err != nil:
-		return chosenKeys{}, leadStatus(err)
+		return chosenKeys{}, cluster.LeadStatus(err)
 	}
 	return chosenKeys{keys: div.Keys, shares: sharesOf(div.Bytes)}, nil
 }
@@ -244,7 +245,7 @@ func (sp *splits) keysByLoad(id base.ShardID, groups []engine.KeyGroup) (chosenK
 	v, err := sp.m.store.LoadSplit(id, groups...)
 	switch {
 	case err != nil:
-		return chosenKeys{}, leadStatus(err)
+		return chosenKeys{}, cluster.LeadStatus(err)
 	case v.Key != nil:
 		left := uint32((v.Left + v.Across/2) * wire.SplitShares)
 		return chosenKeys{keys: [][]byte{v.Key}, shares: []uint32{left, wire.SplitShares - left}}, nil
@@ -271,14 +272,14 @@ func (s *internalService) ShardKeys(ctx context.Context, req *pb.ShardKeysReques
 		return nil, err
 	}
 	resp, err := m.splits.keys(ctx, base.ShardID(req.ShardId), req.What, int(min(req.Limit, maxKeys)))
-	var not *notLeaderError
+	var not *cluster.NotLeaderError
 	if errors.As(err, &not) {
-		return &pb.ShardKeysResponse{NotLeader: true, Leader: uint64(not.leader)}, nil
+		return &pb.ShardKeysResponse{NotLeader: true, Leader: uint64(not.Leader)}, nil
 	}
 	return resp, err
 }
 
-// keys answers at the leader; *notLeaderError if this store is not.
+// keys answers at the leader; *cluster.NotLeaderError if this store is not.
 func (sp *splits) keys(ctx context.Context, id base.ShardID, what string, limit int) (*pb.ShardKeysResponse, error) {
 	resp := &pb.ShardKeysResponse{}
 	switch what {
@@ -288,7 +289,7 @@ func (sp *splits) keys(ctx context.Context, id base.ShardID, what string, limit 
 		}
 		keys, sampled, err := sp.m.store.HotKeys(id, limit)
 		if err != nil {
-			return nil, leadStatus(err)
+			return nil, cluster.LeadStatus(err)
 		}
 		resp.Sampled = sampled
 		for _, k := range keys {
@@ -304,7 +305,7 @@ func (sp *splits) keys(ctx context.Context, id base.ShardID, what string, limit 
 		defer sp.choosing.release()
 		keys, err := sp.m.store.SampleKeys(ctx, id, limit)
 		if err != nil && !errors.Is(err, engine.ErrTooFewKeys) && !errors.Is(err, engine.ErrOneGroup) {
-			return nil, leadStatus(err)
+			return nil, cluster.LeadStatus(err)
 		}
 		for _, k := range keys {
 			resp.Keys = append(resp.Keys, &pb.HotKey{Key: k})

@@ -16,6 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/transport"
 )
@@ -181,7 +182,7 @@ func (m *member) giveNumber(ctx context.Context, req *pb.JoinRequest) (base.Stor
 		return 0, status.Error(codes.AlreadyExists, taken.Error())
 	}
 	if err != nil {
-		return 0, directoryStatus(err)
+		return 0, cluster.DirectoryStatus(err)
 	}
 	return id, nil
 }

@@ -150,7 +150,7 @@ func testOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
 				return err
 			}
 			meta := engine.SnapshotMeta{Shard: base.MetaShard, From: 2, To: 1, FromStore: 2, ToStore: 1, RaftTerm: 9,
-				Desc: p.n.member.Load().meta.desc(), Applied: engine.AppliedState{Index: 9, Term: 9}}
+				Desc: p.n.member.Load().meta.Desc(), Applied: engine.AppliedState{Index: 9, Term: 9}}
 			if err := s.Send(&pb.StreamRequest{Frame: &pb.StreamRequest_Reserve{Reserve: &pb.SnapshotReserve{
 				ClusterId: ca.Cluster[:], SnapshotId: make([]byte, 16), Meta: meta.Append(nil),
 			}}}); err != nil {

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -47,17 +48,17 @@ func (s *internalService) Verify(ctx context.Context, req *pb.VerifyRequest) (*p
 		return nil, err
 	}
 	id, index, err := m.verifier.start(ctx, base.ShardID(req.ShardId), req.BytesPerSecond)
-	var not *notLeaderError
+	var not *cluster.NotLeaderError
 	switch {
 	case errors.As(err, &not):
-		return &pb.VerifyResponse{NotLeader: true, Leader: uint64(not.leader)}, nil
+		return &pb.VerifyResponse{NotLeader: true, Leader: uint64(not.Leader)}, nil
 	case err != nil:
 		return nil, err
 	}
 	return &pb.VerifyResponse{VerifyId: id, Index: index}, nil
 }
 
-// start starts a verification of a shard that this store leads; *notLeaderError if it does not.
+// start starts a verification of a shard that this store leads; *cluster.NotLeaderError if it does not.
 func (v *verifier) start(ctx context.Context, id base.ShardID, rate uint64) (run, index uint64, err error) {
 	run, index, err = v.m.store.Verify(ctx, id, rate)
 	var refused *shard.ChangeError
@@ -66,7 +67,7 @@ func (v *verifier) start(ctx context.Context, id base.ShardID, rate uint64) (run
 		// To take one more checksum than needed is harmless: ask again.
 		return 0, 0, status.Error(codes.Unavailable, err.Error())
 	case err != nil:
-		return 0, 0, leadStatus(err)
+		return 0, 0, cluster.LeadStatus(err)
 	}
 	return run, index, nil
 }
@@ -156,18 +157,18 @@ func (v *verifier) verify(ctx context.Context, id base.ShardID, rate uint64, rep
 }
 
 func startVerification(ctx context.Context, m *member, id base.ShardID, rate uint64) (*verification, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*leaderTimeout)
+	ctx, cancel := context.WithTimeout(ctx, 2*cluster.LeaderTimeout)
 	defer cancel()
 	v := &verification{m: m, shard: id}
 	req := &pb.VerifyRequest{ClusterId: m.cluster[:], ShardId: uint64(id), BytesPerSecond: rate}
 	for v.desc == nil {
-		resp, at, err := callLeader(ctx, m, id, req, (*internalService).Verify, pb.InternalServiceClient.Verify)
+		resp, at, err := cluster.CallLeader(ctx, m.routes, id, req, (&internalService{n: m.n}).Verify, pb.InternalServiceClient.Verify)
 		if err != nil {
 			return nil, err
 		}
 		v.id, v.index = resp.VerifyId, resp.Index
 		if v.desc, err = m.appliedAt(ctx, at, id); err != nil {
-			pause(ctx, initPoll) // it no longer leads, or is gone
+			pause(ctx, cluster.PollInterval) // it no longer leads, or is gone
 		}
 	}
 	for _, r := range v.desc.Replicas {
@@ -256,11 +257,11 @@ func (v *verification) checksumAt(ctx context.Context, at base.StoreID) (*pb.Che
 	if at == m.self {
 		return m.verifier.checksum(v.shard, v.id)
 	}
-	c, err := m.peers.internal(at)
+	c, err := m.peers.Internal(at)
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
 	return c.Checksum(ctx, &pb.ChecksumRequest{ClusterId: m.cluster[:], ShardId: uint64(v.shard), VerifyId: v.id})
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -127,7 +128,7 @@ func (b *versions) learn(v *pb.Versions) error {
 func (b *versions) answer(ctx context.Context, req *pb.ReportRequest) (out *pb.Versions, refused bool, err error) {
 	v, err := b.get(ctx)
 	if err != nil {
-		return nil, false, directoryStatus(err)
+		return nil, false, cluster.DirectoryStatus(err)
 	}
 	out = &pb.Versions{Cluster: uint32(v.Active), Accepted: uint32(v.Accepted)}
 	if err := spoken(req.Versions).Check(base.StoreID(req.NodeId).String(), v.Active); err != nil {
@@ -257,11 +258,11 @@ func (b *versions) state(ctx context.Context) (*pb.ClusterVersionResponse, error
 	m := b.m
 	v, err := m.dir.Versions(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	next, accepted, waiting, err := b.spokenByAll(ctx)
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.ClusterVersionResponse{
 		Cluster: uint32(v.Active), Accepted: uint32(v.Accepted), Next: uint32(next), Paused: v.Paused, Waiting: waiting,
@@ -272,7 +273,7 @@ func (b *versions) state(ctx context.Context) (*pb.ClusterVersionResponse, error
 			resp.Waiting = append(resp.Waiting, "some nodes have not marked their data directories yet")
 		}
 	case next > v.Active && !v.Paused:
-		term, _ := m.meta.leads()
+		term, _ := m.meta.Leads()
 		now := m.clock.Boot()
 		resp.RaiseInMs = uint64(max(m.n.cfg.Settings.UpgradeSettle-b.settled(term, next, now), 0).Milliseconds())
 	}
@@ -292,11 +293,11 @@ func setClusterVersion(ctx context.Context, m *member, req *pb.SetClusterVersion
 	if req.Finalize {
 		v, err := m.dir.Versions(ctx)
 		if err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		var waiting []string
 		if next, _, waiting, err = m.versions.spokenByAll(ctx); err != nil {
-			return nil, directoryStatus(err)
+			return nil, cluster.DirectoryStatus(err)
 		}
 		if next <= v.Active && len(waiting) > 0 {
 			return nil, status.Errorf(codes.FailedPrecondition, "the cluster stays at version %s: %s", v.Active, waiting[0])
@@ -310,7 +311,7 @@ func setClusterVersion(ctx context.Context, m *member, req *pb.SetClusterVersion
 		return nil
 	})
 	if err != nil {
-		return nil, directoryStatus(err)
+		return nil, cluster.DirectoryStatus(err)
 	}
 	m.driver.poke()
 	state, err := m.versions.state(ctx)

@@ -13,7 +13,7 @@ func newViews(m *member) *views.Service {
 	n := m.n
 	return views.New(views.Config{
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Gate: m.gate, Seal: m.batches.Seal,
-		Peers: m.peers.ids, Dial: m.peers.dial,
+		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		MaxViews: n.cfg.Settings.MaxViews, MaxKeptBytes: n.cfg.Settings.ViewDiskBytes,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})

@@ -2,32 +2,21 @@ package node
 
 import (
 	"context"
-	"fmt"
-	"maps"
-	"slices"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/watch"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/transport"
 )
 
-func newWatches(m *member, cluster base.ClusterID) *watch.Service {
+func newWatches(m *member) *watch.Service {
 	return watch.New(watch.Config{
-		Cluster: cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
-		Peers: func() []base.StoreID { return slices.Collect(maps.Keys(m.addresses.all())) },
-		Dial: func(id base.StoreID) (grpc.ClientConnInterface, error) {
-			addr, ok := m.addresses.Addr(id)
-			if !ok {
-				return nil, fmt.Errorf("address of %s is unknown", id)
-			}
-			return m.peers.to(nodeAddr{id, addr})
-		},
+		Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
+		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		// A watch keeps a call open on the connection to each peer, and other calls need room there.
 		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.answers / 4,
 		Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,

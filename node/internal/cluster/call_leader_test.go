@@ -1,10 +1,11 @@
-package node
+package cluster
 
 import (
 	"context"
 	"slices"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -13,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -27,9 +29,9 @@ func TestTheLeaderIsFoundByHints(t *testing.T) {
 		want  []base.StoreID         // who is asked, in turn
 	}{
 		{"the first leads", 2, nil, []base.StoreID{2}},
-		{"a hint is followed", 1, map[base.StoreID]error{1: &notLeaderError{3}}, []base.StoreID{1, 3}},
-		{"nobody is known", 0, map[base.StoreID]error{1: &notLeaderError{}, 2: gone}, []base.StoreID{1, 2, 3}},
-		{"it leads in its own eyes only", 1, map[base.StoreID]error{1: &notLeaderError{1}}, []base.StoreID{1, 1, 2}},
+		{"a hint is followed", 1, map[base.StoreID]error{1: &NotLeaderError{3}}, []base.StoreID{1, 3}},
+		{"nobody is known", 0, map[base.StoreID]error{1: &NotLeaderError{}, 2: gone}, []base.StoreID{1, 2, 3}},
+		{"it leads in its own eyes only", 1, map[base.StoreID]error{1: &NotLeaderError{1}}, []base.StoreID{1, 1, 2}},
 		{"all have moved", 0, map[base.StoreID]error{1: gone, 2: gone, 3: gone}, []base.StoreID{1, 2, 3, 4}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -56,7 +58,7 @@ func TestARefusalByTheLeaderIsNotRepeated(t *testing.T) {
 
 func TestTheSearchForALeaderEndsWithItsContext(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
-	err := followLeader(ctx, descOn(2, 1, 2), 1, nil, func(base.StoreID) error { cancel(); return &notLeaderError{2} })
+	err := followLeader(ctx, descOn(2, 1, 2), 1, nil, func(base.StoreID) error { cancel(); return &NotLeaderError{2} })
 	if status.Code(err) != codes.Unavailable {
 		t.Errorf("%v, want Unavailable", err)
 	}
@@ -81,11 +83,12 @@ func (b *breaker) StartJob(ctx context.Context, _ *pb.StartJobRequest) (*pb.Star
 }
 
 func TestAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
-	inVirtualTime(t, testAStartOfAJobThatMayHaveArrivedIsNotRepeated)
+	synctest.Test(t, testAStartOfAJobThatMayHaveArrivedIsNotRepeated)
 }
 
 func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
-	lis, err := clusterOf(t).Net.NewHost("breaker").Listen("127.0.0.1:0")
+	network := memnet.New(1)
+	lis, err := network.NewHost("breaker").Listen("127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,7 +97,8 @@ func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 	pb.RegisterAdminServiceServer(s, b)
 	served := make(chan error, 1)
 	go func() { served <- s.Serve(lis) }()
-	cc, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(transport.DialOptions(), inMemory(t))...)
+	dial := grpc.WithContextDialer(network.NewHost("caller").Dial)
+	cc, err := grpc.NewClient("passthrough:///"+lis.Addr().String(), append(transport.DialOptions(), dial)...)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -134,4 +138,13 @@ func testAStartOfAJobThatMayHaveArrivedIsNotRepeated(t *testing.T) {
 	if b.taken.Load() != 3 {
 		t.Errorf("%d calls arrived, want 3", b.taken.Load())
 	}
+}
+
+// descOn returns a descriptor with a voter on each of the stores.
+func descOn(id base.ShardID, stores ...base.StoreID) *base.Descriptor {
+	d := &base.Descriptor{Shard: id}
+	for i, s := range stores {
+		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: base.ReplicaID(1 + i), Store: s, Role: base.RoleVoter})
+	}
+	return d
 }

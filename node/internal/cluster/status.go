@@ -1,4 +1,4 @@
-package node
+package cluster
 
 import (
 	"context"
@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// directoryStatus maps errors of the directory to gRPC.
-func directoryStatus(err error) error {
+// DirectoryStatus converts an error of placement.Directory to a gRPC status.
+func DirectoryStatus(err error) error {
 	switch {
 	case errors.Is(err, placement.ErrInvalid):
 		return status.Error(codes.InvalidArgument, err.Error())
@@ -24,39 +24,40 @@ func directoryStatus(err error) error {
 	case errors.Is(err, placement.ErrStale):
 		return status.Error(codes.FailedPrecondition, err.Error())
 	case errors.Is(err, base.ErrNewer):
-		return status.Errorf(codes.FailedPrecondition, "%v: start that release on all nodes", err)
+		return status.Errorf(codes.FailedPrecondition, "%v: start the newer release on all nodes", err)
 	case errors.Is(err, base.ErrCorrupt):
 		return status.Error(codes.DataLoss, err.Error())
 	}
 	return status.Errorf(codes.Unavailable, "meta shard: %v", err)
 }
 
-// notBegun marks an Unavailable of a call that fails before it has changed anything.
-func notBegun(err error) error {
+// NotBegun marks an Unavailable status as safe to retry. Use it where an RPC fails before it has changed anything.
+func NotBegun(err error) error {
 	if s := status.Convert(err); s.Code() == codes.Unavailable {
 		return transport.WithOutcome(codes.Unavailable, transport.NotDone, s.Message())
 	}
 	return err
 }
 
-// writeStatus is directoryStatus for a write to the meta shard that is not repeated.
-func writeStatus(err error) error {
+// WriteStatus is like DirectoryStatus for a write to the meta shard that is not idempotent.
+func WriteStatus(err error) error {
 	if errors.Is(err, router.ErrAmbiguous) {
-		return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown, "it may have been done: look before you repeat it: "+err.Error())
+		return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown,
+			"the request may have taken effect, so check before you retry it: "+err.Error())
 	}
-	return notBegun(directoryStatus(err))
+	return NotBegun(DirectoryStatus(err))
 }
 
-// directoryStatusOf is directoryStatus for records that need not exist.
-func directoryStatusOf(err error) error {
-	if err == nil || status.Code(directoryStatus(err)) == codes.NotFound {
+// DirectoryStatusOf is like DirectoryStatus, but it returns nil if err is nil or the record does not exist.
+func DirectoryStatusOf(err error) error {
+	if err == nil || status.Code(DirectoryStatus(err)) == codes.NotFound {
 		return nil
 	}
-	return directoryStatus(err)
+	return DirectoryStatus(err)
 }
 
-// leadStatus maps errors of calls that only a leader can answer.
-func leadStatus(err error) error {
+// LeadStatus converts an error of a store operation that needs the leader to a gRPC status or a *NotLeaderError.
+func LeadStatus(err error) error {
 	var not *shard.NotLeaderError
 	var absent *shard.NotFoundError
 	var faulted *shard.FaultedError
@@ -64,9 +65,9 @@ func leadStatus(err error) error {
 	case err == nil:
 		return nil
 	case errors.As(err, &not):
-		return &notLeaderError{not.Leader}
+		return &NotLeaderError{not.Leader}
 	case errors.As(err, &absent), errors.As(err, &faulted):
-		return &notLeaderError{}
+		return &NotLeaderError{}
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
 		return status.FromContextError(err).Err()
 	case errors.Is(err, shard.ErrStopping):

@@ -1,0 +1,198 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/shard"
+)
+
+// MetaConfig holds the dependencies of [Meta].
+type MetaConfig struct {
+	Peers  *Peers
+	Store  *shard.Store
+	Engine *engine.Engine
+	// EnterTerm is called before this node serves an RPC as the meta leader, with its Raft term.
+	EnterTerm func(term uint64)
+}
+
+// Meta tracks the replicas and the leader of the meta shard.
+//
+// The replicas of the meta shard move like any others, so a node's copy of the descriptor may be stale. The node learns
+// newer descriptors from its own replica and from the responses to its reports, and keeps the newest on disk. If all the
+// replicas that it knows have moved while it was down, it asks every node in its address book (see Candidates).
+type Meta struct {
+	cfg        MetaConfig
+	self       base.StoreID
+	known      atomic.Pointer[base.Descriptor] // the newest descriptor on disk
+	hint       atomic.Uint64
+	lastReport atomic.Int64
+}
+
+// NewMeta returns a Meta that starts from the descriptor on disk.
+func NewMeta(cfg MetaConfig) *Meta {
+	s := &Meta{cfg: cfg, self: cfg.Peers.Self.Store}
+	id, _ := cfg.Engine.Ident()
+	s.known.Store(id.Meta)
+	return s
+}
+
+// Hint returns the node that last claimed to lead the meta shard, or 0. A node without a replica relies on the hint.
+func (s *Meta) Hint() base.StoreID { return base.StoreID(s.hint.Load()) }
+
+// SetHint records that a node claims to lead the meta shard.
+func (s *Meta) SetHint(id base.StoreID) { s.hint.Store(uint64(id)) }
+
+// DropHint clears the hint if it names id.
+func (s *Meta) DropHint(id base.StoreID) { s.hint.CompareAndSwap(uint64(id), 0) }
+
+// LastReport returns the time of the boot clock at which the meta leader last accepted a report of this node, or 0.
+func (s *Meta) LastReport() time.Duration { return time.Duration(s.lastReport.Load()) }
+
+// NoteReport records that the meta leader has just accepted a report of this node.
+func (s *Meta) NoteReport() { s.lastReport.Store(int64(max(s.cfg.Peers.Clock.Boot(), 1))) }
+
+// Desc returns the newest descriptor of the meta shard that this node knows.
+func (s *Meta) Desc() *base.Descriptor {
+	known := s.known.Load()
+	if d, ok := s.cfg.Store.Descriptor(base.MetaShard); ok && d != nil && d.Epoch.Newer(known.Epoch) {
+		return d
+	}
+	return known
+}
+
+// Learn records a descriptor of the meta shard if it is newer than the known descriptor. Learn syncs to disk, so a worker
+// of the store must never call it.
+func (s *Meta) Learn(d *base.Descriptor) {
+	if d == nil || d.Shard != base.MetaShard || len(d.Replicas) == 0 {
+		return
+	}
+	for {
+		old := s.known.Load()
+		if !d.Epoch.Newer(old.Epoch) {
+			return
+		}
+		if s.known.CompareAndSwap(old, d) {
+			break
+		}
+	}
+	if err := s.cfg.Engine.RecordMeta(d); err != nil {
+		s.cfg.Peers.Logger.Warn("cannot record the meta shard's descriptor", "descriptor", d.String(), "err", err)
+		return
+	}
+	s.cfg.Peers.Logger.Debug("meta shard moved", "descriptor", d.String())
+}
+
+// IsHere reports whether this node has an initialized replica of the meta shard.
+func (s *Meta) IsHere() bool {
+	d, ok := s.cfg.Store.Descriptor(base.MetaShard)
+	return ok && d != nil
+}
+
+// Leader returns the presumed leader of the meta shard, or 0.
+func (s *Meta) Leader() base.StoreID {
+	if s.IsHere() {
+		if lead, _, ok := s.cfg.Store.Leader(base.MetaShard); ok && lead != 0 {
+			return lead
+		}
+		// A current replica will see the next election. A replica that was removed without noticing never will, so it uses the hint.
+		if _, listed := s.Desc().ReplicaOn(s.self); listed {
+			return 0
+		}
+	}
+	return s.Hint()
+}
+
+// Leads reports whether this node leads the meta shard, and in which term.
+func (s *Meta) Leads() (term uint64, ok bool) {
+	lead, term, ok := s.cfg.Store.Leader(base.MetaShard)
+	return term, ok && lead == s.self
+}
+
+// Candidates lists the nodes to ask when the meta leader is unknown: first the known replicas, then the other nodes in the
+// address book, then the addresses of --join.
+func (s *Meta) Candidates() []NodeAddr {
+	ps := s.cfg.Peers
+	book := ps.Book.All()
+	book[s.self] = ps.Self.Addr
+	var out []NodeAddr
+	seen := make(map[string]bool)
+	add := func(p NodeAddr) {
+		if p.Addr != "" && !seen[p.Addr] {
+			seen[p.Addr] = true
+			out = append(out, p)
+		}
+	}
+	for _, r := range s.Desc().Replicas {
+		add(NodeAddr{r.Store, book[r.Store]})
+	}
+	for _, id := range slices.Sorted(maps.Keys(book)) {
+		if id != s.self {
+			add(NodeAddr{id, book[id]})
+		}
+	}
+	for _, a := range ps.Join {
+		if a != ps.Self.Addr {
+			add(NodeAddr{0, a})
+		}
+	}
+	if len(out) == 0 {
+		out = append(out, NodeAddr{s.self, ps.Self.Addr})
+	}
+	return out
+}
+
+// MetaKV implements placement.KV. It reaches the meta shard through the router, so it works on every node.
+type MetaKV struct{ Router *router.Router }
+
+// Get implements placement.KV.
+func (kv MetaKV) Get(ctx context.Context, key []byte) ([]byte, uint64, error) {
+	a, err := kv.Router.Do(ctx, wire.Op{Code: wire.OpGet, Key: key})
+	if err != nil || a.Code == wire.NotFound {
+		return nil, 0, err
+	}
+	return a.Payload, a.Arg, nil
+}
+
+// Scan implements placement.KV.
+func (kv MetaKV) Scan(ctx context.Context, lo, hi []byte, limit int, reverse bool) ([]placement.Row, error) {
+	var out []placement.Row
+	for row, err := range kv.Router.Scan(ctx, lo, hi, router.ScanOptions{Limit: limit, Reverse: reverse}) {
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, placement.Row{Key: row.Key, Value: row.Value, Version: row.Version})
+	}
+	return out, nil
+}
+
+// Apply implements placement.KV.
+func (kv MetaKV) Apply(ctx context.Context, steps []wire.Sub) error {
+	var value []byte
+	for i := range steps {
+		value = steps[i].Append(value)
+	}
+	if len(value) > base.MaxBatchSize {
+		return fmt.Errorf("update of %d bytes exceeds the limit of %d: %w", len(value), base.MaxBatchSize, placement.ErrInvalid)
+	}
+	a, err := kv.Router.Do(ctx, wire.Op{Code: wire.OpBatch, Key: steps[0].Key, Value: value})
+	switch {
+	case err != nil:
+		return err
+	case a.Code == wire.ConditionFailed:
+		return placement.ErrConflict
+	case a.Code != wire.OK:
+		return errors.New("update of the meta shard: " + a.Code.String())
+	}
+	return nil
+}

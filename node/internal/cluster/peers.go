@@ -1,0 +1,236 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/transport"
+)
+
+// ConnPool keeps one gRPC connection per address. A broken connection reconnects automatically.
+type ConnPool struct {
+	Options []grpc.DialOption // must not change after the first call of To
+
+	mu     sync.Mutex
+	open   map[string]*transport.Conn
+	closed bool
+}
+
+// NewConnPool returns an empty pool.
+func NewConnPool(options []grpc.DialOption) *ConnPool {
+	return &ConnPool{Options: options, open: make(map[string]*transport.Conn)}
+}
+
+// To returns the connection to an address, without waiting until it is established.
+func (c *ConnPool) To(addr string) (*transport.Conn, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.closed {
+		return nil, fmt.Errorf("connect to %s: the node is stopping", addr)
+	}
+	if cc, ok := c.open[addr]; ok {
+		return cc, nil
+	}
+	cc, err := grpc.NewClient("passthrough:///"+addr, c.Options...)
+	if err != nil {
+		return nil, fmt.Errorf("connect to %s: %w", addr, err)
+	}
+	c.open[addr] = transport.NewConn(addr, cc)
+	return c.open[addr], nil
+}
+
+// NodeStatus asks the node at an address for its status, whatever cluster that node belongs to.
+func (c *ConnPool) NodeStatus(ctx context.Context, addr string) (*pb.NodeStatusResponse, error) {
+	cc, err := c.To(addr)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, CallTimeout)
+	defer cancel()
+	return pb.NewAdminServiceClient(cc).NodeStatus(ctx, &pb.NodeStatusRequest{})
+}
+
+// redial makes the connection to an address, if there is one, reconnect without waiting for its backoff.
+func (c *ConnPool) redial(addr string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if cc, ok := c.open[addr]; ok {
+		cc.Redial()
+	}
+}
+
+// Close closes all connections. Later calls of To fail.
+func (c *ConnPool) Close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+	for _, cc := range c.open {
+		cc.Close() // fails only on a second close
+	}
+	clear(c.open)
+}
+
+// PeersConfig holds the dependencies of [Peers].
+type PeersConfig struct {
+	Self          Self
+	Book          *AddressBook
+	Conns         *ConnPool     // for RPCs and for streams of operations
+	SnapshotConns *ConnPool     // for Raft snapshots, so that bulk data delays nothing else (L1)
+	Join          []string      // the addresses of --join
+	Started       time.Duration // the time of the boot clock at which the process started
+	Background    *Background
+
+	// ReachedMeta reports whether the meta leader has responded since the process started.
+	ReachedMeta func() bool
+	// Exit stops the node with an exit code.
+	Exit func(code int, err error)
+
+	Clock       clock.Clock
+	Logger      *slog.Logger
+	Misdirected prometheus.Counter // counts the RPCs that reached the wrong node
+}
+
+// Peers calls the other nodes of the cluster by their id.
+//
+// Another node may have taken over an address. Every RPC therefore names the cluster and the node that it is meant for,
+// and any other node rejects it (see transport.Doorman). The rejection says which node is at the address, and Peers
+// corrects the address book from it.
+type Peers struct {
+	PeersConfig
+	caller      *transport.Caller
+	identifying sync.Map // the addresses for which Identify has a request in flight
+}
+
+// NewPeers returns the Peers of a node.
+func NewPeers(cfg PeersConfig) *Peers {
+	ps := &Peers{PeersConfig: cfg}
+	ps.caller = transport.NewCaller(cfg.Self.Cluster, func(e *transport.MisdirectedError) {
+		ps.Misdirected.Inc()
+		if e.Got.Cluster == ps.Self.Cluster {
+			ps.Identify(e.Addr)
+		}
+	})
+	return ps
+}
+
+// IDs returns the nodes in the address book.
+func (ps *Peers) IDs() []base.StoreID { return slices.Collect(maps.Keys(ps.Book.All())) }
+
+// To returns a connection to a node at a given address.
+func (ps *Peers) To(p NodeAddr) (grpc.ClientConnInterface, error) {
+	cc, err := ps.Conns.To(p.Addr)
+	if err != nil {
+		return nil, err
+	}
+	return ps.caller.To(cc, p.ID), nil
+}
+
+// Dial returns a connection to a node in the address book.
+func (ps *Peers) Dial(id base.StoreID) (grpc.ClientConnInterface, error) {
+	return ps.dial(ps.Conns, id)
+}
+
+// DialSnapshots is like Dial, but it returns the connection for Raft snapshots.
+func (ps *Peers) DialSnapshots(id base.StoreID) (grpc.ClientConnInterface, error) {
+	return ps.dial(ps.SnapshotConns, id)
+}
+
+func (ps *Peers) dial(pool *ConnPool, id base.StoreID) (grpc.ClientConnInterface, error) {
+	cc, err := ps.conn(pool, id)
+	if err != nil {
+		return nil, err
+	}
+	return ps.caller.To(cc, id), nil
+}
+
+func (ps *Peers) conn(pool *ConnPool, id base.StoreID) (*transport.Conn, error) {
+	addr, ok := ps.Book.Addr(id)
+	if !ok {
+		return nil, fmt.Errorf("address of %s is unknown", id)
+	}
+	return pool.To(addr)
+}
+
+// Internal returns a client for the InternalService of another node.
+func (ps *Peers) Internal(id base.StoreID) (pb.InternalServiceClient, error) {
+	return internalClient(ps.Dial(id))
+}
+
+// InternalAt is like Internal, but it uses the given address.
+func (ps *Peers) InternalAt(p NodeAddr) (pb.InternalServiceClient, error) {
+	return internalClient(ps.To(p))
+}
+
+// InternalOf is like Internal, but id may also be this node.
+func (ps *Peers) InternalOf(id base.StoreID) (pb.InternalServiceClient, error) {
+	if id == ps.Self.Store {
+		return ps.InternalAt(NodeAddr{id, ps.Self.Addr})
+	}
+	return ps.Internal(id)
+}
+
+func internalClient(cc grpc.ClientConnInterface, err error) (pb.InternalServiceClient, error) {
+	if err != nil {
+		return nil, err
+	}
+	return pb.NewInternalServiceClient(cc), nil
+}
+
+// OpenStream opens a batched stream of operations to another node, for the router.
+func (ps *Peers) OpenStream(ctx context.Context, to base.StoreID) (router.FrameStream, error) {
+	cc, err := ps.conn(ps.Conns, to)
+	if err != nil {
+		return nil, err
+	}
+	if cc.GetState() == connectivity.TransientFailure {
+		cc.ResetConnectBackoff() // helps the next attempt; router.Mux has a backoff of its own
+	}
+	return transport.OpenBatch(ctx, ps.caller.To(cc, to), transport.ClassNode)
+}
+
+// WhyNoNewConnection opens a connection to a peer and closes it again. It returns the reason if that fails, and otherwise "".
+// An existing connection does not show that a new one would work: it survives changes to certificates, firewalls and DNS.
+func (ps *Peers) WhyNoNewConnection(ctx context.Context, addr string) string {
+	const roundTrips = 3 // TCP, TLS and the RPC
+	ctx, cancel := context.WithTimeout(ctx, roundTrips*ProbeTimeout)
+	defer cancel()
+	pool := NewConnPool(ps.Conns.Options)
+	defer pool.Close()
+	cc, err := pool.To(addr)
+	if err != nil {
+		return verdict.NoNewConnection + err.Error()
+	}
+	// An RPC of InternalService gets one of the connection slots that the peer reserves for nodes.
+	_, err = pb.NewInternalServiceClient(cc).Ping(ctx, &pb.PingRequest{ClusterId: ps.Self.Cluster[:]})
+	s := status.Convert(err)
+	if cause := verdict.TLSCause(s.Message()); cause != "" {
+		return verdict.NoNewConnection + cause
+	}
+	if (s.Code() == codes.Unavailable || s.Code() == codes.DeadlineExceeded) && transport.OutcomeIn(err) == "" {
+		return verdict.NoNewConnection + s.Message()
+	}
+	return "" // any response counts: the peer may be starting, or run a release without Ping
+}
+
+// Redial makes the connections to an address reconnect now. Call it when the node at that address has connected to this
+// node. The pools would otherwise report that node as down until their backoff ends.
+func (ps *Peers) Redial(addr string) {
+	ps.Conns.redial(addr)
+	ps.SnapshotConns.redial(addr)
+}

@@ -1,0 +1,331 @@
+package cluster
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/shard"
+)
+
+// RoutesConfig holds the dependencies of [Routes].
+type RoutesConfig struct {
+	Peers   *Peers
+	Meta    *Meta
+	Store   *shard.Store
+	Dir     *placement.Directory
+	Reports *placement.StoreReports                         // filled only on the meta leader
+	Nodes   func(context.Context) ([]placement.Node, error) // returns the node records; called only on the meta leader
+	Labels  map[string]string                               // of this node
+}
+
+// Routes finds the shard of a key and the leader of a shard. It implements router.Directory. Routes never looks up the meta
+// shard in the shard index, because the index is stored in the meta shard; it asks [Meta] instead.
+type Routes struct {
+	Self         Self
+	cfg          RoutesConfig
+	labels       labelCache
+	unresponsive unresponsiveMeta
+}
+
+// NewRoutes returns the Routes of a node.
+func NewRoutes(cfg RoutesConfig) *Routes {
+	return &Routes{Self: cfg.Peers.Self, cfg: cfg, labels: labelCache{of: make(map[base.StoreID]map[string]string)}}
+}
+
+// Find returns the newest descriptor of a shard that this node can find. It tries the local replica and, on the meta leader,
+// the reports of the nodes. If neither has the shard, it falls back on FindInIndex.
+func (rt *Routes) Find(ctx context.Context, id base.ShardID) (*base.Descriptor, error) {
+	if id == base.MetaShard {
+		return rt.cfg.Meta.Desc(), nil
+	}
+	var best *base.Descriptor
+	if d, ok := rt.cfg.Store.Descriptor(id); ok && d != nil {
+		best = d
+	}
+	if _, leads := rt.cfg.Meta.Leads(); leads {
+		if d, ok := rt.cfg.Reports.Descriptor(id); ok && (best == nil || d.Epoch.Newer(best.Epoch)) {
+			best = d
+		}
+	}
+	if best != nil {
+		return best, nil
+	}
+	return rt.FindInIndex(ctx, id)
+}
+
+// FindInIndex scans the shard index for a shard. The index is ordered by key, not by id.
+func (rt *Routes) FindInIndex(ctx context.Context, id base.ShardID) (*base.Descriptor, error) {
+	for after := []byte(nil); ; {
+		page, next, err := rt.cfg.Dir.ListShards(ctx, after, indexPage)
+		if err != nil {
+			return nil, DirectoryStatus(err)
+		}
+		for _, s := range page {
+			if s.Desc.Shard == id {
+				return s.Desc, nil
+			}
+		}
+		if after = next; next == nil {
+			return nil, status.Errorf(codes.NotFound, "no shard %s", id)
+		}
+	}
+}
+
+// findRecorded is like Find, but it ignores the local replica and the reports.
+func (rt *Routes) findRecorded(ctx context.Context, id base.ShardID) (*base.Descriptor, error) {
+	if id == base.MetaShard {
+		return rt.cfg.Meta.Desc(), nil
+	}
+	read, cancel := context.WithTimeout(ctx, ForwardTimeout)
+	defer cancel()
+	return rt.FindInIndex(read, id)
+}
+
+// LeaderOf returns the presumed leader of a shard, or 0.
+func (rt *Routes) LeaderOf(d *base.Descriptor) base.StoreID {
+	if d.Shard == base.MetaShard {
+		return rt.cfg.Meta.Leader()
+	}
+	return rt.withLeaders([]*base.Descriptor{d})[0].Leader
+}
+
+const (
+	lookupLimit    = 16 // routes in a response, unless the request names a limit
+	maxLookupLimit = 1024
+	indexPage      = 10_000 // shards per read of the index
+)
+
+// Nearness ranks a node as a target for this node's reads. This node ranks highest. Any other node ranks by the number of
+// labels that it shares with this node.
+func (rt *Routes) Nearness(id base.StoreID) int {
+	if id == rt.Self.Store {
+		return len(rt.cfg.Labels) + 1
+	}
+	n := 0
+	for k, v := range rt.labels.get(id) {
+		if own, ok := rt.cfg.Labels[k]; ok && own == v {
+			n++
+		}
+	}
+	return n
+}
+
+// refreshLabels updates the label cache from the node records if this node is the meta leader.
+func (rt *Routes) refreshLabels(ctx context.Context) {
+	rt.labels.set(rt.Self.Store, rt.cfg.Labels)
+	if _, leads := rt.cfg.Meta.Leads(); !leads {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, ForwardTimeout)
+	defer cancel()
+	nodes, err := rt.cfg.Nodes(ctx)
+	if err != nil {
+		return // stale labels are harmless: they only decide which replica is asked first
+	}
+	for _, n := range nodes {
+		rt.labels.set(n.ID, n.Labels)
+	}
+}
+
+// RouteService implements the gRPC service of that name.
+type RouteService struct {
+	pb.UnimplementedRouteServiceServer
+	Routes *Routes
+}
+
+// Lookup returns the routes from a key on, with the addresses and labels of all nodes.
+func (s RouteService) Lookup(ctx context.Context, req *pb.LookupRequest) (*pb.LookupResponse, error) {
+	rt := s.Routes
+	if len(req.Key) == 0 || len(req.Key) > base.MaxKeySize+1 {
+		return nil, status.Errorf(codes.InvalidArgument, "lookup: the routing key has %d bytes, but must have 1 to %d",
+			len(req.Key), base.MaxKeySize+1)
+	}
+	limit := cmp.Or(int(req.Limit), lookupLimit)
+	routes, err := rt.lookup(ctx, req.Key, min(limit, maxLookupLimit), req.Reverse, caller.IsForwarded(ctx))
+	if err != nil {
+		return nil, DirectoryStatus(err)
+	}
+	rt.refreshLabels(ctx)
+	resp := &pb.LookupResponse{Addresses: map[uint64]string{uint64(rt.Self.Store): rt.Self.Addr}, Labels: rt.labels.all()}
+	for _, r := range routes {
+		resp.Routes = append(resp.Routes, &pb.Route{Descriptor_: r.Desc.Append(nil), Leader: uint64(r.Leader)})
+	}
+	for id, addr := range rt.cfg.Peers.Book.All() {
+		resp.Addresses[uint64(id)] = addr
+	}
+	return resp, nil
+}
+
+// Lookup implements router.Directory.
+func (rt *Routes) Lookup(ctx context.Context, key []byte, reverse bool) ([]router.Route, error) {
+	return rt.lookup(ctx, key, lookupLimit, reverse, false)
+}
+
+// lookup returns the routes from a key on. The meta leader reads the shard index. Any other node asks the meta leader, which
+// also knows the leader of each shard from the reports. If the meta leader does not respond, the node reads the index through
+// the router. If the meta shard is down, the node uses the descriptors of its own replicas.
+func (rt *Routes) lookup(ctx context.Context, key []byte, limit int, reverse, forwarded bool) ([]router.Route, error) {
+	if meta := rt.cfg.Meta.Desc(); meta.Contains(key) && !reverse ||
+		reverse && bytes.Compare(key, meta.Start) > 0 && bytes.Compare(key, meta.End) <= 0 {
+		return []router.Route{{Desc: meta, Leader: rt.cfg.Meta.Leader()}}, nil
+	}
+	if _, leads := rt.cfg.Meta.Leads(); !leads && !forwarded {
+		lead, asked := rt.cfg.Meta.Leader(), rt.cfg.Peers.Clock.Boot()
+		if rt.unresponsive.is(lead, asked) {
+			if local := rt.localDescs(key, limit, reverse); len(local) > 0 {
+				return rt.withLeaders(local), nil
+			}
+		}
+		routes, err := rt.forwardLookup(ctx, lead, key, limit, reverse)
+		if err == nil && len(routes) > 0 {
+			return routes, nil
+		}
+		rt.unresponsive.learn(lead, asked, rt.cfg.Peers.Clock.Boot(), err)
+	}
+	read, cancel := shareOfDeadline(ctx, 2)
+	defer cancel()
+	shards, err := rt.cfg.Dir.Lookup(read, key, limit, reverse)
+	if err == nil {
+		descs := make([]*base.Descriptor, len(shards))
+		for i := range shards {
+			descs[i] = shards[i].Desc
+		}
+		return rt.withLeaders(descs), nil
+	}
+	if local := rt.localDescs(key, limit, reverse); len(local) > 0 {
+		return rt.withLeaders(local), nil
+	}
+	return nil, err
+}
+
+// withLeaders turns descriptors into routes by adding the leaders that this node knows.
+func (rt *Routes) withLeaders(descs []*base.Descriptor) []router.Route {
+	states := rt.cfg.Reports.Shards(descs)
+	out := make([]router.Route, len(descs))
+	for i, d := range descs {
+		out[i] = router.Route{Desc: d, Leader: states[i].Leader}
+		if lead, term, ok := rt.cfg.Store.Leader(d.Shard); ok && (out[i].Leader == 0 || term > states[i].Term) {
+			out[i].Leader = lead
+		}
+	}
+	return out
+}
+
+func (rt *Routes) forwardLookup(ctx context.Context, lead base.StoreID, key []byte, limit int, reverse bool) (
+	[]router.Route, error) {
+	if lead == 0 || lead == rt.Self.Store {
+		return nil, errors.New("leader of the meta shard is unknown")
+	}
+	cc, err := rt.cfg.Peers.Dial(lead)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := shareOfDeadline(caller.Forward(ctx), 3)
+	defer cancel()
+	resp, err := pb.NewRouteServiceClient(cc).Lookup(ctx, &pb.LookupRequest{
+		Key: key, Limit: uint32(limit), Reverse: reverse,
+	})
+	if err != nil {
+		return nil, err
+	}
+	rt.cfg.Peers.LearnAddresses(resp.Addresses)
+	for id, l := range resp.Labels {
+		rt.labels.set(base.StoreID(id), l.GetLabels())
+	}
+	out := make([]router.Route, 0, len(resp.Routes))
+	for _, r := range resp.Routes {
+		d, _, err := base.DecodeDescriptor(r.Descriptor_)
+		if err != nil {
+			return nil, fmt.Errorf("route from %s: %w", lead, err)
+		}
+		out = append(out, router.Route{Desc: d, Leader: base.StoreID(r.Leader)})
+	}
+	return out, nil
+}
+
+// localDescs returns the descriptors of local replicas that follow the key without a gap.
+func (rt *Routes) localDescs(key []byte, limit int, reverse bool) []*base.Descriptor {
+	var all []*base.Descriptor
+	for _, s := range rt.cfg.Store.Summaries() {
+		if s.Desc != nil {
+			all = append(all, s.Desc)
+		}
+	}
+	slices.SortFunc(all, func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) })
+	if reverse {
+		slices.Reverse(all)
+	}
+	var out []*base.Descriptor
+	for _, d := range all {
+		var follows bool
+		switch {
+		case len(out) == 0 && !reverse:
+			follows = d.Contains(key)
+		case len(out) == 0:
+			follows = bytes.Compare(d.Start, key) < 0 && bytes.Compare(key, d.End) <= 0
+		case !reverse:
+			follows = bytes.Equal(out[len(out)-1].End, d.Start)
+		default:
+			follows = bytes.Equal(out[len(out)-1].Start, d.End)
+		}
+		if follows && len(out) < limit {
+			out = append(out, d)
+		} else if len(out) > 0 {
+			break
+		}
+	}
+	return out
+}
+
+// unresponsiveMeta remembers briefly that a lookup at the meta leader has timed out. During that time, lookups are served from
+// local replicas where possible. Otherwise each lookup would wait for the hanging node, and operations with short deadlines
+// would fail on healthy shards.
+type unresponsiveMeta struct {
+	leader atomic.Uint64
+	until  atomic.Int64 // on the boot clock
+}
+
+const (
+	// unresponsiveFor is how long a timeout is remembered.
+	unresponsiveFor = time.Second
+	// unresponsiveAfter is the shortest wait that counts as a timeout. A shorter deadline says nothing about the leader.
+	unresponsiveAfter = 50 * time.Millisecond
+)
+
+func (s *unresponsiveMeta) is(leader base.StoreID, now time.Duration) bool {
+	return leader != 0 && s.leader.Load() == uint64(leader) && time.Duration(s.until.Load()) > now
+}
+
+// learn records the result of a lookup at the leader that began at time asked.
+func (s *unresponsiveMeta) learn(leader base.StoreID, asked, now time.Duration, err error) {
+	if now-asked < unresponsiveAfter {
+		return
+	}
+	if status.Code(err) == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded) {
+		s.leader.Store(uint64(leader))
+		s.until.Store(int64(now + unresponsiveFor))
+	}
+}
+
+// shareOfDeadline returns a context for the first of n remaining attempts, with an equal share of the time that is left.
+func shareOfDeadline(ctx context.Context, n int) (context.Context, context.CancelFunc) {
+	limit := ForwardTimeout
+	if d, ok := ctx.Deadline(); ok {
+		limit = min(limit, time.Until(d)/time.Duration(n))
+	}
+	return context.WithTimeout(ctx, limit)
+}
