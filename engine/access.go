@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -13,29 +14,6 @@ import (
 //	access  u8 version | document | u32 crc
 //
 // Members of the first release take the key for damage: it is written only where the Gate allows it.
-
-// MaxAccess bounds the document, in bytes.
-const MaxAccess = 512 << 10
-
-func accessKey() []byte { return []byte{spaceLocal, spanStore, storeAccess} }
-
-func appendAccess(b, doc []byte) []byte {
-	start := len(b)
-	b = append(append(b, layoutV1), doc...)
-	return append(b[:start], sealCRC(b[start:])...)
-}
-
-func decodeAccess(b []byte) ([]byte, error) {
-	const what = "access document"
-	body, err := openCRC(what, b)
-	if err != nil {
-		return nil, err
-	}
-	if err := checkLayout(what, body, 1, false); err != nil {
-		return nil, err
-	}
-	return append([]byte{}, body[1:]...), nil
-}
 
 // Access returns the document on record, nil if there is none. It must not be changed.
 func (r *identRecord) Access() []byte {
@@ -58,7 +36,7 @@ func (r *identRecord) RecordAccess(doc []byte) error {
 		case r.mu.access != nil && string(doc) == string(r.mu.access):
 			return false, nil
 		}
-		setRecord(b, accessKey(), appendAccess(nil, doc))
+		setRecord(b, layout.AccessKey(), layout.AppendAccess(nil, doc))
 		r.mu.access = append([]byte{}, doc...)
 		return true, nil
 	})

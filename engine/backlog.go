@@ -47,7 +47,7 @@ func (b *backlog) compactionBegan() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.mu.running++; b.mu.running == 1 {
-		b.mu.since = b.e.now()
+		b.mu.since = b.e.state.Now()
 	}
 }
 
@@ -55,7 +55,7 @@ func (b *backlog) compactionEnded() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.mu.running--; b.mu.running == 0 {
-		b.mu.busy += b.e.now() - b.mu.since
+		b.mu.busy += b.e.state.Now() - b.mu.since
 	}
 }
 
@@ -69,20 +69,20 @@ func (b *backlog) compactionFailed(err error) {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.mu.avoided = max(b.mu.avoided, b.e.now()+d)
+	b.mu.avoided = max(b.mu.avoided, b.e.state.Now()+d)
 }
 
 func (b *backlog) failedLately() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.e.now() < b.mu.avoided
+	return b.e.state.Now() < b.mu.avoided
 }
 
 func (b *backlog) busyTime() time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.mu.running > 0 {
-		return b.mu.busy + b.e.now() - b.mu.since
+		return b.mu.busy + b.e.state.Now() - b.mu.since
 	}
 	return b.mu.busy
 }

@@ -9,6 +9,8 @@ import (
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // blobRewrites decides when Pebble copies values from one blob file to another. Pebble has two ways to do that.
@@ -115,16 +117,14 @@ func (w *blobRewrites) checkInput(name string) error {
 		return err
 	}
 	w.e.damage.found(w.e.path(name), nil, err.Error())
-	return fmt.Errorf("rewrite %s: %s", name, oneLine(err.Error())) // no mark of Pebble's: it would look for its report
+	return fmt.Errorf("rewrite %s: %s", name, storeerr.OneLine(err.Error())) // no mark of Pebble's: it would look for its report
 }
 
 // inventoryUnlessClosed is takeInventory for Pebble's own jobs. They outlast the start of Pebble's Close, after which a new
 // iterator panics.
-func (w *blobRewrites) inventoryUnlessClosed() (*inventory, error) {
-	w.e.life.RLock()
-	defer w.e.life.RUnlock()
-	if w.e.life.closed {
+func (w *blobRewrites) inventoryUnlessClosed() (inv *inventory, err error) {
+	if !w.e.state.IfOpen(func() { inv, err = takeInventory(w.e.db) }) {
 		return nil, pebble.ErrCancelledCompaction
 	}
-	return takeInventory(w.e.db)
+	return inv, err
 }

@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // Boundary steps (rule I2). A replica is made, divided, merged away or removed in one batch, which holds all that changes in
@@ -123,17 +125,17 @@ func (b *Batch) MergeReplica(from, into base.ShardID) {
 func (b *Batch) moveSessions(from, into base.ShardID) error {
 	return eachSession(b.e.db, from, func(key, value []byte) error {
 		own := bytes.Clone(key)
-		putShardKey(own, spanSession, into)
-		have, both, err := getRecord(b.e.db, own)
+		layout.PutShardKey(own, layout.SpanSession, into)
+		have, both, err := layout.GetRecord(b.e.db, own)
 		if err != nil {
 			return err
 		}
 		if both {
-			theirs, err := decodeSession(key, value)
+			theirs, err := layout.DecodeSession(key, value)
 			if err != nil {
 				return err
 			}
-			ours, err := decodeSession(own, have)
+			ours, err := layout.DecodeSession(own, have)
 			if err != nil || ours.Sequence >= theirs.Sequence {
 				return err
 			}
@@ -159,15 +161,10 @@ func (r *Removal) check() error {
 			r.Shard, r.Mark.ReplicaID, r.Mark.NextReplicaID)
 	case r.Desc != nil && r.Desc.Shard != r.Shard:
 		return fmt.Errorf("remove replica of %s: the descriptor is of %s", r.Shard, r.Desc.Shard)
-	case r.Desc != nil && !ownsData(r.Desc):
+	case r.Desc != nil && !layout.OwnsData(r.Desc):
 		return fmt.Errorf("remove replica of %s: %s reaches beyond the data families", r.Shard, r.Desc)
 	}
 	return nil
-}
-
-// ownsData reports whether the range lies within the data families and is not inverted.
-func ownsData(d *base.Descriptor) bool {
-	return isDataKey(d.Start) && string(d.Start) < string(d.End) && string(d.End) <= string([]byte{dataEnd})
 }
 
 // RemoveReplica deletes a replica: its records, its log, its sessions and its data, and leaves the mark. It is one
@@ -188,11 +185,11 @@ func (b *Batch) RemoveReplica(r Removal) {
 // clearLocal deletes everything about a shard in the local space but its mark. Descriptor and applied state are one key
 // each: range tombstones in those spans would slow down every boot.
 func (b *Batch) clearLocal(shard base.ShardID) {
-	b.deleteLocal(shardKey(spanApplied, shard))
-	lo, hi := shardSpan(spanSession, shard)
+	b.deleteLocal(layout.ShardKey(layout.SpanApplied, shard))
+	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
 	b.deleteRange(lo, hi)
-	b.deleteLocal(shardKey(spanDesc, shard))
-	lo, hi = shardSpan(spanRaft, shard)
+	b.deleteLocal(layout.ShardKey(layout.SpanDesc, shard))
+	lo, hi = layout.ShardSpan(layout.SpanRaft, shard)
 	b.deleteRange(lo, hi)
 	b.clearLog(shard)
 }

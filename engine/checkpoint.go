@@ -13,6 +13,9 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -84,7 +87,7 @@ func (c *checkpoints) begin() error {
 		n = max(n, have+1)
 	}
 	start := posOf(n, 0)
-	w.framing = framing{block: c.opts.FS.frameBlock(), salt: rand.Uint64()}
+	w.framing = framing{block: frameBlock(c.opts.FS), salt: rand.Uint64()}
 	w.mu.Lock()
 	w.mu.sizes, w.mu.free, w.mu.first, w.mu.open = sizes, nil, n, frame{pos: start}
 	w.mu.Unlock()
@@ -103,7 +106,7 @@ func (c *checkpoints) begin() error {
 	if err := c.recordLocked(checkpoint{framing: w.framing, entries: start, redo: start, synced: start}); err != nil {
 		return err
 	}
-	if err := syncDir(c.fs, c.opts.Dir); err != nil {
+	if err := storefs.SyncDir(c.fs, c.opts.Dir); err != nil {
 		return err
 	}
 	return w.release(n, c.freeSegments())
@@ -126,7 +129,7 @@ func (c *checkpoints) switchOver() error {
 	if _, err := c.db.AsyncFlush(); err != nil {
 		return err
 	}
-	c.events.log(slog.LevelInfo, "the store writes a write-ahead log of its own from now on")
+	c.events.Log(slog.LevelInfo, "the store writes a write-ahead log of its own from now on")
 	return nil
 }
 
@@ -167,7 +170,7 @@ func (c *checkpoints) record(m checkpointMark, pos walPos) {
 	}
 	next.entries, next.redo, next.synced = max(next.entries, m.entries), max(next.redo, m.redo), walPos(c.wal.synced.Load())
 	if err := c.recordLocked(next); err != nil {
-		c.fail(err)
+		c.state.Fail(err)
 	}
 }
 
@@ -183,14 +186,14 @@ func (c *checkpoints) recordLocked(next checkpoint) error {
 		}
 		for _, one := range copies {
 			if err == nil {
-				err = overwrite(file, b[one.from:one.to], int64(one.from))
+				err = storefs.Overwrite(file, b[one.from:one.to], int64(one.from))
 			}
 		}
 		err = errors.Join(err, file.Close())
 	}
 	if err == nil {
 		c.witness.checkpointWritten(next)
-		err = c.failure() // the guard has made a success of it
+		err = c.state.Failure() // the guard has made a success of it
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", checkpointName, err)
@@ -216,9 +219,9 @@ func (c *checkpoints) run() {
 		case <-forced.done:
 			c.noteFlushed(forced.seq)
 			forced = forcedFlush{}
-		case <-c.closing:
+		case <-c.state.Closing():
 			last = true // one more poll, so that the next start does not redo what is flushed
-		case <-c.fatal.ch:
+		case <-c.state.Failed():
 			return
 		}
 		c.depth.follow(c.db.Metrics())
@@ -226,7 +229,7 @@ func (c *checkpoints) run() {
 			continue
 		}
 		if err := c.poll(&forced); err != nil {
-			c.fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
+			c.state.Fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
 		}
 	}
 }
@@ -258,7 +261,7 @@ func (c *checkpoints) poll(forced *forcedFlush) (err error) {
 		from = c.mu.marks[done].entries
 		done++
 	}
-	if current-from.segment() >= forcedSegments && forced.done == nil && !behind && !c.isClosing() {
+	if current-from.segment() >= forcedSegments && forced.done == nil && !behind && !c.state.IsClosing() {
 		forced.seq = c.mu.newest.seq
 		if forced.done, err = c.db.AsyncFlush(); err != nil {
 			return err
@@ -275,11 +278,11 @@ func (c *checkpoints) flushesAreBehind() bool {
 // finish takes the checkpoint of an orderly stop, after which the tables hold everything and no start reads the log (rule D4).
 // Commits and the goroutine have ended. If the checkpoint cannot be taken, the next start replays the log as after a crash.
 func (c *checkpoints) finish() {
-	if c.fatal.stopped.Load() {
+	if c.state.Stopped() {
 		return
 	}
-	if err := c.emptyLog(); err != nil && !c.fatal.stopped.Load() {
-		c.events.log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log", slog.String("reason", oneLine(err.Error())))
+	if err := c.emptyLog(); err != nil && !c.state.Stopped() {
+		c.events.Log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log", slog.String("reason", storeerr.OneLine(err.Error())))
 	}
 }
 
@@ -294,22 +297,22 @@ func (c *checkpoints) emptyLog() error {
 		return nil
 	}
 	need := startBytes + withSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes())
-	if free, _, _ := c.opts.FS.usage(c.opts.Dir); free < need {
+	if free, _, _ := storefs.Usage(c.opts.FS, c.opts.Dir); free < need {
 		return fmt.Errorf("it may need %d MiB, and %d MiB are free", wholeMiB(need), free>>20)
 	}
 	// Pebble repeats a failed flush for ever and holds writes meanwhile, so nothing is written while flushes are behind.
 	failed := c.flushes.wait()
 	defer c.flushes.unwait(failed)
 	pace := func() error {
-		for !c.fatal.stopped.Load() && c.flushesAreBehind() {
+		for !c.state.Stopped() && c.flushesAreBehind() {
 			select {
 			case <-c.wake:
 			case err := <-failed:
 				return err
-			case <-c.fatal.ch:
+			case <-c.state.Failed():
 			}
 		}
-		if err := c.failure(); err != nil {
+		if err := c.state.Failure(); err != nil {
 			return err
 		}
 		// Only a compaction ends a stall at maxSublevels, and a stop begins none. Each flush in flight may add a sublevel.
@@ -360,16 +363,16 @@ func (c *checkpoints) spillAll() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.end())
-	return c.spill(walPos(c.wal.synced.Load()), c.failure)
+	return c.spill(walPos(c.wal.synced.Load()), c.state.Failure)
 }
 
 // markLocked spills the entries before a frame and adds a mark.
 func (c *checkpoints) markLocked(entries walPos) error {
-	if err := c.spill(entries, c.failure); err != nil {
-		c.fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
+	if err := c.spill(entries, c.state.Failure); err != nil {
+		c.state.Fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
 	}
-	if c.fatal.stopped.Load() {
-		return c.stopErr()
+	if c.state.Stopped() {
+		return c.state.StopErr()
 	}
 	b := c.db.NewBatch()
 	defer b.Close()
@@ -391,12 +394,12 @@ func (c *checkpoints) settleLocked(n int) error {
 	}
 	m := c.mu.marks[n-1]
 	c.mu.marks = slices.Delete(c.mu.marks, 0, n)
-	if c.record(m, m.redo); c.fatal.stopped.Load() {
-		return c.stopErr()
+	if c.record(m, m.redo); c.state.Stopped() {
+		return c.state.StopErr()
 	}
 	c.metrics.checkpoints.Inc()
 	if err := c.wal.release(m.entries.segment(), c.freeSegments()); err != nil {
-		c.events.log(slog.LevelWarn, "a segment of the write-ahead log is left until the next start", slog.String("error", err.Error()))
+		c.events.Log(slog.LevelWarn, "a segment of the write-ahead log is left until the next start", slog.String("error", err.Error()))
 	}
 	return nil
 }
@@ -440,7 +443,7 @@ func (c *checkpoints) spill(pos walPos, ready func() error) error {
 			return e == nil || e.pos != s.pos
 		})
 		w.mu.Unlock()
-		if err := errors.Join(setSpilled(b, some), c.failure()); err != nil {
+		if err := errors.Join(setSpilled(b, some), c.state.Failure()); err != nil {
 			return err
 		}
 		c.metrics.spilledBytes.Add(float64(b.Len()))
@@ -457,9 +460,9 @@ func (c *checkpoints) spill(pos walPos, ready func() error) error {
 }
 
 func setSpilled(b *pebble.Batch, some []spilled) error {
-	var key [logKeyLen]byte
+	var key [layout.LogKeyLen]byte
 	for i := range some {
-		putLogKey(key[:], some[i].shard, some[i].index)
+		layout.PutLogKey(key[:], some[i].shard, some[i].index)
 		if err := b.Set(key[:], some[i].stored, nil); err != nil {
 			return err
 		}
@@ -484,7 +487,7 @@ func readSpilled(c *core, all []spilled, store func([]spilled) error) error {
 			s := &all[i]
 			s.stored, rest = rest[:s.size], rest[s.size:]
 			if err := r.readEntry(s.stored, s.walEntry); errors.Is(err, ErrCorrupt) {
-				c.events.log(slog.LevelError, "a raft entry is damaged; a replica that needs it is replaced",
+				c.events.Log(slog.LevelError, "a raft entry is damaged; a replica that needs it is replaced",
 					slog.String("shard", s.shard.String()), slog.Uint64("index", s.index), slog.String("reason", err.Error()))
 				s.stored = nil
 			} else if err != nil {
@@ -502,7 +505,7 @@ func readSpilled(c *core, all []spilled, store func([]spilled) error) error {
 // close makes all of the log durable, and records how far it reaches: the next start can then tell damage in its last frame
 // from a torn write.
 func (c *checkpoints) close() error {
-	if c.wal.on.Load() && !c.fatal.stopped.Load() {
+	if c.wal.on.Load() && !c.state.Stopped() {
 		c.record(checkpointMark{}, c.wal.end())
 	}
 	c.witness.recordLogs(c.wal)

@@ -18,6 +18,9 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable/colblk"
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"golang.org/x/time/rate"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // Checks of tables and blob files on disk. They compare the checksums themselves: at a mismatch Pebble searches for the
@@ -26,7 +29,7 @@ import (
 // blockIsWhole checks a block that ends with its trailer: a byte for the compression, and the checksum.
 func blockIsWhole(b []byte) bool {
 	end := len(b) - 4
-	return end > 0 && pebbleCRC(b[:end]) == binary.LittleEndian.Uint32(b[end:])
+	return end > 0 && layout.PebbleCRC(b[:end]) == binary.LittleEndian.Uint32(b[end:])
 }
 
 // unreadable reports whether the error of a read says that the bytes are lost: the file was cut, or the disk cannot read them.
@@ -48,7 +51,7 @@ func (f *checkedFile) readPatiently(p []byte, off int64) (int, error) {
 	if err == nil || !errors.Is(err, syscall.EIO) || f.gaveUp.Load() {
 		return n, err
 	}
-	for end := f.damage.now() + rereadPause; f.damage.now() < end && !f.damage.isClosing(); {
+	for end := f.damage.state.Now() + rereadPause; f.damage.state.Now() < end && !f.damage.state.IsClosing(); {
 		time.Sleep(rereadPause / 20)
 		if n, err = f.File.ReadAt(p, off); !errors.Is(err, syscall.EIO) {
 			return n, err
@@ -67,7 +70,7 @@ func (f *checkedFile) ReadAt(p []byte, off int64) (int, error) {
 		f.damage.found(f.path, nil, err.Error())
 	case err == nil && f.damage.hasDamagedValues() && f.damage.isDamagedBlob(f.name):
 		// Pebble reads the footer of a blob file, and otherwise whole blocks.
-		if len(p) != blobFooterLen && !blockIsWhole(p) {
+		if len(p) != layout.BlobFooterLen && !blockIsWhole(p) {
 			f.damage.metrics.corruptions.Inc()
 			return 0, fmt.Errorf("file %s: checksum mismatch in the block at byte %d: %w", f.name, off, ErrCorrupt)
 		}
@@ -91,10 +94,10 @@ func checkStored(ctx context.Context, fs vfs.FS, path string, limit *rate.Limite
 		} else if unreadable(err) {
 			err = fmt.Errorf("%w: %w", err, ErrCorrupt)
 		}
-		err = errors.Join(readError(err), file.Close())
+		err = errors.Join(storeerr.FromPebble(err), file.Close())
 	}()
 	list := tableBlocks
-	if isBlob(path) {
+	if layout.IsBlob(path) {
 		list = blobBlocks
 	}
 	blocks, err := list(keptOpen{file})
@@ -155,7 +158,7 @@ func structureError(err error) error {
 	if errors.As(err, &errno) || errors.Is(err, ErrCorrupt) {
 		return err
 	}
-	return &damageError{err}
+	return storeerr.Damage(err)
 }
 
 // blobBlocks returns where the blocks of values in a blob file are.

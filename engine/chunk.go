@@ -10,13 +10,16 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/sstable"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
 // The spans that a snapshot carries, in this order; the numbers are part of the format of chunk headers.
 const (
-	SpanSession = spanSession // client sessions, under their keys in the local space
-	SpanData    = dataStart   // the shard's range in the data families
+	SpanSession = layout.SpanSession // client sessions, under their keys in the local space
+	SpanData    = layout.DataStart   // the shard's range in the data families
 )
 
 // Chunk is a piece of a snapshot: one sorted table of Pebble's with the rows of one span, in memory. Keys and stored
@@ -44,7 +47,7 @@ const (
 //	u8 version | u32 seq | u8 span | u32 rows | u64 raw bytes | u32 size | u32 crc | u16 len first | u16 len last
 //	first | last
 func (c *Chunk) AppendHeader(dst []byte) []byte {
-	dst = append(dst, layoutV1)
+	dst = append(dst, layout.V1)
 	dst = binary.BigEndian.AppendUint32(dst, c.Seq)
 	dst = append(dst, c.Span)
 	dst = binary.BigEndian.AppendUint32(dst, c.Rows)
@@ -61,11 +64,11 @@ func (c *Chunk) AppendHeader(dst []byte) []byte {
 // with b. It fails with ErrCorrupt for anything that no sender writes.
 func DecodeChunkHeader(b []byte) (*Chunk, error) {
 	const what = "chunk header"
-	if err := checkLayout(what, b, chunkFixedLen, false); err != nil {
+	if err := layout.Check(what, b, chunkFixedLen, false); err != nil {
 		return nil, err
 	}
 	c := &Chunk{
-		Seq: binary.BigEndian.Uint32(b[1:]), Span: b[5], Rows: binary.BigEndian.Uint32(b[6:]), RawBytes: u64at(b, 10),
+		Seq: binary.BigEndian.Uint32(b[1:]), Span: b[5], Rows: binary.BigEndian.Uint32(b[6:]), RawBytes: layout.U64At(b, 10),
 		Size: binary.BigEndian.Uint32(b[18:]), CRC: binary.BigEndian.Uint32(b[22:]),
 	}
 	first, last := int(binary.BigEndian.Uint16(b[26:])), int(binary.BigEndian.Uint16(b[28:]))
@@ -121,7 +124,7 @@ func (v *View) Release(c *Chunk) {
 // table is read once more, so that a fault of this machine's memory is not sent to others. It fails with ErrCorrupt
 // if the source cannot be read.
 func (v *View) Chunk(seq uint32, from []byte, targetBytes int) (c *Chunk, next []byte, err error) {
-	lo, hi := shardSpan(spanSession, v.shard)
+	lo, hi := layout.ShardSpan(layout.SpanSession, v.shard)
 	if bytes.Compare(from, hi) < 0 {
 		c, next, err = v.chunk(SpanSession, maxKey(lo, from), hi, targetBytes)
 	}
@@ -158,7 +161,7 @@ func (v *View) firstKey() ([]byte, error) {
 	if it.First() {
 		key = bytes.Clone(it.Key())
 	}
-	return key, readError(errors.Join(it.Error(), it.Close()))
+	return key, storeerr.FromPebble(errors.Join(it.Error(), it.Close()))
 }
 
 // chunk builds a table of the rows of [lo, hi), up to targetBytes; c is nil if there are none.
@@ -172,11 +175,11 @@ func (v *View) chunk(span byte, lo, hi []byte, targetBytes int) (c *Chunk, next 
 	}
 	defer func() {
 		if cerr := it.Close(); err == nil && cerr != nil {
-			c, next, err = nil, nil, readError(cerr)
+			c, next, err = nil, nil, storeerr.FromPebble(cerr)
 		}
 	}()
 	if !it.First() {
-		return nil, nil, readError(it.Error())
+		return nil, nil, storeerr.FromPebble(it.Error())
 	}
 	c = &Chunk{Span: span, First: bytes.Clone(it.Key())}
 	buf := &tableBuffer{b: v.e.chunks.get(min(targetBytes, int(min(v.approx, maxChunkRaw))) + 64<<10)}
@@ -184,7 +187,7 @@ func (v *View) chunk(span byte, lo, hi []byte, targetBytes int) (c *Chunk, next 
 	for {
 		value, err := it.ValueAndErr()
 		if err == nil && span == SpanData {
-			_, _, err = decodeValue(value)
+			_, _, err = layout.DecodeValue(value)
 		}
 		if err == nil {
 			err = w.Set(it.Key(), value)
@@ -204,7 +207,7 @@ func (v *View) chunk(span byte, lo, hi []byte, targetBytes int) (c *Chunk, next 
 		}
 	}
 	if err := it.Error(); err != nil {
-		return nil, nil, errors.Join(readError(err), w.Close())
+		return nil, nil, errors.Join(storeerr.FromPebble(err), w.Close())
 	}
 	if err := w.Close(); err != nil {
 		return nil, nil, fmt.Errorf("build table: %w", err)

@@ -11,6 +11,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -44,8 +46,8 @@ func (e *Engine) Commit(b *Batch, sync bool) error {
 	select {
 	case <-done:
 		return nil
-	case <-e.fatal.ch:
-		return e.stopErr()
+	case <-e.state.Failed():
+		return e.state.StopErr()
 	}
 }
 
@@ -55,7 +57,7 @@ func (e *Engine) Commit(b *Batch, sync bool) error {
 func (e *Engine) CommitAsync(b *Batch, done func()) {
 	if err := e.commitAsync(b, done); err != nil {
 		// An invalid batch is a bug above; it must not pass for durable, and there is nobody to return it to.
-		e.fail(fmt.Errorf("commit batch: %w", err))
+		e.state.Fail(fmt.Errorf("commit batch: %w", err))
 	}
 }
 
@@ -63,7 +65,7 @@ func (e *Engine) commitAsync(b *Batch, done func()) error {
 	if err := e.check(b); err != nil {
 		return err
 	}
-	start := e.now()
+	start := e.state.Now()
 	e.metrics.syncedBatches.Inc()
 	e.metrics.syncedBatchBytes.Add(float64(b.Len()))
 	var it syncItem
@@ -86,7 +88,7 @@ func (e *Engine) write(b *Batch, sync bool) (it syncItem, err error) {
 	if e.wal.on.Load() {
 		var due bool
 		if it.pos, due, err = e.wal.append(b); due && !sync {
-			e.syncs.push(syncItem{pos: it.pos, start: e.now()})
+			e.syncs.push(syncItem{pos: it.pos, start: e.state.Now()})
 		}
 	} else if b.storeLogOps(); sync {
 		it.b = b.pb()
@@ -109,15 +111,15 @@ func (e *Engine) write(b *Batch, sync bool) (it syncItem, err error) {
 		}
 	}
 	if err != nil {
-		e.fail(fmt.Errorf("commit batch: %w", err))
-		return it, e.stopErr()
+		e.state.Fail(fmt.Errorf("commit batch: %w", err))
+		return it, e.state.StopErr()
 	}
 	return it, nil
 }
 
 func (e *Engine) check(b *Batch) error {
-	if e.fatal.stopped.Load() {
-		return e.stopErr()
+	if e.state.Stopped() {
+		return e.state.StopErr()
 	}
 	return b.err
 }
@@ -125,7 +127,7 @@ func (e *Engine) check(b *Batch) error {
 // SyncAge returns for how long the oldest unfinished sync, or probe of the log, has been under way, or commits have been
 // waiting for a flush; 0 if nothing waits.
 func (e *Engine) SyncAge() time.Duration {
-	now := e.now()
+	now := e.state.Now()
 	age := func(start int64) time.Duration {
 		if start == 0 {
 			return 0
@@ -165,7 +167,7 @@ func (w *syncWaiter) start(e *Engine) {
 	w.e = e
 	w.joined = make(chan struct{})
 	w.mu.wake = sync.NewCond(&w.mu)
-	w.finished.Store(int64(e.now()))
+	w.finished.Store(int64(e.state.Now()))
 	go w.run()
 }
 
@@ -188,7 +190,7 @@ func (w *syncWaiter) close() {
 	w.mu.closed = true
 	w.mu.Unlock()
 	w.mu.wake.Signal()
-	if w.e.fatal.pebbleDead.Load() {
+	if w.e.state.PebbleDead() {
 		return // it may wait for a sync that never ends
 	}
 	<-w.joined
@@ -223,22 +225,22 @@ func (w *syncWaiter) run() {
 // Pebble calls synced: the process is about to end, and its successor decides from what is on disk.
 func (w *syncWaiter) finish(it *syncItem) {
 	w.oldest.Store(int64(it.start))
-	if d := w.e.opts.FS.logDelay.Load(); d > 0 && walPos(w.e.wal.synced.Load()) < it.pos {
+	if d := storefs.LogSyncDelay(w.e.opts.FS); d > 0 && walPos(w.e.wal.synced.Load()) < it.pos {
 		select {
-		case <-time.After(time.Duration(d)):
-		case <-w.e.closing:
+		case <-time.After(d):
+		case <-w.e.state.Closing():
 		}
 	}
 	w.e.wal.syncTo(it.pos)
 	if it.b != nil {
 		if err := it.b.SyncWait(); err != nil {
-			w.e.fail(fmt.Errorf("sync of the write-ahead log: %w", err))
+			w.e.state.Fail(fmt.Errorf("sync of the write-ahead log: %w", err))
 		}
 	}
-	if w.e.fatal.stopped.Load() {
+	if w.e.state.Stopped() {
 		return
 	}
-	now := w.e.now()
+	now := w.e.state.Now()
 	w.finished.Store(int64(now))
 	if it.data {
 		w.e.witness.committed.Store(true)
@@ -271,7 +273,7 @@ func (p *probe) start(e *Engine) {
 
 func (p *probe) close() {
 	close(p.stop)
-	if p.e.fatal.pebbleDead.Load() {
+	if p.e.state.PebbleDead() {
 		return // it may be inside Pebble
 	}
 	<-p.joined
@@ -289,12 +291,12 @@ func (p *probe) run() {
 			p.poll()
 			tick.Reset(clock.UntilAligned(p.e.opts.ProbeInterval))
 		case took := <-p.asked:
-			if from := p.e.now(); p.sync() {
-				took <- p.e.now() - from
+			if from := p.e.state.Now(); p.sync() {
+				took <- p.e.state.Now() - from
 			}
 		case <-p.stop:
 			return
-		case <-p.e.fatal.ch:
+		case <-p.e.state.Failed():
 			return
 		}
 	}
@@ -302,7 +304,7 @@ func (p *probe) run() {
 
 // poll syncs if no sync has ended for an interval.
 func (p *probe) poll() (worked bool) {
-	now := p.e.now()
+	now := p.e.state.Now()
 	if now-time.Duration(p.e.syncs.finished.Load()) < p.e.opts.ProbeInterval {
 		return false
 	}
@@ -312,7 +314,7 @@ func (p *probe) poll() (worked bool) {
 
 // sync writes a record that exists in the log only, and waits until it is durable.
 func (p *probe) sync() (ok bool) {
-	p.started.Store(int64(p.e.now()))
+	p.started.Store(int64(p.e.state.Now()))
 	defer p.started.Store(0)
 	b := p.e.NewBatch()
 	if err := b.pb().LogData(nil, nil); err != nil {
@@ -408,7 +410,7 @@ func (b *Batch) Reset() {
 
 // Close resets the batch and puts it back into the pool. It must not be used afterwards.
 func (b *Batch) Close() {
-	if b.e.fatal.stopped.Load() {
+	if b.e.state.Stopped() {
 		return // Pebble may still have it
 	}
 	b.Reset()
@@ -440,7 +442,7 @@ func (b *Batch) deleteLocal(key []byte) {
 }
 
 func (b *Batch) deleteRange(lo, hi []byte) {
-	if string(hi) > string([]byte{dataStart}) {
+	if string(hi) > string([]byte{layout.DataStart}) {
 		b.changeRange(lo, hi)
 	}
 	op := b.pb().DeleteRangeDeferred(len(lo), len(hi))
@@ -456,14 +458,14 @@ func (b *Batch) Put(key []byte, h ValueHeader, value []byte) { b.put(key, h, val
 
 // put returns where the value ends in the batch, 0 if the write is invalid.
 func (b *Batch) put(key []byte, h ValueHeader, value []byte) (end int) {
-	if !isDataKey(key) || h.Flags&flagExpiry != 0 {
+	if !layout.IsDataKey(key) || h.Flags&layout.FlagExpiry != 0 {
 		b.invalid(fmt.Errorf("put %x, flags %#x: %w", key, h.Flags, ErrInvalidKey))
 		return 0
 	}
 	b.change(key)
-	k, v := b.set(len(key), valueLen(h, len(value)))
+	k, v := b.set(len(key), layout.ValueLen(h, len(value)))
 	copy(k, key)
-	putValue(v, h, value)
+	layout.PutValue(v, h, value)
 	end = b.b.Len()
 	if h.Expiry != 0 {
 		b.index(Expiring{h.Expiry, key})
@@ -473,7 +475,7 @@ func (b *Batch) put(key []byte, h ValueHeader, value []byte) (end int) {
 
 // Delete removes a routing key, whether it exists or not.
 func (b *Batch) Delete(key []byte) {
-	if !isDataKey(key) {
+	if !layout.IsDataKey(key) {
 		b.invalid(fmt.Errorf("delete %x: %w", key, ErrInvalidKey))
 		return
 	}
@@ -502,7 +504,7 @@ func (b *Batch) changeRange(lo, hi []byte) {
 
 // DeleteRange removes the routing keys in [lo, hi), both in one data family; hi may be the family's end.
 func (b *Batch) DeleteRange(lo, hi []byte) {
-	if !isDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
+	if !layout.IsDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
 		b.invalid(fmt.Errorf("delete range [%x, %x): %w", lo, hi, ErrInvalidKey))
 		return
 	}
@@ -515,25 +517,25 @@ func (b *Batch) DeleteRange(lo, hi []byte) {
 
 // SetHardState stores a replica's term, vote and commit index.
 func (b *Batch) SetHardState(shard base.ShardID, h raftpb.HardState) {
-	k, v := b.set(stateKeyLen, hardLen)
-	putStateKey(k, shard, raftHard)
-	putHard(v, h)
+	k, v := b.set(layout.StateKeyLen, layout.HardLen)
+	layout.PutStateKey(k, shard, layout.RaftHard)
+	layout.PutHard(v, h)
 }
 
 // SetTruncated stores where a replica's log starts. It deletes nothing; Log.Truncate does both.
 func (b *Batch) SetTruncated(shard base.ShardID, t TruncatedState) {
-	if err := checkConf(&t.Conf); err != nil {
+	if err := layout.CheckConf(&t.Conf); err != nil {
 		b.invalid(fmt.Errorf("truncated state of %s: %w", shard, err))
 		return
 	}
-	k, v := b.set(stateKeyLen, truncLen(&t))
-	putStateKey(k, shard, raftTruncated)
-	putTruncated(v, &t)
+	k, v := b.set(layout.StateKeyLen, layout.TruncLen(&t))
+	layout.PutStateKey(k, shard, layout.RaftTruncated)
+	layout.PutTruncated(v, &t)
 }
 
 // SetApplied stores a replica's applied state; it belongs in the batch of the effects it speaks of.
 func (b *Batch) SetApplied(shard base.ShardID, a *AppliedState) {
-	if err := checkApplied(a); err != nil {
+	if err := layout.CheckApplied(a); err != nil {
 		b.invalid(fmt.Errorf("applied state of %s: %w", shard, err))
 		return
 	}
@@ -542,20 +544,20 @@ func (b *Batch) SetApplied(shard base.ShardID, a *AppliedState) {
 		older.EndSince = 0
 		a = &older
 	}
-	k, v := b.set(shardKeyLen, appliedLen(a))
-	putShardKey(k, spanApplied, shard)
-	putApplied(v, a)
+	k, v := b.set(layout.ShardKeyLen, layout.AppliedLen(a))
+	layout.PutShardKey(k, layout.SpanApplied, shard)
+	layout.PutApplied(v, a)
 }
 
 // SetMark stores a replica mark.
 func (b *Batch) SetMark(shard base.ShardID, m ReplicaMark) {
-	if err := m.check(); err != nil {
+	if err := layout.CheckMark(m); err != nil {
 		b.invalid(fmt.Errorf("shard %s: %w", shard, err))
 		return
 	}
-	k, v := b.set(shardKeyLen, markLen)
-	putShardKey(k, spanMark, shard)
-	putMark(v, m)
+	k, v := b.set(layout.ShardKeyLen, layout.MarkLen)
+	layout.PutShardKey(k, layout.SpanMark, shard)
+	layout.PutMark(v, m)
 }
 
 // SetDescriptor stores the descriptor of a shard with a replica here.
@@ -565,7 +567,7 @@ func (b *Batch) SetDescriptor(d *base.Descriptor) {
 		return
 	}
 	enc := d.Append(make([]byte, 0, 128)) // rare: splits, merges and conf changes
-	k, v := b.set(shardKeyLen, len(enc))
-	putShardKey(k, spanDesc, d.Shard)
+	k, v := b.set(layout.ShardKeyLen, len(enc))
+	layout.PutShardKey(k, layout.SpanDesc, d.Shard)
 	copy(v, enc)
 }

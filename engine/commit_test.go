@@ -14,6 +14,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 func TestAsyncCommitsAreVisibleAtOnceAndHandedBackInOrder(t *testing.T) {
@@ -188,7 +192,7 @@ func TestAFailedSyncOfATableStopsTheStore(t *testing.T) {
 	e := mustOpen(t, o)
 	commit(t, e, false, func(b *Batch) { b.Put(userKey(0), ValueHeader{}, nil) })
 	boom := errors.New("the disk is gone")
-	fs.mu.failSuffix = ".sst"
+	storefs.FailOnly(fs, ".sst")
 	fs.FailSyncs(boom)
 	if _, err := e.db.AsyncFlush(); err != nil {
 		t.Fatal(err)
@@ -237,7 +241,7 @@ func TestPebblesFatalfEndsItsGoroutineAndStopsTheStore(t *testing.T) {
 	returned, ended := false, make(chan struct{})
 	go func() {
 		defer close(ended)
-		pebbleLogger{&e.core}.Fatalf("reason %d: %v", 7, boom)
+		pebbleLogger{e.events, e.state}.Fatalf("reason %d: %v", 7, boom)
 		returned = true
 	}()
 	<-ended
@@ -258,7 +262,7 @@ func TestAnInvalidBatchNeverPassesForDurable(t *testing.T) {
 	o.Fatal = func(err error) { fatal <- err }
 	e := mustOpen(t, o)
 	b := e.NewBatch()
-	b.Put(identKey(), ValueHeader{}, nil)
+	b.Put(layout.IdentKey(), ValueHeader{}, nil)
 	e.CommitAsync(b, func() { t.Error("handed back") })
 	if err := <-fatal; !errors.Is(err, ErrInvalidKey) {
 		t.Fatal(err)
@@ -286,15 +290,15 @@ func TestABlockedLogBlocksNoWrite(t *testing.T) {
 	o.Logger = slog.New(blockedHandler{Handler: slog.DiscardHandler, gate: gate})
 	e := mustOpen(t, o)
 	for i := range 50 {
-		for range eventQueueLen / 10 {
-			pebbleLogger{&e.core}.Errorf("chatter")
+		for range eventlog.EventQueueLen / 10 {
+			pebbleLogger{e.events, e.state}.Errorf("chatter")
 		}
 		commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{}, userValue(i)) })
 		if err := e.checkpoints.flushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if e.events.dropped.Load() == 0 {
+	if e.events.Dropped() == 0 {
 		t.Fatal("nothing was dropped: the test did not fill the queue")
 	}
 	close(gate)

@@ -21,6 +21,10 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -98,7 +102,7 @@ func (d *damage) CorruptFiles() []CorruptFile {
 // those of the shards from first to last. ok is false if no shard's are: the keys are data, or the store's own. Tables
 // hold the records of many shards, of which most will be whole; a replica whose own are not finds out by reading them.
 func LocalShards(lo, hi []byte) (first, last base.ShardID, ok bool) {
-	from, to := []byte{spaceLocal, spanApplied}, []byte{spaceLocal, spanRaft + 1} // all spans keyed by shard
+	from, to := []byte{layout.SpaceLocal, layout.SpanApplied}, []byte{layout.SpaceLocal, layout.SpanRaft + 1} // all spans keyed by shard
 	if bytes.Compare(lo, from) < 0 {
 		lo = from
 	}
@@ -117,7 +121,7 @@ func LocalShards(lo, hi []byte) (first, last base.ShardID, ok bool) {
 		return binary.BigEndian.Uint64(b[:])
 	}
 	end := at(hi)
-	if len(hi) <= shardKeyLen { // nothing of the shard itself is below it
+	if len(hi) <= layout.ShardKeyLen { // nothing of the shard itself is below it
 		if end == 0 {
 			return 0, 0, false
 		}
@@ -135,10 +139,10 @@ func (d *damage) found(path string, b *pebble.KeyRange, detail string) {
 		f.Lo, f.Hi = bytes.Clone(b.Start), bytes.Clone(b.End)
 	}
 	if d.note(f) {
-		d.events.log(slog.LevelError, "damaged file", slog.String("file", path),
-			slog.String("keys", fmt.Sprintf("[%x, %x)", f.Lo, f.Hi)), slog.String("detail", oneLine(detail)))
+		d.events.Log(slog.LevelError, "damaged file", slog.String("file", path),
+			slog.String("keys", fmt.Sprintf("[%x, %x)", f.Lo, f.Hi)), slog.String("detail", storeerr.OneLine(detail)))
 	}
-	if !d.opened.Load() || isBlob(path) && d.hasDamagedValues() || !onBackgroundJob() {
+	if !d.opened.Load() || layout.IsBlob(path) && d.hasDamagedValues() || !onBackgroundJob() {
 		return
 	}
 	d.held.Add(1)
@@ -147,7 +151,7 @@ func (d *damage) found(path string, b *pebble.KeyRange, detail string) {
 	defer hold.Stop()
 	select {
 	case <-hold.C:
-	case <-d.closing:
+	case <-d.state.Closing():
 	}
 }
 
@@ -159,7 +163,7 @@ func (d *damage) met(err error) {
 	_, rest, _ := strings.Cut(err.Error(), "pebble: file ")
 	number, _, _ := strings.Cut(rest, ":")
 	path := d.path(number + ".blob")
-	if _, missing := d.opts.FS.inner.Stat(path); missing == nil {
+	if _, missing := storefs.Raw(d.opts.FS).Stat(path); missing == nil {
 		d.found(path, nil, err.Error())
 	}
 }
@@ -167,7 +171,7 @@ func (d *damage) met(err error) {
 // readError is the function of that name for the read of a value that may lie in a blob file.
 func (d *damage) readError(err error) error {
 	d.met(err)
-	return readError(err)
+	return storeerr.FromPebble(err)
 }
 
 // hasDamagedValues reports whether a blob file is known to be damaged. It takes no lock.
@@ -185,7 +189,7 @@ func (d *damage) isDamagedBlob(name string) bool { return slices.Contains(d.dama
 // damagedTableIn returns the name of a table with keys in a range that is known to be damaged, or an empty string.
 func (d *damage) damagedTableIn(inv *inventory, r keyRangeOf) string {
 	for _, f := range d.CorruptFiles() {
-		if name := d.opts.FS.inner.PathBase(f.Path); isSST(name) && slices.ContainsFunc(inv.rangesOf(name), r.overlaps) {
+		if name := storefs.Raw(d.opts.FS).PathBase(f.Path); layout.IsSST(name) && slices.ContainsFunc(inv.rangesOf(name), r.overlaps) {
 			return name
 		}
 	}
@@ -228,9 +232,9 @@ func (d *damage) listBlobsLocked() {
 	var names []string
 	tables := false
 	for _, path := range d.mu.seen {
-		name := d.opts.FS.inner.PathBase(path)
-		tables = tables || isSST(name)
-		if isBlob(name) && !slices.Contains(names, name) {
+		name := storefs.Raw(d.opts.FS).PathBase(path)
+		tables = tables || layout.IsSST(name)
+		if layout.IsBlob(name) && !slices.Contains(names, name) {
 			names = append(names, name)
 		}
 	}
@@ -296,7 +300,7 @@ func (d *damage) run() {
 		case <-d.wake:
 			for d.poll() {
 			}
-		case <-d.closing:
+		case <-d.state.Closing():
 			return
 		}
 	}
@@ -314,14 +318,14 @@ func (d *damage) poll() (worked bool) {
 	d.mu.Unlock()
 	if f.Hi == nil && d.turnsOutWhole(f.Path) {
 		d.forget(func(path string) bool { return path == f.Path })
-		d.events.log(slog.LevelWarn, "a file that could not be read is whole: the disk has failed only for a moment", slog.String("file", f.Path))
+		d.events.Log(slog.LevelWarn, "a file that could not be read is whole: the disk has failed only for a moment", slog.String("file", f.Path))
 		return true
 	}
 	for _, f := range d.locate(f) {
 		select {
-		case <-d.closing: // nobody may be there any more
+		case <-d.state.Closing(): // nobody may be there any more
 		default:
-			if d.opts.OnCorrupt != nil && (f.Hi != nil || !isBlob(f.Path)) {
+			if d.opts.OnCorrupt != nil && (f.Hi != nil || !layout.IsBlob(f.Path)) {
 				d.opts.OnCorrupt(bytes.Clone(f.Lo), bytes.Clone(f.Hi))
 			}
 		}
@@ -333,17 +337,17 @@ func (d *damage) poll() (worked bool) {
 // turnsOutWhole reads a reported file again, and reports whether all its checksums match. If the disk fails that read too, it
 // gets a second chance: storage that several nodes share may be away for a moment, and must not stop their replicas together.
 func (d *damage) turnsOutWhole(path string) bool {
-	if d.isClosing() {
+	if d.state.IsClosing() {
 		return false // the next start checks the file
 	}
-	err := checkStored(context.Background(), d.opts.FS.inner, path, nil)
+	err := checkStored(context.Background(), storefs.Raw(d.opts.FS), path, nil)
 	if errors.Is(err, syscall.EIO) {
 		pause := time.NewTimer(rereadPause)
 		defer pause.Stop()
 		select {
 		case <-pause.C:
-			err = checkStored(context.Background(), d.opts.FS.inner, path, nil)
-		case <-d.closing:
+			err = checkStored(context.Background(), storefs.Raw(d.opts.FS), path, nil)
+		case <-d.state.Closing():
 		}
 	}
 	return err == nil
@@ -356,7 +360,7 @@ func (d *damage) locate(f CorruptFile) (all []CorruptFile) {
 	defer d.salvage.Unlock()
 	ranges, damaged, err := d.concerned(f)
 	if err != nil {
-		d.events.log(slog.LevelWarn, "keys of a damaged file", slog.String("file", f.Path), slog.String("error", err.Error()))
+		d.events.Log(slog.LevelWarn, "keys of a damaged file", slog.String("file", f.Path), slog.String("error", err.Error()))
 	} else if !damaged {
 		return nil
 	}
@@ -380,12 +384,12 @@ func (d *damage) concerned(f CorruptFile) (ranges []keyRangeOf, damaged bool, er
 	if err != nil {
 		return nil, false, err
 	}
-	name := d.opts.FS.inner.PathBase(f.Path)
+	name := storefs.Raw(d.opts.FS).PathBase(f.Path)
 	ranges = inv.rangesOf(name)
 	switch {
 	case len(ranges) == 0 || f.Hi != nil:
 		return nil, len(ranges) > 0, nil
-	case isBlob(name):
+	case layout.IsBlob(name):
 		ranges, err = d.repairer.lostRowsOf(inv, inv.blob(name))
 		return ranges, true, err
 	}
@@ -409,7 +413,7 @@ func (d *damage) forget(gone func(path string) bool) {
 	for path := range repaired {
 		d.mu.repaired++
 		d.metrics.repairedFiles.Inc()
-		d.events.log(slog.LevelInfo, "a damaged file is no longer in use", slog.String("file", path))
+		d.events.Log(slog.LevelInfo, "a damaged file is no longer in use", slog.String("file", path))
 	}
 }
 
@@ -434,10 +438,10 @@ func (d *damage) pruneLocked() (left []string, err error) {
 		return left, nil
 	}
 	d.forget(func(path string) bool {
-		name := d.opts.FS.inner.PathBase(path)
+		name := storefs.Raw(d.opts.FS).PathBase(path)
 		return slices.Contains(known, name) && inUse[name] == 0
 	})
-	if d.fatal.stopped.Load() {
+	if d.state.Stopped() {
 		return left, nil
 	}
 	return left, d.writeRecord(left)
@@ -452,7 +456,7 @@ func (d *damage) settle() error {
 	}
 	return d.writeRecord(slices.DeleteFunc(left, func(name string) bool {
 		path := d.path(name)
-		if checkStored(context.Background(), d.opts.FS.inner, path, nil) == nil {
+		if checkStored(context.Background(), storefs.Raw(d.opts.FS), path, nil) == nil {
 			d.forget(func(other string) bool { return other == path })
 			return true
 		}
@@ -487,7 +491,7 @@ const damagedName = "DAMAGED"
 // recorded returns the names in the DAMAGED file.
 func (d *damage) recorded() (names []string, err error) {
 	path := d.path(damagedName)
-	file, err := d.opts.FS.inner.Open(path)
+	file, err := storefs.Raw(d.opts.FS).Open(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
@@ -503,25 +507,25 @@ func (d *damage) recorded() (names []string, err error) {
 
 // record adds a file to the list. It runs on the goroutine that announces damage.
 func (d *damage) record(path string) {
-	name := d.opts.FS.inner.PathBase(path)
+	name := storefs.Raw(d.opts.FS).PathBase(path)
 	names, err := d.recorded()
 	if err == nil && slices.Contains(names, name) {
 		return
 	}
-	if err == nil && !d.fatal.stopped.Load() {
+	if err == nil && !d.state.Stopped() {
 		err = d.writeRecord(append(names, name))
 	}
 	if err != nil { // on a full disk, say
-		d.events.log(slog.LevelWarn, "a damaged file could not be noted for the next start", slog.String("file", name),
+		d.events.Log(slog.LevelWarn, "a damaged file could not be noted for the next start", slog.String("file", name),
 			slog.String("error", err.Error()))
 	}
 }
 
 // writeRecord replaces the list; an empty one is no file.
 func (d *damage) writeRecord(names []string) error {
-	fs, path := d.opts.FS.inner, d.path(damagedName)
+	fs, path := storefs.Raw(d.opts.FS), d.path(damagedName)
 	if len(names) == 0 {
-		return ignoreMissing(fs.Remove(path))
+		return storefs.IgnoreMissing(fs.Remove(path))
 	}
 	file, err := fs.Create(path+".new", vfs.WriteCategoryUnspecified)
 	if err != nil {
@@ -539,7 +543,7 @@ func (d *damage) writeRecord(names []string) error {
 func (d *damage) DamagedFiles() []string {
 	names, err := d.recorded()
 	if err != nil {
-		d.events.log(slog.LevelWarn, "list of damaged files", slog.String("error", err.Error()))
+		d.events.Log(slog.LevelWarn, "list of damaged files", slog.String("error", err.Error()))
 	}
 	return names
 }
@@ -550,7 +554,7 @@ func (d *damage) known() []string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, path := range slices.Sorted(maps.Values(d.mu.seen)) {
-		if name := d.opts.FS.inner.PathBase(path); !slices.Contains(names, name) {
+		if name := storefs.Raw(d.opts.FS).PathBase(path); !slices.Contains(names, name) {
 			names = append(names, name)
 		}
 	}

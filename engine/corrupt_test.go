@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -76,7 +78,7 @@ func dataTable(t *testing.T, o Options) (name string, lo, hi []byte) {
 	}
 	for _, level := range levels {
 		for _, table := range level {
-			if table.Smallest.UserKey[0] >= dataStart {
+			if table.Smallest.UserKey[0] >= layout.DataStart {
 				return fmt.Sprintf("%s.sst", table.BackingSSTNum), table.Smallest.UserKey, append(table.Largest.UserKey, 0)
 			}
 		}
@@ -177,11 +179,11 @@ func TestAMissingTableIsReportedWithTheKeysThatWereInIt(t *testing.T) {
 	r := newReported(&o)
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
-	if err := fs.inner.Remove(testDir + "/" + name); err != nil {
+	if err := storefs.Raw(fs).Remove(testDir + "/" + name); err != nil {
 		t.Fatal(err)
 	}
 	// As Pebble opens it, unless it has it open already, for its statistics, say.
-	if _, err := (guardFS{FS: fs.inner, fs: fs, e: e}).Open(testDir + "/" + name); !errors.Is(err, ErrCorrupt) ||
+	if _, err := e.fs.Open(testDir + "/" + name); !errors.Is(err, ErrCorrupt) ||
 		errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}
@@ -328,18 +330,18 @@ func TestLocalShardsNamesThoseWhoseRecordsMayBeInATable(t *testing.T) {
 		ok          bool
 	}{
 		"data":              {userKey(1), userKey(2), 0, 0, false},
-		"store's own":       {identKey(), key(metaKey()), 0, 0, false},
-		"part of one log":   {logKey(7, 5), key(logKey(7, 90)), 7, 7, true},
-		"some logs":         {logKey(7, 5), logKey(9, 90), 7, 9, true},
-		"up to a shard":     {logKey(7, 5), shardKey(spanRaft, 9), 7, 8, true},
-		"marks":             {shardKey(spanMark, 3), key(shardKey(spanMark, 5)), 3, 5, true},
-		"nothing":           {shardKey(spanRaft, 0)[:2], shardKey(spanRaft, 0), 0, 0, false},
-		"several spans":     {shardKey(spanMark, 3), logKey(5, 1), 0, math.MaxUint64, true},
-		"logs to the end":   {logKey(7, 5), []byte{spaceLocal, spanRaft + 1}, 0, math.MaxUint64, true},
-		"logs and store":    {logKey(7, 5), identKey(), 0, math.MaxUint64, true},
+		"store's own":       {layout.IdentKey(), key(layout.MetaKey()), 0, 0, false},
+		"part of one log":   {layout.LogKey(7, 5), key(layout.LogKey(7, 90)), 7, 7, true},
+		"some logs":         {layout.LogKey(7, 5), layout.LogKey(9, 90), 7, 9, true},
+		"up to a shard":     {layout.LogKey(7, 5), layout.ShardKey(layout.SpanRaft, 9), 7, 8, true},
+		"marks":             {layout.ShardKey(layout.SpanMark, 3), key(layout.ShardKey(layout.SpanMark, 5)), 3, 5, true},
+		"nothing":           {layout.ShardKey(layout.SpanRaft, 0)[:2], layout.ShardKey(layout.SpanRaft, 0), 0, 0, false},
+		"several spans":     {layout.ShardKey(layout.SpanMark, 3), layout.LogKey(5, 1), 0, math.MaxUint64, true},
+		"logs to the end":   {layout.LogKey(7, 5), []byte{layout.SpaceLocal, layout.SpanRaft + 1}, 0, math.MaxUint64, true},
+		"logs and store":    {layout.LogKey(7, 5), layout.IdentKey(), 0, math.MaxUint64, true},
 		"not known":         {nil, nil, 0, math.MaxUint64, true},
-		"an open end":       {logKey(7, 5), nil, 0, math.MaxUint64, true},
-		"local and data":    {shardKey(spanApplied, 1), userKey(1), 0, math.MaxUint64, true},
+		"an open end":       {layout.LogKey(7, 5), nil, 0, math.MaxUint64, true},
+		"local and data":    {layout.ShardKey(layout.SpanApplied, 1), userKey(1), 0, math.MaxUint64, true},
 		"before everything": {[]byte{0}, []byte{1}, 0, 0, false},
 	} {
 		first, last, ok := LocalShards(c.lo, c.hi)

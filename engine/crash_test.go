@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -188,7 +189,7 @@ func TestAReplicaIsCreatedAsAWholeOrNotAtAll(t *testing.T) {
 
 // lastLog returns the write-ahead log with the highest number.
 func lastLog(t *testing.T, fs *FS) string {
-	logs := append(filesWith(t, fs, ".log"), filesWith(t, fs, segmentSuffix)...)
+	logs := append(filesWith(t, fs, ".log"), filesWith(t, fs, layout.SegmentSuffix)...)
 	return logs[len(logs)-1]
 }
 
@@ -387,15 +388,13 @@ func TestAFailureLeavesTheDirectoryAsAPowerLossWould(t *testing.T) {
 		steps := 20 + rng.IntN(400)
 		onSync := rng.IntN(2) == 0
 		setHook(fs, func() {
-			fs.mu.Lock()
-			defer fs.mu.Unlock()
 			if steps--; steps != 0 {
 				return
 			}
 			if onSync {
-				fs.mu.failSyncs = boom
+				fs.FailSyncs(boom)
 			} else {
-				fs.mu.failWrites = boom
+				fs.FailWrites(boom)
 			}
 		})
 		acked := 0

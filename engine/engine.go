@@ -5,9 +5,12 @@ import (
 	"fmt"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // Engine is the open storage of one store. All methods are safe for concurrent use unless they say otherwise. Its parts are
@@ -18,7 +21,6 @@ type Engine struct {
 	identRecord
 	versions
 	space
-	shortages
 	damage
 	flushes
 	views
@@ -30,6 +32,7 @@ type Engine struct {
 	trackers
 	backlog
 
+	shortages   *storefs.Shortages
 	wal         wal
 	checkpoints checkpoints
 	witness     witness
@@ -56,12 +59,7 @@ type Engine struct {
 	lock       *pebble.Lock
 	fsClose    func() error
 	reg        []prometheus.Collector // registered, to be taken out by Close
-	stallStart atomic.Int64           // e.now() at the start of the current write stall
-
-	life struct {
-		sync.RWMutex // held shared by whatever reads Pebble's metrics, which may race with Close
-		closed       bool
-	}
+	stallStart atomic.Int64           // e.state.Now() at the start of the current write stall
 }
 
 // Close stops the engine: it waits for batches in flight, joins its goroutines, moves the write-ahead log into tables if the
@@ -69,24 +67,19 @@ type Engine struct {
 // SyncAge, DiskStats and metrics. After a failure of Pebble itself it leaves Pebble as it is, since Pebble's locks may be
 // held for ever, and returns the failure.
 func (e *Engine) Close() error {
-	e.life.Lock()
-	if e.life.closed {
-		e.life.Unlock()
+	if !e.state.MarkClosed() {
 		return nil
 	}
-	e.life.closed = true
-	e.life.Unlock()
-
 	e.upkeep.cancel()
-	if !e.fatal.pebbleDead.Load() {
+	if !e.state.PebbleDead() {
 		e.heads.joined.Wait()
 		e.trackers.joined.Wait()
 	}
-	e.endWaits()
+	e.state.EndWaits()
 	e.upkeep.join(&e.core)
 	e.probe.close()
 	e.syncs.close()
-	if !e.fatal.pebbleDead.Load() { // else a callback may be inside Pebble
+	if !e.state.PebbleDead() { // else a callback may be inside Pebble
 		<-e.damage.joined
 		<-e.checkpoints.joined
 	}
@@ -94,32 +87,36 @@ func (e *Engine) Close() error {
 	e.checkpoints.finish()
 	e.unregister()
 	var err error
-	if e.fatal.pebbleDead.Load() {
-		err = e.stopErr()
-	} else if err = errors.Join(e.db.Close(), e.checkpoints.close()); e.fatal.stopped.Load() { // a last flush needs the log
-		err = e.stopErr() // a complaint of Pebble's is a consequence
+	if e.state.PebbleDead() {
+		err = e.state.StopErr()
+	} else if err = errors.Join(e.db.Close(), e.checkpoints.close()); e.state.Stopped() { // a last flush needs the log
+		err = e.state.StopErr() // a complaint of Pebble's is a consequence
 	}
 	err = errors.Join(err, e.lock.Close(), e.fsClose())
-	e.events.close()
+	e.events.Close()
 	if err != nil {
 		return fmt.Errorf("close engine %s: %w", e.opts.Dir, err)
 	}
 	return nil
 }
 
-// pebbleMetrics returns nil once the engine is closed or dead.
-func (e *Engine) pebbleMetrics() *pebble.Metrics {
-	e.life.RLock()
-	defer e.life.RUnlock()
-	if e.life.closed || e.fatal.pebbleDead.Load() {
-		return nil
-	}
-	return e.db.Metrics()
+// pebbleMetrics returns nil once the engine is closed or Pebble is dead.
+func (e *Engine) pebbleMetrics() (m *pebble.Metrics) {
+	e.state.IfOpen(func() {
+		if !e.state.PebbleDead() {
+			m = e.db.Metrics()
+		}
+	})
+	return m
 }
+
+// Shortage returns the error of the last file operation that ran out of file descriptors or memory, and how long ago it
+// failed. ago is 0 while such an operation is being retried. err is nil if there has been no shortage.
+func (e *Engine) Shortage() (ago time.Duration, err error) { return e.shortages.Last() }
 
 // DiskStats returns the bytes that are free on the store's file system and those that the store uses; zeros if unknown.
 func (e *Engine) DiskStats() (freeBytes, usedBytes uint64) {
-	if free, _, known := e.opts.FS.usage(e.opts.Dir); known {
+	if free, _, known := storefs.Usage(e.opts.FS, e.opts.Dir); known {
 		freeBytes = free
 	}
 	if m := e.pebbleMetrics(); m != nil {

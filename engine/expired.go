@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -42,7 +43,7 @@ func (b *Batch) Expired(shard base.ShardID, x Expiring, valueBytes int) {
 	if n := len(b.expired); n == 0 || b.expired[n-1].shard != shard {
 		b.expired = append(b.expired, expiredRange{shard: shard})
 	}
-	size := valueLen(ValueHeader{Expiry: x.Expiry}, valueBytes) + len(x.Key)
+	size := layout.ValueLen(ValueHeader{Expiry: x.Expiry}, valueBytes) + len(x.Key)
 	b.expired[len(b.expired)-1].add(expiredRange{first: x.Key, last: x.Key, rows: 1, bytes: uint64(size)})
 }
 
@@ -101,7 +102,7 @@ func (c *expiredRanges) quietRanges(quiet time.Duration) (out []expiredRange) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for shard, r := range c.mu.ranges {
-		if age := c.e.now() - r.at; age > reclaimForget {
+		if age := c.e.state.Now() - r.at; age > reclaimForget {
 			delete(c.mu.ranges, shard)
 		} else if age >= quiet && r.bytes >= reclaimBytes {
 			out = append(out, expiredRange{shard: shard})

@@ -3,7 +3,6 @@ package engine
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"math"
@@ -11,37 +10,25 @@ import (
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // The index of expiries has an empty record for each row with an expiry, under 0x01 'e' expiry key. It belongs to the store
 // and is in no shard's state, so splits and merges leave it alone. It may name rows that are gone, but lacks none (E4). The
 // bare key of its span says that damage has cost it entries.
 
-// Expiring is an entry of the index.
-type Expiring struct {
-	Expiry uint64
-	Key    []byte
-}
-
-const expiringFixedLen = 2 + 8
-
-func (x Expiring) indexKey() []byte {
-	k := append(make([]byte, 0, expiringFixedLen+len(x.Key)), spaceLocal, spanExpiry)
-	return append(binary.BigEndian.AppendUint64(k, x.Expiry), x.Key...)
-}
-
-func incompleteIndexKey() []byte { return []byte{spaceLocal, spanExpiry} }
-
 func (b *Batch) index(x Expiring) {
-	k, _ := b.set(expiringFixedLen+len(x.Key), 0)
-	copy(k, x.indexKey())
+	k, _ := b.set(layout.ExpiringFixedLen+len(x.Key), 0)
+	copy(k, layout.ExpiryKey(x))
 	if b.earliest == 0 || x.Expiry < b.earliest {
 		b.earliest = x.Expiry
 	}
 }
 
 // Unindex removes the entry of a row that the batch replaces. It comes before the Put.
-func (b *Batch) Unindex(x Expiring) { b.deleteLocal(x.indexKey()) }
+func (b *Batch) Unindex(x Expiring) { b.deleteLocal(layout.ExpiryKey(x)) }
 
 // expiries is the part of an engine that keeps the index.
 type expiries struct {
@@ -63,7 +50,7 @@ func (x *expiries) init(e *Engine) {
 // committed takes note of a batch that is visible.
 func (x *expiries) committed(b *Batch) {
 	for _, r := range b.expired {
-		r.at = x.e.now()
+		r.at = x.e.state.Now()
 		x.e.noteExpired(r)
 	}
 	for b.earliest != 0 {
@@ -92,18 +79,18 @@ func (x *expiries) Expiring(after Expiring, before uint64, maxBytes int) (out []
 	if after.Expiry >= before {
 		return nil, nil
 	}
-	it, err := x.e.db.NewIter(&pebble.IterOptions{LowerBound: append(after.indexKey(), 0), UpperBound: Expiring{Expiry: before}.indexKey()})
+	it, err := x.e.db.NewIter(&pebble.IterOptions{LowerBound: append(layout.ExpiryKey(after), 0), UpperBound: layout.ExpiryKey(Expiring{Expiry: before})})
 	if err != nil {
-		return nil, readError(err)
+		return nil, storeerr.FromPebble(err)
 	}
 	for ok := it.First(); ok; ok = maxBytes > 0 && it.Next() {
 		k := it.Key()
-		if len(k) <= expiringFixedLen {
+		if len(k) <= layout.ExpiringFixedLen {
 			return nil, errors.Join(fmt.Errorf("index of expiries: key %x: %w", k, ErrCorrupt), it.Close())
 		}
-		out, maxBytes = append(out, Expiring{u64at(k, 2), bytes.Clone(k[expiringFixedLen:])}), maxBytes-len(k)
+		out, maxBytes = append(out, Expiring{layout.U64At(k, 2), bytes.Clone(k[layout.ExpiringFixedLen:])}), maxBytes-len(k)
 	}
-	return out, readError(it.Close())
+	return out, storeerr.FromPebble(it.Close())
 }
 
 // PruneExpiring removes the entries whose rows are gone or have another expiry, and returns the others. It stops once it has read
@@ -196,18 +183,18 @@ func (x *expiries) unstage(s *stagedExpiries) {
 
 // RepairExpiries reads all rows and enters their expiries again if Salvage has dropped entries. Otherwise it does nothing.
 func (x *expiries) RepairExpiries(ctx context.Context) error {
-	_, closer, err := x.e.db.Get(incompleteIndexKey())
+	_, closer, err := x.e.db.Get(layout.ExpiryIncompleteKey())
 	if errors.Is(err, pebble.ErrNotFound) {
 		return nil
 	} else if err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
 	_ = closer.Close() // of an empty value
 	b := x.e.NewBatch()
 	defer b.Close()
-	for from := []byte{dataStart}; from != nil; b.Reset() {
+	for from := []byte{layout.DataStart}; from != nil; b.Reset() {
 		if from, err = x.indexPage(b, from); from == nil {
-			b.deleteLocal(incompleteIndexKey())
+			b.deleteLocal(layout.ExpiryIncompleteKey())
 		}
 		if err = errors.Join(err, ctx.Err()); err == nil {
 			err = x.e.Commit(b, false)
@@ -221,7 +208,7 @@ func (x *expiries) RepairExpiries(ctx context.Context) error {
 
 // indexPage enters some rows, and returns the key to go on with, or nil.
 func (x *expiries) indexPage(b *Batch, from []byte) (next []byte, err error) {
-	it, err := x.e.NewIter(from, []byte{dataEnd}, false)
+	it, err := x.e.NewIter(from, []byte{layout.DataEnd}, false)
 	if err != nil {
 		return nil, err
 	}

@@ -10,8 +10,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 const flipShards = 12
@@ -69,7 +71,7 @@ func flipStore(t *testing.T, o Options) {
 			if err := e.checkpoints.flushAll(); err != nil {
 				t.Fatal(err)
 			}
-			if err := e.db.Compact(t.Context(), []byte{spaceLocal}, []byte{dataEnd}, false); err != nil {
+			if err := e.db.Compact(t.Context(), []byte{layout.SpaceLocal}, []byte{layout.DataEnd}, false); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -183,7 +185,7 @@ func TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn(t *testing.T) {
 	flipStore(t, o)
 	files := filesWith(t, fs, "")
 	files = slices.DeleteFunc(files, func(n string) bool {
-		return n == "LOCK" || n == reserveName || strings.HasPrefix(n, "marker.") || n == stagingDir // empty
+		return n == "LOCK" || n == layout.ReserveName || strings.HasPrefix(n, "marker.") || n == stagingDir // empty
 	})
 	outcomes := make(map[string]int)
 	// Most bits of some files are never read, so thirty rounds may all end alike.
@@ -246,7 +248,7 @@ func flipOnce(t *testing.T, rng *rand.Rand, from *FS, name string) (outcome stri
 			}
 		}
 	})
-	if err := e.db.Compact(t.Context(), []byte{spaceLocal}, []byte{dataEnd}, false); err != nil {
+	if err := e.db.Compact(t.Context(), []byte{layout.SpaceLocal}, []byte{layout.DataEnd}, false); err != nil {
 		t.Errorf("%s: the damage is still met: %v", what, err)
 	}
 	if files := e.DamagedFiles(); len(files) > 0 {

@@ -44,7 +44,7 @@ func (f *flushes) FlushEpoch() FlushEpoch {
 }
 
 // flush writes the memtable to tables, or says why that cannot be done now.
-func (f *flushes) flush() error { return f.flushUntil(f.closing) }
+func (f *flushes) flush() error { return f.flushUntil(f.state.Closing()) }
 
 // flushUntil is flush that gives up when closing is closed.
 func (f *flushes) flushUntil(closing <-chan struct{}) error {
@@ -59,8 +59,8 @@ func (f *flushes) flushUntil(closing <-chan struct{}) error {
 		return nil
 	case err := <-failed:
 		return err
-	case <-f.fatal.ch:
-		return f.stopErr()
+	case <-f.state.Failed():
+		return f.state.StopErr()
 	case <-closing:
 		return errors.New("the store is closing")
 	}

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // gaps remembers stretches of keys in which nothing lives, only what was deleted and has not been compacted away. Keys that
@@ -108,7 +110,7 @@ func (g *gaps) written(b *pebble.Batch) {
 		}
 		switch kind {
 		case pebble.InternalKeyKindSet, pebble.InternalKeyKindSetWithDelete:
-			if isDataKey(key) {
+			if layout.IsDataKey(key) {
 				g.putLocked(key)
 			}
 		}
@@ -281,11 +283,11 @@ func (h *heads) noteDeleted(n int) {
 	if n == 0 || h.deleted.Add(int64(n)) < headDeleted || h.running.Load() {
 		return
 	}
-	h.e.life.RLock()
-	defer h.e.life.RUnlock()
-	if !h.e.life.closed && h.running.CompareAndSwap(false, true) {
-		h.joined.Go(h.run)
-	}
+	h.e.state.IfOpen(func() {
+		if h.running.CompareAndSwap(false, true) {
+			h.joined.Go(h.run)
+		}
+	})
 }
 
 func (h *heads) run() {
@@ -308,10 +310,7 @@ func (h *heads) run() {
 // write waits for.
 func (h *heads) walk(x head) bool {
 	e := h.e
-	e.life.RLock()
-	closed := e.life.closed // Close waits for this goroutine
-	e.life.RUnlock()
-	if closed || e.fatal.stopped.Load() {
+	if !e.state.IfOpen(func() {}) || e.state.Stopped() { // Close waits for this goroutine
 		return false
 	}
 	from := e.gaps.skip(x.lo, math.MaxUint64)

@@ -9,6 +9,9 @@ import (
 	"sort"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // Where garbage is. Deletes and overwrites read nothing, so nobody knows how large the rows were that they have replaced.
@@ -32,7 +35,7 @@ func (r *region) suspected() float64 { return r.known + r.bytes*r.newer/max(r.en
 func regionsOf(inv *inventory, size uint64) []region {
 	tables := slices.Clone(inv.tables)
 	slices.SortFunc(tables, func(a, b listedTable) int { return bytes.Compare(a.lo, b.lo) })
-	borders := [][]byte{{spaceLocal}, {dataStart}, {dataEnd}}
+	borders := [][]byte{{layout.SpaceLocal}, {layout.DataStart}, {layout.DataEnd}}
 	var sum uint64
 	var reach []byte // of the last level so far
 	for i := range tables {
@@ -91,14 +94,14 @@ type census struct {
 func takeCensus(ctx context.Context, db *pebble.DB, inv *inventory, r keyRangeOf) (c census, err error) {
 	all, err := db.ScanStatistics(ctx, r.lo, r.hi, pebble.ScanStatisticsOptions{})
 	if err != nil {
-		return c, readError(err)
+		return c, storeerr.FromPebble(err)
 	}
 	for _, n := range all.Accumulated.KindsCount {
 		c.entries += uint64(n)
 	}
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: r.lo, UpperBound: r.hi})
 	if err != nil {
-		return c, readError(err)
+		return c, storeerr.FromPebble(err)
 	}
 	const trailer = 8 // the sequence number and kind, which Pebble counts with each key
 	for ok := it.First(); ok; ok = it.Next() {
@@ -116,7 +119,7 @@ func takeCensus(ctx context.Context, db *pebble.DB, inv *inventory, r keyRangeOf
 		}
 	}
 	c.dead = max(all.BytesRead, inTables, c.live) - c.live
-	return c, errors.Join(readError(it.Close()), ctx.Err())
+	return c, errors.Join(storeerr.FromPebble(it.Close()), ctx.Err())
 }
 
 // inputsOf returns the tables that a compaction of a range reads, and the keys that it rewrites in the last level. Those may reach

@@ -3,11 +3,13 @@ package engine
 import (
 	"bytes"
 	"encoding/binary"
+	"encoding/hex"
 	"flag"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -18,9 +20,12 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"go.etcd.io/etcd/raft/v3/raftpb"
 )
 
 var update = flag.Bool("update", false, "write the golden files in testdata instead of comparing with them")
@@ -155,7 +160,7 @@ func entries(term, from uint64, datas ...string) []raftpb.Entry {
 // setHook has f called at every step of the file system, one call at a time; nil ends that.
 func setHook(fs *FS, f func()) {
 	if f == nil {
-		if old := fs.hook.Swap(nil); old != nil {
+		if old := storefs.StepHook(fs).Swap(nil); old != nil {
 			(*old)() // waits for a call of a background job, which may still write the test's variables
 		}
 		return
@@ -165,17 +170,17 @@ func setHook(fs *FS, f func()) {
 	locked = func() {
 		mu.Lock()
 		defer mu.Unlock()
-		if fs.hook.Load() == &locked {
+		if storefs.StepHook(fs).Load() == &locked {
 			f()
 		}
 	}
-	fs.hook.Store(&locked)
+	storefs.StepHook(fs).Store(&locked)
 }
 
 // readFile, writeFile and filesWith look past the engine at what is stored.
 func readFile(t testing.TB, fs *FS, name string) []byte {
 	t.Helper()
-	f, err := fs.inner.Open(testDir + "/" + name)
+	f, err := storefs.Raw(fs).Open(testDir + "/" + name)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -189,7 +194,7 @@ func readFile(t testing.TB, fs *FS, name string) []byte {
 
 func writeFile(t testing.TB, fs *FS, name string, b []byte) {
 	t.Helper()
-	f, err := fs.inner.Create(testDir+"/"+name, vfs.WriteCategoryUnspecified)
+	f, err := storefs.Raw(fs).Create(testDir+"/"+name, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -206,7 +211,7 @@ func writeFile(t testing.TB, fs *FS, name string, b []byte) {
 
 func filesWith(t testing.TB, fs *FS, part string) []string {
 	t.Helper()
-	names, err := fs.inner.List(testDir)
+	names, err := storefs.Raw(fs).List(testDir)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -238,4 +243,50 @@ func counted(c prometheus.Counter) float64 {
 	var m dto.Metric
 	_ = c.Write(&m) // a counter cannot fail
 	return m.GetCounter().GetValue()
+}
+
+func checkGolden(t *testing.T, name string, got []byte) {
+	t.Helper()
+	path := filepath.Join("testdata", name+".hex")
+	if *update {
+		if err := os.MkdirAll("testdata", 0o755); err != nil {
+			t.Fatal(err)
+		}
+		var text strings.Builder
+		for b := got; len(b) > 0; b = b[min(32, len(b)):] {
+			text.WriteString(hex.EncodeToString(b[:min(32, len(b))]) + "\n")
+		}
+		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want, err := hex.DecodeString(strings.ReplaceAll(string(text), "\n", ""))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if !bytes.Equal(got, want) {
+		t.Errorf("stored bytes of %s have changed:\n got %x\nwant %x\n"+
+			"Written stores have the old ones: add a layout version, do not change this one.", name, got, want)
+	}
+}
+
+func enc(n int, put func([]byte)) []byte {
+	b := make([]byte, n)
+	put(b)
+	return b
+}
+
+var goldenConf = raftpb.ConfState{
+	Voters: []uint64{1, 2, 7}, Learners: []uint64{4}, VotersOutgoing: []uint64{1, 2, 3}, LearnersNext: []uint64{3},
+	AutoLeave: true,
+}
+
+// truncatedV1 is the first layout of a TruncatedState, which is only read any more.
+func truncatedV1(t TruncatedState) []byte {
+	b := binary.BigEndian.AppendUint64([]byte{layout.V1}, t.Index)
+	return binary.BigEndian.AppendUint64(b, t.Term)
 }

@@ -1,15 +1,17 @@
 package engine
 
 import (
-	"encoding/binary"
+	"cmp"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -29,47 +31,47 @@ type identRecord struct {
 // load reads the store span.
 func (r *identRecord) load(db pebble.Reader) (err error) {
 	id := &r.mu.v
-	lo, hi := spanBounds(spanStore)
+	lo, hi := layout.SpanBounds(layout.SpanStore)
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
-		return fmt.Errorf("read store ident: %w", readError(err))
+		return fmt.Errorf("read store ident: %w", storeerr.FromPebble(err))
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	for ok := it.First(); ok; ok = it.Next() {
 		k := it.Key()
 		v, err := it.ValueAndErr()
 		if err != nil {
-			return fmt.Errorf("read store ident: %w", readError(err))
+			return fmt.Errorf("read store ident: %w", storeerr.FromPebble(err))
 		}
 		switch {
-		case string(k) == string(identKey()):
+		case string(k) == string(layout.IdentKey()):
 			var fixed Ident
-			if fixed, err = decodeIdent(v); err == nil {
+			if fixed, err = layout.DecodeIdent(v); err == nil {
 				fixed.Peers, fixed.Meta, fixed.Fences, fixed.Recovery = id.Peers, id.Meta, id.Fences, id.Recovery
 				fixed.Tallies = id.Tallies
 				*id, r.mu.have = fixed, true
 			}
-		case string(k) == string(metaKey()):
-			id.Meta, err = decodeMeta(v)
-		case len(k) == peerKeyLen && k[2] == storePeer:
+		case string(k) == string(layout.MetaKey()):
+			id.Meta, err = layout.DecodeMeta(v)
+		case len(k) == layout.PeerKeyLen && k[2] == layout.StorePeer:
 			var p PeerRecord
-			if p, err = decodePeer(base.StoreID(u64at(k, 3)), v); err == nil {
+			if p, err = layout.DecodePeer(base.StoreID(layout.U64At(k, 3)), v); err == nil {
 				id.Peers = append(id.Peers, p) // ascending: keys are in order
 			}
-		case len(k) == peerKeyLen && k[2] == storeFence:
+		case len(k) == layout.PeerKeyLen && k[2] == layout.StoreFence:
 			var f Fence
-			if f, err = decodeFence(base.StoreID(u64at(k, 3)), v); err == nil {
+			if f, err = layout.DecodeFence(base.StoreID(layout.U64At(k, 3)), v); err == nil {
 				id.Fences = append(id.Fences, f)
 			}
-		case len(k) == peerKeyLen && k[2] == storeTally:
+		case len(k) == layout.PeerKeyLen && k[2] == layout.StoreTally:
 			var t Tally
-			if t, err = decodeTally(base.StoreID(u64at(k, 3)), v); err == nil {
+			if t, err = layout.DecodeTally(base.StoreID(layout.U64At(k, 3)), v); err == nil {
 				id.Tallies = append(id.Tallies, t)
 			}
-		case string(k) == string(recoveryKey()):
-			id.Recovery, err = decodeRecovery(v)
-		case string(k) == string(accessKey()):
-			r.mu.access, err = decodeAccess(v)
+		case string(k) == string(layout.RecoveryKey()):
+			id.Recovery, err = layout.DecodeRecovery(v)
+		case string(k) == string(layout.AccessKey()):
+			r.mu.access, err = layout.DecodeAccess(v)
 		default:
 			err = fmt.Errorf("unknown key %x in the store span: %w", k, base.ErrNewer)
 		}
@@ -78,19 +80,19 @@ func (r *identRecord) load(db pebble.Reader) (err error) {
 		}
 	}
 	if err := it.Error(); err != nil {
-		return fmt.Errorf("read store ident: %w", readError(err))
+		return fmt.Errorf("read store ident: %w", storeerr.FromPebble(err))
 	}
 	switch {
 	case !r.mu.have && (len(id.Peers) > 0 || id.Meta != nil || len(id.Fences) > 0 || id.Recovery != nil):
 		return fmt.Errorf("peers without a store ident: %w", ErrCorrupt)
-	case id.Format > newestFormat:
-		return fmt.Errorf("store ident: format %d, this binary knows %d: %w", id.Format, newestFormat, errNewerLayout)
+	case id.Format > layout.NewestFormat:
+		return fmt.Errorf("store ident: format %d, this binary knows %d: %w", id.Format, layout.NewestFormat, base.ErrNewer)
 	case id.FormatMajor > uint32(FormatMajor):
 		return fmt.Errorf("store ident: pebble format %d, this binary knows %d: %w",
-			id.FormatMajor, FormatMajor, errNewerLayout)
+			id.FormatMajor, FormatMajor, base.ErrNewer)
 	}
 	if r.mu.have {
-		r.e.opts.Gate.Raise(versionOf(id.Format))
+		r.e.opts.Gate.Raise(layout.VersionOf(id.Format))
 	}
 	return nil
 }
@@ -128,9 +130,9 @@ func (r *identRecord) WriteIdent(id Ident) error {
 	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {
 		return fmt.Errorf("write ident: cluster %s, store %s, promise %s", id.Cluster, id.Store, id.LongestPromise)
 	}
-	id.Format, id.FormatMajor = formatOf(r.e.opts.Gate.Active()), uint32(pebbleFormat(r.e.opts.Gate.Active()))
+	id.Format, id.FormatMajor = layout.FormatOf(r.e.opts.Gate.Active()), uint32(layout.PebbleFormat(r.e.opts.Gate.Active()))
 	id.Peers = slices.Clone(id.Peers)
-	slices.SortFunc(id.Peers, func(a, b PeerRecord) int { return cmpUint(uint64(a.Store), uint64(b.Store)) })
+	slices.SortFunc(id.Peers, func(a, b PeerRecord) int { return cmp.Compare(a.Store, b.Store) })
 	for i, p := range id.Peers {
 		if i > 0 && p.Store == id.Peers[i-1].Store {
 			return fmt.Errorf("write ident: peer %s twice", p.Store)
@@ -138,10 +140,10 @@ func (r *identRecord) WriteIdent(id Ident) error {
 	}
 	return r.change(func(old *Ident, b *Batch) (bool, error) {
 		for _, p := range old.Peers {
-			b.deleteLocal(peerKey(p.Store))
+			b.deleteLocal(layout.PeerKey(p.Store))
 		}
-		b.deleteLocal(metaKey())
-		setRecord(b, identKey(), appendIdent(nil, &id))
+		b.deleteLocal(layout.MetaKey())
+		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id))
 		for i := range id.Peers {
 			if err := setPeer(b, &id.Peers[i]); err != nil {
 				return false, err
@@ -168,9 +170,9 @@ func (r *identRecord) RaiseIncarnation() (uint64, error) {
 			return false, errors.New("raise incarnation: the store has no ident yet")
 		}
 		id.Incarnation++
-		id.Format, id.FormatMajor = formatOf(r.e.opts.Gate.Active()), uint32(pebbleFormat(r.e.opts.Gate.Active()))
+		id.Format, id.FormatMajor = layout.FormatOf(r.e.opts.Gate.Active()), uint32(layout.PebbleFormat(r.e.opts.Gate.Active()))
 		inc = id.Incarnation
-		setRecord(b, identKey(), appendIdent(nil, id))
+		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	return inc, err
@@ -188,7 +190,7 @@ func (r *identRecord) RaisePromise(d time.Duration) (before time.Duration, err e
 			return false, nil
 		}
 		id.LongestPromise = d
-		setRecord(b, identKey(), appendIdent(nil, id))
+		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	if err != nil {
@@ -205,7 +207,7 @@ func (r *identRecord) LowerPromise(d time.Duration) error {
 			return false, nil
 		}
 		id.LongestPromise = d
-		setRecord(b, identKey(), appendIdent(nil, id))
+		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 }
@@ -218,7 +220,7 @@ func (r *identRecord) RecordPeer(p PeerRecord) error {
 			return false, fmt.Errorf("record peer %s: the store has no ident yet", p.Store)
 		}
 		i, found := slices.BinarySearchFunc(id.Peers, p.Store,
-			func(r PeerRecord, s base.StoreID) int { return cmpUint(uint64(r.Store), uint64(s)) })
+			func(r PeerRecord, s base.StoreID) int { return cmp.Compare(r.Store, s) })
 		if found && (id.Peers[i] == p || id.Peers[i].Incarnation > p.Incarnation) {
 			return false, nil
 		}
@@ -271,8 +273,8 @@ func (r *identRecord) change(do func(id *Ident, b *Batch) (changed bool, err err
 	if pending != nil {
 		select {
 		case <-pending:
-		case <-r.e.fatal.ch:
-			return r.e.stopErr()
+		case <-r.e.state.Failed():
+			return r.e.state.StopErr()
 		}
 	}
 	b.Close()
@@ -286,10 +288,10 @@ func setRecord(b *Batch, key, value []byte) {
 }
 
 func setPeer(b *Batch, p *PeerRecord) error {
-	if p.Store == 0 || len(p.Addr) > maxAddrLen {
-		return fmt.Errorf("record peer %s: store id 0, or address over %d bytes", p.Store, maxAddrLen)
+	if p.Store == 0 || len(p.Addr) > layout.MaxAddrLen {
+		return fmt.Errorf("record peer %s: store id 0, or address over %d bytes", p.Store, layout.MaxAddrLen)
 	}
-	setRecord(b, peerKey(p.Store), appendPeer(nil, p))
+	setRecord(b, layout.PeerKey(p.Store), layout.AppendPeer(nil, p))
 	return nil
 }
 
@@ -297,138 +299,6 @@ func setMeta(b *Batch, d *base.Descriptor) error {
 	if err := d.Validate(); err != nil {
 		return fmt.Errorf("record meta descriptor: %w", err)
 	}
-	setRecord(b, metaKey(), appendMeta(nil, d))
+	setRecord(b, layout.MetaKey(), layout.AppendMeta(nil, d))
 	return nil
-}
-
-func cmpUint(a, b uint64) int {
-	switch {
-	case a < b:
-		return -1
-	case a > b:
-		return 1
-	}
-	return 0
-}
-
-// Stored layouts of the store span. They carry a checksum of their own, CRC-32C over all bytes before it: what says who
-// we are must not come from a block that merely decoded.
-//
-//	ident  u8 version | 16 cluster | u64 store | u64 incarnation | u32 format | u32 Pebble format | u64 promise in ns
-//	       | u32 crc
-//	peer   u8 version | u64 incarnation | u16 length | address | u32 crc      (the store is in the key)
-//	meta   u8 version | descriptor | u32 crc
-const (
-	identLen     = 1 + 16 + 8 + 8 + 4 + 4 + 8 + 4
-	peerFixedLen = 1 + 8 + 2 + 4
-	maxAddrLen   = 1 << 10
-	crcLen       = 4
-)
-
-func sealCRC(b []byte) []byte {
-	return binary.BigEndian.AppendUint32(b, crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)))
-}
-
-// openCRC checks and cuts off the checksum.
-func openCRC(what string, b []byte) ([]byte, error) {
-	if len(b) < crcLen {
-		return nil, fmt.Errorf("%s: %d bytes: %w", what, len(b), ErrCorrupt)
-	}
-	body := b[:len(b)-crcLen]
-	if binary.BigEndian.Uint32(b[len(body):]) != crc32.Checksum(body, crc32.MakeTable(crc32.Castagnoli)) {
-		return nil, fmt.Errorf("%s: checksum mismatch: %w", what, ErrCorrupt)
-	}
-	return body, nil
-}
-
-func appendIdent(b []byte, id *Ident) []byte {
-	start := len(b)
-	b = append(b, layoutV1)
-	b = append(b, id.Cluster[:]...)
-	b = binary.BigEndian.AppendUint64(b, uint64(id.Store))
-	b = binary.BigEndian.AppendUint64(b, id.Incarnation)
-	b = binary.BigEndian.AppendUint32(b, id.Format)
-	b = binary.BigEndian.AppendUint32(b, id.FormatMajor)
-	b = binary.BigEndian.AppendUint64(b, uint64(id.LongestPromise))
-	return append(b[:start], sealCRC(b[start:])...)
-}
-
-// errNewerLayout marks bytes that are whole by their checksum, but of a layout version above ours.
-var errNewerLayout = base.ErrNewer
-
-// decodeIdent reads the fixed part; Peers and Meta are in their own records.
-func decodeIdent(b []byte) (Ident, error) {
-	const what = "store ident"
-	body, err := openCRC(what, b)
-	if err != nil {
-		return Ident{}, err
-	}
-	if len(body) > 0 && body[0] > layoutV1 {
-		return Ident{}, fmt.Errorf("%s: layout version %d: %w", what, body[0], errNewerLayout)
-	}
-	if err := checkLayout(what, body, identLen-crcLen, true); err != nil {
-		return Ident{}, err
-	}
-	id := Ident{
-		Store: base.StoreID(u64at(body, 17)), Incarnation: u64at(body, 25),
-		Format: binary.BigEndian.Uint32(body[33:]), FormatMajor: binary.BigEndian.Uint32(body[37:]),
-		LongestPromise: time.Duration(u64at(body, 41)),
-	}
-	copy(id.Cluster[:], body[1:17])
-	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {
-		return Ident{}, fmt.Errorf("%s: cluster %s, store %s, promise %s: %w",
-			what, id.Cluster, id.Store, id.LongestPromise, ErrCorrupt)
-	}
-	return id, nil
-}
-
-func appendPeer(b []byte, p *PeerRecord) []byte {
-	start := len(b)
-	b = append(b, layoutV1)
-	b = binary.BigEndian.AppendUint64(b, p.Incarnation)
-	b = binary.BigEndian.AppendUint16(b, uint16(len(p.Addr)))
-	b = append(b, p.Addr...)
-	return append(b[:start], sealCRC(b[start:])...)
-}
-
-func decodePeer(store base.StoreID, b []byte) (PeerRecord, error) {
-	const what = "peer record"
-	body, err := openCRC(what, b)
-	if err != nil {
-		return PeerRecord{}, err
-	}
-	if err := checkLayout(what, body, peerFixedLen-crcLen, false); err != nil {
-		return PeerRecord{}, err
-	}
-	n := int(binary.BigEndian.Uint16(body[9:]))
-	if n > maxAddrLen || len(body) != peerFixedLen-crcLen+n {
-		return PeerRecord{}, fmt.Errorf("%s of %s: %d bytes for an address of %d: %w",
-			what, store, len(b), n, ErrCorrupt)
-	}
-	return PeerRecord{Store: store, Addr: string(body[11:]), Incarnation: u64at(body, 1)}, nil
-}
-
-func appendMeta(b []byte, d *base.Descriptor) []byte {
-	start := len(b)
-	b = d.Append(append(b, layoutV1))
-	return append(b[:start], sealCRC(b[start:])...)
-}
-
-func decodeMeta(b []byte) (*base.Descriptor, error) {
-	const what = "meta descriptor"
-	body, err := openCRC(what, b)
-	if err != nil {
-		return nil, err
-	}
-	if err := checkLayout(what, body, 1, false); err != nil {
-		return nil, err
-	}
-	d, rest, err := base.DecodeDescriptor(body[1:])
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", what, err)
-	}
-	if len(rest) != 0 {
-		return nil, fmt.Errorf("%s: %d bytes after the descriptor: %w", what, len(rest), ErrCorrupt)
-	}
-	return d, nil
 }

@@ -8,6 +8,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // ingester replaces all that a range of keys holds by tables, in one step that is durable when it returns. Whatever else
@@ -34,14 +36,14 @@ func (g *ingester) ingest(files []string, span pebble.KeyRange) error {
 	var err error
 	select {
 	case err = <-done:
-	case <-g.fatal.dead:
-		return g.stopErr()
+	case <-g.state.Dead():
+		return g.state.StopErr()
 	}
-	if g.fatal.stopped.Load() { // Pebble was told that all went well
-		return g.stopErr()
+	if g.state.Stopped() { // Pebble was told that all went well
+		return g.state.StopErr()
 	}
 	if err != nil {
-		return fmt.Errorf("ingest %d tables: %w", len(files), readError(err))
+		return fmt.Errorf("ingest %d tables: %w", len(files), storeerr.FromPebble(err))
 	}
 	return nil
 }
@@ -130,19 +132,19 @@ func (g *ingester) readEdges(name string, span pebble.KeyRange) (err error) {
 	}
 	r, err := sstable.NewReader(context.Background(), readable, sstable.ReaderOptions{Comparer: pebble.DefaultComparer})
 	if err != nil {
-		return errors.Join(readError(err), readable.Close())
+		return errors.Join(storeerr.FromPebble(err), readable.Close())
 	}
 	defer func() { err = errors.Join(err, r.Close()) }()
 	it, err := r.NewIter(sstable.NoTransforms, nil, nil, sstable.DebugHandlesBlobContext) // no values are wanted
 	if err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	if it.SeekLT(span.Start, 0) == nil && it.Error() != nil {
-		return readError(it.Error())
+		return storeerr.FromPebble(it.Error())
 	}
 	if it.SeekGE(span.End, 0) == nil && it.Error() != nil {
-		return readError(it.Error())
+		return storeerr.FromPebble(it.Error())
 	}
 	return nil
 }

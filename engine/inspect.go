@@ -13,8 +13,12 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // Inspect looks at the directory of a stopped store. Stages: refuse what Open would refuse before it changes anything,
@@ -94,11 +98,11 @@ func Inspect(o Options) (*Inspection, error) {
 	o = o.withDefaults()
 	o.ProbeInterval, o.OnCorrupt, o.damageHold = -1, nil, time.Nanosecond
 	e := assemble(o) // as one that opens: a failure ends the inspection, not the process
-	e.fs = guardFS{FS: readOnlyFS{o.FS.inner}, fs: o.FS, e: e}
-	defer e.events.close()
+	e.useFS(readOnlyFS{storefs.Raw(o.FS)})
+	defer e.events.Close()
 	in := &inspector{e: e, out: &Inspection{Dir: o.Dir}, at: make(map[base.ShardID]*InspectedReplica)}
 	if err := in.run(); err != nil {
-		return nil, classify(o.Dir, fmt.Errorf("inspect: %w", err))
+		return nil, storeerr.Classify(o.Dir, fmt.Errorf("inspect: %w", err))
 	}
 	return in.out, nil
 }
@@ -116,7 +120,7 @@ func (in *inspector) run() (err error) {
 	if err != nil {
 		return err
 	}
-	if !found || state != markerReady {
+	if !found || state != layout.MarkerReady {
 		err := errors.New("there is no store in it, or its creation has not ended")
 		return &OpenError{Code: ExitCorrupt, Dir: dir, Err: err}
 	}
@@ -130,17 +134,17 @@ func (in *inspector) run() (err error) {
 		return err
 	}
 	logged := checked.logged
-	if info, err := fs.Stat(e.path(reserveName)); err == nil {
+	if info, err := fs.Stat(e.path(layout.ReserveName)); err == nil {
 		in.out.ReserveBytes = uint64(info.Size())
 	}
-	if free, _, known := e.opts.FS.usage(dir); known {
+	if free, _, known := storefs.Usage(e.opts.FS, dir); known {
 		in.out.FreeBytes = free
 	}
 
 	po := e.opts.pebbleOptions()
 	po.Lock = lock
 	po.ReadOnly, po.ErrorIfNotExists, po.DisableAutomaticCompactions = true, true, true
-	po.Logger = pebbleLogger{&e.core}
+	po.Logger = pebbleLogger{e.events, e.state}
 	po.EventListener = newListener(e)
 	po.Cache = pebble.NewCache(e.opts.CacheBytes)
 	defer po.Cache.Unref()
@@ -175,7 +179,7 @@ func (in *inspector) run() (err error) {
 }
 
 func (in *inspector) problem(shard base.ShardID, format string, args ...any) {
-	in.out.Problems = append(in.out.Problems, Problem{Shard: shard, Text: oneLine(fmt.Sprintf(format, args...))})
+	in.out.Problems = append(in.out.Problems, Problem{Shard: shard, Text: storeerr.OneLine(fmt.Sprintf(format, args...))})
 }
 
 // replica returns the record of a shard; a shard that has none yet has no mark either.
@@ -202,7 +206,7 @@ func (in *inspector) ident() {
 func (in *inspector) each(what string, lo, hi []byte, f func(k []byte, v pebble.LazyValue)) {
 	it, err := in.db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
-		in.problem(0, "read %s: %v", what, readError(err))
+		in.problem(0, "read %s: %v", what, storeerr.FromPebble(err))
 		return
 	}
 	at := lo
@@ -211,41 +215,41 @@ func (in *inspector) each(what string, lo, hi []byte, f func(k []byte, v pebble.
 		f(it.Key(), it.LazyValue())
 	}
 	if err := errors.Join(it.Error(), it.Close()); err != nil {
-		in.problem(0, "read %s, from key %x on: %v", what, at, readError(err))
+		in.problem(0, "read %s, from key %x on: %v", what, at, storeerr.FromPebble(err))
 	}
 }
 
 // record is each for a span with one record per shard.
 func (in *inspector) record(what string, span byte, f func(shard base.ShardID, v []byte) error) {
-	lo, hi := spanBounds(span)
+	lo, hi := layout.SpanBounds(span)
 	in.each(what, lo, hi, func(k []byte, lazy pebble.LazyValue) {
-		if len(k) != shardKeyLen {
+		if len(k) != layout.ShardKeyLen {
 			in.problem(0, "%s: key %x is not one of ours", what, k)
 			return
 		}
-		shard := base.ShardID(u64at(k, 2))
+		shard := base.ShardID(layout.U64At(k, 2))
 		v, _, err := lazy.Value(nil)
 		if err == nil {
 			err = f(shard, v)
 		}
 		if err != nil {
-			in.problem(shard, "%s: %v", what, readError(err))
+			in.problem(shard, "%s: %v", what, storeerr.FromPebble(err))
 		}
 	})
 }
 
 func (in *inspector) spans() {
-	in.record("mark", spanMark, func(shard base.ShardID, v []byte) error {
+	in.record("mark", layout.SpanMark, func(shard base.ShardID, v []byte) error {
 		r := in.replica(shard)
 		var err error
-		r.Mark, err = decodeMark(v)
+		r.Mark, err = layout.DecodeMark(v)
 		r.Life = ReplicaRemoved
 		if r.Mark.ReplicaID != 0 || err != nil {
 			r.Life = ReplicaUninitialised
 		}
 		return err
 	})
-	in.record("descriptor", spanDesc, func(shard base.ShardID, v []byte) error {
+	in.record("descriptor", layout.SpanDesc, func(shard base.ShardID, v []byte) error {
 		d, rest, err := base.DecodeDescriptor(v)
 		if err == nil && (len(rest) != 0 || d.Shard != shard) {
 			err = fmt.Errorf("it is of %s, with %d bytes behind it: %w", d.Shard, len(rest), ErrCorrupt)
@@ -257,62 +261,62 @@ func (in *inspector) spans() {
 		in.replica(shard).Desc = d
 		return nil
 	})
-	in.record("applied state", spanApplied, func(shard base.ShardID, v []byte) error {
+	in.record("applied state", layout.SpanApplied, func(shard base.ShardID, v []byte) error {
 		r := in.replica(shard)
-		a, err := decodeApplied(v)
+		a, err := layout.DecodeApplied(v)
 		if err == nil {
 			r.Applied = &a
 		}
 		return err
 	})
-	lo, hi := spanBounds(spanSession)
+	lo, hi := layout.SpanBounds(layout.SpanSession)
 	in.each("session", lo, hi, func(k []byte, _ pebble.LazyValue) {
-		if len(k) <= shardKeyLen {
+		if len(k) <= layout.ShardKeyLen {
 			in.problem(0, "session: key %x is not one of ours", k)
 			return
 		}
-		if r := in.replica(base.ShardID(u64at(k, 2))); len(k) == partKeyLen {
+		if r := in.replica(base.ShardID(layout.U64At(k, 2))); len(k) == layout.PartKeyLen {
 			r.Parts++
 		} else {
 			r.Sessions++
 		}
 	})
-	lo, hi = spanBounds(spanRaft)
+	lo, hi = layout.SpanBounds(layout.SpanRaft)
 	in.each("raft state", lo, hi, in.raft)
 }
 
 // raft takes one record of the raft span.
 func (in *inspector) raft(k []byte, lazy pebble.LazyValue) {
-	if len(k) < stateKeyLen {
+	if len(k) < layout.StateKeyLen {
 		in.problem(0, "raft state: key %x is not one of ours", k)
 		return
 	}
-	shard := base.ShardID(u64at(k, 2))
+	shard := base.ShardID(layout.U64At(k, 2))
 	r := in.replica(shard)
 	v, _, err := lazy.Value(nil)
 	if err != nil {
-		in.problem(shard, "raft record %x: %v", k, readError(err))
+		in.problem(shard, "raft record %x: %v", k, storeerr.FromPebble(err))
 		return
 	}
-	if why, damaged := damageOf(v); damaged && k[shardKeyLen] == raftTruncated {
+	if why, damaged := layout.DamageOf(v); damaged && k[layout.ShardKeyLen] == layout.RaftTruncated {
 		r.Damage = why
 		in.problem(shard, "the replica stays stopped until it is replaced: %s", why)
 		return
 	}
-	switch kind := k[shardKeyLen]; {
-	case kind == raftHard && len(k) == stateKeyLen:
-		h, derr := decodeHard(v)
+	switch kind := k[layout.ShardKeyLen]; {
+	case kind == layout.RaftHard && len(k) == layout.StateKeyLen:
+		h, derr := layout.DecodeHard(v)
 		if err = derr; err == nil {
 			r.Hard = &h
 		}
-	case kind == raftTruncated && len(k) == stateKeyLen:
-		t, derr := decodeTruncated(v)
+	case kind == layout.RaftTruncated && len(k) == layout.StateKeyLen:
+		t, derr := layout.DecodeTruncated(v)
 		if err = derr; err == nil {
 			r.Truncated = &t
 		}
-	case kind == raftLog && len(k) == logKeyLen:
-		index := u64at(k, stateKeyLen)
-		_, err = decodeEntry(index, v)
+	case kind == layout.RaftLog && len(k) == layout.LogKeyLen:
+		index := layout.U64At(k, layout.StateKeyLen)
+		_, err = layout.DecodeEntry(index, v)
 		if r.Entries == 0 {
 			r.LogFirst = index
 		} else if index != r.LogLast+1 {
@@ -407,21 +411,21 @@ func (in *inspector) judgeReplica(r *InspectedReplica) {
 
 // strayData looks for keys outside the ranges of all live replicas, which are in order: one seek for each gap.
 func (in *inspector) strayData(live []*InspectedReplica) {
-	at := []byte{dataStart}
+	at := []byte{layout.DataStart}
 	gap := func(hi []byte) {
 		if bytes.Compare(at, hi) >= 0 {
 			return
 		}
 		it, err := in.db.NewIter(&pebble.IterOptions{LowerBound: at, UpperBound: hi})
 		if err != nil {
-			in.problem(0, "read data: %v", readError(err))
+			in.problem(0, "read data: %v", storeerr.FromPebble(err))
 			return
 		}
 		if it.First() {
 			in.problem(0, "data at key %x, which no replica here owns", it.Key())
 		}
 		if err := errors.Join(it.Error(), it.Close()); err != nil {
-			in.problem(0, "read data in [%x, %x): %v", at, hi, readError(err))
+			in.problem(0, "read data in [%x, %x): %v", at, hi, storeerr.FromPebble(err))
 		}
 	}
 	for _, r := range live {
@@ -430,7 +434,7 @@ func (in *inspector) strayData(live []*InspectedReplica) {
 			at = r.Desc.End
 		}
 	}
-	gap([]byte{dataEnd})
+	gap([]byte{layout.DataEnd})
 }
 
 // errReadOnly is what every change through a readOnlyFS fails with.

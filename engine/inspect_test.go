@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // inspected fills a store with one replica in each state of life and closes it.
@@ -33,7 +35,7 @@ func inspected(t *testing.T, o Options) {
 		b.SetMark(3, ReplicaMark{NextReplicaID: 5})
 		b.SetMark(9, ReplicaMark{ReplicaID: 4, NextReplicaID: 5})
 		b.SetHardState(9, raftpb.HardState{Term: 3, Vote: 4})
-		setRecord(b, append(shardKey(spanSession, 7), 1), []byte{1})
+		setRecord(b, append(layout.ShardKey(layout.SpanSession, 7), 1), []byte{1})
 	})
 	if err := e.checkpoints.flushAll(); err != nil { // some in tables, and some in the log only
 		t.Fatal(err)
@@ -84,7 +86,7 @@ func TestAnInspectionListsEveryReplicaAndChangesNothing(t *testing.T) {
 	r := in.Replicas[1]
 	if r.Desc == nil || r.Applied.Index != 13 || r.Hard.Commit != 14 || r.Truncated.Index != 12 ||
 		!reflect.DeepEqual(r.Truncated.Conf, goldenConf) || r.LogFirst != 13 || r.LogLast != 15 || r.Entries != 3 ||
-		r.LogBytes != 3*entryHeaderLen+3+4+1 || r.Sessions != 1 || r.DataBytes == 0 {
+		r.LogBytes != 3*layout.EntryHeaderLen+3+4+1 || r.Sessions != 1 || r.DataBytes == 0 {
 		t.Fatalf("%+v", r)
 	}
 	if r := in.Replicas[3]; r.Hard == nil || r.Hard.Term != 3 || r.Applied != nil || r.Desc != nil {
@@ -103,13 +105,13 @@ func TestAnInspectionListsAllProblemsAndNotOnlyTheFirst(t *testing.T) {
 	wide.Replicas[0].Replica, wide.NextReplicaID = 9, 10
 	commit(t, e, true, func(b *Batch) {
 		b.SetDescriptor(wide)
-		b.deleteLocal(logKey(7, 14))
-		b.deleteLocal(shardKey(spanApplied, 8))
+		b.deleteLocal(layout.LogKey(7, 14))
+		b.deleteLocal(layout.ShardKey(layout.SpanApplied, 8))
 		b.SetHardState(3, raftpb.HardState{Term: 1})
-		setRecord(b, logKey(9, 4), []byte{layoutV1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
-		setRecord(b, logKey(20, 4), []byte{layoutV1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
-		setRecord(b, shardKey(spanMark, 30), []byte{77})
-		setRecord(b, []byte{spaceLocal, spanRaft, 1}, nil)
+		setRecord(b, layout.LogKey(9, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
+		setRecord(b, layout.LogKey(20, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
+		setRecord(b, layout.ShardKey(layout.SpanMark, 30), []byte{77})
+		setRecord(b, []byte{layout.SpaceLocal, layout.SpanRaft, 1}, nil)
 		b.Put(userKey(1), ValueHeader{}, nil)
 	})
 	mustClose(t, e)
@@ -153,7 +155,7 @@ func TestAnInspectionReadsOnPastADamagedTable(t *testing.T) {
 	}
 	name := ""
 	for _, table := range levels[0] {
-		if table.Smallest.UserKey[0] < dataStart && table.Largest.UserKey[1] == spanStore {
+		if table.Smallest.UserKey[0] < layout.DataStart && table.Largest.UserKey[1] == layout.SpanStore {
 			name = fmt.Sprintf("%s.sst", table.BackingSSTNum)
 		}
 	}
@@ -188,15 +190,15 @@ func TestInspectRefusesWhatOpenRefuses(t *testing.T) {
 	e = mustOpen(t, o) // the lock is free again
 	mustClose(t, e)
 
-	writeFile(t, fs, markerName, appendMarker(nil, newestFormat+1, markerReady))
+	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, layout.NewestFormat+1, layout.MarkerReady))
 	if c := code(o); c != ExitNewerFormat {
 		t.Errorf("newer format: code %d", c)
 	}
-	writeFile(t, fs, markerName, []byte("hello"))
+	writeFile(t, fs, layout.MarkerName, []byte("hello"))
 	if c := code(o); c != ExitCorrupt {
 		t.Errorf("not ours: code %d", c)
 	}
-	writeFile(t, fs, markerName, appendMarker(nil, FormatVersion, markerReady))
+	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, FormatVersion, layout.MarkerReady))
 	damageTable(t, fs, currentManifest(t, fs), 20)
 	if c := code(o); c != ExitCorrupt {
 		t.Errorf("damaged manifest: code %d", c)

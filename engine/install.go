@@ -7,8 +7,10 @@ import (
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // Install. Prepare: the staged chunks are synced; beside them go small tables, synced as well, that replace
@@ -40,9 +42,9 @@ func (set *snapshots) Install(in Install) (ReplicaState, error) {
 	s := in.Staging
 	st, err := set.install(in)
 	if err != nil {
-		return ReplicaState{}, fmt.Errorf("install snapshot of %s: %w", s.meta.name(), err)
+		return ReplicaState{}, fmt.Errorf("install snapshot of %s: %w", layout.ReceiverName(s.meta), err)
 	}
-	if err := s.Remove(); err != nil && !set.e.fatal.stopped.Load() {
+	if err := s.Remove(); err != nil && !set.e.state.Stopped() {
 		set.e.opts.Logger.Warn("a staging is left until the next start", "error", err)
 	}
 	return st, nil
@@ -50,9 +52,9 @@ func (set *snapshots) Install(in Install) (ReplicaState, error) {
 
 func (set *snapshots) install(in Install) (ReplicaState, error) {
 	e := set.e
-	start := e.now()
-	if e.fatal.stopped.Load() {
-		return ReplicaState{}, e.stopErr()
+	start := e.state.Now()
+	if e.state.Stopped() {
+		return ReplicaState{}, e.state.StopErr()
 	}
 	if err := in.check(); err != nil {
 		return ReplicaState{}, err
@@ -78,7 +80,7 @@ func (set *snapshots) install(in Install) (ReplicaState, error) {
 		return ReplicaState{}, err
 	}
 	e.metrics.installs.Inc()
-	e.metrics.installSeconds.Add((e.now() - start).Seconds())
+	e.metrics.installSeconds.Add((e.state.Now() - start).Seconds())
 	return st, nil
 }
 
@@ -108,7 +110,7 @@ func (in *Install) check() error {
 	case in.Hard.Term < s.meta.Applied.Term:
 		return fmt.Errorf("hard state of term %d, but applied in term %d", in.Hard.Term, s.meta.Applied.Term)
 	}
-	if err := in.Mark.check(); err != nil {
+	if err := layout.CheckMark(in.Mark); err != nil {
 		return err
 	}
 	for i, r := range in.Subsume {
@@ -172,45 +174,45 @@ func (in *Install) records(st *ReplicaState, add func(*tableBuilder)) {
 		t.set(key, value)
 		add(t)
 	}
-	applied := make([]byte, appliedLen(&st.Applied))
-	putApplied(applied, &st.Applied)
-	one(shardKey(spanApplied, st.Shard), applied)
+	applied := make([]byte, layout.AppliedLen(&st.Applied))
+	layout.PutApplied(applied, &st.Applied)
+	one(layout.ShardKey(layout.SpanApplied, st.Shard), applied)
 
-	_, hi := shardSpan(spanSession, st.Shard)
+	_, hi := layout.ShardSpan(layout.SpanSession, st.Shard)
 	t := in.Staging.newTable(0)
 	t.deleteRange(in.Staging.session, hi) // behind the staged sessions
 	add(t)
 
-	one(shardKey(spanDesc, st.Shard), st.Desc.Append(nil))
+	one(layout.ShardKey(layout.SpanDesc, st.Shard), st.Desc.Append(nil))
 
-	mark := make([]byte, markLen)
-	putMark(mark, st.Mark)
-	one(shardKey(spanMark, st.Shard), mark)
+	mark := make([]byte, layout.MarkLen)
+	layout.PutMark(mark, st.Mark)
+	one(layout.ShardKey(layout.SpanMark, st.Shard), mark)
 
-	hard, trunc := make([]byte, hardLen), make([]byte, truncLen(&st.Truncated))
-	putHard(hard, st.Hard)
-	putTruncated(trunc, &st.Truncated)
-	lo, hi := shardSpan(spanRaft, st.Shard)
+	hard, trunc := make([]byte, layout.HardLen), make([]byte, layout.TruncLen(&st.Truncated))
+	layout.PutHard(hard, st.Hard)
+	layout.PutTruncated(trunc, &st.Truncated)
+	lo, hi := layout.ShardSpan(layout.SpanRaft, st.Shard)
 	t = in.Staging.newTable(0)
-	t.set(stateKey(st.Shard, raftHard), hard)
-	t.set(stateKey(st.Shard, raftTruncated), trunc)
+	t.set(layout.StateKey(st.Shard, layout.RaftHard), hard)
+	t.set(layout.StateKey(st.Shard, layout.RaftTruncated), trunc)
 	t.deleteRange(lo, hi)
 	add(t)
 }
 
 // removed builds the tables that do to the local space what RemoveReplica does.
 func (in *Install) removed(r Removal, add func(*tableBuilder)) {
-	for _, span := range [...]byte{spanApplied, spanSession, spanDesc, spanMark, spanRaft} {
+	for _, span := range [...]byte{layout.SpanApplied, layout.SpanSession, layout.SpanDesc, layout.SpanMark, layout.SpanRaft} {
 		t := in.Staging.newTable(0)
 		switch span {
-		case spanApplied, spanDesc:
-			t.delete(shardKey(span, r.Shard))
-		case spanMark:
-			mark := make([]byte, markLen)
-			putMark(mark, r.Mark)
-			t.set(shardKey(span, r.Shard), mark)
+		case layout.SpanApplied, layout.SpanDesc:
+			t.delete(layout.ShardKey(span, r.Shard))
+		case layout.SpanMark:
+			mark := make([]byte, layout.MarkLen)
+			layout.PutMark(mark, r.Mark)
+			t.set(layout.ShardKey(span, r.Shard), mark)
 		default:
-			t.deleteRange(shardSpan(span, r.Shard))
+			t.deleteRange(layout.ShardSpan(span, r.Shard))
 		}
 		add(t)
 	}
@@ -322,7 +324,7 @@ func (in *Install) fill(b *Batch, st *ReplicaState, old *base.Descriptor) error 
 	for _, c := range in.Staging.rows {
 		lo, hi := st.Desc.Start, st.Desc.End
 		if c.span == SpanSession {
-			lo, hi = shardSpan(spanSession, st.Shard)
+			lo, hi = layout.ShardSpan(layout.SpanSession, st.Shard)
 		}
 		_, err := walkTable(c.sst, lo, hi, func(key, value []byte) error {
 			k, v := b.set(len(key), len(value))

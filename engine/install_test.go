@@ -9,8 +9,10 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // everything is all that a store holds about shards.
@@ -18,8 +20,8 @@ func everything(t testing.TB, e *Engine) []row {
 	t.Helper()
 	mustSpill(t, e)
 	var all []row
-	for _, r := range rowsIn(t, e, []byte{spaceLocal}, []byte{dataEnd}) {
-		if !strings.HasPrefix(r.key, string([]byte{spaceLocal, spanStore})) {
+	for _, r := range rowsIn(t, e, []byte{layout.SpaceLocal}, []byte{layout.DataEnd}) {
+		if !strings.HasPrefix(r.key, string([]byte{layout.SpaceLocal, layout.SpanStore})) {
 			all = append(all, r)
 		}
 	}
@@ -204,11 +206,11 @@ func (c installCase) checkAfter(t *testing.T, e *Engine, in Install, want []row)
 	var data, session int
 	for _, r := range everything(t, e) {
 		switch {
-		case r.key[0] != spaceLocal:
+		case r.key[0] != layout.SpaceLocal:
 			data++
 		default:
-			perShard[base.ShardID(u64at([]byte(r.key), 2))]++
-			if r.key[1] == spanSession {
+			perShard[base.ShardID(layout.U64At([]byte(r.key), 2))]++
+			if r.key[1] == layout.SpanSession {
 				session++
 			}
 		}
@@ -216,7 +218,7 @@ func (c installCase) checkAfter(t *testing.T, e *Engine, in Install, want []row)
 	neighbours := 10*int('Z'-'A') + 10
 	var rows, sessions int
 	for _, r := range want {
-		if r.key[0] == spaceLocal {
+		if r.key[0] == layout.SpaceLocal {
 			sessions++
 		} else {
 			rows++
@@ -259,12 +261,10 @@ func TestAFailingDiskDuringAnInstallLeavesTheOldReplicaOrTheNewOne(t *testing.T)
 			steps = 1 + rng.IntN(3)
 		}
 		setHook(fs, func() {
-			fs.mu.Lock()
-			defer fs.mu.Unlock()
 			if steps--; steps == 0 && onSync {
-				fs.mu.failSyncs = boom
+				fs.FailSyncs(boom)
 			} else if steps == 0 {
-				fs.mu.failWrites = boom
+				fs.FailWrites(boom)
 			}
 		})
 		st, err := dst.Install(in)
@@ -453,7 +453,7 @@ func TestAnInstallOverADamagedTableSucceedsOrIsRefused(t *testing.T) {
 	oldReplica(t, first, ranged(6, "A", "a"))
 	oldReplica(t, first, ranged(7, "a", "c"))
 	oldReplica(t, first, ranged(8, "c", "d"))
-	if err := first.db.Compact(t.Context(), []byte{dataStart}, []byte{dataEnd}, false); err != nil {
+	if err := first.db.Compact(t.Context(), []byte{layout.DataStart}, []byte{layout.DataEnd}, false); err != nil {
 		t.Fatal(err)
 	}
 	neighbours := []*base.Descriptor{ranged(6, "A", "a"), ranged(8, "c", "d")}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
 )
@@ -42,8 +41,6 @@ type listedBlob struct {
 	values     uint64 // bytes before compression
 	referenced uint64 // those of them that tables refer to
 }
-
-func isBlob(name string) bool { return strings.HasSuffix(name, ".blob") }
 
 // takeInventory reads Pebble's current version, since no other call maps the ids of blob files to their names.
 func takeInventory(db *pebble.DB) (*inventory, error) {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -37,7 +38,7 @@ func TestAGroupIsWhatKeysShareUpToTheirCountedDelimiter(t *testing.T) {
 			t.Errorf("%.40q under %v: %q, want %.40q", c.key, c.groups, got, c.want)
 		}
 	}
-	if _, ok := GroupStart([]byte{spaceLocal, 'x'}, nil); ok {
+	if _, ok := GroupStart([]byte{layout.SpaceLocal, 'x'}, nil); ok {
 		t.Error("a key of the engine's own has a group")
 	}
 }
@@ -78,7 +79,7 @@ func TestARangeThatCannotBeDividedSaysWhy(t *testing.T) {
 			t.Errorf("%s: %v, %d keys", c.what, err, len(d.Keys))
 		}
 	}
-	for _, b := range [][2][]byte{{lo, lo}, {hi, lo}, {lo, base.SystemEnd()}, {{spaceLocal, 'm'}, {spaceLocal, 'n'}}, {nil, hi}} {
+	for _, b := range [][2][]byte{{lo, lo}, {hi, lo}, {lo, base.SystemEnd()}, {{layout.SpaceLocal, 'm'}, {layout.SpaceLocal, 'n'}}, {nil, hi}} {
 		if _, err := e.SplitKeys(ctx, b[0], b[1], SplitOptions{}); !errors.Is(err, ErrInvalidKey) {
 			t.Errorf("bounds [%x, %x): %v", b[0], b[1], err)
 		}

@@ -9,6 +9,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"golang.org/x/time/rate"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // A scan of keys reads no values that are stored apart, and keeps a bounded table of keys at about even distances in
@@ -103,9 +105,9 @@ func (t *keyTable) scan(
 ) (next []byte, err error) {
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
-		return nil, readError(err)
+		return nil, storeerr.FromPebble(err)
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	read, step := 0, 0
 	for ok := it.First(); ok; ok = it.Next() {
 		if read >= scanStretch {

@@ -12,6 +12,8 @@ import (
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -72,7 +74,7 @@ func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
 		var storedTerm uint64
 		var err error
 		if stored, storedTerm, counted, err = lastEntry(e.db, st.Shard, first); err != nil {
-			return nil, classify(e.opts.Dir, fmt.Errorf("open log of %s: %w", name, err))
+			return nil, storeerr.Classify(e.opts.Dir, fmt.Errorf("open log of %s: %w", name, err))
 		}
 		if recent == 0 {
 			last, term = stored, storedTerm
@@ -100,12 +102,12 @@ func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
 	if last >= first {
 		if counted == 0 && stored > 0 {
 			var err error
-			counted, err = e.db.EstimateDiskUsage(logKey(st.Shard, first), logKey(st.Shard, stored+1))
+			counted, err = e.db.EstimateDiskUsage(layout.LogKey(st.Shard, first), layout.LogKey(st.Shard, stored+1))
 			if err != nil {
-				return nil, classify(e.opts.Dir, fmt.Errorf("size of the log of %s: %w", name, readError(err)))
+				return nil, storeerr.Classify(e.opts.Dir, fmt.Errorf("size of the log of %s: %w", name, storeerr.FromPebble(err)))
 			}
 		}
-		w.oldBytes = max(counted+recentBytes, (last-first+1)*entryHeaderLen)
+		w.oldBytes = max(counted+recentBytes, (last-first+1)*layout.EntryHeaderLen)
 		l.bytes.Store(w.oldBytes)
 	}
 	return l, nil
@@ -119,23 +121,23 @@ const countedEntries = 32
 // there are, 0 if they are too many to be counted.
 func lastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, bytes uint64, err error) {
 	it, err := db.NewIter(&pebble.IterOptions{
-		LowerBound: logKey(shard, first), UpperBound: stateKey(shard, raftLog+1),
+		LowerBound: layout.LogKey(shard, first), UpperBound: layout.StateKey(shard, layout.RaftLog+1),
 	})
 	if err != nil {
-		return 0, 0, 0, readError(err)
+		return 0, 0, 0, storeerr.FromPebble(err)
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	if !it.Last() {
-		return 0, 0, 0, readError(it.Error())
+		return 0, 0, 0, storeerr.FromPebble(it.Error())
 	}
-	if len(it.Key()) != logKeyLen {
+	if len(it.Key()) != layout.LogKeyLen {
 		return 0, 0, 0, fmt.Errorf("log key %x: %w", it.Key(), ErrCorrupt)
 	}
 	v, err := it.ValueAndErr()
 	if err != nil {
-		return 0, 0, 0, readError(err)
+		return 0, 0, 0, storeerr.FromPebble(err)
 	}
-	ent, err := decodeEntry(u64at(it.Key(), stateKeyLen), v)
+	ent, err := layout.DecodeEntry(layout.U64At(it.Key(), layout.StateKeyLen), v)
 	if err != nil {
 		return 0, 0, 0, err
 	}
@@ -173,10 +175,10 @@ func (l *Log) Append(b *Batch, ents []raftpb.Entry) {
 	}
 	size := l.bytes.Load() - l.cut(ents[0].Index)
 	for i := range ents {
-		n := entryHeaderLen + len(ents[i].Data)
+		n := layout.EntryHeaderLen + len(ents[i].Data)
 		l.worker.sizes = append(l.worker.sizes, uint32(n))
 		size += uint64(n)
-		b.logBytes += logKeyLen + n
+		b.logBytes += layout.LogKeyLen + n
 	}
 	b.logOps = append(b.logOps, logOp{kind: partEntries, shard: l.shard, entries: ents, from: ents[0].Index, to: last})
 	newLast := ents[len(ents)-1].Index
@@ -333,17 +335,17 @@ func (l *Log) Term(index uint64) (uint64, error) {
 	if t, ok := l.e.wal.recentTerm(l.shard, index); ok {
 		return t, nil
 	}
-	var key [logKeyLen]byte
-	putLogKey(key[:], l.shard, index)
+	var key [layout.LogKeyLen]byte
+	layout.PutLogKey(key[:], l.shard, index)
 	v, closer, err := l.e.db.Get(key[:])
 	if errors.Is(err, pebble.ErrNotFound) {
 		return 0, fmt.Errorf("log of %s: entry %d in [%d, %d] is missing: %w", l.shard, index, first, last, ErrCorrupt)
 	}
 	if err != nil {
-		return 0, fmt.Errorf("term of entry %d of %s: %w", index, l.shard, readError(err))
+		return 0, fmt.Errorf("term of entry %d of %s: %w", index, l.shard, storeerr.FromPebble(err))
 	}
-	ent, err := decodeEntry(index, v)
-	return ent.Term, errors.Join(err, closeGet(closer))
+	ent, err := layout.DecodeEntry(index, v)
+	return ent.Term, errors.Join(err, storeerr.FromPebble(closer.Close()))
 }
 
 // Entries implements raft.Storage: the entries of [lo, hi), at least one, and no more than maxSize bytes of raft's
@@ -384,7 +386,7 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 	full := false
 	// take adds the next entry, whose bytes it keeps, and reports whether there is room for another.
 	take := func(stored []byte) (more bool, err error) {
-		ent, err := decodeEntry(lo+uint64(len(ents)), stored)
+		ent, err := layout.DecodeEntry(lo+uint64(len(ents)), stored)
 		if err != nil {
 			return false, err
 		}
@@ -412,16 +414,16 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 
 // readStored passes copies of the entries [lo, hi) in Pebble to take, until that wants no more.
 func (l *Log) readStored(lo, hi uint64, take func([]byte) (more bool, err error)) (err error) {
-	it, err := l.e.db.NewIter(&pebble.IterOptions{LowerBound: logKey(l.shard, lo), UpperBound: logKey(l.shard, hi)})
+	it, err := l.e.db.NewIter(&pebble.IterOptions{LowerBound: layout.LogKey(l.shard, lo), UpperBound: layout.LogKey(l.shard, hi)})
 	if err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	next := lo
-	for ok := it.First(); ok && u64at(it.Key(), stateKeyLen) == next; ok = it.Next() {
+	for ok := it.First(); ok && layout.U64At(it.Key(), layout.StateKeyLen) == next; ok = it.Next() {
 		v, err := it.ValueAndErr()
 		if err != nil {
-			return readError(err)
+			return storeerr.FromPebble(err)
 		}
 		if more, err := take(append(make([]byte, 0, len(v)), v...)); !more {
 			return err
@@ -429,7 +431,7 @@ func (l *Log) readStored(lo, hi uint64, take func([]byte) (more bool, err error)
 		next++
 	}
 	if err := it.Error(); err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
 	if next != hi {
 		return fmt.Errorf("entry %d is missing: %w", next, ErrCorrupt)

@@ -8,8 +8,10 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // The figures of truncations in docs/design/storage.md come from here:
@@ -27,10 +29,10 @@ type benchLog struct {
 func (l *benchLog) append(b *Batch, n int, data []byte) {
 	for range n {
 		l.last++
-		k, v := b.set(logKeyLen, entryHeaderLen+len(data))
-		putLogKey(k, l.shard, l.last)
-		putEntryHeader(v, raftpb.EntryNormal, 6)
-		copy(v[entryHeaderLen:], data)
+		k, v := b.set(layout.LogKeyLen, layout.EntryHeaderLen+len(data))
+		layout.PutLogKey(k, l.shard, l.last)
+		layout.PutEntryHeader(v, raftpb.EntryNormal, 6)
+		copy(v[layout.EntryHeaderLen:], data)
 	}
 }
 
@@ -38,11 +40,11 @@ func (l *benchLog) append(b *Batch, n int, data []byte) {
 func (l *benchLog) truncate(b *Batch, n int, byRange bool) {
 	to := l.first + uint64(n)
 	if byRange {
-		b.deleteRange(logKey(l.shard, l.first), logKey(l.shard, to))
+		b.deleteRange(layout.LogKey(l.shard, l.first), layout.LogKey(l.shard, to))
 	} else {
-		var key [logKeyLen]byte
+		var key [layout.LogKeyLen]byte
 		for i := l.first; i < to; i++ {
-			putLogKey(key[:], l.shard, i)
+			layout.PutLogKey(key[:], l.shard, i)
 			b.deleteLocal(key[:])
 		}
 	}
@@ -119,15 +121,15 @@ func benchTruncate(b *testing.B, size, n int, flushed, byRange bool) {
 				continue
 			}
 			batch = e.NewBatch()
-			start := e.now()
+			start := e.state.Now()
 			l.truncate(batch, n, byRange)
 			benchCommit(b, e, batch)
-			deletes = append(deletes, float64(e.now()-start)/float64(n))
-			start = e.now()
+			deletes = append(deletes, float64(e.state.Now()-start)/float64(n))
+			start = e.state.Now()
 			if it, err := e.NewIter(userKey(at%1000), userKey(at%1000+1), false); err != nil || it.Close() != nil {
 				b.Fatal(err)
 			}
-			reads = append(reads, float64(e.now()-start))
+			reads = append(reads, float64(e.state.Now()-start))
 		}
 		if err := e.checkpoints.flushAll(); err != nil {
 			b.Fatal(err)
@@ -203,7 +205,7 @@ func BenchmarkTruncatedLog(b *testing.B) {
 					})
 					zero = perRound(b, e, rounds, func() {
 						it, err := e.db.NewIter(&pebble.IterOptions{
-							LowerBound: logKey(l.shard, 0), UpperBound: stateKey(l.shard, raftLog+1),
+							LowerBound: layout.LogKey(l.shard, 0), UpperBound: layout.StateKey(l.shard, layout.RaftLog+1),
 						})
 						if err != nil || !it.First() {
 							b.Fatal(err)
@@ -237,9 +239,9 @@ func BenchmarkTruncatedLog(b *testing.B) {
 func perRound(b *testing.B, e *Engine, rounds int, f func()) float64 {
 	b.Helper()
 	f() // opens what is cold
-	start := e.now()
+	start := e.state.Now()
 	for range rounds {
 		f()
 	}
-	return float64(e.now()-start) / float64(rounds)
+	return float64(e.state.Now()-start) / float64(rounds)
 }

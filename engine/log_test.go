@@ -10,9 +10,11 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // newReplica creates the first state of a shard and returns it as boot would.
@@ -136,7 +138,7 @@ func TestLogAnswersLikeRaftsMemoryStorageUnderAppendsConflictsTruncationsAndReop
 					t.Fatal(err)
 				}
 				for _, ent := range ents {
-					n += entryHeaderLen + uint64(len(ent.Data))
+					n += layout.EntryHeaderLen + uint64(len(ent.Data))
 				}
 				return n
 			}
@@ -289,7 +291,7 @@ func TestAMissingEntryIsAnErrorAndNotCompacted(t *testing.T) {
 	if err := e.checkpoints.flushAll(); err != nil {
 		t.Fatal(err)
 	}
-	commit(t, e, true, func(b *Batch) { b.deleteLocal(logKey(7, 12)) })
+	commit(t, e, true, func(b *Batch) { b.deleteLocal(layout.LogKey(7, 12)) })
 	mustClose(t, e)
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
@@ -478,7 +480,7 @@ func TestTheBytesOfAShortLogAreCountedWhenItIsOpened(t *testing.T) {
 		if n <= countedEntries && got != want {
 			t.Errorf("%d entries have %d bytes, had %d", n, got, want)
 		}
-		if got < uint64(n*entryHeaderLen) {
+		if got < uint64(n*layout.EntryHeaderLen) {
 			t.Errorf("%d entries have %d bytes", n, got)
 		}
 		mustClose(t, e)

@@ -4,6 +4,8 @@ import (
 	"fmt"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // singleLookups is how many rows are read one by one before an iterator pays.
@@ -22,11 +24,11 @@ func (e *Engine) NewLookups() Lookups { return Lookups{e: e} }
 
 // Get is Engine.GetOnce.
 func (l *Lookups) Get(key, buf []byte) (h ValueHeader, value []byte, ok bool, err error) {
-	if l.calls++; l.calls <= singleLookups || !isDataKey(key) {
+	if l.calls++; l.calls <= singleLookups || !layout.IsDataKey(key) {
 		return l.e.GetOnce(key, buf)
 	}
 	if l.it == nil {
-		l.it, err = l.e.db.NewIter(&pebble.IterOptions{LowerBound: []byte{dataStart}, UpperBound: []byte{dataEnd}, UseL6Filters: true})
+		l.it, err = l.e.db.NewIter(&pebble.IterOptions{LowerBound: []byte{layout.DataStart}, UpperBound: []byte{layout.DataEnd}, UseL6Filters: true})
 	}
 	if err == nil {
 		if h, value, ok, err = l.seek(key); err == nil {
@@ -42,7 +44,7 @@ func (l *Lookups) seek(key []byte) (h ValueHeader, value []byte, ok bool, err er
 		return h, nil, false, l.it.Error()
 	}
 	if value, err = l.it.ValueAndErr(); err == nil {
-		h, value, err = decodeValue(value)
+		h, value, err = layout.DecodeValue(value)
 	}
 	return h, value, err == nil, err
 }

@@ -17,6 +17,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -94,7 +96,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 		}
 		byKind[kindOf(name)] = names
 	}
-	for _, kind := range []string{".sst", ".blob", "MANIFEST-", "OPTIONS-", markerName, witnessName, reserveName, "marker.manifest..MANIFEST-"} {
+	for _, kind := range []string{".sst", ".blob", "MANIFEST-", "OPTIONS-", layout.MarkerName, witnessName, layout.ReserveName, "marker.manifest..MANIFEST-"} {
 		if byKind[kind] == nil {
 			t.Fatalf("no file of the kind %s among %v", kind, sizes)
 		}
@@ -120,7 +122,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 		try("zeroed at its start", append(make([]byte, n/4), whole[n/4:]...))
 		try("zeroed at its end", append(bytes.Clone(whole[:n/2]), make([]byte, n-n/2)...))
 		for i, old := range s.earlier {
-			if _, err := old.inner.Stat(testDir + "/" + name); err == nil {
+			if _, err := old.Inner.Stat(testDir + "/" + name); err == nil {
 				try(fmt.Sprintf("as in copy %d", i), readFile(t, old, name))
 			}
 		}
@@ -139,7 +141,7 @@ func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
 		return false
 	}
 	defer mustClose(t, e)
-	if _, err := readTo(e.db, []byte{spaceLocal}, []byte{dataEnd}); errors.Is(err, ErrCorrupt) {
+	if _, err := readTo(e.db, []byte{layout.SpaceLocal}, []byte{layout.DataEnd}); errors.Is(err, ErrCorrupt) {
 		return false
 	}
 	s.check(e, len(s.states)-1, what)
@@ -180,13 +182,13 @@ func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing
 			s.eachLoss(t, from, func(fs *FS, name, how string) {
 				what := fmt.Sprintf("%s after %s, %s %s", version, end, name, how)
 				salvaged, started := s.salvagesWhole(t, fs, what), s.startsWhole(t, fs, what)
-				needless := slices.Contains([]string{witnessName, reserveName, damagedName, "LOCK"}, name) ||
-					end == "a stop" && strings.HasSuffix(name, segmentSuffix) && how != "missing"
+				needless := slices.Contains([]string{witnessName, layout.ReserveName, damagedName, "LOCK"}, name) ||
+					end == "a stop" && strings.HasSuffix(name, layout.SegmentSuffix) && how != "missing"
 				if needless && !started {
 					t.Errorf("%s: the store does not serve, though it does not need the file", what)
 				}
-				if !salvaged && (needless || name == markerName || name == checkpointName || strings.HasPrefix(name, "OPTIONS") ||
-					strings.HasPrefix(name, "marker.") || strings.HasPrefix(name, manifestPrefix) && how == "without its last byte") {
+				if !salvaged && (needless || name == layout.MarkerName || name == checkpointName || strings.HasPrefix(name, "OPTIONS") ||
+					strings.HasPrefix(name, "marker.") || strings.HasPrefix(name, layout.ManifestPrefix) && how == "without its last byte") {
 					t.Errorf("%s: salvaged rows are in doubt", what)
 				}
 			})
@@ -228,7 +230,7 @@ func TestAStartSyncsAndWitnessesTheManifestThatItFinds(t *testing.T) {
 	name := currentManifest(t, fs)
 	whole := readFile(t, fs, name)
 	writeFile(t, fs, name, whole[:len(whole)-1])
-	file, err := fs.inner.OpenReadWrite(testDir+"/"+name, vfs.WriteCategoryUnspecified)
+	file, err := storefs.Raw(fs).OpenReadWrite(testDir+"/"+name, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -284,7 +286,7 @@ func (f *badSector) Remove(path string) error {
 func TestAWitnessThatTheDiskCannotReadIsReplaced(t *testing.T) {
 	fs := NewMemFS()
 	filled(t, fs)
-	fs.inner = &badSector{FS: fs.inner, path: testDir + "/" + witnessName}
+	storefs.SetRaw(fs, &badSector{FS: storefs.Raw(fs), path: testDir + "/" + witnessName})
 	mustClose(t, mustOpen(t, testOptions(t, fs)))
 	if w, err := decodeWitness(readFile(t, fs, witnessName)); err != nil || w.manifest.size == 0 {
 		t.Errorf("%+v, %v", w, err)
@@ -295,7 +297,7 @@ func TestAMissingFileOfValuesIsNotHiddenByALeftover(t *testing.T) {
 	fs := NewMemFS()
 	filled(t, fs)
 	name := filesWith(t, fs, ".blob")[0]
-	writeFile(t, fs, blobName(999), readFile(t, fs, name))
+	writeFile(t, fs, layout.BlobName(999), readFile(t, fs, name))
 	remove(t, fs, name)
 	if _, err := Open(testOptions(t, fs)); ExitCode(err) != ExitCorrupt || !strings.Contains(err.Error(), name) {
 		t.Fatal(err)
@@ -314,7 +316,7 @@ func TestTheEndOfTheLogIsWitnessedWithinASecondAndNotAgainWhileIdle(t *testing.T
 			time.Sleep(time.Second)
 			synctest.Wait()
 			o.FS = fs.CrashClone(0, 1)
-			for _, name := range append(filesWith(t, fs, segmentSuffix), filesWith(t, fs, logSuffix)...) {
+			for _, name := range append(filesWith(t, fs, layout.SegmentSuffix), filesWith(t, fs, layout.LogSuffix)...) {
 				writeFile(t, o.FS, name, nil)
 			}
 			wantRefusal(t, o, ExitCorrupt)
@@ -328,7 +330,7 @@ func TestTheEndOfTheLogIsWitnessedWithinASecondAndNotAgainWhileIdle(t *testing.T
 }
 
 func TestTheLayoutOfTheWitnessMatchesTheGoldenFile(t *testing.T) {
-	want := witnessed{format: 5, state: markerReady, manifest: fileEnd{7, 300}, logs: [witnessedLogs]fileEnd{{9, 100}, {8, 200}}}
+	want := witnessed{format: 5, state: layout.MarkerReady, manifest: fileEnd{7, 300}, logs: [witnessedLogs]fileEnd{{9, 100}, {8, 200}}}
 	want.checkpoint = checkpoint{framing: framing{block: maxBlock, salt: 0x1122}, entries: posOf(1, 64), redo: posOf(2, 100), synced: posOf(3, 0)}
 	file := appendWitness(nil, &want)
 	checkGolden(t, "witness", file)
@@ -336,5 +338,5 @@ func TestTheLayoutOfTheWitnessMatchesTheGoldenFile(t *testing.T) {
 		t.Errorf("%d bytes: %+v, %v", len(file), got, err)
 	}
 	want.checkpoint.manifest = want.manifest
-	checkGolden(t, "wal_checkpoint_manifest", appendCheckpoint(nil, want.checkpoint)[checkpointLen:][:fileEndLen+crcLen])
+	checkGolden(t, "wal_checkpoint_manifest", appendCheckpoint(nil, want.checkpoint)[checkpointLen:][:fileEndLen+layout.CRCLen])
 }

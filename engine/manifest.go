@@ -11,14 +11,15 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // Pebble's manifest, which the engine reads before Pebble does. Each record is an edit: a list of fields, each with a tag in
 // front. Numbers are unsigned varints, and bytes have their length in front. These are the fields that Pebble 2.1 writes for
 // a database without range keys. Pebble's own decoder is not exported.
 const (
-	manifestPrefix = "MANIFEST-"
-
 	tagComparer       = 1   // bytes
 	tagFirstLog       = 2   // number
 	tagNextFile       = 3   // number
@@ -55,10 +56,6 @@ type manifestTable struct {
 	lo, hi []byte
 }
 
-func manifestName(num uint64) string { return fmt.Sprintf("%s%06d", manifestPrefix, num) }
-func tableName(num uint64) string    { return fmt.Sprintf("%06d.sst", num) }
-func blobName(num uint64) string     { return fmt.Sprintf("%06d.blob", num) }
-
 func newManifestState(num uint64) *manifestState {
 	return &manifestState{
 		fileEnd: fileEnd{num: num}, tables: map[uint64]manifestTable{}, backings: map[uint64]bool{}, blobs: map[uint64]uint64{},
@@ -73,9 +70,9 @@ func checkManifest(fs vfs.FS, dir string) (*manifestState, error) {
 		return newManifestState(0), err
 	}
 	name := fs.PathBase(desc.ManifestFilename)
-	num, _ := fileNumber(name, manifestPrefix, "")
+	num, _ := layout.FileNumber(name, layout.ManifestPrefix, "")
 	m := newManifestState(num)
-	b, err := readWhole(fs, desc.ManifestFilename)
+	b, err := storefs.ReadFile(fs, desc.ManifestFilename)
 	if err == nil {
 		err = checkRecords(b)
 	}
@@ -191,13 +188,13 @@ func (m *manifestState) apply(edit []byte) error {
 func (m *manifestState) files() map[string]bool {
 	names := make(map[string]bool)
 	for _, t := range m.tables {
-		names[tableName(t.file)] = true
+		names[layout.TableName(t.file)] = true
 	}
 	for num := range m.backings {
-		names[tableName(num)] = true
+		names[layout.TableName(num)] = true
 	}
 	for num := range m.blobs {
-		names[blobName(num)] = true
+		names[layout.BlobName(num)] = true
 	}
 	return names
 }
@@ -208,22 +205,22 @@ func (m *manifestState) reaches(synced fileEnd) error {
 	case !m.before(synced):
 		return nil
 	case m.num == synced.num:
-		return fmt.Errorf("manifest %s has lost its end: %d bytes are whole, and %d were synced: %w", manifestName(m.num), m.size, synced.size, ErrCorrupt)
+		return fmt.Errorf("manifest %s has lost its end: %d bytes are whole, and %d were synced: %w", layout.ManifestName(m.num), m.size, synced.size, ErrCorrupt)
 	}
-	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w", manifestName(synced.num), ErrCorrupt)
+	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w", layout.ManifestName(synced.num), ErrCorrupt)
 }
 
 // checkBlobs refuses a directory in which a file of separated values is gone or cut. Pebble compares only the tables with its
 // manifest, and panics later.
 func (m *manifestState) checkBlobs(c *core) error {
 	for _, num := range slices.Sorted(maps.Keys(m.blobs)) {
-		switch info, err := c.fs.Stat(c.path(blobName(num))); {
+		switch info, err := c.fs.Stat(c.path(layout.BlobName(num))); {
 		case errors.Is(err, os.ErrNotExist):
-			return fmt.Errorf("the file of separated values %s is gone: %w", blobName(num), ErrCorrupt)
+			return fmt.Errorf("the file of separated values %s is gone: %w", layout.BlobName(num), ErrCorrupt)
 		case err != nil:
 			return err
 		case uint64(info.Size()) < m.blobs[num]:
-			return fmt.Errorf("the file of separated values %s has %d of %d bytes: %w", blobName(num), info.Size(), m.blobs[num], ErrCorrupt)
+			return fmt.Errorf("the file of separated values %s has %d of %d bytes: %w", layout.BlobName(num), info.Size(), m.blobs[num], ErrCorrupt)
 		}
 	}
 	return nil

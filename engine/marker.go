@@ -1,8 +1,6 @@
 package engine
 
 import (
-	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -13,86 +11,11 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
 )
-
-// The STORE marker: makes a directory ours.
-//
-// First open: refuse a directory that holds anything else; lock; write STORE{creating}, synced; let Pebble create its
-// files; write STORE{ready}, synced. A crash before the first sync leaves at most LOCK and STORE.tmp, which the next
-// open takes as empty. A crash after it leaves STORE{creating}: Pebble may create what is missing. Once the marker says
-// ready, a missing database is damage, never a reason to make an empty one: acknowledged data was in it.
-//
-// Layout: "shardd store\n" | u8 version | u32 format | u8 state | u32 crc.
-const (
-	markerName  = "STORE"
-	markerTemp  = "STORE.tmp"
-	markerMagic = "shardd store\n"
-	markerLen   = len(markerMagic) + 1 + 4 + 1 + crcLen
-
-	markerCreating byte = 1
-	markerReady    byte = 2
-)
-
-func appendMarker(b []byte, format uint32, state byte) []byte {
-	start := len(b)
-	b = append(b, markerMagic...)
-	b = append(b, layoutV1)
-	b = binary.BigEndian.AppendUint32(b, format)
-	b = append(b, state)
-	return append(b[:start], sealCRC(b[start:])...)
-}
-
-// decodeMarker returns the state; the error is ErrCorrupt or errNewerLayout.
-func decodeMarker(b []byte) (format uint32, state byte, err error) {
-	const what = "STORE marker"
-	if !bytes.HasPrefix(b, []byte(markerMagic)) {
-		return 0, 0, fmt.Errorf("%s: not one of shardd's: %w", what, ErrCorrupt)
-	}
-	body, err := openCRC(what, b)
-	if err != nil {
-		return 0, 0, err
-	}
-	rest := body[len(markerMagic):]
-	if len(rest) > 0 && rest[0] > layoutV1 {
-		return 0, 0, fmt.Errorf("%s: layout version %d: %w", what, rest[0], errNewerLayout)
-	}
-	if err := checkLayout(what, rest, markerLen-len(markerMagic)-crcLen, true); err != nil {
-		return 0, 0, err
-	}
-	format, state = binary.BigEndian.Uint32(rest[1:]), rest[5]
-	if format > newestFormat {
-		return 0, 0, fmt.Errorf("%s: format %d, this binary knows %d: %w", what, format, newestFormat, errNewerLayout)
-	}
-	if format == 0 || (state != markerCreating && state != markerReady) {
-		return 0, 0, fmt.Errorf("%s: format %d, state %d: %w", what, format, state, ErrCorrupt)
-	}
-	return format, state, nil
-}
-
-// makeDir creates the directory of a first open and syncs its parents, so that a synced store cannot vanish with its
-// own directory entry. All parents: an earlier try may have made some of them and died before it synced them.
-func makeDir(fs vfs.FS, dir string) error {
-	if err := fs.MkdirAll(dir, 0o755); err != nil {
-		return err
-	}
-	for p := fs.PathDir(dir); ; p = fs.PathDir(p) {
-		// A parent that we may pass through but not open was not made by us.
-		if err := syncDir(fs, p); err != nil && !errors.Is(err, os.ErrPermission) {
-			return err
-		}
-		if fs.PathDir(p) == p {
-			return nil
-		}
-	}
-}
-
-func syncDir(fs vfs.FS, dir string) error {
-	d, err := fs.OpenDir(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
-}
 
 // checkOurs reads the marker. found is false for a directory that is missing or holds nothing but what a crashed first
 // open leaves; a directory with other content is an error.
@@ -110,17 +33,17 @@ func readMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 	if err != nil {
 		return 0, 0, false, err
 	}
-	if !slices.Contains(names, markerName) {
+	if !slices.Contains(names, layout.MarkerName) {
 		for _, n := range names {
 			switch n {
-			case "LOCK", markerTemp, "lost+found":
+			case "LOCK", layout.MarkerTemp, "lost+found":
 			default:
 				return 0, 0, false, fmt.Errorf("no STORE marker, but other files (%q): %w", n, ErrCorrupt)
 			}
 		}
 		return 0, 0, false, nil
 	}
-	file, err := fs.Open(fs.PathJoin(dir, markerName))
+	file, err := fs.Open(fs.PathJoin(dir, layout.MarkerName))
 	if err != nil {
 		return 0, 0, false, err
 	}
@@ -128,7 +51,7 @@ func readMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 	if err = errors.Join(err, file.Close()); err != nil {
 		return 0, 0, false, err
 	}
-	if format, state, err = decodeMarker(b); err != nil {
+	if format, state, err = layout.DecodeMarker(b); err != nil {
 		return 0, 0, false, err
 	}
 	return format, state, true, nil
@@ -136,22 +59,22 @@ func readMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 
 // writeMarker replaces the marker: the new content is whole and synced before it gets the name.
 func writeMarker(fs vfs.FS, dir string, format uint32, state byte) error {
-	tmp := fs.PathJoin(dir, markerTemp)
+	tmp := fs.PathJoin(dir, layout.MarkerTemp)
 	file, err := fs.Create(tmp, vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return err
 	}
-	_, err = file.Write(appendMarker(nil, format, state))
+	_, err = file.Write(layout.AppendMarker(nil, format, state))
 	if err == nil {
 		err = file.Sync()
 	}
 	if err = errors.Join(err, file.Close()); err != nil {
 		return err
 	}
-	if err := fs.Rename(tmp, fs.PathJoin(dir, markerName)); err != nil {
+	if err := fs.Rename(tmp, fs.PathJoin(dir, layout.MarkerName)); err != nil {
 		return err
 	}
-	return syncDir(fs, dir)
+	return storefs.SyncDir(fs, dir)
 }
 
 // checkPebbleFormat refuses a database of a newer Pebble before Pebble sees it: Pebble has no error of its own kind for
@@ -172,7 +95,7 @@ func checkPebbleFormat(fs vfs.FS, dir string) error {
 			return fmt.Errorf("format marker %q: %w", n, ErrCorrupt)
 		}
 		if v > uint64(FormatMajor) {
-			return fmt.Errorf("pebble format %d, this binary knows %d: %w", v, FormatMajor, errNewerLayout)
+			return fmt.Errorf("pebble format %d, this binary knows %d: %w", v, FormatMajor, base.ErrNewer)
 		}
 	}
 	return nil

@@ -4,12 +4,13 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
 // session is a synthetic record as MergeReplica compares them.
 func session(seq byte, text string) string {
-	return string([]byte{layoutV1, 0, 0, 0, 0, 0, 0, 0, seq}) + text
+	return string([]byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, seq}) + text
 }
 
 func TestAMergedReplicaLeavesItsDataAndSessionsToItsNeighbour(t *testing.T) {
@@ -46,7 +47,7 @@ func TestAMergedReplicaLeavesItsDataAndSessionsToItsNeighbour(t *testing.T) {
 
 	sameRows(t, "data", rowsIn(t, e, wide.Start, wide.End), data)
 	for _, r := range everything(t, e) {
-		if r.key[0] == spaceLocal && u64at([]byte(r.key), 2) == 8 && r.key[1] != spanMark {
+		if r.key[0] == layout.SpaceLocal && layout.U64At([]byte(r.key), 2) == 8 && r.key[1] != layout.SpanMark {
 			t.Fatalf("a record is left: %q", r.key)
 		}
 	}
@@ -54,7 +55,7 @@ func TestAMergedReplicaLeavesItsDataAndSessionsToItsNeighbour(t *testing.T) {
 		t.Fatal(m, ok, err)
 	}
 	for i, want := range []string{session(3, "left"), session(3, "left"), session(4, "right"), session(1, "right")} {
-		v, ok, err := getRecord(e.db, sessionKey(7, 100+i))
+		v, ok, err := layout.GetRecord(e.db, sessionKey(7, 100+i))
 		if string(v) != want || !ok || err != nil {
 			t.Fatalf("session %d: %q, %t, %v, want %q", i, v, ok, err, want)
 		}

@@ -10,6 +10,9 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // mover gets rows out of particular files. Pebble has no call for that, and never compacts a table of the last level unless
@@ -46,13 +49,13 @@ func (m *mover) move(ctx context.Context, keys [][]byte) error {
 	e := m.e
 	e.wal.commits.Lock()
 	defer e.wal.commits.Unlock()
-	if e.fatal.stopped.Load() {
-		return e.stopErr()
+	if e.state.Stopped() {
+		return e.state.StopErr()
 	}
 	b := e.db.NewBatch()
 	defer b.Close()
 	for _, key := range keys {
-		value, ok, err := getRecord(e.db, key)
+		value, ok, err := layout.GetRecord(e.db, key)
 		if ok && err == nil { // a damaged value comes as an empty one with an error
 			err = b.Set(key, value, nil)
 		}
@@ -70,20 +73,20 @@ func (m *mover) eachRowIn(inv *inventory, blobs []listedBlob, f func(key []byte,
 	for _, r := range rangesReferringTo(inv, blobs) {
 		it, err := m.e.db.NewIter(&pebble.IterOptions{LowerBound: r.lo, UpperBound: r.hi})
 		if err != nil {
-			return readError(err)
+			return storeerr.FromPebble(err)
 		}
-		for ok := it.First(); ok && err == nil && !m.e.isClosing(); ok = it.Next() {
+		for ok := it.First(); ok && err == nil && !m.e.state.IsClosing(); ok = it.Next() {
 			from := it.LazyValue().Fetcher
 			if from == nil || !slices.ContainsFunc(blobs, func(b listedBlob) bool { return b.id == uint64(from.BlobFileID) }) {
 				continue
 			}
 			// Not through the iterator, which would end at the first damaged value.
-			value, _, why := getRecord(m.e.db, it.Key())
+			value, _, why := layout.GetRecord(m.e.db, it.Key())
 			if err = m.e.damage.readError(why); err == nil || errors.Is(err, ErrCorrupt) {
 				err = f(bytes.Clone(it.Key()), len(value), err)
 			}
 		}
-		if err = errors.Join(err, readError(it.Close())); err != nil && !errors.Is(err, ErrCorrupt) {
+		if err = errors.Join(err, storeerr.FromPebble(it.Close())); err != nil && !errors.Is(err, ErrCorrupt) {
 			return err
 		}
 		failure = errors.Join(failure, err) // a damaged table does not keep the other ranges from being read
@@ -151,7 +154,7 @@ func (m *mover) rewrite(ctx context.Context, r keyRangeOf, force func(*listedTab
 	var forced keyRangeOf
 	for i := range after.tables {
 		t := &after.tables[i]
-		if !t.lastLevel || !isDataKey(t.lo) || !t.overlaps(r) ||
+		if !t.lastLevel || !layout.IsDataKey(t.lo) || !t.overlaps(r) ||
 			!slices.ContainsFunc(before.tables, func(old listedTable) bool { return old.id == t.id }) || !force(t) {
 			continue
 		}
@@ -169,14 +172,14 @@ func (m *mover) rewrite(ctx context.Context, r keyRangeOf, force func(*listedTab
 func (m *mover) moveFirstRow(ctx context.Context, r keyRangeOf) error {
 	it, err := m.e.db.NewIter(&pebble.IterOptions{LowerBound: r.lo, UpperBound: r.hi})
 	if err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
 	var keys [][]byte
 	if it.First() {
 		keys = append(keys, bytes.Clone(it.Key()))
 	}
 	if err := it.Close(); err != nil || keys == nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
 	return m.move(ctx, keys)
 }
@@ -196,5 +199,5 @@ func (m *mover) compact(ctx context.Context, r keyRangeOf) error {
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	return fmt.Errorf("compact: %w", readError(err))
+	return fmt.Errorf("compact: %w", storeerr.FromPebble(err))
 }

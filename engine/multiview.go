@@ -8,6 +8,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -26,7 +28,7 @@ func (s *views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 			v.data[n].End = d.End
 		}
 	}
-	records := pebble.KeyRange{Start: shardKey(spanApplied, 0), End: shardKey(spanSession+1, 0)}
+	records := pebble.KeyRange{Start: layout.ShardKey(layout.SpanApplied, 0), End: layout.ShardKey(layout.SpanSession+1, 0)}
 	if err := s.pin(v, []pebble.KeyRange{records}); err != nil {
 		return nil, err
 	}
@@ -35,15 +37,15 @@ func (s *views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 
 // AppliedIndexes returns the applied indexes of shards in the view (W2), and 0 for a shard without a replica.
 func (m *MultiView) AppliedIndexes(shards []*base.Descriptor) (_ []uint64, err error) {
-	it, err := m.v.iter(shardKey(spanApplied, 0), shardKey(spanApplied+1, 0))
+	it, err := m.v.iter(layout.ShardKey(layout.SpanApplied, 0), layout.ShardKey(layout.SpanApplied+1, 0))
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	out := make([]uint64, len(shards))
 	for i, d := range shards {
-		if key := shardKey(spanApplied, d.Shard); it.SeekGE(key) && bytes.Equal(it.Key(), key) {
-			st, err := decodeApplied(it.Value())
+		if key := layout.ShardKey(layout.SpanApplied, d.Shard); it.SeekGE(key) && bytes.Equal(it.Key(), key) {
+			st, err := layout.DecodeApplied(it.Value())
 			if err != nil {
 				return nil, fmt.Errorf("applied state of %s: %w", d.Shard, err)
 			}
@@ -55,11 +57,11 @@ func (m *MultiView) AppliedIndexes(shards []*base.Descriptor) (_ []uint64, err e
 
 // Stamp returns AppliedState.Stamp of a shard in the view.
 func (m *MultiView) Stamp(shard base.ShardID) (uint64, error) {
-	b, err := m.stored(shardKey(spanApplied, shard))
+	b, err := m.stored(layout.ShardKey(layout.SpanApplied, shard))
 	if err != nil {
 		return 0, err
 	}
-	st, err := decodeApplied(b)
+	st, err := layout.DecodeApplied(b)
 	return st.Stamp, err
 }
 
@@ -78,7 +80,7 @@ func (m *MultiView) stored(key []byte) (value []byte, err error) {
 
 // Part returns a part record of a shard, or nil.
 func (m *MultiView) Part(shard base.ShardID, name PartName) ([]byte, error) {
-	key := partKey(shard, name)
+	key := layout.PartKey(shard, name)
 	return m.stored(key[:])
 }
 
@@ -88,7 +90,7 @@ func (m *MultiView) Get(key []byte) (ValueHeader, []byte, error) {
 	if err != nil || b == nil {
 		return ValueHeader{}, nil, err
 	}
-	return decodeValue(b)
+	return layout.DecodeValue(b)
 }
 
 // NewPage is Engine.NewPage for a range within the shards. It skips no gaps: they tell of the present.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -42,8 +43,8 @@ func TestAViewOfManyShardsOutlivesAnExciseAndGivesItsFilesBack(t *testing.T) {
 	}
 	for _, r := range want {
 		h, value, err := v.Get([]byte(r.key))
-		stored := make([]byte, valueLen(h, len(value)))
-		if putValue(stored, h, value); err != nil || (row{r.key, string(stored)}) != r {
+		stored := make([]byte, layout.ValueLen(h, len(value)))
+		if layout.PutValue(stored, h, value); err != nil || (row{r.key, string(stored)}) != r {
 			t.Fatalf("%q has changed: %v", r.key, err)
 		}
 	}

@@ -3,15 +3,19 @@ package engine
 import (
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
+	"os"
 	"runtime/debug"
 	"strings"
-	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -31,24 +35,24 @@ func Open(o Options) (*Engine, error) {
 	o = o.withDefaults()
 	e := assemble(o)
 	if err := e.openDB(); err != nil {
-		e.events.close()
-		return nil, classify(o.Dir, err)
+		e.events.Close()
+		return nil, storeerr.Classify(o.Dir, err)
 	}
 	err := e.identRecord.load(e.db)
 	if err == nil {
 		err = e.loadSets(e)
 	}
-	if err == nil {
+	if err = storeerr.Classify(o.Dir, err); err == nil {
 		err = e.register()
 	}
-	e.fatal.opening.Store(false)
-	if e.fatal.stopped.Load() { // by Pebble's background work
-		err = errors.Join(e.failure(), err)
+	e.state.MarkOpened()
+	if e.state.Stopped() { // by Pebble's background work
+		err = errors.Join(storeerr.Classify(o.Dir, e.state.Failure()), err)
 	}
 	if err != nil {
 		e.unregister()
-		err = errors.Join(classify(o.Dir, err), e.closeDB(e.db), e.lock.Close(), e.fsClose())
-		e.events.close()
+		err = errors.Join(err, e.closeDB(e.db), e.lock.Close(), e.fsClose())
+		e.events.Close()
 		return nil, err
 	}
 	e.scheduler.paused.Store(false)
@@ -63,17 +67,17 @@ func Open(o Options) (*Engine, error) {
 
 // assemble makes an engine with all its parts. Its database is not open yet.
 func assemble(o Options) *Engine {
-	e := &Engine{core: core{opts: o, start: time.Now(), closing: make(chan struct{})}}
-	e.fatal.ch, e.fatal.dead = make(chan struct{}), make(chan struct{})
-	e.fatal.opening.Store(true)
-	e.fs = guardFS{FS: o.FS.inner, fs: o.FS, e: e}
-	e.events = newEventLog(o.Logger)
+	e := &Engine{core: core{opts: o}}
+	e.state = lifecycle.New(e.onFailure)
+	e.events = eventlog.New(o.Logger)
 	e.metrics.init()
+	e.shortages = storefs.NewShortages(e.state, e.events, e.metrics.shortages)
+	e.useFS(storefs.Raw(o.FS))
 	e.batches.New = func() any { return &Batch{e: e} }
 	e.iters.New = func() any { return &Iter{e: e} }
 	e.cache.init(o.EntryCacheBytes)
 	e.rows.init(o.RowCacheBytes)
-	e.space.core, e.shortages.core = &e.core, &e.core
+	e.space.core = &e.core
 	e.space.reserve = reserve{core: &e.core, wal: &e.wal}
 	e.scheduler = newCompactions()
 	e.damage.init(&e.core, &e.repairer)
@@ -94,12 +98,39 @@ func assemble(o Options) *Engine {
 	return e
 }
 
+// useFS makes the engine reach its directory through fs, behind a guard.
+func (e *Engine) useFS(fs vfs.FS) {
+	e.fs = e.guard(fs)
+	e.dir = storefs.Dir{FS: e.fs, Path: e.opts.Dir}
+}
+
+// guard wraps fs so that the engine's parts see its failures, syncs and new tables.
+func (e *Engine) guard(fs vfs.FS) vfs.FS {
+	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, storefs.Hooks{
+		Discards:    e.wal.discards,
+		FileSynced:  e.witness.fileSynced,
+		TableFailed: e.space.tableFull,
+		BeforeTable: func(path string) error {
+			e.space.wait()
+			e.checkpoints.beforeTable()
+			if layout.IsSST(path) {
+				return nil
+			}
+			return e.blobRewrites.mayCreate()
+		},
+		TableOpened: func(path string, file vfs.File) vfs.File {
+			return &checkedFile{File: file, damage: &e.damage, path: path, name: fs.PathBase(path)}
+		},
+		TableDamaged: func(path string, err error) { e.damage.found(path, nil, err.Error()) },
+	})
+}
+
 func (e *Engine) openDB() (err error) {
 	dir, fs := e.opts.Dir, e.fs
 	if _, found, err := checkOurs(fs, dir); err != nil {
 		return err
 	} else if !found {
-		if err := makeDir(fs, dir); err != nil {
+		if err := storefs.MakeDir(fs, dir); err != nil {
 			return err
 		}
 	}
@@ -118,7 +149,7 @@ func (e *Engine) openDB() (err error) {
 		return err
 	}
 	if !found {
-		state = markerCreating
+		state = layout.MarkerCreating
 	}
 	checked, err := checkStore(&e.core, format, state)
 	if err == nil {
@@ -137,23 +168,23 @@ func (e *Engine) openDB() (err error) {
 	if err != nil {
 		return err
 	}
-	e.versions.marked = max(versionOf(format), e.opts.Gate.Active())
+	e.versions.marked = max(layout.VersionOf(format), e.opts.Gate.Active())
 	logged, needsWAL := checked.logged, e.versions.marked >= clusterversion.V3
 	if logged != nil {
 		err = e.secureWAL(logged, short)
-	} else if state == markerReady && needsWAL { // before the marker, which says that there is one
+	} else if state == layout.MarkerReady && needsWAL { // before the marker, which says that there is one
 		err = e.checkpoints.begin()
 	}
 	if err != nil {
 		return err
 	}
-	if !found || e.versions.marked > versionOf(format) {
+	if !found || e.versions.marked > layout.VersionOf(format) {
 		if err := e.mark(fs, state); err != nil {
 			return err
 		}
 	}
 	e.witness.update(func(*witnessed) {}) // writes what was adopted, unless the steps above have done so
-	if err := e.failure(); err != nil {
+	if err := e.state.Failure(); err != nil {
 		return err
 	}
 	e.wal.on.Store(needsWAL)
@@ -163,8 +194,8 @@ func (e *Engine) openDB() (err error) {
 	e.blobDepth.govern(po)
 	e.blobRewrites.govern(po)
 	po.Lock = e.lock
-	po.ErrorIfNotExists = state == markerReady
-	po.Logger = pebbleLogger{&e.core}
+	po.ErrorIfNotExists = state == layout.MarkerReady
+	po.Logger = pebbleLogger{e.events, e.state}
 	po.EventListener = newListener(e)
 	po.CompactionConcurrencyRange = func() (int, int) {
 		extra := e.damage.extraCompactions()
@@ -177,10 +208,10 @@ func (e *Engine) openDB() (err error) {
 	po.Cache = pebble.NewCache(e.opts.CacheBytes)
 	defer po.Cache.Unref() // Pebble has its own reference
 	po.FS = fs
-	if e.opts.FS.mem == nil {
+	if !storefs.InMemory(e.opts.FS) {
 		// Below the guard, whose waits are not the disk's.
-		timed, closer := vfs.WithDiskHealthChecks(e.opts.FS.inner, e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
-		po.FS = guardFS{FS: timed, fs: e.opts.FS, e: e}
+		timed, closer := vfs.WithDiskHealthChecks(storefs.Raw(e.opts.FS), e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
+		po.FS = e.guard(timed)
 		e.fsClose = func() error { return errors.Join(e.witness.close(), closer.Close()) }
 	}
 	e.wal.files = po.FS
@@ -219,14 +250,14 @@ func (e *Engine) finishOpen(state byte, logged *replay) error {
 			return err
 		}
 	}
-	if state != markerCreating {
+	if state != layout.MarkerCreating {
 		return nil
 	}
 	// Pebble makes the first log in its oldest format, which cannot tell damage from a torn end. Start the second.
 	if err := e.db.Flush(); err != nil {
 		return err
 	}
-	return e.mark(e.fs, markerReady)
+	return e.mark(e.fs, layout.MarkerReady)
 }
 
 // openPebble runs pebble.Open on a goroutine of its own: on some damage Pebble panics, and on some errors it calls
@@ -242,7 +273,7 @@ func (e *Engine) openPebble(po *pebble.Options) (*pebble.DB, error) {
 		r := result{err: errors.New("pebble gave up")} // what is left after a Fatalf
 		defer func() {
 			if p := recover(); p != nil {
-				e.events.log(slog.LevelDebug, "panic in pebble", slog.String("stack", string(debug.Stack())))
+				e.events.Log(slog.LevelDebug, "panic in pebble", slog.String("stack", string(debug.Stack())))
 				r = result{err: fmt.Errorf("pebble found its files inconsistent: %v: %w", p, ErrCorrupt)}
 			}
 			ch <- r
@@ -252,12 +283,12 @@ func (e *Engine) openPebble(po *pebble.Options) (*pebble.DB, error) {
 	var r result
 	select {
 	case r = <-ch:
-	case <-e.fatal.dead:
+	case <-e.state.Dead():
 	}
-	if !e.fatal.stopped.Load() {
+	if !e.state.Stopped() {
 		return r.db, r.err
 	}
-	err := e.failure()
+	err := e.state.Failure()
 	if r.db != nil {
 		err = errors.Join(err, e.closeDB(r.db))
 	}
@@ -266,24 +297,21 @@ func (e *Engine) openPebble(po *pebble.Options) (*pebble.DB, error) {
 
 // closeDB closes a database whose opening has failed.
 func (e *Engine) closeDB(db *pebble.DB) error {
-	e.endWaits()
+	e.state.EndWaits()
 	return errors.Join(db.Close(), e.wal.closeFile())
 }
 
 // mark writes the STORE marker, through the guard, which turns its errors into a failure of the store.
 func (e *Engine) mark(fs vfs.FS, state byte) error {
-	err := writeMarker(fs, e.opts.Dir, formatOf(e.versions.marked), state)
+	err := writeMarker(fs, e.opts.Dir, layout.FormatOf(e.versions.marked), state)
 	if err == nil {
-		e.witness.markerWritten(formatOf(e.versions.marked), state)
+		e.witness.markerWritten(layout.FormatOf(e.versions.marked), state)
 	}
-	if e.fatal.stopped.Load() {
-		return e.failure()
+	if e.state.Stopped() {
+		return e.state.Failure()
 	}
 	return err
 }
-
-// errMetrics keeps a clash of metrics from passing for damage.
-var errMetrics = errors.New("register metrics of the engine")
 
 func (e *Engine) register() error {
 	if e.opts.Registerer == nil {
@@ -291,7 +319,7 @@ func (e *Engine) register() error {
 	}
 	for _, c := range append(e.metrics.all, newCollector(e)) {
 		if err := e.opts.Registerer.Register(c); err != nil {
-			return fmt.Errorf("%w: %w", errMetrics, err)
+			return fmt.Errorf("register metrics of the engine: %w", err)
 		}
 		e.reg = append(e.reg, c)
 	}
@@ -304,4 +332,15 @@ func (e *Engine) unregister() {
 	}
 }
 
-func closeGet(c io.Closer) error { return readError(c.Close()) }
+// onFailure reports the failure that has stopped the store.
+func (e *Engine) onFailure(err error) {
+	if e.opts.Fatal != nil {
+		e.events.Log(slog.LevelError, "store stopped", slog.String("error", storeerr.OneLine(err.Error())))
+		e.opts.Fatal(err)
+		return
+	}
+	// Write to stderr too, because the logger's output may be on the failed disk.
+	e.opts.Logger.Error("store stopped: nothing is acknowledged any more", "error", err)
+	fmt.Fprintf(os.Stderr, "shardd: store stopped: %v\n", err)
+	os.Exit(1)
+}

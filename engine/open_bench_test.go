@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"testing"
 
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // BenchmarkOpenManyReplicas opens a store of 2,000 replicas: Open (with what it replays), LoadReplicas and OpenLog for
@@ -26,10 +28,10 @@ func BenchmarkOpenManyReplicas(b *testing.B) {
 					commit(b, e, false, func(batch *Batch) {
 						batch.CreateReplica(d, 1, 100, nil)
 						for at := range entries {
-							k, v := batch.set(logKeyLen, entryHeaderLen+len(data))
-							putLogKey(k, shard, InitialIndex+1+at)
-							putEntryHeader(v, raftpb.EntryNormal, 6)
-							copy(v[entryHeaderLen:], data)
+							k, v := batch.set(layout.LogKeyLen, layout.EntryHeaderLen+len(data))
+							layout.PutLogKey(k, shard, InitialIndex+1+at)
+							layout.PutEntryHeader(v, raftpb.EntryNormal, 6)
+							copy(v[layout.EntryHeaderLen:], data)
 						}
 					})
 				}
@@ -42,18 +44,18 @@ func BenchmarkOpenManyReplicas(b *testing.B) {
 				var open, load, logs float64
 				for b.Loop() {
 					e = mustOpen(b, o)
-					open += e.now().Seconds()
-					start := e.now()
+					open += e.state.Now().Seconds()
+					start := e.state.Now()
 					states, err := e.LoadReplicas()
 					if err != nil || len(states) != replicas {
 						b.Fatal(len(states), err)
 					}
-					load += (e.now() - start).Seconds()
-					start = e.now()
+					load += (e.state.Now() - start).Seconds()
+					start = e.state.Now()
 					for _, st := range states {
 						mustLog(b, e, st)
 					}
-					logs += (e.now() - start).Seconds()
+					logs += (e.state.Now() - start).Seconds()
 					b.StopTimer()
 					mustClose(b, e)
 					b.StartTimer()

@@ -9,15 +9,13 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
-
-// FormatMajor is the format of Pebble's files that this version writes: the newest of Pebble v2.1. It has sync offsets
-// in the log (damage in the middle of a log is told from a torn end), checksummed table footers, value separation, and
-// excises that need no flush (FormatFlushableIngestExcises, the least that snapshots will need).
-const FormatMajor = pebble.FormatValueSeparation
 
 // Options configure Open. The zero value of every field but Dir is useful.
 type Options struct {
@@ -101,7 +99,7 @@ func (o Options) withDefaults() Options {
 	pick := func(v *int64, disk, mem int64) {
 		if *v == 0 {
 			*v = disk
-			if o.FS != nil && o.FS.mem != nil {
+			if storefs.InMemory(o.FS) {
 				*v = mem
 			}
 		}
@@ -133,7 +131,7 @@ func (o Options) withDefaults() Options {
 		o.blockBytes = 8 << 10
 	}
 	if o.segmentBytes == 0 {
-		if o.segmentBytes = int(o.MemTableBytes / 2); o.FS != nil && o.FS.mem != nil {
+		if o.segmentBytes = int(o.MemTableBytes / 2); storefs.InMemory(o.FS) {
 			o.segmentBytes /= 4
 		}
 	}
@@ -147,7 +145,7 @@ func (o Options) withDefaults() Options {
 		o.Gate = clusterversion.NewGate(clusterversion.Latest)
 	}
 	if o.FS == nil {
-		o.FS = newDiskFS()
+		o.FS = storefs.Wrap(vfs.Default)
 	}
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.DiscardHandler)
@@ -189,7 +187,7 @@ func (o Options) Validate() error {
 // pebbleOptions are the tuned options; o has its defaults.
 func (o Options) pebbleOptions() *pebble.Options {
 	po := &pebble.Options{
-		FormatMajorVersion: pebbleFormat(o.Gate.Active()),
+		FormatMajorVersion: layout.PebbleFormat(o.Gate.Active()),
 		Comparer:           pebble.DefaultComparer, // bytes order: keys are laid out for it
 
 		// Four memtables ride out a compaction that holds up flushes.
@@ -286,12 +284,12 @@ func compactionConcurrency() int { return max(1, runtime.GOMAXPROCS(0)/2) }
 // are short-lived, so they stay in their tables, lightly compressed; data may have its values separated. Keys have no
 // versions in their suffix, so Pebble need not look for any.
 func spanPolicy(start []byte) (pebble.SpanPolicy, []byte, error) {
-	if len(start) == 0 || start[0] < dataStart {
+	if len(start) == 0 || start[0] < layout.DataStart {
 		return pebble.SpanPolicy{
 			PreferFastCompression:          true,
 			DisableValueSeparationBySuffix: true,
 			ValueStoragePolicy:             pebble.ValueStorageLowReadLatency,
-		}, []byte{dataStart}, nil
+		}, []byte{layout.DataStart}, nil
 	}
 	return pebble.SpanPolicy{DisableValueSeparationBySuffix: true}, nil, nil
 }

@@ -5,9 +5,11 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 	"go.uber.org/goleak"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 func TestLogsAndDataNeverShareATableAndOnlyDataIsSeparated(t *testing.T) {
@@ -46,7 +48,7 @@ func TestLogsAndDataNeverShareATableAndOnlyDataIsSeparated(t *testing.T) {
 		for _, level := range levels {
 			for _, table := range level {
 				lo, hi := table.Smallest.UserKey, table.Largest.UserKey
-				if (lo[0] < dataStart) != (hi[0] < dataStart) {
+				if (lo[0] < layout.DataStart) != (hi[0] < layout.DataStart) {
 					t.Errorf("table %s holds logs and data: %x to %x", table.FileNum, lo, hi)
 				}
 			}

@@ -1,15 +1,15 @@
 package engine
 
 import (
-	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -17,8 +17,6 @@ import (
 // does not check, and takes what follows as never written. That is right for a write that a crash tore. After damage it loses
 // acknowledged data silently, and Pebble then deletes the tables that it no longer knows. So every file that decides what the
 // others mean is checked by itself, and against the witness, before Pebble opens.
-
-const logSuffix = ".log"
 
 // checkedStore is what checkStore has learned about a directory.
 type checkedStore struct {
@@ -38,13 +36,13 @@ func checkStore(c *core, format uint32, state byte) (s *checkedStore, err error)
 	s.noWitness = s.seen == witnessed{}
 	if format < s.seen.format || state < s.seen.state {
 		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, and a later one had %d and %d: %w",
-			markerName, format, state, s.seen.format, s.seen.state, ErrCorrupt)
+			layout.MarkerName, format, state, s.seen.format, s.seen.state, ErrCorrupt)
 	}
 	s.seen.format, s.seen.state = format, state
 	if err := checkPebbleFormat(c.fs, c.opts.Dir); err != nil {
 		return nil, err
 	}
-	if state == markerReady && versionOf(format) >= clusterversion.V3 {
+	if state == layout.MarkerReady && layout.VersionOf(format) >= clusterversion.V3 {
 		if s.logged, err = checkWAL(c, &s.seen.checkpoint); err != nil {
 			return nil, err
 		}
@@ -68,7 +66,7 @@ func optionsError(fs vfs.FS, dir string, err error) error {
 	if perr != nil || desc.OptionsFilename == "" {
 		return err
 	}
-	b, rerr := readWhole(fs, desc.OptionsFilename)
+	b, rerr := storefs.ReadFile(fs, desc.OptionsFilename)
 	// The names of a comparer and of a merger may be any for Parse, and are compared by Open.
 	if rerr != nil || (&pebble.Options{}).Parse(string(b), nil) == nil && !strings.Contains(err.Error(), "name from file") {
 		return err
@@ -86,12 +84,12 @@ func checkPebbleLogs(c *core, first uint64, synced []fileEnd) (bytes uint64, err
 	}
 	ends := make(map[uint64]int)
 	for i, num := range nums {
-		b, err := readWhole(c.fs, c.path(logName(num)))
+		b, err := storefs.ReadFile(c.fs, c.path(layout.LogName(num)))
 		if err == nil && i == len(nums)-1 {
 			err = checkLog(b, uint32(num))
 		}
 		if err != nil {
-			return 0, fmt.Errorf("write-ahead log %s: %w", logName(num), err)
+			return 0, fmt.Errorf("write-ahead log %s: %w", layout.LogName(num), err)
 		}
 		ends[num] = walkRecords(b, 0, uint32(num), func([]byte) {})
 		bytes += uint64(ends[num])
@@ -99,7 +97,7 @@ func checkPebbleLogs(c *core, first uint64, synced []fileEnd) (bytes uint64, err
 	for _, want := range synced {
 		if want.num >= first && ends[want.num] < int(want.size) {
 			return 0, fmt.Errorf("write-ahead log %s is gone or has lost its end: %d bytes are whole, and %d were synced: %w",
-				logName(want.num), ends[want.num], want.size, ErrCorrupt)
+				layout.LogName(want.num), ends[want.num], want.size, ErrCorrupt)
 		}
 	}
 	return bytes, nil
@@ -109,28 +107,10 @@ func checkPebbleLogs(c *core, first uint64, synced []fileEnd) (bytes uint64, err
 func listPebbleLogs(c *core, first uint64) (nums []uint64, err error) {
 	names, err := c.fs.List(c.opts.Dir)
 	for _, name := range names {
-		if num, ok := fileNumber(name, "", logSuffix); ok && num >= first {
+		if num, ok := layout.FileNumber(name, "", layout.LogSuffix); ok && num >= first {
 			nums = append(nums, num)
 		}
 	}
 	slices.Sort(nums)
 	return nums, err
-}
-
-func logName(num uint64) string { return fmt.Sprintf("%06d%s", num, logSuffix) }
-
-func isLog(name string) bool { return strings.HasSuffix(name, logSuffix) }
-
-func readWhole(fs vfs.FS, name string) ([]byte, error) {
-	file, err := fs.Open(name)
-	if err != nil {
-		return nil, err // a missing file is damage: classify
-	}
-	info, err := file.Stat()
-	if err != nil {
-		return nil, errors.Join(err, file.Close())
-	}
-	b := make([]byte, info.Size())
-	_, err = io.ReadFull(file, b)
-	return b, errors.Join(err, file.Close())
 }

@@ -7,6 +7,9 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // Get reads one routing key and appends the user's bytes to buf. ok is false, and value is buf, if the key does not
@@ -32,9 +35,9 @@ func (e *Engine) lookUp(key, buf []byte, keep bool) (h ValueHeader, value []byte
 		return ValueHeader{}, buf, false, nil
 	}
 	if err != nil {
-		return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, readError(err))
+		return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, storeerr.FromPebble(err))
 	}
-	h, user, err := decodeValue(v)
+	h, user, err := layout.DecodeValue(v)
 	if err == nil {
 		value = append(buf, user...)
 	}
@@ -78,7 +81,7 @@ func (e *Engine) NewIter(lo, hi []byte, reverse bool) (*Iter, error) {
 	i.opts = pebble.IterOptions{}
 	if err != nil {
 		e.iters.Put(i)
-		return nil, fmt.Errorf("iterator over [%x, %x): %w", lo, hi, readError(err))
+		return nil, fmt.Errorf("iterator over [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
 	}
 	i.it, i.reverse, i.err = it, reverse, nil
 	if reverse {
@@ -135,7 +138,7 @@ func (i *Iter) decode() {
 	i.decoded = true
 	v, err := i.it.ValueAndErr()
 	if err == nil {
-		i.header, i.value, err = decodeValue(v)
+		i.header, i.value, err = layout.DecodeValue(v)
 	}
 	if err != nil {
 		i.header, i.value = ValueHeader{}, nil
@@ -149,7 +152,7 @@ func (i *Iter) Err() error {
 		return i.err
 	}
 	if err := i.it.Error(); err != nil {
-		return fmt.Errorf("iterate: %w", readError(err))
+		return fmt.Errorf("iterate: %w", storeerr.FromPebble(err))
 	}
 	return nil
 }
@@ -158,7 +161,7 @@ func (i *Iter) Err() error {
 func (i *Iter) Close() error {
 	err := i.Err()
 	if cerr := i.it.Close(); err == nil && cerr != nil {
-		err = fmt.Errorf("iterate: %w", readError(cerr))
+		err = fmt.Errorf("iterate: %w", storeerr.FromPebble(cerr))
 	}
 	e := i.e
 	*i = Iter{e: e, work: pageWork{entry: i.work.entry, at: i.work.at[:0], first: i.work.first[:0]}}
@@ -216,7 +219,7 @@ func (e *Engine) openHead(lo, hi []byte, w Work) (*Iter, error) {
 	}
 	// Many deleted keys in a row, and perhaps many more: find out in a way that spares the next scan the walk.
 	if err := i.it.Close(); err != nil {
-		return nil, fmt.Errorf("page of [%x, %x): %w", lo, hi, readError(err))
+		return nil, fmt.Errorf("page of [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
 	}
 	watch := e.gaps.watch(lo)
 	if err := i.openPage(lo, hi); err != nil {
@@ -267,7 +270,7 @@ func (i *Iter) openPage(lo, hi []byte) error {
 	it, err := i.e.db.NewIter(&i.opts)
 	i.opts = pebble.IterOptions{}
 	if err != nil {
-		return fmt.Errorf("page of [%x, %x): %w", lo, hi, readError(err))
+		return fmt.Errorf("page of [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
 	}
 	i.it = it
 	return nil
@@ -278,7 +281,7 @@ func (i *Iter) allow(w Work) {
 	p := &i.work
 	p.left, p.look, p.until, p.stopped, p.first = w.Keys, pageLook, 0, false, p.first[:0]
 	if w.Time > 0 {
-		p.until = i.e.now() + w.Time
+		p.until = i.e.state.Now() + w.Time
 	}
 	p.limit[0], p.stop = 0xff, 0 // above all keys, below all keys
 	if i.reverse {
@@ -305,7 +308,7 @@ func (i *Iter) seen(key []byte) bool {
 		}
 	}
 	p.look = pageLook
-	if p.left <= 0 || p.until > 0 && i.e.now() >= p.until {
+	if p.left <= 0 || p.until > 0 && i.e.state.Now() >= p.until {
 		p.stopped, p.limit[0] = true, p.stop
 		p.at = append(p.at[:0], key...)
 	}

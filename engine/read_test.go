@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -113,7 +114,7 @@ func TestAnOpenIteratorIsAView(t *testing.T) {
 func TestWritesOutsideTheDataFamiliesAreRefused(t *testing.T) {
 	e := newEngine(t)
 	for name, write := range map[string]func(b *Batch){
-		"put below":        func(b *Batch) { b.Put(identKey(), ValueHeader{}, nil) },
+		"put below":        func(b *Batch) { b.Put(layout.IdentKey(), ValueHeader{}, nil) },
 		"put above":        func(b *Batch) { b.Put([]byte{4}, ValueHeader{}, nil) },
 		"put empty":        func(b *Batch) { b.Put(nil, ValueHeader{}, nil) },
 		"put reserved bit": func(b *Batch) { b.Put(userKey(1), ValueHeader{Flags: 0x80}, nil) },

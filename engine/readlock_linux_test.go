@@ -8,6 +8,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"golang.org/x/sys/unix"
+
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // mountedReadOnly fails Pebble's lock, which opens its file for writing.
@@ -23,7 +25,7 @@ func TestSalvageReadsAReadOnlyMountUnlessTheStoreRuns(t *testing.T) {
 	e := mustOpen(t, o)
 	commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, userValue(1)) })
 	mustClose(t, e)
-	o.FS = &FS{inner: mountedReadOnly{vfs.Default}}
+	o.FS = storefs.Wrap(mountedReadOnly{vfs.Default})
 	rows := 0
 	salvage := func() error {
 		return SalvageRows(o, func(_, _ []byte, _ uint64) error { rows++; return nil }, func(Loss) {})

@@ -11,6 +11,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clock"
 )
 
@@ -52,7 +56,7 @@ type tolerance struct {
 
 // hasRoomFor reports whether background work may write so many bytes now. It leaves a quarter of the free space to the log.
 func (r *reclaimer) hasRoomFor(bytes uint64) bool {
-	free, _, _ := r.e.opts.FS.usage(r.e.opts.Dir)
+	free, _, _ := storefs.Usage(r.e.opts.FS, r.e.opts.Dir)
 	return bytes <= free/4*3
 }
 
@@ -65,7 +69,7 @@ func (r *reclaimer) mayCopy(bytes uint64) error {
 	if !r.hasRoomFor(bytes) {
 		return errNoRoom
 	}
-	free, total, _ := r.e.opts.FS.usage(r.e.opts.Dir)
+	free, total, _ := storefs.Usage(r.e.opts.FS, r.e.opts.Dir)
 	keep, critical := r.e.opts.thresholds(total)
 	if free < keep {
 		keep = critical
@@ -115,7 +119,7 @@ type reclaimer struct {
 	written   atomic.Bool   // keys have changed since the last tick
 	wake      chan struct{} // capacity 1
 	compacted chan struct{} // capacity 1
-	lines     limited
+	lines     eventlog.Limiter
 	budget    uint64 // censusBudget; tests lower it
 
 	mu struct {
@@ -192,7 +196,7 @@ func (r *reclaimer) run(ctx context.Context) {
 
 // poll makes a pass if one is due.
 func (r *reclaimer) poll(ctx context.Context) {
-	l, now := &r.loop, r.e.now()
+	l, now := &r.loop, r.e.state.Now()
 	level, _, _, _ := r.e.Space()
 	if r.written.Swap(false) {
 		l.changed, l.wrote = true, now
@@ -225,7 +229,7 @@ func (r *reclaimer) poll(ctx context.Context) {
 	// Garbage that no compaction has touched, as in a table of the local space with nothing above it, would stay the next time too.
 	l.again = err != nil || p.found && r.e.db.Metrics().Compact.Count != compactions
 	l.changed, l.left = p.postponed, p.regions
-	l.ended = r.e.now()
+	l.ended = r.e.state.Now()
 	l.due = l.ended + time.Duration(p.scanned)*restPerEntry
 	if p.large {
 		l.due = l.ended + reclaimEvery // each of its passes flushes
@@ -239,11 +243,11 @@ func (r *reclaimer) poll(ctx context.Context) {
 	}
 	if _, after := r.e.DiskStats(); p.found && after < before {
 		r.e.metrics.reclaimedBytes.Add(float64(before - after))
-		r.e.events.log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
+		r.e.events.Log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
 			slog.Duration("took", l.ended-now))
 	}
 	if err != nil {
-		r.lines.log(r.e.events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
+		r.lines.Log(r.e.events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
 	}
 }
 
@@ -256,7 +260,7 @@ func (r *reclaimer) obsoleteBytes() uint64 {
 // deleteReleasedFiles has Pebble delete the files that a view has kept. Pebble does not look for them when the view is closed,
 // but only after its next flush or compaction, which an idle store never makes.
 func (r *reclaimer) deleteReleasedFiles() {
-	l, now := &r.loop, r.e.now()
+	l, now := &r.loop, r.e.state.Now()
 	if obsolete := r.obsoleteBytes(); obsolete != l.obsolete {
 		l.obsolete, l.obsoleteSince = obsolete, now
 	}
@@ -267,8 +271,8 @@ func (r *reclaimer) deleteReleasedFiles() {
 	if r.e.checkpoints.flushesAreBehind() || !r.hasRoomFor(r.e.db.Metrics().WAL.Size) {
 		return
 	}
-	if err := r.e.flushes.flush(); err != nil && !r.e.isClosing() {
-		r.lines.log(r.e.events, slog.LevelWarn, "files that a view has kept cannot be deleted now", err)
+	if err := r.e.flushes.flush(); err != nil && !r.e.state.IsClosing() {
+		r.lines.Log(r.e.events, slog.LevelWarn, "files that a view has kept cannot be deleted now", err)
 	}
 }
 
@@ -404,12 +408,12 @@ func (p *reclaimPass) compactRegion(ctx context.Context, r keyRangeOf) error {
 	if err != nil {
 		return err
 	}
-	wastes := func(t listedTable) bool { return t.overlaps(r) && isDataKey(t.lo) && t.wastes(p.tolerance.keys) }
+	wastes := func(t listedTable) bool { return t.overlaps(r) && layout.IsDataKey(t.lo) && t.wastes(p.tolerance.keys) }
 	if !p.tooMuch(c) && !slices.ContainsFunc(inv.tables, wastes) {
 		return nil
 	}
 	if name := e.damage.damagedTableIn(inv, r); name != "" {
-		return &damageError{errors.New("file " + name + " cannot be compacted until a restart has rewritten it")}
+		return storeerr.Damage(errors.New("file " + name + " cannot be compacted until a restart has rewritten it"))
 	}
 	if err := p.mayCompact(ctx, inv, r, c); err != nil {
 		return err
@@ -481,18 +485,18 @@ func (p *reclaimPass) rewriteValues(ctx context.Context) error {
 	if err := p.flush(); err != nil { // Pebble looks for work at the end of a flush
 		return err
 	}
-	for last, active := total, e.now(); ; {
+	for last, active := total, e.state.Now(); ; {
 		running, allowed, err := e.blobRewrites.state()
 		excess, _ := p.excessValues()
 		p.progress(ReclaimValues, total-min(excess, total), total)
 		switch {
 		case running || excess < last:
-			active = e.now()
+			active = e.state.Now()
 		case excess <= 1 || !allowed: // Pebble may round the other way
 			return err
 		case e.damage.hasDamagedValues(): // Pebble begins no more rewrites
 			return errDamagedValues
-		case e.now()-active > reclaimStall:
+		case e.state.Now()-active > reclaimStall:
 			return errBusy
 		}
 		if last = excess; !sleep(ctx, reclaimPoll, nil) {
@@ -533,7 +537,7 @@ func (p *reclaimPass) evacuateValues(ctx context.Context) error {
 // awaitDeletions waits for the files that no reader needs any more. Pebble paces their deletion.
 func (p *reclaimPass) awaitDeletions(ctx context.Context) {
 	total := p.obsoleteBytes()
-	for left, end := total, p.e.now()+reclaimStall; left > 0 && p.e.now() < end; left = p.obsoleteBytes() {
+	for left, end := total, p.e.state.Now()+reclaimStall; left > 0 && p.e.state.Now() < end; left = p.obsoleteBytes() {
 		p.deleteReleasedFiles()
 		if len(p.regions) == 0 {
 			p.progress(ReclaimFiles, total-min(left, total), total)

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // upkeptOptions are those of a small store that reclaims, repairs and scrubs by itself. Its tests run in virtual time.
@@ -35,7 +37,7 @@ func storedBytes(t *testing.T, fs *FS) (n int) {
 		t.Fatal(err)
 	}
 	for name, size := range sizes {
-		if isTable(name) {
+		if layout.IsTable(name) {
 			n += int(size)
 		}
 	}
@@ -68,7 +70,7 @@ func (s rowSet) write(t *testing.T, e *Engine, n int, size func(i int) int) {
 
 func (s rowSet) bytes() (n int) {
 	for i, v := range s {
-		n += len(userKey(i)) + valueHeaderLen + len(v)
+		n += len(userKey(i)) + layout.ValueHeaderLen + len(v)
 	}
 	return n
 }
@@ -91,7 +93,7 @@ func (s rowSet) checkSpace(t *testing.T, e *Engine, fs *FS) {
 	if got := storedBytes(t, fs); got > limit {
 		t.Errorf("the files take %d bytes for %d live ones", got, s.bytes())
 	}
-	if got := e.ApproxBytes([]byte{dataStart}, []byte{dataEnd}); got > uint64(limit) {
+	if got := e.ApproxBytes([]byte{layout.DataStart}, []byte{layout.DataEnd}); got > uint64(limit) {
 		t.Errorf("the size is %d for %d live bytes", got, s.bytes())
 	}
 }
@@ -463,7 +465,7 @@ func TestPassesEndWhereGarbageCannotBeDropped(t *testing.T) {
 		commit(t, e, false, func(b *Batch) { b.CreateReplica(testDesc(1, "a", "z"), 1, 1, nil) })
 		settleTables(t, e)
 		// The view has the flush keep both values of a local key, in a table that is then only moved down.
-		key := []byte{spaceLocal, 0xf0}
+		key := []byte{layout.SpaceLocal, 0xf0}
 		rowSet{}.write(t, e, 1, always(10))
 		err := e.db.Set(key, noise(1, 100<<10), pebble.NoSync)
 		v, verr := e.OpenView(1)

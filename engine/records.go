@@ -4,10 +4,8 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
-	"hash/crc32"
-	"io"
 
-	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // Pebble's record format, for manifests and write-ahead logs. Records are cut into chunks, none across a border of 32
@@ -66,13 +64,7 @@ func chunkAt(b []byte, at int) (c chunk, ok bool) {
 
 // chunkCRC checks a chunk's bytes against the crc in front of them.
 func chunkCRC(chunk []byte) bool {
-	return pebbleCRC(chunk[6:]) == binary.LittleEndian.Uint32(chunk)
-}
-
-// pebbleCRC is CRC-32C as LevelDB masks it.
-func pebbleCRC(b []byte) uint32 {
-	c := crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli))
-	return (c>>15 | c<<17) + 0xa282ead8
+	return layout.PebbleCRC(chunk[6:]) == binary.LittleEndian.Uint32(chunk)
 }
 
 // padding returns how much of a block's zero end to skip at a position, 0 if it is not padding.
@@ -240,32 +232,6 @@ func closedAfter(b []byte, at int, num uint32) (end int, ok bool) {
 			}
 		}
 	}
-}
-
-// The end of a blob file, 38 bytes, little-endian: u32 crc of the rest | ... | u8 format, at 21 | ... | magic, at 30.
-const (
-	blobFooterLen = 38
-	blobFormat    = 1
-	blobMagic     = "\xf0\x9f\xaa\xb3\xf0\x9f\xa6\x80"
-)
-
-// checkBlobFooter checks what Pebble would check in opening a blob file.
-func checkBlobFooter(file vfs.File) error {
-	info, err := file.Stat()
-	if err != nil {
-		return err
-	}
-	if info.Size() < blobFooterLen {
-		return fmt.Errorf("%d bytes, too short for its footer: %w", info.Size(), ErrCorrupt)
-	}
-	var b [blobFooterLen]byte
-	if _, err := file.ReadAt(b[:], info.Size()-blobFooterLen); err != nil && err != io.EOF {
-		return err
-	}
-	if pebbleCRC(b[4:]) != binary.LittleEndian.Uint32(b[:]) || b[21] != blobFormat || string(b[30:]) != blobMagic {
-		return fmt.Errorf("damaged footer: %w", ErrCorrupt)
-	}
-	return nil
 }
 
 func isZero(b []byte) bool {

@@ -12,8 +12,11 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // wantRefusal opens, or boots, and checks the code and that the message names the directory.
@@ -163,37 +166,37 @@ func TestStatesThatContradictThemselvesAreRefused(t *testing.T) {
 		"overlap": func(b *Batch) {
 			b.CreateReplica(testDesc(8, "00000007x", "00000008"), 1, 1, nil)
 		},
-		"no mark":             func(b *Batch) { b.deleteLocal(shardKey(spanMark, 7)) },
+		"no mark":             func(b *Batch) { b.deleteLocal(layout.ShardKey(layout.SpanMark, 7)) },
 		"removed by its mark": func(b *Batch) { b.SetMark(7, ReplicaMark{NextReplicaID: 9}) },
-		"no descriptor":       func(b *Batch) { b.deleteLocal(shardKey(spanDesc, 7)) },
-		"no applied state":    func(b *Batch) { b.deleteLocal(shardKey(spanApplied, 7)) },
-		"no hard state":       func(b *Batch) { b.deleteLocal(stateKey(7, raftHard)) },
-		"no truncated state":  func(b *Batch) { b.deleteLocal(stateKey(7, raftTruncated)) },
+		"no descriptor":       func(b *Batch) { b.deleteLocal(layout.ShardKey(layout.SpanDesc, 7)) },
+		"no applied state":    func(b *Batch) { b.deleteLocal(layout.ShardKey(layout.SpanApplied, 7)) },
+		"no hard state":       func(b *Batch) { b.deleteLocal(layout.StateKey(7, layout.RaftHard)) },
+		"no truncated state":  func(b *Batch) { b.deleteLocal(layout.StateKey(7, layout.RaftTruncated)) },
 		"truncated above applied": func(b *Batch) {
 			b.SetTruncated(7, TruncatedState{Index: InitialIndex + 1, Term: InitialTerm})
 		},
 		"impossible mark": func(b *Batch) {
 			m := ReplicaMark{ReplicaID: 5, NextReplicaID: 5}
-			put(b, shardKey(spanMark, 7), enc(markLen, func(d []byte) { putMark(d, m) }))
+			put(b, layout.ShardKey(layout.SpanMark, 7), enc(layout.MarkLen, func(d []byte) { layout.PutMark(d, m) }))
 		},
 		"descriptor of another shard": func(b *Batch) {
-			put(b, shardKey(spanDesc, 7), testDesc(9, "00000007", "00000008").Append(nil))
+			put(b, layout.ShardKey(layout.SpanDesc, 7), testDesc(9, "00000007", "00000008").Append(nil))
 		},
 		"garbage after a descriptor": func(b *Batch) {
-			put(b, shardKey(spanDesc, 7), append(testDesc(7, "00000007", "00000008").Append(nil), 0))
+			put(b, layout.ShardKey(layout.SpanDesc, 7), append(testDesc(7, "00000007", "00000008").Append(nil), 0))
 		},
-		"garbage for a hard state": func(b *Batch) { put(b, stateKey(7, raftHard), []byte{1, 2}) },
-		"short key":                func(b *Batch) { put(b, []byte{spaceLocal, spanApplied, 1}, nil) },
+		"garbage for a hard state": func(b *Batch) { put(b, layout.StateKey(7, layout.RaftHard), []byte{1, 2}) },
+		"short key":                func(b *Batch) { put(b, []byte{layout.SpaceLocal, layout.SpanApplied, 1}, nil) },
 		"ident checksum": func(b *Batch) {
 			id := testIdent()
-			v := appendIdent(nil, &id)
+			v := layout.AppendIdent(nil, &id)
 			v[20]++
-			put(b, identKey(), v)
+			put(b, layout.IdentKey(), v)
 		},
-		"no ident":           func(b *Batch) { b.deleteLocal(identKey()) },
-		"meta checksum":      func(b *Batch) { put(b, metaKey(), []byte{1, 2, 3, 4, 5, 6}) },
-		"empty applied":      func(b *Batch) { put(b, shardKey(spanApplied, 7), nil) },
-		"mark of no replica": func(b *Batch) { put(b, shardKey(spanApplied, 70), nil) },
+		"no ident":           func(b *Batch) { b.deleteLocal(layout.IdentKey()) },
+		"meta checksum":      func(b *Batch) { put(b, layout.MetaKey(), []byte{1, 2, 3, 4, 5, 6}) },
+		"empty applied":      func(b *Batch) { put(b, layout.ShardKey(layout.SpanApplied, 7), nil) },
+		"mark of no replica": func(b *Batch) { put(b, layout.ShardKey(layout.SpanApplied, 70), nil) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			fs := NewMemFS()
@@ -236,13 +239,13 @@ func TestRemovedAndUninitialisedReplicasLoad(t *testing.T) {
 
 func TestDamagedDirectoriesAreRefusedAndNotEmptied(t *testing.T) {
 	for name, damage := range map[string]func(t *testing.T, fs *FS){
-		"marker garbage": func(t *testing.T, fs *FS) { writeFile(t, fs, markerName, []byte("hello")) },
+		"marker garbage": func(t *testing.T, fs *FS) { writeFile(t, fs, layout.MarkerName, []byte("hello")) },
 		"marker checksum": func(t *testing.T, fs *FS) {
-			b := readFile(t, fs, markerName)
+			b := readFile(t, fs, layout.MarkerName)
 			b[len(b)-1]++
-			writeFile(t, fs, markerName, b)
+			writeFile(t, fs, layout.MarkerName, b)
 		},
-		"marker gone": func(t *testing.T, fs *FS) { remove(t, fs, markerName) },
+		"marker gone": func(t *testing.T, fs *FS) { remove(t, fs, layout.MarkerName) },
 		"table gone":  func(t *testing.T, fs *FS) { remove(t, fs, filesWith(t, fs, ".sst")[0]) },
 		"table short": func(t *testing.T, fs *FS) {
 			name := filesWith(t, fs, ".sst")[0]
@@ -256,7 +259,7 @@ func TestDamagedDirectoriesAreRefusedAndNotEmptied(t *testing.T) {
 		},
 		"database gone": func(t *testing.T, fs *FS) {
 			for _, n := range filesWith(t, fs, "") {
-				if n != markerName {
+				if n != layout.MarkerName {
 					remove(t, fs, n)
 				}
 			}
@@ -290,7 +293,7 @@ func TestDamagedDirectoriesAreRefusedAndNotEmptied(t *testing.T) {
 
 func remove(t *testing.T, fs *FS, name string) {
 	t.Helper()
-	if err := fs.inner.Remove(testDir + "/" + name); err != nil {
+	if err := storefs.Raw(fs).Remove(testDir + "/" + name); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -380,9 +383,7 @@ func TestAFullDiskAtAnyMomentOfOpenIsRefusedAndOpensAgain(t *testing.T) {
 			n := 0
 			setHook(fs, func() {
 				if n++; n > step {
-					fs.mu.Lock()
-					fs.mu.failWrites = syscall.ENOSPC
-					fs.mu.Unlock()
+					fs.FailWrites(syscall.ENOSPC)
 				}
 			})
 			e, err := Open(testOptions(t, fs))
@@ -409,10 +410,10 @@ func TestAFullDiskAtAnyMomentOfOpenIsRefusedAndOpensAgain(t *testing.T) {
 func TestNewerFormatsAreRefused(t *testing.T) {
 	for name, age := range map[string]func(t *testing.T, fs *FS){
 		"marker": func(t *testing.T, fs *FS) {
-			writeFile(t, fs, markerName, appendMarker(nil, newestFormat+1, markerReady))
+			writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, layout.NewestFormat+1, layout.MarkerReady))
 		},
 		"pebble": func(t *testing.T, fs *FS) {
-			f, err := fs.inner.Create(fmt.Sprintf("%s/marker.format-version.000099.%03d", testDir, FormatMajor+1),
+			f, err := storefs.Raw(fs).Create(fmt.Sprintf("%s/marker.format-version.000099.%03d", testDir, FormatMajor+1),
 				vfs.WriteCategoryUnspecified)
 			if err != nil {
 				t.Fatal(err)
@@ -423,19 +424,19 @@ func TestNewerFormatsAreRefused(t *testing.T) {
 		},
 		"ident format": func(t *testing.T, fs *FS) {
 			id := testIdent()
-			id.Format = newestFormat + 1
-			edit(t, fs, func(b *Batch) { setRecord(b, identKey(), appendIdent(nil, &id)) })
+			id.Format = layout.NewestFormat + 1
+			edit(t, fs, func(b *Batch) { setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id)) })
 		},
 		"ident pebble format": func(t *testing.T, fs *FS) {
 			id := testIdent()
 			id.Format, id.FormatMajor = FormatVersion, uint32(FormatMajor)+1
-			edit(t, fs, func(b *Batch) { setRecord(b, identKey(), appendIdent(nil, &id)) })
+			edit(t, fs, func(b *Batch) { setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id)) })
 		},
 		"unknown record of the store": func(t *testing.T, fs *FS) {
-			edit(t, fs, func(b *Batch) { setRecord(b, append(identKey()[:2], 0x7f), []byte("from later on")) })
+			edit(t, fs, func(b *Batch) { setRecord(b, append(layout.IdentKey()[:2], 0x7f), []byte("from later on")) })
 		},
 		"ident layout": func(t *testing.T, fs *FS) {
-			edit(t, fs, func(b *Batch) { setRecord(b, identKey(), sealCRC([]byte{layoutV1 + 1, 1, 2, 3})) })
+			edit(t, fs, func(b *Batch) { setRecord(b, layout.IdentKey(), layout.SealCRC([]byte{layout.V1 + 1, 1, 2, 3})) })
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -3,8 +3,10 @@ package engine
 import (
 	"testing"
 
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // atomicStep runs a synced step and opens what a crash at every moment of it leaves: all of before, or all of after.
@@ -61,10 +63,10 @@ func TestARemovedReplicaLeavesItsMarkAndNothingElse(t *testing.T) {
 	}, func(b *Batch) { b.RemoveReplica(Removal{Shard: 7, Mark: mark, Desc: d}) })
 
 	for _, r := range everything(t, e) {
-		if r.key[0] != spaceLocal && d.Contains([]byte(r.key)) {
+		if r.key[0] != layout.SpaceLocal && d.Contains([]byte(r.key)) {
 			t.Fatalf("data is left: %q", r.key)
 		}
-		if r.key[0] == spaceLocal && u64at([]byte(r.key), 2) == 7 && r.key[1] != spanMark {
+		if r.key[0] == layout.SpaceLocal && layout.U64At([]byte(r.key), 2) == 7 && r.key[1] != layout.SpanMark {
 			t.Fatalf("a record is left: %q", r.key)
 		}
 	}
@@ -115,7 +117,7 @@ func TestAnUninitialisedReplicaIsCreatedAsAWholeAndRemovedAsOne(t *testing.T) {
 	if _, ok, err := e.ReplicaState(7); ok || err != nil {
 		t.Fatal(ok, err)
 	}
-	lo, hi := shardSpan(spanRaft, 7)
+	lo, hi := layout.ShardSpan(layout.SpanRaft, 7)
 	if rows := rowsIn(t, e, lo, hi); len(rows) > 0 {
 		t.Fatal(rows)
 	}

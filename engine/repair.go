@@ -12,6 +12,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -34,7 +36,7 @@ const (
 // repairer is the part of an engine that gets rid of damaged blob files, and forgets the damaged files that are gone.
 type repairer struct {
 	e     *Engine
-	lines limited
+	lines eventlog.Limiter
 }
 
 func (r *repairer) run(ctx context.Context) {
@@ -58,7 +60,7 @@ func (r *repairer) poll(ctx context.Context) (left bool) {
 		err = errors.Join(err, r.repair(ctx, name))
 	}
 	if err = errors.Join(err, d.forgetDeleted()); err != nil && ctx.Err() == nil {
-		r.lines.log(r.e.events, slog.LevelWarn, "a damaged file cannot be repaired now", err)
+		r.lines.Log(r.e.events, slog.LevelWarn, "a damaged file cannot be repaired now", err)
 	}
 	return len(d.CorruptFiles()) > 0 || d.hasDamagedValues()
 }
@@ -98,7 +100,7 @@ func (r *repairer) lostRowsOf(inv *inventory, blob *listedBlob) ([]keyRangeOf, e
 		return nil
 	})
 	if lost.count > 0 {
-		r.e.events.log(slog.LevelError, "rows in a damaged file cannot be read", slog.String("file", blob.file),
+		r.e.events.Log(slog.LevelError, "rows in a damaged file cannot be read", slog.String("file", blob.file),
 			slog.Int("rows", lost.count), slog.String("first_keys", fmt.Sprintf("%q", lost.first)))
 	}
 	return lost.ranges, err
@@ -116,8 +118,8 @@ type lostRows struct {
 func newLostRows(db *pebble.DB) *lostRows {
 	l := &lostRows{}
 	// A descriptor that cannot be read makes a range wider, and no key is missed for it.
-	_ = scanSpan(db, spanDesc, func(shard base.ShardID, v []byte) error {
-		if d, err := decodeStoredDesc(shard, v); err == nil {
+	_ = scanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+		if d, err := layout.DecodeDescriptor(shard, v); err == nil {
 			l.borders = append(l.borders, bytes.Clone(d.Start), bytes.Clone(d.End))
 		}
 		return nil

@@ -15,6 +15,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -229,7 +230,7 @@ func TestTheScrubFindsDamageThatNobodyReads(t *testing.T) {
 				case "cut":
 					writeFile(t, o.FS, name, readFile(t, o.FS, name)[:100])
 				default:
-					if err := o.FS.inner.Remove(testDir + "/" + name); err != nil {
+					if err := storefs.Raw(o.FS).Remove(testDir + "/" + name); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -299,7 +300,7 @@ func TestASectorThatCannotBeReadIsDamage(t *testing.T) {
 				settleTables(t, e)
 				mustClose(t, e)
 				files := filesWith(t, o.FS, kind)
-				o.FS.inner = badSectorFS{o.FS.inner, testDir + "/" + files[0], 10}
+				storefs.SetRaw(o.FS, badSectorFS{storefs.Raw(o.FS), testDir + "/" + files[0], 10})
 				r := newReported(&o)
 				e = mustOpen(t, o)
 				defer mustClose(t, e)
@@ -349,7 +350,7 @@ func TestAWholeFileStopsNoReplica(t *testing.T) {
 				mustClose(t, e)
 				file, healed := testDir+"/"+filesWith(t, o.FS, c.kind)[0], time.Now().Add(time.Second)
 				var failing, deleting atomic.Bool
-				o.FS.inner = hookedFS{o.FS.inner, func(path string) bool {
+				storefs.SetRaw(o.FS, hookedFS{storefs.Raw(o.FS), func(path string) bool {
 					if path == file && deleting.Swap(false) {
 						if err := e.ingester.ingest(nil, pebble.KeyRange{Start: base.UserStart(), End: base.UserEnd()}); err != nil {
 							t.Error(err)
@@ -357,7 +358,7 @@ func TestAWholeFileStopsNoReplica(t *testing.T) {
 						time.Sleep(time.Second) // Pebble deletes the file
 					}
 					return path == file && failing.Load() && time.Now().Before(healed)
-				}}
+				}})
 				r := newReported(&o)
 				e = mustOpen(t, o)
 				defer mustClose(t, e)
@@ -416,7 +417,7 @@ func TestAReadOutlastsABriefFailureOfTheDisk(t *testing.T) {
 		settleTables(t, e)
 		mustClose(t, e)
 		healed := time.Now().Add(time.Second)
-		o.FS.inner = briefFailureFS{o.FS.inner, testDir + "/" + filesWith(t, o.FS, ".blob")[0], healed}
+		storefs.SetRaw(o.FS, briefFailureFS{storefs.Raw(o.FS), testDir + "/" + filesWith(t, o.FS, ".blob")[0], healed})
 		e = mustOpen(t, o)
 		defer mustClose(t, e)
 		s.check(t, e, 10)

@@ -12,6 +12,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -61,7 +63,7 @@ func checkWAL(c *core, seen *checkpoint) (r *replay, err error) {
 		}
 	}()
 	r = &replay{core: c}
-	b, err := readWhole(c.fs, c.path(checkpointName))
+	b, err := storefs.ReadFile(c.fs, c.path(checkpointName))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s is gone: %w", checkpointName, ErrCorrupt)
 	}
@@ -127,7 +129,7 @@ func (r *replay) eachFrame(f func(frame []byte, pos walPos) error) (walPos, erro
 		if !ok {
 			break
 		}
-		if err = errors.Join(base.CheckLayout("frame", b[16], layoutV1, layoutV1), f(b, pos)); err != nil {
+		if err = errors.Join(base.CheckLayout("frame", b[16], layout.V1, layout.V1), f(b, pos)); err != nil {
 			break
 		}
 		if pos = r.behind(pos, len(b)); last {
@@ -198,7 +200,7 @@ func (r *replay) enter(logs recentLogs, p *walPart) error {
 		return err
 	}
 	for _, e := range p.entries {
-		e.crc = checksum(r.segment[e.pos.offset():][:e.size])
+		e.crc = layout.Checksum(r.segment[e.pos.offset():][:e.size])
 		l.entries = append(l.entries, e)
 	}
 	return nil
@@ -251,20 +253,20 @@ func (e *Engine) recoverWAL(r *replay) error {
 	if r.end == r.entries {
 		return nil
 	}
-	start := e.now()
+	start := e.state.Now()
 	b, bytes := e.db.NewBatch(), 0
 	defer b.Close()
 	err := r.redo(b, func() error {
 		defer b.Reset()
 		bytes += b.Len()
-		return errors.Join(e.db.Apply(b, pebble.NoSync), e.failure())
+		return errors.Join(e.db.Apply(b, pebble.NoSync), e.state.Failure())
 	})
 	if err == nil {
 		err = e.flushes.flush()
 	}
 	if err == nil {
-		e.events.log(slog.LevelInfo, "write-ahead log replayed", slog.Int("segments", int(r.end.segment()-r.entries.segment())+1),
-			slog.Int("bytes", bytes), slog.Duration("took", e.now()-start))
+		e.events.Log(slog.LevelInfo, "write-ahead log replayed", slog.Int("segments", int(r.end.segment()-r.entries.segment())+1),
+			slog.Int("bytes", bytes), slog.Duration("took", e.state.Now()-start))
 	}
 	return err
 }

@@ -7,6 +7,9 @@ import (
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -16,7 +19,7 @@ import (
 func (e *Engine) LoadReplicas() ([]ReplicaState, error) {
 	states, err := loadReplicas(e.db)
 	if err != nil {
-		return nil, classify(e.opts.Dir, fmt.Errorf("load replicas: %w", err))
+		return nil, storeerr.Classify(e.opts.Dir, fmt.Errorf("load replicas: %w", err))
 	}
 	return states, nil
 }
@@ -24,9 +27,9 @@ func (e *Engine) LoadReplicas() ([]ReplicaState, error) {
 // Mark reads the mark of one shard, also where no replica exists (any more); ok is false if the shard never had one
 // here.
 func (e *Engine) Mark(shard base.ShardID) (m ReplicaMark, ok bool, err error) {
-	v, ok, err := getRecord(e.db, shardKey(spanMark, shard))
+	v, ok, err := layout.GetRecord(e.db, layout.ShardKey(layout.SpanMark, shard))
 	if err == nil && ok {
-		m, err = decodeMark(v)
+		m, err = layout.DecodeMark(v)
 	}
 	if err != nil {
 		return ReplicaMark{}, false, fmt.Errorf("load mark of %s: %w", shard, err)
@@ -48,16 +51,16 @@ func (e *Engine) ReplicaState(shard base.ShardID) (st ReplicaState, ok bool, err
 		return ReplicaState{}, false, nil
 	}
 	st = ReplicaState{Shard: shard, Mark: mark}
-	desc, haveDesc, err := getRecord(e.db, shardKey(spanDesc, shard))
+	desc, haveDesc, err := layout.GetRecord(e.db, layout.ShardKey(layout.SpanDesc, shard))
 	if err == nil && haveDesc {
-		st.Desc, err = decodeStoredDesc(shard, desc)
+		st.Desc, err = layout.DecodeDescriptor(shard, desc)
 	}
 	if err != nil {
 		return fail(err)
 	}
-	applied, haveApplied, err := getRecord(e.db, shardKey(spanApplied, shard))
+	applied, haveApplied, err := layout.GetRecord(e.db, layout.ShardKey(layout.SpanApplied, shard))
 	if err == nil && haveApplied {
-		st.Applied, err = decodeApplied(applied)
+		st.Applied, err = layout.DecodeApplied(applied)
 	}
 	if err == nil {
 		err = loadRaftState(e.db, &st, haveApplied)
@@ -68,21 +71,13 @@ func (e *Engine) ReplicaState(shard base.ShardID) (st ReplicaState, ok bool, err
 	return st, true, nil
 }
 
-func decodeStoredDesc(shard base.ShardID, b []byte) (*base.Descriptor, error) {
-	d, rest, err := base.DecodeDescriptor(b)
-	if err == nil && (len(rest) != 0 || d.Shard != shard) {
-		err = fmt.Errorf("descriptor of %s with %d bytes behind it: %w", d.Shard, len(rest), ErrCorrupt)
-	}
-	return d, err
-}
-
 // Session reads one session record of a shard.
 func (e *Engine) Session(shard base.ShardID, id uint64) (s Session, ok bool, err error) {
-	key := make([]byte, sessionKeyLen)
-	putSessionKey(key, shard, id)
-	value, ok, err := getRecord(e.db, key)
+	key := make([]byte, layout.SessionKeyLen)
+	layout.PutSessionKey(key, shard, id)
+	value, ok, err := layout.GetRecord(e.db, key)
 	if ok && err == nil {
-		s, err = decodeSession(key, value)
+		s, err = layout.DecodeSession(key, value)
 	}
 	if err != nil {
 		return Session{}, false, fmt.Errorf("session of %s: %w", shard, err)
@@ -92,7 +87,7 @@ func (e *Engine) Session(shard base.ShardID, id uint64) (s Session, ok bool, err
 
 // Parts reads the part records of a shard, by name.
 func (e *Engine) Parts(shard base.ShardID) (out [][]byte, err error) {
-	lo, hi := partSpan(shard)
+	lo, hi := layout.PartSpan(shard)
 	err = eachRecord(e.db, shard, lo, hi, func(_, value []byte) error {
 		out = append(out, bytes.Clone(value))
 		return nil
@@ -103,7 +98,7 @@ func (e *Engine) Parts(shard base.ShardID) (out [][]byte, err error) {
 // Sessions reads the session records of a shard, by id.
 func (e *Engine) Sessions(shard base.ShardID) (out []Session, err error) {
 	err = eachSession(e.db, shard, func(key, value []byte) error {
-		s, err := decodeSession(key, value)
+		s, err := layout.DecodeSession(key, value)
 		if err != nil {
 			return err
 		}
@@ -118,8 +113,8 @@ func loadReplicas(db *pebble.DB) ([]ReplicaState, error) {
 	var states []ReplicaState
 	at := make(map[base.ShardID]int)
 	dead := make(map[base.ShardID]bool)
-	err := scanSpan(db, spanMark, func(shard base.ShardID, v []byte) error {
-		m, err := decodeMark(v)
+	err := scanSpan(db, layout.SpanMark, func(shard base.ShardID, v []byte) error {
+		m, err := layout.DecodeMark(v)
 		switch {
 		case err != nil:
 			return err
@@ -144,7 +139,7 @@ func loadReplicas(db *pebble.DB) ([]ReplicaState, error) {
 		}
 		return nil, fmt.Errorf("the replica has no mark: %w", ErrCorrupt)
 	}
-	err = scanSpan(db, spanDesc, func(shard base.ShardID, v []byte) error {
+	err = scanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
 		st, err := live(shard)
 		if err != nil {
 			return err
@@ -163,12 +158,12 @@ func loadReplicas(db *pebble.DB) ([]ReplicaState, error) {
 		return nil, err
 	}
 	applied := make(map[base.ShardID]bool, len(states))
-	err = scanSpan(db, spanApplied, func(shard base.ShardID, v []byte) error {
+	err = scanSpan(db, layout.SpanApplied, func(shard base.ShardID, v []byte) error {
 		st, err := live(shard)
 		if err != nil {
 			return err
 		}
-		st.Applied, err = decodeApplied(v)
+		st.Applied, err = layout.DecodeApplied(v)
 		applied[shard] = true
 		return err
 	})
@@ -189,20 +184,20 @@ func loadReplicas(db *pebble.DB) ([]ReplicaState, error) {
 
 // loadRaftState reads the two records in the raft span and checks the whole.
 func loadRaftState(db *pebble.DB, st *ReplicaState, applied bool) error {
-	hard, haveHard, err := getRecord(db, stateKey(st.Shard, raftHard))
+	hard, haveHard, err := layout.GetRecord(db, layout.StateKey(st.Shard, layout.RaftHard))
 	if err == nil && haveHard {
-		st.Hard, err = decodeHard(hard)
+		st.Hard, err = layout.DecodeHard(hard)
 	}
 	if err != nil {
 		return fmt.Errorf("hard state: %w", err)
 	}
-	trunc, haveTrunc, err := getRecord(db, stateKey(st.Shard, raftTruncated))
-	if why, damaged := damageOf(trunc); damaged {
+	trunc, haveTrunc, err := layout.GetRecord(db, layout.StateKey(st.Shard, layout.RaftTruncated))
+	if why, damaged := layout.DamageOf(trunc); damaged {
 		st.Damage = why
 		return nil
 	}
 	if err == nil && haveTrunc {
-		st.Truncated, err = decodeTruncated(trunc)
+		st.Truncated, err = layout.DecodeTruncated(trunc)
 	}
 	if err != nil {
 		return fmt.Errorf("truncated state: %w", err)
@@ -238,24 +233,24 @@ func checkOverlaps(states []ReplicaState) error {
 
 // scanSpan calls f for every record of a span keyed by shard; f must not keep v.
 func scanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) error) (err error) {
-	lo, hi := spanBounds(span)
+	lo, hi := layout.SpanBounds(span)
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	for ok := it.First(); ok; ok = it.Next() {
-		if len(it.Key()) != shardKeyLen {
+		if len(it.Key()) != layout.ShardKeyLen {
 			return fmt.Errorf("key %x: %w", it.Key(), ErrCorrupt)
 		}
-		shard := base.ShardID(u64at(it.Key(), 2))
+		shard := base.ShardID(layout.U64At(it.Key(), 2))
 		v, err := it.ValueAndErr()
 		if err == nil {
 			err = f(shard, v)
 		}
 		if err != nil {
-			return fmt.Errorf("shard %s, span %q: %w", shard, span, readError(err))
+			return fmt.Errorf("shard %s, span %q: %w", shard, span, storeerr.FromPebble(err))
 		}
 	}
-	return readError(it.Error())
+	return storeerr.FromPebble(it.Error())
 }

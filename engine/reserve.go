@@ -9,6 +9,9 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // Space for a start. A start writes what it replays to tables, and a store that cannot do so can neither start nor be emptied.
@@ -17,8 +20,6 @@ import (
 // A start first works out what it needs. If that is more than it can get, it changes nothing and says how much to free: a
 // replay that fails half-way would leave tables behind, and the next one would need the same space again.
 const (
-	reserveName = "RESERVE"
-
 	reserveFraction = 0.01
 	maxBaseReserve  = 256 << 20
 
@@ -69,7 +70,7 @@ func (r *reserve) grow(free, total, low uint64) {
 		return
 	}
 	// The file bypasses the guard, which would stop the store on a full disk. Its bytes need not be synced, only taken.
-	file, err := r.opts.FS.inner.OpenReadWrite(r.path(reserveName), vfs.WriteCategoryUnspecified)
+	file, err := storefs.Raw(r.opts.FS).OpenReadWrite(r.path(layout.ReserveName), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return
 	}
@@ -80,22 +81,22 @@ func (r *reserve) grow(free, total, low uint64) {
 		r.size = want
 		return
 	}
-	r.events.log(slog.LevelWarn, "the reserve for a start on a full disk is too small", slog.String("error", err.Error()))
+	r.events.Log(slog.LevelWarn, "the reserve for a start on a full disk is too small", slog.String("error", err.Error()))
 	if r.size == 0 {
 		if err := r.remove(); err != nil {
-			r.events.log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
+			r.events.Log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
 		}
 	}
 }
 
 func (r *reserve) remove() error {
 	r.size = 0
-	return ignoreMissing(r.opts.FS.inner.Remove(r.path(reserveName)))
+	return storefs.IgnoreMissing(storefs.Raw(r.opts.FS).Remove(r.path(layout.ReserveName)))
 }
 
 // preallocate takes size bytes of the disk without writing them; an error means that this cannot be had here.
 func (r *reserve) preallocate(file vfs.File, size int64) error {
-	if r.opts.FS.mem != nil || runtime.GOOS != "linux" { // where Preallocate does nothing
+	if storefs.InMemory(r.opts.FS) || runtime.GOOS != "linux" { // where Preallocate does nothing
 		return errors.ErrUnsupported
 	}
 	if err := file.Preallocate(0, size); err != nil {
@@ -126,12 +127,12 @@ func fillFile(file vfs.File, from, size int64) error {
 // makeRoom runs in Open before anything is written. It refuses a start that cannot get the space that it needs, and otherwise
 // gives the reserve back if that is necessary. It reports whether space is short.
 func (r *reserve) makeRoom(found *checkedStore) (short bool, err error) {
-	if info, err := r.opts.FS.inner.Stat(r.path(reserveName)); err == nil {
+	if info, err := storefs.Raw(r.opts.FS).Stat(r.path(layout.ReserveName)); err == nil {
 		r.size = info.Size()
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return false, err
 	}
-	free, total, known := r.opts.FS.usage(r.opts.Dir)
+	free, total, known := storefs.Usage(r.opts.FS, r.opts.Dir)
 	low, critical := r.opts.thresholds(total)
 	var plan startPlan
 	if known {
@@ -153,7 +154,7 @@ func (r *reserve) makeRoom(found *checkedStore) (short bool, err error) {
 	}
 	switch {
 	case r.size > 0 && free < max(critical, plan.need):
-		r.events.log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
+		r.events.Log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
 			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.need))
 		err = r.remove()
 	case r.size > r.opts.reserveFor(total, maxSegments+1): // the settings have changed
@@ -181,7 +182,7 @@ func planStart(c *core, found *checkedStore, free uint64) (p startPlan, err erro
 	inUse := found.manifest.files()
 	for _, name := range names {
 		segment, isSegment := segmentNumber(name)
-		_, numbered := tableNumber(name)
+		_, numbered := layout.TableNumber(name)
 		leftover := numbered && found.manifest.num != 0 && !inUse[name]
 		if !leftover && (!isSegment || found.logged == nil) {
 			continue
@@ -220,11 +221,3 @@ func planStart(c *core, found *checkedStore, free uint64) (p startPlan, err erro
 
 // withSlack adds room for indexes, checksums and footers to the bytes that go into tables.
 func withSlack(bytes uint64) uint64 { return bytes + bytes/32 }
-
-// tableNumber returns the number of a table or a file of values.
-func tableNumber(name string) (uint64, bool) {
-	if num, ok := fileNumber(name, "", ".sst"); ok {
-		return num, true
-	}
-	return fileNumber(name, "", ".blob")
-}

@@ -7,6 +7,9 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 const crashedRows = 900
@@ -14,7 +17,7 @@ const crashedRows = 900
 // crashWithALongLog returns the options of a store that has crashed with all its rows and entries in its log.
 func crashWithALongLog(t *testing.T, o Options) Options {
 	t.Helper()
-	o.FS.mem.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 20 << 20, TotalBytes: 20 << 20})
+	storefs.Raw(o.FS).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 20 << 20, TotalBytes: 20 << 20})
 	o.LowSpaceBytes, o.segmentBytes, o.MemTableBytes = 1<<20, 192<<10, 8<<20
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
@@ -64,7 +67,7 @@ func TestTheSpaceForAStartCountsTheKeysInItsNewManifest(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	found, err := checkStore(&e.core, formatOf(e.AcceptedVersion()), markerReady)
+	found, err := checkStore(&e.core, layout.FormatOf(e.AcceptedVersion()), layout.MarkerReady)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -85,7 +88,7 @@ func TestTheReserveGrowsToWhatAReplayNeeds(t *testing.T) {
 func TestAStartOnAFullDiskTakesTheSpaceOfUnfinishedTables(t *testing.T) {
 	fs := NewMemFS()
 	filled(t, fs)
-	writeFile(t, fs, tableName(999), make([]byte, 1<<20))
+	writeFile(t, fs, layout.TableName(999), make([]byte, 1<<20))
 	fs.LimitSpace(testDir, 0)
 	mustClose(t, mustOpen(t, testOptions(t, fs)))
 }

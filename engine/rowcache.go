@@ -5,6 +5,8 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // The row cache keeps single rows that are read again and again, so that a Get of one of them costs a copy in place of a
@@ -90,7 +92,7 @@ func (c *rowCache) stripe(hash uint64) *rowStripe {
 
 // get returns a cached row, or the ticket for the one that the caller looks up next.
 func (c *rowCache) get(key []byte) (*cachedRow, rowTicket) {
-	if len(c.stripes) == 0 || !isDataKey(key) {
+	if len(c.stripes) == 0 || !layout.IsDataKey(key) {
 		return nil, rowTicket{}
 	}
 	hash := c.hash(key)

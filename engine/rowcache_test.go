@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // rowOf reads a key and says whether the row cache had it.
@@ -143,7 +145,7 @@ func TestTruncatingALogKeepsTheRows(t *testing.T) {
 	e := newEngine(t)
 	commit(t, e, false, func(b *Batch) { b.Put(userKey(1), ValueHeader{}, []byte("one")) })
 	warm(t, e, userKey(1))
-	commit(t, e, false, func(b *Batch) { b.deleteRange(logKey(7, 1), logKey(7, 100)) })
+	commit(t, e, false, func(b *Batch) { b.deleteRange(layout.LogKey(7, 1), layout.LogKey(7, 100)) })
 	if _, _, cached := rowOf(t, e, userKey(1)); !cached {
 		t.Fatal("dropped by what is no data")
 	}
@@ -205,7 +207,7 @@ func TestABatchThatIsRefusedChangesNoRow(t *testing.T) {
 	warm(t, e, userKey(1))
 	b := e.NewBatch()
 	b.Put(userKey(1), ValueHeader{}, []byte("two"))
-	b.Put([]byte{spaceLocal}, ValueHeader{}, nil)
+	b.Put([]byte{layout.SpaceLocal}, ValueHeader{}, nil)
 	if err := e.Commit(b, false); !errors.Is(err, ErrInvalidKey) {
 		t.Fatal(err)
 	}

@@ -9,6 +9,9 @@ import (
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -20,13 +23,6 @@ import (
 // in the place of its raft state instead, since what it has promised is not known any more: it stays stopped, over restarts,
 // until it is removed and made anew. Swap: one ingest takes the tables in and the old ones out. A crash before that leaves
 // the store as it was. The data of the shards is not touched.
-
-// damagedMark begins what stands in the place of the TruncatedState of a replica that has lost records. Binaries that do not
-// know it refuse the store, as they refuse the damage itself.
-const damagedMark = 0xff
-
-// maxDamageText bounds the reason in it, in bytes.
-const maxDamageText = 500
 
 // salvageTable is about how large the tables are that salvage builds, in bytes.
 const salvageTable = 4 << 20
@@ -59,7 +55,7 @@ func (e *Engine) Salvage() (lost int, err error) {
 		err = e.damage.settle()
 	}
 	if err != nil {
-		return 0, classify(e.opts.Dir, fmt.Errorf("rewrite what is damaged: %w", err))
+		return 0, storeerr.Classify(e.opts.Dir, fmt.Errorf("rewrite what is damaged: %w", err))
 	}
 	return lost, nil
 }
@@ -75,8 +71,8 @@ type salvager struct {
 // local salvages the local space.
 func (s *salvager) local() (lost int, err error) {
 	s.live = make(map[base.ShardID]bool)
-	err = scanSpan(s.e.db, spanMark, func(shard base.ShardID, v []byte) error {
-		m, err := decodeMark(v)
+	err = scanSpan(s.e.db, layout.SpanMark, func(shard base.ShardID, v []byte) error {
+		m, err := layout.DecodeMark(v)
 		s.shards = append(s.shards, shard)
 		s.live[shard] = m.ReplicaID != 0
 		return err
@@ -85,7 +81,7 @@ func (s *salvager) local() (lost int, err error) {
 		return 0, fmt.Errorf("which replicas are here is not known: %w", err)
 	}
 	var gaps []unread
-	for _, span := range [...]byte{spanApplied, spanSession, spanDesc, spanExpiry, spanMark, spanRaft, spanStore} {
+	for _, span := range [...]byte{layout.SpanApplied, layout.SpanSession, layout.SpanDesc, layout.SpanExpiry, layout.SpanMark, layout.SpanRaft, layout.SpanStore} {
 		gaps = append(gaps, s.findUnread(span)...)
 	}
 	if len(gaps) == 0 {
@@ -94,16 +90,16 @@ func (s *salvager) local() (lost int, err error) {
 		if !errors.Is(why, ErrCorrupt) {
 			return 0, why
 		}
-		s.e.events.log(slog.LevelWarn, "a damaged file is rewritten; no record is lost", slog.String("reason", why.Error()))
+		s.e.events.Log(slog.LevelWarn, "a damaged file is rewritten; no record is lost", slog.String("reason", why.Error()))
 		return 0, s.rewriteLocal(nil, nil)
 	}
 	damaged := make(map[base.ShardID]string)
 	for i := range gaps {
 		g := &gaps[i]
-		if g.span == spanStore || g.span == spanMark {
+		if g.span == layout.SpanStore || g.span == layout.SpanMark {
 			return 0, fmt.Errorf("the records of the store itself: %w", g.err)
 		}
-		if g.span == spanExpiry {
+		if g.span == layout.SpanExpiry {
 			continue // RepairExpiries makes it anew
 		}
 		first, end := g.shards()
@@ -117,7 +113,7 @@ func (s *salvager) local() (lost int, err error) {
 		return 0, err
 	}
 	for shard, why := range damaged {
-		s.e.events.log(slog.LevelError, "a replica has lost records; it stays stopped until it is replaced",
+		s.e.events.Log(slog.LevelError, "a replica has lost records; it stays stopped until it is replaced",
 			slog.String("shard", shard.String()), slog.String("reason", why))
 	}
 	s.e.metrics.salvaged.Add(float64(len(damaged)))
@@ -126,19 +122,19 @@ func (s *salvager) local() (lost int, err error) {
 
 // shards returns whose records are in the gap: from first to below end.
 func (g *unread) shards() (first base.ShardID, end uint64) {
-	if len(g.after) >= shardKeyLen {
-		first = base.ShardID(u64at(g.after, 2)) // it may have had more
+	if len(g.after) >= layout.ShardKeyLen {
+		first = base.ShardID(layout.U64At(g.after, 2)) // it may have had more
 	}
-	if len(g.to) < shardKeyLen {
+	if len(g.to) < layout.ShardKeyLen {
 		return first, math.MaxUint64
 	}
-	return first, u64at(g.to, 2)
+	return first, layout.U64At(g.to, 2)
 }
 
 // findUnread reads a span to its end, values included, and returns the parts that cannot be read. They end at the first
 // record of a shard that can: where a block is damaged, a seek fails for all keys that it may have held.
 func (s *salvager) findUnread(span byte) (gaps []unread) {
-	lo, hi := spanBounds(span)
+	lo, hi := layout.SpanBounds(span)
 	from := lo
 	for from != nil {
 		last, err := readTo(s.e.db, from, hi)
@@ -150,17 +146,17 @@ func (s *salvager) findUnread(span byte) (gaps []unread) {
 			g.after = from // the seek went well, what follows does not
 		}
 		from = nil
-		if span != spanStore && span != spanMark && span != spanExpiry {
+		if span != layout.SpanStore && span != layout.SpanMark && span != layout.SpanExpiry {
 			first, _ := g.shards()
 			at, _ := slices.BinarySearch(s.shards, first+1)
 			rest := s.shards[at:]
 			// Each try reads the damaged block again, which Pebble makes expensive: few of them.
 			n := firstWhole(len(rest), func(i int) bool {
-				key, _ := shardSpan(span, rest[i])
+				key, _ := layout.ShardSpan(span, rest[i])
 				return canSeek(s.e.db, key, hi)
 			})
 			if n < len(rest) {
-				from, _ = shardSpan(span, rest[n])
+				from, _ = layout.ShardSpan(span, rest[n])
 				g.to = from
 			}
 		}
@@ -194,16 +190,16 @@ func firstWhole(n int, ok func(int) bool) int {
 func readTo(db *pebble.DB, lo, hi []byte) (last []byte, err error) {
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
-		return nil, readError(err)
+		return nil, storeerr.FromPebble(err)
 	}
-	defer func() { err = errors.Join(err, readError(it.Close())) }()
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	for ok := it.First(); ok; ok = it.Next() {
 		if _, err := it.ValueAndErr(); err != nil {
-			return last, readError(err)
+			return last, storeerr.FromPebble(err)
 		}
 		last = append(last[:0], it.Key()...)
 	}
-	return last, readError(it.Error())
+	return last, storeerr.FromPebble(it.Error())
 }
 
 func canSeek(db *pebble.DB, key, hi []byte) bool {
@@ -229,27 +225,27 @@ func (s *salvager) rewriteLocal(gaps []unread, damaged map[base.ShardID]string) 
 	slices.Sort(marks)
 	// markTo writes the marks of the damaged replicas that come before a key.
 	markTo := func(key []byte) {
-		for len(marks) > 0 && bytes.Compare(stateKey(marks[0], raftTruncated), key) < 0 {
-			w.set(stateKey(marks[0], raftTruncated), damageRecord(damaged[marks[0]]))
+		for len(marks) > 0 && bytes.Compare(layout.StateKey(marks[0], layout.RaftTruncated), key) < 0 {
+			w.set(layout.StateKey(marks[0], layout.RaftTruncated), layout.DamageRecord(damaged[marks[0]]))
 			marks = marks[1:]
 		}
 	}
-	incomplete := s.e.versions.marked >= clusterversion.V2 && slices.ContainsFunc(gaps, func(g unread) bool { return g.span == spanExpiry })
+	incomplete := s.e.versions.marked >= clusterversion.V2 && slices.ContainsFunc(gaps, func(g unread) bool { return g.span == layout.SpanExpiry })
 	row := func(k, v []byte) error {
-		if incomplete && k[1] >= spanExpiry {
-			if incomplete = false; !bytes.Equal(k, incompleteIndexKey()) {
-				w.set(incompleteIndexKey(), nil)
+		if incomplete && k[1] >= layout.SpanExpiry {
+			if incomplete = false; !bytes.Equal(k, layout.ExpiryIncompleteKey()) {
+				w.set(layout.ExpiryIncompleteKey(), nil)
 			}
 		}
-		if k[1] >= spanRaft {
+		if k[1] >= layout.SpanRaft {
 			markTo(k)
 		}
-		if len(k) >= stateKeyLen && k[1] == spanRaft && damaged[base.ShardID(u64at(k, 2))] != "" {
+		if len(k) >= layout.StateKeyLen && k[1] == layout.SpanRaft && damaged[base.ShardID(layout.U64At(k, 2))] != "" {
 			return nil
 		}
 		return w.row(k, v)
 	}
-	end := []byte{dataStart}
+	end := []byte{layout.DataStart}
 	for _, part := range readable(gaps) {
 		if err := copyRows(s.e.db, part, row); err != nil {
 			return err
@@ -259,7 +255,7 @@ func (s *salvager) rewriteLocal(gaps []unread, damaged map[base.ShardID]string) 
 	if err := w.cut(); err != nil {
 		return err
 	}
-	return s.e.ingester.ingest(w.files, pebble.KeyRange{Start: []byte{spaceLocal}, End: end})
+	return s.e.ingester.ingest(w.files, pebble.KeyRange{Start: []byte{layout.SpaceLocal}, End: end})
 }
 
 // rewrite collects rows in tables that are about to be ingested.
@@ -320,10 +316,10 @@ type stretch struct{ lo, hi, last []byte }
 
 // readable returns what lies between the gaps, which are in order.
 func readable(gaps []unread) (parts []stretch) {
-	from := []byte{spaceLocal}
+	from := []byte{layout.SpaceLocal}
 	for i := range gaps {
 		g := &gaps[i]
-		lo, _ := spanBounds(g.span)
+		lo, _ := layout.SpanBounds(g.span)
 		if bytes.Compare(from, lo) < 0 {
 			parts = append(parts, stretch{lo: from, hi: lo})
 			from = lo
@@ -333,24 +329,24 @@ func readable(gaps []unread) (parts []stretch) {
 		}
 		from = g.to
 	}
-	return append(parts, stretch{lo: from, hi: []byte{dataStart}})
+	return append(parts, stretch{lo: from, hi: []byte{layout.DataStart}})
 }
 
 // copyRows calls f for the rows of a part that could be read before.
 func copyRows(db *pebble.DB, p stretch, f func(k, v []byte) error) (err error) {
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: p.lo, UpperBound: p.hi})
 	if err != nil {
-		return readError(err)
+		return storeerr.FromPebble(err)
 	}
 	defer func() {
 		if cerr := it.Close(); p.last == nil {
-			err = errors.Join(err, readError(cerr))
+			err = errors.Join(err, storeerr.FromPebble(cerr))
 		}
 	}()
 	for ok := it.First(); ok; ok = it.Next() {
 		v, err := it.ValueAndErr()
 		if err != nil {
-			return readError(err)
+			return storeerr.FromPebble(err)
 		}
 		if err := f(it.Key(), v); err != nil {
 			return err
@@ -359,18 +355,5 @@ func copyRows(db *pebble.DB, p stretch, f func(k, v []byte) error) (err error) {
 			return nil // the next step would meet the damage
 		}
 	}
-	return readError(it.Error())
-}
-
-// damageRecord is what stands in the place of a damaged replica's TruncatedState.
-func damageRecord(why string) []byte {
-	return append([]byte{damagedMark}, why[:min(len(why), maxDamageText)]...)
-}
-
-// damageOf returns the reason in a mark, and false if the record is none.
-func damageOf(truncated []byte) (string, bool) {
-	if len(truncated) == 0 || truncated[0] != damagedMark {
-		return "", false
-	}
-	return "its records are damaged: " + string(truncated[1:]), true
+	return storeerr.FromPebble(it.Error())
 }

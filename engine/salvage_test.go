@@ -9,8 +9,10 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // localTables returns the tables that hold records of replicas, the largest first.
@@ -25,7 +27,7 @@ func localTables(t *testing.T, o Options) (names []string) {
 	size := uint64(0)
 	for _, level := range levels {
 		for _, table := range level {
-			if table.Smallest.UserKey[0] == spaceLocal {
+			if table.Smallest.UserKey[0] == layout.SpaceLocal {
 				name := fmt.Sprintf("%s.sst", table.BackingSSTNum)
 				if table.Size > size {
 					size, names = table.Size, append([]string{name}, names...)

@@ -9,6 +9,9 @@ import (
 	"slices"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -47,7 +50,7 @@ func (s *salvager) data(names []string) (lost int, err error) {
 			return lost, err
 		}
 		for _, r := range ranges {
-			if r.lo[0] < dataStart {
+			if r.lo[0] < layout.DataStart {
 				continue // a table of the local space ends with that
 			}
 			if r, err = s.widen(r); err != nil {
@@ -55,7 +58,7 @@ func (s *salvager) data(names []string) (lost int, err error) {
 			}
 			n, err := s.dataRange(name, r.lo, r.hi)
 			if errors.Is(err, ErrCorrupt) { // the replicas beside the damage can still run
-				s.e.events.log(slog.LevelWarn, "a damaged file stays", slog.String("file", name), slog.String("error", err.Error()))
+				s.e.events.Log(slog.LevelWarn, "a damaged file stays", slog.String("file", name), slog.String("error", err.Error()))
 				continue
 			}
 			if err != nil {
@@ -79,7 +82,7 @@ func (s *salvager) widen(r keyRangeOf) (keyRangeOf, error) {
 		grown = false
 		for i := range tables {
 			t := &tables[i]
-			if t.Smallest.UserKey[0] < dataStart || !straddles(t, r.lo, r.hi) {
+			if t.Smallest.UserKey[0] < layout.DataStart || !straddles(t, r.lo, r.hi) {
 				continue
 			}
 			switch err := s.checkFile(fmt.Sprintf("%s.sst", t.BackingSSTNum)); {
@@ -125,8 +128,8 @@ func (s *salvager) dataRange(name string, lo, hi []byte) (lost int, err error) {
 	lostKeys := keysWithin(s.e.db, from, to)
 	var marked []base.ShardID
 	alone := base.ShardID(0)
-	err = scanSpan(s.e.db, spanDesc, func(shard base.ShardID, v []byte) error {
-		d, err := decodeStoredDesc(shard, v)
+	err = scanSpan(s.e.db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+		d, err := layout.DecodeDescriptor(shard, v)
 		if err != nil || bytes.Compare(d.Start, lostKeys.hi) >= 0 || bytes.Compare(lostKeys.lo, d.End) >= 0 {
 			return err
 		}
@@ -140,7 +143,7 @@ func (s *salvager) dataRange(name string, lo, hi []byte) (lost int, err error) {
 		return 0, err
 	}
 	if alone != 0 {
-		s.e.events.log(slog.LevelWarn, "a damaged file stays: the only voter of a shard needs what can be read of it",
+		s.e.events.Log(slog.LevelWarn, "a damaged file stays: the only voter of a shard needs what can be read of it",
 			slog.String("file", name), slog.String("shard", alone.String()))
 		return 0, nil
 	}
@@ -150,7 +153,7 @@ func (s *salvager) dataRange(name string, lo, hi []byte) (lost int, err error) {
 	}
 	defer func() { err = errors.Join(err, w.close()) }()
 	for _, shard := range marked {
-		w.set(stateKey(shard, raftTruncated), damageRecord(why))
+		w.set(layout.StateKey(shard, layout.RaftTruncated), layout.DamageRecord(why))
 		if err := w.cut(); err != nil { // each within its shard: see install.go
 			return 0, err
 		}
@@ -173,7 +176,7 @@ func (s *salvager) dataRange(name string, lo, hi []byte) (lost int, err error) {
 	if err := s.e.ingester.ingest(w.files, pebble.KeyRange{Start: lo, End: hi}); err != nil {
 		return 0, err
 	}
-	s.e.events.log(slog.LevelWarn, "a damaged file was rewritten", slog.String("file", name),
+	s.e.events.Log(slog.LevelWarn, "a damaged file was rewritten", slog.String("file", name),
 		slog.String("lost_keys", fmt.Sprintf("[%x, %x)", from, to)), slog.Int("replicas", len(marked)))
 	return len(marked), nil
 }
@@ -196,7 +199,7 @@ func (s *salvager) renew(name string, lo, hi []byte) (err error) {
 	if err := s.e.ingester.ingest(w.files, pebble.KeyRange{Start: lo, End: hi}); err != nil {
 		return err
 	}
-	s.e.events.log(slog.LevelWarn, "a damaged file was rewritten; no row is lost", slog.String("file", name),
+	s.e.events.Log(slog.LevelWarn, "a damaged file was rewritten; no row is lost", slog.String("file", name),
 		slog.String("reason", why.Error()))
 	return nil
 }
@@ -209,7 +212,7 @@ func (s *salvager) checkFile(name string) error {
 		return err
 	}
 	err = checkStored(context.Background(), s.e.fs, s.e.path(name), nil)
-	if err = ignoreMissing(err); err != nil {
+	if err = storefs.IgnoreMissing(err); err != nil {
 		err = fmt.Errorf("file %s: %w", name, err)
 	}
 	s.checked[name] = err
@@ -224,7 +227,7 @@ func (s *salvager) checkLocal() error {
 	}
 	defer release()
 	for i := range tables {
-		if t := &tables[i]; t.Smallest.UserKey[0] < dataStart {
+		if t := &tables[i]; t.Smallest.UserKey[0] < layout.DataStart {
 			if err := s.checkFile(fmt.Sprintf("%s.sst", t.BackingSSTNum)); err != nil {
 				return err
 			}

@@ -10,6 +10,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/batchrepr"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -38,7 +40,7 @@ func newLogSalvage(s *rowSalvage, names []string, seen *witnessed) *logSalvage {
 		}
 	}
 	slices.Sort(l.segments)
-	file, _ := readWhole(s.e.fs, s.e.path(checkpointName))
+	file, _ := storefs.ReadFile(s.e.fs, s.e.path(checkpointName))
 	padded := make([]byte, maxBlock+checkpointLen) // one copy is enough
 	copy(padded, file)
 	if c, err := decodeCheckpoint(padded); err == nil && !c.before(&seen.checkpoint) {
@@ -79,7 +81,7 @@ func (l *logSalvage) guessFraming() bool {
 		if r.load(n) != nil || len(r.segment) < frameHeaderLen {
 			continue
 		}
-		r.framing = framing{block: r.opts.FS.frameBlock(), salt: u64at(r.segment, 0) - uint64(posOf(n, 0))}
+		r.framing = framing{block: frameBlock(r.opts.FS), salt: layout.U64At(r.segment, 0) - uint64(posOf(n, 0))}
 		if _, _, ok := r.frameAt(r.segment, posOf(n, 0)); ok {
 			return true
 		}
@@ -107,7 +109,7 @@ func (l *logSalvage) ownLog() error {
 				pos += walPos(r.block)
 				continue
 			}
-			if err := base.CheckLayout("frame", frame[16], layoutV1, layoutV1); err != nil {
+			if err := base.CheckLayout("frame", frame[16], layout.V1, layout.V1); err != nil {
 				return err
 			}
 			if reach(pos); pos != next || len(l.frames) == 0 {
@@ -201,18 +203,18 @@ func (l *logSalvage) pebbleLogs(first uint64, exact bool) error {
 		synced[log.num] = log.size
 	}
 	for _, num := range nums {
-		b, readErr := readWhole(c.fs, c.path(logName(num)))
+		b, readErr := storefs.ReadFile(c.fs, c.path(layout.LogName(num)))
 		batch := func(repr []byte) { err = errors.Join(err, l.batch(repr, nil)) }
 		at := walkRecords(b, 0, uint32(num), batch)
 		if readErr != nil || uint64(at) < synced[num] || checkLog(b, uint32(num)) != nil {
-			l.s.loseAny("writes in the write-ahead log %s are lost, from byte %d on", logName(num), at)
+			l.s.loseAny("writes in the write-ahead log %s are lost, from byte %d on", layout.LogName(num), at)
 			l.resume(b, at, uint32(num), batch)
 		}
 		delete(synced, num)
 	}
 	for _, num := range slices.Sorted(maps.Keys(synced)) {
 		if exact && num >= first && synced[num] > 0 {
-			l.s.loseAny("the write-ahead log %s is gone", logName(num))
+			l.s.loseAny("the write-ahead log %s is gone", layout.LogName(num))
 		}
 	}
 	return err

@@ -10,6 +10,9 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -37,14 +40,14 @@ func SalvageRows(o Options, visit RowFunc, lost func(Loss)) error {
 	o = o.withDefaults()
 	o.ProbeInterval, o.OnCorrupt, o.damageHold = -1, nil, time.Nanosecond
 	e := assemble(o)
-	e.fs = guardFS{FS: readOnlyFS{o.FS.inner}, fs: o.FS, e: e}
-	defer e.events.close()
+	e.useFS(readOnlyFS{storefs.Raw(o.FS)})
+	defer e.events.Close()
 	s := &rowSalvage{e: e, visit: visit, lost: lost}
 	err := s.run()
 	if s.visitErr != nil {
 		return s.visitErr
 	}
-	return classify(o.Dir, err)
+	return storeerr.Classify(o.Dir, err)
 }
 
 // rowSalvage is one call of SalvageRows.
@@ -61,7 +64,7 @@ func (s *rowSalvage) lose(lo, hi []byte, format string, args ...any) {
 	lo = slices.MaxFunc([][]byte{lo, base.UserStart()}, bytes.Compare)
 	hi = slices.MinFunc([][]byte{hi, base.UserEnd()}, bytes.Compare)
 	if bytes.Compare(lo, hi) < 0 {
-		s.lost(Loss{bytes.Clone(lo), bytes.Clone(hi), oneLine(fmt.Sprintf(format, args...))})
+		s.lost(Loss{bytes.Clone(lo), bytes.Clone(hi), storeerr.OneLine(fmt.Sprintf(format, args...))})
 	}
 }
 
@@ -109,16 +112,16 @@ func (s *rowSalvage) run() (err error) {
 }
 
 func isStoreFile(name string) bool {
-	_, table := tableNumber(name)
+	_, table := layout.TableNumber(name)
 	_, segment := segmentNumber(name)
-	return table || segment || name == markerName
+	return table || segment || name == layout.MarkerName
 }
 
 // checkShards reports the keys of which the store has no replica, and the replicas that hold writes outside their rows.
 func (s *rowSalvage) checkShards(r pebble.Reader, lastEntry map[base.ShardID]uint64) error {
 	var descs []*base.Descriptor
-	err := scanSpan(r, spanDesc, func(shard base.ShardID, v []byte) error {
-		d, err := decodeStoredDesc(shard, bytes.Clone(v))
+	err := scanSpan(r, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+		d, err := layout.DecodeDescriptor(shard, bytes.Clone(v))
 		descs = append(descs, d)
 		return err
 	})
@@ -132,7 +135,7 @@ func (s *rowSalvage) checkShards(r pebble.Reader, lastEntry map[base.ShardID]uin
 		s.lose(covered, d.Start, noReplica)
 		covered = d.End
 		if err := s.checkReplica(r, d, lastEntry[d.Shard]); err != nil {
-			s.lose(d.Start, d.End, "the state of %s cannot be read, so its latest writes may be missing: %v", d.Shard, readError(err))
+			s.lose(d.Start, d.End, "the state of %s cannot be read, so its latest writes may be missing: %v", d.Shard, storeerr.FromPebble(err))
 		}
 	}
 	s.lose(covered, base.UserEnd(), noReplica)
@@ -141,11 +144,11 @@ func (s *rowSalvage) checkShards(r pebble.Reader, lastEntry map[base.ShardID]uin
 
 // checkReplica is given the last raft entry in the write-ahead log, or 0 if that has none.
 func (s *rowSalvage) checkReplica(r pebble.Reader, d *base.Descriptor, last uint64) error {
-	v, closer, err := r.Get(shardKey(spanApplied, d.Shard))
+	v, closer, err := r.Get(layout.ShardKey(layout.SpanApplied, d.Shard))
 	if err != nil {
 		return err
 	}
-	applied, err := decodeApplied(v)
+	applied, err := layout.DecodeApplied(v)
 	if err = errors.Join(err, closer.Close()); err != nil {
 		return err
 	}
@@ -159,14 +162,14 @@ func (s *rowSalvage) checkReplica(r pebble.Reader, d *base.Descriptor, last uint
 		err = errors.Join(err, it.Error())
 		return found
 	}
-	if last > applied.Index || last == 0 && finds(logKey(d.Shard, applied.Index+1), logKey(d.Shard, applied.Index+2)) {
+	if last > applied.Index || last == 0 && finds(layout.LogKey(d.Shard, applied.Index+1), layout.LogKey(d.Shard, applied.Index+2)) {
 		s.lose(d.Start, d.End, "%s had not applied its latest Raft entries, so their writes are missing", d.Shard)
 	}
 	if applied.Atomic.Parts > 0 {
 		s.lose(d.Start, d.End, "%s took part in batches over several shards that were not over, so their writes may be missing", d.Shard)
 	}
-	if finds(stateKey(d.Shard, raftTruncated), keyAfter(stateKey(d.Shard, raftTruncated))) {
-		if why, damaged := damageOf(it.Value()); damaged {
+	if finds(layout.StateKey(d.Shard, layout.RaftTruncated), keyAfter(layout.StateKey(d.Shard, layout.RaftTruncated))) {
+		if why, damaged := layout.DamageOf(it.Value()); damaged {
 			s.lose(d.Start, d.End, "an earlier start has given up the replica of %s: %s", d.Shard, why)
 		}
 	}
@@ -224,7 +227,7 @@ func (s *rowSalvage) copy(r pebble.Reader, lo, hi []byte) (stopped []byte, err e
 		s.row(it.Key(), it.LazyValue())
 	}
 	if err := errors.Join(it.Error(), it.Close()); err != nil {
-		return stopped, readError(err)
+		return stopped, storeerr.FromPebble(err)
 	}
 	return hi, nil
 }
@@ -235,7 +238,7 @@ func (s *rowSalvage) row(key []byte, lazy pebble.LazyValue) {
 	var h ValueHeader
 	var value []byte
 	if err == nil {
-		h, value, err = decodeValue(stored)
+		h, value, err = layout.DecodeValue(stored)
 	}
 	if err == nil {
 		s.reportValues()

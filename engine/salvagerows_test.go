@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -90,7 +92,7 @@ func TestSalvageLosesOnlyTheRowsThatTheDamageTouches(t *testing.T) {
 	withBothLogs(t, func(t *testing.T, options func(testing.TB, *FS) Options) {
 		from, want := storeToSalvage(t, options)
 		tables, blobs, manifest := filesWith(t, from, ".sst"), filesWith(t, from, ".blob"), currentManifest(t, from)
-		logs := append(filesWith(t, from, logSuffix), filesWith(t, from, segmentSuffix)...)
+		logs := append(filesWith(t, from, layout.LogSuffix), filesWith(t, from, layout.SegmentSuffix)...)
 		log := logs[len(logs)-1]
 		flip := func(name string, fromEnd ...int) func(*FS) {
 			return func(fs *FS) {
@@ -104,7 +106,7 @@ func TestSalvageLosesOnlyTheRowsThatTheDamageTouches(t *testing.T) {
 		gone := func(names ...string) func(*FS) {
 			return func(fs *FS) {
 				for _, name := range names {
-					_ = fs.inner.Remove(testDir + "/" + name) // a store with Pebble's log has no CHECKPOINT
+					_ = storefs.Raw(fs).Remove(testDir + "/" + name) // a store with Pebble's log has no CHECKPOINT
 				}
 			}
 		}

@@ -19,6 +19,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable/colblk"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -57,7 +59,7 @@ func surveyTables(s *rowSalvage, names []string, synced fileEnd) *tableSurvey {
 	}
 	byFile := make(map[string][]manifestTable)
 	for _, table := range t.manifest.tables {
-		byFile[tableName(table.file)] = append(byFile[tableName(table.file)], table)
+		byFile[layout.TableName(table.file)] = append(byFile[layout.TableName(table.file)], table)
 	}
 	for _, name := range slices.Sorted(maps.Keys(byFile)) {
 		blocks, err := t.damagedBlocks(name)
@@ -97,12 +99,12 @@ func (t *tableSurvey) readManifest(names []string, synced fileEnd) error {
 	c := &t.s.e.core
 	var num uint64
 	for _, name := range names { // the newest is whole before the marker names it, unless a crash came between
-		if n, ok := fileNumber(name, manifestPrefix, ""); ok {
+		if n, ok := layout.FileNumber(name, layout.ManifestPrefix, ""); ok {
 			num = max(num, n)
 		}
 	}
 	if desc, err := pebble.Peek(c.opts.Dir, c.fs); err == nil && desc.Exists {
-		if named, _ := fileNumber(c.fs.PathBase(desc.ManifestFilename), manifestPrefix, ""); named >= synced.num {
+		if named, _ := layout.FileNumber(c.fs.PathBase(desc.ManifestFilename), layout.ManifestPrefix, ""); named >= synced.num {
 			num = named
 		}
 	}
@@ -110,7 +112,7 @@ func (t *tableSurvey) readManifest(names []string, synced fileEnd) error {
 	if num == 0 {
 		return errors.New("the manifest is gone")
 	}
-	b, err := readWhole(c.fs, c.path(manifestName(num)))
+	b, err := storefs.ReadFile(c.fs, c.path(layout.ManifestName(num)))
 	if err != nil {
 		return err
 	}
@@ -124,7 +126,7 @@ func (t *tableSurvey) readManifest(names []string, synced fileEnd) error {
 		err = checkRecords(b)
 	}
 	if err != nil {
-		return fmt.Errorf("manifest %s: %w", manifestName(num), err)
+		return fmt.Errorf("manifest %s: %w", layout.ManifestName(num), err)
 	}
 	return t.manifest.reaches(synced)
 }
@@ -185,7 +187,7 @@ func appendNumbers(b []byte, numbers ...uint64) []byte {
 func (t *tableSurvey) addUnlisted(names []string) {
 	listed, blobs := t.manifest.files(), uint64(0)
 	for _, name := range names {
-		num, ok := fileNumber(name, "", ".sst")
+		num, ok := layout.FileNumber(name, "", ".sst")
 		if !ok || listed[name] {
 			continue
 		}
@@ -348,7 +350,7 @@ func (t *tableSurvey) open(wholeOnly bool) (*pebble.Batch, io.Closer, error) {
 	fs := &salvageFS{FS: vfs.NewMem(), disk: e.fs, onDisk: t.manifest.files()}
 	made := map[string][]byte{
 		fmt.Sprintf("marker.format-version.000001.%03d", FormatMajor): nil,
-		"marker.manifest.000001." + manifestName(1):                   nil,
+		"marker.manifest.000001." + layout.ManifestName(1):            nil,
 	}
 	var manifest bytes.Buffer
 	w := record.NewWriter(&manifest)
@@ -362,7 +364,7 @@ func (t *tableSurvey) open(wholeOnly bool) (*pebble.Batch, io.Closer, error) {
 	if err = errors.Join(err, w.Close(), fs.MkdirAll(e.opts.Dir, 0o755)); err != nil {
 		return nil, nil, err
 	}
-	made[manifestName(1)] = manifest.Bytes()
+	made[layout.ManifestName(1)] = manifest.Bytes()
 	for name := range fs.onDisk {
 		if t.unusable[name] || wholeOnly && t.damaged[name] {
 			made[name] = empty
@@ -381,7 +383,7 @@ func (t *tableSurvey) open(wholeOnly bool) (*pebble.Batch, io.Closer, error) {
 	}
 	po := e.opts.pebbleOptions()
 	po.FS, po.ReadOnly, po.DisableConsistencyCheck, po.CacheSize = fs, true, true, e.opts.CacheBytes/2
-	po.Logger = pebbleLogger{&e.core}
+	po.Logger = pebbleLogger{e.events, e.state}
 	po.EventListener = &pebble.EventListener{DataCorruption: func(pebble.DataCorruptionInfo) {}} // the default ends the process
 	db, err := e.openPebble(po)
 	if err != nil {
@@ -405,7 +407,7 @@ func (f *salvageFS) List(dir string) ([]string, error) {
 
 func (f *salvageFS) Open(path string, opts ...vfs.OpenOption) (vfs.File, error) {
 	name := f.PathBase(path)
-	if num, _ := tableNumber(name); num >= firstUnusedFile {
+	if num, _ := layout.TableNumber(name); num >= firstUnusedFile {
 		return nil, errors.New("only the lost part of the manifest said in which file they are")
 	}
 	if f.onDisk[name] {

@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"golang.org/x/time/rate"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // The scrub reads every table and blob file once in Options.ScrubInterval and compares all checksums. So damage in rows that
@@ -33,11 +36,11 @@ type scrubber struct {
 
 func (s *scrubber) run(ctx context.Context) {
 	for wait := min(scrubDelay, s.opts.ScrubInterval); sleep(ctx, wait, nil); {
-		began := s.now()
+		began := s.state.Now()
 		if err := s.scrub(ctx); err != nil && ctx.Err() == nil {
-			s.events.log(slog.LevelWarn, "the scrub could not read all files", slog.String("error", oneLine(err.Error())))
+			s.events.Log(slog.LevelWarn, "the scrub could not read all files", slog.String("error", storeerr.OneLine(err.Error())))
 		}
-		wait = s.opts.ScrubInterval - (s.now() - began)
+		wait = s.opts.ScrubInterval - (s.state.Now() - began)
 	}
 }
 
@@ -70,7 +73,7 @@ func (s *scrubber) scrub(ctx context.Context) (failure error) {
 
 // check reads one file. It does not go through the guard, to which a file that a compaction has deleted meanwhile would be damage.
 func (s *scrubber) check(ctx context.Context, name string, limit *rate.Limiter) error {
-	why := checkStored(ctx, s.opts.FS.inner, s.path(name), limit)
+	why := checkStored(ctx, storefs.Raw(s.opts.FS), s.path(name), limit)
 	if !errors.Is(why, ErrCorrupt) && !errors.Is(why, os.ErrNotExist) {
 		return why
 	}

@@ -5,6 +5,9 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // Hazard: the process had no descriptor left for a moment, and a replica was faulted, or the process ended.
@@ -14,7 +17,7 @@ func TestAPassingShortageIsWaitedFor(t *testing.T) {
 			fs := NewMemFS()
 			e := mustOpen(t, testOptions(t, fs))
 			defer func() { mustClose(t, e) }()
-			key := func(i int) []byte { return fmt.Appendf([]byte{dataStart}, "%04d", i) }
+			key := func(i int) []byte { return fmt.Appendf([]byte{layout.DataStart}, "%04d", i) }
 			write := func(i int) {
 				commit(t, e, true, func(b *Batch) { b.Put(key(i), ValueHeader{Version: 1}, []byte("value")) })
 			}
@@ -27,7 +30,7 @@ func TestAPassingShortageIsWaitedFor(t *testing.T) {
 				t.Helper()
 				done := make(chan error, 1)
 				go func() { done <- do() }()
-				waitFor(t, what+" meets the shortage", func() bool { return e.shortages.waiting.Load() > 0 })
+				waitFor(t, what+" meets the shortage", func() bool { ago, err := e.Shortage(); return ago == 0 && err != nil })
 				if ago, err := e.Shortage(); ago != 0 || err == nil {
 					t.Fatalf("%s waits, and the last shortage was %s ago: %v", what, ago, err)
 				}
@@ -44,7 +47,7 @@ func TestAPassingShortageIsWaitedFor(t *testing.T) {
 			}
 			fs.FailOpens(errno)
 			ends("opening a file", func() error { // not a table: Pebble may have opened them all
-				file, err := e.fs.Open(e.opts.FS.inner.PathJoin(testDir, markerName))
+				file, err := e.fs.Open(storefs.Raw(e.opts.FS).PathJoin(testDir, layout.MarkerName))
 				if err != nil {
 					return err
 				}
@@ -70,9 +73,9 @@ func TestAStoppedStoreWaitsForNothing(t *testing.T) {
 	o.Fatal = func(error) {}
 	e := mustOpen(t, o)
 	defer e.Close()
-	e.fail(syscall.EIO)
+	e.state.Fail(syscall.EIO)
 	calls := 0
-	if err := e.patiently(func() error { calls++; return syscall.EMFILE }); err != syscall.EMFILE || calls != 1 {
+	if err := e.shortages.Retry(func() error { calls++; return syscall.EMFILE }); err != syscall.EMFILE || calls != 1 {
 		t.Fatalf("%d calls, %v", calls, err)
 	}
 }

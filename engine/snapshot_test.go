@@ -9,8 +9,11 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // row is one record of the database as it is stored.
@@ -54,12 +57,12 @@ func sameRows(t testing.TB, what string, got, want []row) {
 
 // shardRows returns the sessions and the data of a shard: what a snapshot must carry.
 func shardRows(t testing.TB, e *Engine, d *base.Descriptor) []row {
-	lo, hi := shardSpan(spanSession, d.Shard)
+	lo, hi := layout.ShardSpan(layout.SpanSession, d.Shard)
 	return append(rowsIn(t, e, lo, hi), rowsIn(t, e, d.Start, d.End)...)
 }
 
 func sessionKey(shard base.ShardID, i int) []byte {
-	return binary.BigEndian.AppendUint64(shardKey(spanSession, shard), uint64(i))
+	return binary.BigEndian.AppendUint64(layout.ShardKey(layout.SpanSession, shard), uint64(i))
 }
 
 // putSession writes a synthetic session record.
@@ -203,7 +206,7 @@ func checkInstalled(t testing.TB, e *Engine, st ReplicaState, want []row) {
 
 func noStaging(t testing.TB, fs *FS) {
 	t.Helper()
-	if names, err := fs.inner.List(testDir + "/" + stagingDir); err == nil && len(names) > 0 {
+	if names, err := storefs.Raw(fs).List(testDir + "/" + stagingDir); err == nil && len(names) > 0 {
 		t.Fatalf("staging is left: %v", names)
 	}
 }
@@ -245,7 +248,7 @@ func TestASnapshotGivesTheSameShardOnAnotherStore(t *testing.T) {
 			t.Fatalf("right neighbour: %v", right)
 		}
 		for _, shard := range []base.ShardID{6, 8} {
-			lo, hi := shardSpan(spanSession, shard)
+			lo, hi := layout.ShardSpan(layout.SpanSession, shard)
 			if got := rowsIn(t, dst, lo, hi); len(got) != 1 {
 				t.Fatalf("sessions of %s: %v", shard, got)
 			}
@@ -280,7 +283,7 @@ func TestChunksStayWithinOneSpanAndResumeAnywhere(t *testing.T) {
 		}
 		if c.Span == SpanSession {
 			sessions++
-			if i != sessions-1 || c.Last[0] != spaceLocal {
+			if i != sessions-1 || c.Last[0] != layout.SpaceLocal {
 				t.Fatalf("chunk %d: sessions after data, or mixed", i)
 			}
 		}

@@ -2,12 +2,13 @@ package engine
 
 import (
 	"log/slog"
-	"math"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // Free space. Two thresholds on the bytes that are free on the store's file system tell the layers above when to refuse
@@ -65,7 +66,7 @@ type space struct {
 // last look at the disk, at most about a second ago, and never waits for the disk. If the file system does not tell
 // (one in memory without SetFree), the level is SpaceOK and free is the largest number.
 func (s *space) Space() (level SpaceLevel, free, low, critical uint64) {
-	if _, ok := s.opts.FS.setFree(); ok || s.opts.ProbeInterval < 0 { // in tests: now
+	if _, ok := storefs.FakeFree(s.opts.FS); ok || s.opts.ProbeInterval < 0 { // in tests: now
 		s.poll()
 	}
 	return SpaceLevel(s.level.Load()), s.free.Load(), s.low.Load(), s.critical.Load()
@@ -108,7 +109,7 @@ func levelOf(old SpaceLevel, free, low, critical uint64) SpaceLevel {
 func (s *space) poll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	free, total, known := s.opts.FS.usage(s.opts.Dir)
+	free, total, known := storefs.Usage(s.opts.FS, s.opts.Dir)
 	low, critical := s.opts.thresholds(total)
 	old := SpaceLevel(s.level.Load())
 	level := SpaceOK
@@ -127,18 +128,18 @@ func (s *space) poll() {
 		if level == SpaceOK {
 			severity = slog.LevelInfo
 		}
-		s.events.log(severity, "level of free disk space has changed", slog.String("from", old.String()),
+		s.events.Log(severity, "level of free disk space has changed", slog.String("from", old.String()),
 			slog.String("to", level.String()), slog.Uint64("free_bytes", free), slog.Uint64("low_bytes", low),
 			slog.Uint64("critical_bytes", critical))
 	}
-	if known && level == SpaceOK && !s.fatal.stopped.Load() {
+	if known && level == SpaceOK && !s.state.Stopped() {
 		s.reserve.grow(free, total, low)
 	}
 }
 
 // spaceIsLow looks at the disk, and reports whether less than the low threshold is free.
 func (c *core) spaceIsLow() bool {
-	free, total, _ := c.opts.FS.usage(c.opts.Dir)
+	free, total, _ := storefs.Usage(c.opts.FS, c.opts.Dir)
 	low, _ := c.opts.thresholds(total)
 	return free < low
 }
@@ -154,59 +155,25 @@ const (
 // tableFull notes that a table could not be written if err says that the disk is full.
 func (s *space) tableFull(err error) {
 	if vfs.IsNoSpaceError(err) {
-		s.retryAt.Store(int64(s.now() + fullRetry))
+		s.retryAt.Store(int64(s.state.Now() + fullRetry))
 	}
 }
 
 // wait holds the creation of a table back. Open does not wait: it refuses.
 func (s *space) wait() {
-	for int64(s.now()) < s.retryAt.Load() && !s.fatal.opening.Load() {
+	for int64(s.state.Now()) < s.retryAt.Load() && !s.state.Opening() {
 		wait := time.NewTimer(s.opts.spaceWait)
 		select {
 		case <-wait.C:
-		case <-s.closing:
+		case <-s.state.Closing():
 			wait.Stop()
 			return
-		case <-s.fatal.ch:
+		case <-s.state.Failed():
 			wait.Stop()
 			return
 		}
-		if free, _, known := s.opts.FS.usage(s.opts.Dir); !known || free >= uint64(s.opts.MemTableBytes) {
+		if free, _, known := storefs.Usage(s.opts.FS, s.opts.Dir); !known || free >= uint64(s.opts.MemTableBytes) {
 			s.retryAt.Store(0)
 		}
 	}
-}
-
-// FreeUnknown is the number of bytes with which SetFree takes its override back.
-const FreeUnknown = math.MaxUint64
-
-// SetFree makes the file system say that bytes are free, whatever is; FreeUnknown undoes it. For tests of what the
-// layers above do when the disk gets full. The next call of Engine.Space sees it.
-func (f *FS) SetFree(bytes uint64) {
-	f.free.Store(bytes + 1)
-	f.limit.Store(nil)
-}
-
-// setFree returns the override.
-func (f *FS) setFree() (bytes uint64, ok bool) {
-	if free, limited := f.limitedFree(); limited {
-		return free, true
-	}
-	v := f.free.Load()
-	return v - 1, v != 0
-}
-
-// usage returns the bytes that are free for us, and those of the whole file system, 0 if unknown. known false: the file
-// system does not tell; free is then the largest number.
-func (f *FS) usage(dir string) (free, total uint64, known bool) {
-	u, err := f.inner.GetDiskUsage(dir)
-	if err == nil {
-		free, total, known = u.AvailBytes, u.TotalBytes, true
-	} else {
-		free = math.MaxUint64
-	}
-	if v, ok := f.setFree(); ok {
-		free, known = v, true
-	}
-	return free, total, known
 }

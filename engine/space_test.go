@@ -14,6 +14,9 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 func TestThresholdsOfFreeSpaceFollowTheDiskWithinTheirBounds(t *testing.T) {
@@ -96,7 +99,7 @@ func TestTheSpaceLevelFollowsFreeBytesWithHysteresis(t *testing.T) {
 
 func TestTheProbeLooksAtTheDiskWithoutBeingAsked(t *testing.T) {
 	fs := NewMemFS()
-	fs.mem.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 30, TotalBytes: 1 << 40})
+	storefs.Raw(fs).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 30, TotalBytes: 1 << 40})
 	o := testOptions(t, fs)
 	o.ProbeInterval = time.Millisecond
 	o.ReserveBytes = -1
@@ -106,7 +109,7 @@ func TestTheProbeLooksAtTheDiskWithoutBeingAsked(t *testing.T) {
 	if level != SpaceCritical || free != 1<<30 || low != 8<<30 {
 		t.Fatalf("%s, %d free, low %d", level, free, low)
 	}
-	fs.mem.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 39, TotalBytes: 1 << 40})
+	storefs.Raw(fs).(*vfs.MemFS).TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: 1 << 39, TotalBytes: 1 << 40})
 	waitFor(t, "the level rises", func() bool { level, _, _, _ := e.Space(); return level == SpaceOK })
 }
 
@@ -115,7 +118,7 @@ func TestTheReserveIsMadeWhenThereIsRoomAndFreedAtAStartOnAFullDisk(t *testing.T
 	o := testOptions(t, fs)
 	o.LowSpaceBytes, o.CriticalSpaceBytes, o.ReserveBytes = 8<<20, 1<<20, 3<<20|1
 	size := func() int64 {
-		info, err := fs.inner.Stat(testDir + "/" + reserveName)
+		info, err := storefs.Raw(fs).Stat(testDir + "/" + layout.ReserveName)
 		if err != nil {
 			return -1
 		}
@@ -152,7 +155,7 @@ func TestTheReserveIsMadeWhenThereIsRoomAndFreedAtAStartOnAFullDisk(t *testing.T
 		t.Fatal("the reserve did not come back with the space")
 	}
 	mustClose(t, e)
-	writeFile(t, fs, reserveName, []byte("half")) // a crash while it was made
+	writeFile(t, fs, layout.ReserveName, []byte("half")) // a crash while it was made
 	mustClose(t, open(50<<20))
 	if n := size(); n != o.ReserveBytes {
 		t.Fatalf("half a reserve became one of %d bytes", n)
@@ -172,7 +175,7 @@ func TestAReserveThatCannotBeMadeDoesNoHarm(t *testing.T) {
 	o.ReserveBytes = 1 << 20
 	o.LowSpaceBytes, o.CriticalSpaceBytes = 2, 1
 	e := mustOpen(t, o) // on the real disk: allocated, not written
-	info, err := e.opts.FS.inner.Stat(e.path(reserveName))
+	info, err := storefs.Raw(e.opts.FS).Stat(e.path(layout.ReserveName))
 	if err != nil || info.Size() != 1<<20 {
 		t.Fatal(info, err)
 	}
@@ -222,9 +225,8 @@ func counter(t *testing.T, c prometheus.Counter) float64 {
 
 // failTables makes each new table fail as on a full disk, and leaves the log and the manifest alone.
 func failTables(fs *FS, err error) {
-	fs.mu.Lock()
-	defer fs.mu.Unlock()
-	fs.mu.failWrites, fs.mu.failWritesSuffix = err, ".sst"
+	storefs.FailOnly(fs, ".sst")
+	fs.FailWrites(err)
 }
 
 func TestAFlushOnAFullDiskTriesAgainWithoutASpinAndEndsWhenSpaceReturns(t *testing.T) {
@@ -281,7 +283,7 @@ func TestAFullDiskEndsTheStoreAndItStartsAgainWithTheReserveFreed(t *testing.T) 
 		t.Fatal("closed without a word")
 	}
 	wantRefusal(t, o, ExitNoSpace) // still nothing: the reserve of this disk is no help
-	if n := filesWith(t, fs, reserveName); len(n) != 0 {
+	if n := filesWith(t, fs, layout.ReserveName); len(n) != 0 {
 		t.Fatal("the reserve was not freed")
 	}
 	fs.FailWrites(nil) // the reserve's space

@@ -10,6 +10,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -95,7 +97,7 @@ func (e *Engine) SplitKeys(ctx context.Context, lo, hi []byte, o SplitOptions) (
 }
 
 func (e *Engine) splitKeys(ctx context.Context, lo, hi []byte, o SplitOptions) (Division, error) {
-	if !isDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
+	if !layout.IsDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
 		return Division{}, ErrInvalidKey
 	}
 	for i := range o.Groups {
@@ -168,19 +170,19 @@ func (s *splitter) divide(
 ) (out Division, err error) {
 	s.it, err = s.e.db.NewIter(&pebble.IterOptions{LowerBound: s.lo, UpperBound: s.hi})
 	if err != nil {
-		return out, readError(err)
+		return out, storeerr.FromPebble(err)
 	}
 	defer func() {
 		if cerr := s.it.Close(); err == nil {
-			err = readError(cerr)
+			err = storeerr.FromPebble(cerr)
 		}
 	}()
 	if !s.it.First() {
-		return out, errors.Join(ErrTooFewKeys, readError(s.it.Error()))
+		return out, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
 	}
 	first := bytes.Clone(s.it.Key())
 	if !s.it.Next() {
-		return out, errors.Join(ErrTooFewKeys, readError(s.it.Error()))
+		return out, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
 	}
 	at := uint64(0)
 	for i := 1; i < parts; i++ {
@@ -210,11 +212,11 @@ func (s *splitter) divide(
 // bisect returns a key of the range with about target bytes below it, to within a tolerance if there is one.
 func (s *splitter) bisect(ctx context.Context, target, tolerance uint64) ([]byte, error) {
 	if !s.it.First() {
-		return nil, errors.Join(ErrTooFewKeys, readError(s.it.Error()))
+		return nil, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
 	}
 	low := bytes.Clone(s.it.Key())
 	if !s.it.Last() {
-		return nil, errors.Join(ErrTooFewKeys, readError(s.it.Error()))
+		return nil, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
 	}
 	high := bytes.Clone(s.it.Key())
 	best, off := low, distance(s.before(low), target)
@@ -246,10 +248,10 @@ func (s *splitter) bisect(ctx context.Context, target, tolerance uint64) ([]byte
 		case s.it.SeekLT(mid) && bytes.Compare(s.it.Key(), low) > 0:
 			try(s.it.Key())
 		default: // nothing lies between them
-			return best, readError(s.it.Error())
+			return best, storeerr.FromPebble(s.it.Error())
 		}
 	}
-	return best, readError(s.it.Error())
+	return best, storeerr.FromPebble(s.it.Error())
 }
 
 func distance(a, b uint64) uint64 { return max(a, b) - min(a, b) }
@@ -310,7 +312,7 @@ func (s *splitter) place(key, first []byte, target uint64) ([]byte, error) {
 		}
 	}
 	if at == nil {
-		return nil, readError(s.it.Error())
+		return nil, storeerr.FromPebble(s.it.Error())
 	}
 	return s.shorten(bytes.Clone(at))
 }
@@ -325,7 +327,7 @@ func (s *splitter) groupStart(key []byte) []byte {
 // shorten returns the shortest key that divides the data as this one does, unless that lies in a group.
 func (s *splitter) shorten(key []byte) ([]byte, error) {
 	if !s.it.SeekLT(key) {
-		return key, readError(s.it.Error())
+		return key, storeerr.FromPebble(s.it.Error())
 	}
 	short := key[:min(commonPrefix(s.it.Key(), key)+1, len(key))]
 	if bytes.Equal(s.groupStart(short), short) {
@@ -383,7 +385,7 @@ func groupOf(key []byte, groups []KeyGroup) []byte {
 // key itself if it stands alone. ok is false for a key that is not of a data family. The result may share memory with
 // the key.
 func GroupStart(key []byte, groups []KeyGroup) (start []byte, ok bool) {
-	if !isDataKey(key) {
+	if !layout.IsDataKey(key) {
 		return nil, false
 	}
 	if p := groupOf(key, groups); p != nil {

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"os"
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -114,19 +116,19 @@ type Staging struct {
 // it fails with *StagingFullError past Options.StagingBytes.
 func (set *snapshots) NewStaging(m *SnapshotMeta, id [16]byte) (*Staging, error) {
 	e := set.e
-	if e.fatal.stopped.Load() {
-		return nil, e.stopErr()
+	if e.state.Stopped() {
+		return nil, e.state.StopErr()
 	}
-	if err := m.check(); err != nil {
-		return nil, fmt.Errorf("stage %s: %w", m.name(), err)
+	if err := layout.CheckSnapshotMeta(m); err != nil {
+		return nil, fmt.Errorf("stage %s: %w", layout.ReceiverName(m), err)
 	}
 	fs := e.fs
 	s := &Staging{e: e, fs: fs, meta: m, reserved: m.ApproxBytes, expiring: make(map[uint32]bool)}
 	s.dir = fs.PathJoin(e.opts.Dir, stagingDir, fmt.Sprintf("%d-%d-%x", m.Shard, m.To, id))
-	s.session, _ = shardSpan(spanSession, m.Shard)
+	s.session, _ = layout.ShardSpan(layout.SpanSession, m.Shard)
 
 	if err := set.reserve(s.reserved, uint64(e.opts.StagingBytes)); err != nil {
-		return nil, fmt.Errorf("stage %s: %w", m.name(), err)
+		return nil, fmt.Errorf("stage %s: %w", layout.ReceiverName(m), err)
 	}
 	set.mu.Lock()
 	live := set.mu.live[s.dir]
@@ -139,7 +141,7 @@ func (set *snapshots) NewStaging(m *SnapshotMeta, id [16]byte) (*Staging, error)
 	set.mu.Unlock()
 	if live {
 		set.release(s.reserved, "")
-		return nil, fmt.Errorf("stage %s: snapshot %x is being staged already", m.name(), id)
+		return nil, fmt.Errorf("stage %s: snapshot %x is being staged already", layout.ReceiverName(m), id)
 	}
 	err := fs.RemoveAll(s.dir) // of a removal that failed
 	if err == nil {
@@ -147,7 +149,7 @@ func (set *snapshots) NewStaging(m *SnapshotMeta, id [16]byte) (*Staging, error)
 	}
 	if err != nil {
 		set.release(s.reserved, s.dir)
-		return nil, fmt.Errorf("stage %s: %w", m.name(), err)
+		return nil, fmt.Errorf("stage %s: %w", layout.ReceiverName(m), err)
 	}
 	return s, nil
 }
@@ -185,10 +187,10 @@ func (s *Staging) Resume() []byte {
 // stops the store like any other.
 func (s *Staging) Add(c *Chunk) error {
 	if s.removed {
-		return fmt.Errorf("stage %s: the staging has been removed", s.meta.name())
+		return fmt.Errorf("stage %s: the staging has been removed", layout.ReceiverName(s.meta))
 	}
-	if s.e.fatal.stopped.Load() {
-		return s.e.stopErr()
+	if s.e.state.Stopped() {
+		return s.e.state.StopErr()
 	}
 	table, end, err := s.examine(c)
 	if err != nil {
@@ -196,7 +198,7 @@ func (s *Staging) Add(c *Chunk) error {
 	}
 	if want := s.Bytes() + uint64(len(table)); want > s.reserved {
 		if err := s.e.snapshots.reserve(want-s.reserved, uint64(s.e.opts.StagingBytes)); err != nil {
-			return fmt.Errorf("stage %s: %w", s.meta.name(), err)
+			return fmt.Errorf("stage %s: %w", layout.ReceiverName(s.meta), err)
 		}
 		s.reserved = want
 	}
@@ -246,7 +248,7 @@ func (s *Staging) examine(c *Chunk) (table, end []byte, err error) {
 	lo, hi := s.meta.Desc.Start, s.meta.Desc.End
 	delete(s.expiring, c.Seq) // of a chunk that was refused
 	row := func(key, value []byte) error {
-		h, _, err := decodeValue(value)
+		h, _, err := layout.DecodeValue(value)
 		if err != nil {
 			return fmt.Errorf("value of %x: %w", key, err)
 		}
@@ -257,7 +259,7 @@ func (s *Staging) examine(c *Chunk) (table, end []byte, err error) {
 	}
 	var build *tableBuilder
 	if c.Span == SpanSession {
-		lo, hi = shardSpan(spanSession, s.meta.Shard)
+		lo, hi = layout.ShardSpan(layout.SpanSession, s.meta.Shard)
 		build = s.newTable(len(c.SST))
 		row = func(key, value []byte) error { build.set(key, value); return nil }
 	}
@@ -291,13 +293,13 @@ func (s *Staging) enterExpiries() error {
 		if !s.expiring[uint32(i)] {
 			continue
 		}
-		table, err := readWhole(s.fs, file)
+		table, err := storefs.ReadFile(s.fs, file)
 		if err != nil {
 			return err
 		}
 		var entries []Expiring
 		_, err = walkTable(table, s.meta.Desc.Start, s.meta.Desc.End, func(key, value []byte) error {
-			h, _, err := decodeValue(value)
+			h, _, err := layout.DecodeValue(value)
 			if h.Expiry != 0 {
 				entries = append(entries, Expiring{h.Expiry, bytes.Clone(key)})
 			}
@@ -336,20 +338,13 @@ func (s *Staging) write(name string, table []byte) (path string, err error) {
 	if cerr := f.Close(); err == nil {
 		err = cerr
 	}
-	if err == nil && s.e.fatal.stopped.Load() {
-		err = s.e.stopErr() // it may not be on disk at all
+	if err == nil && s.e.state.Stopped() {
+		err = s.e.state.StopErr() // it may not be on disk at all
 	}
 	if err != nil {
-		return "", errors.Join(err, ignoreMissing(s.fs.Remove(path)))
+		return "", errors.Join(err, storefs.IgnoreMissing(s.fs.Remove(path)))
 	}
 	return path, nil
-}
-
-func ignoreMissing(err error) error {
-	if errors.Is(err, os.ErrNotExist) {
-		return nil
-	}
-	return err
 }
 
 // Remove deletes the staging; a second call does nothing. What cannot be deleted is left for the next Open.
@@ -362,7 +357,7 @@ func (s *Staging) Remove() error {
 	err := s.fs.RemoveAll(s.dir)
 	s.e.snapshots.release(s.reserved, s.dir)
 	if err != nil {
-		return fmt.Errorf("remove staging of %s: %w", s.meta.name(), err)
+		return fmt.Errorf("remove staging of %s: %w", layout.ReceiverName(s.meta), err)
 	}
 	return nil
 }

@@ -10,6 +10,9 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2/sstable"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -39,8 +42,8 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 	next := chunks[first]
 	s := mustStage(t, dst, metaOf(v), chunks[:first])
 
-	stored := make([]byte, valueLen(ValueHeader{Version: 1}, 1))
-	putValue(stored, ValueHeader{Version: 1}, []byte("v"))
+	stored := make([]byte, layout.ValueLen(ValueHeader{Version: 1}, 1))
+	layout.PutValue(stored, ValueHeader{Version: 1}, []byte("v"))
 	// one makes a chunk of the given rows whose header fits them.
 	one := func(span byte, value []byte, keys ...string) *Chunk {
 		raw := 0
@@ -241,7 +244,7 @@ func TestStagingIsGoneAfterARestart(t *testing.T) {
 	crashed := fs.CrashClone(100, 1)
 	mustClose(t, dst)
 	for _, fs := range []*FS{fs, crashed} {
-		if names, err := fs.inner.List(testDir + "/" + stagingDir); err != nil || len(names) != 1 {
+		if names, err := storefs.Raw(fs).List(testDir + "/" + stagingDir); err != nil || len(names) != 1 {
 			t.Fatal(names, err)
 		}
 		dst := mustOpen(t, testOptions(t, fs))
@@ -265,10 +268,8 @@ func TestAFullDiskCostsTheStagingAndNotTheStore(t *testing.T) {
 	left := 0
 	full := func() { // the disk is full after so many more writes
 		setHook(fs, func() {
-			fs.mu.Lock()
-			defer fs.mu.Unlock()
 			if left--; left < 0 {
-				fs.mu.failWrites = syscall.ENOSPC
+				fs.FailWrites(syscall.ENOSPC)
 			}
 		})
 	}
@@ -284,7 +285,7 @@ func TestAFullDiskCostsTheStagingAndNotTheStore(t *testing.T) {
 		if err == nil {
 			break
 		}
-		if names, err := fs.inner.List(s.dir); err != nil || len(names) != 2 {
+		if names, err := storefs.Raw(fs).List(s.dir); err != nil || len(names) != 2 {
 			t.Fatalf("left in the staging: %v, %v", names, err)
 		}
 	}
@@ -317,7 +318,7 @@ func TestMetaThatContradictsItselfIsNotStaged(t *testing.T) {
 		"never applied":   func(m *SnapshotMeta) { m.Applied.Index = 0 },
 		"local range": func(m *SnapshotMeta) {
 			m.Desc = m.Desc.Clone()
-			m.Desc.Start = []byte{spaceLocal, spanRaft}
+			m.Desc.Start = []byte{layout.SpaceLocal, layout.SpanRaft}
 		},
 		"beyond the families": func(m *SnapshotMeta) {
 			m.Desc = m.Desc.Clone()

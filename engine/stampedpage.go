@@ -6,6 +6,8 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -13,10 +15,10 @@ import (
 func (s *views) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *Iter, stamp uint64, err error) {
 	defer func() {
 		if err != nil {
-			err = fmt.Errorf("page of %s: %w", shard, readError(err))
+			err = fmt.Errorf("page of %s: %w", shard, storeerr.FromPebble(err))
 		}
 	}()
-	state, err := s.e.db.NewIter(&pebble.IterOptions{LowerBound: shardKey(spanApplied, shard), UpperBound: shardKey(spanApplied, shard+1)})
+	state, err := s.e.db.NewIter(&pebble.IterOptions{LowerBound: layout.ShardKey(layout.SpanApplied, shard), UpperBound: layout.ShardKey(layout.SpanApplied, shard+1)})
 	if err != nil {
 		return nil, 0, err
 	}
@@ -24,7 +26,7 @@ func (s *views) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *It
 	if !state.First() {
 		return nil, 0, errors.Join(state.Error(), ErrViewLost)
 	}
-	st, err := decodeApplied(state.Value())
+	st, err := layout.DecodeApplied(state.Value())
 	if err != nil {
 		return nil, 0, err
 	}

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // checkFilled fails unless a store has the rows and the entries that fillWAL has written for shard 7, without truncation.
@@ -40,7 +42,7 @@ func TestAnOrderlyStopLeavesNothingThatAStartNeedsInTheLog(t *testing.T) {
 	e := mustOpen(t, o)
 	fillAndSync(t, e, 350)
 	mustClose(t, e)
-	for _, name := range filesWith(t, fs, segmentSuffix) {
+	for _, name := range filesWith(t, fs, layout.SegmentSuffix) {
 		writeFile(t, fs, name, noise(1, len(readFile(t, fs, name))))
 	}
 	checkFilled(t, o, 350)

@@ -12,6 +12,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/sstable/block"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -22,7 +24,7 @@ import (
 func tableOptions(v clusterversion.Version) sstable.WriterOptions {
 	return sstable.WriterOptions{
 		Comparer:           pebble.DefaultComparer,
-		TableFormat:        pebbleFormat(v).MaxTableFormat(),
+		TableFormat:        layout.PebbleFormat(v).MaxTableFormat(),
 		Compression:        sstable.FastestCompression,
 		BlockSize:          32 << 10,
 		IndexBlockSize:     256 << 10,
@@ -83,7 +85,7 @@ func openTable(sst []byte) (*sstable.Reader, error) {
 }
 
 func tableError(err error) error {
-	return &damageError{err}
+	return storeerr.Damage(err)
 }
 
 // validateTable compares every block of a table with its checksum. It does not decompress them, as Pebble's own check
@@ -155,7 +157,7 @@ func walkTable(sst, lo, hi []byte, f func(key, value []byte) error) (t tableRows
 	}()
 	if format, err := r.TableFormat(); err != nil {
 		return t, tableError(err)
-	} else if err := checkTableFormat(format); err != nil {
+	} else if err := layout.CheckTableFormat(format); err != nil {
 		return t, err
 	}
 	props, err := r.ReadPropertiesBlock(context.Background(), nil)

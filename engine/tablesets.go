@@ -15,6 +15,8 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -75,7 +77,7 @@ func (t *tableSets) loadSets(e *Engine) error {
 	t.e, t.mu.staged, t.mu.writing = e, make(map[TableSet]stagedSet), make(map[TableSet]bool)
 	names, err := e.fs.List(e.path(tableSetDir))
 	if len(names) == 0 || err != nil {
-		return ignoreMissing(err)
+		return storefs.IgnoreMissing(err)
 	}
 	for _, name := range names {
 		var s stagedSet
@@ -87,7 +89,7 @@ func (t *tableSets) loadSets(e *Engine) error {
 }
 
 func (t *tableSets) syncNames() error {
-	return errors.Join(syncDir(t.e.fs, t.e.path(tableSetDir)), syncDir(t.e.fs, t.e.opts.Dir))
+	return errors.Join(storefs.SyncDir(t.e.fs, t.e.path(tableSetDir)), storefs.SyncDir(t.e.fs, t.e.opts.Dir))
 }
 
 func (t *tableSets) stagedSet(set TableSet) (stagedSet, bool) {
@@ -177,7 +179,7 @@ type setWriter struct {
 }
 
 func (w *setWriter) add(key, value []byte, expiry uint64) (err error) {
-	if !isDataKey(key) {
+	if !layout.IsDataKey(key) {
 		return fmt.Errorf("stage %x: %w", key, ErrInvalidKey)
 	}
 	if w.table == nil {
@@ -190,9 +192,9 @@ func (w *setWriter) add(key, value []byte, expiry uint64) (err error) {
 		w.set.tables++
 	}
 	h := ValueHeader{Version: w.set.Version, Expiry: expiry}
-	n := valueLen(h, len(value))
+	n := layout.ValueLen(h, len(value))
 	w.stored = slices.Grow(w.stored[:0], n)[:n]
-	putValue(w.stored, h, value)
+	layout.PutValue(w.stored, h, value)
 	w.set.expiring = w.set.expiring || expiry != 0
 	w.filled += len(key) + n
 	if err := w.table.Set(key, w.stored); err != nil || w.filled < setTableBytes {
@@ -212,16 +214,16 @@ func (w *setWriter) endTable() error {
 
 func (w *setWriter) keep() error {
 	e := w.sets.e
-	if err := errors.Join(syncDir(e.fs, w.dir), e.fs.MkdirAll(e.path(tableSetDir), 0o755)); err != nil {
+	if err := errors.Join(storefs.SyncDir(e.fs, w.dir), e.fs.MkdirAll(e.path(tableSetDir), 0o755)); err != nil {
 		return err
 	}
 	if err := e.fs.Rename(w.dir, w.sets.dirOf(w.set)); err != nil {
 		return err
 	}
 	// The old name must be gone for good, or Open could delete the tables through it.
-	err := errors.Join(syncDir(e.fs, e.path(stagingDir)), w.sets.syncNames())
-	if e.fatal.stopped.Load() {
-		return e.stopErr() // the syncs were only pretended
+	err := errors.Join(storefs.SyncDir(e.fs, e.path(stagingDir)), w.sets.syncNames())
+	if e.state.Stopped() {
+		return e.state.StopErr() // the syncs were only pretended
 	}
 	return err
 }
@@ -243,8 +245,8 @@ func (t *tableSets) ReadTables(set TableSet, visit RowFunc) error {
 		if err := errors.Join(err, f.Close()); err != nil {
 			return err
 		}
-		_, err = walkTable(table.Bytes(), []byte{dataStart}, []byte{dataEnd}, func(key, stored []byte) error {
-			h, value, err := decodeValue(stored)
+		_, err = walkTable(table.Bytes(), []byte{layout.DataStart}, []byte{layout.DataEnd}, func(key, stored []byte) error {
+			h, value, err := layout.DecodeValue(stored)
 			if err != nil {
 				return err
 			}
@@ -293,9 +295,9 @@ func (t *tableSets) IngestTables(set TableSet, lo, hi []byte, st *AppliedState) 
 	if err != nil {
 		return notStagedIfMissing(err)
 	}
-	applied := make([]byte, appliedLen(st))
-	putApplied(applied, st)
-	if err := errors.Join(w.Set(shardKey(spanApplied, set.Shard), applied), w.Close()); err != nil {
+	applied := make([]byte, layout.AppliedLen(st))
+	layout.PutApplied(applied, st)
+	if err := errors.Join(w.Set(layout.ShardKey(layout.SpanApplied, set.Shard), applied), w.Close()); err != nil {
 		return err
 	}
 	return t.e.ingester.ingest(files, pebble.KeyRange{Start: bytes.Clone(lo), End: bytes.Clone(hi)})
@@ -307,7 +309,7 @@ func (t *tableSets) enterExpiries(set TableSet, entered *stagedExpiries) error {
 	size := 0
 	err := t.ReadTables(set, func(key, _ []byte, expiry uint64) (err error) {
 		if expiry != 0 {
-			entries, size = append(entries, Expiring{expiry, bytes.Clone(key)}), size+expiringFixedLen+len(key)
+			entries, size = append(entries, Expiring{expiry, bytes.Clone(key)}), size+layout.ExpiringFixedLen+len(key)
 		}
 		if size >= batchBytes {
 			err = t.e.expiries.stage(entered, entries)

@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -81,9 +82,7 @@ func TestAFullDiskOnlyDelaysAnIngestion(t *testing.T) {
 	fs, set := NewMemFS(), TableSet{Shard: 7, ID: 1, Version: 2}
 	e := mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
-	fs.mu.Lock()
-	fs.mu.failWritesSuffix = ".sst"
-	fs.mu.Unlock()
+	storefs.FailOnly(fs, ".sst")
 	err := e.StageTables(set, 100, func(add RowFunc) error {
 		defer fs.FailWrites(syscall.ENOSPC)
 		return tenRows(add)

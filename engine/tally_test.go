@@ -4,6 +4,7 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -12,7 +13,7 @@ func TestATallyKnowsWhatOthersRemember(t *testing.T) {
 	told := func(count, life uint64) *Tally { return &Tally{Store: 1, Count: count, Lives: []Life{{ID: life}}} }
 	own := &Tally{Store: 1, Count: 50, Lives: []Life{{ID: 7, From: 0}, {ID: 8, From: 20}, {ID: 9, From: 30}}}
 	long := &Tally{Store: 1, Count: 200}
-	for i := range uint64(maxLives) {
+	for i := range uint64(layout.MaxLives) {
 		long.Lives = append(long.Lives, Life{ID: 100 + i, From: 100 + i})
 	}
 	for _, c := range []struct {
@@ -92,7 +93,7 @@ func TestTalliesOutliveTheProcess(t *testing.T) {
 	for life := range uint64(100) {
 		raise(1000+life, 4+life)
 	}
-	if id, _ = e.Ident(); len(id.TallyOf(1).Lives) != maxLives || id.TallyOf(1).Lives[0].ID != 1000+100-maxLives {
+	if id, _ = e.Ident(); len(id.TallyOf(1).Lives) != layout.MaxLives || id.TallyOf(1).Lives[0].ID != 1000+100-layout.MaxLives {
 		t.Errorf("%d lives from %v", len(id.TallyOf(1).Lives), id.TallyOf(1).Lives[0])
 	}
 }

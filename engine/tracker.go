@@ -14,6 +14,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -164,9 +165,9 @@ func (ts *trackers) begin(b *pebble.Batch) (turn uint32) {
 		if !ok || err != nil {
 			break // the commit will say what is wrong with it
 		}
-		if kind == pebble.InternalKeyKindRangeDelete && string(end) > string([]byte{dataStart}) {
+		if kind == pebble.InternalKeyKindRangeDelete && string(end) > string([]byte{layout.DataStart}) {
 			ts.mu.fresh = ts.mu.fresh.add(wire.Span{Start: key, End: end})
-		} else if isDataKey(key) {
+		} else if layout.IsDataKey(key) {
 			ts.mu.fresh = ts.mu.fresh.addKey(key)
 		}
 	}
@@ -194,16 +195,17 @@ func (ts *trackers) notedAndUnlock() {
 	if size < limit || ts.running.Load() {
 		return
 	}
-	ts.e.life.RLock()
-	defer ts.e.life.RUnlock()
-	if !ts.e.life.closed && ts.running.CompareAndSwap(false, true) {
+	ts.e.state.IfOpen(func() {
+		if !ts.running.CompareAndSwap(false, true) {
+			return
+		}
 		ts.joined.Go(func() {
 			defer ts.running.Store(false)
 			ts.folding.Lock()
 			defer ts.folding.Unlock()
 			ts.foldLocked()
 		})
-	}
+	})
 }
 
 // foldLocked empties the shared list into the sets.
@@ -273,13 +275,13 @@ func (ts *trackers) coarsen(set *spanList) bool {
 }
 
 // storedIn is ApproxBytes for a caller that may meet Close.
-func (ts *trackers) storedIn(s wire.Span) uint64 {
-	ts.e.life.RLock()
-	defer ts.e.life.RUnlock()
-	if ts.e.life.closed || ts.e.fatal.pebbleDead.Load() {
-		return 0
-	}
-	return ts.e.ApproxBytes(s.Start, s.End)
+func (ts *trackers) storedIn(s wire.Span) (bytes uint64) {
+	ts.e.state.IfOpen(func() {
+		if !ts.e.state.PebbleDead() {
+			bytes = ts.e.ApproxBytes(s.Start, s.End)
+		}
+	})
+	return bytes
 }
 
 // spanList is spans without pointers, so that the collector need not look at them:
@@ -289,7 +291,9 @@ type spanList []byte
 
 const spanHeaderLen = 4
 
-func allData() wire.Span { return wire.Span{Start: []byte{dataStart}, End: []byte{dataEnd}} }
+func allData() wire.Span {
+	return wire.Span{Start: []byte{layout.DataStart}, End: []byte{layout.DataEnd}}
+}
 
 func (l spanList) addKey(key []byte) spanList {
 	if len(key) > math.MaxUint16 {

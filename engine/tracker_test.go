@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -188,7 +189,7 @@ func BenchmarkTrackedCommit(b *testing.B) {
 				for n := 0; n < b.N; n += 16 {
 					commit(b, e, false, func(batch *Batch) {
 						for range 16 {
-							batch.Put(fmt.Appendf([]byte{dataStart}, "user%019d", uint64(rng.IntN(keys))*0x9e3779b97f4a7c15>>1), ValueHeader{Version: 1}, value)
+							batch.Put(fmt.Appendf([]byte{layout.DataStart}, "user%019d", uint64(rng.IntN(keys))*0x9e3779b97f4a7c15>>1), ValueHeader{Version: 1}, value)
 						}
 					})
 				}

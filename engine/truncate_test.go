@@ -10,6 +10,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {
@@ -52,7 +54,7 @@ func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {
 				t.Fatal(err)
 			}
 			in := 0 // nothing of what was truncated is left to be seen
-			if err := e.scanRaw(logKey(7, 0), logKey(7, math.MaxUint64), func([]byte) { in++ }); err != nil || in != 5 {
+			if err := e.scanRaw(layout.LogKey(7, 0), layout.LogKey(7, math.MaxUint64), func([]byte) { in++ }); err != nil || in != 5 {
 				t.Fatal(in, err)
 			}
 		})
@@ -81,11 +83,11 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	id := testIdent()
 	id.Format, id.FormatMajor = 1, uint32(FormatMajor)
 	commit(t, e, true, func(b *Batch) {
-		setRecord(b, stateKey(7, raftTruncated), truncatedV1(TruncatedState{Index: InitialIndex, Term: InitialTerm}))
-		setRecord(b, identKey(), appendIdent(nil, &id))
+		setRecord(b, layout.StateKey(7, layout.RaftTruncated), truncatedV1(TruncatedState{Index: InitialIndex, Term: InitialTerm}))
+		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id))
 	})
 	mustClose(t, e)
-	writeFile(t, fs, markerName, appendMarker(nil, 1, markerReady))
+	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, 1, layout.MarkerReady))
 	remove(t, fs, witnessName) // such a store has none
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
@@ -96,11 +98,11 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	if _, err := e.RaiseIncarnation(); err != nil {
 		t.Fatal(err)
 	}
-	v, ok, err := getRecord(e.db, identKey())
+	v, ok, err := layout.GetRecord(e.db, layout.IdentKey())
 	if err != nil || !ok {
 		t.Fatal(ok, err)
 	}
-	if now, err := decodeIdent(v); err != nil || now.Format != newestFormat {
+	if now, err := layout.DecodeIdent(v); err != nil || now.Format != layout.NewestFormat {
 		t.Fatalf("format %d, %v: an older binary would take the new layouts for damage", now.Format, err)
 	}
 }
@@ -170,7 +172,7 @@ func TestACrashAroundTruncationLeavesALogThatStartsAtOrBelowWhatIsApplied(t *tes
 			}
 		}
 		below := 0
-		if err := e.scanRaw(logKey(7, 0), logKey(7, first), func([]byte) { below++ }); err != nil || below != 0 {
+		if err := e.scanRaw(layout.LogKey(7, 0), layout.LogKey(7, first), func([]byte) { below++ }); err != nil || below != 0 {
 			t.Fatalf("%s: %d entries are left below %d: %v", c.name, below, first, err)
 		}
 		mustClose(t, e)
@@ -204,7 +206,7 @@ func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T
 	touched := func(from uint64, seek func(it *pebble.Iterator) bool) (keys int) {
 		t.Helper()
 		it, err := e.db.NewIter(&pebble.IterOptions{
-			LowerBound: logKey(7, from), UpperBound: stateKey(7, raftLog+1),
+			LowerBound: layout.LogKey(7, from), UpperBound: layout.StateKey(7, layout.RaftLog+1),
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -257,7 +259,7 @@ func TestALogThatWasLongKeepsNoMemoryOnceTruncated(t *testing.T) {
 	if held() > 2000 {
 		t.Fatalf("the array of sizes holds %d for 10 entries", held())
 	}
-	if want := uint64(10 * entryHeaderLen); l.Bytes() != want {
+	if want := uint64(10 * layout.EntryHeaderLen); l.Bytes() != want {
 		t.Fatalf("%d bytes, want %d", l.Bytes(), want)
 	}
 	for range 10_000 { // one at a time, at a steady length
@@ -269,7 +271,7 @@ func TestALogThatWasLongKeepsNoMemoryOnceTruncated(t *testing.T) {
 	}
 	grow(10_000) // a conflict takes them back
 	commit(t, e, false, func(b *Batch) { l.Append(b, entries(7, last-9_990, "x")) })
-	if held() > 4000 || l.Bytes() != 20*entryHeaderLen+1 {
+	if held() > 4000 || l.Bytes() != 20*layout.EntryHeaderLen+1 {
 		t.Fatalf("the array of sizes holds %d, the log %d bytes", held(), l.Bytes())
 	}
 }
@@ -358,7 +360,7 @@ func TestTheLogOfAnUninitialisedReplicaIsEmptyAndListsNobody(t *testing.T) {
 	if s := rn.BasicStatus(); s.RaftState != raft.StateFollower || s.Term != 6 {
 		t.Fatalf("%+v", s)
 	}
-	commit(t, e, true, func(b *Batch) { setRecord(b, logKey(7, 1), []byte{layoutV1, 0, 0, 0, 0, 0, 0, 0, 0, 1}) })
+	commit(t, e, true, func(b *Batch) { setRecord(b, layout.LogKey(7, 1), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1}) })
 	if _, err := e.OpenLog(st); ExitCode(err) != ExitCorrupt {
 		t.Fatalf("entries without a first snapshot: %v", err)
 	}

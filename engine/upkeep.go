@@ -27,7 +27,7 @@ func (u *upkeep) start(e *Engine) {
 		defer close(u.joined)
 		select {
 		case <-ctx.Done():
-		case <-e.fatal.ch:
+		case <-e.state.Failed():
 			cancel()
 		}
 		loops.Wait()
@@ -38,7 +38,7 @@ func (u *upkeep) start(e *Engine) {
 func (u *upkeep) join(c *core) {
 	select {
 	case <-u.joined:
-	case <-c.fatal.dead:
+	case <-c.state.Dead():
 	}
 }
 

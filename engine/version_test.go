@@ -4,6 +4,8 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -11,7 +13,7 @@ import (
 // formats returns what marker and ident say on disk.
 func formats(t *testing.T, fs *FS) (marker, ident uint32) {
 	t.Helper()
-	marker, _, found, err := readMarker(fs.inner, testDir)
+	marker, _, found, err := readMarker(storefs.Raw(fs), testDir)
 	if err != nil || !found {
 		t.Fatal(found, err)
 	}
@@ -72,7 +74,7 @@ func TestAStoreStaysAtTheClustersVersionUntilItIsRaised(t *testing.T) {
 	if !g.Allows(clusterversion.V2) {
 		t.Fatal("the version is forgotten after a restart")
 	}
-	if err := e.RaiseVersion(clusterversion.Latest + 1); !errors.Is(err, errNewerLayout) || g.Active() != clusterversion.V2 {
+	if err := e.RaiseVersion(clusterversion.Latest + 1); !errors.Is(err, base.ErrNewer) || g.Active() != clusterversion.V2 {
 		t.Fatalf("raised to a version that the binary does not speak: %v", err)
 	}
 }
@@ -108,7 +110,7 @@ func TestACrashWhileTheVersionRisesLeavesNoGateAboveTheMarker(t *testing.T) {
 			t.Errorf("crash %d: ident %d above the marker's %d", i, ident, marker)
 		}
 	}
-	if m, i := formats(t, clones[len(clones)-1]); m != newestFormat || i != newestFormat {
+	if m, i := formats(t, clones[len(clones)-1]); m != layout.NewestFormat || i != layout.NewestFormat {
 		t.Errorf("after the raise returned: marker %d, ident %d", m, i)
 	}
 	if len(seen) != 3 {
@@ -119,11 +121,11 @@ func TestACrashWhileTheVersionRisesLeavesNoGateAboveTheMarker(t *testing.T) {
 // TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster lets the first version have an older format of Pebble's files, as
 // the present one will be to a later release.
 func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
-	now := pebbleFormats
-	defer func() { pebbleFormats = now }()
-	pebbleFormats[0] = FormatMajor - 1
-	for pebbleFormats[0].MaxTableFormat() == FormatMajor.MaxTableFormat() {
-		pebbleFormats[0]--
+	now := layout.PebbleFormats
+	defer func() { layout.PebbleFormats = now }()
+	layout.PebbleFormats[0] = FormatMajor - 1
+	for layout.PebbleFormats[0].MaxTableFormat() == FormatMajor.MaxTableFormat() {
+		layout.PebbleFormats[0]--
 	}
 	o := testOptions(t, NewMemFS())
 	o.Gate = clusterversion.NewGate(clusterversion.V1)
@@ -132,8 +134,8 @@ func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
 	if err := older.WriteIdent(testIdent()); err != nil {
 		t.Fatal(err)
 	}
-	if f := older.db.FormatMajorVersion(); f != pebbleFormats[0] {
-		t.Fatalf("the database has format %d, the cluster's version %d", f, pebbleFormats[0])
+	if f := older.db.FormatMajorVersion(); f != layout.PebbleFormats[0] {
+		t.Fatalf("the database has format %d, the cluster's version %d", f, layout.PebbleFormats[0])
 	}
 	newer := newEngine(t)
 	for _, way := range [][2]*Engine{{older, newer}, {newer, older}} {
@@ -151,7 +153,7 @@ func TestAReleaseWithANewerPebbleKeepsTheFormatOfTheCluster(t *testing.T) {
 	if f := older.db.FormatMajorVersion(); f != FormatMajor {
 		t.Errorf("the database has format %d once the cluster has risen, want %d", f, FormatMajor)
 	}
-	if err := checkTableFormat(FormatMajor.MaxTableFormat() + 1); !errors.Is(err, base.ErrNewer) {
+	if err := layout.CheckTableFormat(FormatMajor.MaxTableFormat() + 1); !errors.Is(err, base.ErrNewer) {
 		t.Errorf("a table of a later Pebble: %v", err)
 	}
 }

@@ -8,6 +8,9 @@ import (
 	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -62,14 +65,14 @@ const viewTries = 10
 // ErrViewLost, or with ErrCorrupt for a damaged record.
 func (s *views) OpenView(shard base.ShardID) (*View, error) {
 	for range viewTries {
-		b, ok, err := getRecord(s.e.db, shardKey(spanDesc, shard))
+		b, ok, err := layout.GetRecord(s.e.db, layout.ShardKey(layout.SpanDesc, shard))
 		if err == nil && !ok {
 			err = ErrNoReplica
 		}
 		if err != nil {
 			return nil, fmt.Errorf("view of %s: %w", shard, err)
 		}
-		d, err := decodeStoredDesc(shard, b)
+		d, err := layout.DecodeDescriptor(shard, b)
 		if err != nil {
 			return nil, fmt.Errorf("view of %s: %w", shard, err)
 		}
@@ -91,8 +94,8 @@ func (s *views) OpenView(shard base.ShardID) (*View, error) {
 // open opens a view over the range of d and reads descriptor and applied state in it.
 func (s *views) open(d *base.Descriptor) (*View, error) {
 	spans := make([]pebble.KeyRange, 0, 4)
-	for _, span := range [...]byte{spanApplied, spanSession, spanDesc} { // ascending
-		lo, hi := shardSpan(span, d.Shard)
+	for _, span := range [...]byte{layout.SpanApplied, layout.SpanSession, layout.SpanDesc} { // ascending
+		lo, hi := layout.ShardSpan(span, d.Shard)
 		spans = append(spans, pebble.KeyRange{Start: lo, End: hi})
 	}
 	v := &View{e: s.e, shard: d.Shard, data: []pebble.KeyRange{{Start: d.Start, End: d.End}}}
@@ -134,26 +137,26 @@ func (v *View) overlaps(span pebble.KeyRange) bool {
 
 func (v *View) load() error {
 	read := func(span byte) ([]byte, error) {
-		b, closer, err := v.es.Get(shardKey(span, v.shard))
+		b, closer, err := v.es.Get(layout.ShardKey(span, v.shard))
 		if errors.Is(err, pebble.ErrNotFound) {
 			return nil, ErrNoReplica
 		}
 		if err != nil {
-			return nil, readError(err)
+			return nil, storeerr.FromPebble(err)
 		}
 		b = bytes.Clone(b)
-		return b, closeGet(closer)
+		return b, storeerr.FromPebble(closer.Close())
 	}
-	desc, err := read(spanDesc)
+	desc, err := read(layout.SpanDesc)
 	if err == nil {
-		v.desc, err = decodeStoredDesc(v.shard, desc)
+		v.desc, err = layout.DecodeDescriptor(v.shard, desc)
 	}
 	if err != nil {
 		return fmt.Errorf("descriptor: %w", err)
 	}
-	applied, err := read(spanApplied)
+	applied, err := read(layout.SpanApplied)
 	if err == nil {
-		v.applied, err = decodeApplied(applied)
+		v.applied, err = layout.DecodeApplied(applied)
 	}
 	if err != nil {
 		return fmt.Errorf("applied state: %w", err)
@@ -190,7 +193,7 @@ func (v *View) NewIter(lo, hi []byte) (*Iter, error) {
 
 // Records calls f for the stored bytes of every session and part record of the shard, in key order. f must not keep them.
 func (v *View) Records(f func(key, value []byte)) error {
-	it, err := v.iter(shardSpan(spanSession, v.shard))
+	it, err := v.iter(layout.ShardSpan(layout.SpanSession, v.shard))
 	if err != nil {
 		return fmt.Errorf("records in a view of %s: %w", v.shard, err)
 	}
@@ -200,7 +203,7 @@ func (v *View) Records(f func(key, value []byte)) error {
 			f(it.Key(), value)
 		}
 	}
-	return readError(errors.Join(err, it.Close()))
+	return storeerr.FromPebble(errors.Join(err, it.Close()))
 }
 
 // iter opens an iterator of Pebble's; it must be closed.
@@ -215,7 +218,7 @@ func (v *View) iterWith(o *pebble.IterOptions) (*pebble.Iterator, error) {
 		return nil, ErrViewClosed
 	}
 	it, err := v.es.NewIter(o)
-	return it, readError(err)
+	return it, storeerr.FromPebble(err)
 }
 
 // Close lets go of the view; a second call does nothing. Iterators and chunks under way are not disturbed.

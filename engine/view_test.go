@@ -11,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 // viewRows reads all of a view, through chunks or through its iterator.
@@ -22,8 +24,8 @@ func viewRows(t testing.TB, v *View, rng *rand.Rand) (rows []row) {
 			t.Fatal(err)
 		}
 		for ; it.Valid(); it.Next() {
-			stored := make([]byte, valueLen(it.Header(), len(it.Value())))
-			putValue(stored, it.Header(), it.Value())
+			stored := make([]byte, layout.ValueLen(it.Header(), len(it.Value())))
+			layout.PutValue(stored, it.Header(), it.Value())
 			rows = append(rows, row{string(it.Key()), string(stored)})
 		}
 		if err := it.Close(); err != nil {
@@ -214,7 +216,7 @@ func TestAViewOverARangeBeingReplacedIsRefusedUntilThatIsDone(t *testing.T) {
 		t.Fatal(err)
 	}
 	done()
-	_, done = e.views.announce(pebble.KeyRange{Start: d.End, End: []byte{dataEnd}})
+	_, done = e.views.announce(pebble.KeyRange{Start: d.End, End: []byte{layout.DataEnd}})
 	closeView(t, mustView(t, e, 7))
 	done()
 }

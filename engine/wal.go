@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // The write-ahead log. From clusterversion.V3 on a store keeps a log of its own in segment files, and what Pebble writes to
@@ -146,7 +149,7 @@ func (w *wal) checkRoomLocked() {
 	case full:
 		w.mu.room = make(chan struct{})
 		w.full.Store(true)
-		w.stalled.Store(int64(w.now()))
+		w.stalled.Store(int64(w.state.Now()))
 	default:
 		w.full.Store(false)
 		w.stalled.Store(0)
@@ -165,8 +168,8 @@ func (w *wal) awaitRoom() {
 	w.mu.Unlock()
 	select {
 	case <-room:
-	case <-w.fatal.ch:
-	case <-w.closing:
+	case <-w.state.Failed():
+	case <-w.state.Closing():
 	}
 }
 
@@ -177,7 +180,7 @@ func (w *wal) syncTo(pos walPos) {
 	}
 	w.writer.Lock()
 	defer w.writer.Unlock()
-	if walPos(w.synced.Load()) >= pos || w.fatal.stopped.Load() {
+	if walPos(w.synced.Load()) >= pos || w.state.Stopped() {
 		return
 	}
 	w.mu.Lock()
@@ -193,9 +196,9 @@ func (w *wal) syncTo(pos walPos) {
 
 	written, err := w.write(f, last)
 	if err != nil {
-		w.fail(fmt.Errorf("write-ahead log: %w", err))
+		w.state.Fail(fmt.Errorf("write-ahead log: %w", err))
 	}
-	if w.fatal.stopped.Load() {
+	if w.state.Stopped() {
 		return // the frame stays readable in memory
 	}
 	w.mu.Lock()
@@ -224,17 +227,17 @@ func (w *wal) write(f frame, last bool) (written int, err error) {
 		defer file.Close() // its errors reach the guard
 	}
 	out := w.framing.seal(f, last)
-	if w.opts.FS.mem != nil {
+	if storefs.InMemory(w.opts.FS) {
 		out = bytes.Clone(out) // under the race detector that file system spoils what it is given
 	}
-	start := w.now()
+	start := w.state.Now()
 	if _, err := file.Write(out); err != nil {
 		return 0, err
 	}
 	if err := file.SyncData(); err != nil {
 		return 0, err
 	}
-	w.metrics.walSyncSeconds.Observe((w.now() - start).Seconds())
+	w.metrics.walSyncSeconds.Observe((w.state.Now() - start).Seconds())
 	w.metrics.walBytes.Add(uint64(len(out)))
 	return len(out), nil
 }
@@ -259,7 +262,7 @@ func (w *wal) createSegment(n uint32) (file vfs.File, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := syncDir(w.files, w.opts.Dir); err != nil {
+	if err := storefs.SyncDir(w.files, w.opts.Dir); err != nil {
 		return nil, errors.Join(err, file.Close())
 	}
 	return file, nil
@@ -287,7 +290,7 @@ func (w *wal) release(first uint32, keep int) error {
 	w.mu.Unlock()
 	var err error
 	for _, n := range surplus {
-		err = errors.Join(err, ignoreMissing(w.files.Remove(w.path(segmentName(n)))))
+		err = errors.Join(err, storefs.IgnoreMissing(w.files.Remove(w.path(segmentName(n)))))
 	}
 	return err
 }
@@ -318,7 +321,7 @@ func (e *Engine) WALStatus() WALStatus {
 	s := WALStatus{Own: true, MaxSegments: maxSegments}
 	s.Segments, s.Bytes = e.wal.usage()
 	if since := e.wal.stalled.Load(); since != 0 {
-		s.Full = max(e.now()-time.Duration(since), 1)
+		s.Full = max(e.state.Now()-time.Duration(since), 1)
 	}
 	return s
 }
@@ -336,7 +339,7 @@ func (w *wal) closeFile() error {
 
 // discards reports whether a file is one of Pebble's logs that nobody will read. Pebble's own switch for that works only
 // when it is opened, but a store begins its log while it runs: when it joins a cluster, or the cluster's version rises.
-func (w *wal) discards(name string) bool { return isLog(name) && w.on.Load() }
+func (w *wal) discards(name string) bool { return layout.IsLog(name) && w.on.Load() }
 
 // segmentReader reads from segments, and keeps the last one open.
 type segmentReader struct {

@@ -18,6 +18,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -63,12 +65,12 @@ func digestOf(rows map[string][]byte, logs [walShards][]raftpb.Entry) uint64 {
 func storedDigest(t *testing.T, e *Engine) uint64 {
 	t.Helper()
 	rows := make(map[string][]byte)
-	it, err := e.db.NewIter(&pebble.IterOptions{LowerBound: []byte{dataStart}})
+	it, err := e.db.NewIter(&pebble.IterOptions{LowerBound: []byte{layout.DataStart}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	for ok := it.First(); ok; ok = it.Next() {
-		rows[string(it.Key())] = bytes.Clone(it.Value()[valueHeaderLen:])
+		rows[string(it.Key())] = bytes.Clone(it.Value()[layout.ValueHeaderLen:])
 	}
 	if err := it.Close(); err != nil {
 		t.Fatal(err)
@@ -340,7 +342,7 @@ func TestAValueIsLoggedOnceAndTheLogStaysShort(t *testing.T) {
 	if spilled := counted(e.metrics.spilledBytes); spilled > 0 {
 		t.Errorf("%g bytes of entries went to Pebble, though all were truncated in time", spilled)
 	}
-	waitFor(t, "old segments to go", func() bool { return len(filesWith(t, fs, segmentSuffix)) <= forcedSegments+freeSegments })
+	waitFor(t, "old segments to go", func() bool { return len(filesWith(t, fs, layout.SegmentSuffix)) <= forcedSegments+freeSegments })
 	for _, name := range filesWith(t, fs, ".log") {
 		t.Errorf("Pebble writes %s", name)
 	}
@@ -351,7 +353,7 @@ func TestNoTableIsWrittenBeforeTheLogIsDurable(t *testing.T) {
 	fs := NewMemFS()
 	e := mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
-	release := fs.holdSyncs(segmentSuffix)
+	release := storefs.HoldSyncsOf(fs, layout.SegmentSuffix)
 	defer release()
 	commit(t, e, false, func(b *Batch) { b.Put(userKey(1), ValueHeader{Version: 1}, userValue(1)) })
 	flushed, err := e.db.AsyncFlush()
@@ -381,7 +383,7 @@ func TestCommitsWaitWhileTheLogCannotBeShortened(t *testing.T) {
 		fillWAL(t, e, l, 4*maxSegments, true)
 	}()
 	waitFor(t, "commits to wait", func() bool { return e.wal.full.Load() && e.SyncAge() > 0 })
-	if n := len(filesWith(t, fs, segmentSuffix)); n > maxSegments+2 {
+	if n := len(filesWith(t, fs, layout.SegmentSuffix)); n > maxSegments+2 {
 		t.Errorf("%d segments", n)
 	}
 	release()
@@ -394,9 +396,8 @@ func TestAForcedFlushOnAFullDiskHoldsUpNeitherWritesNorClose(t *testing.T) {
 	o.segmentBytes, o.MemTableBytes, o.spaceWait = 2<<10, 256<<10, time.Millisecond
 	e := mustOpen(t, o)
 	l := mustLog(t, e, newReplica(t, e, 7))
-	fs.mu.Lock()
-	fs.mu.failWrites, fs.mu.failWritesSuffix = syscall.ENOSPC, ".sst"
-	fs.mu.Unlock()
+	storefs.FailOnly(fs, ".sst")
+	fs.FailWrites(syscall.ENOSPC)
 	for e.wal.end().segment() < forcedSegments+6 { // each further segment brings a poll
 		fillWAL(t, e, l, 1, true)
 	}
@@ -434,10 +435,10 @@ func TestALogThatHasLostAPartIsRefusedWithTheNameOfTheFile(t *testing.T) {
 	flushed := fs.CrashClone(0, 1)
 	fs.SetFree(0) // the stop has no room for a checkpoint
 	mustClose(t, e)
-	names := filesWith(t, running, segmentSuffix)
+	names := filesWith(t, running, layout.SegmentSuffix)
 	first, middle, last := names[0], names[1], names[len(names)-1]
 	remove := func(fs *FS, name string) {
-		if err := fs.inner.Remove(testDir + "/" + name); err != nil {
+		if err := storefs.Raw(fs).Remove(testDir + "/" + name); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -481,7 +482,7 @@ func TestADamagedRecentEntryCostsItsReplicaOnly(t *testing.T) {
 	fillWAL(t, e, l, 3, false)
 	fillWAL(t, e, other, 3, false)
 	pos := e.wal.mu.logs.at(7, 12).pos
-	file, err := fs.inner.OpenReadWrite(testDir+"/"+segmentName(pos.segment()), "")
+	file, err := storefs.Raw(fs).OpenReadWrite(testDir+"/"+segmentName(pos.segment()), "")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -4,12 +4,13 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"io"
 	"strconv"
 	"strings"
 	"unsafe"
 
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -43,22 +44,19 @@ const (
 	partBytes       byte = 'b'
 	partReference   byte = 'r'
 
-	segmentSuffix  = ".wal"
 	checkpointName = "CHECKPOINT"
-	checkpointLen  = 1 + checkpointFieldsLen + crcLen
+	checkpointLen  = 1 + checkpointFieldsLen + layout.CRCLen
 
 	checkpointFieldsLen = 4 + 4*8
 )
 
-func segmentName(n uint32) string { return fmt.Sprintf("%06d%s", n, segmentSuffix) }
+func segmentName(n uint32) string { return fmt.Sprintf("%06d%s", n, layout.SegmentSuffix) }
 
 func segmentNumber(name string) (uint32, bool) {
-	digits, ok := strings.CutSuffix(name, segmentSuffix)
+	digits, ok := strings.CutSuffix(name, layout.SegmentSuffix)
 	n, err := strconv.ParseUint(digits, 10, 32)
 	return uint32(n), ok && err == nil && name == segmentName(uint32(n))
 }
-
-func checksum(b []byte) uint32 { return crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)) }
 
 // alignedBuffer returns an empty buffer of at least n bytes that begins at a page, as direct I/O wants it.
 func alignedBuffer(n int) []byte {
@@ -81,9 +79,9 @@ type framing struct {
 	salt  uint64
 }
 
-// frameBlock returns the size to which frames are padded on this file system.
-func (f *FS) frameBlock() int {
-	if f.mem != nil {
+// frameBlock returns the size to which frames are padded on a file system.
+func frameBlock(f *FS) int {
+	if storefs.InMemory(f) {
 		return memBlock
 	}
 	return maxBlock
@@ -99,11 +97,11 @@ func (f framing) seal(fr frame, last bool) []byte {
 	b := fr.buf
 	binary.BigEndian.PutUint64(b, f.salt+uint64(fr.pos))
 	binary.BigEndian.PutUint32(b[8:], uint32(len(b)))
-	b[16], b[17] = layoutV1, 0
+	b[16], b[17] = layout.V1, 0
 	if last {
 		b[17] = 1
 	}
-	binary.BigEndian.PutUint32(b[12:], checksum(b[16:]))
+	binary.BigEndian.PutUint32(b[12:], layout.Checksum(b[16:]))
 	out := b[:f.padded(len(b))]
 	clear(out[len(b):])
 	return out
@@ -116,7 +114,7 @@ func (f framing) frameAt(segment []byte, pos walPos) (b []byte, last, ok bool) {
 	}
 	b = segment[pos.offset():]
 	n := int(binary.BigEndian.Uint32(b[8:]))
-	if u64at(b, 0) != f.salt+uint64(pos) || n < frameHeaderLen || n > len(b) || checksum(b[16:n]) != binary.BigEndian.Uint32(b[12:]) {
+	if layout.U64At(b, 0) != f.salt+uint64(pos) || n < frameHeaderLen || n > len(b) || layout.Checksum(b[16:n]) != binary.BigEndian.Uint32(b[12:]) {
 		return nil, false, false
 	}
 	return b[:n], b[17] != 0, true
@@ -170,8 +168,8 @@ func (r *partReader) next() (*walPart, error) {
 	case partEntries:
 		p.shard, p.index = base.ShardID(r.uvarint()), r.uvarint()
 		for n := r.uvarint(); n > 0 && !r.bad; n-- {
-			if e := r.bytes(); len(e) >= entryHeaderLen {
-				p.entries = append(p.entries, walEntry{pos: r.pos + walPos(r.at-len(e)), size: uint32(len(e)), term: u64at(e, 2)})
+			if e := r.bytes(); len(e) >= layout.EntryHeaderLen {
+				p.entries = append(p.entries, walEntry{pos: r.pos + walPos(r.at-len(e)), size: uint32(len(e)), term: layout.U64At(e, 2)})
 			} else {
 				r.bad = true
 			}
@@ -223,16 +221,16 @@ func (c *checkpoint) appendFields(b []byte) []byte {
 
 func checkpointFields(b []byte) checkpoint {
 	return checkpoint{
-		framing: framing{block: int(binary.BigEndian.Uint32(b)), salt: u64at(b, 4)},
-		entries: walPos(u64at(b, 12)), redo: walPos(u64at(b, 20)), synced: walPos(u64at(b, 28)),
+		framing: framing{block: int(binary.BigEndian.Uint32(b)), salt: layout.U64At(b, 4)},
+		entries: walPos(layout.U64At(b, 12)), redo: walPos(layout.U64At(b, 20)), synced: walPos(layout.U64At(b, 28)),
 	}
 }
 
 // appendCheckpoint returns the whole file. It is overwritten in place, which needs no free space. Each copy stands in for the other.
 func appendCheckpoint(b []byte, c checkpoint) []byte {
-	one := sealCRC(c.appendFields([]byte{layoutV1}))
+	one := layout.SealCRC(c.appendFields([]byte{layout.V1}))
 	first := make([]byte, maxBlock)
-	copy(first[copy(first, one):], sealCRC(c.manifest.append(nil)))
+	copy(first[copy(first, one):], layout.SealCRC(c.manifest.append(nil)))
 	return append(append(b, first...), one...)
 }
 
@@ -246,16 +244,16 @@ func decodeCheckpoint(file []byte) (checkpoint, error) {
 	if secondErr == nil && !errors.Is(err, base.ErrNewer) && (err != nil || c.before(&second) || c.synced < second.synced) {
 		c, err = second, nil
 	}
-	if b, err := openCRC(checkpointName, file[checkpointLen:][:fileEndLen+crcLen]); err == nil {
+	if b, err := layout.OpenCRC(checkpointName, file[checkpointLen:][:fileEndLen+layout.CRCLen]); err == nil {
 		c.manifest = fileEndAt(b, 0)
 	}
 	return c, err
 }
 
 func decodeCheckpointCopy(one []byte) (c checkpoint, err error) {
-	b, err := openCRC(checkpointName, one)
+	b, err := layout.OpenCRC(checkpointName, one)
 	if err == nil {
-		err = checkLayout(checkpointName, b, checkpointLen-crcLen, true)
+		err = layout.Check(checkpointName, b, checkpointLen-layout.CRCLen, true)
 	}
 	if err != nil {
 		return c, err

@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -104,11 +105,11 @@ func (w *wal) appendLogOpLocked(b *Batch, op *logOp) error {
 		f.buf = binary.AppendUvarint(binary.AppendUvarint(f.buf, op.entries[0].Index), uint64(len(op.entries)))
 		for i := range op.entries {
 			e := &op.entries[i]
-			f.buf = binary.AppendUvarint(f.buf, uint64(entryHeaderLen+len(e.Data)))
+			f.buf = binary.AppendUvarint(f.buf, uint64(layout.EntryHeaderLen+len(e.Data)))
 			pos, at := f.end(), len(f.buf)
-			f.buf = append(f.buf[:at+entryHeaderLen], e.Data...)
-			putEntryHeader(f.buf[at:], e.Type, e.Term)
-			l.entries = append(l.entries, walEntry{pos: pos, term: e.Term, size: uint32(len(f.buf) - at), crc: checksum(f.buf[at:])})
+			f.buf = append(f.buf[:at+layout.EntryHeaderLen], e.Data...)
+			layout.PutEntryHeader(f.buf[at:], e.Type, e.Term)
+			l.entries = append(l.entries, walEntry{pos: pos, term: e.Term, size: uint32(len(f.buf) - at), crc: layout.Checksum(f.buf[at:])})
 		}
 	}
 	b.deleteEntries(op.shard, op.from, stored)
@@ -124,10 +125,10 @@ func (b *Batch) storeLogOps() {
 		}
 		for j := range op.entries {
 			e := &op.entries[j]
-			k, v := b.set(logKeyLen, entryHeaderLen+len(e.Data))
-			putLogKey(k, op.shard, e.Index)
-			putEntryHeader(v, e.Type, e.Term)
-			copy(v[entryHeaderLen:], e.Data)
+			k, v := b.set(layout.LogKeyLen, layout.EntryHeaderLen+len(e.Data))
+			layout.PutLogKey(k, op.shard, e.Index)
+			layout.PutEntryHeader(v, e.Type, e.Term)
+			copy(v[layout.EntryHeaderLen:], e.Data)
 		}
 		b.deleteEntries(op.shard, op.from+uint64(len(op.entries)), op.to)
 	}
@@ -139,13 +140,13 @@ func (b *Batch) deleteEntries(shard base.ShardID, from, to uint64) {
 	switch {
 	case to < from:
 	case to-from < pointDeletes:
-		var key [logKeyLen]byte
+		var key [layout.LogKeyLen]byte
 		for i := from; i <= to; i++ {
-			putLogKey(key[:], shard, i)
+			layout.PutLogKey(key[:], shard, i)
 			b.deleteLocal(key[:])
 		}
 	default:
-		b.deleteRange(logKey(shard, from), logKey(shard, to+1))
+		b.deleteRange(layout.LogKey(shard, from), layout.LogKey(shard, to+1))
 	}
 }
 
@@ -191,12 +192,12 @@ func (w *wal) appendReprLocked(b *Batch) {
 	for i := range b.refs {
 		r := &b.refs[i]
 		e := w.mu.logs.at(r.shard, r.index)
-		if e == nil || e.term != r.term || entryHeaderLen+r.offset+r.length > int(e.size) {
+		if e == nil || e.term != r.term || layout.EntryHeaderLen+r.offset+r.length > int(e.size) {
 			continue
 		}
 		literal(r.at)
 		f.buf = binary.AppendUvarint(append(f.buf, partReference), uint64(r.length))
-		f.buf = binary.AppendUvarint(f.buf, uint64(e.pos)+uint64(entryHeaderLen+r.offset))
+		f.buf = binary.AppendUvarint(f.buf, uint64(e.pos)+uint64(layout.EntryHeaderLen+r.offset))
 		done, saved = r.at+r.length, saved+r.length
 	}
 	literal(len(repr))
@@ -233,7 +234,7 @@ func (w *wal) recentBytes() (bytes uint64) {
 	defer w.mu.Unlock()
 	for _, l := range w.mu.logs {
 		for i := range l.entries {
-			bytes += uint64(l.entries[i].size) + logKeyLen + keyOverhead
+			bytes += uint64(l.entries[i].size) + layout.LogKeyLen + keyOverhead
 		}
 	}
 	return bytes
@@ -290,7 +291,7 @@ func (r *segmentReader) readEntry(p []byte, e walEntry) error {
 	if err := r.readAt(p, e.pos); err != nil {
 		return err
 	}
-	if checksum(p) != e.crc {
+	if layout.Checksum(p) != e.crc {
 		r.metrics.corruptions.Inc()
 		return fmt.Errorf("%s is damaged: %w", e.pos, ErrCorrupt)
 	}

@@ -6,13 +6,14 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
 // The WITNESS file says how far the other files of the store have been synced (rule D3). A file that has lost its end, or that
@@ -32,7 +33,7 @@ const (
 	witnessName = "WITNESS"
 	// witnessedLogs is more than the number of Pebble's logs that can wait for a flush.
 	witnessedLogs = 16
-	witnessLen    = 1 + 4 + 1 + fileEndLen + checkpointFieldsLen + witnessedLogs*fileEndLen + crcLen
+	witnessLen    = 1 + 4 + 1 + fileEndLen + checkpointFieldsLen + witnessedLogs*fileEndLen + layout.CRCLen
 	fileEndLen    = 8 + 8
 )
 
@@ -45,15 +46,7 @@ func (a fileEnd) append(b []byte) []byte {
 	return binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, a.num), a.size)
 }
 
-func fileEndAt(b []byte, at int) fileEnd { return fileEnd{u64at(b, at), u64at(b, at+8)} }
-
-// fileNumber returns the number in a name that has the given text around it.
-func fileNumber(name, prefix, suffix string) (uint64, bool) {
-	rest, hasPrefix := strings.CutPrefix(name, prefix)
-	digits, hasSuffix := strings.CutSuffix(rest, suffix)
-	n, err := strconv.ParseUint(digits, 10, 64)
-	return n, hasPrefix && hasSuffix && err == nil
-}
+func fileEndAt(b []byte, at int) fileEnd { return fileEnd{layout.U64At(b, at), layout.U64At(b, at+8)} }
 
 // witnessed is the content of the WITNESS file.
 type witnessed struct {
@@ -65,18 +58,18 @@ type witnessed struct {
 }
 
 func appendWitness(b []byte, w *witnessed) []byte {
-	one := append(binary.BigEndian.AppendUint32([]byte{layoutV1}, w.format), w.state)
+	one := append(binary.BigEndian.AppendUint32([]byte{layout.V1}, w.format), w.state)
 	one = w.checkpoint.appendFields(w.manifest.append(one))
 	for _, log := range w.logs {
 		one = log.append(one)
 	}
-	return append(b, sealCRC(one)...)
+	return append(b, layout.SealCRC(one)...)
 }
 
 func decodeWitness(file []byte) (w witnessed, err error) {
-	b, err := openCRC(witnessName, file)
+	b, err := layout.OpenCRC(witnessName, file)
 	if err == nil {
-		err = checkLayout(witnessName, b, witnessLen-crcLen, true)
+		err = layout.Check(witnessName, b, witnessLen-layout.CRCLen, true)
 	}
 	if err != nil {
 		return w, err
@@ -93,7 +86,7 @@ func decodeWitness(file []byte) (w witnessed, err error) {
 // readWitness returns the zero value if the file is missing or damaged: it holds no data, and is written again. A sector that a
 // power loss has torn may be unreadable, which counts as damage too.
 func readWitness(c *core) (w witnessed, err error) {
-	b, err := readWhole(c.fs, c.path(witnessName))
+	b, err := storefs.ReadFile(c.fs, c.path(witnessName))
 	switch {
 	case err == nil:
 		w, err = decodeWitness(b[:min(len(b), witnessLen)])
@@ -103,7 +96,7 @@ func readWitness(c *core) (w witnessed, err error) {
 		return w, err
 	}
 	if err != nil {
-		c.events.log(slog.LevelWarn, "the other files of the store are checked without "+witnessName, slog.String("reason", err.Error()))
+		c.events.Log(slog.LevelWarn, "the other files of the store are checked without "+witnessName, slog.String("reason", err.Error()))
 	}
 	return w, nil
 }
@@ -129,17 +122,17 @@ type witness struct {
 // start is about to act on all its edits, so they are synced here and count from now on.
 func (w *witness) adopt(found *checkedStore) error {
 	if found.noWitness { // a write into an unreadable sector may fail, so the next one goes to a new file
-		if err := ignoreMissing(w.fs.Remove(w.path(witnessName))); err != nil {
+		if err := storefs.IgnoreMissing(w.fs.Remove(w.path(witnessName))); err != nil {
 			return err
 		}
 	}
 	seen := found.seen
 	if m := found.manifest.fileEnd; seen.manifest.before(m) {
-		file, err := w.fs.OpenReadWrite(w.path(manifestName(m.num)), vfs.WriteCategoryUnspecified)
+		file, err := w.fs.OpenReadWrite(w.path(layout.ManifestName(m.num)), vfs.WriteCategoryUnspecified)
 		if err != nil {
 			return err
 		}
-		if err := errors.Join(file.Sync(), file.Close(), syncDir(w.fs, w.opts.Dir), w.failure()); err != nil {
+		if err := errors.Join(file.Sync(), file.Close(), storefs.SyncDir(w.fs, w.opts.Dir), w.state.Failure()); err != nil {
 			return err
 		}
 		seen.manifest = m
@@ -158,11 +151,11 @@ func (w *witness) update(change func(*witnessed)) {
 	change(&w.mu.witnessed)
 	next := w.mu.witnessed
 	w.mu.Unlock()
-	if next == w.writer.written || w.fatal.stopped.Load() {
+	if next == w.writer.written || w.state.Stopped() {
 		return
 	}
 	if err := w.writeLocked(&next); err != nil {
-		w.fail(fmt.Errorf("write %s: %w", witnessName, err))
+		w.state.Fail(fmt.Errorf("write %s: %w", witnessName, err))
 	}
 	w.writer.written = next
 }
@@ -173,19 +166,11 @@ func (w *witness) writeLocked(next *witnessed) (err error) {
 			return err
 		}
 		// This also covers a STORE marker that an earlier process renamed and did not sync.
-		if err := syncDir(w.fs, w.opts.Dir); err != nil {
+		if err := storefs.SyncDir(w.fs, w.opts.Dir); err != nil {
 			return err
 		}
 	}
-	return overwrite(w.writer.file, appendWitness(nil, next), 0)
-}
-
-// overwrite durably replaces a part of a file.
-func overwrite(file vfs.File, b []byte, offset int64) error {
-	if _, err := file.WriteAt(b, offset); err != nil {
-		return err
-	}
-	return file.SyncData()
+	return storefs.Overwrite(w.writer.file, appendWitness(nil, next), 0)
 }
 
 func (w *witness) markerWritten(format uint32, state byte) {
@@ -207,26 +192,26 @@ func (w *witness) manifestEnd() fileEnd {
 
 // manifestInUse records a manifest that is synced to its end, and that Pebble's marker file names.
 func (w *witness) manifestInUse(path string) {
-	if w.fatal.stopped.Load() {
+	if w.state.Stopped() {
 		return // the file may not exist
 	}
-	fs := w.opts.FS.inner
+	fs := storefs.Raw(w.opts.FS)
 	info, err := fs.Stat(path)
 	if err != nil {
-		w.fail(err)
+		w.state.Fail(err)
 		return
 	}
-	num, _ := fileNumber(fs.PathBase(path), manifestPrefix, "")
+	num, _ := layout.FileNumber(fs.PathBase(path), layout.ManifestPrefix, "")
 	w.update(func(v *witnessed) { v.manifest = fileEnd{num, uint64(info.Size())} })
 }
 
 // fileSynced is called after each sync of a file, with the number of bytes that were appended to it.
 func (w *witness) fileSynced(path string, size int64) {
-	name := w.opts.FS.inner.PathBase(path)
+	name := storefs.Raw(w.opts.FS).PathBase(path)
 	// A new manifest is synced before Pebble switches to it, and does not count until then.
-	if num, ok := fileNumber(name, manifestPrefix, ""); ok && num == w.manifestEnd().num {
+	if num, ok := layout.FileNumber(name, layout.ManifestPrefix, ""); ok && num == w.manifestEnd().num {
 		w.manifestInUse(path)
-	} else if num, ok := fileNumber(name, "", logSuffix); ok {
+	} else if num, ok := layout.FileNumber(name, "", layout.LogSuffix); ok {
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		if logs := &w.mu.logs; num >= logs[0].num {

@@ -24,7 +24,7 @@ func removedRules() []removedRule {
 			code: "D2",
 			what: "A running store records a checkpoint before its batches are in tables, so the replay after a crash skips them.",
 			edits: []edit{
-				{"engine/checkpoint.go", "c.mu.marks[done].seq <= c.flushedSeq.Load()", "(!c.isClosing() || c.mu.marks[done].seq <= c.flushedSeq.Load())"},
+				{"engine/checkpoint.go", "c.mu.marks[done].seq <= c.flushedSeq.Load()", "(!c.state.IsClosing() || c.mu.marks[done].seq <= c.flushedSeq.Load())"},
 			},
 		},
 		{

@@ -1,12 +1,11 @@
-package engine
+package layout
 
 import (
-	"errors"
 	"fmt"
-	"time"
+
+	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"go.etcd.io/etcd/raft/v3/raftpb"
 )
 
 // A new shard is born at this index and term instead of through raft.Bootstrap, so an empty log always needs a snapshot
@@ -17,42 +16,6 @@ const (
 	InitialTerm  = 5
 )
 
-// FormatVersion is the version of the key map and layouts of the first release, kept in the ident and in the STORE marker.
-// Each later version of the cluster adds one to it there, see version.go. A directory with a number that this binary does
-// not know is refused with ExitNewerFormat.
-//
-//	2  TruncatedState has the configuration
-//	3  AppliedState has the freeze of a merge and the merges decided; fences and recoveries in the store span
-const FormatVersion = 3
-
-// ErrCorrupt marks stored bytes that fail a checksum or do not follow their layout.
-var ErrCorrupt = base.ErrCorrupt
-
-// ErrInvalidKey marks a write outside the data families or with inverted bounds. Nothing of its batch is written.
-var ErrInvalidKey = errors.New("invalid key for stored data")
-
-// PeerRecord is what a store remembers about another: enough to find it, and to refuse an older life of it.
-type PeerRecord struct {
-	Store       base.StoreID
-	Addr        string // host:port, as it advertised itself; at most 1 KiB
-	Incarnation uint64 // highest seen
-}
-
-// Ident says who the store is. Peers and Meta are enough to find the meta shard after a restart of the whole cluster.
-type Ident struct {
-	Cluster        base.ClusterID
-	Store          base.StoreID
-	Incarnation    uint64        // raised at every start, before the transport runs
-	Format         uint32        // FormatVersion, plus one for each version of the cluster after the first; filled in by WriteIdent
-	FormatMajor    uint32        // Pebble's format major version; filled in by WriteIdent
-	LongestPromise time.Duration // longest lease support ever promised (rule V7)
-	Peers          []PeerRecord  // by store id, ascending
-	Meta           *base.Descriptor
-	Fences         []Fence   // stores that are gone for good, by store id, ascending
-	Recovery       *Recovery // of lost quorums, the last one; nil: there was none
-	Tallies        []Tally   // what stores have promised, this one among them, by store id, ascending; never changed
-}
-
 // ReplicaMark outlives the replica: a replica exists on this store iff ReplicaID > 0, and an id below NextReplicaID
 // that is not ReplicaID never comes back.
 //
@@ -62,7 +25,7 @@ type ReplicaMark struct {
 	NextReplicaID base.ReplicaID
 }
 
-func (m ReplicaMark) check() error {
+func CheckMark(m ReplicaMark) error {
 	if m.ReplicaID != 0 && m.ReplicaID >= m.NextReplicaID {
 		return fmt.Errorf("mark: replica id %d is not below next replica id %d", m.ReplicaID, m.NextReplicaID)
 	}

@@ -1,8 +1,9 @@
-package engine
+package storefs
 
 import (
 	"bytes"
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"syscall"
 	"testing"
@@ -37,7 +38,8 @@ func (f *writesSeen) Close() error               { f.closed++; return nil }
 
 func TestTablesAreWrittenInLargePiecesAndSyncedWhole(t *testing.T) {
 	for name, sync := range map[string]func(*bufferedFile) error{"Sync": (*bufferedFile).Sync, "SyncData": (*bufferedFile).SyncData} {
-		disk, want := &writesSeen{}, noise(1, 2*writeBufferBytes+100)
+		disk, want := &writesSeen{}, make([]byte, 2*writeBufferBytes+100)
+		_, _ = rand.NewChaCha8([32]byte{1}).Read(want)
 		f := &bufferedFile{File: disk}
 		for block := range slices.Chunk(want, 8000) {
 			if n, err := f.Write(block); n != len(block) || err != nil {

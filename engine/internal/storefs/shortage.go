@@ -1,4 +1,4 @@
-package engine
+package storefs
 
 import (
 	"errors"
@@ -8,6 +8,10 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
 // Shortages. The system may have no file descriptor or no memory to give for a moment, because of what clients or other
@@ -33,18 +37,26 @@ func passing(err error) bool {
 	return errno == syscall.EMFILE || errno == syscall.ENFILE || errno == syscall.ENOMEM || errno == syscall.ENOBUFS
 }
 
-// shortages has calls made again until the system is not short any more, and knows of the last such call.
-type shortages struct {
-	*core
+// Shortages has calls made again until the system is not short any more, and knows of the last such call.
+type Shortages struct {
+	state   *lifecycle.State
+	events  *eventlog.Log
+	retries prometheus.Counter
+
 	waiting atomic.Int64 // calls that are to be made again
 	last    atomic.Int64 // now() of the last one, 0: none yet
 	err     atomic.Pointer[error]
-	lines   limited
+	lines   eventlog.Limiter
 }
 
-// Shortage returns the error of the last operation on a file that found no descriptor or no memory, and how long ago that
+// NewShortages returns a Shortages that counts its retries in the given counter.
+func NewShortages(state *lifecycle.State, events *eventlog.Log, retries prometheus.Counter) *Shortages {
+	return &Shortages{state: state, events: events, retries: retries}
+}
+
+// Last returns the error of the last operation on a file that found no descriptor or no memory, and how long ago that
 // was: 0 if one waits now. A nil error: there was none.
-func (s *shortages) Shortage() (ago time.Duration, err error) {
+func (s *Shortages) Last() (ago time.Duration, err error) {
 	p := s.err.Load()
 	if p == nil {
 		return 0, nil
@@ -52,12 +64,12 @@ func (s *shortages) Shortage() (ago time.Duration, err error) {
 	if s.waiting.Load() > 0 {
 		return 0, *p
 	}
-	return s.now() - time.Duration(s.last.Load()), *p
+	return s.state.Now() - time.Duration(s.last.Load()), *p
 }
 
-// patiently calls do until it ends without a shortage. The error of one comes back only from a store that starts, ends or
+// Retry calls do until it ends without a shortage. The error of one comes back only from a store that starts, ends or
 // has stopped.
-func (s *shortages) patiently(do func() error) error {
+func (s *Shortages) Retry(do func() error) error {
 	err := do()
 	if err == nil || !passing(err) {
 		return err
@@ -66,23 +78,23 @@ func (s *shortages) patiently(do func() error) error {
 	defer s.waiting.Add(-1)
 	var waited time.Duration // since the store starts or ends
 	for pause := leastPause; passing(err); pause = min(2*pause, mostPause) {
-		s.metrics.shortages.Inc()
+		s.retries.Inc()
 		first := err
 		s.err.Store(&first)
-		s.last.Store(int64(s.now()))
-		s.lines.log(s.events, slog.LevelWarn, "no file descriptors or memory for the store: trying again", err)
-		closing := s.isClosing()
+		s.last.Store(int64(s.state.Now()))
+		s.lines.Log(s.events, slog.LevelWarn, "no file descriptors or memory for the store: trying again", err)
+		closing := s.state.IsClosing()
 		switch {
-		case s.fatal.stopped.Load(), closing && waited >= closePatience,
-			s.fatal.opening.Load() && waited >= openPatience:
+		case s.state.Stopped(), closing && waited >= closePatience,
+			s.state.Opening() && waited >= openPatience:
 			return err
-		case closing, s.fatal.opening.Load():
+		case closing, s.state.Opening():
 			waited += pause
 		}
 		t := time.NewTimer(pause)
 		select {
 		case <-t.C:
-		case <-s.fatal.ch:
+		case <-s.state.Failed():
 			t.Stop()
 		}
 		err = do()
@@ -93,7 +105,7 @@ func (s *shortages) patiently(do func() error) error {
 // readOnly is a file that is read. Reading may need memory of the system's.
 type readOnly struct {
 	vfs.File
-	short *shortages
+	short *Shortages
 }
 
 func (f *readOnly) ReadAt(p []byte, off int64) (int, error) {
@@ -101,7 +113,7 @@ func (f *readOnly) ReadAt(p []byte, off int64) (int, error) {
 	if err == nil || !passing(err) {
 		return n, err
 	}
-	err = f.short.patiently(func() (err error) {
+	err = f.short.Retry(func() (err error) {
 		n, err = f.File.ReadAt(p, off)
 		return err
 	})
@@ -113,25 +125,9 @@ func (f *readOnly) Read(p []byte) (int, error) {
 	if err == nil || n > 0 || !passing(err) {
 		return n, err
 	}
-	err = f.short.patiently(func() (err error) {
+	err = f.short.Retry(func() (err error) {
 		n, err = f.File.Read(p)
 		return err
 	})
 	return n, err
-}
-
-// FailOpens makes every later opening of a file that exists fail with err; nil heals it.
-func (f *FS) FailOpens(err error) {
-	if err == nil {
-		f.failOpens.Store(nil)
-		return
-	}
-	f.failOpens.Store(&err)
-}
-
-func (f *FS) opening() error {
-	if p := f.failOpens.Load(); p != nil {
-		return *p
-	}
-	return nil
 }

@@ -1,4 +1,4 @@
-package engine
+package storefs
 
 import (
 	"cmp"
@@ -9,6 +9,10 @@ import (
 	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // guardFS is what Pebble gets as its file system. It sees every failed sync, and every failed write of the log and the
@@ -23,52 +27,68 @@ import (
 // writer panics if its last flush fails.
 type guardFS struct {
 	vfs.FS
-	fs *FS
-	e  *Engine
+	dir       string
+	fs        *FS
+	state     *lifecycle.State
+	shortages *Shortages
+	hooks     Hooks
+}
+
+// Hooks are the calls by which a guard tells the rest of the engine about files. All are required. A table is an sstable or a
+// blob file.
+type Hooks struct {
+	Discards     func(path string) bool                    // reports whether everything written to the file is to be thrown away
+	FileSynced   func(path string, size int64)             // called after each sync, except of write-ahead log segments
+	BeforeTable  func(path string) error                   // may delay or refuse the creation of one of Pebble's tables
+	TableFailed  func(err error)                           // a table could not be written
+	TableOpened  func(path string, file vfs.File) vfs.File // wraps one of Pebble's tables that was opened for reading
+	TableDamaged func(path string, err error)              // a table is missing, or its footer is corrupt
+}
+
+// NewGuard wraps the file system of dir in a guard (see guardFS). faults supplies the faults that tests inject.
+func NewGuard(dir Dir, faults *FS, state *lifecycle.State, shortages *Shortages, hooks Hooks) vfs.FS {
+	return &guardFS{FS: dir.FS, dir: dir.PathDir(dir.File("any")), fs: faults, state: state, shortages: shortages, hooks: hooks}
 }
 
 type guardFile struct {
 	vfs.File
-	g      guardFS
+	g      *guardFS
 	name   string
 	table  bool
 	direct bool  // its writes go past the system's cache of files
 	offset int64 // of the next Write
 }
 
-func isSST(name string) bool   { return strings.HasSuffix(name, ".sst") }
-func isTable(name string) bool { return isSST(name) || strings.HasSuffix(name, ".blob") }
-
 // isPebblesTable reports whether a file is a table of the database, and not one that is staged for it.
-func (g guardFS) isPebblesTable(name string) bool {
-	return isTable(name) && g.PathDir(name) == g.PathDir(g.e.path(reserveName))
+func (g *guardFS) isPebblesTable(name string) bool {
+	return layout.IsTable(name) && g.PathDir(name) == g.dir
 }
 
 // frozen reports whether a change of the named file must not reach the disk any more.
-func (g guardFS) frozen(name string) bool { return g.e.fatal.stopped.Load() && !isTable(name) }
+func (g *guardFS) frozen(name string) bool { return g.state.Stopped() && !layout.IsTable(name) }
 
 // judge decides about an error of a change of a file: nil means a pretended success, on a store that is stopped.
-func (g guardFS) judge(name string, err error, sync bool) error {
+func (g *guardFS) judge(name string, err error, sync bool) error {
 	switch {
-	case err == nil || g.e.fatal.stopped.Load():
+	case err == nil || g.state.Stopped():
 		return nil
-	case isSST(name) && (!sync || vfs.IsNoSpaceError(err)):
-		g.e.space.tableFull(err)
+	case layout.IsSST(name) && (!sync || vfs.IsNoSpaceError(err)):
+		g.hooks.TableFailed(err)
 		return err
 	}
 	// A failed sync of a table too: Pebble would write another one, but what else the disk has dropped is unknown.
-	g.e.fail(err)
+	g.state.Fail(err)
 	return nil
 }
 
 // open wraps the file of a successful creation; an error that stops the store, or a stopped store, gives a file that
 // swallows everything.
-func (g guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.File, error) {
-	if g.frozen(name) || g.e.wal.discards(name) {
+func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.File, error) {
+	if g.frozen(name) || g.hooks.Discards(name) {
 		return swallow{vfs.NewMemFile(nil)}, nil
 	}
 	var file vfs.File
-	err := g.e.shortages.patiently(func() error {
+	err := g.shortages.Retry(func() error {
 		err := g.fs.writing(name)
 		if err != nil {
 			return &os.PathError{Op: op, Path: name, Err: err}
@@ -78,47 +98,43 @@ func (g guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.Fil
 	})
 	if err == nil {
 		// Segments are written in whole pages and hardly ever read. The cache would cost a copy, and push tables out.
-		direct := g.fs.mem == nil && strings.HasSuffix(name, segmentSuffix) && setDirect(file.Fd(), true)
-		file = &guardFile{File: file, g: g, name: name, table: isTable(name), direct: direct}
-		if isTable(name) {
+		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
+		file = &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct}
+		if layout.IsTable(name) {
 			file = &bufferedFile{File: file} // above the guard, which judges a failed write otherwise than a failed sync
 		}
 		return file, nil
 	}
-	if isTable(name) && !g.e.fatal.stopped.Load() {
-		g.e.space.tableFull(err)
+	if layout.IsTable(name) && !g.state.Stopped() {
+		g.hooks.TableFailed(err)
 		return nil, err
 	}
-	g.e.fail(err)
+	g.state.Fail(err)
 	return swallow{vfs.NewMemFile(nil)}, nil
 }
 
 // Create first syncs the directory of a marker file, which names the manifest in use: Pebble syncs both names at once,
 // and a crash that keeps only the marker's would leave a directory that never opens again.
-func (g guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
+func (g *guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if strings.HasPrefix(g.PathBase(name), "marker.") {
-		if err := syncDir(g, g.PathDir(name)); err != nil {
+		if err := SyncDir(g, g.PathDir(name)); err != nil {
 			return nil, err
 		}
 	}
 	if g.isPebblesTable(name) {
-		g.e.space.wait()
-		g.e.checkpoints.beforeTable()
-		if !isSST(name) {
-			if err := g.e.blobRewrites.mayCreate(); err != nil {
-				return nil, err
-			}
+		if err := g.hooks.BeforeTable(name); err != nil {
+			return nil, err
 		}
 	}
 	return g.open("create", name, func() (vfs.File, error) { return g.FS.Create(name, c) })
 }
 
-func (g guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+func (g *guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
 	return g.open("open", name, func() (vfs.File, error) { return g.FS.OpenReadWrite(name, c, opts...) })
 }
 
-func (g guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
-	if g.e.wal.discards(to) {
+func (g *guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	if g.hooks.Discards(to) {
 		_ = g.Remove(from) // the last ones that were written; what stays, the next start deletes
 	}
 	return g.open("reuse", to, func() (vfs.File, error) {
@@ -131,8 +147,8 @@ func (g guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.Fi
 	})
 }
 
-func (g guardFS) OpenDir(name string) (file vfs.File, err error) {
-	err = g.e.shortages.patiently(func() error {
+func (g *guardFS) OpenDir(name string) (file vfs.File, err error) {
+	err = g.shortages.Retry(func() error {
 		file, err = g.FS.OpenDir(name)
 		return err
 	})
@@ -143,30 +159,30 @@ func (g guardFS) OpenDir(name string) (file vfs.File, err error) {
 }
 
 // change runs a rename or removal. Its errors are Pebble's to handle.
-func (g guardFS) change(do func() error) error {
-	if g.e.fatal.stopped.Load() { // tables too: the manifest on disk may still refer to them
+func (g *guardFS) change(do func() error) error {
+	if g.state.Stopped() { // tables too: the manifest on disk may still refer to them
 		return nil
 	}
 	defer g.fs.step()
-	return g.e.shortages.patiently(do)
+	return g.shortages.Retry(do)
 }
 
-func (g guardFS) Rename(from, to string) error {
+func (g *guardFS) Rename(from, to string) error {
 	return g.change(func() error { return g.FS.Rename(from, to) })
 }
 
-func (g guardFS) Remove(name string) error {
+func (g *guardFS) Remove(name string) error {
 	return g.change(func() error { return g.FS.Remove(name) })
 }
 
-func (g guardFS) RemoveAll(name string) error {
+func (g *guardFS) RemoveAll(name string) error {
 	return g.change(func() error { return g.FS.RemoveAll(name) })
 }
 
 // Open keeps two kinds of damage from Pebble, which panics at a blob file with a bad footer and calls Fatalf for a
 // table that is gone. As errors of opening they reach whoever reads, and the store lives.
-func (g guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err error) {
-	err = g.e.shortages.patiently(func() error {
+func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err error) {
+	err = g.shortages.Retry(func() error {
 		if err := g.fs.opening(); err != nil {
 			return &os.PathError{Op: "open", Path: name, Err: err}
 		}
@@ -175,29 +191,29 @@ func (g guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err e
 	})
 	if err != nil {
 		if g.isPebblesTable(name) && errors.Is(err, os.ErrNotExist) { // a staged table may be dropped at any time
-			g.e.damage.found(name, nil, err.Error())
-			return nil, fmt.Errorf("%v: %w", err, ErrCorrupt) // without the system's error, which Pebble looks for
+			g.hooks.TableDamaged(name, err)
+			return nil, fmt.Errorf("%v: %w", err, storeerr.ErrCorrupt) // without the system's error, which Pebble looks for
 		}
 		return nil, err
 	}
 	if g.isPebblesTable(name) {
-		file = &checkedFile{File: file, damage: &g.e.damage, path: name, name: g.PathBase(name)}
+		file = g.hooks.TableOpened(name, file)
 	}
-	if isTable(name) && !isSST(name) {
-		if err := checkBlobFooter(file); err != nil {
-			if errors.Is(err, ErrCorrupt) {
-				g.e.damage.found(name, nil, err.Error())
+	if layout.IsBlob(name) {
+		if err := layout.CheckBlobFooter(file); err != nil {
+			if errors.Is(err, storeerr.ErrCorrupt) {
+				g.hooks.TableDamaged(name, err)
 			}
 			return nil, errors.Join(fmt.Errorf("blob file %s: %w", g.PathBase(name), err), file.Close())
 		}
 		file = &readahead{File: file}
 	}
-	return &readOnly{File: file, short: &g.e.shortages}, nil
+	return &readOnly{File: file, short: g.shortages}, nil
 }
 
 // List needs a descriptor too.
-func (g guardFS) List(dir string) (names []string, err error) {
-	err = g.e.shortages.patiently(func() error {
+func (g *guardFS) List(dir string) (names []string, err error) {
+	err = g.shortages.Retry(func() error {
 		names, err = g.FS.List(dir)
 		return err
 	})
@@ -206,8 +222,8 @@ func (g guardFS) List(dir string) (names []string, err error) {
 
 // Link needs no guard against errors, nor does Lock: locks are taken before and files linked by ingests only, which check
 // for ErrStopped.
-func (g guardFS) Link(from, to string) error {
-	return g.e.shortages.patiently(func() error {
+func (g *guardFS) Link(from, to string) error {
+	return g.shortages.Retry(func() error {
 		g.fs.twice.RLock()
 		defer g.fs.twice.RUnlock()
 		return g.FS.Link(from, to)
@@ -215,9 +231,9 @@ func (g guardFS) Link(from, to string) error {
 }
 
 // Unwrap is part of vfs.FS.
-func (g guardFS) Unwrap() vfs.FS { return g.FS }
+func (g *guardFS) Unwrap() vfs.FS { return g.FS }
 
-func (f *guardFile) frozen() bool { return !f.table && f.g.e.fatal.stopped.Load() }
+func (f *guardFile) frozen() bool { return !f.table && f.g.state.Stopped() }
 
 func (f *guardFile) Write(p []byte) (int, error) {
 	if f.frozen() {
@@ -228,7 +244,7 @@ func (f *guardFile) Write(p []byte) (int, error) {
 		return n, nil
 	}
 	if passing(err) {
-		err = f.g.e.shortages.patiently(func() error {
+		err = f.g.shortages.Retry(func() error {
 			more, err := f.write(p[n:])
 			n += more
 			return err
@@ -263,7 +279,7 @@ func (f *guardFile) WriteAt(p []byte, offset int64) (int, error) {
 	if f.frozen() {
 		return len(p), nil
 	}
-	err := f.g.e.shortages.patiently(func() error { return f.g.fs.overwriting(f.File, f.name, p, offset) })
+	err := f.g.shortages.Retry(func() error { return f.g.fs.overwriting(f.File, f.name, p, offset) })
 	if err != nil {
 		err = &os.PathError{Op: "write", Path: f.name, Err: err}
 	}
@@ -283,8 +299,8 @@ func (f *guardFile) SyncData() error { return f.syncAll(f.File.SyncData) }
 // syncAll runs a sync that makes all written bytes durable, and tells the witness.
 func (f *guardFile) syncAll(do func() error) error {
 	err := f.sync(do)
-	if err == nil && f.offset > 0 && !f.g.e.fatal.stopped.Load() && !strings.HasSuffix(f.name, segmentSuffix) {
-		f.g.e.witness.fileSynced(f.name, f.offset)
+	if err == nil && f.offset > 0 && !f.g.state.Stopped() && !strings.HasSuffix(f.name, layout.SegmentSuffix) {
+		f.g.hooks.FileSynced(f.name, f.offset)
 	}
 	return err
 }

@@ -1,4 +1,4 @@
-package engine
+package storefs
 
 import "golang.org/x/sys/unix"
 

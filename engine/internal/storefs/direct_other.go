@@ -1,5 +1,5 @@
 //go:build !linux
 
-package engine
+package storefs
 
 func setDirect(uintptr, bool) bool { return false }

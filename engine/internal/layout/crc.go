@@ -1,0 +1,64 @@
+package layout
+
+import (
+	"encoding/binary"
+	"fmt"
+	"hash/crc32"
+	"io"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
+)
+
+const CRCLen = 4
+
+func Checksum(b []byte) uint32 { return crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)) }
+
+func SealCRC(b []byte) []byte {
+	return binary.BigEndian.AppendUint32(b, Checksum(b))
+}
+
+// OpenCRC checks and cuts off the checksum.
+func OpenCRC(what string, b []byte) ([]byte, error) {
+	if len(b) < CRCLen {
+		return nil, fmt.Errorf("%s: %d bytes: %w", what, len(b), storeerr.ErrCorrupt)
+	}
+	body := b[:len(b)-CRCLen]
+	if binary.BigEndian.Uint32(b[len(body):]) != Checksum(body) {
+		return nil, fmt.Errorf("%s: checksum mismatch: %w", what, storeerr.ErrCorrupt)
+	}
+	return body, nil
+}
+
+// PebbleCRC is CRC-32C as LevelDB masks it.
+func PebbleCRC(b []byte) uint32 {
+	c := Checksum(b)
+	return (c>>15 | c<<17) + 0xa282ead8
+}
+
+// The end of a blob file, 38 bytes, little-endian: u32 crc of the rest | ... | u8 format, at 21 | ... | magic, at 30.
+const (
+	BlobFooterLen = 38
+	blobFormat    = 1
+	blobMagic     = "\xf0\x9f\xaa\xb3\xf0\x9f\xa6\x80"
+)
+
+// CheckBlobFooter checks what Pebble would check in opening a blob file.
+func CheckBlobFooter(file vfs.File) error {
+	info, err := file.Stat()
+	if err != nil {
+		return err
+	}
+	if info.Size() < BlobFooterLen {
+		return fmt.Errorf("%d bytes, too short for its footer: %w", info.Size(), storeerr.ErrCorrupt)
+	}
+	var b [BlobFooterLen]byte
+	if _, err := file.ReadAt(b[:], info.Size()-BlobFooterLen); err != nil && err != io.EOF {
+		return err
+	}
+	if PebbleCRC(b[4:]) != binary.LittleEndian.Uint32(b[:]) || b[21] != blobFormat || string(b[30:]) != blobMagic {
+		return fmt.Errorf("damaged footer: %w", storeerr.ErrCorrupt)
+	}
+	return nil
+}

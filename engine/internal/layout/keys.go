@@ -1,0 +1,136 @@
+package layout
+
+import (
+	"encoding/binary"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// First and second byte of every key below the data families; see the key map in doc.go.
+const (
+	SpaceLocal byte = 0x01
+
+	SpanApplied byte = 'a'
+	SpanSession byte = 'c'
+	SpanDesc    byte = 'd'
+	SpanExpiry  byte = 'e'
+	SpanMark    byte = 'm'
+	SpanRaft    byte = 'r'
+	SpanStore   byte = 's'
+
+	RaftHard      byte = 'h'
+	RaftLog       byte = 'l'
+	RaftTruncated byte = 't'
+
+	storeAccess   byte = 'a'
+	StoreFence    byte = 'f'
+	storeIdent    byte = 'i'
+	storeMeta     byte = 'm'
+	StorePeer     byte = 'p'
+	storeRecovery byte = 'q'
+	StoreTally    byte = 't'
+)
+
+const (
+	ShardKeyLen = 2 + 8          // 0x01 span shard
+	StateKeyLen = 2 + 8 + 1      // 0x01 'r' shard 'h' | 't'
+	LogKeyLen   = 2 + 8 + 1 + 8  // 0x01 'r' shard 'l' index
+	PeerKeyLen  = 3 + 8          // 0x01 's' 'p' | 'f' | 't' store
+	DataStart   = base.SpaceUser // first byte of the lowest data family
+	DataEnd     = base.SpaceSystem + 1
+)
+
+// PutShardKey writes the key of a shard in one of the small spans; dst has shardKeyLen bytes.
+func PutShardKey(dst []byte, span byte, shard base.ShardID) {
+	_ = dst[ShardKeyLen-1]
+	dst[0], dst[1] = SpaceLocal, span
+	binary.BigEndian.PutUint64(dst[2:], uint64(shard))
+}
+
+// PutStateKey writes the key of a shard's HardState or TruncatedState; dst has stateKeyLen bytes.
+func PutStateKey(dst []byte, shard base.ShardID, kind byte) {
+	PutShardKey(dst, SpanRaft, shard)
+	dst[ShardKeyLen] = kind
+}
+
+// PutLogKey writes the key of a raft log entry; dst has logKeyLen bytes.
+func PutLogKey(dst []byte, shard base.ShardID, index uint64) {
+	PutStateKey(dst, shard, RaftLog)
+	binary.BigEndian.PutUint64(dst[StateKeyLen:], index)
+}
+
+func ShardKey(span byte, shard base.ShardID) []byte {
+	k := make([]byte, ShardKeyLen)
+	PutShardKey(k, span, shard)
+	return k
+}
+
+func StateKey(shard base.ShardID, kind byte) []byte {
+	k := make([]byte, StateKeyLen)
+	PutStateKey(k, shard, kind)
+	return k
+}
+
+func LogKey(shard base.ShardID, index uint64) []byte {
+	k := make([]byte, LogKeyLen)
+	PutLogKey(k, shard, index)
+	return k
+}
+
+func PeerKey(store base.StoreID) []byte {
+	return storeKey(StorePeer, store)
+}
+
+func FenceKey(store base.StoreID) []byte { return storeKey(StoreFence, store) }
+
+func storeKey(kind byte, store base.StoreID) []byte {
+	k := append(make([]byte, 0, PeerKeyLen), SpaceLocal, SpanStore, kind)
+	return binary.BigEndian.AppendUint64(k, uint64(store))
+}
+
+func IdentKey() []byte    { return []byte{SpaceLocal, SpanStore, storeIdent} }
+func MetaKey() []byte     { return []byte{SpaceLocal, SpanStore, storeMeta} }
+func RecoveryKey() []byte { return []byte{SpaceLocal, SpanStore, storeRecovery} }
+
+// SpanBounds returns the bounds of one span of the local space.
+func SpanBounds(span byte) (lo, hi []byte) {
+	return []byte{SpaceLocal, span}, []byte{SpaceLocal, span + 1}
+}
+
+// ShardSpan returns the bounds of everything that one shard has in a span of the local space.
+func ShardSpan(span byte, shard base.ShardID) (lo, hi []byte) {
+	lo, hi = ShardKey(span, shard), ShardKey(span, shard+1)
+	if shard+1 == 0 {
+		_, hi = SpanBounds(span)
+	}
+	return lo, hi
+}
+
+// IsDataKey reports whether the key belongs to a data family, that is, to shards rather than to the engine.
+func IsDataKey(k []byte) bool {
+	return len(k) > 0 && k[0] >= DataStart && k[0] < DataEnd
+}
+
+func TallyKey(s base.StoreID) []byte { return storeKey(StoreTally, s) }
+
+func AccessKey() []byte { return []byte{SpaceLocal, SpanStore, storeAccess} }
+
+// OwnsData reports whether the range lies within the data families and is not inverted.
+func OwnsData(d *base.Descriptor) bool {
+	return IsDataKey(d.Start) && string(d.Start) < string(d.End) && string(d.End) <= string([]byte{DataEnd})
+}
+
+// Expiring is an entry of the index.
+type Expiring struct {
+	Expiry uint64
+	Key    []byte
+}
+
+const ExpiringFixedLen = 2 + 8
+
+func ExpiryKey(x Expiring) []byte {
+	k := append(make([]byte, 0, ExpiringFixedLen+len(x.Key)), SpaceLocal, SpanExpiry)
+	return append(binary.BigEndian.AppendUint64(k, x.Expiry), x.Key...)
+}
+
+func ExpiryIncompleteKey() []byte { return []byte{SpaceLocal, SpanExpiry} }

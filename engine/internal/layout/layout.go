@@ -1,0 +1,467 @@
+package layout
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"github.com/cockroachdb/pebble/v2"
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Stored layouts of replica state, all big-endian with the layout version first:
+//
+//	ReplicaMark     u8 version | u64 replica | u64 next replica
+//	HardState       u8 version | u64 term | u64 vote | u64 commit
+//	TruncatedState  u8 version 2 | u64 index | u64 term | conf      (version 1 had no conf)
+//	AppliedState    u8 version 2 | u64 index | u64 term | u64 stamp | u64 put bytes | u64 put ops | u64 delete ops
+//	                u8 parts | freeze iff parts & 1 | merges iff parts & 2 | u64 end since iff parts & 4
+//	                atomic iff parts & 8 | conf
+//	                (version 1 had no parts, and no byte for them)
+//	freeze          u64 merge | u64 into | u64 into conf | u64 into version | u64 index
+//	merges          u64 forgotten | u8 count | count x { u64 merge | u64 shard | u64 version | u8 committed }
+//	atomic          u64 session floor | u64 seal floor | u32 sessions | u32 parts
+//	conf            u8 auto leave | u8 voters | u8 learners | u8 outgoing voters | u8 next learners | u64 ids ...
+//	log entry       u8 version | u8 type | u64 term | data            (the index is in the key)
+//	value           u8 version | u8 flags | u64 stamp | u64 expiry iff flags & 0x80 | user bytes
+//
+// Descriptors have their layout in package base, the ident in ident.go. Decoders accept exactly what encoders
+// write, or once wrote: one value has one encoding in each version.
+const (
+	V1 = 1
+	V2 = 2
+
+	MarkLen         = 1 + 8 + 8
+	HardLen         = 1 + 8 + 8 + 8
+	truncLenV1      = 1 + 8 + 8
+	confFixedLen    = 5
+	appliedFixedLen = 1 + 6*8
+	freezeLen       = 5 * 8
+	atomicLen       = 3 * 8
+	mergesFixedLen  = 8 + 1
+	mergeLen        = 3*8 + 1
+	EntryHeaderLen  = 1 + 1 + 8
+	ValueHeaderLen  = 1 + 1 + 8
+	valueExpiryLen  = 8
+
+	FlagExpiry uint8 = 0x80
+
+	partFreeze byte = 1
+	partMerges byte = 2
+	partEnd    byte = 4 // written from clusterversion.V2 on
+	partAtomic byte = 8 // the same
+)
+
+// Check checks the version byte and the length; exact false allows more bytes than want.
+func Check(what string, b []byte, want int, exact bool) error {
+	return checkVersion(what, b, V1, want, exact)
+}
+
+// checkVersion is checkLayout for the newest version of a layout that has several.
+func checkVersion(what string, b []byte, version byte, want int, exact bool) error {
+	if len(b) == 0 {
+		return fmt.Errorf("%s: empty: %w", what, storeerr.ErrCorrupt)
+	}
+	if err := base.CheckLayout(what, b[0], version, version); err != nil {
+		return err
+	}
+	if len(b) < want || (exact && len(b) != want) {
+		return fmt.Errorf("%s: %d bytes, want %d: %w", what, len(b), want, storeerr.ErrCorrupt)
+	}
+	return nil
+}
+
+func U64At(b []byte, at int) uint64 { return binary.BigEndian.Uint64(b[at:]) }
+
+func PutMark(dst []byte, m ReplicaMark) {
+	_ = dst[MarkLen-1]
+	dst[0] = V1
+	binary.BigEndian.PutUint64(dst[1:], uint64(m.ReplicaID))
+	binary.BigEndian.PutUint64(dst[9:], uint64(m.NextReplicaID))
+}
+
+func DecodeMark(b []byte) (ReplicaMark, error) {
+	if err := Check("replica mark", b, MarkLen, true); err != nil {
+		return ReplicaMark{}, err
+	}
+	m := ReplicaMark{ReplicaID: base.ReplicaID(U64At(b, 1)), NextReplicaID: base.ReplicaID(U64At(b, 9))}
+	if err := CheckMark(m); err != nil {
+		return ReplicaMark{}, fmt.Errorf("%w: %w", err, storeerr.ErrCorrupt)
+	}
+	return m, nil
+}
+
+func PutHard(dst []byte, h raftpb.HardState) {
+	_ = dst[HardLen-1]
+	dst[0] = V1
+	binary.BigEndian.PutUint64(dst[1:], h.Term)
+	binary.BigEndian.PutUint64(dst[9:], h.Vote)
+	binary.BigEndian.PutUint64(dst[17:], h.Commit)
+}
+
+func DecodeHard(b []byte) (raftpb.HardState, error) {
+	if err := Check("hard state", b, HardLen, true); err != nil {
+		return raftpb.HardState{}, err
+	}
+	return raftpb.HardState{Term: U64At(b, 1), Vote: U64At(b, 9), Commit: U64At(b, 17)}, nil
+}
+
+func TruncLen(t *TruncatedState) int { return truncLenV1 + ConfLen(&t.Conf) }
+
+// PutTruncated fills dst, which has truncLen bytes.
+func PutTruncated(dst []byte, t *TruncatedState) {
+	_ = dst[truncLenV1-1]
+	dst[0] = V2
+	binary.BigEndian.PutUint64(dst[1:], t.Index)
+	binary.BigEndian.PutUint64(dst[9:], t.Term)
+	PutConf(dst[truncLenV1:], &t.Conf)
+}
+
+func DecodeTruncated(b []byte) (TruncatedState, error) {
+	const what = "truncated state"
+	v1 := len(b) > 0 && b[0] == V1
+	var err error
+	if v1 {
+		err = Check(what, b, truncLenV1, true)
+	} else {
+		err = checkVersion(what, b, V2, truncLenV1, false)
+	}
+	if err != nil {
+		return TruncatedState{}, err
+	}
+	t := TruncatedState{Index: U64At(b, 1), Term: U64At(b, 9)}
+	if !v1 {
+		t.Conf, err = decodeConf(what, b[truncLenV1:])
+	}
+	if err != nil {
+		return TruncatedState{}, err
+	}
+	return t, nil
+}
+
+// maxConfIDs bounds each list of a ConfState, so that a count fits its byte.
+const maxConfIDs = 255
+
+func CheckConf(c *raftpb.ConfState) error {
+	for _, ids := range [][]uint64{c.Voters, c.Learners, c.VotersOutgoing, c.LearnersNext} {
+		if len(ids) > maxConfIDs {
+			return fmt.Errorf("configuration with %d replicas in one list, at most %d", len(ids), maxConfIDs)
+		}
+	}
+	return nil
+}
+
+func ConfLen(c *raftpb.ConfState) int {
+	return confFixedLen + 8*(len(c.Voters)+len(c.Learners)+len(c.VotersOutgoing)+len(c.LearnersNext))
+}
+
+// PutConf fills dst, which has confLen bytes.
+func PutConf(dst []byte, c *raftpb.ConfState) {
+	_ = dst[confFixedLen-1]
+	dst[0] = 0
+	if c.AutoLeave {
+		dst[0] = 1
+	}
+	at := 1
+	lists := [...][]uint64{c.Voters, c.Learners, c.VotersOutgoing, c.LearnersNext}
+	for _, ids := range lists {
+		dst[at] = byte(len(ids))
+		at++
+	}
+	for _, ids := range lists {
+		for _, id := range ids {
+			binary.BigEndian.PutUint64(dst[at:], id)
+			at += 8
+		}
+	}
+}
+
+// decodeConf reads a configuration that takes all of b.
+func decodeConf(what string, b []byte) (c raftpb.ConfState, err error) {
+	if len(b) < confFixedLen {
+		return c, fmt.Errorf("%s: %d bytes of configuration, want %d: %w", what, len(b), confFixedLen, storeerr.ErrCorrupt)
+	}
+	if b[0] > 1 {
+		return c, fmt.Errorf("%s: auto leave is %d: %w", what, b[0], storeerr.ErrCorrupt)
+	}
+	counts := b[1:confFixedLen]
+	total := int(counts[0]) + int(counts[1]) + int(counts[2]) + int(counts[3])
+	if want := confFixedLen + 8*total; len(b) != want {
+		return c, fmt.Errorf("%s: %d bytes of configuration, want %d: %w", what, len(b), want, storeerr.ErrCorrupt)
+	}
+	c.AutoLeave = b[0] == 1
+	at := confFixedLen
+	lists := [...]*[]uint64{&c.Voters, &c.Learners, &c.VotersOutgoing, &c.LearnersNext}
+	for i, ids := range lists {
+		for range counts[i] {
+			*ids = append(*ids, U64At(b, at))
+			at += 8
+		}
+	}
+	return c, nil
+}
+
+func AppliedLen(a *AppliedState) int {
+	n := appliedFixedLen + 1 + ConfLen(&a.Conf)
+	if a.Freeze != nil {
+		n += freezeLen
+	}
+	if hasMerges(a) {
+		n += mergesFixedLen + len(a.Merges)*mergeLen
+	}
+	if a.EndSince > 0 {
+		n += 8
+	}
+	if a.Atomic != (Atomic{}) {
+		n += atomicLen
+	}
+	return n
+}
+
+func hasMerges(a *AppliedState) bool { return len(a.Merges) > 0 || a.MergesForgotten > 0 }
+
+func CheckApplied(a *AppliedState) error {
+	if len(a.Merges) > MaxMerges {
+		return fmt.Errorf("%d decided merges, at most %d", len(a.Merges), MaxMerges)
+	}
+	return CheckConf(&a.Conf)
+}
+
+// PutApplied fills dst, which has appliedLen bytes.
+func PutApplied(dst []byte, a *AppliedState) {
+	_ = dst[appliedFixedLen]
+	dst[0] = V2
+	at := 1
+	put := func(vs ...uint64) {
+		for _, v := range vs {
+			binary.BigEndian.PutUint64(dst[at:], v)
+			at += 8
+		}
+	}
+	put(a.Index, a.Term, a.Stamp, a.Stats.PutBytes, a.Stats.PutOps, a.Stats.DeleteOps)
+	parts := &dst[at]
+	*parts = 0
+	at++
+	if f := a.Freeze; f != nil {
+		*parts |= partFreeze
+		put(f.ID, uint64(f.Into), f.IntoEpoch.ConfVer, f.IntoEpoch.Version, f.Index)
+	}
+	if hasMerges(a) {
+		*parts |= partMerges
+		put(a.MergesForgotten)
+		dst[at] = byte(len(a.Merges))
+		at++
+		for _, m := range a.Merges {
+			put(m.ID, uint64(m.Shard), m.Version)
+			dst[at] = 0
+			if m.Committed {
+				dst[at] = 1
+			}
+			at++
+		}
+	}
+	if a.EndSince > 0 {
+		*parts |= partEnd
+		put(a.EndSince)
+	}
+	if t := a.Atomic; t != (Atomic{}) {
+		*parts |= partAtomic
+		put(t.SessionFloor, t.SealFloor, uint64(t.Sessions)<<32|uint64(t.Parts))
+	}
+	PutConf(dst[at:], &a.Conf)
+}
+
+func DecodeApplied(b []byte) (AppliedState, error) {
+	const what = "applied state"
+	v1 := len(b) > 0 && b[0] == V1
+	var err error
+	if v1 {
+		err = Check(what, b, appliedFixedLen, false)
+	} else {
+		err = checkVersion(what, b, V2, appliedFixedLen+1, false)
+	}
+	if err != nil {
+		return AppliedState{}, err
+	}
+	a := AppliedState{
+		Index: U64At(b, 1), Term: U64At(b, 9), Stamp: U64At(b, 17),
+		Stats: Stats{PutBytes: U64At(b, 25), PutOps: U64At(b, 33), DeleteOps: U64At(b, 41)},
+	}
+	rest := b[appliedFixedLen:]
+	if !v1 {
+		if rest, err = decodeParts(what, &a, rest); err != nil {
+			return AppliedState{}, err
+		}
+	}
+	if a.Conf, err = decodeConf(what, rest); err != nil {
+		return AppliedState{}, err
+	}
+	return a, nil
+}
+
+// decodeParts reads the parts that most shards do not have, and returns what follows them.
+func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error) {
+	fail := func(why string) ([]byte, error) { return nil, fmt.Errorf("%s: %s: %w", what, why, storeerr.ErrCorrupt) }
+	parts, b := b[0], b[1:]
+	if parts&^(partFreeze|partMerges|partEnd|partAtomic) != 0 {
+		return nil, fmt.Errorf("%s: unknown parts %#x: %w", what, parts, base.ErrNewer)
+	}
+	if parts&partFreeze != 0 {
+		if len(b) < freezeLen {
+			return fail("its freeze is cut off")
+		}
+		a.Freeze = &Freeze{
+			ID: U64At(b, 0), Into: base.ShardID(U64At(b, 8)),
+			IntoEpoch: base.Epoch{ConfVer: U64At(b, 16), Version: U64At(b, 24)}, Index: U64At(b, 32),
+		}
+		b = b[freezeLen:]
+	}
+	if parts&partMerges != 0 {
+		if b, err = decodeMerges(a, b); err != nil {
+			return fail(err.Error())
+		}
+	}
+	if parts&partEnd != 0 {
+		if len(b) < 8 || U64At(b, 0) == 0 {
+			return fail("since when it ends there is cut off, or 0")
+		}
+		a.EndSince, b = U64At(b, 0), b[8:]
+	}
+	if parts&partAtomic == 0 {
+		return b, nil
+	}
+	if len(b) < atomicLen || U64At(b, 0)|U64At(b, 8)|U64At(b, 16) == 0 {
+		return fail("its sums of sessions and parts are cut off, or 0")
+	}
+	counts := U64At(b, 16)
+	a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Parts: uint32(counts)}
+	return b[atomicLen:], nil
+}
+
+func decodeMerges(a *AppliedState, b []byte) (rest []byte, err error) {
+	if len(b) < mergesFixedLen || b[8] > MaxMerges || len(b) < mergesFixedLen+int(b[8])*mergeLen {
+		return nil, errors.New("its merges are cut off, or too many")
+	}
+	n := int(b[8])
+	a.MergesForgotten = U64At(b, 0)
+	if n == 0 && a.MergesForgotten == 0 {
+		return nil, errors.New("no merges in their part")
+	}
+	b = b[mergesFixedLen:]
+	for ; n > 0; n-- {
+		if b[24] > 1 {
+			return nil, errors.New("a merge is neither committed nor aborted")
+		}
+		a.Merges = append(a.Merges, MergeRecord{
+			ID: U64At(b, 0), Shard: base.ShardID(U64At(b, 8)), Version: U64At(b, 16), Committed: b[24] == 1,
+		})
+		b = b[mergeLen:]
+	}
+	return b, nil
+}
+
+func PutEntryHeader(dst []byte, typ raftpb.EntryType, term uint64) {
+	_ = dst[EntryHeaderLen-1]
+	dst[0], dst[1] = V1, byte(typ)
+	binary.BigEndian.PutUint64(dst[2:], term)
+}
+
+// DecodeEntry reads a log entry; its Data points into b.
+func DecodeEntry(index uint64, b []byte) (raftpb.Entry, error) {
+	if err := Check("log entry", b, EntryHeaderLen, false); err != nil {
+		return raftpb.Entry{}, err
+	}
+	if b[1] > byte(raftpb.EntryConfChangeV2) {
+		return raftpb.Entry{}, fmt.Errorf("log entry %d: type %d: %w", index, b[1], base.ErrNewer)
+	}
+	e := raftpb.Entry{Index: index, Type: raftpb.EntryType(b[1]), Term: U64At(b, 2)}
+	if len(b) > EntryHeaderLen {
+		e.Data = b[EntryHeaderLen:]
+	}
+	return e, nil
+}
+
+func ValueLen(h ValueHeader, user int) int {
+	if h.Expiry != 0 {
+		return ValueHeaderLen + valueExpiryLen + user
+	}
+	return ValueHeaderLen + user
+}
+
+// PutValue fills dst, which has valueLen bytes.
+func PutValue(dst []byte, h ValueHeader, user []byte) {
+	_ = dst[ValueHeaderLen-1]
+	dst[0], dst[1] = V1, h.Flags&^FlagExpiry
+	binary.BigEndian.PutUint64(dst[2:], h.Version)
+	at := ValueHeaderLen
+	if h.Expiry != 0 {
+		dst[1] |= FlagExpiry
+		binary.BigEndian.PutUint64(dst[at:], h.Expiry)
+		at += valueExpiryLen
+	}
+	copy(dst[at:], user)
+}
+
+// DecodeValue splits a stored value; user points into b.
+func DecodeValue(b []byte) (h ValueHeader, user []byte, err error) {
+	if err := Check("value", b, ValueHeaderLen, false); err != nil {
+		return ValueHeader{}, nil, err
+	}
+	h = ValueHeader{Flags: b[1] &^ FlagExpiry, Version: U64At(b, 2)}
+	user = b[ValueHeaderLen:]
+	if b[1]&FlagExpiry != 0 {
+		if len(user) < valueExpiryLen {
+			return ValueHeader{}, nil, fmt.Errorf("value: %d bytes, too short for its expiry: %w", len(b), storeerr.ErrCorrupt)
+		}
+		h.Expiry = U64At(user, 0)
+		if h.Expiry == 0 {
+			return ValueHeader{}, nil, fmt.Errorf("value: expiry flag with expiry 0: %w", storeerr.ErrCorrupt)
+		}
+		user = user[valueExpiryLen:]
+	}
+	return h, user, nil
+}
+
+// damagedMark begins what stands in the place of the TruncatedState of a replica that has lost records. Binaries that do not
+// know it refuse the store, as they refuse the damage itself.
+const damagedMark = 0xff
+
+// maxDamageText bounds the reason in it, in bytes.
+const maxDamageText = 500
+
+// DamageRecord is what stands in the place of a damaged replica's TruncatedState.
+func DamageRecord(why string) []byte {
+	return append([]byte{damagedMark}, why[:min(len(why), maxDamageText)]...)
+}
+
+// DamageOf returns the reason in a mark, and false if the record is none.
+func DamageOf(truncated []byte) (string, bool) {
+	if len(truncated) == 0 || truncated[0] != damagedMark {
+		return "", false
+	}
+	return "its records are damaged: " + string(truncated[1:]), true
+}
+
+func DecodeDescriptor(shard base.ShardID, b []byte) (*base.Descriptor, error) {
+	d, rest, err := base.DecodeDescriptor(b)
+	if err == nil && (len(rest) != 0 || d.Shard != shard) {
+		err = fmt.Errorf("descriptor of %s with %d bytes behind it: %w", d.Shard, len(rest), storeerr.ErrCorrupt)
+	}
+	return d, err
+}
+
+// GetRecord reads one small record; ok is false if it does not exist. The value is a copy.
+func GetRecord(db *pebble.DB, key []byte) (value []byte, ok bool, err error) {
+	v, closer, err := db.Get(key)
+	if errors.Is(err, pebble.ErrNotFound) {
+		return nil, false, nil
+	}
+	if err != nil {
+		return nil, false, storeerr.FromPebble(err)
+	}
+	value = append(make([]byte, 0, len(v)), v...)
+	return value, true, storeerr.FromPebble(closer.Close())
+}

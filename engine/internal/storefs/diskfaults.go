@@ -1,0 +1,310 @@
+package storefs
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"math"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
+)
+
+// Faults of a disk that tests inject: a limited size, and a write that a power loss destroys.
+
+// spaceLimit is how many bytes the files of a directory may have together.
+type spaceLimit struct {
+	dir   string
+	bytes int64
+}
+
+// LimitSpace gives the files of a directory room to grow by free bytes. Unlike with SetFree, writes use that room up and then
+// fail, and removals give it back. SetFree ends the limit, and a clone does not have it.
+func (f *FS) LimitSpace(dir string, free uint64) {
+	f.limit.Store(&spaceLimit{dir, f.usedBytes(dir) + int64(free)})
+}
+
+func (f *FS) usedBytes(dir string) (used int64) {
+	names, _ := f.Inner.List(dir) // a missing directory is empty
+	for _, name := range names {
+		if info, err := f.Inner.Stat(f.Inner.PathJoin(dir, name)); err == nil && !info.IsDir() { // it may just have been removed
+			used += info.Size()
+		}
+	}
+	return used
+}
+
+// limitedFree returns the free bytes under LimitSpace.
+func (f *FS) limitedFree() (free uint64, limited bool) {
+	l := f.limit.Load()
+	if l == nil {
+		return 0, false
+	}
+	return uint64(max(0, l.bytes-f.usedBytes(l.dir))), true
+}
+
+// fits fails if LimitSpace does not let a file reach a size.
+func (f *FS) fits(file vfs.File, size int64) error {
+	free, limited := f.limitedFree()
+	if !limited {
+		return nil
+	}
+	info, err := file.Stat()
+	if err == nil && size-info.Size() > int64(free) {
+		return syscall.ENOSPC
+	}
+	return err
+}
+
+// TearOverwrite makes the power fail while a part of the named file is being overwritten, after skip such writes have
+// succeeded. All bytes of that write are garbage on the disk. Later syncs fail as after PowerOff, which returns the disk.
+func (f *FS) TearOverwrite(name string, skip int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.mu.tearName, f.mu.tearSkip = name, skip
+}
+
+// overwriting runs an overwrite as the tests want it.
+func (f *FS) overwriting(file vfs.File, name string, p []byte, offset int64) error {
+	if err := errors.Join(f.writing(name), f.fits(file, offset+int64(len(p)))); err != nil {
+		return err
+	}
+	f.mu.Lock()
+	torn := false
+	if f.mu.tearName != "" && strings.HasSuffix(name, f.mu.tearName) {
+		f.mu.tearSkip--
+		torn = f.mu.tearSkip == -1
+	}
+	f.mu.Unlock()
+	if !torn {
+		_, err := file.WriteAt(p, offset)
+		return err
+	}
+	f.power.Lock()
+	defer f.power.Unlock()
+	f.power.off = true
+	_, err := file.WriteAt(bytes.Repeat([]byte{0xa5}, len(p)), offset)
+	return errors.Join(ErrPowerOff, err, file.SyncData())
+}
+
+// FreeUnknown is the number of bytes with which SetFree takes its override back.
+const FreeUnknown = math.MaxUint64
+
+// SetFree makes the file system say that bytes are free, whatever is; FreeUnknown undoes it. For tests of what the
+// layers above do when the disk gets full. The next call of Engine.Space sees it.
+func (f *FS) SetFree(bytes uint64) {
+	f.free.Store(bytes + 1)
+	f.limit.Store(nil)
+}
+
+// FakeFree returns the override.
+func FakeFree(f *FS) (bytes uint64, ok bool) {
+	if free, limited := f.limitedFree(); limited {
+		return free, true
+	}
+	v := f.free.Load()
+	return v - 1, v != 0
+}
+
+// FailOpens makes every later opening of a file that exists fail with err; nil heals it.
+func (f *FS) FailOpens(err error) {
+	if err == nil {
+		f.failOpens.Store(nil)
+		return
+	}
+	f.failOpens.Store(&err)
+}
+
+func (f *FS) opening() error {
+	if p := f.failOpens.Load(); p != nil {
+		return *p
+	}
+	return nil
+}
+
+// CrashClone returns what a power loss at this moment could leave: everything synced, and each unsynced block and name
+// with a chance of keepPercent (0 to 100), drawn from seed. It panics on the disk's file system.
+func (f *FS) CrashClone(keepPercent int, seed int64) *FS {
+	if f.mem == nil {
+		panic("engine: CrashClone needs a file system from NewMemFS")
+	}
+	f.twice.Lock()
+	defer f.twice.Unlock()
+	mem := f.mem.CrashClone(vfs.CrashCloneCfg{
+		UnsyncedDataPercent: keepPercent,
+		RNG:                 rand.New(rand.NewPCG(uint64(seed), uint64(keepPercent))),
+	})
+	clone := &FS{Inner: mem, mem: mem}
+	clone.free.Store(f.free.Load())
+	return clone
+}
+
+// ErrPowerOff is what every sync fails with after PowerOff.
+var ErrPowerOff = errors.New("the power is off")
+
+// PowerOff returns CrashClone of this moment and lets no later sync succeed: what the store still does until it has
+// been stopped cannot promise to others what the clone does not hold.
+func (f *FS) PowerOff(keepPercent int, seed int64) *FS {
+	f.power.Lock()
+	defer f.power.Unlock()
+	f.power.off = true
+	return f.CrashClone(keepPercent, seed)
+}
+
+// FailSyncs makes every later sync fail with err; nil heals it.
+func (f *FS) FailSyncs(err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.mu.failSyncs = err
+}
+
+// FailWrites makes every later creation of a file and every write fail with err; nil heals it.
+func (f *FS) FailWrites(err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.mu.failWrites = err
+}
+
+// DelayLogSyncs makes every later sync that a commit waits for take d longer; 0 undoes it. Unlike HoldSyncs it waits with no
+// lock of the engine held, so it works in the virtual time of testing/synctest.
+func (f *FS) DelayLogSyncs(d time.Duration) { f.logDelay.Store(int64(d)) }
+
+// Files returns the sizes of the files in a directory, by name. It is for tests that damage a store with EditFile.
+func (f *FS) Files(dir string) (map[string]int64, error) {
+	names, err := f.Inner.List(dir)
+	if err != nil {
+		return nil, err
+	}
+	sizes := map[string]int64{}
+	for _, name := range names {
+		info, err := f.Inner.Stat(f.Inner.PathJoin(dir, name))
+		if err != nil {
+			return nil, err
+		}
+		if !info.IsDir() {
+			sizes[name] = info.Size()
+		}
+	}
+	return sizes, nil
+}
+
+// EditFile durably replaces the content of a file by what edit makes of it. No engine may have the file open.
+func (f *FS) EditFile(path string, edit func([]byte) []byte) error {
+	file, err := f.Inner.Open(path)
+	if err != nil {
+		return err
+	}
+	data, err := io.ReadAll(file)
+	if err := errors.Join(err, file.Close()); err != nil {
+		return err
+	}
+	if file, err = f.Inner.Create(path, vfs.WriteCategoryUnspecified); err != nil {
+		return err
+	}
+	_, err = file.Write(edit(data))
+	return errors.Join(err, file.Sync(), file.Close(), SyncDir(f.Inner, f.Inner.PathDir(path)))
+}
+
+// HoldSyncs makes every later sync wait, as a stalled disk does, until the returned function is called.
+func (f *FS) HoldSyncs() (release func()) { return HoldSyncsOf(f, "") }
+
+// HoldTableSyncs is HoldSyncs for tables alone: flushes, compactions and ingests stand still, commits go on.
+func (f *FS) HoldTableSyncs() (release func()) { return HoldSyncsOf(f, ".sst") }
+
+// HoldSyncsOf is HoldSyncs for the files whose names end in suffix.
+func HoldSyncsOf(f *FS, suffix string) (release func()) {
+	gate := make(chan struct{})
+	f.mu.Lock()
+	f.mu.syncGate, f.mu.gateSuffix = gate, suffix
+	f.mu.Unlock()
+	return sync.OnceFunc(func() {
+		f.mu.Lock()
+		if f.mu.syncGate == gate {
+			f.mu.syncGate = nil
+		}
+		f.mu.Unlock()
+		close(gate)
+	})
+}
+
+// HeldSyncs returns how many syncs wait because of HoldSyncs. It is the moment for a CrashClone of a store that is being
+// opened: the clones of Pebble's memory file system must not meet its directory lock.
+func (f *FS) HeldSyncs() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.mu.held
+}
+
+// syncing runs a sync as the tests want it.
+func (f *FS) syncing(name string, sync func() error) error {
+	f.mu.Lock()
+	if gate := f.mu.syncGate; gate != nil && strings.HasSuffix(name, f.mu.gateSuffix) {
+		f.mu.held++
+		f.mu.Unlock()
+		<-gate
+		f.mu.Lock()
+		f.mu.held--
+	}
+	err := f.mu.failSyncs
+	if !strings.HasSuffix(name, f.mu.failSuffix) {
+		err = nil
+	}
+	f.mu.Unlock()
+	f.step()
+	if err == nil {
+		err = f.powered(sync)
+	}
+	f.step()
+	if err != nil {
+		return &storeerr.SyncError{File: name, Err: err}
+	}
+	return nil
+}
+
+func (f *FS) powered(sync func() error) error {
+	f.power.RLock()
+	defer f.power.RUnlock()
+	if f.power.off {
+		return ErrPowerOff
+	}
+	return sync()
+}
+
+func (f *FS) writing(name string) error {
+	f.step()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if !strings.HasSuffix(name, f.mu.failSuffix) {
+		return nil
+	}
+	return f.mu.failWrites
+}
+
+func (f *FS) step() {
+	if h := f.hook.Load(); h != nil {
+		(*h)()
+	}
+}
+
+// LogSyncDelay returns the delay set by DelayLogSyncs.
+func LogSyncDelay(f *FS) time.Duration { return time.Duration(f.logDelay.Load()) }
+
+// FailOnly restricts FailSyncs and FailWrites to the files whose names end in suffix.
+func FailOnly(f *FS, suffix string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.mu.failSuffix = suffix
+}
+
+// StepHook returns the slot for a function that is called at every point where a crash could fall between two operations.
+func StepHook(f *FS) *atomic.Pointer[func()] { return &f.hook }
+
+// SetRaw replaces the underlying file system, so that a test can inject faults of its own. No engine may be using f.
+func SetRaw(f *FS, inner vfs.FS) { f.Inner = inner }

@@ -1,0 +1,100 @@
+package engine
+
+import (
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// This file gives public names to the stored types of package layout. Follow an alias to see its fields and methods.
+
+// The state of a replica.
+type (
+	// ReplicaState is everything that a starting store reads about one replica.
+	ReplicaState = layout.ReplicaState
+	// ReplicaMark records which replica of a shard exists on the store. It outlives the replica as a tombstone.
+	ReplicaMark = layout.ReplicaMark
+	// TruncatedState is the position of the last entry that was truncated from a Raft log.
+	TruncatedState = layout.TruncatedState
+	// AppliedState records how far a replica has applied its Raft log.
+	AppliedState = layout.AppliedState
+	// Stats counts the bytes and operations that a replica has applied.
+	Stats = layout.Stats
+	// Atomic summarizes a shard's client sessions and its participant records of cross-shard batches.
+	Atomic = layout.Atomic
+	// Freeze records that a shard is frozen so that it can be merged into its left neighbour.
+	Freeze = layout.Freeze
+	// MergeRecord is the outcome of one merge, as decided by the left shard.
+	MergeRecord = layout.MergeRecord
+	// Session is the record of one client session in one shard.
+	Session = layout.Session
+	// PartName identifies a participant record of a cross-shard batch within a shard.
+	PartName = layout.PartName
+	// SnapshotMeta is the header of a Raft snapshot.
+	SnapshotMeta = layout.SnapshotMeta
+)
+
+// Rows.
+type (
+	// ValueHeader precedes the user's bytes in every stored value.
+	ValueHeader = layout.ValueHeader
+	// KV is one row of a new shard's initial data.
+	KV = layout.KV
+	// Expiring is an entry of the expiry index.
+	Expiring = layout.Expiring
+)
+
+// The identity of a store, and what the store knows about other stores.
+type (
+	// Ident identifies the store and holds its records about other stores.
+	Ident = layout.Ident
+	// PeerRecord is the last known address and incarnation of another store.
+	PeerRecord = layout.PeerRecord
+	// Tally is a store's write counter, by which peers detect that the store was rolled back to an old copy.
+	Tally = layout.Tally
+	// Life is one process run of a store during which its write counter grew.
+	Life = layout.Life
+	// Fence is the tombstone of a store that is permanently gone.
+	Fence = layout.Fence
+	// Recovery is the record of a recovery from the loss of quorums.
+	Recovery = layout.Recovery
+	// RecoveryStage is the progress of a Recovery.
+	RecoveryStage = layout.RecoveryStage
+)
+
+// The stages of a Recovery, in order. The last three are final.
+const (
+	RecoveryFence     = layout.RecoveryFence  // the survivors are fencing the failed stores
+	RecoveryMeta      = layout.RecoveryMeta   // the meta shard is being rebuilt
+	RecoveryShards    = layout.RecoveryShards // the other shards are being rebuilt
+	RecoveryDone      = layout.RecoveryDone
+	RecoveryCancelled = layout.RecoveryCancelled // the fences were lifted
+	RecoveryStopped   = layout.RecoveryStopped   // stopped part of the way; the fences stay
+)
+
+// Constants of the stored format.
+const (
+	InitialIndex  = layout.InitialIndex  // the Raft index at which a new shard starts
+	InitialTerm   = layout.InitialTerm   // the Raft term at which a new shard starts
+	FormatVersion = layout.FormatVersion // the format number of the first release; each later cluster version adds one
+	FormatMajor   = layout.FormatMajor   // the newest format of Pebble's files that this binary writes
+	MaxMerges     = layout.MaxMerges     // how many decided merges an AppliedState remembers
+	MaxAccess     = layout.MaxAccess     // the largest access document, in bytes
+)
+
+// ConfStateOf returns the Raft configuration that the roles in a descriptor describe.
+func ConfStateOf(d *base.Descriptor) raftpb.ConfState { return layout.ConfStateOf(d) }
+
+// DecodeSnapshotMeta decodes the output of SnapshotMeta.Append. It fails with ErrCorrupt for invalid input.
+func DecodeSnapshotMeta(b []byte) (*SnapshotMeta, error) { return layout.DecodeSnapshotMeta(b) }
+
+// FS is the file system that an engine lives on. Tests use it to inject disk faults and power losses.
+type FS = storefs.FS
+
+// NewMemFS returns an empty in-memory file system that tracks which bytes and names have been synced.
+func NewMemFS() *FS { return storefs.NewMemFS() }
+
+// FreeUnknown is the argument with which FS.SetFree removes its override.
+const FreeUnknown = storefs.FreeUnknown
