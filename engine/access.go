@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -36,7 +37,7 @@ func (r *identRecord) RecordAccess(doc []byte) error {
 		case r.mu.access != nil && string(doc) == string(r.mu.access):
 			return false, nil
 		}
-		setRecord(b, layout.AccessKey(), layout.AppendAccess(nil, doc))
+		batch.Raw(b).SetRecord(layout.AccessKey(), layout.AppendAccess(nil, doc))
 		r.mu.access = append([]byte{}, doc...)
 		return true, nil
 	})

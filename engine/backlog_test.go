@@ -1,6 +1,10 @@
 package engine
 
-import "testing"
+import (
+	"runtime"
+	"strings"
+	"testing"
+)
 
 func TestTheBacklogFollowsFlushesAndCompactions(t *testing.T) {
 	e := newEngine(t)
@@ -31,7 +35,7 @@ func TestTheBacklogFollowsFlushesAndCompactions(t *testing.T) {
 	flush()
 	waitFor(t, "L0 is compacted", func() bool {
 		b, _ := e.Backlog()
-		return b.Sublevels < 4 && b.Busy > 0 && b.Busy == e.busyTime() // and the time stands still
+		return b.Sublevels < 4 && b.Busy > 0 && b.Busy == e.backlog.Measure(e.db.Metrics()).Busy // and the time stands still
 	})
 
 	e.damage.held.Add(1)
@@ -39,4 +43,18 @@ func TestTheBacklogFollowsFlushesAndCompactions(t *testing.T) {
 		t.Error("a job that has met damage does not show")
 	}
 	e.damage.held.Add(-1)
+}
+
+// Pebble's own scheduler has a goroutine that looks ten times a second.
+func TestAnIdleEngineLooksForNoCompactions(t *testing.T) {
+	e, err := Open(Options{Dir: "data", FS: NewMemFS()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer e.Close()
+	stacks := make([]byte, 1<<20)
+	stacks = stacks[:runtime.Stack(stacks, true)]
+	if strings.Contains(string(stacks), "periodicGranter") {
+		t.Error("Pebble's scheduler runs")
+	}
 }

@@ -3,6 +3,8 @@ package engine
 import (
 	"slices"
 	"testing"
+
+	"github.com/shardd/shardd/engine/internal/compactsched"
 )
 
 // TestValuesAreRewrittenForGarbageButNotForGrowth: each flush spans all keys, so that all files of values overlap.
@@ -10,7 +12,7 @@ func TestValuesAreRewrittenForGarbageButNotForGrowth(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	const flushes, rows = minBlobDepth * 3 / 2, 20
+	const flushes, rows = compactsched.MinBlobDepth * 3 / 2, 20
 	for name, grows := range map[string]bool{"new keys": true, "the same keys": false} {
 		t.Run(name, func(t *testing.T) {
 			fs := NewMemFS()
@@ -34,7 +36,7 @@ func TestValuesAreRewrittenForGarbageButNotForGrowth(t *testing.T) {
 				if err := e.checkpoints.flushAll(); err != nil {
 					t.Fatal(err)
 				}
-				e.blobDepth.follow(e.db.Metrics())
+				e.blobDepth.Follow(e.db.Metrics())
 				if round == 0 {
 					first = filesWith(t, fs, ".blob")[0]
 				}
@@ -46,25 +48,9 @@ func TestValuesAreRewrittenForGarbageButNotForGrowth(t *testing.T) {
 			if grows && (live < flushes || !slices.Contains(filesWith(t, fs, ".blob"), first)) {
 				t.Errorf("%d files of values after %d flushes: some were rewritten", live, flushes)
 			}
-			if !grows && live > minBlobDepth {
+			if !grows && live > compactsched.MinBlobDepth {
 				t.Errorf("%d files of values, nearly all garbage", live)
 			}
 		})
-	}
-}
-
-func TestTheDepthOfValuesEndsWhereAScanWouldThrash(t *testing.T) {
-	var d blobDepth
-	d.init(&Options{MemTableBytes: 32 << 20, OpenFiles: 1000, CacheBytes: 256 << 20})
-	if got := d.limit(); got != 500 {
-		t.Errorf("%d for an unknown size", got)
-	}
-	for live, want := range map[int64]int{0: 100, 1 << 30: 100, 4 << 30: 256, 1 << 40: 500} {
-		if d.live.Store(live); d.limit() != want {
-			t.Errorf("%d for %d bytes, want %d", d.limit(), live, want)
-		}
-	}
-	if d.init(&Options{MemTableBytes: 32 << 20, OpenFiles: 8192, CacheBytes: 32 << 20}); d.limit() != 256 {
-		t.Errorf("%d with a small cache", d.limit())
 	}
 }

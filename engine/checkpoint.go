@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -34,7 +35,7 @@ type checkpoints struct {
 	wal     *wal
 	flushes *flushes
 	witness *witness
-	depth   *blobDepth // it follows the same flushes
+	depth   *compactsched.BlobDepth // it follows the same flushes
 	wake    chan struct{}
 	joined  chan struct{} // nil unless the goroutine runs
 
@@ -61,7 +62,7 @@ type checkpointMark struct {
 
 func (c *checkpoints) init(e *Engine) {
 	c.core, c.wal, c.flushes, c.wake = &e.core, &e.wal, &e.flushes, make(chan struct{}, 1)
-	c.depth, c.witness = &e.blobDepth, &e.witness
+	c.depth, c.witness = e.blobDepth, &e.witness
 	c.witness.core, c.witness.wake = &e.core, make(chan struct{}, 1)
 	w := c.wal
 	w.core, w.files, w.rotated = &e.core, e.fs, c.signal
@@ -224,7 +225,7 @@ func (c *checkpoints) run() {
 		case <-c.state.Failed():
 			return
 		}
-		c.depth.follow(c.db.Metrics())
+		c.depth.Follow(c.db.Metrics())
 		if !c.wal.on.Load() {
 			continue
 		}
@@ -272,7 +273,7 @@ func (c *checkpoints) poll(forced *forcedFlush) (err error) {
 
 // flushesAreBehind reports whether Pebble might hold the next write, and Close with it.
 func (c *checkpoints) flushesAreBehind() bool {
-	return c.db.Metrics().MemTable.Size >= uint64((maxMemTables-1)*c.opts.MemTableBytes)
+	return c.db.Metrics().MemTable.Size >= uint64((compactsched.MaxMemTables-1)*c.opts.MemTableBytes)
 }
 
 // finish takes the checkpoint of an orderly stop, after which the tables hold everything and no start reads the log (rule D4).
@@ -315,8 +316,8 @@ func (c *checkpoints) emptyLog() error {
 		if err := c.state.Failure(); err != nil {
 			return err
 		}
-		// Only a compaction ends a stall at maxSublevels, and a stop begins none. Each flush in flight may add a sublevel.
-		if depth := c.db.Metrics().Levels[0].Sublevels; depth >= maxSublevels-2*maxMemTables {
+		// Only a compaction ends a stall at compactsched.MaxSublevels, and a stop begins none. Each flush in flight may add a sublevel.
+		if depth := c.db.Metrics().Levels[0].Sublevels; depth >= compactsched.MaxSublevels-2*compactsched.MaxMemTables {
 			return fmt.Errorf("compactions are behind: L0 has %d sublevels", depth)
 		}
 		return nil

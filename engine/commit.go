@@ -9,13 +9,10 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"go.etcd.io/etcd/raft/v3/raftpb"
 
-	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // Commits. Every commit goes the same way: the batch enters the write-ahead log's buffer and Pebble's memtable without waiting,
@@ -23,6 +20,9 @@ import (
 // them in order and runs their callbacks, so there is one place that sees a failed sync, one place that knows the oldest
 // unfinished one, and a group commit hands back all its batches in one go. The log is ours (wal.go), or Pebble's in a store
 // that an older release may still take back.
+
+// NewBatch returns an empty batch from a pool. Batch.Close puts it back.
+func (e *Engine) NewBatch() *Batch { return e.batches.Get() }
 
 // Commit writes the batch and returns when it is visible to reads and, with sync, durable. The batch stays the
 // caller's. An error means that the batch was invalid (nothing written; see Batch) or, wrapping ErrStopped, that the
@@ -32,7 +32,7 @@ func (e *Engine) Commit(b *Batch, sync bool) error {
 		if err := e.check(b); err != nil || b.Empty() {
 			return err
 		}
-		if _, err := e.write(b, false); err != nil {
+		if _, err := e.write(batch.Raw(b), false); err != nil {
 			return err
 		}
 		e.metrics.unsyncedBatches.Inc()
@@ -71,42 +71,42 @@ func (e *Engine) commitAsync(b *Batch, done func()) error {
 	var it syncItem
 	if !b.Empty() {
 		var err error
-		if it, err = e.write(b, true); err != nil {
+		if it, err = e.write(batch.Raw(b), true); err != nil {
 			return err
 		}
 	}
-	it.done, it.start, it.data = done, start, len(b.logOps) > 0 || b.hasKeys()
+	it.done, it.start, it.data = done, start, len(batch.Raw(b).LogOps) > 0 || batch.Raw(b).HasKeys()
 	e.syncs.push(it)
 	return nil
 }
 
 // write logs a batch and makes it visible. With sync it returns what to wait for.
-func (e *Engine) write(b *Batch, sync bool) (it syncItem, err error) {
+func (e *Engine) write(w *batch.Writes, sync bool) (it syncItem, err error) {
 	e.wal.awaitRoom()
 	e.wal.commits.RLock()
 	defer e.wal.commits.RUnlock() // also if Pebble gives up, which ends this goroutine
 	if e.wal.on.Load() {
 		var due bool
-		if it.pos, due, err = e.wal.append(b); due && !sync {
+		if it.pos, due, err = e.wal.append(w); due && !sync {
 			e.syncs.push(syncItem{pos: it.pos, start: e.state.Now()})
 		}
-	} else if b.storeLogOps(); sync {
-		it.b = b.pb()
+	} else if w.StoreLogOps(); sync {
+		it.b = w.Pebble()
 	}
-	if err == nil && (it.b != nil || b.hasKeys()) {
-		turn, tracked := e.gaps.begin(b.b), e.trackers.begin(b.b)
-		e.rows.begin(&b.changed)
+	if err == nil && (it.b != nil || w.HasKeys()) {
+		turn, tracked := e.gaps.Begin(w.Keys), e.trackers.begin(w.Keys)
+		e.rows.Begin(&w.Changed)
 		if it.b != nil {
-			err = e.db.ApplyNoSyncWait(b.b, pebble.Sync)
+			err = e.db.ApplyNoSyncWait(w.Keys, pebble.Sync)
 		} else {
-			err = e.db.Apply(b.b, pebble.NoSync)
+			err = e.db.Apply(w.Keys, pebble.NoSync)
 		}
 		if err == nil {
-			e.rows.end(&b.changed)
-			e.gaps.end(turn)
+			e.rows.End(&w.Changed)
+			e.gaps.End(turn)
 			e.trackers.end(tracked)
-			e.heads.noteDeleted(b.deleted)
-			e.expiries.committed(b)
+			e.heads.NoteDeleted(w.Deleted)
+			e.expiries.committed(w)
 			e.reclaimer.noteWrite()
 		}
 	}
@@ -121,7 +121,7 @@ func (e *Engine) check(b *Batch) error {
 	if e.state.Stopped() {
 		return e.state.StopErr()
 	}
-	return b.err
+	return b.Err()
 }
 
 // SyncAge returns for how long the oldest unfinished sync, or probe of the log, has been under way, or commits have been
@@ -317,7 +317,7 @@ func (p *probe) sync() (ok bool) {
 	p.started.Store(int64(p.e.state.Now()))
 	defer p.started.Store(0)
 	b := p.e.NewBatch()
-	if err := b.pb().LogData(nil, nil); err != nil {
+	if err := batch.Raw(b).Pebble().LogData(nil, nil); err != nil {
 		b.Close()
 		return false
 	}
@@ -345,229 +345,4 @@ func (e *Engine) MeasureSync(ctx context.Context) (time.Duration, error) {
 			return 0, fmt.Errorf("a sync has not ended: %w", ctx.Err())
 		}
 	}
-}
-
-const (
-	batchInitialBytes  = 64 << 10 // one pass of a worker, usually
-	batchRetainedBytes = 8 << 20  // larger buffers go back to the collector
-)
-
-// Batch collects writes that become visible together and survive a crash together. Later writes win over earlier ones
-// to the same key. It belongs to one goroutine at a time; between CommitAsync and its done callback it belongs to the
-// engine. The first invalid write is remembered and returned by the commit, which then writes nothing.
-type Batch struct {
-	e   *Engine
-	b   *pebble.Batch // nil until first used
-	err error
-	// changed are the rows whose gates the commit closes: all of Put, Delete and DeleteRange.
-	changed  rowChanges
-	deleted  int            // routing keys
-	expired  []expiredRange // of those
-	earliest uint64         // expiry that it enters into the index; 0: none
-	logOps   []logOp        // they take effect behind all other writes
-	logBytes int            // of their entries, with the keys that they would have
-	refs     []valueRef     // ascending
-}
-
-// NewBatch returns an empty batch from the pool. Close puts it back.
-func (e *Engine) NewBatch() *Batch { return e.batches.Get().(*Batch) }
-
-func (b *Batch) pb() *pebble.Batch {
-	if b.b == nil {
-		b.b = b.e.db.NewBatch(pebble.WithInitialSizeBytes(batchInitialBytes),
-			pebble.WithMaxRetainedSizeBytes(batchRetainedBytes))
-	}
-	return b.b
-}
-
-// Len returns the size of the batch in bytes, raft entries included; a small number for an empty one.
-func (b *Batch) Len() int {
-	if b.b == nil {
-		return b.logBytes
-	}
-	return b.logBytes + b.b.Len()
-}
-
-// Empty reports whether nothing has been written to the batch.
-func (b *Batch) Empty() bool { return len(b.logOps) == 0 && (b.b == nil || b.b.Empty()) }
-
-// hasKeys reports whether the batch changes anything in Pebble.
-func (b *Batch) hasKeys() bool { return b.b != nil && b.b.Count() > 0 }
-
-// Err returns the first invalid write.
-func (b *Batch) Err() error { return b.err }
-
-// Reset empties the batch for its next use and keeps its memory, up to 8 MiB.
-func (b *Batch) Reset() {
-	b.err, b.deleted, b.expired, b.earliest = nil, 0, nil, 0
-	b.changed.reset()
-	clear(b.logOps)
-	b.logOps, b.logBytes, b.refs = b.logOps[:0], 0, b.refs[:0]
-	if b.b != nil {
-		b.b.Reset()
-	}
-}
-
-// Close resets the batch and puts it back into the pool. It must not be used afterwards.
-func (b *Batch) Close() {
-	if b.e.state.Stopped() {
-		return // Pebble may still have it
-	}
-	b.Reset()
-	b.e.batches.Put(b)
-}
-
-func (b *Batch) invalid(err error) {
-	if b.err == nil {
-		b.err = err
-	}
-}
-
-// set reserves a record and returns its key and value, to be filled before the next write to the batch.
-func (b *Batch) set(keyLen, valueLen int) (key, value []byte) {
-	op := b.pb().SetDeferred(keyLen, valueLen)
-	key, value = op.Key, op.Value
-	if err := op.Finish(); err != nil { // cannot happen without an index
-		b.invalid(err)
-	}
-	return key, value
-}
-
-func (b *Batch) deleteLocal(key []byte) {
-	op := b.pb().DeleteDeferred(len(key))
-	copy(op.Key, key)
-	if err := op.Finish(); err != nil {
-		b.invalid(err)
-	}
-}
-
-func (b *Batch) deleteRange(lo, hi []byte) {
-	if string(hi) > string([]byte{layout.DataStart}) {
-		b.changeRange(lo, hi)
-	}
-	op := b.pb().DeleteRangeDeferred(len(lo), len(hi))
-	copy(op.Key, lo)
-	copy(op.Value, hi)
-	if err := op.Finish(); err != nil {
-		b.invalid(err)
-	}
-}
-
-// Put stores a value under a routing key. The top bit of h.Flags must be clear.
-func (b *Batch) Put(key []byte, h ValueHeader, value []byte) { b.put(key, h, value) }
-
-// put returns where the value ends in the batch, 0 if the write is invalid.
-func (b *Batch) put(key []byte, h ValueHeader, value []byte) (end int) {
-	if !layout.IsDataKey(key) || h.Flags&layout.FlagExpiry != 0 {
-		b.invalid(fmt.Errorf("put %x, flags %#x: %w", key, h.Flags, ErrInvalidKey))
-		return 0
-	}
-	b.change(key)
-	k, v := b.set(len(key), layout.ValueLen(h, len(value)))
-	copy(k, key)
-	layout.PutValue(v, h, value)
-	end = b.b.Len()
-	if h.Expiry != 0 {
-		b.index(Expiring{h.Expiry, key})
-	}
-	return end
-}
-
-// Delete removes a routing key, whether it exists or not.
-func (b *Batch) Delete(key []byte) {
-	if !layout.IsDataKey(key) {
-		b.invalid(fmt.Errorf("delete %x: %w", key, ErrInvalidKey))
-		return
-	}
-	b.change(key)
-	b.deleted++
-	b.deleteLocal(key)
-}
-
-// change notes that the row of a routing key changes.
-func (b *Batch) change(key []byte) {
-	if len(b.e.rows.stripes) > 0 {
-		b.changed.hashes = append(b.changed.hashes, b.e.rows.hash(key))
-	}
-}
-
-// changeRange notes that the rows in [lo, hi) change.
-func (b *Batch) changeRange(lo, hi []byte) {
-	switch ch := &b.changed; {
-	case len(b.e.rows.stripes) == 0 || ch.all:
-	case len(ch.ranges) == maxRanges:
-		ch.all, ch.ranges = true, nil
-	default:
-		ch.ranges = append(ch.ranges, [2]string{string(lo), string(hi)})
-	}
-}
-
-// DeleteRange removes the routing keys in [lo, hi), both in one data family; hi may be the family's end.
-func (b *Batch) DeleteRange(lo, hi []byte) {
-	if !layout.IsDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
-		b.invalid(fmt.Errorf("delete range [%x, %x): %w", lo, hi, ErrInvalidKey))
-		return
-	}
-	if len(hi) == len(lo)+1 && hi[len(lo)] == 0 && string(hi[:len(lo)]) == string(lo) {
-		b.Delete(lo) // one key: no walk over the row cache, and no range for every read to look at
-		return
-	}
-	b.deleteRange(lo, hi)
-}
-
-// SetHardState stores a replica's term, vote and commit index.
-func (b *Batch) SetHardState(shard base.ShardID, h raftpb.HardState) {
-	k, v := b.set(layout.StateKeyLen, layout.HardLen)
-	layout.PutStateKey(k, shard, layout.RaftHard)
-	layout.PutHard(v, h)
-}
-
-// SetTruncated stores where a replica's log starts. It deletes nothing; Log.Truncate does both.
-func (b *Batch) SetTruncated(shard base.ShardID, t TruncatedState) {
-	if err := layout.CheckConf(&t.Conf); err != nil {
-		b.invalid(fmt.Errorf("truncated state of %s: %w", shard, err))
-		return
-	}
-	k, v := b.set(layout.StateKeyLen, layout.TruncLen(&t))
-	layout.PutStateKey(k, shard, layout.RaftTruncated)
-	layout.PutTruncated(v, &t)
-}
-
-// SetApplied stores a replica's applied state; it belongs in the batch of the effects it speaks of.
-func (b *Batch) SetApplied(shard base.ShardID, a *AppliedState) {
-	if err := layout.CheckApplied(a); err != nil {
-		b.invalid(fmt.Errorf("applied state of %s: %w", shard, err))
-		return
-	}
-	if a.EndSince > 0 && !b.e.opts.Gate.Allows(clusterversion.V2) {
-		older := *a
-		older.EndSince = 0
-		a = &older
-	}
-	k, v := b.set(layout.ShardKeyLen, layout.AppliedLen(a))
-	layout.PutShardKey(k, layout.SpanApplied, shard)
-	layout.PutApplied(v, a)
-}
-
-// SetMark stores a replica mark.
-func (b *Batch) SetMark(shard base.ShardID, m ReplicaMark) {
-	if err := layout.CheckMark(m); err != nil {
-		b.invalid(fmt.Errorf("shard %s: %w", shard, err))
-		return
-	}
-	k, v := b.set(layout.ShardKeyLen, layout.MarkLen)
-	layout.PutShardKey(k, layout.SpanMark, shard)
-	layout.PutMark(v, m)
-}
-
-// SetDescriptor stores the descriptor of a shard with a replica here.
-func (b *Batch) SetDescriptor(d *base.Descriptor) {
-	if err := d.Validate(); err != nil {
-		b.invalid(err)
-		return
-	}
-	enc := d.Append(make([]byte, 0, 128)) // rare: splits, merges and conf changes
-	k, v := b.set(layout.ShardKeyLen, len(enc))
-	layout.PutShardKey(k, layout.SpanDesc, d.Shard)
-	copy(v, enc)
 }

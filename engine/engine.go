@@ -10,6 +10,10 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
@@ -30,20 +34,20 @@ type Engine struct {
 	expiredRanges
 	reclaimer
 	trackers
-	backlog
 
 	shortages   *storefs.Shortages
 	wal         wal
 	checkpoints checkpoints
 	witness     witness
-	scheduler   *compactions
-	blobDepth   blobDepth
+	scheduler   *compactsched.Scheduler
+	blobDepth   *compactsched.BlobDepth
+	backlog     *compactsched.Meter
 	syncs       syncWaiter
 	probe       probe
 	ingester    ingester
-	gaps        gaps
-	heads       heads
-	rows        rowCache
+	gaps        scanskip.Gaps
+	heads       *scanskip.Heads
+	rows        *rowcache.Cache
 	cache       entryCache
 
 	blobRewrites blobRewrites
@@ -52,7 +56,7 @@ type Engine struct {
 	scrubber     scrubber
 	upkeep       upkeep
 
-	batches sync.Pool // of *Batch, empty
+	batches *batch.Pool
 	iters   sync.Pool // of *Iter, closed
 	chunks  chunkBuffers
 
@@ -72,7 +76,7 @@ func (e *Engine) Close() error {
 	}
 	e.upkeep.cancel()
 	if !e.state.PebbleDead() {
-		e.heads.joined.Wait()
+		e.heads.Wait()
 		e.trackers.joined.Wait()
 	}
 	e.state.EndWaits()
@@ -83,7 +87,7 @@ func (e *Engine) Close() error {
 		<-e.damage.joined
 		<-e.checkpoints.joined
 	}
-	e.scheduler.paused.Store(true) // Pebble's Close would wait for a compaction that the last flush begins
+	e.scheduler.SetPaused(true) // Pebble's Close would wait for a compaction that the last flush begins
 	e.checkpoints.finish()
 	e.unregister()
 	var err error
@@ -146,7 +150,7 @@ func pebbleBytes(m *pebble.Metrics) uint64 {
 func (e *Engine) EntryCacheBytes() int64 { return e.cache.bytes.Load() }
 
 // RowCacheBytes returns how many bytes of rows are held in memory now.
-func (e *Engine) RowCacheBytes() int64 { return e.rows.bytes.Load() }
+func (e *Engine) RowCacheBytes() int64 { return e.rows.Bytes() }
 
 // ApproxBytes returns what the data in [lo, hi) takes on disk, separated values included and before compression, from
 // what Pebble knows about its files: cheap, and rough to a block at each end. What has not been flushed is not counted.
@@ -176,3 +180,23 @@ func (e *Engine) CountBytes(lo, hi []byte, most int) (n uint64, whole bool) {
 	}
 	return n, it.Close() == nil && keys <= most
 }
+
+// Backlog returns the work that compactions have yet to do. ok is false once the engine is closed or Pebble has failed. The call
+// holds Pebble's lock for a few microseconds.
+func (e *Engine) Backlog() (l Backlog, ok bool) {
+	m := e.pebbleMetrics()
+	if m == nil {
+		return l, false
+	}
+	l = e.backlog.Measure(m)
+	if level, _, _, _ := e.Space(); level == SpaceCritical {
+		l.Blocked = "the disk is full"
+	} else if e.damage.held.Load() > 0 {
+		l.Blocked = "they have met a damaged file"
+	}
+	return l, true
+}
+
+// BacklogGrown returns a channel, for one reader, that receives a value after a flush or an ingestion. Nothing else makes the
+// backlog grow, so a store that keeps up needs no polling.
+func (e *Engine) BacklogGrown() <-chan struct{} { return e.backlog.Grown() }

@@ -63,15 +63,15 @@ func newListener(e *Engine) *pebble.EventListener {
 		DataCorruption: func(i pebble.DataCorruptionInfo) {
 			e.damage.found(i.Path, keyRange(i), i.String())
 		},
-		TableIngested:   func(pebble.TableIngestInfo) { e.backlog.tablesAdded() },
-		CompactionBegin: func(pebble.CompactionInfo) { e.backlog.compactionBegan() },
+		TableIngested:   func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
+		CompactionBegin: func(pebble.CompactionInfo) { e.backlog.CompactionBegan() },
 		CompactionEnd: func(i pebble.CompactionInfo) {
-			e.backlog.compactionEnded()
+			e.backlog.CompactionEnded()
 			m.compactions.Inc()
 			m.compactionSeconds.Add(i.TotalDuration.Seconds())
 			if i.Err != nil && !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an ingestion came between
 				e.damage.met(i.Err)
-				e.backlog.compactionFailed(i.Err)
+				e.backlog.CompactionFailed(i.Err)
 				compactions.Log(log, slog.LevelWarn, "compaction failed", i.Err)
 				return
 			}
@@ -79,11 +79,11 @@ func newListener(e *Engine) *pebble.EventListener {
 		},
 		BlobFileRewriteBegin: func(i pebble.BlobFileRewriteInfo) {
 			e.blobRewrites.began(i)
-			e.backlog.compactionBegan() // it takes the place of one
+			e.backlog.CompactionBegan() // it takes the place of one
 		},
 		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
 			e.blobRewrites.ended(i)
-			e.backlog.compactionEnded()
+			e.backlog.CompactionEnded()
 		},
 		ManifestCreated: func(i pebble.ManifestCreateInfo) {
 			if i.Err == nil {
@@ -100,7 +100,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			e.checkpoints.flushBegan()
 		},
 		FlushEnd: func(i pebble.FlushInfo) {
-			e.backlog.tablesAdded()
+			e.backlog.TablesAdded()
 			m.flushes.Inc()
 			m.flushSeconds.Add(i.TotalDuration.Seconds())
 			if i.Err != nil && i.Err.Error() == emptyFlush {

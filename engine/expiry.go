@@ -11,6 +11,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
@@ -18,17 +19,6 @@ import (
 // The index of expiries has an empty record for each row with an expiry, under 0x01 'e' expiry key. It belongs to the store
 // and is in no shard's state, so splits and merges leave it alone. It may name rows that are gone, but lacks none (E4). The
 // bare key of its span says that damage has cost it entries.
-
-func (b *Batch) index(x Expiring) {
-	k, _ := b.set(layout.ExpiringFixedLen+len(x.Key), 0)
-	copy(k, layout.ExpiryKey(x))
-	if b.earliest == 0 || x.Expiry < b.earliest {
-		b.earliest = x.Expiry
-	}
-}
-
-// Unindex removes the entry of a row that the batch replaces. It comes before the Put.
-func (b *Batch) Unindex(x Expiring) { b.deleteLocal(layout.ExpiryKey(x)) }
 
 // expiries is the part of an engine that keeps the index.
 type expiries struct {
@@ -48,17 +38,17 @@ func (x *expiries) init(e *Engine) {
 }
 
 // committed takes note of a batch that is visible.
-func (x *expiries) committed(b *Batch) {
-	for _, r := range b.expired {
-		r.at = x.e.state.Now()
+func (x *expiries) committed(b *batch.Writes) {
+	for _, r := range b.Expired {
+		r.At = x.e.state.Now()
 		x.e.noteExpired(r)
 	}
-	for b.earliest != 0 {
+	for b.Earliest != 0 {
 		old := x.earliest.Load()
-		if old <= b.earliest {
+		if old <= b.Earliest {
 			return
 		}
-		if x.earliest.CompareAndSwap(old, b.earliest) {
+		if x.earliest.CompareAndSwap(old, b.Earliest) {
 			select {
 			case x.earlier <- struct{}{}:
 			default:
@@ -119,7 +109,7 @@ func (x *expiries) PruneExpiring(entries []Expiring, maxBytes int) (kept, rest [
 	b.Reset()
 	arrived, _ := x.partition(stale, math.MaxInt) // since they were looked for
 	for _, entry := range arrived {
-		b.index(entry)
+		batch.Raw(b).Index(entry)
 	}
 	return kept, rest, x.e.Commit(b, false)
 }
@@ -170,7 +160,7 @@ func (x *expiries) stage(s *stagedExpiries, entries []Expiring) error {
 	b := x.e.NewBatch()
 	defer b.Close()
 	for _, entry := range entries {
-		b.index(entry)
+		batch.Raw(b).Index(entry)
 	}
 	return x.e.Commit(b, true)
 }
@@ -194,7 +184,7 @@ func (x *expiries) RepairExpiries(ctx context.Context) error {
 	defer b.Close()
 	for from := []byte{layout.DataStart}; from != nil; b.Reset() {
 		if from, err = x.indexPage(b, from); from == nil {
-			b.deleteLocal(layout.ExpiryIncompleteKey())
+			batch.Raw(b).DeleteLocal(layout.ExpiryIncompleteKey())
 		}
 		if err = errors.Join(err, ctx.Err()); err == nil {
 			err = x.e.Commit(b, false)
@@ -214,7 +204,7 @@ func (x *expiries) indexPage(b *Batch, from []byte) (next []byte, err error) {
 	}
 	for left := 256; it.Valid() && left > 0; left-- {
 		if expiry := it.Header().Expiry; expiry != 0 {
-			b.index(Expiring{expiry, it.Key()})
+			batch.Raw(b).Index(Expiring{expiry, it.Key()})
 		}
 		it.Next()
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -49,19 +50,19 @@ func (r *identRecord) ChangeFences(c FenceChange) error {
 				continue // the first word stands
 			}
 			fences, changed = slices.Insert(fences, i, f), true
-			setRecord(b, layout.FenceKey(f.Store), layout.AppendFence(nil, f))
+			batch.Raw(b).SetRecord(layout.FenceKey(f.Store), layout.AppendFence(nil, f))
 		}
 		for _, s := range c.Lift {
 			if i, found := findFence(fences, s); found {
 				fences, changed = slices.Delete(fences, i, i+1), true
-				b.deleteLocal(layout.FenceKey(s))
+				batch.Raw(b).DeleteLocal(layout.FenceKey(s))
 			}
 		}
 		if c.Recovery != nil {
 			r := cloneRecovery(c.Recovery)
 			next := layout.AppendRecovery(nil, r)
 			if id.Recovery == nil || string(next) != string(layout.AppendRecovery(nil, id.Recovery)) {
-				setRecord(b, layout.RecoveryKey(), next)
+				batch.Raw(b).SetRecord(layout.RecoveryKey(), next)
 				id.Recovery, changed = r, true
 			}
 		}

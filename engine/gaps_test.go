@@ -4,6 +4,10 @@ import (
 	"bytes"
 	"testing"
 	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/scanskip"
 )
 
 // A scan asks for gaps after it has opened its view. What was deleted in between is in that view, and with it what was
@@ -25,8 +29,8 @@ func TestAGapThatIsYoungerThanAViewHidesNothingInIt(t *testing.T) {
 	if err := other.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if len(e.gaps.mu.list) != 1 {
-		t.Fatalf("%d gaps are known", len(e.gaps.mu.list))
+	if known, _ := e.gaps.Len(); known != 1 {
+		t.Fatalf("%d gaps are known", known)
 	}
 	it.allow(Work{Keys: 1 << 30})
 	it.seekPage(rowKey(0), rowKey(keys+1))
@@ -52,12 +56,12 @@ func TestHeadsAreNotWalkedToAgainAndAgainWhileAWriteIsStuck(t *testing.T) {
 	o.MemTableBytes = 64 << 20 // no flush forgets the deleted rows
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
-	const keys = 10 * headDeleted
+	const keys = 10 * scanskip.HeadDeleted
 	putRows(t, e, 0, keys+1)
 	if err := e.flush(); err != nil {
 		t.Fatal(err)
 	}
-	for range headSeen {
+	for range scanskip.HeadSeen {
 		it, err := e.NewPage(rowKey(0), rowKey(keys+1), false, Work{Keys: 10})
 		if err != nil {
 			t.Fatal(err)
@@ -66,11 +70,11 @@ func TestHeadsAreNotWalkedToAgainAndAgainWhileAWriteIsStuck(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	stuck := e.gaps.enter()
-	defer e.gaps.end(stuck)
+	stuck := e.gaps.Begin(new(pebble.Batch))
+	defer e.gaps.End(stuck)
 	deleteRows(t, e, 0, keys)
 	done := make(chan struct{})
-	go func() { e.heads.joined.Wait(); close(done) }()
+	go func() { e.heads.Wait(); close(done) }()
 	select {
 	case <-done:
 	case <-time.After(20 * time.Second):

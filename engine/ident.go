@@ -10,6 +10,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
@@ -140,10 +141,10 @@ func (r *identRecord) WriteIdent(id Ident) error {
 	}
 	return r.change(func(old *Ident, b *Batch) (bool, error) {
 		for _, p := range old.Peers {
-			b.deleteLocal(layout.PeerKey(p.Store))
+			batch.Raw(b).DeleteLocal(layout.PeerKey(p.Store))
 		}
-		b.deleteLocal(layout.MetaKey())
-		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id))
+		batch.Raw(b).DeleteLocal(layout.MetaKey())
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id))
 		for i := range id.Peers {
 			if err := setPeer(b, &id.Peers[i]); err != nil {
 				return false, err
@@ -172,7 +173,7 @@ func (r *identRecord) RaiseIncarnation() (uint64, error) {
 		id.Incarnation++
 		id.Format, id.FormatMajor = layout.FormatOf(r.e.opts.Gate.Active()), uint32(layout.PebbleFormat(r.e.opts.Gate.Active()))
 		inc = id.Incarnation
-		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	return inc, err
@@ -190,7 +191,7 @@ func (r *identRecord) RaisePromise(d time.Duration) (before time.Duration, err e
 			return false, nil
 		}
 		id.LongestPromise = d
-		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	if err != nil {
@@ -207,7 +208,7 @@ func (r *identRecord) LowerPromise(d time.Duration) error {
 			return false, nil
 		}
 		id.LongestPromise = d
-		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 }
@@ -281,17 +282,11 @@ func (r *identRecord) change(do func(id *Ident, b *Batch) (changed bool, err err
 	return nil
 }
 
-func setRecord(b *Batch, key, value []byte) {
-	k, v := b.set(len(key), len(value))
-	copy(k, key)
-	copy(v, value)
-}
-
 func setPeer(b *Batch, p *PeerRecord) error {
 	if p.Store == 0 || len(p.Addr) > layout.MaxAddrLen {
 		return fmt.Errorf("record peer %s: store id 0, or address over %d bytes", p.Store, layout.MaxAddrLen)
 	}
-	setRecord(b, layout.PeerKey(p.Store), layout.AppendPeer(nil, p))
+	batch.Raw(b).SetRecord(layout.PeerKey(p.Store), layout.AppendPeer(nil, p))
 	return nil
 }
 
@@ -299,6 +294,6 @@ func setMeta(b *Batch, d *base.Descriptor) error {
 	if err := d.Validate(); err != nil {
 		return fmt.Errorf("record meta descriptor: %w", err)
 	}
-	setRecord(b, layout.MetaKey(), layout.AppendMeta(nil, d))
+	batch.Raw(b).SetRecord(layout.MetaKey(), layout.AppendMeta(nil, d))
 	return nil
 }

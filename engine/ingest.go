@@ -9,6 +9,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/sstable"
 
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
@@ -19,8 +21,8 @@ type ingester struct {
 	damage      *damage
 	checkpoints *checkpoints
 	views       *views
-	rows        *rowCache
-	gaps        *gaps
+	rows        *rowcache.Cache
+	gaps        *scanskip.Gaps
 	tracked     *trackers
 	mover       *mover
 	reclaimer   *reclaimer
@@ -61,12 +63,12 @@ func (g *ingester) exciseAndIngest(files []string, span pebble.KeyRange) error {
 	if err := g.checkEdges(span); err != nil {
 		return err
 	}
-	all := rowChanges{all: true}
-	turn, tracked := g.gaps.beginAll(), g.tracked.beginSpan(span)
-	g.rows.begin(&all)
+	all := rowcache.Changes{All: true}
+	turn, tracked := g.gaps.BeginAll(), g.tracked.beginSpan(span)
+	g.rows.Begin(&all)
 	_, err := g.db.IngestAndExcise(context.Background(), files, nil, nil, span)
-	g.rows.end(&all) // not if Pebble gave up, which ends this goroutine
-	g.gaps.end(turn)
+	g.rows.End(&all) // not if Pebble gave up, which ends this goroutine
+	g.gaps.End(turn)
 	g.tracked.end(tracked)
 	return err
 }

@@ -12,6 +12,7 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
@@ -35,7 +36,7 @@ func inspected(t *testing.T, o Options) {
 		b.SetMark(3, ReplicaMark{NextReplicaID: 5})
 		b.SetMark(9, ReplicaMark{ReplicaID: 4, NextReplicaID: 5})
 		b.SetHardState(9, raftpb.HardState{Term: 3, Vote: 4})
-		setRecord(b, append(layout.ShardKey(layout.SpanSession, 7), 1), []byte{1})
+		batch.Raw(b).SetRecord(append(layout.ShardKey(layout.SpanSession, 7), 1), []byte{1})
 	})
 	if err := e.checkpoints.flushAll(); err != nil { // some in tables, and some in the log only
 		t.Fatal(err)
@@ -105,13 +106,13 @@ func TestAnInspectionListsAllProblemsAndNotOnlyTheFirst(t *testing.T) {
 	wide.Replicas[0].Replica, wide.NextReplicaID = 9, 10
 	commit(t, e, true, func(b *Batch) {
 		b.SetDescriptor(wide)
-		b.deleteLocal(layout.LogKey(7, 14))
-		b.deleteLocal(layout.ShardKey(layout.SpanApplied, 8))
+		batch.Raw(b).DeleteLocal(layout.LogKey(7, 14))
+		batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanApplied, 8))
 		b.SetHardState(3, raftpb.HardState{Term: 1})
-		setRecord(b, layout.LogKey(9, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
-		setRecord(b, layout.LogKey(20, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
-		setRecord(b, layout.ShardKey(layout.SpanMark, 30), []byte{77})
-		setRecord(b, []byte{layout.SpaceLocal, layout.SpanRaft, 1}, nil)
+		batch.Raw(b).SetRecord(layout.LogKey(9, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
+		batch.Raw(b).SetRecord(layout.LogKey(20, 4), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
+		batch.Raw(b).SetRecord(layout.ShardKey(layout.SpanMark, 30), []byte{77})
+		batch.Raw(b).SetRecord([]byte{layout.SpaceLocal, layout.SpanRaft, 1}, nil)
 		b.Put(userKey(1), ValueHeader{}, nil)
 	})
 	mustClose(t, e)

@@ -9,6 +9,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -114,7 +115,7 @@ func (in *Install) check() error {
 		return err
 	}
 	for i, r := range in.Subsume {
-		if err := r.check(); err != nil {
+		if err := r.Check(); err != nil {
 			return err
 		}
 		same := func(o Removal) bool { return o.Shard == r.Shard }
@@ -312,14 +313,14 @@ func keysReadable(db *pebble.DB, lo, hi []byte) bool {
 
 // fill writes into b what the ingest does: everything that the old replicas have goes, and the new one comes.
 func (in *Install) fill(b *Batch, st *ReplicaState, old *base.Descriptor) error {
-	b.clearLocal(st.Shard)
+	batch.Raw(b).ClearLocal(st.Shard)
 	for _, r := range in.Subsume {
-		b.clearLocal(r.Shard)
+		batch.Raw(b).ClearLocal(r.Shard)
 		b.SetMark(r.Shard, r.Mark)
 	}
-	b.deleteRange(st.Desc.Start, st.Desc.End)
+	batch.Raw(b).DeleteRange(st.Desc.Start, st.Desc.End)
 	for _, gap := range outside(st.Desc, in.olds(old)) {
-		b.deleteRange(gap.Start, gap.End)
+		batch.Raw(b).DeleteRange(gap.Start, gap.End)
 	}
 	for _, c := range in.Staging.rows {
 		lo, hi := st.Desc.Start, st.Desc.End
@@ -327,10 +328,10 @@ func (in *Install) fill(b *Batch, st *ReplicaState, old *base.Descriptor) error 
 			lo, hi = layout.ShardSpan(layout.SpanSession, st.Shard)
 		}
 		_, err := walkTable(c.sst, lo, hi, func(key, value []byte) error {
-			k, v := b.set(len(key), len(value))
+			k, v := batch.Raw(b).Set(len(key), len(value))
 			copy(k, key)
 			copy(v, value)
-			return b.err
+			return batch.Raw(b).Err
 		})
 		if err != nil {
 			return fmt.Errorf("staged rows: %w", err)
@@ -341,7 +342,7 @@ func (in *Install) fill(b *Batch, st *ReplicaState, old *base.Descriptor) error 
 	b.SetApplied(st.Shard, &st.Applied)
 	b.SetHardState(st.Shard, st.Hard)
 	b.SetTruncated(st.Shard, st.Truncated)
-	return b.err
+	return batch.Raw(b).Err
 }
 
 // commit installs a small snapshot by a batch.

@@ -56,7 +56,7 @@ func oldReplica(t testing.TB, e *Engine, d *base.Descriptor) {
 			}
 		}
 		for i := range 5 {
-			b.putSession(d.Shard, i*2, "old session")
+			putSession(b, d.Shard, i*2, "old session")
 		}
 		l.Append(b, entries(6, InitialIndex+1, "one", "two", "three"))
 	})
@@ -120,7 +120,7 @@ func (c installCase) snapshotOf(t testing.TB) (*SnapshotMeta, []*Chunk, []row) {
 			}
 		}
 		for i := range 6 {
-			b.putSession(7, i*3, strings.Repeat("new session ", 40))
+			putSession(b, 7, i*3, strings.Repeat("new session ", 40))
 		}
 		b.SetApplied(7, &AppliedState{Index: 50, Term: 8, Conf: ConfStateOf(d), Stamp: 99})
 	})
@@ -398,7 +398,7 @@ func installsBesideWrites(t *testing.T, batch bool) {
 			for i := 0; ctx.Err() == nil; i++ {
 				b := dst.NewBatch()
 				b.Put(dataKey(string(d.Start[1:]), 1000+i%500), ValueHeader{Version: uint64(i)}, userValue(i))
-				b.putSession(d.Shard, 100+i%50, fmt.Sprint(i))
+				putSession(b, d.Shard, 100+i%50, fmt.Sprint(i))
 				l.Append(b, entries(6, last+1+uint64(i), "entry"))
 				if err := dst.Commit(b, i%4 == 0); err != nil {
 					t.Error(err)

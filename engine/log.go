@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
@@ -48,12 +49,6 @@ type initialState struct {
 	hard raftpb.HardState // as loaded
 	conf raftpb.ConfState
 }
-
-// pointDeletes is up to how many entries are truncated one by one. A point tombstone costs 0.12-0.6 us to write, and
-// nobody reads over it. A range tombstone costs next to nothing to write, but the first iterator after it, on whatever
-// keys, sorts all those of its memtable again: 0.05-0.1 us for each that is there. The two meet between 100 and 400
-// entries; docs/design/storage.md has the figures.
-const pointDeletes = 256
 
 // OpenLog opens the log of a replica that LoadReplicas has returned, or that has just been created. It costs a few
 // seeks whatever the log's length. It fails with ExitCorrupt if the log ends before what is applied or committed. The
@@ -170,7 +165,7 @@ func (l *Log) Append(b *Batch, ents []raftpb.Entry) {
 		return
 	}
 	if ents[0].Index > last+1 {
-		b.invalid(fmt.Errorf("append to log of %s: entry %d does not follow %d", l.shard, ents[0].Index, last))
+		batch.Raw(b).Invalid(fmt.Errorf("append to log of %s: entry %d does not follow %d", l.shard, ents[0].Index, last))
 		return
 	}
 	size := l.bytes.Load() - l.cut(ents[0].Index)
@@ -178,9 +173,9 @@ func (l *Log) Append(b *Batch, ents []raftpb.Entry) {
 		n := layout.EntryHeaderLen + len(ents[i].Data)
 		l.worker.sizes = append(l.worker.sizes, uint32(n))
 		size += uint64(n)
-		b.logBytes += layout.LogKeyLen + n
+		batch.Raw(b).LogBytes += layout.LogKeyLen + n
 	}
-	b.logOps = append(b.logOps, logOp{kind: partEntries, shard: l.shard, entries: ents, from: ents[0].Index, to: last})
+	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps, batch.LogOp{Kind: batch.OpAppend, Shard: l.shard, Entries: ents, From: ents[0].Index, To: last})
 	newLast := ents[len(ents)-1].Index
 	l.worker.lastTerm = ents[len(ents)-1].Term
 	l.last.Store(newLast)
@@ -237,10 +232,10 @@ func (l *Log) Truncate(b *Batch, to, term uint64, conf raftpb.ConfState) {
 		return
 	}
 	if to > last {
-		b.invalid(fmt.Errorf("truncate log of %s: %d is beyond its end %d", l.shard, to, last))
+		batch.Raw(b).Invalid(fmt.Errorf("truncate log of %s: %d is beyond its end %d", l.shard, to, last))
 		return
 	}
-	b.logOps = append(b.logOps, logOp{kind: partTruncate, shard: l.shard, from: first, to: to})
+	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps, batch.LogOp{Kind: batch.OpTruncate, Shard: l.shard, From: first, To: to})
 	b.SetTruncated(l.shard, TruncatedState{Index: to, Term: term, Conf: conf})
 
 	w := &l.worker

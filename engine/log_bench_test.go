@@ -10,6 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -29,7 +30,7 @@ type benchLog struct {
 func (l *benchLog) append(b *Batch, n int, data []byte) {
 	for range n {
 		l.last++
-		k, v := b.set(layout.LogKeyLen, layout.EntryHeaderLen+len(data))
+		k, v := batch.Raw(b).Set(layout.LogKeyLen, layout.EntryHeaderLen+len(data))
 		layout.PutLogKey(k, l.shard, l.last)
 		layout.PutEntryHeader(v, raftpb.EntryNormal, 6)
 		copy(v[layout.EntryHeaderLen:], data)
@@ -40,12 +41,12 @@ func (l *benchLog) append(b *Batch, n int, data []byte) {
 func (l *benchLog) truncate(b *Batch, n int, byRange bool) {
 	to := l.first + uint64(n)
 	if byRange {
-		b.deleteRange(layout.LogKey(l.shard, l.first), layout.LogKey(l.shard, to))
+		batch.Raw(b).DeleteRange(layout.LogKey(l.shard, l.first), layout.LogKey(l.shard, to))
 	} else {
 		var key [layout.LogKeyLen]byte
 		for i := l.first; i < to; i++ {
 			layout.PutLogKey(key[:], l.shard, i)
-			b.deleteLocal(key[:])
+			batch.Raw(b).DeleteLocal(key[:])
 		}
 	}
 	l.first = to
@@ -63,11 +64,11 @@ func benchLogs(b *testing.B, o Options, logs int) (*Engine, []*benchLog) {
 	return e, out
 }
 
-func benchCommit(b *testing.B, e *Engine, batch *Batch) {
-	if err := e.Commit(batch, false); err != nil {
+func benchCommit(b *testing.B, e *Engine, wb *Batch) {
+	if err := e.Commit(wb, false); err != nil {
 		b.Fatal(err)
 	}
-	batch.Close()
+	wb.Close()
 }
 
 // BenchmarkTruncate is one truncation of n entries and what follows from it, for logs whose entries die in the
@@ -102,9 +103,9 @@ func benchTruncate(b *testing.B, size, n int, flushed, byRange bool) {
 	_, _ = rand.NewChaCha8([32]byte{1}).Read(random)
 	data := func(at int) []byte { return random[at*size%(len(random)-size):][:size] }
 	e, ls := benchLogs(b, o, logs)
-	commit(b, e, false, func(batch *Batch) {
+	commit(b, e, false, func(wb *Batch) {
 		for i := range 1000 {
-			batch.Put(userKey(i), ValueHeader{Version: 1}, data(i))
+			wb.Put(userKey(i), ValueHeader{Version: 1}, data(i))
 		}
 	})
 	var deletes, reads []float64
@@ -112,18 +113,18 @@ func benchTruncate(b *testing.B, size, n int, flushed, byRange bool) {
 	for b.Loop() {
 		for at := 0; at < total; at += n {
 			l := ls[at/n%logs]
-			batch := e.NewBatch()
+			wb := e.NewBatch()
 			for i := range n {
-				l.append(batch, 1, data(at+i))
+				l.append(wb, 1, data(at+i))
 			}
-			benchCommit(b, e, batch)
+			benchCommit(b, e, wb)
 			if l.last-l.first+1 < uint64(keep+n) {
 				continue
 			}
-			batch = e.NewBatch()
+			wb = e.NewBatch()
 			start := e.state.Now()
-			l.truncate(batch, n, byRange)
-			benchCommit(b, e, batch)
+			l.truncate(wb, n, byRange)
+			benchCommit(b, e, wb)
 			deletes = append(deletes, float64(e.state.Now()-start)/float64(n))
 			start = e.state.Now()
 			if it, err := e.NewIter(userKey(at%1000), userKey(at%1000+1), false); err != nil || it.Close() != nil {
@@ -175,17 +176,17 @@ func BenchmarkTruncatedLog(b *testing.B) {
 					st := newReplica(b, e, base.ShardID(100+i))
 					ls[i] = &benchLog{e: e, shard: st.Shard, first: InitialIndex + 1, last: InitialIndex}
 				}
-				commit(b, e, false, func(batch *Batch) {
+				commit(b, e, false, func(wb *Batch) {
 					for _, l := range ls {
-						l.append(batch, left, data)
+						l.append(wb, left, data)
 					}
 				})
 				for at := range truncations {
-					batch := e.NewBatch()
+					wb := e.NewBatch()
 					l := ls[at%logs]
-					l.append(batch, n, data)
-					l.truncate(batch, n, byRange)
-					benchCommit(b, e, batch)
+					l.append(wb, n, data)
+					l.truncate(wb, n, byRange)
+					benchCommit(b, e, wb)
 				}
 				l := ls[0]
 				if state == "other" {
@@ -221,10 +222,10 @@ func BenchmarkTruncatedLog(b *testing.B) {
 						}
 					})
 					app = perRound(b, e, rounds, func() {
-						batch := e.NewBatch()
-						l.append(batch, 1, data)
-						l.truncate(batch, 1, byRange)
-						benchCommit(b, e, batch)
+						wb := e.NewBatch()
+						l.append(wb, 1, data)
+						l.truncate(wb, 1, byRange)
+						benchCommit(b, e, wb)
 					})
 				}
 				b.ReportMetric(boot, "ns/boot")

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -291,7 +292,7 @@ func TestAMissingEntryIsAnErrorAndNotCompacted(t *testing.T) {
 	if err := e.checkpoints.flushAll(); err != nil {
 		t.Fatal(err)
 	}
-	commit(t, e, true, func(b *Batch) { b.deleteLocal(layout.LogKey(7, 12)) })
+	commit(t, e, true, func(b *Batch) { batch.Raw(b).DeleteLocal(layout.LogKey(7, 12)) })
 	mustClose(t, e)
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)

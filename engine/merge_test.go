@@ -28,14 +28,14 @@ func TestAMergedReplicaLeavesItsDataAndSessionsToItsNeighbour(t *testing.T) {
 		oldReplica(t, e, ranged(9, "e", "f"))
 		commit(t, e, true, func(b *Batch) {
 			for i, s := range []string{session(3, "left"), session(3, "left"), session(3, "left")} {
-				b.putSession(7, 100+i, s)
+				putSession(b, 7, 100+i, s)
 			}
 			for i, s := range []string{session(2, "right"), session(3, "right"), session(4, "right"), session(1, "right")} {
-				b.putSession(8, 100+i, s)
+				putSession(b, 8, 100+i, s)
 			}
 			for i := range 5 { // oldReplica wrote the same ids in both
-				b.putSession(7, i*2, session(1, "old"))
-				b.putSession(8, i*2, session(0, "old"))
+				putSession(b, 7, i*2, session(1, "old"))
+				putSession(b, 8, i*2, session(0, "old"))
 			}
 		})
 		data = rowsIn(t, e, wide.Start, wide.End)

@@ -173,11 +173,11 @@ func newCollector(e *Engine) *collector {
 			g("row_cache_bytes", "Rows held in memory.", G,
 				func(*M) float64 { return float64(e.RowCacheBytes()) }),
 			g("row_cache_hits_total", "Gets answered from memory.", C, func(*M) float64 {
-				hits, _ := e.rows.counts()
+				hits, _ := e.rows.Counts()
 				return float64(hits)
 			}),
 			g("row_cache_misses_total", "Gets that went to Pebble.", C, func(*M) float64 {
-				_, misses := e.rows.counts()
+				_, misses := e.rows.Counts()
 				return float64(misses)
 			}),
 			g("wal_files", "Live log files.", G, func(m *M) float64 {

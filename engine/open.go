@@ -11,9 +11,13 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -55,7 +59,7 @@ func Open(o Options) (*Engine, error) {
 		e.events.Close()
 		return nil, err
 	}
-	e.scheduler.paused.Store(false)
+	e.scheduler.SetPaused(false)
 	e.space.poll()
 	e.syncs.start(e)
 	e.checkpoints.start()
@@ -73,26 +77,27 @@ func assemble(o Options) *Engine {
 	e.metrics.init()
 	e.shortages = storefs.NewShortages(e.state, e.events, e.metrics.shortages)
 	e.useFS(storefs.Raw(o.FS))
-	e.batches.New = func() any { return &Batch{e: e} }
 	e.iters.New = func() any { return &Iter{e: e} }
 	e.cache.init(o.EntryCacheBytes)
-	e.rows.init(o.RowCacheBytes)
+	e.rows = rowcache.New(o.RowCacheBytes)
 	e.space.core = &e.core
 	e.space.reserve = reserve{core: &e.core, wal: &e.wal}
-	e.scheduler = newCompactions()
+	e.scheduler = compactsched.NewScheduler()
 	e.damage.init(&e.core, &e.repairer)
 	e.reclaimer.init(e)
 	e.blobRewrites.e, e.mover.e, e.repairer.e = e, e, e
 	e.scrubber = scrubber{core: &e.core, damage: &e.damage}
 	e.expiries.init(e)
 	e.expiredRanges.e, e.trackers.e = e, e
-	e.backlog.init(e)
+	e.backlog = compactsched.NewMeter(e.state.Now, o.MemTableBytes, o.baseLevelBytes())
+	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.CacheBytes)
 	e.flushes.core = &e.core
-	e.identRecord.e, e.views.e, e.snapshots.e, e.heads.e = e, e, e, e
+	e.identRecord.e, e.views.e, e.snapshots.e = e, e, e
+	e.heads = scanskip.NewHeads(&e.gaps, e.state, e.scanHead)
 	e.checkpoints.init(e)
 	e.versions.core, e.versions.ident, e.versions.checkpoints = &e.core, &e.identRecord, &e.checkpoints
 	e.ingester = ingester{
-		core: &e.core, damage: &e.damage, checkpoints: &e.checkpoints, views: &e.views, rows: &e.rows, gaps: &e.gaps, tracked: &e.trackers,
+		core: &e.core, damage: &e.damage, checkpoints: &e.checkpoints, views: &e.views, rows: e.rows, gaps: &e.gaps, tracked: &e.trackers,
 		mover: &e.mover, reclaimer: &e.reclaimer,
 	}
 	return e
@@ -190,8 +195,7 @@ func (e *Engine) openDB() (err error) {
 	e.wal.on.Store(needsWAL)
 
 	po := e.opts.pebbleOptions()
-	e.blobDepth.init(&e.opts)
-	e.blobDepth.govern(po)
+	e.blobDepth.Govern(po)
 	e.blobRewrites.govern(po)
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady
@@ -219,6 +223,7 @@ func (e *Engine) openDB() (err error) {
 	if e.db, err = e.openPebble(po); err != nil {
 		return optionsError(fs, dir, err)
 	}
+	e.batches = batch.NewPool(e.db, e.rows, e.opts.Gate, e.state)
 	e.damage.opened.Store(true)
 	if err := e.finishOpen(state, logged); err != nil {
 		return errors.Join(err, e.closeDB(e.db))
@@ -228,11 +233,11 @@ func (e *Engine) openDB() (err error) {
 
 // pauseCompactions keeps compactions from taking the space of the replay, unless the replay cannot go on without them.
 func (e *Engine) pauseCompactions(l *pebble.EventListener) {
-	e.scheduler.paused.Store(true)
+	e.scheduler.SetPaused(true)
 	stalled := l.WriteStallBegin
 	l.WriteStallBegin = func(i pebble.WriteStallBeginInfo) {
 		if strings.Contains(i.Reason, "L0") {
-			e.scheduler.paused.Store(false)
+			e.scheduler.SetPaused(false)
 		}
 		stalled(i)
 	}

@@ -7,6 +7,7 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -25,10 +26,10 @@ func BenchmarkOpenManyReplicas(b *testing.B) {
 				for i := range replicas {
 					shard := base.ShardID(100 + i)
 					d := testDesc(shard, fmt.Sprintf("%08d", shard), fmt.Sprintf("%08d", shard+1))
-					commit(b, e, false, func(batch *Batch) {
-						batch.CreateReplica(d, 1, 100, nil)
+					commit(b, e, false, func(wb *Batch) {
+						wb.CreateReplica(d, 1, 100, nil)
 						for at := range entries {
-							k, v := batch.set(layout.LogKeyLen, layout.EntryHeaderLen+len(data))
+							k, v := batch.Raw(wb).Set(layout.LogKeyLen, layout.EntryHeaderLen+len(data))
 							layout.PutLogKey(k, shard, InitialIndex+1+at)
 							layout.PutEntryHeader(v, raftpb.EntryNormal, 6)
 							copy(v[layout.EntryHeaderLen:], data)

@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -85,12 +86,6 @@ type Options struct {
 	segmentBytes          int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 }
-
-// maxMemTables is how many full memtables stop writes.
-const maxMemTables = 4
-
-// maxSublevels is the depth of L0 that stops writes and flushes.
-const maxSublevels = 400
 
 // defaultOpenFiles is below the usual limit of 1,024 descriptors.
 const defaultOpenFiles = 1000
@@ -192,14 +187,14 @@ func (o Options) pebbleOptions() *pebble.Options {
 
 		// Four memtables ride out a compaction that holds up flushes.
 		MemTableSize:                uint64(o.MemTableBytes),
-		MemTableStopWritesThreshold: maxMemTables,
+		MemTableStopWritesThreshold: compactsched.MaxMemTables,
 
 		// Compacting L0 at half of Pebble's default rate: 60-75 -> 41-47 us of CPU per update over three nodes, for
 		// a few more tables per read, which the bloom filters mostly skip. A stop of writes is an outage of the store: it
 		// lasts as long as the compaction under way, and its leaderships go. At 24 a bulk load of 10 GiB on two cores
 		// stopped one for 20 s. A deep L0 makes gets look at more filters, and a compaction out of it cheaper per byte.
 		L0CompactionThreshold: 8,
-		L0StopWritesThreshold: maxSublevels,
+		L0StopWritesThreshold: compactsched.MaxSublevels,
 		// The level below L0 is as large as what a compaction out of L0 brings. A smaller one overflows at once, and adds a
 		// level that every row has to pass and every get to look at.
 		LBaseMaxBytes: o.baseLevelBytes(),
@@ -255,7 +250,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 		return pebble.ValueSeparationPolicy{
 			Enabled:               true,
 			MinimumSize:           256,
-			MaxBlobReferenceDepth: minBlobDepth, // see blobDepth
+			MaxBlobReferenceDepth: compactsched.MinBlobDepth, // see blobDepth
 			RewriteMinimumAge:     -100 * 365 * 24 * time.Hour,
 			TargetGarbageRatio:    1,
 		}

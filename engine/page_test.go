@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -185,10 +186,9 @@ func TestGapsHideNothingUnderConcurrentWrites(t *testing.T) {
 	writing.Wait()
 	close(stop)
 	wg.Wait()
-	e.gaps.mu.Lock()
-	defer e.gaps.mu.Unlock()
-	if len(e.gaps.mu.watches) > 0 || len(e.gaps.mu.list) == 0 || scans == 0 {
-		t.Errorf("%d watches left, %d gaps after %d scans", len(e.gaps.mu.watches), len(e.gaps.mu.list), scans)
+	known, watches := e.gaps.Len()
+	if watches > 0 || known == 0 || scans == 0 {
+		t.Errorf("%d watches left, %d gaps after %d scans", watches, known, scans)
 	}
 }
 
@@ -229,7 +229,7 @@ func TestTheHeadOfAQueueIsFoundAtOnce(t *testing.T) {
 // After many deletions the way to the head is walked before anybody asks.
 func TestTheHeadOfAQueueIsLookedAtWhileKeysAreTaken(t *testing.T) {
 	e := newEngine(t)
-	const keys = 5 * headDeleted
+	const keys = 5 * scanskip.HeadDeleted
 	putRows(t, e, 0, keys+1)
 	look := func() (walked int) {
 		t.Helper()
@@ -243,12 +243,12 @@ func TestTheHeadOfAQueueIsLookedAtWhileKeysAreTaken(t *testing.T) {
 		}
 		return walked
 	}
-	for range headSeen {
+	for range scanskip.HeadSeen {
 		look()
 	}
 	deleteRows(t, e, 0, keys)
-	waitFor(t, "the heads were looked at", func() bool { return !e.heads.running.Load() })
-	if n := look(); n > 2*headDeleted {
+	e.heads.Wait()
+	if n := look(); n > 2*scanskip.HeadDeleted {
 		t.Errorf("walked over %d entries of %d that were deleted", n, keys)
 	}
 }

@@ -26,9 +26,9 @@ func (e *Engine) GetOnce(key, buf []byte) (h ValueHeader, value []byte, ok bool,
 }
 
 func (e *Engine) lookUp(key, buf []byte, keep bool) (h ValueHeader, value []byte, ok bool, err error) {
-	row, ticket := e.rows.get(key)
+	row, ticket := e.rows.Get(key)
 	if row != nil {
-		return row.header, append(buf, row.data[row.keyLen:]...), true, nil
+		return row.Header, append(buf, row.Value()...), true, nil
 	}
 	v, closer, err := e.db.Get(key)
 	if errors.Is(err, pebble.ErrNotFound) {
@@ -48,7 +48,7 @@ func (e *Engine) lookUp(key, buf []byte, keep bool) (h ValueHeader, value []byte
 		return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, err)
 	}
 	if keep {
-		e.rows.put(ticket, key, h, value[len(buf):])
+		e.rows.Put(ticket, key, h, value[len(buf):])
 	}
 	return h, value, true, nil
 }
@@ -189,7 +189,7 @@ func (e *Engine) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
 		return nil, fmt.Errorf("page of [%x, %x): bounds must not be empty: %w", lo, hi, ErrInvalidKey)
 	}
 	if !reverse {
-		e.heads.visit(lo, hi)
+		e.heads.Visit(lo, hi)
 		return e.openHead(lo, hi, w)
 	}
 	i := e.iters.Get().(*Iter)
@@ -221,10 +221,10 @@ func (e *Engine) openHead(lo, hi []byte, w Work) (*Iter, error) {
 	if err := i.it.Close(); err != nil {
 		return nil, fmt.Errorf("page of [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
 	}
-	watch := e.gaps.watch(lo)
+	watch := e.gaps.Watch(lo)
 	if err := i.openPage(lo, hi); err != nil {
 		if watch != nil {
-			e.gaps.learn(watch, nil)
+			e.gaps.Learn(watch, nil)
 		}
 		return nil, err
 	}
@@ -240,7 +240,7 @@ func (e *Engine) openHead(lo, hi []byte, w Work) (*Iter, error) {
 		case i.work.stopped:
 			to = i.work.at
 		}
-		e.gaps.learn(watch, to)
+		e.gaps.Learn(watch, to)
 	}
 	return i, nil
 }
@@ -266,7 +266,7 @@ func (i *Iter) openPage(lo, hi []byte) error {
 		i.work.entry = i.seen
 	}
 	i.opts = pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.work.entry}
-	i.work.known = i.e.gaps.learned.Load()
+	i.work.known = i.e.gaps.Learned()
 	it, err := i.e.db.NewIter(&i.opts)
 	i.opts = pebble.IterOptions{}
 	if err != nil {
@@ -317,7 +317,7 @@ func (i *Iter) seen(key []byte) bool {
 
 // seekPage goes to the first key, over a gap if there is one.
 func (i *Iter) seekPage(lo, hi []byte) {
-	from := i.e.gaps.skip(lo, i.work.known)
+	from := i.e.gaps.Skip(lo, i.work.known)
 	if bytes.Compare(from, hi) >= 0 {
 		i.set(false)
 		return
@@ -341,4 +341,14 @@ func (i *Iter) at(s pebble.IterValidityState) { i.set(s == pebble.IterValid) }
 // were looked at; in reverse, all above it, and it itself if it was returned. The key is valid until Close.
 func (i *Iter) Cut() (key []byte, ok bool) {
 	return i.work.at, i.work.stopped && !i.valid && i.Err() == nil
+}
+
+// scanHead walks towards the first live key of [lo, hi) for scanskip.Heads, and reports whether it stopped early.
+func (e *Engine) scanHead(lo, hi []byte) (cut bool) {
+	it, err := e.openHead(lo, hi, Work{Keys: 64 << 10, Time: 20 * time.Millisecond})
+	if err != nil {
+		return false
+	}
+	_, cut = it.Cut()
+	return it.Close() == nil && cut
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -161,17 +162,17 @@ func edit(t *testing.T, fs *FS, fill func(b *Batch)) {
 }
 
 func TestStatesThatContradictThemselvesAreRefused(t *testing.T) {
-	put := func(b *Batch, key, value []byte) { setRecord(b, key, value) }
+	put := func(b *Batch, key, value []byte) { batch.Raw(b).SetRecord(key, value) }
 	for name, damage := range map[string]func(b *Batch){
 		"overlap": func(b *Batch) {
 			b.CreateReplica(testDesc(8, "00000007x", "00000008"), 1, 1, nil)
 		},
-		"no mark":             func(b *Batch) { b.deleteLocal(layout.ShardKey(layout.SpanMark, 7)) },
+		"no mark":             func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanMark, 7)) },
 		"removed by its mark": func(b *Batch) { b.SetMark(7, ReplicaMark{NextReplicaID: 9}) },
-		"no descriptor":       func(b *Batch) { b.deleteLocal(layout.ShardKey(layout.SpanDesc, 7)) },
-		"no applied state":    func(b *Batch) { b.deleteLocal(layout.ShardKey(layout.SpanApplied, 7)) },
-		"no hard state":       func(b *Batch) { b.deleteLocal(layout.StateKey(7, layout.RaftHard)) },
-		"no truncated state":  func(b *Batch) { b.deleteLocal(layout.StateKey(7, layout.RaftTruncated)) },
+		"no descriptor":       func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanDesc, 7)) },
+		"no applied state":    func(b *Batch) { batch.Raw(b).DeleteLocal(layout.ShardKey(layout.SpanApplied, 7)) },
+		"no hard state":       func(b *Batch) { batch.Raw(b).DeleteLocal(layout.StateKey(7, layout.RaftHard)) },
+		"no truncated state":  func(b *Batch) { batch.Raw(b).DeleteLocal(layout.StateKey(7, layout.RaftTruncated)) },
 		"truncated above applied": func(b *Batch) {
 			b.SetTruncated(7, TruncatedState{Index: InitialIndex + 1, Term: InitialTerm})
 		},
@@ -193,7 +194,7 @@ func TestStatesThatContradictThemselvesAreRefused(t *testing.T) {
 			v[20]++
 			put(b, layout.IdentKey(), v)
 		},
-		"no ident":           func(b *Batch) { b.deleteLocal(layout.IdentKey()) },
+		"no ident":           func(b *Batch) { batch.Raw(b).DeleteLocal(layout.IdentKey()) },
 		"meta checksum":      func(b *Batch) { put(b, layout.MetaKey(), []byte{1, 2, 3, 4, 5, 6}) },
 		"empty applied":      func(b *Batch) { put(b, layout.ShardKey(layout.SpanApplied, 7), nil) },
 		"mark of no replica": func(b *Batch) { put(b, layout.ShardKey(layout.SpanApplied, 70), nil) },
@@ -425,18 +426,20 @@ func TestNewerFormatsAreRefused(t *testing.T) {
 		"ident format": func(t *testing.T, fs *FS) {
 			id := testIdent()
 			id.Format = layout.NewestFormat + 1
-			edit(t, fs, func(b *Batch) { setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id)) })
+			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id)) })
 		},
 		"ident pebble format": func(t *testing.T, fs *FS) {
 			id := testIdent()
 			id.Format, id.FormatMajor = FormatVersion, uint32(FormatMajor)+1
-			edit(t, fs, func(b *Batch) { setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id)) })
+			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id)) })
 		},
 		"unknown record of the store": func(t *testing.T, fs *FS) {
-			edit(t, fs, func(b *Batch) { setRecord(b, append(layout.IdentKey()[:2], 0x7f), []byte("from later on")) })
+			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(append(layout.IdentKey()[:2], 0x7f), []byte("from later on")) })
 		},
 		"ident layout": func(t *testing.T, fs *FS) {
-			edit(t, fs, func(b *Batch) { setRecord(b, layout.IdentKey(), layout.SealCRC([]byte{layout.V1 + 1, 1, 2, 3})) })
+			edit(t, fs, func(b *Batch) {
+				batch.Raw(b).SetRecord(layout.IdentKey(), layout.SealCRC([]byte{layout.V1 + 1, 1, 2, 3}))
+			})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

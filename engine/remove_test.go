@@ -91,7 +91,7 @@ func TestAnUninitialisedReplicaIsCreatedAsAWholeAndRemovedAsOne(t *testing.T) {
 	e := atomicStep(t, func(e *Engine) {
 		oldReplica(t, e, ranged(6, "A", "a"))
 		commit(t, e, true, func(b *Batch) { // what should not be there
-			b.putSession(7, 1, "leftover")
+			putSession(b, 7, 1, "leftover")
 			b.SetHardState(7, raftpb.HardState{Term: 77})
 		})
 	}, func(b *Batch) { b.CreateUninitialised(7, 4, hard) })

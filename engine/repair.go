@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -118,7 +119,7 @@ type lostRows struct {
 func newLostRows(db *pebble.DB) *lostRows {
 	l := &lostRows{}
 	// A descriptor that cannot be read makes a range wider, and no key is missed for it.
-	_ = scanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+	_ = replicas.ScanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
 		if d, err := layout.DecodeDescriptor(shard, v); err == nil {
 			l.borders = append(l.borders, bytes.Clone(d.Start), bytes.Clone(d.End))
 		}

@@ -119,7 +119,7 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 			return ErrCorrupt // a move leaves the row out, and does not fail
 		},
 		"compaction": func(t *testing.T, e *Engine, _ []byte) error {
-			e.blobDepth.most = 0 // it copies all values
+			e.blobDepth.Max = 0 // it copies all values
 			commit(t, e, false, func(b *Batch) { b.Delete(append(userKey(50), 0)) })
 			err := e.mover.compact(t.Context(), keyRangeOf{base.UserStart(), base.UserEnd()})
 			if b, _ := e.Backlog(); b.Blocked == "" {

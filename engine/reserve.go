@@ -10,6 +10,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 )
@@ -63,7 +64,7 @@ func (o *Options) reserveFor(total uint64, segments int) int64 {
 func (r *reserve) grow(free, total, low uint64) {
 	segments, _ := r.wal.usage()
 	if !r.wal.on.Load() {
-		segments = maxMemTables // Pebble's logs hold as much as the memtables, and each byte is replayed once
+		segments = compactsched.MaxMemTables // Pebble's logs hold as much as the memtables, and each byte is replayed once
 	}
 	want := r.opts.reserveFor(total, segments)
 	if want <= r.size || free < uint64(want-r.size)+low {

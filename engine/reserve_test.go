@@ -60,7 +60,7 @@ func TestTheSpaceForAStartCountsTheKeysInItsNewManifest(t *testing.T) {
 	o := testOptions(t, NewMemFS())
 	e := mustOpen(t, o)
 	defer mustClose(t, e)
-	e.scheduler.paused.Store(true)
+	e.scheduler.SetPaused(true)
 	for i := range 5 {
 		commit(t, e, false, func(b *Batch) { b.Put(append(userKey(i), noise(i, 4000)...), ValueHeader{Version: 1}, nil) })
 		if err := e.checkpoints.flushAll(); err != nil {

@@ -12,13 +12,15 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/rowcache"
 )
 
 // rowOf reads a key and says whether the row cache had it.
 func rowOf(t testing.TB, e *Engine, key []byte) (value string, found, cached bool) {
 	t.Helper()
-	before, _ := e.rows.counts()
+	before, _ := e.rows.Counts()
 	_, v, ok, err := e.Get(key, []byte("before"))
 	if err != nil {
 		t.Fatal(err)
@@ -26,7 +28,7 @@ func rowOf(t testing.TB, e *Engine, key []byte) (value string, found, cached boo
 	if !bytes.HasPrefix(v, []byte("before")) {
 		t.Fatalf("what was in the buffer is gone: %q", v)
 	}
-	after, _ := e.rows.counts()
+	after, _ := e.rows.Counts()
 	return string(v[len("before"):]), ok, after > before
 }
 
@@ -52,7 +54,7 @@ func TestARowThatIsReadAgainIsKeptWithItsHeader(t *testing.T) {
 		t.Fatal("the read did not bring the row in")
 	}
 	got, v, ok, err := e.Get(userKey(1), nil)
-	if hits, _ := e.rows.counts(); hits != 1 || err != nil || !ok || string(v) != "one" || got != h {
+	if hits, _ := e.rows.Counts(); hits != 1 || err != nil || !ok || string(v) != "one" || got != h {
 		t.Fatalf("%d hits: %+v %q %t %v", hits, got, v, ok, err)
 	}
 	v[0] = 'X' // the caller's
@@ -73,7 +75,7 @@ func TestEveryChangeDropsTheRowsThatItChanges(t *testing.T) {
 			{"delete", func(b *Batch) { b.Delete(userKey(1)) }, "", true},
 			{"range", func(b *Batch) { b.DeleteRange(userKey(1), userKey(2)) }, "", true},
 			{"many ranges", func(b *Batch) {
-				for range maxRanges + 1 {
+				for range rowcache.MaxRanges + 1 {
 					b.DeleteRange(userKey(1), userKey(2))
 				}
 			}, "", false},
@@ -118,26 +120,12 @@ func TestARowThatIsReadOnceDoesNotComeIn(t *testing.T) {
 		t.Fatalf("%d bytes are kept", n)
 	}
 	warm(t, e, userKey(1))
-	hits, _ := e.rows.counts()
+	hits, _ := e.rows.Counts()
 	if _, v, _, err := e.GetOnce(userKey(1), nil); err != nil || string(v) != "one" {
 		t.Fatalf("%q %v", v, err)
 	}
-	if now, _ := e.rows.counts(); now != hits+1 {
+	if now, _ := e.rows.Counts(); now != hits+1 {
 		t.Fatal("what is there is not used")
-	}
-}
-
-func TestAnEmptiedBatchKeepsLittle(t *testing.T) {
-	e := newEngine(t)
-	b := e.NewBatch()
-	defer b.Close()
-	for i := range maxKeptHashes + 1 {
-		b.Put(userKey(i), ValueHeader{}, nil)
-	}
-	b.DeleteRange(userKey(1), userKey(2))
-	b.Reset()
-	if ch := &b.changed; cap(ch.hashes) > maxKeptHashes || ch.wide() {
-		t.Fatalf("room for %d rows, ranges %t", cap(ch.hashes), ch.wide())
 	}
 }
 
@@ -145,59 +133,13 @@ func TestTruncatingALogKeepsTheRows(t *testing.T) {
 	e := newEngine(t)
 	commit(t, e, false, func(b *Batch) { b.Put(userKey(1), ValueHeader{}, []byte("one")) })
 	warm(t, e, userKey(1))
-	commit(t, e, false, func(b *Batch) { b.deleteRange(layout.LogKey(7, 1), layout.LogKey(7, 100)) })
+	commit(t, e, false, func(b *Batch) { batch.Raw(b).DeleteRange(layout.LogKey(7, 1), layout.LogKey(7, 100)) })
 	if _, _, cached := rowOf(t, e, userKey(1)); !cached {
 		t.Fatal("dropped by what is no data")
 	}
-	commit(t, e, false, func(b *Batch) { b.deleteRange(userKey(0), userKey(2)) })
+	commit(t, e, false, func(b *Batch) { batch.Raw(b).DeleteRange(userKey(0), userKey(2)) })
 	if _, _, cached := rowOf(t, e, userKey(1)); cached {
 		t.Fatal("kept behind a range of data that was deleted")
-	}
-}
-
-func TestARowThatWasLookedUpBeforeAChangeDoesNotComeIn(t *testing.T) {
-	for _, all := range []bool{false, true} {
-		e := newEngine(t)
-		c, key := &e.rows, userKey(1)
-		ch := rowChanges{hashes: []uint64{c.hash(key)}, all: all}
-		tickets := func(when string, open bool) rowTicket {
-			t.Helper()
-			_, ticket := c.get(key)
-			if ticket.open != open {
-				t.Fatalf("%s a change, all %t: open %t", when, all, ticket.open)
-			}
-			return ticket
-		}
-		before := tickets("before", true)
-		c.begin(&ch)
-		c.put(before, key, ValueHeader{}, []byte("old")) // while it is under way
-		during := tickets("during", false)
-		c.end(&ch)
-		c.put(before, key, ValueHeader{}, []byte("old"))
-		c.put(during, key, ValueHeader{}, []byte("old"))
-		if r, _ := c.get(key); r != nil {
-			t.Fatalf("all %t: an old row came in", all)
-		}
-		c.put(tickets("behind", true), key, ValueHeader{}, []byte("new"))
-		if r, _ := c.get(key); r == nil || string(r.data[r.keyLen:]) != "new" {
-			t.Fatalf("all %t: the new row did not come in", all)
-		}
-	}
-}
-
-func TestTwoChangesOfOneRowKeepTheGateClosedUntilBothAreVisible(t *testing.T) {
-	e := newEngine(t)
-	c, key := &e.rows, userKey(1)
-	ch := rowChanges{hashes: []uint64{c.hash(key)}}
-	c.begin(&ch)
-	c.begin(&ch)
-	c.end(&ch)
-	if _, ticket := c.get(key); ticket.open {
-		t.Fatal("open while a change is under way")
-	}
-	c.end(&ch)
-	if _, ticket := c.get(key); !ticket.open {
-		t.Fatal("closed for good")
 	}
 }
 
@@ -215,7 +157,7 @@ func TestABatchThatIsRefusedChangesNoRow(t *testing.T) {
 		t.Fatalf("an invalid batch changed something: %q, cached %t", v, cached)
 	}
 	b.Reset()
-	if len(b.changed.hashes) != 0 || b.changed.all {
+	if ch := fmt.Sprint(batch.Raw(b).Changed); ch != fmt.Sprint(rowcache.Changes{}) {
 		t.Fatal("an emptied batch closes gates")
 	}
 	b.Close()
@@ -231,7 +173,7 @@ func TestTheRowCacheKeepsItsBudgetAndWhatIsReadOften(t *testing.T) {
 		for i := range rows {
 			b.Put(userKey(i), ValueHeader{}, bytes.Repeat([]byte{byte(i)}, 1000))
 		}
-		b.Put(userKey(rows), ValueHeader{}, make([]byte, maxCachedRow))
+		b.Put(userKey(rows), ValueHeader{}, make([]byte, rowcache.MaxCachedRow))
 	})
 	warm(t, e, userKey(0))
 	hits, reads := 0, 0
@@ -288,20 +230,6 @@ func TestAFullRowCacheTakesARowAtItsSecondMiss(t *testing.T) {
 		if _, _, cached := rowOf(t, e, userKey(rows-1)); cached != want {
 			t.Fatalf("read %d: cached %t", i, cached)
 		}
-	}
-}
-
-func TestTwoKeysOfOneHashDoNotMeet(t *testing.T) {
-	e := newEngine(t)
-	c := &e.rows
-	hash := c.hash(userKey(1))
-	c.put(rowTicket{hash: hash, open: true, again: true}, userKey(2), ValueHeader{}, []byte("two"))
-	if r, _ := c.get(userKey(1)); r != nil {
-		t.Fatal("the row of another key")
-	}
-	c.put(rowTicket{hash: hash, open: true, again: true}, userKey(1), ValueHeader{}, []byte("one"))
-	if r, _ := c.get(userKey(1)); r == nil || string(r.data[r.keyLen:]) != "one" || len(c.stripe(hash).clock) != 1 {
-		t.Fatal("the row did not take the place of the other")
 	}
 }
 
@@ -377,7 +305,7 @@ func TestReadersNeverMeetARowOlderThanAnotherOfItsBatch(t *testing.T) {
 	writers.Wait()
 	done.Store(true)
 	readers.Wait()
-	if hits, misses := e.rows.counts(); hits == 0 || misses == 0 {
+	if hits, misses := e.rows.Counts(); hits == 0 || misses == 0 {
 		t.Errorf("%d hits, %d misses: nothing was tried", hits, misses)
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -71,7 +72,7 @@ type salvager struct {
 // local salvages the local space.
 func (s *salvager) local() (lost int, err error) {
 	s.live = make(map[base.ShardID]bool)
-	err = scanSpan(s.e.db, layout.SpanMark, func(shard base.ShardID, v []byte) error {
+	err = replicas.ScanSpan(s.e.db, layout.SpanMark, func(shard base.ShardID, v []byte) error {
 		m, err := layout.DecodeMark(v)
 		s.shards = append(s.shards, shard)
 		s.live[shard] = m.ReplicaID != 0

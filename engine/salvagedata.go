@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -128,7 +129,7 @@ func (s *salvager) dataRange(name string, lo, hi []byte) (lost int, err error) {
 	lostKeys := keysWithin(s.e.db, from, to)
 	var marked []base.ShardID
 	alone := base.ShardID(0)
-	err = scanSpan(s.e.db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+	err = replicas.ScanSpan(s.e.db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
 		d, err := layout.DecodeDescriptor(shard, v)
 		if err != nil || bytes.Compare(d.Start, lostKeys.hi) >= 0 || bytes.Compare(lostKeys.lo, d.End) >= 0 {
 			return err

@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -120,7 +121,7 @@ func isStoreFile(name string) bool {
 // checkShards reports the keys of which the store has no replica, and the replicas that hold writes outside their rows.
 func (s *rowSalvage) checkShards(r pebble.Reader, lastEntry map[base.ShardID]uint64) error {
 	var descs []*base.Descriptor
-	err := scanSpan(r, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+	err := replicas.ScanSpan(r, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
 		d, err := layout.DecodeDescriptor(shard, bytes.Clone(v))
 		descs = append(descs, d)
 		return err

@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -66,9 +67,9 @@ func sessionKey(shard base.ShardID, i int) []byte {
 }
 
 // putSession writes a synthetic session record.
-func (b *Batch) putSession(shard base.ShardID, i int, value string) {
+func putSession(b *Batch, shard base.ShardID, i int, value string) {
 	key := sessionKey(shard, i)
-	k, v := b.set(len(key), len(value))
+	k, v := batch.Raw(b).Set(len(key), len(value))
 	copy(k, key)
 	copy(v, value)
 }
@@ -86,7 +87,7 @@ func source(t testing.TB, e *Engine, rows, sessions int) *base.Descriptor {
 			b.Put(dataKey("a", i), ValueHeader{Version: uint64(i) + 1, Expiry: uint64(i % 3)}, userValue(i))
 		}
 		for i := range sessions {
-			b.putSession(7, i, fmt.Sprintf("session %d", i))
+			putSession(b, 7, i, fmt.Sprintf("session %d", i))
 		}
 		b.SetApplied(7, &AppliedState{Index: 50, Term: 8, Conf: ConfStateOf(d), Stamp: 99,
 			Stats: Stats{PutOps: uint64(rows)}})
@@ -219,8 +220,8 @@ func TestASnapshotGivesTheSameShardOnAnotherStore(t *testing.T) {
 	commit(t, dst, true, func(b *Batch) {
 		b.CreateReplica(testDesc(6, "A", "a"), 1, 1, []KV{{Key: []byte("\x02Z"), Value: []byte("left")}})
 		b.CreateReplica(testDesc(8, "b", "c"), 1, 1, []KV{{Key: []byte("\x02b"), Value: []byte("right")}})
-		b.putSession(6, 1, "left")
-		b.putSession(8, 1, "right")
+		putSession(b, 6, 1, "left")
+		putSession(b, 8, 1, "right")
 	})
 	v := mustView(t, src, 7)
 	chunks := allChunks(t, v, sized(8<<10))
@@ -355,7 +356,7 @@ func randomState(t *testing.T, rng *rand.Rand, e *Engine, d *base.Descriptor, id
 				case 0:
 					b.Delete(key)
 				case 1:
-					b.putSession(d.Shard, rng.IntN(50), string(randomBytes(rng, rng.IntN(2000))))
+					putSession(b, d.Shard, rng.IntN(50), string(randomBytes(rng, rng.IntN(2000))))
 				default:
 					size := [...]int{0, 1, 100, 255, 256, 257, 5000, 40000}[rng.IntN(8)]
 					if rng.IntN(40) == 0 {

@@ -8,6 +8,7 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
@@ -97,8 +98,8 @@ func TestAStopDoesNotWaitForCompactionsThatAreBehind(t *testing.T) {
 	o := testOptions(t, NewMemFS())
 	o.MemTableBytes, o.segmentBytes = 64<<10, 1<<20
 	e := mustOpen(t, o)
-	e.scheduler.paused.Store(true)
-	for e.db.Metrics().Levels[0].Sublevels < maxSublevels {
+	e.scheduler.SetPaused(true)
+	for e.db.Metrics().Levels[0].Sublevels < compactsched.MaxSublevels {
 		commit(t, e, false, func(b *Batch) { b.Put(userKey(100), ValueHeader{Version: 1}, nil) })
 		if err := e.db.Flush(); err != nil {
 			t.Fatal(err)

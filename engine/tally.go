@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -53,7 +54,7 @@ func (r *identRecord) RecordTally(t Tally) error {
 
 // setTally puts a tally into the batch and into memory. The list is replaced, never changed: Ident hands it out.
 func setTally(id *Ident, b *Batch, t Tally) {
-	setRecord(b, layout.TallyKey(t.Store), layout.AppendTally(nil, &t))
+	batch.Raw(b).SetRecord(layout.TallyKey(t.Store), layout.AppendTally(nil, &t))
 	i, found := layout.FindTally(id.Tallies, t.Store)
 	all := slices.Clone(id.Tallies)
 	if found {

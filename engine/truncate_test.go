@@ -11,11 +11,12 @@ import (
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
 func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {
-	for _, n := range []int{3, pointDeletes, pointDeletes + 1, 3 * pointDeletes} {
+	for _, n := range []int{3, batch.PointDeletes, batch.PointDeletes + 1, 3 * batch.PointDeletes} {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
 			fs := NewMemFS()
 			e := mustOpen(t, testOptions(t, fs))
@@ -83,8 +84,8 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	id := testIdent()
 	id.Format, id.FormatMajor = 1, uint32(FormatMajor)
 	commit(t, e, true, func(b *Batch) {
-		setRecord(b, layout.StateKey(7, layout.RaftTruncated), truncatedV1(TruncatedState{Index: InitialIndex, Term: InitialTerm}))
-		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, &id))
+		batch.Raw(b).SetRecord(layout.StateKey(7, layout.RaftTruncated), truncatedV1(TruncatedState{Index: InitialIndex, Term: InitialTerm}))
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id))
 	})
 	mustClose(t, e)
 	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, 1, layout.MarkerReady))
@@ -134,7 +135,7 @@ func TestACrashAroundTruncationLeavesALogThatStartsAtOrBelowWhatIsApplied(t *tes
 	applied := uint64(InitialIndex)
 	for step := range 60 {
 		_, last := l.Bounds()
-		n := 1 + rng.Uint64N(2*pointDeletes)
+		n := 1 + rng.Uint64N(2*batch.PointDeletes)
 		var ents []raftpb.Entry
 		for i := range n {
 			ents = append(ents, raftpb.Entry{Term: 6, Index: last + 1 + i, Data: data})
@@ -286,7 +287,7 @@ func TestALogIsResetToWhatAnInstallHasLeft(t *testing.T) {
 		Truncated: TruncatedState{Index: 500, Term: 8, Conf: goldenConf},
 		Hard:      raftpb.HardState{Term: 9, Vote: 2, Commit: 499},
 	}
-	commit(t, e, true, func(b *Batch) { b.clearLocal(7) })
+	commit(t, e, true, func(b *Batch) { batch.Raw(b).ClearLocal(7) })
 	l.Reset(st)
 	if first, last := l.Bounds(); first != 501 || last != 500 || l.Bytes() != 0 {
 		t.Fatalf("[%d, %d], %d bytes", first, last, l.Bytes())
@@ -360,7 +361,9 @@ func TestTheLogOfAnUninitialisedReplicaIsEmptyAndListsNobody(t *testing.T) {
 	if s := rn.BasicStatus(); s.RaftState != raft.StateFollower || s.Term != 6 {
 		t.Fatalf("%+v", s)
 	}
-	commit(t, e, true, func(b *Batch) { setRecord(b, layout.LogKey(7, 1), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1}) })
+	commit(t, e, true, func(b *Batch) {
+		batch.Raw(b).SetRecord(layout.LogKey(7, 1), []byte{layout.V1, 0, 0, 0, 0, 0, 0, 0, 0, 1})
+	})
 	if _, err := e.OpenLog(st); ExitCode(err) != ExitCorrupt {
 		t.Fatalf("entries without a first snapshot: %v", err)
 	}

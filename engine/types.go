@@ -3,6 +3,8 @@ package engine
 import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -98,3 +100,20 @@ func NewMemFS() *FS { return storefs.NewMemFS() }
 
 // FreeUnknown is the argument with which FS.SetFree removes its override.
 const FreeUnknown = storefs.FreeUnknown
+
+// Backlog is the work that compactions have yet to do.
+type Backlog = compactsched.Backlog
+
+// Writing.
+type (
+	// Batch collects writes that become visible together and survive a crash together.
+	Batch = batch.Batch
+	// SplitRight describes the right-hand replica that a split creates on this store.
+	SplitRight = batch.SplitRight
+	// Removal describes a replica that leaves the store, and the mark that stays behind.
+	Removal = batch.Removal
+)
+
+// MergedAway, as the NextReplicaID of a mark, means that the shard was merged into its left neighbour. No replica of the shard
+// may ever be created again.
+const MergedAway = batch.MergedAway

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"sync"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -78,7 +79,7 @@ func (s *versions) RaiseVersion(v clusterversion.Version) error {
 			return false, nil
 		}
 		id.Format, id.FormatMajor = layout.FormatOf(v), uint32(format)
-		setRecord(b, layout.IdentKey(), layout.AppendIdent(nil, id))
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
@@ -82,7 +83,7 @@ func TestAViewIsExactWhateverHappensToItsShard(t *testing.T) {
 			at := dataKey("a", 100+rng.IntN(400))
 			d = d.Clone()
 			commit(t, e, true, func(b *Batch) {
-				b.deleteRange(at, d.End)
+				batch.Raw(b).DeleteRange(at, d.End)
 				d.End = at
 				if bytes.Compare(d.End, d.Start) > 0 {
 					b.SetDescriptor(d)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 )
@@ -41,6 +42,8 @@ const (
 	freeSegments = 3
 	// writeBehind is how many bytes of unsynced commits gather before they are written anyway.
 	writeBehind = 1 << 20
+	// maxSpareBytes is the largest frame buffer that is kept for reuse.
+	maxSpareBytes = 4 << 20
 )
 
 // walPos is a place in the log: the segment in the upper half, the offset in the lower.
@@ -107,7 +110,7 @@ func (w *wal) end() walPos {
 
 // append logs a batch and returns the position behind it, and whether enough has gathered to be written without a sync being
 // asked for. The caller holds commits.
-func (w *wal) append(b *Batch) (end walPos, due bool, err error) {
+func (w *wal) append(b *batch.Writes) (end walPos, due bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	f := &w.mu.open
@@ -115,14 +118,14 @@ func (w *wal) append(b *Batch) (end walPos, due bool, err error) {
 	if before == 0 {
 		f.buf = f.grow(frameHeaderLen)[:frameHeaderLen]
 	}
-	f.buf = f.grow(b.logBytes + len(b.logOps)*partOverhead)
-	for i := range b.logOps {
-		if err := w.appendLogOpLocked(b, &b.logOps[i]); err != nil {
+	f.buf = f.grow(b.LogBytes + len(b.LogOps)*partOverhead)
+	for i := range b.LogOps {
+		if err := w.appendLogOpLocked(b, &b.LogOps[i]); err != nil {
 			f.buf = f.buf[:before]
 			return 0, false, err
 		}
 	}
-	if b.hasKeys() {
+	if b.HasKeys() {
 		w.appendReprLocked(b)
 	}
 	f.buf = append(f.grow(1), partEndOfRecord)
@@ -203,7 +206,7 @@ func (w *wal) syncTo(pos walPos) {
 	}
 	w.mu.Lock()
 	w.mu.writing = frame{}
-	if cap(f.buf) <= batchRetainedBytes/2 {
+	if cap(f.buf) <= maxSpareBytes {
 		w.mu.spare = f.buf[:0]
 	}
 	w.mu.sizes[f.pos.segment()] = max(w.mu.sizes[f.pos.segment()], int64(f.pos.offset()+written))

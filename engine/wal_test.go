@@ -18,6 +18,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -507,12 +508,12 @@ func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {
 	w.mu.logs, w.mu.first, w.mu.open.pos = make(recentLogs), 3, posOf(3, 4096)
 	b := e.NewBatch()
 	defer b.Close()
-	b.clearLog(8)
+	batch.Raw(b).ClearLog(8)
 	ents := entries(6, 11, "a", strings.Repeat("v", 130))
 	l.Append(b, ents)
 	b.PutFrom(7, &ents[1], userKey(1), ValueHeader{Version: 9}, ents[1].Data[1:])
 	l.Truncate(b, 11, 6, goldenConf)
-	if _, _, err := w.append(b); err != nil {
+	if _, _, err := w.append(batch.Raw(b)); err != nil {
 		t.Fatal(err)
 	}
 	f := framing{block: memBlock, salt: 0x1122334455667788}

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"unsafe"
 
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -38,9 +39,9 @@ const (
 	memBlock = 64
 
 	partEndOfRecord byte = 0
-	partEntries     byte = 'e'
-	partTruncate    byte = 't'
-	partClear       byte = 'c'
+	partEntries          = batch.OpAppend
+	partTruncate         = batch.OpTruncate
+	partClear            = batch.OpClear
 	partBytes       byte = 'b'
 	partReference   byte = 'r'
 

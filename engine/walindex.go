@@ -4,10 +4,8 @@ import (
 	"encoding/binary"
 	"fmt"
 	"slices"
-	"unsafe"
 
-	"go.etcd.io/etcd/raft/v3/raftpb"
-
+	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -15,14 +13,6 @@ import (
 // Raft entries in the write-ahead log. The end of a replica's log, its recent entries, is in the segments and in an index in
 // memory. What comes before that is in Pebble. A batch does not know where the border is, since a checkpoint may move it at any
 // time, so it keeps its changes of logs as logOps, and the commit turns them into records and into deletions in Pebble.
-
-// logOp is a change of a raft log in a batch.
-type logOp struct {
-	kind     byte // partEntries, partTruncate or partClear
-	shard    base.ShardID
-	entries  []raftpb.Entry
-	from, to uint64 // the entries that go: overwritten or truncated; none if to is below from
-}
 
 // walEntry says where a raft entry is.
 type walEntry struct {
@@ -83,28 +73,28 @@ func (m recentLogs) at(shard base.ShardID, index uint64) *walEntry {
 const partOverhead = 1 + 3*binary.MaxVarintLen64
 
 // appendLogOpLocked logs one change, enters it into the index, and has the batch delete what it takes from Pebble's part.
-func (w *wal) appendLogOpLocked(b *Batch, op *logOp) error {
+func (w *wal) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
 	f, logs := &w.mu.open, w.mu.logs
-	stored := op.to
-	if l := logs[op.shard]; l != nil {
+	stored := op.To
+	if l := logs[op.Shard]; l != nil {
 		stored = min(stored, l.first-1)
 	}
-	f.buf = binary.AppendUvarint(append(f.buf, op.kind), uint64(op.shard))
-	switch op.kind {
+	f.buf = binary.AppendUvarint(append(f.buf, op.Kind), uint64(op.Shard))
+	switch op.Kind {
 	case partClear:
-		delete(logs, op.shard)
+		delete(logs, op.Shard)
 		return nil
 	case partTruncate:
-		f.buf = binary.AppendUvarint(f.buf, op.to)
-		logs.dropTo(op.shard, op.to)
+		f.buf = binary.AppendUvarint(f.buf, op.To)
+		logs.dropTo(op.Shard, op.To)
 	case partEntries:
-		l, err := logs.replaceFrom(op.shard, op.entries[0].Index)
+		l, err := logs.replaceFrom(op.Shard, op.Entries[0].Index)
 		if err != nil {
 			return err
 		}
-		f.buf = binary.AppendUvarint(binary.AppendUvarint(f.buf, op.entries[0].Index), uint64(len(op.entries)))
-		for i := range op.entries {
-			e := &op.entries[i]
+		f.buf = binary.AppendUvarint(binary.AppendUvarint(f.buf, op.Entries[0].Index), uint64(len(op.Entries)))
+		for i := range op.Entries {
+			e := &op.Entries[i]
 			f.buf = binary.AppendUvarint(f.buf, uint64(layout.EntryHeaderLen+len(e.Data)))
 			pos, at := f.end(), len(f.buf)
 			f.buf = append(f.buf[:at+layout.EntryHeaderLen], e.Data...)
@@ -112,93 +102,29 @@ func (w *wal) appendLogOpLocked(b *Batch, op *logOp) error {
 			l.entries = append(l.entries, walEntry{pos: pos, term: e.Term, size: uint32(len(f.buf) - at), crc: layout.Checksum(f.buf[at:])})
 		}
 	}
-	b.deleteEntries(op.shard, op.from, stored)
+	b.DeleteEntries(op.Shard, op.From, stored)
 	return nil
-}
-
-// storeLogOps makes the batch's changes of logs in Pebble, for a store that has no log of its own.
-func (b *Batch) storeLogOps() {
-	for i := range b.logOps {
-		op := &b.logOps[i]
-		if op.kind == partClear {
-			continue
-		}
-		for j := range op.entries {
-			e := &op.entries[j]
-			k, v := b.set(layout.LogKeyLen, layout.EntryHeaderLen+len(e.Data))
-			layout.PutLogKey(k, op.shard, e.Index)
-			layout.PutEntryHeader(v, e.Type, e.Term)
-			copy(v[layout.EntryHeaderLen:], e.Data)
-		}
-		b.deleteEntries(op.shard, op.from+uint64(len(op.entries)), op.to)
-	}
-	b.logBytes = 0
-}
-
-// deleteEntries deletes the entries from one index to another in Pebble.
-func (b *Batch) deleteEntries(shard base.ShardID, from, to uint64) {
-	switch {
-	case to < from:
-	case to-from < pointDeletes:
-		var key [layout.LogKeyLen]byte
-		for i := from; i <= to; i++ {
-			layout.PutLogKey(key[:], shard, i)
-			b.deleteLocal(key[:])
-		}
-	default:
-		b.deleteRange(layout.LogKey(shard, from), layout.LogKey(shard, to+1))
-	}
-}
-
-// clearLog empties a raft log, also of what the batch has appended. The caller deletes Pebble's part.
-func (b *Batch) clearLog(shard base.ShardID) {
-	b.logOps = slices.DeleteFunc(b.logOps, func(op logOp) bool { return op.shard == shard })
-	b.logOps = append(b.logOps, logOp{kind: partClear, shard: shard})
-}
-
-// leastReference is the length from which a value is logged by reference. A start reads each such value by itself.
-const leastReference = 128
-
-// valueRef is a value in a batch whose bytes are part of a raft entry.
-type valueRef struct {
-	shard       base.ShardID
-	index, term uint64
-	offset      int // in the entry's data
-	at, length  int // in the batch
-}
-
-// PutFrom is Put for a value that may be a part of the data of an entry in the shard's log, as the same memory. The
-// write-ahead log has those bytes already, and refers to them. Any other value is logged whole.
-func (b *Batch) PutFrom(shard base.ShardID, e *raftpb.Entry, key []byte, h ValueHeader, value []byte) {
-	end := b.put(key, h, value)
-	if end == 0 || len(value) < leastReference || len(value) > len(e.Data) {
-		return
-	}
-	offset := uintptr(unsafe.Pointer(&value[0])) - uintptr(unsafe.Pointer(&e.Data[0]))
-	if offset <= uintptr(len(e.Data)-len(value)) {
-		b.refs = append(b.refs, valueRef{shard, e.Index, e.Term, int(offset), end - len(value), len(value)})
-	}
 }
 
 // appendReprLocked logs the batch's writes to Pebble. Entries of one index and term have the same bytes on all replicas, so
 // whichever copy the index knows will do.
-func (w *wal) appendReprLocked(b *Batch) {
-	f, repr := &w.mu.open, b.b.Repr()
+func (w *wal) appendReprLocked(b *batch.Writes) {
+	f, repr := &w.mu.open, b.Keys.Repr()
 	f.buf = f.grow(len(repr) + partOverhead) // a reference is shorter than its value
 	done, saved := 0, 0
 	literal := func(to int) {
 		f.buf = append(binary.AppendUvarint(append(f.buf, partBytes), uint64(to-done)), repr[done:to]...)
 	}
-	for i := range b.refs {
-		r := &b.refs[i]
-		e := w.mu.logs.at(r.shard, r.index)
-		if e == nil || e.term != r.term || layout.EntryHeaderLen+r.offset+r.length > int(e.size) {
+	for i := range b.Refs {
+		r := &b.Refs[i]
+		e := w.mu.logs.at(r.Shard, r.Index)
+		if e == nil || e.term != r.Term || layout.EntryHeaderLen+r.Offset+r.Length > int(e.size) {
 			continue
 		}
-		literal(r.at)
-		f.buf = binary.AppendUvarint(append(f.buf, partReference), uint64(r.length))
-		f.buf = binary.AppendUvarint(f.buf, uint64(e.pos)+uint64(layout.EntryHeaderLen+r.offset))
-		done, saved = r.at+r.length, saved+r.length
+		literal(r.At)
+		f.buf = binary.AppendUvarint(append(f.buf, partReference), uint64(r.Length))
+		f.buf = binary.AppendUvarint(f.buf, uint64(e.pos)+uint64(layout.EntryHeaderLen+r.Offset))
+		done, saved = r.At+r.Length, saved+r.Length
 	}
 	literal(len(repr))
 	w.metrics.walReferencedBytes.Add(float64(saved))

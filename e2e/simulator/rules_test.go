@@ -102,7 +102,7 @@ func removedRules() []removedRule {
 			code: "A2",
 			what: "A split gives the new shard no session records, so a write that is retried there happens twice.",
 			edits: []edit{
-				{"engine/boundary.go", "b.copySessions(left, st.Shard, r.Atomic.SessionFloor)", ""},
+				{"engine/internal/batch/boundary.go", "b.copySessions(left, st.Shard, r.Atomic.SessionFloor)", ""},
 			},
 		},
 		{

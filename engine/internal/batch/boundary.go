@@ -1,4 +1,4 @@
-package engine
+package batch
 
 import (
 	"bytes"
@@ -8,6 +8,8 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/replicas"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -16,23 +18,23 @@ import (
 
 // CreateReplica writes the first state of a replica of a new shard: mark, descriptor, applied, truncated and hard state
 // at InitialIndex and InitialTerm, and the shard's first data with version stamp. Commit it synced.
-func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint64, data []KV) {
-	conf := ConfStateOf(d)
+func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint64, data []layout.KV) {
+	conf := layout.ConfStateOf(d)
 	if _, ok := d.Replica(id); !ok || len(conf.VotersOutgoing) > 0 {
-		b.invalid(fmt.Errorf("create replica %s of %s: it is not listed, or the shard is joint", id, d))
+		b.w.Invalid(fmt.Errorf("create replica %s of %s: it is not listed, or the shard is joint", id, d))
 		return
 	}
-	b.SetMark(d.Shard, ReplicaMark{ReplicaID: id, NextReplicaID: d.NextReplicaID})
+	b.SetMark(d.Shard, layout.ReplicaMark{ReplicaID: id, NextReplicaID: d.NextReplicaID})
 	b.SetDescriptor(d)
-	b.SetApplied(d.Shard, &AppliedState{Index: InitialIndex, Term: InitialTerm, Conf: conf, Stamp: stamp})
-	b.SetHardState(d.Shard, raftpb.HardState{Term: InitialTerm, Commit: InitialIndex})
-	b.SetTruncated(d.Shard, TruncatedState{Index: InitialIndex, Term: InitialTerm, Conf: conf})
+	b.SetApplied(d.Shard, &layout.AppliedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf, Stamp: stamp})
+	b.SetHardState(d.Shard, raftpb.HardState{Term: layout.InitialTerm, Commit: layout.InitialIndex})
+	b.SetTruncated(d.Shard, layout.TruncatedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf})
 	for _, kv := range data {
 		if !d.Contains(kv.Key) {
-			b.invalid(fmt.Errorf("create %s: first data outside its range, key %x: %w", d, kv.Key, ErrInvalidKey))
+			b.w.Invalid(fmt.Errorf("create %s: first data outside its range, key %x: %w", d, kv.Key, storeerr.ErrInvalidKey))
 			return
 		}
-		b.Put(kv.Key, ValueHeader{Version: stamp}, kv.Value)
+		b.Put(kv.Key, layout.ValueHeader{Version: stamp}, kv.Value)
 	}
 }
 
@@ -41,11 +43,11 @@ func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint6
 // Commit it synced, before the replica answers anybody: a vote is a promise.
 func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard raftpb.HardState) {
 	if shard == 0 || id == 0 || id+1 == 0 {
-		b.invalid(fmt.Errorf("create uninitialised replica %s: ids must not be 0", base.ReplicaName(shard, id)))
+		b.w.Invalid(fmt.Errorf("create uninitialised replica %s: ids must not be 0", base.ReplicaName(shard, id)))
 		return
 	}
-	b.clearLocal(shard)
-	b.SetMark(shard, ReplicaMark{ReplicaID: id, NextReplicaID: id + 1})
+	b.w.ClearLocal(shard)
+	b.SetMark(shard, layout.ReplicaMark{ReplicaID: id, NextReplicaID: id + 1})
 	if hard != (raftpb.HardState{}) {
 		b.SetHardState(shard, hard)
 	}
@@ -55,29 +57,29 @@ func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard 
 type SplitRight struct {
 	Desc    *base.Descriptor
 	Replica base.ReplicaID
-	Stamp   uint64 // inherited: no key gets a version that is not above those it has
-	Stats   Stats  // its share
+	Stamp   uint64       // inherited: no key gets a version that is not above those it has
+	Stats   layout.Stats // its share
 	// EndSince is that of its AppliedState: of the last one the end is where the divided shard's was.
 	EndSince uint64
 	// Atomic is that of its AppliedState. Sessions that are not born above its floor are not copied, and no parts are.
-	Atomic Atomic
+	Atomic layout.Atomic
 	Hard   raftpb.HardState // of the uninitialised replica that it takes the place of; zero if there is none
 }
 
 // State is what SplitReplica writes, as LoadReplicas would read it.
-func (r *SplitRight) State() ReplicaState {
-	conf := ConfStateOf(r.Desc)
-	st := ReplicaState{
+func (r *SplitRight) State() layout.ReplicaState {
+	conf := layout.ConfStateOf(r.Desc)
+	st := layout.ReplicaState{
 		Shard: r.Desc.Shard, Desc: r.Desc,
-		Mark: ReplicaMark{ReplicaID: r.Replica, NextReplicaID: r.Desc.NextReplicaID},
-		Applied: AppliedState{
-			Index: InitialIndex, Term: InitialTerm, Conf: conf, Stamp: r.Stamp, Stats: r.Stats, EndSince: r.EndSince,
+		Mark: layout.ReplicaMark{ReplicaID: r.Replica, NextReplicaID: r.Desc.NextReplicaID},
+		Applied: layout.AppliedState{
+			Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf, Stamp: r.Stamp, Stats: r.Stats, EndSince: r.EndSince,
 			Atomic: r.Atomic,
 		},
-		Truncated: TruncatedState{Index: InitialIndex, Term: InitialTerm, Conf: conf},
-		Hard:      raftpb.HardState{Term: InitialTerm, Commit: InitialIndex},
+		Truncated: layout.TruncatedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf},
+		Hard:      raftpb.HardState{Term: layout.InitialTerm, Commit: layout.InitialIndex},
 	}
-	if r.Hard.Term >= InitialTerm {
+	if r.Hard.Term >= layout.InitialTerm {
 		st.Hard.Term, st.Hard.Vote = r.Hard.Term, r.Hard.Vote // promises: never lower, never forgotten
 	}
 	return st
@@ -89,7 +91,7 @@ func (r *SplitRight) State() ReplicaState {
 func (b *Batch) SplitReplica(left base.ShardID, r SplitRight) {
 	st := r.State()
 	if _, ok := r.Desc.Replica(r.Replica); !ok || len(st.Applied.Conf.VotersOutgoing) > 0 || left == r.Desc.Shard {
-		b.invalid(fmt.Errorf("split %s: replica %s of %s is not listed, or the shard is joint", left, r.Replica, r.Desc))
+		b.w.Invalid(fmt.Errorf("split %s: replica %s of %s is not listed, or the shard is joint", left, r.Replica, r.Desc))
 		return
 	}
 	b.SetMark(st.Shard, st.Mark)
@@ -110,23 +112,23 @@ const MergedAway = base.ReplicaID(math.MaxUint64)
 // applied state: commit the batch synced. Nobody may write sessions of the two shards meanwhile. Parts are not moved.
 func (b *Batch) MergeReplica(from, into base.ShardID) {
 	if from == 0 || into == 0 || from == into {
-		b.invalid(fmt.Errorf("merge %s into %s: two shards are needed", from, into))
+		b.w.Invalid(fmt.Errorf("merge %s into %s: two shards are needed", from, into))
 		return
 	}
 	if err := b.moveSessions(from, into); err != nil {
-		b.invalid(fmt.Errorf("merge %s into %s: sessions: %w", from, into, err))
+		b.w.Invalid(fmt.Errorf("merge %s into %s: sessions: %w", from, into, err))
 		return
 	}
-	b.clearLocal(from)
-	b.SetMark(from, ReplicaMark{NextReplicaID: MergedAway})
+	b.w.ClearLocal(from)
+	b.SetMark(from, layout.ReplicaMark{NextReplicaID: MergedAway})
 }
 
 // moveSessions copies the records of one shard that win over the other's. The originals go with everything else.
 func (b *Batch) moveSessions(from, into base.ShardID) error {
-	return eachSession(b.e.db, from, func(key, value []byte) error {
+	return replicas.EachSession(b.w.pool.db, from, func(key, value []byte) error {
 		own := bytes.Clone(key)
 		layout.PutShardKey(own, layout.SpanSession, into)
-		have, both, err := layout.GetRecord(b.e.db, own)
+		have, both, err := layout.GetRecord(b.w.pool.db, own)
 		if err != nil {
 			return err
 		}
@@ -140,21 +142,19 @@ func (b *Batch) moveSessions(from, into base.ShardID) error {
 				return err
 			}
 		}
-		k, v := b.set(len(own), len(value))
-		copy(k, own)
-		copy(v, value)
-		return b.err
+		b.w.SetRecord(own, value)
+		return b.w.Err
 	})
 }
 
 // Removal says what goes when a replica leaves the store, and which mark stays.
 type Removal struct {
 	Shard base.ShardID
-	Mark  ReplicaMark      // ReplicaID 0
-	Desc  *base.Descriptor // whose range of data goes with it; nil for an uninitialised replica
+	Mark  layout.ReplicaMark // ReplicaID 0
+	Desc  *base.Descriptor   // whose range of data goes with it; nil for an uninitialised replica
 }
 
-func (r *Removal) check() error {
+func (r *Removal) Check() error {
 	switch {
 	case r.Shard == 0 || r.Mark.ReplicaID != 0 || r.Mark.NextReplicaID == 0:
 		return fmt.Errorf("remove replica of %s: its mark would be {%d, %d}, want replica 0 and the next id",
@@ -171,25 +171,13 @@ func (r *Removal) check() error {
 // boundary step (rule I2): commit the batch synced. A crash leaves the whole replica or none of it. The space comes
 // back when Pebble compacts the range tombstones.
 func (b *Batch) RemoveReplica(r Removal) {
-	if err := r.check(); err != nil {
-		b.invalid(err)
+	if err := r.Check(); err != nil {
+		b.w.Invalid(err)
 		return
 	}
-	b.clearLocal(r.Shard)
+	b.w.ClearLocal(r.Shard)
 	if r.Desc != nil {
-		b.deleteRange(r.Desc.Start, r.Desc.End)
+		b.w.DeleteRange(r.Desc.Start, r.Desc.End)
 	}
 	b.SetMark(r.Shard, r.Mark)
-}
-
-// clearLocal deletes everything about a shard in the local space but its mark. Descriptor and applied state are one key
-// each: range tombstones in those spans would slow down every boot.
-func (b *Batch) clearLocal(shard base.ShardID) {
-	b.deleteLocal(layout.ShardKey(layout.SpanApplied, shard))
-	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
-	b.deleteRange(lo, hi)
-	b.deleteLocal(layout.ShardKey(layout.SpanDesc, shard))
-	lo, hi = layout.ShardSpan(layout.SpanRaft, shard)
-	b.deleteRange(lo, hi)
-	b.clearLog(shard)
 }

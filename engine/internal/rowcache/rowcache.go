@@ -1,4 +1,4 @@
-package engine
+package rowcache
 
 import (
 	"hash/maphash"
@@ -21,18 +21,18 @@ import (
 // While there is room a row comes in when it is read. Later it does at the second miss that is remembered, so that reads
 // all over a large store neither drop what is read often nor make garbage.
 const (
-	maxCachedRow = 16 << 10 // bytes of key and value; for larger ones the copy is most of the cost
+	MaxCachedRow = 16 << 10 // bytes of key and value; for larger ones the copy is most of the cost
 	rowOverhead  = 160      // bytes of the row itself and its places in map and clock
 	maxStripes   = 256
 	minStripe    = 256 << 10 // bytes of budget below which there are fewer stripes
 	rowsPerSeen  = 1 << 10   // bytes of budget per remembered miss
 	// maxKeptHashes is how many changed rows an emptied batch keeps room for.
 	maxKeptHashes = 4 << 10
-	// maxRanges is up to how many ranges of one batch are told apart: with more of them all rows are dropped.
-	maxRanges = 8
+	// MaxRanges is up to how many ranges of one batch are told apart: with more of them all rows are dropped.
+	MaxRanges = 8
 )
 
-type rowCache struct {
+type Cache struct {
 	seed    maphash.Seed
 	stripes []rowStripe // a power of two of them; none: no cache
 	budget  int64       // of one stripe
@@ -42,30 +42,33 @@ type rowCache struct {
 // rowStripe is a part of the cache with a gate, a budget and a clock of its own.
 type rowStripe struct {
 	mu           sync.Mutex
-	writers      int                   // changes under way: the gate is closed while there are any
-	version      uint64                // of the gate, raised whenever it is closed
-	rows         map[uint64]*cachedRow // by hash
-	clock        []*cachedRow          // all rows, in no order
-	hand         int                   // where the search for one to drop goes on
+	writers      int             // changes under way: the gate is closed while there are any
+	version      uint64          // of the gate, raised whenever it is closed
+	rows         map[uint64]*Row // by hash
+	clock        []*Row          // all rows, in no order
+	hand         int             // where the search for one to drop goes on
 	bytes        int64
 	seen         []uint32 // hashes of misses
 	hits, misses uint64
 }
 
-// cachedRow is never changed but for pos and used, which belong to the stripe.
-type cachedRow struct {
+// Row is never changed but for pos and used, which belong to the stripe.
+type Row struct {
 	hash   uint64
-	header ValueHeader
+	Header layout.ValueHeader
 	data   []byte // key, value
 	keyLen int
 	pos    int  // in the clock
 	used   bool // since the hand passed
 }
 
-func (r *cachedRow) cost() int64 { return int64(cap(r.data)) + rowOverhead }
+// Value returns the user's bytes. The caller must not change them.
+func (r *Row) Value() []byte { return r.data[r.keyLen:] }
 
-// rowTicket is what a Get that missed brings its row in with.
-type rowTicket struct {
+func (r *Row) cost() int64 { return int64(cap(r.data)) + rowOverhead }
+
+// Ticket is what a Get that missed brings its row in with.
+type Ticket struct {
 	hash    uint64
 	version uint64
 	open    bool  // the gate was
@@ -73,27 +76,31 @@ type rowTicket struct {
 	room    int64 // bytes
 }
 
-func (c *rowCache) init(budget int64) {
+// New returns a cache that holds at most budget bytes. With a budget of zero or less it holds nothing.
+func New(budget int64) *Cache {
 	if budget <= 0 {
-		return
+		return &Cache{}
 	}
 	n := int64(1)
 	for n < maxStripes && budget/(2*n) >= minStripe {
 		n *= 2
 	}
-	c.seed, c.budget, c.stripes = maphash.MakeSeed(), budget/n, make([]rowStripe, n)
+	return &Cache{seed: maphash.MakeSeed(), budget: budget / n, stripes: make([]rowStripe, n)}
 }
 
-func (c *rowCache) hash(key []byte) uint64 { return maphash.Bytes(c.seed, key) }
+// Bytes returns the size of the cached rows.
+func (c *Cache) Bytes() int64 { return c.bytes.Load() }
 
-func (c *rowCache) stripe(hash uint64) *rowStripe {
+func (c *Cache) hash(key []byte) uint64 { return maphash.Bytes(c.seed, key) }
+
+func (c *Cache) stripe(hash uint64) *rowStripe {
 	return &c.stripes[hash>>32&uint64(len(c.stripes)-1)]
 }
 
-// get returns a cached row, or the ticket for the one that the caller looks up next.
-func (c *rowCache) get(key []byte) (*cachedRow, rowTicket) {
+// Get returns a cached row, or the ticket for the one that the caller looks up next.
+func (c *Cache) Get(key []byte) (*Row, Ticket) {
 	if len(c.stripes) == 0 || !layout.IsDataKey(key) {
-		return nil, rowTicket{}
+		return nil, Ticket{}
 	}
 	hash := c.hash(key)
 	s := c.stripe(hash)
@@ -102,19 +109,19 @@ func (c *rowCache) get(key []byte) (*cachedRow, rowTicket) {
 	if r := s.rows[hash]; r != nil && string(r.data[:r.keyLen]) == string(key) {
 		r.used = true
 		s.hits++
-		return r, rowTicket{}
+		return r, Ticket{}
 	}
 	s.misses++
 	if s.writers > 0 {
-		return nil, rowTicket{}
+		return nil, Ticket{}
 	}
-	return nil, rowTicket{
+	return nil, Ticket{
 		hash: hash, version: s.version, open: true, again: c.seenBefore(s, hash), room: c.budget - s.bytes,
 	}
 }
 
 // seenBefore reports whether a miss of the key is remembered, and remembers this one.
-func (c *rowCache) seenBefore(s *rowStripe, hash uint64) bool {
+func (c *Cache) seenBefore(s *rowStripe, hash uint64) bool {
 	if s.seen == nil {
 		s.seen = make([]uint32, max(c.budget/rowsPerSeen, 1))
 	}
@@ -126,14 +133,14 @@ func (c *rowCache) seenBefore(s *rowStripe, hash uint64) bool {
 	return false
 }
 
-// put brings a row in that was looked up after the ticket was taken; key and value are copied.
-func (c *rowCache) put(t rowTicket, key []byte, h ValueHeader, value []byte) {
+// Put brings a row in that was looked up after the ticket was taken; key and value are copied.
+func (c *Cache) Put(t Ticket, key []byte, h layout.ValueHeader, value []byte) {
 	size := len(key) + len(value)
-	if !t.open || size > maxCachedRow || !t.again && t.room < int64(size)+rowOverhead {
+	if !t.open || size > MaxCachedRow || !t.again && t.room < int64(size)+rowOverhead {
 		return
 	}
 	data := append(append(slices.Grow([]byte(nil), size), key...), value...) // its capacity is what it takes
-	r := &cachedRow{hash: t.hash, header: h, data: data, keyLen: len(key)}
+	r := &Row{hash: t.hash, Header: h, data: data, keyLen: len(key)}
 	s := c.stripe(t.hash)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -145,7 +152,7 @@ func (c *rowCache) put(t rowTicket, key []byte, h ValueHeader, value []byte) {
 		c.evictLocked(s)
 	}
 	if s.rows == nil {
-		s.rows = make(map[uint64]*cachedRow)
+		s.rows = make(map[uint64]*Row)
 	}
 	r.pos = len(s.clock)
 	s.rows[t.hash], s.clock = r, append(s.clock, r)
@@ -154,7 +161,7 @@ func (c *rowCache) put(t rowTicket, key []byte, h ValueHeader, value []byte) {
 }
 
 // evictLocked drops a row that was not read since the hand last passed it. The stripe is not empty.
-func (c *rowCache) evictLocked(s *rowStripe) {
+func (c *Cache) evictLocked(s *rowStripe) {
 	for {
 		if s.hand >= len(s.clock) {
 			s.hand = 0
@@ -169,7 +176,7 @@ func (c *rowCache) evictLocked(s *rowStripe) {
 	}
 }
 
-func (c *rowCache) dropLocked(s *rowStripe, hash uint64) {
+func (c *Cache) dropLocked(s *rowStripe, hash uint64) {
 	r := s.rows[hash]
 	if r == nil {
 		return
@@ -184,27 +191,45 @@ func (c *rowCache) dropLocked(s *rowStripe, hash uint64) {
 	c.bytes.Add(-r.cost())
 }
 
-// rowChanges are the rows that a batch or an ingestion changes.
-type rowChanges struct {
+// Changes are the rows that a batch or an ingestion changes.
+type Changes struct {
 	hashes []uint64
 	ranges [][2]string // [lo, hi) of keys
-	all    bool
+	All    bool
 }
 
-// reset keeps the memory of small batches.
-func (ch *rowChanges) reset() {
+// NoteKey adds one row to ch.
+func (c *Cache) NoteKey(ch *Changes, key []byte) {
+	if len(c.stripes) > 0 {
+		ch.hashes = append(ch.hashes, c.hash(key))
+	}
+}
+
+// NoteRange adds the rows in [lo, hi) to ch.
+func (c *Cache) NoteRange(ch *Changes, lo, hi []byte) {
+	switch {
+	case len(c.stripes) == 0 || ch.All:
+	case len(ch.ranges) == MaxRanges:
+		ch.All, ch.ranges = true, nil
+	default:
+		ch.ranges = append(ch.ranges, [2]string{string(lo), string(hi)})
+	}
+}
+
+// Reset keeps the memory of small batches.
+func (ch *Changes) Reset() {
 	if ch.hashes = ch.hashes[:0]; cap(ch.hashes) > maxKeptHashes {
 		ch.hashes = nil
 	}
-	ch.ranges, ch.all = nil, false
+	ch.ranges, ch.All = nil, false
 }
 
 // wide reports whether more changes than rows that are named.
-func (ch *rowChanges) wide() bool { return ch.all || len(ch.ranges) > 0 }
+func (ch *Changes) wide() bool { return ch.All || len(ch.ranges) > 0 }
 
 // has reports whether a row that is in the cache is in a range that changes.
-func (ch *rowChanges) has(key []byte) bool {
-	if ch.all {
+func (ch *Changes) has(key []byte) bool {
+	if ch.All {
 		return true
 	}
 	for _, r := range ch.ranges {
@@ -215,9 +240,9 @@ func (ch *rowChanges) has(key []byte) bool {
 	return false
 }
 
-// begin closes the gates of what is about to change and drops those rows. If the change fails in a way that leaves open
+// Begin closes the gates of what is about to change and drops those rows. If the change fails in a way that leaves open
 // what became of it, end is never called.
-func (c *rowCache) begin(ch *rowChanges) {
+func (c *Cache) Begin(ch *Changes) {
 	for _, hash := range ch.hashes {
 		s := c.stripe(hash)
 		s.mu.Lock()
@@ -243,8 +268,8 @@ func (c *rowCache) begin(ch *rowChanges) {
 	}
 }
 
-// end opens the gates that begin closed: the change is visible.
-func (c *rowCache) end(ch *rowChanges) {
+// End opens the gates that begin closed: the change is visible.
+func (c *Cache) End(ch *Changes) {
 	open := func(s *rowStripe) {
 		s.mu.Lock()
 		s.writers--
@@ -260,8 +285,8 @@ func (c *rowCache) end(ch *rowChanges) {
 	}
 }
 
-// counts returns the rows that were asked for so far: those that were there, and the others.
-func (c *rowCache) counts() (hits, misses uint64) {
+// Counts returns the rows that were asked for so far: those that were there, and the others.
+func (c *Cache) Counts() (hits, misses uint64) {
 	for i := range c.stripes {
 		s := &c.stripes[i]
 		s.mu.Lock()

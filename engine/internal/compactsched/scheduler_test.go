@@ -1,8 +1,6 @@
-package engine
+package compactsched
 
 import (
-	"runtime"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -33,9 +31,9 @@ func (d *countingDB) Schedule(pebble.CompactionGrantHandle) bool {
 }
 
 // full returns a scheduler that has granted what it may, and refused one compaction more, which waits.
-func full(t *testing.T) (*compactions, *countingDB, pebble.CompactionGrantHandle) {
+func full(t *testing.T) (*Scheduler, *countingDB, pebble.CompactionGrantHandle) {
 	t.Helper()
-	s, db := newCompactions(), &countingDB{}
+	s, db := NewScheduler(), &countingDB{}
 	s.Register(1, db)
 	db.allowed.Store(1)
 	ok, h := s.TrySchedule()
@@ -134,16 +132,17 @@ func TestNoCompactionIsStartedOnceTheDatabaseCloses(t *testing.T) {
 	})
 }
 
-// Pebble's own scheduler has a goroutine that looks ten times a second.
-func TestAnIdleEngineLooksForNoCompactions(t *testing.T) {
-	e, err := Open(Options{Dir: "data", FS: NewMemFS()})
-	if err != nil {
-		t.Fatal(err)
+func TestTheDepthOfValuesEndsWhereAScanWouldThrash(t *testing.T) {
+	d := NewBlobDepth(32<<20, 1000, 256<<20)
+	if got := d.limit(); got != 500 {
+		t.Errorf("%d for an unknown size", got)
 	}
-	defer e.Close()
-	stacks := make([]byte, 1<<20)
-	stacks = stacks[:runtime.Stack(stacks, true)]
-	if strings.Contains(string(stacks), "periodicGranter") {
-		t.Error("Pebble's scheduler runs")
+	for live, want := range map[int64]int{0: 100, 1 << 30: 100, 4 << 30: 256, 1 << 40: 500} {
+		if d.live.Store(live); d.limit() != want {
+			t.Errorf("%d for %d bytes, want %d", d.limit(), live, want)
+		}
+	}
+	if d = NewBlobDepth(32<<20, 8192, 32<<20); d.limit() != 256 {
+		t.Errorf("%d with a small cache", d.limit())
 	}
 }

@@ -1,10 +1,12 @@
-package engine
+package compactsched
 
 import (
 	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Backlog is what compactions have yet to do, and what they were given so far. Sizes are bytes of tables and of the values
@@ -27,10 +29,11 @@ type Backlog struct {
 	Blocked string
 }
 
-// backlog follows Pebble's events about tables. They come under Pebble's locks.
-type backlog struct {
-	e     *Engine
-	grown chan struct{} // capacity 1
+// Meter follows Pebble's events about tables. They come under Pebble's locks.
+type Meter struct {
+	now                           func() time.Duration
+	memTableBytes, baseLevelBytes uint64
+	grown                         chan struct{} // capacity 1
 
 	mu struct {
 		sync.Mutex
@@ -41,90 +44,87 @@ type backlog struct {
 	}
 }
 
-func (b *backlog) init(e *Engine) { b.e, b.grown = e, make(chan struct{}, 1) }
+// NewMeter returns a Meter for a store with these sizes of memtable and base level. now is a monotonic clock.
+func NewMeter(now func() time.Duration, memTableBytes, baseLevelBytes int64) *Meter {
+	return &Meter{now: now, memTableBytes: uint64(memTableBytes), baseLevelBytes: uint64(baseLevelBytes), grown: make(chan struct{}, 1)}
+}
 
-func (b *backlog) compactionBegan() {
+func (b *Meter) CompactionBegan() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.mu.running++; b.mu.running == 1 {
-		b.mu.since = b.e.state.Now()
+		b.mu.since = b.now()
 	}
 }
 
-func (b *backlog) compactionEnded() {
+func (b *Meter) CompactionEnded() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.mu.running--; b.mu.running == 0 {
-		b.mu.busy += b.e.state.Now() - b.mu.since
+		b.mu.busy += b.now() - b.mu.since
 	}
 }
 
 // Pebble 2.1 leaves the tables of a failed compaction alone for so long, and for longer if it has met damage.
 const avoidedAfterFailure, avoidedAfterDamage = 30 * time.Second, 5 * time.Minute
 
-func (b *backlog) compactionFailed(err error) {
+func (b *Meter) CompactionFailed(err error) {
 	d := avoidedAfterFailure
 	if pebble.IsCorruptionError(err) {
 		d = avoidedAfterDamage
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.mu.avoided = max(b.mu.avoided, b.e.state.Now()+d)
+	b.mu.avoided = max(b.mu.avoided, b.now()+d)
 }
 
-func (b *backlog) failedLately() bool {
+func (b *Meter) failedLately() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.e.state.Now() < b.mu.avoided
+	return b.now() < b.mu.avoided
 }
 
-func (b *backlog) busyTime() time.Duration {
+func (b *Meter) busyTime() time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.mu.running > 0 {
-		return b.mu.busy + b.e.state.Now() - b.mu.since
+		return b.mu.busy + b.now() - b.mu.since
 	}
 	return b.mu.busy
 }
 
-func (b *backlog) tablesAdded() {
-	select {
-	case b.grown <- struct{}{}:
-	default:
-	}
-}
+// TablesAdded records a flush or an ingestion.
+func (b *Meter) TablesAdded() { ctxutil.Poke(b.grown) }
 
-// BacklogGrown returns a channel, for one reader, that has a value after a flush or an ingestion. Nothing else makes the
+// Grown returns a channel, for one reader, that has a value after a flush or an ingestion. Nothing else makes the
 // backlog grow, so nobody has to poll a store that keeps up.
-func (b *backlog) BacklogGrown() <-chan struct{} { return b.grown }
+func (b *Meter) Grown() <-chan struct{} { return b.grown }
 
-// Backlog returns the present one; ok is false once the engine has ended. It takes Pebble's lock for some microseconds.
-func (b *backlog) Backlog() (l Backlog, ok bool) {
-	m := b.e.pebbleMetrics()
-	if m == nil {
-		return l, false
-	}
+// Measure computes the backlog from Pebble's metrics.
+func (b *Meter) Measure(m *pebble.Metrics) Backlog {
 	var total, last uint64
 	for i := range m.Levels {
 		last = uint64(m.Levels[i].AggregateSize())
 		total += last
 	}
-	l0, memTable := &m.Levels[0], uint64(b.e.opts.MemTableBytes)
-	l = Backlog{
+	l0, memTable := &m.Levels[0], b.memTableBytes
+	l := Backlog{
 		Sublevels: int(l0.Sublevels), L0Bytes: uint64(l0.AggregateSize()), MemTableBytes: memTable,
 		FlushedBytes: l0.TableBytesFlushed + l0.BlobBytesFlushed, IngestedBytes: l0.TableBytesIngested, Busy: b.busyTime(),
 	}
 	// At rest Pebble leaves at most its base level and about a quarter of all bytes above the last level. The limit is as
 	// much again, and for a small store somewhat more than a deep L0.
-	between, share := total-l.L0Bytes-last, total/4+uint64(b.e.opts.baseLevelBytes())
+	between, share := total-l.L0Bytes-last, total/4+b.baseLevelBytes
 	l.DebtBytes, l.DebtLimit = between-min(between, share), max(total/4, 40*memTable)
 
-	if level, _, _, _ := b.e.Space(); level == SpaceCritical {
-		l.Blocked = "the disk is full"
-	} else if b.e.damage.held.Load() > 0 {
-		l.Blocked = "they have met a damaged file"
-	} else if b.failedLately() {
+	if b.failedLately() {
 		l.Blocked = "one of them has failed"
 	}
-	return l, true
+	return l
 }
+
+// Pebble stalls writes at these limits.
+const (
+	MaxMemTables = 4   // full memtables that wait for a flush
+	MaxSublevels = 400 // of L0; flushes stop too
+)

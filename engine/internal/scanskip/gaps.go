@@ -1,8 +1,7 @@
-package engine
+package scanskip
 
 import (
 	"bytes"
-	"math"
 	"runtime"
 	"slices"
 	"sort"
@@ -15,7 +14,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
-// gaps remembers stretches of keys in which nothing lives, only what was deleted and has not been compacted away. Keys that
+// Gaps remembers stretches of keys in which nothing lives, only what was deleted and has not been compacted away. Keys that
 // are used as a queue leave one in front of the head: a scan from the start of the queue would walk over all of them, each
 // time. It steps over a gap instead.
 //
@@ -29,7 +28,7 @@ import (
 // write from then on is noted in the watch.
 //
 // Without gaps and watches a commit pays two atomic additions; with some, a look at its keys.
-type gaps struct {
+type Gaps struct {
 	any     atomic.Bool // there are gaps or watches
 	turn    atomic.Uint32
 	writers [2]atomic.Int64 // by turn
@@ -38,7 +37,7 @@ type gaps struct {
 	mu      struct {
 		sync.Mutex
 		list    []gap // in key order, none touches another
-		watches []*gapWatch
+		watches []*Watch
 		clock   uint64
 	}
 }
@@ -50,8 +49,8 @@ type gap struct {
 	born   uint64 // gaps.learned with it
 }
 
-// gapWatch notes the lowest key from lo on that was written since it was registered.
-type gapWatch struct {
+// Watch notes the lowest key from lo on that was written since it was registered.
+type Watch struct {
 	lo, lowest []byte
 	lost       bool
 }
@@ -65,9 +64,9 @@ const (
 	gapSpins = 1 << 15
 )
 
-// begin lets a writer in: what it puts cuts the gaps. end is called with the result once the write is visible, never if it
+// Begin lets a writer in: what it puts cuts the gaps. end is called with the result once the write is visible, never if it
 // is open what became of it.
-func (g *gaps) begin(b *pebble.Batch) (turn uint32) {
+func (g *Gaps) Begin(b *pebble.Batch) (turn uint32) {
 	turn = g.enter()
 	if g.any.Load() {
 		g.written(b)
@@ -75,7 +74,7 @@ func (g *gaps) begin(b *pebble.Batch) (turn uint32) {
 	return turn
 }
 
-func (g *gaps) enter() uint32 {
+func (g *Gaps) enter() uint32 {
 	for {
 		t := g.turn.Load()
 		g.writers[t&1].Add(1)
@@ -86,10 +85,10 @@ func (g *gaps) enter() uint32 {
 	}
 }
 
-func (g *gaps) end(turn uint32) { g.writers[turn].Add(-1) }
+func (g *Gaps) End(turn uint32) { g.writers[turn].Add(-1) }
 
-// beginAll is begin for a write that may bring any key.
-func (g *gaps) beginAll() (turn uint32) {
+// BeginAll is begin for a write that may bring any key.
+func (g *Gaps) BeginAll() (turn uint32) {
 	turn = g.enter()
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -100,7 +99,7 @@ func (g *gaps) beginAll() (turn uint32) {
 	return turn
 }
 
-func (g *gaps) written(b *pebble.Batch) {
+func (g *Gaps) written(b *pebble.Batch) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for r := b.Reader(); ; {
@@ -117,7 +116,7 @@ func (g *gaps) written(b *pebble.Batch) {
 	}
 }
 
-func (g *gaps) putLocked(key []byte) {
+func (g *Gaps) putLocked(key []byte) {
 	if i := g.atLocked(key); i >= 0 {
 		if bytes.Equal(g.mu.list[i].lo, key) {
 			g.mu.list = slices.Delete(g.mu.list, i, i+1)
@@ -133,7 +132,7 @@ func (g *gaps) putLocked(key []byte) {
 }
 
 // atLocked returns the gap that holds a key, -1 if none does.
-func (g *gaps) atLocked(key []byte) int {
+func (g *Gaps) atLocked(key []byte) int {
 	i := sort.Search(len(g.mu.list), func(i int) bool { return bytes.Compare(g.mu.list[i].lo, key) > 0 }) - 1
 	if i >= 0 && bytes.Compare(key, g.mu.list[i].hi) < 0 {
 		return i
@@ -141,8 +140,8 @@ func (g *gaps) atLocked(key []byte) int {
 	return -1
 }
 
-// skip returns where a scan from key on may begin, in a view that was opened before, and after learned was read as known.
-func (g *gaps) skip(key []byte, known uint64) []byte {
+// Skip returns where a scan from key on may begin, in a view that was opened before, and after learned was read as known.
+func (g *Gaps) Skip(key []byte, known uint64) []byte {
 	if !g.any.Load() {
 		return key
 	}
@@ -157,10 +156,10 @@ func (g *gaps) skip(key []byte, known uint64) []byte {
 	return g.mu.list[i].hi
 }
 
-// watch registers a scan from lo on that is about to open its view; nil if writers under way cannot be waited for. learn
+// Watch registers a scan from lo on that is about to open its view; nil if writers under way cannot be waited for. learn
 // ends the watch.
-func (g *gaps) watch(lo []byte) *gapWatch {
-	w := &gapWatch{lo: bytes.Clone(lo)}
+func (g *Gaps) Watch(lo []byte) *Watch {
+	w := &Watch{lo: bytes.Clone(lo)}
 	g.mu.Lock()
 	t := g.turn.Load()
 	if g.writers[(t+1)&1].Load() != 0 {
@@ -174,7 +173,7 @@ func (g *gaps) watch(lo []byte) *gapWatch {
 	g.mu.Unlock()
 	for start, spins := time.Now(), 0; g.writers[t&1].Load() != 0; runtime.Gosched() {
 		if spins++; spins > gapSpins || time.Since(start) > gapWait {
-			g.learn(w, nil)
+			g.Learn(w, nil)
 			g.missed.Add(1)
 			return nil
 		}
@@ -182,11 +181,11 @@ func (g *gaps) watch(lo []byte) *gapWatch {
 	return w
 }
 
-// learn takes in that the view of a watch has no key from its lo up to hi.
-func (g *gaps) learn(w *gapWatch, hi []byte) {
+// Learn takes in that the view of a watch has no key from its lo up to hi.
+func (g *Gaps) Learn(w *Watch, hi []byte) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.mu.watches = slices.DeleteFunc(g.mu.watches, func(o *gapWatch) bool { return o == w })
+	g.mu.watches = slices.DeleteFunc(g.mu.watches, func(o *Watch) bool { return o == w })
 	if w.lowest != nil && bytes.Compare(w.lowest, hi) < 0 {
 		hi = w.lowest
 	}
@@ -196,7 +195,7 @@ func (g *gaps) learn(w *gapWatch, hi []byte) {
 	g.any.Store(len(g.mu.list)+len(g.mu.watches) > 0)
 }
 
-func (g *gaps) addLocked(lo, hi []byte) {
+func (g *Gaps) addLocked(lo, hi []byte) {
 	list := g.mu.list
 	from := sort.Search(len(list), func(i int) bool { return bytes.Compare(list[i].hi, lo) >= 0 })
 	to := from
@@ -221,103 +220,12 @@ func (g *gaps) addLocked(lo, hi []byte) {
 	}
 }
 
-// heads are the ranges that are scanned from the same start again and again, as the head of a queue is. When much was
-// deleted, a goroutine looks at them, so that the next scan does not have to walk over all of it: the walk leaves a gap. It
-// runs while there is something to do.
-type heads struct {
-	e       *Engine
-	deleted atomic.Int64 // keys since the last look
-	running atomic.Bool
-	joined  sync.WaitGroup
-	mu      struct {
-		sync.Mutex
-		of   [16]head
-		hand int
-	}
-}
+// Learned returns how many gaps have been learned so far. A scan reads it before it opens its iterator, and passes it to Skip.
+func (g *Gaps) Learned() uint64 { return g.learned.Load() }
 
-type head struct {
-	lo, hi []byte
-	seen   int // times, at most headMost
-}
-
-const (
-	// headSeen is from how many scans on a start counts as one.
-	headSeen, headMost = 3, 8
-	// headDeleted is after how many deletions the heads are looked at: a walk of a few milliseconds.
-	headDeleted = 16 << 10
-)
-
-// visit notes that a scan begins at lo.
-func (h *heads) visit(lo, hi []byte) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for i := range h.mu.of {
-		if x := &h.mu.of[i]; bytes.Equal(x.lo, lo) {
-			if x.seen = min(x.seen+1, headMost); x.seen == headSeen || !bytes.Equal(x.hi, hi) {
-				x.hi = bytes.Clone(hi)
-			}
-			return
-		}
-	}
-	x := &h.mu.of[h.mu.hand]
-	h.mu.hand = (h.mu.hand + 1) % len(h.mu.of)
-	if x.seen--; x.seen <= 0 { // those that are scanned often stay
-		x.lo, x.hi, x.seen = append(x.lo[:0:0], lo...), nil, 1
-	}
-}
-
-func (h *heads) list() (out []head) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	for _, x := range h.mu.of {
-		if x.hi != nil && x.seen >= headSeen {
-			out = append(out, x)
-		}
-	}
-	return out
-}
-
-// noteDeleted counts deletions, and has the heads looked at after many.
-func (h *heads) noteDeleted(n int) {
-	if n == 0 || h.deleted.Add(int64(n)) < headDeleted || h.running.Load() {
-		return
-	}
-	h.e.state.IfOpen(func() {
-		if h.running.CompareAndSwap(false, true) {
-			h.joined.Go(h.run)
-		}
-	})
-}
-
-func (h *heads) run() {
-	defer h.running.Store(false)
-	for h.deleted.Load() >= headDeleted {
-		n, missed := h.deleted.Swap(0), h.e.gaps.missed.Load()
-		for _, x := range h.list() {
-			for h.walk(x) {
-			}
-		}
-		// A write under way has kept a walk from learning anything, so the look is still owed: to the next deletion.
-		if h.e.gaps.missed.Load() != missed && h.deleted.Add(n) == n {
-			return
-		}
-	}
-}
-
-// walk goes a part of the way to the first live key; it reports whether there is more, and the next part begins behind
-// this one. It does not while a write is stuck: nothing is learned then, and walks would take processor time from whatever the
-// write waits for.
-func (h *heads) walk(x head) bool {
-	e := h.e
-	if !e.state.IfOpen(func() {}) || e.state.Stopped() { // Close waits for this goroutine
-		return false
-	}
-	from := e.gaps.skip(x.lo, math.MaxUint64)
-	it, err := e.openHead(x.lo, x.hi, Work{Keys: 64 << 10, Time: 20 * time.Millisecond})
-	if err != nil {
-		return false
-	}
-	_, cut := it.Cut()
-	return it.Close() == nil && cut && !bytes.Equal(e.gaps.skip(x.lo, math.MaxUint64), from)
+// Len returns the numbers of known gaps and of open watches.
+func (g *Gaps) Len() (known, watches int) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	return len(g.mu.list), len(g.mu.watches)
 }

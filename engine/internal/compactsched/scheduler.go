@@ -1,4 +1,4 @@
-package engine
+package compactsched
 
 import (
 	"sync"
@@ -11,14 +11,14 @@ import (
 // grantEvery is how often a compaction that waits is looked at again: the number that may run can grow without a word.
 const grantEvery = 100 * time.Millisecond
 
-// compactions says which compactions run. It grants as many as Pebble allows at the moment, as Pebble's own scheduler does, but
+// Scheduler says which compactions run. It grants as many as Pebble allows at the moment, as Pebble's own scheduler does, but
 // has a timer only while one waits: Pebble's wakes an idle process ten times a second, for ever, which was a good part of
 // what such a process cost (docs/design/reads-and-leases.md#what-an-idle-store-costs).
 //
 // Refuse: TrySchedule, called under the database's lock, finds no room; Pebble remembers that something waits. Grant: when
 // a compaction has ended, a flush may have raised the limit, or the timer fires, and never under that lock. Forget: once
 // Pebble says that nothing waits of what was refused before it was asked, the timer is not set again.
-type compactions struct {
+type Scheduler struct {
 	db     pebble.DBForCompaction
 	paused atomic.Bool // none begins: the store is starting on a full disk, or stopping
 
@@ -36,21 +36,21 @@ type compactions struct {
 }
 
 var (
-	_ pebble.CompactionScheduler   = (*compactions)(nil)
-	_ pebble.CompactionGrantHandle = (*compactions)(nil)
+	_ pebble.CompactionScheduler   = (*Scheduler)(nil)
+	_ pebble.CompactionGrantHandle = (*Scheduler)(nil)
 )
 
-func newCompactions() *compactions {
-	s := &compactions{}
+func NewScheduler() *Scheduler {
+	s := &Scheduler{}
 	s.mu.granted = sync.NewCond(&s.mu.Mutex)
 	return s
 }
 
 // Register implements pebble.CompactionScheduler.
-func (s *compactions) Register(_ int, db pebble.DBForCompaction) { s.db = db }
+func (s *Scheduler) Register(_ int, db pebble.DBForCompaction) { s.db = db }
 
 // Unregister implements pebble.CompactionScheduler: the database is not called any more once it has returned.
-func (s *compactions) Unregister() {
+func (s *Scheduler) Unregister() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.mu.ended = true
@@ -63,7 +63,7 @@ func (s *compactions) Unregister() {
 }
 
 // TrySchedule implements pebble.CompactionScheduler.
-func (s *compactions) TrySchedule() (bool, pebble.CompactionGrantHandle) {
+func (s *Scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.ended {
@@ -80,7 +80,7 @@ func (s *compactions) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 
 // UpdateGetAllowedWithoutPermission implements pebble.CompactionScheduler. The database's lock is held: who waits gets its turn
 // on another goroutine.
-func (s *compactions) UpdateGetAllowedWithoutPermission() {
+func (s *Scheduler) UpdateGetAllowedWithoutPermission() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.mu.refused != s.mu.settled && s.roomLocked() {
@@ -90,7 +90,7 @@ func (s *compactions) UpdateGetAllowedWithoutPermission() {
 }
 
 // Done implements pebble.CompactionGrantHandle: a compaction that was granted has ended.
-func (s *compactions) Done() {
+func (s *Scheduler) Done() {
 	s.mu.Lock()
 	s.mu.running--
 	s.mu.Unlock()
@@ -98,21 +98,21 @@ func (s *compactions) Done() {
 }
 
 // Started implements pebble.CompactionGrantHandle.
-func (s *compactions) Started() {}
+func (s *Scheduler) Started() {}
 
 // MeasureCPU implements pebble.CompactionGrantHandle.
-func (s *compactions) MeasureCPU(pebble.CompactionGoroutineKind) {}
+func (s *Scheduler) MeasureCPU(pebble.CompactionGoroutineKind) {}
 
 // CumulativeStats implements pebble.CompactionGrantHandle.
-func (s *compactions) CumulativeStats(pebble.CompactionGrantHandleStats) {}
+func (s *Scheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}
 
 // roomLocked reports whether one more may run. The call takes no lock of the database's.
-func (s *compactions) roomLocked() bool {
+func (s *Scheduler) roomLocked() bool {
 	return !s.paused.Load() && s.db.GetAllowedWithoutPermission() > s.mu.running
 }
 
 // armLocked has grant called after d, unless it is about to be.
-func (s *compactions) armLocked(d time.Duration) {
+func (s *Scheduler) armLocked(d time.Duration) {
 	switch {
 	case s.mu.armed || s.mu.ended:
 		return
@@ -124,7 +124,7 @@ func (s *compactions) armLocked(d time.Duration) {
 	s.mu.armed = true
 }
 
-func (s *compactions) fire() {
+func (s *Scheduler) fire() {
 	s.mu.Lock()
 	s.mu.armed = false
 	s.mu.Unlock()
@@ -132,7 +132,7 @@ func (s *compactions) fire() {
 }
 
 // grant starts what waits, as far as there is room.
-func (s *compactions) grant() {
+func (s *Scheduler) grant() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for s.mu.granting {
@@ -164,3 +164,6 @@ func (s *compactions) grant() {
 		s.mu.armed = false
 	}
 }
+
+// SetPaused keeps new compactions from starting, or allows them again. Running compactions go on.
+func (s *Scheduler) SetPaused(paused bool) { s.paused.Store(paused) }

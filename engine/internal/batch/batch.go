@@ -1,0 +1,210 @@
+package batch
+
+import (
+	"fmt"
+	"sync"
+	"unsafe"
+
+	"github.com/cockroachdb/pebble/v2"
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+)
+
+const (
+	batchInitialBytes  = 64 << 10 // one pass of a worker, usually
+	batchRetainedBytes = 8 << 20  // larger buffers go back to the collector
+)
+
+// Batch collects writes that become visible together and survive a crash together. A later write to a key wins over an earlier
+// one. A Batch belongs to one goroutine at a time; from CommitAsync until its done callback it belongs to the engine. The
+// first invalid write is remembered: the commit then returns that error and writes nothing.
+type Batch struct{ w Writes }
+
+// Pool makes and recycles the batches of one database.
+type Pool struct {
+	db    *pebble.DB
+	rows  *rowcache.Cache
+	gate  *clusterversion.Gate
+	state *lifecycle.State
+	free  sync.Pool
+}
+
+// NewPool returns a Pool for db. Its batches track their changes for rows, and write only the formats that gate allows.
+func NewPool(db *pebble.DB, rows *rowcache.Cache, gate *clusterversion.Gate, state *lifecycle.State) *Pool {
+	p := &Pool{db: db, rows: rows, gate: gate, state: state}
+	p.free.New = func() any { return &Batch{Writes{pool: p}} }
+	return p
+}
+
+// Get returns an empty batch. Batch.Close puts it back.
+func (p *Pool) Get() *Batch { return p.free.Get().(*Batch) }
+
+// Len returns the size of the batch in bytes, raft entries included; a small number for an empty one.
+func (b *Batch) Len() int {
+	if b.w.Keys == nil {
+		return b.w.LogBytes
+	}
+	return b.w.LogBytes + b.w.Keys.Len()
+}
+
+// Empty reports whether nothing has been written to the batch.
+func (b *Batch) Empty() bool { return len(b.w.LogOps) == 0 && (b.w.Keys == nil || b.w.Keys.Empty()) }
+
+// Err returns the first invalid write.
+func (b *Batch) Err() error { return b.w.Err }
+
+// Reset empties the batch for its next use and keeps its memory, up to 8 MiB.
+func (b *Batch) Reset() {
+	b.w.Err, b.w.Deleted, b.w.Expired, b.w.Earliest = nil, 0, nil, 0
+	b.w.Changed.Reset()
+	clear(b.w.LogOps)
+	b.w.LogOps, b.w.LogBytes, b.w.Refs = b.w.LogOps[:0], 0, b.w.Refs[:0]
+	if b.w.Keys != nil {
+		b.w.Keys.Reset()
+	}
+}
+
+// Close resets the batch and puts it back into the pool. It must not be used afterwards.
+func (b *Batch) Close() {
+	if b.w.pool.state.Stopped() {
+		return // Pebble may still have it
+	}
+	b.Reset()
+	b.w.pool.free.Put(b)
+}
+
+// Put stores a value under a routing key. The top bit of h.Flags must be clear.
+func (b *Batch) Put(key []byte, h layout.ValueHeader, value []byte) { b.put(key, h, value) }
+
+// put returns where the value ends in the batch, 0 if the write is invalid.
+func (b *Batch) put(key []byte, h layout.ValueHeader, value []byte) (end int) {
+	if !layout.IsDataKey(key) || h.Flags&layout.FlagExpiry != 0 {
+		b.w.Invalid(fmt.Errorf("put %x, flags %#x: %w", key, h.Flags, storeerr.ErrInvalidKey))
+		return 0
+	}
+	b.w.pool.rows.NoteKey(&b.w.Changed, key)
+	k, v := b.w.Set(len(key), layout.ValueLen(h, len(value)))
+	copy(k, key)
+	layout.PutValue(v, h, value)
+	end = b.w.Keys.Len()
+	if h.Expiry != 0 {
+		b.w.Index(layout.Expiring{h.Expiry, key})
+	}
+	return end
+}
+
+// Delete removes a routing key, whether it exists or not.
+func (b *Batch) Delete(key []byte) {
+	if !layout.IsDataKey(key) {
+		b.w.Invalid(fmt.Errorf("delete %x: %w", key, storeerr.ErrInvalidKey))
+		return
+	}
+	b.w.pool.rows.NoteKey(&b.w.Changed, key)
+	b.w.Deleted++
+	b.w.DeleteLocal(key)
+}
+
+// DeleteRange removes the routing keys in [lo, hi), both in one data family; hi may be the family's end.
+func (b *Batch) DeleteRange(lo, hi []byte) {
+	if !layout.IsDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
+		b.w.Invalid(fmt.Errorf("delete range [%x, %x): %w", lo, hi, storeerr.ErrInvalidKey))
+		return
+	}
+	if len(hi) == len(lo)+1 && hi[len(lo)] == 0 && string(hi[:len(lo)]) == string(lo) {
+		b.Delete(lo) // one key: no walk over the row cache, and no range for every read to look at
+		return
+	}
+	b.w.DeleteRange(lo, hi)
+}
+
+// SetHardState stores a replica's term, vote and commit index.
+func (b *Batch) SetHardState(shard base.ShardID, h raftpb.HardState) {
+	k, v := b.w.Set(layout.StateKeyLen, layout.HardLen)
+	layout.PutStateKey(k, shard, layout.RaftHard)
+	layout.PutHard(v, h)
+}
+
+// SetTruncated stores where a replica's log starts. It deletes nothing; Log.Truncate does both.
+func (b *Batch) SetTruncated(shard base.ShardID, t layout.TruncatedState) {
+	if err := layout.CheckConf(&t.Conf); err != nil {
+		b.w.Invalid(fmt.Errorf("truncated state of %s: %w", shard, err))
+		return
+	}
+	k, v := b.w.Set(layout.StateKeyLen, layout.TruncLen(&t))
+	layout.PutStateKey(k, shard, layout.RaftTruncated)
+	layout.PutTruncated(v, &t)
+}
+
+// SetApplied stores a replica's applied state; it belongs in the batch of the effects it speaks of.
+func (b *Batch) SetApplied(shard base.ShardID, a *layout.AppliedState) {
+	if err := layout.CheckApplied(a); err != nil {
+		b.w.Invalid(fmt.Errorf("applied state of %s: %w", shard, err))
+		return
+	}
+	if a.EndSince > 0 && !b.w.pool.gate.Allows(clusterversion.V2) {
+		older := *a
+		older.EndSince = 0
+		a = &older
+	}
+	k, v := b.w.Set(layout.ShardKeyLen, layout.AppliedLen(a))
+	layout.PutShardKey(k, layout.SpanApplied, shard)
+	layout.PutApplied(v, a)
+}
+
+// SetMark stores a replica mark.
+func (b *Batch) SetMark(shard base.ShardID, m layout.ReplicaMark) {
+	if err := layout.CheckMark(m); err != nil {
+		b.w.Invalid(fmt.Errorf("shard %s: %w", shard, err))
+		return
+	}
+	k, v := b.w.Set(layout.ShardKeyLen, layout.MarkLen)
+	layout.PutShardKey(k, layout.SpanMark, shard)
+	layout.PutMark(v, m)
+}
+
+// SetDescriptor stores the descriptor of a shard with a replica here.
+func (b *Batch) SetDescriptor(d *base.Descriptor) {
+	if err := d.Validate(); err != nil {
+		b.w.Invalid(err)
+		return
+	}
+	enc := d.Append(make([]byte, 0, 128)) // rare: splits, merges and conf changes
+	k, v := b.w.Set(layout.ShardKeyLen, len(enc))
+	layout.PutShardKey(k, layout.SpanDesc, d.Shard)
+	copy(v, enc)
+}
+
+// leastReference is the length from which a value is logged by reference. A start reads each such value by itself.
+const leastReference = 128
+
+// PutFrom is Put for a value that may be a part of the data of an entry in the shard's log, as the same memory. The
+// write-ahead log has those bytes already, and refers to them. Any other value is logged whole.
+func (b *Batch) PutFrom(shard base.ShardID, e *raftpb.Entry, key []byte, h layout.ValueHeader, value []byte) {
+	end := b.put(key, h, value)
+	if end == 0 || len(value) < leastReference || len(value) > len(e.Data) {
+		return
+	}
+	offset := uintptr(unsafe.Pointer(&value[0])) - uintptr(unsafe.Pointer(&e.Data[0]))
+	if offset <= uintptr(len(e.Data)-len(value)) {
+		b.w.Refs = append(b.w.Refs, ValueRef{shard, e.Index, e.Term, int(offset), end - len(value), len(value)})
+	}
+}
+
+// Unindex removes the entry of a row that the batch replaces. It comes before the Put.
+func (b *Batch) Unindex(x layout.Expiring) { b.w.DeleteLocal(layout.ExpiryKey(x)) }
+
+// Expired is Unindex for a row that the batch deletes since it has expired, and counts it.
+func (b *Batch) Expired(shard base.ShardID, x layout.Expiring, valueBytes int) {
+	b.Unindex(x)
+	if n := len(b.w.Expired); n == 0 || b.w.Expired[n-1].Shard != shard {
+		b.w.Expired = append(b.w.Expired, ExpiredRange{Shard: shard})
+	}
+	size := layout.ValueLen(layout.ValueHeader{Expiry: x.Expiry}, valueBytes) + len(x.Key)
+	b.w.Expired[len(b.w.Expired)-1].Add(ExpiredRange{First: x.Key, Last: x.Key, Rows: 1, Bytes: uint64(size)})
+}

@@ -1,0 +1,193 @@
+package batch
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Writes is the content of a Batch. It is for the commit path and for other parts of the engine, which may write any key.
+type Writes struct {
+	pool *Pool
+
+	Keys     *pebble.Batch    // the writes to Pebble; nil until the first one
+	Err      error            // the first invalid write
+	Changed  rowcache.Changes // the rows that the commit must drop from the row cache
+	Deleted  int              // how many rows are deleted
+	Expired  []ExpiredRange   // the rows among them that have expired
+	Earliest uint64           // the earliest expiry added to the expiry index; 0 if none
+	LogOps   []LogOp          // changes of Raft logs, which take effect after all other writes
+	LogBytes int              // the size of the entries in LogOps, including the keys that they would have in Pebble
+	Refs     []ValueRef       // in ascending order of position
+}
+
+// Raw returns the content of b. It is a function because the methods of Batch are public API.
+func Raw(b *Batch) *Writes { return &b.w }
+
+// The kinds of LogOp. The write-ahead log stores these bytes.
+const (
+	OpAppend   byte = 'e'
+	OpTruncate byte = 't'
+	OpClear    byte = 'c'
+)
+
+// LogOp is a change of a raft log in a batch.
+type LogOp struct {
+	Kind     byte // OpAppend, OpTruncate or OpClear
+	Shard    base.ShardID
+	Entries  []raftpb.Entry
+	From, To uint64 // the entries that go: overwritten or truncated; none if to is below from
+}
+
+// ValueRef is a value in a batch whose bytes are part of a raft entry.
+type ValueRef struct {
+	Shard       base.ShardID
+	Index, Term uint64
+	Offset      int // in the entry's data
+	At, Length  int // in the batch
+}
+
+// ExpiredRange is the keys from first to last, among which rows of a shard have expired.
+type ExpiredRange struct {
+	Shard       base.ShardID
+	First, Last []byte
+	Rows, Bytes uint64
+	At          time.Duration
+}
+
+func (r *ExpiredRange) Add(o ExpiredRange) {
+	if r.Rows == 0 || bytes.Compare(o.First, r.First) < 0 {
+		r.First = append(r.First[:0], o.First...)
+	}
+	if bytes.Compare(o.Last, r.Last) > 0 {
+		r.Last = append(r.Last[:0], o.Last...)
+	}
+	r.Rows, r.Bytes = r.Rows+o.Rows, r.Bytes+o.Bytes
+}
+
+func (w *Writes) Pebble() *pebble.Batch {
+	if w.Keys == nil {
+		w.Keys = w.pool.db.NewBatch(pebble.WithInitialSizeBytes(batchInitialBytes),
+			pebble.WithMaxRetainedSizeBytes(batchRetainedBytes))
+	}
+	return w.Keys
+}
+
+// HasKeys reports whether the batch changes anything in Pebble.
+func (w *Writes) HasKeys() bool { return w.Keys != nil && w.Keys.Count() > 0 }
+
+func (w *Writes) Invalid(err error) {
+	if w.Err == nil {
+		w.Err = err
+	}
+}
+
+// Set reserves a record and returns its key and value, to be filled before the next write to the batch.
+func (w *Writes) Set(keyLen, valueLen int) (key, value []byte) {
+	op := w.Pebble().SetDeferred(keyLen, valueLen)
+	key, value = op.Key, op.Value
+	if err := op.Finish(); err != nil { // cannot happen without an index
+		w.Invalid(err)
+	}
+	return key, value
+}
+
+func (w *Writes) DeleteLocal(key []byte) {
+	op := w.Pebble().DeleteDeferred(len(key))
+	copy(op.Key, key)
+	if err := op.Finish(); err != nil {
+		w.Invalid(err)
+	}
+}
+
+func (w *Writes) DeleteRange(lo, hi []byte) {
+	if string(hi) > string([]byte{layout.DataStart}) {
+		w.pool.rows.NoteRange(&w.Changed, lo, hi)
+	}
+	op := w.Pebble().DeleteRangeDeferred(len(lo), len(hi))
+	copy(op.Key, lo)
+	copy(op.Value, hi)
+	if err := op.Finish(); err != nil {
+		w.Invalid(err)
+	}
+}
+
+// SetRecord stores a value under a key of the local key space.
+func (w *Writes) SetRecord(key, value []byte) {
+	k, v := w.Set(len(key), len(value))
+	copy(k, key)
+	copy(v, value)
+}
+
+// ClearLocal deletes everything about a shard in the local space but its mark. Descriptor and applied state are one key
+// each: range tombstones in those spans would slow down every boot.
+func (w *Writes) ClearLocal(shard base.ShardID) {
+	w.DeleteLocal(layout.ShardKey(layout.SpanApplied, shard))
+	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
+	w.DeleteRange(lo, hi)
+	w.DeleteLocal(layout.ShardKey(layout.SpanDesc, shard))
+	lo, hi = layout.ShardSpan(layout.SpanRaft, shard)
+	w.DeleteRange(lo, hi)
+	w.ClearLog(shard)
+}
+
+// ClearLog empties a raft log, also of what the batch has appended. The caller deletes Pebble's part.
+func (w *Writes) ClearLog(shard base.ShardID) {
+	w.LogOps = slices.DeleteFunc(w.LogOps, func(op LogOp) bool { return op.Shard == shard })
+	w.LogOps = append(w.LogOps, LogOp{Kind: OpClear, Shard: shard})
+}
+
+// StoreLogOps makes the batch's changes of logs in Pebble, for a store that has no log of its own.
+func (w *Writes) StoreLogOps() {
+	for i := range w.LogOps {
+		op := &w.LogOps[i]
+		if op.Kind == OpClear {
+			continue
+		}
+		for j := range op.Entries {
+			e := &op.Entries[j]
+			k, v := w.Set(layout.LogKeyLen, layout.EntryHeaderLen+len(e.Data))
+			layout.PutLogKey(k, op.Shard, e.Index)
+			layout.PutEntryHeader(v, e.Type, e.Term)
+			copy(v[layout.EntryHeaderLen:], e.Data)
+		}
+		w.DeleteEntries(op.Shard, op.From+uint64(len(op.Entries)), op.To)
+	}
+	w.LogBytes = 0
+}
+
+// DeleteEntries deletes the entries from one index to another in Pebble.
+func (w *Writes) DeleteEntries(shard base.ShardID, from, to uint64) {
+	switch {
+	case to < from:
+	case to-from < PointDeletes:
+		var key [layout.LogKeyLen]byte
+		for i := from; i <= to; i++ {
+			layout.PutLogKey(key[:], shard, i)
+			w.DeleteLocal(key[:])
+		}
+	default:
+		w.DeleteRange(layout.LogKey(shard, from), layout.LogKey(shard, to+1))
+	}
+}
+
+// PointDeletes is up to how many entries are truncated one by one. A point tombstone costs 0.12-0.6 us to write, and
+// nobody reads over it. A range tombstone costs next to nothing to write, but the first iterator after it, on whatever
+// keys, sorts all those of its memtable again: 0.05-0.1 us for each that is there. The two meet between 100 and 400
+// entries; docs/design/storage.md has the figures.
+const PointDeletes = 256
+
+func (w *Writes) Index(x layout.Expiring) {
+	k, _ := w.Set(layout.ExpiringFixedLen+len(x.Key), 0)
+	copy(k, layout.ExpiryKey(x))
+	if w.Earliest == 0 || x.Expiry < w.Earliest {
+		w.Earliest = x.Expiry
+	}
+}

@@ -1,0 +1,268 @@
+package replicas
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Mark reads the mark of one shard, also where no replica exists (any more); ok is false if the shard never had one
+// here.
+func Mark(db *pebble.DB, shard base.ShardID) (m layout.ReplicaMark, ok bool, err error) {
+	v, ok, err := layout.GetRecord(db, layout.ShardKey(layout.SpanMark, shard))
+	if err == nil && ok {
+		m, err = layout.DecodeMark(v)
+	}
+	if err != nil {
+		return layout.ReplicaMark{}, false, fmt.Errorf("load mark of %s: %w", shard, err)
+	}
+	return m, ok, nil
+}
+
+// State reads the state of one replica; ok is false if the shard has none here. The caller sees to it that
+// nobody writes it meanwhile. It fails with ErrCorrupt for what LoadReplicas would refuse.
+func State(db *pebble.DB, shard base.ShardID) (st layout.ReplicaState, ok bool, err error) {
+	fail := func(err error) (layout.ReplicaState, bool, error) {
+		return layout.ReplicaState{}, false, fmt.Errorf("load replica of %s: %w", shard, err)
+	}
+	mark, ok, err := Mark(db, shard)
+	if err != nil {
+		return fail(err)
+	}
+	if !ok || mark.ReplicaID == 0 {
+		return layout.ReplicaState{}, false, nil
+	}
+	st = layout.ReplicaState{Shard: shard, Mark: mark}
+	desc, haveDesc, err := layout.GetRecord(db, layout.ShardKey(layout.SpanDesc, shard))
+	if err == nil && haveDesc {
+		st.Desc, err = layout.DecodeDescriptor(shard, desc)
+	}
+	if err != nil {
+		return fail(err)
+	}
+	applied, haveApplied, err := layout.GetRecord(db, layout.ShardKey(layout.SpanApplied, shard))
+	if err == nil && haveApplied {
+		st.Applied, err = layout.DecodeApplied(applied)
+	}
+	if err == nil {
+		err = loadRaftState(db, &st, haveApplied)
+	}
+	if err != nil {
+		return fail(err)
+	}
+	return st, true, nil
+}
+
+// Session reads one session record of a shard.
+func Session(db *pebble.DB, shard base.ShardID, id uint64) (s layout.Session, ok bool, err error) {
+	key := make([]byte, layout.SessionKeyLen)
+	layout.PutSessionKey(key, shard, id)
+	value, ok, err := layout.GetRecord(db, key)
+	if ok && err == nil {
+		s, err = layout.DecodeSession(key, value)
+	}
+	if err != nil {
+		return layout.Session{}, false, fmt.Errorf("session of %s: %w", shard, err)
+	}
+	return s, ok, nil
+}
+
+// Parts reads the part records of a shard, by name.
+func Parts(db *pebble.DB, shard base.ShardID) (out [][]byte, err error) {
+	lo, hi := layout.PartSpan(shard)
+	err = eachRecord(db, shard, lo, hi, func(_, value []byte) error {
+		out = append(out, bytes.Clone(value))
+		return nil
+	})
+	return out, err
+}
+
+// Sessions reads the session records of a shard, by id.
+func Sessions(db *pebble.DB, shard base.ShardID) (out []layout.Session, err error) {
+	err = EachSession(db, shard, func(key, value []byte) error {
+		s, err := layout.DecodeSession(key, value)
+		if err != nil {
+			return err
+		}
+		s.Data = bytes.Clone(s.Data)
+		out = append(out, s)
+		return nil
+	})
+	return out, err
+}
+
+func Load(db *pebble.DB) ([]layout.ReplicaState, error) {
+	var states []layout.ReplicaState
+	at := make(map[base.ShardID]int)
+	dead := make(map[base.ShardID]bool)
+	err := ScanSpan(db, layout.SpanMark, func(shard base.ShardID, v []byte) error {
+		m, err := layout.DecodeMark(v)
+		switch {
+		case err != nil:
+			return err
+		case m.ReplicaID == 0:
+			dead[shard] = true
+			return nil
+		}
+		at[shard] = len(states)
+		states = append(states, layout.ReplicaState{Shard: shard, Mark: m})
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	// live finds the replica that a record is about.
+	live := func(shard base.ShardID) (*layout.ReplicaState, error) {
+		if i, ok := at[shard]; ok {
+			return &states[i], nil
+		}
+		if dead[shard] {
+			return nil, fmt.Errorf("the replica is marked as removed: %w", storeerr.ErrCorrupt)
+		}
+		return nil, fmt.Errorf("the replica has no mark: %w", storeerr.ErrCorrupt)
+	}
+	err = ScanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
+		st, err := live(shard)
+		if err != nil {
+			return err
+		}
+		st.Desc, err = layout.DecodeDescriptor(shard, v)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	applied := make(map[base.ShardID]bool, len(states))
+	err = ScanSpan(db, layout.SpanApplied, func(shard base.ShardID, v []byte) error {
+		st, err := live(shard)
+		if err != nil {
+			return err
+		}
+		st.Applied, err = layout.DecodeApplied(v)
+		applied[shard] = true
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	for i := range states {
+		st := &states[i]
+		if err := loadRaftState(db, st, applied[st.Shard]); err != nil {
+			return nil, fmt.Errorf("replica %s: %w", base.ReplicaName(st.Shard, st.Mark.ReplicaID), err)
+		}
+	}
+	if err := checkOverlaps(states); err != nil {
+		return nil, err
+	}
+	return states, nil
+}
+
+// loadRaftState reads the two records in the raft span and checks the whole.
+func loadRaftState(db *pebble.DB, st *layout.ReplicaState, applied bool) error {
+	hard, haveHard, err := layout.GetRecord(db, layout.StateKey(st.Shard, layout.RaftHard))
+	if err == nil && haveHard {
+		st.Hard, err = layout.DecodeHard(hard)
+	}
+	if err != nil {
+		return fmt.Errorf("hard state: %w", err)
+	}
+	trunc, haveTrunc, err := layout.GetRecord(db, layout.StateKey(st.Shard, layout.RaftTruncated))
+	if why, damaged := layout.DamageOf(trunc); damaged {
+		st.Damage = why
+		return nil
+	}
+	if err == nil && haveTrunc {
+		st.Truncated, err = layout.DecodeTruncated(trunc)
+	}
+	if err != nil {
+		return fmt.Errorf("truncated state: %w", err)
+	}
+	initialised := st.Desc != nil
+	switch {
+	case initialised != applied || initialised != haveTrunc || (initialised && !haveHard):
+		return fmt.Errorf("half a state: descriptor %t, applied %t, truncated %t, hard %t: %w",
+			initialised, applied, haveTrunc, haveHard, storeerr.ErrCorrupt)
+	case st.Truncated.Index > st.Applied.Index:
+		return fmt.Errorf("log truncated at %d, applied only to %d: %w",
+			st.Truncated.Index, st.Applied.Index, storeerr.ErrCorrupt)
+	}
+	return nil
+}
+
+// checkOverlaps enforces rule I3: live replicas on one store never overlap.
+func checkOverlaps(states []layout.ReplicaState) error {
+	var descs []*base.Descriptor
+	for i := range states {
+		if states[i].Desc != nil {
+			descs = append(descs, states[i].Desc)
+		}
+	}
+	slices.SortFunc(descs, func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) })
+	for i := 1; i < len(descs); i++ {
+		if descs[i-1].Overlaps(descs[i]) {
+			return fmt.Errorf("replicas overlap: %s and %s: %w", descs[i-1], descs[i], storeerr.ErrCorrupt)
+		}
+	}
+	return nil
+}
+
+// ScanSpan calls f for every record of a span keyed by shard; f must not keep v.
+func ScanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) error) (err error) {
+	lo, hi := layout.SpanBounds(span)
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
+	if err != nil {
+		return storeerr.FromPebble(err)
+	}
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
+	for ok := it.First(); ok; ok = it.Next() {
+		if len(it.Key()) != layout.ShardKeyLen {
+			return fmt.Errorf("key %x: %w", it.Key(), storeerr.ErrCorrupt)
+		}
+		shard := base.ShardID(layout.U64At(it.Key(), 2))
+		v, err := it.ValueAndErr()
+		if err == nil {
+			err = f(shard, v)
+		}
+		if err != nil {
+			return fmt.Errorf("shard %s, span %q: %w", shard, span, storeerr.FromPebble(err))
+		}
+	}
+	return storeerr.FromPebble(it.Error())
+}
+
+// EachSession calls f for every session record of a shard; f must not keep its arguments.
+func EachSession(db *pebble.DB, shard base.ShardID, f func(key, value []byte) error) error {
+	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
+	partsLo, partsHi := layout.PartSpan(shard) // not walked over: every batch leaves a tombstone there
+	if err := eachRecord(db, shard, lo, partsLo, f); err != nil {
+		return err
+	}
+	return eachRecord(db, shard, partsHi, hi, f)
+}
+
+func eachRecord(db *pebble.DB, shard base.ShardID, lo, hi []byte, f func(key, value []byte) error) (err error) {
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
+	if err == nil {
+		defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
+		for ok := it.First(); ok && err == nil; ok = it.Next() {
+			var v []byte
+			if v, err = it.ValueAndErr(); err == nil {
+				err = f(it.Key(), v)
+			}
+		}
+		if err == nil {
+			err = it.Error()
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("sessions of %s: %w", shard, storeerr.FromPebble(err))
+	}
+	return nil
+}
