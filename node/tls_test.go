@@ -81,7 +81,7 @@ func testNodesHaveTheNumbersOfTheirCertificates(t *testing.T) {
 	for _, taken := range []base.StoreID{7, 2} {
 		p := join(taken)
 		<-p.Done()
-		if p.Wait() == nil || !strings.Contains(p.Wait().Error(), "`shardctl certs node 8` makes it") {
+		if p.Wait() == nil || !strings.Contains(p.Wait().Error(), "next free id with `shardctl certs node 8`") {
 			t.Errorf("a second n%d ends with %v", taken, p.Wait())
 		}
 	}

@@ -42,7 +42,8 @@ func DecodeAccess(b []byte) (Access, error) {
 		return Access{}, err
 	}
 	if a.Version == 0 || len(a.YAML) > MaxAccess {
-		return Access{}, fmt.Errorf("access record: version %d, %d bytes: %w", a.Version, len(a.YAML), base.ErrCorrupt)
+		return Access{}, fmt.Errorf("access record has the invalid version %d or size of %d bytes: %w",
+			a.Version, len(a.YAML), base.ErrCorrupt)
 	}
 	return a, nil
 }
@@ -75,8 +76,8 @@ func (d *Directory) UpdateAccess(ctx context.Context, change func(now Access) (A
 			return nil, err
 		}
 		if out.Version <= now.Version || len(out.YAML) > MaxAccess || len(out.By) > maxAuthor {
-			return nil, fmt.Errorf("access document of version %d after %d, %d bytes: %w", out.Version, now.Version, len(out.YAML),
-				ErrInvalid)
+			return nil, fmt.Errorf("cannot store access document version %d after version %d with a size of %d bytes: %w",
+				out.Version, now.Version, len(out.YAML), ErrInvalid)
 		}
 		return []wire.Sub{
 			checkVersion(accessKey(), ver), {Code: wire.OpPut, Key: accessKey(), Value: out.Append(nil)},

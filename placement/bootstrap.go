@@ -46,7 +46,7 @@ type Pair struct{ Key, Value []byte }
 func NewBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) {
 	f := &Bootstrap{Cluster: c, Nodes: slices.Clone(nodes)}
 	if len(nodes) == 0 {
-		return nil, fmt.Errorf("no nodes: %w", ErrInvalid)
+		return nil, fmt.Errorf("a new cluster needs at least one node: %w", ErrInvalid)
 	}
 	for i := range f.Nodes {
 		f.Nodes[i].ID, f.Nodes[i].Incarnation = base.StoreID(i+1), 0
@@ -56,14 +56,14 @@ func NewBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap, error) 
 	}
 	for _, s := range splits {
 		if len(s) == 0 || len(s) > MaxSplitKey {
-			return nil, fmt.Errorf("split key of %d bytes, want 1 to %d: %w", len(s), MaxSplitKey, ErrInvalid)
+			return nil, fmt.Errorf("a split key has %d bytes, but must have 1 to %d: %w", len(s), MaxSplitKey, ErrInvalid)
 		}
 		f.Splits = append(f.Splits, bytes.Clone(s))
 	}
 	slices.SortFunc(f.Splits, bytes.Compare)
 	f.Splits = slices.CompactFunc(f.Splits, bytes.Equal)
 	if n := len(f.Append(nil)); n > maxBootstrap {
-		return nil, fmt.Errorf("nodes and split keys take %d bytes, at most %d: make fewer first shards: %w",
+		return nil, fmt.Errorf("the nodes and split keys take %d bytes, but the limit is %d; start with fewer shards: %w",
 			n, maxBootstrap, ErrInvalid)
 	}
 	return f, nil
@@ -103,7 +103,7 @@ func (f *Bootstrap) Append(buf []byte) []byte {
 
 // DecodeBootstrap is the reverse of Append; errors wrap base.ErrCorrupt.
 func DecodeBootstrap(b []byte) (*Bootstrap, error) {
-	r, layout := newReaderOf("founding record", b, bootstrapV2)
+	r, layout := newReaderOf("bootstrap record", b, bootstrapV2)
 	f := &Bootstrap{}
 	var err error
 	if f.Cluster, err = DecodeCluster(r.bytes(r.u32())); err != nil && r.err == nil {
@@ -120,7 +120,7 @@ func DecodeBootstrap(b []byte) (*Bootstrap, error) {
 		s := bytes.Clone(r.bytes(r.u16()))
 		if r.err == nil && (len(s) == 0 || len(s) > MaxSplitKey ||
 			len(f.Splits) > 0 && bytes.Compare(f.Splits[len(f.Splits)-1], s) >= 0) {
-			return nil, fmt.Errorf("founding record: split keys out of order: %w", base.ErrCorrupt)
+			return nil, fmt.Errorf("bootstrap record: the split keys are out of order: %w", base.ErrCorrupt)
 		}
 		f.Splits = append(f.Splits, s)
 	}
@@ -131,15 +131,15 @@ func DecodeBootstrap(b []byte) (*Bootstrap, error) {
 		return nil, err
 	}
 	if layout == bootstrapV2 && f.Version <= clusterversion.V1 {
-		return nil, fmt.Errorf("founding record: cluster version %s in layout 2: %w", f.Version, base.ErrCorrupt)
+		return nil, fmt.Errorf("bootstrap record: cluster version %s is not valid in layout 2: %w", f.Version, base.ErrCorrupt)
 	}
 	for i, n := range f.Nodes {
 		if n.ID == 0 || slices.ContainsFunc(f.Nodes[:i], func(o Node) bool { return o.ID == n.ID }) {
-			return nil, fmt.Errorf("founding record: node %s at place %d: %w", n.ID, i+1, base.ErrCorrupt)
+			return nil, fmt.Errorf("bootstrap record: unexpected node %s at position %d: %w", n.ID, i+1, base.ErrCorrupt)
 		}
 	}
 	if len(f.Nodes) == 0 {
-		return nil, fmt.Errorf("founding record: no nodes: %w", base.ErrCorrupt)
+		return nil, fmt.Errorf("bootstrap record lists no nodes: %w", base.ErrCorrupt)
 	}
 	return f, nil
 }
@@ -215,7 +215,7 @@ func RebuildContents(c Cluster, nodes []Node, shards []*base.Descriptor, nextSha
 			return nil, fmt.Errorf("%w: %w", err, ErrInvalid)
 		}
 		if nodes[i].ID >= nextNode {
-			return nil, fmt.Errorf("node %s, and the next id is %s: %w", nodes[i].ID, nextNode, ErrInvalid)
+			return nil, fmt.Errorf("the id of node %s is not below the next free id %s: %w", nodes[i].ID, nextNode, ErrInvalid)
 		}
 		pairs = append(pairs, Pair{NodeKey(nodes[i].ID), nodes[i].Append(nil)})
 	}
@@ -224,7 +224,7 @@ func RebuildContents(c Cluster, nodes []Node, shards []*base.Descriptor, nextSha
 			return nil, fmt.Errorf("%w: %w", err, ErrInvalid)
 		}
 		if d.Shard >= nextShard || len(d.End) > maxIndexEnd {
-			return nil, fmt.Errorf("%s, and the next id is %s: %w", d, nextShard, ErrInvalid)
+			return nil, fmt.Errorf("the id of shard %s is not below the next free id %s: %w", d, nextShard, ErrInvalid)
 		}
 		pairs = append(pairs, Pair{indexKey(d.End), (&Shard{Desc: d}).Append(nil)})
 	}

@@ -29,13 +29,13 @@ type KV interface {
 }
 
 // ErrConflict is what KV.Apply returns when a condition of the steps does not hold.
-var ErrConflict = errors.New("condition does not hold")
+var ErrConflict = errors.New("the record was changed concurrently")
 
 // ErrStale marks an update that is older than what the directory holds.
-var ErrStale = errors.New("older than what the directory holds")
+var ErrStale = errors.New("superseded by newer state in the meta shard")
 
 // ErrNotFound marks a record that the directory does not have.
-var ErrNotFound = errors.New("not in the directory")
+var ErrNotFound = errors.New("not found in the meta shard")
 
 // maxConflicts limits the retries of one update. Each lost race means that another writer has succeeded.
 const maxConflicts = 64
@@ -75,7 +75,7 @@ func (d *Directory) Bootstrap(ctx context.Context) (*Bootstrap, error) {
 	v, ver, err := d.kv.Get(ctx, BootstrapKey())
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("read founding record: %w", err)
+		return nil, fmt.Errorf("read bootstrap record: %w", err)
 	case ver == 0:
 		return nil, nil
 	}
@@ -85,7 +85,7 @@ func (d *Directory) Bootstrap(ctx context.Context) (*Bootstrap, error) {
 // FinishBootstrap removes the bootstrap record, once every first node and shard exists. Repeating it is harmless.
 func (d *Directory) FinishBootstrap(ctx context.Context) error {
 	if err := d.kv.Apply(ctx, []wire.Sub{{Code: wire.OpDelete, Key: BootstrapKey()}}); err != nil {
-		return fmt.Errorf("remove founding record: %w", err)
+		return fmt.Errorf("remove bootstrap record: %w", err)
 	}
 	return nil
 }
@@ -128,7 +128,8 @@ func (d *Directory) RegisterNode(ctx context.Context, n Node) error {
 			return nil, err
 		}
 		if n.Incarnation < old.Incarnation {
-			return nil, fmt.Errorf("incarnation %d, registered %d: %w", n.Incarnation, old.Incarnation, ErrStale)
+			return nil, fmt.Errorf("the node has incarnation %d, but incarnation %d is already registered: %w",
+				n.Incarnation, old.Incarnation, ErrStale)
 		}
 		if n.Equal(&old) {
 			return nil, nil
@@ -156,7 +157,7 @@ func (d *Directory) nextNumber(ctx context.Context) func() (base.StoreID, []wire
 func (d *Directory) join(ctx context.Context, nonce []byte, n Node, conditions func() ([]wire.Sub, error),
 	number func() (base.StoreID, []wire.Sub, error)) (base.StoreID, error) {
 	if len(nonce) < 8 || len(nonce) > 64 {
-		return 0, fmt.Errorf("join: nonce of %d bytes, want 8 to 64: %w", len(nonce), ErrInvalid)
+		return 0, fmt.Errorf("the join nonce has %d bytes, but must have 8 to 64: %w", len(nonce), ErrInvalid)
 	}
 	if err := n.Validate(); err != nil {
 		return 0, fmt.Errorf("join: %w: %w", err, ErrInvalid)
@@ -209,7 +210,7 @@ func (d *Directory) retry(ctx context.Context, what string, plan func() ([]wire.
 			return fmt.Errorf("%s: %w", what, err)
 		}
 	}
-	return fmt.Errorf("%s: lost %d races in a row: %w", what, maxConflicts, ErrConflict)
+	return fmt.Errorf("%s: gave up after %d conflicts in a row: %w", what, maxConflicts, ErrConflict)
 }
 
 // checkVersion returns the condition that a key still has the version that was read. 0 stands for an absent key.
@@ -259,7 +260,7 @@ type idRange struct{ next, end uint64 }
 // unknown result can only leave ids unused.
 func (d *Directory) AllocIDs(ctx context.Context, kind IDKind, n int) (first uint64, err error) {
 	if n < 1 || n > 1<<20 {
-		return 0, fmt.Errorf("allocate %d %s: want 1 to %d: %w", n, kind, 1<<20, ErrInvalid)
+		return 0, fmt.Errorf("cannot allocate %d %s: the count must be 1 to %d: %w", n, kind, 1<<20, ErrInvalid)
 	}
 	want := uint64(n)
 	if first, ok := d.takeIDs(kind, want); ok {
@@ -282,7 +283,7 @@ func (d *Directory) AllocIDs(ctx context.Context, kind IDKind, n int) (first uin
 		}
 		take := max(want, kind.reserve())
 		if next > math.MaxUint64-take {
-			return nil, fmt.Errorf("counter at %d is exhausted", next)
+			return nil, fmt.Errorf("the id counter is exhausted at %d", next)
 		}
 		got = idRange{next, next + take}
 		return []wire.Sub{

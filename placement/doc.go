@@ -1,13 +1,13 @@
-// Package placement keeps the directory of a cluster in the meta shard: the records of nodes, the ids that were given out,
-// and the index of shards by their keys. It also holds the jobs that change replicas, and the reports of the stores, which
-// are in memory only.
+// Package placement stores the metadata of a cluster in the meta shard: the node records, the id counters, the job records
+// and the shard index, which maps keys to shards. It also has the pure functions that decide the next step of a job, and
+// StoreReports, which keeps the latest report of each node in memory.
 //
-// The directory uses the meta shard only through the interface KV. It therefore runs on any node, and on any key-value
-// store in tests. All its writes are conditional on the versions that it has read. After a lost race, or a write with an
-// unknown result, it tries again or returns an error, and never gives an id out twice. The index is a copy of the
-// descriptors in the shards. If the two differ, the higher epoch is right.
+// Directory reaches the meta shard only through the interface KV, so it works on any node, and on a fake store in tests.
+// Every write is conditional on the versions that were read. After a conflict, or a write with an unknown outcome,
+// Directory retries or returns an error. It never hands out an id twice. The shard index is a copy of the descriptors that
+// the shards hold. If the two differ, the descriptor with the higher epoch is correct.
 //
-// The package does not import engine or shard, does no I/O of its own, and bases no decision on wall time.
+// The package does not import engine or shard, does no I/O of its own, and bases no decision on the wall clock.
 //
 // Keys, all in the system space (0x03):
 //
@@ -15,21 +15,21 @@
 //	'a'             access document
 //	'b'             settings of the placement driver
 //	'c'             cluster record
-//	'd' end key     descriptor index: the shard that holds k is the first record whose end is above k
-//	'e' shard       life of the shard: splits, merges, replicas, leaders
+//	'd' end key     shard index: the shard that holds k is the first record whose end is above k
+//	'e' shard       event history of the shard: splits, merges, replicas, leaders
 //	'f'             bootstrap record, present until every first node and shard exists
-//	'g'             term of the meta leader that drives
+//	'g'             term of the meta leader that runs the placement driver
 //	'i' kind        next free id
-//	'j' nonce       node id given to a join, so that a repeated join gets the same
+//	'j' nonce       node id given to a join, so that a repeated join gets the same id
 //	'l' 's' shard   id of the running job that may change the shard's replicas
 //	'l' 'n' node    id of the running drain of the node
 //	'm' node        name of the node
 //	'n' node        node record
-//	'o' node        commission of the node: leaving, gone for good
+//	'o' node        membership state of the node: decommissioning, decommissioned or removed
 //	'r'             placement rules
 //	't' restore     the ingestions that an unfinished restore has proposed (node/restore)
 //	'v'             the cluster's version
 //	'w' job         record of a job that has not ended
-//	'x' node        what a drain keeps off the node
+//	'x' node        drain mode of the node: no leaders, or no leaders and no replicas
 //	'z' job         record of a job that has ended
 package placement

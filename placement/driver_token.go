@@ -24,15 +24,16 @@ func (d *Directory) TakeDriverToken(ctx context.Context, term uint64) (DriverTok
 	for {
 		v, ver, err := d.kv.Get(ctx, driverKey())
 		if err != nil {
-			return DriverToken{}, fmt.Errorf("read the driver's term: %w", err)
+			return DriverToken{}, fmt.Errorf("read the placement driver's term: %w", err)
 		}
 		if ver != 0 {
-			have, err := decodeNumber("driver's term", v)
+			have, err := decodeNumber("placement driver's term", v)
 			switch {
 			case err != nil:
 				return DriverToken{}, err
 			case have > term:
-				return DriverToken{}, fmt.Errorf("term %d, one of term %d drives: %w", term, have, ErrStale)
+				return DriverToken{}, fmt.Errorf("this node has term %d, but a placement driver with term %d has taken over: %w",
+					term, have, ErrStale)
 			case have == term:
 				return DriverToken{term, ver}, nil
 			}
@@ -42,7 +43,7 @@ func (d *Directory) TakeDriverToken(ctx context.Context, term uint64) (DriverTok
 			checkVersion(driverKey(), ver), {Code: wire.OpPut, Key: driverKey(), Value: appendNumber(nil, term)},
 		})
 		if err != nil && ctx.Err() != nil {
-			return DriverToken{}, fmt.Errorf("record the driver's term: %w", err)
+			return DriverToken{}, fmt.Errorf("record the placement driver's term: %w", err)
 		}
 	}
 }
@@ -58,7 +59,7 @@ func (d *Directory) checkToken(ctx context.Context, f *DriverToken) ([]wire.Sub,
 		return nil, err
 	}
 	if ver != f.version {
-		return nil, fmt.Errorf("another meta leader drives: %w", ErrStale)
+		return nil, fmt.Errorf("another meta leader now runs the placement driver: %w", ErrStale)
 	}
 	return []wire.Sub{checkVersion(driverKey(), ver)}, nil
 }

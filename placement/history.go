@@ -66,15 +66,15 @@ func appendLife(buf []byte, events []LifeEvent) []byte {
 }
 
 func decodeLife(b []byte) ([]LifeEvent, error) {
-	r := newReader("life of a shard", b)
+	r := newReader("shard history", b)
 	var out []LifeEvent
 	for i := r.u16(); i > 0 && r.err == nil; i-- {
 		e := LifeEvent{UnixMS: r.u64(), Kind: LifeKind(r.u8()), Other: base.ShardID(r.u64()), Detail: r.text()}
 		if r.err == nil && e.Kind > LifeRecovered {
-			return nil, fmt.Errorf("life of a shard: kind %d: %w", e.Kind, base.ErrNewer)
+			return nil, fmt.Errorf("shard history has the unknown event kind %d: %w", e.Kind, base.ErrNewer)
 		}
 		if r.err == nil && e.Kind < LifeCreated {
-			return nil, fmt.Errorf("life of a shard: kind %d: %w", e.Kind, base.ErrCorrupt)
+			return nil, fmt.Errorf("shard history has the invalid event kind %d: %w", e.Kind, base.ErrCorrupt)
 		}
 		out = append(out, e)
 	}
@@ -108,7 +108,7 @@ func (d *Directory) AddRecovered(ctx context.Context, events map[base.ShardID][]
 // addLife is AddLife. Without a token it works for any caller.
 func (d *Directory) addLife(ctx context.Context, f *DriverToken, events map[base.ShardID][]LifeEvent) error {
 	for some := range slices.Chunk(slices.Sorted(maps.Keys(events)), lifeAtOnce) {
-		err := d.retry(ctx, "record the life of shards", func() ([]wire.Sub, error) {
+		err := d.retry(ctx, "record shard history", func() ([]wire.Sub, error) {
 			checks, err := d.checkToken(ctx, f)
 			if err != nil {
 				return nil, err
@@ -155,7 +155,7 @@ func (d *Directory) TrimLives(ctx context.Context, f DriverToken, before uint64,
 	_, hi := tagSpan(tagLife)
 	rows, err := d.kv.Scan(ctx, lifeKey(after+1), hi, 1024, false)
 	if err != nil {
-		return 0, fmt.Errorf("read lives of shards: %w", err)
+		return 0, fmt.Errorf("read shard histories: %w", err)
 	}
 	checks, err := d.checkToken(ctx, &f)
 	if err != nil {
@@ -174,7 +174,7 @@ func (d *Directory) TrimLives(ctx context.Context, f DriverToken, before uint64,
 	}
 	if len(steps) > 0 {
 		if err := d.kv.Apply(ctx, append(checks, steps...)); err != nil {
-			return 0, fmt.Errorf("remove lives of merged shards: %w", err)
+			return 0, fmt.Errorf("remove the histories of merged shards: %w", err)
 		}
 	}
 	if len(rows) < 1024 {

@@ -22,7 +22,7 @@ func (d *Directory) Epochs(ctx context.Context) (map[base.ShardID]base.Epoch, er
 	for {
 		rows, err := d.kv.Scan(ctx, lo, hi, 1024, false)
 		if err != nil {
-			return nil, fmt.Errorf("read descriptor index: %w", err)
+			return nil, fmt.Errorf("read the shard index: %w", err)
 		}
 		shards, err := decodeShards(rows)
 		if err != nil {
@@ -76,18 +76,18 @@ func (d *Directory) PutDescriptors(ctx context.Context, descs []*base.Descriptor
 func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse bool) ([]Shard, error) {
 	lo, hi := tagSpan(tagIndex)
 	if limit < 1 {
-		return nil, fmt.Errorf("look %x up: limit %d: %w", key, limit, ErrInvalid)
+		return nil, fmt.Errorf("look up key %x: the limit %d is not positive: %w", key, limit, ErrInvalid)
 	}
 	if !reverse {
 		rows, err := d.kv.Scan(ctx, indexAbove(key), hi, limit, false)
 		if err != nil {
-			return nil, fmt.Errorf("look %x up: %w", key, err)
+			return nil, fmt.Errorf("look up key %x: %w", key, err)
 		}
 		return decodeShards(rows)
 	}
 	rows, err := d.kv.Scan(ctx, indexFrom(key), hi, 1, false)
 	if err != nil {
-		return nil, fmt.Errorf("look %x up: %w", key, err)
+		return nil, fmt.Errorf("look up key %x: %w", key, err)
 	}
 	top := hi
 	if len(rows) > 0 {
@@ -96,7 +96,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 	if limit > len(rows) {
 		more, err := d.kv.Scan(ctx, lo, top, limit-len(rows), true)
 		if err != nil {
-			return nil, fmt.Errorf("look %x up: %w", key, err)
+			return nil, fmt.Errorf("look up key %x: %w", key, err)
 		}
 		rows = append(rows, more...)
 	}
@@ -108,7 +108,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 // following page, or nil at the end.
 func (d *Directory) ListShards(ctx context.Context, after []byte, limit int) (page []Shard, next []byte, err error) {
 	if limit < 1 {
-		return nil, nil, fmt.Errorf("list shards: limit %d: %w", limit, ErrInvalid)
+		return nil, nil, fmt.Errorf("list shards: the limit %d is not positive: %w", limit, ErrInvalid)
 	}
 	if len(after) == 0 {
 		meta, err := d.Lookup(ctx, base.SystemStart(), 1, false)
@@ -157,7 +157,7 @@ func (d *Directory) Creating(ctx context.Context, limit int) ([]Shard, error) {
 	for {
 		rows, err := d.kv.Scan(ctx, lo, hi, 1024, false)
 		if err != nil {
-			return nil, fmt.Errorf("read descriptor index: %w", err)
+			return nil, fmt.Errorf("read the shard index: %w", err)
 		}
 		shards, err := decodeShards(rows)
 		if err != nil {
@@ -179,7 +179,7 @@ func (d *Directory) Creating(ctx context.Context, limit int) ([]Shard, error) {
 // unknown ones.
 func (d *Directory) MarkCreated(ctx context.Context, shards []*base.Descriptor) error {
 	if len(shards) > 512 {
-		return fmt.Errorf("mark %d shards created, at most 512: %w", len(shards), ErrInvalid)
+		return fmt.Errorf("cannot mark %d shards as created at once; the limit is 512: %w", len(shards), ErrInvalid)
 	}
 	return d.retry(ctx, "mark shards created", func() ([]wire.Sub, error) {
 		var steps []wire.Sub
@@ -214,7 +214,7 @@ func (d *Directory) PutDescriptor(ctx context.Context, desc *base.Descriptor) er
 		return fmt.Errorf("record descriptor: %w: %w", err, ErrInvalid)
 	}
 	if len(desc.End) > maxIndexEnd {
-		return fmt.Errorf("record descriptor %s: end of %d bytes, at most %d: %w",
+		return fmt.Errorf("record descriptor %s: the end key has %d bytes, but the limit is %d: %w",
 			desc.Shard, len(desc.End), maxIndexEnd, ErrInvalid)
 	}
 	return d.retry(ctx, "record descriptor "+desc.Shard.String(), func() ([]wire.Sub, error) {
@@ -267,7 +267,7 @@ func (d *Directory) overlapping(ctx context.Context, desc *base.Descriptor) (out
 				return nil, true, nil
 			case s.Desc.Shard == desc.Shard && !desc.Epoch.Newer(s.Desc.Epoch),
 				s.Desc.Shard != desc.Shard && desc.Epoch.Version <= s.Desc.Epoch.Version:
-				return nil, false, fmt.Errorf("epoch %s against %s: %w", desc.Epoch, s.Desc, ErrStale)
+				return nil, false, fmt.Errorf("epoch %s is older than that of the indexed shard %s: %w", desc.Epoch, s.Desc, ErrStale)
 			}
 			out = append(out, indexRow{r, s})
 		}

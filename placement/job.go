@@ -48,7 +48,7 @@ func ParseJobKind(s string) (JobKind, error) {
 			return JobKind(k), nil
 		}
 	}
-	return 0, fmt.Errorf("unknown kind of job %.32q, want one of %q: %w", s, jobKinds[1:], ErrInvalid)
+	return 0, fmt.Errorf("unknown job kind %.32q; use one of %q: %w", s, jobKinds[1:], ErrInvalid)
 }
 
 // JobState is where a job stands. The numbers are part of the format.
@@ -152,7 +152,7 @@ func ParseSplitBy(s string) (SplitBy, error) {
 	case splitBys[SplitByLoad]:
 		return SplitByLoad, nil
 	}
-	return 0, fmt.Errorf("split by %.32q: want size or load: %w", s, ErrInvalid)
+	return 0, fmt.Errorf("cannot split by %.32q; use size or load: %w", s, ErrInvalid)
 }
 
 // Origin is who started a job. The numbers are part of the format.
@@ -403,31 +403,32 @@ func (r *reader) flags(known byte) byte {
 func (j *Job) Validate() error {
 	switch {
 	case j.ID == 0:
-		return fmt.Errorf("job id 0")
+		return fmt.Errorf("the job has no id")
 	case j.Spec.Kind < JobMove || j.Spec.Kind > JobDecommission:
 		return fmt.Errorf("job %s: unknown kind %d", j.ID, j.Spec.Kind)
 	case j.State < JobRunning || j.State > JobCancelled:
 		return fmt.Errorf("job %s: unknown state %d", j.ID, j.State)
 	case len(j.Moves) > maxMoves:
-		return fmt.Errorf("job %s: %d moves, at most %d", j.ID, len(j.Moves), maxMoves)
+		return fmt.Errorf("job %s has %d moves, but the limit is %d", j.ID, len(j.Moves), maxMoves)
 	case len(j.Cursor) > base.MaxKeySize+1:
-		return fmt.Errorf("job %s: cursor of %d bytes", j.ID, len(j.Cursor))
+		return fmt.Errorf("job %s: the cursor of %d bytes is too long", j.ID, len(j.Cursor))
 	case j.Spec.By > SplitByLoad || j.Spec.Origin > OriginDriver:
-		return fmt.Errorf("job %s: split by %d, origin %d", j.ID, j.Spec.By, j.Spec.Origin)
+		return fmt.Errorf("job %s: unknown split method %d or origin %d", j.ID, j.Spec.By, j.Spec.Origin)
 	case len(j.Spec.Start) > base.MaxKeySize+1 || len(j.Spec.End) > base.MaxKeySize+1:
-		return fmt.Errorf("job %s: range of keys of %d and %d bytes", j.ID, len(j.Spec.Start), len(j.Spec.End))
+		return fmt.Errorf("job %s: the start key of %d bytes or the end key of %d bytes is too long",
+			j.ID, len(j.Spec.Start), len(j.Spec.End))
 	}
 	if err := checkKeys(j.Spec.Keys); err != nil {
 		return fmt.Errorf("job %s: %w", j.ID, err)
 	}
 	for _, s := range j.Steps {
 		if s.State < StepWaiting || s.State > StepFailed {
-			return fmt.Errorf("job %s: step %q in unknown state %d", j.ID, s.Name, s.State)
+			return fmt.Errorf("job %s: step %q has the unknown state %d", j.ID, s.Name, s.State)
 		}
 	}
 	for _, m := range j.Moves {
 		if m.Shard == 0 || m.To == 0 || m.State < JobRunning || m.State > JobCancelled {
-			return fmt.Errorf("job %s: move of %s to %s in state %d", j.ID, m.Shard, m.To, m.State)
+			return fmt.Errorf("job %s: the move of %s to %s in state %d is invalid", j.ID, m.Shard, m.To, m.State)
 		}
 	}
 	return nil
@@ -436,20 +437,20 @@ func (j *Job) Validate() error {
 // checkKeys checks the number, size and order of the keys of a split.
 func checkKeys(keys [][]byte) error {
 	if len(keys) > MaxJobKeys {
-		return fmt.Errorf("%d keys, at most %d: split in several steps", len(keys), MaxJobKeys)
+		return fmt.Errorf("%d split keys are more than the limit of %d: split in several steps", len(keys), MaxJobKeys)
 	}
 	sum := 0
 	for i, k := range keys {
 		sum += len(k)
 		switch {
 		case len(k) == 0 || len(k) > maxIndexEnd:
-			return fmt.Errorf("key %x of %d bytes, want 1 to %d", k, len(k), maxIndexEnd)
+			return fmt.Errorf("split key %x has %d bytes, but must have 1 to %d", k, len(k), maxIndexEnd)
 		case i > 0 && bytes.Compare(keys[i-1], k) >= 0:
-			return fmt.Errorf("key %x is out of order", k)
+			return fmt.Errorf("split key %x is out of order", k)
 		}
 	}
 	if sum > maxKeyBytes {
-		return fmt.Errorf("keys of %d bytes, at most %d: split in several steps", sum, maxKeyBytes)
+		return fmt.Errorf("the split keys take %d bytes, but the limit is %d: split in several steps", sum, maxKeyBytes)
 	}
 	return nil
 }
@@ -473,6 +474,6 @@ func (j *Job) AddFinding(line string) {
 	case n < maxFindings-1:
 		j.Findings = append(j.Findings, truncate(line))
 	case n == maxFindings-1:
-		j.Findings = append(j.Findings, "more was found than is kept here: verify shards one by one")
+		j.Findings = append(j.Findings, "more was found than a job can record: verify the shards one at a time")
 	}
 }

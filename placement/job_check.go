@@ -28,16 +28,16 @@ const LevelOK = "ok"
 func (n *NodeStatus) unfit(bytes uint64) (reason, remedy string) {
 	switch {
 	case !n.Alive:
-		return "does not report", "start it, or choose another node"
+		return "is not sending reports", "start the node, or choose another node"
 	case n.Draining != DrainNone:
-		return "is being drained", fmt.Sprintf("shardctl nodes undrain %s, or choose another node", n.ID)
+		return "is being drained", fmt.Sprintf("run shardctl nodes undrain %s, or choose another node", n.ID)
 	case n.Level != "" && n.Level != LevelOK:
-		return "is low on disk (" + n.Level + ")", "free space on it, or choose another node"
+		return "is low on disk (" + n.Level + ")", "free space on the node, or choose another node"
 	case n.FreeBytes > 0 && bytes > n.FreeBytes:
 		return fmt.Sprintf("has %d MiB free and the shard takes %d MiB", n.FreeBytes>>20, bytes>>20),
-			"free space on it, or choose another node"
+			"free space on the node, or choose another node"
 	case n.Unhealthy != "":
-		return "is unhealthy (" + n.Unhealthy + ")", "mend it, or choose another node"
+		return "is unhealthy (" + n.Unhealthy + ")", "fix the node, or choose another node"
 	}
 	return "", ""
 }
@@ -65,7 +65,7 @@ const maxParts = 1024
 func CheckSpec(s JobSpec) error {
 	need := func(what string, on bool) error {
 		if !on {
-			return fmt.Errorf("%s needs %s: %w", s.Kind, what, ErrInvalid)
+			return fmt.Errorf("a %s job needs %s: %w", s.Kind, what, ErrInvalid)
 		}
 		return nil
 	}
@@ -84,7 +84,7 @@ func CheckSpec(s JobSpec) error {
 	case JobSplit:
 		errs = append(errs, need("a shard or keys", s.Shard != 0 || len(s.Keys) > 0),
 			need("either keys or a number of parts", len(s.Keys) == 0 || s.Parts == 0),
-			need("at most 1024 parts", s.Parts <= maxParts), need("2 parts at least", s.Parts != 1))
+			need("at most 1024 parts", s.Parts <= maxParts), need("at least 2 parts", s.Parts != 1))
 		if err := checkKeys(s.Keys); err != nil {
 			errs = append(errs, fmt.Errorf("split: %w: %w", err, ErrInvalid))
 		}
@@ -92,7 +92,7 @@ func CheckSpec(s JobSpec) error {
 		errs = append(errs, need("a shard", s.Shard != 0), need("two different shards", s.Shard != s.Right))
 	case JobScatter:
 		errs = append(errs, need("a shard or a range of keys", s.Shard != 0 || len(s.Start) > 0),
-			need("a range that ends behind its start", s.Shard != 0 || bytes.Compare(s.Start, s.End) < 0))
+			need("a range whose end is above its start", s.Shard != 0 || bytes.Compare(s.Start, s.End) < 0))
 	default:
 		return fmt.Errorf("unknown kind of job %d: %w", s.Kind, ErrInvalid)
 	}
@@ -114,7 +114,7 @@ func PlanJob(s JobSpec, now *ShardStatus, nodes map[base.StoreID]NodeStatus) (*J
 		return &RefusedError{Reason: fmt.Sprintf(format, args...), Remedy: remedy}
 	}
 	shard := now.Desc.Shard
-	members := "it has replicas on " + stores(now.Desc)
+	members := "the shard has replicas on " + stores(now.Desc)
 	j := &Job{Spec: s, State: JobRunning}
 	for _, id := range []base.StoreID{s.From, s.To} {
 		if _, ok := nodes[id]; id != 0 && !ok {
@@ -122,7 +122,8 @@ func PlanJob(s JobSpec, now *ShardStatus, nodes map[base.StoreID]NodeStatus) (*J
 		}
 	}
 	if now.Joint() {
-		return nil, refuse("try again shortly; it leaves Joint by itself", "%s is in the middle of a change (Joint)", shard)
+		return nil, refuse("wait for the change to finish, then try again", "%s is in the middle of a membership change (joint "+
+			"configuration)", shard)
 	}
 	if s.Kind == JobMove || s.Kind == JobAddReplica {
 		if _, ok := now.Desc.ReplicaOn(s.To); ok {
@@ -142,7 +143,8 @@ func PlanJob(s JobSpec, now *ShardStatus, nodes map[base.StoreID]NodeStatus) (*J
 		}
 		j.Replica, j.Spec.Learner = r.Replica, r.Role == base.RoleLearner
 		if s.Kind == JobRemoveReplica && len(now.Desc.Replicas) == 1 {
-			return nil, refuse("add one on another node first, or move it", "it is the only replica of %s", shard)
+			return nil, refuse("add a replica on another node first, or move this replica",
+				"cannot remove the only replica of %s", shard)
 		}
 		if r.Role == base.RoleVoter {
 			changes = []Change{{ChangeDemote, s.From, r.Replica}}
@@ -152,7 +154,7 @@ func PlanJob(s JobSpec, now *ShardStatus, nodes map[base.StoreID]NodeStatus) (*J
 		case !ok:
 			return nil, refuse(members, "%s has no replica of %s", s.To, shard)
 		case r.Role == base.RoleVoter:
-			return nil, refuse("there is nothing to do", "the replica of %s on %s is a voter", shard, s.To)
+			return nil, refuse("there is nothing to do", "the replica of %s on %s is already a voter", shard, s.To)
 		}
 		j.Spec.Learner = false
 	}

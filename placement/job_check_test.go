@@ -61,31 +61,31 @@ func TestPlanRefusesWithReasonAndRemedy(t *testing.T) {
 		{"unknown node", JobSpec{Kind: JobMove, Shard: 12, From: 2, To: 9}, three, liveNodes(5),
 			"there is no node n9: shardctl nodes list"},
 		{"target has one", JobSpec{Kind: JobMove, Shard: 12, From: 2, To: 3}, three, liveNodes(5),
-			"n3 already has a replica of s12: it has replicas on n1, n2, n3"},
+			"n3 already has a replica of s12: the shard has replicas on n1, n2, n3"},
 		{"source has none", JobSpec{Kind: JobMove, Shard: 12, From: 5, To: 4}, three, liveNodes(5),
 			"n5 has no replica of s12"},
 		{"draining", move, three, with(4, func(n *NodeStatus) { n.Draining = DrainLeaders }),
-			"n4 is being drained: shardctl nodes undrain n4"},
+			"n4 is being drained: run shardctl nodes undrain n4"},
 		{"disk low", move, three, with(4, func(n *NodeStatus) { n.Level = "low" }), "n4 is low on disk (low): free space"},
 		{"too big", move, three, with(4, func(n *NodeStatus) { n.FreeBytes = 1 << 20 }),
 			"n4 has 1 MiB free and the shard takes 64 MiB"},
-		{"dead", move, three, with(4, func(n *NodeStatus) { n.Alive = false }), "n4 does not report: start it"},
+		{"dead", move, three, with(4, func(n *NodeStatus) { n.Alive = false }), "n4 is not sending reports: start the node"},
 		{"unhealthy", move, three, with(4, func(n *NodeStatus) { n.Unhealthy = "disk stalls" }),
 			"n4 is unhealthy (disk stalls)"},
-		{"joint", move, joint, liveNodes(5), "in the middle of a change (Joint): try again"},
+		{"joint", move, joint, liveNodes(5), "(joint configuration): wait for the change to finish, then try again"},
 		{"last replica", JobSpec{Kind: JobRemoveReplica, Shard: 12, From: 1}, shardOf(12, 1, voterOn(1)), liveNodes(5),
-			"it is the only replica of s12: add one"},
+			"cannot remove the only replica of s12: add a replica"},
 		{"last voter", JobSpec{Kind: JobRemoveReplica, Shard: 12, From: 1}, shardOf(12, 1, voterOn(1), learnerOn(2)),
 			liveNodes(5), "s12 would have no voter left: add a replica"},
 		{"quorum", JobSpec{Kind: JobRemoveReplica, Shard: 12, From: 3}, three, with(2, func(n *NodeStatus) { n.Alive = false }),
-			"only 1 of the 2 voters that s12 would have are alive (n2 not)"},
+			"only 1 of the 2 voters that s12 would have are alive (down: n2)"},
 		{"remove the dead one", JobSpec{Kind: JobRemoveReplica, Shard: 12, From: 2}, three,
 			with(2, func(n *NodeStatus) { n.Alive = false }), ""},
 		{"move off the dead one", move, three, with(2, func(n *NodeStatus) { n.Alive = false }), ""},
 		{"remove a learner", JobSpec{Kind: JobRemoveReplica, Shard: 12, From: 2}, shardOf(12, 1, voterOn(1), learnerOn(2)),
 			liveNodes(5), ""},
 		{"promote a voter", JobSpec{Kind: JobPromote, Shard: 12, To: 3}, three, liveNodes(5),
-			"is a voter: there is nothing to do"},
+			"is already a voter: there is nothing to do"},
 		{"promote nothing", JobSpec{Kind: JobPromote, Shard: 12, To: 4}, three, liveNodes(5), "n4 has no replica of s12"},
 		{"promote", JobSpec{Kind: JobPromote, Shard: 12, To: 2}, shardOf(12, 1, voterOn(1), learnerOn(2)), liveNodes(5), ""},
 		{"add", JobSpec{Kind: JobAddReplica, Shard: 12, To: 4}, three, liveNodes(5), ""},
@@ -154,8 +154,8 @@ func TestTheTargetIsTheFittestNodeWithTheFewestReplicas(t *testing.T) {
 	}
 	set(6, func(n *NodeStatus) { n.Unhealthy = "sync takes 3 s" })
 	to, why := PickTarget(d, nodes)
-	want := "n1 has one, n2 has one, n3 is being drained, n4 is low on disk (critical), n5 does not report, " +
-		"n6 is unhealthy (sync takes 3 s)"
+	want := "n1 already has a replica, n2 already has a replica, n3 is being drained, n4 is low on disk (critical), " +
+		"n5 is not sending reports, n6 is unhealthy (sync takes 3 s)"
 	if to != 0 || why != want {
 		t.Errorf("picked %s: %s", to, why)
 	}
@@ -214,7 +214,7 @@ func TestDrainMovesTwoReplicasAtOnceAndTheMetaShardLast(t *testing.T) {
 func TestABlockedDrainSaysWhyAndFailsInTheEnd(t *testing.T) {
 	j, w := drainCase(2)
 	a := NextDrain(j, w)
-	want := "no node left that could take s12 (n1 has one, n2 has one)"
+	want := "no node can take a replica of s12 (n1 already has a replica, n2 already has a replica)"
 	if text := stepTexts(a.Steps); a.End || len(a.Start) > 0 || !strings.Contains(text, "blocked: "+want) {
 		t.Fatalf("%+v\n%s", a, text)
 	}

@@ -100,15 +100,17 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 	switch {
 	case j.State == JobCancelling || node.Draining == DrainNone:
 		a.Start = nil
-		moving = "stops: lets the moves that have begun come to an end"
+		moving = "stopping: waiting for the moves in progress to finish"
 		if over = len(j.Moves) == 0; over {
 			a.End, a.State = true, JobCancelled
 			a.Reason = ""
 			switch {
 			case leaving && node.Draining != DrainNone:
-				a.Reason = fmt.Sprintf("%s stays marked as decommissioning: shardctl nodes recommission %s", j.Spec.From, j.Spec.From)
+				a.Reason = fmt.Sprintf("%s stays marked as decommissioning; to undo that, run shardctl nodes recommission %s",
+					j.Spec.From, j.Spec.From)
 			case node.Draining != DrainNone:
-				a.Reason = fmt.Sprintf("%s stays marked as draining: shardctl nodes undrain %s", j.Spec.From, j.Spec.From)
+				a.Reason = fmt.Sprintf("%s stays marked as draining; to undo that, run shardctl nodes undrain %s",
+					j.Spec.From, j.Spec.From)
 			}
 		}
 	case w.Settling:
@@ -125,7 +127,8 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 	if over && !a.End && !(leaving && j.State == JobRunning) {
 		a.End, a.State = true, JobFailed
 		why := strings.Join(append([]string{moving}, blocked...), "; ")
-		a.Reason = fmt.Sprintf("nothing left %s for %s (%s): mend that and drain it again, or shardctl nodes undrain %s",
+		a.Reason = fmt.Sprintf("the drain of %s made no progress for %s (%s): fix the cause and drain again, "+
+			"or run shardctl nodes undrain %s",
 			j.Spec.From, stuck.Round(time.Second), strings.Trim(why, "; "), j.Spec.From)
 	}
 	a.Steps = drainSteps(j, &a, leaders, moving, blocked)
@@ -165,7 +168,7 @@ func chooseMoves(j *Job, w DrainInput, atOnce int) (start []Move, blocked []stri
 		}
 		to, why := pick(d, nodes)
 		if to == 0 {
-			blocked = append(blocked, fmt.Sprintf("no node left that could take %s (%s)", d.Shard, why))
+			blocked = append(blocked, fmt.Sprintf("no node can take a replica of %s (%s)", d.Shard, why))
 			continue
 		}
 		if len(j.Moves)+len(start) < atOnce && !w.Settling {
@@ -214,16 +217,11 @@ func countReplica(nodes map[base.StoreID]NodeStatus, id base.StoreID) {
 // replica of the shard. Of these nodes it takes the one with the fewest replicas, then the one with the lowest id. It
 // returns 0 if there is none, and says why for each node.
 func PickTarget(d *base.Descriptor, nodes map[base.StoreID]NodeStatus) (to base.StoreID, why string) {
-	ids := make([]base.StoreID, 0, len(nodes))
-	for id := range nodes {
-		ids = append(ids, id)
-	}
-	slices.Sort(ids)
 	var wrong []string
-	for _, id := range ids {
+	for _, id := range slices.Sorted(maps.Keys(nodes)) {
 		n := nodes[id]
 		if _, has := d.ReplicaOn(id); has {
-			wrong = append(wrong, id.String()+" has one")
+			wrong = append(wrong, id.String()+" already has a replica")
 			continue
 		}
 		if reason, _ := n.unfit(0); reason != "" {
@@ -265,7 +263,7 @@ func drainText(j *Job, left uint64, blocked []string) string {
 	if len(j.Moves) == 0 && uint64(len(blocked)) >= left {
 		return "blocked: " + firstFew(blocked)
 	}
-	return fmt.Sprintf("%d cannot be moved now: %s", len(blocked), firstFew(blocked))
+	return fmt.Sprintf("%d shards cannot be moved now: %s", len(blocked), firstFew(blocked))
 }
 
 // firstFew returns the first few entries of a list as text, and how many more there are.

@@ -190,13 +190,13 @@ func (r *replicaChange) forward() Action {
 	case phaseAdd:
 		switch {
 		case r.j.Spec.Kind == JobPromote:
-			return r.end(at, JobFailed, fmt.Sprintf("%s has no replica of %s any more: add one first",
+			return r.end(at, JobFailed, fmt.Sprintf("%s no longer has a replica of %s: add a replica there first",
 				r.j.Spec.To, r.now.Desc.Shard))
 		case r.drops && !r.hasFrom:
-			return r.end(at, JobFailed, fmt.Sprintf("the replica of %s on %s has gone by other means: "+
-				"add one on %s if it is still wanted", r.now.Desc.Shard, r.j.Spec.From, r.j.Spec.To))
+			return r.end(at, JobFailed, fmt.Sprintf("the replica of %s on %s was removed outside this job: "+
+				"add a replica on %s if you still need it", r.now.Desc.Shard, r.j.Spec.From, r.j.Spec.To))
 		}
-		return r.change(at, "asks the shard's leader", Change{Op: ChangeAddLearner, Store: r.j.Spec.To})
+		return r.change(at, "sending the change to the shard's leader", Change{Op: ChangeAddLearner, Store: r.j.Spec.To})
 	case phaseSnapshot:
 		if s := r.snapshot(); s != nil && s.NoRoom != "" && r.undoable() {
 			return r.fail(at, fmt.Sprintf("%s: free space there, or choose another node", s.NoRoom))
@@ -204,7 +204,7 @@ func (r *replicaChange) forward() Action {
 		return r.wait(at, "")
 	case phaseCatchUp:
 		if !r.to.Active {
-			return r.wait(at, r.j.Spec.To.String()+" does not answer the leader")
+			return r.wait(at, r.j.Spec.To.String()+" is not responding to the shard's leader")
 		}
 		return r.wait(at, "")
 	case phaseJoint:
@@ -212,26 +212,26 @@ func (r *replicaChange) forward() Action {
 		if why := r.whyUnsafe(changes); why != "" {
 			return r.wait(at, why)
 		}
-		return r.change(at, "asks the shard's leader", changes...)
+		return r.change(at, "sending the change to the shard's leader", changes...)
 	case phaseLeave:
 		return r.leave(at)
 	case phaseRemove:
 		if r.now.Leader == r.from.Store {
-			return r.moveLeader(at, "the replica that goes still leads")
+			return r.moveLeader(at, "the replica to be removed is still the leader")
 		}
-		return r.change(at, "asks the shard's leader", Change{ChangeRemove, r.from.Store, r.from.Replica})
+		return r.change(at, "sending the change to the shard's leader", Change{ChangeRemove, r.from.Store, r.from.Replica})
 	case phaseGone:
 		if _, again := r.now.Desc.ReplicaOn(r.j.Spec.From); again {
 			return r.end(at, JobDone, "")
 		}
 		switch r.w.Disk {
 		case DiskDown:
-			return r.end(at, JobDone, r.j.Spec.From.String()+" is down: it drops its replica when it is back")
+			return r.end(at, JobDone, r.j.Spec.From.String()+" is down and will delete its replica when it restarts")
 		case DiskSilent:
 			if r.stuck >= r.w.Limits.Disk {
-				return r.end(at, JobDone, r.j.Spec.From.String()+" does not answer: it drops its replica when it is back")
+				return r.end(at, JobDone, r.j.Spec.From.String()+" is not responding and will delete its replica when it reconnects")
 			}
-			return r.wait(at, r.j.Spec.From.String()+" does not answer")
+			return r.wait(at, r.j.Spec.From.String()+" is not responding")
 		}
 		return r.wait(at, "")
 	}
@@ -242,14 +242,14 @@ func (r *replicaChange) forward() Action {
 // the job transfers the leadership.
 func (r *replicaChange) leave(at Progress) Action {
 	if lead, ok := r.now.Desc.ReplicaOn(r.now.Leader); ok && lead.Role == base.RoleOutgoing {
-		return r.moveLeader(at, "the leader is a voter that leaves")
+		return r.moveLeader(at, "the leader is a voter that is being removed")
 	}
 	if !r.hasQuorums() {
-		return r.wait(at, "too few voters answer to leave Joint")
+		return r.wait(at, "too few voters are responding to leave the joint configuration")
 	}
 	// The present leader cannot finish the change. Another leader may.
 	if r.stuck >= 12*r.w.Limits.Joint {
-		return r.moveLeader(at, "the leader does not leave Joint")
+		return r.moveLeader(at, "the leader is stuck in the joint configuration")
 	}
 	return r.wait(at, "")
 }
@@ -268,9 +268,9 @@ func (r *replicaChange) moveLeader(at Progress, why string) Action {
 		}
 	}
 	if best.Store == 0 {
-		return r.wait(at, why+", and no other voter answers")
+		return r.wait(at, why+", and no other voter is responding")
 	}
-	detail := why + ": moves the leadership to " + best.Store.String()
+	detail := why + ": transferring the leadership to " + best.Store.String()
 	if r.w.Trouble != "" {
 		detail = r.w.Trouble
 	}
@@ -299,21 +299,21 @@ func (r *replicaChange) undo() Action {
 	switch at.Phase {
 	case phaseUndo:
 		if !over {
-			return r.change(at, "removes the learner again", Change{ChangeRemove, r.to.Store, r.to.Replica})
+			return r.change(at, "removing the learner that this job added", Change{ChangeRemove, r.to.Store, r.to.Replica})
 		}
 		why := r.w.Refused
 		if why == "" {
 			why = "no progress for " + r.stuck.Round(time.Second).String()
 		}
-		return r.end(at, JobFailed, join(r.j.Error, fmt.Sprintf("the learner on %s could not be removed again (%s): "+
-			"shardctl shards remove-replica %s --from %s", r.to.Store, why, r.now.Desc.Shard, r.to.Store)))
+		return r.end(at, JobFailed, join(r.j.Error, fmt.Sprintf("the learner that this job added on %s could not be removed "+
+			"(%s): run shardctl shards remove-replica %s --from %s", r.to.Store, why, r.now.Desc.Shard, r.to.Store)))
 	case phaseUndo + phaseAdd:
 		if r.mayHaveBegun() && r.stuck < r.w.Limits.Settle {
-			return r.wait(at, "waits for a change that may have begun")
+			return r.wait(at, "waiting for a change that may still be in flight")
 		}
 	case phaseUndo + phaseGone:
 		if r.w.Disk == DiskHolds && !over || r.w.Disk != DiskGone && r.w.Disk != DiskHolds && r.stuck < r.w.Limits.Disk {
-			return r.wait(at, "waits until it has gone from "+r.j.Spec.To.String())
+			return r.wait(at, "waiting for the learner to be deleted from "+r.j.Spec.To.String())
 		}
 	}
 	return r.end(at, state, r.j.Error)
@@ -337,11 +337,10 @@ func (r *replicaChange) withoutLeader() Action {
 		r.stuck = 0
 	}
 	if r.stuck < r.w.stall() {
-		return r.act(ActWait, at, "waits for the shard's leader: "+r.w.Why)
+		return r.act(ActWait, at, "waiting for the shard's leader: "+r.w.Why)
 	}
-	return r.end(at, JobFailed, join(r.j.Error, fmt.Sprintf("no leader of %s could be asked for %s (%s): start the nodes "+
-		"of its voters; shardctl shards describe %s shows which", r.j.Spec.Shard, r.stuck.Round(time.Second), r.w.Why,
-		r.j.Spec.Shard)))
+	return r.end(at, JobFailed, join(r.j.Error, fmt.Sprintf("no leader of %s could be reached for %s (%s): start the nodes of "+
+		"its voters, which shardctl shards describe %s lists", r.j.Spec.Shard, r.stuck.Round(time.Second), r.w.Why, r.j.Spec.Shard)))
 }
 
 // fail ends the job. If possible it first undoes the job's changes.
@@ -366,19 +365,19 @@ func (r *replicaChange) stalled(phase int) string {
 	shard, to, from, long := r.now.Desc.Shard, r.j.Spec.To, r.j.Spec.From, r.stuck.Round(time.Second)
 	switch phase {
 	case phaseSnapshot:
-		return fmt.Sprintf("the snapshot of %s made no progress for %s: see the log of %s and its free space, then try again",
-			shard, long, to)
+		return fmt.Sprintf("the Raft snapshot of %s made no progress for %s: check the process log and the free space of %s, "+
+			"then try again", shard, long, to)
 	case phaseCatchUp:
-		return fmt.Sprintf("the learner on %s came no closer to the leader of %s for %s: see that %s runs and can be reached",
-			to, shard, long, to)
+		return fmt.Sprintf("the learner on %s made no progress in catching up with the leader of %s for %s: "+
+			"check that %s is running and reachable", to, shard, long, to)
 	case phaseLeave:
-		return fmt.Sprintf("%s is Joint and has had no quorum to leave it for %s: start the nodes of its voters; "+
-			"it then leaves Joint by itself", shard, long)
+		return fmt.Sprintf("%s has had no quorum to leave its joint configuration for %s: start the nodes of its voters, "+
+			"and the change will finish", shard, long)
 	case phaseRemove:
-		return fmt.Sprintf("the demoted replica on %s could not be removed for %s: "+
-			"shardctl shards remove-replica %s --from %s", from, long, shard, from)
+		return fmt.Sprintf("the demoted replica on %s could not be removed for %s: run shardctl shards remove-replica %s --from %s",
+			from, long, shard, from)
 	case phaseGone:
-		return fmt.Sprintf("%s left the shard %s, but its data was still on disk after %s: see the log of %s",
+		return fmt.Sprintf("%s was removed from %s, but the replica's data was still on disk after %s: check the process log of %s",
 			from, shard, long, from)
 	}
 	return fmt.Sprintf("step %q made no progress for %s: %s", r.stepName(phase), long, r.lastDetail())
@@ -389,8 +388,7 @@ func (r *replicaChange) refused(phase int) string {
 	if phase != phaseRemove {
 		return r.w.Refused
 	}
-	return fmt.Sprintf("the demoted replica on %s could not be removed (%s): "+
-		"shardctl shards remove-replica %s --from %s",
+	return fmt.Sprintf("the demoted replica on %s could not be removed (%s): run shardctl shards remove-replica %s --from %s",
 		r.j.Spec.From, r.w.Refused, r.now.Desc.Shard, r.j.Spec.From)
 }
 
@@ -400,7 +398,7 @@ func (r *replicaChange) lastDetail() string {
 			return s.Detail
 		}
 	}
-	return "see the log of the shard's leader " + r.now.Leader.String()
+	return "check the process log of the shard's leader " + r.now.Leader.String()
 }
 
 // hasQuorums reports whether a quorum of voters answers. A shard in a joint configuration needs one in both
@@ -455,8 +453,8 @@ func whyVotersUnsafe(now *ShardStatus, changes []Change, alive func(ReplicaStatu
 	case total == 0:
 		return fmt.Sprintf("%s would have no voter left: add a replica elsewhere first", now.Desc.Shard)
 	case live <= total/2:
-		return fmt.Sprintf("only %d of the %d voters that %s would have are alive (%s not): start those nodes, or replace "+
-			"their replicas first", live, total, now.Desc.Shard, strings.Join(dead, ", "))
+		return fmt.Sprintf("only %d of the %d voters that %s would have are alive (down: %s): start the nodes that are down, "+
+			"or replace their replicas first", live, total, now.Desc.Shard, strings.Join(dead, ", "))
 	}
 	return ""
 }

@@ -168,7 +168,7 @@ func ScatterSteps(j *Job, s *ScatterStep, detail string, ended JobState) []Step 
 	replicas := Step{Name: "spread replicas", State: state, Detail: detail}
 	leaders := Step{Name: "spread leaders", State: StepWaiting}
 	if s.Replicas > 0 {
-		replicas.Detail = join(detail, fmt.Sprintf("%d apart", s.Replicas))
+		replicas.Detail = join(detail, fmt.Sprintf("replica counts differ by %d between nodes", s.Replicas))
 	}
 	switch {
 	case ended != 0:
@@ -177,7 +177,7 @@ func ScatterSteps(j *Job, s *ScatterStep, detail string, ended JobState) []Step 
 		replicas.State, leaders.State = StepDone, StepRunning
 	}
 	if s.Leaders > 0 {
-		leaders.Detail = fmt.Sprintf("%d apart", s.Leaders)
+		leaders.Detail = fmt.Sprintf("leader counts differ by %d between nodes", s.Leaders)
 	}
 	out := []Step{replicas}
 	for i := range j.Moves {

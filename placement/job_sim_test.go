@@ -433,7 +433,7 @@ func checkSimEnd(t *testing.T, s *simShard, j *Job, start *base.Descriptor) {
 	case JobCancelled, JobFailed:
 		// The shard must be as it was before the job, unless the error names what the job has left behind.
 		left := strings.Contains(j.Error, "remove-replica") || strings.Contains(j.Error, "no leader") ||
-			strings.Contains(j.Error, "is Joint") || strings.Contains(j.Error, "still on disk")
+			strings.Contains(j.Error, "leave its joint configuration") || strings.Contains(j.Error, "still on disk")
 		same := len(s.desc.Replicas) == len(start.Replicas)
 		for _, r := range start.Replicas {
 			now, ok := s.desc.Replica(r.Replica)

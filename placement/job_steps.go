@@ -106,7 +106,7 @@ func (r *replicaChange) steps(phase int, detail string, ended JobState) []Step {
 		case p == phase:
 			s.State, s.Detail = StepRunning, detail
 			if r.j.State == JobCancelling && r.changedVoters() {
-				s.Detail = join(detail, "the cancel came too late, the job goes on to its end")
+				s.Detail = join(detail, "the job was cancelled too late to undo, so it will finish")
 			}
 		case ended != 0:
 			s.State = StepSkipped
@@ -130,7 +130,7 @@ func (r *replicaChange) snapshotStep(s *Step, old Step) {
 			s.Detail = st.Phase
 		}
 	} else if s.State == StepRunning && s.Detail == "" {
-		s.Detail = "waits for the leader to send one"
+		s.Detail = "waiting for the leader to send a Raft snapshot"
 	}
 }
 

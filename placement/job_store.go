@@ -2,6 +2,7 @@ package placement
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -165,7 +166,7 @@ func (d *Directory) PutJob(ctx context.Context, j *Job) error {
 			return nil, err
 		}
 		if old.Rev != j.Rev {
-			return nil, fmt.Errorf("revision %d, saved %d: %w", j.Rev, old.Rev, ErrStale)
+			return nil, fmt.Errorf("the update is based on revision %d, but revision %d is stored: %w", j.Rev, old.Rev, ErrStale)
 		}
 		steps, err := d.takeLocks(ctx, &next, old)
 		if err != nil {
@@ -207,7 +208,7 @@ func (d *Directory) alreadyEnded(ctx context.Context, id JobID, value []byte) er
 	case ver != 0 && bytes.Equal(v, value):
 		return nil
 	}
-	return fmt.Errorf("it has ended: %w", ErrStale)
+	return fmt.Errorf("the job has already ended: %w", ErrStale)
 }
 
 // Job returns a running or ended job. ErrNotFound means that there is none, or that it ended too long ago.
@@ -245,19 +246,9 @@ func (d *Directory) Jobs(ctx context.Context, running bool, limit int) ([]*Job, 
 		return nil, err
 	}
 	out = append(ended, out...)
-	slices.SortStableFunc(out, func(a, b *Job) int { return -compareIDs(a.ID, b.ID) })
+	slices.SortStableFunc(out, func(a, b *Job) int { return cmp.Compare(b.ID, a.ID) })
 	out = slices.CompactFunc(out, func(a, b *Job) bool { return a.ID == b.ID })
 	return out[:min(len(out), limit)], nil
-}
-
-func compareIDs(a, b JobID) int {
-	switch {
-	case a < b:
-		return -1
-	case a > b:
-		return 1
-	}
-	return 0
 }
 
 func (d *Directory) scanJobs(ctx context.Context, lo, hi []byte, limit int, reverse bool) ([]*Job, error) {
@@ -290,7 +281,7 @@ func (d *Directory) CancelJob(ctx context.Context, id JobID) (*Job, error) {
 		}
 		if ver == 0 {
 			if out, err = d.Job(ctx, id); err == nil && out.State != JobCancelled {
-				err = fmt.Errorf("it is %s: %w", out.State, ErrEnded)
+				err = fmt.Errorf("the job is already %s: %w", out.State, ErrEnded)
 			}
 			return nil, err
 		}

@@ -31,7 +31,7 @@ func (c Commission) String() string {
 // SetCommission records the commission of a node. ErrNotFound means that there is no such node, ErrStale that it was
 // removed, which is final.
 func (d *Directory) SetCommission(ctx context.Context, node base.StoreID, c Commission) error {
-	return d.retry(ctx, "commission of "+node.String(), func() ([]wire.Sub, error) {
+	return d.retry(ctx, "update the membership state of "+node.String(), func() ([]wire.Sub, error) {
 		_, ver, err := d.kv.Get(ctx, NodeKey(node))
 		if err != nil {
 			return nil, err
@@ -49,7 +49,7 @@ func (d *Directory) SetCommission(ctx context.Context, node base.StoreID, c Comm
 				return nil, err
 			}
 			if have == Removed {
-				return nil, fmt.Errorf("it has been removed: %w", ErrStale)
+				return nil, fmt.Errorf("the node has been removed: %w", ErrStale)
 			}
 		} else if c == InCommission {
 			return nil, nil
@@ -95,7 +95,7 @@ func (d *Directory) Commissions(ctx context.Context) (map[base.StoreID]Commissio
 	lo, hi := tagSpan(tagCommission)
 	rows, err := d.kv.Scan(ctx, lo, hi, 0, false)
 	if err != nil {
-		return nil, fmt.Errorf("read commissions: %w", err)
+		return nil, fmt.Errorf("read the membership states of nodes: %w", err)
 	}
 	out := make(map[base.StoreID]Commission, len(rows))
 	for _, row := range rows {
@@ -104,7 +104,7 @@ func (d *Directory) Commissions(ctx context.Context) (map[base.StoreID]Commissio
 			return nil, err
 		}
 		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("commission %x: %w", row.Key, base.ErrCorrupt)
+			return nil, fmt.Errorf("invalid membership record %x: %w", row.Key, base.ErrCorrupt)
 		}
 		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = c
 	}
@@ -119,10 +119,10 @@ func decodeCommission(b []byte) (Commission, error) {
 		return 0, err
 	}
 	if c > Removed {
-		return 0, fmt.Errorf("commission %d: %w", c, base.ErrNewer)
+		return 0, fmt.Errorf("unknown membership state %d: %w", c, base.ErrNewer)
 	}
 	if c < Decommissioning {
-		return 0, fmt.Errorf("commission %d: %w", c, base.ErrCorrupt)
+		return 0, fmt.Errorf("invalid membership state %d: %w", c, base.ErrCorrupt)
 	}
 	return c, nil
 }
@@ -177,10 +177,10 @@ func (d *Directory) Draining(ctx context.Context) (map[base.StoreID]DrainMode, e
 			return nil, err
 		}
 		if mode > DrainReplicas {
-			return nil, fmt.Errorf("drain mark %x of mode %d: %w", row.Key, mode, base.ErrNewer)
+			return nil, fmt.Errorf("drain mark %x has the unknown mode %d: %w", row.Key, mode, base.ErrNewer)
 		}
 		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("drain mark %x of mode %d: %w", row.Key, mode, base.ErrCorrupt)
+			return nil, fmt.Errorf("drain mark %x has the invalid mode %d: %w", row.Key, mode, base.ErrCorrupt)
 		}
 		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = mode
 	}

@@ -27,7 +27,7 @@ func (d *Directory) SetNodeName(ctx context.Context, id base.StoreID, incarnatio
 		}
 		write.Code, write.Value = wire.OpPut, appendText([]byte{recordVersion}, name)
 	}
-	return d.retry(ctx, "name of "+id.String(), func() ([]wire.Sub, error) {
+	return d.retry(ctx, "set the name of "+id.String(), func() ([]wire.Sub, error) {
 		old, oldVer, err := d.kv.Get(ctx, write.Key)
 		if err != nil || bytes.Equal(old, write.Value) {
 			return nil, err
@@ -61,7 +61,7 @@ func (d *Directory) NodeNames(ctx context.Context) (map[base.StoreID]string, err
 	out := make(map[base.StoreID]string, len(rows))
 	for _, row := range rows {
 		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("name record %x: %w", row.Key, base.ErrCorrupt)
+			return nil, fmt.Errorf("invalid name record %x: %w", row.Key, base.ErrCorrupt)
 		}
 		r := newReader("name record", row.Value)
 		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = r.text()

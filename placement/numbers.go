@@ -34,8 +34,8 @@ func (e *NumberError) Error() string {
 	if e.At != "" {
 		at = " at " + e.At
 	}
-	return fmt.Sprintf("%s is, or was, another member of the cluster%s, and a number is never given twice: start the node with a "+
-		"certificate for the next one, `shardctl certs node %d` makes it", e.Node, at, e.Next)
+	return fmt.Sprintf("%s is or was another member of the cluster%s, and node ids are never reused: "+
+		"create a certificate for the next free id with `shardctl certs node %d`, and start the node with it", e.Node, at, e.Next)
 }
 
 // Unwrap returns ErrStale.
@@ -44,7 +44,7 @@ func (e *NumberError) Unwrap() error { return ErrStale }
 // JoinAs is JoinSpeaking for a node that brings its number, n.ID. A *NumberError says that it cannot have it.
 func (d *Directory) JoinAs(ctx context.Context, nonce []byte, n Node, speaks clusterversion.Range) (base.StoreID, error) {
 	if n.ID == 0 || n.ID > maxNumber {
-		return 0, fmt.Errorf("join as node %d: want a number from 1 to %d: %w", uint64(n.ID), uint64(maxNumber), ErrInvalid)
+		return 0, fmt.Errorf("cannot join as node %d: the id must be 1 to %d: %w", uint64(n.ID), uint64(maxNumber), ErrInvalid)
 	}
 	return d.join(ctx, nonce, n, d.versionCondition(ctx, n.Address, speaks), func() (base.StoreID, []wire.Sub, error) {
 		steps, err := d.claim(ctx, &n)
@@ -139,7 +139,7 @@ func appendNumbers(buf []byte, all []numbers) []byte {
 }
 
 func decodeNumbers(b []byte) ([]numbers, error) {
-	r := newReader("unused numbers", b)
+	r := newReader("unused node ids", b)
 	var all []numbers
 	for i := r.u32(); i > 0 && r.err == nil; i-- {
 		all = append(all, numbers{base.StoreID(r.u64()), base.StoreID(r.u64())})
@@ -149,7 +149,7 @@ func decodeNumbers(b []byte) ([]numbers, error) {
 	}
 	for i, n := range all {
 		if n.from == 0 || n.from >= n.to || i > 0 && n.from <= all[i-1].to {
-			return nil, fmt.Errorf("unused numbers: n%d to n%d at place %d: %w", n.from, n.to, i, base.ErrCorrupt)
+			return nil, fmt.Errorf("unused node ids: invalid range n%d to n%d at position %d: %w", n.from, n.to, i, base.ErrCorrupt)
 		}
 	}
 	return all, nil
@@ -163,9 +163,10 @@ func NewNumberedBootstrap(c Cluster, nodes []Node, splits [][]byte) (*Bootstrap,
 		case n.ID == 0:
 			continue
 		case n.ID > maxNumber:
-			return nil, fmt.Errorf("node %d: numbers end at %d: %w", uint64(n.ID), uint64(maxNumber), ErrInvalid)
+			return nil, fmt.Errorf("node id %d is above the limit of %d: %w", uint64(n.ID), uint64(maxNumber), ErrInvalid)
 		case twice:
-			return nil, fmt.Errorf("%s and %s both have the certificate of %s: each node needs its own: %w", other, n.Address, n.ID, ErrInvalid)
+			return nil, fmt.Errorf("%s and %s both have the certificate of %s, but each node needs its own certificate: %w",
+				other, n.Address, n.ID, ErrInvalid)
 		}
 		taken[n.ID] = n.Address
 	}

@@ -57,15 +57,15 @@ type Node struct {
 func (n *Node) Validate() error {
 	switch {
 	case n.Address == "":
-		return fmt.Errorf("node %s: empty address", n.ID)
+		return fmt.Errorf("node %s has no address", n.ID)
 	case len(n.Address) > maxText || len(n.HTTP) > maxText || len(n.Version) > maxText:
-		return fmt.Errorf("node %s: address, http address or version over %d bytes", n.ID, maxText)
+		return fmt.Errorf("node %s: the address, HTTP address or version is longer than %d bytes", n.ID, maxText)
 	case len(n.Labels) > maxLabels:
-		return fmt.Errorf("node %s: %d labels, at most %d", n.ID, len(n.Labels), maxLabels)
+		return fmt.Errorf("node %s has %d labels, but the limit is %d", n.ID, len(n.Labels), maxLabels)
 	}
 	for k, v := range n.Labels {
 		if k == "" || len(k) > maxText || len(v) > maxText {
-			return fmt.Errorf("node %s: label %.32q is empty or over %d bytes", n.ID, k, maxText)
+			return fmt.Errorf("node %s: label %.32q is empty or longer than %d bytes", n.ID, k, maxText)
 		}
 	}
 	return nil
@@ -200,7 +200,7 @@ func newReaderOf(what string, b []byte, last byte) (*reader, byte) {
 
 func (r *reader) bytes(n int) []byte {
 	if r.err == nil && (n < 0 || len(r.b) < n) {
-		r.err = fmt.Errorf("%s: %d bytes left, want %d: %w", r.what, len(r.b), n, base.ErrCorrupt)
+		r.err = fmt.Errorf("%s is truncated: %d bytes are left, but %d are needed: %w", r.what, len(r.b), n, base.ErrCorrupt)
 	}
 	if r.err != nil {
 		return nil
@@ -242,7 +242,7 @@ func (r *reader) text() string { return string(r.bytes(r.u16())) }
 
 func (r *reader) end() error {
 	if r.err == nil && len(r.b) > 0 {
-		r.err = fmt.Errorf("%s: %d bytes too many: %w", r.what, len(r.b), base.ErrCorrupt)
+		r.err = fmt.Errorf("%s has %d unexpected bytes at its end: %w", r.what, len(r.b), base.ErrCorrupt)
 	}
 	return r.err
 }

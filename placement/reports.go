@@ -149,11 +149,11 @@ func (v *StoreReports) Add(r *Report) (wantFull bool, err error) {
 	defer v.mu.Unlock()
 	s := v.mu.stores[r.Node.ID]
 	if s != nil && r.Node.Incarnation < s.node.Incarnation {
-		return false, fmt.Errorf("report of %s incarnation %d, seen %d: %w",
+		return false, fmt.Errorf("the report of %s is from incarnation %d, but incarnation %d has already reported: %w",
 			r.Node.ID, r.Node.Incarnation, s.node.Incarnation, ErrStale)
 	}
 	if s != nil && r.Node.Incarnation == s.node.Incarnation && r.Number < s.number {
-		return false, fmt.Errorf("report %d of %s, seen %d: %w", r.Number, r.Node.ID, s.number, ErrStale)
+		return false, fmt.Errorf("report %d of %s arrived after report %d: %w", r.Number, r.Node.ID, s.number, ErrStale)
 	}
 	if s == nil || r.Node.Incarnation != s.node.Incarnation {
 		s = &storeReport{}

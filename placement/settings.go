@@ -34,7 +34,7 @@ var partNames = []string{"all", "split", "merge", "replicas", "leaders", "hot", 
 func ParsePart(s string) (Part, error) {
 	i := slices.Index(partNames, s)
 	if i < 0 {
-		return 0, fmt.Errorf("unknown part of the driver %.32q, want one of %q: %w", s, partNames, ErrInvalid)
+		return 0, fmt.Errorf("unknown placement driver part %.32q; use one of %q: %w", s, partNames, ErrInvalid)
 	}
 	return 1 << i, nil
 }
@@ -139,7 +139,7 @@ const maxMillis = 100 * 365 * 24 * 3600 * 1000
 func (r *reader) millis() time.Duration {
 	ms := r.u64()
 	if r.err == nil && ms > maxMillis {
-		r.err = fmt.Errorf("%s: %d ms: %w", r.what, ms, base.ErrCorrupt)
+		r.err = fmt.Errorf("%s: the duration of %d ms is out of range: %w", r.what, ms, base.ErrCorrupt)
 	}
 	return time.Duration(ms) * time.Millisecond
 }
@@ -151,15 +151,16 @@ func (b *Balance) Validate() error {
 	}
 	switch {
 	case b.DownAfter < 0 || b.DownAfter.Milliseconds() > maxMillis || b.DownAfter > 0 && b.DownAfter < AliveFor:
-		return bad("a node counts as lost after %s, want %s at least: it reports each second", b.DownAfter, AliveFor)
+		return bad("the down-after time %s is out of range; it must be at least %s, because nodes report once a second",
+			b.DownAfter, AliveFor)
 	case b.MergeAge < 0 || b.MergeAge.Milliseconds() > maxMillis:
-		return bad("merge age %s", b.MergeAge)
+		return bad("the merge age %s is out of range", b.MergeAge)
 	case b.SplitBytes != 0 && b.SplitBytes < minSplitBytes:
-		return bad("split size of %d bytes, want %d at least", b.SplitBytes, minSplitBytes)
+		return bad("the split size is %d bytes, but must be at least %d", b.SplitBytes, minSplitBytes)
 	case b.SplitBytes != 0 && b.MergeBytes > b.SplitBytes/4:
-		return bad("shards below %d bytes would merge and above %d split: want at most a quarter", b.MergeBytes, b.SplitBytes)
+		return bad("the merge size of %d bytes must be at most a quarter of the split size of %d bytes", b.MergeBytes, b.SplitBytes)
 	case !(b.SplitRequests >= 0 && b.SplitRequests <= 1e12):
-		return bad("split at %g requests per second", b.SplitRequests)
+		return bad("the split threshold of %g requests per second is out of range", b.SplitRequests)
 	}
 	return nil
 }
@@ -185,7 +186,7 @@ func (d *Directory) balance(ctx context.Context) (Balance, uint64, error) {
 // UpdateBalance changes the settings of the driver and returns the new ones.
 func (d *Directory) UpdateBalance(ctx context.Context, change func(*Balance) error) (Balance, error) {
 	var out Balance
-	err := d.retry(ctx, "change the driver's settings", func() ([]wire.Sub, error) {
+	err := d.retry(ctx, "change the placement driver's settings", func() ([]wire.Sub, error) {
 		b, ver, err := d.balance(ctx)
 		if err != nil {
 			return nil, err
@@ -228,7 +229,8 @@ func DecodeRules(b []byte) (Rules, error) {
 		return Rules{}, err
 	}
 	if out.Revision == 0 || len(out.YAML) > MaxRules {
-		return Rules{}, fmt.Errorf("rules record: revision %d, %d bytes: %w", out.Revision, len(out.YAML), base.ErrCorrupt)
+		return Rules{}, fmt.Errorf("rules record has the invalid revision %d or size of %d bytes: %w",
+			out.Revision, len(out.YAML), base.ErrCorrupt)
 	}
 	return out, nil
 }
@@ -249,7 +251,7 @@ func (d *Directory) Rules(ctx context.Context) (Rules, error) {
 // changes nothing. ErrStale means that the present rules do not have the given revision. 0 accepts any revision.
 func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) (Rules, error) {
 	if len(yaml) > MaxRules {
-		return Rules{}, fmt.Errorf("rules of %d bytes, at most %d: %w", len(yaml), MaxRules, ErrInvalid)
+		return Rules{}, fmt.Errorf("the placement rules take %d bytes, but the limit is %d: %w", len(yaml), MaxRules, ErrInvalid)
 	}
 	var out Rules
 	err := d.retry(ctx, "set rules", func() ([]wire.Sub, error) {
@@ -267,7 +269,7 @@ func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) 
 			}
 		}
 		if revision != 0 && revision != out.Revision {
-			return nil, fmt.Errorf("they have revision %d, not %d: %w", out.Revision, revision, ErrStale)
+			return nil, fmt.Errorf("the placement rules have revision %d, not %d: %w", out.Revision, revision, ErrStale)
 		}
 		out = Rules{Revision: out.Revision + 1, YAML: yaml}
 		return []wire.Sub{
@@ -313,7 +315,8 @@ func DecodeVersions(b []byte) (Versions, error) {
 		return Versions{}, fmt.Errorf("version record: unknown flags %#x: %w", flags, base.ErrNewer)
 	}
 	if v.Active < clusterversion.V1 || v.Accepted < v.Active {
-		return Versions{}, fmt.Errorf("version record: active %s, accepted %s: %w", v.Active, v.Accepted, base.ErrCorrupt)
+		return Versions{}, fmt.Errorf("version record: active version %s does not match accepted version %s: %w",
+			v.Active, v.Accepted, base.ErrCorrupt)
 	}
 	v.Paused = flags&flagPaused != 0
 	return v, nil

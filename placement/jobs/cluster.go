@@ -1,8 +1,8 @@
-// Package jobs runs the jobs of a cluster: moves of replicas, drains, splits, merges, scatters and comparisons. They run on
-// the node that leads the meta shard. The pure functions of placement decide what a job does next; this package looks at the
-// cluster, does that, and saves the record of the job.
+// Package jobs runs the long operations of a cluster: replica moves, drains, splits, merges, scatters and verifications.
+// Jobs run on the node that leads the meta shard. The pure functions of package placement decide the next step of a job.
+// This package reads the state of the cluster, carries out that step, and saves the job's record.
 //
-// A Runner reaches the cluster through the interface Cluster only, and knows neither raft nor gRPC.
+// A Runner reaches the cluster only through the interface Cluster. It knows nothing about Raft or gRPC.
 package jobs
 
 import (

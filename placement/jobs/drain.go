@@ -2,8 +2,10 @@ package jobs
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"time"
 
@@ -68,10 +70,17 @@ func (d *drainTask) yield(busy *placement.BusyError) {
 }
 
 func (d *drainTask) rest(id base.ShardID, why string) {
-	if why == "" {
-		why = "was cancelled"
+	d.resting[id] = restingMove{cmp.Or(why, "the move was cancelled"), d.r.clock.Boot() + drainRest}
+}
+
+// coolingDown returns the shards that are still in their cool-down, each with the reason, and forgets the others.
+func (d *drainTask) coolingDown(now time.Duration) map[base.ShardID]string {
+	maps.DeleteFunc(d.resting, func(_ base.ShardID, r restingMove) bool { return now >= r.until })
+	out := make(map[base.ShardID]string, len(d.resting))
+	for id, r := range d.resting {
+		out[id] = r.why
 	}
-	d.resting[id] = restingMove{why, d.r.clock.Boot() + drainRest}
+	return out
 }
 
 // stepMove takes one step of one move.
@@ -102,7 +111,7 @@ func (d *drainTask) stepMove(ctx context.Context, m *placement.Move) {
 		d.touch(true)
 	case placement.ActEnd:
 		m.State, m.Error = a.State, a.Reason
-		d.logf("job move ended", "shard", m.Shard.String(), "to", m.To.String(), "state", m.State.String(),
+		d.logf("a replica move of the job ended", "shard", m.Shard.String(), "to", m.To.String(), "state", m.State.String(),
 			"error", m.Error)
 	default:
 		if !d.stateful { // a move that the record does not have yet is not begun
@@ -129,21 +138,15 @@ func (d *drainTask) plan(ctx context.Context) {
 		shards, err = d.left(ctx)
 	}
 	if err != nil {
-		d.logf("drain cannot look at the cluster", "err", err)
+		d.logf("the drain job cannot read the state of the cluster", "err", err)
 		return
 	}
 	w := placement.DrainInput{
-		Nodes: nodes, Shards: shards, Resting: make(map[base.ShardID]string), Settling: d.r.settling(nodes),
+		Nodes: nodes, Shards: shards, Settling: d.r.settling(nodes),
 		Pick:  d.r.cluster.Picker(d.job.Spec.From),
 		Watch: d.watch, Now: d.r.clock.Boot(), Limits: d.r.limits,
 	}
-	for id, rest := range d.resting {
-		if w.Now >= rest.until {
-			delete(d.resting, id)
-			continue
-		}
-		w.Resting[id] = rest.why
-	}
+	w.Resting = d.coolingDown(w.Now)
 	a := placement.NextDrain(d.job, w)
 	d.watch = d.watch.See(a.At, w.Now)
 	if d.job.Done != a.Done || d.job.Total != a.Total {
@@ -265,7 +268,7 @@ func (r *Runner) planScatter(ctx context.Context, s placement.JobSpec) (*placeme
 		return nil, err
 	}
 	if len(shards) == 0 {
-		return nil, Refusal("shardctl shards list shows the shards", "no shard lies in the range")
+		return nil, Refusal("shardctl shards list shows the shards", "no shard lies in the key range")
 	}
 	j := &placement.Job{Spec: s, State: placement.JobRunning}
 	w, err := r.scatterInput(ctx, shards, nil)
@@ -346,21 +349,13 @@ func (s *scatterTask) plan(ctx context.Context) {
 		return
 	}
 	shards, err := s.r.shardsToScatter(look, &s.job.Spec)
-	resting := make(map[base.ShardID]string)
-	now := s.r.clock.Boot()
-	for id, rest := range s.resting {
-		if now >= rest.until {
-			delete(s.resting, id)
-			continue
-		}
-		resting[id] = rest.why
-	}
+	resting := s.coolingDown(s.r.clock.Boot())
 	var w placement.ScatterInput
 	if err == nil {
 		w, err = s.r.scatterInput(look, shards, resting)
 	}
 	if err != nil {
-		s.logf("scatter cannot look at the cluster", "err", err)
+		s.logf("the scatter job cannot read the state of the cluster", "err", err)
 		return
 	}
 	if s.r.settling(w.Nodes) {
@@ -402,7 +397,7 @@ func (s *scatterTask) lead(ctx context.Context, id base.ShardID, to base.StoreID
 	defer cancel()
 	if at, again := s.tried[id]; again && s.r.clock.Boot()-at < drainRest {
 		// Its leader is not where the last transfer brought it, or that has not been reported yet.
-		s.rest(id, "its leadership was moved just now")
+		s.rest(id, "the shard's leadership was just transferred")
 		return
 	}
 	if err := s.r.cluster.Transfer(call, id, to); err != nil {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -399,7 +400,7 @@ func TestTheEndOfEveryJobIsAnnouncedOnce(t *testing.T) {
 	// Long enough to have looked at its record in between.
 	release := b.hold("s2 add-learner n4")
 	j := b.start(r, placement.JobSpec{Kind: placement.JobMove, Shard: 2, From: 1, To: 4})
-	pause(testContext(t), reloadEvery+pollEvery)
+	ctxutil.Sleep(testContext(t), reloadEvery+pollEvery)
 	release()
 	b.await(j.ID, placement.JobDone)
 	select {
@@ -722,7 +723,7 @@ func TestADecommissionWaitsForANodeThatCanTakeTheReplicas(t *testing.T) {
 	}
 	j := b.start(r, placement.JobSpec{Kind: placement.JobDecommission, From: 3})
 	eventually(t, "it says what is in its way", func(context.Context) error {
-		if live := r.live(j.ID); live == nil || !strings.Contains(fmt.Sprint(live.Steps), "n4 does not report") {
+		if live := r.live(j.ID); live == nil || !strings.Contains(fmt.Sprint(live.Steps), "n4 is not sending reports") {
 			return errPending
 		}
 		return nil

@@ -72,8 +72,8 @@ func (r *Runner) planMerge(ctx context.Context, s placement.JobSpec) (*placement
 	_, _, apart := misaligned(left.Desc, right.Desc)
 	switch {
 	case len(left.Desc.Replicas) != len(right.Desc.Replicas):
-		return nil, Refusal("add or remove replicas, so that both have as many", "%s has %d replicas and %s has %d", s.Shard,
-			len(left.Desc.Replicas), s.Right, len(right.Desc.Replicas))
+		return nil, Refusal("add or remove replicas until both shards have the same number",
+			"%s has %d replicas and %s has %d", s.Shard, len(left.Desc.Replicas), s.Right, len(right.Desc.Replicas))
 	case apart > 0 && s.Origin == placement.OriginDriver:
 		return nil, Refusal("", "the replicas of %s and %s are not on the same nodes", s.Shard, s.Right)
 	}
@@ -170,7 +170,7 @@ func (t *mergeTask) begin(ctx context.Context, left *base.Descriptor) {
 			Shard: t.job.Spec.Right, From: from, To: to, State: placement.JobRunning,
 		}, nodes)
 		if why, resting := t.resting[t.job.Spec.Right]; resting {
-			t.fail("the replicas cannot be brought to the same nodes: " + why.why)
+			t.fail("the replicas of the two shards cannot be moved to the same nodes: " + why.why)
 		}
 		return
 	}
@@ -192,7 +192,7 @@ func (t *mergeTask) align(ctx context.Context) {
 	right := t.job.Spec.Right
 	if t.stepMoves(ctx) {
 		if why, resting := t.resting[right]; resting && t.job.State == placement.JobRunning {
-			t.fail("the replicas could not be brought to the same nodes: " + why.why)
+			t.fail("the replicas of the two shards could not be moved to the same nodes: " + why.why)
 			return
 		}
 		t.since = t.r.clock.Boot()
@@ -223,7 +223,7 @@ func (t *mergeTask) attemptEnded(err error) {
 	}
 	t.trouble = err.Error()
 	t.pause = t.r.clock.Boot() + backoff<<min(t.tries-1, 3)
-	t.logf("merge was not made", "reason", t.trouble)
+	t.logf("a merge attempt failed", "reason", t.trouble)
 	switch {
 	case errors.Is(err, ErrRefused), errors.Is(err, ErrAborted) && t.tries >= mergeAttempts:
 		t.fail(t.trouble)

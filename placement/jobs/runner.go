@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -72,7 +73,7 @@ func (r *Runner) Run(ctx context.Context) {
 			r.lead(ctx, term)
 			continue // it may lead again already, and the wake-up for that is used up
 		}
-		pauseUnless(ctx, clock.UntilAligned(r.watch), r.turned)
+		ctxutil.SleepOrWake(ctx, clock.UntilAligned(r.watch), r.turned)
 	}
 }
 
@@ -143,10 +144,10 @@ func (r *Runner) adopt(ctx context.Context, wg *sync.WaitGroup, term uint64, j *
 }
 
 // LeaderChanged tells the runner that the meta shard has another leader. It never blocks.
-func (r *Runner) LeaderChanged() { poke(r.turned) }
+func (r *Runner) LeaderChanged() { ctxutil.Poke(r.turned) }
 
 // Search makes the runner look for new jobs now.
-func (r *Runner) Search() { poke(r.wake) }
+func (r *Runner) Search() { ctxutil.Poke(r.wake) }
 
 // poke makes a job look at its record now.
 func (r *Runner) poke(id placement.JobID) {
@@ -154,7 +155,7 @@ func (r *Runner) poke(id placement.JobID) {
 	t := r.mu.tasks[id]
 	r.mu.Unlock()
 	if t != nil {
-		t.poke()
+		ctxutil.Poke(t.poked)
 	}
 }
 
@@ -201,16 +202,16 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		running: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_node_jobs", Help: "Jobs that this node runs now.",
+			Name: "shardd_node_jobs", Help: "Jobs that are running on this node.",
 		}, []string{"kind"}),
 		ended: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_jobs_ended_total", Help: "Jobs that came to their end on this node.",
+			Name: "shardd_node_jobs_ended_total", Help: "Jobs that ended on this node.",
 		}, []string{"kind", "outcome"}),
 		steps: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_job_steps_total", Help: "Steps of jobs that came to their end on this node.",
+			Name: "shardd_node_job_steps_total", Help: "Job steps that ended on this node.",
 		}, []string{"outcome"}),
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "shardd_node_job_seconds", Help: "How long jobs took from their start, by the wall clock.",
+			Name: "shardd_node_job_seconds", Help: "Duration of jobs from start to end, measured by the wall clock.",
 			Buckets: prometheus.ExponentialBuckets(0.1, 4, 10),
 		}, []string{"kind"}),
 	}
@@ -251,25 +252,3 @@ const callTimeout = 5 * time.Second
 
 // indexPage is how many records of the index are read at a time.
 const indexPage = 1000
-
-// pause waits, or returns early with ctx.
-func pause(ctx context.Context, d time.Duration) { pauseUnless(ctx, d, nil) }
-
-// pauseUnless waits like pause, but at most until news arrives.
-func pauseUnless(ctx context.Context, d time.Duration, news <-chan struct{}) {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-news:
-	case <-ctx.Done():
-	}
-}
-
-// poke leaves word in a channel of capacity 1. It never blocks.
-func poke(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}

@@ -39,7 +39,7 @@ func (r *Runner) planSplit(ctx context.Context, s placement.JobSpec) (*placement
 	if s.Shard == 0 {
 		for _, k := range s.Keys {
 			if bytes.Compare(k, base.UserStart()) <= 0 || bytes.Compare(k, base.UserEnd()) >= 0 {
-				return nil, Refusal("give user keys", "key %x lies outside the user's key space", k)
+				return nil, Refusal("split only at user keys", "key %x lies outside the user key space", k)
 			}
 		}
 		j.Steps = splitSteps(j, placement.StepWaiting, "")
@@ -50,7 +50,7 @@ func (r *Runner) planSplit(ctx context.Context, s placement.JobSpec) (*placement
 		return nil, err
 	}
 	if s.Shard == base.MetaShard {
-		return nil, Refusal("", "%s holds the system's own data and is never split", s.Shard)
+		return nil, Refusal("", "%s holds the cluster's metadata and is never split", s.Shard)
 	}
 	for _, k := range s.Keys {
 		if !now.Desc.Contains(k) || bytes.Equal(k, now.Desc.Start) {
@@ -102,11 +102,11 @@ func (s *splitTask) step(ctx context.Context) {
 		s.rest = s.r.clock.Boot() + backoff
 		if text := err.Error(); text != s.trouble {
 			s.trouble = text
-			s.logf("split was not done", "reason", text)
+			s.logf("a split attempt failed", "reason", text)
 		}
 		if stuck := s.r.clock.Boot() - s.since; stuck >= splitPatience {
 			s.steps(splitSteps(s.job, placement.StepFailed, ""))
-			s.finish(placement.JobFailed, fmt.Sprintf("no progress for %s: %s: mend that and split again",
+			s.finish(placement.JobFailed, fmt.Sprintf("no progress for %s: %s: fix the cause and split again",
 				stuck.Round(time.Second), s.trouble))
 			return
 		}
@@ -155,7 +155,7 @@ func (s *splitTask) advance(ctx context.Context) (refused bool, err error) {
 		n++
 	}
 	if n == 0 {
-		return false, fmt.Errorf("the index has %s for %x, which holds it no more", d, keys[0])
+		return false, fmt.Errorf("the shard index is out of date: %s no longer holds key %x", d, keys[0])
 	}
 	err = s.r.cluster.Split(ctx, SplitCommand{Desc: now.Desc, Keys: keys[:n]})
 	if err == nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -40,11 +41,11 @@ func (r *Runner) Start(ctx context.Context, s placement.JobSpec, dry bool) (*pla
 		if errors.As(err, &busy) || errors.Is(err, placement.ErrInvalid) {
 			return nil, err
 		}
-		return nil, fmt.Errorf("%w: shardctl jobs list: %v", ErrMayHaveStarted, err)
+		return nil, fmt.Errorf("%w (check with shardctl jobs list): %v", ErrMayHaveStarted, err)
 	}
 	r.Marks.Forget()
 	r.Search()
-	r.log.Info("job asked for", "job", j.ID.String(), "by", j.Spec.Asker, "kind", j.Spec.Kind.String(), "shard", uint64(j.Spec.Shard),
+	r.log.Info("job requested", "job", j.ID.String(), "by", j.Spec.Asker, "kind", j.Spec.Kind.String(), "shard", uint64(j.Spec.Shard),
 		"from", uint64(j.Spec.From), "to", uint64(j.Spec.To))
 	return j, nil
 }
@@ -76,7 +77,7 @@ func (r *Runner) planFree(ctx context.Context, s placement.JobSpec, dry bool) (*
 			}
 			cancelled = busy.Job
 		}
-		pause(ctx, r.poll)
+		ctxutil.Sleep(ctx, r.poll)
 		if ctx.Err() != nil {
 			return nil, err
 		}
@@ -149,7 +150,7 @@ func (r *Runner) AwaitReports(ctx context.Context, target base.StoreID, ids []ba
 		if !joining && (!missing || !r.settling(nodes)) || r.clock.Boot() >= until {
 			return nodes, nil
 		}
-		pause(ctx, r.poll)
+		ctxutil.Sleep(ctx, r.poll)
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}

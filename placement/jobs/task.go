@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -45,17 +46,13 @@ type mover struct {
 	rest      time.Duration // Boot time before which nothing is done again
 }
 
-func (t *task) poke() {
-	poke(t.poked)
-}
-
 func (t *task) show() { t.shown.Store(t.job.Clone()) }
 
 // run steps the job until it has ended, ctx ends, or another node runs it.
 func (t *task) run(ctx context.Context) {
 	t.job.Owner = t.term
 	t.touch(true)
-	t.logf("job taken over", "kind", t.job.Spec.Kind.String(), "state", t.job.State.String())
+	t.logf("running the job on this node", "kind", t.job.Spec.Kind.String(), "state", t.job.State.String())
 	step := t.stepReplicas
 	switch t.job.Spec.Kind {
 	case placement.JobDrain, placement.JobDecommission:
@@ -131,14 +128,14 @@ func (t *task) save(ctx context.Context) bool {
 			}
 			return true
 		case errors.Is(err, errNotMine):
-			t.logf("job goes on elsewhere")
+			t.logf("another meta leader has taken the job over")
 			return false
 		case errors.As(err, &busy) && t.busy != nil:
 			t.busy(busy)
 			continue
 		}
-		t.logf("cannot save job, trying again", "err", err)
-		pause(ctx, t.r.poll)
+		t.logf("cannot save the job; retrying", "err", err)
+		ctxutil.Sleep(ctx, t.r.poll)
 	}
 	return false
 }
@@ -162,7 +159,7 @@ func (t *task) put(ctx context.Context) error {
 }
 
 // errNotMine says that another node runs the job, or that it has ended.
-var errNotMine = errors.New("job is not run here any more")
+var errNotMine = errors.New("the job no longer runs on this node")
 
 // reload takes a cancel in that was recorded meanwhile.
 func (t *task) reload(ctx context.Context) error {
@@ -189,7 +186,7 @@ func (t *task) reload(ctx context.Context) error {
 	}
 	t.job.Rev = stored.Rev
 	if stored.State == placement.JobCancelling && t.job.State == placement.JobRunning {
-		t.logf("job is cancelled")
+		t.logf("cancelling the job")
 		t.job.State = placement.JobCancelling
 		t.touch(true)
 	}
@@ -325,5 +322,5 @@ func (t *task) act(ctx context.Context, j *placement.Job, mv *mover, a placement
 	}
 	mv.rest = t.r.clock.Boot() + backoff
 	mv.trouble = err.Error()
-	t.logf("job step was not done", "shard", j.Spec.Shard.String(), "reason", mv.trouble)
+	t.logf("a job step failed", "shard", j.Spec.Shard.String(), "reason", mv.trouble)
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -129,7 +130,7 @@ func (v *verifyTask) begin(ctx context.Context) (ended bool, trouble string) {
 		desc, err := v.pick(ctx)
 		switch {
 		case err != nil:
-			return false, "reads the index: " + err.Error()
+			return false, "waiting for the shard index: " + err.Error()
 		case desc == nil:
 			v.all = true
 		default:
@@ -168,12 +169,12 @@ func (v *verifyTask) compare(ctx context.Context, desc *base.Descriptor) {
 			c.done.Store(done)
 			c.total.Store(total)
 			if !c.sized.Swap(true) {
-				poke(changed)
+				ctxutil.Poke(changed)
 			}
 		})
 		c.result <- verified{findings, err}
 		close(c.result)
-		poke(changed)
+		ctxutil.Poke(changed)
 	}()
 }
 

@@ -32,11 +32,11 @@ func (r *round) evictLeaders() {
 		case a.Leaders == 0 || !a.alive:
 			continue
 		case a.leaving() || a.Drain != DrainNone:
-			why = a.ID.String() + " gives its leaderships away"
+			why = a.ID.String() + " is giving up its leaderships"
 		case a.Disk == DiskCritical:
 			why, full = a.ID.String()+" has no disk space left", true
 		case a.ID == r.p.evicting:
-			why = fmt.Sprintf("%s is slow: %s", a.ID, cmp.Or(a.Unhealthy, a.Slow, "it was a moment ago"))
+			why = fmt.Sprintf("%s is slow: %s", a.ID, cmp.Or(a.Unhealthy, a.Slow, "it was slow a moment ago"))
 		default:
 			continue
 		}
@@ -145,7 +145,7 @@ func (r *round) transferFrom(s *search, from *projectedStore, lo int) bool {
 	if pick == nil {
 		return false
 	}
-	r.transfer(pick, from, to, fmt.Sprintf("%s has %d leaders, %s %d", from.ID, from.leaders, to.ID, to.leaders))
+	r.transfer(pick, from, to, fmt.Sprintf("%s has %d leaders and %s has %d", from.ID, from.leaders, to.ID, to.leaders))
 	return true
 }
 
@@ -206,7 +206,7 @@ func (r *round) transferChain(s *search, eligible []*projectedStore, lo int) boo
 			return false
 		}
 		end := hops[done].to
-		why := fmt.Sprintf("%s has %d leaders, %s %d", from.ID, from.leaders, end.ID, end.leaders)
+		why := fmt.Sprintf("%s has %d leaders and %s has %d", from.ID, from.leaders, end.ID, end.leaders)
 		for i := done; hops[i].via >= 0; i = hops[i].via {
 			r.transfer(hops[i].by, hops[hops[i].via].to, hops[i].to, why)
 		}

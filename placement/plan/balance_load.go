@@ -109,7 +109,7 @@ func (r *round) evensLoad(m *measure, load Load, from, to *projectedStore, eligi
 // moveLoadOff moves the load of one shard off a store.
 func (r *round) moveLoadOff(m *measure, sh *Shard, from *projectedStore, eligible []*projectedStore, tol int) bool {
 	why := func(to *projectedStore) string {
-		return fmt.Sprintf("%s has %d %s per second, %s %d", from.ID, m.sum(&from.load), m.name, to.ID, m.sum(&to.load))
+		return fmt.Sprintf("%s has %d %s per second and %s has %d", from.ID, m.sum(&from.load), m.name, to.ID, m.sum(&to.load))
 	}
 	var heirs []*projectedStore
 	for i := range sh.Listed() {
@@ -178,9 +178,9 @@ func (r *round) swap(m *measure, sh *Shard, from, to, giver *projectedStore) boo
 		if p := back.ListedOn(from.ID); p == nil || !r.mayTakeOver(back, p) || !r.swapEvensLoad(m, sh, back, from, to, giver) {
 			continue
 		}
-		r.transfer(sh, from, to, fmt.Sprintf("%s has %d %s per second, %s %d", from.ID, m.sum(&from.load), m.name, to.ID,
-			m.sum(&to.load)))
-		r.transfer(back, giver, from, "comes for "+sh.ID.String()+", which is busier")
+		r.transfer(sh, from, to, fmt.Sprintf("%s has %d %s per second and %s has %d",
+			from.ID, m.sum(&from.load), m.name, to.ID, m.sum(&to.load)))
+		r.transfer(back, giver, from, "in exchange for "+sh.ID.String()+", which is busier")
 		return true
 	}
 	return false

@@ -245,7 +245,7 @@ func (r *round) moveFrom(s *search, from *projectedStore, eligible []*projectedS
 	if pick == nil {
 		return false
 	}
-	r.move(pick, from, to, fmt.Sprintf("%s has %d replicas, %s %d", from.ID, from.replicas, to.ID, to.replicas))
+	r.move(pick, from, to, fmt.Sprintf("%s has %d replicas and %s has %d", from.ID, from.replicas, to.ID, to.replicas))
 	return true
 }
 
@@ -370,8 +370,8 @@ func (r *round) balanceBytes(eligible []*projectedStore, tol int) {
 		if pick == nil {
 			return
 		}
-		r.move(pick, from, to, fmt.Sprintf("%s has %s, %s %s", from.ID, formatBytes(uint64(from.bytes)), to.ID,
-			formatBytes(uint64(max(to.bytes, 0)))))
+		r.move(pick, from, to, fmt.Sprintf("%s has %s and %s has %s", from.ID,
+			formatBytes(uint64(from.bytes)), to.ID, formatBytes(uint64(max(to.bytes, 0)))))
 		s.found = true
 	}
 }

@@ -1,8 +1,10 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
 	"math/bits"
+	"strings"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -29,15 +31,23 @@ const (
 
 const needKinds = 10
 
-var needNames = [needKinds]string{
-	"between two configurations", "short of voters", "misplaced", "too many replicas", "led from the wrong node",
-	"to split", "to merge", "hot by one key", "badly spread", "without quorum",
-}
+// needNames are identifiers: metric labels and JSON keys are made from them. needPhrases complete "the shard is".
+var (
+	needNames = [needKinds]string{
+		"between two configurations", "short of voters", "misplaced", "too many replicas", "led from the wrong node",
+		"to split", "to merge", "hot by one key", "badly spread", "without quorum",
+	}
+	needPhrases = [needKinds]string{
+		"stuck in a joint configuration", "short of voters", "misplaced", "over-replicated", "led from the wrong node",
+		"due to be split", "due to be merged", "busy because of one key", "badly spread", "without quorum",
+	}
+)
 
-// Names returns the needs in words.
-func (n Need) Names() []string {
-	var out []string
-	for i, name := range needNames {
+// Names returns the names of the needs.
+func (n Need) Names() []string { return n.words(&needNames) }
+
+func (n Need) words(table *[needKinds]string) (out []string) {
+	for i, name := range table {
 		if n&(1<<i) != 0 {
 			out = append(out, name)
 		}
@@ -173,42 +183,43 @@ next:
 // records the reasons.
 func (v *View) check(cfg *Config, sh *Shard, tr *trace) (need Need, spare int8) {
 	if sh.End == "" || len(sh.Listed()) == 0 {
-		tr.note("range", "no store has told its range yet: nothing is planned for it")
+		tr.note("range", "no node has reported the shard's key range yet, so nothing is planned")
 		return 0, 0
 	}
 	if sh.superseded {
-		tr.note("range", "its range belongs to a newer shard: merged away")
+		tr.note("range", "the shard was merged away, and a newer shard owns its key range")
 		return 0, 0
 	}
 	h := v.health(sh)
 	spare = int8(h.live - h.quorum)
-	tr.notef("voters", "%d voters, %d of them live, %d make a quorum", h.voters, h.live, h.quorum)
+	tr.notef("voters", "the shard has %d voters, of which %d are alive; a quorum needs %d", h.voters, h.live, h.quorum)
 	if spare < 0 {
-		tr.note("quorum", "no quorum lives: no change can be made until a node comes back, or the quorum is recovered by hand")
+		tr.note("quorum", "the shard has no quorum, so it cannot be changed until a node returns or an operator recovers the quorum")
 		need |= NeedUnavailable
 	}
 	if sh.Joint() {
 		// A new leader gets the same time to leave the joint configuration.
 		since := max(sh.ConfChanged, sh.Led)
 		if at := since + cfg.JointPatience; v.checkTime() >= at {
-			tr.notef("joint", "between two configurations for %s", (v.now - since).Round(time.Second))
+			tr.notef("joint", "the shard has been in a joint configuration for %s", (v.now - since).Round(time.Second))
 			return need | NeedLeaveJoint, spare
 		} else {
 			v.recheckUnlessTraced(tr, sh, at)
 		}
-		tr.note("joint", "between two configurations: nothing else is planned until that is left")
+		tr.note("joint", "the shard is in a joint configuration; nothing else is planned until the change finishes")
 		return need, spare
 	}
 	if sh.class&classFrozen != 0 {
 		into, _ := sh.MergingInto()
-		tr.notef("frozen", "frozen to be merged into %s: nothing else is planned until that is decided", into)
+		tr.notef("frozen", "the shard is frozen for a merge into %s; nothing else is planned until the merge commits or aborts", into)
 		if !tr.on() {
 			v.setReadyToMerge(sh, false)
 		}
 		return need, spare
 	}
 	if p := sh.keptAside(); p != nil {
-		tr.notef("kept aside", "nothing is planned until a person has decided about the replica on %s: %s", p.Store, sh.Fault(p.Store))
+		tr.notef("kept aside", "nothing is planned until an operator decides what to do with the replica on %s: %s",
+			p.Store, sh.Fault(p.Store))
 		if !tr.on() {
 			v.setReadyToMerge(sh, false)
 		}
@@ -240,14 +251,15 @@ func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 		need |= NeedRepair
 	}
 	for _, p := range h.leave {
-		tr.notef("replicas", "%s must lose its replicas", p.Store)
+		tr.notef("replicas", "all replicas must move off %s", p.Store)
 		need |= NeedPlace
 	}
 	var buf [16]Placed
 	placed := v.placed(sh, buf[:0])
 	fit := sh.rule.Fit(placed)
-	tr.notef("rule", "rule %s: voters %+d, learners %+d off, %d misplaced, isolation %.3f", sh.rule.Name(), -fit.Voters,
-		-fit.Learners, fit.Misplaced, fit.Isolation)
+	if tr.on() {
+		tr.notef("rule", "under rule %s, the shard has %s; the isolation score is %.3f", sh.rule.Name(), describeFit(fit), fit.Isolation)
+	}
 	if fit.Voters > 0 || fit.Learners > 0 {
 		need |= NeedRepair
 	}
@@ -260,7 +272,7 @@ func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 	if need == 0 {
 		if best := v.bestFit(sh.rule, len(placed)); fit.Isolation < best.Isolation-1e-9 ||
 			fit.Isolation < best.Isolation+1e-9 && fit.Preferred < best.Preferred-1e-9 {
-			tr.notef("spread", "isolation %.3f, %.3f could be had", fit.Isolation, best.Isolation)
+			tr.notef("spread", "the replicas have an isolation score of %.3f, but %.3f is possible", fit.Isolation, best.Isolation)
 			need |= NeedSpread
 		}
 	}
@@ -273,6 +285,25 @@ func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 	return need
 }
 
+// describeFit says how the replicas of a shard differ from what its rule requires.
+func describeFit(fit Fit) string {
+	var out []string
+	add := func(n int, noun, what string) {
+		if n > 1 {
+			noun += "s"
+		}
+		if n > 0 {
+			out = append(out, fmt.Sprintf("%d %s %s", n, noun, what))
+		}
+	}
+	add(fit.Voters, "voter", "too few")
+	add(-fit.Voters, "voter", "too many")
+	add(fit.Learners, "learner", "too few")
+	add(-fit.Learners, "learner", "too many")
+	add(fit.Misplaced, "replica", "misplaced")
+	return cmp.Or(strings.Join(out, " and "), "the required replicas")
+}
+
 // whyLost says why a replica has to be replaced.
 func (v *View) whyLost(sh *Shard, p *Peer) string {
 	s := v.stores[p.Store]
@@ -280,11 +311,11 @@ func (v *View) whyLost(sh *Shard, p *Peer) string {
 	case s.Commission == Removed:
 		return p.Store.String() + " was removed"
 	case s.down && !s.Known:
-		return p.Store.String() + " has never reported to this driver"
+		return p.Store.String() + " has never reported to this placement driver"
 	case s.down:
-		return fmt.Sprintf("%s has been silent for %s", p.Store, (v.now - s.Seen).Round(time.Second))
+		return fmt.Sprintf("%s has not reported for %s", p.Store, (v.now - s.Seen).Round(time.Second))
 	}
-	return "faulted: " + sh.Fault(p.Store)
+	return "the replica is faulted: " + sh.Fault(p.Store)
 }
 
 // preferredLeader returns the store of the best voter if the rule ranks it above the present leader's store, else nil.
@@ -320,12 +351,13 @@ func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
 	// after some time.
 	age := v.checkTime() - sh.Changed
 	if b := v.rules.Boundary(sh.Start, sh.End); b != "" {
-		tr.notef("split", "another rule begins at %q", b)
+		tr.notef("split", "another rule begins inside the shard, at %q", b)
 		need |= NeedSplit
 	}
 	if sh.class&classBig != 0 {
 		if age >= cfg.Settle/12 {
-			tr.notef("split", "%s, to split above %s", formatBytes(sh.Size), formatBytes(v.splitSize(sh)))
+			tr.notef("split", "the shard has %s, which is above the split size of %s",
+				formatBytes(sh.Size), formatBytes(v.splitSize(sh)))
 			need |= NeedSplit
 		} else {
 			v.recheckUnlessTraced(tr, sh, sh.Changed+cfg.Settle/12)
@@ -334,15 +366,16 @@ func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
 	if sh.class&classBusy != 0 {
 		switch {
 		case sh.class&classHotKey != 0:
-			tr.notef("split", "busy, but key %q carries the load: no split would help", sh.HotKey())
+			tr.notef("split", "the shard is busy, but a split would not help because key %q carries the load", sh.HotKey())
 			need |= NeedHotKey
 		case sh.class&classHasSpot == 0:
-			tr.note("split", "busy, but its leader knows no key that would divide the load")
+			tr.note("split", "the shard is busy, but its leader has found no key that divides the load")
 		case age < cfg.Settle:
-			tr.note("split", "busy, but its range has just changed")
+			tr.note("split", "the shard is busy, but it was split or merged too recently")
 			v.recheckUnlessTraced(tr, sh, sh.Changed+cfg.Settle)
 		default:
-			tr.notef("split", "busy: %d requests, %s per second", sh.Load.Requests(), formatBytes(sh.Load.Bytes()))
+			tr.notef("split", "the shard is busy, with %d requests and %s per second",
+				sh.Load.Requests(), formatBytes(sh.Load.Bytes()))
 			need |= NeedSplit
 		}
 	}
@@ -363,7 +396,7 @@ func (v *View) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) Need {
 		tr.note("merge", why)
 		return 0
 	}
-	tr.notef("merge", "with its right neighbour %s", right.ID)
+	tr.notef("merge", "the shard can merge with its right neighbour %s", right.ID)
 	return NeedMerge
 }
 
@@ -383,20 +416,21 @@ func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool
 	case sh.Meta():
 		return false
 	case sh.class&asWell != asWell:
-		tr.notef("merge", "%s, %d requests per second: not small and cold", formatBytes(sh.Size), sh.Load.Requests())
+		tr.notef("merge", "the shard is too large or too busy to merge, with %s and %d requests per second",
+			formatBytes(sh.Size), sh.Load.Requests())
 		return false
 	case need&(NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedSplit|NeedHotKey) != 0:
-		tr.note("merge", "other things come first")
+		tr.note("merge", "the shard needs other changes before it can merge")
 		return false
 	case !sh.rule.Merges():
-		tr.notef("merge", "rule %s keeps shards apart", sh.rule.Name())
+		tr.notef("merge", "rule %s does not allow merges", sh.rule.Name())
 		return false
 	case v.checkTime() < sh.Changed+cfg.MergeAge:
-		tr.notef("merge", "its range changed %s ago, too short a time", (v.now - sh.Changed).Round(time.Second))
+		tr.notef("merge", "the shard's key range changed only %s ago", (v.now - sh.Changed).Round(time.Second))
 		v.recheckUnlessTraced(tr, sh, sh.Changed+cfg.MergeAge)
 		return false
 	case v.checkTime() < sh.Cold+cfg.MergeColdFor:
-		tr.notef("merge", "cold for %s only", (v.now - sh.Cold).Round(time.Second))
+		tr.notef("merge", "the shard has been idle for only %s", (v.now - sh.Cold).Round(time.Second))
 		v.recheckUnlessTraced(tr, sh, sh.Cold+cfg.MergeColdFor)
 		return false
 	}
@@ -414,19 +448,19 @@ func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool
 func (v *View) whyNotMerged(cfg *Config, l, r *Shard) string {
 	switch {
 	case r == nil:
-		return "no right neighbour is known"
+		return "the shard has no known right neighbour"
 	case !r.readyToMerge:
-		return fmt.Sprintf("its right neighbour %s is not ready", r.ID)
+		return fmt.Sprintf("the right neighbour %s is not ready to merge", r.ID)
 	case l.rule != r.rule:
-		return fmt.Sprintf("its right neighbour %s is under rule %s", r.ID, r.rule.Name())
+		return fmt.Sprintf("the right neighbour %s belongs to a different rule, %s", r.ID, r.rule.Name())
 	case len(l.Listed()) != len(r.Listed()):
-		return fmt.Sprintf("its right neighbour %s has another number of replicas", r.ID)
+		return fmt.Sprintf("the right neighbour %s has a different number of replicas", r.ID)
 	case v.rules.Boundary(l.Start, r.End) != "":
-		return fmt.Sprintf("a rule begins between it and its right neighbour %s", r.ID)
+		return fmt.Sprintf("a rule begins between the shard and its right neighbour %s", r.ID)
 	case l.Size+r.Size > v.splitSize(l)/2 || l.Size+r.Size > v.splitSize(r)/2:
-		return fmt.Sprintf("with its right neighbour %s it would soon split again", r.ID)
+		return fmt.Sprintf("after a merge with %s, the shard would be large enough to split again soon", r.ID)
 	case l.Load.Requests()+r.Load.Requests() > cfg.SplitRequests/2:
-		return fmt.Sprintf("with its right neighbour %s it would be too busy", r.ID)
+		return fmt.Sprintf("after a merge with %s, the shard would be too busy", r.ID)
 	}
 	return ""
 }

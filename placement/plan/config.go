@@ -2,6 +2,7 @@ package plan
 
 import (
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -103,12 +104,10 @@ func ParsePart(s string) (Parts, error) {
 	if s == "all" {
 		return PartAll, nil
 	}
-	for i, name := range partNames {
-		if s == name {
-			return 1 << i, nil
-		}
+	if i := slices.Index(partNames[:], s); i >= 0 {
+		return 1 << i, nil
 	}
-	return 0, fmt.Errorf("unknown part %.32q of the driver, want all or one of %q", s, partNames[:])
+	return 0, fmt.Errorf("unknown placement driver part %.32q; use all or one of %q", s, partNames[:])
 }
 
 // Names returns the words of the parts.
@@ -178,23 +177,24 @@ func (c *Config) Validate() error {
 	case c.Tolerance < 2:
 		// With a tolerance of 1 a move would only swap the roles of two stores. Moves for bytes and load need some slack
 		// too; see balance_replicas.go.
-		return fmt.Errorf("tolerance of %d: at least 2", c.Tolerance)
+		return fmt.Errorf("the tolerance is %d, but must be at least 2", c.Tolerance)
 	case c.MergeBytes > c.SplitBytes/4:
-		return fmt.Errorf("merge size of %d is above a quarter of the split size of %d: shards would flap",
-			c.MergeBytes, c.SplitBytes)
+		return fmt.Errorf("the merge size of %d is above a quarter of the split size of %d, "+
+			"so shards would merge and split repeatedly", c.MergeBytes, c.SplitBytes)
 	case c.MergeRequests > c.SplitRequests/4 || c.MergeByteRate > c.SplitByteRate/4:
-		return fmt.Errorf("the load for a merge is above a quarter of that for a split: shards would flap")
+		return fmt.Errorf("the merge load is above a quarter of the split load, so shards would merge and split repeatedly")
 	case c.LowSpacePercent < 0 || c.LowSpacePercent > 90:
-		return fmt.Errorf("low space at %d percent", c.LowSpacePercent)
+		return fmt.Errorf("the low-space threshold is %d percent, but must be 0 to 90", c.LowSpacePercent)
 	case c.DownAfter < c.AliveFor:
-		return fmt.Errorf("down after %s, less than the %s for which a store counts as alive", c.DownAfter, c.AliveFor)
+		return fmt.Errorf("the down-after time %s is shorter than the %s for which a report keeps a node alive",
+			c.DownAfter, c.AliveFor)
 	}
 	for name, n := range map[string]int{
 		"operators": c.Operators, "snapshots per store": c.StoreSnapshots, "transfers per store": c.StoreTransfers,
 		"boundaries": c.Boundaries, "voters": c.Voters,
 	} {
 		if n < 1 {
-			return fmt.Errorf("%s: %d, at least 1", name, n)
+			return fmt.Errorf("the number of %s is %d, but must be at least 1", name, n)
 		}
 	}
 	return nil

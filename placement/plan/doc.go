@@ -1,9 +1,10 @@
-// Package plan decides on which stores the shards of a cluster belong, and which operators bring them there. Its input is
-// the cluster as the stores report it (View), the settings (Config) and the operators that already run. It does no I/O,
-// starts no goroutine, reads no clock and uses no random numbers. The same input always gives the same output, so a
-// decision can be repeated with a trace that explains it.
+// Package plan decides on which stores the shards of a cluster belong, and proposes the operators that get them there. An
+// operator is one change, such as a replica move, a leader transfer, a split or a merge. The input is the cluster as the
+// stores report it (View), the settings (Config) and the operators in flight. The package does no I/O, starts no goroutine,
+// reads no clock and uses no random numbers. The same input always gives the same output, so the planner can repeat a
+// decision with tracing on in order to explain it.
 //
-// The package does not carry operators out, and never assumes that somebody has. The reports show whether a step is done.
+// The package never executes an operator. It learns only from the reports whether an operator has taken effect.
 //
 //	reports -> View.Report -> View: stores, shards, indexes, shards whose checks must run again
 //	                            |

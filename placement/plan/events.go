@@ -64,11 +64,11 @@ func (e *Event) Detail() string {
 	case EventSplit:
 		return fmt.Sprintf("%s was split off", e.Other)
 	case EventSplitFrom:
-		return fmt.Sprintf("split off %s", e.Other)
+		return fmt.Sprintf("split off from %s", e.Other)
 	case EventMerged:
-		return fmt.Sprintf("took in %s", e.Other)
+		return fmt.Sprintf("absorbed %s", e.Other)
 	case EventMergedInto:
-		return fmt.Sprintf("taken in by %s", e.Other)
+		return fmt.Sprintf("merged into %s", e.Other)
 	case EventAdded:
 		return fmt.Sprintf("%s %s on %s added", e.Role, base.ReplicaName(e.Shard, e.Replica), e.Store)
 	case EventRemoved:
@@ -79,9 +79,9 @@ func (e *Event) Detail() string {
 		if e.From == 0 {
 			return fmt.Sprintf("%s leads in term %d", e.Store, e.Term)
 		}
-		return fmt.Sprintf("%s leads in term %d, before it %s", e.Store, e.Term, e.From)
+		return fmt.Sprintf("%s leads in term %d; the previous leader was %s", e.Store, e.Term, e.From)
 	case EventRecovered:
-		return fmt.Sprintf("recovered from the replica on %s; what only lost nodes had is gone", e.Store)
+		return fmt.Sprintf("recovered from the replica on %s; writes that only the lost nodes had are gone", e.Store)
 	}
 	return e.Kind.String()
 }
@@ -106,7 +106,7 @@ func (e *Event) Append(buf []byte) []byte {
 // DecodeEvent is the reverse of Append; errors wrap base.ErrCorrupt.
 func DecodeEvent(b []byte) (Event, error) {
 	if len(b) != eventSize || b[0] != eventVersion {
-		return Event{}, fmt.Errorf("shard event of %d bytes: %w", len(b), base.ErrCorrupt)
+		return Event{}, fmt.Errorf("shard event has the invalid size of %d bytes: %w", len(b), base.ErrCorrupt)
 	}
 	u64 := func(at int) uint64 { return binary.BigEndian.Uint64(b[at:]) }
 	e := Event{
@@ -115,7 +115,7 @@ func DecodeEvent(b []byte) (Event, error) {
 		Term: u64(51), Epoch: base.Epoch{ConfVer: u64(59), Version: u64(67)},
 	}
 	if e.Kind < EventSeen || e.Kind > EventRecovered || e.Role > base.RoleOutgoing {
-		return Event{}, fmt.Errorf("shard event of kind %d, role %d: %w", e.Kind, e.Role, base.ErrCorrupt)
+		return Event{}, fmt.Errorf("shard event has the invalid kind %d or role %d: %w", e.Kind, e.Role, base.ErrCorrupt)
 	}
 	return e, nil
 }

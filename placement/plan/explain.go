@@ -40,34 +40,35 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 	w := &Why{Past: p.journal.newest(limit, func(d *Decision) bool { return d.Shard == id })}
 	sh := v.shards[id]
 	if sh == nil {
-		w.Summary = fmt.Sprintf("%s is not known: merged away, or no store has reported it", id)
+		w.Summary = fmt.Sprintf("%s is not known: it was merged away, or no node has reported it", id)
 		return w, false
 	}
 	if v.rules == nil {
-		w.Summary = "no round has been planned yet"
+		w.Summary = "the placement driver has not completed a planning round yet"
 		return w, true
 	}
 	tr := &trace{}
 	need, _ := v.check(&cfg, sh, tr)
 	w.Lines = tr.lines
-	w.Summary = sh.String() + ": all is well"
+	w.Summary = sh.String() + ": no change is needed"
 	if sh.keptAside() != nil {
-		w.Summary = sh.String() + ": waits for a person"
+		w.Summary = sh.String() + ": waiting for an operator's decision"
 	}
-	if names := need.Names(); len(names) > 0 {
+	if names := need.words(&needPhrases); len(names) > 0 {
 		w.Summary = sh.String() + ": " + strings.Join(names, ", ")
 	}
 	r := p.dryRun(v, &cfg, running)
 	if op := r.inFlight[id]; op != nil {
-		w.Lines = append(w.Lines, Line{"running", op.String() + ": nothing else is planned meanwhile"})
+		w.Lines = append(w.Lines, Line{"running", op.String() + ": nothing else is planned for the shard until this finishes"})
 		return w, true
 	}
 	if x := r.p.backoffs[id]; x != nil && v.now < x.until {
-		w.Lines = append(w.Lines, Line{"waits", fmt.Sprintf("left alone for %s, after %d tries", (x.until - v.now).Round(time.Second), x.tries)})
+		w.Lines = append(w.Lines, Line{"waits", fmt.Sprintf("the driver is backing off for another %s, after %d attempts",
+			(x.until - v.now).Round(time.Second), x.tries)})
 		delete(r.p.backoffs, id)
 	}
 	if p.waitsForReports {
-		w.Lines = append(w.Lines, Line{"driver", "waits for reports: nothing is started yet"})
+		w.Lines = append(w.Lines, Line{"driver", "the driver starts nothing until the nodes have reported"})
 	}
 	served := false
 	for _, k := range r.needHandlers() {
@@ -83,7 +84,8 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 		r.maker, r.part = k.by, k.part
 		before := len(r.decisions)
 		k.serve(sh, t)
-		d := Decision{At: v.now, By: k.by, Shard: id, Outcome: "nothing: limits are used up, or it waits for another shard"}
+		d := Decision{At: v.now, By: k.by, Shard: id, Outcome: "no action: a concurrency limit is reached, " +
+			"or another shard must change first"}
 		if len(r.decisions) > before {
 			d = r.decisions[before]
 		}
@@ -127,7 +129,7 @@ func (r *round) needHandlers() []needHandler {
 
 // explainRest explains why the replicas of a shard that needs nothing are not on other stores.
 func (r *round) explainRest(sh *Shard) Decision {
-	d := Decision{At: r.v.now, By: "balance", Shard: sh.ID, Outcome: "nothing: it is where it should be"}
+	d := Decision{At: r.v.now, By: "balance", Shard: sh.ID, Outcome: "no action: the replicas are where they should be"}
 	if sh.rule == nil || len(sh.Listed()) == 0 {
 		return d
 	}
@@ -150,10 +152,11 @@ func (r *round) explainRest(sh *Shard) Decision {
 				continue
 			}
 			c.Verdict, c.Score = filterFuller.String(), f.Isolation
-			c.Detail = fmt.Sprintf("as good, but with %d replicas not emptier by 2 than %s with %d", a.replicas, from.ID, from.replicas)
+			c.Detail = fmt.Sprintf("an equally good place, but it has %d replicas, which is not at least 2 fewer than %s with %d",
+				a.replicas, from.ID, from.replicas)
 			if from.replicas-a.replicas >= 2 {
-				c.Detail = fmt.Sprintf("as good and emptier than %s by %d; moves wait until the largest difference passes the tolerance, "+
-					"and any other shard will do as well", from.ID, from.replicas-a.replicas)
+				c.Detail = fmt.Sprintf("an equally good place that differs from %s by %d replicas; the driver moves some shard "+
+					"only when the largest difference exceeds the tolerance", from.ID, from.replicas-a.replicas)
 				break
 			}
 		}
@@ -167,9 +170,9 @@ func (r *round) describePeer(sh *Shard, a *projectedStore) string {
 	p := sh.On(a.ID)
 	switch {
 	case p.Role == 0:
-		return "holds a replica that is not listed any more"
+		return "holds a replica that is no longer a member of the shard"
 	case sh.Leader == a.ID:
-		return fmt.Sprintf("has the leader; %d leaders in all", a.leaders)
+		return fmt.Sprintf("leads this shard, and %d shards in total", a.leaders)
 	}
 	return "has a " + p.Role.String()
 }
@@ -191,30 +194,31 @@ func (p *Planner) WhyNode(v *View, cfg Config, id base.StoreID, running []*Opera
 	}
 	w.Summary = fmt.Sprintf("%s: %d replicas, %d leaders, %s; %s", id, s.Replicas, s.Leaders, formatBytes(s.Bytes), v.describeStore(s))
 	if a.replicas != s.Replicas || a.leaders != s.Leaders {
-		add("in flight", "%d replicas and %d leaders once all that runs is done; %d snapshots come, %d go, %d transfers", a.replicas,
-			a.leaders, a.in, a.out, a.transfers)
+		add("in flight", "the node will have %d replicas and %d leaders once the running operators finish; in flight are %d "+
+			"incoming and %d outgoing Raft snapshots and %d leader transfers", a.replicas, a.leaders, a.in, a.out, a.transfers)
 	}
 	eligible, leads := r.eligible(), r.eligibleToLead()
 	compare := func(what string, of []*projectedStore, by func(*projectedStore) int) {
 		lo, hi, total := counts(of, by)
 		if len(of) > 0 {
-			add(what, "%d here; of the %d nodes that may get some: %d to %d, %d on average, differences up to %d are left alone",
+			add(what, "this node has %d; the %d eligible nodes have %d to %d, on average %d; differences of up to %d are tolerated",
 				by(a), len(of), lo, hi, total/len(of), r.tolerance(total, len(of)))
 		}
 	}
 	compare("replicas", eligible, byReplicas)
 	compare("leaders", leads, byLeaders)
 	if !a.takesReplicas() || !a.alive || a.slow || !a.hasRoom(0, &cfg, true) {
-		add("replicas", "gets none: %s", r.whyIneligible(a))
+		add("replicas", "the node gets no new replicas because it %s", r.whyIneligible(a))
 	}
 	if !a.alive || !a.mayLead() {
-		add("leaders", "gets none: %s", r.whyIneligible(a))
+		add("leaders", "the node gets no new leaders because it %s", r.whyIneligible(a))
 	}
 	if a.in >= cfg.StoreSnapshots || a.out >= cfg.StoreSnapshots {
-		add("limits", "%d snapshots come and %d go, of %d", a.in, a.out, cfg.StoreSnapshots)
+		add("limits", "the node has %d incoming and %d outgoing Raft snapshots, and the limit is %d each",
+			a.in, a.out, cfg.StoreSnapshots)
 	}
 	if r.p.evicting == id {
-		add("leaders", "they are taken off it, since it is slow")
+		add("leaders", "the driver is moving leaders off the node because it is slow")
 	}
 	needs := make([]int, needKinds)
 	for _, sh := range s.shards {
@@ -224,7 +228,7 @@ func (p *Planner) WhyNode(v *View, cfg Config, id base.StoreID, running []*Opera
 	}
 	for i, n := range needs {
 		if n > 0 {
-			add("shards", "%d of its shards: %s", n, needNames[i])
+			add("shards", "%d of the node's shards are %s", n, needPhrases[i])
 		}
 	}
 	for _, op := range running {
@@ -247,7 +251,7 @@ func (v *View) describeStore(s *Store) string {
 	case !s.Known:
 		out = append(out, "has not reported yet")
 	case !s.alive:
-		out = append(out, fmt.Sprintf("silent for %s", (v.now-s.Seen).Round(time.Second)))
+		out = append(out, fmt.Sprintf("has not reported for %s", (v.now-s.Seen).Round(time.Second)))
 	}
 	if s.Drain != DrainNone {
 		out = append(out, "drained")
@@ -262,7 +266,7 @@ func (v *View) describeStore(s *Store) string {
 		out = append(out, "short of disk space")
 	}
 	if len(out) == 0 {
-		return "well"
+		return "healthy"
 	}
 	return strings.Join(out, ", ")
 }
@@ -270,7 +274,7 @@ func (v *View) describeStore(s *Store) string {
 func (r *round) whyIneligible(a *projectedStore) string {
 	switch {
 	case !a.Listed:
-		return "it is no member of the cluster"
+		return "is not a member of the cluster"
 	case a.leaving() || a.Drain != DrainNone:
 		return filterWhy[filterLeaving]
 	case !a.alive:
@@ -281,14 +285,15 @@ func (r *round) whyIneligible(a *projectedStore) string {
 	if a.DiskCapacity == 0 {
 		return filterWhy[filterSpace]
 	}
-	return fmt.Sprintf("%s: %s free, %s are kept so", filterWhy[filterSpace], formatBytes(a.DiskFree), formatBytes(a.keepFree(r.cfg, true)))
+	return fmt.Sprintf("%s (%s are free, and %s must stay free)", filterWhy[filterSpace],
+		formatBytes(a.DiskFree), formatBytes(a.keepFree(r.cfg, true)))
 }
 
 // WhyOperator returns the journal's entries about an operator, the newest first, and false if there are none.
 func (p *Planner) WhyOperator(id uint64, limit int) (*Why, bool) {
 	w := &Why{Past: p.journal.newest(limit, func(d *Decision) bool { return d.Operator == id && id != 0 })}
 	if len(w.Past) == 0 {
-		w.Summary = fmt.Sprintf("nothing is left in the journal about operator %d", id)
+		w.Summary = fmt.Sprintf("the placement driver no longer has a record of operator %d", id)
 		return w, false
 	}
 	w.Summary = w.Past[0].Outcome
@@ -367,10 +372,10 @@ var filterNames = [filters]string{
 }
 
 var filterWhy = [filters]string{
-	"has a replica of the shard already", "does not report", "is drained or leaves the cluster",
-	"is unhealthy, slow, or was a minute ago", "is short of disk space", "is not allowed by the rule",
-	"has as many snapshots or transfers in flight as it may", "was tried not long ago, and failed",
-	"would make the placement worse", "has more already",
+	"already has a replica of the shard", "is not sending reports", "is drained or is leaving the cluster",
+	"is unhealthy or slow, or was within the last minute", "is short of disk space", "is not allowed by the rule",
+	"has reached its limit of Raft snapshots or leader transfers in flight", "was the target of a recent operator that failed",
+	"would make the placement worse", "already has more than the other nodes",
 }
 
 func (f filter) String() string { return filterNames[f] }

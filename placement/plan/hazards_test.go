@@ -29,7 +29,7 @@ func TestANewDriverStartsNothingBeforeAllStoresReport(t *testing.T) {
 	for ; now < 59*time.Second; now += time.Second {
 		hear(1)
 		r := p.Round(v, Config{}, now, nil)
-		if len(r.Ops) > 0 || !strings.Contains(r.Waiting, "3 of 4 nodes have not reported yet, n2 first") {
+		if len(r.Ops) > 0 || !strings.Contains(r.Waiting, "3 of 4 nodes have not reported yet, including n2") {
 			t.Fatalf("at %s: %q, %v", now, r.Waiting, r.Ops)
 		}
 	}

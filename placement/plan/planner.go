@@ -147,10 +147,10 @@ func (p *Planner) missingReports(v *View, cfg *Config) string {
 		return ""
 	}
 	if missing == 0 {
-		return "no node is known yet"
+		return "no node has registered yet"
 	}
-	return fmt.Sprintf("%d of %d nodes have not reported yet, %s first of them; begins without them in %s", missing, listed,
-		first, (cfg.Grace - (v.now - p.started)).Round(time.Second))
+	return fmt.Sprintf("%d of %d nodes have not reported yet, including %s; the driver starts without them in %s",
+		missing, listed, first, (cfg.Grace - (v.now - p.started)).Round(time.Second))
 }
 
 // Started tells the planner that an operator has been started under its present ID.

@@ -232,7 +232,7 @@ func TestSimulateListsRemainingProblems(t *testing.T) {
 		t.Fatalf("%+v", lost)
 	}
 	two := Simulate(v, Config{}, Trial{Lose: []base.StoreID{1, 2}})
-	if len(two.Problems) == 0 || !strings.Contains(strings.Join(two.Problems, "\n"), "30 shards: without quorum") {
+	if len(two.Problems) == 0 || !strings.Contains(strings.Join(two.Problems, "\n"), "30 shards are without quorum") {
 		t.Fatalf("%v", two.Problems)
 	}
 	gone := Simulate(evenView(3, 5), Config{}, Trial{Remove: []base.StoreID{2}})

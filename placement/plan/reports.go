@@ -65,10 +65,11 @@ type ReplicaReport struct {
 func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 	s := v.ensureStore(r.Store)
 	if r.Incarnation < s.Incarnation {
-		return false, fmt.Errorf("report of %s incarnation %d, seen %d: %w", r.Store, r.Incarnation, s.Incarnation, ErrStale)
+		return false, fmt.Errorf("the report of %s is from incarnation %d, but incarnation %d has already reported: %w",
+			r.Store, r.Incarnation, s.Incarnation, ErrStale)
 	}
 	if r.Incarnation == s.Incarnation && r.Number < s.Number {
-		return false, fmt.Errorf("report %d of %s, seen %d: %w", r.Number, r.Store, s.Number, ErrStale)
+		return false, fmt.Errorf("report %d of %s arrived after report %d: %w", r.Number, r.Store, s.Number, ErrStale)
 	}
 	s.Number = r.Number
 	v.advance(r.At)

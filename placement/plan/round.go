@@ -113,7 +113,7 @@ func (r *round) propose(op Operator, candidates []Candidate) {
 // recordUnserved records in the journal that nothing can be done about the need of a shard, and makes the shard pause.
 func (r *round) recordUnserved(sh *Shard, why string, candidates []Candidate) {
 	r.decisions = append(r.decisions, Decision{
-		At: r.v.now, By: r.maker, Shard: sh.ID, Outcome: "nothing: " + why, Candidates: candidates,
+		At: r.v.now, By: r.maker, Shard: sh.ID, Outcome: "no action: " + why, Candidates: candidates,
 	})
 	r.p.backoff(sh.ID, r.v.now, r.cfg)
 }

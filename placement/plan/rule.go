@@ -193,7 +193,7 @@ func (v *View) computeBestFit(rule Rule, n int) Fit {
 	for range n {
 		var pick *Store
 		for _, s := range v.order {
-			if !s.takesReplicas() || containsStore(placed, s) {
+			if !s.takesReplicas() || slices.ContainsFunc(placed, func(p Placed) bool { return p.Store == s }) {
 				continue
 			}
 			if ok, _ := rule.Allows(s); !ok {
@@ -209,15 +209,6 @@ func (v *View) computeBestFit(rule Rule, n int) Fit {
 		placed = append(placed, Placed{Store: pick})
 	}
 	return fit
-}
-
-func containsStore(placed []Placed, s *Store) bool {
-	for _, p := range placed {
-		if p.Store == s {
-			return true
-		}
-	}
-	return false
 }
 
 // takesReplicas reports whether a store may get replicas at all. Disk space, health and limits are checked elsewhere.

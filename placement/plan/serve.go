@@ -60,7 +60,7 @@ func priority(sh *Shard) Priority {
 // leaveJoint replaces the leader of a shard that stays in a joint configuration. Each new leader leaves it by itself.
 func (r *round) leaveJoint(sh *Shard, tr *trace) {
 	if sh.Leader == 0 || sh.need&NeedUnavailable != 0 {
-		r.recordUnserved(sh, "no leader is known", nil)
+		r.recordUnserved(sh, "the shard has no known leader", nil)
 		return
 	}
 	to, t := r.pickLeader(sh, tr)
@@ -70,7 +70,7 @@ func (r *round) leaveJoint(sh *Shard, tr *trace) {
 	}
 	r.propose(Operator{
 		Kind: OpTransfer, Shard: sh.ID, From: sh.Leader, To: to.ID, Priority: Urgent,
-		Reason: "its leader does not leave Joint",
+		Reason: "the leader is stuck in a joint configuration",
 	}, t.candidates(to, ""))
 	r.p.backoff(sh.ID, r.v.now, r.cfg) // gives the new leader time, more after each attempt
 }
@@ -85,12 +85,12 @@ func (r *round) split(sh *Shard, tr *trace) {
 	case sh.need&NeedUnavailable != 0 || sh.Leader == 0:
 		return
 	case b != "":
-		op.Keys, op.Reason = []string{b}, "another rule begins inside"
+		op.Keys, op.Reason = []string{b}, "another rule begins inside the shard"
 	case sh.class&classBig != 0:
 		// Each part gets about 0.6 of the limit, which leaves it room to grow. A shard far above the limit is cut into
 		// many parts at once.
 		op.By, op.Parts = "size", int(min(max(2, (sh.Size+limit*3/5-1)/(limit*3/5)), 64))
-		op.Reason = fmt.Sprintf("%s is above %s", formatBytes(sh.Size), formatBytes(limit))
+		op.Reason = fmt.Sprintf("the size of %s is above the limit of %s", formatBytes(sh.Size), formatBytes(limit))
 	default:
 		op.By, op.Parts = "load", 2
 		op.Reason = fmt.Sprintf("%d requests and %s per second", sh.Load.Requests(), formatBytes(sh.Load.Bytes()))
@@ -102,7 +102,7 @@ func (r *round) split(sh *Shard, tr *trace) {
 func (r *round) repair(sh *Shard, tr *trace) {
 	h := r.v.health(sh)
 	if h.live < h.quorum {
-		r.recordUnserved(sh, "no quorum lives", nil)
+		r.recordUnserved(sh, "the shard has no quorum", nil)
 		return
 	}
 	var lost []base.StoreID
@@ -119,7 +119,7 @@ func (r *round) repair(sh *Shard, tr *trace) {
 			if p.Role == base.RoleLearner && p.Flags == 0 && r.v.stores[p.Store].alive && !r.v.stores[p.Store].leaving() {
 				if ok, _ := sh.rule.Allows(r.v.stores[p.Store]); ok {
 					r.propose(Operator{
-						Kind: OpPromote, Shard: sh.ID, To: p.Store, Priority: priority(sh), Reason: "it is short of voters",
+						Kind: OpPromote, Shard: sh.ID, To: p.Store, Priority: priority(sh), Reason: "the shard has too few voters",
 					}, nil)
 					return
 				}
@@ -129,7 +129,7 @@ func (r *round) repair(sh *Shard, tr *trace) {
 	learner := fit.Voters <= 0
 	if learner && fit.Learners <= 0 {
 		// The shard has more replicas than the rule asks for, so the lost one is removed and not replaced.
-		r.remove(sh, h.lost[0].Store, priority(sh), "it is lost, and one too many")
+		r.remove(sh, h.lost[0].Store, priority(sh), "the replica is lost, and the shard has enough others")
 		return
 	}
 	// The replica to replace must have the same role as the new one.
@@ -145,15 +145,17 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		// If all nodes have a replica already, a faulted replica can only be replaced on its own node. Removing it makes
 		// nothing worse: it counts as a voter, but not as a live one.
 		if from != nil && from.Flags&PeerFaulted != 0 && r.v.stores[from.Store].alive && t.rejected[filterLimit] == 0 {
-			r.remove(sh, from.Store, priority(sh), "it is faulted, and no other node could have it: it is made anew there")
+			r.remove(sh, from.Store, priority(sh), "the replica is faulted and no other node can hold it, "+
+				"so it is rebuilt on the same node")
 			return
 		}
 		if t.rejected[filterLimit] == 0 { // a limit passes soon
-			r.recordUnserved(sh, "no node could have the replica that it lacks", t.candidates(nil, ""))
+			r.recordUnserved(sh, "no node can hold the missing replica", t.candidates(nil, ""))
 		}
 		return
 	}
-	op := Operator{Kind: OpAdd, Shard: sh.ID, To: to.ID, Learner: learner, Priority: priority(sh), Reason: "it is short of replicas"}
+	op := Operator{Kind: OpAdd, Shard: sh.ID, To: to.ID, Learner: learner, Priority: priority(sh),
+		Reason: "the shard has too few replicas"}
 	if from != nil {
 		op.Kind, op.From, op.Reason = OpMove, from.Store, "replaces a lost replica: "+r.v.whyLost(sh, from)
 	}
@@ -186,13 +188,13 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 		learner := p.Role == base.RoleLearner
 		keep := r.v.placed(sh, nil, p.Store)
 		if f := sh.rule.Fit(keep); learner && f.Learners <= 0 || !learner && f.Voters <= 0 {
-			r.remove(sh, p.Store, Comply, p.Store.String()+" must lose its replicas, and this is one too many")
+			r.remove(sh, p.Store, Comply, p.Store.String()+" is being emptied, and the shard has enough other replicas")
 			return
 		}
 		to, t := r.pickStoreForNeeded(sh, keep, learner, tr)
 		if to == nil {
 			if t.rejected[filterLimit] == 0 {
-				r.recordUnserved(sh, "no other node could have the replica on "+p.Store.String(), t.candidates(nil, ""))
+				r.recordUnserved(sh, "no other node can take over the replica on "+p.Store.String(), t.candidates(nil, ""))
 			}
 			return
 		}
@@ -212,13 +214,13 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 	from, to, t := r.bestImprovement(sh, now, fit, tr)
 	if to == nil {
 		if t.rejected[filterLimit] == 0 {
-			r.recordUnserved(sh, "no node would meet rule "+sh.rule.Name()+" better", t.candidates(nil, ""))
+			r.recordUnserved(sh, "no other node would satisfy rule "+sh.rule.Name()+" better", t.candidates(nil, ""))
 		}
 		return
 	}
 	r.propose(Operator{
 		Kind: OpMove, Shard: sh.ID, From: from.Store.ID, To: to.ID, Learner: from.Learner, Priority: Comply,
-		Reason: fmt.Sprintf("rule %s does not want it on %s", sh.rule.Name(), from.Store.ID),
+		Reason: fmt.Sprintf("rule %s does not allow the replica on %s", sh.rule.Name(), from.Store.ID),
 	}, t.candidates(to, r.describeStore(to)))
 }
 
@@ -263,13 +265,13 @@ func (r *round) spread(sh *Shard, tr *trace) {
 	from, to, t := r.bestImprovement(sh, now, fit, tr)
 	if to == nil {
 		if t.rejected[filterLimit] == 0 {
-			r.recordUnserved(sh, "no move would spread its replicas better", t.candidates(nil, ""))
+			r.recordUnserved(sh, "no move would spread the replicas better", t.candidates(nil, ""))
 		}
 		return
 	}
 	r.propose(Operator{
 		Kind: OpMove, Shard: sh.ID, From: from.Store.ID, To: to.ID, Learner: from.Learner, Priority: Comply,
-		Reason: fmt.Sprintf("spreads it better than %s does", from.Store.ID),
+		Reason: fmt.Sprintf("the replicas are spread better without %s", from.Store.ID),
 	}, t.candidates(to, r.describeStore(to)))
 }
 
@@ -284,7 +286,7 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 	learner := fit.Voters >= 0
 	h := r.v.health(sh)
 	if !learner && h.live-1 < (h.voters-1)/2+1 {
-		r.recordUnserved(sh, "too few of its voters live to take one out", nil)
+		r.recordUnserved(sh, "too few voters are alive to remove a replica safely", nil)
 		return
 	}
 	var pick *projectedStore
@@ -307,7 +309,8 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 		}
 		f := sh.rule.Fit(r.v.placed(sh, nil, p.Store))
 		a := r.projected(s)
-		tr.candidate(p.Store, outdone, fmt.Sprintf("isolation %.3f without it, %d replicas", f.Isolation, a.replicas), f.Isolation)
+		tr.candidate(p.Store, outdone, fmt.Sprintf("without this replica the isolation score is %.3f; the node has %d replicas",
+			f.Isolation, a.replicas), f.Isolation)
 		if pick == nil || k > rank || k == rank && betterTarget(pick, f, a, pickFit) {
 			pick, pickFit, rank = a, f, k
 		}
@@ -319,12 +322,12 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 	// superfluous.
 	if gone := sh.ListedOn(pick.ID); !learner && rank < 4 && pick.alive && gone.Flags&PeerUninitialised == 0 &&
 		h.live-1 < h.voters+fit.Voters {
-		r.recordUnserved(sh, "a voter does not answer: none that does is too many", nil)
+		r.recordUnserved(sh, "a voter is not responding, so none of the healthy voters can be removed", nil)
 		return
 	}
-	why := "one replica too many"
+	why := "the shard has too many replicas"
 	if learner {
-		why = "a learner that the rule does not ask for"
+		why = "the rule does not ask for this learner"
 	}
 	r.remove(sh, pick.ID, Comply, why)
 }
@@ -373,7 +376,7 @@ func (r *round) merge(l *Shard, tr *trace) {
 	if from == nil {
 		r.propose(Operator{
 			Kind: OpMerge, Shard: l.ID, Other: right.ID, Priority: Shape,
-			Reason: fmt.Sprintf("both are cold, together %s", formatBytes(l.Size+right.Size)),
+			Reason: fmt.Sprintf("both shards are idle, and together they have only %s", formatBytes(l.Size+right.Size)),
 		}, nil)
 		return
 	}
@@ -395,7 +398,7 @@ func (r *round) merge(l *Shard, tr *trace) {
 	}
 	op := Operator{
 		Kind: OpMove, Shard: mover.ID, From: from.Store, To: to.Store, Priority: Shape,
-		Reason: fmt.Sprintf("brings it to the stores of %s for a merge", stays.ID),
+		Reason: fmt.Sprintf("a merge needs the replicas on the same nodes as %s", stays.ID),
 	}
 	r.propose(op, nil)
 	r.inFlight[stays.ID] = &r.proposed[len(r.proposed)-1] // so that no other operator moves it

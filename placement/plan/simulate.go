@@ -192,7 +192,7 @@ func (w *simulation) summarize(out *TrialResult, nodes map[base.StoreID]*TrialNo
 	for i, set := range w.v.needs {
 		if n := set.Len(); n > 0 && Need(1<<i) != NeedHotKey && Need(1<<i) != NeedMerge {
 			first, _ := set.Min()
-			out.Problems = append(out.Problems, fmt.Sprintf("%d shards: %s, %s first of them", n, needNames[i], first.ID))
+			out.Problems = append(out.Problems, fmt.Sprintf("%d shards are %s, including %s", n, needPhrases[i], first.ID))
 		}
 	}
 }
@@ -339,10 +339,10 @@ func (w *simulation) apply(op *Operator) (failed string) {
 	v := w.v
 	sh := v.shards[op.Shard]
 	if sh == nil {
-		return "the shard is gone"
+		return "the shard no longer exists"
 	}
 	if h := v.health(sh); h.live < h.quorum {
-		return "no quorum lives"
+		return "the shard has no quorum"
 	}
 	d := sh.Desc()
 	switch op.Kind {
@@ -445,7 +445,7 @@ func (w *simulation) split(sh *Shard, op *Operator) string {
 	left.Epoch.Version++
 	for i, k := range keys {
 		if k <= sh.Start || k >= string(end) {
-			return fmt.Sprintf("key %q is not inside", k)
+			return fmt.Sprintf("key %q is not inside the shard", k)
 		}
 		w.lastShard++
 		d := left.Clone()
@@ -473,7 +473,7 @@ func (w *simulation) split(sh *Shard, op *Operator) string {
 func (w *simulation) merge(l *Shard, op *Operator) string {
 	r := w.v.shards[op.Other]
 	if r == nil || w.v.Right(l) != r || !sameStores(l, r) {
-		return "they are no neighbours on the same stores"
+		return "the shards are not neighbours on the same nodes"
 	}
 	d, size, load := l.Desc(), l.Size+r.Size, l.Load
 	load.Reads += r.Load.Reads

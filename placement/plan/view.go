@@ -419,16 +419,16 @@ func (v *View) Check() error {
 		if sh.End != "" {
 			ranged++
 			if got, ok := v.byKey.Get(sh); !ok || got != sh {
-				return fmt.Errorf("%s is not in the order by key", sh.ID)
+				return fmt.Errorf("%s is missing from the index by key", sh.ID)
 			}
 		}
 		for i, p := range sh.Peers {
 			s := v.stores[p.Store]
 			if s == nil || int(p.pos) >= len(s.shards) || s.shards[p.pos] != sh {
-				return fmt.Errorf("%s: place %d on %s is not its own", sh, p.pos, p.Store)
+				return fmt.Errorf("%s: position %d in the shard list of %s holds another shard", sh, p.pos, p.Store)
 			}
 			if i > 0 && p.Role != 0 && sh.Peers[i-1].Role == 0 {
-				return fmt.Errorf("%s: a stray before a listed peer", sh)
+				return fmt.Errorf("%s: an unlisted replica comes before a listed replica", sh)
 			}
 			w := at(p.Store)
 			w.held++
@@ -445,13 +445,13 @@ func (v *View) Check() error {
 		}
 	}
 	if ranged != v.byKey.Len() {
-		return fmt.Errorf("%d shards in the order by key, want %d", v.byKey.Len(), ranged)
+		return fmt.Errorf("the index by key has %d shards, but should have %d", v.byKey.Len(), ranged)
 	}
 	for _, s := range v.order {
 		w := at(s.ID)
 		got := sums{s.Replicas, s.Leaders, len(s.shards), s.Bytes, s.digest, s.Load}
 		if got != *w {
-			return fmt.Errorf("%s counts %+v, want %+v", s.ID, got, *w)
+			return fmt.Errorf("%s has the counts %+v, but should have %+v", s.ID, got, *w)
 		}
 	}
 	return nil

@@ -144,14 +144,14 @@ func TestSplitsAndMergesBecomeEvents(t *testing.T) {
 	expect("s2 created: first reported at epoch 1.1", "s2 leader: n1 leads in term 5")
 	left, mid, right := desc(2, "a", "f", 1, 2, 1, 2), desc(3, "f", "m", 1, 2, 1, 2), desc(4, "m", "z", 1, 2, 1, 2)
 	full(2, holds(left, 2, false), holds(mid, 2, true), holds(right, 2, false))
-	expect("s2 split: s3 was split off", "s3 split-from: split off s2", "s3 leader: n2 leads in term 5",
-		"s2 split: s4 was split off", "s4 split-from: split off s2")
+	expect("s2 split: s3 was split off", "s3 split-from: split off from s2", "s3 leader: n2 leads in term 5",
+		"s2 split: s4 was split off", "s4 split-from: split off from s2")
 	if got := v.Right(v.Right(v.Shard(2))); got.ID != 4 || v.Left(got).ID != 3 {
 		t.Fatal("the neighbours are wrong")
 	}
 	wide := desc(3, "f", "z", 1, 3, 1, 2)
 	full(2, holds(left, 2, false), holds(wide, 2, true))
-	expect("s3 merged: took in s4", "s4 merged-into: taken in by s3")
+	expect("s3 merged: absorbed s4", "s4 merged-into: merged into s3")
 	if v.Shard(4) != nil {
 		t.Fatal("the merged shard is still known") // n1 has never told of it
 	}

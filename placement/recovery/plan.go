@@ -89,7 +89,7 @@ func (m *planner) chooseSurvivor(it *shardState) {
 	if it.healthy = it.quorum(); it.healthy {
 		m.plan.Healthy++
 		if !slices.ContainsFunc(it.replicas, func(r Replica) bool { return r.Leads }) {
-			m.problem("%s has a quorum but no leader yet: wait for it", it.id)
+			m.problem("%s has a quorum but no leader yet: wait for the election", it.id)
 		}
 		return
 	}
@@ -98,9 +98,9 @@ func (m *planner) chooseSurvivor(it *shardState) {
 		switch {
 		case r.Desc == nil || r.Faulted != "":
 		case r.Busy:
-			m.problem("the replica of %s on %s could not be asked how far its log is: wait for it", it.id, r.Store)
+			m.problem("the replica of %s on %s did not report the length of its Raft log: wait, then try again", it.id, r.Store)
 		case r.Leads:
-			m.problem("the replica of %s on %s still takes itself for its leader: wait until it has noticed", it.id, r.Store)
+			m.problem("the replica of %s on %s still acts as leader: wait until it steps down", it.id, r.Store)
 		case it.chosen == nil || it.goesBefore(r):
 			it.chosen = r
 		}
@@ -175,7 +175,8 @@ func (m *planner) assignRanges() {
 			}
 			switch {
 			case it.healthy || !o.healthy && it.newest.Epoch.Version == o.newest.Epoch.Version:
-				m.problem("%s and %s overlap, and neither is newer: wait until both have applied their logs", it.newest, o.newest)
+				m.problem("%s and %s overlap, and neither is newer: wait until both have applied their Raft logs",
+					it.newest, o.newest)
 			case bytes.Compare(o.newest.Start, it.newest.Start) <= 0:
 				it.merged, it.mergedInto = true, o.id
 			default:
@@ -268,26 +269,26 @@ func (m *planner) planHole(start, end []byte, load map[base.StoreID]int) {
 		}
 	}
 	if on == 0 {
-		m.problem("no store is left")
+		m.problem("no node has survived")
 		return
 	}
 	load[on]++
-	s := Shard{Start: start, End: end, On: on, Loss: "everything: no replica is left, the range begins anew, empty"}
+	s := Shard{Start: start, End: end, On: on, Loss: "everything: no replica has survived, so the key range is recreated empty"}
 	d := &base.Descriptor{
 		Start: start, End: end, NextReplicaID: Jump + 1, Epoch: base.Epoch{ConfVer: Jump, Version: m.maxVersion + Jump},
 		Replicas: []base.ReplicaDesc{{Replica: Jump, Store: on, Role: base.RoleVoter}},
 	}
 	if start[0] == base.SpaceSystem {
 		s.Shard, d.Shard = base.MetaShard, base.MetaShard
-		s.Loss = "all records of the cluster: no replica is left, they are made anew from what the nodes know; " +
-			"rules, settings and jobs are lost"
+		s.Loss = "all cluster metadata: no replica has survived, so the records are rebuilt from the nodes; placement rules, " +
+			"settings and jobs are lost"
 	}
 	for _, r := range m.damagedIn(start, end) {
 		s.Loss += fmt.Sprintf("; the replica of %s on %s is faulted (%s)", r.Shard, r.Store, r.Faulted)
 		if !m.in.GiveUpDamaged {
-			m.problem("%s has replica %s of a range that would begin anew, empty. It is faulted (%s), and may be whole but for "+
-				"that: start %s again, which opens it anew; if it stays faulted, keep a copy of its data directory, and add "+
-				"--give-up-damaged to lose what it has", r.Store, base.ReplicaName(r.Shard, r.Replica), r.Faulted, r.Store)
+			m.problem("%s has replica %s of a key range that would be recreated empty. The replica is faulted (%s), but most of "+
+				"its data may be intact: restart %s to reopen the replica. If it stays faulted, copy the data directory and add "+
+				"--give-up-damaged to discard the replica", r.Store, base.ReplicaName(r.Shard, r.Replica), r.Faulted, r.Store)
 		}
 	}
 	s.Desc = d
@@ -327,23 +328,24 @@ func (it *shardState) loss() string {
 	}
 	switch member := it.isVoter(c); {
 	case !joint && !c.Changes && member && survive+voters/2+1 > voters:
-		parts = append(parts, "nothing that was acknowledged: every quorum had one of the replicas that are left")
+		parts = append(parts, "no acknowledged writes: every quorum included a surviving replica")
 	default:
-		text := fmt.Sprintf("writes that were acknowledged after index %d, which only the lost replicas had; how many is not known",
+		text := fmt.Sprintf("an unknown number of writes that were acknowledged after index %d and stored only on the lost replicas",
 			c.LastIndex)
 		if c.Silent > 0 {
-			text += fmt.Sprintf(" (%s last heard from a leader, or led, %s ago)", c.Store, c.Silent.Round(time.Second))
+			text += fmt.Sprintf(" (%s last had contact with a leader, or was the leader, %s ago)",
+				c.Store, c.Silent.Round(time.Second))
 		}
 		parts = append(parts, text)
 		if !member {
-			parts = append(parts, "the replica that is left was no voter any more, or not yet: it may be far behind")
+			parts = append(parts, "the surviving replica was not a voter, so it may be far behind")
 		}
 	}
 	if n := c.LastIndex - min(c.Commit, c.LastIndex); n > 0 {
-		parts = append(parts, fmt.Sprintf("%d entries that may or may not have been acknowledged are kept", n))
+		parts = append(parts, fmt.Sprintf("%d Raft log entries that may not have been acknowledged are kept", n))
 	}
 	if it.cutBy != 0 {
-		parts = append(parts, fmt.Sprintf("it ends where %s begins, which is newer", it.cutBy))
+		parts = append(parts, fmt.Sprintf("the shard now ends where the newer shard %s begins", it.cutBy))
 	}
 	return strings.Join(parts, "; ")
 }

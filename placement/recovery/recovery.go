@@ -1,18 +1,20 @@
-// Package recovery plans how to restore shards that have lost their quorum for ever. Its input is the inventories of the
-// surviving stores. The plan says which replica becomes the only one of its shard, which descriptor it gets, which replicas
-// are given up, what data may be lost, and which problems forbid the recovery. The package only computes this plan.
+// Package recovery plans how to restore shards that have permanently lost their quorum. Its input is the list of replicas
+// on each surviving store. The plan says which replica becomes the only member of its shard, which descriptor that replica
+// gets, which replicas are discarded, what data may be lost, and which problems prevent the recovery. The package only
+// computes the plan and changes nothing.
 //
-// The rules, with what breaks without each:
+// The plan follows these rules:
 //
-//   - A shard with a live quorum is left alone, and its range is taken as correct.
-//   - Of the others, the replica with the furthest log is chosen: by the term of its last entry, then by its index. Every
-//     entry that any survivor knows to be committed is in it (raft's leader completeness), a split or a merge among them,
-//     so the ranges that come out of it are never older than what another survivor has applied.
-//   - Where ranges overlap the higher Version owns the keys (rule I6). A shard keeps its start for life: one whose start is
-//     owned by a newer shard was merged away and is given up; otherwise it ends where the newer one begins.
-//   - A range that no shard owns then has no survivor, and begins anew, empty. A faulted replica does not count as a
-//     survivor, although perhaps only one of its blocks is damaged. Giving it up needs a separate consent.
-//   - Epochs, replica ids and terms jump. Everything that only the lost stores knew is then older than the new state.
+//   - A shard with a live quorum is left alone, and its key range is taken as correct.
+//   - For every other shard, the replica with the most up-to-date Raft log is chosen, by last term and then by last index.
+//     That log contains every entry that any survivor knows to be committed (Raft's leader completeness), including splits
+//     and merges. The resulting key ranges are therefore never older than those that another survivor has applied.
+//   - Where key ranges overlap, the descriptor with the higher Version owns the keys (rule I6). A shard's start key never
+//     changes. If a newer shard owns that key, the shard was merged away and is discarded. Otherwise the shard is cut off
+//     where the newer shard begins.
+//   - A key range that no shard owns has no survivor and is recreated empty. A faulted replica does not count as a survivor,
+//     even if only one of its blocks is corrupt, but the operator must consent separately before it is discarded.
+//   - Epochs, replica ids and terms jump ahead, so that any state on the lost stores is older than the recovered state.
 package recovery
 
 import (

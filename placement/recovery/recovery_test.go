@@ -131,8 +131,9 @@ func TestPlans(t *testing.T) {
 			"", "s"},
 		{"the last replica of three", []base.StoreID{1, 2}, []base.StoreID{3},
 			[]Replica{tail, replicaOn(m123, 3, 7, 9)},
-			"s2 [02,03) n3/3 on n0 drop []: writes that were acknowledged after index 40, which only the lost replicas had; how " +
-				"many is not known (n3 last heard from a leader, or led, 34s ago); 5 entries that may or may not have been acknowledged are kept\n" +
+			"s2 [02,03) n3/3 on n0 drop []: an unknown number of writes that were acknowledged after index 40 and stored " +
+				"only on the lost replicas (n3 last had contact with a leader, or was the leader, 34s ago); " +
+				"5 Raft log entries that may not have been acknowledged are kept\n" +
 				"s1 [03,04) n3/3", ""},
 		{"the furthest log wins, by term before index", []base.StoreID{1, 2, 3}, []base.StoreID{4, 5},
 			append([]Replica{replicaOn(all12345, 4, 6, 99), replicaOn(all12345, 5, 7, 40)}, healthyMeta[1:]...),
@@ -142,7 +143,7 @@ func TestPlans(t *testing.T) {
 			"s2 [02,03) n4/4 on n0 drop [{n5 s2 5}]", ""},
 		{"two of four: a quorum has had one of them", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{replicaOn(four, 3, 7, 40), replicaOn(four, 4, 7, 39)}, healthyMeta...), healthyRest...),
-			"s2 [02,026d) n3/3 on n0 drop [{n4 s2 4}]: nothing that was acknowledged", "after index"},
+			"s2 [02,026d) n3/3 on n0 drop [{n4 s2 4}]: no acknowledged writes", "after index"},
 		{"not if the log changes the replicas", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{changing, replicaOn(four, 4, 7, 39)}, healthyMeta...), healthyRest...),
 			"after index 40", "nothing that"},
@@ -151,22 +152,22 @@ func TestPlans(t *testing.T) {
 			"s2 [02,026d) n3/3", ""},
 		{"a learner that is further than the voter", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{replicaOn(learner, 3, 7, 40), replicaOn(learner, 4, 7, 41)}, healthyMeta...), healthyRest...),
-			"s2 [02,026d) n4/4 on n0 drop [{n3 s2 3}]: writes that were acknowledged after index 41, which only the lost replicas " +
-				"had; how many is not known; the replica that is left was no voter", ""},
+			"s2 [02,026d) n4/4 on n0 drop [{n3 s2 3}]: an unknown number of writes that were acknowledged after index 41 " +
+				"and stored only on the lost replicas; the surviving replica was not a voter", ""},
 		{"a stale leader has to notice first", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{leading(replicaOn(desc(2, "", "m", 1, 1, 2, 3), 3, 7, 40))}, healthyMeta...), healthyRest...),
-			"problem: the replica of s2 on n3 still takes itself for its leader", ""},
+			"problem: the replica of s2 on n3 still acts as leader", ""},
 		{"a quorum without a leader has to elect first", []base.StoreID{1}, []base.StoreID{2, 3},
 			[]Replica{replicaOn(all123, 2, 7, 40), replicaOn(all123, 3, 7, 40), leading(replicaOn(m123, 2, 7, 9)), replicaOn(m123, 3, 7, 9)},
 			"problem: s2 has a quorum but no leader yet", ""},
 		{"a busy replica has to answer first", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
-			append(append([]Replica{busy}, healthyMeta...), healthyRest...), "problem: the replica of s2 on n3 could not be asked", ""},
+			append(append([]Replica{busy}, healthyMeta...), healthyRest...), "problem: the replica of s2 on n3 did not report the length of its Raft log", ""},
 		{"a split that one survivor has applied", []base.StoreID{1, 2, 3}, []base.StoreID{4, 5},
 			append(append([]Replica{replicaOn(before, 4, 7, 44), replicaOn(after, 5, 7, 40), replicaOn(right, 5, 7, 12)}, healthyMeta[1:]...), healthyRest[1:]...),
 			"s2 [02,0266) n4/4 on n0 drop [{n5 s2 5}]\ns3 [0266,026d) n5/5", ""},
 		{"a stale replica of what was split since", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{replicaOn(stale, 3, 7, 40), replicaOn(moved, 4, 7, 12)}, healthyMeta...), healthyRest...),
-			"s2 [02,0266) n3/3\nit ends where s3 begins, which is newer\ns3 [0266,026d) n4/3", ""},
+			"s2 [02,0266) n3/3\nthe shard now ends where the newer shard s3 begins\ns3 [0266,026d) n4/3", ""},
 		{"a replica of what was merged away", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{replicaOn(wide, 3, 7, 40), replicaOn(merged, 4, 7, 12)}, healthyMeta...), healthyRest...),
 			"s2 [02,026d) n3/3\ngive up s3/3 on n4", ""},
@@ -177,12 +178,12 @@ func TestPlans(t *testing.T) {
 			"s0 [02,026d) n0/0 on n3 drop []: everything\ngive up s2/4 on n4", ""},
 		{"one that is faulted neither", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append(append([]Replica{faulted}, healthyMeta...), healthyRest...),
-			"everything: no replica is left, the range begins anew, empty; the replica of s2 on n3 is faulted (bad disk)\n" +
+			"everything: no replica has survived, so the key range is recreated empty; the replica of s2 on n3 is faulted (bad disk)\n" +
 				"give up s2/3 on n3\n" +
-				"problem: n3 has replica s2/3 of a range that would begin anew, empty. It is faulted (bad disk)", ""},
+				"problem: n3 has replica s2/3 of a key range that would be recreated empty. The replica is faulted (bad disk)", ""},
 		{"the meta shard is gone", []base.StoreID{1, 2}, []base.StoreID{3, 4, 5},
 			append([]Replica{replicaOn(desc(2, "", "m", 1, 1, 2, 3), 3, 7, 40)}, healthyRest...),
-			"s1 [03,04) n0/0 on n4 drop []: all records of the cluster", ""},
+			"s1 [03,04) n0/0 on n4 drop []: all cluster metadata", ""},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			in := Input{Failed: c.failed, Survivors: c.survivors, Replicas: c.replicas}

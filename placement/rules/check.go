@@ -65,7 +65,7 @@ func (c *checker) run() {
 	e := &c.e
 	c.checkSlots()
 	if e.Replicas%2 == 0 {
-		c.report(false, "%d replicas survive no more losses than %d do: want an odd number", e.Replicas, e.Replicas-1)
+		c.report(false, "%d replicas tolerate no more failures than %d: use an odd number", e.Replicas, e.Replicas-1)
 	}
 	var allowed []Store
 	for _, s := range c.stores {
@@ -86,15 +86,15 @@ func (c *checker) run() {
 		case len(values) == 0:
 			// No node has this label, so the level makes no difference. Most clusters have no racks.
 		case lack > 0:
-			c.report(false, "nodes without the label %s, of which %s, count as one %s", l, existing(lack, ""), l)
+			c.report(false, "the label %s is missing on %s; all nodes without the label count as one %s", l, plural(lack, "node"), l)
 		case i == 0 && len(values) == 2 && e.Replicas > 2:
-			c.report(false, "its nodes have 2 values of %s: the loss of one can take the majority of %d replicas; want 3", l,
-				e.Replicas)
+			c.report(false, "the allowed nodes have only 2 values of %s, "+
+				"so losing one value can lose the majority of %d replicas: use 3 values", l, e.Replicas)
 		}
 	}
 	for _, sel := range append(slices.Clone(e.Leaders.Prefer), e.Leaders.Avoid...) {
 		if len(c.stores) > 0 && !slices.ContainsFunc(allowed, func(s Store) bool { return sel.Matches(s.Labels) }) {
-			c.report(false, "no node that its replicas may be on has %s, which leaders names", sel)
+			c.report(false, "no allowed node matches %s, which is listed under leaders", sel)
 		}
 	}
 }
@@ -146,8 +146,7 @@ func (c *checker) checkSlots() {
 		if try(u, make([]bool, len(c.stores))) {
 			continue
 		}
-		c.report(c.constrained(), "wants %s, each on a node of its own, and the nodes that its constraints and groups allow "+
-			"cannot hold them all at once", e.wants())
+		c.report(c.constrained(), "needs %s on separate nodes, but its constraints and groups do not allow enough nodes", e.wants())
 		return
 	}
 }
@@ -173,11 +172,12 @@ func (c *checker) reportShortage(f *Fitter, r int, sl slot, fit int) {
 		}
 	}
 	if len(conds) == 0 {
-		c.report(false, "wants %s, %s: shards have fewer until more join", plural(sl.want, what), existing(fit, "node"))
+		c.report(false, "needs %s, but %s: shards will have fewer replicas until more nodes join",
+			plural(sl.want, what), existing(fit, "node"))
 		return
 	}
-	c.report(true, "wants %s, on nodes with %s, of which %s", plural(sl.want, what), strings.Join(conds, " and "),
-		existing(fit, ""))
+	c.report(true, "needs %s on nodes with %s, but %s", plural(sl.want, what), strings.Join(conds, " and "),
+		existing(fit, "such node"))
 }
 
 // checkCutGroups warns if the rule begins inside a group of keys that the enclosing rule keeps together.
@@ -188,7 +188,7 @@ func (c *checker) checkCutGroups(s *Set) {
 	outer := s.enclosing(c.e.Index)
 	o := s.Rule(outer)
 	if g := o.group(c.e.Prefix); g != nil && len(g) < len(c.e.Prefix) {
-		c.report(false, "begins inside a group of keys that %s keeps together: the group is divided there", o.Name)
+		c.report(false, "the prefix begins inside a key group that %s keeps together, so that group will be split", o.Name)
 	}
 }
 
@@ -235,16 +235,13 @@ func plural(n int, what string) string {
 	return fmt.Sprintf("%d %s", n, what)
 }
 
+// existing says that only n nodes of some kind exist.
 func existing(n int, what string) string {
-	switch {
-	case what != "" && n == 1:
-		return "1 " + what + " exists"
-	case what != "":
-		return fmt.Sprintf("%d %ss exist", n, what)
-	case n == 1:
-		return "1 exists"
-	case n == 0:
-		return "none exists"
+	switch n {
+	case 0:
+		return "no " + what + " exists"
+	case 1:
+		return "only 1 " + what + " exists"
 	}
-	return fmt.Sprintf("%d exist", n)
+	return fmt.Sprintf("only %d %ss exist", n, what)
 }

@@ -3,6 +3,7 @@ package rules
 import (
 	"bytes"
 	"fmt"
+	"slices"
 	"strings"
 
 	"go.yaml.in/yaml/v3"
@@ -53,11 +54,12 @@ func Diff(from, to *Set, shards func(start, end []byte) int) []string {
 	for i := range from.Rules {
 		r := &from.Rules[i]
 		if at, gone := old[r.Name]; gone && at == i {
-			out = append(out, fmt.Sprintf("- rule %s%s: its keys fall to %s", r.Name, count(from, i), to.name(to.For(r.Prefix))))
+			out = append(out, fmt.Sprintf("- rule %s%s: its keys are now covered by %s",
+				r.Name, count(from, i), to.name(to.For(r.Prefix))))
 		}
 	}
 	for _, b := range to.Boundaries() {
-		if !has(from.Boundaries(), b) {
+		if !slices.ContainsFunc(from.Boundaries(), func(old []byte) bool { return bytes.Equal(old, b) }) {
 			out = append(out, "  splits at "+keyText(b[1:]))
 		}
 	}
@@ -69,15 +71,6 @@ func (s *Set) name(i int) string {
 		return DefaultsName
 	}
 	return "rule " + s.Rules[i].Name
-}
-
-func has(all [][]byte, b []byte) bool {
-	for _, o := range all {
-		if bytes.Equal(o, b) {
-			return true
-		}
-	}
-	return false
 }
 
 // diffNode compares two maps of the canonical form, key by key.

@@ -93,11 +93,11 @@ func (f *Fitter) Explain(placed []Placed, others []Candidate, unfit func(base.St
 func (e *Effective) because() string {
 	switch {
 	case e.Index < 0:
-		return "no rule is for its keys, so the defaults hold"
+		return "no rule matches the shard's keys, so the defaults apply"
 	case e.Prefix[0] == base.SpaceSystem:
-		return "it is the meta shard"
+		return "the shard is the meta shard"
 	}
-	return "its keys begin with " + keyText(e.Prefix[1:])
+	return "the shard's keys begin with " + keyText(e.Prefix[1:])
 }
 
 // satisfies says which demands of the rule a replica in a slot meets.
@@ -113,7 +113,7 @@ func (e *Effective) satisfies(s slot) string {
 		out = append(out, "not ("+sel.String()+")")
 	}
 	if len(out) == 0 {
-		return "any node will do"
+		return "the rule allows any node"
 	}
 	return strings.Join(out, ", ")
 }
@@ -128,9 +128,9 @@ func (f *Fitter) misfit(p Placed, fit Fit) string {
 		lack = fit.Learners
 	}
 	if lack < 0 {
-		return "one more than the rule wants"
+		return "surplus: the shard has more replicas than the rule requires"
 	}
-	return "misplaced: not in a group that still needs one"
+	return "misplaced: the node is not in a group that still needs a replica"
 }
 
 // emptySlots says which replicas are missing.
@@ -179,10 +179,10 @@ func (f *Fitter) judgeCandidate(placed []Placed, fit Fit, c Candidate, unfit fun
 	case c.Unfit != "":
 		w.Verdict, w.Why = "unfit", c.Unfit
 		if better {
-			w.Why += ", else it would be a better place"
+			w.Why += "; otherwise the node would be a better place"
 		}
 	case fills:
-		w.Better, w.Verdict, w.Why = true, "better", "could have the replica that is missing"
+		w.Better, w.Verdict, w.Why = true, "better", "could hold the missing replica"
 	case better:
 		w.Better, w.Verdict = true, "better"
 		if why := unfit(placed[out].ID); why != "" {
@@ -191,9 +191,9 @@ func (f *Fitter) judgeCandidate(placed []Placed, fit Fit, c Candidate, unfit fun
 			w.Why = fmt.Sprintf("better than %s: %s", placed[out].ID, whatImproves(fit, best))
 		}
 	default:
-		w.Verdict, w.Why = "equal", "as good a place, not a better one"
+		w.Verdict, w.Why = "equal", "would be an equally good place, but no better"
 		if !f.anySwapAsGood(placed, fit, c) {
-			w.Verdict, w.Why = "spread", "worse spread than any that has a replica"
+			w.Verdict, w.Why = "spread", "would spread the replicas less well"
 		}
 	}
 	return w
@@ -229,7 +229,7 @@ func (f *Fitter) anySwapAsGood(placed []Placed, fit Fit, c Candidate) bool {
 	return false
 }
 
-const wider = "spreads the replicas wider"
+const wider = "spreads the replicas more widely"
 
 func whatImproves(old, now Fit) string {
 	switch {
@@ -283,8 +283,8 @@ func (x *Explanation) spread(f *Fitter, placed []Placed, others []Candidate) {
 		for _, v := range order {
 			parts = append(parts, fmt.Sprintf("%d in %s", counts[v], v))
 		}
-		x.Spread = append(x.Spread, fmt.Sprintf("%s: %s; %d used of %d that could be", l, strings.Join(parts, ", "),
-			len(order), len(possible)))
+		x.Spread = append(x.Spread, fmt.Sprintf("%s: %s; the replicas use %d of %d possible values",
+			l, strings.Join(parts, ", "), len(order), len(possible)))
 	}
 	for _, o := range x.Others {
 		if o.Better && strings.HasSuffix(o.Why, wider) {

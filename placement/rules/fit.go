@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"cmp"
 	"reflect"
 
 	"github.com/shardd/shardd/internal/base"
@@ -36,7 +37,7 @@ type Fit struct {
 func (f Fit) Compare(o Fit) int {
 	for _, d := range [...]int{
 		abs(o.Voters) - abs(f.Voters), o.Misplaced - f.Misplaced, abs(o.Learners) - abs(f.Learners),
-		sign(f.Isolation - o.Isolation), sign(f.Preferred - o.Preferred),
+		cmp.Compare(f.Isolation, o.Isolation), cmp.Compare(f.Preferred, o.Preferred),
 	} {
 		if d != 0 {
 			return d
@@ -46,16 +47,6 @@ func (f Fit) Compare(o Fit) int {
 }
 
 func abs(n int) int { return max(n, -n) }
-
-func sign(x float64) int {
-	switch {
-	case x > 0:
-		return 1
-	case x < 0:
-		return -1
-	}
-	return 0
-}
 
 // Fitter compares placements with one rule. It caches its judgement of a store for as long as the store has the same
 // map of labels. To change labels, give the store a new map. A Fitter is not safe for concurrent use.
@@ -166,7 +157,7 @@ func matchesAll(sels []Selector, labels map[string]string) bool {
 func (e *Effective) refuses(s Store) string {
 	for _, sel := range e.Constraints.Required {
 		if !sel.Matches(s.Labels) {
-			return "not " + sel.String()
+			return "the node does not match " + sel.String()
 		}
 	}
 	for _, sel := range e.Constraints.Prohibited {

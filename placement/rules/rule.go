@@ -1,7 +1,7 @@
-// Package rules defines where the replicas of a shard belong, by the prefix of its keys: how many there are, over
-// which labels they are spread, which stores may have them, and which should lead. It reads and writes rules as YAML,
-// checks them against the present stores, and compares the replicas of a shard with its rule. It does no I/O and reads
-// no clock. Package placement/plan decides when a replica moves.
+// Package rules defines placement rules. A rule applies to the shards under a key prefix. It says how many replicas those
+// shards have, over which node labels the replicas are spread, which nodes may hold them, and which nodes should lead.
+// The package reads and writes rules as YAML, checks them against the current nodes, and compares the replicas of a shard
+// with its rule. It does no I/O and reads no clock. Package placement/plan decides when a replica moves.
 package rules
 
 import (

@@ -205,7 +205,7 @@ func TestASetThatIsTooLargeIsRefused(t *testing.T) {
 	for i := range MaxRules + 1 {
 		fmt.Fprintf(&b, "- {name: r%d, prefix: p%d}\n", i, i)
 	}
-	if _, err := Parse("zones.yaml", []byte(b.String())); err == nil || !strings.Contains(err.Error(), "at most 1000") {
+	if _, err := Parse("zones.yaml", []byte(b.String())); err == nil || !strings.Contains(err.Error(), "the limit is 1000") {
 		t.Fatalf("%v", err)
 	}
 }
@@ -341,7 +341,7 @@ func TestAStoreWithNewLabelsIsJudgedAnew(t *testing.T) {
 	if ok, _ := f.Allows(Store{1, map[string]string{"pool": "a"}}); !ok {
 		t.Fatal("refused")
 	}
-	if ok, why := f.Allows(Store{1, map[string]string{"pool": "b"}}); ok || why != "not pool=a" {
+	if ok, why := f.Allows(Store{1, map[string]string{"pool": "b"}}); ok || why != "the node does not match pool=a" {
 		t.Fatalf("allowed %t: %s", ok, why)
 	}
 }

@@ -142,8 +142,7 @@ func parseTerm(s string) (term, error) {
 }
 
 func badTerm(s string) error {
-	return fmt.Errorf("%q is no condition on labels: want key=value, key!=value, key in (a, b), key not in (a, b), key "+
-		"or !key", s)
+	return fmt.Errorf("%q is not a label selector: use key=value, key!=value, key in (a, b), key not in (a, b), key or !key", s)
 }
 
 func newTerm(text, key string, o op, values ...string) (term, error) {

@@ -42,7 +42,7 @@ func (e *BadRuleError) Unwrap() error { return e.Err }
 // file stands for the built-in defaults.
 func Parse(name string, text []byte) (*Set, error) {
 	if len(text) > MaxText {
-		return nil, fmt.Errorf("%s: %d bytes, at most %d", name, len(text), MaxText)
+		return nil, fmt.Errorf("%s has %d bytes, but the limit is %d", name, len(text), MaxText)
 	}
 	dec := yaml.NewDecoder(bytes.NewReader(text))
 	var doc yaml.Node
@@ -53,7 +53,7 @@ func Parse(name string, text []byte) (*Set, error) {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
 	if err := dec.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return nil, fmt.Errorf("%s: more than one YAML document", name)
+		return nil, fmt.Errorf("%s contains more than one YAML document", name)
 	}
 	p := &parser{file: name}
 	s := p.set(doc.Content[0])
@@ -63,7 +63,7 @@ func Parse(name string, text []byte) (*Set, error) {
 	s.sortRules()
 	// The canonical text is what the cluster stores, and it may be longer than the text that was read.
 	if n := len(s.Marshal()); n > MaxText {
-		return nil, fmt.Errorf("%s: %d bytes written out in full, at most %d", name, n, MaxText)
+		return nil, fmt.Errorf("%s has %d bytes in its canonical form, but the limit is %d", name, n, MaxText)
 	}
 	return s, nil
 }
@@ -86,7 +86,7 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(k string
 		return
 	}
 	if n.Kind != yaml.MappingNode {
-		p.fail(n, what, "want `key: value` lines")
+		p.fail(n, what, "expected `key: value` lines")
 		return
 	}
 	var known []string
@@ -102,9 +102,9 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(k string
 		case f == nil:
 			p.err = &BadRuleError{File: p.file, Line: k.Line, Key: k.Value, Nearest: config.Nearest(known, k.Value)}
 		case seen[k.Value]:
-			p.fail(k, k.Value, "given twice")
+			p.fail(k, k.Value, "the key appears twice")
 		case v.Kind == yaml.AliasNode:
-			p.fail(v, k.Value, "aliases are not known here: write it out")
+			p.fail(v, k.Value, "YAML aliases are not supported: write the value out")
 		case !isNull(v): // `key:` with nothing after it says nothing
 			f(k.Value, v)
 		}
@@ -132,13 +132,13 @@ func (p *parser) set(n *yaml.Node) *Set {
 		r := &s.Rules[i]
 		at := &yaml.Node{Line: r.line}
 		if line, ok := names[r.Name]; ok && line == 0 {
-			p.fail(at, "name", "%q is taken by the defaults", r.Name)
+			p.fail(at, "name", "%q is reserved for the defaults", r.Name)
 		} else if ok {
-			p.fail(at, "name", "%q is the name of the rule of line %d too", r.Name, line)
+			p.fail(at, "name", "%q is already the name of the rule on line %d", r.Name, line)
 		}
 		names[r.Name] = r.line
 		if o := prefixes[string(r.Prefix)]; o != nil {
-			p.fail(at, r.Name, "is for the same keys as rule %s", o.Name)
+			p.fail(at, r.Name, "the rule covers the same keys as rule %s", o.Name)
 		}
 		prefixes[string(r.Prefix)] = r
 	}
@@ -158,7 +158,7 @@ func (p *parser) checkGroups(name string, line int, e Effective) {
 		}
 	}
 	if voters > e.Replicas {
-		p.fail(&yaml.Node{Line: line}, name, "its groups want %d voters, but replicas is %d", voters, e.Replicas)
+		p.fail(&yaml.Node{Line: line}, name, "the rule's groups need %d voters, but replicas is %d", voters, e.Replicas)
 	}
 }
 
@@ -167,12 +167,12 @@ func (p *parser) rule(n *yaml.Node) Rule {
 	read := p.settings(&r.Settings)
 	read["name"] = func(k string, v *yaml.Node) {
 		if r.Name = p.text(k, v); !isWord(r.Name) {
-			p.fail(v, k, "%q: want a word without blanks", r.Name)
+			p.fail(v, k, "%q must be one word without spaces", r.Name)
 		}
 	}
 	where := func(k string, v *yaml.Node, prefix []byte) {
 		if r.Prefix != nil {
-			p.fail(v, k, "a rule has either prefix or shards")
+			p.fail(v, k, "a rule can have prefix or shards, but not both")
 		}
 		r.Prefix = prefix
 	}
@@ -185,18 +185,18 @@ func (p *parser) rule(n *yaml.Node) Rule {
 	}
 	read["shards"] = func(k string, v *yaml.Node) {
 		if t := p.text(k, v); t != "system" {
-			p.fail(v, k, "%q: the only shards with a name are system", t)
+			p.fail(v, k, "unknown value %q: the only valid value is system", t)
 		}
 		where(k, v, base.SystemStart())
 	}
 	p.fields(n, "rule", read)
 	switch {
 	case r.Name == "":
-		p.fail(n, "rule", "has no name")
+		p.fail(n, "rule", "the rule has no name")
 	case r.Prefix == nil:
-		p.fail(n, r.Name, "has neither prefix nor shards: say which keys it is for")
+		p.fail(n, r.Name, "the rule has neither prefix nor shards: add one of them to select its keys")
 	case r.System() && (r.Split != nil || r.SplitSize != nil || r.Merge != nil):
-		p.fail(n, r.Name, "the meta shard is never split nor merged: split, split-size and merge mean nothing here")
+		p.fail(n, r.Name, "the meta shard is never split or merged: remove split, split-size and merge from this rule")
 	}
 	return r
 }
@@ -207,14 +207,14 @@ func parsePrefix(text string) ([]byte, error) {
 	if digits, ok := strings.CutPrefix(text, "0x"); ok {
 		var err error
 		if key, err = hex.DecodeString(digits); err != nil {
-			return nil, fmt.Errorf("%q is not hex: want an even number of the digits 0-9a-f after 0x", text)
+			return nil, fmt.Errorf("%q is not hexadecimal: write an even number of the digits 0-9a-f after 0x", text)
 		}
 	}
 	switch {
 	case len(key) == 0:
-		return nil, errors.New("is empty: what holds for all keys belongs under defaults")
+		return nil, errors.New("the prefix is empty: put settings for all keys under defaults")
 	case len(key) > MaxPrefix:
-		return nil, fmt.Errorf("%d bytes, at most %d", len(key), MaxPrefix)
+		return nil, fmt.Errorf("the prefix has %d bytes, but the limit is %d", len(key), MaxPrefix)
 	}
 	return base.UserKey(key), nil
 }
@@ -228,7 +228,7 @@ func (p *parser) settings(s *Settings) map[string]func(string, *yaml.Node) {
 			for _, item := range p.list(k, v, MaxLevels) {
 				l := p.text(k, item)
 				if !isWord(l) || slices.Contains(s.Spread, l) {
-					p.fail(item, k, "%q: want names of labels, widest first, each once", l)
+					p.fail(item, k, "%q is invalid or repeated: list each label name once, the widest failure domain first", l)
 				}
 				s.Spread = append(s.Spread, l)
 			}
@@ -258,8 +258,8 @@ func (p *parser) settings(s *Settings) map[string]func(string, *yaml.Node) {
 		"split-size": func(k string, v *yaml.Node) {
 			n, err := config.ParseBytes(p.text(k, v))
 			if err == nil && (n < minSplitSize || n > maxSplitSize) {
-				err = fmt.Errorf("%s is not within %s and %s", config.FormatBytes(n), config.FormatBytes(minSplitSize),
-					config.FormatBytes(maxSplitSize))
+				err = fmt.Errorf("%s is not between %s and %s", config.FormatBytes(n),
+					config.FormatBytes(minSplitSize), config.FormatBytes(maxSplitSize))
 			}
 			if err != nil {
 				p.fail(v, k, "%w", err)
@@ -292,12 +292,12 @@ func (p *parser) split(k string, v *yaml.Node) *Split {
 			if digits, ok := strings.CutPrefix(t, "0x"); ok {
 				b, err := hex.DecodeString(digits)
 				if err != nil {
-					p.fail(v, k, "%q is not hex", t)
+					p.fail(v, k, "%q is not hexadecimal", t)
 				}
 				s.Delimiter = b
 			}
 			if len(s.Delimiter) == 0 || len(s.Delimiter) > 16 {
-				p.fail(v, k, "want 1 to 16 bytes")
+				p.fail(v, k, "the delimiter must have 1 to 16 bytes")
 			}
 		},
 		"count": func(k string, v *yaml.Node) {
@@ -307,7 +307,7 @@ func (p *parser) split(k string, v *yaml.Node) *Split {
 		},
 	})
 	if (len(s.Delimiter) > 0) != (s.Count > 0) {
-		p.fail(v, k, "groups of keys need both delimiter and count")
+		p.fail(v, k, "key groups need both delimiter and count")
 	}
 	return s
 }
@@ -317,7 +317,7 @@ func (p *parser) group(n *yaml.Node) Group {
 	p.fields(n, "group", map[string]func(string, *yaml.Node){
 		"name": func(k string, v *yaml.Node) {
 			if g.Name = p.text(k, v); !isWord(g.Name) {
-				p.fail(v, k, "%q: want a word without blanks", g.Name)
+				p.fail(v, k, "%q must be one word without spaces", g.Name)
 			}
 		},
 		"replicas": func(k string, v *yaml.Node) {
@@ -335,7 +335,7 @@ func (p *parser) group(n *yaml.Node) Group {
 		"required": func(k string, v *yaml.Node) { g.Required = p.selectors(k, v) },
 	})
 	if len(g.Required) == 0 {
-		p.fail(n, "group", "has no required: say on which nodes its replicas belong")
+		p.fail(n, "group", "the group has no required list: add the labels of the nodes that may hold its replicas")
 	}
 	return g
 }
@@ -346,10 +346,10 @@ func (p *parser) list(k string, v *yaml.Node, most int) []*yaml.Node {
 	case v.Kind == yaml.ScalarNode:
 		return []*yaml.Node{v}
 	case v.Kind != yaml.SequenceNode:
-		p.fail(v, k, "want a list")
+		p.fail(v, k, "expected a list")
 		return nil
 	case len(v.Content) > most:
-		p.fail(v, k, "%d entries, at most %d", len(v.Content), most)
+		p.fail(v, k, "the list has %d entries, but the limit is %d", len(v.Content), most)
 		return nil
 	}
 	return v.Content
@@ -369,7 +369,7 @@ func (p *parser) selectors(k string, v *yaml.Node) []Selector {
 
 func (p *parser) text(k string, v *yaml.Node) string {
 	if v.Kind != yaml.ScalarNode {
-		p.fail(v, k, "want one word, in quotes if it has blanks or any of : , { } [ ] ! # in it")
+		p.fail(v, k, "expected a single value; quote it if it contains spaces or any of : , { } [ ] ! #")
 	}
 	return v.Value
 }
@@ -380,7 +380,7 @@ func (p *parser) number(k string, v *yaml.Node, lo, hi int) *int {
 	case err != nil:
 		p.fail(v, k, "%q is not a whole number", v.Value)
 	case n < lo || n > hi:
-		p.fail(v, k, "%d is not within %d and %d", n, lo, hi)
+		p.fail(v, k, "%d is not between %d and %d", n, lo, hi)
 	}
 	return &n
 }

@@ -37,7 +37,7 @@ func (c *Cluster) begin(op plan.Operator) {
 	op.ID = c.nextOp
 	for _, r := range c.running {
 		if op.Shard == r.op.Shard || op.Shard == r.op.Other || op.Other != 0 && (op.Other == r.op.Shard || op.Other == r.op.Other) {
-			c.fault("%s beside %s", op.String(), r.op.String())
+			c.fault("%s runs at the same time as %s", op.String(), r.op.String())
 		}
 	}
 	c.stats.Proposed[op.Kind]++
@@ -50,7 +50,7 @@ func (c *Cluster) begin(op plan.Operator) {
 // checkLimits checks that the running operators are within the limits of the settings.
 func (c *Cluster) checkLimits() {
 	if n := len(c.running); n > c.cfg.Operators {
-		c.fault("%d operators, at most %d", n, c.cfg.Operators)
+		c.fault("%d operators are running, but the limit is %d", n, c.cfg.Operators)
 	}
 	in, transfers, boundaries := map[base.StoreID]int{}, map[base.StoreID]int{}, 0
 	for _, r := range c.running {
@@ -61,16 +61,16 @@ func (c *Cluster) checkLimits() {
 			}
 			for _, id := range [...]base.StoreID{r.op.From, r.op.To} {
 				if transfers[id]++; transfers[id] > c.cfg.StoreTransfers {
-					c.fault("%d transfers to and from %s, at most %d", transfers[id], id, c.cfg.StoreTransfers)
+					c.fault("%d transfers involve %s, but the limit is %d", transfers[id], id, c.cfg.StoreTransfers)
 				}
 			}
 		case plan.OpMove, plan.OpAdd:
 			if in[r.op.To]++; in[r.op.To] > c.cfg.StoreSnapshots {
-				c.fault("%d snapshots to %s, at most %d", in[r.op.To], r.op.To, c.cfg.StoreSnapshots)
+				c.fault("%d Raft snapshots go to %s, but the limit is %d", in[r.op.To], r.op.To, c.cfg.StoreSnapshots)
 			}
 		case plan.OpSplit, plan.OpMerge:
 			if boundaries++; boundaries > c.cfg.Boundaries {
-				c.fault("%d splits and merges, at most %d", boundaries, c.cfg.Boundaries)
+				c.fault("%d splits and merges are running, but the limit is %d", boundaries, c.cfg.Boundaries)
 			}
 		}
 	}
@@ -157,10 +157,10 @@ func (c *Cluster) busy(id base.ShardID) bool {
 func (c *Cluster) advance(r *runningOperator) (done bool, failed string) {
 	sh := c.shards[r.op.Shard]
 	if sh == nil {
-		return false, "the shard is gone"
+		return false, "the shard no longer exists"
 	}
 	if c.now > r.op.Deadline && !joint(sh) {
-		return false, "it took too long"
+		return false, "the operator timed out"
 	}
 	switch r.op.Kind {
 	case plan.OpTransfer:
@@ -175,7 +175,7 @@ func (c *Cluster) advance(r *runningOperator) (done bool, failed string) {
 		return false, ""
 	}
 	if r.noRoom && r.op.Kind != plan.OpPromote {
-		return false, fmt.Sprintf("%s has no room", r.op.To)
+		return false, fmt.Sprintf("%s has no free space", r.op.To)
 	}
 	switch r.op.Kind {
 	case plan.OpAdd, plan.OpPromote:
@@ -232,9 +232,9 @@ func (c *Cluster) transfer(sh *shard, to base.StoreID) (bool, string) {
 	r := sh.on(to)
 	switch {
 	case r == nil || r.Role != base.RoleVoter:
-		return false, "the target is no voter"
+		return false, "the target is not a voter"
 	case sh.leader == 0 || !c.healthy(sh, r) || !c.quorum(sh):
-		return false, "the target does not answer"
+		return false, "the target is not responding"
 	}
 	c.setLeader(sh, to)
 	c.logf("%s leads %s", to, sh.id())
@@ -302,7 +302,7 @@ func (c *Cluster) endStream(r *runningOperator) {
 
 func (c *Cluster) add(sh *shard, r *runningOperator) (bool, string) {
 	if r.op.Kind == plan.OpPromote && sh.on(r.op.To) == nil {
-		return false, "the learner is gone"
+		return false, "the learner no longer exists"
 	}
 	if !c.ensureLearner(sh, r) {
 		return false, ""
@@ -333,7 +333,7 @@ func (c *Cluster) move(sh *shard, r *runningOperator) (bool, string) {
 	case to != nil && to.Role == base.RoleVoter && !r.op.Learner || to != nil && r.op.Learner && !sh.empty[to.Replica]:
 		// Only the old replica is left to remove.
 	case from == nil:
-		return false, "the replica to move is gone"
+		return false, "the replica to move no longer exists"
 	case !c.ensureLearner(sh, r):
 		return false, ""
 	case !r.op.Learner:
@@ -373,7 +373,7 @@ func (c *Cluster) remove(sh *shard, op *plan.Operator) (bool, string) {
 	case from.Role == base.RoleVoter:
 		// One of the other voters may have died since this was planned.
 		if _, n := c.voters(sh); c.healthy(sh, from) && n-1 < c.wantedVoters(sh) {
-			return false, "too few of the others live"
+			return false, "too few of the other voters are alive"
 		}
 		c.changeReplicas(sh, "demote "+op.From.String(), func(d *base.Descriptor) { setRole(d, op.From, base.RoleOutgoing) })
 		return false, ""
@@ -396,7 +396,7 @@ func (c *Cluster) undoLearner(r *runningOperator) {
 func (c *Cluster) split(sh *shard, op *plan.Operator) (bool, string) {
 	switch {
 	case sh.desc.Epoch.Version != op.Epoch.Version:
-		return false, "its range has changed"
+		return false, "the shard's key range has changed"
 	case sh.leader == 0 || joint(sh) || !c.quorum(sh):
 		return false, ""
 	}
@@ -414,7 +414,7 @@ func (c *Cluster) split(sh *shard, op *plan.Operator) (bool, string) {
 	default:
 		lo, step := sh.lo(), width(sh.lo(), sh.hi())*(1<<64)/float64(max(op.Parts, 2))
 		if step < 1 {
-			return false, "all is one key"
+			return false, "one key carries all the load"
 		}
 		for i := 1; i < max(op.Parts, 2); i++ {
 			keys = append(keys, keyAt(lo+uint64(math.Min(step*float64(i), math.MaxUint64))))
@@ -467,17 +467,17 @@ func (c *Cluster) merge(l *shard, r *runningOperator) (bool, string) {
 	right := c.shards[r.op.Other]
 	switch {
 	case right == nil || string(right.desc.Start) != string(l.desc.End):
-		return false, "they are no neighbours"
+		return false, "the shards are not neighbours"
 	case !r.frozen && l.desc.Epoch.Version != r.op.Epoch.Version:
-		return false, "the range has changed"
+		return false, "a shard's key range has changed"
 	case len(l.desc.Replicas) != len(right.desc.Replicas):
-		return false, "they are on different nodes"
+		return false, "the shards are on different nodes"
 	}
 	for i := range l.desc.Replicas {
 		o := right.on(l.desc.Replicas[i].Store)
 		switch {
 		case o == nil:
-			return false, "they are on different nodes"
+			return false, "the shards are on different nodes"
 		case o.Role != base.RoleVoter || l.desc.Replicas[i].Role != base.RoleVoter:
 			return false, "not all replicas are voters"
 		case !c.healthy(l, &l.desc.Replicas[i]) || !c.healthy(right, o):
@@ -505,6 +505,6 @@ func (c *Cluster) merge(l *shard, r *runningOperator) (bool, string) {
 	c.resize(l, l.size+right.size)
 	c.loadOf(l)
 	c.markChanged(l)
-	c.logf("merge: %s took in %s", d, right.id())
+	c.logf("merge: %s absorbed %s", d, right.id())
 	return true, ""
 }

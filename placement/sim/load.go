@@ -168,7 +168,7 @@ func (c *Cluster) density(name string) (density, error) {
 		const wide = math.MaxUint64 / 100
 		return spot{c.rng.Uint64() / 2, wide}, nil
 	}
-	return nil, fmt.Errorf("unknown spread %q: want uniform, zipf or spot", name)
+	return nil, fmt.Errorf("unknown load distribution %q; use uniform, zipf or spot", name)
 }
 
 // bytesPerRequest and microsPerRequest are what a request costs.

@@ -240,7 +240,7 @@ func (c *Cluster) Tiles() error {
 			return true
 		}
 		if sh.start() != want {
-			err = fmt.Errorf("%s begins where the one before does not end (%x)", sh.desc, want)
+			err = fmt.Errorf("%s does not begin where the previous shard ends (%x)", sh.desc, want)
 		}
 		want = string(sh.desc.End)
 		return err == nil

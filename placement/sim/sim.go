@@ -1,14 +1,14 @@
-// Package sim runs the real planner of placement/plan on a simulated cluster. Stores have labels, disk space and bandwidth,
-// shards have a size and load, and operators take time and may fail. Time is virtual, and one seed determines all chance.
-// The planner learns the state of the cluster only from reports, as in a real one. The package is for tests and
-// measurements. plan.Simulate predicts the effect of a change faster.
+// Package sim runs the real planner of placement/plan on a simulated cluster, for tests and measurements. Simulated stores
+// have labels, disk space and bandwidth. Shards have a size and a load. Operators take time and may fail. Time is virtual,
+// and one seed determines every random choice. As in a real cluster, the planner learns the state only from reports.
+// To predict the effect of a change on a real cluster, use plan.Simulate, which is faster.
 //
 //	commands, load, growth -> truth: stores and shards --reports--> plan.View
 //	                            ^                                     |
 //	                            |  step by step                       v
 //	                          running operators  <----------- plan.Planner.Round
 //
-// Not safe for concurrent use.
+// The types of this package are not safe for concurrent use.
 package sim
 
 import (
@@ -49,21 +49,15 @@ type Options struct {
 }
 
 func (o Options) withDefaults() Options {
-	setDefault(&o.Tick, time.Second)
-	setDefault(&o.Bandwidth, 32<<20)
-	setDefault(&o.SnapshotDelay, time.Second)
-	setDefault(&o.Election, 3*time.Second)
+	o.Tick = cmp.Or(o.Tick, time.Second)
+	o.Bandwidth = cmp.Or(o.Bandwidth, 32<<20)
+	o.SnapshotDelay = cmp.Or(o.SnapshotDelay, time.Second)
+	o.Election = cmp.Or(o.Election, 3*time.Second)
 	if o.Stopwatch == nil {
 		began := time.Now()
 		o.Stopwatch = func() time.Duration { return time.Since(began) }
 	}
 	return o
-}
-
-func setDefault[T comparable](at *T, def T) {
-	if *at == *new(T) {
-		*at = def
-	}
 }
 
 // Cluster is a simulated cluster with its planner.

@@ -91,7 +91,7 @@ func (c *Cluster) Wrong() []string {
 	}
 	var out []string
 	for w, ids := range kinds {
-		out = append(out, fmt.Sprintf("%d shards %s, %s first", len(ids), w, ids[0]))
+		out = append(out, fmt.Sprintf("%d shards %s, including %s", len(ids), w, ids[0]))
 	}
 	sort.Strings(out)
 	return out
@@ -124,7 +124,7 @@ func (c *Cluster) wrong(sh *shard) (out []string) {
 		r := &sh.desc.Replicas[i]
 		s := c.stores[r.Store]
 		if s.commission != plan.Active || s.drain == plan.DrainReplicas {
-			out = append(out, "on a node that leaves")
+			out = append(out, "on a node that is leaving")
 		}
 		if !c.healthy(sh, r) {
 			out = append(out, "with a lost replica")

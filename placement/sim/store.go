@@ -251,7 +251,7 @@ func (c *Cluster) reportOf(s *store) {
 		}
 	}
 	if s.slow {
-		r.Slow = "its disk takes long"
+		r.Slow = "its disk is slow"
 	}
 	var ids []base.ShardID
 	if s.full {
