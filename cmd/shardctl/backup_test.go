@@ -45,7 +45,7 @@ func (u backupUser) run(line string, code int, pattern string, more ...string) s
 	return out
 }
 
-func (u backupUser) list(url string) (list []backupJSON) {
+func (u backupUser) list(url string) (list []struct{ ID, Base string }) {
 	if err := json.Unmarshal([]byte(u.run("backup list -o json "+url, 0, "")), &list); err != nil {
 		u.Fatal(err)
 	}

@@ -1,8 +1,8 @@
 package main
 
 import (
+	"cmp"
 	"encoding/json"
-	"log/slog"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
 )
@@ -42,7 +42,7 @@ func TestAllCommandsFailAlike(t *testing.T) {
 			args := append(strings.Fields(c.CommandPath())[1:], special[c.Name()]...)
 			if required, _, _ := strings.Cut(c.Use, "["); special[c.Name()] == nil {
 				for _, w := range strings.Fields(required)[1:] {
-					args = append(args, orElse(words[w], w))
+					args = append(args, cmp.Or(words[w], w))
 				}
 			}
 			wg.Go(func() {
@@ -56,31 +56,9 @@ func TestAllCommandsFailAlike(t *testing.T) {
 				}
 			})
 		}
-		visit(newRoot(func(string) string { return "" }, network{}))
+		visit(newRoot(func(string) string { return "" }, env.Network{}))
 		wg.Wait()
 	})
-}
-
-func TestOnlyATerminalGetsValuesQuoted(t *testing.T) {
-	for value, want := range map[string][2]string{ // in a pipe, on a terminal
-		"ada": {"ada\n", "ada\n"}, `{"a":1}`: {`{"a":1}` + "\n", `"{\"a\":1}"` + "\n"}, "\x1b\xff": {"\x1b\xff", `"\x1b\xff"` + "\n"},
-	} {
-		if got := [2]string{string(encoding{}.value([]byte(value), false)), string(encoding{}.value([]byte(value), true))}; got != want {
-			t.Errorf("%q is written as %q, want %q", value, got, want)
-		}
-	}
-}
-
-func TestANameMeansOneMember(t *testing.T) {
-	nodes := []*sharddv1.NodeInfo{
-		{NodeId: 1, Name: "replaced", Commission: "removed"}, {NodeId: 2, Name: "replaced"}, {NodeId: 3, Name: "twin"},
-		{NodeId: 4, Name: "Twin", Alive: true}, {NodeId: 5, Name: "gone", Commission: "removed"},
-	}
-	for name, want := range map[string][2]int{"REPLACED": {2, 0}, "gone": {5, 0}, "twin": {0, cli.ExitUsage}, "other": {0, cli.ExitUsage}} {
-		if id, err := nodeNamed(nodes, name); [2]int{int(id), cli.ExitCode(err)} != want {
-			t.Errorf("%s is n%d, %v; want id and exit code %v", name, id, err, want)
-		}
-	}
 }
 
 func TestCompletionGivesUpOnAnEndpointThatHangs(t *testing.T) {
@@ -90,16 +68,4 @@ func TestCompletionGivesUpOnAnEndpointThatHangs(t *testing.T) {
 			t.Errorf("exit code %d, %q", code, out)
 		}
 	})
-}
-
-func TestWarningsOfTheClientAreShownAtOnceOrKeptForJSON(t *testing.T) {
-	var out strings.Builder
-	text, asJSON := &notices{w: &out}, &notices{}
-	for _, n := range []*notices{text, asJSON} {
-		slog.New(n).Warn("stream broke", "err", "EOF")
-		slog.New(n).Warn("cannot reach n2", "remedy", "open the way")
-	}
-	if out.String() != "shardctl: cannot reach n2: open the way\n" || text.unshown() != "" || asJSON.unshown() != "\ncannot reach n2: open the way" {
-		t.Errorf("shown %q, kept %q", out.String(), asJSON.unshown())
-	}
 }

@@ -19,9 +19,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-
-	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/doctor"
@@ -182,24 +179,25 @@ func TestDiagnosingANamedCluster(t *testing.T) {
 		c.await(t, 0, `(?s:.*of 9 syncs){3}`, "doctor", "disk.sync", "--all")
 
 		// One port leads to all nodes.
-		a, err := admin.Open(c.addrs[:1], grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
+		onePort := networkOf(func(ctx context.Context, addr string) (net.Conn, error) {
 			if addr != c.addrs[0] {
 				return nil, io.ErrClosedPipe
 			}
 			return c.Dial(ctx, addr)
-		}))
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer a.Close()
+		})
 		patiently(t, func() error {
-			s, err := takeSurvey(t.Context(), &conn{endpoints: c.addrs[:1], timeout: 10 * time.Second}, a)
-			if err == nil && !slices.ContainsFunc(s.Nodes, func(n *doctor.Node) bool {
-				return n.String() == third && n.Relay == c.addrs[0] && n.Report.GetStatus().GetName() == "db-3"
-			}) {
-				err = fmt.Errorf("db-3 was not asked through db-1: %v", doctor.Judge(&s.Cluster))
+			_, stdout, stderr := executeOn(t, onePort, c.addrs[0], "doctor", "-o", "json")
+			var report struct{ Checks []doctor.Result }
+			if err := json.Unmarshal([]byte(stdout), &report); err != nil {
+				return fmt.Errorf("%w: %s", err, stderr)
 			}
-			return err
+			results := slices.DeleteFunc(report.Checks, func(r doctor.Result) bool { return r.Where != third || r.NodeName != "db-3" })
+			relayed := slices.ContainsFunc(results, func(r doctor.Result) bool { return strings.Contains(r.Evidence, "through "+c.addrs[0]) })
+			measured := slices.ContainsFunc(results, func(r doctor.Result) bool { return r.Name == "clock.offset" && r.State != doctor.Skipped })
+			if !relayed || !measured {
+				return fmt.Errorf("db-3 was not asked through db-1: %v", results)
+			}
+			return nil
 		})
 
 		// The zip has everything but keys and secrets.

@@ -1,17 +1,12 @@
 package main
 
 import (
-	"bytes"
 	"fmt"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
-	"google.golang.org/grpc"
-
-	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd/etcdtest"
 	"github.com/shardd/shardd/internal/testcluster"
@@ -90,48 +85,6 @@ func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 	position = fmt.Sprintf("%x", "/out/d")
 	run(cli.ExitFailed, "compacted.*--from latest:"+position, "import", "etcd", server.URL, "--from=2:"+position)
 	run(0, "imported 3 rows", "import", "etcd", server.URL, "--from=latest:"+position)
-}
-
-func TestAnExportToEtcdIsOfOneMoment(t *testing.T) {
-	testcluster.Run(t, func(t *testing.T) {
-		must := func(err error) {
-			t.Helper()
-			if err != nil {
-				t.Fatal(err)
-			}
-		}
-		s := newSite(t)
-		ctx, node := t.Context(), s.startNodes(1)[0]
-		if code, _, stderr := s.execute(node, "init", "--timeout=2m"); code != 0 {
-			t.Fatal(stderr)
-		}
-		db, err := client.Open(ctx, []string{node}, client.WithDialOptions(grpc.WithContextDialer(s.Dial)))
-		must(err)
-		defer db.Close()
-		const rows = 8 // of half a page each
-		writeAll := func(fill byte) {
-			for i := range rows {
-				_, err := db.All().PutWith(ctx, []byte{'a' + byte(i)}, bytes.Repeat([]byte{fill}, 512<<10), client.TTL(time.Hour))
-				must(err)
-			}
-		}
-		for _, noSnapshot := range []bool{false, true} {
-			writeAll('1')
-			var got []byte
-			done := new(rowProgress)
-			for row, err := range (&etcdExport{noSnapshot: noSnapshot}).rows(ctx, db, done) {
-				if must(err); len(got) == 0 {
-					writeAll('2')
-				}
-				if got = append(got, row.Value[0]); row.Expires.IsZero() {
-					t.Errorf("%q has lost its expiry", row.Key)
-				}
-			}
-			if same := string(got) == strings.Repeat("1", rows); same == noSnapshot || *done.oneMoment != same || len(got) != rows {
-				t.Errorf("--no-snapshot=%t: values %s, one moment: %t", noSnapshot, got, *done.oneMoment)
-			}
-		}
-	})
 }
 
 func TestExportAndImportKeepExpiries(t *testing.T) {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -55,7 +56,7 @@ func (f *fakeCluster) StartJob(_ context.Context, r *sharddv1.StartJobRequest) (
 	}
 	j := &sharddv1.Job{Spec: r.GetSpec(), State: admin.JobRunning}
 	for _, name := range []string{"add learner", "snapshot", "catch up"} {
-		j.Steps = append(j.Steps, &sharddv1.JobStep{Name: name, State: stepWaiting})
+		j.Steps = append(j.Steps, &sharddv1.JobStep{Name: name, State: "waiting"})
 	}
 	j.Steps[1].BytesTotal = 64 << 20
 	if r.GetDryRun() {
@@ -105,13 +106,13 @@ func (f *fakeCluster) step(j *sharddv1.Job) {
 		switch {
 		case s.State == "done":
 			continue
-		case s.State == stepWaiting:
-			s.State = stepRunning
+		case s.State == "waiting":
+			s.State = "running"
 			return
 		case shard == neverEnds:
 			return
 		case i == 1 && shard == fails:
-			s.State = stepFailed
+			s.State = "failed"
 			end(admin.JobFailed, "n4 has no room for a snapshot of 64.0 MiB: free space there")
 			return
 		case i == 1 && shard == cancelledByOther:
@@ -405,7 +406,7 @@ func (f *fakeCluster) Simulate(_ context.Context, r *sharddv1.SimulateRequest) (
 func (f *fakeCluster) GetZones(context.Context, *sharddv1.GetZonesRequest) (*sharddv1.GetZonesResponse, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return &sharddv1.GetZonesResponse{Yaml: orElse(f.driver.rules, "default:\n  replicas: 3\n"),
+	return &sharddv1.GetZonesResponse{Yaml: cmp.Or(f.driver.rules, "default:\n  replicas: 3\n"),
 		Revision: f.driver.revision}, nil
 }
 
@@ -471,7 +472,7 @@ func (f *fakeCluster) DecommissionNode(
 			"label zone=c, or change the rule"}
 	}
 	j := &sharddv1.Job{Spec: &sharddv1.JobSpec{Kind: admin.KindDecommission, FromNode: r.GetNodeId(), Origin: "user"},
-		State: admin.JobRunning, Steps: []*sharddv1.JobStep{{Name: "replicas", State: stepWaiting, Total: 12}}}
+		State: admin.JobRunning, Steps: []*sharddv1.JobStep{{Name: "replicas", State: "waiting", Total: 12}}}
 	if !r.GetDryRun() {
 		j.StartedUnixMs, j.UpdatedUnixMs = 1000, 1000
 		f.jobs = append(f.jobs, j)
@@ -524,7 +525,7 @@ func (f *fakeCluster) HotKeys(_ context.Context, r *sharddv1.HotKeysRequest) (*s
 func (f *fakeCluster) HotMap(_ context.Context, r *sharddv1.HotMapRequest) (*sharddv1.HotMapResponse, error) {
 	m := &sharddv1.HotMapResponse{Unit: map[string]string{"bytes": "bytes per second", "cpu": "microseconds of processor " +
 		"per second"}[r.GetBy()]}
-	m.Unit = orElse(m.Unit, "requests per second")
+	m.Unit = cmp.Or(m.Unit, "requests per second")
 	rows, columns := int(r.GetRows()), int(r.GetColumns())
 	for row := range rows + 1 {
 		m.Bounds = append(m.Bounds, fmt.Appendf(nil, "\x02user%04d", row*10000/rows))
@@ -604,7 +605,7 @@ func (f *fakeCluster) RecoverQuorum(
 		resp.Stage, rec.now.Stage = "stopped", ""
 		return resp, nil
 	default:
-		if !recovering(rec.now) || slices.Contains(rec.now.GetFailedNodes(), 5) {
+		if !slices.Contains([]string{admin.RecoverFence, admin.RecoverMeta, admin.RecoverShards}, rec.now.GetStage()) || slices.Contains(rec.now.GetFailedNodes(), 5) {
 			break
 		}
 		if rec.asked++; rec.asked%3 == 0 {

@@ -8,28 +8,11 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
-	"testing/iotest"
 
 	"github.com/shardd/shardd/internal/cli"
 )
-
-func TestYAMLFromAWebPageIsRefusedWithItsLine(t *testing.T) {
-	for text, want := range map[string]string{
-		"```yaml\nrules: []\n```\n":      "line 1 is a Markdown code fence",
-		"rules:\n  - name:\u00a0users\n": "line 2 has a non-breaking space",
-	} {
-		if _, err := readYAML("file", "-", strings.NewReader(text)); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v", text, err)
-		}
-	}
-	const kept = "# note:\u00a0mine\nprefix: \"a:\u00a0b\"\n"
-	if got, err := readYAML("file", "-", strings.NewReader(kept)); err != nil || got != kept {
-		t.Errorf("a non-breaking space in a comment and a value: %q, %v", got, err)
-	}
-}
 
 // endless repeats a text for ever.
 type endless string
@@ -74,18 +57,5 @@ func TestInputWithoutAnEndIsRefused(t *testing.T) {
 		if code != cli.ExitUsage || !regexp.MustCompile(tc.want).Match(out.b.Bytes()) {
 			t.Errorf("%s: exit code %d, %.300s", tc.command, code, out.b.String())
 		}
-	}
-}
-
-// One byte at a time, a scanner that searched the line from its beginning after each read would make 10^11 steps here.
-func TestALongLineIsSearchedOnce(t *testing.T) {
-	long := strings.Repeat("x", 1<<19)
-	var got []string
-	lines := scanLines(iotest.OneByteReader(strings.NewReader("a\r\n"+long+"\r\rb\n\nc")), longest)
-	for lines.Scan() {
-		got = append(got, lines.Text())
-	}
-	if lines.Err() != nil || !slices.Equal(got, []string{"a", long, "", "b", "", "c"}) {
-		t.Errorf("%.10q, %v", got, lines.Err())
 	}
 }

@@ -15,6 +15,8 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 )
 
 var (
@@ -70,7 +72,7 @@ func TestCommandsThatPagesAndMessagesNameExist(t *testing.T) {
 	if testing.Short() {
 		t.Skip("reads the whole repository")
 	}
-	root, checked := newRoot(func(string) string { return "" }, network{}), 0
+	root, checked := newRoot(func(string) string { return "" }, env.Network{}), 0
 	for _, dir := range []string{"docs/howto", "docs/runbooks", "docs/tutorial", "client", "cmd", "engine", "internal", "node", "placement", "shard"} {
 		err := filepath.WalkDir(filepath.Join("../..", dir), func(path string, _ fs.DirEntry, err error) error {
 			isGo := strings.HasSuffix(path, ".go") && !strings.HasSuffix(path, "_test.go")

@@ -38,7 +38,10 @@ func TestReclaimGivesSpaceBackAndNamesTheNodesThatFail(t *testing.T) {
 			run(0, "del", fmt.Sprint("k", i))
 		}
 		stdout, stderr = run(0, "nodes", "reclaim", "n2", "-o", "json")
-		var out []reclaimJSON
+		var out []struct {
+			Node      string
+			Reclaimed uint64 `json:"reclaimed_bytes"`
+		}
 		if err := json.Unmarshal([]byte(stdout), &out); err != nil || stderr != "" || len(out) != 1 || out[0].Node != "n2" ||
 			out[0].Reclaimed < rows*size*9/10 {
 			t.Errorf("%v: %s%s", err, stdout, stderr)

@@ -1,13 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 
@@ -85,17 +85,6 @@ func TestHealthNamesTheCommandThatEndsANodesFinding(t *testing.T) {
 		o.run(0, "removed", "nodes remove n3 --dead --yes")
 		o.await(0, "", "health")
 	})
-}
-
-func TestHealthAsksALargeClusterLessOften(t *testing.T) {
-	for _, c := range []struct {
-		checks     int
-		left, want time.Duration
-	}{{50, time.Minute, 200 * time.Millisecond}, {3000, time.Minute, 3 * time.Second}, {3000, time.Second, time.Second}} {
-		if got := healthPause(c.checks, c.left); got != c.want {
-			t.Errorf("%d checks, %s left: a pause of %s, want %s", c.checks, c.left, got, c.want)
-		}
-	}
 }
 
 // A dry run fails where its job is refused or fails at once. It only lists what the job would wait for.
@@ -204,7 +193,7 @@ func TestAnUpgradeIsPausedOnceANewNodeLeads(t *testing.T) {
 		old := func(leader string) operator {
 			lis, srv := upgraded.listen(), grpc.NewServer(transport.ServerOptions()...)
 			addr := lis.Addr().String()
-			sharddv1.RegisterAdminServiceServer(srv, firstRelease{leader: &sharddv1.NodeInfo{Address: orElse(leader, addr), MetaLeader: true}})
+			sharddv1.RegisterAdminServiceServer(srv, firstRelease{leader: &sharddv1.NodeInfo{Address: cmp.Or(leader, addr), MetaLeader: true}})
 			go func() { _ = srv.Serve(lis) }() // it ends with Stop
 			t.Cleanup(srv.Stop)
 			return operator{site: upgraded.site, endpoint: addr}

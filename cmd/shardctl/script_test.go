@@ -11,17 +11,18 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
 )
 
-// runScript runs a script inside the test's bubble, with the variables in env. A real process cannot reach a network in
+// runScript runs a script inside the test's bubble, with the given variables. A real process cannot reach a network in
 // memory, so the script runs shardctl in this process, with these commands in place of exec:
 //
 //	[!] run shardctl ARG... [<FILE]   wants exit code 0, or with ! any other; FILE is the standard input
 //	code N shardctl ARG...            wants exit code N
 //	until PATTERN shardctl ARG...     repeats the command until a line of its output matches, for at most a minute
-func runScript(t *testing.T, file string, nw network, env map[string]string) {
+func runScript(t *testing.T, file string, nw env.Network, vars map[string]string) {
 	file, err := filepath.Abs(file)
 	if err != nil {
 		t.Fatal(err)
@@ -46,7 +47,7 @@ func runScript(t *testing.T, file string, nw network, env map[string]string) {
 		Files: []string{file}, UpdateScripts: *update, RequireExplicitExec: true,
 		Setup: func(e *testscript.Env) error {
 			t.Chdir(e.WorkDir)
-			for name, value := range env {
+			for name, value := range vars {
 				e.Setenv(name, value)
 			}
 			e.Setenv("SHARDCTL_CONFIG", filepath.Join(e.WorkDir, "contexts.yaml"))
@@ -90,8 +91,10 @@ const pollInterval = 250 * time.Millisecond
 type inBubble struct{ *testing.T }
 
 func (t inBubble) Run(_ string, f func(testscript.T)) { f(t) }
-func (inBubble) Parallel()                            {}
-func (inBubble) Verbose() bool                        { return testing.Verbose() }
+
+func (inBubble) Parallel() {}
+
+func (inBubble) Verbose() bool { return testing.Verbose() }
 
 // nodesFor starts the nodes that a script in testdata/cluster needs, and returns the variables that name them.
 func (s site) nodesFor(script string) map[string]string {

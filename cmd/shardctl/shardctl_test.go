@@ -9,6 +9,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 	"golang.org/x/sys/unix"
 
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -54,7 +55,7 @@ func TestScriptsWithoutACluster(t *testing.T) {
 
 func TestReferencePageIsCurrent(t *testing.T) {
 	const page = "../../docs/reference/shardctl.md"
-	want := cli.Reference(newRoot(func(string) string { return "" }, network{}), "go test ./cmd/shardctl -update")
+	want := cli.Reference(newRoot(func(string) string { return "" }, env.Network{}), "go test ./cmd/shardctl -update")
 	if *update {
 		if err := os.WriteFile(page, []byte(want), 0o644); err != nil {
 			t.Fatal(err)
@@ -66,22 +67,5 @@ func TestReferencePageIsCurrent(t *testing.T) {
 	}
 	if string(got) != want {
 		t.Fatalf("%s is stale: run `go test ./cmd/shardctl -update`", page)
-	}
-}
-
-func TestEvenSplitsAreEven(t *testing.T) {
-	for _, n := range []int{1, 2, 3, 16, 64, 65536} {
-		keys, err := evenSplits(n)
-		if err != nil || len(keys) != n-1 {
-			t.Fatalf("%d shards: %d keys, %v", n, len(keys), err)
-		}
-		last := 0
-		for i, k := range keys {
-			at := int(k[0])<<8 | int(k[1])
-			if d := at - last; d < 65536/n || d > 65536/n+1 {
-				t.Fatalf("%d shards: shard %d has %d of 65536 prefixes", n, i, d)
-			}
-			last = at
-		}
 	}
 }

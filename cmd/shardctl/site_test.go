@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
@@ -37,16 +38,21 @@ func newSite(t *testing.T) site {
 	return s
 }
 
-func networkOf(dial func(ctx context.Context, addr string) (net.Conn, error)) network {
-	return network{dial: dial, options: []admin.Option{grpc.WithContextDialer(dial)}}
+func networkOf(dial func(ctx context.Context, addr string) (net.Conn, error)) env.Network {
+	return env.Network{Dial: dial, Options: []admin.Option{grpc.WithContextDialer(dial)}}
 }
 
 // execute runs shardctl.
 func (s site) execute(endpoints string, args ...string) (code int, stdout, stderr string) {
-	env := map[string]string{"SHARDCTL_ENDPOINTS": endpoints, "SHARDCTL_CONFIG": os.DevNull}
+	return executeOn(s.t, networkOf(s.Dial), endpoints, args...)
+}
+
+// executeOn runs shardctl with the given network.
+func executeOn(t *testing.T, nw env.Network, endpoints string, args ...string) (code int, stdout, stderr string) {
+	vars := map[string]string{"SHARDCTL_ENDPOINTS": endpoints, "SHARDCTL_CONFIG": os.DevNull}
 	var out, errOut locked
-	root := newRoot(func(name string) string { return env[name] }, networkOf(s.Dial))
-	code = cli.Execute(s.t.Context(), root, args, strings.NewReader(""), &out, &errOut)
+	root := newRoot(func(name string) string { return vars[name] }, nw)
+	code = cli.Execute(t.Context(), root, args, strings.NewReader(""), &out, &errOut)
 	return code, out.b.String(), errOut.b.String()
 }
 

@@ -3,15 +3,17 @@ package main
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/internal/verdict"
@@ -70,7 +72,7 @@ func TestHealthShowsWhoReallyAnswers(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer a.Close()
-		checks, err := health(t.Context(), a, &conn{network: networkOf(s.Dial), timeout: 10 * time.Second, endpoints: a.Endpoints()})
+		checks, err := cluster.Health(t.Context(), a, &env.Conn{Network: networkOf(s.Dial), Timeout: 10 * time.Second, Endpoints: a.Endpoints()})
 		if err == nil {
 			t.Error("all is well")
 		}
@@ -112,7 +114,7 @@ func TestAnUnreachableClusterIsToldFromOneThatIsNotMadeYet(t *testing.T) {
 			{[]string{fresh, member}, "the node at " + fresh + " answers, but finds no leader"},
 			{[]string{gone}, "no answer from " + gone + ": connection refused"},
 		} {
-			err := (&conn{network: networkOf(s.Dial), endpoints: tc.endpoints}).unreachable(refused)
+			err := (&env.Conn{Network: networkOf(s.Dial), Endpoints: tc.endpoints}).Unreachable(refused)
 			if !strings.HasPrefix(err.Error(), tc.want) || cli.ExitCode(err) != cli.ExitUnreachable {
 				t.Errorf("%v: %v, exit code %d", tc.endpoints, err, cli.ExitCode(err))
 			}
@@ -124,34 +126,18 @@ func TestHealthNamesEndpointsOfAnotherCluster(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		s := newSite(t)
 		us, them := strings.Repeat("a1", 16), strings.Repeat("b2", 16)
-		ours, theirs := (&someNode{}).serve(s, us, 1), (&someNode{}).serve(s, them, 1)
-		o := &conn{network: networkOf(s.Dial), endpoints: []string{ours, theirs}}
-		got := o.strangers(&sharddv1.ClusterStatusResponse{ClusterId: us, Nodes: []*sharddv1.NodeInfo{{NodeId: 1, Address: ours}}})
+		var nodes []*sharddv1.NodeInfo
+		ours, theirs := (&someNode{nodes: &nodes}).serve(s, us, 1), (&someNode{}).serve(s, them, 1)
+		nodes = append(nodes, &sharddv1.NodeInfo{NodeId: 1, Address: ours})
+		a, err := admin.Open([]string{ours}, grpc.WithContextDialer(s.Dial))
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer a.Close()
+		got, _ := cluster.Health(t.Context(), a, &env.Conn{Network: networkOf(s.Dial), Timeout: 10 * time.Second, Endpoints: []string{ours, theirs}})
+		got = slices.DeleteFunc(got, func(c verdict.Check) bool { return c.Name != "endpoint" })
 		if len(got) != 1 || got[0].OK || got[0].Where != theirs || !strings.Contains(got[0].Detail, them) {
 			t.Errorf("%+v", got)
 		}
 	})
-}
-
-func TestATableOfNodesSaysOnlyWhatIsKnown(t *testing.T) {
-	why := "reachable: n1 and n2 cannot reach this node at 127.0.0.1:7409, the address that it gives out"
-	c := &cobra.Command{}
-	var b strings.Builder
-	c.SetOut(&b)
-	if err := nodeTable(c, []*sharddv1.NodeInfo{
-		{NodeId: 1, Address: "a:1", Alive: true, DiskBytes: 1, Unhealthy: why, Versions: &sharddv1.Versions{Greatest: 2}},
-		{NodeId: 2, Address: "a:2"},
-	}); err != nil {
-		t.Fatal(err)
-	}
-	want := `NODE  ADDRESS  STATE                     REPLICAS  LEADERS  DISK  FREE  REQ/S  CPU  LABELS
-n1    a:1      up, UNHEALTHY: reachable  0         0        1 B   -     -      -    -
-n2    a:2      down                      -         -        -     -     -      -    -
-
-n1 is unhealthy: reachable: n1 and n2 cannot reach this node at 127.0.0.1:7409, the address that it
-gives out
-`
-	if b.String() != want {
-		t.Errorf("got\n%s", b.String())
-	}
 }

@@ -1,0 +1,390 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newBackup(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "backup",
+		Short: "Make, check, schedule and restore backups",
+		Long: `Make, check, schedule and restore backups. A backup has the rows of one moment. The nodes write it themselves, to a URL
+that holds any number of backups:
+
+  s3://BUCKET/PATH    in the service that the nodes' setting backup-s3-endpoint names
+  file:///FOLDER      within the nodes' backup-dir, which all of them must share
+  NAME                the folder NAME in backup-dir
+
+Begin with "shardctl backup create URL". All of this is for admins.`,
+	}
+	c.AddCommand(newBackupCreate(o), newBackupStatus(o), newBackupWatch(o), newBackupCancel(o), newBackupList(o), newBackupVerify(o),
+		newBackupRestore(o), newBackupDelete(o), newBackupSchedule(o))
+	return c
+}
+
+// backupFlags say what is backed up, and how.
+type backupFlags struct {
+	prefix, start, end, rate string
+	incremental              bool
+	enc                      input.Encoding
+}
+
+func (f *backupFlags) add(c *cobra.Command) {
+	fl := c.Flags()
+	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
+	fl.StringVar(&f.start, "start", "", "only keys from this one on")
+	fl.StringVar(&f.end, "end", "", "only keys below this one")
+	fl.StringVar(&f.rate, "rate", "64MiB", "bytes that each node reads in a second; 0: no limit")
+	fl.BoolVar(&f.incremental, "incremental", false, "build on the newest backup of the same keys at the URL")
+	f.enc.Add(c)
+}
+
+func (f *backupFlags) spec(url string) (_ *sharddv1.BackupSpec, err error) {
+	if err := backup.CheckURL(url); err != nil { // before a secret in it leaves this machine
+		return nil, cli.Usagef("%w", err)
+	}
+	if f.prefix != "" && f.start+f.end != "" {
+		return nil, cli.Usagef("give --prefix, or --start and --end, but not both")
+	}
+	spec := &sharddv1.BackupSpec{Url: url, Incremental: f.incremental}
+	if spec.StartKey, err = f.enc.Read(cmp.Or(f.prefix, f.start)); err != nil {
+		return nil, err
+	}
+	if f.prefix != "" {
+		spec.EndKey = base.PrefixEnd(spec.StartKey)
+	} else if spec.EndKey, err = f.enc.Read(f.end); err != nil {
+		return nil, err
+	}
+	if f.rate != "0" {
+		spec.Rate, err = input.BytesFlag("rate", strings.TrimSuffix(f.rate, "/s"))
+	}
+	return spec, err
+}
+
+// backupCall is one run of a backup command.
+type backupCall struct {
+	*cobra.Command
+	admin  *admin.Client
+	args   []string
+	asJSON bool
+	// long is for work whose length depends on the data: --timeout bounds it only if given.
+	long context.Context
+}
+
+func runBackupCall(o *env.Conn, f func(context.Context, backupCall) error) func(*cobra.Command, []string) error {
+	return func(c *cobra.Command, args []string) error {
+		asJSON, err := o.JSON()
+		if err != nil {
+			return err
+		}
+		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+			call := backupCall{Command: c, admin: a, args: args, asJSON: asJSON, long: c.Context()}
+			if c.Flags().Changed("timeout") {
+				call.long = ctx
+			}
+			return o.Explain(call.long, f(ctx, call))
+		})
+	}
+}
+
+// print writes v as JSON, or else a line.
+func (c backupCall) print(v any, format string, args ...any) error {
+	return render.Print(c.Command, c.asJSON, v, nil, func(w io.Writer) error {
+		_, err := fmt.Fprintf(w, format+"\n", args...)
+		return err
+	})
+}
+
+// table writes v as JSON, or else rows, or the text none if there are no rows.
+func (c backupCall) table(v any, header string, rows [][]string, none string, errs []string) error {
+	if c.asJSON || len(rows) == 0 {
+		return c.print(v, "%s", none)
+	}
+	return cmp.Or(cli.Table(c.OutOrStdout(), strings.Split(header, ","), rows), render.Section(c.OutOrStdout(), "Errors", errs))
+}
+
+// progress returns a function that shows how far something is: as a bar on a terminal, else in a line every few seconds.
+func (c backupCall) progress() (show func(done, of uint32, text string), erase func()) {
+	screen, last := cli.NewScreen(c.ErrOrStderr()), time.Now()
+	draw := func(lines ...string) {
+		if screen != nil && !c.asJSON {
+			_ = screen.Draw(lines) // the result matters, and goes elsewhere
+		}
+	}
+	return func(done, of uint32, text string) {
+		draw(strings.Split(render.Bar(float64(done)/float64(max(of, 1)), 12)+" "+text, "\n")...)
+		if screen == nil && !c.asJSON && time.Since(last) >= 5*time.Second {
+			fmt.Fprintln(c.ErrOrStderr(), text)
+			last = time.Now()
+		}
+	}, func() { draw() }
+}
+
+// backupRange is a message with a range of user keys.
+type backupRange interface {
+	GetStartKey() []byte
+	GetEndKey() []byte
+}
+
+func backupRangeJSON(r backupRange) render.RangeJSON {
+	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: r.GetStartKey(), End: r.GetEndKey()})
+	return render.RangeJSON{Start: render.UserKey(start), End: render.UserKey(end), Plain: render.PlainRange(start, end)}
+}
+
+func backupRangeText(r backupRange) string {
+	if len(r.GetStartKey())+len(r.GetEndKey()) == 0 {
+		return "all"
+	}
+	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: r.GetStartKey(), End: r.GetEndKey()})
+	return render.KeyRange(&sharddv1.ShardInfo{Start: start, End: end})
+}
+
+func backupKind(incremental bool) string {
+	if incremental {
+		return "incremental"
+	}
+	return "full"
+}
+
+type backupJobJSON struct {
+	ID      string `json:"id"`
+	Kind    string `json:"kind"`
+	State   string `json:"state"`
+	Error   string `json:"error,omitempty"`
+	URL     string `json:"url"`
+	Deletes string `json:"deletes,omitempty"`
+	render.RangeJSON
+	Schedule        string `json:"schedule,omitempty"`
+	Base            string `json:"base,omitempty"`
+	Coordinator     string `json:"coordinator,omitempty"`
+	Moment          string `json:"moment,omitempty"`
+	TookMS          uint64 `json:"took_ms"`
+	Shards          uint32 `json:"shards"`
+	ShardsDone      uint32 `json:"shards_done"`
+	ShardsUnchanged uint32 `json:"shards_unchanged"`
+	Rows            uint64 `json:"rows"`
+	Bytes           uint64 `json:"bytes"`
+	ReadBytes       uint64 `json:"read_bytes"`
+	WrittenBytes    uint64 `json:"written_bytes"`
+}
+
+func toBackupJobJSON(j *sharddv1.BackupJob) backupJobJSON {
+	p := j.GetProgress()
+	out := backupJobJSON{
+		ID: j.Id, Kind: backupKind(j.Spec.GetIncremental() && (p.GetViews() == 0 || p.GetBase() != "")),
+		State: strings.ToLower(strings.TrimPrefix(j.State.String(), "BACKUP_STATE_")), Error: j.Error, URL: j.Spec.GetUrl(), Deletes: j.Deletes,
+		RangeJSON: backupRangeJSON(j.Spec), Schedule: j.Schedule, Base: p.GetBase(), Moment: render.RFC3339(p.GetMomentMs()),
+		Shards: p.GetShards(), ShardsDone: p.GetShardsDone(), ShardsUnchanged: p.GetShardsUnchanged(),
+		Rows: p.GetRows(), Bytes: p.GetBytes(), ReadBytes: p.GetReadBytes(), WrittenBytes: p.GetWrittenBytes(),
+	}
+	if j.Deletes != "" {
+		out.Kind = "delete"
+	}
+	if j.StartedMs != 0 {
+		out.Coordinator = render.NodeName(j.Coordinator)
+		out.TookMS = max(cmp.Or(j.EndedMs, uint64(time.Now().UnixMilli())), j.StartedMs) - j.StartedMs
+	}
+	return out
+}
+
+// await follows a job to its end.
+func (c backupCall) await(id string) (backupJobJSON, error) {
+	show, erase := c.progress()
+	job, err := c.admin.WaitBackup(c.long, id, func(job *sharddv1.BackupJob) {
+		j := toBackupJobJSON(job)
+		show(j.ShardsDone, j.Shards, strings.TrimSpace(fmt.Sprintf("%s %s: %d/%d shards, read %s, wrote %s\n%s", render.Clock(render.Millis(j.TookMS)),
+			j.State, j.ShardsDone, j.Shards, cli.Bytes(j.ReadBytes), cli.Bytes(j.WrittenBytes), j.Error)))
+	})
+	erase()
+	next := fmt.Sprintf("The job goes on: `shardctl backup watch %s` follows it, and `shardctl backup cancel %[1]s` ends it.", id)
+	switch {
+	case err == nil:
+		return toBackupJobJSON(job), nil
+	case c.Context().Err() != nil:
+		err = cli.Fail(cli.ExitInterrupted, next, "interrupted")
+	case env.Retryable(err):
+		err = cli.Fail(cli.ExitTimeout, next, "the job has not ended within --timeout")
+	}
+	return backupJobJSON{}, err
+}
+
+// follow awaits a job, prints it, and fails unless it is done.
+func (c backupCall) follow(id string) error {
+	j, err := c.await(id)
+	switch {
+	case err != nil:
+		return err
+	case j.State == "failed":
+		err = cli.Fail(cli.ExitFailed, "", "backup job %s has failed: %s", id, j.Error)
+	case j.State == "cancelled":
+		err = cli.Fail(cli.ExitCancelled, "", "backup job %s was cancelled", id)
+	case j.Error != "" && !c.asJSON:
+		fmt.Fprintln(c.ErrOrStderr(), "shardctl:", j.Error)
+	}
+	if err != nil {
+		return render.Print(c.Command, c.asJSON, j, err, func(io.Writer) error { return nil })
+	}
+	if j.Deletes != "" {
+		return c.print(j, "backup %s is deleted", j.Deletes)
+	}
+	return c.print(j, "%s backup %s is done: %s, %s, as of %s\nread %s from %d of %s and wrote %s in %s\nNext: shardctl backup verify %s",
+		j.Kind, id, cli.Count(j.Rows, "row"), cli.Bytes(j.Bytes), j.Moment, cli.Bytes(j.ReadBytes), j.Shards-j.ShardsUnchanged,
+		cli.Count(j.Shards, "shard"), cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cli.Quote([]byte(j.URL)))
+}
+
+func newBackupCreate(o *env.Conn) *cobra.Command {
+	var f backupFlags
+	var noWait bool
+	c := &cobra.Command{
+		Use:   "create URL",
+		Short: "Back up all keys, or a range, as of one moment",
+		Long: `Back up all keys, or a range, as of one moment. The cluster serves meanwhile. It finishes the backup by itself if this
+command or a node dies, and makes one backup at a time.
+
+With --incremental, only the rows that were written since the newest backup are read and stored; a node that has restarted reads
+changed shards whole. Such a backup shares files with earlier ones, so remove backups only with "shardctl backup delete".`,
+		Example: "  shardctl backup create s3://backups/prod\n  shardctl backup create s3://backups/prod --incremental\n" +
+			"  shardctl backup create users --prefix user/ --rate 16MiB",
+		Args: cobra.ExactArgs(1),
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			spec, err := f.spec(c.args[0])
+			if err != nil {
+				return err
+			}
+			j, err := c.admin.CreateBackup(ctx, spec)
+			if err != nil {
+				return err
+			}
+			if noWait {
+				return c.print(toBackupJobJSON(j), "backup %s is queued\nNext: shardctl backup watch %[1]s", j.Id)
+			}
+			return c.follow(j.Id)
+		}),
+	}
+	f.add(c)
+	c.Flags().BoolVar(&noWait, "no-wait", false, "print the id and return at once")
+	return c
+}
+
+func newBackupStatus(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "status",
+		Short: "Show the backup jobs that run, wait or have ended lately",
+		Long:  `Show the backup jobs that run, wait or have ended lately, the oldest first. "shardctl backup list URL" shows what is stored.`,
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			catalog, err := c.admin.BackupStatus(ctx)
+			if err != nil {
+				return err
+			}
+			var errs []string
+			jobs := render.ListOf(catalog.GetJobs(), toBackupJobJSON)
+			rows := render.ListOf(jobs, func(j backupJobJSON) []string {
+				if j.Error != "" {
+					errs = append(errs, j.ID+": "+j.Error)
+				}
+				return []string{j.ID, j.Kind, j.State, fmt.Sprintf("%d/%d", j.ShardsDone, j.Shards), cli.Bytes(j.ReadBytes),
+					cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cmp.Or(j.Schedule, "-"), j.URL}
+			})
+			return c.table(jobs, "ID,KIND,STATE,SHARDS,READ,WRITTEN,TOOK,SCHEDULE,URL", rows,
+				"no backup jobs; `shardctl backup create URL` starts one", errs)
+		}),
+	}
+}
+
+// jobID returns the job that the argument names. Without one it is the job whose turn it is, or else the last.
+func (c backupCall) jobID(ctx context.Context) (string, error) {
+	catalog, err := c.admin.BackupStatus(ctx)
+	jobs := catalog.GetJobs()
+	switch i := slices.IndexFunc(jobs, func(j *sharddv1.BackupJob) bool { return j.EndedMs == 0 }); {
+	case err != nil:
+		return "", err
+	case len(c.args) > 0:
+		return c.args[0], nil
+	case i >= 0:
+		return jobs[i].Id, nil
+	case len(jobs) > 0:
+		return jobs[len(jobs)-1].Id, nil
+	}
+	return "", cli.Fail(cli.ExitNotFound, "`shardctl backup create URL` starts one.", "there is no backup job")
+}
+
+func newBackupWatch(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "watch [ID]",
+		Short: "Follow a backup job to its end; by default the one that runs, or the last",
+		Args:  cobra.MaximumNArgs(1),
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			id, err := c.jobID(ctx)
+			if err != nil {
+				return err
+			}
+			return c.follow(id)
+		}),
+	}
+}
+
+func newBackupCancel(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "cancel [ID]",
+		Short: "End a backup job and remove what it has written; by default the one that runs",
+		Args:  cobra.MaximumNArgs(1),
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			id, err := c.jobID(ctx)
+			if err == nil {
+				_, err = c.admin.CancelBackup(ctx, id)
+			}
+			if err != nil {
+				return err
+			}
+			j, err := c.await(id)
+			if err != nil {
+				return err
+			}
+			return c.print(j, "%s", strings.TrimSpace("backup job "+id+" is cancelled\n"+j.Error))
+		}),
+	}
+}
+
+func newBackupDelete(o *env.Conn) *cobra.Command {
+	var yes bool
+	c := &cobra.Command{
+		Use:   "delete URL ID",
+		Short: "Delete a backup, but for the files that other backups need",
+		Long: `Delete a backup, but for the files that other backups need. Any backup may go, also one that incremental backups were
+built on. The deletion waits for a backup that is under way.`,
+		Args: cobra.ExactArgs(2),
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			_, err := c.admin.BackupStatus(ctx) // no question without a cluster
+			if err == nil && !yes {
+				err = env.AskYesNo(c.Command, "Delete the backup "+c.args[1]+"?", "--yes")
+			}
+			if err != nil {
+				return err
+			}
+			j, err := c.admin.DeleteBackup(c.long, c.args[0], c.args[1])
+			if err != nil {
+				return err
+			}
+			return c.follow(j.Id)
+		}),
+	}
+	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	return c
+}

@@ -1,0 +1,203 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+const (
+	directFlag = "read the storage from here, without a cluster"
+	directHelp = `
+
+With --direct no cluster is needed. A folder is then one of this machine, and S3 is reached by AWS_ENDPOINT_URL, AWS_REGION,
+AWS_CA_BUNDLE, and AWS_SHARED_CREDENTIALS_FILE or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. SHARDD_BACKUP_S3_ADDRESSING,
+SHARDD_BACKUP_S3_AUTH and SHARDD_BACKUP_S3_AUTH_ENDPOINT work as they do for a node.`
+)
+
+// backupReader is admin.Client or directReader.
+type backupReader interface {
+	ListBackups(ctx context.Context, url string) ([]*sharddv1.BackupInfo, error)
+	VerifyBackup(ctx context.Context, url, id string, progress func(*sharddv1.VerifyBackupResponse)) (*sharddv1.VerifyBackupResponse, error)
+}
+
+func (c backupCall) reader(o *env.Conn, direct bool) backupReader {
+	if direct {
+		return directReader{o.Getenv}
+	}
+	return c.admin
+}
+
+// directReader reads backups without a cluster.
+type directReader struct{ getenv func(string) string }
+
+func (d directReader) open(url string) (backup.Storage, error) {
+	if err := backup.CheckURL(url); err != nil {
+		return nil, err
+	}
+	if !strings.HasPrefix(url, "s3://") {
+		dir := strings.TrimPrefix(url, "file://")
+		if _, err := os.ReadDir(dir); err != nil {
+			return nil, err
+		}
+		return backup.Open(".", backup.Access{Dir: dir})
+	}
+	endpoint := d.getenv("AWS_ENDPOINT_URL")
+	if endpoint == "" {
+		return nil, cli.Usagef("set AWS_ENDPOINT_URL to the address of the S3 service, as https://HOST[:PORT]")
+	}
+	access := backup.Access{
+		S3Endpoint: endpoint, S3Region: d.getenv("AWS_REGION"), S3Addressing: d.getenv("SHARDD_BACKUP_S3_ADDRESSING"),
+		S3Auth: d.getenv("SHARDD_BACKUP_S3_AUTH"), S3AuthEndpoint: d.getenv("SHARDD_BACKUP_S3_AUTH_ENDPOINT"),
+	}
+	if cmp.Or(access.S3Auth, "keys") == "keys" {
+		access.S3CredentialsFile = d.getenv("AWS_SHARED_CREDENTIALS_FILE")
+	}
+	return backup.Open(url, access)
+}
+
+// with runs f on a location, and gives errors the exit codes that they have through a node.
+func (d directReader) with(url string, f func(backup.Storage) error) error {
+	s, err := d.open(url)
+	if err == nil {
+		err = cmp.Or(f(s), s.Close())
+	}
+	switch {
+	case errors.Is(err, backup.ErrLocation):
+		return cli.Usagef("%w", err)
+	case errors.Is(err, fs.ErrNotExist):
+		return cli.Fail(cli.ExitNotFound, "", "%w", err)
+	}
+	return err
+}
+
+func (d directReader) ListBackups(ctx context.Context, url string) (list []*sharddv1.BackupInfo, err error) {
+	err = d.with(url, func(s backup.Storage) error {
+		list, err = backup.List(ctx, s)
+		return err
+	})
+	return list, err
+}
+
+func (d directReader) VerifyBackup(ctx context.Context, url, id string, progress func(*sharddv1.VerifyBackupResponse),
+) (*sharddv1.VerifyBackupResponse, error) {
+	all := &sharddv1.VerifyBackupResponse{}
+	return all, d.with(url, func(s backup.Storage) error {
+		for all.Backup == nil || all.NextFile < all.Backup.Files {
+			some, err := backup.Verify(ctx, s, cmp.Or(all.Backup.GetId(), id), all.NextFile)
+			if err != nil {
+				return err
+			}
+			all.Backup, all.NextFile, all.Problems = some.Backup, some.NextFile, append(all.Problems, some.Problems...)
+			progress(all)
+		}
+		return nil
+	})
+}
+
+type backupJSON struct {
+	ID       string `json:"id"`
+	Error    string `json:"error,omitempty"`
+	Cluster  string `json:"cluster_id"`
+	Schedule string `json:"schedule,omitempty"`
+	Base     string `json:"base,omitempty"`
+	Moment   string `json:"moment"`
+	render.RangeJSON
+	Rows        uint64 `json:"rows"`
+	Bytes       uint64 `json:"bytes"`
+	Files       uint32 `json:"files"`
+	StoredBytes uint64 `json:"stored_bytes"`
+	AddedBytes  uint64 `json:"added_bytes"`
+}
+
+func toBackupJSON(b *sharddv1.BackupInfo) backupJSON {
+	return backupJSON{
+		ID: b.Id, Error: b.Error, Cluster: b.ClusterId, Schedule: b.Schedule, Base: b.Base, Moment: render.RFC3339(b.MomentMs),
+		RangeJSON: backupRangeJSON(b), Rows: b.Rows, Bytes: b.Bytes, Files: b.Files, StoredBytes: b.StoredBytes, AddedBytes: b.AddedBytes,
+	}
+}
+
+func newBackupList(o *env.Conn) *cobra.Command {
+	var direct bool
+	c := &cobra.Command{
+		Use:   "list URL",
+		Short: "List the backups at a URL",
+		Long: `List the complete backups at a URL, the oldest first. An id is the time in UTC at which the backup was asked for, or later
+if a clock has been ahead: ids only rise. SIZE is that of its keys and values, and ADDED what it has added to the storage.` + directHelp,
+		Args: cobra.ExactArgs(1),
+		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
+			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])
+			if err != nil {
+				return err
+			}
+			var errs []string
+			rows := render.ListOf(list, func(b *sharddv1.BackupInfo) []string {
+				if b.Error != "" {
+					errs = append(errs, b.Error)
+					return []string{b.Id, "unusable", "-", "-", "-", "-", "-", "-", "-"}
+				}
+				return []string{b.Id, backupKind(b.Base != ""), render.Age(b.MomentMs, time.Now()), fmt.Sprint(b.Rows), cli.Bytes(b.Bytes),
+					cli.Bytes(b.AddedBytes), fmt.Sprintf("%.8s", b.ClusterId), cmp.Or(b.Schedule, "-"), backupRangeText(b)}
+			})
+			return c.table(render.ListOf(list, toBackupJSON), "ID,KIND,TAKEN,ROWS,SIZE,ADDED,CLUSTER,SCHEDULE,KEYS", rows,
+				"no backups there; `shardctl backup status` shows the URLs of recent ones", errs)
+		}),
+	}
+	c.Flags().BoolVar(&direct, "direct", false, directFlag)
+	return c
+}
+
+func newBackupVerify(o *env.Conn) *cobra.Command {
+	var direct bool
+	c := &cobra.Command{
+		Use:   "verify URL [ID]",
+		Short: "Read all of a backup and check it; by default the newest",
+		Long: `Read all of a backup as a restore would, and check its checksums and the order and number of its rows. Without an id it is
+the newest. The exit code is 1 if anything is damaged or missing.` + directHelp,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
+			id := ""
+			if len(c.args) > 1 {
+				id = c.args[1]
+			}
+			show, erase := c.progress()
+			resp, err := c.reader(o, direct).VerifyBackup(c.long, c.args[0], id, func(r *sharddv1.VerifyBackupResponse) {
+				show(r.NextFile, r.Backup.Files, fmt.Sprintf("%d/%d files, %d damaged", r.NextFile, r.Backup.Files, len(r.Problems)))
+			})
+			if erase(); err != nil {
+				return err
+			}
+			out := struct {
+				backupJSON
+				OK       bool     `json:"ok"`
+				Problems []string `json:"problems,omitempty"`
+			}{toBackupJSON(resp.Backup), len(resp.Problems) == 0, resp.Problems}
+			if out.OK {
+				return c.print(out, "backup %s is intact: %s, %s in %s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
+					cli.Count(out.Files, "file"))
+			}
+			err = cli.Fail(cli.ExitFailed, "Make a backup without --incremental. Other backups may share these files, so verify them too.",
+				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))
+			return render.Print(c.Command, c.asJSON, out, err, func(w io.Writer) error {
+				_, err := fmt.Fprintln(w, strings.Join(out.Problems, "\n"))
+				return err
+			})
+		}),
+	}
+	c.Flags().BoolVar(&direct, "direct", false, directFlag)
+	return c
+}

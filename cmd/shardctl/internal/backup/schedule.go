@@ -1,0 +1,135 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+)
+
+func newBackupSchedule(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{Use: "schedule", Short: "Have the cluster make backups regularly, and delete old ones"}
+	c.AddCommand(newScheduleSet(o), newScheduleList(o), newScheduleRemove(o))
+	return c
+}
+
+type scheduleJSON struct {
+	Name string `json:"name"`
+	URL  string `json:"url"`
+	render.RangeJSON
+	Cron        string `json:"cron"`
+	Rate        uint64 `json:"rate"`
+	Incremental bool   `json:"incremental"`
+	FullEveryMS uint64 `json:"full_every_ms"`
+	Keep        uint32 `json:"keep"`
+	KeepForMS   uint64 `json:"keep_for_ms"`
+	Next        string `json:"next"`
+	LastGood    string `json:"last_good,omitempty"`
+	LastError   string `json:"last_error,omitempty"`
+}
+
+func toScheduleJSON(s *sharddv1.BackupSchedule) scheduleJSON {
+	return scheduleJSON{
+		Name: s.Name, URL: s.Spec.GetUrl(), RangeJSON: backupRangeJSON(s.Spec), Cron: s.Cron, Rate: s.Spec.GetRate(),
+		Incremental: s.Spec.GetIncremental(), FullEveryMS: s.FullEveryMs, Keep: s.Keep, KeepForMS: s.KeepMs,
+		Next: render.RFC3339(s.NextMs), LastGood: render.RFC3339(s.LastGoodMs), LastError: s.LastError,
+	}
+}
+
+func scheduleKeeps(s *sharddv1.BackupSchedule) string {
+	if s.KeepMs == 0 {
+		return fmt.Sprintf("newest %d", s.Keep)
+	}
+	return fmt.Sprintf("newest %d and last %s", s.Keep, render.Duration(render.Millis(s.KeepMs)))
+}
+
+func scheduleNext(s *sharddv1.BackupSchedule) string {
+	if left := time.Until(time.UnixMilli(int64(s.NextMs))); left > 0 {
+		return "in " + render.Duration(left)
+	}
+	return "now"
+}
+
+func newScheduleSet(o *env.Conn) *cobra.Command {
+	var f backupFlags
+	keepFor, fullEvery := input.TTL(0), input.Lifetime(7*24*time.Hour)
+	s := &sharddv1.BackupSchedule{}
+	c := &cobra.Command{
+		Use:   "set NAME URL",
+		Short: "Add a schedule, or replace the one of that name",
+		Long: `Add a schedule, or replace the one of that name. A backup begins at once if the schedule is new or its last one had an error.
+If neither day field of --cron is a plain *, a day that matches either counts: "0 0 */2 * 1" runs on odd days and also on Mondays.
+
+After each good backup, those of the schedule are deleted that are neither among the newest --keep nor younger than --keep-for.
+Files that a kept backup needs stay, and so do backups that the schedule has not made.`,
+		Example: `  shardctl backup schedule set nightly s3://backups/prod --cron "30 2 * * *" --keep 14
+  shardctl backup schedule set hourly s3://backups/prod --cron @hourly --incremental --keep-for 3d`,
+		Args: cobra.ExactArgs(2),
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) (err error) {
+			s.Name, s.KeepMs, s.FullEveryMs = c.args[0], uint64(time.Duration(keepFor).Milliseconds()), uint64(time.Duration(fullEvery).Milliseconds())
+			if s.Spec, err = f.spec(c.args[1]); err != nil {
+				return err
+			}
+			set, err := c.admin.SetBackupSchedule(ctx, s)
+			if err != nil {
+				return err
+			}
+			return c.print(toScheduleJSON(set), "schedule %s is set and keeps the %s; a backup begins %s\nNext: shardctl backup status",
+				set.Name, scheduleKeeps(set), scheduleNext(set))
+		}),
+	}
+	f.add(c)
+	fl := c.Flags()
+	fl.StringVar(&s.Cron, "cron", "@daily", `when, in UTC: five fields as in crontab, @hourly, @daily, @weekly or "@every 6h"`)
+	fl.Uint32Var(&s.Keep, "keep", 7, "keep this many backups, however old")
+	fl.Var(&keepFor, "keep-for", "also keep all backups younger than this, such as 30d")
+	fl.Var(&fullEvery, "full-every", "with --incremental: make a full backup when the last one is this old")
+	return c
+}
+
+func newScheduleList(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "list",
+		Short: "List the schedules, with the age of their last good backups",
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			catalog, err := c.admin.BackupStatus(ctx)
+			if err != nil {
+				return err
+			}
+			var errs []string
+			rows := render.ListOf(catalog.GetSchedules(), func(s *sharddv1.BackupSchedule) []string {
+				if s.LastError != "" {
+					errs = append(errs, s.Name+": "+s.LastError)
+				}
+				last := "never"
+				if s.LastGoodMs != 0 {
+					last = render.Age(s.LastGoodMs, time.Now())
+				}
+				return []string{s.Name, s.Cron, backupKind(s.Spec.GetIncremental()), scheduleKeeps(s), last, scheduleNext(s),
+					backupRangeText(s.Spec), s.Spec.GetUrl()}
+			})
+			return c.table(render.ListOf(catalog.GetSchedules(), toScheduleJSON), "NAME,WHEN,KIND,KEEPS,LAST GOOD,NEXT,KEYS,URL", rows,
+				"no schedules; `shardctl backup schedule set NAME URL` adds one", errs)
+		}),
+	}
+}
+
+func newScheduleRemove(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "remove NAME",
+		Short: "Remove a schedule; its backups stay",
+		Args:  cobra.ExactArgs(1),
+		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
+			if err := c.admin.RemoveBackupSchedule(ctx, c.args[0]); err != nil {
+				return err
+			}
+			return c.print(map[string]any{"name": c.args[0], "removed": true}, "schedule %s is removed; its backups stay", c.args[0])
+		}),
+	}
+}

@@ -1,0 +1,149 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/verdict"
+)
+
+func newHealth(o *env.Conn) *cobra.Command {
+	var wait time.Duration
+	c := &cobra.Command{
+		Use:   "health",
+		Short: "Check every node and shard; exit 4 if something is wrong",
+		Long: `Check every node of the cluster and every shard. Exits with 0 only if all is well and one more node may be lost: each
+node answers, reaches the others and passes its own checks; each shard has a leader and the replicas that its rule wants,
+all of them up. A cluster of one or two nodes has no node to spare: that is said, but is no fault. Exits with 4 if something
+is wrong, 7 if no endpoint answers. A node that is gone for good counts as wrong until "shardctl nodes remove" takes it out.
+
+With --wait it asks again until all is well or the time is over.`,
+		Example: "  shardctl health --wait 30s",
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			asked := *o
+			asked.Timeout = max(o.Timeout, wait+o.Timeout)
+			return asked.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				checks, err := waitHealthy(ctx, a, o, wait)
+				if len(checks) > 0 {
+					if perr := PrintHealth(c, checks, asJSON); perr != nil {
+						return perr
+					}
+				}
+				return err
+			})
+		},
+	}
+	c.Flags().DurationVar(&wait, "wait", 0, "ask again for up to this long, until all is well")
+	return c
+}
+
+func waitHealthy(ctx context.Context, a *admin.Client, o *env.Conn, wait time.Duration) ([]verdict.Check, error) {
+	deadline := time.Now().Add(wait)
+	for {
+		one, cancel := context.WithTimeout(ctx, o.Timeout)
+		checks, err := Health(one, a, o)
+		cancel()
+		if err == nil {
+			return checks, nil
+		}
+		if time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) {
+			return checks, err
+		}
+		timer := time.NewTimer(healthPause(len(checks), time.Until(deadline)))
+		select {
+		case <-ctx.Done():
+		case <-timer.C:
+		}
+		timer.Stop()
+	}
+}
+
+// healthPause is the time between two rounds of `health --wait`. In a round each node opens a connection to every other one, and
+// each pair is a check. A millisecond per check therefore keeps the whole cluster at about 1,000 handshakes a second at most.
+func healthPause(checks int, left time.Duration) time.Duration {
+	return max(200*time.Millisecond, min(time.Duration(checks)*time.Millisecond, left))
+}
+
+// Health asks every node and the cluster. The error, if any, sums up what is wrong.
+func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check, error) {
+	if err := o.RequireCluster(ctx, a); err != nil {
+		return nil, err
+	}
+	// The cluster gets half of the time, so that the nodes can still be asked if it does not answer.
+	ask, cancel := context.WithTimeout(ctx, o.Timeout/2)
+	st, err := a.ClusterStatus(ask)
+	cancel()
+	asker := verdict.Asker{
+		At:       func(n *sharddv1.NodeInfo) (verdict.Node, error) { return a.At(n.GetAddress()), nil },
+		NoAnswer: func(address string, err error) string { return "at " + address + ": " + env.DialReason(err.Error()) },
+	}
+	if err != nil {
+		var checks []verdict.Check
+		for _, e := range o.Endpoints { // only the cluster knows its other nodes
+			checks = append(checks, asker.OfNode(ctx, "", &sharddv1.NodeInfo{Address: e})...)
+		}
+		checks = append(checks, verdict.Check{Where: "cluster", Name: "answers", Detail: verdict.NoMetaLeader})
+		return checks, cli.Fail(cli.ExitUnhealthy, verdict.NoMetaRemedy, "the cluster does not answer: most nodes must run")
+	}
+	checks := slices.Concat(asker.OfNodes(ctx, st), strangers(o, st), verdict.OfCluster(st))
+	if bad := verdict.Failed(checks); bad > 0 {
+		var next []string // the table wraps its lines, and these commands are to be copied
+		for _, n := range st.GetNodes() {
+			if out := verdict.WayOut(n); out != "" {
+				next = append(next, out+".")
+			}
+		}
+		return checks, cli.Fail(cli.ExitUnhealthy, strings.Join(next, "\n"), "unhealthy: %d of %d checks are bad", bad, len(checks))
+	}
+	return checks, nil
+}
+
+func PrintHealth(c *cobra.Command, checks []verdict.Check, asJSON bool) error {
+	if asJSON {
+		return cli.JSON(c.OutOrStdout(), map[string]any{"ok": verdict.Failed(checks) == 0, "checks": checks})
+	}
+	var rows [][]string
+	for _, k := range checks {
+		state := "ok"
+		if !k.OK {
+			state = "BAD"
+		}
+		rows = append(rows, []string{render.NodeTitle(k.Where, k.NodeName), k.Name, state, strings.ReplaceAll(k.Detail, "\n", " ")})
+	}
+	return cli.Wrapped(c.OutOrStdout(), []string{"WHERE", "CHECK", "STATE", "DETAIL"}, rows)
+}
+
+// strangers returns a check for each endpoint that belongs to another cluster than the one that has answered. With such
+// endpoints, chance decides on which cluster a command works.
+func strangers(o *env.Conn, of *sharddv1.ClusterStatusResponse) (out []verdict.Check) {
+	known := map[string]bool{}
+	for _, n := range of.GetNodes() {
+		known[n.GetAddress()] = true
+	}
+	if !slices.ContainsFunc(o.Endpoints, func(e string) bool { return !known[e] }) {
+		return nil
+	}
+	for _, st := range o.ReachableNodes() {
+		if id := st.GetClusterId(); id != of.GetClusterId() && id != "" {
+			out = append(out, verdict.Check{Where: st.GetAddress(), Name: "endpoint", Detail: fmt.Sprintf(
+				"belongs to cluster %s, not to %s, which is shown here: name endpoints of one cluster only", id, of.GetClusterId()),
+				Answers: &verdict.Answerer{Address: st.GetAddress(), Cluster: id, Node: st.GetNodeId()}})
+		}
+	}
+	return out
+}

@@ -1,0 +1,243 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+// reclaimPoll is the time between two requests for the progress, and reclaimLineEvery the least time between two lines about one
+// step where there is no terminal.
+const reclaimPoll, reclaimLineEvery = 250 * time.Millisecond, 5 * time.Second
+
+func newNodesReclaim(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "reclaim [NODE]",
+		Short: "Give back the disk space of deleted and overwritten rows now",
+		Long: `Give back the disk space of deleted and overwritten rows now, on one node or on all, and show the progress.
+
+Nodes do this by themselves within ten minutes, and within a minute when their disk is short of space. This command does not
+wait for that, and leaves less garbage: about 2 % of the rows. The nodes go on serving, and it works on a full disk. Rows that
+an open view, a backup or a snapshot still reads keep their space until that ends. A node with little garbage may grow
+somewhat, because its most recent writes move from memory to files.
+
+The command waits without limit unless --timeout is given. After Ctrl-C the nodes go on.`,
+		Example: `  shardctl nodes reclaim
+  shardctl nodes reclaim n2 -o json`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			nodes, err := startReclaims(c, o, args)
+			if err != nil {
+				return err
+			}
+			progress := c.ErrOrStderr()
+			if asJSON {
+				progress = io.Discard
+			}
+			if err := followReclaims(c, o, nodes, progress); err != nil {
+				return err
+			}
+			return render.Print(c, asJSON, render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes),
+				func(w io.Writer) error { return reclaimTable(w, nodes) })
+		},
+	}
+}
+
+// reclaiming is a node that was asked to reclaim space.
+type reclaiming struct {
+	id    uint64
+	last  *sharddv1.ReclaimResponse // nil if it has never answered
+	heard time.Time
+	err   error // why it is no longer followed
+
+	shown   string // its last line without a terminal
+	shownAt time.Time
+}
+
+func (n *reclaiming) ended() bool { return n.err != nil || n.last.GetStep() == "done" }
+
+// take notes the outcome of a call.
+func (n *reclaiming) take(r *sharddv1.ReclaimResponse, err error) {
+	switch {
+	case errors.Is(err, admin.ErrUnsupported):
+		n.err = errors.New("this node or the endpoint runs an older release, which lacks the command")
+	case err != nil && (n.last == nil || !env.Retryable(err) || time.Since(n.heard) > env.MaxSilence):
+		n.err = err
+	case err != nil:
+	case r.GetStep() == "":
+		n.err = errors.New("it has restarted meanwhile")
+	default:
+		n.last, n.heard = r, time.Now()
+		if r.GetError() != "" {
+			n.err = errors.New(strings.ReplaceAll(r.GetError(), "\n", "; "))
+		}
+	}
+}
+
+// startReclaims starts the work on the node that args name, or on all members.
+func startReclaims(c *cobra.Command, o *env.Conn, args []string) (nodes []*reclaiming, err error) {
+	if len(args) > 0 {
+		id, err := env.NodeID(c, o, args[0])
+		if err != nil {
+			return nil, err
+		}
+		n := &reclaiming{id: id}
+		return []*reclaiming{n}, o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+			r, err := a.StartReclaim(ctx, id)
+			n.take(r, err)
+			return err
+		})
+	}
+	err = o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		members, err := a.ListNodes(ctx)
+		var wg sync.WaitGroup
+		for _, m := range slices.DeleteFunc(members, render.Removed) {
+			n := &reclaiming{id: m.GetNodeId()}
+			nodes = append(nodes, n)
+			wg.Go(func() { n.take(a.StartReclaim(ctx, n.id)) })
+		}
+		wg.Wait()
+		if i := slices.IndexFunc(nodes, func(n *reclaiming) bool { return env.DeniedByRules(n.err) }); i >= 0 {
+			return nodes[i].err
+		}
+		return err
+	})
+	return nodes, err
+}
+
+// followReclaims shows the progress until all nodes have ended.
+func followReclaims(c *cobra.Command, o *env.Conn, nodes []*reclaiming, w io.Writer) error {
+	ctx := c.Context()
+	if c.Flags().Changed("timeout") {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, o.Timeout)
+		defer cancel()
+	}
+	a, err := o.OpenAdmin()
+	if err != nil {
+		return err
+	}
+	defer a.Close()
+	const goesOn = "The nodes go on; `shardctl nodes list` shows their disks."
+	screen := cli.NewScreen(w)
+	for {
+		running := slices.DeleteFunc(slices.Clone(nodes), (*reclaiming).ended)
+		showReclaims(w, screen, running)
+		if len(running) == 0 {
+			return nil
+		}
+		select {
+		case <-time.After(reclaimPoll):
+		case <-ctx.Done():
+		}
+		var wg sync.WaitGroup
+		for _, n := range running {
+			wg.Go(func() { n.take(a.ReclaimStatus(ctx, n.id)) })
+		}
+		switch wg.Wait(); {
+		case c.Context().Err() != nil:
+			return cli.Fail(cli.ExitInterrupted, goesOn, "no longer watching the nodes reclaim space")
+		case ctx.Err() != nil:
+			return cli.Fail(cli.ExitTimeout, goesOn, "the nodes had not finished after %s", o.Timeout)
+		}
+	}
+}
+
+// showReclaims draws a line for each node that is at work, or without a screen prints those that have news.
+func showReclaims(w io.Writer, screen *cli.Screen, running []*reclaiming) {
+	var lines []string
+	for _, n := range running {
+		r := n.last
+		step := map[string]string{
+			"waiting": "waiting to begin", "keys": "compacting tables", "values": "rewriting values", "files": "deleting old files",
+		}[r.GetStep()]
+		line := fmt.Sprintf("%s: %s", render.NodeName(n.id), cmp.Or(step, r.GetStep()))
+		news := line != n.shown || time.Since(n.shownAt) >= reclaimLineEvery
+		if news {
+			n.shown, n.shownAt = line, time.Now()
+		}
+		if total := r.GetTotalBytes(); total > 0 {
+			line += fmt.Sprintf(", %d %% of %s", 100*r.GetDoneBytes()/total, cli.Bytes(total))
+		}
+		line += "; the node uses " + cli.Bytes(r.GetUsedBytes())
+		if lines = append(lines, line); screen == nil && news {
+			fmt.Fprintln(w, line)
+		}
+	}
+	if screen != nil {
+		_ = screen.Draw(lines) // nothing depends on it
+	}
+}
+
+// reclaimJSON is the outcome on one node in JSON output.
+type reclaimJSON struct {
+	Node        string `json:"node"`
+	BytesBefore uint64 `json:"disk_bytes_before"`
+	Bytes       uint64 `json:"disk_bytes"`
+	Reclaimed   uint64 `json:"reclaimed_bytes"`
+	Free        uint64 `json:"disk_free_bytes"`
+	Error       string `json:"error,omitempty"`
+}
+
+func (n *reclaiming) toJSON() reclaimJSON {
+	before, now := n.last.GetUsedBytesBefore(), n.last.GetUsedBytes()
+	out := reclaimJSON{Node: render.NodeName(n.id), BytesBefore: before, Bytes: now, Reclaimed: before - min(now, before), Free: n.last.GetFreeBytes()}
+	if n.err != nil {
+		out.Error = n.err.Error()
+	}
+	return out
+}
+
+func reclaimTable(w io.Writer, nodes []*reclaiming) error {
+	var rows [][]string
+	for _, n := range nodes {
+		j, state := n.toJSON(), "done"
+		if n.err != nil {
+			state = "failed"
+		}
+		row := []string{j.Node, state, "-", "-", "-"}
+		if n.last != nil {
+			row = append(row[:2], cli.Bytes(j.BytesBefore), cli.Bytes(j.Bytes), cli.Bytes(j.Reclaimed))
+		}
+		rows = append(rows, row)
+	}
+	return cli.Table(w, []string{"NODE", "STATE", "BEFORE", "NOW", "RECLAIMED"}, rows)
+}
+
+// reclaimFailure names the nodes that have not finished, or returns nil.
+func reclaimFailure(nodes []*reclaiming) error {
+	var says []string
+	code := cli.ExitUnreachable
+	for _, n := range nodes {
+		if n.err == nil {
+			continue
+		}
+		says = append(says, fmt.Sprintf("%s: %v", render.NodeName(n.id), n.err))
+		if !errors.Is(n.err, admin.ErrUnreachable) && !errors.Is(n.err, admin.ErrTimedOut) {
+			code = cli.ExitFailed
+		}
+	}
+	if says == nil {
+		return nil
+	}
+	return cli.Fail(code, "`shardctl health` shows what is wrong with a node. The command can be repeated.",
+		"%d of %d nodes have not finished: %s", len(says), len(nodes), strings.Join(says, "; "))
+}

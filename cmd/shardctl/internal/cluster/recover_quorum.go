@@ -1,0 +1,545 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+func newUnsafe(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "unsafe",
+		Short: "Last resorts that may lose data",
+	}
+	c.AddCommand(newRecoverQuorum(o))
+	return c
+}
+
+type recoverFlags struct {
+	failed  []string
+	confirm string
+	status  bool
+	cancel  bool
+	dryRun  bool
+	damaged bool
+}
+
+func (f *recoverFlags) options() admin.RecoverOptions {
+	return admin.RecoverOptions{GiveUpDamaged: f.damaged}
+}
+
+func newRecoverQuorum(o *env.Conn) *cobra.Command {
+	var f recoverFlags
+	c := &cobra.Command{
+		Use:   "recover-quorum --failed NODE,NODE | --status | --cancel",
+		Short: "Bring back shards that have lost most of their replicas for ever",
+		Long: `Bring back shards that have lost most of their replicas for ever. Of each such shard the replica that is furthest
+ahead becomes the only one, and others are made from it again. Writes that the lost replicas had acknowledged, and that
+had not reached the surviving one, are lost; a shard with no replica left is made anew, empty. Shards that have kept most
+of their replicas are not touched.
+
+A replica that is faulted cannot be used, but may be whole except for one bad block. Where it is all that is left of a
+range, nothing is begun: start its node again, which opens it anew, or say --give-up-damaged to lose what it has.
+
+It prints the plan, with what may be lost in each shard, and asks for a phrase to be typed; in scripts --confirm gives
+it. Then the failed nodes are struck out first: a process of theirs that comes back is refused for ever. So be sure that
+they are lost: if their disks can be brought back, do that instead. docs/runbooks/quorum-loss.md leads through it.
+
+The work goes in stages (fence, meta, shards) that can be repeated. If the viewer goes or a node dies, the same command,
+or --status, shows how far it is; the same command goes on with it.
+
+Exits with 0 once all is recovered, 1 if a shard could not be, 8 if it was cancelled.`,
+		Example: `  shardctl unsafe recover-quorum --failed n2,n3 --dry-run
+  shardctl unsafe recover-quorum --failed n2,n3
+  shardctl unsafe recover-quorum --status`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			switch {
+			case f.status:
+				return recoveryStatus(o, c, asJSON)
+			case f.cancel:
+				return cancelRecovery(o, c, asJSON)
+			}
+			failed, err := f.nodes(c, o)
+			if err != nil {
+				return err
+			}
+			return recoverQuorum(o, c, failed, &f, asJSON)
+		},
+	}
+	fl := c.Flags()
+	fl.StringSliceVar(&f.failed, "failed", nil, "nodes that are lost for ever, such as n2,n3")
+	fl.StringVar(&f.confirm, "confirm", "", "the phrase that the plan shows, for scripts")
+	fl.BoolVar(&f.dryRun, "dry-run", false, "only print the plan")
+	fl.BoolVar(&f.damaged, "give-up-damaged", false,
+		"begin ranges anew, empty, although a node that is left has a faulted replica of them")
+	fl.BoolVar(&f.status, "status", false, "show how far the recovery is")
+	fl.BoolVar(&f.cancel, "cancel", false, "stop the recovery; shards that are recovered stay so")
+	c.MarkFlagsMutuallyExclusive("failed", "status", "cancel")
+	c.MarkFlagsMutuallyExclusive("confirm", "dry-run", "status", "cancel")
+	return c
+}
+
+// nodes are the failed nodes, in order.
+func (f *recoverFlags) nodes(c *cobra.Command, o *env.Conn) ([]uint64, error) {
+	var out []uint64
+	for _, n := range f.failed {
+		id, err := env.NodeID(c, o, strings.TrimSpace(n))
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, id)
+	}
+	if len(out) == 0 {
+		return nil, cli.Usagef("--failed is not set: name the nodes that are lost for ever, such as n2,n3 (`shardctl nodes " +
+			"list` shows which are down)")
+	}
+	slices.Sort(out)
+	return slices.Compact(out), nil
+}
+
+// phrase is the text that the user types to confirm. It has the nodes and the number of shards that may lose data, so it
+// does not confirm a plan with other losses.
+func phrase(plan *sharddv1.RecoverQuorumResponse, failed []uint64) string {
+	return fmt.Sprintf("give up %s and recover %s", render.NodeNames(failed), cli.Count(len(plan.GetShards()), "shard"))
+}
+
+// recovering reports whether a recovery is under way.
+func recovering(r *sharddv1.RecoverQuorumResponse) bool {
+	switch r.GetStage() {
+	case admin.RecoverFence, admin.RecoverMeta, admin.RecoverShards:
+		return true
+	}
+	return false
+}
+
+// recoverQuorum plans a recovery, asks the user, begins it and follows it. If a recovery from the same nodes is under way,
+// it follows that one. If more nodes have failed since, it makes a new plan.
+func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFlags, asJSON bool) error {
+	var plan *sharddv1.RecoverQuorumResponse
+	under := false
+	if err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		now, err := a.RecoveryStatus(ctx)
+		if err != nil && !errors.Is(err, admin.ErrNotFound) {
+			return err
+		}
+		old := sorted(now.GetFailedNodes())
+		under = recovering(now) && slices.Equal(old, failed)
+		switch {
+		case under && !f.dryRun:
+			plan = now
+			return nil
+		case recovering(now) && !includes(failed, old):
+			return cli.Fail(cli.ExitConflict, "`shardctl unsafe recover-quorum --status` shows it, --cancel stops it; nodes that have "+
+				"failed since are named beside those.", "a recovery from the loss of %s is under way", render.NodeNames(old))
+		}
+		plan, err = a.PlanRecoveryWith(ctx, failed, f.options())
+		return err
+	}); err != nil {
+		return err
+	}
+	if under && !f.dryRun {
+		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is under way: going on with it\n", render.NodeNames(failed))
+		return runRecovery(o, c, failed, plan, f, asJSON)
+	}
+	out := render.Messages(c, asJSON)
+	if asJSON && f.confirm == "" && !f.dryRun {
+		out = c.ErrOrStderr() // the user must see the change before the question, and standard output is for JSON
+	}
+	if err := recoveryText(out, plan, failed); err != nil {
+		return err
+	}
+	switch {
+	case len(plan.GetProblems()) > 0 && (len(plan.GetShards()) == 0 || plan.GetPlanToken() == ""): // not to be started
+		if asJSON {
+			if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(plan, failed)); err != nil {
+				return err
+			}
+		}
+		return cli.Fail(cli.ExitConflict, "Mend what is listed and plan again. Nothing was changed.",
+			"no recovery from the loss of %s as things are", render.NodeNames(failed))
+	case f.dryRun, len(plan.GetShards()) == 0:
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(plan, failed))
+		}
+		return nil
+	}
+	want := phrase(plan, failed)
+	if f.confirm != "" && f.confirm != want {
+		return cli.Fail(cli.ExitConflict, "Nothing was changed. Read the plan; --confirm takes the phrase that it ends with.",
+			"--confirm %q is not the phrase of this plan", f.confirm)
+	}
+	if f.confirm == "" {
+		question := fmt.Sprintf("\n%s can never come back after this, and what is listed may be lost.", render.NodeNames(failed))
+		if err := env.AskPhrase(c, question, want, "--confirm PHRASE"); err != nil {
+			return err
+		}
+	}
+	return runRecovery(o, c, failed, plan, f, asJSON)
+}
+
+// includes reports whether all has every one of some; both ascend.
+func includes(all, some []uint64) bool {
+	for _, id := range some {
+		if _, ok := slices.BinarySearch(all, id); !ok {
+			return false
+		}
+	}
+	return true
+}
+
+func sorted(ids []uint64) []uint64 {
+	ids = slices.Clone(ids)
+	slices.Sort(ids)
+	return ids
+}
+
+// recoveryStatus shows the recovery as it is; only one in which a shard failed is a failure.
+func recoveryStatus(o *env.Conn, c *cobra.Command, asJSON bool) error {
+	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		r, err := a.RecoveryStatus(ctx)
+		if err != nil {
+			return err
+		}
+		if asJSON {
+			if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes())); err != nil {
+				return err
+			}
+		} else if err := recoveryProgress(c.OutOrStdout(), r); err != nil {
+			return err
+		}
+		return recoveryFailure(r)
+	})
+}
+
+func cancelRecovery(o *env.Conn, c *cobra.Command, asJSON bool) error {
+	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		r, err := a.CancelRecovery(ctx)
+		if err != nil {
+			return err
+		}
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes()))
+		}
+		if r.GetStage() == "cancelled" {
+			_, err = fmt.Fprintf(c.OutOrStdout(), "the recovery is called off, no replica was touched: %s may come back\n",
+				render.NodeNames(r.GetFailedNodes()))
+			return err
+		}
+		_, err = fmt.Fprintf(c.OutOrStdout(), "the recovery is stopped: %s recovered, the others are left as they are; %s stay "+
+			"struck out\n", recovered(r), render.NodeNames(r.GetFailedNodes()))
+		return err
+	})
+}
+
+// recoveryJSON is a plan of a recovery, or how far one is.
+type recoveryJSON struct {
+	Failed   []string             `json:"failed_nodes"`
+	Stage    string               `json:"stage,omitempty"`  // fence, meta, shards or done; none: a plan
+	Phrase   string               `json:"phrase,omitempty"` // what --confirm takes
+	Shards   []recoveredShardJSON `json:"shards"`
+	Problems []string             `json:"problems"`
+}
+
+type recoveredShardJSON struct {
+	Shard     string           `json:"shard"`
+	Start     string           `json:"start"`
+	End       string           `json:"end"`
+	Survivor  string           `json:"survivor,omitempty"` // none: the range is made anew, empty
+	Applied   uint64           `json:"applied"`
+	Commit    uint64           `json:"commit"`
+	LastIndex uint64           `json:"last_index"`
+	Loss      string           `json:"loss"`
+	Dropped   []string         `json:"dropped,omitempty"` // nodes whose surviving replica is given up
+	State     string           `json:"state,omitempty"`   // waiting, done or failed
+	Error     string           `json:"error,omitempty"`
+	Plain     render.PlainJSON `json:"plain,omitempty"`
+}
+
+func toRecoveryJSON(r *sharddv1.RecoverQuorumResponse, failed []uint64) recoveryJSON {
+	out := recoveryJSON{Failed: []string{}, Stage: r.GetStage(), Shards: []recoveredShardJSON{},
+		Problems: append([]string{}, r.GetProblems()...)}
+	for _, id := range failed {
+		out.Failed = append(out.Failed, render.NodeName(id))
+	}
+	if r.GetStage() == "" && r.GetPlanToken() != "" {
+		out.Phrase = phrase(r, failed)
+	}
+	for _, s := range r.GetShards() {
+		j := recoveredShardJSON{Shard: render.ShardName(s.GetShardId()), Start: render.UserKey(s.GetStart()), End: render.UserKey(s.GetEnd()),
+			Applied: s.GetApplied(), Commit: s.GetCommit(), LastIndex: s.GetLastIndex(), Loss: s.GetLoss(),
+			State: s.GetState(), Error: s.GetError(), Plain: render.PlainRange(s.GetStart(), s.GetEnd())}
+		if s.GetSurvivor() != 0 {
+			j.Survivor = render.NodeName(s.GetSurvivor())
+		}
+		for _, n := range s.GetDropped() {
+			j.Dropped = append(j.Dropped, render.NodeName(n))
+		}
+		out.Shards = append(out.Shards, j)
+	}
+	return out
+}
+
+// recoveryText is a plan.
+func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint64) error {
+	if len(r.GetShards()) == 0 && len(r.GetProblems()) > 0 {
+		return render.Section(w, "in the way", r.GetProblems())
+	}
+	if len(r.GetShards()) == 0 {
+		_, err := fmt.Fprintf(w, "without %s no shard lacks a quorum: nothing to recover\n"+
+			"`shardctl nodes remove NODE --dead` takes a lost node out of the cluster.\n", render.NodeNames(failed))
+		return err
+	}
+	if err := cli.Fields(w, "lost for ever", render.NodeNames(failed), "to recover",
+		cli.Count(len(r.GetShards()), "shard")+" without a quorum"); err != nil {
+		return err
+	}
+	var rows [][]string
+	var losses []string
+	for _, s := range r.GetShards() {
+		from := "anew, empty"
+		index := "-"
+		if s.GetSurvivor() != 0 {
+			from = "from " + render.NodeName(s.GetSurvivor())
+			index = fmt.Sprintf("%d of %d", s.GetApplied(), s.GetLastIndex())
+		}
+		dropped := "-"
+		if len(s.GetDropped()) > 0 {
+			dropped = render.NodeNames(s.GetDropped())
+		}
+		rows = append(rows, []string{render.ShardName(s.GetShardId()), recoveredRange(s), from, index, dropped})
+		losses = append(losses, render.ShardName(s.GetShardId())+": "+s.GetLoss())
+	}
+	fmt.Fprintln(w)
+	if err := cli.Table(w, []string{"SHARD", "KEYS", "MADE", "APPLIED", "GIVEN UP"}, rows); err != nil {
+		return err
+	}
+	if err := render.Section(w, "what may be lost", losses); err != nil {
+		return err
+	}
+	if r.GetPlanToken() == "" { // not to be started
+		return render.Section(w, "in the way", r.GetProblems())
+	}
+	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintf(w, "\nphrase: %s\n", phrase(r, failed))
+	return err
+}
+
+func recoveredRange(s *sharddv1.RecoverShard) string {
+	return render.KeyRange(&sharddv1.ShardInfo{Start: s.GetStart(), End: s.GetEnd()})
+}
+
+// recoveryProgress is how far a recovery is.
+func recoveryProgress(w io.Writer, r *sharddv1.RecoverQuorumResponse) error {
+	if r.GetStage() == "" {
+		_, err := fmt.Fprintln(w, "no recovery is under way")
+		return err
+	}
+	if err := cli.Fields(w, "lost for ever", render.NodeNames(r.GetFailedNodes()), "stage", stageText(r.GetStage()),
+		"recovered", recovered(r)); err != nil {
+		return err
+	}
+	var rows [][]string
+	for _, s := range r.GetShards() {
+		from := "anew, empty"
+		if s.GetSurvivor() != 0 {
+			from = "from " + render.NodeName(s.GetSurvivor())
+		}
+		rows = append(rows, []string{render.ShardName(s.GetShardId()), recoveredRange(s), from, s.GetState(),
+			cli.Cut(s.GetError(), 1<<16)})
+	}
+	if len(rows) > 0 {
+		fmt.Fprintln(w)
+		if err := cli.Table(w, []string{"SHARD", "KEYS", "MADE", "STATE", ""}, rows); err != nil {
+			return err
+		}
+	}
+	return render.Section(w, "problems", r.GetProblems())
+}
+
+// stageText is a stage with what happens in it.
+func stageText(stage string) string {
+	what := map[string]string{admin.RecoverFence: "the lost nodes are struck out", admin.RecoverMeta: "the cluster's own shard",
+		admin.RecoverShards: "all other shards"}[stage]
+	if what == "" {
+		return stage
+	}
+	return stage + ": " + what
+}
+
+func recovered(r *sharddv1.RecoverQuorumResponse) string {
+	text := fmt.Sprintf("%d of %d shards", countState(r, "done"), len(r.GetShards()))
+	if n := countState(r, "failed"); n > 0 {
+		text += fmt.Sprintf(", %d failed", n)
+	}
+	return text
+}
+
+func countState(r *sharddv1.RecoverQuorumResponse, state string) int {
+	n := 0
+	for _, s := range r.GetShards() {
+		if s.GetState() == state {
+			n++
+		}
+	}
+	return n
+}
+
+// recoveryFailure is the failure of a recovery in which shards could not be brought back, nil if there is none.
+func recoveryFailure(r *sharddv1.RecoverQuorumResponse) error {
+	var names []string
+	for _, s := range r.GetShards() {
+		if s.GetState() == "failed" {
+			names = append(names, render.ShardName(s.GetShardId()))
+		}
+	}
+	if len(names) == 0 {
+		return nil
+	}
+	return cli.Fail(cli.ExitFailed, "`shardctl unsafe recover-quorum --status` says why; the same command tries them again.",
+		"not recovered: %s", strings.Join(names, " "))
+}
+
+// A recovery goes on in the cluster whatever happens to shardctl, as a job does. The nodes belong to a cluster in trouble,
+// so they may be silent for as long as with jobs.
+
+// runRecovery begins the recovery of a plan, or goes on with it, and follows it to its end.
+func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.RecoverQuorumResponse,
+	f *recoverFlags, asJSON bool) error {
+	a, err := o.OpenAdmin()
+	if err != nil {
+		return o.Explain(c.Context(), err)
+	}
+	defer a.Close()
+	ctx := c.Context()
+	if c.Flags().Changed("timeout") {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, o.Timeout)
+		defer cancel()
+	}
+	r, err := a.StartRecoveryWith(ctx, failed, plan.GetPlanToken(), f.options())
+	if err != nil && !env.Retryable(err) {
+		return o.Explain(ctx, err)
+	}
+	if err != nil {
+		r = plan // the next answer says whether the recovery has begun
+	}
+	v := &recoveryView{asJSON: asJSON, c: c, screen: cli.NewScreen(c.OutOrStdout())}
+	r, err = followRecovery(ctx, a.RecoveryStatus, v, r)
+	switch {
+	case c.Context().Err() != nil:
+		return cli.Fail(cli.ExitInterrupted, "It goes on: `shardctl unsafe recover-quorum --status` shows it, --cancel stops it.",
+			"no longer watching the recovery")
+	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil:
+		return cli.Fail(cli.ExitTimeout, "It goes on: `shardctl unsafe recover-quorum --status` shows it.",
+			"the recovery had not ended after %s", o.Timeout)
+	case err != nil && env.Retryable(err):
+		return cli.Fail(cli.ExitUnreachable, "Start the nodes that are left and give the same command again: it goes on with it.",
+			"nothing heard of the recovery for %s: %w", env.MaxSilence, err)
+	case err != nil:
+		return o.Explain(ctx, err)
+	}
+	if asJSON {
+		if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes())); err != nil {
+			return err
+		}
+	}
+	if r.GetStage() == "" {
+		return cli.Fail(cli.ExitCancelled, "Shards that were recovered stay so; the same command plans again.",
+			"the recovery was cancelled")
+	}
+	if err := recoveryFailure(r); err != nil {
+		return err
+	}
+	_, err = fmt.Fprintf(render.Messages(c, asJSON), "recovered %s. Each has one replica now; the placement driver makes more as soon as "+
+		"there are\nnodes for them: `shardctl balance status` shows how far that is.\n", recovered(r))
+	return err
+}
+
+// followRecovery shows a recovery until it has ended and returns it as it was then. begun is the answer to its start.
+func followRecovery(ctx context.Context, get func(context.Context) (*sharddv1.RecoverQuorumResponse, error),
+	v *recoveryView, begun *sharddv1.RecoverQuorumResponse) (*sharddv1.RecoverQuorumResponse, error) {
+	answered, r := time.Now(), begun
+	for {
+		one, cancel := context.WithTimeout(ctx, env.PollTimeout)
+		now, err := get(one)
+		cancel()
+		trouble := ""
+		switch {
+		case err == nil:
+			answered, r = time.Now(), now
+		case ctx.Err() != nil:
+			return r, ctx.Err()
+		case !env.Retryable(err), time.Since(answered) > env.MaxSilence:
+			return r, err
+		default:
+			trouble = fmt.Sprintf("no answer for %s, asking again", render.Clock(time.Since(answered)))
+		}
+		if err := v.show(r, trouble); err != nil {
+			return r, err
+		}
+		if trouble == "" && !recovering(r) {
+			return r, nil
+		}
+		ctxutil.Sleep(ctx, env.PollInterval)
+	}
+}
+
+// recoveryView shows how far a recovery is: redrawn in place on a terminal, a line per change elsewhere, nothing for
+// JSON.
+type recoveryView struct {
+	c      *cobra.Command
+	screen *cli.Screen
+	asJSON bool
+	last   string
+}
+
+func (v *recoveryView) show(r *sharddv1.RecoverQuorumResponse, trouble string) error {
+	if v.asJSON || r.GetStage() == "" {
+		return nil
+	}
+	line := stageText(r.GetStage()) + ", recovered " + recovered(r)
+	if v.screen == nil {
+		if trouble != "" {
+			line = trouble[:len("no answer")] // once, not with every question
+		}
+		if line == v.last {
+			return nil
+		}
+		v.last = line
+		_, err := fmt.Fprintln(v.c.OutOrStdout(), line)
+		return err
+	}
+	lines := []string{line}
+	for _, s := range r.GetShards() {
+		if s.GetState() == "failed" && len(lines) < render.MaxNames {
+			lines = append(lines, fmt.Sprintf("  %s: %s", render.ShardName(s.GetShardId()), s.GetError()))
+		}
+	}
+	for _, p := range r.GetProblems() {
+		lines = append(lines, "  "+p)
+	}
+	if trouble != "" {
+		lines = append(lines, "  "+trouble)
+	}
+	return v.screen.Draw(lines)
+}

@@ -1,0 +1,214 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
+	"github.com/shardd/shardd/cmd/shardctl/internal/placement"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newStatus(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "status",
+		Short: "Sum the cluster up: nodes, shards, running jobs",
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				if err := o.RequireCluster(ctx, a); err != nil {
+					return err
+				}
+				st, err := a.ClusterStatus(ctx)
+				if err != nil {
+					return err
+				}
+				alive, members := render.NodesUp(st.GetNodes())
+				// Who is no admin sees the nodes only.
+				ill, err := illShards(ctx, a, st.GetNodes())
+				if err != nil && !errors.Is(err, admin.ErrDenied) {
+					return err
+				}
+				running, err := a.ListJobs(ctx, true, 0)
+				if err != nil && !errors.Is(err, admin.ErrDenied) {
+					return err
+				}
+				driver, err := askDriver(ctx, a)
+				if err != nil {
+					return err
+				}
+				tls, tlsNext := tlsState(st.GetNodes())
+				if asJSON {
+					out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
+						"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
+						"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),
+						"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": ill.names(ill.joint, 0),
+						"replica_down": ill.names(ill.down, 0), "jobs": render.ListOf(running, jobs.ToJSON),
+						"cluster_version": max(st.GetClusterVersion(), 1)}
+					if driver != nil {
+						out["driver"] = driverJSON(driver)
+					}
+					if tls != "" {
+						out["tls"], out["tls_next"] = tls, tlsNext
+					}
+					if v := st.GetAccessVersion(); v != 0 {
+						out["access_version"] = v
+					}
+					return cli.JSON(c.OutOrStdout(), out)
+				}
+				if err := cli.Fields(c.OutOrStdout(),
+					"cluster", st.GetClusterId(),
+					"version", versionLine(st),
+					"nodes", fmt.Sprintf("%d of %d up", alive, members),
+					"shards", shardLine(st),
+					"replica down", strings.Join(ill.names(ill.down, render.MaxNames), " "),
+					"joint", strings.Join(ill.names(ill.joint, render.MaxNames), " "),
+					"driver", driverLine(driver),
+					"tls", tls, "tls, next", tlsNext, "access", accessLine(st)); err != nil {
+					return err
+				}
+				fmt.Fprintln(c.OutOrStdout())
+				left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
+				if err := nodeTable(c, left); err != nil || len(running) == 0 {
+					return err
+				}
+				fmt.Fprintln(c.OutOrStdout())
+				return jobs.PrintList(c, running)
+			})
+		},
+	}
+}
+
+// accessLine says whether certificates are told apart. It is empty for a cluster without TLS.
+func accessLine(st *sharddv1.ClusterStatusResponse) string {
+	if v := st.GetAccessVersion(); v != 0 {
+		return fmt.Sprintf("document of version %d", v)
+	}
+	for _, n := range st.GetNodes() {
+		if m := n.GetTls().GetMode(); m == modeAccept || m == modeRequire {
+			return "no document: every certificate may do everything; `shardctl access show` prints a first one"
+		}
+	}
+	return ""
+}
+
+// askDriver returns the state of the placement driver, nil if the nodes have none or it does not answer at the moment.
+func askDriver(ctx context.Context, a *admin.Client) (*sharddv1.BalanceStatusResponse, error) {
+	b, err := a.BalanceStatus(ctx)
+	if errors.Is(err, admin.ErrUnsupported) || errors.Is(err, admin.ErrUnreachable) || errors.Is(err, admin.ErrDenied) {
+		return nil, nil
+	}
+	return b, err
+}
+
+// driverJSON is the driver in the status; "shardctl balance status" says more.
+func driverJSON(b *sharddv1.BalanceStatusResponse) map[string]any {
+	full := placement.ToBalanceJSON(b)
+	return map[string]any{"state": full.State, "detail": full.Detail, "paused": full.Paused, "problems": full.Problems,
+		"running": len(full.Running)}
+}
+
+// driverLine is "running, 2 operators; 1 short of voters".
+func driverLine(b *sharddv1.BalanceStatusResponse) string {
+	if b == nil {
+		return ""
+	}
+	line := render.DriverState(b)
+	if n := len(b.GetRunning()); n == 1 {
+		line += ", 1 operator"
+	} else if n > 1 {
+		line += fmt.Sprintf(", %d operators", n)
+	}
+	if p := b.GetPaused(); len(p) > 0 {
+		line += "; paused: " + strings.Join(p, " ")
+	}
+	if p := render.DriverProblems(b); p != "" {
+		line += "; " + p
+	}
+	return line
+}
+
+// shardLine is "64 and the system's own", and what is wrong with some.
+func shardLine(st *sharddv1.ClusterStatusResponse) string {
+	s := fmt.Sprintf("%d and the system's own", max(st.GetShards(), 1)-1)
+	for _, p := range []struct {
+		n    uint32
+		what string
+	}{{st.GetShardsWithoutLeader(), "without leader"}, {st.GetShardsUnderReplicated(), "with a replica down"},
+		{st.GetShardsCreating(), "being made"}} {
+		if p.n > 0 {
+			s += fmt.Sprintf("; %d %s", p.n, p.what)
+		}
+	}
+	return s
+}
+
+// versionLine is the cluster's version, and whether all nodes speak a later one.
+func versionLine(st *sharddv1.ClusterStatusResponse) string {
+	at, next := max(st.GetClusterVersion(), 1), uint32(0)
+	for _, n := range st.GetNodes() {
+		if g := max(n.GetVersions().GetGreatest(), 1); !render.Removed(n) && render.Reported(n) && (next == 0 || g < next) {
+			next = g
+		}
+	}
+	if next > at {
+		return fmt.Sprintf("%d; all nodes speak %d, see `shardctl upgrade status`", at, next)
+	}
+	return fmt.Sprint(at)
+}
+
+// ill are the shards that status names, in key order.
+type ill struct {
+	joint []uint64 // between two configurations
+	down  []uint64 // a replica is on a node that is down
+}
+
+// illShards looks at every shard of the cluster.
+func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo) (ill, error) {
+	up := map[uint64]bool{}
+	for _, n := range nodes {
+		up[n.GetNodeId()] = n.GetAlive()
+	}
+	var out ill
+	for s, err := range a.ListShards(ctx) {
+		if err != nil {
+			return out, err
+		}
+		joint, down := false, false
+		for _, r := range s.GetReplicas() {
+			joint = joint || r.GetRole() == "incoming" || r.GetRole() == "outgoing"
+			down = down || !up[r.GetNodeId()]
+		}
+		if joint {
+			out.joint = append(out.joint, s.GetShardId())
+		}
+		if down {
+			out.down = append(out.down, s.GetShardId())
+		}
+	}
+	return out, nil
+}
+
+// names returns the names of at most most shards (0: all), and then how many are left out.
+func (ill) names(ids []uint64, most int) []string {
+	out := []string{}
+	for i, id := range ids {
+		if most > 0 && i == most {
+			return append(out, fmt.Sprintf("and %d more", len(ids)-most))
+		}
+		out = append(out, render.ShardName(id))
+	}
+	return out
+}

@@ -1,0 +1,84 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/clusterversion"
+)
+
+func newVersion(o *env.Conn) *cobra.Command {
+	var clientOnly bool
+	c := &cobra.Command{
+		Use:   "version",
+		Short: "Print the version of shardctl and of the endpoints",
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			v := cli.ReadVersion()
+			servers, spoken := map[string]string{}, map[string]render.VersionsJSON{}
+			cluster := uint32(0)
+			if !clientOnly {
+				err = o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+					var first error
+					for _, e := range o.Endpoints {
+						st, err := a.At(e).NodeStatus(ctx)
+						if err != nil {
+							first = err
+							continue
+						}
+						servers[e], spoken[e] = st.GetVersion(), render.ToVersionsJSON(st.GetVersions())
+						if st.GetClusterId() != "" {
+							cluster = max(cluster, st.GetVersions().GetCluster(), 1)
+						}
+					}
+					if len(servers) == 0 {
+						return first
+					}
+					return nil
+				})
+			}
+			if asJSON {
+				if jerr := cli.JSON(c.OutOrStdout(), map[string]any{"client": v, "servers": servers,
+					"cluster_version": cluster, "speaks": spoken}); jerr != nil {
+					return jerr
+				}
+				return err
+			}
+			pairs := []string{"shardctl", v.String()}
+			for _, e := range o.Endpoints {
+				pairs = append(pairs, e, servers[e])
+			}
+			if cluster > 0 {
+				pairs = append(pairs, "cluster version", versionsLine(cluster, o.Endpoints, spoken))
+			}
+			if perr := cli.Fields(c.OutOrStdout(), pairs...); perr != nil {
+				return perr
+			}
+			return err
+		},
+	}
+	c.Flags().BoolVar(&clientOnly, "client", false, "shardctl's own version only; asks no node")
+	return c
+}
+
+// versionsLine is "1; 127.0.0.1:7401 speaks 1 to 2, 127.0.0.1:7402 speaks 1".
+func versionsLine(cluster uint32, endpoints []string, spoken map[string]render.VersionsJSON) string {
+	var each []string
+	for _, e := range endpoints {
+		if s, ok := spoken[e]; ok {
+			r := clusterversion.Range{Least: clusterversion.Version(s.Least), Greatest: clusterversion.Version(s.Greatest)}
+			each = append(each, e+" speaks "+r.String())
+		}
+	}
+	return fmt.Sprintf("%d; %s", cluster, strings.Join(each, ", "))
+}

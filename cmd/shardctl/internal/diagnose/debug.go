@@ -1,0 +1,198 @@
+package diagnose
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newDebug(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "debug",
+		Short: "Look into the workings of running nodes",
+	}
+	c.AddCommand(newDebugLatency(o), newDebugLocks(o), newDebugZip(o))
+	return c
+}
+
+// stageJSON is one stage of one operation at one node; times are microseconds.
+type stageJSON struct {
+	Node      string  `json:"node"`
+	Operation string  `json:"operation"`
+	Stage     string  `json:"stage"`
+	Samples   uint64  `json:"samples"`
+	Mean      float64 `json:"mean_us"`
+	P50       float64 `json:"p50_us"`
+	P90       float64 `json:"p90_us"`
+	P99       float64 `json:"p99_us"`
+}
+
+func newDebugLatency(o *env.Conn) *cobra.Command {
+	var node string
+	var over time.Duration
+	c := &cobra.Command{
+		Use:   "latency",
+		Short: "Show where the time of writes and reads goes, by stage",
+		Long: `Show where the time of writes and reads goes, by stage, at the nodes that lead their shards: the samples of the next
+seconds (--for), or with --for 0 all since each node was started. Nodes follow a few hundred requests a second.
+
+A write goes through queue (until its pass begins), propose (into the log, on its way to disk and followers), commit
+(until a quorum has it), apply and answer. Inside commit run sync, on the leader's own disk, and replicate, until the
+first follower says that it has it. Of a read, queue and replicate are what a leader without a lease needs to ask the
+others; apply waits for what the read must see, read is the look-up. total is from the arrival at the node until the
+answer leaves.
+
+Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
+		Example: `  shardctl debug latency
+  shardctl debug latency --for 30s --node n2 -o json`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if over < 0 || over >= time.Hour {
+				return cli.Usagef("--for %s: want 0 to an hour", over)
+			}
+			before, err := latencies(o, c, node)
+			if len(before) == 0 && err != nil {
+				return err
+			}
+			after := before
+			if over > 0 {
+				select {
+				case <-c.Context().Done():
+					return c.Context().Err()
+				case <-time.After(over):
+				}
+				if after, err = latencies(o, c, node); len(after) == 0 && err != nil {
+					return err
+				}
+			}
+			out := []stageJSON{}
+			for id, now := range after {
+				var was *sharddv1.LatencyResponse
+				if over > 0 {
+					was = before[id]
+				}
+				out = append(out, stagesOf(now, was)...)
+			}
+			sortStages(out)
+			return render.Print(c, asJSON, out, err, func(w io.Writer) error {
+				if len(out) == 0 && err == nil {
+					_, err := fmt.Fprintf(w, "No request was followed in %s. Is there any load?\n", over)
+					return err
+				}
+				return stageTable(w, out)
+			})
+		},
+	}
+	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
+	c.Flags().DurationVar(&over, "for", 5*time.Second, "how long to look; 0: since each node was started")
+	return c
+}
+
+func stageTable(w io.Writer, stages []stageJSON) error {
+	rows := make([][]string, len(stages))
+	for i, s := range stages {
+		rows[i] = []string{s.Node, s.Operation, s.Stage, strconv.FormatUint(s.Samples, 10), render.Micros(uint64(s.Mean)),
+			render.Micros(uint64(s.P50)), render.Micros(uint64(s.P90)), render.Micros(uint64(s.P99))}
+	}
+	return cli.Table(w, []string{"NODE", "OPERATION", "STAGE", "SAMPLES", "MEAN", "P50", "P90", "P99"}, rows)
+}
+
+// latencies asks the nodes. If only some of them answer, it returns their answers and the error of the others.
+func latencies(o *env.Conn, c *cobra.Command, node string) (map[uint64]*sharddv1.LatencyResponse, error) {
+	out := map[uint64]*sharddv1.LatencyResponse{}
+	err := o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
+		r, err := a.Latency(ctx)
+		if err == nil {
+			out[n.GetNodeId()] = r
+		}
+		return err
+	})
+	return out, err
+}
+
+// stagesOf returns what a node has measured between two answers, was and now. A node that restarted in between has begun
+// to count anew, so all of now counts.
+func stagesOf(now, was *sharddv1.LatencyResponse) (out []stageJSON) {
+	type key struct{ op, stage string }
+	old := map[key]*sharddv1.StageLatency{}
+	if was != nil && was.GetIncarnation() == now.GetIncarnation() {
+		for _, s := range was.GetStages() {
+			old[key{s.GetOperation(), s.GetStage()}] = s
+		}
+	}
+	for _, s := range now.GetStages() {
+		o := old[key{s.GetOperation(), s.GetStage()}] // its getters take nil for zero
+		n := s.GetCount() - o.GetCount()
+		if n == 0 {
+			continue
+		}
+		buckets := append([]uint64(nil), s.GetBuckets()...)
+		for i, b := range o.GetBuckets() {
+			if i < len(buckets) {
+				buckets[i] -= b
+			}
+		}
+		q := func(p float64) float64 { return quantile(now.GetBounds(), buckets, p) * 1e6 }
+		out = append(out, stageJSON{Node: render.NodeName(now.GetNodeId()), Operation: s.GetOperation(), Stage: s.GetStage(), Samples: n,
+			Mean: (s.GetSeconds() - o.GetSeconds()) / float64(n) * 1e6, P50: q(0.5), P90: q(0.9), P99: q(0.99)})
+	}
+	return out
+}
+
+// quantile interpolates within the bucket that holds the p-quantile. A value above the last bound counts as that bound.
+func quantile(bounds []float64, buckets []uint64, p float64) float64 {
+	total := uint64(0)
+	for _, b := range buckets {
+		total += b
+	}
+	rank, below := p*float64(total), 0.0
+	for i, b := range buckets {
+		if below+float64(b) < rank || b == 0 {
+			below += float64(b)
+			continue
+		}
+		if i >= len(bounds) {
+			break
+		}
+		from := 0.0
+		if i > 0 {
+			from = bounds[i-1]
+		}
+		return from + (bounds[i]-from)*(rank-below)/float64(b)
+	}
+	if len(bounds) == 0 {
+		return 0
+	}
+	return bounds[len(bounds)-1]
+}
+
+// sortStages sorts by node and operation and keeps the order of the stages, which is that of the node.
+func sortStages(s []stageJSON) {
+	slices.SortStableFunc(s, func(a, b stageJSON) int {
+		x, y := nodeOrder(a.Node), nodeOrder(b.Node)
+		return cmp.Or(cmp.Compare(x, y), -cmp.Compare(a.Operation, b.Operation)) // writes first
+	})
+}
+
+// nodeOrder is the number in a node's name.
+func nodeOrder(name string) uint64 {
+	n, _ := strconv.ParseUint(strings.TrimPrefix(name, "n"), 10, 64) // made by NodeName
+	return n
+}

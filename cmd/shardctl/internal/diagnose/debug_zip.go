@@ -1,0 +1,302 @@
+package diagnose
+
+import (
+	"archive/zip"
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/spf13/cobra"
+	"go.yaml.in/yaml/v3"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/doctor"
+	"github.com/shardd/shardd/internal/redact"
+)
+
+func newDebugZip(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "zip [FILE]",
+		Short: "Collect what a maintainer needs from all nodes, without keys, values and secrets",
+		Long: `Collect what a maintainer needs into a zip file: status, health, doctor, shards, locks, jobs, rules and the placement driver,
+and of each node its settings, measurements, metrics, goroutines and recent log lines. FILE must not exist; the default is
+shardd-debug-TIME.zip.
+
+Values, tokens, certificates, the access document and the audit log are not collected. Keys are replaced by key-1, key-2
+and so on, and a text is cut where a key may begin. Addresses, paths, labels, and the names of nodes, of rules and of who
+asked for a job stay.
+
+One endpoint that answers is enough. What could not be collected is listed, also in manifest.json, and is no failure.
+--timeout holds for each question.`,
+		Example: "  shardctl debug zip\n  shardctl debug zip incident.zip --timeout 1m",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			b := &bundle{o: o, at: time.Now().UTC(), missing: []string{}}
+			name := b.at.Format("shardd-debug-20060102-150405.zip")
+			if len(args) > 0 {
+				name = args[0]
+			}
+			if err := b.save(c.Context(), name); err != nil {
+				return o.Explain(c.Context(), err)
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), map[string]any{"file": name, "entries": b.entries, "missing": b.missing})
+			}
+			fmt.Fprintf(c.OutOrStdout(), "%s: %d files, without keys, values and secrets\n", name, b.entries)
+			return render.Section(c.OutOrStdout(), "not collected", b.missing)
+		},
+	}
+}
+
+const (
+	// mostDescribed bounds the shards whose replicas are asked for their state.
+	mostDescribed = 32
+	mostJobs      = 1000
+	// askAtOnce bounds the questions in flight, and so the answers in memory.
+	askAtOnce = 16
+)
+
+// bundle is a zip file in the making. Whatever the cluster says is redacted before it is added.
+type bundle struct {
+	o     *env.Conn
+	a     *admin.Client
+	at    time.Time
+	asks  sync.WaitGroup
+	slots chan struct{}
+
+	mu      sync.Mutex // guards the rest
+	zip     *zip.Writer
+	keys    redact.Keys
+	entries int
+	missing []string
+	err     error // the first one of writing
+}
+
+// save leaves no file behind if it fails.
+func (b *bundle) save(ctx context.Context, name string) (err error) {
+	if b.a, err = b.o.OpenAdmin(); err != nil {
+		return err
+	}
+	defer b.a.Close()
+	if name == "-" {
+		return cli.Usagef("the zip file is not written to standard output: name a file")
+	}
+	f, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if errors.Is(err, fs.ErrExist) {
+		return cli.Fail(cli.ExitUsage, "Name another file, or remove it.", "%s exists", name)
+	}
+	if err != nil {
+		return cli.Usagef("%w", err)
+	}
+	defer func() {
+		if err = cmp.Or(err, f.Close()); err != nil {
+			_ = os.Remove(name) // the first error says more
+		}
+	}()
+	s, err := takeSurvey(ctx, b.o, b.a)
+	if err != nil {
+		return err
+	}
+	b.zip, b.slots = zip.NewWriter(f), make(chan struct{}, askAtOnce)
+	s.MetaError = redact.Text(s.MetaError)
+	for i, n := range s.Nodes {
+		dir := "nodes/" + render.NodeName(n.ID) + "/"
+		if n.ID == 0 {
+			dir = fmt.Sprintf("nodes/endpoint-%d/", i+1)
+		}
+		b.addNode(ctx, dir, n, b.a.At(cmp.Or(s.endpoint[n], n.Relay, n.Address)))
+	}
+	report, text := toDoctorJSON(s, nil, false), new(bytes.Buffer) // of what addNode has redacted
+	_ = doctorText(text, report, true)                             // a buffer takes everything
+	b.add("doctor.txt", text.Bytes())
+	b.add("doctor.json", report)
+	b.ask(ctx, "health.json", b.health)
+	b.ask(ctx, "locks.json", b.locks)
+	if s.MetaError == "" {
+		b.addCluster(ctx)
+	} else {
+		b.lack("cluster/", "the meta shard does not answer: "+s.MetaError)
+	}
+	b.asks.Wait()
+	b.add("manifest.json", map[string]any{"time": b.at, "shardctl": cli.ReadVersion(), "missing": b.missing})
+	return cmp.Or(ctx.Err(), b.err, b.zip.Close())
+}
+
+// add writes an entry: bytes as they are, anything else as JSON.
+func (b *bundle) add(name string, content any) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	w, err := b.zip.CreateHeader(&zip.FileHeader{Name: name, Method: zip.Deflate, Modified: b.at})
+	if m, ok := content.(proto.Message); ok && err == nil {
+		content, err = protojson.MarshalOptions{Multiline: true, UseProtoNames: true}.Marshal(m)
+	}
+	if raw, ok := content.([]byte); ok && err == nil {
+		_, err = w.Write(raw)
+	} else if err == nil {
+		err = cli.JSON(w, content)
+	}
+	b.entries, b.err = b.entries+1, cmp.Or(b.err, err)
+}
+
+func (b *bundle) lack(name, why string) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.missing = append(b.missing, name+": "+redact.Text(why))
+}
+
+func (b *bundle) redact(m proto.Message) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.keys.Message(m)
+}
+
+// ask adds the answer to a question, in the background. It redacts a protobuf message; question must redact anything else.
+func (b *bundle) ask(ctx context.Context, name string, question func(context.Context) (any, error)) {
+	b.asks.Go(func() {
+		b.slots <- struct{}{}
+		defer func() { <-b.slots }()
+		ctx, cancel := context.WithTimeout(ctx, b.o.Timeout)
+		defer cancel()
+		answer, err := question(ctx)
+		if err != nil {
+			b.lack(name, cause(err))
+			return
+		}
+		if m, ok := answer.(proto.Message); ok {
+			b.redact(m)
+		}
+		b.add(name, answer)
+	})
+}
+
+func (b *bundle) addNode(ctx context.Context, dir string, n *doctor.Node, at *admin.Client) {
+	if n.Error = redact.Text(n.Error); n.Error != "" {
+		b.lack(dir, n.Error)
+		return
+	}
+	if n.Relay == "" && n.ID != 0 { // nodes do not pass this call on
+		b.ask(ctx, dir+"liveness.json", func(ctx context.Context) (any, error) { return at.Liveness(ctx) })
+	}
+	if n.Report == nil {
+		b.lack(dir, "it runs an older release, which tells no settings, metrics, goroutines or log")
+		return
+	}
+	b.redact(n.Report)
+	b.add(dir+"node.json", n.Report)
+	b.ask(ctx, dir+"metrics.txt", func(ctx context.Context) (any, error) {
+		info, err := at.DebugInfo(ctx, n.ID) // the node has redacted it
+		if err == nil {
+			b.add(dir+"goroutines.txt", info.GetGoroutines())
+			b.add(dir+"log.jsonl", info.GetLog())
+		}
+		return info.GetMetrics(), err
+	})
+}
+
+func (b *bundle) health(ctx context.Context) (any, error) {
+	checks, err := cluster.Health(ctx, b.a, b.o)
+	if len(checks) == 0 {
+		return nil, err
+	}
+	for i := range checks {
+		checks[i].Detail = redact.Text(checks[i].Detail)
+	}
+	return map[string]any{"ok": err == nil, "checks": checks}, nil
+}
+
+func (b *bundle) locks(ctx context.Context) (any, error) {
+	r, err := b.a.ListLocks(ctx, &sharddv1.ListLocksRequest{Limit: mostLocks})
+	if err != nil {
+		return nil, err
+	}
+	b.redact(r)
+	return toLocksJSON(r), nil
+}
+
+func (b *bundle) addCluster(ctx context.Context) {
+	b.ask(ctx, "cluster/status.json", func(ctx context.Context) (any, error) { return b.a.ClusterStatus(ctx) })
+	b.ask(ctx, "cluster/upgrade.json", func(ctx context.Context) (any, error) { return b.a.ClusterVersion(ctx) })
+	b.ask(ctx, "cluster/balance.json", func(ctx context.Context) (any, error) { return b.a.BalanceStatus(ctx) })
+	b.ask(ctx, "cluster/rules.json", b.rules)
+	b.ask(ctx, "cluster/jobs.json", func(ctx context.Context) (any, error) {
+		list, err := b.a.ListJobs(ctx, false, mostJobs)
+		for _, j := range list {
+			b.redact(j)
+		}
+		return render.ListOf(list, jobs.ToJSON), err
+	})
+	b.ask(ctx, "cluster/shards.json", func(listing context.Context) (any, error) {
+		var out []render.ShardJSON
+		described := 0
+		for s, err := range b.a.ListShards(listing) {
+			if err != nil {
+				return nil, err
+			}
+			b.redact(s)
+			out = append(out, render.ToShardJSON(s))
+			if described < mostDescribed && (render.IsSystem(s.GetStart()) || s.GetLeader() == 0 || s.GetMergingInto() != 0) {
+				described++
+				b.describe(ctx, s.GetShardId())
+			}
+		}
+		return out, nil
+	})
+}
+
+func (b *bundle) describe(ctx context.Context, shard uint64) {
+	b.ask(ctx, "cluster/replicas/"+render.ShardName(shard)+".json", func(ctx context.Context) (any, error) {
+		d, err := b.a.DescribeShard(ctx, shard)
+		if err == nil {
+			d.Shard = nil // shards.json has it
+		}
+		return d, err
+	})
+}
+
+// rules returns the placement rules as values, which have no comments or anchors in which a key could stand.
+func (b *bundle) rules(ctx context.Context) (any, error) {
+	r, err := b.a.GetZones(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var rules map[string]any
+	if yaml.Unmarshal([]byte(r.GetYaml()), &rules) != nil {
+		return nil, errors.New("the rules cannot be parsed") // the parser would quote them
+	}
+	hidePrefixes(rules)
+	return rules, nil
+}
+
+func hidePrefixes(v any) {
+	switch v := v.(type) {
+	case []any:
+		for _, e := range v {
+			hidePrefixes(e)
+		}
+	case map[string]any:
+		for name, e := range v {
+			if name == "prefix" || name == "delimiter" {
+				v[name] = redact.Mark
+			}
+			hidePrefixes(e)
+		}
+	}
+}

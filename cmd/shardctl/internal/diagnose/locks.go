@@ -1,0 +1,224 @@
+package diagnose
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+const (
+	mostLocks = 1000
+	// stuckAfter is the age from which a lock gets advice. Recovery has ended an ordinary batch long before.
+	stuckAfter = 5 * time.Second
+)
+
+func newLocks(o *env.Conn) *cobra.Command {
+	var key string
+	var limit uint32
+	c := &cobra.Command{
+		Use:   "locks [SHARD]",
+		Short: "Show which keys transactions have locked, and who waits for them",
+		Long: `Show which keys transactions have locked, and who waits for them, the oldest first. A batch over several shards locks
+its keys while it commits: exclusive those that it writes, shared those that it has only read.
+
+  held        BATCH has the lock; the node COORDINATOR runs it for CLIENT
+  preparing   the lock is on its way through the shard's log
+  claimed     a transaction that has lost before has its turn, for 5 s at most; only writers wait
+  put waits   a request waits for BATCH or, without one, for a claim or an earlier request
+
+If a coordinator dies, the shards end its batches within seconds. A lock that stays belongs to a batch of which some shard
+has no quorum. No command breaks it, since the batch may have happened: bring that shard back.
+
+One endpoint that answers is enough. Keys that you may not read are hidden, and only admins see clients.`,
+		Example: "  shardctl locks\n  shardctl locks s12 -o json\n  shardctl locks --key account/ada",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if limit < 1 || limit > mostLocks {
+				return cli.Usagef("--limit %d: want 1 to %d", limit, mostLocks)
+			}
+			req := &sharddv1.ListLocksRequest{Limit: limit}
+			if len(args) > 0 {
+				if req.ShardId, err = input.ID("shard", "s", args[0]); err != nil {
+					return cli.Fail(cli.ExitUsage, "--key asks about a key.", "%w", err)
+				}
+			}
+			if c.Flags().Changed("key") {
+				if req.Key, err = lockKey(key); err != nil {
+					return err
+				}
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := a.ListLocks(ctx, req)
+				if err != nil {
+					return err
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), toLocksJSON(r))
+				}
+				return locksText(c.OutOrStdout(), r, "")
+			})
+		},
+	}
+	c.Flags().StringVar(&key, "key", "", "only locks on this key, written as shardctl prints it")
+	c.Flags().Uint32Var(&limit, "limit", 100, fmt.Sprintf("show at most this many, up to %d", mostLocks))
+	return c
+}
+
+func newDebugLocks(o *env.Conn) *cobra.Command {
+	c := newLocks(o)
+	c.Long, c.Example = `The same as "shardctl locks", whose help explains the list.`, ""
+	return c
+}
+
+// lockKey reads the key whose locks are asked for.
+func lockKey(arg string) ([]byte, error) {
+	key, err := cli.Unquote(arg)
+	if err != nil {
+		return nil, cli.Usagef("%w", err)
+	}
+	if len(key) == 0 || len(key) > base.MaxKeySize {
+		return nil, cli.Usagef("key of %d bytes, want 1 to %d", len(key), base.MaxKeySize)
+	}
+	return key, nil
+}
+
+// lockJSON is the keys that one request holds, or waits for, in one shard.
+type lockJSON struct {
+	Shard       string           `json:"shard"`
+	SeenBy      string           `json:"seen_by"`
+	Leader      bool             `json:"leader"` // false: that node knows of no leader, and may be behind
+	State       string           `json:"state"`
+	Operation   string           `json:"operation"`
+	AgeMS       uint64           `json:"age_ms"`
+	Keys        []lockedKeysJSON `json:"keys"`
+	MoreKeys    uint32           `json:"more_keys"`
+	Batch       string           `json:"batch,omitempty"`
+	Coordinator string           `json:"coordinator,omitempty"`
+	Client      string           `json:"client,omitempty"`
+}
+
+// lockedKeysJSON is a key, or else a range, whose open ends are left out.
+type lockedKeysJSON struct {
+	Mode  string           `json:"mode"`
+	Key   string           `json:"key,omitempty"`
+	Start string           `json:"start,omitempty"`
+	End   string           `json:"end,omitempty"`
+	Plain render.PlainJSON `json:"plain"`
+}
+
+func toLocksJSON(r *sharddv1.ListLocksResponse) map[string]any {
+	return map[string]any{"locks": render.ListOf(r.GetLocks(), toLockJSON), "more_locks": r.GetTruncated(),
+		"unreachable_nodes": render.ListOf(r.GetUnreachableNodes(), render.NodeName)}
+}
+
+func toLockJSON(l *sharddv1.Lock) lockJSON {
+	j := lockJSON{Shard: render.ShardName(l.GetShardId()), SeenBy: render.NodeName(l.GetNodeId()), Leader: l.GetLeader(), State: l.GetState(),
+		Operation: l.GetOperation(), AgeMS: l.GetAgeMs(), Keys: render.ListOf(l.GetKeys(), toLockedKeysJSON), MoreKeys: l.GetMoreKeys(),
+		Client: l.GetClient()}
+	if l.GetBatchId() != 0 {
+		j.Batch = fmt.Sprintf("%016x", l.GetBatchId())
+	}
+	if l.GetCoordinator() != 0 {
+		j.Coordinator = render.NodeName(l.GetCoordinator())
+	}
+	return j
+}
+
+func toLockedKeysJSON(k *sharddv1.LockedKeys) lockedKeysJSON {
+	mode := "shared"
+	if k.GetExclusive() {
+		mode = "exclusive"
+	}
+	if len(k.GetEnd()) == 0 {
+		return lockedKeysJSON{Mode: mode, Key: render.UserKey(k.GetStart()), Plain: render.PlainJSON{}.With("key", k.GetStart())}
+	}
+	return lockedKeysJSON{Mode: mode, Start: render.UserKey(k.GetStart()), End: render.UserKey(k.GetEnd()), Plain: render.PlainRange(k.GetStart(), k.GetEnd())}
+}
+
+// rows has a line for each key or range.
+func (l lockJSON) rows() (rows [][]string) {
+	state := l.State
+	if state == "waiting" {
+		state = l.Operation + " waits"
+	}
+	who := []string{l.Shard, state, render.Duration(render.Millis(l.AgeMS)), cmp.Or(l.Batch, "-"), cmp.Or(l.Coordinator, "-"),
+		cmp.Or(cli.Cut(l.Client, render.KeyWidth), "-")}
+	for _, k := range l.Keys {
+		keys := cli.Cut(k.Key, render.KeyWidth)
+		if k.Key == "" {
+			keys = cli.Cut(cmp.Or(k.Start, "first"), render.KeyWidth) + " .. " + cli.Cut(cmp.Or(k.End, "last"), render.KeyWidth)
+		}
+		rows, who = append(rows, append(who, k.Mode, keys)), make([]string, len(who))
+	}
+	if l.MoreKeys > 0 {
+		rows = append(rows, append(who, "", fmt.Sprintf("and %d more", l.MoreKeys)))
+	}
+	return rows
+}
+
+func locksText(w io.Writer, r *sharddv1.ListLocksResponse, indent string) error {
+	header := []string{"SHARD", "STATE", "FOR", "BATCH", "COORDINATOR", "CLIENT", "MODE", "KEYS"}
+	var rows [][]string
+	for _, l := range r.GetLocks() {
+		rows = append(rows, toLockJSON(l).rows()...)
+	}
+	if len(rows) == 0 {
+		header, rows = nil, [][]string{{"nothing is locked, and nobody waits"}}
+		if len(r.GetUnreachableNodes()) > 0 {
+			rows[0][0] = "the nodes that answer know of no lock"
+		}
+	}
+	if err := render.Indented(w, header, rows, indent); err != nil {
+		return err
+	}
+	for _, note := range lockNotes(r) {
+		if _, err := fmt.Fprintf(w, "\n%s%s\n", indent, strings.Join(cli.Wrap(note, cli.Width-len(indent)), "\n"+indent)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lockNotes says what a list lacks, and what to do.
+func lockNotes(r *sharddv1.ListLocksResponse) (notes []string) {
+	var leaderless []string
+	stuck := false
+	for _, l := range r.GetLocks() {
+		stuck = stuck || l.GetState() == "held" && render.Millis(l.GetAgeMs()) >= stuckAfter
+		if name := render.ShardName(l.GetShardId()); !l.GetLeader() && !slices.Contains(leaderless, name) {
+			leaderless = append(leaderless, name)
+		}
+	}
+	if r.GetTruncated() {
+		notes = append(notes, "There are more. `shardctl locks` takes a shard, --key and --limit.")
+	}
+	if nodes := r.GetUnreachableNodes(); len(nodes) > 0 {
+		notes = append(notes, "No answer from "+render.NodeNames(nodes)+": locks in shards that are led there are missing.")
+	}
+	if len(leaderless) > 0 {
+		notes = append(notes, "The locks of "+strings.Join(leaderless, " ")+" are from a replica that knows of no leader, and may be over.")
+	}
+	if stuck {
+		notes = append(notes, "A lock that lasts for seconds usually waits for a shard of its batch that has no quorum, and ends when "+
+			"that is back. `shardctl health` shows what is wrong.")
+	}
+	return notes
+}

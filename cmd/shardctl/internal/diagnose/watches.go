@@ -1,0 +1,68 @@
+package diagnose
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+type openWatchJSON struct {
+	Node   string `json:"node"`
+	Owner  string `json:"owner"`
+	AgeMS  uint64 `json:"age_ms"`
+	State  string `json:"state"`
+	Events uint64 `json:"events"`
+	render.RangeJSON
+}
+
+func toOpenWatchJSON(w *sharddv1.WatchInfo) openWatchJSON {
+	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: w.Start, End: w.End})
+	return openWatchJSON{render.NodeName(w.NodeId), w.Owner, w.AgeMs, w.State, w.Events,
+		render.RangeJSON{Start: render.UserKey(start), End: render.UserKey(end), Plain: render.PlainRange(start, end)}}
+}
+
+func openWatchRow(w *sharddv1.WatchInfo) []string {
+	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: w.Start, End: w.End})
+	return []string{render.NodeName(w.NodeId), w.Owner, render.Duration(render.Millis(w.AgeMs)), w.State, fmt.Sprint(w.Events),
+		render.KeyRange(&sharddv1.ShardInfo{Start: start, End: end})}
+}
+
+func newWatches(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "watches",
+		Short: "List the watches that clients have open",
+		Long: `List the open watches, the oldest first. AGE and EVENTS count from when the client came to that node. STATE is one of:
+
+  starting   the rows are being sent
+  following  changes are sent as they happen
+  searching  some keys have no replica that is up to date; if that lasts, see "shardctl health"
+  blocked    the client does not read; it has to begin anew once it is behind by the node setting "watch-history"`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				resp, err := a.ListWatches(ctx)
+				if err != nil {
+					return err
+				}
+				if silent := resp.GetSilentNodes(); len(silent) > 0 {
+					fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
+				}
+				return render.Print(c, asJSON, render.ListOf(resp.GetWatches(), toOpenWatchJSON), nil, func(w io.Writer) error {
+					return cli.Table(w, []string{"NODE", "OWNER", "AGE", "STATE", "EVENTS", "RANGE"}, render.ListOf(resp.GetWatches(), openWatchRow))
+				})
+			})
+		},
+	}
+}

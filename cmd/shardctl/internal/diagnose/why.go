@@ -1,0 +1,284 @@
+package diagnose
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+// completeWhy completes an id of any kind, or a kind and then its id.
+func completeWhy(o *env.Conn) cobra.CompletionFunc {
+	return func(c *cobra.Command, args []string, start string) ([]string, cobra.ShellCompDirective) {
+		if len(args) == 0 {
+			kinds := slices.DeleteFunc([]string{"shard", "node", "operator", "key", "writes"}, func(k string) bool { return !strings.HasPrefix(k, start) })
+			ids, directive := env.CompleteLive(o, env.ListNodes, env.ListJobs, env.ListShards)(c, args, start)
+			return append(kinds, ids...), directive
+		}
+		list := map[string]env.Lister{"shard": env.ListShards, "node": env.ListNodes, "operator": env.ListJobs, "job": env.ListJobs}[args[0]]
+		if list == nil || len(args) > 1 {
+			return nil, cobra.ShellCompDirectiveNoFileComp
+		}
+		return env.CompleteLive(o, list)(c, args, start)
+	}
+}
+
+// decisionJSON is one entry of the driver's journal.
+type decisionJSON struct {
+	Time       string                 `json:"time,omitempty"` // RFC 3339, the clock of the node that led the meta shard
+	By         string                 `json:"by"`             // the checker or scheduler
+	Subject    string                 `json:"subject,omitempty"`
+	Outcome    string                 `json:"outcome"`
+	Operator   string                 `json:"operator,omitempty"`
+	Candidates []render.CandidateJSON `json:"candidates,omitempty"`
+}
+
+func toDecisionsJSON(decisions []*sharddv1.Decision) []decisionJSON {
+	out := []decisionJSON{}
+	for _, d := range decisions {
+		j := decisionJSON{Time: render.RFC3339(d.GetUnixMs()), By: d.GetBy(), Subject: d.GetSubject(), Outcome: d.GetOutcome(),
+			Candidates: render.ToCandidatesJSON(d.GetCandidates())}
+		if d.GetOperatorId() != 0 {
+			j.Operator = render.OperatorName(d.GetOperatorId())
+		}
+		out = append(out, j)
+	}
+	return out
+}
+
+func newWhy(o *env.Conn) *cobra.Command {
+	var limit uint32
+	var full bool
+	c := &cobra.Command{
+		Use:   "why shard|node|operator|key ID | why writes",
+		Short: "Say why a shard, a node or an operator is as it is, and what comes next",
+		Long: `Say why a shard, a node or an operator of the placement driver is as it is: its state, what the driver would do
+with it now (each node that it considers, and what speaks against those that it does not take), and what it decided
+before, newest first. The letter of an id says what it is, so "why s12" is enough; an operator or a job is j9,
+a transfer of a leadership t7.
+
+Of a shard it also shows the oldest locks, as "shardctl locks" does. "why key KEY" is about the shard of a key and the
+locks on that key; write the key as shardctl prints it.
+
+"why writes" says why writes are slow: which node holds them back since compactions are behind, by how much, how full
+each write-ahead log is, and what else is wrong with a disk.
+
+The journal holds the latest decisions only. With --full the candidates of past decisions are shown as well.`,
+		Example: `  shardctl why s12
+  shardctl why key account/ada
+  shardctl why node 3
+  shardctl why writes
+  shardctl why operator j9 --full`,
+		Args:              cobra.RangeArgs(1, 2),
+		ValidArgsFunction: completeWhy(o),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if len(args) == 1 && args[0] == "writes" {
+				return whyWrites(c, o, asJSON)
+			}
+			s, err := whySubject(c, o, args)
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := s.ask(a, ctx, s.id, limit)
+				if err != nil {
+					return err
+				}
+				var locks *sharddv1.ListLocksResponse
+				if s.locks != nil {
+					if locks, err = a.ListLocks(ctx, s.locks); errors.Is(err, admin.ErrUnsupported) {
+						err = nil // a cluster with such a node has no locks
+					}
+				}
+				out := map[string]any{"subject": s.name, "summary": r.GetSummary(),
+					"now": toDecisionsJSON(r.GetNow()), "past": toDecisionsJSON(r.GetPast())}
+				if locks != nil {
+					maps.Copy(out, toLocksJSON(locks))
+				}
+				return render.Print(c, asJSON, out, err, func(w io.Writer) error {
+					if err := whyText(w, s.name, r, time.Now(), full); err != nil || locks == nil {
+						return err
+					}
+					fmt.Fprintln(w, "\nlocks")
+					return locksText(w, locks, "  ")
+				})
+			})
+		},
+	}
+	c.Flags().Uint32Var(&limit, "limit", 0, "show at most this many past decisions; 0 is 20")
+	c.Flags().BoolVar(&full, "full", false, "show the candidates of past decisions too")
+	return c
+}
+
+// subject is what why is asked about.
+type subject struct {
+	name  string
+	id    uint64
+	ask   func(a *admin.Client, ctx context.Context, id uint64, limit uint32) (*sharddv1.WhyResponse, error)
+	locks *sharddv1.ListLocksRequest // nil: it cannot have any
+}
+
+// whyLocks bounds the locks that why shows.
+const whyLocks = 20
+
+func shardSubject(id uint64, key []byte) subject {
+	return subject{render.ShardName(id), id, (*admin.Client).WhyShard, &sharddv1.ListLocksRequest{ShardId: id, Key: key, Limit: whyLocks}}
+}
+
+// keySubject finds the shard of a key.
+func keySubject(c *cobra.Command, o *env.Conn, arg string) (s subject, err error) {
+	key, err := lockKey(arg)
+	if err != nil {
+		return s, err
+	}
+	err = o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		r, err := a.Locate(ctx, key, 1)
+		if err != nil {
+			return err
+		}
+		if len(r.GetRoutes()) == 0 {
+			return cli.Fail(cli.ExitNotFound, env.SeeHealth, "no shard is known for %s", cli.Quote(key))
+		}
+		d, _, err := base.DecodeDescriptor(r.GetRoutes()[0].GetDescriptor_())
+		if err == nil {
+			s = shardSubject(uint64(d.Shard), key)
+		}
+		return err
+	})
+	return s, err
+}
+
+// whySubject reads what is asked about: "shard 12", "node n3", "operator j9", "key a", or an id or a node's name alone.
+func whySubject(c *cobra.Command, o *env.Conn, args []string) (_ subject, err error) {
+	id := args[len(args)-1]
+	kind := ""
+	if len(args) == 2 {
+		kind = args[0]
+	} else if base.CheckNodeName(id) == nil && !slices.Contains([]string{"shard", "node", "operator", "job"}, id) {
+		kind = "node"
+	} else if id != "" {
+		kind = map[string]string{"s": "shard", "n": "node", "j": "operator", "t": "operator"}[strings.ToLower(id[:1])]
+	}
+	var n uint64
+	switch kind {
+	case "shard":
+		n, err = input.ID("shard", "s", id)
+		return shardSubject(n, nil), err
+	case "key":
+		return keySubject(c, o, id)
+	case "node":
+		n, err = env.NodeID(c, o, id)
+		return subject{name: render.NodeName(n), id: n, ask: (*admin.Client).WhyNode}, err
+	case "operator", "job":
+		if strings.HasPrefix(strings.ToLower(id), "t") {
+			n, err = input.ID("transfer", "t", id)
+			n += admin.FirstTransfer
+		} else {
+			n, err = input.ID("operator", "j", id)
+		}
+		return subject{name: render.OperatorName(n), id: n, ask: (*admin.Client).WhyOperator}, err
+	}
+	return subject{}, cli.Usagef("%q is not what the driver decides about: want a shard (s12), a node (n3) or an operator (j9), "+
+		"or \"key KEY\"",
+		strings.Join(args, " "))
+}
+
+func whyText(w io.Writer, name string, r *sharddv1.WhyResponse, now time.Time, full bool) error {
+	summary := cmp.Or(r.GetSummary(), "nothing is known")
+	if !strings.HasPrefix(summary, name) {
+		summary = name + ": " + summary
+	}
+	if _, err := fmt.Fprintln(w, cli.Cut(summary, 1<<16)); err != nil {
+		return err
+	}
+	var decisions []*sharddv1.Decision
+	for _, d := range r.GetNow() {
+		if !found(d) {
+			decisions = append(decisions, d)
+		} else if err := findings(w, d); err != nil {
+			return err
+		}
+	}
+	if _, err := fmt.Fprintln(w, "\nwhat the driver would do now"); err != nil {
+		return err
+	}
+	if len(decisions) == 0 {
+		fmt.Fprintln(w, "  nothing")
+	}
+	for _, d := range decisions {
+		if _, err := fmt.Fprintln(w, "  "+decisionLine(d)); err != nil {
+			return err
+		}
+		if err := render.CandidateTable(w, d.GetCandidates(), "    "); err != nil {
+			return err
+		}
+	}
+	if _, err := fmt.Fprintln(w, "\nwhat it decided before"); err != nil {
+		return err
+	}
+	if len(r.GetPast()) == 0 {
+		_, err := fmt.Fprintln(w, "  nothing that the journal still holds")
+		return err
+	}
+	width := 0
+	for _, d := range r.GetPast() {
+		width = max(width, len(render.Age(d.GetUnixMs(), now)))
+	}
+	for _, d := range r.GetPast() {
+		if _, err := fmt.Fprintf(w, "  %-*s  %s\n", width, render.Age(d.GetUnixMs(), now), decisionLine(d)); err != nil {
+			return err
+		}
+		if full {
+			if err := render.CandidateTable(w, d.GetCandidates(), strings.Repeat(" ", width+6)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// found reports whether an entry holds findings of the checks and no decision: its lines have no verdict.
+func found(d *sharddv1.Decision) bool {
+	for _, k := range d.GetCandidates() {
+		if k.GetVerdict() != "" {
+			return false
+		}
+	}
+	return len(d.GetCandidates()) > 0
+}
+
+// findings are lines of what and how, indented.
+func findings(w io.Writer, d *sharddv1.Decision) error {
+	var rows [][]string
+	for _, k := range d.GetCandidates() {
+		rows = append(rows, []string{cli.Cut(k.GetWhat(), 1<<16), cli.Cut(k.GetDetail(), 1<<16)})
+	}
+	return render.Indented(w, nil, rows, "  ")
+}
+
+func decisionLine(d *sharddv1.Decision) string {
+	line := d.GetBy() + ": " + d.GetOutcome()
+	if d.GetOperatorId() != 0 {
+		line += " (" + render.OperatorName(d.GetOperatorId()) + ")"
+	}
+	return cli.Cut(line, 1<<16)
+}

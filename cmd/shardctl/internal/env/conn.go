@@ -1,0 +1,277 @@
+// Package env connects a command to a cluster and to its user. It resolves endpoints and credentials from flags, environment
+// variables and saved contexts, opens clients, turns their errors into exit codes with advice, and prompts for confirmation.
+// Its only command is "context", which edits the saved contexts.
+package env
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/contexts"
+)
+
+const DefaultEndpoint = "127.0.0.1:7400"
+
+// Network is the way to the nodes. The zero value is TCP; tests use a network in memory.
+type Network struct {
+	Dial    func(ctx context.Context, addr string) (net.Conn, error)
+	Options []admin.Option // make the clients use dial
+}
+
+// Probe opens a connection to addr and closes it.
+func (n Network) Probe(ctx context.Context, addr string) error {
+	if n.Dial == nil {
+		n.Dial = func(ctx context.Context, addr string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "tcp", addr)
+		}
+	}
+	c, err := n.Dial(ctx, addr)
+	if err != nil {
+		return err
+	}
+	return c.Close()
+}
+
+// Conn is what every verb needs to reach a cluster.
+type Conn struct {
+	Getenv      func(string) string
+	Network     Network
+	Endpoints   []string
+	Timeout     time.Duration
+	Output      string
+	Labels      map[string]string // where the caller is; nil: not said
+	credentials credentials
+	context     string // its name, as --context gives it
+	Cluster     string // the id of the only cluster that may answer; empty: any
+	from        sources
+	notices     *notices // nil before a command runs
+}
+
+// New returns the connection settings of one run. It adds their flags to root, and has root check them before any command runs.
+func New(root *cobra.Command, getenv func(string) string, nw Network) *Conn {
+	o := &Conn{Getenv: getenv, Network: nw}
+	root.PersistentPreRunE = func(c *cobra.Command, _ []string) error {
+		if c.Name() == cobra.ShellCompRequestCmd {
+			return nil // the flags are not parsed yet; CompleteLive checks them
+		}
+		if o.notices = new(notices); o.Output != "json" {
+			o.notices.w = c.ErrOrStderr()
+		}
+		return o.check()
+	}
+	f := root.PersistentFlags()
+	f.StringSliceVar(&o.Endpoints, "endpoints", nil,
+		"addresses of nodes, separated by commas (SHARDCTL_ENDPOINTS; default "+
+			DefaultEndpoint+")")
+	f.DurationVar(&o.Timeout, "timeout", 10*time.Second, "longest time that the command takes; a job is followed "+
+		"without limit unless this is given")
+	f.StringVarP(&o.Output, "output", "o", "text", "text or json")
+	o.credentials.addFlags(f)
+	f.StringVar(&o.context, "context", "", "cluster to work with, as \"shardctl context\" keeps it ("+contextVariable+"; default: the "+
+		"current one)")
+	if err := root.RegisterFlagCompletionFunc("context", contextsOf(o).complete); err != nil {
+		panic(err) // the flag was added just above
+	}
+	return o
+}
+
+func (o *Conn) check() error {
+	o.Endpoints = base.Addresses(o.Endpoints)
+	if err := o.settle(); err != nil {
+		return err
+	}
+	for _, e := range o.Endpoints {
+		// gRPC also resolves targets of its own form.
+		if err := base.CheckAddress(e); err != nil && !strings.HasPrefix(e, "dns:/") && !strings.HasPrefix(e, "unix:") {
+			return cli.Usagef("endpoint %w", err)
+		}
+	}
+	if o.Timeout <= 0 {
+		return cli.Usagef("--timeout %s: want more than 0", o.Timeout)
+	}
+	return nil
+}
+
+// settle gives endpoints and credentials their values. What a flag says counts first, then the environment, then the
+// context, then the default; a context that the flag --context names counts before the environment.
+func (o *Conn) settle() error {
+	flags := o.credentials
+	c, err := contextsOf(o).chosen(o.context)
+	o.from = sources{err: err}
+	asked := c != nil && o.context != ""
+	name := ""
+	if c != nil {
+		name = "context " + c.Name
+	}
+	switch env := base.Addresses(strings.Split(o.Getenv("SHARDCTL_ENDPOINTS"), ",")); {
+	case len(o.Endpoints) > 0:
+		o.from.endpoints = "--endpoints"
+	case len(env) > 0 && !asked:
+		o.Endpoints, o.from.endpoints = env, "SHARDCTL_ENDPOINTS"
+	case c != nil:
+		o.Endpoints, o.from.endpoints, o.from.context = c.Endpoints, name, c.Name
+	default:
+		o.Endpoints, o.from.endpoints = []string{DefaultEndpoint}, contexts.Default
+	}
+	s := &o.credentials
+	if !asked {
+		s.fromEnv(o.Getenv)
+	}
+	if c != nil && s.ca == "" && c.CA != "" {
+		s.ca, o.from.ca, o.from.context = c.CA, name, c.Name
+		// A context's credentials are for those whom its CA has vouched for: a token must not go to anybody else.
+		if !s.says() && c.Cert+c.TokenFile != "" {
+			s.cert, s.key, s.tokenFile, o.from.who = c.Cert, c.Key, c.TokenFile, name
+		}
+	}
+	if asked && s.ca != "" && !s.says() {
+		s.fromEnv(o.Getenv)
+	}
+	s.origin(flags, &o.from)
+	if o.from.context != "" {
+		o.Cluster = c.Cluster
+	}
+	if err != nil {
+		return nil // it may have what is missing, and is told to who connects
+	}
+	return s.check()
+}
+
+// OpenAdmin returns an admin client of the endpoints.
+func (o *Conn) OpenAdmin() (*admin.Client, error) {
+	if o.from.err != nil {
+		return nil, o.from.err
+	}
+	opts := append(o.credentials.forAdmin(), admin.WithCluster(o.Cluster))
+	return admin.Open(o.Endpoints, append(opts, o.Network.Options...)...)
+}
+
+// Format checks -o against the forms that a verb has.
+func (o *Conn) Format(forms ...string) error {
+	for _, f := range forms {
+		if o.Output == f {
+			return nil
+		}
+	}
+	return cli.Usagef("-o %s: want %s", o.Output, strings.Join(forms, " or "))
+}
+
+// JSON reports whether the output is JSON, after checking that it is that or text.
+func (o *Conn) JSON() (bool, error) { return o.Output == "json", o.Format("text", "json") }
+
+// WithAdmin runs f with an admin client, within the time-out.
+func (o *Conn) WithAdmin(c *cobra.Command, f func(ctx context.Context, a *admin.Client) error) error {
+	ctx, cancel := context.WithTimeout(c.Context(), o.Timeout)
+	defer cancel()
+	a, err := o.OpenAdmin()
+	if err != nil {
+		return o.Explain(ctx, err)
+	}
+	defer a.Close()
+	return o.Explain(ctx, f(ctx, a))
+}
+
+// RunOnID makes a command whose argument is one numbered thing, such as s12, out of what it asks and prints.
+func (o *Conn) RunOnID(kind, prefix string,
+	f func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error,
+) func(*cobra.Command, []string) error {
+	return func(c *cobra.Command, args []string) error {
+		asJSON, err := o.JSON()
+		if err != nil {
+			return err
+		}
+		var id uint64
+		if kind == "node" {
+			id, err = NodeID(c, o, args[0])
+		} else {
+			id, err = input.ID(kind, prefix, args[0])
+		}
+		if err != nil {
+			return err
+		}
+		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error { return f(ctx, a, c, id, asJSON) })
+	}
+}
+
+// WithDB runs f with a client, within the time-out.
+func (o *Conn) WithDB(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
+	ctx, cancel := context.WithTimeout(c.Context(), o.Timeout)
+	defer cancel()
+	db, err := o.Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+	return o.Explain(ctx, f(ctx, db))
+}
+
+// WithDBNoDeadline is WithDB for work whose length depends on the data: --timeout bounds it only if given.
+func (o *Conn) WithDBNoDeadline(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
+	if c.Flags().Changed("timeout") {
+		return o.WithDB(c, f)
+	}
+	opening, cancel := context.WithTimeout(c.Context(), o.Timeout)
+	defer cancel()
+	db, err := o.Open(opening)
+	if err != nil {
+		return err
+	}
+	defer db.Close()
+	return o.Explain(c.Context(), f(c.Context(), db))
+}
+
+// Open connects to the cluster. Its error has its exit code.
+func (o *Conn) Open(ctx context.Context) (*client.DB, error) {
+	if o.from.err != nil {
+		return nil, o.from.err
+	}
+	opts := append(o.credentials.forClient(), client.WithTimeout(o.Timeout), client.WithLabels(o.Labels), client.WithCluster(o.Cluster),
+		client.WithLogger(slog.New(o.notices)), client.WithDialOptions(o.Network.Options...))
+	opening, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	watch := time.AfterFunc(joinTime, func() {
+		if err := o.nowhere(); err != nil {
+			cancel(err)
+		}
+	})
+	defer watch.Stop()
+	db, err := client.Open(opening, o.Endpoints, opts...)
+	if err != nil {
+		if e := new(cli.Error); errors.As(context.Cause(opening), &e) {
+			return nil, e
+		}
+		if errors.Is(ctx.Err(), context.Canceled) {
+			return nil, interrupted(err)
+		}
+		if errors.Is(err, client.ErrDenied) || errors.Is(err, client.ErrInvalid) {
+			return nil, o.Explain(ctx, err)
+		}
+		return nil, o.Unreachable(err)
+	}
+	return db, nil
+}
+
+// joinTime is what a node that was just started may take to become a member.
+const joinTime = 1500 * time.Millisecond
+
+// nowhere returns what to do if no endpoint belongs to a cluster, so that nobody waits for one to answer.
+func (o *Conn) nowhere() error {
+	up := o.ReachableNodes()
+	if len(up) < len(o.Endpoints) || slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool { return st.GetClusterId() != "" }) {
+		return nil
+	}
+	return noCluster(cli.ExitUnreachable, up[0])
+}

@@ -1,0 +1,421 @@
+package env
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/contexts"
+	"github.com/shardd/shardd/internal/pki"
+)
+
+// Commands returns the top-level commands of this package.
+func Commands(o *Conn) []*cobra.Command { return []*cobra.Command{newContext(o)} }
+
+func newContext(o *Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "context",
+		Short: "Keep the endpoints and credentials of clusters under names, and choose among them",
+		Long: `Keep the endpoints and credentials of clusters under names, and choose among them.
+
+  shardctl context add prod --endpoints a:7400,b:7400 --tls-ca ca.crt --tls-cert me.crt --tls-key me.key
+  shardctl context use prod
+  shardctl status
+  shardctl --context staging status
+
+Commands take each value from the first of these that has it: its flag, the context that --context names, its variable,
+the context of ` + contextVariable + ` or else the current one, the default. The name "` + contexts.Default + `" stands for no context.
+Credentials of a context go only to nodes that the CA of the same context has signed for.
+
+The file is shardctl/config.yaml below your configuration directory (~/.config), or the one that ` + contexts.Variable + ` names.
+It holds the names of files, and no secret.`,
+		// These commands have to work whatever flags, environment and contexts say.
+		PersistentPreRunE: func(*cobra.Command, []string) error { return nil },
+	}
+	c.AddCommand(newContextAdd(o), newContextUse(o), newContextList(o), newContextShow(o), newContextRename(o), newContextRemove(o))
+	return c
+}
+
+// contextJSON is a context in JSON output.
+type contextJSON struct {
+	Name      string   `json:"name"`
+	Current   bool     `json:"current"`
+	Endpoints []string `json:"endpoints"`
+	CA        string   `json:"tls_ca,omitempty"`
+	Cert      string   `json:"tls_cert,omitempty"`
+	Key       string   `json:"tls_key,omitempty"`
+	TokenFile string   `json:"token_file,omitempty"`
+	Cluster   string   `json:"cluster,omitempty"`
+}
+
+func toContextJSON(c *contexts.Context, current string) contextJSON {
+	return contextJSON{Name: c.Name, Current: c.Name == current, Endpoints: c.Endpoints, CA: c.CA, Cert: c.Cert, Key: c.Key,
+		TokenFile: c.TokenFile, Cluster: c.Cluster}
+}
+
+// aboutContext is contextError for commands about contexts, which cannot do without.
+func aboutContext(err error) error {
+	if e := new(contexts.Error); errors.As(err, &e) {
+		return cli.Fail(cli.ExitFailed, render.Sentence(e.Remedy), "%s: %s", e.File, e.Cause)
+	}
+	if e := new(contexts.MissingError); errors.As(err, &e) {
+		return cli.Fail(cli.ExitNotFound, render.Sentence(e.Remedy), "there is no context %s in %s", e.Name, e.File)
+	}
+	return err
+}
+
+func newContextAdd(o *Conn) *cobra.Command {
+	var replace, use bool
+	var cluster string
+	c := &cobra.Command{
+		Use:   "add NAME --endpoints ADDR,...",
+		Short: "Keep endpoints and credentials under a name",
+		Long: `Keep endpoints and credentials under a name: those that the flags give, or else the environment. Files are kept by their
+absolute paths, so leave them where they are.
+
+The id of the cluster is kept too, if one of the nodes, the CA or --cluster tells it. Commands then take answers of no
+other cluster, should its nodes come to stand at the same addresses.`,
+		Example: `  shardctl context add dev --endpoints 127.0.0.1:7400 --use
+  shardctl context add prod --endpoints a:7400,b:7400 --tls-ca ca.crt --tls-cert me.crt --tls-key me.key`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if err := contexts.CheckName(args[0]); err != nil {
+				return cli.Usagef("%w", err)
+			}
+			if o.context != "" {
+				return cli.Usagef("--context names the context that a command takes, and this one makes one: leave it out")
+			}
+			id, err := input.ClusterFlag(cluster)
+			if err != nil {
+				return err
+			}
+			o.context = contexts.Default
+			if err := o.check(); err != nil {
+				return err
+			}
+			made, err := contextOf(o, args[0])
+			if err != nil {
+				return err
+			}
+			if !id.IsZero() {
+				o.Cluster = id.String()
+			}
+			if made.Cluster, err = clusterAt(o); err != nil {
+				return err
+			}
+			current := ""
+			err = contextsOf(o).change(func(f *contexts.File) error {
+				if _, err := f.Get(made.Name); err == nil && !replace {
+					return cli.Fail(cli.ExitConflict, "Nothing was changed. --replace puts this one in its place.", "there is a context %s already",
+						made.Name)
+				}
+				if err := f.Put(made); err != nil {
+					return err
+				}
+				if use {
+					if err := f.Use(made.Name); err != nil {
+						return err
+					}
+				}
+				current = f.Current()
+				return nil
+			})
+			if err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), toContextJSON(made, current))
+			}
+			return addedText(c.OutOrStdout(), made, current)
+		},
+	}
+	f := c.Flags()
+	f.BoolVar(&replace, "replace", false, "put it in the place of the context that has this name")
+	f.BoolVar(&use, "use", false, "make it the current one")
+	f.StringVar(&cluster, "cluster", "", "id of the cluster (default: that of the nodes, if they answer, or of the CA)")
+	return c
+}
+
+func addedText(w io.Writer, c *contexts.Context, current string) error {
+	next := "`shardctl context use " + c.Name + "` makes it the current one; `--context " + c.Name + "` takes it for one command."
+	if c.Name == current {
+		next = "It is the current one."
+	}
+	which := "cluster " + c.Cluster
+	if c.Cluster == "" {
+		which = "no cluster yet: nobody answers at " + strings.Join(c.Endpoints, ", ")
+	}
+	_, err := fmt.Fprintf(w, "context %s: %s\n%s\n", c.Name, which, next)
+	return err
+}
+
+// contextOf makes a context of what flags and environment say. Its files have to be good.
+func contextOf(o *Conn, name string) (*contexts.Context, error) {
+	s := &o.credentials
+	if s.token != "" {
+		return nil, cli.Fail(cli.ExitUsage, "Write the token into a file that only you can read, and name that with --token-file; or unset "+
+			"SHARDCTL_TOKEN, and set it when you use the context.", "SHARDCTL_TOKEN is a secret, and contexts hold none")
+	}
+	for _, p := range s.parts() {
+		if *p.to == "" {
+			continue
+		}
+		var err error
+		if *p.to, err = filepath.Abs(*p.to); err != nil {
+			return nil, err
+		}
+	}
+	if s.tokenFile != "" {
+		if st, err := os.Stat(s.tokenFile); err != nil || !st.Mode().IsRegular() {
+			return nil, cli.Fail(cli.ExitUsage, "`shardctl certs token NAME --out FILE` makes one.", "there is no file %s for --token-file",
+				s.tokenFile)
+		}
+	}
+	a, err := o.OpenAdmin() // reads the files, and dials nobody
+	if err != nil {
+		return nil, o.Explain(context.Background(), err)
+	}
+	return &contexts.Context{Name: name, Endpoints: o.Endpoints, CA: s.ca, Cert: s.cert, Key: s.key, TokenFile: s.tokenFile}, a.Close()
+}
+
+// clusterAt returns the id of the cluster at the endpoints, "" if nobody tells it.
+func clusterAt(o *Conn) (string, error) {
+	at := "--cluster"
+	if o.Cluster == "" && o.credentials.ca != "" {
+		if id, err := pki.ClusterOf(o.credentials.ca); err == nil { // a CA of another PKI may name none
+			o.Cluster, at = id.String(), o.credentials.ca
+		}
+	}
+	for _, st := range o.ReachableNodes() {
+		id := st.GetClusterId()
+		if id != "" && o.Cluster != "" && id != o.Cluster {
+			return "", cli.Fail(cli.ExitConflict, "Nothing was changed. A context is for one cluster.", "cluster %s answers at %s, and %s names %s",
+				id, st.GetAddress(), at, o.Cluster)
+		}
+		if o.Cluster == "" {
+			o.Cluster, at = id, st.GetAddress()
+		}
+	}
+	return o.Cluster, nil
+}
+
+func newContextUse(o *Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "use NAME",
+		Short: "Make a context the current one, which commands take where none is named",
+		Long: `Make a context the current one, which commands take where none is named. "shardctl context use ` + contexts.Default + `" leaves none:
+commands go to ` + DefaultEndpoint + ` then, without TLS.`,
+		Args:              cobra.ExactArgs(1),
+		ValidArgsFunction: contextsOf(o).completeFirst,
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			endpoints := []string{DefaultEndpoint}
+			if err := contextsOf(o).change(func(f *contexts.File) error {
+				if args[0] != contexts.Default {
+					made, err := f.Get(args[0])
+					if err != nil {
+						return err
+					}
+					endpoints = made.Endpoints
+				}
+				return f.Use(args[0])
+			}); err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), map[string]any{"name": args[0], "endpoints": endpoints})
+			}
+			_, err = fmt.Fprintf(c.OutOrStdout(), "commands go to %s now (context %s)\n", strings.Join(endpoints, ", "), args[0])
+			return err
+		},
+	}
+}
+
+func newContextList(o *Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "list",
+		Short: "List the contexts",
+		Args:  cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			f, err := contextsOf(o).read()
+			if err != nil {
+				return err
+			}
+			all := f.All()
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), render.ListOf(all, func(c *contexts.Context) contextJSON { return toContextJSON(c, f.Current()) }))
+			}
+			if len(all) == 0 {
+				_, err := fmt.Fprintf(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` makes one.\n", f.Path())
+				return err
+			}
+			var rows [][]string
+			for _, x := range all {
+				current, who := "", ""
+				switch {
+				case x.TokenFile != "":
+					who = x.TokenFile
+				case x.Cert != "":
+					who = x.Cert
+				}
+				if x.Name == f.Current() {
+					current = "*"
+				}
+				rows = append(rows, []string{x.Name, current, strings.Join(x.Endpoints, ","), who, x.Cluster})
+			}
+			return cli.Table(c.OutOrStdout(), []string{"NAME", "CURRENT", "ENDPOINTS", "CREDENTIALS", "CLUSTER"}, rows)
+		},
+	}
+}
+
+func newContextShow(o *Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "show [NAME]",
+		Short: "Show a context, or what commands take now and where it comes from",
+		Long: `Show what a context holds. Without NAME, show what commands take now, with where each value comes from: a flag, a
+variable, a context or the default.`,
+		Args:              cobra.MaximumNArgs(1),
+		ValidArgsFunction: contextsOf(o).completeFirst,
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if len(args) > 0 {
+				f, err := contextsOf(o).read()
+				if err != nil {
+					return err
+				}
+				x, err := f.Get(args[0])
+				if err != nil {
+					return aboutContext(err)
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), toContextJSON(x, f.Current()))
+				}
+				return cli.Fields(c.OutOrStdout(), "endpoints", strings.Join(x.Endpoints, ","), "tls-ca", x.CA, "tls-cert", x.Cert,
+					"tls-key", x.Key, "token-file", x.TokenFile, "cluster", x.Cluster)
+			}
+			if err := o.check(); err != nil {
+				return err
+			}
+			if o.from.err != nil {
+				return o.from.err
+			}
+			if a, err := o.OpenAdmin(); err != nil { // reads the files, and dials nobody
+				fmt.Fprintf(c.ErrOrStderr(), "warning: commands would fail with these: %s\n", pki.Redact(err.Error()))
+			} else {
+				defer a.Close()
+			}
+			return showSettled(c.OutOrStdout(), o, asJSON)
+		},
+	}
+}
+
+// showSettled shows what commands take, and where it comes from.
+func showSettled(w io.Writer, o *Conn, asJSON bool) error {
+	s, from := &o.credentials, o.from
+	if asJSON {
+		return cli.JSON(w, struct {
+			contextJSON
+			From map[string]string `json:"from"`
+		}{toContextJSON(&contexts.Context{Name: from.context, Endpoints: o.Endpoints, CA: s.ca, Cert: s.cert, Key: s.key,
+			TokenFile: s.tokenFile, Cluster: o.Cluster}, cmp.Or(from.context, "-")),
+			map[string]string{"endpoints": from.endpoints, "tls_ca": from.ca, "credentials": from.who}})
+	}
+	var rows [][]string
+	for _, r := range [][]string{{"endpoints", strings.Join(o.Endpoints, ","), from.endpoints}, {"tls-ca", s.ca, from.ca},
+		{"tls-cert", s.cert, from.who}, {"tls-key", s.key, from.who}, {"token-file", s.tokenFile, from.who},
+		{"cluster", o.Cluster, "context " + from.context}} {
+		if r[1] != "" {
+			rows = append(rows, r)
+		}
+	}
+	if s.token != "" {
+		rows = append(rows, []string{"token", "(secret)", from.who})
+	}
+	return cli.Table(w, []string{"WHAT", "VALUE", "FROM"}, rows)
+}
+
+func newContextRename(o *Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:               "rename NAME NEW",
+		Short:             "Give a context another name",
+		Args:              cobra.ExactArgs(2),
+		ValidArgsFunction: contextsOf(o).completeFirst,
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if err := contexts.CheckName(args[1]); err != nil {
+				return cli.Usagef("%w", err)
+			}
+			if err := contextsOf(o).change(func(f *contexts.File) error {
+				if _, err := f.Get(args[1]); err == nil {
+					return cli.Fail(cli.ExitConflict, "Nothing was changed.", "there is a context %s already", args[1])
+				}
+				return f.Rename(args[0], args[1])
+			}); err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), map[string]any{"name": args[1], "was": args[0]})
+			}
+			_, err = fmt.Fprintf(c.OutOrStdout(), "context %s is now %s\n", args[0], args[1])
+			return err
+		},
+	}
+}
+
+func newContextRemove(o *Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "remove NAME",
+		Short: "Remove a context, and leave the files alone that it names",
+		Long: `Remove a context, and leave the files alone that it names. The current one is not removed: the next commands would go
+elsewhere.`,
+		Args:              cobra.ExactArgs(1),
+		ValidArgsFunction: contextsOf(o).completeFirst,
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if err := contextsOf(o).change(func(f *contexts.File) error {
+				if f.Current() == args[0] {
+					return cli.Fail(cli.ExitConflict, "Nothing was changed. `shardctl context use "+contexts.Default+"`, or another name, comes first.",
+						"%s is the current context", args[0])
+				}
+				return f.Remove(args[0])
+			}); err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), map[string]any{"removed": args[0]})
+			}
+			_, err = fmt.Fprintf(c.OutOrStdout(), "context %s removed\n", args[0])
+			return err
+		},
+	}
+}

@@ -1,0 +1,195 @@
+package env
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/transport"
+)
+
+// Watching a job is a loop: ask, show, wait. The job runs in the cluster and goes on whatever happens to shardctl. If a
+// node stops answering or the meta shard changes its leader, the watcher asks again, for at most MaxSilence.
+
+const (
+	PollInterval = 250 * time.Millisecond
+	PollTimeout  = 10 * time.Second // one question, at all endpoints together
+	MaxSilence   = time.Minute
+)
+
+// Retryable reports whether the same question may succeed at another node, or at the same node a moment later.
+func Retryable(err error) bool {
+	return errors.Is(err, admin.ErrUnreachable) && !errors.Is(err, admin.ErrDenied) || errors.Is(err, admin.ErrTimedOut)
+}
+
+// DeniedByRules reports whether the access document forbids an admin call, so that every node would deny it. A refused
+// certificate does not count: it may be the fault of the one node that was asked.
+func DeniedByRules(err error) bool {
+	return errors.Is(err, admin.ErrDenied) && !errors.Is(err, admin.ErrUnreachable)
+}
+
+const MayHaveHappened = "The write may or may not have happened: read before you write again."
+
+// Explain gives an error of the client its exit code and advice.
+func (o *Conn) Explain(ctx context.Context, err error) error {
+	var done *cli.Error
+	if err == nil || errors.As(err, &done) {
+		return err
+	}
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return interrupted(err)
+	}
+	code, next := cli.ExitFailed, ""
+	switch {
+	case errors.Is(err, client.ErrNotFound), errors.Is(err, admin.ErrNotFound):
+		code = cli.ExitNotFound
+	case errors.Is(err, client.ErrDenied) && transport.CertificateRefused(err):
+		return o.Unreachable(err)
+	case errors.Is(err, client.ErrDenied), DeniedByRules(err):
+		code = cli.ExitDenied
+	case errors.Is(err, admin.ErrConflict):
+		code = cli.ExitConflict
+	case errors.Is(err, client.ErrConflict):
+		code, next = cli.ExitConflict, "Nothing was written. `shardctl get -o json KEY` shows the version to expect."
+	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrOutOfRange), errors.Is(err, client.ErrCrossShard),
+		errors.Is(err, admin.ErrInvalid):
+		code = cli.ExitUsage
+	case errors.Is(err, client.ErrAmbiguous):
+		next = MayHaveHappened
+		if errors.Is(ctx.Err(), context.DeadlineExceeded) || errors.Is(err, context.DeadlineExceeded) {
+			code = cli.ExitTimeout
+		}
+	case errors.Is(err, client.ErrOverloaded):
+		next = "The cluster is busy. Nothing was written; try again."
+	case errors.Is(err, client.ErrDiskFull):
+		next = "Nothing was written. `shardctl nodes list` shows whose disk is full; deletes still work."
+	case errors.Is(err, admin.ErrUnreachable):
+		return o.Unreachable(err)
+	case errors.Is(err, client.ErrUnavailable), errors.Is(err, context.DeadlineExceeded),
+		errors.Is(err, admin.ErrTimedOut):
+		code, next = cli.ExitTimeout, "`shardctl health` shows what is wrong; --timeout gives it longer."
+		if e := new(admin.Error); errors.As(err, &e) && e.Err != nil && DialReason(e.Err.Error()) == "timed out" {
+			err = fmt.Errorf("no answer from %s within %s", strings.Join(e.Endpoints, ", "), o.Timeout)
+		}
+	}
+	return o.tell(&cli.Error{Code: code, Err: err, Next: strings.TrimSpace(next + o.notices.unshown())})
+}
+
+// tell adds to a failed connection's error where endpoints and credentials came from.
+func (o *Conn) tell(err error) error {
+	var e *cli.Error
+	if line := o.from.line(); line != "" && errors.As(err, &e) {
+		switch e.Code {
+		case cli.ExitUnreachable, cli.ExitTimeout, cli.ExitDenied:
+			e.Next = strings.TrimPrefix(e.Next+"\n"+line, "\n")
+		}
+	}
+	return err
+}
+
+const SeeHealth = "`shardctl health` shows what is wrong. Most nodes must run; if they are lost for ever, see " +
+	"docs/runbooks/quorum-loss.md."
+
+// Unreachable says why no endpoint could serve a call, and where the endpoints came from.
+func (o *Conn) Unreachable(err error) error { return o.tell(o.whyUnreachable(err)) }
+
+// whyUnreachable prefers the text of an endpoint that answered and could not serve the call, since that tells more than a
+// refused connection.
+func (o *Conn) whyUnreachable(err error) error {
+	text := err.Error()
+	var e *admin.Error
+	if errors.As(err, &e) && e.Err != nil {
+		text = e.Err.Error() // a line for each endpoint
+	}
+	var said []string
+	for l := range strings.Lines(text) {
+		if l = strings.TrimSpace(l); l != "" && DialReason(l) == l && !slices.Contains(said, l) {
+			said = append(said, l)
+		}
+	}
+	if what, next := o.credentials.mismatch(text); what != "" {
+		if transport.CertificateRefused(errors.New(text)) {
+			return cli.Fail(cli.ExitDenied, next, "%s", what)
+		}
+		return cli.Fail(cli.ExitUnreachable, next, "%s", what)
+	}
+	up := o.ReachableNodes()
+	switch {
+	case len(up) > 0 && !slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool { return st.GetClusterId() != "" }):
+		return noCluster(cli.ExitUnreachable, up[0])
+	case o.Cluster != "" && len(up) > 0 && !slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool {
+		return st.GetClusterId() == o.Cluster
+	}):
+		return cli.Fail(cli.ExitUnreachable, "`shardctl context list` shows the others. If the cluster was made anew, `shardctl context add "+
+			o.from.context+" --replace` takes its new id.", "at %s answers cluster %s, and context %s is for cluster %s",
+			up[0].GetAddress(), cmp.Or(up[0].GetClusterId(), "none"), o.from.context, o.Cluster)
+	case e != nil && len(said) > 0:
+		return cli.Fail(cli.ExitUnreachable, SeeHealth, "no endpoint could serve it: %s", strings.Join(said, "; "))
+	case e == nil && len(up) > 0:
+		return cli.Fail(cli.ExitUnreachable, SeeHealth, "the node at %s answers, but finds no leader that could serve it",
+			up[0].GetAddress())
+	}
+	return cli.Fail(cli.ExitUnreachable, "Is a node running there? --endpoints or SHARDCTL_ENDPOINTS name others; "+
+		"`shardctl init` makes a cluster of fresh nodes.", "no answer from %s: %s", strings.Join(o.Endpoints, ", "),
+		DialReason(text))
+}
+
+// noCluster says what to do with a node that belongs to no cluster yet.
+func noCluster(code int, st *sharddv1.NodeStatusResponse) error {
+	return cli.Fail(code, "`shardctl init "+st.GetAddress()+"` makes a cluster of it; `shardd start --join` takes it into one.",
+		"the node at %s belongs to no cluster: %s", st.GetAddress(), cmp.Or(st.GetWaiting(), "it waits"))
+}
+
+// interrupted is what a command ends with at Ctrl-C.
+func interrupted(err error) error {
+	next := ""
+	var e *admin.Error
+	switch {
+	case errors.Is(err, client.ErrAmbiguous):
+		next = MayHaveHappened
+	case errors.As(err, &e) && e.Remedy != "":
+		next = strings.ToUpper(e.Remedy[:1]) + e.Remedy[1:] + "."
+	}
+	return &cli.Error{Code: cli.ExitInterrupted, Err: errors.New("interrupted"), Next: next}
+}
+
+// reasons maps parts of a connection's error to text for people. An empty text keeps the part as it is.
+var reasons = []struct{ part, text string }{
+	{"connection refused", ""}, {"no such host", ""}, {"i/o timeout", ""}, {"network is unreachable", ""}, {"no route to host", ""},
+	{"produced zero addresses", "no such host"}, {"error reading server preface", "something takes connections there, and does not answer"},
+	{"waiting for connections to become ready", "timed out"},
+}
+
+// DialReason returns the part of a connection's error that reasons knows, or all of the error if it knows none.
+func DialReason(text string) string {
+	if cause := verdict.TLSCause(text); cause != "" { // gRPC wraps it in the texts of other reasons
+		return cause
+	}
+	for _, r := range reasons {
+		if strings.Contains(text, r.part) {
+			return cmp.Or(r.text, r.part)
+		}
+	}
+	return text
+}
+
+// RequireCluster fails with advice if the node that answers belongs to no cluster yet.
+func (o *Conn) RequireCluster(ctx context.Context, a *admin.Client) error {
+	st, err := a.NodeStatus(ctx)
+	if err != nil {
+		return err
+	}
+	if st.GetClusterId() == "" {
+		return noCluster(cli.ExitUnhealthy, st)
+	}
+	return nil
+}

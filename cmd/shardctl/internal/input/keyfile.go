@@ -1,0 +1,153 @@
+package input
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/userfile"
+)
+
+// KeyFile is a file of keys that a flag names: one key a line, as shardctl prints keys, or a table whose name ends in .csv or
+// .tsv. It is understood as editors and spreadsheets save it: UTF-8 and UTF-16, all line ends, commas, semicolons and tabs.
+type KeyFile struct {
+	Flag   string
+	Name   string // - is standard input
+	Hex    bool
+	Column string // of a table: its number, from 1, or its heading
+}
+
+// Read returns the keys of the file. Blank lines and cells are left out.
+func (f KeyFile) Read(stdin io.Reader) ([][]byte, error) {
+	in := stdin
+	if f.Name != "-" {
+		file, err := os.Open(f.Name)
+		if err != nil {
+			return nil, cli.Usagef("--%s: %w", f.Flag, err)
+		}
+		defer file.Close()
+		in = file
+	}
+	text, keys := userfile.Text(in), &keyList{sample: f.Flag == "sample"}
+	t := CSV{Name: f.Name, What: "--" + f.Flag + " " + f.Name, Columns: []string{f.Column}}
+	var err error
+	if t.Sep = f.separator(t, text); t.Sep != 0 {
+		err = f.table(t, text, keys)
+	} else {
+		err = f.lines(text, keys)
+	}
+	if err == nil {
+		return keys.keys, nil
+	}
+	if e := new(cli.Error); !errors.As(err, &e) {
+		err = fmt.Errorf("read %s: %w", f.Name, err)
+	}
+	return nil, err
+}
+
+const (
+	// maxKeyList bounds the memory of a keyList.
+	maxKeyList = 32 << 20
+	// keyOverhead is the memory that a key takes beside its bytes.
+	keyOverhead = 32
+	// maxKeyLine is room for the longest key with each byte escaped.
+	maxKeyLine = 64 << 10
+)
+
+// keyList gathers the keys of a file. When it is full, a sample drops a random half of its keys, and any other list fails.
+type keyList struct {
+	sample bool
+	keys   [][]byte
+	bytes  int
+	odds   uint64   // a sample takes a key if these bits of a random number are 0
+	random rand.PCG // not seeded, so that a file always gives the same sample
+}
+
+func (l *keyList) add(key []byte) error {
+	if len(key) > base.MaxKeySize {
+		return fmt.Errorf("the key has %d bytes, at most %d", len(key), base.MaxKeySize)
+	}
+	if l.random.Uint64()&l.odds != 0 {
+		return nil
+	}
+	l.keys = append(l.keys, key)
+	if l.bytes += len(key) + keyOverhead; l.bytes <= maxKeyList {
+		return nil
+	}
+	if !l.sample {
+		return fmt.Errorf("%d keys are too many to split at; `shardctl shards split --sample FILE --parts N` picks some", len(l.keys))
+	}
+	l.odds = l.odds<<1 | 1
+	l.keys = slices.DeleteFunc(l.keys, func(key []byte) bool {
+		drop := l.random.Uint64()&1 == 0
+		if drop {
+			l.bytes -= len(key) + keyOverhead
+		}
+		return drop
+	})
+	return nil
+}
+
+func (f KeyFile) lines(text io.Reader, keys *keyList) error {
+	lines, n := ScanLines(text, maxKeyLine), 1
+	for ; lines.Scan(); n++ {
+		line := string(bytes.TrimSpace(lines.Bytes()))
+		if line == "" {
+			continue
+		}
+		if len(keys.keys) == 0 && !f.Hex && heading(line) {
+			return cli.Usagef("--%s %s line %d is %q: if that is a heading, delete it; if it is a key, write it as %[4]q, with the quotes",
+				f.Flag, f.Name, n, line)
+		}
+		k, err := ReadKey(line, f.Hex)
+		if err == nil {
+			err = keys.add(k)
+		}
+		if err != nil {
+			return cli.Usagef("--%s %s line %d: %w", f.Flag, f.Name, n, err)
+		}
+	}
+	if errors.Is(lines.Err(), bufio.ErrTooLong) {
+		return cli.Usagef("--%s %s line %d is too long: want one key a line, of at most %d bytes", f.Flag, f.Name, n, base.MaxKeySize)
+	}
+	return lines.Err()
+}
+
+// heading reports whether the first line of a list of keys says what the list is.
+func heading(line string) bool {
+	word := strings.NewReplacer("_", "", " ", "", "-", "", ":", "").Replace(strings.ToLower(line))
+	return slices.Contains([]string{"key", "keys", "splitkey", "splitkeys", "startkey", "startkeys"}, word)
+}
+
+// separator returns what stands between the columns of a table, 0 if the file is a list of keys. A table is known by its
+// name. One with a single column is a list, unless the user names its heading.
+func (f KeyFile) separator(t CSV, text *bufio.Reader) rune {
+	if !IsCSV(f.Name) {
+		return 0
+	}
+	if sep := t.Separator(CSVHead(text)); sep != 0 || f.Flag != "sample" && !t.named() {
+		return sep
+	}
+	return ',' // a sample has always been read by the rules of CSV
+}
+
+func (f KeyFile) table(t CSV, text *bufio.Reader, keys *keyList) error {
+	return t.Read(text, func(_ int, cells []string) error {
+		if cells[0] == "" {
+			return nil
+		}
+		k, err := cli.Key(cells[0], f.Hex)
+		if err != nil {
+			return err
+		}
+		return keys.add(k)
+	})
+}

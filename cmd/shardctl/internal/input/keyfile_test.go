@@ -1,0 +1,96 @@
+package input
+
+import (
+	"encoding/binary"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"unicode/utf16"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+func utf16le(s string) string {
+	b := []byte{0xff, 0xfe}
+	for _, u := range utf16.Encode([]rune(s)) {
+		b = binary.LittleEndian.AppendUint16(b, u)
+	}
+	return string(b)
+}
+
+func TestAFileOfKeysIsReadAsPeopleSaveIt(t *testing.T) {
+	for _, tc := range []struct{ name, file, column, text string }{
+		{"plain", "k.txt", "1", "é\nuser5\n"},
+		{"mark", "k.txt", "1", "\ufeffé\nuser5"},
+		{"CRLF and blank lines", "k.txt", "1", "\r\né\r\n\r\nuser5\r\n"},
+		{"CR", "k.txt", "1", "é\ruser5\r"},
+		{"UTF-16", "k.txt", "1", utf16le("é\r\nuser5\r\n")},
+		{"quoted", "k.txt", "1", `"\xc3\xa9"` + "\nuser5\n"},
+		{"one column", "k.csv", "1", "é\nuser5\n"},
+		{"one column with a heading", "k.csv", "user", "user\né\nuser5\n"},
+		{"a table with CR", "k.csv", "user", "id,user\r1,é\r2,user5\r"},
+		{"commas", "k.csv", "2", "1,é\n2,user5\n"},
+		{"commas, with semicolons in the text", "k.csv", "1", "é,a;b\nuser5,c;d\n"},
+		{"more semicolons than commas", "k.csv", "2", "a;b;c;d,é\ne;f;g,user5\n"},
+		{"semicolons and decimal commas", "k.csv", "2", "1,5;é\n2,5;user5\n"},
+		{"told of the separator", "k.csv", "2", "sep=;\r\n1;é\r\n2;user5\r\n"},
+		{"tabs", "k.tsv", "2", "1\té\n2\tuser5\n"},
+		{"a title, a heading and empty rows", "k.csv", "User", "Users of 2026;\n;\nNo.;user\n1;é\n;\n2;user5\n"},
+		{"spreadsheet", "k.csv", "user", utf16le("No.\tUser\r\n1\té\r\n2\tuser5\r\n")},
+	} {
+		for _, flag := range []string{"sample", "keys-file"} {
+			name := filepath.Join(t.TempDir(), tc.file)
+			if err := os.WriteFile(name, []byte(tc.text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			keys, err := KeyFile{Flag: flag, Name: name, Column: tc.column}.Read(nil)
+			if err != nil || len(keys) != 2 || string(keys[0]) != "é" || string(keys[1]) != "user5" {
+				t.Errorf("%s, --%s: %q, %v", tc.name, flag, keys, err)
+			}
+		}
+	}
+}
+
+func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
+	for _, tc := range []struct{ name, column, text, want string }{
+		{"-", "1", "Split key\na\nb\n", `line 1 is "Split key": if that is a heading, delete it`},
+		{"k.csv", "mail", "id;user\n1;a\n", `has no columns ["mail"]; it begins with id, user`},
+		{"k.csv", "2", "Users\n1;a\n2;b\n", "line 1 has 1 columns, and column 2 is wanted"},
+		{"k.csv", "user", "user\nLovelace, Ada\nb\n", "line 2 has 2 cells below 1 heading"},
+		{"k.csv", "0", "1;a\n2;b\n", `--column "0": want its number`},
+	} {
+		name := tc.name
+		if name != "-" {
+			name = filepath.Join(t.TempDir(), name)
+			if err := os.WriteFile(name, []byte(tc.text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		keys, err := KeyFile{Flag: "sample", Name: name, Column: tc.column}.Read(strings.NewReader(tc.text))
+		if err == nil || !strings.Contains(err.Error(), tc.want) {
+			t.Errorf("%q: %q, %v", tc.text, keys, err)
+		}
+	}
+	if keys, err := (KeyFile{Flag: "keys-file", Name: "-"}).Read(strings.NewReader("\"key\"\nuser\n")); err != nil || len(keys) != 2 {
+		t.Errorf("a quoted key that looks like a heading: %q, %v", keys, err)
+	}
+}
+
+func TestALargeSampleIsThinnedOutEvenly(t *testing.T) {
+	const count = 4 * maxKeyList / base.MaxKeySize
+	l, keys := keyList{sample: true}, make([]byte, count+base.MaxKeySize)
+	for i := range keys {
+		keys[i] = byte(2 * i / count)
+	}
+	for i := range count {
+		if err := l.add(keys[i:][:base.MaxKeySize]); err != nil {
+			t.Fatal(err)
+		}
+	}
+	second := slices.IndexFunc(l.keys, func(key []byte) bool { return key[0] == 1 })
+	if l.bytes > maxKeyList || second < len(l.keys)*45/100 || second > len(l.keys)*55/100 {
+		t.Errorf("%d bytes in %d keys, of which %d are from the first half", l.bytes, len(l.keys), second)
+	}
+}

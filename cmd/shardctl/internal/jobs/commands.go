@@ -1,0 +1,283 @@
+// Package jobs starts jobs and shows their progress for the commands that take --wait and --dry-run, and has the "jobs"
+// command. A job runs in the cluster, so it continues when shardctl exits.
+package jobs
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func NewCommand(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "jobs",
+		Short: "Show, follow and cancel long work",
+		Long: `Show, follow and cancel long work: moves of replicas, splits, merges, drains, verification; that of people and
+that of the placement driver.
+
+A job is kept by the cluster and goes on whoever watches. Jobs are named j1, j2 and so on; the plain number works too.`,
+	}
+	c.AddCommand(newJobsList(o), newJobsDescribe(o), newJobsWatch(o), newJobsCancel(o))
+	return c
+}
+
+func newJobsList(o *env.Conn) *cobra.Command {
+	var running bool
+	var limit uint32
+	c := &cobra.Command{
+		Use:   "list",
+		Short: "List jobs, newest first",
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				jobs, err := a.ListJobs(ctx, running, limit)
+				if err != nil {
+					return err
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), render.ListOf(jobs, ToJSON))
+				}
+				return PrintList(c, jobs)
+			})
+		},
+	}
+	c.Flags().BoolVar(&running, "running", false, "only jobs that have not ended")
+	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 100")
+	return c
+}
+
+func PrintList(c *cobra.Command, jobs []*sharddv1.Job) error {
+	var rows [][]string
+	for _, j := range jobs {
+		state := j.GetState()
+		if n := len(j.GetFindings()); n > 0 {
+			state += fmt.Sprintf(", %d findings", n)
+		}
+		rows = append(rows, []string{render.JobName(j.GetJobId()), render.JobTitle(j.GetSpec()), askedBy(j.GetSpec()), state, cmp.Or(currentStep(j), "-"),
+			render.LocalTime(j.GetStartedUnixMs()), render.Clock(took(j)), j.GetError()})
+	}
+	return cli.Table(c.OutOrStdout(), []string{"JOB", "WHAT", "BY", "STATE", "STEP", "STARTED", "TOOK", ""}, rows)
+}
+
+// askedBy is who asked for a job. Where that was not recorded it is user or driver; releases without a driver leave that
+// empty too, and all their jobs are a user's.
+func askedBy(s *sharddv1.JobSpec) string {
+	return cli.Cut(cmp.Or(s.GetAskedBy(), cmp.Or(s.GetOrigin(), "user")), 40)
+}
+
+func newJobsDescribe(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "describe JOB",
+		Short: "Show one job with its steps as they stand",
+		Args:  cobra.ExactArgs(1),
+		RunE: o.RunOnID("job", "j", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
+			j, err := a.GetJob(ctx, id)
+			if err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), ToJSON(j))
+			}
+			return describeJob(c, j)
+		}),
+	}
+}
+
+func describeJob(c *cobra.Command, j *sharddv1.Job) error {
+	out := c.OutOrStdout()
+	ended := ""
+	if j.GetEndedUnixMs() != 0 {
+		ended = render.LocalTime(j.GetEndedUnixMs())
+	}
+	if err := cli.Fields(out, "job", render.JobName(j.GetJobId()), "what", render.JobTitle(j.GetSpec()),
+		"by", askedBy(j.GetSpec()), "why", j.GetSpec().GetReason(), "state", j.GetState(),
+		"error", strings.TrimSpace(j.GetError()), "started", render.LocalTime(j.GetStartedUnixMs()), "ended", ended,
+		"took", render.Clock(took(j))); err != nil {
+		return err
+	}
+	var rows [][]string
+	for i, s := range j.GetSteps() {
+		part := ""
+		if p, ok := progress(s); ok {
+			part = fmt.Sprintf("%d %%", int(p*100))
+		}
+		rows = append(rows, []string{fmt.Sprint(i + 1), s.GetName(), s.GetState(), part, figures(s, true)})
+	}
+	if len(rows) > 0 {
+		fmt.Fprintln(out)
+		if err := cli.Table(out, []string{"STEP", "WHAT", "STATE", "DONE", "DETAIL"}, rows); err != nil {
+			return err
+		}
+	}
+	if len(j.GetFindings()) > 0 {
+		fmt.Fprintln(out, "\nfindings")
+		for _, f := range j.GetFindings() {
+			fmt.Fprintln(out, "  "+cli.Cut(f, 1<<16))
+		}
+	}
+	return nil
+}
+
+func newJobsWatch(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "watch JOB",
+		Short: "Follow a job to its end",
+		Long: `Follow a job to its end: with bars that are redrawn in place on a terminal, with a line per change elsewhere,
+with -o json silently, printing the job once it has ended.
+
+Nodes that stop answering and a change of the leader of the cluster's own shard only mean that shardctl asks again. It
+gives up after a minute of silence, or after --timeout if that is given. Ctrl-C ends the watching; the job goes on.
+
+Exits with the job's result: 0 done, 1 failed, 4 done with findings (verify), 8 cancelled.`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			id, err := input.ID("job", "j", args[0])
+			if err != nil {
+				return err
+			}
+			return Follow(o, c, id, nil, asJSON)
+		},
+	}
+}
+
+func newJobsCancel(o *env.Conn) *cobra.Command {
+	var wait bool
+	c := &cobra.Command{
+		Use:   "cancel JOB",
+		Short: "Ask a job to stop at its next safe point",
+		Long: `Ask a job to stop at its next safe point. A replica that it has begun to make is removed again; once voters
+have been exchanged it is too late, and the job goes on to its end. Its shards are whole either way. An operator of the
+placement driver can be cancelled too; the driver may decide the same again, unless that part of it is paused
+("shardctl balance pause").
+
+With --wait it is followed until it has stopped. Exits with 0 if the job is or will be cancelled, 6 if it has ended in
+another way before.`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			id, err := input.ID("job", "j", args[0])
+			if err != nil {
+				return err
+			}
+			var j *sharddv1.Job
+			if err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) (err error) {
+				j, err = a.CancelJob(ctx, id)
+				return err
+			}); err != nil {
+				return err
+			}
+			if wait && !admin.Ended(j) {
+				err := Follow(o, c, id, j, asJSON)
+				if cli.ExitCode(err) != cli.ExitCancelled {
+					return tooLate(id, err)
+				}
+				_, err = fmt.Fprintf(render.Messages(c, asJSON), "job %s was cancelled\n", render.JobName(id))
+				return err
+			}
+			if asJSON {
+				if err := cli.JSON(c.OutOrStdout(), ToJSON(j)); err != nil {
+					return err
+				}
+			}
+			if admin.Ended(j) && j.GetState() != admin.JobCancelled {
+				return cli.Fail(cli.ExitConflict, "", "job %s has ended before: %s", render.JobName(id), j.GetState())
+			}
+			_, err = fmt.Fprintf(render.Messages(c, asJSON), "job %s: %s\n", render.JobName(id), j.GetState())
+			return err
+		},
+	}
+	c.Flags().BoolVar(&wait, "wait", false, "follow the job until it has stopped")
+	return c
+}
+
+// tooLate is the error for a job that ended by itself before the request to stop it took effect.
+func tooLate(id uint64, err error) error {
+	if err == nil {
+		return cli.Fail(cli.ExitConflict, "", "job %s was done before it could be cancelled", render.JobName(id))
+	}
+	return err
+}
+
+// currentStep is the name of the step that a job is at, "" once it has ended.
+func currentStep(j *sharddv1.Job) string {
+	if admin.Ended(j) {
+		return ""
+	}
+	for _, s := range j.GetSteps() {
+		if s.GetState() == stepRunning {
+			return s.GetName()
+		}
+	}
+	for _, s := range j.GetSteps() {
+		if s.GetState() == stepWaiting {
+			return s.GetName()
+		}
+	}
+	return ""
+}
+
+// States of a step.
+const (
+	stepWaiting = "waiting"
+	stepRunning = "running"
+)
+
+// took is the time that a job ran; of a running job, the time until the node's answer.
+func took(j *sharddv1.Job) time.Duration {
+	end := j.GetEndedUnixMs()
+	if end == 0 {
+		end = j.GetUpdatedUnixMs()
+	}
+	if end <= j.GetStartedUnixMs() || j.GetStartedUnixMs() == 0 {
+		return 0
+	}
+	return time.Duration(end-j.GetStartedUnixMs()) * time.Millisecond
+}
+
+// Result is the error that the end of a job means for the exit code, nil only if the job is done and found nothing wrong.
+func Result(j *sharddv1.Job) error {
+	name := render.JobName(j.GetJobId())
+	switch {
+	case j.GetState() == admin.JobCancelled:
+		return cli.Fail(cli.ExitCancelled, "Its shards are whole; the same command begins again.",
+			"job %s was cancelled%s", name, because(j.GetError()))
+	case j.GetState() == admin.JobFailed:
+		return cli.Fail(cli.ExitFailed, fmt.Sprintf("`shardctl jobs describe %s` shows how far it came.", name),
+			"job %s failed%s", name, because(j.GetError()))
+	case j.GetState() == admin.JobDone && len(j.GetFindings()) > 0:
+		return cli.Fail(cli.ExitUnhealthy, "Replace the replica that is wrong: `shardctl shards remove-replica`, then "+
+			"`shardctl shards add-replica`.", "job %s found differences: %d", name, len(j.GetFindings()))
+	case j.GetState() == admin.JobDone:
+		return nil
+	}
+	return cli.Fail(cli.ExitFailed, "A newer shardctl may know it.", "job %s is in a state unknown here: %q", name,
+		j.GetState())
+}
+
+func because(text string) string {
+	if text == "" {
+		return ""
+	}
+	return ": " + strings.TrimSpace(text)
+}

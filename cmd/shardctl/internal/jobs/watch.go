@@ -1,0 +1,341 @@
+package jobs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// watcher follows one job to its end.
+type watcher struct {
+	get     func(ctx context.Context) (*sharddv1.Job, error)
+	view    jobView
+	pause   func(ctx context.Context, d time.Duration) bool // returns early when ctx ends
+	now     func() time.Time
+	silence time.Duration // the watcher gives up after this time without an answer; 0: MaxSilence
+}
+
+// jobView shows a job as it stands. trouble is why the last question got no answer, "" if it got one.
+type jobView interface {
+	show(j *sharddv1.Job, elapsed time.Duration, trouble string) error
+}
+
+// follow shows the job until it has ended and returns its last state. It fails with the context's error, with an error
+// that asking again cannot mend, or with the last error after too long a silence.
+func (w *watcher) follow(ctx context.Context, last *sharddv1.Job) (*sharddv1.Job, error) {
+	limit := w.silence
+	if limit == 0 {
+		limit = env.MaxSilence
+	}
+	answered := w.now()
+	var base time.Duration // how long the job had run at the first look
+	first, seen := answered, last != nil
+	if seen {
+		base = took(last)
+	}
+	for ctx.Err() == nil {
+		one, cancel := context.WithTimeout(ctx, env.PollTimeout)
+		j, err := w.get(one)
+		cancel()
+		now := w.now()
+		trouble := ""
+		switch {
+		case err == nil:
+			if !seen {
+				base, seen = took(j), true
+			}
+			answered, last = now, j
+		case ctx.Err() != nil:
+			return last, ctx.Err()
+		case !env.Retryable(err):
+			return last, err
+		case now.Sub(answered) > limit:
+			return last, err
+		default:
+			trouble = fmt.Sprintf("no answer for %s, asking again", render.Clock(now.Sub(answered)))
+		}
+		if last != nil {
+			elapsed := base + now.Sub(first)
+			if admin.Ended(last) {
+				elapsed = took(last)
+			}
+			if err := w.view.show(last, elapsed, trouble); err != nil {
+				return last, err
+			}
+			if admin.Ended(last) {
+				return last, nil
+			}
+		}
+		w.pause(ctx, env.PollInterval)
+	}
+	return last, ctx.Err()
+}
+
+// barsView redraws the job in place on a terminal.
+type barsView struct {
+	screen *cli.Screen
+	drawing
+}
+
+func (v *barsView) show(j *sharddv1.Job, elapsed time.Duration, trouble string) error {
+	return v.screen.Draw(v.lines(j, elapsed, trouble, v.screen.Width()))
+}
+
+// linesView writes a line per change.
+type linesView struct {
+	w       io.Writer
+	last    *sharddv1.Job
+	trouble bool
+}
+
+func (v *linesView) show(j *sharddv1.Job, elapsed time.Duration, trouble string) error {
+	lines := jobLines(v.last, j, elapsed)
+	if trouble != "" && !v.trouble { // once, not with every question
+		lines = append(lines, render.JobName(j.GetJobId())+" "+render.Clock(elapsed)+"  "+trouble)
+	}
+	v.last, v.trouble = j, trouble != ""
+	for _, l := range lines {
+		if _, err := fmt.Fprintln(v.w, l); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// quietView shows nothing: the result alone is wanted.
+type quietView struct{}
+
+func (quietView) show(*sharddv1.Job, time.Duration, string) error { return nil }
+
+// newView is the view for the output of a command: nothing for JSON, bars on a terminal, lines elsewhere.
+func newView(w io.Writer, asJSON bool) jobView {
+	if asJSON {
+		return quietView{}
+	}
+	if s := cli.NewScreen(w); s != nil {
+		return &barsView{screen: s}
+	}
+	return &linesView{w: w}
+}
+
+// watchJob follows a job and gives its end as text or JSON and as the exit code. --timeout bounds it only if given.
+func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
+	ctx := c.Context()
+	if c.Flags().Changed("timeout") {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, o.Timeout)
+		defer cancel()
+	}
+	w := &watcher{get: func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) },
+		view: newView(c.OutOrStdout(), asJSON), pause: ctxutil.Sleep, now: time.Now}
+	j, err := w.follow(ctx, last)
+	name := render.JobName(id)
+	switch {
+	case c.Context().Err() != nil:
+		return cli.Fail(cli.ExitInterrupted, fmt.Sprintf("It goes on: `shardctl jobs watch %s` shows it again, "+
+			"`shardctl jobs cancel %[1]s` ends it.", name), "no longer watching job %s", name)
+	case j == nil && ctx.Err() != nil && len(o.ReachableNodes()) == 0: // nothing says that there is such a job
+		return o.Unreachable(fmt.Errorf("nothing heard of job %s for %s", name, o.Timeout))
+	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil:
+		return cli.Fail(cli.ExitTimeout, fmt.Sprintf("It goes on: `shardctl jobs watch %s` shows it again; --timeout "+
+			"gives it longer.", name), "job %s had not ended after %s", name, o.Timeout)
+	case err != nil && env.Retryable(err):
+		return cli.Fail(cli.ExitUnreachable, fmt.Sprintf("The job goes on as soon as most nodes run: `shardctl health`, "+
+			"then `shardctl jobs watch %s`.", name), "nothing heard of job %s for %s: %w", name, env.MaxSilence, err)
+	case err != nil:
+		return err
+	}
+	return PrintResult(c, j, asJSON)
+}
+
+// PrintResult prints a job that has ended and returns what its end means.
+func PrintResult(c *cobra.Command, j *sharddv1.Job, asJSON bool) error {
+	if asJSON {
+		if err := cli.JSON(c.OutOrStdout(), ToJSON(j)); err != nil {
+			return err
+		}
+		return Result(j)
+	}
+	if err := Result(j); err != nil {
+		return err
+	}
+	_, err := fmt.Fprintf(c.OutOrStdout(), "job %s done in %s: %s\n", render.JobName(j.GetJobId()), render.Clock(took(j)),
+		render.JobTitle(j.GetSpec()))
+	return err
+}
+
+// drawing draws a job again and again. Some steps say only how far a replica lags; the bar of such a step compares the
+// lag with the largest one seen so far.
+type drawing struct {
+	farthest map[string]uint64 // entries, by step
+}
+
+// lines returns the job as a block for a terminal of width columns: a title, a line per step with its bar and figures,
+// and trouble, if there is any.
+func (d *drawing) lines(j *sharddv1.Job, elapsed time.Duration, trouble string, width int) []string {
+	head := fmt.Sprintf("%s  %s: %s", render.JobName(j.GetJobId()), render.JobTitle(j.GetSpec()), j.GetState())
+	lines := []string{head + "  " + render.Clock(elapsed)}
+	nameWidth, stateWidth := 0, 0
+	for _, s := range j.GetSteps() {
+		nameWidth = max(nameWidth, utf8.RuneCountInString(s.GetName()))
+		stateWidth = max(stateWidth, len(s.GetState()))
+	}
+	nameWidth = min(nameWidth, max(10, width/2-stateWidth))
+	for _, s := range j.GetSteps() {
+		line := fmt.Sprintf("  %s  %-*s", render.Pad(s.GetName(), nameWidth), stateWidth, s.GetState())
+		if part, ok := d.progress(s); ok {
+			if cells := barCells(width - len(line)); cells > 0 {
+				line += "  " + render.Bar(part, cells)
+			}
+			line += fmt.Sprintf("  %3d %%", int(part*100))
+		}
+		text := figures(s, true)
+		if utf8.RuneCountInString(line+"  "+text) > width {
+			text = figures(s, false)
+		}
+		lines = append(lines, line+"  "+text)
+	}
+	for _, f := range j.GetFindings() {
+		lines = append(lines, "  "+f)
+	}
+	if trouble != "" {
+		lines = append(lines, "  "+trouble)
+	}
+	for i, l := range lines {
+		lines[i] = cli.Cut(l, width)
+	}
+	return lines
+}
+
+func (d *drawing) progress(s *sharddv1.JobStep) (part float64, ok bool) {
+	lag := s.GetLag()
+	if part, ok = progress(s); ok || lag == 0 || s.GetState() != stepRunning {
+		return part, ok
+	}
+	if d.farthest == nil {
+		d.farthest = map[string]uint64{}
+	}
+	d.farthest[s.GetName()] = max(d.farthest[s.GetName()], lag)
+	return 1 - float64(lag)/float64(d.farthest[s.GetName()]), true
+}
+
+// progress is the part of a step that is done, if the step says so. A total that was an estimate may be exceeded.
+func progress(s *sharddv1.JobStep) (part float64, ok bool) {
+	if s.GetState() == stepWaiting {
+		return 0, false
+	}
+	done, total := s.GetBytesDone(), s.GetBytesTotal()
+	if total == 0 {
+		done, total = s.GetDone(), s.GetTotal()
+	}
+	if total == 0 {
+		return 0, false
+	}
+	return min(float64(done)/float64(total), 1), true
+}
+
+// barCells is the length of a bar if left columns are free. The figures need their columns first.
+func barCells(left int) int {
+	const figuresWidth = 50
+	switch {
+	case left >= figuresWidth+24:
+		return 20
+	case left >= figuresWidth:
+		return 10
+	}
+	return 0
+}
+
+// figures returns the numbers and the detail of a step. With timeLeft they include the time that the remaining bytes take
+// at the present rate.
+func figures(s *sharddv1.JobStep, timeLeft bool) string {
+	var parts []string
+	running := s.GetState() == stepRunning
+	switch done, total, rate := s.GetBytesDone(), s.GetBytesTotal(), s.GetBytesPerSecond(); {
+	case s.GetState() == stepWaiting && total > 0:
+		parts = append(parts, "about "+cli.Bytes(total))
+	case running && total > 0:
+		parts = append(parts, render.PartOf(done, total))
+		if rate > 0 {
+			parts = append(parts, cli.Bytes(rate)+"/s")
+		}
+		if rate > 0 && total > done && timeLeft {
+			parts = append(parts, render.Clock(time.Duration(float64(total-done)/float64(rate)*float64(time.Second)))+" left")
+		}
+	case done > 0:
+		parts = append(parts, cli.Bytes(done))
+		if rate > 0 {
+			parts = append(parts, cli.Bytes(rate)+"/s")
+		}
+	}
+	if s.GetTotal() > 0 {
+		parts = append(parts, fmt.Sprintf("%d of %d", s.GetDone(), s.GetTotal()))
+	}
+	if running && s.GetLag() > 0 {
+		parts = append(parts, fmt.Sprintf("%d entries behind", s.GetLag()))
+	}
+	if d := strings.TrimSpace(s.GetDetail()); d != "" {
+		parts = append(parts, d)
+	}
+	return strings.Join(parts, ", ")
+}
+
+// jobLines returns a line for each change between two states of a job, for output that is no terminal. Progress within a
+// step makes a line only at each tenth, or a log would fill with them.
+func jobLines(before, now *sharddv1.Job, elapsed time.Duration) []string {
+	var lines []string
+	add := func(format string, args ...any) {
+		text := fmt.Sprintf("%s %s  ", render.JobName(now.GetJobId()), render.Clock(elapsed)) + fmt.Sprintf(format, args...)
+		lines = append(lines, cli.Cut(text, 1<<16))
+	}
+	if before == nil {
+		add("%s: %s", render.JobTitle(now.GetSpec()), now.GetState())
+	}
+	for i, s := range now.GetSteps() {
+		var last *sharddv1.JobStep
+		if before != nil && i < len(before.GetSteps()) && before.GetSteps()[i].GetName() == s.GetName() {
+			last = before.GetSteps()[i]
+		}
+		if !worthALine(last, s) {
+			continue
+		}
+		text := s.GetName() + ": " + s.GetState()
+		if f := figures(s, true); f != "" {
+			text += ", " + f
+		}
+		add("%s", text)
+	}
+	known := len(before.GetFindings())
+	for _, f := range now.GetFindings()[min(known, len(now.GetFindings())):] {
+		add("%s", f)
+	}
+	if before != nil && before.GetState() != now.GetState() && !admin.Ended(now) {
+		add("%s: %s", render.JobTitle(now.GetSpec()), now.GetState())
+	}
+	return lines
+}
+
+func worthALine(last, s *sharddv1.JobStep) bool {
+	if last == nil {
+		return s.GetState() != stepWaiting
+	}
+	if last.GetState() != s.GetState() || last.GetDetail() != s.GetDetail() {
+		return true
+	}
+	a, _ := progress(last)
+	b, _ := progress(s)
+	return int(a*10) != int(b*10)
+}

@@ -1,0 +1,183 @@
+package kv
+
+import (
+	"bufio"
+	"context"
+	"encoding/hex"
+	"fmt"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+type scanFlags struct {
+	prefix   string
+	limit    int
+	reverse  bool
+	keysOnly bool
+	enc      input.Encoding
+	parallel int
+	from     readFlags
+}
+
+func newScan(o *env.Conn) *cobra.Command {
+	var f scanFlags
+	c := &cobra.Command{
+		Use:   "scan [START [END]]",
+		Short: "List keys and values from START up to, not including, END",
+		Long: `List keys and values in key order, one a line with a tab between, from START (default: the first key) up to,
+not including, END (default: the last key included). What is not printable is quoted. -o json writes one JSON object a
+line.
+
+Rows are read page by page: each page is consistent, all together are not one snapshot. The leaders of the shards are
+read, unless --follower or --stale let any replica serve.`,
+		Example: "  shardctl scan --prefix user --limit 10\n  shardctl scan a m --reverse --keys-only\n" +
+			"  shardctl scan --parallel 8 --stale 5s --labels zone=a > all.txt",
+		Args: cobra.MaximumNArgs(2),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if f.prefix != "" && len(args) > 0 {
+				return cli.Usagef("give --prefix or START and END, not both")
+			}
+			if f.limit < 0 {
+				return cli.Usagef("--limit %d: want 0 (no limit) or more", f.limit)
+			}
+			if f.parallel < 0 || f.parallel > 256 {
+				return cli.Usagef("--parallel %d: want 0 to 256", f.parallel)
+			}
+			opts, err := f.from.options(c, o)
+			if err != nil {
+				return err
+			}
+			return o.WithDB(c, func(ctx context.Context, db *client.DB) error {
+				r, err := f.bounds(db, args)
+				if err != nil {
+					return err
+				}
+				return f.run(ctx, c, r, asJSON, opts)
+			})
+		},
+	}
+	fl := c.Flags()
+	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
+	fl.IntVar(&f.limit, "limit", 0, "stop after this many rows; 0: no limit")
+	fl.BoolVar(&f.reverse, "reverse", false, "from the highest key down")
+	fl.BoolVar(&f.keysOnly, "keys-only", false, "leave the values out")
+	fl.IntVar(&f.parallel, "parallel", 0, "read this many shards at the same time; 0: one after the other")
+	f.from.add(c)
+	f.enc.Add(c)
+	return c
+}
+
+func (f *scanFlags) bounds(db *client.DB, args []string) (*client.Range, error) {
+	if f.prefix != "" {
+		p, err := f.enc.Read(f.prefix)
+		if err != nil {
+			return nil, err
+		}
+		return db.Prefix(p), nil
+	}
+	var b [2][]byte
+	for i, a := range args {
+		k, err := f.enc.Read(a)
+		if err != nil {
+			return nil, err
+		}
+		if len(k) > 0 { // an empty argument is an open end
+			b[i] = k
+		}
+	}
+	if b[0] == nil && b[1] == nil {
+		return db.All(), nil
+	}
+	return db.Range(b[0], b[1])
+}
+
+func (f *scanFlags) run(
+	ctx context.Context, c *cobra.Command, r *client.Range, asJSON bool, from []client.ReadOption,
+) error {
+	opts := []client.ScanOption{client.Limit(f.limit), client.Prefetch(), client.Parallel(f.parallel)}
+	for _, o := range from {
+		opts = append(opts, o)
+	}
+	if f.reverse {
+		opts = append(opts, client.Reverse())
+	}
+	if f.keysOnly {
+		opts = append(opts, client.KeysOnly())
+	}
+	out := bufio.NewWriterSize(c.OutOrStdout(), 64<<10)
+	enc := cli.NewJSONEncoder(out)
+	for row, err := range r.Scan(ctx, opts...) {
+		if err != nil {
+			_ = out.Flush() // the rows before the error are of use; the error matters more than one of writing
+			return err
+		}
+		switch {
+		case asJSON:
+			m := render.WithKey(render.WithVersion(row.Version), row.Key)
+			if !f.keysOnly {
+				render.WithValue(m, row.Value)
+			}
+			err = enc.Encode(m)
+		case f.keysOnly:
+			_, err = fmt.Fprintln(out, f.show(row.Key))
+		default:
+			_, err = fmt.Fprintf(out, "%s\t%s\n", f.show(row.Key), f.show(row.Value))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return out.Flush()
+}
+
+func (f *scanFlags) show(b []byte) string {
+	if f.enc.Hex {
+		return hex.EncodeToString(b)
+	}
+	return cli.Quote(b)
+}
+
+// readFlags choose the replica that get and scan read.
+type readFlags struct {
+	follower bool
+	stale    time.Duration
+	labels   map[string]string
+}
+
+func (f *readFlags) add(c *cobra.Command) {
+	fl := c.Flags()
+	fl.BoolVar(&f.follower, "follower", false, "read at the nearest replica, preferably a follower; as fresh as at the leader")
+	fl.DurationVar(&f.stale, "stale", 0, "read at the nearest replica and accept a state of up to this age, such as 2s")
+	fl.StringToStringVar(&f.labels, "labels", nil,
+		"where you are, as nodes label themselves (zone=a,rack=3); the replica that shares the most is the nearest")
+}
+
+// options returns the read options that the flags ask for. It also stores the caller's labels in o, which opens the client.
+func (f *readFlags) options(c *cobra.Command, o *env.Conn) ([]client.ReadOption, error) {
+	var out []client.ReadOption
+	if f.follower {
+		out = append(out, client.AtFollower())
+	}
+	if c.Flags().Changed("stale") {
+		if f.stale < time.Millisecond {
+			return nil, cli.Usagef("--stale %s: want 1ms or more", f.stale)
+		}
+		out = append(out, client.Stale(f.stale))
+	}
+	if len(f.labels) > 0 && len(out) == 0 {
+		return nil, cli.Usagef("--labels says which replica is near, and without --follower or --stale the leader is read")
+	}
+	o.Labels = f.labels
+	return out, nil
+}

@@ -1,0 +1,284 @@
+package placement
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newBalance(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "balance",
+		Short: "See and steer the placement driver, which splits, merges, moves and heals",
+		Long: `See and steer the placement driver: the part of the cluster that splits and merges shards, moves replicas and
+leaderships to spread the load, and replaces replicas that are lost. It runs on the node that leads the cluster's own
+shard (s1). Reads and writes never wait for it.`,
+	}
+	c.AddCommand(newBalanceStatus(o), newBalancePause(o), newBalanceResume(o), newBalanceLimits(o), newBalanceSimulate(o))
+	return c
+}
+
+// operatorJSON is work of the driver.
+type operatorJSON struct {
+	ID     string `json:"id"`
+	Kind   string `json:"kind"`
+	Shard  string `json:"shard,omitempty"`
+	Reason string `json:"reason,omitempty"`
+	Step   string `json:"step,omitempty"`
+	AgeMS  uint64 `json:"age_ms"`
+	Bytes  uint64 `json:"bytes,omitempty"`
+	State  string `json:"state"`
+	Error  string `json:"error,omitempty"`
+}
+
+func toOperatorsJSON(ops []*sharddv1.Operator) []operatorJSON {
+	out := []operatorJSON{}
+	for _, p := range ops {
+		j := operatorJSON{ID: render.OperatorName(p.GetOperatorId()), Kind: p.GetKind(), Reason: p.GetReason(), Step: p.GetStep(),
+			AgeMS: p.GetAgeMs(), Bytes: p.GetBytes(), State: p.GetState(), Error: p.GetError()}
+		if p.GetShardId() != 0 {
+			j.Shard = render.ShardName(p.GetShardId())
+		}
+		out = append(out, j)
+	}
+	return out
+}
+
+// balanceJSON is the driver's state in JSON output.
+type balanceJSON struct {
+	State       string            `json:"state"` // running, paused or waiting
+	Detail      string            `json:"detail,omitempty"`
+	Term        uint64            `json:"term"`
+	Rounds      uint64            `json:"rounds"`
+	RoundMicros uint64            `json:"last_round_micros"`
+	QuietRounds uint64            `json:"quiet_rounds"` // rounds in a row in which nothing was proposed
+	QuietMS     uint64            `json:"quiet_ms"`
+	Paused      []string          `json:"paused"`
+	Problems    map[string]uint64 `json:"problems"`
+	Replicas    uint32            `json:"replica_spread"` // largest less smallest number of a live node
+	Leaders     uint32            `json:"leader_spread"`
+	Running     []operatorJSON    `json:"running"`
+	Recent      []operatorJSON    `json:"recent"`
+	Limits      limitsOfBalance   `json:"limits"`
+}
+
+func ToBalanceJSON(b *sharddv1.BalanceStatusResponse) balanceJSON {
+	out := balanceJSON{State: b.GetState(), Detail: b.GetDetail(), Term: b.GetTerm(), Rounds: b.GetRounds(),
+		RoundMicros: b.GetLastRoundMicros(), QuietRounds: b.GetQuietRounds(), QuietMS: b.GetQuietMs(),
+		Paused: append([]string{}, b.GetPaused()...), Problems: map[string]uint64{}, Replicas: b.GetReplicaSpread(),
+		Leaders: b.GetLeaderSpread(), Running: toOperatorsJSON(b.GetRunning()), Recent: toOperatorsJSON(b.GetRecent()),
+		Limits: toLimitsJSON(b.GetLimits())}
+	for _, p := range b.GetProblems() {
+		out.Problems[p.GetWhat()] = p.GetCount()
+	}
+	return out
+}
+
+func newBalanceStatus(o *env.Conn) *cobra.Command {
+	var ended int
+	c := &cobra.Command{
+		Use:   "status",
+		Short: "Say what the placement driver does, what it waits for and what is not as it should be",
+		Long: `Say what the placement driver does, what it waits for and what is not as it should be.
+
+An operator j9 is a job ("shardctl jobs describe j9"); one of the form t7 is a transfer of a leadership. "shardctl why"
+explains both.`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				b, err := a.BalanceStatus(ctx)
+				if err != nil {
+					return err
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), ToBalanceJSON(b))
+				}
+				return balanceText(c.OutOrStdout(), b, ended)
+			})
+		},
+	}
+	c.Flags().IntVar(&ended, "ended", 10, "print at most this many operators that have ended; 0: all that are remembered")
+	return c
+}
+
+func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) error {
+	round := ""
+	if b.GetRounds() > 0 {
+		round = fmt.Sprintf("%d in term %d, the last took %s", b.GetRounds(), b.GetTerm(), render.Micros(b.GetLastRoundMicros()))
+	}
+	quiet := "no: something was proposed or runs"
+	if b.GetQuietRounds() > 0 || b.GetQuietMs() > 0 {
+		quiet = fmt.Sprintf("for %s, %d rounds", render.Duration(render.Millis(b.GetQuietMs())), b.GetQuietRounds())
+	}
+	if err := cli.Fields(w, "driver", render.DriverState(b), "paused", strings.Join(b.GetPaused(), " "), "rounds", round,
+		"quiet", quiet, "problems", cmp.Or(render.DriverProblems(b), "none"),
+		"spread", fmt.Sprintf("replicas %d, leaders %d (most of a node less fewest)", b.GetReplicaSpread(),
+			b.GetLeaderSpread())); err != nil {
+		return err
+	}
+	if err := operatorTable(w, "running", b.GetRunning()); err != nil {
+		return err
+	}
+	recent := b.GetRecent()
+	more := 0
+	if ended > 0 && len(recent) > ended {
+		recent, more = recent[:ended], len(recent)-ended
+	}
+	if err := operatorTable(w, "ended lately", recent); err != nil || more == 0 {
+		return err
+	}
+	_, err := fmt.Fprintf(w, "and %d more\n", more)
+	return err
+}
+
+// operatorTable is a titled table of operators, nothing if there are none.
+func operatorTable(w io.Writer, title string, ops []*sharddv1.Operator) error {
+	if len(ops) == 0 {
+		return nil
+	}
+	if _, err := fmt.Fprintf(w, "\n%s\n", title); err != nil {
+		return err
+	}
+	var rows [][]string
+	for _, p := range ops {
+		state := cmp.Or(p.GetState(), "-")
+		if p.GetStep() != "" && state == "running" {
+			state = cli.Cut(p.GetStep(), 1<<16)
+		}
+		if p.GetError() != "" {
+			state += ": " + cli.Cut(p.GetError(), 1<<16)
+		}
+		bytes := "-"
+		if p.GetBytes() > 0 {
+			bytes = cli.Bytes(p.GetBytes())
+		}
+		what, reason := operatorTitle(p)
+		rows = append(rows, []string{render.OperatorName(p.GetOperatorId()), what, render.Duration(render.Millis(p.GetAgeMs())), bytes, reason, state})
+	}
+	return cli.Table(w, []string{"OPERATOR", "WHAT", "AGE", "BYTES", "REASON", "STATE"}, rows)
+}
+
+// operatorTitle is what an operator does and why. The reason that nodes give begins with what it does, where that says
+// more than its kind and its shard.
+func operatorTitle(p *sharddv1.Operator) (what, reason string) {
+	what, reason = p.GetKind(), cli.Cut(p.GetReason(), 1<<16)
+	if p.GetShardId() != 0 {
+		what += " " + render.ShardName(p.GetShardId())
+	}
+	if full, rest, ok := strings.Cut(reason, "; "); ok && strings.HasPrefix(full, what) {
+		return full, rest
+	}
+	return what, reason
+}
+
+const partsHelp = `  all       everything
+  split     splits by size and by load
+  merge     merges of small cold neighbours
+  replicas  moves of replicas for balance
+  leaders   transfers of leaderships for balance
+  hot       moves and transfers of hot shards
+  repair    replacement of lost replicas, moves that the rules ask for`
+
+func newBalancePause(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "pause [PART ...]",
+		Short: "Stop the placement driver, or parts of it, until they are resumed",
+		Long: `Stop the placement driver, or parts of it, until they are resumed. What runs goes on to its end ("shardctl jobs
+cancel" ends it); nothing new of these parts is begun. The pause is kept by the cluster over restarts. Parts:
+
+` + partsHelp,
+		Example: `  shardctl balance pause
+  shardctl balance pause merge replicas`,
+		Args:      cobra.ArbitraryArgs,
+		ValidArgs: admin.Parts(),
+		RunE: func(c *cobra.Command, args []string) error {
+			parts, err := someParts(args)
+			if err != nil {
+				return err
+			}
+			return setBalance(o, c, &sharddv1.SetBalanceRequest{Pause: parts}, pausedText)
+		},
+	}
+}
+
+func newBalanceResume(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "resume [PART ...]",
+		Short: "Let the placement driver, or parts of it, go on",
+		Long: `Let the placement driver, or parts of it, go on; without PART all of it. Parts:
+
+` + partsHelp,
+		Example: `  shardctl balance resume
+  shardctl balance resume merge`,
+		Args:      cobra.ArbitraryArgs,
+		ValidArgs: admin.Parts(),
+		RunE: func(c *cobra.Command, args []string) error {
+			parts, err := someParts(args)
+			if err != nil {
+				return err
+			}
+			return setBalance(o, c, &sharddv1.SetBalanceRequest{Resume: parts}, pausedText)
+		},
+	}
+}
+
+// someParts splits the arguments at blanks and commas into parts of the driver. Without arguments it returns all parts.
+func someParts(args []string) ([]string, error) {
+	var parts []string
+	for _, a := range args {
+		for _, p := range strings.Split(a, ",") {
+			if !slices.Contains(admin.Parts(), p) {
+				return nil, cli.Usagef("%q is not a part of the driver: want %s", p, strings.Join(admin.Parts(), ", "))
+			}
+			parts = append(parts, p)
+		}
+	}
+	if len(parts) == 0 {
+		return []string{admin.PartAll}, nil
+	}
+	return parts, nil
+}
+
+// setBalance makes the call and shows the settings that the driver then has.
+func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
+	show func(c *cobra.Command, r *sharddv1.SetBalanceResponse) error) error {
+	asJSON, err := o.JSON()
+	if err != nil {
+		return err
+	}
+	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		r, err := a.SetBalance(ctx, req)
+		if err != nil {
+			return err
+		}
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), map[string]any{"paused": append([]string{}, r.GetPaused()...),
+				"limits": toLimitsJSON(r.GetLimits())})
+		}
+		return show(c, r)
+	})
+}
+
+func pausedText(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
+	if len(r.GetPaused()) == 0 {
+		_, err := fmt.Fprintln(c.OutOrStdout(), "driver: nothing is paused")
+		return err
+	}
+	_, err := fmt.Fprintf(c.OutOrStdout(), "driver: paused: %s\n", strings.Join(r.GetPaused(), " "))
+	return err
+}

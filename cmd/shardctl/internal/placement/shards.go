@@ -1,0 +1,402 @@
+package placement
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newShards(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{Use: "shards", Short: "Show shards, split and merge them, move their leaders and replicas"}
+	c.AddCommand(newShardsList(o), newShardsDescribe(o), newShardsLocate(o), newShardsTransfer(o), newShardsMove(o),
+		newShardsAddReplica(o), newShardsRemoveReplica(o), newShardsPromote(o), newShardsSplit(o), newShardsMerge(o),
+		newShardsThaw(o), newShardsScatter(o), newShardsLog(o))
+	return c
+}
+
+func newShardsList(o *env.Conn) *cobra.Command {
+	var limit int
+	c := &cobra.Command{
+		Use:   "list",
+		Short: "List shards in key order, the system's own first",
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				var rows [][]string
+				out := []render.ShardJSON{}
+				for s, err := range a.ListShards(ctx) {
+					if err != nil {
+						return err
+					}
+					if limit > 0 && len(rows) == limit {
+						break
+					}
+					rows = append(rows, shardRow(s))
+					out = append(out, render.ToShardJSON(s))
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), out)
+				}
+				return cli.Table(c.OutOrStdout(), []string{"SHARD", "KEYS", "LEADER", "EPOCH", "REPLICAS", "SIZE", "REQ/S",
+					"RULE"}, rows)
+			})
+		},
+	}
+	c.Flags().IntVar(&limit, "limit", 0, "list at most this many; 0: all")
+	return c
+}
+
+func shardRow(s *sharddv1.ShardInfo) []string {
+	var nodes []string
+	for _, r := range s.GetReplicas() {
+		n := render.NodeName(r.GetNodeId())
+		if r.GetRole() != "voter" {
+			n += ":" + r.GetRole()
+		}
+		nodes = append(nodes, n)
+	}
+	name := render.ShardName(s.GetShardId())
+	if s.GetCreating() {
+		name += " (being made)"
+	}
+	if s.GetMergingInto() != 0 {
+		name += " (merging into " + render.ShardName(s.GetMergingInto()) + ")"
+	}
+	return []string{name, render.KeyRange(s), render.NodeName(s.GetLeader()), fmt.Sprintf("%d.%d", s.GetConfVer(), s.GetVersion()),
+		strings.Join(nodes, " "), cli.Bytes(s.GetSizeBytes()), render.Requests(s.GetLoad()), cmp.Or(s.GetRule(), "-")}
+}
+
+func newShardsLocate(o *env.Conn) *cobra.Command {
+	var enc input.Encoding
+	c := &cobra.Command{
+		Use:   "locate KEY",
+		Short: "Say which shard holds a key and which node leads it",
+		Args:  cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			key, err := enc.Read(args[0])
+			if err != nil {
+				return err
+			}
+			return o.WithDB(c, func(ctx context.Context, db *client.DB) error {
+				r, err := db.Range(key, append(key[:len(key):len(key)], 0)) // the range of this key alone
+				if err != nil {
+					return err
+				}
+				shards, err := r.Shards(ctx)
+				if err != nil {
+					return err
+				}
+				if len(shards) == 0 {
+					return cli.Fail(cli.ExitNotFound, "", "no shard holds %s", cli.Quote(key))
+				}
+				s := shards[0]
+				var nodes []string
+				for _, n := range s.Nodes {
+					nodes = append(nodes, render.NodeName(n))
+				}
+				start, end := boundName(s.Start), boundName(s.End)
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), map[string]any{"key": cli.Quote(key), "shard": render.ShardName(s.ID), "start": start,
+						"end": end, "leader": render.NodeName(s.Leader), "nodes": nodes, "conf_ver": s.ConfVer, "version": s.Version,
+						"plain": render.WithKey(render.PlainRange(base.UserKey(s.Start), base.UserKey(s.End)), key)})
+				}
+				return cli.Fields(c.OutOrStdout(), "key", cli.Quote(key), "shard", render.ShardName(s.ID),
+					"keys", cmp.Or(start, "first")+" .. "+cmp.Or(end, "last"), "leader", render.NodeName(s.Leader),
+					"nodes", strings.Join(nodes, " "))
+			})
+		},
+	}
+	enc.Add(c)
+	return c
+}
+
+func boundName(k []byte) string {
+	if len(k) == 0 {
+		return ""
+	}
+	return cli.Quote(k)
+}
+
+func newShardsDescribe(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "describe SHARD",
+		Short: "Ask every replica of a shard for its state",
+		Long: `Ask every replica of a shard for its state: its role (voter, learner, or incoming and outgoing while a joint
+change is under way), whether it leads and holds a lease, whether it sleeps, what it has applied, the bounds and size of its log, the size of its data; and as the leader
+sees them, how many entries each lacks and the snapshot that is on its way to it.`,
+		Args: cobra.ExactArgs(1),
+		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
+			d, err := a.DescribeShard(ctx, id)
+			if err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), map[string]any{"shard": render.ToShardJSON(d.GetShard()), "replicas": d.GetReplicas()})
+			}
+			return describe(c, d)
+		}),
+	}
+}
+
+func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
+	s := d.GetShard()
+	joint := ""
+	for _, r := range s.GetReplicas() {
+		if r.GetRole() == "incoming" || r.GetRole() == "outgoing" {
+			joint = "yes: between two configurations, left as soon as the leader can"
+		}
+	}
+	merging, hot, changed := "", "", ""
+	if s.GetMergingInto() != 0 {
+		merging = "into " + render.ShardName(s.GetMergingInto()) + ", refuses reads and writes until that is decided"
+	}
+	if k := render.UserKey(s.GetHotKey()); k != "" {
+		hot = k + ", has most of the load: no split would help"
+	}
+	if s.GetChangedMsAgo() > 0 {
+		changed = render.Duration(render.Millis(s.GetChangedMsAgo())) + " ago"
+	}
+	if err := cli.Fields(c.OutOrStdout(),
+		"shard", render.ShardName(s.GetShardId()),
+		"keys", render.KeyRange(s),
+		"leader", fmt.Sprintf("%s in term %d", render.NodeName(s.GetLeader()), s.GetTerm()),
+		"epoch", fmt.Sprintf("%d.%d", s.GetConfVer(), s.GetVersion()),
+		"rule", s.GetRule(),
+		"joint", joint,
+		"merging", merging,
+		"size", cli.Bytes(s.GetSizeBytes()),
+		"put", cli.Bytes(s.GetPutBytes()),
+		"load", render.LoadLine(s.GetLoad()),
+		"hot key", hot,
+		"split or merged", changed); err != nil {
+		return err
+	}
+	fmt.Fprintln(c.OutOrStdout())
+	var rows [][]string
+	for _, r := range d.GetReplicas() {
+		row := []string{replicaName(s, r.GetReplicaId()), render.NodeName(r.GetNodeId()), r.GetRole()}
+		switch {
+		case r.GetError() != "":
+			row = append(row, "no answer: "+r.GetError())
+		case r.GetFaulted() != "":
+			row = append(row, "FAULTED: "+r.GetFaulted())
+		case r.GetUninitialised():
+			row = append(row, "empty, waits for a snapshot", fmt.Sprint(r.GetTerm()))
+		default:
+			row = append(row, stateOf(r), fmt.Sprint(r.GetTerm()), fmt.Sprint(r.GetCommit()), fmt.Sprint(r.GetApplied()),
+				logBounds(r), cli.Bytes(r.GetLogBytes()), cli.Bytes(r.GetDataBytes()))
+		}
+		rows = append(rows, row)
+	}
+	header := []string{"REPLICA", "NODE", "ROLE", "STATE", "TERM", "COMMIT", "APPLIED", "LOG", "LOG SIZE", "DATA"}
+	if err := cli.Table(c.OutOrStdout(), header, rows); err != nil {
+		return err
+	}
+	for _, r := range d.GetReplicas() {
+		if len(r.GetProgress()) == 0 {
+			continue
+		}
+		fmt.Fprintf(c.OutOrStdout(), "\nas the leader on %s sees them\n", render.NodeName(r.GetNodeId()))
+		var rows [][]string
+		for _, p := range r.GetProgress() {
+			rows = append(rows, progressRow(s, r, p))
+		}
+		header := []string{"REPLICA", "STATE", "MATCH", "NEXT", "LAG", "SNAPSHOT", "ACTIVE"}
+		if err := cli.Table(c.OutOrStdout(), header, rows); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// stateOf is what a replica does: whether it leads, by a lease or without, and whether it sleeps.
+func stateOf(r *sharddv1.ReplicaStatus) string {
+	state := r.GetRaftState()
+	if r.GetLease() {
+		state += ", leased"
+	}
+	if r.GetAsleep() {
+		state += ", asleep"
+	}
+	return state
+}
+
+func replicaName(s *sharddv1.ShardInfo, id uint64) string {
+	return fmt.Sprintf("%s/%d", render.ShardName(s.GetShardId()), id)
+}
+
+// logBounds is the first and last index of a log, or that it holds nothing.
+func logBounds(r *sharddv1.ReplicaStatus) string {
+	if r.GetFirstIndex() > r.GetLastIndex() {
+		return fmt.Sprintf("empty at %d", r.GetLastIndex())
+	}
+	return fmt.Sprintf("%d-%d", r.GetFirstIndex(), r.GetLastIndex())
+}
+
+// progressRow is one member as the leader sees it; its lag is in entries.
+func progressRow(s *sharddv1.ShardInfo, leader *sharddv1.ReplicaStatus, p *sharddv1.FollowerProgress) []string {
+	active, snapshot := "yes", "-"
+	if !p.GetRecentActive() {
+		active = "no"
+	}
+	if i := p.GetPendingSnapshot(); i > 0 {
+		snapshot = fmt.Sprintf("at %d", i)
+	}
+	lag := leader.GetLastIndex() - min(p.GetMatch(), leader.GetLastIndex())
+	return []string{replicaName(s, p.GetReplicaId()), p.GetState(), fmt.Sprint(p.GetMatch()), fmt.Sprint(p.GetNext()),
+		fmt.Sprint(lag), snapshot, active}
+}
+
+// eventJSON is one event of the life of a shard.
+type eventJSON struct {
+	Time   string `json:"time"` // RFC 3339, the clock of the node that led the meta shard
+	Kind   string `json:"kind"`
+	Detail string `json:"detail,omitempty"`
+	Other  string `json:"other_shard,omitempty"`
+}
+
+func newShardsLog(o *env.Conn) *cobra.Command {
+	var limit uint32
+	c := &cobra.Command{
+		Use:   "log SHARD",
+		Short: "Show the life of a shard: splits, merges, moves, leaders",
+		Long: `Show the life of a shard as far as the cluster remembers it, oldest first: what it was split from and into, what
+it took in, which replicas and leaders it had. A shard that was merged away has a log as well.`,
+		Example: "  shardctl shards log s12",
+		Args:    cobra.ExactArgs(1),
+		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
+			events, err := a.ShardLog(ctx, id, limit)
+			if err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), render.ListOf(events, toEventJSON))
+			}
+			return eventTable(c, events)
+		}),
+	}
+	c.Flags().Uint32Var(&limit, "limit", 0, "show at most this many; 0 is 100")
+	return c
+}
+
+func toEventJSON(e *sharddv1.ShardEvent) eventJSON {
+	j := eventJSON{Time: render.RFC3339(e.GetUnixMs()), Kind: e.GetKind(), Detail: e.GetDetail()}
+	if e.GetOtherShardId() != 0 {
+		j.Other = render.ShardName(e.GetOtherShardId())
+	}
+	return j
+}
+
+func eventTable(c *cobra.Command, events []*sharddv1.ShardEvent) error {
+	var rows [][]string
+	for _, e := range events {
+		other := "-"
+		if e.GetOtherShardId() != 0 {
+			other = render.ShardName(e.GetOtherShardId())
+		}
+		rows = append(rows, []string{render.LocalTime(e.GetUnixMs()), render.Age(e.GetUnixMs(), time.Now()),
+			strings.ReplaceAll(e.GetKind(), "-", " "), other, cli.Cut(e.GetDetail(), 1<<16)})
+	}
+	return cli.Table(c.OutOrStdout(), []string{"TIME", "AGE", "EVENT", "OTHER", "DETAIL"}, rows)
+}
+
+func newShardsTransfer(o *env.Conn) *cobra.Command {
+	var to string
+	c := &cobra.Command{
+		Use:     "transfer-leader SHARD --to NODE",
+		Short:   "Move the leadership of a shard to a node",
+		Example: "  shardctl shards transfer-leader s7 --to n2",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			shard, err := input.ID("shard", "s", args[0])
+			if err != nil {
+				return err
+			}
+			if to == "" {
+				return cli.Usagef("--to is not set: name a node that holds a replica (`shardctl shards describe %s`)", args[0])
+			}
+			node, err := env.NodeID(c, o, to)
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := a.TransferLeader(ctx, shard, node)
+				if err != nil {
+					return err
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), map[string]any{"shard": render.ShardName(shard), "from": render.NodeName(r.GetFromNode()),
+						"to": render.NodeName(r.GetToNode()), "term": r.GetTerm()})
+				}
+				if r.GetFromNode() == r.GetToNode() {
+					_, err = fmt.Fprintf(c.OutOrStdout(), "%s: already led by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()))
+					return err
+				}
+				_, err = fmt.Fprintf(c.OutOrStdout(), "%s: led by %s, before by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()),
+					render.NodeName(r.GetFromNode()))
+				return err
+			})
+		},
+	}
+	c.Flags().StringVar(&to, "to", "", "node that is to lead, such as n2")
+	return c
+}
+
+func newShardsThaw(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "thaw SHARD",
+		Short: "End the freeze of a shard whose merge did not come about",
+		Long: `End the freeze of a shard whose merge did not come about. A shard is frozen, and takes no reads or writes, while its
+left neighbour takes it in. Its leader ends that by itself when the merge fails; this does the same at once.
+
+It is safe at any time: first it is made certain that the merge was not committed and never will be. The left neighbour
+is asked, and decides against the merge if it had not decided. If that shard is no more, the one that ends now where
+SHARD begins is asked, and then every node that has a replica of SHARD. Where none of them can tell, nothing changes and
+the message names the node that is needed. A merge that is under way is aborted.`,
+		Example: "  shardctl shards thaw s13",
+		Args:    cobra.ExactArgs(1),
+		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, shard uint64, asJSON bool) error {
+			r, err := a.ThawShard(ctx, shard)
+			if err != nil {
+				return err
+			}
+			if asJSON {
+				out := map[string]any{"shard": render.ShardName(shard), "thawed": r.GetThawed()}
+				if r.GetThawed() {
+					out["merging_into"] = render.ShardName(r.GetIntoShardId())
+				}
+				return cli.JSON(c.OutOrStdout(), out)
+			}
+			text := "was not frozen"
+			if r.GetThawed() {
+				text = "takes reads and writes again; its merge into " + render.ShardName(r.GetIntoShardId()) + " was aborted"
+			}
+			_, err = fmt.Fprintf(c.OutOrStdout(), "%s: %s\n", render.ShardName(shard), text)
+			return err
+		}),
+	}
+}

@@ -1,0 +1,158 @@
+package placement
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newSnapshots(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "snapshots",
+		Short: "Show the snapshots under way and set how fast they go",
+		Long: `Show the snapshots under way and set how fast they go. A snapshot brings a replica the state of its shard: a
+new one, or one that has been away for longer than the log is kept.`,
+	}
+	c.AddCommand(newSnapshotsList(o), newSnapshotsLimits(o))
+	return c
+}
+
+// snapshotJSON is one stream as one of its ends sees it.
+type snapshotJSON struct {
+	SeenBy         string `json:"seen_by"`
+	Sending        bool   `json:"sending"`
+	Shard          string `json:"shard"`
+	From           string `json:"from"`
+	To             string `json:"to"`
+	ToReplica      uint64 `json:"to_replica"`
+	Phase          string `json:"phase"`
+	BytesDone      uint64 `json:"bytes_done"`
+	BytesTotal     uint64 `json:"bytes_total"` // an estimate while the stream runs
+	BytesPerSecond uint64 `json:"bytes_per_second"`
+	ElapsedMS      uint64 `json:"elapsed_ms"`
+	Priority       string `json:"priority"`
+	Declined       string `json:"declined,omitempty"` // why the receiver has put it off
+}
+
+func newSnapshotsList(o *env.Conn) *cobra.Command {
+	var node string
+	c := &cobra.Command{
+		Use:   "list",
+		Short: "List the snapshots that the nodes send and receive",
+		Long: `List the snapshots that the nodes send and receive; each stream appears once for each of its ends. Nodes that
+are down are left out.`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			var rows [][]string
+			out := []snapshotJSON{}
+			err = o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
+				list, err := a.ListSnapshots(ctx)
+				for _, s := range list {
+					rows = append(rows, snapshotRow(n.GetNodeId(), s))
+					out = append(out, snapshotJSON{SeenBy: render.NodeName(n.GetNodeId()), Sending: s.GetSending(),
+						Shard: render.ShardName(s.GetShardId()), From: render.NodeName(s.GetFromNode()), To: render.NodeName(s.GetToNode()),
+						ToReplica: s.GetToReplicaId(), Phase: s.GetPhase(), BytesDone: s.GetBytesDone(), BytesTotal: s.GetBytesTotal(),
+						BytesPerSecond: s.GetBytesPerSecond(), ElapsedMS: s.GetElapsedMs(), Priority: s.GetPriority(),
+						Declined: s.GetDeclined()})
+				}
+				return err
+			})
+			if len(out) == 0 && err != nil {
+				return err
+			}
+			return render.Print(c, asJSON, out, err, func(w io.Writer) error {
+				return cli.Table(w, []string{"NODE", "DIRECTION", "SHARD", "FROM", "TO", "PHASE", "BYTES", "RATE", "TOOK",
+					"PRIORITY"}, rows)
+			})
+		},
+	}
+	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
+	return c
+}
+
+func snapshotRow(seenBy uint64, s *sharddv1.SnapshotProgress) []string {
+	direction := "receives"
+	if s.GetSending() {
+		direction = "sends"
+	}
+	size := cli.Bytes(s.GetBytesDone())
+	if s.GetBytesTotal() > 0 {
+		size = render.PartOf(s.GetBytesDone(), s.GetBytesTotal())
+	}
+	phase := s.GetPhase()
+	if s.GetDeclined() != "" {
+		phase += ": " + s.GetDeclined()
+	}
+	return []string{render.NodeName(seenBy), direction, fmt.Sprintf("%s/%d", render.ShardName(s.GetShardId()), s.GetToReplicaId()),
+		render.NodeName(s.GetFromNode()), render.NodeName(s.GetToNode()), phase, size, cli.Bytes(s.GetBytesPerSecond()) + "/s",
+		render.Clock(time.Duration(s.GetElapsedMs()) * time.Millisecond), s.GetPriority()}
+}
+
+// limitsJSON is how fast one node sends and receives snapshots.
+type limitsJSON struct {
+	Node    string `json:"node"`
+	Send    uint64 `json:"send_bytes_per_second"`
+	Receive uint64 `json:"receive_bytes_per_second"`
+}
+
+func newSnapshotsLimits(o *env.Conn) *cobra.Command {
+	var node, send, receive string
+	c := &cobra.Command{
+		Use:   "limits",
+		Short: "Show or set how fast nodes send and receive snapshots",
+		Long: `Show or set how fast nodes send and receive snapshots. Without --send and --receive nothing is changed. What
+is set holds at once, for streams under way too, and until the node restarts: the settings of "shardd start" hold for
+good.`,
+		Example: `  shardctl snapshots limits
+  shardctl snapshots limits --send 16MiB --receive 16MiB
+  shardctl snapshots limits --node n3 --receive 128MiB`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			sendRate, err := input.BytesFlag("send", send)
+			if err != nil {
+				return err
+			}
+			receiveRate, err := input.BytesFlag("receive", receive)
+			if err != nil {
+				return err
+			}
+			var rows [][]string
+			out := []limitsJSON{}
+			err = o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
+				s, r, err := a.SetSnapshotLimits(ctx, sendRate, receiveRate)
+				if err != nil {
+					return err
+				}
+				rows = append(rows, []string{render.NodeName(n.GetNodeId()), cli.Bytes(s) + "/s", cli.Bytes(r) + "/s"})
+				out = append(out, limitsJSON{Node: render.NodeName(n.GetNodeId()), Send: s, Receive: r})
+				return nil
+			})
+			if len(out) == 0 && err != nil {
+				return err
+			}
+			return render.Print(c, asJSON, out, err, func(w io.Writer) error {
+				return cli.Table(w, []string{"NODE", "SEND", "RECEIVE"}, rows)
+			})
+		},
+	}
+	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
+	c.Flags().StringVar(&send, "send", "", "most bytes per second that the node sends, such as 16MiB")
+	c.Flags().StringVar(&receive, "receive", "", "most bytes per second that the node receives")
+	return c
+}

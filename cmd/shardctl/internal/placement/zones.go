@@ -1,0 +1,290 @@
+package placement
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newZones(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "zones",
+		Short: "Show and change the placement rules, and ask why a shard is where it is",
+		Long: `Show and change the placement rules, and ask why a shard is where it is. The rules say, by prefix of the keys,
+how many replicas a shard has, over which labels of the nodes (zone, rack, host) they are spread, which nodes may hold
+them and which should lead. docs/reference/zones.md describes the file.`,
+	}
+	c.AddCommand(newZonesGet(o), newZonesApply(o), newZonesExplain(o))
+	return c
+}
+
+func newZonesGet(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "get",
+		Short: "Print the placement rules as YAML",
+		Long: `Print the placement rules as YAML, the form that "shardctl zones apply" takes. Revision 0 are the built-in
+defaults.`,
+		Example: `  shardctl zones get > rules.yaml`,
+		Args:    cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := a.GetZones(ctx)
+				if err != nil {
+					return err
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()})
+				}
+				yaml := strings.TrimSpace(r.GetYaml())
+				if yaml == "" {
+					yaml = "# No rules: the built-in one holds for all keys. docs/reference/zones.md says what it is."
+				}
+				_, err = fmt.Fprintf(c.OutOrStdout(), "# revision %d\n%s\n", r.GetRevision(), yaml)
+				return err
+			})
+		},
+	}
+}
+
+func newZonesExplain(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "explain SHARD",
+		Short: "Say why the replicas of a shard are where they are",
+		Long: `Say why the replicas of a shard are where they are: the rule that its keys fall under, what each replica
+satisfies or why it is misplaced, how well they are spread, and why each other node has none.`,
+		Example: "  shardctl zones explain s12",
+		Args:    cobra.ExactArgs(1),
+		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
+			r, err := a.ExplainZones(ctx, id)
+			if err != nil {
+				return err
+			}
+			if asJSON {
+				return cli.JSON(c.OutOrStdout(), explainJSON(id, r))
+			}
+			return explainText(c.OutOrStdout(), id, r)
+		}),
+	}
+}
+
+type explainedJSON struct {
+	Node   string `json:"node"`
+	Role   string `json:"role"`
+	Labels string `json:"labels,omitempty"`
+	Why    string `json:"why,omitempty"`
+	Fits   bool   `json:"fits"`
+}
+
+func explainJSON(id uint64, r *sharddv1.ExplainZonesResponse) map[string]any {
+	replicas := []explainedJSON{}
+	for _, e := range r.GetReplicas() {
+		replicas = append(replicas, explainedJSON{Node: render.NodeName(e.GetNodeId()), Role: e.GetRole(), Labels: e.GetLabels(),
+			Why: e.GetWhy(), Fits: e.GetFits()})
+	}
+	return map[string]any{"shard": render.ShardName(id), "rule": r.GetRule(), "replicas": replicas,
+		"problems": append([]string{}, r.GetProblems()...), "others": append([]render.CandidateJSON{},
+			render.ToCandidatesJSON(r.GetOthers())...), "spread": append([]string{}, r.GetSpread()...)}
+}
+
+func explainText(w io.Writer, id uint64, r *sharddv1.ExplainZonesResponse) error {
+	state := "all is well"
+	if n := len(r.GetProblems()); n > 0 {
+		state = cli.Count(n, "problem") + ", see below"
+		if n == 1 {
+			state = "a problem, see below"
+		}
+	}
+	if err := cli.Fields(w, "shard", render.ShardName(id), "rule", r.GetRule(), "state", state,
+		"spread", strings.Join(r.GetSpread(), "; ")); err != nil {
+		return err
+	}
+	var rows [][]string
+	for _, e := range r.GetReplicas() {
+		fits := "yes"
+		if !e.GetFits() {
+			fits = "NO"
+		}
+		rows = append(rows, []string{render.NodeName(e.GetNodeId()), e.GetRole(), fits, cmp.Or(e.GetLabels(), "-"),
+			cli.Cut(e.GetWhy(), 1<<16)})
+	}
+	fmt.Fprintln(w)
+	if err := cli.Table(w, []string{"NODE", "ROLE", "FITS", "LABELS", "WHY"}, rows); err != nil {
+		return err
+	}
+	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
+		return err
+	}
+	if len(r.GetOthers()) == 0 {
+		return nil
+	}
+	if _, err := fmt.Fprintln(w, "\nnodes that have no replica"); err != nil {
+		return err
+	}
+	return render.CandidateTable(w, r.GetOthers(), "")
+}
+
+// appliedJSON is a change of the rules, planned or applied.
+type appliedJSON struct {
+	Applied  bool     `json:"applied"`
+	Revision uint64   `json:"revision"`
+	Diff     []string `json:"diff"`
+	Warnings []string `json:"warnings"`
+}
+
+func newZonesApply(o *env.Conn) *cobra.Command {
+	var file string
+	var dryRun, yes bool
+	c := &cobra.Command{
+		Use:   "apply -f FILE",
+		Short: "Check new placement rules, show what they change, and make them the rules",
+		Long: `Check new placement rules, show what they change and what the present nodes cannot satisfy, ask, and make them
+the rules. What is applied is what was shown: if someone else has changed the rules in between, it is refused (exit code
+6), and so are rules that the nodes there are can never satisfy. The placement driver then moves what has to move; "shardctl balance simulate --rules FILE" says before what that is.
+
+In scripts --yes stands for the answer; --dry-run ends after the showing.`,
+		Example: `  shardctl zones get > rules.yaml
+  shardctl zones apply -f rules.yaml --dry-run
+  shardctl zones apply -f rules.yaml`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if file == "" {
+				return cli.Usagef("-f is not set: name a file of rules (`shardctl zones get` prints the present ones)")
+			}
+			if file == "-" && !yes && !dryRun {
+				return cli.Usagef("the rules come from standard input, so nobody can be asked: give --yes or --dry-run")
+			}
+			yaml, err := input.ReadYAML("file", file, c.InOrStdin())
+			if err != nil {
+				return err
+			}
+			return applyZones(o, c, yaml, dryRun, yes, asJSON)
+		},
+	}
+	c.Flags().StringVarP(&file, "file", "f", "", "file of rules; - is standard input")
+	c.Flags().BoolVar(&dryRun, "dry-run", false, "only check and show")
+	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	c.MarkFlagsMutuallyExclusive("dry-run", "yes")
+	return c
+}
+
+// applyZones checks the rules, shows the changes, asks the user and applies them. Each call has a time-out of its own,
+// since the user may take long to answer.
+func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON bool) error {
+	var checked *sharddv1.ApplyZonesResponse
+	var revision uint64
+	if err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		now, err := a.GetZones(ctx)
+		if err != nil {
+			return err
+		}
+		revision = now.GetRevision()
+		checked, err = a.CheckZones(ctx, yaml, revision)
+		return err
+	}); err != nil {
+		return err
+	}
+	out := render.Messages(c, asJSON)
+	if asJSON && !yes && !dryRun {
+		out = c.ErrOrStderr() // the user must see the change before the question, and standard output is for JSON
+	}
+	if err := zonesChange(out, checked, revision); err != nil {
+		return err
+	}
+	if n := fatal(checked); n > 0 {
+		if asJSON {
+			if err := cli.JSON(c.OutOrStdout(), toAppliedJSON(checked, revision, false)); err != nil {
+				return err
+			}
+		}
+		return cli.Fail(cli.ExitConflict, "Change the rules, or add nodes first. Nothing was changed.",
+			"the present nodes can never satisfy these rules (errors: %d)", n)
+	}
+	// A file that was cut off, or a variable that was not set, must not move every replica.
+	if saysNothing(yaml) && len(checked.GetDiff()) > 0 {
+		return cli.Fail(cli.ExitUsage, "If that is meant, write `rules: []` into it. Nothing was changed.",
+			"the file is empty: the rules that there are would go")
+	}
+	if dryRun || len(checked.GetDiff()) == 0 {
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), toAppliedJSON(checked, revision, false))
+		}
+		return nil
+	}
+	if !yes {
+		if err := env.AskYesNo(c, "\nMake these the rules?", "--yes"); err != nil {
+			return err
+		}
+	}
+	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		r, err := a.ApplyZones(ctx, yaml, revision)
+		if err != nil {
+			return err
+		}
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), toAppliedJSON(r, r.GetRevision(), true))
+		}
+		_, err = fmt.Fprintf(c.OutOrStdout(), "\napplied: revision %d\n", r.GetRevision())
+		return err
+	})
+}
+
+// saysNothing reports whether a YAML text has only comments and blank lines.
+func saysNothing(yaml string) bool {
+	for line := range strings.Lines(yaml) {
+		if line = strings.TrimSpace(line); line != "" && line != "---" && line[0] != '#' {
+			return false
+		}
+	}
+	return true
+}
+
+// fatal counts the warnings that make the cluster refuse the rules.
+func fatal(r *sharddv1.ApplyZonesResponse) int {
+	n := 0
+	for _, w := range r.GetWarnings() {
+		if strings.HasPrefix(w, "error:") {
+			n++
+		}
+	}
+	return n
+}
+
+func toAppliedJSON(r *sharddv1.ApplyZonesResponse, revision uint64, applied bool) appliedJSON {
+	return appliedJSON{Applied: applied, Revision: revision, Diff: append([]string{}, r.GetDiff()...),
+		Warnings: append([]string{}, r.GetWarnings()...)}
+}
+
+func zonesChange(w io.Writer, r *sharddv1.ApplyZonesResponse, revision uint64) error {
+	if len(r.GetDiff()) == 0 {
+		if _, err := fmt.Fprintf(w, "nothing changes: these are the rules (revision %d)\n", revision); err != nil {
+			return err
+		}
+	} else if _, err := fmt.Fprintln(w, "what changes"); err != nil {
+		return err
+	}
+	for _, l := range r.GetDiff() {
+		if _, err := fmt.Fprintln(w, "  "+cli.Cut(l, 1<<16)); err != nil {
+			return err
+		}
+	}
+	return render.Section(w, "what the present nodes cannot satisfy", r.GetWarnings())
+}

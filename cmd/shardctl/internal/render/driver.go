@@ -1,0 +1,91 @@
+package render
+
+import (
+	"cmp"
+	"fmt"
+	"io"
+	"strings"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+// DriverState is the driver's state with its reason: "running", "waiting: for reports of n2".
+func DriverState(b *sharddv1.BalanceStatusResponse) string {
+	s := cmp.Or(b.GetState(), "unknown")
+	if d := strings.TrimSpace(b.GetDetail()); d != "" && !strings.HasPrefix(d, "paused: ") { // the pauses have their own line
+		s += ": " + cli.Cut(d, 1<<16)
+	}
+	return s
+}
+
+// DriverProblems is "3 short of voters, 1 over size", "" if there is nothing.
+func DriverProblems(b *sharddv1.BalanceStatusResponse) string {
+	var parts []string
+	for _, p := range b.GetProblems() {
+		if p.GetCount() > 0 {
+			parts = append(parts, fmt.Sprintf("%d %s", p.GetCount(), p.GetWhat()))
+		}
+	}
+	return strings.Join(parts, ", ")
+}
+
+// OperatorName is a job's name, or t1, t2 and so on for a transfer; an operator that is about to begin has none yet.
+func OperatorName(id uint64) string {
+	switch {
+	case id == 0:
+		return "-"
+	case id >= admin.FirstTransfer:
+		return fmt.Sprintf("t%d", id-admin.FirstTransfer)
+	}
+	return JobName(id)
+}
+
+type CandidateJSON struct {
+	What    string  `json:"what"`
+	Verdict string  `json:"verdict"` // chosen, or the filter that rejected it
+	Detail  string  `json:"detail,omitempty"`
+	Score   float64 `json:"score,omitempty"`
+}
+
+func ToCandidatesJSON(candidates []*sharddv1.Candidate) []CandidateJSON {
+	var out []CandidateJSON
+	for _, k := range candidates {
+		out = append(out, CandidateJSON{What: k.GetWhat(), Verdict: k.GetVerdict(), Detail: k.GetDetail(),
+			Score: k.GetScore()})
+	}
+	return out
+}
+
+// CandidateTable is an indented table of what was considered; the score is left out where nothing has one.
+func CandidateTable(w io.Writer, candidates []*sharddv1.Candidate, indent string) error {
+	if len(candidates) == 0 {
+		return nil
+	}
+	scored := false
+	for _, k := range candidates {
+		scored = scored || k.GetScore() != 0
+	}
+	header := []string{"CANDIDATE", "VERDICT"}
+	if scored {
+		header = append(header, "SCORE")
+	}
+	header = append(header, "DETAIL")
+	var rows [][]string
+	for _, k := range candidates {
+		row := []string{cli.Cut(k.GetWhat(), 1<<16), k.GetVerdict()}
+		if scored {
+			row = append(row, score(k.GetScore()))
+		}
+		rows = append(rows, append(row, cli.Cut(k.GetDetail(), 1<<16)))
+	}
+	return Indented(w, header, rows, indent)
+}
+
+func score(f float64) string {
+	if f == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%.3g", f)
+}

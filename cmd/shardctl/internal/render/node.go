@@ -1,0 +1,183 @@
+package render
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+	"time"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+// NodeTitle is "n3 (db-3)", or "n3" for a node without a name.
+func NodeTitle(id, name string) string {
+	if name == "" {
+		return id
+	}
+	return id + " (" + name + ")"
+}
+
+// nodeJSON is a node in JSON output.
+type nodeJSON struct {
+	ID          string            `json:"id"`
+	Name        string            `json:"name,omitempty"`
+	Address     string            `json:"address"`
+	HTTPAddress string            `json:"http_address,omitempty"`
+	Alive       bool              `json:"alive"`
+	LastSeenMS  uint64            `json:"last_seen_ms"`
+	Replicas    uint32            `json:"replicas"`
+	Leaders     uint32            `json:"leaders"`
+	MetaLeader  bool              `json:"meta_leader"`
+	Incarnation uint64            `json:"incarnation"`
+	DiskBytes   uint64            `json:"disk_bytes"`
+	DiskFree    uint64            `json:"disk_free_bytes"`
+	DiskLevel   string            `json:"disk_level"` // ok, low or critical
+	Draining    string            `json:"draining"`   // none, leaders or replicas
+	Unhealthy   string            `json:"unhealthy,omitempty"`
+	HeapBytes   uint64            `json:"go_heap_bytes"`
+	Commission  string            `json:"commission"` // none, decommissioning, decommissioned or removed
+	ShardBytes  uint64            `json:"shard_bytes"`
+	CPUMillis   uint64            `json:"cpu_millis"` // thousandths of a core
+	Load        *loadJSON         `json:"load,omitempty"`
+	Labels      map[string]string `json:"labels,omitempty"`
+	Version     string            `json:"version"`
+	Speaks      *VersionsJSON     `json:"cluster_versions,omitempty"` // not known of a node that has not reported
+	TLS         *tlsJSON          `json:"tls,omitempty"`
+}
+
+func ToNodeJSON(n *sharddv1.NodeInfo) nodeJSON {
+	var spoken *VersionsJSON
+	if Reported(n) {
+		v := ToVersionsJSON(n.GetVersions())
+		spoken = &v
+	}
+	return nodeJSON{ID: NodeName(n.GetNodeId()), Name: n.GetName(), Address: n.GetAddress(), HTTPAddress: n.GetHttpAddress(),
+		Alive: n.GetAlive(), LastSeenMS: n.GetLastSeenMs(),
+		Replicas: n.GetReplicas(), Leaders: n.GetLeaders(), MetaLeader: n.GetMetaLeader(),
+		Incarnation: n.GetIncarnation(), DiskBytes: n.GetDiskBytes(), HeapBytes: n.GetGoHeapBytes(), Labels: n.GetLabels(),
+		Version: n.GetVersion(), DiskFree: n.GetDiskFreeBytes(), DiskLevel: cmp.Or(n.GetDiskLevel(), "ok"),
+		Draining: cmp.Or(n.GetDraining(), "none"), Unhealthy: n.GetUnhealthy(),
+		Commission: cmp.Or(n.GetCommission(), "none"), ShardBytes: n.GetShardBytes(), CPUMillis: n.GetCpuMillis(),
+		Load: ToLoadJSON(n.GetLoad()), Speaks: spoken, TLS: toTLSJSON(n.GetTls())}
+}
+
+func NodeName(id uint64) string {
+	if id == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("n%d", id)
+}
+
+// Reported reports whether the leader of the meta shard has a report of the node. It has none of a node that has been down
+// since the leader changed, only its record.
+func Reported(n *sharddv1.NodeInfo) bool {
+	return n.GetLastSeenMs() > 0 || n.GetDiskBytes() > 0 || n.GetReplicas() > 0 || n.GetVersions() != nil
+}
+
+// A reason of more than LongReason bytes is printed below the table of nodes, since it would make the table too wide.
+const LongReason = 40
+
+// NodeState is whether a node is up, and what is special about it.
+func NodeState(n *sharddv1.NodeInfo) string {
+	if Removed(n) {
+		return "removed"
+	}
+	state := "up"
+	if !n.GetAlive() {
+		state = "down"
+		if n.GetLastSeenMs() > 0 {
+			state += ", seen " + ago(n.GetLastSeenMs())
+		}
+	}
+	if n.GetMetaLeader() {
+		state += ", leads meta"
+	}
+	if k := n.GetCommission(); k != "" {
+		state += ", " + k
+	}
+	if d := n.GetDraining(); d != "" && d != "none" {
+		state += ", draining of " + d
+	}
+	if u := n.GetUnhealthy(); len(u) > LongReason {
+		name, _, _ := strings.Cut(u, ":")
+		state += ", UNHEALTHY: " + name[:min(len(name), LongReason)]
+	} else if u != "" {
+		state += ", UNHEALTHY: " + u
+	}
+	return state
+}
+
+// Removed reports whether a node was removed from the cluster. Lists still show it, and no count includes it.
+func Removed(n *sharddv1.NodeInfo) bool { return n.GetCommission() == "removed" }
+
+// NodesUp are how many nodes are up, and how many there are.
+func NodesUp(nodes []*sharddv1.NodeInfo) (up, all int) {
+	for _, n := range nodes {
+		if !Removed(n) {
+			all++
+		}
+		if n.GetAlive() && !Removed(n) {
+			up++
+		}
+	}
+	return up, all
+}
+
+// NodeCPU is the load of a node's processor, in per cent of one core.
+func NodeCPU(n *sharddv1.NodeInfo) string {
+	if n.GetCpuMillis() == 0 {
+		return "-" // not reported
+	}
+	return Cores(float64(n.GetCpuMillis()) / 1000)
+}
+
+// DiskFree is the free space, followed by the disk's level if that is not ok.
+func DiskFree(n *sharddv1.NodeInfo) string {
+	if n.GetDiskFreeBytes() == 0 && n.GetDiskLevel() == "" {
+		return "-" // not reported
+	}
+	free := cli.Bytes(n.GetDiskFreeBytes())
+	if l := n.GetDiskLevel(); l != "" && l != "ok" {
+		free += " " + strings.ToUpper(l)
+	}
+	return free
+}
+
+// tlsJSON is a node's TLS in JSON output.
+type tlsJSON struct {
+	Mode    string     `json:"mode"`              // off, accept or require
+	Expires *time.Time `json:"expires,omitempty"` // of the certificate
+	// PlainAgoMS is how long ago a connection without TLS came, in mode accept.
+	PlainAgoMS uint64 `json:"plain_ago_ms,omitempty"`
+}
+
+func toTLSJSON(t *sharddv1.TLS) *tlsJSON {
+	if t == nil {
+		return nil
+	}
+	out := &tlsJSON{Mode: t.GetMode(), PlainAgoMS: t.GetPlainAgoMs()}
+	if ms := t.GetExpiresMs(); ms != 0 {
+		at := time.UnixMilli(int64(ms)).UTC()
+		out.Expires = &at
+	}
+	return out
+}
+
+func NodeNames(ids []uint64) string {
+	var names []string
+	for _, id := range ids {
+		names = append(names, NodeName(id))
+	}
+	return strings.Join(names, " ")
+}
+
+type VersionsJSON struct {
+	Least    uint32 `json:"least"`
+	Greatest uint32 `json:"greatest"`
+	Accepted uint32 `json:"accepted"` // binaries that do not speak it refuse the data directory
+}
+
+func ToVersionsJSON(v *sharddv1.Versions) VersionsJSON {
+	return VersionsJSON{max(v.GetLeast(), 1), max(v.GetGreatest(), 1), max(v.GetAccepted(), 1)}
+}

@@ -1,0 +1,347 @@
+package security
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+func newAccess(o *env.Conn) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "access",
+		Short: "Show and change who may do what, and ask why something is denied",
+		Long: `Show and change who may do what, and ask why something is denied. The access document lists principals, the names
+in certificates, with the keys that each may read, write or watch, and says who is an admin. What it does not allow is
+denied. Without a document everybody who can connect may do everything. docs/reference/access.md describes the file.`,
+	}
+	c.AddCommand(newAccessShow(o), newAccessDiff(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o))
+	return c
+}
+
+// firstAccess is what show prints while there is no document.
+const firstAccess = `# No access document: everybody who can connect may do everything. This would be a first one, for
+# "shardctl access apply"; docs/reference/access.md says what else it may hold.
+#
+# principals:
+#   - name: YOUR-NAME        # as in your certificate
+#     grants: [{admin: true}]
+#   - name: shop
+#     grants:
+#       - {on: {prefix: shop/}, may: [read, write, watch]}`
+
+type accessJSON struct {
+	Version   uint64   `json:"version"`
+	YAML      string   `json:"yaml"`
+	AppliedBy string   `json:"appliedBy,omitempty"`
+	AppliedAt string   `json:"appliedAt,omitempty"`
+	Behind    []string `json:"behind"`
+}
+
+func newAccessShow(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "show",
+		Short: "Print the access document as YAML",
+		Long: `Print the access document as YAML, the form that "shardctl access apply" takes, with who applied it and when. Its
+line "version" keeps a change from undoing one that somebody else has made meanwhile.`,
+		Example: "  shardctl access show > access.yaml",
+		Args:    cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := a.GetAccess(ctx)
+				if err != nil {
+					return err
+				}
+				at := ""
+				if r.GetVersion() != 0 {
+					at = time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339)
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at,
+						nodeList(r.GetBehind())})
+				}
+				if r.GetVersion() == 0 {
+					_, err := fmt.Fprintln(c.OutOrStdout(), firstAccess)
+					return err
+				}
+				if _, err := fmt.Fprintf(c.OutOrStdout(), "# applied by %s at %s\n%s\n", cli.Quote([]byte(r.GetAppliedBy())), at,
+					strings.TrimSpace(r.GetYaml())); err != nil {
+					return err
+				}
+				return notEverywhere(c.ErrOrStderr(), r.GetBehind())
+			})
+		},
+	}
+}
+
+func nodeList(ids []uint64) []string {
+	out := make([]string, len(ids))
+	for i, id := range ids {
+		out[i] = render.NodeName(id)
+	}
+	return out
+}
+
+// notEverywhere names the nodes that do not decide by the newest document.
+func notEverywhere(w io.Writer, behind []uint64) error {
+	if len(behind) == 0 {
+		return nil
+	}
+	_, err := fmt.Fprintf(w, "not yet in force on %s: nodes take it within seconds of reaching the others (`shardctl health`)\n",
+		strings.Join(nodeList(behind), ", "))
+	return err
+}
+
+// readAccess reads a document, and checks it here, so that errors name the file and its lines.
+func readAccess(c *cobra.Command, file string) (string, error) {
+	b, err := input.ReadFile("file", file, c.InOrStdin())
+	if err != nil {
+		return "", err
+	}
+	name := file
+	if name == "-" {
+		name = "standard input"
+	}
+	if _, err := access.ParseNew(name, b); err != nil {
+		return "", cli.Fail(cli.ExitUsage, "docs/reference/access.md describes the file.", "%w", err)
+	}
+	return access.Text(b)
+}
+
+func newAccessDiff(o *env.Conn) *cobra.Command {
+	return &cobra.Command{
+		Use:   "diff FILE",
+		Short: "Say what an access document would change, and change nothing",
+		Long: `Say what an access document would change, and change nothing: a line with + for each right that it gives, with - for
+each that it takes. FILE - is standard input.`,
+		Example: "  shardctl access diff access.yaml",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			text, err := readAccess(c, args[0])
+			if err != nil {
+				return err
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := a.CheckAccess(ctx, text)
+				if err != nil {
+					return err
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), toAppliedAccess(r, false))
+				}
+				return accessChange(c.OutOrStdout(), r)
+			})
+		},
+	}
+}
+
+func newAccessApply(o *env.Conn) *cobra.Command {
+	var yes, dryRun bool
+	c := &cobra.Command{
+		Use:   "apply FILE",
+		Short: "Check a new access document, show what it changes, and make it the document",
+		Long: `Check a new access document, show what it changes, ask, and make it the document. FILE - is standard input. What is
+applied is what was shown: if somebody else has changed the document since, or since FILE was made from it (its line
+"version"), it is refused with exit code 6. So is a document that leaves no admin. All nodes decide by the new document
+when the command ends; it names those that do not.
+
+In scripts --yes stands for the answer; --dry-run ends after the showing.`,
+		Example: `  shardctl access show > access.yaml
+  shardctl access apply access.yaml --dry-run
+  shardctl access apply access.yaml`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if args[0] == "-" && !yes && !dryRun {
+				return cli.Usagef("the document comes from standard input, so nobody can be asked: give --yes or --dry-run")
+			}
+			text, err := readAccess(c, args[0])
+			if err != nil {
+				return err
+			}
+			return applyAccess(o, c, text, dryRun, yes, asJSON)
+		},
+	}
+	c.Flags().BoolVar(&dryRun, "dry-run", false, "only check and show")
+	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	c.MarkFlagsMutuallyExclusive("dry-run", "yes")
+	return c
+}
+
+// applyAccess checks the document, shows the changes, asks the user and applies it. Each call has a time-out of its own,
+// since the user may take long to answer.
+func applyAccess(o *env.Conn, c *cobra.Command, text string, dryRun, yes, asJSON bool) error {
+	var checked *sharddv1.ApplyAccessResponse
+	if err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) (err error) {
+		if checked, err = a.CheckAccess(ctx, text); err != nil || dryRun || len(checked.GetDiff()) > 0 {
+			return err
+		}
+		// An earlier try may have applied it, and ended before all nodes had it.
+		now, err := a.GetAccess(ctx)
+		checked.Behind = now.GetBehind()
+		return err
+	}); err != nil {
+		return err
+	}
+	out := render.Messages(c, asJSON)
+	if asJSON && !yes && !dryRun {
+		out = c.ErrOrStderr() // the user must see the change before the question, and standard output is for JSON
+	}
+	if err := accessChange(out, checked); err != nil {
+		return err
+	}
+	for _, w := range checked.GetWarnings() {
+		if why, refused := strings.CutPrefix(w, "error: "); refused && len(checked.GetDiff()) > 0 {
+			if asJSON && dryRun {
+				if err := cli.JSON(c.OutOrStdout(), toAppliedAccess(checked, false)); err != nil {
+					return err
+				}
+			}
+			return cli.Fail(cli.ExitConflict, "Nothing was changed.", "%s", why)
+		}
+	}
+	if dryRun || len(checked.GetDiff()) == 0 {
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), toAppliedAccess(checked, false))
+		}
+		return notEverywhere(out, checked.GetBehind())
+	}
+	if !yes {
+		if err := env.AskYesNo(c, "\nMake this the access document?", "--yes"); err != nil {
+			return err
+		}
+	}
+	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		r, err := a.ApplyAccess(ctx, text, checked.GetVersion())
+		if err != nil {
+			return err
+		}
+		if asJSON {
+			return cli.JSON(c.OutOrStdout(), toAppliedAccess(r, true))
+		}
+		if _, err := fmt.Fprintf(c.OutOrStdout(), "\napplied: version %d\n", r.GetVersion()); err != nil {
+			return err
+		}
+		return notEverywhere(c.OutOrStdout(), r.GetBehind())
+	})
+}
+
+// appliedAccess is a change of the access document, planned or applied.
+type appliedAccess struct {
+	Applied  bool     `json:"applied"`
+	Version  uint64   `json:"version"`
+	Diff     []string `json:"diff"`
+	Warnings []string `json:"warnings"`
+	Behind   []string `json:"behind"`
+}
+
+func toAppliedAccess(r *sharddv1.ApplyAccessResponse, applied bool) appliedAccess {
+	return appliedAccess{applied, r.GetVersion(), append([]string{}, r.GetDiff()...), append([]string{}, r.GetWarnings()...),
+		nodeList(r.GetBehind())}
+}
+
+func accessChange(w io.Writer, r *sharddv1.ApplyAccessResponse) error {
+	if len(r.GetDiff()) == 0 {
+		_, err := fmt.Fprintf(w, "nothing changes: this is the access document (version %d)\n", r.GetVersion())
+		return err
+	}
+	if _, err := fmt.Fprintln(w, "what changes"); err != nil {
+		return err
+	}
+	for _, l := range r.GetDiff() {
+		if _, err := fmt.Fprintln(w, "  "+cli.Cut(l, 1<<16)); err != nil {
+			return err
+		}
+	}
+	return render.Section(w, "look at this", r.GetWarnings())
+}
+
+type explainedAccess struct {
+	Allowed bool     `json:"allowed"`
+	Why     string   `json:"why"`
+	Grants  []string `json:"grants"`
+	Missing []string `json:"missing"`
+	Remedy  string   `json:"remedy,omitempty"`
+	Version uint64   `json:"version"`
+}
+
+func newAccessExplain(o *env.Conn) *cobra.Command {
+	var to, may string
+	var isHex bool
+	c := &cobra.Command{
+		Use:   "explain PRINCIPAL KEY",
+		Short: "Say why a principal may or may not do something to a key or a range",
+		Long: `Say why a principal may or may not do something to a key, or with --to to all keys from KEY to below that one: which
+grant allows it, or which one would. The exit code is 0 either way. The node that answers does so by the document that it
+decides by.`,
+		Example: `  shardctl access explain shop shop/1 --may write
+  shardctl access explain reports a --to m`,
+		Args: cobra.ExactArgs(2),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			req := &sharddv1.ExplainAccessRequest{Principal: args[0], May: may}
+			if req.Key, err = input.ReadKey(args[1], isHex); err != nil {
+				return cli.Usagef("KEY: %w", err)
+			}
+			if c.Flags().Changed("to") {
+				if req.To, err = input.ReadKey(to, isHex); err != nil {
+					return cli.Usagef("--to: %w", err)
+				}
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				r, err := a.ExplainAccess(ctx, req)
+				if err != nil {
+					return err
+				}
+				grants := make([]string, len(r.GetGrants()))
+				for i, g := range r.GetGrants() {
+					grants[i] = fmt.Sprintf("line %d: %s", g.GetLine(), g.GetGrant())
+				}
+				if asJSON {
+					return cli.JSON(c.OutOrStdout(), explainedAccess{r.GetAllowed(), r.GetWhy(), grants,
+						append([]string{}, r.GetMissing()...), r.GetRemedy(), r.GetVersion()})
+				}
+				answer := "allowed"
+				if !r.GetAllowed() {
+					answer = "DENIED"
+				}
+				if err := cli.Fields(c.OutOrStdout(), "answer", answer, "why", r.GetWhy(), "to allow it", r.GetRemedy()); err != nil {
+					return err
+				}
+				if err := render.Section(c.OutOrStdout(), "grants (`shardctl access show`)", grants); err != nil || len(r.GetMissing()) < 2 {
+					return err
+				}
+				return render.Section(c.OutOrStdout(), "not allowed", r.GetMissing())
+			})
+		},
+	}
+	c.Flags().StringVar(&to, "to", "", `end of a range that begins at KEY, exclusive; "" is the end of all keys`)
+	c.Flags().StringVar(&may, "may", "read", "read, write or watch")
+	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
+	return c
+}

@@ -1,0 +1,209 @@
+package security
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/pki"
+)
+
+// folder is where certificates and keys are.
+type folder struct{ dir string }
+
+func (d *folder) file(name string) string { return filepath.Join(d.dir, name) }
+
+func newCerts(o *env.Conn) *cobra.Command {
+	d := new(folder)
+	c := &cobra.Command{
+		Use:   "certs",
+		Short: "Make, renew and explain certificates and tokens",
+		Long: `Make, renew and explain the certificates and tokens of a cluster. No cluster is asked, and none has to run.
+
+A certificate says who it is for: a node, or a person or program (a principal). The certificate authority (CA) of the
+cluster signs them all. From nothing to three nodes and a program:
+
+  shardctl certs ca
+  shardctl certs node 1
+  shardctl certs node 2
+  shardctl certs node 3
+  shardctl certs client shop
+
+Each command says what to do next. docs/howto/secure.md goes through it, and says what the certificates of a PKI of your
+own need.`,
+	}
+	c.PersistentFlags().StringVar(&d.dir, "dir", "certs", "folder of the certificates and keys")
+	c.AddCommand(newCertsCA(o, d), newCertsNode(o, d), newCertsClient(o, d), newCertsShow(o, d), newCertsTokenKey(o, d),
+		newCertsToken(o, d))
+	return c
+}
+
+// fileError turns what is wrong with a file into an error with advice.
+func fileError(err error) error {
+	var e *pki.FileError
+	if !errors.As(err, &e) {
+		return err
+	}
+	return cli.Fail(cli.ExitFailed, render.Sentence(e.Remedy), "%s: %s", e.File, e.Cause)
+}
+
+// certJSON is a certificate or a private key.
+type certJSON struct {
+	File      string          `json:"file"`
+	Kind      string          `json:"kind"` // ca, node, principal, key or unknown
+	Cluster   string          `json:"cluster,omitempty"`
+	Node      string          `json:"node,omitempty"`
+	Principal string          `json:"principal,omitempty"`
+	From      string          `json:"from,omitempty"`
+	Until     string          `json:"until,omitempty"`
+	Serial    string          `json:"serial,omitempty"`
+	Fields    []certFieldJSON `json:"fields"`
+	Problems  []string        `json:"problems"`
+	Notes     []string        `json:"notes"`
+}
+
+type certFieldJSON struct {
+	Name   string `json:"name"`
+	Value  string `json:"value"`
+	Counts bool   `json:"counts"`
+	Why    string `json:"why"`
+}
+
+func toCertJSON(d pki.Description) certJSON {
+	j := certJSON{File: d.File, Kind: kindOf(d), Serial: d.Serial, Principal: d.Identity.Principal,
+		Problems: append([]string{}, d.Problems...), Notes: append([]string{}, d.Notes...),
+		Fields: render.ListOf(d.Fields, func(f pki.Field) certFieldJSON { return certFieldJSON(f) })}
+	if !d.Identity.Cluster.IsZero() {
+		j.Cluster = d.Identity.Cluster.String()
+	}
+	if d.Identity.Node != 0 {
+		j.Node = d.Identity.Node.String()
+	}
+	if !d.Key {
+		j.From, j.Until = d.From.UTC().Format(time.RFC3339), d.Until.UTC().Format(time.RFC3339)
+	}
+	return j
+}
+
+func kindOf(d pki.Description) string {
+	switch {
+	case d.Key:
+		return "key"
+	case d.CA:
+		return "ca"
+	case d.Identity.Node != 0:
+		return "node"
+	case d.Identity.Principal != "":
+		return "principal"
+	}
+	return "unknown"
+}
+
+func newCertsShow(o *env.Conn, d *folder) *cobra.Command {
+	var ca string
+	c := &cobra.Command{
+		Use:   "show FILE ...",
+		Short: "Say who a certificate is for, until when, which of its fields count, and what is wrong with it",
+		Long: `Say who a certificate is for, until when, which of its fields count, and what is wrong with it. It takes those of any
+PKI, in PEM or DER, and private keys, of which it prints only the kind. Whether the cluster's CA has signed a certificate
+is checked against ca.crt in the same folder, or --ca. A private key beside it (the same name with .key) has to fit.
+
+It exits with 4 if something is wrong.`,
+		Example: `  shardctl certs show certs/*.crt
+  shardctl certs show /etc/pki/node1.pem --ca /etc/pki/root.pem -o json`,
+		Args: cobra.MinimumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			var all []pki.Description
+			for _, f := range args {
+				more, err := pki.Describe(f, cmp.Or(ca, caBeside(f)), time.Now())
+				if err != nil {
+					return fileError(err)
+				}
+				all = append(all, more...)
+			}
+			if asJSON {
+				err = cli.JSON(c.OutOrStdout(), render.ListOf(all, toCertJSON))
+			} else {
+				err = certsText(c.OutOrStdout(), all)
+			}
+			if err != nil {
+				return err
+			}
+			for _, d := range all {
+				if len(d.Problems) > 0 {
+					return cli.Fail(cli.ExitUnhealthy, "", "%s: %s", d.File, d.Problems[0])
+				}
+			}
+			return nil
+		},
+	}
+	c.Flags().StringVar(&ca, "ca", "", "certificate of the CA that has to have signed them (default: ca.crt in the same folder)")
+	return c
+}
+
+// certsText explains certificates, one below the other.
+func certsText(w io.Writer, all []pki.Description) error {
+	for i, d := range all {
+		if i > 0 {
+			fmt.Fprintln(w)
+		}
+		who := d.Identity.String()
+		switch {
+		case d.Key:
+			who = "private key"
+		case d.CA && d.Identity.Cluster.IsZero():
+			who = "CA of no certain cluster"
+		}
+		until := ""
+		if !d.Key {
+			until = ", until " + d.Until.UTC().Format(time.DateOnly)
+		}
+		if _, err := fmt.Fprintf(w, "%s: %s%s\n", d.File, cli.Cut(who, 1<<16), until); err != nil {
+			return err
+		}
+		var rows [][]string
+		for _, f := range d.Fields {
+			counts := "no"
+			if f.Counts {
+				counts = "yes"
+			}
+			rows = append(rows, []string{f.Name, counts, cli.Cut(f.Value, 1<<16), f.Why})
+		}
+		if err := cli.Table(w, []string{"FIELD", "COUNTS", "VALUE", "WHY"}, rows); err != nil {
+			return err
+		}
+		if err := render.Section(w, "problems", d.Problems); err != nil {
+			return err
+		}
+		if err := render.Section(w, "notes", d.Notes); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// principalFile is the name, without its end, of a principal's files. A name may hold what a file's may not.
+func principalFile(name string) string { return "client-" + url.PathEscape(name) }
+
+// caBeside returns the CA's certificate in the folder of a file, "" if there is none.
+func caBeside(file string) string {
+	ca := filepath.Join(filepath.Dir(file), "ca.crt")
+	if _, err := os.Stat(ca); err != nil {
+		return ""
+	}
+	return ca
+}

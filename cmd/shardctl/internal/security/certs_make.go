@@ -1,0 +1,323 @@
+package security
+
+import (
+	"bytes"
+	"cmp"
+	"crypto"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/pki"
+)
+
+// making is what the commands that make a certificate share.
+type making struct {
+	*folder
+	caKey   string
+	cluster string
+	ttl     input.Lifetime
+	hosts   []string
+	renew   bool
+	sameKey bool
+}
+
+func (m *making) flags(c *cobra.Command, ttl time.Duration) {
+	m.ttl = input.Lifetime(ttl)
+	f := c.Flags()
+	f.StringVar(&m.caKey, "ca-key", "", "file of the CA's private key (default: ca.key in the folder)")
+	f.StringVar(&m.cluster, "cluster", "", "id of the cluster; shardctl status prints it")
+	f.Var(&m.ttl, "ttl", "how long it is valid, such as 90d or 2y")
+	f.BoolVar(&m.renew, "renew", false, "replace the one that is there")
+	f.BoolVar(&m.sameKey, "same-key", false, "with --renew: keep the private key")
+}
+
+func (m *making) keyOfCA() string { return cmp.Or(m.caKey, m.file("ca.key")) }
+
+// before returns the certificates that the command replaces, the newest first; none if it makes the first one.
+func (m *making) before(cert, key string) ([]*x509.Certificate, error) {
+	if m.renew {
+		old, err := pki.ReadCerts(cert)
+		if errors.Is(err, fs.ErrNotExist) {
+			return nil, cli.Fail(cli.ExitNotFound, "Without --renew the command makes the first one.",
+				"there is no %s to renew", cert)
+		}
+		return old, fileError(err)
+	}
+	if m.sameKey {
+		return nil, cli.Usagef("--same-key goes with --renew: the first certificate has a new key")
+	}
+	for _, f := range []string{cert, key} {
+		if _, err := os.Lstat(f); !errors.Is(err, fs.ErrNotExist) {
+			return nil, cli.Fail(cli.ExitConflict, "Nothing was changed. --renew replaces what is there.", "there is a %s already", f)
+		}
+	}
+	return nil, nil
+}
+
+// oldKey returns the private key to use again, nil for a new one.
+func (m *making) oldKey(cert, key string) (crypto.Signer, error) {
+	if !m.sameKey {
+		return nil, nil
+	}
+	p, err := pki.ReadPair(cert, key)
+	if err != nil {
+		return nil, fileError(err)
+	}
+	return p.Key, nil
+}
+
+// save writes a certificate, and its key unless that is there. Between the two files a crash leaves a pair that does not
+// fit: a CA's file then still has the certificate of the old key, and a node keeps in use what it has read before.
+func (m *making) save(cert string, text []byte, key string, p *pki.Pair) error {
+	if err := pki.Save(cert, text, false, m.renew); err != nil || m.sameKey {
+		return err
+	}
+	k, err := p.KeyPEM()
+	if err != nil {
+		return err
+	}
+	return pki.Save(key, k, true, m.renew)
+}
+
+// made says what was made, and what to do with it.
+func made(c *cobra.Command, asJSON bool, cert, key, next string) error {
+	d, err := pki.Describe(cert, "", time.Now())
+	if err != nil {
+		return fileError(err)
+	}
+	if asJSON {
+		return cli.JSON(c.OutOrStdout(), map[string]any{"certificate": cert, "key": key, "for": d[0].Identity.String(),
+			"cluster": d[0].Identity.Cluster.String(), "serial": d[0].Serial, "until": d[0].Until.UTC().Format(time.RFC3339)})
+	}
+	_, err = fmt.Fprintf(c.OutOrStdout(), "%s: %s, until %s\n%s: its private key\n\n%s", cert, d[0].Identity,
+		d[0].Until.UTC().Format(time.DateOnly), key, next)
+	return err
+}
+
+func newCertsCA(o *env.Conn, d *folder) *cobra.Command {
+	m := &making{folder: d}
+	var only bool
+	c := &cobra.Command{
+		Use:   "ca",
+		Short: "Make the certificate authority of a cluster, or renew it",
+		Long: `Make the certificate authority (CA) of a cluster: ca.crt, which everybody gets, and ca.key, which signs certificates.
+Whoever has ca.key can be anybody in the cluster, so keep it off the nodes; --ca-key names another place for it.
+
+The cluster may not exist yet: the CA draws its id, and "shardctl init" takes that of the nodes' certificates. For one
+that exists give its id with --cluster.
+
+--renew makes the next CA. ca.crt then holds both, so that certificates of the old and of the new one are taken while you
+exchange them; --only-new ends that. With --same-key the certificates that there are stay good.`,
+		Example: `  shardctl certs ca
+  shardctl certs ca --cluster 6f1d2c3b4a5968778695a4b3c2d1e0f0 --ca-key /media/stick/ca.key`,
+		Args: cobra.NoArgs,
+		RunE: func(c *cobra.Command, _ []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if only {
+				return m.onlyNew(c, asJSON)
+			}
+			return m.makeCA(c, asJSON)
+		},
+	}
+	m.flags(c, pki.CATTL)
+	c.Flags().BoolVar(&only, "only-new", false, "take the CAs before the present one out of ca.crt")
+	c.MarkFlagsMutuallyExclusive("only-new", "renew")
+	return c
+}
+
+func (m *making) makeCA(c *cobra.Command, asJSON bool) error {
+	cert, key := m.file("ca.crt"), m.keyOfCA()
+	cluster, err := input.ClusterFlag(m.cluster)
+	if err != nil {
+		return err
+	}
+	old, err := m.before(cert, key)
+	if err != nil {
+		return err
+	}
+	if len(old) > 0 {
+		if id, err := pki.IdentityOf(old[0]); err == nil && !id.Cluster.IsZero() {
+			if !cluster.IsZero() && cluster != id.Cluster {
+				return cli.Fail(cli.ExitConflict, "Nothing was changed. --dir names another folder, for another cluster.",
+					"%s is the CA of cluster %s", cert, id.Cluster)
+			}
+			cluster = id.Cluster
+		}
+	}
+	again, err := m.oldKey(cert, key)
+	if err != nil {
+		return err
+	}
+	p, err := pki.NewCA(pki.Request{Identity: pki.Identity{Cluster: cluster}, TTL: time.Duration(m.ttl), Key: again})
+	if err != nil {
+		return err
+	}
+	text, both := p.CertPEM(), false
+	for _, o := range old {
+		// One with the same key is the same CA; one that has ended lets nobody in.
+		if time.Now().Before(o.NotAfter) && !bytes.Equal(o.RawSubjectPublicKeyInfo, p.Cert.RawSubjectPublicKeyInfo) {
+			text, both = append(text, (&pki.Pair{Cert: o}).CertPEM()...), true
+		}
+	}
+	if err := m.save(cert, text, key, p); err != nil {
+		return err
+	}
+	next := fmt.Sprintf(`Whoever has %s can be anybody in the cluster: keep it off the nodes. Next, a certificate for each node and
+for yourself:
+  shardctl certs node 1
+  shardctl certs client %s
+`, key, "admin")
+	switch {
+	case both:
+		next = fmt.Sprintf(`%[1]s holds this CA and the one before, and both are trusted. Next, in this order:
+  1. Copy %[1]s to all nodes and clients.
+  2. Renew all certificates, such as by "shardctl certs node 1 --renew", and copy them.
+  3. "shardctl certs ca --only-new" takes the old CA out; copy %[1]s once more.
+`, cert)
+	case m.renew:
+		next = fmt.Sprintf("Copy %s to all nodes and clients. The certificates that there are stay good.\n", cert)
+	}
+	return made(c, asJSON, cert, key, next)
+}
+
+// onlyNew ends the time in which two CAs are trusted.
+func (m *making) onlyNew(c *cobra.Command, asJSON bool) error {
+	cert, key := m.file("ca.crt"), m.keyOfCA()
+	p, err := pki.ReadPair(cert, key)
+	if err != nil {
+		return fileError(err)
+	}
+	if err := pki.Save(cert, p.CertPEM(), false, true); err != nil {
+		return err
+	}
+	return made(c, asJSON, cert, key, fmt.Sprintf(
+		"%s holds only this CA. Copy it to all nodes and clients: certificates of the old one are refused then.\n", cert))
+}
+
+func newCertsNode(o *env.Conn, d *folder) *cobra.Command {
+	m := &making{folder: d}
+	c := &cobra.Command{
+		Use:   "node N",
+		Short: "Make or renew the certificate of a node",
+		Long: `Make or renew the certificate of a node. N is the number that the node gets when it makes or joins a cluster, or has
+already: 1, 2, 3, ... A number is never used twice, so a node that has lost its data needs a certificate with the next one.
+
+Nodes and clients find each other without host names. --host is for browsers and curl, which want the name or the address
+that they are given.`,
+		Example: `  shardctl certs node 1
+  shardctl certs node 2 --host db2.example.com --host 10.0.0.2
+  shardctl certs node 2 --renew`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			n, err := input.ID("node", "n", args[0])
+			if err != nil {
+				return err
+			}
+			for _, h := range m.hosts {
+				if err := pki.CheckHost(h); err != nil {
+					return cli.Usagef("--host: %w", err)
+				}
+			}
+			stem := m.file(fmt.Sprintf("node-%d", n))
+			next := fmt.Sprintf(`Copy both and %[1]s to the machine of n%[2]d, and start it with them:
+  shardd start --data-dir DIR --tls-ca %[1]s --tls-cert %[3]s.crt --tls-key %[3]s.key
+`, m.file("ca.crt"), n, stem)
+			if m.renew {
+				next = fmt.Sprintf("Copy both to the machine of n%d. It takes them within seconds, without a restart.\n", n)
+			}
+			return m.issue(c, asJSON, stem, pki.Identity{Node: base.StoreID(n)}, next)
+		},
+	}
+	m.flags(c, pki.DefaultTTL)
+	c.Flags().StringSliceVar(&m.hosts, "host", nil, "host name or IP address for browsers and curl; may be repeated; "+
+		"--renew keeps those that there are")
+	return c
+}
+
+func newCertsClient(o *env.Conn, d *folder) *cobra.Command {
+	m := &making{folder: d}
+	c := &cobra.Command{
+		Use:   "client NAME",
+		Short: "Make or renew the certificate of a person or a program",
+		Long: `Make or renew the certificate of a person or a program, a principal. The cluster knows it by NAME: grants in the access
+document name it, and so does the audit.`,
+		Example: `  shardctl certs client shop
+  shardctl certs client ada@example.com --ttl 90d`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if err := pki.CheckPrincipal(args[0]); err != nil {
+				return cli.Usagef("%w", err)
+			}
+			stem := m.file(principalFile(args[0]))
+			next := fmt.Sprintf(`Give both and %[1]s to %[2]s. shardctl takes them so:
+  shardctl --tls-ca %[1]s --tls-cert %[3]s.crt --tls-key %[3]s.key status
+`, m.file("ca.crt"), args[0], stem)
+			if m.renew {
+				next = fmt.Sprintf("Give both to %s. A running Go client takes them with its next connection.\n", args[0])
+			}
+			return m.issue(c, asJSON, stem, pki.Identity{Principal: args[0]}, next)
+		},
+	}
+	m.flags(c, pki.DefaultTTL)
+	return c
+}
+
+// issue makes a certificate that the CA signs.
+func (m *making) issue(c *cobra.Command, asJSON bool, stem string, id pki.Identity, next string) error {
+	cert, key := stem+".crt", stem+".key"
+	var err error
+	if id.Cluster, err = input.ClusterFlag(m.cluster); err != nil {
+		return err
+	}
+	old, err := m.before(cert, key)
+	if err != nil {
+		return err
+	}
+	if len(old) > 0 && len(m.hosts) == 0 {
+		m.hosts = pki.HostsOf(old[0])
+	}
+	again, err := m.oldKey(cert, key)
+	if err != nil {
+		return err
+	}
+	ca, err := pki.ReadPair(m.file("ca.crt"), m.keyOfCA())
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return cli.Fail(cli.ExitNotFound, "`shardctl certs ca` makes a CA; --dir and --ca-key name the place of one that there is.",
+			"the CA is needed to sign certificates: %w", err)
+	case err != nil:
+		return fileError(err)
+	}
+	if of, err := pki.IdentityOf(ca.Cert); err == nil && of.Cluster.IsZero() && id.Cluster.IsZero() {
+		return cli.Usagef("the CA in %s does not say of which cluster it is: give --cluster", m.file("ca.crt"))
+	}
+	p, err := ca.Issue(pki.Request{Identity: id, Hosts: m.hosts, TTL: time.Duration(m.ttl), Key: again})
+	if err != nil {
+		return err
+	}
+	if err := m.save(cert, p.CertPEM(), key, p); err != nil {
+		return err
+	}
+	return made(c, asJSON, cert, key, next)
+}

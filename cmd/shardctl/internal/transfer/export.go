@@ -1,0 +1,279 @@
+package transfer
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"encoding/base64"
+	"encoding/csv"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"iter"
+	"os"
+	"regexp"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+// expiresColumn holds a row's expiry. Files of other programs may have an "expires" of their own, which must not delete rows.
+const expiresColumn = "shardd_expires"
+
+// columns of a CSV file of rows. Bytes that are not plain text stand in the third and fourth.
+var rowColumns = []string{"key", "value", "key_base64", "value_base64", expiresColumn}
+
+type exportFlags struct {
+	prefix   string
+	enc      input.Encoding
+	format   string
+	resume   bool
+	parallel int
+}
+
+func newExport(o *env.Conn) *cobra.Command {
+	var f exportFlags
+	c := &cobra.Command{
+		Use:   "export [FILE]",
+		Short: "Write rows to a file, or to standard output, for shardctl import and other programs",
+		Long: `Write rows to a file, or to standard output, in key order: one JSON object a line with "key", "value" and "version", or
+CSV with a heading. Bytes that are not UTF-8 stand as base64 under "key_base64" and "value_base64". In CSV, so does text with
+control characters, and text that a spreadsheet would take for a formula. A row that expires has that time under "shardd_expires".
+
+Rows are read page by page while the cluster serves: each page is consistent, all together are not one snapshot. An export
+that was interrupted goes on with --resume after the last row in the file.`,
+		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export --prefix user/ --format csv | gzip > users.csv.gz",
+		Args:    cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			name := "-"
+			if len(args) > 0 {
+				name = args[0]
+			}
+			if f.format == "" && input.IsCSV(name) {
+				f.format = "csv"
+			}
+			if _, err := o.JSON(); err != nil {
+				return err
+			}
+			prefix, err := f.enc.Read(f.prefix)
+			f.prefix = string(prefix)
+			switch {
+			case err != nil:
+				return err
+			case f.format != "" && f.format != "json" && f.format != "csv":
+				return cli.Usagef("--format %s: want json or csv", f.format)
+			case f.resume && (name == "-" || f.format == "csv"):
+				return cli.Usagef("--resume goes on with a file of JSON lines only")
+			case f.parallel < 1 || f.parallel > 256:
+				return cli.Usagef("--parallel %d: want 1 to 256", f.parallel)
+			}
+			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error { return f.run(ctx, o, c, db, name) })
+		},
+	}
+	fl := c.Flags()
+	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
+	f.enc.Add(c)
+	fl.StringVar(&f.format, "format", "", "json or csv (default: by the name of the file, else json)")
+	fl.BoolVar(&f.resume, "resume", false, "go on with a file that an earlier export has begun")
+	fl.IntVar(&f.parallel, "parallel", 4, "read this many shards at the same time")
+	c.AddCommand(newExportEtcd(o))
+	return c
+}
+
+// exportedRows yields the rows with a prefix, and their expiries. With after set, it begins behind that key.
+func exportedRows(ctx context.Context, db *client.DB, prefix, after []byte, parallel int) iter.Seq2[client.Row, error] {
+	return func(yield func(client.Row, error) bool) {
+		last := bytes.Clone(after)
+		scan := func(opts ...client.ScanOption) (err error) {
+			r := db.Prefix(prefix)
+			if last != nil { // the key behind it could be too long to begin with
+				if r, err = db.Range(bytes.Clone(last), base.PrefixEnd(prefix)); err != nil {
+					return err
+				}
+			}
+			for row, err := range r.Scan(ctx, append(opts, client.Prefetch(), client.Parallel(parallel))...) {
+				if err != nil || !bytes.Equal(row.Key, last) && !yield(row, nil) {
+					return err
+				}
+				last = append(last[:0], row.Key...)
+			}
+			return nil
+		}
+		err := scan(client.WithExpiry())
+		if errors.Is(err, client.ErrInvalid) { // from a node of the first release; while there is one, no row expires
+			err = scan()
+		}
+		if err != nil {
+			yield(client.Row{}, err)
+		}
+	}
+}
+
+func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db *client.DB, name string) error {
+	out := c.OutOrStdout()
+	var last []byte
+	if name != "-" {
+		file, from, err := f.open(name)
+		if err != nil {
+			return err
+		}
+		defer file.Close()
+		out, last = file, from
+	}
+	buffered := bufio.NewWriterSize(out, 256<<10)
+	write, flush := jsonRows(buffered)
+	if f.format == "csv" {
+		write, flush = csvRows(buffered)
+	}
+	done := newRowProgress(c, "exported")
+	for row, err := range exportedRows(ctx, db, []byte(f.prefix), last, f.parallel) {
+		if err == nil {
+			err = write(row)
+		}
+		if err != nil {
+			err = o.Explain(ctx, errors.Join(err, flush()))
+			if e := new(cli.Error); errors.As(err, &e) && name != "-" && f.format != "csv" {
+				e.Next = fmt.Sprintf("`shardctl export %s --resume`, with the same --prefix, goes on after the last row in it.", name)
+			}
+			return err
+		}
+		if !row.Expires.IsZero() {
+			done.expiring++
+		}
+		done.add(1, len(row.Key)+len(row.Value))
+	}
+	if err := flush(); err != nil {
+		return fmt.Errorf("write %s: %w", name, err)
+	}
+	return done.end(o.Output == "json" && name != "-") // without a file, standard output has the rows
+}
+
+// open makes the file, or opens it to go on. last is the key of its last whole row, nil if there is none; what follows that
+// row is cut off.
+func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) {
+	if !f.resume {
+		file, err = os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+		if errors.Is(err, fs.ErrExist) {
+			return nil, nil, cli.Fail(cli.ExitUsage, "--resume goes on with it; delete it to begin anew.", "%s exists", name)
+		}
+		return file, nil, err
+	}
+	if file, err = os.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o600); err != nil {
+		return nil, nil, err
+	}
+	defer func() {
+		if err != nil {
+			_ = file.Close() // only read so far
+		}
+	}()
+	size, err := file.Seek(0, io.SeekEnd)
+	if err != nil {
+		return nil, nil, err
+	}
+	from := max(0, size-2*input.MaxLine) // a whole row is in it, if there is one
+	tail := make([]byte, size-from)
+	if _, err := io.ReadFull(io.NewSectionReader(file, from, size-from), tail); err != nil {
+		return nil, nil, err
+	}
+	end := bytes.LastIndexByte(tail, '\n') + 1
+	if end > 0 {
+		line := tail[bytes.LastIndexByte(tail[:end-1], '\n')+1 : end]
+		var row jsonRow
+		if err := json.Unmarshal(line, &row); err != nil || row.key() == nil {
+			return nil, nil, cli.Usagef("%s does not end with a row of an export: delete it to begin anew", name)
+		}
+		last = row.key()
+	}
+	if err := file.Truncate(from + int64(end)); err != nil {
+		return nil, nil, err
+	}
+	_, err = file.Seek(0, io.SeekEnd)
+	return file, last, err
+}
+
+// jsonRow is a line of a file of rows.
+type jsonRow struct {
+	Key         *string         `json:"key"`
+	KeyBase64   []byte          `json:"key_base64"`
+	Value       json.RawMessage `json:"value"`
+	ValueBase64 []byte          `json:"value_base64"`
+	Expires     string          `json:"shardd_expires"`
+}
+
+// key returns the key, nil if there is none.
+func (r *jsonRow) key() []byte {
+	if r.Key != nil {
+		return []byte(*r.Key)
+	}
+	return r.KeyBase64
+}
+
+func jsonRows(out *bufio.Writer) (write func(client.Row) error, flush func() error) {
+	enc := cli.NewJSONEncoder(out)
+	return func(row client.Row) error {
+		line := render.WithValue(render.WithKey(render.WithVersion(row.Version), row.Key), row.Value)
+		if !row.Expires.IsZero() {
+			line[expiresColumn] = row.Expires.UTC()
+		}
+		return enc.Encode(line)
+	}, out.Flush
+}
+
+func csvRows(out *bufio.Writer) (write func(client.Row) error, flush func() error) {
+	w := csv.NewWriter(out)
+	heading := w.Write(rowColumns) // its error comes again with the next write
+	return func(row client.Row) error {
+			cells := make([]string, len(rowColumns))
+			for i, b := range [][]byte{row.Key, row.Value} {
+				if staysText(b) {
+					cells[i] = string(b)
+				} else if cells[i+2] = base64.StdEncoding.EncodeToString(b); cells[i+2][0] == '+' {
+					cells[i+2] = "\n" + cells[i+2] // no formula begins so, and decoders of base64 skip line feeds
+				}
+			}
+			if !row.Expires.IsZero() {
+				cells[len(cells)-1] = row.Expires.UTC().Format(time.RFC3339Nano)
+			}
+			return errors.Join(heading, w.Write(cells))
+		}, func() error {
+			w.Flush()
+			return errors.Join(heading, w.Error(), out.Flush())
+		}
+}
+
+var negativeNumber = regexp.MustCompile(`^-\d+(\.\d+)?$`)
+
+// staysText reports whether bytes may stand in a cell as they are: they steer no terminal, and no spreadsheet runs them. A
+// spreadsheet that expects another separator begins a cell after each semicolon, tab and line feed, so those places count too.
+func staysText(b []byte) bool {
+	if !utf8.Valid(b) {
+		return false
+	}
+	atStart := true
+	for i, r := range string(b) {
+		switch {
+		case r == ';', r == '\n', r == '\t' && i > 0:
+			atStart = true
+		case cli.IsControl(r):
+			return false
+		case !atStart, r == '"', unicode.IsSpace(r):
+		case strings.ContainsRune("=+-@＝＋－＠", r):
+			return negativeNumber.Match(b)
+		default:
+			atStart = false
+		}
+	}
+	return true
+}

@@ -1,0 +1,158 @@
+package transfer
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/etcd"
+)
+
+type etcdExport struct {
+	etcdFlags
+	noSnapshot bool
+	asJSON     bool
+	after      []byte // the key in --from
+}
+
+func newExportEtcd(o *env.Conn) *cobra.Command {
+	var f etcdExport
+	c := &cobra.Command{
+		Use:   "etcd URL[,URL...]",
+		Short: "Copy rows into a running etcd",
+		Long: `Copy rows into a running etcd 3, at http://HOST:PORT or https://HOST:PORT of one or more members. Keys that exist there are
+overwritten, and none is deleted. A row that expires gets a lease, which it shares with the rows that expire in the same second.
+
+All rows are of one moment: they are read from a snapshot while the cluster serves. An export that was interrupted may begin
+anew. It also says with which --from it goes on, but the rest is then of a later moment.`,
+		Example: "  shardctl export etcd http://etcd1:2379 --check\n  shardctl export etcd http://etcd1:2379 --prefix app/ --to-prefix /app/",
+		Args:    etcdArgs,
+		RunE: func(c *cobra.Command, args []string) (err error) {
+			if f.asJSON, err = o.JSON(); err != nil {
+				return err
+			}
+			if err := f.settle(c); err != nil {
+				return err
+			}
+			if f.after, err = f.position(f.from); err != nil {
+				return err
+			}
+			cluster, err := f.client(c, o, args[0])
+			if err != nil {
+				return err
+			}
+			defer cluster.Close()
+			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error {
+				if _, err := cluster.At(ctx, []byte(f.to), 0); err != nil { // so that --check finds a wrong address or password
+					return err
+				}
+				w := cluster.NewWriter()
+				failure := f.run(ctx, c, db, w)
+				err := o.Explain(ctx, failure)
+				if !f.noSnapshot && (errors.Is(failure, client.ErrOverloaded) || errors.Is(failure, client.ErrSnapshotLost)) {
+					err = advise(err, "If the nodes cannot keep a snapshot, stop the writers and add --no-snapshot.")
+				}
+				if err != nil && w.Stored != nil {
+					return advise(err, "Some rows are stored: the same command with --from %x goes on, at a later moment.", f.unmapped(w.Stored))
+				}
+				return err
+			})
+		},
+	}
+	f.add(c)
+	c.Flags().BoolVar(&f.noSnapshot, "no-snapshot", false, "read each page as it is then, for nodes that cannot keep a snapshot")
+	return c
+}
+
+// rows yields the rows to export, and notes whether all of them are of one moment.
+func (f *etcdExport) rows(ctx context.Context, db *client.DB, done *rowProgress) iter.Seq2[client.Row, error] {
+	return func(yield func(client.Row, error) bool) {
+		done.oneMoment = new(!f.noSnapshot && f.after == nil)
+		last := bytes.Clone(f.after)
+		if !f.noSnapshot {
+			err := scanSnapshot(ctx, db, []byte(f.prefix), f.after, func(row client.Row) bool {
+				last = append(last[:0], row.Key...)
+				return yield(row, nil)
+			})
+			if !errors.Is(err, client.ErrInvalid) {
+				if err != nil {
+					yield(client.Row{}, err)
+				}
+				return
+			}
+			// The way back to etcd has to be open to a cluster that is not upgraded.
+			*done.oneMoment = false
+			if !f.asJSON {
+				fmt.Fprintf(done.c.ErrOrStderr(), "The rows are read page by page, and are of one moment only if nobody writes: %v\n", err)
+			}
+		}
+		exportedRows(ctx, db, []byte(f.prefix), last, 1)(yield)
+	}
+}
+
+// scanSnapshot visits the rows with a prefix as they are now, until visit returns false. With after set, it begins behind that key.
+func scanSnapshot(ctx context.Context, db *client.DB, prefix, after []byte, visit func(client.Row) bool) (err error) {
+	r := db.Prefix(prefix)
+	if after != nil { // the key behind it could be too long to begin with
+		if r, err = db.Range(after, base.PrefixEnd(prefix)); err != nil {
+			return err
+		}
+	}
+	snapshot, err := db.Snapshot(ctx, r)
+	if err != nil {
+		return err
+	}
+	defer snapshot.Close() // else it expires
+	for row, err := range snapshot.Scan(ctx, r, client.WithExpiry()) {
+		if err != nil || !bytes.Equal(row.Key, after) && !visit(row) {
+			return err
+		}
+	}
+	return nil
+}
+
+func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w *etcd.Writer) error {
+	done := newRowProgress(c, "exported")
+	if f.onlyChecked {
+		done.verb = "checked"
+	}
+	for row, err := range f.rows(ctx, db, done) {
+		if err != nil {
+			return err
+		}
+		if !row.Expires.IsZero() && row.Expires.Before(time.Now()) { // a lease would bring it back for some seconds
+			done.expired++
+			continue
+		}
+		key := f.mapped(row.Key)
+		if len(key) == 0 { // only the first row can be the prefix
+			if !f.skipBad {
+				return cli.Fail(cli.ExitUsage, "Nothing was written. --skip-bad leaves it out.", "key %q: %w", row.Key, errOnlyPrefix)
+			}
+			done.addBad(row.Key, errOnlyPrefix, !f.asJSON)
+			continue
+		}
+		if !f.onlyChecked {
+			if err := w.Put(ctx, key, bytes.Clone(row.Value), row.Expires); err != nil {
+				return err
+			}
+		}
+		if !row.Expires.IsZero() {
+			done.expiring++
+		}
+		done.add(1, len(key)+len(row.Value))
+	}
+	if err := w.Flush(ctx); err != nil {
+		return err
+	}
+	return done.end(f.asJSON)
+}

@@ -1,0 +1,292 @@
+package transfer
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sort"
+	"sync"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/cli"
+)
+
+// Rows are written part by part. A part is written as batches, one or more for each shard, several at a time; all of them are
+// stored before the next part begins, so that it is always known up to which line a file is done.
+const (
+	partRows  = 16 << 10
+	partBytes = 16 << 20
+	batchRows = 128
+	// batchBytes is exceeded by a single row only.
+	batchBytes = 512 << 10
+	// importRepeats is how often a batch whose outcome is not known is written again.
+	importRepeats = 5
+)
+
+type importFlags struct {
+	format      string
+	key, value  string
+	from        int
+	parallel    int
+	onlyChecked bool
+	noExpiry    bool
+}
+
+func newImport(o *env.Conn) *cobra.Command {
+	var f importFlags
+	c := &cobra.Command{
+		Use:   "import FILE",
+		Short: "Write the rows of a file: JSON lines or CSV",
+		Long: `Write the rows of a file, as shardctl export makes it or as other programs do. A name of - reads standard input.
+
+  JSON lines   {"key": "a", "value": "1"}; "key_base64" and "value_base64" for bytes. A value that is no string is stored as
+               the JSON that it is. Other names are left out.
+  CSV          columns between commas, semicolons or tabs; those with the headings "key" and "value", or --key and --value.
+               A cell is stored as it is. A row with more cells than headings is refused.
+
+A row with a time under "shardd_expires", such as 2030-01-31T12:00:00Z, expires then. If that is past, the row is left out.
+
+A key that exists is overwritten, and of equal keys in the file the last one counts. Bad rows are named before anything of
+them is written. An import that was interrupted says with which --from-line it goes on; it may also begin anew.`,
+		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --check\n  zcat all.jsonl.gz | shardctl import -",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			asJSON, err := o.JSON()
+			if err != nil {
+				return err
+			}
+			if f.format == "" && input.IsCSV(args[0]) {
+				f.format = "csv"
+			}
+			switch {
+			case f.format != "" && f.format != "json" && f.format != "csv":
+				return cli.Usagef("--format %s: want json or csv", f.format)
+			case f.parallel < 1 || f.parallel > 1024:
+				return cli.Usagef("--parallel %d: want 1 to 1024", f.parallel)
+			}
+			in := c.InOrStdin()
+			if args[0] != "-" {
+				file, err := os.Open(args[0])
+				if err != nil {
+					return cli.Usagef("%w", err)
+				}
+				defer file.Close()
+				in = file
+			}
+			if f.onlyChecked {
+				im := &importer{flags: &f, done: newRowProgress(c, "checked")}
+				return errors.Join(im.read(in, args[0]), im.done.end(asJSON))
+			}
+			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error {
+				im := &importer{flags: &f, ctx: ctx, db: db, done: newRowProgress(c, "imported")}
+				err := im.read(in, args[0])
+				if err == nil {
+					return im.done.end(asJSON)
+				}
+				err = o.Explain(ctx, err)
+				if e := new(cli.Error); errors.As(err, &e) && im.stored > 0 {
+					e.Next = fmt.Sprintf("All rows up to line %d are stored: --from-line %d goes on.", im.stored, im.stored+1)
+				}
+				return err
+			})
+		},
+	}
+	fl := c.Flags()
+	fl.StringVar(&f.format, "format", "", "json or csv (default: by the name of the file, else json)")
+	fl.StringVar(&f.key, "key", "key", "column of the keys in CSV: its heading, or its number")
+	fl.StringVar(&f.value, "value", "value", "column of the values in CSV: its heading, or its number")
+	fl.IntVar(&f.from, "from-line", 1, "leave out the lines before this one")
+	fl.IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
+	fl.BoolVar(&f.onlyChecked, "check", false, "only read the file and name bad rows")
+	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows for ever, also those that have expired")
+	c.AddCommand(newImportEtcd(o))
+	return c
+}
+
+type importRow struct {
+	key, value []byte
+	expiry     client.WriteOption // nil: none
+}
+
+// check says why a cluster would refuse the row.
+func (r importRow) check() error {
+	switch {
+	case len(r.key) == 0:
+		return errors.New("the row has no key")
+	case len(r.key) > base.MaxKeySize:
+		return fmt.Errorf("the key has %d bytes, at most %d", len(r.key), base.MaxKeySize)
+	case len(r.value) > input.MaxValue:
+		return fmt.Errorf("the value has %d bytes, at most %d", len(r.value), input.MaxValue)
+	}
+	return nil
+}
+
+type importer struct {
+	flags *importFlags
+	ctx   context.Context
+	db    *client.DB // nil: only check
+	done  *rowProgress
+
+	rows   []importRow
+	bytes  int
+	line   int   // of the last row in rows
+	stored int   // all lines up to this one are stored
+	failed error // of the cluster
+
+	found, keyless int // rows of a file from --from-line on: those with a key, and those with neither a key nor a value
+
+	mu     sync.Mutex
+	shards []client.ShardInfo // those that rows have gone to, by their start
+}
+
+// add takes a row, and writes what has gathered once that is enough for a part.
+func (im *importer) add(line int, row importRow) error {
+	if err := row.check(); err != nil {
+		return err
+	}
+	if row.expiry != nil {
+		im.done.expiring++
+	}
+	im.rows, im.bytes, im.line = append(im.rows, row), im.bytes+len(row.key)+len(row.value), line
+	if len(im.rows) < partRows && im.bytes < partBytes {
+		return nil
+	}
+	return im.flush()
+}
+
+// flush writes what has gathered. What the cluster says is kept apart from what is wrong with the file.
+func (im *importer) flush() error {
+	if im.db != nil && len(im.rows) > 0 {
+		if im.failed = im.store(im.rows); im.failed != nil {
+			return im.failed
+		}
+	}
+	im.done.add(len(im.rows), im.bytes)
+	im.stored = im.line
+	im.rows, im.bytes = im.rows[:0], 0
+	return nil
+}
+
+// store writes all rows or fails.
+func (im *importer) store(rows []importRow) error {
+	slices.SortStableFunc(rows, func(a, b importRow) int { return bytes.Compare(a.key, b.key) })
+	last := rows[:0] // of equal keys, which two batches might write in any order
+	for i, r := range rows {
+		if i+1 == len(rows) || !bytes.Equal(r.key, rows[i+1].key) {
+			last = append(last, r)
+		}
+	}
+	rows = last
+	ctx, cancel := context.WithCancelCause(im.ctx)
+	defer cancel(nil)
+	var writers sync.WaitGroup
+	free := make(chan struct{}, im.flags.parallel)
+	for len(rows) > 0 && ctx.Err() == nil {
+		n, err := im.together(ctx, rows)
+		if err != nil {
+			cancel(err)
+			break
+		}
+		batch := rows[:n]
+		rows = rows[n:]
+		free <- struct{}{}
+		writers.Go(func() {
+			if err := im.write(ctx, batch); err != nil {
+				cancel(err)
+			}
+			<-free
+		})
+	}
+	writers.Wait()
+	return context.Cause(ctx)
+}
+
+// together returns how many of the sorted rows go into one batch: the next ones of one shard.
+func (im *importer) together(ctx context.Context, rows []importRow) (int, error) {
+	shard, err := im.shardOf(ctx, rows[0].key)
+	if err != nil {
+		return 0, err
+	}
+	size := 0
+	for i, r := range rows {
+		size += len(r.key) + len(r.value)
+		if i > 0 && (i == batchRows || size > batchBytes || !endsAbove(shard, r.key)) {
+			return i, nil
+		}
+	}
+	return len(rows), nil
+}
+
+func endsAbove(s client.ShardInfo, key []byte) bool {
+	return s.End == nil || bytes.Compare(key, s.End) < 0
+}
+
+// shardOf returns the shard of a key. It asks only about keys that are written, because the caller may have no right to others.
+func (im *importer) shardOf(ctx context.Context, key []byte) (client.ShardInfo, error) {
+	above := func(key []byte) int {
+		return sort.Search(len(im.shards), func(i int) bool { return bytes.Compare(im.shards[i].Start, key) > 0 })
+	}
+	im.mu.Lock()
+	if i := above(key); i > 0 && endsAbove(im.shards[i-1], key) {
+		defer im.mu.Unlock()
+		return im.shards[i-1], nil
+	}
+	im.mu.Unlock()
+	found, err := im.db.Key(key).Shards(ctx)
+	if err != nil {
+		return client.ShardInfo{}, err
+	}
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.shards = slices.Insert(im.shards, above(found[0].Start), found[0])
+	return found[0], nil
+}
+
+func (im *importer) forgetShards() {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.shards = nil
+}
+
+// write stores rows of what was one shard a moment ago. Writing them twice does no harm.
+func (im *importer) write(ctx context.Context, rows []importRow) error {
+	b := client.NewBatch()
+	for _, r := range rows {
+		if r.expiry == nil {
+			b.Put(r.key, r.value)
+		} else {
+			b.PutWith(r.key, r.value, r.expiry)
+		}
+	}
+	for try := 1; ; try++ {
+		_, err := im.db.All().Batch(ctx, b)
+		switch {
+		case err == nil:
+			return nil
+		case errors.Is(err, client.ErrCrossShard) && len(rows) > 1: // it was split meanwhile
+			im.forgetShards()
+			for len(rows) > 0 {
+				n, err := im.together(ctx, rows[:(len(rows)+1)/2])
+				if err != nil {
+					return err
+				}
+				if err := im.write(ctx, rows[:n]); err != nil {
+					return err
+				}
+				rows = rows[n:]
+			}
+			return nil
+		case errors.Is(err, client.ErrAmbiguous) && try < importRepeats && ctx.Err() == nil:
+		default:
+			return err
+		}
+	}
+}

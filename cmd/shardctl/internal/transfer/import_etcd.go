@@ -1,0 +1,209 @@
+package transfer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/etcd"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// etcdImport reads its source twice: first to find the rows that do not fit, then to write.
+type etcdImport struct {
+	etcdFlags
+	leases   string
+	parallel int
+
+	asJSON bool
+	source etcd.Source
+	stored []byte // in etcd, the key of the row up to which all are stored
+}
+
+func newImportEtcd(o *env.Conn) *cobra.Command {
+	var f etcdImport
+	c := &cobra.Command{
+		Use:   "etcd FILE|URL[,URL...]",
+		Short: "Copy the keys of etcd, from a snapshot file or a running cluster",
+		Long: `Copy the keys of etcd 3 as they were at one revision. History, users and roles are not copied.
+
+  FILE   from "etcdctl snapshot save", whose hash is checked, or member/snap/db of a stopped member
+  URL    http://HOST:PORT or https://HOST:PORT of one or more members; they are only read
+
+All rows are checked first. If a key is over 4 KiB or a value over 1 MiB, it is named and nothing is written. Keys that exist are
+overwritten. A key with a lease gets a TTL, and expires unless somebody renews it here. An import that was interrupted says with
+which --from it goes on; it may also begin anew.`,
+		Example: "  shardctl import etcd snapshot.db --check\n  shardctl import etcd snapshot.db --prefix /app/ --to-prefix app/\n" +
+			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
+		Args: etcdArgs,
+		RunE: func(c *cobra.Command, args []string) (err error) {
+			if f.asJSON, err = o.JSON(); err != nil {
+				return err
+			}
+			switch err := f.settle(c); {
+			case err != nil:
+				return err
+			case f.leases != "ttl" && f.leases != "permanent" && f.leases != "skip":
+				return cli.Usagef("--leases %s: want ttl, permanent or skip", f.leases)
+			case f.parallel < 1 || f.parallel > 1024:
+				return cli.Usagef("--parallel %d: want 1 to 1024", f.parallel)
+			case !f.onlyChecked:
+				return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error { return f.run(ctx, o, c, db, args[0]) })
+			}
+			ctx := c.Context()
+			if c.Flags().Changed("timeout") {
+				var cancel context.CancelFunc
+				ctx, cancel = context.WithTimeout(ctx, o.Timeout)
+				defer cancel()
+			}
+			return o.Explain(ctx, f.run(ctx, o, c, nil, args[0]))
+		},
+	}
+	f.add(c)
+	c.Flags().StringVar(&f.leases, "leases", "ttl", "keys with a lease expire (ttl), stay for ever (permanent) or are left out (skip)")
+	c.Flags().IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
+	return c
+}
+
+// run checks, and writes unless db is nil.
+func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db *client.DB, name string) error {
+	closeSource, err := f.open(ctx, o, c, name)
+	if err != nil {
+		return err
+	}
+	defer closeSource()
+	done, err := f.pass(ctx, c, nil)
+	if err == nil && done.bad > 0 && !f.skipBad {
+		if err := done.end(f.asJSON); err != nil {
+			return err
+		}
+		return cli.Fail(cli.ExitUsage, "Change them in etcd, or leave them out with --skip-bad.",
+			"%s cannot be stored in Shardd; nothing was written", cli.Count(done.bad, "row"))
+	}
+	if err == nil && f.prefix != "" && f.from == "" && done.rows+done.bad+done.leased+done.expired == 0 {
+		return cli.Fail(cli.ExitNotFound, "Keys of etcd often begin with a slash. Without --prefix, all keys are copied.",
+			"no key in %s begins with %s", name, cli.Quote([]byte(f.prefix)))
+	}
+	if err == nil && db != nil {
+		done, err = f.pass(ctx, c, db)
+	}
+	if err == nil {
+		return done.end(f.asJSON)
+	}
+	switch err = o.Explain(ctx, err); {
+	case errors.Is(err, etcd.ErrCompacted) && f.stored == nil:
+		return advise(err, "Nothing was written. Try again, or import a file from `etcdctl snapshot save FILE`.")
+	case errors.Is(err, etcd.ErrCompacted):
+		return advise(err, "--from latest:%x copies the rest as it is now. For one revision of all keys, delete what was imported and "+
+			"import a file from `etcdctl snapshot save FILE`.", f.stored)
+	case f.stored != nil && cli.ExitCode(err) != cli.ExitUsage:
+		return advise(err, "Some rows are stored: the same command with --from %s:%x goes on.", f.label(), f.stored)
+	}
+	return err
+}
+
+// label names the source in a position. A file and a cluster give their rows in different orders, even at the same revision.
+func (f *etcdImport) label() string {
+	if _, ok := f.source.(*etcd.Snapshot); ok {
+		return fmt.Sprint("file", f.source.Revision())
+	}
+	return fmt.Sprint(f.source.Revision())
+}
+
+// open sets source, and stored from --from, which is a label, a colon and a key.
+func (f *etcdImport) open(ctx context.Context, o *env.Conn, c *cobra.Command, name string) (closeSource func(), err error) {
+	at, key, _ := strings.Cut(f.from, ":")
+	if f.stored, err = f.position(key); err != nil {
+		return nil, err
+	}
+	if name == "-" {
+		return nil, cli.Usagef("a snapshot cannot be read from standard input: save it to a file first")
+	}
+	if _, err := os.Stat(name); err != nil && looksLikeAddress(name) {
+		var revision int64
+		if f.from != "" && at != "latest" {
+			if revision, err = strconv.ParseInt(at, 10, 64); err != nil || revision < 1 {
+				return nil, f.badPosition()
+			}
+		}
+		cluster, err := f.client(c, o, name)
+		if err != nil {
+			return nil, err
+		}
+		if f.source, err = cluster.At(ctx, []byte(f.prefix), revision); err != nil {
+			cluster.Close()
+			return nil, err
+		}
+		return cluster.Close, nil
+	}
+	file, err := etcd.OpenSnapshot(ctx, name, []byte(f.prefix))
+	if err != nil {
+		return nil, err
+	}
+	if f.source = file; f.from != "" && at != f.label() {
+		file.Close()
+		return nil, cli.Usagef("--from %s is not a position in %s, which has revision %d", f.from, name, file.Revision())
+	}
+	if !file.Hashed && !f.asJSON {
+		fmt.Fprintf(c.ErrOrStderr(), "%s has no hash. Its structure is sound, but damage within a key or value would not show.\n"+
+			"If its member was not stopped cleanly, it may lack the last writes.\n", name)
+	}
+	return file.Close, nil
+}
+
+func looksLikeAddress(name string) bool {
+	colon := strings.LastIndexByte(name, ':')
+	_, err := strconv.Atoi(name[colon+1:])
+	return strings.Contains(name, "://") || colon >= 0 && err == nil
+}
+
+// pass reads the source once. It writes the rows to db, or without one names those that do not fit.
+func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) (*rowProgress, error) {
+	done := newRowProgress(c, "imported")
+	if db == nil {
+		done.verb = "checked"
+	}
+	done.revision = f.source.Revision()
+	if file, ok := f.source.(*etcd.Snapshot); ok {
+		done.hashChecked = &file.Hashed
+	}
+	im := &importer{flags: &importFlags{parallel: f.parallel}, ctx: ctx, db: db, done: done}
+	err := f.source.Scan(ctx, f.stored, func(from etcd.Row) error {
+		row := importRow{key: f.mapped(from.Key), value: from.Value}
+		switch {
+		case from.TTL == 0 || f.leases == "permanent":
+		case f.leases == "skip":
+			done.leased++
+			return nil
+		case from.TTL < 0:
+			done.expired++
+			return nil
+		default:
+			row.expiry = client.TTL(min(from.TTL, wire.MaxTTL))
+		}
+		if len(row.key) == 0 {
+			done.addBad(from.Key, errOnlyPrefix, db == nil && !f.asJSON)
+			return nil
+		} else if err := row.check(); err != nil {
+			done.addBad(from.Key, err, db == nil && !f.asJSON)
+			return nil
+		}
+		err := im.add(0, row)
+		if err == nil && db != nil && len(im.rows) == 0 { // this row has ended a part
+			f.stored = from.Key
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return done, im.flush()
+}
