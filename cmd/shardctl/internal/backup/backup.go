@@ -112,12 +112,13 @@ func (c backupCall) print(v any, format string, args ...any) error {
 	})
 }
 
-// table writes v as JSON, or else rows, or the text none if there are no rows.
-func (c backupCall) table(v any, header string, rows [][]string, none string, errs []string) error {
+// printList writes v as JSON. As text it writes the rows and then their errors, or the text none if there are no rows.
+func printList[T any](c backupCall, v any, columns render.Columns[T], rows []T, none string, errorOf func(T) string) error {
 	if c.asJSON || len(rows) == 0 {
 		return c.print(v, "%s", none)
 	}
-	return cmp.Or(cli.Table(c.OutOrStdout(), strings.Split(header, ","), rows), render.Section(c.OutOrStdout(), "Errors", errs))
+	errs := slices.DeleteFunc(render.ListOf(rows, errorOf), func(e string) bool { return e == "" })
+	return cmp.Or(columns.Print(c.OutOrStdout(), rows), render.Section(c.OutOrStdout(), "Errors", errs))
 }
 
 // progress returns a function that shows how far something is: as a bar on a terminal, else in a line every few seconds.
@@ -144,16 +145,14 @@ type backupRange interface {
 }
 
 func backupRangeJSON(r backupRange) render.RangeJSON {
-	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: r.GetStartKey(), End: r.GetEndKey()})
-	return render.RangeJSON{Start: render.UserKey(start), End: render.UserKey(end), Plain: render.PlainRange(start, end)}
+	return render.ToRangeJSON(r.GetStartKey(), r.GetEndKey())
 }
 
 func backupRangeText(r backupRange) string {
 	if len(r.GetStartKey())+len(r.GetEndKey()) == 0 {
 		return "all"
 	}
-	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: r.GetStartKey(), End: r.GetEndKey()})
-	return render.KeyRange(&sharddv1.ShardInfo{Start: start, End: end})
+	return render.UserRange(r.GetStartKey(), r.GetEndKey())
 }
 
 func backupKind(incremental bool) string {
@@ -293,17 +292,9 @@ func newBackupStatus(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			var errs []string
 			jobs := render.ListOf(catalog.GetJobs(), toBackupJobJSON)
-			rows := render.ListOf(jobs, func(j backupJobJSON) []string {
-				if j.Error != "" {
-					errs = append(errs, j.ID+": "+j.Error)
-				}
-				return []string{j.ID, j.Kind, j.State, fmt.Sprintf("%d/%d", j.ShardsDone, j.Shards), cli.Bytes(j.ReadBytes),
-					cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cmp.Or(j.Schedule, "-"), j.URL}
-			})
-			return c.table(jobs, "ID,KIND,STATE,SHARDS,READ,WRITTEN,TOOK,SCHEDULE,URL", rows,
-				"no backup jobs; `shardctl backup create URL` starts one", errs)
+			return printList(c, jobs, jobColumns, jobs, "no backup jobs; `shardctl backup create URL` starts one",
+				func(j backupJobJSON) string { return render.Either(j.Error == "", "", j.ID+": "+j.Error) })
 		}),
 	}
 }
@@ -387,4 +378,16 @@ built on. The deletion waits for a backup that is under way.`,
 	}
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
 	return c
+}
+
+var jobColumns = render.Columns[backupJobJSON]{
+	{Header: "ID", Value: func(j backupJobJSON) string { return j.ID }},
+	{Header: "KIND", Value: func(j backupJobJSON) string { return j.Kind }},
+	{Header: "STATE", Value: func(j backupJobJSON) string { return j.State }},
+	{Header: "SHARDS", Value: func(j backupJobJSON) string { return fmt.Sprintf("%d/%d", j.ShardsDone, j.Shards) }},
+	{Header: "READ", Value: func(j backupJobJSON) string { return cli.Bytes(j.ReadBytes) }},
+	{Header: "WRITTEN", Value: func(j backupJobJSON) string { return cli.Bytes(j.WrittenBytes) }},
+	{Header: "TOOK", Value: func(j backupJobJSON) string { return render.Duration(render.Millis(j.TookMS)) }},
+	{Header: "SCHEDULE", Value: func(j backupJobJSON) string { return cmp.Or(j.Schedule, "-") }},
+	{Header: "URL", Value: func(j backupJobJSON) string { return j.URL }},
 }

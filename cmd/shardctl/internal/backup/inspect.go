@@ -144,17 +144,8 @@ if a clock has been ahead: ids only rise. SIZE is that of its keys and values, a
 			if err != nil {
 				return err
 			}
-			var errs []string
-			rows := render.ListOf(list, func(b *sharddv1.BackupInfo) []string {
-				if b.Error != "" {
-					errs = append(errs, b.Error)
-					return []string{b.Id, "unusable", "-", "-", "-", "-", "-", "-", "-"}
-				}
-				return []string{b.Id, backupKind(b.Base != ""), render.Age(b.MomentMs, time.Now()), fmt.Sprint(b.Rows), cli.Bytes(b.Bytes),
-					cli.Bytes(b.AddedBytes), fmt.Sprintf("%.8s", b.ClusterId), cmp.Or(b.Schedule, "-"), backupRangeText(b)}
-			})
-			return c.table(render.ListOf(list, toBackupJSON), "ID,KIND,TAKEN,ROWS,SIZE,ADDED,CLUSTER,SCHEDULE,KEYS", rows,
-				"no backups there; `shardctl backup status` shows the URLs of recent ones", errs)
+			return printList(c, render.ListOf(list, toBackupJSON), backupColumns, list,
+				"no backups there; `shardctl backup status` shows the URLs of recent ones", backupInfo.GetError)
 		}),
 	}
 	c.Flags().BoolVar(&direct, "direct", false, directFlag)
@@ -201,3 +192,19 @@ the newest. The exit code is 1 if anything is damaged or missing.` + directHelp,
 	c.Flags().BoolVar(&direct, "direct", false, directFlag)
 	return c
 }
+
+type backupInfo = *sharddv1.BackupInfo
+
+var backupColumns = render.Columns[backupInfo]{
+	{Header: "ID", Value: backupInfo.GetId},
+	{Header: "KIND", Value: func(b backupInfo) string { return render.Either(usable(b), backupKind(b.Base != ""), "unusable") }},
+	{Header: "TAKEN", Value: func(b backupInfo) string { return render.Age(b.MomentMs, time.Now()) }, OnlyIf: usable},
+	{Header: "ROWS", Value: func(b backupInfo) string { return fmt.Sprint(b.Rows) }, OnlyIf: usable},
+	{Header: "SIZE", Value: func(b backupInfo) string { return cli.Bytes(b.Bytes) }, OnlyIf: usable},
+	{Header: "ADDED", Value: func(b backupInfo) string { return cli.Bytes(b.AddedBytes) }, OnlyIf: usable},
+	{Header: "CLUSTER", Value: func(b backupInfo) string { return fmt.Sprintf("%.8s", b.ClusterId) }, OnlyIf: usable},
+	{Header: "SCHEDULE", Value: func(b backupInfo) string { return cmp.Or(b.Schedule, "-") }, OnlyIf: usable},
+	{Header: "KEYS", Value: func(b backupInfo) string { return backupRangeText(b) }, OnlyIf: usable},
+}
+
+func usable(b backupInfo) bool { return b.Error == "" }

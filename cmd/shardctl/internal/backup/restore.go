@@ -90,11 +90,9 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 			p.BackupId, cli.Quote(req.Prefix))
 	}
 	took := time.Since(began)
-	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: p.Start, End: p.End})
 	out := restoreJSON{
 		Backup: p.BackupId, Moment: time.UnixMilli(p.MomentMs).UTC(), DryRun: req.DryRun, Rows: p.Rows, Bytes: p.Bytes,
-		ResumedRows: p.ResumedRows, TookMS: took.Milliseconds(),
-		RangeJSON: render.RangeJSON{Start: render.UserKey(start), End: render.UserKey(end), Plain: render.PlainRange(start, end)},
+		ResumedRows: p.ResumedRows, TookMS: took.Milliseconds(), RangeJSON: render.ToRangeJSON(p.Start, p.End),
 	}
 	verb, rest := "restored", " in "+render.Duration(took)
 	if req.DryRun {
@@ -104,7 +102,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		rest += fmt.Sprintf("; an earlier run has brought %d of them", p.ResumedRows)
 	}
 	return c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
-		render.KeyRange(&sharddv1.ShardInfo{Start: start, End: end}), rest)
+		render.UserRange(p.Start, p.End), rest)
 }
 
 // explainRestore says how to go on from the last progress, which may be nil.

@@ -102,20 +102,9 @@ func newScheduleList(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			var errs []string
-			rows := render.ListOf(catalog.GetSchedules(), func(s *sharddv1.BackupSchedule) []string {
-				if s.LastError != "" {
-					errs = append(errs, s.Name+": "+s.LastError)
-				}
-				last := "never"
-				if s.LastGoodMs != 0 {
-					last = render.Age(s.LastGoodMs, time.Now())
-				}
-				return []string{s.Name, s.Cron, backupKind(s.Spec.GetIncremental()), scheduleKeeps(s), last, scheduleNext(s),
-					backupRangeText(s.Spec), s.Spec.GetUrl()}
-			})
-			return c.table(render.ListOf(catalog.GetSchedules(), toScheduleJSON), "NAME,WHEN,KIND,KEEPS,LAST GOOD,NEXT,KEYS,URL", rows,
-				"no schedules; `shardctl backup schedule set NAME URL` adds one", errs)
+			return printList(c, render.ListOf(catalog.GetSchedules(), toScheduleJSON), scheduleColumns, catalog.GetSchedules(),
+				"no schedules; `shardctl backup schedule set NAME URL` adds one",
+				func(s schedule) string { return render.Either(s.LastError == "", "", s.Name+": "+s.LastError) })
 		}),
 	}
 }
@@ -132,4 +121,19 @@ func newScheduleRemove(o *env.Conn) *cobra.Command {
 			return c.print(map[string]any{"name": c.args[0], "removed": true}, "schedule %s is removed; its backups stay", c.args[0])
 		}),
 	}
+}
+
+type schedule = *sharddv1.BackupSchedule
+
+var scheduleColumns = render.Columns[schedule]{
+	{Header: "NAME", Value: schedule.GetName},
+	{Header: "WHEN", Value: schedule.GetCron},
+	{Header: "KIND", Value: func(s schedule) string { return backupKind(s.Spec.GetIncremental()) }},
+	{Header: "KEEPS", Value: scheduleKeeps},
+	{Header: "LAST GOOD", Value: func(s schedule) string {
+		return render.Either(s.LastGoodMs == 0, "never", render.Age(s.LastGoodMs, time.Now()))
+	}},
+	{Header: "NEXT", Value: scheduleNext},
+	{Header: "KEYS", Value: func(s schedule) string { return backupRangeText(s.Spec) }},
+	{Header: "URL", Value: func(s schedule) string { return s.Spec.GetUrl() }},
 }

@@ -117,15 +117,7 @@ func PrintHealth(c *cobra.Command, checks []verdict.Check, asJSON bool) error {
 	if asJSON {
 		return cli.JSON(c.OutOrStdout(), map[string]any{"ok": verdict.Failed(checks) == 0, "checks": checks})
 	}
-	var rows [][]string
-	for _, k := range checks {
-		state := "ok"
-		if !k.OK {
-			state = "BAD"
-		}
-		rows = append(rows, []string{render.NodeTitle(k.Where, k.NodeName), k.Name, state, strings.ReplaceAll(k.Detail, "\n", " ")})
-	}
-	return cli.Wrapped(c.OutOrStdout(), []string{"WHERE", "CHECK", "STATE", "DETAIL"}, rows)
+	return checkColumns.PrintWrapped(c.OutOrStdout(), checks)
 }
 
 // strangers returns a check for each endpoint that belongs to another cluster than the one that has answered. With such
@@ -146,4 +138,11 @@ func strangers(o *env.Conn, of *sharddv1.ClusterStatusResponse) (out []verdict.C
 		}
 	}
 	return out
+}
+
+var checkColumns = render.Columns[verdict.Check]{
+	{Header: "WHERE", Value: func(k verdict.Check) string { return render.NodeTitle(k.Where, k.NodeName) }},
+	{Header: "CHECK", Value: func(k verdict.Check) string { return k.Name }},
+	{Header: "STATE", Value: func(k verdict.Check) string { return render.Either(k.OK, "ok", "BAD") }},
+	{Header: "DETAIL", Value: func(k verdict.Check) string { return strings.ReplaceAll(k.Detail, "\n", " ") }},
 }

@@ -1,11 +1,9 @@
 package cluster
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"io"
-	"slices"
 	"sort"
 	"strings"
 
@@ -45,43 +43,39 @@ func newNodes(o *env.Conn) *cobra.Command {
 	return c
 }
 
-func nodeTable(c *cobra.Command, nodes []*sharddv1.NodeInfo) error {
-	header := []string{"NODE", "ADDRESS", "STATE", "REPLICAS", "LEADERS", "DISK", "FREE", "REQ/S", "CPU"}
-	upgrade := speakDifferently(nodes)
-	if upgrade {
-		header = append(header, "SPEAKS")
-	}
-	named := slices.ContainsFunc(nodes, func(n *sharddv1.NodeInfo) bool { return n.GetName() != "" })
-	if named {
-		header = slices.Insert(header, 1, "NAME")
-	}
-	var rows [][]string
+type node = *sharddv1.NodeInfo
+
+// nodeColumns are the columns of "nodes list" and "status". render.ToNodeJSON has the JSON form.
+var nodeColumns = render.Columns[node]{
+	{Header: "NODE", Value: func(n node) string { return render.NodeName(n.GetNodeId()) }},
+	{Header: "NAME", Value: node.GetName, OnlyIf: named, ShowIf: render.Any(named)},
+	{Header: "ADDRESS", Value: node.GetAddress},
+	{Header: "STATE", Value: render.NodeState},
+	{Header: "REPLICAS", Value: func(n node) string { return fmt.Sprint(n.GetReplicas()) }, OnlyIf: render.Reported},
+	{Header: "LEADERS", Value: func(n node) string { return fmt.Sprint(n.GetLeaders()) }, OnlyIf: alive},
+	{Header: "DISK", Value: func(n node) string { return cli.Bytes(n.GetDiskBytes()) }, OnlyIf: render.Reported},
+	{Header: "FREE", Value: render.DiskFree, OnlyIf: render.Reported},
+	{Header: "REQ/S", Value: func(n node) string { return render.Requests(n.GetLoad()) }, OnlyIf: alive},
+	{Header: "CPU", Value: render.NodeCPU, OnlyIf: alive},
+	{Header: "SPEAKS", Value: func(n node) string {
+		return speaks(n.GetVersions())
+	}, OnlyIf: render.Reported, ShowIf: speakDifferently},
+	{Header: "LABELS", Value: func(n node) string { return labels(n.GetLabels()) }},
+}
+
+func named(n node) bool { return n.GetName() != "" }
+
+// alive reports whether the node's last report is current. The report of a node that is down only shows what it stores.
+func alive(n node) bool { return n.GetAlive() && render.Reported(n) }
+
+func nodeTable(c *cobra.Command, nodes []node) error {
 	var ill []string
 	for _, n := range nodes {
-		row := []string{render.NodeName(n.GetNodeId()), n.GetAddress(), render.NodeState(n), fmt.Sprint(n.GetReplicas()),
-			fmt.Sprint(n.GetLeaders()), cli.Bytes(n.GetDiskBytes()), render.DiskFree(n), render.Requests(n.GetLoad()), render.NodeCPU(n)}
-		if !n.GetAlive() { // its last report says what it holds, and no longer what it does
-			row[4], row[7], row[8] = "-", "-", "-"
-		}
-		spoken := speaks(n.GetVersions())
-		if !render.Reported(n) {
-			spoken = "-"
-			for i := 3; i < len(row); i++ {
-				row[i] = "-"
-			}
-		}
-		if upgrade {
-			row = append(row, spoken)
-		}
-		if named {
-			row = slices.Insert(row, 1, cmp.Or(n.GetName(), "-"))
-		}
-		rows = append(rows, append(row, labels(n.GetLabels())))
 		if u := n.GetUnhealthy(); len(u) > render.LongReason && !render.Removed(n) {
 			ill = append(ill, cli.Wrap(render.NodeName(n.GetNodeId())+" is unhealthy: "+u, cli.Width)...)
 		}
 	}
-	if err := cli.Table(c.OutOrStdout(), append(header, "LABELS"), rows); err != nil || len(ill) == 0 {
+	if err := nodeColumns.Print(c.OutOrStdout(), nodes); err != nil || len(ill) == 0 {
 		return err
 	}
 	_, err := fmt.Fprintf(c.OutOrStdout(), "\n%s\n", strings.Join(ill, "\n"))

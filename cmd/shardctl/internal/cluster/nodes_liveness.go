@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"strconv"
 
 	"github.com/spf13/cobra"
 
@@ -12,7 +11,6 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
-	"github.com/shardd/shardd/internal/cli"
 )
 
 // livenessJSON is what one node says of itself and the others.
@@ -56,32 +54,31 @@ promise that the supporter has begun since its seventh start. Nodes that are dow
 			if err != nil {
 				return err
 			}
-			var rows [][]string
 			out := []livenessJSON{}
-			err = o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
+			err = o.EachNode(c, node, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
 				r, err := a.Liveness(ctx)
 				if err != nil {
 					return err
 				}
 				out = append(out, toLivenessJSON(r))
-				for _, p := range r.GetPeers() {
-					rows = append(rows, livenessRow(n.GetNodeId(), p))
-				}
 				return nil
 			})
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return livenessText(w, rows, out) })
+			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return livenessText(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	return c
 }
 
-func livenessText(w io.Writer, rows [][]string, nodes []livenessJSON) error {
-	header := []string{"NODE", "PEER", "HEARD", "GIVES", "LEFT", "HAS", "LEFT", "HINTS"}
-	if err := cli.Table(w, header, rows); err != nil {
+func livenessText(w io.Writer, nodes []livenessJSON) error {
+	var rows []peerRow
+	for _, n := range nodes {
+		rows = append(rows, render.ListOf(n.Peers, func(p peerLivenessJSON) peerRow { return peerRow{n.Node, p} })...)
+	}
+	if err := peerColumns.Print(w, rows); err != nil {
 		return err
 	}
 	for _, n := range nodes {
@@ -113,20 +110,34 @@ func toSupportJSON(s *sharddv1.Support) *supportJSON {
 	return &supportJSON{Incarnation: s.GetIncarnation(), Epoch: s.GetEpoch(), LeftMS: s.GetLeftMs()}
 }
 
-func livenessRow(node uint64, p *sharddv1.PeerLiveness) []string {
-	heard := "never"
-	if p.HeardMsAgo != nil {
-		heard = strconv.FormatUint(p.GetHeardMsAgo(), 10) + "ms ago"
-	}
-	gives, givesLeft := supportCells(p.GetGives())
-	has, hasLeft := supportCells(p.GetHas())
-	return []string{render.NodeName(node), render.NodeName(p.GetNodeId()), heard, gives, givesLeft, has, hasLeft,
-		strconv.FormatUint(p.GetPendingHints(), 10)}
+type peerRow struct {
+	node string
+	peerLivenessJSON
 }
 
-func supportCells(s *sharddv1.Support) (epoch, left string) {
-	if s == nil {
-		return "none", "-"
+var peerColumns = render.Columns[peerRow]{
+	{Header: "NODE", Value: func(p peerRow) string { return p.node }},
+	{Header: "PEER", Value: func(p peerRow) string { return p.Peer }},
+	{Header: "HEARD", Value: peerRow.heard},
+	{Header: "GIVES", Value: func(p peerRow) string { return p.Gives.name() }},
+	{Header: "LEFT", Value: func(p peerRow) string { return fmt.Sprint(p.Gives.LeftMS, "ms") },
+		OnlyIf: func(p peerRow) bool { return p.Gives != nil }},
+	{Header: "HAS", Value: func(p peerRow) string { return p.Has.name() }},
+	{Header: "LEFT", Value: func(p peerRow) string { return fmt.Sprint(p.Has.LeftMS, "ms") },
+		OnlyIf: func(p peerRow) bool { return p.Has != nil }},
+	{Header: "HINTS", Value: func(p peerRow) string { return fmt.Sprint(p.PendingHints) }},
+}
+
+func (p peerRow) heard() string {
+	if p.HeardMSAgo == nil {
+		return "never"
 	}
-	return fmt.Sprintf("%d.%d", s.GetIncarnation(), s.GetEpoch()), fmt.Sprintf("%dms", s.GetLeftMs())
+	return fmt.Sprint(*p.HeardMSAgo, "ms ago")
+}
+
+func (s *supportJSON) name() string {
+	if s == nil {
+		return "none"
+	}
+	return fmt.Sprintf("%d.%d", s.Incarnation, s.Epoch)
 }

@@ -56,7 +56,7 @@ The command waits without limit unless --timeout is given. After Ctrl-C the node
 				return err
 			}
 			return render.Print(c, asJSON, render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes),
-				func(w io.Writer) error { return reclaimTable(w, nodes) })
+				func(w io.Writer) error { return reclaimColumns.Print(w, nodes) })
 		},
 	}
 }
@@ -206,22 +206,6 @@ func (n *reclaiming) toJSON() reclaimJSON {
 	return out
 }
 
-func reclaimTable(w io.Writer, nodes []*reclaiming) error {
-	var rows [][]string
-	for _, n := range nodes {
-		j, state := n.toJSON(), "done"
-		if n.err != nil {
-			state = "failed"
-		}
-		row := []string{j.Node, state, "-", "-", "-"}
-		if n.last != nil {
-			row = append(row[:2], cli.Bytes(j.BytesBefore), cli.Bytes(j.Bytes), cli.Bytes(j.Reclaimed))
-		}
-		rows = append(rows, row)
-	}
-	return cli.Table(w, []string{"NODE", "STATE", "BEFORE", "NOW", "RECLAIMED"}, rows)
-}
-
 // reclaimFailure names the nodes that have not finished, or returns nil.
 func reclaimFailure(nodes []*reclaiming) error {
 	var says []string
@@ -241,3 +225,13 @@ func reclaimFailure(nodes []*reclaiming) error {
 	return cli.Fail(code, "`shardctl health` shows what is wrong with a node. The command can be repeated.",
 		"%d of %d nodes have not finished: %s", len(says), len(nodes), strings.Join(says, "; "))
 }
+
+var reclaimColumns = render.Columns[*reclaiming]{
+	{Header: "NODE", Value: func(n *reclaiming) string { return render.NodeName(n.id) }},
+	{Header: "STATE", Value: func(n *reclaiming) string { return render.Either(n.err == nil, "done", "failed") }},
+	{Header: "BEFORE", Value: func(n *reclaiming) string { return cli.Bytes(n.toJSON().BytesBefore) }, OnlyIf: responded},
+	{Header: "NOW", Value: func(n *reclaiming) string { return cli.Bytes(n.toJSON().Bytes) }, OnlyIf: responded},
+	{Header: "RECLAIMED", Value: func(n *reclaiming) string { return cli.Bytes(n.toJSON().Reclaimed) }, OnlyIf: responded},
+}
+
+func responded(n *reclaiming) bool { return n.last != nil }

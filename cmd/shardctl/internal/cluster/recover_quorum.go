@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -311,24 +312,9 @@ func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint6
 		cli.Count(len(r.GetShards()), "shard")+" without a quorum"); err != nil {
 		return err
 	}
-	var rows [][]string
-	var losses []string
-	for _, s := range r.GetShards() {
-		from := "anew, empty"
-		index := "-"
-		if s.GetSurvivor() != 0 {
-			from = "from " + render.NodeName(s.GetSurvivor())
-			index = fmt.Sprintf("%d of %d", s.GetApplied(), s.GetLastIndex())
-		}
-		dropped := "-"
-		if len(s.GetDropped()) > 0 {
-			dropped = render.NodeNames(s.GetDropped())
-		}
-		rows = append(rows, []string{render.ShardName(s.GetShardId()), recoveredRange(s), from, index, dropped})
-		losses = append(losses, render.ShardName(s.GetShardId())+": "+s.GetLoss())
-	}
+	losses := render.ListOf(r.GetShards(), func(s lostShard) string { return shardOf(s) + ": " + s.GetLoss() })
 	fmt.Fprintln(w)
-	if err := cli.Table(w, []string{"SHARD", "KEYS", "MADE", "APPLIED", "GIVEN UP"}, rows); err != nil {
+	if err := planColumns.Print(w, r.GetShards()); err != nil {
 		return err
 	}
 	if err := render.Section(w, "what may be lost", losses); err != nil {
@@ -358,18 +344,9 @@ func recoveryProgress(w io.Writer, r *sharddv1.RecoverQuorumResponse) error {
 		"recovered", recovered(r)); err != nil {
 		return err
 	}
-	var rows [][]string
-	for _, s := range r.GetShards() {
-		from := "anew, empty"
-		if s.GetSurvivor() != 0 {
-			from = "from " + render.NodeName(s.GetSurvivor())
-		}
-		rows = append(rows, []string{render.ShardName(s.GetShardId()), recoveredRange(s), from, s.GetState(),
-			cli.Cut(s.GetError(), 1<<16)})
-	}
-	if len(rows) > 0 {
+	if len(r.GetShards()) > 0 {
 		fmt.Fprintln(w)
-		if err := cli.Table(w, []string{"SHARD", "KEYS", "MADE", "STATE", ""}, rows); err != nil {
+		if err := recoveryColumns.Print(w, r.GetShards()); err != nil {
 			return err
 		}
 	}
@@ -542,4 +519,29 @@ func (v *recoveryView) show(r *sharddv1.RecoverQuorumResponse, trouble string) e
 		lines = append(lines, "  "+trouble)
 	}
 	return v.screen.Draw(lines)
+}
+
+type lostShard = *sharddv1.RecoverShard
+
+var planColumns = render.Columns[lostShard]{
+	{Header: "SHARD", Value: shardOf},
+	{Header: "KEYS", Value: recoveredRange},
+	{Header: "MADE", Value: recoveredFrom},
+	{Header: "APPLIED", Value: appliedOf, OnlyIf: func(s lostShard) bool { return s.GetSurvivor() != 0 }},
+	{Header: "GIVEN UP", Value: func(s lostShard) string { return cmp.Or(render.NodeNames(s.GetDropped()), "-") }},
+}
+
+var recoveryColumns = render.Columns[lostShard]{
+	{Header: "SHARD", Value: shardOf},
+	{Header: "KEYS", Value: recoveredRange},
+	{Header: "MADE", Value: recoveredFrom},
+	{Header: "STATE", Value: lostShard.GetState},
+	{Header: "", Value: func(s lostShard) string { return render.Printable(s.GetError()) }},
+}
+
+func shardOf(s lostShard) string   { return render.ShardName(s.GetShardId()) }
+func appliedOf(s lostShard) string { return fmt.Sprintf("%d of %d", s.GetApplied(), s.GetLastIndex()) }
+
+func recoveredFrom(s lostShard) string {
+	return render.Either(s.GetSurvivor() == 0, "anew, empty", "from "+render.NodeName(s.GetSurvivor()))
 }

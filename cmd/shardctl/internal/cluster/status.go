@@ -85,7 +85,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 					return err
 				}
 				fmt.Fprintln(c.OutOrStdout())
-				return jobs.PrintList(c, running)
+				return jobs.Columns.Print(c.OutOrStdout(), running)
 			})
 		},
 	}

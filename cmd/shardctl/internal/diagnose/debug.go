@@ -96,22 +96,13 @@ Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
 					_, err := fmt.Fprintf(w, "No request was followed in %s. Is there any load?\n", over)
 					return err
 				}
-				return stageTable(w, out)
+				return stageColumns.Print(w, out)
 			})
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	c.Flags().DurationVar(&over, "for", 5*time.Second, "how long to look; 0: since each node was started")
 	return c
-}
-
-func stageTable(w io.Writer, stages []stageJSON) error {
-	rows := make([][]string, len(stages))
-	for i, s := range stages {
-		rows[i] = []string{s.Node, s.Operation, s.Stage, strconv.FormatUint(s.Samples, 10), render.Micros(uint64(s.Mean)),
-			render.Micros(uint64(s.P50)), render.Micros(uint64(s.P90)), render.Micros(uint64(s.P99))}
-	}
-	return cli.Table(w, []string{"NODE", "OPERATION", "STAGE", "SAMPLES", "MEAN", "P50", "P90", "P99"}, rows)
 }
 
 // latencies asks the nodes. If only some of them answer, it returns their answers and the error of the others.
@@ -195,4 +186,15 @@ func sortStages(s []stageJSON) {
 func nodeOrder(name string) uint64 {
 	n, _ := strconv.ParseUint(strings.TrimPrefix(name, "n"), 10, 64) // made by NodeName
 	return n
+}
+
+var stageColumns = render.Columns[stageJSON]{
+	{Header: "NODE", Value: func(s stageJSON) string { return s.Node }},
+	{Header: "OPERATION", Value: func(s stageJSON) string { return s.Operation }},
+	{Header: "STAGE", Value: func(s stageJSON) string { return s.Stage }},
+	{Header: "SAMPLES", Value: func(s stageJSON) string { return fmt.Sprint(s.Samples) }},
+	{Header: "MEAN", Value: func(s stageJSON) string { return render.Micros(uint64(s.Mean)) }},
+	{Header: "P50", Value: func(s stageJSON) string { return render.Micros(uint64(s.P50)) }},
+	{Header: "P90", Value: func(s stageJSON) string { return render.Micros(uint64(s.P90)) }},
+	{Header: "P99", Value: func(s stageJSON) string { return render.Micros(uint64(s.P99)) }},
 }

@@ -132,7 +132,7 @@ func tally(results []doctor.Result) string {
 func doctorText(w io.Writer, report doctorJSON, all bool) error {
 	type remedy struct{ check, text string }
 	var remedies []remedy
-	var rows [][]string
+	var rows []doctor.Result
 	needs, passed, shown := map[remedy][]string{}, map[string]int{}, map[string]bool{}
 	for _, r := range report.Checks {
 		if r.State == doctor.OK {
@@ -140,22 +140,22 @@ func doctorText(w io.Writer, report doctorJSON, all bool) error {
 		}
 	}
 	for _, r := range report.Checks {
-		where, state := render.NodeTitle(r.Where, r.NodeName), string(r.State)
 		if m := (remedy{r.Name, r.Remedy}); m.text != "" {
 			if needs[m] == nil {
 				remedies = append(remedies, m)
 			}
-			needs[m], state = append(needs[m], r.Where), strings.ToUpper(state)
+			needs[m], r.State = append(needs[m], r.Where), doctor.State(strings.ToUpper(string(r.State)))
 		}
 		if r.State == doctor.OK && passed[r.Name] > 1 && !all {
 			if shown[r.Name] {
 				continue
 			}
-			shown[r.Name], where, r.Evidence = true, fmt.Sprintf("%d nodes", passed[r.Name]), r.Where+": "+r.Evidence
+			shown[r.Name], r.Evidence = true, r.Where+": "+r.Evidence
+			r.Where, r.NodeName = fmt.Sprintf("%d nodes", passed[r.Name]), ""
 		}
-		rows = append(rows, []string{r.Name, where, state, r.Evidence})
+		rows = append(rows, r)
 	}
-	if err := cli.Wrapped(w, []string{"CHECK", "WHERE", "STATE", "EVIDENCE"}, rows); err != nil {
+	if err := resultColumns.PrintWrapped(w, rows); err != nil {
 		return err
 	}
 	err := render.Section(w, "to mend", render.ListOf(remedies, func(m remedy) string {
@@ -165,4 +165,11 @@ func doctorText(w io.Writer, report doctorJSON, all bool) error {
 		_, err = fmt.Fprintf(w, "\n%s\n", tally(report.Checks))
 	}
 	return err
+}
+
+var resultColumns = render.Columns[doctor.Result]{
+	{Header: "CHECK", Value: func(r doctor.Result) string { return r.Name }},
+	{Header: "WHERE", Value: func(r doctor.Result) string { return render.NodeTitle(r.Where, r.NodeName) }},
+	{Header: "STATE", Value: func(r doctor.Result) string { return string(r.State) }},
+	{Header: "EVIDENCE", Value: func(r doctor.Result) string { return r.Evidence }},
 }

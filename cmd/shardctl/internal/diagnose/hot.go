@@ -66,29 +66,13 @@ one key that has most of the load says so: no split would help it.`,
 				if asJSON {
 					return cli.JSON(c.OutOrStdout(), render.ListOf(r.GetShards(), render.ToShardJSON))
 				}
-				return cli.Table(c.OutOrStdout(), hotHeader, hotRows(r.GetShards()))
+				return hotColumns.Print(c.OutOrStdout(), r.GetShards())
 			})
 		},
 	}
 	c.Flags().StringVar(&by, "by", admin.ByRequests, strings.Join(measures, ", "))
 	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 20")
 	return c
-}
-
-var hotHeader = []string{"SHARD", "LEADER", "REQ/S", "READS", "WRITES", "BYTES/S", "CPU", "SIZE", "KEYS", ""}
-
-func hotRows(shards []*sharddv1.ShardInfo) [][]string {
-	var rows [][]string
-	for _, s := range shards {
-		l := s.GetLoad()
-		reads, writes := "-", "-"
-		if l != nil {
-			reads, writes = render.Rate(l.GetReads()), render.Rate(l.GetWrites())
-		}
-		rows = append(rows, []string{render.ShardName(s.GetShardId()), render.NodeName(s.GetLeader()), render.Requests(l), reads, writes,
-			render.LoadBytes(l), render.LoadCPU(l), cli.Bytes(s.GetSizeBytes()), render.KeyRange(s), hotNote(s)})
-	}
-	return rows
 }
 
 // hotNote is what is special about a shard.
@@ -151,11 +135,7 @@ func hotKeysText(w io.Writer, shard uint64, r *sharddv1.HotKeysResponse) error {
 			render.NodeName(r.GetNodeId()))
 		return err
 	}
-	var rows [][]string
-	for _, k := range r.GetKeys() {
-		rows = append(rows, []string{render.Percent(max(k.GetShare()-k.GetError(), 0)), render.Percent(k.GetShare()), render.UserKey(k.GetKey())})
-	}
-	if err := cli.Table(w, []string{"AT LEAST", "AT MOST", "KEY"}, rows); err != nil {
+	if err := hotKeyColumns.Print(w, r.GetKeys()); err != nil {
 		return err
 	}
 	_, err := fmt.Fprintf(w, "of %d requests of %s sampled at %s\n", r.GetSampled(), render.ShardName(shard),
@@ -473,4 +453,28 @@ func mapLegend(most float64, unit string, colours bool) string {
 		parts = append(parts, fmt.Sprintf("%c up to %s", r, mapValue(top, unit)))
 	}
 	return strings.Join(parts, "  ") + " " + mapUnit(unit)
+}
+
+type shard = *sharddv1.ShardInfo
+
+// hotColumns are the columns of "hot shards", and of the shards in "top".
+var hotColumns = render.Columns[shard]{
+	{Header: "SHARD", Value: func(s shard) string { return render.ShardName(s.GetShardId()) }},
+	{Header: "LEADER", Value: func(s shard) string { return render.NodeName(s.GetLeader()) }},
+	{Header: "REQ/S", Value: func(s shard) string { return render.Requests(s.GetLoad()) }},
+	{Header: "READS", Value: func(s shard) string { return render.Rate(s.GetLoad().GetReads()) }, OnlyIf: hasLoad},
+	{Header: "WRITES", Value: func(s shard) string { return render.Rate(s.GetLoad().GetWrites()) }, OnlyIf: hasLoad},
+	{Header: "BYTES/S", Value: func(s shard) string { return render.LoadBytes(s.GetLoad()) }},
+	{Header: "CPU", Value: func(s shard) string { return render.LoadCPU(s.GetLoad()) }},
+	{Header: "SIZE", Value: func(s shard) string { return cli.Bytes(s.GetSizeBytes()) }},
+	{Header: "KEYS", Value: render.KeyRange},
+	{Header: "", Value: hotNote},
+}
+
+func hasLoad(s shard) bool { return s.GetLoad() != nil }
+
+var hotKeyColumns = render.Columns[*sharddv1.HotKey]{
+	{Header: "AT LEAST", Value: func(k *sharddv1.HotKey) string { return render.Percent(max(k.GetShare()-k.GetError(), 0)) }},
+	{Header: "AT MOST", Value: func(k *sharddv1.HotKey) string { return render.Percent(k.GetShare()) }},
+	{Header: "KEY", Value: func(k *sharddv1.HotKey) string { return render.UserKey(k.GetKey()) }},
 }

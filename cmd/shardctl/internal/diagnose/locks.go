@@ -153,40 +153,37 @@ func toLockedKeysJSON(k *sharddv1.LockedKeys) lockedKeysJSON {
 	return lockedKeysJSON{Mode: mode, Start: render.UserKey(k.GetStart()), End: render.UserKey(k.GetEnd()), Plain: render.PlainRange(k.GetStart(), k.GetEnd())}
 }
 
+// lockRow is a line of the list. Only the first line of a lock has its holder.
+type lockRow struct{ shard, state, age, batch, coordinator, client, mode, keys string }
+
 // rows has a line for each key or range.
-func (l lockJSON) rows() (rows [][]string) {
-	state := l.State
-	if state == "waiting" {
-		state = l.Operation + " waits"
-	}
-	who := []string{l.Shard, state, render.Duration(render.Millis(l.AgeMS)), cmp.Or(l.Batch, "-"), cmp.Or(l.Coordinator, "-"),
-		cmp.Or(cli.Cut(l.Client, render.KeyWidth), "-")}
+func (l lockJSON) rows() (rows []lockRow) {
+	row := lockRow{shard: l.Shard, state: render.Either(l.State == "waiting", l.Operation+" waits", l.State),
+		age: render.Duration(render.Millis(l.AgeMS)), batch: cmp.Or(l.Batch, "-"), coordinator: cmp.Or(l.Coordinator, "-"),
+		client: cmp.Or(cli.Cut(l.Client, render.KeyWidth), "-")}
 	for _, k := range l.Keys {
-		keys := cli.Cut(k.Key, render.KeyWidth)
+		row.mode, row.keys = k.Mode, cli.Cut(k.Key, render.KeyWidth)
 		if k.Key == "" {
-			keys = cli.Cut(cmp.Or(k.Start, "first"), render.KeyWidth) + " .. " + cli.Cut(cmp.Or(k.End, "last"), render.KeyWidth)
+			row.keys = cli.Cut(cmp.Or(k.Start, "first"), render.KeyWidth) + " .. " + cli.Cut(cmp.Or(k.End, "last"), render.KeyWidth)
 		}
-		rows, who = append(rows, append(who, k.Mode, keys)), make([]string, len(who))
+		rows, row = append(rows, row), lockRow{}
 	}
 	if l.MoreKeys > 0 {
-		rows = append(rows, append(who, "", fmt.Sprintf("and %d more", l.MoreKeys)))
+		row.keys = fmt.Sprintf("and %d more", l.MoreKeys)
+		rows = append(rows, row)
 	}
 	return rows
 }
 
 func locksText(w io.Writer, r *sharddv1.ListLocksResponse, indent string) error {
-	header := []string{"SHARD", "STATE", "FOR", "BATCH", "COORDINATOR", "CLIENT", "MODE", "KEYS"}
-	var rows [][]string
+	var rows []lockRow
 	for _, l := range r.GetLocks() {
 		rows = append(rows, toLockJSON(l).rows()...)
 	}
 	if len(rows) == 0 {
-		header, rows = nil, [][]string{{"nothing is locked, and nobody waits"}}
-		if len(r.GetUnreachableNodes()) > 0 {
-			rows[0][0] = "the nodes that answer know of no lock"
-		}
-	}
-	if err := render.Indented(w, header, rows, indent); err != nil {
+		fmt.Fprintln(w, indent+render.Either(len(r.GetUnreachableNodes()) > 0, "the nodes that answer know of no lock",
+			"nothing is locked, and nobody waits"))
+	} else if err := lockColumns.PrintIndented(w, rows, indent); err != nil {
 		return err
 	}
 	for _, note := range lockNotes(r) {
@@ -221,4 +218,15 @@ func lockNotes(r *sharddv1.ListLocksResponse) (notes []string) {
 			"that is back. `shardctl health` shows what is wrong.")
 	}
 	return notes
+}
+
+var lockColumns = render.Columns[lockRow]{
+	{Header: "SHARD", Value: func(l lockRow) string { return l.shard }},
+	{Header: "STATE", Value: func(l lockRow) string { return l.state }},
+	{Header: "FOR", Value: func(l lockRow) string { return l.age }},
+	{Header: "BATCH", Value: func(l lockRow) string { return l.batch }},
+	{Header: "COORDINATOR", Value: func(l lockRow) string { return l.coordinator }},
+	{Header: "CLIENT", Value: func(l lockRow) string { return l.client }},
+	{Header: "MODE", Value: func(l lockRow) string { return l.mode }},
+	{Header: "KEYS", Value: func(l lockRow) string { return l.keys }},
 }

@@ -76,11 +76,11 @@ func topJSON(t *sharddv1.TopResponse) map[string]any {
 
 func topText(w io.Writer, t *sharddv1.TopResponse) error {
 	fmt.Fprintf(w, "%s\n\n", topSum(t))
-	if err := cli.Table(w, topNodeHeader, topNodeRows(t.GetNodes())); err != nil {
+	if err := topNodeColumns.Print(w, slices.DeleteFunc(slices.Clone(t.GetNodes()), render.Removed)); err != nil {
 		return err
 	}
 	fmt.Fprintln(w)
-	return cli.Table(w, hotHeader, hotRows(t.GetShards()))
+	return hotColumns.Print(w, t.GetShards())
 }
 
 // topSum is the cluster in one line.
@@ -89,24 +89,6 @@ func topSum(t *sharddv1.TopResponse) string {
 	l := t.GetTotal()
 	return fmt.Sprintf("%d of %d nodes up, %d shards, %s requests/s (%s reads, %s writes), %s", up, all,
 		t.GetShardCount(), render.Requests(l), render.Rate(l.GetReads()), render.Rate(l.GetWrites()), render.LoadBytes(l))
-}
-
-var topNodeHeader = []string{"NODE", "UP", "REQ/S", "BYTES/S", "CPU", "LEADERS", "REPLICAS", "SIZE", "FREE", "STATE"}
-
-func topNodeRows(nodes []*sharddv1.NodeInfo) [][]string {
-	var rows [][]string
-	for _, n := range nodes {
-		if render.Removed(n) {
-			continue
-		}
-		title, up := render.NodeTitle(render.NodeName(n.GetNodeId()), n.GetName()), "yes"
-		if !n.GetAlive() {
-			up = "NO"
-		}
-		rows = append(rows, []string{title, up, render.Requests(n.GetLoad()), render.LoadBytes(n.GetLoad()), render.NodeCPU(n),
-			fmt.Sprint(n.GetLeaders()), fmt.Sprint(n.GetReplicas()), cli.Bytes(n.GetShardBytes()), render.DiskFree(n), render.NodeState(n)})
-	}
-	return rows
 }
 
 // watchTop shows the live view until the user ends it.
@@ -249,18 +231,18 @@ func (s *topScreen) lines(now time.Time) []string {
 		return s.cut(append(lines, text), foot)
 	}
 	room := s.height - 6 // head, blank, two headers, blank, foot
-	nodes := slices.Clone(s.last.GetNodes())
+	nodes := slices.DeleteFunc(slices.Clone(s.last.GetNodes()), render.Removed)
 	if most := max(room/2, 3); len(nodes) > most {
 		slices.SortStableFunc(nodes, func(a, b *sharddv1.NodeInfo) int { return busier(a, b, s.by) })
 		nodes = nodes[:most]
 	}
-	lines = append(lines, tableLines(topNodeHeader, topNodeRows(nodes))...)
+	lines = append(lines, topNodeColumns.Lines(nodes)...)
 	lines = append(lines, "")
 	shards := s.last.GetShards()
 	if most := max(room-len(nodes), 1); len(shards) > most {
 		shards = shards[:most]
 	}
-	lines = append(lines, tableLines(hotHeader, hotRows(shards))...)
+	lines = append(lines, hotColumns.Lines(shards)...)
 	return s.cut(lines, foot)
 }
 
@@ -312,9 +294,17 @@ func busier(a, b *sharddv1.NodeInfo, by string) int {
 	return cmp.Compare(value(b), value(a))
 }
 
-// tableLines is a table as lines.
-func tableLines(header []string, rows [][]string) []string {
-	var b strings.Builder
-	_ = cli.Table(&b, header, rows) // a strings.Builder takes everything
-	return strings.Split(strings.TrimSuffix(b.String(), "\n"), "\n")
+type node = *sharddv1.NodeInfo
+
+var topNodeColumns = render.Columns[node]{
+	{Header: "NODE", Value: func(n node) string { return render.NodeTitle(render.NodeName(n.GetNodeId()), n.GetName()) }},
+	{Header: "UP", Value: func(n node) string { return render.Either(n.GetAlive(), "yes", "NO") }},
+	{Header: "REQ/S", Value: func(n node) string { return render.Requests(n.GetLoad()) }},
+	{Header: "BYTES/S", Value: func(n node) string { return render.LoadBytes(n.GetLoad()) }},
+	{Header: "CPU", Value: render.NodeCPU},
+	{Header: "LEADERS", Value: func(n node) string { return fmt.Sprint(n.GetLeaders()) }},
+	{Header: "REPLICAS", Value: func(n node) string { return fmt.Sprint(n.GetReplicas()) }},
+	{Header: "SIZE", Value: func(n node) string { return cli.Bytes(n.GetShardBytes()) }},
+	{Header: "FREE", Value: render.DiskFree},
+	{Header: "STATE", Value: render.NodeState},
 }

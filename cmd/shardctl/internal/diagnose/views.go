@@ -47,8 +47,7 @@ type viewCopyJSON struct {
 func toOpenViewJSON(v *sharddv1.ViewInfo) openViewJSON {
 	out := openViewJSON{ID: v.GetViewId(), Owner: v.GetOwner(), AgeMS: v.GetAgeMs(), Shards: v.GetShards()}
 	for _, r := range v.GetRanges() {
-		start, end := render.ViewBounds(r)
-		out.Ranges = append(out.Ranges, render.RangeJSON{Start: render.UserKey(start), End: render.UserKey(end), Plain: render.PlainRange(start, end)})
+		out.Ranges = append(out.Ranges, render.ToRangeJSON(r.GetStart(), r.GetEnd()))
 	}
 	for _, node := range slices.Sorted(maps.Keys(v.GetKeptBytes())) {
 		out.Copies = append(out.Copies, viewCopyJSON{Node: render.NodeName(node), KeptBytes: v.KeptBytes[node]})
@@ -57,19 +56,17 @@ func toOpenViewJSON(v *sharddv1.ViewInfo) openViewJSON {
 	return out
 }
 
-func openViewRow(v *sharddv1.ViewInfo) []string {
+func viewRanges(v view) string {
 	const shown = 2
-	j := toOpenViewJSON(v)
-	ranges := render.ListOf(v.GetRanges()[:min(len(j.Ranges), shown)], func(r *sharddv1.ViewRange) string {
-		start, end := render.ViewBounds(r)
-		return render.KeyRange(&sharddv1.ShardInfo{Start: start, End: end})
-	})
-	if len(j.Ranges) > shown {
-		ranges = append(ranges, fmt.Sprintf("and %d more", len(j.Ranges)-shown))
+	ranges := render.ListOf(v.GetRanges(), func(r *sharddv1.ViewRange) string { return render.UserRange(r.GetStart(), r.GetEnd()) })
+	if len(ranges) > shown {
+		ranges = append(ranges[:shown], fmt.Sprintf("and %d more", len(ranges)-shown))
 	}
-	nodes := render.ListOf(j.Copies, func(c viewCopyJSON) string { return c.Node })
-	return []string{j.ID, j.Owner, render.Duration(render.Millis(j.AgeMS)), fmt.Sprint(j.Shards), strings.Join(nodes, ","), cli.Bytes(j.KeptBytes),
-		strings.Join(ranges, " ")}
+	return strings.Join(ranges, " ")
+}
+
+func viewNodes(v view) string {
+	return strings.Join(render.ListOf(slices.Sorted(maps.Keys(v.GetKeptBytes())), render.NodeName), ",")
 }
 
 func newViewsList(o *env.Conn) *cobra.Command {
@@ -92,7 +89,7 @@ func newViewsList(o *env.Conn) *cobra.Command {
 					fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: copies there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 				}
 				return render.Print(c, asJSON, render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
-					return cli.Table(w, []string{"VIEW", "OWNER", "AGE", "SHARDS", "NODES", "KEEPS", "RANGES"}, render.ListOf(resp.GetViews(), openViewRow))
+					return viewColumns.Print(w, resp.GetViews())
 				})
 			})
 		},
@@ -123,4 +120,16 @@ close the views of others.`,
 			})
 		},
 	}
+}
+
+type view = *sharddv1.ViewInfo
+
+var viewColumns = render.Columns[view]{
+	{Header: "VIEW", Value: view.GetViewId},
+	{Header: "OWNER", Value: view.GetOwner},
+	{Header: "AGE", Value: func(v view) string { return render.Duration(render.Millis(v.GetAgeMs())) }},
+	{Header: "SHARDS", Value: func(v view) string { return fmt.Sprint(v.GetShards()) }},
+	{Header: "NODES", Value: viewNodes},
+	{Header: "KEEPS", Value: func(v view) string { return cli.Bytes(toOpenViewJSON(v).KeptBytes) }},
+	{Header: "RANGES", Value: viewRanges},
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
-	"github.com/shardd/shardd/internal/cli"
 )
 
 type openWatchJSON struct {
@@ -25,15 +24,7 @@ type openWatchJSON struct {
 }
 
 func toOpenWatchJSON(w *sharddv1.WatchInfo) openWatchJSON {
-	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: w.Start, End: w.End})
-	return openWatchJSON{render.NodeName(w.NodeId), w.Owner, w.AgeMs, w.State, w.Events,
-		render.RangeJSON{Start: render.UserKey(start), End: render.UserKey(end), Plain: render.PlainRange(start, end)}}
-}
-
-func openWatchRow(w *sharddv1.WatchInfo) []string {
-	start, end := render.ViewBounds(&sharddv1.ViewRange{Start: w.Start, End: w.End})
-	return []string{render.NodeName(w.NodeId), w.Owner, render.Duration(render.Millis(w.AgeMs)), w.State, fmt.Sprint(w.Events),
-		render.KeyRange(&sharddv1.ShardInfo{Start: start, End: end})}
+	return openWatchJSON{render.NodeName(w.NodeId), w.Owner, w.AgeMs, w.State, w.Events, render.ToRangeJSON(w.Start, w.End)}
 }
 
 func newWatches(o *env.Conn) *cobra.Command {
@@ -60,9 +51,18 @@ func newWatches(o *env.Conn) *cobra.Command {
 					fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 				}
 				return render.Print(c, asJSON, render.ListOf(resp.GetWatches(), toOpenWatchJSON), nil, func(w io.Writer) error {
-					return cli.Table(w, []string{"NODE", "OWNER", "AGE", "STATE", "EVENTS", "RANGE"}, render.ListOf(resp.GetWatches(), openWatchRow))
+					return watchColumns.Print(w, resp.GetWatches())
 				})
 			})
 		},
 	}
+}
+
+var watchColumns = render.Columns[*sharddv1.WatchInfo]{
+	{Header: "NODE", Value: func(w *sharddv1.WatchInfo) string { return render.NodeName(w.NodeId) }},
+	{Header: "OWNER", Value: (*sharddv1.WatchInfo).GetOwner},
+	{Header: "AGE", Value: func(w *sharddv1.WatchInfo) string { return render.Duration(render.Millis(w.AgeMs)) }},
+	{Header: "STATE", Value: (*sharddv1.WatchInfo).GetState},
+	{Header: "EVENTS", Value: func(w *sharddv1.WatchInfo) string { return fmt.Sprint(w.Events) }},
+	{Header: "RANGE", Value: func(w *sharddv1.WatchInfo) string { return render.UserRange(w.Start, w.End) }},
 }

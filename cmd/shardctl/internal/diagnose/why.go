@@ -207,14 +207,14 @@ func whyText(w io.Writer, name string, r *sharddv1.WhyResponse, now time.Time, f
 	if !strings.HasPrefix(summary, name) {
 		summary = name + ": " + summary
 	}
-	if _, err := fmt.Fprintln(w, cli.Cut(summary, 1<<16)); err != nil {
+	if _, err := fmt.Fprintln(w, render.Printable(summary)); err != nil {
 		return err
 	}
 	var decisions []*sharddv1.Decision
 	for _, d := range r.GetNow() {
 		if !found(d) {
 			decisions = append(decisions, d)
-		} else if err := findings(w, d); err != nil {
+		} else if err := findingColumns.PrintIndented(w, d.GetCandidates(), "  "); err != nil {
 			return err
 		}
 	}
@@ -266,19 +266,15 @@ func found(d *sharddv1.Decision) bool {
 	return len(d.GetCandidates()) > 0
 }
 
-// findings are lines of what and how, indented.
-func findings(w io.Writer, d *sharddv1.Decision) error {
-	var rows [][]string
-	for _, k := range d.GetCandidates() {
-		rows = append(rows, []string{cli.Cut(k.GetWhat(), 1<<16), cli.Cut(k.GetDetail(), 1<<16)})
-	}
-	return render.Indented(w, nil, rows, "  ")
-}
-
 func decisionLine(d *sharddv1.Decision) string {
 	line := d.GetBy() + ": " + d.GetOutcome()
 	if d.GetOperatorId() != 0 {
 		line += " (" + render.OperatorName(d.GetOperatorId()) + ")"
 	}
-	return cli.Cut(line, 1<<16)
+	return render.Printable(line)
+}
+
+var findingColumns = render.Columns[*sharddv1.Candidate]{
+	{Header: "", Value: func(k *sharddv1.Candidate) string { return render.Printable(k.GetWhat()) }},
+	{Header: "", Value: func(k *sharddv1.Candidate) string { return render.Printable(k.GetDetail()) }},
 }

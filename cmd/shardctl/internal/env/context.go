@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -262,29 +263,15 @@ func newContextList(o *Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			all := f.All()
+			all := render.ListOf(f.All(), func(c *contexts.Context) contextJSON { return toContextJSON(c, f.Current()) })
 			if asJSON {
-				return cli.JSON(c.OutOrStdout(), render.ListOf(all, func(c *contexts.Context) contextJSON { return toContextJSON(c, f.Current()) }))
+				return cli.JSON(c.OutOrStdout(), all)
 			}
 			if len(all) == 0 {
 				_, err := fmt.Fprintf(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` makes one.\n", f.Path())
 				return err
 			}
-			var rows [][]string
-			for _, x := range all {
-				current, who := "", ""
-				switch {
-				case x.TokenFile != "":
-					who = x.TokenFile
-				case x.Cert != "":
-					who = x.Cert
-				}
-				if x.Name == f.Current() {
-					current = "*"
-				}
-				rows = append(rows, []string{x.Name, current, strings.Join(x.Endpoints, ","), who, x.Cluster})
-			}
-			return cli.Table(c.OutOrStdout(), []string{"NAME", "CURRENT", "ENDPOINTS", "CREDENTIALS", "CLUSTER"}, rows)
+			return contextColumns.Print(c.OutOrStdout(), all)
 		},
 	}
 }
@@ -344,18 +331,11 @@ func showSettled(w io.Writer, o *Conn, asJSON bool) error {
 			TokenFile: s.tokenFile, Cluster: o.Cluster}, cmp.Or(from.context, "-")),
 			map[string]string{"endpoints": from.endpoints, "tls_ca": from.ca, "credentials": from.who}})
 	}
-	var rows [][]string
-	for _, r := range [][]string{{"endpoints", strings.Join(o.Endpoints, ","), from.endpoints}, {"tls-ca", s.ca, from.ca},
+	return settingColumns.Print(w, slices.DeleteFunc([]setting{
+		{"endpoints", strings.Join(o.Endpoints, ","), from.endpoints}, {"tls-ca", s.ca, from.ca},
 		{"tls-cert", s.cert, from.who}, {"tls-key", s.key, from.who}, {"token-file", s.tokenFile, from.who},
-		{"cluster", o.Cluster, "context " + from.context}} {
-		if r[1] != "" {
-			rows = append(rows, r)
-		}
-	}
-	if s.token != "" {
-		rows = append(rows, []string{"token", "(secret)", from.who})
-	}
-	return cli.Table(w, []string{"WHAT", "VALUE", "FROM"}, rows)
+		{"cluster", o.Cluster, "context " + from.context}, {"token", render.Either(s.token == "", "", "(secret)"), from.who},
+	}, func(s setting) bool { return s.value == "" }))
 }
 
 func newContextRename(o *Conn) *cobra.Command {
@@ -418,4 +398,20 @@ elsewhere.`,
 			return err
 		},
 	}
+}
+
+type setting struct{ name, value, source string }
+
+var settingColumns = render.Columns[setting]{
+	{Header: "WHAT", Value: func(s setting) string { return s.name }},
+	{Header: "VALUE", Value: func(s setting) string { return s.value }},
+	{Header: "FROM", Value: func(s setting) string { return s.source }},
+}
+
+var contextColumns = render.Columns[contextJSON]{
+	{Header: "NAME", Value: func(c contextJSON) string { return c.Name }},
+	{Header: "CURRENT", Value: func(c contextJSON) string { return render.Either(c.Current, "*", "") }},
+	{Header: "ENDPOINTS", Value: func(c contextJSON) string { return strings.Join(c.Endpoints, ",") }},
+	{Header: "CREDENTIALS", Value: func(c contextJSON) string { return cmp.Or(c.TokenFile, c.Cert) }},
+	{Header: "CLUSTER", Value: func(c contextJSON) string { return c.Cluster }},
 }

@@ -51,26 +51,13 @@ func newJobsList(o *env.Conn) *cobra.Command {
 				if asJSON {
 					return cli.JSON(c.OutOrStdout(), render.ListOf(jobs, ToJSON))
 				}
-				return PrintList(c, jobs)
+				return Columns.Print(c.OutOrStdout(), jobs)
 			})
 		},
 	}
 	c.Flags().BoolVar(&running, "running", false, "only jobs that have not ended")
 	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 100")
 	return c
-}
-
-func PrintList(c *cobra.Command, jobs []*sharddv1.Job) error {
-	var rows [][]string
-	for _, j := range jobs {
-		state := j.GetState()
-		if n := len(j.GetFindings()); n > 0 {
-			state += fmt.Sprintf(", %d findings", n)
-		}
-		rows = append(rows, []string{render.JobName(j.GetJobId()), render.JobTitle(j.GetSpec()), askedBy(j.GetSpec()), state, cmp.Or(currentStep(j), "-"),
-			render.LocalTime(j.GetStartedUnixMs()), render.Clock(took(j)), j.GetError()})
-	}
-	return cli.Table(c.OutOrStdout(), []string{"JOB", "WHAT", "BY", "STATE", "STEP", "STARTED", "TOOK", ""}, rows)
 }
 
 // askedBy is who asked for a job. Where that was not recorded it is user or driver; releases without a driver leave that
@@ -109,27 +96,13 @@ func describeJob(c *cobra.Command, j *sharddv1.Job) error {
 		"took", render.Clock(took(j))); err != nil {
 		return err
 	}
-	var rows [][]string
-	for i, s := range j.GetSteps() {
-		part := ""
-		if p, ok := progress(s); ok {
-			part = fmt.Sprintf("%d %%", int(p*100))
-		}
-		rows = append(rows, []string{fmt.Sprint(i + 1), s.GetName(), s.GetState(), part, figures(s, true)})
-	}
-	if len(rows) > 0 {
+	if len(j.GetSteps()) > 0 {
 		fmt.Fprintln(out)
-		if err := cli.Table(out, []string{"STEP", "WHAT", "STATE", "DONE", "DETAIL"}, rows); err != nil {
+		if err := stepColumns.Print(out, stepsOf(j)); err != nil {
 			return err
 		}
 	}
-	if len(j.GetFindings()) > 0 {
-		fmt.Fprintln(out, "\nfindings")
-		for _, f := range j.GetFindings() {
-			fmt.Fprintln(out, "  "+cli.Cut(f, 1<<16))
-		}
-	}
-	return nil
+	return render.Section(out, "findings", j.GetFindings())
 }
 
 func newJobsWatch(o *env.Conn) *cobra.Command {
@@ -280,4 +253,45 @@ func because(text string) string {
 		return ""
 	}
 	return ": " + strings.TrimSpace(text)
+}
+
+// Columns are the columns of "jobs list", and of the running jobs in "status".
+var Columns = render.Columns[*sharddv1.Job]{
+	{Header: "JOB", Value: func(j *sharddv1.Job) string { return render.JobName(j.GetJobId()) }},
+	{Header: "WHAT", Value: func(j *sharddv1.Job) string { return render.JobTitle(j.GetSpec()) }},
+	{Header: "BY", Value: func(j *sharddv1.Job) string { return askedBy(j.GetSpec()) }},
+	{Header: "STATE", Value: jobState},
+	{Header: "STEP", Value: func(j *sharddv1.Job) string { return cmp.Or(currentStep(j), "-") }},
+	{Header: "STARTED", Value: func(j *sharddv1.Job) string { return render.LocalTime(j.GetStartedUnixMs()) }},
+	{Header: "TOOK", Value: func(j *sharddv1.Job) string { return render.Clock(took(j)) }},
+	{Header: "", Value: (*sharddv1.Job).GetError},
+}
+
+func jobState(j *sharddv1.Job) string {
+	return j.GetState() + render.Either(len(j.GetFindings()) > 0, fmt.Sprintf(", %d findings", len(j.GetFindings())), "")
+}
+
+type numberedStep struct {
+	*sharddv1.JobStep
+	number int
+}
+
+func stepsOf(j *sharddv1.Job) (steps []numberedStep) {
+	for i, s := range j.GetSteps() {
+		steps = append(steps, numberedStep{s, i + 1})
+	}
+	return steps
+}
+
+func (s numberedStep) percentDone() string {
+	p, ok := progress(s.JobStep)
+	return render.Either(ok, fmt.Sprintf("%d %%", int(p*100)), "")
+}
+
+var stepColumns = render.Columns[numberedStep]{
+	{Header: "STEP", Value: func(s numberedStep) string { return fmt.Sprint(s.number) }},
+	{Header: "WHAT", Value: numberedStep.GetName},
+	{Header: "STATE", Value: numberedStep.GetState},
+	{Header: "DONE", Value: numberedStep.percentDone},
+	{Header: "DETAIL", Value: func(s numberedStep) string { return figures(s.JobStep, true) }},
 }

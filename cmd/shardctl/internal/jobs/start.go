@@ -95,9 +95,11 @@ func printPlan(c *cobra.Command, j *sharddv1.Job) error {
 	if _, err := fmt.Fprintf(out, "%s, not started:\n\n", render.JobTitle(j.GetSpec())); err != nil {
 		return err
 	}
-	var rows [][]string
-	for i, s := range j.GetSteps() {
-		rows = append(rows, []string{fmt.Sprint(i + 1), s.GetName(), figures(s, true)})
-	}
-	return cli.Table(out, []string{"STEP", "WHAT", "DETAIL"}, rows)
+	return planColumns.Print(out, stepsOf(j))
+}
+
+var planColumns = render.Columns[numberedStep]{
+	{Header: "STEP", Value: func(s numberedStep) string { return fmt.Sprint(s.number) }},
+	{Header: "WHAT", Value: numberedStep.GetName},
+	{Header: "DETAIL", Value: func(s numberedStep) string { return figures(s.JobStep, true) }},
 }

@@ -299,7 +299,7 @@ func jobLines(before, now *sharddv1.Job, elapsed time.Duration) []string {
 	var lines []string
 	add := func(format string, args ...any) {
 		text := fmt.Sprintf("%s %s  ", render.JobName(now.GetJobId()), render.Clock(elapsed)) + fmt.Sprintf(format, args...)
-		lines = append(lines, cli.Cut(text, 1<<16))
+		lines = append(lines, render.Printable(text))
 	}
 	if before == nil {
 		add("%s: %s", render.JobTitle(now.GetSpec()), now.GetState())

@@ -154,29 +154,13 @@ func operatorTable(w io.Writer, title string, ops []*sharddv1.Operator) error {
 	if _, err := fmt.Fprintf(w, "\n%s\n", title); err != nil {
 		return err
 	}
-	var rows [][]string
-	for _, p := range ops {
-		state := cmp.Or(p.GetState(), "-")
-		if p.GetStep() != "" && state == "running" {
-			state = cli.Cut(p.GetStep(), 1<<16)
-		}
-		if p.GetError() != "" {
-			state += ": " + cli.Cut(p.GetError(), 1<<16)
-		}
-		bytes := "-"
-		if p.GetBytes() > 0 {
-			bytes = cli.Bytes(p.GetBytes())
-		}
-		what, reason := operatorTitle(p)
-		rows = append(rows, []string{render.OperatorName(p.GetOperatorId()), what, render.Duration(render.Millis(p.GetAgeMs())), bytes, reason, state})
-	}
-	return cli.Table(w, []string{"OPERATOR", "WHAT", "AGE", "BYTES", "REASON", "STATE"}, rows)
+	return operatorColumns.Print(w, ops)
 }
 
 // operatorTitle is what an operator does and why. The reason that nodes give begins with what it does, where that says
 // more than its kind and its shard.
 func operatorTitle(p *sharddv1.Operator) (what, reason string) {
-	what, reason = p.GetKind(), cli.Cut(p.GetReason(), 1<<16)
+	what, reason = p.GetKind(), render.Printable(p.GetReason())
 	if p.GetShardId() != 0 {
 		what += " " + render.ShardName(p.GetShardId())
 	}
@@ -281,4 +265,28 @@ func pausedText(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
 	}
 	_, err := fmt.Fprintf(c.OutOrStdout(), "driver: paused: %s\n", strings.Join(r.GetPaused(), " "))
 	return err
+}
+
+type operator = *sharddv1.Operator
+
+var operatorColumns = render.Columns[operator]{
+	{Header: "OPERATOR", Value: func(p operator) string { return render.OperatorName(p.GetOperatorId()) }},
+	{Header: "WHAT", Value: func(p operator) string { what, _ := operatorTitle(p); return what }},
+	{Header: "AGE", Value: func(p operator) string { return render.Duration(render.Millis(p.GetAgeMs())) }},
+	{Header: "BYTES", Value: func(p operator) string { return bytesIfAny(p.GetBytes()) }},
+	{Header: "REASON", Value: func(p operator) string { _, reason := operatorTitle(p); return reason }},
+	{Header: "STATE", Value: operatorState},
+}
+
+func bytesIfAny(n uint64) string { return render.Either(n > 0, cli.Bytes(n), "-") }
+
+func operatorState(p operator) string {
+	state := cmp.Or(p.GetState(), "-")
+	if p.GetStep() != "" && state == "running" {
+		state = p.GetStep()
+	}
+	if p.GetError() != "" {
+		state += ": " + p.GetError()
+	}
+	return render.Printable(state)
 }

@@ -163,9 +163,9 @@ func readLimits(sets []string) (*sharddv1.BalanceLimits, error) {
 }
 
 func limitTable(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
-	var rows [][]string
-	for _, l := range balanceLimits() {
-		rows = append(rows, []string{l.name, l.show(r.GetLimits()), l.means})
-	}
-	return cli.Table(c.OutOrStdout(), []string{"LIMIT", "VALUE", ""}, rows)
+	return render.Columns[balanceLimit]{
+		{Header: "LIMIT", Value: func(l balanceLimit) string { return l.name }},
+		{Header: "VALUE", Value: func(l balanceLimit) string { return l.show(r.GetLimits()) }},
+		{Header: "", Value: func(l balanceLimit) string { return l.means }},
+	}.Print(c.OutOrStdout(), balanceLimits())
 }

@@ -174,17 +174,8 @@ func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
 		moves = moves[:most]
 	}
 	if len(moves) > 0 {
-		var rows [][]string
-		for _, m := range moves {
-			bytes := "-"
-			if m.GetBytes() > 0 {
-				bytes = cli.Bytes(m.GetBytes())
-			}
-			rows = append(rows, []string{render.Clock(render.Millis(m.GetAtMs())), m.GetKind(), render.ShardName(m.GetShardId()),
-				render.NodeName(m.GetFromNode()), render.NodeName(m.GetToNode()), bytes, cli.Cut(m.GetReason(), 1<<16)})
-		}
 		fmt.Fprintln(w)
-		if err := cli.Table(w, []string{"AT", "WHAT", "SHARD", "FROM", "TO", "BYTES", "REASON"}, rows); err != nil {
+		if err := moveColumns.Print(w, moves); err != nil {
 			return err
 		}
 		if more := total - uint64(len(moves)); more > 0 {
@@ -192,14 +183,8 @@ func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
 		}
 	}
 	if len(r.GetNodes()) > 0 {
-		var rows [][]string
-		for _, n := range r.GetNodes() {
-			rows = append(rows, []string{render.NodeName(n.GetNodeId()), cmp.Or(n.GetLabels(), "-"),
-				change(n.GetReplicasBefore(), n.GetReplicasAfter()), change(n.GetLeadersBefore(), n.GetLeadersAfter()),
-				cli.Bytes(n.GetBytesBefore()) + " -> " + cli.Bytes(n.GetBytesAfter()), n.GetNote()})
-		}
 		fmt.Fprintln(w)
-		if err := cli.Table(w, []string{"NODE", "LABELS", "REPLICAS", "LEADERS", "BYTES", ""}, rows); err != nil {
+		if err := simulatedNodeColumns.Print(w, r.GetNodes()); err != nil {
 			return err
 		}
 	}
@@ -212,4 +197,26 @@ func change(before, after uint32) string {
 		return fmt.Sprint(after)
 	}
 	return fmt.Sprintf("%d -> %d", before, after)
+}
+
+type move = *sharddv1.SimulatedMove
+type simulatedNode = *sharddv1.SimulatedNode
+
+var moveColumns = render.Columns[move]{
+	{Header: "AT", Value: func(m move) string { return render.Clock(render.Millis(m.GetAtMs())) }},
+	{Header: "WHAT", Value: move.GetKind},
+	{Header: "SHARD", Value: func(m move) string { return render.ShardName(m.GetShardId()) }},
+	{Header: "FROM", Value: func(m move) string { return render.NodeName(m.GetFromNode()) }},
+	{Header: "TO", Value: func(m move) string { return render.NodeName(m.GetToNode()) }},
+	{Header: "BYTES", Value: func(m move) string { return bytesIfAny(m.GetBytes()) }},
+	{Header: "REASON", Value: func(m move) string { return render.Printable(m.GetReason()) }},
+}
+
+var simulatedNodeColumns = render.Columns[simulatedNode]{
+	{Header: "NODE", Value: func(n simulatedNode) string { return render.NodeName(n.GetNodeId()) }},
+	{Header: "LABELS", Value: func(n simulatedNode) string { return cmp.Or(n.GetLabels(), "-") }},
+	{Header: "REPLICAS", Value: func(n simulatedNode) string { return change(n.GetReplicasBefore(), n.GetReplicasAfter()) }},
+	{Header: "LEADERS", Value: func(n simulatedNode) string { return change(n.GetLeadersBefore(), n.GetLeadersAfter()) }},
+	{Header: "BYTES", Value: func(n simulatedNode) string { return cli.Bytes(n.BytesBefore) + " -> " + cli.Bytes(n.BytesAfter) }},
+	{Header: "", Value: simulatedNode.GetNote},
 }

@@ -38,23 +38,20 @@ func newShardsList(o *env.Conn) *cobra.Command {
 				return err
 			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				var rows [][]string
-				out := []render.ShardJSON{}
+				var shards []shard
 				for s, err := range a.ListShards(ctx) {
 					if err != nil {
 						return err
 					}
-					if limit > 0 && len(rows) == limit {
+					if limit > 0 && len(shards) == limit {
 						break
 					}
-					rows = append(rows, shardRow(s))
-					out = append(out, render.ToShardJSON(s))
+					shards = append(shards, s)
 				}
 				if asJSON {
-					return cli.JSON(c.OutOrStdout(), out)
+					return cli.JSON(c.OutOrStdout(), render.ListOf(shards, render.ToShardJSON))
 				}
-				return cli.Table(c.OutOrStdout(), []string{"SHARD", "KEYS", "LEADER", "EPOCH", "REPLICAS", "SIZE", "REQ/S",
-					"RULE"}, rows)
+				return shardColumns.Print(c.OutOrStdout(), shards)
 			})
 		},
 	}
@@ -62,24 +59,31 @@ func newShardsList(o *env.Conn) *cobra.Command {
 	return c
 }
 
-func shardRow(s *sharddv1.ShardInfo) []string {
+type shard = *sharddv1.ShardInfo
+
+// shardColumns are the columns of "shards list". render.ToShardJSON has the JSON form.
+var shardColumns = render.Columns[shard]{
+	{Header: "SHARD", Value: shardTitle},
+	{Header: "KEYS", Value: render.KeyRange},
+	{Header: "LEADER", Value: func(s shard) string { return render.NodeName(s.GetLeader()) }},
+	{Header: "EPOCH", Value: func(s shard) string { return fmt.Sprintf("%d.%d", s.GetConfVer(), s.GetVersion()) }},
+	{Header: "REPLICAS", Value: replicaNodes},
+	{Header: "SIZE", Value: func(s shard) string { return cli.Bytes(s.GetSizeBytes()) }},
+	{Header: "REQ/S", Value: func(s shard) string { return render.Requests(s.GetLoad()) }},
+	{Header: "RULE", Value: func(s shard) string { return cmp.Or(s.GetRule(), "-") }},
+}
+
+func shardTitle(s shard) string {
+	return render.ShardName(s.GetShardId()) + render.Either(s.GetCreating(), " (being made)", "") +
+		render.Either(s.GetMergingInto() != 0, " (merging into "+render.ShardName(s.GetMergingInto())+")", "")
+}
+
+func replicaNodes(s shard) string {
 	var nodes []string
 	for _, r := range s.GetReplicas() {
-		n := render.NodeName(r.GetNodeId())
-		if r.GetRole() != "voter" {
-			n += ":" + r.GetRole()
-		}
-		nodes = append(nodes, n)
+		nodes = append(nodes, render.NodeName(r.GetNodeId())+render.Either(r.GetRole() == "voter", "", ":"+r.GetRole()))
 	}
-	name := render.ShardName(s.GetShardId())
-	if s.GetCreating() {
-		name += " (being made)"
-	}
-	if s.GetMergingInto() != 0 {
-		name += " (merging into " + render.ShardName(s.GetMergingInto()) + ")"
-	}
-	return []string{name, render.KeyRange(s), render.NodeName(s.GetLeader()), fmt.Sprintf("%d.%d", s.GetConfVer(), s.GetVersion()),
-		strings.Join(nodes, " "), cli.Bytes(s.GetSizeBytes()), render.Requests(s.GetLoad()), cmp.Or(s.GetRule(), "-")}
+	return strings.Join(nodes, " ")
 }
 
 func newShardsLocate(o *env.Conn) *cobra.Command {
@@ -192,24 +196,7 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 		return err
 	}
 	fmt.Fprintln(c.OutOrStdout())
-	var rows [][]string
-	for _, r := range d.GetReplicas() {
-		row := []string{replicaName(s, r.GetReplicaId()), render.NodeName(r.GetNodeId()), r.GetRole()}
-		switch {
-		case r.GetError() != "":
-			row = append(row, "no answer: "+r.GetError())
-		case r.GetFaulted() != "":
-			row = append(row, "FAULTED: "+r.GetFaulted())
-		case r.GetUninitialised():
-			row = append(row, "empty, waits for a snapshot", fmt.Sprint(r.GetTerm()))
-		default:
-			row = append(row, stateOf(r), fmt.Sprint(r.GetTerm()), fmt.Sprint(r.GetCommit()), fmt.Sprint(r.GetApplied()),
-				logBounds(r), cli.Bytes(r.GetLogBytes()), cli.Bytes(r.GetDataBytes()))
-		}
-		rows = append(rows, row)
-	}
-	header := []string{"REPLICA", "NODE", "ROLE", "STATE", "TERM", "COMMIT", "APPLIED", "LOG", "LOG SIZE", "DATA"}
-	if err := cli.Table(c.OutOrStdout(), header, rows); err != nil {
+	if err := replicaColumns(s).Print(c.OutOrStdout(), d.GetReplicas()); err != nil {
 		return err
 	}
 	for _, r := range d.GetReplicas() {
@@ -217,12 +204,7 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 			continue
 		}
 		fmt.Fprintf(c.OutOrStdout(), "\nas the leader on %s sees them\n", render.NodeName(r.GetNodeId()))
-		var rows [][]string
-		for _, p := range r.GetProgress() {
-			rows = append(rows, progressRow(s, r, p))
-		}
-		header := []string{"REPLICA", "STATE", "MATCH", "NEXT", "LAG", "SNAPSHOT", "ACTIVE"}
-		if err := cli.Table(c.OutOrStdout(), header, rows); err != nil {
+		if err := followerColumns(s, r).Print(c.OutOrStdout(), r.GetProgress()); err != nil {
 			return err
 		}
 	}
@@ -231,6 +213,14 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 
 // stateOf is what a replica does: whether it leads, by a lease or without, and whether it sleeps.
 func stateOf(r *sharddv1.ReplicaStatus) string {
+	switch {
+	case r.GetError() != "":
+		return "no answer: " + r.GetError()
+	case r.GetFaulted() != "":
+		return "FAULTED: " + r.GetFaulted()
+	case r.GetUninitialised():
+		return "empty, waits for a snapshot"
+	}
 	state := r.GetRaftState()
 	if r.GetLease() {
 		state += ", leased"
@@ -253,18 +243,37 @@ func logBounds(r *sharddv1.ReplicaStatus) string {
 	return fmt.Sprintf("%d-%d", r.GetFirstIndex(), r.GetLastIndex())
 }
 
-// progressRow is one member as the leader sees it; its lag is in entries.
-func progressRow(s *sharddv1.ShardInfo, leader *sharddv1.ReplicaStatus, p *sharddv1.FollowerProgress) []string {
-	active, snapshot := "yes", "-"
-	if !p.GetRecentActive() {
-		active = "no"
+type replica = *sharddv1.ReplicaStatus
+
+func replicaColumns(s shard) render.Columns[replica] {
+	return render.Columns[replica]{
+		{Header: "REPLICA", Value: func(r replica) string { return replicaName(s, r.GetReplicaId()) }},
+		{Header: "NODE", Value: func(r replica) string { return render.NodeName(r.GetNodeId()) }},
+		{Header: "ROLE", Value: replica.GetRole},
+		{Header: "STATE", Value: stateOf, LastIf: func(r replica) bool { return r.GetError()+r.GetFaulted() != "" }},
+		{Header: "TERM", Value: func(r replica) string { return fmt.Sprint(r.GetTerm()) }, LastIf: replica.GetUninitialised},
+		{Header: "COMMIT", Value: func(r replica) string { return fmt.Sprint(r.GetCommit()) }},
+		{Header: "APPLIED", Value: func(r replica) string { return fmt.Sprint(r.GetApplied()) }},
+		{Header: "LOG", Value: logBounds},
+		{Header: "LOG SIZE", Value: func(r replica) string { return cli.Bytes(r.GetLogBytes()) }},
+		{Header: "DATA", Value: func(r replica) string { return cli.Bytes(r.GetDataBytes()) }},
 	}
-	if i := p.GetPendingSnapshot(); i > 0 {
-		snapshot = fmt.Sprintf("at %d", i)
+}
+
+type follower = *sharddv1.FollowerProgress
+
+// followerColumns show the replicas as the leader sees them. LAG counts Raft log entries.
+func followerColumns(s shard, leader replica) render.Columns[follower] {
+	return render.Columns[follower]{
+		{Header: "REPLICA", Value: func(p follower) string { return replicaName(s, p.GetReplicaId()) }},
+		{Header: "STATE", Value: follower.GetState},
+		{Header: "MATCH", Value: func(p follower) string { return fmt.Sprint(p.GetMatch()) }},
+		{Header: "NEXT", Value: func(p follower) string { return fmt.Sprint(p.GetNext()) }},
+		{Header: "LAG", Value: func(p follower) string { return fmt.Sprint(leader.LastIndex - min(p.Match, leader.LastIndex)) }},
+		{Header: "SNAPSHOT", Value: func(p follower) string { return fmt.Sprint("at ", p.GetPendingSnapshot()) },
+			OnlyIf: func(p follower) bool { return p.GetPendingSnapshot() > 0 }},
+		{Header: "ACTIVE", Value: func(p follower) string { return render.Either(p.GetRecentActive(), "yes", "no") }},
 	}
-	lag := leader.GetLastIndex() - min(p.GetMatch(), leader.GetLastIndex())
-	return []string{replicaName(s, p.GetReplicaId()), p.GetState(), fmt.Sprint(p.GetMatch()), fmt.Sprint(p.GetNext()),
-		fmt.Sprint(lag), snapshot, active}
 }
 
 // eventJSON is one event of the life of a shard.
@@ -292,7 +301,7 @@ it took in, which replicas and leaders it had. A shard that was merged away has 
 			if asJSON {
 				return cli.JSON(c.OutOrStdout(), render.ListOf(events, toEventJSON))
 			}
-			return eventTable(c, events)
+			return eventColumns.Print(c.OutOrStdout(), events)
 		}),
 	}
 	c.Flags().Uint32Var(&limit, "limit", 0, "show at most this many; 0 is 100")
@@ -305,19 +314,6 @@ func toEventJSON(e *sharddv1.ShardEvent) eventJSON {
 		j.Other = render.ShardName(e.GetOtherShardId())
 	}
 	return j
-}
-
-func eventTable(c *cobra.Command, events []*sharddv1.ShardEvent) error {
-	var rows [][]string
-	for _, e := range events {
-		other := "-"
-		if e.GetOtherShardId() != 0 {
-			other = render.ShardName(e.GetOtherShardId())
-		}
-		rows = append(rows, []string{render.LocalTime(e.GetUnixMs()), render.Age(e.GetUnixMs(), time.Now()),
-			strings.ReplaceAll(e.GetKind(), "-", " "), other, cli.Cut(e.GetDetail(), 1<<16)})
-	}
-	return cli.Table(c.OutOrStdout(), []string{"TIME", "AGE", "EVENT", "OTHER", "DETAIL"}, rows)
 }
 
 func newShardsTransfer(o *env.Conn) *cobra.Command {
@@ -399,4 +395,12 @@ the message names the node that is needed. A merge that is under way is aborted.
 			return err
 		}),
 	}
+}
+
+var eventColumns = render.Columns[*sharddv1.ShardEvent]{
+	{Header: "TIME", Value: func(e *sharddv1.ShardEvent) string { return render.LocalTime(e.GetUnixMs()) }},
+	{Header: "AGE", Value: func(e *sharddv1.ShardEvent) string { return render.Age(e.GetUnixMs(), time.Now()) }},
+	{Header: "EVENT", Value: func(e *sharddv1.ShardEvent) string { return strings.ReplaceAll(e.GetKind(), "-", " ") }},
+	{Header: "OTHER", Value: func(e *sharddv1.ShardEvent) string { return cmp.Or(toEventJSON(e).Other, "-") }},
+	{Header: "DETAIL", Value: func(e *sharddv1.ShardEvent) string { return render.Printable(e.GetDetail()) }},
 }

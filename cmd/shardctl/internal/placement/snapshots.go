@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -56,12 +55,10 @@ are down are left out.`,
 			if err != nil {
 				return err
 			}
-			var rows [][]string
 			out := []snapshotJSON{}
 			err = o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
 				list, err := a.ListSnapshots(ctx)
 				for _, s := range list {
-					rows = append(rows, snapshotRow(n.GetNodeId(), s))
 					out = append(out, snapshotJSON{SeenBy: render.NodeName(n.GetNodeId()), Sending: s.GetSending(),
 						Shard: render.ShardName(s.GetShardId()), From: render.NodeName(s.GetFromNode()), To: render.NodeName(s.GetToNode()),
 						ToReplica: s.GetToReplicaId(), Phase: s.GetPhase(), BytesDone: s.GetBytesDone(), BytesTotal: s.GetBytesTotal(),
@@ -73,32 +70,11 @@ are down are left out.`,
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error {
-				return cli.Table(w, []string{"NODE", "DIRECTION", "SHARD", "FROM", "TO", "PHASE", "BYTES", "RATE", "TOOK",
-					"PRIORITY"}, rows)
-			})
+			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return snapshotColumns.Print(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	return c
-}
-
-func snapshotRow(seenBy uint64, s *sharddv1.SnapshotProgress) []string {
-	direction := "receives"
-	if s.GetSending() {
-		direction = "sends"
-	}
-	size := cli.Bytes(s.GetBytesDone())
-	if s.GetBytesTotal() > 0 {
-		size = render.PartOf(s.GetBytesDone(), s.GetBytesTotal())
-	}
-	phase := s.GetPhase()
-	if s.GetDeclined() != "" {
-		phase += ": " + s.GetDeclined()
-	}
-	return []string{render.NodeName(seenBy), direction, fmt.Sprintf("%s/%d", render.ShardName(s.GetShardId()), s.GetToReplicaId()),
-		render.NodeName(s.GetFromNode()), render.NodeName(s.GetToNode()), phase, size, cli.Bytes(s.GetBytesPerSecond()) + "/s",
-		render.Clock(time.Duration(s.GetElapsedMs()) * time.Millisecond), s.GetPriority()}
 }
 
 // limitsJSON is how fast one node sends and receives snapshots.
@@ -132,27 +108,44 @@ good.`,
 			if err != nil {
 				return err
 			}
-			var rows [][]string
 			out := []limitsJSON{}
 			err = o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
 				s, r, err := a.SetSnapshotLimits(ctx, sendRate, receiveRate)
 				if err != nil {
 					return err
 				}
-				rows = append(rows, []string{render.NodeName(n.GetNodeId()), cli.Bytes(s) + "/s", cli.Bytes(r) + "/s"})
 				out = append(out, limitsJSON{Node: render.NodeName(n.GetNodeId()), Send: s, Receive: r})
 				return nil
 			})
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error {
-				return cli.Table(w, []string{"NODE", "SEND", "RECEIVE"}, rows)
-			})
+			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return rateColumns.Print(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	c.Flags().StringVar(&send, "send", "", "most bytes per second that the node sends, such as 16MiB")
 	c.Flags().StringVar(&receive, "receive", "", "most bytes per second that the node receives")
 	return c
+}
+
+var snapshotColumns = render.Columns[snapshotJSON]{
+	{Header: "NODE", Value: func(s snapshotJSON) string { return s.SeenBy }},
+	{Header: "DIRECTION", Value: func(s snapshotJSON) string { return render.Either(s.Sending, "sends", "receives") }},
+	{Header: "SHARD", Value: func(s snapshotJSON) string { return fmt.Sprintf("%s/%d", s.Shard, s.ToReplica) }},
+	{Header: "FROM", Value: func(s snapshotJSON) string { return s.From }},
+	{Header: "TO", Value: func(s snapshotJSON) string { return s.To }},
+	{Header: "PHASE", Value: func(s snapshotJSON) string { return s.Phase + render.Either(s.Declined == "", "", ": "+s.Declined) }},
+	{Header: "BYTES", Value: func(s snapshotJSON) string {
+		return render.Either(s.BytesTotal > 0, render.PartOf(s.BytesDone, s.BytesTotal), cli.Bytes(s.BytesDone))
+	}},
+	{Header: "RATE", Value: func(s snapshotJSON) string { return cli.Bytes(s.BytesPerSecond) + "/s" }},
+	{Header: "TOOK", Value: func(s snapshotJSON) string { return render.Clock(render.Millis(s.ElapsedMS)) }},
+	{Header: "PRIORITY", Value: func(s snapshotJSON) string { return s.Priority }},
+}
+
+var rateColumns = render.Columns[limitsJSON]{
+	{Header: "NODE", Value: func(l limitsJSON) string { return l.Node }},
+	{Header: "SEND", Value: func(l limitsJSON) string { return cli.Bytes(l.Send) + "/s" }},
+	{Header: "RECEIVE", Value: func(l limitsJSON) string { return cli.Bytes(l.Receive) + "/s" }},
 }

@@ -113,17 +113,8 @@ func explainText(w io.Writer, id uint64, r *sharddv1.ExplainZonesResponse) error
 		"spread", strings.Join(r.GetSpread(), "; ")); err != nil {
 		return err
 	}
-	var rows [][]string
-	for _, e := range r.GetReplicas() {
-		fits := "yes"
-		if !e.GetFits() {
-			fits = "NO"
-		}
-		rows = append(rows, []string{render.NodeName(e.GetNodeId()), e.GetRole(), fits, cmp.Or(e.GetLabels(), "-"),
-			cli.Cut(e.GetWhy(), 1<<16)})
-	}
 	fmt.Fprintln(w)
-	if err := cli.Table(w, []string{"NODE", "ROLE", "FITS", "LABELS", "WHY"}, rows); err != nil {
+	if err := fitColumns.Print(w, r.GetReplicas()); err != nil {
 		return err
 	}
 	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
@@ -282,9 +273,17 @@ func zonesChange(w io.Writer, r *sharddv1.ApplyZonesResponse, revision uint64) e
 		return err
 	}
 	for _, l := range r.GetDiff() {
-		if _, err := fmt.Fprintln(w, "  "+cli.Cut(l, 1<<16)); err != nil {
+		if _, err := fmt.Fprintln(w, "  "+render.Printable(l)); err != nil {
 			return err
 		}
 	}
 	return render.Section(w, "what the present nodes cannot satisfy", r.GetWarnings())
+}
+
+var fitColumns = render.Columns[*sharddv1.ExplainedReplica]{
+	{Header: "NODE", Value: func(e *sharddv1.ExplainedReplica) string { return render.NodeName(e.GetNodeId()) }},
+	{Header: "ROLE", Value: func(e *sharddv1.ExplainedReplica) string { return e.GetRole() }},
+	{Header: "FITS", Value: func(e *sharddv1.ExplainedReplica) string { return render.Either(e.GetFits(), "yes", "NO") }},
+	{Header: "LABELS", Value: func(e *sharddv1.ExplainedReplica) string { return cmp.Or(e.GetLabels(), "-") }},
+	{Header: "WHY", Value: func(e *sharddv1.ExplainedReplica) string { return render.Printable(e.GetWhy()) }},
 }

@@ -8,14 +8,13 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
-	"github.com/shardd/shardd/internal/cli"
 )
 
 // DriverState is the driver's state with its reason: "running", "waiting: for reports of n2".
 func DriverState(b *sharddv1.BalanceStatusResponse) string {
 	s := cmp.Or(b.GetState(), "unknown")
 	if d := strings.TrimSpace(b.GetDetail()); d != "" && !strings.HasPrefix(d, "paused: ") { // the pauses have their own line
-		s += ": " + cli.Cut(d, 1<<16)
+		s += ": " + Printable(d)
 	}
 	return s
 }
@@ -58,34 +57,21 @@ func ToCandidatesJSON(candidates []*sharddv1.Candidate) []CandidateJSON {
 	return out
 }
 
-// CandidateTable is an indented table of what was considered; the score is left out where nothing has one.
+// CandidateTable prints the candidates that the placement driver considered, if there are any.
 func CandidateTable(w io.Writer, candidates []*sharddv1.Candidate, indent string) error {
 	if len(candidates) == 0 {
 		return nil
 	}
-	scored := false
-	for _, k := range candidates {
-		scored = scored || k.GetScore() != 0
-	}
-	header := []string{"CANDIDATE", "VERDICT"}
-	if scored {
-		header = append(header, "SCORE")
-	}
-	header = append(header, "DETAIL")
-	var rows [][]string
-	for _, k := range candidates {
-		row := []string{cli.Cut(k.GetWhat(), 1<<16), k.GetVerdict()}
-		if scored {
-			row = append(row, score(k.GetScore()))
-		}
-		rows = append(rows, append(row, cli.Cut(k.GetDetail(), 1<<16)))
-	}
-	return Indented(w, header, rows, indent)
+	return candidateColumns.PrintIndented(w, candidates, indent)
 }
 
-func score(f float64) string {
-	if f == 0 {
-		return "-"
-	}
-	return fmt.Sprintf("%.3g", f)
+var candidateColumns = Columns[*sharddv1.Candidate]{
+	{Header: "CANDIDATE", Value: func(k *sharddv1.Candidate) string { return Printable(k.GetWhat()) }},
+	{Header: "VERDICT", Value: (*sharddv1.Candidate).GetVerdict},
+	{Header: "SCORE", Value: func(k *sharddv1.Candidate) string {
+		return fmt.Sprintf("%.3g", k.GetScore())
+	}, OnlyIf: scored, ShowIf: Any(scored)},
+	{Header: "DETAIL", Value: func(k *sharddv1.Candidate) string { return Printable(k.GetDetail()) }},
 }
+
+func scored(k *sharddv1.Candidate) bool { return k.GetScore() != 0 }

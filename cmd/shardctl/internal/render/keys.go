@@ -93,10 +93,22 @@ type RangeJSON struct {
 	Plain PlainJSON `json:"plain,omitempty"`
 }
 
-// ViewBounds returns the routing keys of a range.
-func ViewBounds(r *sharddv1.ViewRange) (start, end []byte) {
-	if len(r.GetEnd()) == 0 {
-		return base.UserKey(r.GetStart()), base.UserEnd()
+// routingKeys converts a range of user keys. An empty end is the end of all user keys.
+func routingKeys(start, end []byte) (_, _ []byte) {
+	if len(end) == 0 {
+		return base.UserKey(start), base.UserEnd()
 	}
-	return base.UserKey(r.GetStart()), base.UserKey(r.GetEnd())
+	return base.UserKey(start), base.UserKey(end)
+}
+
+// ToRangeJSON converts a range of user keys.
+func ToRangeJSON(start, end []byte) RangeJSON {
+	start, end = routingKeys(start, end)
+	return RangeJSON{Start: UserKey(start), End: UserKey(end), Plain: PlainRange(start, end)}
+}
+
+// UserRange is like KeyRange for a range of user keys.
+func UserRange(start, end []byte) string {
+	start, end = routingKeys(start, end)
+	return KeyRange(&sharddv1.ShardInfo{Start: start, End: end})
 }

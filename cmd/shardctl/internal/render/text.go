@@ -34,7 +34,7 @@ func Section(w io.Writer, title string, lines []string) error {
 		return err
 	}
 	for _, l := range lines {
-		if _, err := fmt.Fprintln(w, "  "+cli.Cut(l, 1<<16)); err != nil {
+		if _, err := fmt.Fprintln(w, "  "+Printable(l)); err != nil {
 			return err
 		}
 	}
@@ -76,19 +76,5 @@ func Print(c *cobra.Command, asJSON bool, answers any, err error, text func(w io
 	return err
 }
 
-// Indented writes a table with indent before each line. A nil header writes none.
-func Indented(w io.Writer, header []string, rows [][]string, indent string) error {
-	var b strings.Builder
-	if err := cli.Table(&b, header, rows); err != nil {
-		return err
-	}
-	for l := range strings.Lines(b.String()) {
-		if l == "\n" {
-			continue // no header
-		}
-		if _, err := io.WriteString(w, indent+l); err != nil {
-			return err
-		}
-	}
-	return nil
-}
+// Printable replaces the characters of a text from a node that could control the terminal.
+func Printable(text string) string { return cli.Cut(text, 1<<16) }

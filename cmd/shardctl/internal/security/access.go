@@ -271,7 +271,7 @@ func accessChange(w io.Writer, r *sharddv1.ApplyAccessResponse) error {
 		return err
 	}
 	for _, l := range r.GetDiff() {
-		if _, err := fmt.Fprintln(w, "  "+cli.Cut(l, 1<<16)); err != nil {
+		if _, err := fmt.Fprintln(w, "  "+render.Printable(l)); err != nil {
 			return err
 		}
 	}

@@ -143,22 +143,26 @@ func usageTable(w io.Writer, callers []callerJSON) error {
 		_, err := fmt.Fprintln(w, "Nobody is connected.")
 		return err
 	}
-	count := func(n uint64) string { return strconv.FormatUint(n, 10) }
-	share := func(l limitJSON, text func(uint64) string) string {
-		if l.Most == 0 {
-			return text(l.Used)
-		}
-		return text(l.Used) + " of " + text(l.Most)
-	}
-	rows := make([][]string, len(callers))
-	for i, c := range callers {
-		who := cli.Quote([]byte(c.Principal))
-		if c.Principal == "" {
-			who = "host " + c.Host
-		}
-		refused := c.Connections.Refused + c.Streams.Refused + c.Bytes.Refused + c.RequestsPerSecond.Refused
-		rows[i] = []string{c.Node, who, share(c.Connections, count), share(c.Streams, count), share(c.Bytes, cli.Bytes),
-			share(c.RequestsPerSecond, count), count(refused)}
-	}
-	return cli.Table(w, []string{"NODE", "WHO", "CONNECTIONS", "STREAMS", "BYTES", "REQUESTS/S", "REFUSED"}, rows)
+	return callerColumns.Print(w, callers)
+}
+
+var callerColumns = render.Columns[callerJSON]{
+	{Header: "NODE", Value: func(c callerJSON) string { return c.Node }},
+	{Header: "WHO", Value: func(c callerJSON) string {
+		return render.Either(c.Principal == "", "host "+c.Host, cli.Quote([]byte(c.Principal)))
+	}},
+	{Header: "CONNECTIONS", Value: func(c callerJSON) string { return c.Connections.text(decimal) }},
+	{Header: "STREAMS", Value: func(c callerJSON) string { return c.Streams.text(decimal) }},
+	{Header: "BYTES", Value: func(c callerJSON) string { return c.Bytes.text(cli.Bytes) }},
+	{Header: "REQUESTS/S", Value: func(c callerJSON) string { return c.RequestsPerSecond.text(decimal) }},
+	{Header: "REFUSED", Value: func(c callerJSON) string {
+		return decimal(c.Connections.Refused + c.Streams.Refused + c.Bytes.Refused + c.RequestsPerSecond.Refused)
+	}},
+}
+
+func decimal(n uint64) string { return strconv.FormatUint(n, 10) }
+
+// text returns "3 of 10", or "3" if there is no limit.
+func (l limitJSON) text(format func(uint64) string) string {
+	return format(l.Used) + render.Either(l.Most == 0, "", " of "+format(l.Most))
 }

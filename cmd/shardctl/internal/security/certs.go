@@ -172,18 +172,10 @@ func certsText(w io.Writer, all []pki.Description) error {
 		if !d.Key {
 			until = ", until " + d.Until.UTC().Format(time.DateOnly)
 		}
-		if _, err := fmt.Fprintf(w, "%s: %s%s\n", d.File, cli.Cut(who, 1<<16), until); err != nil {
+		if _, err := fmt.Fprintf(w, "%s: %s%s\n", d.File, render.Printable(who), until); err != nil {
 			return err
 		}
-		var rows [][]string
-		for _, f := range d.Fields {
-			counts := "no"
-			if f.Counts {
-				counts = "yes"
-			}
-			rows = append(rows, []string{f.Name, counts, cli.Cut(f.Value, 1<<16), f.Why})
-		}
-		if err := cli.Table(w, []string{"FIELD", "COUNTS", "VALUE", "WHY"}, rows); err != nil {
+		if err := fieldColumns.Print(w, d.Fields); err != nil {
 			return err
 		}
 		if err := render.Section(w, "problems", d.Problems); err != nil {
@@ -206,4 +198,11 @@ func caBeside(file string) string {
 		return ""
 	}
 	return ca
+}
+
+var fieldColumns = render.Columns[pki.Field]{
+	{Header: "FIELD", Value: func(f pki.Field) string { return f.Name }},
+	{Header: "COUNTS", Value: func(f pki.Field) string { return render.Either(f.Counts, "yes", "no") }},
+	{Header: "VALUE", Value: func(f pki.Field) string { return render.Printable(f.Value) }},
+	{Header: "WHY", Value: func(f pki.Field) string { return f.Why }},
 }
