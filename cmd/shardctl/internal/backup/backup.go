@@ -90,10 +90,7 @@ type backupCall struct {
 
 func runBackupCall(o *env.Conn, f func(context.Context, backupCall) error) func(*cobra.Command, []string) error {
 	return func(c *cobra.Command, args []string) error {
-		asJSON, err := o.JSON()
-		if err != nil {
-			return err
-		}
+		asJSON := o.JSON()
 		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 			call := backupCall{Command: c, admin: a, args: args, asJSON: asJSON, long: c.Context()}
 			if c.Flags().Changed("timeout") {

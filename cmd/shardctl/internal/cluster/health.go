@@ -31,16 +31,12 @@ is wrong, 7 if no endpoint answers. A node that is gone for good counts as wrong
 With --wait it asks again until all is well or the time is over.`,
 		Example: "  shardctl health --wait 30s",
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			asked := *o
 			asked.Timeout = max(o.Timeout, wait+o.Timeout)
 			return asked.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				checks, err := waitHealthy(ctx, a, o, wait)
 				if len(checks) > 0 {
-					if perr := PrintHealth(c, checks, asJSON); perr != nil {
+					if perr := PrintHealth(c, checks, o.JSON()); perr != nil {
 						return perr
 					}
 				}

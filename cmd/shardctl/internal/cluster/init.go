@@ -47,10 +47,6 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
   shardctl bench ycsb splits --shards 16 | shardctl init a:7400 b:7400 c:7400 --splits-file -`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			splits, err := f.keys(c.InOrStdin())
 			if err != nil {
 				return err
@@ -71,7 +67,7 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), map[string]any{"cluster_id": r.GetClusterId(), "existed": r.GetExisted(),
 						"shards": r.GetShards(), "nodes": nodes})
 				}

@@ -23,16 +23,12 @@ func newNodes(o *env.Conn) *cobra.Command {
 		Use:   "list",
 		Short: "List every registered node",
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.ListNodes(ctx)
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), render.ListOf(nodes, render.ToNodeJSON))
 				}
 				return nodeTable(c, nodes)
@@ -178,10 +174,6 @@ A dry run exits with 6 if something is in the way, even if the job would only wa
   shardctl nodes decommission n3 --wait`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			node, err := env.NodeID(c, o, args[0])
 			if err != nil {
 				return err
@@ -193,7 +185,7 @@ A dry run exits with 6 if something is in the way, even if the job would only wa
 			}); err != nil {
 				return err
 			}
-			return decommission(o, c, node, r, &f, asJSON)
+			return decommission(o, c, node, r, &f, o.JSON())
 		},
 	}
 	f.Add(c)
@@ -290,10 +282,6 @@ Shards that have lost most of their replicas are not helped by this: see "shardc
   shardctl nodes remove n3 --dead`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			node, err := env.NodeID(c, o, args[0])
 			if err != nil {
 				return err
@@ -310,7 +298,7 @@ Shards that have lost most of their replicas are not helped by this: see "shardc
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), map[string]any{"node": name, "commission": "removed", "shards": shards})
 				}
 				text := name + ": removed\n"

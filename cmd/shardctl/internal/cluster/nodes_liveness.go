@@ -50,12 +50,8 @@ support of a quorum answers reads alone, and an idle shard sleeps under it.
 GIVES is the support that the node gives the peer, HAS the support of the peer that it counts on; 7.2 is the second
 promise that the supporter has begun since its seventh start. Nodes that are down are left out.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			out := []livenessJSON{}
-			err = o.EachNode(c, node, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
+			err := o.EachNode(c, node, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
 				r, err := a.Liveness(ctx)
 				if err != nil {
 					return err
@@ -66,7 +62,7 @@ promise that the supporter has begun since its seventh start. Nodes that are dow
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return livenessText(w, out) })
+			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return livenessText(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")

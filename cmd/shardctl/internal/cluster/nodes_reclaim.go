@@ -40,22 +40,18 @@ The command waits without limit unless --timeout is given. After Ctrl-C the node
   shardctl nodes reclaim n2 -o json`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			nodes, err := startReclaims(c, o, args)
 			if err != nil {
 				return err
 			}
 			progress := c.ErrOrStderr()
-			if asJSON {
+			if o.JSON() {
 				progress = io.Discard
 			}
 			if err := followReclaims(c, o, nodes, progress); err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes),
+			return render.Print(c, o.JSON(), render.ListOf(nodes, (*reclaiming).toJSON), reclaimFailure(nodes),
 				func(w io.Writer) error { return reclaimColumns.Print(w, nodes) })
 		},
 	}
@@ -125,12 +121,8 @@ func startReclaims(c *cobra.Command, o *env.Conn, args []string) (nodes []*recla
 
 // followReclaims shows the progress until all nodes have ended.
 func followReclaims(c *cobra.Command, o *env.Conn, nodes []*reclaiming, w io.Writer) error {
-	ctx := c.Context()
-	if c.Flags().Changed("timeout") {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, o.Timeout)
-		defer cancel()
-	}
+	ctx, cancel := o.LongContext(c)
+	defer cancel()
 	a, err := o.OpenAdmin()
 	if err != nil {
 		return err

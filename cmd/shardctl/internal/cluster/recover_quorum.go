@@ -68,10 +68,7 @@ Exits with 0 once all is recovered, 1 if a shard could not be, 8 if it was cance
   shardctl unsafe recover-quorum --status`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+			asJSON := o.JSON()
 			switch {
 			case f.status:
 				return recoveryStatus(o, c, asJSON)
@@ -407,12 +404,8 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 		return o.Explain(c.Context(), err)
 	}
 	defer a.Close()
-	ctx := c.Context()
-	if c.Flags().Changed("timeout") {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, o.Timeout)
-		defer cancel()
-	}
+	ctx, cancel := o.LongContext(c)
+	defer cancel()
 	r, err := a.StartRecoveryWith(ctx, failed, plan.GetPlanToken(), f.options())
 	if err != nil && !env.Retryable(err) {
 		return o.Explain(ctx, err)

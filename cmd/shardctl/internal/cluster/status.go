@@ -23,10 +23,6 @@ func newStatus(o *env.Conn) *cobra.Command {
 		Use:   "status",
 		Short: "Sum the cluster up: nodes, shards, running jobs",
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				if err := o.RequireCluster(ctx, a); err != nil {
 					return err
@@ -50,7 +46,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 					return err
 				}
 				tls, tlsNext := tlsState(st.GetNodes())
-				if asJSON {
+				if o.JSON() {
 					out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
 						"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
 						"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),

@@ -133,16 +133,12 @@ func finalize(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionRes
 // WithVersion makes a call and shows the state that it returns.
 func withVersion(o *env.Conn, c *cobra.Command,
 	f func(context.Context, *admin.Client) (*sharddv1.ClusterVersionResponse, error)) error {
-	asJSON, err := o.JSON()
-	if err != nil {
-		return err
-	}
 	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 		v, err := f(ctx, a)
 		if err != nil {
 			return err
 		}
-		if asJSON {
+		if o.JSON() {
 			return cli.JSON(c.OutOrStdout(), toClusterVersionJSON(v))
 		}
 		return cli.Fields(c.OutOrStdout(), "version", fmt.Sprint(v.GetCluster()), "next", nextVersion(v),

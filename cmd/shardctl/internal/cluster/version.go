@@ -19,11 +19,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "version",
 		Short: "Print the version of shardctl and of the endpoints",
-		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+		RunE: func(c *cobra.Command, _ []string) (err error) {
 			v := cli.ReadVersion()
 			servers, spoken := map[string]string{}, map[string]render.VersionsJSON{}
 			cluster := uint32(0)
@@ -47,7 +43,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 					return nil
 				})
 			}
-			if asJSON {
+			if o.JSON() {
 				if jerr := cli.JSON(c.OutOrStdout(), map[string]any{"client": v, "servers": servers,
 					"cluster_version": cluster, "speaks": spoken}); jerr != nil {
 					return jerr

@@ -107,17 +107,15 @@ func newBenchPhase(o *env.Conn, name, short string,
 	run func(context.Context, ycsb.Config) (*ycsb.Report, error)) *cobra.Command {
 	var f benchFlags
 	c := &cobra.Command{
-		Use:   name,
-		Short: short,
+		Use:         name,
+		Annotations: map[string]string{env.ExtraFormat: "go"},
+		Short:       short,
 		Long: short + `.
 
 Prints a line a second on standard error while it goes on, then one line for each kind of operation and TOTAL in
 go-ycsb's format; -o json prints everything that was measured, -o go the Go benchmark format for benchstat. Exits with 1
 if an operation failed. --timeout bounds each operation, not the whole.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if err := o.Format("text", "json", "go"); err != nil {
-				return err
-			}
 			p, err := f.set(c)
 			if err != nil {
 				return err
@@ -198,10 +196,6 @@ func newBenchSplits(o *env.Conn) *cobra.Command {
 --splits-file -". YCSB's keys all begin with "user" and hashed digits, so that "init --shards" would put all of them
 into one shard. Asks no node.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			p, err := f.set(c)
 			if err != nil {
 				return err
@@ -214,7 +208,7 @@ into one shard. Asks no node.`,
 			for i, k := range splits {
 				keys[i] = cli.Quote(k)
 			}
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), keys)
 			}
 			for _, k := range keys {

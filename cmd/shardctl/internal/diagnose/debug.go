@@ -60,10 +60,6 @@ Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
   shardctl debug latency --for 30s --node n2 -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if over < 0 || over >= time.Hour {
 				return cli.Usagef("--for %s: want 0 to an hour", over)
 			}
@@ -91,7 +87,7 @@ Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
 				out = append(out, stagesOf(now, was)...)
 			}
 			sortStages(out)
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error {
+			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
 				if len(out) == 0 && err == nil {
 					_, err := fmt.Fprintf(w, "No request was followed in %s. Is there any load?\n", over)
 					return err

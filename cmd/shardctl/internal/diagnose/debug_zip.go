@@ -45,10 +45,6 @@ One endpoint that answers is enough. What could not be collected is listed, also
 		Example: "  shardctl debug zip\n  shardctl debug zip incident.zip --timeout 1m",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			b := &bundle{o: o, at: time.Now().UTC(), missing: []string{}}
 			name := b.at.Format("shardd-debug-20060102-150405.zip")
 			if len(args) > 0 {
@@ -57,7 +53,7 @@ One endpoint that answers is enough. What could not be collected is listed, also
 			if err := b.save(c.Context(), name); err != nil {
 				return o.Explain(c.Context(), err)
 			}
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), map[string]any{"file": name, "entries": b.entries, "missing": b.missing})
 			}
 			fmt.Fprintf(c.OutOrStdout(), "%s: %d files, without keys, values and secrets\n", name, b.entries)

@@ -41,10 +41,6 @@ or a group such as disk; a node that could not be checked is always reported:
 		Args:      cobra.ArbitraryArgs,
 		ValidArgs: known,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			for _, arg := range args {
 				if !slices.Contains(known, arg) {
 					near := config.Nearest(known, arg)
@@ -64,7 +60,7 @@ or a group such as disk; a node that could not be checked is always reported:
 				if !report.OK {
 					err = cli.Fail(cli.ExitUnhealthy, "", "unhealthy: %s", tally(report.Checks))
 				}
-				return render.Print(c, asJSON, report, err, func(w io.Writer) error { return doctorText(w, report, all) })
+				return render.Print(c, o.JSON(), report, err, func(w io.Writer) error { return doctorText(w, report, all) })
 			})
 		},
 	}

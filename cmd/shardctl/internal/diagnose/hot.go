@@ -51,10 +51,6 @@ one key that has most of the load says so: no split would help it.`,
 		Example: "  shardctl hot shards --by bytes --limit 5",
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := checkMeasure(by, measures); err != nil {
 				return err
 			}
@@ -63,7 +59,7 @@ one key that has most of the load says so: no split would help it.`,
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), render.ListOf(r.GetShards(), render.ToShardJSON))
 				}
 				return hotColumns.Print(c.OutOrStdout(), r.GetShards())
@@ -166,10 +162,6 @@ The older, the coarser.`,
   shardctl hot map --back 24h --by bytes`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := checkMeasure(f.by, by); err != nil {
 				return err
 			}
@@ -182,7 +174,7 @@ The older, the coarser.`,
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), toHotMapJSON(m))
 				}
 				for _, l := range drawHotMap(m, width, cli.Terminal(c.OutOrStdout())) {

@@ -46,11 +46,7 @@ has no quorum. No command breaks it, since the batch may have happened: bring th
 One endpoint that answers is enough. Keys that you may not read are hidden, and only admins see clients.`,
 		Example: "  shardctl locks\n  shardctl locks s12 -o json\n  shardctl locks --key account/ada",
 		Args:    cobra.MaximumNArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+		RunE: func(c *cobra.Command, args []string) (err error) {
 			if limit < 1 || limit > mostLocks {
 				return cli.Usagef("--limit %d: want 1 to %d", limit, mostLocks)
 			}
@@ -70,7 +66,7 @@ One endpoint that answers is enough. Keys that you may not read are hidden, and 
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), toLocksJSON(r))
 				}
 				return locksText(c.OutOrStdout(), r, "")

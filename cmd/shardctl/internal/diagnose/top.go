@@ -36,10 +36,6 @@ Keys: r, b, c, s order the shards by requests, bytes, processor, size; blank hol
   shardctl top --by cpu --once`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := checkMeasure(by, measures); err != nil {
 				return err
 			}
@@ -47,7 +43,7 @@ Keys: r, b, c, s order the shards by requests, bytes, processor, size; blank hol
 				return cli.Usagef("--every %s: want 100ms or more", every)
 			}
 			out := c.OutOrStdout()
-			if columns, _ := cli.Size(out); !asJSON && !once && columns > 0 && env.CanAsk(c.InOrStdin()) {
+			if columns, _ := cli.Size(out); !o.JSON() && !once && columns > 0 && env.CanAsk(c.InOrStdin()) {
 				return watchTop(o, c, by, every)
 			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
@@ -55,7 +51,7 @@ Keys: r, b, c, s order the shards by requests, bytes, processor, size; blank hol
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(out, topJSON(t))
 				}
 				return topText(out, t)

@@ -76,10 +76,6 @@ func newViewsList(o *env.Conn) *cobra.Command {
 		Long: `List the open views, the oldest first. KEEPS is the most disk space that a view keeps, on all its nodes together;
 -o json has it by node. Views share what they keep, so close the oldest first ("shardctl views close").`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				resp, err := a.ListViews(ctx)
 				if err != nil {
@@ -88,7 +84,7 @@ func newViewsList(o *env.Conn) *cobra.Command {
 				if silent := resp.GetSilentNodes(); len(silent) > 0 {
 					fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: copies there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 				}
-				return render.Print(c, asJSON, render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
+				return render.Print(c, o.JSON(), render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
 					return viewColumns.Print(w, resp.GetViews())
 				})
 			})
@@ -105,15 +101,11 @@ close the views of others.`,
 		Example: "  shardctl views close 5f0c2a9be1d47c36",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				if err := a.CloseView(ctx, args[0]); err != nil {
 					return err
 				}
-				return render.Print(c, asJSON, map[string]any{"id": args[0], "closed": true}, nil, func(w io.Writer) error {
+				return render.Print(c, o.JSON(), map[string]any{"id": args[0], "closed": true}, nil, func(w io.Writer) error {
 					_, err := fmt.Fprintf(w, "view %s is closed\n", args[0])
 					return err
 				})

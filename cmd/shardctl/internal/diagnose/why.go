@@ -87,12 +87,8 @@ The journal holds the latest decisions only. With --full the candidates of past 
 		Args:              cobra.RangeArgs(1, 2),
 		ValidArgsFunction: completeWhy(o),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if len(args) == 1 && args[0] == "writes" {
-				return whyWrites(c, o, asJSON)
+				return whyWrites(c, o, o.JSON())
 			}
 			s, err := whySubject(c, o, args)
 			if err != nil {
@@ -114,7 +110,7 @@ The journal holds the latest decisions only. With --full the candidates of past 
 				if locks != nil {
 					maps.Copy(out, toLocksJSON(locks))
 				}
-				return render.Print(c, asJSON, out, err, func(w io.Writer) error {
+				return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
 					if err := whyText(w, s.name, r, time.Now(), full); err != nil || locks == nil {
 						return err
 					}

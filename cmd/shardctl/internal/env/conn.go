@@ -4,6 +4,7 @@
 package env
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -70,7 +71,7 @@ func New(root *cobra.Command, getenv func(string) string, nw Network) *Conn {
 		if o.notices = new(notices); o.Output != "json" {
 			o.notices.w = c.ErrOrStderr()
 		}
-		return o.check()
+		return cmp.Or(o.check(), o.checkFormat(c))
 	}
 	f := root.PersistentFlags()
 	f.StringSliceVar(&o.Endpoints, "endpoints", nil,
@@ -159,18 +160,28 @@ func (o *Conn) OpenAdmin() (*admin.Client, error) {
 	return admin.Open(o.Endpoints, append(opts, o.Network.Options...)...)
 }
 
-// Format checks -o against the forms that a verb has.
-func (o *Conn) Format(forms ...string) error {
-	for _, f := range forms {
-		if o.Output == f {
-			return nil
-		}
+// ExtraFormat is the annotation of a command that takes a value for -o in addition to text and json.
+const ExtraFormat = "extra-format"
+
+func (o *Conn) checkFormat(c *cobra.Command) error {
+	formats := strings.Fields("text json " + c.Annotations[ExtraFormat])
+	if !slices.Contains(formats, o.Output) {
+		return cli.Usagef("-o %s: want %s", o.Output, strings.Join(formats, " or "))
 	}
-	return cli.Usagef("-o %s: want %s", o.Output, strings.Join(forms, " or "))
+	return nil
 }
 
-// JSON reports whether the output is JSON, after checking that it is that or text.
-func (o *Conn) JSON() (bool, error) { return o.Output == "json", o.Format("text", "json") }
+// JSON reports whether the user asked for JSON output.
+func (o *Conn) JSON() bool { return o.Output == "json" }
+
+// LongContext returns the context for work that takes a long time, such as waiting for a job. The context has a deadline only
+// if the user passed --timeout.
+func (o *Conn) LongContext(c *cobra.Command) (context.Context, context.CancelFunc) {
+	if c.Flags().Changed("timeout") {
+		return context.WithTimeout(c.Context(), o.Timeout)
+	}
+	return context.WithCancel(c.Context())
+}
 
 // WithAdmin runs f with an admin client, within the time-out.
 func (o *Conn) WithAdmin(c *cobra.Command, f func(ctx context.Context, a *admin.Client) error) error {
@@ -189,11 +200,8 @@ func (o *Conn) RunOnID(kind, prefix string,
 	f func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error,
 ) func(*cobra.Command, []string) error {
 	return func(c *cobra.Command, args []string) error {
-		asJSON, err := o.JSON()
-		if err != nil {
-			return err
-		}
 		var id uint64
+		var err error
 		if kind == "node" {
 			id, err = NodeID(c, o, args[0])
 		} else {
@@ -202,7 +210,7 @@ func (o *Conn) RunOnID(kind, prefix string,
 		if err != nil {
 			return err
 		}
-		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error { return f(ctx, a, c, id, asJSON) })
+		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error { return f(ctx, a, c, id, o.JSON()) })
 	}
 }
 

@@ -41,7 +41,7 @@ Credentials of a context go only to nodes that the CA of the same context has si
 The file is shardctl/config.yaml below your configuration directory (~/.config), or the one that ` + contexts.Variable + ` names.
 It holds the names of files, and no secret.`,
 		// These commands have to work whatever flags, environment and contexts say.
-		PersistentPreRunE: func(*cobra.Command, []string) error { return nil },
+		PersistentPreRunE: func(c *cobra.Command, _ []string) error { return o.checkFormat(c) },
 	}
 	c.AddCommand(newContextAdd(o), newContextUse(o), newContextList(o), newContextShow(o), newContextRename(o), newContextRemove(o))
 	return c
@@ -90,10 +90,6 @@ other cluster, should its nodes come to stand at the same addresses.`,
   shardctl context add prod --endpoints a:7400,b:7400 --tls-ca ca.crt --tls-cert me.crt --tls-key me.key`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := contexts.CheckName(args[0]); err != nil {
 				return cli.Usagef("%w", err)
 			}
@@ -138,7 +134,7 @@ other cluster, should its nodes come to stand at the same addresses.`,
 			if err != nil {
 				return err
 			}
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), toContextJSON(made, current))
 			}
 			return addedText(c.OutOrStdout(), made, current)
@@ -223,10 +219,6 @@ commands go to ` + DefaultEndpoint + ` then, without TLS.`,
 		Args:              cobra.ExactArgs(1),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			endpoints := []string{DefaultEndpoint}
 			if err := contextsOf(o).change(func(f *contexts.File) error {
 				if args[0] != contexts.Default {
@@ -240,10 +232,10 @@ commands go to ` + DefaultEndpoint + ` then, without TLS.`,
 			}); err != nil {
 				return err
 			}
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), map[string]any{"name": args[0], "endpoints": endpoints})
 			}
-			_, err = fmt.Fprintf(c.OutOrStdout(), "commands go to %s now (context %s)\n", strings.Join(endpoints, ", "), args[0])
+			_, err := fmt.Fprintf(c.OutOrStdout(), "commands go to %s now (context %s)\n", strings.Join(endpoints, ", "), args[0])
 			return err
 		},
 	}
@@ -255,16 +247,12 @@ func newContextList(o *Conn) *cobra.Command {
 		Short: "List the contexts",
 		Args:  cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			f, err := contextsOf(o).read()
 			if err != nil {
 				return err
 			}
 			all := render.ListOf(f.All(), func(c *contexts.Context) contextJSON { return toContextJSON(c, f.Current()) })
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), all)
 			}
 			if len(all) == 0 {
@@ -285,10 +273,6 @@ variable, a context or the default.`,
 		Args:              cobra.MaximumNArgs(1),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if len(args) > 0 {
 				f, err := contextsOf(o).read()
 				if err != nil {
@@ -298,7 +282,7 @@ variable, a context or the default.`,
 				if err != nil {
 					return aboutContext(err)
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), toContextJSON(x, f.Current()))
 				}
 				return cli.Fields(c.OutOrStdout(), "endpoints", strings.Join(x.Endpoints, ","), "tls-ca", x.CA, "tls-cert", x.Cert,
@@ -315,7 +299,7 @@ variable, a context or the default.`,
 			} else {
 				defer a.Close()
 			}
-			return showSettled(c.OutOrStdout(), o, asJSON)
+			return showSettled(c.OutOrStdout(), o, o.JSON())
 		},
 	}
 }
@@ -345,10 +329,6 @@ func newContextRename(o *Conn) *cobra.Command {
 		Args:              cobra.ExactArgs(2),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := contexts.CheckName(args[1]); err != nil {
 				return cli.Usagef("%w", err)
 			}
@@ -360,10 +340,10 @@ func newContextRename(o *Conn) *cobra.Command {
 			}); err != nil {
 				return err
 			}
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), map[string]any{"name": args[1], "was": args[0]})
 			}
-			_, err = fmt.Fprintf(c.OutOrStdout(), "context %s is now %s\n", args[0], args[1])
+			_, err := fmt.Fprintf(c.OutOrStdout(), "context %s is now %s\n", args[0], args[1])
 			return err
 		},
 	}
@@ -378,10 +358,6 @@ elsewhere.`,
 		Args:              cobra.ExactArgs(1),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := contextsOf(o).change(func(f *contexts.File) error {
 				if f.Current() == args[0] {
 					return cli.Fail(cli.ExitConflict, "Nothing was changed. `shardctl context use "+contexts.Default+"`, or another name, comes first.",
@@ -391,10 +367,10 @@ elsewhere.`,
 			}); err != nil {
 				return err
 			}
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), map[string]any{"removed": args[0]})
 			}
-			_, err = fmt.Fprintf(c.OutOrStdout(), "context %s removed\n", args[0])
+			_, err := fmt.Fprintf(c.OutOrStdout(), "context %s removed\n", args[0])
 			return err
 		},
 	}

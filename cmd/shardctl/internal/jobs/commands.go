@@ -39,16 +39,12 @@ func newJobsList(o *env.Conn) *cobra.Command {
 		Use:   "list",
 		Short: "List jobs, newest first",
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				jobs, err := a.ListJobs(ctx, running, limit)
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), render.ListOf(jobs, ToJSON))
 				}
 				return Columns.Print(c.OutOrStdout(), jobs)
@@ -118,15 +114,11 @@ gives up after a minute of silence, or after --timeout if that is given. Ctrl-C 
 Exits with the job's result: 0 done, 1 failed, 4 done with findings (verify), 8 cancelled.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			id, err := input.ID("job", "j", args[0])
 			if err != nil {
 				return err
 			}
-			return Follow(o, c, id, nil, asJSON)
+			return Follow(o, c, id, nil, o.JSON())
 		},
 	}
 }
@@ -145,10 +137,7 @@ With --wait it is followed until it has stopped. Exits with 0 if the job is or w
 another way before.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+			asJSON := o.JSON()
 			id, err := input.ID("job", "j", args[0])
 			if err != nil {
 				return err

@@ -35,10 +35,7 @@ result: 0 done, 1 failed, 8 cancelled. A dry run exits with 6 if the job would b
 
 // Start begins a job and follows it or prints its id; with --dry-run it only prints the plan.
 func Start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) error {
-	asJSON, err := o.JSON()
-	if err != nil {
-		return err
-	}
+	asJSON := o.JSON()
 	var started *sharddv1.Job
 	if err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) (err error) {
 		started, err = a.StartJob(ctx, spec, f.DryRun)
@@ -60,7 +57,7 @@ func Start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 		return cli.JSON(out, ToJSON(started))
 	}
 	name := render.JobName(started.GetJobId())
-	_, err = fmt.Fprintf(out, "job %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n", name,
+	_, err := fmt.Fprintf(out, "job %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n", name,
 		render.JobTitle(started.GetSpec()))
 	return err
 }

@@ -133,12 +133,8 @@ func newView(w io.Writer, asJSON bool) jobView {
 
 // watchJob follows a job and gives its end as text or JSON and as the exit code. --timeout bounds it only if given.
 func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
-	ctx := c.Context()
-	if c.Flags().Changed("timeout") {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, o.Timeout)
-		defer cancel()
-	}
+	ctx, cancel := o.LongContext(c)
+	defer cancel()
 	w := &watcher{get: func(ctx context.Context) (*sharddv1.Job, error) { return a.GetJob(ctx, id) },
 		view: newView(c.OutOrStdout(), asJSON), pause: ctxutil.Sleep, now: time.Now}
 	j, err := w.follow(ctx, last)

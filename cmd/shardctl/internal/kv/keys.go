@@ -34,10 +34,7 @@ The leader of the shard is read, unless --follower or --stale let any replica se
 			"  shardctl get greeting --stale 2s --labels zone=a",
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+			asJSON := o.JSON()
 			key, err := enc.Read(args[0])
 			if err != nil {
 				return err
@@ -88,10 +85,6 @@ error may leave a part of them. An empty KEY is a prefix of every key, for which
 		Example: "  shardctl del greeting\n  shardctl del user/ --prefix",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			key, err := enc.Read(args[0])
 			if err != nil {
 				return err
@@ -105,7 +98,7 @@ error may leave a part of them. An empty KEY is a prefix of every key, for which
 				text := "%s: gone\n"
 				if prefix {
 					text = "no key begins with %s\n"
-					if asJSON || mayHaveKeys(ctx, db.Prefix(key), o.Timeout/4) {
+					if o.JSON() || mayHaveKeys(ctx, db.Prefix(key), o.Timeout/4) {
 						text = "all keys that begin with %s: gone\n"
 					}
 					err = db.Prefix(key).DeleteAll(ctx)
@@ -115,7 +108,7 @@ error may leave a part of them. An empty KEY is a prefix of every key, for which
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), render.WithKey(map[string]any{"deleted": true}, key))
 				}
 				_, err := fmt.Fprintf(c.OutOrStdout(), text, cli.Quote(key))
@@ -152,10 +145,6 @@ func newPut(o *env.Conn) *cobra.Command {
   shardctl put --hex 00ff 68656c6c6f`,
 		Args: cobra.ExactArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			key, value, err := keyValue(c, args[0], args[1], enc)
 			if err != nil {
 				return err
@@ -165,7 +154,7 @@ func newPut(o *env.Conn) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				return written(c, asJSON, key, version)
+				return written(c, o.JSON(), key, version)
 			})
 		},
 	}
@@ -184,10 +173,6 @@ func newCAS(o *env.Conn) *cobra.Command {
 key must be absent. Exits with 6 and writes nothing if it has another one. "shardctl txn" does that for several keys.`,
 		Args: cobra.ExactArgs(3),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			expect, err := strconv.ParseUint(args[1], 10, 64)
 			if err != nil {
 				return cli.Usagef("%q is not a version: want a whole number, 0 for absent", args[1])
@@ -201,7 +186,7 @@ key must be absent. Exits with 6 and writes nothing if it has another one. "shar
 				if err != nil {
 					return err
 				}
-				return written(c, asJSON, key, version)
+				return written(c, o.JSON(), key, version)
 			})
 		},
 	}

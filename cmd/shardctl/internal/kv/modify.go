@@ -35,10 +35,6 @@ and "put" work on them. A negative NUMBER needs -- before it. "shardctl txn" als
 		Example: "  shardctl add visits\n  shardctl add stock/pen -- -3\n  shardctl add requests/ada --ttl 1m",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			key, err := enc.Read(args[0])
 			if err != nil {
 				return err
@@ -52,7 +48,7 @@ and "put" work on them. A negative NUMBER needs -- before it. "shardctl txn" als
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), render.WithKey(map[string]any{"value": strconv.FormatInt(sum, 10)}, key))
 				}
 				_, err = fmt.Fprintln(c.OutOrStdout(), sum)
@@ -75,10 +71,6 @@ func newTTL(o *env.Conn) *cobra.Command {
 		Example: "  shardctl ttl session/ada\n  shardctl ttl session/ada 30m",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			key, err := enc.Read(args[0])
 			if err != nil {
 				return err
@@ -102,9 +94,9 @@ func newTTL(o *env.Conn) *cobra.Command {
 				case err != nil:
 					return err
 				case ttl != 0:
-					return written(c, asJSON, key, v.Version)
+					return written(c, o.JSON(), key, v.Version)
 				}
-				return printExpiry(c, asJSON, key, v)
+				return printExpiry(c, o.JSON(), key, v)
 			})
 		},
 	}

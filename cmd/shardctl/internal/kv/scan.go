@@ -41,10 +41,6 @@ read, unless --follower or --stale let any replica serve.`,
 			"  shardctl scan --parallel 8 --stale 5s --labels zone=a > all.txt",
 		Args: cobra.MaximumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if f.prefix != "" && len(args) > 0 {
 				return cli.Usagef("give --prefix or START and END, not both")
 			}
@@ -63,7 +59,7 @@ read, unless --follower or --stale let any replica serve.`,
 				if err != nil {
 					return err
 				}
-				return f.run(ctx, c, r, asJSON, opts)
+				return f.run(ctx, c, r, o.JSON(), opts)
 			})
 		},
 	}

@@ -46,10 +46,9 @@ blanks in double quotes, and a line that begins with # is a comment.`,
   printf '%s\n' 'if-value stock/pen 1' 'del stock/pen' 'put order/9 "one pen"' | shardctl txn`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
+			asJSON := o.JSON()
+			var err error
 			switch {
-			case err != nil:
-				return err
 			case len(args) > 0 && file != "":
 				err = errors.New("give steps as arguments or --file, not both")
 			case len(args) > 0:

@@ -37,10 +37,6 @@ exit code is 6. With --reset-if-lost a line "reset" names their range instead, a
 		Example: "  shardctl watch --prefix config/\n  shardctl watch leader --now --limit 1\n  shardctl watch a m --marks -o json",
 		Args:    cobra.MaximumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			opts, err := f.options(c, args)
 			if err != nil {
 				return err
@@ -53,7 +49,7 @@ exit code is 6. With --reset-if-lost a line "reset" names their range instead, a
 				if key, _ := r.Bounds(); len(args) == 1 {
 					r = db.Key(key)
 				}
-				return f.run(ctx, c, r, asJSON, opts)
+				return f.run(ctx, c, r, o.JSON(), opts)
 			})
 		},
 	}

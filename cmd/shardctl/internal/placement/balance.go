@@ -96,16 +96,12 @@ An operator j9 is a job ("shardctl jobs describe j9"); one of the form t7 is a t
 explains both.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				b, err := a.BalanceStatus(ctx)
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), ToBalanceJSON(b))
 				}
 				return balanceText(c.OutOrStdout(), b, ended)
@@ -241,16 +237,12 @@ func someParts(args []string) ([]string, error) {
 // setBalance makes the call and shows the settings that the driver then has.
 func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
 	show func(c *cobra.Command, r *sharddv1.SetBalanceResponse) error) error {
-	asJSON, err := o.JSON()
-	if err != nil {
-		return err
-	}
 	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 		r, err := a.SetBalance(ctx, req)
 		if err != nil {
 			return err
 		}
-		if asJSON {
+		if o.JSON() {
 			return cli.JSON(c.OutOrStdout(), map[string]any{"paused": append([]string{}, r.GetPaused()...),
 				"limits": toLimitsJSON(r.GetLimits())})
 		}

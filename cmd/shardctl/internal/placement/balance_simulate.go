@@ -63,10 +63,6 @@ label.`,
   shardctl balance simulate --lose rack=r7 --rules rules.yaml`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			req, err := f.request(c, o)
 			if err != nil {
 				return err
@@ -81,7 +77,7 @@ label.`,
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), simulationJSON(r))
 				}
 				return simulationText(c.OutOrStdout(), r, moves)

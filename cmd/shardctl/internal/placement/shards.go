@@ -33,10 +33,6 @@ func newShardsList(o *env.Conn) *cobra.Command {
 		Use:   "list",
 		Short: "List shards in key order, the system's own first",
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				var shards []shard
 				for s, err := range a.ListShards(ctx) {
@@ -48,7 +44,7 @@ func newShardsList(o *env.Conn) *cobra.Command {
 					}
 					shards = append(shards, s)
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), render.ListOf(shards, render.ToShardJSON))
 				}
 				return shardColumns.Print(c.OutOrStdout(), shards)
@@ -93,10 +89,6 @@ func newShardsLocate(o *env.Conn) *cobra.Command {
 		Short: "Say which shard holds a key and which node leads it",
 		Args:  cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			key, err := enc.Read(args[0])
 			if err != nil {
 				return err
@@ -119,7 +111,7 @@ func newShardsLocate(o *env.Conn) *cobra.Command {
 					nodes = append(nodes, render.NodeName(n))
 				}
 				start, end := boundName(s.Start), boundName(s.End)
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), map[string]any{"key": cli.Quote(key), "shard": render.ShardName(s.ID), "start": start,
 						"end": end, "leader": render.NodeName(s.Leader), "nodes": nodes, "conf_ver": s.ConfVer, "version": s.Version,
 						"plain": render.WithKey(render.PlainRange(base.UserKey(s.Start), base.UserKey(s.End)), key)})
@@ -324,10 +316,6 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 		Example: "  shardctl shards transfer-leader s7 --to n2",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			shard, err := input.ID("shard", "s", args[0])
 			if err != nil {
 				return err
@@ -344,7 +332,7 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), map[string]any{"shard": render.ShardName(shard), "from": render.NodeName(r.GetFromNode()),
 						"to": render.NodeName(r.GetToNode()), "term": r.GetTerm()})
 				}

@@ -51,12 +51,8 @@ func newSnapshotsList(o *env.Conn) *cobra.Command {
 		Long: `List the snapshots that the nodes send and receive; each stream appears once for each of its ends. Nodes that
 are down are left out.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			out := []snapshotJSON{}
-			err = o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
+			err := o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
 				list, err := a.ListSnapshots(ctx)
 				for _, s := range list {
 					out = append(out, snapshotJSON{SeenBy: render.NodeName(n.GetNodeId()), Sending: s.GetSending(),
@@ -70,7 +66,7 @@ are down are left out.`,
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return snapshotColumns.Print(w, out) })
+			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return snapshotColumns.Print(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
@@ -96,10 +92,6 @@ good.`,
   shardctl snapshots limits --send 16MiB --receive 16MiB
   shardctl snapshots limits --node n3 --receive 128MiB`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			sendRate, err := input.BytesFlag("send", send)
 			if err != nil {
 				return err
@@ -120,7 +112,7 @@ good.`,
 			if len(out) == 0 && err != nil {
 				return err
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return rateColumns.Print(w, out) })
+			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return rateColumns.Print(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")

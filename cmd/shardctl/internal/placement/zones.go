@@ -38,16 +38,12 @@ defaults.`,
 		Example: `  shardctl zones get > rules.yaml`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				r, err := a.GetZones(ctx)
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()})
 				}
 				yaml := strings.TrimSpace(r.GetYaml())
@@ -153,10 +149,6 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
   shardctl zones apply -f rules.yaml`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if file == "" {
 				return cli.Usagef("-f is not set: name a file of rules (`shardctl zones get` prints the present ones)")
 			}
@@ -167,7 +159,7 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
 			if err != nil {
 				return err
 			}
-			return applyZones(o, c, yaml, dryRun, yes, asJSON)
+			return applyZones(o, c, yaml, dryRun, yes, o.JSON())
 		},
 	}
 	c.Flags().StringVarP(&file, "file", "f", "", "file of rules; - is standard input")

@@ -58,10 +58,6 @@ line "version" keeps a change from undoing one that somebody else has made meanw
 		Example: "  shardctl access show > access.yaml",
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				r, err := a.GetAccess(ctx)
 				if err != nil {
@@ -71,7 +67,7 @@ line "version" keeps a change from undoing one that somebody else has made meanw
 				if r.GetVersion() != 0 {
 					at = time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339)
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at,
 						nodeList(r.GetBehind())})
 				}
@@ -132,10 +128,6 @@ each that it takes. FILE - is standard input.`,
 		Example: "  shardctl access diff access.yaml",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			text, err := readAccess(c, args[0])
 			if err != nil {
 				return err
@@ -145,7 +137,7 @@ each that it takes. FILE - is standard input.`,
 				if err != nil {
 					return err
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), toAppliedAccess(r, false))
 				}
 				return accessChange(c.OutOrStdout(), r)
@@ -170,10 +162,6 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
   shardctl access apply access.yaml`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if args[0] == "-" && !yes && !dryRun {
 				return cli.Usagef("the document comes from standard input, so nobody can be asked: give --yes or --dry-run")
 			}
@@ -181,7 +169,7 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
 			if err != nil {
 				return err
 			}
-			return applyAccess(o, c, text, dryRun, yes, asJSON)
+			return applyAccess(o, c, text, dryRun, yes, o.JSON())
 		},
 	}
 	c.Flags().BoolVar(&dryRun, "dry-run", false, "only check and show")
@@ -299,11 +287,7 @@ decides by.`,
 		Example: `  shardctl access explain shop shop/1 --may write
   shardctl access explain reports a --to m`,
 		Args: cobra.ExactArgs(2),
-		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+		RunE: func(c *cobra.Command, args []string) (err error) {
 			req := &sharddv1.ExplainAccessRequest{Principal: args[0], May: may}
 			if req.Key, err = input.ReadKey(args[1], isHex); err != nil {
 				return cli.Usagef("KEY: %w", err)
@@ -322,7 +306,7 @@ decides by.`,
 				for i, g := range r.GetGrants() {
 					grants[i] = fmt.Sprintf("line %d: %s", g.GetLine(), g.GetGrant())
 				}
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), explainedAccess{r.GetAllowed(), r.GetWhy(), grants,
 						append([]string{}, r.GetMissing()...), r.GetRemedy(), r.GetVersion()})
 				}

@@ -48,10 +48,6 @@ REFUSED is how often a limit was met. The key limits of the access document chan
   shardctl access usage --node n2 -o json`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if over <= 0 || over >= time.Hour {
 				return cli.Usagef("--for %s: want more than 0, and less than an hour", over)
 			}
@@ -77,7 +73,7 @@ REFUSED is how often a limit was met. The key limits of the access document chan
 					out = append(out, usageOf(now, before[i])...)
 				}
 			}
-			return render.Print(c, asJSON, out, err, func(w io.Writer) error { return usageTable(w, out) })
+			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return usageTable(w, out) })
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")

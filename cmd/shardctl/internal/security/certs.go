@@ -122,11 +122,7 @@ It exits with 4 if something is wrong.`,
 		Example: `  shardctl certs show certs/*.crt
   shardctl certs show /etc/pki/node1.pem --ca /etc/pki/root.pem -o json`,
 		Args: cobra.MinimumNArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+		RunE: func(c *cobra.Command, args []string) (err error) {
 			var all []pki.Description
 			for _, f := range args {
 				more, err := pki.Describe(f, cmp.Or(ca, caBeside(f)), time.Now())
@@ -135,7 +131,7 @@ It exits with 4 if something is wrong.`,
 				}
 				all = append(all, more...)
 			}
-			if asJSON {
+			if o.JSON() {
 				err = cli.JSON(c.OutOrStdout(), render.ListOf(all, toCertJSON))
 			} else {
 				err = certsText(c.OutOrStdout(), all)

@@ -122,14 +122,10 @@ exchange them; --only-new ends that. With --same-key the certificates that there
   shardctl certs ca --cluster 6f1d2c3b4a5968778695a4b3c2d1e0f0 --ca-key /media/stick/ca.key`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if only {
-				return m.onlyNew(c, asJSON)
+				return m.onlyNew(c, o.JSON())
 			}
-			return m.makeCA(c, asJSON)
+			return m.makeCA(c, o.JSON())
 		},
 	}
 	m.flags(c, pki.CATTL)
@@ -222,10 +218,6 @@ that they are given.`,
   shardctl certs node 2 --renew`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			n, err := input.ID("node", "n", args[0])
 			if err != nil {
 				return err
@@ -242,7 +234,7 @@ that they are given.`,
 			if m.renew {
 				next = fmt.Sprintf("Copy both to the machine of n%d. It takes them within seconds, without a restart.\n", n)
 			}
-			return m.issue(c, asJSON, stem, pki.Identity{Node: base.StoreID(n)}, next)
+			return m.issue(c, o.JSON(), stem, pki.Identity{Node: base.StoreID(n)}, next)
 		},
 	}
 	m.flags(c, pki.DefaultTTL)
@@ -262,10 +254,6 @@ document name it, and so does the audit.`,
   shardctl certs client ada@example.com --ttl 90d`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if err := pki.CheckPrincipal(args[0]); err != nil {
 				return cli.Usagef("%w", err)
 			}
@@ -276,7 +264,7 @@ document name it, and so does the audit.`,
 			if m.renew {
 				next = fmt.Sprintf("Give both to %s. A running Go client takes them with its next connection.\n", args[0])
 			}
-			return m.issue(c, asJSON, stem, pki.Identity{Principal: args[0]}, next)
+			return m.issue(c, o.JSON(), stem, pki.Identity{Principal: args[0]}, next)
 		},
 	}
 	m.flags(c, pki.DefaultTTL)

@@ -29,10 +29,6 @@ taking it out at once ends them all.`,
 		Example: `  shardctl certs token-key`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			key := cmp.Or(key, d.file("token.key"))
 			s, err := pki.ReadSigner(key)
 			existed := err == nil && !renew
@@ -46,7 +42,7 @@ taking it out at once ends them all.`,
 				}
 			}
 			k := s.Key()
-			if asJSON {
+			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), map[string]any{"file": key, "existed": existed, "name": k.ID(), "key": k.String()})
 			}
 			_, err = fmt.Fprintf(c.OutOrStdout(), `%s: private key that signs tokens
@@ -90,11 +86,7 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 		Example: `  shardctl certs token shop --out shop.token
   export SHARDCTL_TOKEN=$(shardctl certs token shop --ttl 1h)`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
+		RunE: func(c *cobra.Command, args []string) (err error) {
 			if err := pki.CheckPrincipal(args[0]); err != nil {
 				return cli.Usagef("%w", err)
 			}
@@ -122,7 +114,7 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 			said := map[string]any{"principal": args[0], "cluster": id.Cluster.String(), "until": until.Format(time.RFC3339)}
 			if out == "" {
 				said["token"] = token
-				if asJSON {
+				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), said)
 				}
 				_, err = fmt.Fprintln(c.OutOrStdout(), token)
@@ -133,7 +125,7 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 			} else if err != nil {
 				return err
 			}
-			if asJSON {
+			if o.JSON() {
 				said["file"] = out
 				return cli.JSON(c.OutOrStdout(), said)
 			}

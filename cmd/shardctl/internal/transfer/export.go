@@ -64,9 +64,6 @@ that was interrupted goes on with --resume after the last row in the file.`,
 			if f.format == "" && input.IsCSV(name) {
 				f.format = "csv"
 			}
-			if _, err := o.JSON(); err != nil {
-				return err
-			}
 			prefix, err := f.enc.Read(f.prefix)
 			f.prefix = string(prefix)
 			switch {

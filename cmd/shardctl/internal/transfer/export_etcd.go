@@ -37,9 +37,7 @@ anew. It also says with which --from it goes on, but the rest is then of a later
 		Example: "  shardctl export etcd http://etcd1:2379 --check\n  shardctl export etcd http://etcd1:2379 --prefix app/ --to-prefix /app/",
 		Args:    etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
-			if f.asJSON, err = o.JSON(); err != nil {
-				return err
-			}
+			f.asJSON = o.JSON()
 			if err := f.settle(c); err != nil {
 				return err
 			}

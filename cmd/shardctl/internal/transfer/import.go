@@ -59,10 +59,6 @@ them is written. An import that was interrupted says with which --from-line it g
 		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --check\n  zcat all.jsonl.gz | shardctl import -",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			asJSON, err := o.JSON()
-			if err != nil {
-				return err
-			}
 			if f.format == "" && input.IsCSV(args[0]) {
 				f.format = "csv"
 			}
@@ -83,13 +79,13 @@ them is written. An import that was interrupted says with which --from-line it g
 			}
 			if f.onlyChecked {
 				im := &importer{flags: &f, done: newRowProgress(c, "checked")}
-				return errors.Join(im.read(in, args[0]), im.done.end(asJSON))
+				return errors.Join(im.read(in, args[0]), im.done.end(o.JSON()))
 			}
 			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error {
 				im := &importer{flags: &f, ctx: ctx, db: db, done: newRowProgress(c, "imported")}
 				err := im.read(in, args[0])
 				if err == nil {
-					return im.done.end(asJSON)
+					return im.done.end(o.JSON())
 				}
 				err = o.Explain(ctx, err)
 				if e := new(cli.Error); errors.As(err, &e) && im.stored > 0 {

@@ -45,9 +45,7 @@ which --from it goes on; it may also begin anew.`,
 			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
 		Args: etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
-			if f.asJSON, err = o.JSON(); err != nil {
-				return err
-			}
+			f.asJSON = o.JSON()
 			switch err := f.settle(c); {
 			case err != nil:
 				return err
@@ -58,12 +56,8 @@ which --from it goes on; it may also begin anew.`,
 			case !f.onlyChecked:
 				return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error { return f.run(ctx, o, c, db, args[0]) })
 			}
-			ctx := c.Context()
-			if c.Flags().Changed("timeout") {
-				var cancel context.CancelFunc
-				ctx, cancel = context.WithTimeout(ctx, o.Timeout)
-				defer cancel()
-			}
+			ctx, cancel := o.LongContext(c)
+			defer cancel()
 			return o.Explain(ctx, f.run(ctx, o, c, nil, args[0]))
 		},
 	}
