@@ -86,6 +86,7 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, in io.Read
 		return &Error{Code: ExitUsage, Err: err, Next: next}
 	})
 	usageOnBadArgs(root)
+	chooseSwitchForms(root, args)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return ExitOK

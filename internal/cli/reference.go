@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -14,6 +15,10 @@ func Reference(root *cobra.Command, how string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# %s\n\n<!-- Written by %q; do not edit. -->\n", root.Name(), how)
 	section(&b, root)
+	if rows := olderRows(root); rows != "" {
+		b.WriteString("\n## Older spellings\n\nThese spellings from earlier releases still work. Help and completion omit them.\n\n" +
+			"| command | flag | default | use instead |\n| --- | --- | --- | --- |\n" + rows)
+	}
 	return b.String()
 }
 
@@ -48,19 +53,11 @@ func section(b *strings.Builder, c *cobra.Command) {
 			b.WriteString("\n| flag | default | what it does |\n| --- | --- | --- |\n")
 			header = true
 		}
-		name := "--" + f.Name
-		if f.Shorthand != "" {
-			name = "-" + f.Shorthand + ", " + name
-		}
-		def := f.DefValue
-		if def == "" || def == "[]" {
-			def = "none"
-		}
 		what := f.Usage
 		if f.Deprecated != "" {
 			what = "Deprecated: " + f.Deprecated + ". " + what
 		}
-		fmt.Fprintf(b, "| `%s` | %s | %s |\n", name, def, strings.ReplaceAll(what, "|", "\\|"))
+		fmt.Fprintf(b, "| %s | %s |\n", flagCells(f, ""), strings.ReplaceAll(what, "|", "\\|"))
 	})
 	for _, sub := range c.Commands() {
 		if c.Name() == "completion" {
@@ -68,4 +65,38 @@ func section(b *strings.Builder, c *cobra.Command) {
 		}
 		section(b, sub)
 	}
+}
+
+// flagCells returns the two table cells with the names and the default of a flag.
+func flagCells(f *pflag.Flag, suffix string) string {
+	name, def := "--"+f.Name, f.DefValue
+	if f.Shorthand != "" {
+		name = "-" + f.Shorthand + ", " + name
+	}
+	if def == "" || def == "[]" {
+		def = "none"
+	}
+	return "`" + name + suffix + "` | " + def
+}
+
+// olderRows returns a table row for each older spelling in c and its subcommands. tools/compat reads these rows.
+func olderRows(c *cobra.Command) (rows string) {
+	command := c.Annotations[replacedBy]
+	if command != "" {
+		command = c.Root().Name() + " " + command
+		rows = fmt.Sprintf("| `%s` | | | `%s` |\n", strings.TrimSuffix(c.UseLine(), " [flags]"), command)
+	}
+	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
+		cells, current := flagCells(f, ""), cmp.Or(strings.Join(f.Annotations[replacedBy], ""), command)
+		if s, ok := f.Value.(*Switch); ok {
+			cells, current = flagCells(&s.older, " VALUE"), s.current
+		}
+		if current != "" && f.Name != "help" {
+			rows += fmt.Sprintf("| `%s` | %s | `%s` |\n", c.CommandPath(), cells, current)
+		}
+	})
+	for _, sub := range c.Commands() {
+		rows += olderRows(sub)
+	}
+	return rows
 }

@@ -33,15 +33,19 @@ func commands(old, today string) ([]string, error) {
 
 // command is a section of a reference page.
 type command struct {
-	least, most int // arguments
-	flags       map[string]string
-	defaults    map[string]string // by long name
+	least, most int                   // arguments
+	flags       map[string][]flagForm // by long name; the current form first, then an older spelling
 }
+
+type flagForm struct{ short, def string }
 
 var (
 	heading   = regexp.MustCompile(`^##? (shard.*)`)
 	usage     = regexp.MustCompile("^Usage: `(.*)`$")
 	flagNames = regexp.MustCompile("^\\| `(?:(-.), )?(--[^`]+)` \\| ([^|]*) \\|")
+	// Rows of the table of older spellings.
+	olderCommand = regexp.MustCompile("^\\| `(shard[a-z -]*[a-z])([^`]*)` \\| \\| \\|")
+	olderFlag    = regexp.MustCompile("^\\| `(shard[^`]*)` \\| `(?:(-.), )?(--[^` ]+)[^`]*` \\| ([^|]*) \\| `([^`]*)`")
 )
 
 func readCommands(page string) map[string]*command {
@@ -52,12 +56,21 @@ func readCommands(page string) map[string]*command {
 		line = strings.TrimRight(line, "\n")
 		if m := heading.FindStringSubmatch(line); m != nil {
 			path = m[1]
-			c = &command{flags: map[string]string{}, defaults: map[string]string{}}
+			c = &command{flags: map[string][]flagForm{}}
 			out[path] = c
 		} else if m := usage.FindStringSubmatch(line); m != nil {
 			c.least, c.most = arguments(strings.TrimPrefix(m[1], path))
 		} else if m := flagNames.FindStringSubmatch(line); m != nil {
-			c.flags[m[2]], c.defaults[m[2]] = m[1], strings.TrimSpace(m[3])
+			c.flags[m[2]] = []flagForm{{m[1], strings.TrimSpace(m[3])}}
+		} else if m := olderCommand.FindStringSubmatch(line); m != nil {
+			least, most := arguments(m[2])
+			out[m[1]] = &command{least, most, map[string][]flagForm{}}
+		} else if m := olderFlag.FindStringSubmatch(line); m != nil && out[m[1]] != nil {
+			of := out[m[1]]
+			of.flags[m[3]] = append(of.flags[m[3]], flagForm{m[2], strings.TrimSpace(m[4])})
+			if m[5] == "FILE" { // the flag can stand for this argument
+				of.least--
+			}
 		}
 	}
 	return out
@@ -89,16 +102,16 @@ func (c *command) breaks(path string, today *command) []string {
 		out = append(out, path+": takes other arguments")
 	}
 	for _, name := range sorted(c.flags) {
-		short, there := today.flags[name]
-		switch {
-		case !there:
-			out = append(out, fmt.Sprintf("%s %s: removed", path, name))
-			continue
-		case c.flags[name] != "" && short != c.flags[name]:
-			out = append(out, fmt.Sprintf("%s %s: short form %s removed", path, name, c.flags[name]))
-		}
-		if was, is := c.defaults[name], today.defaults[name]; was != is {
-			out = append(out, fmt.Sprintf("%s %s: default changed from %s to %s", path, name, was, is))
+		forms := today.flags[name]
+		for _, was := range c.flags[name] {
+			switch i := slices.IndexFunc(forms, func(is flagForm) bool { return is.def == was.def }); {
+			case len(forms) == 0:
+				out = append(out, fmt.Sprintf("%s %s: removed", path, name))
+			case i < 0:
+				out = append(out, fmt.Sprintf("%s %s: default changed from %s to %s", path, name, was.def, forms[0].def))
+			case was.short != "" && forms[i].short != was.short:
+				out = append(out, fmt.Sprintf("%s %s: short form %s removed", path, name, was.short))
+			}
 		}
 	}
 	return out

@@ -46,9 +46,10 @@ type backupFlags struct {
 	enc                      input.Encoding
 }
 
-func (f *backupFlags) add(c *cobra.Command) {
+// add adds the flags to a command that takes args arguments before the optional KEY.
+func (f *backupFlags) add(c *cobra.Command, args int) {
 	fl := c.Flags()
-	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
+	input.AddPrefix(c, &f.prefix, args)
 	fl.StringVar(&f.start, "start", "", "only keys from this one on")
 	fl.StringVar(&f.end, "end", "", "only keys below this one")
 	fl.StringVar(&f.rate, "rate", "64MiB", "bytes that each node reads in a second; 0: no limit")
@@ -245,11 +246,13 @@ func (c backupCall) follow(id string) error {
 		cli.Count(j.Shards, "shard"), cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cli.Quote([]byte(j.URL)))
 }
 
+const waitUsage = "wait until the job ends; with --wait=false, print its ID and return"
+
 func newBackupCreate(o *env.Conn) *cobra.Command {
 	var f backupFlags
-	var noWait bool
+	var wait, noWait bool
 	c := &cobra.Command{
-		Use:   "create URL",
+		Use:   "create URL [KEY --prefix]",
 		Short: "Back up all keys, or a range, as of one moment",
 		Long: `Back up all keys, or a range, as of one moment. The cluster serves meanwhile. It finishes the backup by itself if this
 command or a node dies, and makes one backup at a time.
@@ -257,7 +260,7 @@ command or a node dies, and makes one backup at a time.
 With --incremental, only the rows that were written since the newest backup are read and stored; a node that has restarted reads
 changed shards whole. Such a backup shares files with earlier ones, so remove backups only with "shardctl backup delete".`,
 		Example: "  shardctl backup create s3://backups/prod\n  shardctl backup create s3://backups/prod --incremental\n" +
-			"  shardctl backup create users --prefix user/ --rate 16MiB",
+			"  shardctl backup create users user/ --prefix --rate 16MiB",
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			spec, err := f.spec(c.args[0])
@@ -268,14 +271,16 @@ changed shards whole. Such a backup shares files with earlier ones, so remove ba
 			if err != nil {
 				return err
 			}
-			if noWait {
+			if noWait || !wait {
 				return c.print(toBackupJobJSON(j), "backup %s is queued\nNext: shardctl backup watch %[1]s", j.Id)
 			}
 			return c.follow(j.Id)
 		}),
 	}
-	f.add(c)
-	c.Flags().BoolVar(&noWait, "no-wait", false, "print the id and return at once")
+	f.add(c, 1)
+	c.Flags().BoolVar(&wait, "wait", true, waitUsage)
+	c.Flags().BoolVar(&noWait, "no-wait", false, "")
+	cli.OlderFlag(c, "no-wait", "--wait=false")
 	return c
 }
 
@@ -329,7 +334,8 @@ func newBackupWatch(o *env.Conn) *cobra.Command {
 }
 
 func newBackupCancel(o *env.Conn) *cobra.Command {
-	return &cobra.Command{
+	var wait bool
+	c := &cobra.Command{
 		Use:   "cancel [ID]",
 		Short: "End a backup job and remove what it has written; by default the one that runs",
 		Args:  cobra.MaximumNArgs(1),
@@ -341,6 +347,9 @@ func newBackupCancel(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			if !wait {
+				return c.print(map[string]string{"id": id}, "backup job %s is being cancelled", id)
+			}
 			j, err := c.await(id)
 			if err != nil {
 				return err
@@ -348,10 +357,12 @@ func newBackupCancel(o *env.Conn) *cobra.Command {
 			return c.print(j, "%s", strings.TrimSpace("backup job "+id+" is cancelled\n"+j.Error))
 		}),
 	}
+	c.Flags().BoolVar(&wait, "wait", true, waitUsage)
+	return c
 }
 
 func newBackupDelete(o *env.Conn) *cobra.Command {
-	var yes bool
+	var yes, wait bool
 	c := &cobra.Command{
 		Use:   "delete URL ID",
 		Short: "Delete a backup, but for the files that other backups need",
@@ -370,10 +381,14 @@ built on. The deletion waits for a backup that is under way.`,
 			if err != nil {
 				return err
 			}
+			if !wait {
+				return c.print(toBackupJobJSON(j), "backup job %s is queued\nNext: shardctl backup watch %[1]s", j.Id)
+			}
 			return c.follow(j.Id)
 		}),
 	}
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&wait, "wait", true, waitUsage)
 	return c
 }
 

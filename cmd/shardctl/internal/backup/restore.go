@@ -22,7 +22,7 @@ func newBackupRestore(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	req := &sharddv1.RestoreRequest{}
 	c := &cobra.Command{
-		Use:   "restore URL [ID]",
+		Use:   "restore URL [ID] [KEY --prefix]",
 		Short: "Bring the rows of a backup into an empty cluster, or under another prefix",
 		Long: `Bring the rows of a backup into an empty cluster, or under another prefix of a live one. Without an ID it takes the
 newest backup. The nodes read it themselves. Rows keep their expiry and get new, higher versions.
@@ -30,7 +30,7 @@ newest backup. The nodes read it themselves. Rows keep their expiry and get new,
 The target must be empty: nothing is ever overwritten. Rows appear shard by shard, so keep programs away from the target
 until the command has ended. If it is interrupted, run it again: it goes on where it has stopped.`,
 		Example: `  shardctl backup restore s3://backups/prod
-  shardctl backup restore nightly --prefix orders/ --to-prefix orders-monday/ --rate 32MiB`,
+  shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			if req.Url = args[0]; len(args) > 1 {
@@ -56,8 +56,8 @@ until the command has ended. If it is interrupted, run it again: it goes on wher
 		},
 	}
 	fl := c.Flags()
-	fl.StringVar(&prefix, "prefix", "", "only keys that start with this")
-	fl.StringVar(&toPrefix, "to-prefix", "", "takes the place of --prefix in each key; without --prefix it goes before each key")
+	input.AddPrefix(c, &prefix, 1)
+	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, put it before each key")
 	fl.StringVar(&rate, "rate", "", "most bytes of rows per second, such as 32MiB (default: no limit)")
 	fl.BoolVar(&req.DryRun, "dry-run", false, "only check the manifest, and that the target is empty")
 	enc.Add(c)

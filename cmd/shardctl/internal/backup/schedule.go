@@ -61,7 +61,7 @@ func newScheduleSet(o *env.Conn) *cobra.Command {
 	keepFor, fullEvery := input.TTL(0), input.Lifetime(7*24*time.Hour)
 	s := &sharddv1.BackupSchedule{}
 	c := &cobra.Command{
-		Use:   "set NAME URL",
+		Use:   "set NAME URL [KEY --prefix]",
 		Short: "Add a schedule, or replace the one of that name",
 		Long: `Add a schedule, or replace the one of that name. A backup begins at once if the schedule is new or its last one had an error.
 If neither day field of --cron is a plain *, a day that matches either counts: "0 0 */2 * 1" runs on odd days and also on Mondays.
@@ -84,7 +84,7 @@ Files that a kept backup needs stay, and so do backups that the schedule has not
 				set.Name, scheduleKeeps(set), scheduleNext(set))
 		}),
 	}
-	f.add(c)
+	f.add(c, 2)
 	fl := c.Flags()
 	fl.StringVar(&s.Cron, "cron", "@daily", `when, in UTC: five fields as in crontab, @hourly, @daily, @weekly or "@every 6h"`)
 	fl.Uint32Var(&s.Keep, "keep", 7, "keep this many backups, however old")

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,32 +20,45 @@ import (
 )
 
 func newHealth(o *env.Conn) *cobra.Command {
-	var wait time.Duration
+	var limit time.Duration // of the wait
+	var wait *cli.Switch
+	var all bool
 	c := &cobra.Command{
 		Use:   "health",
-		Short: "Check every node and shard; exit 4 if something is wrong",
-		Long: `Check every node of the cluster and every shard. Exits with 0 only if all is well and one more node may be lost: each
-node answers, reaches the others and passes its own checks; each shard has a leader and the replicas that its rule wants,
-all of them up. A cluster of one or two nodes has no node to spare: that is said, but is no fault. Exits with 4 if something
-is wrong, 7 if no endpoint answers. A node that is gone for good counts as wrong until "shardctl nodes remove" takes it out.
+		Short: "Check every node and shard, and report what is wrong",
+		Long: `Check every node and shard. On a terminal, the command prints a verdict and then only the failed checks. With --all, or
+if the output is not a terminal, it prints all checks. The verdict is one of:
 
-With --wait it asks again until all is well or the time is over.`,
-		Example: "  shardctl health --wait 30s",
+  healthy            all checks pass
+  degraded but safe  a check fails, but every shard has a quorum and its data is on more than one running node
+  at risk            every shard still serves, but a problem such as a damaged or full disk threatens data or service
+  unavailable        at least one shard cannot serve reads and writes
+
+The exit code is 0 if the cluster is healthy, 4 for every other verdict, and 7 if no endpoint responds. A cluster of one or two
+nodes cannot survive the loss of a node, but can still be healthy. A node that is permanently lost fails the check until you
+run "shardctl nodes remove".`,
+		Example: "  shardctl health\n  shardctl health --wait --timeout 30s",
 		RunE: func(c *cobra.Command, _ []string) error {
-			asked := *o
-			asked.Timeout = max(o.Timeout, wait+o.Timeout)
-			return asked.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				checks, err := waitHealthy(ctx, a, o, wait)
+			round := *o
+			if wait.On && c.Flags().Changed("timeout") {
+				limit, round.Timeout = o.Timeout, min(o.Timeout, env.PollTimeout)
+			} else if wait.On {
+				limit = 100 * 365 * 24 * time.Hour
+			}
+			whole := round
+			whole.Timeout += max(limit, 0)
+			return whole.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				checks, err := waitHealthy(ctx, a, &round, limit)
 				if len(checks) > 0 {
-					if perr := PrintHealth(c, checks, o.JSON()); perr != nil {
-						return perr
-					}
+					return cmp.Or(PrintHealth(c, checks, o.JSON()), err)
 				}
 				return err
 			})
 		},
 	}
-	c.Flags().DurationVar(&wait, "wait", 0, "ask again for up to this long, until all is well")
+	c.Flags().BoolVar(&all, "all", false, "print the checks that pass, too")
+	c.Flags().DurationVar(&limit, "wait", 0, "repeat the checks until the cluster is healthy, or until --timeout if you pass it")
+	wait = cli.MakeSwitch(c, "wait", "--wait --timeout VALUE", 0)
 	return c
 }
 

@@ -84,7 +84,8 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
 		},
 	}
 	fl := c.Flags()
-	fl.StringSliceVar(&f.nodes, "nodes", nil, "addresses of the nodes, separated by commas; the same as ADDR ...")
+	fl.StringSliceVar(&f.nodes, "nodes", nil, "")
+	cli.OlderFlag(c, "nodes", "ADDR ...")
 	fl.IntVar(&f.shards, "shards", 0, "divide the keys evenly by their first two bytes into this many shards")
 	fl.StringArrayVar(&f.splits, "split", nil, "a key at which a shard begins; may be repeated")
 	fl.StringVar(&f.file, "splits-file", "", "file of such keys, one a line; - is standard input")

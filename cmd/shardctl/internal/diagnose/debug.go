@@ -24,7 +24,7 @@ func newDebug(o *env.Conn) *cobra.Command {
 		Use:   "debug",
 		Short: "Look into the workings of running nodes",
 	}
-	c.AddCommand(newDebugLatency(o), newDebugLocks(o), newDebugZip(o))
+	c.AddCommand(newDebugLatency(o), newDebugZip(o), cli.OlderCommand(newLocks(o), "", "locks"))
 	return c
 }
 

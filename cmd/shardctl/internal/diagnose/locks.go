@@ -78,12 +78,6 @@ One endpoint that answers is enough. Keys that you may not read are hidden, and 
 	return c
 }
 
-func newDebugLocks(o *env.Conn) *cobra.Command {
-	c := newLocks(o)
-	c.Long, c.Example = `The same as "shardctl locks", whose help explains the list.`, ""
-	return c
-}
-
 // lockKey reads the key whose locks are asked for.
 func lockKey(arg string) ([]byte, error) {
 	key, err := cli.Unquote(arg)

@@ -3,10 +3,13 @@
 package input
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"math"
 	"strings"
+
+	"github.com/spf13/cobra"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
@@ -42,7 +45,7 @@ func ID(what, letter, arg string) (uint64, error) {
 }
 
 // ReadFile reads a small file that a flag names; - is standard input.
-func ReadFile(flag, name string, in io.Reader) ([]byte, error) {
+func ReadFile(what, name string, in io.Reader) ([]byte, error) {
 	if name == "-" {
 		b, err := userfile.ReadAll(in)
 		if err != nil {
@@ -52,14 +55,14 @@ func ReadFile(flag, name string, in io.Reader) ([]byte, error) {
 	}
 	b, err := userfile.Read(name)
 	if err != nil {
-		return nil, cli.Usagef("--%s: %w", flag, err)
+		return nil, cli.Usagef("%s: %w", what, err)
 	}
 	return b, nil
 }
 
 // ReadYAML is ReadFile for a YAML file, and returns its text.
-func ReadYAML(flag, name string, in io.Reader) (string, error) {
-	b, err := ReadFile(flag, name, in)
+func ReadYAML(what, name string, in io.Reader) (string, error) {
+	b, err := ReadFile(what, name, in)
 	if err != nil {
 		return "", err
 	}
@@ -68,7 +71,7 @@ func ReadYAML(flag, name string, in io.Reader) (string, error) {
 		err = config.CheckPasted(text)
 	}
 	if err != nil {
-		return "", cli.Usagef("--%s %s: %w", flag, name, err)
+		return "", cli.Usagef("%s %s: %w", what, name, err)
 	}
 	return text, nil
 }
@@ -87,3 +90,21 @@ func BytesFlag(flag, text string) (uint64, error) {
 
 // MaxValue is the limit of one value; the cluster checks it again.
 const MaxValue = 1 << 20
+
+// AddPrefix gives c the flag --prefix, which makes the last argument a key prefix. The argument is stored in prefix, and c.Args
+// and c.RunE see only the other arguments, of which c needs at least required. The older form "--prefix KEY" also sets prefix.
+func AddPrefix(c *cobra.Command, prefix *string, required int) {
+	c.Flags().StringVar(prefix, "prefix", "", "select all keys that begin with KEY")
+	flag := cli.MakeSwitch(c, "prefix", "KEY --prefix", required+1)
+	withoutKey := func(next cobra.PositionalArgs) cobra.PositionalArgs {
+		return func(c *cobra.Command, args []string) error {
+			if flag.On && len(args) <= required {
+				return errors.New("--prefix needs a KEY as the last argument")
+			} else if flag.On {
+				*prefix, args = args[len(args)-1], args[:len(args)-1]
+			}
+			return next(c, args)
+		}
+	}
+	c.Args, c.RunE = withoutKey(c.Args), withoutKey(c.RunE)
+}

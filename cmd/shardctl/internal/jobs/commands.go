@@ -28,7 +28,8 @@ that of the placement driver.
 
 A job is kept by the cluster and goes on whoever watches. Jobs are named j1, j2 and so on; the plain number works too.`,
 	}
-	c.AddCommand(newJobsList(o), newJobsDescribe(o), newJobsWatch(o), newJobsCancel(o))
+	c.AddCommand(newJobsList(o), newJobsShow(o), newJobsWatch(o), newJobsCancel(o),
+		cli.OlderCommand(newJobsShow(o), "describe", "jobs show"))
 	return c
 }
 
@@ -62,9 +63,9 @@ func askedBy(s *sharddv1.JobSpec) string {
 	return cli.Cut(cmp.Or(s.GetAskedBy(), cmp.Or(s.GetOrigin(), "user")), 40)
 }
 
-func newJobsDescribe(o *env.Conn) *cobra.Command {
+func newJobsShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "describe JOB",
+		Use:   "show JOB",
 		Short: "Show one job with its steps as they stand",
 		Args:  cobra.ExactArgs(1),
 		RunE: o.RunOnID("job", "j", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
@@ -225,7 +226,7 @@ func Result(j *sharddv1.Job) error {
 		return cli.Fail(cli.ExitCancelled, "Its shards are whole; the same command begins again.",
 			"job %s was cancelled%s", name, because(j.GetError()))
 	case j.GetState() == admin.JobFailed:
-		return cli.Fail(cli.ExitFailed, fmt.Sprintf("`shardctl jobs describe %s` shows how far it came.", name),
+		return cli.Fail(cli.ExitFailed, fmt.Sprintf("`shardctl jobs show %s` shows how far it came.", name),
 			"job %s failed%s", name, because(j.GetError()))
 	case j.GetState() == admin.JobDone && len(j.GetFindings()) > 0:
 		return cli.Fail(cli.ExitUnhealthy, "Replace the replica that is wrong: `shardctl shards remove-replica`, then "+

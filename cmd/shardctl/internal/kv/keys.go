@@ -21,7 +21,7 @@ func newGet(o *env.Conn) *cobra.Command {
 	var raw, prefix bool
 	var from readFlags
 	c := &cobra.Command{
-		Use:   "get KEY",
+		Use:   "get KEY [--prefix]",
 		Short: "Print the value of a key; exit 3 if it is absent",
 		Long: `Print the value of a key. On a terminal, or with --quoted, a value that is not printable text is quoted. A pipe or a
 file gets the value as it is, with a line end only after a single line of text. --raw never adds one, --hex
@@ -69,7 +69,7 @@ The leader of the shard is read, unless --follower or --stale let any replica se
 	enc.Add(c)
 	from.add(c)
 	c.Flags().BoolVar(&raw, "raw", false, "write the exact bytes, without a line end")
-	c.Flags().BoolVar(&prefix, "prefix", false, "all keys that begin with KEY")
+	c.Flags().BoolVar(&prefix, "prefix", false, "select all keys that begin with KEY")
 	c.MarkFlagsMutuallyExclusive("raw", "prefix")
 	return c
 }
@@ -78,7 +78,7 @@ func newDel(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	var prefix, yes bool
 	c := &cobra.Command{
-		Use:   "del KEY",
+		Use:   "del KEY [--prefix]",
 		Short: "Remove a key; removing an absent one succeeds",
 		Long: `Remove a key; removing an absent one succeeds. With --prefix all keys that begin with KEY are removed, shard by shard: an
 error may leave a part of them. An empty KEY is a prefix of every key, for which the user is asked, or --yes says yes.`,
@@ -117,7 +117,7 @@ error may leave a part of them. An empty KEY is a prefix of every key, for which
 		},
 	}
 	enc.Add(c)
-	c.Flags().BoolVar(&prefix, "prefix", false, "all keys that begin with KEY")
+	c.Flags().BoolVar(&prefix, "prefix", false, "select all keys that begin with KEY")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
 	return c
 }

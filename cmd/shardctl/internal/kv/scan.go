@@ -29,7 +29,7 @@ type scanFlags struct {
 func newScan(o *env.Conn) *cobra.Command {
 	var f scanFlags
 	c := &cobra.Command{
-		Use:   "scan [START [END]]",
+		Use:   "scan [START [END]] | scan KEY --prefix",
 		Short: "List keys and values from START up to, not including, END",
 		Long: `List keys and values in key order, one a line with a tab between, from START (default: the first key) up to,
 not including, END (default: the last key included). What is not printable is quoted. -o json writes one JSON object a
@@ -37,7 +37,7 @@ line.
 
 Rows are read page by page: each page is consistent, all together are not one snapshot. The leaders of the shards are
 read, unless --follower or --stale let any replica serve.`,
-		Example: "  shardctl scan --prefix user --limit 10\n  shardctl scan a m --reverse --keys-only\n" +
+		Example: "  shardctl scan user/ --prefix --limit 10\n  shardctl scan a m --reverse --keys-only\n" +
 			"  shardctl scan --parallel 8 --stale 5s --labels zone=a > all.txt",
 		Args: cobra.MaximumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -64,7 +64,7 @@ read, unless --follower or --stale let any replica serve.`,
 		},
 	}
 	fl := c.Flags()
-	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
+	input.AddPrefix(c, &f.prefix, 0)
 	fl.IntVar(&f.limit, "limit", 0, "stop after this many rows; 0: no limit")
 	fl.BoolVar(&f.reverse, "reverse", false, "from the highest key down")
 	fl.BoolVar(&f.keysOnly, "keys-only", false, "leave the values out")

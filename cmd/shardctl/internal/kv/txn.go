@@ -19,7 +19,7 @@ import (
 func newTxn(o *env.Conn) *cobra.Command {
 	var p stepParser
 	var file string
-	var check bool
+	var dryRun bool
 	c := &cobra.Command{
 		Use:   "txn [STEP...]",
 		Short: "Check and write any keys, all or nothing",
@@ -42,7 +42,7 @@ In arguments the steps follow each other, and one VALUE may be -, which reads st
 come from --file or standard input, one a line. There keys and values are written as shardctl prints them, so those with
 blanks in double quotes, and a line that begins with # is a comment.`,
 		Example: `  shardctl txn if-absent mail/ada put mail/ada 7 put user/7 'Ada Lovelace'
-  shardctl txn -f steps.txt --check
+  shardctl txn -f steps.txt --dry-run
   printf '%s\n' 'if-value stock/pen 1' 'del stock/pen' 'put order/9 "one pen"' | shardctl txn`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -62,7 +62,7 @@ blanks in double quotes, and a line that begins with # is a comment.`,
 			if err != nil {
 				return cli.Fail(cli.ExitUsage, "Nothing was written. `shardctl txn --help` shows how steps are written.", "%w", err)
 			}
-			if check {
+			if dryRun {
 				return printSteps(c, p.steps, asJSON)
 			}
 			return o.WithDB(c, func(ctx context.Context, db *client.DB) error {
@@ -72,7 +72,8 @@ blanks in double quotes, and a line that begins with # is a comment.`,
 	}
 	p.enc.Add(c)
 	c.Flags().StringVarP(&file, "file", "f", "", "read the steps from this file; - is standard input")
-	c.Flags().BoolVar(&check, "check", false, "only read the steps, and print them as they are understood")
+	c.Flags().BoolVar(&dryRun, "dry-run", false, "only read the steps, and print them as they are understood")
+	cli.RenamedFlag(c, "check", "dry-run")
 	c.Flags().BoolVar(&p.openEnds, "yes", false, "allow deletes that reach to the first or last of all keys")
 	return c
 }

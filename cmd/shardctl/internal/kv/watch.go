@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 )
@@ -25,7 +26,7 @@ type watchFlags struct {
 func newWatch(o *env.Conn) *cobra.Command {
 	var f watchFlags
 	c := &cobra.Command{
-		Use:   "watch [KEY | START END]",
+		Use:   "watch [KEY [--prefix] | START END]",
 		Short: "Print the rows of a range, and then each change as it happens",
 		Long: `Print the rows of a key, a prefix, a range or the whole store, and then each change, once and in order for each key.
 A line has the kind, the version, the key and the value, with tabs between. The kinds are row, put, delete, expire, and
@@ -34,7 +35,7 @@ delete-range, which has the end of the range in place of a value. -o json writes
 The watch outlasts failures of nodes. It runs until Ctrl-C, --limit, or --timeout if that is given. --marks adds lines with a
 cursor, from which --cursor goes on for about a minute after the end. If the nodes no longer have the next changes, the
 exit code is 6. With --reset-if-lost a line "reset" names their range instead, and its rows follow.`,
-		Example: "  shardctl watch --prefix config/\n  shardctl watch leader --now --limit 1\n  shardctl watch a m --marks -o json",
+		Example: "  shardctl watch config/ --prefix\n  shardctl watch leader --now --limit 1\n  shardctl watch a m --marks -o json",
 		Args:    cobra.MaximumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
 			opts, err := f.options(c, args)
@@ -54,7 +55,7 @@ exit code is 6. With --reset-if-lost a line "reset" names their range instead, a
 		},
 	}
 	fl := c.Flags()
-	fl.StringVar(&f.scan.prefix, "prefix", "", "all keys that start with this")
+	input.AddPrefix(c, &f.scan.prefix, 0)
 	fl.IntVar(&f.scan.limit, "limit", 0, "stop after this many lines; 0: no limit")
 	fl.BoolVar(&f.now, "now", false, "leave the rows out")
 	fl.Uint64Var(&f.version, "from-version", 0, "leave the rows out, and begin behind this version")

@@ -92,7 +92,7 @@ func newBalanceStatus(o *env.Conn) *cobra.Command {
 		Short: "Say what the placement driver does, what it waits for and what is not as it should be",
 		Long: `Say what the placement driver does, what it waits for and what is not as it should be.
 
-An operator j9 is a job ("shardctl jobs describe j9"); one of the form t7 is a transfer of a leadership. "shardctl why"
+An operator j9 is a job ("shardctl jobs show j9"); one of the form t7 is a transfer of a leadership. "shardctl why"
 explains both.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {

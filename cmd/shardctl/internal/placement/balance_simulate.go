@@ -120,7 +120,7 @@ func (f *simulateFlags) request(c *cobra.Command, o *env.Conn) (*sharddv1.Simula
 	if f.rules == "" {
 		return req, nil
 	}
-	yaml, err := input.ReadYAML("rules", f.rules, c.InOrStdin())
+	yaml, err := input.ReadYAML("--rules", f.rules, c.InOrStdin())
 	req.RulesYaml = yaml
 	return req, err
 }

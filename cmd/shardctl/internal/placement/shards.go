@@ -21,9 +21,9 @@ import (
 
 func newShards(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{Use: "shards", Short: "Show shards, split and merge them, move their leaders and replicas"}
-	c.AddCommand(newShardsList(o), newShardsDescribe(o), newShardsLocate(o), newShardsTransfer(o), newShardsMove(o),
+	c.AddCommand(newShardsList(o), newShardsShow(o), newShardsLocate(o), newShardsTransfer(o), newShardsMove(o),
 		newShardsAddReplica(o), newShardsRemoveReplica(o), newShardsPromote(o), newShardsSplit(o), newShardsMerge(o),
-		newShardsThaw(o), newShardsScatter(o), newShardsLog(o))
+		newShardsThaw(o), newShardsScatter(o), newShardsLog(o), cli.OlderCommand(newShardsShow(o), "describe", "shards show"))
 	return c
 }
 
@@ -133,9 +133,9 @@ func boundName(k []byte) string {
 	return cli.Quote(k)
 }
 
-func newShardsDescribe(o *env.Conn) *cobra.Command {
+func newShardsShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "describe SHARD",
+		Use:   "show SHARD",
 		Short: "Ask every replica of a shard for its state",
 		Long: `Ask every replica of a shard for its state: its role (voter, learner, or incoming and outgoing while a joint
 change is under way), whether it leads and holds a lease, whether it sleeps, what it has applied, the bounds and size of its log, the size of its data; and as the leader
@@ -321,7 +321,7 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 				return err
 			}
 			if to == "" {
-				return cli.Usagef("--to is not set: name a node that holds a replica (`shardctl shards describe %s`)", args[0])
+				return cli.Usagef("--to is not set: name a node that holds a replica (`shardctl shards show %s`)", args[0])
 			}
 			node, err := env.NodeID(c, o, to)
 			if err != nil {

@@ -59,7 +59,7 @@ func replicaSpec(c *cobra.Command, o *env.Conn, kind, shard string, places ...pl
 	spec := &sharddv1.JobSpec{Kind: kind, ShardId: id}
 	for _, p := range places {
 		if p.arg == "" {
-			return nil, cli.Usagef("--%s is not set: name a node (`shardctl nodes list` shows them, `shardctl shards describe "+
+			return nil, cli.Usagef("--%s is not set: name a node (`shardctl nodes list` shows them, `shardctl shards show "+
 				"%s` where the shard is)", p.flag, render.ShardName(id))
 		}
 		node, err := env.NodeID(c, o, p.arg)
@@ -309,59 +309,61 @@ The placement driver splits what is too large or too busy again: it takes a merg
 
 func newShardsScatter(o *env.Conn) *cobra.Command {
 	var f jobs.Flags
-	var from, to string
+	var start, end string
 	var isHex bool
 	c := &cobra.Command{
-		Use:   "scatter [SHARD | --from KEY --to KEY]",
+		Use:   "scatter [SHARD | --start KEY --end KEY]",
 		Short: "Spread neighbouring shards and their leaders over the nodes",
 		Long: `Spread the replicas and leaders of the shards of a range over the nodes that the placement rules allow, or those
-of one shard; without either all shards. Shards that come from one by splitting begin on the same nodes: scattering
+of one shard; without either all shards. Shards that come start one by splitting begin on the same nodes: scattering
 them spreads a load before it comes, where the driver would wait until it sees one.` + jobs.Help,
-		Example: `  shardctl shards scatter --from user --to uses --wait
+		Example: `  shardctl shards scatter --start user --end uses --wait
   shardctl shards scatter s12`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := scatterSpec(args, from, to, isHex)
+			spec, err := scatterSpec(args, start, end, isHex)
 			if err != nil {
 				return err
 			}
 			return jobs.Start(o, c, spec, &f)
 		},
 	}
-	c.Flags().StringVar(&from, "from", "", "first key of the range, quoted as shardctl prints keys (default: the first)")
-	c.Flags().StringVar(&to, "to", "", "key that the range ends before (default: after the last)")
+	c.Flags().StringVar(&start, "start", "", "first key of the range, quoted as shardctl prints keys (default: the first)")
+	c.Flags().StringVar(&end, "end", "", "key that the range ends before (default: after the last)")
 	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
+	cli.RenamedFlag(c, "from", "start")
+	cli.RenamedFlag(c, "to", "end")
 	f.Add(c)
 	return c
 }
 
-func scatterSpec(args []string, from, to string, isHex bool) (*sharddv1.JobSpec, error) {
+func scatterSpec(args []string, start, end string, isHex bool) (*sharddv1.JobSpec, error) {
 	spec := &sharddv1.JobSpec{Kind: admin.KindScatter}
 	var err error
 	if len(args) > 0 {
-		if from != "" || to != "" {
-			return nil, cli.Usagef("give SHARD or --from and --to, not both")
+		if start != "" || end != "" {
+			return nil, cli.Usagef("give SHARD or --start and --end, not both")
 		}
 		spec.ShardId, err = input.ID("shard", "s", args[0])
 		return spec, err
 	}
 	spec.Start, spec.End = base.UserStart(), base.UserEnd()
-	if from != "" {
-		k, err := input.ReadKey(from, isHex)
+	if start != "" {
+		k, err := input.ReadKey(start, isHex)
 		if err != nil {
-			return nil, cli.Usagef("--from: %w", err)
+			return nil, cli.Usagef("--start: %w", err)
 		}
 		spec.Start = base.UserKey(k)
 	}
-	if to != "" {
-		k, err := input.ReadKey(to, isHex)
+	if end != "" {
+		k, err := input.ReadKey(end, isHex)
 		if err != nil {
-			return nil, cli.Usagef("--to: %w", err)
+			return nil, cli.Usagef("--end: %w", err)
 		}
 		spec.End = base.UserKey(k)
 	}
 	if bytes.Compare(spec.GetStart(), spec.GetEnd()) >= 0 {
-		return nil, cli.Usagef("--from %s is not below --to %s", from, to)
+		return nil, cli.Usagef("--start %s is not below --end %s", start, end)
 	}
 	return spec, nil
 }

@@ -25,17 +25,17 @@ func newZones(o *env.Conn) *cobra.Command {
 how many replicas a shard has, over which labels of the nodes (zone, rack, host) they are spread, which nodes may hold
 them and which should lead. docs/reference/zones.md describes the file.`,
 	}
-	c.AddCommand(newZonesGet(o), newZonesApply(o), newZonesExplain(o))
+	c.AddCommand(newZonesShow(o), newZonesApply(o), newZonesExplain(o), cli.OlderCommand(newZonesShow(o), "get", "zones show"))
 	return c
 }
 
-func newZonesGet(o *env.Conn) *cobra.Command {
+func newZonesShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
-		Use:   "get",
+		Use:   "show",
 		Short: "Print the placement rules as YAML",
 		Long: `Print the placement rules as YAML, the form that "shardctl zones apply" takes. Revision 0 are the built-in
 defaults.`,
-		Example: `  shardctl zones get > rules.yaml`,
+		Example: `  shardctl zones show > rules.yaml`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
@@ -137,32 +137,37 @@ func newZonesApply(o *env.Conn) *cobra.Command {
 	var file string
 	var dryRun, yes bool
 	c := &cobra.Command{
-		Use:   "apply -f FILE",
+		Use:   "apply FILE",
 		Short: "Check new placement rules, show what they change, and make them the rules",
 		Long: `Check new placement rules, show what they change and what the present nodes cannot satisfy, ask, and make them
 the rules. What is applied is what was shown: if someone else has changed the rules in between, it is refused (exit code
 6), and so are rules that the nodes there are can never satisfy. The placement driver then moves what has to move; "shardctl balance simulate --rules FILE" says before what that is.
 
 In scripts --yes stands for the answer; --dry-run ends after the showing.`,
-		Example: `  shardctl zones get > rules.yaml
-  shardctl zones apply -f rules.yaml --dry-run
-  shardctl zones apply -f rules.yaml`,
-		Args: cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
-			if file == "" {
-				return cli.Usagef("-f is not set: name a file of rules (`shardctl zones get` prints the present ones)")
+		Example: `  shardctl zones show > rules.yaml
+  shardctl zones apply rules.yaml --dry-run
+  shardctl zones apply rules.yaml`,
+		Args: cobra.MaximumNArgs(1),
+		RunE: func(c *cobra.Command, args []string) error {
+			what := "--file"
+			switch {
+			case (file == "") == (len(args) == 0):
+				return cli.Usagef("pass one FILE with the rules; `shardctl zones show` prints the current rules")
+			case file == "":
+				what, file = "FILE", args[0]
 			}
 			if file == "-" && !yes && !dryRun {
 				return cli.Usagef("the rules come from standard input, so nobody can be asked: give --yes or --dry-run")
 			}
-			yaml, err := input.ReadYAML("file", file, c.InOrStdin())
+			yaml, err := input.ReadYAML(what, file, c.InOrStdin())
 			if err != nil {
 				return err
 			}
 			return applyZones(o, c, yaml, dryRun, yes, o.JSON())
 		},
 	}
-	c.Flags().StringVarP(&file, "file", "f", "", "file of rules; - is standard input")
+	c.Flags().StringVarP(&file, "file", "f", "", "")
+	cli.OlderFlag(c, "file", "FILE")
 	c.Flags().BoolVar(&dryRun, "dry-run", false, "only check and show")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
 	c.MarkFlagsMutuallyExclusive("dry-run", "yes")

@@ -26,7 +26,8 @@ func newAccess(o *env.Conn) *cobra.Command {
 in certificates, with the keys that each may read, write or watch, and says who is an admin. What it does not allow is
 denied. Without a document everybody who can connect may do everything. docs/reference/access.md describes the file.`,
 	}
-	c.AddCommand(newAccessShow(o), newAccessDiff(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o))
+	c.AddCommand(newAccessShow(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o),
+		cli.OlderCommand(newAccessDiff(o), "", "access apply FILE --dry-run"))
 	return c
 }
 
@@ -105,7 +106,7 @@ func notEverywhere(w io.Writer, behind []uint64) error {
 
 // readAccess reads a document, and checks it here, so that errors name the file and its lines.
 func readAccess(c *cobra.Command, file string) (string, error) {
-	b, err := input.ReadFile("file", file, c.InOrStdin())
+	b, err := input.ReadFile("FILE", file, c.InOrStdin())
 	if err != nil {
 		return "", err
 	}
@@ -281,20 +282,20 @@ func newAccessExplain(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "explain PRINCIPAL KEY",
 		Short: "Say why a principal may or may not do something to a key or a range",
-		Long: `Say why a principal may or may not do something to a key, or with --to to all keys from KEY to below that one: which
+		Long: `Say why a principal may or may not do something to a key, or with --end to all keys from KEY to below that one: which
 grant allows it, or which one would. The exit code is 0 either way. The node that answers does so by the document that it
 decides by.`,
 		Example: `  shardctl access explain shop shop/1 --may write
-  shardctl access explain reports a --to m`,
+  shardctl access explain reports a --end m`,
 		Args: cobra.ExactArgs(2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			req := &sharddv1.ExplainAccessRequest{Principal: args[0], May: may}
 			if req.Key, err = input.ReadKey(args[1], isHex); err != nil {
 				return cli.Usagef("KEY: %w", err)
 			}
-			if c.Flags().Changed("to") {
+			if c.Flags().Changed("end") {
 				if req.To, err = input.ReadKey(to, isHex); err != nil {
-					return cli.Usagef("--to: %w", err)
+					return cli.Usagef("--end: %w", err)
 				}
 			}
 			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
@@ -324,7 +325,8 @@ decides by.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&to, "to", "", `end of a range that begins at KEY, exclusive; "" is the end of all keys`)
+	c.Flags().StringVar(&to, "end", "", `end of a range that begins at KEY, exclusive; "" is the end of all keys`)
+	cli.RenamedFlag(c, "to", "end")
 	c.Flags().StringVar(&may, "may", "read", "read, write or watch")
 	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
 	return c

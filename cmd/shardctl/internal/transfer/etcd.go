@@ -29,17 +29,18 @@ type etcdFlags struct {
 	enc          input.Encoding
 	prefix, to   string // their bytes, after settle
 	from         string
-	onlyChecked  bool
+	dryRun       bool
 	skipBad      bool
 }
 
 func (f *etcdFlags) add(c *cobra.Command) {
 	fl := c.Flags()
-	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
-	fl.StringVar(&f.to, "to-prefix", "", "write keys with this in place of --prefix; '' strips it (default: keys stay as they are)")
+	input.AddPrefix(c, &f.prefix, 1)
+	fl.StringVar(&f.to, "to-prefix", "", "replace the prefix KEY with this text; '' strips it (default: keys stay as they are)")
 	f.enc.Add(c)
 	fl.StringVar(&f.from, "from", "", "go on from the position that an interrupted run has named")
-	fl.BoolVar(&f.onlyChecked, "check", false, "only read and count the rows, and name those that do not fit")
+	fl.BoolVar(&f.dryRun, "dry-run", false, "only read and count the rows, and name those that do not fit")
+	cli.RenamedFlag(c, "check", "dry-run")
 	fl.BoolVar(&f.skipBad, "skip-bad", false, "leave out the rows that do not fit")
 	fl.StringVar(&f.config.CA, "etcd-cacert", "", "file of the CA that has signed etcd's certificate (default: the CAs of the system)")
 	fl.StringVar(&f.config.Cert, "etcd-cert", "", "file of your certificate for etcd")
@@ -105,7 +106,7 @@ func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Cl
 	cfg := f.config
 	cfg.URLs, cfg.Password = strings.Split(urls, ","), o.Getenv(etcdPasswordVariable)
 	if f.passwordFile != "" {
-		b, err := input.ReadFile("etcd-password-file", f.passwordFile, c.InOrStdin())
+		b, err := input.ReadFile("--etcd-password-file", f.passwordFile, c.InOrStdin())
 		if err == nil {
 			b, err = io.ReadAll(userfile.Text(bytes.NewReader(b)))
 		}

@@ -46,7 +46,7 @@ type exportFlags struct {
 func newExport(o *env.Conn) *cobra.Command {
 	var f exportFlags
 	c := &cobra.Command{
-		Use:   "export [FILE]",
+		Use:   "export [FILE] [KEY --prefix]",
 		Short: "Write rows to a file, or to standard output, for shardctl import and other programs",
 		Long: `Write rows to a file, or to standard output, in key order: one JSON object a line with "key", "value" and "version", or
 CSV with a heading. Bytes that are not UTF-8 stand as base64 under "key_base64" and "value_base64". In CSV, so does text with
@@ -54,7 +54,7 @@ control characters, and text that a spreadsheet would take for a formula. A row 
 
 Rows are read page by page while the cluster serves: each page is consistent, all together are not one snapshot. An export
 that was interrupted goes on with --resume after the last row in the file.`,
-		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export --prefix user/ --format csv | gzip > users.csv.gz",
+		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			name := "-"
@@ -80,7 +80,7 @@ that was interrupted goes on with --resume after the last row in the file.`,
 		},
 	}
 	fl := c.Flags()
-	fl.StringVar(&f.prefix, "prefix", "", "only keys that start with this")
+	input.AddPrefix(c, &f.prefix, 0)
 	f.enc.Add(c)
 	fl.StringVar(&f.format, "format", "", "json or csv (default: by the name of the file, else json)")
 	fl.BoolVar(&f.resume, "resume", false, "go on with a file that an earlier export has begun")

@@ -27,14 +27,14 @@ type etcdExport struct {
 func newExportEtcd(o *env.Conn) *cobra.Command {
 	var f etcdExport
 	c := &cobra.Command{
-		Use:   "etcd URL[,URL...]",
+		Use:   "etcd URL[,URL...] [KEY --prefix]",
 		Short: "Copy rows into a running etcd",
 		Long: `Copy rows into a running etcd 3, at http://HOST:PORT or https://HOST:PORT of one or more members. Keys that exist there are
 overwritten, and none is deleted. A row that expires gets a lease, which it shares with the rows that expire in the same second.
 
 All rows are of one moment: they are read from a snapshot while the cluster serves. An export that was interrupted may begin
 anew. It also says with which --from it goes on, but the rest is then of a later moment.`,
-		Example: "  shardctl export etcd http://etcd1:2379 --check\n  shardctl export etcd http://etcd1:2379 --prefix app/ --to-prefix /app/",
+		Example: "  shardctl export etcd http://etcd1:2379 --dry-run\n  shardctl export etcd http://etcd1:2379 app/ --prefix --to-prefix /app/",
 		Args:    etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			f.asJSON = o.JSON()
@@ -50,7 +50,7 @@ anew. It also says with which --from it goes on, but the rest is then of a later
 			}
 			defer cluster.Close()
 			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error {
-				if _, err := cluster.At(ctx, []byte(f.to), 0); err != nil { // so that --check finds a wrong address or password
+				if _, err := cluster.At(ctx, []byte(f.to), 0); err != nil { // so that --dry-run finds a wrong address or password
 					return err
 				}
 				w := cluster.NewWriter()
@@ -120,7 +120,7 @@ func scanSnapshot(ctx context.Context, db *client.DB, prefix, after []byte, visi
 
 func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w *etcd.Writer) error {
 	done := newRowProgress(c, "exported")
-	if f.onlyChecked {
+	if f.dryRun {
 		done.verb = "checked"
 	}
 	for row, err := range f.rows(ctx, db, done) {
@@ -139,7 +139,7 @@ func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w
 			done.addBad(row.Key, errOnlyPrefix, !f.asJSON)
 			continue
 		}
-		if !f.onlyChecked {
+		if !f.dryRun {
 			if err := w.Put(ctx, key, bytes.Clone(row.Value), row.Expires); err != nil {
 				return err
 			}

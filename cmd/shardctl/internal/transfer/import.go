@@ -32,12 +32,12 @@ const (
 )
 
 type importFlags struct {
-	format      string
-	key, value  string
-	from        int
-	parallel    int
-	onlyChecked bool
-	noExpiry    bool
+	format     string
+	key, value string
+	from       int
+	parallel   int
+	dryRun     bool
+	noExpiry   bool
 }
 
 func newImport(o *env.Conn) *cobra.Command {
@@ -56,7 +56,7 @@ A row with a time under "shardd_expires", such as 2030-01-31T12:00:00Z, expires 
 
 A key that exists is overwritten, and of equal keys in the file the last one counts. Bad rows are named before anything of
 them is written. An import that was interrupted says with which --from-line it goes on; it may also begin anew.`,
-		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --check\n  zcat all.jsonl.gz | shardctl import -",
+		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --dry-run\n  zcat all.jsonl.gz | shardctl import -",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if f.format == "" && input.IsCSV(args[0]) {
@@ -77,7 +77,7 @@ them is written. An import that was interrupted says with which --from-line it g
 				defer file.Close()
 				in = file
 			}
-			if f.onlyChecked {
+			if f.dryRun {
 				im := &importer{flags: &f, done: newRowProgress(c, "checked")}
 				return errors.Join(im.read(in, args[0]), im.done.end(o.JSON()))
 			}
@@ -101,7 +101,8 @@ them is written. An import that was interrupted says with which --from-line it g
 	fl.StringVar(&f.value, "value", "value", "column of the values in CSV: its heading, or its number")
 	fl.IntVar(&f.from, "from-line", 1, "leave out the lines before this one")
 	fl.IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
-	fl.BoolVar(&f.onlyChecked, "check", false, "only read the file and name bad rows")
+	fl.BoolVar(&f.dryRun, "dry-run", false, "only read the file and name bad rows")
+	cli.RenamedFlag(c, "check", "dry-run")
 	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows for ever, also those that have expired")
 	c.AddCommand(newImportEtcd(o))
 	return c

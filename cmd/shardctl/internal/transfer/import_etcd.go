@@ -31,7 +31,7 @@ type etcdImport struct {
 func newImportEtcd(o *env.Conn) *cobra.Command {
 	var f etcdImport
 	c := &cobra.Command{
-		Use:   "etcd FILE|URL[,URL...]",
+		Use:   "etcd FILE|URL[,URL...] [KEY --prefix]",
 		Short: "Copy the keys of etcd, from a snapshot file or a running cluster",
 		Long: `Copy the keys of etcd 3 as they were at one revision. History, users and roles are not copied.
 
@@ -41,7 +41,7 @@ func newImportEtcd(o *env.Conn) *cobra.Command {
 All rows are checked first. If a key is over 4 KiB or a value over 1 MiB, it is named and nothing is written. Keys that exist are
 overwritten. A key with a lease gets a TTL, and expires unless somebody renews it here. An import that was interrupted says with
 which --from it goes on; it may also begin anew.`,
-		Example: "  shardctl import etcd snapshot.db --check\n  shardctl import etcd snapshot.db --prefix /app/ --to-prefix app/\n" +
+		Example: "  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
 			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
 		Args: etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -53,7 +53,7 @@ which --from it goes on; it may also begin anew.`,
 				return cli.Usagef("--leases %s: want ttl, permanent or skip", f.leases)
 			case f.parallel < 1 || f.parallel > 1024:
 				return cli.Usagef("--parallel %d: want 1 to 1024", f.parallel)
-			case !f.onlyChecked:
+			case !f.dryRun:
 				return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error { return f.run(ctx, o, c, db, args[0]) })
 			}
 			ctx, cancel := o.LongContext(c)
