@@ -12,7 +12,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is down"
-          description: "{{ $labels.instance }} of {{ $labels.job }} has not answered Prometheus for two minutes. If the node is down, its shards have one replica less."
+          description: "{{ $labels.instance }} of {{ $labels.job }} has not answered Prometheus for two minutes. If the node is down, each of its shards has one replica fewer."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnodedown
 
       - alert: SharddNoQuorum
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Shards of {{ $labels.job }} have no quorum"
-          description: "Most replicas of some shards are on nodes that are down or cut off. Reads and writes of these shards time out."
+          description: "For some shards, a majority of the replicas is on nodes that are down or partitioned. Reads and writes of these shards time out."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnoquorum
 
       - alert: SharddNoDriver
@@ -30,7 +30,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The meta shard of {{ $labels.job }} has no leader"
-          description: "No node drives the placement, since the meta shard has no leader. Known shards serve on, but nothing is repaired, split or moved."
+          description: "The placement driver is not running, because the meta shard has no leader. Shards keep serving, but none is repaired, split or moved."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnodriver
 
       - alert: SharddUnderReplicated
@@ -42,7 +42,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} shards of {{ $labels.job }} lack replicas"
-          description: "{{ $value }} shards have had fewer replicas than their rules ask for, for half an hour. The next lost node may cost them their quorum."
+          description: "{{ $value }} shards have been under-replicated for half an hour. They may lose their quorum if another node fails."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddunderreplicated
 
       - alert: SharddDiskFull
@@ -51,7 +51,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full"
-          description: "{{ $labels.instance }} refuses writes that add bytes. Reads and deletes go on."
+          description: "{{ $labels.instance }} rejects writes that add data. It still serves reads and deletes."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#shardddiskfull
 
       - alert: SharddDiskLow
@@ -60,7 +60,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is filling up"
-          description: "{{ $labels.instance }} is given no more replicas. When the rest of its space is used, it refuses writes."
+          description: "{{ $labels.instance }} receives no new replicas. Once its disk is full, it rejects writes."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#shardddisklow
 
       - alert: SharddDamage
@@ -68,7 +68,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has damaged data"
-          description: "{{ $labels.instance }} has met damaged files, or replicas on it have stopped because of an error. Other replicas serve their shards."
+          description: "{{ $labels.instance }} has found damaged files, or replicas on it have stopped because of an error. Other replicas serve their shards."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#shardddamage
 
       - alert: SharddOldCopy
@@ -76,8 +76,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has met an old copy of a node's data"
-          description: "A node runs on a data directory that was restored from a copy, and has forgotten what it promised."
+          summary: "{{ $labels.instance }} has detected an old copy of a node's data"
+          description: "A node runs on a data directory that was restored from a copy, so it has forgotten votes and acknowledged writes."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddoldcopy
 
       - alert: SharddNodesCutOff
@@ -88,7 +88,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} and other nodes do not reach each other"
+          summary: "{{ $labels.instance }} and other nodes cannot reach each other"
           description: "The process of {{ $labels.instance }} runs, but connections between it and other nodes fail."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddnodescutoff
 
@@ -98,7 +98,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A shard led by {{ $labels.instance }} stays frozen"
-          description: "A merge has stopped half-way, and its shard takes neither reads nor writes."
+          description: "A merge has stopped halfway, and its shard serves neither reads nor writes."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddfrozenshard
 
       - alert: SharddFullShard
@@ -107,7 +107,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} shards led by {{ $labels.instance }} are full"
-          description: "They have twice the size at which shards split, and refuse writes that add bytes until they have split."
+          description: "These shards have reached twice the split size. They reject writes that add data until they have been split."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddfullshard
 
       - alert: SharddSlowDisk
@@ -125,7 +125,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Writes on {{ $labels.instance }} stall"
-          description: "Writes stand still for {{ $value | humanizePercentage }} of the time, since flushes and compactions do not keep up."
+          description: "Writes are stalled for {{ $value | humanizePercentage }} of the time, because flushes and compactions cannot keep up."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddwritestalls
 
       - alert: SharddSnapshotsFail
@@ -134,7 +134,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Snapshots of {{ $labels.instance }} fail"
-          description: "More than three snapshots have failed within half an hour ({{ $labels.side }}). Replicas that need one do not get back."
+          description: "More than three Raft snapshots have failed within half an hour ({{ $labels.side }}). Replicas that need a snapshot cannot catch up."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddsnapshotsfail
 
       - alert: SharddStuckLock
@@ -152,7 +152,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Backups of the schedule {{ $labels.schedule }} are overdue"
-          description: "Two backups have been due since the last good one. `shardctl backup status` says why."
+          description: "The schedule has missed two backups since its last successful one. `shardctl backup status` says why."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddbackupoverdue
 
       - alert: SharddCertificate
@@ -160,8 +160,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends soon"
-          description: "It ends within a week (or the last tenth of a short life), or renewed files are not taken. After its end, other nodes and clients refuse the node."
+          summary: "The certificate of {{ $labels.instance }} expires soon"
+          description: "The certificate expires within a week (or within a tenth of a short lifetime), or renewed files could not be loaded. After it expires, other nodes and clients reject the node."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddcertificate
 
       - alert: SharddClock
@@ -170,7 +170,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is wrong"
-          description: "It is {{ $value | humanizeDuration }} from that of Prometheus. From ten seconds on, valid tokens are refused."
+          description: "The clock is {{ $value | humanizeDuration }} away from the clock of Prometheus. At ten seconds or more, the node rejects valid tokens."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddclock
 
       # All other checks of a node, so that none goes unnoticed.

@@ -37,7 +37,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddNodeDown", severity="critical"}', value: 1}
 
-  - name: nodes that run do not reach each other
+  - name: nodes that run cannot reach each other
     interval: 1m
     input_series:
       - {series: 'up{job="shardd", instance="n1"}', values: '1x60'}
@@ -206,7 +206,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddSnapshotsFail", severity="warning"}', value: 1}
 
-  - name: a certificate that ends soon
+  - name: a certificate that expires soon
     interval: 1m
     input_series:
       - {series: 'shardd_node_failed_check{job="shardd", instance="n1", check="certificate"}', values: '0x10 1x60'}
@@ -283,5 +283,5 @@ tests:
           - exp_labels: {severity: warning, job: shardd-eu, instance: "db1:7411"}
             exp_annotations:
               summary: "Writes on db1:7411 stall"
-              description: "Writes stand still for 10% of the time, since flushes and compactions do not keep up."
+              description: "Writes are stalled for 10% of the time, because flushes and compactions cannot keep up."
               runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddwritestalls
