@@ -17,7 +17,7 @@ const firstLimit = time.Minute
 // by itself: the call of init may have ended before the meta shard could take it. After a crash in between there is no
 // document, which `shardctl status` says.
 func (s *accessCopy) writeFirst(ctx context.Context) {
-	who := s.m.n.founder.Load()
+	who := s.m.n.enroller.Founder()
 	if who == nil || who.Principal == "" {
 		return
 	}
@@ -43,9 +43,9 @@ func (s *accessCopy) writeFirst(ctx context.Context) {
 
 // awaitFirst waits until the first document is there, if there is to be one.
 func (s *accessCopy) awaitFirst(ctx context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, leadersTimeout)
+	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
 	defer cancel()
-	for who := s.m.n.founder.Load(); who != nil && who.Principal != "" && s.version() == 0 && ctx.Err() == nil; {
+	for who := s.m.n.enroller.Founder(); who != nil && who.Principal != "" && s.version() == 0 && ctx.Err() == nil; {
 		pause(ctx, cluster.PollInterval)
 	}
 }

@@ -30,7 +30,7 @@ func (s *adminService) NodeStatus(context.Context, *pb.NodeStatusRequest) (*pb.N
 	resp := &pb.NodeStatusResponse{
 		Address: n.addr, Version: n.cfg.Version, Labels: n.cfg.Labels, Waiting: n.waiting(),
 		UptimeMs: uint64((n.cfg.Clock.Boot() - n.born).Milliseconds()), GoHeapBytes: heapBytes(), DiskBytes: disk,
-		CpuMs: cpuMS(), DiskFreeBytes: free, DiskLevel: n.diskLevel(), Versions: n.ownVersions(),
+		CpuMs: cpuMS(), DiskFreeBytes: free, DiskLevel: n.diskLevel(), Versions: n.versions.Message(),
 		Tls: n.secure.status(), Name: n.cfg.Name,
 	}
 	if id, ok := n.eng.Ident(); ok {
@@ -552,7 +552,7 @@ func (m *member) checkDead(ctx context.Context, nodes []placement.Node, id base.
 func (m *member) nodesThatAnswer(ctx context.Context, nodes []placement.Node, which func(base.StoreID) bool) map[base.StoreID]bool {
 	var mu sync.Mutex
 	out := map[base.StoreID]bool{}
-	_ = inParallel(len(nodes), func(i int) error {
+	_ = cluster.InParallel(len(nodes), func(i int) error {
 		n := &nodes[i]
 		if n.ID == m.self || !which(n.ID) {
 			return nil
@@ -616,7 +616,7 @@ func (m *member) spreadFence(ctx context.Context, id base.StoreID, nodes []place
 	req := &pb.FenceStoresRequest{ClusterId: m.cluster[:], Nodes: []uint64{uint64(id)}}
 	ctx, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
 	defer cancel()
-	err := inParallel(len(nodes), func(i int) error {
+	err := cluster.InParallel(len(nodes), func(i int) error {
 		to := nodes[i].ID
 		if to == id || to == m.self || m.addresses.IsFenced(to) {
 			return nil
@@ -653,5 +653,5 @@ func (m *member) applyDrainMode(mode string) {
 		return
 	}
 	m.log.Info("draining", "mode", mode)
-	m.store.PauseLeading(paused || m.reachability.cutOff.Load() != nil)
+	m.store.PauseLeading(paused || m.reachability.CutOff())
 }

@@ -7,18 +7,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/admission"
 )
-
-// writeRateForPeers is liveness.Config.WriteRate.
-func writeRateForPeers(gate *clusterversion.Gate, store *shard.Store) uint64 {
-	if !gate.Allows(clusterversion.V3) { // older members refuse a beat with a rate
-		return 0
-	}
-	return store.WriteRate()
-}
 
 // lostPressure is the pressure from which admission does not hold the backlog where it should.
 const lostPressure = 3

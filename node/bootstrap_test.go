@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/node/internal/membership"
 )
 
 func TestThreeNodesServeEveryKeyOnEveryNode(t *testing.T) {
@@ -24,7 +25,7 @@ func testThreeNodesServeEveryKeyOnEveryNode(t *testing.T) {
 	ps := startProcs(t, 3)
 	for _, p := range ps {
 		st, err := p.admin().NodeStatus(testContext(t), &pb.NodeStatusRequest{})
-		if err != nil || st.Waiting != waitingText || st.ClusterId != "" {
+		if err != nil || st.Waiting != membership.WaitingText || st.ClusterId != "" {
 			t.Fatalf("before init: %v %v", st, err)
 		}
 		if _, err := p.kv().Get(testContext(t), &pb.GetRequest{Key: []byte("a")}); status.Code(err) != codes.Unavailable {

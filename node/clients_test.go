@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -125,7 +126,7 @@ func TestProbesNeedNoTLS(t *testing.T) {
 				}
 			}
 			want(http.StatusOK, "\r\nok\n", "GET /livez")
-			want(http.StatusServiceUnavailable, waitingText+"\n", "GET /readyz")
+			want(http.StatusServiceUnavailable, membership.WaitingText+"\n", "GET /readyz")
 			initAll(t, p, []*proc{p}, 1)
 			eventually(t, "ready", func(context.Context) error { return p.member().ready() })
 			want(http.StatusOK, "\nok\n", "GET /readyz?verbose")

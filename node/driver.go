@@ -122,7 +122,7 @@ func (w *leadership) round() {
 	}
 	cancel()
 	if err == nil && !w.founded {
-		f, ferr := m.pendingBootstrap()
+		f, ferr := m.bootstrapper.Pending()
 		w.founded = ferr == nil && f == nil
 		if err = ferr; err == nil && f != nil {
 			err = errors.New("the cluster is still being made")
@@ -134,7 +134,7 @@ func (w *leadership) round() {
 	if w.ctx.Err() != nil {
 		return
 	}
-	w.raise()
+	w.m.upgrader.Advance(w.ctx, w.term, w.leads)
 	ops := w.plan(&policy, err)
 	for _, f := range ops {
 		w.begin(f)

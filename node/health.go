@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -46,7 +47,7 @@ func (n *Node) checks() []*pb.HealthCheck {
 	var spaceErr error
 	detail, spaceErr = n.spaceHealthy()
 	add(spaceCheck, spaceErr)
-	add(copiesCheck, n.copies.check())
+	add(membership.RollbackCheck, n.rollback.Check())
 	_, ident := n.eng.Ident()
 	m := n.member.Load()
 	if ident {
@@ -61,7 +62,7 @@ func (n *Node) checks() []*pb.HealthCheck {
 		add("store", fmt.Errorf("not running: %s", n.waiting()))
 	default:
 		add("store", m.storeHealthy())
-		add("reachable", m.reachability.check())
+		add("reachable", m.reachability.Check())
 		add(metaCheck, m.metaReachable())
 	}
 	return out
@@ -96,7 +97,7 @@ func (m *member) storeHealthy() error {
 
 // weakness says why the node should be given no leaderships, empty if nothing is wrong.
 func (m *member) weakness() string {
-	if err := m.reachability.check(); err != nil {
+	if err := m.reachability.Check(); err != nil {
 		return err.Error()
 	}
 	return m.diskStalls.recent(m.clock.Boot())
@@ -132,7 +133,7 @@ const metaGrace = 10 * time.Second
 func (n *Node) readiness() []*pb.HealthCheck {
 	checks := n.checks()
 	for _, c := range checks {
-		if !c.Ok && (c.Name == spaceCheck || c.Name == copiesCheck || c.Name == metaCheck && n.metaHeardOrLate()) {
+		if !c.Ok && (c.Name == spaceCheck || c.Name == membership.RollbackCheck || c.Name == metaCheck && n.metaHeardOrLate()) {
 			c.Ok, c.Detail = true, "not counted: "+c.Detail
 		}
 	}
@@ -180,7 +181,7 @@ func (m *member) peerFindings(ctx context.Context) []*pb.HealthCheck {
 	peers := m.addresses.All()
 	ids := slices.Sorted(maps.Keys(peers))
 	out := make([]*pb.HealthCheck, len(ids))
-	_ = inParallel(len(ids), func(i int) error {
+	_ = cluster.InParallel(len(ids), func(i int) error {
 		id := ids[i]
 		if id == m.self {
 			return nil
@@ -347,8 +348,8 @@ func (c *checkMetrics) Describe(ch chan<- *prometheus.Desc) { ch <- c.failed }
 func (c *checkMetrics) Collect(ch chan<- prometheus.Metric) {
 	checks := append(c.n.allChecks(), c.n.damageFinding())
 	if m := c.n.member.Load(); m != nil {
-		if u := m.reachability.unreached.Load(); u != nil {
-			checks = append(checks, &pb.HealthCheck{Name: "reaches others", Ok: len(*u) == 0})
+		if ok, known := m.reachability.ReachesOthers(); known {
+			checks = append(checks, &pb.HealthCheck{Name: "reaches others", Ok: ok})
 		}
 	}
 	for _, hc := range checks {

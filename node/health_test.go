@@ -408,7 +408,7 @@ func testNodeIDsNeverRepeatAcrossMetaLeaders(t *testing.T) {
 				// As a node does: ask members in turn until one answers, always with the same nonce.
 				for try := w; ctx.Err() == nil; try++ {
 					resp, err := pb.NewInternalServiceClient(ps[try%2].conn).Join(ctx, &pb.JoinRequest{
-						Address: fmt.Sprintf("127.0.0.2:%d", 1+w*10000+i), Nonce: []byte(nonce), Versions: ps[0].n.ownVersions(),
+						Address: fmt.Sprintf("127.0.0.2:%d", 1+w*10000+i), Nonce: []byte(nonce), Versions: ps[0].n.versions.Message(),
 					})
 					if err != nil {
 						continue

@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -207,7 +208,7 @@ func testHTTPServesMetricsAndNamedChecks(t *testing.T) {
 	p.http = "127.0.0.1:0"
 	p.start()
 	get := p.check
-	if code, body := get("/readyz"); code != 503 || !strings.Contains(body, "ident: "+waitingText) {
+	if code, body := get("/readyz"); code != 503 || !strings.Contains(body, "ident: "+membership.WaitingText) {
 		t.Errorf("readyz of an empty node: %d %s", code, body)
 	}
 	if code, body := get("/livez"); code != 200 {

@@ -11,7 +11,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/shard/liveness"
 )
 
 // livenessOf returns what p says of the node with an id, nil if it says nothing.
@@ -203,7 +202,7 @@ func testANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 	lost.start()
 
 	eventually(t, "it says what is wrong", func(ctx context.Context) error {
-		if err := lost.member().reachability.check(); err == nil || !strings.Contains(err.Error(), wrong) {
+		if err := lost.member().reachability.Check(); err == nil || !strings.Contains(err.Error(), wrong) {
 			return fmt.Errorf("reachable: %v", err)
 		}
 		return nil
@@ -235,30 +234,9 @@ func testANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 	lost.start()
 	eventually(t, "all is well again", func(ctx context.Context) error {
 		st, err := ps[0].admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})
-		if err == nil && (st.ShardsUnderReplicated != 0 || lost.member().reachability.check() != nil) {
-			err = fmt.Errorf("%v, %v", st, lost.member().reachability.check())
+		if err == nil && (st.ShardsUnderReplicated != 0 || lost.member().reachability.Check() != nil) {
+			err = fmt.Errorf("%v, %v", st, lost.member().reachability.Check())
 		}
 		return err
 	})
-}
-
-// A node that is blamed gives its leaderships away and takes no replicas.
-func TestFailedDialsBlameOnlyAPeerThatRanMeanwhile(t *testing.T) {
-	const s = time.Second
-	for name, c := range map[string]struct {
-		second liveness.Peer // at the second try, 2 s after the first
-		asks   uint64
-		want   bool
-	}{
-		"behind a firewall":            {liveness.Peer{Incarnation: 1, Heard: s / 4}, 1, true},
-		"killed and started again":     {liveness.Peer{Incarnation: 1, Heard: 3 * s}, 2, false},
-		"stopped slowly, started":      {liveness.Peer{Incarnation: 1, Heard: s / 4}, 2, false},
-		"started between the tries":    {liveness.Peer{Incarnation: 2, Heard: s / 4}, 2, false},
-		"cut off, and connected again": {liveness.Peer{Incarnation: 1, Heard: 3 * s}, 1, false},
-	} {
-		m := missed{}.add(liveness.Peer{Incarnation: 1, Heard: s}, 10*s, 10*s).add(c.second, 12*s, 12*s)
-		if got := m.blames(c.asks); got != c.want {
-			t.Errorf("%s: blamed %t, want %t", name, got, c.want)
-		}
-	}
 }

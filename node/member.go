@@ -18,6 +18,8 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/recovery"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/serve"
@@ -62,16 +64,16 @@ type member struct {
 	addresses    *cluster.AddressBook
 	peers        *cluster.Peers
 	fences       *cluster.Fences
-	liveness     *support
-	reachability *reachability
-	tally        *tally
+	liveness     *membership.Liveness
+	reachability *membership.Reachability
+	bootstrapper *membership.Bootstrapper
 
 	// The shards on this store.
 	splits     *splits
 	merges     *merges
 	orphans    *orphans
 	verifier   *verifier
-	recoverer  *recoverer
+	recoverer  *recovery.Recoverer
 	drained    atomic.Bool // this node is told to lead nothing
 	diskStalls diskStalls
 
@@ -84,7 +86,7 @@ type member struct {
 	// Of use while this node leads the meta shard.
 	reports  *reports
 	index    *indexUpdates
-	versions *versions
+	upgrader *membership.Upgrader
 	rules    *policyCache
 	plan     clusterView
 	jobs     *jobs.Runner
@@ -117,15 +119,15 @@ func newMember(n *Node) (*member, error) {
 	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
 	metaKV := &cluster.MetaKV{} // gets the router below: the router needs the directory to find shards
 	m.dir = placement.NewDirectory(metaKV)
-	m.snapshots, m.reachability, m.tally = &snapshots{m: m}, &reachability{m: m}, newTally(m)
+	m.snapshots = &snapshots{m: m}
 	m.splits, m.merges, m.orphans = newSplits(m), &merges{m: m}, newOrphans(m)
-	m.verifier, m.recoverer = newVerifier(m), newRecoverer(m)
+	m.verifier = newVerifier(m)
 	m.reporter = newReporter(m)
 	m.access = newAccessCopy(m)
-	m.reports, m.index, m.versions, m.rules = newReports(m), newIndexUpdates(m), &versions{m: m}, &policyCache{node: &n.cfg.Settings}
+	m.reports, m.index, m.rules = newReports(m), newIndexUpdates(m), &policyCache{node: &n.cfg.Settings}
 	s := &n.cfg.Settings
 	late := &lateSender{}
-	if m.liveness, err = newSupport(m); err != nil {
+	if m.liveness, err = m.newLiveness(); err != nil {
 		return nil, err
 	}
 	m.mux = router.NewMux(m.peers.OpenStream, router.MuxConfig{Buffer: transport.GetBuffer, Logger: log, Registerer: n.reg})
@@ -152,7 +154,7 @@ func newMember(n *Node) (*member, error) {
 		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { m.reporter.sendNow() },
 		OnMerge:   func(*base.Descriptor, base.ShardID) { m.reporter.sendNow() },
 		Indexes:   &serve.IndexAsker{Mux: m.mux, Cluster: id.Cluster},
-		Forgotten: func(on base.StoreID, f shard.Forgotten) { n.copies.reportForgotten(m, on, f) },
+		Forgotten: func(on base.StoreID, f shard.Forgotten) { membership.ReportForgotten(m.peers, on, f) },
 		Fault: func(sh base.ShardID, r base.ReplicaID, reason string) {
 			log.Error("replica stopped", "replica", base.ReplicaName(sh, r), "reason", reason)
 		},
@@ -169,12 +171,13 @@ func newMember(n *Node) (*member, error) {
 	}
 	m.transport = transport.New(transport.Config{
 		Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Address: n.addr, Handler: m.store,
-		Peers: metPeers{m.addresses, n.copies, m.peers.Redial}, Tally: m.tally.own, Told: n.copies.rememberTally,
+		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
 		HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer, Logger: log, Registerer: n.reg, Fenced: m.fences.Rejected, Misplaced: m.peers.Misplaced,
-		Gate: n.gate, Speaks: n.speaks, Heard: func(clusterversion.Version) { m.reporter.sendNow() },
+		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reporter.sendNow() },
 		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial),
 	})
 	late.to = m.transport
+	m.liveness.Attach(m.store, m.transport)
 	m.local = serve.NewSender(id.Store, m.store, m.mux, n.cfg.Clock)
 	m.local.Tracer = n.tracers.requests
 	m.router = router.New(router.Config{
@@ -192,7 +195,46 @@ func newMember(n *Node) (*member, error) {
 	m.jobs = jobs.New(jobCluster{m}, m.dir, n.cfg.Clock, log, n.reg)
 	m.driver = newDriver(m, newDriverMetrics(n.reg))
 	m.jobs.OnEnd, m.index.changed = m.driver.jobEnded, m.driver.poke
+	m.wireMembership()
 	return m, nil
+}
+
+func (m *member) newLiveness() (*membership.Liveness, error) {
+	n, s := m.n, &m.n.cfg.Settings
+	promise := s.LeaseSupport
+	if s.NoLeases {
+		promise = 0
+	}
+	return membership.NewLiveness(membership.LivenessConfig{
+		Self: m.peers.Self, Engine: n.eng, Gate: m.gate, Promise: promise, ClockMargin: s.ClockMargin,
+		DiskHealthy: func() bool { return n.eng.SyncAge() <= syncLimit },
+		CannotReach: func(s base.StoreID, incarnation uint64) bool { return m.reachability.CannotReach(s, incarnation) },
+		Clock:       m.clock, Logger: m.log, Registerer: n.reg,
+	})
+}
+
+// wireMembership creates the parts of the packages membership and recovery that need the store.
+func (m *member) wireMembership() {
+	n, s := m.n, &m.n.cfg.Settings
+	m.reachability = membership.NewReachability(membership.ReachabilityConfig{
+		Peers: m.peers, Store: m.store, Transport: m.transport, Monitor: m.liveness.Monitor, Rollback: n.rollback, Gate: m.gate,
+		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, ReportNow: m.reporter.sendNow,
+		StayPaused: func() bool { return m.drained.Load() || n.leaving.Load() }, Clock: m.clock, Logger: m.log,
+	})
+	m.bootstrapper = membership.NewBootstrapper(membership.BootstrapperConfig{
+		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions, PollInterval: s.ReportInterval,
+		ClusterStatus: (&adminService{n: n}).ClusterStatus, AwaitFirstAccess: m.access.awaitFirst,
+		CrashPoint: n.crashPoint, Logger: m.log,
+	})
+	m.upgrader = membership.NewUpgrader(membership.UpgraderConfig{
+		Self: m.self, Local: n.versions, Settle: s.UpgradeSettle, ExitError: n.exitError, Fail: n.failWith, ReportNow: m.reporter.sendNow,
+		Meta: m.meta, Dir: m.dir, Jobs: m.jobs, Reports: m.reports.view, Nodes: m.reports.nodes, IsDown: m.isDown,
+		WakeDriver: m.driver.poke, Clock: m.clock, Logger: m.log,
+	})
+	m.recoverer = recovery.New(recovery.Config{
+		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
+		CancelJobs: m.cancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
+	})
 }
 
 // enforceFences disconnects the nodes that a change fences, and readmits the nodes whose fence it lifts.
@@ -226,7 +268,7 @@ func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {
 			m.meta.SetHint(leader)
 		}
 	}
-	m.liveness.wakePeers()
+	m.liveness.LeaderChanged()
 }
 
 // run starts the member's goroutines and serves. It returns once all of them have ended: gracefully after ctx, or because
@@ -235,7 +277,6 @@ func (m *member) run(ctx context.Context) error {
 	n := m.n
 	var wg sync.WaitGroup
 	core, stopCore := context.WithCancel(context.WithoutCancel(ctx))
-	n.copies.ctx = core
 	loops, stopLoops := context.WithCancel(core)
 	defer stopCore()
 	defer stopLoops()
@@ -260,6 +301,7 @@ func (m *member) run(ctx context.Context) error {
 	part("views", m.views.Run)
 	part("watches", m.watches.Run)
 	part("checksums", m.verifier.run)
+	n.rollback.Attach(core, m.peers, m.store, m.transport)
 	n.member.Store(m)
 	m.access.take(n.heardAccess.Load()) // it may have come since boot
 	m.quarantineKnown()
@@ -267,12 +309,12 @@ func (m *member) run(ctx context.Context) error {
 	m.log.Info("serving", "cluster", m.cluster.String(), "incarnation", m.incarnation, "addr", n.addr)
 	var background sync.WaitGroup
 	background.Go(func() { m.reporter.run(loops) })
-	background.Go(func() { m.bootstrapLoop(loops) })
+	background.Go(func() { m.bootstrapper.Run(loops) })
 	background.Go(func() { m.access.writeFirst(loops) })
 	background.Go(func() { m.peers.Rejoin(loops) })
 	background.Go(func() { m.peers.WarnWhileIsolated(loops) })
 	background.Go(func() { m.fences.CheckRemoved(loops, n.cfg.Settings.ReportInterval) })
-	background.Go(func() { m.recoverer.run(loops) })
+	background.Go(func() { m.recoverer.Run(loops) })
 	background.Go(func() { m.spaceLoop(loops) })
 	background.Go(func() { m.index.run(loops) })
 	background.Go(func() { m.orphans.run(loops) })
@@ -280,9 +322,9 @@ func (m *member) run(ctx context.Context) error {
 	background.Go(func() { m.backups.Run(views.WithCaller(loops, views.Caller{Name: "backup", Admin: true})) })
 	background.Go(func() { m.driver.run(loops) })
 	background.Go(func() { m.background.Run(loops) })
-	background.Go(func() { m.liveness.run(loops) })
-	background.Go(func() { m.tally.run(loops) })
-	background.Go(func() { m.reachability.run(loops) })
+	background.Go(func() { m.liveness.TrackPeers(loops) })
+	background.Go(func() { n.rollback.RunCounter(loops) })
+	background.Go(func() { m.reachability.Run(loops) })
 
 	var err error
 	select {
@@ -314,7 +356,7 @@ func (m *member) run(ctx context.Context) error {
 	}
 	stopCore()
 	wg.Wait()
-	n.copies.asks.Wait()
+	n.rollback.Wait()
 	m.local.Wait()
 	return err
 }

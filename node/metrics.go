@@ -8,6 +8,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/placement/plan"
 )
 
@@ -186,4 +187,10 @@ func (m *driverMetrics) round(v *plan.View, st *driverState, r *plan.Round) {
 	m.noRoom.Set(float64(r.NoRoom))
 	m.shards.Set(float64(v.Len()))
 	m.mismatch.Set(float64(v.Mismatches))
+}
+
+func newVersionMetric(gate *clusterversion.Gate) prometheus.Collector {
+	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "shardd_node_cluster_version", Help: "The cluster version as this node knows it. The node writes no newer formats.",
+	}, func() float64 { return float64(gate.Active()) })
 }

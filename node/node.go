@@ -23,10 +23,11 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/node/console"
-	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/snapshotter"
 	"github.com/shardd/shardd/transport"
 )
@@ -38,10 +39,8 @@ type Node struct {
 	reg  *prometheus.Registry
 	eng  *engine.Engine
 	gate *clusterversion.Gate // what the cluster's version allows to be written
-	// speaks is the range of cluster versions that this binary speaks. Tests set another one.
-	speaks clusterversion.Range
-	addr   string // advertised
-	born   time.Duration
+	addr string               // advertised
+	born time.Duration
 
 	secure  security
 	audit   auditor
@@ -56,19 +55,17 @@ type Node struct {
 	health  *health.Server
 	conns   *cluster.ConnPool
 	bulk    *cluster.ConnPool // for snapshots alone
-	copies  *copyDetector
 	metrics *metrics
+
+	versions *membership.LocalVersions
+	enroller *membership.Enroller
+	rollback *membership.RollbackDetector
 
 	requests *serve.Server // of clients, and the operations of other nodes
 	quotas   quotas
 	console  *console.Console
 
 	recentLog redact.Log // for `shardctl debug zip`
-
-	// init holds a token while the ident may be written: making a cluster, being adopted, joining.
-	init          chan struct{}
-	bootstrapping atomic.Bool   // holds the token while it makes the cluster
-	identSet      chan struct{} // closed once the ident is on disk
 
 	member  atomic.Pointer[member] // nil until the node serves as a member
 	serving chan struct{}          // closed once member is set
@@ -78,9 +75,8 @@ type Node struct {
 	leaving  atomic.Bool // hands its leaderships over; stopping follows
 	stopping atomic.Bool
 
-	firstAccess *heldAccess                     // the access document on disk at the start; nil: none
-	heardAccess atomic.Pointer[[]byte]          // the access document that another node has told last; nil: none
-	founder     atomic.Pointer[caller.Identity] // who had this node make the cluster in this life; nil: nobody
+	firstAccess *heldAccess            // the access document on disk at the start; nil: none
+	heardAccess atomic.Pointer[[]byte] // the access document that another node has told last; nil: none
 
 	// For tests: halt closed means stop at once, as a kill would; crash is asked at each named point and may halt.
 	halt  chan struct{}
@@ -108,16 +104,16 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 	cfg = cfg.withDefaults()
 	n := &Node{
-		gate: clusterversion.NewGate(clusterversion.Oldest), speaks: clusterversion.Own,
-		cfg: cfg, log: cfg.Logger, reg: prometheus.NewRegistry(), born: cfg.Clock.Boot(),
-		init: make(chan struct{}, 1), identSet: make(chan struct{}), serving: make(chan struct{}),
-		drain: make(chan struct{}), fail: make(chan error, 1), halt: make(chan struct{}),
+		gate: clusterversion.NewGate(clusterversion.Oldest),
+		cfg:  cfg, log: cfg.Logger, reg: prometheus.NewRegistry(), born: cfg.Clock.Boot(),
+		serving: make(chan struct{}),
+		drain:   make(chan struct{}), fail: make(chan error, 1), halt: make(chan struct{}),
 		lis: cfg.Listener, httpLis: cfg.HTTPListener,
 	}
 	n.log = n.recentLog.Tee(n.log)
 	n.reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	n.metrics = newMetrics(n.reg)
-	n.reg.MustRegister(newVersionMetric(n), newClockMetric(cfg.Clock))
+	n.reg.MustRegister(newVersionMetric(n.gate), newClockMetric(cfg.Clock))
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, n.closeAll())
@@ -173,17 +169,33 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
 	n.conns, n.bulk = cluster.NewConnPool(append(transport.DialOptions(), dial...)), cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
-	n.copies = newCopyDetector(n)
+	n.openMembership()
 	n.reg.MustRegister(newCheckMetrics(n))
 	n.console = newConsole(n)
 	n.newServer()
 	if err := rpcpolicy.CheckListed(methodsOf(n.server.GetServiceInfo())); err != nil {
 		return nil, err
 	}
-	if _, ok := n.eng.Ident(); ok {
-		close(n.identSet)
-	}
 	return n, nil
+}
+
+// openMembership creates the parts that decide whether this process may act as a member.
+func (n *Node) openMembership() {
+	n.versions = &membership.LocalVersions{Supported: clusterversion.Own, Gate: n.gate, Engine: n.eng}
+	n.enroller = membership.NewEnroller(membership.EnrollerConfig{
+		Node: n.record(), Certificate: n.secure.certified, Engine: n.eng, Conns: n.conns, Versions: n.versions, OnAccess: n.hearAccess,
+		Serving: n.serving, Bootstrapper: func() *membership.Bootstrapper { return n.member.Load().bootstrapper }, Draining: n.drain,
+		CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
+	})
+	n.rollback = membership.NewRollbackDetector(membership.RollbackConfig{
+		Addr: n.addr, Engine: n.eng, Conns: n.conns, OnAccess: n.hearAccess, ExitError: n.exitError, Fail: n.failWith,
+		Stopping: n.stopping.Load, Draining: n.drain, Killed: n.halt, Logger: n.log, Registerer: n.reg,
+	})
+}
+
+// record describes this node for the meta shard, without its id.
+func (n *Node) record() placement.Node {
+	return placement.Node{Address: n.addr, HTTP: n.publicHTTP(), Version: n.cfg.Version, Labels: n.cfg.Labels}
 }
 
 // Kill makes Run return without handing leaderships over or answering open requests, for tests.
@@ -215,18 +227,6 @@ func (n *Node) failWith(err error) {
 func (n *Node) exitError(code int, err error) error {
 	return &engine.OpenError{Code: code, Dir: n.cfg.DataDir, Err: err}
 }
-
-// lockInit takes the right to write the ident, or gives up with ctx.
-func (n *Node) lockInit(ctx context.Context) error {
-	select {
-	case n.init <- struct{}{}:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-func (n *Node) unlockInit() { <-n.init }
 
 // self returns the node's id, 0 while it has none.
 func (n *Node) self() base.StoreID {
@@ -309,7 +309,7 @@ func (n *Node) serve(ctx context.Context) error {
 	if ctx.Err() != nil || isClosed(n.halt) {
 		return nil
 	}
-	if err := n.copies.checkAtStart(ctx); err != nil || ctx.Err() != nil || isClosed(n.halt) {
+	if err := n.rollback.CheckAtStart(ctx); err != nil || ctx.Err() != nil || isClosed(n.halt) {
 		return err
 	}
 	m, err := newMember(n)
@@ -321,23 +321,23 @@ func (n *Node) serve(ctx context.Context) error {
 
 // awaitIdent returns once the ident is on disk, ctx has ended, or the node has failed.
 func (n *Node) awaitIdent(ctx context.Context) error {
-	if isClosed(n.identSet) {
+	if isClosed(n.enroller.Enrolled()) {
 		return nil
 	}
-	n.log.Info(waitingText, "addr", n.addr, "join", n.cfg.Join)
+	n.log.Info(membership.WaitingText, "addr", n.addr, "join", n.cfg.Join)
 	joining, stop := context.WithCancel(ctx)
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer stop()
 	if len(n.cfg.Join) > 0 {
 		wg.Go(func() {
-			if err := n.joinLoop(joining); err != nil {
+			if err := n.enroller.Join(joining, n.cfg.Join); err != nil {
 				n.failWith(err)
 			}
 		})
 	}
 	select {
-	case <-n.identSet:
+	case <-n.enroller.Enrolled():
 	case <-ctx.Done():
 	case <-n.halt:
 	case err := <-n.fail:
@@ -374,16 +374,9 @@ func (n *Node) identity() transport.Identity {
 	if m := n.member.Load(); m != nil {
 		return transport.Identity{Cluster: m.cluster, Node: m.self, Incarnation: m.incarnation}
 	}
-	if !isClosed(n.identSet) {
+	if !isClosed(n.enroller.Enrolled()) {
 		return transport.Identity{}
 	}
 	id, _ := n.eng.Ident()
 	return transport.Identity{Cluster: id.Cluster, Node: id.Store, Incarnation: id.Incarnation}
-}
-
-// identify is look for a node that may not be a member yet.
-func (n *Node) identify(addr string) {
-	if m := n.member.Load(); m != nil && addr != "" && !n.stopping.Load() {
-		m.peers.Identify(addr)
-	}
 }

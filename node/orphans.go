@@ -307,12 +307,9 @@ func isFaulted(st *pb.ReplicaStatus, id base.ReplicaID) bool {
 // checkQuorums returns an error with the remedy if shards with a replica here cannot elect a leader.
 func (or *orphans) checkQuorums() error {
 	m := or.m
-	heard, oneWay := m.reachability.heardPeers(), m.reachability.oneWay.Load()
-	if heard == nil || oneWay == nil {
+	heard := m.reachability.LivePeers()
+	if heard == nil {
 		return nil // it is not known who is there
-	}
-	for s := range *oneWay {
-		heard[s] = true // it lives, and nothing is lost: see reachable
 	}
 	silent := map[base.StoreID]bool{}
 	var lost []string

@@ -404,7 +404,7 @@ func testARecoveryIsRefusedWhereItIsNotNeededOrNotSafe(t *testing.T) {
 		}
 	}
 	problem("a live node", "is alive, it answers", ps[0], ids[1])
-	problem("the node itself", "is alive, it is the one that was asked", ps[0], ids[0])
+	problem("the node itself", "is alive, it is the node that received this request", ps[0], ids[0])
 	problem("an unknown node", "not known to any node", ps[0], 99)
 	ps[2].kill(50, seed)
 	problem("one that is not named", "does not answer", ps[0], 99)

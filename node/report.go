@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
 )
@@ -208,7 +209,7 @@ func (rp *reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.Report
 		m.meta.DropHint(p.ID)
 		return nil, fmt.Errorf("report to %s: %w", who, err)
 	}
-	if err := m.versions.learn(resp.Versions); err != nil {
+	if err := m.upgrader.Learn(resp.Versions); err != nil {
 		return nil, err
 	}
 	m.n.hearAccess(resp.Access)
@@ -249,13 +250,13 @@ func (rp *reporter) nodeReport(replicas, leaders int) *pb.ReportRequest {
 		HttpAddress: m.n.publicHTTP(), Labels: m.n.cfg.Labels, Version: m.n.cfg.Version,
 		DiskBytes: disk, GoHeapBytes: heapBytes(), DiskFreeBytes: free, DiskLevel: m.n.diskLevel(),
 		ReplicaCount: uint32(replicas), LeaderCount: uint32(leaders),
-		Versions: m.n.ownVersions(), DiskCapacityBytes: m.n.eng.DiskCapacity(), DiskLowBytes: low,
+		Versions: m.n.versions.Message(), DiskCapacityBytes: m.n.eng.DiskCapacity(), DiskLowBytes: low,
 		CpuMillis: rp.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
 	}
 	m.access.tell(req)
 	// The report itself shows the meta leader that it can be reached.
 	for _, c := range m.n.checks() {
-		if !c.Ok && c.Name != metaCheck && c.Name != copiesCheck {
+		if !c.Ok && c.Name != metaCheck && c.Name != membership.RollbackCheck {
 			req.Unhealthy = c.Name + ": " + c.Detail
 			break
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -66,12 +67,12 @@ func (r *reports) receive(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 		m.access.answer(ctx, req, resp)
 		return resp, nil
 	}
-	versions, refused, err := m.versions.answer(ctx, req)
+	versions, refused, err := m.upgrader.CheckReport(ctx, req)
 	if err != nil || refused {
 		return &pb.ReportResponse{Versions: versions}, err
 	}
 	report := &placement.Report{
-		Speaks: spoken(req.Versions), Accepted: clusterversion.Version(req.Versions.GetAccepted()),
+		Speaks: membership.RangeOf(req.Versions), Accepted: clusterversion.Version(req.Versions.GetAccepted()),
 		Node: placement.Node{
 			ID: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Address: req.Address, HTTP: req.HttpAddress,
 			Labels: req.Labels, Version: req.Version,

@@ -16,7 +16,6 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard"
@@ -216,14 +215,6 @@ func spareBytes(free, critical uint64) int64 {
 		return 0
 	}
 	return int64(min((free-critical/2)/copies, critical))
-}
-
-// diskForPeers is liveness.Config.Disk. A member of the first release does not understand the level, so it is not sent then.
-func (m *member) diskForPeers() uint8 {
-	if !m.gate.Allows(clusterversion.V2) {
-		return 0
-	}
-	return m.store.DiskLevel()
 }
 
 // diskLevel returns ok, low or critical.

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -113,13 +114,10 @@ func (l *lateServices) serve(_ any, ss grpc.ServerStream) error {
 	case ok:
 		return s.handler(s.impl, ss)
 	case !ready:
-		return status.Errorf(codes.Unavailable, "%s: %s", method, waitingText)
+		return status.Errorf(codes.Unavailable, "%s: %s", method, membership.WaitingText)
 	}
 	return status.Errorf(codes.Unimplemented, "unknown method %s", method)
 }
-
-// waitingText is what a node says that has no ident yet.
-const waitingText = "waiting for init or join"
 
 // needMember returns the running member, or the status that says what the node waits for.
 func (n *Node) needMember() (*member, error) {
@@ -138,38 +136,13 @@ func (n *Node) waiting() string {
 	if n.member.Load() != nil {
 		return ""
 	}
-	if _, ok := n.eng.Ident(); ok {
-		return "starting"
-	}
-	if n.bootstrapping.Load() {
-		return "making a cluster"
-	}
-	return waitingText
+	return n.enroller.Waiting()
 }
 
 // adminService is what shardctl uses. Its calls are in the admin_*.go files, Init in bootstrap.go.
 type adminService struct {
 	pb.UnimplementedAdminServiceServer
 	n *Node
-}
-
-// internalService is what nodes ask of each other. Each call is beside the code that asks it.
-type internalService struct {
-	pb.UnimplementedInternalServiceServer
-	n *Node
-}
-
-// member returns the running member after it has checked that the caller means its cluster. Callers of older versions
-// name the cluster in the request only.
-func (s *internalService) member(_ context.Context, cluster []byte) (*member, error) {
-	c, err := clusterID(cluster)
-	if err != nil {
-		return nil, err
-	}
-	if id, ok := s.n.eng.Ident(); ok && id.Cluster != c {
-		return nil, otherCluster(s.n.addr, id.Cluster, c)
-	}
-	return s.n.needMember()
 }
 
 // callMetaLeader runs an RPC of AdminService on the meta leader; see cluster.CallMetaLeader.

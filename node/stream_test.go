@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -452,7 +453,7 @@ func testANodeThatCannotServeRefusesAStreamBeforeItGreets(t *testing.T) {
 			t.Errorf("%s: %v", why, err)
 		}
 	}
-	refused(waitingText)
+	refused(membership.WaitingText)
 	initAll(t, p, []*proc{p}, 1)
 	p.n.stopping.Store(true)
 	refused("is stopping")

@@ -10,14 +10,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -131,68 +127,6 @@ func (n *Node) checkCertificate() error {
 			"`shardctl certs node %d` makes it", n.cfg.TLS.Cert, cert.Node, n.cfg.DataDir, id.Store, id.Store)
 	}
 	return nil
-}
-
-// A node with a certificate has its number from there: at init, when it is adopted, and when it joins. Nodes of older
-// releases do not know of that and may give it another one, so every answer is checked.
-
-// checkFirst refuses a node whose certificate is of another cluster, before a cluster is made with it.
-func (s *security) checkFirst(st *pb.NodeStatusResponse) error {
-	own, other := s.certified().Cluster, st.Tls.GetClusterId()
-	if other == "" || other == own.String() {
-		return nil
-	}
-	is := "and this one has none"
-	if !own.IsZero() {
-		is = "and that of this one is of cluster " + own.String()
-	}
-	return status.Errorf(codes.FailedPrecondition, "the certificate of the node at %s is of cluster %s, %s: make all of them with "+
-		"the same CA (`shardctl certs node`)", st.Address, other, is)
-}
-
-// checkNumber refuses to become another node than the certificate names.
-func (s *security) checkNumber(cluster base.ClusterID, id base.StoreID) error {
-	switch own := s.certified(); {
-	case own.Node == 0:
-		return nil
-	case own.Cluster != cluster:
-		return fmt.Errorf("it belongs to cluster %s, and the certificate of this node is of cluster %s: `shardctl certs ca --cluster %s` "+
-			"makes the CA of that one", cluster, own.Cluster, cluster)
-	case own.Node != id:
-		return fmt.Errorf("it makes this node %s, and the certificate is that of %s: some nodes run a release that does not look at "+
-			"certificates; start this one with a certificate for %s (`shardctl certs node %d`), or upgrade them first", id, own.Node, id, id)
-	}
-	return nil
-}
-
-// giveNumber takes a new node into the cluster, under the number of its certificate if it has one.
-func (m *member) giveNumber(ctx context.Context, req *pb.JoinRequest) (base.StoreID, error) {
-	r := placement.Node{
-		ID: base.StoreID(req.NodeId), Address: req.Address, HTTP: req.HttpAddress, Version: req.Version, Labels: req.Labels,
-	}
-	var id base.StoreID
-	var err error
-	if r.ID == 0 {
-		id, err = m.dir.JoinSpeaking(ctx, req.Nonce, r, spoken(req.Versions))
-	} else {
-		id, err = m.dir.JoinAs(ctx, req.Nonce, r, spoken(req.Versions))
-	}
-	var taken *placement.NumberError
-	if errors.As(err, &taken) {
-		return 0, status.Error(codes.AlreadyExists, taken.Error())
-	}
-	if err != nil {
-		return 0, cluster.DirectoryStatus(err)
-	}
-	return id, nil
-}
-
-// joinRefused reports whether a node need not ask again, since it will never get the number of its certificate.
-func joinRefused(err error) (bool, error) {
-	if s := status.Convert(err); s.Code() == codes.AlreadyExists {
-		return true, errors.New(s.Message())
-	}
-	return false, err
 }
 
 // warnOpen says that everybody who reaches an address may do everything there.

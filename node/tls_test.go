@@ -126,7 +126,7 @@ func testOnlyNodesMakeCallsBetweenNodes(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
-	report := &pb.ReportRequest{ClusterId: ca.Cluster[:], NodeId: 2, Address: "a:1", Versions: p.n.ownVersions()}
+	report := &pb.ReportRequest{ClusterId: ca.Cluster[:], NodeId: 2, Address: "a:1", Versions: p.n.versions.Message()}
 	for _, c := range []struct {
 		who  string
 		as   pki.Files

@@ -17,7 +17,7 @@ import (
 
 // firstRelease has a node speak the first cluster version only.
 func firstRelease(n *Node) {
-	n.speaks = clusterversion.Range{Least: clusterversion.V1, Greatest: clusterversion.V1}
+	n.versions.Supported = clusterversion.Range{Least: clusterversion.V1, Greatest: clusterversion.V1}
 }
 
 // olderProcs makes a cluster of nodes that all speak the first version only.
@@ -116,7 +116,7 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	ps[0].upgrade()
 	eventually(t, "the older nodes are named", func(ctx context.Context) error {
 		_, err := finalize(ps[0])
-		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "speaks cluster version 1 only") {
+		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "supports only cluster version 1") {
 			return fmt.Errorf("finalize: %v", err)
 		}
 		return nil

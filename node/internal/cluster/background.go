@@ -3,6 +3,9 @@ package cluster
 import (
 	"context"
 	"sync"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // Background runs RPCs for callers that must not block, such as the workers of the store. The zero value is ready to use.
@@ -45,4 +48,27 @@ func (a *Background) Run(ctx context.Context) {
 	a.mu.closed = true
 	a.mu.Unlock()
 	a.wg.Wait()
+}
+
+// InParallel calls f for 0 to n-1, at most 16 at a time, and returns the first error. An Aborted status takes precedence over other
+// errors, because it tells the caller that another node has taken over its work.
+func InParallel(n int, f func(i int) error) (first error) {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	slots := make(chan struct{}, 16)
+	for i := range n {
+		slots <- struct{}{}
+		wg.Go(func() {
+			defer func() { <-slots }()
+			if err := f(i); err != nil {
+				mu.Lock()
+				defer mu.Unlock()
+				if first == nil || status.Code(err) == codes.Aborted {
+					first = err
+				}
+			}
+		})
+	}
+	wg.Wait()
+	return first
 }

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
@@ -74,4 +75,20 @@ func LeadStatus(err error) error {
 		return status.Error(codes.Unavailable, err.Error())
 	}
 	return status.Error(codes.FailedPrecondition, err.Error())
+}
+
+// WrongCluster is the status with which the node at addr, a member of cluster have, rejects a caller from cluster want.
+func WrongCluster(addr string, have, want base.ClusterID) error {
+	return status.Errorf(codes.FailedPrecondition,
+		"node %s belongs to cluster %s and rejects requests of cluster %s (exit code %d): use an empty data directory",
+		addr, have, want, engine.ExitOtherCluster)
+}
+
+// ParseID converts the cluster id of a request.
+func ParseID(b []byte) (c base.ClusterID, err error) {
+	if len(b) != len(c) {
+		return c, status.Errorf(codes.InvalidArgument, "the cluster id has %d bytes, but must have %d", len(b), len(c))
+	}
+	copy(c[:], b)
+	return c, nil
 }

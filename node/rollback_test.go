@@ -169,7 +169,7 @@ func testANodeKeepsAwayFromAnOldCopy(t *testing.T) {
 		var said []string
 		for _, p := range ps[:2] {
 			h, err := p.admin().Health(ctx, &pb.HealthRequest{})
-			if err == nil && !h.Ok && strings.Contains(fmt.Sprint(h.Checks), "remembers more") {
+			if err == nil && !h.Ok && strings.Contains(fmt.Sprint(h.Checks), "has seen newer state") {
 				return nil
 			}
 			said = append(said, fmt.Sprint(h, err))

@@ -1,4 +1,4 @@
-package node
+package recovery
 
 import (
 	"context"
@@ -12,23 +12,19 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/placement/recovery"
+	planner "github.com/shardd/shardd/placement/recovery"
 )
 
-// RecoverQuorum implements AdminService. Any remaining node can answer, because the meta shard may be lost too.
-func (s *adminService) RecoverQuorum(ctx context.Context, req *pb.RecoverQuorumRequest) (
+// RecoverQuorum implements the RPC of AdminService. Any surviving node serves it, because the meta shard may be lost too.
+func (r *Recoverer) RecoverQuorum(ctx context.Context, req *pb.RecoverQuorumRequest) (
 	*pb.RecoverQuorumResponse, error) {
-	m, err := s.n.needMember()
-	if err != nil {
-		return nil, err
+	if slices.Contains(req.FailedNodes, 0) {
+		return nil, status.Error(codes.InvalidArgument, "recover quorum: 0 is not a node id")
 	}
-	failed, err := failedNodes(req.FailedNodes)
-	if err != nil {
-		return nil, err
-	}
-	r := m.recoverer
+	failed := slices.Compact(storeIDs(req.FailedNodes))
 	switch req.Action {
 	case "plan":
 		_, resp, err := r.prepare(ctx, failed, req.GiveUpDamaged)
@@ -43,29 +39,17 @@ func (s *adminService) RecoverQuorum(ctx context.Context, req *pb.RecoverQuorumR
 	return nil, status.Errorf(codes.InvalidArgument, "recover quorum: unknown action %q", req.Action)
 }
 
-func failedNodes(ids []uint64) ([]base.StoreID, error) {
-	var out []base.StoreID
-	for _, id := range ids {
-		if id == 0 {
-			return nil, status.Error(codes.InvalidArgument, "recover quorum: node 0")
-		}
-		out = append(out, base.StoreID(id))
-	}
-	slices.Sort(out)
-	return slices.Compact(out), nil
-}
-
 // prepare plans a recovery from the present state of all nodes.
-func (r *recoverer) prepare(ctx context.Context, failed []base.StoreID, giveUpDamaged bool) (
+func (r *Recoverer) prepare(ctx context.Context, failed []base.StoreID, giveUpDamaged bool) (
 	*survey, *pb.RecoverQuorumResponse, error) {
 	if len(failed) == 0 {
 		return nil, nil, status.Error(codes.InvalidArgument, "recover quorum: no failed nodes are named")
 	}
 	g := r.takeSurvey(ctx, failed, nil, 0)
 	g.in.GiveUpDamaged = giveUpDamaged
-	plan := recovery.Make(g.in)
+	plan := planner.Make(g.in)
 	resp := &pb.RecoverQuorumResponse{Problems: g.problems, FailedNodes: numbers(failed)}
-	if len(g.problems) == 0 { // else the loss is not fully known
+	if len(g.problems) == 0 { // the plan's problems are meaningless after an incomplete survey
 		resp.Problems = plan.Problems
 	}
 	for i := range plan.Shards {
@@ -79,20 +63,20 @@ func (r *recoverer) prepare(ctx context.Context, failed []base.StoreID, giveUpDa
 }
 
 // start begins a confirmed recovery, or continues one.
-func (r *recoverer) start(ctx context.Context, failed []base.StoreID, req *pb.RecoverQuorumRequest) (
+func (r *Recoverer) start(ctx context.Context, failed []base.StoreID, req *pb.RecoverQuorumRequest) (
 	*pb.RecoverQuorumResponse, error) {
-	m := r.m
-	id, _ := m.n.eng.Ident()
+	id, _ := r.cfg.Engine.Ident()
 	if old := id.Recovery; old != nil && !old.Stage.Ended() {
 		switch {
 		case slices.Equal(old.Failed, failed):
-			if !sameToken(req.PlanToken, old.Token) {
+			if req.PlanToken != fmt.Sprintf("%x", old.Token) {
 				return nil, status.Error(codes.FailedPrecondition,
-					"a recovery from the loss of the same nodes is under way, from another plan")
+					"a recovery from the loss of the same nodes is already in progress with another plan")
 			}
 			return r.continueRecovery(ctx, old, req)
-		case !includes(failed, old.Failed):
-			return nil, status.Errorf(codes.FailedPrecondition, "a %s is under way: name those nodes as well", recoveryText(old.Failed))
+		case slices.ContainsFunc(old.Failed, func(s base.StoreID) bool { return !slices.Contains(failed, s) }):
+			return nil, status.Errorf(codes.FailedPrecondition,
+				"a recovery from the loss of %v is in progress: list those nodes as well", old.Failed)
 		}
 	}
 	g, plan, err := r.prepare(ctx, failed, req.GiveUpDamaged)
@@ -101,7 +85,7 @@ func (r *recoverer) start(ctx context.Context, failed []base.StoreID, req *pb.Re
 	}
 	switch {
 	case len(plan.Problems) > 0:
-		return nil, status.Errorf(codes.FailedPrecondition, "not as things are: %s", plan.Problems[0])
+		return nil, status.Errorf(codes.FailedPrecondition, "the recovery cannot start: %s", plan.Problems[0])
 	case len(plan.Shards) == 0:
 		return nil, status.Error(codes.FailedPrecondition,
 			"no shard has lost its quorum: `shardctl nodes remove --dead` replaces the replicas of a lost node")
@@ -109,37 +93,33 @@ func (r *recoverer) start(ctx context.Context, failed []base.StoreID, req *pb.Re
 		return nil, status.Error(codes.FailedPrecondition, "the cluster has changed since the plan was made: plan again")
 	}
 	rec := &engine.Recovery{
-		Coordinator: m.self, Stage: engine.RecoveryFence, Token: recovery.Make(g.in).Token(g.in), Failed: failed,
+		Coordinator: r.self.Store, Stage: engine.RecoveryFence, Token: planner.Make(g.in).Token(g.in), Failed: failed,
 		Survivors: g.in.Survivors,
 	}
 	var highest uint64
 	for _, inv := range g.nodes {
 		highest = max(highest, inv.RecoveryId)
 	}
-	rec.ID = nextRecovery(highest, m.self)
+	rec.ID = nextRecovery(highest, r.self.Store)
 	return r.started(rec, plan.Shards, req.GiveUpDamaged)
 }
 
 // started records the recovery on this node. The coordinator then begins to work on it.
-func (r *recoverer) started(rec *engine.Recovery, shards []*pb.RecoverShard, giveUpDamaged bool) (
+func (r *Recoverer) started(rec *engine.Recovery, shards []*pb.RecoverShard, giveUpDamaged bool) (
 	*pb.RecoverQuorumResponse, error) {
-	add := make([]engine.Fence, len(rec.Failed))
-	for i, s := range rec.Failed {
-		add[i] = engine.Fence{Store: s, Recovery: rec.ID}
-	}
-	if err := r.m.takeFences(engine.FenceChange{Add: add, Recovery: rec}); err != nil {
+	if err := r.takeFences(fencesOf(rec)); err != nil {
 		return nil, err
 	}
-	r.m.log.Warn("recovery of lost quorums begins", "recovery", rec.ID, "failed", rec.Failed, "survivors", rec.Survivors)
+	r.cfg.Logger.Warn("recovery of lost quorums begins", "recovery", rec.ID, "failed", rec.Failed, "survivors", rec.Survivors)
 	r.begin(rec, shards)
 	r.giveUpDamaged.Store(giveUpDamaged)
 	return r.local(), nil
 }
 
 // continueRecovery has the coordinator continue its recovery. If the coordinator does not answer, this node takes over.
-func (r *recoverer) continueRecovery(ctx context.Context, old *engine.Recovery, req *pb.RecoverQuorumRequest) (
+func (r *Recoverer) continueRecovery(ctx context.Context, old *engine.Recovery, req *pb.RecoverQuorumRequest) (
 	*pb.RecoverQuorumResponse, error) {
-	if old.Coordinator == r.m.self {
+	if old.Coordinator == r.self.Store {
 		if req.GiveUpDamaged {
 			r.giveUpDamaged.Store(true)
 		}
@@ -149,20 +129,16 @@ func (r *recoverer) continueRecovery(ctx context.Context, old *engine.Recovery, 
 		return resp, nil
 	}
 	next := *old
-	next.ID, next.Coordinator = nextRecovery(old.ID, r.m.self), r.m.self
+	next.ID, next.Coordinator = nextRecovery(old.ID, r.self.Store), r.self.Store
 	return r.started(&next, nil, req.GiveUpDamaged)
 }
 
-func (r *recoverer) forward(ctx context.Context, to base.StoreID, req *pb.RecoverQuorumRequest) (
+func (r *Recoverer) forward(ctx context.Context, to base.StoreID, req *pb.RecoverQuorumRequest) (
 	*pb.RecoverQuorumResponse, error) {
 	if caller.IsForwarded(ctx) {
 		return nil, status.Errorf(codes.Unavailable, "the coordinator is %s", to)
 	}
-	addr, ok := r.m.addresses.Addr(to)
-	if !ok {
-		return nil, status.Errorf(codes.Unavailable, "address of %s is unknown", to)
-	}
-	cc, err := r.m.peers.To(cluster.NodeAddr{ID: to, Addr: addr})
+	cc, err := r.cfg.Peers.Dial(to)
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
@@ -171,26 +147,26 @@ func (r *recoverer) forward(ctx context.Context, to base.StoreID, req *pb.Recove
 	return pb.NewAdminServiceClient(cc).RecoverQuorum(ctx, req)
 }
 
-// status says how far the last recovery is, in the words of its coordinator.
-func (r *recoverer) status(ctx context.Context, req *pb.RecoverQuorumRequest) (*pb.RecoverQuorumResponse, error) {
-	id, _ := r.m.n.eng.Ident()
+// status returns the progress of the last recovery, from its coordinator if possible.
+func (r *Recoverer) status(ctx context.Context, req *pb.RecoverQuorumRequest) (*pb.RecoverQuorumResponse, error) {
+	id, _ := r.cfg.Engine.Ident()
 	rec := id.Recovery
-	if rec != nil && rec.Coordinator != r.m.self {
+	if rec != nil && rec.Coordinator != r.self.Store {
 		if resp, err := r.forward(ctx, rec.Coordinator, req); err == nil {
 			return resp, nil
 		}
 	}
 	resp := r.local()
-	if rec != nil && rec.Coordinator != r.m.self && !rec.Stage.Ended() {
+	if rec != nil && rec.Coordinator != r.self.Store && !rec.Stage.Ended() {
 		resp.Problems = append(resp.Problems, fmt.Sprintf(
-			"%s, which carries it out, does not answer: started again, another node goes on with it", rec.Coordinator))
+			"the coordinator %s does not respond: restart it, or start the recovery again on another node to take over", rec.Coordinator))
 	}
 	return resp, nil
 }
 
 // local returns the status of the recovery on this node's record.
-func (r *recoverer) local() *pb.RecoverQuorumResponse {
-	id, _ := r.m.n.eng.Ident()
+func (r *Recoverer) local() *pb.RecoverQuorumResponse {
+	id, _ := r.cfg.Engine.Ident()
 	rec := id.Recovery
 	if rec == nil || rec.Stage == engine.RecoveryCancelled || rec.Stage == engine.RecoveryStopped {
 		return &pb.RecoverQuorumResponse{}
@@ -198,7 +174,7 @@ func (r *recoverer) local() *pb.RecoverQuorumResponse {
 	resp := &pb.RecoverQuorumResponse{
 		PlanToken: fmt.Sprintf("%x", rec.Token), Stage: rec.Stage.String(), FailedNodes: numbers(rec.Failed),
 	}
-	if rec.Coordinator == r.m.self {
+	if rec.Coordinator == r.self.Store {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		resp.Shards, resp.Problems = slices.Clone(r.mu.shards), slices.Clone(r.mu.problems)
@@ -206,15 +182,15 @@ func (r *recoverer) local() *pb.RecoverQuorumResponse {
 	return resp
 }
 
-// cancelOnRequest ends a recovery. Before any replica was touched, nothing of it remains. Later it stops between two
-// steps, and the failed nodes stay fenced, because the recovered shards must never meet them.
-func (r *recoverer) cancelOnRequest(ctx context.Context, req *pb.RecoverQuorumRequest) (*pb.RecoverQuorumResponse, error) {
-	id, _ := r.m.n.eng.Ident()
+// cancelOnRequest ends a recovery. If no replica was changed yet, the recovery leaves no trace. Otherwise it stops between two steps,
+// and the lost nodes stay fenced, because the recovered shards must never meet their old replicas.
+func (r *Recoverer) cancelOnRequest(ctx context.Context, req *pb.RecoverQuorumRequest) (*pb.RecoverQuorumResponse, error) {
+	id, _ := r.cfg.Engine.Ident()
 	rec := id.Recovery
 	switch {
 	case rec == nil || rec.Stage.Ended():
-		return nil, status.Error(codes.FailedPrecondition, "no recovery is under way")
-	case rec.Coordinator != r.m.self:
+		return nil, status.Error(codes.FailedPrecondition, "no recovery is in progress")
+	case rec.Coordinator != r.self.Store:
 		return r.forward(ctx, rec.Coordinator, req)
 	}
 	r.mu.Lock()
@@ -228,25 +204,13 @@ func (r *recoverer) cancelOnRequest(ctx context.Context, req *pb.RecoverQuorumRe
 	}
 	r.mu.Unlock()
 	for ctx.Err() == nil {
-		if now, _ := r.m.n.eng.Ident(); now.Recovery.Stage.Ended() && r.current() == nil {
+		if now, _ := r.cfg.Engine.Ident(); now.Recovery.Stage.Ended() && r.current() == nil {
 			r.mu.Lock()
 			defer r.mu.Unlock()
 			resp.Stage, resp.Shards = now.Recovery.Stage.String(), slices.Clone(r.mu.shards)
 			return resp, nil
 		}
-		pause(ctx, cluster.PollInterval)
+		ctxutil.Sleep(ctx, cluster.PollInterval)
 	}
-	return nil, status.Error(codes.Unavailable, "the recovery is being called off; not all nodes have answered yet")
-}
-
-func sameToken(text string, token [32]byte) bool { return text == fmt.Sprintf("%x", token) }
-
-// includes reports whether all contains every id of some. Both are in ascending order.
-func includes(all, some []base.StoreID) bool {
-	for _, s := range some {
-		if _, ok := slices.BinarySearch(all, s); !ok {
-			return false
-		}
-	}
-	return true
+	return nil, status.Error(codes.Unavailable, "the recovery is being cancelled, but not all nodes have confirmed that yet")
 }

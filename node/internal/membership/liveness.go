@@ -1,0 +1,114 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/liveness"
+	"github.com/shardd/shardd/transport"
+)
+
+// LivenessConfig holds the dependencies of [Liveness].
+type LivenessConfig struct {
+	Self        cluster.Self
+	Engine      *engine.Engine
+	Gate        *clusterversion.Gate
+	Promise     time.Duration // how long support for a peer's leases lasts; 0 turns leases off
+	ClockMargin float64
+	DiskHealthy func() bool
+	CannotReach func(s base.StoreID, incarnation uint64) bool // see Reachability.CannotReach
+
+	Clock      clock.Clock
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
+}
+
+// Liveness connects the store liveness protocol of package shard/liveness to this node's store, disk and transport. In that
+// protocol, nodes promise to support each other's leases and record when they last heard from each other.
+type Liveness struct {
+	*liveness.Monitor
+	cfg       LivenessConfig
+	wake      chan struct{}
+	store     *shard.Store
+	transport *transport.Transport
+}
+
+// NewLiveness syncs the length of the promise to disk before any promise is made. The promises of earlier incarnations are kept
+// even if leases are now off (V7).
+func NewLiveness(cfg LivenessConfig) (*Liveness, error) {
+	recorded, err := cfg.Engine.RaisePromise(cfg.Promise)
+	if err != nil {
+		return nil, fmt.Errorf("raise lease promise: %w", err)
+	}
+	l := &Liveness{cfg: cfg, wake: make(chan struct{}, 1)}
+	l.Monitor = liveness.New(liveness.Config{
+		Store: cfg.Self.Store, Incarnation: cfg.Self.Incarnation, Promise: cfg.Promise, Recorded: recorded, Margin: cfg.ClockMargin,
+		// Where support lapses repeatedly, a promise may grow to four times its length, up to five seconds.
+		MaxPromise: max(cfg.Promise, min(4*cfg.Promise, 5*time.Second)),
+		Healthy:    cfg.DiskHealthy, Unreached: cfg.CannotReach, Disk: l.diskLevel, WriteRate: l.writeRate,
+		Send:        func(to base.StoreID, payload []byte) { l.transport.SendLiveness(to, payload) },
+		OnDisk:      func(s base.StoreID, level uint8) { l.store.OnDisk(s, level) },
+		OnWriteRate: func(s base.StoreID, rate uint64) { l.store.OnWriteRate(s, rate) },
+		OnLapse:     func(s base.StoreID, epoch uint64) { l.store.OnLapse(s, epoch) },
+		OnSupport:   func(s base.StoreID, epoch uint64, fresh bool) { l.store.OnSupport(s, epoch, fresh) },
+		OnReleased:  func(s base.StoreID, gs []liveness.Group) { l.store.OnReleased(s, gs) },
+		Leads:       func(g liveness.Group) bool { return l.store.Leads(g) },
+		Follows:     func(s base.StoreID) []liveness.Group { return l.store.Follows(s) },
+		Clock:       cfg.Clock, Logger: cfg.Logger, Registerer: cfg.Registerer,
+	})
+	return l, nil
+}
+
+// Attach sets the store and the transport, which are created after the Monitor. Call it before any of the three runs.
+func (l *Liveness) Attach(store *shard.Store, t *transport.Transport) {
+	l.store, l.transport = store, t
+}
+
+func (l *Liveness) diskLevel() uint8 {
+	if !l.cfg.Gate.Allows(clusterversion.V2) { // the first release does not understand disk levels
+		return 0
+	}
+	return l.store.DiskLevel()
+}
+
+func (l *Liveness) writeRate() uint64 {
+	if !l.cfg.Gate.Allows(clusterversion.V3) { // older releases reject a heartbeat with a rate
+		return 0
+	}
+	return l.store.WriteRate()
+}
+
+// TrackPeers tells the Monitor once a second which nodes share a shard with this node, until ctx ends.
+func (l *Liveness) TrackPeers(ctx context.Context) {
+	const debounce = 100 * time.Millisecond // many shards elect their leaders at the same time
+	t := time.NewTimer(0)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+		case <-l.wake:
+			ctxutil.Sleep(ctx, debounce)
+		}
+		l.SetPeers(l.store.PeerStores())
+		t.Reset(clock.UntilAligned(time.Second))
+		if err := l.KeepRecord(l.cfg.Engine); err != nil {
+			l.cfg.Logger.Warn("cannot record the length of this store's lease promises", "err", err)
+		}
+	}
+}
+
+// LeaderChanged makes TrackPeers update the peers soon, because a new leader needs a promise. It never blocks.
+func (l *Liveness) LeaderChanged() { ctxutil.Poke(l.wake) }

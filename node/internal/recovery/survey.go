@@ -1,0 +1,209 @@
+package recovery
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
+	planner "github.com/shardd/shardd/placement/recovery"
+)
+
+// survey describes the replicas on the disks of all nodes. Each node is asked directly, and its address book leads to further nodes.
+type survey struct {
+	in    planner.Input
+	nodes map[base.StoreID]*pb.InventoryResponse
+	addrs map[base.StoreID]string // of all nodes that any survivor knows, including the lost nodes
+	// problems names the survivors that did not respond and the lost nodes that did.
+	problems []string
+}
+
+// takeSurvey collects the inventories of the given survivors. If survivors is nil, it asks all known nodes instead, and it also
+// checks that the lost nodes do not respond.
+func (r *Recoverer) takeSurvey(ctx context.Context, failed, survivors []base.StoreID, recoveryID uint64) *survey {
+	g := &survey{nodes: make(map[base.StoreID]*pb.InventoryResponse), addrs: r.cfg.Peers.Book.All()}
+	g.addrs[r.self.Store] = r.self.Addr
+	for _, rep := range r.cfg.Meta.Desc().Replicas { // All omits the replicas on fenced nodes
+		if addr, ok := r.cfg.Peers.Book.LastAddr(rep.Store); ok && g.addrs[rep.Store] == "" {
+			g.addrs[rep.Store] = addr
+		}
+	}
+	for _, f := range failed {
+		if addr, ok := r.cfg.Peers.Book.LastAddr(f); ok {
+			g.addrs[f] = addr
+		}
+	}
+	fenced := make(map[base.StoreID]bool)
+	silent := make(map[base.StoreID]error)
+	for {
+		var ask []base.StoreID
+		for id := range g.addrs {
+			_, have := g.nodes[id]
+			_, tried := silent[id]
+			switch {
+			case have || tried || fenced[id] || slices.Contains(failed, id):
+			case survivors != nil && !slices.Contains(survivors, id):
+			default:
+				ask = append(ask, id)
+			}
+		}
+		if len(ask) == 0 {
+			break
+		}
+		r.surveyRound(ctx, g, ask, recoveryID, fenced, silent)
+	}
+	for id, err := range silent {
+		if !fenced[id] { // else a survivor knows that it was removed
+			g.problems = append(g.problems, fmt.Sprintf(
+				"%s at %s does not answer (%v): start it, or list it as failed too", id, g.addrs[id], err))
+		}
+	}
+	for _, s := range survivors {
+		if g.nodes[s] == nil && silent[s] == nil {
+			g.problems = append(g.problems, fmt.Sprintf("%s cannot be contacted, because its address is unknown", s))
+		}
+	}
+	if survivors == nil {
+		r.probe(ctx, g, failed)
+	}
+	slices.Sort(g.problems)
+	g.in.Failed = failed
+	for id, inv := range g.nodes {
+		rs, err := planReplicas(inv)
+		if err != nil {
+			g.problems = append(g.problems, err.Error())
+		}
+		g.in.Survivors = append(g.in.Survivors, id)
+		g.in.Replicas = append(g.in.Replicas, rs...)
+	}
+	slices.Sort(g.in.Survivors)
+	return g
+}
+
+// surveyRound asks some nodes concurrently and adds their responses to the survey.
+func (r *Recoverer) surveyRound(ctx context.Context, g *survey, ask []base.StoreID, recoveryID uint64,
+	fenced map[base.StoreID]bool, silent map[base.StoreID]error) {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	for _, id := range ask {
+		addr := g.addrs[id]
+		wg.Go(func() {
+			inv, err := r.askInventory(ctx, cluster.NodeAddr{ID: id, Addr: addr}, recoveryID)
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				silent[id] = err
+				return
+			}
+			g.nodes[id] = inv
+		})
+	}
+	wg.Wait()
+	for _, id := range ask {
+		inv := g.nodes[id]
+		if inv == nil {
+			continue
+		}
+		for _, f := range inv.Fenced {
+			fenced[base.StoreID(f)] = true
+		}
+		for s, addr := range inv.Addresses {
+			if g.addrs[base.StoreID(s)] == "" {
+				g.addrs[base.StoreID(s)] = addr
+			}
+		}
+	}
+}
+
+// probe adds a problem to the survey for each lost node that is unknown or still responds.
+func (r *Recoverer) probe(ctx context.Context, g *survey, failed []base.StoreID) {
+	var mu sync.Mutex
+	var wg sync.WaitGroup
+	add := func(format string, args ...any) {
+		mu.Lock()
+		defer mu.Unlock()
+		g.problems = append(g.problems, fmt.Sprintf(format, args...))
+	}
+	for _, f := range failed {
+		addr := g.addrs[f]
+		switch {
+		case f == r.self.Store:
+			add("%s is alive, it is the node that received this request: do not list it as failed", f)
+			continue
+		case addr == "":
+			add("%s is not known to any node that answers", f)
+			continue
+		}
+		wg.Go(func() {
+			ask, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
+			defer cancel()
+			st, err := r.cfg.Peers.Conns.NodeStatus(ask, addr)
+			if err == nil && st.ClusterId == r.self.Cluster.String() && base.StoreID(st.NodeId) == f {
+				add("%s is alive, it answers at %s: stop it first if you want to give up its data", f, addr)
+			}
+		})
+	}
+	wg.Wait()
+}
+
+// askInventory asks a node for all pages of its inventory, and joins them.
+func (r *Recoverer) askInventory(ctx context.Context, p cluster.NodeAddr, recoveryID uint64) (*pb.InventoryResponse, error) {
+	var whole *pb.InventoryResponse
+	req := &pb.InventoryRequest{ClusterId: r.self.Cluster[:], RecoveryId: recoveryID}
+	for {
+		var page *pb.InventoryResponse
+		var err error
+		if p.ID == r.self.Store {
+			page, err = r.Inventory(ctx, req)
+		} else {
+			c, cerr := r.cfg.Peers.InternalAt(p)
+			if cerr != nil {
+				return nil, cerr
+			}
+			ask, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
+			page, err = c.Inventory(ask, req)
+			cancel()
+		}
+		switch {
+		case err != nil:
+			return nil, err
+		case whole == nil:
+			whole = page
+		default:
+			whole.Replicas = append(whole.Replicas, page.Replicas...)
+		}
+		if !page.More || len(page.Replicas) == 0 {
+			return whole, nil
+		}
+		req.AfterShardId = page.Replicas[len(page.Replicas)-1].ShardId
+	}
+}
+
+// planReplicas converts the replicas of an inventory for the planner.
+func planReplicas(inv *pb.InventoryResponse) ([]planner.Replica, error) {
+	var out []planner.Replica
+	for _, r := range inv.Replicas {
+		p := planner.Replica{
+			Store: base.StoreID(inv.NodeId), Shard: base.ShardID(r.ShardId), Replica: base.ReplicaID(r.ReplicaId),
+			Faulted: r.Faulted, Term: r.Term, LastTerm: r.LastTerm, LastIndex: r.LastIndex, Commit: r.Commit,
+			Applied: r.Applied, Leads: r.Leads, Silent: time.Duration(r.SilentMs) * time.Millisecond, Changes: r.Changes,
+			Busy: r.Busy, Settled: r.Settled,
+		}
+		if len(r.Descriptor_) > 0 {
+			d, _, err := base.DecodeDescriptor(r.Descriptor_)
+			if err != nil {
+				return nil, status.Errorf(codes.DataLoss, "inventory of n%d: %v", inv.NodeId, err)
+			}
+			p.Desc = d
+		}
+		out = append(out, p)
+	}
+	return out, nil
+}
