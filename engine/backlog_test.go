@@ -19,7 +19,7 @@ func TestTheBacklogFollowsFlushesAndCompactions(t *testing.T) {
 				b.Put(userKey(i), ValueHeader{Version: 1}, userValue(i))
 			}
 		})
-		if err := e.flush(); err != nil {
+		if err := e.flushes.Flush(); err != nil {
 			t.Fatal(err)
 		}
 		waitFor(t, "the flush is announced", func() bool { return len(e.BacklogGrown()) == 1 })

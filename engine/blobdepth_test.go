@@ -33,7 +33,7 @@ func TestValuesAreRewrittenForGarbageButNotForGrowth(t *testing.T) {
 						b.Put(userKey(key), ValueHeader{Version: 1}, noise(round*rows+i, size))
 					}
 				})
-				if err := e.checkpoints.flushAll(); err != nil {
+				if err := e.checkpoints.FlushAll(); err != nil {
 					t.Fatal(err)
 				}
 				e.blobDepth.Follow(e.db.Metrics())

@@ -27,7 +27,7 @@ func garbageStore(t *testing.T, o Options) (blob string) {
 				}
 			}
 		})
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -2,17 +2,13 @@ package engine
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/batch"
-	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 // Commits. Every commit goes the same way: the batch enters the write-ahead log's buffer and Pebble's memtable without waiting,
@@ -68,35 +64,35 @@ func (e *Engine) commitAsync(b *Batch, done func()) error {
 	start := e.state.Now()
 	e.metrics.syncedBatches.Inc()
 	e.metrics.syncedBatchBytes.Add(float64(b.Len()))
-	var it syncItem
+	var it wal.SyncItem
 	if !b.Empty() {
 		var err error
 		if it, err = e.write(batch.Raw(b), true); err != nil {
 			return err
 		}
 	}
-	it.done, it.start, it.data = done, start, len(batch.Raw(b).LogOps) > 0 || batch.Raw(b).HasKeys()
-	e.syncs.push(it)
+	it.Done, it.Start, it.Data = done, start, len(batch.Raw(b).LogOps) > 0 || batch.Raw(b).HasKeys()
+	e.syncs.Push(it)
 	return nil
 }
 
 // write logs a batch and makes it visible. With sync it returns what to wait for.
-func (e *Engine) write(w *batch.Writes, sync bool) (it syncItem, err error) {
-	e.wal.awaitRoom()
-	e.wal.commits.RLock()
-	defer e.wal.commits.RUnlock() // also if Pebble gives up, which ends this goroutine
-	if e.wal.on.Load() {
+func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) {
+	e.wal.AwaitRoom()
+	e.wal.Commits.RLock()
+	defer e.wal.Commits.RUnlock() // also if Pebble gives up, which ends this goroutine
+	if e.wal.On() {
 		var due bool
-		if it.pos, due, err = e.wal.append(w); due && !sync {
-			e.syncs.push(syncItem{pos: it.pos, start: e.state.Now()})
+		if it.Pos, due, err = e.wal.Append(w); due && !sync {
+			e.syncs.Push(wal.SyncItem{Pos: it.Pos, Start: e.state.Now()})
 		}
 	} else if w.StoreLogOps(); sync {
-		it.b = w.Pebble()
+		it.B = w.Pebble()
 	}
-	if err == nil && (it.b != nil || w.HasKeys()) {
+	if err == nil && (it.B != nil || w.HasKeys()) {
 		turn, tracked := e.gaps.Begin(w.Keys), e.trackers.begin(w.Keys)
 		e.rows.Begin(&w.Changed)
-		if it.b != nil {
+		if it.B != nil {
 			err = e.db.ApplyNoSyncWait(w.Keys, pebble.Sync)
 		} else {
 			err = e.db.Apply(w.Keys, pebble.NoSync)
@@ -128,221 +124,38 @@ func (e *Engine) check(b *Batch) error {
 // waiting for a flush; 0 if nothing waits.
 func (e *Engine) SyncAge() time.Duration {
 	now := e.state.Now()
-	age := func(start int64) time.Duration {
+	age := func(start time.Duration) time.Duration {
 		if start == 0 {
 			return 0
 		}
-		return max(now-time.Duration(start), 1)
+		return max(now-start, 1)
 	}
-	return max(age(e.syncs.oldest.Load()), age(e.probe.started.Load()), age(e.stallStart.Load()), age(e.wal.stalled.Load()))
+	return max(age(e.syncs.Oldest()), age(e.probe.Started()), age(time.Duration(e.stallStart.Load())), age(e.wal.FullSince()))
 }
 
-// syncItem is a batch whose sync has not been seen yet. An empty batch has neither pos nor b, and only keeps its place in the
-// order.
-type syncItem struct {
-	pos   walPos        // behind it in our log
-	b     *pebble.Batch // if it is in Pebble's
-	done  func()        // nil if nobody waits
-	start time.Duration
-	data  bool // it is more than a probe
-}
-
-// syncWaiter waits for syncs, in order.
-type syncWaiter struct {
-	e        *Engine
-	oldest   atomic.Int64 // start of the oldest unfinished sync, 0 none
-	finished atomic.Int64 // when a sync last ended well
-	joined   chan struct{}
-
-	mu struct {
-		sync.Mutex
-		wake   *sync.Cond
-		queue  []syncItem
-		busy   bool // the goroutine is on a part of the queue that it took
-		closed bool
-	}
-}
-
-func (w *syncWaiter) start(e *Engine) {
-	w.e = e
-	w.joined = make(chan struct{})
-	w.mu.wake = sync.NewCond(&w.mu)
-	w.finished.Store(int64(e.state.Now()))
-	go w.run()
-}
-
-func (w *syncWaiter) push(it syncItem) {
-	w.mu.Lock()
-	w.mu.queue = append(w.mu.queue, it)
-	first := len(w.mu.queue) == 1
-	if first && !w.mu.busy {
-		w.oldest.Store(int64(it.start))
-	}
-	w.mu.Unlock()
-	if first {
-		w.mu.wake.Signal()
-	}
-}
-
-// close waits until everything queued is durable, or given up after a failure, and joins the goroutine.
-func (w *syncWaiter) close() {
-	w.mu.Lock()
-	w.mu.closed = true
-	w.mu.Unlock()
-	w.mu.wake.Signal()
-	if w.e.state.PebbleDead() {
-		return // it may wait for a sync that never ends
-	}
-	<-w.joined
-}
-
-func (w *syncWaiter) run() {
-	defer close(w.joined)
-	var taken []syncItem
-	for {
-		w.mu.Lock()
-		w.mu.busy = false
-		if len(w.mu.queue) == 0 {
-			w.oldest.Store(0)
-		}
-		for len(w.mu.queue) == 0 && !w.mu.closed {
-			w.mu.wake.Wait()
-		}
-		taken, w.mu.queue = w.mu.queue, taken[:0]
-		w.mu.busy = true
-		w.mu.Unlock()
-		if len(taken) == 0 {
-			return
-		}
-		for i := range taken {
-			w.finish(&taken[i])
-		}
-		clear(taken) // lets go of batches and callbacks
-	}
-}
-
-// finish waits for one sync and hands the batch back. After a failure nothing is handed back any more, not even what
-// Pebble calls synced: the process is about to end, and its successor decides from what is on disk.
-func (w *syncWaiter) finish(it *syncItem) {
-	w.oldest.Store(int64(it.start))
-	if d := storefs.LogSyncDelay(w.e.opts.FS); d > 0 && walPos(w.e.wal.synced.Load()) < it.pos {
-		select {
-		case <-time.After(d):
-		case <-w.e.state.Closing():
-		}
-	}
-	w.e.wal.syncTo(it.pos)
-	if it.b != nil {
-		if err := it.b.SyncWait(); err != nil {
-			w.e.state.Fail(fmt.Errorf("sync of the write-ahead log: %w", err))
-		}
-	}
-	if w.e.state.Stopped() {
-		return
-	}
-	now := w.e.state.Now()
-	w.finished.Store(int64(now))
-	if it.data {
-		w.e.witness.committed.Store(true)
-	}
-	if it.done != nil {
-		w.e.metrics.commitSeconds.Observe((now - it.start).Seconds())
-		it.done()
-	}
-}
-
-// probe tests an idle log: being alive means having synced recently (rule L2). It also catches a commit pipeline that
-// is stuck before the log, where no sync is queued at all.
-type probe struct {
-	e       *Engine
-	started atomic.Int64            // start of the probe under way, 0 none
-	asked   chan chan time.Duration // by MeasureSync
-	stop    chan struct{}
-	joined  chan struct{}
-}
-
-func (p *probe) start(e *Engine) {
-	p.e, p.stop, p.joined = e, make(chan struct{}), make(chan struct{})
-	p.asked = make(chan chan time.Duration)
-	if e.opts.ProbeInterval < 0 {
-		close(p.joined)
-		return
-	}
-	go p.run()
-}
-
-func (p *probe) close() {
-	close(p.stop)
-	if p.e.state.PebbleDead() {
-		return // it may be inside Pebble
-	}
-	<-p.joined
-}
-
-func (p *probe) run() {
-	defer close(p.joined)
-	tick := time.NewTimer(clock.UntilAligned(p.e.opts.ProbeInterval))
-	defer tick.Stop()
-	for {
-		select {
-		case <-tick.C:
-			p.e.space.poll() // first: on a full disk the probe may wait
-			p.e.witness.tick()
-			p.poll()
-			tick.Reset(clock.UntilAligned(p.e.opts.ProbeInterval))
-		case took := <-p.asked:
-			if from := p.e.state.Now(); p.sync() {
-				took <- p.e.state.Now() - from
-			}
-		case <-p.stop:
-			return
-		case <-p.e.state.Failed():
-			return
-		}
-	}
-}
-
-// poll syncs if no sync has ended for an interval.
-func (p *probe) poll() (worked bool) {
-	now := p.e.state.Now()
-	if now-time.Duration(p.e.syncs.finished.Load()) < p.e.opts.ProbeInterval {
-		return false
-	}
-	p.sync()
-	return true
-}
-
-// sync writes a record that exists in the log only, and waits until it is durable.
-func (p *probe) sync() (ok bool) {
-	p.started.Store(int64(p.e.state.Now()))
-	defer p.started.Store(0)
-	b := p.e.NewBatch()
+// writeProbe commits a record that exists only in the write-ahead log, and waits until it is durable.
+func (e *Engine) writeProbe() (ok bool) {
+	b := e.NewBatch()
 	if err := batch.Raw(b).Pebble().LogData(nil, nil); err != nil {
 		b.Close()
 		return false
 	}
-	if p.e.Commit(b, true) != nil {
+	if e.Commit(b, true) != nil {
 		return false
 	}
 	b.Close()
-	p.e.metrics.probes.Inc()
+	e.metrics.probes.Inc()
 	return true
 }
 
-// MeasureSync returns how long a small synced write to the log takes now. The probe makes the write, so that a stalled disk
-// holds the caller only until ctx ends. It fails if the engine has stopped or has no probe (Options.ProbeInterval).
+// MeasureSync returns how long a small synced write to the write-ahead log takes now. The probe goroutine makes the write, so a
+// stalled disk blocks the caller only until ctx ends. It fails if the engine has stopped or Options.ProbeInterval is negative.
 func (e *Engine) MeasureSync(ctx context.Context) (time.Duration, error) {
-	ask, took := e.probe.asked, make(chan time.Duration, 1)
-	for {
-		select {
-		case ask <- took:
-			ask = nil
-		case d := <-took:
-			return d, nil
-		case <-e.probe.joined:
-			return 0, errors.New("measure a sync: the probe of the disk does not run")
-		case <-ctx.Done():
-			return 0, fmt.Errorf("a sync has not ended: %w", ctx.Err())
-		}
-	}
+	return e.probe.MeasureSync(ctx)
 }
+
+// WALStatus returns the current state of the write-ahead log.
+func (e *Engine) WALStatus() WALStatus { return e.wal.Status() }
+
+// FlushEpoch returns the current flush epoch.
+func (e *Engine) FlushEpoch() FlushEpoch { return e.flushes.Epoch() }

@@ -294,7 +294,7 @@ func TestABlockedLogBlocksNoWrite(t *testing.T) {
 			pebbleLogger{e.events, e.state}.Errorf("chatter")
 		}
 		commit(t, e, true, func(b *Batch) { b.Put(userKey(i), ValueHeader{}, userValue(i)) })
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}

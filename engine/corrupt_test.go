@@ -48,7 +48,7 @@ func corruptStore(t *testing.T, o Options, tables int) {
 				b.Put(userKey(i*1000+k), ValueHeader{Version: 1}, bytes.Repeat([]byte{byte(k)}, 100))
 			}
 		})
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -201,7 +201,7 @@ func TestADamagedFileOfValuesIsReportedWithTheKeysThatReferToIt(t *testing.T) {
 			b.Put(userKey(i), ValueHeader{Version: 1}, bytes.Repeat([]byte{byte(i)}, 3000))
 		}
 	})
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, e)
@@ -237,7 +237,7 @@ func TestACompactionOverADamagedTableNeitherSpinsNorFloodsTheLogNorHoldsUpTheOth
 				b.Put(userKey(from+k), ValueHeader{Version: 1}, bytes.Repeat([]byte{byte(k)}, 100))
 			}
 		})
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -12,9 +12,14 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/identity"
+	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
+	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // Engine is the open storage of one store. All methods are safe for concurrent use unless they say otherwise. Its parts are
@@ -22,11 +27,7 @@ import (
 // engine's.
 type Engine struct {
 	core
-	identRecord
-	versions
-	space
 	damage
-	flushes
 	views
 	snapshots
 	tableSets
@@ -36,19 +37,22 @@ type Engine struct {
 	trackers
 
 	shortages   *storefs.Shortages
-	wal         wal
-	checkpoints checkpoints
-	witness     witness
+	identity    *identity.Records
+	wal         *wal.Log
+	flushes     *wal.Flushes
+	checkpoints *wal.Checkpoints
+	witness     *wal.Witness
 	scheduler   *compactsched.Scheduler
 	blobDepth   *compactsched.BlobDepth
+	space       *space.Monitor
 	backlog     *compactsched.Meter
-	syncs       syncWaiter
-	probe       probe
+	syncs       *wal.SyncWaiter
+	probe       *wal.Probe
 	ingester    ingester
 	gaps        scanskip.Gaps
 	heads       *scanskip.Heads
 	rows        *rowcache.Cache
-	cache       entryCache
+	logs        *raftlog.Logs
 
 	blobRewrites blobRewrites
 	mover        mover
@@ -59,6 +63,11 @@ type Engine struct {
 	batches *batch.Pool
 	iters   sync.Pool // of *Iter, closed
 	chunks  chunkBuffers
+
+	version struct {
+		sync.Mutex
+		marked clusterversion.Version // the STORE marker allows the formats up to this version
+	}
 
 	lock       *pebble.Lock
 	fsClose    func() error
@@ -81,19 +90,19 @@ func (e *Engine) Close() error {
 	}
 	e.state.EndWaits()
 	e.upkeep.join(&e.core)
-	e.probe.close()
-	e.syncs.close()
+	e.probe.Close()
+	e.syncs.Close()
 	if !e.state.PebbleDead() { // else a callback may be inside Pebble
 		<-e.damage.joined
-		<-e.checkpoints.joined
+		e.checkpoints.Wait()
 	}
 	e.scheduler.SetPaused(true) // Pebble's Close would wait for a compaction that the last flush begins
-	e.checkpoints.finish()
+	e.checkpoints.Finish()
 	e.unregister()
 	var err error
 	if e.state.PebbleDead() {
 		err = e.state.StopErr()
-	} else if err = errors.Join(e.db.Close(), e.checkpoints.close()); e.state.Stopped() { // a last flush needs the log
+	} else if err = errors.Join(e.db.Close(), e.checkpoints.Close()); e.state.Stopped() { // a last flush needs the log
 		err = e.state.StopErr() // a complaint of Pebble's is a consequence
 	}
 	err = errors.Join(err, e.lock.Close(), e.fsClose())
@@ -132,8 +141,8 @@ func (e *Engine) DiskStats() (freeBytes, usedBytes uint64) {
 // diskUsed returns the bytes of all files of a store.
 func (e *Engine) diskUsed(m *pebble.Metrics) uint64 {
 	used := pebbleBytes(m)
-	if e.wal.on.Load() {
-		_, own := e.wal.usage()
+	if e.wal.On() {
+		_, own := e.wal.Usage()
 		used += own - m.WAL.PhysicalSize - m.WAL.ObsoletePhysicalSize // discarded
 	}
 	return used
@@ -147,7 +156,7 @@ func pebbleBytes(m *pebble.Metrics) uint64 {
 }
 
 // EntryCacheBytes returns how many bytes of raft entries are held in memory now.
-func (e *Engine) EntryCacheBytes() int64 { return e.cache.bytes.Load() }
+func (e *Engine) EntryCacheBytes() int64 { return e.logs.CacheBytes() }
 
 // RowCacheBytes returns how many bytes of rows are held in memory now.
 func (e *Engine) RowCacheBytes() int64 { return e.rows.Bytes() }
@@ -200,3 +209,16 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 // BacklogGrown returns a channel, for one reader, that receives a value after a flush or an ingestion. Nothing else makes the
 // backlog grow, so a store that keeps up needs no polling.
 func (e *Engine) BacklogGrown() <-chan struct{} { return e.backlog.Grown() }
+
+// Space returns the level of free space, the free bytes, and the two thresholds in bytes. The figures are at most about a second
+// old, and the call never waits for the disk. If the file system reports no usage, as one in memory does without SetFree, the
+// level is SpaceOK and free is math.MaxUint64.
+func (e *Engine) Space() (level SpaceLevel, free, low, critical uint64) {
+	if _, fake := storefs.FakeFree(e.opts.FS); fake || e.opts.ProbeInterval < 0 { // tests want the current figures
+		e.space.Poll()
+	}
+	return e.space.Space()
+}
+
+// DiskCapacity returns the size of the store's file system in bytes, or 0 if it is unknown.
+func (e *Engine) DiskCapacity() uint64 { return e.space.DiskCapacity() }

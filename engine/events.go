@@ -87,36 +87,36 @@ func newListener(e *Engine) *pebble.EventListener {
 		},
 		ManifestCreated: func(i pebble.ManifestCreateInfo) {
 			if i.Err == nil {
-				e.witness.manifestInUse(i.Path) // this one waits for a sync, as Pebble has just done itself
+				e.witness.ManifestInUse(i.Path) // this one waits for a sync, as Pebble has just done itself
 			}
 		},
 		WALCreated: func(i pebble.WALCreateInfo) {
 			if i.Err == nil {
-				e.flushes.logCreated()
+				e.flushes.LogCreated()
 			}
 		},
 		FlushBegin: func(pebble.FlushInfo) {
-			e.flushes.flushBegan()
-			e.checkpoints.flushBegan()
+			e.flushes.FlushBegan()
+			e.checkpoints.FlushBegan()
 		},
 		FlushEnd: func(i pebble.FlushInfo) {
 			e.backlog.TablesAdded()
 			m.flushes.Inc()
 			m.flushSeconds.Add(i.TotalDuration.Seconds())
 			if i.Err != nil && i.Err.Error() == emptyFlush {
-				e.flushes.flushEnded()
-				e.checkpoints.flushEnded(nil)
+				e.flushes.FlushEnded()
+				e.checkpoints.FlushEnded(nil)
 				return // not a failure: a new store rotates its log with nothing in it to flush
 			}
 			if i.Err != nil {
 				if !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an excise came between: the next try follows
-					e.flushes.flushFailed(i.Err)
+					e.flushes.FlushFailed(i.Err)
 				}
 				flushes.Log(log, slog.LevelWarn, "flush failed", i.Err)
 				return
 			}
-			e.flushes.flushEnded()
-			e.checkpoints.flushEnded(i.Output)
+			e.flushes.FlushEnded()
+			e.checkpoints.FlushEnded(i.Output)
 			log.Log(slog.LevelDebug, "flush", slog.String("detail", i.String()))
 		},
 		WriteStallBegin: func(i pebble.WriteStallBeginInfo) {

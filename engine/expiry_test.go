@@ -94,7 +94,7 @@ func TestARangeIsCompactedOnceMostOfItHasExpired(t *testing.T) {
 	const rows, size = 400, 12 << 10
 	e := newEngine(t)
 	putExpiring(t, e, rows, size)
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	for _, quarter := range []bool{true, false} {

@@ -68,7 +68,7 @@ func flipStore(t *testing.T, o Options) {
 			})
 		}
 		if part == 0 {
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)
 			}
 			if err := e.db.Compact(t.Context(), []byte{layout.SpaceLocal}, []byte{layout.DataEnd}, false); err != nil {
@@ -76,7 +76,7 @@ func flipStore(t *testing.T, o Options) {
 			}
 		}
 		if part == 1 {
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)
 			}
 		}

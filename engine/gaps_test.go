@@ -58,7 +58,7 @@ func TestHeadsAreNotWalkedToAgainAndAgainWhileAWriteIsStuck(t *testing.T) {
 	defer mustClose(t, e)
 	const keys = 10 * scanskip.HeadDeleted
 	putRows(t, e, 0, keys+1)
-	if err := e.flush(); err != nil {
+	if err := e.flushes.Flush(); err != nil {
 		t.Fatal(err)
 	}
 	for range scanskip.HeadSeen {

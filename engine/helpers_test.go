@@ -3,13 +3,11 @@ package engine
 import (
 	"bytes"
 	"encoding/binary"
-	"encoding/hex"
 	"flag"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -67,7 +65,7 @@ func withBothLogs(t *testing.T, test func(t *testing.T, options func(testing.TB,
 
 func mustSpill(t testing.TB, e *Engine) {
 	t.Helper()
-	if err := e.checkpoints.spillAll(); err != nil {
+	if err := e.checkpoints.SpillAll(); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -243,35 +241,6 @@ func counted(c prometheus.Counter) float64 {
 	var m dto.Metric
 	_ = c.Write(&m) // a counter cannot fail
 	return m.GetCounter().GetValue()
-}
-
-func checkGolden(t *testing.T, name string, got []byte) {
-	t.Helper()
-	path := filepath.Join("testdata", name+".hex")
-	if *update {
-		if err := os.MkdirAll("testdata", 0o755); err != nil {
-			t.Fatal(err)
-		}
-		var text strings.Builder
-		for b := got; len(b) > 0; b = b[min(32, len(b)):] {
-			text.WriteString(hex.EncodeToString(b[:min(32, len(b))]) + "\n")
-		}
-		if err := os.WriteFile(path, []byte(text.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	want, err := hex.DecodeString(strings.ReplaceAll(string(text), "\n", ""))
-	if err != nil {
-		t.Fatal(err)
-	}
-	if !bytes.Equal(got, want) {
-		t.Errorf("stored bytes of %s have changed:\n got %x\nwant %x\n"+
-			"Written stores have the old ones: add a layout version, do not change this one.", name, got, want)
-	}
 }
 
 func enc(n int, put func([]byte)) []byte {

@@ -105,12 +105,3 @@ func TestWhatAnOlderMemberDoesNotKnowIsWrittenOnceTheClusterAllowsIt(t *testing.
 		t.Errorf("written at version 2: %d", got)
 	}
 }
-
-func FuzzRecordChecksNeverPanic(f *testing.F) {
-	f.Add([]byte{1, 2, 3, 4, 0, 0, 1})
-	f.Add(make([]byte, chunkBlock+30))
-	f.Fuzz(func(t *testing.T, b []byte) {
-		_ = checkRecords(b)
-		_ = checkLog(b, 7)
-	})
-}

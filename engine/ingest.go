@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 // ingester replaces all that a range of keys holds by tables, in one step that is durable when it returns. Whatever else
@@ -19,7 +20,7 @@ import (
 type ingester struct {
 	*core
 	damage      *damage
-	checkpoints *checkpoints
+	checkpoints *wal.Checkpoints
 	views       *views
 	rows        *rowcache.Cache
 	gaps        *scanskip.Gaps
@@ -56,7 +57,7 @@ func (g *ingester) exciseAndIngest(files []string, span pebble.KeyRange) error {
 	defer g.reclaimer.noteWrite()
 	flushed, end := g.views.announce(span)
 	defer end()
-	if err := g.checkpoints.flushAll(); err != nil {
+	if err := g.checkpoints.FlushAll(); err != nil {
 		return fmt.Errorf("flush: %w", err)
 	}
 	flushed()

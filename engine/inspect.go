@@ -15,9 +15,12 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -116,7 +119,7 @@ type inspector struct {
 
 func (in *inspector) run() (err error) {
 	e, dir, fs := in.e, in.e.opts.Dir, in.e.fs
-	format, state, found, err := readMarker(fs, dir)
+	format, state, found, err := precheck.ReadMarker(fs, dir)
 	if err != nil {
 		return err
 	}
@@ -124,16 +127,16 @@ func (in *inspector) run() (err error) {
 		err := errors.New("there is no store in it, or its creation has not ended")
 		return &OpenError{Code: ExitCorrupt, Dir: dir, Err: err}
 	}
-	lock, err := lockDir(fs, dir)
+	lock, err := precheck.LockDir(fs, dir)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	checked, err := checkStore(&e.core, format, state)
+	checked, err := precheck.CheckStore(e.walFiles(), format, state)
 	if err != nil {
 		return err
 	}
-	logged := checked.logged
+	logged := checked.Logged
 	if info, err := fs.Stat(e.path(layout.ReserveName)); err == nil {
 		in.out.ReserveBytes = uint64(info.Size())
 	}
@@ -157,15 +160,15 @@ func (in *inspector) run() (err error) {
 	in.db = e.db.NewIndexedBatch()
 	defer in.db.Close()
 	if logged != nil {
-		sizes, err := listSegments(&e.core)
-		if err = errors.Join(err, logged.redo(in.db, func() error { return nil })); err != nil {
+		sizes, err := wal.ListSegments(e.dir)
+		if err = errors.Join(err, logged.Redo(in.db, func() error { return nil })); err != nil {
 			return err
 		}
 		for _, n := range sizes {
 			in.out.UsedBytes += uint64(n)
 		}
 	}
-	if err := checked.manifest.checkBlobs(&e.core); err != nil {
+	if err := checked.Manifest.CheckBlobs(e.dir); err != nil {
 		in.problem(0, "%v", err)
 	}
 	in.out.Damaged = e.DamagedFiles()
@@ -193,7 +196,8 @@ func (in *inspector) replica(shard base.ShardID) *InspectedReplica {
 }
 
 func (in *inspector) ident() {
-	if err := in.e.identRecord.load(in.db); err != nil {
+	var err error
+	if in.e.identity, err = identity.Load(in.db, identity.Config{Gate: in.e.opts.Gate}); err != nil {
 		in.problem(0, "%v", err)
 		return
 	}

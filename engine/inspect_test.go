@@ -38,7 +38,7 @@ func inspected(t *testing.T, o Options) {
 		b.SetHardState(9, raftpb.HardState{Term: 3, Vote: 4})
 		batch.Raw(b).SetRecord(append(layout.ShardKey(layout.SpanSession, 7), 1), []byte{1})
 	})
-	if err := e.checkpoints.flushAll(); err != nil { // some in tables, and some in the log only
+	if err := e.checkpoints.FlushAll(); err != nil { // some in tables, and some in the log only
 		t.Fatal(err)
 	}
 	commit(t, e, true, func(b *Batch) { l.Append(b, entries(6, 15, "e")) })

@@ -143,7 +143,7 @@ func TestAnInstallIsAtomicAcrossACrashAtAnyMoment(t *testing.T) {
 				dst := mustOpen(t, installedBy(testOptions(t, fs), batch))
 				in := c.prepare(t, dst)
 				if flushed {
-					if err := dst.checkpoints.flushAll(); err != nil {
+					if err := dst.checkpoints.FlushAll(); err != nil {
 						t.Fatal(err)
 					}
 				}
@@ -345,7 +345,7 @@ func TestPinnedTablesOutliveACompaction(t *testing.T) {
 	for i := range 2 {
 		b := e.NewBatch()
 		b.Put(dataKey("a", 1), ValueHeader{Version: uint64(i + 1)}, userValue(i))
-		if err := errors.Join(e.Commit(b, true), e.checkpoints.flushAll()); err != nil {
+		if err := errors.Join(e.Commit(b, true), e.checkpoints.FlushAll()); err != nil {
 			t.Fatal(err)
 		}
 		b.Close()
@@ -511,7 +511,7 @@ func TestAnInstallOverADamagedTableSucceedsOrIsRefused(t *testing.T) {
 				}
 			}
 			commit(t, e, true, func(b *Batch) { b.Put([]byte("\x02z"), ValueHeader{}, nil) })
-			if err := e.checkpoints.flushAll(); err != nil { // not stuck
+			if err := e.checkpoints.FlushAll(); err != nil { // not stuck
 				t.Fatal(err)
 			}
 			mustClose(t, e)

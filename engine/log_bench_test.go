@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -132,7 +133,7 @@ func benchTruncate(b *testing.B, size, n int, flushed, byRange bool) {
 			}
 			reads = append(reads, float64(e.state.Now()-start))
 		}
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			b.Fatal(err)
 		}
 	}
@@ -200,7 +201,7 @@ func BenchmarkTruncatedLog(b *testing.B) {
 				var boot, zero, scan, app float64
 				for b.Loop() {
 					boot = perRound(b, e, rounds, func() {
-						if last, _, _, err := lastEntry(e.db, l.shard, l.first); err != nil || last != l.last {
+						if last, _, _, err := raftlog.LastEntry(e.db, l.shard, l.first); err != nil || last != l.last {
 							b.Fatal(last, err)
 						}
 					})
@@ -216,8 +217,13 @@ func BenchmarkTruncatedLog(b *testing.B) {
 						}
 					})
 					scan = perRound(b, e, rounds, func() {
-						log := &Log{e: e, shard: l.shard}
-						if ents, _, err := log.read(l.first, l.last+1, 1<<30); err != nil || len(ents) != left {
+						var ents []raftpb.Entry
+						take := func(stored []byte) (more bool, err error) {
+							ent, err := layout.DecodeEntry(l.first+uint64(len(ents)), stored)
+							ents = append(ents, ent)
+							return err == nil, err
+						}
+						if err := raftlog.ReadStored(e.db, l.shard, l.first, l.last+1, take); err != nil || len(ents) != left {
 							b.Fatal(len(ents), err)
 						}
 					})

@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -47,6 +48,8 @@ func mustLog(t testing.TB, e *Engine, st ReplicaState) *Log {
 	if err != nil {
 		t.Fatal(err)
 	}
+	shardOfLog.Store(l, st.Shard)
+	t.Cleanup(func() { shardOfLog.Delete(l) })
 	return l
 }
 
@@ -190,7 +193,7 @@ func TestLogAnswersLikeRaftsMemoryStorageUnderAppendsConflictsTruncationsAndReop
 				if size = sizeOf(); exact && l.Bytes() != size {
 					t.Fatalf("step %d: %d bytes, want %d", step, l.Bytes(), size)
 				}
-				if got := e.cache.bytes.Load(); got > cacheBytes || got < 0 {
+				if got := e.EntryCacheBytes(); got > cacheBytes || got < 0 {
 					t.Fatalf("step %d: %d bytes in a cache of %d", step, got, cacheBytes)
 				}
 				if size == 0 {
@@ -206,7 +209,7 @@ func TestLogAnswersLikeRaftsMemoryStorageUnderAppendsConflictsTruncationsAndReop
 				}
 			}
 			l.Close()
-			if n := e.cache.bytes.Load(); n != 0 {
+			if n := e.EntryCacheBytes(); n != 0 {
 				t.Fatalf("%d bytes in the cache after all logs closed", n)
 			}
 			mustClose(t, e)
@@ -289,7 +292,7 @@ func TestAMissingEntryIsAnErrorAndNotCompacted(t *testing.T) {
 	e := mustOpen(t, testOptions(t, fs))
 	l := mustLog(t, e, newReplica(t, e, 7))
 	commit(t, e, true, func(b *Batch) { l.Append(b, entries(6, 11, "a", "b", "c")) })
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	commit(t, e, true, func(b *Batch) { batch.Raw(b).DeleteLocal(layout.LogKey(7, 12)) })
@@ -323,82 +326,6 @@ func TestEntriesHandedOutStayAsTheyWere(t *testing.T) {
 	l.Close()
 	if err := sameEntries(got, entries(6, 11, "a", "b", "c", "d")); err != nil {
 		t.Fatal(err)
-	}
-}
-
-func TestTheCacheEvictsTheOldestRunsOfAllLogsAndKeepsItsBudget(t *testing.T) {
-	if testing.Short() {
-		t.Skip("slow; not with -short")
-	}
-	fs := NewMemFS()
-	o := testOptions(t, fs)
-	o.EntryCacheBytes = 4 * runBytes
-	e := mustOpen(t, o)
-	defer mustClose(t, e)
-	const logs = 3
-	var ls [logs]*Log
-	for i := range ls {
-		ls[i] = mustLog(t, e, newReplica(t, e, base.ShardID(10+i)))
-	}
-	data := bytes.Repeat([]byte("x"), runBytes-entryOverhead) // one entry makes a run
-	app := func(i int) {
-		_, last := ls[i].Bounds()
-		commit(t, e, false, func(b *Batch) {
-			ls[i].Append(b, []raftpb.Entry{{Term: 6, Index: last + 1, Data: data}})
-		})
-	}
-	cached := func(i int) int {
-		first, last := ls[i].Bounds()
-		ents, _ := ls[i].ring.entries(first, last+1)
-		return len(ents)
-	}
-	for range 3 {
-		app(0)
-	}
-	app(1)
-	app(2) // over the budget: the oldest run of log 0 goes
-	if a, b, c := cached(0), cached(1), cached(2); a != 2 || b != 1 || c != 1 {
-		t.Fatalf("cached entries %d %d %d, want 2 1 1", a, b, c)
-	}
-	for range 4 {
-		app(2)
-	}
-	if a, b, c := cached(0), cached(1), cached(2); a != 0 || b != 0 || c != 4 {
-		t.Fatalf("cached entries %d %d %d, want 0 0 4", a, b, c)
-	}
-	ents, err := ls[0].Entries(11, 14, math.MaxUint64)
-	if err != nil || len(ents) != 3 || !bytes.Equal(ents[2].Data, data) {
-		t.Fatal("evicted entries are not read back", err)
-	}
-	if cached(0) != 0 {
-		t.Fatal("catching up filled the cache")
-	}
-	for range 5 * minSweep { // runs left behind by truncations must not pile up
-		app(0)
-		_, last := ls[0].Bounds()
-		commit(t, e, false, func(b *Batch) { ls[0].Truncate(b, last, 6, goldenConf) })
-	}
-	if n := len(e.cache.mu.runs) - e.cache.mu.head; n > 2*minSweep+2 {
-		t.Fatalf("%d runs in the list of an almost empty cache", n)
-	}
-}
-
-func TestTheCacheKeepsItsBudgetWhenTwoWorkersEvictOutOfOrder(t *testing.T) {
-	c := &entryCache{budget: 4 * runBytes}
-	r := &ring{cache: c}
-	appendRuns := func(from, to uint64) {
-		for index := from; index <= to; index++ {
-			r.append([]raftpb.Entry{{Index: index, Data: make([]byte, runBytes)}})
-		}
-	}
-	appendRuns(1, 3)
-	first, _ := c.popOldest()
-	second, _ := c.popOldest()
-	r.evict(second.start)
-	r.evict(first.start)
-	appendRuns(4, 20)
-	if n, stale := c.bytes.Load(), c.stale.Load(); n > c.budget || stale != 0 {
-		t.Errorf("%d bytes in a cache of %d, and %d stale runs", n, c.budget, stale)
 	}
 }
 
@@ -455,14 +382,14 @@ func TestManyWorkersShareTheCache(t *testing.T) {
 		}()
 	}
 	wg.Wait()
-	if n := e.cache.bytes.Load(); n > o.EntryCacheBytes {
+	if n := e.EntryCacheBytes(); n > o.EntryCacheBytes {
 		t.Fatalf("%d bytes in a cache of %d", n, o.EntryCacheBytes)
 	}
 }
 
 // A short log that is opened knows its bytes as the life before did, not by an estimate.
 func TestTheBytesOfAShortLogAreCountedWhenItIsOpened(t *testing.T) {
-	for _, n := range []int{1, countedEntries, countedEntries + 1} {
+	for _, n := range []int{1, raftlog.CountedEntries, raftlog.CountedEntries + 1} {
 		fs := NewMemFS()
 		o := testOptions(t, fs)
 		e := mustOpen(t, o)
@@ -471,14 +398,14 @@ func TestTheBytesOfAShortLogAreCountedWhenItIsOpened(t *testing.T) {
 		for i := range n {
 			commit(t, e, false, func(b *Batch) { l.Append(b, entries(1, first+uint64(i), strings.Repeat("x", 10*i))) })
 		}
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 		want := l.Bytes()
 		mustClose(t, e)
 		e = mustOpen(t, o)
 		got := mustLog(t, e, loadReplica(t, e, 7)).Bytes()
-		if n <= countedEntries && got != want {
+		if n <= raftlog.CountedEntries && got != want {
 			t.Errorf("%d entries have %d bytes, had %d", n, got, want)
 		}
 		if got < uint64(n*layout.EntryHeaderLen) {
@@ -488,25 +415,5 @@ func TestTheBytesOfAShortLogAreCountedWhenItIsOpened(t *testing.T) {
 	}
 }
 
-func TestTheCacheKeepsTheNewestEntriesOfManySlowLogs(t *testing.T) {
-	o := testOptions(t, NewMemFS())
-	o.EntryCacheBytes = 256 << 10
-	e := mustOpen(t, o)
-	defer mustClose(t, e)
-	var logs []*Log
-	for shard := range base.ShardID(50) {
-		logs = append(logs, mustLog(t, e, newReplica(t, e, shard+1)))
-	}
-	for index := uint64(InitialIndex + 1); index < 40; index++ {
-		commit(t, e, false, func(b *Batch) {
-			for _, l := range logs {
-				l.Append(b, []raftpb.Entry{{Index: index, Term: 6, Data: make([]byte, 1000)}})
-			}
-		})
-		for _, l := range logs {
-			if _, ok := l.ring.term(index); !ok {
-				t.Fatalf("entry %d of %s was evicted at once", index, l.shard)
-			}
-		}
-	}
-}
+// shardOfLog maps each log from mustLog to its shard.
+var shardOfLog sync.Map

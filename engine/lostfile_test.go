@@ -19,6 +19,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -70,7 +71,7 @@ func ageStore(t *testing.T, version clusterversion.Version) *agedStore {
 	}
 	writeFile(t, fs, damagedName, []byte("000001.sst\n"))
 	commit(t, s.e, true, func(b *Batch) { b.Delete(userKey(0)) })
-	s.e.witness.recordLogs(&s.e.wal) // a second passes
+	s.e.witness.RecordLogs(s.e.wal) // a second passes
 	s.crashed = fs.CrashClone(100, 1)
 	mustClose(t, s.e)
 	s.stopped = fs
@@ -96,7 +97,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 		}
 		byKind[kindOf(name)] = names
 	}
-	for _, kind := range []string{".sst", ".blob", "MANIFEST-", "OPTIONS-", layout.MarkerName, witnessName, layout.ReserveName, "marker.manifest..MANIFEST-"} {
+	for _, kind := range []string{".sst", ".blob", "MANIFEST-", "OPTIONS-", layout.MarkerName, wal.WitnessName, layout.ReserveName, "marker.manifest..MANIFEST-"} {
 		if byKind[kind] == nil {
 			t.Fatalf("no file of the kind %s among %v", kind, sizes)
 		}
@@ -182,12 +183,12 @@ func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing
 			s.eachLoss(t, from, func(fs *FS, name, how string) {
 				what := fmt.Sprintf("%s after %s, %s %s", version, end, name, how)
 				salvaged, started := s.salvagesWhole(t, fs, what), s.startsWhole(t, fs, what)
-				needless := slices.Contains([]string{witnessName, layout.ReserveName, damagedName, "LOCK"}, name) ||
+				needless := slices.Contains([]string{wal.WitnessName, layout.ReserveName, damagedName, "LOCK"}, name) ||
 					end == "a stop" && strings.HasSuffix(name, layout.SegmentSuffix) && how != "missing"
 				if needless && !started {
 					t.Errorf("%s: the store does not serve, though it does not need the file", what)
 				}
-				if !salvaged && (needless || name == layout.MarkerName || name == checkpointName || strings.HasPrefix(name, "OPTIONS") ||
+				if !salvaged && (needless || name == layout.MarkerName || name == wal.CheckpointName || strings.HasPrefix(name, "OPTIONS") ||
 					strings.HasPrefix(name, "marker.") || strings.HasPrefix(name, layout.ManifestPrefix) && how == "without its last byte") {
 					t.Errorf("%s: salvaged rows are in doubt", what)
 				}
@@ -197,7 +198,7 @@ func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing
 }
 
 func TestAManifestThatHasLostAnEditIsRefusedBeforePebbleDeletesItsTables(t *testing.T) {
-	for _, lost := range []string{"", witnessName} { // CHECKPOINT knows it too
+	for _, lost := range []string{"", wal.WitnessName} { // CHECKPOINT knows it too
 		fs := NewMemFS()
 		filled(t, fs)
 		name := currentManifest(t, fs)
@@ -235,14 +236,14 @@ func TestAStartSyncsAndWitnessesTheManifestThatItFinds(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = file.WriteAt(bytes.Clone(whole), 0)
-	err = errors.Join(err, file.Close(), fs.EditFile(testDir+"/"+checkpointName, func(b []byte) []byte {
-		clear(b[checkpointLen:maxBlock])
+	err = errors.Join(err, file.Close(), fs.EditFile(testDir+"/"+wal.CheckpointName, func(b []byte) []byte {
+		clear(b[wal.CheckpointLen:wal.MaxBlock])
 		return b
 	}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	remove(t, fs, witnessName)
+	remove(t, fs, wal.WitnessName)
 
 	e := mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
@@ -286,9 +287,9 @@ func (f *badSector) Remove(path string) error {
 func TestAWitnessThatTheDiskCannotReadIsReplaced(t *testing.T) {
 	fs := NewMemFS()
 	filled(t, fs)
-	storefs.SetRaw(fs, &badSector{FS: storefs.Raw(fs), path: testDir + "/" + witnessName})
+	storefs.SetRaw(fs, &badSector{FS: storefs.Raw(fs), path: testDir + "/" + wal.WitnessName})
 	mustClose(t, mustOpen(t, testOptions(t, fs)))
-	if w, err := decodeWitness(readFile(t, fs, witnessName)); err != nil || w.manifest.size == 0 {
+	if w, err := wal.DecodeWitness(readFile(t, fs, wal.WitnessName)); err != nil || w.Manifest.Size == 0 {
 		t.Errorf("%+v, %v", w, err)
 	}
 }
@@ -320,23 +321,11 @@ func TestTheEndOfTheLogIsWitnessedWithinASecondAndNotAgainWhileIdle(t *testing.T
 				writeFile(t, o.FS, name, nil)
 			}
 			wantRefusal(t, o, ExitCorrupt)
-			before := readFile(t, fs, witnessName)
+			before := readFile(t, fs, wal.WitnessName)
 			time.Sleep(time.Minute)
-			if !bytes.Equal(readFile(t, fs, witnessName), before) {
+			if !bytes.Equal(readFile(t, fs, wal.WitnessName), before) {
 				t.Error("an idle store writes its witness")
 			}
 		})
 	})
-}
-
-func TestTheLayoutOfTheWitnessMatchesTheGoldenFile(t *testing.T) {
-	want := witnessed{format: 5, state: layout.MarkerReady, manifest: fileEnd{7, 300}, logs: [witnessedLogs]fileEnd{{9, 100}, {8, 200}}}
-	want.checkpoint = checkpoint{framing: framing{block: maxBlock, salt: 0x1122}, entries: posOf(1, 64), redo: posOf(2, 100), synced: posOf(3, 0)}
-	file := appendWitness(nil, &want)
-	checkGolden(t, "witness", file)
-	if got, err := decodeWitness(file); err != nil || got != want || len(file) > sector {
-		t.Errorf("%d bytes: %+v, %v", len(file), got, err)
-	}
-	want.checkpoint.manifest = want.manifest
-	checkGolden(t, "wal_checkpoint_manifest", appendCheckpoint(nil, want.checkpoint)[checkpointLen:][:fileEndLen+layout.CRCLen])
 }

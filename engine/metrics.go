@@ -3,34 +3,33 @@ package engine
 import (
 	"math"
 	"strconv"
-	"sync/atomic"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
+
+	"github.com/shardd/shardd/engine/internal/raftlog"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 // engineMetrics holds what is counted as it happens; the rest is read from Pebble when scraped.
 type engineMetrics struct {
-	flushes, compactions, stalls, diskSlow        prometheus.Counter
-	backgroundErrors, corruptions, salvaged       prometheus.Counter
-	shortages                                     prometheus.Counter
-	flushSeconds, compactionSeconds               prometheus.Counter
-	stallSeconds                                  prometheus.Counter
-	commitSeconds                                 prometheus.Histogram
-	cacheHits, cacheMisses, cacheMissBytes        prometheus.Counter
-	syncedBatches, unsyncedBatches, probes        prometheus.Counter
-	syncedBatchBytes, unsyncedBatchBytes          prometheus.Counter
-	chunksBuilt, chunksStaged, installs           prometheus.Counter
-	chunkBytesBuilt, chunkBytesStaged             prometheus.Counter
-	installSeconds                                prometheus.Counter
-	checkpoints, spilledBytes, walReferencedBytes prometheus.Counter
-	reclaimedBytes, scrubbedBytes, scrubs         prometheus.Counter
-	repairedFiles                                 prometheus.Counter
-	walSyncSeconds                                prometheus.Histogram // collected with, or in the place of, Pebble's
-	walBytes                                      atomic.Uint64
-	all                                           []prometheus.Collector
+	flushes, compactions, stalls, diskSlow  prometheus.Counter
+	backgroundErrors, corruptions, salvaged prometheus.Counter
+	shortages                               prometheus.Counter
+	flushSeconds, compactionSeconds         prometheus.Counter
+	stallSeconds                            prometheus.Counter
+	syncedBatches, unsyncedBatches, probes  prometheus.Counter
+	syncedBatchBytes, unsyncedBatchBytes    prometheus.Counter
+	chunksBuilt, chunksStaged, installs     prometheus.Counter
+	chunkBytesBuilt, chunkBytesStaged       prometheus.Counter
+	installSeconds                          prometheus.Counter
+	wal                                     wal.Metrics
+	entryCache                              raftlog.Metrics
+	reclaimedBytes, scrubbedBytes, scrubs   prometheus.Counter
+	repairedFiles                           prometheus.Counter
+	all                                     []prometheus.Collector
 }
 
 func (m *engineMetrics) init() {
@@ -55,9 +54,9 @@ func (m *engineMetrics) init() {
 	counter(&m.scrubs, "scrubs_total", "Times that the scrub has read all files. It rises once in scrub-interval.")
 	counter(&m.scrubbedBytes, "scrubbed_bytes_total", "Bytes of the files that the scrub has been through.")
 	counter(&m.reclaimedBytes, "reclaimed_bytes_total", "Bytes by which the store has shrunk while it reclaimed the space of deleted and overwritten rows.")
-	counter(&m.cacheHits, "entry_cache_hits_total", "Reads of raft entries answered from memory.")
-	counter(&m.cacheMisses, "entry_cache_misses_total", "Reads of raft entries that went to disk.")
-	counter(&m.cacheMissBytes, "entry_cache_miss_bytes_total", "Bytes of raft entries read from disk.")
+	counter(&m.entryCache.Hits, "entry_cache_hits_total", "Reads of raft entries answered from memory.")
+	counter(&m.entryCache.Misses, "entry_cache_misses_total", "Reads of raft entries that went to disk.")
+	counter(&m.entryCache.MissBytes, "entry_cache_miss_bytes_total", "Bytes of raft entries read from disk.")
 	counter(&m.syncedBatches, "synced_batches_total", "Batches committed with a sync.")
 	counter(&m.syncedBatchBytes, "synced_batch_bytes_total", "Bytes of batches committed with a sync.")
 	counter(&m.unsyncedBatches, "unsynced_batches_total", "Batches committed without a sync.")
@@ -69,19 +68,19 @@ func (m *engineMetrics) init() {
 	counter(&m.chunkBytesStaged, "chunk_staged_bytes_total", "Bytes of tables written to staging.")
 	counter(&m.installs, "snapshots_installed_total", "Snapshots ingested.")
 	counter(&m.installSeconds, "snapshot_install_seconds_total", "Time spent in ingesting snapshots.")
-	counter(&m.checkpoints, "wal_checkpoints_total", "Checkpoints, each of which frees the oldest segments of the write-ahead log.")
-	counter(&m.spilledBytes, "wal_spilled_bytes_total",
+	counter(&m.wal.Checkpoints, "wal_checkpoints_total", "Checkpoints, each of which frees the oldest segments of the write-ahead log.")
+	counter(&m.wal.SpilledBytes, "wal_spilled_bytes_total",
 		"Bytes of raft entries that outlived their segment and were written to tables. If it nears wal_bytes_total, look for a follower that lags.")
-	counter(&m.walReferencedBytes, "wal_referenced_bytes_total", "Bytes of values that were not logged again, since their raft entry is.")
-	m.walSyncSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
+	counter(&m.wal.ReferencedBytes, "wal_referenced_bytes_total", "Bytes of values that were not logged again, since their raft entry is.")
+	m.wal.SyncSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Namespace: "shardd", Subsystem: "engine", Name: "wal_sync_seconds", Help: walSyncHelp, Buckets: walSyncBuckets(),
 	})
-	m.commitSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
+	m.wal.CommitSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Namespace: "shardd", Subsystem: "engine", Name: "commit_sync_seconds",
 		Help:    "From handing a batch to the log until it is durable.",
 		Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18), // 50 us to 6.5 s
 	})
-	m.all = append(m.all, m.commitSeconds)
+	m.all = append(m.all, m.wal.CommitSeconds)
 }
 
 const walSyncHelp = "Time of each sync of the write-ahead log."
@@ -153,8 +152,8 @@ func newCollector(e *Engine) *collector {
 				func(m *M) float64 { return float64(m.Compact.NumInProgress) }),
 			g("wal_bytes_total", "Bytes written to the log.", C,
 				func(m *M) float64 {
-					if e.wal.on.Load() {
-						return float64(e.metrics.walBytes.Load())
+					if e.wal.On() {
+						return float64(e.wal.BytesWritten())
 					}
 					return float64(m.WAL.BytesWritten)
 				}),
@@ -181,7 +180,7 @@ func newCollector(e *Engine) *collector {
 				return float64(misses)
 			}),
 			g("wal_files", "Live log files.", G, func(m *M) float64 {
-				if segments, _ := e.wal.usage(); e.wal.on.Load() {
+				if segments, _ := e.wal.Usage(); e.wal.On() {
 					return float64(segments)
 				}
 				return float64(m.WAL.Files)
@@ -229,8 +228,8 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 		ch <- prometheus.MustNewConstMetric(c.level, prometheus.GaugeValue, float64(m.Levels[i].TablesSize),
 			strconv.Itoa(i))
 	}
-	if c.e.wal.on.Load() {
-		ch <- c.e.metrics.walSyncSeconds
+	if c.e.wal.On() {
+		ch <- c.e.metrics.wal.SyncSeconds
 	} else if h := secondsHistogram(c.fsync, m.LogWriter.FsyncLatency); h != nil {
 		ch <- h
 	}

@@ -47,8 +47,8 @@ func (m *mover) move(ctx context.Context, keys [][]byte) error {
 	}
 	defer m.ingests.Unlock()
 	e := m.e
-	e.wal.commits.Lock()
-	defer e.wal.commits.Unlock()
+	e.wal.Commits.Lock()
+	defer e.wal.Commits.Unlock()
 	if e.state.Stopped() {
 		return e.state.StopErr()
 	}

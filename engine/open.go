@@ -14,12 +14,17 @@ import (
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/precheck"
+	"github.com/shardd/shardd/engine/internal/raftlog"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
+	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -42,7 +47,11 @@ func Open(o Options) (*Engine, error) {
 		e.events.Close()
 		return nil, storeerr.Classify(o.Dir, err)
 	}
-	err := e.identRecord.load(e.db)
+	var err error
+	e.identity, err = identity.Load(e.db, identity.Config{
+		Dir: o.Dir, Gate: o.Gate, State: e.state, Batches: e.batches,
+		CommitSynced: e.commitAsync, CommitUnsynced: func(b *Batch) error { return e.Commit(b, false) },
+	})
 	if err == nil {
 		err = e.loadSets(e)
 	}
@@ -60,10 +69,10 @@ func Open(o Options) (*Engine, error) {
 		return nil, err
 	}
 	e.scheduler.SetPaused(false)
-	e.space.poll()
-	e.syncs.start(e)
-	e.checkpoints.start()
-	e.probe.start(e)
+	e.space.Poll()
+	e.syncs = wal.StartSyncWaiter(e.wal, e.witness)
+	e.checkpoints.Start()
+	e.probe = wal.StartProbe(e.syncs, o.ProbeInterval, e.space.Poll, e.writeProbe)
 	go e.damage.run()
 	e.upkeep.start(e)
 	return e, nil
@@ -78,11 +87,18 @@ func assemble(o Options) *Engine {
 	e.shortages = storefs.NewShortages(e.state, e.events, e.metrics.shortages)
 	e.useFS(storefs.Raw(o.FS))
 	e.iters.New = func() any { return &Iter{e: e} }
-	e.cache.init(o.EntryCacheBytes)
 	e.rows = rowcache.New(o.RowCacheBytes)
-	e.space.core = &e.core
-	e.space.reserve = reserve{core: &e.core, wal: &e.wal}
 	e.scheduler = compactsched.NewScheduler()
+	e.wal = wal.New(wal.Config{
+		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal,
+		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, SpaceIsLow: func() bool { return e.space.IsLow() },
+	})
+	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)
+	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.CacheBytes)
+	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, e.blobDepth)
+	e.space = space.NewMonitor(space.Config{
+		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
+	})
 	e.damage.init(&e.core, &e.repairer)
 	e.reclaimer.init(e)
 	e.blobRewrites.e, e.mover.e, e.repairer.e = e, e, e
@@ -90,14 +106,10 @@ func assemble(o Options) *Engine {
 	e.expiries.init(e)
 	e.expiredRanges.e, e.trackers.e = e, e
 	e.backlog = compactsched.NewMeter(e.state.Now, o.MemTableBytes, o.baseLevelBytes())
-	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.CacheBytes)
-	e.flushes.core = &e.core
-	e.identRecord.e, e.views.e, e.snapshots.e = e, e, e
+	e.views.e, e.snapshots.e = e, e
 	e.heads = scanskip.NewHeads(&e.gaps, e.state, e.scanHead)
-	e.checkpoints.init(e)
-	e.versions.core, e.versions.ident, e.versions.checkpoints = &e.core, &e.identRecord, &e.checkpoints
 	e.ingester = ingester{
-		core: &e.core, damage: &e.damage, checkpoints: &e.checkpoints, views: &e.views, rows: e.rows, gaps: &e.gaps, tracked: &e.trackers,
+		core: &e.core, damage: &e.damage, checkpoints: e.checkpoints, views: &e.views, rows: e.rows, gaps: &e.gaps, tracked: &e.trackers,
 		mover: &e.mover, reclaimer: &e.reclaimer,
 	}
 	return e
@@ -109,15 +121,20 @@ func (e *Engine) useFS(fs vfs.FS) {
 	e.dir = storefs.Dir{FS: e.fs, Path: e.opts.Dir}
 }
 
+// walFiles returns what reading the write-ahead log needs.
+func (e *Engine) walFiles() wal.Files {
+	return wal.Files{Dir: e.dir, Events: e.events, Corruptions: e.metrics.corruptions}
+}
+
 // guard wraps fs so that the engine's parts see its failures, syncs and new tables.
 func (e *Engine) guard(fs vfs.FS) vfs.FS {
 	return storefs.NewGuard(storefs.Dir{FS: fs, Path: e.opts.Dir}, e.opts.FS, e.state, e.shortages, storefs.Hooks{
-		Discards:    e.wal.discards,
-		FileSynced:  e.witness.fileSynced,
-		TableFailed: e.space.tableFull,
+		Discards:    func(path string) bool { return e.wal.Discards(path) },
+		FileSynced:  func(path string, size int64) { e.witness.FileSynced(path, size) },
+		TableFailed: func(err error) { e.space.TableFull(err) },
 		BeforeTable: func(path string) error {
-			e.space.wait()
-			e.checkpoints.beforeTable()
+			e.space.Wait()
+			e.checkpoints.BeforeTable()
 			if layout.IsSST(path) {
 				return nil
 			}
@@ -132,36 +149,36 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 
 func (e *Engine) openDB() (err error) {
 	dir, fs := e.opts.Dir, e.fs
-	if _, found, err := checkOurs(fs, dir); err != nil {
+	if _, _, found, err := precheck.ReadMarker(fs, dir); err != nil {
 		return err
 	} else if !found {
 		if err := storefs.MakeDir(fs, dir); err != nil {
 			return err
 		}
 	}
-	if e.lock, err = lockDir(fs, dir); err != nil {
+	if e.lock, err = precheck.LockDir(fs, dir); err != nil {
 		return err
 	}
-	e.fsClose = e.witness.close
+	e.fsClose = e.witness.Close
 	defer func() {
 		if err != nil {
-			err = errors.Join(err, e.wal.closeFile(), e.lock.Close(), e.fsClose())
+			err = errors.Join(err, e.wal.CloseFile(), e.lock.Close(), e.fsClose())
 		}
 	}()
 
-	format, state, found, err := readMarker(fs, dir) // again: now nobody else can change it
+	format, state, found, err := precheck.ReadMarker(fs, dir) // again: now nobody else can change it
 	if err != nil {
 		return err
 	}
 	if !found {
 		state = layout.MarkerCreating
 	}
-	checked, err := checkStore(&e.core, format, state)
+	checked, err := precheck.CheckStore(e.walFiles(), format, state)
 	if err == nil {
-		err = checked.manifest.checkBlobs(&e.core)
+		err = checked.Manifest.CheckBlobs(e.dir)
 	}
 	if err == nil {
-		err = e.witness.adopt(checked)
+		err = e.witness.Adopt(checked.Seen, checked.NoWitness, checked.Manifest.FileEnd)
 	}
 	if err != nil {
 		return err
@@ -169,30 +186,30 @@ func (e *Engine) openDB() (err error) {
 	if err := fs.RemoveAll(fs.PathJoin(dir, stagingDir)); err != nil { // no snapshot outlives its process
 		return fmt.Errorf("remove staging: %w", err)
 	}
-	short, err := e.space.reserve.makeRoom(checked)
+	short, err := e.space.PrepareStart(checked)
 	if err != nil {
 		return err
 	}
-	e.versions.marked = max(layout.VersionOf(format), e.opts.Gate.Active())
-	logged, needsWAL := checked.logged, e.versions.marked >= clusterversion.V3
+	e.version.marked = max(layout.VersionOf(format), e.opts.Gate.Active())
+	logged, needsWAL := checked.Logged, e.version.marked >= clusterversion.V3
 	if logged != nil {
-		err = e.secureWAL(logged, short)
+		err = e.checkpoints.Secure(logged, short)
 	} else if state == layout.MarkerReady && needsWAL { // before the marker, which says that there is one
-		err = e.checkpoints.begin()
+		err = e.checkpoints.Begin()
 	}
 	if err != nil {
 		return err
 	}
-	if !found || e.versions.marked > layout.VersionOf(format) {
+	if !found || e.version.marked > layout.VersionOf(format) {
 		if err := e.mark(fs, state); err != nil {
 			return err
 		}
 	}
-	e.witness.update(func(*witnessed) {}) // writes what was adopted, unless the steps above have done so
+	e.witness.Sync() // writes what was adopted, unless the steps above have done so
 	if err := e.state.Failure(); err != nil {
 		return err
 	}
-	e.wal.on.Store(needsWAL)
+	e.wal.SetOn(needsWAL)
 
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
@@ -216,14 +233,16 @@ func (e *Engine) openDB() (err error) {
 		// Below the guard, whose waits are not the disk's.
 		timed, closer := vfs.WithDiskHealthChecks(storefs.Raw(e.opts.FS), e.opts.DiskSlow, nil, po.EventListener.DiskSlow)
 		po.FS = e.guard(timed)
-		e.fsClose = func() error { return errors.Join(e.witness.close(), closer.Close()) }
+		e.fsClose = func() error { return errors.Join(e.witness.Close(), closer.Close()) }
 	}
-	e.wal.files = po.FS
+	e.wal.WriteThrough(po.FS)
 	po.FS = narrowFS{po.FS, &e.damage.tables}
 	if e.db, err = e.openPebble(po); err != nil {
-		return optionsError(fs, dir, err)
+		return precheck.OptionsError(fs, dir, err)
 	}
 	e.batches = batch.NewPool(e.db, e.rows, e.opts.Gate, e.state)
+	e.checkpoints.Attach(e.db)
+	e.logs = raftlog.NewLogs(e.db, e.wal, e.opts.EntryCacheBytes, e.metrics.entryCache)
 	e.damage.opened.Store(true)
 	if err := e.finishOpen(state, logged); err != nil {
 		return errors.Join(err, e.closeDB(e.db))
@@ -244,14 +263,14 @@ func (e *Engine) pauseCompactions(l *pebble.EventListener) {
 }
 
 // finishOpen makes a store of an open Pebble: it replays the write-ahead log, if there is one, and begins the next.
-func (e *Engine) finishOpen(state byte, logged *replay) error {
+func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 	if logged != nil {
-		if err := e.recoverWAL(logged); err != nil {
+		if err := e.checkpoints.Recover(logged); err != nil {
 			return err
 		}
 	}
-	if e.wal.on.Load() {
-		if err := e.checkpoints.begin(); err != nil {
+	if e.wal.On() {
+		if err := e.checkpoints.Begin(); err != nil {
 			return err
 		}
 	}
@@ -303,14 +322,14 @@ func (e *Engine) openPebble(po *pebble.Options) (*pebble.DB, error) {
 // closeDB closes a database whose opening has failed.
 func (e *Engine) closeDB(db *pebble.DB) error {
 	e.state.EndWaits()
-	return errors.Join(db.Close(), e.wal.closeFile())
+	return errors.Join(db.Close(), e.wal.CloseFile())
 }
 
 // mark writes the STORE marker, through the guard, which turns its errors into a failure of the store.
 func (e *Engine) mark(fs vfs.FS, state byte) error {
-	err := writeMarker(fs, e.opts.Dir, layout.FormatOf(e.versions.marked), state)
+	err := precheck.WriteMarker(fs, e.opts.Dir, layout.FormatOf(e.version.marked), state)
 	if err == nil {
-		e.witness.markerWritten(layout.FormatOf(e.versions.marked), state)
+		e.witness.MarkerWritten(layout.FormatOf(e.version.marked), state)
 	}
 	if e.state.Stopped() {
 		return e.state.Failure()

@@ -37,7 +37,7 @@ func BenchmarkOpenManyReplicas(b *testing.B) {
 					})
 				}
 				if flushed {
-					if err := e.checkpoints.flushAll(); err != nil {
+					if err := e.checkpoints.FlushAll(); err != nil {
 						b.Fatal(err)
 					}
 				}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -134,7 +135,7 @@ func (o Options) withDefaults() Options {
 		o.ScrubInterval = defaultScrubInterval
 	}
 	if o.spaceWait == 0 {
-		o.spaceWait = spaceWait
+		o.spaceWait = time.Second
 	}
 	if o.Gate == nil {
 		o.Gate = clusterversion.NewGate(clusterversion.Latest)
@@ -263,6 +264,13 @@ func (o Options) pebbleOptions() *pebble.Options {
 	// Few file cache shards: each costs a goroutine, and many stores run in one process in tests.
 	po.Experimental.FileCacheShards = min(4, runtime.GOMAXPROCS(0))
 	return po
+}
+
+func (o Options) spaceLimits() space.Limits {
+	return space.Limits{
+		LowBytes: o.LowSpaceBytes, CriticalBytes: o.CriticalSpaceBytes, ReserveBytes: o.ReserveBytes,
+		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes,
+	}
 }
 
 func (o Options) baseLevelBytes() int64 { return max(8*o.MemTableBytes, 4<<20) }

@@ -23,7 +23,7 @@ func TestLogsAndDataNeverShareATableAndOnlyDataIsSeparated(t *testing.T) {
 			l.Append(b, []raftpb.Entry{{Term: 6, Index: InitialIndex + 1 + uint64(i), Data: big}})
 		})
 	}
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	if n := e.db.Metrics().BlobFiles.LiveCount; n != 0 {
@@ -33,7 +33,7 @@ func TestLogsAndDataNeverShareATableAndOnlyDataIsSeparated(t *testing.T) {
 		commit(t, e, false, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, big) })
 	}
 	commit(t, e, false, func(b *Batch) { l.Append(b, entries(6, InitialIndex+51, "y")) })
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	if n := e.db.Metrics().BlobFiles.LiveCount; n == 0 {
@@ -70,7 +70,7 @@ func TestCloseLeavesNoGoroutine(t *testing.T) {
 	o.ProbeInterval = 0
 	e := mustOpen(t, o)
 	commit(t, e, true, func(b *Batch) { b.Put(userKey(1), ValueHeader{}, nil) })
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, e)
@@ -104,7 +104,7 @@ func TestTheCompressionMayBeChangedBetweenTwoStarts(t *testing.T) {
 		o.Compression = c
 		e := mustOpen(t, o)
 		commit(t, e, true, func(b *Batch) { b.Put(userKey(round), ValueHeader{Version: 1}, text) })
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 		if err := e.db.Compact(t.Context(), []byte{0}, []byte{0xff}, false); err != nil {

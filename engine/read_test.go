@@ -85,7 +85,7 @@ func TestAnOpenIteratorIsAView(t *testing.T) {
 		b.Put(userKey(8), ValueHeader{Version: 2}, nil)
 		b.Put(userKey(20), ValueHeader{Version: 2}, nil)
 	})
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	n := 0

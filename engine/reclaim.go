@@ -70,7 +70,7 @@ func (r *reclaimer) mayCopy(bytes uint64) error {
 		return errNoRoom
 	}
 	free, total, _ := storefs.Usage(r.e.opts.FS, r.e.opts.Dir)
-	keep, critical := r.e.opts.thresholds(total)
+	keep, critical := r.e.space.Thresholds(total)
 	if free < keep {
 		keep = critical
 	}
@@ -268,10 +268,10 @@ func (r *reclaimer) deleteReleasedFiles() {
 		return
 	}
 	l.obsoleteSince = now
-	if r.e.checkpoints.flushesAreBehind() || !r.hasRoomFor(r.e.db.Metrics().WAL.Size) {
+	if r.e.checkpoints.FlushesAreBehind() || !r.hasRoomFor(r.e.db.Metrics().WAL.Size) {
 		return
 	}
-	if err := r.e.flushes.flush(); err != nil && !r.e.state.IsClosing() {
+	if err := r.e.flushes.Flush(); err != nil && !r.e.state.IsClosing() {
 		r.lines.Log(r.e.events, slog.LevelWarn, "files that a view has kept cannot be deleted now", err)
 	}
 }
@@ -342,13 +342,13 @@ func (p *reclaimPass) run(ctx context.Context) error {
 func (p *reclaimPass) flush() error {
 	e := p.e
 	unflushed := e.db.Metrics().WAL.Size
-	if _, logged := e.wal.usage(); p.shortenLog && e.hasRoomFor(unflushed+logged) {
-		return e.checkpoints.flushAll()
+	if _, logged := e.wal.Usage(); p.shortenLog && e.hasRoomFor(unflushed+logged) {
+		return e.checkpoints.FlushAll()
 	}
 	if !e.hasRoomFor(unflushed) {
 		return errNoRoom
 	}
-	return e.flushes.flush()
+	return e.flushes.Flush()
 }
 
 // plan lists the regions. A store that is too large to be scanned as a whole leaves out those without a sign of garbage.

@@ -114,7 +114,7 @@ func nineOfTen(size int) func(int) int { return only(size, func(i int) bool { re
 
 func settleTables(t *testing.T, e *Engine) {
 	t.Helper()
-	if err := errors.Join(e.checkpoints.flushAll(), e.db.Compact(t.Context(), []byte{0}, []byte{0xff}, false)); err != nil {
+	if err := errors.Join(e.checkpoints.FlushAll(), e.db.Compact(t.Context(), []byte{0}, []byte{0xff}, false)); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -218,7 +218,7 @@ func TestSpaceReturnsThatAViewHasKept(t *testing.T) {
 			t.Fatal(err)
 		}
 		s.write(t, e, rows, nineOfTen(10))
-		if err := errors.Join(e.flush(), v.Close()); err != nil || storedBytes(t, o.FS) < rows*1000 {
+		if err := errors.Join(e.flushes.Flush(), v.Close()); err != nil || storedBytes(t, o.FS) < rows*1000 {
 			t.Fatalf("the view has kept %d bytes: %v", storedBytes(t, o.FS), err)
 		}
 		time.Sleep(10 * time.Minute)
@@ -258,7 +258,7 @@ func TestAReclaimWritesNothingThatTheDiskHasNoRoomFor(t *testing.T) {
 		s.write(t, e, 500, always(1000))
 		settleTables(t, e) // or one flush may take both the rows and their tombstones
 		s.write(t, e, 500, nineOfTen(0))
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 		before := storedBytes(t, o.FS)
@@ -292,7 +292,7 @@ func TestALargeStoreIsMeasuredInPartsWithTheLikeliestFirst(t *testing.T) {
 		}
 		// Overwrites, since Pebble may compact tombstones by itself.
 		s.write(t, e, rows, only(10, func(i int) bool { return i == 1 || i == 301 }))
-		if err := e.flush(); err != nil {
+		if err := e.flushes.Flush(); err != nil {
 			t.Fatal(err)
 		}
 		s.write(t, e, rows, only(10, func(i int) bool { return i >= 650 }))
@@ -379,7 +379,7 @@ func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
 					t.Fatal(err)
 				}
 				s.write(t, e, rows, only(10, func(i int) bool { return i%2 == 0 }))
-				if err := e.checkpoints.flushAll(); err != nil {
+				if err := e.checkpoints.FlushAll(); err != nil {
 					t.Error(err)
 				}
 				before := storedBytes(t, o.FS)
@@ -440,7 +440,7 @@ func TestABusyLargeStoreReachesEveryRegion(t *testing.T) {
 				b.Put(append(userKey(i%100), byte(i/100)), ValueHeader{Version: 1}, nil)
 			}
 		})
-		if err := e.flush(); err != nil {
+		if err := e.flushes.Flush(); err != nil {
 			t.Fatal(err)
 		}
 		s.write(t, e, rows, only(10, func(i int) bool { return i >= 400 && i < 500 }))
@@ -472,7 +472,7 @@ func TestPassesEndWhereGarbageCannotBeDropped(t *testing.T) {
 		if err := errors.Join(err, verr); err != nil {
 			t.Fatal(err)
 		}
-		if err := errors.Join(e.db.Set(key, nil, pebble.NoSync), e.flush(), v.Close()); err != nil {
+		if err := errors.Join(e.db.Set(key, nil, pebble.NoSync), e.flushes.Flush(), v.Close()); err != nil {
 			t.Fatal(err)
 		}
 		time.Sleep(10 * time.Minute)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -47,7 +48,7 @@ func filled(t *testing.T, fs *FS) {
 	for i := range 100 {
 		commit(t, e, i%10 == 0, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, userValue(i)) })
 		if i%20 == 19 {
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -305,13 +306,13 @@ func TestEveryFlippedBitOfTheManifestIsFound(t *testing.T) {
 	filled(t, fs)
 	name := currentManifest(t, fs)
 	whole := readFile(t, fs, name)
-	if err := checkRecords(whole); err != nil {
+	if err := precheck.CheckRecords(whole); err != nil {
 		t.Fatal(err)
 	}
 	for at := range whole {
 		b := append([]byte(nil), whole...)
 		b[at] ^= 1 << rng.IntN(8)
-		if checkRecords(b) == nil {
+		if precheck.CheckRecords(b) == nil {
 			t.Errorf("byte %d of %d damaged: not found", at, len(whole))
 		}
 	}
@@ -329,22 +330,22 @@ func TestATornEndOfTheManifestIsNotDamage(t *testing.T) {
 	whole := readFile(t, fs, currentManifest(t, fs))
 	at, last := 0, 0
 	for at < len(whole) {
-		c, ok := chunkAt(whole, at)
+		c, ok := precheck.ChunkAt(whole, at)
 		if !ok {
 			t.Fatalf("no chunk at %d", at)
 		}
-		last, at = at, c.end
+		last, at = at, c.End
 	}
 	for end := last; end <= len(whole); end++ { // cut in the last record
-		if err := checkRecords(whole[:end]); err != nil {
+		if err := precheck.CheckRecords(whole[:end]); err != nil {
 			t.Fatalf("cut at %d: %v", end, err)
 		}
 	}
 	zeros := append(append([]byte(nil), whole...), make([]byte, 5000)...) // grown, but never written
-	if err := checkRecords(zeros); err != nil {
+	if err := precheck.CheckRecords(zeros); err != nil {
 		t.Fatal(err)
 	}
-	if err := checkRecords(append(zeros, whole[:last]...)); err == nil {
+	if err := precheck.CheckRecords(append(zeros, whole[:last]...)); err == nil {
 		t.Fatal("records behind a hole pass")
 	}
 }

@@ -44,3 +44,11 @@ func (e *Engine) Sessions(shard base.ShardID) (out []Session, err error) {
 func (e *Engine) Parts(shard base.ShardID) (out [][]byte, err error) {
 	return replicas.Parts(e.db, shard)
 }
+
+// OpenLog opens the Raft log of a replica that LoadReplicas has returned or that has just been created. It costs a few seeks,
+// regardless of the log's length. It fails with ExitCorrupt if the log ends before the applied or committed index. The log of
+// an uninitialised replica is empty: its first index is 1, its last index is 0, and its configuration has no members.
+func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
+	l, err := e.logs.Open(st)
+	return l, storeerr.Classify(e.opts.Dir, err)
+}

@@ -9,7 +9,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
+	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 const crashedRows = 900
@@ -63,16 +66,16 @@ func TestTheSpaceForAStartCountsTheKeysInItsNewManifest(t *testing.T) {
 	e.scheduler.SetPaused(true)
 	for i := range 5 {
 		commit(t, e, false, func(b *Batch) { b.Put(append(userKey(i), noise(i, 4000)...), ValueHeader{Version: 1}, nil) })
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}
-	found, err := checkStore(&e.core, layout.FormatOf(e.AcceptedVersion()), layout.MarkerReady)
+	found, err := precheck.CheckStore(e.walFiles(), layout.FormatOf(e.AcceptedVersion()), layout.MarkerReady)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if plan, err := planStart(&e.core, found, 1<<40); err != nil || plan.need < startBytes+5*2*4000 {
-		t.Errorf("%d bytes beyond the small files: %v", plan.need-startBytes, err)
+	if plan, err := space.PlanStart(e.dir, found, 1<<40); err != nil || plan.Need < wal.StartBytes+5*2*4000 {
+		t.Errorf("%d bytes beyond the small files: %v", plan.Need-wal.StartBytes, err)
 	}
 }
 

@@ -321,7 +321,7 @@ func BenchmarkGetOfACachedRow(b *testing.B) {
 			for i := range rows {
 				commit(b, e, false, func(b *Batch) { b.Put(userKey(i), ValueHeader{}, make([]byte, 1024)) })
 			}
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				b.Fatal(err)
 			}
 			var buf []byte

@@ -39,12 +39,11 @@ type unread struct {
 // returns them with Damage. It fails if the ident or the marks are among what cannot be read. Nobody else may write meanwhile:
 // it is for the start, when LoadReplicas or OpenLog has failed with ErrCorrupt. With nothing unreadable it does nothing.
 func (e *Engine) Salvage() (lost int, err error) {
-	e.identRecord.mu.Lock()
-	defer e.identRecord.mu.Unlock()
+	defer e.identity.Pause()()
 	e.damage.salvage.Lock()
 	defer e.damage.salvage.Unlock()
 	s := &salvager{e: e, checked: make(map[string]error)}
-	if err = e.checkpoints.spillAll(); err == nil { // or the copy of the local space would lack them
+	if err = e.checkpoints.SpillAll(); err == nil { // or the copy of the local space would lack them
 		lost, err = s.local()
 	}
 	if err == nil {
@@ -231,7 +230,7 @@ func (s *salvager) rewriteLocal(gaps []unread, damaged map[base.ShardID]string) 
 			marks = marks[1:]
 		}
 	}
-	incomplete := s.e.versions.marked >= clusterversion.V2 && slices.ContainsFunc(gaps, func(g unread) bool { return g.span == layout.SpanExpiry })
+	incomplete := s.e.version.marked >= clusterversion.V2 && slices.ContainsFunc(gaps, func(g unread) bool { return g.span == layout.SpanExpiry })
 	row := func(k, v []byte) error {
 		if incomplete && k[1] >= layout.SpanExpiry {
 			if incomplete = false; !bytes.Equal(k, layout.ExpiryIncompleteKey()) {

@@ -54,7 +54,7 @@ func logsStore(t *testing.T, o Options) {
 			b.CreateReplica(testDesc(base.ShardID(i), fmt.Sprintf("%08d", i), fmt.Sprintf("%08d", i+1)), 1, 1, nil)
 		})
 	}
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	states, err := e.LoadReplicas()
@@ -326,7 +326,7 @@ func TestADamagedTableThatEndsWithADeletionIsRewritten(t *testing.T) {
 		}
 		b.DeleteRange(userKey(1500), base.UserEnd())
 	})
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, e)

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/cockroachdb/pebble/v2"
+
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -44,7 +45,7 @@ func layeredStore(t *testing.T, o Options, rng *rand.Rand) (rows [][]byte, files
 				b.Put(userKey(i), ValueHeader{Version: 1}, rows[i])
 			}
 		})
-		if err := e.checkpoints.flushAll(); err != nil {
+		if err := e.checkpoints.FlushAll(); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -11,9 +11,11 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -86,18 +88,18 @@ func (s *rowSalvage) run() (err error) {
 	if !slices.ContainsFunc(names, isStoreFile) {
 		return errors.New("there is no store in it")
 	}
-	lock, err := lockDir(c.fs, c.opts.Dir)
+	lock, err := precheck.LockDir(c.fs, c.opts.Dir)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
-	_, _, _, err = readMarker(c.fs, c.opts.Dir) // a damaged one does not matter here
-	if err = errors.Join(err, checkPebbleFormat(c.fs, c.opts.Dir)); errors.Is(err, base.ErrNewer) {
+	_, _, _, err = precheck.ReadMarker(c.fs, c.opts.Dir) // a damaged one does not matter here
+	if err = errors.Join(err, precheck.CheckPebbleFormat(c.fs, c.opts.Dir)); errors.Is(err, base.ErrNewer) {
 		return err
 	}
-	seen, _ := readWitness(c) // it only says what is lost
+	seen, _ := wal.ReadWitness(s.e.walFiles()) // it only says what is lost
 	log := newLogSalvage(s, names, &seen)
-	tables := surveyTables(s, names, seen.manifest)
+	tables := surveyTables(s, names, seen.Manifest)
 	all, closer, err := tables.open(false)
 	if err != nil {
 		return err
@@ -106,7 +108,7 @@ func (s *rowSalvage) run() (err error) {
 	if err := log.run(all, tables); err != nil {
 		return err
 	}
-	if err := s.checkShards(all, log.lastEntry); err != nil {
+	if err := s.checkShards(all, log.own.LastEntries()); err != nil {
 		s.loseAny("the records of the replicas cannot be read, so their latest writes may be missing: %v", err)
 	}
 	return s.copyAround(all, tables)
@@ -114,7 +116,7 @@ func (s *rowSalvage) run() (err error) {
 
 func isStoreFile(name string) bool {
 	_, table := layout.TableNumber(name)
-	_, segment := segmentNumber(name)
+	_, segment := wal.SegmentNumber(name)
 	return table || segment || name == layout.MarkerName
 }
 

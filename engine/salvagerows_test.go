@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -72,7 +73,7 @@ func storeToSalvage(t *testing.T, options func(testing.TB, *FS) Options) (fs *FS
 		}
 	}
 	put(1, 0, 1)
-	err := e.checkpoints.flushAll()
+	err := e.checkpoints.FlushAll()
 	put(2, 0, 3)
 	commit(t, e, false, func(b *Batch) {
 		b.DeleteRange(userKey(100), userKey(110))
@@ -81,7 +82,7 @@ func storeToSalvage(t *testing.T, options func(testing.TB, *FS) Options) (fs *FS
 	maps.DeleteFunc(rows, func(k string, _ []byte) bool {
 		return k >= string(userKey(100)) && k < string(userKey(110)) || k == string(userKey(201))
 	})
-	if err := errors.Join(err, e.checkpoints.flushAll()); err != nil {
+	if err := errors.Join(err, e.checkpoints.FlushAll()); err != nil {
 		t.Fatal(err)
 	}
 	put(3, 1, 20)
@@ -124,7 +125,7 @@ func TestSalvageLosesOnlyTheRowsThatTheDamageTouches(t *testing.T) {
 			"a bit of the manifest":         {flip(manifest, 150), 0, 0},
 			"the manifest":                  {gone(manifest), 0, 59}, // the separated values, unless the log has them
 			"the manifest and the log":      {gone(append(logs, manifest)...), 88, 89},
-			"both checkpoints":              {gone(checkpointName, witnessName), 0, 0},
+			"both checkpoints":              {gone(wal.CheckpointName, wal.WitnessName), 0, 0},
 		} {
 			fs := from.CrashClone(100, 1)
 			c.damage(fs)

@@ -20,7 +20,9 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -41,7 +43,7 @@ const (
 // tableSurvey is what is known about the tables.
 type tableSurvey struct {
 	s        *rowSalvage
-	manifest *manifestState
+	manifest *precheck.Manifest
 	edits    [][]byte
 	complete bool // the manifest has lost nothing
 
@@ -50,28 +52,28 @@ type tableSurvey struct {
 	blocks   []Loss          // the keys of those blocks
 }
 
-func surveyTables(s *rowSalvage, names []string, synced fileEnd) *tableSurvey {
+func surveyTables(s *rowSalvage, names []string, synced wal.FileEnd) *tableSurvey {
 	t := &tableSurvey{s: s, unusable: map[string]bool{}, damaged: map[string]bool{}}
 	err := t.readManifest(names, synced)
 	if t.complete = err == nil; !t.complete {
 		s.loseAny("it is not known which tables are current: %v", err)
 		t.addUnlisted(names)
 	}
-	byFile := make(map[string][]manifestTable)
-	for _, table := range t.manifest.tables {
-		byFile[layout.TableName(table.file)] = append(byFile[layout.TableName(table.file)], table)
+	byFile := make(map[string][]precheck.ManifestTable)
+	for _, table := range t.manifest.Tables {
+		byFile[layout.TableName(table.File)] = append(byFile[layout.TableName(table.File)], table)
 	}
 	for _, name := range slices.Sorted(maps.Keys(byFile)) {
 		blocks, err := t.damagedBlocks(name)
 		t.unusable[name], t.damaged[name] = err != nil, len(blocks) > 0
 		for _, table := range byFile[name] {
 			if err != nil {
-				s.lose(table.lo, table.hi, "table %s cannot be read: %v", name, err)
+				s.lose(table.Lo, table.Hi, "table %s cannot be read: %v", name, err)
 				continue
 			}
 			for _, b := range blocks {
-				b.Lo = slices.MaxFunc([][]byte{b.Lo, table.lo, base.UserStart()}, bytes.Compare)
-				b.Hi = slices.MinFunc([][]byte{b.Hi, table.hi, base.UserEnd()}, bytes.Compare)
+				b.Lo = slices.MaxFunc([][]byte{b.Lo, table.Lo, base.UserStart()}, bytes.Compare)
+				b.Hi = slices.MinFunc([][]byte{b.Hi, table.Hi, base.UserEnd()}, bytes.Compare)
 				if bytes.Compare(b.Lo, b.Hi) < 0 {
 					t.blocks = append(t.blocks, b)
 				}
@@ -95,7 +97,7 @@ func (t *tableSurvey) gaps() (gaps []Loss) {
 }
 
 // readManifest keeps the edits up to the first one that is lost, and says why if there may have been more.
-func (t *tableSurvey) readManifest(names []string, synced fileEnd) error {
+func (t *tableSurvey) readManifest(names []string, synced wal.FileEnd) error {
 	c := &t.s.e.core
 	var num uint64
 	for _, name := range names { // the newest is whole before the marker names it, unless a crash came between
@@ -104,11 +106,11 @@ func (t *tableSurvey) readManifest(names []string, synced fileEnd) error {
 		}
 	}
 	if desc, err := pebble.Peek(c.opts.Dir, c.fs); err == nil && desc.Exists {
-		if named, _ := layout.FileNumber(c.fs.PathBase(desc.ManifestFilename), layout.ManifestPrefix, ""); named >= synced.num {
+		if named, _ := layout.FileNumber(c.fs.PathBase(desc.ManifestFilename), layout.ManifestPrefix, ""); named >= synced.Num {
 			num = named
 		}
 	}
-	t.manifest = newManifestState(num)
+	t.manifest = precheck.NewManifest(num)
 	if num == 0 {
 		return errors.New("the manifest is gone")
 	}
@@ -117,22 +119,22 @@ func (t *tableSurvey) readManifest(names []string, synced fileEnd) error {
 		return err
 	}
 	b = repairManifest(b)
-	t.manifest.size = uint64(walkRecords(b, 0, 0, func(edit []byte) {
+	t.manifest.Size = uint64(precheck.WalkRecords(b, 0, 0, func(edit []byte) {
 		if err == nil {
 			err = t.add(bytes.Clone(edit))
 		}
 	}))
 	if err == nil {
-		err = checkRecords(b)
+		err = precheck.CheckRecords(b)
 	}
 	if err != nil {
 		return fmt.Errorf("manifest %s: %w", layout.ManifestName(num), err)
 	}
-	return t.manifest.reaches(synced)
+	return t.manifest.Reaches(synced)
 }
 
 func (t *tableSurvey) add(edit []byte) error {
-	err := t.manifest.apply(edit)
+	err := t.manifest.Apply(edit)
 	if err == nil {
 		t.edits = append(t.edits, edit)
 	}
@@ -143,10 +145,10 @@ func (t *tableSurvey) add(edit []byte) error {
 // succeeded. All rows depend on this one file, which is worth the search.
 func repairManifest(b []byte) []byte {
 	for at := 0; at < len(b); {
-		if n := padding(b, at); n > 0 {
+		if n := precheck.Padding(b, at); n > 0 {
 			at += n
-		} else if c, ok := chunkAt(b, at); ok {
-			at = c.end
+		} else if c, ok := precheck.ChunkAt(b, at); ok {
+			at = c.End
 		} else if b, ok = repairChunk(b, at); !ok {
 			break
 		}
@@ -155,20 +157,20 @@ func repairManifest(b []byte) []byte {
 }
 
 func repairChunk(b []byte, at int) (repaired []byte, ok bool) {
-	if at+chunkHeader > len(b) {
+	if at+precheck.ChunkHeader > len(b) {
 		return b, false
 	}
-	end := min(len(b), at+chunkHeader+int(binary.LittleEndian.Uint16(b[at+4:])))
+	end := min(len(b), at+precheck.ChunkHeader+int(binary.LittleEndian.Uint16(b[at+4:])))
 	for bit := 8 * at; bit < 8*end; bit++ {
 		b[bit/8] ^= 1 << (bit % 8)
-		if _, ok := chunkAt(b, at); ok {
+		if _, ok := precheck.ChunkAt(b, at); ok {
 			return b, true
 		}
 		b[bit/8] ^= 1 << (bit % 8)
 	}
 	for last := range 256 {
 		b = append(b, byte(last))
-		if _, ok := chunkAt(b, at); ok {
+		if _, ok := precheck.ChunkAt(b, at); ok {
 			return b, true
 		}
 		b = b[:len(b)-1]
@@ -185,7 +187,7 @@ func appendNumbers(b []byte, numbers ...uint64) []byte {
 
 // addUnlisted adds the tables that the manifest does not list. One that cannot be read may have been unfinished, and is left out.
 func (t *tableSurvey) addUnlisted(names []string) {
-	listed, blobs := t.manifest.files(), uint64(0)
+	listed, blobs := t.manifest.Files(), uint64(0)
 	for _, name := range names {
 		num, ok := layout.FileNumber(name, "", ".sst")
 		if !ok || listed[name] {
@@ -197,7 +199,7 @@ func (t *tableSurvey) addUnlisted(names []string) {
 		}
 		var edit []byte
 		for ; blobs < d.blobs; blobs++ { // files that do not exist, so that each read of such a value fails
-			edit = appendNumbers(edit, tagBlob, firstUnusedFile+blobs, firstUnusedFile+blobs, 1, firstUnusedFile, 0)
+			edit = appendNumbers(edit, precheck.TagBlob, firstUnusedFile+blobs, firstUnusedFile+blobs, 1, firstUnusedFile, 0)
 		}
 		_ = t.add(d.appendEdit(edit, num)) // it follows the layout
 	}
@@ -261,19 +263,19 @@ func (d *tableDescription) read(r *sstable.Reader) error {
 // appendEdit adds the table to level 0.
 func (d *tableDescription) appendEdit(b []byte, num uint64) []byte {
 	appendKey := func(key []byte, trailer uint64) {
-		b = binary.LittleEndian.AppendUint64(append(appendNumbers(b, uint64(len(key)+keyTrailerLen)), key...), trailer)
+		b = binary.LittleEndian.AppendUint64(append(appendNumbers(b, uint64(len(key)+precheck.KeyTrailerLen)), key...), trailer)
 	}
-	b = appendNumbers(b, tagTableWithMore, 0, num, d.size)
+	b = appendNumbers(b, precheck.TagTableWithMore, 0, num, d.size)
 	appendKey(d.lo, highestSequence<<8|uint64(pebble.InternalKeyKindSet))
 	appendKey(d.hi, uint64(pebble.InternalKeyKindDelete))
 	b = appendNumbers(b, d.first, d.last)
 	if d.blobs > 0 {
-		b = appendNumbers(b, moreBlobs, 1, d.blobs)
+		b = appendNumbers(b, precheck.MoreBlobs, 1, d.blobs)
 		for i := range d.blobs {
 			b = appendNumbers(b, firstUnusedFile+i, 1)
 		}
 	}
-	return appendNumbers(b, moreEnd)
+	return appendNumbers(b, precheck.MoreEnd)
 }
 
 func (t *tableSurvey) withReader(name string, read func(*sstable.Reader) error) (err error) {
@@ -347,14 +349,14 @@ func (t *tableSurvey) damagedBlocks(name string) (damaged []Loss, err error) {
 // open returns an empty batch that reads through to the tables, if asked to without those that have damaged blocks.
 func (t *tableSurvey) open(wholeOnly bool) (*pebble.Batch, io.Closer, error) {
 	e := t.s.e
-	fs := &salvageFS{FS: vfs.NewMem(), disk: e.fs, onDisk: t.manifest.files()}
+	fs := &salvageFS{FS: vfs.NewMem(), disk: e.fs, onDisk: t.manifest.Files()}
 	made := map[string][]byte{
 		fmt.Sprintf("marker.format-version.000001.%03d", FormatMajor): nil,
 		"marker.manifest.000001." + layout.ManifestName(1):            nil,
 	}
 	var manifest bytes.Buffer
 	w := record.NewWriter(&manifest)
-	last := appendNumbers(nil, tagNextFile, 2*firstUnusedFile, tagLastSequence, highestSequence)
+	last := appendNumbers(nil, precheck.TagNextFile, 2*firstUnusedFile, precheck.TagLastSequence, highestSequence)
 	for _, edit := range append(slices.Clip(t.edits), last) {
 		if _, err := w.WriteRecord(edit); err != nil {
 			return nil, nil, err

@@ -8,8 +8,9 @@ import (
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
-	"github.com/shardd/shardd/internal/base"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/internal/base"
 )
 
 // BenchmarkSnapshot builds, stages and installs a shard of 1 KiB values on a real disk, in chunks of 16 MiB. It reports
@@ -28,7 +29,7 @@ func BenchmarkSnapshot(b *testing.B) {
 			}
 		})
 	}
-	if err := src.checkpoints.flushAll(); err != nil {
+	if err := src.checkpoints.FlushAll(); err != nil {
 		b.Fatal(err)
 	}
 	if err := src.db.Compact(b.Context(), []byte{0}, []byte{0xff}, false); err != nil {

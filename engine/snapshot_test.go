@@ -377,7 +377,7 @@ func randomState(t *testing.T, rng *rand.Rand, e *Engine, d *base.Descriptor, id
 			l.Append(b, entries(6, index, "entry"))
 		})
 		if rng.IntN(4) == 0 {
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -19,30 +19,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
-func TestThresholdsOfFreeSpaceFollowTheDiskWithinTheirBounds(t *testing.T) {
-	const MiB = 1 << 20
-	for _, c := range []struct {
-		o             Options
-		total         uint64
-		low, critical uint64
-		reserve       int64
-	}{
-		{Options{}, 0, 512 * MiB, 128 * MiB, 0},
-		{Options{}, 1 << 30, 512 * MiB, 128 * MiB, 1 << 30 / 100},
-		{Options{}, 100 << 30, 3 << 30, 3 << 28, 256 * MiB},
-		{Options{}, 10 << 40, 8 << 30, 2 << 30, 256 * MiB},
-		{Options{LowSpaceBytes: 1000, ReserveBytes: 7}, 1 << 40, 1000, 250, 7},
-		{Options{LowSpaceBytes: 1000, CriticalSpaceBytes: 900, ReserveBytes: -1}, 1 << 40, 1000, 900, 0},
-		{Options{CriticalSpaceBytes: 1 << 40}, 1 << 30, 512 * MiB, 512 * MiB, 1 << 30 / 100},
-	} {
-		low, critical := c.o.thresholds(c.total)
-		if r := c.o.reserveBytes(c.total); low != c.low && low-c.low > 1 || critical != c.critical || r != c.reserve {
-			t.Errorf("%+v, %d bytes: low %d, critical %d, reserve %d, want %d, %d, %d",
-				c.o, c.total, low, critical, r, c.low, c.critical, c.reserve)
-		}
-	}
-}
-
 func TestTheSpaceLevelFollowsFreeBytesWithHysteresis(t *testing.T) {
 	fs := NewMemFS()
 	o := testOptions(t, fs)
@@ -316,7 +292,7 @@ func TestDiskStatsCountSeparatedValuesOfEarlierLives(t *testing.T) {
 			b.Put(userKey(i), ValueHeader{Version: 1}, value)
 		}
 	})
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	if len(filesWith(t, fs, ".blob")) == 0 {
@@ -340,7 +316,7 @@ func TestDiskStatsCountSeparatedValuesOfEarlierLives(t *testing.T) {
 	waitFor(t, "the files of values to go", func() bool { return len(filesWith(t, fs, ".blob")) == 0 })
 	waitFor(t, "their bytes to be given back", func() bool {
 		_, left := e.DiskStats()
-		_, logged := e.wal.usage()
+		_, logged := e.wal.Usage()
 		return left-logged < rows*size/2
 	})
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 // checkFilled fails unless a store has the rows and the entries that fillWAL has written for shard 7, without truncation.
@@ -115,7 +116,7 @@ func TestAPowerLossThatDestroysAWriteOfTheCheckpointLosesNothing(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		skip int
-	}{{checkpointName, 0}, {checkpointName, 1}, {checkpointName, 2}, {checkpointName, 3}, {witnessName, 0}, {witnessName, 1}} {
+	}{{wal.CheckpointName, 0}, {wal.CheckpointName, 1}, {wal.CheckpointName, 2}, {wal.CheckpointName, 3}, {wal.WitnessName, 0}, {wal.WitnessName, 1}} {
 		fs := NewMemFS()
 		o := testOptions(t, fs)
 		o.Fatal = func(error) {}
@@ -128,22 +129,10 @@ func TestAPowerLossThatDestroysAWriteOfTheCheckpointLosesNothing(t *testing.T) {
 		fs = fs.PowerOff(0, 1)
 		checkFilled(t, testOptions(t, fs.CrashClone(0, 1)), 5)
 
-		fs.TearOverwrite(checkpointName, 0) // the power fails again during the start
+		fs.TearOverwrite(wal.CheckpointName, 0) // the power fails again during the start
 		if _, err := Open(testOptions(t, fs)); !errors.Is(err, ErrPowerOff) {
 			t.Fatalf("%+v: %v", c, err)
 		}
 		checkFilled(t, testOptions(t, fs.PowerOff(0, 1)), 5)
-	}
-}
-
-func TestTheNewerCopyOfTheCheckpointCounts(t *testing.T) {
-	older := checkpoint{framing: framing{block: memBlock}, entries: 1, redo: 2, synced: 3}
-	newer := older
-	newer.redo++
-	a, b := appendCheckpoint(nil, older), appendCheckpoint(nil, newer)
-	for _, file := range [][]byte{append(a[:maxBlock:maxBlock], b[maxBlock:]...), append(b[:maxBlock:maxBlock], a[maxBlock:]...)} {
-		if got, err := decodeCheckpoint(file); err != nil || got != newer {
-			t.Errorf("%+v, %v", got, err)
-		}
 	}
 }

@@ -164,9 +164,9 @@ func TestATrackerSaysWhenItCannotTell(t *testing.T) {
 		t.Error("outside its span")
 	}
 	writtenOf(t, tr)
-	e.identRecord.mu.Lock()
-	e.identRecord.mu.v.Recovery = &Recovery{ID: 1}
-	e.identRecord.mu.Unlock()
+	if err := errors.Join(e.WriteIdent(testIdent()), e.ChangeFences(FenceChange{Recovery: testRecovery()})); err != nil {
+		t.Fatal(err)
+	}
 	if _, ok := tr.Written(span); ok {
 		t.Error("after a recovery")
 	}

@@ -13,6 +13,8 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/raftlog"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {
@@ -64,7 +66,7 @@ func TestTruncationKeepsIndexTermAndConfiguration(t *testing.T) {
 
 // scanRaw calls f for every key that Pebble has in [lo, hi).
 func (e *Engine) scanRaw(lo, hi []byte, f func(k []byte)) error {
-	if err := e.checkpoints.spillAll(); err != nil {
+	if err := e.checkpoints.SpillAll(); err != nil {
 		return err
 	}
 	it, err := e.db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
@@ -89,7 +91,7 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	})
 	mustClose(t, e)
 	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, 1, layout.MarkerReady))
-	remove(t, fs, witnessName) // such a store has none
+	remove(t, fs, wal.WitnessName) // such a store has none
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
 	st := loadReplica(t, e, 7)
@@ -199,7 +201,7 @@ func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T
 			}
 		})
 		if step == 1000 {
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -229,51 +231,8 @@ func TestTheSeekOfABootTouchesFewKeysHoweverOftenTheLogWasTruncated(t *testing.T
 	if n := touched(0, (*pebble.Iterator).First); n < 1000 {
 		t.Errorf("a seek from index 0 touches %d keys: this test shows nothing", n)
 	}
-	if got, _, _, err := lastEntry(e.db, 7, first); err != nil || got != last {
+	if got, _, _, err := raftlog.LastEntry(e.db, 7, first); err != nil || got != last {
 		t.Fatal(got, err)
-	}
-}
-
-func TestALogThatWasLongKeepsNoMemoryOnceTruncated(t *testing.T) {
-	if testing.Short() {
-		t.Skip("slow; not with -short")
-	}
-	e := newEngine(t)
-	l := mustLog(t, e, newReplica(t, e, 7))
-	last := uint64(InitialIndex)
-	grow := func(n uint64) {
-		var ents []raftpb.Entry
-		for i := range n {
-			ents = append(ents, raftpb.Entry{Term: 6, Index: last + 1 + i})
-		}
-		last += n
-		commit(t, e, false, func(b *Batch) { l.Append(b, ents) })
-	}
-	held := func() int { return cap(l.worker.sizes) + l.worker.dropped }
-	for range 20 {
-		grow(10_000)
-	}
-	if held() < 200_000 {
-		t.Fatalf("sizes of %d entries of 200,000", held())
-	}
-	commit(t, e, false, func(b *Batch) { l.Truncate(b, last-10, 6, goldenConf) })
-	if held() > 2000 {
-		t.Fatalf("the array of sizes holds %d for 10 entries", held())
-	}
-	if want := uint64(10 * layout.EntryHeaderLen); l.Bytes() != want {
-		t.Fatalf("%d bytes, want %d", l.Bytes(), want)
-	}
-	for range 10_000 { // one at a time, at a steady length
-		grow(1)
-		commit(t, e, false, func(b *Batch) { l.Truncate(b, last-10, 6, goldenConf) })
-		if held() > 4000 {
-			t.Fatalf("the array of sizes has grown to %d for 10 entries", held())
-		}
-	}
-	grow(10_000) // a conflict takes them back
-	commit(t, e, false, func(b *Batch) { l.Append(b, entries(7, last-9_990, "x")) })
-	if held() > 4000 || l.Bytes() != 20*layout.EntryHeaderLen+1 {
-		t.Fatalf("the array of sizes holds %d, the log %d bytes", held(), l.Bytes())
 	}
 }
 
@@ -298,7 +257,7 @@ func TestALogIsResetToWhatAnInstallHasLeft(t *testing.T) {
 	if _, err := l.Term(12); err != raft.ErrCompacted {
 		t.Fatal(err)
 	}
-	if n := e.cache.bytes.Load(); n != 0 {
+	if n := e.EntryCacheBytes(); n != 0 {
 		t.Fatalf("%d bytes are left in the cache", n)
 	}
 	hs, cs, err := l.InitialState()

@@ -5,8 +5,12 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/raftlog"
+	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -60,6 +64,10 @@ type (
 	Life = layout.Life
 	// Fence is the tombstone of a store that is permanently gone.
 	Fence = layout.Fence
+	// FenceChange is one atomic change of the fences and of the recovery record.
+	FenceChange = identity.FenceChange
+	// StaleRecoveryError rejects a request of a recovery that a later recovery has replaced.
+	StaleRecoveryError = identity.StaleRecoveryError
 	// Recovery is the record of a recovery from the loss of quorums.
 	Recovery = layout.Recovery
 	// RecoveryStage is the progress of a Recovery.
@@ -117,3 +125,23 @@ type (
 // MergedAway, as the NextReplicaID of a mark, means that the shard was merged into its left neighbour. No replica of the shard
 // may ever be created again.
 const MergedAway = batch.MergedAway
+
+// Logs.
+type (
+	// Log is the Raft log of one replica. It implements raft.Storage.
+	Log = raftlog.Log
+	// WALStatus is the state of the write-ahead log.
+	WALStatus = wal.WALStatus
+	// FlushEpoch tells writes that have reached the tables from writes that are only in memtables.
+	FlushEpoch = wal.FlushEpoch
+)
+
+// SpaceLevel says how full the store's disk is.
+type SpaceLevel = space.SpaceLevel
+
+// The levels of free space.
+const (
+	SpaceOK       = space.SpaceOK
+	SpaceLow      = space.SpaceLow      // writes that add data are rejected
+	SpaceCritical = space.SpaceCritical // only tiny writes and writes that free space are allowed
+)

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -13,7 +14,7 @@ import (
 // formats returns what marker and ident say on disk.
 func formats(t *testing.T, fs *FS) (marker, ident uint32) {
 	t.Helper()
-	marker, _, found, err := readMarker(storefs.Raw(fs), testDir)
+	marker, _, found, err := precheck.ReadMarker(storefs.Raw(fs), testDir)
 	if err != nil || !found {
 		t.Fatal(found, err)
 	}

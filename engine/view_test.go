@@ -99,7 +99,7 @@ func TestAViewIsExactWhateverHappensToItsShard(t *testing.T) {
 			closeView(t, ov)
 			installs++
 		case 5:
-			if err := e.checkpoints.flushAll(); err != nil {
+			if err := e.checkpoints.FlushAll(); err != nil {
 				t.Fatal(err)
 			}
 		case 6:
@@ -315,7 +315,7 @@ func TestADamagedSourceIsNotSent(t *testing.T) {
 	e := mustOpen(t, testOptions(t, fs))
 	d := source(t, e, 120, 0)
 	want := rowsIn(t, e, d.Start, d.End)
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, e)
@@ -379,7 +379,7 @@ func TestTheSizeOfARangeIsKnownRoughly(t *testing.T) {
 			b.Put(dataKey("a", i), ValueHeader{}, randomBytes(rng, 1000)) // separated values
 		}
 	})
-	if err := e.checkpoints.flushAll(); err != nil {
+	if err := e.checkpoints.FlushAll(); err != nil {
 		t.Fatal(err)
 	}
 	all, half := e.ApproxBytes(d.Start, d.End), e.ApproxBytes(d.Start, dataKey("a", 500))

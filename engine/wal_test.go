@@ -18,9 +18,9 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
-	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -260,7 +260,7 @@ func TestACrashAnywhereInTheLogLeavesAPrefixOfTheCommits(t *testing.T) {
 	})
 	run(5, steps(300))
 	m.check(m.e, len(m.states)-1, "without a crash")
-	spilled, referred := counted(m.e.metrics.spilledBytes), counted(m.e.metrics.walReferencedBytes)
+	spilled, referred := counted(m.e.metrics.wal.SpilledBytes), counted(m.e.metrics.wal.ReferencedBytes)
 	mustClose(t, m.e)
 	if spilled == 0 || referred == 0 || len(crashes) < 100 {
 		t.Fatalf("too little happened: %g bytes spilled, %g referred to, %d crashes", spilled, referred, len(crashes))
@@ -315,13 +315,15 @@ func TestACrashDuringReplayLosesNothing(t *testing.T) {
 // fillWAL appends n entries of 1,000 bytes to a log and applies each; with truncate, it keeps the last few only.
 func fillWAL(t *testing.T, e *Engine, l *Log, n int, truncate bool) {
 	t.Helper()
+	v, _ := shardOfLog.Load(l)
+	shard := v.(base.ShardID)
 	for i := range n {
 		first, last := l.Bounds()
 		ent := []raftpb.Entry{{Index: last + 1, Term: 6, Data: noise(int(last+1), 1000)}}
 		commit(t, e, true, func(b *Batch) { l.Append(b, ent) })
 		commit(t, e, false, func(b *Batch) {
-			b.PutFrom(l.shard, &ent[0], userKey(i), ValueHeader{Version: 1}, ent[0].Data[20:])
-			b.SetApplied(l.shard, &AppliedState{Index: last + 1, Term: 6})
+			b.PutFrom(shard, &ent[0], userKey(i), ValueHeader{Version: 1}, ent[0].Data[20:])
+			b.SetApplied(shard, &AppliedState{Index: last + 1, Term: 6})
 			if truncate && last > first+2 {
 				l.Truncate(b, last-2, 6, goldenConf)
 			}
@@ -337,13 +339,13 @@ func TestAValueIsLoggedOnceAndTheLogStaysShort(t *testing.T) {
 	defer mustClose(t, e)
 	const n = 1500
 	fillWAL(t, e, mustLog(t, e, newReplica(t, e, 7)), n, true)
-	if logged := e.metrics.walBytes.Load(); logged > n*1400 {
+	if logged := e.wal.BytesWritten(); logged > n*1400 {
 		t.Errorf("%d bytes logged for %d values of 1,000", logged, n)
 	}
-	if spilled := counted(e.metrics.spilledBytes); spilled > 0 {
+	if spilled := counted(e.metrics.wal.SpilledBytes); spilled > 0 {
 		t.Errorf("%g bytes of entries went to Pebble, though all were truncated in time", spilled)
 	}
-	waitFor(t, "old segments to go", func() bool { return len(filesWith(t, fs, layout.SegmentSuffix)) <= forcedSegments+freeSegments })
+	waitFor(t, "old segments to go", func() bool { return len(filesWith(t, fs, layout.SegmentSuffix)) <= wal.ForcedSegments+wal.FreeSegments })
 	for _, name := range filesWith(t, fs, ".log") {
 		t.Errorf("Pebble writes %s", name)
 	}
@@ -381,10 +383,10 @@ func TestCommitsWaitWhileTheLogCannotBeShortened(t *testing.T) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		fillWAL(t, e, l, 4*maxSegments, true)
+		fillWAL(t, e, l, 4*wal.MaxSegments, true)
 	}()
-	waitFor(t, "commits to wait", func() bool { return e.wal.full.Load() && e.SyncAge() > 0 })
-	if n := len(filesWith(t, fs, layout.SegmentSuffix)); n > maxSegments+2 {
+	waitFor(t, "commits to wait", func() bool { return e.WALStatus().Full > 0 && e.SyncAge() > 0 })
+	if n := len(filesWith(t, fs, layout.SegmentSuffix)); n > wal.MaxSegments+2 {
 		t.Errorf("%d segments", n)
 	}
 	release()
@@ -399,7 +401,7 @@ func TestAForcedFlushOnAFullDiskHoldsUpNeitherWritesNorClose(t *testing.T) {
 	l := mustLog(t, e, newReplica(t, e, 7))
 	storefs.FailOnly(fs, ".sst")
 	fs.FailWrites(syscall.ENOSPC)
-	for e.wal.end().segment() < forcedSegments+6 { // each further segment brings a poll
+	for e.wal.End().Segment() < wal.ForcedSegments+6 { // each further segment brings a poll
 		fillWAL(t, e, l, 1, true)
 	}
 	waitFor(t, "flushes to fail", func() bool { return counted(e.metrics.backgroundErrors) > 2 })
@@ -413,12 +415,12 @@ func TestASegmentIsReusedThoughItsFirstOpeningFailed(t *testing.T) {
 	fs := NewMemFS()
 	e := mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
-	writeFile(t, fs, segmentName(9), []byte("renamed, but not opened"))
-	file, err := e.fs.ReuseForWrite(e.path(segmentName(8)), e.path(segmentName(9)), "")
+	writeFile(t, fs, wal.SegmentName(9), []byte("renamed, but not opened"))
+	file, err := e.fs.ReuseForWrite(e.path(wal.SegmentName(8)), e.path(wal.SegmentName(9)), "")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := file.Write([]byte("R")); errors.Join(err, file.Close()) != nil || readFile(t, fs, segmentName(9))[0] != 'R' {
+	if _, err := file.Write([]byte("R")); errors.Join(err, file.Close()) != nil || readFile(t, fs, wal.SegmentName(9))[0] != 'R' {
 		t.Errorf("not written from its start: %v", err)
 	}
 }
@@ -458,8 +460,8 @@ func TestALogThatHasLostAPartIsRefusedWithTheNameOfTheFile(t *testing.T) {
 		"one in the middle is cut":         {running, middle, halve},
 		"the last is cut below the tables": {flushed, last, halve},
 		"the last is cut after a stop":     {fs, last, halve},
-		"the checkpoint is gone":           {running, checkpointName, remove},
-		"the checkpoint is cut":            {running, checkpointName, halve},
+		"the checkpoint is gone":           {running, wal.CheckpointName, remove},
+		"the checkpoint is cut":            {running, wal.CheckpointName, halve},
 	} {
 		o.FS = c.from.CrashClone(100, 1)
 		c.damage(o.FS, c.name)
@@ -482,12 +484,18 @@ func TestADamagedRecentEntryCostsItsReplicaOnly(t *testing.T) {
 	l, other := mustLog(t, e, newReplica(t, e, 7)), mustLog(t, e, newReplica(t, e, 8))
 	fillWAL(t, e, l, 3, false)
 	fillWAL(t, e, other, 3, false)
-	pos := e.wal.mu.logs.at(7, 12).pos
-	file, err := storefs.Raw(fs).OpenReadWrite(testDir+"/"+segmentName(pos.segment()), "")
+	var name string
+	at := -1
+	for _, name = range filesWith(t, fs, layout.SegmentSuffix) {
+		if at = bytes.Index(readFile(t, fs, name), noise(12, 1000)); at >= 0 { // entry 12 of shard 7 comes first
+			break
+		}
+	}
+	file, err := storefs.Raw(fs).OpenReadWrite(testDir+"/"+name, "")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := file.WriteAt([]byte("damage"), int64(pos.offset()+100)); errors.Join(err, file.Close()) != nil {
+	if _, err := file.WriteAt([]byte("damage"), int64(at+100)); errors.Join(err, file.Close()) != nil {
 		t.Fatal(err)
 	}
 	for _, where := range []string{"in the log", "spilled"} {
@@ -499,50 +507,4 @@ func TestADamagedRecentEntryCostsItsReplicaOnly(t *testing.T) {
 		}
 		mustSpill(t, e)
 	}
-}
-
-func TestTheLayoutOfTheLogMatchesTheGoldenFiles(t *testing.T) {
-	e := newEngine(t)
-	l := mustLog(t, e, newReplica(t, e, 7))
-	w := &wal{core: &e.core}
-	w.mu.logs, w.mu.first, w.mu.open.pos = make(recentLogs), 3, posOf(3, 4096)
-	b := e.NewBatch()
-	defer b.Close()
-	batch.Raw(b).ClearLog(8)
-	ents := entries(6, 11, "a", strings.Repeat("v", 130))
-	l.Append(b, ents)
-	b.PutFrom(7, &ents[1], userKey(1), ValueHeader{Version: 9}, ents[1].Data[1:])
-	l.Truncate(b, 11, 6, goldenConf)
-	if _, _, err := w.append(batch.Raw(b)); err != nil {
-		t.Fatal(err)
-	}
-	f := framing{block: memBlock, salt: 0x1122334455667788}
-	checkGolden(t, "wal_frame", f.seal(w.mu.open, true))
-	want := checkpoint{framing: f, entries: posOf(1, 64), redo: posOf(2, 100), synced: posOf(3, 0)}
-	file := appendCheckpoint(nil, want)
-	checkGolden(t, "wal_checkpoint", file[:checkpointLen])
-	for _, at := range []int{5, maxBlock + 5} {
-		damaged := bytes.Clone(file)
-		damaged[at]++
-		if got, err := decodeCheckpoint(damaged); err != nil || got != want {
-			t.Errorf("byte %d damaged: %+v, %v", at, got, err)
-		}
-	}
-}
-
-func FuzzLogRecords(f *testing.F) {
-	f.Add([]byte("e\x07\x0b\x01\x0b0123456789at\x07\x0bc\x08b\x02xyr\x01\x02\x00"))
-	f.Fuzz(func(t *testing.T, frame []byte) {
-		for r := (partReader{frame: frame, pos: posOf(1, 0)}); r.at < len(frame); {
-			p, err := r.next()
-			if err != nil {
-				return
-			}
-			for _, e := range p.entries {
-				if e.pos.offset()+int(e.size) > len(frame) {
-					t.Fatalf("an entry of %d bytes at %s", e.size, e.pos)
-				}
-			}
-		}
-	})
 }

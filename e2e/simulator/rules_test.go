@@ -24,35 +24,35 @@ func removedRules() []removedRule {
 			code: "D2",
 			what: "A running store records a checkpoint before its batches are in tables, so the replay after a crash skips them.",
 			edits: []edit{
-				{"engine/checkpoint.go", "c.mu.marks[done].seq <= c.flushedSeq.Load()", "(!c.state.IsClosing() || c.mu.marks[done].seq <= c.flushedSeq.Load())"},
+				{"engine/internal/wal/checkpoint.go", "c.mu.marks[done].seq <= c.flushedSeq.Load()", "(!c.cfg.State.IsClosing() || c.mu.marks[done].seq <= c.flushedSeq.Load())"},
 			},
 		},
 		{
 			code: "D3",
 			what: "A store starts although its manifest has lost edits that were synced.",
 			edits: []edit{
-				{"engine/precheck.go", "s.manifest.reaches(s.seen.manifest); err != nil", "s.manifest.reaches(s.seen.manifest); false"},
+				{"engine/internal/precheck/precheck.go", "s.Manifest.Reaches(s.Seen.Manifest); err != nil", "s.Manifest.Reaches(s.Seen.Manifest); false"},
 			},
 		},
 		{
 			code: "D4",
 			what: "An orderly stop takes no checkpoint, so the next start needs the write-ahead log.",
 			edits: []edit{
-				{"engine/engine.go", "e.checkpoints.finish()", ""},
+				{"engine/engine.go", "e.checkpoints.Finish()", ""},
 			},
 		},
 		{
 			code: "D5",
 			what: "A start begins its replay although the disk has no room for it.",
 			edits: []edit{
-				{"engine/reserve.go", "known && have < plan.need", "false && have < plan.need"},
+				{"engine/internal/space/reserve.go", "known && have < plan.Need", "false && have < plan.Need"},
 			},
 		},
 		{
 			code: "D6",
 			what: "Both copies of CHECKPOINT are overwritten by one write.",
 			edits: []edit{
-				{"engine/checkpoint.go", "{{0, maxBlock}, {maxBlock, len(b)}}", "{{0, len(b)}}"},
+				{"engine/internal/wal/checkpoint.go", "{{0, maxBlock}, {maxBlock, len(b)}}", "{{0, len(b)}}"},
 			},
 		},
 		{

@@ -1,4 +1,4 @@
-package engine
+package identity
 
 import (
 	"cmp"
@@ -13,10 +13,10 @@ import (
 
 // FenceChange is one synced change of the fences and of the recovery's record.
 type FenceChange struct {
-	Add  []Fence
+	Add  []layout.Fence
 	Lift []base.StoreID
 	// Recovery becomes the record, if it is given. One with an ID below that of the present one is refused.
-	Recovery *Recovery
+	Recovery *layout.Recovery
 }
 
 // StaleRecoveryError refuses what an earlier recovery asks for.
@@ -27,13 +27,13 @@ func (e *StaleRecoveryError) Error() string {
 }
 
 // ChangeFences makes a change, and returns when it is durable. *StaleRecoveryError: a later recovery is on record.
-func (r *identRecord) ChangeFences(c FenceChange) error {
+func (r *Records) ChangeFences(c FenceChange) error {
 	if c.Recovery != nil {
 		if err := layout.CheckRecovery(c.Recovery); err != nil {
 			return fmt.Errorf("record recovery: %w", err)
 		}
 	}
-	return r.change(func(id *Ident, b *Batch) (changed bool, err error) {
+	return r.change(func(id *layout.Ident, b *batch.Writes) (changed bool, err error) {
 		if !r.mu.have {
 			return false, errors.New("fence stores: the store has no ident yet")
 		}
@@ -50,19 +50,19 @@ func (r *identRecord) ChangeFences(c FenceChange) error {
 				continue // the first word stands
 			}
 			fences, changed = slices.Insert(fences, i, f), true
-			batch.Raw(b).SetRecord(layout.FenceKey(f.Store), layout.AppendFence(nil, f))
+			b.SetRecord(layout.FenceKey(f.Store), layout.AppendFence(nil, f))
 		}
 		for _, s := range c.Lift {
 			if i, found := findFence(fences, s); found {
 				fences, changed = slices.Delete(fences, i, i+1), true
-				batch.Raw(b).DeleteLocal(layout.FenceKey(s))
+				b.DeleteLocal(layout.FenceKey(s))
 			}
 		}
 		if c.Recovery != nil {
 			r := cloneRecovery(c.Recovery)
 			next := layout.AppendRecovery(nil, r)
 			if id.Recovery == nil || string(next) != string(layout.AppendRecovery(nil, id.Recovery)) {
-				batch.Raw(b).SetRecord(layout.RecoveryKey(), next)
+				b.SetRecord(layout.RecoveryKey(), next)
 				id.Recovery, changed = r, true
 			}
 		}
@@ -71,13 +71,13 @@ func (r *identRecord) ChangeFences(c FenceChange) error {
 	})
 }
 
-func findFence(fences []Fence, s base.StoreID) (int, bool) {
-	return slices.BinarySearchFunc(fences, s, func(f Fence, s base.StoreID) int {
+func findFence(fences []layout.Fence, s base.StoreID) (int, bool) {
+	return slices.BinarySearchFunc(fences, s, func(f layout.Fence, s base.StoreID) int {
 		return cmp.Compare(f.Store, s)
 	})
 }
 
-func cloneRecovery(r *Recovery) *Recovery {
+func cloneRecovery(r *layout.Recovery) *layout.Recovery {
 	c := *r
 	c.Failed, c.Survivors = slices.Clone(r.Failed), slices.Clone(r.Survivors)
 	return &c

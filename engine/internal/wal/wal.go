@@ -1,4 +1,4 @@
-package engine
+package wal
 
 import (
 	"bytes"
@@ -14,7 +14,9 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // The write-ahead log. From clusterversion.V3 on a store keeps a log of its own in segment files, and what Pebble writes to
@@ -34,54 +36,55 @@ const (
 	// keptSegments is how many full segments keep their entries. They span some seconds of the fastest load, after which
 	// followers have truncated what nobody lacks.
 	keptSegments = 6
-	// forcedSegments is the length from which a checkpoint flushes the memtable instead of waiting for it to fill.
-	forcedSegments = keptSegments + 6
-	// maxSegments is the length at which commits wait for a checkpoint.
-	maxSegments = 2 * forcedSegments
-	// freeSegments is how many files are kept for reuse. A sync of bytes that overwrite others needs no update of metadata.
-	freeSegments = 3
+	// ForcedSegments is the length from which a checkpoint flushes the memtable instead of waiting for it to fill.
+	ForcedSegments = keptSegments + 6
+	// MaxSegments is the length at which commits wait for a checkpoint.
+	MaxSegments = 2 * ForcedSegments
+	// FreeSegments is how many files are kept for reuse. A sync of bytes that overwrite others needs no update of metadata.
+	FreeSegments = 3
 	// writeBehind is how many bytes of unsynced commits gather before they are written anyway.
 	writeBehind = 1 << 20
 	// maxSpareBytes is the largest frame buffer that is kept for reuse.
 	maxSpareBytes = 4 << 20
 )
 
-// walPos is a place in the log: the segment in the upper half, the offset in the lower.
-type walPos uint64
+// Pos is a place in the log: the segment in the upper half, the offset in the lower.
+type Pos uint64
 
-func posOf(segment uint32, offset int) walPos { return walPos(segment)<<32 | walPos(offset) }
-func (p walPos) segment() uint32              { return uint32(p >> 32) }
-func (p walPos) offset() int                  { return int(uint32(p)) }
+func posOf(segment uint32, offset int) Pos { return Pos(segment)<<32 | Pos(offset) }
+func (p Pos) Segment() uint32              { return uint32(p >> 32) }
+func (p Pos) offset() int                  { return int(uint32(p)) }
 
-func (p walPos) String() string {
-	return fmt.Sprintf("byte %d of %s", p.offset(), segmentName(p.segment()))
+func (p Pos) String() string {
+	return fmt.Sprintf("byte %d of %s", p.offset(), SegmentName(p.Segment()))
 }
 
 // frame is what one write and one sync bring to the disk. buf is empty or begins with room for the header.
 type frame struct {
-	pos walPos
+	pos Pos
 	buf []byte
 }
 
-func (f *frame) end() walPos { return f.pos + walPos(len(f.buf)) }
+func (f *frame) end() Pos { return f.pos + Pos(len(f.buf)) }
 
-// wal is the part of an engine that writes the log.
-type wal struct {
-	*core
-	files   vfs.FS      // like core.fs, and reports a slow disk
+// Log is the part of an engine that writes the log.
+type Log struct {
+	cfg     Config
+	files   vfs.FS      // like cfg.Dir, and reports a slow disk
 	on      atomic.Bool // changes under commits
 	framing framing
 
-	// commits is held shared from the moment a batch is logged until Pebble has it. Whoever holds it alone sees a Pebble that
+	// Commits is held shared from the moment a batch is logged until Pebble has it. Whoever holds it alone sees a Pebble that
 	// has exactly what the log has.
-	commits sync.RWMutex
+	Commits sync.RWMutex
 	// readers is held shared over reads of segments, so that none is reused meanwhile.
 	readers sync.RWMutex
 
+	written atomic.Uint64 // bytes, since New
 	synced  atomic.Uint64 // walPos of the next frame: all before it is durable
 	stalled atomic.Int64  // now() since which commits wait for room; 0: they do not
 	full    atomic.Bool   // they have to
-	rotated func()        // called when a segment is complete
+	wake    chan struct{} // wakes the checkpoints; poked when a segment is complete
 
 	mu struct { // never held over a call of the disk or of Pebble
 		sync.Mutex
@@ -101,16 +104,38 @@ type wal struct {
 	}
 }
 
-// end returns the position behind the last record.
-func (w *wal) end() walPos {
+// New returns a log that is off. Checkpoints.Begin creates its first segment.
+func New(cfg Config) *Log {
+	w := &Log{cfg: cfg, files: cfg.Dir.FS, wake: make(chan struct{}, 1)}
+	w.mu.logs, w.mu.sizes = make(recentLogs), make(map[uint32]int64)
+	return w
+}
+
+// On reports whether commits go to this log. Otherwise they go to Pebble's log.
+func (w *Log) On() bool { return w.on.Load() }
+
+// SetOn chooses the log before Pebble opens. A running store uses Checkpoints.SwitchOver.
+func (w *Log) SetOn(on bool) { w.on.Store(on) }
+
+// WriteThrough sets the file system for writing segments, for example to one that reports a slow disk. Call it before commits.
+func (w *Log) WriteThrough(fs vfs.FS) { w.files = fs }
+
+// BytesWritten returns how many bytes have been written to segments since New.
+func (w *Log) BytesWritten() uint64 { return w.written.Load() }
+
+// FullSince returns the time, on the engine's clock, since which commits have been waiting for the log. 0 means that none wait.
+func (w *Log) FullSince() time.Duration { return time.Duration(w.stalled.Load()) }
+
+// End returns the position behind the last record.
+func (w *Log) End() Pos {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.mu.open.end()
 }
 
-// append logs a batch and returns the position behind it, and whether enough has gathered to be written without a sync being
+// Append logs a batch and returns the position behind it, and whether enough has gathered to be written without a sync being
 // asked for. The caller holds commits.
-func (w *wal) append(b *batch.Writes) (end walPos, due bool, err error) {
+func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	f := &w.mu.open
@@ -133,11 +158,11 @@ func (w *wal) append(b *batch.Writes) (end walPos, due bool, err error) {
 	return f.end(), before < w.writeBehind() && len(f.buf) >= w.writeBehind(), nil
 }
 
-func (w *wal) writeBehind() int { return min(writeBehind, w.opts.segmentBytes/4) }
+func (w *Log) writeBehind() int { return min(writeBehind, w.cfg.SegmentBytes/4) }
 
 // grow returns the frame's buffer with room for n more bytes and the padding.
 func (f *frame) grow(n int) []byte {
-	need := len(f.buf) + n + maxBlock
+	need := len(f.buf) + n + MaxBlock
 	if need <= cap(f.buf) {
 		return f.buf
 	}
@@ -145,14 +170,14 @@ func (f *frame) grow(n int) []byte {
 }
 
 // checkRoomLocked decides whether commits have to wait: for the disk, or for a checkpoint.
-func (w *wal) checkRoomLocked() {
-	full := int64(len(w.mu.open.buf)) > w.opts.MemTableBytes || w.mu.open.pos.segment()-w.mu.first >= maxSegments
+func (w *Log) checkRoomLocked() {
+	full := int64(len(w.mu.open.buf)) > w.cfg.MemTableBytes || w.mu.open.pos.Segment()-w.mu.first >= MaxSegments
 	switch {
 	case full == w.full.Load():
 	case full:
 		w.mu.room = make(chan struct{})
 		w.full.Store(true)
-		w.stalled.Store(int64(w.state.Now()))
+		w.stalled.Store(int64(w.cfg.State.Now()))
 	default:
 		w.full.Store(false)
 		w.stalled.Store(0)
@@ -160,9 +185,9 @@ func (w *wal) checkRoomLocked() {
 	}
 }
 
-// awaitRoom holds a commit back while the log has too much in memory or on disk. It comes before the lock of commits, which a
+// AwaitRoom holds a commit back while the log has too much in memory or on disk. It comes before the lock of commits, which a
 // checkpoint needs.
-func (w *wal) awaitRoom() {
+func (w *Log) AwaitRoom() {
 	if !w.full.Load() {
 		return
 	}
@@ -171,27 +196,27 @@ func (w *wal) awaitRoom() {
 	w.mu.Unlock()
 	select {
 	case <-room:
-	case <-w.state.Failed():
-	case <-w.state.Closing():
+	case <-w.cfg.State.Failed():
+	case <-w.cfg.State.Closing():
 	}
 }
 
 // syncTo returns once the log is durable up to pos, or the store has stopped. It writes all that has gathered.
-func (w *wal) syncTo(pos walPos) {
-	if walPos(w.synced.Load()) >= pos {
+func (w *Log) syncTo(pos Pos) {
+	if Pos(w.synced.Load()) >= pos {
 		return
 	}
 	w.writer.Lock()
 	defer w.writer.Unlock()
-	if walPos(w.synced.Load()) >= pos || w.state.Stopped() {
+	if Pos(w.synced.Load()) >= pos || w.cfg.State.Stopped() {
 		return
 	}
 	w.mu.Lock()
 	f := w.mu.open
 	next := w.framing.behind(f.pos, len(f.buf))
-	last := next.offset() >= w.opts.segmentBytes
+	last := next.offset() >= w.cfg.SegmentBytes
 	if last {
-		next = posOf(f.pos.segment()+1, 0)
+		next = posOf(f.pos.Segment()+1, 0)
 	}
 	w.mu.writing, w.mu.open, w.mu.spare = f, frame{next, w.mu.spare}, nil
 	w.checkRoomLocked()
@@ -199,9 +224,9 @@ func (w *wal) syncTo(pos walPos) {
 
 	written, err := w.write(f, last)
 	if err != nil {
-		w.state.Fail(fmt.Errorf("write-ahead log: %w", err))
+		w.cfg.State.Fail(fmt.Errorf("write-ahead log: %w", err))
 	}
-	if w.state.Stopped() {
+	if w.cfg.State.Stopped() {
 		return // the frame stays readable in memory
 	}
 	w.mu.Lock()
@@ -209,20 +234,20 @@ func (w *wal) syncTo(pos walPos) {
 	if cap(f.buf) <= maxSpareBytes {
 		w.mu.spare = f.buf[:0]
 	}
-	w.mu.sizes[f.pos.segment()] = max(w.mu.sizes[f.pos.segment()], int64(f.pos.offset()+written))
+	w.mu.sizes[f.pos.Segment()] = max(w.mu.sizes[f.pos.Segment()], int64(f.pos.offset()+written))
 	w.mu.Unlock()
 	w.synced.Store(uint64(next))
 	if last {
-		w.rotated()
+		ctxutil.Poke(w.wake)
 	}
 }
 
 // write brings a frame to the disk. The last one of a segment says so only when the next segment exists: a start that finds
 // that mark without the file knows that the file is lost.
-func (w *wal) write(f frame, last bool) (written int, err error) {
+func (w *Log) write(f frame, last bool) (written int, err error) {
 	file := w.writer.file
 	if last {
-		next, err := w.createSegment(f.pos.segment() + 1)
+		next, err := w.createSegment(f.pos.Segment() + 1)
 		if err != nil {
 			return 0, err
 		}
@@ -230,23 +255,23 @@ func (w *wal) write(f frame, last bool) (written int, err error) {
 		defer file.Close() // its errors reach the guard
 	}
 	out := w.framing.seal(f, last)
-	if storefs.InMemory(w.opts.FS) {
+	if storefs.InMemory(w.cfg.Disk) {
 		out = bytes.Clone(out) // under the race detector that file system spoils what it is given
 	}
-	start := w.state.Now()
+	start := w.cfg.State.Now()
 	if _, err := file.Write(out); err != nil {
 		return 0, err
 	}
 	if err := file.SyncData(); err != nil {
 		return 0, err
 	}
-	w.metrics.walSyncSeconds.Observe((w.state.Now() - start).Seconds())
-	w.metrics.walBytes.Add(uint64(len(out)))
+	w.cfg.Metrics.SyncSeconds.Observe((w.cfg.State.Now() - start).Seconds())
+	w.written.Add(uint64(len(out)))
 	return len(out), nil
 }
 
 // createSegment makes the file of a segment, from a free one if there is one, and makes its name durable.
-func (w *wal) createSegment(n uint32) (file vfs.File, err error) {
+func (w *Log) createSegment(n uint32) (file vfs.File, err error) {
 	w.mu.Lock()
 	reuse := len(w.mu.free) > 0
 	var old uint32
@@ -256,23 +281,23 @@ func (w *wal) createSegment(n uint32) (file vfs.File, err error) {
 	w.mu.sizes[n] = w.mu.sizes[old]
 	delete(w.mu.sizes, old)
 	w.mu.Unlock()
-	name := w.path(segmentName(n))
+	name := w.cfg.Dir.File(SegmentName(n))
 	if reuse {
-		file, err = w.files.ReuseForWrite(w.path(segmentName(old)), name, vfs.WriteCategoryUnspecified)
-	} else if file, err = w.files.Create(name, vfs.WriteCategoryUnspecified); err == nil && !w.spaceIsLow() {
-		_ = file.Preallocate(0, int64(w.opts.segmentBytes)) // against fragments; a full disk is met by the write
+		file, err = w.files.ReuseForWrite(w.cfg.Dir.File(SegmentName(old)), name, vfs.WriteCategoryUnspecified)
+	} else if file, err = w.files.Create(name, vfs.WriteCategoryUnspecified); err == nil && !w.cfg.SpaceIsLow() {
+		_ = file.Preallocate(0, int64(w.cfg.SegmentBytes)) // against fragments; a full disk is met by the write
 	}
 	if err != nil {
 		return nil, err
 	}
-	if err := storefs.SyncDir(w.files, w.opts.Dir); err != nil {
+	if err := storefs.SyncDir(w.files, w.cfg.Dir.Path); err != nil {
 		return nil, errors.Join(err, file.Close())
 	}
 	return file, nil
 }
 
 // release gives up the segments before first, which a durable checkpoint has left behind.
-func (w *wal) release(first uint32, keep int) error {
+func (w *Log) release(first uint32, keep int) error {
 	w.readers.Lock()
 	w.mu.Lock()
 	for n := range w.mu.sizes {
@@ -293,13 +318,13 @@ func (w *wal) release(first uint32, keep int) error {
 	w.mu.Unlock()
 	var err error
 	for _, n := range surplus {
-		err = errors.Join(err, storefs.IgnoreMissing(w.files.Remove(w.path(segmentName(n)))))
+		err = errors.Join(err, storefs.IgnoreMissing(w.files.Remove(w.cfg.Dir.File(SegmentName(n)))))
 	}
 	return err
 }
 
-// usage returns the number of segments that are needed, and the bytes of all files.
-func (w *wal) usage() (segments int, bytes uint64) {
+// Usage returns the number of segments that are needed, and the bytes of all files.
+func (w *Log) Usage() (segments int, bytes uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, n := range w.mu.sizes {
@@ -316,21 +341,21 @@ type WALStatus struct {
 	Full                  time.Duration // for which commits have been waiting for room
 }
 
-// WALStatus returns the present one.
-func (e *Engine) WALStatus() WALStatus {
-	if !e.wal.on.Load() {
+// Status returns the present one.
+func (w *Log) Status() WALStatus {
+	if !w.on.Load() {
 		return WALStatus{}
 	}
-	s := WALStatus{Own: true, MaxSegments: maxSegments}
-	s.Segments, s.Bytes = e.wal.usage()
-	if since := e.wal.stalled.Load(); since != 0 {
-		s.Full = max(e.state.Now()-time.Duration(since), 1)
+	s := WALStatus{Own: true, MaxSegments: MaxSegments}
+	s.Segments, s.Bytes = w.Usage()
+	if since := w.stalled.Load(); since != 0 {
+		s.Full = max(w.cfg.State.Now()-time.Duration(since), 1)
 	}
 	return s
 }
 
-// closeFile closes the segment that is being written.
-func (w *wal) closeFile() error {
+// CloseFile closes the segment that is being written.
+func (w *Log) CloseFile() error {
 	w.writer.Lock()
 	defer w.writer.Unlock()
 	file := w.writer.file
@@ -340,26 +365,26 @@ func (w *wal) closeFile() error {
 	return file.Close()
 }
 
-// discards reports whether a file is one of Pebble's logs that nobody will read. Pebble's own switch for that works only
+// Discards reports whether a file is one of Pebble's logs that nobody will read. Pebble's own switch for that works only
 // when it is opened, but a store begins its log while it runs: when it joins a cluster, or the cluster's version rises.
-func (w *wal) discards(name string) bool { return layout.IsLog(name) && w.on.Load() }
+func (w *Log) Discards(name string) bool { return layout.IsLog(name) && w.on.Load() }
 
 // segmentReader reads from segments, and keeps the last one open.
 type segmentReader struct {
-	*core
+	Files
 	segment uint32
 	file    vfs.File
 }
 
-func (r *segmentReader) readAt(p []byte, pos walPos) (err error) {
-	if r.file == nil || r.segment != pos.segment() {
+func (r *segmentReader) readAt(p []byte, pos Pos) (err error) {
+	if r.file == nil || r.segment != pos.Segment() {
 		r.close()
-		if r.file, err = r.fs.Open(r.path(segmentName(pos.segment()))); errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("%s is gone: %w", segmentName(pos.segment()), ErrCorrupt)
+		if r.file, err = r.Dir.Open(r.Dir.File(SegmentName(pos.Segment()))); errors.Is(err, os.ErrNotExist) {
+			return fmt.Errorf("%s is gone: %w", SegmentName(pos.Segment()), storeerr.ErrCorrupt)
 		} else if err != nil {
 			return err
 		}
-		r.segment = pos.segment()
+		r.segment = pos.Segment()
 	}
 	if n, err := r.file.ReadAt(p, int64(pos.offset())); n < len(p) {
 		return fmt.Errorf("read %d bytes at %s: %w", len(p), pos, cutShort(err))

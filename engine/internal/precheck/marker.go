@@ -1,4 +1,4 @@
-package engine
+package precheck
 
 import (
 	"errors"
@@ -13,19 +13,13 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
-// checkOurs reads the marker. found is false for a directory that is missing or holds nothing but what a crashed first
-// open leaves; a directory with other content is an error.
-func checkOurs(fs vfs.FS, dir string) (state byte, found bool, err error) {
-	_, state, found, err = readMarker(fs, dir)
-	return state, found, err
-}
-
-// readMarker is checkOurs with the format that the marker names.
-func readMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, err error) {
+// ReadMarker is checkOurs with the format that the marker names.
+func ReadMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, err error) {
 	names, err := fs.List(dir)
 	if errors.Is(err, os.ErrNotExist) {
 		return 0, 0, false, nil
@@ -38,7 +32,7 @@ func readMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 			switch n {
 			case "LOCK", layout.MarkerTemp, "lost+found":
 			default:
-				return 0, 0, false, fmt.Errorf("no STORE marker, but other files (%q): %w", n, ErrCorrupt)
+				return 0, 0, false, fmt.Errorf("no STORE marker, but other files (%q): %w", n, storeerr.ErrCorrupt)
 			}
 		}
 		return 0, 0, false, nil
@@ -57,8 +51,8 @@ func readMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 	return format, state, true, nil
 }
 
-// writeMarker replaces the marker: the new content is whole and synced before it gets the name.
-func writeMarker(fs vfs.FS, dir string, format uint32, state byte) error {
+// WriteMarker replaces the marker: the new content is whole and synced before it gets the name.
+func WriteMarker(fs vfs.FS, dir string, format uint32, state byte) error {
 	tmp := fs.PathJoin(dir, layout.MarkerTemp)
 	file, err := fs.Create(tmp, vfs.WriteCategoryUnspecified)
 	if err != nil {
@@ -77,9 +71,9 @@ func writeMarker(fs vfs.FS, dir string, format uint32, state byte) error {
 	return storefs.SyncDir(fs, dir)
 }
 
-// checkPebbleFormat refuses a database of a newer Pebble before Pebble sees it: Pebble has no error of its own kind for
+// CheckPebbleFormat refuses a database of a newer Pebble before Pebble sees it: Pebble has no error of its own kind for
 // that, and would call it unknown.
-func checkPebbleFormat(fs vfs.FS, dir string) error {
+func CheckPebbleFormat(fs vfs.FS, dir string) error {
 	names, err := fs.List(dir)
 	if err != nil {
 		return err
@@ -92,28 +86,28 @@ func checkPebbleFormat(fs vfs.FS, dir string) error {
 		_, value, _ := strings.Cut(rest, ".")
 		v, err := strconv.ParseUint(value, 10, 64)
 		if err != nil {
-			return fmt.Errorf("format marker %q: %w", n, ErrCorrupt)
+			return fmt.Errorf("format marker %q: %w", n, storeerr.ErrCorrupt)
 		}
-		if v > uint64(FormatMajor) {
-			return fmt.Errorf("pebble format %d, this binary knows %d: %w", v, FormatMajor, base.ErrNewer)
+		if v > uint64(layout.FormatMajor) {
+			return fmt.Errorf("pebble format %d, this binary knows %d: %w", v, layout.FormatMajor, base.ErrNewer)
 		}
 	}
 	return nil
 }
 
-// lockDir takes the directory's lock. An error that is not about space, permission or a missing directory means that
+// LockDir takes the directory's lock. An error that is not about space, permission or a missing directory means that
 // somebody else has it.
-func lockDir(fs vfs.FS, dir string) (*pebble.Lock, error) {
+func LockDir(fs vfs.FS, dir string) (*pebble.Lock, error) {
 	lock, err := pebble.LockDirectory(dir, fs)
 	switch {
 	case err == nil:
 		return lock, nil
 	case vfs.IsNoSpaceError(err):
-		return nil, &OpenError{Code: ExitNoSpace, Dir: dir, Err: err}
+		return nil, &storeerr.OpenError{Code: storeerr.ExitNoSpace, Dir: dir, Err: err}
 	case errors.Is(err, os.ErrNotExist), isPathError(err):
 		return nil, fmt.Errorf("lock data directory %s: %w", dir, err)
 	}
-	return nil, &OpenError{Code: ExitInUse, Dir: dir, Err: err}
+	return nil, &storeerr.OpenError{Code: storeerr.ExitInUse, Dir: dir, Err: err}
 }
 
 // isPathError tells a LOCK file that cannot be opened from one that is locked: the system may answer EACCES for both,

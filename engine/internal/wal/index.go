@@ -1,4 +1,4 @@
-package engine
+package wal
 
 import (
 	"encoding/binary"
@@ -7,6 +7,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -16,7 +17,7 @@ import (
 
 // walEntry says where a raft entry is.
 type walEntry struct {
-	pos       walPos
+	pos       Pos
 	term      uint64
 	size, crc uint32
 }
@@ -40,7 +41,7 @@ func (m recentLogs) replaceFrom(shard base.ShardID, index uint64) (*recentLog, e
 		l = &recentLog{first: index}
 		m[shard] = l
 	case index > l.end():
-		return nil, fmt.Errorf("log of %s: entry %d does not follow %d: %w", shard, index, l.end()-1, ErrCorrupt)
+		return nil, fmt.Errorf("log of %s: entry %d does not follow %d: %w", shard, index, l.end()-1, storeerr.ErrCorrupt)
 	default:
 		l.entries = l.entries[:index-l.first]
 	}
@@ -73,7 +74,7 @@ func (m recentLogs) at(shard base.ShardID, index uint64) *walEntry {
 const partOverhead = 1 + 3*binary.MaxVarintLen64
 
 // appendLogOpLocked logs one change, enters it into the index, and has the batch delete what it takes from Pebble's part.
-func (w *wal) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
+func (w *Log) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
 	f, logs := &w.mu.open, w.mu.logs
 	stored := op.To
 	if l := logs[op.Shard]; l != nil {
@@ -108,7 +109,7 @@ func (w *wal) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
 
 // appendReprLocked logs the batch's writes to Pebble. Entries of one index and term have the same bytes on all replicas, so
 // whichever copy the index knows will do.
-func (w *wal) appendReprLocked(b *batch.Writes) {
+func (w *Log) appendReprLocked(b *batch.Writes) {
 	f, repr := &w.mu.open, b.Keys.Repr()
 	f.buf = f.grow(len(repr) + partOverhead) // a reference is shorter than its value
 	done, saved := 0, 0
@@ -127,11 +128,11 @@ func (w *wal) appendReprLocked(b *batch.Writes) {
 		done, saved = r.At+r.Length, saved+r.Length
 	}
 	literal(len(repr))
-	w.metrics.walReferencedBytes.Add(float64(saved))
+	w.cfg.Metrics.ReferencedBytes.Add(float64(saved))
 }
 
-// recentTerm returns the term of a recent entry.
-func (w *wal) recentTerm(shard base.ShardID, index uint64) (term uint64, ok bool) {
+// RecentTerm returns the term of a recent entry.
+func (w *Log) RecentTerm(shard base.ShardID, index uint64) (term uint64, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if e := w.mu.logs.at(shard, index); e != nil {
@@ -140,8 +141,8 @@ func (w *wal) recentTerm(shard base.ShardID, index uint64) (term uint64, ok bool
 	return 0, false
 }
 
-// recentBounds returns the indexes, the last term and the bytes of a log's recent entries; first is 0 if it has none.
-func (w *wal) recentBounds(shard base.ShardID) (first, last, term, bytes uint64) {
+// RecentBounds returns the indexes, the last term and the bytes of a log's recent entries; first is 0 if it has none.
+func (w *Log) RecentBounds(shard base.ShardID) (first, last, term, bytes uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	l := w.mu.logs[shard]
@@ -155,7 +156,7 @@ func (w *wal) recentBounds(shard base.ShardID) (first, last, term, bytes uint64)
 }
 
 // recentBytes returns at most how much all recent entries take in tables.
-func (w *wal) recentBytes() (bytes uint64) {
+func (w *Log) recentBytes() (bytes uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, l := range w.mu.logs {
@@ -166,9 +167,9 @@ func (w *wal) recentBytes() (bytes uint64) {
 	return bytes
 }
 
-// readRecent returns the recent entries from lo on and below hi, as stored, up to the first that passes limit bytes. If lo
+// ReadRecent returns the recent entries from lo on and below hi, as stored, up to the first that passes limit bytes. If lo
 // is not recent it returns none, and the index below which, or below hi, the entries are in Pebble.
-func (w *wal) readRecent(shard base.ShardID, lo, hi, limit uint64) (stored [][]byte, storedBelow uint64, err error) {
+func (w *Log) ReadRecent(shard base.ShardID, lo, hi, limit uint64) (stored [][]byte, storedBelow uint64, err error) {
 	w.readers.RLock()
 	defer w.readers.RUnlock()
 	w.mu.Lock()
@@ -191,7 +192,7 @@ func (w *wal) readRecent(shard base.ShardID, lo, hi, limit uint64) (stored [][]b
 		stored = append(stored, slices.Clone(b))
 	}
 	w.mu.Unlock()
-	r := segmentReader{core: w.core}
+	r := segmentReader{Files: w.cfg.Files}
 	defer r.close()
 	for i, e := range onDisk {
 		stored[i] = make([]byte, e.size)
@@ -203,7 +204,7 @@ func (w *wal) readRecent(shard base.ShardID, lo, hi, limit uint64) (stored [][]b
 }
 
 // unwrittenLocked returns the bytes of an entry that may not be in its file yet, otherwise nil.
-func (w *wal) unwrittenLocked(e walEntry) []byte {
+func (w *Log) unwrittenLocked(e walEntry) []byte {
 	for _, f := range [...]*frame{&w.mu.open, &w.mu.writing} {
 		if len(f.buf) > 0 && e.pos >= f.pos {
 			return f.buf[e.pos-f.pos:][:e.size]
@@ -218,8 +219,8 @@ func (r *segmentReader) readEntry(p []byte, e walEntry) error {
 		return err
 	}
 	if layout.Checksum(p) != e.crc {
-		r.metrics.corruptions.Inc()
-		return fmt.Errorf("%s is damaged: %w", e.pos, ErrCorrupt)
+		r.Corruptions.Inc()
+		return fmt.Errorf("%s is damaged: %w", e.pos, storeerr.ErrCorrupt)
 	}
 	return nil
 }

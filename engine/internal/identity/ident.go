@@ -1,4 +1,4 @@
-package engine
+package identity
 
 import (
 	"cmp"
@@ -12,25 +12,50 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// identRecord is the store span in memory. Changes enter it and Pebble's log under the lock, so both have them in one
+// Records is the store span in memory. Changes enter it and Pebble's log under the lock, so both have them in one
 // order; the wait for the sync is outside.
-type identRecord struct {
-	e  *Engine
-	mu struct {
+type Records struct {
+	cfg Config
+	mu  struct {
 		sync.Mutex
 		have    bool
-		v       Ident
+		v       layout.Ident
 		access  []byte        // the access document; never changed, only replaced
 		pending chan struct{} // closed when the latest change is durable; nil if none was made
 	}
 }
 
-// load reads the store span.
-func (r *identRecord) load(db pebble.Reader) (err error) {
+// Config is what Records needs. A user that only reads may set just Gate.
+type Config struct {
+	Dir     string // for error messages
+	Gate    *clusterversion.Gate
+	State   *lifecycle.State
+	Batches *batch.Pool
+	// CommitSynced makes the batch visible, and calls done once the batch is durable.
+	CommitSynced func(b *batch.Batch, done func()) error
+	// CommitUnsynced makes the batch visible and does not sync.
+	CommitUnsynced func(b *batch.Batch) error
+}
+
+// Load reads the records from db, and raises cfg.Gate to the cluster version that they name.
+func Load(db pebble.Reader, cfg Config) (*Records, error) {
+	r := &Records{cfg: cfg}
+	return r, r.load(db)
+}
+
+// Pause blocks all reads and changes of the records until resume is called.
+func (r *Records) Pause() (resume func()) {
+	r.mu.Lock()
+	return r.mu.Unlock
+}
+
+func (r *Records) load(db pebble.Reader) (err error) {
 	id := &r.mu.v
 	lo, hi := layout.SpanBounds(layout.SpanStore)
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
@@ -46,7 +71,7 @@ func (r *identRecord) load(db pebble.Reader) (err error) {
 		}
 		switch {
 		case string(k) == string(layout.IdentKey()):
-			var fixed Ident
+			var fixed layout.Ident
 			if fixed, err = layout.DecodeIdent(v); err == nil {
 				fixed.Peers, fixed.Meta, fixed.Fences, fixed.Recovery = id.Peers, id.Meta, id.Fences, id.Recovery
 				fixed.Tallies = id.Tallies
@@ -55,17 +80,17 @@ func (r *identRecord) load(db pebble.Reader) (err error) {
 		case string(k) == string(layout.MetaKey()):
 			id.Meta, err = layout.DecodeMeta(v)
 		case len(k) == layout.PeerKeyLen && k[2] == layout.StorePeer:
-			var p PeerRecord
+			var p layout.PeerRecord
 			if p, err = layout.DecodePeer(base.StoreID(layout.U64At(k, 3)), v); err == nil {
 				id.Peers = append(id.Peers, p) // ascending: keys are in order
 			}
 		case len(k) == layout.PeerKeyLen && k[2] == layout.StoreFence:
-			var f Fence
+			var f layout.Fence
 			if f, err = layout.DecodeFence(base.StoreID(layout.U64At(k, 3)), v); err == nil {
 				id.Fences = append(id.Fences, f)
 			}
 		case len(k) == layout.PeerKeyLen && k[2] == layout.StoreTally:
-			var t Tally
+			var t layout.Tally
 			if t, err = layout.DecodeTally(base.StoreID(layout.U64At(k, 3)), v); err == nil {
 				id.Tallies = append(id.Tallies, t)
 			}
@@ -85,22 +110,22 @@ func (r *identRecord) load(db pebble.Reader) (err error) {
 	}
 	switch {
 	case !r.mu.have && (len(id.Peers) > 0 || id.Meta != nil || len(id.Fences) > 0 || id.Recovery != nil):
-		return fmt.Errorf("peers without a store ident: %w", ErrCorrupt)
+		return fmt.Errorf("peers without a store ident: %w", storeerr.ErrCorrupt)
 	case id.Format > layout.NewestFormat:
 		return fmt.Errorf("store ident: format %d, this binary knows %d: %w", id.Format, layout.NewestFormat, base.ErrNewer)
-	case id.FormatMajor > uint32(FormatMajor):
+	case id.FormatMajor > uint32(layout.FormatMajor):
 		return fmt.Errorf("store ident: pebble format %d, this binary knows %d: %w",
-			id.FormatMajor, FormatMajor, base.ErrNewer)
+			id.FormatMajor, layout.FormatMajor, base.ErrNewer)
 	}
 	if r.mu.have {
-		r.e.opts.Gate.Raise(layout.VersionOf(id.Format))
+		r.cfg.Gate.Raise(layout.VersionOf(id.Format))
 	}
 	return nil
 }
 
 // Ident returns the store's ident from memory; false if none has been written yet. The copy is the caller's, but for
 // Meta and Recovery, which must not be changed.
-func (r *identRecord) Ident() (Ident, bool) {
+func (r *Records) Ident() (layout.Ident, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	id := r.mu.v
@@ -110,16 +135,16 @@ func (r *identRecord) Ident() (Ident, bool) {
 
 // CheckIdent compares the ident with what the node is told to be and fails with ExitOtherCluster or ExitOtherStore. A
 // zero cluster or store is not compared, nor is anything while there is no ident.
-func (r *identRecord) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
+func (r *Records) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
 	id, ok := r.Ident()
 	switch {
 	case !ok:
 		return nil
 	case !cluster.IsZero() && cluster != id.Cluster:
-		return &OpenError{Code: ExitOtherCluster, Dir: r.e.opts.Dir,
+		return &storeerr.OpenError{Code: storeerr.ExitOtherCluster, Dir: r.cfg.Dir,
 			Err: fmt.Errorf("belongs to cluster %s, not %s", id.Cluster, cluster)}
 	case store != 0 && store != id.Store:
-		return &OpenError{Code: ExitOtherStore, Dir: r.e.opts.Dir,
+		return &storeerr.OpenError{Code: storeerr.ExitOtherStore, Dir: r.cfg.Dir,
 			Err: fmt.Errorf("belongs to store %s, not %s", id.Store, store)}
 	}
 	return nil
@@ -127,24 +152,24 @@ func (r *identRecord) CheckIdent(cluster base.ClusterID, store base.StoreID) err
 
 // WriteIdent replaces the ident, its peers and meta descriptor included, and returns when it is durable. Format and
 // FormatMajor are filled in; fences and recovery stay as they are.
-func (r *identRecord) WriteIdent(id Ident) error {
+func (r *Records) WriteIdent(id layout.Ident) error {
 	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {
 		return fmt.Errorf("write ident: cluster %s, store %s, promise %s", id.Cluster, id.Store, id.LongestPromise)
 	}
-	id.Format, id.FormatMajor = layout.FormatOf(r.e.opts.Gate.Active()), uint32(layout.PebbleFormat(r.e.opts.Gate.Active()))
+	setFormat(&id, r.cfg.Gate.Active())
 	id.Peers = slices.Clone(id.Peers)
-	slices.SortFunc(id.Peers, func(a, b PeerRecord) int { return cmp.Compare(a.Store, b.Store) })
+	slices.SortFunc(id.Peers, func(a, b layout.PeerRecord) int { return cmp.Compare(a.Store, b.Store) })
 	for i, p := range id.Peers {
 		if i > 0 && p.Store == id.Peers[i-1].Store {
 			return fmt.Errorf("write ident: peer %s twice", p.Store)
 		}
 	}
-	return r.change(func(old *Ident, b *Batch) (bool, error) {
+	return r.change(func(old *layout.Ident, b *batch.Writes) (bool, error) {
 		for _, p := range old.Peers {
-			batch.Raw(b).DeleteLocal(layout.PeerKey(p.Store))
+			b.DeleteLocal(layout.PeerKey(p.Store))
 		}
-		batch.Raw(b).DeleteLocal(layout.MetaKey())
-		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id))
+		b.DeleteLocal(layout.MetaKey())
+		b.SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id))
 		for i := range id.Peers {
 			if err := setPeer(b, &id.Peers[i]); err != nil {
 				return false, err
@@ -164,16 +189,16 @@ func (r *identRecord) WriteIdent(id Ident) error {
 
 // RaiseIncarnation adds one to the incarnation and returns it once durable. Call it at every start, before anything of
 // this life can reach another store.
-func (r *identRecord) RaiseIncarnation() (uint64, error) {
+func (r *Records) RaiseIncarnation() (uint64, error) {
 	var inc uint64
-	err := r.change(func(id *Ident, b *Batch) (bool, error) {
+	err := r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
 			return false, errors.New("raise incarnation: the store has no ident yet")
 		}
 		id.Incarnation++
-		id.Format, id.FormatMajor = layout.FormatOf(r.e.opts.Gate.Active()), uint32(layout.PebbleFormat(r.e.opts.Gate.Active()))
+		setFormat(id, r.cfg.Gate.Active())
 		inc = id.Incarnation
-		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
+		b.SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	return inc, err
@@ -182,8 +207,8 @@ func (r *identRecord) RaiseIncarnation() (uint64, error) {
 // RaisePromise remembers that this store may promise lease support for d, and returns, once that is durable, the longest
 // promise that was on record before: what earlier lives may have given (rule V7). A shorter one changes nothing. Call it
 // at every start, before support is given.
-func (r *identRecord) RaisePromise(d time.Duration) (before time.Duration, err error) {
-	err = r.change(func(id *Ident, b *Batch) (bool, error) {
+func (r *Records) RaisePromise(d time.Duration) (before time.Duration, err error) {
+	err = r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
 			return false, errors.New("raise promise: the store has no ident yet")
 		}
@@ -191,7 +216,7 @@ func (r *identRecord) RaisePromise(d time.Duration) (before time.Duration, err e
 			return false, nil
 		}
 		id.LongestPromise = d
-		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
+		b.SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 	if err != nil {
@@ -202,26 +227,26 @@ func (r *identRecord) RaisePromise(d time.Duration) (before time.Duration, err e
 
 // LowerPromise sets the record down to d, the longest promise of this life, once those of earlier lives are over. It
 // returns when that is durable.
-func (r *identRecord) LowerPromise(d time.Duration) error {
-	return r.change(func(id *Ident, b *Batch) (bool, error) {
+func (r *Records) LowerPromise(d time.Duration) error {
+	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have || d < 0 || d >= id.LongestPromise {
 			return false, nil
 		}
 		id.LongestPromise = d
-		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
+		b.SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
 		return true, nil
 	})
 }
 
 // RecordPeer remembers a store's address and the highest incarnation seen; a record with a lower incarnation than the
 // known one is ignored. It returns when the knowledge is durable and syncs only if something has changed.
-func (r *identRecord) RecordPeer(p PeerRecord) error {
-	return r.change(func(id *Ident, b *Batch) (bool, error) {
+func (r *Records) RecordPeer(p layout.PeerRecord) error {
+	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
 			return false, fmt.Errorf("record peer %s: the store has no ident yet", p.Store)
 		}
 		i, found := slices.BinarySearchFunc(id.Peers, p.Store,
-			func(r PeerRecord, s base.StoreID) int { return cmp.Compare(r.Store, s) })
+			func(r layout.PeerRecord, s base.StoreID) int { return cmp.Compare(r.Store, s) })
 		if found && (id.Peers[i] == p || id.Peers[i].Incarnation > p.Incarnation) {
 			return false, nil
 		}
@@ -238,8 +263,8 @@ func (r *identRecord) RecordPeer(p PeerRecord) error {
 }
 
 // RecordMeta remembers the meta shard's descriptor if it is newer than the known one. It returns when durable.
-func (r *identRecord) RecordMeta(d *base.Descriptor) error {
-	return r.change(func(id *Ident, b *Batch) (bool, error) {
+func (r *Records) RecordMeta(d *base.Descriptor) error {
+	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
 			return false, errors.New("record meta descriptor: the store has no ident yet")
 		}
@@ -254,15 +279,31 @@ func (r *identRecord) RecordMeta(d *base.Descriptor) error {
 	})
 }
 
+// RaiseFormat records that the cluster has reached version v, and returns when that is durable.
+func (r *Records) RaiseFormat(v clusterversion.Version) error {
+	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
+		if !r.mu.have || id.Format >= layout.FormatOf(v) {
+			return false, nil
+		}
+		setFormat(id, v)
+		b.SetRecord(layout.IdentKey(), layout.AppendIdent(nil, id))
+		return true, nil
+	})
+}
+
+func setFormat(id *layout.Ident, v clusterversion.Version) {
+	id.Format, id.FormatMajor = layout.FormatOf(v), uint32(layout.PebbleFormat(v))
+}
+
 // change runs do under the lock, with a batch for what it writes, and waits until that is durable, or until
 // what an earlier caller wrote is, if nothing changed.
-func (r *identRecord) change(do func(id *Ident, b *Batch) (changed bool, err error)) error {
-	b := r.e.NewBatch()
+func (r *Records) change(do func(id *layout.Ident, b *batch.Writes) (changed bool, err error)) error {
+	b := r.cfg.Batches.Get()
 	r.mu.Lock()
-	changed, err := do(&r.mu.v, b)
+	changed, err := do(&r.mu.v, batch.Raw(b))
 	if err == nil && changed {
 		done := make(chan struct{})
-		if err = r.e.commitAsync(b, func() { close(done) }); err == nil {
+		if err = r.cfg.CommitSynced(b, func() { close(done) }); err == nil {
 			r.mu.pending = done
 		}
 	}
@@ -274,26 +315,26 @@ func (r *identRecord) change(do func(id *Ident, b *Batch) (changed bool, err err
 	if pending != nil {
 		select {
 		case <-pending:
-		case <-r.e.state.Failed():
-			return r.e.state.StopErr()
+		case <-r.cfg.State.Failed():
+			return r.cfg.State.StopErr()
 		}
 	}
 	b.Close()
 	return nil
 }
 
-func setPeer(b *Batch, p *PeerRecord) error {
+func setPeer(b *batch.Writes, p *layout.PeerRecord) error {
 	if p.Store == 0 || len(p.Addr) > layout.MaxAddrLen {
 		return fmt.Errorf("record peer %s: store id 0, or address over %d bytes", p.Store, layout.MaxAddrLen)
 	}
-	batch.Raw(b).SetRecord(layout.PeerKey(p.Store), layout.AppendPeer(nil, p))
+	b.SetRecord(layout.PeerKey(p.Store), layout.AppendPeer(nil, p))
 	return nil
 }
 
-func setMeta(b *Batch, d *base.Descriptor) error {
+func setMeta(b *batch.Writes, d *base.Descriptor) error {
 	if err := d.Validate(); err != nil {
 		return fmt.Errorf("record meta descriptor: %w", err)
 	}
-	batch.Raw(b).SetRecord(layout.MetaKey(), layout.AppendMeta(nil, d))
+	b.SetRecord(layout.MetaKey(), layout.AppendMeta(nil, d))
 	return nil
 }

@@ -1,4 +1,4 @@
-package engine
+package precheck
 
 import (
 	"bytes"
@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
 // Pebble's record format, for manifests and write-ahead logs. Records are cut into chunks, none across a border of 32
@@ -19,7 +20,7 @@ import (
 // middle and last part. What is too short for a header at the end of a block is zero. The synced offset is a promise:
 // when the chunk was written, the log was synced at least up to there.
 const (
-	chunkHeader = 7
+	ChunkHeader = 7
 	chunkPad    = 19 // a zero rest of a block below this is padding: the longest header
 	chunkBlock  = 32 << 10
 	sector      = 512 // what a disk writes whole or not at all
@@ -35,22 +36,22 @@ type chunk struct {
 	logNum uint32
 	synced uint64
 	start  int // position of its payload
-	end    int // position behind it
+	End    int // position behind it
 }
 
-// chunkAt reads the chunk at a position.
-func chunkAt(b []byte, at int) (c chunk, ok bool) {
-	if at+chunkHeader > len(b) {
+// ChunkAt reads the chunk at a position.
+func ChunkAt(b []byte, at int) (c chunk, ok bool) {
+	if at+ChunkHeader > len(b) {
 		return chunk{}, false
 	}
-	typ, header := b[at+6], chunkHeader
+	typ, header := b[at+6], ChunkHeader
 	if typ == 0 || typ > 12 {
 		return chunk{}, false
 	}
 	kind := (typ - 1) / 4
 	header += int([...]int{0, 4, 12}[kind])
-	c = chunk{part: (typ-1)%4 + 1, start: at + header, end: at + header + int(binary.LittleEndian.Uint16(b[at+4:]))}
-	if c.end > len(b) || at/chunkBlock != (c.end-1)/chunkBlock || !chunkCRC(b[at:c.end]) {
+	c = chunk{part: (typ-1)%4 + 1, start: at + header, End: at + header + int(binary.LittleEndian.Uint16(b[at+4:]))}
+	if c.End > len(b) || at/chunkBlock != (c.End-1)/chunkBlock || !chunkCRC(b[at:c.End]) {
 		return chunk{}, false
 	}
 	if kind > 0 {
@@ -67,34 +68,34 @@ func chunkCRC(chunk []byte) bool {
 	return layout.PebbleCRC(chunk[6:]) == binary.LittleEndian.Uint32(chunk)
 }
 
-// padding returns how much of a block's zero end to skip at a position, 0 if it is not padding.
-func padding(b []byte, at int) int {
+// Padding returns how much of a block's zero end to skip at a position, 0 if it is not padding.
+func Padding(b []byte, at int) int {
 	rest := chunkBlock - at%chunkBlock
-	if rest < chunkHeader || (rest < chunkPad && isZero(b[at:min(len(b), at+rest)])) {
+	if rest < ChunkHeader || (rest < chunkPad && isZero(b[at:min(len(b), at+rest)])) {
 		return rest
 	}
 	return 0
 }
 
-// walkRecords calls f for each whole record from a position on, until a chunk does not check or is of another log than num, which
+// WalkRecords calls f for each whole record from a position on, until a chunk does not check or is of another log than num, which
 // is 0 for a manifest. It returns how far the file is whole: for a manifest that is the end of a record. A log may have been
 // synced within a record, so there it is the end of a chunk, or of the padding or the trailer behind it.
-func walkRecords(b []byte, at int, num uint32, f func(record []byte)) (whole int) {
+func WalkRecords(b []byte, at int, num uint32, f func(record []byte)) (whole int) {
 	var record []byte
 	begun := false
 	for whole = at; at < len(b); {
-		if n := padding(b, at); n > 0 {
+		if n := Padding(b, at); n > 0 {
 			at += n
 			continue
 		}
-		c, ok := chunkAt(b, at)
+		c, ok := ChunkAt(b, at)
 		if !ok || c.logNum != num {
 			break
 		}
 		if c.part == chunkFull || c.part == chunkFirst {
 			record, begun = record[:0], true
 		}
-		record, at = append(record, b[c.start:c.end]...), c.end
+		record, at = append(record, b[c.start:c.End]...), c.End
 		if begun && (c.part == chunkFull || c.part == chunkLast) {
 			f(record)
 			whole, begun = at, false
@@ -111,47 +112,47 @@ func walkRecords(b []byte, at int, num uint32, f func(record []byte)) (whole int
 
 // logTrailer returns what ends a log that was closed in order: a chunk of nothing, without a crc, of the next log number.
 func logTrailer(num uint32) []byte {
-	return binary.LittleEndian.AppendUint32([]byte{chunkHeader - 1: 5}, num+1)
+	return binary.LittleEndian.AppendUint32([]byte{ChunkHeader - 1: 5}, num+1)
 }
 
-// checkRecords looks through a file in which every record was synced before the next was written. A crash tears at most
+// CheckRecords looks through a file in which every record was synced before the next was written. A crash tears at most
 // the last one, and leaves its missing part as the end of the file or as zeros by whole sectors; all else is damage.
-func checkRecords(b []byte) error {
+func CheckRecords(b []byte) error {
 	at, records := 0, 0
 	for at < len(b) {
-		if n := padding(b, at); n > 0 {
+		if n := Padding(b, at); n > 0 {
 			at += n
 			continue
 		}
-		c, ok := chunkAt(b, at)
+		c, ok := ChunkAt(b, at)
 		if !ok {
 			break
 		}
 		if c.part == chunkFull || c.part == chunkLast {
 			records++
 		}
-		at = c.end
+		at = c.End
 	}
 	if at < len(b) {
 		if !tornAt(b, at) {
-			return fmt.Errorf("record %d, at byte %d, is damaged: %w", records, at, ErrCorrupt)
+			return fmt.Errorf("record %d, at byte %d, is damaged: %w", records, at, storeerr.ErrCorrupt)
 		}
 		for next := at + 1; next < len(b); next++ {
-			if c, ok := chunkAt(b, next); ok && (c.part == chunkFull || c.part == chunkFirst) {
+			if c, ok := ChunkAt(b, next); ok && (c.part == chunkFull || c.part == chunkFirst) {
 				return fmt.Errorf("record %d, at byte %d, is damaged, but a later one, at byte %d, is whole: %w",
-					records, at, next, ErrCorrupt)
+					records, at, next, storeerr.ErrCorrupt)
 			}
 		}
 	}
 	if records == 0 {
-		return fmt.Errorf("no whole record: %w", ErrCorrupt)
+		return fmt.Errorf("no whole record: %w", storeerr.ErrCorrupt)
 	}
 	return nil
 }
 
 // tornAt reports whether the bad chunk at a position can be what is left of an unfinished write.
 func tornAt(b []byte, at int) bool {
-	if at+chunkHeader > len(b) {
+	if at+ChunkHeader > len(b) {
 		return true
 	}
 	if isZero(b[at:min(len(b), at+sector-at%sector)]) {
@@ -160,7 +161,7 @@ func tornAt(b []byte, at int) bool {
 	if chunkCRC(b[at:]) {
 		return false // whole but for its length
 	}
-	end := at + chunkHeader + int(binary.LittleEndian.Uint16(b[at+4:]))
+	end := at + ChunkHeader + int(binary.LittleEndian.Uint16(b[at+4:]))
 	if at/chunkBlock != (end-1)/chunkBlock {
 		return false // no writer makes this length
 	}
@@ -175,34 +176,34 @@ func tornAt(b []byte, at int) bool {
 	return false
 }
 
-// checkLog looks through a write-ahead log, in which only some records were synced, and which may go over an older
+// CheckLog looks through a write-ahead log, in which only some records were synced, and which may go over an older
 // log's bytes. A bad chunk is damage if a later one of the same log promises that it had been synced.
-func checkLog(b []byte, num uint32) error {
+func CheckLog(b []byte, num uint32) error {
 	at := 0
 	for at < len(b) {
-		if n := padding(b, at); n > 0 {
+		if n := Padding(b, at); n > 0 {
 			at += n
 			continue
 		}
-		c, ok := chunkAt(b, at)
+		c, ok := ChunkAt(b, at)
 		if ok && c.logNum == num+1 {
 			return nil // the trailer of a log that was closed
 		}
 		if !ok || c.logNum != num {
 			break
 		}
-		at = c.end
+		at = c.End
 	}
 	if end, ok := closedAfter(b, at, num); ok {
-		return fmt.Errorf("the record at byte %d is damaged: the log was closed, whole, at byte %d: %w", at, end, ErrCorrupt)
+		return fmt.Errorf("the record at byte %d is damaged: the log was closed, whole, at byte %d: %w", at, end, storeerr.ErrCorrupt)
 	}
-	for next := at + 1; next+chunkHeader+12 <= len(b); next++ {
+	for next := at + 1; next+ChunkHeader+12 <= len(b); next++ {
 		if binary.LittleEndian.Uint32(b[next+7:]) != num || binary.LittleEndian.Uint64(b[next+11:]) <= uint64(at) {
 			continue // cheaper than the crc
 		}
-		if c, ok := chunkAt(b, next); ok && c.logNum == num && c.synced > uint64(at) {
+		if c, ok := ChunkAt(b, next); ok && c.logNum == num && c.synced > uint64(at) {
 			return fmt.Errorf("the record at byte %d is damaged, which had been synced before the one at byte %d: %w",
-				at, next, ErrCorrupt)
+				at, next, storeerr.ErrCorrupt)
 		}
 	}
 	return nil
@@ -227,7 +228,7 @@ func closedAfter(b []byte, at int, num uint32) (end int, ok bool) {
 			if s+chunkPad+int(binary.LittleEndian.Uint16(b[s+4:])) != end {
 				continue // cheaper than the crc
 			}
-			if c, ok := chunkAt(b, s); ok && c.logNum == num {
+			if c, ok := ChunkAt(b, s); ok && c.logNum == num {
 				return end, true
 			}
 		}

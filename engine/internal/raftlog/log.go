@@ -1,20 +1,20 @@
-package engine
+package raftlog
 
 import (
 	"errors"
 	"fmt"
 	"math"
-	"slices"
-	"sync"
 	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/prometheus/client_golang/prometheus"
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -24,7 +24,7 @@ import (
 //
 // INVARIANT(log): entries first..last exist without a gap, first-1 is the truncated index, applied >= first-1.
 type Log struct {
-	e     *Engine
+	logs  *Logs
 	shard base.ShardID
 	ring  ring
 
@@ -50,34 +50,52 @@ type initialState struct {
 	conf raftpb.ConfState
 }
 
-// OpenLog opens the log of a replica that LoadReplicas has returned, or that has just been created. It costs a few
-// seeks whatever the log's length. It fails with ExitCorrupt if the log ends before what is applied or committed. The
+// Metrics count the reads of Raft entries that hit and that miss the entry cache.
+type Metrics struct{ Hits, Misses, MissBytes prometheus.Counter }
+
+// Logs is what the Raft logs of one store share: their storage and the entry cache.
+type Logs struct {
+	db      *pebble.DB
+	wal     *wal.Log
+	cache   entryCache
+	metrics Metrics
+}
+
+// NewLogs returns a Logs whose entry cache holds at most cacheBytes.
+func NewLogs(db *pebble.DB, recent *wal.Log, cacheBytes int64, m Metrics) *Logs {
+	return &Logs{db: db, wal: recent, cache: entryCache{budget: cacheBytes}, metrics: m}
+}
+
+// CacheBytes returns the size of the cached entries.
+func (s *Logs) CacheBytes() int64 { return s.cache.bytes.Load() }
+
+// Open opens the log of a replica that LoadReplicas has returned, or that has just been created. It costs a few
+// seeks whatever the log's length. It fails with ErrCorrupt if the log ends before what is applied or committed. The
 // log of an uninitialised replica is empty: its first index is 1, its last 0, and its configuration lists nobody.
-func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
+func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 	name := base.ReplicaName(st.Shard, st.Mark.ReplicaID)
-	l := &Log{e: e, shard: st.Shard}
-	l.ring.cache = &e.cache
+	l := &Log{logs: s, shard: st.Shard}
+	l.ring.cache = &s.cache
 	if st.Damage != "" { // it has none: an empty one, which nobody may write to
 		l.first.Store(1)
 		l.worker.initial = &initialState{}
 		return l, nil
 	}
 	first := st.Truncated.Index + 1
-	recent, last, term, recentBytes := e.wal.recentBounds(st.Shard) // first: a checkpoint may move them to Pebble
+	recent, last, term, recentBytes := s.wal.RecentBounds(st.Shard) // first: a checkpoint may move them to Pebble
 	var stored, counted uint64                                      // the last entry in Pebble, and the bytes there
 	if recent != first {
 		var storedTerm uint64
 		var err error
-		if stored, storedTerm, counted, err = lastEntry(e.db, st.Shard, first); err != nil {
-			return nil, storeerr.Classify(e.opts.Dir, fmt.Errorf("open log of %s: %w", name, err))
+		if stored, storedTerm, counted, err = LastEntry(s.db, st.Shard, first); err != nil {
+			return nil, fmt.Errorf("open log of %s: %w", name, err)
 		}
 		if recent == 0 {
 			last, term = stored, storedTerm
 		}
 	}
 	if last > 0 && st.Desc == nil {
-		return nil, &OpenError{Code: ExitCorrupt, Dir: e.opts.Dir, Err: fmt.Errorf(
-			"log of %s, which is uninitialised, has entry %d: %w", name, last, ErrCorrupt)}
+		return nil, fmt.Errorf("log of %s, which is uninitialised, has entry %d: %w", name, last, storeerr.ErrCorrupt)
 	}
 	if last == 0 {
 		last, term = st.Truncated.Index, st.Truncated.Term
@@ -85,9 +103,8 @@ func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
 	hard := st.Hard
 	hard.Commit = max(hard.Commit, st.Applied.Index) // rule R3: applied is written without a HardState
 	if hard.Commit > last {
-		return nil, &OpenError{Code: ExitCorrupt, Dir: e.opts.Dir, Err: fmt.Errorf(
-			"log of %s ends at %d, but %d is committed and %d applied: %w",
-			name, last, st.Hard.Commit, st.Applied.Index, ErrCorrupt)}
+		return nil, fmt.Errorf("log of %s ends at %d, but %d is committed and %d applied: %w",
+			name, last, st.Hard.Commit, st.Applied.Index, storeerr.ErrCorrupt)
 	}
 	l.first.Store(first)
 	l.last.Store(last)
@@ -97,9 +114,9 @@ func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
 	if last >= first {
 		if counted == 0 && stored > 0 {
 			var err error
-			counted, err = e.db.EstimateDiskUsage(layout.LogKey(st.Shard, first), layout.LogKey(st.Shard, stored+1))
+			counted, err = s.db.EstimateDiskUsage(layout.LogKey(st.Shard, first), layout.LogKey(st.Shard, stored+1))
 			if err != nil {
-				return nil, storeerr.Classify(e.opts.Dir, fmt.Errorf("size of the log of %s: %w", name, storeerr.FromPebble(err)))
+				return nil, fmt.Errorf("size of the log of %s: %w", name, storeerr.FromPebble(err))
 			}
 		}
 		w.oldBytes = max(counted+recentBytes, (last-first+1)*layout.EntryHeaderLen)
@@ -108,13 +125,13 @@ func (e *Engine) OpenLog(st ReplicaState) (*Log, error) {
 	return l, nil
 }
 
-// countedEntries is up to how many entries a log's bytes are counted one by one when it is opened. Pebble's estimate reads
+// CountedEntries is up to how many entries a log's bytes are counted one by one when it is opened. Pebble's estimate reads
 // and decodes the properties of every table that the log lies in, once for each log.
-const countedEntries = 32
+const CountedEntries = 32
 
-// lastEntry finds the last log entry at or above first by a reverse seek; 0 if there is none. bytes is the size of all that
+// LastEntry finds the last log entry at or above first by a reverse seek; 0 if there is none. bytes is the size of all that
 // there are, 0 if they are too many to be counted.
-func lastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, bytes uint64, err error) {
+func LastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, bytes uint64, err error) {
 	it, err := db.NewIter(&pebble.IterOptions{
 		LowerBound: layout.LogKey(shard, first), UpperBound: layout.StateKey(shard, layout.RaftLog+1),
 	})
@@ -126,7 +143,7 @@ func lastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, by
 		return 0, 0, 0, storeerr.FromPebble(it.Error())
 	}
 	if len(it.Key()) != layout.LogKeyLen {
-		return 0, 0, 0, fmt.Errorf("log key %x: %w", it.Key(), ErrCorrupt)
+		return 0, 0, 0, fmt.Errorf("log key %x: %w", it.Key(), storeerr.ErrCorrupt)
 	}
 	v, err := it.ValueAndErr()
 	if err != nil {
@@ -136,7 +153,7 @@ func lastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, by
 	if err != nil {
 		return 0, 0, 0, err
 	}
-	for more := ent.Index-first < countedEntries; more; more = it.Prev() {
+	for more := ent.Index-first < CountedEntries; more; more = it.Prev() {
 		v := it.LazyValue()
 		bytes += uint64(v.Len())
 	}
@@ -156,7 +173,7 @@ func (l *Log) UncacheTo(index uint64) { l.ring.truncate(index) }
 // or before last+1; from their first index on they replace what the log has, and entries of the old log beyond the new
 // end are deleted in the same batch. The entries must not change until the batch is committed, and their data never:
 // it is kept, not copied.
-func (l *Log) Append(b *Batch, ents []raftpb.Entry) {
+func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 	first, last := l.first.Load(), l.last.Load()
 	if len(ents) > 0 && ents[0].Index < first { // already truncated: those are applied and cannot differ
 		ents = ents[min(uint64(len(ents)), first-ents[0].Index):]
@@ -226,7 +243,7 @@ func (l *Log) cutOld(n, count uint64) (freed uint64) {
 // the configuration at that index, all in the batch. It needs no sync of its own: the log's order puts it behind the
 // applied state that allows it (rule L4: to is never above what is applied, in this batch or an earlier one). Nothing
 // happens if to is truncated already.
-func (l *Log) Truncate(b *Batch, to, term uint64, conf raftpb.ConfState) {
+func (l *Log) Truncate(b *batch.Batch, to, term uint64, conf raftpb.ConfState) {
 	first, last := l.first.Load(), l.last.Load()
 	if to < first {
 		return
@@ -236,7 +253,7 @@ func (l *Log) Truncate(b *Batch, to, term uint64, conf raftpb.ConfState) {
 		return
 	}
 	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps, batch.LogOp{Kind: batch.OpTruncate, Shard: l.shard, From: first, To: to})
-	b.SetTruncated(l.shard, TruncatedState{Index: to, Term: term, Conf: conf})
+	b.SetTruncated(l.shard, layout.TruncatedState{Index: to, Term: term, Conf: conf})
 
 	w := &l.worker
 	old := last - first + 1 - uint64(len(w.sizes))
@@ -256,7 +273,7 @@ func (l *Log) Truncate(b *Batch, to, term uint64, conf raftpb.ConfState) {
 
 // Reset makes the log what Install has left on disk: empty, at st.Truncated. The next entry is the one after it. Like
 // Append it is the worker's to call, while no Ready of the replica is in flight.
-func (l *Log) Reset(st ReplicaState) {
+func (l *Log) Reset(st layout.ReplicaState) {
 	l.ring.truncate(math.MaxUint64)
 	w := &l.worker
 	w.initial = &initialState{st.Hard, st.Applied.Conf}
@@ -327,14 +344,14 @@ func (l *Log) Term(index uint64) (uint64, error) {
 	if t, ok := l.ring.term(index); ok {
 		return t, nil
 	}
-	if t, ok := l.e.wal.recentTerm(l.shard, index); ok {
+	if t, ok := l.logs.wal.RecentTerm(l.shard, index); ok {
 		return t, nil
 	}
 	var key [layout.LogKeyLen]byte
 	layout.PutLogKey(key[:], l.shard, index)
-	v, closer, err := l.e.db.Get(key[:])
+	v, closer, err := l.logs.db.Get(key[:])
 	if errors.Is(err, pebble.ErrNotFound) {
-		return 0, fmt.Errorf("log of %s: entry %d in [%d, %d] is missing: %w", l.shard, index, first, last, ErrCorrupt)
+		return 0, fmt.Errorf("log of %s: entry %d in [%d, %d] is missing: %w", l.shard, index, first, last, storeerr.ErrCorrupt)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("term of entry %d of %s: %w", index, l.shard, storeerr.FromPebble(err))
@@ -355,10 +372,10 @@ func (l *Log) Entries(lo, hi, maxSize uint64) ([]raftpb.Entry, error) {
 	}
 	cached, from := l.ring.entries(lo, hi)
 	if from == lo {
-		l.e.metrics.cacheHits.Inc()
+		l.logs.metrics.Hits.Inc()
 		return limitEntries(cached, maxSize), nil
 	}
-	l.e.metrics.cacheMisses.Inc()
+	l.logs.metrics.Misses.Inc()
 	ents, size, err := l.read(lo, from, maxSize)
 	if err != nil {
 		return nil, fmt.Errorf("entries [%d, %d) of %s: %w", lo, hi, l.shard, err)
@@ -385,7 +402,7 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 		if err != nil {
 			return false, err
 		}
-		l.e.metrics.cacheMissBytes.Add(float64(len(stored)))
+		l.logs.metrics.MissBytes.Add(float64(len(stored)))
 		size += uint64(ent.Size())
 		if full = len(ents) > 0 && size > maxSize; !full {
 			ents = append(ents, ent)
@@ -393,9 +410,9 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 		return !full, nil
 	}
 	for next := lo; next < hi && !full; next = lo + uint64(len(ents)) {
-		recent, below, err := l.e.wal.readRecent(l.shard, next, hi, maxSize-min(size, maxSize))
+		recent, below, err := l.logs.wal.ReadRecent(l.shard, next, hi, maxSize-min(size, maxSize))
 		if err == nil && next < below {
-			err = l.readStored(next, below, take)
+			err = ReadStored(l.logs.db, l.shard, next, below, take)
 		}
 		for i := 0; i < len(recent) && !full && err == nil; i++ {
 			_, err = take(recent[i])
@@ -407,9 +424,9 @@ func (l *Log) read(lo, hi, maxSize uint64) (ents []raftpb.Entry, size uint64, er
 	return ents, size, nil
 }
 
-// readStored passes copies of the entries [lo, hi) in Pebble to take, until that wants no more.
-func (l *Log) readStored(lo, hi uint64, take func([]byte) (more bool, err error)) (err error) {
-	it, err := l.e.db.NewIter(&pebble.IterOptions{LowerBound: layout.LogKey(l.shard, lo), UpperBound: layout.LogKey(l.shard, hi)})
+// ReadStored passes copies of the entries [lo, hi) in Pebble to take, until that wants no more.
+func ReadStored(db *pebble.DB, shard base.ShardID, lo, hi uint64, take func([]byte) (more bool, err error)) (err error) {
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: layout.LogKey(shard, lo), UpperBound: layout.LogKey(shard, hi)})
 	if err != nil {
 		return storeerr.FromPebble(err)
 	}
@@ -429,7 +446,7 @@ func (l *Log) readStored(lo, hi uint64, take func([]byte) (more bool, err error)
 		return storeerr.FromPebble(err)
 	}
 	if next != hi {
-		return fmt.Errorf("entry %d is missing: %w", next, ErrCorrupt)
+		return fmt.Errorf("entry %d is missing: %w", next, storeerr.ErrCorrupt)
 	}
 	return nil
 }
@@ -446,260 +463,4 @@ func limitEntries(ents []raftpb.Entry, maxSize uint64) []raftpb.Entry {
 		}
 	}
 	return ents
-}
-
-// The entry cache keeps the newest raft entries of all replicas in memory, so that sending and applying them reads
-// nothing back. Each log has a ring of consecutive entries that ends at its last index; all rings share one budget.
-//
-// A ring is cut into runs of about runBytes. The store-wide list of runs is in the order of their making; past the
-// budget the oldest whole runs go, whichever log they are of. So an append takes its own ring's lock, which only an
-// eviction contends for, and the list's lock once per run, not per entry. A run also ends when it has grown old: among a
-// thousand logs that grow slowly, its eviction would otherwise take entries that are not even applied.
-//
-// Slices handed out stay valid: entries in a ring's array are never written twice. Dropping from the front moves the
-// slice, cutting from the back caps it, so that the next append moves to a new array.
-const (
-	runBytes      = 64 << 10
-	entryOverhead = 56 // bytes of a raftpb.Entry itself
-	minSweep      = 1024
-)
-
-type entryCache struct {
-	budget int64
-	bytes  atomic.Int64 // of all rings
-	added  atomic.Int64 // ever: the clock of the runs
-	stale  atomic.Int64 // runs in the list that are in no ring any more
-
-	mu struct { // taken before a ring's lock, never after
-		sync.Mutex
-		runs []cacheRun // oldest first
-		head int        // runs[:head] are gone
-	}
-}
-
-// cacheRun names a run by its first index.
-type cacheRun struct {
-	ring  *ring
-	start uint64
-}
-
-func (c *entryCache) init(budget int64) { c.budget = budget }
-
-func (c *entryCache) push(r cacheRun) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if n := int64(len(c.mu.runs) - c.mu.head); n > minSweep && c.stale.Load() > n/2 {
-		c.sweepLocked()
-	}
-	c.mu.runs = append(c.mu.runs, r)
-}
-
-// sweepLocked drops the runs that truncations and closed logs have left behind.
-func (c *entryCache) sweepLocked() {
-	kept := c.mu.runs[:0]
-	for _, r := range c.mu.runs[c.mu.head:] {
-		if r.ring.has(r.start) {
-			kept = append(kept, r)
-		} else {
-			c.stale.Add(-1)
-		}
-	}
-	clear(c.mu.runs[len(kept):])
-	c.mu.runs, c.mu.head = kept, 0
-}
-
-func (c *entryCache) popOldest() (cacheRun, bool) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.mu.head == len(c.mu.runs) {
-		return cacheRun{}, false
-	}
-	r := c.mu.runs[c.mu.head]
-	c.mu.runs[c.mu.head] = cacheRun{}
-	c.mu.head++
-	if c.mu.head >= minSweep && c.mu.head > len(c.mu.runs)/2 {
-		n := copy(c.mu.runs, c.mu.runs[c.mu.head:])
-		clear(c.mu.runs[n:])
-		c.mu.runs, c.mu.head = c.mu.runs[:n], 0
-	}
-	return r, true
-}
-
-// charge accounts for new bytes and evicts until the budget holds.
-func (c *entryCache) charge(n int64) {
-	for total := c.bytes.Add(n); total > c.budget; total = c.bytes.Load() {
-		r, ok := c.popOldest()
-		if !ok {
-			return
-		}
-		r.ring.evict(r.start)
-	}
-}
-
-// ring is one log's part of the cache.
-type ring struct {
-	cache *entryCache
-
-	mu struct {
-		sync.Mutex
-		ents    []raftpb.Entry // consecutive, the last is the log's last
-		starts  []uint64       // first index of each run in it, ascending
-		open    int64          // bytes of the newest run
-		opened  int64          // entryCache.added when it began
-		dropped int            // entries of the array in front of ents, at most
-	}
-}
-
-func entryCost(e *raftpb.Entry) int64 { return int64(len(e.Data)) + entryOverhead }
-
-// append adds entries behind the index before ents[0], replacing what the ring has from there on.
-func (r *ring) append(ents []raftpb.Entry) {
-	first := ents[0].Index
-	var added int64
-	for i := range ents {
-		added += entryCost(&ents[i])
-	}
-	now := r.cache.added.Add(added)
-	r.mu.Lock()
-	freed := r.cutLocked(first)
-	if n := len(r.mu.ents); n > 0 && r.mu.ents[n-1].Index+1 != first {
-		freed += r.dropLocked(len(r.mu.ents)) // a hole, after a snapshot: start anew
-	}
-	newRun := len(r.mu.starts) == 0 || r.mu.open >= runBytes || now-r.mu.opened > r.cache.budget/4
-	if newRun {
-		r.mu.starts = append(r.mu.starts, first)
-		r.mu.open, r.mu.opened = 0, now
-	}
-	r.mu.open += added
-	r.mu.ents = append(r.mu.ents, ents...)
-	r.mu.Unlock()
-	if newRun {
-		r.cache.push(cacheRun{ring: r, start: first})
-	}
-	r.cache.charge(added - freed)
-}
-
-// cutLocked removes the entries from index on and returns their cost.
-func (r *ring) cutLocked(index uint64) (freed int64) {
-	n := len(r.mu.ents)
-	if n == 0 || r.mu.ents[n-1].Index < index {
-		return 0
-	}
-	k := 0
-	if first := r.mu.ents[0].Index; index > first {
-		k = int(index - first)
-	}
-	for i := k; i < n; i++ {
-		freed += entryCost(&r.mu.ents[i])
-	}
-	r.mu.ents = r.mu.ents[:k:k]
-	for s := len(r.mu.starts); s > 0 && (k == 0 || r.mu.starts[s-1] >= index); s-- {
-		r.mu.starts = r.mu.starts[:s-1]
-		r.cache.stale.Add(1)
-	}
-	if k == 0 {
-		r.mu.ents, r.mu.dropped = nil, 0
-	}
-	r.mu.open = runBytes // size unknown now: the next append starts a run
-	return freed
-}
-
-// dropLocked removes the oldest k entries and returns their cost.
-func (r *ring) dropLocked(k int) (freed int64) {
-	for i := range k {
-		freed += entryCost(&r.mu.ents[i])
-	}
-	r.mu.ents = r.mu.ents[k:]
-	r.mu.dropped += k
-	switch n := len(r.mu.ents); {
-	case n == 0:
-		r.mu.ents, r.mu.dropped = nil, 0
-		r.cache.stale.Add(int64(len(r.mu.starts)))
-		r.mu.starts = r.mu.starts[:0]
-	default:
-		if r.mu.dropped > n+64 { // the array in front holds more than the ring
-			r.mu.ents = append(make([]raftpb.Entry, 0, n+n/4), r.mu.ents...)
-			r.mu.dropped = 0
-		}
-		first := r.mu.ents[0].Index
-		gone := 0
-		for gone+1 < len(r.mu.starts) && r.mu.starts[gone+1] <= first {
-			gone++
-		}
-		r.cache.stale.Add(int64(gone))
-		r.mu.starts = append(r.mu.starts[:0], r.mu.starts[gone:]...)
-	}
-	return freed
-}
-
-// evict removes the run that starts at start, and all older runs of the ring. There are older ones if another worker has taken
-// them from the list and has not evicted them yet. Skipping this run for their sake would leave it without a place in the list,
-// and nothing behind it could be evicted again.
-func (r *ring) evict(start uint64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	older := slices.Index(r.mu.starts, start)
-	if older < 0 {
-		r.cache.stale.Add(-1)
-		return
-	}
-	k := len(r.mu.ents)
-	if len(r.mu.starts) > older+1 {
-		k = int(r.mu.starts[older+1] - r.mu.ents[0].Index)
-	}
-	r.cache.stale.Add(int64(older))
-	// The run's own place in the list is gone already: take it out first, so that it does not count as stale.
-	r.mu.starts = slices.Delete(r.mu.starts, 0, older+1)
-	r.cache.bytes.Add(-r.dropLocked(k))
-}
-
-// truncate removes the entries up to index.
-func (r *ring) truncate(index uint64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if n := len(r.mu.ents); n > 0 && r.mu.ents[0].Index <= index {
-		k := n
-		if index < r.mu.ents[n-1].Index {
-			k = int(index-r.mu.ents[0].Index) + 1
-		}
-		r.cache.bytes.Add(-r.dropLocked(k))
-	}
-}
-
-func (r *ring) has(start uint64) bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for _, s := range r.mu.starts {
-		if s == start {
-			return true
-		}
-	}
-	return false
-}
-
-// entries returns the cached part of [lo, hi) that ends at hi-1, and the index it starts at, hi if there is none. The
-// slice is shared: read only.
-func (r *ring) entries(lo, hi uint64) (ents []raftpb.Entry, from uint64) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if len(r.mu.ents) == 0 {
-		return nil, hi
-	}
-	first := r.mu.ents[0].Index
-	if first >= hi {
-		return nil, hi
-	}
-	from = max(lo, first)
-	a, b := int(from-first), int(hi-first)
-	return r.mu.ents[a:b:b], from
-}
-
-// term returns the term of a cached entry.
-func (r *ring) term(index uint64) (uint64, bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if n := len(r.mu.ents); n > 0 && index >= r.mu.ents[0].Index && index <= r.mu.ents[n-1].Index {
-		return r.mu.ents[index-r.mu.ents[0].Index].Term, true
-	}
-	return 0, false
 }

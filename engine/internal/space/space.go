@@ -1,4 +1,4 @@
-package engine
+package space
 
 import (
 	"log/slog"
@@ -8,7 +8,10 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 // Free space. Two thresholds on the bytes that are free on the store's file system tell the layers above when to refuse
@@ -49,10 +52,10 @@ func (l SpaceLevel) String() string {
 	return "critical"
 }
 
-// space watches over the free space of the store's disk: it is what the last look has found. The probe goroutine looks each
+// Monitor watches over the free space of the store's disk: it is what the last look has found. The probe goroutine looks each
 // second.
-type space struct {
-	*core
+type Monitor struct {
+	cfg           Config
 	mu            sync.Mutex // held over a look
 	level         atomic.Uint32
 	free          atomic.Uint64
@@ -62,28 +65,51 @@ type space struct {
 	retryAt       atomic.Int64 // now() from which on tables are created again whatever is free
 }
 
+// Limits are the sizes that a Monitor works with, in bytes. For the first three, zero selects the default.
+type Limits struct {
+	LowBytes, CriticalBytes int64
+	ReserveBytes            int64 // negative: no reserve
+	SegmentBytes            int
+	MemTableBytes           int64
+}
+
+// Config is what a Monitor needs. All fields are required.
+type Config struct {
+	Limits
+	Dir       storefs.Dir
+	Disk      *storefs.FS // the file system below the guard
+	State     *lifecycle.State
+	Events    *eventlog.Log
+	WAL       *wal.Log      // the reserve grows with it
+	RetryWait time.Duration // between polls while the creation of tables is paused
+}
+
+// NewMonitor returns a Monitor that has not polled the disk yet.
+func NewMonitor(cfg Config) *Monitor {
+	s := &Monitor{cfg: cfg}
+	s.reserve.cfg = &s.cfg
+	return s
+}
+
 // Space returns the level of free space, the free bytes it is from, and the two thresholds in bytes. It is as of the
 // last look at the disk, at most about a second ago, and never waits for the disk. If the file system does not tell
 // (one in memory without SetFree), the level is SpaceOK and free is the largest number.
-func (s *space) Space() (level SpaceLevel, free, low, critical uint64) {
-	if _, ok := storefs.FakeFree(s.opts.FS); ok || s.opts.ProbeInterval < 0 { // in tests: now
-		s.poll()
-	}
+func (s *Monitor) Space() (level SpaceLevel, free, low, critical uint64) {
 	return SpaceLevel(s.level.Load()), s.free.Load(), s.low.Load(), s.critical.Load()
 }
 
 // DiskCapacity returns the size of the store's file system in bytes, as of the last look at it; 0 if it does not tell.
-func (s *space) DiskCapacity() uint64 { return s.total.Load() }
+func (s *Monitor) DiskCapacity() uint64 { return s.total.Load() }
 
 // thresholds returns the free bytes below which space is low and critical, on a disk of total bytes, 0 if unknown.
-func (o *Options) thresholds(total uint64) (low, critical uint64) {
+func (l *Limits) thresholds(total uint64) (low, critical uint64) {
 	low = min(max(uint64(lowFraction*float64(total)), minLowSpace), maxLowSpace)
-	if o.LowSpaceBytes > 0 {
-		low = uint64(o.LowSpaceBytes)
+	if l.LowBytes > 0 {
+		low = uint64(l.LowBytes)
 	}
 	critical = low / criticalOfLow
-	if o.CriticalSpaceBytes > 0 {
-		critical = min(uint64(o.CriticalSpaceBytes), low)
+	if l.CriticalBytes > 0 {
+		critical = min(uint64(l.CriticalBytes), low)
 	}
 	return low, critical
 }
@@ -105,12 +131,15 @@ func levelOf(old SpaceLevel, free, low, critical uint64) SpaceLevel {
 	return SpaceOK
 }
 
-// poll looks at the disk once.
-func (s *space) poll() {
+// Thresholds returns the free bytes below which space is low and critical on a disk of total bytes.
+func (s *Monitor) Thresholds(total uint64) (low, critical uint64) { return s.cfg.thresholds(total) }
+
+// Poll looks at the disk once.
+func (s *Monitor) Poll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	free, total, known := storefs.Usage(s.opts.FS, s.opts.Dir)
-	low, critical := s.opts.thresholds(total)
+	free, total, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
+	low, critical := s.cfg.thresholds(total)
 	old := SpaceLevel(s.level.Load())
 	level := SpaceOK
 	if known {
@@ -128,19 +157,19 @@ func (s *space) poll() {
 		if level == SpaceOK {
 			severity = slog.LevelInfo
 		}
-		s.events.Log(severity, "level of free disk space has changed", slog.String("from", old.String()),
+		s.cfg.Events.Log(severity, "level of free disk space has changed", slog.String("from", old.String()),
 			slog.String("to", level.String()), slog.Uint64("free_bytes", free), slog.Uint64("low_bytes", low),
 			slog.Uint64("critical_bytes", critical))
 	}
-	if known && level == SpaceOK && !s.state.Stopped() {
+	if known && level == SpaceOK && !s.cfg.State.Stopped() {
 		s.reserve.grow(free, total, low)
 	}
 }
 
-// spaceIsLow looks at the disk, and reports whether less than the low threshold is free.
-func (c *core) spaceIsLow() bool {
-	free, total, _ := storefs.Usage(c.opts.FS, c.opts.Dir)
-	low, _ := c.opts.thresholds(total)
+// IsLow looks at the disk, and reports whether less than the low threshold is free.
+func (s *Monitor) IsLow() bool {
+	free, total, _ := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
+	low, _ := s.cfg.thresholds(total)
 	return free < low
 }
 
@@ -149,30 +178,29 @@ func (c *core) spaceIsLow() bool {
 // the failed job had written, which holding that job back would have kept on the full disk.
 const (
 	fullRetry = 30 * time.Second
-	spaceWait = time.Second // between looks at the disk
 )
 
-// tableFull notes that a table could not be written if err says that the disk is full.
-func (s *space) tableFull(err error) {
+// TableFull notes that a table could not be written if err says that the disk is full.
+func (s *Monitor) TableFull(err error) {
 	if vfs.IsNoSpaceError(err) {
-		s.retryAt.Store(int64(s.state.Now() + fullRetry))
+		s.retryAt.Store(int64(s.cfg.State.Now() + fullRetry))
 	}
 }
 
-// wait holds the creation of a table back. Open does not wait: it refuses.
-func (s *space) wait() {
-	for int64(s.state.Now()) < s.retryAt.Load() && !s.state.Opening() {
-		wait := time.NewTimer(s.opts.spaceWait)
+// Wait holds the creation of a table back. Open does not wait: it refuses.
+func (s *Monitor) Wait() {
+	for int64(s.cfg.State.Now()) < s.retryAt.Load() && !s.cfg.State.Opening() {
+		wait := time.NewTimer(s.cfg.RetryWait)
 		select {
 		case <-wait.C:
-		case <-s.state.Closing():
+		case <-s.cfg.State.Closing():
 			wait.Stop()
 			return
-		case <-s.state.Failed():
+		case <-s.cfg.State.Failed():
 			wait.Stop()
 			return
 		}
-		if free, _, known := storefs.Usage(s.opts.FS, s.opts.Dir); !known || free >= uint64(s.opts.MemTableBytes) {
+		if free, _, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path); !known || free >= uint64(s.cfg.MemTableBytes) {
 			s.retryAt.Store(0)
 		}
 	}

@@ -1,4 +1,4 @@
-package engine
+package space
 
 import (
 	"errors"
@@ -7,12 +7,14 @@ import (
 	"os"
 	"runtime"
 
-	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/precheck"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
 )
 
 // Space for a start. A start writes what it replays to tables, and a store that cannot do so can neither start nor be emptied.
@@ -24,54 +26,49 @@ const (
 	reserveFraction = 0.01
 	maxBaseReserve  = 256 << 20
 
-	// startBytes covers the small files of a start, and the unused ends of blocks.
-	startBytes = 512 << 10
-	// keyOverhead is at most what a key takes in a table beyond its bytes in a batch: sequence number, offsets and filter.
-	keyOverhead = 16
 	// manifestBytesPerFile is a generous size of the entry for one table or file of values, without its keys.
 	manifestBytesPerFile = 1 << 10
 )
 
 // reserve keeps the RESERVE file. Its methods run in Open, or under the lock of space.
 type reserve struct {
-	*core
-	wal  *wal
+	cfg  *Config
 	size int64 // of the file
 }
 
 // reserveBytes returns the least size of the RESERVE file on a disk of total bytes, 0 for none.
-func (o *Options) reserveBytes(total uint64) int64 {
+func (l *Limits) reserveBytes(total uint64) int64 {
 	switch {
-	case o.ReserveBytes < 0:
+	case l.ReserveBytes < 0:
 		return 0
-	case o.ReserveBytes > 0:
-		return o.ReserveBytes
+	case l.ReserveBytes > 0:
+		return l.ReserveBytes
 	}
 	return min(int64(reserveFraction*float64(total)), maxBaseReserve)
 }
 
 // reserveFor returns the size of the RESERVE file beside a write-ahead log of so many segments. A replay writes a value at most
 // twice, as a raft entry and as a row. One more segment allows for growth until the next look at the disk.
-func (o *Options) reserveFor(total uint64, segments int) int64 {
-	size := o.reserveBytes(total)
-	if o.ReserveBytes != 0 || size == 0 {
+func (l *Limits) reserveFor(total uint64, segments int) int64 {
+	size := l.reserveBytes(total)
+	if l.ReserveBytes != 0 || size == 0 {
 		return size
 	}
-	return max(size, 2*int64(segments+1)*int64(o.segmentBytes)+startBytes)
+	return max(size, 2*int64(segments+1)*int64(l.SegmentBytes)+wal.StartBytes)
 }
 
 // grow makes or extends the file if the disk has room for that above low. A failure is of no consequence.
 func (r *reserve) grow(free, total, low uint64) {
-	segments, _ := r.wal.usage()
-	if !r.wal.on.Load() {
+	segments, _ := r.cfg.WAL.Usage()
+	if !r.cfg.WAL.On() {
 		segments = compactsched.MaxMemTables // Pebble's logs hold as much as the memtables, and each byte is replayed once
 	}
-	want := r.opts.reserveFor(total, segments)
+	want := r.cfg.reserveFor(total, segments)
 	if want <= r.size || free < uint64(want-r.size)+low {
 		return
 	}
 	// The file bypasses the guard, which would stop the store on a full disk. Its bytes need not be synced, only taken.
-	file, err := storefs.Raw(r.opts.FS).OpenReadWrite(r.path(layout.ReserveName), vfs.WriteCategoryUnspecified)
+	file, err := storefs.Raw(r.cfg.Disk).OpenReadWrite(r.cfg.Dir.File(layout.ReserveName), vfs.WriteCategoryUnspecified)
 	if err != nil {
 		return
 	}
@@ -82,22 +79,22 @@ func (r *reserve) grow(free, total, low uint64) {
 		r.size = want
 		return
 	}
-	r.events.Log(slog.LevelWarn, "the reserve for a start on a full disk is too small", slog.String("error", err.Error()))
+	r.cfg.Events.Log(slog.LevelWarn, "the reserve for a start on a full disk is too small", slog.String("error", err.Error()))
 	if r.size == 0 {
 		if err := r.remove(); err != nil {
-			r.events.Log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
+			r.cfg.Events.Log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
 		}
 	}
 }
 
 func (r *reserve) remove() error {
 	r.size = 0
-	return storefs.IgnoreMissing(storefs.Raw(r.opts.FS).Remove(r.path(layout.ReserveName)))
+	return storefs.IgnoreMissing(storefs.Raw(r.cfg.Disk).Remove(r.cfg.Dir.File(layout.ReserveName)))
 }
 
 // preallocate takes size bytes of the disk without writing them; an error means that this cannot be had here.
 func (r *reserve) preallocate(file vfs.File, size int64) error {
-	if storefs.InMemory(r.opts.FS) || runtime.GOOS != "linux" { // where Preallocate does nothing
+	if storefs.InMemory(r.cfg.Disk) || runtime.GOOS != "linux" { // where Preallocate does nothing
 		return errors.ErrUnsupported
 	}
 	if err := file.Preallocate(0, size); err != nil {
@@ -125,100 +122,92 @@ func fillFile(file vfs.File, from, size int64) error {
 	return nil
 }
 
-// makeRoom runs in Open before anything is written. It refuses a start that cannot get the space that it needs, and otherwise
+// PrepareStart runs in Open before anything is written. It refuses a start that cannot get the space that it needs, and otherwise
 // gives the reserve back if that is necessary. It reports whether space is short.
-func (r *reserve) makeRoom(found *checkedStore) (short bool, err error) {
-	if info, err := storefs.Raw(r.opts.FS).Stat(r.path(layout.ReserveName)); err == nil {
+func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
+	r := &s.reserve
+	if info, err := storefs.Raw(r.cfg.Disk).Stat(r.cfg.Dir.File(layout.ReserveName)); err == nil {
 		r.size = info.Size()
 	} else if !errors.Is(err, os.ErrNotExist) {
 		return false, err
 	}
-	free, total, known := storefs.Usage(r.opts.FS, r.opts.Dir)
-	low, critical := r.opts.thresholds(total)
+	free, total, known := storefs.Usage(r.cfg.Disk, r.cfg.Dir.Path)
+	low, critical := r.cfg.thresholds(total)
 	var plan startPlan
 	if known {
-		if plan, err = planStart(r.core, found, free); err != nil {
+		if plan, err = PlanStart(r.cfg.Dir, found, free); err != nil {
 			return false, err
 		}
 	}
-	if have := free + uint64(r.size) + plan.unused; known && have < plan.need {
-		return true, &OpenError{Code: ExitNoSpace, Dir: r.opts.Dir, Err: fmt.Errorf(
+	if have := free + uint64(r.size) + plan.unused; known && have < plan.Need {
+		return true, &storeerr.OpenError{Code: storeerr.ExitNoSpace, Dir: r.cfg.Dir.Path, Err: fmt.Errorf(
 			"a start needs %d MiB to replay the write-ahead log and can get %d MiB, the reserve included: free at least %d MiB on this disk",
-			wholeMiB(plan.need), have>>20, wholeMiB(plan.need-have))}
+			wal.WholeMiB(plan.Need), have>>20, wal.WholeMiB(plan.Need-have))}
 	}
-	if short = free < low+plan.need; short {
+	if short = free < low+plan.Need; short {
 		for _, name := range plan.leftovers {
-			if err := r.fs.Remove(r.path(name)); err != nil {
+			if err := r.cfg.Dir.Remove(r.cfg.Dir.File(name)); err != nil {
 				return short, err
 			}
 		}
 	}
 	switch {
-	case r.size > 0 && free < max(critical, plan.need):
-		r.events.Log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
-			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.need))
+	case r.size > 0 && free < max(critical, plan.Need):
+		r.cfg.Events.Log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
+			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.Need))
 		err = r.remove()
-	case r.size > r.opts.reserveFor(total, maxSegments+1): // the settings have changed
+	case r.size > r.cfg.reserveFor(total, wal.MaxSegments+1): // the settings have changed
 		err = r.remove()
 	}
 	return short, err
 }
 
-func wholeMiB(bytes uint64) uint64 { return (bytes + 1<<20 - 1) >> 20 }
-
 // startPlan is the space that a start needs, and what it can free beside the reserve.
 type startPlan struct {
-	need      uint64   // an upper bound, which ignores compression
+	Need      uint64   // an upper bound, which ignores compression
 	unused    uint64   // bytes of the leftovers, and of the segments before the checkpoint
 	leftovers []string // tables that the manifest does not list: their job did not finish, or they were about to be deleted
 }
 
-// planStart leaves the write-ahead log out of need if free is so large that it fits in any case.
-func planStart(c *core, found *checkedStore, free uint64) (p startPlan, err error) {
-	names, err := c.fs.List(c.opts.Dir)
+// PlanStart leaves the write-ahead log out of need if free is so large that it fits in any case.
+func PlanStart(dir storefs.Dir, found *precheck.Result, free uint64) (p startPlan, err error) {
+	names, err := dir.List(dir.Path)
 	if err != nil {
 		return p, err
 	}
 	var logged uint64
-	inUse := found.manifest.files()
+	inUse := found.Manifest.Files()
 	for _, name := range names {
-		segment, isSegment := segmentNumber(name)
+		segment, isSegment := wal.SegmentNumber(name)
 		_, numbered := layout.TableNumber(name)
-		leftover := numbered && found.manifest.num != 0 && !inUse[name]
-		if !leftover && (!isSegment || found.logged == nil) {
+		leftover := numbered && found.Manifest.Num != 0 && !inUse[name]
+		if !leftover && (!isSegment || found.Logged == nil) {
 			continue
 		}
-		info, err := c.fs.Stat(c.path(name))
+		info, err := dir.Stat(dir.File(name))
 		if err != nil {
 			return p, err
 		}
 		switch size := uint64(info.Size()); {
 		case leftover:
 			p.unused, p.leftovers = p.unused+size, append(p.leftovers, name)
-		case segment < found.logged.entries.segment():
+		case segment < found.Logged.FirstSegment():
 			p.unused += size
 		default:
 			logged += size
 		}
 	}
 	// Pebble begins a new manifest, which lists all files, and each table with its first and last key.
-	listing := uint64(len(found.manifest.tables)+len(found.manifest.blobs)) * manifestBytesPerFile
-	for _, t := range found.manifest.tables {
-		listing += uint64(len(t.lo) + len(t.hi))
+	listing := uint64(len(found.Manifest.Tables)+len(found.Manifest.Blobs)) * manifestBytesPerFile
+	for _, t := range found.Manifest.Tables {
+		listing += uint64(len(t.Lo) + len(t.Hi))
 	}
-	p.need = startBytes + min(found.manifest.size, listing) + withSlack(found.pebbleLogBytes)
+	p.Need = wal.StartBytes + min(found.Manifest.Size, listing) + wal.WithSlack(found.PebbleLogBytes)
 	const worstGrowth = 8 // of the log on its way into tables, if all its entries are empty
-	if logged == 0 || free >= p.need+worstGrowth*logged {
+	if logged == 0 || free >= p.Need+worstGrowth*logged {
 		return p, nil
 	}
-	var b pebble.Batch
-	err = found.logged.redo(&b, func() error {
-		p.need += withSlack(uint64(b.Len()) + keyOverhead*uint64(b.Count()))
-		b.Reset()
-		return nil
-	})
+	cost, err := found.Logged.Cost()
+	p.Need += cost
 	return p, err
 }
-
-// withSlack adds room for indexes, checksums and footers to the bytes that go into tables.
-func withSlack(bytes uint64) uint64 { return bytes + bytes/32 }

@@ -1,4 +1,4 @@
-package engine
+package wal
 
 import (
 	"encoding/binary"
@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -35,7 +36,7 @@ const (
 	frameHeaderLen = 8 + 4 + 4 + 1 + 1
 
 	// Frames are padded to whole pages on a disk. In memory, where each sync copies the file, they stay small.
-	maxBlock = 4096
+	MaxBlock = 4096
 	memBlock = 64
 
 	partEndOfRecord byte = 0
@@ -45,31 +46,31 @@ const (
 	partBytes       byte = 'b'
 	partReference   byte = 'r'
 
-	checkpointName = "CHECKPOINT"
-	checkpointLen  = 1 + checkpointFieldsLen + layout.CRCLen
+	CheckpointName = "CHECKPOINT"
+	CheckpointLen  = 1 + checkpointFieldsLen + layout.CRCLen
 
 	checkpointFieldsLen = 4 + 4*8
 )
 
-func segmentName(n uint32) string { return fmt.Sprintf("%06d%s", n, layout.SegmentSuffix) }
+func SegmentName(n uint32) string { return fmt.Sprintf("%06d%s", n, layout.SegmentSuffix) }
 
-func segmentNumber(name string) (uint32, bool) {
+func SegmentNumber(name string) (uint32, bool) {
 	digits, ok := strings.CutSuffix(name, layout.SegmentSuffix)
 	n, err := strconv.ParseUint(digits, 10, 32)
-	return uint32(n), ok && err == nil && name == segmentName(uint32(n))
+	return uint32(n), ok && err == nil && name == SegmentName(uint32(n))
 }
 
 // alignedBuffer returns an empty buffer of at least n bytes that begins at a page, as direct I/O wants it.
 func alignedBuffer(n int) []byte {
-	b := make([]byte, n+maxBlock)
-	skip := -int(uintptr(unsafe.Pointer(&b[0]))) & (maxBlock - 1)
+	b := make([]byte, n+MaxBlock)
+	skip := -int(uintptr(unsafe.Pointer(&b[0]))) & (MaxBlock - 1)
 	return b[skip:skip]
 }
 
 // cutShort makes damage of the end of a file in the middle of what was written to it.
 func cutShort(err error) error {
 	if err == nil || errors.Is(err, io.EOF) {
-		return fmt.Errorf("the file is too short: %w", ErrCorrupt)
+		return fmt.Errorf("the file is too short: %w", storeerr.ErrCorrupt)
 	}
 	return err
 }
@@ -81,17 +82,17 @@ type framing struct {
 }
 
 // frameBlock returns the size to which frames are padded on a file system.
-func frameBlock(f *FS) int {
+func frameBlock(f *storefs.FS) int {
 	if storefs.InMemory(f) {
 		return memBlock
 	}
-	return maxBlock
+	return MaxBlock
 }
 
 func (f framing) padded(n int) int { return (n + f.block - 1) / f.block * f.block }
 
 // behind returns where the frame after one of n bytes begins, within the same segment.
-func (f framing) behind(pos walPos, n int) walPos { return pos + walPos(f.padded(n)) }
+func (f framing) behind(pos Pos, n int) Pos { return pos + Pos(f.padded(n)) }
 
 // seal fills in the header and returns the frame with its padding.
 func (f framing) seal(fr frame, last bool) []byte {
@@ -109,7 +110,7 @@ func (f framing) seal(fr frame, last bool) []byte {
 }
 
 // frameAt returns the frame at a position of a segment's bytes, header included; ok is false if none is whole there.
-func (f framing) frameAt(segment []byte, pos walPos) (b []byte, last, ok bool) {
+func (f framing) frameAt(segment []byte, pos Pos) (b []byte, last, ok bool) {
 	if pos.offset()+frameHeaderLen > len(segment) {
 		return nil, false, false
 	}
@@ -129,13 +130,13 @@ type walPart struct {
 	entries []walEntry // without their checksums
 	bytes   []byte
 	length  int // of a reference
-	pos     walPos
+	pos     Pos
 }
 
 // partReader decodes the records of a frame.
 type partReader struct {
 	frame []byte
-	pos   walPos // of the frame
+	pos   Pos // of the frame
 	at    int
 	bad   bool
 	part  walPart
@@ -160,7 +161,7 @@ func (r *partReader) bytes() []byte {
 
 // next returns the part that follows, valid until the next call.
 func (r *partReader) next() (*walPart, error) {
-	p, from := &r.part, r.pos+walPos(r.at)
+	p, from := &r.part, r.pos+Pos(r.at)
 	*p = walPart{kind: r.frame[r.at], entries: p.entries[:0]}
 	r.at++
 	switch p.kind {
@@ -170,7 +171,7 @@ func (r *partReader) next() (*walPart, error) {
 		p.shard, p.index = base.ShardID(r.uvarint()), r.uvarint()
 		for n := r.uvarint(); n > 0 && !r.bad; n-- {
 			if e := r.bytes(); len(e) >= layout.EntryHeaderLen {
-				p.entries = append(p.entries, walEntry{pos: r.pos + walPos(r.at-len(e)), size: uint32(len(e)), term: layout.U64At(e, 2)})
+				p.entries = append(p.entries, walEntry{pos: r.pos + Pos(r.at-len(e)), size: uint32(len(e)), term: layout.U64At(e, 2)})
 			} else {
 				r.bad = true
 			}
@@ -183,13 +184,13 @@ func (r *partReader) next() (*walPart, error) {
 		p.bytes = r.bytes()
 	case partReference:
 		n := r.uvarint()
-		p.length, p.pos = int(n), walPos(r.uvarint())
+		p.length, p.pos = int(n), Pos(r.uvarint())
 		r.bad = r.bad || n > maxReference || p.pos >= from
 	default:
 		r.bad = true
 	}
 	if r.bad || r.at == len(r.frame) {
-		return nil, fmt.Errorf("the record at %s does not follow its layout: %w", from, ErrCorrupt)
+		return nil, fmt.Errorf("the record at %s does not follow its layout: %w", from, storeerr.ErrCorrupt)
 	}
 	return p, nil
 }
@@ -200,11 +201,11 @@ const maxReference = 64 << 20
 // checkpoint is what the CHECKPOINT file says.
 type checkpoint struct {
 	framing
-	entries walPos // a frame: raft entries before it are truncated, or in Pebble's tables
-	redo    walPos // batches before it are in Pebble's tables; those behind it refer to nothing before entries
-	synced  walPos // the log reaches at least this far, and Pebble's tables no further
+	entries Pos // a frame: raft entries before it are truncated, or in Pebble's tables
+	redo    Pos // batches before it are in Pebble's tables; those behind it refer to nothing before entries
+	synced  Pos // the log reaches at least this far, and Pebble's tables no further
 
-	manifest fileEnd // it lists those tables once it reaches this far
+	Manifest FileEnd // it lists those tables once it reaches this far
 }
 
 // before reports whether c was recorded earlier than other.
@@ -223,44 +224,44 @@ func (c *checkpoint) appendFields(b []byte) []byte {
 func checkpointFields(b []byte) checkpoint {
 	return checkpoint{
 		framing: framing{block: int(binary.BigEndian.Uint32(b)), salt: layout.U64At(b, 4)},
-		entries: walPos(layout.U64At(b, 12)), redo: walPos(layout.U64At(b, 20)), synced: walPos(layout.U64At(b, 28)),
+		entries: Pos(layout.U64At(b, 12)), redo: Pos(layout.U64At(b, 20)), synced: Pos(layout.U64At(b, 28)),
 	}
 }
 
 // appendCheckpoint returns the whole file. It is overwritten in place, which needs no free space. Each copy stands in for the other.
 func appendCheckpoint(b []byte, c checkpoint) []byte {
 	one := layout.SealCRC(c.appendFields([]byte{layout.V1}))
-	first := make([]byte, maxBlock)
-	copy(first[copy(first, one):], layout.SealCRC(c.manifest.append(nil)))
+	first := make([]byte, MaxBlock)
+	copy(first[copy(first, one):], layout.SealCRC(c.Manifest.append(nil)))
 	return append(append(b, first...), one...)
 }
 
 // decodeCheckpoint returns the newer one of the copies that are whole.
 func decodeCheckpoint(file []byte) (checkpoint, error) {
-	if len(file) != maxBlock+checkpointLen {
-		return checkpoint{}, fmt.Errorf("%s: %d bytes: %w", checkpointName, len(file), ErrCorrupt)
+	if len(file) != MaxBlock+CheckpointLen {
+		return checkpoint{}, fmt.Errorf("%s: %d bytes: %w", CheckpointName, len(file), storeerr.ErrCorrupt)
 	}
-	c, err := decodeCheckpointCopy(file[:checkpointLen])
-	second, secondErr := decodeCheckpointCopy(file[maxBlock:])
+	c, err := decodeCheckpointCopy(file[:CheckpointLen])
+	second, secondErr := decodeCheckpointCopy(file[MaxBlock:])
 	if secondErr == nil && !errors.Is(err, base.ErrNewer) && (err != nil || c.before(&second) || c.synced < second.synced) {
 		c, err = second, nil
 	}
-	if b, err := layout.OpenCRC(checkpointName, file[checkpointLen:][:fileEndLen+layout.CRCLen]); err == nil {
-		c.manifest = fileEndAt(b, 0)
+	if b, err := layout.OpenCRC(CheckpointName, file[CheckpointLen:][:fileEndLen+layout.CRCLen]); err == nil {
+		c.Manifest = fileEndAt(b, 0)
 	}
 	return c, err
 }
 
 func decodeCheckpointCopy(one []byte) (c checkpoint, err error) {
-	b, err := layout.OpenCRC(checkpointName, one)
+	b, err := layout.OpenCRC(CheckpointName, one)
 	if err == nil {
-		err = layout.Check(checkpointName, b, checkpointLen-layout.CRCLen, true)
+		err = layout.Check(CheckpointName, b, CheckpointLen-layout.CRCLen, true)
 	}
 	if err != nil {
 		return c, err
 	}
-	if c = checkpointFields(b[1:]); c.block <= 0 || c.block > maxBlock || c.entries > c.redo || c.redo > c.synced {
-		return c, fmt.Errorf("%s contradicts itself: %w", checkpointName, ErrCorrupt)
+	if c = checkpointFields(b[1:]); c.block <= 0 || c.block > MaxBlock || c.entries > c.redo || c.redo > c.synced {
+		return c, fmt.Errorf("%s contradicts itself: %w", CheckpointName, storeerr.ErrCorrupt)
 	}
 	return c, nil
 }

@@ -1,32 +1,41 @@
-package engine
+package wal
 
 import (
 	"errors"
 	"sync"
 	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
 // FlushEpoch tells what has reached the tables from what is in memory only. Bytes written while Now was n are in tables
 // once Flushed is above n. It is exact but for commits that a change of memtables overtakes.
 type FlushEpoch struct{ Now, Flushed uint64 }
 
-// flushes follows Pebble's events about memtables: one begins with its own log, and a flush takes all that were complete
+// Flushes follows Pebble's events about memtables: one begins with its own log, and a flush takes all that were complete
 // when it began. It also tells those who wait for a flush that one has failed. Pebble does not: it tries again until one
 // succeeds.
-type flushes struct {
-	*core
+type Flushes struct {
+	state *lifecycle.State
+	db    *pebble.DB
+
 	current, begun, flushed atomic.Uint64 // epochs
 
 	mu      sync.Mutex
 	waiters map[chan error]struct{} // of capacity 1
 }
 
-func (f *flushes) logCreated() { f.current.Add(1) }
-func (f *flushes) flushBegan() { f.begun.Store(f.current.Load()) }
-func (f *flushes) flushEnded() { f.flushed.Store(f.begun.Load()) }
+// NewFlushes returns a Flushes. Checkpoints.Attach gives it the database.
+func NewFlushes(state *lifecycle.State) *Flushes { return &Flushes{state: state} }
 
-// flushFailed runs under Pebble's locks.
-func (f *flushes) flushFailed(err error) {
+func (f *Flushes) LogCreated() { f.current.Add(1) }
+func (f *Flushes) FlushBegan() { f.begun.Store(f.current.Load()) }
+func (f *Flushes) FlushEnded() { f.flushed.Store(f.begun.Load()) }
+
+// FlushFailed runs under Pebble's locks.
+func (f *Flushes) FlushFailed(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for ch := range f.waiters {
@@ -37,17 +46,17 @@ func (f *flushes) flushFailed(err error) {
 	}
 }
 
-// FlushEpoch returns the present one.
-func (f *flushes) FlushEpoch() FlushEpoch {
+// Epoch returns the present one.
+func (f *Flushes) Epoch() FlushEpoch {
 	flushed := f.flushed.Load() // first, so that it is never above now
 	return FlushEpoch{Now: f.current.Load(), Flushed: flushed}
 }
 
-// flush writes the memtable to tables, or says why that cannot be done now.
-func (f *flushes) flush() error { return f.flushUntil(f.state.Closing()) }
+// Flush writes the memtable to tables, or says why that cannot be done now.
+func (f *Flushes) Flush() error { return f.flushUntil(f.state.Closing()) }
 
 // flushUntil is flush that gives up when closing is closed.
-func (f *flushes) flushUntil(closing <-chan struct{}) error {
+func (f *Flushes) flushUntil(closing <-chan struct{}) error {
 	failed := f.wait()
 	defer f.unwait(failed)
 	done, err := f.db.AsyncFlush()
@@ -66,7 +75,7 @@ func (f *flushes) flushUntil(closing <-chan struct{}) error {
 	}
 }
 
-func (f *flushes) wait() chan error {
+func (f *Flushes) wait() chan error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.waiters == nil {
@@ -77,7 +86,7 @@ func (f *flushes) wait() chan error {
 	return ch
 }
 
-func (f *flushes) unwait(ch chan error) {
+func (f *Flushes) unwait(ch chan error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	delete(f.waiters, ch)

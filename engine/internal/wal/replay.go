@@ -1,4 +1,4 @@
-package engine
+package wal
 
 import (
 	"errors"
@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -25,26 +26,26 @@ import (
 // replayBatchBytes is how much is redone in one batch. Nothing reads meanwhile, and a crash redoes it all.
 const replayBatchBytes = 1 << 20
 
-// replay reads the log that an earlier life has left.
-type replay struct {
-	*core
+// Replay reads the log that an earlier life has left.
+type Replay struct {
+	Files
 	checkpoint
-	end     walPos // behind the last whole frame
+	end     Pos    // behind the last whole frame
 	segment []byte // the one at hand
 
 	secondDamaged bool // the second copy in CHECKPOINT does not check
 }
 
-// listSegments returns the sizes of the segments in the directory.
-func listSegments(c *core) (map[uint32]int64, error) {
-	names, err := c.fs.List(c.opts.Dir)
+// ListSegments returns the sizes of the segments in the directory.
+func ListSegments(dir storefs.Dir) (map[uint32]int64, error) {
+	names, err := dir.List(dir.Path)
 	if err != nil {
 		return nil, err
 	}
 	sizes := make(map[uint32]int64)
 	for _, name := range names {
-		if n, ok := segmentNumber(name); ok {
-			info, err := c.fs.Stat(c.path(name))
+		if n, ok := SegmentNumber(name); ok {
+			info, err := dir.Stat(dir.File(name))
 			if err != nil {
 				return nil, err
 			}
@@ -54,50 +55,50 @@ func listSegments(c *core) (map[uint32]int64, error) {
 	return sizes, nil
 }
 
-// checkWAL finds the end of the log. A frame that does not check is a torn write only if nothing says that it was synced:
+// Check finds the end of the log. A frame that does not check is a torn write only if nothing says that it was synced:
 // no later frame, not the checkpoint, and not the one that the witness has seen.
-func checkWAL(c *core, seen *checkpoint) (r *replay, err error) {
+func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 	defer func() {
 		if err != nil {
 			err = fmt.Errorf("write-ahead log: %w", err)
 		}
 	}()
-	r = &replay{core: c}
-	b, err := storefs.ReadFile(c.fs, c.path(checkpointName))
+	r = &Replay{Files: files}
+	b, err := storefs.ReadFile(r.Dir, r.Dir.File(CheckpointName))
 	if errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("%s is gone: %w", checkpointName, ErrCorrupt)
+		return nil, fmt.Errorf("%s is gone: %w", CheckpointName, storeerr.ErrCorrupt)
 	}
 	if err == nil {
 		r.checkpoint, err = decodeCheckpoint(b)
 	}
 	if err == nil && r.before(seen) {
-		err = fmt.Errorf("%s is an old copy: it begins the log at %s, and a later one at %s: %w", checkpointName, r.checkpoint.redo, seen.redo, ErrCorrupt)
+		err = fmt.Errorf("%s is an old copy: it begins the log at %s, and a later one at %s: %w", CheckpointName, r.checkpoint.redo, seen.redo, storeerr.ErrCorrupt)
 	}
 	if err == nil {
-		_, secondErr := decodeCheckpointCopy(b[maxBlock:])
+		_, secondErr := decodeCheckpointCopy(b[MaxBlock:])
 		r.synced, r.secondDamaged = max(r.synced, seen.synced), secondErr != nil
-		r.end, err = r.eachFrame(func([]byte, walPos) error { return nil })
+		r.end, err = r.eachFrame(func([]byte, Pos) error { return nil })
 	}
 	if err != nil {
 		return nil, err
 	}
 	if r.end < r.synced {
-		return nil, fmt.Errorf("the frame at %s is damaged or gone, though all was synced up to %s: %w", r.end, r.synced, ErrCorrupt)
+		return nil, fmt.Errorf("the frame at %s is damaged or gone, though all was synced up to %s: %w", r.end, r.synced, storeerr.ErrCorrupt)
 	}
-	sizes, err := listSegments(c)
+	sizes, err := ListSegments(r.Dir)
 	if err != nil {
 		return nil, err
 	}
 	for n := range sizes {
-		if n < r.end.segment() {
+		if n < r.end.Segment() {
 			continue
 		}
 		if err := r.load(n); err != nil {
 			return nil, err
 		}
-		for pos := max(r.end, posOf(n, 0)); pos.offset() < len(r.segment); pos += walPos(r.block) {
+		for pos := max(r.end, posOf(n, 0)); pos.offset() < len(r.segment); pos += Pos(r.block) {
 			if _, _, ok := r.frameAt(r.segment, pos); ok {
-				return nil, fmt.Errorf("the frame at %s is damaged, which had been synced before the one at %s: %w", r.end, pos, ErrCorrupt)
+				return nil, fmt.Errorf("the frame at %s is damaged, which had been synced before the one at %s: %w", r.end, pos, storeerr.ErrCorrupt)
 			}
 		}
 	}
@@ -105,10 +106,10 @@ func checkWAL(c *core, seen *checkpoint) (r *replay, err error) {
 }
 
 // load reads a segment.
-func (r *replay) load(n uint32) error {
-	file, err := r.fs.Open(r.path(segmentName(n)))
+func (r *Replay) load(n uint32) error {
+	file, err := r.Dir.Open(r.Dir.File(SegmentName(n)))
 	if errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("%s is gone: %w", segmentName(n), ErrCorrupt)
+		return fmt.Errorf("%s is gone: %w", SegmentName(n), storeerr.ErrCorrupt)
 	} else if err != nil {
 		return err
 	}
@@ -121,9 +122,9 @@ func (r *replay) load(n uint32) error {
 }
 
 // eachFrame calls f for the whole frames from the checkpoint on, and returns the position behind them.
-func (r *replay) eachFrame(f func(frame []byte, pos walPos) error) (walPos, error) {
+func (r *Replay) eachFrame(f func(frame []byte, pos Pos) error) (Pos, error) {
 	pos := r.entries
-	err := r.load(pos.segment())
+	err := r.load(pos.Segment())
 	for err == nil {
 		b, last, ok := r.frameAt(r.segment, pos)
 		if !ok {
@@ -133,23 +134,23 @@ func (r *replay) eachFrame(f func(frame []byte, pos walPos) error) (walPos, erro
 			break
 		}
 		if pos = r.behind(pos, len(b)); last {
-			pos = posOf(pos.segment()+1, 0)
-			err = r.load(pos.segment())
+			pos = posOf(pos.Segment()+1, 0)
+			err = r.load(pos.Segment())
 		}
 	}
 	return pos, err
 }
 
-// redo writes what the log adds to Pebble's tables into a batch, and calls full whenever that is large, and at the end.
-func (r *replay) redo(into *pebble.Batch, full func() error) error {
-	logs, values := make(recentLogs), segmentReader{core: r.core}
+// Redo writes what the log adds to Pebble's tables into a batch, and calls full whenever that is large, and at the end.
+func (r *Replay) Redo(into *pebble.Batch, full func() error) error {
+	logs, values := make(recentLogs), segmentReader{Files: r.Files}
 	defer values.close()
 	var repr []byte
 	var one pebble.Batch
-	_, err := r.eachFrame(func(frame []byte, pos walPos) error {
+	_, err := r.eachFrame(func(frame []byte, pos Pos) error {
 		parts := partReader{frame: frame, pos: pos, at: frameHeaderLen}
 		for parts.at < len(frame) {
-			wanted := pos+walPos(parts.at) >= r.checkpoint.redo
+			wanted := pos+Pos(parts.at) >= r.checkpoint.redo
 			p, err := parts.next()
 			switch {
 			case err != nil:
@@ -163,7 +164,7 @@ func (r *replay) redo(into *pebble.Batch, full func() error) error {
 			case p.kind == partBytes:
 				repr = append(repr, p.bytes...)
 			case p.kind == partReference:
-				repr, err = r.appendValue(repr, p, pos.segment(), &values)
+				repr, err = r.appendValue(repr, p, pos.Segment(), &values)
 			case len(repr) > 0:
 				if err = errors.Join(one.SetRepr(repr), into.Apply(&one, nil)); err == nil && into.Len() >= replayBatchBytes {
 					err = full()
@@ -177,7 +178,7 @@ func (r *replay) redo(into *pebble.Batch, full func() error) error {
 		return nil
 	})
 	if err == nil {
-		err = readSpilled(r.core, logs.before(math.MaxUint64), func(some []spilled) error {
+		err = readSpilled(r.Files, logs.before(math.MaxUint64), func(some []spilled) error {
 			return errors.Join(setSpilled(into, some), full())
 		})
 	}
@@ -191,9 +192,9 @@ func (r *replay) redo(into *pebble.Batch, full func() error) error {
 }
 
 // enter adds entries of the segment at hand to the index.
-func (r *replay) enter(logs recentLogs, p *walPart) error {
+func (r *Replay) enter(logs recentLogs, p *walPart) error {
 	if len(p.entries) == 0 {
-		return fmt.Errorf("no entries for %s: %w", p.shard, ErrCorrupt)
+		return fmt.Errorf("no entries for %s: %w", p.shard, storeerr.ErrCorrupt)
 	}
 	l, err := logs.replaceFrom(p.shard, p.index)
 	if err != nil {
@@ -207,23 +208,37 @@ func (r *replay) enter(logs recentLogs, p *walPart) error {
 }
 
 // appendValue appends the bytes that a part refers to. They are in a frame that has been checked.
-func (r *replay) appendValue(repr []byte, p *walPart, segment uint32, values *segmentReader) ([]byte, error) {
-	if p.pos < r.entries || p.pos.segment() == segment && p.pos.offset()+p.length > len(r.segment) {
-		return nil, fmt.Errorf("a value at %s lies outside the log: %w", p.pos, ErrCorrupt)
+func (r *Replay) appendValue(repr []byte, p *walPart, segment uint32, values *segmentReader) ([]byte, error) {
+	if p.pos < r.entries || p.pos.Segment() == segment && p.pos.offset()+p.length > len(r.segment) {
+		return nil, fmt.Errorf("a value at %s lies outside the log: %w", p.pos, storeerr.ErrCorrupt)
 	}
-	if p.pos.segment() == segment {
+	if p.pos.Segment() == segment {
 		return append(repr, r.segment[p.pos.offset():][:p.length]...), nil
 	}
 	repr = slices.Grow(repr, p.length)[:len(repr)+p.length]
 	return repr, values.readAt(repr[len(repr)-p.length:], p.pos)
 }
 
-// secureWAL makes a log that has been checked durable to its end. On a disk that is short of space it deletes the segments
+// Cost returns an upper bound of the table bytes that replaying the log would write.
+func (r *Replay) Cost() (bytes uint64, err error) {
+	var b pebble.Batch
+	err = r.Redo(&b, func() error {
+		bytes += WithSlack(uint64(b.Len()) + keyOverhead*uint64(b.Count()))
+		b.Reset()
+		return nil
+	})
+	return bytes, err
+}
+
+// FirstSegment returns the number of the oldest segment that the replay needs.
+func (r *Replay) FirstSegment() uint32 { return r.entries.Segment() }
+
+// Secure makes a log that has been checked durable to its end. On a disk that is short of space it deletes the segments
 // that were kept for reuse, since the replay needs room for tables.
-func (e *Engine) secureWAL(r *replay, short bool) error {
+func (c *Checkpoints) Secure(r *Replay, short bool) error {
 	// The last frame may be the only one in its segment, or the last of the one before.
-	for n := max(r.entries.segment(), r.end.segment()-1); n <= r.end.segment(); n++ {
-		file, err := e.fs.OpenReadWrite(e.path(segmentName(n)), vfs.WriteCategoryUnspecified)
+	for n := max(r.entries.Segment(), r.end.Segment()-1); n <= r.end.Segment(); n++ {
+		file, err := c.cfg.Dir.OpenReadWrite(c.cfg.Dir.File(SegmentName(n)), vfs.WriteCategoryUnspecified)
 		if err != nil {
 			return err
 		}
@@ -231,42 +246,42 @@ func (e *Engine) secureWAL(r *replay, short bool) error {
 			return err
 		}
 	}
-	c := r.checkpoint
-	c.synced = r.end
-	e.checkpoints.file.Lock()
-	defer e.checkpoints.file.Unlock()
-	e.checkpoints.file.secondDamaged = r.secondDamaged
-	if err := e.checkpoints.recordLocked(c); err != nil || !short {
+	next := r.checkpoint
+	next.synced = r.end
+	c.file.Lock()
+	defer c.file.Unlock()
+	c.file.secondDamaged = r.secondDamaged
+	if err := c.recordLocked(next); err != nil || !short {
 		return err
 	}
-	sizes, err := listSegments(&e.core)
+	sizes, err := ListSegments(c.cfg.Dir)
 	for n := range sizes {
-		if n < r.entries.segment() {
-			err = errors.Join(err, e.fs.Remove(e.path(segmentName(n))))
+		if n < r.entries.Segment() {
+			err = errors.Join(err, c.cfg.Dir.Remove(c.cfg.Dir.File(SegmentName(n))))
 		}
 	}
 	return err
 }
 
-// recoverWAL brings a log that has been secured into Pebble's tables.
-func (e *Engine) recoverWAL(r *replay) error {
+// Recover brings a log that has been secured into Pebble's tables.
+func (c *Checkpoints) Recover(r *Replay) error {
 	if r.end == r.entries {
 		return nil
 	}
-	start := e.state.Now()
-	b, bytes := e.db.NewBatch(), 0
+	start := c.cfg.State.Now()
+	b, bytes := c.db.NewBatch(), 0
 	defer b.Close()
-	err := r.redo(b, func() error {
+	err := r.Redo(b, func() error {
 		defer b.Reset()
 		bytes += b.Len()
-		return errors.Join(e.db.Apply(b, pebble.NoSync), e.state.Failure())
+		return errors.Join(c.db.Apply(b, pebble.NoSync), c.cfg.State.Failure())
 	})
 	if err == nil {
-		err = e.flushes.flush()
+		err = c.flushes.Flush()
 	}
 	if err == nil {
-		e.events.Log(slog.LevelInfo, "write-ahead log replayed", slog.Int("segments", int(r.end.segment()-r.entries.segment())+1),
-			slog.Int("bytes", bytes), slog.Duration("took", e.state.Now()-start))
+		c.cfg.Events.Log(slog.LevelInfo, "write-ahead log replayed", slog.Int("segments", int(r.end.Segment()-r.entries.Segment())+1),
+			slog.Int("bytes", bytes), slog.Duration("took", c.cfg.State.Now()-start))
 	}
 	return err
 }

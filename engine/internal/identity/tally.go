@@ -1,4 +1,4 @@
-package engine
+package identity
 
 import (
 	"errors"
@@ -12,17 +12,17 @@ import (
 
 // RaiseTally adds one to the store's own tally, in a life with this id, and returns it once durable: only then may others
 // be told. It stays as it is while the cluster has members that do not know the record.
-func (r *identRecord) RaiseTally(life uint64) (t Tally, err error) {
-	err = r.change(func(id *Ident, b *Batch) (bool, error) {
+func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
+	err = r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
 			return false, errors.New("raise tally: the store has no ident yet")
 		}
 		t = id.TallyOf(id.Store)
-		if !r.e.opts.Gate.Allows(clusterversion.V2) {
+		if !r.cfg.Gate.Allows(clusterversion.V2) {
 			return false, nil
 		}
 		if n := len(t.Lives); n == 0 || t.Lives[n-1].ID != life {
-			t.Lives = append(slices.Clone(t.Lives[max(0, n+1-layout.MaxLives):]), Life{ID: life, From: t.Count})
+			t.Lives = append(slices.Clone(t.Lives[max(0, n+1-layout.MaxLives):]), layout.Life{ID: life, From: t.Count})
 		}
 		t.Count++
 		setTally(id, b, t)
@@ -33,11 +33,11 @@ func (r *identRecord) RaiseTally(life uint64) (t Tally, err error) {
 
 // RecordTally keeps the tally that another store has told, if it is higher than the one on record. It does not wait for a
 // sync, nor cause one: the next one, which a log that works or is probed has within a second, makes it durable.
-func (r *identRecord) RecordTally(t Tally) error {
-	if !r.e.opts.Gate.Allows(clusterversion.V2) {
+func (r *Records) RecordTally(t layout.Tally) error {
+	if !r.cfg.Gate.Allows(clusterversion.V2) {
 		return nil
 	}
-	b := r.e.NewBatch()
+	b := r.cfg.Batches.Get()
 	defer b.Close()
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -48,13 +48,13 @@ func (r *identRecord) RecordTally(t Tally) error {
 	case t.Count <= id.TallyOf(t.Store).Count:
 		return nil
 	}
-	setTally(id, b, t)
-	return r.e.Commit(b, false)
+	setTally(id, batch.Raw(b), t)
+	return r.cfg.CommitUnsynced(b)
 }
 
 // setTally puts a tally into the batch and into memory. The list is replaced, never changed: Ident hands it out.
-func setTally(id *Ident, b *Batch, t Tally) {
-	batch.Raw(b).SetRecord(layout.TallyKey(t.Store), layout.AppendTally(nil, &t))
+func setTally(id *layout.Ident, b *batch.Writes, t layout.Tally) {
+	b.SetRecord(layout.TallyKey(t.Store), layout.AppendTally(nil, &t))
 	i, found := layout.FindTally(id.Tallies, t.Store)
 	all := slices.Clone(id.Tallies)
 	if found {

@@ -1,4 +1,4 @@
-package engine
+package wal
 
 import (
 	"cmp"
@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Checkpoints give up the oldest segments of the write-ahead log (rule D2). Spill: the raft entries that still live in them
@@ -29,15 +30,15 @@ import (
 // spillBytes is about how much one batch of a spill holds. Commits wait while it enters the memtable.
 const spillBytes = 256 << 10
 
-// checkpoints is the part of an engine that keeps the log short.
-type checkpoints struct {
-	*core
-	wal     *wal
-	flushes *flushes
-	witness *witness
+// Checkpoints is the part of an engine that keeps the log short.
+type Checkpoints struct {
+	cfg     *Config
+	db      *pebble.DB
+	wal     *Log
+	flushes *Flushes
+	witness *Witness
 	depth   *compactsched.BlobDepth // it follows the same flushes
-	wake    chan struct{}
-	joined  chan struct{} // nil unless the goroutine runs
+	joined  chan struct{}           // nil unless the goroutine runs
 
 	flushedSeq atomic.Uint64 // Pebble's tables have all up to this sequence number
 	flushEnd   atomic.Uint64 // walPos: the flush under way has nothing beyond it
@@ -56,30 +57,25 @@ type checkpoints struct {
 
 // checkpointMark is a checkpoint that holds once Pebble has flushed seq.
 type checkpointMark struct {
-	entries, redo walPos
+	entries, redo Pos
 	seq           uint64
 }
 
-func (c *checkpoints) init(e *Engine) {
-	c.core, c.wal, c.flushes, c.wake = &e.core, &e.wal, &e.flushes, make(chan struct{}, 1)
-	c.depth, c.witness = e.blobDepth, &e.witness
-	c.witness.core, c.witness.wake = &e.core, make(chan struct{}, 1)
-	w := c.wal
-	w.core, w.files, w.rotated = &e.core, e.fs, c.signal
-	w.mu.logs, w.mu.sizes = make(recentLogs), make(map[uint32]int64)
+// NewCheckpoints returns the checkpoints of a log. It updates depth with the size of the store after each flush.
+func NewCheckpoints(log *Log, flushes *Flushes, witness *Witness, depth *compactsched.BlobDepth) *Checkpoints {
+	return &Checkpoints{cfg: &log.cfg, wal: log, flushes: flushes, witness: witness, depth: depth}
 }
 
-func (c *checkpoints) signal() {
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
-}
+// Attach supplies the database once Pebble has opened it. Until then only Begin, Secure and the event hooks may be called.
+func (c *Checkpoints) Attach(db *pebble.DB) { c.db, c.flushes.db = db, db }
 
-// begin starts the log anew, behind all segments that there are. Whatever they hold is in Pebble's tables by now.
-func (c *checkpoints) begin() error {
+// Wait returns when the goroutine has ended, which it does when the engine closes or fails.
+func (c *Checkpoints) Wait() { <-c.joined }
+
+// Begin starts the log anew, behind all segments that there are. Whatever they hold is in Pebble's tables by now.
+func (c *Checkpoints) Begin() error {
 	w := c.wal
-	sizes, err := listSegments(c.core)
+	sizes, err := ListSegments(c.cfg.Dir)
 	if err != nil {
 		return err
 	}
@@ -88,12 +84,12 @@ func (c *checkpoints) begin() error {
 		n = max(n, have+1)
 	}
 	start := posOf(n, 0)
-	w.framing = framing{block: frameBlock(c.opts.FS), salt: rand.Uint64()}
+	w.framing = framing{block: frameBlock(c.cfg.Disk), salt: rand.Uint64()}
 	w.mu.Lock()
 	w.mu.sizes, w.mu.free, w.mu.first, w.mu.open = sizes, nil, n, frame{pos: start}
 	w.mu.Unlock()
 	w.synced.Store(uint64(start))
-	if err := w.closeFile(); err != nil { // of a try that has failed
+	if err := w.CloseFile(); err != nil { // of a try that has failed
 		return err
 	}
 	w.writer.Lock()
@@ -107,44 +103,44 @@ func (c *checkpoints) begin() error {
 	if err := c.recordLocked(checkpoint{framing: w.framing, entries: start, redo: start, synced: start}); err != nil {
 		return err
 	}
-	if err := storefs.SyncDir(c.fs, c.opts.Dir); err != nil {
+	if err := storefs.SyncDir(c.cfg.Dir, c.cfg.Dir.Path); err != nil {
 		return err
 	}
 	return w.release(n, c.freeSegments())
 }
 
-func (c *checkpoints) freeSegments() int {
-	if c.spaceIsLow() {
+func (c *Checkpoints) freeSegments() int {
+	if c.cfg.SpaceIsLow() {
 		return 0
 	}
-	return freeSegments
+	return FreeSegments
 }
 
-// switchOver moves a running store from Pebble's log to the one that begin has made. Pebble closes and syncs its log with the
+// SwitchOver moves a running store from Pebble's log to the one that begin has made. Pebble closes and syncs its log with the
 // memtable, so a crash from here on replays that log first and ours behind it.
-func (c *checkpoints) switchOver() error {
+func (c *Checkpoints) SwitchOver() error {
 	w := c.wal
-	w.commits.Lock()
-	defer w.commits.Unlock()
+	w.Commits.Lock()
+	defer w.Commits.Unlock()
 	w.on.Store(true)
 	if _, err := c.db.AsyncFlush(); err != nil {
 		return err
 	}
-	c.events.Log(slog.LevelInfo, "the store writes a write-ahead log of its own from now on")
+	c.cfg.Events.Log(slog.LevelInfo, "the store writes a write-ahead log of its own from now on")
 	return nil
 }
 
-// flushBegan and flushEnded run under Pebble's locks.
-func (c *checkpoints) flushBegan() { c.flushEnd.Store(uint64(c.wal.end())) }
+// FlushBegan and flushEnded run under Pebble's locks.
+func (c *Checkpoints) FlushBegan() { c.flushEnd.Store(uint64(c.wal.End())) }
 
-func (c *checkpoints) flushEnded(tables []pebble.TableInfo) {
+func (c *Checkpoints) FlushEnded(tables []pebble.TableInfo) {
 	for i := range tables {
 		c.noteFlushed(uint64(tables[i].LargestSeqNum))
 	}
-	c.signal()
+	ctxutil.Poke(c.wal.wake)
 }
 
-func (c *checkpoints) noteFlushed(seq uint64) {
+func (c *Checkpoints) noteFlushed(seq uint64) {
 	for {
 		if old := c.flushedSeq.Load(); seq <= old || c.flushedSeq.CompareAndSwap(old, seq) {
 			return
@@ -152,16 +148,16 @@ func (c *checkpoints) noteFlushed(seq uint64) {
 	}
 }
 
-// beforeTable keeps rule D1: Pebble creates no table before the log holds what may be in it. CHECKPOINT then says so, for a
+// BeforeTable keeps rule D1: Pebble creates no table before the log holds what may be in it. CHECKPOINT then says so, for a
 // start that finds the log shorter: a replay of too little over newer tables would mix two moments.
-func (c *checkpoints) beforeTable() {
-	if pos := walPos(c.flushEnd.Load()); pos != 0 && c.wal.on.Load() {
+func (c *Checkpoints) BeforeTable() {
+	if pos := Pos(c.flushEnd.Load()); pos != 0 && c.wal.on.Load() {
 		c.record(checkpointMark{}, pos)
 	}
 }
 
 // record makes the log durable up to pos, and writes that and the mark to CHECKPOINT, unless it has them.
-func (c *checkpoints) record(m checkpointMark, pos walPos) {
+func (c *Checkpoints) record(m checkpointMark, pos Pos) {
 	c.wal.syncTo(pos)
 	c.file.Lock()
 	defer c.file.Unlock()
@@ -169,19 +165,19 @@ func (c *checkpoints) record(m checkpointMark, pos walPos) {
 	if m.entries <= next.entries && m.redo <= next.redo && pos <= next.synced {
 		return
 	}
-	next.entries, next.redo, next.synced = max(next.entries, m.entries), max(next.redo, m.redo), walPos(c.wal.synced.Load())
+	next.entries, next.redo, next.synced = max(next.entries, m.entries), max(next.redo, m.redo), Pos(c.wal.synced.Load())
 	if err := c.recordLocked(next); err != nil {
-		c.state.Fail(err)
+		c.cfg.State.Fail(err)
 	}
 }
 
 // recordLocked writes the two copies one after the other, so that a write that a power loss destroys leaves one of them whole.
-func (c *checkpoints) recordLocked(next checkpoint) error {
-	next.manifest = c.witness.manifestEnd()
-	file, err := c.fs.OpenReadWrite(c.path(checkpointName), vfs.WriteCategoryUnspecified)
+func (c *Checkpoints) recordLocked(next checkpoint) error {
+	next.Manifest = c.witness.manifestEnd()
+	file, err := c.cfg.Dir.OpenReadWrite(c.cfg.Dir.File(CheckpointName), vfs.WriteCategoryUnspecified)
 	if err == nil {
 		b := appendCheckpoint(nil, next)
-		copies := []struct{ from, to int }{{0, maxBlock}, {maxBlock, len(b)}}
+		copies := []struct{ from, to int }{{0, MaxBlock}, {MaxBlock, len(b)}}
 		if c.file.secondDamaged {
 			slices.Reverse(copies)
 		}
@@ -194,35 +190,35 @@ func (c *checkpoints) recordLocked(next checkpoint) error {
 	}
 	if err == nil {
 		c.witness.checkpointWritten(next)
-		err = c.state.Failure() // the guard has made a success of it
+		err = c.cfg.State.Failure() // the guard has made a success of it
 	}
 	if err != nil {
-		return fmt.Errorf("write %s: %w", checkpointName, err)
+		return fmt.Errorf("write %s: %w", CheckpointName, err)
 	}
 	c.file.checkpoint, c.file.secondDamaged = next, false
 	return nil
 }
 
-func (c *checkpoints) start() {
+func (c *Checkpoints) Start() {
 	c.joined = make(chan struct{})
 	go c.run()
 }
 
-func (c *checkpoints) run() {
+func (c *Checkpoints) run() {
 	defer close(c.joined)
 	var forced forcedFlush
 	for last := false; !last; {
 		select {
-		case <-c.wake:
+		case <-c.wal.wake:
 		case <-c.witness.wake:
-			c.witness.recordLogs(c.wal)
+			c.witness.RecordLogs(c.wal)
 			continue
 		case <-forced.done:
 			c.noteFlushed(forced.seq)
 			forced = forcedFlush{}
-		case <-c.state.Closing():
+		case <-c.cfg.State.Closing():
 			last = true // one more poll, so that the next start does not redo what is flushed
-		case <-c.state.Failed():
+		case <-c.cfg.State.Failed():
 			return
 		}
 		c.depth.Follow(c.db.Metrics())
@@ -230,7 +226,7 @@ func (c *checkpoints) run() {
 			continue
 		}
 		if err := c.poll(&forced); err != nil {
-			c.state.Fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
+			c.cfg.State.Fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
 		}
 	}
 }
@@ -243,16 +239,16 @@ type forcedFlush struct {
 }
 
 // poll adds a mark, which leaves behind the segments that have grown old, and records the marks that have been flushed.
-func (c *checkpoints) poll(forced *forcedFlush) (err error) {
+func (c *Checkpoints) poll(forced *forcedFlush) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	current := walPos(c.wal.synced.Load()).segment()
+	current := Pos(c.wal.synced.Load()).Segment()
 	c.file.Lock()
 	from := c.file.entries
 	c.file.Unlock()
-	behind := c.flushesAreBehind() // the end of a flush brings another poll
+	behind := c.FlushesAreBehind() // the end of a flush brings another poll
 	entries := max(posOf(current-min(current, keptSegments), 0), from, c.mu.newest.entries)
-	if !behind && (entries > c.mu.newest.entries || c.wal.end() > c.mu.newest.redo) {
+	if !behind && (entries > c.mu.newest.entries || c.wal.End() > c.mu.newest.redo) {
 		if err := c.markLocked(entries); err != nil {
 			return err
 		}
@@ -262,7 +258,7 @@ func (c *checkpoints) poll(forced *forcedFlush) (err error) {
 		from = c.mu.marks[done].entries
 		done++
 	}
-	if current-from.segment() >= forcedSegments && forced.done == nil && !behind && !c.state.IsClosing() {
+	if current-from.Segment() >= ForcedSegments && forced.done == nil && !behind && !c.cfg.State.IsClosing() {
 		forced.seq = c.mu.newest.seq
 		if forced.done, err = c.db.AsyncFlush(); err != nil {
 			return err
@@ -271,49 +267,49 @@ func (c *checkpoints) poll(forced *forcedFlush) (err error) {
 	return c.settleLocked(done)
 }
 
-// flushesAreBehind reports whether Pebble might hold the next write, and Close with it.
-func (c *checkpoints) flushesAreBehind() bool {
-	return c.db.Metrics().MemTable.Size >= uint64((compactsched.MaxMemTables-1)*c.opts.MemTableBytes)
+// FlushesAreBehind reports whether Pebble might hold the next write, and Close with it.
+func (c *Checkpoints) FlushesAreBehind() bool {
+	return c.db.Metrics().MemTable.Size >= uint64((compactsched.MaxMemTables-1)*c.cfg.MemTableBytes)
 }
 
-// finish takes the checkpoint of an orderly stop, after which the tables hold everything and no start reads the log (rule D4).
+// Finish takes the checkpoint of an orderly stop, after which the tables hold everything and no start reads the log (rule D4).
 // Commits and the goroutine have ended. If the checkpoint cannot be taken, the next start replays the log as after a crash.
-func (c *checkpoints) finish() {
-	if c.state.Stopped() {
+func (c *Checkpoints) Finish() {
+	if c.cfg.State.Stopped() {
 		return
 	}
-	if err := c.emptyLog(); err != nil && !c.state.Stopped() {
-		c.events.Log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log", slog.String("reason", storeerr.OneLine(err.Error())))
+	if err := c.emptyLog(); err != nil && !c.cfg.State.Stopped() {
+		c.cfg.Events.Log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log", slog.String("reason", storeerr.OneLine(err.Error())))
 	}
 }
 
-func (c *checkpoints) emptyLog() error {
+func (c *Checkpoints) emptyLog() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	own := c.wal.on.Load()
 	c.file.Lock()
-	empty := own && c.wal.end() == c.file.entries
+	empty := own && c.wal.End() == c.file.entries
 	c.file.Unlock()
 	if empty {
 		return nil
 	}
-	need := startBytes + withSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes())
-	if free, _, _ := storefs.Usage(c.opts.FS, c.opts.Dir); free < need {
-		return fmt.Errorf("it may need %d MiB, and %d MiB are free", wholeMiB(need), free>>20)
+	need := StartBytes + WithSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes())
+	if free, _, _ := storefs.Usage(c.cfg.Disk, c.cfg.Dir.Path); free < need {
+		return fmt.Errorf("it may need %d MiB, and %d MiB are free", WholeMiB(need), free>>20)
 	}
 	// Pebble repeats a failed flush for ever and holds writes meanwhile, so nothing is written while flushes are behind.
 	failed := c.flushes.wait()
 	defer c.flushes.unwait(failed)
 	pace := func() error {
-		for !c.state.Stopped() && c.flushesAreBehind() {
+		for !c.cfg.State.Stopped() && c.FlushesAreBehind() {
 			select {
-			case <-c.wake:
+			case <-c.wal.wake:
 			case err := <-failed:
 				return err
-			case <-c.state.Failed():
+			case <-c.cfg.State.Failed():
 			}
 		}
-		if err := c.state.Failure(); err != nil {
+		if err := c.cfg.State.Failure(); err != nil {
 			return err
 		}
 		// Only a compaction ends a stall at compactsched.MaxSublevels, and a stop begins none. Each flush in flight may add a sublevel.
@@ -323,8 +319,8 @@ func (c *checkpoints) emptyLog() error {
 		return nil
 	}
 	if own {
-		c.wal.syncTo(c.wal.end())
-		end := walPos(c.wal.synced.Load())
+		c.wal.syncTo(c.wal.End())
+		end := Pos(c.wal.synced.Load())
 		if err := c.spill(end, pace); err != nil {
 			return err
 		}
@@ -341,66 +337,66 @@ func (c *checkpoints) emptyLog() error {
 	return c.settleLocked(len(c.mu.marks))
 }
 
-// flushAll brings everything that has been committed into Pebble's tables, and sees to it that no start replays any of it. An
+// FlushAll brings everything that has been committed into Pebble's tables, and sees to it that no start replays any of it. An
 // ingestion needs that: it is in no log, and a replay would put older writes over it.
-func (c *checkpoints) flushAll() error {
+func (c *Checkpoints) FlushAll() error {
 	if !c.wal.on.Load() {
-		return c.flushes.flush()
+		return c.flushes.Flush()
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.wal.syncTo(c.wal.end())
-	if err := c.markLocked(walPos(c.wal.synced.Load())); err != nil {
+	c.wal.syncTo(c.wal.End())
+	if err := c.markLocked(Pos(c.wal.synced.Load())); err != nil {
 		return err
 	}
-	if err := c.flushes.flush(); err != nil {
+	if err := c.flushes.Flush(); err != nil {
 		return err
 	}
 	return c.settleLocked(len(c.mu.marks))
 }
 
-// spillAll moves all raft entries into Pebble.
-func (c *checkpoints) spillAll() error {
+// SpillAll moves all raft entries into Pebble.
+func (c *Checkpoints) SpillAll() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.wal.syncTo(c.wal.end())
-	return c.spill(walPos(c.wal.synced.Load()), c.state.Failure)
+	c.wal.syncTo(c.wal.End())
+	return c.spill(Pos(c.wal.synced.Load()), c.cfg.State.Failure)
 }
 
 // markLocked spills the entries before a frame and adds a mark.
-func (c *checkpoints) markLocked(entries walPos) error {
-	if err := c.spill(entries, c.state.Failure); err != nil {
-		c.state.Fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
+func (c *Checkpoints) markLocked(entries Pos) error {
+	if err := c.spill(entries, c.cfg.State.Failure); err != nil {
+		c.cfg.State.Fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
 	}
-	if c.state.Stopped() {
-		return c.state.StopErr()
+	if c.cfg.State.Stopped() {
+		return c.cfg.State.StopErr()
 	}
 	b := c.db.NewBatch()
 	defer b.Close()
-	c.wal.commits.Lock()
-	defer c.wal.commits.Unlock()
+	c.wal.Commits.Lock()
+	defer c.wal.Commits.Unlock()
 	// A batch without keys is given the next sequence number, and does not use it up.
 	if err := errors.Join(b.LogData(nil, nil), c.db.Apply(b, pebble.NoSync)); err != nil {
 		return err
 	}
-	c.mu.newest = checkpointMark{entries: entries, redo: c.wal.end(), seq: uint64(b.SeqNum()) - 1}
+	c.mu.newest = checkpointMark{entries: entries, redo: c.wal.End(), seq: uint64(b.SeqNum()) - 1}
 	c.mu.marks = append(c.mu.marks, c.mu.newest)
 	return nil
 }
 
 // settleLocked records the last of the first n marks, which are flushed.
-func (c *checkpoints) settleLocked(n int) error {
+func (c *Checkpoints) settleLocked(n int) error {
 	if n == 0 {
 		return nil
 	}
 	m := c.mu.marks[n-1]
 	c.mu.marks = slices.Delete(c.mu.marks, 0, n)
-	if c.record(m, m.redo); c.state.Stopped() {
-		return c.state.StopErr()
+	if c.record(m, m.redo); c.cfg.State.Stopped() {
+		return c.cfg.State.StopErr()
 	}
-	c.metrics.checkpoints.Inc()
-	if err := c.wal.release(m.entries.segment(), c.freeSegments()); err != nil {
-		c.events.Log(slog.LevelWarn, "a segment of the write-ahead log is left until the next start", slog.String("error", err.Error()))
+	c.cfg.Metrics.Checkpoints.Inc()
+	if err := c.wal.release(m.entries.Segment(), c.freeSegments()); err != nil {
+		c.cfg.Events.Log(slog.LevelWarn, "a segment of the write-ahead log is left until the next start", slog.String("error", err.Error()))
 	}
 	return nil
 }
@@ -414,7 +410,7 @@ type spilled struct {
 }
 
 // before lists the entries that lie before a position.
-func (m recentLogs) before(pos walPos) (all []spilled) {
+func (m recentLogs) before(pos Pos) (all []spilled) {
 	for shard, l := range m {
 		for i := 0; i < len(l.entries) && l.entries[i].pos < pos; i++ {
 			all = append(all, spilled{walEntry: l.entries[i], shard: shard, index: l.first + uint64(i)})
@@ -425,29 +421,29 @@ func (m recentLogs) before(pos walPos) (all []spilled) {
 
 // spill moves the recent entries before a position, which is synced, into Pebble. A damaged one is stored without bytes, so
 // that it costs the replica that reads it and not the store. It calls ready before each portion, and ends with its error.
-func (c *checkpoints) spill(pos walPos, ready func() error) error {
+func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 	w := c.wal
 	w.mu.Lock()
 	all := w.mu.logs.before(pos)
 	w.mu.Unlock()
-	return readSpilled(c.core, all, func(some []spilled) error {
+	return readSpilled(c.cfg.Files, all, func(some []spilled) error {
 		if err := ready(); err != nil {
 			return err
 		}
 		b := c.db.NewBatch()
 		defer b.Close()
-		w.commits.Lock()
-		defer w.commits.Unlock()
+		w.Commits.Lock()
+		defer w.Commits.Unlock()
 		w.mu.Lock()
 		some = slices.DeleteFunc(some, func(s spilled) bool { // truncated or overwritten meanwhile
 			e := w.mu.logs.at(s.shard, s.index)
 			return e == nil || e.pos != s.pos
 		})
 		w.mu.Unlock()
-		if err := errors.Join(setSpilled(b, some), c.state.Failure()); err != nil {
+		if err := errors.Join(setSpilled(b, some), c.cfg.State.Failure()); err != nil {
 			return err
 		}
-		c.metrics.spilledBytes.Add(float64(b.Len()))
+		c.cfg.Metrics.SpilledBytes.Add(float64(b.Len()))
 		if err := c.db.Apply(b, pebble.NoSync); err != nil {
 			return err
 		}
@@ -473,9 +469,9 @@ func setSpilled(b *pebble.Batch, some []spilled) error {
 
 // readSpilled reads entries in the order of the log, which is the order of the indexes within each raft log too, and hands them
 // to store in portions.
-func readSpilled(c *core, all []spilled, store func([]spilled) error) error {
+func readSpilled(files Files, all []spilled, store func([]spilled) error) error {
 	slices.SortFunc(all, func(a, b spilled) int { return cmp.Compare(a.pos, b.pos) })
-	r := segmentReader{core: c}
+	r := segmentReader{Files: files}
 	defer r.close()
 	var buf []byte
 	for len(all) > 0 {
@@ -487,8 +483,8 @@ func readSpilled(c *core, all []spilled, store func([]spilled) error) error {
 		for i, rest := 0, buf; i < n; i++ {
 			s := &all[i]
 			s.stored, rest = rest[:s.size], rest[s.size:]
-			if err := r.readEntry(s.stored, s.walEntry); errors.Is(err, ErrCorrupt) {
-				c.events.Log(slog.LevelError, "a raft entry is damaged; a replica that needs it is replaced",
+			if err := r.readEntry(s.stored, s.walEntry); errors.Is(err, storeerr.ErrCorrupt) {
+				files.Events.Log(slog.LevelError, "a raft entry is damaged; a replica that needs it is replaced",
 					slog.String("shard", s.shard.String()), slog.Uint64("index", s.index), slog.String("reason", err.Error()))
 				s.stored = nil
 			} else if err != nil {
@@ -503,12 +499,12 @@ func readSpilled(c *core, all []spilled, store func([]spilled) error) error {
 	return nil
 }
 
-// close makes all of the log durable, and records how far it reaches: the next start can then tell damage in its last frame
+// Close makes all of the log durable, and records how far it reaches: the next start can then tell damage in its last frame
 // from a torn write.
-func (c *checkpoints) close() error {
-	if c.wal.on.Load() && !c.state.Stopped() {
-		c.record(checkpointMark{}, c.wal.end())
+func (c *Checkpoints) Close() error {
+	if c.wal.on.Load() && !c.cfg.State.Stopped() {
+		c.record(checkpointMark{}, c.wal.End())
 	}
-	c.witness.recordLogs(c.wal)
-	return c.wal.closeFile()
+	c.witness.RecordLogs(c.wal)
+	return c.wal.CloseFile()
 }

@@ -1,0 +1,56 @@
+package engine
+
+import (
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Ident returns the store's identity from memory, or false if none has been written yet. The caller must not change Meta,
+// Recovery or Tallies.
+func (e *Engine) Ident() (Ident, bool) { return e.identity.Ident() }
+
+// CheckIdent fails with ExitOtherCluster or ExitOtherStore if the store's identity differs from the given ids. It ignores an id
+// that is zero, and succeeds if the store has no identity yet.
+func (e *Engine) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
+	return e.identity.CheckIdent(cluster, store)
+}
+
+// WriteIdent durably replaces the identity, including its peers and meta descriptor. It fills in Format and FormatMajor, and
+// keeps the fences, the recovery and the write counters.
+func (e *Engine) WriteIdent(id Ident) error { return e.identity.WriteIdent(id) }
+
+// RaiseIncarnation durably adds one to the incarnation and returns it. Call it at every start, before contacting other stores.
+func (e *Engine) RaiseIncarnation() (uint64, error) { return e.identity.RaiseIncarnation() }
+
+// RaisePromise durably records that this store may promise lease support for as long as d. It returns the longest promise on
+// record before the call, which earlier process runs may have given (rule V7). Call it at every start, before giving support.
+func (e *Engine) RaisePromise(d time.Duration) (before time.Duration, err error) {
+	return e.identity.RaisePromise(d)
+}
+
+// LowerPromise durably lowers the recorded promise to d. Call it once the promises of earlier process runs have expired.
+func (e *Engine) LowerPromise(d time.Duration) error { return e.identity.LowerPromise(d) }
+
+// RecordPeer durably records the address and incarnation of another store, unless a higher incarnation is already known.
+func (e *Engine) RecordPeer(p PeerRecord) error { return e.identity.RecordPeer(p) }
+
+// RecordMeta durably records the meta shard's descriptor if it is newer than the known one.
+func (e *Engine) RecordMeta(d *base.Descriptor) error { return e.identity.RecordMeta(d) }
+
+// ChangeFences durably applies c. It fails with a *StaleRecoveryError if a later recovery is on record.
+func (e *Engine) ChangeFences(c FenceChange) error { return e.identity.ChangeFences(c) }
+
+// RaiseTally durably adds one to the store's write counter in the process run with the id life, and returns the counter. It
+// changes nothing while the cluster version is too old for the record.
+func (e *Engine) RaiseTally(life uint64) (t Tally, err error) { return e.identity.RaiseTally(life) }
+
+// RecordTally records the write counter of another store if it is higher than the known one. It does not sync: the next sync,
+// which comes within about a second, makes the record durable.
+func (e *Engine) RecordTally(t Tally) error { return e.identity.RecordTally(t) }
+
+// Access returns the recorded access document, or nil. The caller must not change it.
+func (e *Engine) Access() []byte { return e.identity.Access() }
+
+// RecordAccess durably replaces the access document.
+func (e *Engine) RecordAccess(doc []byte) error { return e.identity.RecordAccess(doc) }

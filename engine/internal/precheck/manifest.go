@@ -1,0 +1,229 @@
+package precheck
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/wal"
+)
+
+// Pebble's manifest, which the engine reads before Pebble does. Each record is an edit: a list of fields, each with a tag in
+// front. Numbers are unsigned varints, and bytes have their length in front. These are the fields that Pebble 2.1 writes for
+// a database without range keys. Pebble's own decoder is not exported.
+const (
+	tagComparer       = 1   // bytes
+	tagFirstLog       = 2   // number
+	TagNextFile       = 3   // number
+	TagLastSequence   = 4   // number
+	tagDeletedTable   = 6   // level | table
+	tagPreviousLog    = 9   // number
+	tagTable          = 100 // level | table | size | smallest key | largest key | two sequence numbers
+	TagTableWithMore  = 103 // the same | further fields | moreEnd
+	tagBacking        = 105 // file | size: a file of which tables are parts
+	tagDeletedBacking = 106 // file
+	TagBlob           = 107 // id | file | size | size of the values | time
+	tagDeletedBlob    = 108 // id | file
+
+	// Further fields of a table. All others are bytes.
+	MoreEnd     = 1
+	moreBacking = 66 // file
+	MoreBlobs   = 69 // depth | count | count x { id | size of the values }
+
+	KeyTrailerLen = 8 // sequence number and kind, behind a key
+)
+
+// Manifest is what the whole records of a manifest say.
+type Manifest struct {
+	wal.FileEnd
+	FirstLog uint64 // Pebble's logs before this one are flushed
+	Tables   map[uint64]ManifestTable
+	backings map[uint64]bool
+	Blobs    map[uint64]uint64 // sizes, by file number
+}
+
+// ManifestTable has the keys in [lo, hi), and lies in a file that it may share with others.
+type ManifestTable struct {
+	File   uint64
+	Lo, Hi []byte
+}
+
+func NewManifest(num uint64) *Manifest {
+	return &Manifest{
+		FileEnd: wal.FileEnd{Num: num}, Tables: map[uint64]ManifestTable{}, backings: map[uint64]bool{}, Blobs: map[uint64]uint64{},
+	}
+}
+
+// checkManifest reads the manifest in use, and refuses a damaged one. Every edit in it is synced before the next is written, so
+// a crash tears at most the last. A directory without a database has an empty one with the number 0.
+func checkManifest(fs vfs.FS, dir string) (*Manifest, error) {
+	desc, err := pebble.Peek(dir, fs)
+	if err != nil || !desc.Exists {
+		return NewManifest(0), err
+	}
+	name := fs.PathBase(desc.ManifestFilename)
+	num, _ := layout.FileNumber(name, layout.ManifestPrefix, "")
+	m := NewManifest(num)
+	b, err := storefs.ReadFile(fs, desc.ManifestFilename)
+	if err == nil {
+		err = CheckRecords(b)
+	}
+	if err == nil {
+		m.Size = uint64(WalkRecords(b, 0, 0, func(edit []byte) { err = errors.Join(err, m.Apply(edit)) }))
+	}
+	if err != nil {
+		return nil, fmt.Errorf("manifest %s: %w", name, err)
+	}
+	return m, nil
+}
+
+// editReader decodes the fields of an edit. After an error it returns zeros.
+type editReader struct {
+	rest []byte
+	bad  bool
+}
+
+func (r *editReader) number() uint64 {
+	v, n := binary.Uvarint(r.rest)
+	if n <= 0 {
+		r.rest, r.bad = nil, true
+		return 0
+	}
+	r.rest = r.rest[n:]
+	return v
+}
+
+func (r *editReader) skip(numbers uint64) {
+	for ; numbers > 0 && !r.bad; numbers-- {
+		r.number()
+	}
+}
+
+func (r *editReader) bytes() (b []byte) {
+	n := r.number()
+	if n > uint64(len(r.rest)) {
+		r.rest, r.bad = nil, true
+		return nil
+	}
+	b, r.rest = r.rest[:n], r.rest[n:]
+	return b
+}
+
+func (r *editReader) key() []byte {
+	b := r.bytes()
+	return bytes.Clone(b[:max(0, len(b)-KeyTrailerLen)])
+}
+
+func (r *editReader) table(more bool) (num uint64, t ManifestTable) {
+	r.skip(1)
+	num = r.number()
+	r.skip(1)
+	t = ManifestTable{File: num, Lo: r.key(), Hi: append(r.key(), 0)}
+	r.skip(2)
+	for more && !r.bad {
+		switch r.number() {
+		case MoreEnd:
+			more = false
+		case moreBacking:
+			t.File = r.number()
+		case MoreBlobs:
+			r.skip(1)
+			r.skip(2 * r.number())
+		default:
+			r.bytes()
+		}
+	}
+	return num, t
+}
+
+// Apply takes one edit.
+func (m *Manifest) Apply(edit []byte) error {
+	r := editReader{rest: edit}
+	for len(r.rest) > 0 {
+		switch tag := r.number(); tag {
+		case tagComparer:
+			r.bytes()
+		case tagFirstLog:
+			m.FirstLog = r.number()
+		case TagNextFile, TagLastSequence, tagPreviousLog:
+			r.skip(1)
+		case tagDeletedTable:
+			r.skip(1)
+			delete(m.Tables, r.number())
+		case tagTable, TagTableWithMore:
+			num, t := r.table(tag == TagTableWithMore)
+			m.Tables[num] = t
+		case tagBacking:
+			m.backings[r.number()] = true
+			r.skip(1)
+		case tagDeletedBacking:
+			delete(m.backings, r.number())
+		case TagBlob:
+			r.skip(1)
+			file := r.number()
+			m.Blobs[file] = r.number()
+			r.skip(2)
+		case tagDeletedBlob:
+			r.skip(1)
+			delete(m.Blobs, r.number())
+		default:
+			return fmt.Errorf("an edit has the unknown field %d: %w", tag, storeerr.ErrCorrupt)
+		}
+	}
+	if r.bad {
+		return fmt.Errorf("an edit does not follow its layout: %w", storeerr.ErrCorrupt)
+	}
+	return nil
+}
+
+// Files returns the names of the tables and the files of values that are in use.
+func (m *Manifest) Files() map[string]bool {
+	names := make(map[string]bool)
+	for _, t := range m.Tables {
+		names[layout.TableName(t.File)] = true
+	}
+	for num := range m.backings {
+		names[layout.TableName(num)] = true
+	}
+	for num := range m.Blobs {
+		names[layout.BlobName(num)] = true
+	}
+	return names
+}
+
+// Reaches fails if the manifest has less than was once synced.
+func (m *Manifest) Reaches(synced wal.FileEnd) error {
+	switch {
+	case !m.Before(synced):
+		return nil
+	case m.Num == synced.Num:
+		return fmt.Errorf("manifest %s has lost its end: %d bytes are whole, and %d were synced: %w", layout.ManifestName(m.Num), m.Size, synced.Size, storeerr.ErrCorrupt)
+	}
+	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w", layout.ManifestName(synced.Num), storeerr.ErrCorrupt)
+}
+
+// CheckBlobs refuses a directory in which a file of separated values is gone or cut. Pebble compares only the tables with its
+// manifest, and panics later.
+func (m *Manifest) CheckBlobs(dir storefs.Dir) error {
+	for _, num := range slices.Sorted(maps.Keys(m.Blobs)) {
+		switch info, err := dir.Stat(dir.File(layout.BlobName(num))); {
+		case errors.Is(err, os.ErrNotExist):
+			return fmt.Errorf("the file of separated values %s is gone: %w", layout.BlobName(num), storeerr.ErrCorrupt)
+		case err != nil:
+			return err
+		case uint64(info.Size()) < m.Blobs[num]:
+			return fmt.Errorf("the file of separated values %s has %d of %d bytes: %w", layout.BlobName(num), info.Size(), m.Blobs[num], storeerr.ErrCorrupt)
+		}
+	}
+	return nil
+}
