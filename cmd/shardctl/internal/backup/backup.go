@@ -104,10 +104,7 @@ func runBackupCall(o *env.Conn, f func(context.Context, backupCall) error) func(
 
 // print writes v as JSON, or else a line.
 func (c backupCall) print(v any, format string, args ...any) error {
-	return render.Print(c.Command, c.asJSON, v, nil, func(w io.Writer) error {
-		_, err := fmt.Fprintf(w, format+"\n", args...)
-		return err
-	})
+	return render.Printf(c.Command, c.asJSON, v, format+"\n", args...)
 }
 
 // printList writes v as JSON. As text it writes the rows and then their errors, or the text none if there are no rows.

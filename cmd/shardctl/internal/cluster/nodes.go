@@ -22,18 +22,16 @@ func newNodes(o *env.Conn) *cobra.Command {
 	c.AddCommand(&cobra.Command{
 		Use:   "list",
 		Short: "List every registered node",
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				nodes, err := a.ListNodes(ctx)
-				if err != nil {
-					return err
-				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), render.ListOf(nodes, render.ToNodeJSON))
-				}
-				return nodeTable(c, nodes)
-			})
-		},
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			nodes, err := a.ListNodes(ctx)
+			if err != nil {
+				return err
+			}
+			if o.JSON() {
+				return cli.JSON(c.OutOrStdout(), render.ListOf(nodes, render.ToNodeJSON))
+			}
+			return nodeTable(c, nodes)
+		}),
 	}, newNodesDrain(o), newNodesUndrain(o), newNodesDecommission(o), newNodesRecommission(o), newNodesRemove(o),
 		newNodesLiveness(o), newNodesReclaim(o))
 	return c
@@ -74,8 +72,7 @@ func nodeTable(c *cobra.Command, nodes []node) error {
 	if err := nodeColumns.Print(c.OutOrStdout(), nodes); err != nil || len(ill) == 0 {
 		return err
 	}
-	_, err := fmt.Fprintf(c.OutOrStdout(), "\n%s\n", strings.Join(ill, "\n"))
-	return err
+	return render.Writef(c.OutOrStdout(), "\n%s\n", strings.Join(ill, "\n"))
 }
 
 // speakDifferently reports whether nodes of several releases are in the cluster.
@@ -136,11 +133,8 @@ func newNodesUndrain(o *env.Conn) *cobra.Command {
 			if err := a.Undrain(ctx, node); err != nil {
 				return err
 			}
-			if asJSON {
-				return cli.JSON(c.OutOrStdout(), map[string]string{"node": render.NodeName(node), "draining": "none"})
-			}
-			_, err := fmt.Fprintf(c.OutOrStdout(), "%s: may have leaderships and replicas again\n", render.NodeName(node))
-			return err
+			return render.Printf(c, asJSON, map[string]string{"node": render.NodeName(node), "draining": "none"},
+				"%s: may have leaderships and replicas again\n", render.NodeName(node))
 		}),
 	}
 }
@@ -223,9 +217,8 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 	case f.Wait:
 		return jobs.Follow(o, c, job.GetJobId(), job, asJSON)
 	}
-	_, err := fmt.Fprintf(render.Messages(c, asJSON), "\njob %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n",
+	return render.Writef(render.Messages(c, asJSON), "\njob %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n",
 		render.JobName(job.GetJobId()), render.JobTitle(job.GetSpec()))
-	return err
 }
 
 func decommissionText(w io.Writer, node uint64, r *sharddv1.DecommissionNodeResponse, plan bool) error {
@@ -257,12 +250,9 @@ again. Replicas that have left return only as the placement driver balances the 
 			if err := a.Recommission(ctx, node); err != nil {
 				return err
 			}
-			if asJSON {
-				return cli.JSON(c.OutOrStdout(), map[string]string{"node": render.NodeName(node), "commission": "none"})
-			}
-			_, err := fmt.Fprintf(c.OutOrStdout(), "%s: in commission, may have replicas and leaderships again\n",
+			return render.Printf(c, asJSON, map[string]string{"node": render.NodeName(node), "commission": "none"},
+				"%s: in commission, may have replicas and leaderships again\n",
 				render.NodeName(node))
-			return err
 		}),
 	}
 }

@@ -237,13 +237,11 @@ func cancelRecovery(o *env.Conn, c *cobra.Command, asJSON bool) error {
 			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes()))
 		}
 		if r.GetStage() == "cancelled" {
-			_, err = fmt.Fprintf(c.OutOrStdout(), "the recovery is called off, no replica was touched: %s may come back\n",
+			return render.Writef(c.OutOrStdout(), "the recovery is called off, no replica was touched: %s may come back\n",
 				render.NodeNames(r.GetFailedNodes()))
-			return err
 		}
-		_, err = fmt.Fprintf(c.OutOrStdout(), "the recovery is stopped: %s recovered, the others are left as they are; %s stay "+
+		return render.Writef(c.OutOrStdout(), "the recovery is stopped: %s recovered, the others are left as they are; %s stay "+
 			"struck out\n", recovered(r), render.NodeNames(r.GetFailedNodes()))
-		return err
 	})
 }
 
@@ -284,9 +282,7 @@ func toRecoveryJSON(r *sharddv1.RecoverQuorumResponse, failed []uint64) recovery
 		j := recoveredShardJSON{Shard: render.ShardName(s.GetShardId()), Start: render.UserKey(s.GetStart()), End: render.UserKey(s.GetEnd()),
 			Applied: s.GetApplied(), Commit: s.GetCommit(), LastIndex: s.GetLastIndex(), Loss: s.GetLoss(),
 			State: s.GetState(), Error: s.GetError(), Plain: render.PlainRange(s.GetStart(), s.GetEnd())}
-		if s.GetSurvivor() != 0 {
-			j.Survivor = render.NodeName(s.GetSurvivor())
-		}
+		j.Survivor = render.Optional(s.GetSurvivor(), render.NodeName)
 		for _, n := range s.GetDropped() {
 			j.Dropped = append(j.Dropped, render.NodeName(n))
 		}
@@ -301,9 +297,8 @@ func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint6
 		return render.Section(w, "in the way", r.GetProblems())
 	}
 	if len(r.GetShards()) == 0 {
-		_, err := fmt.Fprintf(w, "without %s no shard lacks a quorum: nothing to recover\n"+
+		return render.Writef(w, "without %s no shard lacks a quorum: nothing to recover\n"+
 			"`shardctl nodes remove NODE --dead` takes a lost node out of the cluster.\n", render.NodeNames(failed))
-		return err
 	}
 	if err := cli.Fields(w, "lost for ever", render.NodeNames(failed), "to recover",
 		cli.Count(len(r.GetShards()), "shard")+" without a quorum"); err != nil {
@@ -323,8 +318,7 @@ func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint6
 	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(w, "\nphrase: %s\n", phrase(r, failed))
-	return err
+	return render.Writef(w, "\nphrase: %s\n", phrase(r, failed))
 }
 
 func recoveredRange(s *sharddv1.RecoverShard) string {
@@ -334,8 +328,7 @@ func recoveredRange(s *sharddv1.RecoverShard) string {
 // recoveryProgress is how far a recovery is.
 func recoveryProgress(w io.Writer, r *sharddv1.RecoverQuorumResponse) error {
 	if r.GetStage() == "" {
-		_, err := fmt.Fprintln(w, "no recovery is under way")
-		return err
+		return render.Writef(w, "no recovery is under way\n")
 	}
 	if err := cli.Fields(w, "lost for ever", render.NodeNames(r.GetFailedNodes()), "stage", stageText(r.GetStage()),
 		"recovered", recovered(r)); err != nil {
@@ -440,9 +433,8 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 	if err := recoveryFailure(r); err != nil {
 		return err
 	}
-	_, err = fmt.Fprintf(render.Messages(c, asJSON), "recovered %s. Each has one replica now; the placement driver makes more as soon as "+
+	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each has one replica now; the placement driver makes more as soon as "+
 		"there are\nnodes for them: `shardctl balance status` shows how far that is.\n", recovered(r))
-	return err
 }
 
 // followRecovery shows a recovery until it has ended and returns it as it was then. begun is the answer to its start.

@@ -22,68 +22,66 @@ func newStatus(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
 		Short: "Sum the cluster up: nodes, shards, running jobs",
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				if err := o.RequireCluster(ctx, a); err != nil {
-					return err
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			if err := o.RequireCluster(ctx, a); err != nil {
+				return err
+			}
+			st, err := a.ClusterStatus(ctx)
+			if err != nil {
+				return err
+			}
+			alive, members := render.NodesUp(st.GetNodes())
+			// Who is no admin sees the nodes only.
+			ill, err := illShards(ctx, a, st.GetNodes())
+			if err != nil && !errors.Is(err, admin.ErrDenied) {
+				return err
+			}
+			running, err := a.ListJobs(ctx, true, 0)
+			if err != nil && !errors.Is(err, admin.ErrDenied) {
+				return err
+			}
+			driver, err := askDriver(ctx, a)
+			if err != nil {
+				return err
+			}
+			tls, tlsNext := tlsState(st.GetNodes())
+			if o.JSON() {
+				out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
+					"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
+					"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),
+					"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": ill.names(ill.joint, 0),
+					"replica_down": ill.names(ill.down, 0), "jobs": render.ListOf(running, jobs.ToJSON),
+					"cluster_version": max(st.GetClusterVersion(), 1)}
+				if driver != nil {
+					out["driver"] = driverJSON(driver)
 				}
-				st, err := a.ClusterStatus(ctx)
-				if err != nil {
-					return err
+				if tls != "" {
+					out["tls"], out["tls_next"] = tls, tlsNext
 				}
-				alive, members := render.NodesUp(st.GetNodes())
-				// Who is no admin sees the nodes only.
-				ill, err := illShards(ctx, a, st.GetNodes())
-				if err != nil && !errors.Is(err, admin.ErrDenied) {
-					return err
+				if v := st.GetAccessVersion(); v != 0 {
+					out["access_version"] = v
 				}
-				running, err := a.ListJobs(ctx, true, 0)
-				if err != nil && !errors.Is(err, admin.ErrDenied) {
-					return err
-				}
-				driver, err := askDriver(ctx, a)
-				if err != nil {
-					return err
-				}
-				tls, tlsNext := tlsState(st.GetNodes())
-				if o.JSON() {
-					out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
-						"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
-						"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),
-						"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": ill.names(ill.joint, 0),
-						"replica_down": ill.names(ill.down, 0), "jobs": render.ListOf(running, jobs.ToJSON),
-						"cluster_version": max(st.GetClusterVersion(), 1)}
-					if driver != nil {
-						out["driver"] = driverJSON(driver)
-					}
-					if tls != "" {
-						out["tls"], out["tls_next"] = tls, tlsNext
-					}
-					if v := st.GetAccessVersion(); v != 0 {
-						out["access_version"] = v
-					}
-					return cli.JSON(c.OutOrStdout(), out)
-				}
-				if err := cli.Fields(c.OutOrStdout(),
-					"cluster", st.GetClusterId(),
-					"version", versionLine(st),
-					"nodes", fmt.Sprintf("%d of %d up", alive, members),
-					"shards", shardLine(st),
-					"replica down", strings.Join(ill.names(ill.down, render.MaxNames), " "),
-					"joint", strings.Join(ill.names(ill.joint, render.MaxNames), " "),
-					"driver", driverLine(driver),
-					"tls", tls, "tls, next", tlsNext, "access", accessLine(st)); err != nil {
-					return err
-				}
-				fmt.Fprintln(c.OutOrStdout())
-				left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
-				if err := nodeTable(c, left); err != nil || len(running) == 0 {
-					return err
-				}
-				fmt.Fprintln(c.OutOrStdout())
-				return jobs.Columns.Print(c.OutOrStdout(), running)
-			})
-		},
+				return cli.JSON(c.OutOrStdout(), out)
+			}
+			if err := cli.Fields(c.OutOrStdout(),
+				"cluster", st.GetClusterId(),
+				"version", versionLine(st),
+				"nodes", fmt.Sprintf("%d of %d up", alive, members),
+				"shards", shardLine(st),
+				"replica down", strings.Join(ill.names(ill.down, render.MaxNames), " "),
+				"joint", strings.Join(ill.names(ill.joint, render.MaxNames), " "),
+				"driver", driverLine(driver),
+				"tls", tls, "tls, next", tlsNext, "access", accessLine(st)); err != nil {
+				return err
+			}
+			fmt.Fprintln(c.OutOrStdout())
+			left := slices.DeleteFunc(slices.Clone(st.GetNodes()), render.Removed)
+			if err := nodeTable(c, left); err != nil || len(running) == 0 {
+				return err
+			}
+			fmt.Fprintln(c.OutOrStdout())
+			return jobs.Columns.Print(c.OutOrStdout(), running)
+		}),
 	}
 }
 

@@ -3,7 +3,9 @@ package diagnose
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -84,7 +86,7 @@ func (f *benchFlags) set(c *cobra.Command) (ycsb.Properties, error) {
 	}
 	if c.Flags().Lookup("duration") != nil && c.Flags().Changed("duration") {
 		p["maxexecutiontime"] = f.duration.String()
-		if !given(f.properties, "operationcount") {
+		if !slices.ContainsFunc(f.properties, func(p string) bool { return strings.HasPrefix(p, "operationcount=") }) {
 			p["operationcount"] = "0" // the time alone ends it
 		}
 	}
@@ -92,15 +94,6 @@ func (f *benchFlags) set(c *cobra.Command) (ycsb.Properties, error) {
 		return nil, cli.Usagef("%w", err)
 	}
 	return p, nil
-}
-
-func given(properties []string, key string) bool {
-	for _, p := range properties {
-		if len(p) > len(key) && p[:len(key)+1] == key+"=" {
-			return true
-		}
-	}
-	return false
 }
 
 func newBenchPhase(o *env.Conn, name, short string,

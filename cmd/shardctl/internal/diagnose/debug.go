@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 func newDebug(o *env.Conn) *cobra.Command {
@@ -69,10 +70,8 @@ Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
 			}
 			after := before
 			if over > 0 {
-				select {
-				case <-c.Context().Done():
+				if !ctxutil.Sleep(c.Context(), over) {
 					return c.Context().Err()
-				case <-time.After(over):
 				}
 				if after, err = latencies(o, c, node); len(after) == 0 && err != nil {
 					return err
@@ -89,8 +88,7 @@ Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
 			sortStages(out)
 			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
 				if len(out) == 0 && err == nil {
-					_, err := fmt.Fprintf(w, "No request was followed in %s. Is there any load?\n", over)
-					return err
+					return render.Writef(w, "No request was followed in %s. Is there any load?\n", over)
 				}
 				return stageColumns.Print(w, out)
 			})

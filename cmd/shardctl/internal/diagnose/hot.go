@@ -123,20 +123,17 @@ an estimate from above: the true share lies between the two figures.`,
 
 func hotKeysText(w io.Writer, shard uint64, r *sharddv1.HotKeysResponse) error {
 	if r.GetSampled() == 0 {
-		_, err := fmt.Fprintf(w, "%s: its leader %s has sampled no requests of late\n", render.ShardName(shard), render.NodeName(r.GetNodeId()))
-		return err
+		return render.Writef(w, "%s: its leader %s has sampled no requests of late\n", render.ShardName(shard), render.NodeName(r.GetNodeId()))
 	}
 	if len(r.GetKeys()) == 0 {
-		_, err := fmt.Fprintf(w, "%s: no key stands out in %d requests sampled at %s\n", render.ShardName(shard), r.GetSampled(),
+		return render.Writef(w, "%s: no key stands out in %d requests sampled at %s\n", render.ShardName(shard), r.GetSampled(),
 			render.NodeName(r.GetNodeId()))
-		return err
 	}
 	if err := hotKeyColumns.Print(w, r.GetKeys()); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(w, "of %d requests of %s sampled at %s\n", r.GetSampled(), render.ShardName(shard),
+	return render.Writef(w, "of %d requests of %s sampled at %s\n", r.GetSampled(), render.ShardName(shard),
 		render.NodeName(r.GetNodeId()))
-	return err
 }
 
 type hotMapFlags struct {

@@ -126,9 +126,7 @@ func toLockJSON(l *sharddv1.Lock) lockJSON {
 	if l.GetBatchId() != 0 {
 		j.Batch = fmt.Sprintf("%016x", l.GetBatchId())
 	}
-	if l.GetCoordinator() != 0 {
-		j.Coordinator = render.NodeName(l.GetCoordinator())
-	}
+	j.Coordinator = render.Optional(l.GetCoordinator(), render.NodeName)
 	return j
 }
 

@@ -75,20 +75,18 @@ func newViewsList(o *env.Conn) *cobra.Command {
 		Short: "List the open views, with their owners and what they keep on disk",
 		Long: `List the open views, the oldest first. KEEPS is the most disk space that a view keeps, on all its nodes together;
 -o json has it by node. Views share what they keep, so close the oldest first ("shardctl views close").`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				resp, err := a.ListViews(ctx)
-				if err != nil {
-					return err
-				}
-				if silent := resp.GetSilentNodes(); len(silent) > 0 {
-					fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: copies there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
-				}
-				return render.Print(c, o.JSON(), render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
-					return viewColumns.Print(w, resp.GetViews())
-				})
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			resp, err := a.ListViews(ctx)
+			if err != nil {
+				return err
+			}
+			if silent := resp.GetSilentNodes(); len(silent) > 0 {
+				fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: copies there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
+			}
+			return render.Print(c, o.JSON(), render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
+				return viewColumns.Print(w, resp.GetViews())
 			})
-		},
+		}),
 	}
 }
 
@@ -105,10 +103,7 @@ close the views of others.`,
 				if err := a.CloseView(ctx, args[0]); err != nil {
 					return err
 				}
-				return render.Print(c, o.JSON(), map[string]any{"id": args[0], "closed": true}, nil, func(w io.Writer) error {
-					_, err := fmt.Fprintf(w, "view %s is closed\n", args[0])
-					return err
-				})
+				return render.Printf(c, o.JSON(), map[string]any{"id": args[0], "closed": true}, "view %s is closed\n", args[0])
 			})
 		},
 	}

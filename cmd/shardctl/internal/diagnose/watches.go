@@ -37,20 +37,18 @@ func newWatches(o *env.Conn) *cobra.Command {
   following  changes are sent as they happen
   searching  some keys have no replica that is up to date; if that lasts, see "shardctl health"
   blocked    the client does not read; it has to begin anew once it is behind by the node setting "watch-history"`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				resp, err := a.ListWatches(ctx)
-				if err != nil {
-					return err
-				}
-				if silent := resp.GetSilentNodes(); len(silent) > 0 {
-					fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
-				}
-				return render.Print(c, o.JSON(), render.ListOf(resp.GetWatches(), toOpenWatchJSON), nil, func(w io.Writer) error {
-					return watchColumns.Print(w, resp.GetWatches())
-				})
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			resp, err := a.ListWatches(ctx)
+			if err != nil {
+				return err
+			}
+			if silent := resp.GetSilentNodes(); len(silent) > 0 {
+				fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
+			}
+			return render.Print(c, o.JSON(), render.ListOf(resp.GetWatches(), toOpenWatchJSON), nil, func(w io.Writer) error {
+				return watchColumns.Print(w, resp.GetWatches())
 			})
-		},
+		}),
 	}
 }
 

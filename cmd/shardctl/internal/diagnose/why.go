@@ -15,11 +15,13 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // completeWhy completes an id of any kind, or a kind and then its id.
@@ -53,9 +55,7 @@ func toDecisionsJSON(decisions []*sharddv1.Decision) []decisionJSON {
 	for _, d := range decisions {
 		j := decisionJSON{Time: render.RFC3339(d.GetUnixMs()), By: d.GetBy(), Subject: d.GetSubject(), Outcome: d.GetOutcome(),
 			Candidates: render.ToCandidatesJSON(d.GetCandidates())}
-		if d.GetOperatorId() != 0 {
-			j.Operator = render.OperatorName(d.GetOperatorId())
-		}
+		j.Operator = render.Optional(d.GetOperatorId(), render.OperatorName)
 		out = append(out, j)
 	}
 	return out
@@ -203,9 +203,7 @@ func whyText(w io.Writer, name string, r *sharddv1.WhyResponse, now time.Time, f
 	if !strings.HasPrefix(summary, name) {
 		summary = name + ": " + summary
 	}
-	if _, err := fmt.Fprintln(w, render.Printable(summary)); err != nil {
-		return err
-	}
+	fmt.Fprintln(w, render.Printable(summary))
 	var decisions []*sharddv1.Decision
 	for _, d := range r.GetNow() {
 		if !found(d) {
@@ -214,33 +212,26 @@ func whyText(w io.Writer, name string, r *sharddv1.WhyResponse, now time.Time, f
 			return err
 		}
 	}
-	if _, err := fmt.Fprintln(w, "\nwhat the driver would do now"); err != nil {
-		return err
-	}
+	fmt.Fprintln(w, "\nwhat the driver would do now")
 	if len(decisions) == 0 {
 		fmt.Fprintln(w, "  nothing")
 	}
 	for _, d := range decisions {
-		if _, err := fmt.Fprintln(w, "  "+decisionLine(d)); err != nil {
-			return err
-		}
+		fmt.Fprintln(w, "  "+decisionLine(d))
 		if err := render.CandidateTable(w, d.GetCandidates(), "    "); err != nil {
 			return err
 		}
 	}
-	if _, err := fmt.Fprintln(w, "\nwhat it decided before"); err != nil {
-		return err
-	}
+	fmt.Fprintln(w, "\nwhat it decided before")
 	if len(r.GetPast()) == 0 {
-		_, err := fmt.Fprintln(w, "  nothing that the journal still holds")
-		return err
+		return render.Writef(w, "  nothing that the journal still holds\n")
 	}
 	width := 0
 	for _, d := range r.GetPast() {
 		width = max(width, len(render.Age(d.GetUnixMs(), now)))
 	}
 	for _, d := range r.GetPast() {
-		if _, err := fmt.Fprintf(w, "  %-*s  %s\n", width, render.Age(d.GetUnixMs(), now), decisionLine(d)); err != nil {
+		if err := render.Writef(w, "  %-*s  %s\n", width, render.Age(d.GetUnixMs(), now), decisionLine(d)); err != nil {
 			return err
 		}
 		if full {
@@ -273,4 +264,34 @@ func decisionLine(d *sharddv1.Decision) string {
 var findingColumns = render.Columns[*sharddv1.Candidate]{
 	{Header: "", Value: func(k *sharddv1.Candidate) string { return render.Printable(k.GetWhat()) }},
 	{Header: "", Value: func(k *sharddv1.Candidate) string { return render.Printable(k.GetDetail()) }},
+}
+
+// slowsWrites are the checks of health that make writes slow when they fail.
+var slowsWrites = []string{"answers", "engine", "space", "store", "files", "merges", "quorums", "leaders"}
+
+// whyWrites shows what each node says of admission and of its log, and the failed checks that bear on writes. Unlike health it succeeds
+// whatever it finds.
+func whyWrites(c *cobra.Command, o *env.Conn, asJSON bool) error {
+	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+		checks, err := cluster.Health(ctx, a, o)
+		if len(checks) == 0 {
+			return err
+		}
+		return cluster.PrintHealth(c, checksOfWrites(checks), asJSON)
+	})
+}
+
+func checksOfWrites(checks []verdict.Check) []verdict.Check {
+	var out []verdict.Check
+	for _, k := range checks {
+		ofNode := func(o verdict.Check) bool { return o.Where == k.Where && o.Name == "admission" }
+		switch {
+		case k.Name == "admission", k.Name == "log", !k.OK && slices.Contains(slowsWrites, k.Name):
+			out = append(out, k)
+		case k.Name == "answers" && !slices.ContainsFunc(checks, ofNode):
+			out = append(out, verdict.Check{Where: k.Where, NodeName: k.NodeName, Name: "admission", OK: true,
+				Detail: "says nothing of it: the node is starting, or of an older release, which does not limit writes"})
+		}
+	}
+	return out
 }

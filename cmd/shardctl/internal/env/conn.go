@@ -195,6 +195,13 @@ func (o *Conn) WithAdmin(c *cobra.Command, f func(ctx context.Context, a *admin.
 	return o.Explain(ctx, f(ctx, a))
 }
 
+// RunAdmin returns the RunE function of a command that has no arguments and only needs an admin client.
+func (o *Conn) RunAdmin(f func(context.Context, *admin.Client, *cobra.Command) error) func(*cobra.Command, []string) error {
+	return func(c *cobra.Command, _ []string) error {
+		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error { return f(ctx, a, c) })
+	}
+}
+
 // RunOnID makes a command whose argument is one numbered thing, such as s12, out of what it asks and prints.
 func (o *Conn) RunOnID(kind, prefix string,
 	f func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error,

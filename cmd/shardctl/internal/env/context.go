@@ -156,8 +156,7 @@ func addedText(w io.Writer, c *contexts.Context, current string) error {
 	if c.Cluster == "" {
 		which = "no cluster yet: nobody answers at " + strings.Join(c.Endpoints, ", ")
 	}
-	_, err := fmt.Fprintf(w, "context %s: %s\n%s\n", c.Name, which, next)
-	return err
+	return render.Writef(w, "context %s: %s\n%s\n", c.Name, which, next)
 }
 
 // contextOf makes a context of what flags and environment say. Its files have to be good.
@@ -232,11 +231,8 @@ commands go to ` + DefaultEndpoint + ` then, without TLS.`,
 			}); err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"name": args[0], "endpoints": endpoints})
-			}
-			_, err := fmt.Fprintf(c.OutOrStdout(), "commands go to %s now (context %s)\n", strings.Join(endpoints, ", "), args[0])
-			return err
+			return render.Printf(c, o.JSON(), map[string]any{"name": args[0], "endpoints": endpoints},
+				"commands go to %s now (context %s)\n", strings.Join(endpoints, ", "), args[0])
 		},
 	}
 }
@@ -256,8 +252,7 @@ func newContextList(o *Conn) *cobra.Command {
 				return cli.JSON(c.OutOrStdout(), all)
 			}
 			if len(all) == 0 {
-				_, err := fmt.Fprintf(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` makes one.\n", f.Path())
-				return err
+				return render.Writef(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` makes one.\n", f.Path())
 			}
 			return contextColumns.Print(c.OutOrStdout(), all)
 		},
@@ -340,11 +335,8 @@ func newContextRename(o *Conn) *cobra.Command {
 			}); err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"name": args[1], "was": args[0]})
-			}
-			_, err := fmt.Fprintf(c.OutOrStdout(), "context %s is now %s\n", args[0], args[1])
-			return err
+			return render.Printf(c, o.JSON(), map[string]any{"name": args[1], "was": args[0]},
+				"context %s is now %s\n", args[0], args[1])
 		},
 	}
 }
@@ -367,11 +359,7 @@ elsewhere.`,
 			}); err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"removed": args[0]})
-			}
-			_, err := fmt.Fprintf(c.OutOrStdout(), "context %s removed\n", args[0])
-			return err
+			return render.Printf(c, o.JSON(), map[string]any{"removed": args[0]}, "context %s removed\n", args[0])
 		},
 	}
 }

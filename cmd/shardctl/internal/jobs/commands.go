@@ -39,18 +39,16 @@ func newJobsList(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "list",
 		Short: "List jobs, newest first",
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				jobs, err := a.ListJobs(ctx, running, limit)
-				if err != nil {
-					return err
-				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), render.ListOf(jobs, ToJSON))
-				}
-				return Columns.Print(c.OutOrStdout(), jobs)
-			})
-		},
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			jobs, err := a.ListJobs(ctx, running, limit)
+			if err != nil {
+				return err
+			}
+			if o.JSON() {
+				return cli.JSON(c.OutOrStdout(), render.ListOf(jobs, ToJSON))
+			}
+			return Columns.Print(c.OutOrStdout(), jobs)
+		}),
 	}
 	c.Flags().BoolVar(&running, "running", false, "only jobs that have not ended")
 	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 100")
@@ -155,8 +153,7 @@ another way before.`,
 				if cli.ExitCode(err) != cli.ExitCancelled {
 					return tooLate(id, err)
 				}
-				_, err = fmt.Fprintf(render.Messages(c, asJSON), "job %s was cancelled\n", render.JobName(id))
-				return err
+				return render.Writef(render.Messages(c, asJSON), "job %s was cancelled\n", render.JobName(id))
 			}
 			if asJSON {
 				if err := cli.JSON(c.OutOrStdout(), ToJSON(j)); err != nil {
@@ -166,8 +163,7 @@ another way before.`,
 			if admin.Ended(j) && j.GetState() != admin.JobCancelled {
 				return cli.Fail(cli.ExitConflict, "", "job %s has ended before: %s", render.JobName(id), j.GetState())
 			}
-			_, err = fmt.Fprintf(render.Messages(c, asJSON), "job %s: %s\n", render.JobName(id), j.GetState())
-			return err
+			return render.Writef(render.Messages(c, asJSON), "job %s: %s\n", render.JobName(id), j.GetState())
 		},
 	}
 	c.Flags().BoolVar(&wait, "wait", false, "follow the job until it has stopped")

@@ -54,21 +54,11 @@ func ToJSON(j *sharddv1.Job) JSON {
 		State: j.GetState(), Error: j.GetError(), Steps: []stepJSON{},
 		Findings: j.GetFindings(), Started: render.RFC3339(j.GetStartedUnixMs()), Updated: render.RFC3339(j.GetUpdatedUnixMs()),
 		Ended: render.RFC3339(j.GetEndedUnixMs()), Plain: render.PlainRange(s.GetStart(), s.GetEnd()).WithList("keys", s.GetKeys())}
-	if j.GetJobId() != 0 {
-		out.ID = render.JobName(j.GetJobId())
-	}
-	if s.GetShardId() != 0 {
-		out.Shard = render.ShardName(s.GetShardId())
-	}
-	if s.GetFromNode() != 0 {
-		out.From = render.NodeName(s.GetFromNode())
-	}
-	if s.GetToNode() != 0 {
-		out.To = render.NodeName(s.GetToNode())
-	}
-	if s.GetRightShardId() != 0 {
-		out.Right = render.ShardName(s.GetRightShardId())
-	}
+	out.ID = render.Optional(j.GetJobId(), render.JobName)
+	out.Shard = render.Optional(s.GetShardId(), render.ShardName)
+	out.From = render.Optional(s.GetFromNode(), render.NodeName)
+	out.To = render.Optional(s.GetToNode(), render.NodeName)
+	out.Right = render.Optional(s.GetRightShardId(), render.ShardName)
 	for _, k := range s.GetKeys() {
 		out.Keys = append(out.Keys, render.UserKey(k))
 	}

@@ -57,9 +57,8 @@ func Start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 		return cli.JSON(out, ToJSON(started))
 	}
 	name := render.JobName(started.GetJobId())
-	_, err := fmt.Fprintf(out, "job %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n", name,
+	return render.Writef(out, "job %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n", name,
 		render.JobTitle(started.GetSpec()))
-	return err
 }
 
 // Follow follows a job over a client of its own, which is not bound to the time-out of one call.
@@ -86,12 +85,9 @@ func planFailure(j *sharddv1.Job) error {
 func printPlan(c *cobra.Command, j *sharddv1.Job) error {
 	out := c.OutOrStdout()
 	if len(j.GetSteps()) == 0 {
-		_, err := fmt.Fprintf(out, "%s: nothing to do\n", render.JobTitle(j.GetSpec()))
-		return err
+		return render.Writef(out, "%s: nothing to do\n", render.JobTitle(j.GetSpec()))
 	}
-	if _, err := fmt.Fprintf(out, "%s, not started:\n\n", render.JobTitle(j.GetSpec())); err != nil {
-		return err
-	}
+	fmt.Fprintf(out, "%s, not started:\n\n", render.JobTitle(j.GetSpec()))
 	return planColumns.Print(out, stepsOf(j))
 }
 

@@ -168,9 +168,8 @@ func PrintResult(c *cobra.Command, j *sharddv1.Job, asJSON bool) error {
 	if err := Result(j); err != nil {
 		return err
 	}
-	_, err := fmt.Fprintf(c.OutOrStdout(), "job %s done in %s: %s\n", render.JobName(j.GetJobId()), render.Clock(took(j)),
+	return render.Writef(c.OutOrStdout(), "job %s done in %s: %s\n", render.JobName(j.GetJobId()), render.Clock(took(j)),
 		render.JobTitle(j.GetSpec()))
-	return err
 }
 
 // drawing draws a job again and again. Some steps say only how far a replica lags; the bar of such a step compares the

@@ -3,7 +3,6 @@ package kv
 import (
 	"context"
 	"errors"
-	"fmt"
 	"strconv"
 	"time"
 
@@ -108,11 +107,7 @@ error may leave a part of them. An empty KEY is a prefix of every key, for which
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), render.WithKey(map[string]any{"deleted": true}, key))
-				}
-				_, err := fmt.Fprintf(c.OutOrStdout(), text, cli.Quote(key))
-				return err
+				return render.Printf(c, o.JSON(), render.WithKey(map[string]any{"deleted": true}, key), text, cli.Quote(key))
 			})
 		},
 	}
@@ -209,9 +204,6 @@ func keyValue(c *cobra.Command, key, value string, enc input.Encoding) ([]byte, 
 }
 
 func written(c *cobra.Command, asJSON bool, key []byte, version uint64) error {
-	if asJSON {
-		return cli.JSON(c.OutOrStdout(), render.WithKey(render.WithVersion(version), key))
-	}
-	_, err := fmt.Fprintf(c.OutOrStdout(), "%s: version %d\n", cli.Quote(key), version)
-	return err
+	return render.Printf(c, asJSON, render.WithKey(render.WithVersion(version), key),
+		"%s: version %d\n", cli.Quote(key), version)
 }

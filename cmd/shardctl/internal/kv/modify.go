@@ -110,9 +110,5 @@ func printExpiry(c *cobra.Command, asJSON bool, key []byte, v client.Value) erro
 		out["expires"] = v.Expires.UTC()
 		text = fmt.Sprintf("expires in %s, at %s", max(time.Until(v.Expires), 0).Round(time.Second), v.Expires.Format(time.RFC3339))
 	}
-	if asJSON {
-		return cli.JSON(c.OutOrStdout(), out)
-	}
-	_, err := fmt.Fprintf(c.OutOrStdout(), "%s: %s\n", cli.Quote(key), text)
-	return err
+	return render.Printf(c, asJSON, out, "%s: %s\n", cli.Quote(key), text)
 }

@@ -47,9 +47,7 @@ func toOperatorsJSON(ops []*sharddv1.Operator) []operatorJSON {
 	for _, p := range ops {
 		j := operatorJSON{ID: render.OperatorName(p.GetOperatorId()), Kind: p.GetKind(), Reason: p.GetReason(), Step: p.GetStep(),
 			AgeMS: p.GetAgeMs(), Bytes: p.GetBytes(), State: p.GetState(), Error: p.GetError()}
-		if p.GetShardId() != 0 {
-			j.Shard = render.ShardName(p.GetShardId())
-		}
+		j.Shard = render.Optional(p.GetShardId(), render.ShardName)
 		out = append(out, j)
 	}
 	return out
@@ -95,18 +93,16 @@ func newBalanceStatus(o *env.Conn) *cobra.Command {
 An operator j9 is a job ("shardctl jobs show j9"); one of the form t7 is a transfer of a leadership. "shardctl why"
 explains both.`,
 		Args: cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				b, err := a.BalanceStatus(ctx)
-				if err != nil {
-					return err
-				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), ToBalanceJSON(b))
-				}
-				return balanceText(c.OutOrStdout(), b, ended)
-			})
-		},
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			b, err := a.BalanceStatus(ctx)
+			if err != nil {
+				return err
+			}
+			if o.JSON() {
+				return cli.JSON(c.OutOrStdout(), ToBalanceJSON(b))
+			}
+			return balanceText(c.OutOrStdout(), b, ended)
+		}),
 	}
 	c.Flags().IntVar(&ended, "ended", 10, "print at most this many operators that have ended; 0: all that are remembered")
 	return c
@@ -138,8 +134,7 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 	if err := operatorTable(w, "ended lately", recent); err != nil || more == 0 {
 		return err
 	}
-	_, err := fmt.Fprintf(w, "and %d more\n", more)
-	return err
+	return render.Writef(w, "and %d more\n", more)
 }
 
 // operatorTable is a titled table of operators, nothing if there are none.
@@ -147,9 +142,7 @@ func operatorTable(w io.Writer, title string, ops []*sharddv1.Operator) error {
 	if len(ops) == 0 {
 		return nil
 	}
-	if _, err := fmt.Fprintf(w, "\n%s\n", title); err != nil {
-		return err
-	}
+	fmt.Fprintf(w, "\n%s\n", title)
 	return operatorColumns.Print(w, ops)
 }
 
@@ -252,11 +245,9 @@ func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
 
 func pausedText(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
 	if len(r.GetPaused()) == 0 {
-		_, err := fmt.Fprintln(c.OutOrStdout(), "driver: nothing is paused")
-		return err
+		return render.Writef(c.OutOrStdout(), "driver: nothing is paused\n")
 	}
-	_, err := fmt.Fprintf(c.OutOrStdout(), "driver: paused: %s\n", strings.Join(r.GetPaused(), " "))
-	return err
+	return render.Writef(c.OutOrStdout(), "driver: paused: %s\n", strings.Join(r.GetPaused(), " "))
 }
 
 type operator = *sharddv1.Operator

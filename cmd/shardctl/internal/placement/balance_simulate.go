@@ -135,12 +135,8 @@ func simulationJSON(r *sharddv1.SimulateResponse) map[string]any {
 	for _, m := range r.GetMoves() {
 		j := simulatedMoveJSON{AtMS: m.GetAtMs(), Kind: m.GetKind(), Shard: render.ShardName(m.GetShardId()), Bytes: m.GetBytes(),
 			Reason: m.GetReason()}
-		if m.GetFromNode() != 0 {
-			j.From = render.NodeName(m.GetFromNode())
-		}
-		if m.GetToNode() != 0 {
-			j.To = render.NodeName(m.GetToNode())
-		}
+		j.From = render.Optional(m.GetFromNode(), render.NodeName)
+		j.To = render.Optional(m.GetToNode(), render.NodeName)
 		moves = append(moves, j)
 	}
 	for _, n := range r.GetNodes() {

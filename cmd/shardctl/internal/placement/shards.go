@@ -32,24 +32,22 @@ func newShardsList(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "list",
 		Short: "List shards in key order, the system's own first",
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				var shards []shard
-				for s, err := range a.ListShards(ctx) {
-					if err != nil {
-						return err
-					}
-					if limit > 0 && len(shards) == limit {
-						break
-					}
-					shards = append(shards, s)
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			var shards []shard
+			for s, err := range a.ListShards(ctx) {
+				if err != nil {
+					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), render.ListOf(shards, render.ToShardJSON))
+				if limit > 0 && len(shards) == limit {
+					break
 				}
-				return shardColumns.Print(c.OutOrStdout(), shards)
-			})
-		},
+				shards = append(shards, s)
+			}
+			if o.JSON() {
+				return cli.JSON(c.OutOrStdout(), render.ListOf(shards, render.ToShardJSON))
+			}
+			return shardColumns.Print(c.OutOrStdout(), shards)
+		}),
 	}
 	c.Flags().IntVar(&limit, "limit", 0, "list at most this many; 0: all")
 	return c
@@ -302,9 +300,7 @@ it took in, which replicas and leaders it had. A shard that was merged away has 
 
 func toEventJSON(e *sharddv1.ShardEvent) eventJSON {
 	j := eventJSON{Time: render.RFC3339(e.GetUnixMs()), Kind: e.GetKind(), Detail: e.GetDetail()}
-	if e.GetOtherShardId() != 0 {
-		j.Other = render.ShardName(e.GetOtherShardId())
-	}
+	j.Other = render.Optional(e.GetOtherShardId(), render.ShardName)
 	return j
 }
 
@@ -337,12 +333,10 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 						"to": render.NodeName(r.GetToNode()), "term": r.GetTerm()})
 				}
 				if r.GetFromNode() == r.GetToNode() {
-					_, err = fmt.Fprintf(c.OutOrStdout(), "%s: already led by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()))
-					return err
+					return render.Writef(c.OutOrStdout(), "%s: already led by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()))
 				}
-				_, err = fmt.Fprintf(c.OutOrStdout(), "%s: led by %s, before by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()),
+				return render.Writef(c.OutOrStdout(), "%s: led by %s, before by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()),
 					render.NodeName(r.GetFromNode()))
-				return err
 			})
 		},
 	}
@@ -379,8 +373,7 @@ the message names the node that is needed. A merge that is under way is aborted.
 			if r.GetThawed() {
 				text = "takes reads and writes again; its merge into " + render.ShardName(r.GetIntoShardId()) + " was aborted"
 			}
-			_, err = fmt.Fprintf(c.OutOrStdout(), "%s: %s\n", render.ShardName(shard), text)
-			return err
+			return render.Writef(c.OutOrStdout(), "%s: %s\n", render.ShardName(shard), text)
 		}),
 	}
 }

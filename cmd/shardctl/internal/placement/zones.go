@@ -37,23 +37,20 @@ func newZonesShow(o *env.Conn) *cobra.Command {
 defaults.`,
 		Example: `  shardctl zones show > rules.yaml`,
 		Args:    cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				r, err := a.GetZones(ctx)
-				if err != nil {
-					return err
-				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()})
-				}
-				yaml := strings.TrimSpace(r.GetYaml())
-				if yaml == "" {
-					yaml = "# No rules: the built-in one holds for all keys. docs/reference/zones.md says what it is."
-				}
-				_, err = fmt.Fprintf(c.OutOrStdout(), "# revision %d\n%s\n", r.GetRevision(), yaml)
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			r, err := a.GetZones(ctx)
+			if err != nil {
 				return err
-			})
-		},
+			}
+			if o.JSON() {
+				return cli.JSON(c.OutOrStdout(), map[string]any{"revision": r.GetRevision(), "yaml": r.GetYaml()})
+			}
+			yaml := strings.TrimSpace(r.GetYaml())
+			if yaml == "" {
+				yaml = "# No rules: the built-in one holds for all keys. docs/reference/zones.md says what it is."
+			}
+			return render.Writef(c.OutOrStdout(), "# revision %d\n%s\n", r.GetRevision(), yaml)
+		}),
 	}
 }
 
@@ -227,11 +224,8 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 		if err != nil {
 			return err
 		}
-		if asJSON {
-			return cli.JSON(c.OutOrStdout(), toAppliedJSON(r, r.GetRevision(), true))
-		}
-		_, err = fmt.Fprintf(c.OutOrStdout(), "\napplied: revision %d\n", r.GetRevision())
-		return err
+		return render.Printf(c, asJSON, toAppliedJSON(r, r.GetRevision(), true),
+			"\napplied: revision %d\n", r.GetRevision())
 	})
 }
 
@@ -262,19 +256,11 @@ func toAppliedJSON(r *sharddv1.ApplyZonesResponse, revision uint64, applied bool
 }
 
 func zonesChange(w io.Writer, r *sharddv1.ApplyZonesResponse, revision uint64) error {
+	text := "what changes\n" + render.Indent(r.GetDiff())
 	if len(r.GetDiff()) == 0 {
-		if _, err := fmt.Fprintf(w, "nothing changes: these are the rules (revision %d)\n", revision); err != nil {
-			return err
-		}
-	} else if _, err := fmt.Fprintln(w, "what changes"); err != nil {
-		return err
+		text = fmt.Sprintf("nothing changes: these are the rules (revision %d)\n", revision)
 	}
-	for _, l := range r.GetDiff() {
-		if _, err := fmt.Fprintln(w, "  "+render.Printable(l)); err != nil {
-			return err
-		}
-	}
-	return render.Section(w, "what the present nodes cannot satisfy", r.GetWarnings())
+	return cmp.Or(render.Writef(w, "%s", text), render.Section(w, "what the present nodes cannot satisfy", r.GetWarnings()))
 }
 
 var fitColumns = render.Columns[*sharddv1.ExplainedReplica]{

@@ -40,9 +40,7 @@ func ToShardJSON(s *sharddv1.ShardInfo) ShardJSON {
 		Version: s.GetVersion(), PutBytes: s.GetPutBytes(), Creating: s.GetCreating(), Replicas: []replicaJSON{},
 		Size: s.GetSizeBytes(), Load: ToLoadJSON(s.GetLoad()), Rule: s.GetRule(), HotKey: UserKey(s.GetHotKey()),
 		Changed: s.GetChangedMsAgo(), Plain: PlainRange(s.GetStart(), s.GetEnd()).With("hot_key", s.GetHotKey())}
-	if s.GetMergingInto() != 0 {
-		j.Merging = ShardName(s.GetMergingInto())
-	}
+	j.Merging = Optional(s.GetMergingInto(), ShardName)
 	for _, r := range s.GetReplicas() {
 		j.Replicas = append(j.Replicas, replicaJSON{Replica: r.GetReplicaId(), Node: NodeName(r.GetNodeId()),
 			Role: r.GetRole()})

@@ -25,20 +25,17 @@ func Sentence(s string) string {
 	return s
 }
 
-// Section writes lines under a title, nothing if there are none.
+// Section writes a blank line, a title and the indented lines. It writes nothing if there are no lines.
 func Section(w io.Writer, title string, lines []string) error {
 	if len(lines) == 0 {
 		return nil
 	}
-	if _, err := fmt.Fprintf(w, "\n%s\n", title); err != nil {
-		return err
-	}
-	for _, l := range lines {
-		if _, err := fmt.Fprintln(w, "  "+Printable(l)); err != nil {
-			return err
-		}
-	}
-	return nil
+	return Writef(w, "\n%s\n%s", title, Indent(lines))
+}
+
+// Indent joins lines from a node into an indented block.
+func Indent(lines []string) string {
+	return strings.Join(ListOf(lines, func(line string) string { return "  " + Printable(line) + "\n" }), "")
 }
 
 // Messages returns the writer of text for people. It discards the text if the output is JSON, which must stay parsable.
@@ -78,3 +75,17 @@ func Print(c *cobra.Command, asJSON bool, answers any, err error, text func(w io
 
 // Printable replaces the characters of a text from a node that could control the terminal.
 func Printable(text string) string { return cli.Cut(text, 1<<16) }
+
+// Writef is fmt.Fprintf without the byte count.
+func Writef(w io.Writer, format string, args ...any) error {
+	_, err := fmt.Fprintf(w, format, args...)
+	return err
+}
+
+// Printf writes the result of a command to standard output: v if asJSON is set, and the formatted text otherwise.
+func Printf(c *cobra.Command, asJSON bool, v any, format string, args ...any) error {
+	return Print(c, asJSON, v, nil, func(w io.Writer) error { return Writef(w, format, args...) })
+}
+
+// Optional returns the name of an ID, or "" if the ID is 0.
+func Optional(id uint64, name func(uint64) string) string { return Either(id == 0, "", name(id)) }

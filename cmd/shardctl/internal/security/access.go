@@ -1,6 +1,7 @@
 package security
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -58,40 +59,30 @@ func newAccessShow(o *env.Conn) *cobra.Command {
 line "version" keeps a change from undoing one that somebody else has made meanwhile.`,
 		Example: "  shardctl access show > access.yaml",
 		Args:    cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-				r, err := a.GetAccess(ctx)
-				if err != nil {
-					return err
-				}
-				at := ""
-				if r.GetVersion() != 0 {
-					at = time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339)
-				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at,
-						nodeList(r.GetBehind())})
-				}
-				if r.GetVersion() == 0 {
-					_, err := fmt.Fprintln(c.OutOrStdout(), firstAccess)
-					return err
-				}
-				if _, err := fmt.Fprintf(c.OutOrStdout(), "# applied by %s at %s\n%s\n", cli.Quote([]byte(r.GetAppliedBy())), at,
-					strings.TrimSpace(r.GetYaml())); err != nil {
-					return err
-				}
-				return notEverywhere(c.ErrOrStderr(), r.GetBehind())
-			})
-		},
+		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
+			r, err := a.GetAccess(ctx)
+			if err != nil {
+				return err
+			}
+			at := ""
+			if r.GetVersion() != 0 {
+				at = time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339)
+			}
+			if o.JSON() {
+				return cli.JSON(c.OutOrStdout(), accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at,
+					render.ListOf(r.GetBehind(), render.NodeName)})
+			}
+			if r.GetVersion() == 0 {
+				_, err := fmt.Fprintln(c.OutOrStdout(), firstAccess)
+				return err
+			}
+			if _, err := fmt.Fprintf(c.OutOrStdout(), "# applied by %s at %s\n%s\n", cli.Quote([]byte(r.GetAppliedBy())), at,
+				strings.TrimSpace(r.GetYaml())); err != nil {
+				return err
+			}
+			return notEverywhere(c.ErrOrStderr(), r.GetBehind())
+		}),
 	}
-}
-
-func nodeList(ids []uint64) []string {
-	out := make([]string, len(ids))
-	for i, id := range ids {
-		out[i] = render.NodeName(id)
-	}
-	return out
 }
 
 // notEverywhere names the nodes that do not decide by the newest document.
@@ -99,9 +90,8 @@ func notEverywhere(w io.Writer, behind []uint64) error {
 	if len(behind) == 0 {
 		return nil
 	}
-	_, err := fmt.Fprintf(w, "not yet in force on %s: nodes take it within seconds of reaching the others (`shardctl health`)\n",
-		strings.Join(nodeList(behind), ", "))
-	return err
+	return render.Writef(w, "not yet in force on %s: nodes take it within seconds of reaching the others (`shardctl health`)\n",
+		strings.Join(render.ListOf(behind, render.NodeName), ", "))
 }
 
 // readAccess reads a document, and checks it here, so that errors name the file and its lines.
@@ -248,23 +238,14 @@ type appliedAccess struct {
 
 func toAppliedAccess(r *sharddv1.ApplyAccessResponse, applied bool) appliedAccess {
 	return appliedAccess{applied, r.GetVersion(), append([]string{}, r.GetDiff()...), append([]string{}, r.GetWarnings()...),
-		nodeList(r.GetBehind())}
+		render.ListOf(r.GetBehind(), render.NodeName)}
 }
 
 func accessChange(w io.Writer, r *sharddv1.ApplyAccessResponse) error {
 	if len(r.GetDiff()) == 0 {
-		_, err := fmt.Fprintf(w, "nothing changes: this is the access document (version %d)\n", r.GetVersion())
-		return err
+		return render.Writef(w, "nothing changes: this is the access document (version %d)\n", r.GetVersion())
 	}
-	if _, err := fmt.Fprintln(w, "what changes"); err != nil {
-		return err
-	}
-	for _, l := range r.GetDiff() {
-		if _, err := fmt.Fprintln(w, "  "+render.Printable(l)); err != nil {
-			return err
-		}
-	}
-	return render.Section(w, "look at this", r.GetWarnings())
+	return cmp.Or(render.Writef(w, "what changes\n%s", render.Indent(r.GetDiff())), render.Section(w, "look at this", r.GetWarnings()))
 }
 
 type explainedAccess struct {

@@ -2,7 +2,6 @@ package security
 
 import (
 	"context"
-	"fmt"
 	"io"
 	"slices"
 	"strconv"
@@ -15,6 +14,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // limitJSON is what a caller takes of something.
@@ -55,10 +55,8 @@ REFUSED is how often a limit was met. The key limits of the access document chan
 			if len(before) == 0 && err != nil {
 				return err
 			}
-			select {
-			case <-c.Context().Done():
+			if !ctxutil.Sleep(c.Context(), over) {
 				return c.Context().Err()
-			case <-time.After(over):
 			}
 			after, err := usages(o, c, node)
 			if len(after) == 0 && err != nil {
@@ -136,8 +134,7 @@ func requestsOf(r *sharddv1.AccessUsageResponse, of *sharddv1.CallerUsage) uint6
 
 func usageTable(w io.Writer, callers []callerJSON) error {
 	if len(callers) == 0 {
-		_, err := fmt.Fprintln(w, "Nobody is connected.")
-		return err
+		return render.Writef(w, "Nobody is connected.\n")
 	}
 	return callerColumns.Print(w, callers)
 }

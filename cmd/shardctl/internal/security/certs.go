@@ -168,9 +168,7 @@ func certsText(w io.Writer, all []pki.Description) error {
 		if !d.Key {
 			until = ", until " + d.Until.UTC().Format(time.DateOnly)
 		}
-		if _, err := fmt.Fprintf(w, "%s: %s%s\n", d.File, render.Printable(who), until); err != nil {
-			return err
-		}
+		fmt.Fprintf(w, "%s: %s%s\n", d.File, render.Printable(who), until)
 		if err := fieldColumns.Print(w, d.Fields); err != nil {
 			return err
 		}

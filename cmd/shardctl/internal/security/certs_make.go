@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
@@ -95,13 +96,10 @@ func made(c *cobra.Command, asJSON bool, cert, key, next string) error {
 	if err != nil {
 		return fileError(err)
 	}
-	if asJSON {
-		return cli.JSON(c.OutOrStdout(), map[string]any{"certificate": cert, "key": key, "for": d[0].Identity.String(),
-			"cluster": d[0].Identity.Cluster.String(), "serial": d[0].Serial, "until": d[0].Until.UTC().Format(time.RFC3339)})
-	}
-	_, err = fmt.Fprintf(c.OutOrStdout(), "%s: %s, until %s\n%s: its private key\n\n%s", cert, d[0].Identity,
+	return render.Printf(c, asJSON, map[string]any{"certificate": cert, "key": key, "for": d[0].Identity.String(),
+		"cluster": d[0].Identity.Cluster.String(), "serial": d[0].Serial, "until": d[0].Until.UTC().Format(time.RFC3339)},
+		"%s: %s, until %s\n%s: its private key\n\n%s", cert, d[0].Identity,
 		d[0].Until.UTC().Format(time.DateOnly), key, next)
-	return err
 }
 
 func newCertsCA(o *env.Conn, d *folder) *cobra.Command {

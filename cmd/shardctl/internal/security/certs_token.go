@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
 )
@@ -129,8 +130,7 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 				said["file"] = out
 				return cli.JSON(c.OutOrStdout(), said)
 			}
-			_, err = fmt.Fprintf(c.OutOrStdout(), "%s: token of principal %s, until %s\n", out, args[0], until.Format("2006-01-02 15:04 UTC"))
-			return err
+			return render.Writef(c.OutOrStdout(), "%s: token of principal %s, until %s\n", out, args[0], until.Format("2006-01-02 15:04 UTC"))
 		},
 	}
 	f := c.Flags()
