@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -70,26 +71,26 @@ func (s *adminService) DescribeShard(ctx context.Context, req *pb.DescribeShardR
 	if err != nil {
 		return nil, err
 	}
-	answers := m.askReplicas(ctx, d)
+	answers := m.shards.Replicas(ctx, d)
 	newer := d
 	for _, a := range answers {
-		if a.desc != nil && a.desc.Epoch.Newer(newer.Epoch) {
-			newer = a.desc
+		if a.Desc != nil && a.Desc.Epoch.Newer(newer.Epoch) {
+			newer = a.Desc
 		}
 	}
 	if newer != d {
-		d, answers = newer, m.askReplicas(ctx, newer)
+		d, answers = newer, m.shards.Replicas(ctx, newer)
 	}
 	info := shardInfo{desc: d}
 	resp := &pb.DescribeShardResponse{}
 	for i, r := range d.Replicas {
-		st := answers[i].status
+		st := answers[i].Status
 		if st.ReplicaId == 0 {
 			st.ReplicaId = uint64(r.Replica)
 		}
 		st.NodeId, st.Role = uint64(r.Store), r.Role.String()
 		info.putBytes = max(info.putBytes, st.PutBytes)
-		if st.RaftState == raftLeader && st.Term >= info.term {
+		if st.RaftState == shardops.RaftLeader && st.Term >= info.term {
 			info.leader, info.term = r.Store, st.Term
 		}
 		resp.Replicas = append(resp.Replicas, st)
@@ -116,7 +117,7 @@ func (s *adminService) TransferLeader(ctx context.Context, req *pb.TransferLeade
 	}
 	if r, ok := d.ReplicaOn(to); !ok || r.Role != base.RoleVoter {
 		// What is known here may be old.
-		if now, nerr := m.shardStatus(ctx, sh); nerr == nil {
+		if now, nerr := m.shards.Status(ctx, sh); nerr == nil {
 			r, ok = now.Desc.ReplicaOn(to)
 		}
 		if !ok || r.Role != base.RoleVoter {
@@ -125,7 +126,7 @@ func (s *adminService) TransferLeader(ctx context.Context, req *pb.TransferLeade
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*cluster.CallTimeout)
 	defer cancel()
-	from, term, err := m.moveLeader(ctx, sh, to)
+	from, term, err := m.shards.TransferLeader(ctx, sh, to)
 	if err != nil {
 		return nil, err
 	}
@@ -139,11 +140,7 @@ func (s *adminService) ThawShard(ctx context.Context, req *pb.ThawShardRequest) 
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, 3*cluster.LeaderTimeout)
-	defer cancel()
-	end := &pb.EndFreezeRequest{ClusterId: m.cluster[:], ShardId: req.ShardId}
-	resp, _, err := cluster.CallLeader(
-		ctx, m.routes, base.ShardID(req.ShardId), end, (&internalService{n: m.n}).EndFreeze, pb.InternalServiceClient.EndFreeze)
+	resp, err := m.merges.Thaw(ctx, base.ShardID(req.ShardId))
 	if err != nil {
 		return nil, err
 	}
@@ -186,8 +183,6 @@ const (
 	topShards    = 20
 	maxTopShards = 1000
 	lifeEvents   = 100
-	hotKeys      = 20
-	maxHotKeys   = 1000
 )
 
 // ShardLog implements AdminService.
@@ -385,15 +380,7 @@ func (s *adminService) HotKeys(ctx context.Context, req *pb.HotKeysRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
-	limit := req.Limit
-	if limit == 0 {
-		limit = hotKeys
-	}
-	id := base.ShardID(req.ShardId)
-	ask := &pb.ShardKeysRequest{ClusterId: m.cluster[:], ShardId: req.ShardId, What: "hot", Limit: min(limit, maxHotKeys)}
-	ctx, cancel := context.WithTimeout(ctx, cluster.LeaderTimeout)
-	defer cancel()
-	resp, at, err := cluster.CallLeader(ctx, m.routes, id, ask, (&internalService{n: m.n}).ShardKeys, pb.InternalServiceClient.ShardKeys)
+	resp, at, err := m.shards.HotKeys(ctx, base.ShardID(req.ShardId), req.Limit)
 	if err != nil {
 		return nil, err
 	}

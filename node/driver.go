@@ -286,7 +286,7 @@ func (w *leadership) transfer(f *runningOperator) (failed string) {
 	if f.Shard == base.MetaShard {
 		w.m.log.Info("the placement driver hands the meta shard over", "to", f.To.String(), "reason", f.Reason)
 	}
-	_, _, err := w.m.moveLeader(ctx, f.Shard, f.To)
+	_, _, err := w.m.shards.TransferLeader(ctx, f.Shard, f.To)
 	if err != nil {
 		return errorText(err)
 	}

@@ -264,7 +264,7 @@ func testOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 		return err
 	})
 	for range 3 {
-		now, err := ps[3].member().shardStatus(testContext(t), base.MetaShard)
+		now, err := ps[3].member().shards.Status(testContext(t), base.MetaShard)
 		if err != nil {
 			t.Fatal(err)
 		}

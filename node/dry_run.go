@@ -13,9 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -154,7 +152,7 @@ func (dry dryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes no
 		learners = &out.passing
 	}
 	for _, id := range []base.ShardID{j.Spec.Shard, j.Spec.Right} {
-		now, err := dry.m.shardStatus(ctx, id)
+		now, err := dry.m.shards.Status(ctx, id)
 		if err != nil {
 			return obstacles{}, err
 		}
@@ -173,12 +171,12 @@ func (dry dryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes no
 // splitObstacles has the leader choose the keys of a split. The request brings no ids for new shards, so a leader of any
 // release refuses it in the end, with InvalidArgument.
 func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obstacles, error) {
-	asked, err := dry.m.shardStatus(ctx, s.Shard)
+	asked, err := dry.m.shards.Status(ctx, s.Shard)
 	if err != nil {
 		return obstacles{}, err
 	}
 	req := jobCluster(dry).splitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
-	_, _, err = cluster.CallLeader(ctx, dry.m.routes, s.Shard, req, (&internalService{n: dry.m.n}).SplitShard, pb.InternalServiceClient.SplitShard)
+	_, err = dry.m.shards.Split(ctx, req)
 	why := []string{status.Convert(err).Message()}
 	switch status.Code(err) {
 	case codes.InvalidArgument:
@@ -186,7 +184,7 @@ func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obs
 	case codes.Aborted:
 		return obstacles{passing: why}, nil
 	case codes.FailedPrecondition: // as for the job, the refusal stands only if the shard has not changed meanwhile
-		if now, err := dry.m.shardStatus(ctx, s.Shard); err == nil && now.Desc.Epoch == asked.Desc.Epoch {
+		if now, err := dry.m.shards.Status(ctx, s.Shard); err == nil && now.Desc.Epoch == asked.Desc.Epoch {
 			return obstacles{fatal: why}, nil
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/verdict"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 )
@@ -300,7 +301,7 @@ func (n *Node) damageFinding() *pb.HealthCheck {
 // frozenCheck is the finding that a shard which this node leads stays frozen. It does not count for readiness, because
 // the node serves its other shards.
 func (m *member) frozenCheck() *pb.HealthCheck {
-	return frozenFinding(m.store.Frozen(), mergeTicks*m.n.cfg.Settings.Tick)
+	return frozenFinding(m.store.Frozen(), shardops.MergeTicks*m.n.cfg.Settings.Tick)
 }
 
 // frozenFinding names the shard that has been frozen longest, if a merge should have been decided by then.
@@ -375,7 +376,7 @@ func (n *Node) allChecks() []*pb.HealthCheck {
 		return checks
 	}
 	c := &pb.HealthCheck{Name: "quorums", Ok: true, Detail: "ok"}
-	if err := m.orphans.checkQuorums(); err != nil {
+	if err := m.orphans.CheckQuorums(); err != nil {
 		c.Ok, c.Detail = false, err.Error()
 	}
 	return append(checks, c, m.frozenCheck())

@@ -45,7 +45,7 @@ func callError(err error) error {
 func (c jobCluster) Leads() (uint64, bool) { return c.m.meta.Leads() }
 
 func (c jobCluster) Shard(ctx context.Context, id base.ShardID) (*placement.ShardStatus, error) {
-	now, err := c.m.shardStatus(ctx, id)
+	now, err := c.m.shards.Status(ctx, id)
 	return now, callError(err)
 }
 
@@ -58,12 +58,12 @@ func (c jobCluster) Change(ctx context.Context, id base.ShardID, confVer uint64,
 	for i, c := range changes {
 		out[i] = shard.ReplicaChange{Op: ops[c.Op], Store: c.Store, Replica: c.Replica}
 	}
-	_, err := c.m.changeReplicas(ctx, id, confVer, out)
+	_, err := c.m.shards.ChangeReplicas(ctx, id, confVer, out)
 	return callError(err)
 }
 
 func (c jobCluster) Transfer(ctx context.Context, id base.ShardID, to base.StoreID) error {
-	_, _, err := c.m.moveLeader(ctx, id, to)
+	_, _, err := c.m.shards.TransferLeader(ctx, id, to)
 	return callError(err)
 }
 
@@ -73,7 +73,7 @@ const diskTimeout = 2 * time.Second
 func (c jobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID) placement.DiskState {
 	ctx, cancel := context.WithTimeout(ctx, diskTimeout)
 	defer cancel()
-	_, err := c.m.askReplica(ctx, at, id)
+	_, err := c.m.shards.Replica(ctx, at, id)
 	switch status.Code(err) {
 	case codes.OK:
 		return placement.DiskHolds
@@ -89,7 +89,7 @@ func (c jobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID) 
 
 func (c jobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
 	[]string, error) {
-	findings, err := c.m.verifier.verify(ctx, id, rate, report)
+	findings, err := c.m.shards.Verify(ctx, id, rate, report)
 	return findings, callError(err)
 }
 
@@ -128,9 +128,9 @@ func (c jobCluster) Find(ctx context.Context, key []byte) (*base.Descriptor, err
 // splitRequest returns the request for a split, without the ids of the new shards.
 func (c jobCluster) splitRequest(ask jobs.SplitCommand) *pb.SplitShardRequest {
 	d := ask.Desc
-	limits := c.m.splits.target(d)
+	limits := c.m.splitTarget(d)
 	req := &pb.SplitShardRequest{
-		ClusterId: c.m.cluster[:], ShardId: uint64(d.Shard), ConfVer: d.Epoch.ConfVer, Version: d.Epoch.Version,
+		ShardId: uint64(d.Shard), ConfVer: d.Epoch.ConfVer, Version: d.Epoch.Version,
 		Keys: ask.Keys, Parts: ask.Parts, TargetBytes: limits.bytes,
 		GroupDelimiter: limits.delimiter, GroupCount: limits.count, GroupPrefix: limits.prefix,
 	}
@@ -141,7 +141,7 @@ func (c jobCluster) splitRequest(ask jobs.SplitCommand) *pb.SplitShardRequest {
 }
 
 func (c jobCluster) Split(ctx context.Context, ask jobs.SplitCommand) error {
-	m, d, req := c.m, ask.Desc, c.splitRequest(ask)
+	m, req := c.m, c.splitRequest(ask)
 	fresh := len(ask.Keys)
 	if fresh == 0 {
 		fresh = int(ask.Parts)
@@ -157,16 +157,19 @@ func (c jobCluster) Split(ctx context.Context, ask jobs.SplitCommand) error {
 	for i := range fresh {
 		req.NewShardIds = append(req.NewShardIds, first+uint64(i))
 	}
-	resp, _, err := cluster.CallLeader(ctx, m.routes, d.Shard, req, (&internalService{n: m.n}).SplitShard, pb.InternalServiceClient.SplitShard)
+	descs, err := m.shards.Split(ctx, req)
 	if err != nil {
 		return callError(err)
 	}
-	m.index.learn(resp.Descriptors)
+	m.index.learn(descs)
 	return nil
 }
 
 func (c jobCluster) Merge(ctx context.Context, left, right base.ShardID, note func(string)) error {
-	_, err := c.m.merges.merge(ctx, left, right, c.m.merges.newID(), note)
+	d, err := c.m.merges.Merge(ctx, left, right, note)
+	if err == nil {
+		c.m.index.learn([][]byte{d.Append(nil)})
+	}
 	return callError(err)
 }
 

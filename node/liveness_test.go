@@ -211,7 +211,7 @@ func testANodeLearnsThatItsAddressIsWrong(t *testing.T) {
 		t.Error("the metrics do not show which check fails")
 	}
 	// Its shards are led elsewhere: whoever recovered a quorum here would lose what was written there.
-	if err := lost.member().orphans.checkQuorums(); err != nil {
+	if err := lost.member().orphans.CheckQuorums(); err != nil {
 		t.Error(err)
 	}
 	eventually(t, "its replicas count as down", func(ctx context.Context) error {

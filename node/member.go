@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/node/txn"
@@ -69,10 +70,9 @@ type member struct {
 	bootstrapper *membership.Bootstrapper
 
 	// The shards on this store.
-	splits     *splits
-	merges     *merges
-	orphans    *orphans
-	verifier   *verifier
+	shards     *shardops.Client
+	merges     *shardops.Merger
+	orphans    *shardops.Orphans
 	recoverer  *recovery.Recoverer
 	drained    atomic.Bool // this node is told to lead nothing
 	diskStalls diskStalls
@@ -120,8 +120,7 @@ func newMember(n *Node) (*member, error) {
 	metaKV := &cluster.MetaKV{} // gets the router below: the router needs the directory to find shards
 	m.dir = placement.NewDirectory(metaKV)
 	m.snapshots = &snapshots{m: m}
-	m.splits, m.merges, m.orphans = newSplits(m), &merges{m: m}, newOrphans(m)
-	m.verifier = newVerifier(m)
+	m.merges = &shardops.Merger{} // filled in below: the merger and the store need each other
 	m.reporter = newReporter(m)
 	m.access = newAccessCopy(m)
 	m.reports, m.index, m.rules = newReports(m), newIndexUpdates(m), &policyCache{node: &n.cfg.Settings}
@@ -141,7 +140,7 @@ func newMember(n *Node) (*member, error) {
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, OnLeader: m.onLeader,
 		NoAdmission: s.NoAdmission,
 		Limits:      n.memory.store, PassBytes: n.memory.pass, WatchHistoryBytes: cmp.Or(s.WatchHistoryBytes, n.memory.store.StoreApply/2),
-		Snapshots: m.snapshots, OnVerify: m.verifier.add,
+		Snapshots: m.snapshots, OnVerify: func(run shard.VerifyRun) { m.shards.Checksums.Add(run) },
 		OnMissingTables: func(set engine.TableSet, leader base.StoreID) { m.restores.OnMissingTables(set, leader) },
 		Compaction: shard.Compaction{
 			Factor: uint64(s.LogFactor), FloorBytes: uint64(s.LogFloorBytes),
@@ -149,7 +148,7 @@ func newMember(n *Node) (*member, error) {
 			SpareBytes: uint64(s.LogSpareBytes),
 		},
 		Split:   s.splitLimits(),
-		MayLead: m.reporter.mayLead, Merges: m.merges, MergeTimeout: mergeTicks * s.Tick,
+		MayLead: m.reporter.mayLead, Merges: m.merges, MergeTimeout: shardops.MergeTicks * s.Tick,
 		// The index follows within milliseconds. All members of a shard report, because the report of the leader may be lost.
 		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { m.reporter.sendNow() },
 		OnMerge:   func(*base.Descriptor, base.ShardID) { m.reporter.sendNow() },
@@ -196,6 +195,7 @@ func newMember(n *Node) (*member, error) {
 	m.driver = newDriver(m, newDriverMetrics(n.reg))
 	m.jobs.OnEnd, m.index.changed = m.driver.jobEnded, m.driver.poke
 	m.wireMembership()
+	m.wireShardOps()
 	return m, nil
 }
 
@@ -235,6 +235,20 @@ func (m *member) wireMembership() {
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
 		CancelJobs: m.cancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
 	})
+}
+
+// wireShardOps creates the parts of package shardops.
+func (m *member) wireShardOps() {
+	n, s := m.n, &m.n.cfg.Settings
+	m.shards = &shardops.Client{
+		Peers: m.peers, Routes: m.routes, Local: shardops.NewServer(m.self, m.store, n.eng, m.snapshots.progress),
+		Checksums: shardops.NewChecksums(m.self, m.store, m.clock, n.metrics.verified),
+	}
+	*m.merges = shardops.Merger{Shards: m.shards, Store: m.store, Dir: m.dir, Background: &m.background, Tick: s.Tick, Logger: m.log}
+	m.orphans = &shardops.Orphans{
+		Shards: m.shards, Peers: m.peers, Store: m.store, Meta: m.meta, Dir: m.dir, ReportInterval: s.ReportInterval,
+		LivePeers: m.reachability.LivePeers, Count: n.metrics.orphans, Checks: n.metrics.orphanAsks, Logger: m.log,
+	}
 }
 
 // enforceFences disconnects the nodes that a change fences, and readmits the nodes whose fence it lifts.
@@ -300,7 +314,7 @@ func (m *member) run(ctx context.Context) error {
 	part("batches", m.batches.Run)
 	part("views", m.views.Run)
 	part("watches", m.watches.Run)
-	part("checksums", m.verifier.run)
+	part("checksums", m.shards.Checksums.Run)
 	n.rollback.Attach(core, m.peers, m.store, m.transport)
 	n.member.Store(m)
 	m.access.take(n.heardAccess.Load()) // it may have come since boot
@@ -317,7 +331,7 @@ func (m *member) run(ctx context.Context) error {
 	background.Go(func() { m.recoverer.Run(loops) })
 	background.Go(func() { m.spaceLoop(loops) })
 	background.Go(func() { m.index.run(loops) })
-	background.Go(func() { m.orphans.run(loops) })
+	background.Go(func() { m.orphans.Run(loops) })
 	background.Go(func() { m.jobs.Run(loops) })
 	background.Go(func() { m.backups.Run(views.WithCaller(loops, views.Caller{Name: "backup", Admin: true})) })
 	background.Go(func() { m.driver.run(loops) })

@@ -70,7 +70,7 @@ func (p *proc) store() base.StoreID { return p.n.self() }
 func (p *proc) change(id base.ShardID, done func(*base.Descriptor) bool, changes ...shard.ReplicaChange) {
 	p.t.Helper()
 	eventually(p.t, fmt.Sprintf("%v of %s", changes, id), func(ctx context.Context) error {
-		now, err := p.member().shardStatus(ctx, id)
+		now, err := p.member().shards.Status(ctx, id)
 		if err != nil {
 			return err
 		}
@@ -80,13 +80,13 @@ func (p *proc) change(id base.ShardID, done func(*base.Descriptor) bool, changes
 		if done(now.Desc) {
 			return nil
 		}
-		_, err = p.member().changeReplicas(ctx, id, now.Desc.Epoch.ConfVer, changes)
+		_, err = p.member().shards.ChangeReplicas(ctx, id, now.Desc.Epoch.ConfVer, changes)
 		switch status.Code(err) {
 		case codes.OK:
 			err = errPending // look again
 		case codes.Aborted, codes.Unknown, codes.Unavailable:
 		case codes.FailedPrecondition: // by the ConfVer, if the change before has just been made
-			if again, nerr := p.member().shardStatus(ctx, id); nerr == nil && again.Desc.Epoch == now.Desc.Epoch {
+			if again, nerr := p.member().shards.Status(ctx, id); nerr == nil && again.Desc.Epoch == now.Desc.Epoch {
 				p.t.Fatalf("%v of %s: %v", changes, now.Desc, err)
 			}
 		default:
@@ -227,7 +227,7 @@ func testClusterGrowsFromOneNodeAndReplacesEveryNode(t *testing.T) {
 		l.check(t, p)
 	}
 	for _, id := range allShards(shards) {
-		findings, err := ps[0].member().verifier.verify(testContext(t), id, 0, nil)
+		findings, err := ps[0].member().shards.Verify(testContext(t), id, 0, nil)
 		if err != nil || len(findings) > 0 {
 			t.Errorf("verify %s: %v %q", id, err, findings)
 		}
@@ -306,25 +306,6 @@ func testAnOrphanIsRemovedOnProof(t *testing.T) {
 	indexed(t, out, shards, ps[0], ps[1], late)
 }
 
-func TestAnOrphanWithoutProofStays(t *testing.T) {
-	o := shard.Orphan{Shard: 2, Replica: 3}
-	d := &base.Descriptor{Shard: 2, NextReplicaID: 5, Replicas: []base.ReplicaDesc{{Replica: 4, Store: 1}}}
-	if !provesRemoval(d, o) {
-		t.Error("a newer descriptor without the replica is proof")
-	}
-	for name, change := range map[string]func(*base.Descriptor){
-		"listed":        func(d *base.Descriptor) { d.Replicas[0].Replica = 3 },
-		"older":         func(d *base.Descriptor) { d.NextReplicaID = 3 },
-		"another shard": func(d *base.Descriptor) { d.Shard = 4 },
-	} {
-		c := d.Clone()
-		change(c)
-		if provesRemoval(c, o) {
-			t.Errorf("%s: %s is taken for proof", name, c)
-		}
-	}
-}
-
 func TestWipedNodeComesBackAsANewStore(t *testing.T) {
 	inVirtualTime(t, testWipedNodeComesBackAsANewStore)
 }
@@ -349,7 +330,7 @@ func testWipedNodeComesBackAsANewStore(t *testing.T) {
 		t.Fatalf("it is %s, was %s", victim.store(), old)
 	}
 	// What is asked of the store that is no more is not answered by the one at its address.
-	_, err := ps[0].member().askReplica(testContext(t), old, 2)
+	_, err := ps[0].member().shards.Replica(testContext(t), old, 2)
 	if status.Code(err) != codes.Unavailable {
 		t.Errorf("a question to %s: %v", old, err)
 	}

@@ -3,7 +3,6 @@ package node
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -16,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -53,9 +53,9 @@ func mergeFirst(t *testing.T, p *proc) (d *base.Descriptor, took time.Duration) 
 			return err
 		}
 		var start time.Time
-		d, err = m.merges.merge(ctx, base.ShardID(shards[0].ShardId), base.ShardID(shards[1].ShardId), m.merges.newID(),
+		d, err = m.merges.Merge(ctx, base.ShardID(shards[0].ShardId), base.ShardID(shards[1].ShardId),
 			func(phase string) {
-				if phase == mergeFreeze {
+				if phase == "freeze" {
 					start = time.Now()
 				}
 			})
@@ -166,7 +166,7 @@ func testTheIndexHasAMergeAtOnce(t *testing.T) {
 }
 
 // freezeFirst freezes the second user shard for a merge into the first and leaves it so, as a driver does that dies.
-func freezeFirst(t *testing.T, p *proc) (q shard.MergeQuestion, frozen *base.Descriptor, index uint64) {
+func freezeFirst(t *testing.T, p *proc) (q shard.MergeQuestion) {
 	t.Helper()
 	eventually(t, "freeze", func(ctx context.Context) error {
 		shards, err := userShards(ctx, p)
@@ -180,16 +180,27 @@ func freezeFirst(t *testing.T, p *proc) (q shard.MergeQuestion, frozen *base.Des
 		if err != nil {
 			return err
 		}
-		l, r, err := m.merges.pair(ctx, base.ShardID(shards[0].ShardId), base.ShardID(shards[1].ShardId))
+		left, err := m.shards.Status(ctx, base.ShardID(shards[0].ShardId))
 		if err != nil {
 			return err
 		}
-		q = shard.MergeQuestion{ID: m.merges.newID(), Left: l.Shard, Epoch: l.Epoch, Right: r.Shard}
-		a := &mergeAttempt{m: m, q: q, note: func(string) {}}
-		index, frozen, err = a.freeze(ctx, r)
+		right, err := m.shards.Status(ctx, base.ShardID(shards[1].ShardId))
+		if err != nil {
+			return err
+		}
+		l, r := left.Desc, right.Desc
+		if err := apply.Mergeable(l, r); err != nil {
+			return err
+		}
+		q = shard.MergeQuestion{ID: q.ID + 1, Left: l.Shard, Epoch: l.Epoch, Right: r.Shard}
+		req := &pb.FreezeShardRequest{
+			ClusterId: m.cluster[:], ShardId: uint64(r.Shard), MergeId: q.ID, ConfVer: r.Epoch.ConfVer, Version: r.Epoch.Version,
+			IntoShardId: uint64(l.Shard), IntoConfVer: l.Epoch.ConfVer, IntoVersion: l.Epoch.Version,
+		}
+		_, _, err = cluster.CallLeader(ctx, m.routes, r.Shard, req, m.shards.Local.FreezeShard, pb.InternalServiceClient.FreezeShard)
 		return err
 	})
-	return q, frozen, index
+	return q
 }
 
 func TestAFrozenShardThawsIfItsMergeIsAbandoned(t *testing.T) {
@@ -204,20 +215,24 @@ func testAFrozenShardThawsIfItsMergeIsAbandoned(t *testing.T) {
 	if _, err := ps[0].kv().Put(ctx, &pb.PutRequest{Key: []byte("x"), Value: []byte("1")}); err != nil {
 		t.Fatal(err)
 	}
-	q, _, _ := freezeFirst(t, ps[1])
+	q := freezeFirst(t, ps[1])
 	// A client that waits meanwhile gets through.
 	eventually(t, "write after the thaw", func(ctx context.Context) error {
 		_, err := ps[2].kv().Put(ctx, &pb.PutRequest{Key: []byte("x"), Value: []byte("2")})
 		return err
 	})
 	m := ps[0].n.member.Load()
-	if out, err := m.merges.decision(ctx, q); out != apply.MergeAborted || err != nil {
+	if out, err := m.merges.Resolve(ctx, q, false); out != apply.MergeAborted || err != nil {
 		t.Fatalf("the merge is %s, %v", out, err)
 	}
 	// Now it cannot be committed any more, by whoever comes late.
-	late := &mergeAttempt{m: m, q: q, note: func(string) {}}
 	r, _ := m.store.Descriptor(q.Right)
-	if _, err := late.commit(ctx, r, 99); status.Code(err) != codes.FailedPrecondition {
+	late := &pb.CommitMergeRequest{
+		ClusterId: m.cluster[:], ShardId: uint64(q.Left), MergeId: q.ID, ConfVer: q.Epoch.ConfVer, Version: q.Epoch.Version,
+		RightDescriptor: r.Append(nil), FreezeIndex: 99,
+	}
+	_, _, err := cluster.CallLeader(ctx, m.routes, q.Left, late, m.shards.Local.CommitMerge, pb.InternalServiceClient.CommitMerge)
+	if status.Code(err) != codes.FailedPrecondition {
 		t.Fatalf("late commit: %v", err)
 	}
 	mergeFirst(t, ps[0])
@@ -235,21 +250,27 @@ func testAMergeThatAReplicaDoesNotConfirmIsAborted(t *testing.T) {
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")
 	settled(t, ps[0], 2)
-	q, frozen, index := freezeFirst(t, ps[0])
-	m := ps[0].n.member.Load()
-	ps[2].kill(0, 1)
-	a := &mergeAttempt{m: m, q: q, note: func(string) {}}
-	if err := a.confirm(testContext(t), frozen, index); err == nil {
-		t.Fatal("a node that is down has confirmed")
-	}
-	var aborted *errMergeAborted
-	eventually(t, "aborted", func(ctx context.Context) error {
-		err := a.abort(ctx, errors.New("a node is down"), nil)
-		if !errors.As(err, &aborted) {
-			return fmt.Errorf("%v", err)
+	eventually(t, "the left shard has a leader that stays up", func(ctx context.Context) error {
+		_, _, err := ps[0].member().shards.TransferLeader(ctx, 2, ps[0].store())
+		return err
+	})
+	var phases []string
+	var err error
+	eventually(t, "an attempt freezes the right shard", func(ctx context.Context) error {
+		phases = nil
+		_, err = ps[0].member().merges.Merge(ctx, 2, 101, func(phase string) {
+			if phases = append(phases, phase); phase == "confirm" {
+				ps[2].kill(0, 1)
+			}
+		})
+		if !slices.Contains(phases, "confirm") {
+			return err
 		}
 		return nil
 	})
+	if got := strings.Join(phases, " "); got != "look freeze confirm abort" || status.Code(err) != codes.Aborted {
+		t.Fatalf("with a node that is down: phases %q, %v", got, err)
+	}
 	eventually(t, "the shard takes writes", func(ctx context.Context) error {
 		_, err := ps[1].kv().Put(ctx, &pb.PutRequest{Key: []byte("x"), Value: []byte("1")})
 		return err
@@ -280,7 +301,7 @@ func testAStaleReplicaOfAMergedShardIsRemoved(t *testing.T) {
 	})
 	// A node that never had it, asked by a message of somebody who has not heard: it waits for a snapshot in vain.
 	o := shard.Orphan{Shard: 101, Replica: 9}
-	if p := m.orphans.proofOfRemoval(testContext(t), o); !p.merged || p.from == 0 {
+	if p := m.orphans.FindProof(testContext(t), o); !p.Merged || p.From == 0 {
 		t.Fatalf("proof %+v", p)
 	}
 	if err := m.store.RemoveMerged(testContext(t), 101, 9); err != nil {
@@ -313,7 +334,7 @@ func testAFrozenShardIsThawedOnRequest(t *testing.T) {
 	initAll(t, ps[0], ps, 1)
 	splitAt(t, ps, []uint64{101}, "m")
 	settled(t, ps[0], 2)
-	q, _, _ := freezeFirst(t, ps[1])
+	q := freezeFirst(t, ps[1])
 	ctx := testContext(t)
 	got, err := ps[2].admin().ThawShard(ctx, &pb.ThawShardRequest{ShardId: uint64(q.Right)})
 	if err != nil || !got.Thawed || got.MergeId != q.ID || got.IntoShardId != uint64(q.Left) {
@@ -347,13 +368,13 @@ func testAMergeWithoutARecordIsResolvedByTheReplicasLeft(t *testing.T) {
 	// The left shard is gone, and what ends at m now has done so only since a later version.
 	q := shard.MergeQuestion{ID: 77, Left: 999, Right: 101, Start: string(r.Start)}
 	ctx := testContext(t)
-	if out, err := m.merges.resolve(ctx, q, true); out != apply.MergeAborted || err != nil {
+	if out, err := m.merges.Resolve(ctx, q, true); out != apply.MergeAborted || err != nil {
 		t.Fatal(out, err)
 	}
 	lost := ps[2].n.member.Load().self
 	ps[2].kill(0, 1)
-	if out, err := m.merges.resolve(ctx, q, true); out != apply.MergeUnknown || err == nil ||
-		!strings.Contains(err.Error(), "on "+lost.String()+" is needed to know") {
+	if out, err := m.merges.Resolve(ctx, q, true); out != apply.MergeUnknown || err == nil ||
+		!strings.Contains(err.Error(), "on "+lost.String()+" could not be checked") {
 		t.Fatal(out, err)
 	}
 }

@@ -27,19 +27,19 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		reports: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_reports_total", Help: "Reports to the leader of the meta shard.",
+			Name: "shardd_node_reports_total", Help: "Status reports that this node sent to the meta leader.",
 		}, []string{"outcome"}),
 		indexed: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_node_indexed_descriptors_total", Help: "Reported descriptors recorded in the meta shard's index.",
+			Name: "shardd_node_indexed_descriptors_total", Help: "Shard descriptors that this node wrote to the shard index as meta leader.",
 		}),
 		orphans: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_node_orphans", Help: "Local replicas without a leader, or faulted, that ask whether they are members.",
+			Name: "shardd_node_orphans", Help: "Local replicas that are faulted or have no leader. The node checks whether they were removed.",
 		}),
 		orphanAsks: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_orphan_questions_total", Help: "Questions about replicas that may be members no more.",
+			Name: "shardd_node_orphan_questions_total", Help: "Checks of whether a local replica has been removed from its shard.",
 		}, []string{"outcome"}),
 		verified: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_node_verify_bytes_total", Help: "Bytes of keys and values read for checksums.",
+			Name: "shardd_node_verify_bytes_total", Help: "Bytes of keys and values read to verify replicas.",
 		}),
 	}
 	m.misdirected = prometheus.NewCounterVec(prometheus.CounterOpts{

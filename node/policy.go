@@ -6,9 +6,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/shard"
 )
 
 // policyCache has the settings of the driver and the placement rules, as the meta shard has them. The meta leader reads
@@ -155,4 +157,67 @@ func (p *policy) pausedParts() plan.Parts {
 		off |= plan.PartMerge
 	}
 	return off
+}
+
+// maxSplitParts bounds the new shards of one split that the leader chooses.
+const maxSplitParts = 64
+
+// neverSplit is a size, or a rate, that nothing reaches.
+const neverSplit = 1 << 60
+
+// splitLimits say where a shard may be split and how large the parts should be.
+type splitLimits struct {
+	bytes     uint64
+	delimiter []byte
+	count     uint32
+	prefix    []byte
+}
+
+func (m *member) splitTarget(d *base.Descriptor) splitLimits {
+	p := m.rules.get()
+	e := p.effective(d.Start)
+	out := splitLimits{bytes: p.planConfig().SplitBytes}
+	if e.SplitSize > 0 {
+		out.bytes = uint64(e.SplitSize)
+	}
+	prefix, delimiter, count := e.GroupPrefix()
+	out.prefix, out.delimiter, out.count = prefix, delimiter, uint32(count)
+	return out
+}
+
+func (s *Settings) splitLimits() shard.SplitLimits {
+	return shard.SplitLimits{Bytes: s.SplitBytes, Requests: s.SplitLoadRequests, RequestBytes: s.SplitLoadBytes}
+}
+
+func (m *member) splitSettings() (size *uint64, requests *float64) {
+	p, known := m.rules.known()
+	if !known {
+		return nil, nil
+	}
+	cfg := p.planConfig()
+	bytes, rate := cfg.SplitBytes, float64(cfg.SplitRequests)
+	for i := range p.set.Rules {
+		bytes = max(bytes, uint64(p.set.Rule(i).SplitSize))
+	}
+	if bytes >= neverSplit {
+		bytes = 0
+	}
+	if rate >= neverSplit {
+		rate = 0
+	}
+	return &bytes, &rate
+}
+
+func (m *member) applySplitSettings(size *uint64, requests *float64) {
+	if size == nil || requests == nil {
+		return
+	}
+	l := m.n.cfg.Settings.splitLimits()
+	if l.Bytes = int64(*size); l.Bytes == 0 {
+		l.Bytes = -1
+	}
+	if l.Requests = *requests; l.Requests == 0 {
+		l.Requests = -1
+	}
+	m.store.SetSplitLimits(l)
 }

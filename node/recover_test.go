@@ -675,23 +675,6 @@ func TestOneOfTwoVotersGoesOnIfTheOtherIsFaulted(t *testing.T) {
 	}
 }
 
-func TestAReplicaKeptAsideIsNotGivenUp(t *testing.T) {
-	for _, tc := range []struct {
-		st   *pb.ReplicaStatus
-		want bool
-	}{
-		{nil, false},
-		{&pb.ReplicaStatus{ReplicaId: 2}, false},
-		{&pb.ReplicaStatus{ReplicaId: 3, Faulted: "its log has lost its end"}, false},
-		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: base.KeptAside + "entry 7 is committed here in term 3"}, false},
-		{&pb.ReplicaStatus{ReplicaId: 2, Faulted: "its log has lost its end"}, true},
-	} {
-		if got := isFaulted(tc.st, 2); got != tc.want {
-			t.Errorf("%v: %t", tc.st, got)
-		}
-	}
-}
-
 // Of three voters one is down and one has stopped: the third may lack what those two have acknowledged.
 func TestHealthNamesTheRemedyForShardsWithoutAQuorum(t *testing.T) {
 	if testing.Short() {

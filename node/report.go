@@ -144,7 +144,7 @@ func (rp *reporter) report(ctx context.Context) error {
 	s.full = resp.WantFull
 	rp.setUnfitStores(resp.Unfit)
 	m.fences.Learn(resp.Fenced)
-	m.splits.applySettings(resp.SplitBytes, resp.SplitRequests)
+	m.applySplitSettings(resp.SplitBytes, resp.SplitRequests)
 	m.applyDrainMode(resp.Draining)
 	return nil
 }

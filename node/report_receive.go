@@ -130,7 +130,7 @@ func (r *reports) receive(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	resp.Draining = m.drainModeOf(ctx, report.Node.ID)
 	resp.Unfit = r.unfitNodes(ctx)
 	resp.Fenced = m.removedNodes(ctx)
-	resp.SplitBytes, resp.SplitRequests = m.splits.settings()
+	resp.SplitBytes, resp.SplitRequests = m.splitSettings()
 	m.access.answer(ctx, req, resp)
 	return resp, nil
 }

@@ -43,7 +43,7 @@ func (c restoreCluster) locate(ctx context.Context, key []byte) (*base.Descripto
 	if err != nil {
 		return nil, err
 	}
-	now, err := c.m.shardStatus(ctx, d.Shard)
+	now, err := c.m.shards.Status(ctx, d.Shard)
 	if err != nil {
 		return nil, err
 	}
@@ -56,7 +56,7 @@ func (c restoreCluster) locate(ctx context.Context, key []byte) (*base.Descripto
 func (c restoreCluster) rules(ctx context.Context) (restore.SplitRules, error) {
 	_, err := c.m.rules.refresh(ctx, c.m.dir, c.m.clock.Boot(), false)
 	return func(key []byte) ([]byte, uint64) {
-		limits := c.m.splits.target(&base.Descriptor{Start: key})
+		limits := c.m.splitTarget(&base.Descriptor{Start: key})
 		var groups []engine.KeyGroup
 		if limits.count > 0 {
 			groups = append(groups, engine.KeyGroup{Prefix: limits.prefix, Delimiter: limits.delimiter, Count: int(limits.count)})

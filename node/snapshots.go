@@ -1,14 +1,11 @@
 package node
 
 import (
-	"context"
 	"fmt"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/snapshotter"
 )
@@ -59,36 +56,6 @@ func (s *snapshots) progress() []*pb.SnapshotProgress {
 		})
 	}
 	return out
-}
-
-// of asks the node that leads a shard for the snapshot that it sends of it, nil if there is none to tell of.
-func (s *snapshots) of(ctx context.Context, at base.StoreID, id base.ShardID) *placement.SnapshotStatus {
-	m := s.m
-	list := s.progress()
-	if at != m.self {
-		c, err := m.peers.Internal(at)
-		if err != nil {
-			return nil
-		}
-		resp, err := c.Snapshots(ctx, &pb.SnapshotsRequest{ClusterId: m.cluster[:]})
-		if err != nil {
-			return nil
-		}
-		list = resp.Snapshots
-	}
-	for _, p := range list {
-		if p.ShardId == uint64(id) && p.Sending {
-			now := &placement.SnapshotStatus{
-				To: base.ReplicaID(p.ToReplicaId), Phase: p.Phase, Done: p.BytesDone, Total: p.BytesTotal,
-				Rate: p.BytesPerSecond, Elapsed: millis(p.ElapsedMs),
-			}
-			if p.NoRoom {
-				now.NoRoom = p.Declined
-			}
-			return now
-		}
-	}
-	return nil
 }
 
 // fencedTarget takes no snapshot from a fenced store.

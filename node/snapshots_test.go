@@ -62,7 +62,7 @@ func testSnapshotShowsItsProgressAndObeysItsLimits(t *testing.T) {
 				return fmt.Errorf("%s has %v", p.name, s)
 			}
 		}
-		now, err := ps[1].member().shardStatus(ctx, 2)
+		now, err := ps[1].member().shards.Status(ctx, 2)
 		if err != nil {
 			return err
 		}

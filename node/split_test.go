@@ -181,14 +181,14 @@ func testSplitKeysMakePartsOfEqualSize(t *testing.T) {
 	req := p.splitRequest(2)
 	req.Parts = 4
 	req.GroupPrefix, req.GroupDelimiter, req.GroupCount = []byte("user/"), []byte("/"), 2
-	chosen, err := p.member().splits.chooseKeys(ctx, req)
-	if err != nil || len(chosen.keys) != 3 || len(chosen.shares) != 4 {
-		t.Fatalf("%q, %v", chosen.keys, err)
+	chosen, err := p.member().shards.Local.ChooseKeys(ctx, req)
+	if err != nil || len(chosen.Keys) != 3 || len(chosen.Shares) != 4 {
+		t.Fatalf("%q, %v", chosen.Keys, err)
 	}
 	sum := uint32(0)
-	for _, s := range chosen.shares {
+	for _, s := range chosen.Shares {
 		if sum += s; s < wire.SplitShares/5 || s > wire.SplitShares/3 {
-			t.Errorf("shares of %v", chosen.shares)
+			t.Errorf("shares of %v", chosen.Shares)
 		}
 	}
 	if sum != wire.SplitShares {
@@ -247,9 +247,9 @@ func testASplitThatCannotBeSaysWhy(t *testing.T) {
 		}
 	}
 	whole := func(r *pb.SplitShardRequest) { r.GroupDelimiter, r.GroupCount = []byte("/"), 1 }
-	expect("empty", ask(func(*pb.SplitShardRequest) {}), codes.FailedPrecondition, "less than two keys")
+	expect("empty", ask(func(*pb.SplitShardRequest) {}), codes.FailedPrecondition, "fewer than two keys")
 	p.fill(10, func(i int) string { return fmt.Sprintf("user/%02d", i) })
-	expect("one group", ask(whole), codes.FailedPrecondition, "one group")
+	expect("one group", ask(whole), codes.FailedPrecondition, "one key group")
 	expect("too quiet", ask(func(r *pb.SplitShardRequest) { r.By = "load" }), codes.Aborted, "too few requests")
 	expect("by name", ask(func(r *pb.SplitShardRequest) { r.By = "name" }), codes.InvalidArgument, "size or load")
 	expect("old epoch", ask(func(r *pb.SplitShardRequest) { r.Version++ }), codes.FailedPrecondition, "its epoch is 1.1")
@@ -343,21 +343,21 @@ func testClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
 		t.Fatalf("200 KB in a shard of at most 64 KiB: %s", refused)
 	}
 	size, requests := uint64(1<<20), float64(0)
-	m.splits.applySettings(&size, &requests)
+	m.applySplitSettings(&size, &requests)
 	if got := put(1000); got != wire.OK {
 		t.Errorf("with the cluster's higher limit: %s", got)
 	}
-	m.splits.applySettings(nil, nil) // a meta leader that does not know yet
+	m.applySplitSettings(nil, nil) // a meta leader that does not know yet
 	if got := put(1001); got != wire.OK {
 		t.Errorf("after an answer without limits: %s", got)
 	}
 	size = 0
-	m.splits.applySettings(&size, &requests)
+	m.applySplitSettings(&size, &requests)
 	if got := put(1002); got != wire.OK {
 		t.Errorf("without a limit: %s", got)
 	}
 	// What goes out is what comes in.
-	if size, _ := m.splits.settings(); size != nil {
+	if size, _ := m.splitSettings(); size != nil {
 		if *size != 32<<10 {
 			t.Errorf("the meta leader tells of %d", *size)
 		}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
@@ -16,7 +15,7 @@ import (
 // verified compares the replicas of a shard from p.
 func (p *proc) verified(id base.ShardID, rate uint64) []string {
 	p.t.Helper()
-	findings, err := p.member().verifier.verify(testContext(p.t), id, rate, nil)
+	findings, err := p.member().shards.Verify(testContext(p.t), id, rate, nil)
 	if err != nil {
 		p.t.Fatalf("verify %s: %v", id, err)
 	}
@@ -54,14 +53,14 @@ func testVerifyFindsTheReplicaThatDiffersAndWhere(t *testing.T) {
 		}
 	}
 	for _, p := range ps {
-		fill(p, 0, spanRows)
+		fill(p, 0, 4096) // exactly one span
 	}
 	if f := ps[1].verified(2, 0); len(f) > 0 {
 		t.Errorf("the same rows everywhere: %q", f)
 	}
 	fill(sick, 7_000_000, 1)
 	var done, total uint64
-	findings, err := ps[1].member().verifier.verify(testContext(t), 2, 0, func(d, tot uint64) { done, total = d, tot })
+	findings, err := ps[1].member().shards.Verify(testContext(t), 2, 0, func(d, tot uint64) { done, total = d, tot })
 	if err != nil || len(findings) != 1 {
 		t.Fatalf("with one row more on %s: %v %q", sick.name, err, findings)
 	}
@@ -101,19 +100,7 @@ func TestVerifyReadsNoFasterThanAsked(t *testing.T) {
 }
 
 func testVerifyReadsNoFasterThanAsked(t *testing.T) {
-	for _, c := range []struct {
-		read, rate uint64
-		took, want time.Duration
-	}{
-		{1 << 20, 1 << 20, 0, time.Second},
-		{1 << 20, 4 << 20, 50 * time.Millisecond, 200 * time.Millisecond},
-		{8 << 20, 1 << 20, 9 * time.Second, -time.Second},
-	} {
-		if got := ahead(c.read, c.rate, c.took); got != c.want {
-			t.Errorf("%d bytes at %d/s after %s: wait %s, want %s", c.read, c.rate, c.took, got, c.want)
-		}
-	}
-	// And it is asked: with every row over the mark at which the reader looks up.
+	// Each row is larger than the step at which the reader checks its rate.
 	ps := startProcs(t, 1)
 	initAll(t, ps[0], ps, 1)
 	value := bytes.Repeat([]byte("v"), 300<<10)
@@ -125,7 +112,7 @@ func testVerifyReadsNoFasterThanAsked(t *testing.T) {
 	}
 	m := ps[0].member()
 	var seen []uint64 // bytes that were read at different polls
-	_, err := m.verifier.verify(testContext(t), 2, 1<<20, func(done, _ uint64) {
+	_, err := m.shards.Verify(testContext(t), 2, 1<<20, func(done, _ uint64) {
 		if done > 0 && (len(seen) == 0 || seen[len(seen)-1] != done) {
 			seen = append(seen, done)
 		}

@@ -91,8 +91,8 @@ func TestHealthNamesTheCommandThatEndsANodesFinding(t *testing.T) {
 func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		o := grow(t, 3, "--split m")
-		o.run(cli.ExitConflict, "less than two keys", "shards split s2 --dry-run")
-		o.run(cli.ExitFailed, "less than two keys", "shards split s2 --wait")
+		o.run(cli.ExitConflict, "fewer than two keys", "shards split s2 --dry-run")
+		o.run(cli.ExitFailed, "fewer than two keys", "shards split s2 --wait")
 		o.run(0, "", "put a 1")
 		o.run(0, "", "put b 1")
 		o.run(0, "not started", "shards split s2 --dry-run")

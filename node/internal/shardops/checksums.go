@@ -1,0 +1,330 @@
+package shardops
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash"
+	"hash/crc64"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/shard"
+)
+
+const (
+	// spanRows is the number of rows that one checksum covers. It is small enough to locate a difference, and large enough
+	// for the checksums of a big shard to fit into one response.
+	spanRows = 4096
+	// maxQueuedChecksums bounds the views that wait to be read, because each view pins files on disk.
+	maxQueuedChecksums = 16
+	// maxKeptChecksums and checksumLifetime bound the results that are kept.
+	maxKeptChecksums = 256
+	checksumLifetime = 10 * time.Minute
+	// defaultVerifyRate is the number of bytes per second that a node reads if the verification sets no rate.
+	defaultVerifyRate = 32 << 20
+)
+
+// Checksums computes the checksums of local replicas. The store hands it a view of a replica's data at one applied index.
+// A single goroutine reads the views in turn, at a limited rate. The results are kept for the node that compares them.
+type Checksums struct {
+	self  base.StoreID
+	store *shard.Store
+	clock clock.Clock
+	bytes prometheus.Counter
+	wake  chan struct{} // capacity 1
+
+	mu struct {
+		sync.Mutex
+		queue   []queuedRun
+		sums    map[sumKey]*checksum
+		stopped bool
+	}
+}
+
+type sumKey struct {
+	shard base.ShardID
+	id    uint64
+}
+
+type queuedRun struct {
+	shard.VerifyRun
+	sum *checksum
+}
+
+// checksum is one computation and its result. Checksums.mu guards it.
+type checksum struct {
+	state string // waiting, running, done or failed
+	err   string
+	index uint64
+	rows  uint64
+	bytes uint64
+	total uint64
+	spans []*pb.SpanSum
+	at    time.Duration // Boot time of the last change of state
+}
+
+// NewChecksums returns the Checksums of a store. It adds the bytes that it reads to the counter.
+func NewChecksums(self base.StoreID, store *shard.Store, c clock.Clock, bytes prometheus.Counter) *Checksums {
+	v := &Checksums{self: self, store: store, clock: c, bytes: bytes, wake: make(chan struct{}, 1)}
+	v.mu.sums = make(map[sumKey]*checksum)
+	return v
+}
+
+// Add queues a computation and never blocks. It serves as shard.Config.OnVerify.
+func (v *Checksums) Add(run shard.VerifyRun) {
+	now := v.clock.Boot()
+	sum := &checksum{state: "waiting", index: run.Index, at: now}
+	if run.View != nil {
+		sum.total = run.View.ApproxBytes()
+	}
+	v.mu.Lock()
+	v.expireLocked(now)
+	switch {
+	case run.Err != nil:
+		sum.state, sum.err = "failed", run.Err.Error()
+	case v.mu.stopped:
+		sum.state, sum.err = "failed", "the node is stopping"
+	case len(v.mu.queue) >= maxQueuedChecksums:
+		sum.state, sum.err = "failed", fmt.Sprintf("%d other checksums are already queued on this node", maxQueuedChecksums)
+	default:
+		v.mu.queue = append(v.mu.queue, queuedRun{run, sum})
+	}
+	v.mu.sums[sumKey{run.Shard, run.ID}] = sum
+	queued := sum.state == "waiting"
+	v.mu.Unlock()
+	if !queued {
+		if run.View != nil {
+			_ = run.View.Close() // nothing was read from it
+		}
+		return
+	}
+	ctxutil.Poke(v.wake)
+}
+
+// Checksum implements InternalService. It returns the progress or the result of a computation.
+func (v *Checksums) Checksum(_ context.Context, req *pb.ChecksumRequest) (*pb.ChecksumResponse, error) {
+	id := base.ShardID(req.ShardId)
+	st, ok := v.store.Status(id)
+	if !ok {
+		return nil, noReplica(v.self, id)
+	}
+	if st.Faulted != "" {
+		return nil, status.Errorf(codes.FailedPrecondition, "the replica has stopped: %s", st.Faulted)
+	}
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	s := cmp.Or(v.mu.sums[sumKey{id, req.VerifyId}], &checksum{state: "unknown"})
+	return &pb.ChecksumResponse{
+		State: s.state, Error: s.err, Index: s.index, Rows: s.rows, Bytes: s.bytes, TotalBytes: s.total, Spans: s.spans,
+		Applied: st.Applied,
+	}, nil
+}
+
+// expireLocked drops the results that are too old, and the oldest result if there are too many.
+func (v *Checksums) expireLocked(now time.Duration) {
+	var oldest sumKey
+	for k, s := range v.mu.sums {
+		if s.state != "done" && s.state != "failed" {
+			continue
+		}
+		if now-s.at > checksumLifetime {
+			delete(v.mu.sums, k)
+			continue
+		}
+		if o := v.mu.sums[oldest]; o == nil || s.at < o.at {
+			oldest = k
+		}
+	}
+	if len(v.mu.sums) >= maxKeptChecksums {
+		delete(v.mu.sums, oldest)
+	}
+}
+
+// Run computes the queued checksums until ctx ends.
+func (v *Checksums) Run(ctx context.Context) error {
+	for {
+		if q, ok := v.next(); ok {
+			v.compute(ctx, q)
+			continue
+		}
+		select {
+		case <-v.wake:
+		case <-ctx.Done():
+			v.stop()
+			return nil
+		}
+	}
+}
+
+func (v *Checksums) next() (queuedRun, bool) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if len(v.mu.queue) == 0 || v.mu.stopped {
+		return queuedRun{}, false
+	}
+	q := v.mu.queue[0]
+	v.mu.queue[0] = queuedRun{}
+	v.mu.queue = v.mu.queue[1:]
+	q.sum.state, q.sum.at = "running", v.clock.Boot()
+	return q, true
+}
+
+// stop fails the queued computations and closes their views.
+func (v *Checksums) stop() {
+	v.mu.Lock()
+	queue := v.mu.queue
+	v.mu.queue, v.mu.stopped = nil, true
+	v.mu.Unlock()
+	for _, q := range queue {
+		v.finish(q, nil, context.Canceled)
+	}
+}
+
+// compute reads one view.
+func (v *Checksums) compute(ctx context.Context, q queuedRun) {
+	d := q.View.Desc()
+	it, err := q.View.NewIter(d.Start, d.End)
+	if err != nil {
+		v.finish(q, nil, err)
+		return
+	}
+	rate := cmp.Or(q.BytesPerSecond, defaultVerifyRate)
+	start, read, counted := v.clock.Boot(), uint64(0), uint64(0)
+	s := newSummer()
+	for ; it.Valid(); it.Next() {
+		read += s.add(it)
+		if read-counted < 256<<10 {
+			continue
+		}
+		v.setProgress(q, s.rows, read, read-counted)
+		counted = read
+		if wait := ahead(read, rate, v.clock.Boot()-start); wait > 0 {
+			ctxutil.Sleep(ctx, wait)
+		}
+		if ctx.Err() != nil {
+			break
+		}
+	}
+	if err = it.Err(); err == nil {
+		err = ctx.Err()
+	}
+	if cerr := it.Close(); err == nil {
+		err = cerr
+	}
+	if err == nil {
+		err = s.addRecords(q.View)
+	}
+	v.setProgress(q, s.rows, read, read-counted)
+	v.finish(q, s.end(), err)
+}
+
+// ahead returns how long to wait after reading read bytes in the time took, so as not to exceed rate bytes per second. It uses
+// the average over the whole computation, so that a slow disk is not slowed down further.
+func ahead(read, rate uint64, took time.Duration) time.Duration {
+	return time.Duration(float64(read)/float64(rate)*float64(time.Second)) - took
+}
+
+func (v *Checksums) setProgress(q queuedRun, rows, read, more uint64) {
+	v.bytes.Add(float64(more))
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	q.sum.rows, q.sum.bytes, q.sum.total = rows, read, max(q.sum.total, read)
+}
+
+func (v *Checksums) finish(q queuedRun, spans []*pb.SpanSum, err error) {
+	if errors.Is(err, engine.ErrCorrupt) && !errors.Is(err, base.ErrNewer) {
+		d := q.View.Desc()
+		v.store.QuarantineRange(d.Start, d.End, "verify: "+err.Error())
+	}
+	if cerr := q.View.Close(); err == nil {
+		err = cerr
+	}
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	q.sum.at = v.clock.Boot()
+	if err != nil {
+		q.sum.state, q.sum.err = "failed", err.Error()
+		return
+	}
+	q.sum.state, q.sum.spans, q.sum.total = "done", spans, q.sum.bytes
+}
+
+// spanSummer computes one checksum for each span of rows. It covers everything that replicas must agree on, including the
+// versions of the rows.
+type spanSummer struct {
+	h     hash.Hash64
+	rows  uint64 // in all spans
+	span  *pb.SpanSum
+	spans []*pb.SpanSum
+	buf   []byte
+}
+
+func newSummer() *spanSummer {
+	return &spanSummer{h: crc64.New(crc64.MakeTable(crc64.ECMA))}
+}
+
+// add adds the row at the iterator, and returns the size of that row.
+func (s *spanSummer) add(it *engine.Iter) uint64 {
+	key, value, h := it.Key(), it.Value(), it.Header()
+	s.buf = binary.BigEndian.AppendUint32(s.buf[:0], uint32(len(key)))
+	s.buf = append(s.buf, key...)
+	s.buf = append(s.buf, h.Flags)
+	s.buf = binary.BigEndian.AppendUint64(s.buf, h.Version)
+	s.buf = binary.BigEndian.AppendUint64(s.buf, h.Expiry)
+	s.buf = binary.BigEndian.AppendUint32(s.buf, uint32(len(value)))
+	s.h.Write(s.buf) // never fails
+	s.h.Write(value)
+	if s.span == nil {
+		s.span = &pb.SpanSum{}
+		s.spans = append(s.spans, s.span)
+	}
+	s.rows++
+	s.span.Rows++
+	s.span.Last = append(s.span.Last[:0], key...)
+	if s.span.Rows == spanRows {
+		s.close()
+	}
+	return uint64(len(key) + len(value))
+}
+
+// addRecords adds the shard's sessions and locks as a final span without rows. A shard that never had a session or a lock
+// gets no such span, so that its checksums equal those computed by the first release.
+func (s *spanSummer) addRecords(view *engine.View) error {
+	a := view.Applied().Atomic
+	if a == (engine.Atomic{}) {
+		return nil
+	}
+	s.close()
+	s.span = &pb.SpanSum{Last: view.Desc().End}
+	s.spans = append(s.spans, s.span)
+	s.h.Write(binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(s.buf[:0], a.SessionFloor), a.SealFloor))
+	return view.Records(func(key, value []byte) {
+		s.h.Write(key)
+		s.h.Write(value)
+	})
+}
+
+func (s *spanSummer) close() {
+	if s.span != nil {
+		s.span.Sum = s.h.Sum64()
+		s.span = nil
+		s.h.Reset()
+	}
+}
+
+func (s *spanSummer) end() []*pb.SpanSum {
+	s.close()
+	return s.spans
+}

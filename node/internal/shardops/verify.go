@@ -1,0 +1,307 @@
+package shardops
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/shard"
+)
+
+// A verification compares the replicas of a shard in three steps:
+//
+//	start    the leader proposes an entry, and every replica computes checksums of its data at that index (checksums.go)
+//	collect  the client polls the members until each has a result or stops making progress
+//	compare  the client compares the checksums, span by span in key order
+//
+// A replica that receives a Raft snapshot meanwhile skips the entry. The verification then starts again.
+
+const (
+	verifyAttempts = 2
+	// The interval between polls doubles from minVerifyPoll to maxVerifyPoll, so that a small shard finishes quickly.
+	minVerifyPoll = 5 * time.Millisecond
+	maxVerifyPoll = 100 * time.Millisecond
+	// skippedAfterPolls is the number of polls for which a replica may be past the index without a checksum before it counts
+	// as having skipped the entry. A checksum is registered shortly after the index is applied.
+	skippedAfterPolls = 5
+	// verifyStallTimeout is how long a replica may make no progress.
+	verifyStallTimeout = 30 * time.Second
+)
+
+// Verify compares all replicas of a shard. It returns a line for each difference, and for each replica that delivers no
+// checksum. rate limits the bytes per second that each replica reads; 0 selects the default. If report is not nil, it
+// receives the progress in bytes, summed over all replicas. Verify fails only if it finds no leader or ctx ends.
+func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
+	findings []string, err error) {
+	for attempt := 1; ; attempt++ {
+		run, err := c.startVerification(ctx, id, rate)
+		if err != nil {
+			return nil, err
+		}
+		if err := run.collect(ctx, report); err != nil {
+			return nil, err
+		}
+		findings := run.compare()
+		if len(findings) == 0 {
+			return nil, nil
+		}
+		// Ignore replicas that have left the shard. A replica that received a Raft snapshot may succeed in the next attempt.
+		now, err := c.Status(ctx, id)
+		if err != nil {
+			return nil, err
+		}
+		again := false
+		kept := run.members[:0]
+		for _, p := range run.members {
+			if _, listed := now.Desc.Replica(p.replica.Replica); listed {
+				again = again || p.skipped
+				kept = append(kept, p)
+			}
+		}
+		run.members = kept
+		if !again || attempt == verifyAttempts {
+			return run.compare(), nil
+		}
+	}
+}
+
+// Verify implements InternalService. It proposes the entry at which the replicas compute their checksums.
+func (s *Server) Verify(ctx context.Context, req *pb.VerifyRequest) (*pb.VerifyResponse, error) {
+	id, index, err := s.store.Verify(ctx, base.ShardID(req.ShardId), req.BytesPerSecond)
+	if refused, ok := errors.AsType[*shard.ChangeError](err); ok && refused.Retry || errors.Is(err, shard.ErrAmbiguousChange) {
+		// An extra checksum is harmless, so the caller may retry even if the entry was proposed.
+		return nil, status.Error(codes.Unavailable, err.Error())
+	}
+	err = cluster.LeadStatus(err)
+	if leader, ok := notLeader(err); ok {
+		return &pb.VerifyResponse{NotLeader: true, Leader: leader}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &pb.VerifyResponse{VerifyId: id, Index: index}, nil
+}
+
+// verification is one attempt to compare the replicas of a shard.
+type verification struct {
+	shards   *Client
+	shard    base.ShardID
+	id       uint64
+	index    uint64
+	desc     *base.Descriptor
+	members  []*verifiedReplica
+	interval time.Duration // until the next poll
+}
+
+// verifiedReplica is the progress of one replica in a verification.
+type verifiedReplica struct {
+	replica base.ReplicaDesc
+	resp    *pb.ChecksumResponse
+	why     string // why the replica has no checksum
+	skipped bool   // the replica passed the index without computing a checksum
+	over    bool   // the replica needs no more polls
+
+	moved   time.Duration // Boot time of the last progress
+	unknown int           // polls that found the replica past the index without a checksum
+	lastErr string
+}
+
+func (p *verifiedReplica) String() string {
+	return fmt.Sprintf("replica %s on %s", p.replica.Replica, p.replica.Store)
+}
+
+func (c *Client) startVerification(ctx context.Context, id base.ShardID, rate uint64) (*verification, error) {
+	ctx, cancel := context.WithTimeout(ctx, 2*cluster.LeaderTimeout)
+	defer cancel()
+	v := &verification{shards: c, shard: id}
+	req := &pb.VerifyRequest{ClusterId: c.clusterID(), ShardId: uint64(id), BytesPerSecond: rate}
+	for v.desc == nil {
+		resp, at, err := cluster.CallLeader(ctx, c.Routes, id, req, c.Local.Verify, pb.InternalServiceClient.Verify)
+		if err != nil {
+			return nil, err
+		}
+		v.id, v.index = resp.VerifyId, resp.Index
+		if v.desc, err = c.appliedDescriptor(ctx, at, id); err != nil {
+			ctxutil.Sleep(ctx, cluster.PollInterval) // the node no longer leads, or is down
+		}
+	}
+	for _, r := range v.desc.Replicas {
+		v.members = append(v.members, &verifiedReplica{replica: r, moved: c.Peers.Clock.Boot()})
+	}
+	return v, nil
+}
+
+// collect polls the members until each has a result or has failed.
+func (v *verification) collect(ctx context.Context, report func(done, total uint64)) error {
+	for v.interval = minVerifyPoll; ; v.interval = min(2*v.interval, maxVerifyPoll) {
+		var wg sync.WaitGroup
+		for _, p := range v.members {
+			if !p.over {
+				wg.Go(func() { v.poll(ctx, p) })
+			}
+		}
+		wg.Wait()
+		open := 0
+		var done, total uint64
+		for _, p := range v.members {
+			if !p.over {
+				open++
+			}
+			if p.resp != nil {
+				done, total = done+p.resp.Bytes, total+max(p.resp.TotalBytes, p.resp.Bytes)
+			}
+		}
+		if report != nil {
+			report(done, total)
+		}
+		if open == 0 {
+			return nil
+		}
+		if !ctxutil.Sleep(ctx, v.interval) {
+			return fmt.Errorf("verify %s: %w", v.shard, ctx.Err())
+		}
+	}
+}
+
+// poll updates the progress of one member.
+func (v *verification) poll(ctx context.Context, p *verifiedReplica) {
+	resp, err := v.checksumAt(ctx, p.replica.Store)
+	now := v.shards.Peers.Clock.Boot()
+	if err != nil {
+		p.lastErr = status.Convert(err).Message()
+		if c := status.Code(err); c == codes.NotFound || c == codes.FailedPrecondition {
+			p.over, p.why = true, p.lastErr
+		}
+	} else {
+		if p.resp == nil || p.resp.State != resp.State || p.resp.Bytes != resp.Bytes || p.resp.Applied != resp.Applied ||
+			resp.State == "waiting" { // the node is reading other shards first
+			p.moved = now
+		}
+		p.resp, p.lastErr = resp, ""
+		switch resp.State {
+		case "done":
+			p.over = true
+		case "failed":
+			p.over, p.why = true, resp.Error
+		case "unknown":
+			if resp.Applied >= v.index && v.interval == maxVerifyPoll {
+				p.unknown++
+			}
+			if p.unknown >= skippedAfterPolls {
+				p.over, p.skipped = true, true
+				p.why = fmt.Sprintf("the replica has no checksum, because it restarted or received a Raft snapshot past index %d",
+					v.index)
+			}
+		}
+	}
+	if !p.over && now-p.moved > verifyStallTimeout {
+		p.over = true
+		p.why = fmt.Sprintf("no progress for %s", verifyStallTimeout)
+		switch {
+		case p.lastErr != "":
+			p.why += ": " + p.lastErr
+		case p.resp != nil && p.resp.State == "unknown":
+			p.why += fmt.Sprintf(": the replica has applied index %d of %d", p.resp.Applied, v.index)
+		}
+	}
+}
+
+func (v *verification) checksumAt(ctx context.Context, at base.StoreID) (*pb.ChecksumResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
+	defer cancel()
+	req := &pb.ChecksumRequest{ClusterId: v.shards.clusterID(), ShardId: uint64(v.shard), VerifyId: v.id}
+	return callNode(ctx, v.shards.Peers, at, req, v.shards.Checksums.Checksum, pb.InternalServiceClient.Checksum)
+}
+
+// compare groups the replicas with equal checksums. It returns a line for each replica without a checksum, and a line for
+// each group other than the largest.
+func (v *verification) compare() (findings []string) {
+	var groups [][]*verifiedReplica
+	for _, p := range v.members {
+		if p.why != "" || p.resp == nil {
+			findings = append(findings, fmt.Sprintf("%s: %s cannot be compared: %s", v.shard, p, p.why))
+			continue
+		}
+		equal := func(g []*verifiedReplica) bool { return firstDifference(g[0].resp.Spans, p.resp.Spans) < 0 }
+		if i := slices.IndexFunc(groups, equal); i >= 0 {
+			groups[i] = append(groups[i], p)
+		} else {
+			groups = append(groups, []*verifiedReplica{p})
+		}
+	}
+	best := 0
+	for i := range groups {
+		if len(groups[i]) > len(groups[best]) {
+			best = i
+		}
+	}
+	for i, g := range groups {
+		if i == best {
+			continue
+		}
+		a, b := groups[best][0].resp.Spans, g[0].resp.Spans
+		at := firstDifference(a, b)
+		if (at == len(a) || a[at].Rows == 0) && (at == len(b) || b[at].Rows == 0) {
+			findings = append(findings, fmt.Sprintf("%s at index %d: %s differs from %s in its sessions or locks; the rows are equal",
+				v.shard, v.index, names(g), names(groups[best])))
+			continue
+		}
+		lo, hi := v.desc.Start, v.desc.End
+		if at > 0 {
+			lo = a[at-1].Last
+		}
+		if at < len(a) && at < len(b) {
+			hi = a[at].Last
+			if bytes.Compare(b[at].Last, hi) > 0 {
+				hi = b[at].Last
+			}
+		}
+		findings = append(findings, fmt.Sprintf(
+			"%s at index %d: %s differs from %s, first in the key range %s to %s (%d rows versus %d in total)",
+			v.shard, v.index, names(g), names(groups[best]), keyText(lo), keyText(hi), g[0].resp.Rows,
+			groups[best][0].resp.Rows))
+	}
+	return findings
+}
+
+// firstDifference returns the index of the first span that differs, or -1 if all spans are equal.
+func firstDifference(a, b []*pb.SpanSum) int {
+	for i := range max(len(a), len(b)) {
+		if i >= len(a) || i >= len(b) || a[i].Sum != b[i].Sum || a[i].Rows != b[i].Rows ||
+			!bytes.Equal(a[i].Last, b[i].Last) {
+			return i
+		}
+	}
+	return -1
+}
+
+func names(ps []*verifiedReplica) string {
+	var out []string
+	for _, p := range ps {
+		out = append(out, p.String())
+	}
+	return strings.Join(out, " and ")
+}
+
+// keyText formats a routing key as the user's key, or as the start or the end of the key space.
+func keyText(k []byte) string {
+	switch {
+	case bytes.Equal(k, base.UserEnd()) || bytes.Equal(k, base.SystemEnd()):
+		return "the end"
+	case len(k) == 1:
+		return "the start"
+	}
+	return fmt.Sprintf("%q", k[1:])
+}
