@@ -214,7 +214,7 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		req.fail(ErrCrossShard, err)
 		return
 	}
-	if err == nil && a.Code > wire.ConditionFailed && r.handleSession(req, a) {
+	if err == nil && !a.Code.IsResult() && r.handleSession(req, a) {
 		return
 	}
 	write := req.call.op.Code.IsWrite()

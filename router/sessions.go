@@ -60,7 +60,7 @@ func (p *slotPool) giveBack(used wire.Session) {
 // openSession gives a write of user keys a session, before its first attempt.
 func (r *Router) openSession(req *request, now time.Time) {
 	op := &req.call.op
-	if !op.Code.IsWrite() || op.Code > wire.OpTransact || op.HasSession() || op.Key[0] != base.SpaceUser {
+	if !op.Code.GetsSession() || op.HasSession() || op.Key[0] != base.SpaceUser {
 		return
 	}
 	if until := r.sessions.offUntil.Load(); until == nil || now.After(*until) {

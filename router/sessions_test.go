@@ -90,7 +90,7 @@ func TestACopyOfADeleteRangeCoversTheSameKeysAfterASplit(t *testing.T) {
 func TestTheFirstReleaseTakesABatchOnceItsShardsAreMerged(t *testing.T) {
 	w := newWorld(10, 5)
 	r, _ := intercepted(w, func(_ int, op *wire.Op) *wire.Answer {
-		if op.NeedsV2() {
+		if op.MinVersion() > 1 {
 			return &firstRelease
 		}
 		return nil

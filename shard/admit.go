@@ -99,11 +99,8 @@ func (g *admissions) init(s *Store) {
 		gauge("waiting_bytes", "Writes that are held back at this store now.", func() float64 { return float64(g.mu.queue.Bytes()) }))
 }
 
-// mustBeAdmitted reports whether a write may be held back. Those that end locks (T8), claims, settlements and the sweeps of
-// expired rows are not, nor is the meta shard: others wait for them, and they add next to nothing.
-func mustBeAdmitted(op *wire.Op) bool {
-	return op.Shard != base.MetaShard && (op.Code <= wire.OpBatch || op.Code == wire.OpPrepare)
-}
+// mustBeAdmitted reports whether admission control may delay a write. The meta shard is exempt, because everything waits for it.
+func mustBeAdmitted(op *wire.Op) bool { return op.Code.Throttled() && op.Shard != base.MetaShard }
 
 // holdBack decides about a valid write. If taken is false it goes on now. Otherwise it waits here if ok, or a refuses it.
 func (g *admissions) holdBack(r *replica, op *wire.Op, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {

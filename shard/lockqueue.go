@@ -122,7 +122,7 @@ func (q *lockQueue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
 // addWrite sends a write on to the log, now or in its turn, or returns the answer that ends it.
 func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
 	r := q.r
-	if op.Code > wire.OpPrepare || op.Code <= wire.OpBatch && q.length.Load() == 0 && len(q.table.Load().parts.Locked()) == 0 {
+	if !op.Code.WaitsForLocks() || op.Code.IsPlainWrite() && q.length.Load() == 0 && len(q.table.Load().parts.Locked()) == 0 {
 		return r.enqueue(req, op, now)
 	}
 	if !r.lead.Load().leads {
@@ -144,7 +144,7 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 	ttl := op.RenewedTTL()
 	q.mu.Lock()
 	at := len(q.mu.list)
-	if op.Code >= wire.OpBatch && op.Arg != 0 {
+	if op.Code.UsesClaim() && op.Arg != 0 {
 		if claim := q.dropClaimLocked(op.Arg); claim != nil {
 			at = 0 // it has waited for its turn as the claim
 			if op.Code == wire.OpClaim {

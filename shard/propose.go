@@ -124,16 +124,16 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 			return a, ok
 		}
 	}
-	if r.locks.Load() != nil || op.Code > wire.OpBatch {
+	if r.locks.Load() != nil || !op.Code.IsPlainWrite() {
 		return locksOf(r).queue.addWrite(&op, req, now)
 	}
 	return r.enqueue(req, &op, now)
 }
 
-// refuseTooNew answers a write that would stop the replicas on nodes of the first release, in the words of that release. ok
+// refuseTooNew rejects a write that would stop the replicas on older nodes. Routers match the end of its message. ok
 // is true if the write may be proposed.
 func (s *Store) refuseTooNew(op *wire.Op) (a wire.Answer, ok bool) {
-	if s.cfg.Gate.Allows(clusterversion.V2) || !op.NeedsV2() {
+	if s.cfg.Gate.Allows(clusterversion.Latest) || s.cfg.Gate.Allows(op.MinVersion()) {
 		return a, true
 	}
 	return answerText(wire.Invalid, fmt.Sprintf("%s at cluster version %s: %v", op.Code, s.cfg.Gate.Active(), wire.ErrUnknown)), false
@@ -182,7 +182,7 @@ func (r *replica) serves(op *wire.Op, version uint64) bool {
 	if version != d.Epoch.Version || op.Version != version || !d.Contains(op.Key) {
 		return false
 	}
-	return (op.Code != wire.OpDeleteRange && op.Code != wire.OpScan) || string(op.Value) <= string(d.End)
+	return !op.Code.OnRange() || string(op.Value) <= string(d.End)
 }
 
 func (s *Store) busy(limit string, ms uint64) wire.Answer {

@@ -365,7 +365,7 @@ func (r *replica) epochMismatch(lo, hi []byte) wire.Answer {
 
 // mismatchOf is epochMismatch for the keys of an operation.
 func (r *replica) mismatchOf(op *wire.Op) wire.Answer {
-	if op.Code == wire.OpScan || op.Code == wire.OpDeleteRange {
+	if op.Code.OnRange() {
 		return r.epochMismatch(op.Key, op.Value)
 	}
 	return r.epochMismatch(op.Key, nil)

@@ -401,7 +401,7 @@ func (s *Store) absent(lo, hi []byte) wire.Answer {
 
 // absentFor is absent for the keys of an operation.
 func (s *Store) absentFor(op *wire.Op) wire.Answer {
-	if op.Code == wire.OpScan || op.Code == wire.OpDeleteRange {
+	if op.Code.OnRange() {
 		return s.absent(op.Key, op.Value)
 	}
 	return s.absent(op.Key, nil)

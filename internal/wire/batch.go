@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
 // SubHeaderSize is the fixed part of a sub-operation inside a Batch, in bytes:
@@ -24,7 +25,7 @@ type Sub struct {
 }
 
 // IsCheck reports whether the step is a condition.
-func (s *Sub) IsCheck() bool { return s.Code >= OpCheckAbsent && s.Code <= OpCheckRange }
+func (s *Sub) IsCheck() bool { return s.Code.is(checkStep) }
 
 // CheckRange returns the condition that [lo, hi) has exactly so many rows, and none with a version above newest. If a page
 // of a scan had these, the condition holds exactly as long as the page is unchanged: every later write to its shard gets
@@ -44,10 +45,10 @@ func (s *Sub) Rows() uint32 { return binary.BigEndian.Uint32(s.Value) }
 
 // End returns the exclusive end of a valid step on a range, and nil for a step on one key.
 func (s *Sub) End() []byte {
-	switch s.Code {
-	case OpDeleteRange:
+	switch opTable[s.Code].operand {
+	case rangeEnd:
 		return s.Value
-	case OpCheckRange:
+	case checkedRange:
 		return s.Value[4:]
 	}
 	return nil
@@ -101,14 +102,16 @@ func (o *Op) Steps() []byte {
 	return nil
 }
 
-// NeedsV2 reports whether a valid write has anything that members of cluster version 1 do not know.
-func (o *Op) NeedsV2() bool {
-	for _, s := range Steps(o.Steps()) {
-		if s.Code >= OpCheckRange {
-			return true
-		}
+// MinVersion returns the lowest cluster version at which all members can apply a valid write.
+func (o *Op) MinVersion() clusterversion.Version {
+	v := opTable[o.Code].since
+	if o.Flags&(FlagSession|FlagReturnValue) != 0 {
+		v = max(v, v2)
 	}
-	return o.Code >= OpTransact || o.Flags&(FlagSession|FlagReturnValue) != 0
+	for _, s := range Steps(o.Steps()) {
+		v = max(v, opTable[s.Code].since)
+	}
+	return v
 }
 
 // Size returns the encoded size in bytes.
@@ -145,36 +148,21 @@ func DecodeSub(b []byte, s *Sub) (rest []byte, err error) {
 }
 
 // IsWrite reports whether the step changes something.
-func (s *Sub) IsWrite() bool { return s.Code >= OpPut && s.Code <= OpDeleteRange || s.Modifies() }
+func (s *Sub) IsWrite() bool { return s.Code.is(writeStep) }
 
 // Validate checks one step against the limits.
 func (s *Sub) Validate() error {
 	if !s.IsCheck() && !s.IsWrite() {
-		return s.unknown()
+		return fmt.Errorf("batch: %s as a step: %w", s.Code, ErrUnknown)
 	}
 	if len(s.Key) == 0 || len(s.Key) > base.MaxKeySize+1 {
 		return keyError(s.Code, len(s.Key))
 	}
-	switch s.Code {
-	case OpPut, OpCheckValue:
-		if len(s.Value) > base.MaxValueSize {
-			return valueError(s.Code, len(s.Value))
-		}
-		return nil
-	case OpDelete, OpCheckAbsent, OpCheckPresent, OpCheckVersion:
-		if len(s.Value) != 0 {
-			return fmt.Errorf("%s: unexpected value of %d bytes: %w", s.Code, len(s.Value), ErrInvalid)
-		}
-		return nil
-	case OpDeleteRange:
-		return checkRange(s.Code, s.Key, s.Value)
-	case OpCheckRange:
-		return checkRange(s.Code, s.Key, s.Value[min(len(s.Value), 4):])
+	if s.hasTTL() && s.Arg > uint64(MaxTTL.Milliseconds()) || s.Code == OpTouch && s.Arg == 0 {
+		return fmt.Errorf("%s: TTL of %d ms, want 1 ms to 100 years: %w", s.Code, s.Arg, ErrInvalid)
 	}
-	return s.validateModify()
+	return validateOperand(s.Code, s.Key, s.Value)
 }
-
-func (s *Sub) unknown() error { return fmt.Errorf("batch: %s as a step: %w", s.Code, ErrUnknown) }
 
 func validateSteps(steps []byte) error {
 	if len(steps) == 0 {

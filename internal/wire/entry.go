@@ -10,18 +10,35 @@ import (
 // EntryKind says what a log entry holds. A kind that a binary does not know faults the replica; it is never skipped.
 type EntryKind uint8
 
-// Kinds of entries.
+// Kinds of entries. Except for EntryData, the body of an entry is the type that its kind names. When a shard R is merged into its
+// left neighbour L, Freeze and Thaw go into R's Raft log. CommitMerge and AbortMerge go into L's, which decides the outcome.
 const (
-	EntryData   EntryKind = 1 // a concatenation of client writes
-	EntryVerify EntryKind = 2 // no operations; the body is a Verify: every replica opens a view at this index
-	EntrySplit  EntryKind = 3 // boundary: no operations; the body is a Split
-
-	lastKind = EntryIngest
+	EntryData        EntryKind = 1 // a concatenation of client writes
+	EntryVerify      EntryKind = 2 // every replica computes a checksum of its state at this index
+	EntrySplit       EntryKind = 3
+	EntryFreeze      EntryKind = 4
+	EntryThaw        EntryKind = 5
+	EntryCommitMerge EntryKind = 6
+	EntryAbortMerge  EntryKind = 7
+	EntryIngest      EntryKind = 8 // needs cluster version 2
 )
+
+const (
+	unknownEntry uint8 = iota
+	localEntry
+	boundaryEntry
+)
+
+// entryKinds has a row for every kind of entry that this binary knows.
+var entryKinds = [256]uint8{
+	EntryData: localEntry, EntryVerify: localEntry,
+	EntrySplit: boundaryEntry, EntryIngest: boundaryEntry,
+	EntryFreeze: boundaryEntry, EntryThaw: boundaryEntry, EntryCommitMerge: boundaryEntry, EntryAbortMerge: boundaryEntry,
+}
 
 // Boundary reports whether an entry of this kind changes more than its own shard's state machine: apply halts at it and
 // leaves it to the store (rule I2).
-func (k EntryKind) Boundary() bool { return k >= EntrySplit && k <= lastKind }
+func (k EntryKind) Boundary() bool { return entryKinds[k] == boundaryEntry }
 
 // KindOf returns the kind of a normal entry's data, 0 if it has none or is not in a layout of this binary's. DecodeEntry
 // looks closer.
@@ -67,7 +84,7 @@ func DecodeEntry(data []byte) (EntryHeader, []byte, error) {
 		return EntryHeader{}, nil, fmt.Errorf("entry of %d bytes, want at least %d: %w",
 			len(data), EntryHeaderSize, base.ErrCorrupt)
 	}
-	if data[0] != entryVersion || EntryKind(data[1]) < EntryData || EntryKind(data[1]) > lastKind {
+	if data[0] != entryVersion || entryKinds[data[1]] == unknownEntry {
 		err := base.ErrCorrupt
 		if data[0] >= entryVersion && data[1] > 0 {
 			err = base.ErrNewer

@@ -7,9 +7,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// EntryIngest is a boundary entry whose body is an Ingest. It needs cluster version 2.
-const EntryIngest EntryKind = 8
-
 const (
 	ingestVersion = 1
 	ingestFixed   = 1 + 5*8 + 4

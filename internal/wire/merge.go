@@ -7,15 +7,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Kinds of the entries of a merge of R, the right-hand shard, into L. Freeze and Thaw stand in R's log, CommitMerge and
-// AbortMerge in L's, which decides.
-const (
-	EntryFreeze      EntryKind = 4 // boundary; the body is a Freeze
-	EntryThaw        EntryKind = 5 // boundary; the body is a Thaw
-	EntryCommitMerge EntryKind = 6 // boundary; the body is a CommitMerge
-	EntryAbortMerge  EntryKind = 7 // boundary; the body is an AbortMerge
-)
-
 const (
 	mergeVersion = 1 // of all four bodies
 

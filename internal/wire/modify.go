@@ -3,47 +3,49 @@ package wire
 import (
 	"encoding/binary"
 	"fmt"
+	"strconv"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Steps that the shard turns into a put, from the row that it has and the time of the log entry (docs/design/expiry.md).
-// Where nothing else is said the row keeps its expiry, and Arg is the TTL in ms of a row that the step creates, or 0.
-const (
-	OpPutUntil     OpCode = 21 // Arg is the expiry, a stamp; 0: none
-	OpPutFor       OpCode = 22 // Arg is the TTL; 0 keeps the expiry
-	OpTouch        OpCode = 23 // Arg is the new TTL of a row that must exist
-	OpAdd          OpCode = 24 // Value is a Number. The row holds decimal digits
-	OpMax          OpCode = 25 // the same
-	OpMin          OpCode = 26 // the same
-	OpAppend       OpCode = 27
-	OpPutIfGreater OpCode = 28 // by the order of bytes
-)
-
-// OpExpire removes rows whose expiry is not after the stamp of its entry. Only the shard's leader makes it. Key is any key of
-// the shard, and Value has a Delete step for each row.
-const OpExpire OpCode = 29
-
 // MaxTTL is the longest time to live.
 const MaxTTL = 100 * 365 * 24 * time.Hour
 
-// Modifies reports whether the step is one of those above.
-func (s *Sub) Modifies() bool { return s.Code >= OpPutUntil && s.Code <= OpPutIfGreater }
+// Modifies reports whether the shard turns the step into a put, using the stored row and the time of the log entry
+// (docs/design/expiry.md). Unless its OpCode says otherwise, such a step keeps the expiry of an existing row, and Arg is the
+// TTL in ms of a row that the step creates, or 0.
+func (s *Sub) Modifies() bool { return s.Code.is(modifies) }
 
-// Reveals reports whether the result of the step tells something about the row.
-func (s *Sub) Reveals() bool { return s.IsCheck() || s.Modifies() && s.Code >= OpTouch }
+// Reveals reports whether the result of the step tells the caller something about the row.
+func (s *Sub) Reveals() bool { return s.Code.is(reveals) }
 
-func (s *Sub) validateModify() error {
-	switch {
-	case s.Code != OpPutUntil && s.Arg > uint64(MaxTTL.Milliseconds()), s.Code == OpTouch && s.Arg == 0:
-		return fmt.Errorf("%s: TTL of %d ms, want 1 ms to 100 years: %w", s.Code, s.Arg, ErrInvalid)
-	case s.Code == OpTouch && len(s.Value) != 0, s.Code >= OpAdd && s.Code <= OpMin && len(s.Value) != 8:
-		return fmt.Errorf("%s: unexpected value of %d bytes: %w", s.Code, len(s.Value), ErrInvalid)
-	case len(s.Value) > base.MaxValueSize:
-		return valueError(s.Code, len(s.Value))
+// CopiesRow reports whether the step writes the stored value again.
+func (s *Sub) CopiesRow() bool { return s.Code.is(copiesRow) }
+
+// OnNumber reports whether the step's operand and result are numbers.
+func (s *Sub) OnNumber() bool { return opTable[s.Code].operand == number }
+
+func (s *Sub) hasTTL() bool { return s.Modifies() && s.Code != OpPutUntil }
+
+// NewNumber returns the number that a valid step on a number makes of an existing value, or the reason why the step fails.
+func (s *Sub) NewNumber(stored []byte) (_ int64, why Cause, ok bool) {
+	if len(stored) > len("-9223372036854775808") {
+		return 0, CauseNotANumber, false
 	}
-	return nil
+	n, err := strconv.ParseInt(string(stored), 10, 64)
+	if err != nil {
+		return 0, CauseNotANumber, false
+	}
+	return opTable[s.Code].onNumber(n, NumberOf(s.Value))
+}
+
+// NewValue is like NewNumber for all other modify steps.
+func (s *Sub) NewValue(stored []byte) (_ []byte, why Cause, ok bool) {
+	if f := opTable[s.Code].onBytes; f != nil {
+		return f(stored, s.Value)
+	}
+	return s.Value, 0, true
 }
 
 // Number encodes the operand of Add, Max or Min. It is also the payload of the OK of a Batch that has only such a step.
@@ -60,7 +62,7 @@ func NumberOf(b []byte) int64 {
 // CopiesRows reports whether an operation writes stored values again, and so may write far more than its own size.
 func (o *Op) CopiesRows() bool {
 	for _, s := range Steps(o.Steps()) {
-		if s.Code == OpTouch || s.Code == OpAppend {
+		if s.CopiesRow() {
 			return true
 		}
 	}
@@ -70,7 +72,7 @@ func (o *Op) CopiesRows() bool {
 // StartsTTL reports whether a step of a valid operation has a TTL, which counts from the time of its log entry.
 func (o *Op) StartsTTL() bool {
 	for _, s := range Steps(o.Steps()) {
-		if s.Modifies() && s.Code != OpPutUntil && s.Arg != 0 {
+		if s.hasTTL() && s.Arg != 0 {
 			return true
 		}
 	}

@@ -14,103 +14,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// OpCode says what an operation does. The numbers are part of the log format.
-type OpCode uint8
-
-// Operations. Get and Scan never enter the log. The Check codes exist only inside a Batch.
-const (
-	OpGet         OpCode = 1
-	OpScan        OpCode = 2
-	OpPut         OpCode = 3
-	OpDelete      OpCode = 4
-	OpDeleteRange OpCode = 5
-	OpBatch       OpCode = 6
-	// OpReadIndex is what a follower asks the leader for on behalf of its readers. Between nodes only; never in the log.
-	OpReadIndex OpCode = 7
-
-	// OpTransact is a Batch over several shards. The node that gets it is its coordinator; it never enters a log.
-	OpTransact OpCode = 9
-	// OpClaim makes other writers of some keys wait for a transaction that has lost before. It changes no state.
-	OpClaim OpCode = 10
-	// The steps of a batch over several shards, between nodes only; see part.go.
-	OpPrepare OpCode = 11
-	OpSeal    OpCode = 12
-	OpResolve OpCode = 13
-	OpForget  OpCode = 14
-	OpSettle  OpCode = 15
-
-	OpCheckAbsent  OpCode = 16
-	OpCheckPresent OpCode = 17
-	OpCheckVersion OpCode = 18 // Arg is the version that the key must have
-	OpCheckValue   OpCode = 19 // Value is what the key must hold
-	OpCheckRange   OpCode = 20 // see CheckRange
-)
-
-// String returns the word used in errors and metrics.
-func (c OpCode) String() string {
-	switch c {
-	case OpGet:
-		return "get"
-	case OpScan:
-		return "scan"
-	case OpPut:
-		return "put"
-	case OpDelete:
-		return "delete"
-	case OpDeleteRange:
-		return "delete-range"
-	case OpBatch:
-		return "batch"
-	case OpReadIndex:
-		return "read-index"
-	case OpTransact:
-		return "transact"
-	case OpClaim:
-		return "claim"
-	case OpPrepare:
-		return "prepare"
-	case OpSeal:
-		return "seal"
-	case OpResolve:
-		return "resolve"
-	case OpForget:
-		return "forget"
-	case OpSettle:
-		return "settle"
-	case OpCheckRange:
-		return "check-range"
-	case OpCheckAbsent:
-		return "check-absent"
-	case OpCheckPresent:
-		return "check-present"
-	case OpCheckVersion:
-		return "check-version"
-	case OpCheckValue:
-		return "check-value"
-	}
-	if c >= OpPutUntil && c <= OpExpire {
-		return [...]string{"put-until", "put-for", "touch", "add", "max", "min", "append", "put-if-greater", "expire"}[c-OpPutUntil]
-	}
-	return fmt.Sprintf("op(%d)", uint8(c))
-}
-
-// IsWrite reports whether the operation goes through a log.
-func (c OpCode) IsWrite() bool {
-	return c >= OpPut && c <= OpBatch || c >= OpTransact && c <= OpSettle || c == OpExpire
-}
-
-// BetweenNodes reports whether only nodes may send the operation.
-func (c OpCode) BetweenNodes() bool {
-	return c == OpReadIndex || c >= OpPrepare && c <= OpSettle || c == OpExpire
-}
-
-// EndsLocks reports whether the operation serves to end a batch over several shards. It passes all limits, since what
-// fills them may be waiting for its locks (T8).
-func (c OpCode) EndsLocks() bool { return c >= OpSeal && c <= OpForget }
-
-// IsRead reports whether the operation is answered from a view.
-func (c OpCode) IsRead() bool { return c == OpGet || c == OpScan }
-
 // Flags of an operation.
 const (
 	// FlagIfVersion makes a Put or Delete conditional: the key must have version Arg, where 0 means absent.
@@ -139,30 +42,6 @@ const (
 
 // flagsAnyReplica are those of reads that need not go to the leader.
 const flagsAnyReplica = FlagFollower | FlagStale
-
-// known reports whether this binary knows the operation, and which flags it may carry. A flag that an operation does
-// not define is refused, never ignored: a sender that sets it expects an effect.
-func (c OpCode) known() (flags uint8, ok bool) {
-	switch c {
-	case OpReadIndex, OpClaim, OpSeal, OpResolve, OpForget, OpExpire:
-		return 0, true
-	case OpBatch:
-		return FlagSession | FlagReturnValue, true
-	case OpDeleteRange, OpSettle:
-		return FlagSession, true
-	case OpGet:
-		return flagsAnyReplica | FlagStamps | FlagExpiry, true
-	case OpScan:
-		return FlagReverse | FlagKeysOnly | flagsAnyReplica | FlagStamps | FlagExpiry, true
-	case OpPut, OpDelete:
-		return FlagIfVersion | FlagSession, true
-	case OpTransact:
-		return FlagSession | FlagResent | FlagReturnValue, true
-	case OpPrepare:
-		return FlagNoWait | FlagReturnValue, true
-	}
-	return 0, false
-}
 
 // HeaderSize is the fixed part of an operation, in bytes:
 //
@@ -321,11 +200,11 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 // wraps ErrUnknown too if the operation, a flag or a step of a Batch is not known. It is deterministic, so apply uses
 // it too. What is not known is found first: the limits of a newer binary's operation cannot be judged.
 func (o *Op) Validate() error {
-	flags, ok := o.Code.known()
-	if !ok {
+	flags := opTable[o.Code].flags
+	if !o.Code.is(request) {
 		return fmt.Errorf("operation %d: %w", uint8(o.Code), ErrUnknown)
 	}
-	if o.Flags&^flags != 0 {
+	if o.Flags&^flags != 0 { // a sender that sets a flag expects an effect, so an unknown flag is never ignored
 		return fmt.Errorf("%s: flags %#x: %w", o.Code, o.Flags&^flags, ErrUnknown)
 	}
 	if len(o.Key) == 0 || len(o.Key) > base.MaxKeySize+1 {
@@ -337,30 +216,39 @@ func (o *Op) Validate() error {
 	if o.Flags&FlagSession != 0 && !o.Session.valid() {
 		return fmt.Errorf("%s: slot, sequence and stamp of a session must not be 0: %w", o.Code, ErrInvalid)
 	}
-	switch o.Code {
-	case OpReadIndex:
-		if len(o.Value) != clusterSize {
-			return fmt.Errorf("%s: cluster id of %d bytes, want %d: %w", o.Code, len(o.Value), clusterSize, ErrInvalid)
-		}
-		return nil
-	case OpGet, OpDelete:
-		if len(o.Value) != 0 {
-			return fmt.Errorf("%s: unexpected value of %d bytes: %w", o.Code, len(o.Value), ErrInvalid)
-		}
-		return nil
-	case OpPut:
-		if len(o.Value) > base.MaxValueSize {
-			return valueError(o.Code, len(o.Value))
-		}
-		return nil
-	case OpScan, OpDeleteRange:
-		return checkRange(o.Code, o.Key, o.Value)
-	case OpBatch, OpTransact, OpExpire:
+	switch opTable[o.Code].operand {
+	case stepList:
 		return validateSteps(o.Value)
-	case OpClaim:
+	case claimValue:
 		return validateClaim(o)
+	case partValue:
+		return validatePartOp(o)
 	}
-	return validatePartOp(o)
+	return validateOperand(o.Code, o.Key, o.Value)
+}
+
+// validateOperand checks the value of a request or step, unless that value holds steps itself.
+func validateOperand(c OpCode, key, value []byte) error {
+	size := 0
+	switch opTable[c].operand {
+	case userValue:
+		if len(value) > base.MaxValueSize {
+			return fmt.Errorf("%s: value of %d bytes, at most %d: %w", c, len(value), base.MaxValueSize, ErrInvalid)
+		}
+		return nil
+	case rangeEnd:
+		return checkRange(c, key, value)
+	case checkedRange:
+		return checkRange(c, key, value[min(len(value), 4):])
+	case number:
+		size = 8
+	case clusterID:
+		size = clusterSize
+	}
+	if len(value) != size {
+		return fmt.Errorf("%s: unexpected value of %d bytes: %w", c, len(value), ErrInvalid)
+	}
+	return nil
 }
 
 func keyError(c OpCode, n int) error {
@@ -368,10 +256,6 @@ func keyError(c OpCode, n int) error {
 		return fmt.Errorf("%s: empty routing key: %w", c, ErrInvalid)
 	}
 	return fmt.Errorf("%s: key of %d bytes, at most %d: %w", c, n-1, base.MaxKeySize, ErrInvalid)
-}
-
-func valueError(c OpCode, n int) error {
-	return fmt.Errorf("%s: value of %d bytes, at most %d: %w", c, n, base.MaxValueSize, ErrInvalid)
 }
 
 func checkRange(c OpCode, lo, hi []byte) error {
@@ -404,7 +288,7 @@ const (
 	ShardNotFound   Code = 5  // this store has no replica of the shard
 	Busy            Code = 6  // Arg: suggested back-off in ms; payload: which limit
 	Ambiguous       Code = 7  // payload: why the outcome is unknown
-	Invalid         Code = 8  // payload: what to mend
+	Invalid         Code = 8  // payload: what is wrong
 	Unavailable     Code = 9  // payload: why, e.g. the store shuts down
 	TimedOut        Code = 10 // a read that got no quorum in time, or a write that never was proposed
 	Failed          Code = 11 // payload: e.g. a checksum mismatch on disk, or a faulted replica
@@ -412,6 +296,9 @@ const (
 	Expired         Code = 13 // the shard does not take the stamp of the Session; Arg: one that it takes. Says nothing of earlier copies
 	Sealed          Code = 14 // a Prepare that is not above the shard's seal floor; Arg: that floor
 )
+
+// IsResult reports whether the operation was carried out, whatever it found.
+func (c Code) IsResult() bool { return c == OK || c == NotFound || c == ConditionFailed }
 
 // DiskFullForGood as the Arg of DiskFull says that no other leader would have room either: trying again is in vain until
 // somebody has made some.

@@ -206,9 +206,9 @@ func TestWhatIsNotKnownIsToldApart(t *testing.T) {
 }
 
 func TestKindsOfOperations(t *testing.T) {
-	for c := range OpCode(32) {
+	for c := range OpExpire + 1 {
 		s := Sub{Code: c}
-		_, known := c.known()
+		known := c.is(request)
 		switch c {
 		case OpGet, OpScan:
 			if !c.IsRead() || c.IsWrite() || s.IsCheck() || s.IsWrite() || !known {
@@ -224,7 +224,7 @@ func TestKindsOfOperations(t *testing.T) {
 			}
 		case OpPutUntil, OpPutFor, OpTouch, OpAdd, OpMax, OpMin, OpAppend, OpPutIfGreater:
 			batch := Op{Code: OpBatch, Value: batchValue(s)}
-			if c.IsRead() || c.IsWrite() || s.IsCheck() || !s.IsWrite() || known || !batch.NeedsV2() {
+			if c.IsRead() || c.IsWrite() || s.IsCheck() || !s.IsWrite() || known || batch.MinVersion() != v2 {
 				t.Errorf("%s must be a write of cluster version 2, as a step only", c)
 			}
 		case OpReadIndex:
@@ -244,7 +244,7 @@ func TestKindsOfOperations(t *testing.T) {
 }
 
 func TestOnlyReadsMayGoToAnyReplica(t *testing.T) {
-	for c := range OpCode(32) {
+	for c := range OpExpire + 1 {
 		for _, flag := range []uint8{FlagFollower, FlagStale} {
 			o := Op{Code: c, Flags: flag, MaxAge: 1, Key: []byte("\x02k")}
 			switch c {

@@ -1,13 +1,10 @@
 package wire
 
-// OpTraceContext marks a record that carries the trace context of the operation behind it in the same frame. The record
-// has the header of an operation with the same request id, no key, and the value trace id | span id. It gets no answer.
-//
-// The context is a record of its own because the bytes of an operation enter the log. Validate refuses the record, so it
-// can never be proposed. It is sent only on streams whose node has said that it takes it.
-const OpTraceContext OpCode = 8
-
 // TraceContext names a sampled span, as W3C Trace Context does.
+//
+// In a frame it is a record with the code OpTraceContext, placed before its operation. The record has the header of an operation
+// with the same request id, no key, and the value trace id | span id. It gets no response. It is a separate record because the
+// bytes of an operation enter the Raft log; Validate rejects it. It is sent only to nodes that have announced support for it.
 type TraceContext struct {
 	TraceID [16]byte
 	SpanID  [8]byte

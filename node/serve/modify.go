@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/wire"
@@ -13,24 +14,19 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
+// modifyStep converts a step of the gRPC API. The table in package wire maps the field that is set to an operation.
 func modifyStep(s *pb.ModifyStep) (sub wire.Sub, err error) {
-	switch op := s.GetOperation().(type) {
-	case *pb.ModifyStep_Put:
-		sub.Code, sub.Value = wire.OpPutFor, op.Put
-	case *pb.ModifyStep_Touch:
-		sub.Code = wire.OpTouch
-	case *pb.ModifyStep_Add:
-		sub.Code, sub.Value = wire.OpAdd, wire.Number(op.Add)
-	case *pb.ModifyStep_Max:
-		sub.Code, sub.Value = wire.OpMax, wire.Number(op.Max)
-	case *pb.ModifyStep_Min:
-		sub.Code, sub.Value = wire.OpMin, wire.Number(op.Min)
-	case *pb.ModifyStep_Append:
-		sub.Code, sub.Value = wire.OpAppend, op.Append
-	case *pb.ModifyStep_PutIfGreater:
-		sub.Code, sub.Value = wire.OpPutIfGreater, op.PutIfGreater
-	default:
+	m := s.ProtoReflect()
+	field := m.WhichOneof(m.Descriptor().Oneofs().ByName("operation"))
+	if field == nil {
 		return sub, invalid("modify without an operation")
+	}
+	sub.Code = wire.ModifyStepOf(string(field.Name()))
+	switch field.Kind() {
+	case protoreflect.Int64Kind:
+		sub.Value = wire.Number(m.Get(field).Int())
+	case protoreflect.BytesKind:
+		sub.Value = m.Get(field).Bytes()
 	}
 	sub.Arg = s.TtlMs
 	sub.Key, err = userKey(s.Key)

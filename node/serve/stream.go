@@ -745,7 +745,7 @@ func check(op *wire.Op, class transport.Class) error {
 
 // checkSpace says whether a stream of a class may touch a key or range. A point key needs a byte after its space.
 func checkSpace(code wire.OpCode, key, end []byte, class transport.Class) error {
-	ranged := code == wire.OpScan || code == wire.OpDeleteRange || code == wire.OpCheckRange
+	ranged := code.OnRange() || code == wire.OpCheckRange
 	routesOnly := code == wire.OpBatch || code == wire.OpTransact || code == wire.OpClaim
 	space := key[0]
 	switch {

@@ -56,6 +56,9 @@ const (
 	undecided         // the try may have happened; recovery will end it
 )
 
+// retryable reports whether another attempt may succeed.
+func (o outcome) retryable() bool { return o == locked || o == recut || o == sealed }
+
 func (o outcome) String() string {
 	return [...]string{"committed", "locked", "split", "sealed", "failed", "conflict", "repeated", "undecided"}[o]
 }
@@ -77,7 +80,7 @@ func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	b.startsTTL = b.op.StartsTTL()
 	var claim router.Claim
 	t := b.try(ctx)
-	for t.outcome > committed && t.outcome < failed && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
+	for t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
 		if b.release(ctx, t); ctx.Err() != nil {
 			break
 		}

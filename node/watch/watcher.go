@@ -357,7 +357,7 @@ func (w *watcher) pace() time.Duration {
 
 // answered returns a piece after its node's answer.
 func (w *watcher) answered(p piece, answer *pb.WatchPiece) piece {
-	if p.served && answer.Outcome > later {
+	if p.served && (answer.Outcome == unavailable || answer.Outcome == gap) {
 		w.s.failovers.Inc()
 	}
 	p.Position, p.offset, p.served = positionOf(answer), answer.Offset, answer.Outcome == served

@@ -1,11 +1,8 @@
 package apply
 
 import (
-	"bytes"
-	"slices"
 	"strconv"
 
-	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -23,47 +20,26 @@ func (r *run) modify(s *wire.Sub, cur current) (why wire.Cause, ok bool) {
 		// The entry's time is rounded down to a millisecond, and no row may end early.
 		expiry = r.now + (s.Arg+1)*(wire.StampSecond/1000)
 	}
-	switch s.Code {
-	case wire.OpTouch, wire.OpAppend:
-		if s.Code == wire.OpTouch && !exists {
-			return wire.CauseCondition, false
-		}
-		if len(cur.value)+len(s.Value) > base.MaxValueSize {
-			return wire.CauseValueSize, false
-		}
-		value = slices.Concat(cur.value, s.Value)
-		r.copied += len(cur.value)
-	case wire.OpPutIfGreater:
-		if exists && bytes.Compare(s.Value, cur.value) <= 0 {
-			return wire.CauseCondition, false
-		}
-	case wire.OpAdd, wire.OpMax, wire.OpMin:
+	switch {
+	case s.Code == wire.OpTouch && !exists:
+		return wire.CauseCondition, false
+	case s.OnNumber():
 		if r.number = wire.NumberOf(s.Value); exists {
-			if r.number, why, ok = calculate(s.Code, cur.value, r.number); !ok {
+			if r.number, why, ok = s.NewNumber(cur.value); !ok {
 				return why, false
 			}
 		}
 		value = strconv.AppendInt(nil, r.number, 10)
+	case exists:
+		if value, why, ok = s.NewValue(cur.value); !ok {
+			return why, false
+		}
+		if s.CopiesRow() {
+			r.copied += len(cur.value)
+		}
 	}
 	r.put(s.Key, value, r.m.state.Stamp, expiry)
 	return 0, true
-}
-
-func calculate(code wire.OpCode, stored []byte, operand int64) (_ int64, why wire.Cause, ok bool) {
-	if len(stored) > len("-9223372036854775808") {
-		return 0, wire.CauseNotANumber, false
-	}
-	n, err := strconv.ParseInt(string(stored), 10, 64)
-	switch {
-	case err != nil:
-		return 0, wire.CauseNotANumber, false
-	case code == wire.OpMax:
-		return max(n, operand), 0, true
-	case code == wire.OpMin:
-		return min(n, operand), 0, true
-	}
-	sum := n + operand
-	return sum, wire.CauseOverflow, (sum > n) == (operand > 0)
 }
 
 // asPuts returns steps in which the puts that they have made, writes, stand for those that modify a row; nil if there are none.

@@ -281,7 +281,7 @@ func Locked(p *Part) wire.Answer {
 
 // refuseLocked answers a plain write that meets a lock. The answer is not recorded, so the write may come again.
 func (r *run) refuseLocked(op *wire.Op) bool {
-	if op.Code > wire.OpBatch || len(r.m.parts.locked) == 0 {
+	if !op.Code.IsPlainWrite() || len(r.m.parts.locked) == 0 {
 		return false
 	}
 	f := op.Footprint()
