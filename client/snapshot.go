@@ -13,6 +13,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -86,7 +87,7 @@ func (db *DB) snapshot(ctx context.Context, spans wire.Spans, narrow bool) (_ *S
 const renewals = 6
 
 func (s *Snapshot) renew(ttl time.Duration) {
-	for sleep(s.life, ttl/renewals) {
+	for ctxutil.Sleep(s.life, ttl/renewals) {
 		ctx, cancel := context.WithTimeout(s.life, ttl/2)
 		_, err := callViews(ctx, s.db, viewClient.RenewView, &sharddv1.RenewViewRequest{ViewId: s.id})
 		cancel()

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -68,7 +69,7 @@ func callViews[Q, R any](
 		if err := refused.denial(len(addrs)); err != nil {
 			return nil, err
 		}
-		if !sleep(ctx, viewPause) {
+		if !ctxutil.Sleep(ctx, viewPause) {
 			return nil, fmt.Errorf("%w: %w", cmp.Or(last, ErrUnavailable), ctx.Err())
 		}
 	}
@@ -98,14 +99,4 @@ func viewError(err error) (final bool, _ error) {
 		final = false
 	}
 	return final, fmt.Errorf("%w: %s", kind, text)
-}
-
-// sleep reports whether d has passed before ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

@@ -15,6 +15,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/transport"
 )
@@ -179,7 +180,7 @@ func (w *watch) beginAt(p feed.Position) {
 // run follows one node after the other.
 func (w *watch) run(ctx context.Context) error {
 	db := w.r.db
-	for silence := watchSilence; ; sleep(ctx, min(viewPause+time.Since(w.quietSince)/10, time.Second)) {
+	for silence := watchSilence; ; ctxutil.Sleep(ctx, min(viewPause+time.Since(w.quietSince)/10, time.Second)) {
 		addrs := db.nodes.candidates()
 		var tooOld error // one node may not have heard of an upgrade yet
 		var refused refusals

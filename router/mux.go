@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -250,7 +251,7 @@ func (l *link) send(op *wire.Op, done func(wire.Answer, error)) {
 	l.queueLocked(op, done)
 	l.mu.Unlock()
 	if first {
-		l.signal()
+		ctxutil.Poke(l.wake)
 	}
 }
 
@@ -280,18 +281,10 @@ func (l *link) sendMany(ops []*wire.Op, dones []func(wire.Answer, error)) {
 	first = first && len(l.mu.frames) > 0
 	l.mu.Unlock()
 	if first {
-		l.signal()
+		ctxutil.Poke(l.wake)
 	}
 	for _, r := range refused {
 		r.done(wire.Answer{}, r.err)
-	}
-}
-
-// signal wakes the sender.
-func (l *link) signal() {
-	select {
-	case l.wake <- struct{}{}:
-	default:
 	}
 }
 
@@ -403,7 +396,7 @@ func (l *link) takeBack(req uint64) bool {
 			!l.mu.silent.IsZero() && time.Since(l.mu.silent) >= l.mux.cfg.SilenceTimeout/10 {
 			first := len(l.mu.frames) == 0
 			if l.probeLocked(); first {
-				l.signal()
+				ctxutil.Poke(l.wake)
 			}
 		}
 		return false

@@ -13,6 +13,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -169,16 +170,10 @@ func (r *Router) run(ctx context.Context, req *request) {
 	}
 }
 
-// pause sleeps between attempts, or until ctx ends.
+// pause sleeps between attempts. It needs no timer if d is 0.
 func (r *Router) pause(ctx context.Context, d time.Duration) {
-	if d <= 0 {
-		return
-	}
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-ctx.Done():
+	if d > 0 {
+		ctxutil.Sleep(ctx, d)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -132,18 +133,11 @@ func (g *admissions) holdBack(r *replica, op *wire.Op, req *WriteRequest, now ti
 		return a, false, true
 	}
 	if first, waits := q.Next(); !waits || turn < first {
-		g.poke()
+		ctxutil.Poke(g.wake)
 	}
 	q.Charge(d, size, now)
 	q.Add(admission.Waiting[WriteRequest]{Write: *req, Shard: r.shard, Size: size, Since: now, Turn: turn})
 	return a, true, true
-}
-
-func (g *admissions) poke() {
-	select {
-	case g.wake <- struct{}{}:
-	default:
-	}
 }
 
 // WriteRate is the function for liveness.Config.WriteRate: the bytes a second that this store takes from each other one, or
@@ -165,7 +159,7 @@ func (g *admissions) OnWriteRate(store base.StoreID, rate uint64) {
 	defer g.mu.Unlock()
 	g.mu.queue.SetLimit(store, float64(rate), until)
 	if rate > 0 && !g.limiting.Swap(true) {
-		g.poke()
+		ctxutil.Poke(g.wake)
 	}
 }
 

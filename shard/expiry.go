@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -139,13 +140,13 @@ func (w *sweeper) runSweeps(ctx context.Context) {
 	e := w.store.engine
 	var running passes
 	defer running.await(0)
-	for next, began := uint64(0), time.Now(); sleep(ctx, sweepInterval-time.Since(began), nil); {
+	for next, began := uint64(0), time.Now(); ctxutil.Sleep(ctx, sweepInterval-time.Since(began)); {
 		running.await(maxPasses - 1)
 		began = time.Now()
 		next = min(next, e.TakeEarliestExpiry())
 		now := w.now()
 		if next > now {
-			sleep(ctx, min(wire.TimeOf(next).Sub(wire.TimeOf(now)), sweepHorizon), e.ExpiryEntered())
+			ctxutil.SleepOrWake(ctx, min(wire.TimeOf(next).Sub(wire.TimeOf(now)), sweepHorizon), e.ExpiryEntered())
 			continue
 		}
 		running = append(running, w.startPass(ctx, next, now+1, running))
@@ -189,10 +190,7 @@ func (w *sweeper) startPass(ctx context.Context, from, to uint64, earlier passes
 func (w *sweeper) leave(expiry uint64) {
 	for old := w.left.Load(); expiry < old; old = w.left.Load() {
 		if w.left.CompareAndSwap(old, expiry) {
-			select {
-			case w.wake <- struct{}{}:
-			default:
-			}
+			ctxutil.Poke(w.wake)
 		}
 	}
 }
@@ -202,7 +200,7 @@ func (w *sweeper) leave(expiry uint64) {
 func (w *sweeper) runRechecks(ctx context.Context) {
 	for !w.succeeded(ctx, w.store.engine.RepairExpiries(ctx)) && ctx.Err() == nil {
 	}
-	for rest := time.Duration(0); sleep(ctx, math.MaxInt64, w.wake) && sleep(ctx, recheckAfter/2+rest, nil); {
+	for rest := time.Duration(0); ctxutil.SleepOrWake(ctx, math.MaxInt64, w.wake) && ctxutil.Sleep(ctx, recheckAfter/2+rest); {
 		from, swept, began := w.left.Swap(math.MaxUint64), w.swept.Load(), time.Now()
 		to := min(swept, w.now()-stamps(recheckAfter))
 		oldest, err := w.pass(ctx, from, to, true)
@@ -219,21 +217,9 @@ func (w *sweeper) runRechecks(ctx context.Context) {
 func (w *sweeper) succeeded(ctx context.Context, err error) bool {
 	if err != nil && ctx.Err() == nil {
 		w.store.log.Warn("expired rows cannot be swept; reads still remove those that they meet", "error", err)
-		sleep(ctx, sweepHorizon, nil)
+		ctxutil.Sleep(ctx, sweepHorizon)
 	}
 	return err == nil
-}
-
-// sleep waits for d or for wake, and reports whether ctx goes on.
-func sleep(ctx context.Context, d time.Duration, wake <-chan struct{}) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-wake:
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
 }
 
 // pass sweeps the entries of [from, to), and returns the lowest expiry among them, or math.MaxUint64.
@@ -333,7 +319,7 @@ func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(r
 }
 
 func (w *sweeper) runReclaims(ctx context.Context) {
-	for sleep(ctx, clock.UntilAligned(reclaimAfter), nil) {
+	for ctxutil.Sleep(ctx, clock.UntilAligned(reclaimAfter)) {
 		if freed, err := w.store.engine.ReclaimExpired(ctx, reclaimAfter); w.succeeded(ctx, err) && freed > 0 {
 			w.store.log.Info("compacted ranges of expired rows", "bytes", freed)
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -61,13 +62,6 @@ func (l *lifecycle) init(s *Store) {
 	l.mu.early = make(map[base.ShardID]*early)
 }
 
-func (l *lifecycle) signal() {
-	select {
-	case l.wake <- struct{}{}:
-	default:
-	}
-}
-
 // post queues a job. The job is dropped if the store has stopped, since all boundary steps have been ended then.
 func (l *lifecycle) post(f func()) {
 	l.mu.Lock()
@@ -75,7 +69,7 @@ func (l *lifecycle) post(f func()) {
 		l.mu.jobs = append(l.mu.jobs, f)
 	}
 	l.mu.Unlock()
-	l.signal()
+	ctxutil.Poke(l.wake)
 }
 
 func (l *lifecycle) close() {
@@ -139,7 +133,7 @@ func (l *lifecycle) commitBoundary(b *engine.Batch, f func()) error {
 			l.mu.jobs = append(l.mu.jobs, f)
 		}
 		l.mu.Unlock()
-		l.signal()
+		ctxutil.Poke(l.wake)
 	})
 	return nil
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -159,10 +160,7 @@ func (l *locks) countParts(r *replica) {
 		return
 	}
 	l.mu.replicas[r] = bytes
-	select {
-	case l.appeared <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(l.appeared)
 }
 
 // closeLocks ends the waits at a replica that is disposed of. Its table stays for reads that are under way.

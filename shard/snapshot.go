@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Sending snapshots. Offer: raft asks the log for a snapshot and gets the position of the applied state (R10). Request:
@@ -562,10 +563,7 @@ func (q *installs) post(f func()) {
 	q.mu.Lock()
 	q.mu.jobs = append(q.mu.jobs, f)
 	q.mu.Unlock()
-	select {
-	case q.wake <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(q.wake)
 }
 
 // pollInstalls runs the next install and reports whether there was one.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -74,7 +75,7 @@ func (l *lifecycle) createFromMessageLocked(m *wire.RaftMessage) string {
 	}
 	l.mu.asked[m.Shard] = struct{}{}
 	l.mu.wanted = append(l.mu.wanted, newcomer{m.Shard, m.To})
-	l.signal()
+	ctxutil.Poke(l.wake)
 	return "creating"
 }
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // worker owns the groups of the shards with shard % W == index, and runs passes over them.
@@ -165,10 +166,7 @@ func (w *worker) process(keys []uint64) {
 func (w *worker) noteIdle() {
 	idle := len(w.awake)+len(w.queue.elections)+len(w.queue.wakes)+len(w.awaitingSync)+w.syncing == 0 && !w.transfers.stalled
 	if w.idle.Swap(idle) && !idle {
-		select {
-		case w.store.wakeTicker <- struct{}{}:
-		default:
-		}
+		ctxutil.Poke(w.store.wakeTicker)
 	}
 }
 

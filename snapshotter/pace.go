@@ -8,6 +8,7 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // pacer is a token bucket of bytes that all streams of one direction share. Safe for concurrent use.
@@ -72,12 +73,6 @@ func (p *pacer) takeAll(ctx context.Context, n int) error {
 
 // sleep waits, or returns the context's cause.
 func sleep(ctx context.Context, d time.Duration) error {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return nil
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
+	ctxutil.Sleep(ctx, d)
+	return context.Cause(ctx)
 }

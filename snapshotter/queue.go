@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // jobKey: at most one snapshot is sent to a replica at a time.
@@ -39,7 +40,7 @@ func newQueue(slots int) *queue {
 
 // add queues a job. It returns the one that it replaces and false if the queue has stopped.
 func (q *queue) add(j *job) (old *job, ok bool) {
-	defer q.wakeUp()
+	defer ctxutil.Poke(q.wake)
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.mu.stopped {
@@ -88,7 +89,7 @@ func (q *queue) next(now time.Duration) (ready, ended []*job, wait time.Duration
 // leave gives a job's slot back. With again set the job waits for another one from notBefore on; false means that it
 // may not, because it was replaced or the queue has stopped.
 func (q *queue) leave(j *job, again bool, notBefore time.Duration) bool {
-	defer q.wakeUp()
+	defer ctxutil.Poke(q.wake)
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	delete(q.mu.active, j)
@@ -134,11 +135,4 @@ func (q *queue) state() (active, waiting int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return len(q.mu.active), len(q.mu.waiting)
-}
-
-func (q *queue) wakeUp() {
-	select {
-	case q.wake <- struct{}{}:
-	default:
-	}
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -90,13 +91,6 @@ func newLane(t *Transport, peer base.StoreID, kind laneKind, limit int) *lane {
 	return l
 }
 
-func poke(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
 // send queues those of msgs that belong to this lane. It never blocks.
 func (l *lane) send(msgs []wire.RaftMessage) {
 	l.mu.Lock()
@@ -114,7 +108,7 @@ func (l *lane) send(msgs []wire.RaftMessage) {
 		l.metrics().queue.Add(float64(added))
 	}
 	if wake {
-		poke(l.wake)
+		ctxutil.Poke(l.wake)
 	}
 }
 
@@ -140,7 +134,7 @@ func (l *lane) addLocked(m *wire.RaftMessage) bool {
 	if beat {
 		if l.mu.beats == nil {
 			l.mu.beats = newOutgoing(kindHeartbeats)
-			poke(l.t.beats)
+			ctxutil.Poke(l.t.beats)
 		}
 		l.mu.beats.add(m)
 		l.mu.bytes += size
@@ -190,7 +184,7 @@ func (l *lane) sendLiveness(payload []byte) {
 		l.t.metrics.livenessDrops.WithLabelValues(reason).Inc()
 	}
 	if reason != dropStopped {
-		poke(l.wake)
+		ctxutil.Poke(l.wake)
 	}
 }
 
@@ -237,7 +231,7 @@ func (l *lane) flushBeats() {
 	}
 	l.mu.Unlock()
 	if f != nil {
-		poke(l.wake)
+		ctxutil.Poke(l.wake)
 	}
 }
 
@@ -433,7 +427,7 @@ func redialDelay(n int) time.Duration {
 
 // serve sends what is queued until the link fails or ctx ends.
 func (l *lane) serve(ctx context.Context, k *link) error {
-	poke(l.wake) // the one for what is queued already may be spent
+	ctxutil.Poke(l.wake) // the one for what is queued already may be spent
 	for {
 		select {
 		case <-ctx.Done():
@@ -510,7 +504,7 @@ func (l *lane) peerAlive(incarnation uint64) {
 	k := l.mu.up
 	l.mu.Unlock()
 	if k == nil {
-		poke(l.heard)
+		ctxutil.Poke(l.heard)
 	} else if k.peer.incarnation < incarnation {
 		k.fail(errSuperseded)
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
@@ -281,7 +282,7 @@ func (k *link) tick() {
 		return
 	}
 	k.pingDue.Store(true)
-	poke(k.lane.wake)
+	ctxutil.Poke(k.lane.wake)
 	k.mu.watch.Reset(clock.NextAligned(k.lane.t.cfg.PingInterval))
 }
 

@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Pings carry the tally of the store that sends them (engine.Tally): u64 count, u64 life. Without one, and from older
@@ -82,6 +83,6 @@ func (l *lane) pingNow() {
 	l.mu.Unlock()
 	if k != nil {
 		k.pingDue.Store(true)
-		poke(l.wake)
+		ctxutil.Poke(l.wake)
 	}
 }

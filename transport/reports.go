@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // reports brings lost appends to the handler, on a goroutine of its own.
@@ -21,7 +23,7 @@ func (r *reports) add(g group) {
 	r.mu.Lock()
 	r.mu.lost = append(r.mu.lost, g)
 	r.mu.Unlock()
-	poke(r.wake)
+	ctxutil.Poke(r.wake)
 }
 
 // poll delivers what is there.

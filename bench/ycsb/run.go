@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Config says what to load or run, and where.
@@ -119,14 +121,7 @@ func (k *worker) load(ctx context.Context, number int64, s sample) error {
 
 // pause waits 0.8 to 1.2 times the mean, and reports false if ctx ends before.
 func pause(ctx context.Context, mean time.Duration, r *rand.Rand) bool {
-	timer := time.NewTimer(time.Duration(float64(mean) * (0.8 + 0.4*r.Float64())))
-	defer timer.Stop()
-	select {
-	case <-timer.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
+	return ctxutil.Sleep(ctx, time.Duration(float64(mean)*(0.8+0.4*r.Float64())))
 }
 
 // Run runs the operation mix against loaded records until operationcount operations were measured, maxexecutiontime is

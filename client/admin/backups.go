@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 type backupClient = sharddv1.BackupServiceClient
@@ -67,10 +68,7 @@ func (c *Client) WaitBackup(ctx context.Context, id string, progress func(*shard
 		case progress != nil:
 			progress(catalog.Jobs[i])
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-		}
+		ctxutil.Sleep(ctx, pause)
 	}
 }
 

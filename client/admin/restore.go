@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
@@ -42,10 +43,7 @@ func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, prog
 		if ctx.Err() != nil || time.Since(heard) > restorePatience || !mayPass(err) {
 			return last, err
 		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(200 * time.Millisecond):
-		}
+		ctxutil.Sleep(ctx, 200*time.Millisecond)
 	}
 }
 

@@ -41,6 +41,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
@@ -254,9 +255,7 @@ func retry(ctx context.Context, f func(context.Context) error) error {
 		if err == nil || errors.Is(err, client.ErrInvalid) || errors.Is(err, admin.ErrInvalid) {
 			return err
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, pause) {
 			return fmt.Errorf("gave up; do most nodes run and reach each other? %w", err)
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 var (
@@ -86,7 +87,7 @@ func Acquire(ctx context.Context, db *client.DB, key []byte, holder string, ttl 
 			if err := awaitFree(ctx, db, key); err != nil {
 				return nil, err
 			}
-		case !mayPass(err) || !pause(ctx, retryPause):
+		case !mayPass(err) || !ctxutil.Sleep(ctx, retryPause):
 			return l, err
 		}
 	}
@@ -105,21 +106,13 @@ func mayPass(err error) bool {
 	return errors.Is(err, client.ErrUnavailable) || errors.Is(err, client.ErrAmbiguous) || errors.Is(err, client.ErrOverloaded)
 }
 
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}
-
 // renew counts each TTL from before its write was sent, so that the holder gives up before the row expires.
 func (l *Lock) renew(sent time.Time) {
 	defer close(l.stopped)
-	for pause(l.held, time.Until(sent.Add(l.ttl/3))) {
+	for ctxutil.Sleep(l.held, time.Until(sent.Add(l.ttl/3))) {
 		ctx, cancel := context.WithDeadline(l.held, sent.Add(l.ttl))
 		var err error
-		for again := true; again; again = mayPass(err) && pause(ctx, retryPause) {
+		for again := true; again; again = mayPass(err) && ctxutil.Sleep(ctx, retryPause) {
 			sent = time.Now()
 			_, err = l.rows.Batch(ctx, l.Batch().Touch(l.key, l.ttl))
 		}
@@ -165,7 +158,7 @@ func (l *Lock) free(ctx context.Context) error {
 	late, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	defer context.AfterFunc(ctx, func() {
-		pause(late, releaseGrace)
+		ctxutil.Sleep(late, releaseGrace)
 		cancel()
 	})()
 	bounded := late

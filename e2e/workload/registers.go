@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/history"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
@@ -129,10 +130,7 @@ func (c *registerClient) pause(ctx context.Context) {
 	if c.Pause <= 0 {
 		return
 	}
-	select {
-	case <-time.After(time.Duration(c.rnd.Int64N(int64(2 * c.Pause)))):
-	case <-ctx.Done():
-	}
+	ctxutil.Sleep(ctx, time.Duration(c.rnd.Int64N(int64(2*c.Pause))))
 }
 
 // step runs one operation, or a read and the swap that follows from it.

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Writer is an io.Writer for one log line at a time. Safe for concurrent use.
@@ -62,7 +64,7 @@ func (w *Writer) Write(line []byte) (int, error) {
 	w.mu.queue = append(w.mu.queue, append([]byte(nil), line...))
 	w.mu.bytes += len(line)
 	w.mu.Unlock()
-	w.signal()
+	ctxutil.Poke(w.wake)
 	return len(line), nil
 }
 
@@ -74,7 +76,7 @@ func (w *Writer) Close(wait time.Duration) bool {
 	w.mu.Lock()
 	w.mu.closed = true
 	w.mu.Unlock()
-	w.signal()
+	ctxutil.Poke(w.wake)
 	timer := time.NewTimer(wait)
 	defer timer.Stop()
 	select {
@@ -82,13 +84,6 @@ func (w *Writer) Close(wait time.Duration) bool {
 		return true
 	case <-timer.C: // the sink hangs; the goroutine is left to it
 		return false
-	}
-}
-
-func (w *Writer) signal() {
-	select {
-	case w.wake <- struct{}{}:
-	default:
 	}
 }
 

@@ -33,6 +33,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 )
@@ -107,10 +108,7 @@ func New(cfg Config) *Service {
 
 // Wake says that the catalog or the leader of the meta shard has changed. It does not block.
 func (s *Service) Wake() {
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(s.wake)
 }
 
 // WakeBackups implements BackupPeerService.
@@ -130,11 +128,7 @@ func (s *Service) Run(ctx context.Context) {
 		} else {
 			s.show(nil)
 		}
-		select {
-		case <-time.After(wait):
-		case <-s.wake:
-		case <-ctx.Done():
-		}
+		ctxutil.SleepOrWake(ctx, wait, s.wake)
 	}
 }
 
@@ -218,22 +212,12 @@ func every(ctx context.Context, interval time.Duration, f func(context.Context))
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		for sleep(ctx, interval) {
+		for ctxutil.Sleep(ctx, interval) {
 			f(ctx)
 		}
 	}()
 	return func() {
 		cancel()
 		<-done
-	}
-}
-
-// sleep reports whether d has passed before ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
 	}
 }

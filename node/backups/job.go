@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -170,7 +171,7 @@ func (j *job) retry(ctx context.Context, step func(context.Context, backup.Stora
 		}
 		tries := j.tried(err)
 		j.log.Warn("backup job is held up", "tries", tries, "err", textOf(err))
-		if tries == maxTries || !sleep(ctx, min(firstPause<<tries, lastPause)) {
+		if tries == maxTries || !ctxutil.Sleep(ctx, min(firstPause<<tries, lastPause)) {
 			return err
 		}
 	}

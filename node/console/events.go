@@ -11,6 +11,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
@@ -107,10 +109,7 @@ func (c *Console) follow(ctx context.Context, v Viewer, q query, events chan<- e
 		if denied(s.err) {
 			return
 		}
-		select {
-		case <-time.After(time.Until(s.expires)):
-		case <-ctx.Done():
-		}
+		ctxutil.Sleep(ctx, time.Until(s.expires))
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -79,7 +80,7 @@ func (s *Service) StageRows(ctx context.Context, req *pb.StageRowsRequest) (*pb.
 func (s *Service) awaitReplica(ctx context.Context, id base.ShardID) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
-	for ; ; pause(ctx, 10*time.Millisecond) {
+	for ; ; ctxutil.Sleep(ctx, 10*time.Millisecond) {
 		stamp, err := s.cfg.Store.Stamp(id)
 		if _, absent := errors.AsType[*shard.NotFoundError](err); !absent || ctx.Err() != nil {
 			return stamp, err
@@ -93,10 +94,7 @@ func (s *Service) stageTables(set engine.TableSet, size uint64, fill func(engine
 	}
 	defer s.calls.Release(1)
 	err := s.cfg.Engine.StageTables(set, size, fill)
-	select {
-	case s.staged <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(s.staged)
 	return err
 }
 
@@ -168,7 +166,7 @@ func (s *Service) IngestRows(ctx context.Context, req *pb.IngestRowsRequest) (*p
 		case !refused.Retry || wait > time.Second:
 			return nil, status.Error(codes.Aborted, err.Error())
 		}
-		pause(ctx, wait)
+		ctxutil.Sleep(ctx, wait)
 	}
 }
 
@@ -217,7 +215,7 @@ func (s *Service) copyMissing(ctx context.Context) {
 			log := s.cfg.Logger.With("shard", m.set.Shard.String(), "leader", m.holder.String())
 			if err := s.copyTables(ctx, m); err != nil {
 				log.Info("staged tables not copied; the replica tries again or gets a snapshot", "reason", err)
-				pause(ctx, time.Second)
+				ctxutil.Sleep(ctx, time.Second)
 			} else {
 				log.Info("staged tables copied")
 			}

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
@@ -257,7 +258,7 @@ func (j *job) retry(ctx context.Context, step func() error) error {
 		}
 		j.retries.Inc()
 		j.log.Info("a step of the restore is tried again", "reason", reason)
-		pause(ctx, 10*time.Millisecond<<min(failures, 7))
+		ctxutil.Sleep(ctx, 10*time.Millisecond<<min(failures, 7))
 	}
 	return status.FromContextError(ctx.Err()).Err()
 }

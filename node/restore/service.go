@@ -165,10 +165,3 @@ func statusOf(err error) error {
 	}
 	return status.Error(codes.Unknown, err.Error())
 }
-
-func pause(ctx context.Context, d time.Duration) {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-}

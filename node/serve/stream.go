@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
@@ -408,7 +409,7 @@ func (st *opStream) push(f finished) {
 }
 
 func (st *opStream) signal() {
-	poke(st.wake)
+	ctxutil.Poke(st.wake)
 }
 
 // answer is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
@@ -462,7 +463,7 @@ func (st *opStream) take() bool {
 	}
 	if st.mu.direct > 0 {
 		st.mu.direct = 0
-		poke(st.taken)
+		ctxutil.Poke(st.taken)
 	}
 	return len(a.batch) > 0
 }
@@ -625,13 +626,6 @@ func (st *opStream) startScans() {
 		a.running++
 		st.srv.pages.Add(1)
 		st.srv.scans.submit(func() { st.scan(id) })
-	}
-}
-
-func poke(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
 	}
 }
 

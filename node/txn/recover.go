@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/time/rate"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -46,7 +47,7 @@ func (c *Coordinator) recoverLoop(ctx context.Context) {
 			case <-ctx.Done():
 			}
 		}
-		if !sleep(ctx, recoverLook) {
+		if !ctxutil.Sleep(ctx, recoverLook) {
 			return
 		}
 		now := c.cfg.Clock.Boot()

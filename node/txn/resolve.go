@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -103,10 +104,7 @@ func (c *Coordinator) forget(id wire.TxnID, spans []wire.Span) {
 	for _, s := range spans[:min(len(spans), maxResolved-len(c.mu.resolved))] {
 		c.mu.resolved = append(c.mu.resolved, resolvedPart{id, bytes.Clone(s.Start)})
 	}
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(c.wake)
 }
 
 func (c *Coordinator) forgetLoop(ctx context.Context) {
@@ -115,7 +113,7 @@ func (c *Coordinator) forgetLoop(ctx context.Context) {
 		case <-c.wake:
 		case <-ctx.Done():
 		}
-		if !sleep(ctx, forgetPause) {
+		if !ctxutil.Sleep(ctx, forgetPause) {
 			return
 		}
 		c.mu.Lock()

@@ -115,18 +115,6 @@ func textAnswer(code wire.Code, text string) wire.Answer {
 	return wire.Answer{Code: code, Payload: []byte(text)}
 }
 
-// sleep reports whether d has passed before ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
 type metrics struct {
 	batches, tries, recoveries *prometheus.CounterVec
 	lockSeconds                prometheus.Histogram

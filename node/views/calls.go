@@ -125,13 +125,3 @@ func distinct(nodes []base.StoreID) []base.StoreID {
 	slices.Sort(nodes)
 	return slices.Compact(nodes)
 }
-
-// sleep reports whether d has passed before ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}

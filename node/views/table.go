@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
 )
 
@@ -122,7 +123,7 @@ func (t *table) addCopy(id, principal string, data *engine.MultiView) error {
 	t.mu.entries[id] = &entry{data: data, principal: principal, opened: now, expires: now + unpublishedTTL}
 	t.mu.copies++
 	t.metrics.open.Inc()
-	t.poke()
+	ctxutil.Poke(t.wake)
 	return nil
 }
 
@@ -137,16 +138,9 @@ func (t *table) addPlan(p *plan) {
 		}
 		e = &entry{}
 		t.mu.entries[p.ViewId] = e
-		t.poke()
+		ctxutil.Poke(t.wake)
 	}
 	e.plan, e.expires = p, t.cfg.Clock.Boot()+time.Duration(p.TtlMs)*time.Millisecond
-}
-
-func (t *table) poke() {
-	select {
-	case t.wake <- struct{}{}:
-	default:
-	}
 }
 
 // planOf returns the plan of a view, or nil.
@@ -208,7 +202,7 @@ func (t *table) end(id string, why ending) {
 	}
 	if e.kept > 0 {
 		t.freed.Store(true)
-		t.poke()
+		ctxutil.Poke(t.wake)
 	}
 }
 
@@ -234,7 +228,7 @@ func (t *table) run(ctx context.Context) {
 			return
 		}
 		t.kept = t.cfg.Engine.KeptBytes()
-		for more := true; more && sleep(ctx, sweepEvery); {
+		for more := true; more && ctxutil.Sleep(ctx, sweepEvery); {
 			more = t.sweep()
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
@@ -73,7 +74,7 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 		if why == nil || ctx.Err() == nil {
 			why = err
 		}
-		if !sleep(ctx, pause/2+rand.N(pause/2)) {
+		if !ctxutil.Sleep(ctx, pause/2+rand.N(pause/2)) {
 			return nil, status.Errorf(codes.Unavailable, "no view could be taken in time: %s", textOf(why))
 		}
 	}
@@ -218,7 +219,7 @@ func (t *try) run(ctx context.Context) (*pb.OpenViewResponse, error) {
 		if err := phase.run(ctx); err != nil {
 			if drops := s.dropCopies(t.asked, t.id, ""); t.brief {
 				drops.within(ctx, briefPause, func(r reply[pb.DropCopyResponse]) { t.heldUS = max(t.heldUS, r.resp.GetHeldUs()) })
-				sleep(ctx, briefPause)
+				ctxutil.Sleep(ctx, briefPause)
 			}
 			s.metrics.tries.WithLabelValues(phase.name).Inc()
 			s.cfg.Logger.Debug("view not taken", "owner", t.caller.Name, "phase", phase.name, "err", err)
@@ -242,7 +243,7 @@ func (t *try) surveyRested(ctx context.Context) error {
 	if err != nil || rest == 0 || t.rested {
 		return err
 	}
-	if t.rested = sleep(ctx, rest); !t.rested {
+	if t.rested = ctxutil.Sleep(ctx, rest); !t.rested {
 		return fmt.Errorf("the shards rest for %s from earlier snapshots: take fewer, or allow more time", rest.Round(time.Millisecond))
 	}
 	_, err = t.survey(ctx)

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement/recovery"
@@ -206,7 +207,7 @@ func (src *source) locate(ctx context.Context) (err error) {
 	src.replica, err = src.Position()
 	// A batch is acknowledged before its rows are written. A new reader must not take it for a later one.
 	for open := src.replica.Stamp; err == nil && src.reader.Phase != feed.Following && src.replica.Mark < open; {
-		if !sleep(ctx, 2*time.Millisecond) {
+		if !ctxutil.Sleep(ctx, 2*time.Millisecond) {
 			return fmt.Errorf("a batch keeps keys of %s locked; see `shardctl locks`", src.Desc.Shard)
 		}
 		src.replica, err = src.Position()
@@ -408,17 +409,4 @@ func (src *source) proveUnchanged() (shard.Page, error) {
 		err = errNotKept
 	}
 	return page, err
-}
-
-// sleep reports whether d has passed before ctx has ended.
-func sleep(ctx context.Context, d time.Duration) bool {
-	if d <= 0 {
-		return true
-	}
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
 }

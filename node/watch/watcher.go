@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
@@ -217,7 +218,7 @@ func (w *watcher) poll(ctx context.Context, node base.StoreID, pieces []*feed.Pi
 	ctx, c.cancel = context.WithCancel(ctx)
 	p.call, p.need = c, 0
 	w.calls.Go(func() {
-		if !sleep(ctx, pause) {
+		if pause > 0 && !ctxutil.Sleep(ctx, pause) {
 			r.release()
 			return
 		}
@@ -452,7 +453,7 @@ func (w *watcher) lookUp(ctx context.Context, pieces []*feed.Piece[piece]) {
 	start, end := pieces[0].Start, pieces[len(pieces)-1].End
 	pause := min(time.Since(pieces[0].Value.search.since), retryPause)
 	w.calls.Go(func() {
-		sleep(ctx, pause)
+		ctxutil.Sleep(ctx, pause)
 		limited, cancel := context.WithTimeout(ctx, pollTimeout)
 		defer cancel()
 		routes, _ := w.s.cfg.Router.Shards(limited, []byte(start), []byte(end))

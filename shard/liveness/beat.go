@@ -6,6 +6,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Beats. Tick reports what has lapsed and sends what is due. Run calls it by a timer, and tests call it in virtual
@@ -258,7 +259,7 @@ func (m *Monitor) takeLocked(from base.StoreID, incarnation uint64, b *body, now
 		if p.due(m.cfg.Interval) <= now {
 			m.sendLocked(p, now, healthy)
 		} else {
-			poke(m.wake)
+			ctxutil.Poke(m.wake)
 		}
 	}
 	return taken

@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Config describes this store, what it promises, and whom to tell. Store, Incarnation, Clock and Send must be set.
@@ -294,7 +295,7 @@ func (m *Monitor) SetPeers(stores []base.StoreID) {
 		}
 	}
 	if news {
-		poke(m.wake)
+		ctxutil.Poke(m.wake)
 	}
 }
 
@@ -395,14 +396,7 @@ func (m *Monitor) Ask(to base.StoreID, gs []Group) {
 func (m *Monitor) enqueueLocked(p *peer, l *list, gs []Group) {
 	m.metrics.forgotten.Add(float64(l.add(gs)))
 	p.urgent = true
-	poke(m.wake)
-}
-
-func poke(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
+	ctxutil.Poke(m.wake)
 }
 
 type eventKind uint8

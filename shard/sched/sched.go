@@ -10,6 +10,8 @@ package sched
 import (
 	"context"
 	"sync"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Pool is a set of workers, each with a queue of keys. It is made stopped: call Run, or Poll from a test that owns the
@@ -67,7 +69,7 @@ func (p *Pool) Enqueue(key uint64) {
 	w.mu.Lock()
 	w.addLocked(key)
 	w.mu.Unlock()
-	w.signal()
+	ctxutil.Poke(w.wake)
 }
 
 // EnqueueMany is Enqueue for many keys with one lock and one wake-up per worker.
@@ -90,7 +92,7 @@ func (p *Pool) EnqueueMany(keys []uint64) {
 		}
 		if added {
 			w.mu.Unlock()
-			w.signal()
+			ctxutil.Poke(w.wake)
 		}
 	}
 }
@@ -101,13 +103,6 @@ func (w *worker) addLocked(key uint64) {
 	}
 	w.mu.queued[key] = struct{}{}
 	w.mu.queue = append(w.mu.queue, key)
-}
-
-func (w *worker) signal() {
-	select {
-	case w.wake <- struct{}{}:
-	default:
-	}
 }
 
 // take moves up to maxKeys keys from the front of the queue into w.keys.

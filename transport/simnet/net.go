@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/transport"
 )
@@ -369,7 +370,7 @@ func (d *Node) SendLiveness(to base.StoreID, payload []byte) {
 		return
 	}
 	n.launchLocked(s, f, e, control)
-	n.pokeLocked()
+	ctxutil.Poke(n.wake)
 }
 
 // The two classes of a link, in each of which order is kept.
@@ -393,7 +394,7 @@ func (d *Node) Send(to base.StoreID, msgs []wire.RaftMessage) {
 	for i := range msgs {
 		n.sendLocked(d, s, f, to, msgs[i])
 	}
-	n.pokeLocked()
+	ctxutil.Poke(n.wake)
 }
 
 // faultsLocked returns the state of a link and the faults that hold on it.
@@ -403,14 +404,6 @@ func (n *Net) faultsLocked(l link) (*linkState, Faults) {
 		return s, *s.faults
 	}
 	return s, n.mu.faults
-}
-
-// pokeLocked has Run look at the queue.
-func (n *Net) pokeLocked() {
-	select {
-	case n.wake <- struct{}{}:
-	default:
-	}
 }
 
 func (n *Net) sendLocked(d *Node, s *linkState, f Faults, to base.StoreID, m wire.RaftMessage) {
