@@ -142,9 +142,11 @@ func (g *admissions) holdBack(r *replica, op *wire.Op, req *WriteRequest, now ti
 
 // WriteRate is the function for liveness.Config.WriteRate: the bytes a second that this store takes from each other one, or
 // 0 if there is no limit.
-func (g *admissions) WriteRate() uint64 { return g.ownRate.Load() }
+func (s *Store) WriteRate() uint64 { return s.admissions.ownRate.Load() }
 
 // OnWriteRate is the function for liveness.Config.OnWriteRate. The limit of a store that falls silent lapses.
+func (s *Store) OnWriteRate(store base.StoreID, rate uint64) { s.admissions.OnWriteRate(store, rate) }
+
 func (g *admissions) OnWriteRate(store base.StoreID, rate uint64) {
 	s := g.store
 	if s.cfg.NoAdmission {
@@ -163,15 +165,15 @@ func (g *admissions) OnWriteRate(store base.StoreID, rate uint64) {
 	}
 }
 
-// runAdmission samples and releases until ctx ends. It has no timer while no store is behind.
-func (g *admissions) runAdmission(ctx context.Context) {
+// run samples and releases until ctx ends. It has no timer while no store is behind.
+func (g *admissions) run(ctx context.Context) {
 	if g.store.cfg.NoAdmission {
 		return
 	}
 	timer := time.NewTimer(never)
 	defer timer.Stop()
 	for grown := true; ; { // a store may start with a backlog
-		if next, _ := g.pollAdmission(grown); next == never {
+		if next, _ := g.poll(grown); next == never {
 			timer.Stop()
 		} else {
 			timer.Reset(next)
@@ -188,8 +190,8 @@ func (g *admissions) runAdmission(ctx context.Context) {
 	}
 }
 
-// pollAdmission does what is due, and returns after how long it wants to be called again. One goroutine calls it.
-func (g *admissions) pollAdmission(grown bool) (next time.Duration, worked bool) {
+// poll does what is due, and returns after how long it wants to be called again. One goroutine calls it.
+func (g *admissions) poll(grown bool) (next time.Duration, worked bool) {
 	s := g.store
 	now := s.clock.Boot()
 	g.mu.Lock()
@@ -271,8 +273,8 @@ func (g *admissions) sample(now time.Duration) {
 	}
 }
 
-// closeAdmission answers the writes that wait, once the loop has ended. Later ones pass, and are refused by their replicas.
-func (g *admissions) closeAdmission() {
+// close answers the writes that wait, once the loop has ended. Later ones pass, and are refused by their replicas.
+func (g *admissions) close() {
 	g.mu.Lock()
 	g.mu.closed = true
 	left := g.mu.queue.Take(never)
@@ -286,6 +288,8 @@ func (g *admissions) closeAdmission() {
 }
 
 // Admission returns the state of admission now.
+func (s *Store) Admission() Admission { return s.admissions.Admission() }
+
 func (g *admissions) Admission() Admission {
 	b, _ := g.backlog()
 	now := g.store.clock.Boot()

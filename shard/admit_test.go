@@ -21,10 +21,10 @@ import (
 func fallBehind(n *testNode) *engine.Backlog {
 	b := &engine.Backlog{Sublevels: 2 * admission.TargetSublevels, MemTableBytes: 1 << 20, DebtLimit: 1 << 30}
 	n.store.admissions.backlog = func() (engine.Backlog, bool) { return *b, true }
-	n.store.pollAdmission(true)
+	n.store.admissions.poll(true)
 	b.Busy = time.Hour
-	n.store.sample(n.Boot())
-	n.store.pollAdmission(false)
+	n.store.admissions.sample(n.Boot())
+	n.store.admissions.poll(false)
 	return b
 }
 
@@ -72,11 +72,11 @@ func TestWritesWaitInOrderWhileCompactionsAreBehind(t *testing.T) {
 
 	backlog.Sublevels = 0
 	for range 700 {
-		if c.tick(); !n.store.limiting.Load() {
+		if c.tick(); !n.store.admissions.limiting.Load() {
 			break
 		}
 	}
-	if next, _ := n.store.pollAdmission(false); next != never || n.store.limiting.Load() {
+	if next, _ := n.store.admissions.poll(false); next != never || n.store.admissions.limiting.Load() {
 		t.Errorf("a store that has caught up wants a timer in %s; limits: %v", next, n.store.Admission().Limits)
 	}
 	for _, line := range []string{"writes are limited", "compactions have caught up"} {
@@ -130,7 +130,7 @@ func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
 		t.Fatal("n1 does not lead both shards")
 	}
 	fallBehind(follower)
-	c.until("the leader knows", leader.store.limiting.Load)
+	c.until("the leader knows", leader.store.admissions.limiting.Load)
 	if l := leader.store.Admission().Limits; len(l) != 1 || l[0].Store != 3 || l[0].Rate > admission.MinRate {
 		t.Fatalf("limits %v", l)
 	}
@@ -147,7 +147,7 @@ func TestALeaderKeepsToTheRateOfAFollowerWhileThatAnswers(t *testing.T) {
 	c.until("their turn", func() bool { return slow.missing() == 0 })
 
 	c.stop(follower)
-	c.until("the limit lapses", func() bool { return !leader.store.limiting.Load() })
+	c.until("the limit lapses", func() bool { return !leader.store.admissions.limiting.Load() })
 }
 
 func TestHeldWritesGetDefiniteAnswers(t *testing.T) {
@@ -155,8 +155,8 @@ func TestHeldWritesGetDefiniteAnswers(t *testing.T) {
 		wire.Unavailable: func(c lockTest, n *testNode) { c.stop(n) },
 		wire.DiskFull: func(c lockTest, _ *testNode) {
 			c.each(func(n *testNode) {
-				n.store.setOther(n.id%3+1, engine.SpaceCritical)
-				n.store.setLevel(engine.SpaceCritical)
+				n.store.space.setOther(n.id%3+1, engine.SpaceCritical)
+				n.store.space.setLevel(engine.SpaceCritical)
 			})
 		},
 	} {

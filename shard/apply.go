@@ -221,7 +221,7 @@ const (
 func (aw *applyWorker) process(keys []uint64) {
 	slices.SortFunc(keys, cmp.Compare[uint64]) // state is written in shard order
 	for _, k := range keys {
-		if r := aw.store.lookup(base.ShardID(k)); r != nil {
+		if r := aw.store.replicas.lookup(base.ShardID(k)); r != nil {
 			if run := aw.take(r); run != nil {
 				aw.runs = append(aw.runs, run)
 			}
@@ -426,7 +426,7 @@ func (aw *applyWorker) applyAll(runs []*applyRun) {
 		}
 	}
 	for _, run := range runs {
-		aw.store.announceLocks(run.r)
+		aw.store.locks.announce(run.r)
 		run.r.announceSkips()
 	}
 	if err := aw.store.engine.Commit(b, false); err != nil {
@@ -471,7 +471,7 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	}
 	var grown []*changelog.History
 	if d := r.desc.Load(); len(run.events) > 0 {
-		grown = s.histories.Append(d.Start, d.End, run.events)
+		grown = s.feeds.histories.Append(d.Start, d.End, run.events)
 	}
 	st := r.machine.Applied()
 	r.state.Lock()
@@ -481,9 +481,9 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	if d := r.machine.Descriptor(); d != r.desc.Load() {
 		r.desc.Store(d)
 		s.peerStores.changed()
-		s.histories.Wake(d.Start, d.End) // so that a new replica stands by before its snapshot comes
+		s.feeds.histories.Wake(d.Start, d.End) // so that a new replica stands by before its snapshot comes
 	}
-	unlocked := s.publishLocks(r)
+	unlocked := s.locks.publish(r)
 	r.applied.Store(st.Index)
 	if unlocked {
 		r.locks.Load().queue.advance()
@@ -539,7 +539,7 @@ func (aw *applyWorker) endApply(run *applyRun) {
 // fail faults the replica of a run that cannot be applied.
 func (aw *applyWorker) fail(run *applyRun, reason string) {
 	r := run.r
-	aw.store.fault(r, reason, nil)
+	aw.store.faults.fault(r, reason, nil)
 	r.applyQueue.close(r, reason) // before bytes may fall to 0, which would let the worker apply what follows
 	r.applyQueue.bytes.Add(-run.bytes)
 	aw.store.used.apply.Add(-run.bytes)
@@ -564,7 +564,7 @@ func (run *applyRun) apply(b *engine.Batch) (err error) {
 	if len(run.waits) == 0 {
 		sink = nil
 	}
-	if run.r.machine.Observe = nil; run.r.store.watched(run.r) {
+	if run.r.machine.Observe = nil; run.r.store.feeds.watched(run.r) {
 		run.r.machine.Observe = func(c apply.Change) { run.events = append(run.events, eventOf(c)) }
 	}
 	return run.r.machine.Apply(b, run.ents, sink)

@@ -30,7 +30,7 @@ func TestLittleThatReadsNothingIsAppliedInThePass(t *testing.T) {
 	if a.missing() > 0 {
 		t.Fatalf("%d writes wait for the apply workers", a.missing())
 	}
-	if got := n.store.lookup(7).applyQueue.bytes.Load(); got != 0 {
+	if got := n.store.replicas.lookup(7).applyQueue.bytes.Load(); got != 0 {
 		t.Fatalf("%d bytes still counted", got)
 	}
 	c.everywhere(7, "a", "1")
@@ -48,12 +48,12 @@ func TestWhatReadsOrIsLargeGoesToTheApplyWorkers(t *testing.T) {
 			c.create(desc(7, "", "", 1))
 			c.settled()
 			n, a := c.nodes[1], newAnswers(t)
-			applied := n.store.lookup(7).applied.Load()
+			applied := n.store.replicas.lookup(7).applied.Load()
 			c.write(n, first, a, 0)
 			n.passes()
 			c.write(n, op(wire.OpPut, 7, "a", "2"), a, 0)
 			n.passes()
-			if r := n.store.lookup(7); a.missing() != 2 || r.applied.Load() != applied || r.commit.Load() != applied+2 {
+			if r := n.store.replicas.lookup(7); a.missing() != 2 || r.applied.Load() != applied || r.commit.Load() != applied+2 {
 				t.Fatalf("%d wait, applied %d of %d", a.missing(), r.applied.Load()-applied, r.commit.Load()-applied)
 			}
 			c.settled()

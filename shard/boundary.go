@@ -45,7 +45,7 @@ type halt struct {
 type boundaryCommand interface {
 	// touches lists the shards that the step may change on this store, except that of the log itself.
 	touches() []base.ShardID
-	// othersLocked lists the replicas that have to be parked for it. Store.mu is held, the shards are reserved.
+	// othersLocked lists the replicas that have to be parked for it. Store.replicas is held, the shards are reserved.
 	othersLocked(s *Store) []*replica
 	// decide adds the effects of the command to b, all but the descriptor and the AppliedState of the log's own shard. An
 	// error means that the replica must be faulted; b is dropped then.
@@ -60,7 +60,7 @@ type boundaryOutcome struct {
 	parts   *apply.Parts         // the same
 
 	// publish makes the other shards' part visible, once the batch is durable. ownLocked makes that of the log's own shard
-	// visible and must be called under Store.mu, which both share. nil: there is no other part.
+	// visible and must be called under Store.replicas, which both share. nil: there is no other part.
 	publish func(ownLocked func())
 	// after is told once everything is visible and apply goes on. It must not block. nil: nobody is.
 	after func()
@@ -130,7 +130,7 @@ func (h *halt) holds() bool {
 	h.r.applyQueue.Lock()
 	held := h.r.applyQueue.halt == h
 	h.r.applyQueue.Unlock()
-	return held && h.store.lookup(h.r.shard) == h.r
+	return held && h.store.replicas.lookup(h.r.shard) == h.r
 }
 
 // resume lets apply go on behind the entry.
@@ -154,7 +154,7 @@ func (h *halt) resume() {
 // fail faults the replica, since it cannot know what the entry means or could not write its effects.
 func (h *halt) fail(err error) {
 	reason := fmt.Sprintf("boundary entry %d: %s", h.entry.Index, faultText(err))
-	h.store.fault(h.r, reason, nil)
+	h.store.faults.fault(h.r, reason, nil)
 	h.r.applyQueue.close(h.r, reason)
 	h.store.pool.Enqueue(uint64(h.r.shard)) // the worker cleans up what is its own
 	h.end(err)
@@ -163,7 +163,7 @@ func (h *halt) fail(err error) {
 // end releases the reservation.
 func (h *halt) end(err error) {
 	if h.op != nil {
-		h.store.endBoundary(h.op, err)
+		h.store.lifecycle.endBoundary(h.op, err)
 	}
 }
 
@@ -185,28 +185,28 @@ func (h *halt) start() {
 	}
 	shards := append([]base.ShardID{h.r.shard}, h.cmd.touches()...)
 	op := newBoundary(nil, nil, shards...)
-	s.mu.Lock()
-	if s.mu.stopped {
-		s.mu.Unlock()
+	s.replicas.Lock()
+	if s.replicas.stopped {
+		s.replicas.Unlock()
 		return
 	}
-	if o := s.conflictLocked(op); o != nil {
+	if o := s.lifecycle.conflictLocked(op); o != nil {
 		o.behind = append(o.behind, h.start)
-		s.mu.Unlock()
+		s.replicas.Unlock()
 		return
 	}
-	s.reserveLocked(op)
+	s.lifecycle.reserveLocked(op)
 	others := h.cmd.othersLocked(s)
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	h.op = op
 	slices.SortFunc(others, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
-	s.parkAll(op, others, func(ok bool) {
+	s.lifecycle.parkAll(op, others, func(ok bool) {
 		s.lifecycle.post(func() {
 			switch {
 			case !ok:
 				h.end(errGaveUp) // one of them has ended: look again
 				s.lifecycle.post(h.start)
-			case s.beginBoundary(op):
+			case s.lifecycle.beginBoundary(op):
 				if c, slow := h.cmd.(*ingestCommand); slow {
 					s.installs.post(func() { c.run(h) })
 				} else {
@@ -242,7 +242,7 @@ func (h *halt) decide() {
 		h.publish(&out)
 		return
 	}
-	if err := s.commitBoundary(b, func() { h.publish(&out) }); err != nil {
+	if err := s.lifecycle.commitBoundary(b, func() { h.publish(&out) }); err != nil {
 		h.fail(err)
 	}
 }
@@ -278,16 +278,16 @@ func (h *halt) publish(out *boundaryOutcome) {
 		r.state.applied = st
 		r.state.Unlock()
 		// The published locks must cover the published range at any moment (T7).
-		s.announceLocks(r)
+		s.locks.announce(r)
 		if string(r.machine.Descriptor().End) > string(r.desc.Load().End) {
-			s.publishLocks(r)
+			s.locks.publish(r)
 		}
 		if d := r.machine.Descriptor(); d != r.desc.Load() {
 			r.desc.Store(d)
 			s.peerStores.changed()
 			r.size.forget()
 		}
-		s.publishLocks(r)
+		s.locks.publish(r)
 		r.setFrozen(st.Freeze)
 		if st.Freeze != nil {
 			h.store.suspects.add(r)
@@ -297,16 +297,16 @@ func (h *halt) publish(out *boundaryOutcome) {
 	if out.publish != nil {
 		out.publish(own)
 	} else {
-		s.mu.Lock()
+		s.replicas.Lock()
 		own()
-		s.mu.Unlock()
+		s.replicas.Unlock()
 	}
 	s.metrics.applied.Inc()
 	index, term, d, refused := h.entry.Index, h.entry.Term, r.desc.Load(), out.refused
 	s.call(r, func(r *replica) {
 		r.worker.decideTracked(r.shard, index, term, d, refused)
 		if r.frozen.Load() != nil {
-			s.refuseFrozen(r)
+			s.merges.refuseFrozen(r)
 		}
 	})
 	r.releaseReads()

@@ -51,7 +51,7 @@ func (c *catchUpTest) snapshot(travel func()) {
 	}
 	c.allowed = m.Applied.Index
 	travel()
-	c.late.store.installSnapshot(m, st, c.req.Done)
+	c.late.store.installs.installSnapshot(m, st, c.req.Done)
 	c.until("the snapshot is installed", func() bool { return c.installs() > 0 })
 	c.settle()
 }
@@ -103,7 +103,7 @@ func (c *catchUpTest) wantCaughtUp() {
 func TestTheLogIsKeptWhileAFollowerGainsAfterItsSnapshot(t *testing.T) {
 	c := newCatchUpTest(t)
 	c.snapshot(func() {
-		c.lead.store.lookup(7).worker.sending[0].Started -= 24 * time.Hour // as for a very large shard
+		c.lead.store.replicas.lookup(7).worker.sending[0].Started -= 24 * time.Hour // as for a very large shard
 		c.overBudget()
 	})
 	for range catchUpSlack + 10 {

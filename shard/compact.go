@@ -86,7 +86,7 @@ func (c *logCompactor) compact(r *replica, ticks int) {
 	bytes := rw.log.Bytes()
 	term, err := rw.log.Term(to)
 	if err != nil {
-		c.w.store.fault(r, "truncate log: "+err.Error(), nil)
+		c.w.store.faults.fault(r, "truncate log: "+err.Error(), nil)
 		return
 	}
 	if c.truncations == nil {
@@ -255,12 +255,12 @@ func (c *logCompactor) levelLogs() {
 	if total <= limit {
 		return
 	}
-	s.mu.RLock()
-	sizes := make([]uint64, 0, len(s.mu.replicas))
-	for _, r := range s.mu.replicas {
+	s.replicas.RLock()
+	sizes := make([]uint64, 0, len(s.replicas.byShard))
+	for _, r := range s.replicas.byShard {
 		sizes = append(sizes, r.logBytes())
 	}
-	s.mu.RUnlock()
+	s.replicas.RUnlock()
 	c.logLevel = min(c.logLevel, level(sizes, limit))
 	for _, r := range c.w.replicas {
 		rw := &r.worker
@@ -373,8 +373,8 @@ type feeding struct {
 // fed is one message: its last entry, and the bytes of all.
 type fed struct{ last, bytes uint64 }
 
-// underWay sums up what the follower has not acknowledged. What raft will send again, from next on, is forgotten.
-func (f *feeding) underWay(match, next uint64) (bytes uint64) {
+// inFlightBytes sums up what the follower has not acknowledged. What raft will send again, from next on, is forgotten.
+func (f *feeding) inFlightBytes(match, next uint64) (bytes uint64) {
 	kept := f.sent[:0]
 	for _, m := range f.sent {
 		if m.last > match && m.last < next {
@@ -438,7 +438,7 @@ func (s raftStorage) feedingFrom(next uint64) (f *feeding, full bool) {
 			return
 		}
 		at := rw.feedingOf(id)
-		if at.underWay(pr.Match, pr.Next) >= window {
+		if at.inFlightBytes(pr.Match, pr.Next) >= window {
 			full = true
 			return
 		}

@@ -44,7 +44,7 @@ func (c *cluster) settled() {
 }
 
 func (n *testNode) log(shard base.ShardID) (first, last, bytes uint64) {
-	l := n.store.lookup(shard).worker.log
+	l := n.store.replicas.lookup(shard).worker.log
 	first, last = l.Bounds()
 	return first, last, l.Bytes()
 }
@@ -54,7 +54,7 @@ func (n *testNode) log(shard base.ShardID) (first, last, bytes uint64) {
 func (c *cluster) checkLogs(shard base.ShardID) {
 	c.t.Helper()
 	c.each(func(n *testNode) {
-		r := n.store.serving(shard)
+		r := n.store.replicas.serving(shard)
 		if r == nil {
 			return
 		}
@@ -165,7 +165,7 @@ func TestALogThatAllMembersHaveIsKeptShort(t *testing.T) {
 	}
 	// What was written a moment ago a follower keeps, for one that is a little behind.
 	c.each(func(n *testNode) {
-		r := n.store.lookup(7)
+		r := n.store.replicas.lookup(7)
 		if first, last, _ := n.log(7); !r.lead.Load().leads && (first > r.worker.compaction.old+1 || last-first < 2*32) {
 			t.Errorf("%s keeps entries %d to %d only", n.id, first, last)
 		}
@@ -246,7 +246,7 @@ func TestTheLogBehindAnInstalledSnapshotIsKept(t *testing.T) {
 	c.start(late)
 	late.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.Msg.Reject })
 	c.until("a snapshot", func() bool { return counted(t, late.store.metrics.installed) > 0 })
-	applied := late.store.lookup(7).applied.Load()
+	applied := late.store.replicas.lookup(7).applied.Load()
 	for range 6 {
 		c.fill(7, 16<<10)
 		c.settled()
@@ -270,7 +270,7 @@ func TestASnapshotInFlightPinsTheLogUntilItsTimeOut(t *testing.T) {
 	c.create(desc(7, "", "", 1))
 	c.fill(7, 4<<10)
 	n := c.nodes[1]
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	pin := r.applied.Load()
 	n.store.call(r, func(r *replica) {
 		r.worker.sending = append(r.worker.sending, sendingSnapshot{To: 9, Index: pin, Started: c.clock.Boot()})
@@ -297,7 +297,7 @@ func TestNothingIsTruncatedThatIsNotApplied(t *testing.T) {
 	c.fill(7, 2<<10)
 	c.settled()
 	n := c.nodes[1]
-	applied := n.store.lookup(7).applied.Load()
+	applied := n.store.replicas.lookup(7).applied.Load()
 	n.hold = true
 	a := newAnswers(t)
 	for range 200 {

@@ -85,7 +85,7 @@
 //
 // # Locks
 //
-// Order, outermost first: Store.mu, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue, replica.state,
+// Order, outermost first: Store.replicas, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue, replica.state,
 // then those of the pools, the Monitor's. None is held while calling the engine for a commit, the Sender, a Waiter or a
 // callback.
 package shard

@@ -85,7 +85,7 @@ func (q *wakeQueue) takeLeaderRelease(r *replica, from base.StoreID, g *liveness
 		return
 	}
 	switch ended := rw.disposed || rw.rn == nil; {
-	case ended || rw.parked || rw.underWay():
+	case ended || rw.parked || rw.readyInFlight():
 		// The raft group cannot be touched now: it is gone, parked, or has a Ready in flight. The grant ends all the same,
 		// also for the object that takes this one's place. The queued election does the rest.
 		if r.grant.Store(&leaseGrant{store: p.store, replica: p.replica, term: p.term}); ended {

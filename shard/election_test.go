@@ -144,7 +144,7 @@ func TestCandidatesThatStandTogetherHaveALeaderSoon(t *testing.T) {
 	c.until("both stand in every group", func() bool {
 		return !slices.ContainsFunc(ids, func(id base.ShardID) bool {
 			return slices.ContainsFunc(rest, func(n *testNode) bool {
-				rw := &n.store.lookup(id).worker
+				rw := &n.store.replicas.lookup(id).worker
 				return rw.retries == 0 || rw.rn.BasicStatus().RaftState != raft.StatePreCandidate
 			})
 		})
@@ -324,12 +324,12 @@ func TestALeadershipIsHandedToAStoreThatKeepsQuiet(t *testing.T) {
 	c.start(two)
 	c.until("it is counted", func() bool {
 		s := lead.live.Held(2)
-		return s != nil && s.Until > lead.Boot() && lead.store.lookup(7).counts(2, s.Epoch)
+		return s != nil && s.Until > lead.Boot() && lead.store.replicas.lookup(7).counts(2, s.Epoch)
 	})
 	if res := c.outcome(c.transfer(lead, 7, 2)); res.err != nil {
 		t.Fatal(res.err)
 	}
-	if !two.store.workerOf(7).inQuietPeriod(two.store.lookup(7)) {
+	if !two.store.workerOf(7).inQuietPeriod(two.store.replicas.lookup(7)) {
 		t.Fatal("it need not keep quiet")
 	}
 	c.mustReadNow(c.leased(7), 7, "a", "1")
@@ -348,7 +348,7 @@ func TestAGroupOfOneVoterNeedNotKeepQuiet(t *testing.T) {
 	c.mustReadNow(c.leased(7), 7, "a", "1")
 
 	// Unless its log may bring another configuration.
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	w := n.store.workerOf(7)
 	if w.inQuietPeriod(r) {
 		t.Fatal("it keeps quiet")
@@ -439,17 +439,17 @@ func replacedOn3(t *testing.T) (c *cluster, lead *testNode, old, next *replica) 
 	c, lead = liveShard(t, small)
 	three := c.nodes[3]
 	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
-	old = three.store.lookup(7)
+	old = three.store.replicas.lookup(7)
 	c.outgrow(7, "k", three)
 	lead.filter(nil)
 	three.hold = true
 	c.until("a snapshot is installed", func() bool {
-		for three.store.lookup(7) == old && (three.store.pollLifecycle() || three.store.pollInstalls()) {
+		for three.store.replicas.lookup(7) == old && (three.store.lifecycle.poll() || three.store.installs.poll()) {
 		}
-		return three.store.lookup(7) != old
+		return three.store.replicas.lookup(7) != old
 	})
 	three.hold = false
-	if next = three.store.lookup(7); next.worker.predecessor != old || next.grant.Load() != nil {
+	if next = three.store.replicas.lookup(7); next.worker.predecessor != old || next.grant.Load() != nil {
 		t.Fatal("the promise has gone over before the worker has looked")
 	}
 	if old.activeGrant(three.Boot()) == nil {
@@ -497,7 +497,7 @@ func TestALeaderReleaseOutlivesAReplacementBySnapshot(t *testing.T) {
 func TestAReleaseThatOvertakesTheLeadersLastWordsStands(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
-	r := two.store.lookup(7)
+	r := two.store.replicas.lookup(7)
 	term := c.termOf(lead, 7)
 	lead.paused, c.nodes[3].paused = true, true
 	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
@@ -515,7 +515,7 @@ func TestAReleaseThatOvertakesTheLeadersLastWordsStands(t *testing.T) {
 // asks hands a replica of shard 7 another store's question for a pre-vote in the next term.
 func (n *testNode) asks(from base.StoreID, logTerm, index uint64) {
 	n.store.Step([]wire.RaftMessage{msgBetween(7, from, n.id, raftpb.Message{
-		Type: raftpb.MsgPreVote, Term: n.store.lookup(7).worker.term + 1, LogTerm: logTerm, Index: index,
+		Type: raftpb.MsgPreVote, Term: n.store.replicas.lookup(7).worker.term + 1, LogTerm: logTerm, Index: index,
 	})})
 	n.passes()
 }
@@ -527,8 +527,8 @@ func queuedElection(t *testing.T) (c *cluster, two *testNode) {
 	two = c.nodes[2]
 	c.nodes[3].filter(func(*wire.RaftMessage) bool { return false })
 	c.crash(lead, 100)
-	c.until("store 2 waits for its turn", func() bool { return two.store.lookup(7).worker.election.queued })
-	if rank, ok := two.store.workerOf(7).queue.rank(two.store.lookup(7), 1); !ok || rank != 1 {
+	c.until("store 2 waits for its turn", func() bool { return two.store.replicas.lookup(7).worker.election.queued })
+	if rank, ok := two.store.workerOf(7).queue.rank(two.store.replicas.lookup(7), 1); !ok || rank != 1 {
 		t.Fatalf("turn %d (%t)", rank, ok)
 	}
 	return c, two
@@ -550,14 +550,14 @@ func (c *cluster) ticksAlone(n *testNode, most int, each func(), cond func() boo
 }
 
 func (n *testNode) campaigns() bool {
-	return n.store.lookup(7).worker.rn.BasicStatus().RaftState != raft.StateFollower
+	return n.store.replicas.lookup(7).worker.rn.BasicStatus().RaftState != raft.StateFollower
 }
 
 // The first in turn lacks what only the lost leader and the second have.
 func TestACandidateThatCannotWinHoldsNobodyUp(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	three := c.nodes[3]
-	if rank, ok := three.store.workerOf(7).queue.rank(three.store.lookup(7), 1); !ok || rank != 0 {
+	if rank, ok := three.store.workerOf(7).queue.rank(three.store.replicas.lookup(7), 1); !ok || rank != 0 {
 		t.Fatalf("turn %d (%t)", rank, ok)
 	}
 	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
@@ -587,13 +587,13 @@ func TestACandidateThatCannotWinHoldsNobodyUp(t *testing.T) {
 
 func TestACandidateWithAWorseLogIsNotLetGoFirst(t *testing.T) {
 	c, two := queuedElection(t)
-	since := two.store.lookup(7).worker.election.since
+	since := two.store.replicas.lookup(7).worker.election.since
 	two.asks(3, 1, 1)
-	if got := two.store.lookup(7).worker.election.since; got != since {
+	if got := two.store.replicas.lookup(7).worker.election.since; got != since {
 		t.Fatalf("its turn was put off by %s", got-since)
 	}
 	two.asks(3, 1000, 1000)
-	if got := two.store.lookup(7).worker.election.since; got <= since {
+	if got := two.store.replicas.lookup(7).worker.election.since; got <= since {
 		t.Fatal("it does not wait for one that can win")
 	}
 	c.ticksAlone(two, 3*rankTicks, func() {}, two.campaigns)
@@ -616,7 +616,7 @@ func TestACandidateIsLetGoFirstOnceHoweverOftenItAsks(t *testing.T) {
 func TestWhoLetsACandidateEndItsPromiseStandsIfThatOneLoses(t *testing.T) {
 	c, _ := liveShard(t, nil)
 	two := c.nodes[2]
-	r := two.store.lookup(7)
+	r := two.store.replicas.lookup(7)
 	for _, id := range []base.StoreID{1, 3} {
 		c.nodes[id].filter(func(*wire.RaftMessage) bool { return false })
 	}

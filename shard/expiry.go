@@ -3,6 +3,7 @@ package shard
 import (
 	"bytes"
 	"context"
+	"log/slog"
 	"math"
 	"slices"
 	"sync"
@@ -76,7 +77,12 @@ func (d *dueRows) answer() wire.Answer {
 
 // sweeper is the part of a store that has expired rows removed.
 type sweeper struct {
-	store *Store
+	engine   *engine.Engine
+	replicas *replicaTable
+	write    func([]WriteRequest)
+	clock    clock.Clock
+	log      *slog.Logger
+
 	swept atomic.Uint64 // the first pass has seen all entries below this expiry
 	left  atomic.Uint64 // lowest expiry that the second pass has yet to look at
 	wake  chan struct{} // capacity 1: left has fallen
@@ -84,8 +90,8 @@ type sweeper struct {
 	reads prometheus.Counter
 }
 
-func (w *sweeper) init(s *Store) {
-	w.store, w.wake = s, make(chan struct{}, 1)
+func (w *sweeper) init(reg prometheus.Registerer) {
+	w.wake = make(chan struct{}, 1)
 	w.left.Store(math.MaxUint64)
 	w.delay = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Name: "shardd_expiry_delay_seconds", Buckets: prometheus.ExponentialBuckets(0.125, 2, 10),
@@ -95,10 +101,10 @@ func (w *sweeper) init(s *Store) {
 	w.reads = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "shardd_expiry_read_waits_total", Help: "Reads that met an expired row before the sweeper did, and waited for its removal.",
 	})
-	if s.cfg.Registerer != nil {
-		s.cfg.Registerer.MustRegister(w.delay, w.reads, prometheus.NewCounterFunc(prometheus.CounterOpts{
+	if reg != nil {
+		reg.MustRegister(w.delay, w.reads, prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "shardd_expired_rows_total", Help: "Rows that replicas of this node have removed at the end of their TTL.",
-		}, func() float64 { return float64(s.engine.ExpiredRows()) }))
+		}, func() float64 { return float64(w.engine.ExpiredRows()) }))
 	}
 }
 
@@ -108,11 +114,15 @@ type waiterFunc func(wire.Answer)
 func (f waiterFunc) Complete(_ uint64, a wire.Answer) { f(a) }
 
 // AwaitExpiry is AwaitLocks for a read whose answer has wire.FlagDue too. Before it runs again, op.Began must be due.Arg.
+func (s *Store) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
+	s.sweeper.AwaitExpiry(op, due, req)
+}
+
 func (w *sweeper) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 	w.reads.Inc()
 	// A locked row cannot be removed (E2), and the read may neither return it nor call it absent (E1). So the read waits as a
 	// writer of the row would. It cannot starve, since a due row takes no further shared locks.
-	if r := w.store.serving(op.Shard); r != nil && len(r.locks.Load().parts().Locked()) > 0 {
+	if r := w.replicas.serving(op.Shard); r != nil && len(r.locks.Load().parts().Locked()) > 0 {
 		l, rows := r.locks.Load(), wire.FootprintOf(bytes.Clone(due.Payload))
 		if l.parts().Holder(&rows) != nil {
 			req.Version = op.Version
@@ -130,14 +140,14 @@ func (w *sweeper) AwaitExpiry(op *wire.Op, due *wire.Answer, req ReadRequest) {
 
 func (w *sweeper) expire(op wire.Op, deadline time.Duration, done waiterFunc) {
 	op.Code = wire.OpExpire
-	w.store.Write([]WriteRequest{{Shard: op.Shard, Version: op.Version, Raw: op.Append(nil), Deadline: deadline, Waiter: done}})
+	w.write([]WriteRequest{{Shard: op.Shard, Version: op.Version, Raw: op.Append(nil), Deadline: deadline, Waiter: done}})
 }
 
-func (w *sweeper) now() uint64 { return wire.StampAt(w.store.clock.Wall()) }
+func (w *sweeper) now() uint64 { return wire.StampAt(w.clock.Wall()) }
 
 // runSweeps goes over each entry once, when it is due, and sleeps in between.
 func (w *sweeper) runSweeps(ctx context.Context) {
-	e := w.store.engine
+	e := w.engine
 	var running passes
 	defer running.await(0)
 	for next, began := uint64(0), time.Now(); ctxutil.Sleep(ctx, sweepInterval-time.Since(began)); {
@@ -198,7 +208,7 @@ func (w *sweeper) leave(expiry uint64) {
 // runRechecks goes over the entries that stay behind, until they are gone: those of rows that were locked, overwritten or moved
 // away, or had no leader. It is a pass of its own, so that a shard without a quorum delays no other's rows.
 func (w *sweeper) runRechecks(ctx context.Context) {
-	for !w.succeeded(ctx, w.store.engine.RepairExpiries(ctx)) && ctx.Err() == nil {
+	for !w.succeeded(ctx, w.engine.RepairExpiries(ctx)) && ctx.Err() == nil {
 	}
 	for rest := time.Duration(0); ctxutil.SleepOrWake(ctx, math.MaxInt64, w.wake) && ctxutil.Sleep(ctx, recheckAfter/2+rest); {
 		from, swept, began := w.left.Swap(math.MaxUint64), w.swept.Load(), time.Now()
@@ -216,7 +226,7 @@ func (w *sweeper) runRechecks(ctx context.Context) {
 // succeeded reports whether err is nil. If not, it logs it and pauses.
 func (w *sweeper) succeeded(ctx context.Context, err error) bool {
 	if err != nil && ctx.Err() == nil {
-		w.store.log.Warn("expired rows cannot be swept; reads still remove those that they meet", "error", err)
+		w.log.Warn("expired rows cannot be swept; reads still remove those that they meet", "error", err)
 		ctxutil.Sleep(ctx, sweepHorizon)
 	}
 	return err == nil
@@ -227,7 +237,7 @@ func (w *sweeper) pass(ctx context.Context, from, to uint64, recheck bool) (olde
 	oldest = math.MaxUint64
 	for after := (engine.Expiring{Expiry: from}); err == nil; {
 		var entries []engine.Expiring
-		if entries, err = w.store.engine.Expiring(after, to, sweepBytes); len(entries) == 0 {
+		if entries, err = w.engine.Expiring(after, to, sweepBytes); len(entries) == 0 {
 			break
 		}
 		oldest, after = min(oldest, entries[0].Expiry), entries[len(entries)-1]
@@ -238,12 +248,12 @@ func (w *sweeper) pass(ctx context.Context, from, to uint64, recheck bool) (olde
 
 // byLeader groups entries by the local replica that leads their keys; the others are under nil.
 func (w *sweeper) byLeader(entries []engine.Expiring) map[*replica][]engine.Expiring {
-	out, s := make(map[*replica][]engine.Expiring), w.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
+	out := make(map[*replica][]engine.Expiring)
+	w.replicas.RLock()
+	defer w.replicas.RUnlock()
 	for _, entry := range entries {
 		var leader *replica
-		s.mu.ranges.tree.DescendLessOrEqual(rangeItem{start: entry.Key}, func(i rangeItem) bool {
+		w.replicas.ranges.tree.DescendLessOrEqual(rangeItem{start: entry.Key}, func(i rangeItem) bool {
 			if i.r.desc.Load().Contains(entry.Key) && i.r.lead.Load().leads {
 				leader = i.r
 			}
@@ -258,7 +268,7 @@ func (w *sweeper) byLeader(entries []engine.Expiring) map[*replica][]engine.Expi
 // one that fails leaves its rows to the second pass.
 func (w *sweeper) sweep(ctx context.Context, groups map[*replica][]engine.Expiring, recheck bool) error {
 	if recheck {
-		if _, _, err := w.store.engine.PruneExpiring(groups[nil], math.MaxInt); err != nil {
+		if _, _, err := w.engine.PruneExpiring(groups[nil], math.MaxInt); err != nil {
 			return err
 		}
 	}
@@ -289,11 +299,11 @@ func (w *sweeper) sweep(ctx context.Context, groups map[*replica][]engine.Expiri
 // expireFirst proposes one Expire for the first of entries, and passes to done those that are next. Entries without a row wake no
 // shard.
 func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(rest []engine.Expiring)) error {
-	s, n := w.store, 0
+	n := 0
 	for size := 0; n < len(entries) && size < expireBytes; n++ {
 		size += len(entries[n].Key) + expireStepBytes
 	}
-	rows, unread, err := s.engine.PruneExpiring(entries[:n], expireValueBytes)
+	rows, unread, err := w.engine.PruneExpiring(entries[:n], expireValueBytes)
 	rest := entries[n-len(unread):]
 	if err != nil || len(rows) == 0 {
 		done(rest)
@@ -305,14 +315,14 @@ func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(r
 	for _, row := range rows {
 		op.Value = appendExpire(op.Value, row.Key)
 	}
-	w.expire(op, s.clock.Boot()+sweepTimeout, func(a wire.Answer) {
-		late := s.clock.Wall().Sub(oldest)
+	w.expire(op, w.clock.Boot()+sweepTimeout, func(a wire.Answer) {
+		late := w.clock.Wall().Sub(oldest)
 		if a.Code == wire.OK {
 			w.delay.Observe(late.Seconds())
 		} else {
 			rest = nil
 		}
-		s.log.Debug("swept expired rows", "shard", d.Shard, "rows", len(rows), "late", late, "outcome", a.Code)
+		w.log.Debug("swept expired rows", "shard", d.Shard, "rows", len(rows), "late", late, "outcome", a.Code)
 		done(rest)
 	})
 	return nil
@@ -320,15 +330,14 @@ func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(r
 
 func (w *sweeper) runReclaims(ctx context.Context) {
 	for ctxutil.Sleep(ctx, clock.UntilAligned(reclaimAfter)) {
-		if freed, err := w.store.engine.ReclaimExpired(ctx, reclaimAfter); w.succeeded(ctx, err) && freed > 0 {
-			w.store.log.Info("compacted ranges of expired rows", "bytes", freed)
+		if freed, err := w.engine.ReclaimExpired(ctx, reclaimAfter); w.succeeded(ctx, err) && freed > 0 {
+			w.log.Info("compacted ranges of expired rows", "bytes", freed)
 		}
 	}
 }
 
-func (w *sweeper) startSweeper(ctx context.Context, wg *sync.WaitGroup) {
+func (w *sweeper) start(ctx context.Context, wg *sync.WaitGroup) {
 	wg.Go(func() { w.runSweeps(ctx) })
 	wg.Go(func() { w.runRechecks(ctx) })
 	wg.Go(func() { w.runReclaims(ctx) })
-	wg.Go(func() { followCompactions(ctx, w.store) })
 }

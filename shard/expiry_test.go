@@ -72,13 +72,13 @@ func TestAShardWithMuchToExpireIsSweptInRounds(t *testing.T) {
 			c.putFor(7, "stays", 1, time.Hour)
 			c.tick()
 			s, ended := c.leader(7).store, make(chan error, 1)
-			before := s.lookup(7).applied.Load()
+			before := s.replicas.lookup(7).applied.Load()
 			go func() {
 				_, err := s.sweeper.pass(t.Context(), 0, s.sweeper.now(), false)
 				ended <- err
 			}()
 			c.beside("the pass has ended", func() bool { return len(ended) > 0 })
-			if err, entries := <-ended, s.lookup(7).applied.Load()-before; err != nil || entries != uint64(tc.rounds) {
+			if err, entries := <-ended, s.replicas.lookup(7).applied.Load()-before; err != nil || entries != uint64(tc.rounds) {
 				t.Errorf("%d entries, want %d: %v", entries, tc.rounds, err)
 			}
 			c.each(func(n *testNode) {

@@ -103,7 +103,7 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 	s.changes.mark(r) // Changed may have looked at the replica between the fault and this
 	r.lease.Store(nil)
 	if rw.leads {
-		s.release(r, old.term)
+		s.peerStores.release(r, old.term)
 	}
 	if old.leads {
 		s.metrics.leaders.Dec()
@@ -112,7 +112,7 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 	if a := r.merged.Load(); a != nil {
 		never, open = *a, *a
 	}
-	s.closeLocks(r)
+	s.locks.close(r)
 	r.refuseWrites(never)
 	r.refuseReads(never)
 	r.wait.Lock()
@@ -148,15 +148,19 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 // are replaced. The only voter of a shard stays, since what can still be read of it may be all there is; a read of the
 // damaged part fails. A file with records of many shards, such as logs, faults no replica here: a replica with damaged
 // records finds that out when it reads them.
+func (s *Store) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
+	return s.faults.QuarantineRange(lo, hi, reason)
+}
+
 func (f *faults) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
 	s := f.store
 	first, last, local := engine.LocalShards(lo, hi)
-	s.mu.RLock()
-	all := make([]*replica, 0, len(s.mu.replicas))
-	for _, r := range s.mu.replicas {
+	s.replicas.RLock()
+	all := make([]*replica, 0, len(s.replicas.byShard))
+	for _, r := range s.replicas.byShard {
 		all = append(all, r)
 	}
-	s.mu.RUnlock()
+	s.replicas.RUnlock()
 	for _, r := range all {
 		d := r.desc.Load()
 		if d != nil && onlyVoter(d, r.id) {
@@ -177,11 +181,10 @@ func (f *faults) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
 }
 
 // Faulted returns how many replicas on this store have stopped for good.
-func (f *faults) Faulted() (n int) {
-	s := f.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for _, r := range s.mu.replicas {
+func (s *Store) Faulted() (n int) {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for _, r := range s.replicas.byShard {
 		if r.faulted.Load() != nil {
 			n++
 		}
@@ -267,12 +270,14 @@ func (f *faults) quarantine(r *replica, why string) {
 }
 
 // KeptAside returns the names and reasons of the replicas here that are kept aside.
+func (s *Store) KeptAside() (out []string) { return s.faults.KeptAside() }
+
 func (f *faults) KeptAside() (out []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	left := f.aside[:0]
 	for _, id := range f.aside {
-		r := f.store.lookup(id)
+		r := f.store.replicas.lookup(id)
 		if r == nil {
 			continue
 		}
@@ -340,16 +345,18 @@ type Forgotten struct {
 
 // Forget checks whether a replica here has forgotten entries, and faults it if so. It returns false if the replica has
 // the entries, or if a later leader has written to its log since. It waits for the replica's worker.
+func (s *Store) Forget(what Forgotten) (stopped bool, err error) { return s.faults.Forget(what) }
+
 func (f *faults) Forget(what Forgotten) (stopped bool, err error) {
 	s := f.store
-	r, err := s.find(what.Shard)
+	r, err := s.replicas.find(what.Shard)
 	if err != nil {
 		return false, err
 	}
 	done := make(chan bool, 1)
 	w := s.workerOf(what.Shard)
 	if !w.peek(func() {
-		if r.id != what.Replica || r.worker.disposed || r.worker.parked || r.worker.underWay() {
+		if r.id != what.Replica || r.worker.disposed || r.worker.parked || r.worker.readyInFlight() {
 			done <- false // a leader is writing to the log, so it is too late to tell
 			return
 		}

@@ -68,7 +68,7 @@ func TestASnapshotThatLacksWritesIsNotTaken(t *testing.T) {
 	c.create(desc(7, "a", "z", 1, 2, 3))
 	c.put(7, "b", "x")
 	c.everywhere(7, "b", "x")
-	r := c.nodes[2].store.lookup(7)
+	r := c.nodes[2].store.replicas.lookup(7)
 	same := func() *engine.SnapshotMeta {
 		return &engine.SnapshotMeta{
 			Shard: 7, To: r.id, ToStore: 2, From: 1, FromStore: 1, RaftTerm: r.lead.Load().term + 1, Desc: r.desc.Load(),
@@ -323,15 +323,15 @@ func TestAnEntryOfANewerReleaseStopsItsReplicaWithoutLoss(t *testing.T) {
 			c.create(desc(7, "a", "m", 1))
 			c.put(7, "b", "1")
 			n := c.nodes[1]
-			applied := n.store.lookup(7).applied.Load()
-			n.store.call(n.store.lookup(7), func(r *replica) {
+			applied := n.store.replicas.lookup(7).applied.Load()
+			n.store.call(n.store.replicas.lookup(7), func(r *replica) {
 				if err := r.worker.rn.Propose(data); err != nil {
 					t.Error(err)
 				}
 			})
 			c.settle()
 			for start := range 2 {
-				r := n.store.lookup(7)
+				r := n.store.replicas.lookup(7)
 				why, _ := r.faultReason()
 				if !strings.Contains(why, "written by a newer release") || !strings.Contains(why, "start that release on this node") ||
 					strings.Contains(why, "corrupt") {
@@ -344,7 +344,7 @@ func TestAnEntryOfANewerReleaseStopsItsReplicaWithoutLoss(t *testing.T) {
 				n.faults = nil
 				c.start(n)
 				c.until("the replica has come to the entry again", func() bool {
-					_, bad := n.store.lookup(7).faultReason()
+					_, bad := n.store.replicas.lookup(7).faultReason()
 					return bad
 				})
 			}

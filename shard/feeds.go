@@ -22,12 +22,7 @@ const historyLinger = time.Minute
 
 // feeds is the part of a store that serves watches.
 type feeds struct {
-	store     *Store
 	histories *changelog.Log
-}
-
-func (f *feeds) init(s *Store) {
-	f.store, f.histories = s, changelog.New(s.cfg.WatchHistoryBytes, historyLinger)
 }
 
 // watched reports whether a history has keys of an initialised replica.
@@ -36,9 +31,10 @@ func (f *feeds) watched(r *replica) bool {
 	return f.histories.Wants(d.Start, d.End)
 }
 
-// arriveLocked tells the histories of a replica whose rows have not come by Apply. Store.mu is held until its stamp is published,
-// or a history that is opened in between would begin at the old one.
-func (f *feeds) arriveLocked(r *replica) {
+// invalidateHistoryLocked marks the watch history of r's range as incomplete. Call it when rows arrive outside the Raft log, for
+// example by Raft snapshot: watchers would otherwise miss them. The caller holds Store.replicas until r's timestamp is
+// published, or a history opened in between would start at the old timestamp.
+func (f *feeds) invalidateHistoryLocked(r *replica) {
 	if d := r.desc.Load(); d != nil {
 		f.histories.Skip(d.Start, d.End, r.appliedState().Stamp)
 	}
@@ -58,12 +54,11 @@ func eventOf(c apply.Change) feed.Event {
 }
 
 // HistorySize returns the number of watched ranges, and the bytes of their histories.
-func (f *feeds) HistorySize() (ranges int, bytes int64) { return f.histories.Size() }
+func (s *Store) HistorySize() (ranges int, bytes int64) { return s.feeds.histories.Size() }
 
 // OpenHistory has the store keep the changes of a span, also of replicas that come later. The caller closes the history.
-func (f *feeds) OpenHistory(span wire.Span) *changelog.History {
-	s := f.store
-	return f.histories.Open(span, func() (stamps feed.Map[uint64]) {
+func (s *Store) OpenHistory(span wire.Span) *changelog.History {
+	return s.feeds.histories.Open(span, func() (stamps feed.Map[uint64]) {
 		// A batch that is under way may not have collected its changes.
 		for _, aw := range s.appliers {
 			aw.await()
@@ -71,10 +66,10 @@ func (f *feeds) OpenHistory(span wire.Span) *changelog.History {
 		for _, w := range s.workers {
 			w.applier.await()
 		}
-		s.mu.RLock()
-		defer s.mu.RUnlock()
-		s.mu.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
-			if r := s.mu.replicas[d.Shard]; r != nil {
+		s.replicas.RLock()
+		defer s.replicas.RUnlock()
+		s.replicas.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
+			if r := s.replicas.byShard[d.Shard]; r != nil {
 				stamps = stamps.Add(string(d.Start), string(d.End), r.appliedState().Stamp)
 			}
 			return true
@@ -91,13 +86,12 @@ type Feed struct {
 }
 
 // Feeds returns what this store has of a span, in key order.
-func (f *feeds) Feeds(span wire.Span) (out []Feed) {
-	s := f.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	s.mu.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
-		if own, ok := span.Within(d.Start, d.End); ok && s.mu.replicas[d.Shard] != nil {
-			out, span.Start = append(out, Feed{own, d, s.mu.replicas[d.Shard]}), own.End
+func (s *Store) Feeds(span wire.Span) (out []Feed) {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	s.replicas.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
+		if own, ok := span.Within(d.Start, d.End); ok && s.replicas.byShard[d.Shard] != nil {
+			out, span.Start = append(out, Feed{own, d, s.replicas.byShard[d.Shard]}), own.End
 		}
 		return true
 	})
@@ -134,7 +128,7 @@ func (f Feed) CatchUp(maxAge time.Duration) (wait func(context.Context) error) {
 				a = <-answer
 			}
 		}
-		if a.Code != wire.OK || s.lookup(r.shard) != r {
+		if a.Code != wire.OK || s.replicas.lookup(r.shard) != r {
 			return fmt.Errorf("no leader of %s confirms that the replica is up to date (%s)", r.shard, a.Code)
 		}
 		return nil
@@ -195,7 +189,7 @@ func (f Feed) Rows(visit func(*feed.Event) bool) (Page, error) {
 		page.End = wire.SpanOf(at).End
 	}
 	if err := it.Err(); err != nil {
-		s.damaged(f.r, err)
+		s.faults.damaged(f.r, err)
 		return Page{}, err
 	}
 	return page, f.check()

@@ -123,7 +123,7 @@ func (k *asks) read(r *replica, req *ReadRequest, now time.Duration) bool {
 	case have > req.Version:
 		a = r.epochMismatch(req.Key, req.End)
 	case r.frozen.Load() != nil:
-		a = s.frozenAnswer()
+		a = s.merges.frozenAnswer()
 	case req.MaxAge > 0 && have == req.Version && k.provesAge(r, req.MaxAge, now):
 		s.metrics.followerReads.WithLabelValues("proved").Inc()
 		s.metrics.readyReads.Inc()

@@ -445,9 +445,9 @@ func (w *worldOf) readSomewhere(q *asker) {
 func (w *worldOf) someRoute(key []byte) *base.Descriptor {
 	var all []*base.Descriptor
 	w.c.each(func(n *testNode) {
-		n.store.mu.RLock()
-		defer n.store.mu.RUnlock()
-		n.store.mu.ranges.overlapping(key, nil, func(d *base.Descriptor) bool {
+		n.store.replicas.RLock()
+		defer n.store.replicas.RUnlock()
+		n.store.replicas.ranges.overlapping(key, nil, func(d *base.Descriptor) bool {
 			if d.Contains(key) {
 				all = append(all, d)
 			}

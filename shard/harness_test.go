@@ -255,8 +255,8 @@ func (c *cluster) drain() {
 			}
 			if n.lazy {
 				worked = n.store.pool.Poll(0) || worked
-				worked = n.store.pollLifecycle() || worked
-				worked = n.store.pollInstalls() || worked
+				worked = n.store.lifecycle.poll() || worked
+				worked = n.store.installs.poll() || worked
 				return
 			}
 			worked = n.store.Poll() || worked
@@ -342,7 +342,7 @@ func (c *cluster) leader(shard base.ShardID) *testNode {
 	var term uint64
 	followers := 0
 	c.each(func(n *testNode) {
-		if r := n.store.lookup(shard); r != nil {
+		if r := n.store.replicas.lookup(shard); r != nil {
 			if l := r.lead.Load(); l.leads && l.term >= term {
 				best, term = n, l.term
 			}
@@ -535,7 +535,7 @@ func (c *cluster) everywhere(shard base.ShardID, key, want string) {
 	c.until(fmt.Sprintf("%s=%s on all stores", key, want), func() bool {
 		all := true
 		c.each(func(n *testNode) {
-			if n.store.lookup(shard) != nil {
+			if n.store.replicas.lookup(shard) != nil {
 				v, ok := c.local(n, shard, key)
 				all = all && ok && v == want
 			}
@@ -610,7 +610,7 @@ func (l *lateSender) checkLeases(msgs []wire.RaftMessage) {
 	}
 	for i := range msgs {
 		m := &msgs[i]
-		r := l.from.store.lookup(m.Shard)
+		r := l.from.store.replicas.lookup(m.Shard)
 		if r == nil || r.id != m.From {
 			continue
 		}
@@ -633,7 +633,7 @@ func (c *cluster) checkHolders() {
 	}
 	held, led := map[base.ShardID]holder{}, map[base.ShardID]holder{}
 	c.eachStore(func(n *testNode) {
-		for _, r := range n.store.all() {
+		for _, r := range n.store.replicas.all() {
 			if l := r.leaseAt(n.Boot()); l != nil {
 				if old, ok := held[r.shard]; ok {
 					c.t.Errorf("%s and %s hold a lease of %s at once", old.store, n.id, r.shard)

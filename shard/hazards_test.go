@@ -242,7 +242,7 @@ func TestAskingAFaultedLeaderForProgressReturns(t *testing.T) {
 	c.create(desc(shard, "a", "z", 1))
 	c.until("a leader", func() bool { return c.leader(shard) != nil })
 	n := c.leader(shard)
-	r := n.store.lookup(shard)
+	r := n.store.replicas.lookup(shard)
 	// The question is taken by the very step in which raft panics.
 	n.store.call(r, func(*replica) { panic("as raft would") })
 	done := make(chan error, 1)

@@ -115,11 +115,11 @@ type holds struct{ store *Store }
 // leadersOf returns the replicas that lead a part of spans, in key order.
 func (hs *holds) leadersOf(spans wire.Spans) (out []*replica) {
 	s := hs.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
 	for _, span := range spans {
-		s.mu.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
-			if r := s.mu.replicas[d.Shard]; r != nil && r.lead.Load().leads {
+		s.replicas.ranges.overlapping(span.Start, span.End, func(d *base.Descriptor) bool {
+			if r := s.replicas.byShard[d.Shard]; r != nil && r.lead.Load().leads {
 				out = append(out, r)
 			}
 			return true
@@ -158,6 +158,10 @@ func (hs *holds) onWorkers(ctx context.Context, replicas []*replica, f func(l *h
 }
 
 // Holdable returns the shards of spans that Hold would take now, and how long its caller has to let them rest first (C4).
+func (s *Store) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descriptor, time.Duration, error) {
+	return s.holds.Holdable(ctx, spans)
+}
+
 func (hs *holds) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descriptor, time.Duration, error) {
 	replicas := hs.leadersOf(spans)
 	if len(replicas) == 0 {
@@ -184,6 +188,10 @@ type HeldShard struct {
 
 // Hold stops the proposals of the shards of spans that this store leads and can hold. It returns once their logs are applied
 // here. The caller calls release in any case, also after an error; that waits until the workers know, or its ctx ends.
+func (s *Store) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, release func(context.Context), err error) {
+	return s.holds.Hold(ctx, spans)
+}
+
 func (hs *holds) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, release func(context.Context), err error) {
 	replicas := hs.leadersOf(spans)
 	shards := make([]HeldShard, len(replicas))
@@ -258,11 +266,15 @@ type Position struct {
 }
 
 // Pin opens one view, and returns the shards that are exactly at their positions in it. The caller closes the view.
+func (s *Store) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
+	return s.holds.Pin(ctx, at)
+}
+
 func (hs *holds) Pin(ctx context.Context, at []Position) (*engine.MultiView, []base.ShardID, error) {
 	var replicas []*replica
 	var wanted []Position
 	for _, p := range at {
-		if r := hs.store.serving(p.Shard); r != nil {
+		if r := hs.store.replicas.serving(p.Shard); r != nil {
 			replicas, wanted = append(replicas, r), append(wanted, p)
 		}
 	}
@@ -299,12 +311,12 @@ func (hs *holds) Pin(ctx context.Context, at []Position) (*engine.MultiView, []b
 
 // Confirm returns nil if this store leads the shards, and none had committed anything behind its position when the call
 // began (C3).
-func (hs *holds) Confirm(ctx context.Context, at []Position) error {
+func (s *Store) Confirm(ctx context.Context, at []Position) error {
 	answers, reqs := make(answerQueue, len(at)), make([]ReadRequest, len(at))
 	for i, p := range at {
 		reqs[i] = ReadRequest{Shard: p.Shard, Req: uint64(i), IndexOnly: true, Waiter: answers}
 	}
-	hs.store.ReadIndex(reqs)
+	s.ReadIndex(reqs)
 	for range at {
 		select {
 		case a := <-answers:

@@ -115,7 +115,7 @@ func TestAShardWhoseRangeIsChangingTakesNoHold(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	lead.hold = true
 	split := c.split(lead, 7, side(8, "m"))
-	c.until("the split is in the log", func() bool { return len(lead.store.lookup(7).worker.tracked) > 0 })
+	c.until("the split is in the log", func() bool { return len(lead.store.replicas.lookup(7).worker.tracked) > 0 })
 	if at, _ := c.holdAll(lead); len(at) != 0 {
 		t.Fatalf("held with a split that is not applied: %v", at)
 	}

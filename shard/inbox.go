@@ -34,12 +34,12 @@ func allowed(t raftpb.MessageType) bool {
 func (s *Store) Step(msgs []wire.RaftMessage) {
 	scratch := keyScratch.Get().(*[]uint64)
 	keys := (*scratch)[:0]
-	s.mu.RLock()
+	s.replicas.RLock()
 	for i := range msgs {
 		m := &msgs[i]
-		r := s.mu.replicas[m.Shard]
+		r := s.replicas.byShard[m.Shard]
 		if r == nil {
-			s.metrics.dropped(s.createFromMessageLocked(m))
+			s.metrics.dropped(s.lifecycle.createFromMessageLocked(m))
 			continue
 		}
 		if why := r.refuse(m); why != "" {
@@ -54,7 +54,7 @@ func (s *Store) Step(msgs []wire.RaftMessage) {
 			keys = append(keys, uint64(m.Shard))
 		}
 	}
-	s.mu.RUnlock()
+	s.replicas.RUnlock()
 	s.pool.EnqueueMany(keys)
 	*scratch = keys
 	keyScratch.Put(scratch)
@@ -78,12 +78,12 @@ func (r *replica) refuse(m *wire.RaftMessage) string {
 		return "term" // raft takes it for a message of its own and checks no term; no replica ever sends one
 	case !wellFormed(&m.Msg):
 		return "entries"
-	case r.store.refuseEntries(r, m):
+	case r.store.space.refuseEntries(r, m):
 		return "disk-full"
 	}
 	d := r.desc.Load()
 	if d == nil {
-		return r.store.refuseUninitialised(r, m)
+		return r.store.lifecycle.refuseUninitialised(r, m)
 	}
 	if from, ok := d.Replica(m.From); ok {
 		if from.Store != m.FromStore {
@@ -155,7 +155,7 @@ func (in *inbox) pushFirst(m *engine.SnapshotMeta) {
 
 // Unreachable tells a local replica that an append to another replica was lost.
 func (s *Store) Unreachable(shard base.ShardID, from, to base.ReplicaID) {
-	r := s.lookup(shard)
+	r := s.replicas.lookup(shard)
 	if r == nil || r.id != from {
 		return
 	}

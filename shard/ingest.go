@@ -29,7 +29,10 @@ const (
 )
 
 // ingestions is the part of a store that adds staged tables to shards.
-type ingestions struct{ store *Store }
+type ingestions struct {
+	engine    *engine.Engine
+	onMissing func(engine.TableSet, base.StoreID) // Config.OnMissingTables
+}
 
 // TablesOf returns the set that a command names.
 func TablesOf(shard base.ShardID, c *wire.Ingest) engine.TableSet {
@@ -37,8 +40,8 @@ func TablesOf(shard base.ShardID, c *wire.Ingest) engine.TableSet {
 }
 
 // Stamp returns the highest version that the replica here has applied. Errors: *NotFoundError, *FaultedError.
-func (g *ingestions) Stamp(shard base.ShardID) (uint64, error) {
-	r, err := g.store.find(shard)
+func (s *Store) Stamp(shard base.ShardID) (uint64, error) {
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return 0, err
 	}
@@ -48,14 +51,14 @@ func (g *ingestions) Stamp(shard base.ShardID) (uint64, error) {
 // Ingest adds staged rows to a shard that this store leads, and returns once that is applied here. A command without rows
 // makes sure that the shard's stamp has reached its version, after which no set up to that version can be ingested. Errors
 // are those of Split.
-func (g *ingestions) Ingest(ctx context.Context, shard base.ShardID, c *wire.Ingest) error {
-	if !g.store.cfg.Gate.Allows(clusterversion.V2) {
+func (s *Store) Ingest(ctx context.Context, shard base.ShardID, c *wire.Ingest) error {
+	if !s.cfg.Gate.Allows(clusterversion.V2) {
 		return &BoundaryError{Shard: shard, Command: ingestName, Reason: "it needs cluster version 2"}
 	}
 	if _, err := wire.DecodeIngest(c.Append(nil)); err != nil { // it would fault all replicas
 		return &BoundaryError{Shard: shard, Command: ingestName, Reason: err.Error()}
 	}
-	_, _, err := g.store.merges.onLeader(ctx, shard, ingestName, func(r *replica, done boundaryDone) { g.proposeIngest(r, c, done) })
+	_, _, err := s.onLeader(ctx, shard, ingestName, func(r *replica, done boundaryDone) { s.ingestions.proposeIngest(r, c, done) })
 	return err
 }
 
@@ -71,14 +74,13 @@ func (g *ingestions) proposeIngest(r *replica, c *wire.Ingest, done boundaryDone
 
 // canApply reports whether the replica may have a command in its log.
 func (g *ingestions) canApply(r *replica, c *wire.Ingest) bool {
-	return c.Rows == 0 || g.store.engine.HasTables(TablesOf(r.shard, c)) || r.appliedState().Stamp >= c.Version
+	return c.Rows == 0 || g.engine.HasTables(TablesOf(r.shard, c)) || r.appliedState().Stamp >= c.Version
 }
 
 // DropObsoleteTables deletes the staged sets that no log entry can need any more (G3).
-func (g *ingestions) DropObsoleteTables() {
-	s := g.store
+func (s *Store) DropObsoleteTables() {
 	err := s.engine.DropTables(func(set engine.TableSet) bool {
-		r := s.lookup(set.Shard)
+		r := s.replicas.lookup(set.Shard)
 		return r == nil || r.appliedState().Stamp >= set.Version
 	})
 	if err != nil {
@@ -104,8 +106,8 @@ func (g *ingestions) cutUnstaged(r *replica, m *inMessage) {
 	for i := range m.msg.Entries {
 		if c := ingestIn(&m.msg.Entries[i]); c != nil && !g.canApply(r, c) {
 			m.msg.Entries = m.msg.Entries[:i:i]
-			if tell := g.store.cfg.OnMissingTables; tell != nil && !r.uninitialised() {
-				tell(TablesOf(r.shard, c), m.store)
+			if g.onMissing != nil && !r.uninitialised() {
+				g.onMissing(TablesOf(r.shard, c), m.store)
 			}
 			return
 		}
@@ -150,9 +152,9 @@ func (c *ingestCommand) run(h *halt) {
 			return
 		}
 		c.outcome.publish = func(ownLocked func()) {
-			s.mu.Lock()
-			defer s.mu.Unlock()
-			s.histories.Skip(c.cmd.Span.Start, c.cmd.Span.End, next.Stamp) // N1; see feeds.arriveLocked
+			s.replicas.Lock()
+			defer s.replicas.Unlock()
+			s.feeds.histories.Skip(c.cmd.Span.Start, c.cmd.Span.End, next.Stamp) // N1; see invalidateHistoryLocked
 			ownLocked()
 		}
 		r.size.forget()

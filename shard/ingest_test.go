@@ -42,8 +42,8 @@ func (c ingestTest) stageOn(stores ...base.StoreID) {
 
 func (c ingestTest) propose(cmd *wire.Ingest) chan error {
 	s, done := c.leader(lockedShard).store, make(chan error, 1)
-	s.call(s.lookup(lockedShard), func(r *replica) {
-		s.proposeIngest(r, cmd, func(_ *base.Descriptor, _ uint64, err error) { done <- err })
+	s.call(s.replicas.lookup(lockedShard), func(r *replica) {
+		s.ingestions.proposeIngest(r, cmd, func(_ *base.Descriptor, _ uint64, err error) { done <- err })
 	})
 	return done
 }
@@ -133,7 +133,7 @@ func TestAnIngestionCommitsOnlyOnceAQuorumHasTheTables(t *testing.T) {
 	}
 	c.stageOn(1)
 	asked := 0
-	c.nodes[2].store.cfg.OnMissingTables = func(engine.TableSet, base.StoreID) { asked++ }
+	c.nodes[2].store.ingestions.onMissing = func(engine.TableSet, base.StoreID) { asked++ }
 	done := c.propose(c.cmd)
 	c.until("n2 keeps asking", func() bool { return asked > 3 })
 	if len(done) > 0 {

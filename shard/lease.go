@@ -195,7 +195,7 @@ func (w *worker) beginLeading(r *replica, term uint64, ents []raftpb.Entry) {
 func (w *worker) endLeading(r *replica, term uint64) {
 	r.lease.Store(nil)
 	r.worker.leading = leading{}
-	r.store.release(r, term)
+	r.store.peerStores.release(r, term)
 }
 
 // giveUpLease withdraws the lease for the rest of the term. It is called before the target of a transfer is told to

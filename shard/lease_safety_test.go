@@ -67,7 +67,7 @@ func TestNoMessageLeavesBeforeItsTermIsOnDisk(t *testing.T) {
 	n := c.nodes[1]
 	c.crash(n, 100)
 	c.start(n)
-	term := n.store.lookup(7).worker.term
+	term := n.store.replicas.lookup(7).worker.term
 	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
 		for i := range msgs {
 			if m := msgs[i].Msg; m.Term > term && m.Type != raftpb.MsgPreVote {
@@ -229,7 +229,7 @@ func TestFollowingAnUnsupportedLeaderEndsTheEarlierPromise(t *testing.T) {
 	c.moveLeadership(lead, 7, 2)
 	three.deaf, lead.deaf = true, true
 	c.until("store 3 follows it", func() bool { s, _, _ := three.store.Leader(7); return s == 2 })
-	if p := three.store.lookup(7).activeGrant(three.Boot()); p != nil {
+	if p := three.store.replicas.lookup(7).activeGrant(three.Boot()); p != nil {
 		t.Errorf("it keeps a promise to %s of term %d", p.store, p.term)
 	}
 }
@@ -290,7 +290,7 @@ func TestALeaderOwesNoPromiseToTheLeaderBefore(t *testing.T) {
 	two := c.nodes[2]
 	two.deaf = true // the word that store 1 leads no more is lost
 	c.moveLeadership(lead, 7, 2)
-	if p := two.store.lookup(7).grant.Load(); p != nil {
+	if p := two.store.replicas.lookup(7).grant.Load(); p != nil {
 		t.Errorf("the leader keeps a promise to %s of term %d", p.store, p.term)
 	}
 }

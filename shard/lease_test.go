@@ -75,7 +75,7 @@ func msgBetween(shard base.ShardID, from, to base.StoreID, m raftpb.Message) wir
 }
 
 func (c *cluster) termOf(n *testNode, shard base.ShardID) uint64 {
-	return n.store.lookup(shard).worker.rn.BasicStatus().Term
+	return n.store.replicas.lookup(shard).worker.rn.BasicStatus().Term
 }
 
 func TestALeaderWithALeaseReadsAloneAndAtOnce(t *testing.T) {
@@ -120,7 +120,7 @@ func TestAFollowerIgnoresVotesWhileItsLeaseGrantIsActive(t *testing.T) {
 	// A delayed answer of a higher term: raft takes the term and forgets its leader.
 	two.store.Step([]wire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 3})})
 	two.passes()
-	if st := two.store.lookup(7).worker.rn.BasicStatus(); st.Lead != 0 || st.Term != term+3 {
+	if st := two.store.replicas.lookup(7).worker.rn.BasicStatus(); st.Lead != 0 || st.Term != term+3 {
 		t.Fatalf("leader %d in term %d", st.Lead, st.Term)
 	}
 	for _, typ := range []raftpb.MessageType{raftpb.MsgPreVote, raftpb.MsgVote} {
@@ -209,10 +209,10 @@ func TestAFollowerWithoutTheTermsFirstEntryDoesNotCount(t *testing.T) {
 	}
 	two := c.nodes[2]
 	_ = c.transfer(lead, 7, 2)
-	c.until("it leads", func() bool { return two.store.lookup(7).lead.Load().leads })
+	c.until("it leads", func() bool { return two.store.replicas.lookup(7).lead.Load().leads })
 	for range 5 {
 		c.tick()
-		if r := two.store.lookup(7); r.leaseAt(two.Boot()) != nil {
+		if r := two.store.replicas.lookup(7); r.leaseAt(two.Boot()) != nil {
 			t.Fatal("it counts followers that may not have its log")
 		}
 	}
@@ -225,7 +225,7 @@ func TestAFollowerWithoutTheTermsFirstEntryDoesNotCount(t *testing.T) {
 // Rule V3.
 func TestALeaseReadSeesTheTermsFirstEntryApplied(t *testing.T) {
 	_, lead := liveShard(t, nil)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	first := r.lease.Load().first
 	r.commit.Store(first - 1) // as it is in the moment in which the quorum is counted, before it is published
 	if index, ok := r.leaseIndex(); !ok || index < first {
@@ -313,7 +313,7 @@ func TestALeaderThatCannotHandOverFreesItsFollowers(t *testing.T) {
 	lead.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgTimeoutNow })
 	_ = c.transfer(lead, 7, 2)
 	ticks := 0
-	for c.settle(); lead.store.lookup(7).worker.leads; ticks++ {
+	for c.settle(); lead.store.replicas.lookup(7).worker.leads; ticks++ {
 		if ticks > 2*lead.store.cfg.ElectionTick {
 			t.Fatal("it leads without a lease for more than two election timeouts")
 		}
@@ -338,7 +338,7 @@ func TestAnOnlyVoterRegainsItsLeaseAfterAFailedTransfer(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leased(7)
 	term := c.termOf(lead, 7)
-	lead.store.lookup(7).giveUpLease() // as if the target had been removed since
+	lead.store.replicas.lookup(7).giveUpLease() // as if the target had been removed since
 	c.put(7, "a", "2")
 	c.until("a term with a lease", func() bool { return c.termOf(lead, 7) > term && c.leased(7) == lead })
 	c.mustReadNow(lead, 7, "a", "2")
@@ -351,8 +351,8 @@ func TestAReadWaitsForTheCommitIndexThatIsKnownWhenItArrives(t *testing.T) {
 	a := newAnswers(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.until("committed", func() bool {
-		r := lead.store.lookup(7)
-		return r.commit.Load() > r.applied.Load() && c.nodes[2].store.lookup(7).applied.Load() >= r.commit.Load()
+		r := lead.store.replicas.lookup(7)
+		return r.commit.Load() > r.applied.Load() && c.nodes[2].store.replicas.lookup(7).applied.Load() >= r.commit.Load()
 	})
 	if _, ok := c.readNow(lead, 7, "a"); ok {
 		t.Fatal("it reads before what is committed is applied")
@@ -374,15 +374,15 @@ func TestALeaderSlowToApplyASplitDoesNotReadWhatItGaveAway(t *testing.T) {
 	ch := c.split(lead, 7, SplitSide{ID: 8, Start: base.UserKey([]byte("m"))})
 	right := func() *testNode {
 		for _, id := range []base.StoreID{2, 3} {
-			if r := c.nodes[id].store.lookup(8); r != nil && r.lead.Load().leads {
+			if r := c.nodes[id].store.replicas.lookup(8); r != nil && r.lead.Load().leads {
 				return c.nodes[id]
 			}
 		}
 		return nil
 	}
 	c.until("the right side is led elsewhere", func() bool {
-		if n := c.nodes[2]; n.store.lookup(8) != nil {
-			_ = n.store.call(n.store.lookup(8), func(r *replica) { r.worker.campaign = campaignIfLeaderless })
+		if n := c.nodes[2]; n.store.replicas.lookup(8) != nil {
+			_ = n.store.call(n.store.replicas.lookup(8), func(r *replica) { r.worker.campaign = campaignIfLeaderless })
 		}
 		return right() != nil
 	})
@@ -429,7 +429,7 @@ func TestAPauseAfterTheViewWasOpenedIsNoticed(t *testing.T) {
 // Rule V8.
 func TestALeadershipThatEndsIsToldToTheFollowers(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	lead.store.fault(lead.store.lookup(7), "as by a damaged disk", nil)
+	lead.store.faults.fault(lead.store.replicas.lookup(7), "as by a damaged disk", nil)
 	lead.store.pool.Enqueue(7)
 	ticks := 0
 	for c.settle(); c.leader(7) == nil; ticks++ {
@@ -448,7 +448,7 @@ func TestALeadershipThatEndsIsToldToTheFollowers(t *testing.T) {
 func TestAReleaseOfAnEarlierReplicaEndsNoLeaseGrant(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
-	r, term := two.store.lookup(7), c.termOf(lead, 7)
+	r, term := two.store.replicas.lookup(7), c.termOf(lead, 7)
 	two.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term, Follower: r.id + 1}})
 	two.passes()
 	if r.activeGrant(two.Boot()) == nil || r.worker.election.queued {
@@ -467,7 +467,7 @@ func TestAReleaseOfAnEarlierReplicaEndsNoLeaseGrant(t *testing.T) {
 func TestAReleasedFollowerFirstWaitsForTheNextLeader(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	three := c.nodes[3] // whose turn is the first
-	r, term := three.store.lookup(7), c.termOf(lead, 7)
+	r, term := three.store.replicas.lookup(7), c.termOf(lead, 7)
 	if rank, ok := three.store.workerOf(7).queue.rank(r, 1); !ok || rank != 0 {
 		t.Fatalf("turn %d (%t)", rank, ok)
 	}
@@ -497,7 +497,7 @@ func TestAFollowerThatIgnoresACandidateAsksAboutItsLeader(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	term, three := c.termOf(lead, 7), c.nodes[3]
 	three.filter(func(*wire.RaftMessage) bool { return false }) // nobody can be elected meanwhile
-	lead.store.fault(lead.store.lookup(7), "as by a damaged disk", nil)
+	lead.store.faults.fault(lead.store.replicas.lookup(7), "as by a damaged disk", nil)
 	lead.store.pool.Enqueue(7)
 	lead.faults = nil
 	election := three.store.cfg.ElectionTick
@@ -506,7 +506,7 @@ func TestAFollowerThatIgnoresACandidateAsksAboutItsLeader(t *testing.T) {
 	}
 	three.store.Step([]wire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	three.passes()
-	if three.store.lookup(7).activeGrant(three.Boot()) == nil {
+	if three.store.replicas.lookup(7).activeGrant(three.Boot()) == nil {
 		t.Fatal("the late heartbeat has got no lease grant")
 	}
 	three.filter(nil)
@@ -525,7 +525,7 @@ func TestAFollowerThatIgnoresACandidateAsksAboutItsLeader(t *testing.T) {
 func TestALateAppendOfALeaderThatGaveUpStopsNoElection(t *testing.T) {
 	c, _ := liveShard(t, nil)
 	three := c.nodes[3]
-	r, term := three.store.lookup(7), c.termOf(three, 7)
+	r, term := three.store.replicas.lookup(7), c.termOf(three, 7)
 	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
 	three.store.Step([]wire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
@@ -549,8 +549,8 @@ func TestALateAppendOfALeaderThatGaveUpStopsNoElection(t *testing.T) {
 func TestAReleaseReachesAReplicaThatHasStopped(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	three := c.nodes[3]
-	r, term := three.store.lookup(7), c.termOf(lead, 7)
-	three.store.fault(r, "a test", nil)
+	r, term := three.store.replicas.lookup(7), c.termOf(lead, 7)
+	three.store.faults.fault(r, "a test", nil)
 	three.store.pool.Enqueue(7)
 	three.passes()
 	three.faults = nil
@@ -591,7 +591,7 @@ func TestAskedAStoreSaysWhatItDoesNotLead(t *testing.T) {
 // Rule V13.
 func TestALeaderThatIsNoVoterHoldsNoLease(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	lead.store.call(r, func(r *replica) {
 		r.worker.nonvoter = true
 		lead.store.workerOf(7).publishLease(r)
@@ -645,7 +645,9 @@ func TestMovesKeepLeasesSafe(t *testing.T) {
 }
 
 // on returns a store's replica of shard 7 and its worker, which runs on the test's goroutine.
-func (n *testNode) on() (w *worker, r *replica) { return n.store.workerOf(7), n.store.lookup(7) }
+func (n *testNode) on() (w *worker, r *replica) {
+	return n.store.workerOf(7), n.store.replicas.lookup(7)
+}
 
 func (n *testNode) state() raft.StateType {
 	_, r := n.on()
@@ -803,7 +805,7 @@ func TestALeaderOnAQuietStoreSendsAgainWhatWasLost(t *testing.T) {
 	c.start(two)
 	c.until("it is counted, and supported", func() bool {
 		s, one, three := lead.live.Held(2), two.live.Held(1), two.live.Held(3)
-		return s != nil && one != nil && three != nil && s.Until > lead.Boot() && lead.store.lookup(7).counts(2, s.Epoch)
+		return s != nil && one != nil && three != nil && s.Until > lead.Boot() && lead.store.replicas.lookup(7).counts(2, s.Epoch)
 	})
 	if res := c.outcome(c.transfer(lead, 7, 2)); res.err != nil {
 		t.Fatal(res.err)

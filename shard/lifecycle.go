@@ -38,7 +38,7 @@ type lifecycle struct {
 	store *Store
 	wake  chan struct{} // capacity 1
 
-	// Guarded by Store.mu.
+	// Guarded by Store.replicas.
 	steps      map[base.ShardID]*boundary          // the running boundary step of a shard
 	tombstones map[base.ShardID]engine.ReplicaMark // cache of the marks of removed replicas
 
@@ -87,8 +87,8 @@ func (l *lifecycle) busy() bool {
 	return !l.mu.closed && (l.mu.commits > 0 || len(l.mu.jobs) > 0 || len(l.mu.wanted) > 0)
 }
 
-// pollLifecycle runs the queued jobs and reports whether there were any.
-func (l *lifecycle) pollLifecycle() (worked bool) {
+// poll runs the queued jobs and reports whether there were any.
+func (l *lifecycle) poll() (worked bool) {
 	l.mu.Lock()
 	jobs, wanted := l.mu.jobs, l.mu.wanted
 	l.mu.jobs, l.mu.wanted = nil, nil
@@ -103,9 +103,9 @@ func (l *lifecycle) pollLifecycle() (worked bool) {
 	return len(jobs)+len(wanted) > 0
 }
 
-func (l *lifecycle) runLifecycle(ctx context.Context) {
+func (l *lifecycle) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		if l.pollLifecycle() {
+		if l.poll() {
 			continue
 		}
 		select {
@@ -145,7 +145,7 @@ type boundary struct {
 	ended  chan struct{}
 	done   func(error) // the outcome, called once; nil if nobody waits
 
-	// Guarded by Store.mu.
+	// Guarded by Store.replicas.
 	held     []*replica // parked for it
 	working  bool       // past the point where it can be cancelled
 	finished bool
@@ -182,8 +182,8 @@ func (l *lifecycle) reserveLocked(op *boundary) {
 // beginBoundary takes a boundary step past the point where it can be cancelled. It returns false if the step was
 // cancelled before.
 func (l *lifecycle) beginBoundary(op *boundary) bool {
-	l.store.mu.Lock()
-	defer l.store.mu.Unlock()
+	l.store.replicas.Lock()
+	defer l.store.replicas.Unlock()
 	if op.finished {
 		return false
 	}
@@ -195,21 +195,21 @@ func (l *lifecycle) beginBoundary(op *boundary) bool {
 // ended.
 func (l *lifecycle) cancelBoundary(op *boundary, err error) bool {
 	s := l.store
-	s.mu.Lock()
+	s.replicas.Lock()
 	if op.working || op.finished {
-		s.mu.Unlock()
+		s.replicas.Unlock()
 		return false
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	return l.endBoundary(op, err)
 }
 
 // endBoundary releases everything that a boundary step holds and reports its outcome. Only the first call counts.
 func (l *lifecycle) endBoundary(op *boundary, err error) bool {
 	s := l.store
-	s.mu.Lock()
+	s.replicas.Lock()
 	if op.finished {
-		s.mu.Unlock()
+		s.replicas.Unlock()
 		return false
 	}
 	op.finished = true
@@ -220,7 +220,7 @@ func (l *lifecycle) endBoundary(op *boundary, err error) bool {
 	}
 	held, behind := op.held, op.behind
 	op.held, op.behind = nil, nil
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	for _, r := range held {
 		l.unpark(r)
 	}
@@ -247,12 +247,12 @@ func (l *lifecycle) parkAll(op *boundary, rs []*replica, f func(ok bool)) {
 			f(false)
 			return
 		}
-		l.store.mu.Lock()
+		l.store.replicas.Lock()
 		late := op.finished
 		if !late {
 			op.held = append(op.held, r)
 		}
-		l.store.mu.Unlock()
+		l.store.replicas.Unlock()
 		if late {
 			l.unpark(r) // the step was cancelled in the meantime
 			return
@@ -372,20 +372,20 @@ func (w *worker) retire(l *retirement) {
 // publish makes a replica visible to callers and to its worker. It takes the place of old, if that is not nil.
 func (l *lifecycle) publish(r, old *replica, reason string) {
 	s := l.store
-	s.mu.Lock()
-	s.feeds.arriveLocked(r)
+	s.replicas.Lock()
+	s.feeds.invalidateHistoryLocked(r)
 	l.publishLocked(r, old, reason)
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	s.pool.EnqueueMany([]uint64{s.workerOf(r.shard).control, uint64(r.shard)})
 }
 
 func (l *lifecycle) publishLocked(r, old *replica, reason string) {
 	s := l.store
-	s.mu.replicas[r.shard] = r
-	s.mu.ranges.add(r)
+	s.replicas.byShard[r.shard] = r
+	s.replicas.ranges.add(r)
 	s.peerStores.changed()
 	s.changes.mark(r)
-	if s.isSuspect(r, s.silence()) {
+	if s.suspects.isSuspect(r, s.suspects.silence()) {
 		s.suspects.add(r)
 	}
 	delete(l.tombstones, r.shard)
@@ -412,6 +412,10 @@ const initialStamp = 1
 // must be inside the range. Create is idempotent: a replica that exists under the id that d gives this store is left as
 // it is, unless it is uninitialised. With campaign set, the replica campaigns at once. Errors: *MarkError,
 // *OverlapError, ErrStopping, a descriptor that does not list this store, or the engine's.
+func (s *Store) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
+	return s.lifecycle.Create(d, data, campaign)
+}
+
 func (l *lifecycle) Create(d *base.Descriptor, data []engine.KV, campaign bool) error {
 	if err := d.Validate(); err != nil {
 		return fmt.Errorf("create replica: %w", err)
@@ -485,9 +489,9 @@ func (l *lifecycle) create(c *creation, done func(error)) (wait <-chan struct{},
 // reserveCreation checks a creation against the replicas on this store, and reserves its shard and range.
 func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists bool, err error) {
 	s := l.store
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.mu.stopped {
+	s.replicas.Lock()
+	defer s.replicas.Unlock()
+	if s.replicas.stopped {
 		return nil, false, ErrStopping
 	}
 	d := c.desc
@@ -495,7 +499,7 @@ func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists b
 	if o := l.steps[d.Shard]; o != nil {
 		return o.ended, false, nil
 	}
-	if r := s.mu.replicas[d.Shard]; r != nil {
+	if r := s.replicas.byShard[d.Shard]; r != nil {
 		switch {
 		case r.id != c.id:
 			return nil, false, &MarkError{Shard: d.Shard, Replica: c.id, Have: r.id, Next: r.id + 1}
@@ -505,7 +509,7 @@ func (l *lifecycle) reserveCreation(c *creation) (wait <-chan struct{}, exists b
 		c.replaces = r
 	}
 	var old *base.Descriptor
-	s.mu.ranges.overlapping(d.Start, d.End, func(o *base.Descriptor) bool {
+	s.replicas.ranges.overlapping(d.Start, d.End, func(o *base.Descriptor) bool {
 		old = o
 		return false
 	})
@@ -561,14 +565,14 @@ func (l *lifecycle) publishCreated(c *creation, st engine.ReplicaState) {
 	r.in.campaign = c.campaign
 	r.worker.predecessor = c.replaces
 	var inbox []wire.RaftMessage
-	s.mu.Lock()
-	stopped := s.mu.stopped
+	s.replicas.Lock()
+	stopped := s.replicas.stopped
 	if !stopped {
 		inbox = l.takeInboxLocked(c.replaces)
-		l.store.feeds.arriveLocked(r)
+		l.store.feeds.invalidateHistoryLocked(r)
 		l.publishLocked(r, c.replaces, "the shard was created")
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	if stopped {
 		l.endBoundary(c.op, ErrStopping) // durable, but nobody runs it in this life
 		return
@@ -615,7 +619,7 @@ func (l *lifecycle) load(each bool) (all []*replica, err error) {
 		}
 		if err != nil {
 			for _, r := range all {
-				l.store.closeLocks(r) // or the store would show their locks, and look after them, for ever
+				l.store.locks.close(r) // or the store would show their locks, and look after them, for ever
 			}
 			return nil, err
 		}
@@ -660,12 +664,12 @@ func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 	rw.log = log
 	if st.Damage != "" {
 		err = errors.New(st.Damage)
-	} else if err = s.loadLocks(r); err == nil {
+	} else if err = s.locks.load(r); err == nil {
 		err = r.openRaft(st.Applied.Index)
 	}
 	log.Started()
 	if err != nil {
-		s.fault(r, err.Error(), nil)
+		s.faults.fault(r, err.Error(), nil)
 		r.dispose(wire.Failed, err.Error(), err)
 	}
 	return r, nil
@@ -698,9 +702,9 @@ func (l *lifecycle) boot() error {
 			l.publish(r, nil, "")
 			continue
 		}
-		s.mu.Lock()
+		s.replicas.Lock()
 		l.publishLocked(r, nil, "")
-		s.mu.Unlock()
+		s.replicas.Unlock()
 	}
 	s.log.Info("store loaded", "store", s.cfg.Store, "replicas", len(all))
 	for _, w := range s.workers {

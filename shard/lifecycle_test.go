@@ -113,7 +113,7 @@ func TestAMessageCreatesAReplicaOnlyWhereItMay(t *testing.T) {
 		"of no shard":          message(raftpb.MsgHeartbeat, 0, 1, 4, 2, 1, 6),
 	}
 	for what, m := range wrong {
-		if c.step(n, m); n.store.lookup(9) != nil || n.store.lookup(0) != nil {
+		if c.step(n, m); n.store.replicas.lookup(9) != nil || n.store.replicas.lookup(0) != nil {
 			t.Fatalf("a message %s created a replica", what)
 		}
 	}
@@ -121,7 +121,7 @@ func TestAMessageCreatesAReplicaOnlyWhereItMay(t *testing.T) {
 		id := shardID(20 + i)
 		m := message(typ, id, 1, 4, 2, 1, 6)
 		c.step(n, m)
-		r := n.store.lookup(id)
+		r := n.store.replicas.lookup(id)
 		if r == nil || r.id != 4 || !r.uninitialised() {
 			t.Fatalf("%s: replica %v", typ, r)
 		}
@@ -139,14 +139,14 @@ func TestAMessageCreatesAReplicaOnlyWhereItMay(t *testing.T) {
 	b.Close()
 	for range 2 {
 		for _, id := range []base.ReplicaID{1, 4, 6} {
-			if c.step(n, hb(id)); n.store.lookup(9) != nil {
+			if c.step(n, hb(id)); n.store.replicas.lookup(9) != nil {
 				t.Fatalf("replica %d came back", id)
 			}
 		}
 		c.crash(n, 0)
 		c.start(n)
 	}
-	if c.step(n, hb(7)); n.store.lookup(9) == nil {
+	if c.step(n, hb(7)); n.store.replicas.lookup(9) == nil {
 		t.Fatal("a newer replica may exist")
 	}
 }
@@ -161,7 +161,7 @@ func TestAReplicaIsOnDiskBeforeItHearsItsFirstMessage(t *testing.T) {
 		c.drain()
 		n.store.Step([]wire.RaftMessage{vote(9, 1, 4, 2, 1, 6)}) // it asks again and again
 	}
-	if n.store.lookup(9) != nil || len(*sent) > 0 {
+	if n.store.replicas.lookup(9) != nil || len(*sent) > 0 {
 		t.Fatalf("answered before the mark was durable: %v", *sent)
 	}
 	lost := n.fs.CrashClone(0, 1)
@@ -214,7 +214,7 @@ func TestAnUninitialisedReplicaVotesOnceAndNeverCampaigns(t *testing.T) {
 				t.Fatalf("it voted for %d after 1", m.To)
 			}
 		}
-		r := n.store.lookup(9)
+		r := n.store.replicas.lookup(9)
 		if r == nil || !r.uninitialised() || len(n.faults) > 0 {
 			t.Fatalf("replica %v, faults %v", r, n.faults)
 		}
@@ -261,7 +261,7 @@ func TestCreateOverAnUninitialisedReplicaKeepsItsVote(t *testing.T) {
 	create := func() error {
 		ch := make(chan error, 1)
 		cr := &creation{desc: d, id: 3}
-		if wait, err := n.store.create(cr, func(err error) { ch <- err }); err != nil || wait != nil {
+		if wait, err := n.store.lifecycle.create(cr, func(err error) { ch <- err }); err != nil || wait != nil {
 			return fmt.Errorf("wait %v: %w", wait, err)
 		}
 		c.settle()
@@ -279,14 +279,14 @@ func TestCreateOverAnUninitialisedReplicaKeepsItsVote(t *testing.T) {
 	if clones == 0 {
 		t.Fatal("no sync was seen")
 	}
-	r := n.store.serving(7)
+	r := n.store.replicas.serving(7)
 	if r == nil || r.worker.rn.BasicStatus().Vote != 1 || r.worker.rn.BasicStatus().Term != 8 {
 		t.Fatalf("replica %v", r)
 	}
 	if err := create(); err != nil { // idempotent
 		t.Fatal(err)
 	}
-	if n.store.lookup(7) != r {
+	if n.store.replicas.lookup(7) != r {
 		t.Fatal("a second Create replaced the replica")
 	}
 	for _, id := range []base.StoreID{1, 2} {
@@ -312,9 +312,9 @@ func TestCreationsByMessageAreBounded(t *testing.T) {
 		t.Fatalf("%d replicas", got)
 	}
 	for i := range 2 * maxTombstones {
-		n.store.mu.Lock()
-		n.store.cacheTombstoneLocked(shardID(10_000+i), engine.ReplicaMark{NextReplicaID: 5})
-		n.store.mu.Unlock()
+		n.store.replicas.Lock()
+		n.store.lifecycle.cacheTombstoneLocked(shardID(10_000+i), engine.ReplicaMark{NextReplicaID: 5})
+		n.store.replicas.Unlock()
 	}
 	if got := len(n.store.lifecycle.tombstones); got > maxTombstones {
 		t.Fatalf("%d marks in memory", got)
@@ -359,7 +359,7 @@ func TestOrphansAskInTime(t *testing.T) {
 	if got := reasons(other); !slices.Equal(got, []string{"a newer replica of the shard is addressed on this store"}) {
 		t.Fatalf("newer: %q", got)
 	}
-	lead.store.fault(lead.store.lookup(7), "broken", nil)
+	lead.store.faults.fault(lead.store.replicas.lookup(7), "broken", nil)
 	if got := reasons(lead); !slices.Equal(got, []string{"faulted: broken"}) {
 		t.Fatalf("faulted: %q", got)
 	}
@@ -478,7 +478,7 @@ func TestMessagesForOtherReplicasOrFromStrangersAreDropped(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.put(7, "a", "1")
 	follower := c.nodes[c.leader(7).id%3+1]
-	r := follower.store.lookup(7)
+	r := follower.store.replicas.lookup(7)
 	lead := c.leader(7).id
 	good := wire.RaftMessage{
 		Shard: 7, From: base.ReplicaID(lead), To: r.id, FromStore: lead, ToStore: follower.id,
@@ -538,12 +538,12 @@ func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
 	c.put(7, "a", "1")
 	c.settle()
 	lead := c.leader(7)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	a := newAnswers(t)
 	parked := false
 	park := func() {
 		parked = false
-		lead.store.park(r, func(ok bool) { parked = ok })
+		lead.store.lifecycle.park(r, func(ok bool) { parked = ok })
 		c.drain()
 	}
 
@@ -559,7 +559,7 @@ func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
 	if !parked {
 		t.Fatal("it does not stand still, though its Ready is done")
 	}
-	lead.store.unpark(r)
+	lead.store.lifecycle.unpark(r)
 	c.settle()
 
 	lead.lazy = true // apply stands still there
@@ -583,7 +583,7 @@ func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
 	if got := r.worker.rn.BasicStatus().Term; got != term {
 		t.Errorf("it has taken a message of term %d while it stands still in term %d", got, term)
 	}
-	lead.store.unpark(r)
+	lead.store.lifecycle.unpark(r)
 	c.until("it takes the message", func() bool { return r.worker.rn.BasicStatus().Term > term })
 	c.everywhere(7, "c", "3")
 }

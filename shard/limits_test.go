@@ -62,7 +62,7 @@ func TestUncommittedBytesAreBoundedWithoutAQuorum(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	c.net.Isolate(lead.id)
-	_, before := lead.store.lookup(7).worker.log.Bounds()
+	_, before := lead.store.replicas.lookup(7).worker.log.Bounds()
 	a := newAnswers(t)
 	value := strings.Repeat("v", 1000)
 	const writes = 100
@@ -70,7 +70,7 @@ func TestUncommittedBytesAreBoundedWithoutAQuorum(t *testing.T) {
 		c.write(lead, op(wire.OpPut, 7, "k", value), a, time.Hour)
 		c.settle()
 	}
-	_, last := lead.store.lookup(7).worker.log.Bounds()
+	_, last := lead.store.replicas.lookup(7).worker.log.Bounds()
 	if grown := (last - before) * 1000; grown > 2*limit || grown < limit/2 {
 		t.Fatalf("the log grew by %d entries of 1 KB under a limit of %d bytes", last-before, limit)
 	}
@@ -109,7 +109,7 @@ func TestCommittedEntriesWaitInTheLogWhileApplyIsFull(t *testing.T) {
 		c.settle()
 	}
 	c.tick()
-	r := slow.store.lookup(7)
+	r := slow.store.replicas.lookup(7)
 	if n := r.applyQueue.bytes.Load(); n > 2*limit {
 		t.Fatalf("%d bytes in apply's queue", n)
 	}
@@ -273,7 +273,7 @@ func TestUncommittedWritesOfAllGroupsShareOneBudget(t *testing.T) {
 
 func logBytes(n *testNode) (sum uint64) {
 	for i := range budgetGroups {
-		sum += n.store.lookup(shardID(100 + i)).worker.log.Bytes()
+		sum += n.store.replicas.lookup(shardID(100 + i)).worker.log.Bytes()
 	}
 	return sum
 }
@@ -314,7 +314,7 @@ func TestStateMachinesThatFallBehindKeepToOneBudget(t *testing.T) {
 	}
 	lag := uint64(0)
 	for i := range budgetGroups {
-		r := slow.store.lookup(shardID(100 + i))
+		r := slow.store.replicas.lookup(shardID(100 + i))
 		lag += r.commit.Load() - r.applied.Load()
 	}
 	if used := slow.store.used.apply.Load(); used > budgetLimit+budgetGroups*2*budgetItem || lag < budgetGroups*10 {
@@ -362,7 +362,7 @@ func TestAReplicaThatSleepsTakesLittleMemory(t *testing.T) {
 	c, _ := liveShard(t, nil)
 	c.untilAsleep(7)
 	c.each(func(n *testNode) {
-		r := n.store.lookup(7)
+		r := n.store.replicas.lookup(7)
 		if _, _, err := r.worker.log.InitialState(); err == nil {
 			t.Errorf("%s keeps what raft has started from", n.id)
 		}

@@ -34,14 +34,16 @@ const (
 )
 
 // Liveness hands a message of another store's Monitor to this store's. The transport calls it.
-func (p *peerStores) Liveness(from base.StoreID, incarnation uint64, payload []byte) {
-	if p.store.live != nil {
-		p.store.live.Receive(from, incarnation, payload)
+func (s *Store) Liveness(from base.StoreID, incarnation uint64, payload []byte) {
+	if s.live != nil {
+		s.live.Receive(from, incarnation, payload)
 	}
 }
 
 // PeerStores returns the other stores that have a replica of a shard of this store, ascending. This store exchanges
 // beats with them. It looks through the descriptors only if one has changed since the last call.
+func (s *Store) PeerStores() []base.StoreID { return s.peerStores.PeerStores() }
+
 func (p *peerStores) PeerStores() []base.StoreID {
 	s := p.store
 	p.mu.Lock()
@@ -51,8 +53,8 @@ func (p *peerStores) PeerStores() []base.StoreID {
 		return p.stores
 	}
 	found := map[base.StoreID]bool{}
-	s.mu.RLock()
-	for _, r := range s.mu.replicas {
+	s.replicas.RLock()
+	for _, r := range s.replicas.byShard {
 		d := r.desc.Load()
 		if d == nil {
 			continue // an uninitialised replica; its leader's store lists this one and sends beats
@@ -61,7 +63,7 @@ func (p *peerStores) PeerStores() []base.StoreID {
 			found[d.Replicas[i].Store] = true
 		}
 	}
-	s.mu.RUnlock()
+	s.replicas.RUnlock()
 	delete(found, s.cfg.Store)
 	p.stores, p.seen, p.known = slices.Sorted(maps.Keys(found)), changes, true
 	return p.stores
@@ -88,21 +90,20 @@ type peerStores struct {
 func (p *peerStores) changed() { p.changes.Add(1) }
 
 // OnLapse is the function for liveness.Config.OnLapse.
-func (p *peerStores) OnLapse(store base.StoreID, epoch uint64) {
-	p.tellWorkers(liveEvent{kind: storeLapsed, store: store, epoch: epoch})
+func (s *Store) OnLapse(store base.StoreID, epoch uint64) {
+	s.peerStores.tellWorkers(liveEvent{kind: storeLapsed, store: store, epoch: epoch})
 }
 
 // OnSupport is the function for liveness.Config.OnSupport.
-func (p *peerStores) OnSupport(store base.StoreID, _ uint64, _ bool) {
-	p.supporters.Lock()
-	p.supporters.held[store] = true
-	p.supporters.Unlock()
-	p.tellWorkers(liveEvent{kind: storeSupports, store: store})
+func (s *Store) OnSupport(store base.StoreID, _ uint64, _ bool) {
+	s.peerStores.supporters.Lock()
+	s.peerStores.supporters.held[store] = true
+	s.peerStores.supporters.Unlock()
+	s.peerStores.tellWorkers(liveEvent{kind: storeSupports, store: store})
 }
 
 // OnReleased is the function for liveness.Config.OnReleased.
-func (p *peerStores) OnReleased(from base.StoreID, items []liveness.Group) {
-	s := p.store
+func (s *Store) OnReleased(from base.StoreID, items []liveness.Group) {
 	parts := make([][]liveness.Group, len(s.workers))
 	for _, g := range items {
 		i := s.pool.Worker(uint64(g.Shard))
@@ -119,8 +120,8 @@ func (p *peerStores) OnReleased(from base.StoreID, items []liveness.Group) {
 // answer for a removed follower is no. That follower may not know of its removal, and would wait in silence for as long
 // as the term lasts. A follower that the lease may still count must not get that answer, so Leads goes by the
 // configuration of the lease, which may be behind the applied one.
-func (p *peerStores) Leads(g liveness.Group) bool {
-	r := p.store.lookup(g.Shard)
+func (s *Store) Leads(g liveness.Group) bool {
+	r := s.replicas.lookup(g.Shard)
 	if r == nil {
 		return false
 	}
@@ -131,11 +132,10 @@ func (p *peerStores) Leads(g liveness.Group) bool {
 }
 
 // Follows is the function for liveness.Config.Follows.
-func (p *peerStores) Follows(store base.StoreID) (out []liveness.Group) {
-	s := p.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for id, r := range s.mu.replicas {
+func (s *Store) Follows(store base.StoreID) (out []liveness.Group) {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for id, r := range s.replicas.byShard {
 		if g := r.grant.Load(); g != nil && g.store == store {
 			out = append(out, liveness.Group{Shard: id, Term: g.term, Follower: r.id})
 		}

@@ -350,7 +350,7 @@ func (s *Store) HotKeys(shard base.ShardID, n int) (keys []HotKey, sampled uint6
 
 // leading returns the replica of a shard that this store leads.
 func (s *Store) leading(shard base.ShardID) (*replica, error) {
-	r, err := s.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return nil, err
 	}
@@ -525,14 +525,14 @@ func followCompactions(ctx context.Context, s *Store) {
 			return
 		}
 		lo, hi := s.engine.TakeCompacted()
-		s.mu.RLock()
-		for _, r := range s.mu.replicas {
+		s.replicas.RLock()
+		for _, r := range s.replicas.byShard {
 			if d := r.desc.Load(); d != nil && bytes.Compare(lo, d.End) < 0 && bytes.Compare(d.Start, hi) < 0 {
 				r.size.forget()
 				s.changes.mark(r)
 			}
 		}
-		s.mu.RUnlock()
+		s.replicas.RUnlock()
 	}
 }
 

@@ -39,7 +39,7 @@ func BenchmarkCountedRead(b *testing.B) {
 			}
 			for s.Poll() {
 			}
-			r := s.lookup(7)
+			r := s.replicas.lookup(7)
 			if busy {
 				r.load.sampler.Store(loadstats.New(1, s.clock.Boot()))
 			}
@@ -55,7 +55,7 @@ func BenchmarkCountedRead(b *testing.B) {
 				mid := time.Now()
 				for range block {
 					_ = get.Validate() // Read's own checks
-					buf = s.get(s.serving(7), &get, buf[:0])
+					buf = s.get(s.replicas.serving(7), &get, buf[:0])
 				}
 				counted, bare = append(counted, mid.Sub(start)), append(bare, time.Since(mid))
 				if !busy {
@@ -89,7 +89,7 @@ func BenchmarkCountedApply(b *testing.B) {
 	}
 	for s.Poll() {
 	}
-	r := s.lookup(7)
+	r := s.replicas.lookup(7)
 	put := op(wire.OpPut, 7, "key", string(make([]byte, 1024)))
 	h := wire.EntryHeader{Kind: wire.EntryData, Count: 1}
 	ents := make([]raftpb.Entry, 16)

@@ -117,13 +117,13 @@ func TestReadsAreCountedWhereTheyAreServedAndWritesOnEveryReplica(t *testing.T) 
 	c.until("all writes are applied", func() bool {
 		all := true
 		c.each(func(n *testNode) {
-			r := n.store.lookup(7)
-			all = all && r.applied.Load() == lead.store.lookup(7).applied.Load()
+			r := n.store.replicas.lookup(7)
+			all = all && r.applied.Load() == lead.store.replicas.lookup(7).applied.Load()
 		})
 		return all
 	})
 	c.each(func(n *testNode) {
-		r := n.store.lookup(7)
+		r := n.store.replicas.lookup(7)
 		got := r.load.totals()
 		if got.Writes != 50 || got.WriteBytes < 50*1000 || got.WriteBytes > 50*1200 {
 			t.Errorf("%s: %f writes of %f bytes", n.id, got.Writes, got.WriteBytes)
@@ -150,7 +150,7 @@ func TestCPUIsEstimatedFromSamplesOfReadsAndAllOfApply(t *testing.T) {
 	c := newCluster(t, 1, func(cfg *Config) { cfg.Clock = &tick })
 	c.create(desc(7, "", "", 1))
 	c.put(7, "a", "1")
-	r := c.nodes[1].store.lookup(7)
+	r := c.nodes[1].store.replicas.lookup(7)
 	if got := r.load.totals().CPUMicros; got == 0 {
 		t.Error("apply took no time")
 	}
@@ -179,7 +179,7 @@ func TestCountingAReadAllocatesNothing(t *testing.T) {
 	s := c.nodes[1].store
 	get := op(wire.OpGet, 7, "a", "")
 	buf := make([]byte, 0, 1024)
-	r := s.lookup(7)
+	r := s.replicas.lookup(7)
 	r.load.sampler.Store(loadstats.New(1, c.clock.Boot()))
 	read := func() { buf = s.Read(&get, buf[:0]) }
 	for range 100 * loadstats.SampleEvery { // the sampler's buffers
@@ -197,7 +197,7 @@ func TestTheSidesOfASplitStartWithTheirPartOfLoadAndSize(t *testing.T) {
 	c.create(desc(7, "", "m", 1))
 	c.create(desc(8, "m", "", 1))
 	s := c.nodes[1].store
-	left, right := s.lookup(7), s.lookup(8)
+	left, right := s.replicas.lookup(7), s.replicas.lookup(8)
 	left.load.writes.Add(1000)
 	left.size.wrote(1<<20, s.engine.FlushEpoch())
 	whole, _ := left.size.sizeNow(left.store, &left.desc, c.clock.Boot())
@@ -241,13 +241,13 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 		c.clock.pass(time.Second)
 	}
 	even := func(i int) string { return fmt.Sprintf("k%03d", i*7%1000) }
-	if r := n.store.lookup(7); r.load.sampler.Load() != nil {
+	if r := n.store.replicas.lookup(7); r.load.sampler.Load() != nil {
 		t.Fatal("a quiet shard is sampled")
 	}
 	for range 5 {
 		second(50, even)
 	}
-	if _, sampled, err := n.store.HotKeys(7, 5); err != nil || sampled != 0 || n.store.lookup(7).load.sampler.Load() != nil {
+	if _, sampled, err := n.store.HotKeys(7, 5); err != nil || sampled != 0 || n.store.replicas.lookup(7).load.sampler.Load() != nil {
 		t.Errorf("50 requests a second are sampled: %d, %v", sampled, err)
 	}
 	for range 40 {
@@ -289,7 +289,7 @@ func TestABusyShardSaysWhereToSplitAndAQuietOneForgets(t *testing.T) {
 		c.clock.pass(time.Second)
 		sum = summary()
 	}
-	if sum.HotKey != nil || n.store.lookup(7).load.sampler.Load() != nil {
+	if sum.HotKey != nil || n.store.replicas.lookup(7).load.sampler.Load() != nil {
 		t.Error("five quiet minutes later it is still sampled")
 	}
 	if _, _, err := n.store.HotKeys(99, 3); err == nil {

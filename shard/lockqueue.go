@@ -238,7 +238,7 @@ func (q *lockQueue) look() {
 	}
 }
 
-// advance lets every request go on whose turn has come, and ends those that wait in vain. Store.mu is not held.
+// advance lets every request go on whose turn has come, and ends those that wait in vain. Store.replicas is not held.
 func (q *lockQueue) advance() {
 	r, s := q.r, q.r.store
 	q.mu.Lock()

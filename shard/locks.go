@@ -82,7 +82,6 @@ func (t *lockTable) writer(span wire.Span, last *lockTable) *apply.Part {
 
 // locks is the part of a store that knows which replicas have part records.
 type locks struct {
-	store    *Store
 	sessions *apply.SessionCache
 	bytes    atomic.Int64  // of all part records
 	appeared chan struct{} // capacity 1
@@ -95,30 +94,30 @@ type locks struct {
 	}
 }
 
-func (l *locks) init(s *Store) {
-	l.store, l.appeared, l.mu.replicas = s, make(chan struct{}, 1), make(map[*replica]int)
-	l.sessions = apply.NewSessionCache(s.cfg.Limits.StoreApply / 8)
+func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
+	l.appeared, l.mu.replicas = make(chan struct{}, 1), make(map[*replica]int)
+	l.sessions = apply.NewSessionCache(cacheBytes)
 	l.waitSeconds = prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name: "shardd_shard_lock_wait_seconds", Buckets: prometheus.ExponentialBuckets(0.00025, 2.5, 12),
 		Help: "Waits for locks and claims, by what waited. If they are long, `shardctl locks` shows who holds which keys.",
 	}, []string{"operation"})
-	if s.cfg.Registerer != nil {
-		s.cfg.Registerer.MustRegister(l.waitSeconds, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+	if reg != nil {
+		reg.MustRegister(l.waitSeconds, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "shardd_shard_part_bytes", Help: "Memory of the records of batches over several shards that are not over.",
 		}, func() float64 { return float64(l.bytes.Load()) }))
 	}
 }
 
-// announceLocks tells readers what the machine of a replica is about to commit. The caller owns the machine.
-func (l *locks) announceLocks(r *replica) {
+// announce tells readers what the machine of a replica is about to commit. The caller owns the machine.
+func (l *locks) announce(r *replica) {
 	r.removed.Store(r.machine.Removed())
 	if parts := r.machine.Parts(); parts != r.locks.Load().parts() {
 		locksOf(r).published().next.Store(&lockTable{parts: parts})
 	}
 }
 
-// publishLocks makes the announced table the one that readers go by, and reports whether there was one.
-func (l *locks) publishLocks(r *replica) bool {
+// publish makes the announced table the one that readers go by, and reports whether there was one.
+func (l *locks) publish(r *replica) bool {
 	rl := r.locks.Load()
 	if rl == nil {
 		return false
@@ -132,16 +131,16 @@ func (l *locks) publishLocks(r *replica) bool {
 	return true
 }
 
-// loadLocks reads the parts of a new replica, before it serves.
-func (l *locks) loadLocks(r *replica) error {
+// load reads the parts of a new replica, before it serves.
+func (l *locks) load(r *replica) error {
 	if r.machine == nil {
 		return nil
 	}
 	if err := r.machine.Load(); err != nil {
 		return err
 	}
-	l.announceLocks(r)
-	l.publishLocks(r)
+	l.announce(r)
+	l.publish(r)
 	return nil
 }
 
@@ -163,8 +162,8 @@ func (l *locks) countParts(r *replica) {
 	ctxutil.Poke(l.appeared)
 }
 
-// closeLocks ends the waits at a replica that is disposed of. Its table stays for reads that are under way.
-func (l *locks) closeLocks(r *replica) {
+// close ends the waits at a replica that is disposed of. Its table stays for reads that are under way.
+func (l *locks) close(r *replica) {
 	q := &locksOf(r).queue // apply may still be at work, and publish a first table
 	q.closed.Store(true)
 	l.countParts(r)
@@ -179,6 +178,8 @@ type ShardParts struct {
 }
 
 // Parts returns the replicas that have part records, by shard. It wakes none.
+func (s *Store) Parts() []ShardParts { return s.locks.Parts() }
+
 func (l *locks) Parts() []ShardParts {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -191,8 +192,8 @@ func (l *locks) Parts() []ShardParts {
 }
 
 // Contended returns the replicas that have locks or a queue for them, by shard. It looks at all replicas, and wakes none.
-func (l *locks) Contended() (out []ShardParts) {
-	for _, r := range l.store.all() {
+func (s *Store) Contended() (out []ShardParts) {
+	for _, r := range s.replicas.all() {
 		if rl := r.locks.Load(); rl != nil && (len(rl.parts().Locked()) > 0 || rl.queue.length.Load() > 0) {
 			out = append(out, ShardParts{Shard: r.shard, Leads: r.lead.Load().leads, Parts: rl.parts()})
 		}
@@ -201,13 +202,12 @@ func (l *locks) Contended() (out []ShardParts) {
 }
 
 // PartsAppeared returns a channel for one receiver. It has a value once Parts may return more than before.
-func (l *locks) PartsAppeared() <-chan struct{} { return l.appeared }
+func (s *Store) PartsAppeared() <-chan struct{} { return s.locks.appeared }
 
 // AwaitLocks is for a read that was answered with wire.FlagLocked. It completes the request with OK once the read may run
 // again, or with the answer that ends it. op must not change until then.
-func (l *locks) AwaitLocks(op *wire.Op, req ReadRequest) {
-	s := l.store
-	r := s.serving(op.Shard)
+func (s *Store) AwaitLocks(op *wire.Op, req ReadRequest) {
+	r := s.replicas.serving(op.Shard)
 	if r == nil {
 		req.Waiter.Complete(req.Req, s.absentFor(op))
 		return
@@ -218,17 +218,17 @@ func (l *locks) AwaitLocks(op *wire.Op, req ReadRequest) {
 
 // Coordinates reports whether this store is the one to coordinate a Transact: it leads the shard of its key. If not, it
 // returns the answer that sends the client on.
-func (l *locks) Coordinates(op *wire.Op) (wire.Answer, bool) {
-	r := l.store.serving(op.Shard)
+func (s *Store) Coordinates(op *wire.Op) (wire.Answer, bool) {
+	r := s.replicas.serving(op.Shard)
 	switch {
 	case r == nil:
-		return l.store.absentFor(op), false
+		return s.absentFor(op), false
 	case !r.serves(op, op.Version):
 		return r.mismatchOf(op), false
 	case !r.lead.Load().leads:
 		return r.notLeader(), false
 	}
-	return l.store.refuseTooNew(op)
+	return s.refuseTooNew(op)
 }
 
 // LockWaiter is a request in the queue for the locks of a shard.
@@ -240,9 +240,9 @@ type LockWaiter struct {
 }
 
 // LockWaiters returns the queue for the locks of a shard, the first one first.
-func (l *locks) LockWaiters(shard base.ShardID) []LockWaiter {
-	if r := l.store.serving(shard); r != nil && r.locks.Load() != nil {
-		return r.locks.Load().queue.list(l.store.clock.Boot())
+func (s *Store) LockWaiters(shard base.ShardID) []LockWaiter {
+	if r := s.replicas.serving(shard); r != nil && r.locks.Load() != nil {
+		return r.locks.Load().queue.list(s.clock.Boot())
 	}
 	return nil
 }

@@ -126,7 +126,7 @@ func TestNoReplicaReadsPastALock(t *testing.T) {
 			t.Error("a read of other keys has met the lock")
 		}
 		// The state while apply commits the Prepare: its lock is announced, and not published.
-		l, empty := n.store.lookup(lockedShard).locks.Load(), &lockTable{}
+		l, empty := n.store.replicas.lookup(lockedShard).locks.Load(), &lockTable{}
 		empty.next.Store(l.table.Swap(empty))
 		if !locked(n, scan(0, 0)) {
 			t.Error("a page has passed a lock that its view may follow")

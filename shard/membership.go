@@ -93,7 +93,7 @@ type changeRequest struct {
 func (s *Store) ChangeReplicas(
 	ctx context.Context, shard base.ShardID, confVer uint64, changes []ReplicaChange,
 ) (*base.Descriptor, error) {
-	r, err := s.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return nil, err
 	}
@@ -162,7 +162,7 @@ func (w *worker) tickMembership(r *replica, ticks int) {
 			w.tickJoint(r, ticks)
 			w.transfers.shed(r, ticks)
 			w.strains.tick(r, ticks)
-			w.store.tickFrozen(r, ticks)
+			w.store.merges.tickFrozen(r, ticks)
 		}
 	}
 	if !r.uninitialised() {
@@ -509,7 +509,7 @@ func (w *worker) takeConfResults(r *replica) {
 	for i := range results {
 		c := &results[i]
 		if c.removed {
-			w.store.removeApplied(w, r, engine.ReplicaMark{NextReplicaID: c.desc.NextReplicaID})
+			w.store.lifecycle.removeApplied(w, r, engine.ReplicaMark{NextReplicaID: c.desc.NextReplicaID})
 			return // the Ready stays in flight, since the replica has been removed
 		}
 		rw.confs--

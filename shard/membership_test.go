@@ -31,7 +31,7 @@ func (c *cluster) change(n *testNode, shard base.ShardID, confVer uint64, change
 		done: func(d *base.Descriptor, err error) { ch <- changeOutcome{d, err} },
 	}
 	w := n.store.workerOf(shard)
-	if !n.store.call(n.store.lookup(shard), func(r *replica) { w.startChange(r, req) }) {
+	if !n.store.call(n.store.replicas.lookup(shard), func(r *replica) { w.startChange(r, req) }) {
 		c.t.Fatal("the replica takes no calls")
 	}
 	return ch
@@ -112,7 +112,7 @@ func TestAReplicaMovesInOneJointStepEvenIfItLeads(t *testing.T) {
 		t.Fatalf("after the removal: %s", d)
 	}
 	gone := c.nodes[1]
-	c.until("the replica is gone", func() bool { return gone.store.lookup(7) == nil })
+	c.until("the replica is gone", func() bool { return gone.store.replicas.lookup(7) == nil })
 	mark, ok, err := gone.eng.Mark(7)
 	if err != nil || !ok || mark.ReplicaID != 0 || mark.NextReplicaID != 4 {
 		t.Fatalf("mark %v %t %v", mark, ok, err)
@@ -120,7 +120,7 @@ func TestAReplicaMovesInOneJointStepEvenIfItLeads(t *testing.T) {
 	c.put(7, "c", "3")
 	c.crash(gone, 0) // the removal was synced
 	c.start(gone)
-	if gone.store.lookup(7) != nil {
+	if gone.store.replicas.lookup(7) != nil {
 		t.Fatal("a crash brings the removed replica back")
 	}
 	if v, ok, err := rawGet(gone, "a"); ok || err != nil {
@@ -274,7 +274,7 @@ func TestAChangeOfALeaderThatIsCutOffIsAmbiguous(t *testing.T) {
 		}
 	})
 	ch := c.change(old, 7, 0, add(9))
-	c.until("the proposal", func() bool { return len(old.store.lookup(7).worker.tracked) == 1 })
+	c.until("the proposal", func() bool { return len(old.store.replicas.lookup(7).worker.tracked) == 1 })
 	c.net.Isolate(old.id)
 	if out := c.decided(ch); !errors.Is(out.err, ErrAmbiguousChange) {
 		t.Fatalf("%v, want ambiguous", out.err)
@@ -536,7 +536,7 @@ func TestInAGroupOfTwoTheLeaderLeavesWhateverMessageIsLost(t *testing.T) {
 			c.each(func(n *testNode) { n.filter(nil) })
 			c.mustChange(7, remove(1))
 			c.put(7, "c", "3")
-			c.until("the replica is gone", func() bool { return c.nodes[1].store.lookup(7) == nil })
+			c.until("the replica is gone", func() bool { return c.nodes[1].store.replicas.lookup(7) == nil })
 		}
 	}
 }
@@ -581,7 +581,7 @@ func TestALeaderThatIsNoVoterAnyMoreServesNobodyAndHandsOver(t *testing.T) {
 		t.Fatalf("%s", d)
 	}
 	ticks := 0
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	for ; !r.worker.nonvoter; ticks++ {
 		c.tick()
 		if ticks > 4*n.store.cfg.ElectionTick {
@@ -675,10 +675,10 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 	c := newCluster(t, 3, nil)
 	c.create(desc(7, "", "", 1, 2, 3))
 	c.until("everything applied", func() bool {
-		return c.nodes[2].store.lookup(7).applied.Load() == c.nodes[1].store.lookup(7).applied.Load()
+		return c.nodes[2].store.replicas.lookup(7).applied.Load() == c.nodes[1].store.replicas.lookup(7).applied.Load()
 	})
 	n := c.nodes[2]
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	_, last := r.worker.log.Bounds()
 	lastTerm, err := r.worker.log.Term(last)
 	if err != nil {
@@ -732,7 +732,7 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 	for range 60 {
 		c.tick()
 	}
-	if r := n.store.lookup(7); r.commit.Load() < last+1 || r.applied.Load() > last {
+	if r := n.store.replicas.lookup(7); r.commit.Load() < last+1 || r.applied.Load() > last {
 		t.Fatalf("commit %d, applied %d; the change begins at %d", r.commit.Load(), r.applied.Load(), last+1)
 	}
 }

@@ -49,8 +49,12 @@ const (
 // the neighbour has confirmed that it is frozen (MergeState on each of its stores). CommitMerge returns the new
 // descriptor once the merge is applied here. Errors are those of Freeze. After ErrAmbiguousBoundary, and after a
 // refusal because of the epoch, MergeDecision tells what became of the merge.
+func (s *Store) CommitMerge(ctx context.Context, left base.ShardID, c *wire.CommitMerge) (*base.Descriptor, error) {
+	return s.merges.CommitMerge(ctx, left, c)
+}
+
 func (m *merges) CommitMerge(ctx context.Context, left base.ShardID, c *wire.CommitMerge) (*base.Descriptor, error) {
-	d, _, err := m.onLeader(ctx, left, commitMergeName, func(r *replica, done boundaryDone) {
+	d, _, err := m.store.onLeader(ctx, left, commitMergeName, func(r *replica, done boundaryDone) {
 		if err := m.checkCommitMerge(r, c); err != nil {
 			done(nil, 0, err)
 		} else if err := r.proposeBoundary(wire.EntryCommitMerge, commitMergeName, c.Append, done); err != nil {
@@ -77,7 +81,7 @@ func (m *merges) checkCommitMerge(l *replica, c *wire.CommitMerge) error {
 	if _, err := apply.DecideCommitMerge(l.desc.Load(), &st, c); err != nil {
 		return refuse(false, "%s", err)
 	}
-	r, err := m.store.find(c.Right.Shard)
+	r, err := m.store.replicas.find(c.Right.Shard)
 	if err != nil {
 		return refuse(true, "%s", err)
 	}
@@ -113,7 +117,7 @@ type commitCommand struct {
 func (c *commitCommand) touches() []base.ShardID { return []base.ShardID{c.Right.Shard} }
 
 func (c *commitCommand) othersLocked(s *Store) []*replica {
-	if c.right = s.mu.replicas[c.Right.Shard]; c.right == nil {
+	if c.right = s.replicas.byShard[c.Right.Shard]; c.right == nil {
 		return nil
 	}
 	return []*replica{c.right}
@@ -149,12 +153,12 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 	}
 	return boundaryOutcome{
 		applied: &next, desc: wide, parts: l.machine.Parts().Merge(r.locks.Load().parts()),
-		publish: func(ownLocked func()) { s.publishMerged(r, l, ownLocked) },
+		publish: func(ownLocked func()) { s.lifecycle.publishMerged(r, l, ownLocked) },
 		after: func() {
 			s.metrics.merges.WithLabelValues("committed").Inc()
 			s.log.Info("shard merged", "replica", r.String(), "merge", c.ID, "into", wide.String(), "index", h.entry.Index)
 			s.merges.waiters.notify(r.shard)
-			s.wakeFrozenInto(r.shard, l.shard)
+			s.merges.wakeFrozenInto(r.shard, l.shard)
 			if s.cfg.OnMerge != nil {
 				s.cfg.OnMerge(wide, r.shard)
 			}
@@ -165,10 +169,10 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 // publishMerged takes R out of the maps and makes L as wide as it is on disk.
 func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 	s := l.store
-	s.mu.Lock()
-	if s.mu.replicas[r.shard] == r {
-		delete(s.mu.replicas, r.shard)
-		s.mu.ranges.remove(r)
+	s.replicas.Lock()
+	if s.replicas.byShard[r.shard] == r {
+		delete(s.replicas.byShard, r.shard)
+		s.replicas.ranges.remove(r)
 		s.peerStores.changed()
 		s.changes.markRemoved(r.shard)
 	}
@@ -183,7 +187,7 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 		r: r, code: wire.ShardNotFound, reason: "merged into " + left.shard.String(), err: &NotFoundError{Shard: r.shard},
 	})
 	w.mu.Unlock()
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	s.absorbLoad(left, r)
 	s.pool.Enqueue(w.control)
 }
@@ -191,11 +195,15 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 // AbortMerge lets the log of a shard that this store leads decide against a merge. It returns what became of the merge,
 // which is MergeCommitted if that was quicker. Errors are those of Freeze. A *BoundaryError means that the log could
 // not decide and that MergeDecision knows no final outcome either.
+func (s *Store) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortMerge) (MergeOutcome, error) {
+	return s.merges.AbortMerge(ctx, left, a)
+}
+
 func (m *merges) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortMerge) (MergeOutcome, error) {
-	if out, err := m.MergeDecision(left, a.ID, a.Epoch); err != nil || out.Final() {
+	if out, err := m.store.MergeDecision(left, a.ID, a.Epoch); err != nil || out.Final() {
 		return out, err
 	}
-	_, _, err := m.onLeader(ctx, left, abortMergeName, func(r *replica, done boundaryDone) {
+	_, _, err := m.store.onLeader(ctx, left, abortMergeName, func(r *replica, done boundaryDone) {
 		if err := r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, a.Append, done); err != nil {
 			done(nil, 0, err)
 		}
@@ -203,7 +211,7 @@ func (m *merges) AbortMerge(ctx context.Context, left base.ShardID, a wire.Abort
 	if err == nil {
 		return apply.MergeAborted, nil
 	}
-	if out, lost := m.MergeDecision(left, a.ID, a.Epoch); lost == nil && out.Final() {
+	if out, lost := m.store.MergeDecision(left, a.ID, a.Epoch); lost == nil && out.Final() {
 		return out, nil
 	}
 	return apply.MergeUnknown, err
@@ -223,7 +231,7 @@ func (c *abortCommand) decide(h *halt, _ *engine.Batch) (boundaryOutcome, error)
 	return boundaryOutcome{applied: &next, desc: d, after: func() {
 		s.metrics.merges.WithLabelValues("aborted").Inc()
 		s.log.Info("merge aborted", "replica", l.String(), "merge", c.cmd.ID, "of", c.cmd.Right, "index", h.entry.Index)
-		s.wakeFrozenInto(l.shard, 0)
+		s.merges.wakeFrozenInto(l.shard, 0)
 	}}, nil
 }
 
@@ -234,21 +242,25 @@ type MergeOutcome = apply.MergeOutcome
 // MergeDecision returns what a local replica of L, the left-hand shard, knows of a merge for which R was frozen at L's
 // epoch. Only Pending and Unknown depend on how far the replica has applied; a leader knows most. If L itself was
 // merged away, the shard that took it in is asked. It returns a *NotFoundError if neither is here.
-func (m *merges) MergeDecision(left base.ShardID, id uint64, epoch base.Epoch) (MergeOutcome, error) {
-	return m.MergeDecisionOf(MergeQuestion{ID: id, Left: left, Epoch: epoch})
+func (s *Store) MergeDecision(left base.ShardID, id uint64, epoch base.Epoch) (MergeOutcome, error) {
+	return s.merges.MergeDecisionOf(MergeQuestion{ID: id, Left: left, Epoch: epoch})
 }
 
 // MergeDecisionOf is MergeDecision for a question that also says where R begins. With that the replica of R's left
 // neighbour can answer for merges that no replica remembers.
+func (s *Store) MergeDecisionOf(q MergeQuestion) (MergeOutcome, error) {
+	return s.merges.MergeDecisionOf(q)
+}
+
 func (m *merges) MergeDecisionOf(q MergeQuestion) (MergeOutcome, error) {
 	f := &engine.Freeze{ID: q.ID, Into: q.Left, IntoEpoch: q.Epoch}
-	l := m.store.serving(q.Left)
+	l := m.store.replicas.serving(q.Left)
 	if l != nil {
 		if out := m.outcomeOf(l, f, q.Start); out != apply.MergeUnknown || q.Start == "" {
 			return out, nil
 		}
 	}
-	for _, o := range m.store.all() {
+	for _, o := range m.store.replicas.all() {
 		if o.uninitialised() {
 			continue
 		}
@@ -265,9 +277,9 @@ func (m *merges) MergeDecisionOf(q MergeQuestion) (MergeOutcome, error) {
 // outcomeOf reads descriptor and state under the lock under which a boundary step publishes both. The end of a shard
 // and the time since it ends there must belong together.
 func (m *merges) outcomeOf(r *replica, f *engine.Freeze, start string) MergeOutcome {
-	m.store.mu.RLock()
+	m.store.replicas.RLock()
 	d, st := r.desc.Load(), r.appliedState()
-	m.store.mu.RUnlock()
+	m.store.replicas.RUnlock()
 	return apply.OutcomeFor(d, &st, f, start)
 }
 
@@ -288,10 +300,16 @@ const freezeCommandName = "freeze"
 // freeze in the shard's log and the descriptor for CommitMerge. It is idempotent: a shard that is already frozen for
 // this merge gives the same result. Errors: *NotFoundError, *NotLeaderError, *FaultedError, *BoundaryError (refused),
 // ErrAmbiguousBoundary (proposed, and the leadership was lost or ctx ended), ErrStopping.
+func (s *Store) Freeze(
+	ctx context.Context, shard base.ShardID, f wire.Freeze,
+) (index uint64, d *base.Descriptor, err error) {
+	return s.merges.Freeze(ctx, shard, f)
+}
+
 func (m *merges) Freeze(
 	ctx context.Context, shard base.ShardID, f wire.Freeze,
 ) (index uint64, d *base.Descriptor, err error) {
-	d, index, err = m.onLeader(ctx, shard, freezeCommandName, func(r *replica, done boundaryDone) {
+	d, index, err = m.store.onLeader(ctx, shard, freezeCommandName, func(r *replica, done boundaryDone) {
 		m.startFreeze(r, f, done)
 	})
 	return index, d, err
@@ -302,10 +320,10 @@ func (m *merges) Freeze(
 type boundaryDone func(d *base.Descriptor, index uint64, err error)
 
 // onLeader runs start on the worker of a shard that this store leads, and waits for the outcome.
-func (m *merges) onLeader(
+func (s *Store) onLeader(
 	ctx context.Context, shard base.ShardID, command string, start func(r *replica, done boundaryDone),
 ) (*base.Descriptor, uint64, error) {
-	r, err := m.store.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -323,7 +341,7 @@ func (m *merges) onLeader(
 		}
 		start(r, done)
 	}
-	if !m.store.call(r, ask) {
+	if !s.call(r, ask) {
 		return nil, 0, ErrStopping
 	}
 	select {
@@ -448,8 +466,8 @@ func (m *MergeState) Confirms(id, index uint64) bool {
 }
 
 // MergeState returns the state of a local replica. Errors: *NotFoundError, *FaultedError.
-func (m *merges) MergeState(shard base.ShardID) (MergeState, error) {
-	r, err := m.store.find(shard)
+func (s *Store) MergeState(shard base.ShardID) (MergeState, error) {
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return MergeState{}, err
 	}
@@ -462,6 +480,12 @@ func mergeState(r *replica) MergeState {
 
 // AwaitFreeze waits until the local replica confirms a freeze at an index, has applied that index without being frozen,
 // or wait is over. It returns the replica's state. Errors are those of MergeState, or ctx's.
+func (s *Store) AwaitFreeze(
+	ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration,
+) (MergeState, error) {
+	return s.merges.AwaitFreeze(ctx, shard, id, index, wait)
+}
+
 func (m *merges) AwaitFreeze(
 	ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration,
 ) (MergeState, error) {
@@ -469,7 +493,7 @@ func (m *merges) AwaitFreeze(
 	defer limit.Stop()
 	for {
 		ended := m.waiters.next(shard)
-		st, err := m.MergeState(shard)
+		st, err := m.store.MergeState(shard)
 		if err != nil || st.Confirms(id, index) || st.Applied >= index {
 			return st, err
 		}
@@ -530,11 +554,13 @@ func (m *merges) frozenShard(r *replica, f *engine.Freeze) FrozenShard {
 }
 
 // Frozen returns the frozen shards that have a replica here, by shard.
+func (s *Store) Frozen() (out []FrozenShard) { return s.merges.Frozen() }
+
 func (m *merges) Frozen() (out []FrozenShard) {
 	s := m.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for _, r := range s.mu.replicas {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for _, r := range s.replicas.byShard {
 		if f := r.frozen.Load(); f != nil {
 			out = append(out, m.frozenShard(r, f))
 		}
@@ -555,8 +581,12 @@ func (m *merges) longestFreeze() (out time.Duration) {
 // Thaw ends the freeze of a shard that this store leads. The caller knows that the merge was aborted, since
 // MergeDecisionOf has said so for any replica. A shard that is not frozen for this merge is left as it is. Errors are
 // those of Freeze.
+func (s *Store) Thaw(ctx context.Context, shard base.ShardID, merge uint64) error {
+	return s.merges.Thaw(ctx, shard, merge)
+}
+
 func (m *merges) Thaw(ctx context.Context, shard base.ShardID, merge uint64) error {
-	_, _, err := m.onLeader(ctx, shard, thawCommandName, func(r *replica, done boundaryDone) {
+	_, _, err := m.store.onLeader(ctx, shard, thawCommandName, func(r *replica, done boundaryDone) {
 		if f := r.frozen.Load(); f == nil || f.ID != merge {
 			done(r.desc.Load(), 0, nil)
 			return
@@ -568,7 +598,7 @@ func (m *merges) Thaw(ctx context.Context, shard base.ShardID, merge uint64) err
 	})
 	var refused *BoundaryError
 	if errors.As(err, &refused) {
-		if st, serr := m.MergeState(shard); serr == nil && (st.Freeze == nil || st.Freeze.ID != merge) {
+		if st, serr := m.store.MergeState(shard); serr == nil && (st.Freeze == nil || st.Freeze.ID != merge) {
 			return nil // its leader has thawed it already
 		}
 	}
@@ -692,7 +722,7 @@ func (m *merges) onMergeOutcome(r *replica, f *engine.Freeze, out MergeOutcome) 
 // wakeFrozenInto has the leaders of shards that are frozen to be merged into one of the two given shards look for a
 // decision now.
 func (m *merges) wakeFrozenInto(left, taken base.ShardID) {
-	for _, r := range m.store.all() {
+	for _, r := range m.store.replicas.all() {
 		if f := r.frozen.Load(); f != nil && (f.Into == left || f.Into == taken) {
 			m.store.call(r, func(r *replica) {
 				if r.worker.leads && !r.worker.disposed {

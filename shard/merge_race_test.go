@@ -40,7 +40,7 @@ func (a testAsker) AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome)
 	}
 	// Without a goroutine, which the test's time would outrun.
 	cmd := wire.AbortMerge{ID: q.ID, Right: q.Right, Epoch: q.Epoch}
-	lead.store.call(lead.store.lookup(q.Left), func(r *replica) {
+	lead.store.call(lead.store.replicas.lookup(q.Left), func(r *replica) {
 		err := r.mayPropose(abortMergeName)
 		if err == nil {
 			err = r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, cmd.Append,
@@ -149,7 +149,7 @@ func TestAMergeGoesOnWithOtherLeaders(t *testing.T) {
 		}
 		c.until("the new leader's first commit", func() bool {
 			n := c.leader(shard)
-			return n != nil && n.store.lookup(shard).appliedState().Term == n.store.lookup(shard).lead.Load().term
+			return n != nil && n.store.replicas.lookup(shard).appliedState().Term == n.store.replicas.lookup(shard).lead.Load().term
 		})
 	}
 	for _, before := range []string{"freeze", "confirm", "commit"} {
@@ -409,7 +409,7 @@ func TestWhoWaitsAtAMergedShardIsSentToItsNeighbour(t *testing.T) {
 	cmd := c.mustFreeze(1, 8, 7)
 	lead := c.leader(8)
 	// A new leader that has not come to the freeze proposes behind it.
-	r := lead.store.lookup(8)
+	r := lead.store.replicas.lookup(8)
 	frozen := r.frozen.Load()
 	c.net.Isolate(lead.id%3 + 1)
 	c.net.Isolate((lead.id+1)%3 + 1)
@@ -642,7 +642,7 @@ func TestAMergeInTheLogIsAppliedAfterARestart(t *testing.T) {
 				}
 				lead := c.leader(shard)
 				c.soon("it is committed", func() bool {
-					r := lead.store.lookup(shard)
+					r := lead.store.replicas.lookup(shard)
 					return r.commit.Load() > r.applied.Load()
 				})
 				c.each(func(n *testNode) {
@@ -669,7 +669,7 @@ func TestAMergeInTheLogIsAppliedAfterARestart(t *testing.T) {
 				case "commit":
 					c.until("merged everywhere", func() bool {
 						all := true
-						c.each(func(n *testNode) { all = all && n.store.lookup(8) == nil })
+						c.each(func(n *testNode) { all = all && n.store.replicas.lookup(8) == nil })
 						return all
 					})
 					c.mustGet(7, "x", "1")
@@ -884,7 +884,7 @@ func (w *worldOf) rest(merges, splits, crashes int) {
 					same = false
 					continue
 				}
-				got += s.Desc.String() + fmt.Sprint(s.Stats, n.store.lookup(s.Shard).appliedState().Merges)
+				got += s.Desc.String() + fmt.Sprint(s.Stats, n.store.replicas.lookup(s.Shard).appliedState().Merges)
 			}
 			if want == "" {
 				want = got
@@ -905,5 +905,5 @@ func (w *worldOf) rest(merges, splits, crashes int) {
 		c.idle(n)
 	})
 	w.far.enough(t)
-	t.Logf("%d merges, %d splits, %d crashes, %d rows, %d shards", merges, splits, crashes, len(w.rows), len(c.nodes[1].store.all()))
+	t.Logf("%d merges, %d splits, %d crashes, %d rows, %d shards", merges, splits, crashes, len(w.rows), len(c.nodes[1].store.replicas.all()))
 }

@@ -144,7 +144,7 @@ func (c *cluster) untilMerged(right base.ShardID, wide *base.Descriptor) {
 		all := true
 		c.each(func(n *testNode) {
 			d, ok := n.store.Descriptor(wide.Shard)
-			if !ok || wide.Epoch.Newer(d.Epoch) || n.store.lookup(right) != nil {
+			if !ok || wide.Epoch.Newer(d.Epoch) || n.store.replicas.lookup(right) != nil {
 				all = false
 			}
 		})
@@ -335,7 +335,7 @@ func TestAStoreBehindAMergeAndASplitOfWhatItMadeCatchesUp(t *testing.T) {
 			behind := func() bool {
 				d, ok := slow.store.Descriptor(7)
 				_, right := slow.store.Descriptor(9)
-				return !ok || string(d.End) != "\x02"+at || !right || slow.store.lookup(8) != nil
+				return !ok || string(d.End) != "\x02"+at || !right || slow.store.replicas.lookup(8) != nil
 			}
 			for i := 0; i < 600 && behind(); i++ {
 				c.tick()
@@ -348,7 +348,7 @@ func TestAStoreBehindAMergeAndASplitOfWhatItMadeCatchesUp(t *testing.T) {
 			}
 			if behind() {
 				d, _ := slow.store.Descriptor(7)
-				t.Fatalf("s7 is %v, s8 %v, s9 %v", d, slow.store.lookup(8), slow.store.lookup(9))
+				t.Fatalf("s7 is %v, s8 %v, s9 %v", d, slow.store.replicas.lookup(8), slow.store.replicas.lookup(9))
 			}
 			owner := func(key string) base.ShardID {
 				if key >= at {
@@ -382,7 +382,7 @@ func TestASnapshotDoesNotTakeWhatAMergeInTheLogNeeds(t *testing.T) {
 	c.without()
 	c.until("it has caught up", func() bool {
 		d, ok := slow.store.Descriptor(7)
-		return len(slow.faults) > 0 || ok && string(d.End) == "\x02m" && d.Epoch.Version > 2 && slow.store.serving(9) != nil
+		return len(slow.faults) > 0 || ok && string(d.End) == "\x02m" && d.Epoch.Version > 2 && slow.store.replicas.serving(9) != nil
 	})
 	c.noFaults()
 	c.put(9, "x", "2")
@@ -492,7 +492,7 @@ func TestAReplicaOfAMergedShardStaysWhileTheMergeMayNeedIt(t *testing.T) {
 	if res := c.mergeOutcome("commit", c.commitMerge(c.leader(7), 7, cmd)); res.err != nil {
 		t.Fatal(res.err)
 	}
-	r := slow.store.lookup(8)
+	r := slow.store.replicas.lookup(8)
 	c.until("it asks", func() bool {
 		for _, o := range slow.store.Orphans() {
 			if o.Shard == 8 {
@@ -506,7 +506,7 @@ func TestAReplicaOfAMergedShardStaysWhileTheMergeMayNeedIt(t *testing.T) {
 		t.Fatalf("removed what the merge needs: %v", err)
 	}
 	// Its replica of the left one stops: nothing here comes to the merge any more.
-	slow.store.fault(slow.store.lookup(7), "for the test", nil)
+	slow.store.faults.fault(slow.store.replicas.lookup(7), "for the test", nil)
 	gone := async(func() boundaryResult {
 		return boundaryResult{err: slow.store.RemoveMerged(context.Background(), 8, r.id)}
 	})
@@ -530,13 +530,13 @@ func TestAStoreThatLostTheRightReplicaDoesNotMergeWithoutItsData(t *testing.T) {
 	if c.leader(7) == bad {
 		bad = c.nodes[2]
 	}
-	bad.store.fault(bad.store.lookup(8), "for the test", nil)
+	bad.store.faults.fault(bad.store.replicas.lookup(8), "for the test", nil)
 	res := c.mergeOutcome("commit", c.commitMerge(c.leader(7), 7, cmd))
 	if res.err != nil {
 		t.Fatal(res.err)
 	}
 	c.until("its left replica has stopped", func() bool {
-		_, stopped := bad.store.lookup(7).faultReason()
+		_, stopped := bad.store.replicas.lookup(7).faultReason()
 		return stopped
 	})
 	if d, _ := bad.store.Descriptor(7); string(d.End) != "\x02m" {
@@ -544,7 +544,7 @@ func TestAStoreThatLostTheRightReplicaDoesNotMergeWithoutItsData(t *testing.T) {
 	}
 	c.mustGet(7, "x", "1")
 	c.put(7, "x", "2")
-	if bad.store.lookup(8) == nil {
+	if bad.store.replicas.lookup(8) == nil {
 		t.Fatal("the right replica is gone")
 	}
 }
@@ -557,7 +557,7 @@ func TestSnapshotsOfBeforeAMergeAreRefused(t *testing.T) {
 	n := c.nodes[3]
 	old := map[base.ShardID]*engine.SnapshotMeta{}
 	for _, id := range []base.ShardID{7, 8} {
-		r := c.leader(id).store.lookup(id)
+		r := c.leader(id).store.replicas.lookup(id)
 		old[id] = &engine.SnapshotMeta{
 			Shard: id, From: r.id, To: 3, FromStore: c.leader(id).id, ToStore: 3, RaftTerm: r.lead.Load().term + 5,
 			Desc: r.desc.Load(), Applied: r.appliedState(),
@@ -593,7 +593,7 @@ func TestAFrozenShardThawsHoweverMuchWasMergedBeforeAndBehindIt(t *testing.T) {
 		t.Fatalf("%+v", l.store.Frozen())
 	}
 	c.mustMerge(51, 8, 7)
-	st := c.leader(7).store.lookup(7).appliedState()
+	st := c.leader(7).store.replicas.lookup(7).appliedState()
 	if st.MergesForgotten < cmd.Epoch.Version {
 		t.Fatalf("the merge would be remembered: %+v", st)
 	}
@@ -617,12 +617,12 @@ func TestFrozenTellsForHowLong(t *testing.T) {
 	}
 	lead := c.leader(8)
 	f := lead.store.Frozen()
-	if len(f) != 1 || !f[0].Leads || f[0].For < before.For+50*lead.store.cfg.Tick || lead.store.longestFreeze() != f[0].For {
+	if len(f) != 1 || !f[0].Leads || f[0].For < before.For+50*lead.store.cfg.Tick || lead.store.merges.longestFreeze() != f[0].For {
 		t.Fatalf("%+v, before %+v", f, before)
 	}
 	cut.Store(false)
 	c.untilThawed(8)
-	if f := lead.store.Frozen(); len(f) != 0 || lead.store.longestFreeze() != time.Duration(0) {
+	if f := lead.store.Frozen(); len(f) != 0 || lead.store.merges.longestFreeze() != time.Duration(0) {
 		t.Fatalf("%+v", f)
 	}
 }
@@ -665,7 +665,7 @@ func TestARecoveryKeepsAMergeThatIsInTheLog(t *testing.T) {
 		t.Fatal(err)
 	}
 	wide, _ := n.store.Descriptor(7)
-	if wide.Epoch != res.d.Epoch || n.store.lookup(8) != nil {
+	if wide.Epoch != res.d.Epoch || n.store.replicas.lookup(8) != nil {
 		t.Fatalf("not merged: %s", wide)
 	}
 	if err := c.recover(n, renewed(wide, 3), 100); err != nil {

@@ -162,12 +162,12 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 	reg.MustRegister(newSizeMetrics(s))
 	gauge("log_bytes", "Bytes of all raft logs.", func() float64 { return float64(s.totalLogBytes()) })
 	gauge("replicas", "Replicas on this store.", func() float64 {
-		s.mu.RLock()
-		defer s.mu.RUnlock()
-		return float64(len(s.mu.replicas))
+		s.replicas.RLock()
+		defer s.replicas.RUnlock()
+		return float64(len(s.replicas.byShard))
 	})
 	gauge("frozen_seconds", "For how long the shard that is frozen longest of those led here has been so; 0: none is.",
-		func() float64 { return s.longestFreeze().Seconds() })
+		func() float64 { return s.merges.longestFreeze().Seconds() })
 	gauge("asleep", "Replicas that sleep: they are not ticked.", func() float64 { return float64(s.quiescedReplicas.Load()) })
 	gauge("leaders_without_lease", "Shards led by this store without a lease: their reads cost a round of messages.",
 		func() float64 { return float64(s.leaseless()) })
@@ -224,7 +224,7 @@ func (m *sizeMetrics) Collect(ch chan<- prometheus.Metric) {
 	var count, sum uint64
 	var full, sampled float64
 	limit := m.s.splitLimits().fullBytes()
-	for _, r := range m.s.all() {
+	for _, r := range m.s.replicas.all() {
 		if r.uninitialised() {
 			continue
 		}

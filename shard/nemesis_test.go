@@ -111,8 +111,8 @@ func nemesis(t *testing.T, seed int64) {
 		})
 		c.everywhere(shard, end, "x")
 		c.until("equal applied indexes", func() bool {
-			return c.nodes[1].store.lookup(shard).applied.Load() == c.nodes[2].store.lookup(shard).applied.Load() &&
-				c.nodes[2].store.lookup(shard).applied.Load() == c.nodes[3].store.lookup(shard).applied.Load()
+			return c.nodes[1].store.replicas.lookup(shard).applied.Load() == c.nodes[2].store.replicas.lookup(shard).applied.Load() &&
+				c.nodes[2].store.replicas.lookup(shard).applied.Load() == c.nodes[3].store.replicas.lookup(shard).applied.Load()
 		})
 	}
 	c.until("every request is answered", func() bool { return a.missing() == 0 })
@@ -164,7 +164,7 @@ func sameState(t *testing.T, c *cluster) {
 		}
 	}
 	for _, s := range c.nodes[1].store.Summaries() {
-		a, b := c.nodes[1].store.lookup(s.Desc.Shard), c.nodes[2].store.lookup(s.Desc.Shard)
+		a, b := c.nodes[1].store.replicas.lookup(s.Desc.Shard), c.nodes[2].store.replicas.lookup(s.Desc.Shard)
 		ents := func(r *replica) []raftpb.Entry {
 			first, _ := r.worker.log.Bounds()
 			out, err := r.worker.log.Entries(first, s.Applied+1, 1<<40)
@@ -260,7 +260,7 @@ func newCounters(t *testing.T, seed int64) *counters {
 
 // of returns the shard of a key, as a store knows it.
 func (w *counters) of(n *testNode, key string) (*base.Descriptor, bool) {
-	for _, r := range n.store.all() {
+	for _, r := range n.store.replicas.all() {
 		if d := r.desc.Load(); d != nil && d.Contains(base.UserKey([]byte(key))) {
 			return d, true
 		}
@@ -338,7 +338,7 @@ func (w *counters) act() {
 		if n.store == nil {
 			return
 		}
-		for _, r := range n.store.all() {
+		for _, r := range n.store.replicas.all() {
 			if r.lead.Load().leads && w.rng.IntN(2) == 0 {
 				_ = n.store.requestTransfer(r.shard, 0, func(uint64, error) {})
 			}
@@ -356,7 +356,7 @@ func (w *counters) split(n *testNode) {
 		return
 	}
 	d, ok := w.of(n, w.keys[w.rng.IntN(len(w.keys))].key)
-	if !ok || !n.store.lookup(d.Shard).lead.Load().leads {
+	if !ok || !n.store.replicas.lookup(d.Shard).lead.Load().leads {
 		return
 	}
 	at := base.UserKey([]byte(string(rune('a' + w.rng.IntN(25)))))
@@ -365,7 +365,7 @@ func (w *counters) split(n *testNode) {
 	}
 	side := SplitSide{ID: base.ShardID(w.next), Start: at, Share: 500_000}
 	w.next++
-	n.store.call(n.store.lookup(d.Shard), func(r *replica) {
+	n.store.call(n.store.replicas.lookup(d.Shard), func(r *replica) {
 		n.store.startSplit(r, d.Epoch, []SplitSide{side}, func(*base.Descriptor, []*base.Descriptor, error) {})
 	})
 }
@@ -376,7 +376,7 @@ func (w *counters) move(n *testNode) {
 		return
 	}
 	d, ok := w.of(n, w.keys[w.rng.IntN(len(w.keys))].key)
-	if !ok || !n.store.lookup(d.Shard).lead.Load().leads || isJoint(d) {
+	if !ok || !n.store.replicas.lookup(d.Shard).lead.Load().leads || isJoint(d) {
 		return
 	}
 	var learner, out base.StoreID
@@ -408,7 +408,7 @@ func (w *counters) move(n *testNode) {
 		return
 	}
 	req := &changeRequest{changes: changes, ticks: 3, done: func(*base.Descriptor, error) {}}
-	n.store.call(n.store.lookup(d.Shard), func(r *replica) { n.store.workerOf(r.shard).startChange(r, req) })
+	n.store.call(n.store.replicas.lookup(d.Shard), func(r *replica) { n.store.workerOf(r.shard).startChange(r, req) })
 }
 
 // free returns a store without a replica of a shard, 0 if there is none.
@@ -537,7 +537,7 @@ func (w *counters) end() {
 				return false
 			}
 			c.each(func(n *testNode) {
-				if d, ok := w.of(n, k.key); ok && n.store.lookup(d.Shard).lead.Load().leads {
+				if d, ok := w.of(n, k.key); ok && n.store.replicas.lookup(d.Shard).lead.Load().leads {
 					o := op(wire.OpPut, d.Shard, k.key, strconv.Itoa(k.tried))
 					o.Version = d.Epoch.Version
 					req = c.write(n, o, w.a, time.Minute)
@@ -593,7 +593,7 @@ func TestAShardGrowsFromOneVoterToThreeAndMovesToOtherStores(t *testing.T) {
 		})
 		c.until("not joint", func() bool { return !isJoint(c.desc(7)) })
 		c.removed(7, from)
-		c.until("the old replica is gone", func() bool { return c.nodes[from].store.lookup(7) == nil })
+		c.until("the old replica is gone", func() bool { return c.nodes[from].store.replicas.lookup(7) == nil })
 	}
 	c.shapes(7, "15 next 6: 3v 4v 5v")
 	c.put(7, "end", "x")
@@ -721,7 +721,7 @@ func (m *moves) reconcile() {
 	m.c.each(func(n *testNode) {
 		for _, o := range n.store.Orphans() {
 			ch := make(chan error, 1)
-			busy, err := n.store.removeReplica(o.Shard, o.Replica, d, func(err error) { ch <- err })
+			busy, err := n.store.lifecycle.removeReplica(o.Shard, o.Replica, d, func(err error) { ch <- err })
 			if err != nil && !errors.As(err, new(*ProofError)) {
 				m.c.t.Error(err)
 			}
@@ -735,7 +735,7 @@ func (m *moves) reconcile() {
 					m.c.t.Error(err)
 				}
 			default:
-				r := n.store.lookup(o.Shard)
+				r := n.store.replicas.lookup(o.Shard)
 				m.c.t.Fatalf("the removal of %s from %s does not end: %+v, handed %d, parking %t, faulted %v, reason %s", r, n.id,
 					r.worker, r.applyQueue.bytes.Load(), r.in.parking.Load(), r.faulted.Load(), o.Reason)
 			}
@@ -817,12 +817,12 @@ func (m *moves) finish() {
 func (m *moves) misplaced(lead *testNode, d *base.Descriptor) (wrong string) {
 	m.c.each(func(n *testNode) {
 		rep, listed := d.ReplicaOn(n.id)
-		r := n.store.lookup(7)
+		r := n.store.replicas.lookup(7)
 		if listed != (r != nil) || listed && (r.id != rep.Replica || r.uninitialised()) {
 			st, ok := n.store.Status(7)
 			wrong = fmt.Sprintf("%s, led by %s; %s has one %t: replica %d, log %d to %d, applied %d, faulted %q, progress %+v",
 				d, lead.id, n.id, ok, st.Replica, st.FirstIndex, st.LastIndex, st.Applied, st.Faulted,
-				progressOf(lead.store.lookup(7), lead.store.workerOf(7).now))
+				progressOf(lead.store.replicas.lookup(7), lead.store.workerOf(7).now))
 		}
 	})
 	return wrong
@@ -845,7 +845,7 @@ func (m *moves) caughtUp(d *base.Descriptor) {
 	}
 	for _, r := range d.Replicas {
 		st, _ := c.nodes[r.Store].store.Status(7)
-		rep := c.nodes[r.Store].store.lookup(7)
+		rep := c.nodes[r.Store].store.replicas.lookup(7)
 		c.t.Logf("%s: %+v, in flight %t, still %t, handed %d, level %s, progress %+v, sending %+v, reports %+v", r.Store, st,
 			rep.worker.inflight, rep.worker.parked, rep.applyQueue.bytes.Load(), c.nodes[r.Store].store.space.level(),
 			progressOf(rep, rep.store.workerOf(rep.shard).now), rep.worker.sending, rep.worker.reports)

@@ -25,10 +25,11 @@ type Orphan struct {
 // more than 10 s, that have not heard of a leader for more than two election timeouts, that are frozen for a merge into
 // a shard which is not here, or whose shard has a newer replica on this store. The leader's descriptor then is the
 // proof for RemoveReplica.
-func (d *suspects) Orphans() []Orphan {
+func (s *Store) Orphans() []Orphan { return s.suspects.orphans(s.clock.Boot()) }
+
+func (d *suspects) orphans(now time.Duration) []Orphan {
 	var out []Orphan
-	now := d.store.clock.Boot()
-	for _, r := range d.takeSuspects() {
+	for _, r := range d.take() {
 		if why := d.orphaned(r, now); why != "" {
 			out = append(out, Orphan{Shard: r.shard, Replica: r.id, Desc: r.desc.Load(), Reason: why})
 		}
@@ -39,7 +40,9 @@ func (d *suspects) Orphans() []Orphan {
 // suspects lists the replicas that may be orphans. There are few, while most replicas of a store are quiesced, and
 // whatever can make an orphan of a quiesced replica puts it on this list.
 type suspects struct {
-	store *Store
+	replicas     *replicaTable
+	tick         time.Duration
+	electionTick int
 
 	mu     sync.Mutex
 	list   []*replica
@@ -51,7 +54,7 @@ type suspects struct {
 const fullLookEvery = 32
 
 // silence is the number of ticks without a message of a leader after which a replica is suspect.
-func (d *suspects) silence() int64 { return 2 * int64(d.store.cfg.ElectionTick) }
+func (d *suspects) silence() int64 { return 2 * int64(d.electionTick) }
 
 // add has Orphans look at a replica. It is called after the change that makes the replica suspect, and the replica
 // may be in any state.
@@ -69,9 +72,8 @@ func (d *suspects) isSuspect(r *replica, limit int64) bool {
 	return r.silent.Load() > limit || r.faulted.Load() != nil || r.frozen.Load() != nil || r.newer.Load() || r.uninitialised()
 }
 
-// takeSuspects returns the replicas that may be orphans, by shard. They stay on the list.
-func (d *suspects) takeSuspects() (out []*replica) {
-	s := d.store
+// take returns the replicas that may be orphans, by shard. They stay on the list.
+func (d *suspects) take() (out []*replica) {
 	limit := d.silence()
 	d.mu.Lock()
 	list := d.list
@@ -82,19 +84,19 @@ func (d *suspects) takeSuspects() (out []*replica) {
 	for _, r := range list {
 		r.suspected.Store(false) // before the look, so that a later change puts the replica on the list again
 	}
-	s.mu.RLock()
+	d.replicas.RLock()
 	if all {
 		list = list[:0]
-		for _, r := range s.mu.replicas {
+		for _, r := range d.replicas.byShard {
 			list = append(list, r)
 		}
 	}
 	for _, r := range list {
-		if s.mu.replicas[r.shard] == r && d.isSuspect(r, limit) {
+		if d.replicas.byShard[r.shard] == r && d.isSuspect(r, limit) {
 			out = append(out, r)
 		}
 	}
-	s.mu.RUnlock()
+	d.replicas.RUnlock()
 	for _, r := range out {
 		d.add(r)
 	}
@@ -105,11 +107,10 @@ func (d *suspects) takeSuspects() (out []*replica) {
 // frozenElsewhere reports whether the replica is frozen for a merge into a shard that this store does not have.
 func (d *suspects) frozenElsewhere(r *replica, now time.Duration) bool {
 	f := r.frozen.Load()
-	return f != nil && now-r.born > orphanAge && d.store.lookup(f.Into) == nil
+	return f != nil && now-r.born > orphanAge && d.replicas.lookup(f.Into) == nil
 }
 
 func (d *suspects) orphaned(r *replica, now time.Duration) string {
-	cfg := &d.store.cfg
 	silent := r.silent.Load()
 	why, bad := r.faultReason()
 	switch {
@@ -123,8 +124,8 @@ func (d *suspects) orphaned(r *replica, now time.Duration) string {
 		}
 	case d.frozenElsewhere(r, now):
 		return "frozen, and the shard that it was to be merged into is not on this store"
-	case silent > 2*int64(cfg.ElectionTick) && !r.lead.Load().leads:
-		return fmt.Sprintf("no word from a leader for %s", time.Duration(silent)*cfg.Tick)
+	case silent > d.silence() && !r.lead.Load().leads:
+		return fmt.Sprintf("no word from a leader for %s", time.Duration(silent)*d.tick)
 	}
 	return ""
 }

@@ -73,7 +73,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 		w.store.metrics.dropped("no-address")
 		return
 	}
-	if m.Type == raftpb.MsgApp && len(m.Entries) > 0 && w.store.sparesFull(r, store) {
+	if m.Type == raftpb.MsgApp && len(m.Entries) > 0 && w.store.space.sparesFull(r, store) {
 		return // a full disk drops them; raft offers them again with each answer to a heartbeat
 	}
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
@@ -157,7 +157,7 @@ type heldNotices struct {
 // place.
 func (o *outbox) holdNotices(r *replica, msgs []raftpb.Message, committed []raftpb.Entry) []raftpb.Message {
 	rw := &r.worker
-	if o.w.store.cfg.CommitNotice <= 0 || !rw.leads || !plain(committed) || o.w.holds.has(r) || o.w.store.watched(r) {
+	if o.w.store.cfg.CommitNotice <= 0 || !rw.leads || !plain(committed) || o.w.holds.has(r) || o.w.store.feeds.watched(r) {
 		return msgs
 	}
 	_, last := rw.log.Bounds()

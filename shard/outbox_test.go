@@ -29,7 +29,7 @@ func noticing(t *testing.T, notice time.Duration) (c *cluster, lead *testNode, s
 		}
 	})
 	w := lead.store.workerOf(7)
-	w.out.sendNotices(lead.store.lookup(7)) // what the set-up has left
+	w.out.sendNotices(lead.store.replicas.lookup(7)) // what the set-up has left
 	lead.store.pool.Enqueue(w.control)
 	c.drain()
 	*sent = nil
@@ -56,7 +56,7 @@ func TestTheNextWriteTellsOfTheCommitOfTheOneBefore(t *testing.T) {
 	if notices, appends := countNotices(*sent); notices > 0 || appends != 10 {
 		t.Fatalf("%d notices, %d appends for 5 writes", notices, appends)
 	}
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	if len(r.worker.notices) != 2 || !r.hasNotices.Load() {
 		t.Fatalf("%d notices are held", len(r.worker.notices))
 	}
@@ -75,13 +75,13 @@ func TestTheNextWriteTellsOfTheCommitOfTheOneBefore(t *testing.T) {
 func TestAHeartbeatTellsOfTheCommitInTheNoticesPlace(t *testing.T) {
 	c, lead, sent := noticing(t, time.Hour)
 	c.put(7, "k", "v")
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	if len(r.worker.notices) != 2 {
 		t.Fatalf("%d notices are held", len(r.worker.notices))
 	}
 	c.until("the followers have applied it", func() bool {
 		all := true
-		c.each(func(n *testNode) { all = all && n.store.lookup(7).applied.Load() == r.applied.Load() })
+		c.each(func(n *testNode) { all = all && n.store.replicas.lookup(7).applied.Load() == r.applied.Load() })
 		return all
 	})
 	if notices, appends := countNotices(*sent); notices != 0 || appends != 2 {
@@ -100,7 +100,7 @@ func TestWhoAsksGetsTheNoticeThatAHeartbeatHasSaid(t *testing.T) {
 	c, lead, sent := noticing(t, time.Hour)
 	c.put(7, "k", "v")
 	*sent = nil
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	for _, n := range r.worker.notices {
 		lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: n.To, Term: n.Term, Commit: n.Commit})
 	}
@@ -117,7 +117,7 @@ func TestWhoAsksGetsTheNoticeThatAHeartbeatHasSaid(t *testing.T) {
 func TestTheCommitOfEntriesThatAreNotSeenYetIsToldAtOnce(t *testing.T) {
 	c, lead, _ := noticing(t, time.Hour)
 	c.put(7, "k", "v")
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	w := lead.store.workerOf(7)
 	held := r.worker.notices[0].Message
 	h := wire.EntryHeader{Kind: wire.EntryData, Count: 1, Stamp: 1}
@@ -135,7 +135,7 @@ func TestTheCommitOfEntriesThatAreNotSeenYetIsToldAtOnce(t *testing.T) {
 func TestAHeartbeatWithAnEarlierCommitLeavesTheNoticeHeld(t *testing.T) {
 	c, lead, _ := noticing(t, time.Hour)
 	c.put(7, "k", "v")
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	held := r.worker.notices[0]
 	lead.store.workerOf(7).out.dropNotice(r, &raftpb.Message{Type: raftpb.MsgHeartbeat, To: held.To, Term: held.Term, Commit: held.Commit - 1})
 	if len(r.worker.notices) != 2 {
@@ -163,21 +163,21 @@ func TestTheCommitOfABoundaryIsToldAtOnce(t *testing.T) {
 	c, lead, sent := noticing(t, testNotice)
 	c.put(7, "k", "v")
 	*sent = nil
-	lead.store.call(lead.store.lookup(7), func(r *replica) {
+	lead.store.call(lead.store.replicas.lookup(7), func(r *replica) {
 		if err := r.worker.rn.Propose(nil); err != nil {
 			t.Error(err)
 		}
 	})
-	index := lead.store.lookup(7).applied.Load() + 1
+	index := lead.store.replicas.lookup(7).applied.Load() + 1
 	c.until("the entry is applied everywhere", func() bool {
 		all := true
-		c.each(func(n *testNode) { all = all && n.store.lookup(7).applied.Load() >= index })
+		c.each(func(n *testNode) { all = all && n.store.replicas.lookup(7).applied.Load() >= index })
 		return all
 	})
 	if notices, appends := countNotices(*sent); notices != 2 || appends != 2 {
 		t.Fatalf("%d notices, %d appends", notices, appends)
 	}
-	if lead.store.lookup(7).hasNotices.Load() {
+	if lead.store.replicas.lookup(7).hasNotices.Load() {
 		t.Fatal("the notice before it is still held")
 	}
 }
@@ -185,7 +185,7 @@ func TestTheCommitOfABoundaryIsToldAtOnce(t *testing.T) {
 func TestANoticeThatItsLeaderOutlivesIsNotSent(t *testing.T) {
 	c, lead, sent := noticing(t, testNotice)
 	c.put(7, "k", "v")
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	r.worker.term++ // as if raft had gone on
 	*sent = nil
 	lead.store.workerOf(7).out.sendNotices(r)
@@ -308,7 +308,7 @@ func (s *shipper) carry(req SnapshotRequest) error {
 	if s.down != nil && s.down() {
 		return errStoreDown
 	}
-	to.store.installSnapshot(m, st, req.Done)
+	to.store.installs.installSnapshot(m, st, req.Done)
 	return nil
 }
 
@@ -394,7 +394,7 @@ func (c *cluster) changed(shard base.ShardID, changes ...ReplicaChange) *base.De
 		if n == nil {
 			if n = c.leader(shard); n != nil {
 				req := &changeRequest{changes: changes, ticks: 3, done: func(d *base.Descriptor, err error) { ch <- result{d, err} }}
-				n.store.call(n.store.lookup(shard), func(r *replica) { n.store.workerOf(shard).startChange(r, req) })
+				n.store.call(n.store.replicas.lookup(shard), func(r *replica) { n.store.workerOf(shard).startChange(r, req) })
 			}
 		}
 		return false
@@ -416,12 +416,12 @@ func (c *cluster) learner(shard base.ShardID, on base.StoreID) *replica {
 	c.t.Helper()
 	c.changed(shard, ReplicaChange{Op: AddLearner, Store: on})
 	c.initialised(shard, on)
-	return c.nodes[on].store.lookup(shard)
+	return c.nodes[on].store.replicas.lookup(shard)
 }
 
 func (c *cluster) initialised(shard base.ShardID, on base.StoreID) {
 	c.t.Helper()
-	c.until(fmt.Sprintf("%s on %s", shard, on), func() bool { return c.nodes[on].store.serving(shard) != nil })
+	c.until(fmt.Sprintf("%s on %s", shard, on), func() bool { return c.nodes[on].store.replicas.serving(shard) != nil })
 }
 
 // pass lets time pass without a tick.

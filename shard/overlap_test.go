@@ -101,14 +101,14 @@ func TestAWriteIsAnsweredWhileALaterOneSyncs(t *testing.T) {
 func TestALeaderCountsItsOwnEntriesOnceTheyAreDurable(t *testing.T) {
 	c, lead := overlapCluster(t, twoSyncs)
 	c.stop(c.nodes[3])
-	r, sent := lead.store.lookup(7), lead.record()
+	r, sent := lead.store.replicas.lookup(7), lead.record()
 	durable := r.commit.Load()
 	release, a := c.holdSyncs(lead), newAnswers(t)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.settleBut(lead)
 	lead.store.workers[0].peek(func() { lead.store.workers[0].heartbeatNow(r, 2) })
 	c.settleBut(lead)
-	if got := c.nodes[2].store.lookup(7).lastIndexInLog(); got != durable+1 {
+	if got := c.nodes[2].store.replicas.lookup(7).lastIndexInLog(); got != durable+1 {
 		t.Fatalf("the follower's log ends at %d, want %d", got, durable+1)
 	}
 	if got := r.commit.Load(); got != durable || a.missing() != 1 {
@@ -135,7 +135,7 @@ func TestAFollowerAcknowledgesAndAppliesOnlyWhatItHasSynced(t *testing.T) {
 		t.Run(fmt.Sprint("crash ", crash), func(t *testing.T) {
 			c, lead := overlapCluster(t, twoSyncs)
 			n, a := c.nodes[2], newAnswers(t)
-			r, sent := n.store.lookup(7), n.record()
+			r, sent := n.store.replicas.lookup(7), n.record()
 			durable := r.lastIndexInLog()
 			release := c.holdSyncs(n)
 			for _, v := range []string{"2", "3"} {
@@ -188,7 +188,7 @@ func TestAnOnlyVoterServesReadsWhileItsWriteSyncs(t *testing.T) {
 	}
 	release()
 	c.settle()
-	if r := n.store.lookup(7); a.missing() > 0 || r.commit.Load() != r.lastIndexInLog() {
+	if r := n.store.replicas.lookup(7); a.missing() > 0 || r.commit.Load() != r.lastIndexInLog() {
 		t.Errorf("after the sync %d wait, and the commit index is %d of %d", a.missing(), r.commit.Load(), r.lastIndexInLog())
 	}
 }
@@ -196,13 +196,13 @@ func TestAnOnlyVoterServesReadsWhileItsWriteSyncs(t *testing.T) {
 // Rule R1. If later writes passed the call, a busy group would never be without a sync, and the call would never run.
 func TestWhatIsRareWaitsForTheSyncsAndWritesWaitBehindIt(t *testing.T) {
 	c, lead := overlapCluster(t, twoSyncs)
-	r, a := lead.store.lookup(7), newAnswers(t)
+	r, a := lead.store.replicas.lookup(7), newAnswers(t)
 	release := c.holdSyncs(lead)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), a, 0)
 	c.drain()
 	last, called := r.lastIndexInLog(), false
 	lead.store.call(r, func(r *replica) {
-		if called = true; r.worker.underWay() || r.lastIndexInLog() != last {
+		if called = true; r.worker.readyInFlight() || r.lastIndexInLog() != last {
 			t.Errorf("called with the log at %d, want %d and durable", r.lastIndexInLog(), last)
 		}
 	})
@@ -219,7 +219,7 @@ func TestWhatIsRareWaitsForTheSyncsAndWritesWaitBehindIt(t *testing.T) {
 func TestALaterTermWaitsForTheSyncsOfTheGroup(t *testing.T) {
 	c, lead := overlapCluster(t, twoSyncs)
 	n := c.nodes[2]
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	release := c.holdSyncs(n)
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), newAnswers(t), 0)
 	c.settleBut(n)
@@ -247,7 +247,7 @@ func TestASyncThatLastsATickEndsTheOverlap(t *testing.T) {
 	c.settleBut(n)
 	answers := func() bool {
 		sent, w := n.record(), lead.store.workers[0]
-		w.peek(func() { w.heartbeatNow(lead.store.lookup(8), n.id) })
+		w.peek(func() { w.heartbeatNow(lead.store.replicas.lookup(8), n.id) })
 		c.settleBut(n)
 		return len(*sent) > 0
 	}

@@ -66,7 +66,7 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 	now := s.clock.Boot()
 	for i := range reqs {
 		req := &reqs[i]
-		r := s.serving(req.Shard)
+		r := s.replicas.serving(req.Shard)
 		if r == nil {
 			var op wire.Op
 			_, _, _ = wire.DecodeOp(req.Raw, &op) // if it does not decode it has no key
@@ -112,7 +112,7 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	if !r.serves(&op, req.Version) {
 		return r.mismatchOf(&op), false
 	}
-	if a, ok := s.refuseForSpace(r, &op); !ok {
+	if a, ok := s.space.refuseWrite(r, &op); !ok {
 		return a, false
 	}
 	if a, ok := r.refuseForSize(&op, now); !ok {
@@ -120,7 +120,7 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	}
 	req.Deadline = s.deadline(req.Deadline, now)
 	if !admitted && s.admissions.limiting.Load() {
-		if a, ok, taken := s.holdBack(r, &op, req, now); taken {
+		if a, ok, taken := s.admissions.holdBack(r, &op, req, now); taken {
 			return a, ok
 		}
 	}
@@ -152,7 +152,7 @@ func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wi
 		return r.notLeader(), false
 	}
 	if r.frozen.Load() != nil {
-		return s.frozenAnswer(), false
+		return s.merges.frozenAnswer(), false
 	}
 	if s.stalled.Load() {
 		// The write would wait here for its deadline, while another replica leads already or soon will (L2).
@@ -248,7 +248,7 @@ func (w *worker) propose(r *replica) {
 		return
 	}
 	if r.frozen.Load() != nil {
-		r.refuseWrites(s.frozenAnswer())
+		r.refuseWrites(s.merges.frozenAnswer())
 		return
 	}
 	if rw.freezing {

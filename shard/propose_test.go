@@ -285,9 +285,9 @@ func TestAReadWaitsUntilWhatWasCommittedBeforeItIsApplied(t *testing.T) {
 	r := c.readIndex(lead, 7, a, time.Hour)
 	late := c.readIndex(lead, 7, a, 200*time.Millisecond)
 	c.settle()
-	if a.missing() != 3 || lead.store.lookup(7).commit.Load() <= lead.store.lookup(7).applied.Load() {
+	if a.missing() != 3 || lead.store.replicas.lookup(7).commit.Load() <= lead.store.replicas.lookup(7).applied.Load() {
 		t.Fatalf("%d requests wait at commit %d, applied %d", a.missing(),
-			lead.store.lookup(7).commit.Load(), lead.store.lookup(7).applied.Load())
+			lead.store.replicas.lookup(7).commit.Load(), lead.store.replicas.lookup(7).applied.Load())
 	}
 	for range 3 {
 		c.tick()

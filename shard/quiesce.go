@@ -77,7 +77,7 @@ func (w *worker) wakeUnlessDone(r *replica) {
 	if rw.disposed {
 		return
 	}
-	if rw.underWay() || rw.parked || r.uninitialised() || !w.mayQuiesce(r) {
+	if rw.readyInFlight() || rw.parked || r.uninitialised() || !w.mayQuiesce(r) {
 		w.wake(r)
 		return
 	}
@@ -90,7 +90,7 @@ func (w *worker) tryQuiesce(r *replica) {
 	if w.store.live == nil {
 		return
 	}
-	if rw.underWay() || rw.parked || rw.disposed || r.uninitialised() {
+	if rw.readyInFlight() || rw.parked || rw.disposed || r.uninitialised() {
 		rw.slowTicks = false
 		return
 	}
@@ -203,7 +203,7 @@ func (w *worker) leaderMayQuiesce(r *replica, st *raft.BasicStatus) bool {
 		}
 		stamp := rw.leading.stampOf(rid)
 		behind = stamp.epoch != held.Epoch || !pr.RecentActive ||
-			(stamp.commit != st.Commit || pr.Match != last) && !w.store.sparesFull(r, r.storeOf(rid))
+			(stamp.commit != st.Commit || pr.Match != last) && !w.store.space.sparesFull(r, r.storeOf(rid))
 	})
 	return !behind
 }
@@ -275,7 +275,7 @@ func (w *worker) tick(ticks int) {
 		}
 		if r.lead.Load().leads {
 			r.silent.Store(0)
-		} else if r.silent.Add(int64(ticks)) > w.store.silence() {
+		} else if r.silent.Add(int64(ticks)) > w.store.suspects.silence() {
 			w.store.suspects.add(r)
 		}
 		r.worker.ticks = min(r.worker.ticks+ticks, limit)

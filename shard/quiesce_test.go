@@ -37,7 +37,7 @@ func TestALeaderThatIsAwakeBeatsForAStoreThatIsBackAtOnce(t *testing.T) {
 	})
 	lead.store.Unreachable(7, 1, 2)
 	write()
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	r.worker.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if id == 2 && (pr.State != tracker.StateProbe || !pr.IsPaused()) {
 			t.Fatalf("the follower is in %s, paused %t", pr.State, pr.IsPaused())
@@ -53,7 +53,7 @@ func TestALeaderThatIsAwakeBeatsForAStoreThatIsBackAtOnce(t *testing.T) {
 	if s := lead.live.Held(2); s == nil || s.Until <= lead.Boot() {
 		t.Fatal("the store does not support the leader's")
 	}
-	if got, want := two.store.lookup(7).applied.Load(), r.applied.Load(); got != want {
+	if got, want := two.store.replicas.lookup(7).applied.Load(), r.applied.Load(); got != want {
 		t.Errorf("it has applied %d of %d", got, want)
 	}
 }
@@ -62,7 +62,7 @@ func TestALeaderThatIsAwakeBeatsForAStoreThatIsBackAtOnce(t *testing.T) {
 func (c *cluster) asleep(shard base.ShardID) bool {
 	all := true
 	c.each(func(n *testNode) {
-		if r := n.store.lookup(shard); r != nil {
+		if r := n.store.replicas.lookup(shard); r != nil {
 			all = all && r.quiesced.Load()
 		}
 	})
@@ -126,7 +126,7 @@ func TestAFollowerThatSleepsBeforeItsCommitNoticeKeepsItsEntriesCached(t *testin
 		for range 4 {
 			c.tick()
 			c.each(func(n *testNode) {
-				r := n.store.lookup(7)
+				r := n.store.replicas.lookup(7)
 				if !r.quiesced.Load() || r.applied.Load() == r.lastIndexInLog() {
 					return
 				}
@@ -216,7 +216,7 @@ func TestAFollowerThatLivesAndLagsKeepsItsLeaderAwake(t *testing.T) {
 	c.put(7, "a", "2")
 	for range 60 {
 		c.tick()
-		if lead.store.lookup(7).quiesced.Load() {
+		if lead.store.replicas.lookup(7).quiesced.Load() {
 			t.Fatal("the leader sleeps while a follower lacks an entry")
 		}
 	}
@@ -347,7 +347,7 @@ func TestAReplicaThatMissedItsRemovalDoesNotSleepForEver(t *testing.T) {
 	for range 3 {
 		c.tick()
 	}
-	if n := c.nodes[gone]; n.store.lookup(7).activeGrant(n.Boot()) != nil {
+	if n := c.nodes[gone]; n.store.replicas.lookup(7).activeGrant(n.Boot()) != nil {
 		t.Error("its leader's store does not tell it that it owes nothing any more")
 	}
 	c.until("it asks", func() bool { return len(c.nodes[gone].store.Orphans()) > 0 })
@@ -359,24 +359,24 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3, 4))
 	lead := c.leased(7)
 	gone := c.nodes[lead.id%4+1]
-	id := gone.store.lookup(7).id
+	id := gone.store.replicas.lookup(7).id
 	g := liveness.Group{Shard: 7, Term: c.termOf(lead, 7), Follower: id}
 	c.mustChange(7, ReplicaChange{Op: Demote, Store: gone.id})
 	c.until("the joint configuration is left", func() bool { return !isJoint(c.desc(7)) })
 	if !lead.store.Leads(g) {
 		t.Fatal("it does not lead its learner")
 	}
-	listed := lead.store.lookup(7).desc.Load()
+	listed := lead.store.replicas.lookup(7).desc.Load()
 	c.each(func(n *testNode) { n.filter(func(m *wire.RaftMessage) bool { return m.ToStore != gone.id }) })
 	gone.deaf = true
 	c.mustChange(7, ReplicaChange{Op: Remove, Store: gone.id})
 	for range 5 {
 		c.tick()
 	}
-	if gone.store.lookup(7).activeGrant(gone.Boot()) == nil {
+	if gone.store.replicas.lookup(7).activeGrant(gone.Boot()) == nil {
 		t.Fatal("it has heard of its removal")
 	}
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	if d := r.leaseDesc.Load(); lead.store.Leads(g) || d != r.desc.Load() {
 		t.Fatalf("it leads what it has removed; it goes by %s", d)
 	}
@@ -411,7 +411,7 @@ func TestARemovedReplicaThatFollowsAnOldMessageWakesAgain(t *testing.T) {
 	c.until("it looks for proof", func() bool { return len(n.store.Orphans()) > 0 })
 	old := raftpb.Message{Type: raftpb.MsgHeartbeat, Term: c.termOf(lead, 7)}
 	n.store.Step([]wire.RaftMessage{msgBetween(7, lead.id, gone, old)})
-	c.until("it sleeps", func() bool { return n.store.lookup(7).quiesced.Load() })
+	c.until("it sleeps", func() bool { return n.store.replicas.lookup(7).quiesced.Load() })
 	c.until("it looks for proof again", func() bool { return len(n.store.Orphans()) > 0 })
 }
 
@@ -425,8 +425,8 @@ func TestALeaderIsToldOfEachStoreThatTakesPart(t *testing.T) {
 	}
 	c.net.HealAll()
 	c.until("store 3 is counted again", func() bool {
-		l, s := lead.store.lookup(7).lease.Load(), lead.live.Held(3)
-		return l != nil && s != nil && s.Until > lead.Boot() && lead.store.lookup(7).counts(3, s.Epoch)
+		l, s := lead.store.replicas.lookup(7).lease.Load(), lead.live.Held(3)
+		return l != nil && s != nil && s.Until > lead.Boot() && lead.store.replicas.lookup(7).counts(3, s.Epoch)
 	})
 	c.untilAsleep(7)
 	if n := c.leader(7); n != lead {
@@ -441,9 +441,9 @@ func TestSleepersOverTheStoresCapAreWokenToCutTheirLogs(t *testing.T) {
 	c.fill(7, 12<<10)
 	c.untilAsleep(7)
 	n := c.nodes[1]
-	before := n.store.lookup(7).logBytes()
+	before := n.store.replicas.lookup(7).logBytes()
 	n.store.cfg.Compaction.StoreCapBytes = before / 2
-	c.until("the log of the sleeper is cut", func() bool { return n.store.lookup(7).logBytes() < before })
+	c.until("the log of the sleeper is cut", func() bool { return n.store.replicas.lookup(7).logBytes() < before })
 }
 
 func TestSleepersWhoseLogsCannotBeCutSleepOnOverTheStoresCap(t *testing.T) {
@@ -452,9 +452,9 @@ func TestSleepersWhoseLogsCannotBeCutSleepOnOverTheStoresCap(t *testing.T) {
 	c.fill(7, 12<<10)
 	n := c.nodes[1]
 	c.untilAsleep(7)
-	rw := &n.store.lookup(7).worker
-	rw.history.reset(n.store.lookup(7).applied.Load(), rw.conf) // as after a restart: which configuration they had is not known
-	before := n.store.lookup(7).logBytes()
+	rw := &n.store.replicas.lookup(7).worker
+	rw.history.reset(n.store.replicas.lookup(7).applied.Load(), rw.conf) // as after a restart: which configuration they had is not known
+	before := n.store.replicas.lookup(7).logBytes()
 	n.store.cfg.Compaction.StoreCapBytes = before * 3 / 4
 	for range 20 {
 		c.tick()
@@ -466,7 +466,7 @@ func TestSleepersWhoseLogsCannotBeCutSleepOnOverTheStoresCap(t *testing.T) {
 		t.Fatalf("%d bytes are not over the cap of %d", before, w.logs.logLevel)
 	}
 	n.store.cfg.Compaction.StoreCapBytes = before / 4 // now all of them go
-	c.until("its log is cut", func() bool { return n.store.lookup(7).logBytes() < before })
+	c.until("its log is cut", func() bool { return n.store.replicas.lookup(7).logBytes() < before })
 }
 
 func TestProgressWakesNobodyAndKnowsWhoIsThere(t *testing.T) {
@@ -475,7 +475,7 @@ func TestProgressWakesNobodyAndKnowsWhoIsThere(t *testing.T) {
 	look := func() (out []Progress) {
 		ch := make(chan []Progress, 1)
 		w := lead.store.workerOf(7)
-		w.peek(func() { ch <- progressOf(lead.store.lookup(7), w.now) })
+		w.peek(func() { ch <- progressOf(lead.store.replicas.lookup(7), w.now) })
 		c.settle()
 		return <-ch
 	}
@@ -511,7 +511,7 @@ func TestPausedAndStalledLeadersDoNotSleepOnTheirLeaderships(t *testing.T) {
 func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.untilAsleep(7)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	for _, stores := range [][]base.StoreID{{2, 3}, {3, 2}, {2, 0}} {
 		stamps := r.worker.leading.stamps
 		for i := range stamps {
@@ -521,7 +521,7 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 		}
 		for _, store := range stores {
 			if store == 0 {
-				lead.store.wakeQuiesced()
+				lead.store.peerStores.wakeQuiesced()
 			} else {
 				lead.store.OnSupport(store, 0, false)
 			}
@@ -576,7 +576,7 @@ func isBeat(m *wire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat
 func (c *cluster) rests(shard base.ShardID) bool {
 	all := true
 	c.each(func(n *testNode) {
-		if r := n.store.lookup(shard); r != nil {
+		if r := n.store.replicas.lookup(shard); r != nil {
 			all = all && r.worker.slowTicks
 		}
 	})
@@ -608,7 +608,7 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 	for range ticks {
 		c.tick()
 		c.each(func(n *testNode) {
-			if n.store.lookup(7).quiesced.Load() {
+			if n.store.replicas.lookup(7).quiesced.Load() {
 				t.Fatalf("it sleeps at %s", n.id)
 			}
 		})
@@ -628,7 +628,7 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 // Most of what a tick costs is the look at the replica.
 func TestAGroupThatRestsIsSeldomLookedAt(t *testing.T) {
 	c, lead := restingShard(t)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	visits, last := 0, r.worker.visited
 	const ticks = 200
 	for range ticks {
@@ -646,7 +646,7 @@ func TestAGroupThatRestsIsSeldomLookedAt(t *testing.T) {
 // Rule V9.
 func TestAnEventMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 	c, lead := restingShard(t)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	w := lead.store.workerOf(7)
 	c.until("its beat is far", func() bool { return w.turnOf(r)%slowHeartbeatEvery == 1 && r.worker.slowTicks })
 	beats := c.count(isBeat)
@@ -708,7 +708,7 @@ func TestAnIgnoredVoteMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 	for turn := range 3 {
 		c.until("it rests", func() bool { return c.rests(7) })
 		w := lead.store.workerOf(7)
-		c.until("its beat is far", func() bool { return w.turnOf(lead.store.lookup(7))%slowHeartbeatEvery == 1 })
+		c.until("its beat is far", func() bool { return w.turnOf(lead.store.replicas.lookup(7))%slowHeartbeatEvery == 1 })
 		beats := c.count(isBeat)
 		lead.store.Step([]wire.RaftMessage{msgBetween(7, 2, 1, raftpb.Message{
 			Type: raftpb.MsgPreVote, Term: c.termOf(lead, 7) + 1, Index: 1000, LogTerm: 1,
@@ -756,7 +756,7 @@ func TestALeaderThatRestsStepsDownWhenItsQuorumIsGone(t *testing.T) {
 	c, lead := restingShard(t)
 	c.net.Isolate(1)
 	ticks := 0
-	c.until("it leads no more", func() bool { ticks++; return !lead.store.lookup(7).worker.leads })
+	c.until("it leads no more", func() bool { ticks++; return !lead.store.replicas.lookup(7).worker.leads })
 	if limit := 4 * lead.store.cfg.ElectionTick; ticks > limit {
 		t.Fatalf("after %d ticks, want at most %d", ticks, limit)
 	}
@@ -855,7 +855,7 @@ func TestOrphansAreFoundWithoutALookAtAllReplicas(t *testing.T) {
 	for s.suspects.rounds%fullLookEvery != 1 {
 		s.Orphans() // the next look at all is far away
 	}
-	r := s.lookup(7)
+	r := s.replicas.lookup(7)
 	r.newer.Store(true)
 	for range fullLookEvery - 1 {
 		if o := s.Orphans(); len(o) > 0 {
@@ -887,7 +887,7 @@ func TestAFaultedReplicaIsAnOrphanAtOnce(t *testing.T) {
 	for s.suspects.rounds%fullLookEvery != 1 {
 		s.Orphans()
 	}
-	s.fault(s.lookup(7), "for the test", nil)
+	s.faults.fault(s.replicas.lookup(7), "for the test", nil)
 	if o := s.Orphans(); len(o) != 1 {
 		t.Fatalf("%d orphans", len(o))
 	}

@@ -59,7 +59,7 @@ func (s *Store) ReadIndex(reqs []ReadRequest) {
 	now := s.clock.Boot()
 	for i := range reqs {
 		req := &reqs[i]
-		r := s.serving(req.Shard)
+		r := s.replicas.serving(req.Shard)
 		if r == nil {
 			a := s.absent(req.Key, req.End)
 			a.Req = req.Req
@@ -122,7 +122,7 @@ func (r *replica) queueRead(req *ReadRequest, now time.Duration, leased bool) (w
 		return r.notLeader(), false
 	}
 	if r.frozen.Load() != nil {
-		return s.frozenAnswer(), false
+		return s.merges.frozenAnswer(), false
 	}
 	// The store bounds the reads itself, since raft keeps them without limit before the first commit of a term (R5).
 	if a, ok := r.countRead(); !ok {
@@ -194,7 +194,7 @@ func (w *worker) askIndex(r *replica) {
 		return
 	}
 	if r.frozen.Load() != nil {
-		r.refuseReads(w.store.frozenAnswer())
+		r.refuseReads(w.store.merges.frozenAnswer())
 		return
 	}
 	if index, ok := r.leaseIndex(); ok { // the lease was renewed while the reads waited
@@ -316,7 +316,7 @@ func (r *replica) readyReads(reqs []ReadRequest) {
 		return
 	}
 	if r.frozen.Load() != nil { // the freeze is published before the applied index that releases the reads
-		r.completeReads(reqs, r.store.frozenAnswer())
+		r.completeReads(reqs, r.store.merges.frozenAnswer())
 		return
 	}
 	r.store.metrics.readyReads.Add(float64(len(reqs)))
@@ -392,7 +392,7 @@ const maxScanBytes = 4 << 20
 func (s *Store) Read(op *wire.Op, buf []byte) []byte { return s.read(op, buf, PageEnd{}) }
 
 func (s *Store) read(op *wire.Op, buf []byte, end PageEnd) []byte {
-	r := s.serving(op.Shard)
+	r := s.replicas.serving(op.Shard)
 	if r == nil {
 		return appendAnswer(buf, op, 0, s.absentFor(op))
 	}
@@ -429,7 +429,7 @@ func (s *Store) ReadNow(op *wire.Op, buf []byte, now time.Duration) ([]byte, boo
 	if op.Code != wire.OpGet || s.live == nil {
 		return buf, false
 	}
-	r := s.serving(op.Shard)
+	r := s.replicas.serving(op.Shard)
 	if r == nil {
 		return buf, false
 	}
@@ -519,9 +519,9 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 	case r.dataGoing.Load(): // checked after the look-up, which may have found the data gone or replaced
 		return appendAnswer(buf[:at], op, a.Version, r.notLeader())
 	case r.frozen.Load() != nil: // checked after the look-up, since L may have owned the range by then
-		return appendAnswer(buf[:at], op, a.Version, s.frozenAnswer())
+		return appendAnswer(buf[:at], op, a.Version, s.merges.frozenAnswer())
 	case err != nil:
-		s.damaged(r, err)
+		s.faults.damaged(r, err)
 		return appendAnswer(buf[:at], op, a.Version, answerText(wire.Failed, "read: "+err.Error()))
 	case !r.serves(op, before.version):
 		return appendAnswer(buf[:at], op, a.Version, r.mismatchOf(op))
@@ -569,7 +569,7 @@ func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
 	}
 	if r.frozen.Load() != nil {
 		_ = it.Close()
-		return appendAnswer(buf[:at], op, d.Epoch.Version, s.frozenAnswer())
+		return appendAnswer(buf[:at], op, d.Epoch.Version, s.merges.frozenAnswer())
 	}
 	if !r.serves(op, before.version) {
 		_ = it.Close()
@@ -605,7 +605,7 @@ func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
 		return appendAnswer(buf[:at], op, d.Epoch.Version, answerText(wire.TimedOut, "scan: "+err.Error()))
 	}
 	if err != nil {
-		s.damaged(r, err)
+		s.faults.damaged(r, err)
 		return appendAnswer(buf[:at], op, d.Epoch.Version, answerText(wire.Failed, "scan: "+err.Error()))
 	}
 	if more {
@@ -652,7 +652,7 @@ func (s *Store) pageBytes(asked uint32) int {
 
 // Descriptor returns the published descriptor of a shard that has an initialised replica here.
 func (s *Store) Descriptor(shard base.ShardID) (*base.Descriptor, bool) {
-	r := s.serving(shard)
+	r := s.replicas.serving(shard)
 	if r == nil {
 		return nil, false
 	}

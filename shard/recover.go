@@ -52,6 +52,10 @@ const recoverPause = 10 * time.Millisecond
 // log holds a split or a merge behind that, the range has changed, and the caller has to plan again. Recover returns
 // nil once the result is durable and the replica campaigns, or if it was done before. Errors: *RecoverError,
 // *NotFoundError, ErrStopping, the engine's, or ctx's; after ctx's it may still happen.
+func (s *Store) Recover(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
+	return s.lifecycle.Recover(ctx, id, d, version, term)
+}
+
 func (l *lifecycle) Recover(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
 	if d == nil {
 		return &RecoverError{Replica: id, Reason: "no descriptor is given"}
@@ -61,8 +65,8 @@ func (l *lifecycle) Recover(ctx context.Context, id base.ReplicaID, d *base.Desc
 
 // Settle takes the log of a replica for committed and returns once all of it is applied. It is the first half of
 // Recover and has its errors.
-func (l *lifecycle) Settle(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	return l.recover(ctx, &renewal{shard: shard, id: id})
+func (s *Store) Settle(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
+	return s.lifecycle.recover(ctx, &renewal{shard: shard, id: id})
 }
 
 func (l *lifecycle) recover(ctx context.Context, want *renewal) error {
@@ -129,10 +133,10 @@ func (l *lifecycle) recoverStep(want *renewal, done func(again bool, err error))
 	step := *want
 	in := &step
 	in.op = newBoundary(func(err error) { done(in.again, err) }, nil, in.shard)
-	s.mu.Lock()
-	r, other := s.mu.replicas[in.shard], l.conflictLocked(in.op)
+	s.replicas.Lock()
+	r, other := s.replicas.byShard[in.shard], l.conflictLocked(in.op)
 	switch {
-	case s.mu.stopped:
+	case s.replicas.stopped:
 		err = ErrStopping
 	case other != nil:
 		busy = other.ended
@@ -146,7 +150,7 @@ func (l *lifecycle) recoverStep(want *renewal, done func(again bool, err error))
 		in.r = r
 		l.reserveLocked(in.op)
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	if busy != nil || err != nil {
 		return busy, err
 	}
@@ -220,7 +224,7 @@ func (l *lifecycle) renew(in *renewal) {
 
 // mayMerge reports whether a local replica of L has entries to apply that may contain the merge that a freeze is for.
 func (l *lifecycle) mayMerge(f *engine.Freeze) bool {
-	left := l.store.serving(f.Into)
+	left := l.store.replicas.serving(f.Into)
 	if left == nil || !l.awaitsMerge(f) {
 		return false
 	}
@@ -323,7 +327,7 @@ func (l *lifecycle) reopen(in *renewal, campaign bool) {
 		next, err = l.newReplica(st)
 	}
 	if err != nil {
-		l.store.fault(r, "open the recovered replica: "+err.Error(), nil)
+		l.store.faults.fault(r, "open the recovered replica: "+err.Error(), nil)
 		l.endBoundary(in.op, fmt.Errorf("recover replica %s: %w", r, err))
 		return
 	}
@@ -337,6 +341,10 @@ func (l *lifecycle) reopen(in *renewal, campaign bool) {
 // GiveUp removes a replica for good, whatever state it is in, without the proof that RemoveReplica needs. A recovery
 // has decided to drop its shard, since newer shards own the range. No replica of the shard will be created here again.
 // Errors are those of RemoveReplica.
+func (s *Store) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
+	return s.lifecycle.GiveUp(ctx, shard, id)
+}
+
 func (l *lifecycle) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
 		return l.removeMarked(shard, id, mergedAway, "given up in a recovery: newer shards own its range", done)
@@ -362,11 +370,10 @@ type Inventory struct {
 }
 
 // Inventory returns up to limit replicas of shards above after, by shard.
-func (l *lifecycle) Inventory(ctx context.Context, after base.ShardID, limit int) []Inventory {
-	s := l.store
+func (s *Store) Inventory(ctx context.Context, after base.ShardID, limit int) []Inventory {
 	var out []Inventory
 	var waits []chan Inventory
-	for _, r := range s.all() {
+	for _, r := range s.replicas.all() {
 		if r.shard <= after {
 			continue
 		}
@@ -441,8 +448,8 @@ func inventory(r *replica, inv Inventory) Inventory {
 // GoAlone is Recover for one of two voters whose other one is faulted; the caller has asked that one's store. d lists
 // this replica alone. It fails with *RecoverError if the shard has other voters or may get them, and while this replica
 // has granted a leader a lease, since that leader may answer reads by it.
-func (l *lifecycle) GoAlone(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
-	return l.recover(ctx, &renewal{shard: d.Shard, id: id, desc: d.Clone(), version: version, term: term, alone: true})
+func (s *Store) GoAlone(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
+	return s.lifecycle.recover(ctx, &renewal{shard: d.Shard, id: id, desc: d.Clone(), version: version, term: term, alone: true})
 }
 
 // mayGoAlone returns why the replica must not go on alone, or an empty string. The replica is parked.

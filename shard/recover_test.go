@@ -36,7 +36,7 @@ func (c *cluster) recoverTo(n *testNode, want *renewal) error {
 	for range 100 {
 		var again, done bool
 		var out error
-		busy, err := n.store.recoverStep(want, func(a bool, e error) { again, out, done = a, e, true })
+		busy, err := n.store.lifecycle.recoverStep(want, func(a bool, e error) { again, out, done = a, e, true })
 		if err != nil {
 			return err
 		}
@@ -226,11 +226,11 @@ func TestOtherSurvivorsLearnThatTheyAreNone(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.until("it leads", func() bool { return c.leader(7) == n })
-	term := n.store.lookup(7).lead.Load().term
+	term := n.store.replicas.lookup(7).lead.Load().term
 	for range 50 { // the other one campaigns meanwhile
 		c.tick()
 	}
-	if l := n.store.lookup(7).lead.Load(); !l.leads || l.term != term {
+	if l := n.store.replicas.lookup(7).lead.Load(); !l.leads || l.term != term {
 		t.Fatalf("a replica that is none any more has ended the leadership: %+v", l)
 	}
 	if len(other.store.Orphans()) == 0 {
@@ -258,7 +258,7 @@ func TestARecoveryKeepsTheReplicaThatItsLogRemoves(t *testing.T) {
 	c.stop(lead)
 	<-ch
 	c.lose(2)
-	if inv := n.store.lookup(7); inv == nil {
+	if inv := n.store.replicas.lookup(7); inv == nil {
 		t.Fatal("the removal was applied")
 	}
 	want := renewed(d, 3)
@@ -334,7 +334,7 @@ func TestARecoveryIsRefusedWithoutAChange(t *testing.T) {
 	if err := c.recover(n, none, 0); !errors.As(err, &absent) {
 		t.Errorf("no replica: %v", err)
 	}
-	n.store.fault(n.store.lookup(7), "bad disk", nil)
+	n.store.faults.fault(n.store.replicas.lookup(7), "bad disk", nil)
 	var refused *RecoverError
 	if err := c.recover(n, renewed(d, 3), 0); !errors.As(err, &refused) || !strings.Contains(err.Error(), "bad disk") {
 		t.Errorf("faulted: %v", err)
@@ -357,7 +357,7 @@ func TestGivingUpAReplicaIsForEver(t *testing.T) {
 	c.lose(1, 2)
 	n := c.nodes[3]
 	ch := make(chan error, 1)
-	if _, err := n.store.removeMarked(7, 3, mergedAway, "test", func(err error) { ch <- err }); err != nil {
+	if _, err := n.store.lifecycle.removeMarked(7, 3, mergedAway, "test", func(err error) { ch <- err }); err != nil {
 		t.Fatal(err)
 	}
 	c.settle()
@@ -397,7 +397,7 @@ func TestAnInventoryTellsHowFarEachLogIs(t *testing.T) {
 		all[0].LastTerm == 0 || all[0].Commit >= all[0].LastIndex || all[0].Changes || all[0].Replica != 3 {
 		t.Fatalf("%+v", all)
 	}
-	n.store.fault(n.store.lookup(9), "bad disk", nil)
+	n.store.faults.fault(n.store.replicas.lookup(9), "bad disk", nil)
 	page := n.store.Inventory(t.Context(), 7, 10)
 	if len(page) != 1 || page[0].Shard != 9 || page[0].Faulted == "" {
 		t.Fatalf("%+v", page)

@@ -34,6 +34,12 @@ func (e *ProofError) Error() string {
 // never given out twice, so the replica was removed (I5). It returns nil once the removal is durable, or if the replica
 // is already gone. Errors: *ProofError, *NotFoundError (the store never had it), ErrStopping, the engine's, or ctx's;
 // after ctx's it may still happen.
+func (s *Store) RemoveReplica(
+	ctx context.Context, shard base.ShardID, id base.ReplicaID, proof *base.Descriptor,
+) error {
+	return s.lifecycle.RemoveReplica(ctx, shard, id, proof)
+}
+
 func (l *lifecycle) RemoveReplica(
 	ctx context.Context, shard base.ShardID, id base.ReplicaID, proof *base.Descriptor,
 ) error {
@@ -46,8 +52,12 @@ func (l *lifecycle) RemoveReplica(
 // The proof is the mark on another store that had a replica of the shard (I5). The left neighbour's replica on this
 // store may still apply the merge from its own log, and needs this replica for it. Then the removal is refused with a
 // *ProofError. Other errors are those of RemoveReplica.
+func (s *Store) RemoveMerged(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
+	return s.lifecycle.RemoveMerged(ctx, shard, id)
+}
+
 func (l *lifecycle) RemoveMerged(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	if r := l.store.lookup(shard); r != nil && r.id == id {
+	if r := l.store.replicas.lookup(shard); r != nil && r.id == id {
 		if f := r.frozen.Load(); f != nil && l.awaitsMerge(f) {
 			return &ProofError{Shard: shard, Replica: id, Reason: fmt.Sprintf(
 				"the replica of %s on this store has not come to merge %d yet, and needs it", f.Into, f.ID)}
@@ -60,13 +70,13 @@ func (l *lifecycle) RemoveMerged(ctx context.Context, shard base.ShardID, id bas
 
 // awaitsMerge reports whether a replica of L on this store may still apply the merge that a freeze is for.
 func (l *lifecycle) awaitsMerge(f *engine.Freeze) bool {
-	l.store.mu.RLock()
-	defer l.store.mu.RUnlock()
+	l.store.replicas.RLock()
+	defer l.store.replicas.RUnlock()
 	return l.awaitsMergeLocked(f)
 }
 
 func (l *lifecycle) awaitsMergeLocked(f *engine.Freeze) bool {
-	left := l.store.mu.replicas[f.Into]
+	left := l.store.replicas.byShard[f.Into]
 	if left == nil {
 		return false
 	}
@@ -144,10 +154,10 @@ func (l *lifecycle) removeMarked(
 		return nil, fmt.Errorf("remove replica %s: %w", base.ReplicaName(shard, id), err)
 	}
 	op := newBoundary(done, nil, shard)
-	s.mu.Lock()
-	r, other := s.mu.replicas[shard], l.conflictLocked(op)
+	s.replicas.Lock()
+	r, other := s.replicas.byShard[shard], l.conflictLocked(op)
 	switch {
-	case s.mu.stopped:
+	case s.replicas.stopped:
 		err = ErrStopping
 	case other != nil:
 		busy = other.ended
@@ -159,7 +169,7 @@ func (l *lifecycle) removeMarked(
 	default:
 		l.reserveLocked(op)
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	if busy != nil || err != nil {
 		return busy, err
 	}
@@ -187,7 +197,7 @@ func (l *lifecycle) removeApplied(w *worker, r *replica, mark engine.ReplicaMark
 		l.post(func() {
 			l.commitRemoval(r, mark, "removed from the shard", func(err error) {
 				if err != nil {
-					l.store.fault(r, err.Error(), nil)
+					l.store.faults.fault(r, err.Error(), nil)
 				}
 			})
 		})
@@ -215,10 +225,10 @@ func (l *lifecycle) commitRemoval(r *replica, mark engine.ReplicaMark, reason st
 // unpublish takes a replica that is gone from disk out of the maps and has its worker end it.
 func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string) {
 	s := l.store
-	s.mu.Lock()
-	if s.mu.replicas[r.shard] == r {
-		delete(s.mu.replicas, r.shard)
-		s.mu.ranges.remove(r)
+	s.replicas.Lock()
+	if s.replicas.byShard[r.shard] == r {
+		delete(s.replicas.byShard, r.shard)
+		s.replicas.ranges.remove(r)
 		s.peerStores.changed()
 		s.changes.markRemoved(r.shard)
 	}
@@ -230,6 +240,6 @@ func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string
 		err: &NotFoundError{Shard: r.shard},
 	})
 	w.mu.Unlock()
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	s.pool.Enqueue(w.control)
 }

@@ -43,7 +43,7 @@ func (c *cluster) removeReplica(n *testNode, shard base.ShardID, id base.Replica
 	c.t.Helper()
 	for {
 		ch := make(chan error, 1)
-		busy, err := n.store.removeReplica(shard, id, proof, func(err error) { ch <- err })
+		busy, err := n.store.lifecycle.removeReplica(shard, id, proof, func(err error) { ch <- err })
 		c.settle()
 		switch {
 		case err != nil:
@@ -75,7 +75,7 @@ func TestARemovalIsOneStep(t *testing.T) {
 	whole, gone := 0, 0
 	clones := c.inClones(n, func() {
 		c.removed(7, 4)
-		c.until("removal", func() bool { return n.store.lookup(7) == nil })
+		c.until("removal", func() bool { return n.store.replicas.lookup(7) == nil })
 	}, func(e *engine.Engine, states []engine.ReplicaState) {
 		if len(states) == 0 {
 			gone++
@@ -117,16 +117,16 @@ func TestACrashBeforeTheRemovalIsDurableRemovesAgain(t *testing.T) {
 	for range 5 {
 		c.tick()
 	}
-	if n.store.lookup(7) == nil {
+	if n.store.replicas.lookup(7) == nil {
 		t.Fatal("removed without apply")
 	}
 	c.crash(n, 0)
 	n.hold = false
 	c.start(n)
 	c.until("the log is applied or the orphan asks", func() bool {
-		return n.store.lookup(7) == nil || len(n.store.Orphans()) > 0
+		return n.store.replicas.lookup(7) == nil || len(n.store.Orphans()) > 0
 	})
-	if r := n.store.lookup(7); r != nil {
+	if r := n.store.replicas.lookup(7); r != nil {
 		d, _ := c.leader(7).store.Descriptor(7)
 		if err := c.removeReplica(n, 7, r.id, d); err != nil {
 			t.Fatal(err)
@@ -153,7 +153,7 @@ func TestOldMessagesNeverBringARemovedReplicaBack(t *testing.T) {
 	c.everywhere(7, "a", "1")
 	c.removed(7, 4)
 	n := c.nodes[4]
-	c.until("removal", func() bool { return n.store.lookup(7) == nil })
+	c.until("removal", func() bool { return n.store.replicas.lookup(7) == nil })
 	if len(old) < 5 {
 		t.Fatalf("only %d messages", len(old))
 	}
@@ -162,7 +162,7 @@ func TestOldMessagesNeverBringARemovedReplicaBack(t *testing.T) {
 		for i := range old {
 			c.step(n, old[i], vote(7, 1, 4, 1, 4, 99))
 		}
-		if n.store.lookup(7) != nil {
+		if n.store.replicas.lookup(7) != nil {
 			t.Fatal("the replica is back")
 		}
 		bare(t, n.eng, 7, 5)
@@ -198,7 +198,7 @@ func TestAReplicaComesBackUnderANewIDOnly(t *testing.T) {
 	c.everywhere(7, "a", "1")
 	c.removed(7, 4)
 	n := c.nodes[4]
-	c.until("removal", func() bool { return n.store.lookup(7) == nil })
+	c.until("removal", func() bool { return n.store.replicas.lookup(7) == nil })
 
 	lead.ship.hold = true
 	c.changed(7, ReplicaChange{Op: AddLearner, Store: 4})
@@ -208,16 +208,16 @@ func TestAReplicaComesBackUnderANewIDOnly(t *testing.T) {
 		f(errors.New("broken"))
 	}
 	c.step(n, old...)
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	if r == nil || r.id != 5 || !r.uninitialised() {
 		t.Fatalf("replica %v", r)
 	}
-	if got := lead.store.lookup(7).worker.sending; len(got) != 1 || got[0].To != 5 {
+	if got := lead.store.replicas.lookup(7).worker.sending; len(got) != 1 || got[0].To != 5 {
 		t.Fatalf("in flight: %+v", got)
 	}
 	lead.ship.hold = false
 	c.initialised(7, 4)
-	r = n.store.lookup(7)
+	r = n.store.replicas.lookup(7)
 	before := r.worker.rn.BasicStatus()
 	c.step(n, old...)
 	n.store.Unreachable(7, 4, 1)
@@ -255,7 +255,7 @@ func TestAReplicaThatMissedItsRemovalGoesOnProofOnly(t *testing.T) {
 		c.tick()
 	}
 	// The newer replica is not created beside the older one, which knows now that it has to ask.
-	if r := n.store.lookup(7); r == nil || r.id != 4 {
+	if r := n.store.replicas.lookup(7); r == nil || r.id != 4 {
 		t.Fatalf("replica %v", r)
 	}
 	if o := n.store.Orphans(); len(o) != 1 || o[0].Replica != 4 || o[0].Desc == nil {
@@ -268,7 +268,7 @@ func TestAReplicaThatMissedItsRemovalGoesOnProofOnly(t *testing.T) {
 			t.Fatalf("%s: %v", what, err)
 		}
 	}
-	if n.store.lookup(7) == nil {
+	if n.store.replicas.lookup(7) == nil {
 		t.Fatal("removed without proof")
 	}
 	if err := c.removeReplica(n, 7, 4, proof); err != nil {
@@ -281,11 +281,11 @@ func TestAReplicaThatMissedItsRemovalGoesOnProofOnly(t *testing.T) {
 		t.Fatalf("never had one: %v", err)
 	}
 	c.initialised(7, 4)
-	if r := n.store.lookup(7); r.id != 5 {
+	if r := n.store.replicas.lookup(7); r.id != 5 {
 		t.Fatalf("replica %v", r)
 	}
 	c.everywhere(7, "a", "1")
-	if err := c.removeReplica(n, 7, 4, proof); err != nil || n.store.lookup(7) == nil {
+	if err := c.removeReplica(n, 7, 4, proof); err != nil || n.store.replicas.lookup(7) == nil {
 		t.Fatalf("an old proof removed the new replica: %v", err)
 	}
 }
@@ -296,7 +296,7 @@ func TestFaultedAndUninitialisedReplicasGoOnProofToo(t *testing.T) {
 	c.put(7, "a", "1")
 	c.learner(7, 4)
 	n := c.nodes[4]
-	n.store.fault(n.store.lookup(7), "bad block", nil)
+	n.store.faults.fault(n.store.replicas.lookup(7), "bad block", nil)
 	c.removed(7, 4)
 	c.tick()
 	proof, _ := c.leader(7).store.Descriptor(7)
@@ -315,7 +315,7 @@ func TestFaultedAndUninitialisedReplicasGoOnProofToo(t *testing.T) {
 	bare(t, n.eng, 7, 5)
 
 	c.step(n, message(raftpb.MsgHeartbeat, 7, 1, 5, 1, 4, 50))
-	if r := n.store.lookup(7); r == nil || !r.uninitialised() {
+	if r := n.store.replicas.lookup(7); r == nil || !r.uninitialised() {
 		t.Fatalf("replica %v", r)
 	}
 	proof = proof.Clone()
@@ -336,7 +336,7 @@ func TestRequestsAtARemovedReplicaAreAnswered(t *testing.T) {
 	proposed := c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	rd := c.readIndex(n, 7, a, 0)
 	c.settle()
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	queued := c.write(n, op(wire.OpPut, 7, "b", "1"), a, 0)
 	moved := make(chan error, 1)
 	if err := n.store.requestTransfer(7, 0, func(_ uint64, err error) { moved <- err }); err != nil {
@@ -346,7 +346,7 @@ func TestRequestsAtARemovedReplicaAreAnswered(t *testing.T) {
 	proof.Replicas = proof.Replicas[:0]
 	proof.NextReplicaID = 9
 	ch := make(chan error, 1)
-	if busy, err := n.store.removeReplica(7, r.id, proof, func(err error) { ch <- err }); busy != nil || err != nil {
+	if busy, err := n.store.lifecycle.removeReplica(7, r.id, proof, func(err error) { ch <- err }); busy != nil || err != nil {
 		t.Fatal(err)
 	}
 	c.settle()
@@ -411,13 +411,13 @@ func TestARemovalDoesNotShowInReads(t *testing.T) {
 		}
 	}
 	release := c.holdSyncs(n)
-	if _, err := n.store.removeReplica(7, r.id, proof, func(error) {}); err != nil {
+	if _, err := n.store.lifecycle.removeReplica(7, r.id, proof, func(error) {}); err != nil {
 		t.Fatal(err)
 	}
 	for range 10 {
 		c.drain()
 	}
-	if _, _, ok, err := n.eng.Get(base.UserKey([]byte("a")), nil); ok || err != nil || n.store.lookup(7) == nil {
+	if _, _, ok, err := n.eng.Get(base.UserKey([]byte("a")), nil); ok || err != nil || n.store.replicas.lookup(7) == nil {
 		t.Fatalf("the removal is not under way: %t, %v", ok, err)
 	}
 	for _, code := range []wire.OpCode{wire.OpGet, wire.OpScan} {
@@ -426,7 +426,7 @@ func TestARemovalDoesNotShowInReads(t *testing.T) {
 		}
 	}
 	release()
-	c.until("removal", func() bool { return n.store.lookup(7) == nil })
+	c.until("removal", func() bool { return n.store.replicas.lookup(7) == nil })
 }
 
 // TestAStopAnswersAtAReplacedReplica: a replica that has left the maps, and whose worker has not heard of it when the
@@ -438,7 +438,7 @@ func TestAStopAnswersAtAReplacedReplica(t *testing.T) {
 	a := newAnswers(t)
 	c.write(n, op(wire.OpPut, 7, "a", "1"), a, 0)
 	c.readIndex(n, 7, a, 0)
-	n.store.unpublish(n.store.lookup(7), engine.ReplicaMark{NextReplicaID: 5}, "for the test")
+	n.store.lifecycle.unpublish(n.store.replicas.lookup(7), engine.ReplicaMark{NextReplicaID: 5}, "for the test")
 	c.stop(n)
 	if a.missing() > 0 {
 		t.Fatalf("%d requests have no answer", a.missing())

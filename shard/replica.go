@@ -81,92 +81,100 @@ type replica struct {
 	worker replicaWorker
 }
 
-// replicaWorker is the part of a replica that only its worker touches.
+// replicaWorker is the state of a replica that only its worker touches. The flags of neighbouring groups are adjacent, eight
+// bytes at a time, so that the struct has no padding.
 type replicaWorker struct {
-	rn    *raft.RawNode
-	log   *engine.Log
-	disk  overlap.Disk // how much of log is durable
-	peers []peer       // where replicas live: the descriptor's, and those learned from messages
+	// Raft state.
+	rn            *raft.RawNode
+	log           *engine.Log
+	disk          overlap.Disk // how much of log is durable
+	term          uint64
+	vote          uint64
+	keptCommit    uint64 // the commit index that is on disk or being written
+	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term
 
-	disposed     bool // faulted and cleaned up, replaced, removed or stopped
-	parked       bool // nothing is stepped; raft group and log belong to the caller of park
-	awake        bool // ticks are given to it
-	listed       bool // in worker.awake
-	slowTicks    bool // awake but idle: it is ticked seldom (quiesce.go)
-	heartbeatDue bool // with slowTicks: the next visit sends a heartbeat
-	waking       bool // in worker.queue.wakes
-	retired      bool
-	starting     bool // loaded at the start of the store: it is quiesced until a message comes
+	// Life cycle.
+	predecessor *replica // the replaced object, whose lease grant this one inherits; nil if none
+	disposed    bool     // replaced, removed, stopped, or cleaned up after a fault
+	parked      bool     // nothing is stepped; the Raft group and log belong to the caller of park
+	retired     bool
+	starting    bool // loaded when the store started; quiesced until a message arrives
+
+	// Ticks and quiescence (quiesce.go).
+	awake        bool   // receives ticks
+	listed       bool   // in worker.awake
+	slowTicks    bool   // awake but idle, so it is ticked rarely
+	heartbeatDue bool   // with slowTicks: the next visit sends a heartbeat
+	ticks        int    // not yet given to Raft
+	idle         int    // ticks since the last activity
+	visited      uint64 // number of the pass that last picked the replica up
+
+	// The Ready in flight, and outgoing messages (worker.go, outbox.go).
+	ready        inflightReady
+	confs        int              // conf changes in ready that apply has not decided
+	run          *applyRun        // entries that the worker applies itself at the end of this pass
+	held         []raftpb.Message // messages that wait for a sync, in order
+	notices      []notice         // delayed commit notices
+	noticeDue    time.Duration    // when notices must be sent
+	noticeQueued bool             // in outbox.noticed
 	awaitsSync   bool
 	inflight     bool // an exclusive Ready waits for the group's syncs, or for its conf change
 	synced       bool // the Ready in flight waits for no sync
-	withheld     bool // committed entries wait until apply has room, or until they are durable here
-	blocked      bool // writes wait for uncommitted entries to commit
-	inElections  bool // in worker.queue.elections
-	freezing     bool // a Freeze is proposed: writes wait for what becomes of it
-	stepping     bool // raft takes messages, ticks and proposals: what it asks the log for is for followers
-	leads        bool // raft says so; lead is what requests are told
-	nonvoter     bool // by the applied configuration (V13)
-	yielded      bool // leads, and has handed that over since the disk takes no syncs
-	campaign     campaignMode
+	withheld     bool // committed entries wait until apply has capacity, or until they are durable here
+	stepping     bool // Raft is being stepped, so any entries that it reads from the log are for followers
 
-	noticeQueued bool // in outbox.noticed
+	// Leadership (lease.go, transfer.go).
+	leads    bool    // according to Raft; requests see replica.lead
+	yielded  bool    // the leader has started a transfer because its disk has stalled
+	leading  leading // state of the current leadership
+	transfer *transfer
+	asked    []transferRequest // taken from the inbox, not started
+	shedWait int               // ticks until the next attempt to give the leadership away
 
-	orphans uint16 // sweeps since the leadership was lost that pending writes wait for their outcome
+	// Wake-ups and elections (election.go).
+	wakeFor     base.StoreID    // store of the follower for which it is in worker.queue.wakes; 0 for any other reason
+	released    releasedBy      // the last leader that gave up its lease
+	election    pendingElection // the election that it is queued for
+	retries     int             // remaining retries of a campaign that got no response
+	retryIn     int             // ticks until the next retry
+	deferring   int             // ticks during which another candidate goes first
+	notifyIn    int             // ticks until a leader of an earlier term is notified again
+	campaign    campaignMode
+	waking      bool // in worker.queue.wakes
+	inElections bool // in worker.queue.elections
+	nonvoter    bool // according to the applied configuration (V13)
 
-	term          uint64 // raft's current term
-	vote          uint64
-	keptCommit    uint64 // commit index on disk, or on its way there
-	confEntry     uint64 // highest index in the log at which a conf change may stand
-	committedTerm uint64 // highest term of a committed entry seen; reads need it to be term
-
-	wakeFor     base.StoreID     // store of the follower for which it is in worker.queue.wakes; 0: any reason
-	idle        int              // ticks since something happened
-	logSeen     uint64           // bytes of it in worker.total
-	predecessor *replica         // object whose lease grant the worker has to hand on to this one; nil: none
-	ticks       int              // pending
-	visited     uint64           // number of the pass that last picked the replica up
-	confs       int              // conf changes of the Ready in flight that apply has not decided
-	ready       inflightReady    // the Ready in flight
-	held        []raftpb.Message // wait for a sync, in order
-	notices     []notice         // commit notices that are held
-	run         *applyRun        // entries that the worker applies itself at the end of this pass
-
-	noticeDue time.Duration // of notices
-
-	writes      []WriteRequest // not proposed
-	unbound     []*proposal    // proposed in this step, before Ready
-	pending     []*proposal    // in (term, index) order
-	uncommitted int64          // bytes of pending and unbound
-	reads       []ReadRequest  // on no read index yet
-	indexes     []readIndex    // asked for, oldest first
-	transfer    *transfer
-	feeds       *feeding          // followers that lag, a list
-	asked       []transferRequest // taken from the inbox, not started
-	calls       []func(*replica)  // taken from the inbox, not run
-
-	followerSnapshots
+	// Requests (propose.go, reads.go).
+	blocked     bool             // writes wait for uncommitted entries to commit
+	freezing    bool             // writes wait for the outcome of a proposed Freeze
+	orphans     uint16           // sweeps that pending writes have waited since the leadership was lost
+	writes      []WriteRequest   // not yet proposed
+	unbound     []*proposal      // proposed in this step, before Ready
+	pending     []*proposal      // in (term, index) order
+	uncommitted int64            // bytes of pending and unbound
+	reads       []ReadRequest    // not yet assigned to a read index
+	indexes     []readIndex      // requested, oldest first
+	calls       []func(*replica) // taken from the inbox, not run
 	trackedEntries
 
-	conf      *raftpb.ConfState // raft's configuration; never changed, only replaced
-	leading   leading           // of the leadership at hand
-	released  releasedBy        // the last leader that has given up
-	election  pendingElection   // that it is queued for
-	retries   int               // left, of a campaign that nobody has answered
-	retryIn   int               // ticks
-	deferring int               // ticks for which another candidate goes first
-	notifyIn  int               // ticks until a leader of an earlier term is told again
+	// Membership and merges (membership.go, merge.go).
+	peers     []peer            // the stores of replicas, from the descriptor and from messages
+	conf      *raftpb.ConfState // Raft's configuration; replaced, never modified
+	confEntry uint64            // highest log index that may hold a conf change
+	history   confHistory
+	change    *changeRequest // waits for its checks to pass
+	joint     *jointState    // nil unless it leads, or has led, in a joint configuration
+	thaw      *thawing       // this leader's progress in ending a freeze
 
-	thaw       *thawing       // what this leader does about the freeze
-	change     *changeRequest // waits for its checks to pass
-	joint      *jointState    // nil unless it leads, or has led, in a joint configuration
-	shedWait   int            // ticks until the leadership is given away again
+	// Lagging followers and Raft log truncation (catchup.go, snapshot.go, compact.go).
+	feeds *feeding // list of followers that lag
+	followerSnapshots
 	compaction compaction
-	history    confHistory
+	logSeen    uint64 // bytes of this Raft log that worker.total counts
 }
 
-// underWay reports whether a Ready of the group is not advanced, or not durable.
-func (rw *replicaWorker) underWay() bool { return rw.inflight || rw.disk.Syncing() }
+// readyInFlight reports whether a Ready of the group is not advanced, or not durable.
+func (rw *replicaWorker) readyInFlight() bool { return rw.inflight || rw.disk.Syncing() }
 
 // inflightReady is the part of a Ready that is needed until it is advanced. A whole raft.Ready is four times as large,
 // since it has room for a snapshot, which no Ready here ever has.

@@ -29,7 +29,7 @@ func TestNoCommitLeavesBeforeTheSyncThatMakesItTrue(t *testing.T) {
 	c.put(7, "a", "1")
 	c.settle()
 	n := c.nodes[1]
-	durable := n.store.lookup(7).applied.Load()
+	durable := n.store.replicas.lookup(7).applied.Load()
 
 	var sent []raftpb.Message
 	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
@@ -53,7 +53,7 @@ func TestNoCommitLeavesBeforeTheSyncThatMakesItTrue(t *testing.T) {
 	if _, ok := a.of(req); ok {
 		t.Fatal("answered before the sync")
 	}
-	if got := n.store.lookup(7).applied.Load(); got != durable {
+	if got := n.store.replicas.lookup(7).applied.Load(); got != durable {
 		t.Fatalf("applied %d before the sync, %d is durable", got, durable)
 	}
 	release()
@@ -126,7 +126,7 @@ func TestAReadyWithAConfChangeWaitsForApply(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	lead.hold = true
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	c.confChange(lead, 7, confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}})
 	c.settle()
 	if !r.worker.inflight || r.worker.confs != 1 {
@@ -163,7 +163,7 @@ func TestAnInvalidConfChangeIsRefusedByAllAndFaultsNobody(t *testing.T) {
 	lead := c.leader(7)
 	c.confChange(lead, 7, confContext{confVer: 1, ops: []confOp{{Demote, 1, 1}, {Demote, 2, 2}, {Demote, 3, 3}}})
 	c.put(7, "a", "1")
-	lead.store.call(lead.store.lookup(7), func(r *replica) { // of a binary before contexts, or of none
+	lead.store.call(lead.store.replicas.lookup(7), func(r *replica) { // of a binary before contexts, or of none
 		cc := raftpb.ConfChangeV2{Changes: []raftpb.ConfChangeSingle{{Type: raftpb.ConfChangeAddLearnerNode, NodeID: 9}}}
 		if err := r.worker.rn.ProposeConfChange(cc); err != nil {
 			t.Error(err)
@@ -184,7 +184,7 @@ func TestAnInvalidConfChangeIsRefusedByAllAndFaultsNobody(t *testing.T) {
 func (c *cluster) confChange(n *testNode, shard base.ShardID, cc confContext) (outcome chan error) {
 	c.t.Helper()
 	outcome = make(chan error, 1)
-	n.store.call(n.store.lookup(shard), func(r *replica) {
+	n.store.call(n.store.replicas.lookup(shard), func(r *replica) {
 		done := func(_ *base.Descriptor, err error) { outcome <- err }
 		if err := n.store.workerOf(shard).proposeConf(r, &cc, done); err != nil {
 			c.t.Error(err)
@@ -208,7 +208,7 @@ func TestAStateAppliedAboveTheStoredCommitIndexLoads(t *testing.T) {
 		t.Fatalf("stored commit %d, applied %d: the commit-only write that R3 is about is back", commit, applied)
 	}
 	c.start(n)
-	if got := n.store.lookup(7).commit.Load(); got < applied {
+	if got := n.store.replicas.lookup(7).commit.Load(); got < applied {
 		t.Fatalf("commit %d after the restart, applied %d", got, applied)
 	}
 	c.until("leader", func() bool { return c.leader(7) != nil })
@@ -362,7 +362,7 @@ func TestAPanicOfRaftStopsOneReplicaOnly(t *testing.T) {
 		Shard: 7, From: from.Replica, To: to.Replica, FromStore: lead.id, ToStore: victim.id,
 		Msg: raftpb.Message{
 			Type: raftpb.MsgHeartbeat, From: uint64(from.Replica), To: uint64(to.Replica), Commit: 1 << 40,
-			Term: lead.store.lookup(7).lead.Load().term,
+			Term: lead.store.replicas.lookup(7).lead.Load().term,
 		},
 	}})
 	c.settle()
@@ -403,7 +403,7 @@ func TestAnEntryThatCannotBeAppliedFaultsOnlyItsOwnReplica(t *testing.T) {
 	bad := c.write(n, op(wire.OpPut, 8, "c", "1"), a, 0)
 	c.settle()
 	// Shard 8 comes second in the batch: by then the machine of shard 7 has moved on and has to go back.
-	n.store.call(n.store.lookup(8), func(r *replica) {
+	n.store.call(n.store.replicas.lookup(8), func(r *replica) {
 		if err := r.worker.rn.Propose([]byte("an entry of a later version")); err != nil {
 			t.Error(err)
 		}

@@ -136,7 +136,7 @@ func TestAnotherRangeIsMeasuredAtOnce(t *testing.T) {
 		c.put(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
 	}
 	full, _ := n.size(7)
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	d := r.desc.Load().Clone()
 	d.End = base.UserKey([]byte("a00100")) // a split publishes such a descriptor
 	r.desc.Store(d)
@@ -198,7 +198,7 @@ func TestAShardOfTwiceItsSplitSizeTakesOnlyDeletes(t *testing.T) {
 		t.Fatalf("an hour later: %s", a.Code)
 	}
 	// Part of the range is given away, as by a split. The machine keeps the range; only what is published counts here.
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	whole := r.desc.Load()
 	d := whole.Clone()
 	d.Start = base.UserKey([]byte("a00200"))
@@ -310,7 +310,7 @@ func TestAShardOfFewLargeValuesIsCountedAndNotGuessed(t *testing.T) {
 	for i := range 120 {
 		c.put(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
 	}
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	d := r.desc.Load().Clone()
 	d.End = base.UserKey([]byte("a00010"))
 	r.desc.Store(d)

@@ -132,7 +132,7 @@ func (f *followerSnapshots) takeSent(r *replica, sent []snapshotDone, now time.D
 		report := snapshotReport{to: snap.To, term: snap.term, err: d.err}
 		if d.err != nil {
 			s.metrics.snapshotFailures.Inc()
-			s.damaged(r, d.err) // a leader that cannot read its own data cannot send it, so another replica has to lead
+			s.faults.damaged(r, d.err) // a leader that cannot read its own data cannot send it, so another replica has to lead
 			report.ticks = retryTicks(&s.cfg, d.err)
 			s.log.Warn("snapshot not installed", "replica", r.String(), "to", base.ReplicaName(r.shard, snap.To),
 				"error", d.err, "again in", time.Duration(report.ticks)*s.cfg.Tick)
@@ -229,20 +229,22 @@ const (
 
 // AcceptSnapshot decides, before anything is staged, whether a snapshot would be installed. A replica that already has
 // the snapshot's state tells the leader so. The error is a *DeclinedError, ErrStopping or the engine's.
+func (s *Store) AcceptSnapshot(m *engine.SnapshotMeta) error { return s.installs.AcceptSnapshot(m) }
+
 func (q *installs) AcceptSnapshot(m *engine.SnapshotMeta) error {
 	s := q.store
-	if own := s.lookup(m.Shard); own != nil && own.faulted.Load() == nil {
+	if own := s.replicas.lookup(m.Shard); own != nil && own.faulted.Load() == nil {
 		if why := own.contradicts(m); why != "" {
-			s.quarantine(own, why)
+			s.faults.quarantine(own, why)
 			s.pool.Enqueue(uint64(m.Shard)) // its worker cleans up
 		}
 	}
-	err := s.checkMark(m.Shard, m.To, true)
+	err := s.lifecycle.checkMark(m.Shard, m.To, true)
 	if err == nil {
-		s.mu.Lock()
+		s.replicas.Lock()
 		var own *replica
 		own, _, err = q.checkSnapshotLocked(m)
-		s.mu.Unlock()
+		s.replicas.Unlock()
 		if err == nil && own != nil && m.Applied.Index <= own.commit.Load() {
 			own.in.pushFirst(m)
 			s.pool.Enqueue(uint64(m.Shard))
@@ -277,7 +279,7 @@ func decline(m *engine.SnapshotMeta, kind string, wait time.Duration, format str
 // with the install (I3).
 func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, inside []*replica, err error) {
 	s := q.store
-	if s.mu.stopped {
+	if s.replicas.stopped {
 		return nil, nil, ErrStopping
 	}
 	d := m.Desc
@@ -291,13 +293,13 @@ func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, in
 	if why := s.space.declineSnapshots.Load(); why != nil && !q.mayCatchUp(d, m.To) {
 		return nil, nil, decline(m, "space", waitSpace, "%s", *why)
 	}
-	own = s.mu.replicas[m.Shard]
+	own = s.replicas.byShard[m.Shard]
 	if own != nil {
 		if err := checkSnapshot(own, m); err != nil {
 			return nil, nil, err
 		}
 	}
-	for _, r := range s.mu.replicas {
+	for _, r := range s.replicas.byShard {
 		old := r.desc.Load()
 		switch {
 		case old == nil || r.shard == m.Shard || !old.Overlaps(d):
@@ -315,7 +317,7 @@ func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, in
 	}
 	for _, r := range inside {
 		f := r.frozen.Load()
-		if f == nil || f.Into == m.Shard || !s.awaitsMergeLocked(f) ||
+		if f == nil || f.Into == m.Shard || !s.lifecycle.awaitsMergeLocked(f) ||
 			slices.ContainsFunc(inside, func(r *replica) bool { return r.shard == f.Into }) {
 			continue
 		}
@@ -363,6 +365,10 @@ func lists(c *raftpb.ConfState, id base.ReplicaID) bool {
 // there may be one, it creates it. The staging is used up in any case. InstallSnapshot returns nil once the snapshot is
 // installed and durable, or if raft has no use for it. Errors: *DeclinedError, ErrStopping, the engine's (the old
 // replica goes on), or ctx's, after which nothing was or will be installed. Once the ingest has begun, ctx is ignored.
+func (s *Store) InstallSnapshot(ctx context.Context, m *engine.SnapshotMeta, st *engine.Staging) error {
+	return s.installs.InstallSnapshot(ctx, m, st)
+}
+
 func (q *installs) InstallSnapshot(ctx context.Context, m *engine.SnapshotMeta, st *engine.Staging) error {
 	ch := make(chan error, 1)
 	op := q.installSnapshot(m, st, func(err error) { ch <- err })
@@ -371,7 +377,7 @@ func (q *installs) InstallSnapshot(ctx context.Context, m *engine.SnapshotMeta, 
 		return err
 	case <-ctx.Done():
 	}
-	q.store.cancelBoundary(op, fmt.Errorf("install snapshot for %s: %w", base.ReplicaName(m.Shard, m.To), ctx.Err()))
+	q.store.lifecycle.cancelBoundary(op, fmt.Errorf("install snapshot for %s: %w", base.ReplicaName(m.Shard, m.To), ctx.Err()))
 	return <-ch
 }
 
@@ -397,21 +403,21 @@ func (q *installs) installSnapshot(m *engine.SnapshotMeta, st *engine.Staging, d
 		done(q.declined(m, err))
 	}, m.Desc, m.Shard)
 
-	s.mu.Lock()
+	s.replicas.Lock()
 	own, inside, err := q.checkSnapshotLocked(m)
 	if err == nil {
 		in.own, in.inside = own, inside
 		for _, r := range inside {
 			in.op.shards = append(in.op.shards, r.shard)
 		}
-		s.reserveLocked(in.op)
+		s.lifecycle.reserveLocked(in.op)
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	if err == nil {
-		err = s.checkMark(m.Shard, m.To, own != nil)
+		err = s.lifecycle.checkMark(m.Shard, m.To, own != nil)
 	}
 	if err != nil {
-		s.endBoundary(in.op, err)
+		s.lifecycle.endBoundary(in.op, err)
 		return in.op
 	}
 	still := slices.Clone(inside)
@@ -419,11 +425,11 @@ func (q *installs) installSnapshot(m *engine.SnapshotMeta, st *engine.Staging, d
 		still = append(still, own)
 	}
 	slices.SortFunc(still, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
-	s.parkAll(in.op, still, func(ok bool) {
+	s.lifecycle.parkAll(in.op, still, func(ok bool) {
 		q.post(func() {
 			if !ok {
-				s.endBoundary(in.op, decline(m, "busy", waitBusy, "the replica is being removed"))
-			} else if s.beginBoundary(in.op) {
+				s.lifecycle.endBoundary(in.op, decline(m, "busy", waitBusy, "the replica is being removed"))
+			} else if s.lifecycle.beginBoundary(in.op) {
 				q.ingest(in)
 			}
 		})
@@ -439,20 +445,20 @@ func (q *installs) ingest(in *install) {
 	if own != nil {
 		// Checked again: before it was parked, the replica may have moved on or faulted.
 		if err := checkSnapshot(own, m); err != nil {
-			s.endBoundary(in.op, err)
+			s.lifecycle.endBoundary(in.op, err)
 			return
 		}
 		have := own.worker.rn.BasicStatus().HardState
 		ignored, err := wouldIgnore(own, m)
 		if err != nil {
-			s.endBoundary(in.op, fmt.Errorf("install snapshot for %s: %w", own, err))
+			s.lifecycle.endBoundary(in.op, fmt.Errorf("install snapshot for %s: %w", own, err))
 			return
 		}
 		if ignored {
 			s.metrics.ignored.Inc()
 			s.log.Info("snapshot not needed", "replica", own.String(), "index", m.Applied.Index, "commit", have.Commit)
 			own.in.pushFirst(m)
-			s.endBoundary(in.op, nil)
+			s.lifecycle.endBoundary(in.op, nil)
 			return
 		}
 		if have.Term == m.RaftTerm {
@@ -461,7 +467,7 @@ func (q *installs) ingest(in *install) {
 	}
 	for _, r := range in.inside {
 		if d := r.desc.Load(); d.Epoch.Version >= m.Desc.Epoch.Version {
-			s.endBoundary(in.op, decline(m, "overlap", waitRemoval, "%s overlaps %s on this store", m.Desc, d))
+			s.lifecycle.endBoundary(in.op, decline(m, "overlap", waitRemoval, "%s overlaps %s on this store", m.Desc, d))
 			return
 		}
 	}
@@ -472,10 +478,10 @@ func (q *installs) ingest(in *install) {
 	})
 	if err != nil {
 		in.setDataGoing(false)
-		s.endBoundary(in.op, fmt.Errorf("install snapshot for %s: %w", base.ReplicaName(m.Shard, m.To), err))
+		s.lifecycle.endBoundary(in.op, fmt.Errorf("install snapshot for %s: %w", base.ReplicaName(m.Shard, m.To), err))
 		return
 	}
-	s.endBoundary(in.op, q.publishInstalled(in, state))
+	s.lifecycle.endBoundary(in.op, q.publishInstalled(in, state))
 }
 
 // setDataGoing tells reads that the data of the old replicas is being replaced.
@@ -521,19 +527,19 @@ func (q *installs) publishInstalled(in *install, state engine.ReplicaState) erro
 	s := q.store
 	m := in.meta
 	for _, old := range in.inside {
-		s.unpublish(old, engine.ReplicaMark{NextReplicaID: mergedAway}, "merged into "+m.Shard.String())
+		s.lifecycle.unpublish(old, engine.ReplicaMark{NextReplicaID: mergedAway}, "merged into "+m.Shard.String())
 	}
-	r, err := s.newReplica(state)
+	r, err := s.lifecycle.newReplica(state)
 	if err != nil {
 		if in.own != nil {
-			s.fault(in.own, "open the installed snapshot: "+err.Error(), nil)
+			s.faults.fault(in.own, "open the installed snapshot: "+err.Error(), nil)
 		}
 		return err
 	}
 	r.learnPeer(m.From, m.FromStore)
 	r.worker.predecessor = in.own
 	r.in.pushFirst(m)
-	s.publish(r, in.own, "a snapshot was installed")
+	s.lifecycle.publish(r, in.own, "a snapshot was installed")
 	s.merges.waiters.notify(r.shard) // it may bring a freeze
 	took := s.clock.Boot() - in.started
 	s.metrics.installed.Inc()
@@ -548,7 +554,7 @@ func (q *installs) publishInstalled(in *install, state engine.ReplicaState) erro
 // wait for that. The reservation of an install keeps off all other steps of the shard, of the shards that it subsumes,
 // and of those that would own a part of its range.
 //
-// An install touches replicas only while they are parked, and publishes under Store.mu, like the life-cycle goroutine.
+// An install touches replicas only while they are parked, and publishes under Store.replicas, like the life-cycle goroutine.
 // When the store stops, the running install ends first, and the others find their reservations ended.
 type installs struct {
 	store *Store
@@ -566,8 +572,8 @@ func (q *installs) post(f func()) {
 	ctxutil.Poke(q.wake)
 }
 
-// pollInstalls runs the next install and reports whether there was one.
-func (q *installs) pollInstalls() (worked bool) {
+// poll runs the next install and reports whether there was one.
+func (q *installs) poll() (worked bool) {
 	q.mu.Lock()
 	var f func()
 	if len(q.mu.jobs) > 0 {
@@ -582,9 +588,9 @@ func (q *installs) pollInstalls() (worked bool) {
 	return f != nil
 }
 
-func (q *installs) runInstalls(ctx context.Context) {
+func (q *installs) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		if q.pollInstalls() {
+		if q.poll() {
 			continue
 		}
 		select {

@@ -84,16 +84,16 @@ func BenchmarkSplitBehindAnInstall(b *testing.B) {
 		m, st := staged(b, src, eng, d, []engine.KV{{Key: d.Start, Value: []byte("value")}})
 		ended := make(chan time.Duration, 1)
 		asked := time.Now()
-		op := s.installSnapshot(m, st, func(err error) {
+		op := s.installs.installSnapshot(m, st, func(err error) {
 			if err != nil {
 				b.Error(err)
 			}
 			ended <- time.Since(asked)
 		})
 		for begun := false; !begun; {
-			s.mu.RLock()
+			s.replicas.RLock()
 			begun = op.working || op.finished
-			s.mu.RUnlock()
+			s.replicas.RUnlock()
 		}
 		beside = append(beside, split())
 		installs = append(installs, <-ended)

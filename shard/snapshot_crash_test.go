@@ -102,15 +102,15 @@ func TestAFailedIngestChangesNothing(t *testing.T) {
 	c.net.Isolate(2)
 	c.put(7, "a", "2")
 	m, st = c.stage(7)
-	r, before := n.store.lookup(7), n.store.lookup(7).worker.rn.BasicStatus().HardState
+	r, before := n.store.replicas.lookup(7), n.store.replicas.lookup(7).worker.rn.BasicStatus().HardState
 	if err := st.Remove(); err != nil { // its files are gone, as a disk that loses them would have it
 		t.Fatal(err)
 	}
 	if err := c.install(m, st); err == nil {
 		t.Fatal("installed from nothing")
 	}
-	if n.store.lookup(7) != r || r.worker.rn.BasicStatus().HardState != before || r.worker.parked || len(n.faults) > 0 {
-		t.Fatalf("the replica changed: %v, faults %v", n.store.lookup(7), n.faults)
+	if n.store.replicas.lookup(7) != r || r.worker.rn.BasicStatus().HardState != before || r.worker.parked || len(n.faults) > 0 {
+		t.Fatalf("the replica changed: %v, faults %v", n.store.replicas.lookup(7), n.faults)
 	}
 	c.net.HealAll()
 	c.everywhere(7, "a", "2")

@@ -46,7 +46,7 @@ func TestANewLearnerGetsASnapshotAndCatchesUp(t *testing.T) {
 
 // follower returns what the leader knows of a replica.
 func follower(lead *testNode, shard base.ShardID, id base.ReplicaID) (out tracker.Progress) {
-	lead.store.lookup(shard).worker.rn.WithProgress(func(to uint64, _ raft.ProgressType, pr tracker.Progress) {
+	lead.store.replicas.lookup(shard).worker.rn.WithProgress(func(to uint64, _ raft.ProgressType, pr tracker.Progress) {
 		if to == uint64(id) {
 			out = pr
 		}
@@ -62,7 +62,7 @@ func TestEverySnapshotEndsInOneReport(t *testing.T) {
 	lead := c.leader(7)
 	lead.ship.hold = true
 	c.changed(7, ReplicaChange{Op: AddLearner, Store: 4})
-	w := func() replicaWorker { return lead.store.lookup(7).worker }
+	w := func() replicaWorker { return lead.store.replicas.lookup(7).worker }
 	wanted := func() { c.until("a snapshot is wanted", func() bool { return len(lead.ship.waiting()) == 1 }) }
 	end := func(err error) SnapshotRequest {
 		t.Helper()
@@ -120,7 +120,7 @@ func TestEverySnapshotEndsInOneReport(t *testing.T) {
 	}
 	// Without a sender raft is told that there are none.
 	lead.store.cfg.Snapshots = nil
-	if _, ok := lead.store.lookup(7).offer(); ok {
+	if _, ok := lead.store.replicas.lookup(7).offer(); ok {
 		t.Fatal("offered")
 	}
 }
@@ -145,16 +145,16 @@ func TestALeaderThatChangesWhileASnapshotTravelsHarmsNothing(t *testing.T) {
 		c.until("another leader", func() bool { n := c.leader(7); return n != nil && n != old })
 		lead := c.leader(7)
 		c.put(7, "b", "2")
-		c.until("its snapshot is in", func() bool { return c.nodes[4].store.serving(7) != nil })
+		c.until("its snapshot is in", func() bool { return c.nodes[4].store.replicas.serving(7) != nil })
 		c.everywhere4(7, "b", "2", lead)
 
 		// Now the old leader's arrives: of an older term, and nobody needs it.
-		n, was := c.nodes[4], c.nodes[4].store.lookup(7)
+		n, was := c.nodes[4], c.nodes[4].store.replicas.lookup(7)
 		ch := make(chan error, 1)
-		n.store.installSnapshot(m, st, func(err error) { ch <- err })
+		n.store.installs.installSnapshot(m, st, func(err error) { ch <- err })
 		c.settle()
 		declinedAs(t, <-ch, "term")
-		if n.store.lookup(7) != was {
+		if n.store.replicas.lookup(7) != was {
 			t.Fatal("an old leader's snapshot was installed")
 		}
 		req.Done(outcome)
@@ -162,7 +162,7 @@ func TestALeaderThatChangesWhileASnapshotTravelsHarmsNothing(t *testing.T) {
 		for range 20 {
 			c.tick()
 		}
-		if w := old.store.lookup(7).worker; len(w.sending)+len(w.reports) > 0 {
+		if w := old.store.replicas.lookup(7).worker; len(w.sending)+len(w.reports) > 0 {
 			t.Fatalf("left at the old leader: %+v %+v", w.sending, w.reports)
 		}
 		old.ship.mu.Lock()
@@ -195,7 +195,7 @@ func TestALeadershipThatComesBackFindsItsSnapshotInFlight(t *testing.T) {
 	lead := c.nodes[1]
 	lead.ship.hold = true
 	c.until("a snapshot is wanted", func() bool { return len(lead.ship.waiting()) == 1 })
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	term := r.worker.rn.BasicStatus().Term
 	// A message of a later term deposes it, and it wins the next election alone.
 	c.step(lead, message(raftpb.MsgAppResp, 7, 2, 1, 2, 1, term+3))
@@ -225,7 +225,7 @@ func TestAFollowerThatRestartsInMidInstallIsSentAnother(t *testing.T) {
 				return
 			}
 			done := make(chan error, 1)
-			n.store.installSnapshot(m, st, func(err error) { done <- err })
+			n.store.installs.installSnapshot(m, st, func(err error) { done <- err })
 			for after && len(done) == 0 {
 				n.store.Poll()
 			}
@@ -235,7 +235,7 @@ func TestAFollowerThatRestartsInMidInstallIsSentAnother(t *testing.T) {
 		c.changed(7, ReplicaChange{Op: AddLearner, Store: 4})
 		c.until("staged", func() bool { return crashed == 1 })
 		c.start(n)
-		if got := n.store.serving(7) != nil; got != after {
+		if got := n.store.replicas.serving(7) != nil; got != after {
 			t.Fatalf("initialised %t, want %t", got, after)
 		}
 		crashed++
@@ -300,7 +300,7 @@ func TestALeaderWhoseDataCannotBeReadForASnapshotStops(t *testing.T) {
 		req.Done(fmt.Errorf("chunk 3: %w", engine.ErrCorrupt))
 		lead.ship.hold = false
 		c.initialised(7, 4)
-		if _, stopped := lead.store.lookup(7).faultReason(); stopped != (len(stores) > 1) {
+		if _, stopped := lead.store.replicas.lookup(7).faultReason(); stopped != (len(stores) > 1) {
 			t.Fatalf("of %d voters: stopped %t", len(stores), stopped)
 		}
 	}
@@ -363,7 +363,7 @@ func (c *cluster) stage(shard base.ShardID) (*engine.SnapshotMeta, *engine.Stagi
 // install drives an installation on store 2 to its end.
 func (c *cluster) install(m *engine.SnapshotMeta, st *engine.Staging) error {
 	ch := make(chan error, 1)
-	c.nodes[2].store.installSnapshot(m, st, func(err error) { ch <- err })
+	c.nodes[2].store.installs.installSnapshot(m, st, func(err error) { ch <- err })
 	c.settle()
 	return <-ch
 }
@@ -452,7 +452,7 @@ func TestSnapshotsThatDoNotFitAreDeclined(t *testing.T) {
 		}},
 		{"a faulted replica", "faulted", waitSpace, func(c *cluster, n *testNode, m *engine.SnapshotMeta) {
 			c.step(n, message(raftpb.MsgHeartbeat, 7, 1, 2, 1, 2, 6))
-			n.store.fault(n.store.lookup(7), "broken", nil)
+			n.store.faults.fault(n.store.replicas.lookup(7), "broken", nil)
 		}},
 		{"a leader whose term is over", "term", 0, func(c *cluster, n *testNode, m *engine.SnapshotMeta) {
 			hb := message(raftpb.MsgHeartbeat, 7, 1, 2, 1, 2, m.RaftTerm+1)
@@ -468,9 +468,9 @@ func TestSnapshotsThatDoNotFitAreDeclined(t *testing.T) {
 			}
 		}},
 		{"another step of the shard", "busy", waitBusy, func(c *cluster, n *testNode, m *engine.SnapshotMeta) {
-			n.store.mu.Lock()
-			n.store.reserveLocked(newBoundary(nil, nil, 7))
-			n.store.mu.Unlock()
+			n.store.replicas.Lock()
+			n.store.lifecycle.reserveLocked(newBoundary(nil, nil, 7))
+			n.store.replicas.Unlock()
 		}},
 	}
 	for _, tc := range cases {
@@ -480,14 +480,14 @@ func TestSnapshotsThatDoNotFitAreDeclined(t *testing.T) {
 			n := c.nodes[2]
 			m, st := c.stage(7)
 			tc.prepare(c, n, m)
-			before := n.store.lookup(7)
+			before := n.store.replicas.lookup(7)
 			d := declinedAs(t, n.store.AcceptSnapshot(m), tc.kind)
 			if d.Wait != tc.wait {
 				t.Errorf("wait %s, want %s", d.Wait, tc.wait)
 			}
 			declinedAs(t, c.install(m, st), tc.kind)
 			c.noStagings(n)
-			if n.store.lookup(7) != before || n.store.serving(7) != nil {
+			if n.store.replicas.lookup(7) != before || n.store.replicas.serving(7) != nil {
 				t.Error("a replica changed")
 			}
 		})
@@ -506,7 +506,7 @@ func TestAnOldSnapshotNeverReplacesNewerState(t *testing.T) {
 	c.initialised(7, 2)
 	c.put(7, "a", "2")
 	c.everywhere(7, "a", "2")
-	r, before := n.store.lookup(7), n.store.lookup(7).applied.Load()
+	r, before := n.store.replicas.lookup(7), n.store.replicas.lookup(7).applied.Load()
 	sent := n.sentBy()
 	declinedAs(t, n.store.AcceptSnapshot(stale), "done")
 	c.settle()
@@ -523,7 +523,7 @@ func TestAnOldSnapshotNeverReplacesNewerState(t *testing.T) {
 	declinedAs(t, n.store.AcceptSnapshot(late), "epoch")
 	declinedAs(t, c.install(late, lateStaging), "epoch")
 	c.noStagings(n)
-	if n.store.lookup(7) != r || r.applied.Load() < before {
+	if n.store.replicas.lookup(7) != r || r.applied.Load() < before {
 		t.Fatal("the replica was replaced")
 	}
 	c.mustGet(7, "a", "2")
@@ -561,9 +561,9 @@ func TestOfOverlappingSnapshotsOneIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	var got7, got8 error = errStoreDown, errStoreDown
-	n.store.installSnapshot(m7, st7, func(err error) { got7 = err })
+	n.store.installs.installSnapshot(m7, st7, func(err error) { got7 = err })
 	declinedAs(t, n.store.AcceptSnapshot(m8), "busy")
-	n.store.installSnapshot(m8, st8, func(err error) { got8 = err })
+	n.store.installs.installSnapshot(m8, st8, func(err error) { got8 = err })
 	c.settle()
 	if got7 != nil {
 		t.Fatal(got7)
@@ -571,7 +571,7 @@ func TestOfOverlappingSnapshotsOneIsRefused(t *testing.T) {
 	declinedAs(t, got8, "busy")
 	declinedAs(t, n.store.AcceptSnapshot(m8), "overlap")
 	c.noStagings(n)
-	if n.store.lookup(8) != nil || n.store.serving(7) == nil {
+	if n.store.replicas.lookup(8) != nil || n.store.replicas.serving(7) == nil {
 		t.Fatal("the wrong one is here")
 	}
 }
@@ -617,14 +617,14 @@ func TestASnapshotSubsumesOlderShardsInOneStep(t *testing.T) {
 	if before == 0 {
 		t.Fatalf("%d moments before, %d after", before, after)
 	}
-	if n.store.lookup(8) != nil || n.store.serving(7) == nil || n.store.serving(9) == nil {
+	if n.store.replicas.lookup(8) != nil || n.store.replicas.serving(7) == nil || n.store.replicas.serving(9) == nil {
 		t.Fatal("wrong replicas")
 	}
 	if mark, _, _ := n.eng.Mark(8); mark != (engine.ReplicaMark{NextReplicaID: mergedAway}) {
 		t.Fatalf("mark %+v", mark)
 	}
 	c.step(n, message(raftpb.MsgHeartbeat, 8, 5, 50, 1, 2, 60))
-	if n.store.lookup(8) != nil {
+	if n.store.replicas.lookup(8) != nil {
 		t.Fatal("a shard that was merged away is back")
 	}
 }
@@ -655,7 +655,7 @@ func TestAnInstallationIsCalledOffWithItsContext(t *testing.T) {
 	}
 	c.noStagings(n)
 	c.settle()
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	if r == nil || !r.uninitialised() || r.worker.parked || len(n.store.lifecycle.steps) > 0 {
 		t.Fatalf("replica %v, busy %v", r, n.store.lifecycle.steps)
 	}
@@ -667,7 +667,7 @@ func TestAnInstallationIsCalledOffWithItsContext(t *testing.T) {
 	c.put(7, "a", "1")
 	m, st = c.stage(7)
 	ended := errStoreDown
-	n.store.installSnapshot(m, st, func(err error) { ended = err })
+	n.store.installs.installSnapshot(m, st, func(err error) { ended = err })
 	c.stop(n)
 	if !errors.Is(ended, ErrStopping) {
 		t.Fatal(ended)
@@ -708,11 +708,11 @@ func TestASnapshotArrivesWhileWritesFlow(t *testing.T) {
 			c.net.Step()
 		}
 		n.hold = false
-		was := n.store.lookup(7)
+		was := n.store.replicas.lookup(7)
 		if err := c.install(m, st); err != nil {
 			t.Fatal(err)
 		}
-		if n.store.lookup(7) != was {
+		if n.store.replicas.lookup(7) != was {
 			installed++
 		}
 		c.tick()
@@ -811,7 +811,7 @@ func TestOtherShardsChangeWhileAnInstallationIsStuck(t *testing.T) {
 	if err := s.Create(desc(11, "e", "f", 2), nil, true); err != nil {
 		t.Fatal(err)
 	}
-	if d, _ := s.Descriptor(8); string(d.End) != string(base.UserKey([]byte("d"))) || s.lookup(10) != nil {
+	if d, _ := s.Descriptor(8); string(d.End) != string(base.UserKey([]byte("d"))) || s.replicas.lookup(10) != nil {
 		t.Fatalf("merged as %s", d)
 	}
 

@@ -15,8 +15,10 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/liveness"
 )
 
 // A store that runs out of space or is being drained. In low space, leaders refuse writes that add bytes and hand their
@@ -30,10 +32,10 @@ import (
 const quietElections = 5
 
 // SetSpace tells the store how much room its disk has. The store acts on it at once and on every later tick.
-func (g *space) SetSpace(level engine.SpaceLevel) {
-	if old := g.setLevel(level); old != level {
-		g.store.log.Warn("disk space", "level", level.String(), "was", old.String())
-		g.store.wakeQuiesced()
+func (s *Store) SetSpace(level engine.SpaceLevel) {
+	if old := s.space.setLevel(level); old != level {
+		s.log.Warn("disk space", "level", level.String(), "was", old.String())
+		s.peerStores.wakeQuiesced()
 	}
 }
 
@@ -59,31 +61,33 @@ func addsBytes(op *wire.Op) bool {
 const smallAppend = 4 << 10
 
 // OnDisk is the function for liveness.Config.OnDisk. level is an engine.SpaceLevel.
-func (g *space) OnDisk(store base.StoreID, level uint8) {
-	g.setOther(store, engine.SpaceLevel(level))
-	g.store.wakeQuiesced() // quiesced leaders may have to send entries to that store, or may take writes again
+func (s *Store) OnDisk(store base.StoreID, level uint8) {
+	s.space.setOther(store, engine.SpaceLevel(level))
+	s.peerStores.wakeQuiesced() // quiesced leaders may have to send entries to that store, or may take writes again
 }
 
 // SetSpare says how many more bytes of entries this store may take in critical need of space, for shards that have no
 // quorum without it. Small entries are always taken.
-func (g *space) SetSpare(bytes int64) { g.spare.Store(bytes) }
+func (s *Store) SetSpare(bytes int64) { s.space.spare.Store(bytes) }
 
 // DiskLevel returns the level that SetSpace was told last, for liveness.Config.Disk.
-func (g *space) DiskLevel() uint8 { return uint8(g.level()) }
+func (s *Store) DiskLevel() uint8 { return uint8(s.space.level()) }
 
 // answers reports whether a store is alive, as far as store liveness knows.
 func (g *space) answers(store base.StoreID) bool {
-	s := g.store
-	if store == s.cfg.Store || s.live == nil {
+	if store == g.self || g.live == nil {
 		return true
 	}
-	held := s.live.Held(store)
-	return held != nil && held.Until > s.clock.Boot()
+	held := g.live.Held(store)
+	return held != nil && held.Until > g.clock.Boot()
 }
 
 // space knows how much room there is on the disks of this store and of the others. It is safe for concurrent use.
 type space struct {
-	store *Store
+	self  base.StoreID
+	clock clock.Clock
+	live  *liveness.Monitor
+	gate  *clusterversion.Gate
 
 	own              atomic.Uint32          // engine.SpaceLevel of this store's disk
 	declineSnapshots atomic.Pointer[string] // why this store takes no snapshots; nil: it does
@@ -153,7 +157,7 @@ func (g *space) updateTight() {
 
 // diskOf returns the space level of a store's disk, as far as this store knows.
 func (g *space) diskOf(store base.StoreID) engine.SpaceLevel {
-	if store == g.store.cfg.Store {
+	if store == g.self {
 		return g.level()
 	}
 	return g.shortStores()[store]
@@ -292,20 +296,19 @@ func (x *strains) tick(r *replica, ticks int) {
 // isStrained reports whether the leader has seen lately that the shard can commit only with the help of full disks.
 func (g *space) isStrained(r *replica) bool {
 	at := r.strained.Load()
-	return at != 0 && uint32(g.store.clock.Boot()/time.Second)+1-at <= strainFor
+	return at != 0 && uint32(g.clock.Boot()/time.Second)+1-at <= strainFor
 }
 
 // refuseEntries reports whether a store in critical need of space drops the entries of a message. It drops them before
 // they reach the log, and the leader sends them again once there is room.
 func (g *space) refuseEntries(r *replica, m *wire.RaftMessage) bool {
-	s := g.store
 	if m.Msg.Type != raftpb.MsgApp || len(m.Msg.Entries) == 0 || g.level() != engine.SpaceCritical {
 		return false
 	}
 	d := r.desc.Load()
 	// Without leases leaders do not know about this disk, and a leader of the first release would go on to send writes that
 	// add bytes. All other leaders send entries here only because their shard needs this replica.
-	if d == nil || s.live == nil || s.live.Promise() == 0 || !s.cfg.Gate.Allows(clusterversion.V2) {
+	if d == nil || g.live == nil || g.live.Promise() == 0 || !g.gate.Allows(clusterversion.V2) {
 		return true
 	}
 	size := int64(0)
@@ -315,10 +318,10 @@ func (g *space) refuseEntries(r *replica, m *wire.RaftMessage) bool {
 	return !g.takeSpare(size)
 }
 
-// refuseForSpace refuses a write for which there is no room on this disk or on those of a quorum. Arg of the answer
+// refuseWrite refuses a write for which there is no room on this disk or on those of a quorum. Arg of the answer
 // says whether it makes sense to try again. The records of the control plane always pass, since without them no shard
 // could be moved and no node be added.
-func (g *space) refuseForSpace(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
+func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 	if !g.tight.Load() || r.shard == base.MetaShard || !addsBytes(op) || !r.lead.Load().leads {
 		return wire.Answer{}, true
 	}

@@ -75,13 +75,13 @@ func TestAStoreShortOfSpaceGivesItsLeadershipsToFitStores(t *testing.T) {
 	c.put(7, "b", "2")
 	// All of them: one takes the leadership at most a few times, and writes are refused, not lost in transfers.
 	full[1], full[3] = true, true
-	term := c.leader(7).store.lookup(7).lead.Load().term
+	term := c.leader(7).store.replicas.lookup(7).lead.Load().term
 	c.nodes[2].store.SetSpace(engine.SpaceLow)
 	c.nodes[3].store.SetSpace(engine.SpaceLow)
 	for range 100 {
 		c.tick()
 	}
-	if l := c.leader(7); l == nil || l.store.lookup(7).lead.Load().term > term+1 {
+	if l := c.leader(7); l == nil || l.store.replicas.lookup(7).lead.Load().term > term+1 {
 		t.Fatal("leaderships go round among full stores")
 	}
 }
@@ -132,7 +132,7 @@ func TestADrainedStoreLeadsOnlyWhereNobodyElseCan(t *testing.T) {
 	other := c.nodes[5-lead.id]
 	c.stop(lead)
 	for range 40 {
-		if c.tick(); n.store.lookup(7).lead.Load().leads {
+		if c.tick(); n.store.replicas.lookup(7).lead.Load().leads {
 			t.Fatal("the drained store leads though another could")
 		}
 	}
@@ -145,7 +145,7 @@ func TestADrainedStoreLeadsOnlyWhereNobodyElseCan(t *testing.T) {
 			m.Msg.Type != raftpb.MsgApp && m.Msg.Type != raftpb.MsgHeartbeat && m.Msg.Type != raftpb.MsgTimeoutNow
 	})
 	silent := 0
-	for ; !n.store.lookup(7).lead.Load().leads; silent++ {
+	for ; !n.store.replicas.lookup(7).lead.Load().leads; silent++ {
 		if c.tick(); silent > 200 {
 			t.Fatal("no leader for 20 s")
 		}
@@ -329,7 +329,7 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	c.until("the leaders sleep", func() bool {
 		return !slices.ContainsFunc(fullShards, func(s base.ShardID) bool {
 			l := c.leader(s)
-			return l == nil || !l.store.lookup(s).quiesced.Load()
+			return l == nil || !l.store.replicas.lookup(s).quiesced.Load()
 		})
 	})
 	// One of the others goes: now it is needed, and takes what it lacks.
@@ -354,11 +354,11 @@ func TestWritesThatHaveRoomAreCheckedWithoutAllocations(t *testing.T) {
 	c := fullWorld(t)
 	n := c.leader(7)
 	n.store.OnDisk(n.id%3+1, uint8(engine.SpaceCritical))
-	r, put := n.store.lookup(7), op(wire.OpPut, 7, keyOf(7, "new"), "1")
-	if a, ok := n.store.refuseForSpace(r, &put); !ok || !n.store.space.tight.Load() {
+	r, put := n.store.replicas.lookup(7), op(wire.OpPut, 7, keyOf(7, "new"), "1")
+	if a, ok := n.store.space.refuseWrite(r, &put); !ok || !n.store.space.tight.Load() {
 		t.Fatalf("refused: %s", a.Payload)
 	}
-	if allocs := testing.AllocsPerRun(100, func() { n.store.refuseForSpace(r, &put) }); allocs > 0 {
+	if allocs := testing.AllocsPerRun(100, func() { n.store.space.refuseWrite(r, &put) }); allocs > 0 {
 		t.Errorf("%.0f allocations", allocs)
 	}
 }
@@ -369,7 +369,7 @@ func TestLargeEntriesAreTakenOnAFullDiskOnlyWithinWhatIsSpared(t *testing.T) {
 	n := c.nodes[2]
 	c.until("leaders", func() bool { return c.leader(7) != nil })
 	n.store.SetSpace(engine.SpaceCritical)
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	m := func(size int) *wire.RaftMessage {
 		out := &wire.RaftMessage{}
 		out.Msg.Type = raftpb.MsgApp
@@ -381,7 +381,7 @@ func TestLargeEntriesAreTakenOnAFullDiskOnlyWithinWhatIsSpared(t *testing.T) {
 		size    int
 		refused bool
 	}{{60 << 10, false}, {60 << 10, true}, {30 << 10, false}, {30 << 10, true}, {100, false}, {smallAppend, false}} {
-		if got := n.store.refuseEntries(r, m(want.size)); got != want.refused {
+		if got := n.store.space.refuseEntries(r, m(want.size)); got != want.refused {
 			t.Errorf("message %d of %d bytes: refused %t", i, want.size, got)
 		}
 	}

@@ -49,7 +49,7 @@ const splitCommandName = "split"
 func (s *Store) Split(
 	ctx context.Context, shard base.ShardID, epoch base.Epoch, rights []SplitSide,
 ) (left *base.Descriptor, out []*base.Descriptor, err error) {
-	r, err := s.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -219,7 +219,7 @@ func (c *splitCommand) touches() (out []base.ShardID) {
 func (c *splitCommand) othersLocked(s *Store) (others []*replica) {
 	c.over = make(map[base.ShardID]*replica)
 	for _, id := range c.touches() {
-		if r := s.mu.replicas[id]; r != nil && r.uninitialised() {
+		if r := s.replicas.byShard[id]; r != nil && r.uninitialised() {
 			c.over[id] = r
 			others = append(others, r)
 		}
@@ -263,13 +263,13 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 		if !ok {
 			return boundaryOutcome{}, fmt.Errorf("split: %s does not list %s", right, s.cfg.Store)
 		}
-		fate, hard, err := s.fateOf(right, self.Replica)
+		fate, hard, err := s.lifecycle.fateOf(right, self.Replica)
 		if err != nil {
 			return boundaryOutcome{}, fmt.Errorf("split: %w", err)
 		}
 		switch fate {
 		case halfDropped:
-			if err := s.checkFree(right, r.shard); err != nil {
+			if err := s.lifecycle.checkFree(right, r.shard); err != nil {
 				return boundaryOutcome{}, fmt.Errorf("split: %w", err)
 			}
 			dropped = true
@@ -277,7 +277,7 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 			s.log.Info("half of a split is dropped: its replica was removed", "replica",
 				base.ReplicaName(right.Shard, self.Replica), "range", right.String())
 		case halfMade:
-			if err := s.checkFree(right, r.shard); err != nil {
+			if err := s.lifecycle.checkFree(right, r.shard); err != nil {
 				return boundaryOutcome{}, fmt.Errorf("split: %w", err)
 			}
 			side := engine.SplitRight{Desc: right, Replica: self.Replica, Stamp: st.Stamp, Stats: share, Hard: hard}
@@ -301,7 +301,7 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 		applied: &st, desc: left, parts: r.machine.Parts().Within(left),
 		publish: func(ownLocked func()) {
 			leads = r.lead.Load().leads
-			s.publishSplit(r, made, leads, ownLocked)
+			s.lifecycle.publishSplit(r, made, leads, ownLocked)
 			s.shareLoad(r, max(stays, 0))
 			r.dataGoing.Store(false)
 			s.log.Info("shard split", "replica", r.String(), "index", h.entry.Index, "left", left.String(),
@@ -360,9 +360,9 @@ func (l *lifecycle) fateOf(right *base.Descriptor, id base.ReplicaID) (halfFate,
 // never overlap (rule I3).
 func (l *lifecycle) checkFree(right *base.Descriptor, left base.ShardID) (err error) {
 	s := l.store
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	s.mu.ranges.overlapping(right.Start, right.End, func(d *base.Descriptor) bool {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	s.replicas.ranges.overlapping(right.Start, right.End, func(d *base.Descriptor) bool {
 		if d.Shard != left {
 			err = &OverlapError{New: right, Old: d}
 		}
@@ -389,16 +389,16 @@ func (l *lifecycle) publishSplit(left *replica, made []half, leads bool, ownLock
 		born, overs = append(born, r), append(overs, made[i].replaces)
 	}
 	inboxes := make([][]wire.RaftMessage, len(born))
-	s.mu.Lock()
+	s.replicas.Lock()
 	ownLocked()
-	stopped := s.mu.stopped
+	stopped := s.replicas.stopped
 	if !stopped {
 		for i, r := range born {
 			inboxes[i] = l.takeInboxLocked(overs[i])
 			l.publishLocked(r, overs[i], "the shard was split off")
 		}
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	if stopped {
 		return // durable, but nobody runs them in this life
 	}

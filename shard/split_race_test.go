@@ -100,18 +100,18 @@ func TestASplitMakesAsManyShardsAsAsked(t *testing.T) {
 func checkTiles(t *testing.T, n *testNode, start, end string) {
 	t.Helper()
 	at := base.UserKey([]byte(start))
-	n.store.mu.RLock()
-	defer n.store.mu.RUnlock()
+	n.store.replicas.RLock()
+	defer n.store.replicas.RUnlock()
 	shards := 0
-	n.store.mu.ranges.overlapping(at, base.UserKey([]byte(end)), func(d *base.Descriptor) bool {
+	n.store.replicas.ranges.overlapping(at, base.UserKey([]byte(end)), func(d *base.Descriptor) bool {
 		if !bytes.Equal(d.Start, at) {
 			t.Errorf("%s: %s should begin at %x", n.id, d, at)
 		}
 		at, shards = d.End, shards+1
 		return true
 	})
-	if !bytes.Equal(at, base.UserKey([]byte(end))) || shards != len(n.store.mu.replicas) {
-		t.Errorf("%s: %d of %d shards end at %x", n.id, shards, len(n.store.mu.replicas), at)
+	if !bytes.Equal(at, base.UserKey([]byte(end))) || shards != len(n.store.replicas.byShard) {
+		t.Errorf("%s: %d of %d shards end at %x", n.id, shards, len(n.store.replicas.byShard), at)
 	}
 }
 
@@ -125,7 +125,7 @@ func TestALearnerSplitsWithItsShard(t *testing.T) {
 	if want := "s8[026d,027a) 1.2 (n1/1 n2/2 n3/3 n4/4:learner)"; res.rights[0].String() != want {
 		t.Fatalf("%s, want %s", res.rights[0], want)
 	}
-	c.until("s8 on n4", func() bool { return c.nodes[4].store.serving(8) != nil })
+	c.until("s8 on n4", func() bool { return c.nodes[4].store.replicas.serving(8) != nil })
 	c.put(8, "x", "2")
 	c.put(7, "b", "2")
 	c.everywhere(8, "x", "2")
@@ -151,7 +151,7 @@ func TestASplitWaitsForItsTurn(t *testing.T) {
 	c.net.HealAll()
 	c.until("a leader that takes proposals", func() bool {
 		lead = c.leader(7)
-		return lead != nil && lead.store.lookup(7).worker.rn.BasicStatus().LeadTransferee == 0
+		return lead != nil && lead.store.replicas.lookup(7).worker.rn.BasicStatus().LeadTransferee == 0
 	})
 
 	// A joint configuration, and a change behind the split in the same step.
@@ -263,26 +263,26 @@ func halted(t *testing.T, tune func(*Config)) (c *cluster, n *testNode, release 
 	c.leads(7, 1)
 	n = c.nodes[3]
 	op := newBoundary(nil, nil, 8)
-	n.store.mu.Lock()
-	n.store.reserveLocked(op)
-	n.store.mu.Unlock()
+	n.store.replicas.Lock()
+	n.store.lifecycle.reserveLocked(op)
+	n.store.replicas.Unlock()
 	split := c.split(c.nodes[1], 7, side(8, "m"))
 	changed := c.change(c.nodes[1], 7, 0, ReplicaChange{Op: AddLearner, Store: 4})
 	if res, out := c.splitOutcome(split), c.decided(changed); res.err != nil || out.err != nil {
 		t.Fatal(res.err, out.err)
 	}
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	c.until("n3 halts", func() bool { return r.applyQueue.halted.Load() && r.worker.inflight && r.worker.synced })
 	if d := r.desc.Load(); d.Epoch.Version != 1 {
 		t.Fatalf("it went on: %s", d)
 	}
-	return c, n, func() { n.store.endBoundary(op, nil) }
+	return c, n, func() { n.store.lifecycle.endBoundary(op, nil) }
 }
 
 func TestASplitGoesOnWhenTheStepInItsWayHasEnded(t *testing.T) {
 	c, n, release := halted(t, nil)
 	release()
-	c.until("both sides on n3", func() bool { return n.store.serving(8) != nil })
+	c.until("both sides on n3", func() bool { return n.store.replicas.serving(8) != nil })
 	c.put(7, "b", "2")
 	c.put(8, "x", "2")
 	c.everywhere(7, "b", "2")
@@ -294,12 +294,12 @@ func TestASplitGoesOnWhenTheStepInItsWayHasEnded(t *testing.T) {
 func (c *cluster) idle(n *testNode) {
 	c.t.Helper()
 	c.settle()
-	n.store.mu.RLock()
-	defer n.store.mu.RUnlock()
+	n.store.replicas.RLock()
+	defer n.store.replicas.RUnlock()
 	if used := n.store.used.apply.Load(); used != 0 || len(n.store.lifecycle.steps) > 0 || len(n.faults) > 0 {
 		c.t.Errorf("%s: %d bytes in apply, %d steps, faults %v", n.id, used, len(n.store.lifecycle.steps), n.faults)
 	}
-	for _, r := range n.store.mu.replicas {
+	for _, r := range n.store.replicas.byShard {
 		if r.applyQueue.halted.Load() || r.worker.parked || r.in.parking.Load() {
 			c.t.Errorf("%s stands still", r)
 		}
@@ -323,10 +323,10 @@ func TestARemovalTakesAReplicaThatHasHalted(t *testing.T) {
 	}
 	release()
 	c.settle()
-	if r := n.store.lookup(7); r != nil {
+	if r := n.store.replicas.lookup(7); r != nil {
 		t.Fatalf("%s is still there", r)
 	}
-	if _, _, ok, _ := n.eng.Get(base.UserKey([]byte("x")), nil); ok || n.store.serving(8) != nil {
+	if _, _, ok, _ := n.eng.Get(base.UserKey([]byte("x")), nil); ok || n.store.replicas.serving(8) != nil {
 		t.Error("the split went on without its replica")
 	}
 	c.idle(n)
@@ -355,20 +355,20 @@ func TestASnapshotReplacesAReplicaThatHasHalted(t *testing.T) {
 	if err := errors.Join(err, v.Close()); err != nil {
 		t.Fatal(err)
 	}
-	old := n.store.lookup(7)
+	old := n.store.replicas.lookup(7)
 	ch := make(chan error, 1)
-	n.store.installSnapshot(m, staging, func(err error) { ch <- err })
+	n.store.installs.installSnapshot(m, staging, func(err error) { ch <- err })
 	c.settle()
 	if err := <-ch; err != nil {
 		t.Fatal(err)
 	}
 	release()
 	c.settle()
-	if r := n.store.lookup(7); r == old || r.desc.Load().Epoch.Version != 2 {
+	if r := n.store.replicas.lookup(7); r == old || r.desc.Load().Epoch.Version != 2 {
 		t.Fatalf("s7 is %s", r.desc.Load())
 	}
 	c.net.HealAll()
-	c.until("s8 on n3", func() bool { return n.store.serving(8) != nil })
+	c.until("s8 on n3", func() bool { return n.store.replicas.serving(8) != nil })
 	c.everywhere(8, "x", "1")
 	c.everywhere(7, "b", "2")
 	c.idle(n)
@@ -377,18 +377,18 @@ func TestASnapshotReplacesAReplicaThatHasHalted(t *testing.T) {
 // TestAFaultedReplicaDoesNotGoOnBehindItsHalt: the step gives up, and so does the store's stop.
 func TestAFaultedReplicaDoesNotGoOnBehindItsHalt(t *testing.T) {
 	c, n, release := halted(t, nil)
-	n.store.fault(n.store.lookup(7), "for a test", nil)
+	n.store.faults.fault(n.store.replicas.lookup(7), "for a test", nil)
 	n.store.pool.Enqueue(7)
 	c.settle()
 	release()
 	c.settle()
-	if n.store.serving(8) != nil || n.store.lookup(7).applyQueue.halted.Load() || n.store.used.apply.Load() != 0 {
+	if n.store.replicas.serving(8) != nil || n.store.replicas.lookup(7).applyQueue.halted.Load() || n.store.used.apply.Load() != 0 {
 		t.Error("it went on")
 	}
 	c.crash(n, 100)
 	n.faults = nil
 	c.start(n)
-	c.until("both sides on n3", func() bool { return n.store.serving(8) != nil })
+	c.until("both sides on n3", func() bool { return n.store.replicas.serving(8) != nil })
 }
 
 func TestAStoreStopsWhileAReplicaIsHalted(t *testing.T) {
@@ -399,7 +399,7 @@ func TestAStoreStopsWhileAReplicaIsHalted(t *testing.T) {
 		t.Errorf("%d bytes are left in apply", used)
 	}
 	c.start(n)
-	c.until("both sides on n3", func() bool { return n.store.serving(8) != nil })
+	c.until("both sides on n3", func() bool { return n.store.replicas.serving(8) != nil })
 }
 
 // TestABoundaryEntryThatIsNotKnownStopsItsReplicaOnly.
@@ -408,7 +408,7 @@ func TestABoundaryEntryThatIsNotKnownStopsItsReplicaOnly(t *testing.T) {
 	c.create(desc(7, "a", "m", 1))
 	c.create(desc(9, "m", "z", 1))
 	n := c.nodes[1]
-	n.store.call(n.store.lookup(7), func(r *replica) {
+	n.store.call(n.store.replicas.lookup(7), func(r *replica) {
 		h := wire.EntryHeader{Kind: wire.EntrySplit, Proposal: 1}
 		if err := r.worker.rn.Propose(append(h.Append(nil), 99)); err != nil {
 			t.Error(err)
@@ -443,9 +443,9 @@ func (w *worldOf) owner(key string) (lead *testNode, d *base.Descriptor) {
 		}
 		lead = nil
 		w.c.each(func(n *testNode) {
-			n.store.mu.RLock()
-			defer n.store.mu.RUnlock()
-			n.store.mu.ranges.overlapping(k, nil, func(o *base.Descriptor) bool {
+			n.store.replicas.RLock()
+			defer n.store.replicas.RUnlock()
+			n.store.replicas.ranges.overlapping(k, nil, func(o *base.Descriptor) bool {
 				if d == nil || o.Epoch.Newer(d.Epoch) || !d.Contains(k) {
 					d = o
 				}
@@ -598,7 +598,7 @@ func randomSplits(t *testing.T, seed int64) {
 		c.idle(n)
 	})
 	w.far.enough(t)
-	t.Logf("%d splits, %d crashes, %d rows, %d shards", splits, crashes, len(w.rows), len(c.nodes[1].store.all()))
+	t.Logf("%d splits, %d crashes, %d rows, %d shards", splits, crashes, len(w.rows), len(c.nodes[1].store.replicas.all()))
 }
 
 // scanShard adds the rows that a store has of a shard, through reads as clients make them.

@@ -39,7 +39,7 @@ func side(id base.ShardID, start string) SplitSide {
 func (c *cluster) split(n *testNode, shard base.ShardID, sides ...SplitSide) <-chan splitResult {
 	c.t.Helper()
 	ch := make(chan splitResult, 1)
-	r := n.store.lookup(shard)
+	r := n.store.replicas.lookup(shard)
 	epoch := r.desc.Load().Epoch
 	asked := n.store.call(r, func(r *replica) {
 		n.store.startSplit(r, epoch, sides, func(left *base.Descriptor, rights []*base.Descriptor, err error) {
@@ -258,12 +258,12 @@ func TestASplitKeepsThePromisesOfARightSideThatHasVoted(t *testing.T) {
 				}
 			}
 			restart("before")
-			if r := n.store.lookup(8); r == nil || !r.uninitialised() {
+			if r := n.store.replicas.lookup(8); r == nil || !r.uninitialised() {
 				t.Fatalf("s8 on n3 is %v", r)
 			}
 			c.net.HealAll()
 			c.without(8)
-			c.until("the split on n3", func() bool { return n.store.serving(8) != nil })
+			c.until("the split on n3", func() bool { return n.store.replicas.serving(8) != nil })
 			restart("after")
 			st, _, err := n.eng.ReplicaState(8)
 			if err != nil || st.Hard.Term != 50 || st.Hard.Vote != 1 || st.Hard.Commit != engine.InitialIndex {
@@ -302,7 +302,7 @@ func TestTheSnapshotOfARightSideWaitsForTheSplit(t *testing.T) {
 		t.Fatalf("s7 is %s", d)
 	}
 	c.without()
-	c.until("both sides on n3", func() bool { return n.store.serving(8) != nil })
+	c.until("both sides on n3", func() bool { return n.store.replicas.serving(8) != nil })
 	c.put(8, "y", "2")
 	c.everywhere(8, "y", "2")
 	c.put(7, "b", "2")
@@ -331,7 +331,7 @@ func TestASplitMayComeWithTheSnapshotOfTheLeftSide(t *testing.T) {
 	c.net.HealAll()
 	c.until("both sides on n3", func() bool {
 		d, _ := n.store.Descriptor(7)
-		return d.Epoch.Version == 2 && n.store.serving(8) != nil
+		return d.Epoch.Version == 2 && n.store.replicas.serving(8) != nil
 	})
 	c.put(8, "y", "2")
 	c.put(7, "b", "2")
@@ -360,7 +360,7 @@ func TestARightSideThatWasRemovedBeforeALateSplitIsDropped(t *testing.T) {
 				c.net.HealAll()
 				c.without(7)
 				c.changed(8, ReplicaChange{Op: AddLearner, Store: 3})
-				c.until("replica 4 waits", func() bool { r := n.store.lookup(8); return r != nil && r.id == 4 })
+				c.until("replica 4 waits", func() bool { r := n.store.replicas.lookup(8); return r != nil && r.id == 4 })
 			}
 			a, b := 0, 0
 			c.inClones(n, func() {
@@ -391,14 +391,14 @@ func TestARightSideThatWasRemovedBeforeALateSplitIsDropped(t *testing.T) {
 			if a == 0 || b == 0 {
 				t.Fatalf("%d moments before, %d after", a, b)
 			}
-			if n.store.lookup(7).dataGoing.Load() {
+			if n.store.replicas.lookup(7).dataGoing.Load() {
 				t.Fatal("reads are turned away for ever")
 			}
 			c.without()
 			if !newer {
 				c.crash(n, 0)
 				c.start(n)
-				if r := n.store.lookup(8); r != nil {
+				if r := n.store.replicas.lookup(8); r != nil {
 					t.Fatalf("%s is back after a restart", r)
 				}
 				c.changed(8, ReplicaChange{Op: AddLearner, Store: 3})
@@ -478,7 +478,7 @@ func TestARightSideTakesWritesBeforeTheNextHeartbeat(t *testing.T) {
 				t.Fatalf("write to s8: %t %s", ok, ans.Code)
 			}
 			c.each(func(n *testNode) {
-				if n.store.serving(8) == nil {
+				if n.store.replicas.serving(8) == nil {
 					t.Errorf("%s has not split", n.id)
 				}
 			})
@@ -492,12 +492,12 @@ func TestAnAppendToARightSideIsAnsweredAfterTenSeconds(t *testing.T) {
 	c.net.HealAll()
 	c.without(7)
 	lead := c.leader(8)
-	c.until("an uninitialised s8", func() bool { return n.store.lookup(8) != nil })
+	c.until("an uninitialised s8", func() bool { return n.store.replicas.lookup(8) != nil })
 	if c.tick(); len(lead.ship.done) > 0 {
 		t.Fatalf("a snapshot was asked for at once: %v", lead.ship.done)
 	}
 	c.until("a snapshot", func() bool { return len(lead.ship.done) > 0 })
-	if age := c.clock.Boot() - n.store.lookup(8).born; age < splitPending {
+	if age := c.clock.Boot() - n.store.replicas.lookup(8).born; age < splitPending {
 		t.Fatalf("asked for after %s", age)
 	}
 }
@@ -511,13 +511,13 @@ func TestAVoteAskedForDuringTheSplitIsGivenAfterIt(t *testing.T) {
 	n.lazy = true
 	c.net.HealAll()
 	c.until("the split is committed on n3", func() bool {
-		r := n.store.lookup(7)
-		return r.commit.Load() == c.nodes[1].store.lookup(7).commit.Load() && n.store.workers[0].syncing == 0
+		r := n.store.replicas.lookup(7)
+		return r.commit.Load() == c.nodes[1].store.replicas.lookup(7).commit.Load() && n.store.workers[0].syncing == 0
 	})
 	release := c.holdSyncs(n)
 	n.lazy = false
 	c.drain()
-	if r := n.store.lookup(8); !r.uninitialised() || !r.worker.parked {
+	if r := n.store.replicas.lookup(8); !r.uninitialised() || !r.worker.parked {
 		t.Fatal("the split is not under way")
 	}
 	sent := n.sentBy()
@@ -672,7 +672,7 @@ func TestASplitInTheLogIsAppliedAfterARestart(t *testing.T) {
 			c.each(func(n *testNode) { n.hold = true })
 			ch := c.split(lead, 7, side(8, "m"))
 			c.settle()
-			if r := lead.store.lookup(7); r.commit.Load() <= r.applied.Load() {
+			if r := lead.store.replicas.lookup(7); r.commit.Load() <= r.applied.Load() {
 				t.Fatal("nothing is committed and not applied")
 			}
 			c.each(func(n *testNode) {
@@ -716,8 +716,8 @@ func TestARefusedSplitChangesNothingButTheIndex(t *testing.T) {
 	c.initialised(7, 4)
 	c.everywhere(7, "y", "2")
 	c.each(func(n *testNode) {
-		if d, _ := n.store.Descriptor(7); d.Epoch != (base.Epoch{ConfVer: 2, Version: 1}) || n.store.lookup(8) != nil {
-			t.Errorf("%s: %s, s8 %v", n.id, d, n.store.lookup(8))
+		if d, _ := n.store.Descriptor(7); d.Epoch != (base.Epoch{ConfVer: 2, Version: 1}) || n.store.replicas.lookup(8) != nil {
+			t.Errorf("%s: %s, s8 %v", n.id, d, n.store.replicas.lookup(8))
 		}
 	})
 	c.mustSplit(7, side(8, "m"))

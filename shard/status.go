@@ -100,7 +100,7 @@ func (s *Store) summary(r *replica) Summary {
 
 // Status returns the state of a shard's replica; false if there is none. It never waits for a worker.
 func (s *Store) Status(shard base.ShardID) (Status, bool) {
-	r := s.lookup(shard)
+	r := s.replicas.lookup(shard)
 	if r == nil {
 		return Status{}, false
 	}
@@ -119,7 +119,7 @@ func (s *Store) Status(shard base.ShardID) (Status, bool) {
 // Progress asks a leader's worker how far the other replicas are. The result is empty if this store does not lead the
 // shard.
 func (s *Store) Progress(ctx context.Context, shard base.ShardID) ([]Progress, error) {
-	r, err := s.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return nil, err
 	}
@@ -141,7 +141,7 @@ func (s *Store) Progress(ctx context.Context, shard base.ShardID) ([]Progress, e
 func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.ShardID][]Progress {
 	parts := make([][]*replica, len(s.workers))
 	for _, id := range shards {
-		if r, err := s.find(id); err == nil {
+		if r, err := s.replicas.find(id); err == nil {
 			i := s.pool.Worker(uint64(id))
 			parts[i] = append(parts[i], r)
 		}
@@ -207,7 +207,7 @@ func progressOf(r *replica, now time.Duration) []Progress {
 
 // Summaries returns one entry per replica, by shard.
 func (s *Store) Summaries() []Summary {
-	all := s.all()
+	all := s.replicas.all()
 	out := make([]Summary, len(all))
 	for i, r := range all {
 		out[i] = s.summary(r)
@@ -269,7 +269,7 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 	n.list, n.gone = nil, nil
 	n.Unlock()
 	for len(n.later) > 0 && n.later[0].due <= now {
-		if r := s.lookup(heap.Pop(&n.later).(laterItem).shard); r != nil {
+		if r := s.replicas.lookup(heap.Pop(&n.later).(laterItem).shard); r != nil {
 			r.size.later = false
 			if !r.changed.Swap(true) {
 				list = append(list, r)
@@ -278,7 +278,7 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 	}
 	for _, r := range list {
 		r.changed.Store(false) // before the look, so that a later change puts the replica on the list again
-		if s.lookup(r.shard) != r {
+		if s.replicas.lookup(r.shard) != r {
 			continue // removed, or another object has its place
 		}
 		asleep := r.quiesced.Load()
@@ -294,7 +294,7 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 	}
 	slices.Sort(removed)
 	for _, id := range slices.Compact(removed) {
-		if s.lookup(id) == nil {
+		if s.replicas.lookup(id) == nil {
 			gone = append(gone, id)
 		}
 	}
@@ -315,7 +315,7 @@ func (s *Summary) isStable() bool {
 
 // Summary returns the summary of a shard's replica; false if there is none. It never waits for a worker.
 func (s *Store) Summary(shard base.ShardID) (Summary, bool) {
-	r := s.lookup(shard)
+	r := s.replicas.lookup(shard)
 	if r == nil {
 		return Summary{}, false
 	}
@@ -324,9 +324,9 @@ func (s *Store) Summary(shard base.ShardID) (Summary, bool) {
 
 // Counts returns how many initialised replicas the store has and how many of them lead.
 func (s *Store) Counts() (replicas, leaders int) {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for _, r := range s.mu.replicas {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for _, r := range s.replicas.byShard {
 		if r.uninitialised() {
 			continue
 		}
@@ -352,7 +352,7 @@ func (s *Store) totalLogBytes() (total uint64) {
 // Leader returns the store that leads a shard, as far as the local replica knows. ok is false without a replica or a
 // leader.
 func (s *Store) Leader(shard base.ShardID) (leader base.StoreID, term uint64, ok bool) {
-	r := s.lookup(shard)
+	r := s.replicas.lookup(shard)
 	if r == nil {
 		return 0, 0, false
 	}
@@ -366,9 +366,9 @@ func (s *Store) leaseless() (n int) {
 		return 0
 	}
 	now := s.clock.Boot()
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	for _, r := range s.mu.replicas {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for _, r := range s.replicas.byShard {
 		if l := r.leaseAt(now); r.lead.Load().leads && (l == nil || r.applied.Load() < l.first) {
 			n++
 		}

@@ -50,12 +50,12 @@ func TestAReplicaThatSleepsAndDoesNothingIsNoNewsUntilItIsUsed(t *testing.T) {
 func TestAFaultedLeaderIsLastReportedAsNotLeading(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.untilAsleep(7)
-	r := lead.store.lookup(7)
+	r := lead.store.replicas.lookup(7)
 	for r.changed.Load() { // its load fades
 		c.tick()
 		lead.changed()
 	}
-	lead.store.fault(r, "as by a damaged disk", nil)
+	lead.store.faults.fault(r, "as by a damaged disk", nil)
 	sums, _ := lead.store.Changed()
 	if len(sums) != 1 || sums[0].Faulted == "" || !sums[0].Leads {
 		t.Fatalf("before the worker has come by %+v is told", sums)

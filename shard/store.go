@@ -1,23 +1,19 @@
 package shard
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"log/slog"
 	"math"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/google/btree"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/changelog"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/shard/sched"
 )
@@ -31,27 +27,22 @@ type Store struct {
 	metrics *metrics
 	live    *liveness.Monitor // nil: no leases, and nothing quiesces
 
-	// Parts whose exported methods are the store's.
-	lifecycle
-	admissions
-	installs
-	ingestions
-	faults
-	feeds
-	holds
-	locks
-	merges
-	space
-	peerStores
-	suspects
-	sweeper
+	replicas replicaTable
 
-	mu struct {
-		sync.RWMutex
-		replicas map[base.ShardID]*replica
-		ranges   ranges // the initialised replicas by their key ranges
-		stopped  bool
-	}
+	// The parts. Each owns the state of one subject; doc.go lists them with their files.
+	lifecycle  lifecycle
+	admissions admissions
+	installs   installs
+	ingestions ingestions
+	faults     faults
+	feeds      feeds
+	holds      holds
+	locks      locks
+	merges     merges
+	space      space
+	peerStores peerStores
+	suspects   suspects
+	sweeper    sweeper
 
 	asks             asks          // questions for read indexes
 	quiescedReplicas atomic.Int64  // their number
@@ -96,8 +87,8 @@ func New(cfg Config) (*Store, error) {
 		return nil, err
 	}
 	s := &Store{cfg: cfg, engine: cfg.Engine, clock: cfg.Clock, log: cfg.Logger, live: cfg.Liveness}
-	s.mu.replicas = make(map[base.ShardID]*replica)
-	s.mu.ranges = newRanges()
+	s.replicas.byShard = make(map[base.ShardID]*replica)
+	s.replicas.ranges = newRanges()
 	s.SetSplitLimits(cfg.Split)
 	s.initParts()
 	s.pool = sched.New(cfg.Workers, func(i int, keys []uint64) { s.workers[i].process(keys) })
@@ -111,25 +102,29 @@ func New(cfg Config) (*Store, error) {
 		s.appliers = append(s.appliers, newApplyWorker(s))
 	}
 	s.metrics = newMetrics(s, cfg.Registerer)
-	if err := s.boot(); err != nil {
+	if err := s.lifecycle.boot(); err != nil {
 		return nil, err
 	}
 	return s, nil
 }
 
-// initParts makes the parts that need the store or a map.
+// initParts gives each part what it uses. A part gets the whole store only if it coordinates the workers or other parts.
 func (s *Store) initParts() {
-	s.lifecycle.init(s)
-	s.installs.store, s.installs.wake = s, make(chan struct{}, 1)
-	s.faults.store, s.merges.store, s.space.store, s.suspects.store = s, s, s, s
-	s.peerStores.store, s.supporters.held = s, make(map[base.StoreID]bool)
-	s.ingestions.store = s
+	cfg := &s.cfg
+	s.feeds.histories = changelog.New(cfg.WatchHistoryBytes, historyLinger)
+	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
+	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
+	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate}
+	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
+	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, clock: s.clock, log: s.log}
+	s.sweeper.init(cfg.Registerer)
+
 	s.admissions.init(s)
 	s.asks.init(s)
-	s.feeds.init(s)
-	s.locks.init(s)
-	s.sweeper.init(s)
-	s.holds.store = s
+	s.lifecycle.init(s)
+	s.faults.store, s.holds.store, s.merges.store = s, s, s
+	s.installs = installs{store: s, wake: make(chan struct{}, 1)}
+	s.peerStores.store, s.peerStores.supporters.held = s, make(map[base.StoreID]bool)
 }
 
 // Run drives the groups until ctx ends. Then it answers every request that still waits: Unavailable if it was never
@@ -141,11 +136,12 @@ func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = s.pool.Run(ctx) })
 	wg.Go(func() { _ = s.applyPool.Run(ctx) })
-	wg.Go(func() { s.runLifecycle(ctx) })
-	wg.Go(func() { s.runInstalls(ctx) })
+	wg.Go(func() { s.lifecycle.run(ctx) })
+	wg.Go(func() { s.installs.run(ctx) })
 	wg.Go(func() { s.tickLoop(ctx) })
-	wg.Go(func() { s.runAdmission(ctx) })
-	s.startSweeper(ctx, &wg)
+	wg.Go(func() { s.admissions.run(ctx) })
+	s.sweeper.start(ctx, &wg)
+	wg.Go(func() { followCompactions(ctx, s) })
 	wg.Wait()
 	s.stop()
 	return nil
@@ -202,7 +198,7 @@ func (s *Store) idle() bool {
 
 // tick gives the workers a tick. Workers without awake replicas get it only if idle is true.
 func (s *Store) tick(idle bool) {
-	s.findLostSupport()
+	s.peerStores.findLostSupport()
 	for _, w := range s.workers {
 		if w.idle.Load() && !idle {
 			continue
@@ -229,28 +225,28 @@ func (s *Store) Poll() (worked bool) {
 	for i := range s.appliers {
 		worked = s.applyPool.Poll(i) || worked
 	}
-	_, released := s.pollAdmission(false)
-	worked = s.pollLifecycle() || released || worked
-	return s.pollInstalls() || worked
+	_, released := s.admissions.poll(false)
+	worked = s.lifecycle.poll() || released || worked
+	return s.installs.poll() || worked
 }
 
 // stop ends every replica. The pools have stopped before, so nobody else touches the state of the workers.
 func (s *Store) stop() {
-	s.closeAdmission()
-	s.mu.Lock()
-	s.mu.stopped = true
-	all := make([]*replica, 0, len(s.mu.replicas))
-	for _, r := range s.mu.replicas {
+	s.admissions.close()
+	s.replicas.Lock()
+	s.replicas.stopped = true
+	all := make([]*replica, 0, len(s.replicas.byShard))
+	for _, r := range s.replicas.byShard {
 		all = append(all, r)
 	}
 	var steps []*boundary
 	for _, op := range s.lifecycle.steps {
 		steps = append(steps, op)
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	s.lifecycle.close()
 	for _, op := range steps {
-		s.endBoundary(op, ErrStopping)
+		s.lifecycle.endBoundary(op, ErrStopping)
 	}
 	for _, w := range s.workers { // replicas that were replaced or removed since the worker's last pass are in no map
 		w.mu.Lock()
@@ -275,32 +271,6 @@ func (s *Store) stop() {
 	s.log.Info("store stopped", "store", s.cfg.Store, "replicas", len(all))
 }
 
-func (s *Store) lookup(id base.ShardID) *replica {
-	s.mu.RLock()
-	defer s.mu.RUnlock()
-	return s.mu.replicas[id]
-}
-
-// serving returns the replica of a shard, or nil if there is none or it is uninitialised: clients do not see those.
-func (s *Store) serving(id base.ShardID) *replica {
-	if r := s.lookup(id); r != nil && !r.uninitialised() {
-		return r
-	}
-	return nil
-}
-
-// all returns the replicas, by shard.
-func (s *Store) all() []*replica {
-	s.mu.RLock()
-	out := make([]*replica, 0, len(s.mu.replicas))
-	for _, r := range s.mu.replicas {
-		out = append(out, r)
-	}
-	s.mu.RUnlock()
-	slices.SortFunc(out, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
-	return out
-}
-
 func (s *Store) workerOf(id base.ShardID) *worker { return s.workers[s.pool.Worker(uint64(id))] }
 
 // deadline returns a request's deadline, or the default one if the request has none.
@@ -309,70 +279,6 @@ func (s *Store) deadline(d, now time.Duration) time.Duration {
 		return now + s.cfg.RequestTimeout
 	}
 	return d
-}
-
-// find returns a shard's replica, or the error that says why no request can be served.
-func (s *Store) find(id base.ShardID) (*replica, error) {
-	r := s.serving(id)
-	if r == nil {
-		return nil, &NotFoundError{Shard: id}
-	}
-	if why, bad := r.faultReason(); bad {
-		return nil, &FaultedError{Shard: id, Replica: r.id, Reason: why}
-	}
-	return r, nil
-}
-
-// ranges finds replicas by the keys that they own. Store.mu guards it. A shard never changes its start, so an entry
-// stays right as long as its replica is published. Where the range ends stands in the replica's descriptor.
-type ranges struct {
-	tree *btree.BTreeG[rangeItem]
-}
-
-type rangeItem struct {
-	start []byte
-	r     *replica
-}
-
-func newRanges() ranges {
-	return ranges{btree.NewG(32, func(a, b rangeItem) bool { return bytes.Compare(a.start, b.start) < 0 })}
-}
-
-// add enters an initialised replica. It takes the place of an older object of the same replica.
-func (x *ranges) add(r *replica) {
-	if d := r.desc.Load(); d != nil {
-		x.tree.ReplaceOrInsert(rangeItem{d.Start, r})
-	}
-}
-
-// remove takes a replica out, unless another object has taken its place.
-func (x *ranges) remove(r *replica) {
-	d := r.desc.Load()
-	if d == nil {
-		return
-	}
-	if i, ok := x.tree.Get(rangeItem{start: d.Start}); ok && i.r == r {
-		x.tree.Delete(i)
-	}
-}
-
-// overlapping calls f for the descriptors that share a key with [lo, hi), ascending, until f returns false. If hi is
-// empty, the range is the key lo alone.
-func (x *ranges) overlapping(lo, hi []byte, f func(*base.Descriptor) bool) {
-	first := rangeItem{start: lo}
-	x.tree.DescendLessOrEqual(first, func(i rangeItem) bool {
-		if i.r.desc.Load().Contains(lo) {
-			first = i
-		}
-		return false
-	})
-	x.tree.AscendGreaterOrEqual(first, func(i rangeItem) bool {
-		d := i.r.desc.Load()
-		if bytes.Compare(d.Start, lo) > 0 && bytes.Compare(d.Start, hi) >= 0 {
-			return false
-		}
-		return f(d)
-	})
 }
 
 // maxMismatchDescs is the most descriptors that an answer carries. A client asks piece by piece for a range that was
@@ -386,12 +292,12 @@ func (s *Store) absent(lo, hi []byte) wire.Answer {
 	s.metrics.refused(wire.ShardNotFound)
 	var others []*base.Descriptor
 	if len(lo) > 0 {
-		s.mu.RLock()
-		s.mu.ranges.overlapping(lo, hi, func(d *base.Descriptor) bool {
+		s.replicas.RLock()
+		s.replicas.ranges.overlapping(lo, hi, func(d *base.Descriptor) bool {
 			others = append(others, d)
 			return len(others) < maxMismatchDescs
 		})
-		s.mu.RUnlock()
+		s.replicas.RUnlock()
 	}
 	if len(others) == 0 {
 		return wire.Answer{Code: wire.ShardNotFound}
@@ -414,11 +320,11 @@ func (s *Store) routes(r *replica, lo, hi []byte) []*base.Descriptor {
 	if len(lo) == 0 {
 		return out
 	}
-	s.mu.RLock()
-	defer s.mu.RUnlock()
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
 	// Loaded again: a split publishes both of its sides under this lock.
 	out[0] = r.desc.Load()
-	s.mu.ranges.overlapping(lo, hi, func(d *base.Descriptor) bool {
+	s.replicas.ranges.overlapping(lo, hi, func(d *base.Descriptor) bool {
 		if d.Shard != r.shard {
 			out = append(out, d)
 		}

@@ -39,7 +39,7 @@ func TestALeaderThatIsElectedBeforeItsFollowersAreCreatedCommits(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.until("both have refused the append", func() bool {
-		progress := lead.lookup(7).worker.rn.Status().Progress
+		progress := lead.replicas.lookup(7).worker.rn.Status().Progress
 		return progress[2].Next == 1 && progress[3].Next == 1
 	})
 	for _, id := range []base.StoreID{2, 3} {
@@ -53,7 +53,7 @@ func TestALeaderThatIsElectedBeforeItsFollowersAreCreatedCommits(t *testing.T) {
 	for range 5 * lead.cfg.ElectionTick {
 		c.tick()
 	}
-	if got := lead.lookup(7).commit.Load(); got != engine.InitialIndex {
+	if got := lead.replicas.lookup(7).commit.Load(); got != engine.InitialIndex {
 		t.Fatalf("committed up to %d without a snapshot", got)
 	}
 	lead.cfg.Snapshots = snapshots

@@ -237,7 +237,7 @@ func (s *Store) requestTransfer(shard base.ShardID, to base.StoreID, done func(u
 }
 
 func (s *Store) queueTransfer(shard base.ShardID, req transferRequest) error {
-	r, err := s.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return err
 	}
@@ -339,15 +339,15 @@ func (s *Store) HandOver(ctx context.Context) (moved int, err error) {
 func (s *Store) PauseLeading(paused bool) {
 	if s.paused.Swap(paused) != paused {
 		s.log.Info("leading", "paused", paused)
-		s.wakeQuiesced()
+		s.peerStores.wakeQuiesced()
 	}
 }
 
 // fill lists the leaderships that still have to move. It returns false if there are none, or none that can move.
 func (h *handOver) fill() bool {
-	h.s.mu.RLock()
-	defer h.s.mu.RUnlock()
-	for id, r := range h.s.mu.replicas {
+	h.s.replicas.RLock()
+	defer h.s.replicas.RUnlock()
+	for id, r := range h.s.replicas.byShard {
 		if r.lead.Load().leads && !h.alone[id] && h.tries[id] < handOverTries {
 			h.todo = append(h.todo, id)
 		}
@@ -457,7 +457,7 @@ func (x *transfers) yield(r *replica) bool {
 	rw.yielded = true
 	r.giveUpLease()
 	w.out.send(r, &raftpb.Message{Type: raftpb.MsgTimeoutNow, From: uint64(r.id), To: uint64(to), Term: st.Term})
-	w.store.release(r, st.Term)
+	w.store.peerStores.release(r, st.Term)
 	w.store.metrics.yields.Inc()
 	w.store.log.Debug("leadership given away, since the disk takes no syncs", "replica", r.String(), "to", r.storeOf(to), "term", st.Term)
 	old := r.lead.Load()

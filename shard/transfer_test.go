@@ -46,7 +46,7 @@ func TestATransferEndsWhenTheTargetLeads(t *testing.T) {
 	c.put(7, "a", "1")
 	old := c.leader(7)
 	to := old.id%3 + 1
-	before := old.store.lookup(7).lead.Load().term
+	before := old.store.replicas.lookup(7).lead.Load().term
 	res := c.outcome(c.transfer(old, 7, to))
 	if res.err != nil || res.term <= before {
 		t.Fatalf("term %d after %d, %v", res.term, before, res.err)
@@ -401,7 +401,7 @@ func TestALeadershipThatWasGivenAwayInVainEndsWithTheStall(t *testing.T) {
 		_, release := c.stall(n, op(wire.OpPut, 7, "a", "2"), a)
 		n.filter(func(*wire.RaftMessage) bool { return false })
 		c.tickDraining(n)
-		if l := n.store.lookup(7).lead.Load(); l.leads || l.store == 0 || l.store == n.id {
+		if l := n.store.replicas.lookup(7).lead.Load(); l.leads || l.store == 0 || l.store == n.id {
 			t.Fatalf("leads %t, and names %s", l.leads, l.store)
 		}
 		release()
@@ -423,7 +423,7 @@ func TestWritesAtALeaderThatIsCutOffEndSoonAfterItStepsDown(t *testing.T) {
 	n, a := c.leader(7), newAnswers(t)
 	c.net.Isolate(n.id)
 	req := c.write(n, op(wire.OpPut, 7, "a", "2"), a, time.Hour)
-	r := n.store.lookup(7)
+	r := n.store.replicas.lookup(7)
 	c.until("it steps down", func() bool { return !r.lead.Load().leads })
 	ticks := 0
 	for ; a.missing() > 0; ticks++ {

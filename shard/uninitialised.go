@@ -43,7 +43,7 @@ func creates(t raftpb.MessageType) bool {
 }
 
 // createFromMessageLocked handles a message for a shard without a replica here. It queues the creation of the replica
-// if that may exist, and returns the reason for which the message is dropped. Store.mu is read-locked.
+// if that may exist, and returns the reason for which the message is dropped. Store.replicas is read-locked.
 func (l *lifecycle) createFromMessageLocked(m *wire.RaftMessage) string {
 	s := l.store
 	switch {
@@ -113,13 +113,13 @@ func (l *lifecycle) createUninitialised(all []newcomer) {
 // reserveNewcomer makes the final check whether a replica may be created, and reserves its shard.
 func (l *lifecycle) reserveNewcomer(op *boundary, n newcomer) bool {
 	s := l.store
-	s.mu.Lock()
-	free := !s.mu.stopped && s.mu.replicas[n.shard] == nil && l.conflictLocked(op) == nil
+	s.replicas.Lock()
+	free := !s.replicas.stopped && s.replicas.byShard[n.shard] == nil && l.conflictLocked(op) == nil
 	if free {
 		l.reserveLocked(op)
 		op.working = true
 	}
-	s.mu.Unlock()
+	s.replicas.Unlock()
 	if !free {
 		return false
 	}
@@ -169,8 +169,8 @@ func (l *lifecycle) checkMark(shard base.ShardID, id base.ReplicaID, there bool)
 	if !ok || m.ReplicaID != 0 {
 		return nil
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
+	s.replicas.Lock()
+	defer s.replicas.Unlock()
 	l.cacheTombstoneLocked(shard, m)
 	if id < m.NextReplicaID {
 		return &MarkError{Shard: shard, Replica: id, Next: m.NextReplicaID}
@@ -194,7 +194,7 @@ func (l *lifecycle) cacheTombstoneLocked(shard base.ShardID, m engine.ReplicaMar
 // refuseUninitialised returns why a message cannot be meant for a replica with an empty log. Logs begin above index 0,
 // so nothing can follow on index 0 and nothing can be committed in an empty log. Raft would accept such an append and
 // panic at such a commit. An append that belongs to a split which this store has not applied yet is kept until then.
-// Store.mu is held.
+// Store.replicas is held.
 func (l *lifecycle) refuseUninitialised(r *replica, m *wire.RaftMessage) string {
 	switch msg := &m.Msg; {
 	case msg.Type == raftpb.MsgApp && msg.Index == 0, msg.Type == raftpb.MsgHeartbeat && msg.Commit > 0:
@@ -285,7 +285,7 @@ func (l *lifecycle) dropEarly(shard base.ShardID) {
 
 // splitPendingLocked reports whether an append is the first one to a new shard whose other half this store may not have
 // split yet. It keeps such an append. Two things show that: the log begins where that of a new shard does, and the
-// sender shares another shard with this store, as the stores on both sides of a split do. Store.mu is held.
+// sender shares another shard with this store, as the stores on both sides of a split do. Store.replicas is held.
 func (l *lifecycle) splitPendingLocked(r *replica, m *wire.RaftMessage) bool {
 	s := r.store
 	now := s.clock.Boot()
@@ -294,7 +294,7 @@ func (l *lifecycle) splitPendingLocked(r *replica, m *wire.RaftMessage) bool {
 		return false
 	}
 	shared := false
-	for _, o := range s.mu.replicas {
+	for _, o := range s.replicas.byShard {
 		if d := o.desc.Load(); d != nil && listsStore(d, m.FromStore) {
 			shared = true
 			break
@@ -317,7 +317,7 @@ func listsStore(d *base.Descriptor, store base.StoreID) bool {
 }
 
 // takeInboxLocked takes the messages that a replica has not stepped, before another object takes its place. A lost
-// request for a vote would cost an election timeout. Store.mu is held, so no message is added any more, and the replica
+// request for a vote would cost an election timeout. Store.replicas is held, so no message is added any more, and the replica
 // is parked.
 func (l *lifecycle) takeInboxLocked(old *replica) []wire.RaftMessage {
 	if old == nil {

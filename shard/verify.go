@@ -34,7 +34,7 @@ type VerifyRun struct {
 // *NotLeaderError, *FaultedError, *ChangeError (refused), ErrStopping, or one that wraps ErrAmbiguousChange if the
 // verification may still happen.
 func (s *Store) Verify(ctx context.Context, shard base.ShardID, bytesPerSecond uint64) (id, index uint64, err error) {
-	r, err := s.find(shard)
+	r, err := s.replicas.find(shard)
 	if err != nil {
 		return 0, 0, err
 	}

@@ -68,7 +68,7 @@ func (c *cluster) verify(shard base.ShardID) (id, index uint64, err error) {
 	c.t.Helper()
 	n := c.leader(shard)
 	done := false
-	n.store.call(n.store.lookup(shard), func(r *replica) {
+	n.store.call(n.store.replicas.lookup(shard), func(r *replica) {
 		n.store.proposeVerify(r, 1<<20, func(i, at uint64, e error) { id, index, err, done = i, at, e, true })
 	})
 	c.until("the verification", func() bool { return done })
@@ -134,7 +134,7 @@ func TestAVerificationThatCannotBeDoneSaysSo(t *testing.T) {
 	follower := c.nodes[lead.id%3+1]
 	var not *NotLeaderError
 	var err error
-	follower.store.call(follower.store.lookup(7), func(r *replica) {
+	follower.store.call(follower.store.replicas.lookup(7), func(r *replica) {
 		follower.store.proposeVerify(r, 0, func(_, _ uint64, e error) { err = e })
 	})
 	c.settle()
@@ -149,7 +149,7 @@ func TestAVerificationThatCannotBeDoneSaysSo(t *testing.T) {
 	c.net.Isolate(lead.id)
 	err = nil
 	done := false
-	lead.store.call(lead.store.lookup(7), func(r *replica) {
+	lead.store.call(lead.store.replicas.lookup(7), func(r *replica) {
 		lead.store.proposeVerify(r, 1<<20, func(_, _ uint64, e error) { err, done = e, true })
 	})
 	c.until("the outcome", func() bool { return done })
@@ -160,7 +160,7 @@ func TestAVerificationThatCannotBeDoneSaysSo(t *testing.T) {
 
 	// No view: the receiver is told, and the replica goes on.
 	c.until("a leader", func() bool { return c.leader(7) != nil })
-	r := c.leader(7).store.lookup(7)
+	r := c.leader(7).store.replicas.lookup(7)
 	e := entryOf(wire.Verify{ID: 5})
 	e.Index = r.applied.Load() + 7
 	c.leader(7).store.openVerify(r, &e)

@@ -417,11 +417,11 @@ func (w *worker) finishSynced(r *replica) {
 func (w *worker) recoverFault(r *replica) {
 	if v := recover(); v != nil {
 		if why, ok := v.(diverged); ok {
-			w.store.quarantine(r, string(why))
+			w.store.faults.quarantine(r, string(why))
 		} else if why, unknown := faultOf(v); unknown {
-			w.store.fault(r, why, debug.Stack())
+			w.store.faults.fault(r, why, debug.Stack())
 		} else {
-			w.store.fault(r, why, nil)
+			w.store.faults.fault(r, why, nil)
 		}
 		w.cleanUp(r)
 	}
@@ -509,7 +509,7 @@ func (w *worker) stepMessages(r *replica) {
 		}
 		if fromLeader(m.msg.Type) {
 			w.checkCommitted(r, &m.msg)
-			w.store.cutUnstaged(r, m)
+			w.store.ingestions.cutUnstaged(r, m)
 		} else if m.msg.Reject && m.msg.Type == raftpb.MsgAppResp && w.forgotten(r, &m.msg) {
 			continue
 		}

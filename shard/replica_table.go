@@ -1,0 +1,111 @@
+package shard
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"sync"
+
+	"github.com/google/btree"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// replicaTable finds the replicas of a store by shard and by key. A split or merge publishes all of its replicas under one
+// hold of the lock, so readers never see a gap or an overlap.
+type replicaTable struct {
+	sync.RWMutex
+	byShard map[base.ShardID]*replica
+	ranges  ranges // the initialised replicas, by key range
+	stopped bool
+}
+
+func (t *replicaTable) lookup(id base.ShardID) *replica {
+	t.RLock()
+	defer t.RUnlock()
+	return t.byShard[id]
+}
+
+// serving returns the replica of a shard, or nil if there is none or it is uninitialised: clients do not see those.
+func (t *replicaTable) serving(id base.ShardID) *replica {
+	if r := t.lookup(id); r != nil && !r.uninitialised() {
+		return r
+	}
+	return nil
+}
+
+// all returns the replicas, by shard.
+func (t *replicaTable) all() []*replica {
+	t.RLock()
+	out := make([]*replica, 0, len(t.byShard))
+	for _, r := range t.byShard {
+		out = append(out, r)
+	}
+	t.RUnlock()
+	slices.SortFunc(out, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
+	return out
+}
+
+// find returns a shard's replica, or the error that says why no request can be served.
+func (t *replicaTable) find(id base.ShardID) (*replica, error) {
+	r := t.serving(id)
+	if r == nil {
+		return nil, &NotFoundError{Shard: id}
+	}
+	if why, bad := r.faultReason(); bad {
+		return nil, &FaultedError{Shard: id, Replica: r.id, Reason: why}
+	}
+	return r, nil
+}
+
+// ranges finds replicas by the keys that they own. Store.replicas guards it. A shard never changes its start, so an entry
+// stays right as long as its replica is published. Where the range ends stands in the replica's descriptor.
+type ranges struct {
+	tree *btree.BTreeG[rangeItem]
+}
+
+type rangeItem struct {
+	start []byte
+	r     *replica
+}
+
+func newRanges() ranges {
+	return ranges{btree.NewG(32, func(a, b rangeItem) bool { return bytes.Compare(a.start, b.start) < 0 })}
+}
+
+// add enters an initialised replica. It takes the place of an older object of the same replica.
+func (x *ranges) add(r *replica) {
+	if d := r.desc.Load(); d != nil {
+		x.tree.ReplaceOrInsert(rangeItem{d.Start, r})
+	}
+}
+
+// remove takes a replica out, unless another object has taken its place.
+func (x *ranges) remove(r *replica) {
+	d := r.desc.Load()
+	if d == nil {
+		return
+	}
+	if i, ok := x.tree.Get(rangeItem{start: d.Start}); ok && i.r == r {
+		x.tree.Delete(i)
+	}
+}
+
+// overlapping calls f for the descriptors that share a key with [lo, hi), ascending, until f returns false. If hi is
+// empty, the range is the key lo alone.
+func (x *ranges) overlapping(lo, hi []byte, f func(*base.Descriptor) bool) {
+	first := rangeItem{start: lo}
+	x.tree.DescendLessOrEqual(first, func(i rangeItem) bool {
+		if i.r.desc.Load().Contains(lo) {
+			first = i
+		}
+		return false
+	})
+	x.tree.AscendGreaterOrEqual(first, func(i rangeItem) bool {
+		d := i.r.desc.Load()
+		if bytes.Compare(d.Start, lo) > 0 && bytes.Compare(d.Start, hi) >= 0 {
+			return false
+		}
+		return f(d)
+	})
+}
