@@ -36,7 +36,7 @@ const (
 	limitLife  = 3 * time.Second
 )
 
-// Admission says whether and why a store holds writes back. Rates are in bytes a second.
+// Admission says whether and why a store delays writes. Rates are in bytes per second.
 type Admission struct {
 	Off      bool // by Config.NoAdmission
 	Backlog  engine.Backlog
@@ -50,7 +50,7 @@ type Admission struct {
 	Wait time.Duration
 }
 
-// admissions is the part of a store that holds writes back. It is safe for concurrent use.
+// admissions applies backpressure: it delays writes while compactions are behind. It is safe for concurrent use.
 type admissions struct {
 	store   *Store
 	backlog func() (engine.Backlog, bool) // the engine's; tests have their own
@@ -78,8 +78,9 @@ func (g *admissions) init(s *Store) {
 	g.store, g.wake = s, make(chan struct{}, 1)
 	g.backlog = func() (engine.Backlog, bool) { return s.engine.Backlog() }
 	g.waitSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name:    "shardd_admission_wait_seconds",
-		Help:    "Time that writes were held back since a store's compactions were behind. `shardctl why writes` names the store.",
+		Name: "shardd_admission_wait_seconds",
+		Help: "Time that admission control delayed writes because a store's compactions were behind. `shardctl why writes` " +
+			"names the store.",
 		Buckets: prometheus.ExponentialBuckets(0.002, 2, 11),
 	})
 	if s.cfg.Registerer == nil {
@@ -93,11 +94,13 @@ func (g *admissions) init(s *Store) {
 		})
 	}
 	s.cfg.Registerer.MustRegister(g.waitSeconds,
-		gauge("limit_bytes_per_second", "Writes that this store takes while its compactions are behind; 0: no limit. If it "+
-			"stays, add nodes, or give this one a faster disk or more processors.", func() float64 { return g.mu.control.Rate }),
-		gauge("capacity_bytes_per_second", "Writes that this store's compactions keep up with, as last measured.",
+		gauge("limit_bytes_per_second", "Write rate that this store accepts while its compactions are behind; 0 means no limit. "+
+			"If the limit persists, add nodes, or give this node a faster disk or more CPUs.",
+			func() float64 { return g.mu.control.Rate }),
+		gauge("capacity_bytes_per_second", "Write rate that this store's compactions can sustain, as last measured.",
 			func() float64 { return g.mu.control.Capacity }),
-		gauge("waiting_bytes", "Writes that are held back at this store now.", func() float64 { return float64(g.mu.queue.Bytes()) }))
+		gauge("waiting_bytes", "Bytes of writes that admission control is delaying on this store.",
+			func() float64 { return float64(g.mu.queue.Bytes()) }))
 }
 
 // mustBeAdmitted reports whether admission control may delay a write. The meta shard is exempt, because everything waits for it.

@@ -29,7 +29,7 @@ import (
 // park this replica, a halted queue counts as an empty one. So a snapshot may replace the replica, or a removal end it.
 // This step gives up then.
 
-// halt is a boundary entry that a replica's apply has reached.
+// halt is a boundary entry, such as a split, at which a replica has stopped applying until the store carries it out.
 //
 // INVARIANT(halt): while replica.applyQueue.halt is set, the machine belongs to the step of that entry.
 type halt struct {
@@ -94,7 +94,7 @@ func decodeBoundary(e *raftpb.Entry) (boundaryCommand, error) {
 		cmd, err := wire.DecodeAbortMerge(body)
 		return &abortCommand{solo[wire.AbortMerge]{cmd}}, err
 	}
-	return nil, fmt.Errorf("entry of kind %d is no boundary command: %w", h.Kind, base.ErrCorrupt)
+	return nil, fmt.Errorf("entry of kind %d is not a boundary command: %w", h.Kind, base.ErrCorrupt)
 }
 
 func isBoundary(e *raftpb.Entry) bool {
@@ -318,7 +318,7 @@ func (h *halt) publish(out *boundaryOutcome) {
 	}
 }
 
-// BoundaryError refuses a boundary command: nothing has happened and nothing will. Retry says that the same request may
+// BoundaryError rejects a boundary command: the command has had no effect and never will. Retry says that the same request may
 // succeed later.
 type BoundaryError struct {
 	Shard   base.ShardID

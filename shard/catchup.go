@@ -29,7 +29,7 @@ const (
 	pinFactor = 16
 )
 
-// catchUp is a follower that has installed a snapshot and still lacks the entries behind it.
+// catchUp tracks a follower that has installed a Raft snapshot and still lacks the entries after it.
 type catchUp struct {
 	to     base.ReplicaID
 	has    uint64 // the log above this index is pinned
@@ -83,10 +83,11 @@ func (c *logCompactor) movePins(r *replica) {
 		case s.unpinned:
 		case timeout > 0 && now-s.Started > timeout:
 			s.unpinned = true
-			c.reportUnpinned(r, s.To, s.Index, "its snapshot takes too long; raise snapshot-send-limit and snapshot-receive-limit")
+			c.reportUnpinned(r, s.To, s.Index, "sending the Raft snapshot takes too long; raise snapshot-send-limit and "+
+				"snapshot-receive-limit")
 		case c.bytesAbove(r, s.Index) > c.pinLimit(r):
 			s.unpinned = true
-			c.reportUnpinned(r, s.To, s.Index, "too much was written during its snapshot; free disk space, or raise "+
+			c.reportUnpinned(r, s.To, s.Index, "too much was written during the Raft snapshot; free disk space, or raise "+
 				"snapshot-send-limit, snapshot-receive-limit or log-store-cap")
 		}
 	}
@@ -123,11 +124,12 @@ func (c *logCompactor) followCatchUp(r *replica, f *catchUp) bool {
 	}
 	switch slack := time.Duration(catchUpSlack*cfg.ElectionTick) * cfg.Tick; {
 	case now-f.moved > slack:
-		c.reportUnpinned(r, f.to, f.has, "it has stopped taking entries; see `shardctl health`")
+		c.reportUnpinned(r, f.to, f.has, "the follower has stopped accepting entries; see `shardctl health`")
 	case now-f.began > 2*f.shortest+slack:
-		c.reportUnpinned(r, f.to, f.has, "it takes entries more slowly than they are written; check its disk and its network")
+		c.reportUnpinned(r, f.to, f.has, "the follower accepts entries more slowly than they are written; check its disk and "+
+			"its network")
 	case lag > c.pinLimit(r):
-		c.reportUnpinned(r, f.to, f.has, "it lacks too much; free disk space, or raise log-store-cap")
+		c.reportUnpinned(r, f.to, f.has, "the follower is too far behind; free disk space, or raise log-store-cap")
 	default:
 		return true
 	}
@@ -153,6 +155,6 @@ func (c *logCompactor) pinLimit(r *replica) uint64 {
 func (c *logCompactor) reportUnpinned(r *replica, to base.ReplicaID, index uint64, why string) {
 	s := c.w.store
 	s.metrics.abandoned.Inc()
-	s.log.Warn("the log is no longer kept for a follower, which may need another snapshot", "replica", r.String(),
+	s.log.Warn("the leader no longer keeps its Raft log for a follower, which may need another Raft snapshot", "replica", r.String(),
 		"follower", base.ReplicaName(r.shard, to), "lacks_bytes", c.bytesAbove(r, index), "reason", why)
 }

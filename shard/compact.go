@@ -30,7 +30,7 @@ import (
 // GiB a store's compactions were more than twice as far behind (docs/design/storage.md#how-much-log-is-kept). From its
 // election on, a leader keeps what a member lacks that it cannot reach.
 
-// Compaction says how much of the raft logs is kept, in bytes unless said otherwise.
+// Compaction says how much of the Raft logs is kept. Sizes are in bytes.
 type Compaction struct {
 	FloorBytes    uint64 // every log may have so much: 1 MiB
 	ShardCapBytes uint64 // no log has more, except for a snapshot and the catch-up after it: 64 MiB
@@ -61,7 +61,7 @@ type logCompactor struct {
 	total       uint64        // bytes of the logs of all replicas
 }
 
-// compaction is what a replica's worker knows for its next truncation.
+// compaction is the state that decides a replica's next Raft log truncation.
 type compaction struct {
 	term    uint64 // of the leadership that settled counts for
 	settled int32  // ticks since it began
@@ -86,7 +86,7 @@ func (c *logCompactor) compact(r *replica, ticks int) {
 	bytes := rw.log.Bytes()
 	term, err := rw.log.Term(to)
 	if err != nil {
-		c.w.store.faults.fault(r, "truncate log: "+err.Error(), nil)
+		c.w.store.faults.fault(r, "truncate Raft log: "+err.Error(), nil)
 		return
 	}
 	if c.truncations == nil {
@@ -162,7 +162,7 @@ func (c *logCompactor) commitTruncations() {
 	c.truncations = nil
 	if err := c.w.store.engine.Commit(b, false); err != nil {
 		// The log on disk now begins earlier than the one in memory. But a disk that refuses a write ends the process.
-		c.w.store.log.Error("truncation of raft logs", "reason", err)
+		c.w.store.log.Error("cannot truncate Raft logs", "reason", err)
 	}
 	b.Close()
 }
@@ -315,8 +315,8 @@ func level(sizes []uint64, limit uint64) uint64 {
 	return sizes[len(sizes)-1]
 }
 
-// confHistory remembers which configurations were in force at which indexes of the log, so that a truncation can record
-// the one at its index. Nothing is known before its first entry.
+// confHistory records which configuration was in force at each index of the Raft log, so that a truncation can store the
+// configuration at its index. It knows nothing before its first entry.
 type confHistory struct{ changes []confAt }
 
 type confAt struct {
@@ -363,14 +363,14 @@ func (h *confHistory) truncated(to uint64) {
 //
 // So raft is told of no more entries once enough bytes are on their way. It asks again with the next answer of the follower.
 
-// feeding is what was last taken from the log for a follower, in order.
+// feeding lists the messages that were last read from the Raft log for a follower, in order.
 type feeding struct {
 	to   uint64
 	sent []fed
 	next *feeding
 }
 
-// fed is one message: its last entry, and the bytes of all.
+// fed describes one such message: the index of its last entry, and the size of all its entries.
 type fed struct{ last, bytes uint64 }
 
 // inFlightBytes sums up what the follower has not acknowledged. What raft will send again, from next on, is forgotten.
@@ -386,7 +386,7 @@ func (f *feeding) inFlightBytes(match, next uint64) (bytes uint64) {
 	return bytes
 }
 
-// raftStorage is the log as raft sees it. It is no more than a pointer; see raftLogger.
+// raftStorage presents the log to Raft. It is a single pointer, for the reason given at raftLogger.
 type raftStorage struct{ r *replica }
 
 // InitialState implements raft.Storage.

@@ -30,7 +30,7 @@ type Waiter interface {
 	Complete(req uint64, a wire.Answer)
 }
 
-// WriteRequest is one client write on its way into a shard's log.
+// WriteRequest is a client write that is to be proposed to a shard's Raft log.
 type WriteRequest struct {
 	Shard    base.ShardID
 	Version  uint64        // Epoch.Version that the client believes
@@ -61,8 +61,7 @@ type ReadRequest struct {
 	Trace *Trace // nil: not traced
 }
 
-// Config is what a Store is made of. Store, Incarnation, Engine and Sender are required. The zero value of every other
-// field means its default.
+// Config configures a Store. Store, Incarnation, Engine and Sender are required. In every other field, zero selects the default.
 type Config struct {
 	// Store is the id of this store. Incarnation numbers its lives, and each life has a higher one than all before.
 	Store       base.StoreID
@@ -189,9 +188,9 @@ type Config struct {
 	Forgotten func(on base.StoreID, f Forgotten)
 }
 
-// Limits bound memory, in bytes unless said otherwise, for each group and for the store. A group may always hold one
-// item, so that no limit makes an operation impossible. Beyond a limit clients get Busy, messages are dropped, and
-// committed entries wait in the log.
+// Limits bound the memory of each group and of the store, in bytes unless a field says otherwise. A group may always hold one item,
+// so no limit makes an operation impossible. Beyond a limit, clients get Busy, messages are dropped, and committed entries wait in
+// the Raft log.
 type Limits struct {
 	GroupInbox, StoreInbox             int64 // received messages that wait for their group: 16 MiB, 256 MiB
 	GroupQueue, StoreQueue             int64 // writes not proposed yet: 16 MiB, 256 MiB
@@ -271,7 +270,7 @@ func (c *Config) Validate() error {
 	case c.Engine == nil || c.Sender == nil:
 		return errors.New("shard config: Engine and Sender are required")
 	case c.Tick < 0 || c.HeartbeatTick < 1 || c.ElectionTick < 3*c.HeartbeatTick:
-		return fmt.Errorf("shard config: tick %s, heartbeat %d, election %d: election must be at least 3 heartbeats",
+		return fmt.Errorf("shard config: tick %s, heartbeat %d, election %d: the election timeout must be at least 3 heartbeats",
 			c.Tick, c.HeartbeatTick, c.ElectionTick)
 	case c.Workers < 1 || c.ApplyWorkers < 1 || c.SyncDepth < 1:
 		return errors.New("shard config: Workers, ApplyWorkers and SyncDepth must be at least 1")
@@ -300,7 +299,7 @@ func (e *NotLeaderError) Error() string {
 	return fmt.Sprintf("this store does not lead %s; %s does", e.Shard, e.Leader)
 }
 
-// TransferError says why a leadership did not move.
+// TransferError says why a leadership transfer failed.
 type TransferError struct {
 	Shard  base.ShardID
 	To     base.StoreID
@@ -311,7 +310,7 @@ func (e *TransferError) Error() string {
 	return fmt.Sprintf("transfer leadership of %s to %s: %s", e.Shard, e.To, e.Reason)
 }
 
-// FaultedError says that a replica has stopped for good.
+// FaultedError says that a replica has stopped permanently because of an error.
 type FaultedError struct {
 	Shard   base.ShardID
 	Replica base.ReplicaID
@@ -336,7 +335,7 @@ func (e *MarkError) Error() string {
 		return fmt.Sprintf("create replica %s: this store holds replica %s of the shard",
 			base.ReplicaName(e.Shard, e.Replica), e.Have)
 	}
-	return fmt.Sprintf("create replica %s: ids below %s were removed from this store and never come back",
+	return fmt.Sprintf("create replica %s: replica ids below %s were removed from this store and cannot be reused",
 		base.ReplicaName(e.Shard, e.Replica), e.Next)
 }
 

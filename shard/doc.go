@@ -1,34 +1,39 @@
-// Package shard owns the replicas of one store and drives their raft groups. One pass of a worker handles the messages,
-// ticks, proposals and reads of many groups, with one synced batch for all of them. State machines are applied in a pool
-// of their own. The package declares the interfaces that it needs (Sender, Waiter), and never imports the transport, the
-// placement driver or the router. It never blocks on the network, never sends a vote or an acknowledgement that a crash
-// could undo, and never answers a write before a quorum has it on disk.
+// Package shard owns the replicas of one store and drives their Raft groups. In one pass, a worker handles the messages, ticks,
+// proposals and reads of many groups, and writes one synced batch for all of them. A separate pool applies committed entries.
 //
-// # Where to find what
+// The package declares the interfaces that it needs (Sender, Waiter) and never imports the transport, the placement driver or
+// the router. It never blocks on the network, never sends a vote or an acknowledgement that a crash could undo, and never
+// acknowledges a write before a quorum has it on disk.
 //
-//	store, config, replica, metrics    the store and its settings, what a replica consists of
-//	worker, overlap, inbox, outbox     the pass of a worker, what goes on during a sync, messages in and out
-//	propose, apply, trace              the way of a write; tracked: what else a leader proposes
-//	reads, follower_reads              the ways of a read
-//	hold                               one moment of many shards
-//	feeds                              rows and changes for watches
-//	lease                              leader's and follower's side of a lease
-//	election, liveness, quiesce        who campaigns when, events about whole stores, idle groups
-//	transfer, membership               leaderships and members that change
-//	lifecycle, uninitialised, remove   how replicas come and go; orphans: how lost ones are found
-//	boundary, split, merge             commands in a log that change more than one shard
-//	snapshot, compact                  followers that are far behind, and the length of logs
-//	fault, recover, space, verify      what goes wrong: damage, lost quorums, full disks, replicas that differ
-//	status, size, load                 what a store reports about its replicas
+// # Files
 //
-// Store, worker and replica keep to what all others need. What has state of its own is a part of one of them:
+// The last column names the part of [Store] that holds the subject's state, if there is one.
 //
-//	Store      lifecycle, installs, faults, merges, space, peerStores, suspects, asks, changes
-//	worker     outbox, wakeQueue, transfers, strains, logCompactor, applyWorker
-//	replica    inbox, applyQueue, waiting, followerReads, shardSize, load, and replicaWorker, which only the worker touches,
-//	           with followerSnapshots and trackedEntries
-//
-// Parts of the store that have exported methods are embedded in it.
+//	store.go, config.go, metrics.go   the store, its settings, errors and metrics
+//	replica.go, replica_table.go      the state of a replica; lookup by shard and key       replicas
+//	worker.go, overlap.go             a worker's pass; work that continues during a sync
+//	inbox.go, outbox.go               incoming and outgoing Raft messages
+//	propose.go, apply.go, trace.go    the path of a write
+//	admit.go                          backpressure while compactions are behind             admissions
+//	reads.go, follower_reads.go       the paths of a read                                   asks
+//	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
+//	hold.go                           write pauses for consistent read snapshots            holds
+//	feeds.go                          rows and changes for watches                          feeds
+//	expiry.go                         removal of expired rows                               sweeper
+//	lease.go, election.go, quiesce.go leader leases, elections, idle groups
+//	liveness.go                       heartbeats between stores                             peerStores
+//	transfer.go, membership.go        leadership transfers, configuration changes
+//	lifecycle.go, uninitialised.go    creation and replacement of replicas                  lifecycle
+//	remove.go, recover.go             removal of replicas; recovery from a lost quorum      lifecycle
+//	orphans.go                        replicas that may no longer be members                suspects
+//	boundary.go, split.go             commands that change more than one shard; splits
+//	merge.go                          merges                                                merges
+//	ingest.go                         bulk loading of staged tables                         ingestions
+//	snapshot.go                       sending and installing Raft snapshots                 installs
+//	compact.go, catchup.go            Raft log truncation; followers that lag
+//	fault.go, verify.go               stopping damaged replicas; comparing checksums        faults
+//	space.go                          full disks, here and on other stores                  space
+//	status.go, load.go                status, size and load of replicas                     changes
 //
 // # Threads
 //
@@ -44,16 +49,16 @@
 //	                                    finishSynced <-- worker.mu.synced
 //	                                       held messages -> Sender
 //
-// The life-cycle goroutine commits creations, removals and recoveries of replicas (lifecycle.go), and the boundary
-// commands of the logs (boundary.go), at which apply halts until their step is committed. Another goroutine installs
-// snapshots, which takes longer (snapshot.go). Both touch a replica only while it is parked on its worker, and replace the
-// replica object rather than change it.
+// The life-cycle goroutine commits creations, removals and recoveries of replicas (lifecycle.go). It also commits boundary
+// commands, such as splits (boundary.go); apply stops at such an entry until the command is committed. Another goroutine installs
+// Raft snapshots, which takes longer (snapshot.go). Both touch a replica only while its worker has parked it, and both replace
+// the replica object instead of modifying it. Admission control and the sweeper have their own goroutines, which submit writes.
 //
-// ReadNow reads on its caller's goroutine, by what the worker has published: the lease, the commit and applied indexes,
-// and the descriptor. Events about other stores go from the Monitor to the workers by worker.mu.events.
+// ReadNow reads on its caller's goroutine, using state that the worker has published: the lease, the commit and applied indexes,
+// and the descriptor. Events about other stores go from the liveness Monitor to the workers through worker.mu.events.
 //
-// There is no goroutine and no timer per shard. Worker w owns every shard with shard % W == w. The fields in
-// replica.worker belong to it and have no lock. Apply workers own the Machine in the same way.
+// There is no goroutine and no timer per shard. Worker w owns every shard with shard % W == w. Only that worker touches the fields
+// in replica.worker, so they have no lock. Apply workers own the state machines in the same way.
 //
 // # Life of a Ready
 //
@@ -62,30 +67,30 @@
 //	                   + exclusive: in flight until the group's syncs are done; its inbox buffers (R1)
 //
 // While a group syncs, or its worker gathers the next batch, only replication is stepped into it (overlap.go). A Ready that
-// commits a conf change stays in flight until the change is applied (R2). If apply has no room for the committed entries,
-// or they are not durable here yet, the Ready is advanced without them, and raft offers them again (R7).
+// commits a conf change stays in flight until the change is applied (R2). If the apply queue is full, or the committed entries
+// are not yet durable here, the Ready is advanced without them, and Raft offers them again (R7).
 //
-// A crash before the sync leaves the state before the Ready, and nobody has been promised anything else. A crash after the
-// sync and before apply leaves a log that the next start applies.
+// A crash before the sync restores the state before the Ready; no message that depends on the Ready has been sent. After a crash
+// between the sync and apply, the next start applies the entries from the Raft log.
 //
 // # Life of a write
 //
 //	queued --propose--> proposed (entry, unbound) --Ready--> pending (term, index) --commit--> apply task --> answer
 //	  |  NotLeader, Busy, EpochMismatch, TimedOut:          |  another term's entry at that index: NotLeader
-//	  |  it never will happen                               |  deadline, fault, stop: Ambiguous
+//	  |  it will never happen                               |  deadline, fault, stop: Ambiguous
 //
 // # Leases and quiescence
 //
 //	follower   step a leader's message --lease grant--> not ticked, shown no vote, answers stamped
 //	           --epoch ends, release--> queued for an election --its turn--> candidate
-//	leader     stamped answers --quorum--> lease: reads alone --vote, later term, transfer--> withdrawn, followers released
-//	both       idle, grant active or lease valid, nobody lacks anything --> quiesced --anything--> awake
+//	leader     stamped answers --quorum--> lease: local reads --vote, later term, transfer--> withdrawn, followers released
+//	both       idle, grant active or lease valid, no follower lags --> quiesced --any activity--> awake
 //
-// These are the rules V1 to V13 (docs/design/rules.md). Without Config.Liveness there are no leases, and nothing quiesces.
+// Rules V1 to V13 in docs/design/rules.md give details. Without Config.Liveness there are no leases, and nothing quiesces.
 //
 // # Locks
 //
-// Order, outermost first: Store.replicas, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue, replica.state,
-// then those of the pools, the Monitor's. None is held while calling the engine for a commit, the Sender, a Waiter or a
-// callback.
+// The lock order, outermost first, is Store.replicas, replica.in, worker.mu, lifecycle.mu, replica.wait, replica.applyQueue,
+// replica.state, the locks of the pools, and the lock of the Monitor. No lock is held during an engine commit, or during a call
+// to the Sender, a Waiter or a callback.
 package shard

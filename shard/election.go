@@ -43,8 +43,8 @@ const (
 	never time.Duration = math.MaxInt64
 )
 
-// pendingElection says that a follower is to campaign once its turn comes. The zero value means that it is not. It is
-// changed in place, so that a replica stands in the queue at most once.
+// pendingElection says that a follower will campaign when its turn comes. The zero value means that no election is pending. It is
+// modified in place, so that a replica is queued at most once.
 type pendingElection struct {
 	queued       bool
 	term         uint64           // raft's term when it was queued
@@ -55,8 +55,7 @@ type pendingElection struct {
 	deferredTerm uint64           // the latest term that a candidate has asked for
 }
 
-// wakeQueue decides which replicas of a worker campaign or are woken, and when. It holds those that wait for that, and
-// belongs to the worker's passes.
+// wakeQueue paces the elections and wake-ups of a worker's replicas. Only the worker uses it.
 type wakeQueue struct {
 	w *worker
 
@@ -505,7 +504,7 @@ func prefers(r *replica, other base.ReplicaID) bool {
 	return its >= 0 && its < mine
 }
 
-// releasedBy remembers for a while that a store has ceased to lead. Its messages of that term and of earlier ones may
+// releasedBy records for a while that a store has stepped down as leader, because its messages from that term or earlier terms may
 // still arrive.
 type releasedBy struct {
 	store base.StoreID

@@ -47,7 +47,7 @@ func appendExpire(steps, key []byte) []byte {
 	return (&wire.Sub{Code: wire.OpDelete, Key: key}).Append(steps)
 }
 
-// dueRows collects the rows that have to go before a read may be answered.
+// dueRows collects the expired rows that must be removed before a read is served.
 type dueRows struct {
 	clock clock.Clock
 	now   uint64 // 0 until a row has an expiry
@@ -75,7 +75,7 @@ func (d *dueRows) answer() wire.Answer {
 	return a
 }
 
-// sweeper is the part of a store that has expired rows removed.
+// sweeper finds expired rows and proposes their removal.
 type sweeper struct {
 	engine   *engine.Engine
 	replicas *replicaTable
@@ -95,15 +95,16 @@ func (w *sweeper) init(reg prometheus.Registerer) {
 	w.left.Store(math.MaxUint64)
 	w.delay = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Name: "shardd_expiry_delay_seconds", Buckets: prometheus.ExponentialBuckets(0.125, 2, 10),
-		Help: "From the expiry of the oldest row of a sweep to its removal. Above 2 s, rows expire faster than this node removes them, " +
-			"or their shard had no leader.",
+		Help: "Time from the expiry of the oldest row in a sweep to its removal. Above 2 s, rows expire faster than this node " +
+			"removes them, or their shard had no leader.",
 	})
 	w.reads = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "shardd_expiry_read_waits_total", Help: "Reads that met an expired row before the sweeper did, and waited for its removal.",
+		Name: "shardd_expiry_read_waits_total", Help: "Reads that found an expired row before the sweeper did, and waited for " +
+			"its removal.",
 	})
 	if reg != nil {
 		reg.MustRegister(w.delay, w.reads, prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "shardd_expired_rows_total", Help: "Rows that replicas of this node have removed at the end of their TTL.",
+			Name: "shardd_expired_rows_total", Help: "Rows that this node's replicas removed because their TTL had passed.",
 		}, func() float64 { return float64(w.engine.ExpiredRows()) }))
 	}
 }
@@ -169,7 +170,7 @@ func (w *sweeper) runSweeps(ctx context.Context) {
 	}
 }
 
-// passes has a channel for each first pass, the oldest first. They are closed in that order.
+// passes has a channel for each running first pass of the sweeper, oldest first. The channels are closed in that order.
 type passes []<-chan struct{}
 
 // await waits until at most n passes are left.
@@ -226,7 +227,7 @@ func (w *sweeper) runRechecks(ctx context.Context) {
 // succeeded reports whether err is nil. If not, it logs it and pauses.
 func (w *sweeper) succeeded(ctx context.Context, err error) bool {
 	if err != nil && ctx.Err() == nil {
-		w.log.Warn("expired rows cannot be swept; reads still remove those that they meet", "error", err)
+		w.log.Warn("cannot sweep expired rows; reads still remove the expired rows that they find", "error", err)
 		ctxutil.Sleep(ctx, sweepHorizon)
 	}
 	return err == nil

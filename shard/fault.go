@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// faults is the part of a store that stops replicas for good.
+// faults stops a replica permanently after an error, so that the rest of the store keeps running.
 type faults struct {
 	store *Store
 
@@ -59,7 +59,7 @@ func (f *faults) damaged(r *replica, err error) {
 // in the log unapplied, and the replica goes on from there once its node runs that release.
 func faultText(err error) string {
 	if errors.Is(err, base.ErrNewer) {
-		return err.Error() + ": start that release on this node, the replica goes on where it stopped"
+		return err.Error() + ": start that release on this node, and the replica will continue where it stopped"
 	}
 	return err.Error()
 }
@@ -204,7 +204,7 @@ func (s *Store) Faulted() (n int) {
 //     counted anew, and has the follower's store check the replica. A follower that lacks committed entries stops by
 //     itself. Both replicas are replaced.
 
-// diverged is the value of the panic that ends a step when a replica has to be kept aside. It is the reason.
+// diverged is the panic value that ends a step when a replica has writes that its shard lacks. The string is the reason.
 type diverged string
 
 // checkCommitted stops a replica to which a leader sends something that contradicts what is committed here. By raft's
@@ -238,7 +238,8 @@ func (w *worker) checkCommitted(r *replica, m *raftpb.Message) {
 		}
 	}
 	if err == nil && own != term {
-		panic(diverged(fmt.Sprintf("entry %d is committed here in term %d, its leader on %s has it in term %d", index, own,
+		panic(diverged(fmt.Sprintf("this replica committed entry %d in term %d, but its leader on %s has that entry in term %d",
+			index, own,
 			r.storeOf(base.ReplicaID(m.From)), term)))
 	}
 }
@@ -256,7 +257,8 @@ func (r *replica) contradicts(m *engine.SnapshotMeta) string {
 	if a.Term >= st.Term && a.Stamp >= st.Stamp && !sums {
 		return ""
 	}
-	return fmt.Sprintf("a snapshot of %s at index %d lacks writes that are applied here at index %d", m.FromStore, a.Index, st.Index)
+	return fmt.Sprintf("a Raft snapshot of %s at index %d lacks writes that this replica applied at index %d",
+		m.FromStore, a.Index, st.Index)
 }
 
 // quarantine stops a replica that may have acknowledged writes which its shard lacks, and keeps its data.
@@ -265,8 +267,8 @@ func (f *faults) quarantine(r *replica, why string) {
 	f.aside = append(f.aside, r.shard)
 	f.mu.Unlock()
 	f.store.metrics.keptAside.Inc()
-	f.fault(r, base.KeptAside+why+": acknowledged writes may be nowhere else. With the node stopped, `shardd debug store` shows "+
-		"what is here; `shardctl shards remove-replica SHARD --from NODE` gives it up", nil)
+	f.fault(r, base.KeptAside+why+": this replica may hold the only copy of acknowledged writes. Stop the node and run `shardd "+
+		"debug store` to see its data; `shardctl shards remove-replica SHARD --from NODE` discards the replica", nil)
 }
 
 // KeptAside returns the names and reasons of the replicas here that are kept aside.
@@ -294,7 +296,8 @@ func (f *faults) KeptAside() (out []string) {
 func faultOf(v any) (reason string, stack bool) {
 	reason = fmt.Sprintf("panic: %v", v)
 	if strings.Contains(reason, "Was the raft log corrupted, truncated, or lost") {
-		return "log entries are missing that this replica has acknowledged: it runs on an old copy of its data (" + reason + ")", false
+		return "this replica is missing Raft log entries that it acknowledged: it runs on an old copy of " +
+			"its data (" + reason + ")", false
 	}
 	return reason, true
 }
@@ -319,8 +322,9 @@ func (w *worker) forgotten(r *replica, m *raftpb.Message) bool {
 	}
 	s, from := w.store, base.ReplicaID(m.From)
 	s.metrics.forgotten.Inc()
-	s.log.Error("a follower lacks log entries that it has acknowledged: its store runs on an old copy of its data. The leader "+
-		"gives up, so that they are not counted", "replica", r.String(), "follower", from, "store", r.storeOf(from), "index", match)
+	s.log.Error("a follower lacks Raft log entries that it acknowledged, so its store runs on an old copy of its data; the "+
+		"leader steps down so that those acknowledgements do not count",
+		"replica", r.String(), "follower", from, "store", r.storeOf(from), "index", match)
 	if s.cfg.Forgotten != nil {
 		s.cfg.Forgotten(r.storeOf(from), Forgotten{Shard: r.shard, Replica: from, Term: st.Term, Index: match})
 	}
@@ -334,8 +338,7 @@ func (w *worker) forgotten(r *replica, m *raftpb.Message) bool {
 	return true
 }
 
-// Forgotten says that a replica acknowledged the entries up to an index to the leader of a term, and lacks some of them
-// now.
+// Forgotten says that a replica acknowledged entries up to an index to the leader of a term, and has since lost some of them.
 type Forgotten struct {
 	Shard   base.ShardID
 	Replica base.ReplicaID
@@ -366,8 +369,8 @@ func (f *faults) Forget(what Forgotten) (stopped bool, err error) {
 			done <- false
 			return
 		}
-		f.fault(r, fmt.Sprintf("the log ends at %d, but the leader of term %d has an acknowledgement of entry %d: the store runs on "+
-			"an old copy of its data", last, what.Term, what.Index), nil)
+		f.fault(r, fmt.Sprintf("the Raft log ends at %d, but the leader of term %d has an acknowledgement of entry %d: the store "+
+			"runs on an old copy of its data", last, what.Term, what.Index), nil)
 		s.pool.Enqueue(uint64(r.shard)) // its worker cleans up
 		done <- true
 	}) {

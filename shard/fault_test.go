@@ -51,7 +51,7 @@ func TestAReplicaWithMoreThanItsLeaderIsKeptAside(t *testing.T) {
 		why = st.Faulted
 		return why != ""
 	})
-	if !base.IsKeptAside(why) || !strings.Contains(why, "is committed here in term") {
+	if !base.IsKeptAside(why) || !strings.Contains(why, "has that entry in term") {
 		t.Errorf("it stopped with %q", why)
 	}
 	if st, _ := three.store.Status(7); st.LastIndex != before.LastIndex || st.Applied < before.Commit {

@@ -20,7 +20,7 @@ import (
 // historyLinger is how long the changes of a range are kept after its last watch, for a reader that comes back.
 const historyLinger = time.Minute
 
-// feeds is the part of a store that serves watches.
+// feeds keeps the recent changes of watched ranges.
 type feeds struct {
 	histories *changelog.Log
 }
@@ -78,7 +78,7 @@ func (s *Store) OpenHistory(span wire.Span) *changelog.History {
 	})
 }
 
-// Feed is the keys of a watch that one replica has. Its methods fail once the replica's range has changed.
+// Feed is the part of a watched range that one replica holds. Its methods fail once the replica's range has changed.
 type Feed struct {
 	Span wire.Span
 	Desc *base.Descriptor

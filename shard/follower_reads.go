@@ -28,14 +28,14 @@ import (
 // of time, and come from a former leader. The proof is in memory only and belongs to one replica object, so a restart
 // or a snapshot begins without one.
 
-// IndexAsker asks the store that leads a shard for a read index (wire.OpReadIndex). start is the start of the shard.
-// AskIndex never blocks. It calls done at most once, from any goroutine, maybe before it returns. An error means that
-// no answer came.
+// IndexAsker requests a read index from the store that leads a shard (wire.OpReadIndex). start is the shard's start key. AskIndex
+// never blocks. It calls done at most once, from any goroutine, possibly before it returns. An error means that no response
+// arrived.
 type IndexAsker interface {
 	AskIndex(to base.StoreID, shard base.ShardID, start []byte, timeout time.Duration, done func(wire.Answer, error))
 }
 
-// followerReads is what a replica that does not lead needs to serve reads.
+// followerReads is the state that a follower needs to serve reads.
 type followerReads struct {
 	sync.Mutex
 	ended *wire.Answer  // answer to later reads once the replica has ended; nil before
@@ -46,7 +46,7 @@ type followerReads struct {
 	fresh atomic.Pointer[freshness] // nil: nothing can be proved
 }
 
-// ask is one question for a read index.
+// ask is one request for a read index.
 type ask struct {
 	r      *replica
 	at     time.Duration // on Clock.Boot, before it left
@@ -54,7 +54,7 @@ type ask struct {
 	reqs   []ReadRequest // guarded by followerReads; nil once somebody has taken them
 }
 
-// freshness is what can be proved about the age of the state. A value is never changed once published.
+// freshness holds the proven bounds on the age of a follower's state. It is immutable once published.
 type freshness struct {
 	latest, before confirmation // before was applied when latest came
 }
@@ -230,7 +230,7 @@ func (k *asks) sendTo(to base.StoreID, q *ask) {
 func (k *asks) answer(q *ask, a wire.Answer, err error) {
 	r := q.r
 	if err != nil {
-		a = answerText(wire.Unavailable, fmt.Sprintf("the leader of %s cannot be asked: %s", r.shard, err))
+		a = answerText(wire.Unavailable, fmt.Sprintf("cannot get a read index from the leader of %s: %s", r.shard, err))
 	}
 	k.store.metrics.indexAsks.WithLabelValues(a.Code.String()).Inc()
 	if a.Code == wire.OK {
@@ -278,7 +278,7 @@ func forReader(a wire.Answer) wire.Answer {
 	case wire.ShardNotFound: // there, not here
 		return wire.Answer{Code: wire.NotLeader}
 	case wire.Invalid, wire.Failed:
-		return answerText(wire.Unavailable, fmt.Sprintf("the leader answered %s: %s", a.Code, a.Payload))
+		return answerText(wire.Unavailable, fmt.Sprintf("the leader responded with %s: %s", a.Code, a.Payload))
 	}
 	return wire.Answer{Code: a.Code, Arg: a.Arg, Payload: a.Payload}
 }
@@ -297,8 +297,8 @@ func (f *followerReads) end(r *replica, a wire.Answer) {
 	r.completeReads(reqs, a)
 }
 
-// asks has the open questions, and the replicas whose reads wait for apply. The store checks both with each tick, since
-// quiesced followers are not ticked.
+// asks holds the read index requests in flight, and the replicas whose reads wait for apply. The store checks both on each tick,
+// because quiesced followers get no ticks.
 type asks struct {
 	store *Store
 	mu    struct {
@@ -352,7 +352,7 @@ func (k *asks) tick() {
 	for _, q := range late {
 		s.metrics.indexAsks.WithLabelValues("none").Inc()
 		reqs := k.end(q, true)
-		q.r.completeReads(reqs, answerText(wire.TimedOut, "the leader did not answer"))
+		q.r.completeReads(reqs, answerText(wire.TimedOut, "the leader did not respond"))
 	}
 	for _, r := range waiting {
 		if r.sweepWaiting(now) {

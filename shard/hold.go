@@ -35,10 +35,10 @@ const (
 	// restCredit is the rest that a shard may owe before anybody waits, so that a second try can follow a first at once.
 	restCredit = 2 * time.Second
 
-	heldReason = "the shard is held for a view"
+	heldReason = "writes to the shard are paused for a read snapshot"
 )
 
-// heldLeaders is the part of a worker that knows its holds. Replicas carry nothing for them.
+// heldLeaders tracks the write pauses of a worker's replicas. The replicas themselves hold no state for them.
 type heldLeaders struct {
 	w      *worker
 	held   map[*replica]heldLeader
@@ -109,7 +109,7 @@ func mayHold(r *replica) bool {
 	return st.RaftState == raft.StateLeader && st.LeadTransferee == 0 && r.appliedState().Term == st.Term
 }
 
-// holds is the part of a store that holds shards and opens views of them.
+// holds pauses writes to shards, and opens a consistent view of the paused shards.
 type holds struct{ store *Store }
 
 // leadersOf returns the replicas that lead a part of spans, in key order.
@@ -178,7 +178,7 @@ func (hs *holds) Holdable(ctx context.Context, spans wire.Spans) ([]*base.Descri
 	return slices.DeleteFunc(descs, func(d *base.Descriptor) bool { return d == nil }), slices.Max(rests), nil
 }
 
-// HeldShard is a shard at the end of its leader's log.
+// HeldShard is a shard whose writes are paused at the end of its leader's Raft log.
 type HeldShard struct {
 	Desc     *base.Descriptor
 	Index    uint64
@@ -229,7 +229,7 @@ func (hs *holds) Hold(ctx context.Context, spans wire.Spans) (_ []HeldShard, rel
 	return slices.DeleteFunc(slices.Clone(shards), func(h HeldShard) bool { return h.Desc == nil }), release, nil
 }
 
-// answerQueue is a Waiter with room for all its answers.
+// answerQueue is a Waiter whose buffer holds all of its responses.
 type answerQueue chan wire.Answer
 
 // Complete implements Waiter.
@@ -258,7 +258,7 @@ func (hs *holds) awaitIndexes(ctx context.Context, replicas []*replica, index fu
 	}
 }
 
-// Position is the index at which a shard is held.
+// Position is the Raft log index at which a shard's writes are paused.
 type Position struct {
 	Shard base.ShardID
 	Index uint64
@@ -321,9 +321,9 @@ func (s *Store) Confirm(ctx context.Context, at []Position) error {
 		select {
 		case a := <-answers:
 			if p := at[a.Req]; a.Code != wire.OK {
-				return fmt.Errorf("%s cannot confirm its hold: %s", p.Shard, a.Code)
+				return fmt.Errorf("%s cannot confirm its write pause: %s", p.Shard, a.Code)
 			} else if a.Arg != p.Index {
-				return fmt.Errorf("%s was held at index %d and has gone on to %d", p.Shard, p.Index, a.Arg)
+				return fmt.Errorf("writes to %s were paused at index %d, but its Raft log has advanced to %d", p.Shard, p.Index, a.Arg)
 			}
 		case <-ctx.Done():
 			return ctx.Err()

@@ -28,7 +28,7 @@ const (
 	ingestRetry = time.Second
 )
 
-// ingestions is the part of a store that adds staged tables to shards.
+// ingestions adds staged tables to shards.
 type ingestions struct {
 	engine    *engine.Engine
 	onMissing func(engine.TableSet, base.StoreID) // Config.OnMissingTables
@@ -53,7 +53,7 @@ func (s *Store) Stamp(shard base.ShardID) (uint64, error) {
 // are those of Split.
 func (s *Store) Ingest(ctx context.Context, shard base.ShardID, c *wire.Ingest) error {
 	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return &BoundaryError{Shard: shard, Command: ingestName, Reason: "it needs cluster version 2"}
+		return &BoundaryError{Shard: shard, Command: ingestName, Reason: "ingesting rows needs cluster version 2"}
 	}
 	if _, err := wire.DecodeIngest(c.Append(nil)); err != nil { // it would fault all replicas
 		return &BoundaryError{Shard: shard, Command: ingestName, Reason: err.Error()}
@@ -66,7 +66,7 @@ func (g *ingestions) proposeIngest(r *replica, c *wire.Ingest, done boundaryDone
 	if c.Rows == 0 && r.appliedState().Stamp >= c.Version {
 		done(nil, 0, nil)
 	} else if !g.canApply(r, c) {
-		done(nil, 0, &BoundaryError{Shard: r.shard, Command: ingestName, Reason: "its leader has not staged the rows"})
+		done(nil, 0, &BoundaryError{Shard: r.shard, Command: ingestName, Reason: "the shard's leader has not staged the rows"})
 	} else if err := r.proposeBoundary(wire.EntryIngest, ingestName, c.Append, done); err != nil {
 		done(nil, 0, err)
 	}
@@ -84,7 +84,7 @@ func (s *Store) DropObsoleteTables() {
 		return r == nil || r.appliedState().Stamp >= set.Version
 	})
 	if err != nil {
-		s.log.Warn("staged tables stay until the next start", "error", err)
+		s.log.Warn("cannot delete staged tables; they remain until the next start", "error", err)
 	}
 }
 
@@ -124,7 +124,7 @@ func (c *compaction) noteIngestsSent(r *replica, ents []raftpb.Entry) {
 	}
 }
 
-// ingestCommand is an Ingest that a replica's apply has reached.
+// ingestCommand is a committed Ingest entry that is ready to be applied.
 type ingestCommand struct {
 	solo[wire.Ingest]
 	outcome boundaryOutcome

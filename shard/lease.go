@@ -28,7 +28,7 @@ import (
 // would have withdrawn its lease first. The one exception are the votes that a transfer asks for. The leader that
 // ordered the transfer has given its lease up before.
 
-// lease lists the followers that a leader may count on in one term. It is never changed once published.
+// lease lists the followers that support a leader in one term. It is immutable once published.
 type lease struct {
 	term  uint64
 	first uint64 // index of the term's first entry: there is no lease before it is applied (V3)
@@ -42,7 +42,7 @@ type leaseHalf struct {
 	others []leaseVoter // the other voters that have granted the lease
 }
 
-// leaseVoter is a follower that keeps its lease grant while its store's support has this epoch.
+// leaseVoter is a follower whose lease grant is valid as long as its store's support has this epoch.
 type leaseVoter struct {
 	store base.StoreID
 	epoch uint64
@@ -89,7 +89,7 @@ type followerStamp struct {
 	heard   time.Duration // when it last answered anything
 }
 
-// leading is what a leader's worker keeps for its lease.
+// leading is the state from which a leader's worker computes the lease.
 type leading struct {
 	term   uint64
 	first  uint64 // index of the first entry of the term; not 0 while this replica leads
@@ -285,7 +285,7 @@ func (w *worker) tickLeaseless(r *replica, ticks int) {
 // other.
 func (w *worker) stepDown(r *replica, st *raft.BasicStatus) {
 	w.store.metrics.stepDowns.Inc()
-	w.store.log.Info("leadership given up after a transfer that came to nothing", "replica", r.String(), "term", st.Term)
+	w.store.log.Info("leader stepped down after a failed leadership transfer", "replica", r.String(), "term", st.Term)
 	self := uint64(r.id)
 	_ = r.worker.rn.Step(raftpb.Message{Type: raftpb.MsgHeartbeatResp, From: self, To: self, Term: st.Term + 1})
 }
@@ -390,7 +390,7 @@ func (w *worker) announce(r *replica, old *leadership, l leadership) {
 // A grant outlives the replica object: the object that takes its place inherits the grant. A grant does not outlive the
 // process. A started store therefore gives no votes for as long as any grant of an earlier life may last.
 
-// leaseGrant is never changed once published.
+// leaseGrant is a follower's promise not to vote against its leader. It is immutable once published.
 type leaseGrant struct {
 	store   base.StoreID
 	replica base.ReplicaID // the leader

@@ -32,8 +32,7 @@ import (
 // Commit and Publish run on one goroutine of the store, so that the sync of a removal does not delay the groups of a
 // worker. Snapshots have another goroutine (snapshot.go), so that an ingest does not delay the other steps.
 
-// lifecycle is the part of a store that creates, replaces and removes its replicas. It has the queue of the life-cycle
-// goroutine.
+// lifecycle creates, replaces and removes replicas. It holds the queue of the life-cycle goroutine.
 type lifecycle struct {
 	store *Store
 	wake  chan struct{} // capacity 1
@@ -138,7 +137,7 @@ func (l *lifecycle) commitBoundary(b *engine.Batch, f func()) error {
 	return nil
 }
 
-// boundary is one boundary step, from its reservation to its outcome.
+// boundary is one creation, removal, split or similar step, from the reservation of its shards to its outcome.
 type boundary struct {
 	shards []base.ShardID   // reserved: nobody else changes these shards
 	desc   *base.Descriptor // descriptor that is about to own its range here; nil: none
@@ -334,7 +333,7 @@ func (w *worker) parkAtPassEnd(r *replica, f func()) {
 	w.onParked = append(w.onParked, f)
 }
 
-// retirement is a replica object that its worker has to end.
+// retirement is a replaced or removed replica object that its worker must shut down.
 type retirement struct {
 	r      *replica
 	code   wire.Code // for requests that never were proposed
@@ -532,7 +531,7 @@ func (l *lifecycle) commitCreation(c *creation) {
 	if c.replaces != nil {
 		if c.replaces.worker.rn == nil {
 			b.Close()
-			l.endBoundary(c.op, &FaultedError{Shard: c.desc.Shard, Replica: c.id, Reason: "it has to be removed first"})
+			l.endBoundary(c.op, &FaultedError{Shard: c.desc.Shard, Replica: c.id, Reason: "the faulted replica must be removed first"})
 			return
 		}
 		if have := c.replaces.worker.rn.BasicStatus().HardState; have.Term >= st.Hard.Term {
@@ -679,14 +678,14 @@ func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 func (l *lifecycle) boot() error {
 	s := l.store
 	if files := s.engine.DamagedFiles(); len(files) > 0 {
-		s.log.Warn("damaged files were met before this start; what is left of them is rewritten", "files", files)
+		s.log.Warn("damaged files were found before this start; rewriting the data that is still readable", "files", files)
 		if _, err := s.engine.Salvage(); err != nil {
 			return err
 		}
 	}
 	all, err := l.load(false)
 	if errors.Is(err, engine.ErrCorrupt) {
-		s.log.Error("records of replicas are damaged; the store is rewritten without them", "reason", err)
+		s.log.Error("some replica records are damaged; rewriting the store without those replicas", "reason", err)
 		if _, serr := s.engine.Salvage(); serr != nil {
 			return serr
 		}

@@ -349,14 +349,14 @@ func TestOrphansAskInTime(t *testing.T) {
 	for range 21 {
 		c.tick()
 	}
-	if got := reasons(other); !slices.Equal(got, []string{"no word from a leader for 2.1s"}) {
+	if got := reasons(other); !slices.Equal(got, []string{"no message from a leader for 2.1s"}) {
 		t.Fatalf("cut off: %q", got)
 	}
 	c.net.HealAll()
 	c.until("heard again", func() bool { return len(other.store.Orphans()) == 0 })
 
 	c.step(other, message(raftpb.MsgHeartbeat, 7, 1, 9, 1, other.id, 50))
-	if got := reasons(other); !slices.Equal(got, []string{"a newer replica of the shard is addressed on this store"}) {
+	if got := reasons(other); !slices.Equal(got, []string{"this store receives messages for a newer replica of the shard"}) {
 		t.Fatalf("newer: %q", got)
 	}
 	lead.store.faults.fault(lead.store.replicas.lookup(7), "broken", nil)

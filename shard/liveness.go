@@ -15,7 +15,7 @@ import (
 // Events about whole stores, on their way from the Monitor of store liveness to the workers. Each worker looks through
 // its replicas and queues those that an event concerns (election.go).
 
-// liveEvent concerns many groups of one store.
+// liveEvent is a liveness event about another store, which may affect many groups.
 type liveEvent struct {
 	kind   liveEventKind
 	store  base.StoreID
@@ -69,8 +69,8 @@ func (p *peerStores) PeerStores() []base.StoreID {
 	return p.stores
 }
 
-// peerStores is the part of a store that knows the stores with which it shares a shard. It caches the result of
-// PeerStores, and stands between the Monitor and the workers.
+// peerStores tracks the stores that share a shard with this store. It caches the result of PeerStores, and passes events from the
+// Monitor to the workers.
 type peerStores struct {
 	store   *Store
 	changes atomic.Uint64 // of descriptors, and of the replicas that are here

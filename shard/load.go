@@ -22,7 +22,7 @@ import (
 // asks for the rates, or a sample that comes a second after the last update, turns the counts into decayed rates.
 // Nothing runs for an idle shard. All of it is in memory: a restart, a snapshot or a new leader begins at zero.
 
-// Load is what a replica does per second. Each rate is an average in which a request counts half after loadHalfLife.
+// Load holds a replica's rates per second. Each rate is a moving average with a half-life of loadHalfLife.
 type Load struct {
 	Reads, Writes         float64 // requests
 	ReadBytes, WriteBytes float64 // of answers, and of log entries
@@ -60,7 +60,7 @@ const (
 	foldAfter = time.Second
 )
 
-// load counts what a replica does.
+// load counts a replica's requests, bytes and CPU time.
 type load struct {
 	reads, readBytes, writes, writeBytes, nanos atomic.Uint64
 
@@ -228,7 +228,7 @@ func (s *Store) countApplied(r *replica, ents []raftpb.Entry, took, now time.Dur
 	}
 }
 
-// SplitLimits say when a shard is due for a split. 0 means the default of a field, and a negative value never.
+// SplitLimits say when a shard should be split. In each field, 0 selects the default and a negative value disables the limit.
 type SplitLimits struct {
 	// Bytes is the size on disk at which a shard splits, 256 MiB. At twice that its leader refuses writes that add
 	// bytes. Smaller shards move and recover faster and cost more groups.
@@ -289,7 +289,7 @@ func (s *Store) SetSplitLimits(l SplitLimits) {
 	s.split.Store(&l)
 }
 
-// LoadSplit is what the requests to a busy shard say about dividing them.
+// LoadSplit says where a busy shard could be split to divide its load.
 type LoadSplit struct {
 	// Key is where to split, a routing key strictly inside the shard; nil if no key divides the load.
 	Key []byte
@@ -384,7 +384,7 @@ const (
 	fullAge = time.Second
 )
 
-// shardSize is what a replica knows about the size of its data.
+// shardSize is a replica's estimate of the size of its data.
 type shardSize struct {
 	measured atomic.Uint64 // at the last measurement: tables and memtables
 	tables   atomic.Uint64 // of it in tables

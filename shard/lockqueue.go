@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/shard/apply"
 )
 
-// lockQueue is where requests wait for locks at a leader, first come first served among those that conflict (T6). It is
-// in memory only and decides nothing but the order: apply and the reads check the locks themselves.
+// lockQueue holds the requests that wait for locks at a leader. Conflicting requests are served in order of arrival (T6). The queue
+// is in memory only and decides only the order: apply and reads check the locks themselves.
 //
 //	get      waits for locks, and keeps nobody waiting
 //	scan     also waits for Prepares that are on their way, and keeps later ones waiting, or it might never find its range free
@@ -20,9 +20,8 @@ import (
 //	prepare  waits for everything but gets, and stays until its locks are published
 //	claim    waits like a write, and stays until its owner's write takes its place, or its time is over
 //
-// A claim that its owner sends again takes the place of the earlier one, so a claim may last for long. A write that only renews
-// TTLs must not wait until its rows have expired. It passes claims and waiting requests once one in its way has been there for a
-// third of the TTL.
+// An owner renews a claim by sending it again, so a claim may last a long time. A write that only renews TTLs must not wait until
+// its rows expire, so it overtakes claims and waiting requests once any of them has blocked it for a third of the TTL.
 type lockQueue struct {
 	r      *replica
 	table  *atomic.Pointer[lockTable]

@@ -23,13 +23,13 @@ import (
 // belongs to a batch that happens after the read began. A page also checks every table that was announced until its
 // view was open. Otherwise it could miss a batch and have a write that followed it.
 
-// replicaLocks is what a replica has once it has met a part or a claim.
+// replicaLocks is a replica's lock state. It is allocated at the replica's first two-phase commit or claim.
 type replicaLocks struct {
 	table atomic.Pointer[lockTable]
 	queue lockQueue
 }
 
-// lockTable is the parts of a shard at one applied index.
+// lockTable holds a shard's two-phase commit records at one applied index.
 type lockTable struct {
 	parts *apply.Parts
 	next  atomic.Pointer[lockTable]
@@ -80,7 +80,7 @@ func (t *lockTable) writer(span wire.Span, last *lockTable) *apply.Part {
 	}
 }
 
-// locks is the part of a store that knows which replicas have part records.
+// locks tracks which replicas have two-phase commit records.
 type locks struct {
 	sessions *apply.SessionCache
 	bytes    atomic.Int64  // of all part records
@@ -99,11 +99,12 @@ func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
 	l.sessions = apply.NewSessionCache(cacheBytes)
 	l.waitSeconds = prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Name: "shardd_shard_lock_wait_seconds", Buckets: prometheus.ExponentialBuckets(0.00025, 2.5, 12),
-		Help: "Waits for locks and claims, by what waited. If they are long, `shardctl locks` shows who holds which keys.",
+		Help: "Time that requests waited for locks and claims, by operation. If waits are long, `shardctl locks` shows who holds " +
+			"which keys.",
 	}, []string{"operation"})
 	if reg != nil {
 		reg.MustRegister(l.waitSeconds, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "shardd_shard_part_bytes", Help: "Memory of the records of batches over several shards that are not over.",
+			Name: "shardd_shard_part_bytes", Help: "Memory used by the records of unfinished cross-shard batches.",
 		}, func() float64 { return float64(l.bytes.Load()) }))
 	}
 }
@@ -170,7 +171,7 @@ func (l *locks) close(r *replica) {
 	q.advance()
 }
 
-// ShardParts is what a local replica keeps of batches over several shards.
+// ShardParts holds a local replica's records of cross-shard batches.
 type ShardParts struct {
 	Shard base.ShardID
 	Leads bool

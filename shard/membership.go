@@ -44,15 +44,15 @@ func (o ReplicaOp) String() string {
 	return fmt.Sprintf("operation(%d)", uint8(o))
 }
 
-// ReplicaChange asks for one operation on the replica of a store. Replica 0 means the one that is there. AddLearner
-// accepts only 0 or the next id.
+// ReplicaChange requests one operation on a store's replica. Replica 0 means the replica that the store holds. AddLearner accepts
+// only 0 or the next id.
 type ReplicaChange struct {
 	Op      ReplicaOp
 	Store   base.StoreID
 	Replica base.ReplicaID
 }
 
-// ChangeError refuses a change of replicas: nothing has happened and nothing will. Retry says that the same request may
+// ChangeError rejects a change of replicas: the change has had no effect and never will. Retry says that the same request may
 // succeed later.
 type ChangeError struct {
 	Shard  base.ShardID
@@ -123,7 +123,7 @@ func (w *worker) startChange(r *replica, req *changeRequest) {
 	case r.worker.disposed || r.worker.rn == nil:
 		req.done(nil, r.endError())
 	case r.worker.change != nil:
-		req.done(nil, &ChangeError{Shard: r.shard, Reason: "another change is being checked", Retry: true})
+		req.done(nil, &ChangeError{Shard: r.shard, Reason: "another change of replicas is being checked", Retry: true})
 	default:
 		w.tryChange(r, req)
 	}
@@ -189,7 +189,7 @@ func (w *worker) checkChange(r *replica, req *changeRequest) (c confContext, nex
 	}
 	d := r.desc.Load()
 	if req.confVer != 0 && req.confVer != d.Epoch.ConfVer {
-		return refuse(false, "made for ConfVer %d, the shard is at %d", req.confVer, d.Epoch.ConfVer)
+		return refuse(false, "the request is for ConfVer %d, but the shard is at %d", req.confVer, d.Epoch.ConfVer)
 	}
 	if c, err = resolveChanges(d, req.changes); err != nil {
 		return refuse(false, "%s", err)
@@ -215,7 +215,7 @@ func (w *worker) checkChange(r *replica, req *changeRequest) (c confContext, nex
 func resolveChanges(d *base.Descriptor, changes []ReplicaChange) (confContext, error) {
 	c := confContext{confVer: d.Epoch.ConfVer}
 	if len(changes) == 0 {
-		return c, errors.New("no change asked for")
+		return c, errors.New("the request contains no change")
 	}
 	for _, ch := range changes {
 		o := confOp{op: ch.Op, replica: ch.Replica, store: ch.Store}
@@ -225,7 +225,7 @@ func resolveChanges(d *base.Descriptor, changes []ReplicaChange) (confContext, e
 		case ch.Store == 0:
 			return c, fmt.Errorf("%s: no store given", ch.Op)
 		case ch.Op == AddLearner && ok:
-			return c, fmt.Errorf("%s holds replica %s already", ch.Store, old.Replica)
+			return c, fmt.Errorf("%s already holds replica %s", ch.Store, old.Replica)
 		case ch.Op == AddLearner && ch.Replica != 0 && ch.Replica != d.NextReplicaID:
 			return c, fmt.Errorf("a new replica gets the next id, %s, not %s", d.NextReplicaID, ch.Replica)
 		case ch.Op == AddLearner:
@@ -248,11 +248,11 @@ func resolveChanges(d *base.Descriptor, changes []ReplicaChange) (confContext, e
 func (r *replica) confBusy(st *raft.BasicStatus) string {
 	switch applied := r.appliedState(); {
 	case st.LeadTransferee != 0:
-		return "a transfer of the leadership is under way"
+		return "a leadership transfer is in progress"
 	case applied.Term != st.Term:
 		return "the leader has not applied an entry of its term yet"
 	case r.worker.confIndex > applied.Index:
-		return "another change of replicas is under way"
+		return "another change of replicas is in progress"
 	case r.store.workerOf(r.shard).holds.has(r):
 		return heldReason
 	}
@@ -295,13 +295,13 @@ func (w *worker) unfit(r *replica, d, next *base.Descriptor) string {
 			if w := known[rep.Replica].voter; w == "" {
 				fit++
 			} else if why == "" {
-				why = fmt.Sprintf("that on %s %s", rep.Store, w)
+				why = fmt.Sprintf("the replica on %s %s", rep.Store, w)
 			}
 		}
 		if fit >= voters/2+1 {
 			return ""
 		}
-		return fmt.Sprintf("%d of the %d voters of the %s configuration are alive and caught up, %d are needed: %s",
+		return fmt.Sprintf("%d of the %d voters of the %s configuration are alive and caught up, but %d are needed: %s",
 			fit, voters, what, voters/2+1, why)
 	}
 	if why := check("present", d, func(role base.Role) bool { return role == base.RoleVoter }); why != "" {
@@ -314,13 +314,13 @@ func (w *worker) unfit(r *replica, d, next *base.Descriptor) string {
 func lags(pr *tracker.Progress, first, last, index uint64) string {
 	switch {
 	case needsSnapshot(pr, first):
-		return "needs a snapshot first"
+		return "needs a Raft snapshot first"
 	case !pr.RecentActive:
-		return "has not been heard of recently"
+		return "has not responded recently"
 	case !follows(pr, last):
 		return fmt.Sprintf("is in state %s, not replicating", pr.State)
 	case pr.Match+maxPromoteLag < index:
-		return fmt.Sprintf("lacks %d entries, more than %d", index-pr.Match, maxPromoteLag)
+		return fmt.Sprintf("is %d entries behind, and the limit is %d", index-pr.Match, maxPromoteLag)
 	}
 	return ""
 }
@@ -443,7 +443,7 @@ func decideChange(
 		return fail(err)
 	}
 	if want := c.change(); want.Transition != cc.Transition || !slices.Equal(want.Changes, cc.Changes) {
-		return fail(errors.New("the context speaks of another change than the entry"))
+		return fail(errors.New("the entry's context describes a different change than the entry"))
 	}
 	if next, err = c.next(d); err != nil {
 		return fail(err)
@@ -488,7 +488,7 @@ func (run *applyRun) applyConf(b *engine.Batch, e *raftpb.Entry) error {
 func (w *worker) proposeConf(r *replica, c *confContext, done func(*base.Descriptor, error)) error {
 	c.id = w.store.proposals.Add(1)
 	if err := r.worker.rn.ProposeConfChange(c.change()); err != nil {
-		return &ChangeError{Shard: r.shard, Reason: "raft takes no proposals: " + err.Error(), Retry: true}
+		return &ChangeError{Shard: r.shard, Reason: "Raft rejected the proposal: " + err.Error(), Retry: true}
 	}
 	r.worker.track(&tracked{id: c.id, conf: true, decided: true, done: func(d *base.Descriptor, _ uint64, err error) { done(d, err) }})
 	return nil
@@ -672,7 +672,7 @@ func (c *confContext) checkShape() error {
 	}
 	for i, o := range c.ops {
 		if (o.op == AddLearner || o.op == Remove) && len(c.ops) > 1 {
-			return fmt.Errorf("%s must be a change of its own", o.op)
+			return fmt.Errorf("%s cannot be combined with other changes", o.op)
 		}
 		for _, p := range c.ops[:i] {
 			if p.replica == o.replica || p.store == o.store {
@@ -706,7 +706,7 @@ func (c *confContext) change() raftpb.ConfChangeV2 {
 // next returns the descriptor that the change makes of d, or why it is refused. It is a pure function.
 func (c *confContext) next(d *base.Descriptor) (*base.Descriptor, error) {
 	if c.confVer != d.Epoch.ConfVer {
-		return nil, fmt.Errorf("made for ConfVer %d, the shard is at %d", c.confVer, d.Epoch.ConfVer)
+		return nil, fmt.Errorf("the request is for ConfVer %d, but the shard is at %d", c.confVer, d.Epoch.ConfVer)
 	}
 	n := d.Clone()
 	n.Epoch.ConfVer++
@@ -744,7 +744,7 @@ func leaveJoint(n *base.Descriptor) (*base.Descriptor, error) {
 func (o *confOp) apply(n *base.Descriptor) error {
 	if o.op == AddLearner {
 		if old, ok := n.ReplicaOn(o.store); ok {
-			return fmt.Errorf("%s holds replica %s already", o.store, old.Replica)
+			return fmt.Errorf("%s already holds replica %s", o.store, old.Replica)
 		}
 		if o.replica != n.NextReplicaID {
 			return fmt.Errorf("the next replica id is %s, not %s", n.NextReplicaID, o.replica)
@@ -794,7 +794,7 @@ func isJoint(d *base.Descriptor) bool {
 // leaveTicks is the number of ticks between two attempts to leave.
 const leaveTicks = 5
 
-// jointState is what a leader has done to leave the present joint configuration.
+// jointState tracks a leader's progress in leaving the current joint configuration.
 type jointState struct {
 	confVer uint64 // of the descriptor that is joint, with term the identity of what follows
 	term    uint64
@@ -831,7 +831,7 @@ func (w *worker) tickJoint(r *replica, ticks int) {
 	j.wait = leaveTicks
 	c := confContext{confVer: d.Epoch.ConfVer}
 	if err := w.proposeConf(r, &c, func(*base.Descriptor, error) {}); err != nil {
-		w.store.log.Debug("leaving the joint configuration has to wait", "replica", r.String(), "reason", err)
+		w.store.log.Debug("cannot leave the joint configuration yet", "replica", r.String(), "reason", err)
 	}
 }
 

@@ -152,7 +152,7 @@ func TestChangesThatWouldHurtAreRefusedWithTheirReason(t *testing.T) {
 	refused(lead, false, "unknown", 0, ReplicaChange{Op: 9, Store: 1})
 	refused(lead, false, "is a voter", 0, promote(2))
 	refused(lead, false, "demote it first", 0, remove(2))
-	refused(lead, false, "of its own", 0, add(5), promote(4))
+	refused(lead, false, "cannot be combined", 0, add(5), promote(4))
 	refused(lead, false, "changed twice", 0, promote(4), promote(4))
 	refused(lead, false, "all voters", 0, demote(1), demote(2), demote(3))
 
@@ -170,7 +170,7 @@ func TestChangesThatWouldHurtAreRefusedWithTheirReason(t *testing.T) {
 		}
 	}
 	forget()
-	refused(lead, true, "the learner on n4 has not been heard of", 0, promote(4))
+	refused(lead, true, "the learner on n4 has not responded", 0, promote(4))
 	c.net.HealAll()
 	c.net.Isolate(follower.id)
 	forget()
@@ -426,11 +426,11 @@ func TestABadConfContextIsRefusedAndALaterLayoutFaults(t *testing.T) {
 	}
 	add := confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}}
 	for name, mend := range map[string]func(*raftpb.ConfChangeV2){
-		"none":              func(cc *raftpb.ConfChangeV2) { cc.Context = nil },
-		"cut":               func(cc *raftpb.ConfChangeV2) { cc.Context = cc.Context[:9] },
-		"of another change": func(cc *raftpb.ConfChangeV2) { cc.Changes[0].NodeID = 5 },
-		"of another way":    func(cc *raftpb.ConfChangeV2) { cc.Transition = raftpb.ConfChangeTransitionJointImplicit },
-		"of more":           func(cc *raftpb.ConfChangeV2) { cc.Changes = nil },
+		"none":               func(cc *raftpb.ConfChangeV2) { cc.Context = nil },
+		"cut":                func(cc *raftpb.ConfChangeV2) { cc.Context = cc.Context[:9] },
+		"a different change": func(cc *raftpb.ConfChangeV2) { cc.Changes[0].NodeID = 5 },
+		"of another way":     func(cc *raftpb.ConfChangeV2) { cc.Transition = raftpb.ConfChangeTransitionJointImplicit },
+		"of more":            func(cc *raftpb.ConfChangeV2) { cc.Changes = nil },
 	} {
 		cc := add.change()
 		mend(&cc)

@@ -33,8 +33,7 @@ import (
 //
 // AbortMerge only changes L's Version. R's own leader then thaws R (tickFrozen).
 
-// merges is the part of a store that freezes, merges and thaws shards. Its methods with a replica run on the worker, if
-// they change anything.
+// merges freezes, merges and thaws shards. Methods that modify a replica run on its worker.
 type merges struct {
 	store   *Store
 	waiters boundaryWaiters // who waits for the next boundary step of a shard
@@ -108,7 +107,7 @@ func fits(left base.ShardID, c *wire.CommitMerge, f *engine.Freeze, right *base.
 	return nil
 }
 
-// commitCommand is a CommitMerge that a replica's apply has reached.
+// commitCommand is a committed CommitMerge entry that is ready to be applied.
 type commitCommand struct {
 	*wire.CommitMerge
 	right *replica // parked
@@ -141,7 +140,8 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 	}
 	right, rd := r.appliedState(), r.desc.Load()
 	if f := right.Freeze; f == nil || f.ID != c.ID || f.Index != c.Frozen {
-		return boundaryOutcome{}, fmt.Errorf("%s: replica %s, applied to %d, is not frozen so: %+v", name, r, right.Index, f)
+		return boundaryOutcome{}, fmt.Errorf("%s: replica %s, applied to index %d, is not frozen for this merge: %+v",
+			name, r, right.Index, f)
 	}
 	if err := fits(l.shard, c.CommitMerge, right.Freeze, rd); err != nil {
 		return boundaryOutcome{refused: err}, nil
@@ -217,7 +217,7 @@ func (m *merges) AbortMerge(ctx context.Context, left base.ShardID, a wire.Abort
 	return apply.MergeUnknown, err
 }
 
-// abortCommand is an AbortMerge that a replica's apply has reached.
+// abortCommand is a committed AbortMerge entry that is ready to be applied.
 type abortCommand struct{ solo[wire.AbortMerge] }
 
 // decide implements boundaryCommand.
@@ -235,8 +235,8 @@ func (c *abortCommand) decide(h *halt, _ *engine.Batch) (boundaryOutcome, error)
 	}}, nil
 }
 
-// MergeOutcome is what became of a merge. apply.Outcome explains why Committed and Aborted can be believed from any
-// replica, however far behind it is.
+// MergeOutcome says whether a merge was committed or aborted. apply.Outcome explains why any replica's Committed or Aborted is
+// reliable, however far behind the replica is.
 type MergeOutcome = apply.MergeOutcome
 
 // MergeDecision returns what a local replica of L, the left-hand shard, knows of a merge for which R was frozen at L's
@@ -368,7 +368,7 @@ func (m *merges) startFreeze(r *replica, f wire.Freeze, done boundaryDone) {
 		return
 	}
 	if r.worker.freezing {
-		refuse(true, "it is being frozen")
+		refuse(true, "the shard is being frozen")
 		return
 	}
 	left, here := m.store.Descriptor(f.Into)
@@ -377,7 +377,7 @@ func (m *merges) startFreeze(r *replica, f wire.Freeze, done boundaryDone) {
 		refuse(true, "the replica of %s on this store is not at epoch %s", f.Into, f.IntoEpoch)
 		return
 	case left.Epoch != f.IntoEpoch:
-		refuse(false, "made for epoch %s of %s, which is at %s", f.IntoEpoch, f.Into, left.Epoch)
+		refuse(false, "the request is for epoch %s of %s, but the shard is at epoch %s", f.IntoEpoch, f.Into, left.Epoch)
 		return
 	}
 	if err := apply.Mergeable(left, d); err != nil {
@@ -385,7 +385,7 @@ func (m *merges) startFreeze(r *replica, f wire.Freeze, done boundaryDone) {
 		return
 	}
 	if why := lagging(r, d, m.store.workerOf(r.shard).now); why != "" {
-		refuse(true, "%s: every replica has to confirm", why)
+		refuse(true, "%s: every replica must confirm the freeze", why)
 		return
 	}
 	// Apply would refuse writes behind the entry. They wait until the freeze is decided.
@@ -417,7 +417,7 @@ func lagging(r *replica, d *base.Descriptor, now time.Duration) (why string) {
 	return why
 }
 
-// freezeCommand is a Freeze that a replica's apply has reached.
+// freezeCommand is a committed Freeze entry that is ready to be applied.
 type freezeCommand struct{ solo[wire.Freeze] }
 
 // solo is a boundary command that touches no other shard.
@@ -452,7 +452,7 @@ func (m *merges) frozenAnswer() wire.Answer {
 	return apply.Frozen()
 }
 
-// MergeState is what a local replica knows of the merge that its shard may be frozen for.
+// MergeState describes a local replica's view of the merge for which its shard may be frozen.
 type MergeState struct {
 	Replica base.ReplicaID
 	Applied uint64
@@ -507,7 +507,7 @@ func (m *merges) AwaitFreeze(
 	}
 }
 
-// boundaryWaiters has the channels of those who wait for the next boundary step of a shard.
+// boundaryWaiters holds the channels of callers that wait for a shard's next boundary step.
 type boundaryWaiters struct {
 	sync.Mutex
 	shards map[base.ShardID]chan struct{}
@@ -614,14 +614,14 @@ func (m *merges) Thaw(ctx context.Context, shard base.ShardID, merge uint64) err
 
 const thawCommandName = "thaw"
 
-// MergeAsker asks L's leader, on whatever store that is, what became of a merge. With abort set, L's log decides
-// against the merge first, unless it has decided already. AskMerge must not block. It calls done once, from any
-// goroutine, with MergeUnknown if nobody could be asked.
+// MergeAsker requests the outcome of a merge from the leader of the left shard. If abort is set and the merge is undecided, that
+// leader aborts it first. AskMerge must not block. It calls done once, from any goroutine, with MergeUnknown if no leader was
+// reachable.
 type MergeAsker interface {
 	AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome))
 }
 
-// MergeQuestion names a merge.
+// MergeQuestion identifies the merge whose outcome is requested.
 type MergeQuestion struct {
 	ID    uint64
 	Left  base.ShardID // L
@@ -630,7 +630,7 @@ type MergeQuestion struct {
 	Start string       // the routing key at which R begins, where its left neighbour ends
 }
 
-// thawing is what the leader of a frozen shard has done to end the freeze. It belongs to the worker.
+// thawing tracks a leader's progress in ending the freeze of its shard. It belongs to the worker.
 type thawing struct {
 	id       uint64 // of the merge
 	term     uint64 // of the leadership
@@ -733,7 +733,7 @@ func (m *merges) wakeFrozenInto(left, taken base.ShardID) {
 	}
 }
 
-// thawCommand is a Thaw that a replica's apply has reached.
+// thawCommand is a committed Thaw entry that is ready to be applied.
 type thawCommand struct{ solo[wire.Thaw] }
 
 // decide implements boundaryCommand.

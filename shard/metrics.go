@@ -74,73 +74,79 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 	counts := prometheus.ExponentialBuckets(1, 2, 13)          // 1 .. 4096
 	seconds := prometheus.ExponentialBuckets(0.00025, 2.5, 12) // 250 us .. 6 s
 	m := &metrics{
-		passes:       counter("passes_total", "Passes of the workers over their groups."),
-		passGroups:   hist("pass_groups", "Groups visited per pass.", counts),
-		commits:      counter("commits_total", "Synced commits of the raft logs."),
-		commitGroups: hist("commit_groups", "Groups per synced commit.", counts),
-		commitWrites: hist("commit_writes", "Client writes proposed here per synced commit.",
+		passes:       counter("passes_total", "Passes that the Raft workers made over their groups."),
+		passGroups:   hist("pass_groups", "Raft groups visited per worker pass.", counts),
+		commits:      counter("commits_total", "Synced writes of the Raft logs to disk."),
+		commitGroups: hist("commit_groups", "Raft groups per synced write to disk.", counts),
+		commitWrites: hist("commit_writes", "Client writes proposed on this store per synced write to disk.",
 			append([]float64{0}, counts...)),
-		commitBytes: counter("commit_bytes_total", "Bytes of synced commits."),
-		syncSeconds: hist("sync_seconds", "From the start of a synced commit's pass to the hand-back.", seconds),
+		commitBytes: counter("commit_bytes_total", "Bytes in synced writes of the Raft logs."),
+		syncSeconds: hist("sync_seconds", "Time from the start of a worker pass until its synced write to disk is reported as "+
+			"durable.", seconds),
 
 		overlapped: counter("overlapped_readies_total",
-			"Readies of raft that were taken without waiting for a sync under way. It rises with writes, unless overlap-syncs is off."),
+			"Raft Ready batches processed without waiting for a sync in flight. It rises with writes, unless overlap-syncs is off."),
 		exclusive: counter("exclusive_readies_total",
-			"Readies that stopped their group until its syncs were done: elections, changes of members, writes of an only voter. "+
-				"If it rises with all writes, see whether overlap-syncs is off."),
+			"Raft Ready batches that blocked their group until its syncs finished: elections, membership changes, and writes of "+
+				"a sole voter. If it rises with every write, check whether overlap-syncs is off."),
 
-		proposals: counter("proposals_total", "Log entries proposed; each holds one or more client writes."),
+		proposals: counter("proposals_total", "Raft log entries proposed. Each entry holds one or more client writes."),
 		commitSeconds: hist("propose_commit_seconds",
-			"From the proposal of an entry to its commit by a quorum.", seconds),
-		applied:      counter("applied_entries_total", "Log entries applied."),
-		applyEntries: hist("apply_batch_entries", "Log entries per apply batch.", counts),
-		applyGroups:  hist("apply_batch_groups", "Groups per apply batch.", counts),
+			"Time from the proposal of a Raft log entry to its commit by a quorum.", seconds),
+		applied:      counter("applied_entries_total", "Raft log entries applied."),
+		applyEntries: hist("apply_batch_entries", "Raft log entries per apply batch.", counts),
+		applyGroups:  hist("apply_batch_groups", "Raft groups per apply batch.", counts),
 
-		readIndexes: counter("read_indexes_total", "Read indexes asked for; each serves all reads that waited."),
-		readyReads:  counter("ready_reads_total", "Reads that were allowed to run, by a read index or a lease."),
-		leaseReads:  counter("lease_index_reads_total", "Reads whose index was known at once, by a lease."),
+		readIndexes: counter("read_indexes_total", "Read indexes requested from Raft. Each read index serves all reads that were "+
+			"waiting."),
+		readyReads: counter("ready_reads_total", "Reads that were allowed to run by a read index or a lease."),
+		leaseReads: counter("lease_index_reads_total", "Reads that got their read index immediately because the leader held a lease."),
 
 		ignoredVotes: vec("votes_ignored_total",
-			"Requests for votes, and orders to campaign, dropped before raft: a promise forbids them.", "reason"),
-		elections: counter("run_outs_total", "Election clocks run out because the leader's store, or the leadership, was gone."),
+			"Vote requests and orders to campaign that were dropped because this store supports the current leader's lease.", "reason"),
+		elections: counter("run_outs_total", "Election timeouts that were cut short because the leader's store was down or the "+
+			"leader had stepped down."),
 		yields: counter("yielded_leaderships_total",
-			"Leaderships given away because the disk took no syncs."),
+			"Leaderships transferred away because syncs to this store's disk had stalled."),
 		stepDowns: counter("abdications_total",
-			"Leaderships given up after a transfer that came to nothing, since there is no lease in that term any more."),
+			"Times that a leader stepped down after a failed transfer, because it can no longer hold a lease in that term."),
 
 		followerReads: vec("follower_reads_total",
-			"Reads served without leading the shard: proved fresh enough, or after the leader was asked.", "how"),
-		indexAsks: vec("index_questions_total", "Questions to leaders for a read index, by answer.", "answer"),
+			"Reads served by a follower, either from state known to be fresh enough or after getting a read index from the leader.",
+			"how"),
+		indexAsks: vec("index_questions_total", "Read index requests sent to leaders, by result.", "answer"),
 
-		busy:    vec("busy_total", "Requests refused because of a limit on memory, or on the size of the shard.", "limit"),
-		refusal: vec("refused_total", "Requests refused at intake, by answer.", "code"),
+		busy:    vec("busy_total", "Requests rejected because of a memory limit or the shard size limit.", "limit"),
+		refusal: vec("refused_total", "Requests rejected on arrival, by response code.", "code"),
 		drops:   vec("messages_dropped_total", "Raft messages dropped, by reason.", "reason"),
 		faults:  counter("faults_total", "Replicas that stopped because of an error."),
 
-		keptAside: counter("kept_aside_total", "Replicas that stopped since their shard lacks writes that they have."),
-		forgotten: counter("forgotten_total", "Leaderships given up since a follower lacked entries that it had acknowledged."),
+		keptAside: counter("kept_aside_total", "Replicas that were stopped and kept because they have writes that the rest of "+
+			"their shard lacks."),
+		forgotten: counter("forgotten_total", "Times that a leader stepped down because a follower lacked entries that it had "+
+			"acknowledged."),
 
-		truncations:      counter("log_truncations_total", "Truncations of raft logs."),
-		truncatedEntries: counter("log_truncated_entries_total", "Log entries truncated."),
-		truncatedBytes:   counter("log_truncated_bytes_total", "Bytes of log entries truncated."),
-		abandoned: counter("catch_ups_abandoned_total", "Times that a leader stopped keeping its log for a follower that had "+
-			"been sent a snapshot. If it keeps rising, the follower does not catch up: the leader's log names the cause."),
+		truncations:      counter("log_truncations_total", "Truncations of Raft logs."),
+		truncatedEntries: counter("log_truncated_entries_total", "Raft log entries removed by truncation."),
+		truncatedBytes:   counter("log_truncated_bytes_total", "Bytes of Raft log entries removed by truncation."),
+		abandoned: counter("catch_ups_abandoned_total", "Times that a leader stopped keeping its Raft log for a follower that "+
+			"was sent a Raft snapshot. If it keeps rising, the follower is not catching up; the leader's process log names the cause."),
 
-		created:   counter("replicas_created_total", "Replicas created, by a message or with a new shard."),
+		created:   counter("replicas_created_total", "Replicas created, either for an incoming Raft message or for a new shard."),
 		removed:   counter("replicas_removed_total", "Replicas removed."),
-		installed: counter("snapshots_installed_total", "Snapshots that became the state of a replica."),
-		ignored:   counter("snapshots_ignored_total", "Snapshots received whole that raft had no use for any more."),
-		snapshots: counter("snapshots_wanted_total", "Snapshots that leaders here have asked for."),
+		installed: counter("snapshots_installed_total", "Raft snapshots installed on this store."),
+		ignored:   counter("snapshots_ignored_total", "Raft snapshots that were received completely but were no longer needed."),
+		snapshots: counter("snapshots_wanted_total", "Raft snapshots that leaders on this store needed to send."),
 		snapshotFailures: counter("snapshots_failed_total",
-			"Snapshots wanted here that the receiver declined or did not get."),
+			"Raft snapshots from this store that the receiver declined or did not receive."),
 		installSeconds: hist("snapshot_install_seconds",
-			"From a staged snapshot to its replica: parking, ingest and publishing.", seconds),
-		declines: vec("snapshots_declined_total", "Snapshots that this store did not take, by reason.", "reason"),
+			"Time to install a staged Raft snapshot: pausing the replica, ingesting the data and publishing the result.", seconds),
+		declines: vec("snapshots_declined_total", "Raft snapshots that this store declined, by reason.", "reason"),
 
-		freezes: vec("freezes_total", "Replicas frozen for a merge, and thawed again.", "step"),
-		merges:  vec("merges_total", "Merges that the logs of replicas here have decided, by decision.", "decision"),
+		freezes: vec("freezes_total", "Times that a replica was frozen for a merge, or thawed again.", "step"),
+		merges:  vec("merges_total", "Merges decided in the Raft logs of this store's replicas, by decision.", "decision"),
 
-		measures: counter("size_measurements_total", "Looks at how large a shard is."),
+		measures: counter("size_measurements_total", "Measurements of a shard's size."),
 
 		leaders: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "shardd_shard_leaders", Help: "Shards led by this store.",
@@ -160,34 +166,38 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		m.created, m.removed, m.installed, m.ignored, m.snapshots, m.snapshotFailures, m.installSeconds, m.declines,
 		m.freezes, m.merges, m.leaseReads, m.ignoredVotes, m.elections, m.stepDowns, m.yields)
 	reg.MustRegister(newSizeMetrics(s))
-	gauge("log_bytes", "Bytes of all raft logs.", func() float64 { return float64(s.totalLogBytes()) })
+	gauge("log_bytes", "Bytes in all Raft logs on this store.", func() float64 { return float64(s.totalLogBytes()) })
 	gauge("replicas", "Replicas on this store.", func() float64 {
 		s.replicas.RLock()
 		defer s.replicas.RUnlock()
 		return float64(len(s.replicas.byShard))
 	})
-	gauge("frozen_seconds", "For how long the shard that is frozen longest of those led here has been so; 0: none is.",
+	gauge("frozen_seconds", "Longest time that any shard led by this store has been frozen for a merge; 0 if no shard is frozen.",
 		func() float64 { return s.merges.longestFreeze().Seconds() })
-	gauge("asleep", "Replicas that sleep: they are not ticked.", func() float64 { return float64(s.quiescedReplicas.Load()) })
-	gauge("leaders_without_lease", "Shards led by this store without a lease: their reads cost a round of messages.",
+	gauge("asleep", "Idle replicas that are quiesced and receive no Raft ticks.",
+		func() float64 { return float64(s.quiescedReplicas.Load()) })
+	gauge("leaders_without_lease", "Shards that this store leads without a lease. Each read of such a shard needs a round trip "+
+		"to a quorum.",
 		func() float64 { return float64(s.leaseless()) })
 	reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "shardd_shard_lease_reads_total", Help: "Reads answered at once, by a lease.",
+		Name: "shardd_shard_lease_reads_total", Help: "Reads served immediately under a leader lease.",
 	}, func() float64 { return float64(s.leaseReads.Load()) }))
-	gauge("inbox_bytes", "Received messages that wait.", func() float64 { return float64(s.used.inbox.Load()) })
-	gauge("queue_bytes", "Writes that are not proposed yet.", func() float64 { return float64(s.used.queue.Load()) })
-	gauge("uncommitted_bytes", "Entries proposed and not committed.",
+	gauge("inbox_bytes", "Bytes of received Raft messages that are waiting to be processed.",
+		func() float64 { return float64(s.used.inbox.Load()) })
+	gauge("queue_bytes", "Bytes of writes that are waiting to be proposed.", func() float64 { return float64(s.used.queue.Load()) })
+	gauge("uncommitted_bytes", "Bytes of Raft log entries that are proposed but not yet committed.",
 		func() float64 { return float64(s.used.uncommitted.Load()) })
-	gauge("apply_bytes", "Committed entries handed to apply.", func() float64 { return float64(s.used.apply.Load()) })
-	gauge("waiting_reads", "Reads that wait.", func() float64 { return float64(s.used.reads.Load()) })
+	gauge("apply_bytes", "Bytes of committed Raft log entries that are waiting to be applied.",
+		func() float64 { return float64(s.used.apply.Load()) })
+	gauge("waiting_reads", "Reads that are waiting for a read index or for entries to be applied.",
+		func() float64 { return float64(s.used.reads.Load()) })
 	return m
 }
 
 func (m *metrics) dropped(reason string)  { m.drops.WithLabelValues(reason).Inc() }
 func (m *metrics) refused(code wire.Code) { m.refusal.WithLabelValues(code.String()).Inc() }
 
-// sizeMetrics looks over the replicas when somebody scrapes: at what is known of them, without a measurement. No label
-// names a shard.
+// sizeMetrics reports the last known sizes of the replicas on each scrape, without measuring them. No label names a shard.
 type sizeMetrics struct {
 	s                    *Store
 	sizes, full, sampled *prometheus.Desc
@@ -198,10 +208,11 @@ func newSizeMetrics(s *Store) *sizeMetrics {
 		return prometheus.NewDesc("shardd_shard_"+name, help, nil, nil)
 	}
 	return &sizeMetrics{
-		s:       s,
-		sizes:   desc("size_bytes", "Sizes of the replicas on this store, on disk and in memtables, by the last measurement."),
-		full:    desc("full_shards", "Shards led by this store that take no writes that add bytes until they are split."),
-		sampled: desc("sampled_shards", "Shards whose requests are sampled, since they are busy."),
+		s:     s,
+		sizes: desc("size_bytes", "Sizes of this store's replicas, on disk and in memtables, as last measured."),
+		full: desc("full_shards", "Shards led by this store that are too large, and reject writes that add data until they "+
+			"are split."),
+		sampled: desc("sampled_shards", "Shards that are busy enough to have their requests sampled."),
 	}
 }
 

@@ -13,7 +13,7 @@ import (
 // orphanAge is for how long a replica may stay uninitialised before it asks whether it still should exist.
 const orphanAge = 10 * time.Second
 
-// Orphan is a replica that has a reason to ask the shard's leader whether it still should exist (I5).
+// Orphan is a replica that may have been removed from its shard, and should check with the shard's leader (I5).
 type Orphan struct {
 	Shard   base.ShardID
 	Replica base.ReplicaID
@@ -37,8 +37,8 @@ func (d *suspects) orphans(now time.Duration) []Orphan {
 	return out
 }
 
-// suspects lists the replicas that may be orphans. There are few, while most replicas of a store are quiesced, and
-// whatever can make an orphan of a quiesced replica puts it on this list.
+// suspects lists the replicas that may be orphans, so that Orphans need not visit the many quiesced replicas. Every event that can
+// orphan a quiesced replica adds it to this list.
 type suspects struct {
 	replicas     *replicaTable
 	tick         time.Duration
@@ -117,15 +117,15 @@ func (d *suspects) orphaned(r *replica, now time.Duration) string {
 	case bad:
 		return "faulted: " + why
 	case r.newer.Load():
-		return "a newer replica of the shard is addressed on this store"
+		return "this store receives messages for a newer replica of the shard"
 	case r.uninitialised():
 		if age := now - r.born; age > orphanAge {
 			return fmt.Sprintf("uninitialised for %s", age.Round(time.Second))
 		}
 	case d.frozenElsewhere(r, now):
-		return "frozen, and the shard that it was to be merged into is not on this store"
+		return "the replica is frozen for a merge into a shard that is not on this store"
 	case silent > d.silence() && !r.lead.Load().leads:
-		return fmt.Sprintf("no word from a leader for %s", time.Duration(silent)*d.tick)
+		return fmt.Sprintf("no message from a leader for %s", time.Duration(silent)*d.tick)
 	}
 	return ""
 }

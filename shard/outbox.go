@@ -11,8 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// outbox collects the messages of a pass for each store, so that a pass makes one Send per peer. It holds commit notices
-// back.
+// outbox collects the messages of a pass by store, so that a pass calls Send once per peer. It also delays commit notices.
 type outbox struct {
 	w     *worker
 	to    []destination
@@ -141,13 +140,13 @@ func superseded(m *raftpb.Message, later []raftpb.Message) bool {
 // Some notices are not held, since others wait for them: those of splits, merges, changes of members and the first
 // entry of a term, and all notices of a group that is held for a view, or once another store has asked for its read index.
 
-// notice is a commit notice that is held.
+// notice is a delayed message that tells a follower the commit index.
 type notice struct {
 	raftpb.Message
 	told bool // a heartbeat has told the commit index: the notice need not be sent when it is due
 }
 
-// heldNotices is a group with held notices and the time at which they are due.
+// heldNotices is a group with delayed notices, and the time at which they must be sent.
 type heldNotices struct {
 	r   *replica
 	due time.Duration

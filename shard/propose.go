@@ -21,7 +21,7 @@ import (
 // crash in between loses the waiters with the process. Their clients see a broken stream and take the outcome for
 // ambiguous.
 
-// proposal is one log entry with client writes, and everybody who waits for it.
+// proposal is one Raft log entry with client writes, and the requests that wait for it.
 type proposal struct {
 	id          uint64
 	index, term uint64 // 0 until bound
@@ -100,7 +100,7 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 	case err != nil:
 		return answerText(wire.Invalid, err.Error()), false
 	case len(rest) > 0 || !op.Code.IsWrite() || op.Code == wire.OpTransact || op.Shard != r.shard:
-		return answerText(wire.Invalid, fmt.Sprintf("%s: not one write for %s", op.Code, r.shard)), false
+		return answerText(wire.Invalid, fmt.Sprintf("%s: the request is not a single write for %s", op.Code, r.shard)), false
 	}
 	// An operation that apply does not know would fault all replicas.
 	if err := op.Validate(); err != nil {
@@ -156,7 +156,7 @@ func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wi
 	}
 	if s.stalled.Load() {
 		// The write would wait here for its deadline, while another replica leads already or soon will (L2).
-		return answerText(wire.Unavailable, "the store's disk does not take syncs"), false
+		return answerText(wire.Unavailable, "syncs to the store's disk have stalled"), false
 	}
 	if held := in.writeBytes.Load(); held > 0 && !op.Code.EndsLocks() {
 		if held+size > lim.GroupQueue {
@@ -206,7 +206,8 @@ func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (a wire.Answer, 
 		return a, true
 	}
 	a = s.busy("shard-size", busySizeMs)
-	a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes, its limit is %d until it is split; deletes are served",
+	a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes and its limit is %d; until it is split, it accepts only reads "+
+		"and deletes",
 		r.shard, size, limit)
 	return a, false
 }
@@ -478,7 +479,7 @@ func (w *worker) sweepPending(r *replica) {
 		}
 		for i := range p.reqs {
 			if req := &p.reqs[i]; req.Waiter != nil && req.Deadline <= w.now {
-				r.complete(req.Waiter, req.Req, answerText(wire.Ambiguous, "deadline passed before it was committed"))
+				r.complete(req.Waiter, req.Req, answerText(wire.Ambiguous, "the deadline passed before the write was committed"))
 				req.Waiter = nil
 				p.open--
 			}
@@ -522,12 +523,12 @@ func (w *worker) orphaned(r *replica, l *leadership) bool {
 
 // orphanAnswer is the answer to such writes. They are ambiguous, since the next leader may well commit them.
 func orphanAnswer() wire.Answer {
-	return answerText(wire.Ambiguous, "the leadership was lost before it was committed")
+	return answerText(wire.Ambiguous, "the leadership was lost before the write was committed")
 }
 
-// tracked is an entry that this leader has proposed and that is no client write: a conf change, a boundary command or a
-// verification. Like a write it is found again by its term and index, since raft replaces a conf change that it refuses
-// by an empty entry and reports nothing. Tracked entries are rare and kept apart from the writes.
+// tracked is an entry that this leader proposed and that is not a client write: a conf change, a boundary command or a
+// verification. Like a write, it is matched by term and index, because Raft silently replaces a rejected conf change with an empty
+// entry. Tracked entries are rare, and are kept apart from writes.
 type tracked struct {
 	id          uint64
 	index, term uint64 // 0 until bound
@@ -592,7 +593,7 @@ func (l *trackedEntries) bindTracked(shard base.ShardID, ents []raftpb.Entry) {
 		if t.index != 0 {
 			return nil
 		}
-		return &ChangeError{Shard: shard, Reason: "raft has another change of replicas under way", Retry: true}
+		return &ChangeError{Shard: shard, Reason: "Raft has another change of replicas in progress", Retry: true}
 	})
 }
 
@@ -613,7 +614,7 @@ func (l *trackedEntries) resolveTracked(shard base.ShardID, e *raftpb.Entry) {
 		if t.committed || t.index == 0 || (t.index > e.Index && t.term >= e.Term) {
 			return nil
 		}
-		return &ChangeError{Shard: shard, Reason: "another leader's entry took its place", Retry: true}
+		return &ChangeError{Shard: shard, Reason: "another leader's entry replaced the proposal", Retry: true}
 	})
 }
 
@@ -694,7 +695,7 @@ func (r *replica) proposeBoundary(
 	data := body(h.Append(nil))
 	if err := r.worker.rn.Propose(data); err != nil {
 		return &BoundaryError{
-			Shard: r.shard, Command: command, Reason: "raft takes no proposals: " + err.Error(), Retry: true,
+			Shard: r.shard, Command: command, Reason: "Raft rejected the proposal: " + err.Error(), Retry: true,
 		}
 	}
 	r.worker.track(&tracked{id: id, decided: true, done: func(d *base.Descriptor, index uint64, err error) {

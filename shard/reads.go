@@ -24,7 +24,7 @@ import (
 // read index is applied here. Then the waiter is completed, and its owner calls Store.Read, which opens the view after
 // all of this (V6). ReadNow does all of it at once if there is nothing to wait for.
 
-// readIndex is one question to the quorum, with the reads that wait for it.
+// readIndex is one read index request to the quorum, and the reads that wait for it.
 type readIndex struct {
 	ctx  []byte
 	at   time.Duration // not after it was asked
@@ -482,7 +482,7 @@ func appendAnswer(buf []byte, op *wire.Op, version uint64, a wire.Answer) []byte
 	return a.Append(buf)
 }
 
-// beforeView is what a read notes before it opens its view (T7).
+// beforeView is the lock state that a read records before it opens its view of the engine (T7).
 type beforeView struct {
 	version uint64     // of the descriptor whose range the locks cover
 	locks   *lockTable // nil: the replica has never had any
@@ -634,7 +634,7 @@ func pageSpan(op *wire.Op, rows []byte, more bool, next []byte) wire.Span {
 }
 
 // errGivenUp ends a page that nobody waits for any more.
-var errGivenUp = errors.New("given up by its caller")
+var errGivenUp = errors.New("the caller cancelled the read")
 
 func (s *Store) pageRows(asked uint32) int {
 	if asked == 0 {
@@ -659,7 +659,7 @@ func (s *Store) Descriptor(shard base.ShardID) (*base.Descriptor, bool) {
 	return r.desc.Load(), true
 }
 
-// PageEnd says how a page of a scan may end when the limit of its work is reached.
+// PageEnd says how a page of a scan may end when the scan reaches its work limit.
 type PageEnd struct {
 	// Early allows a page without a row, with the key at which to go on. The client must understand that.
 	Early bool

@@ -32,7 +32,8 @@ import (
 // call finds the descriptor and does nothing. The new descriptor gives out higher replica ids and lists no other
 // replica. So it proves to every other replica that it was removed (I5).
 
-// RecoverError says why a replica cannot become its shard's only voter. At most its log has been taken for committed.
+// RecoverError says why a replica cannot become its shard's only voter. The only possible effect of the failed call is that the
+// replica's whole Raft log was marked as committed.
 type RecoverError struct {
 	Shard   base.ShardID
 	Replica base.ReplicaID
@@ -101,7 +102,7 @@ func (l *lifecycle) recover(ctx context.Context, want *renewal) error {
 	}
 }
 
-// renewal is a running Recover, GoAlone or Settle.
+// renewal is a Recover, GoAlone or Settle call in progress.
 type renewal struct {
 	op      *boundary
 	r       *replica
@@ -127,7 +128,7 @@ func (l *lifecycle) recoverStep(want *renewal, done func(again bool, err error))
 		}
 		self, ok := d.Replica(want.id)
 		if !ok || len(d.Replicas) != 1 || self.Store != s.cfg.Store || self.Role != base.RoleVoter {
-			return fail("%s does not list it as the only voter", d)
+			return fail("%s does not list this replica as the only voter", d)
 		}
 	}
 	step := *want
@@ -143,9 +144,9 @@ func (l *lifecycle) recoverStep(want *renewal, done func(again bool, err error))
 	case r == nil:
 		err = &NotFoundError{Shard: in.shard}
 	case r.id != in.id:
-		_, err = fail("replica %s is here", r.id)
+		_, err = fail("this store holds replica %s instead", r.id)
 	case r.uninitialised():
-		_, err = fail("it is uninitialised")
+		_, err = fail("the replica is uninitialised")
 	default:
 		in.r = r
 		l.reserveLocked(in.op)
@@ -173,7 +174,7 @@ func (l *lifecycle) renew(in *renewal) {
 		l.endBoundary(in.op, &RecoverError{Shard: r.shard, Replica: r.id, Reason: fmt.Sprintf(format, args...)})
 	}
 	if why, bad := r.faultReason(); bad {
-		fail("it is faulted: %s", why)
+		fail("the replica is faulted: %s", why)
 		return
 	}
 	old := r.desc.Load()
@@ -186,7 +187,7 @@ func (l *lifecycle) renew(in *renewal) {
 		fail("epoch %s is not above %s", d.Epoch, old.Epoch)
 		return
 	case d.NextReplicaID < old.NextReplicaID:
-		fail("replica ids from %s are given out already", old.NextReplicaID)
+		fail("replica ids from %s are already in use", old.NextReplicaID)
 		return
 	}
 	if in.alone {
@@ -196,12 +197,13 @@ func (l *lifecycle) renew(in *renewal) {
 		}
 	}
 	if f := r.frozen.Load(); f != nil && l.mayMerge(f) {
-		fail("merge %d may be in the log of %s here, which needs it as it is: that one comes first", f.ID, f.Into)
+		fail("merge %d may be in the Raft log of %s on this store and needs this replica unchanged: recover that shard first",
+			f.ID, f.Into)
 		return
 	}
 	target, err := committableEnd(r)
 	if err != nil {
-		fail("read its log: %s", err)
+		fail("read the replica's Raft log: %s", err)
 		return
 	}
 	st := r.worker.rn.BasicStatus()
@@ -209,7 +211,7 @@ func (l *lifecycle) renew(in *renewal) {
 	case applied.Index >= target && d == nil:
 		l.endBoundary(in.op, nil)
 	case applied.Index >= target && old.Epoch.Version != in.version:
-		fail("its log has brought it to %s; the new descriptor was made for version %d", old, in.version)
+		fail("the replica's Raft log has brought it to %s, but the new descriptor was made for version %d", old, in.version)
 	case applied.Index >= target && (string(d.Start) != string(old.Start) || string(d.End) > string(old.End)):
 		fail("%s is not in the range of %s", d, old)
 	case applied.Index >= target:
@@ -276,7 +278,8 @@ func (l *lifecycle) commitWholeLog(in *renewal, hard raftpb.HardState) {
 	b := l.store.engine.NewBatch()
 	b.SetHardState(r.shard, hard)
 	err := l.commitBoundary(b, func() {
-		l.store.log.Warn("log taken for committed without a quorum", "replica", r.String(), "commit", hard.Commit,
+		l.store.log.Warn("recovery treats the whole Raft log as committed, without a quorum",
+			"replica", r.String(), "commit", hard.Commit,
 			"was", r.commit.Load())
 		in.again = true
 		l.reopen(in, false)
@@ -347,11 +350,11 @@ func (s *Store) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaI
 
 func (l *lifecycle) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return l.removeMarked(shard, id, mergedAway, "given up in a recovery: newer shards own its range", done)
+		return l.removeMarked(shard, id, mergedAway, "discarded in a recovery: newer shards own its range", done)
 	})
 }
 
-// Inventory is what a store has of a shard, for the planning of a recovery.
+// Inventory describes a store's replica of a shard, for planning a recovery.
 type Inventory struct {
 	Summary
 	Commit    uint64
@@ -459,15 +462,15 @@ func mayGoAlone(r *replica) string {
 	st := rw.rn.BasicStatus()
 	switch {
 	case len(rw.conf.Voters) != 2 || len(rw.conf.VotersOutgoing) != 0 || rw.nonvoter:
-		return fmt.Sprintf("it is not one of two voters: %v", rw.conf.Voters)
+		return fmt.Sprintf("the replica is not one of exactly two voters: %v", rw.conf.Voters)
 	case r.mayChange():
-		return "its log holds a change of replicas"
+		return "the replica's Raft log holds a change of replicas"
 	case r.frozen.Load() != nil:
-		return "it is frozen for a merge"
+		return "the replica is frozen for a merge"
 	case st.RaftState == raft.StateLeader || st.Lead != raft.None:
-		return "it has a leader"
+		return "the replica has a leader"
 	case live != nil && (r.activeGrant(now) != nil || now < live.QuietUntil()):
-		return "it may keep a promise to a leader"
+		return "the replica may still be supporting a leader's lease"
 	}
 	return ""
 }

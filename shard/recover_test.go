@@ -427,7 +427,7 @@ func TestARecoveryBringsASplitThatOnlyTheLogHolds(t *testing.T) {
 		t.Fatalf("the split was applied: %s", got)
 	}
 	var refused *RecoverError
-	if err := c.recover(n, renewed(d, 3), 0); !errors.As(err, &refused) || !strings.Contains(err.Error(), "its log has brought it to") {
+	if err := c.recover(n, renewed(d, 3), 0); !errors.As(err, &refused) || !strings.Contains(err.Error(), "Raft log has brought it to") {
 		t.Fatalf("made for the range before the split: %v", err)
 	}
 	left, ok := n.store.Descriptor(7)

@@ -60,11 +60,11 @@ func (l *lifecycle) RemoveMerged(ctx context.Context, shard base.ShardID, id bas
 	if r := l.store.replicas.lookup(shard); r != nil && r.id == id {
 		if f := r.frozen.Load(); f != nil && l.awaitsMerge(f) {
 			return &ProofError{Shard: shard, Replica: id, Reason: fmt.Sprintf(
-				"the replica of %s on this store has not come to merge %d yet, and needs it", f.Into, f.ID)}
+				"the replica of %s on this store has not applied merge %d yet, and needs this replica for it", f.Into, f.ID)}
 		}
 	}
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return l.removeMarked(shard, id, mergedAway, "merged away, as another store knows", done)
+		return l.removeMarked(shard, id, mergedAway, "another store reports that the shard was merged away", done)
 	})
 }
 
@@ -124,7 +124,7 @@ func checkProof(shard base.ShardID, id base.ReplicaID, proof *base.Descriptor) e
 		if _, listed := proof.Replica(id); !listed {
 			return nil
 		}
-		why = fmt.Sprintf("%s lists it", proof)
+		why = fmt.Sprintf("%s still lists the replica", proof)
 	}
 	return &ProofError{Shard: shard, Replica: id, Reason: why}
 }
@@ -140,7 +140,7 @@ func (l *lifecycle) removeReplica(
 	if newer, ok := proof.ReplicaOn(l.store.cfg.Store); ok {
 		next = newer.Replica // the newer replica waits for this removal
 	}
-	return l.removeMarked(shard, id, next, "proved to be no member any more", done)
+	return l.removeMarked(shard, id, next, "a newer descriptor shows that it is no longer a member", done)
 }
 
 // removeMarked starts a removal. No replica with an id below next may be created afterwards. The caller has made sure

@@ -19,10 +19,9 @@ import (
 	"github.com/shardd/shardd/shard/overlap"
 )
 
-// replica is one member of one raft group on this store. The states of its life are in lifecycle.go; where the state on
-// disk is replaced, as by a snapshot, a new object takes this one's place. A store has tens of thousands of replicas
-// and most are quiesced. To keep them small, what only few need stands behind a pointer, and flags stand together
-// (TestAReplicaThatSleepsTakesLittleMemory).
+// replica is one member of one Raft group on this store. lifecycle.go describes its states. When its state on disk is replaced, for
+// example by a Raft snapshot, a new object replaces this one. A store has tens of thousands of replicas, and most are quiesced. To
+// keep them small, rarely used state is behind pointers, and flags are adjacent (TestAReplicaThatSleepsTakesLittleMemory).
 //
 // INVARIANT(parked): while worker.parked is set, raft group and log belong to the caller of park.
 //
@@ -194,7 +193,7 @@ type peer struct {
 	store   base.StoreID
 }
 
-// leadership is what a replica knows of its leader. A value is never changed once published.
+// leadership describes the leader that a replica knows. It is immutable once published.
 type leadership struct {
 	term   uint64
 	leader base.ReplicaID // 0: none known

@@ -58,8 +58,8 @@ func (t *replicaTable) find(id base.ShardID) (*replica, error) {
 	return r, nil
 }
 
-// ranges finds replicas by the keys that they own. Store.replicas guards it. A shard never changes its start, so an entry
-// stays right as long as its replica is published. Where the range ends stands in the replica's descriptor.
+// ranges finds replicas by the keys that they own. The lock of replicaTable guards it. A shard's start key never changes, so an
+// entry stays valid while its replica is published. The end of the range is in the replica's descriptor.
 type ranges struct {
 	tree *btree.BTreeG[rangeItem]
 }

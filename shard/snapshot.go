@@ -24,15 +24,14 @@ import (
 // It holds a failure back for as long as the receiver has asked, since raft tries again at the next heartbeat. If the
 // leadership ends, the stream goes on, and its outcome is not reported.
 
-// Snapshots sends a shard's state to a follower whose log is too far behind. Send never blocks. It leads to exactly one
-// call of Done, from any goroutine: with nil once the receiver has installed the snapshot, or with the reason why not.
-// An error with the method Declined() (reason string, wait time.Duration) holds back the next attempt for that time, up
-// to a minute.
+// Snapshots sends a Raft snapshot to a follower that is too far behind. Send never blocks. It causes exactly one call of Done, from
+// any goroutine: with nil once the receiver has installed the snapshot, or with an error. An error with the method Declined()
+// (reason string, wait time.Duration) delays the next attempt by wait, up to a minute.
 type Snapshots interface {
 	Send(SnapshotRequest)
 }
 
-// SnapshotRequest is one snapshot that raft wants sent.
+// SnapshotRequest describes one Raft snapshot to send.
 type SnapshotRequest struct {
 	Shard    base.ShardID
 	From, To base.ReplicaID
@@ -65,7 +64,7 @@ type snapshotDone struct {
 	err error
 }
 
-// snapshotReport is an outcome that raft has to be told.
+// snapshotReport is a snapshot outcome that must still be reported to Raft.
 type snapshotReport struct {
 	to    base.ReplicaID
 	term  uint64
@@ -89,7 +88,7 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	to, store := base.ReplicaID(m.To), r.storeOf(base.ReplicaID(m.To))
 	if s.cfg.Snapshots == nil || store == 0 || store == s.cfg.Store {
 		f.reports = append(f.reports, snapshotReport{
-			to: to, term: m.Term, ticks: s.cfg.ElectionTick, err: errors.New("its store is not known"),
+			to: to, term: m.Term, ticks: s.cfg.ElectionTick, err: errors.New("the follower's store is not known"),
 		})
 		return
 	}
@@ -108,7 +107,7 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 		recovery = rep.Role != base.RoleLearner
 	}
 	s.metrics.snapshots.Inc()
-	s.log.Info("snapshot wanted", "replica", r.String(), "to", base.ReplicaName(r.shard, to), "store", store,
+	s.log.Info("a follower needs a Raft snapshot", "replica", r.String(), "to", base.ReplicaName(r.shard, to), "store", store,
 		"index", index, "recovery", recovery)
 	ended := func(err error) { // dropped if the replica is gone by then
 		s.leave(r, func(in *rareInbox) { in.sent = append(in.sent, snapshotDone{id: id, err: err}) })
@@ -194,8 +193,8 @@ func (f *followerSnapshots) reportSnapshots(rn *raft.RawNode, ticks int) {
 // fails, nothing has happened to the group, and the old replica goes on. A crash before the ingest leaves the old
 // replica, a crash after it the new one. The next start removes staged data.
 
-// DeclinedError says that a snapshot is not taken here. Wait is the time after which another attempt makes sense. 0
-// means that this snapshot will never be taken.
+// DeclinedError says that this store rejects a Raft snapshot. Wait is the time after which another attempt may succeed; 0 means
+// that this snapshot will never be accepted.
 type DeclinedError struct {
 	Shard   base.ShardID
 	Replica base.ReplicaID
@@ -248,7 +247,7 @@ func (q *installs) AcceptSnapshot(m *engine.SnapshotMeta) error {
 		if err == nil && own != nil && m.Applied.Index <= own.commit.Load() {
 			own.in.pushFirst(m)
 			s.pool.Enqueue(uint64(m.Shard))
-			err = decline(m, "done", 0, "the replica has index %d already, the snapshot is at %d",
+			err = decline(m, "done", 0, "the replica already has index %d, and the Raft snapshot is at index %d",
 				own.commit.Load(), m.Applied.Index)
 		}
 	}
@@ -287,7 +286,8 @@ func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, in
 		return nil, nil, decline(m, "address", 0, "%s does not list replica %d on %s", d, m.To, s.cfg.Store)
 	}
 	if !lists(&m.Applied.Conf, m.To) || m.RaftTerm < m.Applied.Term {
-		return nil, nil, decline(m, "address", 0, "its configuration at index %d, term %d (leader's term %d) does not fit",
+		return nil, nil, decline(m, "address", 0, "the Raft snapshot's configuration at index %d, term %d (leader's term %d) is "+
+			"inconsistent",
 			m.Applied.Index, m.Applied.Term, m.RaftTerm)
 	}
 	if why := s.space.declineSnapshots.Load(); why != nil && !q.mayCatchUp(d, m.To) {
@@ -310,7 +310,8 @@ func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, in
 		case old.Epoch.Version < d.Epoch.Version && string(old.Start) < string(d.Start) &&
 			(own == nil || s.clock.Boot()-own.born <= splitPending):
 			// The shard was split off the older one. This store gets it from that one's log, without a snapshot (I4).
-			return nil, nil, decline(m, "split-pending", waitSplit, "split pending: %s has not come to it on this store", old)
+			return nil, nil, decline(m, "split-pending", waitSplit, "split pending: %s has not applied the split on this "+
+				"store yet", old)
 		default:
 			return nil, nil, decline(m, "overlap", waitRemoval, "%s overlaps %s on this store", d, old)
 		}
@@ -322,7 +323,7 @@ func (q *installs) checkSnapshotLocked(m *engine.SnapshotMeta) (own *replica, in
 			continue
 		}
 		// The left neighbour's log or its snapshot will take this replica in, and the log needs it for that.
-		return nil, nil, decline(m, "merge-pending", waitSplit, "merge pending: %s has not come to merge %d of %s on this store",
+		return nil, nil, decline(m, "merge-pending", waitSplit, "merge pending: %s has not applied merge %d of %s on this store yet",
 			f.Into, f.ID, r.shard)
 	}
 	for id, o := range s.lifecycle.steps {
@@ -347,11 +348,11 @@ func checkSnapshot(r *replica, m *engine.SnapshotMeta) error {
 	case bad:
 		return decline(m, "faulted", waitSpace, "the replica is faulted and has to be removed: %s", why)
 	case m.RaftTerm < r.lead.Load().term:
-		return decline(m, "term", 0, "its leader's term %d is over, this is term %d", m.RaftTerm, r.lead.Load().term)
+		return decline(m, "term", 0, "the Raft snapshot is from term %d, but the replica is in term %d", m.RaftTerm, r.lead.Load().term)
 	}
 	if d := r.desc.Load(); d != nil &&
 		(m.Desc.Epoch.Version < d.Epoch.Version || m.Desc.Epoch.ConfVer < d.Epoch.ConfVer) {
-		return decline(m, "epoch", 0, "its epoch %s is older than %s", m.Desc.Epoch, d.Epoch)
+		return decline(m, "epoch", 0, "the Raft snapshot's epoch %s is older than %s", m.Desc.Epoch, d.Epoch)
 	}
 	return nil
 }
@@ -397,7 +398,8 @@ func (q *installs) installSnapshot(m *engine.SnapshotMeta, st *engine.Staging, d
 	in := &install{meta: m, staging: st, started: s.clock.Boot()}
 	in.op = newBoundary(func(err error) {
 		if rerr := st.Remove(); rerr != nil {
-			s.log.Warn("staging of a snapshot stays until the next start", "replica", base.ReplicaName(m.Shard, m.To),
+			s.log.Warn("cannot delete the staged files of a Raft snapshot; they remain until the next start",
+				"replica", base.ReplicaName(m.Shard, m.To),
 				"error", rerr)
 		}
 		done(q.declined(m, err))
@@ -549,10 +551,10 @@ func (q *installs) publishInstalled(in *install, state engine.ReplicaState) erro
 	return nil
 }
 
-// installs is the queue of the goroutine that installs snapshots, one after the other. An ingest waits until the whole
-// memtable is flushed, however small the snapshot is. Splits, merges, creations and removals of other shards must not
-// wait for that. The reservation of an install keeps off all other steps of the shard, of the shards that it subsumes,
-// and of those that would own a part of its range.
+// installs is the queue of the goroutine that installs Raft snapshots one at a time. It is separate from the life-cycle goroutine
+// because an ingest waits for a memtable flush, which must not delay splits, merges, creations and removals of other shards. An
+// install's reservation excludes all other steps on its shard, on the shards that it subsumes, and on shards that would overlap its
+// range.
 //
 // An install touches replicas only while they are parked, and publishes under Store.replicas, like the life-cycle goroutine.
 // When the store stops, the running install ends first, and the others find their reservations ended.

@@ -34,7 +34,7 @@ const quietElections = 5
 // SetSpace tells the store how much room its disk has. The store acts on it at once and on every later tick.
 func (s *Store) SetSpace(level engine.SpaceLevel) {
 	if old := s.space.setLevel(level); old != level {
-		s.log.Warn("disk space", "level", level.String(), "was", old.String())
+		s.log.Warn("disk space level changed", "level", level.String(), "was", old.String())
 		s.peerStores.wakeQuiesced()
 	}
 }
@@ -82,7 +82,7 @@ func (g *space) answers(store base.StoreID) bool {
 	return held != nil && held.Until > g.clock.Boot()
 }
 
-// space knows how much room there is on the disks of this store and of the others. It is safe for concurrent use.
+// space tracks the free disk space of this store and of its peers. It is safe for concurrent use.
 type space struct {
 	self  base.StoreID
 	clock clock.Clock
@@ -232,13 +232,13 @@ func (g *space) sparesFull(r *replica, store base.StoreID) bool {
 	return d != nil && g.canSpare(d, store)
 }
 
-// stuck describes a leader that commits nothing while a follower with a full disk is left out.
+// stuck describes a leader that cannot commit without a follower whose disk is full.
 type stuck struct {
 	commit uint64
 	ticks  int // for which that has been the commit index
 }
 
-// strains finds the shards of a worker that need their followers with full disks. It belongs to the worker's passes.
+// strains finds the shards of a worker that depend on followers with full disks. Only the worker uses it.
 type strains struct {
 	w     *worker
 	stuck map[*replica]stuck // leaders with a full follower; empty while no disk is full
@@ -286,7 +286,7 @@ func (x *strains) tick(r *replica, ticks int) {
 	}
 	if needed {
 		if !s.space.isStrained(r) {
-			s.log.Warn("a shard needs replicas on full disks: others have stopped", "replica", r.String(),
+			s.log.Warn("a shard depends on replicas with full disks, because its other replicas have stopped", "replica", r.String(),
 				"full", s.space.votersShort(d, engine.SpaceCritical))
 		}
 		r.strained.Store(uint32(x.w.now/time.Second) + 1)
@@ -327,12 +327,12 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 	}
 	d := r.desc.Load()
 	refuse := func(arg uint64, format string, args ...any) (wire.Answer, bool) {
-		a := answerText(wire.DiskFull, fmt.Sprintf(format, args...)+"; deletes and reads are served, free space or add nodes")
+		a := answerText(wire.DiskFull, fmt.Sprintf(format, args...)+"; reads and deletes still work. Free disk space or add nodes")
 		a.Arg = arg
 		return a, false
 	}
 	if !g.hasRoom(d) {
-		return refuse(wire.DiskFullForGood, "%s: no quorum of %s has room", g.votersShort(d, engine.SpaceCritical), r.shard)
+		return refuse(wire.DiskFullForGood, "%s: no quorum of %s has free space", g.votersShort(d, engine.SpaceCritical), r.shard)
 	}
 	if g.level() != engine.SpaceOK {
 		fit := func(rep base.ReplicaDesc) bool {
@@ -348,7 +348,8 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 	}
 	if slices.ContainsFunc(d.Replicas, full) && (g.isStrained(r) ||
 		!hasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical && g.answers(o) })) {
-		return refuse(0, "%s, and others do not answer: no quorum of %s has room", g.votersShort(d, engine.SpaceCritical), r.shard)
+		return refuse(0, "%s, and other nodes do not respond: no quorum of %s has free space",
+			g.votersShort(d, engine.SpaceCritical), r.shard)
 	}
 	return wire.Answer{}, true
 }

@@ -31,8 +31,8 @@ import (
 //	initialised                         it came by a snapshot, and is kept
 //	a mark or a replica above its id    it was removed in the meantime: the half is dropped, with its data
 
-// SplitSide asks for one right-hand shard. It begins at the routing key Start and ends where the next one begins, or
-// where the shard has ended. Share is its part of the statistics, in millionths.
+// SplitSide requests one right-hand shard. The shard starts at the routing key Start, and ends at the next side's start or at the
+// end of the original shard. Share is its fraction of the statistics, in millionths.
 type SplitSide struct {
 	ID    base.ShardID
 	Start []byte
@@ -180,7 +180,7 @@ func planSplit(d *base.Descriptor, epoch base.Epoch, sides []SplitSide) (*wire.S
 		cmd.Rights = append(cmd.Rights, wire.SplitRight{Share: sides[i].Share, Desc: right.Clone()})
 	}
 	if len(cmd.Rights) > wire.MaxSplitRights || len(cmd.LeftEnd) > wire.MaxSplitBound {
-		return nil, fmt.Errorf("%d keys, the first of %d bytes: at most %d of %d bytes",
+		return nil, fmt.Errorf("got %d split keys, the first of %d bytes; the limits are %d keys of %d bytes",
 			len(sides), len(cmd.LeftEnd)-1, wire.MaxSplitRights, wire.MaxSplitBound-1)
 	}
 	return cmd, nil
@@ -193,7 +193,7 @@ func descsOf(cmd *wire.Split) (out []*base.Descriptor) {
 	return out
 }
 
-// splitCommand is a split that a replica's apply has reached.
+// splitCommand is a committed Split entry that is ready to be applied.
 type splitCommand struct {
 	*wire.Split
 	over map[base.ShardID]*replica // uninitialised replicas of right-hand shards, parked
@@ -274,7 +274,7 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 			}
 			dropped = true
 			b.DeleteRange(right.Start, right.End)
-			s.log.Info("half of a split is dropped: its replica was removed", "replica",
+			s.log.Info("dropping the right-hand side of a split, because its replica was already removed", "replica",
 				base.ReplicaName(right.Shard, self.Replica), "range", right.String())
 		case halfMade:
 			if err := s.lifecycle.checkFree(right, r.shard); err != nil {
@@ -350,7 +350,7 @@ func (l *lifecycle) fateOf(right *base.Descriptor, id base.ReplicaID) (halfFate,
 		return halfDropped, none, nil
 	case mark.ReplicaID < id:
 		// This descriptor is the first of the shard, so no descriptor ever listed the older replica.
-		return 0, none, fmt.Errorf("replica %s is here, which is older than the shard",
+		return 0, none, fmt.Errorf("this store holds replica %s, which is older than the shard",
 			base.ReplicaName(right.Shard, mark.ReplicaID))
 	}
 	return halfMade, old.Hard, nil
@@ -379,7 +379,7 @@ func (l *lifecycle) publishSplit(left *replica, made []half, leads bool, ownLock
 	for i := range made {
 		r, err := l.newReplica(made[i].state)
 		if err != nil {
-			s.log.Error("a replica of a split cannot be opened; a restart tries again",
+			s.log.Error("cannot open a replica created by a split; restart the node to try again",
 				"shard", made[i].desc.Shard, "error", err)
 			continue
 		}

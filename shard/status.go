@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Summary is what a store reports about one replica.
+// Summary describes one replica in a store's report.
 type Summary struct {
 	Shard   base.ShardID
 	Desc    *base.Descriptor // nil: uninitialised, it waits for a snapshot
@@ -61,7 +61,7 @@ type Status struct {
 	Reads       int64 // waiting
 }
 
-// Progress is how far a leader knows another replica to be.
+// Progress is a leader's view of how much of the Raft log another replica has.
 type Progress struct {
 	Replica base.ReplicaID
 	Store   base.StoreID
@@ -232,7 +232,7 @@ func (s *Store) SyncHealthy() (ok bool, detail string) {
 // at the replicas on it. A replica that is quiesced and does nothing leaves the list. If it has data, it comes back
 // when its size has to be measured again (load.go).
 
-// changes is what Changed has to look at.
+// changes lists the replicas that the next call of Changed must examine.
 type changes struct {
 	sync.Mutex
 	list []*replica
@@ -376,8 +376,8 @@ func (s *Store) leaseless() (n int) {
 	return n
 }
 
-// laterItem is a quiesced shard whose size is to be measured again at a time. It does not refer to the replica, which
-// may be removed or replaced long before.
+// laterItem schedules the next size measurement of a quiesced shard. It holds no pointer to the replica, which may be removed or
+// replaced in the meantime.
 type laterItem struct {
 	shard base.ShardID
 	due   time.Duration

@@ -131,7 +131,7 @@ func (s *Store) initParts() {
 // proposed, Ambiguous if it was. It starts and joins all goroutines of the store, and can be called once.
 func (s *Store) Run(ctx context.Context) error {
 	if s.started.Swap(true) {
-		return errors.New("shard: Run was called before")
+		return errors.New("shard: Run was already called")
 	}
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = s.pool.Run(ctx) })

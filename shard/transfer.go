@@ -43,8 +43,8 @@ type transfer struct {
 	waiters []func(term uint64, err error)
 }
 
-// transfers gives away the leaderships of a worker's replicas: where somebody asks for it, and where this store should
-// not lead. It belongs to the worker's passes.
+// transfers moves leaderships away from a worker's replicas, on request or because this store should not lead. Only the worker uses
+// it.
 type transfers struct {
 	w         *worker
 	stalled   bool          // the disk has not synced for a while
@@ -86,7 +86,7 @@ func (x *transfers) start(r *replica, req transferRequest) {
 			t.waiters = append(t.waiters, req.done)
 			return
 		}
-		req.done(0, &TransferError{Shard: r.shard, To: req.to, Reason: fmt.Sprintf("a transfer to %s is under way", t.to)})
+		req.done(0, &TransferError{Shard: r.shard, To: req.to, Reason: fmt.Sprintf("a transfer to %s is in progress", t.to)})
 		return
 	}
 	t := &transfer{
@@ -96,7 +96,7 @@ func (x *transfers) start(r *replica, req transferRequest) {
 	if !t.any {
 		rep, ok := d.ReplicaOn(req.to)
 		if !ok {
-			t.fail("the shard has no replica there")
+			t.fail("the shard has no replica on the target")
 			return
 		}
 		t.target = rep.Replica
@@ -161,16 +161,16 @@ func (x *transfers) try(r *replica) {
 		x.end(r, "the target becomes a learner when the shard leaves its joint configuration")
 		return
 	case needsSnapshot(&best, first):
-		x.end(r, "the target needs a snapshot first")
+		x.end(r, "the target needs a Raft snapshot first")
 		return
 	case !best.RecentActive:
-		t.reason = "the target has not been heard of recently"
+		t.reason = "the target has not responded recently"
 		return
 	case !follows(&best, last):
 		t.reason = fmt.Sprintf("the target is in state %s, not replicating", best.State)
 		return
 	case best.Match+maxTransferLag < last:
-		t.reason = fmt.Sprintf("the target lacks %d entries, more than %d", last-best.Match, maxTransferLag)
+		t.reason = fmt.Sprintf("the target is %d entries behind, and the limit is %d", last-best.Match, maxTransferLag)
 		return
 	}
 	t.target = bestID
@@ -459,7 +459,8 @@ func (x *transfers) yield(r *replica) bool {
 	w.out.send(r, &raftpb.Message{Type: raftpb.MsgTimeoutNow, From: uint64(r.id), To: uint64(to), Term: st.Term})
 	w.store.peerStores.release(r, st.Term)
 	w.store.metrics.yields.Inc()
-	w.store.log.Debug("leadership given away, since the disk takes no syncs", "replica", r.String(), "to", r.storeOf(to), "term", st.Term)
+	w.store.log.Debug("transferred a leadership away because disk syncs have stalled",
+		"replica", r.String(), "to", r.storeOf(to), "term", st.Term)
 	old := r.lead.Load()
 	w.announce(r, old, leadership{term: old.term, store: r.storeOf(to)})
 	// Requests that were admitted before wait for a step that does not come.
@@ -528,7 +529,7 @@ func (x *transfers) shed(r *replica, ticks int) {
 	x.start(r, transferRequest{fit: s.cfg.MayLead, done: func(_ uint64, err error) {
 		var not *NotLeaderError
 		if err != nil && !errors.As(err, &not) {
-			s.log.Debug("leadership stays", "replica", r.String(), "reason", err)
+			s.log.Debug("leadership was not transferred", "replica", r.String(), "reason", err)
 		}
 	}})
 }

@@ -19,7 +19,7 @@ import (
 // stepped, since it may vote, and a vote binds. Messages that arrive before that are dropped. After a crash boot loads
 // the replica as it is. Orphans finds a replica that is never sent a snapshot.
 
-// newcomer is a replica that a message asks for.
+// newcomer is a replica that must be created because a Raft message is addressed to it.
 type newcomer struct {
 	shard base.ShardID
 	id    base.ReplicaID
@@ -104,7 +104,7 @@ func (l *lifecycle) createUninitialised(all []newcomer) {
 	if err == nil {
 		return
 	}
-	l.store.log.Error("uninitialised replicas cannot be created", "error", err)
+	l.store.log.Error("cannot create uninitialised replicas", "error", err)
 	for op := range made {
 		l.endBoundary(op, err)
 	}
@@ -130,7 +130,7 @@ func (l *lifecycle) reserveNewcomer(op *boundary, n newcomer) bool {
 		l.dropEarly(n.shard)
 		s.metrics.dropped("removed-replica")
 	default:
-		s.log.Error("mark cannot be read", "shard", n.shard, "error", err)
+		s.log.Error("cannot read the record of a replica's id and tombstone", "shard", n.shard, "error", err)
 	}
 	return false
 }
@@ -142,13 +142,13 @@ func (l *lifecycle) publishUninitialised(op *boundary, n newcomer) {
 		Shard: n.shard, Mark: engine.ReplicaMark{ReplicaID: n.id, NextReplicaID: n.id + 1},
 	})
 	if err != nil {
-		s.log.Error("uninitialised replica cannot be opened; a restart tries again", "error", err)
+		s.log.Error("cannot open an uninitialised replica; restart the node to try again", "error", err)
 		l.endBoundary(op, err)
 		return
 	}
 	l.publish(r, nil, "")
 	s.metrics.created.Inc()
-	s.log.Info("replica created, waits for a snapshot", "replica", r.String())
+	s.log.Info("replica created; it is waiting for a Raft snapshot", "replica", r.String())
 	l.endBoundary(op, nil)
 	l.stepEarly(r.shard)
 }
@@ -225,7 +225,7 @@ const (
 	maxEarlyMessages = 16
 )
 
-// early holds the messages that are kept for one shard.
+// early holds messages that arrived before a shard's replica exists.
 type early struct {
 	since time.Duration
 	msgs  []wire.RaftMessage

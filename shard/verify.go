@@ -18,7 +18,7 @@ import (
 // Apply may lose the view, and after a crash before it the view is opened at the next start. So the comparison must
 // cope with missing and with late views.
 
-// VerifyRun asks for the checksum of one replica at one index. The receiver closes View; with Err there is none.
+// VerifyRun requests the checksum of one replica at one index. The receiver closes View, which is nil if Err is set.
 type VerifyRun struct {
 	Shard          base.ShardID
 	Replica        base.ReplicaID
@@ -78,7 +78,7 @@ func (s *Store) proposeVerify(r *replica, rate uint64, done func(id, index uint6
 	v := wire.Verify{ID: uint64(s.cfg.Store)<<48 ^ s.cfg.Incarnation<<32 ^ id, BytesPerSecond: rate}
 	data := v.Append(h.Append(make([]byte, 0, wire.EntryHeaderSize+wire.VerifySize)))
 	if err := rw.rn.Propose(data); err != nil {
-		done(0, 0, &ChangeError{Shard: r.shard, Reason: "raft takes no proposals: " + err.Error(), Retry: true})
+		done(0, 0, &ChangeError{Shard: r.shard, Reason: "Raft rejected the proposal: " + err.Error(), Retry: true})
 		return
 	}
 	r.worker.track(&tracked{id: id, done: func(_ *base.Descriptor, index uint64, err error) { done(v.ID, index, err) }})
@@ -100,7 +100,7 @@ func (s *Store) openVerify(r *replica, e *raftpb.Entry) {
 		run.View, err = s.engine.OpenView(r.shard)
 	}
 	if err == nil && run.View.Applied().Index != e.Index {
-		err = fmt.Errorf("the view is of index %d", run.View.Applied().Index)
+		err = fmt.Errorf("the view is at index %d", run.View.Applied().Index)
 		_ = run.View.Close()
 		run.View = nil
 	}

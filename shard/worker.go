@@ -68,7 +68,7 @@ type worker struct {
 	released []*replica   // scratch of collect
 }
 
-// pass is one synced commit and the groups that wait for it.
+// pass is one synced write to disk, and the groups that wait for it.
 type pass struct {
 	batch   *engine.Batch
 	groups  []written
@@ -78,7 +78,7 @@ type pass struct {
 	synced  func()   // what the engine calls: made once
 }
 
-// written is one group's part of a pass.
+// written is one group's share of a pass.
 type written struct {
 	r    *replica
 	last uint64 // of its entries; 0: it has none
@@ -531,7 +531,7 @@ func (w *worker) ready(r *replica) bool {
 	}
 	rd := rw.rn.Ready()
 	if !raft.IsEmptySnap(rd.Snapshot) {
-		panic("raft took a snapshot that is not on disk") // the install puts it on disk before raft hears of it
+		panic("Raft accepted a snapshot that is not on disk") // the install puts it on disk before raft hears of it
 	}
 	hard := !raft.IsEmptyHardState(rd.HardState)
 	termOrVote := hard && (rd.Term != rw.term || rd.Vote != rw.vote)

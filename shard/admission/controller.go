@@ -48,7 +48,7 @@ const (
 	longCompaction = 30 * time.Second
 )
 
-// Sample is a store at one moment. Totals count from any start, and never fall.
+// Sample is a measurement of a store. Its totals are counters that never decrease.
 type Sample struct {
 	At time.Duration
 
@@ -69,8 +69,8 @@ type Sample struct {
 // Pressure says how far compactions are behind: 1 where the store is meant to settle under too much load.
 func (s Sample) Pressure() float64 { return max(float64(s.Sublevels)/TargetSublevels, s.Debt) }
 
-// Controller is what is remembered of earlier samples. Its zero value has seen none. Equal samples lead to equal
-// Controllers.
+// Controller holds the state derived from earlier samples. The zero value has seen no samples. It is deterministic: equal samples
+// lead to equal Controllers.
 type Controller struct {
 	// Behind says that the store needs samples at a steady pace, a few a second. Otherwise one after each flush is enough.
 	Behind bool

@@ -14,10 +14,10 @@ import (
 // burst is how much unused time of a store is kept for later: writes that come in bunches, at less than the rate, do not wait.
 const burst = 100 * time.Millisecond
 
-// Queue spaces out the writes of one leader's store. It has a token bucket for each store with a limit, kept as the time at
-// which the bucket is out of debt (the generic cell rate algorithm). So a write's turn is known when it arrives: one that
-// would wait too long is refused at once, and no write can be starved by later ones. A write waits only for the stores that it
-// goes to, and for earlier writes of its shard.
+// Queue paces the writes that one store proposes. It has a token bucket for each store with a limit, kept as the time at which the
+// bucket is out of debt (the generic cell rate algorithm). A write's release time is therefore known on arrival: a write that would
+// wait too long is rejected at once, and later writes cannot starve it. A write waits only for the stores that it goes to, and for
+// earlier writes to its shard.
 //
 // The zero value is an empty Queue without limits. It is not safe for concurrent use.
 type Queue[T any] struct {
@@ -50,7 +50,7 @@ type Waiting[T any] struct {
 	number uint64
 }
 
-// Limit is the rate at which a store takes writes from this one, in bytes a second.
+// Limit is the rate at which another store accepts writes from this store, in bytes per second.
 type Limit struct {
 	Store base.StoreID
 	Rate  float64

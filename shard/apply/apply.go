@@ -16,8 +16,8 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Sink takes the answer of one operation: ent indexes the entries of the call, op the operations of that entry, req is
-// the operation's request id. Payload is the receiver's to keep.
+// Sink receives the response to one operation. ent is the entry's index in the call, op is the operation's index in that entry, and
+// req is the request id. The receiver may keep the payload.
 type Sink func(ent, op int, req uint64, a wire.Answer)
 
 // Apply adds the effects of committed normal entries to b, ending with the AppliedState of the last one. The entries
@@ -97,7 +97,7 @@ type run struct {
 	many         bool            // expireKeysOf is reading rows
 }
 
-// write is one effect. Key and value point into the entry, or to memory that never changes.
+// write is one change to a row or range. Its key and value point into the entry, or to immutable memory.
 type write struct {
 	kind    writeKind
 	freed   int32 // bytes of the value that has expired
@@ -119,7 +119,7 @@ const (
 
 func (r *run) entry(e *raftpb.Entry) error {
 	if e.Type != raftpb.EntryNormal {
-		return fmt.Errorf("%s is not for Apply: %w", e.Type, base.ErrCorrupt)
+		return fmt.Errorf("%s must be applied by the store, not by Apply: %w", e.Type, base.ErrCorrupt)
 	}
 	if len(e.Data) == 0 {
 		return nil
@@ -129,7 +129,7 @@ func (r *run) entry(e *raftpb.Entry) error {
 		return err
 	}
 	if h.Kind.Boundary() {
-		return fmt.Errorf("boundary entry of kind %d is not for Apply: %w", h.Kind, base.ErrCorrupt)
+		return fmt.Errorf("boundary entry of kind %d must be applied by the store, not by Apply: %w", h.Kind, base.ErrCorrupt)
 	}
 	if h.Kind == wire.EntryVerify {
 		_, err := wire.DecodeVerify(data) // no effect; the view is the caller's to open
@@ -152,7 +152,7 @@ func (r *run) entry(e *raftpb.Entry) error {
 		}
 	}
 	if uint64(r.op) != uint64(h.Count) {
-		return fmt.Errorf("%d operations, the header says %d: %w", r.op, h.Count, base.ErrCorrupt)
+		return fmt.Errorf("the entry has %d operations, but its header says %d: %w", r.op, h.Count, base.ErrCorrupt)
 	}
 	return nil
 }
@@ -168,7 +168,7 @@ func (r *run) operation(op *wire.Op) error {
 		return nil
 	}
 	if st.Stamp == math.MaxUint64 {
-		return errors.New("version stamps are used up")
+		return errors.New("the shard has run out of version timestamps")
 	}
 	st.Stamp = max(st.Stamp+1, r.now)
 	if err := op.Validate(); err != nil {
@@ -180,7 +180,7 @@ func (r *run) operation(op *wire.Op) error {
 	}
 	d := r.m.desc
 	if op.Shard != d.Shard {
-		r.invalid(op, func() string { return fmt.Sprintf("operation for %s in the log of %s", op.Shard, d.Shard) })
+		r.invalid(op, func() string { return fmt.Sprintf("an operation for %s is in the Raft log of %s", op.Shard, d.Shard) })
 		return nil
 	}
 	if op.Version != d.Epoch.Version {
@@ -226,7 +226,7 @@ func (r *run) operation(op *wire.Op) error {
 	case wire.OpPrepare, wire.OpSeal, wire.OpResolve, wire.OpForget, wire.OpSettle:
 		return r.partOp(op)
 	}
-	r.invalid(op, func() string { return op.Code.String() + " does not belong in the log" })
+	r.invalid(op, func() string { return op.Code.String() + " is not allowed in the Raft log" })
 	return nil
 }
 
@@ -358,7 +358,7 @@ type savepoint struct {
 }
 
 // errDue ends a run of steps that has met an expired row.
-var errDue = errors.New("a row is due")
+var errDue = errors.New("a row has expired")
 
 // steps runs valid steps. If one is out of range or fails, it leaves none of their writes and answers op.
 func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err error) {
@@ -369,7 +369,8 @@ func (r *run) steps(op *wire.Op, steps []byte) (begin savepoint, held bool, err 
 		}
 	}
 	if r.copied >= maxCopied && op.CopiesRows() {
-		r.answer(op, wire.Answer{Code: wire.Busy, Arg: 1, Payload: []byte("too many large values are touched or appended to at once")})
+		r.answer(op, wire.Answer{Code: wire.Busy, Arg: 1, Payload: []byte("too many large values are being touched or appended " +
+			"to at once; try again")})
 		return begin, false, nil
 	}
 	for swept := false; ; swept = true {
@@ -580,9 +581,9 @@ func putRun(r *run) {
 	runs.Put(r)
 }
 
-// Machine is the command machine of one shard. It holds no rows: only descriptor, AppliedState and parts, which run
-// ahead of the engine by at most the batch of the last call. It belongs to the worker that applies the shard and is not
-// safe for concurrent use.
+// Machine is the state machine of one shard. It holds no rows, only the descriptor, the AppliedState and the two-phase commit
+// records. These are ahead of the engine by at most the batch of the last call. A Machine belongs to the worker that applies the
+// shard, and is not safe for concurrent use.
 //
 // INVARIANT(applied): state.Index is the index of the last entry whose effects went into a batch.
 // INVARIANT(stamp): state.Stamp is at least the version of every value of the shard.
@@ -679,7 +680,8 @@ func (m *Machine) ApplyBoundary(
 	}
 	if st != nil {
 		if st.Stamp < m.state.Stamp {
-			return m.fault(fmt.Errorf("boundary entry %d: version stamp falls from %d to %d", index, m.state.Stamp, st.Stamp))
+			return m.fault(fmt.Errorf("boundary entry %d: the version timestamp decreases from "+
+				"%d to %d", index, m.state.Stamp, st.Stamp))
 		}
 		if merged {
 			m.skips = nil // the other shard may have had those stamps
@@ -723,7 +725,7 @@ func (m *Machine) fault(err error) error {
 	return m.broken
 }
 
-// current is what a key holds as a condition sees it; version 0 means absent. value is valid until the next lookup.
+// current is the row that a condition sees; version 0 means that the key is absent. value is valid until the next lookup.
 type current struct {
 	version uint64
 	expiry  uint64
@@ -761,8 +763,8 @@ func (r *run) written(key []byte, mark int) (cur current, ok bool) {
 	return r.seen.find(r.writes, key)
 }
 
-// overlay indexes a stretch of the list of writes by key. Its cost is paid by conditions only: index catches up with
-// the list when one asks. Both index and find are logarithmic at worst, since a client chooses the number of steps.
+// overlay indexes a section of the list of writes by key. Only conditions pay for it, because the index is updated when a condition
+// needs it. Both index and find are logarithmic at worst, since a client chooses the number of steps.
 type overlay struct {
 	started bool
 	next    int            // first write not yet indexed

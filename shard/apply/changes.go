@@ -11,8 +11,9 @@ const (
 	ChangeExpire
 )
 
-// Change is one effect of a log entry. Its bytes never change, but may point into the entry and keep all of it in memory.
-// The changes of one batch share their version, also if they are to the same key. A deletion need not have met a row.
+// Change is one effect of a Raft log entry. Its bytes are immutable, but may point into the entry and keep the whole entry in
+// memory. The changes of one batch have the same version, even if they have the same key. A deletion is reported even if no row
+// existed.
 type Change struct {
 	Kind    ChangeKind
 	Key     []byte

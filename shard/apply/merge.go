@@ -30,11 +30,11 @@ func DecideFreeze(
 ) (next engine.AppliedState, refused error) {
 	switch {
 	case f.ID == 0 || f.Into == 0 || f.Into == d.Shard || d.Shard == base.MetaShard || f.Into == base.MetaShard:
-		return next, fmt.Errorf("merge %d of %s into %s makes no sense", f.ID, d.Shard, f.Into)
+		return next, fmt.Errorf("invalid merge %d of %s into %s", f.ID, d.Shard, f.Into)
 	case st.Freeze != nil:
-		return next, fmt.Errorf("%s is frozen already, for merge %d into %s", d.Shard, st.Freeze.ID, st.Freeze.Into)
+		return next, fmt.Errorf("%s is already frozen for merge %d into %s", d.Shard, st.Freeze.ID, st.Freeze.Into)
 	case f.Epoch != d.Epoch:
-		return next, fmt.Errorf("made for epoch %s, the shard is at %s", f.Epoch, d.Epoch)
+		return next, fmt.Errorf("the request is for epoch %s, but the shard is at epoch %s", f.Epoch, d.Epoch)
 	}
 	if err := allVoters(d); err != nil {
 		return next, err
@@ -123,11 +123,11 @@ func DecideAbortMerge(
 func decidable(d *base.Descriptor, st *engine.AppliedState, id uint64, epoch base.Epoch) error {
 	switch {
 	case id == 0:
-		return errors.New("merge 0 makes no sense")
+		return errors.New("invalid merge id 0")
 	case epoch != d.Epoch:
-		return fmt.Errorf("made for epoch %s, the shard is at %s", epoch, d.Epoch)
+		return fmt.Errorf("the request is for epoch %s, but the shard is at epoch %s", epoch, d.Epoch)
 	case st.Freeze != nil:
-		return fmt.Errorf("%s is frozen itself, for merge %d into %s", d.Shard, st.Freeze.ID, st.Freeze.Into)
+		return fmt.Errorf("%s is itself frozen for merge %d into %s", d.Shard, st.Freeze.ID, st.Freeze.Into)
 	}
 	return nil
 }
@@ -137,7 +137,7 @@ func decidable(d *base.Descriptor, st *engine.AppliedState, id uint64, epoch bas
 func Mergeable(left, right *base.Descriptor) error {
 	switch {
 	case left.Shard == right.Shard || left.Shard == base.MetaShard || right.Shard == base.MetaShard:
-		return fmt.Errorf("merge %s into %s makes no sense", right.Shard, left.Shard)
+		return fmt.Errorf("invalid merge of %s into %s", right.Shard, left.Shard)
 	case string(left.End) != string(right.Start) || left.Start[0] != right.Start[0]:
 		return fmt.Errorf("%s is not the right-hand neighbour of %s", right, left)
 	case len(left.Replicas) != len(right.Replicas):
@@ -157,13 +157,13 @@ func Mergeable(left, right *base.Descriptor) error {
 func allVoters(d *base.Descriptor) error {
 	for _, rep := range d.Replicas {
 		if rep.Role != base.RoleVoter {
-			return fmt.Errorf("%s: replica %s is %s, a merge needs voters only", d.Shard, rep.Replica, rep.Role)
+			return fmt.Errorf("%s: replica %s is %s, but a merge needs all replicas to be voters", d.Shard, rep.Replica, rep.Role)
 		}
 	}
 	return nil
 }
 
-// MergeOutcome is what became of a merge.
+// MergeOutcome says whether a merge was committed or aborted.
 type MergeOutcome uint8
 
 // Outcomes. Committed and Aborted are final, whichever replica answers and however old its state is. Pending and

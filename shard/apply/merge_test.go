@@ -100,7 +100,7 @@ func TestCommitAndAbortAreDecidedByTheLeftLogAlone(t *testing.T) {
 		{"id 0", func(_ *left, c *wire.CommitMerge) { c.ID = 0 }, false, false},
 		{"other conf", func(_ *left, c *wire.CommitMerge) { c.Epoch.ConfVer-- }, false, false},
 		{"other version", func(_ *left, c *wire.CommitMerge) { c.Epoch.Version++ }, false, false},
-		{"frozen itself", func(l *left, _ *wire.CommitMerge) { l.s.Freeze = &engine.Freeze{ID: 5} }, false, false},
+		{"itself frozen", func(l *left, _ *wire.CommitMerge) { l.s.Freeze = &engine.Freeze{ID: 5} }, false, false},
 		{"not the neighbour", func(_ *left, c *wire.CommitMerge) { c.Right.Start = []byte("\x02h") }, false, true},
 		{"the left neighbour", func(_ *left, c *wire.CommitMerge) {
 			c.Right.Start, c.Right.End = []byte("\x02a"), []byte("\x02b")

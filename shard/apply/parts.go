@@ -22,7 +22,7 @@ const (
 	maxPartBytes   = 32 << 20
 )
 
-// Part is a shard's record of a part. It never changes.
+// Part is a shard's record of its participation in a two-phase commit. It is immutable.
 type Part struct {
 	wire.Part
 	Locks wire.Footprint // of its steps
@@ -54,7 +54,7 @@ func (p *Part) size() int {
 	return fixed + len(p.record) + span*(len(p.Spans)+len(p.Locks.Reads)+len(p.Locks.Writes))
 }
 
-// Parts is the part records of a shard at one applied index. It never changes once a Machine has handed it out. nil is
+// Parts holds a shard's two-phase commit records at one applied index. It is immutable once a Machine has returned it. nil is
 // empty.
 type Parts struct {
 	all    []*Part // by name
@@ -225,7 +225,8 @@ func (m *Machine) Load() error {
 		return m.fault(err)
 	}
 	if len(records) != int(m.state.Atomic.Parts) {
-		return m.fault(fmt.Errorf("%d part records, want %d: %w", len(records), m.state.Atomic.Parts, base.ErrCorrupt))
+		return m.fault(fmt.Errorf("found %d two-phase commit records, "+
+			"want %d: %w", len(records), m.state.Atomic.Parts, base.ErrCorrupt))
 	}
 	t := &Parts{}
 	for _, record := range records {

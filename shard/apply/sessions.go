@@ -25,7 +25,7 @@ const (
 	maxCopies    = 2 * maxSessions         // records that one split writes
 )
 
-// result is what a write has come to: OK or ConditionFailed.
+// result is the outcome of a write: OK or ConditionFailed.
 type result struct {
 	code    wire.Code
 	detail  uint64 // OK: the number that it has stored. ConditionFailed: u32 cause | u32 step
@@ -42,15 +42,14 @@ func (res result) answer() wire.Answer {
 	return a
 }
 
-// slot is the last write of a slot; sequence 0 means that there was none.
+// slot records the last write of a session slot; sequence 0 means that there was none.
 type slot struct {
 	sequence uint64
 	result
 }
 
-// sessionRecord holds neighbouring slots, so that the writes of one client in one call cost one insertion into the
-// memtable, at a place that was visited a moment ago. born 0 means that there is no record. It is stored as its slots up to
-// the last one in use:
+// sessionRecord holds neighbouring slots, so that one client's writes in one call cost a single insertion into the memtable, at a
+// recently used position. born 0 means that there is no record. The slots are stored up to the last slot in use:
 //
 //	u64 sequence | u8 code | u64 detail | u64 version
 type sessionRecord struct {
@@ -88,7 +87,7 @@ func (rec *sessionRecord) write(b *engine.Batch, shard base.ShardID, id uint64) 
 	b.PutSession(shard, engine.Session{ID: id, Born: rec.born, Data: data[:used]})
 }
 
-// loadedSession is a session record as the call at hand has left it.
+// loadedSession is a session record, including the changes made by the current call.
 type loadedSession struct {
 	id uint64
 	sessionRecord
@@ -142,7 +141,8 @@ func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) 
 		a.Flags = wire.FlagRecorded
 		r.answer(op, a)
 	case s.Sequence < rec.sequence:
-		r.answer(op, wire.Answer{Code: wire.Ambiguous, Flags: wire.FlagRecorded, Payload: []byte("its session has gone on to a later write")})
+		r.answer(op, wire.Answer{Code: wire.Ambiguous, Flags: wire.FlagRecorded, Payload: []byte("the write's session has " +
+			"already been used for a later write")})
 	case s.Born <= st.Atomic.SessionFloor || s.Born > st.Stamp+sessionAhead:
 		r.answer(op, wire.Answer{Code: wire.Expired, Arg: max(st.Stamp, st.Atomic.SessionFloor+1)})
 	default:
@@ -270,8 +270,8 @@ func (r *run) emitSessions(b *engine.Batch) {
 	}
 }
 
-// SessionCache holds session records for all machines of a store. Its entries belong to one Machine each, so those of a
-// machine that is dropped with its batch are never found again. It is safe for concurrent use.
+// SessionCache holds session records for all machines of a store. Each entry belongs to one Machine, so the entries of a discarded
+// Machine are never found again. It is safe for concurrent use.
 type SessionCache struct {
 	ids     atomic.Uint64
 	limit   int // entries of a stripe

@@ -6,13 +6,13 @@ import "slices"
 // one because the machine may first apply entries that earlier leaders have left in its log.
 const maxSkips = 4
 
-// Skips lists ranges of stamps that a shard has never had, because its stamp jumped over them with the first write of a term.
+// Skips lists ranges of timestamps that a shard never had, because the first write of a term jumped over them.
 //
-// A cluster that was built again, or started from old copies of its disks, jumps over the stamps of the writes that it lacks.
-// So a reader who has one of them has seen another history (N7). A value never changes, and nil is empty.
+// A cluster that was rebuilt, or started from old copies of its disks, skips the timestamps of the writes that it has lost. A
+// reader that holds such a timestamp has therefore seen a different history (N7). A Skips is immutable, and nil is empty.
 type Skips struct{ ranges []skip }
 
-// skip is the stamps between two that the shard has had.
+// skip is the gap between two timestamps that the shard has had.
 type skip struct{ after, before uint64 }
 
 // Find reports whether a stamp was skipped, and returns the last stamp below it that the shard has had.

@@ -33,7 +33,7 @@ const (
 	maxRead = 2048
 )
 
-// Log is the histories of a store. It is safe for concurrent use.
+// Log holds the change histories of all watched ranges of a store. It is safe for concurrent use.
 type Log struct {
 	limit  int64
 	linger time.Duration
@@ -47,7 +47,7 @@ type Log struct {
 	}
 }
 
-// History is the changes of one range, in the order in which the store has applied them. The readers of a range share it.
+// History holds the changes of one range, in the order in which the store applied them. All readers of a range share it.
 type History struct {
 	log        *Log
 	start, end string
@@ -65,7 +65,7 @@ type History struct {
 	dropped bool
 }
 
-// Chunk is the changes of whole operations of one shard. It never changes.
+// Chunk holds the changes of complete operations on one shard. It is immutable.
 type Chunk struct {
 	Start, End string // the keys that the shard and the history have in common
 	Stamp      uint64 // of the last change
@@ -303,7 +303,7 @@ func (h *History) Changed() <-chan struct{} {
 	return h.changed
 }
 
-// Excerpt is a stretch of a history.
+// Excerpt is a contiguous section of a history.
 type Excerpt struct {
 	Floor  feed.Map[uint64] // changes up to these stamps may be missing
 	Offset uint64           // of the first chunk

@@ -1,7 +1,7 @@
 package changelog
 
-// index finds histories by their keys. It is an interval tree in a sorted list: the root of each part is its middle. It never
-// changes, so apply reads it without a lock.
+// index finds histories by key. It is an interval tree stored in a sorted slice, where the root of each subtree is its middle
+// element. It is immutable, so apply reads it without a lock.
 type index []indexed
 
 type indexed struct {

@@ -373,7 +373,7 @@ const (
 	maxStretch = 8
 )
 
-// stretch records the lapses of the support for a peer.
+// stretch records recent lapses of the support for a peer, which lengthen later support periods.
 type stretch struct {
 	factor    int           // 0 and 1: none
 	lapsed    bool          // at lapsedAt
@@ -449,13 +449,13 @@ func (m *Monitor) Allow(d time.Duration) {
 	m.metrics.longest.Set(m.Allowed().Seconds())
 }
 
-// PromiseRecord is where the longest promise of a store is kept on disk; both calls return when that is durable.
+// PromiseRecord stores on disk the longest support period that a store has granted. Both calls return once it is durable.
 type PromiseRecord interface {
 	RaisePromise(d time.Duration) (before time.Duration, err error)
 	LowerPromise(d time.Duration) error
 }
 
-// recordKeeper belongs to the goroutine that calls KeepRecord.
+// recordKeeper keeps the PromiseRecord up to date. Only the goroutine that calls KeepRecord uses it.
 type recordKeeper struct {
 	settled bool          // the record is no longer than what may be given now
 	lowerAt time.Duration // when nothing of a longer promise binds any more

@@ -65,17 +65,17 @@ func decodeRate(code uint16) uint64 {
 }
 
 // ErrBody marks bytes that are not a body of this protocol.
-var ErrBody = errors.New("malformed liveness body")
+var ErrBody = errors.New("malformed liveness heartbeat")
 
-// Group names the leadership of one shard at one term, towards one follower: a store may have a later replica of the shard
-// by the time that it hears of it. 0 means whichever it has.
+// Group identifies the leadership of one shard in one term, as seen by one follower. The follower's replica id is included because
+// its store may hold a later replica when the message arrives; 0 matches any replica.
 type Group struct {
 	Shard    base.ShardID
 	Term     uint64
 	Follower base.ReplicaID
 }
 
-// body is a decoded body.
+// body is a decoded heartbeat.
 type body struct {
 	asks, unreached   bool
 	disk              uint8
@@ -127,7 +127,7 @@ func appendGroups(b []byte, gs []Group) []byte {
 // parseBody decodes a body; it keeps nothing of b. There is one encoding of each body.
 func parseBody(b []byte) (body, error) {
 	if len(b) < bodyFixed {
-		return body{}, fmt.Errorf("%d bytes, a body has at least %d: %w", len(b), bodyFixed, ErrBody)
+		return body{}, fmt.Errorf("got %d bytes, want at least %d: %w", len(b), bodyFixed, ErrBody)
 	}
 	if b[0] != bodyVersion {
 		return body{}, fmt.Errorf("layout version %d, this binary knows %d: %w", b[0], bodyVersion, ErrBody)
@@ -150,15 +150,15 @@ func parseBody(b []byte) (body, error) {
 	case m.margin >= million:
 		return body{}, fmt.Errorf("margin of %d millionths: %w", m.margin, ErrBody)
 	case m.from == 0 || m.seq == 0:
-		return body{}, fmt.Errorf("incarnation %d, number %d: %w", m.from, m.seq, ErrBody)
+		return body{}, fmt.Errorf("invalid incarnation %d or sequence number %d: %w", m.from, m.seq, ErrBody)
 	case bad(m.promise) || bad(m.grantedFor) || m.asks != (m.promise > 0):
 		return body{}, fmt.Errorf("asks for %s, grants %s: %w", m.promise, m.grantedFor, ErrBody)
 	case (m.granted == 0) != (m.epoch == 0) || (m.granted == 0) != (m.grantedFor == 0):
-		return body{}, fmt.Errorf("grants %s to body %d under epoch %d: %w", m.grantedFor, m.granted, m.epoch, ErrBody)
+		return body{}, fmt.Errorf("grants %s to heartbeat %d under epoch %d: %w", m.grantedFor, m.granted, m.epoch, ErrBody)
 	case releases > maxItems || queries > maxItems:
-		return body{}, fmt.Errorf("%d releases and %d questions, at most %d: %w", releases, queries, maxItems, ErrBody)
+		return body{}, fmt.Errorf("%d releases and %d leadership queries, at most %d: %w", releases, queries, maxItems, ErrBody)
 	case len(b) != bodyFixed+int(releases+queries)*groupSize:
-		return body{}, fmt.Errorf("%d bytes for %d releases and %d questions: %w", len(b), releases, queries, ErrBody)
+		return body{}, fmt.Errorf("%d bytes for %d releases and %d leadership queries: %w", len(b), releases, queries, ErrBody)
 	}
 	m.releases = parseGroups(b[bodyFixed:], int(releases))
 	m.queries = parseGroups(b[bodyFixed+int(releases)*groupSize:], int(queries))
@@ -181,6 +181,7 @@ func parseGroups(b []byte, n int) []Group {
 // maxPending bounds each list towards one peer: a store that stops leads that many groups with a follower there.
 const maxPending = 16 << 10
 
+// list holds the numbered items that one peer has not acknowledged yet.
 // list is what one peer has yet to acknowledge, numbered. INVARIANT(list): items[i] has number first + i, and numbers
 // never repeat within a life.
 type list struct {

@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Config describes this store, what it promises, and whom to tell. Store, Incarnation, Clock and Send must be set.
+// Config describes this store, the lease support that it grants, and its callbacks. Store, Incarnation, Clock and Send must be set.
 //
 // The On functions are called one at a time, in the order of the events, on the goroutine of whichever method of the
 // Monitor was called, without a lock held. They must not block, and may call the Monitor.
@@ -92,13 +92,14 @@ func (c *Config) Validate() error {
 	case c.Store == 0 || c.Incarnation == 0:
 		return fmt.Errorf("liveness: store %s, incarnation %d: both must be set", c.Store, c.Incarnation)
 	case c.Incarnation > maxIncarnation:
-		return fmt.Errorf("liveness: incarnation %d, at most %d: epochs have no room for more", c.Incarnation, maxIncarnation)
+		return fmt.Errorf("liveness: incarnation %d is above the maximum of %d that fits in an epoch", c.Incarnation, maxIncarnation)
 	case c.Promise < 0 || c.Promise > maxDuration || c.Recorded < 0:
-		return fmt.Errorf("liveness: a promise of %s, %s recorded: want at most %s", c.Promise, c.Recorded, maxDuration)
+		return fmt.Errorf("liveness: the support period is %s and the recorded period is %s: want at most %s",
+			c.Promise, c.Recorded, maxDuration)
 	case c.MaxPromise < 0 || c.MaxPromise > maxDuration:
-		return fmt.Errorf("liveness: promises of up to %s: want at most %s", c.MaxPromise, maxDuration)
+		return fmt.Errorf("liveness: the longest support period is %s: want at most %s", c.MaxPromise, maxDuration)
 	case c.Margin < 0 || c.Margin >= 1:
-		return fmt.Errorf("liveness: clock margin %g: want one in [0, 1)", c.Margin)
+		return fmt.Errorf("liveness: clock margin is %g: want at least 0 and less than 1", c.Margin)
 	case c.Clock == nil || c.Send == nil:
 		return fmt.Errorf("liveness: Clock and Send must be set")
 	}
@@ -158,15 +159,14 @@ func SplitEpoch(epoch uint64) (incarnation, count uint64) {
 // EpochIncarnation returns the incarnation of the store that gave an epoch.
 func EpochIncarnation(epoch uint64) uint64 { return epoch >> epochBits }
 
-// Support is another store's support of this one. This store may count on it until its boot time reaches Until. It
-// never changes.
+// Support is another store's support for this store's leases. It is valid until the boot clock reaches Until. It is immutable.
 type Support struct {
 	Epoch uint64
 	Until time.Duration
 }
 
-// promise is this store's support of another one. It is never changed, only replaced by compare-and-swap. So its end is
-// one event, whoever notices it first.
+// promise is this store's support for another store's leases. It is immutable and replaced by compare-and-swap, so exactly one
+// goroutine reports its end.
 type promise struct {
 	epoch uint64
 	until time.Duration
@@ -179,7 +179,7 @@ func (p *promise) binds(now time.Duration) bool { return p != nil && !p.ended &&
 // sentRing is how many of the latest bodies the times of sending are remembered of. Older ones are of no use.
 const sentRing = 64
 
-// peer is everything between this store and one other store.
+// peer holds all liveness state between this store and one other store.
 type peer struct {
 	store   base.StoreID
 	promise atomic.Pointer[promise]
@@ -453,21 +453,21 @@ func (m *Monitor) deliver(e *event) {
 	switch e.kind {
 	case begin:
 		m.metrics.epochs.Inc()
-		m.say(slog.LevelInfo, "store is supported", e)
+		m.say(slog.LevelInfo, "started to support the leases of a peer", e)
 	case lapse:
 		m.metrics.lapses.WithLabelValues(e.why).Inc()
-		m.say(slog.LevelWarn, "store is not supported any more", e)
+		m.say(slog.LevelWarn, "stopped supporting the leases of a peer", e)
 		if c.OnLapse != nil {
 			c.OnLapse(e.store, e.epoch)
 		}
 	case supportGained:
-		m.say(slog.LevelInfo, "store supports us", e)
+		m.say(slog.LevelInfo, "a peer started to support this store's leases", e)
 		if c.OnSupport != nil {
 			c.OnSupport(e.store, e.epoch, e.fresh)
 		}
 	case supportLost:
 		m.metrics.losses.WithLabelValues(e.why).Inc()
-		m.say(slog.LevelWarn, "store does not support us any more", e)
+		m.say(slog.LevelWarn, "a peer stopped supporting this store's leases", e)
 	case released:
 		m.metrics.released.Add(float64(len(e.items)))
 		if c.OnReleased != nil {
@@ -521,7 +521,7 @@ func (m *Monitor) say(level slog.Level, what string, e *event) {
 	m.cfg.Logger.Log(context.Background(), level, what, attrs...)
 }
 
-// Peer is the state between this store and another one at one moment, for people to read.
+// Peer describes the liveness state between this store and another store, for diagnostics.
 type Peer struct {
 	Store       base.StoreID
 	Incarnation uint64        // 0: never heard
@@ -604,19 +604,21 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	gauge := func(name, help string) prometheus.Gauge {
 		return prometheus.NewGauge(prometheus.GaugeOpts{Name: "shardd_liveness_" + name, Help: help})
 	}
-	drops := vec("dropped_bodies_total", "Bodies of other stores that were not taken, by reason.", "reason")
+	drops := vec("dropped_bodies_total", "Liveness heartbeats from other stores that were rejected, by reason.", "reason")
 	m := &metrics{
-		sent:       counter("sent_bodies_total", "Bodies handed to the transport."),
-		received:   counter("received_bodies_total", "Bodies of other stores that were taken."),
-		supporting: gauge("supported_stores", "Stores that this one supports."),
-		supported:  gauge("supporting_stores", "Stores on whose support this one counts."),
-		longest:    gauge("longest_promise_seconds", "Longest promise that may be given now: it grows where support lapses repeatedly."),
-		epochs:     counter("epochs_total", "Times that this store began to support another one."),
-		lapses:     vec("lapses_total", "Times that support given by this store ended, by reason.", "reason"),
-		losses:     vec("losses_total", "Times that support given to this store ended, by reason.", "reason"),
-		released:   counter("releases_total", "Groups that other stores said they lead no more."),
-		asked:      counter("questions_total", "Groups of which other stores asked whether they are still led here."),
-		forgotten:  counter("forgotten_hints_total", "Releases and questions dropped because a store acknowledged none."),
+		sent:       counter("sent_bodies_total", "Liveness heartbeats handed to the transport."),
+		received:   counter("received_bodies_total", "Liveness heartbeats from other stores that were accepted."),
+		supporting: gauge("supported_stores", "Other stores whose leases this store supports."),
+		supported:  gauge("supporting_stores", "Other stores that support this store's leases."),
+		longest: gauge("longest_promise_seconds", "Longest period of lease support that this store may grant now. It grows "+
+			"when support lapses repeatedly."),
+		epochs:   counter("epochs_total", "Times that this store began to support another store's leases."),
+		lapses:   vec("lapses_total", "Times that this store's support for another store's leases ended, by reason.", "reason"),
+		losses:   vec("losses_total", "Times that another store's support for this store's leases ended, by reason.", "reason"),
+		released: counter("releases_total", "Notices from other stores that they no longer lead a shard."),
+		asked:    counter("questions_total", "Queries from other stores about whether this store still leads a shard."),
+		forgotten: counter("forgotten_hints_total", "Leadership notices and queries that were dropped because the receiving "+
+			"store acknowledged none of them."),
 	}
 	for reason := range m.dropped {
 		if name := outcomeNames[reason]; name != "" {

@@ -497,10 +497,10 @@ func TestEachChangeIsLoggedOnce(t *testing.T) {
 	w.run(3 * time.Second)
 	w.cutBoth(1, 2, true)
 	w.run(3 * time.Second)
-	const want = `level=INFO msg="store is supported" store=n2 incarnation=1 epoch=1
-level=INFO msg="store supports us" store=n2 incarnation=1 epoch=1
-level=WARN msg="store does not support us any more" store=n2 incarnation=1 epoch=1 reason=lapsed
-level=WARN msg="store is not supported any more" store=n2 incarnation=1 epoch=1 reason=lapsed
+	const want = `level=INFO msg="started to support the leases of a peer" store=n2 incarnation=1 epoch=1
+level=INFO msg="a peer started to support this store's leases" store=n2 incarnation=1 epoch=1
+level=WARN msg="a peer stopped supporting this store's leases" store=n2 incarnation=1 epoch=1 reason=lapsed
+level=WARN msg="stopped supporting the leases of a peer" store=n2 incarnation=1 epoch=1 reason=lapsed
 `
 	if got := w.store(1).log.String(); got != want {
 		t.Errorf("got\n%swant\n%s", got, want)

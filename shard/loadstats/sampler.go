@@ -165,7 +165,7 @@ func (s *Sampler) offer(lo, hi []byte, weight float64, now time.Duration) {
 	w.add(lo, hi, weight, s.mu.rng)
 }
 
-// window holds the samples of one stretch of time.
+// window holds the samples of one period of time.
 type window struct {
 	began    time.Duration
 	requests uint64 // sampled

@@ -29,7 +29,7 @@ const (
 	minSpans = 20
 )
 
-// Split is what the requests to a busy shard say about dividing them.
+// Split says where a busy shard could be split to divide its load.
 type Split struct {
 	// Key is where to split, a routing key strictly inside the shard; nil if no key divides the load.
 	Key []byte

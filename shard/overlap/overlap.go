@@ -7,7 +7,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 )
 
-// Disk knows how much of a replica's log is durable. The zero value is that of a replica with no write under way.
+// Disk tracks how much of a replica's Raft log is durable. The zero value describes a replica with no write in flight.
 //
 // INVARIANT(prefix): while syncs > 0, the entries up to durable are on disk as raft has them.
 type Disk struct {

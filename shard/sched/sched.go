@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Pool is a set of workers, each with a queue of keys. It is made stopped: call Run, or Poll from a test that owns the
+// Pool is a set of workers, each with a queue of keys. A new Pool is stopped: call Run, or call Poll from a test that controls the
 // schedule.
 type Pool struct {
 	process func(worker int, keys []uint64)
