@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Options configure Open. The zero value of every field but Dir is useful.
@@ -103,11 +104,11 @@ func (o Options) withDefaults() Options {
 	if o.Compression == "" {
 		o.Compression = CompressFast
 	}
-	pick(&o.CacheBytes, 256<<20, 8<<20)
-	pick(&o.RowCacheBytes, 64<<20, 1<<20)
-	pick(&o.MemTableBytes, 32<<20, 4<<20)
-	pick(&o.EntryCacheBytes, 32<<20, 8<<20)
-	pick(&o.StagingBytes, 64<<30, 256<<20)
+	pick(&o.CacheBytes, defaults.CacheBytes, 8<<20)
+	pick(&o.RowCacheBytes, defaults.RowCacheBytes, 1<<20)
+	pick(&o.MemTableBytes, defaults.MemTableBytes, 4<<20)
+	pick(&o.EntryCacheBytes, defaults.EntryCacheBytes, 8<<20)
+	pick(&o.StagingBytes, defaults.StagingBytes, 256<<20)
 	if o.OpenFiles == 0 {
 		o.OpenFiles = defaultOpenFiles
 	}
@@ -132,7 +133,7 @@ func (o Options) withDefaults() Options {
 		}
 	}
 	if o.ScrubInterval == 0 {
-		o.ScrubInterval = defaultScrubInterval
+		o.ScrubInterval = defaults.ScrubInterval
 	}
 	if o.spaceWait == 0 {
 		o.spaceWait = time.Second

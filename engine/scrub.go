@@ -19,7 +19,6 @@ import (
 // The scrub reads every table and blob file once in Options.ScrubInterval and compares all checksums. So damage in rows that
 // nobody reads is found while the other replicas are still good (S8).
 const (
-	defaultScrubInterval = 24 * time.Hour
 	// scrubDelay is the time from a start to its first scrub. Files are often damaged while the machine is down.
 	scrubDelay = time.Minute
 	// minScrubRate is in bytes per second. A store that needs more for its interval is read faster.

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -180,53 +182,28 @@ func (c Config) withDefaults() Config {
 	if c.Clock == nil {
 		c.Clock = clock.System()
 	}
-	if c.StopTimeout == 0 {
-		c.StopTimeout = 10 * time.Second
-	}
+	c.StopTimeout = cmp.Or(c.StopTimeout, defaults.StopTimeout)
 	c.Settings = c.Settings.withDefaults()
 	return c
 }
 
 func (s Settings) withDefaults() Settings {
-	set := func(p *int, v int) {
-		if *p == 0 {
-			*p = v
-		}
-	}
-	if s.Tick == 0 {
-		s.Tick = 100 * time.Millisecond
-	}
-	if s.ReportInterval == 0 {
-		s.ReportInterval = time.Second
-	}
-	if s.UpgradeSettle == 0 {
-		s.UpgradeSettle = 10 * time.Minute
-	}
-	if s.PlanInterval == 0 {
-		s.PlanInterval = time.Second
-	}
-	if s.DownAfter == 0 {
-		s.DownAfter = 5 * time.Minute
-	}
-	if s.MergeAge == 0 {
-		s.MergeAge = 10 * time.Minute
-	}
-	if s.LeaseSupport == 0 {
-		s.LeaseSupport = max(8*s.Tick, 250*time.Millisecond)
-	}
-	if s.ClockMargin == 0 {
-		s.ClockMargin = 0.05
-	}
-	set(&s.ElectionTick, 10)
-	set(&s.HeartbeatTick, 2)
-	set(&s.StreamOps, 16384)
+	s.Tick = cmp.Or(s.Tick, defaults.Tick)
+	s.ElectionTick = cmp.Or(s.ElectionTick, defaults.ElectionTicks)
+	s.HeartbeatTick = cmp.Or(s.HeartbeatTick, defaults.HeartbeatTicks)
+	s.LeaseSupport = cmp.Or(s.LeaseSupport, max(defaults.LeaseSupportTicks*s.Tick, 250*time.Millisecond))
+	s.ClockMargin = cmp.Or(s.ClockMargin, defaults.ClockMargin)
+	s.UpgradeSettle = cmp.Or(s.UpgradeSettle, defaults.UpgradeSettle)
+	s.DownAfter = cmp.Or(s.DownAfter, defaults.DownAfter)
+	s.MergeAge = cmp.Or(s.MergeAge, defaults.MergeAge)
+	s.MaxViews = cmp.Or(s.MaxViews, defaults.MaxViews)
+	s.ReportInterval = cmp.Or(s.ReportInterval, time.Second)
+	s.PlanInterval = cmp.Or(s.PlanInterval, time.Second)
+	s.StreamOps = cmp.Or(s.StreamOps, 16384)
+	s.ScanWorkers = cmp.Or(s.ScanWorkers, 4)
 	u := divideMemory(s.MemoryBytes, s.MemTableBytes)
-	set(&s.StreamBytes, u.stream)
-	if s.MessageBytes == 0 {
-		s.MessageBytes = u.messages
-	}
-	set(&s.ScanWorkers, 4)
-	set(&s.MaxViews, 64)
+	s.StreamBytes = cmp.Or(s.StreamBytes, u.stream)
+	s.MessageBytes = cmp.Or(s.MessageBytes, u.messages)
 	return s
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.opentelemetry.io/otel/trace"
 
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/internal/tracing"
 	"github.com/shardd/shardd/internal/tracing/otlp"
@@ -74,7 +75,7 @@ func (t *tracers) open(n *Node) (err error) {
 		return err
 	}
 	t.router = t.pipeline.Tracer()
-	t.requests = serve.NewTracer(t.router, n.cfg.Clock, cfg.SampleRatio, cmp.Or(cfg.RateLimit, 500), limited)
+	t.requests = serve.NewTracer(t.router, n.cfg.Clock, cfg.SampleRatio, cmp.Or(cfg.RateLimit, defaults.TraceRateLimit), limited)
 	n.log.Info("tracing", "endpoint", redact.Secrets(cfg.Endpoint), "sample_ratio", cfg.SampleRatio)
 	return nil
 }

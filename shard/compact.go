@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Log compaction. Every replica decides by itself, on its ticks, when to truncate its log (L4). A log over its budget
@@ -43,11 +44,11 @@ type Compaction struct {
 }
 
 func (c Compaction) withDefaults() Compaction {
-	orElse(&c.FloorBytes, 1<<20)
-	orElse(&c.ShardCapBytes, 64<<20)
-	orElse(&c.StoreCapBytes, 1<<30)
-	orElse(&c.SpareBytes, 16<<20)
-	orElse(&c.Factor, 4)
+	orElse(&c.FloorBytes, defaults.LogFloorBytes)
+	orElse(&c.ShardCapBytes, defaults.LogShardCapBytes)
+	orElse(&c.StoreCapBytes, defaults.LogStoreCapBytes)
+	orElse(&c.SpareBytes, defaults.LogSpareBytes)
+	orElse(&c.Factor, defaults.LogFactor)
 	return c
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -200,20 +201,14 @@ type Limits struct {
 }
 
 func (l Limits) withDefaults() Limits {
-	def := func(group, store *int64, g, s int64) {
-		if *group == 0 {
-			*group = g
-		}
-		if *store == 0 {
-			*store = s
-		}
+	for _, group := range []*int64{&l.GroupInbox, &l.GroupQueue, &l.GroupUncommitted, &l.GroupApply} {
+		orElse(group, 16<<20)
 	}
-	const mib = 1 << 20
-	def(&l.GroupInbox, &l.StoreInbox, 16*mib, 256*mib)
-	def(&l.GroupQueue, &l.StoreQueue, 16*mib, 256*mib)
-	def(&l.GroupUncommitted, &l.StoreUncommitted, 16*mib, 256*mib)
-	def(&l.GroupApply, &l.StoreApply, 16*mib, 256*mib)
-	def(&l.GroupReads, &l.StoreReads, 16<<10, 256<<10)
+	for _, store := range []*int64{&l.StoreInbox, &l.StoreQueue, &l.StoreUncommitted, &l.StoreApply} {
+		orElse(store, 256<<20)
+	}
+	orElse(&l.GroupReads, 16<<10)
+	orElse(&l.StoreReads, 256<<10)
 	return l
 }
 
@@ -231,9 +226,9 @@ func (c Config) withDefaults() Config {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	orElse(&c.Tick, 100*time.Millisecond)
-	orElse(&c.ElectionTick, 10)
-	orElse(&c.HeartbeatTick, 2)
+	orElse(&c.Tick, defaults.Tick)
+	orElse(&c.ElectionTick, defaults.ElectionTicks)
+	orElse(&c.HeartbeatTick, defaults.HeartbeatTicks)
 	orElse(&c.Workers, max(1, runtime.GOMAXPROCS(0)/2))
 	orElse(&c.ApplyWorkers, max(1, runtime.GOMAXPROCS(0)/2))
 	if c.NoOverlap {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/loadstats"
 )
@@ -247,10 +248,10 @@ type SplitLimits struct {
 
 // WithDefaults returns the limits with the default where a field is zero.
 func (l SplitLimits) WithDefaults() SplitLimits {
-	orElse(&l.Bytes, 256<<20)
-	orElse(&l.Requests, 2500)
-	orElse(&l.RequestBytes, 32<<20)
-	orElse(&l.CPUMicros, 500_000)
+	orElse(&l.Bytes, defaults.SplitBytes)
+	orElse(&l.Requests, defaults.SplitLoadRequests)
+	orElse(&l.RequestBytes, defaults.SplitLoadBytes)
+	orElse(&l.CPUMicros, defaults.SplitCPUMicros)
 	return l
 }
 
@@ -559,7 +560,7 @@ func (l *SplitLimits) sizeUnit() int64 {
 	if b := l.Bytes; b > 0 {
 		return b / 4
 	}
-	return 64 << 20
+	return defaults.SplitBytes / 4
 }
 
 // fullBytes returns the size at which leaders refuse writes that add bytes, or 0 for none.

@@ -11,17 +11,18 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/transport"
 )
 
 // Defaults of Config.
 const (
-	DefaultBytesPerSecond = 32 << 20
+	DefaultBytesPerSecond = defaults.SnapshotRate
 	DefaultSlots          = 2
 	DefaultChunkBytes     = 16 << 20
 	DefaultSmallBytes     = 1 << 20
 	DefaultMemoryBytes    = 64 << 20
-	DefaultReserveBytes   = 64 << 30
+	DefaultReserveBytes   = defaults.StagingBytes
 )
 
 // MinBytesPerSecond is the least limit that SetLimits and Config accept: below it one part would take longer than an

@@ -34,7 +34,8 @@ func checkMachine(cfg *config.Config) (warnings []string, err error) {
 		}
 		l, err := net.Listen("tcp", net.JoinHostPort(host, "0")) // a running node has the port itself
 		if err != nil {
-			warnings = append(warnings, fmt.Sprintf("%s %s: %s is no address of this machine: %v", s.name, s.addr, host, errors.Unwrap(err)))
+			warnings = append(warnings, fmt.Sprintf("%s %s: %s is not an address of this machine: %v",
+				s.name, s.addr, host, errors.Unwrap(err)))
 			continue
 		}
 		_ = l.Close() // it has accepted nothing

@@ -63,7 +63,7 @@ func TestConfigCheckLooksAtTheMachine(t *testing.T) {
 		dir + "/new/data":           {cli.ExitOK, ""},
 		file:                        {cli.ExitUsage, "is not a directory"},
 		file + "/data":              {cli.ExitUsage, "is not a directory"},
-		dir + " --http 192.0.2.1:1": {cli.ExitOK, "192.0.2.1 is no address of this machine"}, // reserved for documentation
+		dir + " --http 192.0.2.1:1": {cli.ExitOK, "192.0.2.1 is not an address of this machine"}, // reserved for documentation
 	}
 	if os.Geteuid() != 0 {
 		cases[closed+"/data"] = outcome{cli.ExitOK, "cannot write to " + closed}

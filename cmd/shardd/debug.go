@@ -16,7 +16,7 @@ import (
 func newDebug() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "debug",
-		Short: "Look into the data directory of a stopped node",
+		Short: "Inspect the data directory of a stopped node",
 	}
 	c.AddCommand(newDebugStore(), newDebugSalvage())
 	return c
@@ -26,16 +26,18 @@ func newDebugStore() *cobra.Command {
 	var output string
 	c := &cobra.Command{
 		Use:   "store DIR",
-		Short: "List what a stopped node has on disk, and what is wrong with it",
-		Long: `List what a stopped node has on disk: who it is, and for each shard the mark, the descriptor, what is applied,
-the hard state and the bounds of the raft log, those of replicas that were removed included. Every record is read and
-compared with the others; what a healthy store does not have is listed as a problem: half states, logs with holes,
-ranges that overlap, data that no replica owns. Nothing in the directory is changed, and one that a process has open is
-refused.
+		Short: "List the contents of a stopped node's data directory, and report problems",
+		Long: `List the contents of a stopped node's data directory. The output shows the node's identity and, for each shard, the
+replica id or tombstone, the descriptor, the applied state, the Raft hard state and the bounds of the Raft log. Removed
+replicas are included.
 
-PARTS counts the records of batches over several shards that were not over. The cluster ends them by itself.
+The command reads and cross-checks every record. It reports incomplete replica state, gaps in Raft logs, overlapping
+ranges, and data that no replica owns. It changes nothing, and rejects a directory that another process has open.
 
-Exit codes: 0 nothing found, 13 problems found or not readable as a store, 10 in use, 15 written by a newer version.`,
+PARTS counts the records of unfinished cross-shard batches. The cluster finishes those batches automatically.
+
+Exit codes: 0 no problems, 13 problems found or the directory is not a readable store, 10 the directory is in use,
+15 the data was written by a newer version.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if output != "text" && output != "json" {
@@ -54,13 +56,14 @@ Exit codes: 0 nothing found, 13 problems found or not readable as a store, 10 in
 				return err
 			}
 			if n := len(in.Problems); n > 0 {
-				return cli.Fail(engine.ExitCorrupt, "Keep the directory for inspection and start the node on an empty one; "+
-					"the other replicas of its shards feed it. If there are none, `shardd debug salvage` reads out its rows.", "%s has %s", in.Dir, cli.Count(n, "problem"))
+				return cli.Fail(engine.ExitCorrupt, "Keep the directory for inspection, and start the node on an empty "+
+					"directory; it gets its data from the other replicas. If there are no other replicas, `shardd debug salvage` "+
+					"exports the readable rows.", "%s has %s", in.Dir, cli.Count(n, "problem"))
 			}
 			return nil
 		},
 	}
-	c.Flags().StringVarP(&output, "output", "o", "text", "text or json")
+	c.Flags().StringVarP(&output, "output", "o", "text", "output format: text or json")
 	return c
 }
 
@@ -70,16 +73,16 @@ func printStore(w io.Writer, in *engine.Inspection) error {
 		pairs = append(pairs, "cluster", id.Cluster.String(), "store", id.Store.String(),
 			"incarnation", strconv.FormatUint(id.Incarnation, 10),
 			"format", fmt.Sprintf("%d, pebble %d", id.Format, id.FormatMajor),
-			"longest promise", id.LongestPromise.String(), "tally", number(id.TallyOf(id.Store).Count))
+			"longest lease support", id.LongestPromise.String(), "tally", number(id.TallyOf(id.Store).Count))
 		for _, p := range id.Peers {
-			pairs = append(pairs, "peer "+p.Store.String(), fmt.Sprintf("%s, incarnation %d, tally %d", p.Addr, p.Incarnation,
+			pairs = append(pairs, "peer "+p.Store.String(), fmt.Sprintf("%s, incarnation %d, write counter %d", p.Addr, p.Incarnation,
 				id.TallyOf(p.Store).Count))
 		}
 		if id.Meta != nil {
 			pairs = append(pairs, "meta shard", id.Meta.String())
 		}
 	} else {
-		pairs = append(pairs, "store", "without ident: it has never joined a cluster, or the ident is unreadable")
+		pairs = append(pairs, "store", "no identity: the node has never joined a cluster, or its identity record is unreadable")
 	}
 	pairs = append(pairs, "used", cli.Bytes(in.UsedBytes))
 	if in.ReserveBytes > 0 {

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/node"
 )
@@ -42,14 +43,13 @@ func newDemo() *cobra.Command {
 	var f demoFlags
 	c := &cobra.Command{
 		Use:   "demo",
-		Short: "Run a cluster in this process, load and measure it, and serve until Ctrl-C",
-		Long: `Run a cluster in this process: nodes that talk over real loopback connections and keep their data in real
-files, every write synced to disk on a majority of them. Loads YCSB records, runs a workload, prints its summary,
-takes a replica of a shard away from a node and gives it a new one, and serves until Ctrl-C, so that shardctl can look
-at it.
+		Short: "Run a cluster in this process, benchmark it, and keep serving until Ctrl-C",
+		Long: `Run a cluster in this process. The nodes use real loopback connections and real files, and every write is synced to
+disk on a majority of them. The demo loads YCSB records, runs a workload and prints a summary. It then removes a replica
+from one node and adds it again. After that it keeps serving until Ctrl-C, so that you can try shardctl.
 
-The data goes to a temporary directory that is removed at the end, or to --data-dir, where the next demo finds it again.
-Exits with 1 if an operation failed.`,
+By default the data is stored in a temporary directory that is removed on exit. With --data-dir, the data is kept and the
+next demo reuses it. The exit code is 1 if an operation failed.`,
 		Example: `  shardd demo
   shardd demo --exit --duration 10s --workload b
   shardd demo --nodes 5 --shards 128 --data-dir demo-data`,
@@ -57,16 +57,16 @@ Exits with 1 if an operation failed.`,
 	}
 	fl := c.Flags()
 	fl.SortFlags = false
-	fl.IntVar(&f.nodes, "nodes", 3, "nodes of the cluster")
-	fl.IntVar(&f.shards, "shards", 16, "shards that the records are divided into")
+	fl.IntVar(&f.nodes, "nodes", 3, "number of nodes in the cluster")
+	fl.IntVar(&f.shards, "shards", 16, "number of shards that the records are divided into")
 	fl.StringVar(&f.workload, "workload", "a", "YCSB core workload, a to f")
-	fl.Int64Var(&f.records, "records", 50000, "records of 1 KB to load")
-	fl.IntVar(&f.threads, "threads", 64, "concurrent clients")
+	fl.Int64Var(&f.records, "records", 50000, "number of 1 KB records to load")
+	fl.IntVar(&f.threads, "threads", 64, "number of concurrent clients")
 	fl.DurationVar(&f.duration, "duration", 10*time.Second, "how long to run the workload")
-	fl.BoolVar(&f.exit, "exit", false, "end after the summary instead of serving")
-	fl.StringVar(&f.dataDir, "data-dir", "", "keep the data here (default: a temporary directory)")
+	fl.BoolVar(&f.exit, "exit", false, "exit after the summary instead of continuing to serve")
+	fl.StringVar(&f.dataDir, "data-dir", "", "directory in which to keep the data (default: a temporary directory)")
 	fl.StringVar(&f.logLevel, "log-level", "error",
-		"lowest level of the nodes' log on standard error: debug, info, warn or error")
+		"lowest level that the nodes log to standard error: debug, info, warn or error")
 	return c
 }
 
@@ -118,13 +118,13 @@ func (f *demoFlags) run(ctx context.Context, out, errOut io.Writer) (err error) 
 	dir := f.dataDir
 	if dir == "" {
 		if dir, err = os.MkdirTemp("", "shardd-demo-"); err != nil {
-			return fmt.Errorf("make a directory for the data: %w", err)
+			return fmt.Errorf("create the data directory: %w", err)
 		}
 		defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
 	}
 	log, flush := cli.Logger(errOut, "text", f.logLevel)
 	defer flush()
-	defer limitMemory(&config.Config{GCPercent: 400, GCSlack: 256 << 20}, log, nil)()
+	defer limitMemory(&config.Config{GCPercent: defaults.GCPercent, GCSlack: 256 << 20}, log, nil)()
 
 	cluster, err := newDemoCluster(ctx, dir, f.nodes, log)
 	if err != nil {
@@ -347,7 +347,7 @@ func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) 
 	defer a.Close()
 	r, err := a.Init(ctx, d.addrs(), splits)
 	if err != nil {
-		return fmt.Errorf("make the cluster: %w", err)
+		return fmt.Errorf("create the cluster: %w", err)
 	}
 	var last error
 	for {
@@ -356,9 +356,9 @@ func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) 
 		case err == nil && st.GetShards() > 0 && st.GetShardsCreating() == 0 && st.GetShardsWithoutLeader() == 0:
 			verb := "made"
 			if r.GetExisted() {
-				verb = "found again"
+				verb = "reopened"
 			}
-			fmt.Fprintf(out, "Cluster %s %s in %.1f s: %d shards with %d replicas each, and the system's own\n\n",
+			fmt.Fprintf(out, "Cluster %s %s in %.1f s: %d shards with %d replicas each, plus the meta shard\n\n",
 				r.GetClusterId(), verb, time.Since(from).Seconds(), st.GetShards()-1, len(d.nodes))
 			for _, n := range st.GetNodes() {
 				fmt.Fprintf(out, "  n%d  %-21s  http://%s/metrics\n", n.GetNodeId(), n.GetAddress(), n.GetHttpAddress())
@@ -366,7 +366,8 @@ func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) 
 			fmt.Fprintln(out)
 			return nil
 		case err == nil:
-			last = fmt.Errorf("%d of %d shards have no leader, %d are being made", st.GetShardsWithoutLeader(), st.GetShards(),
+			last = fmt.Errorf("%d of %d shards have no leader, and %d are still being created",
+				st.GetShardsWithoutLeader(), st.GetShards(),
 				st.GetShardsCreating())
 		case ctx.Err() == nil:
 			last = err
@@ -400,7 +401,7 @@ func (d *demoCluster) move(ctx context.Context, out io.Writer) error {
 		return err
 	}
 	last := nodes[len(nodes)-1].GetNodeId()
-	fmt.Fprintf(out, "\nMoving: n%d gives up its replica of s%d and gets a new one\n", last, demoShard)
+	fmt.Fprintf(out, "\nMoving: n%d drops its replica of s%d and receives a new copy\n", last, demoShard)
 	for _, spec := range []*sharddv1.JobSpec{
 		{Kind: admin.KindRemoveReplica, ShardId: demoShard, FromNode: last},
 		{Kind: admin.KindAddReplica, ShardId: demoShard, ToNode: last},

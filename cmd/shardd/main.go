@@ -23,16 +23,16 @@ func main() {
 }
 
 const exitHelp = `Exit codes:
-   0  stopped as asked
+   0  stopped on request
    1  failed
    2  bad flag, argument or setting
   10  the data directory is used by another process
   11  the data directory or a peer belongs to another cluster
-  12  the data directory belongs to another node or to one that was removed, or an older copy of it came back
+  12  the data directory belongs to another node or a removed node, or was rolled back to an older copy
   13  the data is corrupt
   14  no space left on the disk
   15  the data was written by a newer version
- 134  crashed, or ended by a watchdog (SIGABRT); the stacks are on standard error`
+ 134  crashed, or was killed by a watchdog (SIGABRT); the stack traces are on standard error`
 
 func newRoot() *cobra.Command {
 	root := &cobra.Command{
@@ -41,8 +41,8 @@ func newRoot() *cobra.Command {
 		Long: `Shardd is a sharded key-value store: thousands of Raft groups share one storage engine, one transport and one
 pool of workers per node.
 
-  shardd demo                             a cluster in this process, loaded and measured
-  shardd start --data-dir n1              one node; shardctl init makes a cluster of it
+  shardd demo                             run and benchmark a cluster in this process
+  shardd start --data-dir n1              run one node; "shardctl init" then creates the cluster
 
 ` + exitHelp,
 		Version:           cli.ReadVersion().String(),
@@ -55,24 +55,24 @@ pool of workers per node.
 func newConfig() *cobra.Command {
 	c := &cobra.Command{
 		Use:   "config",
-		Short: "Check or print the settings that start would use",
+		Short: "Check or print the settings that \"shardd start\" would use",
 	}
 	check := &cobra.Command{
 		Use:   "check",
-		Short: "Say whether start would accept the settings; opens nothing but the files of certificates",
-		Long: `Say whether start would accept the settings. It reads the certificates, and exits with 2 if start would refuse them or a
-setting. It also exits with 2 for a malformed backup-s3-endpoint, of which start only warns. It warns if this user cannot
-write to the data directory, or if an address is not one of this machine; run it as the node's user, with the node's
-environment.
+		Short: "Check the settings and certificates without starting a node",
+		Long: `Check the settings and certificates that "shardd start" would use, and exit with 2 if any of them is invalid. A malformed
+backup-s3-endpoint also exits with 2, although "shardd start" only warns about it. The command warns if the current user
+cannot write to the data directory, or if an address does not belong to this machine. Run it as the node's user and with
+the node's environment.
 
-It can run beside a running node, so it does not open the store or bind the ports. Only a start finds a port that is in use,
-damaged data, or a certificate of another node than the data belongs to.`,
+The command does not open the store or bind any port, so it is safe to run while the node is running. For the same reason,
+it cannot detect a port that is in use, corrupt data, or a certificate that belongs to a different node than the data.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			cfg, table, err := config.Load(c.Flags(), os.Environ())
 			if err != nil {
 				return badConfig(err)
 			}
-			tls, err := checkSettings(cfg)
+			tls, err := checkSettings(cfg, table)
 			if err != nil {
 				return badConfig(err)
 			}
@@ -100,7 +100,7 @@ damaged data, or a certificate of another node than the data belongs to.`,
 	}
 	dump := &cobra.Command{
 		Use:   "dump",
-		Short: "Print the settings as a file that --config reads, with what each does and where its value came from",
+		Short: "Print the settings as a file for --config, with their help texts and sources",
 		RunE: func(c *cobra.Command, _ []string) error {
 			cfg, table, err := config.Load(c.Flags(), os.Environ())
 			if table == nil { // a value that start would refuse is still worth seeing
@@ -128,7 +128,7 @@ func newVersion() *cobra.Command {
 	var output string
 	c := &cobra.Command{
 		Use:   "version",
-		Short: "Print version, commit with its date, Go version and platform",
+		Short: "Print the version, the commit and its date, the Go version and the platform",
 		RunE: func(c *cobra.Command, _ []string) error {
 			v := cli.ReadVersion()
 			switch output {
@@ -141,6 +141,6 @@ func newVersion() *cobra.Command {
 			return cli.Usagef("-o %s: want text or json", output)
 		},
 	}
-	c.Flags().StringVarP(&output, "output", "o", "text", "text or json")
+	c.Flags().StringVarP(&output, "output", "o", "text", "output format: text or json")
 	return c
 }

@@ -145,7 +145,7 @@ func logMemory(ctx context.Context, log *slog.Logger, m memory, cfg *config.Conf
 			level = slog.LevelInfo // smaller than the manual says
 		}
 	}
-	log.Log(ctx, level, "sized for the memory that there is", "memory", config.FormatBytes(m.bytes), "from", m.from,
+	log.Log(ctx, level, "sized the caches for the available memory", "memory", config.FormatBytes(m.bytes), "from", m.from,
 		"cache", config.FormatBytes(cfg.CacheBytes), "memtable", config.FormatBytes(cfg.MemTableBytes),
 		"entry_cache", config.FormatBytes(cfg.EntryCacheBytes), "row_cache", config.FormatBytes(cfg.RowCacheBytes),
 		"gc_slack", config.FormatBytes(cfg.GCSlack))

@@ -42,7 +42,7 @@ func (s supervisor) tell(state string) {
 		return errors.Join(err, c.Close())
 	}()
 	if err != nil {
-		s.log.Warn("the service manager cannot be told how the node does, and may end it", "socket", s.socket, "err", err)
+		s.log.Warn("cannot send status notifications to the service manager, which may kill the node", "socket", s.socket, "err", err)
 	}
 }
 
@@ -76,7 +76,8 @@ func (s supervisor) watch(ctx context.Context, addr string, stopTimeout time.Dur
 			case <-ticks:
 				if !stopping { // a stop has a time limit of its own
 					if err := alive(); err != nil {
-						s.log.Warn("the service manager will end the node if this lasts", "limit", s.watchdog, "err", err)
+						s.log.Warn("the node is unhealthy; the service manager will kill it if this continues",
+							"limit", s.watchdog, "err", err)
 						continue
 					}
 				}

@@ -24,16 +24,18 @@ import (
 func newDebugSalvage() *cobra.Command {
 	return &cobra.Command{
 		Use:   "salvage DIR [FILE]",
-		Short: "Write the readable rows of a node that does not start, for shardctl import",
-		Long: `Write the rows that can still be read in the data directory of a stopped node to FILE, or to standard output, as the JSON
-lines that shardctl import reads. Use it when the node does not start and no other node has its data. Damaged or missing
-files are stepped over. Nothing in the directory is changed, and one that a process has open is refused.
+		Short: "Export the readable rows of a node that does not start, for \"shardctl import\"",
+		Long: `Export the readable rows in a stopped node's data directory to FILE or standard output, as JSON lines for "shardctl import".
+Use this command when the node does not start and no other node has its data. It skips corrupt and missing files. It
+changes nothing in the directory, and rejects a directory that another process has open.
 
-Standard error lists the keys that are in doubt, each range with its reason. There a row may be missing, may have an
-earlier value, or may have been deleted. All other rows are as the node had them. Rows keep their expiry times. Versions,
-the access document and the settings of the cluster are not written. docs/runbooks/salvage.md leads through it.
+Standard error lists the key ranges that are in doubt, with a reason for each. In those ranges, a row may be missing, may
+have an outdated value, or may reappear although it was deleted. All other rows are exactly as the node stored them. Rows
+keep their expiry times. Versions, the access document and the cluster settings are not exported. See
+docs/runbooks/salvage.md for the full procedure.
 
-Exit codes: 0 nothing is in doubt, 13 some keys are in doubt or DIR holds no store, 10 in use, 15 written by a newer version.`,
+Exit codes: 0 no keys are in doubt, 13 some keys are in doubt or DIR holds no store, 10 the directory is in use,
+15 the data was written by a newer version.`,
 		Example: "  shardd debug salvage /var/lib/shardd rows.jsonl 2> doubts.txt\n  shardctl import rows.jsonl",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -79,7 +81,8 @@ func textOrBytes(b []byte) (*string, []byte) {
 func (s *salvage) writeFile(name string) error {
 	dir, dirErr := os.Stat(s.dir)
 	if parent, err := os.Stat(filepath.Dir(name)); err == nil && dirErr == nil && os.SameFile(parent, dir) {
-		return cli.Fail(cli.ExitUsage, "Name a file on another disk.", "%s is in the data directory, which has to stay as it is", name)
+		return cli.Fail(cli.ExitUsage, "Name a file on another disk.", "%s is inside the data directory, which must not be modified",
+			name)
 	}
 	file, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
@@ -150,7 +153,7 @@ func (s *salvage) report(err error) error {
 		return err
 	}
 	if s.doubts > 0 {
-		return cli.Fail(engine.ExitCorrupt, "`shardctl import` reads the rows; check the keys that are in doubt afterwards.",
+		return cli.Fail(engine.ExitCorrupt, "Load the rows with `shardctl import`, then check the keys that are in doubt.",
 			"salvaged %s, with %s of keys in doubt", cli.Count(s.rows, "row"), cli.Count(s.doubts, "range"))
 	}
 	_, err = fmt.Fprintf(s.c.ErrOrStderr(), "salvaged %s; nothing is in doubt\n", cli.Count(s.rows, "row"))

@@ -51,10 +51,10 @@ func TestDebugSalvageWritesWhatImportReadsAndNamesTheKeysInDoubt(t *testing.T) {
 	}
 
 	for want, args := range map[string][]string{
-		"exists":                   {dir, out},
-		"is in the data directory": {dir, filepath.Join(dir, "rows.jsonl")},
-		"no such file":             {filepath.Join(dir, "mistyped")},
-		"is not a directory":       {out},
+		"exists":                       {dir, out},
+		"is inside the data directory": {dir, filepath.Join(dir, "rows.jsonl")},
+		"no such file":                 {filepath.Join(dir, "mistyped")},
+		"is not a directory":           {out},
 	} {
 		if code, _, errOut := runShardd(t, append([]string{"debug", "salvage"}, args...)...); code != cli.ExitUsage || !strings.Contains(errOut, want) {
 			t.Errorf("%q: exit code %d: %s", args, code, errOut)

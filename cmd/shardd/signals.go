@@ -29,7 +29,7 @@ func untilSignal(errOut io.Writer) (context.Context, func()) {
 		for sig := range signals {
 			cancel()
 			if r.again(sig, time.Now()) {
-				_, _ = io.WriteString(errOut, fmt.Sprintf("shardd: asked again (%s), ending at once\n", sig))
+				_, _ = io.WriteString(errOut, fmt.Sprintf("shardd: received a second signal (%s), stopping immediately\n", sig))
 				os.Exit(128 + int(sig.(syscall.Signal)))
 			}
 		}

@@ -152,7 +152,7 @@ func TestDocumentsThatAreNoneSayWhatToDo(t *testing.T) {
 		{"name twice", "principals:\n- {name: a, grants: [{admin: true}]}\n- {name: a}", `f:3: principal "a" stands in line 2 already`},
 		{"alias", "principals: &a [{name: ops, grants: [{admin: true}]}]\nrevoked: *a", "f:2: revoked: aliases are not known"},
 		{"Latin-1", admin + "# M\xfcller", "f: line 2 has characters that are not UTF-8"},
-		{"half a character", "\xff\xfea", "f: is UTF-16 that ends inside a character"},
+		{"half a character", "\xff\xfea", "f: the file is UTF-16 and ends in the middle of a character"},
 		{"too long", admin + strings.Repeat("#", MaxText), "at most 262144"},
 	} {
 		_, err := Parse("f", []byte(c.text))

@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/logq"
 )
 
@@ -58,7 +59,7 @@ type Log struct {
 // Open returns a Log. It does not fail: a file that cannot be written is trouble, and tried again with each line.
 func Open(cfg Config) *Log {
 	if cfg.Bytes <= 0 {
-		cfg.Bytes = 100 << 20
+		cfg.Bytes = defaults.AuditBytes
 	}
 	l := &Log{
 		cfg: cfg, out: cfg.Out,

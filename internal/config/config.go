@@ -1,18 +1,24 @@
-// Package config holds the settings of shardd: one table that says name, unit, default and reason of each, and the
-// order in which they are given: defaults < YAML file < environment (SHARDD_*) < flags. A key that is not in the table
-// is refused with the nearest one that is. It never opens anything but the settings file and decides nothing.
+// Package config holds the settings of shardd. One table gives the name, type, default and help text of each setting. Later
+// sources override earlier ones: defaults, the YAML file, the environment (SHARDD_*), flags. An unknown name is rejected with a
+// suggestion. The package opens nothing but the settings file, and does not act on any setting.
 //
-// There is no configuration library below it: that would save the merging of four sources, which is a few lines here.
-// Strictness in each source, the nearest key in the error and the generated reference page would still be ours.
+// To add a setting, add a field to node.Settings and a row to Table that names the field. If the default is not zero, declare it
+// in internal/defaults.
+//
+// The package uses no configuration library. A library would save only the few lines that merge the sources.
 package config
 
 import (
 	"fmt"
+	"reflect"
 	"strings"
 	"time"
+
+	"github.com/shardd/shardd/internal/defaults"
 )
 
-// Config is what `shardd start` runs with.
+// Config holds the settings that are validated here, or read by cmd/shardd or `shardctl doctor`. A setting that only
+// node.Settings needs has no field here: its row holds the value.
 type Config struct {
 	DataDir   string
 	Listen    string
@@ -51,52 +57,27 @@ type Config struct {
 	Tick           time.Duration
 	HeartbeatTicks int
 	ElectionTicks  int
-	Workers        int
-	ApplyWorkers   int
-	OverlapSyncs   bool
 
 	Leases       bool
-	Sleep        bool
-	Admission    bool
 	LeaseSupport time.Duration
 	ClockMargin  float64
 
 	CacheBytes      int64
 	MemTableBytes   int64
-	Compression     string
 	EntryCacheBytes int64
 	RowCacheBytes   int64 // -1: none
 
-	SnapshotSendBytes    int64 // a second
-	SnapshotReceiveBytes int64 // a second
-	StagingBytes         int64
+	BackupS3Endpoint string
 
-	MaxViews      int
-	ViewDiskBytes int64
-	WatchHistory  int64
+	ReserveBytes  int64
+	ScrubInterval time.Duration
 
-	BackupDir, BackupS3Endpoint, BackupS3Region, BackupS3CredentialsFile string
-	BackupS3CA, BackupS3Addressing, BackupS3Auth, BackupS3AuthEndpoint   string
+	SplitBytes     int64 // -1: never by size
+	SplitLoadBytes int64 // a second; -1: never by their bytes
 
-	LogFactor        int
-	LogFloorBytes    int64
-	LogShardCapBytes int64
-	LogStoreCapBytes int64
-	LogSpareBytes    int64
-
-	LowSpaceBytes      int64
-	CriticalSpaceBytes int64
-	ReserveBytes       int64
-	ScrubInterval      time.Duration
-
-	SplitBytes        int64 // -1: never by size
-	SplitLoadRequests int   // a second; 0: never by requests
-	SplitLoadBytes    int64 // a second; -1: never by their bytes
-
-	Balance    bool
-	DownAfter  time.Duration
-	MergeBytes int64 // 0: a tenth of the split size; -1: none merge
-	MergeAge   time.Duration
+	Balance   bool
+	DownAfter time.Duration
+	MergeAge  time.Duration
 
 	UpgradeSettle time.Duration
 }
@@ -118,7 +99,12 @@ type Setting struct {
 	Doc   string
 	Value Value
 	From  Source
-	Why   string // of a value that is not the one in the documentation, though nobody has set it
+	Why   string // why the default differs from the documented default, if it does
+
+	// Field names the field of node.Settings that receives the value, if any. A field named NoX receives the opposite.
+	Field string
+	// ZeroIsOff says that 0 turns the setting off. Field then receives -1, because 0 selects the default in node.Settings.
+	ZeroIsOff bool
 }
 
 // Env is the environment variable of a setting: SHARDD_DATA_DIR for data-dir.
@@ -126,198 +112,233 @@ func (s *Setting) Env() string {
 	return "SHARDD_" + strings.ToUpper(strings.ReplaceAll(s.Name, "-", "_"))
 }
 
-// Table binds every setting to its field of c and gives each its default. The order is that of the documentation.
+// Table returns all settings with their defaults, in the order of the documentation. A row stores its value in a field of c,
+// or in the row itself if it is given nil.
 func Table(c *Config) []*Setting {
 	list := []*Setting{
-		{Name: "data-dir", Value: stringVar(&c.DataDir, ""), Doc: "Directory of the store. Made if absent; used by one " +
-			"process at a time. Required."},
-		{Name: "listen", Value: addrVar(&c.Listen, "127.0.0.1:7400"), Doc: "Address on which clients and other nodes " +
-			"are served. Port 0 takes a free one."},
-		{Name: "advertise", Value: addrVar(&c.Advertise, ""), Doc: "Address that clients and other nodes are told, if " +
-			"they cannot use the one of --listen (a wildcard, a NAT)."},
-		{Name: "http", Value: addrVar(&c.HTTP, ""), Doc: "Address of the web console, /metrics, /livez and /readyz. Empty: no HTTP."},
-		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who gets the web console. auto: callers " +
-			"with a certificate or a token, and others only from this machine; open: without TLS, everybody who reaches the HTTP " +
-			"address, as an admin; off: nobody."},
-		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name under which browsers reach an open console, " +
-			"if it is not that of --http or --advertise."},
-		{Name: "join", Value: listVar(&c.Join), Doc: "Addresses of nodes of the cluster to join, separated by commas. " +
-			"Needed once: a node that has joined remembers its peers."},
-		{Name: "name", Value: nameVar(&c.Name), Doc: "What people call the node, such as db-1. `shardctl` shows it beside the id " +
-			"and takes it in place of the id. Up to 63 letters, digits, dots, hyphens and underscores, and no id such as n3."},
-		{Name: "labels", Value: mapVar(&c.Labels), Doc: "What tells nodes apart, as key=value separated by commas, " +
-			"such as zone=a,rack=3."},
-		{Name: "pprof", Value: boolVar(&c.PProf, false), Doc: "Serve Go's profiles under /debug/pprof of the HTTP address."},
-		{Name: "tls-cert", Value: fileVar(&c.TLSCert), Doc: "File of the node's certificate, which says which node of which " +
-			"cluster it is; `shardctl certs node` makes it. It is used for everything that the node serves and asks of others. A " +
-			"renewed file is taken without a restart, and so are those of the next two settings."},
-		{Name: "tls-key", Value: fileVar(&c.TLSKey), Doc: "File of the certificate's private key."},
-		{Name: "tls-ca", Value: fileVar(&c.TLSCA), Doc: "File of the CAs whose certificates are trusted."},
-		{Name: "tls-mode", Value: enumVar(&c.TLSMode, "auto", "auto", "off", "accept", "require"), Doc: "What the node does about others " +
-			"without TLS. require: nothing for them. accept: it serves them as well, and dials other nodes by TLS where they speak " +
-			"it; this is for the time in which a cluster moves from plain to TLS, node by node. off: no TLS. auto: require with " +
-			"tls-cert, tls-key and tls-ca, off without."},
-		{Name: "stop-timeout", Value: durationVar(&c.StopTimeout, 10*time.Second), Doc: "Longest time that a graceful " +
-			"stop (SIGTERM, Ctrl-C) takes to hand leaderships over and drain. A second signal, a second or more later, ends at once."},
+		{Name: "data-dir", Value: stringVar(&c.DataDir, ""), Doc: "Directory that holds the node's data. It is created if it does " +
+			"not exist, and only one process can use it at a time. Required."},
+		{Name: "listen", Value: addrVar(&c.Listen, defaults.Listen), Doc: "Address on which the node serves clients and other " +
+			"nodes. Port 0 selects a free port."},
+		{Name: "advertise", Value: addrVar(&c.Advertise, ""), Doc: "Address that clients and other nodes use to reach this node. " +
+			"Set it if --listen is a wildcard address or is behind NAT."},
+		{Name: "http", Value: addrVar(&c.HTTP, ""), Doc: "Address of the web console, /metrics, /livez and /readyz. If empty, the " +
+			"node serves no HTTP."},
+		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console. auto: " +
+			"callers with a certificate or a token, and any caller on this machine. open: without TLS, everyone who can reach the " +
+			"HTTP address, with admin rights. off: no one."},
+		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that browsers use to reach an open console, " +
+			"if it differs from the host in --http and --advertise."},
+		{Name: "join", Value: listVar(&c.Join), Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed " +
+			"only for the first start, because a member remembers its peers."},
+		{Name: "name", Value: nameVar(&c.Name), Doc: "Name of the node, such as db-1. `shardctl` shows the name next to the node " +
+			"id and accepts it in place of the id. A name has up to 63 letters, digits, dots, hyphens and underscores, and must " +
+			"not look like an id such as n3."},
+		{Name: "labels", Value: mapVar(&c.Labels), Doc: "Comma-separated key=value labels that describe the node for replica " +
+			"placement, such as zone=a,rack=3."},
+		{Name: "pprof", Value: boolVar(&c.PProf, false), Doc: "Serve Go profiles at /debug/pprof on the HTTP address."},
+		{Name: "tls-cert", Value: fileVar(&c.TLSCert), Doc: "File with the node's certificate, which names the node and its " +
+			"cluster; `shardctl certs node` creates it. The node uses it for incoming and outgoing connections. The node reloads " +
+			"tls-cert, tls-key and tls-ca without a restart when the files change."},
+		{Name: "tls-key", Value: fileVar(&c.TLSKey), Doc: "File with the private key of the node's certificate."},
+		{Name: "tls-ca", Value: fileVar(&c.TLSCA), Doc: "File with the certificates of the trusted CAs."},
+		{Name: "tls-mode", Value: enumVar(&c.TLSMode, "auto", "auto", "off", "accept", "require"), Doc: "How the node treats " +
+			"peers and clients without TLS. require: reject them. accept: serve them too, and use TLS with the nodes that support " +
+			"it; use this mode while you move a cluster to TLS node by node. off: do not use TLS. auto: require if tls-cert, " +
+			"tls-key and tls-ca are set, and off otherwise."},
+		{Name: "stop-timeout", Value: durationVar(&c.StopTimeout, defaults.StopTimeout), Doc: "Maximum time that a graceful stop " +
+			"(SIGTERM, Ctrl-C) may take to transfer leaderships and finish requests. A second signal, at least one second after " +
+			"the first, stops the node immediately."},
 
-		{Name: "log-format", Value: enumVar(&c.LogFormat, "text", "text", "json"), Doc: "text or json. Text is " +
-			"coloured on a terminal."},
-		{Name: "log-level", Value: enumVar(&c.LogLevel, "info", "debug", "info", "warn", "error"), Doc: "Lowest level " +
-			"that is logged: debug, info, warn or error."},
+		{Name: "log-format", Value: enumVar(&c.LogFormat, "text", "text", "json"), Doc: "Format of the process log: text or json. " +
+			"Text is coloured on a terminal."},
+		{Name: "log-level", Value: enumVar(&c.LogLevel, "info", "debug", "info", "warn", "error"), Doc: "Lowest level that is " +
+			"written to the process log: debug, info, warn or error."},
 
-		{Name: "audit-log", Value: stringVar(&c.AuditLog, "auto"), Doc: "File that records who has changed the cluster, and who was " +
-			"denied what, one JSON object per line. auto: audit.log in the data directory. stderr: beside the node's log. off: none."},
-		{Name: "audit-size", Value: bytesVar(&c.AuditBytes, 100<<20), Doc: "Most bytes that the audit log takes. It has ten parts; the " +
-			"oldest makes room for the next."},
-		{Name: "audit-keys", Value: enumVar(&c.AuditKeys, "hash", "hash", "plain"), Doc: "How the audit log shows keys: hash or plain."},
+		{Name: "audit-log", Value: stringVar(&c.AuditLog, "auto"), Doc: "File that records changes to the cluster and denied " +
+			"requests, as one JSON object per line. auto: audit.log in the data directory. stderr: standard error, together with " +
+			"the process log. off: no audit log."},
+		{Name: "audit-size", Value: bytesVar(&c.AuditBytes, defaults.AuditBytes), Doc: "Maximum size of the audit log. The audit " +
+			"log is rotated over ten files, and the oldest file is deleted first."},
+		{Name: "audit-keys", Value: enumVar(&c.AuditKeys, "hash", "hash", "plain"), Doc: "Whether the audit log shows keys as " +
+			"hashes (hash) or as they are (plain)."},
 
-		{Name: "trace-endpoint", Value: otlpVar(&c.TraceEndpoint), Doc: "URL of the OTLP receiver that gets OpenTelemetry spans " +
-			"of sampled requests: http://HOST:PORT, or https://HOST:PORT for TLS. Empty: tracing is off."},
-		{Name: "trace-protocol", Value: enumVar(&c.TraceProtocol, "grpc", "grpc", "http"), Doc: "What the OTLP receiver speaks: " +
-			"grpc (usually on port 4317) or http (4318)."},
-		{Name: "trace-sample-ratio", Value: floatVar(&c.TraceSampleRatio, 0.001, 0, 1), Doc: "Fraction of the requests without a " +
-			"trace context for which the node starts a trace. 0: it traces only the requests that callers have sampled."},
-		{Name: "trace-rate-limit", Value: intVar(&c.TraceRateLimit, 500, 1, 1_000_000), Doc: "Most requests per second that the node " +
-			"traces, whoever has sampled them. The others are served without spans."},
+		{Name: "trace-endpoint", Value: otlpVar(&c.TraceEndpoint), Doc: "URL of the OTLP receiver for the OpenTelemetry spans of " +
+			"sampled requests: http://HOST:PORT, or https://HOST:PORT for TLS. If empty, tracing is off."},
+		{Name: "trace-protocol", Value: enumVar(&c.TraceProtocol, "grpc", "grpc", "http"), Doc: "Protocol of the OTLP receiver: " +
+			"grpc (usually on port 4317) or http (usually on port 4318)."},
+		{Name: "trace-sample-ratio", Value: floatVar(&c.TraceSampleRatio, 0.001, 0, 1), Doc: "Fraction of requests that the node " +
+			"traces when the caller sends no trace context. With 0, the node traces only the requests that callers have sampled."},
+		{Name: "trace-rate-limit", Value: intVar(&c.TraceRateLimit, defaults.TraceRateLimit, 1, 1_000_000),
+			Doc: "Maximum number of requests that the node traces per second, including requests that callers have sampled. " +
+				"Further requests are served without tracing."},
 
-		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Doc: "Memory at which the collector works harder " +
-			"instead of letting the heap grow. 0: half of what the machine, or its cgroup, has, three quarters below 2GiB; -1: no limit."},
-		{Name: "gc-percent", Value: intVar(&c.GCPercent, 400, 10, 10000), Doc: "Highest GOGC. On a small heap, higher saves " +
-			"CPU: at Go's own 100 the collector takes a fifth of it. GOGC in the environment wins over the defaults of this and " +
-			"of gc-slack."},
-		{Name: "gc-slack", Value: bytesVar(&c.GCSlack, 48<<20), Doc: "Garbage that may pile up between two collections of a " +
-			"large heap: GOGC is lowered so far that no more does. Caches and memtables count as live, so that a percentage of " +
-			"them is far more than the collector needs. Higher costs memory and makes collections rarer. 0: gc-percent as it " +
-			"is. The default is at most an eighth of the memory; from 2GiB of memory on it grows with the number of replicas."},
-		{Name: "huge-pages", Value: boolVar(&c.HugePages, true), Doc: "Ask Linux for transparent huge pages while the node is " +
-			"busy, where the system leaves that to programs (madvise). It saves processor time, and costs about a tenth more " +
-			"memory. Not with less than 2GiB of memory, nor with gc-slack 0 or GOGC."},
+		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Doc: "Soft memory limit: near it, the Go GC runs more often " +
+			"instead of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if that is " +
+			"less than 2GiB. -1 means no limit."},
+		{Name: "gc-percent", Value: intVar(&c.GCPercent, defaults.GCPercent, 10, 10000), Doc: "Upper limit for GOGC. With a small " +
+			"heap, a higher value saves CPU time: at Go's default of 100, the GC uses a fifth of the CPU time. GOGC in the " +
+			"environment overrides the defaults of gc-percent and gc-slack."},
+		{Name: "gc-slack", Value: bytesVar(&c.GCSlack, 48<<20), Doc: "Maximum amount of garbage between two GC cycles; the node " +
+			"lowers GOGC to stay within it. This matters because caches and memtables count as live heap, so a percentage of the " +
+			"heap is far more than the GC needs. A higher value uses more memory and makes GC cycles rarer. With 0, only " +
+			"gc-percent applies. The default is at most an eighth of the memory, and with 2GiB or more it grows with the number " +
+			"of replicas."},
+		{Name: "huge-pages", Value: boolVar(&c.HugePages, true), Doc: "Request transparent huge pages while the node is busy, if " +
+			"Linux is set to grant them on request (madvise). This saves CPU time and uses about a tenth more memory. It has no " +
+			"effect with less than 2GiB of memory, with gc-slack 0, or if GOGC is set."},
 
-		{Name: "tick", Value: durationVar(&c.Tick, 100*time.Millisecond), Doc: "Raft's unit of time. The same on all nodes."},
-		{Name: "heartbeat-ticks", Value: intVar(&c.HeartbeatTicks, 2, 1, 100), Doc: "Ticks between heartbeats of a " +
-			"leader. The same on all nodes."},
-		{Name: "election-ticks", Value: intVar(&c.ElectionTicks, 10, 3, 1000), Doc: "Ticks without a heartbeat after which " +
-			"a follower campaigns; it waits one to two times that. The same on all nodes."},
-		{Name: "leases", Value: boolVar(&c.Leases, true), Doc: "Let leaders answer linearizable reads without asking the " +
-			"others, and idle shards sleep. A node without leases neither asks for support nor gives any: leaders elsewhere " +
-			"then need the other nodes' for theirs. The same on all nodes."},
-		{Name: "sleep", Value: boolVar(&c.Sleep, true), Doc: "Let idle shards sleep: they send nothing and cost no time. " +
-			"Off: they stay awake, and their leaders send a heartbeat every 40 ticks. Without leases no shard sleeps."},
-		{Name: "lease-support", Value: durationVar(&c.LeaseSupport, 800*time.Millisecond), Doc: "For how long a node promises " +
-			"another one not to elect new leaders in place of those there; renewed three times as often. Shorter: shards of " +
-			"a dead node move on sooner, and a pause of a live one costs it its leases sooner. A started node stays out of " +
-			"elections for as long as it promised before. The same on all nodes; where it differs, the lower one of two " +
-			"nodes holds between them."},
-		{Name: "clock-margin", Value: floatVar(&c.ClockMargin, 0.05, 0.001, 0.5), Doc: "Largest relative error between the " +
-			"rates of two nodes' clocks; a leader takes that much off the support it counts on. Reads may be stale if clocks are " +
-			"worse: quartz and virtual machines stay within 0.001. The same on all nodes; where it differs, the greater one of " +
-			"two nodes holds between them."},
+		{Name: "tick", Value: durationVar(&c.Tick, defaults.Tick), Field: "Tick", Doc: "Length of a Raft tick, the unit of " +
+			"heartbeat-ticks and election-ticks. Use the same value on all nodes."},
+		{Name: "heartbeat-ticks", Value: intVar(&c.HeartbeatTicks, defaults.HeartbeatTicks, 1, 100), Field: "HeartbeatTick",
+			Doc: "Number of ticks between a leader's heartbeats. Use the same value on all nodes."},
+		{Name: "election-ticks", Value: intVar(&c.ElectionTicks, defaults.ElectionTicks, 3, 1000), Field: "ElectionTick",
+			Doc: "Election timeout in ticks. A follower that gets no heartbeat starts an election after one to two times this " +
+				"timeout. Use the same value on all nodes."},
+		{Name: "leases", Value: boolVar(&c.Leases, true), Field: "NoLeases", Doc: "Use leader leases, so that leaders serve " +
+			"linearizable reads without contacting a quorum and idle shards can sleep. A node without leases neither requests nor " +
+			"grants lease support, so leaders elsewhere depend on the remaining nodes for their leases. Use the same value on all " +
+			"nodes."},
+		{Name: "sleep", Value: boolVar(nil, true), Field: "NoSleep", Doc: "Let idle shards sleep, so that they send no messages " +
+			"and use no CPU time. If false, the leader of an idle shard sends a heartbeat every 40 ticks. Shards sleep only if " +
+			"leases is true."},
+		{Name: "lease-support", Value: durationVar(&c.LeaseSupport, defaults.LeaseSupportTicks*defaults.Tick), Field: "LeaseSupport",
+			Doc: "Time for which a node promises not to elect replacements for the leaders on another node. The promise is " +
+				"renewed three times per period. A shorter time gives faster failover, but a node that pauses briefly loses its " +
+				"leases sooner. After a restart, a node stays out of elections for the time that it had promised. Use the same " +
+				"value on all nodes. If two nodes differ, the lower value applies between them."},
+		{Name: "clock-margin", Value: floatVar(&c.ClockMargin, defaults.ClockMargin, 0.001, 0.5), Field: "ClockMargin",
+			Doc: "Largest relative difference between the clock rates of two nodes. A leader shortens its lease by this fraction. " +
+				"Reads may be stale if clocks drift more than this; quartz clocks and virtual machines stay within 0.001. Use the " +
+				"same value on all nodes. If two nodes differ, the higher value applies between them."},
 
-		{Name: "workers", Value: intVar(&c.Workers, 0, 0, 1024), Doc: "Workers that drive the Raft groups. 0: by the " +
-			"number of CPUs."},
-		{Name: "apply-workers", Value: intVar(&c.ApplyWorkers, 0, 0, 1024), Doc: "Workers that apply committed entries. " +
-			"0: by the number of CPUs."},
-		{Name: "overlap-syncs", Value: boolVar(&c.OverlapSyncs, true), Doc: "Commit, apply and answer writes that are durable " +
-			"while the log syncs later ones. Off, a shard does nothing until its sync is done, and writes take longer under load. " +
-			"Writes are equally durable either way, and the nodes of a cluster may differ."},
+		{Name: "workers", Value: intVar(nil, 0, 0, 1024), Field: "Workers", Doc: "Number of workers that drive the Raft groups. " +
+			"With 0, the number depends on the number of CPUs."},
+		{Name: "apply-workers", Value: intVar(nil, 0, 0, 1024), Field: "ApplyWorkers", Doc: "Number of workers that apply " +
+			"committed Raft entries. With 0, the number depends on the number of CPUs."},
+		{Name: "overlap-syncs", Value: boolVar(nil, true), Field: "NoOverlap", Doc: "Commit, apply and acknowledge durable writes " +
+			"while later writes are still being synced to disk. If false, a shard waits for each sync, so writes take longer " +
+			"under load. Durability is the same either way, and nodes may use different values."},
 
-		{Name: "cache", Value: bytesVar(&c.CacheBytes, 256<<20), Doc: "Block cache of the storage engine. Larger saves " +
-			"reads once the data no longer fits. With less than 2GiB of memory the default is an eighth of it."},
-		{Name: "memtable", Value: bytesVar(&c.MemTableBytes, 32<<20), Doc: "Size at which a memtable is flushed; up to " +
-			"four may exist. Larger means fewer flushes and a longer start after a crash. The write-ahead log takes about seven " +
-			"times as much disk. With less than 1GiB of memory the default " +
-			"is a 32nd of it."},
-		{Name: "compression", Value: enumVar(&c.Compression, "fast", "fast", "balanced"), Doc: "How data is compressed on " +
-			"disk. fast: MinLZ, or Snappy where that is faster. balanced: Zstd for what stays, which takes less space and a " +
-			"tenth more of the processor when writing. What is there already stays as it is until it is compacted."},
-		{Name: "entry-cache", Value: bytesVar(&c.EntryCacheBytes, 32<<20), Doc: "Recent log entries of all shards kept " +
-			"in memory, so that followers are fed without reading the disk. With less than 512MiB of memory the default is a " +
-			"16th of it."},
-		{Name: "admission", Value: boolVar(&c.Admission, true), Doc: "Slow writes down to the rate that compactions keep up " +
-			"with, once they are behind on this node or on that of a follower. Off: bursts are taken at full speed for longer, " +
-			"and reads get slower as L0 grows. The same on all nodes."},
-		{Name: "row-cache", Value: bytesVar(&c.RowCacheBytes, 64<<20), Doc: "Single rows that are read again and again " +
-			"kept in memory, beside the block cache: reading one of them costs a copy. -1: none. With less than 2GiB of memory " +
-			"the default is a 32nd of it."},
+		{Name: "cache", Value: bytesVar(&c.CacheBytes, defaults.CacheBytes), Field: "CacheBytes", Doc: "Size of the storage " +
+			"engine's block cache. A larger cache saves disk reads when the data does not fit in it. With less than 2GiB of " +
+			"memory, the default is 1/8 of the memory."},
+		{Name: "memtable", Value: bytesVar(&c.MemTableBytes, defaults.MemTableBytes), Field: "MemTableBytes",
+			Doc: "Size at which a memtable is flushed; up to four memtables may exist. A larger size means fewer flushes, but a " +
+				"slower start after a crash. The write-ahead log uses about seven times this size on disk. With less than 1GiB of " +
+				"memory, the default is 1/32 of the memory."},
+		{Name: "compression", Value: enumVar(nil, "fast", "fast", "balanced"), Field: "Compression",
+			Doc: "Compression of data on disk. fast: MinLZ, or Snappy where that is faster. balanced: Zstd for long-lived data, " +
+				"which saves space and makes writes use about a tenth more CPU time. Existing data changes its compression only " +
+				"when it is compacted."},
+		{Name: "entry-cache", Value: bytesVar(&c.EntryCacheBytes, defaults.EntryCacheBytes), Field: "EntryCacheBytes",
+			Doc: "Size of the cache of recent Raft log entries of all shards, which lets leaders replicate without reading the " +
+				"disk. With less than 512MiB of memory, the default is 1/16 of the memory."},
+		{Name: "admission", Value: boolVar(nil, true), Field: "NoAdmission", Doc: "Apply backpressure: when compactions fall " +
+			"behind on a leader's or a follower's node, slow writes to the rate that compactions can sustain. If false, bursts " +
+			"run at full speed for longer, and reads slow down as the engine's level 0 grows. Use the same value on all nodes."},
+		{Name: "row-cache", Value: bytesVar(&c.RowCacheBytes, defaults.RowCacheBytes), Field: "RowCacheBytes",
+			Doc: "Size of the cache of frequently read rows, in addition to the block cache. -1 disables the row cache. With less " +
+				"than 2GiB of memory, the default is 1/32 of the memory."},
 
-		{Name: "snapshot-send-limit", Value: bytesVar(&c.SnapshotSendBytes, 32<<20), Doc: "Bytes per second that all " +
-			"snapshots sent by the node may take together. `shardctl` changes it while the node runs."},
-		{Name: "snapshot-receive-limit", Value: bytesVar(&c.SnapshotReceiveBytes, 32<<20), Doc: "Bytes per second that " +
-			"all snapshots received by the node may take together. `shardctl` changes it while the node runs."},
-		{Name: "snapshot-staging", Value: bytesVar(&c.StagingBytes, 64<<30), Doc: "Most bytes of received snapshots that " +
-			"wait on disk to be installed; it bounds the size of a shard that can be moved to the node."},
+		{Name: "snapshot-send-limit", Value: bytesVar(nil, defaults.SnapshotRate), Field: "SnapshotSendBytes",
+			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. `shardctl` can change the limit " +
+				"while the node runs."},
+		{Name: "snapshot-receive-limit", Value: bytesVar(nil, defaults.SnapshotRate), Field: "SnapshotReceiveBytes",
+			Doc: "Maximum total rate at which the node receives Raft snapshots, in bytes per second. `shardctl` can change the " +
+				"limit while the node runs."},
+		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes",
+			Doc: "Maximum disk space for received Raft snapshots that are waiting to be installed. A larger shard cannot be moved " +
+				"to the node."},
 
-		{Name: "watch-history", Value: bytesVar(&c.WatchHistory, 0), Doc: "Most memory for the recent changes of watched ranges. A " +
-			"watcher that falls further behind has to begin anew. 0: 1/32 of the memory, 8 to 128 MiB."},
-		{Name: "max-views", Value: intVar(&c.MaxViews, 64, 1, 4096), Doc: "Most views (snapshots that clients read) of which the " +
-			"node has a copy. More are refused; `shardctl views list` shows them."},
-		{Name: "view-disk-limit", Value: bytesVar(&c.ViewDiskBytes, 0), Doc: "Most bytes of obsolete files that open views may keep " +
-			"on disk. Beyond that the node drops its copies of the oldest. 0: a quarter of the disk."},
+		{Name: "watch-history", Value: bytesVar(nil, 0), Field: "WatchHistoryBytes", Doc: "Maximum memory for the change log of " +
+			"watched ranges. A watcher that falls further behind than the change log reaches must start again. 0 means 1/32 of " +
+			"the memory, but between 8 and 128 MiB."},
+		{Name: "max-views", Value: intVar(nil, defaults.MaxViews, 1, 4096), Field: "MaxViews", Doc: "Maximum number of views that " +
+			"the node keeps open. A view is the pinned state behind a read snapshot or a backup. The node rejects further views; " +
+			"`shardctl views list` shows the open views."},
+		{Name: "view-disk-limit", Value: bytesVar(nil, 0), Field: "ViewDiskBytes", Doc: "Maximum disk space for obsolete files " +
+			"that open views keep from being deleted. Above the limit, the node drops its copies of the oldest views. 0 means a " +
+			"quarter of the disk."},
 
-		{Name: "backup-dir", Value: stringVar(&c.BackupDir, ""), Doc: "Folder in which backups may be written and read. All nodes " +
-			"must see the same files there, as on a network file system. Empty: no backups in folders."},
-		{Name: "backup-s3-endpoint", Value: stringVar(&c.BackupS3Endpoint, ""), Doc: "S3 service for backups at s3:// URLs, as " +
-			"https://HOST[:PORT]. Empty: no backups in S3."},
-		{Name: "backup-s3-region", Value: stringVar(&c.BackupS3Region, ""), Doc: "Region of the buckets. Empty: the service is asked."},
-		{Name: "backup-s3-credentials-file", Value: fileVar(&c.BackupS3CredentialsFile), Doc: "AWS credentials file with the " +
-			"keys for S3; changes need no restart. Empty: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."},
-		{Name: "backup-s3-ca", Value: fileVar(&c.BackupS3CA), Doc: "PEM file with the CA of the S3 service, which is trusted " +
-			"beside those of the machine. Empty: AWS_CA_BUNDLE."},
-		{Name: "backup-s3-addressing", Value: enumVar(&c.BackupS3Addressing, "auto", "auto", "path", "virtual"), Doc: "Where a request " +
-			"names the bucket. path: HOST/BUCKET. virtual: BUCKET.HOST. auto: virtual at Amazon, Google and Alibaba, and path elsewhere."},
-		{Name: "backup-s3-auth", Value: enumVar(&c.BackupS3Auth, "keys", "keys", "web-identity", "instance-role"), Doc: "Source of the " +
-			"keys for S3. keys: the file or the environment. web-identity: the token in AWS_WEB_IDENTITY_TOKEN_FILE, for the role " +
-			"AWS_ROLE_ARN. instance-role: the metadata service of the machine or container."},
-		{Name: "backup-s3-auth-endpoint", Value: stringVar(&c.BackupS3AuthEndpoint, ""), Doc: "URL of the token service or the metadata " +
-			"service for backup-s3-auth. Empty: the provider's usual one."},
+		{Name: "backup-dir", Value: stringVar(nil, ""), Field: "Backup.Dir", Doc: "Directory in which the node may write and read " +
+			"backups. All nodes must see the same files there, for example on a network file system. If empty, backups to " +
+			"directories are disabled."},
+		{Name: "backup-s3-endpoint", Value: stringVar(&c.BackupS3Endpoint, ""), Field: "Backup.S3Endpoint",
+			Doc: "URL of the S3 service for backups at s3:// locations, as https://HOST[:PORT]. If empty, backups to S3 are " +
+				"disabled."},
+		{Name: "backup-s3-region", Value: stringVar(nil, ""), Field: "Backup.S3Region", Doc: "Region of the S3 buckets. If empty, " +
+			"the node asks the S3 service for the region."},
+		{Name: "backup-s3-credentials-file", Value: fileVar(nil), Field: "Backup.S3CredentialsFile",
+			Doc: "AWS credentials file with the access keys for S3. Changes to the file need no restart. If empty, the node uses " +
+				"AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN."},
+		{Name: "backup-s3-ca", Value: fileVar(nil), Field: "Backup.S3CAFile", Doc: "PEM file with the CA of the S3 service, which " +
+			"is trusted in addition to the system's CAs. If empty, the node uses AWS_CA_BUNDLE."},
+		{Name: "backup-s3-addressing", Value: enumVar(nil, "auto", "auto", "path", "virtual"), Field: "Backup.S3Addressing",
+			Doc: "How S3 requests name the bucket. path: HOST/BUCKET. virtual: BUCKET.HOST. auto: virtual for Amazon, Google and " +
+				"Alibaba, and path for other services."},
+		{Name: "backup-s3-auth", Value: enumVar(nil, "keys", "keys", "web-identity", "instance-role"), Field: "Backup.S3Auth",
+			Doc: "Source of the S3 credentials. keys: the credentials file or the environment. web-identity: the token in " +
+				"AWS_WEB_IDENTITY_TOKEN_FILE, for the role AWS_ROLE_ARN. instance-role: the metadata service of the machine or " +
+				"container."},
+		{Name: "backup-s3-auth-endpoint", Value: stringVar(nil, ""), Field: "Backup.S3AuthEndpoint",
+			Doc: "URL of the token service or metadata service for backup-s3-auth. If empty, the node uses the provider's " +
+				"standard URL."},
 
-		{Name: "log-factor", Value: intVar(&c.LogFactor, 4, 1, 1000), Doc: "A follower is fed from the Raft log while the " +
-			"log is at most this many times the size of the shard; beyond that a snapshot is cheaper."},
-		{Name: "log-floor", Value: bytesVar(&c.LogFloorBytes, 1<<20), Doc: "Raft log that every shard may keep for its " +
-			"followers, however small it is."},
-		{Name: "log-shard-cap", Value: bytesVar(&c.LogShardCapBytes, 64<<20), Doc: "Most Raft log that one shard keeps for " +
-			"a follower, however large it is. The log behind a snapshot may be longer while its follower is catching up."},
-		{Name: "log-store-cap", Value: bytesVar(&c.LogStoreCapBytes, 1<<30), Doc: "Most Raft log of all shards together; " +
-			"past it the largest logs are cut first, except what a follower needs to catch up after a snapshot."},
-		{Name: "log-spare", Value: bytesVar(&c.LogSpareBytes, 16<<20), Doc: "Raft log of all shards that are written to " +
-			"together that is kept though no follower is known to lack it: what a node that takes over a leadership can feed to one " +
-			"that stopped with the old leader. More costs compactions: what outlives three memtables of writes goes into the tables."},
+		{Name: "log-factor", Value: intVar(nil, defaults.LogFactor, 1, 1000), Field: "LogFactor", Doc: "A leader keeps Raft log " +
+			"for a lagging follower up to this multiple of the shard's size. A follower that is further behind gets a Raft " +
+			"snapshot, which is cheaper."},
+		{Name: "log-floor", Value: bytesVar(nil, defaults.LogFloorBytes), Field: "LogFloorBytes", Doc: "Amount of Raft log that a " +
+			"shard may keep for its followers, however small the shard is."},
+		{Name: "log-shard-cap", Value: bytesVar(nil, defaults.LogShardCapBytes), Field: "LogShardCapBytes",
+			Doc: "Maximum amount of Raft log that one shard keeps for a follower, however large the shard is. The limit may be " +
+				"exceeded while a follower catches up after a Raft snapshot."},
+		{Name: "log-store-cap", Value: bytesVar(nil, defaults.LogStoreCapBytes), Field: "LogStoreCapBytes",
+			Doc: "Maximum total size of the node's Raft logs. Above it, the largest Raft logs are truncated first, except for " +
+				"entries that a follower needs to catch up after a Raft snapshot."},
+		{Name: "log-spare", Value: bytesVar(nil, defaults.LogSpareBytes), Field: "LogSpareBytes", Doc: "Extra Raft log to keep, " +
+			"summed over active shards, so that a new leader can catch a follower up without a Raft snapshot. A larger value " +
+			"causes more compactions, because entries that outlive three memtables of writes are written to tables."},
 
-		{Name: "disk-low", Value: bytesVar(&c.LowSpaceBytes, 0), Doc: "Free disk space below which leaders on the node " +
-			"refuse writes that add bytes, and no replica is moved to it. 0: 3% of the disk, within 512MiB and 8GiB."},
-		{Name: "disk-critical", Value: bytesVar(&c.CriticalSpaceBytes, 0), Doc: "Free disk space below which followers on " +
-			"the node refuse appends too. 0: a quarter of disk-low."},
-		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Doc: "Size of a file that is given up at a start on a " +
-			"full disk, so that recovery has room. 0: it grows with the write-ahead log to what a replay needs, from 1% of the " +
-			"disk or 256MiB, whichever is less; -1: none."},
-		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, 24*time.Hour), Doc: "Time in which the node reads all its " +
-			"tables and files of values once, to find damage while other replicas are still good. The first scrub begins a minute " +
-			"after the start. 0: never."},
+		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
+			"reject writes that add data, and no replicas are moved to the node. 0 means 3% of the disk, but between 512MiB and " +
+			"8GiB."},
+		{Name: "disk-critical", Value: bytesVar(nil, 0), Field: "CriticalSpaceBytes", Doc: "Free disk space below which followers " +
+			"on the node also reject new Raft entries. 0 means a quarter of disk-low."},
+		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Field: "ReserveBytes", Doc: "Size of a placeholder file that " +
+			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file starts at 1% of the " +
+			"disk or 256MiB, whichever is less, and grows to the space needed to replay the write-ahead log. -1 disables the file."},
+		{Name: "scrub-interval", Value: durationVar(&c.ScrubInterval, defaults.ScrubInterval), Field: "ScrubInterval", ZeroIsOff: true,
+			Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +
+				"intact. The first scrub begins one minute after the node starts. 0 disables scrubbing."},
 
-		{Name: "split-size", Value: bytesVar(&c.SplitBytes, 256<<20), Doc: "Size on disk at which a shard is split. At " +
-			"twice that its leader refuses writes that add bytes until it is. Smaller shards move and recover sooner, and " +
-			"there are more of them to keep. -1: none is. `shardctl balance limits` and the rules change it for the cluster."},
-		{Name: "split-load-requests", Value: intVar(&c.SplitLoadRequests, 2500, 0, 1<<30), Doc: "Reads and writes per " +
-			"second at which a shard is split by its load, unless one key has most of it. The default is between a tenth and " +
-			"a quarter of a core. 0: none is."},
-		{Name: "split-load-bytes", Value: bytesVar(&c.SplitLoadBytes, 32<<20), Doc: "Bytes read and written per second at " +
-			"which a shard is split by its load. The default is what snapshots may take, so that a shard can be moved " +
-			"faster than it is written. -1: none is."},
+		{Name: "split-size", Value: bytesVar(&c.SplitBytes, defaults.SplitBytes), Field: "SplitBytes",
+			Doc: "Size on disk at which a shard is split. At twice that size, the shard rejects writes that add data until the " +
+				"split is done. Smaller shards move and recover faster, but there are more shards to manage. -1 disables splits " +
+				"by size. `shardctl balance limits` and placement rules override this setting for the cluster."},
+		{Name: "split-load-requests", Value: intVar(nil, defaults.SplitLoadRequests, 0, 1<<30), Field: "SplitLoadRequests", ZeroIsOff: true,
+			Doc: "Number of reads and writes per second at which a shard is split, unless most requests go to a single key. The " +
+				"default corresponds to between a tenth and a quarter of a CPU core. 0 disables splits by request rate."},
+		{Name: "split-load-bytes", Value: bytesVar(&c.SplitLoadBytes, defaults.SplitLoadBytes), Field: "SplitLoadBytes",
+			Doc: "Bytes read and written per second at which a shard is split. The default equals the default rate limit of Raft " +
+				"snapshots, so that a shard can be moved faster than it is written. -1 disables splits by byte rate."},
 
-		{Name: "balance", Value: boolVar(&c.Balance, true), Doc: "Let the placement driver work when the node leads the " +
-			"meta shard: split, merge, repair and spread shards. `shardctl balance pause` does the same for the whole " +
-			"cluster while it runs. The same on all nodes."},
-		{Name: "down-after", Value: durationVar(&c.DownAfter, 5*time.Minute), Doc: "Silence of a node after which its " +
-			"replicas are made anew on others. Shorter heals sooner, and copies data for a node that only restarts. " +
-			"`shardctl balance limits` changes it for the cluster."},
-		{Name: "merge-size", Value: bytesVar(&c.MergeBytes, 0), Doc: "Size up to which cold neighbouring shards are " +
-			"merged, at most a quarter of the size at which they split. 0: a tenth of that; -1: none are."},
-		{Name: "merge-age", Value: durationVar(&c.MergeAge, 10*time.Minute), Doc: "How long after a split or a merge a " +
-			"shard is not merged, so that shards do not flap."},
+		{Name: "balance", Value: boolVar(&c.Balance, true), Field: "NoBalance", Doc: "Run the placement driver, which splits, " +
+			"merges, repairs and balances shards, while this node leads the meta shard. To pause the driver in a running cluster, " +
+			"use `shardctl balance pause`. Use the same value on all nodes."},
+		{Name: "down-after", Value: durationVar(&c.DownAfter, defaults.DownAfter), Field: "DownAfter",
+			Doc: "Time after which the replicas of an unresponsive node are rebuilt on other nodes. A shorter time restores " +
+				"redundancy sooner, but may copy data for a node that is only restarting. `shardctl balance limits` overrides " +
+				"this setting for the cluster."},
+		{Name: "merge-size", Value: bytesVar(nil, 0), Field: "MergeBytes", Doc: "Size up to which neighbouring shards with little " +
+			"load are merged; at most a quarter of the split size. 0 means a tenth of the split size, and -1 disables merges."},
+		{Name: "merge-age", Value: durationVar(&c.MergeAge, defaults.MergeAge), Field: "MergeAge", Doc: "Time after a split or " +
+			"merge during which a shard is not merged. It prevents repeated splitting and merging."},
 
-		{Name: "upgrade-settle", Value: durationVar(&c.UpgradeSettle, 10*time.Minute), Doc: "How long all nodes must have " +
-			"run a new release before the cluster uses what is new in it. From then on no node can go back to the release before. " +
-			"`shardctl upgrade` does it sooner, or keeps it from happening by itself. The same on all nodes."},
+		{Name: "upgrade-settle", Value: durationVar(&c.UpgradeSettle, defaults.UpgradeSettle), Field: "UpgradeSettle", ZeroIsOff: true,
+			Doc: "Time for which all nodes must run a new release before the cluster enables the release's new formats. After " +
+				"that, nodes cannot be downgraded. `shardctl upgrade` can finish the upgrade sooner, or stop it from finishing " +
+				"automatically. Use the same value on all nodes."},
 	}
 	for _, s := range list {
 		s.From = FromDefault
@@ -325,7 +346,29 @@ func Table(c *Config) []*Setting {
 	return list
 }
 
-// Validate checks what must hold between settings; the error names the setting and the remedy.
+// Fill copies each value of the table to the Field that its row names. settings points to a node.Settings.
+func Fill(settings any, table []*Setting) {
+	for _, s := range table {
+		if s.Field == "" {
+			continue
+		}
+		field, v := reflect.ValueOf(settings).Elem(), reflect.ValueOf(s.Value.get())
+		for name := range strings.SplitSeq(s.Field, ".") {
+			field = field.FieldByName(name)
+		}
+		switch {
+		case field.Kind() == reflect.Bool && strings.HasPrefix(s.Field, "No"):
+			v = reflect.ValueOf(!v.Bool())
+		case s.ZeroIsOff && v.IsZero():
+			v = reflect.ValueOf(-1)
+		case field.CanUint() && v.Int() < 0:
+			v = reflect.ValueOf(0)
+		}
+		field.Set(v.Convert(field.Type()))
+	}
+}
+
+// Validate checks the settings and their combinations. The error names the setting and the remedy.
 func (c *Config) Validate() error {
 	switch {
 	case c.DataDir == "":
@@ -333,25 +376,25 @@ func (c *Config) Validate() error {
 	case c.Listen == "":
 		return fmt.Errorf("listen is empty: give --listen HOST:PORT")
 	case c.GCSlack < 0:
-		return fmt.Errorf("gc-slack is %d: give bytes, or 0 to leave the collector to gc-percent", c.GCSlack)
+		return fmt.Errorf("gc-slack is %d: give bytes, or 0 to let gc-percent alone control the GC", c.GCSlack)
 	case c.Console == "open" && c.HTTP == "":
 		return fmt.Errorf("the console needs an HTTP address: give --http HOST:PORT")
 	case c.ConsoleHost != "" && c.Console != "open":
-		return fmt.Errorf("console-host is for an open console: give --console open, or leave it out")
+		return fmt.Errorf("console-host is for an open console: give --console open, or remove console-host")
 	case strings.ContainsAny(c.ConsoleHost, ":/, "):
 		return fmt.Errorf("console-host is %q: give one host name, without scheme or port", c.ConsoleHost)
 	case c.PProf && c.HTTP == "":
 		return fmt.Errorf("pprof needs an HTTP address: give --http HOST:PORT")
 	case (c.TLSCert == "") != (c.TLSKey == "") || (c.TLSCert == "") != (c.TLSCA == ""):
-		return fmt.Errorf("tls-cert, tls-key and tls-ca are needed together: `shardctl certs` makes the files")
+		return fmt.Errorf("tls-cert, tls-key and tls-ca are needed together: `shardctl certs` creates the files")
 	case c.TLSCert == "" && (c.TLSMode == "accept" || c.TLSMode == "require"):
-		return fmt.Errorf("tls-mode %s needs tls-cert, tls-key and tls-ca: `shardctl certs` makes the files", c.TLSMode)
+		return fmt.Errorf("tls-mode %s needs tls-cert, tls-key and tls-ca: `shardctl certs` creates the files", c.TLSMode)
 	case c.AuditLog == "":
 		return fmt.Errorf("audit-log is empty: give a path, stderr, off or auto")
 	case c.AuditBytes < 1<<20:
-		return fmt.Errorf("audit-size is %s: it must be at least 1MiB; `--audit-log off` records nothing", FormatBytes(c.AuditBytes))
+		return fmt.Errorf("audit-size is %s: it must be at least 1MiB; use `--audit-log off` to disable the audit log", FormatBytes(c.AuditBytes))
 	case c.HeartbeatTicks >= c.ElectionTicks:
-		return fmt.Errorf("heartbeat-ticks (%d) must be below election-ticks (%d), well below to survive a lost heartbeat",
+		return fmt.Errorf("heartbeat-ticks (%d) must be below election-ticks (%d); leave enough margin for a lost heartbeat",
 			c.HeartbeatTicks, c.ElectionTicks)
 	case c.Tick < time.Millisecond || c.Tick > time.Minute:
 		return fmt.Errorf("tick is %s: it must be between 1ms and 1m", c.Tick)
@@ -360,21 +403,21 @@ func (c *Config) Validate() error {
 	case c.StopTimeout <= 0:
 		return fmt.Errorf("stop-timeout is %s: it must be above 0", c.StopTimeout)
 	case c.DownAfter < 10*time.Second:
-		return fmt.Errorf("down-after is %s: it must be at least 10s, since nodes report each second", c.DownAfter)
+		return fmt.Errorf("down-after is %s: it must be at least 10s, because nodes report only once per second", c.DownAfter)
 	case c.SplitBytes < 1<<20 && c.SplitBytes != -1:
 		return fmt.Errorf("split-size is %s: it must be at least 1MiB, or -1 for no splits by size", FormatBytes(c.SplitBytes))
 	case c.SplitLoadBytes < 1 && c.SplitLoadBytes != -1:
 		return fmt.Errorf("split-load-bytes is %d: it must be above 0, or -1 for no splits by bytes", c.SplitLoadBytes)
 	case c.RowCacheBytes < 1<<20 && c.RowCacheBytes != -1:
-		return fmt.Errorf("row-cache is %s: it must be at least 1MiB, or -1 for none", FormatBytes(c.RowCacheBytes))
+		return fmt.Errorf("row-cache is %s: it must be at least 1MiB, or -1 to disable the row cache", FormatBytes(c.RowCacheBytes))
 	case c.ScrubInterval != 0 && c.ScrubInterval < time.Second:
 		return fmt.Errorf("scrub-interval is %s: give at least 1s, or 0 for no scrub", c.ScrubInterval)
 	case c.MergeAge < 0:
-		return fmt.Errorf("merge-age is %s: it may not be negative", c.MergeAge)
+		return fmt.Errorf("merge-age is %s: it must not be negative", c.MergeAge)
 	case c.UpgradeSettle < 0:
-		return fmt.Errorf("upgrade-settle is %s: it may not be negative", c.UpgradeSettle)
+		return fmt.Errorf("upgrade-settle is %s: it must not be negative", c.UpgradeSettle)
 	case c.MemoryLimit < -1:
-		return fmt.Errorf("memory-limit is %d: give bytes, 0 for half of the machine's memory, or -1 for none", c.MemoryLimit)
+		return fmt.Errorf("memory-limit is %d: give bytes, 0 for half of the machine's memory, or -1 for no limit", c.MemoryLimit)
 	}
 	for _, s := range []struct {
 		name  string

@@ -86,8 +86,8 @@ func TestBadSettingsAreRefusedByName(t *testing.T) {
 		{"pprof without http", "data-dir: d\npprof: true\n", "", "", "give --http HOST:PORT"},
 		{"slow heartbeats", "data-dir: d\nheartbeat-ticks: 20\n", "", "", "must be below election-ticks (10)"},
 		{"short lease", "data-dir: d\nlease-support: 10ms\n", "", "", "lease-support is 10ms: it must be between 100ms and 1m"},
-		{"no margin", "clock-margin: 0\n", "", "", "yaml:1: clock-margin: 0 is not within 0.001 and 0.5"},
-		{"not a fraction", "clock-margin: NaN\n", "", "", "clock-margin: NaN is not within"},
+		{"no margin", "clock-margin: 0\n", "", "", "yaml:1: clock-margin: 0 is not between 0.001 and 0.5"},
+		{"not a fraction", "clock-margin: NaN\n", "", "", "clock-margin: NaN is not between"},
 		{"missing file", "", "SHARDD_CONFIG=/does/not/exist.yaml", "", "/does/not/exist.yaml does not exist"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -129,7 +129,7 @@ func TestValuesAreReadAsPeopleWriteThem(t *testing.T) {
 
 func TestAllMistakesAreNamedAtOnce(t *testing.T) {
 	_, _, err := load(t, "tikc: 1s\ncache: lots\nlog-level: loud\n", []string{"SHARDD_WORKERS=many", "SHARDD_LABELS=zone=\xff"})
-	for _, want := range []string{":1: unknown setting \"tikc\"", ":2: cache: \"lots\"", ":3: log-level: \"loud\" is none of",
+	for _, want := range []string{":1: unknown setting \"tikc\"", ":2: cache: \"lots\"", ":3: log-level: \"loud\" is not one of",
 		"SHARDD_WORKERS: workers: \"many\"", `labels: "zone=\xff" is not UTF-8`} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v\ndoes not say %s", err, want)

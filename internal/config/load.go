@@ -31,7 +31,7 @@ func (e *BadSettingError) Error() string {
 	if e.Err != nil {
 		return fmt.Sprintf("%s: %s: %v", e.Where, e.Name, e.Err)
 	}
-	return fmt.Sprintf("%s: unknown setting %q; did you mean %q? (`shardd config dump` lists all)", e.Where, e.Name,
+	return fmt.Sprintf("%s: unknown setting %q; did you mean %q? (`shardd config dump` lists all settings)", e.Where, e.Name,
 		e.Nearest)
 }
 

@@ -41,18 +41,18 @@ func Markdown(w io.Writer) error {
 
 <!-- Written by "go test ./internal/config -update" from the table in internal/config; do not edit. -->
 
-Each setting has one name, used in three places. A later place wins over an earlier one:
+A setting has the same name in every source. Later sources override earlier ones:
 
 1. the default,
 2. the YAML file given by ` + "`--config FILE` or `SHARDD_CONFIG`" + `, as ` + "`name: value`" + `,
 3. the environment variable,
 4. the flag ` + "`--name`" + `.
 
-A name that is not in this table is refused, with the nearest one that is. ` + "`shardd config check`" + ` checks what
-would be used, ` + "`shardd config dump`" + ` prints it as a file with these comments and says where each value came
-from. Sizes take KiB, MiB and GiB; durations take ms, s and m.
+A name that is not in this table is rejected, and the error suggests the closest name. ` + "`shardd config check`" + ` validates
+the settings. ` + "`shardd config dump`" + ` prints them as a settings file, with their help texts and the source of each
+value. Sizes accept the units KiB, MiB and GiB. Durations accept ms, s, m and h.
 
-| setting | variable | value | default | what it does |
+| setting | variable | value | default | description |
 | --- | --- | --- | --- | --- |
 `)
 	for _, s := range Table(&Config{}) {

@@ -25,8 +25,8 @@ func YAMLText(file []byte) (string, error) {
 	s = strings.ReplaceAll(strings.ReplaceAll(s, "\r\n", "\n"), "\r", "\n")
 	// A character that was lost on the way stands as U+FFFD in some files.
 	if at := strings.IndexRune(s, utf8.RuneError); at >= 0 {
-		return "", fmt.Errorf("line %d has characters that are not UTF-8: save the file as UTF-8, and write keys that are no "+
-			"text in hex (0x...)", 1+strings.Count(s[:at], "\n"))
+		return "", fmt.Errorf("line %d has characters that are not UTF-8: save the file as UTF-8, and write binary keys in "+
+			"hex (0x...)", 1+strings.Count(s[:at], "\n"))
 	}
 	return expandIndents(s), nil
 }
@@ -39,7 +39,7 @@ func CheckPasted(text string) error {
 		case strings.HasPrefix(line, "```"):
 			return fmt.Errorf("line %d is a Markdown code fence: remove it", i+1)
 		case keyAndNBSP.MatchString(line):
-			return fmt.Errorf("line %d has a non-breaking space after the colon: type a plain one", i+1)
+			return fmt.Errorf("line %d has a non-breaking space after the colon: replace it with a normal space", i+1)
 		}
 	}
 	return nil
@@ -63,7 +63,7 @@ func utf16Order(b []byte) binary.ByteOrder {
 
 func fromUTF16(b []byte, order binary.ByteOrder) (string, error) {
 	if len(b)%2 != 0 {
-		return "", errors.New("is UTF-16 that ends inside a character: save the file again, as UTF-8")
+		return "", errors.New("the file is UTF-16 and ends in the middle of a character: save it again as UTF-8")
 	}
 	units := make([]uint16, 0, len(b)/2)
 	for ; len(b) > 0; b = b[2:] {

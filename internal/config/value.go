@@ -24,6 +24,7 @@ type Value interface {
 	String() string
 	// Type is the word that help and the reference show for the value.
 	Type() string
+	get() any
 }
 
 type value[T any] struct {
@@ -45,6 +46,7 @@ func (v *value[T]) Set(s string) error {
 }
 
 func (v *value[T]) String() string { return v.show(*v.at) }
+func (v *value[T]) get() any       { return *v.at }
 func (v *value[T]) Type() string   { return v.typ }
 
 // IsBoolFlag lets pflag take the flag without a value.
@@ -57,18 +59,26 @@ func (v *value[T]) compound(n *yaml.Node) (string, error) {
 	return v.yaml(n)
 }
 
-func stringVar(at *string, def string) Value {
+// slot sets *at to the default. It allocates the variable if at is nil.
+func slot[T any](at *T, def T) *T {
+	if at == nil {
+		return &def
+	}
 	*at = def
-	return &value[string]{at: at, typ: "string", parse: func(s string) (string, error) { return s, nil },
+	return at
+}
+
+func stringVar(at *string, def string) Value {
+	return &value[string]{at: slot(at, def), typ: "string", parse: func(s string) (string, error) { return s, nil },
 		show: func(s string) string { return s }}
 }
 
 // fileVar is the name of a file. The key itself in its place would show in everything that prints settings.
 func fileVar(at *string) Value {
-	return &value[string]{at: at, typ: "string", show: func(s string) string { return s }, parse: func(s string) (string, error) {
+	return &value[string]{at: slot(at, ""), typ: "string", show: func(s string) string { return s }, parse: func(s string) (string, error) {
 		if pki.IsSecret(s) {
-			return "", errors.New("wants the name of a file, and was given a private key or a token itself: write it into a file that " +
-				"only the node can read")
+			return "", errors.New("the value is a private key or a token, but must be the name of a file: put the secret in a " +
+				"file that only the node can read")
 		}
 		return s, nil
 	}}
@@ -95,8 +105,7 @@ func nameVar(at *string) Value {
 }
 
 func addrVar(at *string, def string) Value {
-	*at = def
-	return &value[string]{at: at, typ: "host:port", parse: parseAddr, show: func(s string) string { return s }}
+	return &value[string]{at: slot(at, def), typ: "host:port", parse: parseAddr, show: func(s string) string { return s }}
 }
 
 func parseAddr(s string) (string, error) {
@@ -111,20 +120,18 @@ func parseAddr(s string) (string, error) {
 }
 
 func enumVar(at *string, def string, words ...string) Value {
-	*at = def
-	return &value[string]{at: at, typ: strings.Join(words, "|"), show: func(s string) string { return s },
+	return &value[string]{at: slot(at, def), typ: strings.Join(words, "|"), show: func(s string) string { return s },
 		parse: func(s string) (string, error) {
 			at := slices.IndexFunc(words, func(w string) bool { return strings.EqualFold(w, s) })
 			if at < 0 {
-				return "", fmt.Errorf("%q is none of %s", s, strings.Join(words, ", "))
+				return "", fmt.Errorf("%q is not one of %s", s, strings.Join(words, ", "))
 			}
 			return words[at], nil
 		}}
 }
 
 func boolVar(at *bool, def bool) Value {
-	*at = def
-	return &value[bool]{at: at, typ: "bool", bare: true, show: strconv.FormatBool,
+	return &value[bool]{at: slot(at, def), typ: "bool", bare: true, show: strconv.FormatBool,
 		parse: func(s string) (bool, error) {
 			switch strings.ToLower(s) {
 			case "true", "t", "1", "yes", "y", "on":
@@ -137,39 +144,36 @@ func boolVar(at *bool, def bool) Value {
 }
 
 func intVar(at *int, def, lo, hi int) Value {
-	*at = def
-	return &value[int]{at: at, typ: "int", show: strconv.Itoa,
+	return &value[int]{at: slot(at, def), typ: "int", show: strconv.Itoa,
 		parse: func(s string) (int, error) {
 			n, err := strconv.Atoi(s)
 			if err != nil {
 				return 0, fmt.Errorf("%q is not a whole number", s)
 			}
 			if n < lo || n > hi {
-				return 0, fmt.Errorf("%d is not within %d and %d", n, lo, hi)
+				return 0, fmt.Errorf("%d is not between %d and %d", n, lo, hi)
 			}
 			return n, nil
 		}}
 }
 
 func floatVar(at *float64, def, lo, hi float64) Value {
-	*at = def
 	show := func(f float64) string { return strconv.FormatFloat(f, 'g', -1, 64) }
-	return &value[float64]{at: at, typ: "fraction", show: show,
+	return &value[float64]{at: slot(at, def), typ: "fraction", show: show,
 		parse: func(s string) (float64, error) {
 			f, err := strconv.ParseFloat(s, 64)
 			if err != nil {
 				return 0, fmt.Errorf("%q is not a number (such as %s)", s, show(def))
 			}
 			if !(f >= lo && f <= hi) { // NaN is neither
-				return 0, fmt.Errorf("%s is not within %s and %s", show(f), show(lo), show(hi))
+				return 0, fmt.Errorf("%s is not between %s and %s", show(f), show(lo), show(hi))
 			}
 			return f, nil
 		}}
 }
 
 func durationVar(at *time.Duration, def time.Duration) Value {
-	*at = def
-	return &value[time.Duration]{at: at, typ: "duration", show: time.Duration.String,
+	return &value[time.Duration]{at: slot(at, def), typ: "duration", show: time.Duration.String,
 		parse: func(s string) (time.Duration, error) {
 			d, err := time.ParseDuration(strings.ToLower(strings.Join(strings.Fields(s), ""))) // also "10 s" and "5M"
 			if err != nil {
@@ -180,8 +184,7 @@ func durationVar(at *time.Duration, def time.Duration) Value {
 }
 
 func bytesVar(at *int64, def int64) Value {
-	*at = def
-	return &value[int64]{at: at, typ: "bytes", parse: ParseBytes, show: FormatBytes}
+	return &value[int64]{at: slot(at, def), typ: "bytes", parse: ParseBytes, show: FormatBytes}
 }
 
 func listVar(at *[]string) Value {
@@ -246,7 +249,7 @@ func mapVar(at *map[string]string) Value {
 			}
 			for k, v := range m {
 				if strings.ContainsAny(k+v, ",=") {
-					return "", fmt.Errorf("label %q: neither key nor value may hold a comma or an equals sign", k)
+					return "", fmt.Errorf("label %q: the key and the value must not contain a comma or an equals sign", k)
 				}
 			}
 			return show(m), nil

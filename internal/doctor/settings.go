@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // config returns the settings of the node, with the default of those that it has not told.
@@ -48,12 +49,13 @@ func unsafeSettings(_ *Cluster, n *Node) Result {
 		{tls == "accept", "tls-mode accept lets callers without TLS in", "--tls-mode require"},
 		{c.PProf && tls != "require" && exposed(c.HTTP), "pprof is open to everybody on " + c.HTTP, "--pprof=false"},
 		{c.Leases && c.ClockMargin < 0.01, fmt.Sprintf("clock-margin %g: a clock that is slewed can make reads stale", c.ClockMargin),
-			"--clock-margin 0.05"},
+			fmt.Sprint("--clock-margin ", defaults.ClockMargin)},
 		{n.electionTimeout() < 500*time.Millisecond, fmt.Sprintf("a pause of %s starts elections", n.electionTimeout()),
-			"--tick 100ms --heartbeat-ticks 2 --election-ticks 10"},
+			fmt.Sprintf("--tick %s --heartbeat-ticks %d --election-ticks %d", defaults.Tick, defaults.HeartbeatTicks, defaults.ElectionTicks)},
 		{!c.Balance, "balance is off: lost replicas are not replaced", "--balance=true"},
-		{c.DownAfter < time.Minute, fmt.Sprintf("down-after %s: a reboot has all of a node's data copied", c.DownAfter), "--down-after 5m"},
-		{c.SplitBytes < 0, "split-size -1: shards grow until they cannot be moved", "--split-size 256MiB"},
+		{c.DownAfter < time.Minute, fmt.Sprintf("down-after %s: a reboot has all of a node's data copied", c.DownAfter),
+			fmt.Sprintf("--down-after %gm", defaults.DownAfter.Minutes())},
+		{c.SplitBytes < 0, "split-size -1: shards grow until they cannot be moved", "--split-size " + config.FormatBytes(defaults.SplitBytes)},
 		{c.ReserveBytes < 0, "disk-reserve -1: the node may not start on a full disk", "--disk-reserve 0"},
 		{c.MemoryLimit < 0, "memory-limit -1: the collector ignores how much memory there is", "--memory-limit 0"},
 	} {

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Config holds the settings of the planner. A field that is zero has its default, which is given in brackets.
@@ -134,7 +136,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.StoreSnapshots, 4)
 	setDefault(&c.StoreTransfers, 8)
 	setDefault(&c.Boundaries, 32)
-	setDefault(&c.DownAfter, 5*time.Minute)
+	setDefault(&c.DownAfter, defaults.DownAfter)
 	setDefault(&c.AliveFor, 10*time.Second)
 	setDefault(&c.Grace, time.Minute)
 	setDefault(&c.JointPatience, 30*time.Second)
@@ -143,14 +145,14 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.Cooldown, 2*time.Minute)
 	setDefault(&c.Backoff, 10*time.Second)
 	setDefault(&c.MaxBackoff, 10*time.Minute)
-	setDefault(&c.SplitBytes, 256<<20)
-	setDefault(&c.SplitRequests, 2500)
+	setDefault(&c.SplitBytes, defaults.SplitBytes)
+	setDefault(&c.SplitRequests, defaults.SplitLoadRequests)
 	setDefault(&c.SplitByteRate, 64<<20)
-	setDefault(&c.SplitCPUMicros, 500_000)
+	setDefault(&c.SplitCPUMicros, defaults.SplitCPUMicros)
 	setDefault(&c.MergeBytes, c.SplitBytes/10)
 	setDefault(&c.MergeRequests, 10)
 	setDefault(&c.MergeByteRate, 64<<10)
-	setDefault(&c.MergeAge, 10*time.Minute)
+	setDefault(&c.MergeAge, defaults.MergeAge)
 	setDefault(&c.MergeColdFor, 5*time.Minute)
 	setDefault(&c.Tolerance, 2)
 	setDefault(&c.TolerancePercent, 1)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Trial is a change to a cluster that Simulate tries out.
@@ -72,7 +73,7 @@ type TrialCounts struct {
 // Simulate changes a copy of the view and runs the planner on it until it proposes nothing more. The result says what
 // the cluster would do, in which order, and how long it would take. Loads and sizes do not change, and merges are off.
 func Simulate(v *View, cfg Config, t Trial) *TrialResult {
-	setDefault(&t.Rate, 32<<20)
+	setDefault(&t.Rate, defaults.SnapshotRate)
 	setDefault(&t.Limit, 7*24*time.Hour)
 	setDefault(&t.MaxRounds, 100_000)
 	setDefault(&t.MaxMoves, 1000)

@@ -1,0 +1,51 @@
+// Package defaults holds the default of every node setting that more than one package needs. The table in internal/config
+// documents the settings. The package holds only constants, so every layer may import it.
+package defaults
+
+import "time"
+
+// The node.
+const (
+	Listen         = "127.0.0.1:7400"
+	StopTimeout    = 10 * time.Second
+	AuditBytes     = 100 << 20
+	TraceRateLimit = 500 // requests per second
+	GCPercent      = 400
+	MaxViews       = 64
+	UpgradeSettle  = 10 * time.Minute
+)
+
+// Raft, leases and the Raft log.
+const (
+	Tick              = 100 * time.Millisecond
+	HeartbeatTicks    = 2
+	ElectionTicks     = 10
+	LeaseSupportTicks = 8
+	ClockMargin       = 0.05
+	SnapshotRate      = 32 << 20 // bytes per second, in each direction
+	LogFactor         = 4
+	LogFloorBytes     = 1 << 20
+	LogShardCapBytes  = 64 << 20
+	LogStoreCapBytes  = 1 << 30
+	LogSpareBytes     = 16 << 20
+)
+
+// The storage engine.
+const (
+	CacheBytes      = 256 << 20
+	RowCacheBytes   = 64 << 20
+	MemTableBytes   = 32 << 20
+	EntryCacheBytes = 32 << 20
+	StagingBytes    = 64 << 30
+	ScrubInterval   = 24 * time.Hour
+)
+
+// Splits, merges and repairs.
+const (
+	SplitBytes        = 256 << 20
+	SplitLoadRequests = 2500     // per second
+	SplitLoadBytes    = 32 << 20 // per second
+	SplitCPUMicros    = 500_000  // per second; not a setting
+	DownAfter         = 5 * time.Minute
+	MergeAge          = 10 * time.Minute
+)

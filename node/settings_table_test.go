@@ -1,0 +1,70 @@
+package node
+
+import (
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/snapshotter"
+)
+
+func TestEveryFieldOfSettingsHasARow(t *testing.T) {
+	// These fields are set only through the Go API, or derived by cmd/shardd.
+	withoutRow := []string{"ReportInterval", "PlanInterval", "StreamOps", "StreamBytes", "MemoryBytes", "MessageBytes", "ScanWorkers"}
+	rows := map[string]int{}
+	for _, s := range config.Table(new(config.Config)) {
+		if s.Field != "" {
+			rows[s.Field]++
+		}
+	}
+	var check func(prefix string, typ reflect.Type)
+	check = func(prefix string, typ reflect.Type) {
+		for f := range typ.Fields() {
+			name := prefix + f.Name
+			if f.Type.Kind() == reflect.Struct {
+				check(name+".", f.Type)
+			} else if n := rows[name]; n > 1 || (n == 0) != slices.Contains(withoutRow, name) {
+				t.Errorf("Settings.%s has %d rows in config.Table", name, n)
+			}
+			delete(rows, name)
+		}
+	}
+	check("", reflect.TypeFor[Settings]())
+	for name := range rows {
+		t.Errorf("a row of config.Table names Settings.%s, which does not exist", name)
+	}
+}
+
+func TestTheTableHasTheDefaultsOfAZeroConfig(t *testing.T) {
+	// The node passes a zero on for these fields. Packages engine and shard compare their own defaults with the table.
+	checkedBelow := []string{
+		"CacheBytes", "MemTableBytes", "Compression", "EntryCacheBytes", "RowCacheBytes", "StagingBytes", "ScrubInterval",
+		"LogFactor", "LogFloorBytes", "LogShardCapBytes", "LogStoreCapBytes", "LogSpareBytes",
+	}
+	var flags config.Config
+	var table Settings
+	config.Fill(&table, config.Table(&flags))
+
+	zero := Config{}.withDefaults()
+	if zero.StopTimeout != flags.StopTimeout {
+		t.Errorf("StopTimeout is %s, and %s in the table", zero.StopTimeout, flags.StopTimeout)
+	}
+	s, split := zero.Settings, shard.SplitLimits{}.WithDefaults()
+	s.SplitBytes, s.SplitLoadRequests, s.SplitLoadBytes = split.Bytes, split.Requests, split.RequestBytes
+	s.SnapshotSendBytes, s.SnapshotReceiveBytes = snapshotter.DefaultBytesPerSecond, snapshotter.DefaultBytesPerSecond
+	for _, row := range config.Table(new(config.Config)) {
+		if row.Field == "" || strings.HasPrefix(row.Field, "Backup.") || slices.Contains(checkedBelow, row.Field) {
+			continue
+		}
+		got, want := reflect.ValueOf(s).FieldByName(row.Field), reflect.ValueOf(table).FieldByName(row.Field)
+		if !got.Equal(want) {
+			t.Errorf("%s: a zero Config gets %v, and the table says %v", row.Name, got, want)
+		}
+	}
+	if want := (BackupAccess{S3Addressing: "auto", S3Auth: "keys"}); table.Backup != want { // empty means the same
+		t.Errorf("the table has the backup settings %+v, want %+v", table.Backup, want)
+	}
+}
