@@ -246,8 +246,8 @@ func TestAChangeThatRaftOrApplyRefusesIsDefinitelyNotDone(t *testing.T) {
 		}
 	}
 	expect("made for another descriptor",
-		c.confChange(lead, 7, confContext{confVer: 5, ops: []confOp{{AddLearner, 4, 9}}}), "made for ConfVer 5")
-	expect("leaving what is not joint", c.confChange(lead, 7, confContext{confVer: 1}), "raft")
+		c.confChange(lead, 7, confContext{confVer: 5, ops: []confOp{{AddLearner, 4, 9}}}), "the request is for ConfVer 5")
+	expect("leaving what is not joint", c.confChange(lead, 7, confContext{confVer: 1}), "Raft")
 	lead.hold = true
 	first := c.confChange(lead, 7, confContext{confVer: 1, ops: []confOp{{AddLearner, 4, 9}}})
 	lead.hold = false

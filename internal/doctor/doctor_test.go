@@ -131,7 +131,7 @@ func TestChecksAndTheManualAgree(t *testing.T) {
 		}
 	}
 	for _, s := range config.Table(new(config.Config)) {
-		if strings.Contains(s.Doc, "The same on all nodes") && !slices.Contains(slices.Concat(timingSettings, sharedSettings), s.Name) {
+		if strings.Contains(s.Doc, "the same value on all nodes") && !slices.Contains(slices.Concat(timingSettings, sharedSettings), s.Name) {
 			t.Errorf("%s should be the same on all nodes, and is not compared", s.Name)
 		}
 	}

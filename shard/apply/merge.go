@@ -157,7 +157,7 @@ func Mergeable(left, right *base.Descriptor) error {
 func allVoters(d *base.Descriptor) error {
 	for _, rep := range d.Replicas {
 		if rep.Role != base.RoleVoter {
-			return fmt.Errorf("%s: replica %s is %s, but a merge needs all replicas to be voters", d.Shard, rep.Replica, rep.Role)
+			return fmt.Errorf("%s: replica %s is %s, but a merge needs voters only", d.Shard, rep.Replica, rep.Role)
 		}
 	}
 	return nil

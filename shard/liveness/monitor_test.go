@@ -513,13 +513,13 @@ func TestConfigsThatCannotWorkAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	for want, mend := range map[string]func(*Config){
-		"must be set":        func(c *Config) { c.Incarnation = 0 },
-		"no room":            func(c *Config) { c.Incarnation = 1 << 32 },
-		"at most 1h":         func(c *Config) { c.Promise = 2 * time.Hour },
-		"clock margin 1":     func(c *Config) { c.Margin = 1 },
-		"Clock and Send":     func(c *Config) { c.Send = nil },
-		"a promise of -1s":   func(c *Config) { c.Promise = -time.Second },
-		"clock margin -0.05": func(c *Config) { c.Margin = -0.05 },
+		"must be set":           func(c *Config) { c.Incarnation = 0 },
+		"fits in an epoch":      func(c *Config) { c.Incarnation = 1 << 32 },
+		"at most 1h":            func(c *Config) { c.Promise = 2 * time.Hour },
+		"clock margin is 1":     func(c *Config) { c.Margin = 1 },
+		"Clock and Send":        func(c *Config) { c.Send = nil },
+		"support period is -1s": func(c *Config) { c.Promise = -time.Second },
+		"clock margin is -0.05": func(c *Config) { c.Margin = -0.05 },
 	} {
 		c := good
 		mend(&c)
