@@ -17,161 +17,159 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-// Config says what a node is made of. Zero values mean the defaults named at each field.
+// Config configures a Node. A field that is zero takes the default named in its comment.
 type Config struct {
-	// DataDir is the directory of the store; it is made if absent. With FS set it is a path inside that FS.
+	// DataDir is the data directory, which is created if it is missing. If FS is set, DataDir is a path inside FS. Required.
 	DataDir string
-	// FS replaces the disk, for tests. Nil: the disk.
+	// FS replaces the disk in tests. Default: the real disk.
 	FS *engine.FS
-	// Listen is the host:port of the gRPC server. Port 0 takes a free one; see Node.Addr. Required.
+	// Listen is the host:port of the gRPC server. Port 0 picks a free port, which Node.Addr returns. Required.
 	Listen string
-	// Listener is served in place of Listen, for tests. The node closes it. Nil: the node listens itself.
+	// Listener replaces Listen in tests. The node closes the listener.
 	Listener net.Listener
-	// Dial makes the connections to other nodes, for tests. Nil: TCP.
+	// Dial opens the connections to other nodes in tests. Default: TCP.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
-	// Advertise is the host:port under which other nodes and clients reach this one. Default: the bound address.
+	// Advertise is the host:port at which other nodes and clients reach this node. Default: the bound address.
 	Advertise string
-	// HTTP is the host:port of the web console, /metrics, /livez and /readyz. Empty: no HTTP server.
+	// HTTP is the host:port of the web console, /metrics, /livez and /readyz. Default: no HTTP server.
 	HTTP string
-	// HTTPListener is served in place of HTTP, for tests. The node closes it. Nil: the node listens itself.
+	// HTTPListener replaces HTTP in tests. The node closes the listener.
 	HTTPListener net.Listener
-	// Console says who gets the web console. Default: callers with a certificate or a token, and those on this machine.
+	// Console says who may open the web console. Default: callers with a certificate or a token, and callers on this machine.
 	Console Console
-	// Join lists addresses of members to ask when the directory holds no ident. A member only checks that they belong
-	// to its own cluster, and ends with exit code 11 if not.
+	// Join lists addresses of the cluster that an empty node asks for membership. A node that is already a member uses them
+	// to find peers whose addresses have changed, and exits with code 11 if all of them belong to another cluster.
 	Join []string
-	// Name is what people call the node: up to 63 letters, digits, dots, hyphens and underscores, and no id such as n3.
-	// Default: none.
+	// Name is a name for operators, of up to 63 letters, digits, dots, hyphens and underscores. It must not look like a node
+	// id such as n3. Default: none.
 	Name string
-	// Labels describe where the node is (zone=a); placement reads them.
+	// Labels describe the location of the node, for example zone=a. Placement rules refer to them.
 	Labels map[string]string
-	// Logger takes the node's log. Default: slog.Default().
+	// Logger receives the process log. Default: slog.Default().
 	Logger *slog.Logger
-	// Clock decides everything that time decides. Default: clock.System().
+	// Clock is the source of time for leases, expiry and timestamps. Default: clock.System().
 	Clock clock.Clock
-	// Version is the text of this binary's version, as reported to the cluster.
+	// Version is the release of this binary, as shown to operators.
 	Version string
-	// PProf adds net/http/pprof to the HTTP server. It shows memory contents: never on an open port.
+	// PProf adds net/http/pprof to the HTTP server. Profiles reveal memory contents, so never set it on a public port.
 	PProf bool
-	// TLS names the node's certificate. Default: none, and everything is plain.
+	// TLS names the node's certificate. Default: no certificate, and all connections are unencrypted.
 	TLS TLS
-	// Audit is the record of admin calls and denials. Default: none.
+	// Audit configures the audit log of admin RPCs and denied requests. Default: no audit log.
 	Audit Audit
 	// Tracing exports OpenTelemetry spans of sampled requests. Default: off.
 	Tracing Tracing
-	// DialTracing makes the connections to Tracing.Endpoint, for tests. Nil: TCP.
+	// DialTracing opens the connections to Tracing.Endpoint in tests. Default: TCP.
 	DialTracing func(ctx context.Context, addr string) (net.Conn, error)
-	// Settings tunes the store; see there.
+	// Settings holds the tunable limits and intervals.
 	Settings Settings
-	// SettingsText has the settings by their names in the settings file. The node only shows it, to `shardctl doctor`.
+	// SettingsText holds the settings under their names in the settings file. The node only passes them to `shardctl doctor`.
 	SettingsText map[string]string
-	// MaxFiles is how many files the node may have open, connections included. Default: what the process may.
+	// MaxFiles is the number of files that the node may have open, including connections. Default: the limit of the process.
 	MaxFiles int
-	// StopTimeout bounds the graceful stop: handing over, draining, closing. Default 10 s.
+	// StopTimeout bounds a graceful stop, which transfers leaderships, drains requests and closes the store. Default 10 s.
 	StopTimeout time.Duration
-	// Fatal is called once on the first sync error of the store. Default: log and exit the process with 1.
+	// Fatal is called once, when a sync of the store first fails. Default: log the error and exit with code 1.
 	Fatal func(error)
 }
 
-// Settings are the tunable numbers of a node. Zero means the default.
+// Settings holds the tunable limits and intervals of a node. A field that is zero takes its default.
 type Settings struct {
-	// Tick is raft's unit of time; all nodes of a cluster must agree. Default 100 ms.
+	// Tick is Raft's unit of time. All nodes of a cluster must use the same value. Default 100 ms.
 	Tick time.Duration
-	// ElectionTick is how many ticks without a leader start an election. Default 10.
+	// ElectionTick is the number of ticks without a message from the leader after which a follower starts an election. Default 10.
 	ElectionTick int
-	// HeartbeatTick is how many ticks lie between heartbeats. Default 2.
+	// HeartbeatTick is the number of ticks between two heartbeats. Default 2.
 	HeartbeatTick int
-	// Workers is the number of goroutines that drive raft groups. Default: the store's.
+	// Workers is the number of goroutines that drive Raft groups. Default: see shard.Config.
 	Workers int
-	// ApplyWorkers is the number of goroutines that apply committed entries. Default: the store's.
+	// ApplyWorkers is the number of goroutines that apply committed entries. Default: see shard.Config.
 	ApplyWorkers int
-	// NoOverlap has shards wait for each sync of the log before they take anything else.
+	// NoOverlap makes a shard wait for each sync of the write-ahead log before it processes more input.
 	NoOverlap bool
-	// NoLeases keeps this node from asking for lease support and from giving any.
+	// NoLeases turns leases off: this node neither requests nor gives lease support.
 	NoLeases bool
-	// NoSleep keeps idle shards awake.
+	// NoSleep turns quiescence off, so idle shards keep ticking and sending heartbeats.
 	NoSleep bool
-	// NoAdmission lets writes in however far compactions are behind.
+	// NoAdmission turns admission control off, so writes are accepted however far compactions are behind.
 	NoAdmission bool
-	// LeaseSupport is how long a node promises another one to elect no leaders in place of the ones there. All nodes of a
-	// cluster should have the same value. Of two different ones the lower counts. Default 8 ticks, at least 250 ms.
+	// LeaseSupport is how long this node promises another node not to elect replacements for that node's leaders. All nodes should
+	// use the same value. If two nodes differ, the lower value applies. Default 8 ticks, but at least 250 ms.
 	LeaseSupport time.Duration
-	// ClockMargin bounds the relative error between the rates of two nodes' clocks. Default 0.05. Between two nodes the
-	// greater one holds.
+	// ClockMargin bounds the relative difference between the clock rates of two nodes. If two nodes differ, the higher value
+	// applies. Default 0.05.
 	ClockMargin float64
-	// CacheBytes is Pebble's block cache. Default: the engine's.
+	// CacheBytes is the size of Pebble's block cache. Default: see engine.Options.
 	CacheBytes int64
-	// MemTableBytes is the size of one memtable. Default: the engine's.
+	// MemTableBytes is the size of one memtable. Default: see engine.Options.
 	MemTableBytes int64
-	// Compression of tables. Default: the engine's.
+	// Compression selects the compression of sstables. Default: see engine.Options.
 	Compression engine.Compression
-	// EntryCacheBytes bounds the store-wide cache of recent log entries. Default: the engine's.
+	// EntryCacheBytes bounds the cache of recent Raft log entries, summed over all shards. Default: see engine.Options.
 	EntryCacheBytes int64
-	// RowCacheBytes bounds the rows kept in memory because they are read again and again; negative: none. Default: the
-	// engine's.
+	// RowCacheBytes bounds the cache of frequently read rows. A negative value turns the cache off. Default: see engine.Options.
 	RowCacheBytes int64
-	// ReportInterval is the time between reports to the meta shard's leader. Default 1 s.
+	// ReportInterval is the time between two reports to the leader of the meta shard. Default 1 s.
 	ReportInterval time.Duration
-	// StreamOps bounds the operations of one client stream that have no answer yet; more are answered Busy.
-	// Default 16384.
+	// StreamOps bounds the operations in flight on one client stream. Further operations are rejected as Busy. Default 16384.
 	StreamOps int
-	// StreamBytes bounds their bytes. Default 64 MiB, less with less than 1 GiB of MemoryBytes.
+	// StreamBytes bounds the bytes in flight on one client stream. Default 64 MiB, or less if MemoryBytes is below 1 GiB.
 	StreamBytes int
-	// MemoryBytes is the memory that the whole node may use. The requests of clients and other nodes are bounded by parts
-	// of it. Default: as with some GiB.
+	// MemoryBytes is the memory that the whole node may use. The limits on requests of clients and of other nodes are fractions
+	// of it. Default: every such limit is at its maximum.
 	MemoryBytes int64
-	// MessageBytes bounds the client messages that are arriving, or have no answer yet, by the lengths that they
-	// announce. Small ones do not count. Default: an eighth of MemoryBytes, at most 1 GiB.
+	// MessageBytes bounds the total announced size of the large client messages that are being received or await a response.
+	// Default: an eighth of MemoryBytes, at most 1 GiB.
 	MessageBytes int64
-	// ScanWorkers bounds the scans of batched streams that run at the same time. Default 4.
+	// ScanWorkers bounds the scans from batched streams that run concurrently. Default 4.
 	ScanWorkers int
-	// SnapshotSendBytes and SnapshotReceiveBytes bound what all snapshots take together, in bytes a second each.
-	// Default 32 MiB/s. SetSnapshotLimits changes them until the next start.
+	// SnapshotSendBytes and SnapshotReceiveBytes limit the total rate of outgoing and of incoming Raft snapshots, in bytes per
+	// second. The RPC SetSnapshotLimits overrides them until the next start. Default 32 MiB/s.
 	SnapshotSendBytes    uint64
 	SnapshotReceiveBytes uint64
-	// StagingBytes bounds received snapshots that wait on disk to be installed. Default: the engine's.
+	// StagingBytes bounds the received Raft snapshots that wait on disk to be installed. Default: see engine.Options.
 	StagingBytes int64
-	// MaxViews bounds the views (snapshots of clients) of which the node has a copy. Default 64.
+	// MaxViews bounds the views on this node. A view is the pinned state behind a read snapshot or a backup. Default 64.
 	MaxViews int
-	// ViewDiskBytes bounds the obsolete files that they keep on disk. Default: a quarter of the disk.
+	// ViewDiskBytes bounds the obsolete files that views keep on disk. Default: a quarter of the disk.
 	ViewDiskBytes uint64
-	// WatchHistoryBytes bounds the recent changes that the node keeps for watches. Default: 1/32 of the memory, 8 to 128 MiB.
+	// WatchHistoryBytes bounds the change log that the node keeps for watches. Default: 1/32 of MemoryBytes, from 8 to 128 MiB.
 	WatchHistoryBytes int64
-	// Backup says where backups may be written and read. Default: nowhere.
+	// Backup lists the locations where backups may be written and read. Default: none.
 	Backup BackupAccess
-	// LogFactor, LogFloorBytes, LogShardCapBytes, LogStoreCapBytes and LogSpareBytes bound the raft log that is kept for
-	// followers; see shard.Compaction. Default: the store's.
+	// LogFactor, LogFloorBytes, LogShardCapBytes, LogStoreCapBytes and LogSpareBytes bound the Raft log that is kept for
+	// followers. See shard.Compaction for their meaning and defaults.
 	LogFactor        int
 	LogFloorBytes    int64
 	LogShardCapBytes int64
 	LogStoreCapBytes int64
 	LogSpareBytes    int64
-	// LowSpaceBytes and CriticalSpaceBytes are the thresholds of free disk space, ReserveBytes the size of the file that
-	// is given up at a start on a full disk (-1: none). Default: the engine's.
+	// LowSpaceBytes and CriticalSpaceBytes are the thresholds of free disk space. ReserveBytes is the size of a ballast file that
+	// the node deletes when it starts on a full disk, or -1 for no such file. Default: see engine.Options.
 	LowSpaceBytes      int64
 	CriticalSpaceBytes int64
 	ReserveBytes       int64
-	// ScrubInterval is the time in which all files of data are read once to find damage. Default 24 h. Negative: never.
+	// ScrubInterval is the period in which all data files are read once to detect corruption. A negative value turns scrubbing
+	// off. Default 24 h.
 	ScrubInterval time.Duration
-	// SplitBytes is the size at which shards split, SplitLoadRequests and SplitLoadBytes the requests per second, and their
-	// bytes, at which they split by load; see shard.SplitLimits for the defaults. Negative: never. What is set for the
-	// cluster comes before the first two.
+	// SplitBytes is the size at which a shard splits. SplitLoadRequests and SplitLoadBytes are the requests and the bytes per
+	// second at which a shard splits by load. A negative value turns that kind of split off. Cluster-wide settings override the
+	// first two fields. Default: see shard.SplitLimits.
 	SplitBytes        int64
 	SplitLoadRequests float64
 	SplitLoadBytes    float64
-	// NoBalance keeps the placement driver from working where this node leads the meta shard. Its reports are taken all
-	// the same.
+	// NoBalance turns the placement driver off while this node leads the meta shard. The node still processes reports.
 	NoBalance bool
-	// DownAfter is the silence of a node after which its replicas are replaced. Default 5 min.
+	// DownAfter is how long a node may be silent before its replicas are replaced. Default 5 min.
 	DownAfter time.Duration
-	// MergeBytes is the size up to which cold neighbours are merged. Default: a tenth of the split size; -1: none.
+	// MergeBytes is the size up to which adjacent idle shards are merged, or -1 for no merges. Default: a tenth of the split size.
 	MergeBytes int64
-	// MergeAge is how long after a split or merge a shard is not merged. Default 10 min.
+	// MergeAge is how long a shard is exempt from merges after a split or merge. Default 10 min.
 	MergeAge time.Duration
 	// PlanInterval is the time between two rounds of the placement driver. Default 1 s.
 	PlanInterval time.Duration
-	// UpgradeSettle is for how long all nodes must have run a new release before the cluster writes its formats, which ends
-	// the time in which a node can go back to the release before. Default 10 min; negative: at once.
+	// UpgradeSettle is how long all nodes must run a new release before the cluster writes the formats of that release. Nodes cannot
+	// be downgraded after that. A negative value upgrades immediately. Default 10 min.
 	UpgradeSettle time.Duration
 }
 
@@ -233,12 +231,12 @@ func (c Config) Validate() error {
 				"address, with the port", c.Advertise)
 		}
 	} else if host, _, err := net.SplitHostPort(c.Listen); err == nil && unspecified(host) {
-		bad("listen address %q names no host: set --advertise to one that others can reach", c.Listen)
+		bad("listen address %q names no host: set --advertise to an address that other nodes and clients can reach", c.Listen)
 	}
 	if c.HTTP != "" {
 		checkAddr("http address", c.HTTP)
 		if samePort(c.Listen, c.HTTP) {
-			bad("listen address %s and http address %s have the same port: give --http another one", c.Listen, c.HTTP)
+			bad("listen address %s and http address %s have the same port: choose another port for --http", c.Listen, c.HTTP)
 		}
 	}
 	for _, j := range c.Join {
@@ -268,21 +266,21 @@ func (c Config) Validate() error {
 	case !(s.ClockMargin > 0 && s.ClockMargin < 1):
 		bad("clock margin %g: it must be between 0 and 1", s.ClockMargin)
 	case s.StreamOps < 1 || s.StreamBytes < 1 || s.ScanWorkers < 1:
-		bad("stream limits must be positive")
+		bad("StreamOps, StreamBytes and ScanWorkers must be positive")
 	case s.DownAfter < 0 || s.MergeAge < 0 || s.PlanInterval < 0:
 		bad("down-after %s, merge-age %s and the plan interval %s may not be negative", s.DownAfter, s.MergeAge, s.PlanInterval)
 	case s.ReportInterval <= 0:
 		bad("report interval %s must be positive", s.ReportInterval)
-	case s.StagingBytes < 0 || s.LogFactor < 0 || s.LogFloorBytes < 0 || s.LogShardCapBytes < 0 || s.LogStoreCapBytes < 0 || s.LogSpareBytes < 0 ||
-		s.LowSpaceBytes < 0 || s.CriticalSpaceBytes < 0:
-		bad("limits of staging, raft logs and free disk space may not be negative: 0 means the default")
+	case s.StagingBytes < 0 || s.LogFactor < 0 || s.LogFloorBytes < 0 || s.LogShardCapBytes < 0 || s.LogStoreCapBytes < 0 ||
+		s.LogSpareBytes < 0 || s.LowSpaceBytes < 0 || s.CriticalSpaceBytes < 0:
+		bad("the limits of snapshot staging, Raft logs and free disk space must not be negative: use 0 for the default")
 	case c.StopTimeout < 0:
-		bad("stop time-out %s is negative", c.StopTimeout)
+		bad("stop timeout %s is negative", c.StopTimeout)
 	}
 	if len(errs) > 0 {
 		return errors.Join(errs...)
 	}
-	// What the engine and the meta shard would refuse later.
+	// Catch now what the meta shard and the engine would reject after the start.
 	if err := (&placement.Node{Address: c.Listen, Labels: c.Labels}).Validate(); err != nil {
 		bad("labels: %w", err)
 	}
@@ -291,7 +289,7 @@ func (c Config) Validate() error {
 	}.Validate())...)
 }
 
-// samePort reports whether only one of two addresses can be listened on.
+// samePort reports whether two listen addresses conflict.
 func samePort(a, b string) bool {
 	hostA, portA, errA := net.SplitHostPort(a)
 	hostB, portB, errB := net.SplitHostPort(b)

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/node/serve"
 )
 
-// Tracing says where a node sends OpenTelemetry spans, and of which requests. The zero value turns tracing off.
+// Tracing says which requests a node traces and where it sends the OpenTelemetry spans. The zero value turns tracing off.
 type Tracing struct {
 	// Endpoint is the URL of an OTLP receiver: http://host:port, or https://host:port for TLS.
 	Endpoint string
@@ -24,7 +24,7 @@ type Tracing struct {
 	// SampleRatio is the fraction of the requests without a trace context for which the node starts a trace. Default 0:
 	// the node traces only what callers have sampled.
 	SampleRatio float64
-	// RateLimit bounds the requests that are traced in a second, whoever has sampled them. Default 500.
+	// RateLimit bounds the requests that are traced per second, including those that callers have sampled. Default 500.
 	RateLimit int
 }
 
@@ -45,7 +45,7 @@ func (t Tracing) validate() error {
 	return nil
 }
 
-// tracers make and export the spans of a node. All fields are nil while tracing is off.
+// tracers create and export the spans of a node. All fields are nil while tracing is off.
 type tracers struct {
 	pipeline *otlp.Pipeline
 	router   trace.Tracer
@@ -55,12 +55,12 @@ type tracers struct {
 func (t *tracers) open(n *Node) (err error) {
 	spans := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "shardd_trace_spans_total",
-		Help: "Spans that were exported, failed (the receiver did not take them: see the log) or dropped (the queue was " +
-			"full: sample less, or give the receiver more room).",
+		Help: "Spans by result: exported, failed (the receiver rejected them, and the process log says why) or dropped (the " +
+			"queue was full: lower the sample ratio or use a faster receiver).",
 	}, []string{"result"})
 	limited := prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "shardd_trace_rate_limited_total",
-		Help: "Sampled requests that were served without spans. If it rises, sample less or raise trace-rate-limit.",
+		Help: "Sampled requests that were served without spans. If it rises, lower the sample ratio or raise trace-rate-limit.",
 	})
 	n.reg.MustRegister(spans, limited)
 	cfg := n.cfg.Tracing
