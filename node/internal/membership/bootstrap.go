@@ -355,8 +355,8 @@ func (b *Bootstrapper) Admit(ctx context.Context, req *pb.JoinRequest) (*pb.Join
 		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.JoinResponse{
-		ClusterId: b.self.Cluster[:], NodeId: uint64(id), MetaDescriptor: b.cfg.Meta.Desc().Append(nil), Addresses: map[uint64]string{},
-		Versions: b.cfg.Versions.Message(), Access: b.cfg.Engine.Access(),
+		ClusterId: b.self.Cluster[:], NodeId: uint64(id), MetaDescriptor: b.cfg.Meta.Desc().Append(nil),
+		Addresses: map[uint64]string{}, Versions: b.cfg.Versions.Message(), Access: b.cfg.Engine.Access(),
 	}
 	for _, r := range nodes {
 		resp.Addresses[uint64(r.ID)] = r.Address

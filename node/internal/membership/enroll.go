@@ -167,8 +167,8 @@ func (e *Enroller) Adopt(ctx context.Context, req *pb.AdoptRequest) (*pb.AdoptRe
 			return nil, cluster.WrongCluster(e.cfg.Node.Address, id.Cluster, c)
 		}
 		if id.Store != base.StoreID(req.NodeId) {
-			return nil, status.Errorf(codes.FailedPrecondition,
-				"node %s is %s of this cluster, not n%d (exit code %d)", e.cfg.Node.Address, id.Store, req.NodeId, engine.ExitOtherStore)
+			return nil, status.Errorf(codes.FailedPrecondition, "node %s is %s of this cluster, not n%d (exit code %d)",
+				e.cfg.Node.Address, id.Store, req.NodeId, engine.ExitOtherStore)
 		}
 		return &pb.AdoptResponse{Incarnation: id.Incarnation}, nil
 	}
@@ -226,8 +226,8 @@ func (e *Enroller) joinVia(ctx context.Context, addr string, nonce []byte) (done
 	ask, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	resp, err := pb.NewInternalServiceClient(cc).Join(ask, &pb.JoinRequest{
-		Address: e.cfg.Node.Address, HttpAddress: e.cfg.Node.HTTP, Labels: e.cfg.Node.Labels, Version: e.cfg.Node.Version, Nonce: nonce,
-		NodeId: uint64(e.cfg.Certificate().Node), Versions: e.cfg.Versions.Message(),
+		Address: e.cfg.Node.Address, HttpAddress: e.cfg.Node.HTTP, Labels: e.cfg.Node.Labels, Version: e.cfg.Node.Version,
+		Nonce: nonce, NodeId: uint64(e.cfg.Certificate().Node), Versions: e.cfg.Versions.Message(),
 	})
 	if s := status.Convert(err); s.Code() == codes.AlreadyExists { // another node has the id that the certificate names
 		return true, errors.New(s.Message())

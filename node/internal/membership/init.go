@@ -85,7 +85,8 @@ func (e *Enroller) bootstrap(ctx context.Context, nodes []string, splits [][]byt
 	}
 	f.Version = v
 	meta, _ := f.Descriptors()
-	e.cfg.Logger.Info("creating a cluster", "version", uint32(v), "cluster", c.ID.String(), "nodes", nodes, "shards", len(f.Splits)+1)
+	e.cfg.Logger.Info("creating a cluster", "version", uint32(v), "cluster", c.ID.String(),
+		"nodes", nodes, "shards", len(f.Splits)+1)
 	who := caller.Requester(ctx)
 	e.founder.Store(&who) // before the node becomes a member, which writes the first access document
 	if err := e.writeIdent(identOf(c.ID, f.Nodes[0].ID, meta, bootstrapAddrs(f)), f.Contents(), v); err != nil {
@@ -268,6 +269,6 @@ func (e *Enroller) checkSameCA(st *pb.NodeStatusResponse) error {
 	if !own.IsZero() {
 		is = "but the certificate of this node is of cluster " + own.String()
 	}
-	return status.Errorf(codes.FailedPrecondition, "the certificate of the node at %s is of cluster %s, %s: create all certificates with "+
-		"the same CA (`shardctl certs node`)", st.Address, other, is)
+	return status.Errorf(codes.FailedPrecondition, "the certificate of the node at %s is of cluster %s, %s: "+
+		"create all certificates with the same CA (`shardctl certs node`)", st.Address, other, is)
 }

@@ -267,7 +267,8 @@ func (rc *Reachability) apply() {
 		return
 	}
 	rc.cutOff.Store(&text)
-	rc.cfg.Logger.Warn("other nodes cannot open connections to this node, so it gives up its leaderships", "nodes", text, "addr", rc.cfg.Peers.Self.Addr)
+	rc.cfg.Logger.Warn("other nodes cannot open connections to this node, so it gives up its leaderships",
+		"nodes", text, "addr", rc.cfg.Peers.Self.Addr)
 	rc.cfg.Store.PauseLeading(true)
 	rc.cfg.ReportNow()
 }

@@ -49,7 +49,7 @@ type RollbackConfig struct {
 // that did not respond then. docs/design/membership.md explains which of two nodes exits if the records disagree.
 type RollbackDetector struct {
 	cfg      RollbackConfig
-	member   atomic.Pointer[member] // nil until Attach
+	serving  atomic.Pointer[attached] // nil until Attach
 	requests sync.WaitGroup
 	counter  atomic.Pointer[engine.Tally] // this store's write counter, as on disk
 
@@ -66,8 +66,8 @@ type RollbackDetector struct {
 	}
 }
 
-// member holds the dependencies that exist only while the node serves.
-type member struct {
+// attached holds the dependencies that exist only while the node serves.
+type attached struct {
 	ctx       context.Context // of the requests to peers
 	peers     *cluster.Peers
 	store     *shard.Store
@@ -94,7 +94,7 @@ func NewRollbackDetector(cfg RollbackConfig) *RollbackDetector {
 
 // Attach tells the detector that the node serves. Its requests to peers end with ctx.
 func (r *RollbackDetector) Attach(ctx context.Context, peers *cluster.Peers, store *shard.Store, t *transport.Transport) {
-	r.member.Store(&member{ctx, peers, store, t})
+	r.serving.Store(&attached{ctx, peers, store, t})
 }
 
 // Wait waits for the requests that are in flight.
@@ -102,7 +102,7 @@ func (r *RollbackDetector) Wait() { r.requests.Wait() }
 
 // identify has the address book look up the node at an address, if this node serves.
 func (r *RollbackDetector) identify(addr string) {
-	if m := r.member.Load(); m != nil && addr != "" && !r.cfg.Stopping() {
+	if m := r.serving.Load(); m != nil && addr != "" && !r.cfg.Stopping() {
 		m.peers.Identify(addr)
 	}
 }
@@ -224,7 +224,7 @@ func (r *RollbackDetector) ask(ctx context.Context, peer cluster.NodeAddr, servi
 		Own: ownProgress(&id), Remembered: r.progressOf(&id, peer.ID), Serving: serving,
 		Access: r.cfg.Engine.Access(),
 	}
-	if m := r.member.Load(); m != nil {
+	if m := r.serving.Load(); m != nil {
 		req.Process = m.transport.Process()
 	}
 	resp, err := pb.NewInternalServiceClient(cc).Recall(ctx, req)
@@ -269,10 +269,10 @@ func (r *RollbackDetector) ask(ctx context.Context, peer cluster.NodeAddr, servi
 
 // oldCopy returns the error with which a node exits if its directory is an old copy.
 func (r *RollbackDetector) oldCopy(self base.StoreID, where string, own, remembered *pb.Memory) error {
-	return r.cfg.ExitError(engine.ExitOtherStore, fmt.Errorf("this is an old copy of the data of %s: it ends at %s, but %s has seen %s. "+
-		"The copy lacks acknowledged writes or votes, so the node must not run on it. Start the node on its latest directory. If that "+
-		"directory is lost, start on an empty directory with --join and run `shardctl nodes remove %[1]s --dead`",
-		self, progressText(own), where, progressText(remembered)))
+	return r.cfg.ExitError(engine.ExitOtherStore, fmt.Errorf("this is an old copy of the data of %s: "+
+		"it ends at %s, but %s has seen %s. The copy lacks acknowledged writes or votes, so the node must not run on it. "+
+		"Start the node on its latest directory. If that directory is lost, start on an empty directory with --join "+
+		"and run `shardctl nodes remove %[1]s --dead`", self, progressText(own), where, progressText(remembered)))
 }
 
 // confirm lets Raft messages pass between this node and a peer.
@@ -282,7 +282,7 @@ func (r *RollbackDetector) confirm(s base.StoreID) {
 	r.mu.verified[s] = true
 	delete(r.mu.refusing, s)
 	r.mu.Unlock()
-	if m := r.member.Load(); m != nil && fresh {
+	if m := r.serving.Load(); m != nil && fresh {
 		m.transport.Retry(s)
 	}
 }
@@ -295,7 +295,7 @@ func (r *RollbackDetector) isVerified(s base.StoreID) bool {
 
 // confirmed reports whether this node serves and a majority of the nodes that share shards with it, itself included, accepts it.
 func (r *RollbackDetector) confirmed() bool {
-	m := r.member.Load()
+	m := r.serving.Load()
 	if m == nil {
 		return false
 	}
@@ -315,7 +315,7 @@ func (r *RollbackDetector) confirmed() bool {
 func (r *RollbackDetector) verifySoon(peer cluster.NodeAddr) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	m := r.member.Load()
+	m := r.serving.Load()
 	if m == nil || r.mu.verified[peer.ID] || r.mu.asking[peer.ID] || peer.Addr == "" || r.cfg.Stopping() {
 		return
 	}
@@ -330,7 +330,8 @@ func (r *RollbackDetector) verifySoon(peer cluster.NodeAddr) {
 		if refused := new(engine.OpenError); errors.As(err, &refused) {
 			r.cfg.Fail(err)
 		} else if err != nil && ctx.Err() == nil && status.Code(err) != codes.Unavailable {
-			m.peers.Logger.Warn("the rollback check with a peer failed, so no Raft messages are exchanged with it", "peer", peer.ID.String(), "err", err)
+			m.peers.Logger.Warn("the rollback check with a peer failed, so no Raft messages are exchanged with it",
+				"peer", peer.ID.String(), "err", err)
 		}
 	})
 }
@@ -390,7 +391,7 @@ func (r *RollbackDetector) Recall(ctx context.Context, req *pb.RecallRequest) (*
 		return nil, status.Errorf(codes.InvalidArgument, "rollback check: %s cannot be asked by n%d", id.Store, req.NodeId)
 	}
 	resp := &pb.RecallResponse{
-		Own: ownProgress(&id), Remembered: r.progressOf(&id, asker), Serving: r.member.Load() != nil, Confirmed: r.confirmed(),
+		Own: ownProgress(&id), Remembered: r.progressOf(&id, asker), Serving: r.serving.Load() != nil, Confirmed: r.confirmed(),
 		Removed: isFenced(&id, asker),
 	}
 	if !resp.Removed {
@@ -416,11 +417,13 @@ func (r *RollbackDetector) Recall(ctx context.Context, req *pb.RecallRequest) (*
 
 // peerSawNewerState handles a peer that has seen newer state of this store than is on disk. It applies the same rule as ask to
 // decide which of the two nodes exits.
-func (r *RollbackDetector) peerSawNewerState(asker base.StoreID, where string, id *engine.Ident, req *pb.RecallRequest, resp *pb.RecallResponse) {
+func (r *RollbackDetector) peerSawNewerState(asker base.StoreID, where string, id *engine.Ident, req *pb.RecallRequest,
+	resp *pb.RecallResponse) {
 	if !req.Serving && resp.Serving && resp.Confirmed {
-		text := fmt.Sprintf("%s has seen newer state of this node (%s) than the node has on disk (%s), and refuses to start. It may hold "+
-			"acknowledged writes that are lost here. To keep those writes, stop this node and start %[4]s first. To discard them, run "+
-			"`shardctl nodes remove %[4]s --dead`", where, progressText(req.Remembered), progressText(resp.Own), asker)
+		text := fmt.Sprintf("%s has seen newer state of this node (%s) than the node has on disk (%s), and refuses to start. "+
+			"It may hold acknowledged writes that are lost here. To keep those writes, stop this node and start %[4]s first. "+
+			"To discard them, run `shardctl nodes remove %[4]s --dead`",
+			where, progressText(req.Remembered), progressText(resp.Own), asker)
 		r.rollbacks.WithLabelValues("others-keep-out").Inc()
 		r.cfg.Logger.Error("this node runs on an older copy of its data", "detail", text)
 		r.mu.Lock()
@@ -439,7 +442,7 @@ func (r *RollbackDetector) peerSawNewerState(asker base.StoreID, where string, i
 
 // otherProcessRuns reports whether a process of store s other than the asking process runs and is connected to this node.
 func (r *RollbackDetector) otherProcessRuns(ctx context.Context, s base.StoreID, asks uint64) bool {
-	m := r.member.Load()
+	m := r.serving.Load()
 	if m == nil {
 		return false
 	}
@@ -480,7 +483,7 @@ func (r *RollbackDetector) Check() error {
 			all = append(all, errors.New(text))
 		}
 	}
-	if m := r.member.Load(); m != nil {
+	if m := r.serving.Load(); m != nil {
 		for _, text := range m.store.KeptAside() {
 			all = append(all, errors.New(text))
 		}
@@ -498,7 +501,8 @@ func ReportForgotten(peers *cluster.Peers, on base.StoreID, f shard.Forgotten) {
 		var resp *pb.ForgottenResponse
 		if err == nil {
 			resp, err = c.Forgotten(ctx, &pb.ForgottenRequest{
-				ClusterId: peers.Self.Cluster[:], ShardId: uint64(f.Shard), ReplicaId: uint64(f.Replica), Term: f.Term, Index: f.Index,
+				ClusterId: peers.Self.Cluster[:], ShardId: uint64(f.Shard), ReplicaId: uint64(f.Replica),
+				Term: f.Term, Index: f.Index,
 			})
 		}
 		peers.Logger.Warn("told a peer that its replica has lost acknowledged log entries", "peer", on.String(),

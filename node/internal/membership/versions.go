@@ -264,7 +264,7 @@ func (u *Upgrader) change(ctx context.Context, change func(*placement.Versions) 
 	}
 	u.set(v, u.cfg.Clock.Boot())
 	if v.Accepted > old.Accepted {
-		u.cfg.Logger.Info("an upgrade is being finalized: all nodes will now accept the next cluster version", "version", uint32(v.Accepted))
+		u.cfg.Logger.Info("an upgrade is being finalized: all nodes will accept the next version", "version", uint32(v.Accepted))
 	}
 	if v.Active > old.Active {
 		u.cfg.Logger.Info("raising the cluster version", "from", uint32(old.Active), "to", uint32(v.Active))

@@ -30,7 +30,7 @@ func (r *RollbackDetector) RunCounter(ctx context.Context) {
 // raiseCounter raises the write counter if shard.Store.Promises has changed from counted, and returns the value that is now
 // counted. It does nothing while the store shares no shard or a majority of its peers has not accepted it.
 func (r *RollbackDetector) raiseCounter(counted uint64) uint64 {
-	m := r.member.Load()
+	m := r.serving.Load()
 	now := m.store.Promises()
 	if now == counted || len(m.store.PeerStores()) == 0 || !r.confirmed() {
 		return counted

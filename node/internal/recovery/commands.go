@@ -158,8 +158,8 @@ func (r *Recoverer) status(ctx context.Context, req *pb.RecoverQuorumRequest) (*
 	}
 	resp := r.local()
 	if rec != nil && rec.Coordinator != r.self.Store && !rec.Stage.Ended() {
-		resp.Problems = append(resp.Problems, fmt.Sprintf(
-			"the coordinator %s does not respond: restart it, or start the recovery again on another node to take over", rec.Coordinator))
+		resp.Problems = append(resp.Problems, fmt.Sprintf("the coordinator %s does not respond: "+
+			"restart it, or start the recovery again on another node to take over", rec.Coordinator))
 	}
 	return resp, nil
 }
@@ -182,8 +182,8 @@ func (r *Recoverer) local() *pb.RecoverQuorumResponse {
 	return resp
 }
 
-// cancelOnRequest ends a recovery. If no replica was changed yet, the recovery leaves no trace. Otherwise it stops between two steps,
-// and the lost nodes stay fenced, because the recovered shards must never meet their old replicas.
+// cancelOnRequest ends a recovery. If no replica was changed yet, the recovery leaves no trace. Otherwise it stops between
+// two steps, and the lost nodes stay fenced, because the recovered shards must never meet their old replicas.
 func (r *Recoverer) cancelOnRequest(ctx context.Context, req *pb.RecoverQuorumRequest) (*pb.RecoverQuorumResponse, error) {
 	id, _ := r.cfg.Engine.Ident()
 	rec := id.Recovery

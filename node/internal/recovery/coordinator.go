@@ -285,7 +285,8 @@ func (r *Recoverer) recreateShard(ctx context.Context, rec *engine.Recovery, g *
 	if s.Survivor == 0 {
 		req.Action, at = recoverCreate, s.On
 		if s.Shard == base.MetaShard {
-			for _, drop := range plan.GiveUp { // the meta shard keeps its id, so its old replicas are dropped with the new descriptor
+			// The meta shard keeps its id, so its old replicas are dropped with the new descriptor as proof.
+			for _, drop := range plan.GiveUp {
 				if drop.Shard == base.MetaShard {
 					if err := r.askRecover(ctx, drop.Store, dropRequest(rec.ID, drop, d)); err != nil {
 						return err

@@ -191,7 +191,8 @@ func fenceChange(req *pb.FenceStoresRequest) (c engine.FenceChange, err error) {
 			ID: req.RecoveryId, Coordinator: base.StoreID(req.Coordinator), Failed: failed, Survivors: storeIDs(req.Survivors),
 		}
 		if len(req.PlanToken) != len(r.Token) {
-			return c, status.Errorf(codes.InvalidArgument, "fence: the plan token has %d bytes, but must have %d", len(req.PlanToken), len(r.Token))
+			return c, status.Errorf(codes.InvalidArgument, "fence: the plan token has %d bytes, but must have %d",
+				len(req.PlanToken), len(r.Token))
 		}
 		copy(r.Token[:], req.PlanToken)
 		for s := engine.RecoveryFence; s <= engine.RecoveryStopped; s++ {
