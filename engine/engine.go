@@ -201,7 +201,7 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 	if level, _, _, _ := e.Space(); level == SpaceCritical {
 		l.Blocked = "the disk is full"
 	} else if e.damage.held.Load() > 0 {
-		l.Blocked = "they have met a damaged file"
+		l.Blocked = "a compaction has hit a damaged file"
 	}
 	return l, true
 }

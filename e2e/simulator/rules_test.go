@@ -52,7 +52,7 @@ func removedRules() []removedRule {
 			code: "D6",
 			what: "Both copies of CHECKPOINT are overwritten by one write.",
 			edits: []edit{
-				{"engine/internal/wal/checkpoint.go", "{{0, maxBlock}, {maxBlock, len(b)}}", "{{0, len(b)}}"},
+				{"engine/internal/wal/checkpoint.go", "{{0, MaxBlock}, {MaxBlock, len(b)}}", "{{0, len(b)}}"},
 			},
 		},
 		{

@@ -1,3 +1,6 @@
+// Package batch builds atomic writes: rows, sessions, the state of replicas, and the steps that create, split, merge and remove a
+// replica. A Batch validates and encodes its writes, and notes what the commit must tell the caches and indexes. The package
+// never commits anything; the engine does.
 package batch
 
 import (
@@ -18,7 +21,7 @@ import (
 
 const (
 	batchInitialBytes  = 64 << 10 // one pass of a worker, usually
-	batchRetainedBytes = 8 << 20  // larger buffers go back to the collector
+	batchRetainedBytes = 8 << 20  // larger buffers are left to the GC
 )
 
 // Batch collects writes that become visible together and survive a crash together. A later write to a key wins over an earlier
@@ -117,7 +120,7 @@ func (b *Batch) DeleteRange(lo, hi []byte) {
 		return
 	}
 	if len(hi) == len(lo)+1 && hi[len(lo)] == 0 && string(hi[:len(lo)]) == string(lo) {
-		b.Delete(lo) // one key: no walk over the row cache, and no range for every read to look at
+		b.Delete(lo) // one key: this avoids a scan of the row cache, and a range tombstone that slows reads
 		return
 	}
 	b.w.DeleteRange(lo, hi)
@@ -141,7 +144,7 @@ func (b *Batch) SetTruncated(shard base.ShardID, t layout.TruncatedState) {
 	layout.PutTruncated(v, &t)
 }
 
-// SetApplied stores a replica's applied state; it belongs in the batch of the effects it speaks of.
+// SetApplied stores a replica's applied state; it must be in the same batch as the effects of the applied entries.
 func (b *Batch) SetApplied(shard base.ShardID, a *layout.AppliedState) {
 	if err := layout.CheckApplied(a); err != nil {
 		b.w.Invalid(fmt.Errorf("applied state of %s: %w", shard, err))
@@ -180,14 +183,14 @@ func (b *Batch) SetDescriptor(d *base.Descriptor) {
 	copy(v, enc)
 }
 
-// leastReference is the length from which a value is logged by reference. A start reads each such value by itself.
-const leastReference = 128
+// minReference is the smallest value that is logged by reference. A replay reads each such value separately.
+const minReference = 128
 
-// PutFrom is Put for a value that may be a part of the data of an entry in the shard's log, as the same memory. The
-// write-ahead log has those bytes already, and refers to them. Any other value is logged whole.
+// PutFrom is Put for a value that may be a subslice of e.Data, where e is an entry of the shard's Raft log. The write-ahead log
+// already holds those bytes, and logs a reference to them. Any other value is logged in full.
 func (b *Batch) PutFrom(shard base.ShardID, e *raftpb.Entry, key []byte, h layout.ValueHeader, value []byte) {
 	end := b.put(key, h, value)
-	if end == 0 || len(value) < leastReference || len(value) > len(e.Data) {
+	if end == 0 || len(value) < minReference || len(value) > len(e.Data) {
 		return
 	}
 	offset := uintptr(unsafe.Pointer(&value[0])) - uintptr(unsafe.Pointer(&e.Data[0]))
@@ -196,10 +199,10 @@ func (b *Batch) PutFrom(shard base.ShardID, e *raftpb.Entry, key []byte, h layou
 	}
 }
 
-// Unindex removes the entry of a row that the batch replaces. It comes before the Put.
+// Unindex removes the expiry index entry of a row that the batch replaces. Call it before Put.
 func (b *Batch) Unindex(x layout.Expiring) { b.w.DeleteLocal(layout.ExpiryKey(x)) }
 
-// Expired is Unindex for a row that the batch deletes since it has expired, and counts it.
+// Expired is Unindex for a row that the batch deletes because the row has expired. It also counts the row.
 func (b *Batch) Expired(shard base.ShardID, x layout.Expiring, valueBytes int) {
 	b.Unindex(x)
 	if n := len(b.w.Expired); n == 0 || b.w.Expired[n-1].Shard != shard {

@@ -13,15 +13,15 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Boundary steps (rule I2). A replica is made, divided, merged away or removed in one batch, which holds all that changes in
-// the store by it and is committed synced: a crash leaves the store as it was before, or as it is after.
+// A replica is created, split, merged or removed in a single synced batch, called a boundary step (rule I2). A crash therefore
+// leaves the store either before or after the whole step.
 
 // CreateReplica writes the first state of a replica of a new shard: mark, descriptor, applied, truncated and hard state
 // at InitialIndex and InitialTerm, and the shard's first data with version stamp. Commit it synced.
 func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint64, data []layout.KV) {
 	conf := layout.ConfStateOf(d)
 	if _, ok := d.Replica(id); !ok || len(conf.VotersOutgoing) > 0 {
-		b.w.Invalid(fmt.Errorf("create replica %s of %s: it is not listed, or the shard is joint", id, d))
+		b.w.Invalid(fmt.Errorf("create replica %s of %s: the descriptor does not list the replica, or the shard is in joint consensus", id, d))
 		return
 	}
 	b.SetMark(d.Shard, layout.ReplicaMark{ReplicaID: id, NextReplicaID: d.NextReplicaID})
@@ -31,16 +31,16 @@ func (b *Batch) CreateReplica(d *base.Descriptor, id base.ReplicaID, stamp uint6
 	b.SetTruncated(d.Shard, layout.TruncatedState{Index: layout.InitialIndex, Term: layout.InitialTerm, Conf: conf})
 	for _, kv := range data {
 		if !d.Contains(kv.Key) {
-			b.w.Invalid(fmt.Errorf("create %s: first data outside its range, key %x: %w", d, kv.Key, storeerr.ErrInvalidKey))
+			b.w.Invalid(fmt.Errorf("create %s: the initial key %x is outside the shard's range: %w", d, kv.Key, storeerr.ErrInvalidKey))
 			return
 		}
 		b.Put(kv.Key, layout.ValueHeader{Version: stamp}, kv.Value)
 	}
 }
 
-// CreateUninitialised writes the mark {id, id+1} of a replica that knows nothing yet, with its HardState if that is not
-// zero, and clears whatever the shard has here. Data needs no clearing: a replica that had any was removed with it.
-// Commit it synced, before the replica answers anybody: a vote is a promise.
+// CreateUninitialised writes the mark {id, id+1} of a replica that awaits its first Raft snapshot, and its HardState unless that
+// is zero. It clears the shard's other records; any rows were removed with the previous replica. Commit the batch synced before
+// the replica responds to any message, because a vote must survive a crash.
 func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard raftpb.HardState) {
 	if shard == 0 || id == 0 || id+1 == 0 {
 		b.w.Invalid(fmt.Errorf("create uninitialised replica %s: ids must not be 0", base.ReplicaName(shard, id)))
@@ -53,15 +53,15 @@ func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard 
 	}
 }
 
-// SplitRight is a replica that a split makes on this store.
+// SplitRight describes a right-hand replica that a split creates on this store.
 type SplitRight struct {
 	Desc    *base.Descriptor
 	Replica base.ReplicaID
-	Stamp   uint64       // inherited: no key gets a version that is not above those it has
+	Stamp   uint64       // inherited from the left shard, so that the versions of each key keep increasing
 	Stats   layout.Stats // its share
-	// EndSince is that of its AppliedState: of the last one the end is where the divided shard's was.
+	// EndSince goes into the AppliedState. The rightmost new shard inherits it from the shard that was split.
 	EndSince uint64
-	// Atomic is that of its AppliedState. Sessions that are not born above its floor are not copied, and no parts are.
+	// Atomic goes into the AppliedState. Only sessions born above its SessionFloor are copied, and no participant records.
 	Atomic layout.Atomic
 	Hard   raftpb.HardState // of the uninitialised replica that it takes the place of; zero if there is none
 }
@@ -80,7 +80,7 @@ func (r *SplitRight) State() layout.ReplicaState {
 		Hard:      raftpb.HardState{Term: layout.InitialTerm, Commit: layout.InitialIndex},
 	}
 	if r.Hard.Term >= layout.InitialTerm {
-		st.Hard.Term, st.Hard.Vote = r.Hard.Term, r.Hard.Vote // promises: never lower, never forgotten
+		st.Hard.Term, st.Hard.Vote = r.Hard.Term, r.Hard.Vote // a term or vote must never be forgotten
 	}
 	return st
 }
@@ -91,7 +91,7 @@ func (r *SplitRight) State() layout.ReplicaState {
 func (b *Batch) SplitReplica(left base.ShardID, r SplitRight) {
 	st := r.State()
 	if _, ok := r.Desc.Replica(r.Replica); !ok || len(st.Applied.Conf.VotersOutgoing) > 0 || left == r.Desc.Shard {
-		b.w.Invalid(fmt.Errorf("split %s: replica %s of %s is not listed, or the shard is joint", left, r.Replica, r.Desc))
+		b.w.Invalid(fmt.Errorf("split %s: replica %s of %s is not in the descriptor, or the shard is in joint consensus", left, r.Replica, r.Desc))
 		return
 	}
 	b.SetMark(st.Shard, st.Mark)
@@ -102,17 +102,16 @@ func (b *Batch) SplitReplica(left base.ShardID, r SplitRight) {
 	b.copySessions(left, st.Shard, r.Atomic.SessionFloor)
 }
 
-// MergedAway as NextReplicaID of a mark means that the shard was merged into its left neighbour: no replica of it may be
-// created ever again.
+// MergedAway, as the NextReplicaID of a mark, means that the shard was merged into its left neighbour.
 const MergedAway = base.ReplicaID(math.MaxUint64)
 
-// MergeReplica takes a shard's replica away that is merged into another one: records, log and mark go as in a removal,
-// its data stays where it is, and its sessions become the other shard's. Where both have one, that with the higher
-// sequence stays, and of equal ones into's. It is part of one boundary step (rule I2), with into's descriptor and
-// applied state: commit the batch synced. Nobody may write sessions of the two shards meanwhile. Parts are not moved.
+// MergeReplica removes the replica of shard from, which is merged into shard into. Its records and Raft log are deleted, its rows
+// stay in place, and its sessions move. If both shards have a record of a session, the record with the higher sequence wins, and
+// in a tie that of into. Participant records are not moved. The same synced batch must hold the descriptor and applied state of
+// into (rule I2). The caller must prevent concurrent writes to the sessions of both shards.
 func (b *Batch) MergeReplica(from, into base.ShardID) {
 	if from == 0 || into == 0 || from == into {
-		b.w.Invalid(fmt.Errorf("merge %s into %s: two shards are needed", from, into))
+		b.w.Invalid(fmt.Errorf("merge %s into %s: two different shards are needed", from, into))
 		return
 	}
 	if err := b.moveSessions(from, into); err != nil {
@@ -147,11 +146,11 @@ func (b *Batch) moveSessions(from, into base.ShardID) error {
 	})
 }
 
-// Removal says what goes when a replica leaves the store, and which mark stays.
+// Removal describes a replica that leaves the store, and the mark that stays behind.
 type Removal struct {
 	Shard base.ShardID
 	Mark  layout.ReplicaMark // ReplicaID 0
-	Desc  *base.Descriptor   // whose range of data goes with it; nil for an uninitialised replica
+	Desc  *base.Descriptor   // the rows in its range are deleted; nil for an uninitialised replica
 }
 
 func (r *Removal) Check() error {

@@ -22,23 +22,23 @@ func (b *Batch) DeleteSession(shard base.ShardID, id uint64) {
 	b.w.DeleteLocal(k[:])
 }
 
-// PutPart stores a part record.
+// PutPart stores a participant record of a cross-shard batch.
 func (b *Batch) PutPart(shard base.ShardID, name layout.PartName, record []byte) {
 	key := layout.PartKey(shard, name)
 	b.w.SetRecord(key[:], record)
 }
 
-// DeletePart removes a part record.
+// DeletePart removes a participant record of a cross-shard batch.
 func (b *Batch) DeletePart(shard base.ShardID, name layout.PartName) {
 	key := layout.PartKey(shard, name)
 	b.w.DeleteLocal(key[:])
 }
 
-// CopySessions copies the committed session records of one shard to another one, as they are. Nobody may write either
-// span meanwhile. The copies belong in the boundary step that makes the other shard, or makes it wider.
+// CopySessions copies the committed session records of one shard to another. The caller must prevent concurrent writes to the
+// sessions of both shards, and use the batch that creates or widens the other shard.
 func (b *Batch) CopySessions(from, to base.ShardID) { b.copySessions(from, to, 0) }
 
-// copySessions leaves out the records that are not born above floor, unless that is 0.
+// copySessions skips the sessions that were born at or below floor, unless floor is 0.
 func (b *Batch) copySessions(from, to base.ShardID, floor uint64) {
 	err := replicas.EachSession(b.w.pool.db, from, func(key, value []byte) error {
 		if floor > 0 {

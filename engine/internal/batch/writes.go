@@ -38,12 +38,13 @@ const (
 	OpClear    byte = 'c'
 )
 
-// LogOp is a change of a raft log in a batch.
+// LogOp is a change to a Raft log. It stays abstract until the commit, because a checkpoint may move entries from the write-ahead
+// log to Pebble at any time.
 type LogOp struct {
 	Kind     byte // OpAppend, OpTruncate or OpClear
 	Shard    base.ShardID
 	Entries  []raftpb.Entry
-	From, To uint64 // the entries that go: overwritten or truncated; none if to is below from
+	From, To uint64 // the entries that are overwritten or truncated; none if To < From
 }
 
 // ValueRef is a value in a batch whose bytes are part of a raft entry.
@@ -54,7 +55,7 @@ type ValueRef struct {
 	At, Length  int // in the batch
 }
 
-// ExpiredRange is the keys from first to last, among which rows of a shard have expired.
+// ExpiredRange is a range of keys, with both bounds included, in which rows of a shard have expired.
 type ExpiredRange struct {
 	Shard       base.ShardID
 	First, Last []byte
@@ -72,6 +73,7 @@ func (r *ExpiredRange) Add(o ExpiredRange) {
 	r.Rows, r.Bytes = r.Rows+o.Rows, r.Bytes+o.Bytes
 }
 
+// Pebble returns Keys, and creates it if necessary.
 func (w *Writes) Pebble() *pebble.Batch {
 	if w.Keys == nil {
 		w.Keys = w.pool.db.NewBatch(pebble.WithInitialSizeBytes(batchInitialBytes),
@@ -83,6 +85,7 @@ func (w *Writes) Pebble() *pebble.Batch {
 // HasKeys reports whether the batch changes anything in Pebble.
 func (w *Writes) HasKeys() bool { return w.Keys != nil && w.Keys.Count() > 0 }
 
+// Invalid makes the commit fail with err, unless an earlier write was invalid.
 func (w *Writes) Invalid(err error) {
 	if w.Err == nil {
 		w.Err = err
@@ -99,6 +102,7 @@ func (w *Writes) Set(keyLen, valueLen int) (key, value []byte) {
 	return key, value
 }
 
+// DeleteLocal deletes a key without telling the row cache.
 func (w *Writes) DeleteLocal(key []byte) {
 	op := w.Pebble().DeleteDeferred(len(key))
 	copy(op.Key, key)
@@ -107,6 +111,7 @@ func (w *Writes) DeleteLocal(key []byte) {
 	}
 }
 
+// DeleteRange deletes the keys in [lo, hi), which may be in any key space.
 func (w *Writes) DeleteRange(lo, hi []byte) {
 	if string(hi) > string([]byte{layout.DataStart}) {
 		w.pool.rows.NoteRange(&w.Changed, lo, hi)
@@ -126,8 +131,8 @@ func (w *Writes) SetRecord(key, value []byte) {
 	copy(v, value)
 }
 
-// ClearLocal deletes everything about a shard in the local space but its mark. Descriptor and applied state are one key
-// each: range tombstones in those spans would slow down every boot.
+// ClearLocal deletes all records of a shard except its mark. The descriptor and the applied state are deleted as single keys,
+// because range tombstones in their spans would slow down every start.
 func (w *Writes) ClearLocal(shard base.ShardID) {
 	w.DeleteLocal(layout.ShardKey(layout.SpanApplied, shard))
 	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
@@ -144,7 +149,7 @@ func (w *Writes) ClearLog(shard base.ShardID) {
 	w.LogOps = append(w.LogOps, LogOp{Kind: OpClear, Shard: shard})
 }
 
-// StoreLogOps makes the batch's changes of logs in Pebble, for a store that has no log of its own.
+// StoreLogOps turns LogOps into writes to Pebble, for a store that still uses Pebble's write-ahead log.
 func (w *Writes) StoreLogOps() {
 	for i := range w.LogOps {
 		op := &w.LogOps[i]
@@ -178,12 +183,13 @@ func (w *Writes) DeleteEntries(shard base.ShardID, from, to uint64) {
 	}
 }
 
-// PointDeletes is up to how many entries are truncated one by one. A point tombstone costs 0.12-0.6 us to write, and
-// nobody reads over it. A range tombstone costs next to nothing to write, but the first iterator after it, on whatever
-// keys, sorts all those of its memtable again: 0.05-0.1 us for each that is there. The two meet between 100 and 400
-// entries; docs/design/storage.md has the figures.
+// pointDeletes is the largest number of entries that are truncated one by one. A point tombstone costs 0.12-0.6 us to write, and
+// no read passes over it. A range tombstone is nearly free to write, but the next iterator, on any keys, sorts all range
+// tombstones of the memtable again, at 0.05-0.1 us each. The costs are equal between 100 and 400 entries
+// (docs/design/storage.md).
 const PointDeletes = 256
 
+// Index adds an entry to the expiry index.
 func (w *Writes) Index(x layout.Expiring) {
 	k, _ := w.Set(layout.ExpiringFixedLen+len(x.Key), 0)
 	copy(k, layout.ExpiryKey(x))

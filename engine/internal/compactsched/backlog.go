@@ -9,15 +9,15 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Backlog is what compactions have yet to do, and what they were given so far. Sizes are bytes of tables and of the values
-// that those refer to. Totals count from Open.
+// Backlog is the work that compactions have yet to do. Sizes count tables and the separated values that they refer to. Totals
+// count from Open.
 type Backlog struct {
 	Sublevels int    // of L0
 	L0Bytes   uint64 // all of L0
 	// DebtBytes is what the levels between L0 and the last one hold beyond their share. Unlike Pebble's estimate it is not
 	// multiplied by what moving it down will cost, so that it can be added to L0Bytes and compared with FlushedBytes.
 	DebtBytes uint64
-	// DebtLimit is the debt that a store of this size bears without harm to reads and space.
+	// DebtLimit is the debt that a store of this size can have without hurting reads or wasting space.
 	DebtLimit uint64
 
 	MemTableBytes uint64
@@ -29,7 +29,7 @@ type Backlog struct {
 	Blocked string
 }
 
-// Meter follows Pebble's events about tables. They come under Pebble's locks.
+// Meter measures the Backlog. Its event methods never block, because Pebble's events arrive under Pebble's locks.
 type Meter struct {
 	now                           func() time.Duration
 	memTableBytes, baseLevelBytes uint64
@@ -38,8 +38,8 @@ type Meter struct {
 	mu struct {
 		sync.Mutex
 		running int
-		since   time.Duration // when running left 0
-		busy    time.Duration // before that
+		since   time.Duration // when running last rose from 0
+		busy    time.Duration // total before since
 		avoided time.Duration // until when Pebble avoids the tables of a compaction that has failed
 	}
 }
@@ -96,8 +96,7 @@ func (b *Meter) busyTime() time.Duration {
 // TablesAdded records a flush or an ingestion.
 func (b *Meter) TablesAdded() { ctxutil.Poke(b.grown) }
 
-// Grown returns a channel, for one reader, that has a value after a flush or an ingestion. Nothing else makes the
-// backlog grow, so nobody has to poll a store that keeps up.
+// Grown returns a channel, for one reader, that receives a value after TablesAdded.
 func (b *Meter) Grown() <-chan struct{} { return b.grown }
 
 // Measure computes the backlog from Pebble's metrics.
@@ -118,7 +117,7 @@ func (b *Meter) Measure(m *pebble.Metrics) Backlog {
 	l.DebtBytes, l.DebtLimit = between-min(between, share), max(total/4, 40*memTable)
 
 	if b.failedLately() {
-		l.Blocked = "one of them has failed"
+		l.Blocked = "a compaction has failed"
 	}
 	return l
 }

@@ -6,20 +6,20 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// MinBlobDepth is the bound of a small store. Each sublevel of L0 counts as one file: at 10 nearly every compaction wrote its
-// values anew, the more surely the further compactions were behind.
+// MinBlobDepth is the limit for a small store. Each sublevel of L0 counts as one file. With a limit of 10, nearly every
+// compaction rewrote its values, especially when compactions were already behind.
 const MinBlobDepth = 100
 
-// cachePerBlob is about four times what a scan needs of each file of values: its index and one block.
+// cachePerBlob is about four times what a scan needs of each blob file: its index and one block.
 const cachePerBlob = 128 << 10
 
-// BlobDepth says how many overlapping files of values the tables of a compaction may refer to before it writes those values
-// anew, in the order of their keys. That makes scans up to twice as fast and drops garbage.
+// BlobDepth limits how many overlapping blob files the input of a compaction may refer to. Above the limit, the compaction
+// rewrites the values in key order, which drops garbage and makes scans up to twice as fast.
 //
-// Under writes all over the key space each flush adds one file everywhere, so a fixed bound has the whole store rewritten
-// every so many flushes, and the larger the store, the slower its writes. This bound grows with the store instead: values
-// are rewritten once for each twice their bytes that are flushed. It ends where a scan could not keep the files open, or their
-// blocks cached.
+// With writes all over the key space, each flush adds one overlapping file everywhere. A fixed limit would rewrite the whole
+// store at a fixed rate, so writes would slow down as the store grows. This limit grows with the store instead: values are
+// rewritten once for every twice their size that is flushed. It is capped where a scan could no longer keep the files open and
+// cached.
 type BlobDepth struct {
 	Max      int64 // the limit never exceeds this
 	memTable int64
@@ -33,7 +33,7 @@ func NewBlobDepth(memTableBytes int64, openFiles int, cacheBytes int64) *BlobDep
 	return d
 }
 
-// Follow takes the size of the store. The policy cannot ask for it: Pebble calls that under its lock.
+// Follow records the size of the store. The policy cannot read the size itself, because Pebble calls the policy under its lock.
 func (d *BlobDepth) Follow(m *pebble.Metrics) {
 	var live int64
 	for i := range m.Levels {

@@ -1,3 +1,5 @@
+// Package compactsched controls and measures Pebble's compactions: when they may start (Scheduler), when they rewrite separated
+// values (BlobDepth), and how far they are behind (Meter). It never picks the tables to compact, and never throttles writes.
 package compactsched
 
 import (
@@ -8,19 +10,19 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 )
 
-// grantEvery is how often a compaction that waits is looked at again: the number that may run can grow without a word.
+// grantEvery is how often a waiting compaction is reconsidered, because Pebble's limit can rise without notice.
 const grantEvery = 100 * time.Millisecond
 
-// Scheduler says which compactions run. It grants as many as Pebble allows at the moment, as Pebble's own scheduler does, but
-// has a timer only while one waits: Pebble's wakes an idle process ten times a second, for ever, which was a good part of
-// what such a process cost (docs/design/reads-and-leases.md#what-an-idle-store-costs).
+// Scheduler implements pebble.CompactionScheduler. Like Pebble's own scheduler, it grants as many compactions as Pebble allows.
+// Unlike Pebble's, which wakes an idle process ten times a second, it runs a timer only while a compaction is waiting
+// (docs/design/reads-and-leases.md#what-an-idle-store-costs).
 //
-// Refuse: TrySchedule, called under the database's lock, finds no room; Pebble remembers that something waits. Grant: when
-// a compaction has ended, a flush may have raised the limit, or the timer fires, and never under that lock. Forget: once
-// Pebble says that nothing waits of what was refused before it was asked, the timer is not set again.
+// Pebble calls TrySchedule under its lock, and remembers a refusal. The Scheduler grants waiting compactions, never under that
+// lock, when a compaction ends, when a flush may have raised the limit, or when the timer fires. The timer stops once Pebble
+// reports that no refused compaction is still waiting.
 type Scheduler struct {
 	db     pebble.DBForCompaction
-	paused atomic.Bool // none begins: the store is starting on a full disk, or stopping
+	paused atomic.Bool // no compaction may start: the store is starting on a full disk, or stopping
 
 	mu struct { // taken after the database's locks, never before
 		sync.Mutex
@@ -28,7 +30,7 @@ type Scheduler struct {
 		running  int
 		granting bool
 		refused  uint64 // how often
-		settled  uint64 // refused, when last nothing waited
+		settled  uint64 // the value of refused when no compaction was last waiting
 		timer    *time.Timer
 		armed    bool
 		ended    bool
@@ -40,6 +42,7 @@ var (
 	_ pebble.CompactionGrantHandle = (*Scheduler)(nil)
 )
 
+// NewScheduler returns a Scheduler for one database.
 func NewScheduler() *Scheduler {
 	s := &Scheduler{}
 	s.mu.granted = sync.NewCond(&s.mu.Mutex)
@@ -69,7 +72,7 @@ func (s *Scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	if s.mu.ended {
 		return false, nil
 	}
-	if s.roomLocked() {
+	if s.mayStartLocked() {
 		s.mu.running++
 		return true, s
 	}
@@ -78,12 +81,12 @@ func (s *Scheduler) TrySchedule() (bool, pebble.CompactionGrantHandle) {
 	return false, nil
 }
 
-// UpdateGetAllowedWithoutPermission implements pebble.CompactionScheduler. The database's lock is held: who waits gets its turn
-// on another goroutine.
+// UpdateGetAllowedWithoutPermission implements pebble.CompactionScheduler. Pebble's lock is held, so the timer's goroutine
+// grants.
 func (s *Scheduler) UpdateGetAllowedWithoutPermission() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.mu.refused != s.mu.settled && s.roomLocked() {
+	if s.mu.refused != s.mu.settled && s.mayStartLocked() {
 		s.mu.armed = false
 		s.armLocked(0)
 	}
@@ -106,8 +109,8 @@ func (s *Scheduler) MeasureCPU(pebble.CompactionGoroutineKind) {}
 // CumulativeStats implements pebble.CompactionGrantHandle.
 func (s *Scheduler) CumulativeStats(pebble.CompactionGrantHandleStats) {}
 
-// roomLocked reports whether one more may run. The call takes no lock of the database's.
-func (s *Scheduler) roomLocked() bool {
+// mayStartLocked reports whether one more may run. The call takes no lock of the database's.
+func (s *Scheduler) mayStartLocked() bool {
 	return !s.paused.Load() && s.db.GetAllowedWithoutPermission() > s.mu.running
 }
 
@@ -131,7 +134,7 @@ func (s *Scheduler) fire() {
 	s.grant()
 }
 
-// grant starts what waits, as far as there is room.
+// grant starts waiting compactions up to Pebble's limit.
 func (s *Scheduler) grant() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -139,7 +142,7 @@ func (s *Scheduler) grant() {
 		s.mu.granted.Wait()
 	}
 	s.mu.granting = true
-	for !s.mu.ended && s.roomLocked() {
+	for !s.mu.ended && s.mayStartLocked() {
 		refused := s.mu.refused
 		s.mu.Unlock()
 		waits, _ := s.db.GetWaitingCompaction()

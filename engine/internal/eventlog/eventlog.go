@@ -1,3 +1,5 @@
+// Package eventlog passes the engine's messages to the process log through a bounded queue. Logging never blocks, so it is safe
+// under Pebble's locks and on the commit path. When the queue is full, lines are dropped and counted.
 package eventlog
 
 import (
@@ -13,8 +15,7 @@ import (
 // EventQueueLen bounds the events waiting for the logger, in events.
 const EventQueueLen = 1024
 
-// Log carries log lines from Pebble's goroutines, which may hold Pebble's locks, to slog. It drops and counts
-// what does not fit: logging never blocks the data path.
+// Log is a queue in front of a slog.Logger, drained by one goroutine. It is safe for concurrent use.
 type Log struct {
 	logger  *slog.Logger
 	queue   chan slog.Record
@@ -24,6 +25,7 @@ type Log struct {
 	once    sync.Once
 }
 
+// New starts the goroutine that writes to logger. Close joins it.
 func New(logger *slog.Logger) *Log {
 	l := &Log{
 		logger: logger, queue: make(chan slog.Record, EventQueueLen),
@@ -33,6 +35,7 @@ func New(logger *slog.Logger) *Log {
 	return l
 }
 
+// Log queues a line, or drops the line if the queue is full.
 func (l *Log) Log(level slog.Level, msg string, attrs ...slog.Attr) {
 	if !l.Enabled(level) {
 		return
@@ -79,18 +82,17 @@ func (l *Log) Close() {
 	<-l.done
 }
 
-// failureEvery is the least time between two lines about the same kind of failing background work, which Pebble tries
-// again and again.
+// failureEvery is the minimum time between two lines of one Limiter. Pebble retries failing work in a tight loop.
 const failureEvery = 10 * time.Second
 
-// Limiter lets one line through per failureEvery and counts the others.
+// Limiter passes at most one line every ten seconds and counts the others. The zero value is ready to use.
 type Limiter struct {
 	mu      sync.Mutex
 	last    time.Time
 	skipped int
 }
 
-// Log writes the line, with how many were left out since the last one, or leaves it out.
+// Log writes the line together with the number of lines suppressed before it, or suppresses the line.
 func (r *Limiter) Log(l *Log, level slog.Level, msg string, err error) {
 	r.mu.Lock()
 	now := time.Now()

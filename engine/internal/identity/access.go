@@ -9,12 +9,8 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// The cluster's access document as this store last heard of it. A node that restarts while the meta shard cannot be asked
-// goes on refusing what was not allowed. The engine does not read the document:
-//
-//	access  u8 version | document | u32 crc
-//
-// Members of the first release take the key for damage: it is written only where the Gate allows it.
+// A store keeps the latest access document that it has seen, so that a node that restarts while the meta shard is unavailable
+// still enforces it. The first release treats the key as corruption, so it is written only once the cluster version allows it.
 
 // Access returns the document on record, nil if there is none. It must not be changed.
 func (r *Records) Access() []byte {
@@ -26,14 +22,14 @@ func (r *Records) Access() []byte {
 // RecordAccess replaces the document on record, and returns when that is durable.
 func (r *Records) RecordAccess(doc []byte) error {
 	if len(doc) > layout.MaxAccess {
-		return fmt.Errorf("record access document: %d bytes, at most %d", len(doc), layout.MaxAccess)
+		return fmt.Errorf("record access document: it has %d bytes, and the limit is %d", len(doc), layout.MaxAccess)
 	}
 	return r.change(func(_ *layout.Ident, b *batch.Writes) (bool, error) {
 		switch {
 		case !r.mu.have:
 			return false, errors.New("record access document: the store has no ident yet")
 		case !r.cfg.Gate.Allows(clusterversion.V2):
-			return false, errors.New("record access document: the cluster has members that do not know it")
+			return false, errors.New("record access document: the cluster version is too old for access control; upgrade all nodes first")
 		case r.mu.access != nil && string(doc) == string(r.mu.access):
 			return false, nil
 		}

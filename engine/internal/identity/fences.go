@@ -11,22 +11,22 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// FenceChange is one synced change of the fences and of the recovery's record.
+// FenceChange is one atomic change of the fences and of the recovery record.
 type FenceChange struct {
 	Add  []layout.Fence
 	Lift []base.StoreID
-	// Recovery becomes the record, if it is given. One with an ID below that of the present one is refused.
+	// Recovery, if not nil, replaces the recovery record. The change is rejected if the record has a higher ID.
 	Recovery *layout.Recovery
 }
 
-// StaleRecoveryError refuses what an earlier recovery asks for.
+// StaleRecoveryError rejects a request of a recovery that a later recovery has replaced.
 type StaleRecoveryError struct{ Have, Asked uint64 }
 
 func (e *StaleRecoveryError) Error() string {
 	return fmt.Sprintf("recovery %d has been taken over by recovery %d", e.Asked, e.Have)
 }
 
-// ChangeFences makes a change, and returns when it is durable. *StaleRecoveryError: a later recovery is on record.
+// ChangeFences applies c. It fails with a *StaleRecoveryError if a later recovery is on record.
 func (r *Records) ChangeFences(c FenceChange) error {
 	if c.Recovery != nil {
 		if err := layout.CheckRecovery(c.Recovery); err != nil {
@@ -47,7 +47,7 @@ func (r *Records) ChangeFences(c FenceChange) error {
 			}
 			i, found := findFence(fences, f.Store)
 			if found {
-				continue // the first word stands
+				continue // the first fence of a store stays
 			}
 			fences, changed = slices.Insert(fences, i, f), true
 			b.SetRecord(layout.FenceKey(f.Store), layout.AppendFence(nil, f))

@@ -1,3 +1,6 @@
+// Package identity keeps the records that a store has about itself and about other stores: its ids and incarnation, its longest
+// lease promise, the addresses of peers, fences, write counters and the access document. Reads come from memory. A change is
+// durable when its method returns, except for RecordTally. The package never contacts another store.
 package identity
 
 import (
@@ -18,8 +21,8 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// Records is the store span in memory. Changes enter it and Pebble's log under the lock, so both have them in one
-// order; the wait for the sync is outside.
+// Records holds the store's own records in memory. A change is made in memory and committed under one lock, so that both see the
+// same order. The wait for the sync happens outside the lock.
 type Records struct {
 	cfg Config
 	mu  struct {
@@ -60,14 +63,14 @@ func (r *Records) load(db pebble.Reader) (err error) {
 	lo, hi := layout.SpanBounds(layout.SpanStore)
 	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
-		return fmt.Errorf("read store ident: %w", storeerr.FromPebble(err))
+		return fmt.Errorf("read the store's identity: %w", storeerr.FromPebble(err))
 	}
 	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
 	for ok := it.First(); ok; ok = it.Next() {
 		k := it.Key()
 		v, err := it.ValueAndErr()
 		if err != nil {
-			return fmt.Errorf("read store ident: %w", storeerr.FromPebble(err))
+			return fmt.Errorf("read the store's identity: %w", storeerr.FromPebble(err))
 		}
 		switch {
 		case string(k) == string(layout.IdentKey()):
@@ -106,15 +109,15 @@ func (r *Records) load(db pebble.Reader) (err error) {
 		}
 	}
 	if err := it.Error(); err != nil {
-		return fmt.Errorf("read store ident: %w", storeerr.FromPebble(err))
+		return fmt.Errorf("read the store's identity: %w", storeerr.FromPebble(err))
 	}
 	switch {
 	case !r.mu.have && (len(id.Peers) > 0 || id.Meta != nil || len(id.Fences) > 0 || id.Recovery != nil):
-		return fmt.Errorf("peers without a store ident: %w", storeerr.ErrCorrupt)
+		return fmt.Errorf("the store has records of peers, but no identity: %w", storeerr.ErrCorrupt)
 	case id.Format > layout.NewestFormat:
-		return fmt.Errorf("store ident: format %d, this binary knows %d: %w", id.Format, layout.NewestFormat, base.ErrNewer)
+		return fmt.Errorf("store ident: format %d, this binary supports up to %d: %w", id.Format, layout.NewestFormat, base.ErrNewer)
 	case id.FormatMajor > uint32(layout.FormatMajor):
-		return fmt.Errorf("store ident: pebble format %d, this binary knows %d: %w",
+		return fmt.Errorf("store ident: pebble format %d, this binary supports up to %d: %w",
 			id.FormatMajor, layout.FormatMajor, base.ErrNewer)
 	}
 	if r.mu.have {
@@ -123,8 +126,7 @@ func (r *Records) load(db pebble.Reader) (err error) {
 	return nil
 }
 
-// Ident returns the store's ident from memory; false if none has been written yet. The copy is the caller's, but for
-// Meta and Recovery, which must not be changed.
+// Ident returns a copy of the identity, or false if none has been written yet.
 func (r *Records) Ident() (layout.Ident, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -133,8 +135,7 @@ func (r *Records) Ident() (layout.Ident, bool) {
 	return id, r.mu.have
 }
 
-// CheckIdent compares the ident with what the node is told to be and fails with ExitOtherCluster or ExitOtherStore. A
-// zero cluster or store is not compared, nor is anything while there is no ident.
+// CheckIdent fails with an OpenError if the identity differs from the given ids. It ignores ids that are zero.
 func (r *Records) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
 	id, ok := r.Ident()
 	switch {
@@ -150,18 +151,17 @@ func (r *Records) CheckIdent(cluster base.ClusterID, store base.StoreID) error {
 	return nil
 }
 
-// WriteIdent replaces the ident, its peers and meta descriptor included, and returns when it is durable. Format and
-// FormatMajor are filled in; fences and recovery stay as they are.
+// WriteIdent replaces the identity, including its peers and meta descriptor.
 func (r *Records) WriteIdent(id layout.Ident) error {
 	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {
-		return fmt.Errorf("write ident: cluster %s, store %s, promise %s", id.Cluster, id.Store, id.LongestPromise)
+		return fmt.Errorf("write identity: invalid cluster %s, store %s or lease promise %s", id.Cluster, id.Store, id.LongestPromise)
 	}
 	setFormat(&id, r.cfg.Gate.Active())
 	id.Peers = slices.Clone(id.Peers)
 	slices.SortFunc(id.Peers, func(a, b layout.PeerRecord) int { return cmp.Compare(a.Store, b.Store) })
 	for i, p := range id.Peers {
 		if i > 0 && p.Store == id.Peers[i-1].Store {
-			return fmt.Errorf("write ident: peer %s twice", p.Store)
+			return fmt.Errorf("write identity: peer %s is listed twice", p.Store)
 		}
 	}
 	return r.change(func(old *layout.Ident, b *batch.Writes) (bool, error) {
@@ -187,13 +187,12 @@ func (r *Records) WriteIdent(id layout.Ident) error {
 	})
 }
 
-// RaiseIncarnation adds one to the incarnation and returns it once durable. Call it at every start, before anything of
-// this life can reach another store.
+// RaiseIncarnation adds one to the incarnation and returns it.
 func (r *Records) RaiseIncarnation() (uint64, error) {
 	var inc uint64
 	err := r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
-			return false, errors.New("raise incarnation: the store has no ident yet")
+			return false, errors.New("raise incarnation: the store has no identity yet")
 		}
 		id.Incarnation++
 		setFormat(id, r.cfg.Gate.Active())
@@ -204,13 +203,11 @@ func (r *Records) RaiseIncarnation() (uint64, error) {
 	return inc, err
 }
 
-// RaisePromise remembers that this store may promise lease support for d, and returns, once that is durable, the longest
-// promise that was on record before: what earlier lives may have given (rule V7). A shorter one changes nothing. Call it
-// at every start, before support is given.
+// RaisePromise raises the longest lease promise to d, and returns the previous one (rule V7).
 func (r *Records) RaisePromise(d time.Duration) (before time.Duration, err error) {
 	err = r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
-			return false, errors.New("raise promise: the store has no ident yet")
+			return false, errors.New("raise promise: the store has no identity yet")
 		}
 		if before = id.LongestPromise; d <= before {
 			return false, nil
@@ -225,8 +222,7 @@ func (r *Records) RaisePromise(d time.Duration) (before time.Duration, err error
 	return before, nil
 }
 
-// LowerPromise sets the record down to d, the longest promise of this life, once those of earlier lives are over. It
-// returns when that is durable.
+// LowerPromise lowers the longest lease promise to d.
 func (r *Records) LowerPromise(d time.Duration) error {
 	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have || d < 0 || d >= id.LongestPromise {
@@ -238,12 +234,11 @@ func (r *Records) LowerPromise(d time.Duration) error {
 	})
 }
 
-// RecordPeer remembers a store's address and the highest incarnation seen; a record with a lower incarnation than the
-// known one is ignored. It returns when the knowledge is durable and syncs only if something has changed.
+// RecordPeer records a store's address and incarnation, unless a higher incarnation is known. It syncs only if something changes.
 func (r *Records) RecordPeer(p layout.PeerRecord) error {
 	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
-			return false, fmt.Errorf("record peer %s: the store has no ident yet", p.Store)
+			return false, fmt.Errorf("record peer %s: the store has no identity yet", p.Store)
 		}
 		i, found := slices.BinarySearchFunc(id.Peers, p.Store,
 			func(r layout.PeerRecord, s base.StoreID) int { return cmp.Compare(r.Store, s) })
@@ -266,7 +261,7 @@ func (r *Records) RecordPeer(p layout.PeerRecord) error {
 func (r *Records) RecordMeta(d *base.Descriptor) error {
 	return r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
-			return false, errors.New("record meta descriptor: the store has no ident yet")
+			return false, errors.New("record meta descriptor: the store has no identity yet")
 		}
 		if id.Meta != nil && !d.Epoch.Newer(id.Meta.Epoch) {
 			return false, nil
@@ -295,8 +290,8 @@ func setFormat(id *layout.Ident, v clusterversion.Version) {
 	id.Format, id.FormatMajor = layout.FormatOf(v), uint32(layout.PebbleFormat(v))
 }
 
-// change runs do under the lock, with a batch for what it writes, and waits until that is durable, or until
-// what an earlier caller wrote is, if nothing changed.
+// change calls do under the lock, commits its writes, and waits until they are durable. If do changes nothing, change still waits
+// for the previous change, because the caller may depend on it.
 func (r *Records) change(do func(id *layout.Ident, b *batch.Writes) (changed bool, err error)) error {
 	b := r.cfg.Batches.Get()
 	r.mu.Lock()
@@ -325,7 +320,7 @@ func (r *Records) change(do func(id *layout.Ident, b *batch.Writes) (changed boo
 
 func setPeer(b *batch.Writes, p *layout.PeerRecord) error {
 	if p.Store == 0 || len(p.Addr) > layout.MaxAddrLen {
-		return fmt.Errorf("record peer %s: store id 0, or address over %d bytes", p.Store, layout.MaxAddrLen)
+		return fmt.Errorf("record peer %s: the store id is 0, or the address is longer than %d bytes", p.Store, layout.MaxAddrLen)
 	}
 	b.SetRecord(layout.PeerKey(p.Store), layout.AppendPeer(nil, p))
 	return nil

@@ -10,8 +10,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// RaiseTally adds one to the store's own tally, in a life with this id, and returns it once durable: only then may others
-// be told. It stays as it is while the cluster has members that do not know the record.
+// RaiseTally adds one to the store's own write counter, unless the cluster version is too old for the record.
 func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
 	err = r.change(func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if !r.mu.have {
@@ -31,8 +30,7 @@ func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
 	return t, err
 }
 
-// RecordTally keeps the tally that another store has told, if it is higher than the one on record. It does not wait for a
-// sync, nor cause one: the next one, which a log that works or is probed has within a second, makes it durable.
+// RecordTally records another store's write counter if it is higher than the known one. It does not sync.
 func (r *Records) RecordTally(t layout.Tally) error {
 	if !r.cfg.Gate.Allows(clusterversion.V2) {
 		return nil
@@ -44,7 +42,7 @@ func (r *Records) RecordTally(t layout.Tally) error {
 	id := &r.mu.v
 	switch {
 	case !r.mu.have || t.Store == 0 || t.Store == id.Store || len(t.Lives) > layout.MaxLives:
-		return fmt.Errorf("record tally of %s: not that of another store", t.Store)
+		return fmt.Errorf("record the write counter of %s: the record is invalid, or is this store's own", t.Store)
 	case t.Count <= id.TallyOf(t.Store).Count:
 		return nil
 	}
@@ -52,7 +50,7 @@ func (r *Records) RecordTally(t layout.Tally) error {
 	return r.cfg.CommitUnsynced(b)
 }
 
-// setTally puts a tally into the batch and into memory. The list is replaced, never changed: Ident hands it out.
+// setTally writes a counter to the batch and to memory. It replaces the list instead of modifying it, because Ident shares it.
 func setTally(id *layout.Ident, b *batch.Writes, t layout.Tally) {
 	b.SetRecord(layout.TallyKey(t.Store), layout.AppendTally(nil, &t))
 	i, found := layout.FindTally(id.Tallies, t.Store)

@@ -13,8 +13,10 @@ import (
 
 const CRCLen = 4
 
+// Checksum returns the CRC-32C of b.
 func Checksum(b []byte) uint32 { return crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)) }
 
+// SealCRC appends the checksum of b to b.
 func SealCRC(b []byte) []byte {
 	return binary.BigEndian.AppendUint32(b, Checksum(b))
 }

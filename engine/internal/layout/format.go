@@ -11,10 +11,9 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// The store's side of the cluster's version. The STORE marker says which version the directory may hold anything of, the
-// ident which one the cluster had reached when the store last heard of it. The marker rises first, on every store, before
-// any store writes what is new: so an older binary refuses the directory, instead of taking for damage what it does not
-// know, and until then it can take the directory back.
+// A store records the cluster version twice. The STORE marker has the highest version whose formats the directory may hold, and
+// the ident has the version that the cluster was last known to have. Every store raises its marker before any store writes a new
+// format. So an older binary can use the directory until then, and afterwards refuses it instead of reporting corruption.
 
 // FormatOf returns the number in marker and ident of a store whose cluster is at v.
 func FormatOf(v clusterversion.Version) uint32 { return FormatVersion + uint32(v-clusterversion.V1) }
@@ -27,9 +26,8 @@ func VersionOf(format uint32) clusterversion.Version {
 // NewestFormat is the highest format that this binary opens.
 const NewestFormat = FormatVersion + uint32(clusterversion.Latest-clusterversion.V1)
 
-// PebbleFormats are the formats of Pebble's files by cluster version, the first one that of V1. A release with a newer Pebble
-// adds a line for its version: until the cluster is there, the store stays in the format that the older members' Pebble
-// opens, and snapshots carry tables that they read.
+// pebbleFormats lists the format of Pebble's files for each cluster version, starting at V1. A release with a newer Pebble adds a
+// line. Until the cluster reaches that version, stores and Raft snapshots keep the format that older nodes can read.
 var PebbleFormats = [...]pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V1
 	pebble.FormatValueSeparation, // V2
@@ -41,7 +39,7 @@ func PebbleFormat(v clusterversion.Version) pebble.FormatMajorVersion {
 	return PebbleFormats[v-clusterversion.V1]
 }
 
-// CheckTableFormat refuses a table of a snapshot whose format no member of a cluster that this binary can belong to writes.
+// CheckTableFormat rejects a table in a Raft snapshot if no supported cluster version writes its format.
 func CheckTableFormat(f sstable.TableFormat) error {
 	switch least, greatest := PebbleFormat(clusterversion.Oldest).MaxTableFormat(), FormatMajor.MaxTableFormat(); {
 	case f > greatest:
@@ -52,9 +50,8 @@ func CheckTableFormat(f sstable.TableFormat) error {
 	return nil
 }
 
-// FormatVersion is the version of the key map and layouts of the first release, kept in the ident and in the STORE marker.
-// Each later version of the cluster adds one to it there, see version.go. A directory with a number that this binary does
-// not know is refused with ExitNewerFormat.
+// FormatVersion is the format number of the first release, as stored in the ident and in the STORE marker. Each later cluster
+// version adds one. A directory with an unknown number is refused with ExitNewerFormat.
 //
 //	2  TruncatedState has the configuration
 //	3  AppliedState has the freeze of a merge and the merges decided; fences and recoveries in the store span

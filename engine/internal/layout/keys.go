@@ -6,7 +6,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// First and second byte of every key below the data families; see the key map in doc.go.
+// The first bytes of the keys in the local key space. See the key map in doc.go.
 const (
 	SpaceLocal byte = 0x01
 
@@ -106,7 +106,7 @@ func ShardSpan(span byte, shard base.ShardID) (lo, hi []byte) {
 	return lo, hi
 }
 
-// IsDataKey reports whether the key belongs to a data family, that is, to shards rather than to the engine.
+// IsDataKey reports whether the key is a row of a shard, as opposed to one of the engine's own records.
 func IsDataKey(k []byte) bool {
 	return len(k) > 0 && k[0] >= DataStart && k[0] < DataEnd
 }
@@ -120,7 +120,7 @@ func OwnsData(d *base.Descriptor) bool {
 	return IsDataKey(d.Start) && string(d.Start) < string(d.End) && string(d.End) <= string([]byte{DataEnd})
 }
 
-// Expiring is an entry of the index.
+// Expiring is an entry of the expiry index.
 type Expiring struct {
 	Expiry uint64
 	Key    []byte
@@ -128,9 +128,11 @@ type Expiring struct {
 
 const ExpiringFixedLen = 2 + 8
 
+// ExpiryKey returns the key of x in the expiry index.
 func ExpiryKey(x Expiring) []byte {
 	k := append(make([]byte, 0, ExpiringFixedLen+len(x.Key)), SpaceLocal, SpanExpiry)
 	return append(binary.BigEndian.AppendUint64(k, x.Expiry), x.Key...)
 }
 
+// ExpiryIncompleteKey returns the key whose presence means that the expiry index has lost entries to corruption.
 func ExpiryIncompleteKey() []byte { return []byte{SpaceLocal, SpanExpiry} }

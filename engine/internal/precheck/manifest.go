@@ -43,7 +43,7 @@ const (
 	KeyTrailerLen = 8 // sequence number and kind, behind a key
 )
 
-// Manifest is what the whole records of a manifest say.
+// Manifest is the state that the intact records of Pebble's manifest describe.
 type Manifest struct {
 	wal.FileEnd
 	FirstLog uint64 // Pebble's logs before this one are flushed
@@ -186,7 +186,7 @@ func (m *Manifest) Apply(edit []byte) error {
 	return nil
 }
 
-// Files returns the names of the tables and the files of values that are in use.
+// Files returns the names of the tables and the blob files that are in use.
 func (m *Manifest) Files() map[string]bool {
 	names := make(map[string]bool)
 	for _, t := range m.Tables {
@@ -207,22 +207,22 @@ func (m *Manifest) Reaches(synced wal.FileEnd) error {
 	case !m.Before(synced):
 		return nil
 	case m.Num == synced.Num:
-		return fmt.Errorf("manifest %s has lost its end: %d bytes are whole, and %d were synced: %w", layout.ManifestName(m.Num), m.Size, synced.Size, storeerr.ErrCorrupt)
+		return fmt.Errorf("manifest %s has lost its end: %d bytes are intact, but %d were synced: %w", layout.ManifestName(m.Num), m.Size, synced.Size, storeerr.ErrCorrupt)
 	}
 	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w", layout.ManifestName(synced.Num), storeerr.ErrCorrupt)
 }
 
-// CheckBlobs refuses a directory in which a file of separated values is gone or cut. Pebble compares only the tables with its
-// manifest, and panics later.
+// CheckBlobs fails if a blob file is missing or truncated. Pebble checks only sstables against its manifest, and would panic
+// later.
 func (m *Manifest) CheckBlobs(dir storefs.Dir) error {
 	for _, num := range slices.Sorted(maps.Keys(m.Blobs)) {
 		switch info, err := dir.Stat(dir.File(layout.BlobName(num))); {
 		case errors.Is(err, os.ErrNotExist):
-			return fmt.Errorf("the file of separated values %s is gone: %w", layout.BlobName(num), storeerr.ErrCorrupt)
+			return fmt.Errorf("the blob file %s is missing: %w", layout.BlobName(num), storeerr.ErrCorrupt)
 		case err != nil:
 			return err
 		case uint64(info.Size()) < m.Blobs[num]:
-			return fmt.Errorf("the file of separated values %s has %d of %d bytes: %w", layout.BlobName(num), info.Size(), m.Blobs[num], storeerr.ErrCorrupt)
+			return fmt.Errorf("the blob file %s has only %d of %d bytes: %w", layout.BlobName(num), info.Size(), m.Blobs[num], storeerr.ErrCorrupt)
 		}
 	}
 	return nil

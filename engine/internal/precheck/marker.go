@@ -18,7 +18,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// ReadMarker is checkOurs with the format that the marker names.
+// ReadMarker reads the STORE marker. found is false if the directory is missing, or holds only what a crashed first open leaves.
+// A directory that has other files but no marker is an error.
 func ReadMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, err error) {
 	names, err := fs.List(dir)
 	if errors.Is(err, os.ErrNotExist) {
@@ -32,7 +33,7 @@ func ReadMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, e
 			switch n {
 			case "LOCK", layout.MarkerTemp, "lost+found":
 			default:
-				return 0, 0, false, fmt.Errorf("no STORE marker, but other files (%q): %w", n, storeerr.ErrCorrupt)
+				return 0, 0, false, fmt.Errorf("the directory has no STORE marker, but is not empty (it contains %q): %w", n, storeerr.ErrCorrupt)
 			}
 		}
 		return 0, 0, false, nil
@@ -89,14 +90,14 @@ func CheckPebbleFormat(fs vfs.FS, dir string) error {
 			return fmt.Errorf("format marker %q: %w", n, storeerr.ErrCorrupt)
 		}
 		if v > uint64(layout.FormatMajor) {
-			return fmt.Errorf("pebble format %d, this binary knows %d: %w", v, layout.FormatMajor, base.ErrNewer)
+			return fmt.Errorf("pebble format %d, this binary supports up to %d: %w", v, layout.FormatMajor, base.ErrNewer)
 		}
 	}
 	return nil
 }
 
 // LockDir takes the directory's lock. An error that is not about space, permission or a missing directory means that
-// somebody else has it.
+// another process holds the lock.
 func LockDir(fs vfs.FS, dir string) (*pebble.Lock, error) {
 	lock, err := pebble.LockDirectory(dir, fs)
 	switch {

@@ -1,3 +1,8 @@
+// Package precheck checks a data directory before Pebble opens it, and maintains the STORE marker and the directory lock.
+//
+// Pebble reads its manifest and its newest log only up to the first bad record, and treats the rest as never written. That is
+// right after a torn write. After corruption it silently loses acknowledged data, and Pebble then deletes the tables that it no
+// longer knows. So this package checks each such file, by itself and against the WITNESS file. It never repairs anything.
 package precheck
 
 import (
@@ -15,12 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// Checks of a directory that Pebble does not make. Pebble reads its manifest and its newest log only up to the first record that
-// does not check, and takes what follows as never written. That is right for a write that a crash tore. After damage it loses
-// acknowledged data silently, and Pebble then deletes the tables that it no longer knows. So every file that decides what the
-// others mean is checked by itself, and against the witness, before Pebble opens.
-
-// Result is what checkStore has learned about a directory.
+// Result is what CheckStore has learned about a directory.
 type Result struct {
 	Seen           wal.Witnessed
 	NoWitness      bool // WITNESS is missing or damaged
@@ -37,7 +37,7 @@ func CheckStore(files wal.Files, format uint32, state byte) (s *Result, err erro
 	}
 	s.NoWitness = s.Seen == wal.Witnessed{}
 	if format < s.Seen.Format || state < s.Seen.State {
-		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, and a later one had %d and %d: %w",
+		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, but a newer marker had %d and %d: %w",
 			layout.MarkerName, format, state, s.Seen.Format, s.Seen.State, storeerr.ErrCorrupt)
 	}
 	s.Seen.Format, s.Seen.State = format, state
@@ -76,9 +76,9 @@ func OptionsError(fs vfs.FS, dir string, err error) error {
 	return fmt.Errorf("options file %s: %w", fs.PathBase(desc.OptionsFilename), err)
 }
 
-// checkPebbleLogs refuses Pebble's write-ahead logs from first on if they lack something that had been synced, and returns their
-// bytes. Pebble does not miss a log that is gone or cut, and in the newest it looks for proof of damage only from the next block
-// of 32 KiB on.
+// checkPebbleLogs fails if one of Pebble's write-ahead logs, from number first on, lacks synced data. It returns their total
+// size. Pebble itself does not notice a missing or truncated log, and looks for proof of corruption only from the next 32 KiB
+// block on.
 func checkPebbleLogs(dir storefs.Dir, first uint64, synced []wal.FileEnd) (bytes uint64, err error) {
 	nums, err := ListPebbleLogs(dir, first)
 	if err != nil {
@@ -98,7 +98,7 @@ func checkPebbleLogs(dir storefs.Dir, first uint64, synced []wal.FileEnd) (bytes
 	}
 	for _, want := range synced {
 		if want.Num >= first && ends[want.Num] < int(want.Size) {
-			return 0, fmt.Errorf("write-ahead log %s is gone or has lost its end: %d bytes are whole, and %d were synced: %w",
+			return 0, fmt.Errorf("write-ahead log %s is missing or truncated: %d bytes are intact, but %d were synced: %w",
 				layout.LogName(want.Num), ends[want.Num], want.Size, storeerr.ErrCorrupt)
 		}
 	}

@@ -30,7 +30,7 @@ const (
 	chunkLast  = 4
 )
 
-// chunk is one that checks.
+// chunk is a chunk whose checksum is valid.
 type chunk struct {
 	part   byte // chunkFull, chunkFirst, middle, chunkLast
 	logNum uint32
@@ -77,9 +77,9 @@ func Padding(b []byte, at int) int {
 	return 0
 }
 
-// WalkRecords calls f for each whole record from a position on, until a chunk does not check or is of another log than num, which
-// is 0 for a manifest. It returns how far the file is whole: for a manifest that is the end of a record. A log may have been
-// synced within a record, so there it is the end of a chunk, or of the padding or the trailer behind it.
+// WalkRecords calls f for each intact record from a position on, until a chunk is bad or belongs to another log than num, which
+// is 0 for a manifest. It returns the end of the intact part. In a manifest that is the end of a record. A log may have been
+// synced within a record, so there it is the end of a chunk, or of the padding or trailer that follows.
 func WalkRecords(b []byte, at int, num uint32, f func(record []byte)) (whole int) {
 	var record []byte
 	begun := false
@@ -139,13 +139,13 @@ func CheckRecords(b []byte) error {
 		}
 		for next := at + 1; next < len(b); next++ {
 			if c, ok := ChunkAt(b, next); ok && (c.part == chunkFull || c.part == chunkFirst) {
-				return fmt.Errorf("record %d, at byte %d, is damaged, but a later one, at byte %d, is whole: %w",
+				return fmt.Errorf("record %d, at byte %d, is damaged, but a later record, at byte %d, is intact: %w",
 					records, at, next, storeerr.ErrCorrupt)
 			}
 		}
 	}
 	if records == 0 {
-		return fmt.Errorf("no whole record: %w", storeerr.ErrCorrupt)
+		return fmt.Errorf("the file has no intact record: %w", storeerr.ErrCorrupt)
 	}
 	return nil
 }
@@ -195,14 +195,14 @@ func CheckLog(b []byte, num uint32) error {
 		at = c.End
 	}
 	if end, ok := closedAfter(b, at, num); ok {
-		return fmt.Errorf("the record at byte %d is damaged: the log was closed, whole, at byte %d: %w", at, end, storeerr.ErrCorrupt)
+		return fmt.Errorf("the record at byte %d is damaged: the log was closed cleanly at byte %d: %w", at, end, storeerr.ErrCorrupt)
 	}
 	for next := at + 1; next+ChunkHeader+12 <= len(b); next++ {
 		if binary.LittleEndian.Uint32(b[next+7:]) != num || binary.LittleEndian.Uint64(b[next+11:]) <= uint64(at) {
 			continue // cheaper than the crc
 		}
 		if c, ok := ChunkAt(b, next); ok && c.logNum == num && c.synced > uint64(at) {
-			return fmt.Errorf("the record at byte %d is damaged, which had been synced before the one at byte %d: %w",
+			return fmt.Errorf("the record at byte %d is damaged, and the later record at byte %d proves that it was synced: %w",
 				at, next, storeerr.ErrCorrupt)
 		}
 	}

@@ -11,10 +11,10 @@ import (
 // The entry cache keeps the newest raft entries of all replicas in memory, so that sending and applying them reads
 // nothing back. Each log has a ring of consecutive entries that ends at its last index; all rings share one budget.
 //
-// A ring is cut into runs of about runBytes. The store-wide list of runs is in the order of their making; past the
-// budget the oldest whole runs go, whichever log they are of. So an append takes its own ring's lock, which only an
-// eviction contends for, and the list's lock once per run, not per entry. A run also ends when it has grown old: among a
-// thousand logs that grow slowly, its eviction would otherwise take entries that are not even applied.
+// A ring is divided into runs of about runBytes. A store-wide list holds the runs in order of creation, and when the cache
+// exceeds its budget, the oldest runs of any log are evicted. So an append takes its own ring's lock, which only an eviction
+// contends for, and takes the list's lock once per run. A run also ends when it gets old. Otherwise, with a thousand slowly
+// growing logs, evicting a run would drop entries that are not even applied.
 //
 // Slices handed out stay valid: entries in a ring's array are never written twice. Dropping from the front moves the
 // slice, cutting from the back caps it, so that the next append moves to a new array.
@@ -27,7 +27,7 @@ const (
 type entryCache struct {
 	budget int64
 	bytes  atomic.Int64 // of all rings
-	added  atomic.Int64 // ever: the clock of the runs
+	added  atomic.Int64 // bytes ever added; measures the age of runs
 	stale  atomic.Int64 // runs in the list that are in no ring any more
 
 	mu struct { // taken before a ring's lock, never after
@@ -121,7 +121,7 @@ func (r *ring) append(ents []raftpb.Entry) {
 	r.mu.Lock()
 	freed := r.cutLocked(first)
 	if n := len(r.mu.ents); n > 0 && r.mu.ents[n-1].Index+1 != first {
-		freed += r.dropLocked(len(r.mu.ents)) // a hole, after a snapshot: start anew
+		freed += r.dropLocked(len(r.mu.ents)) // a hole, after a snapshot: start again
 	}
 	newRun := len(r.mu.starts) == 0 || r.mu.open >= runBytes || now-r.mu.opened > r.cache.budget/4
 	if newRun {

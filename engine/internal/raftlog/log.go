@@ -1,3 +1,6 @@
+// Package raftlog implements raft.Storage for the replicas of a store. It reads an entry from the entry cache, from the
+// write-ahead log or from Pebble, in that order. It writes only by adding to a batch, which the caller commits, and it never
+// decides when to truncate.
 package raftlog
 
 import (
@@ -18,9 +21,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Log is the raft log of one replica; it implements raft.Storage. It belongs to the replica's worker, except for Bytes
-// and Bounds, which anybody may call. First and last index live in memory, so that no read ever seeks over the
-// tombstones of truncated entries.
+// Log is the Raft log of one replica. It implements raft.Storage. Only the replica's worker may use it, except for Bytes and
+// Bounds. The first and last index are kept in memory, so that no read seeks over the tombstones of truncated entries.
 //
 // INVARIANT(log): entries first..last exist without a gap, first-1 is the truncated index, applied >= first-1.
 type Log struct {
@@ -35,7 +37,7 @@ type Log struct {
 		initial   *initialState // nil once raft has it
 		truncTerm uint64
 		lastTerm  uint64
-		sizes     []uint32 // of the entries that this life wrote: the last len(sizes) ones
+		sizes     []uint32 // of the entries that this process run wrote: the last len(sizes) ones
 		dropped   int      // sizes in the array in front of those, at most
 		oldBytes  uint64   // estimate for those before them
 		snapshot  func() (raftpb.SnapshotMetadata, bool)
@@ -69,14 +71,13 @@ func NewLogs(db *pebble.DB, recent *wal.Log, cacheBytes int64, m Metrics) *Logs 
 // CacheBytes returns the size of the cached entries.
 func (s *Logs) CacheBytes() int64 { return s.cache.bytes.Load() }
 
-// Open opens the log of a replica that LoadReplicas has returned, or that has just been created. It costs a few
-// seeks whatever the log's length. It fails with ErrCorrupt if the log ends before what is applied or committed. The
-// log of an uninitialised replica is empty: its first index is 1, its last 0, and its configuration lists nobody.
+// Open opens the log of a replica with the stored state st. It fails with ErrCorrupt if the log ends before the applied or
+// committed index.
 func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 	name := base.ReplicaName(st.Shard, st.Mark.ReplicaID)
 	l := &Log{logs: s, shard: st.Shard}
 	l.ring.cache = &s.cache
-	if st.Damage != "" { // it has none: an empty one, which nobody may write to
+	if st.Damage != "" { // its log is lost: return an empty log, which must not be written to
 		l.first.Store(1)
 		l.worker.initial = &initialState{}
 		return l, nil
@@ -163,7 +164,7 @@ func LastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, by
 // Close drops the log's entries from the cache. The log must not be used afterwards.
 func (l *Log) Close() { l.ring.truncate(math.MaxUint64) }
 
-// Uncache drops the log's entries from the cache: for a log of which nobody needs any soon. They are read from disk then.
+// Uncache drops the log's entries from the cache: use it when none will be needed soon. Later reads go to disk.
 func (l *Log) Uncache() { l.UncacheTo(math.MaxUint64) }
 
 // UncacheTo is Uncache for the entries up to and including index.
@@ -239,17 +240,16 @@ func (l *Log) cutOld(n, count uint64) (freed uint64) {
 	return freed
 }
 
-// Truncate deletes the entries up to and including index to, whose term is given, and stores the TruncatedState with
-// the configuration at that index, all in the batch. It needs no sync of its own: the log's order puts it behind the
-// applied state that allows it (rule L4: to is never above what is applied, in this batch or an earlier one). Nothing
-// happens if to is truncated already.
+// Truncate adds to b the deletion of the entries up to and including index to, and the new TruncatedState with the given term and
+// configuration. to must not exceed the index that is applied in this batch or an earlier one (rule L4), so the batch needs no
+// sync. Truncate does nothing if to is already truncated.
 func (l *Log) Truncate(b *batch.Batch, to, term uint64, conf raftpb.ConfState) {
 	first, last := l.first.Load(), l.last.Load()
 	if to < first {
 		return
 	}
 	if to > last {
-		batch.Raw(b).Invalid(fmt.Errorf("truncate log of %s: %d is beyond its end %d", l.shard, to, last))
+		batch.Raw(b).Invalid(fmt.Errorf("truncate log of %s: index %d is beyond the last index %d", l.shard, to, last))
 		return
 	}
 	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps, batch.LogOp{Kind: batch.OpTruncate, Shard: l.shard, From: first, To: to})
@@ -271,8 +271,8 @@ func (l *Log) Truncate(b *batch.Batch, to, term uint64, conf raftpb.ConfState) {
 	l.ring.truncate(to)
 }
 
-// Reset makes the log what Install has left on disk: empty, at st.Truncated. The next entry is the one after it. Like
-// Append it is the worker's to call, while no Ready of the replica is in flight.
+// Reset empties the log in memory to match what Install has written: the next entry follows st.Truncated. The worker must call it
+// while no Ready of the replica is in flight.
 func (l *Log) Reset(st layout.ReplicaState) {
 	l.ring.truncate(math.MaxUint64)
 	w := &l.worker
@@ -285,16 +285,16 @@ func (l *Log) Reset(st layout.ReplicaState) {
 	l.bytes.Store(0)
 }
 
-// SetSnapshot sets what Storage.Snapshot answers: the position of the snapshot that would be sent now, or false if none
-// can be. f is called on the worker, and must return at once (rule R10). Until it is set there is none.
+// SetSnapshot sets the source of Snapshot's result. f returns the position of the Raft snapshot that would be sent now, or false
+// if none can be sent. It is called on the worker and must not block (rule R10).
 func (l *Log) SetSnapshot(f func() (raftpb.SnapshotMetadata, bool)) { l.worker.snapshot = f }
 
-// Bytes returns the stored size of the log's entries. For entries that an earlier life of the process wrote it is an
-// estimate. Anybody may call it.
+// Bytes returns the stored size of the entries, estimated for entries from before the last restart. It is safe for concurrent
+// use.
 func (l *Log) Bytes() uint64 { return l.bytes.Load() }
 
-// Bounds returns the first and last index; last is first-1 for an empty log. Anybody may call it; the two may be from
-// either side of an append or truncation under way.
+// Bounds returns the first and last index; last is first-1 for an empty log. It is safe for concurrent use, but the two results
+// may then come from before and after an append or a truncation.
 func (l *Log) Bounds() (first, last uint64) { return l.first.Load(), l.last.Load() }
 
 // InitialState implements raft.Storage: the HardState as loaded, its commit at least what is applied (rule R3), and the
@@ -302,12 +302,12 @@ func (l *Log) Bounds() (first, last uint64) { return l.first.Load(), l.last.Load
 func (l *Log) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
 	s := l.worker.initial
 	if s == nil {
-		return raftpb.HardState{}, raftpb.ConfState{}, fmt.Errorf("log of %s: raft has started from it", l.shard)
+		return raftpb.HardState{}, raftpb.ConfState{}, fmt.Errorf("log of %s: the initial state is gone, because Raft has already started", l.shard)
 	}
 	return s.hard, s.conf, nil
 }
 
-// Started says that raft has been started, so that nobody asks for the InitialState any more: it is forgotten.
+// Started frees the InitialState. Call it once Raft has started.
 func (l *Log) Started() { l.worker.initial = nil }
 
 // FirstIndex implements raft.Storage.

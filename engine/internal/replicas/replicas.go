@@ -1,3 +1,5 @@
+// Package replicas reads the stored state of replicas (marks, descriptors, applied and Raft state, sessions) and checks that the
+// records are consistent. It never writes, and never reads a Raft log or a row.
 package replicas
 
 import (
@@ -13,8 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Mark reads the mark of one shard, also where no replica exists (any more); ok is false if the shard never had one
-// here.
+// Mark reads the replica mark of a shard. ok is false if the shard never had a replica on this store.
 func Mark(db *pebble.DB, shard base.ShardID) (m layout.ReplicaMark, ok bool, err error) {
 	v, ok, err := layout.GetRecord(db, layout.ShardKey(layout.SpanMark, shard))
 	if err == nil && ok {
@@ -26,8 +27,7 @@ func Mark(db *pebble.DB, shard base.ShardID) (m layout.ReplicaMark, ok bool, err
 	return m, ok, nil
 }
 
-// State reads the state of one replica; ok is false if the shard has none here. The caller sees to it that
-// nobody writes it meanwhile. It fails with ErrCorrupt for what LoadReplicas would refuse.
+// State reads the state of one replica. ok is false if the shard has no replica on this store.
 func State(db *pebble.DB, shard base.ShardID) (st layout.ReplicaState, ok bool, err error) {
 	fail := func(err error) (layout.ReplicaState, bool, error) {
 		return layout.ReplicaState{}, false, fmt.Errorf("load replica of %s: %w", shard, err)
@@ -74,7 +74,7 @@ func Session(db *pebble.DB, shard base.ShardID, id uint64) (s layout.Session, ok
 	return s, ok, nil
 }
 
-// Parts reads the part records of a shard, by name.
+// Parts reads the participant records of a shard, by name.
 func Parts(db *pebble.DB, shard base.ShardID) (out [][]byte, err error) {
 	lo, hi := layout.PartSpan(shard)
 	err = eachRecord(db, shard, lo, hi, func(_, value []byte) error {
@@ -98,6 +98,7 @@ func Sessions(db *pebble.DB, shard base.ShardID) (out []layout.Session, err erro
 	return out, err
 }
 
+// Load reads the state of every replica, ordered by shard. It fails with ErrCorrupt if the records are inconsistent.
 func Load(db *pebble.DB) ([]layout.ReplicaState, error) {
 	var states []layout.ReplicaState
 	at := make(map[base.ShardID]int)
@@ -187,7 +188,7 @@ func loadRaftState(db *pebble.DB, st *layout.ReplicaState, applied bool) error {
 	initialised := st.Desc != nil
 	switch {
 	case initialised != applied || initialised != haveTrunc || (initialised && !haveHard):
-		return fmt.Errorf("half a state: descriptor %t, applied %t, truncated %t, hard %t: %w",
+		return fmt.Errorf("the replica's records are incomplete: has descriptor %t, applied %t, truncated %t, hard %t: %w",
 			initialised, applied, haveTrunc, haveHard, storeerr.ErrCorrupt)
 	case st.Truncated.Index > st.Applied.Index:
 		return fmt.Errorf("log truncated at %d, applied only to %d: %w",
@@ -240,7 +241,7 @@ func ScanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) 
 // EachSession calls f for every session record of a shard; f must not keep its arguments.
 func EachSession(db *pebble.DB, shard base.ShardID, f func(key, value []byte) error) error {
 	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
-	partsLo, partsHi := layout.PartSpan(shard) // not walked over: every batch leaves a tombstone there
+	partsLo, partsHi := layout.PartSpan(shard) // skipped, because every cross-shard batch leaves a tombstone there
 	if err := eachRecord(db, shard, lo, partsLo, f); err != nil {
 		return err
 	}

@@ -1,3 +1,14 @@
+// Package rowcache caches frequently read rows, so that a Get costs a copy instead of a look-up through memtables, tables and
+// blob files. It never reads or writes the database itself.
+//
+// INVARIANT: a cached row is what Pebble would return now. Each stripe of the cache has a gate. A writer calls Begin, which
+// closes the gates of its rows and drops the rows, then makes its write visible, and then calls End. A reader that misses gets a
+// Ticket with the gate's version before its look-up, and Put admits the row only if the gate has not been closed since. So a
+// reader that has seen one change of a batch never sees an older row of that batch. All commits and ingestions follow this
+// protocol.
+//
+// While the cache has free space, it admits a row at the first miss. A full cache admits a row at the second miss, so that reads
+// scattered over a large store neither evict hot rows nor create garbage.
 package rowcache
 
 import (
@@ -9,17 +20,6 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
-// The row cache keeps single rows that are read again and again, so that a Get of one of them costs a copy in place of a
-// look-up through memtables, tables and blob files.
-//
-// Invariant: a row in the cache is what Pebble would return at this moment. Whatever may change it closes the gate of the
-// row first, which drops the row and keeps it out, then becomes visible, then opens the gate (begin, end). A Get that
-// misses takes the version of the gate before its look-up, and its row comes in only if the gate has not been closed
-// since. So nobody who has seen a change meets an older row afterwards, not even of another key of the same batch. There
-// are three ways to change data, and all go through here: Commit, commitAsync and exciseAndIngest.
-//
-// While there is room a row comes in when it is read. Later it does at the second miss that is remembered, so that reads
-// all over a large store neither drop what is read often nor make garbage.
 const (
 	MaxCachedRow = 16 << 10 // bytes of key and value; for larger ones the copy is most of the cost
 	rowOverhead  = 160      // bytes of the row itself and its places in map and clock
@@ -32,6 +32,7 @@ const (
 	MaxRanges = 8
 )
 
+// Cache is a row cache. It is safe for concurrent use.
 type Cache struct {
 	seed    maphash.Seed
 	stripes []rowStripe // a power of two of them; none: no cache
@@ -42,7 +43,7 @@ type Cache struct {
 // rowStripe is a part of the cache with a gate, a budget and a clock of its own.
 type rowStripe struct {
 	mu           sync.Mutex
-	writers      int             // changes under way: the gate is closed while there are any
+	writers      int             // changes in progress: the gate is closed while there are any
 	version      uint64          // of the gate, raised whenever it is closed
 	rows         map[uint64]*Row // by hash
 	clock        []*Row          // all rows, in no order
@@ -52,7 +53,7 @@ type rowStripe struct {
 	hits, misses uint64
 }
 
-// Row is never changed but for pos and used, which belong to the stripe.
+// Row is a cached row. It is immutable except for pos and used, which the stripe's lock guards.
 type Row struct {
 	hash   uint64
 	Header layout.ValueHeader
@@ -67,13 +68,13 @@ func (r *Row) Value() []byte { return r.data[r.keyLen:] }
 
 func (r *Row) cost() int64 { return int64(cap(r.data)) + rowOverhead }
 
-// Ticket is what a Get that missed brings its row in with.
+// Ticket is returned by a Get that misses, and lets Put check that the row has not changed since.
 type Ticket struct {
 	hash    uint64
 	version uint64
-	open    bool  // the gate was
-	again   bool  // another miss is remembered
-	room    int64 // bytes
+	open    bool  // the gate was open
+	again   bool  // an earlier miss of the key is remembered
+	room    int64 // free bytes in the stripe
 }
 
 // New returns a cache that holds at most budget bytes. With a budget of zero or less it holds nothing.
@@ -97,7 +98,7 @@ func (c *Cache) stripe(hash uint64) *rowStripe {
 	return &c.stripes[hash>>32&uint64(len(c.stripes)-1)]
 }
 
-// Get returns a cached row, or the ticket for the one that the caller looks up next.
+// Get returns the cached row. On a miss it returns nil and a Ticket for Put.
 func (c *Cache) Get(key []byte) (*Row, Ticket) {
 	if len(c.stripes) == 0 || !layout.IsDataKey(key) {
 		return nil, Ticket{}
@@ -133,7 +134,7 @@ func (c *Cache) seenBefore(s *rowStripe, hash uint64) bool {
 	return false
 }
 
-// Put brings a row in that was looked up after the ticket was taken; key and value are copied.
+// Put offers a row that was read from Pebble after t was taken. It copies key and value.
 func (c *Cache) Put(t Ticket, key []byte, h layout.ValueHeader, value []byte) {
 	size := len(key) + len(value)
 	if !t.open || size > MaxCachedRow || !t.again && t.room < int64(size)+rowOverhead {
@@ -191,7 +192,7 @@ func (c *Cache) dropLocked(s *rowStripe, hash uint64) {
 	c.bytes.Add(-r.cost())
 }
 
-// Changes are the rows that a batch or an ingestion changes.
+// Changes is the set of rows that a batch or an ingestion changes.
 type Changes struct {
 	hashes []uint64
 	ranges [][2]string // [lo, hi) of keys
@@ -216,7 +217,7 @@ func (c *Cache) NoteRange(ch *Changes, lo, hi []byte) {
 	}
 }
 
-// Reset keeps the memory of small batches.
+// Reset empties the set and keeps its memory unless it is large.
 func (ch *Changes) Reset() {
 	if ch.hashes = ch.hashes[:0]; cap(ch.hashes) > maxKeptHashes {
 		ch.hashes = nil
@@ -224,7 +225,7 @@ func (ch *Changes) Reset() {
 	ch.ranges, ch.All = nil, false
 }
 
-// wide reports whether more changes than rows that are named.
+// wide reports whether the set includes ranges, and not only single keys.
 func (ch *Changes) wide() bool { return ch.All || len(ch.ranges) > 0 }
 
 // has reports whether a row that is in the cache is in a range that changes.
@@ -240,8 +241,7 @@ func (ch *Changes) has(key []byte) bool {
 	return false
 }
 
-// Begin closes the gates of what is about to change and drops those rows. If the change fails in a way that leaves open
-// what became of it, end is never called.
+// Begin closes the gates of the rows in ch and drops those rows. If the outcome of the write is unknown, never call End.
 func (c *Cache) Begin(ch *Changes) {
 	for _, hash := range ch.hashes {
 		s := c.stripe(hash)
@@ -285,7 +285,7 @@ func (c *Cache) End(ch *Changes) {
 	}
 }
 
-// Counts returns the rows that were asked for so far: those that were there, and the others.
+// Counts returns the numbers of hits and misses so far.
 func (c *Cache) Counts() (hits, misses uint64) {
 	for i := range c.stripes {
 		s := &c.stripes[i]

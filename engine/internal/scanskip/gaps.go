@@ -1,3 +1,6 @@
+// Package scanskip lets scans skip over runs of deleted keys that compactions have not removed yet. Keys that are used as a queue
+// leave such a gap in front of the queue's head, and every scan from the start would otherwise walk over all the tombstones. The
+// package never reads the database itself: scans and commits report to it.
 package scanskip
 
 import (
@@ -14,25 +17,22 @@ import (
 	"github.com/shardd/shardd/engine/internal/layout"
 )
 
-// Gaps remembers stretches of keys in which nothing lives, only what was deleted and has not been compacted away. Keys that
-// are used as a queue leave one in front of the head: a scan from the start of the queue would walk over all of them, each
-// time. It steps over a gap instead.
+// Gaps remembers key ranges that hold no live key. The zero value is ready to use.
 //
-// Invariant: for every gap [lo, hi), no view that was opened since the gap was learned has a key in it. A writer cuts the
-// gaps that its keys fall into before it becomes visible, and a scan asks for gaps after it has opened its view: whatever
-// that shows has cut them. A gap that was learned after the view was opened is of no use to it: its keys may have been
-// deleted in between.
+// INVARIANT: an iterator that was opened after the gap [lo, hi) was learned has no key in that range. A writer shortens the gaps
+// that contain its keys before its write becomes visible, and a scan looks for gaps after it has opened its iterator. A scan
+// ignores gaps that were learned after it opened its iterator, because their keys may have been deleted in between.
 //
-// A scan that finds a gap has seen it in a view of the past. So it registers a watch before it opens the view, and waits
-// for the writers that may not have seen the watch: they are counted in two turns, as with read-copy-update. What others
-// write from then on is noted in the watch.
+// A scan finds a gap in a past state of the database. So the scan registers a Watch before it opens its iterator, and waits for
+// the writers that may not have seen the Watch. Writers are counted in two alternating turns, as in read-copy-update. Later
+// writes are noted in the Watch.
 //
-// Without gaps and watches a commit pays two atomic additions; with some, a look at its keys.
+// Without gaps and watches, a commit costs two atomic additions. Otherwise the commit also iterates over its keys.
 type Gaps struct {
 	any     atomic.Bool // there are gaps or watches
 	turn    atomic.Uint32
 	writers [2]atomic.Int64 // by turn
-	learned atomic.Uint64   // how many times a gap was; set under mu
+	learned atomic.Uint64   // how many gaps have been learned; set under mu
 	missed  atomic.Uint64   // watches that were refused
 	mu      struct {
 		sync.Mutex
@@ -46,7 +46,7 @@ type Gaps struct {
 type gap struct {
 	lo, hi []byte
 	used   uint64
-	born   uint64 // gaps.learned with it
+	born   uint64 // the value of Gaps.learned when the gap was added
 }
 
 // Watch notes the lowest key from lo on that was written since it was registered.
@@ -64,8 +64,8 @@ const (
 	gapSpins = 1 << 15
 )
 
-// Begin lets a writer in: what it puts cuts the gaps. end is called with the result once the write is visible, never if it
-// is open what became of it.
+// Begin shortens the gaps that contain keys of b. Pass its result to End once the write is visible. If the outcome of the write
+// is unknown, never call End.
 func (g *Gaps) Begin(b *pebble.Batch) (turn uint32) {
 	turn = g.enter()
 	if g.any.Load() {
@@ -85,6 +85,7 @@ func (g *Gaps) enter() uint32 {
 	}
 }
 
+// End reports that the write announced by Begin or BeginAll is visible.
 func (g *Gaps) End(turn uint32) { g.writers[turn].Add(-1) }
 
 // BeginAll is begin for a write that may bring any key.
@@ -140,7 +141,8 @@ func (g *Gaps) atLocked(key []byte) int {
 	return -1
 }
 
-// Skip returns where a scan from key on may begin, in a view that was opened before, and after learned was read as known.
+// Skip returns the key at which a scan from key may begin. known is the result of Learned from before the scan opened its
+// iterator.
 func (g *Gaps) Skip(key []byte, known uint64) []byte {
 	if !g.any.Load() {
 		return key
@@ -156,7 +158,7 @@ func (g *Gaps) Skip(key []byte, known uint64) []byte {
 	return g.mu.list[i].hi
 }
 
-// Watch registers a scan from lo on that is about to open its view; nil if writers under way cannot be waited for. learn
+// Watch registers a scan from lo that is about to open its iterator. It returns nil if writers in flight take too long. Learn
 // ends the watch.
 func (g *Gaps) Watch(lo []byte) *Watch {
 	w := &Watch{lo: bytes.Clone(lo)}
@@ -181,7 +183,7 @@ func (g *Gaps) Watch(lo []byte) *Watch {
 	return w
 }
 
-// Learn takes in that the view of a watch has no key from its lo up to hi.
+// Learn records that the scan of w found no live key below hi. A nil hi only ends the watch.
 func (g *Gaps) Learn(w *Watch, hi []byte) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

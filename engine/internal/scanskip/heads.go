@@ -9,15 +9,14 @@ import (
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
-// Heads are the ranges that are scanned from the same start again and again, as the head of a queue is. When much was
-// deleted, a goroutine looks at them, so that the next scan does not have to walk over all of it: the walk leaves a gap. It
-// runs while there is something to do.
+// Heads tracks the ranges that are scanned repeatedly from the same start key, such as the head of a queue. After many deletions,
+// a background goroutine scans those ranges to learn their gaps, so that the next client scan is fast.
 type Heads struct {
 	gaps  *Gaps
 	state *lifecycle.State
 	scan  func(lo, hi []byte) (cut bool)
 
-	deleted atomic.Int64 // keys since the last look
+	deleted atomic.Int64 // keys deleted since the last background scan
 	running atomic.Bool
 	joined  sync.WaitGroup
 	mu      struct {
@@ -42,7 +41,7 @@ type head struct {
 }
 
 const (
-	// HeadSeen is from how many scans on a start counts as one.
+	// A start key counts as a head after headSeen scans.
 	HeadSeen, headMost = 3, 8
 	// HeadDeleted is after how many deletions the heads are looked at: a walk of a few milliseconds.
 	HeadDeleted = 16 << 10
@@ -98,16 +97,15 @@ func (h *Heads) run() {
 			for h.walk(x) {
 			}
 		}
-		// A write under way has kept a walk from learning anything, so the look is still owed: to the next deletion.
+		// A write in flight kept a walk from learning its gap. The next deletion triggers another attempt.
 		if h.gaps.missed.Load() != missed && h.deleted.Add(n) == n {
 			return
 		}
 	}
 }
 
-// walk goes a part of the way to the first live key; it reports whether there is more, and the next part begins behind
-// this one. It does not while a write is stuck: nothing is learned then, and walks would take processor time from whatever the
-// write waits for.
+// walk scans part of the way to the first live key, and reports whether another walk would get further. It reports false while a
+// write is stuck: walks learn nothing then, and would take CPU time from whatever the write waits for.
 func (h *Heads) walk(x head) bool {
 	if !h.state.IfOpen(func() {}) || h.state.Stopped() { // Close waits for this goroutine
 		return false

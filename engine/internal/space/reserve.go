@@ -17,20 +17,20 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 )
 
-// Space for a start. A start writes what it replays to tables, and a store that cannot do so can neither start nor be emptied.
-// The RESERVE file holds that space. It grows with the write-ahead log, as long as the disk stays above the low threshold.
+// A start writes the replayed log to tables. Without space for them, a store could neither start nor be emptied. The RESERVE file
+// holds that space. It grows with the write-ahead log as long as the free space stays above the low threshold.
 //
-// A start first works out what it needs. If that is more than it can get, it changes nothing and says how much to free: a
-// replay that fails half-way would leave tables behind, and the next one would need the same space again.
+// A start first computes how much space it needs. If that is not available, it changes nothing and says how much to free, because
+// a replay that failed half-way would leave tables behind.
 const (
 	reserveFraction = 0.01
 	maxBaseReserve  = 256 << 20
 
-	// manifestBytesPerFile is a generous size of the entry for one table or file of values, without its keys.
+	// manifestBytesPerFile is a generous size of the entry for one table or blob file, without its keys.
 	manifestBytesPerFile = 1 << 10
 )
 
-// reserve keeps the RESERVE file. Its methods run in Open, or under the lock of space.
+// reserve keeps the RESERVE file. Its methods run in Open, or under the Monitor's lock.
 type reserve struct {
 	cfg  *Config
 	size int64 // of the file
@@ -79,10 +79,10 @@ func (r *reserve) grow(free, total, low uint64) {
 		r.size = want
 		return
 	}
-	r.cfg.Events.Log(slog.LevelWarn, "the reserve for a start on a full disk is too small", slog.String("error", err.Error()))
+	r.cfg.Events.Log(slog.LevelWarn, "cannot grow the RESERVE file; the store may be unable to start on a full disk", slog.String("error", err.Error()))
 	if r.size == 0 {
 		if err := r.remove(); err != nil {
-			r.cfg.Events.Log(slog.LevelWarn, "remove the reserve", slog.String("error", err.Error()))
+			r.cfg.Events.Log(slog.LevelWarn, "cannot remove the RESERVE file", slog.String("error", err.Error()))
 		}
 	}
 }
@@ -122,8 +122,8 @@ func fillFile(file vfs.File, from, size int64) error {
 	return nil
 }
 
-// PrepareStart runs in Open before anything is written. It refuses a start that cannot get the space that it needs, and otherwise
-// gives the reserve back if that is necessary. It reports whether space is short.
+// PrepareStart runs in Open before anything is written. It fails if the start cannot get the space that it needs, and deletes the
+// reserve if that is necessary. It reports whether space is short.
 func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
 	r := &s.reserve
 	if info, err := storefs.Raw(r.cfg.Disk).Stat(r.cfg.Dir.File(layout.ReserveName)); err == nil {
@@ -153,7 +153,7 @@ func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
 	}
 	switch {
 	case r.size > 0 && free < max(critical, plan.Need):
-		r.cfg.Events.Log(slog.LevelWarn, "disk almost full: the reserve is given back for recovery",
+		r.cfg.Events.Log(slog.LevelWarn, "the disk is almost full; deleting the RESERVE file so that the store can start",
 			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.Need))
 		err = r.remove()
 	case r.size > r.cfg.reserveFor(total, wal.MaxSegments+1): // the settings have changed

@@ -1,3 +1,5 @@
+// Package space monitors the free space on the store's disk, and keeps a reserve file so that the store can start on a full disk.
+// It only reports the level of free space; the layers above decide which writes to reject.
 package space
 
 import (
@@ -14,15 +16,14 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 )
 
-// Free space. Two thresholds on the bytes that are free on the store's file system tell the layers above when to refuse
-// what grows the store, long before a write fails: a write of the log or the manifest that finds the disk full ends the
-// process, since nothing can be said about what it left.
+// Two thresholds of free space tell the layers above to reject growth long before a write fails. A failed write of the
+// write-ahead log or of the manifest ends the process, because its outcome is unknown.
 //
 //	free >= low              SpaceOK
 //	critical <= free < low   SpaceLow       writes that add bytes are refused, leaderships and moves go elsewhere
 //	free < critical          SpaceCritical  only what frees space or is tiny may be written
 //
-// A level is left upwards only at an eighth above its threshold, so that it does not flap.
+// The level improves only when the free space is an eighth above the threshold, so that the level does not flap.
 const (
 	lowFraction   = 0.03
 	minLowSpace   = 512 << 20
@@ -52,17 +53,16 @@ func (l SpaceLevel) String() string {
 	return "critical"
 }
 
-// Monitor watches over the free space of the store's disk: it is what the last look has found. The probe goroutine looks each
-// second.
+// Monitor holds the result of the latest poll of the disk. The engine calls Poll once a second.
 type Monitor struct {
 	cfg           Config
-	mu            sync.Mutex // held over a look
+	mu            sync.Mutex // held during a poll
 	level         atomic.Uint32
 	free          atomic.Uint64
 	total         atomic.Uint64
 	low, critical atomic.Uint64
 	reserve       reserve
-	retryAt       atomic.Int64 // now() from which on tables are created again whatever is free
+	retryAt       atomic.Int64 // on the engine's clock: when to create tables again, regardless of free space
 }
 
 // Limits are the sizes that a Monitor works with, in bytes. For the first three, zero selects the default.
@@ -91,14 +91,12 @@ func NewMonitor(cfg Config) *Monitor {
 	return s
 }
 
-// Space returns the level of free space, the free bytes it is from, and the two thresholds in bytes. It is as of the
-// last look at the disk, at most about a second ago, and never waits for the disk. If the file system does not tell
-// (one in memory without SetFree), the level is SpaceOK and free is the largest number.
+// Space returns the level, the free bytes and the two thresholds, as of the latest poll.
 func (s *Monitor) Space() (level SpaceLevel, free, low, critical uint64) {
 	return SpaceLevel(s.level.Load()), s.free.Load(), s.low.Load(), s.critical.Load()
 }
 
-// DiskCapacity returns the size of the store's file system in bytes, as of the last look at it; 0 if it does not tell.
+// DiskCapacity returns the size of the store's file system in bytes, as of the latest poll, or 0 if it is unknown.
 func (s *Monitor) DiskCapacity() uint64 { return s.total.Load() }
 
 // thresholds returns the free bytes below which space is low and critical, on a disk of total bytes, 0 if unknown.
@@ -134,7 +132,7 @@ func levelOf(old SpaceLevel, free, low, critical uint64) SpaceLevel {
 // Thresholds returns the free bytes below which space is low and critical on a disk of total bytes.
 func (s *Monitor) Thresholds(total uint64) (low, critical uint64) { return s.cfg.thresholds(total) }
 
-// Poll looks at the disk once.
+// Poll reads the free space, updates the level and grows the reserve.
 func (s *Monitor) Poll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -173,9 +171,9 @@ func (s *Monitor) IsLow() bool {
 	return free < low
 }
 
-// A flush or compaction that finds the disk full is started again by Pebble at once. So once a table could not be
-// written, the next ones are not even created until one fits, or fullRetry has passed; Pebble has by then deleted what
-// the failed job had written, which holding that job back would have kept on the full disk.
+// Pebble immediately retries a flush or compaction that finds the disk full. So after a failed write of a table, the creation of
+// tables is paused until a table fits or fullRetry has passed. The failed job itself is not delayed, so that Pebble deletes its
+// output.
 const (
 	fullRetry = 30 * time.Second
 )
@@ -187,7 +185,7 @@ func (s *Monitor) TableFull(err error) {
 	}
 }
 
-// Wait holds the creation of a table back. Open does not wait: it refuses.
+// Wait blocks while the creation of tables is paused. It never blocks during Open, which fails on a full disk instead.
 func (s *Monitor) Wait() {
 	for int64(s.cfg.State.Now()) < s.retryAt.Load() && !s.cfg.State.Opening() {
 		wait := time.NewTimer(s.cfg.RetryWait)

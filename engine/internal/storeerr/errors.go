@@ -1,3 +1,5 @@
+// Package storeerr defines the engine's errors, and classifies the errors of Pebble and of the operating system as corruption, a
+// full disk, a newer format or none of these. It does no I/O and never logs.
 package storeerr
 
 import (
@@ -14,17 +16,17 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Exit codes of a store that cannot run, one for each reason that an operator acts on differently.
+// Exit codes of a store that cannot run. Each one asks the operator for a different action.
 const (
 	ExitInUse        = 10 // another process, or this one, has the directory open
 	ExitOtherCluster = 11 // the directory belongs to another cluster
-	ExitOtherStore   = 12 // the directory belongs to another store, or to one that was removed from the cluster
-	ExitCorrupt      = 13 // the directory is damaged, or is not ours
+	ExitOtherStore   = 12 // the directory belongs to another store, or to a removed one
+	ExitCorrupt      = 13 // the directory is damaged, or is not a shardd directory
 	ExitNoSpace      = 14 // the disk is full
 	ExitNewerFormat  = 15 // written by a newer version
 )
 
-// OpenError says why a data directory is refused. Nothing in the directory has been changed for the worse.
+// OpenError says why a data directory was refused. The attempt to open the directory has lost no data.
 type OpenError struct {
 	Code int // one of the Exit constants
 	Dir  string
@@ -44,21 +46,21 @@ func remedies(code int) string {
 	case ExitInUse:
 		return "in use: stop the process that has it open, or choose another directory"
 	case ExitOtherCluster:
-		return "it belongs to another cluster: choose another directory"
+		return "the directory belongs to another cluster: choose another directory"
 	case ExitOtherStore:
-		return "it belongs to another store, to one that was removed from its cluster, or is an old copy: choose another directory"
+		return "the directory belongs to another store or to a removed store, or is an old copy: choose another directory"
 	case ExitCorrupt:
 		return "damaged or not a shardd directory: keep it for inspection and start this node on an empty one; " +
 			"if no other node has its data, `shardd debug salvage` reads out the rows that are left"
 	case ExitNoSpace:
-		return "no space left: free some and start again"
+		return "no space left: free some disk space and start again"
 	case ExitNewerFormat:
-		return "written by a newer version: start that version"
+		return "written by a newer version: start that version of shardd"
 	}
 	return "cannot be opened"
 }
 
-// ExitCode returns the exit code that an error of this package asks for, 0 if none.
+// ExitCode returns the exit code of the OpenError in err's chain, or 0 if there is none.
 func ExitCode(err error) int {
 	var oe *OpenError
 	if errors.As(err, &oe) {
@@ -67,13 +69,11 @@ func ExitCode(err error) int {
 	return 0
 }
 
-// ErrStopped is returned by everything that would write after the first failed sync or a fatal error of Pebble; the
-// cause is wrapped with it.
+// ErrStopped is returned, together with the cause, by every write after a failed sync or a fatal error of Pebble.
 var ErrStopped = errors.New("engine stopped")
 
-// Classify gives an error of opening a directory its exit code. System errors without a code of their own (a missing
-// permission, say) stay plain: they are neither damage nor a full disk. Everything else that Pebble refuses to open is
-// damage.
+// Classify wraps an error from opening a directory in an OpenError with the matching exit code. Other system errors, such as a
+// missing permission, get no code. Anything else that Pebble refuses to open counts as corruption.
 func Classify(dir string, err error) error {
 	if err == nil || ExitCode(err) != 0 {
 		return err
@@ -95,7 +95,7 @@ func Classify(dir string, err error) error {
 	return &OpenError{Code: ExitCorrupt, Dir: dir, Err: err}
 }
 
-// FromPebble marks damage found by Pebble's checksums with ErrCorrupt.
+// FromPebble makes a corruption error of Pebble match ErrCorrupt. It returns other errors unchanged.
 func FromPebble(err error) error {
 	if err != nil && pebble.IsCorruptionError(err) && !errors.Is(err, ErrCorrupt) {
 		return &damageError{err}
@@ -106,7 +106,7 @@ func FromPebble(err error) error {
 // Damage wraps an error of Pebble so that it matches ErrCorrupt.
 func Damage(err error) error { return &damageError{err} }
 
-// damageError is an error of Pebble in one line that matches ErrCorrupt.
+// damageError is an error of Pebble that prints on one line and matches ErrCorrupt.
 type damageError struct{ err error }
 
 func (e *damageError) Error() string {
@@ -125,7 +125,7 @@ var ErrCorrupt = base.ErrCorrupt
 // ErrInvalidKey marks a write outside the data families or with inverted bounds. Nothing of its batch is written.
 var ErrInvalidKey = errors.New("invalid key for stored data")
 
-// OneLine makes one line of Pebble's description of a damage, without what is only for its own machinery.
+// OneLine joins the lines of one of Pebble's messages and removes Pebble's internal markers.
 func OneLine(s string) string {
 	s = strings.ReplaceAll(s, "<corruption detail carrier>", "")
 	return strings.Trim(strings.Join(strings.Fields(s), " "), " :")

@@ -17,14 +17,14 @@ type Dir struct {
 // File returns the path of a file in the directory.
 func (d Dir) File(name string) string { return d.PathJoin(d.Path, name) }
 
-// MakeDir creates the directory of a first open and syncs its parents, so that a synced store cannot vanish with its
-// own directory entry. All parents: an earlier try may have made some of them and died before it synced them.
+// MakeDir creates a directory and syncs all its parents, so that a crash cannot lose the directory's own name. It syncs existing
+// parents too, because an earlier attempt may have created them and crashed before the sync.
 func MakeDir(fs vfs.FS, dir string) error {
 	if err := fs.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
 	for p := fs.PathDir(dir); ; p = fs.PathDir(p) {
-		// A parent that we may pass through but not open was not made by us.
+		// A parent that cannot be opened was not created by this store.
 		if err := SyncDir(fs, p); err != nil && !errors.Is(err, os.ErrPermission) {
 			return err
 		}
@@ -34,6 +34,7 @@ func MakeDir(fs vfs.FS, dir string) error {
 	}
 }
 
+// SyncDir makes the names in a directory durable.
 func SyncDir(fs vfs.FS, dir string) error {
 	d, err := fs.OpenDir(dir)
 	if err != nil {
@@ -42,10 +43,11 @@ func SyncDir(fs vfs.FS, dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
+// ReadFile returns the content of a file.
 func ReadFile(fs vfs.FS, name string) ([]byte, error) {
 	file, err := fs.Open(name)
 	if err != nil {
-		return nil, err // a missing file is damage: classify
+		return nil, err
 	}
 	info, err := file.Stat()
 	if err != nil {
@@ -64,6 +66,7 @@ func Overwrite(file vfs.File, b []byte, offset int64) error {
 	return file.SyncData()
 }
 
+// IgnoreMissing returns nil if err says that a file does not exist, and otherwise err.
 func IgnoreMissing(err error) error {
 	if errors.Is(err, os.ErrNotExist) {
 		return nil

@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
-// Faults of a disk that tests inject: a limited size, and a write that a power loss destroys.
+// This file has the disk faults that tests inject: power losses, failing or stalled operations, and a full disk.
 
 // spaceLimit is how many bytes the files of a directory may have together.
 type spaceLimit struct {
@@ -25,8 +25,8 @@ type spaceLimit struct {
 	bytes int64
 }
 
-// LimitSpace gives the files of a directory room to grow by free bytes. Unlike with SetFree, writes use that room up and then
-// fail, and removals give it back. SetFree ends the limit, and a clone does not have it.
+// LimitSpace lets the files of a directory grow by at most free bytes. Unlike with SetFree, writes use that space up and then
+// fail, and removals give it back. SetFree removes the limit, and a clone does not inherit it.
 func (f *FS) LimitSpace(dir string, free uint64) {
 	f.limit.Store(&spaceLimit{dir, f.usedBytes(dir) + int64(free)})
 }
@@ -71,7 +71,7 @@ func (f *FS) TearOverwrite(name string, skip int) {
 	f.mu.tearName, f.mu.tearSkip = name, skip
 }
 
-// overwriting runs an overwrite as the tests want it.
+// overwriting runs an overwrite with the injected faults.
 func (f *FS) overwriting(file vfs.File, name string, p []byte, offset int64) error {
 	if err := errors.Join(f.writing(name), f.fits(file, offset+int64(len(p)))); err != nil {
 		return err
@@ -97,14 +97,14 @@ func (f *FS) overwriting(file vfs.File, name string, p []byte, offset int64) err
 // FreeUnknown is the number of bytes with which SetFree takes its override back.
 const FreeUnknown = math.MaxUint64
 
-// SetFree makes the file system say that bytes are free, whatever is; FreeUnknown undoes it. For tests of what the
-// layers above do when the disk gets full. The next call of Engine.Space sees it.
+// SetFree makes the file system report that the given bytes are free, regardless of its content. FreeUnknown removes the
+// override. The next call of Engine.Space sees the change.
 func (f *FS) SetFree(bytes uint64) {
 	f.free.Store(bytes + 1)
 	f.limit.Store(nil)
 }
 
-// FakeFree returns the override.
+// FakeFree returns the free bytes that SetFree or LimitSpace dictate, if either is in effect.
 func FakeFree(f *FS) (bytes uint64, ok bool) {
 	if free, limited := f.limitedFree(); limited {
 		return free, true
@@ -113,7 +113,7 @@ func FakeFree(f *FS) (bytes uint64, ok bool) {
 	return v - 1, v != 0
 }
 
-// FailOpens makes every later opening of a file that exists fail with err; nil heals it.
+// FailOpens makes every later opening of a file that exists fail with err. A nil err removes the fault.
 func (f *FS) FailOpens(err error) {
 	if err == nil {
 		f.failOpens.Store(nil)
@@ -149,8 +149,8 @@ func (f *FS) CrashClone(keepPercent int, seed int64) *FS {
 // ErrPowerOff is what every sync fails with after PowerOff.
 var ErrPowerOff = errors.New("the power is off")
 
-// PowerOff returns CrashClone of this moment and lets no later sync succeed: what the store still does until it has
-// been stopped cannot promise to others what the clone does not hold.
+// PowerOff returns a CrashClone and makes all later syncs fail, so that the running store cannot acknowledge anything that the
+// clone lacks.
 func (f *FS) PowerOff(keepPercent int, seed int64) *FS {
 	f.power.Lock()
 	defer f.power.Unlock()
@@ -158,14 +158,14 @@ func (f *FS) PowerOff(keepPercent int, seed int64) *FS {
 	return f.CrashClone(keepPercent, seed)
 }
 
-// FailSyncs makes every later sync fail with err; nil heals it.
+// FailSyncs makes every later sync fail with err. A nil err removes the fault.
 func (f *FS) FailSyncs(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.mu.failSyncs = err
 }
 
-// FailWrites makes every later creation of a file and every write fail with err; nil heals it.
+// FailWrites makes every later creation of a file and every write fail with err. A nil err removes the fault.
 func (f *FS) FailWrites(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -234,15 +234,15 @@ func HoldSyncsOf(f *FS, suffix string) (release func()) {
 	})
 }
 
-// HeldSyncs returns how many syncs wait because of HoldSyncs. It is the moment for a CrashClone of a store that is being
-// opened: the clones of Pebble's memory file system must not meet its directory lock.
+// HeldSyncs returns how many syncs are blocked by HoldSyncs. To clone a store that is opening, wait until a sync is blocked: a
+// clone of Pebble's in-memory file system must not race with taking the directory lock.
 func (f *FS) HeldSyncs() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.mu.held
 }
 
-// syncing runs a sync as the tests want it.
+// syncing runs a sync with the injected faults.
 func (f *FS) syncing(name string, sync func() error) error {
 	f.mu.Lock()
 	if gate := f.mu.syncGate; gate != nil && strings.HasSuffix(name, f.mu.gateSuffix) {

@@ -1,3 +1,6 @@
+// Package storefs is the file system below Pebble and the write-ahead log. Its guard stops the store at the first failed sync and
+// then freezes the directory (guard.go). It retries operations that lack file descriptors or memory (shortage.go), buffers writes
+// and reads ahead, and lets tests inject faults (diskfaults.go). It never retries a sync, and knows nothing about keys.
 package storefs
 
 import (
@@ -8,20 +11,20 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// FS is the file system an engine lives on. A nil *FS in Options means the disk. Tests can tell it to fail or to stall.
-// Safe for concurrent use; many engines may share one, each in its own directory.
+// FS is the file system that an engine lives on. A nil *FS in Options means the disk. Tests can make it fail or stall. It is safe
+// for concurrent use, and many engines may share one FS, each with its own directory.
 type FS struct {
 	Inner vfs.FS
 	mem   *vfs.MemFS             // nil on disk
-	hook  atomic.Pointer[func()] // set by tests: called around everything that a crash could fall between
-	free  atomic.Uint64          // SetFree's bytes and one, 0 for none
+	hook  atomic.Pointer[func()] // set by tests: see StepHook
+	free  atomic.Uint64          // SetFree's bytes plus one; 0 if not set
 
-	failOpens atomic.Pointer[error] // of files that are there
+	failOpens atomic.Pointer[error] // see FailOpens
 	logDelay  atomic.Int64          // DelayLogSyncs's duration
 	limit     atomic.Pointer[spaceLimit]
 
-	// twice keeps CrashClone out of the recycling of a log and the linking of a table, in which Pebble's memory file
-	// system takes its lock for reading twice: a clone that begins in between would block both for ever.
+	// twice excludes CrashClone while a log is recycled or a table is linked. Pebble's in-memory file system takes its read lock
+	// twice in those operations, so a clone that began in between would deadlock.
 	twice sync.RWMutex
 
 	// power is held for reading around each sync, so that PowerOff falls between syncs, never into one.
@@ -58,8 +61,7 @@ func Raw(f *FS) vfs.FS { return f.Inner }
 // InMemory reports whether f comes from NewMemFS. f may be nil.
 func InMemory(f *FS) bool { return f != nil && f.mem != nil }
 
-// Usage returns the bytes that are free for us, and those of the whole file system, 0 if unknown. known false: the file
-// system does not tell; free is then the largest number.
+// Usage returns the free and total bytes of the file system. If they are not known, free is math.MaxUint64 and total is 0.
 func Usage(f *FS, dir string) (free, total uint64, known bool) {
 	u, err := f.Inner.GetDiskUsage(dir)
 	if err == nil {

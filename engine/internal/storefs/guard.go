@@ -15,16 +15,14 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
 
-// guardFS is what Pebble gets as its file system. It sees every failed sync, and every failed write of the log and the
-// manifest, before Pebble does, stops the store with it, and from then on freezes what is on disk: writes, syncs,
-// renames and removals report success and do nothing. So the directory stays as the failure found it, with everything
-// acknowledged in it, as after a power loss; and Pebble, which panics on such errors in the middle of a commit, winds
-// down like any other. That it is told lies does no harm, since nothing is acknowledged any more: rule S3.
+// guardFS is the file system that Pebble gets. It intercepts every failed sync, and every failed write of a log or the manifest,
+// and stops the store. From then on it freezes the directory: writes, syncs, renames and removals report success and do nothing.
+// The directory thus stays as a power loss would have left it, and Pebble, which panics on such errors during a commit, can shut
+// down normally. The false successes are harmless because the store acknowledges nothing any more (rule S3).
 //
-// Tables are the exception. Nothing refers to a new one until the manifest does, so they may go on being written and
-// Pebble finds what it wrote. A disk that is full when a table is written is an error that Pebble can handle, by trying
-// again, which it does at once: so the next tables have to wait (space.go). But not in a blob file, whose
-// writer panics if its last flush fails.
+// Tables are not frozen, because nothing refers to a new table until the manifest does. Pebble also handles a full disk while
+// writing an sstable, by retrying at once; Hooks.TableFailed lets the engine slow those retries down. A failed write of a blob
+// file does stop the store, because Pebble's blob writer would panic.
 type guardFS struct {
 	vfs.FS
 	dir       string
@@ -55,7 +53,7 @@ type guardFile struct {
 	g      *guardFS
 	name   string
 	table  bool
-	direct bool  // its writes go past the system's cache of files
+	direct bool  // opened for direct I/O
 	offset int64 // of the next Write
 }
 
@@ -67,7 +65,7 @@ func (g *guardFS) isPebblesTable(name string) bool {
 // frozen reports whether a change of the named file must not reach the disk any more.
 func (g *guardFS) frozen(name string) bool { return g.state.Stopped() && !layout.IsTable(name) }
 
-// judge decides about an error of a change of a file: nil means a pretended success, on a store that is stopped.
+// judge handles the error of a write or sync. If the error stops the store, judge returns nil to pretend success.
 func (g *guardFS) judge(name string, err error, sync bool) error {
 	switch {
 	case err == nil || g.state.Stopped():
@@ -76,13 +74,12 @@ func (g *guardFS) judge(name string, err error, sync bool) error {
 		g.hooks.TableFailed(err)
 		return err
 	}
-	// A failed sync of a table too: Pebble would write another one, but what else the disk has dropped is unknown.
+	// This includes a failed sync of a table: Pebble would write another table, but the disk may have dropped other data too.
 	g.state.Fail(err)
 	return nil
 }
 
-// open wraps the file of a successful creation; an error that stops the store, or a stopped store, gives a file that
-// swallows everything.
+// open creates a file and wraps it. If the store is stopped, or the error stops it, open returns a file that discards all writes.
 func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.File, error) {
 	if g.frozen(name) || g.hooks.Discards(name) {
 		return swallow{vfs.NewMemFile(nil)}, nil
@@ -97,11 +94,11 @@ func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.Fi
 		return err
 	})
 	if err == nil {
-		// Segments are written in whole pages and hardly ever read. The cache would cost a copy, and push tables out.
+		// Segments are written in whole pages and rarely read. The page cache would cost a copy and evict tables.
 		direct := g.fs.mem == nil && strings.HasSuffix(name, layout.SegmentSuffix) && setDirect(file.Fd(), true)
 		file = &guardFile{File: file, g: g, name: name, table: layout.IsTable(name), direct: direct}
 		if layout.IsTable(name) {
-			file = &bufferedFile{File: file} // above the guard, which judges a failed write otherwise than a failed sync
+			file = &bufferedFile{File: file} // above the guard, which treats failed writes and failed syncs differently
 		}
 		return file, nil
 	}
@@ -113,8 +110,8 @@ func (g *guardFS) open(op, name string, create func() (vfs.File, error)) (vfs.Fi
 	return swallow{vfs.NewMemFile(nil)}, nil
 }
 
-// Create first syncs the directory of a marker file, which names the manifest in use: Pebble syncs both names at once,
-// and a crash that keeps only the marker's would leave a directory that never opens again.
+// Create syncs the directory before it creates one of Pebble's marker files, which names the manifest in use. Pebble syncs both
+// names at once, and a crash that kept only the marker would leave a directory that never opens again.
 func (g *guardFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if strings.HasPrefix(g.PathBase(name), "marker.") {
 		if err := SyncDir(g, g.PathDir(name)); err != nil {
@@ -135,12 +132,12 @@ func (g *guardFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vf
 
 func (g *guardFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
 	if g.hooks.Discards(to) {
-		_ = g.Remove(from) // the last ones that were written; what stays, the next start deletes
+		_ = g.Remove(from) // a log from before the switch; if this fails, the next start deletes it
 	}
 	return g.open("reuse", to, func() (vfs.File, error) {
 		g.fs.twice.RLock()
 		defer g.fs.twice.RUnlock()
-		if _, err := g.FS.Stat(to); err == nil { // the try before has renamed it, and lacked a descriptor
+		if _, err := g.FS.Stat(to); err == nil { // the previous attempt renamed the file, then ran out of file descriptors
 			return g.FS.OpenReadWrite(to, c)
 		}
 		return g.FS.ReuseForWrite(from, to, c)
@@ -179,8 +176,8 @@ func (g *guardFS) RemoveAll(name string) error {
 	return g.change(func() error { return g.FS.RemoveAll(name) })
 }
 
-// Open keeps two kinds of damage from Pebble, which panics at a blob file with a bad footer and calls Fatalf for a
-// table that is gone. As errors of opening they reach whoever reads, and the store lives.
+// Open turns two kinds of corruption into errors for the reader, so that the store survives them. Pebble would panic on a blob
+// file with a bad footer, and call Fatalf for a missing table.
 func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err error) {
 	err = g.shortages.Retry(func() error {
 		if err := g.fs.opening(); err != nil {
@@ -220,8 +217,7 @@ func (g *guardFS) List(dir string) (names []string, err error) {
 	return names, err
 }
 
-// Link needs no guard against errors, nor does Lock: locks are taken before and files linked by ingests only, which check
-// for ErrStopped.
+// Link is not frozen, because only ingestions link files and they check for ErrStopped. Lock is called before any failure.
 func (g *guardFS) Link(from, to string) error {
 	return g.shortages.Retry(func() error {
 		g.fs.twice.RLock()
@@ -243,7 +239,7 @@ func (f *guardFile) Write(p []byte) (int, error) {
 	if err == nil {
 		return n, nil
 	}
-	if passing(err) {
+	if isShortage(err) {
 		err = f.g.shortages.Retry(func() error {
 			more, err := f.write(p[n:])
 			n += more
@@ -296,7 +292,7 @@ func (f *guardFile) sync(do func() error) error {
 func (f *guardFile) Sync() error     { return f.syncAll(f.File.Sync) }
 func (f *guardFile) SyncData() error { return f.syncAll(f.File.SyncData) }
 
-// syncAll runs a sync that makes all written bytes durable, and tells the witness.
+// syncAll runs a sync that makes all written bytes durable, and calls Hooks.FileSynced.
 func (f *guardFile) syncAll(do func() error) error {
 	err := f.sync(do)
 	if err == nil && f.offset > 0 && !f.g.state.Stopped() && !strings.HasSuffix(f.name, layout.SegmentSuffix) {
@@ -322,7 +318,7 @@ func (f *guardFile) Close() error {
 	return f.g.judge(f.name, err, false)
 }
 
-// swallow is a file that takes everything and keeps nothing.
+// swallow is a file that discards all writes.
 type swallow struct{ vfs.File }
 
 func (swallow) Write(p []byte) (int, error)            { return len(p), nil }

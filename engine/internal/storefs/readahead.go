@@ -7,15 +7,14 @@ import (
 )
 
 const (
-	// readaheadBytes is asked for at once. A compaction reads up to a hundred files of values side by side.
+	// readaheadBytes is the size of each prefetch. A compaction reads up to a hundred blob files side by side.
 	readaheadBytes = 512 << 10
 	// readaheadGap is how much a reader may skip and still count as reading in order: values that were overwritten.
 	readaheadGap = 32 << 10
 )
 
-// readahead has the system fetch a file of values ahead of whoever reads it in order: compactions, snapshots, backups and long
-// scans. Pebble switches the system's own off, and keeps track of a few files only. Without it a compaction of values that are
-// not cached waits for the disk at every block.
+// readahead prefetches a blob file for sequential readers: compactions, Raft snapshots, backups and long scans. Pebble disables
+// the kernel's readahead and tracks only a few files itself, so a compaction of uncached values would wait at every block.
 type readahead struct {
 	vfs.File
 	last     atomic.Int64 // where the last read has ended

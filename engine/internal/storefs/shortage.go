@@ -14,22 +14,21 @@ import (
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
-// Shortages. The system may have no file descriptor or no memory to give for a moment, because of what clients or other
-// processes do. Nothing is damaged then, and nothing was done: the same call succeeds later. Pebble hands such an error to
-// whoever reads, and above it an error of a read stops a replica for good; a log that cannot be created ends the process.
-// So the call is made again here, below all of them, with growing pauses, and they meet a slow disk instead of an error.
+// The operating system may briefly run out of file descriptors or memory. Nothing is corrupt then, and the same call succeeds
+// later. But a read error stops a replica permanently, and a failure to create a log ends the process. So such calls are retried
+// here with exponential backoff, and the layers above see a slow disk instead of an error.
 //
-// A full disk is another matter: it does not pass by itself, and space.go deals with it.
+// A full disk does not clear up by itself and is not retried here; see package space.
 const (
-	leastPause = time.Millisecond
-	mostPause  = time.Second
-	// Nobody is served by a store that waits for its start or its end.
-	openPatience  = 10 * time.Second
-	closePatience = 5 * time.Second
+	minBackoff = time.Millisecond
+	maxBackoff = time.Second
+	// A store that is opening or closing gives up after these times.
+	openTimeout  = 10 * time.Second
+	closeTimeout = 5 * time.Second
 )
 
-// passing reports whether err says that the system was short of something and did nothing.
-func passing(err error) bool {
+// isShortage reports whether err says that the system was short of something and did nothing.
+func isShortage(err error) bool {
 	var errno syscall.Errno
 	if !errors.As(err, &errno) {
 		return false
@@ -37,14 +36,14 @@ func passing(err error) bool {
 	return errno == syscall.EMFILE || errno == syscall.ENFILE || errno == syscall.ENOMEM || errno == syscall.ENOBUFS
 }
 
-// Shortages has calls made again until the system is not short any more, and knows of the last such call.
+// Shortages retries file operations that lack file descriptors or memory, and remembers the latest such failure.
 type Shortages struct {
 	state   *lifecycle.State
 	events  *eventlog.Log
 	retries prometheus.Counter
 
-	waiting atomic.Int64 // calls that are to be made again
-	last    atomic.Int64 // now() of the last one, 0: none yet
+	waiting atomic.Int64 // calls that are being retried
+	last    atomic.Int64 // time of the latest failure, on the engine's clock
 	err     atomic.Pointer[error]
 	lines   eventlog.Limiter
 }
@@ -54,8 +53,7 @@ func NewShortages(state *lifecycle.State, events *eventlog.Log, retries promethe
 	return &Shortages{state: state, events: events, retries: retries}
 }
 
-// Last returns the error of the last operation on a file that found no descriptor or no memory, and how long ago that
-// was: 0 if one waits now. A nil error: there was none.
+// Last returns the latest shortage and its age, which is 0 while a call is being retried. err is nil if there was none.
 func (s *Shortages) Last() (ago time.Duration, err error) {
 	p := s.err.Load()
 	if p == nil {
@@ -67,26 +65,25 @@ func (s *Shortages) Last() (ago time.Duration, err error) {
 	return s.state.Now() - time.Duration(s.last.Load()), *p
 }
 
-// Retry calls do until it ends without a shortage. The error of one comes back only from a store that starts, ends or
-// has stopped.
+// Retry calls do until it does not fail with a shortage. It gives up only if the store is opening, closing or stopped.
 func (s *Shortages) Retry(do func() error) error {
 	err := do()
-	if err == nil || !passing(err) {
+	if err == nil || !isShortage(err) {
 		return err
 	}
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)
-	var waited time.Duration // since the store starts or ends
-	for pause := leastPause; passing(err); pause = min(2*pause, mostPause) {
+	var waited time.Duration // while opening or closing
+	for pause := minBackoff; isShortage(err); pause = min(2*pause, maxBackoff) {
 		s.retries.Inc()
 		first := err
 		s.err.Store(&first)
 		s.last.Store(int64(s.state.Now()))
-		s.lines.Log(s.events, slog.LevelWarn, "no file descriptors or memory for the store: trying again", err)
+		s.lines.Log(s.events, slog.LevelWarn, "the store has run out of file descriptors or memory; retrying", err)
 		closing := s.state.IsClosing()
 		switch {
-		case s.state.Stopped(), closing && waited >= closePatience,
-			s.state.Opening() && waited >= openPatience:
+		case s.state.Stopped(), closing && waited >= closeTimeout,
+			s.state.Opening() && waited >= openTimeout:
 			return err
 		case closing, s.state.Opening():
 			waited += pause
@@ -102,7 +99,7 @@ func (s *Shortages) Retry(do func() error) error {
 	return err
 }
 
-// readOnly is a file that is read. Reading may need memory of the system's.
+// readOnly is a file that retries reads, which may fail for lack of kernel memory.
 type readOnly struct {
 	vfs.File
 	short *Shortages
@@ -110,7 +107,7 @@ type readOnly struct {
 
 func (f *readOnly) ReadAt(p []byte, off int64) (int, error) {
 	n, err := f.File.ReadAt(p, off)
-	if err == nil || !passing(err) {
+	if err == nil || !isShortage(err) {
 		return n, err
 	}
 	err = f.short.Retry(func() (err error) {
@@ -122,7 +119,7 @@ func (f *readOnly) ReadAt(p []byte, off int64) (int, error) {
 
 func (f *readOnly) Read(p []byte) (int, error) {
 	n, err := f.File.Read(p)
-	if err == nil || n > 0 || !passing(err) {
+	if err == nil || n > 0 || !isShortage(err) {
 		return n, err
 	}
 	err = f.short.Retry(func() (err error) {

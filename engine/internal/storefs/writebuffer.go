@@ -6,13 +6,13 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// writeBufferBytes is the size of each write to a table or a file of values.
+// writeBufferBytes is the size of each write to a table or a blob file.
 const writeBufferBytes = 256 << 10
 
 var writeBuffers = sync.Pool{New: func() any { return new([writeBufferBytes]byte) }}
 
 // bufferedFile writes in large aligned pieces. Pebble makes one or two system calls for each block, and the kernel then manages
-// the file's cache page by page, which costs more than copying the bytes. The first error stays: the file has a hole.
+// the file's cache page by page, which costs more than copying the bytes. The first error is sticky.
 type bufferedFile struct {
 	vfs.File
 	buf     *[writeBufferBytes]byte // nil while it is empty
@@ -28,7 +28,7 @@ func (f *bufferedFile) Write(p []byte) (n int, err error) {
 		}
 		more := copy(f.buf[f.filled:], p[n:])
 		if n, f.filled = n+more, f.filled+more; f.filled == writeBufferBytes {
-			_ = f.flush() // the loop looks
+			_ = f.flush() // the loop checks f.err
 		}
 	}
 	return n, f.err

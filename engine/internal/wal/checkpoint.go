@@ -21,27 +21,32 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Checkpoints give up the oldest segments of the write-ahead log (rule D2). Spill: the raft entries that still live in them
-// are written to Pebble's memtable, unlogged. Mark: the end of the log and Pebble's sequence number are noted while no commit
-// is under way. Flush: Pebble writes that sequence number to tables, mostly because its memtable is full. Record: CHECKPOINT
-// is overwritten and synced. Release: the files are reused. A crash before Record replays more than it needs to, which does no
-// harm: batches only set and delete, and the log reaches at least as far as the tables.
+// A checkpoint frees the oldest segments (rule D2). It has five stages:
+//
+//   - Spill: the Raft entries that are still live in those segments are written to Pebble's memtable, without logging.
+//   - Mark: the end of the log and Pebble's sequence number are noted while no commit is in progress.
+//   - Flush: Pebble flushes that sequence number to tables, usually because the memtable is full.
+//   - Record: the CHECKPOINT file is overwritten and synced.
+//   - Release: the segment files are reused or deleted.
+//
+// After a crash before Record, the next start replays more than necessary. That is harmless, because batches only set and delete
+// keys, and the log reaches at least as far as the tables.
 
 // spillBytes is about how much one batch of a spill holds. Commits wait while it enters the memtable.
 const spillBytes = 256 << 10
 
-// Checkpoints is the part of an engine that keeps the log short.
+// Checkpoints keeps the log short, and recovers it at a start. Its goroutine runs from Start until the engine closes or fails.
 type Checkpoints struct {
 	cfg     *Config
 	db      *pebble.DB
 	wal     *Log
 	flushes *Flushes
 	witness *Witness
-	depth   *compactsched.BlobDepth // it follows the same flushes
+	depth   *compactsched.BlobDepth // is updated after each flush
 	joined  chan struct{}           // nil unless the goroutine runs
 
 	flushedSeq atomic.Uint64 // Pebble's tables have all up to this sequence number
-	flushEnd   atomic.Uint64 // walPos: the flush under way has nothing beyond it
+	flushEnd   atomic.Uint64 // walPos: the flush in progress has no later write
 
 	mu struct { // held over a checkpoint
 		sync.Mutex
@@ -72,7 +77,7 @@ func (c *Checkpoints) Attach(db *pebble.DB) { c.db, c.flushes.db = db, db }
 // Wait returns when the goroutine has ended, which it does when the engine closes or fails.
 func (c *Checkpoints) Wait() { <-c.joined }
 
-// Begin starts the log anew, behind all segments that there are. Whatever they hold is in Pebble's tables by now.
+// Begin starts an empty log after all existing segments. Their content must already be in Pebble's tables.
 func (c *Checkpoints) Begin() error {
 	w := c.wal
 	sizes, err := ListSegments(c.cfg.Dir)
@@ -89,7 +94,7 @@ func (c *Checkpoints) Begin() error {
 	w.mu.sizes, w.mu.free, w.mu.first, w.mu.open = sizes, nil, n, frame{pos: start}
 	w.mu.Unlock()
 	w.synced.Store(uint64(start))
-	if err := w.CloseFile(); err != nil { // of a try that has failed
+	if err := w.CloseFile(); err != nil { // left by a failed attempt
 		return err
 	}
 	w.writer.Lock()
@@ -126,7 +131,7 @@ func (c *Checkpoints) SwitchOver() error {
 	if _, err := c.db.AsyncFlush(); err != nil {
 		return err
 	}
-	c.cfg.Events.Log(slog.LevelInfo, "the store writes a write-ahead log of its own from now on")
+	c.cfg.Events.Log(slog.LevelInfo, "the store has switched from Pebble's write-ahead log to its own")
 	return nil
 }
 
@@ -148,8 +153,8 @@ func (c *Checkpoints) noteFlushed(seq uint64) {
 	}
 }
 
-// BeforeTable keeps rule D1: Pebble creates no table before the log holds what may be in it. CHECKPOINT then says so, for a
-// start that finds the log shorter: a replay of too little over newer tables would mix two moments.
+// BeforeTable enforces rule D1: it syncs the log up to everything that Pebble's next table may contain. It also records that
+// position in CHECKPOINT, so that a start detects a shorter log. Replaying too little over newer tables would be inconsistent.
 func (c *Checkpoints) BeforeTable() {
 	if pos := Pos(c.flushEnd.Load()); pos != 0 && c.wal.on.Load() {
 		c.record(checkpointMark{}, pos)
@@ -190,7 +195,7 @@ func (c *Checkpoints) recordLocked(next checkpoint) error {
 	}
 	if err == nil {
 		c.witness.checkpointWritten(next)
-		err = c.cfg.State.Failure() // the guard has made a success of it
+		err = c.cfg.State.Failure() // the guard hides write errors
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", CheckpointName, err)
@@ -199,6 +204,7 @@ func (c *Checkpoints) recordLocked(next checkpoint) error {
 	return nil
 }
 
+// Start starts the goroutine.
 func (c *Checkpoints) Start() {
 	c.joined = make(chan struct{})
 	go c.run()
@@ -231,10 +237,10 @@ func (c *Checkpoints) run() {
 	}
 }
 
-// forcedFlush is a flush that a checkpoint has asked for. There is one at a time: Pebble repeats one that fails, as on a full
-// disk, and each further one would take a memtable until writes stop.
+// forcedFlush is a flush that a checkpoint has requested. There is at most one at a time: Pebble retries a failed flush, for
+// example on a full disk, and each further request would use up a memtable until writes stall.
 type forcedFlush struct {
-	done <-chan struct{} // nil: none is under way
+	done <-chan struct{} // nil if no forced flush is in progress
 	seq  uint64
 }
 
@@ -267,13 +273,13 @@ func (c *Checkpoints) poll(forced *forcedFlush) (err error) {
 	return c.settleLocked(done)
 }
 
-// FlushesAreBehind reports whether Pebble might hold the next write, and Close with it.
+// FlushesAreBehind reports whether Pebble might stall the next write, which would also block Close.
 func (c *Checkpoints) FlushesAreBehind() bool {
 	return c.db.Metrics().MemTable.Size >= uint64((compactsched.MaxMemTables-1)*c.cfg.MemTableBytes)
 }
 
-// Finish takes the checkpoint of an orderly stop, after which the tables hold everything and no start reads the log (rule D4).
-// Commits and the goroutine have ended. If the checkpoint cannot be taken, the next start replays the log as after a crash.
+// Finish takes the checkpoint of a clean shutdown, after which the next start has nothing to replay (rule D4). Commits and the
+// goroutine must have ended. If the checkpoint fails, the next start replays the log as after a crash.
 func (c *Checkpoints) Finish() {
 	if c.cfg.State.Stopped() {
 		return
@@ -295,7 +301,7 @@ func (c *Checkpoints) emptyLog() error {
 	}
 	need := StartBytes + WithSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes())
 	if free, _, _ := storefs.Usage(c.cfg.Disk, c.cfg.Dir.Path); free < need {
-		return fmt.Errorf("it may need %d MiB, and %d MiB are free", WholeMiB(need), free>>20)
+		return fmt.Errorf("the checkpoint may need %d MiB, and only %d MiB are free", WholeMiB(need), free>>20)
 	}
 	// Pebble repeats a failed flush for ever and holds writes meanwhile, so nothing is written while flushes are behind.
 	failed := c.flushes.wait()
@@ -337,8 +343,8 @@ func (c *Checkpoints) emptyLog() error {
 	return c.settleLocked(len(c.mu.marks))
 }
 
-// FlushAll brings everything that has been committed into Pebble's tables, and sees to it that no start replays any of it. An
-// ingestion needs that: it is in no log, and a replay would put older writes over it.
+// FlushAll flushes all commits to Pebble's tables and ensures that no start replays them. An ingestion needs that because it is
+// not logged, so a replay would put older writes on top of it.
 func (c *Checkpoints) FlushAll() error {
 	if !c.wal.on.Load() {
 		return c.flushes.Flush()
@@ -396,7 +402,7 @@ func (c *Checkpoints) settleLocked(n int) error {
 	}
 	c.cfg.Metrics.Checkpoints.Inc()
 	if err := c.wal.release(m.entries.Segment(), c.freeSegments()); err != nil {
-		c.cfg.Events.Log(slog.LevelWarn, "a segment of the write-ahead log is left until the next start", slog.String("error", err.Error()))
+		c.cfg.Events.Log(slog.LevelWarn, "cannot delete an old segment of the write-ahead log; the next start will try again", slog.String("error", err.Error()))
 	}
 	return nil
 }
@@ -419,8 +425,8 @@ func (m recentLogs) before(pos Pos) (all []spilled) {
 	return all
 }
 
-// spill moves the recent entries before a position, which is synced, into Pebble. A damaged one is stored without bytes, so
-// that it costs the replica that reads it and not the store. It calls ready before each portion, and ends with its error.
+// spill moves the recent entries before pos, which must be synced, into Pebble. A corrupt entry is stored empty, so that only the
+// replica that reads it fails, and not the store. spill calls ready before each portion, and stops if ready fails.
 func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 	w := c.wal
 	w.mu.Lock()
@@ -484,7 +490,7 @@ func readSpilled(files Files, all []spilled, store func([]spilled) error) error 
 			s := &all[i]
 			s.stored, rest = rest[:s.size], rest[s.size:]
 			if err := r.readEntry(s.stored, s.walEntry); errors.Is(err, storeerr.ErrCorrupt) {
-				files.Events.Log(slog.LevelError, "a raft entry is damaged; a replica that needs it is replaced",
+				files.Events.Log(slog.LevelError, "a Raft entry is damaged; if the replica needs the entry, the replica will be replaced",
 					slog.String("shard", s.shard.String()), slog.Uint64("index", s.index), slog.String("reason", err.Error()))
 				s.stored = nil
 			} else if err != nil {

@@ -10,13 +10,12 @@ import (
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 )
 
-// FlushEpoch tells what has reached the tables from what is in memory only. Bytes written while Now was n are in tables
-// once Flushed is above n. It is exact but for commits that a change of memtables overtakes.
+// FlushEpoch tells writes that have reached the tables from writes that are only in memtables. A write made while Now was n is in
+// the tables once Flushed exceeds n. This is exact except for commits that race with a switch of memtables.
 type FlushEpoch struct{ Now, Flushed uint64 }
 
-// Flushes follows Pebble's events about memtables: one begins with its own log, and a flush takes all that were complete
-// when it began. It also tells those who wait for a flush that one has failed. Pebble does not: it tries again until one
-// succeeds.
+// Flushes tracks Pebble's memtables through its events: each memtable begins with a new log, and a flush covers all memtables
+// that were complete when it began. Flushes also reports a failed flush to waiters, whereas Pebble would silently retry.
 type Flushes struct {
 	state *lifecycle.State
 	db    *pebble.DB
@@ -46,7 +45,7 @@ func (f *Flushes) FlushFailed(err error) {
 	}
 }
 
-// Epoch returns the present one.
+// Epoch returns the current flush epoch.
 func (f *Flushes) Epoch() FlushEpoch {
 	flushed := f.flushed.Load() // first, so that it is never above now
 	return FlushEpoch{Now: f.current.Load(), Flushed: flushed}

@@ -29,9 +29,10 @@ import (
 //	CHECKPOINT  twice, 4 KiB apart: u8 version | u32 block | u64 salt | u64 entries | u64 redo | u64 synced | u32 crc
 //	            behind the first copy: u64 manifest | u64 its size | u32 crc, or zeros from a release that does not know them
 //
-// The tag is the frame's position plus a salt that is drawn at each start. So neither what a reused file held before nor a
-// value that looks like a frame is taken for one. A frame is written only when the one before it is durable, and never into
-// a block of that one: a torn write cannot reach acknowledged bytes, and any whole frame proves that all before it were synced.
+// The tag is the frame's position plus a salt that is chosen at each start. So neither the old content of a reused file nor a
+// value that looks like a frame is mistaken for a frame. A frame is written only after the previous frame is durable, and never
+// into a block of that frame. So a torn write cannot damage acknowledged bytes, and an intact frame proves that all earlier
+// frames were synced.
 const (
 	frameHeaderLen = 8 + 4 + 4 + 1 + 1
 
@@ -67,7 +68,7 @@ func alignedBuffer(n int) []byte {
 	return b[skip:skip]
 }
 
-// cutShort makes damage of the end of a file in the middle of what was written to it.
+// cutShort turns an unexpected end of file into ErrCorrupt.
 func cutShort(err error) error {
 	if err == nil || errors.Is(err, io.EOF) {
 		return fmt.Errorf("the file is too short: %w", storeerr.ErrCorrupt)
@@ -75,7 +76,7 @@ func cutShort(err error) error {
 	return err
 }
 
-// framing is how the frames of one life of the store are laid out.
+// framing is the block size and the salt of the frames of one process run.
 type framing struct {
 	block int
 	salt  uint64
@@ -198,14 +199,14 @@ func (r *partReader) next() (*walPart, error) {
 // maxReference is far above any value. It keeps a bad length from being allocated.
 const maxReference = 64 << 20
 
-// checkpoint is what the CHECKPOINT file says.
+// checkpoint is the content of the CHECKPOINT file.
 type checkpoint struct {
 	framing
 	entries Pos // a frame: raft entries before it are truncated, or in Pebble's tables
 	redo    Pos // batches before it are in Pebble's tables; those behind it refer to nothing before entries
 	synced  Pos // the log reaches at least this far, and Pebble's tables no further
 
-	Manifest FileEnd // it lists those tables once it reaches this far
+	Manifest FileEnd // Pebble's manifest lists those tables if it is at least this long
 }
 
 // before reports whether c was recorded earlier than other.
@@ -228,7 +229,8 @@ func checkpointFields(b []byte) checkpoint {
 	}
 }
 
-// appendCheckpoint returns the whole file. It is overwritten in place, which needs no free space. Each copy stands in for the other.
+// appendCheckpoint appends the content of the file, which has two copies. The file is overwritten in place, so it needs no free
+// space.
 func appendCheckpoint(b []byte, c checkpoint) []byte {
 	one := layout.SealCRC(c.appendFields([]byte{layout.V1}))
 	first := make([]byte, MaxBlock)
@@ -261,7 +263,7 @@ func decodeCheckpointCopy(one []byte) (c checkpoint, err error) {
 		return c, err
 	}
 	if c = checkpointFields(b[1:]); c.block <= 0 || c.block > MaxBlock || c.entries > c.redo || c.redo > c.synced {
-		return c, fmt.Errorf("%s contradicts itself: %w", CheckpointName, storeerr.ErrCorrupt)
+		return c, fmt.Errorf("%s has inconsistent positions: %w", CheckpointName, storeerr.ErrCorrupt)
 	}
 	return c, nil
 }

@@ -11,9 +11,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Raft entries in the write-ahead log. The end of a replica's log, its recent entries, is in the segments and in an index in
-// memory. What comes before that is in Pebble. A batch does not know where the border is, since a checkpoint may move it at any
-// time, so it keeps its changes of logs as logOps, and the commit turns them into records and into deletions in Pebble.
+// The recent entries of a Raft log are only in the segments, and an index in memory locates them. The older entries are in
+// Pebble. A commit turns each batch.LogOp into a record, an update of the index, and deletions of entries in Pebble.
 
 // walEntry says where a raft entry is.
 type walEntry struct {
@@ -30,7 +29,7 @@ type recentLog struct {
 
 func (l *recentLog) end() uint64 { return l.first + uint64(len(l.entries)) }
 
-// recentLogs is the index of all of them.
+// recentLogs is the index of the recent entries of all shards.
 type recentLogs map[base.ShardID]*recentLog
 
 // replaceFrom cuts the entries from index on, and returns the log to append to. It fails if that would leave a hole.
@@ -73,7 +72,7 @@ func (m recentLogs) at(shard base.ShardID, index uint64) *walEntry {
 // partOverhead is the most that a part of a record has beside its bytes or entries.
 const partOverhead = 1 + 3*binary.MaxVarintLen64
 
-// appendLogOpLocked logs one change, enters it into the index, and has the batch delete what it takes from Pebble's part.
+// appendLogOpLocked logs one change and updates the index. It adds deletions to b for the affected entries that are in Pebble.
 func (w *Log) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
 	f, logs := &w.mu.open, w.mu.logs
 	stored := op.To
@@ -107,8 +106,8 @@ func (w *Log) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
 	return nil
 }
 
-// appendReprLocked logs the batch's writes to Pebble. Entries of one index and term have the same bytes on all replicas, so
-// whichever copy the index knows will do.
+// appendReprLocked logs the batch's writes to Pebble. It replaces a value by a reference if the index has an entry with the same
+// index and term, because Raft guarantees that such an entry has the same bytes.
 func (w *Log) appendReprLocked(b *batch.Writes) {
 	f, repr := &w.mu.open, b.Keys.Repr()
 	f.buf = f.grow(len(repr) + partOverhead) // a reference is shorter than its value
@@ -167,8 +166,8 @@ func (w *Log) recentBytes() (bytes uint64) {
 	return bytes
 }
 
-// ReadRecent returns the recent entries from lo on and below hi, as stored, up to the first that passes limit bytes. If lo
-// is not recent it returns none, and the index below which, or below hi, the entries are in Pebble.
+// ReadRecent returns the encoded entries of [lo, hi), up to and including the first entry that exceeds limit bytes. If lo is not
+// a recent entry, it returns no entries, and the caller must read [lo, storedBelow) from Pebble.
 func (w *Log) ReadRecent(shard base.ShardID, lo, hi, limit uint64) (stored [][]byte, storedBelow uint64, err error) {
 	w.readers.RLock()
 	defer w.readers.RUnlock()

@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 )
 
-// Probe tests an idle log: being alive means having synced recently (rule L2). It also catches a commit pipeline that
-// is stuck before the log, where no sync is queued at all.
+// Probe writes to an idle log, because a store counts as live only if it has synced recently (rule L2). It also detects a commit
+// pipeline that is stuck before the log, where no sync is queued at all.
 type Probe struct {
 	state    *lifecycle.State
 	syncs    *SyncWaiter
@@ -20,7 +20,7 @@ type Probe struct {
 	onTick   func()
 	write    func() (ok bool)
 
-	started atomic.Int64            // start of the probe under way, 0 none
+	started atomic.Int64            // start of the probe in progress, 0 none
 	asked   chan chan time.Duration // by MeasureSync
 	stop    chan struct{}
 	joined  chan struct{}
@@ -82,8 +82,7 @@ func (p *Probe) sync() (ok bool) {
 	return p.write()
 }
 
-// MeasureSync returns how long a small synced write to the log takes now. The probe makes the write, so that a stalled disk
-// holds the caller only until ctx ends. It fails if the engine has stopped or has no probe (Options.ProbeInterval).
+// MeasureSync has the goroutine write a probe now, and returns how long that took.
 func (p *Probe) MeasureSync(ctx context.Context) (time.Duration, error) {
 	ask, took := p.asked, make(chan time.Duration, 1)
 	for {
@@ -93,9 +92,9 @@ func (p *Probe) MeasureSync(ctx context.Context) (time.Duration, error) {
 		case d := <-took:
 			return d, nil
 		case <-p.joined:
-			return 0, errors.New("measure a sync: the probe of the disk does not run")
+			return 0, errors.New("measure a sync: the disk probe is not running")
 		case <-ctx.Done():
-			return 0, fmt.Errorf("a sync has not ended: %w", ctx.Err())
+			return 0, fmt.Errorf("the test write to the disk did not finish in time: %w", ctx.Err())
 		}
 	}
 }

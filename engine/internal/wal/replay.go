@@ -18,20 +18,22 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Replay. Check: before Pebble opens, the write-ahead log is read from its checkpoint to its end, and damage is refused. Sync:
-// what an earlier life wrote and never synced becomes durable, since it is about to enter the tables (rule D1). Redo: the
-// batches behind the checkpoint go to Pebble in their order, and then all raft entries that are left. Flush. Begin: a new
-// checkpoint starts an empty log. A crash before that leaves the same log over the same or newer tables.
+// A start recovers the log in four stages:
+//
+//   - Check: before Pebble opens, the log is read from its checkpoint to its end, and corruption is refused.
+//   - Secure: what the previous process wrote but never synced is synced, because it is about to enter the tables (rule D1).
+//   - Recover: the batches after the checkpoint, and then the remaining Raft entries, are applied to Pebble and flushed.
+//   - Begin: a new checkpoint starts an empty log. A crash before that leaves the same log over the same or newer tables.
 
 // replayBatchBytes is how much is redone in one batch. Nothing reads meanwhile, and a crash redoes it all.
 const replayBatchBytes = 1 << 20
 
-// Replay reads the log that an earlier life has left.
+// Replay reads the log that the previous process run has left. Check returns it.
 type Replay struct {
 	Files
 	checkpoint
 	end     Pos    // behind the last whole frame
-	segment []byte // the one at hand
+	segment []byte // the loaded segment
 
 	secondDamaged bool // the second copy in CHECKPOINT does not check
 }
@@ -55,8 +57,8 @@ func ListSegments(dir storefs.Dir) (map[uint32]int64, error) {
 	return sizes, nil
 }
 
-// Check finds the end of the log. A frame that does not check is a torn write only if nothing says that it was synced:
-// no later frame, not the checkpoint, and not the one that the witness has seen.
+// Check finds the end of the log. A bad frame counts as a torn write only if nothing proves that it was synced: no later frame,
+// not CHECKPOINT, and not the checkpoint that the witness has seen. Otherwise Check fails with ErrCorrupt.
 func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 	defer func() {
 		if err != nil {
@@ -66,13 +68,13 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 	r = &Replay{Files: files}
 	b, err := storefs.ReadFile(r.Dir, r.Dir.File(CheckpointName))
 	if errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("%s is gone: %w", CheckpointName, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("%s is missing: %w", CheckpointName, storeerr.ErrCorrupt)
 	}
 	if err == nil {
 		r.checkpoint, err = decodeCheckpoint(b)
 	}
 	if err == nil && r.before(seen) {
-		err = fmt.Errorf("%s is an old copy: it begins the log at %s, and a later one at %s: %w", CheckpointName, r.checkpoint.redo, seen.redo, storeerr.ErrCorrupt)
+		err = fmt.Errorf("%s is an old copy: it starts the log at %s, but a newer checkpoint started it at %s: %w", CheckpointName, r.checkpoint.redo, seen.redo, storeerr.ErrCorrupt)
 	}
 	if err == nil {
 		_, secondErr := decodeCheckpointCopy(b[MaxBlock:])
@@ -83,7 +85,7 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		return nil, err
 	}
 	if r.end < r.synced {
-		return nil, fmt.Errorf("the frame at %s is damaged or gone, though all was synced up to %s: %w", r.end, r.synced, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("the frame at %s is damaged or missing, although the log was synced up to %s: %w", r.end, r.synced, storeerr.ErrCorrupt)
 	}
 	sizes, err := ListSegments(r.Dir)
 	if err != nil {
@@ -98,7 +100,7 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		}
 		for pos := max(r.end, posOf(n, 0)); pos.offset() < len(r.segment); pos += Pos(r.block) {
 			if _, _, ok := r.frameAt(r.segment, pos); ok {
-				return nil, fmt.Errorf("the frame at %s is damaged, which had been synced before the one at %s: %w", r.end, pos, storeerr.ErrCorrupt)
+				return nil, fmt.Errorf("the frame at %s is damaged, and the later frame at %s proves that it was synced: %w", r.end, pos, storeerr.ErrCorrupt)
 			}
 		}
 	}
@@ -109,7 +111,7 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 func (r *Replay) load(n uint32) error {
 	file, err := r.Dir.Open(r.Dir.File(SegmentName(n)))
 	if errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("%s is gone: %w", SegmentName(n), storeerr.ErrCorrupt)
+		return fmt.Errorf("%s is missing: %w", SegmentName(n), storeerr.ErrCorrupt)
 	} else if err != nil {
 		return err
 	}
@@ -191,7 +193,7 @@ func (r *Replay) Redo(into *pebble.Batch, full func() error) error {
 	return nil
 }
 
-// enter adds entries of the segment at hand to the index.
+// enter adds entries of the loaded segment to the index.
 func (r *Replay) enter(logs recentLogs, p *walPart) error {
 	if len(p.entries) == 0 {
 		return fmt.Errorf("no entries for %s: %w", p.shard, storeerr.ErrCorrupt)

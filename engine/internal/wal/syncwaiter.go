@@ -11,30 +11,31 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 )
 
-// SyncItem is a batch whose sync has not been seen yet. An empty batch has neither pos nor b, and only keeps its place in the
-// order.
+// SyncItem is a committed batch that waits for its sync. An empty batch has neither position nor Pebble batch, and only keeps its
+// place in the order.
 type SyncItem struct {
-	Pos   Pos           // behind it in our log
-	B     *pebble.Batch // if it is in Pebble's
-	Done  func()        // nil if nobody waits
+	Pos   Pos           // the end of the batch in this package's log
+	B     *pebble.Batch // set if the batch is in Pebble's log instead
+	Done  func()        // called when the batch is durable; may be nil
 	Start time.Duration
-	Data  bool // it is more than a probe
+	Data  bool // the batch is not just a probe
 }
 
-// SyncWaiter waits for syncs, in order.
+// SyncWaiter syncs the log on one goroutine and runs the callbacks of the batches in order. So one sync covers a whole group of
+// commits, and a single place sees failed syncs and knows the oldest unfinished sync.
 type SyncWaiter struct {
 	log      *Log
 	witness  *Witness
 	cfg      *Config
 	oldest   atomic.Int64 // start of the oldest unfinished sync, 0 none
-	finished atomic.Int64 // when a sync last ended well
+	finished atomic.Int64 // when the last successful sync ended
 	joined   chan struct{}
 
 	mu struct {
 		sync.Mutex
 		wake   *sync.Cond
 		queue  []SyncItem
-		busy   bool // the goroutine is on a part of the queue that it took
+		busy   bool // the goroutine is working on items that it took from the queue
 		closed bool
 	}
 }
@@ -51,6 +52,7 @@ func StartSyncWaiter(log *Log, witness *Witness) *SyncWaiter {
 // Oldest returns the time, on the engine's clock, at which the oldest unfinished sync began. It returns 0 if there is none.
 func (w *SyncWaiter) Oldest() time.Duration { return time.Duration(w.oldest.Load()) }
 
+// Push queues a batch.
 func (w *SyncWaiter) Push(it SyncItem) {
 	w.mu.Lock()
 	w.mu.queue = append(w.mu.queue, it)
@@ -101,8 +103,8 @@ func (w *SyncWaiter) run() {
 	}
 }
 
-// finish waits for one sync and hands the batch back. After a failure nothing is handed back any more, not even what
-// Pebble calls synced: the process is about to end, and its successor decides from what is on disk.
+// finish waits for one sync and runs the callback. After a failure no callback runs, even if Pebble reports the batch as synced:
+// the process is about to exit, and the next start decides from what is on disk.
 func (w *SyncWaiter) finish(it *SyncItem) {
 	w.oldest.Store(int64(it.Start))
 	if d := storefs.LogSyncDelay(w.cfg.Disk); d > 0 && Pos(w.log.synced.Load()) < it.Pos {

@@ -19,28 +19,15 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// The write-ahead log. From clusterversion.V3 on a store keeps a log of its own in segment files, and what Pebble writes to
-// its log is discarded. So each value is written to a log once and enters the memtable once (docs/design/write-once.md):
-//
-//   - Raft entries go to the log only. An index in memory finds them there (walindex.go). Most are truncated before their
-//     segment is given up; the others are spilled into Pebble then, under the keys that entries have always had.
-//   - Every batch goes to the log before it goes to Pebble. A value that it takes from a raft entry is logged as a reference
-//     to that entry's bytes (walformat.go).
-//
-// It is still one log that orders everything: a crash keeps a prefix of all commits, and a batch is atomic over entries and
-// rows. Checkpoints give segments up (checkpoint.go), and a start replays what they have left (replay.go).
-//
-// INVARIANT(wal): the log is durable at least as far as Pebble's tables are (rule D1).
-
 const (
-	// keptSegments is how many full segments keep their entries. They span some seconds of the fastest load, after which
-	// followers have truncated what nobody lacks.
+	// keptSegments is how many complete segments keep their Raft entries. They cover a few seconds of the highest load, by which
+	// time most entries have been truncated.
 	keptSegments = 6
 	// ForcedSegments is the length from which a checkpoint flushes the memtable instead of waiting for it to fill.
 	ForcedSegments = keptSegments + 6
 	// MaxSegments is the length at which commits wait for a checkpoint.
 	MaxSegments = 2 * ForcedSegments
-	// FreeSegments is how many files are kept for reuse. A sync of bytes that overwrite others needs no update of metadata.
+	// FreeSegments is how many files are kept for reuse. Syncing an overwrite is cheaper, because it changes no file metadata.
 	FreeSegments = 3
 	// writeBehind is how many bytes of unsynced commits gather before they are written anyway.
 	writeBehind = 1 << 20
@@ -59,7 +46,7 @@ func (p Pos) String() string {
 	return fmt.Sprintf("byte %d of %s", p.offset(), SegmentName(p.Segment()))
 }
 
-// frame is what one write and one sync bring to the disk. buf is empty or begins with room for the header.
+// frame is the unit of one write and one sync. Unless buf is empty, it begins with space for the header.
 type frame struct {
 	pos Pos
 	buf []byte
@@ -67,29 +54,29 @@ type frame struct {
 
 func (f *frame) end() Pos { return f.pos + Pos(len(f.buf)) }
 
-// Log is the part of an engine that writes the log.
+// Log appends records to the segments, and indexes the Raft entries in them. It is safe for concurrent use.
 type Log struct {
 	cfg     Config
 	files   vfs.FS      // like cfg.Dir, and reports a slow disk
 	on      atomic.Bool // changes under commits
 	framing framing
 
-	// Commits is held shared from the moment a batch is logged until Pebble has it. Whoever holds it alone sees a Pebble that
-	// has exactly what the log has.
+	// Commits is held shared from the moment a batch is logged until Pebble has applied it. While it is held exclusively, Pebble
+	// and the log contain the same batches.
 	Commits sync.RWMutex
 	// readers is held shared over reads of segments, so that none is reused meanwhile.
 	readers sync.RWMutex
 
 	written atomic.Uint64 // bytes, since New
 	synced  atomic.Uint64 // walPos of the next frame: all before it is durable
-	stalled atomic.Int64  // now() since which commits wait for room; 0: they do not
-	full    atomic.Bool   // they have to
+	stalled atomic.Int64  // see FullSince
+	full    atomic.Bool   // commits must wait
 	wake    chan struct{} // wakes the checkpoints; poked when a segment is complete
 
-	mu struct { // never held over a call of the disk or of Pebble
+	mu struct { // never held during I/O or a call to Pebble
 		sync.Mutex
 		open    frame // takes records
-		writing frame // on its way to the disk; buf is nil if none is
+		writing frame // is being written; buf is nil if no write is in progress
 		spare   []byte
 		logs    recentLogs
 		first   uint32           // oldest segment that is needed
@@ -133,8 +120,8 @@ func (w *Log) End() Pos {
 	return w.mu.open.end()
 }
 
-// Append logs a batch and returns the position behind it, and whether enough has gathered to be written without a sync being
-// asked for. The caller holds commits.
+// Append logs a batch and returns the position after it. due is true if so much is buffered that the caller should request a
+// write even without a sync. The caller must hold Commits.
 func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -185,8 +172,7 @@ func (w *Log) checkRoomLocked() {
 	}
 }
 
-// AwaitRoom holds a commit back while the log has too much in memory or on disk. It comes before the lock of commits, which a
-// checkpoint needs.
+// AwaitRoom blocks while the log is too large in memory or on disk. Call it before taking Commits, which a checkpoint needs.
 func (w *Log) AwaitRoom() {
 	if !w.full.Load() {
 		return
@@ -201,7 +187,7 @@ func (w *Log) AwaitRoom() {
 	}
 }
 
-// syncTo returns once the log is durable up to pos, or the store has stopped. It writes all that has gathered.
+// syncTo returns once the log is durable up to pos, or the store has stopped. It writes everything that is buffered.
 func (w *Log) syncTo(pos Pos) {
 	if Pos(w.synced.Load()) >= pos {
 		return
@@ -242,8 +228,8 @@ func (w *Log) syncTo(pos Pos) {
 	}
 }
 
-// write brings a frame to the disk. The last one of a segment says so only when the next segment exists: a start that finds
-// that mark without the file knows that the file is lost.
+// write writes and syncs a frame. It creates the next segment before it writes the last frame of a segment. So if a start finds a
+// last frame without a next segment, that segment was lost.
 func (w *Log) write(f frame, last bool) (written int, err error) {
 	file := w.writer.file
 	if last {
@@ -256,7 +242,7 @@ func (w *Log) write(f frame, last bool) (written int, err error) {
 	}
 	out := w.framing.seal(f, last)
 	if storefs.InMemory(w.cfg.Disk) {
-		out = bytes.Clone(out) // under the race detector that file system spoils what it is given
+		out = bytes.Clone(out) // under the race detector the in-memory file system overwrites the buffer
 	}
 	start := w.cfg.State.Now()
 	if _, err := file.Write(out); err != nil {
@@ -285,7 +271,7 @@ func (w *Log) createSegment(n uint32) (file vfs.File, err error) {
 	if reuse {
 		file, err = w.files.ReuseForWrite(w.cfg.Dir.File(SegmentName(old)), name, vfs.WriteCategoryUnspecified)
 	} else if file, err = w.files.Create(name, vfs.WriteCategoryUnspecified); err == nil && !w.cfg.SpaceIsLow() {
-		_ = file.Preallocate(0, int64(w.cfg.SegmentBytes)) // against fragments; a full disk is met by the write
+		_ = file.Preallocate(0, int64(w.cfg.SegmentBytes)) // avoids fragmentation; the write reports a full disk
 	}
 	if err != nil {
 		return nil, err
@@ -336,12 +322,12 @@ func (w *Log) Usage() (segments int, bytes uint64) {
 // WALStatus is the state of the write-ahead log.
 type WALStatus struct {
 	Own                   bool // false: the store still writes Pebble's log, and the rest is zero
-	Segments, MaxSegments int  // that are needed, and at which commits wait
+	Segments, MaxSegments int  // the segments in use, and the number at which commits wait
 	Bytes                 uint64
-	Full                  time.Duration // for which commits have been waiting for room
+	Full                  time.Duration // how long commits have been waiting because the log is full
 }
 
-// Status returns the present one.
+// Status returns the current state of the log.
 func (w *Log) Status() WALStatus {
 	if !w.on.Load() {
 		return WALStatus{}
@@ -365,8 +351,8 @@ func (w *Log) CloseFile() error {
 	return file.Close()
 }
 
-// Discards reports whether a file is one of Pebble's logs that nobody will read. Pebble's own switch for that works only
-// when it is opened, but a store begins its log while it runs: when it joins a cluster, or the cluster's version rises.
+// Discards reports whether a file is one of Pebble's logs and is unnecessary because this log is on. Pebble's DisableWAL cannot
+// be used, because a running store switches to this log when it joins a cluster or the cluster version rises.
 func (w *Log) Discards(name string) bool { return layout.IsLog(name) && w.on.Load() }
 
 // segmentReader reads from segments, and keeps the last one open.
@@ -380,7 +366,7 @@ func (r *segmentReader) readAt(p []byte, pos Pos) (err error) {
 	if r.file == nil || r.segment != pos.Segment() {
 		r.close()
 		if r.file, err = r.Dir.Open(r.Dir.File(SegmentName(pos.Segment()))); errors.Is(err, os.ErrNotExist) {
-			return fmt.Errorf("%s is gone: %w", SegmentName(pos.Segment()), storeerr.ErrCorrupt)
+			return fmt.Errorf("%s is missing: %w", SegmentName(pos.Segment()), storeerr.ErrCorrupt)
 		} else if err != nil {
 			return err
 		}

@@ -17,8 +17,8 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// The WITNESS file says how far the other files of the store have been synced (rule D3). A file that has lost its end, or that
-// was replaced by an older copy, is valid by its own checksums. Only a second file can show that it once held more.
+// The WITNESS file records how far the other files of the store have been synced (rule D3). A file that has lost its end, or that
+// was replaced by an older copy, still passes its own checksums. Only a second file can show that it once held more.
 //
 // Every number in it is a lower bound, and is written after the fact that it states has become durable. So an old or missing
 // WITNESS never refuses a good store, and releases that do not know the file may use the directory in between.
@@ -38,7 +38,7 @@ const (
 	fileEndLen    = 8 + 8
 )
 
-// FileEnd is the synced end of one of Pebble's numbered files. The zero value says nothing.
+// FileEnd is the synced length of one of Pebble's numbered files. The zero value means unknown.
 type FileEnd struct{ Num, Size uint64 }
 
 func (a FileEnd) Before(b FileEnd) bool { return a.Num < b.Num || a.Num == b.Num && a.Size < b.Size }
@@ -97,12 +97,12 @@ func ReadWitness(files Files) (w Witnessed, err error) {
 		return w, err
 	}
 	if err != nil {
-		files.Events.Log(slog.LevelWarn, "the other files of the store are checked without "+WitnessName, slog.String("reason", err.Error()))
+		files.Events.Log(slog.LevelWarn, "cannot read "+WitnessName+"; the other files of the store are checked without it", slog.String("reason", err.Error()))
 	}
 	return w, nil
 }
 
-// Witness is the part of an engine that keeps the WITNESS file. A failed write of it stops the store.
+// Witness maintains the WITNESS file. A failure to write the file stops the store.
 type Witness struct {
 	cfg       *Config
 	committed atomic.Bool   // a commit was acknowledged since the ends of the logs were recorded
@@ -122,8 +122,9 @@ type Witness struct {
 // NewWitness returns the Witness for the directory of a log.
 func NewWitness(log *Log) *Witness { return &Witness{cfg: &log.cfg, wake: make(chan struct{}, 1)} }
 
-// Adopt takes over what a start has found. The manifest may be ahead of the witness, and after a kill even ahead of the disk. The
-// start is about to act on all its edits, so they are synced here and count from now on.
+// Adopt takes over what a start has found: the content of WITNESS, whether the file was unreadable, and the end m of the
+// manifest. After a kill, the manifest may be ahead of the witness and even unsynced. The start acts on all its edits, so Adopt
+// syncs it.
 func (w *Witness) Adopt(seen Witnessed, unreadable bool, m FileEnd) error {
 	if unreadable { // a write into an unreadable sector may fail, so the next one goes to a new file
 		if err := storefs.IgnoreMissing(w.cfg.Dir.Remove(w.cfg.Dir.File(WitnessName))); err != nil {
@@ -179,6 +180,7 @@ func (w *Witness) writeLocked(next *Witnessed) (err error) {
 // Sync writes the file if it is behind what is known.
 func (w *Witness) Sync() { w.update(func(*Witnessed) {}) }
 
+// MarkerWritten durably records a STORE marker that has been synced.
 func (w *Witness) MarkerWritten(format uint32, state byte) {
 	w.update(func(v *Witnessed) { v.Format, v.State = format, state })
 }
@@ -229,7 +231,7 @@ func (w *Witness) FileSynced(path string, size int64) {
 	}
 }
 
-// tick has the ends of the logs recorded if there were commits. It does not wait.
+// tick asks the goroutine of Checkpoints to record the ends of the logs, if there were commits. It does not wait.
 func (w *Witness) tick() {
 	if w.committed.Swap(false) {
 		ctxutil.Poke(w.wake)

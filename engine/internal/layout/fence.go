@@ -8,26 +8,25 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Fences and recoveries. A fence is a tombstone for a store that is gone for good: nothing of it is listened to any
-// more. A recovery makes shards that have lost their quorum new from what is left; every surviving store keeps where it
-// stands. Both are in the store span, since the meta shard may be among what is lost, and each change is one synced
-// step: a store that says that it has fenced others has them on disk.
+// A fence is the tombstone of a store that is permanently gone: all its messages are ignored. A recovery rebuilds the shards that
+// have lost their quorum from the surviving replicas. Every store keeps both records itself, because the meta shard may be among
+// the lost shards.
 //
 //	fence     u8 version | u64 recovery | u32 crc                       (the store is in the key; recovery 0: it was removed)
 //	recovery  u8 version | u64 id | u64 coordinator | u8 stage | 32 token | u16 failed | u16 survivors
 //	          | u64 stores ... | u32 crc
 
-// RecoveryStage is how far a recovery has come. The numbers are part of the format.
+// RecoveryStage is the progress of a recovery. The numbers are part of the format.
 type RecoveryStage uint8
 
-// Stages, in order; the last three are ends. Up to RecoveryFence a recovery can be called off without a trace.
+// The stages, in order. The last three are final. During RecoveryFence a recovery can be cancelled without any effect.
 const (
 	RecoveryFence     RecoveryStage = 1 // the failed stores are being fenced, on every survivor
-	RecoveryMeta      RecoveryStage = 2 // the meta shard is being made new
+	RecoveryMeta      RecoveryStage = 2 // the meta shard is being rebuilt
 	RecoveryShards    RecoveryStage = 3 // the other shards
 	RecoveryDone      RecoveryStage = 4
-	RecoveryCancelled RecoveryStage = 5 // called off, the fences are lifted
-	RecoveryStopped   RecoveryStage = 6 // stopped on the way, the fences stay
+	RecoveryCancelled RecoveryStage = 5 // cancelled; the fences are lifted
+	RecoveryStopped   RecoveryStage = 6 // stopped part of the way; the fences stay
 )
 
 // String returns the word that the API uses.
@@ -43,11 +42,11 @@ func (s RecoveryStage) String() string {
 // Ended reports whether nothing is left to do.
 func (s RecoveryStage) Ended() bool { return s >= RecoveryDone }
 
-// Recovery is the record of a recovery of lost quorums. One with a higher ID takes the place of one with a lower: what
-// the lower one still asks for is refused.
+// Recovery is the record of a recovery from lost quorums. A recovery with a higher ID replaces an earlier recovery, whose
+// requests are then rejected.
 type Recovery struct {
 	ID          uint64
-	Coordinator base.StoreID // who carries it out
+	Coordinator base.StoreID // the store that runs the recovery
 	Stage       RecoveryStage
 	Token       [32]byte       // of the plan that was confirmed
 	Failed      []base.StoreID // ascending
@@ -57,13 +56,13 @@ type Recovery struct {
 func CheckRecovery(r *Recovery) error {
 	switch {
 	case r.ID == 0 || r.Coordinator == 0:
-		return fmt.Errorf("recovery %d of coordinator %s", r.ID, r.Coordinator)
+		return fmt.Errorf("invalid recovery id %d or coordinator %s", r.ID, r.Coordinator)
 	case r.Stage < RecoveryFence || r.Stage > RecoveryStopped:
-		return fmt.Errorf("recovery %d in %s", r.ID, r.Stage)
+		return fmt.Errorf("recovery %d has the invalid stage %s", r.ID, r.Stage)
 	case len(r.Failed) == 0 || len(r.Survivors) == 0:
-		return fmt.Errorf("recovery %d with %d failed stores and %d survivors", r.ID, len(r.Failed), len(r.Survivors))
+		return fmt.Errorf("recovery %d has %d failed stores and %d survivors, and needs at least one of each", r.ID, len(r.Failed), len(r.Survivors))
 	case len(r.Failed) > maxFences || len(r.Survivors) > maxFences:
-		return fmt.Errorf("recovery %d with over %d stores", r.ID, maxFences)
+		return fmt.Errorf("recovery %d lists more than %d stores", r.ID, maxFences)
 	}
 	for _, list := range [][]base.StoreID{r.Failed, r.Survivors} {
 		for i, s := range list {
@@ -78,7 +77,7 @@ func CheckRecovery(r *Recovery) error {
 // Fence says that a store is gone for good.
 type Fence struct {
 	Store    base.StoreID
-	Recovery uint64 // the recovery that it was given up in; 0: it was removed from the cluster
+	Recovery uint64 // the recovery that gave the store up; 0 if the store was removed from the cluster
 }
 
 const (

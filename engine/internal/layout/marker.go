@@ -9,12 +9,12 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// The STORE marker: makes a directory ours.
+// The STORE file marks a directory as a shardd store.
 //
-// First open: refuse a directory that holds anything else; lock; write STORE{creating}, synced; let Pebble create its
-// files; write STORE{ready}, synced. A crash before the first sync leaves at most LOCK and STORE.tmp, which the next
-// open takes as empty. A crash after it leaves STORE{creating}: Pebble may create what is missing. Once the marker says
-// ready, a missing database is damage, never a reason to make an empty one: acknowledged data was in it.
+// The first open refuses a directory that holds anything else, takes the lock, syncs the marker in the state "creating", lets
+// Pebble create its files, and syncs the marker in the state "ready". A crash before the first sync leaves at most LOCK and
+// STORE.tmp, which counts as empty. In the state "creating", Pebble may create missing files. In the state "ready", a missing
+// database is corruption, because it may have held acknowledged data.
 //
 // Layout: "shardd store\n" | u8 version | u32 format | u8 state | u32 crc.
 const (
@@ -36,11 +36,11 @@ func AppendMarker(b []byte, format uint32, state byte) []byte {
 	return append(b[:start], SealCRC(b[start:])...)
 }
 
-// DecodeMarker returns the state; the error is ErrCorrupt or base.ErrNewer.
+// DecodeMarker decodes the STORE file. It fails with ErrCorrupt or base.ErrNewer.
 func DecodeMarker(b []byte) (format uint32, state byte, err error) {
 	const what = "STORE marker"
 	if !bytes.HasPrefix(b, []byte(MarkerMagic)) {
-		return 0, 0, fmt.Errorf("%s: not one of shardd's: %w", what, storeerr.ErrCorrupt)
+		return 0, 0, fmt.Errorf("%s: the file was not written by shardd: %w", what, storeerr.ErrCorrupt)
 	}
 	body, err := OpenCRC(what, b)
 	if err != nil {
@@ -55,7 +55,7 @@ func DecodeMarker(b []byte) (format uint32, state byte, err error) {
 	}
 	format, state = binary.BigEndian.Uint32(rest[1:]), rest[5]
 	if format > NewestFormat {
-		return 0, 0, fmt.Errorf("%s: format %d, this binary knows %d: %w", what, format, NewestFormat, base.ErrNewer)
+		return 0, 0, fmt.Errorf("%s: format %d, this binary supports up to %d: %w", what, format, NewestFormat, base.ErrNewer)
 	}
 	if format == 0 || (state != MarkerCreating && state != MarkerReady) {
 		return 0, 0, fmt.Errorf("%s: format %d, state %d: %w", what, format, state, storeerr.ErrCorrupt)

@@ -8,21 +8,20 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Session records: one per client session and shard, under 0x01 'c' shard session. They are part of the state machine:
-// apply writes them in the batch of the effects, a split copies them, a merge moves them, a snapshot carries them. What
-// a record holds is the state machine's business; the engine looks at the sequence alone, since of one session's records
-// in two shards that become one, the later has to stay:
+// A shard has one record per client session. The records belong to the state machine: they are written in the same batch as the
+// effects, copied by a split, moved by a merge and sent in Raft snapshots. The engine interprets only the sequence number,
+// because a merge must keep the later of two records of one session.
 //
 //	u8 version 2 | u64 sequence | u64 born | bytes        (version 1, for Born 0, has no born)
 //
-// Part records share the span, under session 0 and a name, so that snapshots carry them and removals take them along.
-// The state machine divides and unites them itself.
+// The participant records of cross-shard batches are stored under session 0, so that Raft snapshots and removals include them.
+// The state machine itself splits and merges these records.
 
-// Session is one stored record.
+// Session is the record of one client session in one shard.
 type Session struct {
 	ID       uint64
 	Sequence uint64 // rises with each request of the session that is recorded
-	Born     uint64 // the highest stamp that a recorded request has carried
+	Born     uint64 // the highest timestamp that a recorded request has carried
 	Data     []byte
 }
 
@@ -32,7 +31,7 @@ const (
 	PartKeyLen      = SessionKeyLen + len(PartName{})
 )
 
-// PartName tells the part records of a shard apart.
+// PartName identifies a participant record within a shard.
 type PartName [18]byte
 
 func PutSessionKey(dst []byte, shard base.ShardID, id uint64) {
@@ -71,7 +70,7 @@ func DecodeSession(key, value []byte) (Session, error) {
 	}
 	if len(value) > 0 && value[0] == V2 {
 		if len(value) < SessionFixedLen+8 || U64At(value, SessionFixedLen) == 0 {
-			return Session{}, fmt.Errorf("key %x: session without its stamp: %w", key, storeerr.ErrCorrupt)
+			return Session{}, fmt.Errorf("key %x: the session record lacks its timestamp: %w", key, storeerr.ErrCorrupt)
 		}
 		return Session{
 			ID: U64At(key, ShardKeyLen), Sequence: U64At(value, 1), Born: U64At(value, SessionFixedLen),

@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Stored layouts of replica state, all big-endian with the layout version first:
+// The encodings of replica state. Numbers are big-endian, and the layout version comes first:
 //
 //	ReplicaMark     u8 version | u64 replica | u64 next replica
 //	HardState       u8 version | u64 term | u64 vote | u64 commit
@@ -28,8 +28,8 @@ import (
 //	log entry       u8 version | u8 type | u64 term | data            (the index is in the key)
 //	value           u8 version | u8 flags | u64 stamp | u64 expiry iff flags & 0x80 | user bytes
 //
-// Descriptors have their layout in package base, the ident in ident.go. Decoders accept exactly what encoders
-// write, or once wrote: one value has one encoding in each version.
+// Descriptors are encoded by package base. A decoder accepts only what an encoder writes or once wrote, so each value has one
+// encoding per version.
 const (
 	V1 = 1
 	V2 = 2
@@ -55,7 +55,7 @@ const (
 	partAtomic byte = 8 // the same
 )
 
-// Check checks the version byte and the length; exact false allows more bytes than want.
+// Check verifies that b has layout version 1 and want bytes. If exact is false, b may be longer.
 func Check(what string, b []byte, want int, exact bool) error {
 	return checkVersion(what, b, V1, want, exact)
 }
@@ -148,7 +148,7 @@ const maxConfIDs = 255
 func CheckConf(c *raftpb.ConfState) error {
 	for _, ids := range [][]uint64{c.Voters, c.Learners, c.VotersOutgoing, c.LearnersNext} {
 		if len(ids) > maxConfIDs {
-			return fmt.Errorf("configuration with %d replicas in one list, at most %d", len(ids), maxConfIDs)
+			return fmt.Errorf("configuration with %d replicas in one list; the limit is %d", len(ids), maxConfIDs)
 		}
 	}
 	return nil
@@ -225,7 +225,7 @@ func hasMerges(a *AppliedState) bool { return len(a.Merges) > 0 || a.MergesForgo
 
 func CheckApplied(a *AppliedState) error {
 	if len(a.Merges) > MaxMerges {
-		return fmt.Errorf("%d decided merges, at most %d", len(a.Merges), MaxMerges)
+		return fmt.Errorf("%d decided merges; the limit is %d", len(a.Merges), MaxMerges)
 	}
 	return CheckConf(&a.Conf)
 }
@@ -311,7 +311,7 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 	}
 	if parts&partFreeze != 0 {
 		if len(b) < freezeLen {
-			return fail("its freeze is cut off")
+			return fail("the freeze record is truncated")
 		}
 		a.Freeze = &Freeze{
 			ID: U64At(b, 0), Into: base.ShardID(U64At(b, 8)),
@@ -326,7 +326,7 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 	}
 	if parts&partEnd != 0 {
 		if len(b) < 8 || U64At(b, 0) == 0 {
-			return fail("since when it ends there is cut off, or 0")
+			return fail("the EndSince field is truncated or zero")
 		}
 		a.EndSince, b = U64At(b, 0), b[8:]
 	}
@@ -334,7 +334,7 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 		return b, nil
 	}
 	if len(b) < atomicLen || U64At(b, 0)|U64At(b, 8)|U64At(b, 16) == 0 {
-		return fail("its sums of sessions and parts are cut off, or 0")
+		return fail("the counts of sessions and participants are truncated or zero")
 	}
 	counts := U64At(b, 16)
 	a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Parts: uint32(counts)}
@@ -343,12 +343,12 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 
 func decodeMerges(a *AppliedState, b []byte) (rest []byte, err error) {
 	if len(b) < mergesFixedLen || b[8] > MaxMerges || len(b) < mergesFixedLen+int(b[8])*mergeLen {
-		return nil, errors.New("its merges are cut off, or too many")
+		return nil, errors.New("the list of merges is truncated or too long")
 	}
 	n := int(b[8])
 	a.MergesForgotten = U64At(b, 0)
 	if n == 0 && a.MergesForgotten == 0 {
-		return nil, errors.New("no merges in their part")
+		return nil, errors.New("the list of merges is present but empty")
 	}
 	b = b[mergesFixedLen:]
 	for ; n > 0; n-- {
@@ -425,19 +425,19 @@ func DecodeValue(b []byte) (h ValueHeader, user []byte, err error) {
 	return h, user, nil
 }
 
-// damagedMark begins what stands in the place of the TruncatedState of a replica that has lost records. Binaries that do not
-// know it refuse the store, as they refuse the damage itself.
+// damagedMark is the first byte of the record that replaces the TruncatedState of a replica that has lost records. A binary that
+// does not know this record refuses the store, just as it would refuse the damage itself.
 const damagedMark = 0xff
 
 // maxDamageText bounds the reason in it, in bytes.
 const maxDamageText = 500
 
-// DamageRecord is what stands in the place of a damaged replica's TruncatedState.
+// DamageRecord returns the record that replaces a damaged replica's TruncatedState.
 func DamageRecord(why string) []byte {
 	return append([]byte{damagedMark}, why[:min(len(why), maxDamageText)]...)
 }
 
-// DamageOf returns the reason in a mark, and false if the record is none.
+// DamageOf returns the reason stored in a DamageRecord. It returns false for any other record.
 func DamageOf(truncated []byte) (string, bool) {
 	if len(truncated) == 0 || truncated[0] != damagedMark {
 		return "", false
@@ -448,7 +448,7 @@ func DamageOf(truncated []byte) (string, bool) {
 func DecodeDescriptor(shard base.ShardID, b []byte) (*base.Descriptor, error) {
 	d, rest, err := base.DecodeDescriptor(b)
 	if err == nil && (len(rest) != 0 || d.Shard != shard) {
-		err = fmt.Errorf("descriptor of %s with %d bytes behind it: %w", d.Shard, len(rest), storeerr.ErrCorrupt)
+		err = fmt.Errorf("descriptor of %s is for another shard, or has %d trailing bytes: %w", d.Shard, len(rest), storeerr.ErrCorrupt)
 	}
 	return d, err
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// SnapshotMeta opens a snapshot stream: whose state it is, where it goes, and up to where it was applied. Desc and
-// Applied are read inside the view that the data is read from (rule W2).
+// SnapshotMeta is the header of a Raft snapshot: its sender, its receiver and its applied state. Desc and Applied come from the
+// same view as the data (rule W2).
 type SnapshotMeta struct {
 	Shard              base.ShardID
 	From, To           base.ReplicaID
@@ -64,7 +64,7 @@ func DecodeSnapshotMeta(b []byte) (*SnapshotMeta, error) {
 	}
 	d, rest, err := base.DecodeDescriptor(b[metaFixedLen : metaFixedLen+desc])
 	if err == nil && len(rest) != 0 {
-		err = fmt.Errorf("%d bytes behind the descriptor: %w", len(rest), storeerr.ErrCorrupt)
+		err = fmt.Errorf("%d bytes after the descriptor: %w", len(rest), storeerr.ErrCorrupt)
 	}
 	if err == nil {
 		m.Desc = d
@@ -79,20 +79,20 @@ func DecodeSnapshotMeta(b []byte) (*SnapshotMeta, error) {
 	return m, nil
 }
 
-// CheckSnapshotMeta tells whether the parts belong together.
+// CheckSnapshotMeta verifies that the fields of m are consistent with each other.
 func CheckSnapshotMeta(m *SnapshotMeta) error {
 	switch r, ok := m.Desc.Replica(m.To); {
 	case m.Desc.Shard != m.Shard:
-		return fmt.Errorf("it carries the descriptor of %s: %w", m.Desc.Shard, storeerr.ErrCorrupt)
+		return fmt.Errorf("the descriptor is that of %s: %w", m.Desc.Shard, storeerr.ErrCorrupt)
 	case !ok || r.Store != m.ToStore:
 		return fmt.Errorf("%s does not list replica %d on %s: %w", m.Desc, m.To, m.ToStore, storeerr.ErrCorrupt)
 	case m.Applied.Index == 0 || m.Applied.Term == 0:
-		return fmt.Errorf("applied at index %d, term %d: %w", m.Applied.Index, m.Applied.Term, storeerr.ErrCorrupt)
+		return fmt.Errorf("invalid applied index %d or term %d: %w", m.Applied.Index, m.Applied.Term, storeerr.ErrCorrupt)
 	case !OwnsData(m.Desc):
 		return fmt.Errorf("%s reaches beyond the data families: %w", m.Desc, storeerr.ErrCorrupt)
 	}
 	return nil
 }
 
-// ReceiverName is for logs and errors: s12/3.
+// ReceiverName returns the name of the receiving replica, such as s12/3.
 func ReceiverName(m *SnapshotMeta) string { return base.ReplicaName(m.Shard, m.To) }

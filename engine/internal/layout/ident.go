@@ -9,14 +9,14 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// PeerRecord is what a store remembers about another: enough to find it, and to refuse an older life of it.
+// PeerRecord is what a store remembers about another store: enough to find the peer and to reject its older incarnations.
 type PeerRecord struct {
 	Store       base.StoreID
 	Addr        string // host:port, as it advertised itself; at most 1 KiB
 	Incarnation uint64 // highest seen
 }
 
-// Ident says who the store is. Peers and Meta are enough to find the meta shard after a restart of the whole cluster.
+// Ident identifies the store. Peers and Meta are enough to find the meta shard after a restart of the whole cluster.
 type Ident struct {
 	Cluster        base.ClusterID
 	Store          base.StoreID
@@ -27,12 +27,12 @@ type Ident struct {
 	Peers          []PeerRecord  // by store id, ascending
 	Meta           *base.Descriptor
 	Fences         []Fence   // stores that are gone for good, by store id, ascending
-	Recovery       *Recovery // of lost quorums, the last one; nil: there was none
-	Tallies        []Tally   // what stores have promised, this one among them, by store id, ascending; never changed
+	Recovery       *Recovery // the latest recovery from lost quorums; nil if there was none
+	Tallies        []Tally   // write counters, including this store's own, by store id, ascending; read-only
 }
 
-// Stored layouts of the store span. They carry a checksum of their own, CRC-32C over all bytes before it: what says who
-// we are must not come from a block that merely decoded.
+// The encodings of the store's own records. Each ends in a CRC-32C of all preceding bytes, so that the store's identity does not
+// depend on Pebble's checksums alone.
 //
 //	ident  u8 version | 16 cluster | u64 store | u64 incarnation | u32 format | u32 Pebble format | u64 promise in ns
 //	       | u32 crc
@@ -133,9 +133,10 @@ func DecodeMeta(b []byte) (*base.Descriptor, error) {
 	return d, nil
 }
 
-// MaxAccess bounds the document, in bytes.
+// MaxAccess is the largest access document, in bytes.
 const MaxAccess = 512 << 10
 
+// AppendAccess appends the record of an access document: u8 version | document | u32 crc.
 func AppendAccess(b, doc []byte) []byte {
 	start := len(b)
 	b = append(append(b, V1), doc...)

@@ -10,24 +10,23 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Tallies. A store's tally grows while it promises things: accepts log entries, or votes. It is told to the other stores,
-// which keep it, so that a directory that lacks what they remember is known for what it is: an old copy, which has
-// forgotten promises. A number alone would not do, since the copy may have grown as well: so the tally names the lives of
-// the store in which it grew, each by a random id. One record for each store, its own among them:
+// A tally is a store's write counter. It grows while the store accepts Raft entries or votes, and the other stores remember it. A
+// directory whose counter is behind what a peer remembers is an old copy that has forgotten acknowledgements. The old copy's
+// counter may have grown too, so the record also lists, by random id, the process runs in which the counter grew.
 //
 //	tally  u8 version | u64 count | u16 lives | lives times: u64 id, u64 count before it | u32 crc      (the store is in the key)
 //
-// Members of the first release take the key for damage: it is written only where the Gate allows it.
+// The first release treats this key as corruption, so it is written only once the cluster version allows it.
 
-// Tally is how much a store has promised, as far as the holder of the record knows.
+// Tally is a store's write counter, as far as the holder of the record knows it.
 type Tally struct {
 	Store base.StoreID
 	Count uint64
-	// Lives are the last lives in which it grew, the newest last; of another store only the one in which it came to Count.
+	// Lives lists the latest process runs in which the counter grew, oldest first. For another store it has only the latest run.
 	Lives []Life
 }
 
-// Life is a run of a store's process in which its tally grew, from a count on.
+// Life is one process run of a store, during which the write counter grew starting at From.
 type Life struct{ ID, From uint64 }
 
 const (
@@ -36,8 +35,8 @@ const (
 	MaxLives   = 64
 )
 
-// Has reports whether a store whose own tally is t knows of everything that another one remembers of it. What was before
-// the lives that it still lists nobody can tell.
+// Has reports whether a store's own counter t includes everything that a peer remembers of it. Counts from before the oldest
+// listed run cannot be checked, and pass.
 func (t *Tally) Has(remembered *Tally) bool {
 	if remembered.Count == 0 || len(remembered.Lives) == 0 {
 		return true
@@ -76,7 +75,7 @@ func DecodeTally(store base.StoreID, b []byte) (Tally, error) {
 	t := Tally{Store: store, Count: U64At(body, 1)}
 	n := int(binary.BigEndian.Uint16(body[9:]))
 	if len(body) != tallyFixed-CRCLen+n*lifeLen {
-		return Tally{}, fmt.Errorf("%s of %s: %d bytes for %d lives: %w", what, store, len(b), n, storeerr.ErrCorrupt)
+		return Tally{}, fmt.Errorf("%s of %s: %d bytes for %d process runs: %w", what, store, len(b), n, storeerr.ErrCorrupt)
 	}
 	for i := range n {
 		at := tallyFixed - CRCLen + i*lifeLen

@@ -8,16 +8,15 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// A new shard is born at this index and term instead of through raft.Bootstrap, so an empty log always needs a snapshot
-// and a wiped replica can never be fed from nothing. The numbers are part of the format; being above 1 they also show
-// in a log or a test which states were written directly.
+// A new shard starts at this index and term instead of through raft.Bootstrap. A replica with an empty log therefore always needs
+// a Raft snapshot, and a wiped replica is never rebuilt from log entries alone. The numbers are part of the format.
 const (
 	InitialIndex = 10
 	InitialTerm  = 5
 )
 
-// ReplicaMark outlives the replica: a replica exists on this store iff ReplicaID > 0, and an id below NextReplicaID
-// that is not ReplicaID never comes back.
+// ReplicaMark records which replica of a shard exists on the store, and outlives the replica as a tombstone. A replica exists if
+// and only if ReplicaID > 0. Any other id below NextReplicaID can never be created again.
 //
 // INVARIANT(mark): ReplicaID == 0 || ReplicaID < NextReplicaID.
 type ReplicaMark struct {
@@ -32,52 +31,52 @@ func CheckMark(m ReplicaMark) error {
 	return nil
 }
 
-// Stats are sums of logical bytes and operations from commands only, so they are equal on all replicas.
+// Stats counts the bytes and operations of applied commands, so it is equal on all replicas.
 type Stats struct {
 	PutBytes  uint64 // keys and values of applied puts
 	PutOps    uint64
 	DeleteOps uint64
 }
 
-// AppliedState says up to where a replica's state machine has come. It is written in the batch of the effects.
+// AppliedState records how far a replica has applied its Raft log. It is written in the same batch as the effects.
 type AppliedState struct {
 	Index, Term uint64
 	Conf        raftpb.ConfState // at Index
-	Stamp       uint64           // highest version stamp given to a key of the shard
+	Stamp       uint64           // highest version given to a key of the shard
 	Stats       Stats
 	Freeze      *Freeze // nil: the shard is not frozen. Never changed, only replaced
-	// Merges are the last merges into this shard that its log has decided, the newest last. Never changed, only
-	// replaced. MergesForgotten is the highest Version of a committed one that has left the list: what was asked for at
-	// a higher one and is not in the list was not committed.
+	// Merges lists the latest decided merges into this shard, oldest first. The slice is replaced, never modified.
+	// MergesForgotten is the highest Version of a committed merge that has left the list. So a merge that was requested at a
+	// higher Version and is not in the list was not committed.
 	Merges          []MergeRecord
 	MergesForgotten uint64
-	// EndSince tells how long the shard has ended where it does, whoever owned the range to the left of that key: since a
-	// Version of its owner that is not above this one. 0: since the Version that the shard has now. Replicas may know it
-	// differently well, and nothing in the log depends on it.
+	// EndSince bounds the age of the shard's end key: the key has been a shard boundary since a Version, of whichever shard lay
+	// to its left, that is at most EndSince. Zero means the shard's current Version. Replicas may have different values, and
+	// nothing in the Raft log depends on the value.
 	EndSince uint64
 	Atomic   Atomic
 }
 
-// Atomic sums up a shard's records of sessions and of batches over several shards (docs/design/atomic.md).
+// Atomic summarizes a shard's client sessions and its participant records of cross-shard batches (docs/design/atomic.md).
 type Atomic struct {
-	SessionFloor uint64 // sessions that are not born above it are refused, and their records may be gone
-	SealFloor    uint64 // parts that are not born above it are never prepared
+	SessionFloor uint64 // sessions born at or below this timestamp are rejected; their records may be gone
+	SealFloor    uint64 // participants born at or below this timestamp are never prepared
 	Sessions     uint32 // at least the number of session records
-	Parts        uint32 // number of part records
+	Parts        uint32 // number of participant records
 }
 
 // MaxMerges is how many decided merges an AppliedState remembers.
 const MaxMerges = 8
 
-// Freeze says that a shard stands still to be merged into its left neighbour.
+// Freeze records that a shard accepts no writes because it is about to be merged into its left neighbour.
 type Freeze struct {
 	ID        uint64       // of the merge
 	Into      base.ShardID // the left neighbour, whose log decides
-	IntoEpoch base.Epoch   // of the left neighbour, at which alone the merge can be decided
-	Index     uint64       // of the Freeze in this shard's log: its data and stamp stay as they are there
+	IntoEpoch base.Epoch   // the merge can be decided only while the left neighbour has this epoch
+	Index     uint64       // of the Freeze in this shard's log: the shard's data and Stamp do not change after it
 }
 
-// MergeRecord is one merge that the log of the left-hand shard has decided.
+// MergeRecord is the outcome of one merge, as decided by the Raft log of the left shard.
 type MergeRecord struct {
 	ID        uint64
 	Shard     base.ShardID // the right-hand one
@@ -85,7 +84,7 @@ type MergeRecord struct {
 	Committed bool         // else aborted
 }
 
-// Decided returns a's merges with another one, and the new value of MergesForgotten.
+// Decided returns the values of Merges and MergesForgotten after appending more. It does not modify a.
 func (a *AppliedState) Decided(more ...MergeRecord) (merges []MergeRecord, forgotten uint64) {
 	merges = append(append(merges, a.Merges...), more...)
 	forgotten = a.MergesForgotten
@@ -98,15 +97,15 @@ func (a *AppliedState) Decided(more ...MergeRecord) (merges []MergeRecord, forgo
 	return merges, forgotten
 }
 
-// TruncatedState is the position of the last log entry that is gone; the log starts at Index+1. Conf is the
-// configuration at Index; it is empty for a state that an older version wrote.
+// TruncatedState is the position of the last entry that was truncated; the Raft log starts at Index+1. Conf is the configuration
+// at Index. It is empty if an older version wrote the state.
 type TruncatedState struct {
 	Index, Term uint64
 	Conf        raftpb.ConfState
 }
 
-// ReplicaState is everything boot reads about one replica. Desc is nil for a replica that exists by its mark but has
-// not received its first snapshot; its Applied and Truncated are zero.
+// ReplicaState is everything that a starting store reads about one replica. Desc is nil for a replica that has a mark but has not
+// received its first Raft snapshot; Applied and Truncated are then zero.
 type ReplicaState struct {
 	Shard     base.ShardID
 	Mark      ReplicaMark
@@ -114,23 +113,23 @@ type ReplicaState struct {
 	Applied   AppliedState
 	Truncated TruncatedState
 	Hard      raftpb.HardState
-	// Damage says why the replica may never run again: it has lost records, and with them what it has promised. Other fields
-	// than Shard and Mark may then be empty. See salvage.go.
+	// Damage is set if the replica has lost records, and with them its votes and acknowledgements. Such a replica must never run
+	// again, and all fields but Shard and Mark may be empty.
 	Damage string
 }
 
 // ValueHeader precedes the user's bytes in every stored value. Flags has its top bit clear: it belongs to the layout.
 type ValueHeader struct {
 	Flags   uint8
-	Version uint64 // stamp given by the leader, strictly growing per key
+	Version uint64 // assigned by the leader; strictly increasing for each key
 	Expiry  uint64 // 0 none; unit and meaning belong to the layers above
 }
 
 // KV is one row of a shard's first data.
 type KV struct{ Key, Value []byte }
 
-// ConfStateOf returns raft's configuration that a descriptor's roles describe. While the shard is not Joint the
-// outgoing configuration is empty.
+// ConfStateOf returns the Raft configuration that the roles in a descriptor describe. The outgoing configuration is empty unless
+// the shard is in joint consensus.
 func ConfStateOf(d *base.Descriptor) raftpb.ConfState {
 	var cs raftpb.ConfState
 	joint := false
