@@ -3,6 +3,8 @@ package node
 import (
 	"context"
 	"fmt"
+	"io"
+	"log/slog"
 	"slices"
 	"strings"
 	"testing"
@@ -15,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
 )
 
@@ -46,12 +49,12 @@ func metaLeader(t *testing.T, ps []*proc) (lead *member) {
 // applyAs applies an access document in the name of a principal.
 func applyAs(t *testing.T, ps []*proc, principal, yaml string) (resp *pb.ApplyAccessResponse, err error) {
 	t.Helper()
-	return applyAccess(testContext(t), metaLeader(t, ps), caller.Identity{Principal: principal}, &pb.ApplyAccessRequest{Yaml: yaml})
+	return metaLeader(t, ps).access.Apply(testContext(t), caller.Identity{Principal: principal}, &pb.ApplyAccessRequest{Yaml: yaml})
 }
 
 func (p *proc) allows(principal string, verb access.Verb, key string) bool {
-	held := p.n.heldNow()
-	return held == nil || held.set.Of(principal).MayKey(verb, []byte(key))
+	held := p.n.auth.Document()
+	return held == nil || held.Set.Of(principal).MayKey(verb, []byte(key))
 }
 
 func TestAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
@@ -67,11 +70,11 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 		t.Fatalf("at first: %v %v", r, err)
 	}
 	if r, err := ps[1].admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: accessText, DryRun: true}); err != nil ||
-		len(r.Diff) != 4 || len(r.Warnings) != 2 || !strings.HasPrefix(r.Warnings[1], "error: whoever applies") {
+		len(r.Diff) != 4 || len(r.Warnings) != 2 || !strings.HasPrefix(r.Warnings[1], "error: applying an access document") {
 		t.Errorf("tried: %v %v", r, err)
 	}
 	if _, err := ps[1].admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: accessText}); status.Code(err) !=
-		codes.FailedPrecondition || !strings.Contains(err.Error(), "has to show a certificate") {
+		codes.FailedPrecondition || !strings.Contains(err.Error(), "requires a client certificate") {
 		t.Errorf("applied by somebody without a name: %v", err)
 	}
 	if _, err := ps[1].admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: "principals: []"}); status.Code(err) !=
@@ -153,9 +156,13 @@ func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {
 	settled(t, ps[0], 1)
 	lead := metaLeader(t, ps)
 	want := []uint64{uint64(late.store())}
-	copyOfLate := late.member().access
-	copyOfLate.taking.Lock() // it serves, and takes no document
-	defer copyOfLate.taking.Unlock()
+	// The node serves, but cannot store a document: its authorizer blocks on the log line that comes before the write.
+	unread, blocked := io.Pipe()
+	defer unread.Close()
+	m := late.member()
+	m.n.auth.Attach(authz.Member{
+		Cluster: m.cluster, IsRemoved: m.addresses.IsFenced, OnRecorded: func() {}, Logger: slog.New(slog.NewTextHandler(blocked, nil)),
+	})
 	for _, call := range []string{"first", "repeated"} {
 		lead.reports.view.Reset()
 		if r, err := applyAs(t, ps, "ops", accessText); err != nil || r.Version != 1 || !slices.Equal(r.Behind, want) {
@@ -177,8 +184,8 @@ func testAnApplyOfAccessThatOutlivesItsLeadershipLearnsWhoHasTheDocument(t *test
 	applyRights(t, ps[0], "  - {name: shop}\n")
 	eventually(t, "a node that does not lead finds only the one behind of which nothing is known", func(ctx context.Context) error {
 		lead := metaLeader(t, ps)
-		former := ps[slices.IndexFunc(ps, func(p *proc) bool { return p.member() != lead })].member().access
-		if behind := former.await(ctx, []uint64{1, 2, 3, 9}, former.version()); !slices.Equal(behind, []uint64{9}) {
+		former := ps[slices.IndexFunc(ps, func(p *proc) bool { return p.member() != lead })].member()
+		if behind := former.access.Await(ctx, []uint64{1, 2, 3, 9}, former.n.auth.Version()); !slices.Equal(behind, []uint64{9}) {
 			return fmt.Errorf("%v are behind", behind)
 		}
 		return nil

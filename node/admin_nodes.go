@@ -208,7 +208,7 @@ func clusterStatus(ctx context.Context, m *member, _ *pb.ClusterStatusRequest) (
 	}
 	resp := &pb.ClusterStatusResponse{
 		ClusterId: m.cluster.String(), Nodes: nodes, MetaLeader: uint64(m.meta.Leader()), ClusterVersion: uint32(m.gate.Active()),
-		AccessVersion: m.access.version(),
+		AccessVersion: m.n.auth.Version(),
 	}
 	tally := newClusterFindings(m.rules.get(), nodes)
 	for after := []byte(nil); ; {

@@ -14,7 +14,7 @@ func (s *adminService) AccessUsage(context.Context, *pb.AccessUsageRequest) (*pb
 		return nil, err
 	}
 	out := &pb.AccessUsageResponse{NodeId: uint64(m.self), Incarnation: m.incarnation, TimeUs: uint64(m.clock.Boot().Microseconds())}
-	for _, u := range s.n.quotas.table.Usage() {
+	for _, u := range s.n.auth.Quotas.Usage() {
 		c := &pb.CallerUsage{Principal: u.Who.Principal, Host: u.Who.Host}
 		for k := range quota.NumKinds {
 			l := &pb.LimitUsage{Limit: k.String(), Used: uint64(max(u.Used[k], 0)), Refused: u.Refused[k]}

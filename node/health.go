@@ -168,7 +168,7 @@ func (m *member) findings(ctx context.Context) []*pb.HealthCheck {
 
 // localFindings are those that need no call to another node.
 func (m *member) localFindings() []*pb.HealthCheck {
-	out := []*pb.HealthCheck{m.n.damageFinding(), m.access.finding(), admissionFinding(m.self, m.store.Admission()),
+	out := []*pb.HealthCheck{m.n.damageFinding(), accessFinding(m.n.auth.Version()), admissionFinding(m.self, m.store.Admission()),
 		logFinding(m.n.eng.WALStatus(), !m.n.cfg.Settings.NoOverlap)}
 	if err := m.backups.Trouble(); err != nil {
 		out = append(out, &pb.HealthCheck{Name: "backups", Detail: err.Error()})
@@ -368,7 +368,11 @@ func (n *Node) allChecks() []*pb.HealthCheck {
 	if c := n.secure.check(); c != nil {
 		checks = append(checks, c)
 	}
-	if c := n.audit.check(); c != nil {
+	if n.audit != nil {
+		c := &pb.HealthCheck{Name: "audit log", Ok: true, Detail: "ok"}
+		if err := n.audit.Trouble(); err != nil {
+			c.Ok, c.Detail = false, "it cannot be written, and what happens is not recorded: "+err.Error()
+		}
 		checks = append(checks, c)
 	}
 	m := n.member.Load()
@@ -385,4 +389,12 @@ func (n *Node) allChecks() []*pb.HealthCheck {
 // healthy reports whether no check fails.
 func healthy(checks []*pb.HealthCheck) bool {
 	return !slices.ContainsFunc(checks, func(c *pb.HealthCheck) bool { return !c.Ok })
+}
+
+func accessFinding(v uint64) *pb.HealthCheck {
+	c := &pb.HealthCheck{Name: "access", Ok: true, Detail: "no document: everybody who can connect may do everything"}
+	if v != 0 {
+		c.Detail = fmt.Sprintf("document of version %d", v)
+	}
+	return c
 }

@@ -69,7 +69,7 @@ func (n *Node) newHTTP() *http.Server {
 		mux.HandleFunc(p.pattern, p.serve)
 	}
 	return &http.Server{
-		Handler: withTimeout(n.secure.web(guard{n}.pages(mux)), answerTime), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute,
+		Handler: withTimeout(n.auth.Pages(mux), answerTime), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute,
 		ConnContext: n.secure.tls.ConnContext,
 		ErrorLog:    slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
 	}

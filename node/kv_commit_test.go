@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
-	"hash/maphash"
 	"slices"
 	"strings"
 	"testing"
@@ -15,10 +14,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -142,22 +139,6 @@ func TestUnaryTransactions(t *testing.T) {
 		c.commit(codes.Aborted, [][]byte{r.ReadToken}, putStep("b", ""))
 	})
 
-	run("a token needs the right to read its keys", func(c unaryCaller) {
-		for token, want := range map[string]access.Verb{
-			string(c.get("r/1").ReadToken): 0,
-			string(c.get("w/1").ReadToken): access.Read,
-			string(c.scan(&pb.ScanRequest{Start: []byte("r/"), End: []byte("r0")}).ReadToken): 0,
-			string(c.scan(&pb.ScanRequest{Start: []byte("r/")}).ReadToken):                    access.Read,
-		} {
-			tokens := [][]byte{[]byte(token)}
-			for _, req := range []any{&pb.CommitRequest{ReadTokens: tokens}, &pb.ClaimRequest{ReadTokens: tokens}} {
-				if got := deniedIn(shopRights(c.T), req).verb; got != want {
-					c.Errorf("%T %v: denied %q, want %q", req, req, got, want)
-				}
-			}
-		}
-	})
-
 	run("every node lists a claim until its commit", func(c unaryCaller) {
 		steps := []*pb.BatchStep{putStep("c", ""), putStep("y", "")}
 		ctx := testContext(c.T)
@@ -209,22 +190,4 @@ func TestUnaryTransactions(t *testing.T) {
 			return nil
 		})
 	})
-}
-
-func TestLocksHideWhatTheCallerMayNotRead(t *testing.T) {
-	d, err := access.Parse("f", []byte("principals: [{name: ops, grants: [{admin: true}]}, {name: shop, grants: [{on: {prefix: r/}, may: read}]}]"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	s, p := &accessCopy{seed: maphash.MakeSeed()}, &pass{who: caller.Identity{Principal: "shop"}, set: d.Compile(), rights: d.Compile().Of("shop")}
-	resp := &pb.ListLocksResponse{Locks: []*pb.Lock{{Client: "secret:1", Keys: []*pb.LockedKeys{
-		{Start: []byte("\x02r/1"), End: []byte("\x02secret")}, {Start: []byte("\x02secret")},
-	}}}}
-	if err := s.hideKeys(p, pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{}, resp); err != nil || strings.Contains(resp.String(), "secret") ||
-		!strings.Contains(resp.String(), "r/1") {
-		t.Errorf("%v, %v", resp, err)
-	}
-	if err := s.hideKeys(p, pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{Key: []byte("secret")}, resp); status.Code(err) != codes.PermissionDenied {
-		t.Errorf("a question about a hidden key: %v", err)
-	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
@@ -81,7 +82,7 @@ type member struct {
 	meta     *cluster.Meta
 	dir      *placement.Directory
 	reporter *reporter
-	access   *accessCopy
+	access   *authz.Distributor
 
 	// Of use while this node leads the meta shard.
 	reports  *reports
@@ -122,7 +123,6 @@ func newMember(n *Node) (*member, error) {
 	m.snapshots = &snapshots{m: m}
 	m.merges = &shardops.Merger{} // filled in below: the merger and the store need each other
 	m.reporter = newReporter(m)
-	m.access = newAccessCopy(m)
 	m.reports, m.index, m.rules = newReports(m), newIndexUpdates(m), &policyCache{node: &n.cfg.Settings}
 	s := &n.cfg.Settings
 	late := &lateSender{}
@@ -194,6 +194,7 @@ func newMember(n *Node) (*member, error) {
 	m.jobs = jobs.New(jobCluster{m}, m.dir, n.cfg.Clock, log, n.reg)
 	m.driver = newDriver(m, newDriverMetrics(n.reg))
 	m.jobs.OnEnd, m.index.changed = m.driver.jobEnded, m.driver.poke
+	m.access = newAccessDistributor(m)
 	m.wireMembership()
 	m.wireShardOps()
 	return m, nil
@@ -223,7 +224,7 @@ func (m *member) wireMembership() {
 	})
 	m.bootstrapper = membership.NewBootstrapper(membership.BootstrapperConfig{
 		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions, PollInterval: s.ReportInterval,
-		ClusterStatus: (&adminService{n: n}).ClusterStatus, AwaitFirstAccess: m.access.awaitFirst,
+		ClusterStatus: (&adminService{n: n}).ClusterStatus, AwaitFirstAccess: m.access.AwaitFirst,
 		CrashPoint: n.crashPoint, Logger: m.log,
 	})
 	m.upgrader = membership.NewUpgrader(membership.UpgraderConfig{
@@ -317,14 +318,13 @@ func (m *member) run(ctx context.Context) error {
 	part("checksums", m.shards.Checksums.Run)
 	n.rollback.Attach(core, m.peers, m.store, m.transport)
 	n.member.Store(m)
-	m.access.take(n.heardAccess.Load()) // it may have come since boot
 	m.quarantineKnown()
 	close(n.serving)
 	m.log.Info("serving", "cluster", m.cluster.String(), "incarnation", m.incarnation, "addr", n.addr)
 	var background sync.WaitGroup
 	background.Go(func() { m.reporter.run(loops) })
 	background.Go(func() { m.bootstrapper.Run(loops) })
-	background.Go(func() { m.access.writeFirst(loops) })
+	background.Go(func() { m.access.WriteFirst(loops) })
 	background.Go(func() { m.peers.Rejoin(loops) })
 	background.Go(func() { m.peers.WarnWhileIsolated(loops) })
 	background.Go(func() { m.fences.CheckRemoved(loops, n.cfg.Settings.ReportInterval) })

@@ -18,11 +18,13 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -43,7 +45,8 @@ type Node struct {
 	born time.Duration
 
 	secure  security
-	audit   auditor
+	audit   *audit.Log // nil: off
+	auth    *authz.Authorizer
 	tracers tracers
 	files   fileLimits
 	memory  memoryLimits
@@ -62,7 +65,6 @@ type Node struct {
 	rollback *membership.RollbackDetector
 
 	requests *serve.Server // of clients, and the operations of other nodes
-	quotas   quotas
 	console  *console.Console
 
 	recentLog redact.Log // for `shardctl debug zip`
@@ -74,9 +76,6 @@ type Node struct {
 
 	leaving  atomic.Bool // hands its leaderships over; stopping follows
 	stopping atomic.Bool
-
-	firstAccess *heldAccess            // the access document on disk at the start; nil: none
-	heardAccess atomic.Pointer[[]byte] // the access document that another node has told last; nil: none
 
 	// For tests: halt closed means stop at once, as a kill would; crash is asked at each named point and may halt.
 	halt  chan struct{}
@@ -140,9 +139,8 @@ func New(cfg Config) (_ *Node, err error) {
 	if err := n.checkCertificate(); err != nil {
 		return nil, err
 	}
-	n.quotas.open(n)
-	n.readAccess()
 	n.openAudit()
+	n.auth = newAuthorizer(n)
 	if n.lis == nil {
 		if n.lis, err = net.Listen("tcp", cfg.Listen); err != nil {
 			return nil, fmt.Errorf("listen on %s: %w", cfg.Listen, err)
@@ -183,12 +181,12 @@ func New(cfg Config) (_ *Node, err error) {
 func (n *Node) openMembership() {
 	n.versions = &membership.LocalVersions{Supported: clusterversion.Own, Gate: n.gate, Engine: n.eng}
 	n.enroller = membership.NewEnroller(membership.EnrollerConfig{
-		Node: n.record(), Certificate: n.secure.certified, Engine: n.eng, Conns: n.conns, Versions: n.versions, OnAccess: n.hearAccess,
+		Node: n.record(), Certificate: n.secure.certified, Engine: n.eng, Conns: n.conns, Versions: n.versions, OnAccess: n.auth.Receive,
 		Serving: n.serving, Bootstrapper: func() *membership.Bootstrapper { return n.member.Load().bootstrapper }, Draining: n.drain,
 		CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	n.rollback = membership.NewRollbackDetector(membership.RollbackConfig{
-		Addr: n.addr, Engine: n.eng, Conns: n.conns, OnAccess: n.hearAccess, ExitError: n.exitError, Fail: n.failWith,
+		Addr: n.addr, Engine: n.eng, Conns: n.conns, OnAccess: n.auth.Receive, ExitError: n.exitError, Fail: n.failWith,
 		Stopping: n.stopping.Load, Draining: n.drain, Killed: n.halt, Logger: n.log, Registerer: n.reg,
 	})
 }
@@ -253,7 +251,7 @@ func (n *Node) closeAll() error {
 			c.Close()
 		}
 	}
-	n.audit.close()
+	n.audit.Close(audit.Event{Call: "stop", Outcome: audit.OK})
 	n.tracers.close(n.cfg.StopTimeout / 10)
 	if n.eng != nil {
 		if err := n.eng.Close(); err != nil {

@@ -311,7 +311,7 @@ func testOneHostDoesNotGetAllConnections(t *testing.T) {
 	p.tune = func(c *Config) { c.MaxFiles = 400 }
 	p.start()
 	initAll(t, p, []*proc{p}, 1)
-	most := int(p.n.quotas.node[quota.Connections])
+	most := int(p.n.defaultQuotas()[quota.Connections])
 	if clients := p.n.files.conns - p.n.files.kept; most >= clients || most < clients*3/4 {
 		t.Fatalf("one host may have %d of %d connections", most, clients)
 	}
@@ -319,7 +319,7 @@ func testOneHostDoesNotGetAllConnections(t *testing.T) {
 		dialRaw(t, p.Addr())
 	}
 	eventually(t, "the host has all that it may have", func(context.Context) error {
-		for _, u := range p.n.quotas.table.Usage() {
+		for _, u := range p.n.auth.Quotas.Usage() {
 			if u.Who.Host == "127.0.0.1" && u.Used[quota.Connections] == int64(most) {
 				return nil
 			}

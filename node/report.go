@@ -212,7 +212,7 @@ func (rp *reporter) send(ctx context.Context, p cluster.NodeAddr, req *pb.Report
 	if err := m.upgrader.Learn(resp.Versions); err != nil {
 		return nil, err
 	}
-	m.n.hearAccess(resp.Access)
+	m.n.auth.Receive(resp.Access)
 	if p.ID != m.self {
 		m.addresses.NoteContact()
 	}
@@ -253,7 +253,7 @@ func (rp *reporter) nodeReport(replicas, leaders int) *pb.ReportRequest {
 		Versions: m.n.versions.Message(), DiskCapacityBytes: m.n.eng.DiskCapacity(), DiskLowBytes: low,
 		CpuMillis: rp.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
 	}
-	m.access.tell(req)
+	m.access.AddToReport(req)
 	// The report itself shows the meta leader that it can be reached.
 	for _, c := range m.n.checks() {
 		if !c.Ok && c.Name != metaCheck && c.Name != membership.RollbackCheck {

@@ -64,7 +64,7 @@ func (r *reports) receive(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 			resp.Addresses[uint64(id)] = addr
 		}
 		resp.Addresses[uint64(m.self)] = m.n.addr
-		m.access.answer(ctx, req, resp)
+		m.access.OnReport(ctx, req, resp)
 		return resp, nil
 	}
 	versions, refused, err := m.upgrader.CheckReport(ctx, req)
@@ -131,7 +131,7 @@ func (r *reports) receive(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	resp.Unfit = r.unfitNodes(ctx)
 	resp.Fenced = m.removedNodes(ctx)
 	resp.SplitBytes, resp.SplitRequests = m.splitSettings()
-	m.access.answer(ctx, req, resp)
+	m.access.OnReport(ctx, req, resp)
 	return resp, nil
 }
 

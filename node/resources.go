@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	rtm "runtime/metrics"
-	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -139,10 +139,10 @@ func (n *Node) planFiles() {
 // limitConnections puts the limits between the listener and the gRPC server.
 func (n *Node) limitConnections() {
 	n.intake = intake.Listen(n.lis, intake.Config{
-		Conns: n.files.conns, Kept: n.files.kept, Node: fromNode, Remedy: n.files.remedy,
+		Conns: n.files.conns, Kept: n.files.kept, Node: authz.IsNodeMethod, Remedy: n.files.remedy,
 		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: transport.MaxMessageSize,
 		UserTimeout: transport.ClientUserTimeout, NodeUserTimeout: transport.UserTimeout,
-		Accounts: &n.quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,
+		Accounts: n.auth.Quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,
 	})
 	n.lis = n.intake
 }
@@ -160,16 +160,9 @@ func (n *Node) newRequests() {
 		},
 		Clock: n.cfg.Clock, Drain: n.drain, Halt: n.halt, Gone: n.intake.Gone, StreamOps: s.StreamOps, StreamBytes: s.StreamBytes,
 		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages, AnswerBytes: n.memory.answers, FirstKeys: n.memory.firstKeys,
-		Registerer: n.reg, Guard: func(stream context.Context) serve.Guard { return &streamGuard{n: n, ctx: stream} },
-		Account: n.quotas.ofStream, Tracer: n.tracers.requests,
+		Registerer: n.reg, Guard: n.auth.StreamGuard,
+		Account: n.auth.StreamAccount, Tracer: n.tracers.requests,
 	})
-}
-
-// fromNode tells by the path of a request whether a node makes it.
-func fromNode(path string) bool {
-	return transport.FromNode(path) ||
-		strings.HasPrefix(path, "/"+pb.InternalService_ServiceDesc.ServiceName+"/") ||
-		strings.HasPrefix(path, "/"+pb.SnapshotService_ServiceDesc.ServiceName+"/")
 }
 
 // filesRecent is for how long a shortage is a finding after it.

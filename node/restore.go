@@ -4,14 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
-	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/placement"
@@ -104,31 +101,11 @@ func registerRestores(n *Node) {
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
 }
 
-// Restore implements RestoreService. The guard records no streams, so the audit log gets the call here: when it begins, since the
-// node may not see its end, and again if it fails.
+// Restore implements RestoreService.
 func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_RestoreServer) error {
-	const method = pb.RestoreService_Restore_FullMethodName
-	ctx, began := out.Context(), time.Now()
 	m, err := s.n.needMember()
 	if err != nil {
 		return err
 	}
-	p, err := guard{s.n}.admit(ctx, method)
-	if err != nil {
-		return err
-	}
-	recorded := false
-	err = guard{s.n}.whileAllowed(ctx, method, func(ctx context.Context) error {
-		return m.restores.Restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
-			if !recorded {
-				s.n.audit.called(ctx, p, method, req, progress, nil, time.Since(began))
-				recorded = true
-			}
-			return out.Send(progress)
-		})
-	})
-	if err != nil && backup.CheckURL(req.Url) == nil { // a refused URL may hold a secret
-		s.n.audit.called(ctx, p, method, req, nil, err, time.Since(began))
-	}
-	return err
+	return s.n.auth.RunRestore(req, out, m.restores.Restore)
 }

@@ -27,8 +27,8 @@ func (n *Node) newServer() {
 	}
 	n.server = grpc.NewServer(slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions(), []grpc.ServerOption{
 		grpc.UnknownServiceHandler(n.late.serve),
-		grpc.ChainUnaryInterceptor(n.secure.unary, door.Unary, guard{n}.unary, n.requests.Unary),
-		grpc.ChainStreamInterceptor(n.secure.stream, door.Stream, guard{n}.stream, n.quotas.stream),
+		grpc.ChainUnaryInterceptor(n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary),
+		grpc.ChainStreamInterceptor(n.auth.CertificateStream, door.Stream, n.auth.Stream),
 	})...)
 	n.health = health.NewServer()
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
@@ -42,6 +42,16 @@ func (n *Node) newServer() {
 	registerBackups(n)
 	registerWatches(n)
 	reflection.Register(n.server)
+}
+
+// methodsOf returns the full names of the methods of a server.
+func methodsOf(services map[string]grpc.ServiceInfo) (out []string) {
+	for service, info := range services {
+		for _, m := range info.Methods {
+			out = append(out, "/"+service+"/"+m.Name)
+		}
+	}
+	return out
 }
 
 // registerOfMember adds services that a part of the member serves. The member is made later: until then a call that has

@@ -76,11 +76,10 @@ func (c TLS) Check() (string, error) {
 
 // security is the node's part in TLS, and what it knows of that of others.
 type security struct {
-	tls   *transport.TLS   // nil: off
-	own   *pki.Credentials // nil: off
-	log   *slog.Logger
-	audit *auditor
-	said  time.Time // when the end of the certificate was last logged; owned by watch
+	tls  *transport.TLS   // nil: off
+	own  *pki.Credentials // nil: off
+	log  *slog.Logger
+	said time.Time // when the end of the certificate was last logged; owned by watch
 
 	mu    sync.Mutex
 	nodes map[base.StoreID]*pb.TLS // as reported to the leader of the meta shard
@@ -88,13 +87,12 @@ type security struct {
 
 func (n *Node) openTLS() error {
 	s := &n.secure
-	s.log, s.audit, s.nodes = n.log, &n.audit, make(map[base.StoreID]*pb.TLS)
+	s.log, s.nodes = n.log, make(map[base.StoreID]*pb.TLS)
 	own, mode, err := n.cfg.TLS.load(n.log)
 	if err != nil || own == nil {
 		return err
 	}
 	s.own, s.tls = own, transport.NewTLS(own, mode, n.log, n.reg)
-	s.tls.OnRefused(n.audit.connection)
 	n.reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: "shardd", Subsystem: "tls", Name: "certificate_expiry_timestamp_seconds",
 		Help: "When the node's certificate, or the CA that it depends on, ends, in Unix seconds.",

@@ -4,13 +4,10 @@ import (
 	"context"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/node/watch"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/transport"
 )
 
 func newWatches(m *member) *watch.Service {
@@ -46,37 +43,12 @@ func (s watchService) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingSer
 	if err != nil {
 		return err
 	}
-	g := &streamGuard{n: s.n, ctx: stream.Context()}
-	allowed := func() error { return g.mayWatch(req) }
-	if err := allowed(); err != nil {
-		return err
-	}
-	who := g.rights().pass.who
-	done, err := s.n.quotas.call(who, req)
+	who, done, err := s.n.auth.AdmitWatch(stream.Context(), req)
 	if err != nil {
 		return err
 	}
 	defer done()
-	return m.watches.Watch(req, stream, watch.Caller{Name: who.Name(), Principal: who.Principal, Allowed: allowed})
-}
-
-// mayWatch decides by the access document and the token as they are now.
-func (g *streamGuard) mayWatch(req *pb.WatchRequest) (err error) {
-	r := g.rights()
-	p := r.pass
-	if r.err != nil {
-		err = endOfRights(r.err)
-		g.n.audit.refused(p.who, pb.WatchService_Watch_FullMethodName, err)
-		return err
-	}
-	if p.free() {
-		return nil
-	}
-	if d := deniedRange(p.rights, access.Watch, req.Start, req.End); d.verb != 0 {
-		err = &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d}
-		g.n.audit.called(g.ctx, p, pb.WatchService_Watch_FullMethodName, req, nil, err, 0)
-	}
-	return err
+	return m.watches.Watch(req, stream, who)
 }
 
 // ListWatches implements WatchService.

@@ -38,8 +38,8 @@ func (f *fakeCluster) ApplyAccess(_ context.Context, r *sharddv1.ApplyAccessRequ
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
 	if v := next.Version; v != 0 && v != f.access.version {
-		return nil, status.Errorf(codes.FailedPrecondition, "the access document has version %d, and this one was made from "+
-			"version %d: get it again, and put your change into that", f.access.version, v)
+		return nil, status.Errorf(codes.FailedPrecondition, "the access document has version %d, but yours is based on "+
+			"version %d: get the current document and make your change in it", f.access.version, v)
 	}
 	var old *access.Document
 	resp := &sharddv1.ApplyAccessResponse{Version: f.access.version}

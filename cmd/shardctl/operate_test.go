@@ -128,7 +128,7 @@ func TestDryRunsMeetTheObstaclesOfTheirJobs(t *testing.T) {
 		o.run(0, "blocked no quorum: s3;", "shards scatter --from x --to y --dry-run")
 
 		document := (&vault{t: t, dir: t.TempDir()}).file("access.yaml", "principals: [{name: ops, grants: [{admin: true}]}]\n")
-		o.run(cli.ExitConflict, "has to show a certificate", "access apply --dry-run "+document)
+		o.run(cli.ExitConflict, "requires a client certificate", "access apply --dry-run "+document)
 		o.run(cli.ExitConflict, `"applied": false`, "access apply --dry-run -o json "+document)
 		o.run(0, "warning: commands would fail", "context show --tls-ca "+document)
 	})

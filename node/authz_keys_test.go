@@ -506,19 +506,3 @@ func (k *keysTest) know(count int) {
 		return nil
 	})
 }
-
-// The range of a key of the maximum length ends at the end of its prefix; see wire.ShortBound.
-func TestAGrantOnOneLongKeyCoversItsRange(t *testing.T) {
-	key := strings.Repeat("k", base.MaxKeySize)
-	d, err := access.Parse("f", []byte("principals: [{name: ops, grants: [{admin: true}]}, {name: shop, grants: [{on: {key: "+key+"}, may: read}]}]"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	rights, end := d.Compile().Of("shop"), base.PrefixEnd([]byte(key))
-	if deniedRange(rights, access.Read, []byte(key), end).verb != 0 {
-		t.Error("a scan of the key is denied")
-	}
-	if deniedRange(rights, access.Write, []byte(key), end).verb == 0 || deniedRange(rights, access.Read, []byte(key), []byte("l")).verb == 0 {
-		t.Error("more than the grant is allowed")
-	}
-}

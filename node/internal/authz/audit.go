@@ -1,11 +1,10 @@
-package node
+package authz
 
 import (
 	"context"
 	"errors"
 	"net"
 	"net/http"
-	"os"
 	"path"
 	"strings"
 	"time"
@@ -14,7 +13,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/console"
@@ -22,55 +20,9 @@ import (
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
-// Audit says where the node records who has changed the cluster and who was denied what. Default: nowhere.
-type Audit struct {
-	// Log is the path of a file, or stderr.
-	Log string
-	// Bytes bounds what the file and its older parts take together. Default 100 MiB.
-	Bytes int64
-	// PlainKeys shows keys as they are, not their hashes.
-	PlainKeys bool
-}
-
-// auditor gives the audit log its events. It stands where the guard does: at the node that the caller speaks to, so that a
-// call has one line, whichever node carries it out.
-type auditor struct{ log *audit.Log } // nil: off
-
-func (n *Node) openAudit() {
-	c := n.cfg.Audit
-	if c.Log == "" {
-		return
-	}
-	cfg := audit.Config{
-		Path: c.Log, Bytes: c.Bytes, PlainKeys: c.PlainKeys, Logger: n.log, Registerer: n.reg,
-		Identity: func() (cluster, node string) {
-			if id, ok := n.eng.Ident(); ok {
-				return id.Cluster.String(), id.Store.String()
-			}
-			return "", ""
-		},
-	}
-	if c.Log == "stderr" {
-		cfg.Path, cfg.Out = "", os.Stderr
-	}
-	n.audit.log = audit.Open(cfg)
-	// A start without a stop before it tells that the node was cut short, and that its last lines may be missing.
-	n.audit.log.Add(audit.Event{Call: "start", Outcome: audit.OK, Request: map[string]any{"version": n.cfg.Version}})
-}
-
-func (a *auditor) close() { a.log.Close(audit.Event{Call: "stop", Outcome: audit.OK}) }
-
-// check is the finding that the record has gaps; nil if there is none.
-func (a *auditor) check() *pb.HealthCheck {
-	if a.log == nil {
-		return nil
-	}
-	c := &pb.HealthCheck{Name: "audit log", Ok: true, Detail: "ok"}
-	if err := a.log.Trouble(); err != nil {
-		c.Ok, c.Detail = false, "it cannot be written, and what happens is not recorded: "+err.Error()
-	}
-	return c
-}
+// auditor writes the events of the audit log. A call is recorded once, by the node that the caller is connected to, whichever
+// node executes it.
+type auditor struct{ log *audit.Log } // log is nil if auditing is off
 
 // eventOf returns an event with what is known of the caller.
 func eventOf(who caller.Identity, call string) audit.Event {
@@ -81,7 +33,7 @@ func eventOf(who caller.Identity, call string) audit.Event {
 	return e
 }
 
-// callName is the short name of a method. Those that are not served have one name: callers could make up any number.
+// callName returns the short name of a method. All unknown methods share one name, because callers could invent any number.
 func callName(method string) string {
 	if rpcpolicy.Of(method).Allow == 0 {
 		return "unknown"
@@ -94,8 +46,8 @@ func denies(err error) bool {
 	return c == codes.PermissionDenied || c == codes.Unauthenticated
 }
 
-// refused records that somebody may not call a method at all.
-func (a *auditor) refused(who caller.Identity, method string, err error) {
+// refused records that a caller may not call a method at all.
+func (a auditor) refused(who caller.Identity, method string, err error) {
 	if a.log == nil || !denies(err) {
 		return
 	}
@@ -104,8 +56,8 @@ func (a *auditor) refused(who caller.Identity, method string, err error) {
 	a.log.Add(e)
 }
 
-// called records a call that was let in, if it changes the cluster, as the join of a node does, or was denied after all.
-func (a *auditor) called(ctx context.Context, p *pass, method string, req, resp any, err error, took time.Duration) {
+// called records an admitted call if it was denied after all, if an admin changed something with it, or if its policy says so.
+func (a auditor) called(ctx context.Context, who caller.Identity, method string, req, resp any, err error, took time.Duration) {
 	if a.log == nil {
 		return
 	}
@@ -115,10 +67,10 @@ func (a *auditor) called(ctx context.Context, p *pass, method string, req, resp 
 		return
 	}
 	hop := caller.IsForwarded(ctx)
-	if hop && p.who.Node != 0 { // the other node has recorded it
+	if hop && who.Node != 0 { // the node that forwarded the call has recorded it
 		return
 	}
-	e := eventOf(p.who, callName(method))
+	e := eventOf(who, callName(method))
 	e.Forwarded = hop
 	if !denied {
 		e.Millis = float64(took.Microseconds()) / 1000
@@ -150,7 +102,7 @@ var opCalls = map[wire.OpCode]string{
 }
 
 // operation records an operation on a stream that was denied.
-func (a *auditor) operation(who caller.Identity, op *wire.Op, d denial, reason string) {
+func (a auditor) operation(who caller.Identity, op *wire.Op, d denial, reason string) {
 	if a.log == nil {
 		return
 	}
@@ -162,8 +114,8 @@ func (a *auditor) operation(who caller.Identity, op *wire.Op, d denial, reason s
 	a.log.Add(e)
 }
 
-// connection records that a connection was refused: it spoke no TLS, or its certificate is not trusted.
-func (a *auditor) connection(from net.Addr, err error) {
+// connection records that a connection was rejected, because it did not use TLS or its certificate is not trusted.
+func (a auditor) connection(from net.Addr, err error) {
 	if a.log == nil {
 		return
 	}
@@ -173,9 +125,9 @@ func (a *auditor) connection(from net.Addr, err error) {
 	a.log.Add(e)
 }
 
-// page records that somebody was denied a page, or has seen a profile, which shows what is in memory. What the console
-// changes is recorded with its call.
-func (a *auditor) page(r *http.Request, who caller.Identity, pattern string, rule rpcpolicy.Callers, err error) {
+// page records that a caller was denied a page, or has read a profile, which can reveal data. Changes made through the console
+// are recorded as RPCs.
+func (a auditor) page(r *http.Request, who caller.Identity, pattern string, rule rpcpolicy.Callers, err error) {
 	if a.log == nil || err == nil && (rule != rpcpolicy.Admins || pattern == "" || strings.Contains(pattern, console.Path)) ||
 		status.Code(err) == codes.Unavailable {
 		return

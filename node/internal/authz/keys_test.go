@@ -1,13 +1,22 @@
-package node
+package authz
 
 import (
+	"encoding/binary"
 	"fmt"
+	"hash/crc32"
+	"hash/maphash"
+	"strings"
 	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/router"
 )
 
 func shopRights(t *testing.T) *access.Rights {
@@ -133,5 +142,64 @@ func TestShardsAreCutToWhatTheCallerMayKnow(t *testing.T) {
 	d.Start = base.UserKey([]byte("y"))
 	if got := narrow(r, d, nil, false); got != nil {
 		t.Errorf("a shard without any right: %v", got)
+	}
+}
+
+// The range of a key of the maximum length ends at the end of its prefix; see wire.ShortBound.
+func TestAGrantOnOneLongKeyCoversItsRange(t *testing.T) {
+	key := strings.Repeat("k", base.MaxKeySize)
+	d, err := access.Parse("f", []byte("principals: [{name: ops, grants: [{admin: true}]}, {name: shop, grants: [{on: {key: "+key+"}, may: read}]}]"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	rights, end := d.Compile().Of("shop"), base.PrefixEnd([]byte(key))
+	if deniedRange(rights, access.Read, []byte(key), end).verb != 0 {
+		t.Error("a scan of the key is denied")
+	}
+	if deniedRange(rights, access.Write, []byte(key), end).verb == 0 || deniedRange(rights, access.Read, []byte(key), []byte("l")).verb == 0 {
+		t.Error("more than the grant is allowed")
+	}
+}
+
+func TestLocksHideWhatTheCallerMayNotRead(t *testing.T) {
+	d, err := access.Parse("f", []byte("principals: [{name: ops, grants: [{admin: true}]}, {name: shop, grants: [{on: {prefix: r/}, may: read}]}]"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	p := &authorization{who: caller.Identity{Principal: "shop"}, set: d.Compile(), rights: d.Compile().Of("shop")}
+	v := viewer{p, maphash.MakeSeed()}
+	resp := &pb.ListLocksResponse{Locks: []*pb.Lock{{Client: "secret:1", Keys: []*pb.LockedKeys{
+		{Start: []byte("\x02r/1"), End: []byte("\x02secret")}, {Start: []byte("\x02secret")},
+	}}}}
+	if err := v.redact(pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{}, resp); err != nil || strings.Contains(resp.String(), "secret") ||
+		!strings.Contains(resp.String(), "r/1") {
+		t.Errorf("%v, %v", resp, err)
+	}
+	if err := v.redact(pb.AdminService_ListLocks_FullMethodName, &pb.ListLocksRequest{Key: []byte("secret")}, resp); status.Code(err) != codes.PermissionDenied {
+		t.Errorf("a question about a hidden key: %v", err)
+	}
+}
+
+// forgeToken encodes a read token, as any client can.
+func forgeToken(rd router.Read) []byte {
+	s := rd.Condition()
+	b := binary.BigEndian.AppendUint64(s.Append([]byte{1}), 0)
+	return binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE(b))
+}
+
+func TestATokenNeedsTheRightToReadItsKeys(t *testing.T) {
+	key := func(s string) []byte { return base.UserKey([]byte(s)) }
+	for token, want := range map[string]access.Verb{
+		string(forgeToken(router.Read{Key: key("r/1")})):                     0,
+		string(forgeToken(router.Read{Key: key("w/1")})):                     access.Read,
+		string(forgeToken(router.Read{Key: key("r/"), End: key("r0")})):      0,
+		string(forgeToken(router.Read{Key: key("r/"), End: base.UserEnd()})): access.Read,
+	} {
+		tokens := [][]byte{[]byte(token)}
+		for _, req := range []any{&pb.CommitRequest{ReadTokens: tokens}, &pb.ClaimRequest{ReadTokens: tokens}} {
+			if got := deniedIn(shopRights(t), req).verb; got != want {
+				t.Errorf("%T %v: denied %q, want %q", req, req, got, want)
+			}
+		}
 	}
 }

@@ -1,4 +1,4 @@
-package node
+package authz
 
 import (
 	"bytes"
@@ -16,12 +16,12 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Some answers name keys beside what was asked for: where shards begin and end, and which keys are busy. A key that the
-// caller may not read is replaced by a hash, so that lines of a list can still be told apart.
+// Some responses contain keys that the caller did not ask for, such as the bounds of shards and hot keys. A key that the
+// caller may not read is replaced by a hash, so that the rows of a list can still be told apart.
 
 // viewer implements rpcpolicy.Viewer.
 type viewer struct {
-	*pass
+	*authorization
 	seed maphash.Seed
 }
 
@@ -36,30 +36,29 @@ func (v viewer) MayRead(start, end []byte) bool { return v.rights.May(access.Rea
 
 func (v viewer) RequireRead(key []byte) error {
 	if d := deniedKey(v.rights, access.Read, key); d.verb != 0 {
-		return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, v.set.Denied(v.who.Principal, d.verb, d.on)), d}
+		return v.denyKeys(d)
 	}
 	return nil
 }
 
-// hideKeys removes from a response the keys that the caller may not know. It edits the response in place.
-func (s *accessCopy) hideKeys(p *pass, method string, req, resp any) error {
+// redact removes from a response the keys that the caller may not know. It edits the response in place.
+func (v viewer) redact(method string, req, resp any) error {
 	switch policy := rpcpolicy.Of(method); {
 	case policy.Redact != nil:
-		return policy.Redact(viewer{p, s.seed}, req, resp)
+		return policy.Redact(v, req, resp)
 	case policy.NarrowRoutes:
-		return narrowRoutes(p, req.(*pb.LookupRequest), resp.(*pb.LookupResponse))
+		return narrowRoutes(v.authorization, req.(*pb.LookupRequest), resp.(*pb.LookupResponse))
 	}
 	return nil
 }
 
-// narrowRoutes cuts the shards in an answer to the keys with which the caller may do anything. It denies a key with which the
-// caller may do nothing. The empty one is no key: clients ask for it to see whether the cluster is there.
-func narrowRoutes(p *pass, req *pb.LookupRequest, resp *pb.LookupResponse) error {
+// narrowRoutes cuts the shards in a response down to the keys that the caller has any right to. It denies the lookup of a key
+// that the caller has no right to. The empty key is allowed, because clients look it up to test the connection.
+func narrowRoutes(p *authorization, req *pb.LookupRequest, resp *pb.LookupResponse) error {
 	r := p.rights
 	if key := req.Key[1:]; !req.Reverse && len(key) > 0 && req.Key[0] == base.SpaceUser {
 		if _, any := r.Hull(access.OneKey(key)); !any {
-			d := denial{access.Read | access.Write, access.OneKey(key)}
-			return &keyError{transport.WithOutcome(codes.PermissionDenied, transport.NotDone, p.set.Denied(p.who.Principal, d.verb, d.on)), d}
+			return p.denyKeys(denial{access.Read | access.Write, access.OneKey(key)})
 		}
 	}
 	var routes []*pb.Route
@@ -74,7 +73,7 @@ func narrowRoutes(p *pass, req *pb.LookupRequest, resp *pb.LookupResponse) error
 		}
 		if d = narrow(r, d, asked, req.Reverse); d != nil {
 			routes = append(routes, &pb.Route{Descriptor_: d.Append(nil), Leader: rt.Leader})
-		} else if i == 0 { // with only the shards further down, the client would ask again until its deadline
+		} else if i == 0 { // without the first shard, the client would retry until its deadline
 			// The shard's start is not named, since the caller may not know it.
 			return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may not read the keys just below "+
 				"the end of the range; `shardctl access explain` names the grant that would allow it", p.who))
@@ -84,9 +83,9 @@ func narrowRoutes(p *pass, req *pb.LookupRequest, resp *pb.LookupResponse) error
 	return nil
 }
 
-// narrow returns a descriptor without bounds that the caller may not know; nil if it may do nothing there or, in reverse,
-// nothing below asked. A part of the range does no harm to a router: the epoch is that of the shard. asked, if given, stays in
-// the range or, in reverse, its end.
+// narrow returns a descriptor without the bounds that the caller may not know. It returns nil if the caller has no right in
+// the shard or, for a reverse lookup, no right below asked. A router can use the narrowed range, because the epoch is still
+// that of the shard. If asked is given, the range contains it or, in reverse, ends no lower than it.
 func narrow(r *access.Rights, d *base.Descriptor, asked []byte, reverse bool) *base.Descriptor {
 	if d.Start[0] != base.SpaceUser {
 		return d // the meta shard has fixed bounds
@@ -118,7 +117,7 @@ func narrow(r *access.Rights, d *base.Descriptor, asked []byte, reverse bool) *b
 	return &out
 }
 
-// narrowAnswer does the same with the descriptors in an answer to an operation.
+// narrowAnswer narrows the descriptors in the response to an operation on a stream.
 func narrowAnswer(r *access.Rights, a *wire.Answer) {
 	if a.Code != wire.EpochMismatch {
 		return

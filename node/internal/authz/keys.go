@@ -1,4 +1,4 @@
-package node
+package authz
 
 import (
 	"bytes"
@@ -11,21 +11,21 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 )
 
-// denial is the first thing that an operation does and the caller may not; verb 0: there is none.
+// denial is the first right that a request needs and the caller lacks. If verb is 0, the request is allowed.
 type denial struct {
 	verb access.Verb
 	on   access.Keys
 }
 
 func deniedKey(r *access.Rights, verb access.Verb, key []byte) denial {
-	if len(key) == 0 || r.MayKey(verb, key) { // no key is empty: such a request is refused as invalid
+	if len(key) == 0 || r.MayKey(verb, key) { // an empty key is rejected later, as invalid
 		return denial{}
 	}
 	return denial{verb, access.OneKey(key)}
 }
 
 func deniedRange(r *access.Rights, verb access.Verb, from, to []byte) denial {
-	if len(to) > 0 && bytes.Compare(from, to) >= 0 || r.May(verb, from, to) { // nor is there a range without keys
+	if len(to) > 0 && bytes.Compare(from, to) >= 0 || r.May(verb, from, to) { // an empty range needs no rights
 		return denial{}
 	}
 	if len(from) == base.MaxKeySize && bytes.Equal(to, base.PrefixEnd(from)) { // the range of one key; see wire.ShortBound
@@ -34,7 +34,8 @@ func deniedRange(r *access.Rights, verb access.Verb, from, to []byte) denial {
 	return denial{verb, access.Keys{From: from, To: to}}
 }
 
-// deniedWrite checks a write to one key. A condition tells whether the key exists, and its version: it reads.
+// deniedWrite checks a write to one key. A conditional write reveals whether the key exists and its version, so it also needs
+// the right to read.
 func deniedWrite(r *access.Rights, key []byte, condition bool) denial {
 	d := deniedKey(r, access.Write, key)
 	if d.verb == 0 && condition {
@@ -82,7 +83,27 @@ func deniedIn(r *access.Rights, req any) denial {
 	return denial{access.Write, access.Keys{}} // a request that is not known here is denied
 }
 
-// deniedSteps checks a batch or transaction. A token proves no right: anybody can make one.
+// deniedView checks the ranges of a new view, or narrows them if the request asks for that. A narrowed range may still have
+// keys that the caller must not read. That does no harm, since each read is checked by its own keys.
+func deniedView(r *access.Rights, q *pb.OpenViewRequest) denial {
+	if len(q.Ranges) == 0 {
+		q.Ranges = []*pb.ViewRange{{}}
+	}
+	for _, v := range q.Ranges {
+		d := deniedRange(r, access.Read, v.Start, v.End)
+		if d.verb == 0 {
+			continue
+		}
+		hull, some := r.ReadHull(d.on)
+		if !q.Narrow || !some {
+			return d
+		}
+		v.Start, v.End = hull.From, hull.To
+	}
+	return denial{}
+}
+
+// deniedSteps checks a batch or transaction. A read token proves no right, because anybody can construct one.
 func deniedSteps(r *access.Rights, tokens [][]byte, steps []*pb.BatchStep) denial {
 	reads, _ := serve.DecodeReadTokens(tokens) // the call fails with the same error
 	for i := range reads {
@@ -120,7 +141,7 @@ func deniedStep(r *access.Rights, s *pb.BatchStep) denial {
 func deniedOp(r *access.Rights, op *wire.Op) denial {
 	condition := op.Flags&wire.FlagIfVersion != 0
 	if op.Code == wire.OpClaim && len(op.Value) > 0 {
-		// A claim keeps writers waiting, which is not for those who may only read.
+		// A claim blocks writers, so a caller that may only read must not make one.
 		if f := op.Footprint(); len(f.Writes) == 0 && !r.MayAny(access.Write) {
 			return denial{access.Write, access.OneKey(f.Reads[0].Start[1:])}
 		}
@@ -158,7 +179,7 @@ func deniedSub(r *access.Rights, s *wire.Sub) denial {
 	return deniedKey(r, access.Read, s.Key[1:])
 }
 
-// userEnd returns the end of a range of user keys, nil for the end of all, from a routing key.
+// userEnd converts the end of a range from a routing key to a user key. It returns nil for the end of the key space.
 func userEnd(end []byte) []byte {
 	if len(end) == 0 || end[0] != base.SpaceUser {
 		return nil

@@ -1,0 +1,94 @@
+package node
+
+import (
+	"context"
+	"os"
+	"slices"
+
+	"github.com/shardd/shardd/internal/audit"
+	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/placement"
+)
+
+// Audit configures the audit log, which records who changed the cluster and who was denied what. Default: no audit log.
+type Audit struct {
+	// Log is the path of a file, or "stderr".
+	Log string
+	// Bytes bounds the total size of the file and its rotated parts. Default 100 MiB.
+	Bytes int64
+	// PlainKeys records keys in full instead of their hashes.
+	PlainKeys bool
+}
+
+func (n *Node) openAudit() {
+	c := n.cfg.Audit
+	if c.Log == "" {
+		return
+	}
+	cfg := audit.Config{
+		Path: c.Log, Bytes: c.Bytes, PlainKeys: c.PlainKeys, Logger: n.log, Registerer: n.reg,
+		Identity: func() (cluster, node string) {
+			if id, ok := n.eng.Ident(); ok {
+				return id.Cluster.String(), id.Store.String()
+			}
+			return "", ""
+		},
+	}
+	if c.Log == "stderr" {
+		cfg.Path, cfg.Out = "", os.Stderr
+	}
+	n.audit = audit.Open(cfg)
+	// A start event without a stop event before it shows that the node crashed, and that its last events may be missing.
+	n.audit.Add(audit.Event{Call: "start", Outcome: audit.OK, Request: map[string]any{"version": n.cfg.Version}})
+}
+
+func newAuthorizer(n *Node) *authz.Authorizer {
+	return authz.New(authz.Config{
+		Engine: n.eng, TLS: n.secure.tls, Audit: n.audit, Limits: n.defaultQuotas(), MoreConnections: n.files.remedy,
+		Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
+	})
+}
+
+// defaultQuotas returns limits that leave part of the node to other callers, whatever one program does.
+func (n *Node) defaultQuotas() quota.Limits {
+	clients := int64(n.files.conns - n.files.kept)
+	return quota.Limits{
+		quota.Connections: max(clients-clients/8, 1),
+		// One connection can have this many streams and then waits, so only a caller with several connections is rejected.
+		quota.Streams: int64(n.memory.calls),
+		// Once the store's queue is full, the store rejects the writes of all callers.
+		quota.Bytes: int64(n.memory.store.StoreQueue) / 2,
+		// No default rate fits, because the cost of a request varies by a factor of a thousand.
+		quota.Requests: quota.None,
+	}
+}
+
+// newAccessDistributor also attaches the node's authorizer to the member.
+func newAccessDistributor(m *member) *authz.Distributor {
+	m.n.auth.Attach(authz.Member{
+		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reporter.sendNow, IsRemoved: m.addresses.IsFenced,
+	})
+	return authz.NewDistributor(authz.DistributorConfig{
+		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own, Admin: &adminService{n: m.n},
+		LiveNodes: m.liveNodes, Meta: m.meta, Founder: m.n.enroller.Founder, Clock: m.clock, Logger: m.log,
+	})
+}
+
+// liveNodes lists the nodes that are up. Reports alone do not tell, because a new leader of the meta shard has none yet.
+func (m *member) liveNodes(ctx context.Context) (live []uint64, err error) {
+	records, err := m.dir.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+	stores := m.reports.view.Stores()
+	heard := m.probeNodes(ctx, slices.DeleteFunc(slices.Clone(records), func(r placement.Node) bool { return stores[r.ID].Alive }))
+	stores = m.reports.view.Stores() // a node that did not respond may have reported meanwhile
+	for _, r := range records {
+		if stores[r.ID].Alive || heard[r.ID] {
+			live = append(live, uint64(r.ID))
+		}
+	}
+	slices.Sort(live)
+	return live, nil
+}

@@ -1,0 +1,130 @@
+package authz
+
+import (
+	"crypto/x509"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/placement"
+)
+
+// The access document is stored in the meta shard. Every node enforces a copy that it keeps on its own disk, so neither the
+// loss of the meta shard nor a restart opens up access. Of two copies, the one with the higher version wins, whichever way
+// it arrives:
+//
+//	report          A node reports its version to the leader of the meta shard, which responds with a later document if it has
+//	                one. While no leader is known, any node responds.
+//	rollback check  Two nodes exchange their documents before they exchange Raft messages. A node that was down while the
+//	                document changed therefore cannot commit or read anything before it has the new version.
+//	join            A new node receives the document with its node ID.
+
+// Document is one version of the access document, ready for use. Callers must not modify it.
+type Document struct {
+	Record placement.Access
+	Set    *access.Set
+
+	encoded  []byte
+	tokens   *pki.Verifier
+	recorded atomic.Bool // the document is on disk
+}
+
+// decodeDocument decodes a record of the meta shard.
+func decodeDocument(encoded []byte, cluster base.ClusterID) (*Document, error) {
+	rec, err := placement.DecodeAccess(encoded)
+	if err != nil {
+		return nil, err
+	}
+	d, err := access.Parse("access document", []byte(rec.YAML))
+	if err != nil {
+		return nil, fmt.Errorf("version %d: %w", rec.Version, err)
+	}
+	var keys []pki.TokenKey
+	for _, k := range d.TokenKeys {
+		if public, err := k.Bytes(); err == nil { // Parse has checked it
+			keys = append(keys, pki.TokenKey{Name: k.Name, Public: public})
+		}
+	}
+	return &Document{
+		Record: rec, encoded: encoded, Set: d.Compile(), tokens: pki.NewVerifier(cluster, keys...),
+	}, nil
+}
+
+// Document returns the access document in force, or nil if the node has none.
+func (a *Authorizer) Document() *Document { return a.doc.Load() }
+
+// Version returns the version of the access document in force, or 0 if the node has none.
+func (a *Authorizer) Version() uint64 {
+	if d := a.doc.Load(); d != nil {
+		return d.Record.Version
+	}
+	return 0
+}
+
+// loadDocument enforces the document on disk. If that is corrupt, everything is denied until another node sends the document.
+func (a *Authorizer) loadDocument() {
+	encoded := a.cfg.Engine.Access()
+	if encoded == nil {
+		return
+	}
+	id, _ := a.cfg.Engine.Ident()
+	d, err := decodeDocument(encoded, id.Cluster)
+	if err != nil {
+		a.cfg.Logger.Error("cannot read the access document on disk; denying all callers until another node sends it again", "err", err)
+		d = &Document{Set: (&access.Document{}).Compile(), tokens: pki.NewVerifier(id.Cluster)}
+	}
+	d.recorded.Store(err == nil)
+	a.enforce(d)
+}
+
+// enforce puts a document in force, applies its limits, and closes the connections whose certificates it revokes.
+func (a *Authorizer) enforce(d *Document) {
+	a.doc.Store(d)
+	a.Quotas.use(d.Set)
+	a.cfg.TLS.Revoke(func(c *x509.Certificate) bool { return d.Set.RevokedSerial(pki.Serial(c)) })
+}
+
+// Attach tells the Authorizer that the node is a member of a cluster. It installs a document that arrived earlier.
+func (a *Authorizer) Attach(m Member) {
+	a.installing.Lock()
+	a.member.Store(&m)
+	early := a.early
+	a.installing.Unlock()
+	a.Receive(early)
+}
+
+// Receive enforces an encoded document from another node and writes it to disk, unless the node has a later version. Before
+// Attach, it only keeps the document. It ignores an empty document.
+func (a *Authorizer) Receive(encoded []byte) {
+	if len(encoded) == 0 {
+		return
+	}
+	a.installing.Lock()
+	defer a.installing.Unlock()
+	m, old := a.member.Load(), a.doc.Load()
+	if m == nil {
+		a.early = encoded
+		return
+	}
+	rec, err := placement.DecodeAccess(encoded)
+	if err == nil && old != nil && (rec.Version < old.Record.Version || rec.Version == old.Record.Version && old.recorded.Load()) {
+		return
+	}
+	next := old // if the versions are equal, the write to disk failed before and is retried
+	if err != nil || old == nil || rec.Version > old.Record.Version {
+		if next, err = decodeDocument(encoded, m.Cluster); err != nil {
+			m.Logger.Error("cannot read an access document from another node; the previous version stays in force", "err", err)
+			return
+		}
+		a.enforce(next)
+		m.Logger.Info("access document in force", "version", next.Record.Version, "by", next.Record.By)
+	}
+	if err := a.cfg.Engine.RecordAccess(next.encoded); err != nil {
+		m.Logger.Warn("cannot write the access document to disk; will retry", "version", next.Record.Version, "err", err)
+		return
+	}
+	next.recorded.Store(true)
+	m.OnRecorded()
+}

@@ -1,0 +1,184 @@
+package authz
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/node/watch"
+)
+
+// streamGuard implements serve.Guard. A stream may outlive many versions of the access document, so the rights of its client
+// are looked up again for each version.
+type streamGuard struct {
+	a      *Authorizer
+	ctx    context.Context // the stream's, which identifies the client
+	cached atomic.Pointer[streamRights]
+}
+
+// streamRights is what a client may do under one version of the access document.
+type streamRights struct {
+	*authorization
+	doc    *Document
+	err    error     // why the client may do nothing; nil if it was admitted
+	reason string    // the message of err
+	until  time.Time // when the client's token expires; zero if it has a certificate
+	// recheck is the boot time after which a rejected client is checked again. Its token may have seemed expired only because
+	// the clock was wrong.
+	recheck time.Duration
+}
+
+// StreamGuard returns the serve.Guard that authorizes each operation on a client's stream.
+func (a *Authorizer) StreamGuard(stream context.Context) serve.Guard {
+	return &streamGuard{a: a, ctx: stream}
+}
+
+func (g *streamGuard) current() *streamRights {
+	doc, clock := g.a.doc.Load(), g.a.cfg.Clock
+	if r := g.cached.Load(); r != nil && r.doc == doc && (r.until.IsZero() || clock.Wall().Before(r.until)) &&
+		(r.err == nil || clock.Boot() < r.recheck) {
+		return r
+	}
+	r := &streamRights{doc: doc}
+	if r.authorization, r.err = g.a.admit(g.ctx, rpcpolicy.ClientStream); r.err != nil {
+		r.reason, r.recheck = status.Convert(r.err).Message(), clock.Boot()+time.Second
+	} else {
+		r.until = r.who.TokenExpiry
+	}
+	g.cached.Store(r)
+	return r
+}
+
+// Denied implements serve.Guard.
+func (g *streamGuard) Denied(op *wire.Op) string {
+	r := g.current()
+	if r.err != nil {
+		g.a.audit.operation(r.who, op, denial{}, r.reason)
+		return r.reason
+	}
+	if r.unrestricted() {
+		return ""
+	}
+	d := deniedOp(r.rights, op)
+	if d.verb == 0 {
+		return ""
+	}
+	g.a.audit.operation(r.who, op, d, "")
+	return r.set.Denied(r.who.Principal, d.verb, d.on)
+}
+
+// Answered implements serve.Guard.
+func (g *streamGuard) Answered(a *wire.Answer) {
+	if a.Code != wire.EpochMismatch {
+		return
+	}
+	if r := g.current(); r.err == nil && !r.unrestricted() {
+		narrowAnswer(r.rights, a)
+	}
+}
+
+// AdmitWatch authorizes a watch and counts it against the caller's quota until done is called. The watch must call
+// who.Allowed before each response, because the access document may change and the token may expire.
+func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (who watch.Caller, done func(), err error) {
+	const method = pb.WatchService_Watch_FullMethodName
+	g := &streamGuard{a: a, ctx: stream}
+	allowed := func() (err error) {
+		r := g.current()
+		if r.err != nil {
+			err = endOfRights(r.err)
+			a.audit.refused(r.who, method, err)
+			return err
+		}
+		if r.unrestricted() {
+			return nil
+		}
+		if d := deniedRange(r.rights, access.Watch, req.Start, req.End); d.verb != 0 {
+			err = r.denyKeys(d)
+			a.audit.called(stream, r.who, method, req, nil, err, 0)
+		}
+		return err
+	}
+	if err := allowed(); err != nil {
+		return who, nil, err
+	}
+	id := g.current().who
+	done, err = a.Quotas.call(id, req)
+	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed}, done, err
+}
+
+// RunRestore runs a restore for as long as its caller is allowed to. The Stream interceptor audits only denials, so RunRestore
+// records the call itself: when the restore begins, because the node may not see its end, and again if it fails.
+func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_RestoreServer,
+	restore func(context.Context, *pb.RestoreRequest, func(*pb.RestoreResponse) error) error) error {
+	const method = pb.RestoreService_Restore_FullMethodName
+	ctx, began := out.Context(), time.Now()
+	p, err := a.admit(ctx, method)
+	if err != nil {
+		return err
+	}
+	recorded := false
+	err = a.whileAllowed(ctx, method, func(ctx context.Context) error {
+		return restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
+			if !recorded {
+				a.audit.called(ctx, p.who, method, req, progress, nil, time.Since(began))
+				recorded = true
+			}
+			return out.Send(progress)
+		})
+	})
+	if err != nil && backup.CheckURL(req.Url) == nil { // a rejected URL may hold a secret
+		a.audit.called(ctx, p.who, method, req, nil, err, time.Since(began))
+	}
+	return err
+}
+
+// recheckEvery is how often the caller of a long call is checked again.
+const recheckEvery = 200 * time.Millisecond
+
+// whileAllowed runs an admitted call, and cancels it once its caller loses the right to make it. The expiry of a token does
+// not cancel it: the call may take longer than any token is valid, and the clock may be wrong for a moment.
+func (a *Authorizer) whileAllowed(ctx context.Context, method string, call func(context.Context) error) error {
+	allowed, cancel := context.WithCancel(ctx)
+	began := a.cfg.Clock.Wall()
+	var refusal error
+	var checker sync.WaitGroup
+	checker.Go(func() {
+		defer cancel()
+		for refusal == nil {
+			select {
+			case <-allowed.Done():
+				return
+			case <-time.After(recheckEvery):
+				_, refusal = a.admitSince(ctx, method, began)
+			}
+		}
+	})
+	err := call(allowed)
+	cancel()
+	checker.Wait()
+	if err != nil && refusal != nil {
+		return endOfRights(refusal)
+	}
+	return err
+}
+
+// endOfRights returns the status that ends an open call whose caller would now be rejected. If only the token or certificate
+// is no longer valid, the status is Unavailable, so that the client calls again with newer credentials. If it has none, that
+// new call is rejected with the exact reason.
+func endOfRights(refusal error) error {
+	if status.Code(refusal) == codes.Unauthenticated {
+		return status.Error(codes.Unavailable, status.Convert(refusal).Message())
+	}
+	return status.Error(status.Code(refusal), status.Convert(refusal).Message()) // not NOT_DONE: the call may have had an effect
+}
