@@ -191,7 +191,7 @@ func TestInspectRefusesWhatOpenRefuses(t *testing.T) {
 	e = mustOpen(t, o) // the lock is free again
 	mustClose(t, e)
 
-	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, layout.NewestFormat+1, layout.MarkerReady))
+	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.NewestFormat+1, layout.MarkerReady))
 	if c := code(o); c != ExitNewerFormat {
 		t.Errorf("newer format: code %d", c)
 	}
@@ -199,7 +199,7 @@ func TestInspectRefusesWhatOpenRefuses(t *testing.T) {
 	if c := code(o); c != ExitCorrupt {
 		t.Errorf("not ours: code %d", c)
 	}
-	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, FormatVersion, layout.MarkerReady))
+	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(FormatVersion, layout.MarkerReady))
 	damageTable(t, fs, currentManifest(t, fs), 20)
 	if c := code(o); c != ExitCorrupt {
 		t.Errorf("damaged manifest: code %d", c)

@@ -191,7 +191,7 @@ func TestStatesThatContradictThemselvesAreRefused(t *testing.T) {
 		"short key":                func(b *Batch) { put(b, []byte{layout.SpaceLocal, layout.SpanApplied, 1}, nil) },
 		"ident checksum": func(b *Batch) {
 			id := testIdent()
-			v := layout.AppendIdent(nil, &id)
+			v := layout.EncodeIdent(&id)
 			v[20]++
 			put(b, layout.IdentKey(), v)
 		},
@@ -412,7 +412,7 @@ func TestAFullDiskAtAnyMomentOfOpenIsRefusedAndOpensAgain(t *testing.T) {
 func TestNewerFormatsAreRefused(t *testing.T) {
 	for name, age := range map[string]func(t *testing.T, fs *FS){
 		"marker": func(t *testing.T, fs *FS) {
-			writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, layout.NewestFormat+1, layout.MarkerReady))
+			writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(layout.NewestFormat+1, layout.MarkerReady))
 		},
 		"pebble": func(t *testing.T, fs *FS) {
 			f, err := storefs.Raw(fs).Create(fmt.Sprintf("%s/marker.format-version.000099.%03d", testDir, FormatMajor+1),
@@ -427,12 +427,12 @@ func TestNewerFormatsAreRefused(t *testing.T) {
 		"ident format": func(t *testing.T, fs *FS) {
 			id := testIdent()
 			id.Format = layout.NewestFormat + 1
-			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id)) })
+			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(layout.IdentKey(), layout.EncodeIdent(&id)) })
 		},
 		"ident pebble format": func(t *testing.T, fs *FS) {
 			id := testIdent()
 			id.Format, id.FormatMajor = FormatVersion, uint32(FormatMajor)+1
-			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id)) })
+			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(layout.IdentKey(), layout.EncodeIdent(&id)) })
 		},
 		"unknown record of the store": func(t *testing.T, fs *FS) {
 			edit(t, fs, func(b *Batch) { batch.Raw(b).SetRecord(append(layout.IdentKey()[:2], 0x7f), []byte("from later on")) })

@@ -87,10 +87,10 @@ func TestAStoreOfTheFirstLayoutIsReadAndMarkedAsNewerOnceItRuns(t *testing.T) {
 	id.Format, id.FormatMajor = 1, uint32(FormatMajor)
 	commit(t, e, true, func(b *Batch) {
 		batch.Raw(b).SetRecord(layout.StateKey(7, layout.RaftTruncated), truncatedV1(TruncatedState{Index: InitialIndex, Term: InitialTerm}))
-		batch.Raw(b).SetRecord(layout.IdentKey(), layout.AppendIdent(nil, &id))
+		batch.Raw(b).SetRecord(layout.IdentKey(), layout.EncodeIdent(&id))
 	})
 	mustClose(t, e)
-	writeFile(t, fs, layout.MarkerName, layout.AppendMarker(nil, 1, layout.MarkerReady))
+	writeFile(t, fs, layout.MarkerName, layout.EncodeMarker(1, layout.MarkerReady))
 	remove(t, fs, wal.WitnessName) // such a store has none
 	e = mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)

@@ -64,14 +64,10 @@ func (l *Log) run() {
 		case r := <-l.queue:
 			_ = l.logger.Handler().Handle(context.Background(), r)
 		case <-l.stop:
-			for {
-				select {
-				case r := <-l.queue:
-					_ = l.logger.Handler().Handle(context.Background(), r)
-				default:
-					return
-				}
+			for len(l.queue) > 0 { // this goroutine is the only receiver
+				_ = l.logger.Handler().Handle(context.Background(), <-l.queue)
 			}
+			return
 		}
 	}
 }

@@ -1,6 +1,8 @@
 package layout
 
 import (
+	"bytes"
+	"encoding/binary"
 	"fmt"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -61,3 +63,52 @@ const FormatVersion = 3
 // in the log (damage in the middle of a log is told from a torn end), checksummed table footers, value separation, and
 // excises that need no flush (FormatFlushableIngestExcises, the least that snapshots will need).
 const FormatMajor = pebble.FormatValueSeparation
+
+// The STORE file marks a directory as a shardd store.
+//
+// The first open refuses a directory that holds anything else, takes the lock, syncs the marker in the state "creating", lets
+// Pebble create its files, and syncs the marker in the state "ready". A crash before the first sync leaves at most LOCK and
+// STORE.tmp, which counts as empty. In the state "creating", Pebble may create missing files. In the state "ready", a missing
+// database is corruption, because it may have held acknowledged data.
+//
+// Layout: "shardd store\n" | u8 version | u32 format | u8 state | u32 crc.
+const (
+	MarkerName  = "STORE"
+	MarkerTemp  = "STORE.tmp"
+	MarkerMagic = "shardd store\n"
+	markerLen   = len(MarkerMagic) + 1 + 4 + 1 + CRCLen
+
+	MarkerCreating byte = 1
+	MarkerReady    byte = 2
+)
+
+func EncodeMarker(format uint32, state byte) []byte {
+	b := append([]byte(MarkerMagic), V1)
+	b = binary.BigEndian.AppendUint32(b, format)
+	b = append(b, state)
+	return SealCRC(b)
+}
+
+// DecodeMarker decodes the STORE file. It fails with ErrCorrupt or base.ErrNewer.
+func DecodeMarker(b []byte) (format uint32, state byte, err error) {
+	const what = "STORE marker"
+	if !bytes.HasPrefix(b, []byte(MarkerMagic)) {
+		return 0, 0, fmt.Errorf("%s: the file was not written by shardd: %w", what, storeerr.ErrCorrupt)
+	}
+	body, err := OpenCRC(what, b)
+	if err != nil {
+		return 0, 0, err
+	}
+	rest := body[len(MarkerMagic):]
+	if err := Check(what, rest, markerLen-len(MarkerMagic)-CRCLen, true); err != nil {
+		return 0, 0, err
+	}
+	format, state = binary.BigEndian.Uint32(rest[1:]), rest[5]
+	if format > NewestFormat {
+		return 0, 0, fmt.Errorf("%s: format %d, this binary supports up to %d: %w", what, format, NewestFormat, base.ErrNewer)
+	}
+	if format == 0 || (state != MarkerCreating && state != MarkerReady) {
+		return 0, 0, fmt.Errorf("%s: format %d, state %d: %w", what, format, state, storeerr.ErrCorrupt)
+	}
+	return format, state, nil
+}

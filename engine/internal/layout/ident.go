@@ -1,8 +1,10 @@
 package layout
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
@@ -44,29 +46,21 @@ const (
 	MaxAddrLen   = 1 << 10
 )
 
-func AppendIdent(b []byte, id *Ident) []byte {
-	start := len(b)
-	b = append(b, V1)
-	b = append(b, id.Cluster[:]...)
+func EncodeIdent(id *Ident) []byte {
+	b := append([]byte{V1}, id.Cluster[:]...)
 	b = binary.BigEndian.AppendUint64(b, uint64(id.Store))
 	b = binary.BigEndian.AppendUint64(b, id.Incarnation)
 	b = binary.BigEndian.AppendUint32(b, id.Format)
 	b = binary.BigEndian.AppendUint32(b, id.FormatMajor)
 	b = binary.BigEndian.AppendUint64(b, uint64(id.LongestPromise))
-	return append(b[:start], SealCRC(b[start:])...)
+	return SealCRC(b)
 }
 
 // DecodeIdent reads the fixed part; Peers and Meta are in their own records.
 func DecodeIdent(b []byte) (Ident, error) {
 	const what = "store ident"
-	body, err := OpenCRC(what, b)
+	body, err := OpenRecord(what, b, identLen-CRCLen, true)
 	if err != nil {
-		return Ident{}, err
-	}
-	if len(body) > 0 && body[0] > V1 {
-		return Ident{}, fmt.Errorf("%s: layout version %d: %w", what, body[0], base.ErrNewer)
-	}
-	if err := Check(what, body, identLen-CRCLen, true); err != nil {
 		return Ident{}, err
 	}
 	id := Ident{
@@ -82,22 +76,17 @@ func DecodeIdent(b []byte) (Ident, error) {
 	return id, nil
 }
 
-func AppendPeer(b []byte, p *PeerRecord) []byte {
-	start := len(b)
-	b = append(b, V1)
-	b = binary.BigEndian.AppendUint64(b, p.Incarnation)
+func EncodePeer(p *PeerRecord) []byte {
+	b := binary.BigEndian.AppendUint64([]byte{V1}, p.Incarnation)
 	b = binary.BigEndian.AppendUint16(b, uint16(len(p.Addr)))
 	b = append(b, p.Addr...)
-	return append(b[:start], SealCRC(b[start:])...)
+	return SealCRC(b)
 }
 
 func DecodePeer(store base.StoreID, b []byte) (PeerRecord, error) {
 	const what = "peer record"
-	body, err := OpenCRC(what, b)
+	body, err := OpenRecord(what, b, peerFixedLen-CRCLen, false)
 	if err != nil {
-		return PeerRecord{}, err
-	}
-	if err := Check(what, body, peerFixedLen-CRCLen, false); err != nil {
 		return PeerRecord{}, err
 	}
 	n := int(binary.BigEndian.Uint16(body[9:]))
@@ -108,19 +97,14 @@ func DecodePeer(store base.StoreID, b []byte) (PeerRecord, error) {
 	return PeerRecord{Store: store, Addr: string(body[11:]), Incarnation: U64At(body, 1)}, nil
 }
 
-func AppendMeta(b []byte, d *base.Descriptor) []byte {
-	start := len(b)
-	b = d.Append(append(b, V1))
-	return append(b[:start], SealCRC(b[start:])...)
+func EncodeMeta(d *base.Descriptor) []byte {
+	return SealCRC(d.Append([]byte{V1}))
 }
 
 func DecodeMeta(b []byte) (*base.Descriptor, error) {
 	const what = "meta descriptor"
-	body, err := OpenCRC(what, b)
+	body, err := OpenRecord(what, b, 1, false)
 	if err != nil {
-		return nil, err
-	}
-	if err := Check(what, body, 1, false); err != nil {
 		return nil, err
 	}
 	d, rest, err := base.DecodeDescriptor(body[1:])
@@ -136,21 +120,232 @@ func DecodeMeta(b []byte) (*base.Descriptor, error) {
 // MaxAccess is the largest access document, in bytes.
 const MaxAccess = 512 << 10
 
-// AppendAccess appends the record of an access document: u8 version | document | u32 crc.
-func AppendAccess(b, doc []byte) []byte {
-	start := len(b)
-	b = append(append(b, V1), doc...)
-	return append(b[:start], SealCRC(b[start:])...)
+// EncodeAccess returns the record of an access document: u8 version | document | u32 crc.
+func EncodeAccess(doc []byte) []byte {
+	return SealCRC(append([]byte{V1}, doc...))
 }
 
 func DecodeAccess(b []byte) ([]byte, error) {
 	const what = "access document"
-	body, err := OpenCRC(what, b)
+	body, err := OpenRecord(what, b, 1, false)
 	if err != nil {
 		return nil, err
 	}
-	if err := Check(what, body, 1, false); err != nil {
+	return append([]byte{}, body[1:]...), nil
+}
+
+// A fence is the tombstone of a store that is permanently gone: all its messages are ignored. A recovery rebuilds the shards that
+// have lost their quorum from the surviving replicas. Every store keeps both records itself, because the meta shard may be among
+// the lost shards.
+//
+//	fence     u8 version | u64 recovery | u32 crc                       (the store is in the key; recovery 0: it was removed)
+//	recovery  u8 version | u64 id | u64 coordinator | u8 stage | 32 token | u16 failed | u16 survivors
+//	          | u64 stores ... | u32 crc
+
+// RecoveryStage is the progress of a recovery. The numbers are part of the format.
+type RecoveryStage uint8
+
+// The stages, in order. The last three are final. During RecoveryFence a recovery can be cancelled without any effect.
+const (
+	RecoveryFence     RecoveryStage = 1 // the failed stores are being fenced, on every survivor
+	RecoveryMeta      RecoveryStage = 2 // the meta shard is being rebuilt
+	RecoveryShards    RecoveryStage = 3 // the other shards
+	RecoveryDone      RecoveryStage = 4
+	RecoveryCancelled RecoveryStage = 5 // cancelled; the fences are lifted
+	RecoveryStopped   RecoveryStage = 6 // stopped part of the way; the fences stay
+)
+
+// String returns the word that the API uses.
+func (s RecoveryStage) String() string {
+	names := [...]string{RecoveryFence: "fence", RecoveryMeta: "meta", RecoveryShards: "shards", RecoveryDone: "done",
+		RecoveryCancelled: "cancelled", RecoveryStopped: "stopped"}
+	if s >= RecoveryFence && int(s) < len(names) {
+		return names[s]
+	}
+	return fmt.Sprintf("stage(%d)", uint8(s))
+}
+
+// Ended reports whether nothing is left to do.
+func (s RecoveryStage) Ended() bool { return s >= RecoveryDone }
+
+// Recovery is the record of a recovery from lost quorums. A recovery with a higher ID replaces an earlier recovery, whose
+// requests are then rejected.
+type Recovery struct {
+	ID          uint64
+	Coordinator base.StoreID // the store that runs the recovery
+	Stage       RecoveryStage
+	Token       [32]byte       // of the plan that was confirmed
+	Failed      []base.StoreID // ascending
+	Survivors   []base.StoreID // ascending
+}
+
+func CheckRecovery(r *Recovery) error {
+	switch {
+	case r.ID == 0 || r.Coordinator == 0:
+		return fmt.Errorf("invalid recovery id %d or coordinator %s", r.ID, r.Coordinator)
+	case r.Stage < RecoveryFence || r.Stage > RecoveryStopped:
+		return fmt.Errorf("recovery %d has the invalid stage %s", r.ID, r.Stage)
+	case len(r.Failed) == 0 || len(r.Survivors) == 0:
+		return fmt.Errorf("recovery %d has %d failed stores and %d survivors, and needs at least one of each", r.ID, len(r.Failed), len(r.Survivors))
+	case len(r.Failed) > maxFences || len(r.Survivors) > maxFences:
+		return fmt.Errorf("recovery %d lists more than %d stores", r.ID, maxFences)
+	}
+	for _, list := range [][]base.StoreID{r.Failed, r.Survivors} {
+		for i, s := range list {
+			if s == 0 || i > 0 && s <= list[i-1] {
+				return fmt.Errorf("recovery %d: stores out of order", r.ID)
+			}
+		}
+	}
+	return nil
+}
+
+// Fence says that a store is gone for good.
+type Fence struct {
+	Store    base.StoreID
+	Recovery uint64 // the recovery that gave the store up; 0 if the store was removed from the cluster
+}
+
+const (
+	fenceLen      = 1 + 8 + CRCLen
+	recoveryFixed = 1 + 8 + 8 + 1 + 32 + 2 + 2
+	maxFences     = 1 << 12 // stores in one list
+)
+
+func EncodeFence(f Fence) []byte {
+	return SealCRC(binary.BigEndian.AppendUint64([]byte{V1}, f.Recovery))
+}
+
+func DecodeFence(store base.StoreID, b []byte) (Fence, error) {
+	const what = "fence"
+	body, err := OpenRecord(what, b, fenceLen-CRCLen, true)
+	if err != nil {
+		return Fence{}, err
+	}
+	return Fence{Store: store, Recovery: U64At(body, 1)}, nil
+}
+
+func EncodeRecovery(r *Recovery) []byte {
+	b := binary.BigEndian.AppendUint64([]byte{V1}, r.ID)
+	b = binary.BigEndian.AppendUint64(b, uint64(r.Coordinator))
+	b = append(b, byte(r.Stage))
+	b = append(b, r.Token[:]...)
+	b = binary.BigEndian.AppendUint16(b, uint16(len(r.Failed)))
+	b = binary.BigEndian.AppendUint16(b, uint16(len(r.Survivors)))
+	for _, list := range [][]base.StoreID{r.Failed, r.Survivors} {
+		for _, s := range list {
+			b = binary.BigEndian.AppendUint64(b, uint64(s))
+		}
+	}
+	return SealCRC(b)
+}
+
+func DecodeRecovery(b []byte) (*Recovery, error) {
+	const what = "recovery record"
+	body, err := OpenRecord(what, b, recoveryFixed, false)
+	if err != nil {
 		return nil, err
 	}
-	return append([]byte{}, body[1:]...), nil
+	r := &Recovery{
+		ID: U64At(body, 1), Coordinator: base.StoreID(U64At(body, 9)), Stage: RecoveryStage(body[17]),
+		Token: [32]byte(body[18:50]),
+	}
+	failed, survivors := int(binary.BigEndian.Uint16(body[50:])), int(binary.BigEndian.Uint16(body[52:]))
+	if len(body) != recoveryFixed+8*(failed+survivors) {
+		return nil, fmt.Errorf("%s: %d bytes for %d stores: %w", what, len(b), failed+survivors, storeerr.ErrCorrupt)
+	}
+	for i := range failed + survivors {
+		s := base.StoreID(U64At(body, recoveryFixed+8*i))
+		if i < failed {
+			r.Failed = append(r.Failed, s)
+		} else {
+			r.Survivors = append(r.Survivors, s)
+		}
+	}
+	if err := CheckRecovery(r); err != nil {
+		return nil, fmt.Errorf("%s: %w: %w", what, err, storeerr.ErrCorrupt)
+	}
+	return r, nil
+}
+
+// A tally is a store's write counter. It grows while the store accepts Raft entries or votes, and the other stores remember it. A
+// directory whose counter is behind what a peer remembers is an old copy that has forgotten acknowledgements. The old copy's
+// counter may have grown too, so the record also lists, by random id, the process runs in which the counter grew.
+//
+//	tally  u8 version | u64 count | u16 lives | lives times: u64 id, u64 count before it | u32 crc      (the store is in the key)
+//
+// The first release treats this key as corruption, so it is written only once the cluster version allows it.
+
+// Tally is a store's write counter, as far as the holder of the record knows it.
+type Tally struct {
+	Store base.StoreID
+	Count uint64
+	// Lives lists the latest process runs in which the counter grew, oldest first. For another store it has only the latest run.
+	Lives []Life
+}
+
+// Life is one process run of a store, during which the write counter grew starting at From.
+type Life struct{ ID, From uint64 }
+
+const (
+	tallyFixed = 1 + 8 + 2 + CRCLen
+	lifeLen    = 8 + 8
+	MaxLives   = 64
+)
+
+// Has reports whether a store's own counter t includes everything that a peer remembers of it. Counts from before the oldest
+// listed run cannot be checked, and pass.
+func (t *Tally) Has(remembered *Tally) bool {
+	if remembered.Count == 0 || len(remembered.Lives) == 0 {
+		return true
+	}
+	id := remembered.Lives[len(remembered.Lives)-1].ID
+	i := slices.IndexFunc(t.Lives, func(l Life) bool { return l.ID == id })
+	switch {
+	case i < 0:
+		return len(t.Lives) >= MaxLives && remembered.Count <= t.Lives[0].From
+	case i+1 < len(t.Lives):
+		return remembered.Count <= t.Lives[i+1].From
+	}
+	return remembered.Count <= t.Count
+}
+
+func EncodeTally(t *Tally) []byte {
+	b := binary.BigEndian.AppendUint64([]byte{V1}, t.Count)
+	b = binary.BigEndian.AppendUint16(b, uint16(len(t.Lives)))
+	for _, l := range t.Lives {
+		b = binary.BigEndian.AppendUint64(b, l.ID)
+		b = binary.BigEndian.AppendUint64(b, l.From)
+	}
+	return SealCRC(b)
+}
+
+func DecodeTally(store base.StoreID, b []byte) (Tally, error) {
+	const what = "tally"
+	body, err := OpenRecord(what, b, tallyFixed-CRCLen, false)
+	if err != nil {
+		return Tally{}, err
+	}
+	t := Tally{Store: store, Count: U64At(body, 1)}
+	n := int(binary.BigEndian.Uint16(body[9:]))
+	if len(body) != tallyFixed-CRCLen+n*lifeLen {
+		return Tally{}, fmt.Errorf("%s of %s: %d bytes for %d process runs: %w", what, store, len(b), n, storeerr.ErrCorrupt)
+	}
+	for i := range n {
+		at := tallyFixed - CRCLen + i*lifeLen
+		t.Lives = append(t.Lives, Life{U64At(body, at), U64At(body, at+8)})
+	}
+	return t, nil
+}
+
+// TallyOf returns what is on record for a store; its Count is 0 if nothing is. Lives must not be changed.
+func (id *Ident) TallyOf(s base.StoreID) Tally {
+	if i, ok := FindTally(id.Tallies, s); ok {
+		return id.Tallies[i]
+	}
+	return Tally{Store: s}
+}
+
+func FindTally(all []Tally, s base.StoreID) (int, bool) {
+	return slices.BinarySearchFunc(all, s, func(t Tally, s base.StoreID) int { return cmp.Compare(t.Store, s) })
 }

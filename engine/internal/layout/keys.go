@@ -1,8 +1,13 @@
 package layout
 
 import (
+	"cmp"
 	"encoding/binary"
+	"errors"
 
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -77,9 +82,7 @@ func LogKey(shard base.ShardID, index uint64) []byte {
 	return k
 }
 
-func PeerKey(store base.StoreID) []byte {
-	return storeKey(StorePeer, store)
-}
+func PeerKey(store base.StoreID) []byte { return storeKey(StorePeer, store) }
 
 func FenceKey(store base.StoreID) []byte { return storeKey(StoreFence, store) }
 
@@ -136,3 +139,31 @@ func ExpiryKey(x Expiring) []byte {
 
 // ExpiryIncompleteKey returns the key whose presence means that the expiry index has lost entries to corruption.
 func ExpiryIncompleteKey() []byte { return []byte{SpaceLocal, SpanExpiry} }
+
+// GetRecord reads one small record; ok is false if it does not exist. The value is a copy.
+func GetRecord(db *pebble.DB, key []byte) (value []byte, ok bool, err error) {
+	v, closer, err := db.Get(key)
+	if errors.Is(err, pebble.ErrNotFound) {
+		return nil, false, nil
+	}
+	if err != nil {
+		return nil, false, storeerr.FromPebble(err)
+	}
+	value = append(make([]byte, 0, len(v)), v...)
+	return value, true, storeerr.FromPebble(closer.Close())
+}
+
+// Each calls f for every record in [lo, hi), in key order, until f fails. f must not keep its arguments.
+func Each(db pebble.Reader, lo, hi []byte, f func(key, value []byte) error) error {
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
+	if err != nil {
+		return storeerr.FromPebble(err)
+	}
+	for ok := it.First(); ok; ok = err == nil && it.Next() {
+		var value []byte
+		if value, err = it.ValueAndErr(); err == nil {
+			err = f(it.Key(), value)
+		}
+	}
+	return storeerr.FromPebble(cmp.Or(err, it.Close()))
+}

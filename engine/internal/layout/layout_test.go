@@ -120,17 +120,17 @@ func golden() map[string]struct {
 			value{plain, "abc"}, decValue},
 		"value_expiry": {enc(ValueLen(expiring, 3), func(b []byte) { PutValue(b, expiring, []byte("abc")) }),
 			value{expiring, "abc"}, decValue},
-		"ident": {AppendIdent(nil, &ident), fixed, func(b []byte) (any, error) { return DecodeIdent(b) }},
-		"peer":  {AppendPeer(nil, &peer), peer, func(b []byte) (any, error) { return DecodePeer(2, b) }},
-		"fence": {AppendFence(nil, Fence{Store: 9, Recovery: 0x0102}), Fence{Store: 9, Recovery: 0x0102},
+		"ident": {EncodeIdent(&ident), fixed, func(b []byte) (any, error) { return DecodeIdent(b) }},
+		"peer":  {EncodePeer(&peer), peer, func(b []byte) (any, error) { return DecodePeer(2, b) }},
+		"fence": {EncodeFence(Fence{Store: 9, Recovery: 0x0102}), Fence{Store: 9, Recovery: 0x0102},
 			func(b []byte) (any, error) { return DecodeFence(9, b) }},
-		"tally": {AppendTally(nil, &tally), tally, func(b []byte) (any, error) { return DecodeTally(9, b) }},
-		"access": {AppendAccess(nil, []byte("document")), []byte("document"),
+		"tally": {EncodeTally(&tally), tally, func(b []byte) (any, error) { return DecodeTally(9, b) }},
+		"access": {EncodeAccess([]byte("document")), []byte("document"),
 			func(b []byte) (any, error) { return DecodeAccess(b) }},
-		"recovery": {AppendRecovery(nil, testRecovery()), testRecovery(),
+		"recovery": {EncodeRecovery(testRecovery()), testRecovery(),
 			func(b []byte) (any, error) { return DecodeRecovery(b) }},
-		"meta": {AppendMeta(nil, ident.Meta), ident.Meta, func(b []byte) (any, error) { return DecodeMeta(b) }},
-		"marker": {AppendMarker(nil, 1, MarkerReady), MarkerReady, func(b []byte) (any, error) {
+		"meta": {EncodeMeta(ident.Meta), ident.Meta, func(b []byte) (any, error) { return DecodeMeta(b) }},
+		"marker": {EncodeMarker(1, MarkerReady), MarkerReady, func(b []byte) (any, error) {
 			_, s, err := DecodeMarker(b)
 			return s, err
 		}},
@@ -295,67 +295,67 @@ func resealed(b []byte) []byte { return SealCRC(bytes.Clone(b[:max(0, len(b)-CRC
 
 func FuzzIdent(f *testing.F) {
 	fuzzDecoder(f, "ident", func(b []byte) ([]byte, error) {
-		if id, err := DecodeIdent(resealed(b)); err == nil && !bytes.Equal(AppendIdent(nil, &id), resealed(b)) {
+		if id, err := DecodeIdent(resealed(b)); err == nil && !bytes.Equal(EncodeIdent(&id), resealed(b)) {
 			return nil, nil
 		}
 		id, err := DecodeIdent(b)
-		return AppendIdent(nil, &id), err
+		return EncodeIdent(&id), err
 	})
 }
 
 func FuzzPeer(f *testing.F) {
 	fuzzDecoder(f, "peer", func(b []byte) ([]byte, error) {
-		if p, err := DecodePeer(2, resealed(b)); err == nil && !bytes.Equal(AppendPeer(nil, &p), resealed(b)) {
+		if p, err := DecodePeer(2, resealed(b)); err == nil && !bytes.Equal(EncodePeer(&p), resealed(b)) {
 			return nil, nil
 		}
 		p, err := DecodePeer(2, b)
-		return AppendPeer(nil, &p), err
+		return EncodePeer(&p), err
 	})
 }
 
 func FuzzMeta(f *testing.F) {
 	fuzzDecoder(f, "meta", func(b []byte) ([]byte, error) {
-		if d, err := DecodeMeta(resealed(b)); err == nil && !bytes.Equal(AppendMeta(nil, d), resealed(b)) {
+		if d, err := DecodeMeta(resealed(b)); err == nil && !bytes.Equal(EncodeMeta(d), resealed(b)) {
 			return nil, nil
 		}
 		d, err := DecodeMeta(b)
 		if err != nil {
 			return nil, err
 		}
-		return AppendMeta(nil, d), nil
+		return EncodeMeta(d), nil
 	})
 }
 
 func FuzzFence(f *testing.F) {
 	fuzzDecoder(f, "fence", func(b []byte) ([]byte, error) {
-		if v, err := DecodeFence(9, resealed(b)); err == nil && !bytes.Equal(AppendFence(nil, v), resealed(b)) {
+		if v, err := DecodeFence(9, resealed(b)); err == nil && !bytes.Equal(EncodeFence(v), resealed(b)) {
 			return nil, nil
 		}
 		v, err := DecodeFence(9, b)
-		return AppendFence(nil, v), err
+		return EncodeFence(v), err
 	})
 }
 
 func FuzzRecovery(f *testing.F) {
 	fuzzDecoder(f, "recovery", func(b []byte) ([]byte, error) {
-		if r, err := DecodeRecovery(resealed(b)); err == nil && !bytes.Equal(AppendRecovery(nil, r), resealed(b)) {
+		if r, err := DecodeRecovery(resealed(b)); err == nil && !bytes.Equal(EncodeRecovery(r), resealed(b)) {
 			return nil, nil
 		}
 		r, err := DecodeRecovery(b)
 		if err != nil {
 			return nil, err
 		}
-		return AppendRecovery(nil, r), nil
+		return EncodeRecovery(r), nil
 	})
 }
 
 func FuzzMarker(f *testing.F) {
 	fuzzDecoder(f, "marker", func(b []byte) ([]byte, error) {
-		if v, s, err := DecodeMarker(resealed(b)); err == nil && !bytes.Equal(AppendMarker(nil, v, s), resealed(b)) {
+		if v, s, err := DecodeMarker(resealed(b)); err == nil && !bytes.Equal(EncodeMarker(v, s), resealed(b)) {
 			return nil, nil
 		}
 		v, s, err := DecodeMarker(b)
-		return AppendMarker(nil, v, s), err
+		return EncodeMarker(v, s), err
 	})
 }
 

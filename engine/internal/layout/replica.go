@@ -1,10 +1,12 @@
 package layout
 
 import (
+	"encoding/binary"
 	"fmt"
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -155,3 +157,175 @@ func ConfStateOf(d *base.Descriptor) raftpb.ConfState {
 	}
 	return cs
 }
+
+// A shard has one record per client session. The records belong to the state machine: they are written in the same batch as the
+// effects, copied by a split, moved by a merge and sent in Raft snapshots. The engine interprets only the sequence number,
+// because a merge must keep the later of two records of one session.
+//
+//	u8 version 2 | u64 sequence | u64 born | bytes        (version 1, for Born 0, has no born)
+//
+// The participant records of cross-shard batches are stored under session 0, so that Raft snapshots and removals include them.
+// The state machine itself splits and merges these records.
+
+// Session is the record of one client session in one shard.
+type Session struct {
+	ID       uint64
+	Sequence uint64 // rises with each request of the session that is recorded
+	Born     uint64 // the highest timestamp that a recorded request has carried
+	Data     []byte
+}
+
+const (
+	SessionKeyLen   = ShardKeyLen + 8
+	SessionFixedLen = 1 + 8
+	PartKeyLen      = SessionKeyLen + len(PartName{})
+)
+
+// PartName identifies a participant record within a shard.
+type PartName [18]byte
+
+func PutSessionKey(dst []byte, shard base.ShardID, id uint64) {
+	PutShardKey(dst, SpanSession, shard)
+	binary.BigEndian.PutUint64(dst[ShardKeyLen:], id)
+}
+
+func PartKey(shard base.ShardID, name PartName) (k [PartKeyLen]byte) {
+	PutSessionKey(k[:], shard, 0)
+	copy(k[SessionKeyLen:], name[:])
+	return k
+}
+
+func SessionLen(s Session) int {
+	if s.Born != 0 {
+		return SessionFixedLen + 8 + len(s.Data)
+	}
+	return SessionFixedLen + len(s.Data)
+}
+
+// PutSession fills dst, which has sessionLen bytes.
+func PutSession(dst []byte, s Session) {
+	dst[0] = V1
+	binary.BigEndian.PutUint64(dst[1:], s.Sequence)
+	if s.Born != 0 {
+		dst[0] = V2
+		binary.BigEndian.PutUint64(dst[SessionFixedLen:], s.Born)
+	}
+	copy(dst[len(dst)-len(s.Data):], s.Data)
+}
+
+// DecodeSession reads a record; its Data points into value.
+func DecodeSession(key, value []byte) (Session, error) {
+	if len(key) != SessionKeyLen {
+		return Session{}, fmt.Errorf("key %x: %w", key, storeerr.ErrCorrupt)
+	}
+	if len(value) > 0 && value[0] == V2 {
+		if len(value) < SessionFixedLen+8 || U64At(value, SessionFixedLen) == 0 {
+			return Session{}, fmt.Errorf("key %x: the session record lacks its timestamp: %w", key, storeerr.ErrCorrupt)
+		}
+		return Session{
+			ID: U64At(key, ShardKeyLen), Sequence: U64At(value, 1), Born: U64At(value, SessionFixedLen),
+			Data: value[SessionFixedLen+8:],
+		}, nil
+	}
+	if err := Check("session", value, SessionFixedLen, false); err != nil {
+		return Session{}, fmt.Errorf("key %x: %w", key, err)
+	}
+	return Session{ID: U64At(key, ShardKeyLen), Sequence: U64At(value, 1), Data: value[SessionFixedLen:]}, nil
+}
+
+// PartSpan returns the bounds of a shard's part records.
+func PartSpan(shard base.ShardID) (lo, hi []byte) {
+	lo, hi = make([]byte, SessionKeyLen+1), make([]byte, SessionKeyLen)
+	PutSessionKey(lo, shard, 0)
+	PutSessionKey(hi, shard, 1)
+	return lo, hi
+}
+
+// SnapshotMeta is the header of a Raft snapshot: its sender, its receiver and its applied state. Desc and Applied come from the
+// same view as the data (rule W2).
+type SnapshotMeta struct {
+	Shard              base.ShardID
+	From, To           base.ReplicaID
+	FromStore, ToStore base.StoreID
+	RaftTerm           uint64 // of the sending leader
+	Desc               *base.Descriptor
+	Applied            AppliedState
+	ApproxBytes        uint64 // what the data takes on the sender's disk; an estimate
+}
+
+// metaFixedLen is everything in front of the descriptor.
+const metaFixedLen = 1 + 7*8 + 2*4
+
+// Append adds the fixed layout to dst, big-endian:
+//
+//	u8 version | u64 shard | u64 from | u64 to | u64 from store | u64 to store | u64 raft term | u64 approx bytes
+//	u32 len descriptor | u32 len applied state | descriptor | applied state
+func (m *SnapshotMeta) Append(dst []byte) []byte {
+	dst = append(dst, V1)
+	for _, v := range [...]uint64{
+		uint64(m.Shard), uint64(m.From), uint64(m.To), uint64(m.FromStore), uint64(m.ToStore), m.RaftTerm, m.ApproxBytes,
+	} {
+		dst = binary.BigEndian.AppendUint64(dst, v)
+	}
+	at := len(dst)
+	applied := AppliedLen(&m.Applied)
+	dst = binary.BigEndian.AppendUint32(dst, 0) // known below
+	dst = binary.BigEndian.AppendUint32(dst, uint32(applied))
+	start := len(dst)
+	dst = m.Desc.Append(dst)
+	binary.BigEndian.PutUint32(dst[at:], uint32(len(dst)-start))
+	dst = append(dst, make([]byte, applied)...)
+	PutApplied(dst[len(dst)-applied:], &m.Applied)
+	return dst
+}
+
+// DecodeSnapshotMeta reads what Append wrote. The result shares no memory with b. It fails with ErrCorrupt, also if the
+// descriptor is of another shard or does not list the receiver.
+func DecodeSnapshotMeta(b []byte) (*SnapshotMeta, error) {
+	const what = "snapshot meta"
+	if err := Check(what, b, metaFixedLen, false); err != nil {
+		return nil, err
+	}
+	m := &SnapshotMeta{
+		Shard: base.ShardID(U64At(b, 1)), From: base.ReplicaID(U64At(b, 9)), To: base.ReplicaID(U64At(b, 17)),
+		FromStore: base.StoreID(U64At(b, 25)), ToStore: base.StoreID(U64At(b, 33)),
+		RaftTerm: U64At(b, 41), ApproxBytes: U64At(b, 49),
+	}
+	desc, applied := uint64(binary.BigEndian.Uint32(b[57:])), uint64(binary.BigEndian.Uint32(b[61:]))
+	if want := metaFixedLen + desc + applied; uint64(len(b)) != want {
+		return nil, fmt.Errorf("%s: %d bytes, want %d: %w", what, len(b), want, storeerr.ErrCorrupt)
+	}
+	d, rest, err := base.DecodeDescriptor(b[metaFixedLen : metaFixedLen+desc])
+	if err == nil && len(rest) != 0 {
+		err = fmt.Errorf("%d bytes after the descriptor: %w", len(rest), storeerr.ErrCorrupt)
+	}
+	if err == nil {
+		m.Desc = d
+		m.Applied, err = DecodeApplied(b[metaFixedLen+desc:])
+	}
+	if err == nil {
+		err = CheckSnapshotMeta(m)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%s of %s: %w", what, m.Shard, err)
+	}
+	return m, nil
+}
+
+// CheckSnapshotMeta verifies that the fields of m are consistent with each other.
+func CheckSnapshotMeta(m *SnapshotMeta) error {
+	switch r, ok := m.Desc.Replica(m.To); {
+	case m.Desc.Shard != m.Shard:
+		return fmt.Errorf("the descriptor is that of %s: %w", m.Desc.Shard, storeerr.ErrCorrupt)
+	case !ok || r.Store != m.ToStore:
+		return fmt.Errorf("%s does not list replica %d on %s: %w", m.Desc, m.To, m.ToStore, storeerr.ErrCorrupt)
+	case m.Applied.Index == 0 || m.Applied.Term == 0:
+		return fmt.Errorf("invalid applied index %d or term %d: %w", m.Applied.Index, m.Applied.Term, storeerr.ErrCorrupt)
+	case !OwnsData(m.Desc):
+		return fmt.Errorf("%s reaches beyond the data families: %w", m.Desc, storeerr.ErrCorrupt)
+	}
+	return nil
+}
+
+// ReceiverName returns the name of the receiving replica, such as s12/3.
+func ReceiverName(m *SnapshotMeta) string { return base.ReplicaName(m.Shard, m.To) }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
@@ -451,17 +450,4 @@ func DecodeDescriptor(shard base.ShardID, b []byte) (*base.Descriptor, error) {
 		err = fmt.Errorf("descriptor of %s is for another shard, or has %d trailing bytes: %w", d.Shard, len(rest), storeerr.ErrCorrupt)
 	}
 	return d, err
-}
-
-// GetRecord reads one small record; ok is false if it does not exist. The value is a copy.
-func GetRecord(db *pebble.DB, key []byte) (value []byte, ok bool, err error) {
-	v, closer, err := db.Get(key)
-	if errors.Is(err, pebble.ErrNotFound) {
-		return nil, false, nil
-	}
-	if err != nil {
-		return nil, false, storeerr.FromPebble(err)
-	}
-	value = append(make([]byte, 0, len(v)), v...)
-	return value, true, storeerr.FromPebble(closer.Close())
 }

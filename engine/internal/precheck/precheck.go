@@ -6,8 +6,11 @@
 package precheck
 
 import (
+	"errors"
 	"fmt"
+	"os"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/cockroachdb/pebble/v2"
@@ -17,6 +20,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -115,4 +119,90 @@ func ListPebbleLogs(dir storefs.Dir, first uint64) (nums []uint64, err error) {
 	}
 	slices.Sort(nums)
 	return nums, err
+}
+
+// ReadMarker reads the STORE marker. found is false if the directory is missing, or holds only what a crashed first open leaves.
+// A directory that has other files but no marker is an error.
+func ReadMarker(fs vfs.FS, dir string) (format uint32, state byte, found bool, err error) {
+	names, err := fs.List(dir)
+	if errors.Is(err, os.ErrNotExist) {
+		return 0, 0, false, nil
+	}
+	if err != nil {
+		return 0, 0, false, err
+	}
+	if !slices.Contains(names, layout.MarkerName) {
+		for _, n := range names {
+			switch n {
+			case "LOCK", layout.MarkerTemp, "lost+found":
+			default:
+				return 0, 0, false, fmt.Errorf("the directory has no STORE marker, but is not empty (it contains %q): %w", n, storeerr.ErrCorrupt)
+			}
+		}
+		return 0, 0, false, nil
+	}
+	b, err := storefs.ReadFile(fs, fs.PathJoin(dir, layout.MarkerName))
+	if err == nil {
+		format, state, err = layout.DecodeMarker(b)
+	}
+	return format, state, err == nil, err
+}
+
+// WriteMarker replaces the marker: the new content is whole and synced before it gets the name.
+func WriteMarker(fs vfs.FS, dir string, format uint32, state byte) error {
+	tmp := fs.PathJoin(dir, layout.MarkerTemp)
+	file, err := fs.Create(tmp, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(layout.EncodeMarker(format, state))
+	if err == nil {
+		err = file.Sync()
+	}
+	if err = errors.Join(err, file.Close()); err != nil {
+		return err
+	}
+	if err := fs.Rename(tmp, fs.PathJoin(dir, layout.MarkerName)); err != nil {
+		return err
+	}
+	return storefs.SyncDir(fs, dir)
+}
+
+// CheckPebbleFormat refuses a database of a newer Pebble before Pebble sees it: Pebble has no error of its own kind for
+// that, and would call it unknown.
+func CheckPebbleFormat(fs vfs.FS, dir string) error {
+	names, err := fs.List(dir)
+	if err != nil {
+		return err
+	}
+	for _, n := range names {
+		rest, ok := strings.CutPrefix(n, "marker.format-version.")
+		if !ok {
+			continue
+		}
+		_, value, _ := strings.Cut(rest, ".")
+		v, err := strconv.ParseUint(value, 10, 64)
+		if err != nil {
+			return fmt.Errorf("format marker %q: %w", n, storeerr.ErrCorrupt)
+		}
+		if v > uint64(layout.FormatMajor) {
+			return fmt.Errorf("pebble format %d, this binary supports up to %d: %w", v, layout.FormatMajor, base.ErrNewer)
+		}
+	}
+	return nil
+}
+
+// LockDir takes the directory's lock. An error that is not about space, permission or a missing directory means that
+// another process holds the lock.
+func LockDir(fs vfs.FS, dir string) (*pebble.Lock, error) {
+	lock, err := pebble.LockDirectory(dir, fs)
+	switch {
+	case err == nil:
+		return lock, nil
+	case vfs.IsNoSpaceError(err):
+		return nil, &storeerr.OpenError{Code: storeerr.ExitNoSpace, Dir: dir, Err: err}
+	case errors.Is(err, os.ErrNotExist), errors.As(err, new(*os.PathError)): // a held lock may give EACCES too, but without a path
+		return nil, fmt.Errorf("lock data directory %s: %w", dir, err)
+	}
+	return nil, &storeerr.OpenError{Code: storeerr.ExitInUse, Dir: dir, Err: err}
 }

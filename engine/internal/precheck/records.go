@@ -235,11 +235,4 @@ func closedAfter(b []byte, at int, num uint32) (end int, ok bool) {
 	}
 }
 
-func isZero(b []byte) bool {
-	for _, c := range b {
-		if c != 0 {
-			return false
-		}
-	}
-	return true
-}
+func isZero(b []byte) bool { return len(bytes.TrimLeft(b, "\x00")) == 0 }

@@ -4,7 +4,6 @@ package replicas
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -214,28 +213,19 @@ func checkOverlaps(states []layout.ReplicaState) error {
 	return nil
 }
 
-// ScanSpan calls f for every record of a span keyed by shard; f must not keep v.
-func ScanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) error) (err error) {
+// ScanSpan calls f for every record of a span that is keyed by shard. f must not keep v.
+func ScanSpan(db pebble.Reader, span byte, f func(shard base.ShardID, v []byte) error) error {
 	lo, hi := layout.SpanBounds(span)
-	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
-	if err != nil {
-		return storeerr.FromPebble(err)
-	}
-	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
-	for ok := it.First(); ok; ok = it.Next() {
-		if len(it.Key()) != layout.ShardKeyLen {
-			return fmt.Errorf("key %x: %w", it.Key(), storeerr.ErrCorrupt)
+	return layout.Each(db, lo, hi, func(key, value []byte) error {
+		if len(key) != layout.ShardKeyLen {
+			return fmt.Errorf("key %x: %w", key, storeerr.ErrCorrupt)
 		}
-		shard := base.ShardID(layout.U64At(it.Key(), 2))
-		v, err := it.ValueAndErr()
-		if err == nil {
-			err = f(shard, v)
+		shard := base.ShardID(layout.U64At(key, 2))
+		if err := f(shard, value); err != nil {
+			return fmt.Errorf("shard %s, span %q: %w", shard, span, err)
 		}
-		if err != nil {
-			return fmt.Errorf("shard %s, span %q: %w", shard, span, storeerr.FromPebble(err))
-		}
-	}
-	return storeerr.FromPebble(it.Error())
+		return nil
+	})
 }
 
 // EachSession calls f for every session record of a shard; f must not keep its arguments.
@@ -248,22 +238,9 @@ func EachSession(db *pebble.DB, shard base.ShardID, f func(key, value []byte) er
 	return eachRecord(db, shard, partsHi, hi, f)
 }
 
-func eachRecord(db *pebble.DB, shard base.ShardID, lo, hi []byte, f func(key, value []byte) error) (err error) {
-	it, err := db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
-	if err == nil {
-		defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
-		for ok := it.First(); ok && err == nil; ok = it.Next() {
-			var v []byte
-			if v, err = it.ValueAndErr(); err == nil {
-				err = f(it.Key(), v)
-			}
-		}
-		if err == nil {
-			err = it.Error()
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("sessions of %s: %w", shard, storeerr.FromPebble(err))
+func eachRecord(db *pebble.DB, shard base.ShardID, lo, hi []byte, f func(key, value []byte) error) error {
+	if err := layout.Each(db, lo, hi, f); err != nil {
+		return fmt.Errorf("sessions of %s: %w", shard, err)
 	}
 	return nil
 }

@@ -188,14 +188,11 @@ func (s *Monitor) TableFull(err error) {
 // Wait blocks while the creation of tables is paused. It never blocks during Open, which fails on a full disk instead.
 func (s *Monitor) Wait() {
 	for int64(s.cfg.State.Now()) < s.retryAt.Load() && !s.cfg.State.Opening() {
-		wait := time.NewTimer(s.cfg.RetryWait)
 		select {
-		case <-wait.C:
+		case <-time.After(s.cfg.RetryWait):
 		case <-s.cfg.State.Closing():
-			wait.Stop()
 			return
 		case <-s.cfg.State.Failed():
-			wait.Stop()
 			return
 		}
 		if free, _, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path); !known || free >= uint64(s.cfg.MemTableBytes) {

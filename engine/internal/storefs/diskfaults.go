@@ -113,14 +113,8 @@ func FakeFree(f *FS) (bytes uint64, ok bool) {
 	return v - 1, v != 0
 }
 
-// FailOpens makes every later opening of a file that exists fail with err. A nil err removes the fault.
-func (f *FS) FailOpens(err error) {
-	if err == nil {
-		f.failOpens.Store(nil)
-		return
-	}
-	f.failOpens.Store(&err)
-}
+// FailOpens makes every later opening of an existing file fail with err. A nil err removes the fault.
+func (f *FS) FailOpens(err error) { f.failOpens.Store(&err) }
 
 func (f *FS) opening() error {
 	if p := f.failOpens.Load(); p != nil {

@@ -88,11 +88,9 @@ func (s *Shortages) Retry(do func() error) error {
 		case closing, s.state.Opening():
 			waited += pause
 		}
-		t := time.NewTimer(pause)
 		select {
-		case <-t.C:
+		case <-time.After(pause):
 		case <-s.state.Failed():
-			t.Stop()
 		}
 		err = do()
 	}

@@ -255,10 +255,7 @@ func decodeCheckpoint(file []byte) (checkpoint, error) {
 }
 
 func decodeCheckpointCopy(one []byte) (c checkpoint, err error) {
-	b, err := layout.OpenCRC(CheckpointName, one)
-	if err == nil {
-		err = layout.Check(CheckpointName, b, CheckpointLen-layout.CRCLen, true)
-	}
+	b, err := layout.OpenRecord(CheckpointName, one, CheckpointLen-layout.CRCLen, true)
 	if err != nil {
 		return c, err
 	}

@@ -68,10 +68,7 @@ func appendWitness(b []byte, w *Witnessed) []byte {
 }
 
 func DecodeWitness(file []byte) (w Witnessed, err error) {
-	b, err := layout.OpenCRC(WitnessName, file)
-	if err == nil {
-		err = layout.Check(WitnessName, b, witnessLen-layout.CRCLen, true)
-	}
+	b, err := layout.OpenRecord(WitnessName, file, witnessLen-layout.CRCLen, true)
 	if err != nil {
 		return w, err
 	}

@@ -5,11 +5,47 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"strconv"
+	"strings"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
+
+const (
+	ManifestPrefix = "MANIFEST-"
+	LogSuffix      = ".log" // Pebble's write-ahead log
+	SegmentSuffix  = ".wal" // the engine's own write-ahead log
+	ReserveName    = "RESERVE"
+)
+
+func IsSST(name string) bool  { return strings.HasSuffix(name, ".sst") }
+func IsBlob(name string) bool { return strings.HasSuffix(name, ".blob") }
+
+// IsTable reports whether the file is an sstable or a blob file.
+func IsTable(name string) bool       { return IsSST(name) || IsBlob(name) }
+func IsLog(name string) bool         { return strings.HasSuffix(name, LogSuffix) }
+func LogName(num uint64) string      { return fmt.Sprintf("%06d%s", num, LogSuffix) }
+func ManifestName(num uint64) string { return fmt.Sprintf("%s%06d", ManifestPrefix, num) }
+func TableName(num uint64) string    { return fmt.Sprintf("%06d.sst", num) }
+func BlobName(num uint64) string     { return fmt.Sprintf("%06d.blob", num) }
+
+// FileNumber returns the number in a name that has the given text around it.
+func FileNumber(name, prefix, suffix string) (uint64, bool) {
+	rest, hasPrefix := strings.CutPrefix(name, prefix)
+	digits, hasSuffix := strings.CutSuffix(rest, suffix)
+	n, err := strconv.ParseUint(digits, 10, 64)
+	return n, hasPrefix && hasSuffix && err == nil
+}
+
+// TableNumber returns the number of a table or a file of values.
+func TableNumber(name string) (uint64, bool) {
+	if num, ok := FileNumber(name, "", ".sst"); ok {
+		return num, true
+	}
+	return FileNumber(name, "", ".blob")
+}
 
 const CRCLen = 4
 
@@ -31,6 +67,15 @@ func OpenCRC(what string, b []byte) ([]byte, error) {
 		return nil, fmt.Errorf("%s: checksum mismatch: %w", what, storeerr.ErrCorrupt)
 	}
 	return body, nil
+}
+
+// OpenRecord is OpenCRC followed by Check. want does not count the checksum.
+func OpenRecord(what string, b []byte, want int, exact bool) ([]byte, error) {
+	body, err := OpenCRC(what, b)
+	if err != nil {
+		return nil, err
+	}
+	return body, Check(what, body, want, exact)
 }
 
 // PebbleCRC is CRC-32C as LevelDB masks it.

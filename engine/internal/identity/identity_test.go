@@ -1,0 +1,61 @@
+package identity
+
+import (
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+)
+
+func newDB(t *testing.T) *pebble.DB {
+	db, err := pebble.Open("", &pebble.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = db.Close() })
+	return db
+}
+
+func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
+	db, state, syncs := newDB(t), lifecycle.New(nil), 0
+	cfg := Config{
+		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), nil, state),
+		CommitSynced: func(b *batch.Batch, done func()) error {
+			syncs++
+			defer done()
+			return db.Apply(batch.Raw(b).Keys, pebble.Sync)
+		},
+	}
+	r, err := Load(db, cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	peer := layout.PeerRecord{Store: 2, Addr: "b:1", Incarnation: 9}
+	if err := r.RecordPeer(peer); err == nil {
+		t.Error("a peer was recorded before the identity")
+	}
+	older := layout.PeerRecord{Store: 2, Addr: "old:1", Incarnation: 8}
+	err = errors.Join(r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1}), r.RecordPeer(peer), r.RecordPeer(peer), r.RecordPeer(older))
+	if err != nil || syncs != 2 {
+		t.Fatalf("%d syncs, %v", syncs, err)
+	}
+	if r, err = Load(db, cfg); err != nil {
+		t.Fatal(err)
+	}
+	if id, ok := r.Ident(); !ok || id.Store != 1 || !slices.Equal(id.Peers, []layout.PeerRecord{peer}) {
+		t.Errorf("loaded %+v", id)
+	}
+	if err := r.CheckIdent(base.ClusterID{2}, 0); storeerr.ExitCode(err) != storeerr.ExitOtherCluster {
+		t.Errorf("another cluster: %v", err)
+	}
+}

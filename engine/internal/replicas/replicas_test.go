@@ -1,0 +1,47 @@
+package replicas
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+)
+
+func newDB(t *testing.T) *pebble.DB {
+	db, err := pebble.Open("", &pebble.Options{FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = db.Close() })
+	return db
+}
+
+func TestLoadReturnsLiveReplicasAndRefusesRecordsWithoutAMark(t *testing.T) {
+	db := newDB(t)
+	set := func(key, value []byte) {
+		if err := db.Set(key, value, nil); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for shard, m := range map[base.ShardID]layout.ReplicaMark{7: {ReplicaID: 1, NextReplicaID: 2}, 8: {NextReplicaID: 5}} {
+		value := make([]byte, layout.MarkLen)
+		layout.PutMark(value, m)
+		set(layout.ShardKey(layout.SpanMark, shard), value)
+	}
+	if all, err := Load(db); err != nil || len(all) != 1 || all[0].Shard != 7 || all[0].Desc != nil {
+		t.Errorf("loaded %+v, %v", all, err)
+	}
+	if m, ok, err := Mark(db, 8); err != nil || !ok || m.NextReplicaID != 5 {
+		t.Errorf("the mark of a removed replica: %+v, %t, %v", m, ok, err)
+	}
+	set(layout.ShardKey(layout.SpanApplied, 9), nil)
+	if _, err := Load(db); !errors.Is(err, storeerr.ErrCorrupt) || !strings.Contains(err.Error(), "no mark") {
+		t.Errorf("an applied state without a mark: %v", err)
+	}
+}
