@@ -66,7 +66,7 @@ func (s *adminService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*
 	}
 	n := s.n
 	resp := &pb.DiagnoseResponse{
-		System: sysinfo.System(os.DirFS("/")), Checks: n.allChecks(), Settings: make(map[string]string),
+		System: sysinfo.System(os.DirFS("/")), Checks: n.checks.Checks(), Settings: make(map[string]string),
 	}
 	if resp.Status, err = s.NodeStatus(ctx, nil); err != nil {
 		return nil, err
@@ -84,10 +84,8 @@ func (s *adminService) Diagnose(ctx context.Context, req *pb.DiagnoseRequest) (*
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	var wg sync.WaitGroup
-	if m := n.member.Load(); m == nil {
-		resp.Checks = append(resp.Checks, n.damageFinding())
-	} else {
-		resp.Checks = append(resp.Checks, m.localFindings()...)
+	resp.Checks = append(resp.Checks, n.checks.Findings()...)
+	if m := n.member.Load(); m != nil {
 		peers := m.addresses.All()
 		delete(peers, m.self)
 		resp.Peers = make([]*pb.PeerProbe, len(peers))
@@ -112,7 +110,7 @@ func measureDisk(ctx context.Context, n *Node) *pb.DiskStats {
 		took, err := n.eng.MeasureSync(ctx)
 		if err != nil {
 			// A disk that is only slow uses the time up too, and its samples tell.
-			if len(d.SyncMicros) == 0 || n.engineHealthy() != nil {
+			if len(d.SyncMicros) == 0 || n.Alive() != nil {
 				d.SyncError = err.Error()
 			}
 			break

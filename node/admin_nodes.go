@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -17,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/shard/liveness"
@@ -210,7 +210,7 @@ func clusterStatus(ctx context.Context, m *member, _ *pb.ClusterStatusRequest) (
 		ClusterId: m.cluster.String(), Nodes: nodes, MetaLeader: uint64(m.meta.Leader()), ClusterVersion: uint32(m.gate.Active()),
 		AccessVersion: m.n.auth.Version(),
 	}
-	tally := newClusterFindings(m.rules.get(), nodes)
+	findings, policy := health.NewShardChecks(nodes), m.rules.get()
 	for after := []byte(nil); ; {
 		page, next, err := m.dir.ListShards(ctx, after, listPage)
 		if err != nil {
@@ -227,120 +227,13 @@ func clusterStatus(ctx context.Context, m *member, _ *pb.ClusterStatusRequest) (
 			if !info.creating && info.live < len(info.desc.Replicas) {
 				resp.ShardsUnderReplicated++
 			}
-			tally.add(&info)
+			findings.Add(info.desc, &info.state, info.creating, policy.effective(info.desc.Start).Replicas)
 		}
 		if after = next; next == nil {
-			resp.Findings = tally.checks()
+			resp.Findings = findings.Results()
 			return resp, nil
 		}
 	}
-}
-
-// clusterFindings sums up the problems of all shards.
-type clusterFindings struct {
-	rules   policy
-	members int // nodes that are to hold replicas
-
-	fragile, short, stopped nameList
-	alone                   bool // some shards have no spare replica, as their rules want it
-}
-
-// nameList counts things and keeps the names of the first ones.
-type nameList struct {
-	n     int
-	names []string
-}
-
-const maxNames = 5
-
-func (c *nameList) add(name string) {
-	if c.n++; len(c.names) < maxNames {
-		c.names = append(c.names, name)
-	}
-}
-
-// text is "what: s3 s5 and 7 more".
-func (c *nameList) text(what string) string {
-	s := what + ": " + strings.Join(c.names, " ")
-	if more := c.n - len(c.names); more > 0 {
-		s += fmt.Sprintf(" and %d more", more)
-	}
-	return s
-}
-
-func newClusterFindings(p policy, nodes []*pb.NodeInfo) *clusterFindings {
-	t := &clusterFindings{rules: p}
-	for _, n := range nodes {
-		if n.GetCommission() == placement.InCommission.String() {
-			t.members++
-		}
-	}
-	return t
-}
-
-// add looks at one shard. If its rule or the size of the cluster allows no spare voter, the lack of one is no finding.
-func (t *clusterFindings) add(info *shardInfo) {
-	d, st := info.desc, &info.state
-	if st.FaultOn != 0 {
-		t.stopped.add(fmt.Sprintf("%s on %s (%s)", d.Shard, st.FaultOn, st.Fault))
-	}
-	if info.creating {
-		return
-	}
-	voters := 0
-	for _, r := range d.Replicas {
-		if r.Role == base.RoleVoter || r.Role == base.RoleIncoming {
-			voters++
-		}
-	}
-	want := min(t.rules.effective(d.Start).Replicas, t.members)
-	if voters < want {
-		t.short.add(d.Shard.String())
-	}
-	if want < 3 {
-		t.alone = true
-		return
-	}
-	alive := func(s base.StoreID) bool {
-		at := slices.IndexFunc(d.Replicas, func(r base.ReplicaDesc) bool { return r.Store == s })
-		return at >= 0 && st.LiveAt&(1<<at) != 0
-	}
-	for _, r := range d.Replicas {
-		if !survivesWithout(d, r.Store, alive) {
-			t.fragile.add(d.Shard.String())
-			return
-		}
-	}
-}
-
-func (t *clusterFindings) checks() []*pb.HealthCheck {
-	spare := &pb.HealthCheck{Name: "a node to spare", Ok: t.fragile.n == 0, Detail: "any one node may be lost"}
-	switch {
-	case !spare.Ok:
-		spare.Detail = t.fragile.text(fmt.Sprintf("%d shards would stop with one more node", t.fragile.n))
-	case t.members < 3:
-		spare.Detail = fmt.Sprintf("a cluster of %d cannot bear the loss of a node: three or more can", t.members)
-	case t.alone:
-		spare.Detail = "any one node may be lost, but for shards whose rule wants fewer than 3 replicas"
-	}
-	short := &pb.HealthCheck{Name: "replicas wanted", Ok: t.short.n == 0, Detail: "as the placement rules say"}
-	if !short.Ok {
-		short.Detail = t.short.text(fmt.Sprintf("%d shards have fewer than their rule wants", t.short.n)) +
-			"; shardctl balance status says what is done about it"
-	}
-	stopped := &pb.HealthCheck{Name: "replicas stopped", Ok: t.stopped.n == 0, Detail: "none"}
-	if !stopped.Ok {
-		stopped.Detail = t.stopped.text(fmt.Sprintf("%d after a fault", t.stopped.n)) +
-			"; `shardctl why SHARD` says whether the placement driver can replace them"
-	}
-	return []*pb.HealthCheck{spare, short, stopped}
-}
-
-func noneIfEmpty(s string) string {
-	if s == "" {
-		return "none"
-	}
-	return s
 }
 
 // DecommissionNode implements AdminService. What is in its way is worked out at once, from all shards of the node.
@@ -540,7 +433,7 @@ func (m *member) checkDead(ctx context.Context, nodes []placement.Node, id base.
 		return status.Errorf(codes.FailedPrecondition, "%s is alive, it answers: decommission it, or stop it first", id)
 	}
 	for _, d := range listing {
-		if !survivesWithout(d, id, func(s base.StoreID) bool { return s == m.self || answers[s] }) {
+		if !health.SurvivesWithout(d, id, func(s base.StoreID) bool { return s == m.self || answers[s] }) {
 			return status.Errorf(codes.FailedPrecondition,
 				"%s has no quorum without %s: start other nodes of it first, or see `shardctl unsafe recover-quorum`", d.Shard, id)
 		}
@@ -568,26 +461,6 @@ func (m *member) nodesThatAnswer(ctx context.Context, nodes []placement.Node, wh
 		return nil
 	})
 	return out
-}
-
-// survivesWithout reports whether a shard keeps a live quorum without a store, of both configurations while it is joint.
-func survivesWithout(d *base.Descriptor, without base.StoreID, alive func(base.StoreID) bool) bool {
-	for _, with := range []base.Role{base.RoleIncoming, base.RoleOutgoing} {
-		total, live := 0, 0
-		for _, r := range d.Replicas {
-			if r.Role != base.RoleVoter && r.Role != with {
-				continue
-			}
-			total++
-			if r.Store != without && alive(r.Store) {
-				live++
-			}
-		}
-		if live <= total/2 {
-			return false
-		}
-	}
-	return true
 }
 
 // cancelJobsFor ends the jobs that would give replicas to removed nodes, or empty them. They would wait for those nodes

@@ -128,7 +128,7 @@ func TestProbesNeedNoTLS(t *testing.T) {
 			want(http.StatusOK, "\r\nok\n", "GET /livez")
 			want(http.StatusServiceUnavailable, membership.WaitingText+"\n", "GET /readyz")
 			initAll(t, p, []*proc{p}, 1)
-			eventually(t, "ready", func(context.Context) error { return p.member().ready() })
+			eventually(t, "ready", func(context.Context) error { return p.n.checks.Ready() })
 			want(http.StatusOK, "\nok\n", "GET /readyz?verbose")
 			want(http.StatusOK, "\r\n\r\n", "HEAD /readyz")
 			want(http.StatusOK, "\r\nok\n", "GET /livez", "GET /metrics") // a probe opens the way to nothing else

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -30,6 +31,9 @@ type nodeStatuses = map[base.StoreID]placement.NodeStatus
 func (dry dryRun) reportedNodes(ctx context.Context) (nodeStatuses, error) {
 	return dry.m.jobs.AwaitReports(ctx, 0, dry.m.peers.IDs())
 }
+
+// maxNames bounds the obstacles that a plan lists.
+const maxNames = 5
 
 // obstacles are what a job would meet, one line each.
 type obstacles struct {
@@ -131,16 +135,16 @@ func (dry dryRun) shardsIn(ctx context.Context, start, end []byte) (shards []*ba
 
 // withoutQuorum returns a line about the shards that can change nothing because most of their voters are down, if there are any.
 func withoutQuorum(shards []*base.Descriptor, nodes nodeStatuses) []string {
-	var lost nameList
+	var lost health.NameList
 	for _, d := range shards {
-		if !survivesWithout(d, 0, func(s base.StoreID) bool { return nodes[s].Alive }) {
-			lost.add(d.Shard.String())
+		if !health.SurvivesWithout(d, 0, func(s base.StoreID) bool { return nodes[s].Alive }) {
+			lost.Add(d.Shard.String())
 		}
 	}
-	if lost.n == 0 {
+	if lost.Count == 0 {
 		return nil
 	}
-	return []string{lost.text("no quorum") + "; start the nodes that are down, or see docs/runbooks/quorum-loss.md"}
+	return []string{"no quorum: " + lost.String() + "; start the nodes that are down, or see docs/runbooks/quorum-loss.md"}
 }
 
 // mergeObstacles checks that both shards have voters only, and that every node of the left shard is up to confirm the merge.

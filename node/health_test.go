@@ -96,7 +96,7 @@ func testAClusterOfOneNodeIsHealthy(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, f := range st.Findings {
-		if !f.Ok || f.Name == "a node to spare" && !strings.Contains(f.Detail, "cannot bear the loss") {
+		if !f.Ok || f.Name == "a node to spare" && !strings.Contains(f.Detail, "cannot survive the loss") {
 			t.Errorf("%s: %t %s", f.Name, f.Ok, f.Detail)
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -88,7 +89,9 @@ func (n *Node) livez(r *http.Request) (code int, text string) {
 	return checksText(r, []*pb.HealthCheck{c})
 }
 
-func (n *Node) readyz(r *http.Request) (code int, text string) { return checksText(r, n.readiness()) }
+func (n *Node) readyz(r *http.Request) (code int, text string) {
+	return checksText(r, n.checks.Readiness())
+}
 
 func probePage(p transport.Probe) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
@@ -111,7 +114,7 @@ func checksText(r *http.Request, checks []*pb.HealthCheck) (code int, text strin
 			fmt.Fprintf(&b, "[+] %s: %s\n", c.Name, c.Detail)
 		}
 	}
-	if !healthy(checks) {
+	if !health.AllPass(checks) {
 		return http.StatusServiceUnavailable, b.String()
 	}
 	return http.StatusOK, b.String() + "ok\n"

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -208,7 +209,7 @@ func (m *member) newLiveness() (*membership.Liveness, error) {
 	}
 	return membership.NewLiveness(membership.LivenessConfig{
 		Self: m.peers.Self, Engine: n.eng, Gate: m.gate, Promise: promise, ClockMargin: s.ClockMargin,
-		DiskHealthy: func() bool { return n.eng.SyncAge() <= syncLimit },
+		DiskHealthy: func() bool { return n.eng.SyncAge() <= health.SyncLimit },
 		CannotReach: func(s base.StoreID, incarnation uint64) bool { return m.reachability.CannotReach(s, incarnation) },
 		Clock:       m.clock, Logger: m.log, Registerer: n.reg,
 	})

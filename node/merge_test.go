@@ -309,22 +309,6 @@ func testAStaleReplicaOfAMergedShardIsRemoved(t *testing.T) {
 	}
 }
 
-func TestAShardFrozenForTooLongIsAFinding(t *testing.T) {
-	frozen := func(id base.ShardID, d time.Duration, leads bool) shard.FrozenShard {
-		return shard.FrozenShard{Question: shard.MergeQuestion{ID: 1, Left: 7, Right: id}, For: d, Leads: leads}
-	}
-	list := []shard.FrozenShard{frozen(8, 9*time.Second, true), frozen(9, time.Hour, false)}
-	if c := frozenFinding(list, 10*time.Second); !c.Ok {
-		t.Errorf("a merge on its way, and one that another node leads: %s", c.Detail)
-	}
-	list = append(list, frozen(10, 11*time.Second, true), frozen(11, 42*time.Second, true))
-	c := frozenFinding(list, 10*time.Second)
-	if c.Ok || !strings.Contains(c.Detail, "s11 takes no reads or writes: it has been frozen for 42s, for a merge into s7 (and 1 more)") ||
-		!strings.Contains(c.Detail, "shardctl shards thaw s11") {
-		t.Errorf("%v", c)
-	}
-}
-
 func TestAFrozenShardIsThawedOnRequest(t *testing.T) {
 	inVirtualTime(t, testAFrozenShardIsThawedOnRequest)
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/health"
+	grpchealth "google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/shardd/shardd/engine"
@@ -26,6 +26,7 @@ import (
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
@@ -55,7 +56,8 @@ type Node struct {
 	httpLis net.Listener     // nil: none
 	server  *grpc.Server
 	late    *lateServices // the transport's services, which exist only once the node is a member
-	health  *health.Server
+	health  *grpchealth.Server
+	checks  health.Registry
 	conns   *cluster.ConnPool
 	bulk    *cluster.ConnPool // for snapshots alone
 	metrics *metrics
@@ -168,7 +170,7 @@ func New(cfg Config) (_ *Node, err error) {
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
 	n.conns, n.bulk = cluster.NewConnPool(append(transport.DialOptions(), dial...)), cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
 	n.openMembership()
-	n.reg.MustRegister(newCheckMetrics(n))
+	n.addHealthChecks()
 	n.console = newConsole(n)
 	n.newServer()
 	if err := rpcpolicy.CheckListed(methodsOf(n.server.GetServiceInfo())); err != nil {

@@ -113,14 +113,14 @@ func TestADamagedValueCostsOneReplicaAndHealsWithoutAnOperator(t *testing.T) {
 
 		// Nobody reads the row: the scrub finds it.
 		most, named := 0, false
-		for end := time.Now().Add(5 * time.Minute); sick.n.eng.RepairedFiles() == 0 || !sick.n.damageFinding().Ok; time.Sleep(50 * time.Millisecond) {
+		for end := time.Now().Add(5 * time.Minute); sick.n.eng.RepairedFiles() == 0 || !sick.n.damageCheck().OK; time.Sleep(50 * time.Millisecond) {
 			if time.Now().After(end) {
-				t.Fatalf("not repaired: %v", sick.n.damageFinding())
+				t.Fatalf("not repaired: %v", sick.n.damageCheck())
 			}
 			if m := sick.n.member.Load(); m != nil {
 				most = max(most, m.store.Faulted())
 			}
-			named = named || strings.Contains(sick.n.damageFinding().Detail, ".blob")
+			named = named || strings.Contains(sick.n.damageCheck().Detail, ".blob")
 		}
 		if most != 1 || !named {
 			t.Errorf("%d replicas have stopped, want 1; health has named the file: %t", most, named)

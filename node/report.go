@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
 )
@@ -85,7 +84,7 @@ func (rp *reporter) run(ctx context.Context) {
 		if d, ok := m.store.Descriptor(base.MetaShard); ok {
 			m.meta.Learn(d)
 		}
-		m.n.setHealth(m.ready() == nil)
+		m.n.setHealth(m.n.checks.Ready() == nil)
 		if !rp.await(ctx, pause) {
 			return
 		}
@@ -254,13 +253,7 @@ func (rp *reporter) nodeReport(replicas, leaders int) *pb.ReportRequest {
 		CpuMillis: rp.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
 	}
 	m.access.AddToReport(req)
-	// The report itself shows the meta leader that it can be reached.
-	for _, c := range m.n.checks() {
-		if !c.Ok && c.Name != metaCheck && c.Name != membership.RollbackCheck {
-			req.Unhealthy = c.Name + ": " + c.Detail
-			break
-		}
-	}
+	req.Unhealthy = m.n.checks.Unfit()
 	return req
 }
 

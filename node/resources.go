@@ -11,12 +11,11 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 
-	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -168,17 +167,16 @@ func (n *Node) newRequests() {
 // filesRecent is for how long a shortage is a finding after it.
 const filesRecent = time.Minute
 
-// filesCheck is the finding that the limit of open files, or the memory, is too small. The node stays in service.
-func (n *Node) filesCheck() *pb.HealthCheck {
-	c := &pb.HealthCheck{Name: "files", Ok: true, Detail: "ok"}
+// filesCheck fails if the limit of open files, or the memory, was recently too small.
+func (n *Node) filesCheck() health.Result {
 	if ago, err := n.eng.Shortage(); err != nil && ago < filesRecent {
-		c.Ok, c.Detail = false, fmt.Sprintf("%s ago the store had to wait: %v; %s", ago.Round(time.Second), err, filesRemedy)
-	} else if last := n.intake.Refused(); !last.IsZero() && time.Since(last) < filesRecent {
-		c.Ok = false
-		c.Detail = fmt.Sprintf("connections are refused: clients may have %d of them with %d open files; %s",
+		return health.Fail("the store had to wait for a file descriptor %s ago: %v; %s", ago.Round(time.Second), err, filesRemedy)
+	}
+	if last := n.intake.Refused(); !last.IsZero() && time.Since(last) < filesRecent {
+		return health.Fail("connections are refused, because clients may have only %d with a limit of %d open files; %s",
 			n.files.conns-n.files.kept, n.files.limit, n.files.remedy)
 	}
-	return c
+	return health.Pass("ok")
 }
 
 // Space and damage: what the engine sees of the disk, and what the store does about it.
@@ -214,18 +212,6 @@ func spareBytes(free, critical uint64) int64 {
 func (n *Node) diskLevel() string {
 	level, _, _, _ := n.eng.Space()
 	return level.String()
-}
-
-// spaceHealthy fails when the disk is so full that the node takes no writes, and says so when it is getting there.
-func (n *Node) spaceHealthy() (detail string, err error) {
-	switch level, free, low, critical := n.eng.Space(); level {
-	case engine.SpaceCritical:
-		return "", fmt.Errorf("%d bytes are free, %d is the critical limit: the store takes only what frees space; free space "+
-			"or drain the node", free, critical)
-	case engine.SpaceLow:
-		return fmt.Sprintf("%d bytes are free, %d is the low limit: leaders refuse writes that add bytes", free, low), nil
-	}
-	return "ok", nil
 }
 
 // corrupt is called by the engine for a damaged file with keys from lo to hi. It stops all replicas that have such keys.

@@ -177,7 +177,7 @@ func testANodeKeepsAwayFromAnOldCopy(t *testing.T) {
 		return errors.New(strings.Join(said, "; "))
 	})
 	for _, p := range ps[:2] {
-		eventually(t, "readiness", func(context.Context) error { return p.n.member.Load().ready() })
+		eventually(t, "readiness", func(context.Context) error { return p.n.checks.Ready() })
 	}
 	// The first way out that the message names: its writes are whole, and the copies are refused.
 	for _, p := range ps[:2] {
@@ -228,7 +228,7 @@ func testAReplicaKeptAsideWaitsForAPerson(t *testing.T) {
 	if err != nil || h.Ok || !strings.Contains(fmt.Sprint(h.Checks), base.KeptAside) {
 		t.Errorf("health: %v %v", h, err)
 	}
-	eventually(t, "readiness", func(context.Context) error { return m.ready() })
+	eventually(t, "readiness", func(context.Context) error { return m.n.checks.Ready() })
 	ps[0].change(id, hasRole(m.self, base.RoleLearner), shard.ReplicaChange{Op: shard.Demote, Store: m.self})
 	ps[0].change(id, gone(m.self), shard.ReplicaChange{Op: shard.Remove, Store: m.self})
 	ps[2].ready() // the replica is gone, with its data

@@ -14,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -137,43 +138,6 @@ func (n *Node) warnOpen() {
 		"remedy", "give the node a certificate (tls-cert, tls-key, tls-ca; `shardctl certs` makes them), or keep the address private")
 }
 
-// Certificates are renewed well before they end. From the first of these times on the log and `shardctl health` say so,
-// from the second on it is a fault. Certificates that live shorter than a few months are renewed by a program: theirs is
-// a part of their life.
-const (
-	renewSoon = 30 * 24 * time.Hour
-	renewNow  = 7 * 24 * time.Hour
-)
-
-// expiry says when the certificate ends, and how soon that is.
-func (s *security) expiry(now time.Time) (detail string, soon, late bool) {
-	from, until := s.own.Valid()
-	life, left := until.Sub(from), until.Sub(now)
-	soon, late = left < min(renewSoon, life/3), left < min(renewNow, life/10)
-	detail = "until " + until.UTC().Format("2006-01-02 15:04 UTC")
-	if left <= 0 {
-		detail = "it has expired, and no other node talks to this one any more: " + detail
-	}
-	if soon || late {
-		detail += fmt.Sprintf("; `shardctl certs node %d --renew` renews it, if that made it. No restart is needed", s.certified().Node)
-	}
-	return detail, soon, late
-}
-
-// check is the finding that the certificate ends soon, or that files which were put in its place are wrong; nil without TLS.
-// The node stays in service.
-func (s *security) check() *pb.HealthCheck {
-	if s.own == nil {
-		return nil
-	}
-	detail, _, late := s.expiry(time.Now())
-	c := &pb.HealthCheck{Name: "certificate", Ok: !late, Detail: detail}
-	if err := s.own.Look(); err != nil {
-		c.Ok, c.Detail = false, "the new files are not taken: "+err.Error()
-	}
-	return c
-}
-
 // watch reads changed files, and says once a day that the certificate ends soon.
 func (s *security) watch(ctx context.Context) {
 	if s.own == nil {
@@ -185,7 +149,7 @@ func (s *security) watch(ctx context.Context) {
 	defer files.Wait()
 	files.Go(func() { s.own.Watch(ctx) })
 	for {
-		if detail, soon, _ := s.expiry(time.Now()); soon && time.Since(s.said) > 24*time.Hour {
+		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(s.said) > 24*time.Hour {
 			s.said = time.Now()
 			s.log.Warn("the node's certificate ends soon", "detail", detail)
 		}

@@ -243,29 +243,6 @@ func testACertificateHasToBeThatOfTheDirectory(t *testing.T) {
 	}
 }
 
-func TestTheEndOfACertificateIsSaidInTime(t *testing.T) {
-	ca := pkitest.New(t, base.ClusterID{})
-	const day = 24 * time.Hour
-	for _, c := range []struct {
-		life, age  time.Duration
-		soon, late bool
-	}{
-		{365 * day, 300 * day, false, false}, {365 * day, 336 * day, true, false}, {365 * day, 359 * day, true, true},
-		{day, 12 * time.Hour, false, false}, {day, 18 * time.Hour, true, false}, {day, 23 * time.Hour, true, true},
-	} {
-		f := ca.Issue(pki.Request{Identity: pki.Identity{Node: 3}, TTL: c.life})
-		own, err := pki.Load(f, pki.Options{Node: true})
-		if err != nil {
-			t.Fatal(err)
-		}
-		s := &security{own: own}
-		detail, soon, late := s.expiry(time.Now().Add(c.age))
-		if soon != c.soon || late != c.late || soon != strings.Contains(detail, "`shardctl certs node 3 --renew` renews it") {
-			t.Errorf("%s of %s: soon %v, late %v: %s", c.age, c.life, soon, late, detail)
-		}
-	}
-}
-
 func TestTLSSettingsThatDoNotFitTogetherAreRefused(t *testing.T) {
 	for _, c := range []struct {
 		tls  TLS

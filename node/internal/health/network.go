@@ -1,0 +1,82 @@
+package health
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
+	"github.com/shardd/shardd/node/internal/cluster"
+)
+
+const (
+	// metaSilence is how long the leader of the meta shard may ignore reports before the check fails.
+	metaSilence = 5 * time.Second
+	// metaGrace is how long a node that has just started waits for the leader of the meta shard before it calls itself ready
+	// anyway. A rolling restart proceeds once the node is ready, and the node should be back in the cluster by then.
+	metaGrace = 10 * time.Second
+)
+
+// Meta fails if the leader of the meta shard has not responded to a report lately. Readiness counts the failure only just after
+// the start: a node serves its own shards without the meta shard. Times are boot times, and lastReport is 0 if there was none.
+func Meta(lastReport, started, now, reportInterval time.Duration, isolated func() error) (r Result) {
+	const remedy = "check that a majority of the nodes is running and reachable"
+	switch age := now - lastReport; {
+	case lastReport == 0:
+		r = Fail("the meta shard's leader has not answered yet: %v", cmp.Or(isolated(), errors.New(remedy)))
+	case age > metaSilence+reportInterval:
+		r = Fail("the meta shard's leader has not answered for %s: %s", age.Round(time.Second), remedy)
+	default:
+		return Pass("ok")
+	}
+	r.Tolerated = lastReport != 0 || now-started > metaGrace
+	return r
+}
+
+// ReachesOthers turns the result of the node's background probes into a check, which is left out until that result is known.
+func ReachesOthers(ok, known bool) Result {
+	if !known {
+		return Result{}
+	}
+	return Result{OK: ok, Detail: "see the checks of each peer"}
+}
+
+// Peers calls every other node, and returns a check "reaches nX" for each. A peer that other nodes reach may be unreachable from
+// this node, and a shard may depend on that one connection.
+func Peers(ctx context.Context, peers *cluster.Peers) []*pb.HealthCheck {
+	addrs := peers.Book.All()
+	delete(addrs, peers.Self.Store)
+	ids := slices.Sorted(maps.Keys(addrs))
+	out := make([]*pb.HealthCheck, len(ids))
+	_ = cluster.InParallel(len(ids), func(i int) error {
+		r := reaches(ctx, peers, ids[i], addrs[ids[i]])
+		if verdict.TLSCause(r.Detail) != "" {
+			r.Detail += "; " + verdict.TLSRemedy
+		}
+		out[i] = r.named("reaches " + ids[i].String())
+		return nil
+	})
+	return out
+}
+
+func reaches(ctx context.Context, peers *cluster.Peers, id base.StoreID, addr string) Result {
+	probe, cancel := context.WithTimeout(ctx, cluster.ProbeTimeout)
+	defer cancel()
+	switch st, err := peers.Conns.NodeStatus(probe, addr); {
+	case err != nil:
+		return Fail("%s does not answer %s; check the network between them: %v", addr, peers.Self.Store, err)
+	case st.ClusterId != peers.Self.Cluster.String():
+		return Fail("the node at %s belongs to cluster %s; start %s at its own address", addr, cmp.Or(st.ClusterId, "none"), id)
+	case base.StoreID(st.NodeId) != id:
+		return Fail("the node at %s is %s; start %s at its own address", addr, base.StoreID(st.NodeId), id)
+	}
+	if why := peers.WhyNoNewConnection(ctx, addr); why != "" {
+		return Fail("%s: %s", addr, why)
+	}
+	return Pass("%s", addr)
+}

@@ -1,0 +1,63 @@
+package health
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/shardd/shardd/internal/audit"
+	"github.com/shardd/shardd/internal/pki"
+)
+
+// A certificate should be renewed well before it expires. For a short-lived certificate, which a program renews, these margins
+// shrink to a fraction of its lifetime.
+const (
+	renewSoon = 30 * 24 * time.Hour // the process log and the check warn
+	renewNow  = 7 * 24 * time.Hour  // the check fails
+)
+
+// CertificateExpiry describes when the node's certificate expires, and reports whether that is within the margins above.
+func CertificateExpiry(own *pki.Credentials, now time.Time) (detail string, soon, late bool) {
+	from, until := own.Valid()
+	lifetime, left := until.Sub(from), until.Sub(now)
+	soon, late = left < min(renewSoon, lifetime/3), left < min(renewNow, lifetime/10)
+	detail = "valid until " + until.UTC().Format("2006-01-02 15:04 UTC")
+	if left <= 0 {
+		detail = "the certificate has expired, so other nodes reject this node; it was " + detail
+	}
+	if soon || late {
+		detail += fmt.Sprintf("; if shardctl issued it, renew it with `shardctl certs node %d --renew`. No restart is needed",
+			own.Identity().Node)
+	}
+	return detail, soon, late
+}
+
+// Certificate fails if the node's certificate is about to expire, or if its replacement is invalid. own is nil without TLS.
+func Certificate(own *pki.Credentials) Result {
+	if own == nil {
+		return Result{}
+	}
+	detail, _, late := CertificateExpiry(own, time.Now())
+	if err := own.Look(); err != nil {
+		return Fail("the new certificate files were rejected, and the old certificate stays in use: %v", err)
+	}
+	return Result{OK: !late, Detail: detail}
+}
+
+// AuditLog fails while events are being lost. log is nil if auditing is off.
+func AuditLog(log *audit.Log) Result {
+	if log == nil {
+		return Result{}
+	}
+	if err := log.Trouble(); err != nil {
+		return Fail("the audit log cannot be written, so events are not recorded; check its file and disk: %v", err)
+	}
+	return Pass("ok")
+}
+
+// Access reports which access document is in force. It passes without one, because a cluster that moves to TLS adds it last.
+func Access(version uint64) Result {
+	if version == 0 {
+		return Pass("no access document: every caller that can connect may do everything")
+	}
+	return Pass("the access document has version %d", version)
+}
