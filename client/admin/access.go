@@ -3,8 +3,6 @@ package admin
 import (
 	"context"
 
-	"google.golang.org/grpc"
-
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 )
 
@@ -37,8 +35,6 @@ func (c *Client) ExplainAccess(ctx context.Context, req *sharddv1.ExplainAccessR
 // AccessUsage returns what each caller takes of the node that answers first; see At. The difference of two answers is what
 // happened in between, if the incarnation is the same.
 func (c *Client) AccessUsage(ctx context.Context) (*sharddv1.AccessUsageResponse, error) {
-	return call(ctx, c, "ask for the usage of callers", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.AccessUsageResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).AccessUsage(ctx, &sharddv1.AccessUsageRequest{})
-		})
+	return ask(ctx, c, "ask for the usage of callers", quick, sharddv1.AdminServiceClient.AccessUsage,
+		&sharddv1.AccessUsageRequest{})
 }

@@ -108,35 +108,23 @@ func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 // is idempotent: if the cluster exists the response says so.
 func (c *Client) Init(ctx context.Context, nodes []string, splits [][]byte) (*sharddv1.InitResponse, error) {
 	req := &sharddv1.InitRequest{Nodes: nodes, Splits: splits}
-	return call(ctx, c, "init", slow,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.InitResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).Init(ctx, req)
-		})
+	return ask(ctx, c, "init", slow, sharddv1.AdminServiceClient.Init, req)
 }
 
 // NodeStatus describes the node that answers first, whatever cluster it belongs to; see At. Every other call is refused by
 // nodes of other clusters than the one that has answered the first.
 func (c *Client) NodeStatus(ctx context.Context) (*sharddv1.NodeStatusResponse, error) {
-	return call(ctx, c, "node status", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.NodeStatusResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).NodeStatus(ctx, &sharddv1.NodeStatusRequest{})
-		})
+	return ask(ctx, c, "node status", quick, sharddv1.AdminServiceClient.NodeStatus, &sharddv1.NodeStatusRequest{})
 }
 
 // ClusterStatus sums the cluster up as the meta shard's leader sees it.
 func (c *Client) ClusterStatus(ctx context.Context) (*sharddv1.ClusterStatusResponse, error) {
-	return call(ctx, c, "cluster status", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ClusterStatusResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).ClusterStatus(ctx, &sharddv1.ClusterStatusRequest{})
-		})
+	return ask(ctx, c, "cluster status", quick, sharddv1.AdminServiceClient.ClusterStatus, &sharddv1.ClusterStatusRequest{})
 }
 
 // ListNodes returns every registered node.
 func (c *Client) ListNodes(ctx context.Context) ([]*sharddv1.NodeInfo, error) {
-	resp, err := call(ctx, c, "list nodes", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ListNodesResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).ListNodes(ctx, &sharddv1.ListNodesRequest{})
-		})
+	resp, err := ask(ctx, c, "list nodes", quick, sharddv1.AdminServiceClient.ListNodes, &sharddv1.ListNodesRequest{})
 	return resp.GetNodes(), err
 }
 
@@ -146,10 +134,7 @@ func (c *Client) ListShards(ctx context.Context) iter.Seq2[*sharddv1.ShardInfo, 
 	return func(yield func(*sharddv1.ShardInfo, error) bool) {
 		req := &sharddv1.ListShardsRequest{}
 		for {
-			resp, err := call(ctx, c, "list shards", quick,
-				func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ListShardsResponse, error) {
-					return sharddv1.NewAdminServiceClient(cc).ListShards(ctx, req)
-				})
+			resp, err := ask(ctx, c, "list shards", quick, sharddv1.AdminServiceClient.ListShards, req)
 			if err != nil {
 				yield(nil, err)
 				return
@@ -170,45 +155,33 @@ func (c *Client) ListShards(ctx context.Context) iter.Seq2[*sharddv1.ShardInfo, 
 
 // DescribeShard asks every replica of a shard for its state.
 func (c *Client) DescribeShard(ctx context.Context, shard uint64) (*sharddv1.DescribeShardResponse, error) {
-	return call(ctx, c, fmt.Sprintf("describe shard s%d", shard), quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.DescribeShardResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).DescribeShard(ctx, &sharddv1.DescribeShardRequest{ShardId: shard})
-		})
+	return ask(ctx, c, fmt.Sprintf("describe shard s%d", shard), quick, sharddv1.AdminServiceClient.DescribeShard,
+		&sharddv1.DescribeShardRequest{ShardId: shard})
 }
 
 // TransferLeader moves the leadership of a shard to a node and waits until it has, or says why not.
 func (c *Client) TransferLeader(ctx context.Context, shard, to uint64) (*sharddv1.TransferLeaderResponse, error) {
 	req := &sharddv1.TransferLeaderRequest{ShardId: shard, ToNode: to}
-	return call(ctx, c, fmt.Sprintf("transfer leader of s%d to n%d", shard, to), handOver,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.TransferLeaderResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).TransferLeader(ctx, req)
-		})
+	return ask(ctx, c, fmt.Sprintf("transfer leader of s%d to n%d", shard, to), handOver, sharddv1.AdminServiceClient.TransferLeader,
+		req)
 }
 
 // ThawShard ends the freeze of a shard whose merge did not come about, once that is certain. It changes nothing if the
 // merge was committed, or if that cannot be known now (ErrConflict).
 func (c *Client) ThawShard(ctx context.Context, shard uint64) (*sharddv1.ThawShardResponse, error) {
-	return call(ctx, c, fmt.Sprintf("thaw s%d", shard), slow,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ThawShardResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).ThawShard(ctx, &sharddv1.ThawShardRequest{ShardId: shard})
-		})
+	return ask(ctx, c, fmt.Sprintf("thaw s%d", shard), slow, sharddv1.AdminServiceClient.ThawShard,
+		&sharddv1.ThawShardRequest{ShardId: shard})
 }
 
 // Health returns the named checks of the node that answers first; see At.
 func (c *Client) Health(ctx context.Context) (*sharddv1.HealthResponse, error) {
-	return call(ctx, c, "health", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.HealthResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).Health(ctx, &sharddv1.HealthRequest{})
-		})
+	return ask(ctx, c, "health", quick, sharddv1.AdminServiceClient.Health, &sharddv1.HealthRequest{})
 }
 
 // Findings is Health with what takes the node out of no service but should not stay: the node asks its peers for it. Nodes
 // that know of no findings answer with their checks alone.
 func (c *Client) Findings(ctx context.Context) (*sharddv1.HealthResponse, error) {
-	return call(ctx, c, "health", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.HealthResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).Health(ctx, &sharddv1.HealthRequest{Findings: true})
-		})
+	return ask(ctx, c, "health", quick, sharddv1.AdminServiceClient.Health, &sharddv1.HealthRequest{Findings: true})
 }
 
 // Locate returns the shards from the one that holds a user key upwards, at most limit (0: the node's default), and the
@@ -249,27 +222,19 @@ func (c *Client) RemoveNode(ctx context.Context, node uint64, dead bool) (shards
 
 // Liveness returns what the node that answers first and the others promise each other; see At.
 func (c *Client) Liveness(ctx context.Context) (*sharddv1.LivenessResponse, error) {
-	return call(ctx, c, "ask for liveness", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.LivenessResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).Liveness(ctx, &sharddv1.LivenessRequest{})
-		})
+	return ask(ctx, c, "ask for liveness", quick, sharddv1.AdminServiceClient.Liveness, &sharddv1.LivenessRequest{})
 }
 
 // Latency returns how long the stages of sampled requests took at the node that answers first, since it was started; see
 // At. The difference of two answers is what happened in between, if the incarnation is the same.
 func (c *Client) Latency(ctx context.Context) (*sharddv1.LatencyResponse, error) {
-	return call(ctx, c, "ask for latencies", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.LatencyResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).Latency(ctx, &sharddv1.LatencyRequest{})
-		})
+	return ask(ctx, c, "ask for latencies", quick, sharddv1.AdminServiceClient.Latency, &sharddv1.LatencyRequest{})
 }
 
 // ListSnapshots returns the snapshot streams of the node that answers first, as sender and as receiver; see At.
 func (c *Client) ListSnapshots(ctx context.Context) ([]*sharddv1.SnapshotProgress, error) {
-	resp, err := call(ctx, c, "list snapshots", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ListSnapshotsResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).ListSnapshots(ctx, &sharddv1.ListSnapshotsRequest{})
-		})
+	resp, err := ask(ctx, c, "list snapshots", quick, sharddv1.AdminServiceClient.ListSnapshots,
+		&sharddv1.ListSnapshotsRequest{})
 	return resp.GetSnapshots(), err
 }
 
@@ -277,10 +242,7 @@ func (c *Client) ListSnapshots(ctx context.Context) ([]*sharddv1.SnapshotProgres
 // restarts; 0 leaves a limit as it is. It returns the limits that hold now; see At.
 func (c *Client) SetSnapshotLimits(ctx context.Context, send, receive uint64) (nowSend, nowReceive uint64, err error) {
 	req := &sharddv1.SetSnapshotLimitsRequest{SendBytesPerSecond: send, ReceiveBytesPerSecond: receive}
-	resp, err := call(ctx, c, "set snapshot limits", local,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.SetSnapshotLimitsResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).SetSnapshotLimits(ctx, req)
-		})
+	resp, err := ask(ctx, c, "set snapshot limits", local, sharddv1.AdminServiceClient.SetSnapshotLimits, req)
 	return resp.GetSendBytesPerSecond(), resp.GetReceiveBytesPerSecond(), err
 }
 

@@ -145,6 +145,26 @@ func call[R any](ctx context.Context, c *Client, name string, p pace,
 	return zero, newError(name, asked, code, errors.Join(errs...))
 }
 
+// Read makes a call of AdminService that changes nothing, for RPCs that Client has no method for. If an endpoint is slow, Read
+// also asks the next one. name describes the call in errors, which are of type *Error.
+//
+//	resp, err := admin.Read(ctx, c, "list locks", sharddv1.AdminServiceClient.ListLocks, &sharddv1.ListLocksRequest{})
+func Read[Req, Resp any](ctx context.Context, c *Client, name string,
+	method func(sharddv1.AdminServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req) (*Resp, error) {
+	return ask(ctx, c, name, quick, method, req)
+}
+
+// Change is Read for a call that changes something. It sends the call to one endpoint and never repeats it, so after
+// ErrUnreachable or ErrTimedOut the change may have been made.
+func Change[Req, Resp any](ctx context.Context, c *Client, name string,
+	method func(sharddv1.AdminServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req) (*Resp, error) {
+	at, err := c.answering(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return ask(ctx, at, name, slow, method, req)
+}
+
 // ask makes one call of AdminService, given as a method of its client, at the first endpoint that answers.
 func ask[Q, R any](ctx context.Context, c *Client, name string, p pace,
 	method func(sharddv1.AdminServiceClient, context.Context, *Q, ...grpc.CallOption) (*R, error), req *Q) (*R, error) {

@@ -100,3 +100,20 @@ func TestACallThatItsContextEndsMatchesTheContextsError(t *testing.T) {
 		}
 	})
 }
+
+func TestAnyRPCCanBeCalledWithoutAMethodOfTheClient(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		nw := newNetwork()
+		cut, good := &cutOff{}, &whole{}
+		c := nw.open(t, nw.start(t, cut), nw.start(t, good))
+		nodes, err := admin.Read(t.Context(), c, "list nodes", sharddv1.AdminServiceClient.ListNodes, &sharddv1.ListNodesRequest{})
+		if err != nil || len(nodes.Nodes) != 1 {
+			t.Errorf("Read: %v, %v", nodes, err)
+		}
+		req := &sharddv1.StartJobRequest{Spec: &sharddv1.JobSpec{Kind: admin.KindVerify}}
+		if _, err := admin.Change(t.Context(), c, "start job", sharddv1.AdminServiceClient.StartJob, req); err != nil ||
+			cut.started != 0 || good.started != 1 {
+			t.Errorf("Change: %v; started %d times on the partitioned node, %d times on the other", err, cut.started, good.started)
+		}
+	})
+}

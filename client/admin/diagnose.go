@@ -22,5 +22,5 @@ func (c *Client) DebugInfo(ctx context.Context, node uint64) (*sharddv1.DebugInf
 // ListLocks returns the oldest locks and claims of transactions in the cluster, and who waits for them. It needs no quorum.
 // Older releases fail with ErrUnsupported.
 func (c *Client) ListLocks(ctx context.Context, req *sharddv1.ListLocksRequest) (*sharddv1.ListLocksResponse, error) {
-	return ask(ctx, c, "list locks", quick, sharddv1.AdminServiceClient.ListLocks, req)
+	return Read(ctx, c, "list locks", sharddv1.AdminServiceClient.ListLocks, req)
 }

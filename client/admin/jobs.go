@@ -70,36 +70,27 @@ func (c *Client) StartJob(ctx context.Context, spec *sharddv1.JobSpec, dryRun bo
 // ListJobs returns at most limit jobs (0: 100), newest first; with running only those that have not ended.
 func (c *Client) ListJobs(ctx context.Context, running bool, limit uint32) ([]*sharddv1.Job, error) {
 	req := &sharddv1.ListJobsRequest{Running: running, Limit: limit}
-	resp, err := call(ctx, c, "list jobs", quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.ListJobsResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).ListJobs(ctx, req)
-		})
+	resp, err := ask(ctx, c, "list jobs", quick, sharddv1.AdminServiceClient.ListJobs, req)
 	return resp.GetJobs(), err
 }
 
 // GetJob returns one job with its steps as they stand.
 func (c *Client) GetJob(ctx context.Context, id uint64) (*sharddv1.Job, error) {
-	resp, err := call(ctx, c, fmt.Sprintf("get job j%d", id), quick,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.GetJobResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).GetJob(ctx, &sharddv1.GetJobRequest{JobId: id})
-		})
+	resp, err := ask(ctx, c, fmt.Sprintf("get job j%d", id), quick, sharddv1.AdminServiceClient.GetJob,
+		&sharddv1.GetJobRequest{JobId: id})
 	return resp.GetJob(), err
 }
 
 // CancelJob asks a running job to stop at its next safe point; it returns the job as it stands then.
 func (c *Client) CancelJob(ctx context.Context, id uint64) (*sharddv1.Job, error) {
-	resp, err := call(ctx, c, fmt.Sprintf("cancel job j%d", id), change,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.CancelJobResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).CancelJob(ctx, &sharddv1.CancelJobRequest{JobId: id})
-		})
+	resp, err := ask(ctx, c, fmt.Sprintf("cancel job j%d", id), change, sharddv1.AdminServiceClient.CancelJob,
+		&sharddv1.CancelJobRequest{JobId: id})
 	return resp.GetJob(), err
 }
 
 // Undrain lets a node have leaderships and replicas again and cancels its running drain.
 func (c *Client) Undrain(ctx context.Context, node uint64) error {
-	_, err := call(ctx, c, fmt.Sprintf("undrain n%d", node), change,
-		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.UndrainResponse, error) {
-			return sharddv1.NewAdminServiceClient(cc).Undrain(ctx, &sharddv1.UndrainRequest{NodeId: node})
-		})
+	_, err := ask(ctx, c, fmt.Sprintf("undrain n%d", node), change, sharddv1.AdminServiceClient.Undrain,
+		&sharddv1.UndrainRequest{NodeId: node})
 	return err
 }
