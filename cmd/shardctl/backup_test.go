@@ -84,7 +84,7 @@ func (u backupUser) tour(url string) {
 		return len(list) > 0 && list[0].Base != ""
 	})
 	u.run("backup schedule list", 0, `s +@every 1s +incremental +newest 1 +(now|.* ago)`)
-	u.run("backup schedule remove s", 0, "its backups stay")
+	u.run("backup schedule remove s", 0, "its backups are kept")
 	u.run("backup watch", 0, "is done")
 	u.run("backup verify "+url, 0, "is intact: 2 rows")
 	u.run("backup status", 0, "incremental +done")

@@ -39,7 +39,7 @@ func TestImportOfAnEtcdSnapshot(t *testing.T) {
 		}
 		in(cli.ExitUsage, `key "/long/k+": the key has 4097 bytes.*nothing was written`)
 		in(cli.ExitUsage, `"bad": 1.*"key": "/long/k.*"hash_checked": true.*"revision": 17`, "--check", "-o", "json")
-		in(cli.ExitUsage, "nothing is left", "--prefix=/other/a", "--to-prefix=")
+		in(cli.ExitUsage, "the key is empty", "--prefix=/other/a", "--to-prefix=")
 		in(0, "checked 1 row", "--prefix=/long/", "--to-prefix=", "--check")
 		in(cli.ExitNotFound, "no key in .* begins with app/", "--prefix=app/")
 		run(0, "exported 0 rows", "export")

@@ -73,7 +73,7 @@ func TestLocksAreShownWithWhoWaits(t *testing.T) {
 		}
 		await("1 shard\n", "init", "--shards=1")
 		await("version", "put", "other", "1")
-		await("^nothing is locked", "locks")
+		await("^no key is locked", "locks")
 		key := func(s string) []byte { return base.UserKey([]byte("secret" + s)) }
 		leaveLocks(s, addr, wire.Sub{Code: wire.OpCheckAbsent, Key: key("/a")}, wire.Sub{Code: wire.OpPut, Key: key("/a")},
 			wire.Sub{Code: wire.OpCheckAbsent, Key: key("\x1b")}, wire.Sub{Code: wire.OpDeleteRange, Key: key("/x"), Value: base.UserEnd()})
@@ -86,11 +86,11 @@ func TestLocksAreShownWithWhoWaits(t *testing.T) {
 
 		const held = `s2 +held +\dm\S* +0{14}ab +n1 +192.0.2.7:4711 +exclusive +`
 		await(held+`secret/a\n +exclusive +secret/x \.\. last\n +shared +"secret\\x1b"\n`+
-			`s2 +get waits +\S+ +0{14}ab +- +- +shared +secret/a\n(?s:.*)has no quorum`, "locks")
+			`s2 +get waits +\S+ +0{14}ab +- +- +shared +secret/a\n(?s:.*)without a quorum`, "locks")
 		await("There are more", "debug", "locks", "--limit=1")
-		await("^nothing is locked", "locks", "s1")
+		await("^no key is locked", "locks", "s1")
 		await(`\nlocks\n.*\n  `+held+`secret/x \.\. last\n\n`, "why", "key", "z")
-		await(`\nlocks\n  nothing is locked`, "why", "key", "other")
+		await(`\nlocks\n  no key is locked`, "why", "key", "other")
 		await(`"key": "secret/a"`, "why", "s2", "-o=json")
 
 		name := filepath.Join(t.TempDir(), "debug.zip")

@@ -24,15 +24,15 @@ import (
 func newBackup(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "backup",
-		Short: "Make, check, schedule and restore backups",
-		Long: `Make, check, schedule and restore backups. A backup has the rows of one moment. The nodes write it themselves, to a URL
-that holds any number of backups:
+		Short: "Create, verify, schedule and restore backups",
+		Long: `Create, verify, schedule and restore backups. A backup is a consistent snapshot of the rows. The nodes write it
+directly to a URL, which can hold any number of backups:
 
-  s3://BUCKET/PATH    in the service that the nodes' setting backup-s3-endpoint names
-  file:///FOLDER      within the nodes' backup-dir, which all of them must share
-  NAME                the folder NAME in backup-dir
+  s3://BUCKET/PATH    a path in the S3 service that the nodes' setting backup-s3-endpoint names
+  file:///DIR         a directory within the nodes' backup-dir, which all nodes must share
+  NAME                the directory NAME in backup-dir
 
-Begin with "shardctl backup create URL". All of this is for admins.`,
+Start with "shardctl backup create URL". These commands require admin rights.`,
 	}
 	c.AddCommand(newBackupCreate(o), newBackupStatus(o), newBackupWatch(o), newBackupCancel(o), newBackupList(o), newBackupVerify(o),
 		newBackupRestore(o), newBackupDelete(o), newBackupSchedule(o))
@@ -50,10 +50,10 @@ type backupFlags struct {
 func (f *backupFlags) add(c *cobra.Command, args int) {
 	fl := c.Flags()
 	input.AddPrefix(c, &f.prefix, args)
-	fl.StringVar(&f.start, "start", "", "only keys from this one on")
-	fl.StringVar(&f.end, "end", "", "only keys below this one")
-	fl.StringVar(&f.rate, "rate", "64MiB", "bytes that each node reads in a second; 0: no limit")
-	fl.BoolVar(&f.incremental, "incremental", false, "build on the newest backup of the same keys at the URL")
+	fl.StringVar(&f.start, "start", "", "first key of the range")
+	fl.StringVar(&f.end, "end", "", "end of the range, exclusive")
+	fl.StringVar(&f.rate, "rate", "64MiB", "bytes per second that each node may read; 0 means no limit")
+	fl.BoolVar(&f.incremental, "incremental", false, "build on the newest backup of the same key range at the URL")
 	f.enc.Add(c)
 }
 
@@ -207,14 +207,14 @@ func (c backupCall) await(id string) (backupJobJSON, error) {
 			j.State, j.ShardsDone, j.Shards, cli.Bytes(j.ReadBytes), cli.Bytes(j.WrittenBytes), j.Error)))
 	})
 	erase()
-	next := fmt.Sprintf("The job goes on: `shardctl backup watch %s` follows it, and `shardctl backup cancel %[1]s` ends it.", id)
+	next := fmt.Sprintf("The job continues. Follow it with `shardctl backup watch %s`, or stop it with `shardctl backup cancel %[1]s`.", id)
 	switch {
 	case err == nil:
 		return toBackupJobJSON(job), nil
 	case c.Context().Err() != nil:
 		err = cli.Fail(cli.ExitInterrupted, next, "interrupted")
 	case env.Retryable(err):
-		err = cli.Fail(cli.ExitTimeout, next, "the job has not ended within --timeout")
+		err = cli.Fail(cli.ExitTimeout, next, "the job has not finished within --timeout")
 	}
 	return backupJobJSON{}, err
 }
@@ -243,19 +243,20 @@ func (c backupCall) follow(id string) error {
 		cli.Count(j.Shards, "shard"), cli.Bytes(j.WrittenBytes), render.Duration(render.Millis(j.TookMS)), cli.Quote([]byte(j.URL)))
 }
 
-const waitUsage = "wait until the job ends; with --wait=false, print its ID and return"
+const waitUsage = "wait until the job finishes; with --wait=false, print its ID and return at once"
 
 func newBackupCreate(o *env.Conn) *cobra.Command {
 	var f backupFlags
 	var wait, noWait bool
 	c := &cobra.Command{
 		Use:   "create URL [KEY --prefix]",
-		Short: "Back up all keys, or a range, as of one moment",
-		Long: `Back up all keys, or a range, as of one moment. The cluster serves meanwhile. It finishes the backup by itself if this
-command or a node dies, and makes one backup at a time.
+		Short: "Create a consistent backup of all keys or of a range",
+		Long: `Create a consistent backup of all keys or of a range. The cluster keeps serving during the backup, and finishes it
+even if this command or a node dies. Only one backup runs at a time.
 
-With --incremental, only the rows that were written since the newest backup are read and stored; a node that has restarted reads
-changed shards whole. Such a backup shares files with earlier ones, so remove backups only with "shardctl backup delete".`,
+With --incremental, the nodes read and store only the rows that were written since the newest backup. A node that has
+restarted since then reads its changed shards in full. An incremental backup shares files with earlier backups, so
+remove backups only with "shardctl backup delete".`,
 		Example: "  shardctl backup create s3://backups/prod\n  shardctl backup create s3://backups/prod --incremental\n" +
 			"  shardctl backup create users user/ --prefix --rate 16MiB",
 		Args: cobra.ExactArgs(1),
@@ -284,8 +285,8 @@ changed shards whole. Such a backup shares files with earlier ones, so remove ba
 func newBackupStatus(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Show the backup jobs that run, wait or have ended lately",
-		Long:  `Show the backup jobs that run, wait or have ended lately, the oldest first. "shardctl backup list URL" shows what is stored.`,
+		Short: "Show running, queued and recently finished backup jobs",
+		Long:  `Show running, queued and recently finished backup jobs, oldest first. To see the stored backups, run "shardctl backup list URL".`,
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
 			if err != nil {
@@ -318,7 +319,7 @@ func (c backupCall) jobID(ctx context.Context) (string, error) {
 func newBackupWatch(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "watch [ID]",
-		Short: "Follow a backup job to its end; by default the one that runs, or the last",
+		Short: "Follow a backup job until it finishes (default: the running or the last job)",
 		Args:  cobra.MaximumNArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			id, err := c.jobID(ctx)
@@ -334,7 +335,7 @@ func newBackupCancel(o *env.Conn) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
 		Use:   "cancel [ID]",
-		Short: "End a backup job and remove what it has written; by default the one that runs",
+		Short: "Cancel a backup job and remove its files (default: the running job)",
 		Args:  cobra.MaximumNArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			id, err := c.jobID(ctx)
@@ -362,9 +363,9 @@ func newBackupDelete(o *env.Conn) *cobra.Command {
 	var yes, wait bool
 	c := &cobra.Command{
 		Use:   "delete URL ID",
-		Short: "Delete a backup, but for the files that other backups need",
-		Long: `Delete a backup, but for the files that other backups need. Any backup may go, also one that incremental backups were
-built on. The deletion waits for a backup that is under way.`,
+		Short: "Delete a backup, except for files that other backups need",
+		Long: `Delete a backup, except for files that other backups need. You may delete any backup, even one that incremental
+backups are based on. If a backup is running, the deletion waits for it.`,
 		Args: cobra.ExactArgs(2),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			_, err := c.admin.BackupStatus(ctx) // no question without a cluster

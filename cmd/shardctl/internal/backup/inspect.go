@@ -21,12 +21,13 @@ import (
 )
 
 const (
-	directFlag = "read the storage from here, without a cluster"
+	directFlag = "read the backup storage from this machine, without a cluster"
 	directHelp = `
 
-With --direct no cluster is needed. A folder is then one of this machine, and S3 is reached by AWS_ENDPOINT_URL, AWS_REGION,
-AWS_CA_BUNDLE, and AWS_SHARED_CREDENTIALS_FILE or AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. SHARDD_BACKUP_S3_ADDRESSING,
-SHARDD_BACKUP_S3_AUTH and SHARDD_BACKUP_S3_AUTH_ENDPOINT work as they do for a node.`
+With --direct, no cluster is needed. A directory URL then refers to this machine. For S3, the command reads
+AWS_ENDPOINT_URL, AWS_REGION and AWS_CA_BUNDLE, and takes credentials from AWS_SHARED_CREDENTIALS_FILE or from
+AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. SHARDD_BACKUP_S3_ADDRESSING, SHARDD_BACKUP_S3_AUTH and
+SHARDD_BACKUP_S3_AUTH_ENDPOINT work as they do for a node.`
 )
 
 // backupReader is admin.Client or directReader.
@@ -136,8 +137,9 @@ func newBackupList(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "list URL",
 		Short: "List the backups at a URL",
-		Long: `List the complete backups at a URL, the oldest first. An id is the time in UTC at which the backup was asked for, or later
-if a clock has been ahead: ids only rise. SIZE is that of its keys and values, and ADDED what it has added to the storage.` + directHelp,
+		Long: `List the complete backups at a URL, oldest first. A backup's ID is the time in UTC at which it was requested. IDs
+always increase, so an ID may be later than that if a clock was once ahead. SIZE is the size of the backup's keys and
+values, and ADDED is the space that the backup added to the storage.` + directHelp,
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			list, err := c.reader(o, direct).ListBackups(c.long, c.args[0])
@@ -145,7 +147,7 @@ if a clock has been ahead: ids only rise. SIZE is that of its keys and values, a
 				return err
 			}
 			return printList(c, render.ListOf(list, toBackupJSON), backupColumns, list,
-				"no backups there; `shardctl backup status` shows the URLs of recent ones", backupInfo.GetError)
+				"no backups at this URL; `shardctl backup status` shows the URLs of recent backups", backupInfo.GetError)
 		}),
 	}
 	c.Flags().BoolVar(&direct, "direct", false, directFlag)
@@ -156,9 +158,9 @@ func newBackupVerify(o *env.Conn) *cobra.Command {
 	var direct bool
 	c := &cobra.Command{
 		Use:   "verify URL [ID]",
-		Short: "Read all of a backup and check it; by default the newest",
-		Long: `Read all of a backup as a restore would, and check its checksums and the order and number of its rows. Without an id it is
-the newest. The exit code is 1 if anything is damaged or missing.` + directHelp,
+		Short: "Read a whole backup and verify it (default: the newest backup)",
+		Long: `Read a whole backup as a restore would, and verify its checksums and the order and number of its rows. Without an ID,
+the command verifies the newest backup. The exit code is 1 if anything is damaged or missing.` + directHelp,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: runBackupCall(o, func(_ context.Context, c backupCall) error {
 			id := ""
@@ -181,7 +183,7 @@ the newest. The exit code is 1 if anything is damaged or missing.` + directHelp,
 				return c.print(out, "backup %s is intact: %s, %s in %s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
 					cli.Count(out.Files, "file"))
 			}
-			err = cli.Fail(cli.ExitFailed, "Make a backup without --incremental. Other backups may share these files, so verify them too.",
+			err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. Other backups may share these files, so verify them too.",
 				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))
 			return render.Print(c.Command, c.asJSON, out, err, func(w io.Writer) error {
 				_, err := fmt.Fprintln(w, strings.Join(out.Problems, "\n"))

@@ -23,12 +23,14 @@ func newBackupRestore(o *env.Conn) *cobra.Command {
 	req := &sharddv1.RestoreRequest{}
 	c := &cobra.Command{
 		Use:   "restore URL [ID] [KEY --prefix]",
-		Short: "Bring the rows of a backup into an empty cluster, or under another prefix",
-		Long: `Bring the rows of a backup into an empty cluster, or under another prefix of a live one. Without an ID it takes the
-newest backup. The nodes read it themselves. Rows keep their expiry and get new, higher versions.
+		Short: "Restore a backup into an empty cluster or under another prefix",
+		Long: `Restore a backup into an empty cluster, or under another prefix of a cluster that has data. Without an ID, the command
+restores the newest backup. The nodes read the backup directly. Rows keep their expiry times and get new, higher
+versions.
 
-The target must be empty: nothing is ever overwritten. Rows appear shard by shard, so keep programs away from the target
-until the command has ended. If it is interrupted, run it again: it goes on where it has stopped.`,
+The target range must be empty, because a restore never overwrites a row. Rows appear shard by shard, so programs
+should not use the target range until the command has finished. If the restore is interrupted, run the command again,
+and it resumes where it stopped.`,
 		Example: `  shardctl backup restore s3://backups/prod
   shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB`,
 		Args: cobra.RangeArgs(1, 2),
@@ -57,9 +59,9 @@ until the command has ended. If it is interrupted, run it again: it goes on wher
 	}
 	fl := c.Flags()
 	input.AddPrefix(c, &prefix, 1)
-	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, put it before each key")
-	fl.StringVar(&rate, "rate", "", "most bytes of rows per second, such as 32MiB (default: no limit)")
-	fl.BoolVar(&req.DryRun, "dry-run", false, "only check the manifest, and that the target is empty")
+	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, prepend this text to each key")
+	fl.StringVar(&rate, "rate", "", "maximum bytes of rows per second, such as 32MiB (default: no limit)")
+	fl.BoolVar(&req.DryRun, "dry-run", false, "check the manifest and that the target is empty, but restore nothing")
 	enc.Add(c)
 	return c
 }
@@ -99,7 +101,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		verb, rest, out.Rows, out.Bytes = "would restore up to", "", p.TotalRows, p.TotalBytes
 	}
 	if p.ResumedRows > 0 {
-		rest += fmt.Sprintf("; an earlier run has brought %d of them", p.ResumedRows)
+		rest += fmt.Sprintf("; an earlier run has restored %d of them", p.ResumedRows)
 	}
 	return c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
 		render.UserRange(p.Start, p.End), rest)
@@ -109,7 +111,8 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 func explainRestore(ctx context.Context, o *env.Conn, p *sharddv1.RestoreResponse, err error) error {
 	err = o.Explain(ctx, err)
 	if e, ok := errors.AsType[*cli.Error](err); ok && p != nil && p.Phase != "checking" {
-		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To go on, run the same command with the ID %s.",
+		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
+			"the ID %s.",
 			e.Next, p.Rows, p.TotalRows, p.BackupId))
 	}
 	return err

@@ -14,7 +14,7 @@ import (
 )
 
 func newBackupSchedule(o *env.Conn) *cobra.Command {
-	c := &cobra.Command{Use: "schedule", Short: "Have the cluster make backups regularly, and delete old ones"}
+	c := &cobra.Command{Use: "schedule", Short: "Schedule regular backups and the deletion of old ones"}
 	c.AddCommand(newScheduleSet(o), newScheduleList(o), newScheduleRemove(o))
 	return c
 }
@@ -62,12 +62,13 @@ func newScheduleSet(o *env.Conn) *cobra.Command {
 	s := &sharddv1.BackupSchedule{}
 	c := &cobra.Command{
 		Use:   "set NAME URL [KEY --prefix]",
-		Short: "Add a schedule, or replace the one of that name",
-		Long: `Add a schedule, or replace the one of that name. A backup begins at once if the schedule is new or its last one had an error.
-If neither day field of --cron is a plain *, a day that matches either counts: "0 0 */2 * 1" runs on odd days and also on Mondays.
+		Short: "Add a schedule, or replace the schedule with that name",
+		Long: `Add a schedule, or replace the schedule with that name. A backup starts at once if the schedule is new or its last
+backup failed. If neither day field of --cron is a plain *, a day that matches either field counts. For example, "0 0
+*/2 * 1" runs on odd days and also on Mondays.
 
-After each good backup, those of the schedule are deleted that are neither among the newest --keep nor younger than --keep-for.
-Files that a kept backup needs stay, and so do backups that the schedule has not made.`,
+After each successful backup, the schedule deletes its older backups, except for the newest --keep and any that are
+younger than --keep-for. It never deletes files that a retained backup needs, or backups that it did not create.`,
 		Example: `  shardctl backup schedule set nightly s3://backups/prod --cron "30 2 * * *" --keep 14
   shardctl backup schedule set hourly s3://backups/prod --cron @hourly --incremental --keep-for 3d`,
 		Args: cobra.ExactArgs(2),
@@ -86,17 +87,17 @@ Files that a kept backup needs stay, and so do backups that the schedule has not
 	}
 	f.add(c, 2)
 	fl := c.Flags()
-	fl.StringVar(&s.Cron, "cron", "@daily", `when, in UTC: five fields as in crontab, @hourly, @daily, @weekly or "@every 6h"`)
-	fl.Uint32Var(&s.Keep, "keep", 7, "keep this many backups, however old")
+	fl.StringVar(&s.Cron, "cron", "@daily", `backup times in UTC: five fields as in crontab, @hourly, @daily, @weekly or "@every 6h"`)
+	fl.Uint32Var(&s.Keep, "keep", 7, "keep this many backups, regardless of their age")
 	fl.Var(&keepFor, "keep-for", "also keep all backups younger than this, such as 30d")
-	fl.Var(&fullEvery, "full-every", "with --incremental: make a full backup when the last one is this old")
+	fl.Var(&fullEvery, "full-every", "with --incremental, create a full backup when the last full backup is this old")
 	return c
 }
 
 func newScheduleList(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List the schedules, with the age of their last good backups",
+		Short: "List the schedules, with the age of each one's last successful backup",
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			catalog, err := c.admin.BackupStatus(ctx)
 			if err != nil {
@@ -112,13 +113,13 @@ func newScheduleList(o *env.Conn) *cobra.Command {
 func newScheduleRemove(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "remove NAME",
-		Short: "Remove a schedule; its backups stay",
+		Short: "Remove a schedule and keep its backups",
 		Args:  cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			if err := c.admin.RemoveBackupSchedule(ctx, c.args[0]); err != nil {
 				return err
 			}
-			return c.print(map[string]any{"name": c.args[0], "removed": true}, "schedule %s is removed; its backups stay", c.args[0])
+			return c.print(map[string]any{"name": c.args[0], "removed": true}, "schedule %s is removed; its backups are kept", c.args[0])
 		}),
 	}
 }

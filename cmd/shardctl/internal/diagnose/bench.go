@@ -29,13 +29,13 @@ type benchFlags struct {
 }
 
 func newBench(o *env.Conn) *cobra.Command {
-	c := &cobra.Command{Use: "bench", Short: "Measure a cluster"}
+	c := &cobra.Command{Use: "bench", Short: "Benchmark a cluster"}
 	y := &cobra.Command{
 		Use:   "ycsb",
-		Short: "The YCSB core workloads A to F",
-		Long: `The YCSB core workloads A to F, with the request distributions, key names, record sizes and property names of
-the published benchmark. "load" inserts the records, "run" runs the operation mix on them, "splits" prints the keys that
-divide the records evenly into shards.`,
+		Short: "Run the YCSB core workloads A to F",
+		Long: `Run the YCSB core workloads A to F, with the request distributions, key names, record sizes and property names of the
+published benchmark. "load" inserts the records, and "run" runs the workload's operations on them. "splits" prints the
+keys that divide the records evenly into shards.`,
 		Example: `  shardctl bench ycsb splits --shards 16 | shardctl init a:7400 b:7400 c:7400 --splits-file -
   shardctl bench ycsb load --workload a --records 100000 --threads 64
   shardctl bench ycsb run --workload a --records 100000 --threads 64 --duration 1m
@@ -49,10 +49,10 @@ divide the records evenly into shards.`,
 
 func (f *benchFlags) add(c *cobra.Command) {
 	fl := c.Flags()
-	fl.StringVar(&f.workload, "workload", "a", "built-in workload a to f that -P and -p change")
+	fl.StringVar(&f.workload, "workload", "a", "built-in workload, a to f; -P and -p override its properties")
 	fl.StringArrayVarP(&f.files, "property-file", "P", nil, "YCSB property file; may be repeated, later ones win")
 	fl.StringArrayVarP(&f.properties, "property", "p", nil, "property as name=value; may be repeated, wins over files")
-	fl.Int64Var(&f.records, "records", 0, "recordcount: records in the store; 0: as the workload says (1000)")
+	fl.Int64Var(&f.records, "records", 0, "number of records in the store (recordcount); 0 uses the workload's value (1000)")
 }
 
 // set gathers the properties: workload < files < -p < the short forms.
@@ -105,9 +105,10 @@ func newBenchPhase(o *env.Conn, name, short string,
 		Short:       short,
 		Long: short + `.
 
-Prints a line a second on standard error while it goes on, then one line for each kind of operation and TOTAL in
-go-ycsb's format; -o json prints everything that was measured, -o go the Go benchmark format for benchstat. Exits with 1
-if an operation failed. --timeout bounds each operation, not the whole.`,
+While it runs, the command prints a progress line to standard error every second. At the end, it prints one line for
+each kind of operation and a TOTAL line, in go-ycsb's format. -o json prints all measurements, and -o go prints the Go
+benchmark format for benchstat. The exit code is 1 if any operation failed. --timeout limits each operation, not the
+whole run.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			p, err := f.set(c)
 			if err != nil {
@@ -118,12 +119,12 @@ if an operation failed. --timeout bounds each operation, not the whole.`,
 	}
 	f.add(c)
 	fl := c.Flags()
-	fl.IntVar(&f.threads, "threads", 1, "threadcount: concurrent clients, unless the properties say otherwise")
-	fl.Float64Var(&f.target, "target", 0, "operations per second of an open loop; 0: as fast as it goes")
+	fl.IntVar(&f.threads, "threads", 1, "number of concurrent clients (threadcount), unless the properties set it")
+	fl.Float64Var(&f.target, "target", 0, "target operations per second, in an open loop; 0 means as fast as possible")
 	if name == "run" {
-		fl.DurationVar(&f.duration, "duration", 0, "maxexecutiontime: how long to run")
+		fl.DurationVar(&f.duration, "duration", 0, "how long to run (maxexecutiontime)")
 	}
-	fl.BoolVar(&f.quiet, "quiet", false, "no line per second")
+	fl.BoolVar(&f.quiet, "quiet", false, "do not print progress every second")
 	return c
 }
 
@@ -185,9 +186,9 @@ func newBenchSplits(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "splits --shards N",
 		Short: "Print the keys that divide the records of a workload evenly",
-		Long: `Print the keys that divide the records of a workload evenly into shards, one a line, for "shardctl init
---splits-file -". YCSB's keys all begin with "user" and hashed digits, so that "init --shards" would put all of them
-into one shard. Asks no node.`,
+		Long: `Print the keys that divide the records of a workload evenly into shards, one per line, for "shardctl init
+--splits-file -". All YCSB keys begin with "user" followed by hashed digits, so "init --shards" would put them all
+into one shard. This command does not contact the cluster.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			p, err := f.set(c)
 			if err != nil {

@@ -23,7 +23,7 @@ import (
 func newDebug(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "debug",
-		Short: "Look into the workings of running nodes",
+		Short: "Inspect the internals of running nodes",
 	}
 	c.AddCommand(newDebugLatency(o), newDebugZip(o), cli.OlderCommand(newLocks(o), "", "locks"))
 	return c
@@ -46,17 +46,23 @@ func newDebugLatency(o *env.Conn) *cobra.Command {
 	var over time.Duration
 	c := &cobra.Command{
 		Use:   "latency",
-		Short: "Show where the time of writes and reads goes, by stage",
-		Long: `Show where the time of writes and reads goes, by stage, at the nodes that lead their shards: the samples of the next
-seconds (--for), or with --for 0 all since each node was started. Nodes follow a few hundred requests a second.
+		Short: "Show the latency of each stage of writes and reads",
+		Long: `Show the latency of each stage of writes and reads, measured on the shards' leaders. The command samples the next few
+seconds (--for). With --for 0, it shows all samples since each node started. A node samples a few hundred requests per
+second.
 
-A write goes through queue (until its pass begins), propose (into the log, on its way to disk and followers), commit
-(until a quorum has it), apply and answer. Inside commit run sync, on the leader's own disk, and replicate, until the
-first follower says that it has it. Of a read, queue and replicate are what a leader without a lease needs to ask the
-others; apply waits for what the read must see, read is the look-up. total is from the arrival at the node until the
-answer leaves.
+  queue      waiting for a worker
+  propose    appending the write to the Raft log, and handing it to the disk and the followers
+  commit     waiting for a quorum; sync and replicate run in parallel within this stage
+  sync       syncing the leader's own disk
+  replicate  waiting for the first follower's acknowledgement
+  apply      applying the write; for a read, waiting until all earlier writes are applied
+  read       looking the key up
+  answer     preparing the response
+  total      from the request's arrival at the node until the response leaves
 
-Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
+A read has the stages queue and replicate only if the leader has no lease and must confirm its leadership. Means are
+exact. Quantiles are interpolated within buckets that double in size.`,
 		Example: `  shardctl debug latency
   shardctl debug latency --for 30s --node n2 -o json`,
 		Args: cobra.NoArgs,
@@ -88,14 +94,14 @@ Quantiles are interpolated in buckets a factor of two wide; means are exact.`,
 			sortStages(out)
 			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
 				if len(out) == 0 && err == nil {
-					return render.Writef(w, "No request was followed in %s. Is there any load?\n", over)
+					return render.Writef(w, "No request was sampled in %s. Check that the cluster has any load.\n", over)
 				}
 				return stageColumns.Print(w, out)
 			})
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
-	c.Flags().DurationVar(&over, "for", 5*time.Second, "how long to look; 0: since each node was started")
+	c.Flags().DurationVar(&over, "for", 5*time.Second, "how long to sample; 0 shows all samples since each node started")
 	return c
 }
 
@@ -113,7 +119,7 @@ func latencies(o *env.Conn, c *cobra.Command, node string) (map[uint64]*sharddv1
 }
 
 // stagesOf returns what a node has measured between two answers, was and now. A node that restarted in between has begun
-// to count anew, so all of now counts.
+// to count from zero, so all of now counts.
 func stagesOf(now, was *sharddv1.LatencyResponse) (out []stageJSON) {
 	type key struct{ op, stage string }
 	old := map[key]*sharddv1.StageLatency{}

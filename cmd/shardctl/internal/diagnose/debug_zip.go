@@ -31,17 +31,17 @@ import (
 func newDebugZip(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "zip [FILE]",
-		Short: "Collect what a maintainer needs from all nodes, without keys, values and secrets",
-		Long: `Collect what a maintainer needs into a zip file: status, health, doctor, shards, locks, jobs, rules and the placement driver,
-and of each node its settings, measurements, metrics, goroutines and recent log lines. FILE must not exist; the default is
-shardd-debug-TIME.zip.
+		Short: "Collect a bug report from all nodes, without keys, values or secrets",
+		Long: `Collect a bug report in a zip file. It contains the cluster's status, health, doctor results, shards, locks, jobs,
+rules and placement driver state. For each node, it contains the settings, measurements, metrics, goroutines and
+recent log lines. FILE must not exist yet, and is shardd-debug-TIME.zip by default.
 
-Values, tokens, certificates, the access document and the audit log are not collected. Keys are replaced by key-1, key-2
-and so on, and a text is cut where a key may begin. Addresses, paths, labels, and the names of nodes, of rules and of who
-asked for a job stay.
+Values, tokens, certificates, the access document and the audit log are not collected. Keys are replaced by key-1,
+key-2 and so on, and a message is truncated where a key may begin. Addresses, paths, labels, and the names of nodes,
+rules and job authors are kept.
 
-One endpoint that answers is enough. What could not be collected is listed, also in manifest.json, and is no failure.
---timeout holds for each question.`,
+One reachable endpoint is enough. Anything that could not be collected is listed in the output and in manifest.json,
+and does not make the command fail. --timeout applies to each request.`,
 		Example: "  shardctl debug zip\n  shardctl debug zip incident.zip --timeout 1m",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -93,7 +93,7 @@ func (b *bundle) save(ctx context.Context, name string) (err error) {
 	}
 	defer b.a.Close()
 	if name == "-" {
-		return cli.Usagef("the zip file is not written to standard output: name a file")
+		return cli.Usagef("the zip file cannot be written to standard output: name a file")
 	}
 	f, err := os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
@@ -192,7 +192,7 @@ func (b *bundle) addNode(ctx context.Context, dir string, n *doctor.Node, at *ad
 		b.ask(ctx, dir+"liveness.json", func(ctx context.Context) (any, error) { return at.Liveness(ctx) })
 	}
 	if n.Report == nil {
-		b.lack(dir, "it runs an older release, which tells no settings, metrics, goroutines or log")
+		b.lack(dir, "the node runs an older release, which does not report its settings, metrics, goroutines or log")
 		return
 	}
 	b.redact(n.Report)

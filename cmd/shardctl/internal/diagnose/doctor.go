@@ -28,13 +28,14 @@ func newDoctor(o *env.Conn) *cobra.Command {
 	}
 	c := &cobra.Command{
 		Use:   "doctor [CHECK ...]",
-		Short: "Check disks, clocks, network, limits and settings of all nodes, and say what mends them",
-		Long: `Check what the nodes run on. Each node times a few syncs and a few calls to every other node, and tells its limits and
-settings. Each finding comes with its evidence and the command that mends it. One endpoint that answers is enough: the
-cluster needs no quorum, and a node that cannot be reached from here is asked through the endpoint.
+		Short: "Check the disks, clocks, network, limits and settings of all nodes",
+		Long: `Check the machines that the nodes run on. Each node times a few disk syncs and a few calls to every other node, and
+reports its limits and settings. Each finding comes with its evidence and with a command that fixes it. One reachable
+endpoint is enough, and the cluster needs no quorum. A node that cannot be reached from here is queried through the
+endpoint.
 
-Exits with 4 if a check is bad, with --strict also on a warning, and with 7 if no endpoint answers. CHECK is one of these,
-or a group such as disk; a node that could not be checked is always reported:
+The exit code is 4 if a check is bad, and 7 if no endpoint responds. With --strict, a warning also gives exit code 4.
+A node that could not be checked is always reported. CHECK is a group such as disk, or one of these checks:
 
   ` + strings.Join(cli.Wrap(strings.Join(doctor.Names(), " "), cli.Width), "\n  "),
 		Example:   "  shardctl doctor\n  shardctl doctor disk clock.offset --all\n  shardctl doctor --strict -o json",
@@ -64,7 +65,7 @@ or a group such as disk; a node that could not be checked is always reported:
 			})
 		},
 	}
-	c.Flags().BoolVar(&all, "all", false, "show the evidence of every node, also where all is well")
+	c.Flags().BoolVar(&all, "all", false, "show the evidence from every node, including checks that pass")
 	c.Flags().BoolVar(&strict, "strict", false, "exit with 4 on warnings too")
 	return c
 }
@@ -154,7 +155,7 @@ func doctorText(w io.Writer, report doctorJSON, all bool) error {
 	if err := resultColumns.PrintWrapped(w, rows); err != nil {
 		return err
 	}
-	err := render.Section(w, "to mend", render.ListOf(remedies, func(m remedy) string {
+	err := render.Section(w, "to fix", render.ListOf(remedies, func(m remedy) string {
 		return fmt.Sprintf("%s, %s: %s", m.check, strings.Join(needs[m], " "), m.text)
 	}))
 	if err == nil && report.OK { // otherwise the error has the tally

@@ -96,7 +96,7 @@ func takeSurvey(ctx context.Context, o *env.Conn, a *admin.Client) (*survey, err
 	return s, nil
 }
 
-// surveyEndpoint asks whoever is at an address. The node has an id only if it has answered.
+// surveyEndpoint queries the node at an address. The node has an id only if it has answered.
 func surveyEndpoint(ctx context.Context, a *admin.Client, address string) (*doctor.Node, error) {
 	r, err := a.At(address).Diagnose(ctx, 0)
 	st := r.GetStatus()
@@ -111,9 +111,9 @@ func surveyEndpoint(ctx context.Context, a *admin.Client, address string) (*doct
 	return n, nil
 }
 
-// surveyMember asks a node at its address or, if it does not answer there within patience, through the endpoint relay.
-func surveyMember(ctx context.Context, a *admin.Client, n *doctor.Node, relay string, patience time.Duration) {
-	direct, cancel := context.WithTimeout(ctx, patience)
+// surveyMember asks a node at its address or, if it does not answer there within timeout, through the endpoint relay.
+func surveyMember(ctx context.Context, a *admin.Client, n *doctor.Node, relay string, timeout time.Duration) {
+	direct, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if st, err := a.At(n.Address).NodeStatus(direct); err != nil || st.GetNodeId() != n.ID {
 		n.Relay = relay

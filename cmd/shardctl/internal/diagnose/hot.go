@@ -23,7 +23,7 @@ import (
 func newHot(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "hot",
-		Short: "Show where the load is: busiest shards, busiest keys, a map of the key space",
+		Short: "Show the busiest shards, the busiest keys, or a heat map of the key space",
 	}
 	c.AddCommand(newHotShards(o), newHotKeys(o), newHotMap(o))
 	return c
@@ -46,8 +46,8 @@ func newHotShards(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "shards",
 		Short: "List the busiest shards",
-		Long: `List the busiest shards, as their leaders last reported, averaged over the last half minute or so. A shard with
-one key that has most of the load says so: no split would help it.`,
+		Long: `List the busiest shards. The figures come from the leaders' last reports, and are averages over about half a minute. A
+shard is flagged if a single key has most of its load, because splitting such a shard does not help.`,
 		Example: "  shardctl hot shards --by bytes --limit 5",
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -67,7 +67,7 @@ one key that has most of the load says so: no split would help it.`,
 		},
 	}
 	c.Flags().StringVar(&by, "by", admin.ByRequests, strings.Join(measures, ", "))
-	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 20")
+	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of rows to list; 0 means 20")
 	return c
 }
 
@@ -96,8 +96,8 @@ func newHotKeys(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "keys SHARD",
 		Short: "List the busiest keys of a shard",
-		Long: `List the busiest keys of a shard, sampled at its leader, with their share of the shard's requests. The count is
-an estimate from above: the true share lies between the two figures.`,
+		Long: `List the busiest keys of a shard, with each key's share of the shard's requests. The shard's leader samples the
+requests. The share is an estimate, and its true value lies between the two figures shown.`,
 		Example: "  shardctl hot keys s12",
 		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
@@ -117,13 +117,13 @@ an estimate from above: the true share lies between the two figures.`,
 				"sampled": r.GetSampled(), "keys": keys})
 		}),
 	}
-	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 20")
+	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of rows to list; 0 means 20")
 	return c
 }
 
 func hotKeysText(w io.Writer, shard uint64, r *sharddv1.HotKeysResponse) error {
 	if r.GetSampled() == 0 {
-		return render.Writef(w, "%s: its leader %s has sampled no requests of late\n", render.ShardName(shard), render.NodeName(r.GetNodeId()))
+		return render.Writef(w, "%s: its leader %s has sampled no requests recently\n", render.ShardName(shard), render.NodeName(r.GetNodeId()))
 	}
 	if len(r.GetKeys()) == 0 {
 		return render.Writef(w, "%s: no key stands out in %d requests sampled at %s\n", render.ShardName(shard), r.GetSampled(),
@@ -148,13 +148,13 @@ func newHotMap(o *env.Conn) *cobra.Command {
 	by := []string{admin.ByRequests, admin.ByBytes, admin.ByCPU}
 	c := &cobra.Command{
 		Use:   "map",
-		Short: "Draw the load of the key space over time",
-		Long: `Draw the load of the key space over time: a row for each range of keys, a column for each span of time, the
-darker (on a terminal with colours: the hotter) the busier. Each shade is several times the one before, as the legend
-says. A dot is a span that nothing is known of, a blank one without load. A horizontal line is a key range that is
-busy all the time, one that climbs a load that walks through the keys, a vertical one a burst.
+		Short: "Draw a heat map of the key space over time",
+		Long: `Draw a heat map of the key space over time. Each row is a key range, and each column is a period of time. A darker
+shade or a warmer colour means more load, and the legend gives the scale. A dot means that there is no data, and a
+blank means that there was no load.
 
-The older, the coarser.`,
+A horizontal line is a key range that is always busy. A diagonal line is a load that moves through the keys, and a
+vertical line is a burst. Older data has a lower resolution.`,
 		Example: `  shardctl hot map
   shardctl hot map --back 24h --by bytes`,
 		Args: cobra.NoArgs,
@@ -186,8 +186,8 @@ The older, the coarser.`,
 	fl := c.Flags()
 	fl.DurationVar(&f.back, "back", time.Hour, "how far back")
 	fl.StringVar(&f.by, "by", admin.ByRequests, strings.Join(by, ", "))
-	fl.Uint32Var(&f.columns, "columns", 0, "spans of time; 0: as many as the terminal has room for")
-	fl.Uint32Var(&f.rows, "rows", 0, "ranges of keys; 0: as many as the terminal has room for")
+	fl.Uint32Var(&f.columns, "columns", 0, "number of time periods; 0 fits the terminal's width")
+	fl.Uint32Var(&f.rows, "rows", 0, "number of key ranges; 0 fits the terminal's height")
 	return c
 }
 
@@ -278,7 +278,7 @@ const (
 func drawHotMap(m *sharddv1.HotMapResponse, width int, colours bool) []string {
 	rows := mapRows(m)
 	if len(rows) == 0 {
-		return []string{"nothing is known of the load yet: the driver begins to record when it starts"}
+		return []string{"no load has been recorded yet: the placement driver starts recording when it starts"}
 	}
 	most := 0.0
 	for _, row := range rows {
@@ -407,7 +407,7 @@ func mapUnit(unit string) string {
 	return unit
 }
 
-// timeAxis writes the time of day under every twelfth column or so, at the moment that the column ends.
+// timeAxis writes the time of day under every twelfth column or so, for the end of the column.
 func timeAxis(times []uint64) string {
 	const every = 12
 	line := []rune{}

@@ -92,7 +92,7 @@ func TestShadesRiseByAFactorUpToTheLargestValue(t *testing.T) {
 }
 
 func TestAMapOfNothingSaysSo(t *testing.T) {
-	if l := drawHotMap(&sharddv1.HotMapResponse{}, 80, true); len(l) != 1 || !strings.Contains(l[0], "nothing is known") {
+	if l := drawHotMap(&sharddv1.HotMapResponse{}, 80, true); len(l) != 1 || !strings.Contains(l[0], "no load has been recorded") {
 		t.Errorf("drew %v", l)
 	}
 	m := aMap(2, 3, "")

@@ -31,19 +31,21 @@ func newLocks(o *env.Conn) *cobra.Command {
 	var limit uint32
 	c := &cobra.Command{
 		Use:   "locks [SHARD]",
-		Short: "Show which keys transactions have locked, and who waits for them",
-		Long: `Show which keys transactions have locked, and who waits for them, the oldest first. A batch over several shards locks
-its keys while it commits: exclusive those that it writes, shared those that it has only read.
+		Short: "Show the locks of transactions, and the requests that wait for them",
+		Long: `Show the locks of transactions, and the requests that wait for them, oldest first. A batch across several shards locks
+its keys while it commits. It takes exclusive locks on the keys that it writes, and shared locks on the keys that it
+only reads.
 
-  held        BATCH has the lock; the node COORDINATOR runs it for CLIENT
-  preparing   the lock is on its way through the shard's log
-  claimed     a transaction that has lost before has its turn, for 5 s at most; only writers wait
-  put waits   a request waits for BATCH or, without one, for a claim or an earlier request
+  held        BATCH holds the lock; the node COORDINATOR runs the batch for CLIENT
+  preparing   the lock is being replicated through the shard's Raft log
+  claimed     a transaction has reserved the key after conflicts, for at most 5 s; only writers wait
+  put waits   a request waits for BATCH; if no batch is shown, it waits for a claim or an earlier request
 
-If a coordinator dies, the shards end its batches within seconds. A lock that stays belongs to a batch of which some shard
-has no quorum. No command breaks it, since the batch may have happened: bring that shard back.
+If a coordinator dies, the shards resolve its batches within seconds. A lock that lasts longer belongs to a batch that
+involves a shard without a quorum. No command can break such a lock, because the batch may have committed. Bring that
+shard back instead.
 
-One endpoint that answers is enough. Keys that you may not read are hidden, and only admins see clients.`,
+One reachable endpoint is enough. Keys that you may not read are hidden, and only admins see the clients.`,
 		Example: "  shardctl locks\n  shardctl locks s12 -o json\n  shardctl locks --key account/ada",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -53,7 +55,7 @@ One endpoint that answers is enough. Keys that you may not read are hidden, and 
 			req := &sharddv1.ListLocksRequest{Limit: limit}
 			if len(args) > 0 {
 				if req.ShardId, err = input.ID("shard", "s", args[0]); err != nil {
-					return cli.Fail(cli.ExitUsage, "--key asks about a key.", "%w", err)
+					return cli.Fail(cli.ExitUsage, "To ask about a key, pass --key.", "%w", err)
 				}
 			}
 			if c.Flags().Changed("key") {
@@ -73,7 +75,7 @@ One endpoint that answers is enough. Keys that you may not read are hidden, and 
 			})
 		},
 	}
-	c.Flags().StringVar(&key, "key", "", "only locks on this key, written as shardctl prints it")
+	c.Flags().StringVar(&key, "key", "", "show only locks on this key, written as shardctl prints it")
 	c.Flags().Uint32Var(&limit, "limit", 100, fmt.Sprintf("show at most this many, up to %d", mostLocks))
 	return c
 }
@@ -169,8 +171,8 @@ func locksText(w io.Writer, r *sharddv1.ListLocksResponse, indent string) error 
 		rows = append(rows, toLockJSON(l).rows()...)
 	}
 	if len(rows) == 0 {
-		fmt.Fprintln(w, indent+render.Either(len(r.GetUnreachableNodes()) > 0, "the nodes that answer know of no lock",
-			"nothing is locked, and nobody waits"))
+		fmt.Fprintln(w, indent+render.Either(len(r.GetUnreachableNodes()) > 0, "the nodes that responded have no locks",
+			"no key is locked, and no request is waiting"))
 	} else if err := lockColumns.PrintIndented(w, rows, indent); err != nil {
 		return err
 	}
@@ -193,17 +195,18 @@ func lockNotes(r *sharddv1.ListLocksResponse) (notes []string) {
 		}
 	}
 	if r.GetTruncated() {
-		notes = append(notes, "There are more. `shardctl locks` takes a shard, --key and --limit.")
+		notes = append(notes, "There are more locks. Narrow the list with a shard or --key, or raise --limit.")
 	}
 	if nodes := r.GetUnreachableNodes(); len(nodes) > 0 {
-		notes = append(notes, "No answer from "+render.NodeNames(nodes)+": locks in shards that are led there are missing.")
+		notes = append(notes, "No response from "+render.NodeNames(nodes)+": locks in the shards with a leader there are not listed.")
 	}
 	if len(leaderless) > 0 {
-		notes = append(notes, "The locks of "+strings.Join(leaderless, " ")+" are from a replica that knows of no leader, and may be over.")
+		notes = append(notes, "The locks of "+strings.Join(leaderless, " ")+" come from a replica without a known leader, and may have "+
+			"been released.")
 	}
 	if stuck {
-		notes = append(notes, "A lock that lasts for seconds usually waits for a shard of its batch that has no quorum, and ends when "+
-			"that is back. `shardctl health` shows what is wrong.")
+		notes = append(notes, "A lock that lasts for seconds usually belongs to a batch that involves a shard without a quorum. It is "+
+			"released when that shard is back. `shardctl health` shows what is wrong.")
 	}
 	return notes
 }

@@ -27,11 +27,12 @@ func newTop(o *env.Conn) *cobra.Command {
 	var shards uint32
 	c := &cobra.Command{
 		Use:   "top",
-		Short: "Watch nodes and the busiest shards",
-		Long: `Watch nodes and the busiest shards, redrawn every second on the whole screen. Where standard output is no
-terminal, or with --once, it is printed once.
+		Short: "Show a live view of the nodes and the busiest shards",
+		Long: `Show a full-screen view of the nodes and the busiest shards, and refresh it every second. With --once, or if standard
+output is not a terminal, the view is printed once.
 
-Keys: r, b, c, s order the shards by requests, bytes, processor, size; blank holds the picture still; q ends.`,
+Press r, b, c or s to sort the shards by requests, bytes, CPU or size. Press the space bar to pause the display, and q
+to quit.`,
 		Example: `  shardctl top
   shardctl top --by cpu --once`,
 		Args: cobra.NoArgs,
@@ -58,10 +59,10 @@ Keys: r, b, c, s order the shards by requests, bytes, processor, size; blank hol
 			})
 		},
 	}
-	c.Flags().StringVar(&by, "by", admin.ByRequests, "order of the shards: "+strings.Join(measures, ", "))
-	c.Flags().BoolVar(&once, "once", false, "print once and end")
-	c.Flags().DurationVar(&every, "every", time.Second, "how often to ask")
-	c.Flags().Uint32Var(&shards, "shards", 0, "shards to print with --once; 0 is 20")
+	c.Flags().StringVar(&by, "by", admin.ByRequests, "sort the shards by "+strings.Join(measures, ", "))
+	c.Flags().BoolVar(&once, "once", false, "print the view once and exit")
+	c.Flags().DurationVar(&every, "every", time.Second, "refresh interval")
+	c.Flags().Uint32Var(&shards, "shards", 0, "number of shards to print with --once; 0 means 20")
 	return c
 }
 
@@ -253,9 +254,9 @@ func (s *topScreen) frame(now time.Time) (head, foot string) {
 	case s.held:
 		state = "held"
 	case s.trouble != nil && s.last != nil:
-		state = fmt.Sprintf("no answer for %s, asking again", render.Clock(now.Sub(s.at)))
+		state = fmt.Sprintf("no response for %s, retrying", render.Clock(now.Sub(s.at)))
 	}
-	return head, fmt.Sprintf("%s by %s   r requests  b bytes  c cpu  s size   blank hold  q quit", state, s.by)
+	return head, fmt.Sprintf("%s by %s   r requests  b bytes  c cpu  s size   space pause  q quit", state, s.by)
 }
 
 // cut fits lines to the screen, the foot on its last line.

@@ -100,7 +100,7 @@ func TestTopBearsSilenceAndEndsOnWhatNoRepeatingMends(t *testing.T) {
 	m.Update(m.question()())
 	m.Update(topAnswer{by: m.by, err: &admin.Error{Call: "top", Kind: admin.ErrUnreachable}})
 	m.now = func() time.Time { return time.Unix(1008, 0) }
-	if v := m.View().Content; !strings.Contains(v, "no answer for 0:08, asking again") || !strings.Contains(v, "n3") {
+	if v := m.View().Content; !strings.Contains(v, "no response for 0:08, retrying") || !strings.Contains(v, "n3") {
 		t.Errorf("view %s", v)
 	}
 	_, cmd := m.Update(topAnswer{by: m.by, err: &admin.Error{Call: "top", Kind: admin.ErrUnsupported}})

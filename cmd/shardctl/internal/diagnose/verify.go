@@ -15,10 +15,10 @@ func newVerify(o *env.Conn) *cobra.Command {
 	var shard, rate string
 	c := &cobra.Command{
 		Use:   "verify",
-		Short: "Compare the replicas of every shard, byte by byte, while they serve",
-		Long: `Compare the replicas of every shard, or of one: each computes a checksum over its data as of one and the same
-applied entry, while it serves. A difference names the shard, the replicas and the first span of keys that
-differs.` + jobs.Help + `
+		Short: "Check that the replicas of each shard hold the same data",
+		Long: `Check that the replicas of each shard, or of one shard, hold the same data. Each replica computes a checksum of its
+data at the same applied Raft index, and keeps serving meanwhile. If replicas differ, the output names the shard, the
+replicas and the first key range that differs.` + jobs.Help + `
 Exits with 4 if a difference was found.`,
 		Example: `  shardctl verify --wait
   shardctl verify --shard s12 --rate 16MiB --wait`,
@@ -37,8 +37,7 @@ Exits with 4 if a difference was found.`,
 		},
 	}
 	c.Flags().StringVar(&shard, "shard", "", "only this shard, such as s12 (default: all)")
-	c.Flags().StringVar(&rate, "rate", "", "most bytes per second that each replica reads, such as 16MiB "+
-		"(default: the nodes' own)")
+	c.Flags().StringVar(&rate, "rate", "", "maximum bytes per second that each replica reads, such as 16MiB (default: the nodes' setting)")
 	f.Add(c)
 	return c
 }

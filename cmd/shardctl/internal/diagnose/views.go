@@ -20,10 +20,11 @@ import (
 func newViews(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "views",
-		Short: "Show and close the views that clients read",
-		Long: `Show and close the views that clients read. A view is one moment of many shards, which a program has taken with
-db.Snapshot. While it is open, nodes cannot delete the files that compactions replace. The node settings "max-views" and
-"view-disk-limit" bound that. For the snapshots that bring a replica its data, see "shardctl snapshots".`,
+		Short: "List and close the views behind read snapshots and backups",
+		Long: `List and close views. A view is the consistent state of many shards that the nodes keep for one read snapshot
+(db.Snapshot) or one backup. While a view is open, the nodes cannot delete the files that compactions have replaced.
+The node settings "max-views" and "view-disk-limit" limit that cost. For the Raft snapshots that copy a shard to a
+replica, see "shardctl snapshots".`,
 	}
 	c.AddCommand(newViewsList(o), newViewsClose(o))
 	return c
@@ -72,16 +73,17 @@ func viewNodes(v view) string {
 func newViewsList(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List the open views, with their owners and what they keep on disk",
-		Long: `List the open views, the oldest first. KEEPS is the most disk space that a view keeps, on all its nodes together;
--o json has it by node. Views share what they keep, so close the oldest first ("shardctl views close").`,
+		Short: "List the open views, with their owners and the disk space that they hold",
+		Long: `List the open views, oldest first. KEEPS is an upper bound on the disk space that a view holds on all nodes together,
+and -o json gives it for each node. Views share the files that they hold, so close the oldest view first ("shardctl
+views close").`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			resp, err := a.ListViews(ctx)
 			if err != nil {
 				return err
 			}
 			if silent := resp.GetSilentNodes(); len(silent) > 0 {
-				fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: copies there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
+				fmt.Fprintf(c.ErrOrStderr(), "no response from %s: the copies of views there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 			}
 			return render.Print(c, o.JSON(), render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
 				return viewColumns.Print(w, resp.GetViews())
@@ -93,9 +95,9 @@ func newViewsList(o *env.Conn) *cobra.Command {
 func newViewsClose(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "close VIEW",
-		Short: "Close a view and free what it keeps on disk",
-		Long: `Close a view and free what it keeps on disk. Its reader gets ErrSnapshotLost and has to begin again. Only admins may
-close the views of others.`,
+		Short: "Close a view and release the disk space that it holds",
+		Long: `Close a view and release the disk space that it holds. The program that reads the view gets ErrSnapshotLost, and must
+take a new snapshot. Only admins may close the views of other principals.`,
 		Example: "  shardctl views close 5f0c2a9be1d47c36",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {

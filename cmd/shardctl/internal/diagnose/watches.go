@@ -31,19 +31,20 @@ func newWatches(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "watches",
 		Short: "List the watches that clients have open",
-		Long: `List the open watches, the oldest first. AGE and EVENTS count from when the client came to that node. STATE is one of:
+		Long: `List the open watches, oldest first. AGE and EVENTS are counted from the time at which the client connected to that
+node. STATE is one of:
 
-  starting   the rows are being sent
+  starting   the initial rows are being sent
   following  changes are sent as they happen
-  searching  some keys have no replica that is up to date; if that lasts, see "shardctl health"
-  blocked    the client does not read; it has to begin anew once it is behind by the node setting "watch-history"`,
+  searching  some keys have no up-to-date replica; if this lasts, run "shardctl health"
+  blocked    the client is not reading; it must start over once it is behind by more than "watch-history"`,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			resp, err := a.ListWatches(ctx)
 			if err != nil {
 				return err
 			}
 			if silent := resp.GetSilentNodes(); len(silent) > 0 {
-				fmt.Fprintf(c.ErrOrStderr(), "no answer from %s: watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
+				fmt.Fprintf(c.ErrOrStderr(), "no response from %s: the watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 			}
 			return render.Print(c, o.JSON(), render.ListOf(resp.GetWatches(), toOpenWatchJSON), nil, func(w io.Writer) error {
 				return watchColumns.Print(w, resp.GetWatches())

@@ -66,19 +66,19 @@ func newWhy(o *env.Conn) *cobra.Command {
 	var full bool
 	c := &cobra.Command{
 		Use:   "why shard|node|operator|key ID | why writes",
-		Short: "Say why a shard, a node or an operator is as it is, and what comes next",
-		Long: `Say why a shard, a node or an operator of the placement driver is as it is: its state, what the driver would do
-with it now (each node that it considers, and what speaks against those that it does not take), and what it decided
-before, newest first. The letter of an id says what it is, so "why s12" is enough; an operator or a job is j9,
-a transfer of a leadership t7.
+		Short: "Explain the state of a shard, a node or a job, and what will happen next",
+		Long: `Explain the state of a shard, a node, or an operator (a job of the placement driver). The output gives the current
+state, and then what the driver would do now, with each node that it considers and its reason for rejecting the
+others. It ends with the driver's earlier decisions, newest first. The first letter of an id gives its kind, so "why
+s12" is enough. Jobs and operators have ids like j9, and leadership transfers have ids like t7.
 
-Of a shard it also shows the oldest locks, as "shardctl locks" does. "why key KEY" is about the shard of a key and the
-locks on that key; write the key as shardctl prints it.
+For a shard, the output also lists the oldest locks, as "shardctl locks" does. "why key KEY" explains the shard that
+holds a key, and the locks on that key. Write the key as shardctl prints it.
 
-"why writes" says why writes are slow: which node holds them back since compactions are behind, by how much, how full
-each write-ahead log is, and what else is wrong with a disk.
+"why writes" explains slow writes. It shows which nodes throttle writes because their compactions are behind, and by
+how much. It also shows how full each write-ahead log is, and any other disk problem.
 
-The journal holds the latest decisions only. With --full the candidates of past decisions are shown as well.`,
+The driver remembers only its latest decisions. With --full, the output includes the candidates of those decisions.`,
 		Example: `  shardctl why s12
   shardctl why key account/ada
   shardctl why node 3
@@ -120,7 +120,7 @@ The journal holds the latest decisions only. With --full the candidates of past 
 			})
 		},
 	}
-	c.Flags().Uint32Var(&limit, "limit", 0, "show at most this many past decisions; 0 is 20")
+	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of past decisions to show; 0 means 20")
 	c.Flags().BoolVar(&full, "full", false, "show the candidates of past decisions too")
 	return c
 }
@@ -193,8 +193,7 @@ func whySubject(c *cobra.Command, o *env.Conn, args []string) (_ subject, err er
 		}
 		return subject{name: render.OperatorName(n), id: n, ask: (*admin.Client).WhyOperator}, err
 	}
-	return subject{}, cli.Usagef("%q is not what the driver decides about: want a shard (s12), a node (n3) or an operator (j9), "+
-		"or \"key KEY\"",
+	return subject{}, cli.Usagef("cannot explain %q: want a shard (s12), a node (n3), an operator (j9), or \"key KEY\"",
 		strings.Join(args, " "))
 }
 
@@ -224,7 +223,7 @@ func whyText(w io.Writer, name string, r *sharddv1.WhyResponse, now time.Time, f
 	}
 	fmt.Fprintln(w, "\nwhat it decided before")
 	if len(r.GetPast()) == 0 {
-		return render.Writef(w, "  nothing that the journal still holds\n")
+		return render.Writef(w, "  no recent decisions\n")
 	}
 	width := 0
 	for _, d := range r.GetPast() {
@@ -290,7 +289,7 @@ func checksOfWrites(checks []verdict.Check) []verdict.Check {
 			out = append(out, k)
 		case k.Name == "answers" && !slices.ContainsFunc(checks, ofNode):
 			out = append(out, verdict.Check{Where: k.Where, NodeName: k.NodeName, Name: "admission", OK: true,
-				Detail: "says nothing of it: the node is starting, or of an older release, which does not limit writes"})
+				Detail: "no information: the node is starting, or runs an older release that does not throttle writes"})
 		}
 	}
 	return out

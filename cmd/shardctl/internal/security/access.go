@@ -22,10 +22,11 @@ import (
 func newAccess(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "access",
-		Short: "Show and change who may do what, and ask why something is denied",
-		Long: `Show and change who may do what, and ask why something is denied. The access document lists principals, the names
-in certificates, with the keys that each may read, write or watch, and says who is an admin. What it does not allow is
-denied. Without a document everybody who can connect may do everything. docs/reference/access.md describes the file.`,
+		Short: "Show and change access rights, and explain denials",
+		Long: `Show and change access rights, and explain denials. The access document lists principals, which are the names in
+certificates and tokens. It says which keys each principal may read, write or watch, and which principals are admins.
+Anything that it does not allow is denied. Without a document, everyone who can connect has full access.
+docs/reference/access.md describes the file.`,
 	}
 	c.AddCommand(newAccessShow(o), newAccessApply(o), newAccessExplain(o), newAccessUsage(o),
 		cli.OlderCommand(newAccessDiff(o), "", "access apply FILE --dry-run"))
@@ -33,8 +34,8 @@ denied. Without a document everybody who can connect may do everything. docs/ref
 }
 
 // firstAccess is what show prints while there is no document.
-const firstAccess = `# No access document: everybody who can connect may do everything. This would be a first one, for
-# "shardctl access apply"; docs/reference/access.md says what else it may hold.
+const firstAccess = `# No access document: everybody who can connect may do everything. This is a template for
+# "shardctl access apply"; docs/reference/access.md describes the other fields.
 #
 # principals:
 #   - name: YOUR-NAME        # as in your certificate
@@ -55,8 +56,8 @@ func newAccessShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show",
 		Short: "Print the access document as YAML",
-		Long: `Print the access document as YAML, the form that "shardctl access apply" takes, with who applied it and when. Its
-line "version" keeps a change from undoing one that somebody else has made meanwhile.`,
+		Long: `Print the access document as YAML, in the form that "shardctl access apply" accepts. A comment says who applied it and
+when. The field "version" keeps your next change from undoing a change that another admin makes in the meantime.`,
 		Example: "  shardctl access show > access.yaml",
 		Args:    cobra.NoArgs,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
@@ -90,7 +91,7 @@ func notEverywhere(w io.Writer, behind []uint64) error {
 	if len(behind) == 0 {
 		return nil
 	}
-	return render.Writef(w, "not yet in force on %s: nodes take it within seconds of reaching the others (`shardctl health`)\n",
+	return render.Writef(w, "not yet in force on %s: a node loads the document within seconds once it can reach the others (`shardctl health`)\n",
 		strings.Join(render.ListOf(behind, render.NodeName), ", "))
 }
 
@@ -113,9 +114,9 @@ func readAccess(c *cobra.Command, file string) (string, error) {
 func newAccessDiff(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "diff FILE",
-		Short: "Say what an access document would change, and change nothing",
-		Long: `Say what an access document would change, and change nothing: a line with + for each right that it gives, with - for
-each that it takes. FILE - is standard input.`,
+		Short: "Show what an access document would change, without applying it",
+		Long: `Show what an access document would change, without applying it. Each added right is printed with +, and each removed
+right with -. If FILE is -, the document is read from standard input.`,
 		Example: "  shardctl access diff access.yaml",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -141,20 +142,20 @@ func newAccessApply(o *env.Conn) *cobra.Command {
 	var yes, dryRun bool
 	c := &cobra.Command{
 		Use:   "apply FILE",
-		Short: "Check a new access document, show what it changes, and make it the document",
-		Long: `Check a new access document, show what it changes, ask, and make it the document. FILE - is standard input. What is
-applied is what was shown: if somebody else has changed the document since, or since FILE was made from it (its line
-"version"), it is refused with exit code 6. So is a document that leaves no admin. All nodes decide by the new document
-when the command ends; it names those that do not.
+		Short: "Check a new access document, show the changes, and apply it",
+		Long: `Check a new access document, show the changes, ask for confirmation, and apply it. If FILE is -, the document is read
+from standard input. The command fails with exit code 6 if another admin has changed the document since the changes
+were shown, or since the "version" in FILE. It also rejects a document that leaves no admin. When the command returns,
+all nodes use the new document, except for any nodes that it lists.
 
-In scripts --yes stands for the answer; --dry-run ends after the showing.`,
+Pass --yes to confirm without a prompt. Pass --dry-run to show the changes without applying them.`,
 		Example: `  shardctl access show > access.yaml
   shardctl access apply access.yaml --dry-run
   shardctl access apply access.yaml`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if args[0] == "-" && !yes && !dryRun {
-				return cli.Usagef("the document comes from standard input, so nobody can be asked: give --yes or --dry-run")
+				return cli.Usagef("cannot ask for confirmation, because the document comes from standard input: pass --yes or --dry-run")
 			}
 			text, err := readAccess(c, args[0])
 			if err != nil {
@@ -163,7 +164,7 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
 			return applyAccess(o, c, text, dryRun, yes, o.JSON())
 		},
 	}
-	c.Flags().BoolVar(&dryRun, "dry-run", false, "only check and show")
+	c.Flags().BoolVar(&dryRun, "dry-run", false, "check the document and show the changes, but do not apply them")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
 	c.MarkFlagsMutuallyExclusive("dry-run", "yes")
 	return c
@@ -262,10 +263,10 @@ func newAccessExplain(o *env.Conn) *cobra.Command {
 	var isHex bool
 	c := &cobra.Command{
 		Use:   "explain PRINCIPAL KEY",
-		Short: "Say why a principal may or may not do something to a key or a range",
-		Long: `Say why a principal may or may not do something to a key, or with --end to all keys from KEY to below that one: which
-grant allows it, or which one would. The exit code is 0 either way. The node that answers does so by the document that it
-decides by.`,
+		Short: "Explain why a principal may or may not access a key or a range",
+		Long: `Explain why a principal may or may not access a key. With --end, the question is about the range from KEY up to that
+key, exclusive. The output names the grant that allows the access, or the grant that would allow it. The exit code is
+0 in both cases. The answer is based on the access document that the responding node currently uses.`,
 		Example: `  shardctl access explain shop shop/1 --may write
   shardctl access explain reports a --end m`,
 		Args: cobra.ExactArgs(2),
@@ -306,9 +307,9 @@ decides by.`,
 			})
 		},
 	}
-	c.Flags().StringVar(&to, "end", "", `end of a range that begins at KEY, exclusive; "" is the end of all keys`)
+	c.Flags().StringVar(&to, "end", "", `end of a range that begins at KEY, exclusive; "" means the end of all keys`)
 	cli.RenamedFlag(c, "to", "end")
 	c.Flags().StringVar(&may, "may", "read", "read, write or watch")
-	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
+	c.Flags().BoolVar(&isHex, "hex", false, "read keys as hex digits")
 	return c
 }

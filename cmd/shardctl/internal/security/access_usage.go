@@ -40,10 +40,11 @@ func newAccessUsage(o *env.Conn) *cobra.Command {
 	var over time.Duration
 	c := &cobra.Command{
 		Use:   "usage",
-		Short: "Show what each principal takes of the nodes, and may take at most",
-		Long: `Show what each principal takes of the nodes, and may take at most: connections, streams (with single calls), bytes of
-requests under way, and requests a second, as of the next second (--for). Callers without a name count by their host.
-REFUSED is how often a limit was met. The key limits of the access document changes the limits, without a restart.`,
+		Short: "Show each principal's resource usage and limits",
+		Long: `Show each principal's resource usage and limits on each node: connections, streams and unary calls, bytes of requests
+in flight, and requests per second. Requests are counted over the next second (--for). Anonymous callers are counted
+by their host. REFUSED is the number of requests that a limit has rejected. To change the limits, edit the field
+"limits" of the access document. No restart is needed.`,
 		Example: `  shardctl access usage
   shardctl access usage --node n2 -o json`,
 		Args: cobra.NoArgs,
@@ -75,7 +76,7 @@ REFUSED is how often a limit was met. The key limits of the access document chan
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
-	c.Flags().DurationVar(&over, "for", time.Second, "how long requests are counted")
+	c.Flags().DurationVar(&over, "for", time.Second, "how long to count requests")
 	return c
 }
 

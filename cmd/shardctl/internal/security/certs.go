@@ -27,11 +27,12 @@ func newCerts(o *env.Conn) *cobra.Command {
 	d := new(folder)
 	c := &cobra.Command{
 		Use:   "certs",
-		Short: "Make, renew and explain certificates and tokens",
-		Long: `Make, renew and explain the certificates and tokens of a cluster. No cluster is asked, and none has to run.
+		Short: "Create, renew and inspect certificates and tokens",
+		Long: `Create, renew and inspect the certificates and tokens of a cluster. These commands work on local files, and need no
+running cluster.
 
-A certificate says who it is for: a node, or a person or program (a principal). The certificate authority (CA) of the
-cluster signs them all. From nothing to three nodes and a program:
+A certificate identifies a node or a principal, which is a user or a program. The cluster's certificate authority (CA)
+signs all certificates. These commands create the files for three nodes and one program:
 
   shardctl certs ca
   shardctl certs node 1
@@ -39,10 +40,10 @@ cluster signs them all. From nothing to three nodes and a program:
   shardctl certs node 3
   shardctl certs client shop
 
-Each command says what to do next. docs/howto/secure.md goes through it, and says what the certificates of a PKI of your
-own need.`,
+Each command prints the next step. docs/howto/secure.md describes the whole procedure, and the requirements for
+certificates from your own PKI.`,
 	}
-	c.PersistentFlags().StringVar(&d.dir, "dir", "certs", "folder of the certificates and keys")
+	c.PersistentFlags().StringVar(&d.dir, "dir", "certs", "directory of the certificates and keys")
 	c.AddCommand(newCertsCA(o, d), newCertsNode(o, d), newCertsClient(o, d), newCertsShow(o, d), newCertsTokenKey(o, d),
 		newCertsToken(o, d))
 	return c
@@ -113,12 +114,13 @@ func newCertsShow(o *env.Conn, d *folder) *cobra.Command {
 	var ca string
 	c := &cobra.Command{
 		Use:   "show FILE ...",
-		Short: "Say who a certificate is for, until when, which of its fields count, and what is wrong with it",
-		Long: `Say who a certificate is for, until when, which of its fields count, and what is wrong with it. It takes those of any
-PKI, in PEM or DER, and private keys, of which it prints only the kind. Whether the cluster's CA has signed a certificate
-is checked against ca.crt in the same folder, or --ca. A private key beside it (the same name with .key) has to fit.
+		Short: "Show a certificate's identity, expiry date and problems",
+		Long: `Show a certificate's identity, its expiry date, the fields that Shardd uses, and any problems. The command accepts PEM
+or DER certificates from any PKI. For a private key, it prints only the key's type. It checks the certificate's
+signature against ca.crt in the same directory, or against --ca. If there is a private key with the same name and the
+extension .key, it must match the certificate.
 
-It exits with 4 if something is wrong.`,
+The exit code is 4 if there is a problem.`,
 		Example: `  shardctl certs show certs/*.crt
   shardctl certs show /etc/pki/node1.pem --ca /etc/pki/root.pem -o json`,
 		Args: cobra.MinimumNArgs(1),
@@ -147,7 +149,7 @@ It exits with 4 if something is wrong.`,
 			return nil
 		},
 	}
-	c.Flags().StringVar(&ca, "ca", "", "certificate of the CA that has to have signed them (default: ca.crt in the same folder)")
+	c.Flags().StringVar(&ca, "ca", "", "CA certificate that must have signed the certificates (default: ca.crt in the same directory)")
 	return c
 }
 
@@ -162,7 +164,7 @@ func certsText(w io.Writer, all []pki.Description) error {
 		case d.Key:
 			who = "private key"
 		case d.CA && d.Identity.Cluster.IsZero():
-			who = "CA of no certain cluster"
+			who = "CA for any cluster"
 		}
 		until := ""
 		if !d.Key {

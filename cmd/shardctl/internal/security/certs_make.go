@@ -35,11 +35,11 @@ type making struct {
 func (m *making) flags(c *cobra.Command, ttl time.Duration) {
 	m.ttl = input.Lifetime(ttl)
 	f := c.Flags()
-	f.StringVar(&m.caKey, "ca-key", "", "file of the CA's private key (default: ca.key in the folder)")
+	f.StringVar(&m.caKey, "ca-key", "", "file of the CA's private key (default: ca.key in --dir)")
 	f.StringVar(&m.cluster, "cluster", "", "id of the cluster; shardctl status prints it")
-	f.Var(&m.ttl, "ttl", "how long it is valid, such as 90d or 2y")
-	f.BoolVar(&m.renew, "renew", false, "replace the one that is there")
-	f.BoolVar(&m.sameKey, "same-key", false, "with --renew: keep the private key")
+	f.Var(&m.ttl, "ttl", "validity period, such as 90d or 2y")
+	f.BoolVar(&m.renew, "renew", false, "replace the existing certificate")
+	f.BoolVar(&m.sameKey, "same-key", false, "with --renew, keep the private key")
 }
 
 func (m *making) keyOfCA() string { return cmp.Or(m.caKey, m.file("ca.key")) }
@@ -49,17 +49,17 @@ func (m *making) before(cert, key string) ([]*x509.Certificate, error) {
 	if m.renew {
 		old, err := pki.ReadCerts(cert)
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil, cli.Fail(cli.ExitNotFound, "Without --renew the command makes the first one.",
+			return nil, cli.Fail(cli.ExitNotFound, "Omit --renew to create the first certificate.",
 				"there is no %s to renew", cert)
 		}
 		return old, fileError(err)
 	}
 	if m.sameKey {
-		return nil, cli.Usagef("--same-key goes with --renew: the first certificate has a new key")
+		return nil, cli.Usagef("--same-key needs --renew, because a first certificate always gets a new key")
 	}
 	for _, f := range []string{cert, key} {
 		if _, err := os.Lstat(f); !errors.Is(err, fs.ErrNotExist) {
-			return nil, cli.Fail(cli.ExitConflict, "Nothing was changed. --renew replaces what is there.", "there is a %s already", f)
+			return nil, cli.Fail(cli.ExitConflict, "Nothing was changed. Pass --renew to replace the existing files.", "there is a %s already", f)
 		}
 	}
 	return nil, nil
@@ -107,15 +107,16 @@ func newCertsCA(o *env.Conn, d *folder) *cobra.Command {
 	var only bool
 	c := &cobra.Command{
 		Use:   "ca",
-		Short: "Make the certificate authority of a cluster, or renew it",
-		Long: `Make the certificate authority (CA) of a cluster: ca.crt, which everybody gets, and ca.key, which signs certificates.
-Whoever has ca.key can be anybody in the cluster, so keep it off the nodes; --ca-key names another place for it.
+		Short: "Create or renew the certificate authority of a cluster",
+		Long: `Create the certificate authority (CA) of a cluster. It consists of ca.crt, which every node and client needs, and
+ca.key, which signs certificates. Anyone who has ca.key can impersonate any node or user, so keep it off the nodes.
+--ca-key stores it in another place.
 
-The cluster may not exist yet: the CA draws its id, and "shardctl init" takes that of the nodes' certificates. For one
-that exists give its id with --cluster.
+The cluster does not have to exist yet. The command chooses a random cluster id, and "shardctl init" later takes that
+id from the nodes' certificates. For an existing cluster, pass its id with --cluster.
 
---renew makes the next CA. ca.crt then holds both, so that certificates of the old and of the new one are taken while you
-exchange them; --only-new ends that. With --same-key the certificates that there are stay good.`,
+--renew creates a new CA. ca.crt then holds both CAs, so that certificates from either are accepted while you replace
+them. Afterwards, --only-new removes the old CA. With --same-key, the existing certificates stay valid.`,
 		Example: `  shardctl certs ca
   shardctl certs ca --cluster 6f1d2c3b4a5968778695a4b3c2d1e0f0 --ca-key /media/stick/ca.key`,
 		Args: cobra.NoArgs,
@@ -127,7 +128,7 @@ exchange them; --only-new ends that. With --same-key the certificates that there
 		},
 	}
 	m.flags(c, pki.CATTL)
-	c.Flags().BoolVar(&only, "only-new", false, "take the CAs before the present one out of ca.crt")
+	c.Flags().BoolVar(&only, "only-new", false, "remove all CAs except the current one from ca.crt")
 	c.MarkFlagsMutuallyExclusive("only-new", "renew")
 	return c
 }
@@ -145,7 +146,7 @@ func (m *making) makeCA(c *cobra.Command, asJSON bool) error {
 	if len(old) > 0 {
 		if id, err := pki.IdentityOf(old[0]); err == nil && !id.Cluster.IsZero() {
 			if !cluster.IsZero() && cluster != id.Cluster {
-				return cli.Fail(cli.ExitConflict, "Nothing was changed. --dir names another folder, for another cluster.",
+				return cli.Fail(cli.ExitConflict, "Nothing was changed. Use --dir to choose another directory for another cluster.",
 					"%s is the CA of cluster %s", cert, id.Cluster)
 			}
 			cluster = id.Cluster
@@ -169,20 +170,20 @@ func (m *making) makeCA(c *cobra.Command, asJSON bool) error {
 	if err := m.save(cert, text, key, p); err != nil {
 		return err
 	}
-	next := fmt.Sprintf(`Whoever has %s can be anybody in the cluster: keep it off the nodes. Next, a certificate for each node and
-for yourself:
+	next := fmt.Sprintf(`Anyone who has %s can impersonate any node or user, so keep it off the nodes. Next, create a certificate for each node
+and for yourself:
   shardctl certs node 1
   shardctl certs client %s
 `, key, "admin")
 	switch {
 	case both:
-		next = fmt.Sprintf(`%[1]s holds this CA and the one before, and both are trusted. Next, in this order:
+		next = fmt.Sprintf(`%[1]s holds this CA and the previous one, and both are trusted. Next, in this order:
   1. Copy %[1]s to all nodes and clients.
-  2. Renew all certificates, such as by "shardctl certs node 1 --renew", and copy them.
-  3. "shardctl certs ca --only-new" takes the old CA out; copy %[1]s once more.
+  2. Renew all certificates, for example with "shardctl certs node 1 --renew", and copy them.
+  3. Remove the old CA with "shardctl certs ca --only-new", and copy %[1]s once more.
 `, cert)
 	case m.renew:
-		next = fmt.Sprintf("Copy %s to all nodes and clients. The certificates that there are stay good.\n", cert)
+		next = fmt.Sprintf("Copy %s to all nodes and clients. The existing certificates stay valid.\n", cert)
 	}
 	return made(c, asJSON, cert, key, next)
 }
@@ -198,19 +199,20 @@ func (m *making) onlyNew(c *cobra.Command, asJSON bool) error {
 		return err
 	}
 	return made(c, asJSON, cert, key, fmt.Sprintf(
-		"%s holds only this CA. Copy it to all nodes and clients: certificates of the old one are refused then.\n", cert))
+		"%s holds only this CA. Copy it to all nodes and clients, which then reject certificates from the old CA.\n", cert))
 }
 
 func newCertsNode(o *env.Conn, d *folder) *cobra.Command {
 	m := &making{folder: d}
 	c := &cobra.Command{
 		Use:   "node N",
-		Short: "Make or renew the certificate of a node",
-		Long: `Make or renew the certificate of a node. N is the number that the node gets when it makes or joins a cluster, or has
-already: 1, 2, 3, ... A number is never used twice, so a node that has lost its data needs a certificate with the next one.
+		Short: "Create or renew the certificate of a node",
+		Long: `Create or renew the certificate of a node. N is the node's number: 1, 2, 3 and so on. A new node gets this number when
+it creates or joins a cluster. A number is never reused, so a node that has lost its data needs a certificate with a
+new number.
 
-Nodes and clients find each other without host names. --host is for browsers and curl, which want the name or the address
-that they are given.`,
+Nodes and Shardd's clients do not check host names. Browsers and curl do, so use --host to add the names and addresses
+that they will use.`,
 		Example: `  shardctl certs node 1
   shardctl certs node 2 --host db2.example.com --host 10.0.0.2
   shardctl certs node 2 --renew`,
@@ -226,18 +228,18 @@ that they are given.`,
 				}
 			}
 			stem := m.file(fmt.Sprintf("node-%d", n))
-			next := fmt.Sprintf(`Copy both and %[1]s to the machine of n%[2]d, and start it with them:
+			next := fmt.Sprintf(`Copy both files and %[1]s to the machine of n%[2]d, and start the node with them:
   shardd start --data-dir DIR --tls-ca %[1]s --tls-cert %[3]s.crt --tls-key %[3]s.key
 `, m.file("ca.crt"), n, stem)
 			if m.renew {
-				next = fmt.Sprintf("Copy both to the machine of n%d. It takes them within seconds, without a restart.\n", n)
+				next = fmt.Sprintf("Copy both files to the machine of n%d. The node loads them within seconds, without a restart.\n", n)
 			}
 			return m.issue(c, o.JSON(), stem, pki.Identity{Node: base.StoreID(n)}, next)
 		},
 	}
 	m.flags(c, pki.DefaultTTL)
-	c.Flags().StringSliceVar(&m.hosts, "host", nil, "host name or IP address for browsers and curl; may be repeated; "+
-		"--renew keeps those that there are")
+	c.Flags().StringSliceVar(&m.hosts, "host", nil, "host name or IP address for browsers and curl; may be repeated; --renew keeps the "+
+		"existing names")
 	return c
 }
 
@@ -245,9 +247,9 @@ func newCertsClient(o *env.Conn, d *folder) *cobra.Command {
 	m := &making{folder: d}
 	c := &cobra.Command{
 		Use:   "client NAME",
-		Short: "Make or renew the certificate of a person or a program",
-		Long: `Make or renew the certificate of a person or a program, a principal. The cluster knows it by NAME: grants in the access
-document name it, and so does the audit.`,
+		Short: "Create or renew the certificate of a user or a program",
+		Long: `Create or renew the certificate of a principal, which is a user or a program. The access document and the audit log
+refer to the principal by NAME.`,
 		Example: `  shardctl certs client shop
   shardctl certs client ada@example.com --ttl 90d`,
 		Args: cobra.ExactArgs(1),
@@ -256,11 +258,11 @@ document name it, and so does the audit.`,
 				return cli.Usagef("%w", err)
 			}
 			stem := m.file(principalFile(args[0]))
-			next := fmt.Sprintf(`Give both and %[1]s to %[2]s. shardctl takes them so:
+			next := fmt.Sprintf(`Give both files and %[1]s to %[2]s. Pass them to shardctl like this:
   shardctl --tls-ca %[1]s --tls-cert %[3]s.crt --tls-key %[3]s.key status
 `, m.file("ca.crt"), args[0], stem)
 			if m.renew {
-				next = fmt.Sprintf("Give both to %s. A running Go client takes them with its next connection.\n", args[0])
+				next = fmt.Sprintf("Give both files to %s. A running Go client uses them for its next connection.\n", args[0])
 			}
 			return m.issue(c, o.JSON(), stem, pki.Identity{Principal: args[0]}, next)
 		},
@@ -290,13 +292,13 @@ func (m *making) issue(c *cobra.Command, asJSON bool, stem string, id pki.Identi
 	ca, err := pki.ReadPair(m.file("ca.crt"), m.keyOfCA())
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.Fail(cli.ExitNotFound, "`shardctl certs ca` makes a CA; --dir and --ca-key name the place of one that there is.",
+		return cli.Fail(cli.ExitNotFound, "Create a CA with `shardctl certs ca`, or point to an existing CA with --dir and --ca-key.",
 			"the CA is needed to sign certificates: %w", err)
 	case err != nil:
 		return fileError(err)
 	}
 	if of, err := pki.IdentityOf(ca.Cert); err == nil && of.Cluster.IsZero() && id.Cluster.IsZero() {
-		return cli.Usagef("the CA in %s does not say of which cluster it is: give --cluster", m.file("ca.crt"))
+		return cli.Usagef("the CA in %s does not name its cluster: pass --cluster", m.file("ca.crt"))
 	}
 	p, err := ca.Issue(pki.Request{Identity: id, Hosts: m.hosts, TTL: time.Duration(m.ttl), Key: again})
 	if err != nil {

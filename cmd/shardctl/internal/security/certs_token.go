@@ -21,12 +21,13 @@ func newCertsTokenKey(o *env.Conn, d *folder) *cobra.Command {
 	var renew bool
 	c := &cobra.Command{
 		Use:   "token-key",
-		Short: "Make the key that signs tokens, and print its public half",
-		Long: `Make the key that signs tokens, and print its public half for the access document: a node takes a token once the
-document has the key that has signed it. If the key is there already it is left alone, and its public half printed.
+		Short: "Create the key that signs tokens, and print its public key",
+		Long: `Create the key that signs tokens, and print its public key for the access document. Nodes accept a token only if the
+document lists the key that signed it. If the key already exists, the command leaves it unchanged and prints its
+public key.
 
---renew makes a new one. Add it to the document beside the old one, and take the old one out when its tokens have ended;
-taking it out at once ends them all.`,
+--renew creates a new key. Add it to the document beside the old key, and remove the old key once its tokens have
+expired. Removing the old key earlier revokes all of its tokens.`,
 		Example: `  shardctl certs token-key`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -48,15 +49,16 @@ taking it out at once ends them all.`,
 			}
 			_, err = fmt.Fprintf(c.OutOrStdout(), `%s: private key that signs tokens
 
-Whoever has it can be any principal: keep it off the nodes. Next, put its public half into the access document:
+Anyone who has this key can impersonate any principal, so keep it off the nodes. Next, add the public key to the
+access document:
   tokenKeys:
     - {name: "%s", key: "%s"}
 `, key, k.ID(), k)
 			return err
 		},
 	}
-	c.Flags().StringVar(&key, "key", "", "file of the key (default: token.key in the folder)")
-	c.Flags().BoolVar(&renew, "renew", false, "make a new key in place of the one that is there")
+	c.Flags().StringVar(&key, "key", "", "file of the key (default: token.key in --dir)")
+	c.Flags().BoolVar(&renew, "renew", false, "replace the existing key with a new one")
 	return c
 }
 
@@ -78,12 +80,14 @@ func newCertsToken(o *env.Conn, d *folder) *cobra.Command {
 	ttl := input.Lifetime(24 * time.Hour)
 	c := &cobra.Command{
 		Use:   "token NAME",
-		Short: "Make a token, which stands for a person or a program without a certificate",
-		Long: `Make a token, which stands for a person or a program (a principal) where a certificate is in the way. It is printed, or
-written to a file that only you can read. Whoever has it is NAME until it ends, and nodes take it over TLS only, so hand
-it on in a file or the environment, never in an argument: everybody on a machine can read those.
+		Short: "Create a token that authenticates a user or a program without a certificate",
+		Long: `Create a token that authenticates a principal (a user or a program) without a certificate. The token is printed, or
+written to a file that only you can read. Anyone who has the token can act as NAME until it expires. Nodes accept
+tokens only over TLS. Pass a token in a file or an environment variable. Never pass it as an argument, which all users
+of a machine can read.
 
-It is signed with the key that "shardctl certs token-key" makes, for the cluster of ca.crt in the folder or of --cluster.`,
+The token is signed with the key that "shardctl certs token-key" creates. It is valid for the cluster of ca.crt in
+--dir, or for the cluster that --cluster names.`,
 		Example: `  shardctl certs token shop --out shop.token
   export SHARDCTL_TOKEN=$(shardctl certs token shop --ttl 1h)`,
 		Args: cobra.ExactArgs(1),
@@ -97,12 +101,12 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 			}
 			if id.Cluster.IsZero() {
 				if id.Cluster, err = pki.ClusterOf(d.file("ca.crt")); err != nil {
-					return cli.Fail(cli.ExitUsage, "--cluster gives its id; `shardctl status` prints it.", "for which cluster? %w", err)
+					return cli.Fail(cli.ExitUsage, "Pass the cluster's id with --cluster. `shardctl status` prints it.", "for which cluster? %w", err)
 				}
 			}
 			s, err := pki.ReadSigner(cmp.Or(key, d.file("token.key")))
 			if errors.Is(err, fs.ErrNotExist) {
-				return cli.Fail(cli.ExitNotFound, "`shardctl certs token-key` makes it.", "there is no key to sign tokens with: %w", err)
+				return cli.Fail(cli.ExitNotFound, "Create the key with `shardctl certs token-key`.", "there is no key to sign tokens with: %w", err)
 			} else if err != nil {
 				return fileError(err)
 			}
@@ -122,7 +126,7 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 				return err
 			}
 			if err := pki.Save(out, []byte(token+"\n"), true, renew); errors.Is(err, fs.ErrExist) {
-				return cli.Fail(cli.ExitConflict, "Nothing was changed. --renew replaces what is there.", "there is a %s already", out)
+				return cli.Fail(cli.ExitConflict, "Nothing was changed. Pass --renew to replace the existing file.", "there is a %s already", out)
 			} else if err != nil {
 				return err
 			}
@@ -134,10 +138,10 @@ It is signed with the key that "shardctl certs token-key" makes, for the cluster
 		},
 	}
 	f := c.Flags()
-	f.Var(&ttl, "ttl", "how long it is valid, such as 1h or 30d")
-	f.StringVar(&out, "out", "", "file to write it to, in place of printing it")
-	f.BoolVar(&renew, "renew", false, "replace the file that is there")
-	f.StringVar(&key, "key", "", "file of the key that signs it (default: token.key in the folder)")
-	f.StringVar(&cluster, "cluster", "", "id of the cluster (default: that of ca.crt in the folder)")
+	f.Var(&ttl, "ttl", "validity period, such as 1h or 30d")
+	f.StringVar(&out, "out", "", "write the token to this file instead of printing it")
+	f.BoolVar(&renew, "renew", false, "replace the existing file")
+	f.StringVar(&key, "key", "", "file of the signing key (default: token.key in --dir)")
+	f.StringVar(&cluster, "cluster", "", "id of the cluster (default: the id in ca.crt in --dir)")
 	return c
 }

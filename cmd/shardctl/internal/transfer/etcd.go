@@ -20,7 +20,7 @@ import (
 
 const etcdPasswordVariable = "SHARDCTL_ETCD_PASSWORD"
 
-var errOnlyPrefix = errors.New("nothing is left of it without the prefix")
+var errOnlyPrefix = errors.New("the key is empty once the prefix is removed")
 
 // etcdFlags is what `import etcd` and `export etcd` share.
 type etcdFlags struct {
@@ -36,26 +36,26 @@ type etcdFlags struct {
 func (f *etcdFlags) add(c *cobra.Command) {
 	fl := c.Flags()
 	input.AddPrefix(c, &f.prefix, 1)
-	fl.StringVar(&f.to, "to-prefix", "", "replace the prefix KEY with this text; '' strips it (default: keys stay as they are)")
+	fl.StringVar(&f.to, "to-prefix", "", "replace the prefix KEY with this text; '' removes it (default: keys are not renamed)")
 	f.enc.Add(c)
-	fl.StringVar(&f.from, "from", "", "go on from the position that an interrupted run has named")
-	fl.BoolVar(&f.dryRun, "dry-run", false, "only read and count the rows, and name those that do not fit")
+	fl.StringVar(&f.from, "from", "", "resume from the position that an interrupted run printed")
+	fl.BoolVar(&f.dryRun, "dry-run", false, "read and count the rows and list those that are too large, but write nothing")
 	cli.RenamedFlag(c, "check", "dry-run")
-	fl.BoolVar(&f.skipBad, "skip-bad", false, "leave out the rows that do not fit")
-	fl.StringVar(&f.config.CA, "etcd-cacert", "", "file of the CA that has signed etcd's certificate (default: the CAs of the system)")
-	fl.StringVar(&f.config.Cert, "etcd-cert", "", "file of your certificate for etcd")
-	fl.StringVar(&f.config.Key, "etcd-key", "", "file of its private key")
-	fl.StringVar(&f.config.User, "etcd-user", "", "name of a user of etcd")
-	fl.StringVar(&f.passwordFile, "etcd-password-file", "", "file of that user's password, - for standard input ("+
-		etcdPasswordVariable+" is the password itself)")
-	fl.DurationVar(&f.config.Timeout, "etcd-timeout", 10*time.Second, "longest wait for one answer of etcd")
+	fl.BoolVar(&f.skipBad, "skip-bad", false, "skip rows that are too large")
+	fl.StringVar(&f.config.CA, "etcd-cacert", "", "CA certificate file for verifying etcd (default: the system's CAs)")
+	fl.StringVar(&f.config.Cert, "etcd-cert", "", "client certificate file for etcd")
+	fl.StringVar(&f.config.Key, "etcd-key", "", "private key file for --etcd-cert")
+	fl.StringVar(&f.config.User, "etcd-user", "", "etcd user name")
+	fl.StringVar(&f.passwordFile, "etcd-password-file", "", "file with the etcd user's password, or - for standard input ("+
+		etcdPasswordVariable+" can hold the password itself)")
+	fl.DurationVar(&f.config.Timeout, "etcd-timeout", 10*time.Second, "timeout for each request to etcd")
 	c.MarkFlagsRequiredTogether("etcd-cert", "etcd-key")
 }
 
-// etcdArgs wants one argument. Whoever gives none may have meant a file with the name of the command.
+// etcdArgs wants one argument. A user who gives none may have meant a file with the name of the command.
 func etcdArgs(c *cobra.Command, args []string) error {
 	if len(args) == 0 {
-		return errors.New("say which etcd, there is no default; a file of rows that is called etcd is written ./etcd")
+		return errors.New("name the etcd to use, because there is no default; to name a file of rows that is called etcd, write ./etcd")
 	}
 	return cobra.ExactArgs(1)(c, args)
 }
@@ -98,7 +98,7 @@ func (f *etcdFlags) position(digits string) ([]byte, error) {
 }
 
 func (f *etcdFlags) badPosition() error {
-	return cli.Usagef("--from %s: want the position that an interrupted run with the same source and --prefix has named", f.from)
+	return cli.Usagef("--from %s: want the position that an interrupted run with the same source and --prefix printed", f.from)
 }
 
 // client returns a client of the members that urls lists.
@@ -119,7 +119,7 @@ func (f *etcdFlags) client(c *cobra.Command, o *env.Conn, urls string) (*etcd.Cl
 	case cfg.Timeout <= 0:
 		return nil, cli.Usagef("--etcd-timeout %s: want more than 0", cfg.Timeout)
 	case cfg.User != "" && cfg.Password == "":
-		return nil, cli.Usagef("--etcd-user takes a name alone, and needs a password in --etcd-password-file or %s", etcdPasswordVariable)
+		return nil, cli.Usagef("--etcd-user takes only a name; pass the password in --etcd-password-file or %s", etcdPasswordVariable)
 	case cfg.User == "" && f.passwordFile != "":
 		return nil, cli.Usagef("--etcd-password-file needs --etcd-user")
 	}

@@ -47,13 +47,14 @@ func newExport(o *env.Conn) *cobra.Command {
 	var f exportFlags
 	c := &cobra.Command{
 		Use:   "export [FILE] [KEY --prefix]",
-		Short: "Write rows to a file, or to standard output, for shardctl import and other programs",
-		Long: `Write rows to a file, or to standard output, in key order: one JSON object a line with "key", "value" and "version", or
-CSV with a heading. Bytes that are not UTF-8 stand as base64 under "key_base64" and "value_base64". In CSV, so does text with
-control characters, and text that a spreadsheet would take for a formula. A row that expires has that time under "shardd_expires".
+		Short: "Export rows to a file or to standard output, as JSON lines or CSV",
+		Long: `Export rows in key order to a file or to standard output. The format is one JSON object per line, with "key", "value"
+and "version", or CSV with a header row. Keys and values that are not UTF-8 are written as base64 under "key_base64"
+and "value_base64". CSV also uses base64 for text with control characters, and for text that a spreadsheet would treat
+as a formula. A row with a TTL has its expiry time under "shardd_expires".
 
-Rows are read page by page while the cluster serves: each page is consistent, all together are not one snapshot. An export
-that was interrupted goes on with --resume after the last row in the file.`,
+The export reads page by page while the cluster keeps serving. Each page is consistent, but the file as a whole is not
+a snapshot. To continue an interrupted export after the last row in the file, pass --resume.`,
 		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -72,7 +73,7 @@ that was interrupted goes on with --resume after the last row in the file.`,
 			case f.format != "" && f.format != "json" && f.format != "csv":
 				return cli.Usagef("--format %s: want json or csv", f.format)
 			case f.resume && (name == "-" || f.format == "csv"):
-				return cli.Usagef("--resume goes on with a file of JSON lines only")
+				return cli.Usagef("--resume works only with a file of JSON lines")
 			case f.parallel < 1 || f.parallel > 256:
 				return cli.Usagef("--parallel %d: want 1 to 256", f.parallel)
 			}
@@ -82,8 +83,8 @@ that was interrupted goes on with --resume after the last row in the file.`,
 	fl := c.Flags()
 	input.AddPrefix(c, &f.prefix, 0)
 	f.enc.Add(c)
-	fl.StringVar(&f.format, "format", "", "json or csv (default: by the name of the file, else json)")
-	fl.BoolVar(&f.resume, "resume", false, "go on with a file that an earlier export has begun")
+	fl.StringVar(&f.format, "format", "", "json or csv (default: from the file's extension, otherwise json)")
+	fl.BoolVar(&f.resume, "resume", false, "continue an interrupted export to this file")
 	fl.IntVar(&f.parallel, "parallel", 4, "read this many shards at the same time")
 	c.AddCommand(newExportEtcd(o))
 	return c
@@ -142,7 +143,7 @@ func (f *exportFlags) run(ctx context.Context, o *env.Conn, c *cobra.Command, db
 		if err != nil {
 			err = o.Explain(ctx, errors.Join(err, flush()))
 			if e := new(cli.Error); errors.As(err, &e) && name != "-" && f.format != "csv" {
-				e.Next = fmt.Sprintf("`shardctl export %s --resume`, with the same --prefix, goes on after the last row in it.", name)
+				e.Next = fmt.Sprintf("To continue after the last row in the file, run `shardctl export %s --resume` with the same --prefix.", name)
 			}
 			return err
 		}
@@ -163,7 +164,7 @@ func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) 
 	if !f.resume {
 		file, err = os.OpenFile(name, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 		if errors.Is(err, fs.ErrExist) {
-			return nil, nil, cli.Fail(cli.ExitUsage, "--resume goes on with it; delete it to begin anew.", "%s exists", name)
+			return nil, nil, cli.Fail(cli.ExitUsage, "Pass --resume to continue the export, or delete the file to start over.", "%s exists", name)
 		}
 		return file, nil, err
 	}
@@ -189,7 +190,7 @@ func (f *exportFlags) open(name string) (file *os.File, last []byte, err error) 
 		line := tail[bytes.LastIndexByte(tail[:end-1], '\n')+1 : end]
 		var row jsonRow
 		if err := json.Unmarshal(line, &row); err != nil || row.key() == nil {
-			return nil, nil, cli.Usagef("%s does not end with a row of an export: delete it to begin anew", name)
+			return nil, nil, cli.Usagef("%s does not end with an exported row: delete the file to start over", name)
 		}
 		last = row.key()
 	}

@@ -29,11 +29,12 @@ func newExportEtcd(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "etcd URL[,URL...] [KEY --prefix]",
 		Short: "Copy rows into a running etcd",
-		Long: `Copy rows into a running etcd 3, at http://HOST:PORT or https://HOST:PORT of one or more members. Keys that exist there are
-overwritten, and none is deleted. A row that expires gets a lease, which it shares with the rows that expire in the same second.
+		Long: `Copy rows into a running etcd 3. Give the URL of one or more members, as http://HOST:PORT or https://HOST:PORT. The
+export overwrites existing keys in etcd and deletes none. A row with a TTL gets a lease, which it shares with the
+other rows that expire in the same second.
 
-All rows are of one moment: they are read from a snapshot while the cluster serves. An export that was interrupted may begin
-anew. It also says with which --from it goes on, but the rest is then of a later moment.`,
+The rows come from a consistent read snapshot, and the cluster keeps serving. If the export is interrupted, you can
+start it again. It also prints a --from flag that resumes it, but the remaining rows then come from a later snapshot.`,
 		Example: "  shardctl export etcd http://etcd1:2379 --dry-run\n  shardctl export etcd http://etcd1:2379 app/ --prefix --to-prefix /app/",
 		Args:    etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -60,18 +61,18 @@ anew. It also says with which --from it goes on, but the rest is then of a later
 					err = advise(err, "If the nodes cannot keep a snapshot, stop the writers and add --no-snapshot.")
 				}
 				if err != nil && w.Stored != nil {
-					return advise(err, "Some rows are stored: the same command with --from %x goes on, at a later moment.", f.unmapped(w.Stored))
+					return advise(err, "Some rows were stored. To copy the rest from a later snapshot, repeat the command with --from %x.", f.unmapped(w.Stored))
 				}
 				return err
 			})
 		},
 	}
 	f.add(c)
-	c.Flags().BoolVar(&f.noSnapshot, "no-snapshot", false, "read each page as it is then, for nodes that cannot keep a snapshot")
+	c.Flags().BoolVar(&f.noSnapshot, "no-snapshot", false, "read page by page without a snapshot, for nodes that cannot keep one")
 	return c
 }
 
-// rows yields the rows to export, and notes whether all of them are of one moment.
+// rows yields the rows to export, and notes whether they come from a consistent snapshot.
 func (f *etcdExport) rows(ctx context.Context, db *client.DB, done *rowProgress) iter.Seq2[client.Row, error] {
 	return func(yield func(client.Row, error) bool) {
 		done.oneMoment = new(!f.noSnapshot && f.after == nil)
@@ -90,7 +91,7 @@ func (f *etcdExport) rows(ctx context.Context, db *client.DB, done *rowProgress)
 			// The way back to etcd has to be open to a cluster that is not upgraded.
 			*done.oneMoment = false
 			if !f.asJSON {
-				fmt.Fprintf(done.c.ErrOrStderr(), "The rows are read page by page, and are of one moment only if nobody writes: %v\n", err)
+				fmt.Fprintf(done.c.ErrOrStderr(), "The rows are read page by page, so they are consistent only if no client is writing: %v\n", err)
 			}
 		}
 		exportedRows(ctx, db, []byte(f.prefix), last, 1)(yield)
@@ -134,7 +135,7 @@ func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w
 		key := f.mapped(row.Key)
 		if len(key) == 0 { // only the first row can be the prefix
 			if !f.skipBad {
-				return cli.Fail(cli.ExitUsage, "Nothing was written. --skip-bad leaves it out.", "key %q: %w", row.Key, errOnlyPrefix)
+				return cli.Fail(cli.ExitUsage, "Nothing was written. Pass --skip-bad to skip this row.", "key %q: %w", row.Key, errOnlyPrefix)
 			}
 			done.addBad(row.Key, errOnlyPrefix, !f.asJSON)
 			continue

@@ -44,18 +44,22 @@ func newImport(o *env.Conn) *cobra.Command {
 	var f importFlags
 	c := &cobra.Command{
 		Use:   "import FILE",
-		Short: "Write the rows of a file: JSON lines or CSV",
-		Long: `Write the rows of a file, as shardctl export makes it or as other programs do. A name of - reads standard input.
+		Short: "Import rows from a file of JSON lines or CSV",
+		Long: `Import rows from a file that shardctl export or another program has written. If FILE is -, the rows are read from
+standard input.
 
-  JSON lines   {"key": "a", "value": "1"}; "key_base64" and "value_base64" for bytes. A value that is no string is stored as
-               the JSON that it is. Other names are left out.
-  CSV          columns between commas, semicolons or tabs; those with the headings "key" and "value", or --key and --value.
-               A cell is stored as it is. A row with more cells than headings is refused.
+  JSON lines   {"key": "a", "value": "1"}. Use "key_base64" and "value_base64" for binary data. A value that is not
+               a string is stored as its JSON text. Other fields are ignored.
+  CSV          Columns are separated by commas, semicolons or tabs. The import uses the columns named "key" and
+               "value", or those given by --key and --value. A cell is stored unchanged. A row with more cells
+               than the header is rejected.
 
-A row with a time under "shardd_expires", such as 2030-01-31T12:00:00Z, expires then. If that is past, the row is left out.
+A row with a time under "shardd_expires", such as 2030-01-31T12:00:00Z, expires at that time. A row that has already
+expired is skipped.
 
-A key that exists is overwritten, and of equal keys in the file the last one counts. Bad rows are named before anything of
-them is written. An import that was interrupted says with which --from-line it goes on; it may also begin anew.`,
+Existing keys are overwritten. If the file has the same key twice, the last row wins. Rows are checked in chunks, and
+a chunk with a bad row is not written. An interrupted import prints the --from-line flag that resumes it. It is also
+safe to start over.`,
 		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --dry-run\n  zcat all.jsonl.gz | shardctl import -",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -89,21 +93,21 @@ them is written. An import that was interrupted says with which --from-line it g
 				}
 				err = o.Explain(ctx, err)
 				if e := new(cli.Error); errors.As(err, &e) && im.stored > 0 {
-					e.Next = fmt.Sprintf("All rows up to line %d are stored: --from-line %d goes on.", im.stored, im.stored+1)
+					e.Next = fmt.Sprintf("All rows up to line %d are stored. To resume, pass --from-line %d.", im.stored, im.stored+1)
 				}
 				return err
 			})
 		},
 	}
 	fl := c.Flags()
-	fl.StringVar(&f.format, "format", "", "json or csv (default: by the name of the file, else json)")
-	fl.StringVar(&f.key, "key", "key", "column of the keys in CSV: its heading, or its number")
-	fl.StringVar(&f.value, "value", "value", "column of the values in CSV: its heading, or its number")
-	fl.IntVar(&f.from, "from-line", 1, "leave out the lines before this one")
+	fl.StringVar(&f.format, "format", "", "json or csv (default: from the file's extension, otherwise json)")
+	fl.StringVar(&f.key, "key", "key", "name or number of the CSV column that holds the keys")
+	fl.StringVar(&f.value, "value", "value", "name or number of the CSV column that holds the values")
+	fl.IntVar(&f.from, "from-line", 1, "skip the lines before this line number")
 	fl.IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
-	fl.BoolVar(&f.dryRun, "dry-run", false, "only read the file and name bad rows")
+	fl.BoolVar(&f.dryRun, "dry-run", false, "check the file and list bad rows, but write nothing")
 	cli.RenamedFlag(c, "check", "dry-run")
-	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows for ever, also those that have expired")
+	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows without a TTL, including rows that have expired")
 	c.AddCommand(newImportEtcd(o))
 	return c
 }
@@ -119,9 +123,9 @@ func (r importRow) check() error {
 	case len(r.key) == 0:
 		return errors.New("the row has no key")
 	case len(r.key) > base.MaxKeySize:
-		return fmt.Errorf("the key has %d bytes, at most %d", len(r.key), base.MaxKeySize)
+		return fmt.Errorf("the key has %d bytes, but the limit is %d", len(r.key), base.MaxKeySize)
 	case len(r.value) > input.MaxValue:
-		return fmt.Errorf("the value has %d bytes, at most %d", len(r.value), input.MaxValue)
+		return fmt.Errorf("the value has %d bytes, but the limit is %d", len(r.value), input.MaxValue)
 	}
 	return nil
 }
@@ -253,7 +257,7 @@ func (im *importer) forgetShards() {
 	im.shards = nil
 }
 
-// write stores rows of what was one shard a moment ago. Writing them twice does no harm.
+// write stores rows that were in one shard when they were grouped. Writing them twice does no harm.
 func (im *importer) write(ctx context.Context, rows []importRow) error {
 	b := client.NewBatch()
 	for _, r := range rows {

@@ -32,15 +32,15 @@ func newImportEtcd(o *env.Conn) *cobra.Command {
 	var f etcdImport
 	c := &cobra.Command{
 		Use:   "etcd FILE|URL[,URL...] [KEY --prefix]",
-		Short: "Copy the keys of etcd, from a snapshot file or a running cluster",
-		Long: `Copy the keys of etcd 3 as they were at one revision. History, users and roles are not copied.
+		Short: "Import keys from an etcd snapshot file or a running etcd",
+		Long: `Import the keys of etcd 3 as they were at one revision. History, users and roles are not copied.
 
-  FILE   from "etcdctl snapshot save", whose hash is checked, or member/snap/db of a stopped member
-  URL    http://HOST:PORT or https://HOST:PORT of one or more members; they are only read
+  FILE   a file from "etcdctl snapshot save", whose hash is verified, or member/snap/db of a stopped member
+  URL    http://HOST:PORT or https://HOST:PORT of one or more members; the import never writes to etcd
 
-All rows are checked first. If a key is over 4 KiB or a value over 1 MiB, it is named and nothing is written. Keys that exist are
-overwritten. A key with a lease gets a TTL, and expires unless somebody renews it here. An import that was interrupted says with
-which --from it goes on; it may also begin anew.`,
+All rows are checked first. If a key is larger than 4 KiB or a value is larger than 1 MiB, the import lists that row
+and writes nothing. Existing keys are overwritten. A key with a lease gets a TTL, and expires unless a client renews
+it in Shardd. An interrupted import prints the --from flag that resumes it. It is also safe to start over.`,
 		Example: "  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
 			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
 		Args: etcdArgs,
@@ -62,7 +62,8 @@ which --from it goes on; it may also begin anew.`,
 		},
 	}
 	f.add(c)
-	c.Flags().StringVar(&f.leases, "leases", "ttl", "keys with a lease expire (ttl), stay for ever (permanent) or are left out (skip)")
+	c.Flags().StringVar(&f.leases, "leases", "ttl", "what happens to keys with a lease: they expire (ttl), never expire (permanent) or "+
+		"are skipped (skip)")
 	c.Flags().IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
 	return c
 }
@@ -79,11 +80,11 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 		if err := done.end(f.asJSON); err != nil {
 			return err
 		}
-		return cli.Fail(cli.ExitUsage, "Change them in etcd, or leave them out with --skip-bad.",
+		return cli.Fail(cli.ExitUsage, "Change these rows in etcd, or skip them with --skip-bad.",
 			"%s cannot be stored in Shardd; nothing was written", cli.Count(done.bad, "row"))
 	}
 	if err == nil && f.prefix != "" && f.from == "" && done.rows+done.bad+done.leased+done.expired == 0 {
-		return cli.Fail(cli.ExitNotFound, "Keys of etcd often begin with a slash. Without --prefix, all keys are copied.",
+		return cli.Fail(cli.ExitNotFound, "Keys in etcd often begin with a slash. Without --prefix, all keys are copied.",
 			"no key in %s begins with %s", name, cli.Quote([]byte(f.prefix)))
 	}
 	if err == nil && db != nil {
@@ -96,10 +97,10 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 	case errors.Is(err, etcd.ErrCompacted) && f.stored == nil:
 		return advise(err, "Nothing was written. Try again, or import a file from `etcdctl snapshot save FILE`.")
 	case errors.Is(err, etcd.ErrCompacted):
-		return advise(err, "--from latest:%x copies the rest as it is now. For one revision of all keys, delete what was imported and "+
-			"import a file from `etcdctl snapshot save FILE`.", f.stored)
+		return advise(err, "Pass --from latest:%x to copy the remaining keys at the current revision. If all keys must come from one "+
+			"revision, delete the imported rows and import a file from `etcdctl snapshot save FILE`.", f.stored)
 	case f.stored != nil && cli.ExitCode(err) != cli.ExitUsage:
-		return advise(err, "Some rows are stored: the same command with --from %s:%x goes on.", f.label(), f.stored)
+		return advise(err, "Some rows were stored. To resume, repeat the command with --from %s:%x.", f.label(), f.stored)
 	}
 	return err
 }
@@ -147,8 +148,8 @@ func (f *etcdImport) open(ctx context.Context, o *env.Conn, c *cobra.Command, na
 		return nil, cli.Usagef("--from %s is not a position in %s, which has revision %d", f.from, name, file.Revision())
 	}
 	if !file.Hashed && !f.asJSON {
-		fmt.Fprintf(c.ErrOrStderr(), "%s has no hash. Its structure is sound, but damage within a key or value would not show.\n"+
-			"If its member was not stopped cleanly, it may lack the last writes.\n", name)
+		fmt.Fprintf(c.ErrOrStderr(), "%s has no hash. Its structure is valid, but damage within a key or value cannot be detected.\nIf "+
+			"its etcd member was not stopped cleanly, the file may lack the last writes.\n", name)
 	}
 	return file.Close, nil
 }

@@ -26,10 +26,10 @@ import (
 func (im *importer) read(in io.Reader, name string) error {
 	text := userfile.Text(in)
 	if magic, _ := text.Peek(2); string(magic) == "\x1f\x8b" {
-		return cli.Usagef("%s is compressed with gzip: `zcat FILE | shardctl import -` reads it, with --format csv if it is CSV", name)
+		return cli.Usagef("%s is compressed with gzip: run `zcat FILE | shardctl import -`, and add --format csv if it is CSV", name)
 	}
 	if head, _ := text.Peek(20); etcd.IsSnapshot(head) {
-		return cli.Usagef("%s looks like a snapshot of etcd: `shardctl import etcd FILE` reads it", name)
+		return cli.Usagef("%s looks like an etcd snapshot: import it with `shardctl import etcd FILE`", name)
 	}
 	read := im.jsonLines
 	if im.flags.format == "csv" {
@@ -45,9 +45,9 @@ func (im *importer) read(in io.Reader, name string) error {
 	case err != nil || im.found > 0:
 		return err
 	case im.keyless > 0:
-		return cli.Usagef("%s has nothing in the columns %q and %q: name others with --key and --value", name, im.flags.key, im.flags.value)
+		return cli.Usagef("%s has nothing in the columns %q and %q: choose other columns with --key and --value", name, im.flags.key, im.flags.value)
 	case im.flags.from > 1:
-		return cli.Usagef("--from-line %d: %s has no row from that line on", im.flags.from, name)
+		return cli.Usagef("--from-line %d: %s has no row at or after that line", im.flags.from, name)
 	}
 	// The export of an empty cluster is like this, but so is the output of a program that has failed.
 	fmt.Fprintf(im.done.c.ErrOrStderr(), "warning: %s has no rows\n", name)
@@ -60,7 +60,7 @@ func (im *importer) addLine(line int, row importRow, expires string) error {
 	if expires = strings.TrimSpace(expires); expires != "" && !im.flags.noExpiry {
 		at, ok := parseTime(expires)
 		if !ok {
-			return fmt.Errorf("%s is %.64q: want a time with its zone, such as 2030-01-31T12:00:00Z, or --no-expiry", expiresColumn, expires)
+			return fmt.Errorf("%s is %.64q: want a time with a time zone, such as 2030-01-31T12:00:00Z, or pass --no-expiry", expiresColumn, expires)
 		}
 		if at.Before(time.Now()) {
 			im.done.expired++
@@ -105,7 +105,7 @@ func (im *importer) jsonLines(text *bufio.Reader, name string) error {
 	}
 	switch err := lines.Err(); {
 	case errors.Is(err, bufio.ErrTooLong):
-		return cli.Usagef("%s line %d is too long: want one object a line, of at most %s; `jq -c '.[]' FILE` writes a JSON array that way",
+		return cli.Usagef("%s line %d is too long: want one object per line, of at most %s; convert a JSON array with `jq -c '.[]' FILE`",
 			name, n, cli.Bytes(input.MaxLine))
 	case err != nil:
 		return cli.Usagef("%s line %d: %w", name, n, err)
@@ -113,7 +113,7 @@ func (im *importer) jsonLines(text *bufio.Reader, name string) error {
 	return nil
 }
 
-var errNotUTF8 = errors.New(`is not UTF-8: save the file as UTF-8, and put bytes that are no text under "key_base64" or "value_base64"`)
+var errNotUTF8 = errors.New(`is not UTF-8: save the file as UTF-8, and put binary data under "key_base64" or "value_base64"`)
 
 // parseRow reads a line of JSON. What it returns is its own.
 func parseRow(line []byte) (_ importRow, expires string, err error) {
@@ -121,11 +121,12 @@ func parseRow(line []byte) (_ importRow, expires string, err error) {
 	case !utf8.Valid(line): // encoding/json would store U+FFFD for each such byte
 		return importRow{}, "", errNotUTF8
 	case bytes.HasPrefix(bytes.TrimSpace(line), []byte("[")):
-		return importRow{}, "", errors.New("begins a JSON array, and one object a line is wanted: `jq -c '.[]' FILE` writes that")
+		return importRow{}, "", errors.New("begins a JSON array, but the import needs one object per line: convert the file with `jq -c " +
+			"'.[]' FILE`")
 	}
 	var from jsonRow
 	if err := json.Unmarshal(line, &from); err != nil {
-		return importRow{}, "", fmt.Errorf("is no JSON object with a key and a value (CSV needs --format csv): %w", err)
+		return importRow{}, "", fmt.Errorf("is not a JSON object with a key and a value (CSV needs --format csv): %w", err)
 	}
 	row := importRow{key: from.key(), value: from.Value}
 	var text string
@@ -138,8 +139,8 @@ func parseRow(line []byte) (_ importRow, expires string, err error) {
 		row.value = []byte(text)
 	}
 	if (bytes.Contains(row.key, []byte("\ufffd")) || strings.Contains(text, "\ufffd")) && hasLoneSurrogate(line) {
-		return importRow{}, "", errors.New(`has half of a surrogate pair (\ud800 to \udfff), which is no text: put such bytes under ` +
-			`"key_base64" or "value_base64"`)
+		return importRow{}, "", errors.New(`has half of a surrogate pair (\ud800 to \udfff), which is not valid text: put binary data under "key_base64" or
+"value_base64"`)
 	}
 	var keyErr, valueErr error
 	row.key, keyErr = textOrBase64("key", row.key, from.KeyBase64)
@@ -167,7 +168,7 @@ func textOrBase64(what string, text, decoded []byte) ([]byte, error) {
 	case len(decoded) == 0:
 		return text, nil
 	case len(text) > 0 && !bytes.Equal(text, decoded):
-		return nil, fmt.Errorf("has a %s as text and another one as base64: remove one", what)
+		return nil, fmt.Errorf("has a %s both as text and as base64: remove one of them", what)
 	}
 	return decoded, nil
 }
@@ -180,11 +181,11 @@ func (im *importer) table(text *bufio.Reader, name string) error {
 	t := input.CSV{Name: name, What: name, Columns: []string{im.flags.key, im.flags.value}, From: im.flags.from}
 	switch t.Sep = t.Separator(head); {
 	case len(bytes.TrimSpace(head)) == 0:
-		return cli.Usagef("%s is empty: keys and values are wanted", name)
+		return cli.Usagef("%s is empty: want rows with keys and values", name)
 	case t.Sep == 0 && bytes.ContainsRune(head, ','):
 		t.Sep = ',' // two columns are needed, so the comma in user1,5 is no decimal one
 	case t.Sep == 0:
-		return cli.Usagef("%s has one column only: keys and values are wanted", name)
+		return cli.Usagef("%s has only one column: want a key column and a value column", name)
 	}
 	var extra [3]int // which cells hold the key and the value as base64, and the expiry; 0 for none
 	for i, heading := range extraHeadings(t, head) {

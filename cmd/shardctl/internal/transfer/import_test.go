@@ -107,10 +107,10 @@ func TestImportStoresACellAsItIsOrRefusesItsRow(t *testing.T) {
 		{named, "key,value\nk,a,\n", "", "line 2 has 3 cells"},
 		{numbered, "k,Lovelace, Ada\nl,2\n", "", "line 2 has 2 cells, and line 1 has 3"},
 		{named, "key,value,Value\nk,1,2\n", "", `the heading "value" twice`},
-		{named, "key,value,value_base64\nk,new,b2xk\n", "", "a value as text and another one as base64"},
+		{named, "key,value,value_base64\nk,new,b2xk\n", "", "a value both as text and as base64"},
 		{named, "\ufeffkey,value\nk,caf\xe9\n", "", "line 2: is not UTF-8"},
 		{named, "a,\x1b[2J\n", "", `it begins with "a, \x1b[2J"`},
-		{json, `{"key":"k","value":"new","value_base64":"b2xk"}`, "", "a value as text and another one as base64"},
+		{json, `{"key":"k","value":"new","value_base64":"b2xk"}`, "", "a value both as text and as base64"},
 		{json, `{"key":"k","value":"caf\udce9"}`, "", "half of a surrogate pair"},
 		{json, "\ufeff{\"key\":\"caf\xe9\",\"value\":\"1\"}", "", "is not UTF-8"},
 	} {
@@ -129,7 +129,7 @@ func TestAnImportThatMatchesNoRowSaysSo(t *testing.T) {
 		flags     importFlags
 		text, err string
 	}{
-		{importFlags{from: 2}, `{"key":"a","value":"1"}`, "has no row from that line on"},
+		{importFlags{from: 2}, `{"key":"a","value":"1"}`, "has no row at or after that line"},
 		{importFlags{format: "csv", key: "3", value: "4"}, "a,1,,\nb,2,,\n", `has nothing in the columns "3" and "4"`},
 		{importFlags{}, "", ""}, // the exports of an empty cluster
 		{importFlags{format: "csv", key: "key", value: "value"}, "key,value\n", ""},

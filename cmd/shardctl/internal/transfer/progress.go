@@ -77,7 +77,7 @@ func (p *rowProgress) end(asJSON bool) error {
 		{p.expiring, "expiring", "rows that expire"},
 		{p.expired, "expired", "left out, expired already"},
 		{p.leased, "leased", "left out, with a lease"},
-		{p.bad, "bad", "rows that do not fit"},
+		{p.bad, "bad", "rows that are too large"},
 	} {
 		if n.value != 0 {
 			out[n.name], lines = n.value, append(lines, fmt.Sprintf("  %s: %d", n.text, n.value))
