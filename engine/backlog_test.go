@@ -38,11 +38,11 @@ func TestTheBacklogFollowsFlushesAndCompactions(t *testing.T) {
 		return b.Sublevels < 4 && b.Busy > 0 && b.Busy == e.backlog.Measure(e.db.Metrics()).Busy // and the time stands still
 	})
 
-	e.damage.held.Add(1)
+	e.damage.Held.Add(1)
 	if b, _ := e.Backlog(); b.Blocked == "" {
 		t.Error("a job that has met damage does not show")
 	}
-	e.damage.held.Add(-1)
+	e.damage.Held.Add(-1)
 }
 
 // Pebble's own scheduler has a goroutine that looks ten times a second.

@@ -90,7 +90,7 @@ func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) 
 		it.B = w.Pebble()
 	}
 	if err == nil && (it.B != nil || w.HasKeys()) {
-		turn, tracked := e.gaps.Begin(w.Keys), e.trackers.begin(w.Keys)
+		turn, tracked := e.gaps.Begin(w.Keys), e.trackers.Begin(w.Keys)
 		e.rows.Begin(&w.Changed)
 		if it.B != nil {
 			err = e.db.ApplyNoSyncWait(w.Keys, pebble.Sync)
@@ -100,10 +100,10 @@ func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) 
 		if err == nil {
 			e.rows.End(&w.Changed)
 			e.gaps.End(turn)
-			e.trackers.end(tracked)
+			e.trackers.End(tracked)
 			e.heads.NoteDeleted(w.Deleted)
 			e.expiries.committed(w)
-			e.reclaimer.noteWrite()
+			e.reclaimer.NoteWrite()
 		}
 	}
 	if err != nil {

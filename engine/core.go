@@ -19,5 +19,3 @@ type core struct {
 	metrics engineMetrics
 	state   *lifecycle.State
 }
-
-func (c *core) path(name string) string { return c.dir.File(name) }

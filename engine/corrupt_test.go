@@ -5,14 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math"
 	"os"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
-	"github.com/shardd/shardd/internal/base"
 )
 
 // reported collects the calls of OnCorrupt.
@@ -318,35 +316,6 @@ func TestCloseDoesNotWaitForAHeldJob(t *testing.T) {
 	damageTable(t, fs, name, -10)
 	o.damageHold = time.Hour
 	e := mustOpen(t, o)
-	waitFor(t, "a held job", func() bool { return e.damage.held.Load() > 0 })
+	waitFor(t, "a held job", func() bool { return e.damage.Held.Load() > 0 })
 	mustClose(t, e)
-}
-
-func TestLocalShardsNamesThoseWhoseRecordsMayBeInATable(t *testing.T) {
-	key := func(k []byte) []byte { return append(k, 0) }
-	for name, c := range map[string]struct {
-		lo, hi      []byte
-		first, last base.ShardID
-		ok          bool
-	}{
-		"data":              {userKey(1), userKey(2), 0, 0, false},
-		"store's own":       {layout.IdentKey(), key(layout.MetaKey()), 0, 0, false},
-		"part of one log":   {layout.LogKey(7, 5), key(layout.LogKey(7, 90)), 7, 7, true},
-		"some logs":         {layout.LogKey(7, 5), layout.LogKey(9, 90), 7, 9, true},
-		"up to a shard":     {layout.LogKey(7, 5), layout.ShardKey(layout.SpanRaft, 9), 7, 8, true},
-		"marks":             {layout.ShardKey(layout.SpanMark, 3), key(layout.ShardKey(layout.SpanMark, 5)), 3, 5, true},
-		"nothing":           {layout.ShardKey(layout.SpanRaft, 0)[:2], layout.ShardKey(layout.SpanRaft, 0), 0, 0, false},
-		"several spans":     {layout.ShardKey(layout.SpanMark, 3), layout.LogKey(5, 1), 0, math.MaxUint64, true},
-		"logs to the end":   {layout.LogKey(7, 5), []byte{layout.SpaceLocal, layout.SpanRaft + 1}, 0, math.MaxUint64, true},
-		"logs and store":    {layout.LogKey(7, 5), layout.IdentKey(), 0, math.MaxUint64, true},
-		"not known":         {nil, nil, 0, math.MaxUint64, true},
-		"an open end":       {layout.LogKey(7, 5), nil, 0, math.MaxUint64, true},
-		"local and data":    {layout.ShardKey(layout.SpanApplied, 1), userKey(1), 0, math.MaxUint64, true},
-		"before everything": {[]byte{0}, []byte{1}, 0, 0, false},
-	} {
-		first, last, ok := LocalShards(c.lo, c.hi)
-		if first != c.first || last != c.last || ok != c.ok {
-			t.Errorf("%s: shards %d to %d, %t, want %d to %d, %t", name, first, last, ok, c.first, c.last, c.ok)
-		}
-	}
 }

@@ -11,13 +11,21 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/chunk"
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/identity"
+	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/raftlog"
+	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
+	"github.com/shardd/shardd/engine/internal/snapshot"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/engine/internal/tableset"
+	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
@@ -27,14 +35,8 @@ import (
 // engine's.
 type Engine struct {
 	core
-	damage
 	views
-	snapshots
-	tableSets
 	expiries
-	expiredRanges
-	reclaimer
-	trackers
 
 	shortages   *storefs.Shortages
 	identity    *identity.Records
@@ -48,21 +50,27 @@ type Engine struct {
 	backlog     *compactsched.Meter
 	syncs       *wal.SyncWaiter
 	probe       *wal.Probe
-	ingester    ingester
 	gaps        scanskip.Gaps
 	heads       *scanskip.Heads
 	rows        *rowcache.Cache
 	logs        *raftlog.Logs
 
-	blobRewrites blobRewrites
-	mover        mover
-	repairer     repairer
-	scrubber     scrubber
-	upkeep       upkeep
+	damage    *damage.Registry
+	reporter  sync.WaitGroup // runs damage.Run
+	scrubber  *damage.Scrubber
+	reclaimer *reclaim.Reclaimer
+	expired   reclaim.Expired
+	upkeep    upkeep
+
+	chunks    *chunk.Builder
+	staged    ingest.Quota
+	ingester  *ingest.Ingester
+	snapshots *snapshot.Receiver
+	tableSets *tableset.Store
+	trackers  *tracker.Set
 
 	batches *batch.Pool
 	iters   sync.Pool // of *Iter, closed
-	chunks  chunkBuffers
 
 	version struct {
 		sync.Mutex
@@ -86,14 +94,17 @@ func (e *Engine) Close() error {
 	e.upkeep.cancel()
 	if !e.state.PebbleDead() {
 		e.heads.Wait()
-		e.trackers.joined.Wait()
+		e.trackers.Wait()
 	}
 	e.state.EndWaits()
-	e.upkeep.join(&e.core)
+	select {
+	case <-e.upkeep.joined:
+	case <-e.state.Dead(): // the loops may be inside Pebble for ever
+	}
 	e.probe.Close()
 	e.syncs.Close()
 	if !e.state.PebbleDead() { // else a callback may be inside Pebble
-		<-e.damage.joined
+		e.reporter.Wait()
 		e.checkpoints.Wait()
 	}
 	e.scheduler.SetPaused(true) // Pebble's Close would wait for a compaction that the last flush begins
@@ -163,13 +174,7 @@ func (e *Engine) RowCacheBytes() int64 { return e.rows.Bytes() }
 
 // ApproxBytes returns what the data in [lo, hi) takes on disk, separated values included and before compression, from
 // what Pebble knows about its files: cheap, and rough to a block at each end. What has not been flushed is not counted.
-func (e *Engine) ApproxBytes(lo, hi []byte) uint64 {
-	n, err := e.db.EstimateDiskUsage(lo, hi)
-	if err != nil {
-		return 0 // inverted bounds
-	}
-	return n
-}
+func (e *Engine) ApproxBytes(lo, hi []byte) uint64 { return lsm.ApproxBytes(e.db, lo, hi) }
 
 // CountBytes adds up the keys and values of a range that has at most so many keys, without reading values that lie in
 // blob files; whole is false if it has more. It is exact where ApproxBytes is not: one block of keys may stand for all the
@@ -200,7 +205,7 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 	l = e.backlog.Measure(m)
 	if level, _, _, _ := e.Space(); level == SpaceCritical {
 		l.Blocked = "the disk is full"
-	} else if e.damage.held.Load() > 0 {
+	} else if e.damage.Held.Load() > 0 {
 		l.Blocked = "a compaction has hit a damaged file"
 	}
 	return l, true

@@ -60,9 +60,7 @@ func newListener(e *Engine) *pebble.EventListener {
 				e.state.Fail(err) // on a full disk, say, Pebble would try for ever to flush what it has replayed
 			}
 		},
-		DataCorruption: func(i pebble.DataCorruptionInfo) {
-			e.damage.found(i.Path, keyRange(i), i.String())
-		},
+		DataCorruption:  e.damage.FoundByPebble,
 		TableIngested:   func(pebble.TableIngestInfo) { e.backlog.TablesAdded() },
 		CompactionBegin: func(pebble.CompactionInfo) { e.backlog.CompactionBegan() },
 		CompactionEnd: func(i pebble.CompactionInfo) {
@@ -70,7 +68,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			m.compactions.Inc()
 			m.compactionSeconds.Add(i.TotalDuration.Seconds())
 			if i.Err != nil && !errors.Is(i.Err, pebble.ErrCancelledCompaction) { // an ingestion came between
-				e.damage.met(i.Err)
+				e.damage.Met(i.Err)
 				e.backlog.CompactionFailed(i.Err)
 				compactions.Log(log, slog.LevelWarn, "compaction failed", i.Err)
 				return
@@ -78,11 +76,11 @@ func newListener(e *Engine) *pebble.EventListener {
 			log.Log(slog.LevelDebug, "compaction", slog.String("detail", i.String()))
 		},
 		BlobFileRewriteBegin: func(i pebble.BlobFileRewriteInfo) {
-			e.blobRewrites.began(i)
+			e.reclaimer.Rewrites.Began(i)
 			e.backlog.CompactionBegan() // it takes the place of one
 		},
 		BlobFileRewriteEnd: func(i pebble.BlobFileRewriteInfo) {
-			e.blobRewrites.ended(i)
+			e.reclaimer.Rewrites.Ended(i)
 			e.backlog.CompactionEnded()
 		},
 		ManifestCreated: func(i pebble.ManifestCreateInfo) {

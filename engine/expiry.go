@@ -12,6 +12,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 )
@@ -28,12 +29,12 @@ type expiries struct {
 
 	mu struct {
 		sync.Mutex
-		staged map[*stagedExpiries]bool
+		staged map[*ingest.StagedKeys]bool
 	}
 }
 
 func (x *expiries) init(e *Engine) {
-	x.e, x.earlier, x.mu.staged = e, make(chan struct{}, 1), make(map[*stagedExpiries]bool)
+	x.e, x.earlier, x.mu.staged = e, make(chan struct{}, 1), make(map[*ingest.StagedKeys]bool)
 	x.earliest.Store(math.MaxUint64)
 }
 
@@ -41,7 +42,7 @@ func (x *expiries) init(e *Engine) {
 func (x *expiries) committed(b *batch.Writes) {
 	for _, r := range b.Expired {
 		r.At = x.e.state.Now()
-		x.e.noteExpired(r)
+		x.e.expired.Note(r)
 	}
 	for b.Earliest != 0 {
 		old := x.earliest.Load()
@@ -133,12 +134,9 @@ func (x *expiries) partition(entries []Expiring, maxBytes int) (live, stale []Ex
 	return live, stale
 }
 
-// stagedExpiries is the keys, from first to last, of entries whose rows are in tables that are not ingested yet.
-type stagedExpiries struct{ first, last []byte }
-
 func (x *expiries) stagedLocked(key []byte) bool {
 	for s := range x.mu.staged {
-		if bytes.Compare(s.first, key) <= 0 && bytes.Compare(key, s.last) <= 0 {
+		if bytes.Compare(s.First, key) <= 0 && bytes.Compare(key, s.Last) <= 0 {
 			return true
 		}
 	}
@@ -147,15 +145,15 @@ func (x *expiries) stagedLocked(key []byte) bool {
 
 // stage enters rows that are about to be ingested, and keeps their entries until unstage. Keys ascend over all calls. It
 // syncs, since an ingestion is not ordered with the write-ahead log.
-func (x *expiries) stage(s *stagedExpiries, entries []Expiring) error {
+func (x *expiries) stage(s *ingest.StagedKeys, entries []Expiring) error {
 	if len(entries) == 0 {
 		return nil
 	}
 	x.mu.Lock()
 	if !x.mu.staged[s] {
-		x.mu.staged[s], s.first = true, entries[0].Key
+		x.mu.staged[s], s.First = true, entries[0].Key
 	}
-	s.last = entries[len(entries)-1].Key
+	s.Last = entries[len(entries)-1].Key
 	x.mu.Unlock()
 	b := x.e.NewBatch()
 	defer b.Close()
@@ -165,7 +163,7 @@ func (x *expiries) stage(s *stagedExpiries, entries []Expiring) error {
 	return x.e.Commit(b, true)
 }
 
-func (x *expiries) unstage(s *stagedExpiries) {
+func (x *expiries) unstage(s *ingest.StagedKeys) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	delete(x.mu.staged, s)

@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"errors"
 	"math"
 	"testing"
 )
@@ -44,9 +45,13 @@ func TestASnapshotBringsItsExpiries(t *testing.T) {
 		fs := NewMemFS()
 		dst := mustOpen(t, installedBy(testOptions(t, fs), batch))
 		staging := mustStage(t, dst, metaOf(v), allChunks(t, v, sized(1500)))
-		if err := staging.enterExpiries(); err != nil || pruned(t, dst) != 50 {
+		// The first install fails at its last step, when the expiries are in the index already.
+		dst.snapshots.Commit = func(*Batch, bool) error { return errors.ErrUnsupported }
+		dst.ingester.FlushAll = func() error { return errors.ErrUnsupported }
+		if _, err := dst.Install(installOf(staging)); !errors.Is(err, errors.ErrUnsupported) || pruned(t, dst) != 50 {
 			t.Errorf("entries were pruned before their rows had come: %v", err)
 		}
+		dst.snapshots.Commit, dst.ingester.FlushAll = dst.Commit, dst.checkpoints.FlushAll
 		if err := staging.Remove(); err != nil || pruned(t, dst) != 0 {
 			t.Errorf("a snapshot that came to nothing has left entries: %v", err)
 		}

@@ -12,6 +12,8 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -185,7 +187,7 @@ func TestOneFlippedBitAnywhereCostsAtMostTheReplicasThatItIsIn(t *testing.T) {
 	flipStore(t, o)
 	files := filesWith(t, fs, "")
 	files = slices.DeleteFunc(files, func(n string) bool {
-		return n == "LOCK" || n == layout.ReserveName || strings.HasPrefix(n, "marker.") || n == stagingDir // empty
+		return n == "LOCK" || n == layout.ReserveName || strings.HasPrefix(n, "marker.") || n == ingest.StagingDir // empty
 	})
 	outcomes := make(map[string]int)
 	// Most bits of some files are never read, so thirty rounds may all end alike.
@@ -278,7 +280,7 @@ func TestADamagedValueAtTheEdgeOfAShardCostsItsNeighbourNothing(t *testing.T) {
 		b := readFile(t, fs, name)
 		b[len(b)/2] ^= 1
 		writeFile(t, fs, name, b)
-		writeFile(t, fs, damagedName, []byte(name))
+		writeFile(t, fs, damage.ListName, []byte(name))
 		whole, err := flipLife(t, o, name)
 		if err != nil || !whole[6] || whole[7] || !whole[8] {
 			t.Errorf("row %d: whole are %v: %v", row, whole, err)

@@ -130,11 +130,12 @@ func TestAnInspectionListsAllProblemsAndNotOnlyTheFirst(t *testing.T) {
 	}
 	text := strings.Join(all, "\n")
 	for _, want := range []string{
-		"s7: overlaps s8", "s7: log: entries 14 to 14 are missing", "s7: replica 1 is not listed in its descriptor",
-		"s8: half a state: descriptor, but applied false", "s3: removed, but there is more of it",
-		"s9: half a state: no descriptor", "s20: unmarked, but there is more of it",
-		"s30: mark: replica mark: layout version 77", "s0: raft state: key 017201 is not one of ours",
-		fmt.Sprintf("s0: data at key %x, which no replica here owns", userKey(1)),
+		"s7: the replica overlaps s8", "s7: Raft log: entries 14 to 14 are missing", "s7: replica 1 is not listed in its descriptor",
+		"s8: incomplete state: there is a descriptor, but records are missing: applied false",
+		"s3: the replica is removed, but has other records", "s9: incomplete state: there is no descriptor",
+		"s20: the replica is unmarked, but has other records",
+		"s30: mark: replica mark: layout version 77", "s0: raft state: key 017201 is not a valid key",
+		fmt.Sprintf("s0: there is data at key %x, which no replica on this store owns", userKey(1)),
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is not among\n%s", want, text)

@@ -339,40 +339,6 @@ func TestAnInstallThatContradictsItselfIsRefused(t *testing.T) {
 	checkInstalled(t, dst, mustInstall(t, dst, good), want)
 }
 
-// An install reads tables beside Pebble. One that a compaction has just replaced must not be taken for a lost one.
-func TestPinnedTablesOutliveACompaction(t *testing.T) {
-	e := mustOpen(t, testOptions(t, NewMemFS()))
-	for i := range 2 {
-		b := e.NewBatch()
-		b.Put(dataKey("a", 1), ValueHeader{Version: uint64(i + 1)}, userValue(i))
-		if err := errors.Join(e.Commit(b, true), e.checkpoints.FlushAll()); err != nil {
-			t.Fatal(err)
-		}
-		b.Close()
-	}
-	tables, release, err := pinTables(e.db)
-	if err != nil {
-		t.Fatal(err)
-	}
-	missing := func() (n int) {
-		e.db.TestOnlyWaitForCleaning()
-		for _, table := range tables {
-			if _, err := e.fs.Stat(e.path(fmt.Sprintf("%s.sst", table.BackingSSTNum))); err != nil {
-				n++
-			}
-		}
-		return n
-	}
-	if err := e.db.Compact(t.Context(), []byte{0}, []byte{0xff}, false); err != nil {
-		t.Fatal(err)
-	}
-	if n := missing(); n > 0 {
-		t.Errorf("%d of %d pinned tables are gone", n, len(tables))
-	}
-	release()
-	waitFor(t, "the tables that were replaced are deleted", func() bool { return missing() > 0 })
-}
-
 // TestInstallsDoNotDisturbOtherShards writes two shards on either side of one that is installed again and again.
 func TestInstallsDoNotDisturbOtherShards(t *testing.T) {
 	for _, batch := range []bool{false, true} {

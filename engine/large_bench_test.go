@@ -13,6 +13,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -62,7 +63,7 @@ func BenchmarkLargeStore(b *testing.B) {
 				po := Options{MemTableBytes: 32 << 20}.withDefaults().pebbleOptions()
 				// These stand in for the reclaimer. A run takes about a hundredth of the time of one at full size.
 				policy := po.Experimental.ValueSeparationPolicy()
-				policy.RewriteMinimumAge, policy.TargetGarbageRatio = reclaimEvery/100, 0.2
+				policy.RewriteMinimumAge, policy.TargetGarbageRatio = reclaim.MaxInterval/100, 0.2
 				po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy { return policy }
 				for _, change := range v.changes {
 					change(po)

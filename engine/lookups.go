@@ -36,7 +36,7 @@ func (l *Lookups) Get(key, buf []byte) (h ValueHeader, value []byte, ok bool, er
 		}
 		l.Close() // an iterator may keep its error, and the next row may be whole
 	}
-	return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, l.e.damage.readError(err))
+	return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, l.e.damage.ReadError(err))
 }
 
 func (l *Lookups) seek(key []byte) (h ValueHeader, value []byte, ok bool, err error) {

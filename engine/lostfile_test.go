@@ -17,7 +17,11 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -69,7 +73,7 @@ func ageStore(t *testing.T, version clusterversion.Version) *agedStore {
 	if err := s.e.StageTables(s.staged, 1, func(add RowFunc) error { return add(userKey(1), userValue(1), 0) }); err != nil {
 		t.Fatal(err)
 	}
-	writeFile(t, fs, damagedName, []byte("000001.sst\n"))
+	writeFile(t, fs, damage.ListName, []byte("000001.sst\n"))
 	commit(t, s.e, true, func(b *Batch) { b.Delete(userKey(0)) })
 	s.e.witness.RecordLogs(s.e.wal) // a second passes
 	s.crashed = fs.CrashClone(100, 1)
@@ -89,7 +93,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 		t.Fatal(err)
 	}
 	byKind := map[string][]string{}
-	staged := strings.TrimPrefix(s.e.tablePath(s.e.dirOf(stagedSet{TableSet: s.staged, tables: 1}), 0), testDir+"/")
+	staged := fmt.Sprintf("ingest/%d-%x-%x-1-false/000000.sst", uint64(s.staged.Shard), s.staged.ID, s.staged.Version)
 	for _, name := range append(slices.Sorted(maps.Keys(sizes)), staged) {
 		names := append(byKind[kindOf(name)], name)
 		if len(names) > 3 {
@@ -142,7 +146,13 @@ func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
 		return false
 	}
 	defer mustClose(t, e)
-	if _, err := readTo(e.db, []byte{layout.SpaceLocal}, []byte{layout.DataEnd}); errors.Is(err, ErrCorrupt) {
+	err = lsm.Iterate(e.db, []byte{layout.SpaceLocal}, []byte{layout.DataEnd}, func(it *pebble.Iterator) (err error) {
+		for ok := it.First(); ok && err == nil; ok = it.Next() {
+			_, err = it.ValueAndErr()
+		}
+		return err
+	})
+	if errors.Is(err, ErrCorrupt) {
 		return false
 	}
 	s.check(e, len(s.states)-1, what)
@@ -183,7 +193,7 @@ func TestWhicheverFileIsCutZeroedStaleOrMissingAStoreIsWholeOrRefused(t *testing
 			s.eachLoss(t, from, func(fs *FS, name, how string) {
 				what := fmt.Sprintf("%s after %s, %s %s", version, end, name, how)
 				salvaged, started := s.salvagesWhole(t, fs, what), s.startsWhole(t, fs, what)
-				needless := slices.Contains([]string{wal.WitnessName, layout.ReserveName, damagedName, "LOCK"}, name) ||
+				needless := slices.Contains([]string{wal.WitnessName, layout.ReserveName, damage.ListName, "LOCK"}, name) ||
 					end == "a stop" && strings.HasSuffix(name, layout.SegmentSuffix) && how != "missing"
 				if needless && !started {
 					t.Errorf("%s: the store does not serve, though it does not need the file", what)

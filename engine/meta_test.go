@@ -6,8 +6,9 @@ import (
 	"fmt"
 	"testing"
 
-	goldenfile "github.com/shardd/shardd/internal/golden"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	goldenfile "github.com/shardd/shardd/internal/golden"
 )
 
 func testMeta() *SnapshotMeta {
@@ -78,25 +79,6 @@ func TestTornOrForeignSnapshotBytesAreRefused(t *testing.T) {
 	}
 }
 
-func TestChunkHeadersThatNoSenderWritesAreRefused(t *testing.T) {
-	for name, mend := range map[string]func(c *Chunk){
-		"span":           func(c *Chunk) { c.Span = 'r' },
-		"no rows":        func(c *Chunk) { c.Rows = 0 },
-		"no bytes":       func(c *Chunk) { c.RawBytes = 5 },
-		"no table":       func(c *Chunk) { c.Size = 0 },
-		"enormous table": func(c *Chunk) { c.Size = maxChunkSize + 1 },
-		"no key":         func(c *Chunk) { c.First = nil },
-		"long key":       func(c *Chunk) { c.Last = bytes.Repeat([]byte{3}, maxChunkKey+1) },
-		"keys inverted":  func(c *Chunk) { c.First, c.Last = c.Last, c.First },
-	} {
-		c := testChunk()
-		mend(c)
-		if _, err := DecodeChunkHeader(c.AppendHeader(nil)); !errors.Is(err, ErrCorrupt) {
-			t.Errorf("%s: %v", name, err)
-		}
-	}
-}
-
 func FuzzDecodeSnapshotMeta(f *testing.F) {
 	f.Add(testMeta().Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -108,22 +90,6 @@ func FuzzDecodeSnapshotMeta(f *testing.F) {
 			return
 		}
 		if enc := m.Append(nil); !bytes.Equal(enc, b) {
-			t.Fatalf("encodes as %x, was %x", enc, b)
-		}
-	})
-}
-
-func FuzzDecodeChunkHeader(f *testing.F) {
-	f.Add(testChunk().AppendHeader(nil))
-	f.Fuzz(func(t *testing.T, b []byte) {
-		c, err := DecodeChunkHeader(b)
-		if err != nil {
-			if !errors.Is(err, ErrCorrupt) {
-				t.Fatal(err)
-			}
-			return
-		}
-		if enc := c.AppendHeader(nil); !bytes.Equal(enc, b) {
 			t.Fatalf("encodes as %x, was %x", enc, b)
 		}
 	})

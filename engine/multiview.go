@@ -75,7 +75,7 @@ func (m *MultiView) stored(key []byte) (value []byte, err error) {
 		value, err = it.ValueAndErr()
 		value = append([]byte{}, value...)
 	}
-	return value, m.v.e.damage.readError(errors.Join(err, it.Close()))
+	return value, m.v.e.damage.ReadError(errors.Join(err, it.Close()))
 }
 
 // Part returns a part record of a shard, or nil.

@@ -31,7 +31,7 @@ func TestAViewOfManyShardsOutlivesAnExciseAndGivesItsFilesBack(t *testing.T) {
 
 	ov := mustView(t, other, 7)
 	m := metaOf(ov)
-	m.Applied.Index, e.opts.batchInstall = 60, -1
+	m.Applied.Index, e.snapshots.BatchBytes = 60, 0
 	mustInstall(t, e, installOf(mustStage(t, e, m, allChunks(t, ov, sized(4<<10)))))
 	closeView(t, ov)
 	if err := e.db.Compact(t.Context(), []byte{0}, []byte{4}, false); err != nil {

@@ -13,8 +13,10 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/eventlog"
 	"github.com/shardd/shardd/engine/internal/identity"
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/precheck"
@@ -53,7 +55,7 @@ func Open(o Options) (*Engine, error) {
 		CommitSynced: e.commitAsync, CommitUnsynced: func(b *Batch) error { return e.Commit(b, false) },
 	})
 	if err == nil {
-		err = e.loadSets(e)
+		err = e.tableSets.Load()
 	}
 	if err = storeerr.Classify(o.Dir, err); err == nil {
 		err = e.register()
@@ -73,8 +75,8 @@ func Open(o Options) (*Engine, error) {
 	e.syncs = wal.StartSyncWaiter(e.wal, e.witness)
 	e.checkpoints.Start()
 	e.probe = wal.StartProbe(e.syncs, o.ProbeInterval, e.space.Poll, e.writeProbe)
-	go e.damage.run()
-	e.upkeep.start(e)
+	e.reporter.Go(e.damage.Run)
+	e.startUpkeep()
 	return e, nil
 }
 
@@ -99,19 +101,15 @@ func assemble(o Options) *Engine {
 	e.space = space.NewMonitor(space.Config{
 		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
 	})
-	e.damage.init(&e.core, &e.repairer)
-	e.reclaimer.init(e)
-	e.blobRewrites.e, e.mover.e, e.repairer.e = e, e, e
-	e.scrubber = scrubber{core: &e.core, damage: &e.damage}
+	e.damage = damage.New(damage.Config{
+		Dir: storefs.Dir{FS: storefs.Raw(o.FS), Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,
+		OnCorrupt: o.OnCorrupt, Corruptions: e.metrics.corruptions, Repaired: e.metrics.repairedFiles,
+	})
+	e.assembleUpkeep()
 	e.expiries.init(e)
-	e.expiredRanges.e, e.trackers.e = e, e
 	e.backlog = compactsched.NewMeter(e.state.Now, o.MemTableBytes, o.baseLevelBytes())
-	e.views.e, e.snapshots.e = e, e
+	e.views.e = e
 	e.heads = scanskip.NewHeads(&e.gaps, e.state, e.scanHead)
-	e.ingester = ingester{
-		core: &e.core, damage: &e.damage, checkpoints: e.checkpoints, views: &e.views, rows: e.rows, gaps: &e.gaps, tracked: &e.trackers,
-		mover: &e.mover, reclaimer: &e.reclaimer,
-	}
 	return e
 }
 
@@ -138,12 +136,10 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 			if layout.IsSST(path) {
 				return nil
 			}
-			return e.blobRewrites.mayCreate()
+			return e.reclaimer.MayCreateBlob()
 		},
-		TableOpened: func(path string, file vfs.File) vfs.File {
-			return &checkedFile{File: file, damage: &e.damage, path: path, name: fs.PathBase(path)}
-		},
-		TableDamaged: func(path string, err error) { e.damage.found(path, nil, err.Error()) },
+		TableOpened:  func(path string, file vfs.File) vfs.File { return e.damage.CheckedFile(file, path) },
+		TableDamaged: func(path string, err error) { e.damage.FoundFile(path, err) },
 	})
 }
 
@@ -183,7 +179,7 @@ func (e *Engine) openDB() (err error) {
 	if err != nil {
 		return err
 	}
-	if err := fs.RemoveAll(fs.PathJoin(dir, stagingDir)); err != nil { // no snapshot outlives its process
+	if err := fs.RemoveAll(fs.PathJoin(dir, ingest.StagingDir)); err != nil { // no snapshot outlives its process
 		return fmt.Errorf("remove staging: %w", err)
 	}
 	short, err := e.space.PrepareStart(checked)
@@ -213,13 +209,13 @@ func (e *Engine) openDB() (err error) {
 
 	po := e.opts.pebbleOptions()
 	e.blobDepth.Govern(po)
-	e.blobRewrites.govern(po)
+	e.reclaimer.Rewrites.Govern(po)
 	po.Lock = e.lock
 	po.ErrorIfNotExists = state == layout.MarkerReady
 	po.Logger = pebbleLogger{e.events, e.state}
 	po.EventListener = newListener(e)
 	po.CompactionConcurrencyRange = func() (int, int) {
-		extra := e.damage.extraCompactions()
+		extra := e.damage.ExtraCompactions()
 		return 1 + extra, compactionConcurrency() + extra
 	}
 	po.Experimental.CompactionScheduler = e.scheduler
@@ -236,14 +232,16 @@ func (e *Engine) openDB() (err error) {
 		e.fsClose = func() error { return errors.Join(e.witness.Close(), closer.Close()) }
 	}
 	e.wal.WriteThrough(po.FS)
-	po.FS = narrowFS{po.FS, &e.damage.tables}
+	po.FS = e.damage.NarrowFS(po.FS)
 	if e.db, err = e.openPebble(po); err != nil {
 		return precheck.OptionsError(fs, dir, err)
 	}
 	e.batches = batch.NewPool(e.db, e.rows, e.opts.Gate, e.state)
 	e.checkpoints.Attach(e.db)
 	e.logs = raftlog.NewLogs(e.db, e.wal, e.opts.EntryCacheBytes, e.metrics.entryCache)
-	e.damage.opened.Store(true)
+	e.reclaimer.DB = e.db
+	e.assembleTransfers()
+	e.damage.Attach(e.db)
 	if err := e.finishOpen(state, logged); err != nil {
 		return errors.Join(err, e.closeDB(e.db))
 	}

@@ -13,7 +13,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/snapshot"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -119,10 +121,10 @@ func (o Options) withDefaults() Options {
 		o.DiskSlow = 2 * time.Second
 	}
 	if o.damageHold == 0 {
-		o.damageHold = damageHold
+		o.damageHold = damage.DefaultHold
 	}
 	if o.batchInstall == 0 {
-		o.batchInstall = batchInstall
+		o.batchInstall = snapshot.DefaultBatchBytes
 	}
 	if o.blockBytes == 0 {
 		o.blockBytes = 8 << 10
@@ -246,7 +248,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 
 	po.Experimental.EnableColumnarBlocks = func() bool { return true } // needed by value separation; cheaper seeks
 	// Values from 256 bytes on live in blob files, which compactions carry along by reference: half of the write cost
-	// of 1 KiB records. Blob files are rewritten only when the reclaimer allows it (see blobRewrites), and then at any
+	// of 1 KiB records. Blob files are rewritten only when the reclaimer allows it (see reclaim.BlobRewrites), and then at any
 	// age: a file that was written while the clock was ahead has a negative one.
 	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
 		return pebble.ValueSeparationPolicy{

@@ -42,7 +42,7 @@ func (e *Engine) lookUp(key, buf []byte, keep bool) (h ValueHeader, value []byte
 		value = append(buf, user...)
 	}
 	if cerr := closer.Close(); cerr != nil { // Pebble returns no bytes for a value that it cannot read, and says why here
-		err = e.damage.readError(cerr)
+		err = e.damage.ReadError(cerr)
 	}
 	if err != nil {
 		return ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, err)
@@ -142,7 +142,7 @@ func (i *Iter) decode() {
 	}
 	if err != nil {
 		i.header, i.value = ValueHeader{}, nil
-		i.err = fmt.Errorf("value of %x: %w", i.it.Key(), i.e.damage.readError(err))
+		i.err = fmt.Errorf("value of %x: %w", i.it.Key(), i.e.damage.ReadError(err))
 	}
 }
 

@@ -12,6 +12,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/reclaim"
 )
 
 // upkeptOptions are those of a small store that reclaims, repairs and scrubs by itself. Its tests run in virtual time.
@@ -24,7 +26,7 @@ func upkeptOptions(t *testing.T) Options {
 // reclaimNow makes a requested pass on a store without upkeep.
 func reclaimNow(t *testing.T, e *Engine) error {
 	e.StartReclaim()
-	e.reclaimer.poll(t.Context())
+	e.reclaimer.Poll(t.Context())
 	return e.ReclaimStatus().Err
 }
 
@@ -129,11 +131,11 @@ func TestSpaceReturnsByItself(t *testing.T) {
 			return others
 		}
 	}
-	dropHead := func(s rowSet) keyRangeOf {
+	dropHead := func(s rowSet) lsm.Range {
 		for i := range rows * 9 / 10 {
 			delete(s, i)
 		}
-		return keyRangeOf{userKey(0), userKey(rows * 9 / 10)}
+		return lsm.Range{Lo: userKey(0), Hi: userKey(rows * 9 / 10)}
 	}
 	for name, c := range map[string]struct {
 		fill    func(int) int
@@ -153,11 +155,11 @@ func TestSpaceReturnsByItself(t *testing.T) {
 		},
 		"a deleted range": {fill: always(1000), change: func(t *testing.T, e *Engine, s rowSet) {
 			r := dropHead(s)
-			commit(t, e, false, func(b *Batch) { b.DeleteRange(r.lo, r.hi) })
+			commit(t, e, false, func(b *Batch) { b.DeleteRange(r.Lo, r.Hi) })
 		}},
 		"an excised range": {fill: always(1000), change: func(t *testing.T, e *Engine, s rowSet) {
 			r := dropHead(s)
-			if err := e.ingester.ingest(nil, pebble.KeyRange{Start: r.lo, End: r.hi}); err != nil {
+			if err := e.ingester.Ingest(nil, pebble.KeyRange{Start: r.Lo, End: r.Hi}); err != nil {
 				t.Fatal(err)
 			}
 		}},
@@ -186,7 +188,7 @@ func TestSpaceReturnsByItself(t *testing.T) {
 					mustClose(t, e)
 					e = mustOpen(t, o)
 				}
-				for end := time.Now().Add(within); time.Now().Before(end); time.Sleep(reclaimTick) {
+				for end := time.Now().Add(within); time.Now().Before(end); time.Sleep(reclaim.Tick) {
 					if c.busy {
 						commit(t, e, false, func(b *Batch) { b.Delete(userKey(rows)) })
 					}
@@ -264,7 +266,7 @@ func TestAReclaimWritesNothingThatTheDiskHasNoRoomFor(t *testing.T) {
 		before := storedBytes(t, o.FS)
 		for _, free := range []uint64{100, 8 << 10} { // too little for the keys, then for the values
 			o.FS.SetFree(free)
-			if err := reclaimNow(t, e); !errors.Is(err, errNoRoom) || storedBytes(t, o.FS) < before/2 {
+			if err := reclaimNow(t, e); !errors.Is(err, reclaim.ErrNoSpace) || storedBytes(t, o.FS) < before/2 {
 				t.Fatalf("with %d bytes free %d of %d are left: %v", free, storedBytes(t, o.FS), before, err)
 			}
 		}
@@ -273,37 +275,6 @@ func TestAReclaimWritesNothingThatTheDiskHasNoRoomFor(t *testing.T) {
 			t.Fatalf("%+v", e.ReclaimStatus())
 		}
 		s.checkSpace(t, e, o.FS)
-	})
-}
-
-func TestALargeStoreIsMeasuredInPartsWithTheLikeliestFirst(t *testing.T) {
-	if testing.Short() {
-		t.Skip("slow; not with -short")
-	}
-	synctest.Test(t, func(t *testing.T) {
-		const rows = 900
-		o, s := upkeptOptions(t), rowSet{}
-		o.noUpkeep, o.MemTableBytes = true, 4<<20
-		e := mustOpen(t, o)
-		defer mustClose(t, e)
-		for third := range 3 { // a region each
-			s.write(t, e, rows, only(8<<10, func(i int) bool { return i/300 == third }))
-			settleTables(t, e)
-		}
-		// Overwrites, since Pebble may compact tombstones by itself.
-		s.write(t, e, rows, only(10, func(i int) bool { return i == 1 || i == 301 }))
-		if err := e.flushes.Flush(); err != nil {
-			t.Fatal(err)
-		}
-		s.write(t, e, rows, only(10, func(i int) bool { return i >= 650 }))
-		p := &reclaimPass{reclaimer: &e.reclaimer, tolerance: e.toleranceAt(SpaceOK)}
-		p.tolerance.budget = 100
-		if err := p.run(t.Context()); err != nil || len(p.regions) != 1 {
-			t.Fatalf("%d regions are left for the next pass: %v", len(p.regions), err)
-		}
-		if got := e.ApproxBytes(userKey(600), userKey(rows)); got > 1<<20 {
-			t.Errorf("the region with the garbage still has %d bytes", got)
-		}
 	})
 }
 
@@ -323,7 +294,7 @@ func TestMovingRowsChangesNoRow(t *testing.T) {
 	mover.Go(func() {
 		for range turn {
 			for range 5 {
-				if err := e.mover.move(t.Context(), keys); err != nil {
+				if err := e.reclaimer.Move(t.Context(), keys); err != nil {
 					t.Error(err)
 				}
 			}
@@ -335,7 +306,7 @@ func TestMovingRowsChangesNoRow(t *testing.T) {
 		default:
 		}
 		if round%50 == 25 {
-			if err := e.ingester.ingest(nil, pebble.KeyRange{Start: userKey(0), End: userKey(rows)}); err != nil {
+			if err := e.ingester.Ingest(nil, pebble.KeyRange{Start: userKey(0), End: userKey(rows)}); err != nil {
 				t.Fatal(err)
 			}
 			clear(s)
@@ -352,14 +323,6 @@ func TestMovingRowsChangesNoRow(t *testing.T) {
 	e = mustOpen(t, o)
 	defer mustClose(t, e)
 	s.check(t, e, rows)
-}
-
-func TestARewriteOfValuesThatBeginsDuringCloseIsCancelled(t *testing.T) {
-	e := mustOpen(t, upkeptOptions(t))
-	mustClose(t, e)
-	if err := e.blobRewrites.checkInput("000007.blob"); !errors.Is(err, pebble.ErrCancelledCompaction) {
-		t.Errorf("the check ends with %v", err)
-	}
 }
 
 func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
@@ -397,63 +360,6 @@ func TestAnOpenViewDelaysTheSpaceAndDoesNotFillTheDisk(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestTheRoomForACompactionCountsAllTablesThatItRewrites(t *testing.T) {
-	table := func(level int, lo, hi string, size uint64) listedTable {
-		return listedTable{keyRangeOf: keyRangeOf{[]byte(lo), []byte(hi)}, level: level, lastLevel: level == 6, bytes: size}
-	}
-	last := []listedTable{table(6, "a", "b", 100), table(6, "b", "c", 100), table(6, "c", "d", 100), table(6, "d", "e", 100)}
-	for name, c := range map[string]struct {
-		above []listedTable
-		want  uint64
-	}{
-		"a narrow table":            {[]listedTable{table(0, "a", "aa", 1)}, 101},
-		"a wide table":              {[]listedTable{table(0, "a", "dd", 1)}, 401},
-		"a table at the end":        {[]listedTable{table(5, "b", "bb", 1)}, 201},
-		"a chain of tables in L0":   {[]listedTable{table(0, "bb", "cc", 1), table(0, "a", "bc", 1)}, 302},
-		"a wide table over a level": {[]listedTable{table(0, "a", "dd", 1), table(5, "a", "aa", 10), table(5, "c", "dd", 10)}, 121},
-	} {
-		inputs, bottom := inputsOf(&inventory{tables: append(c.above, last...)}, last[0].keyRangeOf)
-		if got := roomToCompact(inputs, bottom, 1000); got != c.want {
-			t.Errorf("%s: %d bytes, want %d", name, got, c.want)
-		}
-	}
-}
-
-func TestABusyLargeStoreReachesEveryRegion(t *testing.T) {
-	if testing.Short() {
-		t.Skip("slow; not with -short")
-	}
-	synctest.Test(t, func(t *testing.T) {
-		const rows = 600
-		o, s := upkeptOptions(t), rowSet{}
-		o.noUpkeep, o.MemTableBytes = true, 4<<20
-		e := mustOpen(t, o)
-		defer mustClose(t, e)
-		for half := range 2 { // a region each
-			s.write(t, e, rows, only(8<<10, func(i int) bool { return i/300 == half }))
-			settleTables(t, e)
-		}
-		commit(t, e, false, func(b *Batch) { // new rows make the first region the most suspected, though it has no garbage
-			for i := range 2000 {
-				b.Put(append(userKey(i%100), byte(i/100)), ValueHeader{Version: 1}, nil)
-			}
-		})
-		if err := e.flushes.Flush(); err != nil {
-			t.Fatal(err)
-		}
-		s.write(t, e, rows, only(10, func(i int) bool { return i >= 400 && i < 500 }))
-		e.reclaimer.budget = 100
-		for range 3 {
-			time.Sleep(reclaimEvery)
-			e.reclaimer.noteWrite()
-			e.reclaimer.poll(t.Context())
-		}
-		if got := e.ApproxBytes(userKey(300), userKey(rows)); got > 250*8<<10 {
-			t.Errorf("the region with the garbage still has %d bytes", got)
-		}
-	})
 }
 
 func TestPassesEndWhereGarbageCannotBeDropped(t *testing.T) {

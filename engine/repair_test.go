@@ -15,6 +15,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
+	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -108,12 +110,12 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 		},
 		"snapshot": func(_ *testing.T, e *Engine, _ []byte) error {
 			return inView(e, func(v *View) error {
-				_, _, err := v.chunk(SpanData, v.Desc().Start, v.Desc().End, 1<<20)
+				_, _, err := v.Chunk(0, v.Desc().Start, 1<<20)
 				return err
 			})
 		},
 		"move": func(t *testing.T, e *Engine, key []byte) error {
-			if err := e.mover.move(t.Context(), [][]byte{key}); err != nil || !e.damage.hasDamagedValues() {
+			if err := e.reclaimer.Move(t.Context(), [][]byte{key}); err != nil || !e.damage.HasDamagedBlobs() {
 				return err
 			}
 			return ErrCorrupt // a move leaves the row out, and does not fail
@@ -121,11 +123,11 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 		"compaction": func(t *testing.T, e *Engine, _ []byte) error {
 			e.blobDepth.Max = 0 // it copies all values
 			commit(t, e, false, func(b *Batch) { b.Delete(append(userKey(50), 0)) })
-			err := e.mover.compact(t.Context(), keyRangeOf{base.UserStart(), base.UserEnd()})
+			err := e.reclaimer.Compact(t.Context(), lsm.Range{Lo: base.UserStart(), Hi: base.UserEnd()})
 			if b, _ := e.Backlog(); b.Blocked == "" {
 				t.Error("admission would limit writes for a compaction that has failed")
 			}
-			if err := e.mover.compact(t.Context(), keyRangeOf{base.UserStart(), base.UserEnd()}); err != nil {
+			if err := e.reclaimer.Compact(t.Context(), lsm.Range{Lo: base.UserStart(), Hi: base.UserEnd()}); err != nil {
 				t.Errorf("the next compaction fails too: %v", err)
 			}
 			return err
@@ -146,7 +148,7 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 				}
 				time.Sleep(time.Minute)
 				d.checkReported(t, e, r)
-				if err := e.mover.move(t.Context(), [][]byte{userKey(d.lost)}); err != nil {
+				if err := e.reclaimer.Move(t.Context(), [][]byte{userKey(d.lost)}); err != nil {
 					t.Fatal(err)
 				}
 				if _, _, _, err := e.Get(userKey(d.lost), nil); err == nil || !strings.Contains(err.Error(), d.file) {
@@ -205,7 +207,7 @@ func TestTheScrubFindsDamageThatNobodyReads(t *testing.T) {
 			r := newReported(&d.o)
 			e := mustOpen(t, d.o)
 			defer mustClose(t, e)
-			if time.Sleep(scrubDelay - time.Second); len(r.ch) > 0 {
+			if time.Sleep(damage.ScrubDelay - time.Second); len(r.ch) > 0 {
 				t.Fatal("something else has met the damage")
 			}
 			d.checkReported(t, e, r)
@@ -241,25 +243,6 @@ func TestTheScrubFindsDamageThatNobodyReads(t *testing.T) {
 			})
 		})
 	}
-}
-
-func TestTheScrubIsSlow(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		o := upkeptOptions(t)
-		o.noUpkeep, o.MemTableBytes = true, 4<<20
-		e := mustOpen(t, o)
-		defer mustClose(t, e)
-		rowSet{}.write(t, e, 20, always(100<<10))
-		settleTables(t, e)
-		began := time.Now()
-		if err := e.scrubber.scrub(t.Context()); err != nil {
-			t.Fatal(err)
-		}
-		read := counted(e.metrics.scrubbedBytes)
-		if took := time.Since(began); read < 20*100<<10 || (read-scrubStep)/took.Seconds() > 1.01*minScrubRate {
-			t.Errorf("%.0f bytes in %s", read, took)
-		}
-	})
 }
 
 // badSectorFS fails the reads of one byte of a file, as a disk does that cannot read a sector.
@@ -352,7 +335,7 @@ func TestAWholeFileStopsNoReplica(t *testing.T) {
 				var failing, deleting atomic.Bool
 				storefs.SetRaw(o.FS, hookedFS{storefs.Raw(o.FS), func(path string) bool {
 					if path == file && deleting.Swap(false) {
-						if err := e.ingester.ingest(nil, pebble.KeyRange{Start: base.UserStart(), End: base.UserEnd()}); err != nil {
+						if err := e.ingester.Ingest(nil, pebble.KeyRange{Start: base.UserStart(), End: base.UserEnd()}); err != nil {
 							t.Error(err)
 						}
 						time.Sleep(time.Second) // Pebble deletes the file
@@ -365,15 +348,15 @@ func TestAWholeFileStopsNoReplica(t *testing.T) {
 				synctest.Wait()
 				if c.deleted {
 					deleting.Store(true)
-					e.damage.found(file, nil, "a read has failed")
+					e.damage.FoundFile(file, errors.New("a read has failed"))
 				} else {
 					failing.Store(true)
-					if err := e.scrubber.scrub(t.Context()); err != nil || counted(e.metrics.corruptions) == 0 {
+					if err := e.scrubber.Scrub(t.Context()); err != nil || counted(e.metrics.corruptions) == 0 {
 						t.Fatalf("the scrub has met no failure: %v", err)
 					}
 				}
 				time.Sleep(time.Minute)
-				if len(r.ch) > 0 || len(e.CorruptFiles()) > 0 || e.damage.hasDamagedValues() {
+				if len(r.ch) > 0 || len(e.CorruptFiles()) > 0 || e.damage.HasDamagedBlobs() {
 					t.Errorf("%d ranges were reported, and %+v are listed", len(r.ch), e.CorruptFiles())
 				}
 			})

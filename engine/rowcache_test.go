@@ -295,7 +295,7 @@ func TestReadersNeverMeetARowOlderThanAnotherOfItsBatch(t *testing.T) {
 					commit(t, e, false, func(b *Batch) { b.DeleteRange(userKey(1000), userKey(1001)) })
 				}
 				if w == 0 && n%500 == 0 {
-					if err := e.ingester.ingest(nil, pebble.KeyRange{Start: userKey(2000), End: userKey(2001)}); err != nil {
+					if err := e.ingester.Ingest(nil, pebble.KeyRange{Start: userKey(2000), End: userKey(2001)}); err != nil {
 						t.Error(err)
 					}
 				}

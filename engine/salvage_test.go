@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -182,14 +183,12 @@ func TestInspectNamesDamagedFilesAndReplicas(t *testing.T) {
 	logsStore(t, o)
 	name := localTables(t, o)[0]
 	damageTable(t, fs, name, 50_000)
-	e := mustOpen(t, o)
-	e.damage.record(testDir + "/" + name)
-	mustClose(t, e)
+	writeFile(t, fs, damage.ListName, []byte(name+"\n"))
 	in, err := Inspect(o)
 	if err != nil || len(in.Damaged) != 1 || in.Damaged[0] != name {
 		t.Fatal(in, err)
 	}
-	e = mustOpen(t, o)
+	e := mustOpen(t, o)
 	lost, err := e.Salvage()
 	if err != nil || lost == 0 {
 		t.Fatal(lost, err)

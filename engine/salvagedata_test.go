@@ -11,6 +11,9 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/sst"
+	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -36,7 +39,7 @@ func layeredStore(t *testing.T, o Options, rng *rand.Rand) (rows [][]byte, files
 		clear(rows[lo:hi])
 		if rng.IntN(2) == 0 {
 			commit(t, e, false, func(b *Batch) { b.DeleteRange(userKey(lo), userKey(hi)) })
-		} else if err := e.ingester.ingest(nil, pebble.KeyRange{Start: userKey(lo), End: userKey(hi)}); err != nil {
+		} else if err := e.ingester.Ingest(nil, pebble.KeyRange{Start: userKey(lo), End: userKey(hi)}); err != nil {
 			t.Fatal(err)
 		}
 		commit(t, e, false, func(b *Batch) {
@@ -78,13 +81,12 @@ func TestSalvageLeavesNoDamagedFile(t *testing.T) {
 				if left, _ := tablesOf(e.db, name); len(left) == 0 {
 					continue // gone with another one
 				}
-				s := &salvager{e: e, checked: map[string]error{}}
-				if err := s.checkFile(name); err == nil {
+				if err := storefs.IgnoreMissing(sst.CheckFile(t.Context(), e.dir.FS, e.dir.File(name), nil)); err == nil {
 					continue // the byte was padding
 				} else if !errors.Is(err, ErrCorrupt) {
 					t.Fatal(err)
 				}
-				e.damage.found(e.path(name), nil, "by the test")
+				e.damage.FoundFile(e.dir.File(name), errors.New("by the test"))
 				if _, err := e.Salvage(); err != nil {
 					t.Fatal(err)
 				}
@@ -104,4 +106,13 @@ func TestSalvageLeavesNoDamagedFile(t *testing.T) {
 			}
 		})
 	}
+}
+
+// tablesOf returns the ranges of the tables that use a file.
+func tablesOf(db *pebble.DB, name string) ([]lsm.Range, error) {
+	inv, err := lsm.Take(db)
+	if err != nil {
+		return nil, err
+	}
+	return inv.RangesOf(name), nil
 }

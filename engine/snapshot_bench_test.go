@@ -2,14 +2,19 @@ package engine
 
 import (
 	"bytes"
-	"fmt"
+	"cmp"
+	"errors"
 	"math/rand/v2"
 	"testing"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/sstable"
+	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/internal/base"
 )
 
@@ -114,18 +119,23 @@ func benchByHand(b *testing.B, src, dst *Engine, d *base.Descriptor, n, target i
 		}
 		var table []byte
 		step(3, "hand-build", func() {
-			t := newTableBuilder(dst.opts.Gate.Active(), target)
-			for _, r := range rows {
-				t.set(r[0], r[1])
-			}
-			table, err = t.finish()
+			table, err = sst.Build(dst.opts.Gate.Active(), target, func(w *sstable.Writer) (err error) {
+				for _, r := range rows {
+					err = cmp.Or(err, w.Set(r[0], r[1]))
+				}
+				return err
+			})
 		})
 		if err != nil {
 			b.Fatal(err)
 		}
 		step(4, "hand-write", func() {
-			var path string
-			path, err = s.write(fmt.Sprintf("%06d.sst", len(files)), table)
+			path := dst.dir.PathJoin(dst.dir.Path, ingest.StagingDir, ingest.TableName(len(files)))
+			var file vfs.File
+			if file, err = dst.dir.Create(path, vfs.WriteCategoryUnspecified); err == nil {
+				_, err = file.Write(table)
+				err = errors.Join(err, file.Sync(), file.Close())
+			}
 			files = append(files, path)
 		})
 		if err != nil {
@@ -137,7 +147,7 @@ func benchByHand(b *testing.B, src, dst *Engine, d *base.Descriptor, n, target i
 	}
 	closeView(b, v)
 	step(5, "hand-ingest", func() {
-		err = dst.ingester.ingest(files, pebble.KeyRange{Start: to.Start, End: to.End})
+		err = dst.ingester.Ingest(files, pebble.KeyRange{Start: to.Start, End: to.End})
 	})
 	if err != nil {
 		b.Fatal(err)

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/batch"
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -207,7 +208,7 @@ func checkInstalled(t testing.TB, e *Engine, st ReplicaState, want []row) {
 
 func noStaging(t testing.TB, fs *FS) {
 	t.Helper()
-	if names, err := storefs.Raw(fs).List(testDir + "/" + stagingDir); err == nil && len(names) > 0 {
+	if names, err := storefs.Raw(fs).List(testDir + "/" + ingest.StagingDir); err == nil && len(names) > 0 {
 		t.Fatalf("staging is left: %v", names)
 	}
 }

@@ -151,7 +151,7 @@ func TestAReserveThatCannotBeMadeDoesNoHarm(t *testing.T) {
 	o.ReserveBytes = 1 << 20
 	o.LowSpaceBytes, o.CriticalSpaceBytes = 2, 1
 	e := mustOpen(t, o) // on the real disk: allocated, not written
-	info, err := storefs.Raw(e.opts.FS).Stat(e.path(layout.ReserveName))
+	info, err := storefs.Raw(e.opts.FS).Stat(e.dir.File(layout.ReserveName))
 	if err != nil || info.Size() != 1<<20 {
 		t.Fatal(info, err)
 	}

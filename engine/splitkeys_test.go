@@ -66,7 +66,7 @@ func checkDivision(t failer, d Division, rows []row, lo, hi []byte, groups []Key
 		t.Fatalf("%d keys, %d sizes", len(d.Keys), len(d.Bytes))
 	}
 	for i, k := range d.Keys {
-		if bytes.Compare(k, lo) <= 0 || bytes.Compare(k, hi) >= 0 || len(k) > maxSplitKey {
+		if bytes.Compare(k, lo) <= 0 || bytes.Compare(k, hi) >= 0 || len(k) > 1+base.MaxKeySize-3 {
 			t.Errorf("key %d of %d bytes is not strictly inside the range", i, len(k))
 		}
 		if i > 0 && bytes.Compare(d.Keys[i-1], k) >= 0 {
@@ -84,8 +84,8 @@ func checkDivision(t failer, d Division, rows []row, lo, hi []byte, groups []Key
 	// No group has members on both sides.
 	for i := 1; i < len(rows); i++ {
 		a, b := []byte(rows[i-1].key), []byte(rows[i].key)
-		p := groupOf(a, groups)
-		if p == nil || !bytes.Equal(p, groupOf(b, groups)) {
+		p, _ := GroupStart(a, groups)
+		if q, _ := GroupStart(b, groups); !bytes.Equal(p, q) {
 			continue
 		}
 		for _, k := range d.Keys {

@@ -11,7 +11,9 @@ import (
 
 	"github.com/cockroachdb/pebble/v2/sstable"
 
+	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/sst"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
@@ -20,13 +22,13 @@ import (
 // chunkOf builds a chunk by hand, with a right header, of whatever fill puts into the table.
 func chunkOf(t testing.TB, like *Chunk, o sstable.WriterOptions, fill func(w *sstable.Writer) error) *Chunk {
 	t.Helper()
-	var buf tableBuffer
+	var buf sst.Buffer
 	w := sstable.NewWriter(&buf, o)
 	if err := errors.Join(fill(w), w.Close()); err != nil {
 		t.Fatal(err)
 	}
 	c := *like
-	c.SST, c.Size = buf.b, uint32(len(buf.b))
+	c.SST, c.Size = buf.Bytes, uint32(len(buf.Bytes))
 	c.CRC = crc32.Checksum(c.SST, crc32.MakeTable(crc32.Castagnoli))
 	return &c
 }
@@ -52,7 +54,7 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 		}
 		like := &Chunk{Seq: next.Seq, Span: span, First: []byte(keys[0]), Last: []byte(keys[len(keys)-1]),
 			Rows: uint32(len(keys)), RawBytes: uint64(raw)}
-		return chunkOf(t, like, tableOptions(clusterversion.Latest), func(w *sstable.Writer) (err error) {
+		return chunkOf(t, like, sst.WriterOptions(clusterversion.Latest), func(w *sstable.Writer) (err error) {
 			for _, k := range keys {
 				err = errors.Join(err, w.Set([]byte(k), value))
 			}
@@ -66,7 +68,7 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 		return &c
 	}
 	reseal := func(c *Chunk) { c.CRC = crc32.Checksum(c.SST, crc32.MakeTable(crc32.Castagnoli)) }
-	old := tableOptions(clusterversion.Latest)
+	old := sst.WriterOptions(clusterversion.Latest)
 	old.TableFormat = sstable.TableFormatPebblev4
 	for _, c := range []struct {
 		name  string
@@ -76,7 +78,7 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 	}{
 		{"flipped bit", changed(func(c *Chunk) { c.SST[len(c.SST)/2] ^= 4 }), ErrCorrupt, "checksum"},
 		{"flipped bit and a new checksum", changed(func(c *Chunk) { c.SST[len(c.SST)/3] ^= 4; reseal(c) }), ErrCorrupt, ""},
-		{"cut", changed(func(c *Chunk) { c.SST = c.SST[:len(c.SST)-100] }), ErrCorrupt, "bytes of table"},
+		{"cut", changed(func(c *Chunk) { c.SST = c.SST[:len(c.SST)-100] }), ErrCorrupt, "bytes, want"},
 		{"cut and a new header", changed(func(c *Chunk) { c.SST = c.SST[:len(c.SST)-100]; c.Size -= 100; reseal(c) }),
 			ErrCorrupt, ""},
 		{"garbage", changed(func(c *Chunk) { clear(c.SST); reseal(c) }), ErrCorrupt, ""},
@@ -94,15 +96,15 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 		{"another shard's sessions", one(SpanSession, []byte("x"), string(sessionKey(8, 1))), ErrCorrupt, "outside"},
 		{"sessions again", one(SpanSession, []byte("x"), string(sessionKey(7, 3))), ErrChunkOrder, "starts at"},
 		{"a value without layout", one(SpanData, []byte("raw"), "\x02a1"), ErrCorrupt, "value of"},
-		{"a deletion", chunkOf(t, next, tableOptions(clusterversion.Latest), func(w *sstable.Writer) error { return w.Delete(next.First) }),
-			ErrCorrupt, "more than rows"},
-		{"a range deletion", chunkOf(t, next, tableOptions(clusterversion.Latest), func(w *sstable.Writer) error {
+		{"a deletion", chunkOf(t, next, sst.WriterOptions(clusterversion.Latest), func(w *sstable.Writer) error { return w.Delete(next.First) }),
+			ErrCorrupt, "holds deletions, range keys or separated values"},
+		{"a range deletion", chunkOf(t, next, sst.WriterOptions(clusterversion.Latest), func(w *sstable.Writer) error {
 			return errors.Join(w.Set(next.First, stored), w.DeleteRange(d.Start, d.End))
-		}), ErrCorrupt, "more than rows"},
-		{"a range key", chunkOf(t, next, tableOptions(clusterversion.Latest), func(w *sstable.Writer) error {
+		}), ErrCorrupt, "holds deletions, range keys or separated values"},
+		{"a range key", chunkOf(t, next, sst.WriterOptions(clusterversion.Latest), func(w *sstable.Writer) error {
 			return errors.Join(w.Set(next.First, stored), w.RangeKeyDelete(d.Start, d.End))
-		}), ErrCorrupt, "more than rows"},
-		{"a merge", chunkOf(t, next, tableOptions(clusterversion.Latest), func(w *sstable.Writer) error { return w.Merge(next.First, stored) }),
+		}), ErrCorrupt, "holds deletions, range keys or separated values"},
+		{"a merge", chunkOf(t, next, sst.WriterOptions(clusterversion.Latest), func(w *sstable.Writer) error { return w.Merge(next.First, stored) }),
 			ErrCorrupt, "MERGE"},
 		{"another table format", chunkOf(t, next, old, func(w *sstable.Writer) error { return w.Set(next.First, stored) }),
 			ErrCorrupt, "format"},
@@ -125,7 +127,7 @@ func TestAChunkThatIsNotWhatItSaysIsRefusedAndNothingIsKept(t *testing.T) {
 	}
 	late := one(SpanSession, []byte("x"), string(sessionKey(7, 999)))
 	late.Seq = next.Seq + 1
-	if err := s.Add(late); !errors.Is(err, ErrChunkOrder) || !strings.Contains(err.Error(), "sessions come before") {
+	if err := s.Add(late); !errors.Is(err, ErrChunkOrder) || !strings.Contains(err.Error(), "sessions must come before") {
 		t.Fatal(err)
 	}
 	if rows := shardRows(t, dst, d); len(rows) > 0 {
@@ -244,7 +246,7 @@ func TestStagingIsGoneAfterARestart(t *testing.T) {
 	crashed := fs.CrashClone(100, 1)
 	mustClose(t, dst)
 	for _, fs := range []*FS{fs, crashed} {
-		if names, err := storefs.Raw(fs).List(testDir + "/" + stagingDir); err != nil || len(names) != 1 {
+		if names, err := storefs.Raw(fs).List(testDir + "/" + ingest.StagingDir); err != nil || len(names) != 1 {
 			t.Fatal(names, err)
 		}
 		dst := mustOpen(t, testOptions(t, fs))
@@ -285,7 +287,7 @@ func TestAFullDiskCostsTheStagingAndNotTheStore(t *testing.T) {
 		if err == nil {
 			break
 		}
-		if names, err := storefs.Raw(fs).List(s.dir); err != nil || len(names) != 2 {
+		if names, err := stagedFiles(fs); err != nil || len(names) != 2 {
 			t.Fatalf("left in the staging: %v, %v", names, err)
 		}
 	}
@@ -337,4 +339,14 @@ func TestMetaThatContradictsItselfIsNotStaged(t *testing.T) {
 	if n := dst.StagedBytes(); n != 0 {
 		t.Fatal(n)
 	}
+}
+
+// stagedFiles lists the files of the only snapshot that is being staged.
+func stagedFiles(fs *FS) ([]string, error) {
+	dir := testDir + "/" + ingest.StagingDir
+	names, err := storefs.Raw(fs).List(dir)
+	if err != nil || len(names) != 1 {
+		return nil, err
+	}
+	return storefs.Raw(fs).List(dir + "/" + names[0])
 }

@@ -113,16 +113,13 @@ func TestASetThatIsDroppedWhileItIsReadIsNoDamage(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The reader has found the set in the list, and then the files go.
-	staged, _ := e.stagedSet(set)
-	if err := e.fs.RemoveAll(e.dirOf(staged)); err != nil {
+	if err := e.fs.RemoveAll(e.dir.File("ingest")); err != nil {
 		t.Fatal(err)
 	}
 	if err := e.ReadTables(set, func(_, _ []byte, _ uint64) error { return nil }); !errors.Is(err, ErrNotStaged) {
 		t.Errorf("got %v, want ErrNotStaged", err)
 	}
-	e.damage.mu.Lock()
-	defer e.damage.mu.Unlock()
-	if len(e.damage.mu.seen) > 0 {
-		t.Errorf("reported as damaged: %v", e.damage.mu.seen)
+	if known := e.damage.Known(); len(known) > 0 {
+		t.Errorf("reported as damaged: %v", known)
 	}
 }

@@ -1,7 +1,6 @@
 package engine
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -11,17 +10,27 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-func mustTrack(t testing.TB, e *Engine, span wire.Span) *WriteTracker {
+func allData() wire.Span {
+	return wire.Span{Start: []byte{layout.DataStart}, End: []byte{layout.DataEnd}}
+}
+
+// tracked is a tracker with its span.
+type tracked struct {
+	*WriteTracker
+	span wire.Span
+}
+
+func mustTrack(t testing.TB, e *Engine, span wire.Span) *tracked {
 	t.Helper()
 	tr, err := e.TrackWrites(t.Context(), span)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(tr.Close)
-	return tr
+	return &tracked{tr, span}
 }
 
-func writtenOf(t testing.TB, tr *WriteTracker) wire.Spans {
+func writtenOf(t testing.TB, tr *tracked) wire.Spans {
 	t.Helper()
 	written, ok := tr.Written(tr.span)
 	if !ok {
@@ -38,7 +47,7 @@ func TestATrackerMissesNoWrite(t *testing.T) {
 		o := testOptions(t, NewMemFS())
 		o.CacheBytes = cache
 		e := mustOpen(t, o)
-		want := make(map[*WriteTracker]*[keys]bool)
+		want := make(map[*tracked]*[keys]bool)
 		for round := range 300 {
 			if round%100 == 0 {
 				want[mustTrack(t, e, wire.Span{Start: userKey(rng.IntN(100)), End: userKey(keys - rng.IntN(100))})] = new([keys]bool)
@@ -75,8 +84,8 @@ func TestATrackerMissesNoWrite(t *testing.T) {
 					}
 				}
 			}
-			if n := e.TrackedBytes(); n == 0 || n > e.trackers.budget() {
-				t.Fatalf("%d bytes of %d", n, e.trackers.budget())
+			if n := e.TrackedBytes(); n == 0 || n > e.trackers.Budget {
+				t.Fatalf("%d bytes of %d", n, e.trackers.Budget)
 			}
 		}
 		mustClose(t, e)
@@ -122,31 +131,17 @@ func TestABusyRangeDoesNotBlurAQuietOne(t *testing.T) {
 }
 
 func TestATrackerHasTheRangeOfASnapshot(t *testing.T) {
-	for _, batchInstall := range []int{-1, 1 << 30} {
+	for _, batchInstall := range []uint64{0, 1 << 30} {
 		e, other := newEngine(t), newEngine(t)
 		d := source(t, other, 100, 5)
 		tr, v := mustTrack(t, e, allData()), mustView(t, other, 7)
-		e.opts.batchInstall = batchInstall
+		e.snapshots.BatchBytes = batchInstall
 		mustInstall(t, e, installOf(mustStage(t, e, metaOf(v), allChunks(t, v, sized(4<<10)))))
 		closeView(t, v)
 		if written := writtenOf(t, tr); !written.Covers(wire.Span{Start: d.Start, End: d.End}) {
 			t.Errorf("installed by batch up to %d: %q", batchInstall, written)
 		}
 	}
-}
-
-func TestATrackerWaitsForWritersThatHaveMissedIt(t *testing.T) {
-	e := newEngine(t)
-	turn := e.trackers.enter()
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	for range 3 {
-		if _, err := e.TrackWrites(ctx, allData()); !errors.Is(err, context.Canceled) {
-			t.Fatalf("beside a writer: %v", err)
-		}
-	}
-	e.trackers.end(turn)
-	mustTrack(t, e, allData())
 }
 
 func TestATrackerSaysWhenItCannotTell(t *testing.T) {

@@ -2,29 +2,78 @@ package engine
 
 import (
 	"context"
+	"fmt"
 	"sync"
 	"time"
+
+	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/reclaim"
+	"github.com/shardd/shardd/engine/internal/salvage"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// upkeep runs the work that nobody asks for: reclaiming space, repairing blob files, and the scrub.
+// This file has the API of the background work: damaged files (package damage) and reclaiming space (package reclaim).
+
+type (
+	// CorruptFile is a damaged table or blob file, with the keys in it.
+	CorruptFile = damage.CorruptFile
+	// ReclaimStep names a step of a pass that reclaims space.
+	ReclaimStep = reclaim.ReclaimStep
+	// ReclaimStatus describes the last pass that StartReclaim has requested.
+	ReclaimStatus = reclaim.ReclaimStatus
+)
+
+// The steps of a pass, in order.
+const (
+	ReclaimWaiting = reclaim.ReclaimWaiting // for an earlier pass to end
+	ReclaimKeys    = reclaim.ReclaimKeys    // tables are measured and compacted
+	ReclaimValues  = reclaim.ReclaimValues  // blob files are rewritten
+	ReclaimFiles   = reclaim.ReclaimFiles   // old files are deleted
+	ReclaimDone    = reclaim.ReclaimDone
+)
+
+// upkeep runs the loops that reclaim space, repair blob files and scrub.
 type upkeep struct {
 	cancel context.CancelFunc
-	joined chan struct{}
+	joined chan struct{} // closed when the loops have ended
 }
 
-func (u *upkeep) start(e *Engine) {
+// assembleUpkeep creates the reclaimer and the scrubber.
+func (e *Engine) assembleUpkeep() {
+	o := &e.opts
+	e.scrubber = &damage.Scrubber{Registry: e.damage, Interval: o.ScrubInterval, Scrubs: e.metrics.scrubs, Bytes: e.metrics.scrubbedBytes}
+	e.reclaimer = reclaim.New(reclaim.Config{
+		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
+		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), ViewsOpen: e.views.anyOpen, Commits: &e.wal.Commits,
+		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
+		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
+		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },
+		LogBytes:  func() uint64 { _, size := e.wal.Usage(); return size },
+		Free: func() (free, low, critical uint64) {
+			free, total, _ := storefs.Usage(o.FS, o.Dir)
+			low, critical = e.space.Thresholds(total)
+			return free, low, critical
+		},
+	})
+}
+
+// startUpkeep starts the loops. They end when they are cancelled or the store fails.
+func (e *Engine) startUpkeep() {
 	ctx, cancel := context.WithCancel(context.Background())
-	u.cancel, u.joined = cancel, make(chan struct{})
+	e.upkeep = upkeep{cancel, make(chan struct{})}
 	var loops sync.WaitGroup
 	if !e.opts.noUpkeep {
-		loops.Go(func() { e.reclaimer.run(ctx) })
-		loops.Go(func() { e.repairer.run(ctx) })
+		loops.Go(func() { e.reclaimer.Run(ctx) })
+		loops.Go(func() { e.damage.RunRepair(ctx, e.reclaimer.Evacuate) })
 		if e.opts.ScrubInterval > 0 {
-			loops.Go(func() { e.scrubber.run(ctx) })
+			loops.Go(func() { e.scrubber.Run(ctx) })
 		}
 	}
 	go func() {
-		defer close(u.joined)
+		defer close(e.upkeep.joined)
 		select {
 		case <-ctx.Done():
 		case <-e.state.Failed():
@@ -34,30 +83,60 @@ func (u *upkeep) start(e *Engine) {
 	}()
 }
 
-// join waits for the loops after cancel, unless Pebble has given up: they may be inside it for ever.
-func (u *upkeep) join(c *core) {
-	select {
-	case <-u.joined:
-	case <-c.state.Dead():
-	}
+// CorruptFiles returns the damaged files that were met since the store was opened and are still in use.
+func (e *Engine) CorruptFiles() []CorruptFile { return e.damage.CorruptFiles() }
+
+// DamagedFiles returns the names of the files that the next start will salvage. Earlier process runs may have found them.
+func (e *Engine) DamagedFiles() []string { return e.damage.DamagedFiles() }
+
+// RepairedFiles returns how many damaged files have gone out of use since the store was opened.
+func (e *Engine) RepairedFiles() int { return e.damage.RepairedFiles() }
+
+// LocalShards returns the shards, from first to last, whose records other than data may lie in a range that OnCorrupt was called
+// with. ok is false if the range has only data or the store's own records. A table holds the records of many shards, and most of
+// them will be intact. A replica finds out by reading its own records.
+func LocalShards(lo, hi []byte) (first, last base.ShardID, ok bool) {
+	return damage.LocalShards(lo, hi)
 }
 
-// sleep waits for d or for wake, and reports whether ctx goes on.
-func sleep(ctx context.Context, d time.Duration, wake <-chan struct{}) bool {
-	t := time.NewTimer(d)
-	defer t.Stop()
-	select {
-	case <-t.C:
-	case <-wake:
-	case <-ctx.Done():
+// Salvage rewrites the damaged tables, and marks the replicas that have lost records or rows: LoadReplicas returns them with
+// Damage set. It returns their number, and does nothing if there is no damage. It fails if the store's own records or the
+// replica marks cannot be read. Call it at the start, because nothing else may write meanwhile.
+func (e *Engine) Salvage() (lost int, err error) {
+	defer e.identity.Pause()()
+	err = e.damage.Salvage(func() (err error) {
+		if err = e.checkpoints.SpillAll(); err == nil { // or the copy of the local space would lack the recent Raft entries
+			lost, err = salvage.Run(salvage.Config{
+				DB: e.db, Dir: e.dir, Events: e.events, Ingest: e.ingester.Ingest, Known: e.damage.Known, Lost: e.metrics.salvaged,
+				Version: e.opts.Gate.Active(), HasExpiries: e.version.marked >= clusterversion.V2,
+			})
+		}
+		return err
+	})
+	if err != nil {
+		return 0, storeerr.Classify(e.opts.Dir, fmt.Errorf("rewrite the damaged tables: %w", err))
 	}
-	return ctx.Err() == nil
+	return lost, nil
 }
 
-// notify leaves a value in a channel of capacity 1.
-func notify(ch chan<- struct{}) {
-	select {
-	case ch <- struct{}{}:
-	default:
-	}
+// StartReclaim asks the store to free the space of all rows that were deleted or overwritten before the call, down to about 2 %
+// of garbage. It returns at once, and ReclaimStatus shows the progress.
+func (e *Engine) StartReclaim() { e.reclaimer.Request() }
+
+// ReclaimStatus returns the progress of the last StartReclaim.
+func (e *Engine) ReclaimStatus() ReclaimStatus { return e.reclaimer.Status() }
+
+// Compacted returns a channel, for one reader, that is signalled when TakeCompacted has a range.
+func (e *Engine) Compacted() <-chan struct{} { return e.reclaimer.Compacted() }
+
+// TakeCompacted returns a range that covers all garbage that was dropped since the last call, or nils. ApproxBytes has fallen there.
+func (e *Engine) TakeCompacted() (lo, hi []byte) { return e.reclaimer.TakeCompacted() }
+
+// ExpiredRows returns how many rows have expired since the engine was opened.
+func (e *Engine) ExpiredRows() uint64 { return e.expired.Rows() }
+
+// ReclaimExpired compacts each range in which at least half of the bytes have expired, and no row has expired for the time quiet.
+// It returns the size of the expired rows in those ranges.
+func (e *Engine) ReclaimExpired(ctx context.Context, quiet time.Duration) (freed uint64, err error) {
+	return e.expired.Reclaim(ctx, e.reclaimer, quiet)
 }

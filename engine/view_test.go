@@ -14,6 +14,8 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/snapshot"
+	"github.com/shardd/shardd/engine/internal/sst"
 )
 
 // viewRows reads all of a view, through chunks or through its iterator.
@@ -39,7 +41,7 @@ func viewRows(t testing.TB, v *View, rng *rand.Rand) (rows []row) {
 		if c.Span == SpanSession {
 			continue
 		}
-		if _, err := walkTable(c.SST, lo, hi, func(key, value []byte) error {
+		if _, err := sst.Walk(c.SST, lo, hi, func(key, value []byte) error {
 			rows = append(rows, row{string(key), string(value)})
 			return nil
 		}); err != nil {
@@ -93,7 +95,7 @@ func TestAViewIsExactWhateverHappensToItsShard(t *testing.T) {
 			ov := mustView(t, other, 7)
 			m := metaOf(ov)
 			m.Applied.Index = index
-			e.opts.batchInstall = []int{-1, batchInstall}[rng.IntN(2)]
+			e.snapshots.BatchBytes = []uint64{0, snapshot.DefaultBatchBytes}[rng.IntN(2)]
 			s := mustStage(t, e, m, allChunks(t, ov, sized(4<<10)))
 			d = mustInstall(t, e, installOf(s)).Desc
 			closeView(t, ov)
@@ -198,7 +200,7 @@ func TestViewsMeetExcises(t *testing.T) {
 			b.SetApplied(7, &AppliedState{Index: version, Term: 8, Conf: ConfStateOf(ov.Desc())})
 		})
 		if round%3 == 0 {
-			e.opts.batchInstall = []int{-1, -1, batchInstall}[round/3%3]
+			e.snapshots.BatchBytes = []uint64{0, 0, snapshot.DefaultBatchBytes}[round/3%3]
 			mustInstall(t, e, installOf(mustStage(t, e, metaOf(ov), chunks)))
 		}
 	}
@@ -337,7 +339,7 @@ func TestADamagedSourceIsNotSent(t *testing.T) {
 				chunk, _, err = v.Chunk(0, nil, 1<<20)
 				if err == nil {
 					var got []row
-					_, err = walkTable(chunk.SST, d.Start, d.End, func(key, value []byte) error {
+					_, err = sst.Walk(chunk.SST, d.Start, d.End, func(key, value []byte) error {
 						got = append(got, row{string(key), string(value)})
 						return nil
 					})

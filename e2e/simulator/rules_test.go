@@ -59,14 +59,14 @@ func removedRules() []removedRule {
 			code: "S6",
 			what: "A store leaves deleted and overwritten rows to the compactions that later writes cause.",
 			edits: []edit{
-				{"engine/reclaim.go", "case !l.changed && !l.again && len(l.left) == 0:", "case !p.requested:"},
+				{"engine/internal/reclaim/reclaimer.go", "case !l.changed && !l.again && len(l.left) == 0:", "case !p.requested:"},
 			},
 		},
 		{
 			code: "S7",
 			what: "A read that meets a damaged block of values fails, and nobody hears of the file.",
 			edits: []edit{
-				{"engine/corrupt.go", "missing == nil {", "false && missing == nil {"},
+				{"engine/internal/damage/registry.go", "missing == nil {", "false && missing == nil {"},
 			},
 		},
 		{

@@ -1,0 +1,169 @@
+// Package lsm shows which tables and blob files a Pebble database consists of, and which keys each of them holds. It also has
+// the helpers for key ranges that its callers share. It never writes to the database.
+package lsm
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+)
+
+// Inventory lists the files of one version of the database.
+type Inventory struct {
+	Tables []Table // ordered by level, from L0 down
+	Blobs  []Blob
+}
+
+// Table describes an sstable. A virtual table is the part of a file that an excise has left. Several of them may share a file.
+type Table struct {
+	Range
+	ID        uint64
+	File      string
+	Level     int
+	LastLevel bool
+	Virtual   bool
+
+	Bytes      uint64   // size of the table itself
+	ValueBytes uint64   // size of its values in blob files
+	FileBytes  uint64   // size of its file
+	Blobs      []uint64 // IDs of the blob files that it refers to
+
+	RawBytes           uint64 // lower bound on the uncompressed size of its entries; 0 if unknown
+	Entries, Deletions uint64
+	RangeDeleted       uint64 // estimate of the bytes that its range tombstones cover
+}
+
+// Blob describes a blob file. Tables refer to the file by its ID. A rewrite keeps the ID and gives the file a new name.
+type Blob struct {
+	ID         uint64
+	File       string
+	Bytes      uint64
+	values     uint64 // uncompressed size of all values
+	referenced uint64 // uncompressed size of the values that tables refer to
+}
+
+// Take lists the current files. Pebble may delete any of them at once.
+func Take(db *pebble.DB) (*Inventory, error) {
+	inv, release, err := Pin(db)
+	if err == nil {
+		release()
+	}
+	return inv, err
+}
+
+// Pin lists the current files and keeps Pebble from deleting them until release is called. Use Pin before opening the files,
+// because a missing table counts as damage.
+func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
+	// Only the version maps the IDs of blob files to their names. An iterator pins the version that is current both before and
+	// after the iterator is opened.
+	version := db.DebugCurrentVersion()
+	for {
+		it, err := db.NewIter(nil)
+		if err != nil {
+			return nil, nil, err
+		}
+		release = func() { _ = it.Close() } // it has read nothing
+		now := db.DebugCurrentVersion()
+		if now == version {
+			break
+		}
+		version = now
+		release()
+	}
+	inv, referenced := &Inventory{}, make(map[uint64]uint64)
+	for level := range version.Levels {
+		for t := range version.Levels[level].All() {
+			table := Table{
+				Range: Range{bytes.Clone(t.Smallest().UserKey), bytes.Clone(t.Largest().UserKey)},
+				ID:    uint64(t.TableNum), File: fmt.Sprintf("%s.sst", t.TableBacking.DiskFileNum),
+				Level: level, LastLevel: level == len(version.Levels)-1, Virtual: t.Virtual,
+				Bytes: t.Size, ValueBytes: t.EstimatedReferenceSize(), FileBytes: t.TableBacking.Size,
+				Entries: t.Size/32 + 1, // a guess, until Pebble has loaded the statistics
+			}
+			if !t.Largest().IsExclusiveSentinel() { // the end of a range tombstone is exclusive already
+				table.Hi = append(table.Hi, 0)
+			}
+			var values uint64
+			for _, ref := range t.BlobReferences {
+				table.Blobs = append(table.Blobs, uint64(ref.FileID))
+				referenced[uint64(ref.FileID)] += ref.ValueSize
+				values += ref.ValueSize
+			}
+			if t.StatsValid() {
+				table.Entries, table.Deletions = t.Stats.NumEntries, t.Stats.NumDeletions
+				table.RangeDeleted = t.Stats.RangeDeletionsBytesEstimate
+				if !t.Virtual { // the figures of a virtual table are estimates
+					table.RawBytes = t.Stats.RawKeySize + max(t.Stats.RawValueSize, values)
+				}
+			}
+			inv.Tables = append(inv.Tables, table)
+		}
+	}
+	for b := range version.BlobFiles.All() {
+		id, p := uint64(b.FileID), b.Physical
+		inv.Blobs = append(inv.Blobs, Blob{
+			ID: id, File: fmt.Sprintf("%s.blob", p.FileNum),
+			Bytes: p.Size, values: p.ValueSize, referenced: min(referenced[id], p.ValueSize),
+		})
+	}
+	return inv, release, nil
+}
+
+// Blob returns the blob file with the given name, or nil.
+func (inv *Inventory) Blob(name string) *Blob {
+	if i := slices.IndexFunc(inv.Blobs, func(b Blob) bool { return b.File == name }); i >= 0 {
+		return &inv.Blobs[i]
+	}
+	return nil
+}
+
+// RangesOf returns the ranges of the tables that lie in the named file or have values in it. There are none if the file is not
+// in use.
+func (inv *Inventory) RangesOf(name string) (ranges []Range) {
+	blob := inv.Blob(name)
+	for i := range inv.Tables {
+		if t := &inv.Tables[i]; t.File == name || blob != nil && slices.Contains(t.Blobs, blob.ID) {
+			ranges = append(ranges, t.Range)
+		}
+	}
+	return ranges
+}
+
+// RangesReferringTo returns ascending, disjoint ranges that cover all tables with values in one of the blob files.
+func (inv *Inventory) RangesReferringTo(blobs []Blob) (out []Range) {
+	tables := slices.DeleteFunc(slices.Clone(inv.Tables), func(t Table) bool { return !t.RefersToAny(blobs) })
+	slices.SortFunc(tables, func(a, b Table) int { return bytes.Compare(a.Lo, b.Lo) })
+	for i := range tables {
+		if n, r := len(out), tables[i].Range; n > 0 && out[n-1].Overlaps(r) {
+			out[n-1] = out[n-1].Hull(r)
+		} else {
+			out = append(out, r)
+		}
+	}
+	return out
+}
+
+// Files returns the sizes of all files by name.
+func (inv *Inventory) Files() map[string]uint64 {
+	sizes := make(map[string]uint64)
+	for i := range inv.Tables {
+		sizes[inv.Tables[i].File] = inv.Tables[i].FileBytes
+	}
+	for _, b := range inv.Blobs {
+		sizes[b.File] = b.Bytes
+	}
+	return sizes
+}
+
+// LiveShare returns the fraction of the file that tables refer to.
+func (b *Blob) LiveShare() float64 { return float64(b.referenced) / float64(max(b.values, 1)) }
+
+// LiveBytes estimates the size of the file after a rewrite.
+func (b *Blob) LiveBytes() uint64 { return uint64(float64(b.Bytes) * b.LiveShare()) }
+
+// RefersToAny reports whether the table has values in one of the blob files.
+func (t *Table) RefersToAny(blobs []Blob) bool {
+	return slices.ContainsFunc(blobs, func(b Blob) bool { return slices.Contains(t.Blobs, b.ID) })
+}

@@ -1,0 +1,124 @@
+package reclaim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/sst"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+)
+
+// BlobRewrites decides when Pebble copies values from one blob file to another. Pebble has two ways to do that.
+//
+// A rewrite copies the values that tables still refer to, and drops the garbage. Pebble picks the file with the most garbage
+// until the fraction of garbage in all files is below a target. Rewrites run only while a pass allows them.
+//
+// A compaction copies the values of its rows when its tables refer to too many blob files. It must not do so while a blob file
+// is damaged, because it would fail again and again, nor when the disk may be too full.
+type BlobRewrites struct {
+	damage  *damage.Registry
+	carried atomic.Int64 // running compactions of the Reclaimer that must not copy values
+
+	mu struct { // taken under Pebble's locks
+		sync.Mutex
+		target float64 // fraction of garbage at which rewrites stop
+		budget int64   // bytes of files that may still be rewritten; no rewrite begins unless it is positive
+		input  string  // the name of the file that is being rewritten, or empty
+		err    error   // why rewrites have stopped early
+	}
+}
+
+// Govern makes Pebble consult w before each compaction.
+func (w *BlobRewrites) Govern(po *pebble.Options) {
+	usual := po.Experimental.ValueSeparationPolicy
+	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
+		p := usual()
+		damaged := w.damage.HasDamagedBlobs()
+		if damaged || w.carried.Load() > 0 {
+			p.MaxBlobReferenceDepth = math.MaxInt32
+		}
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		if w.mu.budget > 0 && !damaged {
+			p.TargetGarbageRatio = w.mu.target
+		}
+		return p
+	}
+}
+
+// allow lets Pebble rewrite files of up to budget bytes, until the garbage is down to the target.
+func (w *BlobRewrites) allow(target float64, budget uint64) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.target, w.mu.budget, w.mu.err = target, int64(budget), nil
+}
+
+// state reports whether a rewrite runs and whether another may begin, and returns the error that has stopped them.
+func (w *BlobRewrites) state() (running, allowed bool, err error) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.mu.input != "", w.mu.budget > 0, w.mu.err
+}
+
+// Began handles Pebble's BlobFileRewriteBegin event. Pebble rewrites one file at a time.
+func (w *BlobRewrites) Began(i pebble.BlobFileRewriteInfo) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.input = fmt.Sprintf("%s.blob", i.Input.DiskFileNum)
+}
+
+// Ended handles Pebble's BlobFileRewriteEnd event.
+func (w *BlobRewrites) Ended(i pebble.BlobFileRewriteInfo) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.mu.input = ""
+	switch {
+	case errors.Is(i.Err, pebble.ErrCancelledCompaction): // the whole file has become garbage
+	case i.Err != nil, i.Output.ValueSize >= i.Input.ValueSize: // Pebble would pick the same file again at once
+		w.mu.budget, w.mu.err = 0, i.Err
+	default:
+		w.mu.budget -= int64(i.Input.Size)
+	}
+}
+
+// MayCreateBlob must be called before Pebble creates a blob file. It refuses the output of a rewrite that could not finish: Pebble
+// 2.1 panics when a rewrite reads a damaged block, and a blob file that meets a full disk stops the store. The check runs this
+// late because the rewrite has released Pebble's locks by then.
+func (r *Reclaimer) MayCreateBlob() error {
+	r.Rewrites.mu.Lock()
+	name := r.Rewrites.mu.input
+	r.Rewrites.mu.Unlock()
+	if name == "" || !damage.CalledByPebble("(*DB).runBlobFileRewriteLocked") {
+		return nil
+	}
+	return r.checkRewrite(name)
+}
+
+// checkRewrite returns an error if the named blob file cannot be rewritten now.
+func (r *Reclaimer) checkRewrite(name string) error {
+	// Pebble's jobs may still run when its Close has begun, and a new iterator then panics.
+	var inv *lsm.Inventory
+	err := pebble.ErrCancelledCompaction
+	r.State.IfOpen(func() { inv, err = lsm.Take(r.DB) })
+	if err == nil && inv.Blob(name) != nil {
+		err = r.checkCopy(inv.Blob(name).LiveBytes())
+	}
+	if err != nil {
+		return err
+	}
+	err = sst.CheckFile(context.Background(), r.Dir.FS, r.Dir.File(name), nil)
+	if !errors.Is(err, storeerr.ErrCorrupt) {
+		return err
+	}
+	r.Damage.FoundFile(r.Dir.File(name), err)
+	// The error is not wrapped. Pebble expects a corruption error to carry its own report.
+	return fmt.Errorf("rewrite %s: %s", name, storeerr.OneLine(err.Error()))
+}

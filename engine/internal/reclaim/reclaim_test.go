@@ -1,0 +1,179 @@
+package reclaim
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/space"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// newReclaimer returns a Reclaimer over a bare Pebble with blob files and plenty of free space.
+func newReclaimer(t *testing.T) *Reclaimer {
+	po := &pebble.Options{FS: vfs.NewMem(), FormatMajorVersion: layout.FormatMajor, MemTableSize: 4 << 20, L0CompactionThreshold: 8}
+	for i := range po.TargetFileSizes {
+		po.TargetFileSizes[i] = 2 << 20 << i
+	}
+	po.Experimental.EnableColumnarBlocks = func() bool { return true }
+	po.Experimental.ValueSeparationPolicy = func() pebble.ValueSeparationPolicy {
+		return pebble.ValueSeparationPolicy{
+			Enabled: true, MinimumSize: 256, MaxBlobReferenceDepth: 100, RewriteMinimumAge: -time.Hour, TargetGarbageRatio: 1,
+		}
+	}
+	dir, state, events := storefs.Dir{FS: po.FS, Path: "data"}, lifecycle.New(nil), eventlog.New(slog.New(slog.DiscardHandler))
+	var db *pebble.DB
+	flush := func() error { return db.Flush() }
+	r := New(Config{
+		Dir: dir, State: state, Events: events, Damage: damage.New(damage.Config{Dir: dir, State: state, Events: events}),
+		Reclaimed: prometheus.NewCounter(prometheus.CounterOpts{}), MemTableBytes: 4 << 20, TableBytes: 2 << 20,
+		Commits: new(sync.Mutex), Flush: flush, FlushAll: flush,
+		Level:            func() space.SpaceLevel { return space.SpaceOK },
+		Free:             func() (free, low, critical uint64) { return 1 << 40, 0, 0 },
+		UsedBytes:        func() uint64 { return 0 },
+		LogBytes:         func() uint64 { return 0 },
+		ViewsOpen:        func() bool { return false },
+		FlushesAreBehind: func() bool { return false },
+	})
+	r.Rewrites.Govern(po)
+	po.EventListener = &pebble.EventListener{BlobFileRewriteBegin: r.Rewrites.Began, BlobFileRewriteEnd: r.Rewrites.Ended}
+	db, err := pebble.Open(dir.Path, po)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		_ = db.Close()
+		events.Close()
+	})
+	r.DB = db
+	return r
+}
+
+func userKey(i int) []byte { return fmt.Appendf([]byte{base.SpaceUser}, "key%06d", i) }
+
+// write gives the chosen rows below n a value of the given size that does not compress.
+func write(t *testing.T, db *pebble.DB, n, size int, chosen func(int) bool) {
+	t.Helper()
+	noise, value := rand.NewChaCha8([32]byte{}), make([]byte, size)
+	for i := range n {
+		if !chosen(i) {
+			continue
+		}
+		_, _ = noise.Read(value)
+		if err := db.Set(userKey(i), value, pebble.NoSync); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+func settle(t *testing.T, db *pebble.DB) {
+	t.Helper()
+	if err := db.Compact(t.Context(), []byte{0}, []byte{0xff}, false); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestALargeStoreIsMeasuredInPartsWithTheLikeliestFirst(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
+	synctest.Test(t, func(t *testing.T) {
+		const rows = 900
+		r := newReclaimer(t)
+		for third := range 3 { // a region each
+			write(t, r.DB, rows, 8<<10, func(i int) bool { return i/300 == third })
+			settle(t, r.DB)
+		}
+		// Overwrites, since Pebble may compact tombstones by itself.
+		write(t, r.DB, rows, 10, func(i int) bool { return i == 1 || i == 301 })
+		if err := r.DB.Flush(); err != nil {
+			t.Fatal(err)
+		}
+		write(t, r.DB, rows, 10, func(i int) bool { return i >= 650 })
+		p := &pass{Reclaimer: r, tolerance: r.toleranceAt(space.SpaceOK)}
+		p.tolerance.budget = 100
+		if err := p.run(t.Context()); err != nil || len(p.regions) != 1 {
+			t.Fatalf("%d regions are left for the next pass: %v", len(p.regions), err)
+		}
+		if got := lsm.ApproxBytes(r.DB, userKey(600), userKey(rows)); got > 1<<20 {
+			t.Errorf("the region with the garbage still has %d bytes", got)
+		}
+	})
+}
+
+func TestABusyLargeStoreReachesEveryRegion(t *testing.T) {
+	if testing.Short() {
+		t.Skip("slow; not with -short")
+	}
+	synctest.Test(t, func(t *testing.T) {
+		const rows = 600
+		r := newReclaimer(t)
+		for half := range 2 { // a region each
+			write(t, r.DB, rows, 8<<10, func(i int) bool { return i/300 == half })
+			settle(t, r.DB)
+		}
+		for i := range 2000 { // new rows make the first region the most suspected, though it has no garbage
+			if err := r.DB.Set(append(userKey(i%100), byte(i/100)), make([]byte, layout.ValueHeaderLen), nil); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if err := r.DB.Flush(); err != nil {
+			t.Fatal(err)
+		}
+		write(t, r.DB, rows, 10, func(i int) bool { return i >= 400 && i < 500 })
+		r.budget = 100
+		for range 3 {
+			time.Sleep(MaxInterval)
+			r.NoteWrite()
+			r.Poll(t.Context())
+		}
+		if got := lsm.ApproxBytes(r.DB, userKey(300), userKey(rows)); got > 250*8<<10 {
+			t.Errorf("the region with the garbage still has %d bytes", got)
+		}
+	})
+}
+
+func TestTheRoomForACompactionCountsAllTablesThatItRewrites(t *testing.T) {
+	table := func(level int, lo, hi string, size uint64) lsm.Table {
+		return lsm.Table{Range: lsm.Range{Lo: []byte(lo), Hi: []byte(hi)}, Level: level, LastLevel: level == 6, Bytes: size}
+	}
+	last := []lsm.Table{table(6, "a", "b", 100), table(6, "b", "c", 100), table(6, "c", "d", 100), table(6, "d", "e", 100)}
+	for name, c := range map[string]struct {
+		above []lsm.Table
+		want  uint64
+	}{
+		"a narrow table":            {[]lsm.Table{table(0, "a", "aa", 1)}, 101},
+		"a wide table":              {[]lsm.Table{table(0, "a", "dd", 1)}, 401},
+		"a table at the end":        {[]lsm.Table{table(5, "b", "bb", 1)}, 201},
+		"a chain of tables in L0":   {[]lsm.Table{table(0, "bb", "cc", 1), table(0, "a", "bc", 1)}, 302},
+		"a wide table over a level": {[]lsm.Table{table(0, "a", "dd", 1), table(5, "a", "aa", 10), table(5, "c", "dd", 10)}, 121},
+	} {
+		inputs, bottom := inputsOf(&lsm.Inventory{Tables: append(c.above, last...)}, last[0].Range)
+		if got := spaceToCompact(inputs, bottom, 1000); got != c.want {
+			t.Errorf("%s: %d bytes, want %d", name, got, c.want)
+		}
+	}
+}
+
+func TestARewriteOfValuesThatBeginsDuringCloseIsCancelled(t *testing.T) {
+	r := New(Config{State: lifecycle.New(nil)}) // without a database, which must not be used
+	r.State.MarkClosed()
+	if err := r.checkRewrite("000007.blob"); !errors.Is(err, pebble.ErrCancelledCompaction) {
+		t.Errorf("the check ends with %v", err)
+	}
+}

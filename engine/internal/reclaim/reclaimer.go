@@ -1,0 +1,306 @@
+// Package reclaim frees the disk space of deleted, overwritten and expired rows (S6). It never changes the value of a row.
+//
+// Pebble drops old entries only when later writes push the newer entries down to them. That never happens on a store that is
+// idle or full. So the Reclaimer makes passes of three steps:
+//
+//	Keys    It measures each region of the key space (regions.go) and compacts the regions with too much garbage. That drops
+//	        old entries, and with them their references to values in blob files.
+//	Values  It lets Pebble rewrite the blob files with the most garbage (blobrewrites.go).
+//	Files   It waits until Pebble has deleted the old files.
+//
+// The Reclaimer keeps no state on disk. It makes one pass after each start, and further passes only after writes.
+package reclaim
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/space"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+const (
+	// Tick is how often the Reclaimer checks whether a pass is due.
+	Tick = 5 * time.Second
+	// quietTime is the time without writes after which a pass begins.
+	quietTime = 10 * time.Second
+	// MaxInterval is the longest time between two passes while writes go on, and maxIntervalWhenLow the same on a full disk.
+	MaxInterval, maxIntervalWhenLow = 4 * time.Minute, 20 * time.Second
+	// censusBudget is how many entries a pass scans in regions that turn out to have little garbage. The next pass continues
+	// with the other regions.
+	censusBudget = 4 << 20
+	// coolDownPerEntry delays the next pass for each such entry, so that frequent passes take little CPU time.
+	coolDownPerEntry = MaxInterval / censusBudget
+	// A pass checks Pebble's progress every pollInterval, and gives up after stallTimeout without progress.
+	pollInterval, stallTimeout = 50 * time.Millisecond, 30 * time.Second
+	// deletionStall is the time without a deletion after which Pebble is assumed to have overlooked the obsolete files.
+	deletionStall = 3 * time.Second
+	// minBytes is the least garbage that is worth a flush and a compaction.
+	minBytes = 1 << 20
+)
+
+// These errors say why garbage remains.
+var (
+	ErrNoSpace        = errors.New("the disk has too little free space to copy the live rows: free some space, or delete more rows")
+	errViewsKeepFiles = errors.New("the disk is short of space, and an open view, backup or Raft snapshot keeps the old files until it ends")
+	errDamagedValues  = errors.New("a blob file is damaged, and its space cannot be reclaimed until the file is repaired")
+	errBusy           = errors.New("compactions are busy with new writes: try again when the write load is lower")
+)
+
+// ReclaimStep names a step of a pass that reclaims space.
+type ReclaimStep string
+
+// The steps of a pass, in order.
+const (
+	ReclaimWaiting ReclaimStep = "waiting" // for an earlier pass to end
+	ReclaimKeys    ReclaimStep = "keys"    // Tables are measured and compacted
+	ReclaimValues  ReclaimStep = "values"  // blob files are rewritten
+	ReclaimFiles   ReclaimStep = "files"   // old files are deleted
+	ReclaimDone    ReclaimStep = "done"
+)
+
+// ReclaimStatus describes the last pass that was requested.
+type ReclaimStatus struct {
+	Step                  ReclaimStep // empty if no pass was requested since the engine was opened
+	DoneBytes, TotalBytes uint64      // progress of the step
+	UsedBefore            uint64      // size of the store at the time of the request, in bytes
+	Err                   error       // why a finished pass has left garbage
+}
+
+// Config has the dependencies of a Reclaimer.
+type Config struct {
+	DB        *pebble.DB // may be set after New, but before the first pass
+	Dir       storefs.Dir
+	State     *lifecycle.State
+	Events    *eventlog.Log
+	Damage    *damage.Registry
+	Reclaimed prometheus.Counter // in bytes
+
+	MemTableBytes, TableBytes int64
+
+	Level     func() space.SpaceLevel             // as of the last check of the disk
+	Free      func() (free, low, critical uint64) // checks the disk; low and critical are the thresholds of the levels
+	UsedBytes func() uint64                       // the size of the store
+	ViewsOpen func() bool
+
+	Commits          sync.Locker  // while locked, no batch is committed
+	Flush            func() error // writes the memtables to tables
+	FlushAll         func() error // also moves the Raft entries in the write-ahead log to tables
+	FlushesAreBehind func() bool
+	LogBytes         func() uint64 // the size of the write-ahead log
+}
+
+// Reclaimer decides when to make a pass, and makes it. Only one goroutine may call Run or Poll; the other methods are safe for
+// concurrent use.
+type Reclaimer struct {
+	Config
+	Rewrites BlobRewrites
+
+	written   atomic.Bool // keys have changed since the last tick
+	wake      chan struct{}
+	compacted chan struct{}
+	ingests   sync.RWMutex // held shared during an ingestion and exclusively during a move; taken before Commits
+	lines     eventlog.Limiter
+	budget    uint64 // censusBudget; tests lower it
+
+	mu struct {
+		sync.Mutex
+		status    ReclaimStatus
+		compacted lsm.Range // since TakeCompacted
+	}
+
+	loop struct { // owned by Poll
+		level             space.SpaceLevel
+		changed           bool // something was written, or space became short, since the last pass began
+		again             bool // the last pass has found garbage, and may have left some
+		left              []region
+		obsolete          uint64        // obsoleteBytes at the last check
+		obsoleteSince     time.Duration // when obsolete last changed
+		wrote, ended, due time.Duration // when keys last changed, when the last pass ended, and when its cool-down ends
+	}
+}
+
+// New returns a Reclaimer that is not running yet.
+func New(cfg Config) *Reclaimer {
+	r := &Reclaimer{Config: cfg, wake: make(chan struct{}, 1), compacted: make(chan struct{}, 1), budget: censusBudget}
+	r.Rewrites.damage = cfg.Damage
+	r.written.Store(true) // an earlier process run may have left garbage
+	return r
+}
+
+// NoteWrite must be called for each batch that changes keys.
+func (r *Reclaimer) NoteWrite() {
+	if !r.written.Load() {
+		r.written.Store(true)
+	}
+}
+
+// Request asks for a pass that leaves about 2 % of garbage. It returns at once, and Status shows the progress.
+func (r *Reclaimer) Request() {
+	used := r.UsedBytes()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.status = ReclaimStatus{Step: ReclaimWaiting, UsedBefore: used}
+	ctxutil.Poke(r.wake)
+}
+
+// Status returns the progress of the last Request.
+func (r *Reclaimer) Status() ReclaimStatus {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.mu.status
+}
+
+func (r *Reclaimer) takeRequest() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.mu.status.Step != ReclaimWaiting {
+		return false
+	}
+	r.mu.status.Step = ReclaimKeys
+	return true
+}
+
+func (r *Reclaimer) noteCompacted(keys lsm.Range) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.compacted = r.mu.compacted.Hull(keys)
+	ctxutil.Poke(r.compacted)
+}
+
+// Compacted returns a channel, for one reader, that is signalled when TakeCompacted has a range.
+func (r *Reclaimer) Compacted() <-chan struct{} { return r.compacted }
+
+// TakeCompacted returns a range that covers all garbage that was dropped since the last call, or nils.
+func (r *Reclaimer) TakeCompacted() (lo, hi []byte) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	keys := r.mu.compacted
+	r.mu.compacted = lsm.Range{}
+	return keys.Lo, keys.Hi
+}
+
+// Run makes passes until ctx ends.
+func (r *Reclaimer) Run(ctx context.Context) {
+	for ctxutil.SleepOrWake(ctx, clock.UntilAligned(Tick), r.wake) {
+		r.Poll(ctx)
+	}
+}
+
+// Poll makes a pass if one is due.
+func (r *Reclaimer) Poll(ctx context.Context) {
+	l, now := &r.loop, r.State.Now()
+	level := r.Level()
+	if r.written.Swap(false) {
+		l.changed, l.wrote = true, now
+	}
+	l.changed = l.changed || level > l.level
+	l.level = level
+	r.deleteReleasedFiles()
+	p := &pass{Reclaimer: r, tolerance: r.toleranceAt(level), requested: r.takeRequest()}
+	quiet := now-l.wrote >= quietTime
+	switch {
+	case p.requested:
+		p.tolerance = tolerance{keys: 0.01, values: 0.01}
+	case !l.changed && !l.again && len(l.left) == 0:
+		return
+	case level != space.SpaceOK && now >= min(l.due, l.ended+maxIntervalWhenLow):
+	case l.changed && quiet && now >= l.due:
+	case now-l.ended < MaxInterval:
+		return
+	}
+	if !l.changed && !p.requested {
+		p.regions = l.left
+	} else {
+		p.resumed = l.left
+	}
+	p.shortenLog = p.requested || quiet || level != space.SpaceOK
+
+	before := r.UsedBytes()
+	compactions := r.DB.Metrics().Compact.Count
+	err := p.run(ctx)
+	// If nothing was compacted, another pass would not help. That happens with a table of the local space that has nothing above it.
+	l.again = err != nil || p.found && r.DB.Metrics().Compact.Count != compactions
+	l.changed, l.left = p.postponed, p.regions
+	l.ended = r.State.Now()
+	l.due = l.ended + time.Duration(p.scanned)*coolDownPerEntry
+	if p.large {
+		l.due = l.ended + MaxInterval // every pass over a large store flushes
+	}
+	if errors.Is(err, ErrNoSpace) || errors.Is(err, errViewsKeepFiles) || errors.Is(err, storeerr.ErrCorrupt) {
+		l.due = max(l.due, l.ended+maxIntervalWhenLow)
+	}
+	p.report(func(s *ReclaimStatus) { s.Step, s.DoneBytes, s.TotalBytes, s.Err = ReclaimDone, 0, 0, err })
+	if ctx.Err() != nil {
+		return
+	}
+	if after := r.UsedBytes(); p.found && after < before {
+		r.Reclaimed.Add(float64(before - after))
+		r.Events.Log(slog.LevelInfo, "reclaimed the space of deleted and overwritten rows", slog.Uint64("bytes", before-after),
+			slog.Duration("took", l.ended-now))
+	}
+	if err != nil {
+		r.lines.Log(r.Events, slog.LevelWarn, "the space of some deleted and overwritten rows cannot be reclaimed now", err)
+	}
+}
+
+// obsoleteBytes returns the size of the files that no reader needs any more.
+func (r *Reclaimer) obsoleteBytes() uint64 {
+	m := r.DB.Metrics()
+	return m.Table.ObsoleteSize + m.BlobFiles.ObsoleteSize
+}
+
+// deleteReleasedFiles makes Pebble delete the files that a view had pinned. Pebble does not look for such files when the view is
+// closed. It looks only after its next flush or compaction, which never comes on an idle store.
+func (r *Reclaimer) deleteReleasedFiles() {
+	l, now := &r.loop, r.State.Now()
+	if obsolete := r.obsoleteBytes(); obsolete != l.obsolete {
+		l.obsolete, l.obsoleteSince = obsolete, now
+	}
+	if l.obsolete == 0 || now-l.obsoleteSince < deletionStall {
+		return
+	}
+	l.obsoleteSince = now
+	if r.FlushesAreBehind() || !r.hasSpaceFor(r.DB.Metrics().WAL.Size) {
+		return
+	}
+	if err := r.Flush(); err != nil && !r.State.IsClosing() {
+		r.lines.Log(r.Events, slog.LevelWarn, "cannot delete the files that a closed view had pinned", err)
+	}
+}
+
+// hasSpaceFor reports whether background work may write n bytes now. A quarter of the free space is left to the write-ahead log.
+func (r *Reclaimer) hasSpaceFor(n uint64) bool {
+	free, _, _ := r.Free()
+	return n <= free/4*3
+}
+
+// checkCopy returns an error if background work must not copy n live bytes to new files now. An open view pins the old files, so
+// a copy then makes the store larger. That must not take the disk to a worse space level.
+func (r *Reclaimer) checkCopy(n uint64) error {
+	if !r.hasSpaceFor(n) {
+		return ErrNoSpace
+	}
+	free, keep, critical := r.Free()
+	if free < keep {
+		keep = critical
+	}
+	if free-min(n, free) < keep && r.ViewsOpen() {
+		return errViewsKeepFiles
+	}
+	return nil
+}

@@ -1,0 +1,175 @@
+package reclaim
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sort"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+)
+
+// Deletes and overwrites do not read the old row, so the store does not know how much garbage they make. Pebble's estimates do
+// not help, because they leave out overwrites and the values in blob files. So the key space is divided into regions, and the keys
+// of each region are scanned twice: once for all entries, and once for the live entries. Neither scan reads a blob file.
+
+// region is a part of the key space that is measured and compacted as one.
+type region struct {
+	lsm.Range
+	// These are estimates from the tables.
+	bytes   float64 // on disk, with the values
+	entries float64
+	newer   float64 // entries that may hide others
+	known   float64 // bytes under range tombstones, or cut out of files
+}
+
+// suspected estimates the bytes of garbage. It decides the order in which regions are measured.
+func (r *region) suspected() float64 { return r.known + r.bytes*r.newer/max(r.entries, 1) }
+
+// regionsOf divides all keys into regions of at least size bytes, with the most suspected region first. No boundary cuts a table
+// of the last level.
+func regionsOf(inv *lsm.Inventory, size uint64) []region {
+	tables := slices.Clone(inv.Tables)
+	slices.SortFunc(tables, func(a, b lsm.Table) int { return bytes.Compare(a.Lo, b.Lo) })
+	bounds := [][]byte{{layout.SpaceLocal}, {layout.DataStart}, {layout.DataEnd}}
+	var sum uint64
+	var reach []byte // the end of the last level's tables so far
+	for i := range tables {
+		t := &tables[i]
+		if sum >= size && bytes.Compare(t.Lo, reach) >= 0 {
+			bounds, sum = append(bounds, t.Lo), 0
+		}
+		if sum += t.Bytes + t.ValueBytes; t.LastLevel {
+			reach = t.Hi
+		}
+	}
+	slices.SortFunc(bounds, bytes.Compare)
+	bounds = slices.CompactFunc(bounds, bytes.Equal)
+	regions := make([]region, len(bounds)-1)
+	for i := range regions {
+		regions[i].Range = lsm.Range{Lo: bounds[i], Hi: bounds[i+1]}
+	}
+	for i := range tables {
+		t := &tables[i]
+		first := sort.Search(len(regions), func(i int) bool { return bytes.Compare(t.Lo, regions[i].Hi) < 0 })
+		end := sort.Search(len(regions), func(i int) bool { return bytes.Compare(t.Hi, regions[i].Lo) <= 0 })
+		newer := t.Entries
+		if t.LastLevel {
+			newer = t.Deletions
+		}
+		share := 1 / float64(max(end-first, 1))
+		for j := first; j < end; j++ {
+			r := &regions[j]
+			r.bytes += share * float64(t.Bytes+t.ValueBytes)
+			r.entries += share * float64(t.Entries)
+			r.newer += share * float64(newer)
+			r.known += share * float64(t.RangeDeleted+cutOut(t))
+		}
+	}
+	slices.SortStableFunc(regions, func(a, b region) int { return cmp.Compare(b.suspected(), a.suspected()) })
+	return regions
+}
+
+// cutOut returns how many bytes of the table's file were removed by an excise or belong to another table.
+func cutOut(t *lsm.Table) uint64 { return t.FileBytes - min(t.Bytes, t.FileBytes) }
+
+// wastesFile reports whether the unneeded part of the table's file exceeds the given fraction of the table. A virtual table with
+// values in blob files always counts as wasteful, because a rewrite of those files keeps the values that were excised.
+func wastesFile(t *lsm.Table, share float64) bool {
+	return t.Virtual && (len(t.Blobs) > 0 || float64(cutOut(t)) > share*float64(t.Bytes))
+}
+
+// census is the content of a range, in uncompressed bytes of keys and values.
+type census struct {
+	entries    uint64 // live or not
+	live, dead uint64
+	inline     uint64 // of the live bytes, those that a compaction has to copy
+}
+
+// takeCensus scans the keys of a range, those in memtables included.
+func takeCensus(ctx context.Context, db *pebble.DB, inv *lsm.Inventory, r lsm.Range) (c census, err error) {
+	all, err := db.ScanStatistics(ctx, r.Lo, r.Hi, pebble.ScanStatisticsOptions{})
+	if err != nil {
+		return c, storeerr.FromPebble(err)
+	}
+	for _, n := range all.Accumulated.KindsCount {
+		c.entries += uint64(n)
+	}
+	it, err := db.NewIter(&pebble.IterOptions{LowerBound: r.Lo, UpperBound: r.Hi})
+	if err != nil {
+		return c, storeerr.FromPebble(err)
+	}
+	const trailer = 8 // the sequence number and kind, which Pebble counts with each key
+	for ok := it.First(); ok; ok = it.Next() {
+		key, value := uint64(len(it.Key())+trailer), it.LazyValue()
+		c.live += key + uint64(value.Len())
+		if c.inline += key; value.Fetcher == nil {
+			c.inline += uint64(value.Len())
+		}
+	}
+	// A table may hold an old entry beside the new entry, because a view needed it. No scan sees the old entry.
+	var inTables uint64
+	for i := range inv.Tables {
+		if t := &inv.Tables[i]; r.Contains(t.Range) {
+			inTables += t.RawBytes
+		}
+	}
+	c.dead = max(all.BytesRead, inTables, c.live) - c.live
+	return c, errors.Join(storeerr.FromPebble(it.Close()), ctx.Err())
+}
+
+// inputsOf returns the tables that a compaction of r reads, and the keys that it rewrites in the last level. Those keys may reach
+// far beyond r, because Pebble merges a whole table with everything below it.
+func inputsOf(inv *lsm.Inventory, r lsm.Range) (inputs []lsm.Table, bottom lsm.Range) {
+	asked := lsm.Range{Lo: r.Lo, Hi: lsm.KeyAfter(r.Hi)} // Pebble includes the end
+	bottom = r
+	for above, rest := r, inv.Tables; len(rest) > 0; {
+		n := sort.Search(len(rest), func(i int) bool { return rest[i].Level > rest[0].Level })
+		level, pushed := rest[:n], r // pushed covers the tables that go down from this level
+		for grown := true; grown; {
+			grown = false
+			for i := range level {
+				t := &level[i]
+				goesDown := t.Overlaps(asked) || t.Level == 0 && t.Overlaps(pushed) // Tables of L0 overlap each other
+				if goesDown && !t.LastLevel && !pushed.Contains(t.Range) {
+					pushed, grown = pushed.Hull(t.Range), true
+				}
+			}
+		}
+		for i := range level {
+			if t := &level[i]; t.Overlaps(above) || t.Overlaps(pushed) {
+				if inputs = append(inputs, *t); t.LastLevel {
+					bottom = bottom.Hull(t.Range)
+				}
+			}
+		}
+		// A table that has nothing below it in this level is moved down whole.
+		if slices.ContainsFunc(level, func(t lsm.Table) bool { return t.Overlaps(above) }) {
+			above = pushed
+		} else {
+			above = above.Hull(pushed)
+		}
+		rest = rest[n:]
+	}
+	return inputs, bottom
+}
+
+// spaceToCompact estimates how many bytes a compaction of the inputs writes before it frees any. inline comes from the census of
+// the range bottom.
+func spaceToCompact(inputs []lsm.Table, bottom lsm.Range, inline uint64) uint64 {
+	var inside, across uint64
+	for i := range inputs {
+		if t := &inputs[i]; bottom.Contains(t.Range) {
+			inside += t.Bytes
+		} else {
+			across += t.Bytes
+		}
+	}
+	return min(inside, inline) + across
+}

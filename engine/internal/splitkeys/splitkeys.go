@@ -1,0 +1,314 @@
+// Package splitkeys chooses the keys at which a range is split into parts of about equal size. It only reads the database.
+//
+//	Measure  If tables hold most of the range, Pebble estimates the bytes below a key. Otherwise one throttled scan samples the keys.
+//	Find     Each boundary is found by bisection between the first and the last key. The candidates are real keys, found by seeks.
+//	Place    The boundary is moved so that it cuts no key group, and is then shortened.
+//
+// Pebble counts a whole block unless it can tell that the block is outside a range. With values in blob files, a block of keys
+// stands for about a thousand values, and each level has such a block at the boundary. So the estimates below and above a key add
+// up to more than the total. On average, half of this uncertain amount belongs to each side. If it is too large, or a boundary is
+// far from its target, the keys are scanned after all.
+package splitkeys
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/bits"
+	"slices"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// The reasons why a range cannot be split.
+var (
+	ErrOneGroup   = errors.New("all keys of the range are one group that must stay together")
+	ErrTooFewKeys = errors.New("the range has less than two keys")
+)
+
+// SplitOptions say how a range is to be divided.
+type SplitOptions struct {
+	// Parts is the number of parts. If it is 0, TargetBytes decides, and there are at least 2.
+	Parts int
+	// TargetBytes is the size at which a part would be split again. Parts are at most about three quarters as large.
+	TargetBytes uint64
+	// MaxKeys bounds the number of split keys; default 64. A range that is far too large is divided in several rounds.
+	MaxKeys int
+	// SizeBytes is the size of the range including memtables, if the caller knows it, and otherwise 0.
+	SizeBytes uint64
+	// Groups say which keys must stay together.
+	Groups []KeyGroup
+	// ScanBytesPerSecond limits a scan of the keys; default 64 MiB. Values in blob files are not read.
+	ScanBytesPerSecond int
+}
+
+// parts returns the number of parts for a range of the given size.
+func (o *SplitOptions) parts(size uint64) int {
+	n := o.Parts
+	if n == 0 {
+		n = 2
+		if part := o.TargetBytes / 4 * 3; part > 0 {
+			n = int(min((size+part-1)/part, uint64(o.MaxKeys)+1))
+		}
+	}
+	return min(max(n, 2), o.MaxKeys+1)
+}
+
+// Division describes the parts of a divided range.
+type Division struct {
+	Keys    [][]byte // routing keys, ascending and strictly inside the range; key groups may lead to fewer than were wanted
+	Bytes   []uint64 // the estimated size of each part; there is one more part than there are keys
+	Scanned bool     // the keys were scanned
+}
+
+const (
+	// bisectBytes is the least that the tables must hold for their estimates to be used. A smaller range is quick to scan.
+	bisectBytes = 8 << 20
+	// bisectSteps bounds the search for one boundary.
+	bisectSteps = 256
+)
+
+// Find divides the data in [lo, hi), which must lie in one data family.
+func Find(ctx context.Context, db *pebble.DB, lo, hi []byte, o SplitOptions) (Division, error) {
+	o.MaxKeys, o.ScanBytesPerSecond = cmp.Or(o.MaxKeys, 64), cmp.Or(o.ScanBytesPerSecond, 64<<20)
+	d, err := find(ctx, db, lo, hi, o)
+	if err != nil {
+		return Division{}, fmt.Errorf("divide [%x, %x): %w", lo, hi, err)
+	}
+	return d, nil
+}
+
+func find(ctx context.Context, db *pebble.DB, lo, hi []byte, o SplitOptions) (Division, error) {
+	if !layout.IsDataKey(lo) || string(lo) >= string(hi) || string(hi) > string([]byte{lo[0] + 1}) {
+		return Division{}, storeerr.ErrInvalidKey
+	}
+	for i := range o.Groups {
+		if g := &o.Groups[i]; len(g.Delimiter) == 0 || g.Count < 1 {
+			return Division{}, errors.New("a key group needs a delimiter and a count of at least 1")
+		}
+	}
+	s := &splitter{db: db, lo: lo, hi: hi, o: &o}
+	total := lsm.ApproxBytes(db, lo, hi)
+	if total >= bisectBytes && total >= o.SizeBytes/2 {
+		out, err := s.byTables(ctx, total)
+		if err != nil || out.Keys != nil {
+			return out, err
+		}
+	}
+	t, err := scanKeys(ctx, db, lo, hi, o.ScanBytesPerSecond)
+	if err != nil {
+		return Division{}, err
+	}
+	if t.keys < 2 {
+		return Division{}, ErrTooFewKeys
+	}
+	s.before = t.before
+	// Overhead such as old versions is assumed to be spread like the live rows. The caller's size tells how much there is,
+	// because the tables overestimate a small range by far.
+	out, err := s.divide(ctx, t.total, o.parts(max(o.SizeBytes, t.total)), func(target uint64) ([]byte, error) {
+		return t.at(target), nil
+	})
+	out.Scanned = true
+	return out, err
+}
+
+// splitter is the state of one call of Find.
+type splitter struct {
+	db     *pebble.DB
+	lo, hi []byte
+	o      *SplitOptions
+	it     *pebble.Iterator
+	before func(key []byte) uint64 // bytes below a key
+}
+
+// byTables divides by the estimates of the tables. If they turn out to be too rough, it returns no keys and no error.
+func (s *splitter) byTables(ctx context.Context, total uint64) (out Division, err error) {
+	uncertain := uint64(0)
+	s.before = func(key []byte) uint64 {
+		below, above := lsm.ApproxBytes(s.db, s.lo, key), lsm.ApproxBytes(s.db, key, s.hi)
+		uncertain = max(below+above, total) - total
+		return (below + total - min(above, total)) / 2
+	}
+	parts := s.o.parts(max(total, s.o.SizeBytes))
+	part := total / uint64(parts)
+	rough := false
+	out, err = s.divide(ctx, total, parts, func(target uint64) ([]byte, error) {
+		key, err := s.bisect(ctx, target, part/50)
+		if err == nil {
+			off := distance(s.before(key), target) // sets uncertain
+			rough = rough || off+uncertain/2 > part/4
+		}
+		return key, err
+	})
+	if rough && (err == nil || errors.Is(err, ErrOneGroup)) {
+		return Division{}, nil
+	}
+	return out, err
+}
+
+// divide finds a key for each boundary and places it.
+func (s *splitter) divide(
+	ctx context.Context, total uint64, parts int, keyAt func(target uint64) ([]byte, error),
+) (out Division, err error) {
+	s.it, err = s.db.NewIter(&pebble.IterOptions{LowerBound: s.lo, UpperBound: s.hi})
+	if err != nil {
+		return out, storeerr.FromPebble(err)
+	}
+	defer func() {
+		if cerr := s.it.Close(); err == nil {
+			err = storeerr.FromPebble(cerr)
+		}
+	}()
+	if !s.it.First() {
+		return out, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
+	}
+	first := bytes.Clone(s.it.Key())
+	if !s.it.Next() {
+		return out, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
+	}
+	at := uint64(0)
+	for i := 1; i < parts; i++ {
+		target := uint64(float64(total) * float64(i) / float64(parts))
+		key, err := keyAt(target)
+		if err != nil {
+			return out, err
+		}
+		if key, err = s.place(key, first, target); err != nil {
+			return out, err
+		}
+		if key == nil || len(out.Keys) > 0 && bytes.Compare(key, out.Keys[len(out.Keys)-1]) <= 0 {
+			continue // a group or a single value is larger than a part
+		}
+		below := min(s.before(key), total)
+		out.Keys = append(out.Keys, key)
+		out.Bytes = append(out.Bytes, below-min(at, below))
+		at = below
+	}
+	if len(out.Keys) == 0 {
+		return out, ErrOneGroup
+	}
+	out.Bytes = append(out.Bytes, total-min(at, total))
+	return out, ctx.Err()
+}
+
+// bisect returns a key of the range that has about target bytes below it. It stops early once it is within the tolerance.
+func (s *splitter) bisect(ctx context.Context, target, tolerance uint64) ([]byte, error) {
+	if !s.it.First() {
+		return nil, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
+	}
+	low := bytes.Clone(s.it.Key())
+	if !s.it.Last() {
+		return nil, errors.Join(ErrTooFewKeys, storeerr.FromPebble(s.it.Error()))
+	}
+	high := bytes.Clone(s.it.Key())
+	best, off := low, distance(s.before(low), target)
+	// try makes a key the lower or upper end of the interval that is left to search.
+	try := func(key []byte) {
+		key = bytes.Clone(key)
+		n := s.before(key)
+		if d := distance(n, target); d < off {
+			best, off = key, d
+		}
+		if n < target {
+			low = key
+		} else {
+			high = key
+		}
+	}
+	try(high)
+	for range bisectSteps {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		mid, ok := midpoint(low, high)
+		if !ok || off <= tolerance {
+			break
+		}
+		switch {
+		case s.it.SeekGE(mid) && bytes.Compare(s.it.Key(), high) < 0:
+			try(s.it.Key())
+		case s.it.SeekLT(mid) && bytes.Compare(s.it.Key(), low) > 0:
+			try(s.it.Key())
+		default: // nothing lies between them
+			return best, storeerr.FromPebble(s.it.Error())
+		}
+	}
+	return best, storeerr.FromPebble(s.it.Error())
+}
+
+func distance(a, b uint64) uint64 { return max(a, b) - min(a, b) }
+
+// midpoint returns a key about half-way between a and b. It considers the sixteen bytes after their common prefix, and returns
+// false if no key lies between them in those bytes.
+func midpoint(a, b []byte) ([]byte, bool) {
+	n := commonPrefix(a, b)
+	var x, y [16]byte
+	copy(x[:], a[n:])
+	copy(y[:], b[n:])
+	be := binary.BigEndian
+	lo, carry := bits.Add64(be.Uint64(x[8:]), be.Uint64(y[8:]), 0)
+	hi, carry := bits.Add64(be.Uint64(x[:]), be.Uint64(y[:]), carry)
+	mid := be.AppendUint64(be.AppendUint64(bytes.Clone(a[:n]), carry<<63|hi>>1), hi<<63|lo>>1)
+	return mid, bytes.Compare(a, mid) < 0 && bytes.Compare(mid, b) < 0
+}
+
+func commonPrefix(a, b []byte) int {
+	n := 0
+	for n < len(a) && n < len(b) && a[n] == b[n] {
+		n++
+	}
+	return n
+}
+
+// place returns a short boundary near key: the start of its group or of the next group, whichever is closer to the target. It
+// returns nil if there is no such boundary.
+func (s *splitter) place(key, first []byte, target uint64) ([]byte, error) {
+	var at []byte
+	if start := s.groupStart(key); bytes.Compare(start, first) > 0 { // the part below start is not empty
+		at = start
+	}
+	if s.groupOf(key) != nil || at == nil {
+		next := append(bytes.Clone(key), 0)
+		if p := s.groupOf(key); p != nil {
+			next = base.PrefixEnd(p)
+		}
+		// Groups do not overlap, so the next group starts after the end of this group.
+		if bytes.Compare(next, s.hi) < 0 && s.it.SeekGE(next) {
+			start := s.groupStart(s.it.Key())
+			if at == nil || distance(s.before(start), target) < distance(s.before(at), target) {
+				at = bytes.Clone(start)
+			}
+		}
+	}
+	if at == nil {
+		return nil, storeerr.FromPebble(s.it.Error())
+	}
+	return s.shorten(bytes.Clone(at))
+}
+
+func (s *splitter) groupOf(key []byte) []byte { return groupOf(key, s.o.Groups) }
+
+func (s *splitter) groupStart(key []byte) []byte {
+	start, _ := GroupStart(key, s.o.Groups)
+	return start
+}
+
+// shorten returns the shortest key that divides the data in the same way as key, unless that key lies inside a group.
+func (s *splitter) shorten(key []byte) ([]byte, error) {
+	if !s.it.SeekLT(key) {
+		return key, storeerr.FromPebble(s.it.Error())
+	}
+	short := key[:min(commonPrefix(s.it.Key(), key)+1, len(key))]
+	if bytes.Equal(s.groupStart(short), short) {
+		return slices.Clip(short), nil
+	}
+	return key, nil
+}

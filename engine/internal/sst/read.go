@@ -1,0 +1,130 @@
+package sst
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/sstable"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+)
+
+// recoverDamage turns a panic into an error that matches ErrCorrupt. Pebble's readers panic at some kinds of damage.
+func recoverDamage(err *error) {
+	if p := recover(); p != nil {
+		*err = fmt.Errorf("pebble found the file inconsistent: %v: %w", p, storeerr.ErrCorrupt)
+	}
+}
+
+// Read calls use with a reader of the table at path.
+func Read(fs vfs.FS, path string, use func(*sstable.Reader) error) (err error) {
+	defer recoverDamage(&err)
+	file, err := fs.Open(path)
+	if err != nil {
+		return err
+	}
+	readable, err := sstable.NewSimpleReadable(file)
+	if err != nil {
+		return errors.Join(err, file.Close())
+	}
+	r, err := sstable.NewReader(context.Background(), readable, sstable.ReaderOptions{Comparer: pebble.DefaultComparer})
+	if err != nil {
+		return errors.Join(storeerr.FromPebble(err), readable.Close())
+	}
+	return errors.Join(storeerr.FromPebble(use(r)), r.Close())
+}
+
+// openTable opens a table in memory. No I/O is involved, so every error means damage.
+func openTable(sst []byte) (*sstable.Reader, error) {
+	r, err := sstable.NewMemReader(sst, sstable.ReaderOptions{Comparer: pebble.DefaultComparer})
+	if err != nil {
+		return nil, storeerr.Damage(err)
+	}
+	return r, nil
+}
+
+// Summary describes the rows of a table.
+type Summary struct {
+	First, Last []byte
+	Rows        uint64
+	RawBytes    uint64 // of keys and values
+}
+
+// Walk calls f for each row of a table in memory, and verifies the checksums of the blocks that it reads. It fails with
+// ErrCorrupt unless the table is a plain list of rows with ascending keys in [lo, hi). The table may come from another machine.
+func Walk(sst, lo, hi []byte, f func(key, value []byte) error) (t Summary, err error) {
+	defer recoverDamage(&err)
+	r, err := openTable(sst)
+	if err != nil {
+		return t, err
+	}
+	defer func() {
+		if cerr := r.Close(); err == nil && cerr != nil {
+			err = storeerr.Damage(cerr)
+		}
+	}()
+	if format, err := r.TableFormat(); err != nil {
+		return t, storeerr.Damage(err)
+	} else if err := layout.CheckTableFormat(format); err != nil {
+		return t, err
+	}
+	props, err := r.ReadPropertiesBlock(context.Background(), nil)
+	if err != nil {
+		return t, storeerr.Damage(err)
+	}
+	if props.NumDeletions+props.NumRangeDeletions+props.NumRangeKeys()+props.NumValueBlocks > 0 ||
+		r.Attributes.Has(sstable.AttributeBlobValues) {
+		return t, fmt.Errorf("the table holds deletions, range keys or separated values: %w", storeerr.ErrCorrupt)
+	}
+	var pool sstable.BufferPool
+	pool.Init(4)
+	defer pool.Release()
+	opts := sstable.IterOptions{
+		Transforms:           sstable.NoTransforms,
+		FilterBlockSizeLimit: sstable.NeverUseFilterBlock,
+		ReaderProvider:       sstable.MakeTrivialReaderProvider(r),
+		BlobContext:          sstable.AssertNoBlobHandles,
+	}
+	opts.Env.Block.BufferPool = &pool
+	it, err := r.NewPointIter(context.Background(), opts)
+	if err != nil {
+		return t, storeerr.Damage(err)
+	}
+	defer func() {
+		if cerr := it.Close(); err == nil && cerr != nil {
+			err = storeerr.Damage(cerr)
+		}
+	}()
+	for kv := it.First(); kv != nil; kv = it.Next() {
+		key := kv.K.UserKey
+		value, _, err := kv.Value(nil)
+		switch {
+		case err != nil:
+			return t, storeerr.Damage(err)
+		case kv.Kind() != pebble.InternalKeyKindSet || kv.SeqNum() != 0:
+			return t, fmt.Errorf("key %x has the unexpected kind %s: %w", key, kv.Kind(), storeerr.ErrCorrupt)
+		case bytes.Compare(key, lo) < 0 || bytes.Compare(key, hi) >= 0:
+			return t, fmt.Errorf("key %x is outside [%x, %x): %w", key, lo, hi, storeerr.ErrCorrupt)
+		case t.Rows > 0 && bytes.Compare(key, t.Last) <= 0:
+			return t, fmt.Errorf("key %x is out of order after %x: %w", key, t.Last, storeerr.ErrCorrupt)
+		}
+		if t.Rows == 0 {
+			t.First = bytes.Clone(key)
+		}
+		t.Last = append(t.Last[:0], key...)
+		t.Rows++
+		t.RawBytes += uint64(len(key) + len(value))
+		if err := f(key, value); err != nil {
+			return t, err
+		}
+	}
+	if err := it.Error(); err != nil {
+		return t, storeerr.Damage(err)
+	}
+	return t, nil
+}

@@ -1,0 +1,21 @@
+package storefs
+
+import (
+	"errors"
+	"io"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// lockForReading takes a shared lock on a file without opening it for writing. It conflicts with the lock of a running store.
+func lockForReading(name string) (io.Closer, error) {
+	file, err := os.Open(name)
+	if err != nil {
+		return nil, err
+	}
+	if err := unix.FcntlFlock(file.Fd(), unix.F_SETLK, &unix.Flock_t{Type: unix.F_RDLCK}); err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return file, nil
+}

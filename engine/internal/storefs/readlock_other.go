@@ -1,0 +1,13 @@
+//go:build !linux
+
+package storefs
+
+import (
+	"io"
+	"os"
+	"syscall"
+)
+
+func lockForReading(name string) (io.Closer, error) {
+	return nil, &os.PathError{Op: "open", Path: name, Err: syscall.EROFS}
+}

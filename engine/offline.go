@@ -1,0 +1,96 @@
+package engine
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/inspect"
+	"github.com/shardd/shardd/engine/internal/rowsalvage"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/engine/internal/storefs"
+)
+
+// This file has the tools that read the directory of a stopped store (packages inspect and rowsalvage).
+
+type (
+	// Inspection is the result of Inspect.
+	Inspection = inspect.Inspection
+	// InspectedReplica describes the records of one shard on the store.
+	InspectedReplica = inspect.InspectedReplica
+	// Problem is a finding of Inspect that a healthy store does not have.
+	Problem = inspect.Problem
+	// ReplicaLife is the state of a replica, as shown by its records on disk.
+	ReplicaLife = inspect.ReplicaLife
+	// Loss is a range of routing keys in which salvaged rows may be missing or out of date, or may have been deleted.
+	Loss = rowsalvage.Loss
+)
+
+// The states of a replica that has records.
+const (
+	ReplicaRemoved       = inspect.ReplicaRemoved       // only its mark remains, as a tombstone
+	ReplicaUninitialised = inspect.ReplicaUninitialised // it may vote, and waits for a Raft snapshot
+	ReplicaInitialised   = inspect.ReplicaInitialised
+	ReplicaUnmarked      = inspect.ReplicaUnmarked // it has records but no mark, which never happens in a healthy store
+)
+
+// assembleReadOnly returns an engine that cannot write. It stays in the opening state, in which a failure does not end the process.
+func assembleReadOnly(o Options) (*Engine, error) {
+	if err := o.Validate(); err != nil {
+		return nil, err
+	}
+	e := assemble(o.withDefaults())
+	e.useFS(storefs.ReadOnly(storefs.Raw(e.opts.FS)))
+	return e, nil
+}
+
+// Inspect reads the store in o.Dir, which no process may have open, and changes nothing in it. It uses only the options Dir, FS,
+// Logger and CacheBytes. It fails with an *OpenError if the directory is in use, holds no store, has a newer format, or has damage
+// that keeps Pebble from opening. It lists all other problems in the result.
+func Inspect(o Options) (*Inspection, error) {
+	e, err := assembleReadOnly(o)
+	if err != nil {
+		return nil, err
+	}
+	defer e.events.Close()
+	withDB := func(lock *pebble.Lock, use func(*pebble.DB, uint64) error) error {
+		po := e.opts.pebbleOptions()
+		po.FS, po.Lock, po.CacheSize = e.fs, lock, e.opts.CacheBytes
+		po.ReadOnly, po.ErrorIfNotExists, po.DisableAutomaticCompactions = true, true, true
+		po.Logger, po.EventListener = pebbleLogger{e.events, e.state}, newListener(e)
+		db, err := e.openPebble(po)
+		if err != nil {
+			return err
+		}
+		return errors.Join(use(db, e.diskUsed(db.Metrics())), e.closeDB(db))
+	}
+	out, err := inspect.Run(inspect.Config{Files: e.walFiles(), Disk: e.opts.FS, Gate: e.opts.Gate, Damage: e.damage, WithDB: withDB})
+	if err != nil {
+		return nil, storeerr.Classify(o.Dir, fmt.Errorf("inspect: %w", err))
+	}
+	return out, nil
+}
+
+// SalvageRows passes the readable user rows in o.Dir to visit, in key order, and the ranges that may be incomplete to lost. It changes
+// nothing in the directory, which no process may have open. Each value was written to its key at some time. Outside the losses, the
+// rows are exactly those that the store had applied. Memory use is the block cache plus up to twice the rows in the write-ahead log.
+// SalvageRows uses only the options Dir, FS, Logger and CacheBytes.
+//
+// It fails with the error of visit, or with an *OpenError if the directory is in use, holds no store, or has a newer format.
+func SalvageRows(o Options, visit RowFunc, lost func(Loss)) error {
+	e, err := assembleReadOnly(o)
+	if err != nil {
+		return err
+	}
+	defer e.events.Close()
+	open := func(fs vfs.FS) (*pebble.DB, error) {
+		po := e.opts.pebbleOptions()
+		po.FS, po.ReadOnly, po.DisableConsistencyCheck, po.CacheSize = fs, true, true, e.opts.CacheBytes/2
+		po.Logger = pebbleLogger{e.events, e.state}
+		po.EventListener = &pebble.EventListener{DataCorruption: func(pebble.DataCorruptionInfo) {}} // the default ends the process
+		return e.openPebble(po)
+	}
+	return rowsalvage.Run(rowsalvage.Config{Files: e.walFiles(), Disk: e.opts.FS, Open: open}, visit, lost)
+}
