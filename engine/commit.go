@@ -101,8 +101,12 @@ func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) 
 			e.rows.End(&w.Changed)
 			e.gaps.End(turn)
 			e.trackers.End(tracked)
-			e.heads.NoteDeleted(w.Deleted)
-			e.expiries.committed(w)
+			e.reader.Heads.NoteDeleted(w.Deleted)
+			for _, r := range w.Expired {
+				r.At = e.state.Now()
+				e.expired.Note(r)
+			}
+			e.expiries.Committed(w.Earliest)
 			e.reclaimer.NoteWrite()
 		}
 	}

@@ -181,7 +181,7 @@ func TestAMissingTableIsReportedWithTheKeysThatWereInIt(t *testing.T) {
 		t.Fatal(err)
 	}
 	// As Pebble opens it, unless it has it open already, for its statistics, say.
-	if _, err := e.fs.Open(testDir + "/" + name); !errors.Is(err, ErrCorrupt) ||
+	if _, err := e.dir.FS.Open(testDir + "/" + name); !errors.Is(err, ErrCorrupt) ||
 		errors.Is(err, os.ErrNotExist) {
 		t.Fatal(err)
 	}

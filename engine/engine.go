@@ -11,13 +11,16 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/engine/internal/batch"
-	"github.com/shardd/shardd/engine/internal/chunk"
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/damage"
+	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/expiry"
 	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/raftlog"
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/reclaim"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/engine/internal/scanskip"
@@ -30,31 +33,41 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// Engine is the open storage of one store. All methods are safe for concurrent use unless they say otherwise. Its parts are
-// types of their own, each with its state (see doc.go); those that are embedded have exported methods, which are the
-// engine's.
+// Engine is the open storage of one store. All methods are safe for concurrent use unless they say otherwise.
 type Engine struct {
-	core
-	views
-	expiries
+	opts    Options
+	dir     storefs.Dir // guarded; everything that changes the directory goes through it
+	db      *pebble.DB  // nil until Pebble has opened
+	state   *lifecycle.State
+	events  *eventlog.Log
+	metrics engineMetrics
 
-	shortages   *storefs.Shortages
-	identity    *identity.Records
+	// Writing.
+	batches     *batch.Pool
 	wal         *wal.Log
+	syncs       *wal.SyncWaiter
+	probe       *wal.Probe
 	flushes     *wal.Flushes
 	checkpoints *wal.Checkpoints
 	witness     *wal.Witness
-	scheduler   *compactsched.Scheduler
-	blobDepth   *compactsched.BlobDepth
-	space       *space.Monitor
-	backlog     *compactsched.Meter
-	syncs       *wal.SyncWaiter
-	probe       *wal.Probe
-	gaps        scanskip.Gaps
-	heads       *scanskip.Heads
-	rows        *rowcache.Cache
-	logs        *raftlog.Logs
 
+	// Reading, and the indexes and caches that writes keep up to date.
+	reader   *read.Reader
+	views    *read.Views
+	rows     *rowcache.Cache
+	gaps     scanskip.Gaps
+	logs     *raftlog.Logs
+	expiries *expiry.Index
+	identity *identity.Records
+
+	// Resources.
+	space     *space.Monitor
+	shortages *storefs.Shortages
+	scheduler *compactsched.Scheduler
+	blobDepth *compactsched.BlobDepth
+	backlog   *compactsched.Meter
+
+	// Background work (upkeep.go).
 	damage    *damage.Registry
 	reporter  sync.WaitGroup // runs damage.Run
 	scrubber  *damage.Scrubber
@@ -62,15 +75,12 @@ type Engine struct {
 	expired   reclaim.Expired
 	upkeep    upkeep
 
-	chunks    *chunk.Builder
+	// Moving rows in bulk (snapshots.go).
 	staged    ingest.Quota
 	ingester  *ingest.Ingester
 	snapshots *snapshot.Receiver
 	tableSets *tableset.Store
 	trackers  *tracker.Set
-
-	batches *batch.Pool
-	iters   sync.Pool // of *Iter, closed
 
 	version struct {
 		sync.Mutex
@@ -93,7 +103,7 @@ func (e *Engine) Close() error {
 	}
 	e.upkeep.cancel()
 	if !e.state.PebbleDead() {
-		e.heads.Wait()
+		e.reader.Heads.Wait()
 		e.trackers.Wait()
 	}
 	e.state.EndWaits()

@@ -17,7 +17,7 @@ func TestAViewOfManyShardsOutlivesAnExciseAndGivesItsFilesBack(t *testing.T) {
 	d := source(t, e, 400, 10)
 	source(t, other, 100, 5)
 	shards := []*base.Descriptor{{Shard: 9, Start: []byte{3, 1}, End: []byte{3, 2}}, d}
-	_, done := e.views.announce(pebble.KeyRange{Start: []byte{3, 1, 1}, End: []byte{3, 1, 2}})
+	_, done := e.views.Announce(pebble.KeyRange{Start: []byte{3, 1, 1}, End: []byte{3, 1, 2}})
 	if _, err := e.OpenMultiView(shards); !errors.Is(err, ErrViewLost) {
 		t.Fatalf("opened during an excise: %v", err)
 	}

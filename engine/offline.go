@@ -57,7 +57,7 @@ func Inspect(o Options) (*Inspection, error) {
 	defer e.events.Close()
 	withDB := func(lock *pebble.Lock, use func(*pebble.DB, uint64) error) error {
 		po := e.opts.pebbleOptions()
-		po.FS, po.Lock, po.CacheSize = e.fs, lock, e.opts.CacheBytes
+		po.FS, po.Lock, po.CacheSize = e.dir.FS, lock, e.opts.CacheBytes
 		po.ReadOnly, po.ErrorIfNotExists, po.DisableAutomaticCompactions = true, true, true
 		po.Logger, po.EventListener = pebbleLogger{e.events, e.state}, newListener(e)
 		db, err := e.openPebble(po)

@@ -15,14 +15,15 @@ import (
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/eventlog"
+	"github.com/shardd/shardd/engine/internal/expiry"
 	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/precheck"
 	"github.com/shardd/shardd/engine/internal/raftlog"
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/rowcache"
-	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/engine/internal/space"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -82,13 +83,12 @@ func Open(o Options) (*Engine, error) {
 
 // assemble makes an engine with all its parts. Its database is not open yet.
 func assemble(o Options) *Engine {
-	e := &Engine{core: core{opts: o}}
+	e := &Engine{opts: o}
 	e.state = lifecycle.New(e.onFailure)
 	e.events = eventlog.New(o.Logger)
 	e.metrics.init()
 	e.shortages = storefs.NewShortages(e.state, e.events, e.metrics.shortages)
 	e.useFS(storefs.Raw(o.FS))
-	e.iters.New = func() any { return &Iter{e: e} }
 	e.rows = rowcache.New(o.RowCacheBytes)
 	e.scheduler = compactsched.NewScheduler()
 	e.wal = wal.New(wal.Config{
@@ -106,18 +106,12 @@ func assemble(o Options) *Engine {
 		OnCorrupt: o.OnCorrupt, Corruptions: e.metrics.corruptions, Repaired: e.metrics.repairedFiles,
 	})
 	e.assembleUpkeep()
-	e.expiries.init(e)
 	e.backlog = compactsched.NewMeter(e.state.Now, o.MemTableBytes, o.baseLevelBytes())
-	e.views.e = e
-	e.heads = scanskip.NewHeads(&e.gaps, e.state, e.scanHead)
 	return e
 }
 
 // useFS makes the engine reach its directory through fs, behind a guard.
-func (e *Engine) useFS(fs vfs.FS) {
-	e.fs = e.guard(fs)
-	e.dir = storefs.Dir{FS: e.fs, Path: e.opts.Dir}
-}
+func (e *Engine) useFS(fs vfs.FS) { e.dir = storefs.Dir{FS: e.guard(fs), Path: e.opts.Dir} }
 
 // walFiles returns what reading the write-ahead log needs.
 func (e *Engine) walFiles() wal.Files {
@@ -144,7 +138,7 @@ func (e *Engine) guard(fs vfs.FS) vfs.FS {
 }
 
 func (e *Engine) openDB() (err error) {
-	dir, fs := e.opts.Dir, e.fs
+	dir, fs := e.opts.Dir, e.dir.FS
 	if _, _, found, err := precheck.ReadMarker(fs, dir); err != nil {
 		return err
 	} else if !found {
@@ -197,7 +191,7 @@ func (e *Engine) openDB() (err error) {
 		return err
 	}
 	if !found || e.version.marked > layout.VersionOf(format) {
-		if err := e.mark(fs, state); err != nil {
+		if err := e.mark(state); err != nil {
 			return err
 		}
 	}
@@ -239,6 +233,8 @@ func (e *Engine) openDB() (err error) {
 	e.batches = batch.NewPool(e.db, e.rows, e.opts.Gate, e.state)
 	e.checkpoints.Attach(e.db)
 	e.logs = raftlog.NewLogs(e.db, e.wal, e.opts.EntryCacheBytes, e.metrics.entryCache)
+	e.reader = read.NewReader(e.db, e.rows, &e.gaps, e.state, e.damage.ReadError)
+	e.expiries = expiry.NewIndex(e.db, e.reader, e.batches, e.Commit)
 	e.reclaimer.DB = e.db
 	e.assembleTransfers()
 	e.damage.Attach(e.db)
@@ -279,7 +275,7 @@ func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 	if err := e.db.Flush(); err != nil {
 		return err
 	}
-	return e.mark(e.fs, layout.MarkerReady)
+	return e.mark(layout.MarkerReady)
 }
 
 // openPebble runs pebble.Open on a goroutine of its own: on some damage Pebble panics, and on some errors it calls
@@ -324,8 +320,8 @@ func (e *Engine) closeDB(db *pebble.DB) error {
 }
 
 // mark writes the STORE marker, through the guard, which turns its errors into a failure of the store.
-func (e *Engine) mark(fs vfs.FS, state byte) error {
-	err := precheck.WriteMarker(fs, e.opts.Dir, layout.FormatOf(e.version.marked), state)
+func (e *Engine) mark(state byte) error {
+	err := precheck.WriteMarker(e.dir, e.opts.Dir, layout.FormatOf(e.version.marked), state)
 	if err == nil {
 		e.witness.MarkerWritten(layout.FormatOf(e.version.marked), state)
 	}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/scanskip"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -208,14 +209,14 @@ func TestTheHeadOfAQueueIsFoundAtOnce(t *testing.T) {
 		if err != nil || !it.Valid() || !bytes.Equal(it.Key(), rowKey(taken)) {
 			t.Fatalf("head %q: %v", it.Key(), err)
 		}
-		walked = all - it.work.left
+		walked = all - read.WorkLeft(it)
 		if err := it.Close(); err != nil {
 			t.Fatal(err)
 		}
 		return walked
 	}
 	head()
-	if n := head(); n > 2*gapKeys {
+	if n := head(); n > 2*read.GapKeys {
 		t.Errorf("the second look at the head walked over %d entries", n)
 	}
 	putRows(t, e, 5, 6)
@@ -237,7 +238,7 @@ func TestTheHeadOfAQueueIsLookedAtWhileKeysAreTaken(t *testing.T) {
 		if err != nil || !it.Valid() {
 			t.Fatal(err)
 		}
-		walked = 1<<30 - it.work.left
+		walked = 1<<30 - read.WorkLeft(it)
 		if err := it.Close(); err != nil {
 			t.Fatal(err)
 		}
@@ -247,7 +248,7 @@ func TestTheHeadOfAQueueIsLookedAtWhileKeysAreTaken(t *testing.T) {
 		look()
 	}
 	deleteRows(t, e, 0, keys)
-	e.heads.Wait()
+	e.reader.Heads.Wait()
 	if n := look(); n > 2*scanskip.HeadDeleted {
 		t.Errorf("walked over %d entries of %d that were deleted", n, keys)
 	}

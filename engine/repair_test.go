@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/damage"
 	"github.com/shardd/shardd/engine/internal/lsm"
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -101,7 +102,9 @@ func TestADamagedValueIsReportedWhoeverMeetsItAndItsFileIsRepaired(t *testing.T)
 		"lookups": func(_ *testing.T, e *Engine, key []byte) error {
 			l := e.NewLookups()
 			defer l.Close()
-			l.calls = singleLookups
+			for range read.SingleLookups { // so that the next Get uses the iterator
+				_, _, _, _ = l.Get([]byte{base.SpaceSystem}, nil)
+			}
 			_, _, _, err := l.Get(key, nil)
 			return err
 		},

@@ -47,7 +47,7 @@ func TestAPassingShortageIsWaitedFor(t *testing.T) {
 			}
 			fs.FailOpens(errno)
 			ends("opening a file", func() error { // not a table: Pebble may have opened them all
-				file, err := e.fs.Open(storefs.Raw(e.opts.FS).PathJoin(testDir, layout.MarkerName))
+				file, err := e.dir.FS.Open(storefs.Raw(e.opts.FS).PathJoin(testDir, layout.MarkerName))
 				if err != nil {
 					return err
 				}

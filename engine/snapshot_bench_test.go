@@ -100,7 +100,7 @@ func benchByHand(b *testing.B, src, dst *Engine, d *base.Descriptor, n, target i
 	if err != nil {
 		b.Fatal(err)
 	}
-	it, err := v.iter(d.Start, d.End)
+	it, err := src.db.NewIter(&pebble.IterOptions{LowerBound: d.Start, UpperBound: d.End})
 	if err != nil {
 		b.Fatal(err)
 	}

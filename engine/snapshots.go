@@ -5,6 +5,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/chunk"
 	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/snapshot"
 	"github.com/shardd/shardd/engine/internal/tableset"
 	"github.com/shardd/shardd/engine/internal/tracker"
@@ -54,13 +55,13 @@ const trackedShare = 32
 // assembleTransfers creates the parts behind this file. Pebble must be open.
 func (e *Engine) assembleTransfers() {
 	o, m := &e.opts, &e.metrics
-	expiries := ingest.Expiries{Stage: e.expiries.stage, Unstage: e.expiries.unstage}
+	expiries := ingest.Expiries{Stage: e.expiries.Stage, Unstage: e.expiries.Unstage}
 	e.staged.Limit = uint64(o.StagingBytes)
-	e.chunks = &chunk.Builder{Gate: o.Gate, ReadError: e.damage.ReadError, Chunks: m.chunksBuilt, Bytes: m.chunkBytesBuilt}
+	e.views = read.NewViews(e.reader, &chunk.Builder{Gate: o.Gate, ReadError: e.damage.ReadError, Chunks: m.chunksBuilt, Bytes: m.chunkBytesBuilt})
 	e.trackers = &tracker.Set{Budget: int(o.CacheBytes / trackedShare), State: e.state, RecoveryID: e.recoveryID, ApproxBytes: e.ApproxBytes}
 	e.ingester = &ingest.Ingester{
 		DB: e.db, Dir: e.dir, State: e.state, Damage: e.damage, Rows: e.rows, Gaps: &e.gaps, Trackers: e.trackers,
-		Reclaimer: e.reclaimer, FlushAll: e.checkpoints.FlushAll, Announce: e.views.announce,
+		Reclaimer: e.reclaimer, FlushAll: e.checkpoints.FlushAll, Announce: e.views.Announce,
 	}
 	e.snapshots = &snapshot.Receiver{
 		DB: e.db, Dir: e.dir, State: e.state, Logger: o.Logger, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester,
@@ -72,17 +73,6 @@ func (e *Engine) assembleTransfers() {
 		Dir: e.dir, State: e.state, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester, Expiries: expiries, Space: e.Space,
 	}
 }
-
-// Chunk builds the chunk that starts at the key from, which is nil for the first chunk. The chunk has at least one row, and ends
-// with the row that takes it to targetBytes of keys and values. next is the key at which the next chunk starts, or nil after the
-// last chunk. Both results are nil if there is no row at or after from, so an empty shard has no chunks. Sessions come before data,
-// and no chunk has rows of both. Chunk fails with ErrCorrupt if the source cannot be read.
-func (v *View) Chunk(seq uint32, from []byte, targetBytes int) (c *Chunk, next []byte, err error) {
-	return v.e.chunks.Build(chunk.Source{Desc: v.desc, ApproxBytes: v.approx, NewIter: v.iter}, seq, from, targetBytes)
-}
-
-// Release lets later chunks reuse the memory of c's table, which must not be used afterwards. Calling it is optional.
-func (v *View) Release(c *Chunk) { v.e.chunks.Release(c) }
 
 // DecodeChunkHeader decodes the output of Chunk.AppendHeader. The caller sets SST when the table has arrived. The result shares no
 // memory with b. It fails with ErrCorrupt for a header that no sender writes.

@@ -113,7 +113,7 @@ func TestASetThatIsDroppedWhileItIsReadIsNoDamage(t *testing.T) {
 		t.Fatal(err)
 	}
 	// The reader has found the set in the list, and then the files go.
-	if err := e.fs.RemoveAll(e.dir.File("ingest")); err != nil {
+	if err := e.dir.FS.RemoveAll(e.dir.File("ingest")); err != nil {
 		t.Fatal(err)
 	}
 	if err := e.ReadTables(set, func(_, _ []byte, _ uint64) error { return nil }); !errors.Is(err, ErrNotStaged) {

@@ -47,8 +47,9 @@ func (e *Engine) assembleUpkeep() {
 	e.scrubber = &damage.Scrubber{Registry: e.damage, Interval: o.ScrubInterval, Scrubs: e.metrics.scrubs, Bytes: e.metrics.scrubbedBytes}
 	e.reclaimer = reclaim.New(reclaim.Config{
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
-		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), ViewsOpen: e.views.anyOpen, Commits: &e.wal.Commits,
+		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
+		ViewsOpen: func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
 		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },
 		LogBytes:  func() uint64 { _, size := e.wal.Usage(); return size },

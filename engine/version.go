@@ -36,7 +36,7 @@ func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 			return fmt.Errorf("begin the write-ahead log of cluster version %s: %w", v, err)
 		}
 	}
-	if err := precheck.WriteMarker(e.fs, e.opts.Dir, layout.FormatOf(v), layout.MarkerReady); err != nil {
+	if err := precheck.WriteMarker(e.dir.FS, e.opts.Dir, layout.FormatOf(v), layout.MarkerReady); err != nil {
 		return fmt.Errorf("mark the store for cluster version %s: %w", v, err)
 	}
 	e.witness.MarkerWritten(layout.FormatOf(v), layout.MarkerReady)

@@ -214,12 +214,12 @@ func TestViewsMeetExcises(t *testing.T) {
 func TestAViewOverARangeBeingReplacedIsRefusedUntilThatIsDone(t *testing.T) {
 	e := newEngine(t)
 	d := source(t, e, 10, 0)
-	_, done := e.views.announce(pebble.KeyRange{Start: dataKey("a", 3), End: dataKey("a", 4)})
+	_, done := e.views.Announce(pebble.KeyRange{Start: dataKey("a", 3), End: dataKey("a", 4)})
 	if _, err := e.OpenView(7); !errors.Is(err, ErrViewLost) {
 		t.Fatal(err)
 	}
 	done()
-	_, done = e.views.announce(pebble.KeyRange{Start: d.End, End: []byte{layout.DataEnd}})
+	_, done = e.views.Announce(pebble.KeyRange{Start: d.End, End: []byte{layout.DataEnd}})
 	closeView(t, mustView(t, e, 7))
 	done()
 }

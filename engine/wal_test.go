@@ -416,7 +416,7 @@ func TestASegmentIsReusedThoughItsFirstOpeningFailed(t *testing.T) {
 	e := mustOpen(t, testOptions(t, fs))
 	defer mustClose(t, e)
 	writeFile(t, fs, wal.SegmentName(9), []byte("renamed, but not opened"))
-	file, err := e.fs.ReuseForWrite(e.dir.File(wal.SegmentName(8)), e.dir.File(wal.SegmentName(9)), "")
+	file, err := e.dir.FS.ReuseForWrite(e.dir.File(wal.SegmentName(8)), e.dir.File(wal.SegmentName(9)), "")
 	if err != nil {
 		t.Fatal(err)
 	}

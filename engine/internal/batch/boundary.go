@@ -153,7 +153,8 @@ type Removal struct {
 	Desc  *base.Descriptor   // the rows in its range are deleted; nil for an uninitialised replica
 }
 
-func (r *Removal) Check() error {
+// CheckRemoval verifies that r can be carried out.
+func CheckRemoval(r *Removal) error {
 	switch {
 	case r.Shard == 0 || r.Mark.ReplicaID != 0 || r.Mark.NextReplicaID == 0:
 		return fmt.Errorf("remove replica of %s: its mark would be {%d, %d}, want replica 0 and the next id",
@@ -170,7 +171,7 @@ func (r *Removal) Check() error {
 // boundary step (rule I2): commit the batch synced. A crash leaves the whole replica or none of it. The space comes
 // back when Pebble compacts the range tombstones.
 func (b *Batch) RemoveReplica(r Removal) {
-	if err := r.Check(); err != nil {
+	if err := CheckRemoval(&r); err != nil {
 		b.w.Invalid(err)
 		return
 	}

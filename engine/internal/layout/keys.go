@@ -141,7 +141,7 @@ func ExpiryKey(x Expiring) []byte {
 func ExpiryIncompleteKey() []byte { return []byte{SpaceLocal, SpanExpiry} }
 
 // GetRecord reads one small record; ok is false if it does not exist. The value is a copy.
-func GetRecord(db *pebble.DB, key []byte) (value []byte, ok bool, err error) {
+func GetRecord(db pebble.Reader, key []byte) (value []byte, ok bool, err error) {
 	v, closer, err := db.Get(key)
 	if errors.Is(err, pebble.ErrNotFound) {
 		return nil, false, nil

@@ -109,7 +109,7 @@ func (in *Install) check() error {
 		return err
 	}
 	for i, r := range in.Subsume {
-		if err := r.Check(); err != nil {
+		if err := batch.CheckRemoval(&r); err != nil {
 			return err
 		}
 		same := func(o batch.Removal) bool { return o.Shard == r.Shard }

@@ -1,4 +1,4 @@
-package engine
+package expiry
 
 import (
 	"bytes"
@@ -14,16 +14,22 @@ import (
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/read"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // The index of expiries has an empty record for each row with an expiry, under 0x01 'e' expiry key. It belongs to the store
 // and is in no shard's state, so splits and merges leave it alone. It may name rows that are gone, but lacks none (E4). The
 // bare key of its span says that damage has cost it entries.
 
-// expiries is the part of an engine that keeps the index.
-type expiries struct {
-	e        *Engine
+// Index is the part of an engine that keeps the index.
+type Index struct {
+	db      *pebble.DB
+	rows    *read.Reader
+	batches *batch.Pool
+	commit  func(b *batch.Batch, sync bool) error
+
 	earliest atomic.Uint64 // of the entries since TakeEarliestExpiry
 	earlier  chan struct{} // capacity 1
 
@@ -33,66 +39,62 @@ type expiries struct {
 	}
 }
 
-func (x *expiries) init(e *Engine) {
-	x.e, x.earlier, x.mu.staged = e, make(chan struct{}, 1), make(map[*ingest.StagedKeys]bool)
+// NewIndex returns the index in db. It reads rows through rows, and writes by passing batches to commit.
+func NewIndex(db *pebble.DB, rows *read.Reader, batches *batch.Pool, commit func(b *batch.Batch, sync bool) error) *Index {
+	x := &Index{db: db, rows: rows, batches: batches, commit: commit, earlier: make(chan struct{}, 1)}
+	x.mu.staged = make(map[*ingest.StagedKeys]bool)
 	x.earliest.Store(math.MaxUint64)
+	return x
 }
 
-// committed takes note of a batch that is visible.
-func (x *expiries) committed(b *batch.Writes) {
-	for _, r := range b.Expired {
-		r.At = x.e.state.Now()
-		x.e.expired.Note(r)
-	}
-	for b.Earliest != 0 {
+// Committed takes note of a batch that is visible.
+func (x *Index) Committed(earliest uint64) {
+	for earliest != 0 {
 		old := x.earliest.Load()
-		if old <= b.Earliest {
+		if old <= earliest {
 			return
 		}
-		if x.earliest.CompareAndSwap(old, b.Earliest) {
-			select {
-			case x.earlier <- struct{}{}:
-			default:
-			}
+		if x.earliest.CompareAndSwap(old, earliest) {
+			ctxutil.Poke(x.earlier)
 			return
 		}
 	}
 }
 
 // TakeEarliestExpiry returns the earliest expiry that was entered since the last call, or math.MaxUint64. It is for one caller.
-func (x *expiries) TakeEarliestExpiry() uint64 { return x.earliest.Swap(math.MaxUint64) }
+func (x *Index) TakeEarliestExpiry() uint64 { return x.earliest.Swap(math.MaxUint64) }
 
 // ExpiryEntered returns a channel that has a value once TakeEarliestExpiry has something to tell.
-func (x *expiries) ExpiryEntered() <-chan struct{} { return x.earlier }
+func (x *Index) ExpiryEntered() <-chan struct{} { return x.earlier }
 
 // Expiring returns the entries behind after whose expiry is below before, in order, until they take maxBytes.
-func (x *expiries) Expiring(after Expiring, before uint64, maxBytes int) (out []Expiring, err error) {
+func (x *Index) Expiring(after layout.Expiring, before uint64, maxBytes int) (out []layout.Expiring, err error) {
 	if after.Expiry >= before {
 		return nil, nil
 	}
-	it, err := x.e.db.NewIter(&pebble.IterOptions{LowerBound: append(layout.ExpiryKey(after), 0), UpperBound: layout.ExpiryKey(Expiring{Expiry: before})})
+	it, err := x.db.NewIter(&pebble.IterOptions{LowerBound: append(layout.ExpiryKey(after), 0), UpperBound: layout.ExpiryKey(layout.Expiring{Expiry: before})})
 	if err != nil {
 		return nil, storeerr.FromPebble(err)
 	}
 	for ok := it.First(); ok; ok = maxBytes > 0 && it.Next() {
 		k := it.Key()
 		if len(k) <= layout.ExpiringFixedLen {
-			return nil, errors.Join(fmt.Errorf("index of expiries: key %x: %w", k, ErrCorrupt), it.Close())
+			return nil, errors.Join(fmt.Errorf("index of expiries: key %x: %w", k, storeerr.ErrCorrupt), it.Close())
 		}
-		out, maxBytes = append(out, Expiring{layout.U64At(k, 2), bytes.Clone(k[layout.ExpiringFixedLen:])}), maxBytes-len(k)
+		out, maxBytes = append(out, layout.Expiring{layout.U64At(k, 2), bytes.Clone(k[layout.ExpiringFixedLen:])}), maxBytes-len(k)
 	}
 	return out, storeerr.FromPebble(it.Close())
 }
 
 // PruneExpiring removes the entries whose rows are gone or have another expiry, and returns the others. It stops once it has read
 // maxBytes of values; rest is the entries that it has not come to.
-func (x *expiries) PruneExpiring(entries []Expiring, maxBytes int) (kept, rest []Expiring, err error) {
+func (x *Index) PruneExpiring(entries []layout.Expiring, maxBytes int) (kept, rest []layout.Expiring, err error) {
 	kept, stale := x.partition(entries, maxBytes)
 	rest = entries[len(kept)+len(stale):]
 	if len(stale) == 0 {
 		return kept, rest, nil
 	}
-	b := x.e.NewBatch()
+	b := x.batches.Get()
 	defer b.Close()
 	x.mu.Lock()
 	for _, entry := range stale {
@@ -102,7 +104,7 @@ func (x *expiries) PruneExpiring(entries []Expiring, maxBytes int) (kept, rest [
 			b.Unindex(entry)
 		}
 	}
-	err = x.e.Commit(b, false)
+	err = x.commit(b, false)
 	x.mu.Unlock()
 	if err != nil {
 		return nil, nil, err
@@ -112,13 +114,13 @@ func (x *expiries) PruneExpiring(entries []Expiring, maxBytes int) (kept, rest [
 	for _, entry := range arrived {
 		batch.Raw(b).Index(entry)
 	}
-	return kept, rest, x.e.Commit(b, false)
+	return kept, rest, x.commit(b, false)
 }
 
 // partition tells the entries of rows that exist from the others. A row that cannot be read may exist.
-func (x *expiries) partition(entries []Expiring, maxBytes int) (live, stale []Expiring) {
+func (x *Index) partition(entries []layout.Expiring, maxBytes int) (live, stale []layout.Expiring) {
 	var buf []byte
-	rows := x.e.NewLookups()
+	rows := x.rows.NewLookups()
 	defer rows.Close()
 	for _, entry := range entries {
 		h, value, _, err := rows.Get(entry.Key, buf[:0])
@@ -134,7 +136,7 @@ func (x *expiries) partition(entries []Expiring, maxBytes int) (live, stale []Ex
 	return live, stale
 }
 
-func (x *expiries) stagedLocked(key []byte) bool {
+func (x *Index) stagedLocked(key []byte) bool {
 	for s := range x.mu.staged {
 		if bytes.Compare(s.First, key) <= 0 && bytes.Compare(key, s.Last) <= 0 {
 			return true
@@ -143,9 +145,9 @@ func (x *expiries) stagedLocked(key []byte) bool {
 	return false
 }
 
-// stage enters rows that are about to be ingested, and keeps their entries until unstage. Keys ascend over all calls. It
+// Stage enters rows that are about to be ingested, and keeps their entries until unstage. Keys ascend over all calls. It
 // syncs, since an ingestion is not ordered with the write-ahead log.
-func (x *expiries) stage(s *ingest.StagedKeys, entries []Expiring) error {
+func (x *Index) Stage(s *ingest.StagedKeys, entries []layout.Expiring) error {
 	if len(entries) == 0 {
 		return nil
 	}
@@ -155,37 +157,35 @@ func (x *expiries) stage(s *ingest.StagedKeys, entries []Expiring) error {
 	}
 	s.Last = entries[len(entries)-1].Key
 	x.mu.Unlock()
-	b := x.e.NewBatch()
+	b := x.batches.Get()
 	defer b.Close()
 	for _, entry := range entries {
 		batch.Raw(b).Index(entry)
 	}
-	return x.e.Commit(b, true)
+	return x.commit(b, true)
 }
 
-func (x *expiries) unstage(s *ingest.StagedKeys) {
+// Unstage ends the protection that Stage gave to the entries of s.
+func (x *Index) Unstage(s *ingest.StagedKeys) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	delete(x.mu.staged, s)
 }
 
 // RepairExpiries reads all rows and enters their expiries again if Salvage has dropped entries. Otherwise it does nothing.
-func (x *expiries) RepairExpiries(ctx context.Context) error {
-	_, closer, err := x.e.db.Get(layout.ExpiryIncompleteKey())
-	if errors.Is(err, pebble.ErrNotFound) {
-		return nil
-	} else if err != nil {
-		return storeerr.FromPebble(err)
+func (x *Index) RepairExpiries(ctx context.Context) error {
+	_, incomplete, err := layout.GetRecord(x.db, layout.ExpiryIncompleteKey())
+	if err != nil || !incomplete {
+		return err
 	}
-	_ = closer.Close() // of an empty value
-	b := x.e.NewBatch()
+	b := x.batches.Get()
 	defer b.Close()
 	for from := []byte{layout.DataStart}; from != nil; b.Reset() {
 		if from, err = x.indexPage(b, from); from == nil {
 			batch.Raw(b).DeleteLocal(layout.ExpiryIncompleteKey())
 		}
 		if err = errors.Join(err, ctx.Err()); err == nil {
-			err = x.e.Commit(b, false)
+			err = x.commit(b, false)
 		}
 		if err != nil {
 			return err
@@ -195,14 +195,14 @@ func (x *expiries) RepairExpiries(ctx context.Context) error {
 }
 
 // indexPage enters some rows, and returns the key to go on with, or nil.
-func (x *expiries) indexPage(b *Batch, from []byte) (next []byte, err error) {
-	it, err := x.e.NewIter(from, []byte{layout.DataEnd}, false)
+func (x *Index) indexPage(b *batch.Batch, from []byte) (next []byte, err error) {
+	it, err := x.rows.NewIter(from, []byte{layout.DataEnd}, false)
 	if err != nil {
 		return nil, err
 	}
 	for left := 256; it.Valid() && left > 0; left-- {
 		if expiry := it.Header().Expiry; expiry != 0 {
-			batch.Raw(b).Index(Expiring{expiry, it.Key()})
+			batch.Raw(b).Index(layout.Expiring{expiry, it.Key()})
 		}
 		it.Next()
 	}

@@ -1,4 +1,4 @@
-package engine
+package read
 
 import (
 	"bytes"
@@ -9,7 +9,9 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/chunk"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 )
@@ -34,12 +36,12 @@ var ErrViewClosed = errors.New("the view is closed")
 // views before it lets other writers go on, and panics when it meets one that came after. So excises are announced in
 // views: no view is opened over their range meanwhile, and a flush makes the open ones independent of the memtable.
 type View struct {
-	e       *Engine
+	views   *Views
 	shard   base.ShardID
 	data    []pebble.KeyRange // ascending
 	es      *pebble.EventuallyFileOnlySnapshot
 	desc    *base.Descriptor
-	applied AppliedState
+	applied layout.AppliedState
 	approx  uint64
 
 	mu struct {
@@ -48,14 +50,22 @@ type View struct {
 	}
 }
 
-// views knows the open views and the excises under way.
-type views struct {
-	e  *Engine
-	mu struct {
+// Views knows the open views and the excises under way.
+type Views struct {
+	r      *Reader
+	chunks *chunk.Builder
+	mu     struct {
 		sync.Mutex
 		open    map[*View]struct{}
 		excises map[*pebble.KeyRange]struct{}
 	}
+}
+
+// NewViews returns a Views for the database of r. Its views build the chunks of Raft snapshots with chunks.
+func NewViews(r *Reader, chunks *chunk.Builder) *Views {
+	s := &Views{r: r, chunks: chunks}
+	s.mu.open, s.mu.excises = make(map[*View]struct{}), make(map[*pebble.KeyRange]struct{})
+	return s
 }
 
 // viewTries is how often OpenView starts again when the range moved under it: splits of one shard come seconds apart.
@@ -63,25 +73,25 @@ const viewTries = 10
 
 // OpenView opens a view of the shard as it is now. It costs no I/O but a few reads. It fails with ErrNoReplica, with
 // ErrViewLost, or with ErrCorrupt for a damaged record.
-func (s *views) OpenView(shard base.ShardID) (*View, error) {
+func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 	for range viewTries {
-		b, ok, err := layout.GetRecord(s.e.db, layout.ShardKey(layout.SpanDesc, shard))
+		b, ok, err := layout.GetRecord(s.r.db, layout.ShardKey(layout.SpanDesc, shard))
 		if err == nil && !ok {
 			err = ErrNoReplica
 		}
-		if err != nil {
-			return nil, fmt.Errorf("view of %s: %w", shard, err)
+		var d *base.Descriptor
+		if err == nil {
+			d, err = layout.DecodeDescriptor(shard, b)
 		}
-		d, err := layout.DecodeDescriptor(shard, b)
-		if err != nil {
-			return nil, fmt.Errorf("view of %s: %w", shard, err)
+		var v *View
+		if err == nil {
+			v, err = s.open(d)
 		}
-		v, err := s.open(d)
 		if err != nil {
 			return nil, fmt.Errorf("view of %s: %w", shard, err)
 		}
 		if bytes.Equal(v.desc.Start, d.Start) && bytes.Equal(v.desc.End, d.End) {
-			v.approx = s.e.ApproxBytes(d.Start, d.End)
+			v.approx = lsm.ApproxBytes(s.r.db, d.Start, d.End)
 			return v, nil
 		}
 		if err := v.Close(); err != nil {
@@ -92,13 +102,13 @@ func (s *views) OpenView(shard base.ShardID) (*View, error) {
 }
 
 // open opens a view over the range of d and reads descriptor and applied state in it.
-func (s *views) open(d *base.Descriptor) (*View, error) {
+func (s *Views) open(d *base.Descriptor) (*View, error) {
 	spans := make([]pebble.KeyRange, 0, 4)
 	for _, span := range [...]byte{layout.SpanApplied, layout.SpanSession, layout.SpanDesc} { // ascending
 		lo, hi := layout.ShardSpan(span, d.Shard)
 		spans = append(spans, pebble.KeyRange{Start: lo, End: hi})
 	}
-	v := &View{e: s.e, shard: d.Shard, data: []pebble.KeyRange{{Start: d.Start, End: d.End}}}
+	v := &View{views: s, shard: d.Shard, data: []pebble.KeyRange{{Start: d.Start, End: d.End}}}
 	if err := s.pin(v, spans); err != nil {
 		return nil, err
 	}
@@ -109,7 +119,7 @@ func (s *views) open(d *base.Descriptor) (*View, error) {
 }
 
 // pin fixes the state of a view's data and of some records, and makes the view known to excises.
-func (s *views) pin(v *View, records []pebble.KeyRange) error {
+func (s *Views) pin(v *View, records []pebble.KeyRange) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for x := range s.mu.excises {
@@ -117,15 +127,13 @@ func (s *views) pin(v *View, records []pebble.KeyRange) error {
 			return ErrViewLost
 		}
 	}
-	v.es = s.e.db.NewEventuallyFileOnlySnapshot(append(records, v.data...))
-	if s.mu.open == nil {
-		s.mu.open = make(map[*View]struct{})
-	}
+	v.es = s.r.db.NewEventuallyFileOnlySnapshot(append(records, v.data...))
 	s.mu.open[v] = struct{}{}
 	return nil
 }
 
-func (s *views) anyOpen() bool {
+// AnyOpen reports whether any view is open.
+func (s *Views) AnyOpen() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return len(s.mu.open) > 0
@@ -137,15 +145,11 @@ func (v *View) overlaps(span pebble.KeyRange) bool {
 
 func (v *View) load() error {
 	read := func(span byte) ([]byte, error) {
-		b, closer, err := v.es.Get(layout.ShardKey(span, v.shard))
-		if errors.Is(err, pebble.ErrNotFound) {
-			return nil, ErrNoReplica
+		b, ok, err := layout.GetRecord(v.es, layout.ShardKey(span, v.shard))
+		if err == nil && !ok {
+			err = ErrNoReplica
 		}
-		if err != nil {
-			return nil, storeerr.FromPebble(err)
-		}
-		b = bytes.Clone(b)
-		return b, storeerr.FromPebble(closer.Close())
+		return b, err
 	}
 	desc, err := read(layout.SpanDesc)
 	if err == nil {
@@ -169,7 +173,7 @@ func (v *View) Desc() *base.Descriptor { return v.desc }
 
 // Applied returns the applied state in the view: index, term and configuration of a snapshot made from it. Do not
 // change its lists.
-func (v *View) Applied() AppliedState { return v.applied }
+func (v *View) Applied() layout.AppliedState { return v.applied }
 
 // ApproxBytes returns what the shard's data took on disk when the view was opened; what has not been flushed is not
 // counted.
@@ -179,13 +183,13 @@ func (v *View) ApproxBytes() uint64 { return v.approx }
 // key. The iterator outlives the view.
 func (v *View) NewIter(lo, hi []byte) (*Iter, error) {
 	if bytes.Compare(lo, v.desc.Start) < 0 || bytes.Compare(hi, v.desc.End) > 0 {
-		return nil, fmt.Errorf("iterator over [%x, %x) in a view of %s: %w", lo, hi, v.desc, ErrInvalidKey)
+		return nil, fmt.Errorf("iterator over [%x, %x) in a view of %s: %w", lo, hi, v.desc, storeerr.ErrInvalidKey)
 	}
 	it, err := v.iter(lo, hi)
 	if err != nil {
 		return nil, fmt.Errorf("iterator over [%x, %x) in a view of %s: %w", lo, hi, v.desc.Shard, err)
 	}
-	i := v.e.iters.Get().(*Iter)
+	i := v.views.r.iters.Get().(*Iter)
 	i.it, i.reverse, i.err = it, false, nil
 	i.set(it.First())
 	return i, nil
@@ -230,9 +234,9 @@ func (v *View) Close() error {
 	}
 	v.mu.closed = true
 	err := v.es.Close()
-	v.e.views.mu.Lock()
-	delete(v.e.views.mu.open, v) // not earlier: until it is closed an excise has to know it
-	v.e.views.mu.Unlock()
+	v.views.mu.Lock()
+	delete(v.views.mu.open, v) // not earlier: until it is closed an excise has to know it
+	v.views.mu.Unlock()
 	if err != nil {
 		return fmt.Errorf("close view of %s: %w", v.shard, err)
 	}
@@ -245,17 +249,14 @@ func (v *View) awaitClose() {
 	defer v.mu.RUnlock()
 }
 
-// announce holds off new views over a range that is about to be excised. The first of the returned functions is to be
+// Announce holds off new views over a range that is about to be excised. The first of the returned functions is to be
 // called after a flush: that made the open views independent of the memtable, since no key that they see is younger
 // than it, and what is left is to wait for those that are being closed, which a flush passes by. (Pebble's own
 // WaitForFileOnlySnapshot returns too early if only commits in flight overlapped a view when it was opened.) The second
 // function ends the announcement.
-func (s *views) announce(span pebble.KeyRange) (flushed, done func()) {
+func (s *Views) Announce(span pebble.KeyRange) (flushed, done func()) {
 	var touched []*View
 	s.mu.Lock()
-	if s.mu.excises == nil {
-		s.mu.excises = make(map[*pebble.KeyRange]struct{})
-	}
 	s.mu.excises[&span] = struct{}{}
 	for v := range s.mu.open {
 		if v.overlaps(span) {
@@ -279,3 +280,114 @@ func (s *views) announce(span pebble.KeyRange) (flushed, done func()) {
 func rangesOverlap(a, b pebble.KeyRange) bool {
 	return bytes.Compare(a.Start, b.End) < 0 && bytes.Compare(b.Start, a.End) < 0
 }
+
+// Chunk builds the chunk that starts at the key from, which is nil for the first chunk. The chunk has at least one row, and ends
+// with the row that takes it to targetBytes of keys and values. next is the key at which the next chunk starts, or nil after the
+// last chunk. Both results are nil if there is no row at or after from, so an empty shard has no chunks. Sessions come before data,
+// and no chunk has rows of both. Chunk fails with ErrCorrupt if the source cannot be read.
+func (v *View) Chunk(seq uint32, from []byte, targetBytes int) (c *chunk.Chunk, next []byte, err error) {
+	return v.views.chunks.Build(chunk.Source{Desc: v.desc, ApproxBytes: v.approx, NewIter: v.iter}, seq, from, targetBytes)
+}
+
+// Release lets later chunks reuse the memory of c's table, which must not be used afterwards. Calling it is optional.
+func (v *View) Release(c *chunk.Chunk) { v.views.chunks.Release(c) }
+
+// MultiView is the state of many shards of a store at one instant. It is a view as View is (W1), but costs the same for any
+// number of shards. From the next flush on it keeps all files that the store has then, not only those of its shards.
+// Safe for concurrent use; close it before the engine.
+type MultiView struct{ v *View }
+
+// OpenMultiView opens a view over the ranges of descriptors, and the records of all shards. It fails with ErrViewLost.
+func (s *Views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
+	v := &View{views: s}
+	for _, d := range slices.SortedFunc(slices.Values(shards), func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) }) {
+		if n := len(v.data) - 1; n < 0 || bytes.Compare(v.data[n].End, d.Start) < 0 {
+			v.data = append(v.data, pebble.KeyRange{Start: d.Start, End: d.End})
+		} else if bytes.Compare(v.data[n].End, d.End) < 0 {
+			v.data[n].End = d.End
+		}
+	}
+	records := pebble.KeyRange{Start: layout.ShardKey(layout.SpanApplied, 0), End: layout.ShardKey(layout.SpanSession+1, 0)}
+	if err := s.pin(v, []pebble.KeyRange{records}); err != nil {
+		return nil, err
+	}
+	return &MultiView{v}, nil
+}
+
+// AppliedIndexes returns the applied indexes of shards in the view (W2), and 0 for a shard without a replica.
+func (m *MultiView) AppliedIndexes(shards []*base.Descriptor) (_ []uint64, err error) {
+	it, err := m.v.iter(layout.ShardKey(layout.SpanApplied, 0), layout.ShardKey(layout.SpanApplied+1, 0))
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, storeerr.FromPebble(it.Close())) }()
+	out := make([]uint64, len(shards))
+	for i, d := range shards {
+		if key := layout.ShardKey(layout.SpanApplied, d.Shard); it.SeekGE(key) && bytes.Equal(it.Key(), key) {
+			st, err := layout.DecodeApplied(it.Value())
+			if err != nil {
+				return nil, fmt.Errorf("applied state of %s: %w", d.Shard, err)
+			}
+			out[i] = st.Index
+		}
+	}
+	return out, nil
+}
+
+// Stamp returns AppliedState.Stamp of a shard in the view.
+func (m *MultiView) Stamp(shard base.ShardID) (uint64, error) {
+	b, err := m.stored(layout.ShardKey(layout.SpanApplied, shard))
+	if err != nil {
+		return 0, err
+	}
+	st, err := layout.DecodeApplied(b)
+	return st.Stamp, err
+}
+
+// stored returns a copy of the bytes under a key, or nil.
+func (m *MultiView) stored(key []byte) (value []byte, err error) {
+	it, err := m.v.iter(key, append(key[:len(key):len(key)], 0))
+	if err != nil {
+		return nil, err
+	}
+	if it.SeekPrefixGE(key) {
+		value, err = it.ValueAndErr()
+		value = append([]byte{}, value...)
+	}
+	return value, m.v.views.r.valueError(errors.Join(err, it.Close()))
+}
+
+// Part returns a part record of a shard, or nil.
+func (m *MultiView) Part(shard base.ShardID, name layout.PartName) ([]byte, error) {
+	key := layout.PartKey(shard, name)
+	return m.stored(key[:])
+}
+
+// Get reads a routing key of one of the shards. The version of an absent key is 0.
+func (m *MultiView) Get(key []byte) (layout.ValueHeader, []byte, error) {
+	b, err := m.stored(key)
+	if err != nil || b == nil {
+		return layout.ValueHeader{}, nil, err
+	}
+	return layout.DecodeValue(b)
+}
+
+// NewPage is Engine.NewPage for a range within the shards. It skips no gaps: they tell of the present.
+func (m *MultiView) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
+	i := m.v.views.r.iters.Get().(*Iter)
+	it, err := m.v.iterWith(&pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.seen})
+	if err != nil {
+		return nil, fmt.Errorf("page of [%x, %x): %w", lo, hi, err)
+	}
+	i.it, i.reverse, i.paged = it, reverse, true
+	i.allow(w)
+	if reverse {
+		i.at(it.SeekLTWithLimit(hi, i.work.limit[:]))
+	} else {
+		i.at(it.SeekGEWithLimit(lo, i.work.limit[:]))
+	}
+	return i, nil
+}
+
+// Close lets go of the view; a second call does nothing. Open pages are not disturbed.
+func (m *MultiView) Close() error { return m.v.Close() }

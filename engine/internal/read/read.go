@@ -1,0 +1,450 @@
+package read
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
+	"github.com/shardd/shardd/engine/internal/rowcache"
+	"github.com/shardd/shardd/engine/internal/scanskip"
+	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Reader reads the current state of one database. It is safe for concurrent use.
+type Reader struct {
+	Heads *scanskip.Heads // the commit path reports deletions to it
+
+	db         *pebble.DB
+	rows       *rowcache.Cache
+	gaps       *scanskip.Gaps
+	state      *lifecycle.State
+	valueError func(error) error
+	iters      sync.Pool // of closed *Iter
+}
+
+// NewReader returns a Reader. All writers to db must report to rows and gaps. valueError converts, and may report, the error from
+// reading a value.
+func NewReader(db *pebble.DB, rows *rowcache.Cache, gaps *scanskip.Gaps, state *lifecycle.State, valueError func(error) error) *Reader {
+	r := &Reader{db: db, rows: rows, gaps: gaps, state: state, valueError: valueError}
+	r.Heads = scanskip.NewHeads(gaps, state, r.scanHead)
+	r.iters.New = func() any { return &Iter{r: r} }
+	return r
+}
+
+// Get reads one row and appends its value to buf. If keep is true, it offers the row to the row cache.
+func (r *Reader) Get(key, buf []byte, keep bool) (h layout.ValueHeader, value []byte, ok bool, err error) {
+	row, ticket := r.rows.Get(key)
+	if row != nil {
+		return row.Header, append(buf, row.Value()...), true, nil
+	}
+	v, closer, err := r.db.Get(key)
+	if errors.Is(err, pebble.ErrNotFound) {
+		return layout.ValueHeader{}, buf, false, nil
+	}
+	if err != nil {
+		return layout.ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, storeerr.FromPebble(err))
+	}
+	h, user, err := layout.DecodeValue(v)
+	if err == nil {
+		value = append(buf, user...)
+	}
+	if cerr := closer.Close(); cerr != nil { // Pebble returns no bytes for a value that it cannot read, and says why here
+		err = r.valueError(cerr)
+	}
+	if err != nil {
+		return layout.ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, err)
+	}
+	if keep {
+		r.rows.Put(ticket, key, h, value[len(buf):])
+	}
+	return h, value, true, nil
+}
+
+// Iter walks over a range of routing keys, forward or in reverse. It is a view (rule W1): what is committed or excised
+// after NewIter returned is not seen by it. It belongs to one goroutine at a time, and holds files and memory until
+// closed.
+type Iter struct {
+	r       *Reader
+	it      *pebble.Iterator
+	opts    pebble.IterOptions
+	reverse bool
+	valid   bool
+	decoded bool
+	header  layout.ValueHeader
+	value   []byte
+	err     error
+	paged   bool     // made by NewPage
+	work    pageWork // then
+}
+
+// NewIter opens an iterator over [lo, hi), placed at its first key, or at its last with reverse. The bounds are copied.
+func (r *Reader) NewIter(lo, hi []byte, reverse bool) (*Iter, error) {
+	if len(lo) == 0 || len(hi) == 0 {
+		return nil, fmt.Errorf("iterator over [%x, %x): bounds must not be empty: %w", lo, hi, storeerr.ErrInvalidKey)
+	}
+	i := r.iters.Get().(*Iter)
+	i.opts = pebble.IterOptions{LowerBound: lo, UpperBound: hi}
+	it, err := r.db.NewIter(&i.opts)
+	i.opts = pebble.IterOptions{}
+	if err != nil {
+		r.iters.Put(i)
+		return nil, fmt.Errorf("iterator over [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
+	}
+	i.it, i.reverse, i.err = it, reverse, nil
+	if reverse {
+		i.set(it.Last())
+	} else {
+		i.set(it.First())
+	}
+	return i, nil
+}
+
+func (i *Iter) set(valid bool) { i.valid, i.decoded, i.value = valid, false, nil }
+
+// Valid reports whether the iterator is at a key. When it turns false, Err tells the end from a failure.
+func (i *Iter) Valid() bool { return i.valid && i.err == nil }
+
+// Next moves to the next key, which is the one below with reverse, and reports whether there is one.
+func (i *Iter) Next() bool {
+	if !i.Valid() {
+		return false
+	}
+	switch {
+	case i.paged && i.reverse:
+		i.at(i.it.PrevWithLimit(i.work.limit[:]))
+	case i.paged:
+		i.at(i.it.NextWithLimit(i.work.limit[:]))
+	case i.reverse:
+		i.set(i.it.Prev())
+	default:
+		i.set(i.it.Next())
+	}
+	return i.valid
+}
+
+// Key returns the routing key, valid until the next move.
+func (i *Iter) Key() []byte { return i.it.Key() }
+
+// Header returns the value's header; zero, with Err set, if the value cannot be read.
+func (i *Iter) Header() layout.ValueHeader {
+	i.decode()
+	return i.header
+}
+
+// Value returns the user's bytes, valid until the next move; nil, with Err set, if they cannot be read. Values are
+// fetched only when asked for: a scan of keys reads none.
+func (i *Iter) Value() []byte {
+	i.decode()
+	return i.value
+}
+
+func (i *Iter) decode() {
+	if i.decoded || !i.Valid() {
+		return
+	}
+	i.decoded = true
+	v, err := i.it.ValueAndErr()
+	if err == nil {
+		i.header, i.value, err = layout.DecodeValue(v)
+	}
+	if err != nil {
+		i.header, i.value = layout.ValueHeader{}, nil
+		i.err = fmt.Errorf("value of %x: %w", i.it.Key(), i.r.valueError(err))
+	}
+}
+
+// Err returns the first failure, wrapping ErrCorrupt for damage.
+func (i *Iter) Err() error {
+	if i.err != nil {
+		return i.err
+	}
+	if err := i.it.Error(); err != nil {
+		return fmt.Errorf("iterate: %w", storeerr.FromPebble(err))
+	}
+	return nil
+}
+
+// Close releases the iterator and returns Err. It must not be used afterwards.
+func (i *Iter) Close() error {
+	err := i.Err()
+	if cerr := i.it.Close(); err == nil && cerr != nil {
+		err = fmt.Errorf("iterate: %w", storeerr.FromPebble(cerr))
+	}
+	r := i.r
+	*i = Iter{r: r, work: pageWork{entry: i.work.entry, at: i.work.at[:0], first: i.work.first[:0]}}
+	r.iters.Put(i)
+	return err
+}
+
+// Work bounds what an iterator may do before it stops by itself, whether it has met a live key or not: a walk over deleted
+// ones can take seconds.
+type Work struct {
+	Keys int           // entries that are looked at, live and deleted
+	Time time.Duration // about; 0: no limit
+}
+
+const (
+	// pageLook is how many entries lie between two looks at the clock.
+	pageLook = 256
+	// GapKeys is how many deleted entries in a row are worth being remembered as a gap.
+	GapKeys = 256
+)
+
+// NewPage is NewIter with a bound on its work. When it has stopped for that, Valid is false, Err nil, and Cut says where.
+func (r *Reader) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
+	if len(lo) == 0 || len(hi) == 0 {
+		return nil, fmt.Errorf("page of [%x, %x): bounds must not be empty: %w", lo, hi, storeerr.ErrInvalidKey)
+	}
+	if !reverse {
+		r.Heads.Visit(lo, hi)
+		return r.openHead(lo, hi, w)
+	}
+	i := r.iters.Get().(*Iter)
+	i.reverse, i.err, i.paged = true, nil, true
+	if err := i.openPage(lo, hi); err != nil {
+		r.iters.Put(i)
+		return nil, err
+	}
+	i.allow(w)
+	i.at(i.it.SeekLTWithLimit(hi, i.work.limit[:]))
+	return i, nil
+}
+
+// openHead opens a page at the first live key from lo on.
+func (r *Reader) openHead(lo, hi []byte, w Work) (*Iter, error) {
+	i := r.iters.Get().(*Iter)
+	i.reverse, i.err, i.paged = false, nil, true
+	if err := i.openPage(lo, hi); err != nil {
+		r.iters.Put(i)
+		return nil, err
+	}
+	i.allow(Work{Keys: min(GapKeys, w.Keys)})
+	i.seekPage(lo, hi)
+	if !i.work.stopped {
+		i.allow(w)
+		return i, nil
+	}
+	// Many deleted keys in a row, and perhaps many more: find out in a way that spares the next scan the walk.
+	if err := i.it.Close(); err != nil {
+		return nil, fmt.Errorf("page of [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
+	}
+	watch := r.gaps.Watch(lo)
+	if err := i.openPage(lo, hi); err != nil {
+		if watch != nil {
+			r.gaps.Learn(watch, nil)
+		}
+		return nil, err
+	}
+	i.allow(w)
+	i.seekPage(lo, hi)
+	if watch != nil {
+		to := hi
+		switch {
+		case i.Err() != nil:
+			to = nil
+		case i.valid:
+			to = i.it.Key()
+		case i.work.stopped:
+			to = i.work.at
+		}
+		r.gaps.Learn(watch, to)
+	}
+	return i, nil
+}
+
+// pageWork is the part of an Iter that bounds its work. Pebble walks over deleted keys by itself and cannot be
+// interrupted, but it calls SkipPoint for each entry and compares each key with the limit of the call under way. So
+// SkipPoint moves that limit in front of all keys when the work is done.
+type pageWork struct {
+	entry   func([]byte) bool // is seen, made once
+	limit   [1]byte
+	stop    byte
+	left    int
+	look    int // entries until the next look at the clock
+	until   time.Duration
+	stopped bool
+	at      []byte // the entry at which it stopped
+	first   []byte // in reverse: the key that it began with
+	known   uint64 // gaps.learned, before the view was opened
+}
+
+func (i *Iter) openPage(lo, hi []byte) error {
+	if i.work.entry == nil {
+		i.work.entry = i.seen
+	}
+	i.opts = pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.work.entry}
+	i.work.known = i.r.gaps.Learned()
+	it, err := i.r.db.NewIter(&i.opts)
+	i.opts = pebble.IterOptions{}
+	if err != nil {
+		return fmt.Errorf("page of [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
+	}
+	i.it = it
+	return nil
+}
+
+// allow gives the iterator new work.
+func (i *Iter) allow(w Work) {
+	p := &i.work
+	p.left, p.look, p.until, p.stopped, p.first = w.Keys, pageLook, 0, false, p.first[:0]
+	if w.Time > 0 {
+		p.until = i.r.state.Now() + w.Time
+	}
+	p.limit[0], p.stop = 0xff, 0 // above all keys, below all keys
+	if i.reverse {
+		p.limit[0], p.stop = 0, 0xff
+	}
+}
+
+// seen is called for every entry that the iterator meets. It skips none.
+func (i *Iter) seen(key []byte) bool {
+	p := &i.work
+	p.left--
+	p.look--
+	if p.left > 0 && p.look > 0 && (!i.reverse || len(p.first) > 0) || p.stopped {
+		return false
+	}
+	if i.reverse {
+		// The older entries of a key come first, and one that is cut off from the newer ones is looked at again: a page has to
+		// come further than that.
+		if len(p.first) == 0 {
+			p.first = append(p.first, key...)
+		}
+		if bytes.Equal(p.first, key) {
+			return false
+		}
+	}
+	p.look = pageLook
+	if p.left <= 0 || p.until > 0 && i.r.state.Now() >= p.until {
+		p.stopped, p.limit[0] = true, p.stop
+		p.at = append(p.at[:0], key...)
+	}
+	return false
+}
+
+// seekPage goes to the first key, over a gap if there is one.
+func (i *Iter) seekPage(lo, hi []byte) {
+	from := i.r.gaps.Skip(lo, i.work.known)
+	if bytes.Compare(from, hi) >= 0 {
+		i.set(false)
+		return
+	}
+	i.at(i.it.SeekGEWithLimit(from, i.work.limit[:]))
+}
+
+// Resume goes on from where a page was cut, in the same view, with new work.
+func (i *Iter) Resume(w Work) {
+	i.allow(w)
+	if i.reverse {
+		i.at(i.it.PrevWithLimit(i.work.limit[:]))
+	} else {
+		i.at(i.it.NextWithLimit(i.work.limit[:]))
+	}
+}
+
+func (i *Iter) at(s pebble.IterValidityState) { i.set(s == pebble.IterValid) }
+
+// Cut reports whether a page has ended because its work was done, and at which key: forward, all up to and with that key
+// were looked at; in reverse, all above it, and it itself if it was returned. The key is valid until Close.
+func (i *Iter) Cut() (key []byte, ok bool) {
+	return i.work.at, i.work.stopped && !i.valid && i.Err() == nil
+}
+
+// scanHead walks towards the first live key of [lo, hi) for scanskip.Heads, and reports whether it stopped early.
+func (r *Reader) scanHead(lo, hi []byte) (cut bool) {
+	it, err := r.openHead(lo, hi, Work{Keys: 64 << 10, Time: 20 * time.Millisecond})
+	if err != nil {
+		return false
+	}
+	_, cut = it.Cut()
+	return it.Close() == nil && cut
+}
+
+// NewStampedPage is a forward NewPage that also reads the AppliedState.Stamp of the shard, from the same state (rule W2).
+func (r *Reader) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *Iter, stamp uint64, err error) {
+	defer func() {
+		if err != nil {
+			err = fmt.Errorf("page of %s: %w", shard, storeerr.FromPebble(err))
+		}
+	}()
+	state, err := r.db.NewIter(&pebble.IterOptions{LowerBound: layout.ShardKey(layout.SpanApplied, shard), UpperBound: layout.ShardKey(layout.SpanApplied, shard+1)})
+	if err != nil {
+		return nil, 0, err
+	}
+	defer state.Close()
+	if !state.First() {
+		return nil, 0, errors.Join(state.Error(), ErrViewLost)
+	}
+	st, err := layout.DecodeApplied(state.Value())
+	if err != nil {
+		return nil, 0, err
+	}
+	i := r.iters.Get().(*Iter)
+	it, err := state.Clone(pebble.CloneOptions{IterOptions: &pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.seen}})
+	if err != nil {
+		return nil, 0, err
+	}
+	i.it, i.reverse, i.err, i.paged = it, false, nil, true
+	i.allow(w)
+	i.at(it.SeekGEWithLimit(lo, i.work.limit[:]))
+	return i, st.Stamp, nil
+}
+
+// SingleLookups is how many rows are read one by one before an iterator pays.
+const SingleLookups = 3
+
+// Lookups is GetOnce for many rows that lie near each other. It keeps tables and blob files open from one to the next
+// (BenchmarkLookups). It may miss what is committed after its first Get, and belongs to one goroutine.
+type Lookups struct {
+	r     *Reader
+	it    *pebble.Iterator
+	calls int
+}
+
+// NewLookups returns Lookups, which the caller has to Close.
+func (r *Reader) NewLookups() Lookups { return Lookups{r: r} }
+
+// Get is Engine.GetOnce.
+func (l *Lookups) Get(key, buf []byte) (h layout.ValueHeader, value []byte, ok bool, err error) {
+	if l.calls++; l.calls <= SingleLookups || !layout.IsDataKey(key) {
+		return l.r.Get(key, buf, false)
+	}
+	if l.it == nil {
+		l.it, err = l.r.db.NewIter(&pebble.IterOptions{LowerBound: []byte{layout.DataStart}, UpperBound: []byte{layout.DataEnd}, UseL6Filters: true})
+	}
+	if err == nil {
+		if h, value, ok, err = l.seek(key); err == nil {
+			return h, append(buf, value...), ok, nil
+		}
+		l.Close() // an iterator may keep its error, and the next row may be whole
+	}
+	return layout.ValueHeader{}, buf, false, fmt.Errorf("get %x: %w", key, l.r.valueError(err))
+}
+
+func (l *Lookups) seek(key []byte) (h layout.ValueHeader, value []byte, ok bool, err error) {
+	if !l.it.SeekPrefixGE(key) { // all of a key is its prefix
+		return h, nil, false, l.it.Error()
+	}
+	if value, err = l.it.ValueAndErr(); err == nil {
+		h, value, err = layout.DecodeValue(value)
+	}
+	return h, value, err == nil, err
+}
+
+// Close lets go of the files.
+func (l *Lookups) Close() {
+	if l.it != nil {
+		_ = l.it.Close() // Get has returned its errors
+		l.it = nil
+	}
+}
+
+// WorkLeft returns how many more entries a page may visit.
+func WorkLeft(i *Iter) int { return i.work.left }
