@@ -35,7 +35,7 @@ func metaLeader(t *testing.T, ps []*proc) (lead *member) {
 		for _, p := range ps {
 			if m := p.n.member.Load(); m != nil {
 				if term, leads := m.meta.Leads(); leads {
-					m.reports.enterTerm(term)
+					m.reports.EnterTerm(term)
 					lead = m
 					return nil
 				}
@@ -136,7 +136,7 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 		t.Error("a restart has changed who may do what")
 	}
 	// Others that find no leader either learn from it.
-	answer, err := ps[2].n.member.Load().reports.receive(ctx, &pb.ReportRequest{NodeId: 1, AccessVersion: 1})
+	answer, err := ps[2].n.member.Load().reports.Report(ctx, &pb.ReportRequest{NodeId: 1, AccessVersion: 1})
 	if err != nil || !answer.NotLeader || len(answer.Access) == 0 {
 		t.Errorf("a node with an older document is told %v, %v", answer, err)
 	}
@@ -164,12 +164,12 @@ func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {
 		Cluster: m.cluster, IsRemoved: m.addresses.IsFenced, OnRecorded: func() {}, Logger: slog.New(slog.NewTextHandler(blocked, nil)),
 	})
 	for _, call := range []string{"first", "repeated"} {
-		lead.reports.view.Reset()
+		lead.reports.Latest.Reset()
 		if r, err := applyAs(t, ps, "ops", accessText); err != nil || r.Version != 1 || !slices.Equal(r.Behind, want) {
 			t.Errorf("%s call: %v, %v; want %v behind", call, r, err, want)
 		}
 	}
-	lead.reports.view.Reset()
+	lead.reports.Latest.Reset()
 	if r, err := (&adminService{n: lead.n}).GetAccess(testContext(t), &pb.GetAccessRequest{}); err != nil || !slices.Equal(r.Behind, want) {
 		t.Errorf("get: %v, %v; want %v behind", r, err, want)
 	}

@@ -10,6 +10,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -121,7 +122,7 @@ func jobProto(j *placement.Job) *pb.Job {
 			ToNode: uint64(j.Spec.To), Learner: j.Spec.Learner, Replicas: j.Spec.Replicas, BytesPerSecond: j.Spec.Rate,
 			Keys: j.Spec.Keys, Parts: j.Spec.Parts, Start: j.Spec.Start, End: j.Spec.End,
 			RightShardId: uint64(j.Spec.Right), Origin: j.Spec.Origin.String(), Reason: j.Spec.Reason,
-			AskedBy: askedBy(&j.Spec),
+			AskedBy: control.AskedBy(&j.Spec),
 		},
 	}
 	if j.Spec.Kind == placement.JobSplit && len(j.Spec.Keys) == 0 {

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -199,7 +200,7 @@ func TestErrorsOfJobsHaveTheirCodes(t *testing.T) {
 		codes.NotFound: placement.ErrNotFound, codes.InvalidArgument: placement.ErrInvalid,
 		codes.FailedPrecondition: jobs.ErrRefused, codes.Aborted: jobs.ErrAborted, codes.Unavailable: nil, codes.Unknown: nil,
 	} {
-		err := callError(status.Error(code, "why"))
+		err := control.CallError(status.Error(code, "why"))
 		if kind != nil && !errors.Is(err, kind) || kind == nil && err.(*jobs.CallError).Kind != nil {
 			t.Errorf("%s is %+v, want the kind %v", code, err, kind)
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/snapshotter"
 )
@@ -112,7 +113,7 @@ func (m *member) nodeInfos(ctx context.Context) ([]*pb.NodeInfo, error) {
 		return nil, cluster.DirectoryStatus(err)
 	}
 	heard := m.probeNodes(ctx, records)
-	stores := m.reports.view.Stores()
+	stores := m.reports.Latest.Stores()
 	names, err := m.dir.NodeNames(ctx) // after the reports: a node that has reported has its name
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
@@ -139,7 +140,7 @@ func (m *member) nodeInfos(ctx context.Context) ([]*pb.NodeInfo, error) {
 		info.Draining, info.Commission = marks.Modes[r.ID].String(), marks.Commissions[r.ID].String()
 		out = append(out, info)
 	}
-	m.plan.describeNodes(out)
+	m.plan.DescribeNodes(out)
 	m.n.secure.describe(out)
 	return out, nil
 }
@@ -210,13 +211,13 @@ func clusterStatus(ctx context.Context, m *member, _ *pb.ClusterStatusRequest) (
 		ClusterId: m.cluster.String(), Nodes: nodes, MetaLeader: uint64(m.meta.Leader()), ClusterVersion: uint32(m.gate.Active()),
 		AccessVersion: m.n.auth.Version(),
 	}
-	findings, policy := health.NewShardChecks(nodes), m.rules.get()
+	findings, policy := health.NewShardChecks(nodes), m.rules.Cached()
 	for after := []byte(nil); ; {
 		page, next, err := m.dir.ListShards(ctx, after, listPage)
 		if err != nil {
 			return nil, cluster.DirectoryStatus(err)
 		}
-		for _, info := range m.reports.shardInfos(page) {
+		for _, info := range m.shardInfos(page) {
 			resp.Shards++
 			switch {
 			case info.creating:
@@ -227,7 +228,7 @@ func clusterStatus(ctx context.Context, m *member, _ *pb.ClusterStatusRequest) (
 			if !info.creating && info.live < len(info.desc.Replicas) {
 				resp.ShardsUnderReplicated++
 			}
-			findings.Add(info.desc, &info.state, info.creating, policy.effective(info.desc.Start).Replicas)
+			findings.Add(info.desc, &info.state, info.creating, policy.Effective(info.desc.Start).Replicas)
 		}
 		if after = next; next == nil {
 			resp.Findings = findings.Results()
@@ -257,7 +258,7 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 	if c := marks.Commissions[node]; c == placement.Decommissioned || c == placement.Removed {
 		return nil, jobs.Refusal("shardctl nodes list shows the nodes", "%s is %s already", node, c)
 	}
-	if _, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false); err != nil {
+	if _, err := m.rules.Current(ctx); err != nil {
 		return nil, err
 	}
 	nodes, err := dryRun{m}.reportedNodes(ctx)
@@ -273,13 +274,11 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 	}
 	resp := &pb.DecommissionNodeResponse{Replicas: uint32(len(shards))}
 	resp.Blocked = dryRun{m}.blockers(node, nodes, shards)
-	m.plan.mu.Lock()
-	if v := m.plan.view; v != nil {
+	m.plan.Read(func(v *plan.View) {
 		if st := v.Store(node); st != nil {
 			resp.Leaders, resp.Bytes = uint32(st.Leaders), st.Bytes
 		}
-	}
-	m.plan.mu.Unlock()
+	})
 	resp.TookMs = m.moveTime(resp.Bytes, resp.Replicas)
 	spec := placement.JobSpec{Kind: placement.JobDecommission, From: node, Asker: m.asker(ctx)}
 	j, err := m.jobs.Start(ctx, spec, dry)
@@ -294,7 +293,7 @@ func (m *member) decommission(ctx context.Context, node base.StoreID, dry bool) 
 	if !dry {
 		m.log.Info("node is decommissioned", "decommissioned", node.String(), "job", j.ID.String(), "replicas", len(shards),
 			"bytes", resp.Bytes, "blocked", len(resp.Blocked))
-		m.driver.poke()
+		m.driver.Poke()
 	}
 	return resp, nil
 }
@@ -318,7 +317,7 @@ func (s *adminService) RecommissionNode(ctx context.Context, req *pb.Recommissio
 			return nil, jobStatus(err)
 		}
 		m.log.Info("node is in commission again", "recommissioned", node.String())
-		m.driver.poke()
+		m.driver.Poke()
 		return &pb.RecommissionNodeResponse{}, nil
 	}, pb.AdminServiceClient.RecommissionNode)
 }
@@ -379,7 +378,7 @@ func (m *member) shardsListing(ctx context.Context, id base.StoreID) (out []*bas
 		}
 		for _, s := range page {
 			d := s.Desc
-			if newer, ok := m.reports.view.Descriptor(d.Shard); ok && newer.Epoch.Newer(d.Epoch) {
+			if newer, ok := m.reports.Latest.Descriptor(d.Shard); ok && newer.Epoch.Newer(d.Epoch) {
 				d = newer
 			}
 			if _, ok := d.ReplicaOn(id); ok {
@@ -398,7 +397,7 @@ func (m *member) checkEmpty(ctx context.Context, id base.StoreID, listing []*bas
 	if err != nil {
 		return cluster.DirectoryStatus(err)
 	}
-	st := m.reports.view.Stores()[id]
+	st := m.reports.Latest.Stores()[id]
 	remedy := fmt.Sprintf("decommission it first (`shardctl nodes decommission %s --wait`)", id)
 	if !st.Alive {
 		remedy = fmt.Sprintf("it is down; if it is gone for good, run `shardctl nodes remove %s --dead`, else start it and %s", id, remedy)
@@ -418,7 +417,7 @@ func (m *member) checkEmpty(ctx context.Context, id base.StoreID, listing []*bas
 // checkDead refuses to remove a node that lives, or one that some shard cannot do without. A removal is for good, and a
 // report may be seconds old. It therefore asks every node that matters whether it lives.
 func (m *member) checkDead(ctx context.Context, nodes []placement.Node, id base.StoreID, listing []*base.Descriptor) error {
-	if st := m.reports.view.Stores()[id]; st.Alive {
+	if st := m.reports.Latest.Stores()[id]; st.Alive {
 		return status.Errorf(codes.FailedPrecondition, "%s is alive, it reported %s ago: decommission it, or stop it first",
 			id, st.LastSeen.Round(1e6))
 	}
@@ -503,16 +502,6 @@ func (m *member) spreadFence(ctx context.Context, id base.StoreID, nodes []place
 	if err != nil {
 		m.log.Info("some nodes hear of a removal with their next report only", "removed", id.String(), "err", err)
 	}
-}
-
-// drainModeOf returns what is kept off a node: none, leaders or replicas. It returns "" if that cannot be read now. Only
-// the meta leader calls it.
-func (m *member) drainModeOf(ctx context.Context, id base.StoreID) string {
-	marks, err := m.jobs.Marks.All(ctx, m.dir, m.clock.Boot())
-	if err != nil {
-		return ""
-	}
-	return marks.Mode(id).String()
 }
 
 // applyDrainMode obeys the mark that this node has in the meta shard. With any mark it takes no leaderships. "" changes

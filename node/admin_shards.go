@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
@@ -38,10 +39,10 @@ func listShards(ctx context.Context, m *member, req *pb.ListShardsRequest) (*pb.
 		return nil, cluster.DirectoryStatus(err)
 	}
 	resp := &pb.ListShardsResponse{Next: next}
-	for _, info := range m.reports.shardInfos(page) {
+	for _, info := range m.shardInfos(page) {
 		resp.Shards = append(resp.Shards, info.proto())
 	}
-	m.plan.describeShards(resp.Shards, m.clock.Boot())
+	m.plan.DescribeShards(resp.Shards, m.clock.Boot())
 	return resp, nil
 }
 
@@ -158,12 +159,12 @@ type shardInfo struct {
 	state    placement.ShardState
 }
 
-func (r *reports) shardInfos(page []placement.Shard) []shardInfo {
+func (m *member) shardInfos(page []placement.Shard) []shardInfo {
 	descs := make([]*base.Descriptor, len(page))
 	for i := range page {
 		descs[i] = page[i].Desc
 	}
-	states := r.view.Shards(descs)
+	states := m.reports.Latest.Shards(descs)
 	out := make([]shardInfo, len(page))
 	for i, d := range descs {
 		st := states[i]
@@ -172,7 +173,7 @@ func (r *reports) shardInfos(page []placement.Shard) []shardInfo {
 			state: st,
 		}
 		// The local replica knows of a new leader before its report comes.
-		if lead, term, ok := r.m.store.Leader(d.Shard); ok && term > st.Term {
+		if lead, term, ok := m.store.Leader(d.Shard); ok && term > st.Term {
 			out[i].leader, out[i].term = lead, term
 		}
 	}
@@ -237,33 +238,29 @@ func top(ctx context.Context, m *member, req *pb.TopRequest) (*pb.TopResponse, e
 	}
 	resp := &pb.TopResponse{Nodes: nodes, Total: &pb.Load{}}
 	now := m.clock.Boot()
-	c := &m.plan
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.view == nil {
-		return resp, nil
-	}
-	resp.ShardCount = uint64(c.view.Len())
-	h := &shardHeap{measure: measure}
-	for sh := range c.view.Shards("") {
-		addLoad(resp.Total, loadOf(sh.Load))
-		if h.Len() == most && !h.less(h.all[0], sh) {
-			continue
+	m.plan.Read(func(v *plan.View) {
+		resp.ShardCount = uint64(v.Len())
+		h := &shardHeap{measure: measure}
+		for sh := range v.Shards("") {
+			control.AddLoad(resp.Total, sh.Load)
+			if h.Len() == most && !h.less(h.all[0], sh) {
+				continue
+			}
+			heap.Push(h, sh)
+			if h.Len() > most {
+				heap.Pop(h)
+			}
 		}
-		heap.Push(h, sh)
-		if h.Len() > most {
-			heap.Pop(h)
+		slices.SortFunc(h.all, func(a, b *plan.Shard) int {
+			return cmp.Or(cmp.Compare(measure(b), measure(a)), cmp.Compare(a.ID, b.ID))
+		})
+		for _, sh := range h.all {
+			info := shardInfo{desc: sh.Desc(), leader: sh.Leader, term: sh.Term, putBytes: sh.Put}
+			out := info.proto()
+			m.plan.DescribeLocked(out, now)
+			resp.Shards = append(resp.Shards, out)
 		}
-	}
-	slices.SortFunc(h.all, func(a, b *plan.Shard) int {
-		return cmp.Or(cmp.Compare(measure(b), measure(a)), cmp.Compare(a.ID, b.ID))
 	})
-	for _, sh := range h.all {
-		info := shardInfo{desc: sh.Desc(), leader: sh.Leader, term: sh.Term, putBytes: sh.Put}
-		out := info.proto()
-		c.describe(out, now)
-		resp.Shards = append(resp.Shards, out)
-	}
 	return resp, nil
 }
 
@@ -302,76 +299,6 @@ func (h *shardHeap) Pop() any {
 	x := h.all[len(h.all)-1]
 	h.all = h.all[:len(h.all)-1]
 	return x
-}
-
-func loadOf(l plan.Load) *pb.Load {
-	return &pb.Load{
-		Reads: float64(l.Reads), Writes: float64(l.Writes), ReadBytes: float64(l.ReadBytes),
-		WriteBytes: float64(l.WriteBytes), CpuMicros: float64(l.CPUMicros),
-	}
-}
-
-func addLoad(to, l *pb.Load) {
-	to.Reads += l.Reads
-	to.Writes += l.Writes
-	to.ReadBytes += l.ReadBytes
-	to.WriteBytes += l.WriteBytes
-	to.CpuMicros += l.CpuMicros
-}
-
-// describe adds to a shard what the driver knows of it. The caller holds the lock.
-func (c *clusterView) describe(out *pb.ShardInfo, now time.Duration) {
-	sh := c.view.Shard(base.ShardID(out.ShardId))
-	if sh == nil {
-		return
-	}
-	out.SizeBytes, out.Load = sh.Size, loadOf(sh.Load)
-	into, _ := sh.MergingInto()
-	out.MergingInto = uint64(into)
-	if k := sh.HotKey(); k != "" {
-		out.HotKey = []byte(k)
-	}
-	if r := sh.Rule(); r != nil {
-		out.Rule = r.Name()
-	}
-	if at, ok := c.changed[sh.ID]; ok {
-		out.ChangedMsAgo = uint64(max((now - at).Milliseconds(), 1))
-	}
-}
-
-// describeShards is describe for a page.
-func (c *clusterView) describeShards(infos []*pb.ShardInfo, now time.Duration) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.view == nil {
-		return
-	}
-	for _, info := range infos {
-		c.describe(info, now)
-	}
-}
-
-// describeNodes adds to nodes what the driver knows of them.
-func (c *clusterView) describeNodes(infos []*pb.NodeInfo) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.view == nil {
-		return
-	}
-	for _, info := range infos {
-		s := c.view.Store(base.StoreID(info.NodeId))
-		if s == nil {
-			continue
-		}
-		load := &pb.Load{}
-		s.Shards(func(sh *plan.Shard) bool {
-			if sh.Leader == s.ID {
-				addLoad(load, loadOf(sh.Load))
-			}
-			return true
-		})
-		info.Load, info.CpuMillis, info.ShardBytes = load, s.CPUMillis, s.Bytes
-	}
 }
 
 // HotKeys implements AdminService: the leader of the shard answers from its samples.
@@ -422,19 +349,16 @@ func hotMap(_ context.Context, m *member, req *pb.HotMapRequest) (*pb.HotMapResp
 	}
 	columns, rows := orElse(req.Columns, heatMapColumns, maxHeatColumns), orElse(req.Rows, heatMapRows, maxHeatRows)
 	now, wall := m.clock.Boot(), m.clock.Wall()
-	m.plan.mu.Lock()
-	defer m.plan.mu.Unlock()
 	resp := &pb.HotMapResponse{Unit: unit}
-	if m.plan.view == nil {
-		return resp, nil
-	}
-	heat := m.plan.heat.Map(now, back, columns, rows, req.By)
-	for _, b := range heat.Bounds {
-		resp.Bounds = append(resp.Bounds, []byte(b))
-	}
-	for _, e := range heat.Times {
-		resp.Times = append(resp.Times, uint64(wall.Add(e-now).UnixMilli()))
-	}
-	resp.Cells = heat.Cells
+	m.plan.Read(func(*plan.View) {
+		heat := m.plan.HeatLocked().Map(now, back, columns, rows, req.By)
+		for _, b := range heat.Bounds {
+			resp.Bounds = append(resp.Bounds, []byte(b))
+		}
+		for _, e := range heat.Times {
+			resp.Times = append(resp.Times, uint64(wall.Add(e-now).UnixMilli()))
+		}
+		resp.Cells = heat.Cells
+	})
 	return resp, nil
 }

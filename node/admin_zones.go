@@ -24,15 +24,15 @@ import (
 func (s *adminService) GetZones(ctx context.Context, req *pb.GetZonesRequest) (*pb.GetZonesResponse, error) {
 	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, _ *pb.GetZonesRequest) (
 		*pb.GetZonesResponse, error) {
-		p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true)
+		p, err := m.rules.Reload(ctx)
 		if err != nil {
 			return nil, cluster.DirectoryStatus(err)
 		}
-		yaml := p.yaml
-		if p.revision == 0 {
-			yaml = string(p.set.Marshal())
+		yaml := p.YAML
+		if p.Revision == 0 {
+			yaml = string(p.Set.Marshal())
 		}
-		return &pb.GetZonesResponse{Yaml: yaml, Revision: p.revision}, nil
+		return &pb.GetZonesResponse{Yaml: yaml, Revision: p.Revision}, nil
 	}, pb.AdminServiceClient.GetZones)
 }
 
@@ -49,23 +49,22 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	old, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true)
+	old, err := m.rules.Reload(ctx)
 	if err == nil {
 		term, _ := m.meta.Leads()
-		err = m.reports.updateMembers(ctx, term)
+		err = m.reports.UpdateMembers(ctx, term)
 	}
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	if req.Revision != 0 && req.Revision != old.revision {
+	if req.Revision != 0 && req.Revision != old.Revision {
 		return nil, status.Errorf(codes.FailedPrecondition,
-			"the rules have revision %d, not %d: get them again, and put your change into those", old.revision, req.Revision)
+			"the rules have revision %d, not %d: get them again, and put your change into those", old.Revision, req.Revision)
 	}
 	var stores []rules.Store
 	counts := make(map[[2]string]int)
-	ranges := append(old.set.Ranges(), next.Ranges()...)
-	m.plan.mu.Lock()
-	if v := m.plan.view; v != nil {
+	ranges := append(old.Set.Ranges(), next.Ranges()...)
+	m.plan.Read(func(v *plan.View) {
 		for _, s := range v.Stores() {
 			if s.Listed && s.Commission == plan.Active {
 				stores = append(stores, rules.Store{ID: s.ID, Labels: s.Labels})
@@ -74,10 +73,9 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 		for _, r := range ranges {
 			counts[[2]string{string(r.Start), string(r.End)}] = shardsIn(v, string(r.Start), string(r.End))
 		}
-	}
-	m.plan.mu.Unlock()
-	resp := &pb.ApplyZonesResponse{Revision: old.revision}
-	resp.Diff = rules.Diff(old.set, next, func(start, end []byte) int { return counts[[2]string{string(start), string(end)}] })
+	})
+	resp := &pb.ApplyZonesResponse{Revision: old.Revision}
+	resp.Diff = rules.Diff(old.Set, next, func(start, end []byte) int { return counts[[2]string{string(start), string(end)}] })
 	var fatal []string
 	for _, p := range next.Check(stores) {
 		if p.Fatal {
@@ -100,11 +98,11 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 		return nil, cluster.WriteStatus(err)
 	}
 	resp.Revision = rec.Revision
-	m.log.Info("placement rules applied", "revision", rec.Revision, "was", old.revision, "changes", len(resp.Diff))
-	if _, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), true); err != nil {
+	m.log.Info("placement rules applied", "revision", rec.Revision, "was", old.Revision, "changes", len(resp.Diff))
+	if _, err := m.rules.Reload(ctx); err != nil {
 		m.log.Warn("cannot read the placement rules back", "err", err)
 	}
-	m.driver.poke()
+	m.driver.Poke()
 	return resp, nil
 }
 
@@ -130,10 +128,10 @@ func (s *adminService) ExplainZones(ctx context.Context, req *pb.ExplainZonesReq
 }
 
 func explainZones(ctx context.Context, m *member, req *pb.ExplainZonesRequest) (*pb.ExplainZonesResponse, error) {
-	p, err := m.rules.refresh(ctx, m.dir, m.clock.Boot(), false)
+	p, err := m.rules.Current(ctx)
 	if err == nil {
 		term, _ := m.meta.Leads()
-		err = m.reports.updateMembers(ctx, term)
+		err = m.reports.UpdateMembers(ctx, term)
 	}
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
@@ -142,13 +140,12 @@ func explainZones(ctx context.Context, m *member, req *pb.ExplainZonesRequest) (
 	if err != nil {
 		return nil, err
 	}
-	cfg := p.planConfig()
+	cfg := p.PlanConfig()
 	labels := make(map[base.StoreID]map[string]string)
 	wrong := make(map[base.StoreID]string)
 	var others []rules.Candidate
 	now := m.clock.Boot()
-	m.plan.mu.Lock()
-	if v := m.plan.view; v != nil {
+	m.plan.Read(func(v *plan.View) {
 		for _, s := range v.Stores() {
 			labels[s.ID], wrong[s.ID] = maps.Clone(s.Labels), storeUnfit(s, &cfg, now)
 			if _, has := d.ReplicaOn(s.ID); !has && s.Listed && s.Commission != plan.Removed {
@@ -157,15 +154,14 @@ func explainZones(ctx context.Context, m *member, req *pb.ExplainZonesRequest) (
 				})
 			}
 		}
-	}
-	m.plan.mu.Unlock()
+	})
 	var placed []rules.Placed
 	for _, r := range d.Replicas {
 		placed = append(placed, rules.Placed{
 			Store: rules.Store{ID: r.Store, Labels: labels[r.Store]}, Learner: r.Role == base.RoleLearner,
 		})
 	}
-	x := rules.NewFitter(p.effective(d.Start)).Explain(placed, others, func(id base.StoreID) string { return wrong[id] })
+	x := rules.NewFitter(p.Effective(d.Start)).Explain(placed, others, func(id base.StoreID) string { return wrong[id] })
 	resp := &pb.ExplainZonesResponse{Rule: x.Rule, Problems: x.Problems, Spread: x.Spread}
 	for i, r := range x.Replicas {
 		resp.Replicas = append(resp.Replicas, &pb.ExplainedReplica{

@@ -8,6 +8,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -17,17 +18,6 @@ func (m *member) asker(ctx context.Context) string {
 		return ""
 	}
 	return caller.Requester(ctx).Name()
-}
-
-// askedBy says who asked for a job: the placement driver, whoever is recorded, or else only that it was a user.
-func askedBy(s *placement.JobSpec) string {
-	switch {
-	case s.Origin == placement.OriginDriver:
-		return "placement"
-	case s.Asker != "":
-		return s.Asker
-	}
-	return s.Origin.String()
 }
 
 // causes says which kinds of jobs bring about an event in the history of a shard.
@@ -70,7 +60,7 @@ func (m *member) nameAskers(ctx context.Context, id base.ShardID, events []place
 	}
 	for i := range events {
 		if j := causeOf(jobs, id, &events[i]); j != nil {
-			events[i].Detail += fmt.Sprintf(" (%s, asked for by %s)", j.ID, askedBy(&j.Spec))
+			events[i].Detail += fmt.Sprintf(" (%s, asked for by %s)", j.ID, control.AskedBy(&j.Spec))
 		}
 	}
 }

@@ -67,7 +67,7 @@ func (n *Node) defaultQuotas() quota.Limits {
 // newAccessDistributor also attaches the node's authorizer to the member.
 func newAccessDistributor(m *member) *authz.Distributor {
 	m.n.auth.Attach(authz.Member{
-		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reporter.sendNow, IsRemoved: m.addresses.IsFenced,
+		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reporter.SendNow, IsRemoved: m.addresses.IsFenced,
 	})
 	return authz.NewDistributor(authz.DistributorConfig{
 		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own, Admin: &adminService{n: m.n},
@@ -81,9 +81,9 @@ func (m *member) liveNodes(ctx context.Context) (live []uint64, err error) {
 	if err != nil {
 		return nil, err
 	}
-	stores := m.reports.view.Stores()
+	stores := m.reports.Latest.Stores()
 	heard := m.probeNodes(ctx, slices.DeleteFunc(slices.Clone(records), func(r placement.Node) bool { return stores[r.ID].Alive }))
-	stores = m.reports.view.Stores() // a node that did not respond may have reported meanwhile
+	stores = m.reports.Latest.Stores() // a node that did not respond may have reported meanwhile
 	for _, r := range records {
 		if stores[r.ID].Alive || heard[r.ID] {
 			live = append(live, uint64(r.ID))

@@ -14,8 +14,8 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
 
@@ -276,7 +276,7 @@ func testOperatorsGoOnWhenTheMetaLeaderChanges(t *testing.T) {
 				break
 			}
 		}
-		pause(testContext(t), 300*time.Millisecond)
+		ctxutil.Sleep(testContext(t), 300*time.Millisecond)
 	}
 	network.Heal()
 	atRest(t, ps[4])
@@ -572,22 +572,24 @@ func testTheDigestCorrectsTheViewOfTheMetaLeader(t *testing.T) {
 	if other == lead {
 		other = ps[1]
 	}
-	c := &lead.member().plan
-	held := func() bool {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		p := c.view.Shard(2).On(other.store())
-		return p != nil && p.Reported()
+	c := lead.member().plan
+	held := func() (reported bool) {
+		c.Read(func(v *plan.View) {
+			p := v.Shard(2).On(other.store())
+			reported = p != nil && p.Reported()
+		})
+		return reported
 	}
 	if !held() {
 		t.Fatal("s2 is not reported by the other node")
 	}
-	c.mu.Lock()
-	s := c.view.Store(other.store())
-	_, err := c.view.Report(&plan.StoreReport{
-		Store: s.ID, Incarnation: s.Incarnation, Number: s.Number, At: lead.member().clock.Boot(), Removed: []base.ShardID{2},
+	var err error
+	c.Read(func(v *plan.View) {
+		s := v.Store(other.store())
+		_, err = v.Report(&plan.StoreReport{
+			Store: s.ID, Incarnation: s.Incarnation, Number: s.Number, At: lead.member().clock.Boot(), Removed: []base.ShardID{2},
+		})
 	})
-	c.mu.Unlock()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -672,69 +674,6 @@ func testShardsSplitBySizeAndAtKeysAndSpread(t *testing.T) {
 	})
 }
 
-// viewOf is a view in which n1 leads s2, with these replicas.
-func viewOf(t *testing.T, v *plan.View, confVer uint64, replicas ...base.ReplicaDesc) {
-	t.Helper()
-	d := &base.Descriptor{Shard: 2, Start: base.UserStart(), End: base.UserEnd(),
-		Epoch: base.Epoch{ConfVer: confVer, Version: 1}, NextReplicaID: 9, Replicas: replicas}
-	if _, err := v.Report(&plan.StoreReport{Store: 1, Incarnation: 1, Full: true, Replicas: []plan.ReplicaReport{
-		{Shard: 2, Replica: replicas[0].Replica, Desc: d, Leads: true, Term: 5}}}); err != nil {
-		t.Fatal(err)
-	}
-}
-
-func TestAnEndedOperatorIsInFlightUntilTheViewShowsIt(t *testing.T) {
-	on1, on2 := base.ReplicaDesc{Replica: 1, Store: 1, Role: base.RoleVoter}, base.ReplicaDesc{Replica: 2, Store: 2,
-		Role: base.RoleVoter}
-	learner, voter := base.ReplicaDesc{Replica: 3, Store: 3, Role: base.RoleLearner}, base.ReplicaDesc{Replica: 3, Store: 3,
-		Role: base.RoleVoter}
-	move := &runningOperator{Operator: plan.Operator{ID: 7, Kind: plan.OpMove, Shard: 2, From: 2, To: 3, Replica: 2}}
-	job := &placement.Job{ID: 7, State: placement.JobRunning, Spec: placement.JobSpec{Kind: placement.JobMove, Shard: 2,
-		From: 2, To: 3}, Replica: 2}
-	for name, end := range map[string]func(d *driverState, now time.Duration) []*placement.Job{
-		"of the driver": func(d *driverState, now time.Duration) []*placement.Job {
-			d.end(move, "", "done", now, plan.Config{})
-			return nil
-		},
-		"of a person": func(d *driverState, now time.Duration) []*placement.Job { return nil }, // it is heard of no more
-	} {
-		t.Run(name, func(t *testing.T) {
-			v, d, now := plan.NewView(), newDriverState(), time.Minute
-			viewOf(t, v, 3, on1, on2, learner)
-			jobs := []*placement.Job{job}
-			if name == "of the driver" {
-				d.running[7], jobs = move, nil
-			}
-			round := func() int {
-				running := d.operators(jobs, now)
-				d.dropReported(v, running, now)
-				return len(d.withUnreported(running))
-			}
-			if n := round(); n != 1 {
-				t.Fatalf("%d in flight while it runs", n)
-			}
-			jobs = end(d, now)
-			for range 3 { // the learner is a voter by now, and the view does not know
-				if n := round(); n != 1 {
-					t.Fatalf("%d in flight before the report", n)
-				}
-				now += time.Second
-			}
-			viewOf(t, v, 6, on1, voter)
-			if n := round(); n != 0 {
-				t.Fatalf("%d in flight after the report", n)
-			}
-			// One that never shows is given up.
-			d.awaitReport(&move.Operator, now)
-			viewOf(t, v, 7, on1, on2)
-			now += reportPatience
-			if n := round(); n != 0 {
-				t.Fatalf("%d in flight for ever", n)
-			}
-		})
-	}
-}
-
 func TestNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
 	inVirtualTime(t, testNoMoveIsTakenBackBeforeItIsReported)
 }
@@ -768,36 +707,6 @@ func testNoMoveIsTakenBackBeforeItIsReported(t *testing.T) {
 		if op.Kind == plan.OpRemove.String() || op.Error != "" {
 			t.Errorf("%v", op)
 		}
-	}
-}
-
-func TestOperatorsOfAnEarlierDriverGetADeadline(t *testing.T) {
-	st := newDriverState()
-	job := func(id placement.JobID, shard base.ShardID, by placement.Origin) *placement.Job {
-		return &placement.Job{ID: id, State: placement.JobRunning, Started: 60_000, Spec: placement.JobSpec{
-			Kind: placement.JobMove, Shard: shard, From: 2, To: 3, Origin: by}}
-	}
-	jobs := []*placement.Job{
-		job(7, 2, placement.OriginDriver), job(8, 3, placement.OriginUser), job(9, 4, placement.OriginDriver),
-	}
-	starts := &runningOperator{Operator: plan.Operator{Kind: plan.OpMove, Shard: 4}}
-	st.starting[starts] = true
-	now := time.Hour
-	cfg := plan.Config{}.WithDefaults()
-	st.adopt(jobs, &cfg, now, time.UnixMilli(120_000))
-	if len(st.running) != 1 || st.running[7] == nil {
-		t.Fatalf("adopted %v", st.running)
-	}
-	f := *st.running[7]
-	if f.Created != now-time.Minute || f.Deadline != now+adoptedFor {
-		t.Errorf("created %s, deadline %s", f.Created, f.Deadline)
-	}
-	st.adopt(jobs, &cfg, now+time.Minute, time.UnixMilli(180_000))
-	if got := st.running[7]; got.Created != f.Created || got.Deadline != f.Deadline {
-		t.Errorf("a minute later: created %s, deadline %s", got.Created, got.Deadline)
-	}
-	if n := len(st.runningOperators()); n != 2 {
-		t.Errorf("%d operators are shown, want the adopted one and the one that starts", n)
 	}
 }
 

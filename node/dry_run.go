@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
 )
 
 // A dry run of a job is refused whenever its start would be, because both are planned by the same code. This file looks for
@@ -104,7 +105,7 @@ func (dry dryRun) shardsOf(ctx context.Context, keys [][]byte) (shards []*base.D
 		if len(shards) > 0 && shards[len(shards)-1].Contains(key) {
 			continue
 		}
-		d, err := jobCluster(dry).Find(ctx, key)
+		d, err := dry.m.jobCluster.Find(ctx, key)
 		if err != nil {
 			return nil, err
 		}
@@ -179,7 +180,7 @@ func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obs
 	if err != nil {
 		return obstacles{}, err
 	}
-	req := jobCluster(dry).splitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
+	req := dry.m.jobCluster.SplitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
 	_, err = dry.m.shards.Split(ctx, req)
 	why := []string{status.Convert(err).Message()}
 	switch status.Code(err) {
@@ -198,15 +199,13 @@ func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obs
 // blockers returns one line for each reason why shards cannot leave a node.
 func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base.Descriptor) []string {
 	sizes := make(map[base.ShardID]uint64, len(shards))
-	dry.m.plan.mu.Lock()
-	if v := dry.m.plan.view; v != nil {
+	dry.m.plan.Read(func(v *plan.View) {
 		for _, d := range shards {
 			if sh := v.Shard(d.Shard); sh != nil {
 				sizes[d.Shard] = sh.Size
 			}
 		}
-	}
-	dry.m.plan.mu.Unlock()
+	})
 
 	type reason struct {
 		rule, why string
@@ -214,14 +213,14 @@ func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base
 	}
 	var order []reason
 	stuck := make(map[reason][]base.ShardID)
-	p, pick := dry.m.rules.get(), jobCluster(dry).Picker(node)
+	p, pick := dry.m.rules.Cached(), dry.m.jobCluster.Picker(node)
 	after := maps.Clone(nodes)
 	for _, d := range shards {
 		why := placeReplica(d, sizes[d.Shard], after, pick)
 		if why == "" {
 			continue
 		}
-		e := p.effective(d.Start)
+		e := p.Effective(d.Start)
 		r := reason{e.Name, why, e.Replicas}
 		if stuck[r] == nil {
 			order = append(order, r)

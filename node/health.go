@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/shardops"
@@ -127,7 +128,7 @@ const (
 // are late, and gives a live node the time for its first report to this leader. It returns the nodes that have answered.
 func (m *member) probeNodes(ctx context.Context, records []placement.Node) map[base.StoreID]bool {
 	late := m.n.cfg.Settings.ReportInterval * 5 / 4
-	stores := m.reports.view.Stores()
+	stores := m.reports.Latest.Stores()
 	var silent []placement.Node
 	for _, r := range records {
 		if st, ok := stores[r.ID]; (!ok || st.LastSeen > late) && !m.addresses.IsFenced(r.ID) {
@@ -144,7 +145,7 @@ func (m *member) probeNodes(ctx context.Context, records []placement.Node) map[b
 	heard[m.self] = true
 	for _, r := range silent {
 		if !heard[r.ID] {
-			m.reports.view.Silent(r.ID, asked)
+			m.reports.Latest.Silent(r.ID, asked)
 		}
 	}
 	wait, cancel := context.WithTimeout(ctx, hearPatience)
@@ -153,8 +154,8 @@ func (m *member) probeNodes(ctx context.Context, records []placement.Node) map[b
 		_, ok := stores[r.ID]
 		return heard[r.ID] && !ok
 	}) {
-		pause(wait, hearPoll)
-		stores = m.reports.view.Stores()
+		ctxutil.Sleep(wait, hearPoll)
+		stores = m.reports.Latest.Stores()
 	}
 	return heard
 }

@@ -5,6 +5,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
 	"github.com/shardd/shardd/node/internal/shardops"
@@ -43,6 +44,7 @@ func onPart[P any, Req interface{ GetClusterId() []byte }, Resp any](
 func bootstrapperOf(m *member) *membership.Bootstrapper { return m.bootstrapper }
 func recovererOf(m *member) *recovery.Recoverer         { return m.recoverer }
 func shardServerOf(m *member) *shardops.Server          { return m.shards.Local }
+func receiverOf(m *member) *control.Receiver            { return m.reports }
 func mergerOf(m *member) *shardops.Merger               { return m.merges }
 func checksumsOf(m *member) *shardops.Checksums         { return m.shards.Checksums }
 
@@ -140,4 +142,8 @@ func (s *internalService) Verify(ctx context.Context, req *pb.VerifyRequest) (*p
 
 func (s *internalService) Checksum(ctx context.Context, req *pb.ChecksumRequest) (*pb.ChecksumResponse, error) {
 	return onPart(ctx, s, req, checksumsOf, (*shardops.Checksums).Checksum)
+}
+
+func (s *internalService) Report(ctx context.Context, req *pb.ReportRequest) (*pb.ReportResponse, error) {
+	return onPart(ctx, s, req, receiverOf, (*control.Receiver).Report)
 }

@@ -19,9 +19,11 @@ import (
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
+	"github.com/shardd/shardd/node/internal/report"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/node/restore"
@@ -82,17 +84,19 @@ type member struct {
 	// The meta shard, and what its leader is told.
 	meta     *cluster.Meta
 	dir      *placement.Directory
-	reporter *reporter
+	reporter *report.Reporter
+	cpu      cpuMeter
 	access   *authz.Distributor
 
 	// Of use while this node leads the meta shard.
-	reports  *reports
-	index    *indexUpdates
-	upgrader *membership.Upgrader
-	rules    *policyCache
-	plan     clusterView
-	jobs     *jobs.Runner
-	driver   *driver
+	reports    *control.Receiver
+	index      *control.IndexWriter
+	upgrader   *membership.Upgrader
+	rules      *control.PolicyCache
+	plan       *control.View
+	jobCluster *control.JobCluster
+	jobs       *jobs.Runner
+	driver     *control.Driver
 }
 
 // newMember makes a member from the ident on disk. Nothing of it runs yet. The higher incarnation is synced before anything is
@@ -123,8 +127,8 @@ func newMember(n *Node) (*member, error) {
 	m.dir = placement.NewDirectory(metaKV)
 	m.snapshots = &snapshots{m: m}
 	m.merges = &shardops.Merger{} // filled in below: the merger and the store need each other
-	m.reporter = newReporter(m)
-	m.reports, m.index, m.rules = newReports(m), newIndexUpdates(m), &policyCache{node: &n.cfg.Settings}
+	m.reporter = report.New()
+	m.reports = &control.Receiver{Latest: placement.NewStoreReports(m.clock)} // filled in by wireControl
 	s := &n.cfg.Settings
 	late := &lateSender{}
 	if m.liveness, err = m.newLiveness(); err != nil {
@@ -149,10 +153,10 @@ func newMember(n *Node) (*member, error) {
 			SpareBytes: uint64(s.LogSpareBytes),
 		},
 		Split:   s.splitLimits(),
-		MayLead: m.reporter.mayLead, Merges: m.merges, MergeTimeout: shardops.MergeTicks * s.Tick,
+		MayLead: m.reporter.MayLead, Merges: m.merges, MergeTimeout: shardops.MergeTicks * s.Tick,
 		// The index follows within milliseconds. All members of a shard report, because the report of the leader may be lost.
-		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { m.reporter.sendNow() },
-		OnMerge:   func(*base.Descriptor, base.ShardID) { m.reporter.sendNow() },
+		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { m.reporter.SendNow() },
+		OnMerge:   func(*base.Descriptor, base.ShardID) { m.reporter.SendNow() },
 		Indexes:   &serve.IndexAsker{Mux: m.mux, Cluster: id.Cluster},
 		Forgotten: func(on base.StoreID, f shard.Forgotten) { membership.ReportForgotten(m.peers, on, f) },
 		Fault: func(sh base.ShardID, r base.ReplicaID, reason string) {
@@ -162,9 +166,9 @@ func newMember(n *Node) (*member, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start store %s: %w", id.Store, err)
 	}
-	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.enterTerm})
+	m.meta = cluster.NewMeta(cluster.MetaConfig{Peers: m.peers, Store: m.store, Engine: n.eng, EnterTerm: m.reports.EnterTerm})
 	m.routes = cluster.NewRoutes(cluster.RoutesConfig{
-		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.reports.view, Nodes: m.reports.nodes, Labels: n.cfg.Labels,
+		Peers: m.peers, Meta: m.meta, Store: m.store, Dir: m.dir, Reports: m.reports.Latest, Nodes: m.reports.Nodes, Labels: n.cfg.Labels,
 	})
 	if err := m.snapshots.open(); err != nil {
 		return nil, err
@@ -173,7 +177,7 @@ func newMember(n *Node) (*member, error) {
 		Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Address: n.addr, Handler: m.store,
 		Peers: n.rollback.VerifiedPeers(m.peers), Tally: n.rollback.Counter, Told: n.rollback.NotePeerCounter,
 		HeartbeatWindow: s.Tick / 10, QueueBytes: n.memory.peer, Logger: log, Registerer: n.reg, Fenced: m.fences.Rejected, Misplaced: m.peers.Misplaced,
-		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reporter.sendNow() },
+		Gate: n.gate, Speaks: n.versions.Supported, Heard: func(clusterversion.Version) { m.reporter.SendNow() },
 		DialOptions: n.secure.tls.DialOptionsVia(n.cfg.Dial),
 	})
 	late.to = m.transport
@@ -191,13 +195,11 @@ func newMember(n *Node) (*member, error) {
 	m.backups = newBackups(m)
 	m.watches = newWatches(m)
 	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches}
+	m.wireShardOps()
+	m.wireControl()
 	m.restores = newRestores(m)
-	m.jobs = jobs.New(jobCluster{m}, m.dir, n.cfg.Clock, log, n.reg)
-	m.driver = newDriver(m, newDriverMetrics(n.reg))
-	m.jobs.OnEnd, m.index.changed = m.driver.jobEnded, m.driver.poke
 	m.access = newAccessDistributor(m)
 	m.wireMembership()
-	m.wireShardOps()
 	return m, nil
 }
 
@@ -220,7 +222,7 @@ func (m *member) wireMembership() {
 	n, s := m.n, &m.n.cfg.Settings
 	m.reachability = membership.NewReachability(membership.ReachabilityConfig{
 		Peers: m.peers, Store: m.store, Transport: m.transport, Monitor: m.liveness.Monitor, Rollback: n.rollback, Gate: m.gate,
-		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, ReportNow: m.reporter.sendNow,
+		Dial: n.cfg.Dial, ReportInterval: s.ReportInterval, ReportNow: m.reporter.SendNow,
 		StayPaused: func() bool { return m.drained.Load() || n.leaving.Load() }, Clock: m.clock, Logger: m.log,
 	})
 	m.bootstrapper = membership.NewBootstrapper(membership.BootstrapperConfig{
@@ -229,9 +231,9 @@ func (m *member) wireMembership() {
 		CrashPoint: n.crashPoint, Logger: m.log,
 	})
 	m.upgrader = membership.NewUpgrader(membership.UpgraderConfig{
-		Self: m.self, Local: n.versions, Settle: s.UpgradeSettle, ExitError: n.exitError, Fail: n.failWith, ReportNow: m.reporter.sendNow,
-		Meta: m.meta, Dir: m.dir, Jobs: m.jobs, Reports: m.reports.view, Nodes: m.reports.nodes, IsDown: m.isDown,
-		WakeDriver: m.driver.poke, Clock: m.clock, Logger: m.log,
+		Self: m.self, Local: n.versions, Settle: s.UpgradeSettle, ExitError: n.exitError, Fail: n.failWith, ReportNow: m.reporter.SendNow,
+		Meta: m.meta, Dir: m.dir, Jobs: m.jobs, Reports: m.reports.Latest, Nodes: m.reports.Nodes, IsDown: m.reports.IsDown,
+		WakeDriver: m.driver.Poke, Clock: m.clock, Logger: m.log,
 	})
 	m.recoverer = recovery.New(recovery.Config{
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
@@ -249,7 +251,8 @@ func (m *member) wireShardOps() {
 	*m.merges = shardops.Merger{Shards: m.shards, Store: m.store, Dir: m.dir, Background: &m.background, Tick: s.Tick, Logger: m.log}
 	m.orphans = &shardops.Orphans{
 		Shards: m.shards, Peers: m.peers, Store: m.store, Meta: m.meta, Dir: m.dir, ReportInterval: s.ReportInterval,
-		LivePeers: m.reachability.LivePeers, Count: n.metrics.orphans, Checks: n.metrics.orphanAsks, Logger: m.log,
+		LivePeers: func() map[base.StoreID]bool { return m.reachability.LivePeers() },
+		Count:     n.metrics.orphans, Checks: n.metrics.orphanAsks, Logger: m.log,
 	}
 }
 
@@ -277,7 +280,7 @@ func (l *lateSender) Send(to base.StoreID, msgs []wire.RaftMessage) { l.to.Send(
 // onLeader is called by the store's workers when a shard has another leader.
 func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {
 	if s == base.MetaShard {
-		poke(m.driver.turned)
+		m.driver.LeaderChanged()
 		m.jobs.LeaderChanged()
 		m.backups.Wake()
 		if leader != 0 {
@@ -323,7 +326,7 @@ func (m *member) run(ctx context.Context) error {
 	close(n.serving)
 	m.log.Info("serving", "cluster", m.cluster.String(), "incarnation", m.incarnation, "addr", n.addr)
 	var background sync.WaitGroup
-	background.Go(func() { m.reporter.run(loops) })
+	background.Go(func() { m.runReporter(loops) })
 	background.Go(func() { m.bootstrapper.Run(loops) })
 	background.Go(func() { m.access.WriteFirst(loops) })
 	background.Go(func() { m.peers.Rejoin(loops) })
@@ -331,11 +334,11 @@ func (m *member) run(ctx context.Context) error {
 	background.Go(func() { m.fences.CheckRemoved(loops, n.cfg.Settings.ReportInterval) })
 	background.Go(func() { m.recoverer.Run(loops) })
 	background.Go(func() { m.spaceLoop(loops) })
-	background.Go(func() { m.index.run(loops) })
+	background.Go(func() { m.index.Run(loops) })
 	background.Go(func() { m.orphans.Run(loops) })
 	background.Go(func() { m.jobs.Run(loops) })
 	background.Go(func() { m.backups.Run(views.WithCaller(loops, views.Caller{Name: "backup", Admin: true})) })
-	background.Go(func() { m.driver.run(loops) })
+	background.Go(func() { m.driver.Run(loops) })
 	background.Go(func() { m.background.Run(loops) })
 	background.Go(func() { m.liveness.TrackPeers(loops) })
 	background.Go(func() { n.rollback.RunCounter(loops) })
@@ -414,7 +417,7 @@ func (m *member) handLeadershipsOver(ctx context.Context, limit time.Duration) {
 	m.n.leaving.Store(true)
 	m.n.setHealth(false)
 	m.store.PauseLeading(true)
-	m.reporter.sendNow()
+	m.reporter.SendNow()
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	from := m.clock.Boot()

@@ -380,3 +380,12 @@ func (n *Node) identity() transport.Identity {
 	id, _ := n.eng.Ident()
 	return transport.Identity{Cluster: id.Cluster, Node: id.Store, Incarnation: id.Incarnation}
 }
+
+func isClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}

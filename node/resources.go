@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/health"
@@ -193,7 +194,7 @@ func (m *member) spaceLoop(ctx context.Context) {
 		m.store.SetSpace(level)
 		ok, detail := m.store.SyncHealthy()
 		m.diskStalls.record(ok, detail, m.clock.Boot())
-		pause(ctx, clock.UntilAligned(every))
+		ctxutil.Sleep(ctx, clock.UntilAligned(every))
 	}
 }
 

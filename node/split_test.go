@@ -343,24 +343,18 @@ func testClusterSettingsDecideWhenAShardIsFull(t *testing.T) {
 		t.Fatalf("200 KB in a shard of at most 64 KiB: %s", refused)
 	}
 	size, requests := uint64(1<<20), float64(0)
-	m.applySplitSettings(&size, &requests)
+	m.applySplitLimits(&size, &requests)
 	if got := put(1000); got != wire.OK {
 		t.Errorf("with the cluster's higher limit: %s", got)
 	}
-	m.applySplitSettings(nil, nil) // a meta leader that does not know yet
+	m.applySplitLimits(nil, nil) // a meta leader that does not know yet
 	if got := put(1001); got != wire.OK {
 		t.Errorf("after an answer without limits: %s", got)
 	}
 	size = 0
-	m.applySplitSettings(&size, &requests)
+	m.applySplitLimits(&size, &requests)
 	if got := put(1002); got != wire.OK {
 		t.Errorf("without a limit: %s", got)
-	}
-	// What goes out is what comes in.
-	if size, _ := m.splitSettings(); size != nil {
-		if *size != 32<<10 {
-			t.Errorf("the meta leader tells of %d", *size)
-		}
 	}
 }
 

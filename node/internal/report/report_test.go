@@ -1,8 +1,7 @@
-package node
+package report
 
 import (
 	"context"
-	"errors"
 	"maps"
 	"reflect"
 	"slices"
@@ -12,8 +11,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/shard"
 )
@@ -29,7 +26,7 @@ func TestSmallChangesAreNotReported(t *testing.T) {
 		"nothing":                 {func(*replicaReport) {}, false},
 		"time":                    {func(r *replicaReport) { r.at += time.Hour }, false},
 		"a little more data":      {func(r *replicaReport) { r.size += 1 << 20; r.put += 1 << 20; r.at += time.Second }, false},
-		"a little, a while ago":   {func(r *replicaReport) { r.put += 1; r.at += sizeRest }, true},
+		"a little, a while ago":   {func(r *replicaReport) { r.put += 1; r.at += exactSizeAfter }, true},
 		"a good part more data":   {func(r *replicaReport) { r.size += 5 << 20 }, true},
 		"no data":                 {func(r *replicaReport) { r.size = 0 }, true},
 		"a rate that wavers":      {func(r *replicaReport) { r.detail.load.Reads *= 1.2 }, false},
@@ -46,7 +43,7 @@ func TestSmallChangesAreNotReported(t *testing.T) {
 		r, more := told, detail
 		r.detail = &more
 		c.change(&r)
-		if got := r.worthTelling(&told); got != c.want {
+		if got := r.worthSending(&told); got != c.want {
 			t.Errorf("%s: told %v, want %v", name, got, c.want)
 		}
 	}
@@ -65,7 +62,7 @@ func TestTheDigestMatchesTheReport(t *testing.T) {
 		7: {Replica: 9},
 	} {
 		s.Shard = id
-		rep := (&reporter{}).reportOf(&s, 0)
+		rep := reportOf(&s, &followers{}, 0)
 		digest.Add(rep.digested(id))
 		p := rep.proto(id, s.Desc)
 		r.Replicas = append(r.Replicas, plan.ReplicaReport{
@@ -101,13 +98,13 @@ func descOn(id base.ShardID, stores ...base.StoreID) *base.Descriptor {
 
 func TestAFollowerCountsAsSilentAfterSeveralLooks(t *testing.T) {
 	var f followers
-	f.known = make(map[base.ShardID]*followerLooks)
+	f.known = make(map[base.ShardID]*followerProblems)
 	look := func(active bool, pending uint64) (silent, behind []uint64) {
-		f.take(4, []shard.Progress{{Replica: 1, Active: true}, {Replica: 2, Active: active, PendingSnapshot: pending}})
+		f.update(4, []shard.Progress{{Replica: 1, Active: true}, {Replica: 2, Active: active, PendingSnapshot: pending}})
 		s, b := f.of(4)
 		return unpackIDs(s), unpackIDs(b)
 	}
-	for i := range followMissed - 1 {
+	for i := range silentAfter - 1 {
 		if silent, _ := look(false, 0); len(silent) > 0 {
 			t.Fatalf("silent after %d looks", i+1)
 		}
@@ -150,19 +147,18 @@ func (s *toldStore) ProgressOf(context.Context, []base.ShardID) map[base.ShardID
 }
 
 // newTeller returns a store of so many led shards, and a report of it as the meta leader answers or does not.
-func newTeller(shards int) (s *toldStore, r *reporter, report func(answered bool) *pb.ReportRequest) {
+func newTeller(shards int) (s *toldStore, r *delta, report func(answered bool) *pb.ReportRequest) {
 	s = &toldStore{sums: make(map[base.ShardID]shard.Summary)}
 	for id := base.ShardID(1); id <= base.ShardID(shards); id++ {
 		s.sums[id] = shard.Summary{Shard: id, Replica: 3, Leads: true, Term: 4, Desc: descOn(id, 1, 2)}
 	}
-	r = newReporter(&member{clock: clock.System()})
-	r.sent.full = true
+	r = &delta{full: true}
 	return s, r, func(answered bool) *pb.ReportRequest {
 		req := &pb.ReportRequest{}
-		done := r.addReplicas(context.Background(), s, req)
+		done := r.addReplicas(context.Background(), s, req, 0)
 		if answered {
 			done()
-			r.sent.full = false
+			r.full = false
 		}
 		return req
 	}
@@ -204,7 +200,7 @@ func TestAReportWithoutAnAnswerIsSentAgain(t *testing.T) {
 }
 
 func TestReportsFindChangesThatTheStoreDidNotAnnounce(t *testing.T) {
-	const shards = 10 * lookTurn
+	const shards = 10 * recheckBatch
 	s, _, report := newTeller(shards)
 	report(true)
 	sum := s.sums[5]
@@ -215,7 +211,7 @@ func TestReportsFindChangesThatTheStoreDidNotAnnounce(t *testing.T) {
 	var faulted string
 	var removed []uint64
 	var last *pb.ReportRequest
-	for range shards / lookTurn {
+	for range shards / recheckBatch {
 		last = report(true)
 		for _, r := range last.Replicas {
 			faulted += r.Faulted
@@ -235,7 +231,7 @@ func TestChangesDoNotPileUpWithoutAMetaLeader(t *testing.T) {
 	report(true)
 	s.news, s.gone = map[base.ShardID]bool{1: true}, []base.ShardID{2}
 	delete(s.sums, 2)
-	r.sent.dropChanges(s, skipEach)
+	r.dropChanges(s, dropInterval)
 	if s.news != nil || s.gone != nil {
 		t.Fatal("the news piles up")
 	}
@@ -244,31 +240,13 @@ func TestChangesDoNotPileUpWithoutAMetaLeader(t *testing.T) {
 	}
 }
 
-func TestAReportOfAnEarlierTermIsRefused(t *testing.T) {
-	r := &reports{view: placement.NewStoreReports(clock.System())}
-	d := descOn(7, 2)
-	told := &placement.Report{
-		Node: placement.Node{ID: 2, Incarnation: 1}, Full: true, States: []placement.ReplicaState{{Desc: d, Leads: true, Term: 4}},
-	}
-	r.enterTerm(5)
-	r.enterTerm(7) // while the report taken at 5 waits for the meta shard
-	r.enterTerm(5)
-	if _, err := r.add(5, told); !errors.Is(err, placement.ErrStale) || len(r.view.Stores()) != 0 {
-		t.Errorf("a report of term 5 at term 7: %v, %d stores", err, len(r.view.Stores()))
-	}
-	if _, err := r.add(7, told); err != nil || r.view.Shard(d).Leader != 2 {
-		t.Errorf("at term 7: %v", err)
-	}
-}
-
 func TestAnUnchangedReplicaReportIsKeptOnce(t *testing.T) {
-	s, r, report := newTeller(3)
-	sent := &r.sent
+	s, sent, report := newTeller(3)
 	report(true)
 	s.news = map[base.ShardID]bool{1: true, 2: true}
 	report(true)
 	for id := range s.sums {
-		if sent.held.all[id] == nil || sent.held.all[id] != sent.answered[id] {
+		if sent.current.all[id] == nil || sent.current.all[id] != sent.acked[id] {
 			t.Errorf("shard %d is kept twice", id)
 		}
 	}
@@ -284,7 +262,7 @@ func TestAnUnchangedReplicaReportIsKeptOnce(t *testing.T) {
 	if req := report(true); len(req.Replicas) != 0 {
 		t.Fatalf("told %v", req)
 	}
-	if held, told := sent.held.all[2].size, sent.answered[2].size; held != told+1 || len(sent.open) != 1 {
+	if held, told := sent.current.all[2].size, sent.acked[2].size; held != told+1 || len(sent.open) != 1 {
 		t.Errorf("held %d, told %d, %d open", held, told, len(sent.open))
 	}
 }
@@ -300,7 +278,7 @@ func TestEveryPartOfAReplicaReportCounts(t *testing.T) {
 		"split": {split: "k"}, "silent": {silent: "12345678"}, "behind": {behind: "12345678"},
 	} {
 		r := plain
-		if r.detail = &d; r.equal(&plain) || !r.worthTelling(&plain) {
+		if r.detail = &d; r.equal(&plain) || !r.worthSending(&plain) {
 			t.Errorf("%s: no difference", name)
 		}
 	}
@@ -313,14 +291,14 @@ func TestEveryPartOfAReplicaReportCounts(t *testing.T) {
 		t.Error("the time alone is a difference")
 	}
 	waits := plain
-	if waits.uninitialised = true; waits.equal(&plain) || !waits.worthTelling(&plain) {
+	if waits.uninitialised = true; waits.equal(&plain) || !waits.worthSending(&plain) {
 		t.Error("a replica without its first state is as one with it")
 	}
 }
 
 func TestReportsAreSentInStepOrAfterAChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := newReporter(nil)
+		r := New()
 		wait := func() time.Duration {
 			began := time.Now()
 			if !r.await(t.Context(), time.Second) {
@@ -336,8 +314,8 @@ func TestReportsAreSentInStepOrAfterAChange(t *testing.T) {
 				t.Errorf("the next comes after %s", took)
 			}
 		}
-		r.sendNow()
-		time.AfterFunc(reportGap/2, r.sendNow)
+		r.SendNow()
+		time.AfterFunc(reportGap/2, r.SendNow)
 		if took := wait(); took != reportGap {
 			t.Errorf("news is told after %s", took)
 		}

@@ -1,0 +1,98 @@
+package node
+
+import (
+	"cmp"
+	"context"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/report"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/shard"
+)
+
+// wireControl creates the parts that work while this node is the meta leader. It needs the parts of package shardops. The parts
+// of the packages authz and membership are created later, so they are reached through closures.
+func (m *member) wireControl() {
+	n, s := m.n, &m.n.cfg.Settings
+	m.plan = &control.View{}
+	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
+		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
+		SnapshotSendBytes: s.SnapshotSendBytes,
+	})
+	m.index = control.NewIndexWriter(m.meta, m.dir, func() { m.driver.Poke() }, n.metrics.indexed, m.log)
+	m.jobCluster = &control.JobCluster{
+		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,
+		View: m.plan, Index: m.index, Policy: m.rules,
+	}
+	m.jobs = jobs.New(m.jobCluster, m.dir, m.clock, m.log, n.reg)
+	*m.reports = control.Receiver{
+		Latest: m.reports.Latest, View: m.plan, Index: m.index, Policy: m.rules, Jobs: m.jobs, Peers: m.peers, Meta: m.meta,
+		Dir: m.dir, Clock: m.clock, NoteTLS: n.secure.learn,
+		ShareAccess: func(ctx context.Context, req *pb.ReportRequest, resp *pb.ReportResponse) {
+			m.access.OnReport(ctx, req, resp)
+		},
+		CheckVersions: func(ctx context.Context, req *pb.ReportRequest) (*pb.Versions, bool, error) {
+			return m.upgrader.CheckReport(ctx, req)
+		},
+	}
+	m.driver = control.NewDriver(control.DriverConfig{
+		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.reports, Jobs: m.jobs, Shards: m.shards,
+		Interval: s.PlanInterval, Clock: m.clock, Logger: m.log, Registerer: n.reg,
+		Bootstrap: func() (*placement.Bootstrap, error) { return m.bootstrapper.Pending() },
+		EachRound: func(ctx context.Context, term uint64, stillLeads func() bool) {
+			m.upgrader.Advance(ctx, term, stillLeads)
+		},
+	})
+}
+
+// runReporter sends this node's reports to the meta leader until ctx ends, and passes the responses on to the other parts.
+func (m *member) runReporter(ctx context.Context) {
+	m.reporter.Run(ctx, report.Config{
+		Store: m.store, Peers: m.peers, Meta: m.meta, Fences: m.fences, Interval: m.n.cfg.Settings.ReportInterval,
+		Receive: m.reports.Report, Describe: m.describeNode, Reports: m.n.metrics.reports, Clock: m.clock, Logger: m.log,
+		OnResponse: func(resp *pb.ReportResponse) error {
+			if err := m.upgrader.Learn(resp.Versions); err != nil {
+				return err
+			}
+			m.n.auth.Receive(resp.Access)
+			return nil
+		},
+		OnAccepted: func(resp *pb.ReportResponse) {
+			m.applySplitLimits(resp.SplitBytes, resp.SplitRequests)
+			m.applyDrainMode(resp.Draining)
+		},
+		AfterReport: func() { m.n.setHealth(m.n.checks.Ready() == nil) },
+	})
+}
+
+// describeNode returns the part of a report that describes the node itself.
+func (m *member) describeNode() *pb.ReportRequest {
+	free, disk := m.n.eng.DiskStats()
+	_, _, low, _ := m.n.eng.Space()
+	req := &pb.ReportRequest{
+		Name: m.n.cfg.Name, HttpAddress: m.n.publicHTTP(), Labels: m.n.cfg.Labels, Version: m.n.cfg.Version,
+		DiskBytes: disk, GoHeapBytes: heapBytes(), DiskFreeBytes: free, DiskLevel: m.n.diskLevel(),
+		Versions: m.n.versions.Message(), DiskCapacityBytes: m.n.eng.DiskCapacity(), DiskLowBytes: low,
+		CpuMillis: m.cpu.millis(m.clock.Boot()), Slow: m.weakness(), Tls: m.n.secure.status(),
+	}
+	m.access.AddToReport(req)
+	req.Unhealthy = m.n.checks.Unfit()
+	return req
+}
+
+// splitLimits returns the split limits of this node's settings. They apply until the meta leader sends those of the cluster.
+func (s *Settings) splitLimits() shard.SplitLimits {
+	return shard.SplitLimits{Bytes: s.SplitBytes, Requests: s.SplitLoadRequests, RequestBytes: s.SplitLoadBytes}
+}
+
+// applySplitLimits applies the split limits from the meta leader. They are nil if the leader has not read them yet.
+func (m *member) applySplitLimits(size *uint64, requests *float64) {
+	if size == nil || requests == nil {
+		return
+	}
+	l := m.n.cfg.Settings.splitLimits()
+	l.Bytes, l.Requests = cmp.Or(int64(*size), -1), cmp.Or(*requests, -1) // "never" is 0 in the response and -1 in the store
+	m.store.SetSplitLimits(l)
+}

@@ -1,0 +1,77 @@
+package control
+
+import (
+	"context"
+	"time"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/plan"
+)
+
+// The driver records the event history of each shard in the meta shard. `shardctl shards log` shows that history.
+
+const (
+	// maxEvents bounds the shards with events that wait to be written.
+	maxEvents = 10_000
+	// historyRetention is how long the history of a shard is kept after the shard was merged away, by the wall clock.
+	historyRetention = 7 * 24 * time.Hour
+	trimInterval     = time.Hour
+)
+
+// event queues an event of the view for the shard's history.
+func (d *driverState) event(e plan.Event, wall time.Time, boot time.Duration) {
+	kinds := map[plan.EventKind]placement.LifeKind{
+		plan.EventSeen: placement.LifeCreated, plan.EventSplit: placement.LifeSplit,
+		plan.EventSplitFrom: placement.LifeSplitFrom, plan.EventMerged: placement.LifeMerged,
+		plan.EventMergedInto: placement.LifeMergedInto, plan.EventAdded: placement.LifeReplica,
+		plan.EventRemoved: placement.LifeReplica, plan.EventRole: placement.LifeReplica,
+		plan.EventLeader: placement.LifeLeader, plan.EventRecovered: placement.LifeRecovered,
+	}
+	switch e.Kind {
+	case plan.EventSplit, plan.EventSplitFrom, plan.EventMerged:
+		d.changed[e.Shard] = boot
+	case plan.EventMergedInto:
+		delete(d.changed, e.Shard)
+	}
+	if len(d.events) >= maxEvents {
+		return
+	}
+	d.events[e.Shard] = append(d.events[e.Shard], placement.LifeEvent{
+		UnixMS: uint64(wall.UnixMilli()), Kind: kinds[e.Kind], Other: e.Other, Detail: e.Detail(),
+	})
+}
+
+// writeHistory writes the events since the last round, and periodically deletes the expired histories.
+func (w *leadership) writeHistory() {
+	f, ok := w.heldToken()
+	if !ok {
+		return
+	}
+	var events map[base.ShardID][]placement.LifeEvent
+	w.cfg.View.inTerm(w.term, func(st *driverState) {
+		if len(st.events) > 0 {
+			events, st.events = st.events, make(map[base.ShardID][]placement.LifeEvent)
+		}
+	})
+	ctx, cancel := context.WithTimeout(w.ctx, metaTimeout)
+	defer cancel()
+	if len(events) > 0 {
+		if err := w.cfg.Dir.AddLife(ctx, f, events); err != nil && w.ctx.Err() == nil {
+			w.cfg.Logger.Warn("cannot record the event history of shards", "shards", len(events), "err", err)
+		}
+	}
+	now := w.cfg.Clock.Boot()
+	if w.trimmed != 0 && now-w.trimmed < trimInterval && w.trimAt == 0 {
+		return
+	}
+	// Use the earlier of two clock readings, so that a clock that is briefly ahead deletes nothing too early.
+	wall := w.cfg.Clock.Wall().UnixMilli()
+	before := min(wall, w.trimWall) - historyRetention.Milliseconds()
+	next, err := w.cfg.Dir.TrimLives(ctx, f, uint64(max(before, 0)), w.trimAt)
+	if err == nil {
+		if w.trimmed, w.trimAt = now, next; next == 0 {
+			w.trimWall = wall
+		}
+	}
+}

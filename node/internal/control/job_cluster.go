@@ -1,0 +1,294 @@
+package control
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/shardops"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/shard"
+)
+
+const (
+	// diskTimeout bounds the request that checks whether a node still has a replica.
+	diskTimeout = 2 * time.Second
+	// maxSplitParts bounds the new shards of a split whose keys the leader chooses.
+	maxSplitParts = 64
+)
+
+// JobCluster implements jobs.Cluster, whose documentation describes the methods. It gives the job runner the state of the
+// cluster and carries out the steps of jobs. All fields are required.
+type JobCluster struct {
+	Shards  *shardops.Client
+	Merger  *shardops.Merger
+	Meta    *cluster.Meta
+	Dir     *placement.Directory
+	Reports *Receiver
+	View    *View
+	Index   *IndexWriter
+	Policy  *PolicyCache
+}
+
+// CallError converts a gRPC status to a *jobs.CallError, because package jobs does not know gRPC.
+func CallError(err error) error {
+	if err == nil {
+		return nil
+	}
+	out := &jobs.CallError{Text: status.Convert(err).Message(), Cause: err}
+	switch status.Code(err) {
+	case codes.NotFound:
+		out.Kind = placement.ErrNotFound
+	case codes.InvalidArgument:
+		out.Kind = placement.ErrInvalid
+	case codes.FailedPrecondition:
+		out.Kind = jobs.ErrRefused
+	case codes.Aborted:
+		out.Kind = jobs.ErrAborted
+	}
+	return out
+}
+
+func (c *JobCluster) Leads() (uint64, bool) { return c.Meta.Leads() }
+
+func (c *JobCluster) Leader(d *base.Descriptor) base.StoreID { return c.Shards.Routes.LeaderOf(d) }
+
+func (c *JobCluster) Shard(ctx context.Context, id base.ShardID) (*placement.ShardStatus, error) {
+	now, err := c.Shards.Status(ctx, id)
+	return now, CallError(err)
+}
+
+func (c *JobCluster) Change(ctx context.Context, id base.ShardID, confVer uint64, changes []placement.Change) error {
+	ops := map[placement.ChangeOp]shard.ReplicaOp{
+		placement.ChangeAddLearner: shard.AddLearner, placement.ChangePromote: shard.Promote,
+		placement.ChangeDemote: shard.Demote, placement.ChangeRemove: shard.Remove,
+	}
+	out := make([]shard.ReplicaChange, len(changes))
+	for i, c := range changes {
+		out[i] = shard.ReplicaChange{Op: ops[c.Op], Store: c.Store, Replica: c.Replica}
+	}
+	_, err := c.Shards.ChangeReplicas(ctx, id, confVer, out)
+	return CallError(err)
+}
+
+func (c *JobCluster) Transfer(ctx context.Context, id base.ShardID, to base.StoreID) error {
+	_, _, err := c.Shards.TransferLeader(ctx, id, to)
+	return CallError(err)
+}
+
+func (c *JobCluster) Disk(ctx context.Context, at base.StoreID, id base.ShardID) placement.DiskState {
+	ctx, cancel := context.WithTimeout(ctx, diskTimeout)
+	defer cancel()
+	_, err := c.Shards.Replica(ctx, at, id)
+	switch status.Code(err) {
+	case codes.OK:
+		return placement.DiskHolds
+	case codes.NotFound:
+		return placement.DiskGone
+	}
+	st, reported := c.Reports.Latest.Stores()[at]
+	if c.Reports.IsDown(st, reported) {
+		return placement.DiskDown
+	}
+	return placement.DiskSilent
+}
+
+func (c *JobCluster) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
+	[]string, error) {
+	findings, err := c.Shards.Verify(ctx, id, rate, report)
+	return findings, CallError(err)
+}
+
+func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error) {
+	records, err := c.Reports.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+	marks, err := jobs.ReadMarks(ctx, c.Dir)
+	if err != nil {
+		return nil, err
+	}
+	stores := c.Reports.Latest.Stores()
+	out := make(map[base.StoreID]placement.NodeStatus, len(records))
+	for _, r := range records {
+		st, reported := stores[r.ID]
+		out[r.ID] = placement.NodeStatus{
+			ID: r.ID, Heard: reported, Alive: st.Alive, Draining: marks.Mode(r.ID), Level: st.Level, FreeBytes: st.FreeBytes,
+			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders,
+		}
+	}
+	return out, nil
+}
+
+func (c *JobCluster) Find(ctx context.Context, key []byte) (*base.Descriptor, error) {
+	shards, err := c.Dir.Lookup(ctx, key, 1, false)
+	if err != nil {
+		return nil, CallError(cluster.DirectoryStatus(err))
+	}
+	if len(shards) == 0 || !shards[0].Desc.Contains(key) {
+		return nil, fmt.Errorf("the shard index has no shard for key %x", key)
+	}
+	return shards[0].Desc, nil
+}
+
+// SplitRequest returns the request for a split, without the ids of the new shards.
+func (c *JobCluster) SplitRequest(ask jobs.SplitCommand) *pb.SplitShardRequest {
+	d, p := ask.Desc, c.Policy.Cached()
+	size, group := p.splitTarget(d.Start)
+	req := &pb.SplitShardRequest{
+		ShardId: uint64(d.Shard), ConfVer: d.Epoch.ConfVer, Version: d.Epoch.Version, Keys: ask.Keys, Parts: ask.Parts,
+		TargetBytes: size, GroupDelimiter: group.Delimiter, GroupCount: uint32(group.Count), GroupPrefix: group.Prefix,
+	}
+	if len(ask.Keys) == 0 {
+		req.By = ask.By.String()
+	}
+	return req
+}
+
+func (c *JobCluster) Split(ctx context.Context, ask jobs.SplitCommand) error {
+	req := c.SplitRequest(ask)
+	fresh := len(ask.Keys)
+	if fresh == 0 {
+		fresh = int(ask.Parts)
+		if fresh == 0 {
+			fresh = int(ask.Bytes/max(req.TargetBytes, 1)) + 2
+		}
+		fresh = min(max(fresh-1, 1), maxSplitParts)
+	}
+	first, err := c.Dir.AllocIDs(ctx, placement.ShardIDs, fresh)
+	if err != nil {
+		return CallError(cluster.DirectoryStatus(err))
+	}
+	for i := range fresh {
+		req.NewShardIds = append(req.NewShardIds, first+uint64(i))
+	}
+	descs, err := c.Shards.Split(ctx, req)
+	if err != nil {
+		return CallError(err)
+	}
+	c.Index.learn(descs)
+	return nil
+}
+
+func (c *JobCluster) Merge(ctx context.Context, left, right base.ShardID, note func(string)) error {
+	d, err := c.Merger.Merge(ctx, left, right, note)
+	if err == nil {
+		c.Index.learn([][]byte{d.Append(nil)})
+	}
+	return CallError(err)
+}
+
+func (c *JobCluster) Listing(id base.StoreID) (out []*base.Descriptor) {
+	c.View.Read(func(v *plan.View) {
+		if s := v.Store(id); s != nil {
+			for sh := range s.Shards {
+				if sh.ListedOn(id) != nil && sh.End != "" {
+					out = append(out, sh.Desc())
+				}
+			}
+		}
+	})
+	return out
+}
+
+// ruleJudge evaluates placements against the rules and the node labels that were current when it was created.
+type ruleJudge struct {
+	policy  Policy
+	stores  map[base.StoreID]placement.StoreState
+	fitters map[int]*rules.Fitter // by the index of the rule
+}
+
+func (c *JobCluster) newRuleJudge() *ruleJudge {
+	return &ruleJudge{policy: c.Policy.Cached(), stores: c.Reports.Latest.Stores(), fitters: make(map[int]*rules.Fitter)}
+}
+
+func (j *ruleJudge) fitter(d *base.Descriptor) *rules.Fitter {
+	e := j.policy.Effective(d.Start)
+	if j.fitters[e.Index] == nil {
+		j.fitters[e.Index] = rules.NewFitter(e)
+	}
+	return j.fitters[e.Index]
+}
+
+func (j *ruleJudge) store(id base.StoreID) rules.Store {
+	return rules.Store{ID: id, Labels: j.stores[id].Node.Labels}
+}
+
+// Picker chooses the node that fits the rules best. Among equal nodes it prefers fewer replicas, and then the lower id.
+func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, map[base.StoreID]placement.NodeStatus) (
+	base.StoreID, string) {
+	judge := c.newRuleJudge()
+	return func(d *base.Descriptor, nodes map[base.StoreID]placement.NodeStatus) (base.StoreID, string) {
+		f := judge.fitter(d)
+		var placed []rules.Placed
+		learner := false
+		for _, r := range d.Replicas {
+			if r.Store == from {
+				learner = r.Role == base.RoleLearner
+				continue
+			}
+			placed = append(placed, rules.Placed{Store: judge.store(r.Store), Learner: r.Role == base.RoleLearner})
+		}
+		var best base.StoreID
+		var bestFit rules.Fit
+		var wrong []string
+		for _, id := range slices.Sorted(maps.Keys(nodes)) {
+			n := nodes[id]
+			s := judge.store(id)
+			if id == from {
+				continue
+			}
+			if _, has := d.ReplicaOn(id); has {
+				wrong = append(wrong, id.String()+" already has a replica")
+				continue
+			}
+			if why := n.Unfit(); why != "" {
+				wrong = append(wrong, id.String()+" "+why)
+				continue
+			}
+			if ok, why := f.Allows(s); !ok {
+				wrong = append(wrong, fmt.Sprintf("rule %s excludes %s: %s", f.Name, id, why))
+				continue
+			}
+			fit := f.Fit(append(slices.Clip(placed), rules.Placed{Store: s, Learner: learner}))
+			c := fit.Compare(bestFit)
+			if best == 0 || c > 0 || c == 0 && n.Replicas < nodes[best].Replicas {
+				best, bestFit = id, fit
+			}
+		}
+		if best != 0 {
+			return best, ""
+		}
+		return 0, strings.Join(wrong, ", ")
+	}
+}
+
+func (c *JobCluster) Fits() func(d *base.Descriptor, from, to base.StoreID) bool {
+	judge := c.newRuleJudge()
+	return func(d *base.Descriptor, from, to base.StoreID) bool {
+		f := judge.fitter(d)
+		var now, then []rules.Placed
+		for _, r := range d.Replicas {
+			at := rules.Placed{Store: judge.store(r.Store), Learner: r.Role == base.RoleLearner}
+			now = append(now, at)
+			if r.Store == from {
+				at.Store = judge.store(to)
+			}
+			then = append(then, at)
+		}
+		ok, _ := f.Allows(judge.store(to))
+		return ok && f.Fit(then).Compare(f.Fit(now)) >= 0
+	}
+}

@@ -1,0 +1,108 @@
+package control
+
+import (
+	"strings"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/placement/plan"
+)
+
+// driverMetrics describes the placement driver while this node is the meta leader. No label names a shard or a node.
+type driverMetrics struct {
+	driving  prometheus.Gauge
+	running  *prometheus.GaugeVec   // by kind
+	started  *prometheus.CounterVec // by kind
+	ended    *prometheus.CounterVec // by kind and outcome
+	rounds   prometheus.Counter
+	seconds  prometheus.Histogram
+	problems *prometheus.GaugeVec // by kind
+	spread   *prometheus.GaugeVec // by what
+	noRoom   prometheus.Gauge
+	shards   prometheus.Gauge
+	mismatch prometheus.Gauge
+}
+
+func newDriverMetrics(reg prometheus.Registerer) *driverMetrics {
+	m := &driverMetrics{
+		driving: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "shardd_driver_active", Help: "1 while this node runs the placement driver, otherwise 0.",
+		}),
+		running: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "shardd_driver_operators", Help: "Operators (moves, splits, " +
+				"merges and leader transfers) that the placement driver is running.",
+		}, []string{"kind"}),
+		started: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "shardd_driver_operators_started_total", Help: "Operators that the placement driver has started on this node.",
+		}, []string{"kind"}),
+		ended: prometheus.NewCounterVec(prometheus.CounterOpts{
+			Name: "shardd_driver_operators_ended_total", Help: "Operators of the placement driver that ended on this node.",
+		}, []string{"kind", "outcome"}),
+		rounds: prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "shardd_driver_rounds_total", Help: "Planning rounds that the placement driver has run.",
+		}),
+		seconds: prometheus.NewHistogram(prometheus.HistogramOpts{
+			Name: "shardd_driver_round_seconds", Help: "Duration of the placement driver's planning rounds.",
+			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 9),
+		}),
+		problems: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "shardd_driver_problem_shards", Help: "Shards that need a change, by kind of problem: " +
+				"without_quorum, short_of_voters, misplaced, too_many_replicas and others.",
+		}, []string{"kind"}),
+		spread: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "shardd_driver_spread", Help: "Difference between the highest and the lowest replica count, or leader count, " +
+				"of the eligible nodes. Operators in flight count as finished.",
+		}, []string{"of"}),
+		noRoom: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "shardd_driver_nodes_without_room", Help: "Nodes whose disk is too full to receive replicas for balancing.",
+		}),
+		shards: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "shardd_driver_shards", Help: "Shards that the placement driver knows from the reports of the nodes.",
+		}),
+		mismatch: prometheus.NewGauge(prometheus.GaugeOpts{
+			Name: "shardd_driver_digest_mismatches", Help: "Full node reports whose digest did not match their content.",
+		}),
+	}
+	reg.MustRegister(m.driving, m.running, m.started, m.ended, m.rounds, m.seconds, m.problems, m.spread, m.noRoom, m.shards,
+		m.mismatch)
+	m.idle()
+	return m
+}
+
+var opKinds = []plan.OpKind{plan.OpMove, plan.OpAdd, plan.OpRemove, plan.OpPromote, plan.OpSplit, plan.OpMerge, plan.OpTransfer}
+
+// idle resets the gauges when the driver stops running on this node.
+func (m *driverMetrics) idle() {
+	m.driving.Set(0)
+	m.noRoom.Set(0)
+	m.problems.Reset()
+	for _, k := range opKinds {
+		m.running.WithLabelValues(k.String()).Set(0)
+	}
+}
+
+// round updates the metrics after a round. The caller holds the lock of the View.
+func (m *driverMetrics) round(v *plan.View, st *driverState, r *plan.Round) {
+	m.driving.Set(1)
+	m.rounds.Inc()
+	m.seconds.Observe(st.took.Seconds())
+	kinds := make(map[plan.OpKind]int)
+	for _, f := range st.running {
+		kinds[f.Kind]++
+	}
+	for f := range st.starting {
+		kinds[f.Kind]++
+	}
+	for _, k := range opKinds {
+		m.running.WithLabelValues(k.String()).Set(float64(kinds[k]))
+	}
+	m.problems.Reset()
+	for what, n := range v.Needs() {
+		m.problems.WithLabelValues(strings.ReplaceAll(what, " ", "_")).Set(float64(n))
+	}
+	m.spread.WithLabelValues("replicas").Set(float64(r.ReplicaSpread))
+	m.spread.WithLabelValues("leaders").Set(float64(r.LeaderSpread))
+	m.noRoom.Set(float64(r.NoRoom))
+	m.shards.Set(float64(v.Len()))
+	m.mismatch.Set(float64(v.Mismatches))
+}

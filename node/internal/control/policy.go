@@ -1,0 +1,202 @@
+package control
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/plan"
+	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/shard"
+)
+
+const (
+	// policyTTL is how long PolicyCache.Current uses a cached policy.
+	policyTTL = time.Second
+	// neverSplit is a size, or a rate, that no shard reaches.
+	neverSplit = 1 << 60
+)
+
+// NodeSettings has the settings of this node that affect placement. A limit that is set for the cluster overrides them. See
+// node.Settings for the meaning of each field.
+type NodeSettings struct {
+	NoBalance           bool
+	DownAfter, MergeAge time.Duration
+	MergeBytes          int64
+	Split               shard.SplitLimits
+	SnapshotSendBytes   uint64
+}
+
+// Policy is an immutable copy of the balance settings and the placement rules of the cluster.
+type Policy struct {
+	Revision uint64 // of the rules; 0: the built-in rules
+	YAML     string
+	Set      *rules.Set
+
+	node    NodeSettings
+	balance placement.Balance
+	forPlan *rules.Planner // Set in the planner's form; use it only under the lock of the View
+}
+
+// PolicyCache caches the Policy that is stored in the meta shard. It is safe for concurrent use.
+type PolicyCache struct {
+	dir   *placement.Directory
+	clock clock.Clock
+
+	mu     sync.Mutex
+	policy Policy
+	read   bool          // false while policy is the built-in default
+	at     time.Duration // Boot time of the last read
+}
+
+// NewPolicyCache returns a cache that holds the built-in policy until its first read.
+func NewPolicyCache(dir *placement.Directory, c clock.Clock, node NodeSettings) *PolicyCache {
+	set := rules.Default()
+	return &PolicyCache{dir: dir, clock: c, policy: Policy{node: node, Set: set, forPlan: rules.NewPlanner(set)}}
+}
+
+// Cached returns the policy that was read last, however old it is.
+func (b *PolicyCache) Cached() Policy {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return b.policy
+}
+
+// Current returns a policy that is at most a second old. Its errors are those of Reload.
+func (b *PolicyCache) Current(ctx context.Context) (Policy, error) {
+	b.mu.Lock()
+	p, fresh := b.policy, b.read && b.clock.Boot()-b.at < policyTTL
+	b.mu.Unlock()
+	if fresh {
+		return p, nil
+	}
+	return b.Reload(ctx)
+}
+
+// Reload reads the policy from the meta shard. After an error, the previous policy stays in force and Reload returns it.
+func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
+	old, now := b.Cached(), b.clock.Boot()
+	next := old
+	var err error
+	if next.balance, err = b.dir.Balance(ctx); err != nil {
+		return old, fmt.Errorf("read the placement driver's settings: %w", err)
+	}
+	rec, err := b.dir.Rules(ctx)
+	if err != nil {
+		return old, err
+	}
+	if rec.Revision != old.Revision {
+		set := rules.Default()
+		if rec.Revision != 0 {
+			if set, err = rules.Parse("placement rules", []byte(rec.YAML)); err != nil {
+				return old, fmt.Errorf("placement rules of revision %d: %w", rec.Revision, err)
+			}
+		}
+		next.Revision, next.YAML, next.Set, next.forPlan = rec.Revision, rec.YAML, set, rules.NewPlanner(set)
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.policy, b.read, b.at = next, true, now
+	return next, nil
+}
+
+// splitLimits returns the split size and request rate that the meta leader sends to all nodes. 0 means no limit, and nil
+// means that the policy has not been read yet. The size is the largest of all rules, because a shard must not reject writes
+// before it reaches the size at which it splits.
+func (b *PolicyCache) splitLimits() (size *uint64, requests *float64) {
+	b.mu.Lock()
+	p, read := b.policy, b.read
+	b.mu.Unlock()
+	if !read {
+		return nil, nil
+	}
+	cfg := p.PlanConfig()
+	bytes, rate := cfg.SplitBytes, float64(cfg.SplitRequests)
+	for i := range p.Set.Rules {
+		bytes = max(bytes, uint64(p.Set.Rule(i).SplitSize))
+	}
+	if bytes >= neverSplit {
+		bytes = 0
+	}
+	if rate >= neverSplit {
+		rate = 0
+	}
+	return &bytes, &rate
+}
+
+// Effective returns the rule for a shard that starts at a routing key.
+func (p *Policy) Effective(start []byte) rules.Effective { return p.Set.Rule(p.Set.For(start)) }
+
+// splitTarget returns the split size for a shard that starts at a routing key, and the key group that a split must keep
+// together. The group's Count is 0 if the rule defines no group.
+func (p *Policy) splitTarget(start []byte) (size uint64, group engine.KeyGroup) {
+	e := p.Effective(start)
+	if size = p.PlanConfig().SplitBytes; e.SplitSize > 0 {
+		size = uint64(e.SplitSize)
+	}
+	group.Prefix, group.Delimiter, group.Count = e.GroupPrefix()
+	return size, group
+}
+
+// limits returns the driver's limits: those set for the cluster, or else those of this node. 0 selects the planner's default.
+func (p *Policy) limits() placement.BalanceLimits {
+	s := p.node
+	own := placement.BalanceLimits{DownAfter: s.DownAfter, MergeAge: s.MergeAge}
+	if s.MergeBytes > 0 {
+		own.MergeBytes = uint64(s.MergeBytes)
+	}
+	lim := s.Split.WithDefaults()
+	own.SplitBytes, own.SplitRequests = uint64(neverIfNegative(float64(lim.Bytes))), neverIfNegative(lim.Requests)
+	if lim.Bytes < 0 && own.MergeBytes == 0 {
+		own.MergeBytes = plan.Config{}.WithDefaults().MergeBytes // the default would be a tenth of neverSplit
+	}
+	return p.balance.BalanceLimits.Or(own)
+}
+
+// PlanConfig returns the planner's configuration. Use its Rules only under the lock of the View.
+func (p *Policy) PlanConfig() plan.Config {
+	l := p.limits()
+	own := p.node.Split.WithDefaults()
+	cfg := plan.Config{
+		Rules: p.forPlan, Operators: int(l.Operators), StoreSnapshots: int(l.NodeSnapshots),
+		StoreTransfers: int(l.NodeTransfers), DownAfter: l.DownAfter, SplitBytes: l.SplitBytes,
+		SplitRequests: uint64(l.SplitRequests), SplitByteRate: uint64(neverIfNegative(own.RequestBytes)),
+		SplitCPUMicros: uint64(neverIfNegative(own.CPUMicros)), MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, Off: p.pausedParts(),
+		SnapshotRate: max(p.node.SnapshotSendBytes/8, 1<<20),
+	}
+	cfg = cfg.WithDefaults()
+	cfg.AliveFor = min(cfg.AliveFor, cfg.DownAfter)
+	// If only the split size was lowered, lower the merge size too.
+	cfg.MergeBytes = min(cfg.MergeBytes, cfg.SplitBytes/4)
+	return cfg
+}
+
+// neverIfNegative converts a split limit of the settings, where a negative value means never, to the planner's form.
+func neverIfNegative(limit float64) float64 {
+	if limit < 0 {
+		return neverSplit
+	}
+	return limit
+}
+
+// pausedParts returns the parts of the planner that are paused or disabled.
+func (p *Policy) pausedParts() plan.Parts {
+	var off plan.Parts
+	for _, name := range p.balance.Paused.Names() {
+		part, err := plan.ParsePart(name)
+		if err == nil {
+			off |= part
+		}
+	}
+	if p.node.NoBalance {
+		off = plan.PartAll
+	}
+	if p.node.MergeBytes < 0 && p.balance.MergeBytes == 0 {
+		off |= plan.PartMerge
+	}
+	return off
+}

@@ -1,0 +1,301 @@
+package control
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
+)
+
+// nodeRecordsTTL is how long the node records are cached.
+const nodeRecordsTTL = time.Second
+
+// Receiver handles the reports that nodes send to the meta leader. All exported fields are required.
+type Receiver struct {
+	// Latest holds the last report of each node. It is empty unless this node is the meta leader.
+	Latest *placement.StoreReports
+	View   *View
+	Index  *IndexWriter
+	Policy *PolicyCache
+	Jobs   *jobs.Runner
+	Peers  *cluster.Peers
+	Meta   *cluster.Meta
+	Dir    *placement.Directory
+	Clock  clock.Clock
+	// CheckVersions checks the cluster versions that the sender supports. If refused is true, the report is ignored.
+	CheckVersions func(context.Context, *pb.ReportRequest) (_ *pb.Versions, refused bool, err error)
+	// ShareAccess adds the access document to the response if the sender has an older document.
+	ShareAccess func(context.Context, *pb.ReportRequest, *pb.ReportResponse)
+	// NoteTLS records the state of the sender's certificate.
+	NoteTLS func(base.StoreID, *pb.TLS)
+
+	mu struct {
+		sync.Mutex
+		term       uint64 // of the meta shard; Latest belongs to this term
+		registered map[base.StoreID]placement.Node
+		nodes      []placement.Node
+		nodesAt    time.Duration // Boot time at which nodes was read
+	}
+}
+
+// Report implements InternalService. Only the meta leader uses the content of a report. Any other node responds with what
+// it knows about the meta shard.
+func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.ReportResponse, error) {
+	if id := base.StoreID(req.NodeId); r.Peers.Book.IsFenced(id) {
+		return nil, cluster.RemovedStatus(id)
+	}
+	term, leads := r.Meta.Leads()
+	resp := &pb.ReportResponse{MetaDescriptor: r.Meta.Desc().Append(nil), Addresses: make(map[uint64]string)}
+	if !leads {
+		resp.NotLeader, resp.Leader = true, uint64(r.Meta.Leader())
+		for id, addr := range r.Peers.Book.All() {
+			resp.Addresses[uint64(id)] = addr
+		}
+		resp.Addresses[uint64(r.Peers.Self.Store)] = r.Peers.Self.Addr
+		r.ShareAccess(ctx, req, resp)
+		return resp, nil
+	}
+	versions, refused, err := r.CheckVersions(ctx, req)
+	if err != nil || refused {
+		return &pb.ReportResponse{Versions: versions}, err
+	}
+	report := &placement.Report{
+		Speaks: membership.RangeOf(req.Versions), Accepted: clusterversion.Version(req.Versions.GetAccepted()),
+		Node: placement.Node{
+			ID: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Address: req.Address, HTTP: req.HttpAddress,
+			Labels: req.Labels, Version: req.Version,
+		},
+		Number: req.Number, DiskBytes: req.DiskBytes, HeapBytes: req.GoHeapBytes,
+		Replicas: req.ReplicaCount, Leaders: req.LeaderCount,
+		FreeBytes: req.DiskFreeBytes, Level: req.DiskLevel, Unhealthy: req.Unhealthy, Full: req.Full,
+	}
+	descs := make([]*base.Descriptor, len(req.Replicas))
+	for i, rep := range req.Replicas {
+		if len(rep.Descriptor_) == 0 {
+			continue // only the planner needs uninitialised replicas
+		}
+		d, _, err := base.DecodeDescriptor(rep.Descriptor_)
+		if err != nil {
+			return nil, status.Errorf(codes.InvalidArgument, "report of n%d: %v", req.NodeId, err)
+		}
+		descs[i] = d
+		if rep.ShardId == 0 { // an older release sends only the descriptor
+			rep.ShardId = uint64(d.Shard)
+			if own, ok := d.ReplicaOn(report.Node.ID); ok {
+				rep.ReplicaId = uint64(own.Replica)
+			}
+		}
+		state := placement.ReplicaState{
+			Desc: d, Leads: rep.Leads, Term: rep.Term, PutBytes: rep.PutBytes, Faulted: rep.Faulted,
+		}
+		state.SetSilent(replicaIDs(rep.Silent))
+		report.States = append(report.States, state)
+	}
+	for _, id := range req.Removed {
+		report.Removed = append(report.Removed, base.ShardID(id))
+	}
+	r.EnterTerm(term)
+	if err := r.register(ctx, &report.Node, req.Name); err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	full, err := r.add(term, report)
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	lost, err := r.View.report(term, planReport(req, descs, r.Clock.Boot()))
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	r.Index.add(term, report.States)
+	r.NoteTLS(report.Node.ID, req.Tls)
+	nodes, err := r.Nodes(ctx)
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	for _, n := range nodes {
+		resp.Addresses[uint64(n.ID)] = n.Address
+	}
+	resp.WantFull, resp.Leader, resp.Versions = full || lost, uint64(r.Peers.Self.Store), versions
+	r.addNodeStates(ctx, report.Node.ID, resp)
+	resp.SplitBytes, resp.SplitRequests = r.Policy.splitLimits()
+	r.ShareAccess(ctx, req, resp)
+	return resp, nil
+}
+
+// addNodeStates tells the sender its own drain mode, the nodes that should get no leaderships, and the removed nodes.
+func (r *Receiver) addNodeStates(ctx context.Context, sender base.StoreID, resp *pb.ReportResponse) {
+	marks, err := r.Jobs.Marks.All(ctx, r.Dir, r.Clock.Boot())
+	if err == nil { // otherwise the next response brings this part
+		resp.Draining = marks.Mode(sender).String()
+		for id, c := range marks.Commissions {
+			if c == placement.Removed {
+				resp.Fenced = append(resp.Fenced, uint64(id))
+			}
+		}
+	}
+	for id, st := range r.Latest.Stores() {
+		full := st.Level != "" && st.Level != engine.SpaceOK.String()
+		drained := err == nil && marks.Mode(id) != placement.DrainNone
+		if st.Alive && (full || drained || st.Unhealthy != "") { // a node that is down gets no leadership anyway
+			resp.Unfit = append(resp.Unfit, uint64(id))
+		}
+	}
+	slices.Sort(resp.Fenced)
+	slices.Sort(resp.Unfit)
+}
+
+// IsDown reports whether a node is down according to its reports. A node that has not reported in this term first gets time
+// to find the new meta leader.
+func (r *Receiver) IsDown(st placement.StoreState, reported bool) bool {
+	return reported && !st.Alive || !reported && r.Jobs.LeadsFor() >= placement.AliveFor
+}
+
+// EnterTerm discards the reports of earlier terms of the meta shard.
+func (r *Receiver) EnterTerm(term uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if term <= r.mu.term {
+		return
+	}
+	r.mu.term, r.mu.registered, r.mu.nodes = term, map[base.StoreID]placement.Node{}, nil
+	r.Latest.Reset()
+}
+
+// add stores a report, unless a later term has begun since the report arrived.
+func (r *Receiver) add(term uint64, rep *placement.Report) (wantFull bool, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if term < r.mu.term {
+		return false, fmt.Errorf("the report arrived in term %d of the meta shard, but the term is now %d: %w",
+			term, r.mu.term, placement.ErrStale)
+	}
+	return r.Latest.Add(rep)
+}
+
+// register writes a node's record and name to the meta shard, unless they are known to be there. A name can change only with
+// the incarnation, which is part of the record.
+func (r *Receiver) register(ctx context.Context, n *placement.Node, name string) error {
+	r.mu.Lock()
+	old, ok := r.mu.registered[n.ID]
+	r.mu.Unlock()
+	if ok && old.Equal(n) {
+		return nil
+	}
+	if err := r.Dir.RegisterNode(ctx, *n); err != nil {
+		return err
+	}
+	if err := r.Dir.SetNodeName(ctx, n.ID, n.Incarnation, name); err != nil {
+		return err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.registered[n.ID], r.mu.nodes = *n, nil
+	return nil
+}
+
+// Nodes returns the node records, which are at most a second old.
+func (r *Receiver) Nodes(ctx context.Context) ([]placement.Node, error) {
+	r.mu.Lock()
+	nodes, at := r.mu.nodes, r.mu.nodesAt
+	r.mu.Unlock()
+	now := r.Clock.Boot()
+	if nodes != nil && now-at < nodeRecordsTTL {
+		return nodes, nil
+	}
+	nodes, err := r.Dir.Nodes(ctx)
+	if err != nil {
+		return nil, err
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.nodes, r.mu.nodesAt = nodes, now
+	return nodes, nil
+}
+
+// UpdateMembers copies the node records and the drain modes from the meta shard into the View.
+func (r *Receiver) UpdateMembers(ctx context.Context, term uint64) error {
+	records, err := r.Nodes(ctx)
+	if err != nil {
+		return err
+	}
+	marks, err := r.Jobs.Marks.All(ctx, r.Dir, r.Clock.Boot())
+	if err != nil {
+		return err
+	}
+	now := r.Clock.Boot()
+	c := r.View
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if term < c.term {
+		return nil
+	}
+	c.enterLocked(term)
+	listed := make(map[base.StoreID]bool, len(records))
+	for _, rec := range records {
+		listed[rec.ID] = true
+		c.view.SetMember(plan.Member{
+			ID: rec.ID, Labels: rec.Labels, Commission: plan.Commission(marks.Commissions[rec.ID]),
+			Drain: plan.Drain(marks.Modes[rec.ID]),
+		}, now)
+	}
+	for _, s := range c.view.Stores() {
+		if s.Listed && !listed[s.ID] {
+			c.view.Forget(s.ID)
+			break // Forget changed the slice, so any other node is forgotten in a later round
+		}
+	}
+	return nil
+}
+
+// planReport converts a report to the planner's format.
+func planReport(req *pb.ReportRequest, descs []*base.Descriptor, now time.Duration) *plan.StoreReport {
+	r := &plan.StoreReport{
+		Store: base.StoreID(req.NodeId), Incarnation: req.Incarnation, Number: req.Number, At: now, Full: req.Full,
+		Digest:    req.Digest,
+		DiskBytes: req.DiskBytes, DiskFree: req.DiskFreeBytes, DiskCapacity: req.DiskCapacityBytes, DiskLow: req.DiskLowBytes,
+		Disk: plan.ParseDisk(req.DiskLevel), Unhealthy: req.Unhealthy, Slow: req.Slow, CPUMillis: req.CpuMillis,
+	}
+	for i, rep := range req.Replicas {
+		r.Replicas = append(r.Replicas, plan.ReplicaReport{
+			Shard: base.ShardID(rep.ShardId), Replica: base.ReplicaID(rep.ReplicaId), Desc: descs[i], Leads: rep.Leads,
+			Term: rep.Term, Faulted: rep.Faulted, Uninitialised: rep.Uninitialised, Put: rep.PutBytes, Size: rep.SizeBytes,
+			MergingInto: base.ShardID(rep.MergingInto), MergeID: rep.MergeId, Load: planLoad(rep.Load),
+			HotKey: rep.HotKey, SplitKey: rep.LoadSplitKey, Silent: replicaIDs(rep.Silent), Behind: replicaIDs(rep.Behind),
+		})
+	}
+	for _, id := range req.Removed {
+		r.Removed = append(r.Removed, base.ShardID(id))
+	}
+	return r
+}
+
+func replicaIDs(in []uint64) (out []base.ReplicaID) {
+	for _, id := range in {
+		out = append(out, base.ReplicaID(id))
+	}
+	return out
+}
+
+func planLoad(l *pb.Load) plan.Load {
+	u := func(x float64) uint32 { return uint32(min(max(x, 0), math.MaxUint32)) }
+	return plan.Load{
+		Reads: u(l.GetReads()), Writes: u(l.GetWrites()), ReadBytes: u(l.GetReadBytes()), WriteBytes: u(l.GetWriteBytes()),
+		CPUMicros: u(l.GetCpuMicros()),
+	}
+}

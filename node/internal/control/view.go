@@ -1,0 +1,130 @@
+package control
+
+import (
+	"errors"
+	"sync"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/plan"
+)
+
+// View is the planner's picture of the cluster together with the driver's state, behind one lock. It is built from reports
+// and node records, and the zero value is empty. Key lookups use Receiver.Latest instead, so that they never wait for a
+// planning round.
+type View struct {
+	mu   sync.Mutex
+	term uint64     // of the meta shard; a later term starts with an empty picture
+	view *plan.View // nil until this node first leads the meta shard
+	*driverState
+}
+
+// enterLocked starts with an empty picture unless the view already belongs to term.
+func (c *View) enterLocked(term uint64) {
+	if c.term == term && c.view != nil {
+		return
+	}
+	c.term, c.view = term, plan.NewView()
+	c.driverState = newDriverState()
+}
+
+// inTerm calls f with the lock held, unless the view does not belong to term.
+func (c *View) inTerm(term uint64, f func(*driverState)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.term == term && c.driverState != nil {
+		f(c.driverState)
+	}
+}
+
+// report applies a report. wantFull means that the sender must send a full report next.
+func (c *View) report(term uint64, r *plan.StoreReport) (wantFull bool, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if term < c.term {
+		return true, nil // a later term has begun meanwhile, and its view lacks this report
+	}
+	c.enterLocked(term)
+	wantFull, err = c.view.Report(r)
+	if errors.Is(err, plan.ErrStale) {
+		err = errors.Join(err, placement.ErrStale)
+	}
+	return wantFull, err
+}
+
+// Read calls f with the planner's view locked. It does not call f if this node has never been the meta leader. f must not
+// block or keep references into the view.
+func (c *View) Read(f func(*plan.View)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.view != nil {
+		f(c.view)
+	}
+}
+
+// DescribeLocked adds the size, the load and the rule of a shard to out. Call it only from a function passed to Read.
+func (c *View) DescribeLocked(out *pb.ShardInfo, now time.Duration) {
+	sh := c.view.Shard(base.ShardID(out.ShardId))
+	if sh == nil {
+		return
+	}
+	out.SizeBytes, out.Load = sh.Size, AddLoad(&pb.Load{}, sh.Load)
+	into, _ := sh.MergingInto()
+	out.MergingInto = uint64(into)
+	if k := sh.HotKey(); k != "" {
+		out.HotKey = []byte(k)
+	}
+	if r := sh.Rule(); r != nil {
+		out.Rule = r.Name()
+	}
+	if at, ok := c.changed[sh.ID]; ok {
+		out.ChangedMsAgo = uint64(max((now - at).Milliseconds(), 1))
+	}
+}
+
+// DescribeShards adds the size, the load and the rule to each shard.
+func (c *View) DescribeShards(infos []*pb.ShardInfo, now time.Duration) {
+	c.Read(func(*plan.View) {
+		for _, info := range infos {
+			c.DescribeLocked(info, now)
+		}
+	})
+}
+
+// DescribeNodes adds the load and the data size to each node.
+func (c *View) DescribeNodes(infos []*pb.NodeInfo) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.view == nil {
+		return
+	}
+	for _, info := range infos {
+		s := c.view.Store(base.StoreID(info.NodeId))
+		if s == nil {
+			continue
+		}
+		load := &pb.Load{}
+		s.Shards(func(sh *plan.Shard) bool {
+			if sh.Leader == s.ID {
+				AddLoad(load, sh.Load)
+			}
+			return true
+		})
+		info.Load, info.CpuMillis, info.ShardBytes = load, s.CPUMillis, s.Bytes
+	}
+}
+
+// HeatLocked returns the history of the load by key range. Call it only from a function passed to Read.
+func (c *View) HeatLocked() *plan.HotHistory { return &c.heat }
+
+// AddLoad adds a shard's load to a sum, and returns that sum.
+func AddLoad(sum *pb.Load, l plan.Load) *pb.Load {
+	sum.Reads += float64(l.Reads)
+	sum.Writes += float64(l.Writes)
+	sum.ReadBytes += float64(l.ReadBytes)
+	sum.WriteBytes += float64(l.WriteBytes)
+	sum.CpuMicros += float64(l.CPUMicros)
+	return sum
+}
