@@ -38,7 +38,9 @@ const (
 	cancelled  = pb.BackupState_BACKUP_STATE_CANCELLED
 )
 
-func hasEnded(j *pb.BackupJob) bool { return j.State == done || j.State == failed || j.State == cancelled }
+func hasEnded(j *pb.BackupJob) bool {
+	return j.State == done || j.State == failed || j.State == cancelled
+}
 
 func stateName(s pb.BackupState) string {
 	return strings.ToLower(strings.TrimPrefix(s.String(), "BACKUP_STATE_"))
