@@ -61,10 +61,7 @@ func Budget(bytes int) ScanOption {
 //	}
 func (r *Range) Scan(ctx context.Context, opts ...ScanOption) iter.Seq2[Row, error] {
 	const op = "scan"
-	var o router.ScanOptions
-	for _, opt := range opts {
-		opt.scan(&o)
-	}
+	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
 		ctx := ctx // the iterator may run more than once
 		var failure error
@@ -144,4 +141,11 @@ func (r *Range) Shards(ctx context.Context) ([]ShardInfo, error) {
 		out = append(out, s)
 	}
 	return out, nil
+}
+
+func scanOptions(opts []ScanOption) (o router.ScanOptions) {
+	for _, opt := range opts {
+		opt.scan(&o)
+	}
+	return o
 }

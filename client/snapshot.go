@@ -199,10 +199,7 @@ func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err 
 // iteration ends.
 func (s *Snapshot) Scan(ctx context.Context, r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	const op = "snapshot-scan"
-	var o router.ScanOptions
-	for _, opt := range opts {
-		opt.scan(&o)
-	}
+	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
 		ctx := ctx // the iterator may run more than once
 		var err error

@@ -171,10 +171,7 @@ func (tx *Txn) IfValue(key, value []byte) error {
 // until it commits. Writes made during the loop do not show in it. Of the options it heeds Limit, Reverse and KeysOnly.
 func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	const op = "scan"
-	var o router.ScanOptions
-	for _, opt := range opts {
-		opt.scan(&o)
-	}
+	o := scanOptions(opts)
 	return func(yield func(Row, error) bool) {
 		if err := errors.Join(r.checkScan(&o), tx.scope.covers(r)); err != nil || tx.err != nil {
 			yield(Row{}, tx.fail(opError(op, r.lo, err)))

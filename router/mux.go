@@ -60,24 +60,12 @@ func (c MuxConfig) withDefaults() MuxConfig {
 	if c.Buffer == nil {
 		c.Buffer = func(n int) []byte { return make([]byte, 0, n) }
 	}
-	if c.FrameBytes <= 0 {
-		c.FrameBytes = 128 << 10
-	}
-	if c.QueueBytes <= 0 {
-		c.QueueBytes = 16 << 20
-	}
-	if c.OpenTimeout <= 0 {
-		c.OpenTimeout = 3 * time.Second
-	}
-	if c.SilenceTimeout <= 0 {
-		c.SilenceTimeout = 250 * time.Millisecond
-	}
-	if c.RedialMin <= 0 {
-		c.RedialMin = 20 * time.Millisecond
-	}
-	if c.RedialMax <= 0 {
-		c.RedialMax = 250 * time.Millisecond
-	}
+	orDefault(&c.FrameBytes, 128<<10)
+	orDefault(&c.QueueBytes, 16<<20)
+	orDefault(&c.OpenTimeout, 3*time.Second)
+	orDefault(&c.SilenceTimeout, 250*time.Millisecond)
+	orDefault(&c.RedialMin, 20*time.Millisecond)
+	orDefault(&c.RedialMax, 250*time.Millisecond)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

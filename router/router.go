@@ -78,20 +78,20 @@ type Config struct {
 	Tracer trace.Tracer
 }
 
+// orDefault sets *v to def unless *v is positive.
+func orDefault[T ~int | ~int64 | ~uint32](v *T, def T) {
+	if *v <= 0 {
+		*v = def
+	}
+}
+
 func (c Config) withDefaults() Config {
-	or := func(d *time.Duration, v time.Duration) {
-		if *d <= 0 {
-			*d = v
-		}
-	}
-	or(&c.OpTimeout, 10*time.Second)
-	or(&c.ReadTimeout, 2*time.Second)
-	or(&c.LookupTimeout, 3*time.Second)
-	or(&c.BackoffMin, 5*time.Millisecond)
-	or(&c.BackoffMax, 250*time.Millisecond)
-	if c.PageBytes == 0 {
-		c.PageBytes = 256 << 10
-	}
+	orDefault(&c.OpTimeout, 10*time.Second)
+	orDefault(&c.ReadTimeout, 2*time.Second)
+	orDefault(&c.LookupTimeout, 3*time.Second)
+	orDefault(&c.BackoffMin, 5*time.Millisecond)
+	orDefault(&c.BackoffMax, 250*time.Millisecond)
+	orDefault(&c.PageBytes, 256<<10)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

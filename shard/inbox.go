@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"context"
+	"fmt"
 	"slices"
 	"sync"
 
@@ -211,4 +213,32 @@ func (in *inbox) takeRequestsLocked(rw *replicaWorker) {
 			in.reads = in.reads[:0]
 		}
 	}
+}
+
+// callAndWait runs start on the worker of a shard, and returns the results that start passes to done. If ctx ends first, the
+// outcome is unknown, and the error wraps ambiguous. what names the request in that error.
+func callAndWait[A, B any](
+	ctx context.Context, s *Store, shard base.ShardID, what string, ambiguous error, start func(r *replica, done func(A, B, error)),
+) (A, B, error) {
+	type result struct {
+		a   A
+		b   B
+		err error
+	}
+	var out result
+	r, err := s.replicas.find(shard)
+	if err != nil {
+		return out.a, out.b, err
+	}
+	ch := make(chan result, 1)
+	done := func(a A, b B, err error) { ch <- result{a, b, err} }
+	if !s.call(r, func(r *replica) { start(r, done) }) {
+		return out.a, out.b, ErrStopping
+	}
+	select {
+	case out = <-ch:
+	case <-ctx.Done():
+		out.err = fmt.Errorf("%s %s: %w: %w", what, shard, ambiguous, ctx.Err())
+	}
+	return out.a, out.b, out.err
 }

@@ -67,8 +67,8 @@ func (g *ingestions) proposeIngest(r *replica, c *wire.Ingest, done boundaryDone
 		done(nil, 0, nil)
 	} else if !g.canApply(r, c) {
 		done(nil, 0, &BoundaryError{Shard: r.shard, Command: ingestName, Reason: "the shard's leader has not staged the rows"})
-	} else if err := r.proposeBoundary(wire.EntryIngest, ingestName, c.Append, done); err != nil {
-		done(nil, 0, err)
+	} else {
+		r.proposeBoundary(wire.EntryIngest, ingestName, c.Append, done)
 	}
 }
 

@@ -102,14 +102,15 @@ func (l *lifecycle) poll() (worked bool) {
 	return len(jobs)+len(wanted) > 0
 }
 
-func (l *lifecycle) run(ctx context.Context) {
+// runQueue calls poll until ctx ends. Whenever poll has found no work, it waits for wake.
+func runQueue(ctx context.Context, poll func() (worked bool), wake <-chan struct{}) {
 	for ctx.Err() == nil {
-		if l.poll() {
+		if poll() {
 			continue
 		}
 		select {
 		case <-ctx.Done():
-		case <-l.wake:
+		case <-wake:
 		}
 	}
 }

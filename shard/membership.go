@@ -93,28 +93,13 @@ type changeRequest struct {
 func (s *Store) ChangeReplicas(
 	ctx context.Context, shard base.ShardID, confVer uint64, changes []ReplicaChange,
 ) (*base.Descriptor, error) {
-	r, err := s.replicas.find(shard)
-	if err != nil {
-		return nil, err
-	}
-	type result struct {
-		d   *base.Descriptor
-		err error
-	}
-	ch := make(chan result, 1)
-	req := &changeRequest{
-		confVer: confVer, changes: changes, ticks: changeHeartbeats * s.cfg.HeartbeatTick,
-		done: func(d *base.Descriptor, err error) { ch <- result{d, err} },
-	}
-	if !s.call(r, func(r *replica) { s.workerOf(shard).startChange(r, req) }) {
-		return nil, ErrStopping
-	}
-	select {
-	case res := <-ch:
-		return res.d, res.err
-	case <-ctx.Done():
-		return nil, fmt.Errorf("change replicas of %s: %w: %w", shard, ErrAmbiguousChange, ctx.Err())
-	}
+	d, _, err := callAndWait(ctx, s, shard, "change replicas of", ErrAmbiguousChange, func(r *replica, done boundaryDone) {
+		s.workerOf(shard).startChange(r, &changeRequest{
+			confVer: confVer, changes: changes, ticks: changeHeartbeats * s.cfg.HeartbeatTick,
+			done: func(d *base.Descriptor, err error) { done(d, 0, err) },
+		})
+	})
+	return d, err
 }
 
 // startChange takes a request on the worker.
@@ -777,12 +762,9 @@ func (o *confOp) apply(n *base.Descriptor) error {
 
 // isJoint reports whether d describes a joint configuration.
 func isJoint(d *base.Descriptor) bool {
-	for i := range d.Replicas {
-		if r := d.Replicas[i].Role; r == base.RoleIncoming || r == base.RoleOutgoing {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(d.Replicas, func(r base.ReplicaDesc) bool {
+		return r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing
+	})
 }
 
 // Leaving a joint configuration. Raft can leave by itself, but it proposes that only once and only at the leader that

@@ -49,15 +49,11 @@ const (
 // descriptor once the merge is applied here. Errors are those of Freeze. After ErrAmbiguousBoundary, and after a
 // refusal because of the epoch, MergeDecision tells what became of the merge.
 func (s *Store) CommitMerge(ctx context.Context, left base.ShardID, c *wire.CommitMerge) (*base.Descriptor, error) {
-	return s.merges.CommitMerge(ctx, left, c)
-}
-
-func (m *merges) CommitMerge(ctx context.Context, left base.ShardID, c *wire.CommitMerge) (*base.Descriptor, error) {
-	d, _, err := m.store.onLeader(ctx, left, commitMergeName, func(r *replica, done boundaryDone) {
-		if err := m.checkCommitMerge(r, c); err != nil {
+	d, _, err := s.onLeader(ctx, left, commitMergeName, func(r *replica, done boundaryDone) {
+		if err := s.merges.checkCommitMerge(r, c); err != nil {
 			done(nil, 0, err)
-		} else if err := r.proposeBoundary(wire.EntryCommitMerge, commitMergeName, c.Append, done); err != nil {
-			done(nil, 0, err)
+		} else {
+			r.proposeBoundary(wire.EntryCommitMerge, commitMergeName, c.Append, done)
 		}
 	})
 	return d, err
@@ -65,31 +61,27 @@ func (m *merges) CommitMerge(ctx context.Context, left base.ShardID, c *wire.Com
 
 // checkCommitMerge refuses a command that apply would refuse, or that would make apply fault replicas.
 func (m *merges) checkCommitMerge(l *replica, c *wire.CommitMerge) error {
-	refuse := func(retry bool, format string, args ...any) error {
-		return &BoundaryError{
-			Shard: l.shard, Command: commitMergeName, Reason: fmt.Sprintf(format, args...), Retry: retry,
-		}
-	}
 	if c.Right == nil {
-		return refuse(false, "no right-hand shard is given")
+		return l.reject(commitMergeName, false, "no right-hand shard is given")
 	}
 	if err := c.Right.Validate(); err != nil {
-		return refuse(false, "%s", err)
+		return l.reject(commitMergeName, false, "%s", err)
 	}
 	st := l.appliedState()
 	if _, err := apply.DecideCommitMerge(l.desc.Load(), &st, c); err != nil {
-		return refuse(false, "%s", err)
+		return l.reject(commitMergeName, false, "%s", err)
 	}
 	r, err := m.store.replicas.find(c.Right.Shard)
 	if err != nil {
-		return refuse(true, "%s", err)
+		return l.reject(commitMergeName, true, "%s", err)
 	}
 	have := mergeState(r)
 	if !have.Confirms(c.ID, c.Frozen) {
-		return refuse(false, "%s is not frozen at index %d for merge %d on this store: %+v", r, c.Frozen, c.ID, have.Freeze)
+		return l.reject(commitMergeName, false, "%s is not frozen at index %d for merge %d on this store: %+v",
+			r, c.Frozen, c.ID, have.Freeze)
 	}
 	if err := fits(l.shard, c, have.Freeze, have.Desc); err != nil {
-		return refuse(false, "%s", err)
+		return l.reject(commitMergeName, false, "%s", err)
 	}
 	return nil
 }
@@ -196,22 +188,16 @@ func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 // which is MergeCommitted if that was quicker. Errors are those of Freeze. A *BoundaryError means that the log could
 // not decide and that MergeDecision knows no final outcome either.
 func (s *Store) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortMerge) (MergeOutcome, error) {
-	return s.merges.AbortMerge(ctx, left, a)
-}
-
-func (m *merges) AbortMerge(ctx context.Context, left base.ShardID, a wire.AbortMerge) (MergeOutcome, error) {
-	if out, err := m.store.MergeDecision(left, a.ID, a.Epoch); err != nil || out.Final() {
+	if out, err := s.MergeDecision(left, a.ID, a.Epoch); err != nil || out.Final() {
 		return out, err
 	}
-	_, _, err := m.store.onLeader(ctx, left, abortMergeName, func(r *replica, done boundaryDone) {
-		if err := r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, a.Append, done); err != nil {
-			done(nil, 0, err)
-		}
+	_, _, err := s.onLeader(ctx, left, abortMergeName, func(r *replica, done boundaryDone) {
+		r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, a.Append, done)
 	})
 	if err == nil {
 		return apply.MergeAborted, nil
 	}
-	if out, lost := m.store.MergeDecision(left, a.ID, a.Epoch); lost == nil && out.Final() {
+	if out, lost := s.MergeDecision(left, a.ID, a.Epoch); lost == nil && out.Final() {
 		return out, nil
 	}
 	return apply.MergeUnknown, err
@@ -300,56 +286,28 @@ const freezeCommandName = "freeze"
 // freeze in the shard's log and the descriptor for CommitMerge. It is idempotent: a shard that is already frozen for
 // this merge gives the same result. Errors: *NotFoundError, *NotLeaderError, *FaultedError, *BoundaryError (refused),
 // ErrAmbiguousBoundary (proposed, and the leadership was lost or ctx ended), ErrStopping.
-func (s *Store) Freeze(
-	ctx context.Context, shard base.ShardID, f wire.Freeze,
-) (index uint64, d *base.Descriptor, err error) {
-	return s.merges.Freeze(ctx, shard, f)
-}
-
-func (m *merges) Freeze(
-	ctx context.Context, shard base.ShardID, f wire.Freeze,
-) (index uint64, d *base.Descriptor, err error) {
-	d, index, err = m.store.onLeader(ctx, shard, freezeCommandName, func(r *replica, done boundaryDone) {
-		m.startFreeze(r, f, done)
+func (s *Store) Freeze(ctx context.Context, shard base.ShardID, f wire.Freeze) (index uint64, d *base.Descriptor, err error) {
+	d, index, err = s.onLeader(ctx, shard, freezeCommandName, func(r *replica, done boundaryDone) {
+		s.merges.startFreeze(r, f, done)
 	})
 	return index, d, err
 }
 
 // boundaryDone takes the outcome of a boundary command: the descriptor after it and the index of its entry. It is
 // called once, on the worker, and must not block.
-type boundaryDone func(d *base.Descriptor, index uint64, err error)
+type boundaryDone = func(d *base.Descriptor, index uint64, err error)
 
 // onLeader runs start on the worker of a shard that this store leads, and waits for the outcome.
 func (s *Store) onLeader(
 	ctx context.Context, shard base.ShardID, command string, start func(r *replica, done boundaryDone),
 ) (*base.Descriptor, uint64, error) {
-	r, err := s.replicas.find(shard)
-	if err != nil {
-		return nil, 0, err
-	}
-	type result struct {
-		d     *base.Descriptor
-		index uint64
-		err   error
-	}
-	ch := make(chan result, 1)
-	done := func(d *base.Descriptor, index uint64, err error) { ch <- result{d, index, err} }
-	ask := func(r *replica) {
+	return callAndWait(ctx, s, shard, command, ErrAmbiguousBoundary, func(r *replica, done boundaryDone) {
 		if err := r.mayPropose(command); err != nil {
 			done(nil, 0, err)
 			return
 		}
 		start(r, done)
-	}
-	if !s.call(r, ask) {
-		return nil, 0, ErrStopping
-	}
-	select {
-	case res := <-ch:
-		return res.d, res.index, res.err
-	case <-ctx.Done():
-		return nil, 0, fmt.Errorf("%s %s: %w: %w", command, shard, ErrAmbiguousBoundary, ctx.Err())
-	}
+	})
 }
 
 func (m *merges) startFreeze(r *replica, f wire.Freeze, done boundaryDone) {
@@ -359,9 +317,7 @@ func (m *merges) startFreeze(r *replica, f wire.Freeze, done boundaryDone) {
 		return
 	}
 	refuse := func(retry bool, format string, args ...any) {
-		done(nil, 0, &BoundaryError{
-			Shard: r.shard, Command: freezeCommandName, Reason: fmt.Sprintf(format, args...), Retry: retry,
-		})
+		done(nil, 0, r.reject(freezeCommandName, retry, format, args...))
 	}
 	if _, err := apply.DecideFreeze(d, &st, &f, r.commit.Load()+1); err != nil {
 		refuse(false, "%s", err)
@@ -395,9 +351,7 @@ func (m *merges) startFreeze(r *replica, f wire.Freeze, done boundaryDone) {
 		m.store.pool.Enqueue(uint64(r.shard))
 		done(d, index, err)
 	}
-	if err := r.proposeBoundary(wire.EntryFreeze, freezeCommandName, f.Append, ended); err != nil {
-		ended(nil, 0, err)
-	}
+	r.proposeBoundary(wire.EntryFreeze, freezeCommandName, f.Append, ended)
 }
 
 // lagging names a replica of the group that would delay a freeze, or returns an empty string.
@@ -480,20 +434,12 @@ func mergeState(r *replica) MergeState {
 
 // AwaitFreeze waits until the local replica confirms a freeze at an index, has applied that index without being frozen,
 // or wait is over. It returns the replica's state. Errors are those of MergeState, or ctx's.
-func (s *Store) AwaitFreeze(
-	ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration,
-) (MergeState, error) {
-	return s.merges.AwaitFreeze(ctx, shard, id, index, wait)
-}
-
-func (m *merges) AwaitFreeze(
-	ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration,
-) (MergeState, error) {
+func (s *Store) AwaitFreeze(ctx context.Context, shard base.ShardID, id, index uint64, wait time.Duration) (MergeState, error) {
 	limit := time.NewTimer(wait)
 	defer limit.Stop()
 	for {
-		ended := m.waiters.next(shard)
-		st, err := m.store.MergeState(shard)
+		ended := s.merges.waiters.next(shard)
+		st, err := s.MergeState(shard)
 		if err != nil || st.Confirms(id, index) || st.Applied >= index {
 			return st, err
 		}
@@ -582,23 +528,17 @@ func (m *merges) longestFreeze() (out time.Duration) {
 // MergeDecisionOf has said so for any replica. A shard that is not frozen for this merge is left as it is. Errors are
 // those of Freeze.
 func (s *Store) Thaw(ctx context.Context, shard base.ShardID, merge uint64) error {
-	return s.merges.Thaw(ctx, shard, merge)
-}
-
-func (m *merges) Thaw(ctx context.Context, shard base.ShardID, merge uint64) error {
-	_, _, err := m.store.onLeader(ctx, shard, thawCommandName, func(r *replica, done boundaryDone) {
+	_, _, err := s.onLeader(ctx, shard, thawCommandName, func(r *replica, done boundaryDone) {
 		if f := r.frozen.Load(); f == nil || f.ID != merge {
 			done(r.desc.Load(), 0, nil)
 			return
 		}
 		thaw := wire.Thaw{ID: merge}
-		if err := r.proposeBoundary(wire.EntryThaw, thawCommandName, thaw.Append, done); err != nil {
-			done(nil, 0, err)
-		}
+		r.proposeBoundary(wire.EntryThaw, thawCommandName, thaw.Append, done)
 	})
 	var refused *BoundaryError
 	if errors.As(err, &refused) {
-		if st, serr := m.store.MergeState(shard); serr == nil && (st.Freeze == nil || st.Freeze.ID != merge) {
+		if st, serr := s.MergeState(shard); serr == nil && (st.Freeze == nil || st.Freeze.ID != merge) {
 			return nil // its leader has thawed it already
 		}
 	}
@@ -714,9 +654,7 @@ func (m *merges) onMergeOutcome(r *replica, f *engine.Freeze, out MergeOutcome) 
 			t.proposed = false
 		}
 	}
-	if err := r.proposeBoundary(wire.EntryThaw, thawCommandName, thaw.Append, ended); err != nil {
-		t.proposed = false
-	}
+	r.proposeBoundary(wire.EntryThaw, thawCommandName, thaw.Append, ended)
 }
 
 // wakeFrozenInto has the leaders of shards that are frozen to be merged into one of the two given shards look for a

@@ -41,14 +41,12 @@ func (a testAsker) AskMerge(q MergeQuestion, abort bool, done func(MergeOutcome)
 	// Without a goroutine, which the test's time would outrun.
 	cmd := wire.AbortMerge{ID: q.ID, Right: q.Right, Epoch: q.Epoch}
 	lead.store.call(lead.store.replicas.lookup(q.Left), func(r *replica) {
-		err := r.mayPropose(abortMergeName)
-		if err == nil {
-			err = r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, cmd.Append,
-				func(*base.Descriptor, uint64, error) { done(apply.MergeUnknown) }) // the next question finds out
-		}
-		if err != nil {
+		if r.mayPropose(abortMergeName) != nil {
 			done(apply.MergeUnknown)
+			return
 		}
+		r.proposeBoundary(wire.EntryAbortMerge, abortMergeName, cmd.Append,
+			func(*base.Descriptor, uint64, error) { done(apply.MergeUnknown) }) // the next question finds out
 	})
 }
 

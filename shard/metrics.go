@@ -1,7 +1,10 @@
 package shard
 
 import (
+	"sync/atomic"
+
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
@@ -62,14 +65,15 @@ type metrics struct {
 }
 
 func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
+	auto := promauto.With(reg)
 	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_shard_" + name, Help: help})
+		return auto.NewCounter(prometheus.CounterOpts{Name: "shardd_shard_" + name, Help: help})
 	}
 	vec := func(name, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: "shardd_shard_" + name, Help: help}, []string{label})
+		return auto.NewCounterVec(prometheus.CounterOpts{Name: "shardd_shard_" + name, Help: help}, []string{label})
 	}
 	hist := func(name, help string, buckets []float64) prometheus.Histogram {
-		return prometheus.NewHistogram(prometheus.HistogramOpts{Name: "shardd_shard_" + name, Help: help, Buckets: buckets})
+		return auto.NewHistogram(prometheus.HistogramOpts{Name: "shardd_shard_" + name, Help: help, Buckets: buckets})
 	}
 	counts := prometheus.ExponentialBuckets(1, 2, 13)          // 1 .. 4096
 	seconds := prometheus.ExponentialBuckets(0.00025, 2.5, 12) // 250 us .. 6 s
@@ -148,7 +152,7 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 
 		measures: counter("size_measurements_total", "Measurements of a shard's size."),
 
-		leaders: prometheus.NewGauge(prometheus.GaugeOpts{
+		leaders: auto.NewGauge(prometheus.GaugeOpts{
 			Name: "shardd_shard_leaders", Help: "Shards led by this store.",
 		}),
 	}
@@ -156,15 +160,11 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		return m
 	}
 	gauge := func(name, help string, f func() float64) {
-		reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "shardd_shard_" + name, Help: help}, f))
+		auto.NewGaugeFunc(prometheus.GaugeOpts{Name: "shardd_shard_" + name, Help: help}, f)
 	}
-	reg.MustRegister(m.passes, m.passGroups, m.commits, m.commitGroups, m.commitWrites, m.commitBytes, m.syncSeconds,
-		m.proposals, m.commitSeconds, m.applied, m.applyEntries, m.applyGroups, m.readIndexes, m.readyReads,
-		m.followerReads, m.indexAsks, m.overlapped, m.exclusive,
-		m.busy, m.refusal, m.drops, m.faults, m.keptAside, m.forgotten, m.leaders, m.measures, m.truncations, m.truncatedEntries, m.truncatedBytes,
-		m.abandoned,
-		m.created, m.removed, m.installed, m.ignored, m.snapshots, m.snapshotFailures, m.installSeconds, m.declines,
-		m.freezes, m.merges, m.leaseReads, m.ignoredVotes, m.elections, m.stepDowns, m.yields)
+	count := func(name, help string, n *atomic.Int64) {
+		gauge(name, help, func() float64 { return float64(n.Load()) })
+	}
 	reg.MustRegister(newSizeMetrics(s))
 	gauge("log_bytes", "Bytes in all Raft logs on this store.", func() float64 { return float64(s.totalLogBytes()) })
 	gauge("replicas", "Replicas on this store.", func() float64 {
@@ -174,23 +174,18 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 	})
 	gauge("frozen_seconds", "Longest time that any shard led by this store has been frozen for a merge; 0 if no shard is frozen.",
 		func() float64 { return s.merges.longestFreeze().Seconds() })
-	gauge("asleep", "Idle replicas that are quiesced and receive no Raft ticks.",
-		func() float64 { return float64(s.quiescedReplicas.Load()) })
+	count("asleep", "Idle replicas that are quiesced and receive no Raft ticks.", &s.quiescedReplicas)
 	gauge("leaders_without_lease", "Shards that this store leads without a lease. Each read of such a shard needs a round trip "+
 		"to a quorum.",
 		func() float64 { return float64(s.leaseless()) })
-	reg.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
+	auto.NewCounterFunc(prometheus.CounterOpts{
 		Name: "shardd_shard_lease_reads_total", Help: "Reads served immediately under a leader lease.",
-	}, func() float64 { return float64(s.leaseReads.Load()) }))
-	gauge("inbox_bytes", "Bytes of received Raft messages that are waiting to be processed.",
-		func() float64 { return float64(s.used.inbox.Load()) })
-	gauge("queue_bytes", "Bytes of writes that are waiting to be proposed.", func() float64 { return float64(s.used.queue.Load()) })
-	gauge("uncommitted_bytes", "Bytes of Raft log entries that are proposed but not yet committed.",
-		func() float64 { return float64(s.used.uncommitted.Load()) })
-	gauge("apply_bytes", "Bytes of committed Raft log entries that are waiting to be applied.",
-		func() float64 { return float64(s.used.apply.Load()) })
-	gauge("waiting_reads", "Reads that are waiting for a read index or for entries to be applied.",
-		func() float64 { return float64(s.used.reads.Load()) })
+	}, func() float64 { return float64(s.leaseReads.Load()) })
+	count("inbox_bytes", "Bytes of received Raft messages that are waiting to be processed.", &s.used.inbox)
+	count("queue_bytes", "Bytes of writes that are waiting to be proposed.", &s.used.queue)
+	count("uncommitted_bytes", "Bytes of Raft log entries that are proposed but not yet committed.", &s.used.uncommitted)
+	count("apply_bytes", "Bytes of committed Raft log entries that are waiting to be applied.", &s.used.apply)
+	count("waiting_reads", "Reads that are waiting for a read index or for entries to be applied.", &s.used.reads)
 	return m
 }
 

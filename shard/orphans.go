@@ -3,6 +3,7 @@ package shard
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -86,10 +87,7 @@ func (d *suspects) take() (out []*replica) {
 	}
 	d.replicas.RLock()
 	if all {
-		list = list[:0]
-		for _, r := range d.replicas.byShard {
-			list = append(list, r)
-		}
+		list = slices.AppendSeq(list[:0], maps.Values(d.replicas.byShard))
 	}
 	for _, r := range list {
 		if d.replicas.byShard[r.shard] == r && d.isSuspect(r, limit) {

@@ -664,42 +664,48 @@ func (l *trackedEntries) endTracked(why func(*tracked) error) {
 	}
 }
 
-// mayPropose returns why a replica cannot take a boundary command now, or nil. It runs on the worker.
+// leaderStatus returns Raft's status, or an error if this replica does not lead its shard. It runs on the worker.
+func (r *replica) leaderStatus() (st raft.BasicStatus, err error) {
+	if r.worker.disposed || r.worker.rn == nil {
+		return st, r.endError()
+	}
+	if st = r.worker.rn.BasicStatus(); st.RaftState != raft.StateLeader || r.worker.nonvoter {
+		return st, r.notLeaderError(st.Lead)
+	}
+	return st, nil
+}
+
+// mayPropose returns why a replica cannot accept a boundary command now, or nil. It runs on the worker.
 func (r *replica) mayPropose(command string) error {
-	rw := &r.worker
-	if rw.disposed || rw.rn == nil {
-		return r.endError()
+	st, err := r.leaderStatus()
+	if err != nil {
+		return err
 	}
-	st := rw.rn.BasicStatus()
-	if st.RaftState != raft.StateLeader || rw.nonvoter {
-		return r.notLeaderError(st.Lead)
+	if isJoint(r.desc.Load()) {
+		return r.reject(command, true, "the shard is in a joint configuration, which its leader is about to leave")
 	}
-	switch why := r.confBusy(&st); {
-	case isJoint(r.desc.Load()):
-		why = "the shard is in a joint configuration, which its leader is about to leave"
-		fallthrough
-	case why != "":
-		return &BoundaryError{Shard: r.shard, Command: command, Reason: why, Retry: true}
+	if why := r.confBusy(&st); why != "" {
+		return r.reject(command, true, "%s", why)
 	}
 	return nil
 }
 
-// proposeBoundary proposes a boundary command in the log of a shard that this replica leads. done is called with the
-// new descriptor once the command is decided, unless proposeBoundary returns an error. Errors are *BoundaryError or
-// wrap ErrAmbiguousBoundary. It runs on the worker, which has checked the command.
-func (r *replica) proposeBoundary(
-	kind wire.EntryKind, command string, body func([]byte) []byte, done func(*base.Descriptor, uint64, error),
-) error {
+// reject returns the error that rejects a boundary command. retry says that the same command may succeed later.
+func (r *replica) reject(command string, retry bool, format string, args ...any) error {
+	return &BoundaryError{Shard: r.shard, Command: command, Reason: fmt.Sprintf(format, args...), Retry: retry}
+}
+
+// proposeBoundary proposes a boundary command in the Raft log of a shard that this replica leads. It calls done once, with the
+// new descriptor, a *BoundaryError or an error that wraps ErrAmbiguousBoundary. It runs on the worker, which has checked the
+// command.
+func (r *replica) proposeBoundary(kind wire.EntryKind, command string, body func([]byte) []byte, done boundaryDone) {
 	id := r.store.proposals.Add(1)
 	h := wire.EntryHeader{Kind: kind, Proposal: id}
-	data := body(h.Append(nil))
-	if err := r.worker.rn.Propose(data); err != nil {
-		return &BoundaryError{
-			Shard: r.shard, Command: command, Reason: "Raft rejected the proposal: " + err.Error(), Retry: true,
-		}
+	if err := r.worker.rn.Propose(body(h.Append(nil))); err != nil {
+		done(nil, 0, r.reject(command, true, "Raft rejected the proposal: %s", err))
+		return
 	}
 	r.worker.track(&tracked{id: id, decided: true, done: func(d *base.Descriptor, index uint64, err error) {
 		done(d, index, boundaryError(r.shard, command, err))
 	}})
-	return nil
 }

@@ -54,14 +54,10 @@ const recoverPause = 10 * time.Millisecond
 // nil once the result is durable and the replica campaigns, or if it was done before. Errors: *RecoverError,
 // *NotFoundError, ErrStopping, the engine's, or ctx's; after ctx's it may still happen.
 func (s *Store) Recover(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
-	return s.lifecycle.Recover(ctx, id, d, version, term)
-}
-
-func (l *lifecycle) Recover(ctx context.Context, id base.ReplicaID, d *base.Descriptor, version, term uint64) error {
 	if d == nil {
 		return &RecoverError{Replica: id, Reason: "no descriptor is given"}
 	}
-	return l.recover(ctx, &renewal{shard: d.Shard, id: id, desc: d.Clone(), version: version, term: term})
+	return s.lifecycle.recover(ctx, &renewal{shard: d.Shard, id: id, desc: d.Clone(), version: version, term: term})
 }
 
 // Settle takes the log of a replica for committed and returns once all of it is applied. It is the first half of
@@ -180,7 +176,7 @@ func (l *lifecycle) renew(in *renewal) {
 	old := r.desc.Load()
 	switch d := in.desc; {
 	case d == nil:
-	case sameDescriptor(old, d):
+	case old.Equal(d):
 		l.endBoundary(in.op, nil) // done before
 		return
 	case d.Epoch.ConfVer <= old.Epoch.ConfVer || d.Epoch.Version <= old.Epoch.Version:
@@ -232,10 +228,6 @@ func (l *lifecycle) mayMerge(f *engine.Freeze) bool {
 	}
 	_, last := left.worker.log.Bounds()
 	return left.applied.Load() < last
-}
-
-func sameDescriptor(a, b *base.Descriptor) bool {
-	return a.Equal(b)
 }
 
 // committableEnd returns the index up to which a recovery takes the log for committed: its end, or the entry before the
@@ -345,12 +337,8 @@ func (l *lifecycle) reopen(in *renewal, campaign bool) {
 // has decided to drop its shard, since newer shards own the range. No replica of the shard will be created here again.
 // Errors are those of RemoveReplica.
 func (s *Store) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	return s.lifecycle.GiveUp(ctx, shard, id)
-}
-
-func (l *lifecycle) GiveUp(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return l.removeMarked(shard, id, mergedAway, "discarded in a recovery: newer shards own its range", done)
+		return s.lifecycle.removeMarked(shard, id, mergedAway, "discarded in a recovery: newer shards own its range", done)
 	})
 }
 

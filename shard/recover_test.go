@@ -122,7 +122,7 @@ func TestTheLastReplicaBecomesTheOnlyVoter(t *testing.T) {
 	}
 	c.until("it leads", func() bool { return c.leader(7) == n })
 	st, _ := n.store.Status(7)
-	if !sameDescriptor(st.Desc, want) || st.Term <= 500 || st.Stats.PutOps != 2 || st.Stamp < before.Stamp ||
+	if !st.Desc.Equal(want) || st.Term <= 500 || st.Stats.PutOps != 2 || st.Stamp < before.Stamp ||
 		fmt.Sprint(st.Conf.Voters) != "[3]" {
 		t.Fatalf("recovered: %+v", st)
 	}
@@ -189,9 +189,9 @@ func TestACrashDuringARecoveryIsRepeated(t *testing.T) {
 		switch {
 		case !ok:
 			t.Fatalf("clone %d: no replica", i)
-		case sameDescriptor(st.Desc, want):
+		case st.Desc.Equal(want):
 			done++
-		case !sameDescriptor(st.Desc, d):
+		case !st.Desc.Equal(d):
 			t.Fatalf("clone %d: %s", i, st.Desc)
 		case st.Commit == st.LastIndex:
 			settled++
@@ -267,7 +267,7 @@ func TestARecoveryKeepsTheReplicaThatItsLogRemoves(t *testing.T) {
 	}
 	c.until("it leads", func() bool { return c.leader(7) == n })
 	c.putAt(n, 7, want.Epoch.Version, "b", "2")
-	if got, _ := n.store.Descriptor(7); !sameDescriptor(got, want) {
+	if got, _ := n.store.Descriptor(7); !got.Equal(want) {
 		t.Fatalf("the removal was applied after all: %s", got)
 	}
 	c.holds(n.eng, "a", "1")
@@ -339,7 +339,7 @@ func TestARecoveryIsRefusedWithoutAChange(t *testing.T) {
 	if err := c.recover(n, renewed(d, 3), 0); !errors.As(err, &refused) || !strings.Contains(err.Error(), "bad disk") {
 		t.Errorf("faulted: %v", err)
 	}
-	if got, _ := n.store.Descriptor(7); !sameDescriptor(got, d) {
+	if got, _ := n.store.Descriptor(7); !got.Equal(d) {
 		t.Fatalf("changed to %s", got)
 	}
 	if c.leader(7) == nil {
@@ -423,7 +423,7 @@ func TestARecoveryBringsASplitThatOnlyTheLogHolds(t *testing.T) {
 	c.lose(1, 2)
 	<-ch
 	n := c.nodes[3]
-	if got, _ := n.store.Descriptor(7); !sameDescriptor(got, d) {
+	if got, _ := n.store.Descriptor(7); !got.Equal(d) {
 		t.Fatalf("the split was applied: %s", got)
 	}
 	var refused *RecoverError

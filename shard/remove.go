@@ -34,17 +34,9 @@ func (e *ProofError) Error() string {
 // never given out twice, so the replica was removed (I5). It returns nil once the removal is durable, or if the replica
 // is already gone. Errors: *ProofError, *NotFoundError (the store never had it), ErrStopping, the engine's, or ctx's;
 // after ctx's it may still happen.
-func (s *Store) RemoveReplica(
-	ctx context.Context, shard base.ShardID, id base.ReplicaID, proof *base.Descriptor,
-) error {
-	return s.lifecycle.RemoveReplica(ctx, shard, id, proof)
-}
-
-func (l *lifecycle) RemoveReplica(
-	ctx context.Context, shard base.ShardID, id base.ReplicaID, proof *base.Descriptor,
-) error {
+func (s *Store) RemoveReplica(ctx context.Context, shard base.ShardID, id base.ReplicaID, proof *base.Descriptor) error {
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return l.removeReplica(shard, id, proof, done)
+		return s.lifecycle.removeReplica(shard, id, proof, done)
 	})
 }
 
@@ -53,18 +45,14 @@ func (l *lifecycle) RemoveReplica(
 // store may still apply the merge from its own log, and needs this replica for it. Then the removal is refused with a
 // *ProofError. Other errors are those of RemoveReplica.
 func (s *Store) RemoveMerged(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	return s.lifecycle.RemoveMerged(ctx, shard, id)
-}
-
-func (l *lifecycle) RemoveMerged(ctx context.Context, shard base.ShardID, id base.ReplicaID) error {
-	if r := l.store.replicas.lookup(shard); r != nil && r.id == id {
-		if f := r.frozen.Load(); f != nil && l.awaitsMerge(f) {
+	if r := s.replicas.lookup(shard); r != nil && r.id == id {
+		if f := r.frozen.Load(); f != nil && s.lifecycle.awaitsMerge(f) {
 			return &ProofError{Shard: shard, Replica: id, Reason: fmt.Sprintf(
 				"the replica of %s on this store has not applied merge %d yet, and needs this replica for it", f.Into, f.ID)}
 		}
 	}
 	return waitRemoved(ctx, shard, id, func(done func(error)) (<-chan struct{}, error) {
-		return l.removeMarked(shard, id, mergedAway, "another store reports that the shard was merged away", done)
+		return s.lifecycle.removeMarked(shard, id, mergedAway, "another store reports that the shard was merged away", done)
 	})
 }
 

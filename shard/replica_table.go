@@ -3,6 +3,7 @@ package shard
 import (
 	"bytes"
 	"cmp"
+	"maps"
 	"slices"
 	"sync"
 
@@ -37,10 +38,7 @@ func (t *replicaTable) serving(id base.ShardID) *replica {
 // all returns the replicas, by shard.
 func (t *replicaTable) all() []*replica {
 	t.RLock()
-	out := make([]*replica, 0, len(t.byShard))
-	for _, r := range t.byShard {
-		out = append(out, r)
-	}
+	out := slices.AppendSeq(make([]*replica, 0, len(t.byShard)), maps.Values(t.byShard))
 	t.RUnlock()
 	slices.SortFunc(out, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
 	return out

@@ -590,18 +590,6 @@ func (q *installs) poll() (worked bool) {
 	return f != nil
 }
 
-func (q *installs) run(ctx context.Context) {
-	for ctx.Err() == nil {
-		if q.poll() {
-			continue
-		}
-		select {
-		case <-ctx.Done():
-		case <-q.wake:
-		}
-	}
-}
-
 // mayCatchUp reports whether a snapshot is taken although space is low. That is so for a voter: it cannot be placed
 // elsewhere, and without it its shard is short of a replica. The snapshotter checks how much room there is.
 func (q *installs) mayCatchUp(d *base.Descriptor, to base.ReplicaID) bool {

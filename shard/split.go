@@ -7,7 +7,6 @@ import (
 	"math/bits"
 	"slices"
 
-	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine"
@@ -49,48 +48,22 @@ const splitCommandName = "split"
 func (s *Store) Split(
 	ctx context.Context, shard base.ShardID, epoch base.Epoch, rights []SplitSide,
 ) (left *base.Descriptor, out []*base.Descriptor, err error) {
-	r, err := s.replicas.find(shard)
-	if err != nil {
-		return nil, nil, err
-	}
-	type result struct {
-		left   *base.Descriptor
-		rights []*base.Descriptor
-		err    error
-	}
-	ch := make(chan result, 1)
-	ask := func(r *replica) {
-		s.startSplit(r, epoch, rights, func(left *base.Descriptor, rights []*base.Descriptor, err error) {
-			ch <- result{left, rights, err}
-		})
-	}
-	if !s.call(r, ask) {
-		return nil, nil, ErrStopping
-	}
-	select {
-	case res := <-ch:
-		return res.left, res.rights, res.err
-	case <-ctx.Done():
-		return nil, nil, fmt.Errorf("split %s: %w: %w", shard, ErrAmbiguousBoundary, ctx.Err())
-	}
+	return callAndWait(ctx, s, shard, "split", ErrAmbiguousBoundary, func(r *replica, done splitDone) {
+		s.startSplit(r, epoch, rights, done)
+	})
 }
 
+// splitDone receives the outcome of a split.
+type splitDone = func(left *base.Descriptor, rights []*base.Descriptor, err error)
+
 // startSplit checks and proposes a split on the worker. done is called once and must not block.
-func (s *Store) startSplit(
-	r *replica, epoch base.Epoch, sides []SplitSide, done func(*base.Descriptor, []*base.Descriptor, error),
-) {
+func (s *Store) startSplit(r *replica, epoch base.Epoch, sides []SplitSide, done splitDone) {
 	refuse := func(retry bool, format string, args ...any) {
-		done(nil, nil, &BoundaryError{
-			Shard: r.shard, Command: splitCommandName, Reason: fmt.Sprintf(format, args...), Retry: retry,
-		})
+		done(nil, nil, r.reject(splitCommandName, retry, format, args...))
 	}
-	if r.worker.disposed || r.worker.rn == nil {
-		done(nil, nil, r.endError())
-		return
-	}
-	st := r.worker.rn.BasicStatus()
-	if st.RaftState != raft.StateLeader || r.worker.nonvoter {
-		done(nil, nil, r.notLeaderError(st.Lead))
+	st, err := r.leaderStatus()
+	if err != nil {
+		done(nil, nil, err)
 		return
 	}
 	d := r.desc.Load()
@@ -118,17 +91,13 @@ func (s *Store) startSplit(
 		refuse(false, "%s", err)
 		return
 	}
-	err = r.proposeBoundary(wire.EntrySplit, splitCommandName, cmd.Append,
-		func(left *base.Descriptor, _ uint64, err error) {
-			if err != nil {
-				done(nil, nil, err)
-				return
-			}
-			done(left, descsOf(cmd), nil)
-		})
-	if err != nil {
-		done(nil, nil, err)
-	}
+	r.proposeBoundary(wire.EntrySplit, splitCommandName, cmd.Append, func(left *base.Descriptor, _ uint64, err error) {
+		if err != nil {
+			done(nil, nil, err)
+			return
+		}
+		done(left, descsOf(cmd), nil)
+	})
 }
 
 // unsplittable returns why no split of a shard can be applied now, or nil.

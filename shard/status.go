@@ -178,6 +178,8 @@ func (s *Store) ProgressOf(ctx context.Context, shards []base.ShardID) map[base.
 	return out
 }
 
+var progressStates = [...]string{tracker.StateProbe: "probe", tracker.StateReplicate: "replicate", tracker.StateSnapshot: "snapshot"}
+
 // progressOf runs on the worker. The replica may be in any state.
 func progressOf(r *replica, now time.Duration) []Progress {
 	if r.worker.disposed || r.worker.rn == nil || r.worker.rn.BasicStatus().RaftState != raft.StateLeader {
@@ -189,15 +191,7 @@ func progressOf(r *replica, now time.Duration) []Progress {
 		p := Progress{
 			Replica: rid, Store: r.storeOf(rid), Learner: typ == raft.ProgressTypeLearner,
 			Active: r.isActive(id, &pr, now) || rid == r.id, Match: pr.Match, Next: pr.Next,
-			PendingSnapshot: pr.PendingSnapshot,
-		}
-		switch pr.State {
-		case tracker.StateProbe:
-			p.State = "probe"
-		case tracker.StateReplicate:
-			p.State = "replicate"
-		case tracker.StateSnapshot:
-			p.State = "snapshot"
+			State: progressStates[pr.State], PendingSnapshot: pr.PendingSnapshot,
 		}
 		out = append(out, p)
 	})

@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"maps"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -136,8 +138,8 @@ func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = s.pool.Run(ctx) })
 	wg.Go(func() { _ = s.applyPool.Run(ctx) })
-	wg.Go(func() { s.lifecycle.run(ctx) })
-	wg.Go(func() { s.installs.run(ctx) })
+	wg.Go(func() { runQueue(ctx, s.lifecycle.poll, s.lifecycle.wake) })
+	wg.Go(func() { runQueue(ctx, s.installs.poll, s.installs.wake) })
 	wg.Go(func() { s.tickLoop(ctx) })
 	wg.Go(func() { s.admissions.run(ctx) })
 	s.sweeper.start(ctx, &wg)
@@ -235,14 +237,7 @@ func (s *Store) stop() {
 	s.admissions.close()
 	s.replicas.Lock()
 	s.replicas.stopped = true
-	all := make([]*replica, 0, len(s.replicas.byShard))
-	for _, r := range s.replicas.byShard {
-		all = append(all, r)
-	}
-	var steps []*boundary
-	for _, op := range s.lifecycle.steps {
-		steps = append(steps, op)
-	}
+	all, steps := slices.Collect(maps.Values(s.replicas.byShard)), slices.Collect(maps.Values(s.lifecycle.steps))
 	s.replicas.Unlock()
 	s.lifecycle.close()
 	for _, op := range steps {

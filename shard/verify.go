@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine"
@@ -34,39 +33,15 @@ type VerifyRun struct {
 // *NotLeaderError, *FaultedError, *ChangeError (refused), ErrStopping, or one that wraps ErrAmbiguousChange if the
 // verification may still happen.
 func (s *Store) Verify(ctx context.Context, shard base.ShardID, bytesPerSecond uint64) (id, index uint64, err error) {
-	r, err := s.replicas.find(shard)
-	if err != nil {
-		return 0, 0, err
-	}
-	type result struct {
-		id, index uint64
-		err       error
-	}
-	ch := make(chan result, 1)
-	ask := func(r *replica) {
-		s.proposeVerify(r, bytesPerSecond, func(id, index uint64, err error) { ch <- result{id, index, err} })
-	}
-	if !s.call(r, ask) {
-		return 0, 0, ErrStopping
-	}
-	select {
-	case res := <-ch:
-		return res.id, res.index, res.err
-	case <-ctx.Done():
-		return 0, 0, fmt.Errorf("verify %s: %w: %w", shard, ErrAmbiguousChange, ctx.Err())
-	}
+	return callAndWait(ctx, s, shard, "verify", ErrAmbiguousChange, func(r *replica, done func(id, index uint64, err error)) {
+		s.proposeVerify(r, bytesPerSecond, done)
+	})
 }
 
 // proposeVerify proposes a verification on the worker.
 func (s *Store) proposeVerify(r *replica, rate uint64, done func(id, index uint64, err error)) {
-	rw := &r.worker
-	if rw.disposed || rw.rn == nil {
-		done(0, 0, r.endError())
-		return
-	}
-	st := rw.rn.BasicStatus()
-	if st.RaftState != raft.StateLeader || rw.nonvoter {
-		done(0, 0, r.notLeaderError(st.Lead))
+	if _, err := r.leaderStatus(); err != nil {
+		done(0, 0, err)
 		return
 	}
 	if s.workerOf(r.shard).holds.has(r) {
@@ -77,7 +52,7 @@ func (s *Store) proposeVerify(r *replica, rate uint64, done func(id, index uint6
 	h := wire.EntryHeader{Kind: wire.EntryVerify, Proposal: id}
 	v := wire.Verify{ID: uint64(s.cfg.Store)<<48 ^ s.cfg.Incarnation<<32 ^ id, BytesPerSecond: rate}
 	data := v.Append(h.Append(make([]byte, 0, wire.EntryHeaderSize+wire.VerifySize)))
-	if err := rw.rn.Propose(data); err != nil {
+	if err := r.worker.rn.Propose(data); err != nil {
 		done(0, 0, &ChangeError{Shard: r.shard, Reason: "Raft rejected the proposal: " + err.Error(), Retry: true})
 		return
 	}

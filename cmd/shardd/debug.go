@@ -138,27 +138,22 @@ func storeRows(in *engine.Inspection) [][]string {
 		} else {
 			row = append(row, "-", "-", "-")
 		}
-		row = append(row, position(r.Applied != nil, func() (uint64, uint64) { return r.Applied.Index, r.Applied.Term }),
-			position(r.Truncated != nil, func() (uint64, uint64) { return r.Truncated.Index, r.Truncated.Term }))
-		log := "-"
+		applied, truncated, log := "-", "-", "-"
+		if a := r.Applied; a != nil {
+			applied = fmt.Sprintf("%d@%d", a.Index, a.Term)
+		}
+		if t := r.Truncated; t != nil {
+			truncated = fmt.Sprintf("%d@%d", t.Index, t.Term)
+		}
 		if r.Entries > 0 {
 			log = fmt.Sprintf("%d-%d", r.LogFirst, r.LogLast)
 		}
-		rows = append(rows, append(row, log, cli.Bytes(r.LogBytes), cli.Bytes(r.DataBytes), number(r.Parts)))
+		rows = append(rows, append(row, applied, truncated, log, cli.Bytes(r.LogBytes), cli.Bytes(r.DataBytes), number(r.Parts)))
 	}
 	return rows
 }
 
 func number(n uint64) string { return strconv.FormatUint(n, 10) }
-
-// position shows an index and its term, or that there is none.
-func position(have bool, at func() (index, term uint64)) string {
-	if !have {
-		return "-"
-	}
-	index, term := at()
-	return fmt.Sprintf("%d@%d", index, term)
-}
 
 func ofShard(s base.ShardID) string {
 	if s == 0 {

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sort"
 	"strconv"
 	"strings"
 	"time"
@@ -68,56 +67,40 @@ func slot[T any](at *T, def T) *T {
 	return at
 }
 
-func stringVar(at *string, def string) Value {
-	return &value[string]{at: slot(at, def), typ: "string", parse: func(s string) (string, error) { return s, nil },
-		show: func(s string) string { return s }}
+func textVar(at *string, def, typ string, parse func(string) (string, error)) Value {
+	return &value[string]{at: slot(at, def), typ: typ, parse: parse, show: func(s string) string { return s }}
 }
 
-// fileVar is the name of a file. The key itself in its place would show in everything that prints settings.
+// unlessEmpty returns a parser that accepts the empty string and whatever passes check.
+func unlessEmpty(check func(string) error) func(string) (string, error) {
+	return func(s string) (string, error) {
+		if s == "" {
+			return "", nil
+		}
+		return s, check(s)
+	}
+}
+
+func stringVar(at *string, def string) Value {
+	return textVar(at, def, "string", func(s string) (string, error) { return s, nil })
+}
+
+// fileVar is the name of a file. It rejects a secret, which would appear wherever the settings are printed.
 func fileVar(at *string) Value {
-	return &value[string]{at: slot(at, ""), typ: "string", show: func(s string) string { return s }, parse: func(s string) (string, error) {
+	return textVar(at, "", "string", func(s string) (string, error) {
 		if pki.IsSecret(s) {
 			return "", errors.New("the value is a private key or a token, but must be the name of a file: put the secret in a " +
 				"file that only the node can read")
 		}
 		return s, nil
-	}}
+	})
 }
 
-// otlpVar is the URL of an OTLP receiver, or empty.
-func otlpVar(at *string) Value {
-	return &value[string]{at: at, typ: "url", show: func(s string) string { return s }, parse: func(s string) (string, error) {
-		if s == "" {
-			return "", nil
-		}
-		return s, tracing.CheckEndpoint(s)
-	}}
-}
+func otlpVar(at *string) Value             { return textVar(at, "", "url", unlessEmpty(tracing.CheckEndpoint)) }
+func nameVar(at *string) Value             { return textVar(at, "", "string", unlessEmpty(base.CheckNodeName)) }
+func addrVar(at *string, def string) Value { return textVar(at, def, "host:port", parseAddr) }
 
-// nameVar is the name of a node; empty is none.
-func nameVar(at *string) Value {
-	return &value[string]{at: at, typ: "string", show: func(s string) string { return s }, parse: func(s string) (string, error) {
-		if s == "" {
-			return "", nil
-		}
-		return s, base.CheckNodeName(s)
-	}}
-}
-
-func addrVar(at *string, def string) Value {
-	return &value[string]{at: slot(at, def), typ: "host:port", parse: parseAddr, show: func(s string) string { return s }}
-}
-
-func parseAddr(s string) (string, error) {
-	s = base.Address(s)
-	if s == "" {
-		return "", nil
-	}
-	if err := base.CheckAddress(s); err != nil {
-		return "", err
-	}
-	return s, nil
-}
+func parseAddr(s string) (string, error) { return unlessEmpty(base.CheckAddress)(base.Address(s)) }
 
 func enumVar(at *string, def string, words ...string) Value {
 	return &value[string]{at: slot(at, def), typ: strings.Join(words, "|"), show: func(s string) string { return s },
@@ -187,17 +170,18 @@ func bytesVar(at *int64, def int64) Value {
 	return &value[int64]{at: slot(at, def), typ: "bytes", parse: ParseBytes, show: FormatBytes}
 }
 
+// items returns the non-empty items of a comma-separated list.
+func items(s string) []string {
+	return slices.DeleteFunc(strings.Split(s, ","), func(item string) bool { return strings.TrimSpace(item) == "" })
+}
+
 func listVar(at *[]string) Value {
 	return &value[[]string]{at: at, typ: "host:port,...",
 		show: func(l []string) string { return strings.Join(l, ",") },
 		parse: func(s string) ([]string, error) {
 			var out []string
-			for _, part := range strings.Split(s, ",") {
-				part = strings.TrimSpace(part)
-				if part == "" {
-					continue
-				}
-				a, err := parseAddr(part)
+			for _, part := range items(s) {
+				a, err := parseAddr(strings.TrimSpace(part))
 				if err != nil {
 					return nil, err
 				}
@@ -220,17 +204,14 @@ func mapVar(at *map[string]string) Value {
 		for k, v := range m {
 			l = append(l, k+"="+v)
 		}
-		sort.Strings(l)
+		slices.Sort(l)
 		return strings.Join(l, ",")
 	}
 	return &value[map[string]string]{at: at, typ: "key=value,...", show: show,
 		parse: func(s string) (map[string]string, error) {
 			out := map[string]string{}
-			for _, part := range strings.Split(s, ",") {
+			for _, part := range items(s) {
 				part = strings.TrimSpace(part)
-				if part == "" {
-					continue
-				}
 				k, v, ok := strings.Cut(part, "=")
 				if k, v = strings.TrimSpace(k), strings.TrimSpace(v); !ok || k == "" || v == "" {
 					return nil, fmt.Errorf("%q is not key=value (such as zone=a)", part)

@@ -128,10 +128,7 @@ func checkMerge(what string, body []byte, want int, exact bool) error {
 	if len(body) < want || exact && len(body) != want {
 		return fmt.Errorf("%s entry with a body of %d bytes, want %d: %w", what, len(body), want, base.ErrCorrupt)
 	}
-	if err := base.CheckLayout(what+" entry", body[0], mergeVersion, mergeVersion); err != nil {
-		return err
-	}
-	return nil
+	return base.CheckLayout(what+" entry", body[0], mergeVersion, mergeVersion)
 }
 
 func appendEpoch(buf []byte, e base.Epoch) []byte {

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
@@ -122,26 +123,23 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
+	auto := promauto.With(reg)
 	counter := func(name, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: "shardd_txn_" + name, Help: help}, []string{label})
+		return auto.NewCounterVec(prometheus.CounterOpts{Name: "shardd_txn_" + name, Help: help}, []string{label})
 	}
-	m := &metrics{
+	return &metrics{
 		batches: counter("batches_total", "Batches over several shards that this node has coordinated, by answer. "+
 			"condition-failed counts the conflicts of transactions.", "code"),
 		tries: counter("tries_total", "Tries of such batches, by outcome. Many that are locked want the same keys.", "outcome"),
 		recoveries: counter("recoveries_total", "Batches that this node has looked after in place of their coordinator, by outcome. "+
 			"If they fail, a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
-		lockSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
+		lockSeconds: auto.NewHistogram(prometheus.HistogramOpts{
 			Name: "shardd_txn_lock_seconds", Help: "From the first Prepare of a try until its last lock is released.",
 			Buckets: prometheus.ExponentialBuckets(0.00025, 2.5, 12),
 		}),
-		oldest: prometheus.NewGauge(prometheus.GaugeOpts{
+		oldest: auto.NewGauge(prometheus.GaugeOpts{
 			Name: "shardd_txn_oldest_lock_seconds",
 			Help: "Age of the oldest lock in the shards that this node leads. Above a few seconds, see `shardctl locks`.",
 		}),
 	}
-	if reg != nil {
-		reg.MustRegister(m.batches, m.tries, m.recoveries, m.lockSeconds, m.oldest)
-	}
-	return m
 }

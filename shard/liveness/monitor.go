@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
@@ -594,15 +595,16 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
+	auto := promauto.With(reg)
 	counter := func(name, help string) prometheus.Counter {
-		return prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_liveness_" + name, Help: help})
+		return auto.NewCounter(prometheus.CounterOpts{Name: "shardd_liveness_" + name, Help: help})
 	}
 	vec := func(name, help, label string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(
+		return auto.NewCounterVec(
 			prometheus.CounterOpts{Name: "shardd_liveness_" + name, Help: help}, []string{label})
 	}
 	gauge := func(name, help string) prometheus.Gauge {
-		return prometheus.NewGauge(prometheus.GaugeOpts{Name: "shardd_liveness_" + name, Help: help})
+		return auto.NewGauge(prometheus.GaugeOpts{Name: "shardd_liveness_" + name, Help: help})
 	}
 	drops := vec("dropped_bodies_total", "Liveness heartbeats from other stores that were rejected, by reason.", "reason")
 	m := &metrics{
@@ -628,10 +630,6 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	for _, why := range []string{"lapsed", "restart"} {
 		m.lapses.WithLabelValues(why)
 		m.losses.WithLabelValues(why)
-	}
-	if reg != nil {
-		reg.MustRegister(m.sent, m.received, drops, m.supporting, m.supported, m.longest, m.epochs, m.lapses, m.losses, m.released,
-			m.asked, m.forgotten)
 	}
 	return m
 }
