@@ -149,19 +149,8 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 // damaged part fails. A file with records of many shards, such as logs, faults no replica here: a replica with damaged
 // records finds that out when it reads them.
 func (s *Store) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
-	return s.faults.QuarantineRange(lo, hi, reason)
-}
-
-func (f *faults) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
-	s := f.store
 	first, last, local := engine.LocalShards(lo, hi)
-	s.replicas.RLock()
-	all := make([]*replica, 0, len(s.replicas.byShard))
-	for _, r := range s.replicas.byShard {
-		all = append(all, r)
-	}
-	s.replicas.RUnlock()
-	for _, r := range all {
+	for _, r := range s.replicas.all() {
 		d := r.desc.Load()
 		if d != nil && onlyVoter(d, r.id) {
 			continue
@@ -173,7 +162,7 @@ func (f *faults) QuarantineRange(lo, hi []byte, reason string) (stopped int) {
 		if !touched || r.faulted.Load() != nil {
 			continue
 		}
-		f.fault(r, reason, nil)
+		s.faults.fault(r, reason, nil)
 		s.pool.Enqueue(uint64(r.shard)) // its worker cleans up
 		stopped++
 	}
@@ -239,8 +228,7 @@ func (w *worker) checkCommitted(r *replica, m *raftpb.Message) {
 	}
 	if err == nil && own != term {
 		panic(diverged(fmt.Sprintf("this replica committed entry %d in term %d, but its leader on %s has that entry in term %d",
-			index, own,
-			r.storeOf(base.ReplicaID(m.From)), term)))
+			index, own, r.storeOf(base.ReplicaID(m.From)), term)))
 	}
 }
 

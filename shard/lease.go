@@ -546,17 +546,13 @@ func (r *replica) mayChange() bool {
 	}
 	first, last := rw.log.Bounds()
 	found := uint64(0)
-	for at := max(applied+1, first); at <= last; {
-		ents, err := rw.log.Entries(at, last+1, r.store.cfg.MaxSizePerMsg)
+	for e, err := range r.entries(max(applied+1, first), last) {
 		if err != nil {
 			return true
 		}
-		for i := range ents {
-			if ents[i].Type != raftpb.EntryNormal {
-				found = ents[i].Index
-			}
+		if e.Type != raftpb.EntryNormal {
+			found = e.Index
 		}
-		at += uint64(len(ents))
 	}
 	rw.confEntry = found
 	return found > applied

@@ -234,6 +234,20 @@ func (l *lifecycle) endBoundary(op *boundary, err error) bool {
 	return true
 }
 
+// whenParked parks the replicas of a step, and then uses post to run work, unless the step was cancelled in the meantime. If one
+// of the replicas is gone, the step ends with the error gone, which may be nil.
+func (l *lifecycle) whenParked(op *boundary, rs []*replica, post func(func()), gone error, work func()) {
+	l.parkAll(op, rs, func(ok bool) {
+		post(func() {
+			if !ok {
+				l.endBoundary(op, gone)
+			} else if l.beginBoundary(op) {
+				work()
+			}
+		})
+	})
+}
+
 // parkAll parks replicas one after the other and then calls f. The caller has sorted them by shard. f gets false if one
 // of them has ended in the meantime. f runs on a worker or within this call, and must not block.
 func (l *lifecycle) parkAll(op *boundary, rs []*replica, f func(ok bool)) {
@@ -474,15 +488,8 @@ func (l *lifecycle) create(c *creation, done func(error)) (wait <-chan struct{},
 		l.commitCreation(c)
 		return nil, nil
 	}
-	l.parkAll(c.op, []*replica{c.replaces}, func(ok bool) {
-		l.post(func() {
-			if !ok {
-				l.endBoundary(c.op, &NotFoundError{Shard: c.desc.Shard}) // removed on proof just now
-			} else if l.beginBoundary(c.op) {
-				l.commitCreation(c)
-			}
-		})
-	})
+	// If the replica is gone, RemoveReplica has just removed it.
+	l.whenParked(c.op, []*replica{c.replaces}, l.post, &NotFoundError{Shard: c.desc.Shard}, func() { l.commitCreation(c) })
 	return nil, nil
 }
 

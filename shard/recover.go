@@ -151,15 +151,7 @@ func (l *lifecycle) recoverStep(want *renewal, done func(again bool, err error))
 	if busy != nil || err != nil {
 		return busy, err
 	}
-	l.parkAll(in.op, []*replica{r}, func(ok bool) {
-		l.post(func() {
-			if !ok {
-				l.endBoundary(in.op, &NotFoundError{Shard: in.shard})
-			} else if l.beginBoundary(in.op) {
-				l.renew(in)
-			}
-		})
-	})
+	l.whenParked(in.op, []*replica{r}, l.post, &NotFoundError{Shard: in.shard}, func() { l.renew(in) })
 	return nil, nil
 }
 
@@ -233,19 +225,14 @@ func (l *lifecycle) mayMerge(f *engine.Freeze) bool {
 // committableEnd returns the index up to which a recovery takes the log for committed: its end, or the entry before the
 // removal of this very replica. The replica is parked.
 func committableEnd(r *replica) (uint64, error) {
-	cfg := &r.store.cfg
 	_, last := r.worker.log.Bounds()
-	for at := r.applied.Load() + 1; at <= last; {
-		ents, err := r.worker.log.Entries(at, last+1, cfg.MaxSizePerMsg)
+	for e, err := range r.entries(r.applied.Load()+1, last) {
 		if err != nil {
 			return 0, err
 		}
-		for i := range ents {
-			if removes(r, &ents[i]) {
-				return ents[i].Index - 1, nil
-			}
+		if removes(r, e) {
+			return e.Index - 1, nil
 		}
-		at += uint64(len(ents))
 	}
 	return last, nil
 }
@@ -417,16 +404,9 @@ func inventory(r *replica, inv Inventory) Inventory {
 		return inv
 	}
 	inv.LastTerm, inv.Settled = term, r.applied.Load() >= end
-	for at := max(r.applied.Load()+1, first); at <= last; {
-		ents, err := r.worker.log.Entries(at, last+1, r.store.cfg.MaxSizePerMsg)
-		if err != nil {
-			inv.Busy = true
-			return inv
-		}
-		for i := range ents {
-			inv.Changes = inv.Changes || ents[i].Type != raftpb.EntryNormal
-		}
-		at += uint64(len(ents))
+	for e, err := range r.entries(max(r.applied.Load()+1, first), last) {
+		inv.Busy = inv.Busy || err != nil
+		inv.Changes = inv.Changes || err == nil && e.Type != raftpb.EntryNormal
 	}
 	return inv
 }

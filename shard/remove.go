@@ -166,14 +166,9 @@ func (l *lifecycle) removeMarked(
 		return nil, nil
 	}
 	mark = engine.ReplicaMark{NextReplicaID: max(next, mark.NextReplicaID)}
-	l.parkAll(op, []*replica{r}, func(ok bool) {
-		l.post(func() {
-			if !ok {
-				l.endBoundary(op, nil) // the conf change has removed it
-			} else if l.beginBoundary(op) {
-				l.commitRemoval(r, mark, reason, func(err error) { l.endBoundary(op, err) })
-			}
-		})
+	// If the replica is gone, a conf change has removed it, which counts as success.
+	l.whenParked(op, []*replica{r}, l.post, nil, func() {
+		l.commitRemoval(r, mark, reason, func(err error) { l.endBoundary(op, err) })
 	})
 	return nil, nil
 }

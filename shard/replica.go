@@ -3,6 +3,7 @@ package shard
 import (
 	"context"
 	"fmt"
+	"iter"
 	"log/slog"
 	"slices"
 	"sync"
@@ -256,6 +257,25 @@ func (r *replica) String() string { return base.ReplicaName(r.shard, r.id) }
 
 // uninitialised reports whether the replica still waits for its first snapshot.
 func (r *replica) uninitialised() bool { return r.desc.Load() == nil }
+
+// entries iterates over the entries [from, last] of the Raft log. An error ends the iteration.
+func (r *replica) entries(from, last uint64) iter.Seq2[*raftpb.Entry, error] {
+	return func(yield func(*raftpb.Entry, error) bool) {
+		for at := from; at <= last; {
+			ents, err := r.worker.log.Entries(at, last+1, r.store.cfg.MaxSizePerMsg)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			for i := range ents {
+				if !yield(&ents[i], nil) {
+					return
+				}
+			}
+			at += uint64(len(ents))
+		}
+	}
+}
 
 func (r *replica) faultReason() (string, bool) {
 	if p := r.faulted.Load(); p != nil {

@@ -427,14 +427,8 @@ func (q *installs) installSnapshot(m *engine.SnapshotMeta, st *engine.Staging, d
 		still = append(still, own)
 	}
 	slices.SortFunc(still, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
-	s.lifecycle.parkAll(in.op, still, func(ok bool) {
-		q.post(func() {
-			if !ok {
-				s.lifecycle.endBoundary(in.op, decline(m, "busy", waitBusy, "the replica is being removed"))
-			} else if s.lifecycle.beginBoundary(in.op) {
-				q.ingest(in)
-			}
-		})
+	s.lifecycle.whenParked(in.op, still, q.post, decline(m, "busy", waitBusy, "the replica is being removed"), func() {
+		q.ingest(in)
 	})
 	return in.op
 }

@@ -295,9 +295,10 @@ func (l *lifecycle) splitPendingLocked(r *replica, m *wire.RaftMessage) bool {
 	}
 	shared := false
 	for _, o := range s.replicas.byShard {
-		if d := o.desc.Load(); d != nil && listsStore(d, m.FromStore) {
-			shared = true
-			break
+		if d := o.desc.Load(); d != nil {
+			if _, shared = d.ReplicaOn(m.FromStore); shared {
+				break
+			}
 		}
 	}
 	if !shared {
@@ -309,11 +310,6 @@ func (l *lifecycle) splitPendingLocked(r *replica, m *wire.RaftMessage) bool {
 		l.keepLocked(m, now)
 	}
 	return true
-}
-
-func listsStore(d *base.Descriptor, store base.StoreID) bool {
-	_, ok := d.ReplicaOn(store)
-	return ok
 }
 
 // takeInboxLocked takes the messages that a replica has not stepped, before another object takes its place. A lost

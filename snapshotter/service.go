@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Service sends and receives snapshots of one store. Its methods may be called from anywhere.
@@ -110,14 +111,7 @@ func (s *Service) Run(ctx context.Context) error {
 	s.mu.Unlock()
 
 	for ctx.Err() == nil {
-		wait := s.poll()
-		timer := time.NewTimer(wait)
-		select {
-		case <-s.queue.wake:
-		case <-timer.C:
-		case <-ctx.Done():
-		}
-		timer.Stop()
+		ctxutil.SleepOrWake(ctx, s.poll(), s.queue.wake)
 	}
 
 	s.mu.Lock()

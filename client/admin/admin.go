@@ -233,8 +233,7 @@ func (c *Client) Latency(ctx context.Context) (*sharddv1.LatencyResponse, error)
 
 // ListSnapshots returns the snapshot streams of the node that answers first, as sender and as receiver; see At.
 func (c *Client) ListSnapshots(ctx context.Context) ([]*sharddv1.SnapshotProgress, error) {
-	resp, err := ask(ctx, c, "list snapshots", quick, sharddv1.AdminServiceClient.ListSnapshots,
-		&sharddv1.ListSnapshotsRequest{})
+	resp, err := ask(ctx, c, "list snapshots", quick, sharddv1.AdminServiceClient.ListSnapshots, &sharddv1.ListSnapshotsRequest{})
 	return resp.GetSnapshots(), err
 }
 

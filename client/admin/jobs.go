@@ -4,8 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"google.golang.org/grpc"
-
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 )
 
@@ -49,22 +47,12 @@ func Ended(j *sharddv1.Job) bool {
 func (c *Client) StartJob(ctx context.Context, spec *sharddv1.JobSpec, dryRun bool) (*sharddv1.Job, error) {
 	name := "start job " + spec.GetKind()
 	req := &sharddv1.StartJobRequest{Spec: spec, DryRun: dryRun}
-	do := func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.StartJobResponse, error) {
-		return sharddv1.NewAdminServiceClient(cc).StartJob(ctx, req)
-	}
 	if dryRun {
-		resp, err := call(ctx, c, name, quick, do)
+		resp, err := ask(ctx, c, name, quick, sharddv1.AdminServiceClient.StartJob, req)
 		return resp.GetJob(), err
 	}
-	at, err := c.answering(ctx)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := call(ctx, at, name, slow, do)
-	if err != nil {
-		return nil, maybeStarted(err)
-	}
-	return resp.GetJob(), nil
+	resp, err := askOnce(ctx, c, name, sharddv1.AdminServiceClient.StartJob, req)
+	return resp.GetJob(), err
 }
 
 // ListJobs returns at most limit jobs (0: 100), newest first; with running only those that have not ended.

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/node"
@@ -203,7 +204,7 @@ func (f *demoFlags) next(out io.Writer, addrs []string) {
 		}
 	}
 	fmt.Fprintf(out, `
-The cluster goes on serving; Ctrl-C ends it. To try in another terminal:
+The cluster keeps serving until you press Ctrl-C. Try these commands in another terminal:
 
   export SHARDCTL_ENDPOINTS=%[1]s
   %[2]s status
@@ -367,18 +368,13 @@ func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) 
 			return nil
 		case err == nil:
 			last = fmt.Errorf("%d of %d shards have no leader, and %d are still being created",
-				st.GetShardsWithoutLeader(), st.GetShards(),
-				st.GetShardsCreating())
+				st.GetShardsWithoutLeader(), st.GetShards(), st.GetShardsCreating())
 		case ctx.Err() == nil:
 			last = err
 		}
-		timer := time.NewTimer(50 * time.Millisecond)
-		select {
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, 50*time.Millisecond) {
 			return fmt.Errorf("the cluster did not come up: %w", errors.Join(last, context.Cause(ctx)))
-		case <-timer.C:
 		}
-		timer.Stop()
 	}
 }
 
@@ -420,8 +416,6 @@ func demoJob(ctx context.Context, out io.Writer, a *admin.Client, spec *sharddv1
 		return err
 	}
 	from, printed := time.Now(), map[string]bool{}
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
 	for {
 		for _, s := range j.GetSteps() {
 			if s.GetState() != "done" || printed[s.GetName()] {
@@ -440,10 +434,8 @@ func demoJob(ctx context.Context, out io.Writer, a *admin.Client, spec *sharddv1
 			}
 			return nil
 		}
-		select {
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, 50*time.Millisecond) {
 			return context.Cause(ctx)
-		case <-tick.C:
 		}
 		if j, err = a.GetJob(ctx, j.GetJobId()); err != nil {
 			return err

@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Proxy is a TCP link to one address that a test can cut and slow down. Its two directions are paced apart, each over
@@ -187,12 +189,5 @@ func (p *pacer) wait(ctx context.Context, n int, rate int64) bool {
 	p.next = p.next.Add(time.Duration(float64(n) / float64(rate) * float64(time.Second)))
 	until := p.next.Sub(now)
 	p.mu.Unlock()
-	t := time.NewTimer(until)
-	defer t.Stop()
-	select {
-	case <-ctx.Done():
-		return false
-	case <-t.C:
-		return true
-	}
+	return ctxutil.Sleep(ctx, until)
 }

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"testing"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Patience is how long a condition may take that should hold within seconds: tests assert what happens, not how fast.
@@ -26,12 +28,8 @@ func Until(ctx context.Context, patience time.Duration, try func(ctx context.Con
 		if ctx.Err() == nil || last == nil {
 			last = err
 		}
-		timer := time.NewTimer(50 * time.Millisecond)
-		select {
-		case <-ctx.Done():
-			timer.Stop()
+		if !ctxutil.Sleep(ctx, 50*time.Millisecond) {
 			return fmt.Errorf("not within %s: %w", patience, last)
-		case <-timer.C:
 		}
 	}
 }

@@ -392,7 +392,8 @@ func (c *Config) Validate() error {
 	case c.AuditLog == "":
 		return fmt.Errorf("audit-log is empty: give a path, stderr, off or auto")
 	case c.AuditBytes < 1<<20:
-		return fmt.Errorf("audit-size is %s: it must be at least 1MiB; use `--audit-log off` to disable the audit log", FormatBytes(c.AuditBytes))
+		return fmt.Errorf("audit-size is %s: it must be at least 1MiB; use `--audit-log off` to disable the audit log",
+			FormatBytes(c.AuditBytes))
 	case c.HeartbeatTicks >= c.ElectionTicks:
 		return fmt.Errorf("heartbeat-ticks (%d) must be below election-ticks (%d); leave enough margin for a lost heartbeat",
 			c.HeartbeatTicks, c.ElectionTicks)
