@@ -22,9 +22,10 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/contexts"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
-const DefaultEndpoint = "127.0.0.1:7400"
+const DefaultEndpoint = defaults.Listen
 
 // Network is the way to the nodes. The zero value is TCP; tests use a network in memory.
 type Network struct {

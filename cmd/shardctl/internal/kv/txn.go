@@ -26,14 +26,7 @@ func newTxn(o *env.Conn) *cobra.Command {
 		Long: `Run conditions and writes on any keys, all or nothing. Steps run in order, and see what earlier ones have written. If a
 condition does not hold, nothing is written, the condition is named, and the exit code is 6.
 
-  if-absent KEY            put KEY VALUE
-  if-present KEY           del KEY
-  if-value KEY VALUE       del-prefix PREFIX
-  if-version KEY VERSION   del-range START END    (without END itself)
-
-  add KEY NUMBER           append KEY VALUE
-  max KEY NUMBER           put-if-greater KEY VALUE    (by bytes; a condition too)
-  min KEY NUMBER           touch KEY TTL               (the key must exist, and expires then)
+` + stepHelp + `
 
 "shardctl get -o json" shows versions; 0 means absent. An empty PREFIX, START or END reaches to the end of all keys, and
 needs --yes. All steps together take at most 4 MiB.

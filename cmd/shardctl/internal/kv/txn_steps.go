@@ -33,6 +33,16 @@ var stepOperands = map[string][]string{
 	"append": {"key", "value"}, "put-if-greater": {"key", "value"}, "touch": {"key", "ttl"},
 }
 
+// stepHelp lists the verbs in the help text of `shardctl txn`.
+const stepHelp = `  if-absent KEY            put KEY VALUE
+  if-present KEY           del KEY
+  if-value KEY VALUE       del-prefix PREFIX
+  if-version KEY VERSION   del-range START END    (without END itself)
+
+  add KEY NUMBER           append KEY VALUE
+  max KEY NUMBER           put-if-greater KEY VALUE    (by bytes; a condition too)
+  min KEY NUMBER           touch KEY TTL               (the key must exist, and expires then)`
+
 // txnStep is one condition or write.
 type txnStep struct {
 	number   int // from 1
