@@ -279,7 +279,7 @@ func firstFew(list []string) string {
 func drainSteps(j *Job, a *DrainAction, leaders uint64, moving string, blocked []string) []Step {
 	state := StepRunning
 	if a.End {
-		state = map[JobState]StepState{JobDone: StepDone, JobFailed: StepFailed, JobCancelled: StepSkipped}[a.State]
+		state = stepStateOf(a.State)
 	}
 	mark := Step{Name: "mark " + j.Spec.From.String(), State: StepDone, Detail: "no leaderships"}
 	if j.Spec.Kind == JobDecommission {
@@ -312,6 +312,11 @@ func drainSteps(j *Job, a *DrainAction, leaders uint64, moving string, blocked [
 		out = append(out, moveStep(&m))
 	}
 	return out
+}
+
+// stepStateOf returns the state of a job's main step for a state of the job.
+func stepStateOf(s JobState) StepState {
+	return cmp.Or(map[JobState]StepState{JobDone: StepDone, JobFailed: StepFailed, JobCancelled: StepSkipped}[s], StepRunning)
 }
 
 // moveStep returns one step that shows the present state of a move.

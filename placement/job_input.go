@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -231,12 +232,9 @@ func (s *ShardStatus) On(id base.StoreID) (ReplicaStatus, bool) {
 
 // Joint reports whether the shard is between two configurations.
 func (s *ShardStatus) Joint() bool {
-	for _, r := range s.Desc.Replicas {
-		if r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(s.Desc.Replicas, func(r base.ReplicaDesc) bool {
+		return r.Role == base.RoleIncoming || r.Role == base.RoleOutgoing
+	})
 }
 
 // Bytes estimates the size of the shard from the leader's replica, or else from the largest one.

@@ -156,15 +156,7 @@ func (w *ScatterInput) transfer(ids []base.StoreID, count map[base.StoreID]int) 
 
 // ScatterSteps returns the progress of a scatter as steps for people.
 func ScatterSteps(j *Job, s *ScatterStep, detail string, ended JobState) []Step {
-	state := StepRunning
-	switch ended {
-	case JobDone:
-		state = StepDone
-	case JobCancelled:
-		state = StepSkipped
-	case JobFailed:
-		state = StepFailed
-	}
+	state := stepStateOf(ended)
 	replicas := Step{Name: "spread replicas", State: state, Detail: detail}
 	leaders := Step{Name: "spread leaders", State: StepWaiting}
 	if s.Replicas > 0 {

@@ -180,7 +180,7 @@ func (d *Directory) Draining(ctx context.Context) (map[base.StoreID]DrainMode, e
 			return nil, fmt.Errorf("drain mark %x has the unknown mode %d: %w", row.Key, mode, base.ErrNewer)
 		}
 		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("drain mark %x has the invalid mode %d: %w", row.Key, mode, base.ErrCorrupt)
+			return nil, fmt.Errorf("drain mark %x of mode %d has a key of the wrong length: %w", row.Key, mode, base.ErrCorrupt)
 		}
 		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = mode
 	}

@@ -77,8 +77,7 @@ func (r *Runner) planFree(ctx context.Context, s placement.JobSpec, dry bool) (*
 			}
 			cancelled = busy.Job
 		}
-		ctxutil.Sleep(ctx, r.poll)
-		if ctx.Err() != nil {
+		if !ctxutil.Sleep(ctx, r.poll) {
 			return nil, err
 		}
 	}
@@ -150,8 +149,7 @@ func (r *Runner) AwaitReports(ctx context.Context, target base.StoreID, ids []ba
 		if !joining && (!missing || !r.settling(nodes)) || r.clock.Boot() >= until {
 			return nodes, nil
 		}
-		ctxutil.Sleep(ctx, r.poll)
-		if ctx.Err() != nil {
+		if !ctxutil.Sleep(ctx, r.poll) {
 			return nil, ctx.Err()
 		}
 	}
@@ -165,9 +163,7 @@ func (r *Runner) planDrain(ctx context.Context, s placement.JobSpec, dry bool) (
 	}
 	node, ok := nodes[s.From]
 	if !ok {
-		return nil, &placement.RefusedError{
-			Reason: fmt.Sprintf("there is no node %s", s.From), Remedy: "shardctl nodes list shows the nodes",
-		}
+		return nil, Refusal("shardctl nodes list shows the nodes", "there is no node %s", s.From)
 	}
 	shards, err := r.Holding(ctx, s.From)
 	if err != nil {
@@ -175,14 +171,10 @@ func (r *Runner) planDrain(ctx context.Context, s placement.JobSpec, dry bool) (
 	}
 	s.Replicas = s.Replicas || s.Kind == placement.JobDecommission
 	j := &placement.Job{Spec: s, State: placement.JobRunning}
+	node.Draining = placement.DrainLeaders
 	if s.Replicas {
-		j.Total = uint64(len(shards))
+		j.Total, node.Draining = uint64(len(shards)), placement.DrainReplicas
 	}
-	want := placement.DrainLeaders
-	if s.Replicas {
-		want = placement.DrainReplicas
-	}
-	node.Draining = want
 	nodes[s.From] = node
 	w := placement.DrainInput{Nodes: nodes, Shards: shards, Now: r.clock.Boot(), Pick: r.cluster.Picker(s.From)}
 	j.Steps = placement.NextDrain(j, w).Steps
@@ -212,40 +204,31 @@ func (r *Runner) Cancel(ctx context.Context, id placement.JobID) (*placement.Job
 	return r.Fresh(j), nil
 }
 
-// Undrain takes the mark off a node and cancels its running drain.
+// Undrain clears the drain mode of a node and cancels its running drain job.
 func (r *Runner) Undrain(ctx context.Context, node base.StoreID) error {
 	if err := r.dir.SetDraining(ctx, node, placement.DrainNone); err != nil {
 		return err
 	}
-	r.Marks.Forget()
-	jobs, err := r.dir.RunningJobs(ctx)
-	if err != nil {
-		return err
-	}
-	for _, j := range jobs {
-		if j.Spec.Kind != placement.JobDrain || j.Spec.From != node {
-			continue
-		}
-		// A job that has ended by itself meanwhile needs no cancel.
-		if _, err := r.Cancel(ctx, j.ID); err != nil && !errors.Is(err, placement.ErrEnded) {
-			return err
-		}
-	}
-	return nil
+	return r.cancelEvacuation(ctx, placement.JobDrain, node)
 }
 
-// Recommission takes a decommission back and cancels its job.
+// Recommission reverts the decommissioning of a node and cancels its job.
 func (r *Runner) Recommission(ctx context.Context, node base.StoreID) error {
 	if err := r.dir.SetCommission(ctx, node, placement.InCommission); err != nil {
 		return err
 	}
+	return r.cancelEvacuation(ctx, placement.JobDecommission, node)
+}
+
+// cancelEvacuation cancels the running jobs of one kind that empty a node, after the node's mark has been cleared.
+func (r *Runner) cancelEvacuation(ctx context.Context, kind placement.JobKind, node base.StoreID) error {
 	r.Marks.Forget()
 	jobs, err := r.dir.RunningJobs(ctx)
 	if err != nil {
 		return err
 	}
 	for _, j := range jobs {
-		if j.Spec.Kind != placement.JobDecommission || j.Spec.From != node {
+		if j.Spec.Kind != kind || j.Spec.From != node {
 			continue
 		}
 		if _, err := r.Cancel(ctx, j.ID); err != nil && !errors.Is(err, placement.ErrEnded) {

@@ -3,6 +3,7 @@ package plan
 import (
 	"encoding/binary"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
@@ -165,12 +166,7 @@ func sameStores(a, b *Shard) bool {
 	if len(a.Listed()) != len(b.Listed()) {
 		return false
 	}
-	for _, p := range a.Listed() {
-		if b.ListedOn(p.Store) == nil {
-			return false
-		}
-	}
-	return true
+	return !slices.ContainsFunc(a.Listed(), func(p Peer) bool { return b.ListedOn(p.Store) == nil })
 }
 
 // emitReplicaChanges emits an event for each difference from the old replicas.

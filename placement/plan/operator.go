@@ -2,6 +2,7 @@ package plan
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -175,12 +176,7 @@ func (s Step) Done(v *View, id base.ShardID) bool {
 
 // Done reports whether the view shows the operator as done.
 func (o *Operator) Done(v *View) bool {
-	for _, s := range o.Steps() {
-		if !s.Done(v, o.Shard) {
-			return false
-		}
-	}
-	return true
+	return !slices.ContainsFunc(o.Steps(), func(s Step) bool { return !s.Done(v, o.Shard) })
 }
 
 // Effect is what an operator will still change on one store, in addition to what the view already shows.

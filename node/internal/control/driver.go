@@ -122,17 +122,13 @@ func (d *Driver) lead(ctx context.Context, term uint64) {
 	d.cfg.View.enterLocked(term)
 	d.cfg.View.mu.Unlock()
 	w.takeToken()
-	interval := d.cfg.Interval
-	poll := min(interval, driverPoll)
+	poll := min(d.cfg.Interval, driverPoll)
 	t := time.NewTimer(clock.UntilAligned(poll))
 	defer t.Stop()
 	var last time.Duration
-	for {
-		if !w.leads() {
-			return
-		}
+	for w.leads() {
 		// The time between two ticks may differ from the interval by the length of a round.
-		if now := d.cfg.Clock.Boot(); last == 0 || now-last >= interval-poll/2 {
+		if now := d.cfg.Clock.Boot(); last == 0 || now-last >= d.cfg.Interval-poll/2 {
 			w.round()
 			last = max(now, d.cfg.Clock.Boot()-poll/4) // leave a pause even after a slow round
 		}
@@ -198,8 +194,7 @@ func (w *leadership) round() {
 		return
 	}
 	w.cfg.EachRound(w.ctx, w.term, w.leads)
-	ops := w.plan(&policy, err)
-	for _, f := range ops {
+	for _, f := range w.plan(&policy, err) {
 		w.start(f)
 	}
 	now := w.cfg.Clock.Boot()
@@ -247,11 +242,11 @@ func (w *leadership) plan(p *Policy, blocked error) []*runningOperator {
 		// Record events only from now on: the first reports describe existing state, not changes.
 		c.view.Events = func(e plan.Event) { st.event(e, w.cfg.Clock.Wall(), w.cfg.Clock.Boot()) }
 	}
+	if p.node.NoBalance {
+		r.Ops = nil
+	}
 	var out []*runningOperator
 	for i := range r.Ops {
-		if p.node.NoBalance {
-			break
-		}
 		f := &runningOperator{Operator: r.Ops[i], step: "starts"}
 		if !f.Kind.Job() {
 			st.nextID++
@@ -265,10 +260,9 @@ func (w *leadership) plan(p *Policy, blocked error) []*runningOperator {
 	}
 	r.Ops = nil
 	st.last = *r
-	switch {
-	case len(out) == 0 && len(running) == 0:
+	if len(out) == 0 && len(running) == 0 {
 		st.quiet++
-	default:
+	} else {
 		st.quiet, st.active = 0, now
 	}
 	return out

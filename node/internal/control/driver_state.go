@@ -82,10 +82,7 @@ func newDriverState() *driverState {
 // operators returns all operators in flight: those of this driver, and those that represent the other running jobs.
 func (d *driverState) operators(jobs []*placement.Job, now time.Duration) []*plan.Operator {
 	var out []*plan.Operator
-	for _, f := range d.running {
-		out = append(out, &f.Operator)
-	}
-	for f := range d.starting {
+	for _, f := range d.runningOperators() {
 		out = append(out, &f.Operator)
 	}
 	for _, j := range jobs {

@@ -1,6 +1,7 @@
 package control
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -161,11 +162,8 @@ func (c *JobCluster) Split(ctx context.Context, ask jobs.SplitCommand) error {
 	req := c.SplitRequest(ask)
 	fresh := len(ask.Keys)
 	if fresh == 0 {
-		fresh = int(ask.Parts)
-		if fresh == 0 {
-			fresh = int(ask.Bytes/max(req.TargetBytes, 1)) + 2
-		}
-		fresh = min(max(fresh-1, 1), maxSplitParts)
+		parts := cmp.Or(int(ask.Parts), int(ask.Bytes/max(req.TargetBytes, 1))+2)
+		fresh = min(max(parts-1, 1), maxSplitParts)
 	}
 	first, err := c.Dir.AllocIDs(ctx, placement.ShardIDs, fresh)
 	if err != nil {

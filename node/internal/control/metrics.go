@@ -4,6 +4,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -24,47 +25,38 @@ type driverMetrics struct {
 }
 
 func newDriverMetrics(reg prometheus.Registerer) *driverMetrics {
+	f := promauto.With(reg)
+	gauge := func(name, help string) prometheus.Gauge {
+		return f.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
+	}
+	gauges := func(name, label, help string) *prometheus.GaugeVec {
+		return f.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, []string{label})
+	}
 	m := &driverMetrics{
-		driving: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_driver_active", Help: "1 while this node runs the placement driver, otherwise 0.",
-		}),
-		running: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_driver_operators", Help: "Operators (moves, splits, " +
-				"merges and leader transfers) that the placement driver is running.",
-		}, []string{"kind"}),
-		started: prometheus.NewCounterVec(prometheus.CounterOpts{
+		driving: gauge("shardd_driver_active", "1 while this node runs the placement driver, otherwise 0."),
+		running: gauges("shardd_driver_operators", "kind",
+			"Operators (moves, splits, merges and leader transfers) that the placement driver is running."),
+		started: f.NewCounterVec(prometheus.CounterOpts{
 			Name: "shardd_driver_operators_started_total", Help: "Operators that the placement driver has started on this node.",
 		}, []string{"kind"}),
-		ended: prometheus.NewCounterVec(prometheus.CounterOpts{
+		ended: f.NewCounterVec(prometheus.CounterOpts{
 			Name: "shardd_driver_operators_ended_total", Help: "Operators of the placement driver that ended on this node.",
 		}, []string{"kind", "outcome"}),
-		rounds: prometheus.NewCounter(prometheus.CounterOpts{
+		rounds: f.NewCounter(prometheus.CounterOpts{
 			Name: "shardd_driver_rounds_total", Help: "Planning rounds that the placement driver has run.",
 		}),
-		seconds: prometheus.NewHistogram(prometheus.HistogramOpts{
+		seconds: f.NewHistogram(prometheus.HistogramOpts{
 			Name: "shardd_driver_round_seconds", Help: "Duration of the placement driver's planning rounds.",
 			Buckets: prometheus.ExponentialBuckets(0.0001, 4, 9),
 		}),
-		problems: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_driver_problem_shards", Help: "Shards that need a change, by kind of problem: " +
-				"without_quorum, short_of_voters, misplaced, too_many_replicas and others.",
-		}, []string{"kind"}),
-		spread: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_driver_spread", Help: "Difference between the highest and the lowest replica count, or leader count, " +
-				"of the eligible nodes. Operators in flight count as finished.",
-		}, []string{"of"}),
-		noRoom: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_driver_nodes_without_room", Help: "Nodes whose disk is too full to receive replicas for balancing.",
-		}),
-		shards: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_driver_shards", Help: "Shards that the placement driver knows from the reports of the nodes.",
-		}),
-		mismatch: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_driver_digest_mismatches", Help: "Full node reports whose digest did not match their content.",
-		}),
+		problems: gauges("shardd_driver_problem_shards", "kind", "Shards that need a change, by kind of problem: "+
+			"without_quorum, short_of_voters, misplaced, too_many_replicas and others."),
+		spread: gauges("shardd_driver_spread", "of", "Difference between the highest and the lowest replica count, or leader count, "+
+			"of the eligible nodes. Operators in flight count as finished."),
+		noRoom:   gauge("shardd_driver_nodes_without_room", "Nodes whose disk is too full to receive replicas for balancing."),
+		shards:   gauge("shardd_driver_shards", "Shards that the placement driver knows from the reports of the nodes."),
+		mismatch: gauge("shardd_driver_digest_mismatches", "Full node reports whose digest did not match their content."),
 	}
-	reg.MustRegister(m.driving, m.running, m.started, m.ended, m.rounds, m.seconds, m.problems, m.spread, m.noRoom, m.shards,
-		m.mismatch)
 	m.idle()
 	return m
 }
@@ -87,10 +79,7 @@ func (m *driverMetrics) round(v *plan.View, st *driverState, r *plan.Round) {
 	m.rounds.Inc()
 	m.seconds.Observe(st.took.Seconds())
 	kinds := make(map[plan.OpKind]int)
-	for _, f := range st.running {
-		kinds[f.Kind]++
-	}
-	for f := range st.starting {
+	for _, f := range st.runningOperators() {
 		kinds[f.Kind]++
 	}
 	for _, k := range opKinds {

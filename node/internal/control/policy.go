@@ -187,8 +187,7 @@ func neverIfNegative(limit float64) float64 {
 func (p *Policy) pausedParts() plan.Parts {
 	var off plan.Parts
 	for _, name := range p.balance.Paused.Names() {
-		part, err := plan.ParsePart(name)
-		if err == nil {
+		if part, err := plan.ParsePart(name); err == nil {
 			off |= part
 		}
 	}

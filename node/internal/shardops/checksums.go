@@ -217,13 +217,7 @@ func (v *Checksums) compute(ctx context.Context, q queuedRun) {
 			break
 		}
 	}
-	if err = it.Err(); err == nil {
-		err = ctx.Err()
-	}
-	if cerr := it.Close(); err == nil {
-		err = cerr
-	}
-	if err == nil {
+	if err = cmp.Or(it.Err(), ctx.Err(), it.Close()); err == nil {
 		err = s.addRecords(q.View)
 	}
 	v.setProgress(q, s.rows, read, read-counted)
@@ -248,9 +242,7 @@ func (v *Checksums) finish(q queuedRun, spans []*pb.SpanSum, err error) {
 		d := q.View.Desc()
 		v.store.QuarantineRange(d.Start, d.End, "verify: "+err.Error())
 	}
-	if cerr := q.View.Close(); err == nil {
-		err = cerr
-	}
+	err = cmp.Or(err, q.View.Close())
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	q.sum.at = v.clock.Boot()

@@ -53,8 +53,7 @@ func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, repor
 		if err := run.collect(ctx, report); err != nil {
 			return nil, err
 		}
-		findings := run.compare()
-		if len(findings) == 0 {
+		if len(run.compare()) == 0 {
 			return nil, nil
 		}
 		// Ignore replicas that have left the shard. A replica that received a Raft snapshot may succeed in the next attempt.
@@ -62,15 +61,11 @@ func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, repor
 		if err != nil {
 			return nil, err
 		}
-		again := false
-		kept := run.members[:0]
-		for _, p := range run.members {
-			if _, listed := now.Desc.Replica(p.replica.Replica); listed {
-				again = again || p.skipped
-				kept = append(kept, p)
-			}
-		}
-		run.members = kept
+		run.members = slices.DeleteFunc(run.members, func(p *verifiedReplica) bool {
+			_, listed := now.Desc.Replica(p.replica.Replica)
+			return !listed
+		})
+		again := slices.ContainsFunc(run.members, func(p *verifiedReplica) bool { return p.skipped })
 		if !again || attempt == verifyAttempts {
 			return run.compare(), nil
 		}
