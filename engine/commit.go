@@ -11,11 +11,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 )
 
-// Commits. Every commit goes the same way: the batch enters the write-ahead log's buffer and Pebble's memtable without waiting,
-// and is visible then. A synced one stands in the sync waiter's queue until its record is durable. One goroutine syncs for
-// them in order and runs their callbacks, so there is one place that sees a failed sync, one place that knows the oldest
-// unfinished one, and a group commit hands back all its batches in one go. The log is ours (wal.go), or Pebble's in a store
-// that an older release may still take back.
+// Every commit takes the same path. The batch enters the buffer of the write-ahead log and Pebble's memtable without waiting, and
+// is then visible. A synced batch is also queued for the wal.SyncWaiter, which runs its callback once it is durable. The log is
+// the engine's own, or Pebble's as long as an older release may still open the directory.
 
 // NewBatch returns an empty batch from a pool. Batch.Close puts it back.
 func (e *Engine) NewBatch() *Batch { return e.batches.Get() }
@@ -52,7 +50,7 @@ func (e *Engine) Commit(b *Batch, sync bool) error {
 // until done is called, which may Reset or Close it. If the store fails, Options.Fatal is called and done never is.
 func (e *Engine) CommitAsync(b *Batch, done func()) {
 	if err := e.commitAsync(b, done); err != nil {
-		// An invalid batch is a bug above; it must not pass for durable, and there is nobody to return it to.
+		// An invalid batch is a bug in the caller. It must not count as durable, and there is no way to return the error.
 		e.state.Fail(fmt.Errorf("commit batch: %w", err))
 	}
 }
@@ -124,8 +122,7 @@ func (e *Engine) check(b *Batch) error {
 	return b.Err()
 }
 
-// SyncAge returns for how long the oldest unfinished sync, or probe of the log, has been under way, or commits have been
-// waiting for a flush; 0 if nothing waits.
+// SyncAge returns how long the oldest unfinished sync, probe or write stall has lasted, or 0 if there is none.
 func (e *Engine) SyncAge() time.Duration {
 	now := e.state.Now()
 	age := func(start time.Duration) time.Duration {

@@ -1,109 +1,63 @@
-// Package engine is the only code that knows Pebble: it keeps everything one store has on disk — the store ident, the
-// raft logs and states of its replicas, and the data of its shards — in one Pebble instance and one write-ahead log.
+// Package engine stores everything that one store has on disk: its identity, the Raft logs and states of its replicas, and the rows
+// of its shards. It uses one Pebble database and one write-ahead log, and it is the only code that knows Pebble.
 //
-// Its contract is that bytes come back as they were written or as an error, that nothing is called durable before the
-// write-ahead log is synced, and that the first failed sync ends the store: Options.Fatal is called once and nothing is
-// acknowledged afterwards. It never decides anything about raft, ranges or routing, never retries a sync, never uses a
-// plain Pebble snapshot (an excise would silently take keys out of it; a view is an open iterator or a View), and never
-// writes a SingleDelete (raft may overwrite an index, which SingleDelete does not survive).
+// A read returns the bytes that were written, or an error. A write is reported as durable only after the write-ahead log is synced.
+// The first failed sync stops the store: Options.Fatal is called once, the directory is frozen as after a power loss, and later
+// writes fail with ErrStopped, while reads and Close still work. A corrupt table fails only the reads that hit it.
 //
-// # Key map
-//
-// Ids and indexes are 8 bytes, big-endian, so that keys sort by number.
-//
-//	0x01 's' 'i'                 ident: cluster, store, incarnation, formats, longest lease promise    \
-//	0x01 's' 'm'                 last meta descriptor                                                   } layout.go
-//	0x01 's' 'p' store           last known address and highest seen incarnation of a store            /
-//	0x01 's' 'f' store           fence: the store is gone for good                          \  fences.go
-//	0x01 's' 'q'                 recovery of lost quorums: how far it is                    /
-//	0x01 's' 't' store           tally: how much a store has promised, as far as known      } tally.go
-//	0x01 's' 'a'                 access document, as last heard of                          access.go
-//	0x01 'm' shard               ReplicaMark                 \
-//	0x01 'd' shard               Descriptor                   } small spans: boot reads these, never the logs
-//	0x01 'a' shard               AppliedState                /
-//	0x01 'c' shard session       client session record
-//	0x01 'c' shard 0 name        part of a batch over several shards
-//	0x01 'e' expiry key          index of the rows that expire                              expiry.go
-//	0x01 'r' shard 'h'           HardState
-//	0x01 'r' shard 'l' index     raft log entry, unless it is recent and in the write-ahead log only
-//	0x01 'r' shard 't'           TruncatedState
-//	0x02 key                     user data                   \  value = header + user bytes; a shard owns its range of
-//	0x03 key                     system data (meta shard)    /  the data families, and keys carry no shard id
-//
-// Every value starts with a layout version byte and is laid out by hand, big-endian; testdata holds one golden file for
-// each. Growth happens by a new layout version next to the old decoder, never by reinterpreting bytes.
+// The engine makes no decisions about Raft, ranges or routing, and never retries a sync. It never uses a plain Pebble snapshot,
+// from which an excise would silently remove keys, and never writes a SingleDelete, because Raft may overwrite an index.
 //
 // # Parts
 //
-// An Engine is made of types that keep a state each:
+// This package has the options, Open and Close, the commit path, the metrics and the public API. The parts are packages below
+// engine/internal. Each receives what it uses, and none refers to the Engine.
 //
-//	core         what all share: options, database, clock, counters, the first failure    core.go
-//	identRecord  the store span: who we are, whom we know, fences, tallies                ident.go, fences.go, tally.go, access.go
-//	versions     up to which version of the cluster the directory may hold formats        version.go
-//	space        free space, and the RESERVE file                                         space.go, reserve.go
-//	shortages    calls that wait for file descriptors or memory                           shortage.go
-//	damage       damaged files: announced, noted for the next start, held off Pebble      corrupt.go, checksums.go
-//	repairer     gets rid of damaged blob files                                           repair.go
-//	scrubber     reads all files slowly to find damage                                    scrub.go
-//	flushes      how far memtables are in tables                                          flush.go
-//	views        open views, and the excises that must not meet them                      view.go
-//	snapshots    those that are received: staged, then installed                          staging.go, install.go
-//	tableSets    rows of a restore that wait for their log entry, in ingest/              tablesets.go
-//	expiries     which rows expire when                                                   expiry.go
-//	expiredRanges  where so many have expired that a compaction pays                      expired.go
-//	reclaimer    gives the space of deleted and overwritten rows back                     reclaim.go, garbage.go
-//	blobRewrites when Pebble may copy values to new blob files                            blobfile.go
-//	mover        gets rows out of particular files                                        mover.go, inventory.go
-//	trackers     which keys were written since a backup                                   tracker.go
-//	ingester     replaces all keys of a range by tables                                   ingest.go
-//	gaps, heads  what scans need not walk over                                            gaps.go
-//	rows, cache  rows and raft entries in memory                                          rowcache.go, log.go
-//	wal          the write-ahead log, and where recent raft entries are in it             wal.go, walindex.go, walformat.go
-//	checkpoints  give its old segments up                                                 checkpoint.go
-//	witness      how far the other files have been synced                                 witness.go
-//	syncs, probe syncs under way, and a write a second when there are none                commit.go
+//	Basics        layout        the key map, record encodings, file names and format versions
+//	              storeerr      errors and exit codes
+//	              lifecycle     opening, closing and the first failure
+//	              eventlog      a queue to the process log that never blocks
+//	              storefs       the file system: the guard against failed syncs, retries, injected faults
+//	              lsm, sst      the tables of a database; building and verifying single tables
+//	Writing       batch         Batch, and the steps that create, split, merge and remove replicas
+//	              wal           the write-ahead log: syncs, checkpoints and replay
+//	              raftlog       raft.Storage for each replica, and the entry cache
+//	Reading       read          gets, iterators, pages and views
+//	              rowcache      frequently read rows
+//	              scanskip      runs of deleted keys that scans skip
+//	              splitkeys     where to split a range
+//	Records       identity      the store's ids, peers, fences and write counters
+//	              replicas      the stored state of replicas
+//	              expiry        the index of rows that expire
+//	Bulk data     chunk         sending a Raft snapshot
+//	              snapshot      receiving and installing a Raft snapshot
+//	              tableset      the staged rows of a restore
+//	              ingest        replacing a range of keys by tables
+//	              tracker       the keys written since a backup
+//	Resources     space         free disk space, and the reserve for a start on a full disk
+//	              reclaim       freeing the space of deleted, overwritten and expired rows
+//	              compactsched  when compactions run, and how far they are behind
+//	Corruption    precheck      checks before Pebble opens
+//	              damage        tracking damaged files, the scrub, and the repair of blob files
+//	              salvage       rewriting damaged tables at a start
+//	              inspect       checking a stopped store
+//	              rowsalvage    reading the rows of a store that does not start
 //
-// What is done once has a type for the time that it takes: salvager (salvage.go, salvagedata.go), inspector (inspect.go),
-// splitter (splitkeys.go), replay (replay.go), rowSalvage (salvagerows.go, salvagetables.go, salvagelog.go). The Engine
-// itself opens and closes, commits, and reads.
+// # Goroutines
 //
-// # Threads
-//
-//	callers (workers, appliers)     engine's own                       Pebble's
-//	  build Batch                     sync waiter: writes and syncs      flush, compactions
-//	  CommitAsync: visible            the log, then calls done
-//	  go on with other groups         probe: one WAL write a second      event listener -> queue
-//	                                  when idle (is the disk alive?),
-//	                                  and a look at the free space
-//	                                  event logger: queue -> slog
-//	                                  damage: calls OnCorrupt
-//	                                  checkpoints
-//	                                  upkeep: reclaim, repair, scrub
-//
-// A Batch belongs to one goroutine at a time. A Log belongs to its replica's worker, except for what its comment lists.
-// Everything else may be called from anywhere. The goroutines start in Open and are joined by Close.
+// A commit runs on the caller's goroutine until the batch is visible. One goroutine then syncs the write-ahead log and runs the
+// callbacks. Others probe an idle disk and poll its free space, take checkpoints, write to the process log, call OnCorrupt, and
+// reclaim, repair and scrub. Open starts them and Close joins them.
 //
 // # Data directory
 //
-// Beside Pebble's files there is STORE, the marker that the directory is ours (marker.go). It is written and synced
-// before Pebble creates anything and rewritten when Pebble's first open has finished, so that a directory that holds
-// something else, or that has lost its database, is refused instead of filled or silently emptied. What Pebble would
-// read as "never written" after damage, or would panic at, is looked for before (precheck.go, manifest.go, records.go).
-// WITNESS shows a file that has lost its end or is an older copy (witness.go).
+// Besides Pebble's files, the directory holds:
 //
-// Snapshots that are being received are in staging/ (staging.go), which Open empties; what they install is ingested in
-// one step with the replica's records (install.go).
-//
-// The write-ahead log is the files *.wal and CHECKPOINT. Below clusterversion.V3 it is Pebble's, *.log.
-//
-// RESERVE is space that is given back when a start finds the disk full (reserve.go).
-//
-// # Failure
-//
-// Damaged tables cost their readers an error each, and are reported with their keys (corrupt.go). A full disk is told
-// from an almost full one before it is met (space.go); Inspect reads the directory of a store that is stopped,
-// and SalvageRows the rows of one that does not start.
-//
-// The first failed sync, or failed write of log or manifest, stops the store and freezes the directory as a power loss
-// would (guard.go). Reads go on, writes fail with ErrStopped, Close works and joins everything.
+//	STORE              marks the directory as a store, and has its format (precheck)
+//	*.wal, CHECKPOINT  the write-ahead log (wal); before clusterversion.V3 the store uses Pebble's *.log
+//	WITNESS            how far the other files have been synced (wal)
+//	RESERVE            space that a start on a full disk frees (space)
+//	DAMAGED            the files that the next start salvages (damage)
+//	staging/           Raft snapshots that are being received; Open empties it (snapshot)
+//	ingest/            the staged rows of restores (tableset)
 package engine

@@ -89,14 +89,14 @@ type Engine struct {
 
 	lock       *pebble.Lock
 	fsClose    func() error
-	reg        []prometheus.Collector // registered, to be taken out by Close
+	reg        []prometheus.Collector // registered collectors, which Close unregisters
 	stallStart atomic.Int64           // e.state.Now() at the start of the current write stall
 }
 
-// Close stops the engine: it waits for batches in flight, joins its goroutines, moves the write-ahead log into tables if the
-// disk has room for that, and closes Pebble. All iterators must be closed and no other call be in progress or follow, but for
-// SyncAge, DiskStats and metrics. After a failure of Pebble itself it leaves Pebble as it is, since Pebble's locks may be
-// held for ever, and returns the failure.
+// Close stops the engine. It waits for the batches in flight, joins its goroutines, moves the write-ahead log into tables if the
+// disk has space for that, and closes Pebble. All iterators must be closed first. Only SyncAge, DiskStats and metrics may be used
+// during or after Close. After a fatal error of Pebble, whose locks may then be held for ever, Close leaves Pebble open and
+// returns that error.
 func (e *Engine) Close() error {
 	if !e.state.MarkClosed() {
 		return nil
@@ -124,7 +124,7 @@ func (e *Engine) Close() error {
 	if e.state.PebbleDead() {
 		err = e.state.StopErr()
 	} else if err = errors.Join(e.db.Close(), e.checkpoints.Close()); e.state.Stopped() { // a last flush needs the log
-		err = e.state.StopErr() // a complaint of Pebble's is a consequence
+		err = e.state.StopErr() // any error from Pebble is a consequence of the failure
 	}
 	err = errors.Join(err, e.lock.Close(), e.fsClose())
 	e.events.Close()
@@ -148,7 +148,7 @@ func (e *Engine) pebbleMetrics() (m *pebble.Metrics) {
 // failed. ago is 0 while such an operation is being retried. err is nil if there has been no shortage.
 func (e *Engine) Shortage() (ago time.Duration, err error) { return e.shortages.Last() }
 
-// DiskStats returns the bytes that are free on the store's file system and those that the store uses; zeros if unknown.
+// DiskStats returns the free bytes on the store's file system and the bytes that the store uses. Each is 0 if it is unknown.
 func (e *Engine) DiskStats() (freeBytes, usedBytes uint64) {
 	if free, _, known := storefs.Usage(e.opts.FS, e.opts.Dir); known {
 		freeBytes = free
@@ -169,26 +169,24 @@ func (e *Engine) diskUsed(m *pebble.Metrics) uint64 {
 	return used
 }
 
-// pebbleBytes returns the bytes of Pebble's files. Its own sum counts the files of separated values from its
-// start on (2.1): it leaves out those that it opened with, and goes below zero as they go. Files of values that only an
-// iterator still needs are in neither.
+// pebbleBytes returns the size of Pebble's files. Pebble 2.1 counts only the blob files created since it opened, so its own sum
+// is too low and can become negative. Neither figure includes blob files that only an iterator still needs.
 func pebbleBytes(m *pebble.Metrics) uint64 {
 	return m.DiskSpaceUsage() - m.BlobFiles.Local.LiveSize + m.BlobFiles.LiveSize
 }
 
-// EntryCacheBytes returns how many bytes of raft entries are held in memory now.
+// EntryCacheBytes returns the size of the Raft entries in the entry cache.
 func (e *Engine) EntryCacheBytes() int64 { return e.logs.CacheBytes() }
 
-// RowCacheBytes returns how many bytes of rows are held in memory now.
+// RowCacheBytes returns the size of the rows in the row cache.
 func (e *Engine) RowCacheBytes() int64 { return e.rows.Bytes() }
 
-// ApproxBytes returns what the data in [lo, hi) takes on disk, separated values included and before compression, from
-// what Pebble knows about its files: cheap, and rough to a block at each end. What has not been flushed is not counted.
+// ApproxBytes estimates the disk space of the data in [lo, hi), including separated values before compression. It is cheap, and
+// may be off by a block at each end. It does not count data that has not been flushed.
 func (e *Engine) ApproxBytes(lo, hi []byte) uint64 { return lsm.ApproxBytes(e.db, lo, hi) }
 
-// CountBytes adds up the keys and values of a range that has at most so many keys, without reading values that lie in
-// blob files; whole is false if it has more. It is exact where ApproxBytes is not: one block of keys may stand for all the
-// values of a small range of large ones.
+// CountBytes adds up the sizes of the keys and values in [lo, hi), without reading blob files. It stops after most keys, and
+// whole is then false. Use it for small ranges of large values, where ApproxBytes is too coarse.
 func (e *Engine) CountBytes(lo, hi []byte, most int) (n uint64, whole bool) {
 	it, err := e.db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {

@@ -16,7 +16,7 @@ import (
 // emptyFlush is the text of the error, not exported by Pebble, with which a flush of nothing ends.
 const emptyFlush = "pebble: empty table"
 
-// pebbleLogger is Pebble's Logger. Its lines are for debugging Pebble; what an operator needs comes as events.
+// pebbleLogger is Pebble's Logger. Its lines are for debugging Pebble; operators get the events of newListener.
 type pebbleLogger struct {
 	events *eventlog.Log
 	state  *lifecycle.State

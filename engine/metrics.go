@@ -41,43 +41,47 @@ func (m *engineMetrics) init() {
 	}
 	counter(&m.flushes, "flushes_total", "Memtables written to tables.")
 	counter(&m.flushSeconds, "flush_seconds_total", "Time spent in flushes.")
-	counter(&m.compactions, "compactions_total", "Compactions ended.")
+	counter(&m.compactions, "compactions_total", "Compactions that have finished.")
 	counter(&m.compactionSeconds, "compaction_seconds_total", "Time spent in compactions.")
-	counter(&m.stalls, "write_stalls_total", "Times that writes were stopped until flushes or compactions caught up.")
-	counter(&m.stallSeconds, "write_stall_seconds_total", "Time that writes were stopped.")
-	counter(&m.diskSlow, "disk_slow_total", "Reports of a disk operation that takes too long.")
+	counter(&m.stalls, "write_stalls_total", "Write stalls: times that writes had to wait for flushes or compactions to catch up.")
+	counter(&m.stallSeconds, "write_stall_seconds_total", "Time spent in write stalls.")
+	counter(&m.diskSlow, "disk_slow_total", "Reports that a disk write or sync is taking too long.")
 	counter(&m.backgroundErrors, "background_errors_total", "Errors of flushes and compactions.")
-	counter(&m.shortages, "shortages_total", "Operations on files made again for lack of file descriptors or memory.")
+	counter(&m.shortages, "shortages_total", "File operations that were retried for lack of file descriptors or memory.")
 	counter(&m.corruptions, "corruptions_total", "Damaged blocks or files found.")
-	counter(&m.salvaged, "damaged_replicas_total", "Replicas that have lost records to a damaged file, found at the start.")
-	counter(&m.repairedFiles, "repaired_files_total", "Damaged files that the store has got rid of. If it keeps rising, replace the disk.")
-	counter(&m.scrubs, "scrubs_total", "Times that the scrub has read all files. It rises once in scrub-interval.")
-	counter(&m.scrubbedBytes, "scrubbed_bytes_total", "Bytes of the files that the scrub has been through.")
-	counter(&m.reclaimedBytes, "reclaimed_bytes_total", "Bytes by which the store has shrunk while it reclaimed the space of deleted and overwritten rows.")
-	counter(&m.entryCache.Hits, "entry_cache_hits_total", "Reads of raft entries answered from memory.")
-	counter(&m.entryCache.Misses, "entry_cache_misses_total", "Reads of raft entries that went to disk.")
-	counter(&m.entryCache.MissBytes, "entry_cache_miss_bytes_total", "Bytes of raft entries read from disk.")
+	counter(&m.salvaged, "damaged_replicas_total", "Replicas found at startup to have lost records in a damaged file.")
+	counter(&m.repairedFiles, "repaired_files_total",
+		"Damaged files that the store has rewritten or removed. If this counter keeps rising, replace the disk.")
+	counter(&m.scrubs, "scrubs_total",
+		"Completed scrubs, each of which reads all files to find corruption. Expect one per scrub-interval.")
+	counter(&m.scrubbedBytes, "scrubbed_bytes_total", "Bytes of the files that scrubs have checked.")
+	counter(&m.reclaimedBytes, "reclaimed_bytes_total", "Disk space freed by reclaiming deleted and overwritten rows, in bytes.")
+	counter(&m.entryCache.Hits, "entry_cache_hits_total", "Reads of Raft entries that were served from the entry cache.")
+	counter(&m.entryCache.Misses, "entry_cache_misses_total", "Reads of Raft entries that went to disk.")
+	counter(&m.entryCache.MissBytes, "entry_cache_miss_bytes_total", "Bytes of Raft entries read from disk.")
 	counter(&m.syncedBatches, "synced_batches_total", "Batches committed with a sync.")
 	counter(&m.syncedBatchBytes, "synced_batch_bytes_total", "Bytes of batches committed with a sync.")
 	counter(&m.unsyncedBatches, "unsynced_batches_total", "Batches committed without a sync.")
 	counter(&m.unsyncedBatchBytes, "unsynced_batch_bytes_total", "Bytes of batches committed without a sync.")
-	counter(&m.probes, "probes_total", "Writes that only test the disk of an idle store.")
-	counter(&m.chunksBuilt, "chunks_built_total", "Chunks of snapshots built from views.")
-	counter(&m.chunkBytesBuilt, "chunk_built_bytes_total", "Bytes of tables in chunks built.")
-	counter(&m.chunksStaged, "chunks_staged_total", "Chunks of snapshots checked and written to staging.")
-	counter(&m.chunkBytesStaged, "chunk_staged_bytes_total", "Bytes of tables written to staging.")
-	counter(&m.installs, "snapshots_installed_total", "Snapshots ingested.")
-	counter(&m.installSeconds, "snapshot_install_seconds_total", "Time spent in ingesting snapshots.")
+	counter(&m.probes, "probes_total", "Test writes that check whether the disk of an idle store still works.")
+	counter(&m.chunksBuilt, "chunks_built_total", "Chunks built for outgoing Raft snapshots.")
+	counter(&m.chunkBytesBuilt, "chunk_built_bytes_total", "Bytes of the chunks built for outgoing Raft snapshots.")
+	counter(&m.chunksStaged, "chunks_staged_total",
+		"Chunks of incoming Raft snapshots that were verified and written to the staging directory.")
+	counter(&m.chunkBytesStaged, "chunk_staged_bytes_total", "Bytes of incoming Raft snapshots written to the staging directory.")
+	counter(&m.installs, "snapshots_installed_total", "Raft snapshots installed.")
+	counter(&m.installSeconds, "snapshot_install_seconds_total", "Time spent installing Raft snapshots.")
 	counter(&m.wal.Checkpoints, "wal_checkpoints_total", "Checkpoints, each of which frees the oldest segments of the write-ahead log.")
 	counter(&m.wal.SpilledBytes, "wal_spilled_bytes_total",
-		"Bytes of raft entries that outlived their segment and were written to tables. If it nears wal_bytes_total, look for a follower that lags.")
-	counter(&m.wal.ReferencedBytes, "wal_referenced_bytes_total", "Bytes of values that were not logged again, since their raft entry is.")
+		"Bytes of Raft entries moved from the write-ahead log to tables. If this nears wal_bytes_total, look for a follower that lags.")
+	counter(&m.wal.ReferencedBytes, "wal_referenced_bytes_total",
+		"Bytes saved in the write-ahead log by referring to values in Raft entries instead of logging them again.")
 	m.wal.SyncSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Namespace: "shardd", Subsystem: "engine", Name: "wal_sync_seconds", Help: walSyncHelp, Buckets: walSyncBuckets(),
 	})
 	m.wal.CommitSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
 		Namespace: "shardd", Subsystem: "engine", Name: "commit_sync_seconds",
-		Help:    "From handing a batch to the log until it is durable.",
+		Help:    "Time from adding a batch to the write-ahead log until the batch is durable.",
 		Buckets: prometheus.ExponentialBuckets(50e-6, 2, 18), // 50 us to 6.5 s
 	})
 	m.all = append(m.all, m.wal.CommitSeconds)
@@ -128,29 +132,32 @@ func newCollector(e *Engine) *collector {
 		e:      e,
 		level:  desc("level_bytes", "Bytes of tables by level.", "level"),
 		fsync:  desc("wal_sync_seconds", walSyncHelp),
-		cache:  desc("entry_cache_bytes", "Raft entries held in memory."),
-		drops:  desc("events_dropped_total", "Log lines dropped because the logger did not keep up."),
+		cache:  desc("entry_cache_bytes", "Bytes of Raft entries in the entry cache."),
+		drops:  desc("events_dropped_total", "Lines of the process log that the engine dropped because the logger did not keep up."),
 		age:    desc("sync_age_seconds", "Age of the oldest unfinished sync."),
-		staged: desc("staging_bytes", "Bytes of snapshots under way, staged or announced."),
+		staged: desc("staging_bytes", "Bytes of incoming Raft snapshots that are staged or announced."),
 		free:   desc("disk_free_bytes", "Bytes free on the store's file system."),
 		space:  desc("disk_space_level", "Level of free disk space: 0 enough, 1 low, 2 critical."),
 		gauges: []gauge{
 			g("block_cache_bytes", "Bytes in the block cache.", G,
 				func(m *M) float64 { return float64(m.BlockCache.Size) }),
-			g("block_cache_hits_total", "Blocks of tables that were found in the block cache.", C, func(m *M) float64 { return float64(m.BlockCache.Hits) }),
-			g("block_cache_misses_total", "Blocks of tables that were read from files.", C, func(m *M) float64 { return float64(m.BlockCache.Misses) }),
+			g("block_cache_hits_total", "Blocks of tables that were found in the block cache.",
+				C, func(m *M) float64 { return float64(m.BlockCache.Hits) }),
+			g("block_cache_misses_total", "Blocks of tables that were read from files.",
+				C, func(m *M) float64 { return float64(m.BlockCache.Misses) }),
 			g("l0_files", "Tables in L0.", G, func(m *M) float64 { return float64(m.Levels[0].TablesCount) }),
-			g("l0_sublevels", "Sublevels of L0, which reads pay for.", G,
+			g("l0_sublevels", "Sublevels of L0. Each sublevel adds to the cost of a read.", G,
 				func(m *M) float64 { return float64(m.Levels[0].Sublevels) }),
 			g("read_amplification", "Tables that a read may have to look into.", G,
 				func(m *M) float64 { return float64(m.ReadAmp()) }),
 			g("memtable_bytes", "Bytes of memtables.", G, func(m *M) float64 { return float64(m.MemTable.Size) }),
-			g("memtables", "Memtables, the one in use and those that wait to be flushed.", G, func(m *M) float64 { return float64(m.MemTable.Count) }),
-			g("compaction_debt_bytes", "Bytes to compact until the store is at rest.", G,
+			g("memtables", "Number of memtables, including those that wait to be flushed.",
+				G, func(m *M) float64 { return float64(m.MemTable.Count) }),
+			g("compaction_debt_bytes", "Estimated bytes that compactions must write to catch up.", G,
 				func(m *M) float64 { return float64(m.Compact.EstimatedDebt) }),
-			g("compactions_running", "Compactions at work.", G,
+			g("compactions_running", "Compactions in progress.", G,
 				func(m *M) float64 { return float64(m.Compact.NumInProgress) }),
-			g("wal_bytes_total", "Bytes written to the log.", C,
+			g("wal_bytes_total", "Bytes written to the write-ahead log.", C,
 				func(m *M) float64 {
 					if e.wal.On() {
 						return float64(e.wal.BytesWritten())
@@ -169,23 +176,23 @@ func newCollector(e *Engine) *collector {
 				}
 				return sum
 			}),
-			g("row_cache_bytes", "Rows held in memory.", G,
+			g("row_cache_bytes", "Bytes of rows in the row cache.", G,
 				func(*M) float64 { return float64(e.RowCacheBytes()) }),
-			g("row_cache_hits_total", "Gets answered from memory.", C, func(*M) float64 {
+			g("row_cache_hits_total", "Gets that were served from the row cache.", C, func(*M) float64 {
 				hits, _ := e.rows.Counts()
 				return float64(hits)
 			}),
-			g("row_cache_misses_total", "Gets that went to Pebble.", C, func(*M) float64 {
+			g("row_cache_misses_total", "Gets that missed the row cache.", C, func(*M) float64 {
 				_, misses := e.rows.Counts()
 				return float64(misses)
 			}),
-			g("wal_files", "Live log files.", G, func(m *M) float64 {
+			g("wal_files", "Files of the write-ahead log that are in use.", G, func(m *M) float64 {
 				if segments, _ := e.wal.Usage(); e.wal.On() {
 					return float64(segments)
 				}
 				return float64(m.WAL.Files)
 			}),
-			g("blob_bytes", "Bytes of separated values.", G,
+			g("blob_bytes", "Bytes of blob files, which hold large values apart from their keys.", G,
 				func(m *M) float64 { return float64(m.BlobFiles.LiveSize) }),
 			g("disk_used_bytes", "Bytes of all files of the store.", G,
 				func(m *M) float64 { return float64(e.diskUsed(m)) }),

@@ -33,13 +33,12 @@ import (
 
 // Open opens or creates the store in Options.Dir.
 //
-// Stages: look (refuse what is not ours, before anything is touched), lock, check manifest and logs, check the free space,
-// mark the directory as ours, let Pebble recover, replay our log, read the ident. A crash in any of them leaves a directory
-// that opens again.
-// Everything that is replayed has been flushed and synced when Open returns: entries that an earlier life wrote
-// but never synced may be acknowledged now.
+// Open refuses a foreign directory before it touches anything. It then takes the lock, checks the manifest and the logs, checks
+// the free space, writes the STORE marker, opens Pebble, replays the write-ahead log and loads the identity. A crash at any point
+// leaves a directory that opens again. Everything that Open replays is synced when Open returns, so entries that the previous
+// process wrote but never synced may now be acknowledged.
 //
-// It fails with an *OpenError for whatever has an exit code, and with a plain error otherwise.
+// Open fails with an *OpenError for every cause that has an exit code, and with a plain error otherwise.
 func Open(o Options) (*Engine, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
@@ -156,7 +155,7 @@ func (e *Engine) openDB() (err error) {
 		}
 	}()
 
-	format, state, found, err := precheck.ReadMarker(fs, dir) // again: now nobody else can change it
+	format, state, found, err := precheck.ReadMarker(fs, dir) // read again, now under the lock
 	if err != nil {
 		return err
 	}
@@ -256,7 +255,7 @@ func (e *Engine) pauseCompactions(l *pebble.EventListener) {
 	}
 }
 
-// finishOpen makes a store of an open Pebble: it replays the write-ahead log, if there is one, and begins the next.
+// finishOpen replays the write-ahead log, if there is one, and begins a new one.
 func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 	if logged != nil {
 		if err := e.checkpoints.Recover(logged); err != nil {
@@ -278,9 +277,9 @@ func (e *Engine) finishOpen(state byte, logged *wal.Replay) error {
 	return e.mark(layout.MarkerReady)
 }
 
-// openPebble runs pebble.Open on a goroutine of its own: on some damage Pebble panics, and on some errors it calls
-// Fatalf, which must not return and so ends its goroutine, perhaps one that pebble.Open waits for. All come back as
-// errors. A failure that the guard has seen lets pebble.Open run to its end; the database is then closed again.
+// openPebble runs pebble.Open on its own goroutine, and turns Pebble's panics and calls of Fatalf into errors. Fatalf ends its
+// goroutine, which pebble.Open may be waiting for. After a failure that the guard has caught, pebble.Open runs to completion and
+// the database is closed again.
 func (e *Engine) openPebble(po *pebble.Options) (*pebble.DB, error) {
 	type result struct {
 		db  *pebble.DB
@@ -288,7 +287,7 @@ func (e *Engine) openPebble(po *pebble.Options) (*pebble.DB, error) {
 	}
 	ch := make(chan result, 1)
 	go func() {
-		r := result{err: errors.New("pebble gave up")} // what is left after a Fatalf
+		r := result{err: errors.New("pebble stopped with a fatal error")} // the result after a Fatalf
 		defer func() {
 			if p := recover(); p != nil {
 				e.events.Log(slog.LevelDebug, "panic in pebble", slog.String("stack", string(debug.Stack())))

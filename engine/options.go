@@ -22,7 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/defaults"
 )
 
-// Options configure Open. The zero value of every field but Dir is useful.
+// Options configure Open. Every field except Dir has a useful default.
 type Options struct {
 	// Dir is the data directory; it is created if missing. Required.
 	Dir string
@@ -43,8 +43,8 @@ type Options struct {
 	MemTableBytes int64
 	// EntryCacheBytes bounds the raft entries kept in memory for all replicas; default 32 MiB (8 MiB in memory).
 	EntryCacheBytes int64
-	// OpenFiles bounds the tables that are kept open, in file descriptors; default 1000. Whatever reads a table that is not
-	// pays for opening it. Logs, and the tables of compactions under way, come on top: some 50.
+	// OpenFiles bounds the file descriptors for open tables; default 1000. A read of any other table must open it first. Logs and
+	// running compactions need about 50 more.
 	OpenFiles int
 	// ProbeInterval is how long the log may be idle before a probe write tests it; default 1 s. Negative: no probe.
 	ProbeInterval time.Duration
@@ -59,29 +59,29 @@ type Options struct {
 	ScrubInterval time.Duration
 
 	// LowSpaceBytes is the free space on the disk below which Space says SpaceLow, in bytes; default 3 % of the disk,
-	// at least 512 MiB and at most 8 GiB. Raise it if the store grows fast compared with how fast somebody reacts.
+	// at least 512 MiB and at most 8 GiB. Raise it if operators need more time to react.
 	LowSpaceBytes int64
 	// CriticalSpaceBytes is the free space below which Space says SpaceCritical, in bytes; default a quarter of
-	// LowSpaceBytes. It must hold what is under way when writes are cut off: a few memtables.
+	// LowSpaceBytes. It must fit the writes in flight: a few memtables.
 	CriticalSpaceBytes int64
 	// ReserveBytes is the size of the file that is kept to be freed when the store starts on a full disk, in bytes;
 	// default what a replay of the write-ahead log needs, and at least 1 % of the disk or 256 MiB, whichever is less.
 	// Negative: none.
 	ReserveBytes int64
 
-	// Gate is the cluster's version, below which the store writes nothing that older members do not know. Open lifts it to
-	// what is on disk, RaiseVersion to what the cluster agrees on. Nil allows everything that this binary speaks.
+	// Gate holds the cluster version. The store writes only formats that this version allows. Open raises the gate to the version
+	// on disk, and RaiseVersion to the version that the cluster agrees on. Nil allows everything that this binary supports.
 	Gate *clusterversion.Gate
 
-	// OnCorrupt is called for each damaged file with the bounds of the keys in it, [lo, hi), as the engine stores them:
-	// data families as routing keys; LocalShards explains others. Both are nil if it is not known which keys. For a
-	// blob file it is called once for each shard that has lost rows, with the bounds of those rows. It runs on
-	// a goroutine of the engine's own that Close joins: it may call the engine, but not Close, nor wait for it.
+	// OnCorrupt is called for each damaged file with the bounds [lo, hi) of its keys. Rows have their routing keys; use
+	// LocalShards for other keys. Both bounds are nil if the keys are unknown. For a blob file, OnCorrupt is called once for each
+	// shard that has lost rows. It runs on a goroutine that Close joins: it may call the engine, but must not call or wait for
+	// Close.
 	OnCorrupt func(lo, hi []byte)
 
-	// Fatal is called once, on the first error of a sync or of Pebble that the store cannot outlive; nothing is
-	// acknowledged afterwards. Default: log the reason and end the process with code 1. It may be called on any
-	// goroutine and while Pebble's locks are held: it must not call the engine, and Close only from elsewhere.
+	// Fatal is called once, for the first failed sync or fatal error of Pebble. The store acknowledges nothing afterwards. The
+	// default logs the reason and exits with code 1. Fatal may run on any goroutine and under Pebble's locks, so it must not call
+	// the engine; call Close from another goroutine.
 	Fatal func(error)
 
 	noUpkeep              bool          // tests reclaim, repair and scrub by hand
@@ -156,11 +156,10 @@ func (o Options) withDefaults() Options {
 type Compression string
 
 const (
-	// CompressFast uses MinLZ (Snappy on arm64, where that is faster) on all levels. Zstd in Go costs a tenth of the
-	// processor time of updates.
+	// CompressFast uses MinLZ (Snappy on arm64, where that is faster) on all levels. Zstd would add a tenth to the CPU time of
+	// updates.
 	CompressFast Compression = "fast"
-	// CompressBalanced uses Zstd on the last two levels, where most bytes stay: smaller, for data that is read more than
-	// written, or disks that are short.
+	// CompressBalanced uses Zstd on the last two levels, which hold most of the data. Use it for read-mostly data or small disks.
 	CompressBalanced Compression = "balanced"
 )
 
@@ -170,15 +169,15 @@ func (o Options) Validate() error {
 	case o.Dir == "":
 		return errors.New("engine: no data directory given")
 	case o.CacheBytes < 0 || o.EntryCacheBytes < 0 || o.StagingBytes < 0:
-		return errors.New("engine: negative cache or staging size")
+		return errors.New("engine: the cache and staging sizes must not be negative")
 	case o.LowSpaceBytes < 0 || o.CriticalSpaceBytes < 0:
-		return errors.New("engine: negative threshold of free space")
+		return errors.New("engine: the thresholds of free space must not be negative")
 	case o.CriticalSpaceBytes > 0 && o.LowSpaceBytes > 0 && o.CriticalSpaceBytes > o.LowSpaceBytes:
-		return errors.New("engine: critical free space above low free space")
+		return errors.New("engine: the critical threshold of free space must not exceed the low threshold")
 	case o.Compression != "" && o.Compression != CompressFast && o.Compression != CompressBalanced:
 		return fmt.Errorf("engine: compression %q: want %s or %s", o.Compression, CompressFast, CompressBalanced)
 	case o.MemTableBytes != 0 && (o.MemTableBytes < 64<<10 || o.MemTableBytes > 1<<30):
-		return errors.New("engine: memtable size outside 64 KiB to 1 GiB")
+		return errors.New("engine: the memtable size must be between 64 KiB and 1 GiB")
 	}
 	return nil
 }
@@ -193,10 +192,10 @@ func (o Options) pebbleOptions() *pebble.Options {
 		MemTableSize:                uint64(o.MemTableBytes),
 		MemTableStopWritesThreshold: compactsched.MaxMemTables,
 
-		// Compacting L0 at half of Pebble's default rate: 60-75 -> 41-47 us of CPU per update over three nodes, for
-		// a few more tables per read, which the bloom filters mostly skip. A stop of writes is an outage of the store: it
-		// lasts as long as the compaction under way, and its leaderships go. At 24 a bulk load of 10 GiB on two cores
-		// stopped one for 20 s. A deep L0 makes gets look at more filters, and a compaction out of it cheaper per byte.
+		// Compacting L0 at half of Pebble's default rate cuts the CPU time per update from 60-75 to 41-47 us over three nodes.
+		// Reads check a few more tables, which the bloom filters mostly skip. The stall limit is high because a write stall is an
+		// outage in which the store loses its leaderships: at 24 sublevels, a bulk load of 10 GiB on two cores stalled a store
+		// for 20 s.
 		L0CompactionThreshold: 8,
 		L0StopWritesThreshold: compactsched.MaxSublevels,
 		// The level below L0 is as large as what a compaction out of L0 brings. A smaller one overflows at once, and adds a
@@ -222,15 +221,14 @@ func (o Options) pebbleOptions() *pebble.Options {
 		MaxOpenFiles:        o.OpenFiles,
 	}
 
-	// Each table comes with a file of values, and a get that finds either closed pays more for opening it than for all else.
-	// At these sizes 10 GiB are about a thousand files; at Pebble's 2 MiB they were more than twice as many.
+	// Each table has a blob file, and opening either costs more than the rest of a get. At these sizes, 10 GiB are about a
+	// thousand files; at Pebble's 2 MiB they were more than twice as many.
 	for i := range po.TargetFileSizes {
 		po.TargetFileSizes[i] = min(o.tableBytes()<<i, maxTableBytes)
 	}
 
-	// Gets for absent keys and tables without the key: 10 bits per key make 99 % of them free of I/O. Pebble's Get
-	// leaves out those of the last level. An iterator can use them, but seeks on all levels: that makes a get of an absent
-	// key cheaper, and one of a present key dearer.
+	// With 10 bits per key, 99 % of the tables that lack a key are skipped without I/O. Pebble's Get ignores the filters of the
+	// last level. An iterator can use them, but seeks on all levels, which is slower for a key that exists.
 	for i := range po.Levels {
 		po.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		po.Levels[i].FilterType = pebble.TableFilter

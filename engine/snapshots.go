@@ -57,7 +57,8 @@ func (e *Engine) assembleTransfers() {
 	o, m := &e.opts, &e.metrics
 	expiries := ingest.Expiries{Stage: e.expiries.Stage, Unstage: e.expiries.Unstage}
 	e.staged.Limit = uint64(o.StagingBytes)
-	e.views = read.NewViews(e.reader, &chunk.Builder{Gate: o.Gate, ReadError: e.damage.ReadError, Chunks: m.chunksBuilt, Bytes: m.chunkBytesBuilt})
+	e.views = read.NewViews(e.reader,
+		&chunk.Builder{Gate: o.Gate, ReadError: e.damage.ReadError, Chunks: m.chunksBuilt, Bytes: m.chunkBytesBuilt})
 	e.trackers = &tracker.Set{Budget: int(o.CacheBytes / trackedShare), State: e.state, RecoveryID: e.recoveryID, ApproxBytes: e.ApproxBytes}
 	e.ingester = &ingest.Ingester{
 		DB: e.db, Dir: e.dir, State: e.state, Damage: e.damage, Rows: e.rows, Gaps: &e.gaps, Trackers: e.trackers,

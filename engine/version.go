@@ -9,18 +9,18 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
-// AcceptedVersion returns the version of the cluster up to which this store may hold formats: older binaries refuse it.
+// AcceptedVersion returns the highest cluster version whose formats this store may hold. Older binaries refuse the store.
 func (e *Engine) AcceptedVersion() clusterversion.Version {
 	e.version.Lock()
 	defer e.version.Unlock()
 	return e.version.marked
 }
 
-// AcceptVersion makes the store ready to hold formats of v, and returns when that is durable. From then on binaries that
-// do not speak v refuse the directory. It does not raise the gate.
+// AcceptVersion durably prepares the store for the formats of v. From then on, binaries that do not support v refuse the
+// directory. It does not raise the gate.
 func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 	if v > clusterversion.Latest {
-		return fmt.Errorf("cluster version %s, this binary speaks up to %s: %w", v, clusterversion.Latest, base.ErrNewer)
+		return fmt.Errorf("cluster version %s, this binary supports up to %s: %w", v, clusterversion.Latest, base.ErrNewer)
 	}
 	e.version.Lock()
 	defer e.version.Unlock()
@@ -40,7 +40,7 @@ func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 		return fmt.Errorf("mark the store for cluster version %s: %w", v, err)
 	}
 	e.witness.MarkerWritten(layout.FormatOf(v), layout.MarkerReady)
-	if e.state.Stopped() { // the guard has made a success of it
+	if e.state.Stopped() { // the guard hides write errors
 		return e.state.StopErr()
 	}
 	e.version.marked = v
@@ -50,7 +50,7 @@ func (e *Engine) AcceptVersion(v clusterversion.Version) error {
 	return nil
 }
 
-// RaiseVersion lifts the gate to v, which the cluster has agreed on, once marker and ident say so durably.
+// RaiseVersion durably records that the cluster has agreed on version v, and then raises the gate to v.
 func (e *Engine) RaiseVersion(v clusterversion.Version) error {
 	if e.opts.Gate.Allows(v) {
 		return nil

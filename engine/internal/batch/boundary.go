@@ -91,7 +91,8 @@ func (r *SplitRight) State() layout.ReplicaState {
 func (b *Batch) SplitReplica(left base.ShardID, r SplitRight) {
 	st := r.State()
 	if _, ok := r.Desc.Replica(r.Replica); !ok || len(st.Applied.Conf.VotersOutgoing) > 0 || left == r.Desc.Shard {
-		b.w.Invalid(fmt.Errorf("split %s: replica %s of %s is not in the descriptor, or the shard is in joint consensus", left, r.Replica, r.Desc))
+		b.w.Invalid(fmt.Errorf("split %s: replica %s of %s is not in the descriptor, or the shard is in joint consensus",
+			left, r.Replica, r.Desc))
 		return
 	}
 	b.SetMark(st.Shard, st.Mark)

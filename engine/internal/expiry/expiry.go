@@ -1,3 +1,6 @@
+// Package expiry maintains the index of the rows that expire: an empty record per row, ordered by expiry time. The index belongs
+// to the store and not to a shard, so splits and merges leave it alone. It may list rows that are gone, but it never lacks a row
+// (rule E4). The package never deletes a row; the layers above do that through Raft.
 package expiry
 
 import (
@@ -19,11 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// The index of expiries has an empty record for each row with an expiry, under 0x01 'e' expiry key. It belongs to the store
-// and is in no shard's state, so splits and merges leave it alone. It may name rows that are gone, but lacks none (E4). The
-// bare key of its span says that damage has cost it entries.
-
-// Index is the part of an engine that keeps the index.
+// Index is the expiry index of one store. It is safe for concurrent use.
 type Index struct {
 	db      *pebble.DB
 	rows    *read.Reader
@@ -47,7 +46,7 @@ func NewIndex(db *pebble.DB, rows *read.Reader, batches *batch.Pool, commit func
 	return x
 }
 
-// Committed takes note of a batch that is visible.
+// Committed records the earliest expiry of a batch that has become visible. Zero means that the batch has none.
 func (x *Index) Committed(earliest uint64) {
 	for earliest != 0 {
 		old := x.earliest.Load()
@@ -61,33 +60,33 @@ func (x *Index) Committed(earliest uint64) {
 	}
 }
 
-// TakeEarliestExpiry returns the earliest expiry that was entered since the last call, or math.MaxUint64. It is for one caller.
+// TakeEarliestExpiry returns the earliest expiry added since the last call, or math.MaxUint64.
 func (x *Index) TakeEarliestExpiry() uint64 { return x.earliest.Swap(math.MaxUint64) }
 
-// ExpiryEntered returns a channel that has a value once TakeEarliestExpiry has something to tell.
+// ExpiryEntered returns a channel that receives a value when the result of TakeEarliestExpiry has become earlier.
 func (x *Index) ExpiryEntered() <-chan struct{} { return x.earlier }
 
-// Expiring returns the entries behind after whose expiry is below before, in order, until they take maxBytes.
+// Expiring returns about maxBytes of the entries that follow after and expire earlier than before.
 func (x *Index) Expiring(after layout.Expiring, before uint64, maxBytes int) (out []layout.Expiring, err error) {
 	if after.Expiry >= before {
 		return nil, nil
 	}
-	it, err := x.db.NewIter(&pebble.IterOptions{LowerBound: append(layout.ExpiryKey(after), 0), UpperBound: layout.ExpiryKey(layout.Expiring{Expiry: before})})
+	it, err := x.db.NewIter(&pebble.IterOptions{LowerBound: append(layout.ExpiryKey(after), 0),
+		UpperBound: layout.ExpiryKey(layout.Expiring{Expiry: before})})
 	if err != nil {
 		return nil, storeerr.FromPebble(err)
 	}
 	for ok := it.First(); ok; ok = maxBytes > 0 && it.Next() {
 		k := it.Key()
 		if len(k) <= layout.ExpiringFixedLen {
-			return nil, errors.Join(fmt.Errorf("index of expiries: key %x: %w", k, storeerr.ErrCorrupt), it.Close())
+			return nil, errors.Join(fmt.Errorf("expiry index: invalid key %x: %w", k, storeerr.ErrCorrupt), it.Close())
 		}
 		out, maxBytes = append(out, layout.Expiring{layout.U64At(k, 2), bytes.Clone(k[layout.ExpiringFixedLen:])}), maxBytes-len(k)
 	}
 	return out, storeerr.FromPebble(it.Close())
 }
 
-// PruneExpiring removes the entries whose rows are gone or have another expiry, and returns the others. It stops once it has read
-// maxBytes of values; rest is the entries that it has not come to.
+// PruneExpiring removes the stale entries, and returns the others. rest is the entries left unchecked after maxBytes of values.
 func (x *Index) PruneExpiring(entries []layout.Expiring, maxBytes int) (kept, rest []layout.Expiring, err error) {
 	kept, stale := x.partition(entries, maxBytes)
 	rest = entries[len(kept)+len(stale):]
@@ -110,7 +109,7 @@ func (x *Index) PruneExpiring(entries []layout.Expiring, maxBytes int) (kept, re
 		return nil, nil, err
 	}
 	b.Reset()
-	arrived, _ := x.partition(stale, math.MaxInt) // since they were looked for
+	arrived, _ := x.partition(stale, math.MaxInt) // rows that were written in the meantime
 	for _, entry := range arrived {
 		batch.Raw(b).Index(entry)
 	}
@@ -172,7 +171,7 @@ func (x *Index) Unstage(s *ingest.StagedKeys) {
 	delete(x.mu.staged, s)
 }
 
-// RepairExpiries reads all rows and enters their expiries again if Salvage has dropped entries. Otherwise it does nothing.
+// RepairExpiries rebuilds the index from the rows if it is marked as incomplete.
 func (x *Index) RepairExpiries(ctx context.Context) error {
 	_, incomplete, err := layout.GetRecord(x.db, layout.ExpiryIncompleteKey())
 	if err != nil || !incomplete {

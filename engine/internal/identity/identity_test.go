@@ -45,7 +45,8 @@ func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 		t.Error("a peer was recorded before the identity")
 	}
 	older := layout.PeerRecord{Store: 2, Addr: "old:1", Incarnation: 8}
-	err = errors.Join(r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1}), r.RecordPeer(peer), r.RecordPeer(peer), r.RecordPeer(older))
+	err = errors.Join(r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1}), r.RecordPeer(peer), r.RecordPeer(peer),
+		r.RecordPeer(older))
 	if err != nil || syncs != 2 {
 		t.Fatalf("%d syncs, %v", syncs, err)
 	}

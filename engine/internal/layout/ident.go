@@ -186,7 +186,8 @@ func CheckRecovery(r *Recovery) error {
 	case r.Stage < RecoveryFence || r.Stage > RecoveryStopped:
 		return fmt.Errorf("recovery %d has the invalid stage %s", r.ID, r.Stage)
 	case len(r.Failed) == 0 || len(r.Survivors) == 0:
-		return fmt.Errorf("recovery %d has %d failed stores and %d survivors, and needs at least one of each", r.ID, len(r.Failed), len(r.Survivors))
+		return fmt.Errorf("recovery %d has %d failed stores and %d survivors, and needs at least one of each",
+			r.ID, len(r.Failed), len(r.Survivors))
 	case len(r.Failed) > maxFences || len(r.Survivors) > maxFences:
 		return fmt.Errorf("recovery %d lists more than %d stores", r.ID, maxFences)
 	}

@@ -207,9 +207,11 @@ func (m *Manifest) Reaches(synced wal.FileEnd) error {
 	case !m.Before(synced):
 		return nil
 	case m.Num == synced.Num:
-		return fmt.Errorf("manifest %s has lost its end: %d bytes are intact, but %d were synced: %w", layout.ManifestName(m.Num), m.Size, synced.Size, storeerr.ErrCorrupt)
+		return fmt.Errorf("manifest %s has lost its end: %d bytes are intact, but %d were synced: %w",
+			layout.ManifestName(m.Num), m.Size, synced.Size, storeerr.ErrCorrupt)
 	}
-	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w", layout.ManifestName(synced.Num), storeerr.ErrCorrupt)
+	return fmt.Errorf("manifest %s was in use, but no file marker.manifest.* names it: %w",
+		layout.ManifestName(synced.Num), storeerr.ErrCorrupt)
 }
 
 // CheckBlobs fails if a blob file is missing or truncated. Pebble checks only sstables against its manifest, and would panic
@@ -222,7 +224,8 @@ func (m *Manifest) CheckBlobs(dir storefs.Dir) error {
 		case err != nil:
 			return err
 		case uint64(info.Size()) < m.Blobs[num]:
-			return fmt.Errorf("the blob file %s has only %d of %d bytes: %w", layout.BlobName(num), info.Size(), m.Blobs[num], storeerr.ErrCorrupt)
+			return fmt.Errorf("the blob file %s has only %d of %d bytes: %w",
+				layout.BlobName(num), info.Size(), m.Blobs[num], storeerr.ErrCorrupt)
 		}
 	}
 	return nil

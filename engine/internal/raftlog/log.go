@@ -193,7 +193,8 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 		size += uint64(n)
 		batch.Raw(b).LogBytes += layout.LogKeyLen + n
 	}
-	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps, batch.LogOp{Kind: batch.OpAppend, Shard: l.shard, Entries: ents, From: ents[0].Index, To: last})
+	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps,
+		batch.LogOp{Kind: batch.OpAppend, Shard: l.shard, Entries: ents, From: ents[0].Index, To: last})
 	newLast := ents[len(ents)-1].Index
 	l.worker.lastTerm = ents[len(ents)-1].Term
 	l.last.Store(newLast)

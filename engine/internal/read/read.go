@@ -1,3 +1,6 @@
+// Package read reads rows: single gets through the row cache, iterators, pages with a bound on their work, and views that pin the
+// state of shards. It returns the stored bytes or an error, never a wrong value. It never writes, and does not check whether this
+// store may serve the read.
 package read
 
 import (
@@ -67,9 +70,8 @@ func (r *Reader) Get(key, buf []byte, keep bool) (h layout.ValueHeader, value []
 	return h, value, true, nil
 }
 
-// Iter walks over a range of routing keys, forward or in reverse. It is a view (rule W1): what is committed or excised
-// after NewIter returned is not seen by it. It belongs to one goroutine at a time, and holds files and memory until
-// closed.
+// Iter iterates over a range of rows, forward or in reverse. It does not see what is committed or excised after its creation
+// (rule W1). It belongs to one goroutine at a time, and holds files and memory until it is closed.
 type Iter struct {
 	r       *Reader
 	it      *pebble.Iterator
@@ -81,7 +83,7 @@ type Iter struct {
 	value   []byte
 	err     error
 	paged   bool     // made by NewPage
-	work    pageWork // then
+	work    pageWork // used if paged
 }
 
 // NewIter opens an iterator over [lo, hi), placed at its first key, or at its last with reverse. The bounds are copied.
@@ -183,15 +185,15 @@ func (i *Iter) Close() error {
 	return err
 }
 
-// Work bounds what an iterator may do before it stops by itself, whether it has met a live key or not: a walk over deleted
-// ones can take seconds.
+// Work bounds what an iterator may do before it stops by itself, whether or not it has found a live key. A walk over deleted keys
+// can take seconds.
 type Work struct {
 	Keys int           // entries that are looked at, live and deleted
-	Time time.Duration // about; 0: no limit
+	Time time.Duration // approximate; 0 means no limit
 }
 
 const (
-	// pageLook is how many entries lie between two looks at the clock.
+	// pageLook is how many entries are visited between two readings of the clock.
 	pageLook = 256
 	// GapKeys is how many deleted entries in a row are worth being remembered as a gap.
 	GapKeys = 256
@@ -231,7 +233,7 @@ func (r *Reader) openHead(lo, hi []byte, w Work) (*Iter, error) {
 		i.allow(w)
 		return i, nil
 	}
-	// Many deleted keys in a row, and perhaps many more: find out in a way that spares the next scan the walk.
+	// The range begins with many deleted keys. Scan it again under a watch, so that the next scan can skip them.
 	if err := i.it.Close(); err != nil {
 		return nil, fmt.Errorf("page of [%x, %x): %w", lo, hi, storeerr.FromPebble(err))
 	}
@@ -259,11 +261,11 @@ func (r *Reader) openHead(lo, hi []byte, w Work) (*Iter, error) {
 	return i, nil
 }
 
-// pageWork is the part of an Iter that bounds its work. Pebble walks over deleted keys by itself and cannot be
-// interrupted, but it calls SkipPoint for each entry and compares each key with the limit of the call under way. So
-// SkipPoint moves that limit in front of all keys when the work is done.
+// pageWork bounds the work of an Iter. Pebble skips deleted keys internally and cannot be interrupted. But it calls SkipPoint for
+// each entry, and compares each key with the limit of the call in progress. So when the work is used up, SkipPoint moves that
+// limit in front of all keys.
 type pageWork struct {
-	entry   func([]byte) bool // is seen, made once
+	entry   func([]byte) bool // the method value of seen, allocated once
 	limit   [1]byte
 	stop    byte
 	left    int
@@ -339,7 +341,7 @@ func (i *Iter) seekPage(lo, hi []byte) {
 	i.at(i.it.SeekGEWithLimit(from, i.work.limit[:]))
 }
 
-// Resume goes on from where a page was cut, in the same view, with new work.
+// Resume continues a page that was cut, in the same state of the database and with a new bound.
 func (i *Iter) Resume(w Work) {
 	i.allow(w)
 	if i.reverse {
@@ -351,8 +353,9 @@ func (i *Iter) Resume(w Work) {
 
 func (i *Iter) at(s pebble.IterValidityState) { i.set(s == pebble.IterValid) }
 
-// Cut reports whether a page has ended because its work was done, and at which key: forward, all up to and with that key
-// were looked at; in reverse, all above it, and it itself if it was returned. The key is valid until Close.
+// Cut reports whether a page stopped because its work was used up, and at which key. Going forward, all keys up to and including
+// that key were visited. In reverse, all keys above it were visited, and the key itself if it was returned. The key is valid
+// until Close.
 func (i *Iter) Cut() (key []byte, ok bool) {
 	return i.work.at, i.work.stopped && !i.valid && i.Err() == nil
 }
@@ -374,7 +377,8 @@ func (r *Reader) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *I
 			err = fmt.Errorf("page of %s: %w", shard, storeerr.FromPebble(err))
 		}
 	}()
-	state, err := r.db.NewIter(&pebble.IterOptions{LowerBound: layout.ShardKey(layout.SpanApplied, shard), UpperBound: layout.ShardKey(layout.SpanApplied, shard+1)})
+	state, err := r.db.NewIter(&pebble.IterOptions{LowerBound: layout.ShardKey(layout.SpanApplied, shard),
+		UpperBound: layout.ShardKey(layout.SpanApplied, shard+1)})
 	if err != nil {
 		return nil, 0, err
 	}
@@ -397,11 +401,11 @@ func (r *Reader) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *I
 	return i, st.Stamp, nil
 }
 
-// SingleLookups is how many rows are read one by one before an iterator pays.
+// SingleLookups is how many rows are read one by one before an iterator is worth its cost.
 const SingleLookups = 3
 
-// Lookups is GetOnce for many rows that lie near each other. It keeps tables and blob files open from one to the next
-// (BenchmarkLookups). It may miss what is committed after its first Get, and belongs to one goroutine.
+// Lookups is like Engine.GetOnce for many rows that are close to each other: it keeps tables and blob files open between calls.
+// It may miss what is committed after its first Get. It belongs to one goroutine.
 type Lookups struct {
 	r     *Reader
 	it    *pebble.Iterator
@@ -417,7 +421,8 @@ func (l *Lookups) Get(key, buf []byte) (h layout.ValueHeader, value []byte, ok b
 		return l.r.Get(key, buf, false)
 	}
 	if l.it == nil {
-		l.it, err = l.r.db.NewIter(&pebble.IterOptions{LowerBound: []byte{layout.DataStart}, UpperBound: []byte{layout.DataEnd}, UseL6Filters: true})
+		l.it, err = l.r.db.NewIter(&pebble.IterOptions{LowerBound: []byte{layout.DataStart}, UpperBound: []byte{layout.DataEnd},
+			UseL6Filters: true})
 	}
 	if err == nil {
 		if h, value, ok, err = l.seek(key); err == nil {
@@ -438,7 +443,7 @@ func (l *Lookups) seek(key []byte) (h layout.ValueHeader, value []byte, ok bool,
 	return h, value, err == nil, err
 }
 
-// Close lets go of the files.
+// Close releases the files.
 func (l *Lookups) Close() {
 	if l.it != nil {
 		_ = l.it.Close() // Get has returned its errors

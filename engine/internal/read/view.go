@@ -26,15 +26,13 @@ var ErrNoReplica = errors.New("the store has no initialised replica of the shard
 // ErrViewClosed is returned by reads of a view that has been closed, perhaps by a time-out.
 var ErrViewClosed = errors.New("the view is closed")
 
-// View is one shard's state at one applied index, for snapshots and checksums: later writes, deletions of ranges and
-// excises do not show in it (rules W1, W2). It holds disk space that compactions would free, and until the next flush
-// of the memtable makes them keep what it sees, so it should live minutes, not days. Safe for concurrent use; close
-// it before the engine.
+// View is the state of one shard at one applied index, for Raft snapshots and checksums. It does not see later writes, range
+// deletions or excises (rules W1, W2). It holds disk space that compactions would free, so it should live for minutes, not days.
+// It is safe for concurrent use. Close it before the engine.
 //
-// Underneath is an EventuallyFileOnlySnapshot of Pebble over the shard's sessions, records and data. An excise would
-// take keys away from one that still needs the memtable. Pebble means to wait for the flush then, but it looks for such
-// views before it lets other writers go on, and panics when it meets one that came after. So excises are announced in
-// views: no view is opened over their range meanwhile, and a flush makes the open ones independent of the memtable.
+// A View is one of Pebble's EventuallyFileOnlySnapshots. An excise would remove keys from such a snapshot while it still depends
+// on the memtable, and Pebble panics if the snapshot was opened after the excise began. So every excise is announced to Views: no
+// view may be opened over the range meanwhile, and a flush makes the open views independent of the memtable.
 type View struct {
 	views   *Views
 	shard   base.ShardID
@@ -50,7 +48,7 @@ type View struct {
 	}
 }
 
-// Views knows the open views and the excises under way.
+// Views opens views, and keeps them apart from excises in progress.
 type Views struct {
 	r      *Reader
 	chunks *chunk.Builder
@@ -71,8 +69,7 @@ func NewViews(r *Reader, chunks *chunk.Builder) *Views {
 // viewTries is how often OpenView starts again when the range moved under it: splits of one shard come seconds apart.
 const viewTries = 10
 
-// OpenView opens a view of the shard as it is now. It costs no I/O but a few reads. It fails with ErrNoReplica, with
-// ErrViewLost, or with ErrCorrupt for a damaged record.
+// OpenView opens a view of the shard's current state.
 func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 	for range viewTries {
 		b, ok, err := layout.GetRecord(s.r.db, layout.ShardKey(layout.SpanDesc, shard))
@@ -195,7 +192,7 @@ func (v *View) NewIter(lo, hi []byte) (*Iter, error) {
 	return i, nil
 }
 
-// Records calls f for the stored bytes of every session and part record of the shard, in key order. f must not keep them.
+// Records calls f for the stored bytes of every session and participant record of the shard, in key order. f must not keep them.
 func (v *View) Records(f func(key, value []byte)) error {
 	it, err := v.iter(layout.ShardSpan(layout.SpanSession, v.shard))
 	if err != nil {
@@ -225,7 +222,7 @@ func (v *View) iterWith(o *pebble.IterOptions) (*pebble.Iterator, error) {
 	return it, storeerr.FromPebble(err)
 }
 
-// Close lets go of the view; a second call does nothing. Iterators and chunks under way are not disturbed.
+// Close releases the view. A second call does nothing. Open iterators and chunks are not affected.
 func (v *View) Close() error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -243,17 +240,15 @@ func (v *View) Close() error {
 	return nil
 }
 
-// awaitClose returns at once unless Close, which holds the lock, is under way.
+// awaitClose returns at once unless Close, which holds the lock, is in progress.
 func (v *View) awaitClose() {
 	v.mu.RLock()
 	defer v.mu.RUnlock()
 }
 
-// Announce holds off new views over a range that is about to be excised. The first of the returned functions is to be
-// called after a flush: that made the open views independent of the memtable, since no key that they see is younger
-// than it, and what is left is to wait for those that are being closed, which a flush passes by. (Pebble's own
-// WaitForFileOnlySnapshot returns too early if only commits in flight overlapped a view when it was opened.) The second
-// function ends the announcement.
+// Announce prevents new views over a range that is about to be excised, until done is called. Call flushed after a flush, which
+// makes the open views independent of the memtable: it waits for views that were closing, which a flush skips. Pebble's own
+// WaitForFileOnlySnapshot returns too early if a view overlapped only commits in flight when it was opened.
 func (s *Views) Announce(span pebble.KeyRange) (flushed, done func()) {
 	var touched []*View
 	s.mu.Lock()
@@ -292,15 +287,16 @@ func (v *View) Chunk(seq uint32, from []byte, targetBytes int) (c *chunk.Chunk, 
 // Release lets later chunks reuse the memory of c's table, which must not be used afterwards. Calling it is optional.
 func (v *View) Release(c *chunk.Chunk) { v.views.chunks.Release(c) }
 
-// MultiView is the state of many shards of a store at one instant. It is a view as View is (W1), but costs the same for any
-// number of shards. From the next flush on it keeps all files that the store has then, not only those of its shards.
-// Safe for concurrent use; close it before the engine.
+// MultiView is a consistent view of many shards of a store (rule W1). It costs the same for any number of shards. From the next
+// flush on, it pins all files of the store, not only those of its shards. It is safe for concurrent use. Close it before the
+// engine.
 type MultiView struct{ v *View }
 
 // OpenMultiView opens a view over the ranges of descriptors, and the records of all shards. It fails with ErrViewLost.
 func (s *Views) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 	v := &View{views: s}
-	for _, d := range slices.SortedFunc(slices.Values(shards), func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) }) {
+	for _, d := range slices.SortedFunc(slices.Values(shards),
+		func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) }) {
 		if n := len(v.data) - 1; n < 0 || bytes.Compare(v.data[n].End, d.Start) < 0 {
 			v.data = append(v.data, pebble.KeyRange{Start: d.Start, End: d.End})
 		} else if bytes.Compare(v.data[n].End, d.End) < 0 {
@@ -357,7 +353,7 @@ func (m *MultiView) stored(key []byte) (value []byte, err error) {
 	return value, m.v.views.r.valueError(errors.Join(err, it.Close()))
 }
 
-// Part returns a part record of a shard, or nil.
+// Part returns a participant record of a shard, or nil.
 func (m *MultiView) Part(shard base.ShardID, name layout.PartName) ([]byte, error) {
 	key := layout.PartKey(shard, name)
 	return m.stored(key[:])
@@ -372,7 +368,7 @@ func (m *MultiView) Get(key []byte) (layout.ValueHeader, []byte, error) {
 	return layout.DecodeValue(b)
 }
 
-// NewPage is Engine.NewPage for a range within the shards. It skips no gaps: they tell of the present.
+// NewPage is Engine.NewPage for a range within the shards. It skips no gaps, which describe the current state.
 func (m *MultiView) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) {
 	i := m.v.views.r.iters.Get().(*Iter)
 	it, err := m.v.iterWith(&pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.seen})
@@ -389,5 +385,5 @@ func (m *MultiView) NewPage(lo, hi []byte, reverse bool, w Work) (*Iter, error) 
 	return i, nil
 }
 
-// Close lets go of the view; a second call does nothing. Open pages are not disturbed.
+// Close releases the view. A second call does nothing. Open pages are not affected.
 func (m *MultiView) Close() error { return m.v.Close() }

@@ -79,7 +79,8 @@ func (r *reserve) grow(free, total, low uint64) {
 		r.size = want
 		return
 	}
-	r.cfg.Events.Log(slog.LevelWarn, "cannot grow the RESERVE file; the store may be unable to start on a full disk", slog.String("error", err.Error()))
+	r.cfg.Events.Log(slog.LevelWarn, "cannot grow the RESERVE file; the store may be unable to start on a full disk",
+		slog.String("error", err.Error()))
 	if r.size == 0 {
 		if err := r.remove(); err != nil {
 			r.cfg.Events.Log(slog.LevelWarn, "cannot remove the RESERVE file", slog.String("error", err.Error()))

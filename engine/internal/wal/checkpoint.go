@@ -285,7 +285,8 @@ func (c *Checkpoints) Finish() {
 		return
 	}
 	if err := c.emptyLog(); err != nil && !c.cfg.State.Stopped() {
-		c.cfg.Events.Log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log", slog.String("reason", storeerr.OneLine(err.Error())))
+		c.cfg.Events.Log(slog.LevelWarn, "no checkpoint at this stop: the next start replays the write-ahead log",
+			slog.String("reason", storeerr.OneLine(err.Error())))
 	}
 }
 
@@ -402,7 +403,8 @@ func (c *Checkpoints) settleLocked(n int) error {
 	}
 	c.cfg.Metrics.Checkpoints.Inc()
 	if err := c.wal.release(m.entries.Segment(), c.freeSegments()); err != nil {
-		c.cfg.Events.Log(slog.LevelWarn, "cannot delete an old segment of the write-ahead log; the next start will try again", slog.String("error", err.Error()))
+		c.cfg.Events.Log(slog.LevelWarn, "cannot delete an old segment of the write-ahead log; the next start will try again",
+			slog.String("error", err.Error()))
 	}
 	return nil
 }

@@ -117,7 +117,8 @@ func (f framing) frameAt(segment []byte, pos Pos) (b []byte, last, ok bool) {
 	}
 	b = segment[pos.offset():]
 	n := int(binary.BigEndian.Uint32(b[8:]))
-	if layout.U64At(b, 0) != f.salt+uint64(pos) || n < frameHeaderLen || n > len(b) || layout.Checksum(b[16:n]) != binary.BigEndian.Uint32(b[12:]) {
+	if layout.U64At(b, 0) != f.salt+uint64(pos) || n < frameHeaderLen || n > len(b) ||
+		layout.Checksum(b[16:n]) != binary.BigEndian.Uint32(b[12:]) {
 		return nil, false, false
 	}
 	return b[:n], b[17] != 0, true

@@ -74,7 +74,8 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		r.checkpoint, err = decodeCheckpoint(b)
 	}
 	if err == nil && r.before(seen) {
-		err = fmt.Errorf("%s is an old copy: it starts the log at %s, but a newer checkpoint started it at %s: %w", CheckpointName, r.checkpoint.redo, seen.redo, storeerr.ErrCorrupt)
+		err = fmt.Errorf("%s is an old copy: it starts the log at %s, but a newer checkpoint started it at %s: %w",
+			CheckpointName, r.checkpoint.redo, seen.redo, storeerr.ErrCorrupt)
 	}
 	if err == nil {
 		_, secondErr := decodeCheckpointCopy(b[MaxBlock:])
@@ -85,7 +86,8 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		return nil, err
 	}
 	if r.end < r.synced {
-		return nil, fmt.Errorf("the frame at %s is damaged or missing, although the log was synced up to %s: %w", r.end, r.synced, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("the frame at %s is damaged or missing, although the log was synced up to %s: %w",
+			r.end, r.synced, storeerr.ErrCorrupt)
 	}
 	sizes, err := ListSegments(r.Dir)
 	if err != nil {
@@ -100,7 +102,8 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		}
 		for pos := max(r.end, posOf(n, 0)); pos.offset() < len(r.segment); pos += Pos(r.block) {
 			if _, _, ok := r.frameAt(r.segment, pos); ok {
-				return nil, fmt.Errorf("the frame at %s is damaged, and the later frame at %s proves that it was synced: %w", r.end, pos, storeerr.ErrCorrupt)
+				return nil, fmt.Errorf("the frame at %s is damaged, and the later frame at %s proves that it was synced: %w",
+					r.end, pos, storeerr.ErrCorrupt)
 			}
 		}
 	}

@@ -94,7 +94,8 @@ func ReadWitness(files Files) (w Witnessed, err error) {
 		return w, err
 	}
 	if err != nil {
-		files.Events.Log(slog.LevelWarn, "cannot read "+WitnessName+"; the other files of the store are checked without it", slog.String("reason", err.Error()))
+		files.Events.Log(slog.LevelWarn, "cannot read "+WitnessName+"; the other files of the store are checked without it",
+			slog.String("reason", err.Error()))
 	}
 	return w, nil
 }
