@@ -32,8 +32,8 @@ func newStore(t *testing.T, cacheBytes int64) store {
 	}
 	t.Cleanup(func() { _ = db.Close() })
 	c := prometheus.NewCounter(prometheus.CounterOpts{})
-	return store{NewLogs(db, wal.New(wal.Config{}), cacheBytes, Metrics{c, c, c}), batch.NewPool(db, rowcache.New(0), nil,
-		lifecycle.New(nil))}
+	batches := batch.NewPool(db, rowcache.New(0), nil, lifecycle.New(nil))
+	return store{NewLogs(db, wal.New(wal.Config{}), cacheBytes, Metrics{c, c, c}), batches}
 }
 
 func (s store) newLog(t *testing.T, shard base.ShardID) *Log {

@@ -77,8 +77,9 @@ func FuzzLogRecords(f *testing.F) {
 
 func TestTheLayoutOfTheWitnessMatchesTheGoldenFile(t *testing.T) {
 	want := Witnessed{Format: 5, State: layout.MarkerReady, Manifest: FileEnd{7, 300}, Logs: [witnessedLogs]FileEnd{{9, 100}, {8, 200}}}
-	want.Checkpoint = checkpoint{framing: framing{block: MaxBlock, salt: 0x1122}, entries: posOf(1, 64), redo: posOf(2,
-		100), synced: posOf(3, 0)}
+	want.Checkpoint = checkpoint{
+		framing: framing{block: MaxBlock, salt: 0x1122}, entries: posOf(1, 64), redo: posOf(2, 100), synced: posOf(3, 0),
+	}
 	file := appendWitness(nil, &want)
 	checkGolden(t, "witness", file)
 	if got, err := DecodeWitness(file); err != nil || got != want || len(file) > 512 { // one sector
