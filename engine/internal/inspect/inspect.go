@@ -59,7 +59,7 @@ type InspectedReplica struct {
 	Applied   *layout.AppliedState
 	Hard      *raftpb.HardState
 	Truncated *layout.TruncatedState
-	LogFirst  uint64 // index of the first and the last entry that exist; 0 if there is none
+	LogFirst  uint64 // index of the first Raft entry, and LogLast of the last; 0 if there is none
 	LogLast   uint64
 	Entries   uint64 // number of entries in the Raft log
 	LogBytes  uint64 // of the entries as stored, exact
@@ -84,7 +84,7 @@ type Inspection struct {
 	FreeBytes    uint64   // on the file system; 0 if unknown
 	UsedBytes    uint64   // of all files of the database
 	Damaged      []string // files that the running store found damaged; the next start rewrites their readable parts
-	ReserveBytes uint64   // of the file that is freed when the disk is full, 0 if there is none
+	ReserveBytes uint64   // size of the RESERVE file, which is freed on a full disk; 0 if there is none
 }
 
 // Config has the dependencies of an inspection.

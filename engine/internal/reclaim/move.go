@@ -67,7 +67,8 @@ func (r *Reclaimer) Move(ctx context.Context, keys [][]byte) error {
 	return r.DB.Apply(b, pebble.NoSync)
 }
 
-// Evacuate is a damage.Evacuator. It fails at once if the disk has too little space for the copies.
+// Evacuate moves the readable rows out of blob files, and calls lost for the other rows. Pebble deletes a file once no row is
+// left in it. Evacuate fails at once if the disk has too little space for the copies.
 func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []lsm.Blob, lost func(key []byte)) error {
 	var need uint64
 	for i := range blobs {
@@ -76,10 +77,6 @@ func (r *Reclaimer) Evacuate(ctx context.Context, inv *lsm.Inventory, blobs []ls
 	if err := r.checkCopy(need); err != nil {
 		return err
 	}
-	return r.evacuate(ctx, inv, blobs, lost)
-}
-
-func (r *Reclaimer) evacuate(ctx context.Context, inv *lsm.Inventory, blobs []lsm.Blob, lost func(key []byte)) error {
 	var keys [][]byte
 	size, moved, stuck := 0, false, false
 	err := r.Damage.EachRowIn(inv, blobs, func(key []byte, valueBytes int, damaged error) error {

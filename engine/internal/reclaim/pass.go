@@ -273,7 +273,7 @@ func (p *pass) evacuateValues(ctx context.Context) error {
 		return err
 	}
 	p.found = true
-	return p.evacuate(ctx, inv, blobs[:n], func([]byte) {}) // a failed read registers the file for repair
+	return p.Evacuate(ctx, inv, blobs[:n], func([]byte) {}) // a failed read registers the file for repair
 }
 
 // awaitDeletions waits until the obsolete files are deleted. Pebble paces the deletions.

@@ -38,7 +38,7 @@ const (
 	Tick = 5 * time.Second
 	// quietTime is the time without writes after which a pass begins.
 	quietTime = 10 * time.Second
-	// MaxInterval is the longest time between two passes while writes go on, and maxIntervalWhenLow the same on a full disk.
+	// MaxInterval is the longest time between two passes while writes go on, and maxIntervalWhenLow the same when space is low.
 	MaxInterval, maxIntervalWhenLow = 4 * time.Minute, 20 * time.Second
 	// censusBudget is how many entries a pass scans in regions that turn out to have little garbage. The next pass continues
 	// with the other regions.
@@ -56,7 +56,7 @@ const (
 // These errors say why garbage remains.
 var (
 	ErrNoSpace        = errors.New("the disk has too little free space to copy the live rows: free some space, or delete more rows")
-	errViewsKeepFiles = errors.New("the disk is short of space, and an open view, backup or Raft snapshot keeps the old files until it ends")
+	errViewsKeepFiles = errors.New("disk space is low, and an open view, backup or Raft snapshot keeps the old files until it ends")
 	errDamagedValues  = errors.New("a blob file is damaged, and its space cannot be reclaimed until the file is repaired")
 	errBusy           = errors.New("compactions are busy with new writes: try again when the write load is lower")
 )
@@ -67,7 +67,7 @@ type ReclaimStep string
 // The steps of a pass, in order.
 const (
 	ReclaimWaiting ReclaimStep = "waiting" // for an earlier pass to end
-	ReclaimKeys    ReclaimStep = "keys"    // Tables are measured and compacted
+	ReclaimKeys    ReclaimStep = "keys"    // tables are measured and compacted
 	ReclaimValues  ReclaimStep = "values"  // blob files are rewritten
 	ReclaimFiles   ReclaimStep = "files"   // old files are deleted
 	ReclaimDone    ReclaimStep = "done"

@@ -136,7 +136,7 @@ func inputsOf(inv *lsm.Inventory, r lsm.Range) (inputs []lsm.Table, bottom lsm.R
 			grown = false
 			for i := range level {
 				t := &level[i]
-				goesDown := t.Overlaps(asked) || t.Level == 0 && t.Overlaps(pushed) // Tables of L0 overlap each other
+				goesDown := t.Overlaps(asked) || t.Level == 0 && t.Overlaps(pushed) // tables of L0 overlap each other
 				if goesDown && !t.LastLevel && !pushed.Contains(t.Range) {
 					pushed, grown = pushed.Hull(t.Range), true
 				}

@@ -194,12 +194,16 @@ func (in *Install) smallTables(st *layout.ReplicaState, stale wire.Spans) []smal
 	}
 	deletion := func(lo, hi []byte) smallTable { return smallTable{lo: lo, hi: hi} }
 
-	applied, hard, trunc := make([]byte, layout.AppliedLen(&st.Applied)), make([]byte, layout.HardLen), make([]byte, layout.TruncLen(&st.Truncated))
+	applied := make([]byte, layout.AppliedLen(&st.Applied))
+	hard, trunc := make([]byte, layout.HardLen), make([]byte, layout.TruncLen(&st.Truncated))
 	layout.PutApplied(applied, &st.Applied)
 	layout.PutHard(hard, st.Hard)
 	layout.PutTruncated(trunc, &st.Truncated)
 	raft := deletion(layout.ShardSpan(layout.SpanRaft, st.Shard))
-	raft.records = []layout.KV{{Key: layout.StateKey(st.Shard, layout.RaftHard), Value: hard}, {Key: layout.StateKey(st.Shard, layout.RaftTruncated), Value: trunc}}
+	raft.records = []layout.KV{
+		{Key: layout.StateKey(st.Shard, layout.RaftHard), Value: hard},
+		{Key: layout.StateKey(st.Shard, layout.RaftTruncated), Value: trunc},
+	}
 	_, sessionsEnd := layout.ShardSpan(layout.SpanSession, st.Shard)
 	tables := []smallTable{
 		record(layout.SpanApplied, st.Shard, applied), deletion(in.Staging.session, sessionsEnd),

@@ -169,7 +169,7 @@ func blobBlocks(file vfs.File) (blocks []block.Handle, err error) {
 	for i := range d.Rows() {
 		at, end := offsets.At(i), offsets.At(i+1)
 		if end < at+block.TrailerLen {
-			return nil, fmt.Errorf("block %d has the invalid end offset %d for its start offset %d: %w", i, end, at, storeerr.ErrCorrupt)
+			return nil, fmt.Errorf("block %d has the invalid bounds [%d, %d): %w", i, at, end, storeerr.ErrCorrupt)
 		}
 		blocks = append(blocks, block.Handle{Offset: at, Length: end - at - block.TrailerLen})
 	}

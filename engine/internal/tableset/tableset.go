@@ -274,7 +274,7 @@ func (t *Store) Ingest(set TableSet, lo, hi []byte, st *layout.AppliedState) err
 	for i := range files {
 		files[i] = t.tablePath(t.dirOf(s), i)
 	}
-	for _, file := range files[:s.tables] { // if Ingest missed a file, that could also be a table that was just compacted
+	for _, file := range files[:s.tables] { // check here: a missing file in Ingest could also be a compacted table
 		if _, err := t.Dir.Stat(file); err != nil {
 			return notStagedIfMissing(err)
 		}

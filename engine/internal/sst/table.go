@@ -1,18 +1,63 @@
+// Package sst builds, reads and verifies sstables and blob files outside of a Pebble database. Its functions accept arbitrary
+// bytes: damage is an error that matches ErrCorrupt, and never a panic. The package does not know which files are in use.
 package sst
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/bloom"
 	"github.com/cockroachdb/pebble/v2/sstable"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
+	"github.com/shardd/shardd/internal/clusterversion"
 )
+
+// WriterOptions returns the options for tables that will be ingested, in a format that all nodes of a cluster at version v read.
+//
+// The compression (MinLZ, or Snappy where that is faster) is more than twice as fast as Go's Snappy on amd64. The bloom filter
+// has no measurable cost for rows of 1 KiB. It is worth having, because ingested tables stay in the lowest level for a long time.
+func WriterOptions(v clusterversion.Version) sstable.WriterOptions {
+	return sstable.WriterOptions{
+		Comparer:           pebble.DefaultComparer,
+		TableFormat:        layout.PebbleFormat(v).MaxTableFormat(),
+		Compression:        sstable.FastestCompression,
+		BlockSize:          32 << 10,
+		IndexBlockSize:     256 << 10,
+		FilterPolicy:       bloom.FilterPolicy(10),
+		FilterType:         pebble.TableFilter,
+		DisableValueBlocks: true,
+	}
+}
+
+// Buffer receives the output of an sstable.Writer in memory.
+type Buffer struct{ Bytes []byte }
+
+// Write implements objstorage.Writable.
+func (t *Buffer) Write(p []byte) error { t.Bytes = append(t.Bytes, p...); return nil }
+
+// Finish implements objstorage.Writable.
+func (t *Buffer) Finish() error { return nil }
+
+// Abort implements objstorage.Writable.
+func (t *Buffer) Abort() {}
+
+// Build returns the table that fill writes. The table is built in memory, and size is an estimate of its size in bytes.
+func Build(v clusterversion.Version, size int, fill func(*sstable.Writer) error) ([]byte, error) {
+	buf := &Buffer{Bytes: make([]byte, 0, size+4<<10)}
+	w := sstable.NewWriter(buf, WriterOptions(v))
+	if err := cmp.Or(fill(w), w.Close()); err != nil {
+		return nil, err
+	}
+	return buf.Bytes, nil
+}
 
 // recoverDamage turns a panic into an error that matches ErrCorrupt. Pebble's readers panic at some kinds of damage.
 func recoverDamage(err *error) {
@@ -39,15 +84,6 @@ func Read(fs vfs.FS, path string, use func(*sstable.Reader) error) (err error) {
 	return errors.Join(storeerr.FromPebble(use(r)), r.Close())
 }
 
-// openTable opens a table in memory. No I/O is involved, so every error means damage.
-func openTable(sst []byte) (*sstable.Reader, error) {
-	r, err := sstable.NewMemReader(sst, sstable.ReaderOptions{Comparer: pebble.DefaultComparer})
-	if err != nil {
-		return nil, storeerr.Damage(err)
-	}
-	return r, nil
-}
-
 // Summary describes the rows of a table.
 type Summary struct {
 	First, Last []byte
@@ -57,17 +93,19 @@ type Summary struct {
 
 // Walk calls f for each row of a table in memory, and verifies the checksums of the blocks that it reads. It fails with
 // ErrCorrupt unless the table is a plain list of rows with ascending keys in [lo, hi). The table may come from another machine.
-func Walk(sst, lo, hi []byte, f func(key, value []byte) error) (t Summary, err error) {
+func Walk(table, lo, hi []byte, f func(key, value []byte) error) (t Summary, err error) {
 	defer recoverDamage(&err)
-	r, err := openTable(sst)
-	if err != nil {
-		return t, err
-	}
-	defer func() {
-		if cerr := r.Close(); err == nil && cerr != nil {
+	// No I/O is involved, so every error of the reader means damage.
+	closeOrFail := func(c io.Closer) {
+		if cerr := c.Close(); err == nil && cerr != nil {
 			err = storeerr.Damage(cerr)
 		}
-	}()
+	}
+	r, err := sstable.NewMemReader(table, sstable.ReaderOptions{Comparer: pebble.DefaultComparer})
+	if err != nil {
+		return t, storeerr.Damage(err)
+	}
+	defer closeOrFail(r)
 	if format, err := r.TableFormat(); err != nil {
 		return t, storeerr.Damage(err)
 	} else if err := layout.CheckTableFormat(format); err != nil {
@@ -95,11 +133,7 @@ func Walk(sst, lo, hi []byte, f func(key, value []byte) error) (t Summary, err e
 	if err != nil {
 		return t, storeerr.Damage(err)
 	}
-	defer func() {
-		if cerr := it.Close(); err == nil && cerr != nil {
-			err = storeerr.Damage(cerr)
-		}
-	}()
+	defer closeOrFail(it)
 	for kv := it.First(); kv != nil; kv = it.Next() {
 		key := kv.K.UserKey
 		value, _, err := kv.Value(nil)
@@ -123,8 +157,5 @@ func Walk(sst, lo, hi []byte, f func(key, value []byte) error) (t Summary, err e
 			return t, err
 		}
 	}
-	if err := it.Error(); err != nil {
-		return t, storeerr.Damage(err)
-	}
-	return t, nil
+	return t, nil // Close returns the error that has ended the loop, if any
 }
