@@ -96,7 +96,7 @@ func testAnAccessDocumentReachesAllNodesAndStays(t *testing.T) {
 	if _, err := ps[2].admin().GetAccess(ctx, &pb.GetAccessRequest{}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("asked by somebody without a name: %v", err)
 	}
-	people := &adminService{n: metaLeader(t, ps).n}
+	people := &metaLeader(t, ps).admin
 	got, err := people.GetAccess(ctx, &pb.GetAccessRequest{})
 	if err != nil || got.Yaml != "version: 1\n"+accessText || got.AppliedBy != "ops" || len(got.Behind) > 0 {
 		t.Errorf("%v %v", got, err)
@@ -170,7 +170,7 @@ func TestANewMetaLeaderNamesTheNodesThatLackTheAccessDocument(t *testing.T) {
 		}
 	}
 	lead.reports.Latest.Reset()
-	if r, err := (&adminService{n: lead.n}).GetAccess(testContext(t), &pb.GetAccessRequest{}); err != nil || !slices.Equal(r.Behind, want) {
+	if r, err := lead.admin.GetAccess(testContext(t), &pb.GetAccessRequest{}); err != nil || !slices.Equal(r.Behind, want) {
 		t.Errorf("get: %v, %v; want %v behind", r, err, want)
 	}
 }

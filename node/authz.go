@@ -1,14 +1,11 @@
 package node
 
 import (
-	"context"
 	"os"
-	"slices"
 
 	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/placement"
 )
 
 // Audit configures the audit log, which records who changed the cluster and who was denied what. Default: no audit log.
@@ -70,25 +67,7 @@ func newAccessDistributor(m *member) *authz.Distributor {
 		Cluster: m.cluster, Logger: m.log, OnRecorded: m.reporter.SendNow, IsRemoved: m.addresses.IsFenced,
 	})
 	return authz.NewDistributor(authz.DistributorConfig{
-		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own, Admin: &adminService{n: m.n},
-		LiveNodes: m.liveNodes, Meta: m.meta, Founder: m.n.enroller.Founder, Clock: m.clock, Logger: m.log,
+		Authorizer: m.n.auth, Directory: m.dir, Gate: m.gate, Certificate: m.n.secure.own, Admin: &m.admin,
+		LiveNodes: m.roster.Live, Meta: m.meta, Founder: m.n.enroller.Founder, Clock: m.clock, Logger: m.log,
 	})
-}
-
-// liveNodes lists the nodes that are up. Reports alone do not tell, because a new leader of the meta shard has none yet.
-func (m *member) liveNodes(ctx context.Context) (live []uint64, err error) {
-	records, err := m.dir.Nodes(ctx)
-	if err != nil {
-		return nil, err
-	}
-	stores := m.reports.Latest.Stores()
-	heard := m.probeNodes(ctx, slices.DeleteFunc(slices.Clone(records), func(r placement.Node) bool { return stores[r.ID].Alive }))
-	stores = m.reports.Latest.Stores() // a node that did not respond may have reported meanwhile
-	for _, r := range records {
-		if stores[r.ID].Alive || heard[r.ID] {
-			live = append(live, uint64(r.ID))
-		}
-	}
-	slices.Sort(live)
-	return live, nil
 }

@@ -37,6 +37,10 @@ func (m *member) wireControl() {
 			return m.upgrader.CheckReport(ctx, req)
 		},
 	}
+	m.roster = &control.Roster{
+		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers,
+		DescribeTLS: n.secure.describe, ReportInterval: n.cfg.Settings.ReportInterval, Clock: m.clock, Logger: m.log,
+	}
 	m.driver = control.NewDriver(control.DriverConfig{
 		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.reports, Jobs: m.jobs, Shards: m.shards,
 		Interval: s.PlanInterval, Clock: m.clock, Logger: m.log, Registerer: n.reg,
@@ -95,4 +99,18 @@ func (m *member) applySplitLimits(size *uint64, requests *float64) {
 	l := m.n.cfg.Settings.splitLimits()
 	l.Bytes, l.Requests = cmp.Or(int64(*size), -1), cmp.Or(*requests, -1) // "never" is 0 in the response and -1 in the store
 	m.store.SetSplitLimits(l)
+}
+
+// applyDrainMode applies the drain mode that the meta shard holds for this node. A node that is being drained takes no
+// leaderships. An empty mode changes nothing.
+func (m *member) applyDrainMode(mode string) {
+	if mode == "" || m.n.leaving.Load() {
+		return
+	}
+	paused := mode != placement.DrainNone.String()
+	if m.drained.Swap(paused) == paused {
+		return
+	}
+	m.log.Info("draining", "mode", mode)
+	m.store.PauseLeading(paused || m.reachability.CutOff())
 }

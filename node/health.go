@@ -1,17 +1,9 @@
 package node
 
 import (
-	"context"
-	"slices"
-	"time"
-
-	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/shardops"
-	"github.com/shardd/shardd/placement"
 )
 
 // addHealthChecks is the table of the node's health checks. A new check needs a row here, and one in docs/reference/health.md.
@@ -104,58 +96,4 @@ func (m *member) weakness() string {
 		return err.Error()
 	}
 	return m.diskStalls.recent(m.clock.Boot())
-}
-
-// Health implements AdminService.
-func (s *adminService) Health(ctx context.Context, req *pb.HealthRequest) (*pb.HealthResponse, error) {
-	checks := s.n.checks.Checks()
-	resp := &pb.HealthResponse{Ok: health.AllPass(checks), Checks: checks}
-	if m := s.n.member.Load(); req.Findings && m != nil {
-		resp.Findings = append(health.Peers(ctx, m.peers), s.n.checks.Findings()...)
-	}
-	return resp, nil
-}
-
-const (
-	// hearWithin bounds the question to a node whose report is late: `status` shows a dead node within 2 s of its end.
-	hearWithin = 500 * time.Millisecond
-	// hearPatience is how long the first reports of nodes that live may take to reach a new leader of the meta shard.
-	hearPatience = 2 * time.Second
-	hearPoll     = 20 * time.Millisecond
-)
-
-// probeNodes refreshes what is known of the nodes before a person or a check uses it. It calls the nodes whose reports
-// are late, and gives a live node the time for its first report to this leader. It returns the nodes that have answered.
-func (m *member) probeNodes(ctx context.Context, records []placement.Node) map[base.StoreID]bool {
-	late := m.n.cfg.Settings.ReportInterval * 5 / 4
-	stores := m.reports.Latest.Stores()
-	var silent []placement.Node
-	for _, r := range records {
-		if st, ok := stores[r.ID]; (!ok || st.LastSeen > late) && !m.addresses.IsFenced(r.ID) {
-			silent = append(silent, r)
-		}
-	}
-	if len(silent) == 0 {
-		return nil
-	}
-	ask, cancel := context.WithTimeout(ctx, hearWithin)
-	defer cancel()
-	asked := m.clock.Boot()
-	heard := m.nodesThatAnswer(ask, silent, func(base.StoreID) bool { return true })
-	heard[m.self] = true
-	for _, r := range silent {
-		if !heard[r.ID] {
-			m.reports.Latest.Silent(r.ID, asked)
-		}
-	}
-	wait, cancel := context.WithTimeout(ctx, hearPatience)
-	defer cancel()
-	for wait.Err() == nil && slices.ContainsFunc(silent, func(r placement.Node) bool {
-		_, ok := stores[r.ID]
-		return heard[r.ID] && !ok
-	}) {
-		ctxutil.Sleep(wait, hearPoll)
-		stores = m.reports.Latest.Stores()
-	}
-	return heard
 }

@@ -147,3 +147,11 @@ func (s *internalService) Checksum(ctx context.Context, req *pb.ChecksumRequest)
 func (s *internalService) Report(ctx context.Context, req *pb.ReportRequest) (*pb.ReportResponse, error) {
 	return onPart(ctx, s, req, receiverOf, (*control.Receiver).Report)
 }
+
+func (s *internalService) Ping(ctx context.Context, req *pb.PingRequest) (*pb.PingResponse, error) {
+	m, err := s.member(ctx, req.ClusterId)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.PingResponse{WallUnixMicros: m.clock.Wall().UnixMicro()}, nil
+}

@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/node/internal/admin"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
@@ -97,6 +98,9 @@ type member struct {
 	jobCluster *control.JobCluster
 	jobs       *jobs.Runner
 	driver     *control.Driver
+	roster     *control.Roster
+
+	admin admin.Service // parts may bind its methods before wireAdmin has filled it
 }
 
 // newMember makes a member from the ident on disk. Nothing of it runs yet. The higher incarnation is synced before anything is
@@ -200,6 +204,7 @@ func newMember(n *Node) (*member, error) {
 	m.restores = newRestores(m)
 	m.access = newAccessDistributor(m)
 	m.wireMembership()
+	m.wireAdmin()
 	return m, nil
 }
 
@@ -227,7 +232,7 @@ func (m *member) wireMembership() {
 	})
 	m.bootstrapper = membership.NewBootstrapper(membership.BootstrapperConfig{
 		Peers: m.peers, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng, Versions: n.versions, PollInterval: s.ReportInterval,
-		ClusterStatus: (&adminService{n: n}).ClusterStatus, AwaitFirstAccess: m.access.AwaitFirst,
+		ClusterStatus: m.admin.ClusterStatus, AwaitFirstAccess: m.access.AwaitFirst,
 		CrashPoint: n.crashPoint, Logger: m.log,
 	})
 	m.upgrader = membership.NewUpgrader(membership.UpgraderConfig{
@@ -237,7 +242,7 @@ func (m *member) wireMembership() {
 	})
 	m.recoverer = recovery.New(recovery.Config{
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
-		CancelJobs: m.cancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
+		CancelJobs: m.roster.CancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
 	})
 }
 

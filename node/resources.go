@@ -238,8 +238,6 @@ func (m *member) quarantineKnown() {
 	}
 }
 
-func millis(ms uint64) time.Duration { return time.Duration(ms) * time.Millisecond }
-
 // cpuMeter measures how much of a processor the process has used between two looks. It is safe for concurrent use,
 // because the report loop and callers of the API both read it.
 type cpuMeter struct {

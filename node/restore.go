@@ -9,7 +9,7 @@ import (
 
 func newRestores(m *member) *restore.Service {
 	n := m.n
-	c := control.RestoreCluster{Jobs: m.jobCluster, Peers: m.peers, StartJob: (&adminService{n: n}).StartJob}
+	c := control.RestoreCluster{Jobs: m.jobCluster, Peers: m.peers, StartJob: m.admin.StartJob}
 	return restore.New(restore.Config{
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate, Storage: n.cfg.Settings.Backup,
 		Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader, Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,

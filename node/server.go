@@ -33,7 +33,7 @@ func (n *Node) newServer() {
 	n.health = health.NewServer()
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	healthpb.RegisterHealthServer(n.server, n.health)
-	pb.RegisterAdminServiceServer(n.server, &adminService{n: n})
+	n.server.RegisterService(n.adminService(), nil)
 	pb.RegisterInternalServiceServer(n.server, &internalService{n: n})
 	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
 	registerRestores(n)
@@ -54,33 +54,38 @@ func methodsOf(services map[string]grpc.ServiceInfo) (out []string) {
 	return out
 }
 
-// registerOfMember adds services that a part of the member serves. The member is made later: until then a call that has
-// passed the interceptors is refused.
+// registerOfMember registers services that a part of the member implements.
 func registerOfMember(n *Node, part func(*member) any, services ...grpc.ServiceDesc) {
 	for _, desc := range services {
-		desc.Methods, desc.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
-		for i, method := range desc.Methods {
-			desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
-				m, err := n.needMember()
-				if err == nil {
-					return method.Handler(part(m), ctx, decode, chain)
-				}
-				return method.Handler(nil, ctx, decode, func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
-					return chain(ctx, req, info, func(context.Context, any) (any, error) { return nil, err })
-				})
-			}
-		}
-		for i, stream := range desc.Streams {
-			desc.Streams[i].Handler = func(_ any, ss grpc.ServerStream) error {
-				m, err := n.needMember()
-				if err != nil {
-					return err
-				}
-				return stream.Handler(part(m), ss)
-			}
-		}
-		n.server.RegisterService(&desc, nil)
+		n.server.RegisterService(n.servedByMember(part, desc), nil)
 	}
+}
+
+// servedByMember returns a copy of desc whose handlers call a part of the member. While the node is not a serving member, they
+// run the interceptors and then reject the call.
+func (n *Node) servedByMember(part func(*member) any, desc grpc.ServiceDesc) *grpc.ServiceDesc {
+	desc.Methods, desc.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
+	for i, method := range desc.Methods {
+		desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+			m, err := n.needMember()
+			if err == nil {
+				return method.Handler(part(m), ctx, decode, chain)
+			}
+			return method.Handler(nil, ctx, decode, func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+				return chain(ctx, req, info, func(context.Context, any) (any, error) { return nil, err })
+			})
+		}
+	}
+	for i, stream := range desc.Streams {
+		desc.Streams[i].Handler = func(_ any, ss grpc.ServerStream) error {
+			m, err := n.needMember()
+			if err != nil {
+				return err
+			}
+			return stream.Handler(part(m), ss)
+		}
+	}
+	return &desc
 }
 
 // lateServices registers streaming services after the server has started. gRPC wants them before, but the transport needs
@@ -147,23 +152,4 @@ func (n *Node) waiting() string {
 		return ""
 	}
 	return n.enroller.Waiting()
-}
-
-// adminService is what shardctl uses. Its calls are in the admin_*.go files, Init in bootstrap.go.
-type adminService struct {
-	pb.UnimplementedAdminServiceServer
-	n *Node
-}
-
-// callMetaLeader runs an RPC of AdminService on the meta leader; see cluster.CallMetaLeader.
-func callMetaLeader[Req, Resp any](
-	ctx context.Context, n *Node, req Req,
-	local func(context.Context, *member, Req) (Resp, error),
-	remote func(pb.AdminServiceClient, context.Context, Req, ...grpc.CallOption) (Resp, error),
-) (resp Resp, err error) {
-	m, err := n.needMember()
-	if err != nil {
-		return resp, err
-	}
-	return cluster.CallMetaLeader(ctx, m.meta, req, func(ctx context.Context, req Req) (Resp, error) { return local(ctx, m, req) }, remote)
 }

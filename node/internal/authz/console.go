@@ -24,8 +24,8 @@ import (
 // ConsoleBackend implements console.Backend. The console's calls are authorized and audited like those of a gRPC client.
 type ConsoleBackend struct {
 	Authorizer *Authorizer
-	Anonymous  console.Anonymous     // which callers without credentials may use the console
-	Admin      pb.AdminServiceServer // this node's
+	Anonymous  console.Anonymous // which callers without credentials may use the console
+	Admin      *grpc.ServiceDesc // this node's AdminService, with handlers that need no receiver
 	Dial       func(address string) (grpc.ClientConnInterface, error)
 }
 
@@ -94,9 +94,9 @@ func (c localConn) Invoke(ctx context.Context, method string, req, reply any, _ 
 		proto.Merge(into.(proto.Message), req.(proto.Message))
 		return nil
 	}
-	for _, m := range pb.AdminService_ServiceDesc.Methods {
+	for _, m := range c.b.Admin.Methods {
 		if m.MethodName == path.Base(method) {
-			resp, err := m.Handler(c.b.Admin, ctx, decode, c.intercept)
+			resp, err := m.Handler(nil, ctx, decode, c.intercept)
 			if err == nil {
 				proto.Merge(reply.(proto.Message), resp.(proto.Message))
 			}

@@ -8,6 +8,8 @@
 //	                        ^
 //	                   PolicyCache <-- balance settings and placement rules in the meta shard
 //
+// Roster lists and removes nodes, and DryRun finds the obstacles of a job, both on behalf of an operator.
+//
 // Every node creates these parts, but they are idle unless the node is the meta leader. Their state in memory belongs to one
 // Raft term of the meta shard and is discarded when a later term begins. Anything that must survive is in the meta shard.
 //

@@ -35,6 +35,9 @@ type Policy struct {
 	Allow Callers
 	// AllowRemoved lets a removed node make the call. The response tells that node that it was removed, and it exits.
 	AllowRemoved bool
+	// BeforeJoin serves an RPC of AdminService even while the node is not a member, or is stopping. Its handler must be a
+	// method of admin.Local.
+	BeforeJoin bool
 	// retry classifies a request. It is required for the RPCs of admins, for all of AdminService, and for RPCs to the leader
 	// of a shard. If it is nil, the RPC is never retried.
 	retry func(req any) retryClass

@@ -38,10 +38,10 @@ var table = map[string]Policy{
 	"/shardd.v1.Peer/Bulk":                   {Allow: Nodes, AllowRemoved: true},
 	pb.SnapshotService_Stream_FullMethodName: {Allow: Nodes},
 
-	pb.AdminService_NodeStatus_FullMethodName:     {Allow: Principals, AllowRemoved: true, retry: readOnly},
+	pb.AdminService_NodeStatus_FullMethodName:     {Allow: Principals, AllowRemoved: true, BeforeJoin: true, retry: readOnly},
 	pb.AdminService_ClusterStatus_FullMethodName:  {Allow: Principals, retry: readOnly},
 	pb.AdminService_ListNodes_FullMethodName:      {Allow: Principals, retry: readOnly},
-	pb.AdminService_Health_FullMethodName:         {Allow: Principals, retry: readOnly},
+	pb.AdminService_Health_FullMethodName:         {Allow: Principals, BeforeJoin: true, retry: readOnly},
 	pb.AdminService_ClusterVersion_FullMethodName: {Allow: Principals, retry: readOnly},
 	pb.AdminService_Liveness_FullMethodName:       {Allow: Principals, retry: readOnly},
 	pb.AdminService_Latency_FullMethodName:        {Allow: Principals, retry: readOnly},
@@ -52,7 +52,7 @@ var table = map[string]Policy{
 	pb.AdminService_HotMap_FullMethodName:         {Allow: Principals, retry: readOnly, Redact: redactHotMap},
 	pb.AdminService_ExplainAccess_FullMethodName:  {Allow: Principals, retry: readOnly}, // only admins may ask about others
 
-	pb.AdminService_Init_FullMethodName:              {Allow: Admins, retry: idempotent},
+	pb.AdminService_Init_FullMethodName:              {Allow: Admins, BeforeJoin: true, retry: idempotent},
 	pb.AdminService_ListShards_FullMethodName:        {Allow: Admins, retry: readOnly},
 	pb.AdminService_DescribeShard_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.AdminService_TransferLeader_FullMethodName:    {Allow: Admins, retry: idempotent},
@@ -63,7 +63,7 @@ var table = map[string]Policy{
 	pb.AdminService_CancelJob_FullMethodName:         {Allow: Admins, retry: idempotent, AuditResult: jobResult},
 	pb.AdminService_Undrain_FullMethodName:           {Allow: Admins, retry: idempotent},
 	pb.AdminService_SetSnapshotLimits_FullMethodName: {Allow: Admins, retry: idempotent},
-	pb.AdminService_Reclaim_FullMethodName:           {Allow: Admins, retry: reclaimRetry},
+	pb.AdminService_Reclaim_FullMethodName:           {Allow: Admins, BeforeJoin: true, retry: reclaimRetry},
 	pb.AdminService_Why_FullMethodName:               {Allow: Admins, retry: readOnly},
 	pb.AdminService_BalanceStatus_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.AdminService_SetBalance_FullMethodName:        {Allow: Admins, retry: idempotent},
@@ -80,8 +80,8 @@ var table = map[string]Policy{
 	pb.AdminService_RemoveNode_FullMethodName:        {Allow: Admins, retry: idempotent},
 	pb.AdminService_RecoverQuorum_FullMethodName:     {Allow: Admins, retry: recoverQuorumRetry},
 	pb.AdminService_SetClusterVersion_FullMethodName: {Allow: Admins, retry: idempotent},
-	pb.AdminService_Diagnose_FullMethodName:          {Allow: Admins, retry: readOnly},
-	pb.AdminService_DebugInfo_FullMethodName:         {Allow: Admins, retry: readOnly},
+	pb.AdminService_Diagnose_FullMethodName:          {Allow: Admins, BeforeJoin: true, retry: readOnly},
+	pb.AdminService_DebugInfo_FullMethodName:         {Allow: Admins, BeforeJoin: true, retry: readOnly},
 
 	pb.BackupService_CreateBackup_FullMethodName:         {Allow: Admins, retry: never, AuditResult: backupResult},
 	pb.BackupService_DeleteBackup_FullMethodName:         {Allow: Admins, retry: never, AuditResult: backupResult},

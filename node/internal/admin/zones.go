@@ -1,9 +1,10 @@
-package node
+package admin
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -14,57 +15,69 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
 )
 
-// GetZones implements AdminService.
-func (s *adminService) GetZones(ctx context.Context, req *pb.GetZonesRequest) (*pb.GetZonesResponse, error) {
-	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, _ *pb.GetZonesRequest) (
-		*pb.GetZonesResponse, error) {
-		p, err := m.rules.Reload(ctx)
-		if err != nil {
-			return nil, cluster.DirectoryStatus(err)
-		}
-		yaml := p.YAML
-		if p.Revision == 0 {
-			yaml = string(p.Set.Marshal())
-		}
-		return &pb.GetZonesResponse{Yaml: yaml, Revision: p.Revision}, nil
-	}, pb.AdminServiceClient.GetZones)
+// Zones handles the RPCs about placement rules.
+type Zones struct {
+	Receiver *control.Receiver
+	Dir      *placement.Directory
+	Meta     *cluster.Meta
+	Policy   *control.PolicyCache
+	View     *control.View
+	Driver   *control.Driver
+	Routes   *cluster.Routes
+	Clock    clock.Clock
+	Logger   *slog.Logger
 }
 
-// ApplyZones implements AdminService.
-func (s *adminService) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.ApplyZonesResponse, error) {
-	return callMetaLeader(ctx, s.n, req, applyZones, pb.AdminServiceClient.ApplyZones)
+func (s *Zones) GetZones(ctx context.Context, req *pb.GetZonesRequest) (*pb.GetZonesResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.GetZones); !local {
+		return resp, err
+	}
+	p, err := s.Policy.Reload(ctx)
+	if err != nil {
+		return nil, cluster.DirectoryStatus(err)
+	}
+	yaml := p.YAML
+	if p.Revision == 0 {
+		yaml = string(p.Set.Marshal())
+	}
+	return &pb.GetZonesResponse{Yaml: yaml, Revision: p.Revision}, nil
 }
 
-func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.ApplyZonesResponse, error) {
+func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.ApplyZonesResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ApplyZones); !local {
+		return resp, err
+	}
 	if len(req.Yaml) > placement.MaxRules {
-		return nil, status.Errorf(codes.InvalidArgument, "rules of %d bytes, at most %d", len(req.Yaml), placement.MaxRules)
+		return nil, status.Errorf(codes.InvalidArgument, "the rules have %d bytes; the limit is %d", len(req.Yaml), placement.MaxRules)
 	}
 	next, err := rules.Parse("rules", []byte(req.Yaml))
 	if err != nil {
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
-	old, err := m.rules.Reload(ctx)
+	old, err := s.Policy.Reload(ctx)
 	if err == nil {
-		term, _ := m.meta.Leads()
-		err = m.reports.UpdateMembers(ctx, term)
+		term, _ := s.Meta.Leads()
+		err = s.Receiver.UpdateMembers(ctx, term)
 	}
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
 	if req.Revision != 0 && req.Revision != old.Revision {
 		return nil, status.Errorf(codes.FailedPrecondition,
-			"the rules have revision %d, not %d: get them again, and put your change into those", old.Revision, req.Revision)
+			"the rules have revision %d, not %d: get the current rules and make your change in them", old.Revision, req.Revision)
 	}
 	var stores []rules.Store
 	counts := make(map[[2]string]int)
 	ranges := append(old.Set.Ranges(), next.Ranges()...)
-	m.plan.Read(func(v *plan.View) {
+	s.View.Read(func(v *plan.View) {
 		for _, s := range v.Stores() {
 			if s.Listed && s.Commission == plan.Active {
 				stores = append(stores, rules.Store{ID: s.ID, Labels: s.Labels})
@@ -87,10 +100,10 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 		return resp, nil
 	}
 	if len(fatal) > 0 {
-		return nil, status.Errorf(codes.FailedPrecondition, "the nodes there are can never satisfy the rules:\n%s",
+		return nil, status.Errorf(codes.FailedPrecondition, "the existing nodes can never satisfy the rules:\n%s",
 			strings.Join(fatal, "\n"))
 	}
-	rec, err := m.dir.SetRules(ctx, req.Yaml, req.Revision)
+	rec, err := s.Dir.SetRules(ctx, req.Yaml, req.Revision)
 	switch {
 	case errors.Is(err, placement.ErrStale):
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
@@ -98,11 +111,11 @@ func applyZones(ctx context.Context, m *member, req *pb.ApplyZonesRequest) (*pb.
 		return nil, cluster.WriteStatus(err)
 	}
 	resp.Revision = rec.Revision
-	m.log.Info("placement rules applied", "revision", rec.Revision, "was", old.Revision, "changes", len(resp.Diff))
-	if _, err := m.rules.Reload(ctx); err != nil {
-		m.log.Warn("cannot read the placement rules back", "err", err)
+	s.Logger.Info("placement rules applied", "revision", rec.Revision, "was", old.Revision, "changes", len(resp.Diff))
+	if _, err := s.Policy.Reload(ctx); err != nil {
+		s.Logger.Warn("cannot read the placement rules back", "err", err)
 	}
-	m.driver.Poke()
+	s.Driver.Poke()
 	return resp, nil
 }
 
@@ -121,22 +134,19 @@ func shardsIn(v *plan.View, start, end string) (n int) {
 	return n
 }
 
-// ExplainZones implements AdminService.
-func (s *adminService) ExplainZones(ctx context.Context, req *pb.ExplainZonesRequest) (
-	*pb.ExplainZonesResponse, error) {
-	return callMetaLeader(ctx, s.n, req, explainZones, pb.AdminServiceClient.ExplainZones)
-}
-
-func explainZones(ctx context.Context, m *member, req *pb.ExplainZonesRequest) (*pb.ExplainZonesResponse, error) {
-	p, err := m.rules.Current(ctx)
+func (s *Zones) ExplainZones(ctx context.Context, req *pb.ExplainZonesRequest) (*pb.ExplainZonesResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ExplainZones); !local {
+		return resp, err
+	}
+	p, err := s.Policy.Current(ctx)
 	if err == nil {
-		term, _ := m.meta.Leads()
-		err = m.reports.UpdateMembers(ctx, term)
+		term, _ := s.Meta.Leads()
+		err = s.Receiver.UpdateMembers(ctx, term)
 	}
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	d, err := m.routes.Find(ctx, base.ShardID(req.ShardId))
+	d, err := s.Routes.Find(ctx, base.ShardID(req.ShardId))
 	if err != nil {
 		return nil, err
 	}
@@ -144,8 +154,8 @@ func explainZones(ctx context.Context, m *member, req *pb.ExplainZonesRequest) (
 	labels := make(map[base.StoreID]map[string]string)
 	wrong := make(map[base.StoreID]string)
 	var others []rules.Candidate
-	now := m.clock.Boot()
-	m.plan.Read(func(v *plan.View) {
+	now := s.Clock.Boot()
+	s.View.Read(func(v *plan.View) {
 		for _, s := range v.Stores() {
 			labels[s.ID], wrong[s.ID] = maps.Clone(s.Labels), storeUnfit(s, &cfg, now)
 			if _, has := d.ReplicaOn(s.ID); !has && s.Listed && s.Commission != plan.Removed {

@@ -1,7 +1,8 @@
-package node
+package admin
 
 import (
 	"context"
+	"log/slog"
 	"maps"
 	"slices"
 	"strings"
@@ -15,26 +16,37 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
+	"github.com/shardd/shardd/snapshotter"
 )
 
-// The leader of the meta shard answers these calls about the driver.
-
-// BalanceStatus implements AdminService.
-func (s *adminService) BalanceStatus(ctx context.Context, req *pb.BalanceStatusRequest) (
-	*pb.BalanceStatusResponse, error) {
-	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, req *pb.BalanceStatusRequest) (*pb.BalanceStatusResponse, error) {
-		return m.driver.Status(ctx, req)
-	}, pb.AdminServiceClient.BalanceStatus)
+// Balance handles the RPCs that show, configure and simulate the placement driver.
+type Balance struct {
+	Receiver  *control.Receiver
+	Dir       *placement.Directory
+	Meta      *cluster.Meta
+	Jobs      *jobs.Runner
+	Policy    *control.PolicyCache
+	View      *control.View
+	Driver    *control.Driver
+	Snapshots *snapshotter.Service
+	Peers     *cluster.Peers
+	Logger    *slog.Logger
 }
 
-// SetBalance implements AdminService.
-func (s *adminService) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*pb.SetBalanceResponse, error) {
-	return callMetaLeader(ctx, s.n, req, setBalance, pb.AdminServiceClient.SetBalance)
+func (s *Balance) BalanceStatus(ctx context.Context, req *pb.BalanceStatusRequest) (*pb.BalanceStatusResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.BalanceStatus); !local {
+		return resp, err
+	}
+	return s.Driver.Status(ctx, req)
 }
 
-func setBalance(ctx context.Context, m *member, req *pb.SetBalanceRequest) (*pb.SetBalanceResponse, error) {
+func (s *Balance) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*pb.SetBalanceResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.SetBalance); !local {
+		return resp, err
+	}
 	var pause, resume placement.Part
 	for _, set := range []struct {
 		names []string
@@ -55,9 +67,9 @@ func setBalance(ctx context.Context, m *member, req *pb.SetBalanceRequest) (*pb.
 	const most = 365 * 24 * time.Hour
 	l := req.GetLimits()
 	if max(l.GetDownAfterMs(), l.GetMergeAgeMs()) > uint64(most.Milliseconds()) {
-		return nil, status.Errorf(codes.InvalidArgument, "a time above %s", most)
+		return nil, status.Errorf(codes.InvalidArgument, "a duration must not be above %s", most)
 	}
-	set, err := m.dir.UpdateBalance(ctx, func(b *placement.Balance) error {
+	set, err := s.Dir.UpdateBalance(ctx, func(b *placement.Balance) error {
 		if resume&placement.PartAll != 0 {
 			b.Paused = 0
 		}
@@ -72,52 +84,53 @@ func setBalance(ctx context.Context, m *member, req *pb.SetBalanceRequest) (*pb.
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	p, err := m.rules.Reload(ctx)
+	p, err := s.Policy.Reload(ctx)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
-	m.driver.Poke()
+	s.Driver.Poke()
 	cfg := p.PlanConfig()
-	m.log.Info("placement driver set", "pause", pause.Names(), "resume", resume.Names(), "paused", set.Paused.Names(),
+	s.Logger.Info("placement driver settings changed", "pause", pause.Names(), "resume", resume.Names(), "paused", set.Paused.Names(),
 		"limits", control.LimitsProto(&cfg).String())
 	return &pb.SetBalanceResponse{Limits: control.LimitsProto(&cfg), Paused: set.Paused.Names()}, nil
 }
 
-// Why implements AdminService: the journal of the driver, and the planner run again with a trace.
-func (s *adminService) Why(ctx context.Context, req *pb.WhyRequest) (*pb.WhyResponse, error) {
-	return callMetaLeader(ctx, s.n, req, func(ctx context.Context, m *member, req *pb.WhyRequest) (*pb.WhyResponse, error) {
-		return m.driver.Why(ctx, req)
-	}, pb.AdminServiceClient.Why)
-}
+func millis(ms uint64) time.Duration { return time.Duration(ms) * time.Millisecond }
 
-// Simulate implements AdminService: the planner runs on a copy of the view, outside its lock.
-func (s *adminService) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.SimulateResponse, error) {
-	return callMetaLeader(ctx, s.n, req, simulate, pb.AdminServiceClient.Simulate)
+func (s *Balance) Why(ctx context.Context, req *pb.WhyRequest) (*pb.WhyResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.Why); !local {
+		return resp, err
+	}
+	return s.Driver.Why(ctx, req)
 }
 
 // maxAdded bounds the nodes of one simulation.
 const maxAdded = 1000
 
-func simulate(ctx context.Context, m *member, req *pb.SimulateRequest) (*pb.SimulateResponse, error) {
-	p, err := m.rules.Current(ctx)
+// Simulate implements AdminService. The planner runs on a copy of the view, outside its lock.
+func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.SimulateResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.Simulate); !local {
+		return resp, err
+	}
+	p, err := s.Policy.Current(ctx)
 	if err == nil {
 		// A new leader of the meta shard would simulate a cluster without shards, and find that nothing has to move.
-		_, err = m.jobs.AwaitReports(ctx, 0, append(slices.Collect(maps.Keys(m.addresses.All())), m.self))
+		_, err = s.Jobs.AwaitReports(ctx, 0, append(slices.Collect(maps.Keys(s.Peers.Book.All())), s.Peers.Self.Store))
 	}
 	if err == nil {
-		term, _ := m.meta.Leads()
-		err = m.reports.UpdateMembers(ctx, term)
+		term, _ := s.Meta.Leads()
+		err = s.Receiver.UpdateMembers(ctx, term)
 	}
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
 	if len(req.AddNodes) > maxAdded {
-		return nil, status.Errorf(codes.InvalidArgument, "%d nodes to add, at most %d", len(req.AddNodes), maxAdded)
+		return nil, status.Errorf(codes.InvalidArgument, "cannot simulate %d added nodes; the limit is %d", len(req.AddNodes), maxAdded)
 	}
 	cfg := p.PlanConfig()
-	cfg.Off = 0                                          // what it would do if nothing were paused
-	cfg.Rules = rules.NewPlanner(p.Set)                  // it remembers what it sees: not the driver's own
-	send, receive := m.snapshots.service.SetLimits(0, 0) // changes nothing
+	cfg.Off = 0                                  // simulate as if nothing were paused
+	cfg.Rules = rules.NewPlanner(p.Set)          // a planner has state, so do not share the driver's
+	send, receive := s.Snapshots.SetLimits(0, 0) // changes nothing
 	trial := plan.Trial{Rate: max(min(send, receive)/uint64(cfg.StoreSnapshots), 1)}
 	for _, text := range req.AddNodes {
 		labels, err := parseLabels(text)
@@ -134,9 +147,9 @@ func simulate(ctx context.Context, m *member, req *pb.SimulateRequest) (*pb.Simu
 		trial.Rules = rules.NewPlanner(set)
 	}
 	var v *plan.View
-	m.plan.Read(func(live *plan.View) { v = live.Clone() })
+	s.View.Read(func(live *plan.View) { v = live.Clone() })
 	if v == nil {
-		return nil, status.Error(codes.Unavailable, "nothing is known of the cluster yet: ask again")
+		return nil, status.Error(codes.Unavailable, "the leader of the meta shard has no reports yet: try again")
 	}
 	for _, id := range req.RemoveNodes {
 		if v.Store(base.StoreID(id)) == nil {
@@ -158,10 +171,10 @@ func simulate(ctx context.Context, m *member, req *pb.SimulateRequest) (*pb.Simu
 			return nil, status.Errorf(codes.NotFound, "no node has the label %s", req.Lose)
 		}
 	}
-	return triedProto(plan.Simulate(v, cfg, trial)), nil
+	return simulationProto(plan.Simulate(v, cfg, trial)), nil
 }
 
-func triedProto(t *plan.TrialResult) *pb.SimulateResponse {
+func simulationProto(t *plan.TrialResult) *pb.SimulateResponse {
 	resp := &pb.SimulateResponse{
 		Bytes: t.Bytes, TookMs: uint64(t.Took.Milliseconds()), Problems: t.Problems, MovesTotal: uint64(t.Total),
 		Unfinished: t.Unfinished,

@@ -1,4 +1,4 @@
-package node
+package control
 
 import (
 	"bytes"
@@ -14,23 +14,32 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/placement/plan"
 )
 
-// A dry run of a job is refused whenever its start would be, because both are planned by the same code. This file looks for
-// obstacles that a job meets only after it has started, and at which it fails or waits. It changes nothing.
-
-// dryRun finds the obstacles of jobs. It runs on the leader of the meta shard.
-type dryRun struct{ m *member }
+// DryRun finds the obstacles at which a job would fail or wait after it has started. It changes nothing. A dry run is also
+// rejected whenever the real start would be, because the same code plans both. All fields are required.
+type DryRun struct {
+	Dir     *placement.Directory
+	Cluster *JobCluster
+	Jobs    *jobs.Runner
+	Policy  *PolicyCache
+	View    *View
+	Ops     *shardops.Client
+	Peers   *cluster.Peers
+}
 
 type nodeStatuses = map[base.StoreID]placement.NodeStatus
 
-// reportedNodes returns the nodes. A new leader of the meta shard first waits for their reports, so that it takes none for down.
-func (dry dryRun) reportedNodes(ctx context.Context) (nodeStatuses, error) {
-	return dry.m.jobs.AwaitReports(ctx, 0, dry.m.peers.IDs())
+// ReportedNodes returns the nodes. A new meta leader first waits for their reports, so that it does not mistake a node for
+// down.
+func (dry *DryRun) ReportedNodes(ctx context.Context) (nodeStatuses, error) {
+	return dry.Jobs.AwaitReports(ctx, 0, dry.Peers.IDs())
 }
 
 // maxNames bounds the obstacles that a plan lists.
@@ -38,15 +47,15 @@ const maxNames = 5
 
 // obstacles are what a job would meet, one line each.
 type obstacles struct {
-	// fatal ones make the job fail at once, and so fail the dry run too.
+	// fatal obstacles make the job fail at once, and so fail the dry run too.
 	fatal []string
-	// passing ones make the job wait or leave shards out. They end when a node comes back, for example.
+	// passing obstacles make the job wait or leave shards out. They end when a node comes back, for example.
 	passing []string
 }
 
-// addObstacles ends the plan of a dry run with a step that names its obstacles, if it has any. The search gets half of the
-// caller's time. If it fails, the plan says so and is returned all the same, because the job itself would start.
-func (dry dryRun) addObstacles(ctx context.Context, j *placement.Job) {
+// AddObstacles appends to the plan of a dry run a step that lists its obstacles, if it has any. The search gets half of the
+// caller's time. If the search fails, the step says so, because the job itself would still start.
+func (dry *DryRun) AddObstacles(ctx context.Context, j *placement.Job) {
 	if end, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/2)
@@ -73,18 +82,18 @@ func (dry dryRun) addObstacles(ctx context.Context, j *placement.Job) {
 	j.Steps = append(slices.DeleteFunc(j.Steps, func(s placement.Step) bool { return s.Name == placement.StepBlocked }), step)
 }
 
-func (dry dryRun) find(ctx context.Context, j *placement.Job) (obstacles, error) {
-	nodes, err := dry.reportedNodes(ctx)
+func (dry *DryRun) find(ctx context.Context, j *placement.Job) (obstacles, error) {
+	nodes, err := dry.ReportedNodes(ctx)
 	if err != nil {
 		return obstacles{}, err
 	}
-	var shards []*base.Descriptor // those that need a quorum; the plan has asked the leader of a shard that the job names
+	var shards []*base.Descriptor // these need a quorum; if the job names a shard, the plan has already reached its leader
 	switch s := &j.Spec; {
 	case s.Kind == placement.JobDecommission, s.Kind == placement.JobDrain && s.Replicas:
-		if shards, err = dry.m.jobs.Holding(ctx, s.From); err != nil {
+		if shards, err = dry.Jobs.Holding(ctx, s.From); err != nil {
 			return obstacles{}, err
 		}
-		return obstacles{passing: dry.blockers(s.From, nodes, shards)}, nil
+		return obstacles{passing: dry.Blockers(s.From, nodes, shards)}, nil
 	case s.Kind == placement.JobMerge:
 		return dry.mergeObstacles(ctx, j, nodes)
 	case s.Kind == placement.JobSplit && len(s.Keys) == 0:
@@ -100,12 +109,12 @@ func (dry dryRun) find(ctx context.Context, j *placement.Job) (obstacles, error)
 }
 
 // shardsOf returns the shards that contain the keys, which ascend.
-func (dry dryRun) shardsOf(ctx context.Context, keys [][]byte) (shards []*base.Descriptor, err error) {
+func (dry *DryRun) shardsOf(ctx context.Context, keys [][]byte) (shards []*base.Descriptor, err error) {
 	for _, key := range keys {
 		if len(shards) > 0 && shards[len(shards)-1].Contains(key) {
 			continue
 		}
-		d, err := dry.m.jobCluster.Find(ctx, key)
+		d, err := dry.Cluster.Find(ctx, key)
 		if err != nil {
 			return nil, err
 		}
@@ -115,10 +124,10 @@ func (dry dryRun) shardsOf(ctx context.Context, keys [][]byte) (shards []*base.D
 }
 
 // shardsIn returns the shards that overlap a range of keys.
-func (dry dryRun) shardsIn(ctx context.Context, start, end []byte) (shards []*base.Descriptor, err error) {
+func (dry *DryRun) shardsIn(ctx context.Context, start, end []byte) (shards []*base.Descriptor, err error) {
 	const perPage = 256
 	for {
-		page, err := dry.m.dir.Lookup(ctx, start, perPage, false)
+		page, err := dry.Dir.Lookup(ctx, start, perPage, false)
 		if err != nil {
 			return nil, err
 		}
@@ -149,15 +158,15 @@ func withoutQuorum(shards []*base.Descriptor, nodes nodeStatuses) []string {
 }
 
 // mergeObstacles checks that both shards have voters only, and that every node of the left shard is up to confirm the merge.
-func (dry dryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes nodeStatuses) (out obstacles, err error) {
+func (dry *DryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes nodeStatuses) (out obstacles, err error) {
 	// A job that holds one of the shards is the driver's, or the plan would have been refused. A merge cancels that job, and
 	// the learner of a cancelled move is removed.
 	learners := &out.fatal
-	if dry.m.dir.Busy(ctx, j) != nil {
+	if dry.Dir.Busy(ctx, j) != nil {
 		learners = &out.passing
 	}
 	for _, id := range []base.ShardID{j.Spec.Shard, j.Spec.Right} {
-		now, err := dry.m.shards.Status(ctx, id)
+		now, err := dry.Ops.Status(ctx, id)
 		if err != nil {
 			return obstacles{}, err
 		}
@@ -173,33 +182,33 @@ func (dry dryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes no
 	return out, nil
 }
 
-// splitObstacles has the leader choose the keys of a split. The request brings no ids for new shards, so a leader of any
-// release refuses it in the end, with InvalidArgument.
-func (dry dryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obstacles, error) {
-	asked, err := dry.m.shards.Status(ctx, s.Shard)
+// splitObstacles asks the shard's leader to choose the keys of a split. The request has no ids for the new shards, so a leader
+// of any release rejects it with InvalidArgument once all other checks have passed.
+func (dry *DryRun) splitObstacles(ctx context.Context, s *placement.JobSpec) (obstacles, error) {
+	asked, err := dry.Ops.Status(ctx, s.Shard)
 	if err != nil {
 		return obstacles{}, err
 	}
-	req := dry.m.jobCluster.SplitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
-	_, err = dry.m.shards.Split(ctx, req)
+	req := dry.Cluster.SplitRequest(jobs.SplitCommand{Desc: asked.Desc, By: s.By, Parts: s.Parts})
+	_, err = dry.Ops.Split(ctx, req)
 	why := []string{status.Convert(err).Message()}
 	switch status.Code(err) {
 	case codes.InvalidArgument:
 		return obstacles{}, nil
 	case codes.Aborted:
 		return obstacles{passing: why}, nil
-	case codes.FailedPrecondition: // as for the job, the refusal stands only if the shard has not changed meanwhile
-		if now, err := dry.m.shards.Status(ctx, s.Shard); err == nil && now.Desc.Epoch == asked.Desc.Epoch {
+	case codes.FailedPrecondition: // as for the job, the rejection counts only if the shard has not changed meanwhile
+		if now, err := dry.Ops.Status(ctx, s.Shard); err == nil && now.Desc.Epoch == asked.Desc.Epoch {
 			return obstacles{fatal: why}, nil
 		}
 	}
 	return obstacles{}, err
 }
 
-// blockers returns one line for each reason why shards cannot leave a node.
-func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base.Descriptor) []string {
+// Blockers returns one line for each reason why shards cannot leave a node.
+func (dry *DryRun) Blockers(node base.StoreID, nodes nodeStatuses, shards []*base.Descriptor) []string {
 	sizes := make(map[base.ShardID]uint64, len(shards))
-	dry.m.plan.Read(func(v *plan.View) {
+	dry.View.Read(func(v *plan.View) {
 		for _, d := range shards {
 			if sh := v.Shard(d.Shard); sh != nil {
 				sizes[d.Shard] = sh.Size
@@ -213,7 +222,7 @@ func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base
 	}
 	var order []reason
 	stuck := make(map[reason][]base.ShardID)
-	p, pick := dry.m.rules.Cached(), dry.m.jobCluster.Picker(node)
+	p, pick := dry.Policy.Cached(), dry.Cluster.Picker(node)
 	after := maps.Clone(nodes)
 	for _, d := range shards {
 		why := placeReplica(d, sizes[d.Shard], after, pick)
@@ -231,15 +240,16 @@ func (dry dryRun) blockers(node base.StoreID, nodes nodeStatuses, shards []*base
 	for _, r := range order {
 		what := fmt.Sprintf("the replica of %s", stuck[r][0])
 		if n := len(stuck[r]); n > 1 {
-			what = fmt.Sprintf("the replicas of %d shards, %s first of them", n, stuck[r][0])
+			what = fmt.Sprintf("the replicas of %d shards, including %s", n, stuck[r][0])
 		}
-		out = append(out, fmt.Sprintf("rule %s wants %d replicas: no other node could take %s (%s): add a node that could, or mend those",
+		out = append(out, fmt.Sprintf("rule %s wants %d replicas, but no other node could take %s (%s): add a node, or fix the listed nodes",
 			r.rule, r.replicas, what, r.why))
 	}
 	return out
 }
 
-// placeReplica picks a node with room for a replica, and counts the replica there. It says why if there is none.
+// placeReplica picks a node with enough free space for a replica, and counts the replica there. If there is no such node, it
+// returns the reason.
 func placeReplica(d *base.Descriptor, size uint64, nodes nodeStatuses, pick func(*base.Descriptor, nodeStatuses) (base.StoreID, string)) string {
 	candidates := maps.Clone(nodes)
 	for id, n := range candidates {

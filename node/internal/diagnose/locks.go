@@ -1,4 +1,4 @@
-package node
+package diagnose
 
 import (
 	"bytes"
@@ -17,15 +17,24 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/txn"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/apply"
 )
 
-// What `shardctl locks` shows. Locks last when quorums are lost, so the list needs no meta shard, and it wakes no replica. It
-// never has values, nor the session of a batch or the owner of a claim, with which one could act for their client.
+// Locks lists the locks of transactions for `shardctl locks`. Locks remain when a quorum is lost, so listing them needs no meta
+// shard and wakes no replica. The list never has values, nor the session of a batch or the owner of a claim, because a reader
+// could use these to act for the client.
+type Locks struct {
+	Store   *shard.Store
+	Batches *txn.Coordinator
+	Peers   *cluster.Peers
+	Clock   clock.Clock
+}
 
 const (
 	defaultListedLocks = 100
@@ -36,29 +45,29 @@ const (
 	lockListTimeout = 2 * time.Second
 )
 
-// clusterLocks asks all members at once.
-func clusterLocks(ctx context.Context, m *member, req *pb.ListLocksRequest) *pb.ListLocksResponse {
+// OfCluster asks all nodes in parallel, and merges their lists.
+func (ls *Locks) OfCluster(ctx context.Context, req *pb.ListLocksRequest) *pb.ListLocksResponse {
 	limit := lockListTimeout
 	if end, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(end)/2)
 	}
 	ctx, cancel := context.WithTimeout(caller.Forward(ctx), limit)
 	defer cancel()
-	peers := m.addresses.All()
-	delete(peers, m.self)
+	peers := ls.Peers.Book.All()
+	delete(peers, ls.Peers.Self.Store)
 	ids := slices.Sorted(maps.Keys(peers))
 	answers, errs := make([]*pb.ListLocksResponse, len(ids)), make([]error, len(ids))
 	var wg sync.WaitGroup
 	for i, id := range ids {
 		wg.Go(func() {
-			cc, err := m.peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})
+			cc, err := ls.Peers.To(cluster.NodeAddr{ID: id, Addr: peers[id]})
 			if errs[i] = err; err == nil {
 				answers[i], errs[i] = pb.NewAdminServiceClient(cc).ListLocks(ctx,
 					&pb.ListLocksRequest{ShardId: req.ShardId, Key: req.Key, Limit: req.Limit, Local: true})
 			}
 		})
 	}
-	resp := localLocks(m, req)
+	resp := ls.OfNode(req)
 	wg.Wait()
 	for i, a := range answers {
 		if errs[i] != nil && status.Code(errs[i]) != codes.Unimplemented { // an older release has no locks
@@ -66,7 +75,7 @@ func clusterLocks(ctx context.Context, m *member, req *pb.ListLocksRequest) *pb.
 		}
 		resp.Locks, resp.Truncated = append(resp.Locks, a.GetLocks()...), resp.Truncated || a.GetTruncated()
 	}
-	source := make(map[uint64]uint64) // one node speaks for each shard
+	source := make(map[uint64]uint64) // the one node whose locks are listed for each shard
 	for _, l := range resp.Locks {
 		if l.Leader || source[l.ShardId] == 0 {
 			source[l.ShardId] = l.NodeId
@@ -77,29 +86,29 @@ func clusterLocks(ctx context.Context, m *member, req *pb.ListLocksRequest) *pb.
 	return resp
 }
 
-// localLocks lists the shards that this node leads, and those of which it knows no leader.
-func localLocks(m *member, req *pb.ListLocksRequest) *pb.ListLocksResponse {
-	resp, now := &pb.ListLocksResponse{}, m.clock.Wall()
-	for _, s := range m.store.Contended() {
-		_, _, led := m.store.Leader(s.Shard)
+// OfNode lists the locks in the shards that this node leads, and in the shards for which it knows no leader.
+func (ls *Locks) OfNode(req *pb.ListLocksRequest) *pb.ListLocksResponse {
+	resp, now := &pb.ListLocksResponse{}, ls.Clock.Wall()
+	for _, s := range ls.Store.Contended() {
+		_, _, led := ls.Store.Leader(s.Shard)
 		if req.ShardId != 0 && req.ShardId != uint64(s.Shard) || !s.Leads && led {
 			continue
 		}
 		add := func(l *pb.Lock, f *wire.Footprint) {
-			l.ShardId, l.NodeId, l.Leader = uint64(s.Shard), uint64(m.self), s.Leads
+			l.ShardId, l.NodeId, l.Leader = uint64(s.Shard), uint64(ls.Peers.Self.Store), s.Leads
 			if l.Keys, l.MoreKeys = lockedKeys(f, req.Key); len(l.Keys) > 0 {
 				resp.Locks = append(resp.Locks, l)
 			}
 		}
 		for _, p := range s.Parts.Locked() {
-			// The stamps of tries stay ahead after a clock was ahead.
-			age := max(now.Sub(wire.TimeOf(p.ID.Born())), m.batches.SeenFor(p.ID))
+			// The timestamp of an attempt is in the future if a clock was ahead.
+			age := max(now.Sub(wire.TimeOf(p.ID.Born())), ls.Batches.SeenFor(p.ID))
 			add(&pb.Lock{
 				State: "held", Operation: wire.OpBatch.String(), AgeMs: uint64(age.Milliseconds()),
 				BatchId: batchID(p), Coordinator: uint64(p.Coordinator), Client: strings.ToValidUTF8(p.Client, "?"),
 			}, &p.Locks)
 		}
-		for _, w := range m.store.LockWaiters(s.Shard) {
+		for _, w := range ls.Store.LockWaiters(s.Shard) {
 			add(queuedLock(&w, s.Parts), &w.Keys)
 		}
 		if len(resp.Locks) > 2*maxListedLocks {
@@ -128,8 +137,8 @@ func queuedLock(w *shard.LockWaiter, parts *apply.Parts) *pb.Lock {
 	return l
 }
 
-// lockedKeys returns the first spans of a footprint and the number of the others. With a user key, only those count that
-// contain it.
+// lockedKeys returns the first spans of a footprint, and the number of further spans. If only is given, it considers only the
+// spans that contain that user key.
 func lockedKeys(f *wire.Footprint, only []byte) (keys []*pb.LockedKeys, more uint32) {
 	key := base.UserKey(only)
 	for i, spans := range []wire.Spans{f.Writes, f.Reads} {

@@ -1,0 +1,81 @@
+package admin
+
+import (
+	"context"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/recovery"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/shard"
+)
+
+// Cluster handles the RPCs about the cluster as a whole: its status, its version, and recovery from the loss of a quorum.
+type Cluster struct {
+	Reports    *placement.StoreReports
+	Dir        *placement.Directory
+	Meta       *cluster.Meta
+	Roster     *control.Roster
+	Policy     *control.PolicyCache
+	Store      *shard.Store
+	Authorizer *authz.Authorizer
+	Upgrader   *membership.Upgrader
+	Recoverer  *recovery.Recoverer
+	Self       cluster.Self
+	Gate       *clusterversion.Gate
+}
+
+func (s *Cluster) ClusterStatus(ctx context.Context, req *pb.ClusterStatusRequest) (*pb.ClusterStatusResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.ClusterStatus); !local {
+		return resp, err
+	}
+	nodes, err := s.Roster.List(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp := &pb.ClusterStatusResponse{
+		ClusterId: s.Self.Cluster.String(), Nodes: nodes, MetaLeader: uint64(s.Meta.Leader()), ClusterVersion: uint32(s.Gate.Active()),
+		AccessVersion: s.Authorizer.Version(),
+	}
+	findings, policy := health.NewShardChecks(nodes), s.Policy.Cached()
+	for after := []byte(nil); ; {
+		page, next, err := s.Dir.ListShards(ctx, after, listPage)
+		if err != nil {
+			return nil, cluster.DirectoryStatus(err)
+		}
+		for _, info := range shardInfos(page, s.Reports, s.Store) {
+			resp.Shards++
+			switch {
+			case info.creating:
+				resp.ShardsCreating++
+			case info.leader == 0:
+				resp.ShardsWithoutLeader++
+			}
+			if !info.creating && info.live < len(info.desc.Replicas) {
+				resp.ShardsUnderReplicated++
+			}
+			findings.Add(info.desc, &info.state, info.creating, policy.Effective(info.desc.Start).Replicas)
+		}
+		if after = next; next == nil {
+			resp.Findings = findings.Results()
+			return resp, nil
+		}
+	}
+}
+
+func (s *Cluster) ClusterVersion(ctx context.Context, req *pb.ClusterVersionRequest) (*pb.ClusterVersionResponse, error) {
+	return cluster.CallMetaLeader(ctx, s.Meta, req, s.Upgrader.Status, pb.AdminServiceClient.ClusterVersion)
+}
+
+func (s *Cluster) SetClusterVersion(ctx context.Context, req *pb.SetClusterVersionRequest) (*pb.SetClusterVersionResponse, error) {
+	return cluster.CallMetaLeader(ctx, s.Meta, req, s.Upgrader.Set, pb.AdminServiceClient.SetClusterVersion)
+}
+
+func (s *Cluster) RecoverQuorum(ctx context.Context, req *pb.RecoverQuorumRequest) (*pb.RecoverQuorumResponse, error) {
+	return s.Recoverer.RecoverQuorum(ctx, req)
+}

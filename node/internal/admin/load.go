@@ -1,0 +1,168 @@
+package admin
+
+import (
+	"cmp"
+	"container/heap"
+	"context"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/shardops"
+	"github.com/shardd/shardd/placement/plan"
+)
+
+// Load handles the RPCs that show where the load is: the busiest shards, hot keys and the heat map.
+type Load struct {
+	Meta   *cluster.Meta
+	Roster *control.Roster
+	View   *control.View
+	Ops    *shardops.Client
+	Clock  clock.Clock
+}
+
+// The default and the maximum number of shards that Top lists.
+const (
+	topShards    = 20
+	maxTopShards = 1000
+)
+
+func (s *Load) Top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.Top); !local {
+		return resp, err
+	}
+	measure, err := measureOf(req.By)
+	if err != nil {
+		return nil, err
+	}
+	most := min(cmp.Or(int(req.Shards), topShards), maxTopShards)
+	nodes, err := s.Roster.List(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp := &pb.TopResponse{Nodes: nodes, Total: &pb.Load{}}
+	now := s.Clock.Boot()
+	s.View.Read(func(v *plan.View) {
+		resp.ShardCount = uint64(v.Len())
+		h := &shardHeap{measure: measure}
+		for sh := range v.Shards("") {
+			control.AddLoad(resp.Total, sh.Load)
+			if h.Len() == most && !h.less(h.all[0], sh) {
+				continue
+			}
+			heap.Push(h, sh)
+			if h.Len() > most {
+				heap.Pop(h)
+			}
+		}
+		slices.SortFunc(h.all, func(a, b *plan.Shard) int {
+			return cmp.Or(cmp.Compare(measure(b), measure(a)), cmp.Compare(a.ID, b.ID))
+		})
+		for _, sh := range h.all {
+			info := shardInfo{desc: sh.Desc(), leader: sh.Leader, term: sh.Term, putBytes: sh.Put}
+			out := info.proto()
+			s.View.DescribeLocked(out, now)
+			resp.Shards = append(resp.Shards, out)
+		}
+	})
+	return resp, nil
+}
+
+// measureOf returns the measure by which shards are compared.
+func measureOf(by string) (func(*plan.Shard) uint64, error) {
+	switch by {
+	case "", "requests":
+		return func(s *plan.Shard) uint64 { return s.Load.Requests() }, nil
+	case "bytes":
+		return func(s *plan.Shard) uint64 { return s.Load.Bytes() }, nil
+	case "cpu":
+		return func(s *plan.Shard) uint64 { return uint64(s.Load.CPUMicros) }, nil
+	case "size":
+		return func(s *plan.Shard) uint64 { return s.Size }, nil
+	}
+	return nil, status.Errorf(codes.InvalidArgument, "by %.32q: want requests, bytes, cpu or size", by)
+}
+
+// shardHeap keeps the largest shards, with the smallest of them on top.
+type shardHeap struct {
+	measure func(*plan.Shard) uint64
+	all     []*plan.Shard
+}
+
+func (h *shardHeap) less(a, b *plan.Shard) bool {
+	if x, y := h.measure(a), h.measure(b); x != y {
+		return x < y
+	}
+	return a.ID > b.ID
+}
+
+func (h *shardHeap) Len() int { return len(h.all) }
+
+func (h *shardHeap) Less(i, j int) bool { return h.less(h.all[i], h.all[j]) }
+
+func (h *shardHeap) Swap(i, j int) { h.all[i], h.all[j] = h.all[j], h.all[i] }
+
+func (h *shardHeap) Push(x any) { h.all = append(h.all, x.(*plan.Shard)) }
+
+func (h *shardHeap) Pop() any {
+	x := h.all[len(h.all)-1]
+	h.all = h.all[:len(h.all)-1]
+	return x
+}
+
+// HotKeys implements AdminService. The leader of the shard answers from its samples.
+func (s *Load) HotKeys(ctx context.Context, req *pb.HotKeysRequest) (*pb.HotKeysResponse, error) {
+	resp, at, err := s.Ops.HotKeys(ctx, base.ShardID(req.ShardId), req.Limit)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.HotKeysResponse{Keys: resp.Keys, Sampled: resp.Sampled, NodeId: uint64(at)}, nil
+}
+
+// Size of a heat map.
+const (
+	heatBack       = time.Hour
+	maxHeatBack    = 7 * 24 * time.Hour
+	heatMapColumns = 60
+	heatMapRows    = 32
+	maxHeatColumns = 1000
+	maxHeatRows    = 512
+)
+
+func (s *Load) HotMap(ctx context.Context, req *pb.HotMapRequest) (*pb.HotMapResponse, error) {
+	if resp, local, err := forward(ctx, s.Meta, req, pb.AdminServiceClient.HotMap); !local {
+		return resp, err
+	}
+	unit, ok := map[string]string{
+		"": "requests per second", "requests": "requests per second", "bytes": "bytes per second",
+		"cpu": "microseconds of processor per second",
+	}[req.By]
+	if !ok {
+		return nil, status.Errorf(codes.InvalidArgument, "by %.32q: want requests, bytes or cpu", req.By)
+	}
+	back := heatBack
+	if req.BackMs > 0 {
+		back = time.Duration(min(req.BackMs, uint64(maxHeatBack.Milliseconds()))) * time.Millisecond
+	}
+	columns, rows := int(min(cmp.Or(req.Columns, heatMapColumns), maxHeatColumns)), int(min(cmp.Or(req.Rows, heatMapRows), maxHeatRows))
+	now, wall := s.Clock.Boot(), s.Clock.Wall()
+	resp := &pb.HotMapResponse{Unit: unit}
+	s.View.Read(func(*plan.View) {
+		heat := s.View.HeatLocked().Map(now, back, columns, rows, req.By)
+		for _, b := range heat.Bounds {
+			resp.Bounds = append(resp.Bounds, []byte(b))
+		}
+		for _, e := range heat.Times {
+			resp.Times = append(resp.Times, uint64(wall.Add(e-now).UnixMilli()))
+		}
+		resp.Cells = heat.Cells
+	})
+	return resp, nil
+}

@@ -1,0 +1,39 @@
+package control
+
+import (
+	"testing"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/placement"
+)
+
+func TestAnEventOfAShardIsThatOfOneJobOrOfNone(t *testing.T) {
+	jobs := []*placement.Job{
+		{ID: 1, Started: 10_000, Ended: 11_000, Spec: placement.JobSpec{Kind: placement.JobSplit, Shard: 2}},
+		{ID: 2, Started: 20_000, Ended: 21_000, Spec: placement.JobSpec{Kind: placement.JobMove, Shard: 2}},
+		{ID: 3, Started: 30_000, Ended: 30_100, Spec: placement.JobSpec{Kind: placement.JobMerge, Shard: 2, Right: 3}},
+		{ID: 4, Started: 31_000, Spec: placement.JobSpec{Kind: placement.JobMerge, Shard: 2, Right: 4}},
+	}
+	for _, c := range []struct {
+		e    placement.LifeEvent
+		on   uint64
+		want placement.JobID
+	}{
+		{placement.LifeEvent{UnixMS: 12_000, Kind: placement.LifeSplit, Other: 3}, 2, 1},
+		{placement.LifeEvent{UnixMS: 12_000, Kind: placement.LifeSplitFrom, Other: 2}, 3, 1},
+		{placement.LifeEvent{UnixMS: 9_000, Kind: placement.LifeSplit, Other: 3}, 2, 0},
+		{placement.LifeEvent{UnixMS: 20_500, Kind: placement.LifeReplica}, 2, 2},
+		{placement.LifeEvent{UnixMS: 20_500, Kind: placement.LifeLeader}, 2, 0},
+		{placement.LifeEvent{UnixMS: 30_500, Kind: placement.LifeMergedInto, Other: 2}, 3, 3},
+		{placement.LifeEvent{UnixMS: 31_500, Kind: placement.LifeMerged}, 2, 0}, // of either
+		{placement.LifeEvent{UnixMS: 90_000, Kind: placement.LifeMerged}, 2, 4}, // it runs
+	} {
+		got := placement.JobID(0)
+		if j := causeOf(jobs, base.ShardID(c.on), &c.e); j != nil {
+			got = j.ID
+		}
+		if got != c.want {
+			t.Errorf("%s at %d on s%d: %s, want %s", c.e.Kind, c.e.UnixMS, c.on, got, c.want)
+		}
+	}
+}

@@ -1,0 +1,177 @@
+package control
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/jobs"
+)
+
+// Remove removes a node from the cluster for good, and returns how many shards still list it. It is idempotent.
+//
+// It first checks that the node is empty or, if dead is set, that the node is down and every shard has a quorum without it. It
+// then marks the node as removed in the meta shard, after which its replicas count as lost. Finally it tells all reachable
+// nodes to reject the node. The other nodes learn of that with their next report.
+func (ro *Roster) Remove(ctx context.Context, id base.StoreID, dead bool) (shards int, err error) {
+	nodes, err := ro.Dir.Nodes(ctx)
+	if err != nil {
+		return 0, cluster.DirectoryStatus(err)
+	}
+	at := slices.IndexFunc(nodes, func(n placement.Node) bool { return n.ID == id })
+	if at < 0 {
+		return 0, status.Errorf(codes.NotFound, "no node %s", id)
+	}
+	if id == ro.Peers.Self.Store {
+		return 0, status.Errorf(codes.FailedPrecondition,
+			"%s leads the meta shard: decommission it, or stop its process, and try again", id)
+	}
+	listing, err := ro.shardsListing(ctx, id)
+	if err != nil {
+		return 0, err
+	}
+	if dead {
+		err = ro.checkDead(ctx, nodes, id, listing)
+	} else {
+		err = ro.checkEmpty(ctx, id, listing)
+	}
+	if err != nil {
+		return 0, err
+	}
+	if err := ro.Dir.SetCommission(ctx, id, placement.Removed); err != nil {
+		return 0, cluster.DirectoryStatus(err)
+	}
+	ro.Jobs.Marks.Forget()
+	ro.Fences.Learn([]uint64{uint64(id)})
+	ro.spreadFence(ctx, id, nodes)
+	if err := ro.CancelJobsFor(ctx, []base.StoreID{id}); err != nil {
+		return 0, err // the call may be retried
+	}
+	ro.Logger.Warn("node removed", "removed", id.String(), "dead", dead, "shards", len(listing))
+	return len(listing), nil
+}
+
+// shardsListing returns the shards whose descriptors in the index or the reports list a node.
+func (ro *Roster) shardsListing(ctx context.Context, id base.StoreID) (out []*base.Descriptor, err error) {
+	const perPage = 1000
+	for after := []byte(nil); ; {
+		page, next, err := ro.Dir.ListShards(ctx, after, perPage)
+		if err != nil {
+			return nil, cluster.DirectoryStatus(err)
+		}
+		for _, s := range page {
+			d := s.Desc
+			if newer, ok := ro.Reports.Descriptor(d.Shard); ok && newer.Epoch.Newer(d.Epoch) {
+				d = newer
+			}
+			if _, ok := d.ReplicaOn(id); ok {
+				out = append(out, d)
+			}
+		}
+		if after = next; next == nil {
+			return out, nil
+		}
+	}
+}
+
+// checkEmpty returns an error if a node has replicas, or may still be given some.
+func (ro *Roster) checkEmpty(ctx context.Context, id base.StoreID, listing []*base.Descriptor) error {
+	marks, err := jobs.ReadMarks(ctx, ro.Dir)
+	if err != nil {
+		return cluster.DirectoryStatus(err)
+	}
+	st := ro.Reports.Stores()[id]
+	remedy := fmt.Sprintf("decommission it first (`shardctl nodes decommission %s --wait`)", id)
+	if !st.Alive {
+		remedy = fmt.Sprintf("the node is down; if it is gone for good, run `shardctl nodes remove %s --dead`; otherwise start it and %s",
+			id, remedy)
+	}
+	switch c := marks.Commissions[id]; {
+	case len(listing) > 0:
+		return status.Errorf(codes.FailedPrecondition,
+			"%s has replicas of %d shards, including %s: %s", id, len(listing), listing[0].Shard, remedy)
+	case c != placement.Decommissioned && c != placement.Removed:
+		return status.Errorf(codes.FailedPrecondition, "%s has not been decommissioned: %s", id, remedy)
+	case st.Alive && st.Replicas > 0:
+		return status.Errorf(codes.Aborted, "%s is still deleting %d replicas: try again in a moment", id, st.Replicas)
+	}
+	return nil
+}
+
+// checkDead returns an error if a node is alive, or if some shard has no quorum without it. A removal cannot be undone and a
+// report may be seconds old, so checkDead calls every node that matters.
+func (ro *Roster) checkDead(ctx context.Context, nodes []placement.Node, id base.StoreID, listing []*base.Descriptor) error {
+	if st := ro.Reports.Stores()[id]; st.Alive {
+		return status.Errorf(codes.FailedPrecondition, "%s is alive and reported %s ago: decommission it, or stop it first",
+			id, st.LastSeen.Round(1e6))
+	}
+	// Nodes that have not reported are asked too, because this node may have become the meta leader only a moment ago.
+	answers := ro.responding(ctx, nodes, func(s base.StoreID) bool {
+		return s == id || slices.ContainsFunc(listing, func(d *base.Descriptor) bool {
+			_, ok := d.ReplicaOn(s)
+			return ok
+		})
+	})
+	if answers[id] {
+		return status.Errorf(codes.FailedPrecondition, "%s is alive and responds: decommission it, or stop it first", id)
+	}
+	for _, d := range listing {
+		if !health.SurvivesWithout(d, id, func(s base.StoreID) bool { return s == ro.Peers.Self.Store || answers[s] }) {
+			return status.Errorf(codes.FailedPrecondition,
+				"%s has no quorum without %s: start the shard's other nodes first, or see `shardctl unsafe recover-quorum`",
+				d.Shard, id)
+		}
+	}
+	return nil
+}
+
+// CancelJobsFor ends the jobs that would give replicas to removed nodes, or empty them. They would wait for those nodes
+// and lock their shards meanwhile.
+func (ro *Roster) CancelJobsFor(ctx context.Context, gone []base.StoreID) error {
+	jobs, err := ro.Dir.RunningJobs(ctx)
+	if err != nil {
+		return cluster.DirectoryStatus(err)
+	}
+	for _, j := range jobs {
+		empties := j.Spec.Kind == placement.JobDrain || j.Spec.Kind == placement.JobDecommission
+		if !slices.Contains(gone, j.Spec.To) && !(empties && slices.Contains(gone, j.Spec.From)) {
+			continue
+		}
+		_, err := ro.Jobs.Cancel(ctx, j.ID)
+		if err != nil && !errors.Is(err, placement.ErrEnded) && !errors.Is(err, placement.ErrNotFound) {
+			return cluster.DirectoryStatus(err)
+		}
+		ro.Logger.Info("job cancelled because its node was removed", "job", j.ID.String())
+	}
+	return nil
+}
+
+// spreadFence tells the reachable nodes to reject a removed node at once.
+func (ro *Roster) spreadFence(ctx context.Context, id base.StoreID, nodes []placement.Node) {
+	req := &pb.FenceStoresRequest{ClusterId: ro.Peers.Self.Cluster[:], Nodes: []uint64{uint64(id)}}
+	ctx, cancel := context.WithTimeout(ctx, cluster.ForwardTimeout)
+	defer cancel()
+	err := cluster.InParallel(len(nodes), func(i int) error {
+		to := nodes[i].ID
+		if to == id || to == ro.Peers.Self.Store || ro.Peers.Book.IsFenced(to) {
+			return nil
+		}
+		c, err := ro.Peers.Internal(to)
+		if err == nil {
+			_, err = c.FenceStores(ctx, req)
+		}
+		return err
+	})
+	if err != nil {
+		ro.Logger.Info("some nodes will learn of the removal only with their next report", "removed", id.String(), "err", err)
+	}
+}
