@@ -17,7 +17,8 @@ import (
 func (n *Node) newLocalAdmin() *admin.Local {
 	l := &admin.Local{
 		Status: n.status, Enroller: n.enroller, Engine: n.eng, Checks: &n.checks, Metrics: n.Metrics(), RecentLog: &n.recentLog,
-		Settings: n.cfg.SettingsText, MaxFiles: n.files.limit, MemoryBytes: n.cfg.Settings.MemoryBytes, Clock: n.cfg.Clock, Logger: n.log,
+		Settings: n.cfg.SettingsText, MaxFiles: n.files.limit, MemoryBytes: n.cfg.Settings.MemoryBytes, Clock: n.cfg.Clock,
+		Logger: n.log,
 		Peers: func() (*cluster.Peers, error) {
 			_, err := n.needMember()
 			if m := n.member.Load(); m != nil {
@@ -35,9 +36,7 @@ func (n *Node) newLocalAdmin() *admin.Local {
 // wireAdmin gives the handlers of AdminService their parts. It must come after all other wiring.
 func (m *member) wireAdmin() {
 	n := m.n
-	locks := &diagnose.Locks{
-		Store: m.store, Batches: m.batches, Peers: m.peers, Clock: m.clock,
-	}
+	locks := &diagnose.Locks{Store: m.store, Batches: m.batches, Peers: m.peers, Clock: m.clock}
 	dryRun := &control.DryRun{
 		Dir: m.dir, Cluster: m.jobCluster, Jobs: m.jobs, Policy: m.rules, View: m.plan, Ops: m.shards, Peers: m.peers,
 	}
@@ -47,9 +46,7 @@ func (m *member) wireAdmin() {
 			Locks: locks, Snapshots: m.snapshots.service, SnapshotProgress: m.snapshots.progress, Monitor: m.liveness,
 			Requests: n.requests, Self: m.peers.Self, Clock: m.clock, Logger: m.log,
 		},
-		Access: admin.Access{
-			Meta: m.meta, Authorizer: n.auth, Distributor: m.access, Self: m.peers.Self, Clock: m.clock,
-		},
+		Access: admin.Access{Meta: m.meta, Authorizer: n.auth, Distributor: m.access, Self: m.peers.Self, Clock: m.clock},
 		Cluster: admin.Cluster{
 			Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Roster: m.roster, Policy: m.rules, Store: m.store,
 			Authorizer: n.auth, Upgrader: m.upgrader, Recoverer: m.recoverer, Self: m.peers.Self, Gate: m.gate,
@@ -62,12 +59,8 @@ func (m *member) wireAdmin() {
 			Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, View: m.plan, Routes: m.routes, Ops: m.shards,
 			Merger: m.merges, Store: m.store, Clock: m.clock, Logger: m.log,
 		},
-		Load: admin.Load{
-			Meta: m.meta, Roster: m.roster, View: m.plan, Ops: m.shards, Clock: m.clock,
-		},
-		Jobs: admin.Jobs{
-			Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Gate: m.gate, Logger: m.log,
-		},
+		Load: admin.Load{Meta: m.meta, Roster: m.roster, View: m.plan, Ops: m.shards, Clock: m.clock},
+		Jobs: admin.Jobs{Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Gate: m.gate, Logger: m.log},
 		Balance: admin.Balance{
 			Receiver: m.reports, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, Policy: m.rules, View: m.plan, Driver: m.driver,
 			Snapshots: m.snapshots.service, Peers: m.peers, Logger: m.log,
@@ -85,7 +78,8 @@ func (n *Node) adminService() *grpc.ServiceDesc {
 	early := &admin.Service{Local: n.newLocalAdmin()}
 	for i, method := range pb.AdminService_ServiceDesc.Methods {
 		if rpcpolicy.Of("/" + desc.ServiceName + "/" + method.MethodName).BeforeJoin {
-			desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+			desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error,
+				chain grpc.UnaryServerInterceptor) (any, error) {
 				return method.Handler(early, ctx, decode, chain)
 			}
 		}

@@ -20,13 +20,13 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// page is one of the HTTP server, with its pattern.
+// page is a route of the HTTP server.
 type page struct {
 	pattern string
 	serve   http.HandlerFunc
 }
 
-// pages returns /metrics, /livez, /readyz, the console and, only if asked for, pprof.
+// pages returns /metrics, /livez, /readyz, the console and, if it is enabled, pprof.
 func (n *Node) pages() []page {
 	metrics := buffered(promhttp.HandlerFor(n.Metrics(), promhttp.HandlerOpts{
 		ErrorLog: slog.NewLogLogger(n.log.Handler(), slog.LevelWarn), MaxRequestsInFlight: 4,
@@ -70,7 +70,7 @@ func (n *Node) newHTTP() *http.Server {
 		mux.HandleFunc(p.pattern, p.serve)
 	}
 	return &http.Server{
-		Handler: withTimeout(n.auth.Pages(mux), answerTime), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute,
+		Handler: withTimeout(n.auth.Pages(mux), responseTimeout), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute,
 		ConnContext: n.secure.tls.ConnContext,
 		ErrorLog:    slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
 	}
@@ -102,7 +102,7 @@ func probePage(p transport.Probe) http.HandlerFunc {
 	}
 }
 
-// checksText answers 200 or 503: with failed checks only, or with ?verbose with all of them.
+// checksText returns the response of a probe: 200 or 503, and the failed checks. With ?verbose, it lists all checks.
 func checksText(r *http.Request, checks []*pb.HealthCheck) (code int, text string) {
 	_, verbose := r.URL.Query()["verbose"]
 	var b strings.Builder
@@ -120,14 +120,14 @@ func checksText(r *http.Request, checks []*pb.HealthCheck) (code int, text strin
 	return http.StatusOK, b.String() + "ok\n"
 }
 
-// A client that does not read its answer must not hold up others. Work that is bounded in number, such as gathering
-// metrics, therefore ends before the first byte is sent. A connection that cannot send its answer is closed, and the
+// A client that does not read its response must not block other clients. Work with limited concurrency, such as gathering
+// metrics, therefore ends before the first byte is sent. A connection that cannot send its response in time is closed, and the
 // number of connections is bounded.
 
-// answerTime is how long a client may take to read an answer.
-const answerTime = 10 * time.Second
+// responseTimeout is how long a client may take to read a response.
+const responseTimeout = 10 * time.Second
 
-// withTimeout bounds the time of every answer. A profile may take the requested seconds in addition.
+// withTimeout bounds the time of every response. A profile may take the requested seconds in addition.
 func withTimeout(h http.Handler, most time.Duration) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		limit := most
@@ -143,27 +143,27 @@ func withTimeout(h http.Handler, most time.Duration) http.Handler {
 	})
 }
 
-// buffered sends an answer once the handler has ended.
+// buffered sends the response only after the handler has ended.
 func buffered(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		k := &bufferedAnswer{header: w.Header()}
+		k := &bufferedResponse{header: w.Header()}
 		h.ServeHTTP(k, r)
 		if k.code != 0 {
 			w.WriteHeader(k.code)
 		}
-		_, _ = w.Write(k.body.Bytes()) // the client has gone
+		_, _ = w.Write(k.body.Bytes()) // fails only if the client has gone
 	})
 }
 
-type bufferedAnswer struct {
+type bufferedResponse struct {
 	header http.Header
 	code   int
 	body   bytes.Buffer
 }
 
-func (k *bufferedAnswer) Header() http.Header         { return k.header }
-func (k *bufferedAnswer) Write(b []byte) (int, error) { return k.body.Write(b) }
-func (k *bufferedAnswer) WriteHeader(code int) {
+func (k *bufferedResponse) Header() http.Header         { return k.header }
+func (k *bufferedResponse) Write(b []byte) (int, error) { return k.body.Write(b) }
+func (k *bufferedResponse) WriteHeader(code int) {
 	if k.code == 0 {
 		k.code = code
 	}
@@ -172,7 +172,7 @@ func (k *bufferedAnswer) WriteHeader(code int) {
 // limitHTTPConnections bounds the connections to the HTTP address.
 func (n *Node) limitHTTPConnections() {
 	n.httpLis = intake.Listen(n.httpLis, intake.Config{
-		Conns: n.files.http, Node: func(string) bool { return false }, Remedy: "close what does not read its answers; " + filesRemedy,
+		Conns: n.files.http, Node: func(string) bool { return false }, Remedy: "close the HTTP clients that do not read their responses; " + filesRemedy,
 		Logger: n.log.With("listener", "http"),
 	})
 }

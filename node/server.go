@@ -19,17 +19,19 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// newServer builds the gRPC server with all services. Those that need a member answer Unavailable until the node is one.
+// newServer builds the gRPC server with all services. A service that needs a member returns Unavailable until the node has
+// joined.
 func (n *Node) newServer() {
 	n.late = &lateServices{}
 	door := &transport.Doorman{
 		Addr: n.addr, Self: n.identity, Refused: n.metrics.misdirected.WithLabelValues("server").Inc,
 	}
-	n.server = grpc.NewServer(slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions(), []grpc.ServerOption{
+	options := slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
+	n.server = grpc.NewServer(append(options,
 		grpc.UnknownServiceHandler(n.late.serve),
 		grpc.ChainUnaryInterceptor(n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary),
 		grpc.ChainStreamInterceptor(n.auth.CertificateStream, door.Stream, n.auth.Stream),
-	})...)
+	)...)
 	n.health = health.NewServer()
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	healthpb.RegisterHealthServer(n.server, n.health)
@@ -66,14 +68,16 @@ func registerOfMember(n *Node, part func(*member) any, services ...grpc.ServiceD
 func (n *Node) servedByMember(part func(*member) any, desc grpc.ServiceDesc) *grpc.ServiceDesc {
 	desc.Methods, desc.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
 	for i, method := range desc.Methods {
-		desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+		desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error,
+			chain grpc.UnaryServerInterceptor) (any, error) {
 			m, err := n.needMember()
 			if err == nil {
 				return method.Handler(part(m), ctx, decode, chain)
 			}
-			return method.Handler(nil, ctx, decode, func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
+			reject := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
 				return chain(ctx, req, info, func(context.Context, any) (any, error) { return nil, err })
-			})
+			}
+			return method.Handler(nil, ctx, decode, reject)
 		}
 	}
 	for i, stream := range desc.Streams {
@@ -88,8 +92,8 @@ func (n *Node) servedByMember(part func(*member) any, desc grpc.ServiceDesc) *gr
 	return &desc
 }
 
-// lateServices registers streaming services after the server has started. gRPC wants them before, but the transport needs
-// the id of the store, which comes later.
+// lateServices registers streaming services after the server has started. gRPC requires all services before the start, but the
+// transport needs the node ID, which is known only later.
 type lateServices struct {
 	mu      sync.RWMutex
 	streams map[string]lateStream
@@ -112,7 +116,7 @@ func (l *lateServices) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
-// methods returns the full names of what is registered.
+// methods returns the full names of the registered streams.
 func (l *lateServices) methods() []string {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -134,7 +138,7 @@ func (l *lateServices) serve(_ any, ss grpc.ServerStream) error {
 	return status.Errorf(codes.Unimplemented, "unknown method %s", method)
 }
 
-// needMember returns the running member, or the status that says what the node waits for.
+// needMember returns the running member, or an Unavailable status that says why the node does not serve.
 func (n *Node) needMember() (*member, error) {
 	m := n.member.Load()
 	switch {
@@ -146,7 +150,7 @@ func (n *Node) needMember() (*member, error) {
 	return m, nil
 }
 
-// waiting says what keeps the node from serving, "" if nothing does.
+// waiting returns what the node is waiting for, or "" once it is a member.
 func (n *Node) waiting() string {
 	if n.member.Load() != nil {
 		return ""

@@ -18,17 +18,16 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// TLS names the files of a node's certificate. The certificate says which node of which cluster this is. All zero: the
-// node speaks plain.
+// TLS names the files of a node's certificate, which identifies the node and its cluster. The zero value turns TLS off.
 type TLS struct {
 	Cert, Key string // the node's certificate and its private key
-	CA        string // whose certificates are trusted
-	// Mode says what the node does about others without TLS: off, accept or require. Default: require with files, off
-	// without.
+	CA        string // the certificates of the trusted CAs
+	// Mode is "off", "accept" (use TLS, but also allow connections without it) or "require". The default is require if the
+	// files are set, and otherwise off.
 	Mode string
 }
 
-// mode returns the mode that holds.
+// mode returns the effective mode.
 func (c TLS) mode() (transport.TLSMode, error) {
 	given := 0
 	for _, f := range []string{c.Cert, c.Key, c.CA} {
@@ -55,7 +54,7 @@ func (c TLS) mode() (transport.TLSMode, error) {
 	return m, nil
 }
 
-// load reads the files; nil without TLS.
+// load reads the files. The credentials are nil without TLS.
 func (c TLS) load(log *slog.Logger) (*pki.Credentials, transport.TLSMode, error) {
 	m, err := c.mode()
 	if err != nil || m == transport.TLSOff {
@@ -65,7 +64,7 @@ func (c TLS) load(log *slog.Logger) (*pki.Credentials, transport.TLSMode, error)
 	return own, m, err
 }
 
-// Check reads the files as a start of the node would, and says what is in them; nothing without TLS.
+// Check reads the files as a starting node would, and returns a line that describes them. It returns "" without TLS.
 func (c TLS) Check() (string, error) {
 	own, m, err := c.load(nil)
 	if err != nil || own == nil {
@@ -75,12 +74,12 @@ func (c TLS) Check() (string, error) {
 		own.Expires().UTC().Format(time.DateOnly), m), nil
 }
 
-// security is the node's part in TLS, and what it knows of that of others.
+// security holds this node's TLS state and, on the meta leader, the TLS state that the other nodes report.
 type security struct {
-	tls  *transport.TLS   // nil: off
-	own  *pki.Credentials // nil: off
-	log  *slog.Logger
-	said time.Time // when the end of the certificate was last logged; owned by watch
+	tls    *transport.TLS   // nil: off
+	own    *pki.Credentials // nil: off
+	log    *slog.Logger
+	warned time.Time // when the expiry warning was last logged; owned by watch
 
 	mu    sync.Mutex
 	nodes map[base.StoreID]*pb.TLS // as reported to the leader of the meta shard
@@ -96,14 +95,14 @@ func (n *Node) openTLS() error {
 	s.own, s.tls = own, transport.NewTLS(own, mode, n.log, n.reg)
 	n.reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Namespace: "shardd", Subsystem: "tls", Name: "certificate_expiry_timestamp_seconds",
-		Help: "When the node's certificate, or the CA that it depends on, ends, in Unix seconds.",
+		Help: "Time at which the node's certificate or its CA expires, whichever is earlier, in Unix seconds.",
 	}, func() float64 { return float64(own.Expires().Unix()) }))
 	id := own.Identity()
 	n.log.Info("TLS", "mode", mode.String(), "certificate", id.String(), "cluster", id.Cluster.String(), "until", own.Expires())
 	return nil
 }
 
-// certified returns whom the node's certificate names; zero without TLS.
+// certified returns the identity in the node's certificate, or zero without TLS.
 func (s *security) certified() pki.Identity {
 	if s.own == nil {
 		return pki.Identity{}
@@ -111,7 +110,7 @@ func (s *security) certified() pki.Identity {
 	return s.own.Identity()
 }
 
-// checkCertificate refuses the certificate of another node than the data directory belongs to.
+// checkCertificate returns an error if the certificate and the data directory belong to different nodes.
 func (n *Node) checkCertificate() error {
 	cert := n.secure.certified()
 	id, ok := n.eng.Ident()
@@ -119,26 +118,27 @@ func (n *Node) checkCertificate() error {
 	case !ok || cert.Node == 0:
 		return nil
 	case id.Cluster != cert.Cluster:
-		return fmt.Errorf("the certificate in %s is of cluster %s, and the data directory %s belongs to cluster %s: "+
-			"`shardctl certs ca --cluster %s` makes the CA of that one", n.cfg.TLS.Cert, cert.Cluster, n.cfg.DataDir, id.Cluster, id.Cluster)
+		return fmt.Errorf("the certificate in %s is for cluster %s, but the data directory %s belongs to cluster %s: "+
+			"create a CA for that cluster with `shardctl certs ca --cluster %s`",
+			n.cfg.TLS.Cert, cert.Cluster, n.cfg.DataDir, id.Cluster, id.Cluster)
 	case id.Store != cert.Node:
-		return fmt.Errorf("the certificate in %s is that of %s, and the data directory %s belongs to %s: give the node its own, "+
-			"`shardctl certs node %d` makes it", n.cfg.TLS.Cert, cert.Node, n.cfg.DataDir, id.Store, id.Store)
+		return fmt.Errorf("the certificate in %s is for %s, but the data directory %s belongs to %s: "+
+			"create its certificate with `shardctl certs node %d`", n.cfg.TLS.Cert, cert.Node, n.cfg.DataDir, id.Store, id.Store)
 	}
 	return nil
 }
 
-// warnOpen says that everybody who reaches an address may do everything there.
+// warnOpen logs a warning if the node listens without TLS on an address other than loopback.
 func (n *Node) warnOpen() {
 	host, _, err := net.SplitHostPort(n.lis.Addr().String())
 	if ip := net.ParseIP(host); n.secure.tls != nil || err != nil || ip != nil && ip.IsLoopback() {
 		return
 	}
-	n.log.Warn("no TLS: whoever reaches this address can read and change everything", "address", n.lis.Addr().String(),
-		"remedy", "give the node a certificate (tls-cert, tls-key, tls-ca; `shardctl certs` makes them), or keep the address private")
+	n.log.Warn("no TLS: anybody who can reach this address can read and change all data", "address", n.lis.Addr().String(),
+		"remedy", "give the node a certificate (tls-cert, tls-key, tls-ca; see `shardctl certs`), or keep the address private")
 }
 
-// watch reads changed files, and says once a day that the certificate ends soon.
+// watch reloads the files when they change, and warns once a day if the certificate expires soon.
 func (s *security) watch(ctx context.Context) {
 	if s.own == nil {
 		return
@@ -149,9 +149,9 @@ func (s *security) watch(ctx context.Context) {
 	defer files.Wait()
 	files.Go(func() { s.own.Watch(ctx) })
 	for {
-		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(s.said) > 24*time.Hour {
-			s.said = time.Now()
-			s.log.Warn("the node's certificate ends soon", "detail", detail)
+		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(s.warned) > 24*time.Hour {
+			s.warned = time.Now()
+			s.log.Warn("the node's certificate expires soon", "detail", detail)
 		}
 		select {
 		case <-ctx.Done():
@@ -161,7 +161,7 @@ func (s *security) watch(ctx context.Context) {
 	}
 }
 
-// status is what the node tells others of its TLS.
+// status returns the TLS state that the node reports.
 func (s *security) status() *pb.TLS {
 	out := &pb.TLS{Mode: s.tls.Mode().String()}
 	if s.own == nil {
@@ -175,14 +175,14 @@ func (s *security) status() *pb.TLS {
 	return out
 }
 
-// learn keeps what a node reports; nil: it knows of no TLS.
+// learn stores the TLS state that a node reports. It is nil for a release without TLS support.
 func (s *security) learn(id base.StoreID, t *pb.TLS) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.nodes[id] = t
 }
 
-// describe adds it to the description of the nodes.
+// describe adds the reported TLS state to each node.
 func (s *security) describe(nodes []*pb.NodeInfo) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -228,8 +228,8 @@ func testACertificateHasToBeThatOfTheDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	for want, f := range map[string]pki.Files{
-		"is that of n2, and the data directory data belongs to n1": ca.Node(2),
-		"is of cluster ": pkitest.New(t, base.ClusterID{}).Node(1),
+		"is for n2, but the data directory data belongs to n1": ca.Node(2),
+		"is for cluster ": pkitest.New(t, base.ClusterID{}).Node(1),
 	} {
 		cfg := p.config()
 		cfg.TLS = TLS{Cert: f.Cert, Key: f.Key, CA: f.CA}

@@ -86,7 +86,9 @@ func (s *Access) ExplainAccess(ctx context.Context, req *pb.ExplainAccessRequest
 }
 
 func (s *Access) AccessUsage(context.Context, *pb.AccessUsageRequest) (*pb.AccessUsageResponse, error) {
-	out := &pb.AccessUsageResponse{NodeId: uint64(s.Self.Store), Incarnation: s.Self.Incarnation, TimeUs: uint64(s.Clock.Boot().Microseconds())}
+	out := &pb.AccessUsageResponse{
+		NodeId: uint64(s.Self.Store), Incarnation: s.Self.Incarnation, TimeUs: uint64(s.Clock.Boot().Microseconds()),
+	}
 	for _, u := range s.Authorizer.Quotas.Usage() {
 		c := &pb.CallerUsage{Principal: u.Who.Principal, Host: u.Who.Host}
 		for k := range quota.NumKinds {

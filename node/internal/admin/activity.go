@@ -68,7 +68,8 @@ func toSupport(epoch uint64, left time.Duration) *pb.Support {
 func (s *Activity) SetSnapshotLimits(_ context.Context, req *pb.SetSnapshotLimitsRequest) (*pb.SetSnapshotLimitsResponse, error) {
 	for _, v := range []uint64{req.SendBytesPerSecond, req.ReceiveBytesPerSecond} {
 		if v != 0 && v < snapshotter.MinBytesPerSecond {
-			return nil, status.Errorf(codes.InvalidArgument, "the snapshot limit of %d bytes/s is too low: use at least %d, or 0 to keep the current limit",
+			return nil, status.Errorf(codes.InvalidArgument,
+				"the snapshot limit of %d bytes/s is too low: use at least %d, or 0 to keep the current limit",
 				v, snapshotter.MinBytesPerSecond)
 		}
 	}

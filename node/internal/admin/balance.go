@@ -125,7 +125,8 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 		return nil, cluster.DirectoryStatus(err)
 	}
 	if len(req.AddNodes) > maxAdded {
-		return nil, status.Errorf(codes.InvalidArgument, "cannot simulate %d added nodes; the limit is %d", len(req.AddNodes), maxAdded)
+		return nil, status.Errorf(codes.InvalidArgument,
+			"cannot simulate %d added nodes; the limit is %d", len(req.AddNodes), maxAdded)
 	}
 	cfg := p.PlanConfig()
 	cfg.Off = 0                                  // simulate as if nothing were paused

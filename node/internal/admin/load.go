@@ -151,7 +151,8 @@ func (s *Load) HotMap(ctx context.Context, req *pb.HotMapRequest) (*pb.HotMapRes
 	if req.BackMs > 0 {
 		back = time.Duration(min(req.BackMs, uint64(maxHeatBack.Milliseconds()))) * time.Millisecond
 	}
-	columns, rows := int(min(cmp.Or(req.Columns, heatMapColumns), maxHeatColumns)), int(min(cmp.Or(req.Rows, heatMapRows), maxHeatRows))
+	columns := int(min(cmp.Or(req.Columns, heatMapColumns), maxHeatColumns))
+	rows := int(min(cmp.Or(req.Rows, heatMapRows), maxHeatRows))
 	now, wall := s.Clock.Boot(), s.Clock.Wall()
 	resp := &pb.HotMapResponse{Unit: unit}
 	s.View.Read(func(*plan.View) {

@@ -83,7 +83,8 @@ func (s *Local) Reclaim(ctx context.Context, req *pb.ReclaimRequest) (*pb.Reclai
 	}
 	st := eng.ReclaimStatus()
 	resp := &pb.ReclaimResponse{
-		NodeId: uint64(s.self()), Step: string(st.Step), DoneBytes: st.DoneBytes, TotalBytes: st.TotalBytes, UsedBytesBefore: st.UsedBefore,
+		NodeId: uint64(s.self()), Step: string(st.Step), DoneBytes: st.DoneBytes, TotalBytes: st.TotalBytes,
+		UsedBytesBefore: st.UsedBefore,
 	}
 	resp.FreeBytes, resp.UsedBytes = eng.DiskStats()
 	if st.Err != nil {

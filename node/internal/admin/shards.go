@@ -55,8 +55,8 @@ func (s *Shards) ListShards(ctx context.Context, req *pb.ListShardsRequest) (*pb
 	return resp, nil
 }
 
-// DescribeShard implements AdminService. It returns the descriptor as the leader has applied it, or the newest known one
-// if no leader answers, and the state of each member.
+// DescribeShard implements AdminService. It returns the newest descriptor that any replica has applied, and the state
+// of each replica.
 func (s *Shards) DescribeShard(ctx context.Context, req *pb.DescribeShardRequest) (*pb.DescribeShardResponse, error) {
 	d, err := s.Routes.Find(ctx, base.ShardID(req.ShardId))
 	if err != nil {

@@ -184,7 +184,7 @@ func (s *Zones) ExplainZones(ctx context.Context, req *pb.ExplainZonesRequest) (
 	return resp, nil
 }
 
-// storeUnfit says why a store gets no replicas, other than by a rule; "" if it may get some.
+// storeUnfit returns why a node cannot receive replicas, apart from placement rules, or "" if it can.
 func storeUnfit(s *plan.Store, cfg *plan.Config, now time.Duration) string {
 	switch {
 	case s.Commission != plan.Active:

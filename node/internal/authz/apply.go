@@ -120,7 +120,8 @@ func (s *Distributor) checkChange(who caller.Identity, yaml string, version uint
 	case err != nil:
 		return status.Error(codes.InvalidArgument, err.Error())
 	case len(text) > placement.MaxAccess:
-		return status.Errorf(codes.InvalidArgument, "the access document has %d bytes; the limit is %d", len(text), placement.MaxAccess)
+		return status.Errorf(codes.InvalidArgument,
+			"the access document has %d bytes; the limit is %d", len(text), placement.MaxAccess)
 	case !s.cfg.Gate.Allows(clusterversion.V2):
 		return status.Error(codes.FailedPrecondition, "some nodes run a release that does not support access documents and would "+
 			"allow everything: finish the upgrade first (shardctl upgrade status)")

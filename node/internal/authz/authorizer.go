@@ -128,7 +128,8 @@ func (a *Authorizer) admitSince(ctx context.Context, method string, began time.T
 	if err := a.identify(p, caller.Token(ctx), doc); err != nil {
 		return p, err
 	}
-	if doc == nil || !p.who.Encrypted && (rule == rpcpolicy.Nodes || caller.IsForwarded(ctx) || method == pb.AdminService_NodeStatus_FullMethodName) {
+	if doc == nil || !p.who.Encrypted &&
+		(rule == rpcpolicy.Nodes || caller.IsForwarded(ctx) || method == pb.AdminService_NodeStatus_FullMethodName) {
 		return p, nil // nodes still use plain connections while TLS is rolled out, if the TLS mode allows them
 	}
 	p.set = doc.Set
@@ -149,7 +150,8 @@ func (a *Authorizer) identify(p *authorization, token string, doc *Document) err
 	case token == "" || !p.who.Encrypted || p.who.Serial != "":
 		return nil
 	case doc == nil && a.member.Load() == nil:
-		return transport.WithOutcome(codes.Unavailable, transport.NotDone, "the node has not joined a cluster yet, so it cannot check a token")
+		return transport.WithOutcome(codes.Unavailable, transport.NotDone,
+			"the node has not joined a cluster yet, so it cannot check a token")
 	case doc == nil:
 		return transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
 			"the cluster has no access document, so it has no keys to verify a token: use a certificate")
@@ -260,7 +262,8 @@ func (a *Authorizer) call(ctx context.Context, p *authorization, method string, 
 		}
 	}
 	if q, ok := req.(*pb.ExplainAccessRequest); ok && q.Principal != "" && q.Principal != p.who.Principal {
-		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone, fmt.Sprintf("%s may ask only about itself", p.who))
+		return nil, transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
+			fmt.Sprintf("%s may ask only about itself", p.who))
 	}
 	resp, err := next(ctx, req)
 	if err == nil {

@@ -96,7 +96,8 @@ func (a *Authorizer) requireCredentials(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// The server routes by the escaped path, so a path that changes when it is unescaped is not trusted.
 		open := r.URL.RawPath == "" && rpcpolicy.OfPage(rpcpolicy.KnownPage(r.URL.Path)) == rpcpolicy.Anybody
-		if who := transport.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil && caller.TokenIn(r.Header["Authorization"]) == "" && !open {
+		if who := transport.CallerOf(r.Context()); who.Encrypted && who.Certificate == nil &&
+			caller.TokenIn(r.Header["Authorization"]) == "" && !open {
 			text := "a certificate of the cluster or a token is needed for every page except /livez and /readyz"
 			a.audit.page(r, caller.Of(r.Context()), rpcpolicy.KnownPage(r.URL.Path), rpcpolicy.Principals, errors.New(text))
 			http.Error(w, text, http.StatusForbidden)

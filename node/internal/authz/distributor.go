@@ -163,7 +163,8 @@ func (s *Distributor) behindAtLeader(ctx context.Context, nodes []uint64, versio
 	}
 	// doc.Behind lists only the nodes that the leader considers alive.
 	return slices.DeleteFunc(nodes, func(id uint64) bool {
-		return !slices.Contains(doc.Behind, id) && slices.ContainsFunc(list.Nodes, func(n *pb.NodeInfo) bool { return n.NodeId == id && n.Alive })
+		return !slices.Contains(doc.Behind, id) && slices.ContainsFunc(list.Nodes,
+			func(n *pb.NodeInfo) bool { return n.NodeId == id && n.Alive })
 	})
 }
 

@@ -72,7 +72,8 @@ func (a *Authorizer) loadDocument() {
 	id, _ := a.cfg.Engine.Ident()
 	d, err := decodeDocument(encoded, id.Cluster)
 	if err != nil {
-		a.cfg.Logger.Error("cannot read the access document on disk; denying all callers until another node sends it again", "err", err)
+		a.cfg.Logger.Error("cannot read the access document on disk; denying all callers until another node sends it again",
+			"err", err)
 		d = &Document{Set: (&access.Document{}).Compile(), tokens: pki.NewVerifier(id.Cluster)}
 	}
 	d.recorded.Store(err == nil)

@@ -2,6 +2,7 @@ package authz
 
 import (
 	"context"
+	"fmt"
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -36,15 +37,16 @@ func newQuotas(cfg Config) *Quotas {
 		Remedy: func(who quota.Who, k quota.Kind) string {
 			switch {
 			case who.Principal != "":
-				return "to allow more, set limits: {" + k.String() + ": N} for " + who.Principal + " in the access document (shardctl access apply)"
+				return fmt.Sprintf("to allow more, set limits: {%s: N} for %s in the access document (shardctl access apply)",
+					k, who.Principal)
 			case k == quota.Connections:
 				return cfg.MoreConnections
 			}
 			return "give the node more memory, or give the callers certificates so that each principal has its own limits"
 		},
 		Log: func(r *quota.Refusal, total uint64) {
-			cfg.Logger.Warn("rejecting requests of a caller that has reached a limit", "limit", r.Kind.String(), "who", r.Who.String(), "why", r.Error(),
-				"refused_since_start", total, "see", "shardctl access usage")
+			cfg.Logger.Warn("rejecting requests of a caller that has reached a limit", "limit", r.Kind.String(),
+				"who", r.Who.String(), "why", r.Error(), "refused_since_start", total, "see", "shardctl access usage")
 		},
 	})
 	for k := range quota.NumKinds {

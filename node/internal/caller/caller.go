@@ -134,7 +134,8 @@ func WithRequester(ctx context.Context, c Identity) context.Context {
 		}
 	}
 	if IsForwarded(ctx) && (c.Node != 0 || !c.Encrypted) {
-		if name := metadata.ValueFromIncomingContext(ctx, originKey); len(name) == 1 && len(name[0]) <= maxOrigin && printable(name[0]) {
+		if name := metadata.ValueFromIncomingContext(ctx, originKey); len(name) == 1 && len(name[0]) <= maxOrigin &&
+			printable(name[0]) {
 			c.origin = name[0]
 		}
 	}

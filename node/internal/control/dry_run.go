@@ -175,7 +175,8 @@ func (dry *DryRun) mergeObstacles(ctx context.Context, j *placement.Job, nodes n
 			case r.Role == base.RoleLearner:
 				*learners = append(*learners, fmt.Sprintf("%s has a learner on %s: promote or remove it", id, r.Store))
 			case id == j.Spec.Shard && !nodes[r.Store].Alive:
-				out.passing = append(out.passing, fmt.Sprintf("%s has a replica on %s, which is down: start it, or move the replica", id, r.Store))
+				out.passing = append(out.passing, fmt.Sprintf(
+					"%s has a replica on %s, which is down: start it, or move the replica", id, r.Store))
 			}
 		}
 	}
@@ -242,7 +243,8 @@ func (dry *DryRun) Blockers(node base.StoreID, nodes nodeStatuses, shards []*bas
 		if n := len(stuck[r]); n > 1 {
 			what = fmt.Sprintf("the replicas of %d shards, including %s", n, stuck[r][0])
 		}
-		out = append(out, fmt.Sprintf("rule %s wants %d replicas, but no other node could take %s (%s): add a node, or fix the listed nodes",
+		out = append(out, fmt.Sprintf(
+			"rule %s wants %d replicas, but no other node could take %s (%s): add a node, or fix the listed nodes",
 			r.rule, r.replicas, what, r.why))
 	}
 	return out
@@ -250,7 +252,8 @@ func (dry *DryRun) Blockers(node base.StoreID, nodes nodeStatuses, shards []*bas
 
 // placeReplica picks a node with enough free space for a replica, and counts the replica there. If there is no such node, it
 // returns the reason.
-func placeReplica(d *base.Descriptor, size uint64, nodes nodeStatuses, pick func(*base.Descriptor, nodeStatuses) (base.StoreID, string)) string {
+func placeReplica(d *base.Descriptor, size uint64, nodes nodeStatuses,
+	pick func(*base.Descriptor, nodeStatuses) (base.StoreID, string)) string {
 	candidates := maps.Clone(nodes)
 	for id, n := range candidates {
 		if n.FreeBytes > 0 && size > n.FreeBytes && n.Unfit() == "" {

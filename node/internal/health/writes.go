@@ -64,7 +64,8 @@ func WriteAheadLog(w engine.WALStatus, overlap bool) Result {
 		says += "; shards wait for each sync (--overlap-syncs=false)"
 	}
 	if w.Full > 0 {
-		says += fmt.Sprintf("; writes have waited for %s, because syncs or flushes are behind: check the disk", w.Full.Round(time.Millisecond))
+		says += fmt.Sprintf("; writes have waited for %s, because syncs or flushes are behind: check the disk",
+			w.Full.Round(time.Millisecond))
 	}
 	return Result{OK: w.Full < time.Second, Detail: says}
 }
