@@ -127,7 +127,7 @@ func (s *agedStore) eachLoss(t *testing.T, from *FS, check func(fs *FS, name, ho
 		try("zeroed at its start", append(make([]byte, n/4), whole[n/4:]...))
 		try("zeroed at its end", append(bytes.Clone(whole[:n/2]), make([]byte, n-n/2)...))
 		for i, old := range s.earlier {
-			if _, err := old.Inner.Stat(testDir + "/" + name); err == nil {
+			if _, err := storefs.Raw(old).Stat(testDir + "/" + name); err == nil {
 				try(fmt.Sprintf("as in copy %d", i), readFile(t, old, name))
 			}
 		}

@@ -32,9 +32,9 @@ func (f *FS) LimitSpace(dir string, free uint64) {
 }
 
 func (f *FS) usedBytes(dir string) (used int64) {
-	names, _ := f.Inner.List(dir) // a missing directory is empty
+	names, _ := f.inner.List(dir) // a missing directory is empty
 	for _, name := range names {
-		if info, err := f.Inner.Stat(f.Inner.PathJoin(dir, name)); err == nil && !info.IsDir() { // it may just have been removed
+		if info, err := f.inner.Stat(f.inner.PathJoin(dir, name)); err == nil && !info.IsDir() { // it may just have been removed
 			used += info.Size()
 		}
 	}
@@ -135,7 +135,7 @@ func (f *FS) CrashClone(keepPercent int, seed int64) *FS {
 		UnsyncedDataPercent: keepPercent,
 		RNG:                 rand.New(rand.NewPCG(uint64(seed), uint64(keepPercent))),
 	})
-	clone := &FS{Inner: mem, mem: mem}
+	clone := &FS{inner: mem, mem: mem}
 	clone.free.Store(f.free.Load())
 	return clone
 }
@@ -172,13 +172,13 @@ func (f *FS) DelayLogSyncs(d time.Duration) { f.logDelay.Store(int64(d)) }
 
 // Files returns the sizes of the files in a directory, by name. It is for tests that damage a store with EditFile.
 func (f *FS) Files(dir string) (map[string]int64, error) {
-	names, err := f.Inner.List(dir)
+	names, err := f.inner.List(dir)
 	if err != nil {
 		return nil, err
 	}
 	sizes := map[string]int64{}
 	for _, name := range names {
-		info, err := f.Inner.Stat(f.Inner.PathJoin(dir, name))
+		info, err := f.inner.Stat(f.inner.PathJoin(dir, name))
 		if err != nil {
 			return nil, err
 		}
@@ -191,7 +191,7 @@ func (f *FS) Files(dir string) (map[string]int64, error) {
 
 // EditFile durably replaces the content of a file by what edit makes of it. No engine may have the file open.
 func (f *FS) EditFile(path string, edit func([]byte) []byte) error {
-	file, err := f.Inner.Open(path)
+	file, err := f.inner.Open(path)
 	if err != nil {
 		return err
 	}
@@ -199,11 +199,11 @@ func (f *FS) EditFile(path string, edit func([]byte) []byte) error {
 	if err := errors.Join(err, file.Close()); err != nil {
 		return err
 	}
-	if file, err = f.Inner.Create(path, vfs.WriteCategoryUnspecified); err != nil {
+	if file, err = f.inner.Create(path, vfs.WriteCategoryUnspecified); err != nil {
 		return err
 	}
 	_, err = file.Write(edit(data))
-	return errors.Join(err, file.Sync(), file.Close(), SyncDir(f.Inner, f.Inner.PathDir(path)))
+	return errors.Join(err, file.Sync(), file.Close(), SyncDir(f.inner, f.inner.PathDir(path)))
 }
 
 // HoldSyncs makes every later sync wait, as a stalled disk does, until the returned function is called.
@@ -301,4 +301,4 @@ func FailOnly(f *FS, suffix string) {
 func StepHook(f *FS) *atomic.Pointer[func()] { return &f.hook }
 
 // SetRaw replaces the underlying file system, so that a test can inject faults of its own. No engine may be using f.
-func SetRaw(f *FS, inner vfs.FS) { f.Inner = inner }
+func SetRaw(f *FS, inner vfs.FS) { f.inner = inner }

@@ -17,7 +17,7 @@ import (
 // FS is the file system that an engine lives on. A nil *FS in Options means the disk. Tests can make it fail or stall. It is safe
 // for concurrent use, and many engines may share one FS, each with its own directory.
 type FS struct {
-	Inner vfs.FS
+	inner vfs.FS
 	mem   *vfs.MemFS             // nil on disk
 	hook  atomic.Pointer[func()] // set by tests: see StepHook
 	free  atomic.Uint64          // SetFree's bytes plus one; 0 if not set
@@ -52,21 +52,21 @@ type FS struct {
 // NewMemFS returns an empty file system in memory that remembers which bytes and names have been synced.
 func NewMemFS() *FS {
 	mem := vfs.NewCrashableMem()
-	return &FS{Inner: mem, mem: mem}
+	return &FS{inner: mem, mem: mem}
 }
 
 // Wrap returns an FS on top of one of Pebble's file systems.
-func Wrap(inner vfs.FS) *FS { return &FS{Inner: inner} }
+func Wrap(inner vfs.FS) *FS { return &FS{inner: inner} }
 
 // Raw returns the underlying file system, which has no guard and no injected faults.
-func Raw(f *FS) vfs.FS { return f.Inner }
+func Raw(f *FS) vfs.FS { return f.inner }
 
 // InMemory reports whether f comes from NewMemFS. f may be nil.
 func InMemory(f *FS) bool { return f != nil && f.mem != nil }
 
 // Usage returns the free and total bytes of the file system. If they are not known, free is math.MaxUint64 and total is 0.
 func Usage(f *FS, dir string) (free, total uint64, known bool) {
-	u, err := f.Inner.GetDiskUsage(dir)
+	u, err := f.inner.GetDiskUsage(dir)
 	if err == nil {
 		free, total, known = u.AvailBytes, u.TotalBytes, true
 	} else {
