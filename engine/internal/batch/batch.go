@@ -98,7 +98,7 @@ func (b *Batch) put(key []byte, h layout.ValueHeader, value []byte) (end int) {
 	layout.PutValue(v, h, value)
 	end = b.w.Keys.Len()
 	if h.Expiry != 0 {
-		b.w.Index(layout.Expiring{h.Expiry, key})
+		b.w.Index(layout.Expiring{Expiry: h.Expiry, Key: key})
 	}
 	return end
 }

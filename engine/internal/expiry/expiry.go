@@ -81,7 +81,8 @@ func (x *Index) Expiring(after layout.Expiring, before uint64, maxBytes int) (ou
 		if len(k) <= layout.ExpiringFixedLen {
 			return nil, errors.Join(fmt.Errorf("expiry index: invalid key %x: %w", k, storeerr.ErrCorrupt), it.Close())
 		}
-		out, maxBytes = append(out, layout.Expiring{layout.U64At(k, 2), bytes.Clone(k[layout.ExpiringFixedLen:])}), maxBytes-len(k)
+		out = append(out, layout.Expiring{Expiry: layout.U64At(k, 2), Key: bytes.Clone(k[layout.ExpiringFixedLen:])})
+		maxBytes -= len(k)
 	}
 	return out, storeerr.FromPebble(it.Close())
 }
@@ -201,7 +202,7 @@ func (x *Index) indexPage(b *batch.Batch, from []byte) (next []byte, err error) 
 	}
 	for left := 256; it.Valid() && left > 0; left-- {
 		if expiry := it.Header().Expiry; expiry != 0 {
-			batch.Raw(b).Index(layout.Expiring{expiry, it.Key()})
+			batch.Raw(b).Index(layout.Expiring{Expiry: expiry, Key: it.Key()})
 		}
 		it.Next()
 	}
