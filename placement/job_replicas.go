@@ -404,22 +404,10 @@ func (r *replicaChange) lastDetail() string {
 // hasQuorums reports whether a quorum of voters answers. A shard in a joint configuration needs one in both
 // configurations.
 func (r *replicaChange) hasQuorums() bool {
-	return r.hasQuorum(base.RoleOutgoing) && r.hasQuorum(base.RoleIncoming)
-}
-
-// hasQuorum counts the replicas that are voters or have the given role.
-func (r *replicaChange) hasQuorum(with base.Role) bool {
-	total, live := 0, 0
-	for _, d := range r.now.Desc.Replicas {
-		if d.Role != base.RoleVoter && d.Role != with {
-			continue
-		}
-		total++
-		if p, _ := r.now.On(d.Store); p.Active || d.Store == r.now.Leader {
-			live++
-		}
-	}
-	return live > total/2
+	return base.HasQuorum(r.now.Desc, func(s base.StoreID) bool {
+		p, _ := r.now.On(s)
+		return p.Active || s == r.now.Leader
+	})
 }
 
 // whyUnsafe says why the shard must not change its voters now. It is empty if the change is safe.

@@ -165,12 +165,12 @@ func (g *space) diskOf(store base.StoreID) engine.SpaceLevel {
 
 // hasRoom reports whether a quorum of a shard's voters has room. If not, no other leader could take more either.
 func (g *space) hasRoom(d *base.Descriptor) bool {
-	return hasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical })
+	return base.HasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical })
 }
 
 // canSpare reports whether a shard has a live quorum with room for entries without the replica on a store.
 func (g *space) canSpare(d *base.Descriptor, store base.StoreID) bool {
-	return hasQuorum(d, func(o base.StoreID) bool {
+	return base.HasQuorum(d, func(o base.StoreID) bool {
 		return o != store && g.diskOf(o) != engine.SpaceCritical && g.answers(o)
 	})
 }
@@ -201,26 +201,6 @@ func (g *space) votersShort(d *base.Descriptor, level engine.SpaceLevel) string 
 	}
 	last := len(names) - 1
 	return fmt.Sprintf("the disks of %s and %s are %s", strings.Join(names[:last], ", "), names[last], what)
-}
-
-// hasQuorum reports whether the voters on the stores that f accepts are a quorum, in both halves of a joint
-// configuration.
-func hasQuorum(d *base.Descriptor, f func(base.StoreID) bool) bool {
-	var voters, accepted [2]int
-	for i := range d.Replicas {
-		rep := &d.Replicas[i]
-		ok := f(rep.Store)
-		for half, other := range [2]base.Role{base.RoleOutgoing, base.RoleIncoming} { // that is in the other half only
-			if rep.Role == base.RoleLearner || rep.Role == other {
-				continue
-			}
-			voters[half]++
-			if ok {
-				accepted[half]++
-			}
-		}
-	}
-	return 2*accepted[0] > voters[0] && 2*accepted[1] > voters[1]
 }
 
 // sparesFull reports whether a leader may leave out a follower because its disk is full.
@@ -282,7 +262,7 @@ func (x *strains) tick(r *replica, ticks int) {
 				has[r.storeOf(base.ReplicaID(id))] = true
 			}
 		})
-		needed = !hasQuorum(d, func(o base.StoreID) bool { return roomy(o) && has[o] })
+		needed = !base.HasQuorum(d, func(o base.StoreID) bool { return roomy(o) && has[o] })
 	}
 	if needed {
 		if !s.space.isStrained(r) {
@@ -347,7 +327,7 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 		return rep.Role != base.RoleLearner && g.diskOf(rep.Store) == engine.SpaceCritical
 	}
 	if slices.ContainsFunc(d.Replicas, full) && (g.isStrained(r) ||
-		!hasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical && g.answers(o) })) {
+		!base.HasQuorum(d, func(o base.StoreID) bool { return g.diskOf(o) != engine.SpaceCritical && g.answers(o) })) {
 		return refuse(0, "%s, and other nodes do not respond: no quorum of %s has free space",
 			g.votersShort(d, engine.SpaceCritical), r.shard)
 	}

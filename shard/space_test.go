@@ -397,13 +397,13 @@ func TestQuorumsCountBothHalvesOfAJointConfiguration(t *testing.T) {
 		stores []base.StoreID
 		want   bool
 	}{{[]base.StoreID{1, 2}, true}, {[]base.StoreID{1, 3}, false}, {[]base.StoreID{1, 4}, false}, {[]base.StoreID{1, 3, 4}, true}} {
-		if got := hasQuorum(d, on(c.stores...)); got != c.want {
+		if got := base.HasQuorum(d, on(c.stores...)); got != c.want {
 			t.Errorf("%v: %t", c.stores, got)
 		}
 	}
 	d.Replicas[3].Role = base.RoleLearner
 	d.Replicas[2].Role = base.RoleVoter
-	if hasQuorum(d, on(1, 4)) || !hasQuorum(d, on(1, 3)) {
+	if base.HasQuorum(d, on(1, 4)) || !base.HasQuorum(d, on(1, 3)) {
 		t.Error("a learner counts")
 	}
 }

@@ -214,3 +214,23 @@ func DecodeDescriptor(b []byte) (*Descriptor, []byte, error) {
 	}
 	return d, b[need:], nil
 }
+
+// HasQuorum reports whether the voters on the stores that f accepts are a quorum, in both halves of a joint
+// configuration.
+func HasQuorum(d *Descriptor, f func(StoreID) bool) bool {
+	var voters, accepted [2]int
+	for i := range d.Replicas {
+		rep := &d.Replicas[i]
+		ok := f(rep.Store)
+		for half, other := range [2]Role{RoleOutgoing, RoleIncoming} { // a role of the other half only
+			if rep.Role == RoleLearner || rep.Role == other {
+				continue
+			}
+			voters[half]++
+			if ok {
+				accepted[half]++
+			}
+		}
+	}
+	return 2*accepted[0] > voters[0] && 2*accepted[1] > voters[1]
+}

@@ -117,8 +117,7 @@ func (s *Balance) Simulate(ctx context.Context, req *pb.SimulateRequest) (*pb.Si
 		// A new leader of the meta shard would simulate a cluster without shards, and find that nothing has to move.
 		_, err = s.Jobs.AwaitReports(ctx, 0, append(slices.Collect(maps.Keys(s.Peers.Book.All())), s.Peers.Self.Store))
 	}
-	if err == nil {
-		term, _ := s.Meta.Leads()
+	if term, _ := s.Meta.Leads(); err == nil {
 		err = s.Receiver.UpdateMembers(ctx, term)
 	}
 	if err != nil {

@@ -2,7 +2,6 @@ package admin
 
 import (
 	"cmp"
-	"container/heap"
 	"context"
 	"slices"
 	"time"
@@ -49,23 +48,17 @@ func (s *Load) Top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, er
 	}
 	resp := &pb.TopResponse{Nodes: nodes, Total: &pb.Load{}}
 	now := s.Clock.Boot()
+	busierFirst := func(a, b *plan.Shard) int {
+		return cmp.Or(cmp.Compare(measure(b), measure(a)), cmp.Compare(a.ID, b.ID))
+	}
 	s.View.Read(func(v *plan.View) {
 		resp.ShardCount = uint64(v.Len())
-		h := &shardHeap{measure: measure}
+		var top []*plan.Shard
 		for sh := range v.Shards("") {
 			control.AddLoad(resp.Total, sh.Load)
-			if h.Len() == most && !h.less(h.all[0], sh) {
-				continue
-			}
-			heap.Push(h, sh)
-			if h.Len() > most {
-				heap.Pop(h)
-			}
+			top = insertBounded(top, sh, most, busierFirst)
 		}
-		slices.SortFunc(h.all, func(a, b *plan.Shard) int {
-			return cmp.Or(cmp.Compare(measure(b), measure(a)), cmp.Compare(a.ID, b.ID))
-		})
-		for _, sh := range h.all {
+		for _, sh := range top {
 			info := shardInfo{desc: sh.Desc(), leader: sh.Leader, term: sh.Term, putBytes: sh.Put}
 			out := info.proto()
 			s.View.DescribeLocked(out, now)
@@ -73,6 +66,14 @@ func (s *Load) Top(ctx context.Context, req *pb.TopRequest) (*pb.TopResponse, er
 		}
 	})
 	return resp, nil
+}
+
+// insertBounded inserts v into a sorted list, of which it keeps the first most elements.
+func insertBounded[T any](list []T, v T, most int, order func(a, b T) int) []T {
+	if at, _ := slices.BinarySearchFunc(list, v, order); at < most {
+		return slices.Insert(list[:min(len(list), most-1)], at, v)
+	}
+	return list
 }
 
 // measureOf returns the measure by which shards are compared.
@@ -88,33 +89,6 @@ func measureOf(by string) (func(*plan.Shard) uint64, error) {
 		return func(s *plan.Shard) uint64 { return s.Size }, nil
 	}
 	return nil, status.Errorf(codes.InvalidArgument, "by %.32q: want requests, bytes, cpu or size", by)
-}
-
-// shardHeap keeps the largest shards, with the smallest of them on top.
-type shardHeap struct {
-	measure func(*plan.Shard) uint64
-	all     []*plan.Shard
-}
-
-func (h *shardHeap) less(a, b *plan.Shard) bool {
-	if x, y := h.measure(a), h.measure(b); x != y {
-		return x < y
-	}
-	return a.ID > b.ID
-}
-
-func (h *shardHeap) Len() int { return len(h.all) }
-
-func (h *shardHeap) Less(i, j int) bool { return h.less(h.all[i], h.all[j]) }
-
-func (h *shardHeap) Swap(i, j int) { h.all[i], h.all[j] = h.all[j], h.all[i] }
-
-func (h *shardHeap) Push(x any) { h.all = append(h.all, x.(*plan.Shard)) }
-
-func (h *shardHeap) Pop() any {
-	x := h.all[len(h.all)-1]
-	h.all = h.all[:len(h.all)-1]
-	return x
 }
 
 // HotKeys implements AdminService. The leader of the shard answers from its samples.

@@ -63,8 +63,7 @@ func (s *Zones) ApplyZones(ctx context.Context, req *pb.ApplyZonesRequest) (*pb.
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
 	old, err := s.Policy.Reload(ctx)
-	if err == nil {
-		term, _ := s.Meta.Leads()
+	if term, _ := s.Meta.Leads(); err == nil {
 		err = s.Receiver.UpdateMembers(ctx, term)
 	}
 	if err != nil {
@@ -139,8 +138,7 @@ func (s *Zones) ExplainZones(ctx context.Context, req *pb.ExplainZonesRequest) (
 		return resp, err
 	}
 	p, err := s.Policy.Current(ctx)
-	if err == nil {
-		term, _ := s.Meta.Leads()
+	if term, _ := s.Meta.Leads(); err == nil {
 		err = s.Receiver.UpdateMembers(ctx, term)
 	}
 	if err != nil {

@@ -147,7 +147,7 @@ func (dry *DryRun) shardsIn(ctx context.Context, start, end []byte) (shards []*b
 func withoutQuorum(shards []*base.Descriptor, nodes nodeStatuses) []string {
 	var lost health.NameList
 	for _, d := range shards {
-		if !health.SurvivesWithout(d, 0, func(s base.StoreID) bool { return nodes[s].Alive }) {
+		if !base.HasQuorum(d, func(s base.StoreID) bool { return nodes[s].Alive }) {
 			lost.Add(d.Shard.String())
 		}
 	}

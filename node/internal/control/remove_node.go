@@ -12,7 +12,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
 )
@@ -125,7 +124,7 @@ func (ro *Roster) checkDead(ctx context.Context, nodes []placement.Node, id base
 		return status.Errorf(codes.FailedPrecondition, "%s is alive and responds: decommission it, or stop it first", id)
 	}
 	for _, d := range listing {
-		if !health.SurvivesWithout(d, id, func(s base.StoreID) bool { return s == ro.Peers.Self.Store || answers[s] }) {
+		if !base.HasQuorum(d, func(s base.StoreID) bool { return s != id && (s == ro.Peers.Self.Store || answers[s]) }) {
 			return status.Errorf(codes.FailedPrecondition,
 				"%s has no quorum without %s: start the shard's other nodes first, or see `shardctl unsafe recover-quorum`",
 				d.Shard, id)

@@ -106,7 +106,7 @@ func (t *ShardChecks) Add(d *base.Descriptor, st *placement.ShardState, creating
 		return at >= 0 && st.LiveAt&(1<<at) != 0
 	}
 	for _, r := range d.Replicas {
-		if !SurvivesWithout(d, r.Store, alive) {
+		if !base.HasQuorum(d, func(s base.StoreID) bool { return s != r.Store && alive(s) }) {
 			t.fragile.Add(d.Shard.String())
 			return
 		}
@@ -134,25 +134,4 @@ func (t *ShardChecks) Results() []*pb.HealthCheck {
 			t.stopped.Count, &t.stopped)
 	}
 	return []*pb.HealthCheck{spare.named("a node to spare"), short.named("replicas wanted"), stopped.named("replicas stopped")}
-}
-
-// SurvivesWithout reports whether a shard has a quorum of live voters without a node. During a membership change, it needs a
-// quorum in both the old and the new configuration.
-func SurvivesWithout(d *base.Descriptor, without base.StoreID, alive func(base.StoreID) bool) bool {
-	for _, with := range []base.Role{base.RoleIncoming, base.RoleOutgoing} {
-		total, live := 0, 0
-		for _, r := range d.Replicas {
-			if r.Role != base.RoleVoter && r.Role != with {
-				continue
-			}
-			total++
-			if r.Store != without && alive(r.Store) {
-				live++
-			}
-		}
-		if live <= total/2 {
-			return false
-		}
-	}
-	return true
 }
