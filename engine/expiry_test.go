@@ -106,7 +106,7 @@ func TestARangeIsCompactedOnceMostOfItHasExpired(t *testing.T) {
 		commit(t, e, false, func(b *Batch) {
 			for i := range rows {
 				if (i%4 == 0) == quarter {
-					b.Expired(7, Expiring{uint64(1 + i), dataKey("a", i)}, size)
+					b.Expired(7, Expiring{Expiry: uint64(1 + i), Key: dataKey("a", i)}, size)
 					b.Delete(dataKey("a", i))
 				}
 			}

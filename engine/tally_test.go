@@ -86,7 +86,10 @@ func TestTalliesOutliveTheProcess(t *testing.T) {
 	defer e.Close()
 	raise(6, 3)
 	id, _ := e.Ident()
-	want := []Tally{{Store: 1, Count: 3, Lives: []Life{{ID: 5, From: 0}, {ID: 6, From: 2}}}, {Store: 2, Count: 9, Lives: []Life{{ID: 1, From: 0}}}}
+	want := []Tally{
+		{Store: 1, Count: 3, Lives: []Life{{ID: 5, From: 0}, {ID: 6, From: 2}}},
+		{Store: 2, Count: 9, Lives: []Life{{ID: 1, From: 0}}},
+	}
 	if !reflect.DeepEqual(id.Tallies, want) {
 		t.Errorf("%v, want %v", id.Tallies, want)
 	}
