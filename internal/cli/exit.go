@@ -159,12 +159,7 @@ func usageOnBadArgs(c *cobra.Command) {
 			}
 			return &Error{Code: ExitUsage, Err: fmt.Errorf("unknown command %q for %q", args[0], cmd.CommandPath()), Next: next}
 		}
-		c.RunE = func(cmd *cobra.Command, _ []string) error {
-			if err := cmd.Help(); err != nil {
-				return err
-			}
-			return nil
-		}
+		c.RunE = func(cmd *cobra.Command, _ []string) error { return cmd.Help() }
 		return
 	}
 	check := c.Args

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +17,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/verdict"
 )
 
@@ -30,8 +32,8 @@ func newHealth(o *env.Conn) *cobra.Command {
 if the output is not a terminal, it prints all checks. The verdict is one of:
 
   healthy            all checks pass
-  degraded but safe  a check fails, but every shard has a quorum and its data is on more than one running node
-  at risk            every shard still serves, but a problem such as a damaged or full disk threatens data or service
+  degraded but safe  a check fails, but every shard has a quorum and its data is on at least two running nodes
+  at risk            every shard serves, but a shard has only one running voter, or there is a fault such as a full disk
   unavailable        at least one shard cannot serve reads and writes
 
 The exit code is 0 if the cluster is healthy, 4 for every other verdict, and 7 if no endpoint responds. A cluster of one or two
@@ -49,10 +51,23 @@ run "shardctl nodes remove".`,
 			whole.Timeout += max(limit, 0)
 			return whole.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 				checks, err := waitHealthy(ctx, a, &round, limit)
-				if len(checks) > 0 {
-					return cmp.Or(PrintHealth(c, checks, o.JSON()), err)
+				if len(checks) == 0 {
+					return err
+				} else if !o.JSON() && !env.IsTerminal(c.OutOrStdout()) {
+					return cmp.Or(PrintHealth(c, checks, false), err)
 				}
-				return err
+				level, why := verdict.Judge(checks, func() ([]node, []*sharddv1.ShardInfo, error) {
+					ctx, cancel := context.WithTimeout(c.Context(), round.Timeout) // a node that hangs may have used up the first timeout
+					defer cancel()
+					return inventory(ctx, a)
+				})
+				if o.JSON() {
+					return render.Print(c, true, map[string]any{"ok": err == nil, "verdict": level.String(), "checks": checks}, err, nil)
+				}
+				if e, ok := errors.AsType[*cli.Error](err); ok {
+					e.Err = fmt.Errorf("%d of %d checks failed", verdict.Failed(checks), len(checks)) // the verdict says the rest
+				}
+				return cmp.Or(printVerdict(c.OutOrStdout(), level, why, checks, all), err)
 			})
 		},
 	}
@@ -62,24 +77,40 @@ run "shardctl nodes remove".`,
 	return c
 }
 
+// printVerdict prints the verdict and then the failed checks, or all checks.
+func printVerdict(w io.Writer, level verdict.Level, why string, checks []verdict.Check, all bool) error {
+	if i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.OK && k.Name == "a node to spare" }); i >= 0 {
+		why += "; " + checks[i].Detail // a small cluster is healthy although it cannot survive the loss of a node
+	}
+	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !all })
+	if err := render.Writef(w, "%s: %s\n", level, why); err != nil || len(shown) == 0 {
+		return err
+	}
+	fmt.Fprintln(w)
+	return checkColumns.PrintWrapped(w, shown)
+}
+
+func inventory(ctx context.Context, a *admin.Client) (nodes []node, shards []*sharddv1.ShardInfo, err error) {
+	for s, err := range a.ListShards(ctx) {
+		if err != nil {
+			return nil, nil, err
+		}
+		shards = append(shards, s)
+	}
+	nodes, err = a.ListNodes(ctx)
+	return nodes, shards, err
+}
+
 func waitHealthy(ctx context.Context, a *admin.Client, o *env.Conn, wait time.Duration) ([]verdict.Check, error) {
 	deadline := time.Now().Add(wait)
 	for {
 		one, cancel := context.WithTimeout(ctx, o.Timeout)
 		checks, err := Health(one, a, o)
 		cancel()
-		if err == nil {
-			return checks, nil
-		}
-		if time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) {
+		if err == nil || time.Now().After(deadline) || ctx.Err() != nil || errors.Is(err, admin.ErrDenied) {
 			return checks, err
 		}
-		timer := time.NewTimer(healthPause(len(checks), time.Until(deadline)))
-		select {
-		case <-ctx.Done():
-		case <-timer.C:
-		}
-		timer.Stop()
+		ctxutil.Sleep(ctx, healthPause(len(checks), time.Until(deadline)))
 	}
 }
 
@@ -123,6 +154,7 @@ func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check,
 	return checks, nil
 }
 
+// PrintHealth prints checks as a list or as JSON.
 func PrintHealth(c *cobra.Command, checks []verdict.Check, asJSON bool) error {
 	if asJSON {
 		return cli.JSON(c.OutOrStdout(), map[string]any{"ok": verdict.Failed(checks) == 0, "checks": checks})

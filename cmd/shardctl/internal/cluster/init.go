@@ -15,8 +15,10 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 type initFlags struct {
@@ -71,10 +73,7 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
 					return cli.JSON(c.OutOrStdout(), map[string]any{"cluster_id": r.GetClusterId(), "existed": r.GetExisted(),
 						"shards": r.GetShards(), "nodes": nodes})
 				}
-				state := "made"
-				if r.GetExisted() {
-					state = "existed before, left as it is"
-				}
+				state := render.Either(r.GetExisted(), "existed before, left as it is", "made")
 				_, err = fmt.Fprintf(c.OutOrStdout(), "cluster %s: %s, %s\n", r.GetClusterId(), state, cli.Count(r.GetShards(), "shard"))
 				if err == nil && len(nodes) == 1 && !r.GetExisted() {
 					_, err = fmt.Fprintf(c.OutOrStdout(), growText, nodes[0]+o.NodeTLSFlags())
@@ -106,10 +105,8 @@ func awaitListening(ctx context.Context, addrs []string, dial func(ctx context.C
 	}
 	for _, addr := range addrs {
 		for errors.Is(dial(ctx, addr), syscall.ECONNREFUSED) {
-			select {
-			case <-ctx.Done():
+			if !ctxutil.Sleep(ctx, 50*time.Millisecond) {
 				return
-			case <-time.After(50 * time.Millisecond):
 			}
 		}
 	}

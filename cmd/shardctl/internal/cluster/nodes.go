@@ -222,14 +222,8 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 }
 
 func decommissionText(w io.Writer, node uint64, r *sharddv1.DecommissionNodeResponse, plan bool) error {
-	verb := "move"
-	if plan {
-		verb = "would move"
-	}
-	took := ""
-	if r.GetTookMs() > 0 {
-		took = "about " + render.Duration(render.Millis(r.GetTookMs()))
-	}
+	verb := render.Either(plan, "would move", "move")
+	took := render.Either(r.GetTookMs() > 0, "about "+render.Duration(render.Millis(r.GetTookMs())), "")
 	if err := cli.Fields(w, "node", render.NodeName(node),
 		verb, fmt.Sprintf("%s, %d of them leaders, %s", cli.Count(r.GetReplicas(), "replica"), r.GetLeaders(), cli.Bytes(r.GetBytes())),
 		"takes", took); err != nil {

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // reclaimPoll is the time between two requests for the progress, and reclaimLineEvery the least time between two lines about one
@@ -136,10 +137,7 @@ func followReclaims(c *cobra.Command, o *env.Conn, nodes []*reclaiming, w io.Wri
 		if len(running) == 0 {
 			return nil
 		}
-		select {
-		case <-time.After(reclaimPoll):
-		case <-ctx.Done():
-		}
+		ctxutil.Sleep(ctx, reclaimPoll)
 		var wg sync.WaitGroup
 		for _, n := range running {
 			wg.Go(func() { n.take(a.ReclaimStatus(ctx, n.id)) })

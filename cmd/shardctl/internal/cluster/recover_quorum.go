@@ -121,11 +121,7 @@ func phrase(plan *sharddv1.RecoverQuorumResponse, failed []uint64) string {
 
 // recovering reports whether a recovery is under way.
 func recovering(r *sharddv1.RecoverQuorumResponse) bool {
-	switch r.GetStage() {
-	case admin.RecoverFence, admin.RecoverMeta, admin.RecoverShards:
-		return true
-	}
-	return false
+	return slices.Contains([]string{admin.RecoverFence, admin.RecoverMeta, admin.RecoverShards}, r.GetStage())
 }
 
 // recoverQuorum plans a recovery, asks the user, begins it and follows it. If a recovery from the same nodes is under way,
@@ -138,13 +134,13 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 		if err != nil && !errors.Is(err, admin.ErrNotFound) {
 			return err
 		}
-		old := sorted(now.GetFailedNodes())
+		old := slices.Sorted(slices.Values(now.GetFailedNodes()))
 		under = recovering(now) && slices.Equal(old, failed)
 		switch {
 		case under && !f.dryRun:
 			plan = now
 			return nil
-		case recovering(now) && !includes(failed, old):
+		case recovering(now) && slices.ContainsFunc(old, func(id uint64) bool { return !slices.Contains(failed, id) }):
 			return cli.Fail(cli.ExitConflict, "`shardctl unsafe recover-quorum --status` shows it, --cancel stops it; nodes that have "+
 				"failed since are named beside those.", "a recovery from the loss of %s is under way", render.NodeNames(old))
 		}
@@ -191,22 +187,6 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 		}
 	}
 	return runRecovery(o, c, failed, plan, f, asJSON)
-}
-
-// includes reports whether all has every one of some; both ascend.
-func includes(all, some []uint64) bool {
-	for _, id := range some {
-		if _, ok := slices.BinarySearch(all, id); !ok {
-			return false
-		}
-	}
-	return true
-}
-
-func sorted(ids []uint64) []uint64 {
-	ids = slices.Clone(ids)
-	slices.Sort(ids)
-	return ids
 }
 
 // recoveryStatus shows the recovery as it is; only one in which a shard failed is a failure.
@@ -270,22 +250,17 @@ type recoveredShardJSON struct {
 }
 
 func toRecoveryJSON(r *sharddv1.RecoverQuorumResponse, failed []uint64) recoveryJSON {
-	out := recoveryJSON{Failed: []string{}, Stage: r.GetStage(), Shards: []recoveredShardJSON{},
+	out := recoveryJSON{Failed: render.ListOf(failed, render.NodeName), Stage: r.GetStage(), Shards: []recoveredShardJSON{},
 		Problems: append([]string{}, r.GetProblems()...)}
-	for _, id := range failed {
-		out.Failed = append(out.Failed, render.NodeName(id))
-	}
 	if r.GetStage() == "" && r.GetPlanToken() != "" {
 		out.Phrase = phrase(r, failed)
 	}
 	for _, s := range r.GetShards() {
 		j := recoveredShardJSON{Shard: render.ShardName(s.GetShardId()), Start: render.UserKey(s.GetStart()), End: render.UserKey(s.GetEnd()),
 			Applied: s.GetApplied(), Commit: s.GetCommit(), LastIndex: s.GetLastIndex(), Loss: s.GetLoss(),
-			State: s.GetState(), Error: s.GetError(), Plain: render.PlainRange(s.GetStart(), s.GetEnd())}
+			State: s.GetState(), Error: s.GetError(), Dropped: render.ListOf(s.GetDropped(), render.NodeName),
+			Plain: render.PlainRange(s.GetStart(), s.GetEnd())}
 		j.Survivor = render.Optional(s.GetSurvivor(), render.NodeName)
-		for _, n := range s.GetDropped() {
-			j.Dropped = append(j.Dropped, render.NodeName(n))
-		}
 		out.Shards = append(out.Shards, j)
 	}
 	return out
@@ -354,31 +329,21 @@ func stageText(stage string) string {
 }
 
 func recovered(r *sharddv1.RecoverQuorumResponse) string {
-	text := fmt.Sprintf("%d of %d shards", countState(r, "done"), len(r.GetShards()))
-	if n := countState(r, "failed"); n > 0 {
+	text := fmt.Sprintf("%d of %d shards", len(shardsIn(r, "done")), len(r.GetShards()))
+	if n := len(shardsIn(r, "failed")); n > 0 {
 		text += fmt.Sprintf(", %d failed", n)
 	}
 	return text
 }
 
-func countState(r *sharddv1.RecoverQuorumResponse, state string) int {
-	n := 0
-	for _, s := range r.GetShards() {
-		if s.GetState() == state {
-			n++
-		}
-	}
-	return n
+// shardsIn returns the names of the shards whose recovery is in a state.
+func shardsIn(r *sharddv1.RecoverQuorumResponse, state string) []string {
+	return render.ListOf(slices.DeleteFunc(slices.Clone(r.GetShards()), func(s lostShard) bool { return s.GetState() != state }), shardOf)
 }
 
 // recoveryFailure is the failure of a recovery in which shards could not be brought back, nil if there is none.
 func recoveryFailure(r *sharddv1.RecoverQuorumResponse) error {
-	var names []string
-	for _, s := range r.GetShards() {
-		if s.GetState() == "failed" {
-			names = append(names, render.ShardName(s.GetShardId()))
-		}
-	}
+	names := shardsIn(r, "failed")
 	if len(names) == 0 {
 		return nil
 	}

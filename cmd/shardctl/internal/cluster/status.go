@@ -13,7 +13,6 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/cmd/shardctl/internal/jobs"
-	"github.com/shardd/shardd/cmd/shardctl/internal/placement"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 )
@@ -49,8 +48,8 @@ func newStatus(o *env.Conn) *cobra.Command {
 				out := map[string]any{"cluster_id": st.GetClusterId(), "shards": st.GetShards(),
 					"shards_without_leader": st.GetShardsWithoutLeader(), "shards_creating": st.GetShardsCreating(),
 					"shards_under_replicated": st.GetShardsUnderReplicated(), "meta_leader": render.NodeName(st.GetMetaLeader()),
-					"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": ill.names(ill.joint, 0),
-					"replica_down": ill.names(ill.down, 0), "jobs": render.ListOf(running, jobs.ToJSON),
+					"nodes": render.ListOf(st.GetNodes(), render.ToNodeJSON), "joint": shardNames(ill.joint, 0),
+					"replica_down": shardNames(ill.down, 0), "jobs": render.ListOf(running, jobs.ToJSON),
 					"cluster_version": max(st.GetClusterVersion(), 1)}
 				if driver != nil {
 					out["driver"] = driverJSON(driver)
@@ -68,8 +67,8 @@ func newStatus(o *env.Conn) *cobra.Command {
 				"version", versionLine(st),
 				"nodes", fmt.Sprintf("%d of %d up", alive, members),
 				"shards", shardLine(st),
-				"replica down", strings.Join(ill.names(ill.down, render.MaxNames), " "),
-				"joint", strings.Join(ill.names(ill.joint, render.MaxNames), " "),
+				"replica down", strings.Join(shardNames(ill.down, render.MaxNames), " "),
+				"joint", strings.Join(shardNames(ill.joint, render.MaxNames), " "),
 				"driver", driverLine(driver),
 				"tls", tls, "tls, next", tlsNext, "access", accessLine(st)); err != nil {
 				return err
@@ -109,9 +108,8 @@ func askDriver(ctx context.Context, a *admin.Client) (*sharddv1.BalanceStatusRes
 
 // driverJSON is the driver in the status; "shardctl balance status" says more.
 func driverJSON(b *sharddv1.BalanceStatusResponse) map[string]any {
-	full := placement.ToBalanceJSON(b)
-	return map[string]any{"state": full.State, "detail": full.Detail, "paused": full.Paused, "problems": full.Problems,
-		"running": len(full.Running)}
+	return map[string]any{"state": b.GetState(), "detail": b.GetDetail(), "paused": append([]string{}, b.GetPaused()...),
+		"problems": render.ProblemCounts(b), "running": len(b.GetRunning())}
 }
 
 // driverLine is "running, 2 operators; 1 short of voters".
@@ -120,10 +118,8 @@ func driverLine(b *sharddv1.BalanceStatusResponse) string {
 		return ""
 	}
 	line := render.DriverState(b)
-	if n := len(b.GetRunning()); n == 1 {
-		line += ", 1 operator"
-	} else if n > 1 {
-		line += fmt.Sprintf(", %d operators", n)
+	if n := len(b.GetRunning()); n > 0 {
+		line += ", " + cli.Count(n, "operator")
 	}
 	if p := b.GetPaused(); len(p) > 0 {
 		line += "; paused: " + strings.Join(p, " ")
@@ -195,8 +191,8 @@ func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo)
 	return out, nil
 }
 
-// names returns the names of at most most shards (0: all), and then how many are left out.
-func (ill) names(ids []uint64, most int) []string {
+// shardNames returns the names of at most most shards (0: all), and then how many are left out.
+func shardNames(ids []uint64, most int) []string {
 	out := []string{}
 	for i, id := range ids {
 		if most > 0 && i == most {

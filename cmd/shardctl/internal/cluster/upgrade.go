@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 func newUpgrade(o *env.Conn) *cobra.Command {
@@ -112,13 +113,9 @@ func setVersion(ctx context.Context, a *admin.Client, req *sharddv1.SetClusterVe
 func finalize(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
 	v, err := setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Finalize: true})
 	for err == nil && v.GetAccepted() > v.GetCluster() {
-		t := time.NewTimer(200 * time.Millisecond)
-		select {
-		case <-ctx.Done():
-			t.Stop()
+		if !ctxutil.Sleep(ctx, 200*time.Millisecond) {
 			return nil, cli.Fail(cli.ExitTimeout, "It goes on by itself; `shardctl upgrade status` shows how far it is.",
 				"not all nodes have accepted version %d yet: %s", v.GetAccepted(), strings.Join(v.GetWaiting(), "; "))
-		case <-t.C:
 		}
 		next, aerr := a.ClusterVersion(ctx)
 		if aerr == nil {
@@ -170,10 +167,7 @@ func nextVersion(v *sharddv1.ClusterVersionResponse) string {
 	case v.GetAccepted() > v.GetCluster():
 		return fmt.Sprintf("%d, being finalized", v.GetAccepted())
 	case v.GetNext() <= v.GetCluster():
-		if paused != "" {
-			return "none yet" + paused
-		}
-		return "none yet"
+		return "none yet" + paused
 	case paused != "":
 		return fmt.Sprintf("%d%s", v.GetNext(), paused)
 	}

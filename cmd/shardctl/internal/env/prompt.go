@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -20,65 +21,41 @@ func IsTerminal(w io.Writer) bool {
 	return ok && CanAsk(f)
 }
 
-// AskPhrase asks the user to type a phrase and fails unless the answer is that phrase. If standard input is no terminal,
-// it fails at once and names the flag that stands for the answer.
+// AskPhrase asks the user to type a phrase, and fails unless the answer matches. If standard input is not a terminal, it
+// fails at once and names the flag that confirms without a prompt.
 func AskPhrase(c *cobra.Command, question, phrase, flag string) error {
-	if !CanAsk(c.InOrStdin()) {
-		return cli.Fail(cli.ExitUsage, fmt.Sprintf("%s says yes where nobody can be asked.", flag),
-			"standard input is no terminal to ask on: nothing was changed")
-	}
-	if _, err := fmt.Fprintf(c.ErrOrStderr(), "%s\nType %q to go on: ", question, phrase); err != nil {
-		return err
-	}
-	answer, err := readLine(c)
-	if err != nil {
-		return err
-	}
-	if answer != phrase {
-		return cli.Fail(cli.ExitFailed, "", "not confirmed: nothing was changed")
-	}
-	return nil
+	return ask(c, fmt.Sprintf("%s\nType %q to continue: ", question, phrase), flag, func(answer string) bool { return answer == phrase })
 }
 
-// AskYesNo asks a question and fails unless the answer is yes. Without a terminal it behaves as confirm does.
+// AskYesNo is like AskPhrase, but the answer must be "y" or "yes".
 func AskYesNo(c *cobra.Command, question, flag string) error {
-	if !CanAsk(c.InOrStdin()) {
-		return cli.Fail(cli.ExitUsage, fmt.Sprintf("%s says yes where nobody can be asked.", flag),
-			"standard input is no terminal to ask on: nothing was changed")
-	}
-	if _, err := fmt.Fprintf(c.ErrOrStderr(), "%s [y/N] ", question); err != nil {
-		return err
-	}
-	answer, err := readLine(c)
-	if err != nil {
-		return err
-	}
-	switch strings.ToLower(answer) {
-	case "y", "yes":
-		return nil
-	}
-	return cli.Fail(cli.ExitFailed, "", "not confirmed: nothing was changed")
+	return ask(c, question+" [y/N] ", flag, func(a string) bool { return strings.EqualFold(a, "y") || strings.EqualFold(a, "yes") })
 }
 
-// readLine reads an answer. After Ctrl-C its goroutine still reads, since nothing can interrupt it; the process ends soon.
-func readLine(c *cobra.Command) (string, error) {
-	type answer struct {
-		text string
-		err  error
+func ask(c *cobra.Command, prompt, flag string, accept func(answer string) bool) error {
+	if !CanAsk(c.InOrStdin()) {
+		return cli.Fail(cli.ExitUsage, "Pass "+flag+" to confirm without a prompt.",
+			"cannot ask for confirmation because standard input is not a terminal: nothing was changed")
 	}
-	read := make(chan answer, 1)
-	go func() {
-		text, err := bufio.NewReader(c.InOrStdin()).ReadString('\n')
-		read <- answer{text, err}
+	if err := render.Writef(c.ErrOrStderr(), "%s", prompt); err != nil {
+		return err
+	}
+	done := make(chan error, 1)
+	go func() { // the read cannot be interrupted, but after Ctrl-C the process exits soon
+		switch answer, err := bufio.NewReader(c.InOrStdin()).ReadString('\n'); {
+		case err != nil && !errors.Is(err, io.EOF):
+			done <- fmt.Errorf("read the answer: %w", err)
+		case !accept(strings.TrimSpace(answer)):
+			done <- cli.Fail(cli.ExitFailed, "", "not confirmed: nothing was changed")
+		default:
+			done <- nil
+		}
 	}()
 	select {
 	case <-c.Context().Done():
-		return "", cli.Fail(cli.ExitInterrupted, "", "not confirmed: nothing was changed")
-	case a := <-read:
-		if a.err != nil && !errors.Is(a.err, io.EOF) {
-			return "", fmt.Errorf("read the answer: %w", a.err)
-		}
-		return strings.TrimSpace(a.text), nil
+		return cli.Fail(cli.ExitInterrupted, "", "not confirmed: nothing was changed")
+	case err := <-done:
+		return err
 	}
 }
 

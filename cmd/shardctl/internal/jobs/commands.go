@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -81,10 +82,7 @@ func newJobsShow(o *env.Conn) *cobra.Command {
 
 func describeJob(c *cobra.Command, j *sharddv1.Job) error {
 	out := c.OutOrStdout()
-	ended := ""
-	if j.GetEndedUnixMs() != 0 {
-		ended = render.LocalTime(j.GetEndedUnixMs())
-	}
+	ended := render.Either(j.GetEndedUnixMs() == 0, "", render.LocalTime(j.GetEndedUnixMs()))
 	if err := cli.Fields(out, "job", render.JobName(j.GetJobId()), "what", render.JobTitle(j.GetSpec()),
 		"by", askedBy(j.GetSpec()), "why", j.GetSpec().GetReason(), "state", j.GetState(),
 		"error", strings.TrimSpace(j.GetError()), "started", render.LocalTime(j.GetStartedUnixMs()), "ended", ended,
@@ -183,14 +181,9 @@ func currentStep(j *sharddv1.Job) string {
 	if admin.Ended(j) {
 		return ""
 	}
-	for _, s := range j.GetSteps() {
-		if s.GetState() == stepRunning {
-			return s.GetName()
-		}
-	}
-	for _, s := range j.GetSteps() {
-		if s.GetState() == stepWaiting {
-			return s.GetName()
+	for _, state := range []string{stepRunning, stepWaiting} {
+		if i := slices.IndexFunc(j.GetSteps(), func(s *sharddv1.JobStep) bool { return s.GetState() == state }); i >= 0 {
+			return j.GetSteps()[i].GetName()
 		}
 	}
 	return ""
@@ -204,10 +197,7 @@ const (
 
 // took is the time that a job ran; of a running job, the time until the node's answer.
 func took(j *sharddv1.Job) time.Duration {
-	end := j.GetEndedUnixMs()
-	if end == 0 {
-		end = j.GetUpdatedUnixMs()
-	}
+	end := cmp.Or(j.GetEndedUnixMs(), j.GetUpdatedUnixMs())
 	if end <= j.GetStartedUnixMs() || j.GetStartedUnixMs() == 0 {
 		return 0
 	}
@@ -234,12 +224,7 @@ func Result(j *sharddv1.Job) error {
 		j.GetState())
 }
 
-func because(text string) string {
-	if text == "" {
-		return ""
-	}
-	return ": " + strings.TrimSpace(text)
-}
+func because(text string) string { return render.Either(text == "", "", ": "+strings.TrimSpace(text)) }
 
 // Columns are the columns of "jobs list", and of the running jobs in "status".
 var Columns = render.Columns[*sharddv1.Job]{

@@ -59,9 +59,7 @@ func ToJSON(j *sharddv1.Job) JSON {
 	out.From = render.Optional(s.GetFromNode(), render.NodeName)
 	out.To = render.Optional(s.GetToNode(), render.NodeName)
 	out.Right = render.Optional(s.GetRightShardId(), render.ShardName)
-	for _, k := range s.GetKeys() {
-		out.Keys = append(out.Keys, render.UserKey(k))
-	}
+	out.Keys = render.ListOf(s.GetKeys(), render.UserKey)
 	for _, p := range j.GetSteps() {
 		out.Steps = append(out.Steps, stepJSON{Name: p.GetName(), State: p.GetState(), Detail: p.GetDetail(),
 			BytesDone: p.GetBytesDone(), BytesTotal: p.GetBytesTotal(), BytesPerSecond: p.GetBytesPerSecond(),

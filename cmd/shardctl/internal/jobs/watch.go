@@ -21,11 +21,10 @@ import (
 
 // watcher follows one job to its end.
 type watcher struct {
-	get     func(ctx context.Context) (*sharddv1.Job, error)
-	view    jobView
-	pause   func(ctx context.Context, d time.Duration) bool // returns early when ctx ends
-	now     func() time.Time
-	silence time.Duration // the watcher gives up after this time without an answer; 0: MaxSilence
+	get   func(ctx context.Context) (*sharddv1.Job, error)
+	view  jobView
+	pause func(ctx context.Context, d time.Duration) bool // returns early when ctx ends
+	now   func() time.Time
 }
 
 // jobView shows a job as it stands. trouble is why the last question got no answer, "" if it got one.
@@ -36,10 +35,6 @@ type jobView interface {
 // follow shows the job until it has ended and returns its last state. It fails with the context's error, with an error
 // that asking again cannot mend, or with the last error after too long a silence.
 func (w *watcher) follow(ctx context.Context, last *sharddv1.Job) (*sharddv1.Job, error) {
-	limit := w.silence
-	if limit == 0 {
-		limit = env.MaxSilence
-	}
 	answered := w.now()
 	var base time.Duration // how long the job had run at the first look
 	first, seen := answered, last != nil
@@ -62,7 +57,7 @@ func (w *watcher) follow(ctx context.Context, last *sharddv1.Job) (*sharddv1.Job
 			return last, ctx.Err()
 		case !env.Retryable(err):
 			return last, err
-		case now.Sub(answered) > limit:
+		case now.Sub(answered) > env.MaxSilence:
 			return last, err
 		default:
 			trouble = fmt.Sprintf("no answer for %s, asking again", render.Clock(now.Sub(answered)))

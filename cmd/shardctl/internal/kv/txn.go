@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -72,14 +73,7 @@ blanks in double quotes, and a line that begins with # is a comment.`,
 }
 
 func printSteps(c *cobra.Command, steps []txnStep, asJSON bool) error {
-	return render.Print(c, asJSON, render.ListOf(steps, txnStep.json), nil, func(w io.Writer) error {
-		for _, s := range steps {
-			if _, err := fmt.Fprintln(w, s); err != nil {
-				return err
-			}
-		}
-		return nil
-	})
+	return render.Printf(c, asJSON, render.ListOf(steps, txnStep.json), "%s\n", strings.Join(render.ListOf(steps, txnStep.String), "\n"))
 }
 
 func runSteps(ctx context.Context, c *cobra.Command, db *client.DB, steps []txnStep, asJSON bool) error {
@@ -110,8 +104,5 @@ func runSteps(ctx context.Context, c *cobra.Command, db *client.DB, steps []txnS
 		out, text = render.WithVersion(version), fmt.Sprintf("committed %s: version %d", cli.Count(len(steps), "step"), version)
 	}
 	out["committed"], out["steps"] = true, len(steps)
-	return render.Print(c, asJSON, out, nil, func(w io.Writer) error {
-		_, err := fmt.Fprintln(w, text)
-		return err
-	})
+	return render.Printf(c, asJSON, out, "%s\n", text)
 }

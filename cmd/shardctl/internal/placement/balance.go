@@ -71,16 +71,12 @@ type balanceJSON struct {
 	Limits      limitsOfBalance   `json:"limits"`
 }
 
-func ToBalanceJSON(b *sharddv1.BalanceStatusResponse) balanceJSON {
-	out := balanceJSON{State: b.GetState(), Detail: b.GetDetail(), Term: b.GetTerm(), Rounds: b.GetRounds(),
+func toBalanceJSON(b *sharddv1.BalanceStatusResponse) balanceJSON {
+	return balanceJSON{State: b.GetState(), Detail: b.GetDetail(), Term: b.GetTerm(), Rounds: b.GetRounds(),
 		RoundMicros: b.GetLastRoundMicros(), QuietRounds: b.GetQuietRounds(), QuietMS: b.GetQuietMs(),
-		Paused: append([]string{}, b.GetPaused()...), Problems: map[string]uint64{}, Replicas: b.GetReplicaSpread(),
+		Paused: append([]string{}, b.GetPaused()...), Problems: render.ProblemCounts(b), Replicas: b.GetReplicaSpread(),
 		Leaders: b.GetLeaderSpread(), Running: toOperatorsJSON(b.GetRunning()), Recent: toOperatorsJSON(b.GetRecent()),
 		Limits: toLimitsJSON(b.GetLimits())}
-	for _, p := range b.GetProblems() {
-		out.Problems[p.GetWhat()] = p.GetCount()
-	}
-	return out
 }
 
 func newBalanceStatus(o *env.Conn) *cobra.Command {
@@ -99,7 +95,7 @@ explains both.`,
 				return err
 			}
 			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), ToBalanceJSON(b))
+				return cli.JSON(c.OutOrStdout(), toBalanceJSON(b))
 			}
 			return balanceText(c.OutOrStdout(), b, ended)
 		}),
@@ -119,7 +115,7 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 	}
 	if err := cli.Fields(w, "driver", render.DriverState(b), "paused", strings.Join(b.GetPaused(), " "), "rounds", round,
 		"quiet", quiet, "problems", cmp.Or(render.DriverProblems(b), "none"),
-		"spread", fmt.Sprintf("replicas %d, leaders %d (most of a node less fewest)", b.GetReplicaSpread(),
+		"spread", fmt.Sprintf("Replica counts differ by %d between nodes, and leader counts by %d.", b.GetReplicaSpread(),
 			b.GetLeaderSpread())); err != nil {
 		return err
 	}
@@ -244,10 +240,8 @@ func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
 }
 
 func pausedText(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
-	if len(r.GetPaused()) == 0 {
-		return render.Writef(c.OutOrStdout(), "driver: nothing is paused\n")
-	}
-	return render.Writef(c.OutOrStdout(), "driver: paused: %s\n", strings.Join(r.GetPaused(), " "))
+	return render.Writef(c.OutOrStdout(), "driver: %s\n",
+		render.Either(len(r.GetPaused()) == 0, "nothing is paused", "paused: "+strings.Join(r.GetPaused(), " ")))
 }
 
 type operator = *sharddv1.Operator

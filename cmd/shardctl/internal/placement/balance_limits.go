@@ -149,10 +149,7 @@ func readLimits(sets []string) (*sharddv1.BalanceLimits, error) {
 		all := balanceLimits()
 		i := slices.IndexFunc(all, func(l balanceLimit) bool { return l.name == name })
 		if i < 0 {
-			var names []string
-			for _, l := range all {
-				names = append(names, l.name)
-			}
+			names := render.ListOf(all, func(l balanceLimit) string { return l.name })
 			return nil, cli.Usagef("--set %s: no limit has this name: want %s", s, strings.Join(names, ", "))
 		}
 		if err := all[i].set(limits, value); err != nil {

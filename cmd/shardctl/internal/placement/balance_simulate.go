@@ -183,12 +183,9 @@ func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
 	return render.Section(w, "what stays wrong", r.GetProblems())
 }
 
-// change is "12 -> 9", or one number if it stays.
+// change returns "12 -> 9", or one number if both are equal.
 func change(before, after uint32) string {
-	if before == after {
-		return fmt.Sprint(after)
-	}
-	return fmt.Sprintf("%d -> %d", before, after)
+	return render.Either(before == after, fmt.Sprint(after), fmt.Sprintf("%d -> %d", before, after))
 }
 
 type move = *sharddv1.SimulatedMove

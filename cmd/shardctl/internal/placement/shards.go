@@ -104,10 +104,7 @@ func newShardsLocate(o *env.Conn) *cobra.Command {
 					return cli.Fail(cli.ExitNotFound, "", "no shard holds %s", cli.Quote(key))
 				}
 				s := shards[0]
-				var nodes []string
-				for _, n := range s.Nodes {
-					nodes = append(nodes, render.NodeName(n))
-				}
+				nodes := render.ListOf(s.Nodes, render.NodeName)
 				start, end := boundName(s.Start), boundName(s.End)
 				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), map[string]any{"key": cli.Quote(key), "shard": render.ShardName(s.ID), "start": start,
@@ -124,12 +121,7 @@ func newShardsLocate(o *env.Conn) *cobra.Command {
 	return c
 }
 
-func boundName(k []byte) string {
-	if len(k) == 0 {
-		return ""
-	}
-	return cli.Quote(k)
-}
+func boundName(k []byte) string { return render.Either(len(k) == 0, "", cli.Quote(k)) }
 
 func newShardsShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{

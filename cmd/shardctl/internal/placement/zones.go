@@ -97,10 +97,7 @@ func explainJSON(id uint64, r *sharddv1.ExplainZonesResponse) map[string]any {
 func explainText(w io.Writer, id uint64, r *sharddv1.ExplainZonesResponse) error {
 	state := "all is well"
 	if n := len(r.GetProblems()); n > 0 {
-		state = cli.Count(n, "problem") + ", see below"
-		if n == 1 {
-			state = "a problem, see below"
-		}
+		state = render.Either(n == 1, "a problem", cli.Count(n, "problem")) + ", see below"
 	}
 	if err := cli.Fields(w, "shard", render.ShardName(id), "rule", r.GetRule(), "state", state,
 		"spread", strings.Join(r.GetSpread(), "; ")); err != nil {

@@ -75,3 +75,12 @@ var candidateColumns = Columns[*sharddv1.Candidate]{
 }
 
 func scored(k *sharddv1.Candidate) bool { return k.GetScore() != 0 }
+
+// ProblemCounts returns the number of shards with each kind of problem.
+func ProblemCounts(b *sharddv1.BalanceStatusResponse) map[string]uint64 {
+	counts := map[string]uint64{}
+	for _, p := range b.GetProblems() {
+		counts[p.GetWhat()] = p.GetCount()
+	}
+	return counts
+}

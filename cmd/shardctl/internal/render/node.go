@@ -10,13 +10,8 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// NodeTitle is "n3 (db-3)", or "n3" for a node without a name.
-func NodeTitle(id, name string) string {
-	if name == "" {
-		return id
-	}
-	return id + " (" + name + ")"
-}
+// NodeTitle returns "n3 (db-3)", or "n3" for a node without a name.
+func NodeTitle(id, name string) string { return Either(name == "", id, id+" ("+name+")") }
 
 // nodeJSON is a node in JSON output.
 type nodeJSON struct {
@@ -62,12 +57,8 @@ func ToNodeJSON(n *sharddv1.NodeInfo) nodeJSON {
 		Load: ToLoadJSON(n.GetLoad()), Speaks: spoken, TLS: toTLSJSON(n.GetTls())}
 }
 
-func NodeName(id uint64) string {
-	if id == 0 {
-		return "-"
-	}
-	return fmt.Sprintf("n%d", id)
-}
+// NodeName returns "n3", or "-" for the ID 0.
+func NodeName(id uint64) string { return Either(id == 0, "-", fmt.Sprintf("n%d", id)) }
 
 // Reported reports whether the leader of the meta shard has a report of the node. It has none of a node that has been down
 // since the leader changed, only its record.
@@ -164,13 +155,8 @@ func toTLSJSON(t *sharddv1.TLS) *tlsJSON {
 	return out
 }
 
-func NodeNames(ids []uint64) string {
-	var names []string
-	for _, id := range ids {
-		names = append(names, NodeName(id))
-	}
-	return strings.Join(names, " ")
-}
+// NodeNames returns "n1 n2".
+func NodeNames(ids []uint64) string { return strings.Join(ListOf(ids, NodeName), " ") }
 
 type VersionsJSON struct {
 	Least    uint32 `json:"least"`

@@ -1,0 +1,49 @@
+package verdict
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+)
+
+func TestJudgeTellsDegradedFromAtRiskAndUnavailable(t *testing.T) {
+	const three = "voter voter voter"
+	for _, tc := range []struct {
+		name, where, failed string
+		roles               string // of the replicas on n1, n2, ...; empty: the shards cannot be listed
+		up                  int    // n1 to this node are up
+		want                Level
+	}{
+		{"all pass", "", "", three, 3, Healthy},
+		{"one of three down", "n3", "answers", three, 2, Degraded},
+		{"two of five down", "cluster", "a node to spare", three + " voter voter", 3, Degraded},
+		{"a broken link", "n1", "reaches n2", three, 3, Degraded},
+		{"a single voter", "cluster", "replicas wanted", "voter learner", 2, AtRisk},
+		{"a full disk", "n1", "space", three, 3, AtRisk},
+		{"damage", "n1", "damage", three, 3, AtRisk},
+		{"a check of a newer release", "n1", "new", three, 3, AtRisk},
+		{"no list of shards", "n3", "answers", "", 2, AtRisk},
+		{"two of three down, and the leader has not noticed", "n3", "answers", three, 1, Unavailable},
+		{"only the old voters have a quorum", "n3", "answers", "voter outgoing voter incoming", 2, Unavailable},
+		{"no leader", "cluster", "leaders", three, 3, Unavailable},
+		{"no meta shard", "cluster", "answers", "", 1, Unavailable},
+	} {
+		got, why := Judge([]Check{{Name: "engine", OK: true}, {Where: tc.where, Name: tc.failed, OK: tc.failed == ""}},
+			func() (nodes []*pb.NodeInfo, _ []*pb.ShardInfo, _ error) {
+				if tc.roles == "" {
+					return nil, nil, errors.New("timed out")
+				}
+				shard := new(pb.ShardInfo)
+				for i, role := range strings.Fields(tc.roles) {
+					nodes = append(nodes, &pb.NodeInfo{NodeId: uint64(i + 1), Alive: i < tc.up})
+					shard.Replicas = append(shard.Replicas, &pb.ReplicaInfo{NodeId: uint64(i + 1), Role: role})
+				}
+				return nodes, []*pb.ShardInfo{shard}, nil
+			})
+		if got != tc.want {
+			t.Errorf("%s: %s (%s), want %s", tc.name, got, why, tc.want)
+		}
+	}
+}
