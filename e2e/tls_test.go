@@ -86,7 +86,7 @@ func TestAClusterMovesToTLSUnderLoad(t *testing.T) {
 	if out, errOut, code := c.Ctl(append([]string{"status"}, flags...)...); code != 0 || !strings.Contains(out, "require on all nodes") {
 		t.Errorf("status: %d\n%s%s", code, out, errOut)
 	}
-	if _, errOut, code := c.Ctl("status"); code != 7 || !strings.Contains(errOut, "the node takes only TLS, and shardctl speaks none") {
+	if _, errOut, code := c.Ctl("status"); code != 7 || !strings.Contains(errOut, "the node takes only TLS connections") {
 		t.Errorf("status without TLS: %d\n%s", code, errOut)
 	}
 	began := time.Now()

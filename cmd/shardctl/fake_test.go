@@ -599,7 +599,7 @@ func (f *fakeCluster) RecoverQuorum(
 		}
 	case "cancel":
 		if rec.now.GetStage() == "" {
-			return nil, status.Error(codes.FailedPrecondition, "no recovery is under way")
+			return nil, status.Error(codes.FailedPrecondition, "no recovery is in progress")
 		}
 		resp := proto.CloneOf(rec.now)
 		resp.Stage, rec.now.Stage = "stopped", ""

@@ -57,15 +57,15 @@ Next, with one:           shardctl status --endpoints HOST:PORT
 func newRoot(getenv func(string) string, nw env.Network) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "shardctl",
-		Short: "Make, inspect and use a Shardd cluster",
-		Long: `Make, inspect and use a Shardd cluster. With a node that was just started (shardd start --data-dir n1):
+		Short: "Create, inspect and use a Shardd cluster",
+		Long: `Create, inspect and use a Shardd cluster. After you have started a node with "shardd start --data-dir n1":
 
-  shardctl init          make a cluster of it
-  shardctl put a 1       write, and read with get
-  shardctl status        see what there is
+  shardctl init          create a cluster from the node
+  shardctl put a 1       write a key; "get a" reads it
+  shardctl status        show the nodes and shards
 
-Any node of the cluster can be asked; several endpoints let shardctl go on while one is down. Nodes are named n1, n2
-and so on, shards s1, s2, jobs j1, j2; the plain number works too, and so does the name that a node was started with.
+shardctl can connect to any node. With several endpoints, it keeps working while a node is down. Nodes are named n1, n2
+and so on, shards s1, s2, and jobs j1, j2. You may omit the letter, or use the name that a node was started with.
 
 Exit codes:
    0  ok
@@ -74,11 +74,11 @@ Exit codes:
    3  not found
    4  unhealthy
    5  timed out
-   6  conflict: a condition did not hold, nothing was written
+   6  conflict: a condition did not hold, and nothing was written
    7  unreachable: no endpoint answered
    8  the job was cancelled
-   9  denied: the access document does not allow it, or the nodes refuse your certificate
- 130  Ctrl-C; a job that was watched goes on`,
+   9  denied: the access document does not allow the request, or the nodes reject your certificate
+ 130  interrupted by Ctrl-C; a job continues in the cluster`,
 		Version: cli.ReadVersion().String(),
 	}
 	o := env.New(root, getenv, nw)

@@ -88,8 +88,8 @@ func TestHealthShowsWhoReallyAnswers(t *testing.T) {
 			who    verdict.Answerer
 		}{
 			"n1": {true, nodes[0].Address, verdict.Answerer{Address: nodes[0].Address, Cluster: us, Node: 1}},
-			"n2": {false, "answers n4, not n2", verdict.Answerer{Address: nodes[1].Address, Cluster: us, Node: 4}},
-			"n3": {false, "answers n1 of another cluster, " + them, verdict.Answerer{Address: nodes[2].Address, Cluster: them, Node: 1}},
+			"n2": {false, "is n4, not n2", verdict.Answerer{Address: nodes[1].Address, Cluster: us, Node: 4}},
+			"n3": {false, "is n1 of another cluster, " + them, verdict.Answerer{Address: nodes[2].Address, Cluster: them, Node: 1}},
 			"n4": {false, "belongs to no cluster", verdict.Answerer{Address: nodes[3].Address, Cluster: "", Node: 0}},
 		} {
 			c := found[where]

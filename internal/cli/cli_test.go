@@ -143,7 +143,7 @@ func TestSlipsAreMendedAndFailuresOfJSONAreJSON(t *testing.T) {
 		"stauts":               "tool: unknown command \"stauts\" for \"tool\"\nDid you mean `tool status`?",
 		"xyz":                  "tool: unknown command \"xyz\" for \"tool\"\n`tool --help` lists",
 		"status --ouptut json": "tool: unknown flag: --ouptut\nDid you mean --output?",
-		"status -100":          "tool: unknown shorthand flag: '1' in -100\n`tool status --help` lists the flags. Arguments that begin with - go behind --",
+		"status -100":          "tool: unknown shorthand flag: '1' in -100\n`tool status --help` lists the flags. Put -- before an argument that begins with -",
 		"status -o json":       "{\n  \"error\": \"it is \\\"down\\\"\",\n  \"next\": \"Start it.\",\n  \"exitCode\": 4\n}\n",
 	} {
 		root := &cobra.Command{Use: "tool"}

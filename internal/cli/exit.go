@@ -1,5 +1,5 @@
-// Package cli is what the two commands share: exit codes, errors that say what to do next, aligned text and JSON
-// output, keys and values on the command line, and the logger of a process. It knows nothing of clusters.
+// Package cli has the code that shardd and shardctl share: exit codes, errors with advice, text and JSON output, keys and values
+// in arguments, older spellings of commands and flags, and the process logger. It never contacts a cluster.
 package cli
 
 import (
@@ -16,7 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 )
 
-// Exit codes of both commands. The codes 10 to 15 of shardd are the engine's.
+// Exit codes of both programs. Package engine defines the codes 10 to 15 of shardd.
 const (
 	ExitOK          = 0
 	ExitFailed      = 1
@@ -44,7 +44,7 @@ func (e *Error) Error() string { return e.Err.Error() }
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
-// Usagef is a mistake in how the command was called.
+// Usagef returns an error for a wrong flag or argument.
 func Usagef(format string, args ...any) error {
 	return &Error{Code: ExitUsage, Err: fmt.Errorf(format, args...)}
 }
@@ -54,7 +54,7 @@ func Fail(code int, next string, format string, args ...any) error {
 	return &Error{Code: code, Err: fmt.Errorf(format, args...), Next: next}
 }
 
-// ExitCode is the code that an error ends the process with; 0 for nil, 1 for an error that names none.
+// ExitCode returns the exit code for an error: 0 for nil, and 1 for an error without a code.
 func ExitCode(err error) int {
 	var e *Error
 	switch {
@@ -81,7 +81,7 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, in io.Read
 			}
 		}
 		if strings.Contains(err.Error(), "unknown shorthand flag") {
-			next += fmt.Sprintf(" Arguments that begin with - go behind --, as in `%s -- -100`.", c.CommandPath())
+			next += fmt.Sprintf(" Put -- before an argument that begins with -, as in `%s -- -100`.", c.CommandPath())
 		}
 		return &Error{Code: ExitUsage, Err: err, Next: next}
 	})
@@ -103,11 +103,11 @@ func Execute(ctx context.Context, root *cobra.Command, args []string, in io.Read
 	// Errors repeat arguments, and end up in logs.
 	what := pki.Redact(err.Error())
 	if what != err.Error() {
-		next = strings.TrimSpace(next + " Tokens and keys are taken from files and the environment, never from arguments, which others " +
-			"can read: make a new one.")
+		next = strings.TrimSpace(next + " Other users can read command arguments, so replace this token or key. Pass secrets only " +
+			"in files or environment variables.")
 	}
 	if o := cmd.Flags().Lookup("output"); o != nil && o.Value.String() == "json" {
-		_ = JSON(errOut, failureJSON{Error: what, Next: pki.Redact(next), Code: ExitCode(err)}) // nobody is left to tell
+		_ = JSON(errOut, failureJSON{Error: what, Next: pki.Redact(next), Code: ExitCode(err)}) // there is no other place to report an error
 		return ExitCode(err)
 	}
 	fmt.Fprintf(errOut, "%s: %s\n", root.Name(), what)
@@ -124,7 +124,7 @@ type failureJSON struct {
 	Code  int    `json:"exitCode"`
 }
 
-// similarFlag returns the flag of a command whose name is nearly that, "" if there is none.
+// similarFlag returns the visible flag of c whose name is most similar to name, or "".
 func similarFlag(c *cobra.Command, name string) string {
 	var names []string
 	c.Flags().VisitAll(func(f *pflag.Flag) {
@@ -135,8 +135,7 @@ func similarFlag(c *cobra.Command, name string) string {
 	return config.Similar(names, name)
 }
 
-// usageOnBadArgs turns a wrong number of arguments into a usage error that shows the call, for every command; a group
-// of commands called with a word that is none of them is refused too.
+// usageOnBadArgs makes c and its subcommands report a wrong number of arguments, or an unknown subcommand, as a usage error.
 func usageOnBadArgs(c *cobra.Command) {
 	for _, sub := range c.Commands() {
 		usageOnBadArgs(sub)

@@ -16,14 +16,14 @@ func JSON(w io.Writer, v any) error {
 	return enc.Encode(v)
 }
 
-// NewJSONEncoder returns an encoder whose output cannot steer a terminal.
+// NewJSONEncoder returns an encoder whose output cannot control a terminal.
 func NewJSONEncoder(w io.Writer) *json.Encoder {
 	enc := json.NewEncoder(controlEscaper{w})
 	enc.SetEscapeHTML(false)
 	return enc
 }
 
-// IsControl reports whether a character steers a terminal, or changes the order in which the text around it is shown.
+// IsControl reports whether a character controls a terminal or changes the direction of text.
 func IsControl(r rune) bool {
 	return unicode.IsControl(r) || r > unicode.MaxLatin1 && unicode.Is(unicode.Bidi_Control, r)
 }

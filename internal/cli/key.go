@@ -10,8 +10,8 @@ import (
 	"unicode/utf8"
 )
 
-// Quote shows bytes on a terminal or in a column: as they are if they are printable text without blanks or quotes,
-// else in double quotes with Go's escapes, so that nothing a store holds can move the cursor. Unquote reads it back.
+// Quote formats bytes for a terminal or a column. Printable text without spaces or quotes is unchanged. Anything else is put in
+// double quotes with Go's escapes, so that stored data cannot move the cursor. Unquote reverses it.
 func Quote(b []byte) string {
 	s := string(b)
 	if s != "" && plain(s) && !strings.ContainsFunc(s, unicode.IsSpace) {

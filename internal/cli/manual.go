@@ -11,8 +11,7 @@ import (
 	"github.com/spf13/cobra/doc"
 )
 
-// NewManual makes the command that writes the man pages and shell completions of all commands of a binary. Packages hold
-// what it writes; it is hidden since few need it.
+// NewManual returns the hidden command that writes the man pages and shell completions for the release packages.
 func NewManual() *cobra.Command {
 	return &cobra.Command{
 		Use:   "manual DIR",

@@ -25,8 +25,7 @@ func Table(w io.Writer, header []string, rows [][]string) error {
 // Width is how wide text for people may be.
 const Width = 100
 
-// Wrapped is Table with the last column broken into lines where the table would be wider than Width. It keeps a part of
-// that for the last column, however wide the others are.
+// Wrapped is like Table, but wraps the last column to fit into Width. The last column gets at least a third of Width.
 func Wrapped(w io.Writer, header []string, rows [][]string) error {
 	last := len(header) - 1
 	left := Width

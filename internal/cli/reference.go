@@ -9,8 +9,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Reference is the Markdown page of a command and everything below it, in the order of its help. It has what is
-// deprecated too, which help leaves out: that goes on working.
+// Reference returns the Markdown reference page for root and its subcommands. Unlike help, it includes deprecated commands and
+// older spellings, because they still work. how is the command that regenerates the page.
 func Reference(root *cobra.Command, how string) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "# %s\n\n<!-- Written by %q; do not edit. -->\n", root.Name(), how)

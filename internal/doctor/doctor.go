@@ -1,5 +1,5 @@
-// Package doctor judges what the nodes of a cluster have measured of their disks, clocks, network, limits and settings. It
-// is a pure function of the measurements: it reads no clock and asks nobody.
+// Package doctor evaluates what the nodes have measured about their disks, clocks, network, limits and settings. It is a pure
+// function of those measurements: it reads no clock and contacts no node. To add a check, add a row to the table checks.
 package doctor
 
 import (
@@ -13,16 +13,16 @@ import (
 	"github.com/shardd/shardd/internal/verdict"
 )
 
-// Cluster is everything that was found out.
+// Cluster holds the measurements of all nodes.
 type Cluster struct {
 	Nodes []*Node
-	// MetaError says why the meta shard has not listed the nodes; empty: it has.
+	// MetaError is the error from listing the nodes in the meta shard, if any.
 	MetaError string
 	// Driver is the state of the placement driver; nil: it is not known.
 	Driver *pb.BalanceStatusResponse
 }
 
-// Node is what was found out about one node.
+// Node holds the measurements of one node.
 type Node struct {
 	ID            uint64 // 0: it belongs to no cluster, or is an endpoint that has not answered
 	Name, Address string
@@ -31,7 +31,7 @@ type Node struct {
 	Report *pb.DiagnoseResponse
 	// Error says why the node has not answered.
 	Error string
-	// Relay is the endpoint that has passed the question on, because the node's own address did not answer.
+	// Relay is the endpoint that forwarded the request, because the node did not respond at its own address.
 	Relay string
 	// DirectError says why its own address did not answer.
 	DirectError string
@@ -85,9 +85,9 @@ func grade(warn, bad bool) State {
 	return OK
 }
 
-func unknown() Result { return result(Skipped, "", "the node cannot tell") }
+func unknown() Result { return result(Skipped, "", "the node cannot measure this") }
 
-// check has one of three forms: of each node that has reported, of every node, or of the cluster.
+// check sets one of three functions: report runs for each node with a report, node for every node, and cluster once.
 type check struct {
 	name    string
 	report  func(*Cluster, *Node) Result
@@ -155,14 +155,17 @@ func answers(n *Node) Result {
 	case n.Error != "" && n.ID == 0:
 		return result(Warn, "start the node, or leave the address out of `--endpoints`", "%s", n.Error)
 	case n.Error != "":
-		remedy := fmt.Sprintf("start it, e.g. `systemctl start shardd`; if it is lost for ever, `shardctl nodes remove %s --dead`", n)
+		remedy := fmt.Sprintf("start the node, for example with `systemctl start shardd`; if it is permanently lost, run `shardctl "+
+			"nodes remove %s --dead`", n)
 		return result(Bad, cmp.Or(n.WayOut, remedy), "at %s: %s", n.Address, n.Error)
 	case verdict.TLSCause(n.DirectError) != "":
 		return result(Bad, verdict.TLSRemedy, "only through %s; at %s: %s", n.Relay, n.Address, n.DirectError)
 	case n.Report == nil:
-		return result(Skipped, "", "it runs an older release, which cannot measure; docs/howto/upgrade.md says how to upgrade it")
+		return result(Skipped, "", "the node runs an older release that cannot take measurements; docs/howto/upgrade.md describes "+
+			"how to upgrade it")
 	case n.Relay != "":
-		return result(Warn, "clients here need every node: open the way, or give the node another address with `shardd start --advertise HOST:PORT`",
+		return result(Warn, "clients must reach every node: open the firewall, or give the node another address with `shardd start "+
+			"--advertise HOST:PORT`",
 			"only through %s: its address %s cannot be reached from here", n.Relay, n.Address)
 	}
 	return result(OK, "", "at %s", n.Address)
@@ -170,8 +173,9 @@ func answers(n *Node) Result {
 
 func health(_ *Cluster, n *Node) Result {
 	if n.ID == 0 {
-		return result(Bad, fmt.Sprintf("`shardctl init %s` makes a cluster of it; `shardd start --join ADDR` takes it into one", n.Address),
-			"it belongs to no cluster")
+		return result(Bad, fmt.Sprintf("create a cluster with `shardctl init %s`, or add the node to a cluster with `shardd start "+
+			"--join ADDR`", n.Address),
+			"the node belongs to no cluster")
 	}
 	var failed []string
 	for _, k := range n.Report.GetChecks() {
@@ -180,7 +184,7 @@ func health(_ *Cluster, n *Node) Result {
 		}
 	}
 	if len(failed) > 0 {
-		return result(Bad, "`shardctl health` shows what that does to the shards", "%s", strings.Join(failed, "; "))
+		return result(Bad, "`shardctl health` shows how this affects the shards", "%s", strings.Join(failed, "; "))
 	}
 	return result(OK, "", "passes its %d own checks", len(n.Report.GetChecks()))
 }
@@ -191,8 +195,8 @@ func meta(c *Cluster) []Result {
 	}
 	for _, n := range c.Nodes {
 		if n.ID != 0 {
-			return []Result{result(Bad, "start the nodes that are down; if they are lost for ever, read docs/runbooks/quorum-loss.md and "+
-				"see `shardctl unsafe recover-quorum --dry-run --failed NODE,...`", "the meta shard does not answer: %s", c.MetaError)}
+			return []Result{result(Bad, "start the nodes that are down; if they are permanently lost, read "+
+				"docs/runbooks/quorum-loss.md and run `shardctl unsafe recover-quorum --dry-run --failed NODE,...`", "the meta shard does not answer: %s", c.MetaError)}
 		}
 	}
 	return []Result{result(Skipped, "", "there is no cluster yet")}

@@ -90,7 +90,7 @@ func TestEachFaultIsOneFindingWithEvidenceAndACommand(t *testing.T) {
 		{"limits.cpu n1 warn", "40 %", func() { r.System.CpuPeriods, r.System.CpuThrottledPeriods = 100, 40 }},
 		{"limits.cpu n1 warn", "load average 9.0", func() { r.System.LoadAverage = 9 }},
 		{"limits.cpu n1 warn", "uses 1 of 4", func() { r.System.MaxProcs = 1 }},
-		{"limits.files n1 skipped, limits.memory n1 skipped, limits.cpu n1 skipped", "cannot tell", func() { r.System = nil }},
+		{"limits.files n1 skipped, limits.memory n1 skipped, limits.cpu n1 skipped", "cannot measure", func() { r.System = nil }},
 		{"settings.unsafe n1 warn", "no TLS on :7400", func() { r.Settings["listen"] = ":7400" }},
 		{"", "", func() { r.Settings["listen"], r.Status.Tls.Mode = ":7400", "require" }},
 		{allUnsafe, "--clock-margin 0.05 --balance=true", func() { set("balance", "false"); set("clock-margin", "0.001") }},

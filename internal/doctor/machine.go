@@ -18,8 +18,8 @@ const (
 )
 
 func diskSync(_ *Cluster, n *Node) Result {
-	remedy := fmt.Sprintf("`iostat -x 1` shows whether the disk is busy; give the data directory an SSD of its own; "+
-		"`shardctl nodes drain %s` takes the leaders off it meanwhile", n)
+	remedy := fmt.Sprintf("check with `iostat -x 1` whether the disk is busy, and give the data directory its own SSD; until "+
+		"then, `shardctl nodes drain %s` moves the leaders away", n)
 	d := n.Report.GetDisk()
 	if d.GetSyncError() != "" {
 		return result(Bad, remedy, "%s", d.GetSyncError())
@@ -44,7 +44,7 @@ func diskSpace(_ *Cluster, n *Node) Result {
 }
 
 func fileSystem(_ *Cluster, n *Node) Result {
-	const move = "stop the node, move its directory to a local disk or volume with ext4 or XFS, and `shardd start --data-dir DIR`"
+	const move = "stop the node, move its data directory to a local ext4 or XFS volume, and run `shardd start --data-dir DIR`"
 	d := n.Report.GetDisk()
 	switch fs := d.GetFileSystem(); {
 	case fs == "":
@@ -55,10 +55,10 @@ func fileSystem(_ *Cluster, n *Node) Result {
 		return result(grade(true, len(d.GetUnsafeOptions()) > 0), move, "%s: the data is lost with the container",
 			strings.Join(append([]string{fs}, d.GetUnsafeOptions()...), ", "))
 	case len(d.GetUnsafeOptions()) > 0:
-		return result(Bad, "`mount -o remount,barrier MOUNTPOINT`, and take the option out of /etc/fstab",
+		return result(Bad, "run `mount -o remount,barrier MOUNTPOINT`, and remove the unsafe option from /etc/fstab",
 			"%s is mounted with %s: a loss of power loses synced writes", fs, strings.Join(d.GetUnsafeOptions(), ","))
 	case strings.HasPrefix(fs, "fuse") || slices.Contains([]string{"nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "virtiofs", "vboxsf"}, fs):
-		return result(Warn, move, "%s is no local file system: syncs and locks are only as good as its server", fs)
+		return result(Warn, move, "%s is not a local file system, so syncs and locks depend on its server", fs)
 	default:
 		return result(OK, "", "%s", fs)
 	}
@@ -73,8 +73,8 @@ func files(_ *Cluster, n *Node) Result {
 	if open > 0 {
 		evidence += fmt.Sprintf(", %d open", open)
 	}
-	return result(grade(most < wantedFiles || open*10 > most*7, open*10 > most*9), fmt.Sprintf("restart it after `ulimit -n %d`, with "+
-		"LimitNOFILE=%[1]d under systemd, or with --ulimit nofile=%[1]d in a container", max(2*most, 1<<16)), "%s", evidence)
+	return result(grade(most < wantedFiles || open*10 > most*7, open*10 > most*9), fmt.Sprintf("restart the node after `ulimit "+
+		"-n %d`, with LimitNOFILE=%[1]d under systemd, or with --ulimit nofile=%[1]d in a container", max(2*most, 1<<16)), "%s", evidence)
 }
 
 func memory(_ *Cluster, n *Node) Result {
@@ -94,11 +94,11 @@ func memory(_ *Cluster, n *Node) Result {
 	}
 	state := grade(caches*4 > most*3 || used*10 > most*9, caches > most)
 	if state == OK && s.GetSwappedBytes()*10 > used {
-		return result(Warn, "`swapoff -a`, or MemorySwapMax=0 under systemd", "%s, %s swapped out", evidence, cli.Bytes(s.GetSwappedBytes()))
+		return result(Warn, "disable swap with `swapoff -a`, or with MemorySwapMax=0 under systemd", "%s, %s swapped out", evidence, cli.Bytes(s.GetSwappedBytes()))
 	}
 	part := func(oneIn uint64) uint64 { return max(most/oneIn>>20, 4) }
-	return result(state, fmt.Sprintf("give it more memory, or at most `shardd start --cache %dMiB --entry-cache %dMiB --row-cache %dMiB "+
-		"--memtable %dMiB`", part(8), part(16), part(32), min(part(32), 64)), "%s", evidence)
+	return result(state, fmt.Sprintf("give the node more memory, or shrink its caches: `shardd start --cache %dMiB --entry-cache "+
+		"%dMiB --row-cache %dMiB --memtable %dMiB`", part(8), part(16), part(32), min(part(32), 64)), "%s", evidence)
 }
 
 func cpu(_ *Cluster, n *Node) Result {
@@ -111,11 +111,11 @@ func cpu(_ *Cluster, n *Node) Result {
 	case s.GetCpus() == 0:
 		return unknown()
 	case periods > 0 && s.GetCpuThrottledPeriods()*10 > periods:
-		return result(Warn, "raise the container's CPU limit, or `systemctl set-property shardd CPUQuota=`",
-			"%s; its quota has stopped it in %d %% of the periods", evidence, s.GetCpuThrottledPeriods()*100/periods)
+		return result(Warn, "raise the container's CPU limit, or run `systemctl set-property shardd CPUQuota=`",
+			"%s; its CPU quota throttled the node in %d %% of the periods", evidence, s.GetCpuThrottledPeriods()*100/periods)
 	case s.GetMaxProcs() < 2:
-		return result(Warn, "give it two processors, and `unset GOMAXPROCS`", "%s: requests wait for compactions", evidence)
+		return result(Warn, "give the node at least two CPUs, and run `unset GOMAXPROCS`", "%s: requests wait for compactions", evidence)
 	}
 	return result(grade(s.GetLoadAverage() > 2*float64(s.GetCpus()), false),
-		"`shardctl top` shows the node's part of the load: add nodes, or move other work off the machine", "%s", evidence)
+		"add nodes, or move other work off the machine; `shardctl top` shows the node's share of the load", "%s", evidence)
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/shardd/shardd/internal/verdict"
 )
 
-// Leases run on boot time, so no offset makes a read stale. It misorders logs and the versions of different shards, and a
-// large one has fresh tokens and certificates refused.
+// Leases use boot time, so a clock offset cannot cause a stale read. An offset misorders process logs and the versions of
+// different shards. With a large offset, nodes reject new tokens and certificates.
 const warnOffset, badOffset = 500 * time.Millisecond, time.Minute
 
 // clockOffset blames a node that disagrees with at least half of the clocks, so that one wrong clock is one finding. Only
@@ -31,7 +31,7 @@ func clockOffset(_ *Cluster, n *Node) Result {
 		side = "behind"
 	}
 	return result(grade(certain(p) > warnOffset, certain(p) > badOffset),
-		"`timedatectl set-ntp true` on its machine; `chronyc makestep` sets the clock at once", "%s %s n%d, give or take %s",
+		"run `timedatectl set-ntp true` on the node's machine; `chronyc makestep` corrects the clock at once", "%s %s n%d, give or take %s",
 		micros(p.GetClockOffsetMicros()).Abs(), side, p.GetNodeId(), micros(p.GetRoundTripMicros()/2))
 }
 
@@ -62,15 +62,15 @@ func reach(c *Cluster, n *Node) Result {
 	case slices.ContainsFunc(broken, func(why string) bool { return verdict.TLSCause(why) != "" }):
 		return result(Bad, verdict.TLSRemedy, "cannot reach %s", strings.Join(broken, ", "))
 	case len(broken) > 0:
-		return result(Bad, fmt.Sprintf("open the firewall, or correct the other node's --advertise; `shardctl version --endpoints %s` on the "+
-			"machine of %s tries the way", address, n), "cannot reach %s", strings.Join(broken, ", "))
+		return result(Bad, fmt.Sprintf("open the firewall, or correct the other node's --advertise; to test the connection, run "+
+			"`shardctl version --endpoints %s` on the machine of %s", address, n), "cannot reach %s", strings.Join(broken, ", "))
 	case reached == 0:
 		return result(Skipped, "", "no other node is up")
 	}
 	return result(OK, "", "reaches %d of %d other nodes", reached, len(n.Report.GetPeers()))
 }
 
-// latency wants ten round trips in an election time-out. Leaders do not last with fewer than two.
+// latency warns if an election timeout is shorter than ten round trips. With fewer than two, leaders are not stable.
 func latency(_ *Cluster, n *Node) Result {
 	var worst *pb.PeerProbe
 	for _, p := range n.Report.GetPeers() {
@@ -79,11 +79,12 @@ func latency(_ *Cluster, n *Node) Result {
 		}
 	}
 	if worst == nil {
-		return result(Skipped, "", "it reaches no other node")
+		return result(Skipped, "", "the node reaches no other node")
 	}
 	trip, election := micros(worst.GetRoundTripMicros()), n.electionTimeout()
 	tick := (2 * trip).Round(time.Millisecond)
 	return result(grade(10*trip > election, 2*trip > election),
-		fmt.Sprintf("if the nodes are that far apart, on all of them `shardd start --tick %s --election-ticks 10 --lease-support %s`", tick, 8*tick),
-		"longest round trip %s, to n%d; election time-out %s", trip, worst.GetNodeId(), election)
+		fmt.Sprintf("if the nodes are really that far apart, restart all of them with `shardd start --tick %s --election-ticks 10 "+
+			"--lease-support %s`", tick, 8*tick),
+		"longest round trip %s, to n%d; election timeout %s", trip, worst.GetNodeId(), election)
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/defaults"
 )
 
-// config returns the settings of the node, with the default of those that it has not told.
+// config returns the settings of the node, with defaults for the settings that it did not report.
 func (n *Node) config() *config.Config {
 	c := new(config.Config)
 	for _, s := range config.Table(c) {
@@ -44,20 +44,20 @@ func unsafeSettings(_ *Cluster, n *Node) Result {
 		holds      bool
 		what, flag string
 	}{
-		{tls == "off" && exposed(c.Listen), "no TLS on " + c.Listen + ": whoever reaches it may do everything (docs/howto/tls.md)",
+		{tls == "off" && exposed(c.Listen), "no TLS on " + c.Listen + ": anyone who can connect has full access (docs/howto/tls.md)",
 			"--tls-mode accept --tls-cert FILE --tls-key FILE --tls-ca FILE"},
-		{tls == "accept", "tls-mode accept lets callers without TLS in", "--tls-mode require"},
+		{tls == "accept", "tls-mode accept allows clients without TLS", "--tls-mode require"},
 		{c.PProf && tls != "require" && exposed(c.HTTP), "pprof is open to everybody on " + c.HTTP, "--pprof=false"},
 		{c.Leases && c.ClockMargin < 0.01, fmt.Sprintf("clock-margin %g: a clock that is slewed can make reads stale", c.ClockMargin),
 			fmt.Sprint("--clock-margin ", defaults.ClockMargin)},
 		{n.electionTimeout() < 500*time.Millisecond, fmt.Sprintf("a pause of %s starts elections", n.electionTimeout()),
 			fmt.Sprintf("--tick %s --heartbeat-ticks %d --election-ticks %d", defaults.Tick, defaults.HeartbeatTicks, defaults.ElectionTicks)},
 		{!c.Balance, "balance is off: lost replicas are not replaced", "--balance=true"},
-		{c.DownAfter < time.Minute, fmt.Sprintf("down-after %s: a reboot has all of a node's data copied", c.DownAfter),
+		{c.DownAfter < time.Minute, fmt.Sprintf("down-after %s: a reboot makes the cluster copy all of the node's data", c.DownAfter),
 			fmt.Sprintf("--down-after %gm", defaults.DownAfter.Minutes())},
 		{c.SplitBytes < 0, "split-size -1: shards grow until they cannot be moved", "--split-size " + config.FormatBytes(defaults.SplitBytes)},
 		{c.ReserveBytes < 0, "disk-reserve -1: the node may not start on a full disk", "--disk-reserve 0"},
-		{c.MemoryLimit < 0, "memory-limit -1: the collector ignores how much memory there is", "--memory-limit 0"},
+		{c.MemoryLimit < 0, "memory-limit -1: the Go garbage collector ignores the available memory", "--memory-limit 0"},
 	} {
 		if r.holds {
 			found, flags = append(found, r.what), append(flags, r.flag)
@@ -66,7 +66,7 @@ func unsafeSettings(_ *Cluster, n *Node) Result {
 	if len(found) == 0 {
 		return result(OK, "", "none")
 	}
-	return result(Warn, "restart it with `shardd start "+strings.Join(flags, " ")+"`", "%s", strings.Join(found, "; "))
+	return result(Warn, "restart the node with `shardd start "+strings.Join(flags, " ")+"`", "%s", strings.Join(found, "; "))
 }
 
 // driverSettings judges what was set for the whole cluster with `shardctl balance`, which overrides the settings of the nodes.
@@ -79,7 +79,7 @@ func driverSettings(c *Cluster) (out []Result) {
 	}
 	if after := time.Duration(c.Driver.GetLimits().GetDownAfterMs()) * time.Millisecond; after > 0 && after < time.Minute {
 		out = append(out, result(Warn, "`shardctl balance limits --set down-after=5m`",
-			"down-after is %s: a reboot has all of a node's data copied", after))
+			"down-after is %s: a reboot makes the cluster copy all of a node's data", after))
 	}
 	if len(out) == 0 {
 		return []Result{result(OK, "", "lost replicas are replaced")}
@@ -87,8 +87,8 @@ func driverSettings(c *Cluster) (out []Result) {
 	return out
 }
 
-// Settings that should be the same on all nodes. With different timing, followers depose leaders that live. Of the others
-// it depends on who leads which value holds.
+// Settings that should be equal on all nodes. With different timing, followers depose healthy leaders. For the other settings, the
+// value in effect would depend on which node leads.
 var (
 	timingSettings = []string{"tick", "heartbeat-ticks", "election-ticks"}
 	sharedSettings = []string{
@@ -136,7 +136,7 @@ func differingSettings(c *Cluster) (out []Result) {
 		if len(groups) < 2 {
 			continue
 		}
-		for _, s := range config.Table(new(config.Config)) { // the default wins a draw
+		for _, s := range config.Table(new(config.Config)) { // in a tie, prefer the default value
 			at := slices.IndexFunc(groups, func(g group) bool { return s.Name == name && g.value == s.Value.String() })
 			if at > 0 && len(groups[at].nodes) == len(groups[0].nodes) {
 				groups[0], groups[at] = groups[at], groups[0]
@@ -153,9 +153,9 @@ func differingSettings(c *Cluster) (out []Result) {
 	case len(out) > 0:
 		return out
 	case compared == 0:
-		return []Result{result(Skipped, "", "fewer than two nodes have told their settings")}
+		return []Result{result(Skipped, "", "fewer than two nodes have reported their settings")}
 	}
-	return []Result{result(OK, "", "the nodes agree on the %d settings that they should", compared)}
+	return []Result{result(OK, "", "the nodes agree on all %d settings that must be equal", compared)}
 }
 
 func duplicateNames(c *Cluster) []Result {
@@ -163,8 +163,9 @@ func duplicateNames(c *Cluster) []Result {
 	if len(groups) == 0 {
 		return []Result{result(OK, "", "no name is used twice")}
 	}
-	return []Result{result(Warn, "restart one with `shardd start --name OTHER`, or, if it was replaced, `shardctl nodes remove NODE --dead`",
-		"commands refuse a name that several nodes have: %s", describe(groups))}
+	return []Result{result(Warn, "restart one of the nodes with `shardd start --name OTHER`, or remove a replaced node with "+
+		"`shardctl nodes remove NODE --dead`",
+		"commands reject a name that several nodes share: %s", describe(groups))}
 }
 
 func versions(c *Cluster) []Result {
@@ -175,6 +176,6 @@ func versions(c *Cluster) []Result {
 	if len(groups) == 0 {
 		return []Result{unknown()}
 	}
-	return []Result{result(grade(len(groups) > 1, false), "finish the upgrade: `shardctl upgrade status` says what it waits for",
+	return []Result{result(grade(len(groups) > 1, false), "finish the upgrade; `shardctl upgrade status` shows what blocks it",
 		"%s", describe(groups))}
 }

@@ -8,13 +8,14 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// NoNewConnection begins the error of a peer that still answers on a connection from before. The next restart or network
-// fault cuts the two nodes off from each other.
+// NoNewConnection begins the error for a peer that responds only on an existing connection. After the next restart or network
+// fault, the two nodes cannot communicate.
 const NoNewConnection = "open connections still work, but a new one fails: "
 
 // TLSRemedy is what to do when two ends do not agree on TLS.
-const TLSRemedy = "the CA file of every node and client must hold the CA of every certificate in use: the old and the new one " +
-	"while a CA is replaced (docs/howto/secure.md#renew); `shardctl certs show CERT --ca CA` checks a pair"
+const TLSRemedy = "the CA file of every node and client must contain the CA of every certificate in use. While you replace a " +
+	"CA, it must contain both CAs (docs/howto/secure.md#renew). `shardctl certs show CERT --ca CA` checks a certificate " +
+	"against a CA"
 
 // tlsMarks begin the errors of package transport about TLS. gRPC keeps only their text.
 var tlsMarks = []string{"the other end refuses the certificate", "the other end speaks no TLS", "this node takes only TLS", "TLS: "}
@@ -30,8 +31,8 @@ func TLSCause(text string) string {
 	return ""
 }
 
-// WayOut says how a member that is down stops failing the health check, "" if it is up. The cluster replaces the replicas of
-// such a node by itself, but never removes the node, because it may come back.
+// WayOut returns the remedy for a member that is down, or "" if it is up. The cluster replaces the replicas of such a node
+// automatically, but never removes the node, because it may come back.
 func WayOut(n *pb.NodeInfo) string {
 	id := base.StoreID(n.GetNodeId())
 	switch {
@@ -40,5 +41,5 @@ func WayOut(n *pb.NodeInfo) string {
 	case n.GetCommission() == "decommissioned":
 		return fmt.Sprintf("%s is decommissioned: run `shardctl nodes remove %[1]s`", id)
 	}
-	return fmt.Sprintf("%s is down: start it, or, if it is gone for good, run `shardctl nodes remove %[1]s --dead`", id)
+	return fmt.Sprintf("%s is down: start it or, if it is permanently lost, run `shardctl nodes remove %[1]s --dead`", id)
 }

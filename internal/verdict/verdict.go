@@ -1,5 +1,5 @@
-// Package verdict puts together the checks of all nodes and of the cluster, so that `shardctl health` and the web console
-// judge alike. It opens no connection: each of them asks nodes in its own way.
+// Package verdict collects the health checks of all nodes and of the cluster, and judges how urgent the failures are. `shardctl
+// health` and the web console both use it. It opens no connections: the caller provides access to the nodes.
 package verdict
 
 import (
@@ -19,7 +19,7 @@ type Check struct {
 	Name     string `json:"name"`
 	OK       bool   `json:"ok"`
 	Detail   string `json:"detail,omitempty"`
-	// Answers is who is at the node's address, in the check "answers".
+	// Answers identifies the node that responded. Only the check "answers" sets it.
 	Answers *Answerer `json:"answers,omitempty"`
 }
 
@@ -30,10 +30,10 @@ type Answerer struct {
 	Node    uint64 `json:"node_id,omitempty"`
 }
 
-// What is said of a cluster that does not answer.
+// The detail and the remedy for a cluster whose meta shard does not respond.
 const (
-	NoMetaLeader = "the shard that holds the cluster's own data (s1) has no leader"
-	NoMetaRemedy = "Are most nodes running? If they are lost for ever, docs/runbooks/quorum-loss.md says what to do."
+	NoMetaLeader = "the meta shard (s1), which stores the cluster's metadata, has no leader"
+	NoMetaRemedy = "Check that a majority of the nodes is running. If they are permanently lost, follow docs/runbooks/quorum-loss.md."
 )
 
 // Failed counts the checks that fail.
@@ -68,7 +68,7 @@ func appendChecks(checks []Check, where string, more []*pb.HealthCheck) []Check 
 	return checks
 }
 
-// Node is whoever answers at one address.
+// Node is a client for the node at one address.
 type Node interface {
 	NodeStatus(context.Context) (*pb.NodeStatusResponse, error)
 	Findings(context.Context) (*pb.HealthResponse, error)
@@ -77,7 +77,7 @@ type Node interface {
 // Asker asks nodes for their checks.
 type Asker struct {
 	At func(*pb.NodeInfo) (Node, error)
-	// NoAnswer words the error of a call to an address.
+	// NoAnswer formats the error of a call to an address.
 	NoAnswer func(address string, err error) string
 }
 
@@ -113,7 +113,7 @@ func (a Asker) OfNode(ctx context.Context, cluster string, n *pb.NodeInfo) []Che
 		first.Where = base.StoreID(n.GetNodeId()).String()
 	}
 	if !first.OK && n.GetAlive() && n.GetUnhealthy() != "" {
-		first.Detail += "; the node says of itself: " + n.GetUnhealthy()
+		first.Detail += "; the node reports: " + n.GetUnhealthy()
 	}
 	switch out := WayOut(n); {
 	case first.OK:
@@ -129,7 +129,7 @@ func (a Asker) OfNode(ctx context.Context, cluster string, n *pb.NodeInfo) []Che
 	return checks
 }
 
-// ask finds out who is at a node's address, and asks for its health if it is that node.
+// ask identifies the node at the address of n, and requests its checks if it is n.
 func (a Asker) ask(ctx context.Context, cluster string, n *pb.NodeInfo) (c Check, health *pb.HealthResponse, err error) {
 	node, err := a.At(n)
 	if err != nil {
@@ -146,12 +146,13 @@ func (a Asker) ask(ctx context.Context, cluster string, n *pb.NodeInfo) (c Check
 		c.OK, c.Detail = true, at
 		health, err = node.Findings(ctx)
 	case st.GetClusterId() == "":
-		c.Detail = fmt.Sprintf("at %s a node answers that belongs to no cluster, not %s: has it lost its data directory?", at, want)
+		c.Detail = fmt.Sprintf("the node at %s belongs to no cluster, but should be %s: check whether it has lost its data "+
+			"directory", at, want)
 	case st.GetClusterId() != cluster:
-		c.Detail = fmt.Sprintf("at %s answers %s of another cluster, %s: start %s again, at an address of its own",
+		c.Detail = fmt.Sprintf("the node at %s is %s of another cluster, %s: restart %s at an address of its own",
 			at, got, st.GetClusterId(), want)
 	default:
-		c.Detail = fmt.Sprintf("at %s answers %s, not %s: start %s again, with --join if it has a new address", at, got, want, want)
+		c.Detail = fmt.Sprintf("the node at %s is %s, not %s: restart %s, with --join if its address has changed", at, got, want, want)
 	}
 	return c, health, err
 }

@@ -120,7 +120,7 @@ func healthPause(checks int, left time.Duration) time.Duration {
 	return max(200*time.Millisecond, min(time.Duration(checks)*time.Millisecond, left))
 }
 
-// Health asks every node and the cluster. The error, if any, sums up what is wrong.
+// Health runs the checks of every node and of the cluster. If a check fails, it also returns an error with the exit code.
 func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check, error) {
 	if err := o.RequireCluster(ctx, a); err != nil {
 		return nil, err
@@ -139,7 +139,8 @@ func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check,
 			checks = append(checks, asker.OfNode(ctx, "", &sharddv1.NodeInfo{Address: e})...)
 		}
 		checks = append(checks, verdict.Check{Where: "cluster", Name: "answers", Detail: verdict.NoMetaLeader})
-		return checks, cli.Fail(cli.ExitUnhealthy, verdict.NoMetaRemedy, "the cluster does not answer: most nodes must run")
+		return checks, cli.Fail(cli.ExitUnhealthy, verdict.NoMetaRemedy, "the cluster does not answer: a majority of its nodes "+
+			"must be running")
 	}
 	checks := slices.Concat(asker.OfNodes(ctx, st), strangers(o, st), verdict.OfCluster(st))
 	if bad := verdict.Failed(checks); bad > 0 {
@@ -162,8 +163,8 @@ func PrintHealth(c *cobra.Command, checks []verdict.Check, asJSON bool) error {
 	return checkColumns.PrintWrapped(c.OutOrStdout(), checks)
 }
 
-// strangers returns a check for each endpoint that belongs to another cluster than the one that has answered. With such
-// endpoints, chance decides on which cluster a command works.
+// strangers returns a failed check for each endpoint that belongs to a different cluster than the one that responded. With such
+// endpoints, a command would reach either cluster at random.
 func strangers(o *env.Conn, of *sharddv1.ClusterStatusResponse) (out []verdict.Check) {
 	known := map[string]bool{}
 	for _, n := range of.GetNodes() {
@@ -175,7 +176,7 @@ func strangers(o *env.Conn, of *sharddv1.ClusterStatusResponse) (out []verdict.C
 	for _, st := range o.ReachableNodes() {
 		if id := st.GetClusterId(); id != of.GetClusterId() && id != "" {
 			out = append(out, verdict.Check{Where: st.GetAddress(), Name: "endpoint", Detail: fmt.Sprintf(
-				"belongs to cluster %s, not to %s, which is shown here: name endpoints of one cluster only", id, of.GetClusterId()),
+				"belongs to cluster %s, but this report is for cluster %s: use endpoints of one cluster only", id, of.GetClusterId()),
 				Answers: &verdict.Answerer{Address: st.GetAddress(), Cluster: id, Node: st.GetNodeId()}})
 		}
 	}

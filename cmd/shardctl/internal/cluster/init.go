@@ -33,17 +33,18 @@ func newInit(o *env.Conn) *cobra.Command {
 	var f initFlags
 	c := &cobra.Command{
 		Use:   "init [ADDR ...] [--shards N | --split KEY ... | --splits-file FILE]",
-		Short: "Make a cluster of one waiting node, or of several",
-		Long: `Make a cluster. With one address, or none (the first endpoint is taken then), that node holds the only
-replica of each shard: a cluster that begins small and grows. Nodes join it at any time (shardd start --join ADDR),
-and the placement driver gives the shards replicas on them, until each has as many as the rules say. With several
-addresses, of nodes that all wait, each shard gets a replica on each of them from the start.
+		Short: "Create a cluster from one or more new nodes",
+		Long: `Create a cluster from nodes that were started but belong to no cluster yet. Without ADDR, the command uses the first
+endpoint. With several addresses, every shard gets a replica on each node. With one address, that node stores the only
+replica of each shard. More nodes can join at any time with "shardd start --join ADDR", and the placement driver then
+adds replicas as the placement rules require.
 
-Shards split by themselves as they grow. Dividing the keys from the start is for a load that is known to come.
+It is safe to repeat the command: an existing cluster is not changed. If a node does not listen yet, the command waits
+for up to half of --timeout.
 
-A node that was started a moment ago is waited for, up to half of --timeout. Repeating it is safe: if the cluster exists it is left alone. --shards divides the keys evenly by their first two bytes,
-which suits keys whose first bytes are spread evenly. Keys that share a prefix need their own splits: --split or
---splits-file, one key a line (quoted as shardctl prints them, or hex digits with --hex; - reads standard input).`,
+Shards split automatically as they grow, so split in advance only if you expect a heavy load. --shards divides the keys
+evenly by their first two bytes. If your keys share a prefix, choose the split keys with --split or --splits-file. The
+file has one key per line, quoted as shardctl prints keys, or in hex digits with --hex.`,
 		Example: `  shardctl init 127.0.0.1:7400 --shards 16
   shardctl init a:7400 b:7400 c:7400 --split g --split n --split t
   shardctl bench ycsb splits --shards 16 | shardctl init a:7400 b:7400 c:7400 --splits-file -`,
@@ -57,9 +58,9 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
 			if err != nil {
 				return err
 			}
-			// The nodes themselves are asked, so that --endpoints is not needed as well.
+			// Contact the given nodes directly, so that the user need not pass --endpoints too.
 			asked := *o
-			asked.Cluster = "" // a node that waits has none yet
+			asked.Cluster = "" // a new node has no cluster ID yet
 			if len(args)+len(f.nodes) > 0 {
 				asked.Endpoints = nodes
 			}
@@ -86,8 +87,8 @@ which suits keys whose first bytes are spread evenly. Keys that share a prefix n
 	fl.StringSliceVar(&f.nodes, "nodes", nil, "")
 	cli.OlderFlag(c, "nodes", "ADDR ...")
 	fl.IntVar(&f.shards, "shards", 0, "divide the keys evenly by their first two bytes into this many shards")
-	fl.StringArrayVar(&f.splits, "split", nil, "a key at which a shard begins; may be repeated")
-	fl.StringVar(&f.file, "splits-file", "", "file of such keys, one a line; - is standard input")
+	fl.StringArrayVar(&f.splits, "split", nil, "key at which a new shard starts; may be repeated")
+	fl.StringVar(&f.file, "splits-file", "", "file with one split key per line; - reads standard input")
 	fl.BoolVar(&f.hex, "hex", false, "the keys of --split and --splits-file are hex digits")
 	c.MarkFlagsMutuallyExclusive("shards", "split")
 	c.MarkFlagsMutuallyExclusive("shards", "splits-file")
@@ -113,8 +114,8 @@ func awaitListening(ctx context.Context, addrs []string, dial func(ctx context.C
 }
 
 // growText says how a cluster of one node becomes one that outlives the loss of a node.
-const growText = `Every shard has its only replica on this node. Join two more nodes, and the shards are given replicas
-on them, as the placement rules say:
+const growText = `Every shard has its only replica on this node. To survive the loss of a node, join two more nodes.
+The cluster then adds replicas automatically:
   shardd start --data-dir DIR --listen ADDR --join %s
   shardctl balance status
 `

@@ -18,7 +18,7 @@ import (
 )
 
 func newNodes(o *env.Conn) *cobra.Command {
-	c := &cobra.Command{Use: "nodes", Short: "Show the nodes of the cluster, empty and remove them"}
+	c := &cobra.Command{Use: "nodes", Short: "List, drain and remove nodes"}
 	c.AddCommand(&cobra.Command{
 		Use:   "list",
 		Short: "List every registered node",
@@ -52,8 +52,8 @@ var nodeColumns = render.Columns[node]{
 	{Header: "REQ/S", Value: func(n node) string { return render.Requests(n.GetLoad()) }, OnlyIf: alive},
 	{Header: "CPU", Value: render.NodeCPU, OnlyIf: alive},
 	{Header: "SPEAKS", Value: func(n node) string {
-		return speaks(n.GetVersions())
-	}, OnlyIf: render.Reported, ShowIf: speakDifferently},
+		return supportedVersions(n.GetVersions())
+	}, OnlyIf: render.Reported, ShowIf: mixedVersions},
 	{Header: "LABELS", Value: func(n node) string { return labels(n.GetLabels()) }},
 }
 
@@ -75,12 +75,12 @@ func nodeTable(c *cobra.Command, nodes []node) error {
 	return render.Writef(c.OutOrStdout(), "\n%s\n", strings.Join(ill, "\n"))
 }
 
-// speakDifferently reports whether nodes of several releases are in the cluster.
-func speakDifferently(nodes []*sharddv1.NodeInfo) bool {
+// mixedVersions reports whether the nodes support different cluster versions, as they do during an upgrade.
+func mixedVersions(nodes []*sharddv1.NodeInfo) bool {
 	seen := map[string]bool{}
 	for _, n := range nodes {
 		if render.Reported(n) && !render.Removed(n) {
-			seen[speaks(n.GetVersions())] = true
+			seen[supportedVersions(n.GetVersions())] = true
 		}
 	}
 	return len(seen) > 1
@@ -103,10 +103,11 @@ func newNodesDrain(o *env.Conn) *cobra.Command {
 	var replicas bool
 	c := &cobra.Command{
 		Use:   "drain NODE",
-		Short: "Move leaderships, and with --replicas the replicas too, off a node",
-		Long: `Move the leaderships off a node, before it is stopped for a while; with --replicas its replicas too, before
-it is stopped for long. The node gets none of them again until "shardctl nodes undrain". Cancelling the job leaves what
-was moved where it is now, and the node draining. A node that goes for good is decommissioned instead.` + jobs.Help,
+		Short: "Move shard leaders, and optionally replicas, off a node",
+		Long: `Move all shard leaders off a node before you stop it briefly. With --replicas, move its replicas too, before you stop it
+for longer. The node receives no new leaders or replicas until you run "shardctl nodes undrain". If you cancel the job,
+the node stays marked as draining and nothing moves back. To remove a node permanently, use "shardctl nodes
+decommission".` + jobs.Help,
 		Example: `  shardctl nodes drain n3 --wait
   shardctl nodes drain n3 --replicas`,
 		Args: cobra.ExactArgs(1),
@@ -118,7 +119,7 @@ was moved where it is now, and the node draining. A node that goes for good is d
 			return jobs.Start(o, c, &sharddv1.JobSpec{Kind: admin.KindDrain, FromNode: node, Replicas: replicas}, &f)
 		},
 	}
-	c.Flags().BoolVar(&replicas, "replicas", false, "move replicas away as well as leaderships")
+	c.Flags().BoolVar(&replicas, "replicas", false, "move the replicas as well as the leaders")
 	f.Add(c)
 	return c
 }
@@ -126,7 +127,7 @@ was moved where it is now, and the node draining. A node that goes for good is d
 func newNodesUndrain(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:     "undrain NODE",
-		Short:   "Let a node have leaderships and replicas again; ends a drain that runs",
+		Short:   "End a drain, so that a node can receive leaders and replicas again",
 		Example: "  shardctl nodes undrain n3",
 		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("node", "n", func(ctx context.Context, a *admin.Client, c *cobra.Command, node uint64, asJSON bool) error {
@@ -139,7 +140,7 @@ func newNodesUndrain(o *env.Conn) *cobra.Command {
 	}
 }
 
-// decommissionJSON is what a decommission takes; Job is left out of a plan.
+// decommissionJSON describes the work of a decommission. A dry run has no Job.
 type decommissionJSON struct {
 	Node     string     `json:"node"`
 	Replicas uint32     `json:"replicas"`
@@ -154,16 +155,15 @@ func newNodesDecommission(o *env.Conn) *cobra.Command {
 	var f jobs.Flags
 	c := &cobra.Command{
 		Use:   "decommission NODE",
-		Short: "Have all replicas leave a node for good",
-		Long: `Have all replicas leave a node for good; nothing new is placed on it. The placement driver moves them by the
-rules, so that each shard keeps as many replicas and as good a spread as before. What is in the way (no room, no other
-node in a zone that a rule asks for) is said at once, with --dry-run before anything is begun, and goes on being said by
-"shardctl why NODE": the job then waits, and goes on when that is mended.
+		Short: "Move all replicas off a node permanently",
+		Long: `Move all replicas off a node permanently, and place no new replicas on it. The placement driver follows the placement
+rules, so each shard keeps its number of replicas and its spread.
 
-After it "shardctl nodes remove" strikes the node from the cluster. "shardctl nodes recommission" takes it back at any
-time before; replicas that have left do not return by it.
+The command reports obstacles at once, such as too little disk space or no other node in a required zone. The job waits
+until you resolve them, and "shardctl why NODE" shows them meanwhile. A dry run exits with 6 if there is any obstacle.
 
-A dry run exits with 6 if something is in the way, even if the job would only wait for it.` + jobs.Help,
+When the job is done, run "shardctl nodes remove". Until then, "shardctl nodes recommission" undoes the decommission,
+but does not move replicas back.` + jobs.Help,
 		Example: `  shardctl nodes decommission n3 --dry-run
   shardctl nodes decommission n3 --wait`,
 		Args: cobra.ExactArgs(1),
@@ -206,8 +206,9 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 	}
 	switch {
 	case f.DryRun && len(r.GetBlocked()) > 0:
-		return cli.Fail(cli.ExitConflict, "Mend what is listed, or begin it all the same: what can move moves, the rest waits.",
-			"%s cannot be emptied as things are", render.NodeName(node))
+		return cli.Fail(cli.ExitConflict, "Resolve the listed obstacles. You can also start anyway: the job moves the replicas "+
+			"that it can, and waits for the others.",
+			"%s cannot be emptied at the moment", render.NodeName(node))
 	case f.DryRun:
 		return nil
 	case admin.Ended(job) && asJSON:
@@ -217,7 +218,8 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 	case f.Wait:
 		return jobs.Follow(o, c, job.GetJobId(), job, asJSON)
 	}
-	return render.Writef(render.Messages(c, asJSON), "\njob %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n",
+	return render.Writef(render.Messages(c, asJSON), "\njob %s: %s\nThe job runs in the background; `shardctl jobs watch %[1]s` "+
+		"shows its progress.\n",
 		render.JobName(job.GetJobId()), render.JobTitle(job.GetSpec()))
 }
 
@@ -229,15 +231,15 @@ func decommissionText(w io.Writer, node uint64, r *sharddv1.DecommissionNodeResp
 		"takes", took); err != nil {
 		return err
 	}
-	return render.Section(w, "in the way", r.GetBlocked())
+	return render.Section(w, "obstacles", r.GetBlocked())
 }
 
 func newNodesRecommission(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "recommission NODE",
-		Short: "Take a decommission back, under way or done",
-		Long: `Take a decommission back, under way or done: its job is cancelled and the node may have replicas and leaderships
-again. Replicas that have left return only as the placement driver balances the cluster.`,
+		Short: "Undo the decommission of a node",
+		Long: `Undo a running or finished decommission. The command cancels the job, and the node can receive replicas and leaders
+again. Replicas return to the node only when the placement driver rebalances the cluster.`,
 		Example: "  shardctl nodes recommission n3",
 		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("node", "n", func(ctx context.Context, a *admin.Client, c *cobra.Command, node uint64, asJSON bool) error {
@@ -255,13 +257,15 @@ func newNodesRemove(o *env.Conn) *cobra.Command {
 	var dead, yes bool
 	c := &cobra.Command{
 		Use:   "remove NODE",
-		Short: "Strike a decommissioned node, or with --dead a lost one, from the cluster",
-		Long: `Strike a node from the cluster. Without --dead it must be empty: decommissioned, its process stopped or about to
-be. With --dead it is a node that is gone for good, such as one whose disk is lost: its replicas are replaced at once,
-and if its process ever comes back it is refused. That cannot be taken back, so the id of the node must be typed; in
-scripts --yes stands for that.
+		Short: "Remove a decommissioned or dead node from the cluster",
+		Long: `Remove a node from the cluster. Without --dead, the node must be decommissioned, and its process must be stopped or
+about to stop.
 
-Shards that have lost most of their replicas are not helped by this: see "shardctl unsafe recover-quorum".`,
+Use --dead for a node that is permanently lost, for example with its disk. The cluster replaces the node's replicas at
+once, and rejects the node if it ever returns. You cannot undo this, so the command asks you to type the node's ID
+unless you pass --yes.
+
+If a shard has lost a majority of its replicas, use "shardctl unsafe recover-quorum" instead.`,
 		Example: `  shardctl nodes remove n3
   shardctl nodes remove n3 --dead`,
 		Args: cobra.ExactArgs(1),
@@ -272,8 +276,8 @@ Shards that have lost most of their replicas are not helped by this: see "shardc
 			}
 			name := render.NodeName(node)
 			if dead && !yes {
-				if err := env.AskPhrase(c, fmt.Sprintf("%s is given up for ever: its replicas are replaced from others, and it can never "+
-					"come back with its data.", name), name, "--yes"); err != nil {
+				if err := env.AskPhrase(c, fmt.Sprintf("This removes %s permanently. The cluster will replace its replicas, and the "+
+					"node can never rejoin with its data.", name), name, "--yes"); err != nil {
 					return err
 				}
 			}
@@ -287,15 +291,15 @@ Shards that have lost most of their replicas are not helped by this: see "shardc
 				}
 				text := name + ": removed\n"
 				if shards > 0 {
-					text = fmt.Sprintf("%s: removed; %s had a replica there and will get another one where a node can take it\n"+
-						"`shardctl balance status` shows how far that is.\n", name, cli.Count(shards, "shard"))
+					text = fmt.Sprintf("%s: removed; %s had a replica there, and the cluster will create replacements on the other "+
+						"nodes\n`shardctl balance status` shows the progress.\n", name, cli.Count(shards, "shard"))
 				}
 				_, err = fmt.Fprint(c.OutOrStdout(), text)
 				return err
 			})
 		},
 	}
-	c.Flags().BoolVar(&dead, "dead", false, "the node is gone for good: replace its replicas at once, never let it back")
+	c.Flags().BoolVar(&dead, "dead", false, "the node is permanently lost: replace its replicas at once, and never let it rejoin")
 	c.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
 	return c
 }

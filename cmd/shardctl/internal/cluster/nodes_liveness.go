@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 )
 
-// livenessJSON is what one node says of itself and the others.
+// livenessJSON is one node's view of the lease support between itself and its peers.
 type livenessJSON struct {
 	Node        string             `json:"node"`
 	Incarnation uint64             `json:"incarnation"`
@@ -42,13 +42,13 @@ func newNodesLiveness(o *env.Conn) *cobra.Command {
 	var node string
 	c := &cobra.Command{
 		Use:   "liveness",
-		Short: "Show which nodes support each other's leaders",
-		Long: `Show which nodes support each other's leaders. A node that gives another one support will not elect leaders
-in place of those there until the time left is over; it renews that as long as it hears from it. A leader with the
-support of a quorum answers reads alone, and an idle shard sleeps under it.
+		Short: "Show the lease support that nodes give each other",
+		Long: `Show the lease support that nodes give each other. A node that supports a peer promises not to vote against the peer's
+leaders for a limited time. It renews the promise while it receives the peer's heartbeats. A leader with support from a
+quorum serves reads locally, and lets an idle shard sleep.
 
-GIVES is the support that the node gives the peer, HAS the support of the peer that it counts on; 7.2 is the second
-promise that the supporter has begun since its seventh start. Nodes that are down are left out.`,
+GIVES is the support that NODE gives to PEER, and HAS is the support that NODE has from PEER. The value 7.2 means the
+second promise in the supporter's seventh process run. Nodes that are down are omitted.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			out := []livenessJSON{}
 			err := o.EachNode(c, node, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
@@ -82,7 +82,7 @@ func livenessText(w io.Writer, nodes []livenessJSON) error {
 		case n.SupportMS == 0:
 			fmt.Fprintf(w, "%s takes no part in leases.\n", n.Node)
 		case n.QuietMS > 0:
-			fmt.Fprintf(w, "%s was started and keeps out of elections for another %d ms.\n", n.Node, n.QuietMS)
+			fmt.Fprintf(w, "%s has just started, and will not take part in elections for another %d ms.\n", n.Node, n.QuietMS)
 		}
 	}
 	return nil

@@ -28,15 +28,15 @@ const reclaimPoll, reclaimLineEvery = 250 * time.Millisecond, 5 * time.Second
 func newNodesReclaim(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "reclaim [NODE]",
-		Short: "Give back the disk space of deleted and overwritten rows now",
-		Long: `Give back the disk space of deleted and overwritten rows now, on one node or on all, and show the progress.
+		Short: "Free the disk space of deleted and overwritten rows now",
+		Long: `Free the disk space of deleted and overwritten rows now, on one node or on all nodes, and show the progress.
 
-Nodes do this by themselves within ten minutes, and within a minute when their disk is short of space. This command does not
-wait for that, and leaves less garbage: about 2 % of the rows. The nodes go on serving, and it works on a full disk. Rows that
-an open view, a backup or a snapshot still reads keep their space until that ends. A node with little garbage may grow
-somewhat, because its most recent writes move from memory to files.
+Nodes free this space automatically within ten minutes, or within a minute if their disk is nearly full. This command
+starts at once and leaves less garbage, about 2 % of the rows. The nodes keep serving, and the command works on a full
+disk. Rows that an open view, a backup or a Raft snapshot still reads keep their space. A node with little garbage may
+use slightly more space afterwards, because its latest writes move from memory to files.
 
-The command waits without limit unless --timeout is given. After Ctrl-C the nodes go on.`,
+The command waits until the nodes finish, unless you pass --timeout. The nodes continue after Ctrl-C.`,
 		Example: `  shardctl nodes reclaim
   shardctl nodes reclaim n2 -o json`,
 		Args: cobra.MaximumNArgs(1),
@@ -63,24 +63,24 @@ type reclaiming struct {
 	id    uint64
 	last  *sharddv1.ReclaimResponse // nil if it has never answered
 	heard time.Time
-	err   error // why it is no longer followed
+	err   error // why shardctl stopped following the node
 
-	shown   string // its last line without a terminal
+	shown   string // the last line printed for the node, if there is no terminal
 	shownAt time.Time
 }
 
 func (n *reclaiming) ended() bool { return n.err != nil || n.last.GetStep() == "done" }
 
-// take notes the outcome of a call.
+// take records the response or error of a call.
 func (n *reclaiming) take(r *sharddv1.ReclaimResponse, err error) {
 	switch {
 	case errors.Is(err, admin.ErrUnsupported):
-		n.err = errors.New("this node or the endpoint runs an older release, which lacks the command")
+		n.err = errors.New("this node or the endpoint runs an older release that does not support this command")
 	case err != nil && (n.last == nil || !env.Retryable(err) || time.Since(n.heard) > env.MaxSilence):
 		n.err = err
 	case err != nil:
 	case r.GetStep() == "":
-		n.err = errors.New("it has restarted meanwhile")
+		n.err = errors.New("the node restarted before it finished")
 	default:
 		n.last, n.heard = r, time.Now()
 		if r.GetError() != "" {
@@ -129,7 +129,7 @@ func followReclaims(c *cobra.Command, o *env.Conn, nodes []*reclaiming, w io.Wri
 		return err
 	}
 	defer a.Close()
-	const goesOn = "The nodes go on; `shardctl nodes list` shows their disks."
+	const goesOn = "The nodes continue to reclaim space. `shardctl nodes list` shows their disk usage."
 	screen := cli.NewScreen(w)
 	for {
 		running := slices.DeleteFunc(slices.Clone(nodes), (*reclaiming).ended)
@@ -151,7 +151,7 @@ func followReclaims(c *cobra.Command, o *env.Conn, nodes []*reclaiming, w io.Wri
 	}
 }
 
-// showReclaims draws a line for each node that is at work, or without a screen prints those that have news.
+// showReclaims draws a line for each node that is still working. Without a screen, it prints only the lines that changed.
 func showReclaims(w io.Writer, screen *cli.Screen, running []*reclaiming) {
 	var lines []string
 	for _, n := range running {
@@ -173,7 +173,7 @@ func showReclaims(w io.Writer, screen *cli.Screen, running []*reclaiming) {
 		}
 	}
 	if screen != nil {
-		_ = screen.Draw(lines) // nothing depends on it
+		_ = screen.Draw(lines) // a failed progress display must not fail the command
 	}
 }
 

@@ -23,7 +23,7 @@ import (
 func newUnsafe(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "unsafe",
-		Short: "Last resorts that may lose data",
+		Short: "Recover from a disaster, at the risk of losing data",
 	}
 	c.AddCommand(newRecoverQuorum(o))
 	return c
@@ -46,23 +46,23 @@ func newRecoverQuorum(o *env.Conn) *cobra.Command {
 	var f recoverFlags
 	c := &cobra.Command{
 		Use:   "recover-quorum --failed NODE,NODE | --status | --cancel",
-		Short: "Bring back shards that have lost most of their replicas for ever",
-		Long: `Bring back shards that have lost most of their replicas for ever. Of each such shard the replica that is furthest
-ahead becomes the only one, and others are made from it again. Writes that the lost replicas had acknowledged, and that
-had not reached the surviving one, are lost; a shard with no replica left is made anew, empty. Shards that have kept most
-of their replicas are not touched.
+		Short: "Recover shards that have permanently lost a majority of their replicas",
+		Long: `Recover shards that have permanently lost a majority of their replicas. For each such shard, the most up-to-date
+surviving replica becomes the only replica, and the cluster then copies it to other nodes. Acknowledged writes that had
+not reached the survivor are lost. A shard without any survivor is recreated empty. Shards that still have a quorum are
+not changed.
 
-A replica that is faulted cannot be used, but may be whole except for one bad block. Where it is all that is left of a
-range, nothing is begun: start its node again, which opens it anew, or say --give-up-damaged to lose what it has.
+A faulted replica cannot be used, although it may have only one bad block. If a faulted replica is the last copy of a
+range, the recovery does not start. Restart its node to reopen the replica, or pass --give-up-damaged to discard its
+data.
 
-It prints the plan, with what may be lost in each shard, and asks for a phrase to be typed; in scripts --confirm gives
-it. Then the failed nodes are struck out first: a process of theirs that comes back is refused for ever. So be sure that
-they are lost: if their disks can be brought back, do that instead. docs/runbooks/quorum-loss.md leads through it.
+The command prints a plan with the possible losses of each shard, and asks you to type a phrase. In a script, pass the
+phrase with --confirm. The recovery first removes the failed nodes, and they can never rejoin. If you can restore their
+disks, do that instead. docs/runbooks/quorum-loss.md describes the procedure.
 
-The work goes in stages (fence, meta, shards) that can be repeated. If the viewer goes or a node dies, the same command,
-or --status, shows how far it is; the same command goes on with it.
-
-Exits with 0 once all is recovered, 1 if a shard could not be, 8 if it was cancelled.`,
+The recovery has three stages: fence, meta and shards. If shardctl or a node stops, repeat the command to resume the
+recovery, or pass --status to see its progress. The exit code is 0 if all shards were recovered, 1 if a shard failed,
+and 8 if the recovery was cancelled.`,
 		Example: `  shardctl unsafe recover-quorum --failed n2,n3 --dry-run
   shardctl unsafe recover-quorum --failed n2,n3
   shardctl unsafe recover-quorum --status`,
@@ -83,13 +83,13 @@ Exits with 0 once all is recovered, 1 if a shard could not be, 8 if it was cance
 		},
 	}
 	fl := c.Flags()
-	fl.StringSliceVar(&f.failed, "failed", nil, "nodes that are lost for ever, such as n2,n3")
-	fl.StringVar(&f.confirm, "confirm", "", "the phrase that the plan shows, for scripts")
+	fl.StringSliceVar(&f.failed, "failed", nil, "nodes that are permanently lost, such as n2,n3")
+	fl.StringVar(&f.confirm, "confirm", "", "confirm without a prompt; pass the phrase that the plan prints")
 	fl.BoolVar(&f.dryRun, "dry-run", false, "only print the plan")
 	fl.BoolVar(&f.damaged, "give-up-damaged", false,
-		"begin ranges anew, empty, although a node that is left has a faulted replica of them")
-	fl.BoolVar(&f.status, "status", false, "show how far the recovery is")
-	fl.BoolVar(&f.cancel, "cancel", false, "stop the recovery; shards that are recovered stay so")
+		"recreate ranges empty even if a surviving node has a faulted replica of them")
+	fl.BoolVar(&f.status, "status", false, "show the progress of the recovery")
+	fl.BoolVar(&f.cancel, "cancel", false, "stop the recovery; shards that are already recovered stay recovered")
 	c.MarkFlagsMutuallyExclusive("failed", "status", "cancel")
 	c.MarkFlagsMutuallyExclusive("confirm", "dry-run", "status", "cancel")
 	return c
@@ -106,8 +106,8 @@ func (f *recoverFlags) nodes(c *cobra.Command, o *env.Conn) ([]uint64, error) {
 		out = append(out, id)
 	}
 	if len(out) == 0 {
-		return nil, cli.Usagef("--failed is not set: name the nodes that are lost for ever, such as n2,n3 (`shardctl nodes " +
-			"list` shows which are down)")
+		return nil, cli.Usagef("--failed is not set: name the nodes that are permanently lost, such as n2,n3; `shardctl nodes " +
+			"list` shows which nodes are down")
 	}
 	slices.Sort(out)
 	return slices.Compact(out), nil
@@ -119,13 +119,13 @@ func phrase(plan *sharddv1.RecoverQuorumResponse, failed []uint64) string {
 	return fmt.Sprintf("give up %s and recover %s", render.NodeNames(failed), cli.Count(len(plan.GetShards()), "shard"))
 }
 
-// recovering reports whether a recovery is under way.
+// recovering reports whether a recovery is in progress.
 func recovering(r *sharddv1.RecoverQuorumResponse) bool {
 	return slices.Contains([]string{admin.RecoverFence, admin.RecoverMeta, admin.RecoverShards}, r.GetStage())
 }
 
-// recoverQuorum plans a recovery, asks the user, begins it and follows it. If a recovery from the same nodes is under way,
-// it follows that one. If more nodes have failed since, it makes a new plan.
+// recoverQuorum plans a recovery, asks the user, starts it and follows it. If a recovery for the same nodes is in progress, it
+// follows that recovery. If more nodes have failed since, it makes a new plan.
 func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFlags, asJSON bool) error {
 	var plan *sharddv1.RecoverQuorumResponse
 	under := false
@@ -141,8 +141,8 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 			plan = now
 			return nil
 		case recovering(now) && slices.ContainsFunc(old, func(id uint64) bool { return !slices.Contains(failed, id) }):
-			return cli.Fail(cli.ExitConflict, "`shardctl unsafe recover-quorum --status` shows it, --cancel stops it; nodes that have "+
-				"failed since are named beside those.", "a recovery from the loss of %s is under way", render.NodeNames(old))
+			return cli.Fail(cli.ExitConflict, "`shardctl unsafe recover-quorum --status` shows that recovery, and --cancel stops it. "+
+				"If more nodes have failed, add them to the same --failed list.", "a recovery from the loss of %s is in progress", render.NodeNames(old))
 		}
 		plan, err = a.PlanRecoveryWith(ctx, failed, f.options())
 		return err
@@ -150,7 +150,7 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 		return err
 	}
 	if under && !f.dryRun {
-		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is under way: going on with it\n", render.NodeNames(failed))
+		fmt.Fprintf(render.Messages(c, asJSON), "a recovery from the loss of %s is in progress: resuming it\n", render.NodeNames(failed))
 		return runRecovery(o, c, failed, plan, f, asJSON)
 	}
 	out := render.Messages(c, asJSON)
@@ -161,14 +161,14 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 		return err
 	}
 	switch {
-	case len(plan.GetProblems()) > 0 && (len(plan.GetShards()) == 0 || plan.GetPlanToken() == ""): // not to be started
+	case len(plan.GetProblems()) > 0 && (len(plan.GetShards()) == 0 || plan.GetPlanToken() == ""): // the plan cannot be started
 		if asJSON {
 			if err := cli.JSON(c.OutOrStdout(), toRecoveryJSON(plan, failed)); err != nil {
 				return err
 			}
 		}
-		return cli.Fail(cli.ExitConflict, "Mend what is listed and plan again. Nothing was changed.",
-			"no recovery from the loss of %s as things are", render.NodeNames(failed))
+		return cli.Fail(cli.ExitConflict, "Nothing was changed. Fix the listed problems and run the command again.",
+			"cannot recover from the loss of %s at the moment", render.NodeNames(failed))
 	case f.dryRun, len(plan.GetShards()) == 0:
 		if asJSON {
 			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(plan, failed))
@@ -177,11 +177,11 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 	}
 	want := phrase(plan, failed)
 	if f.confirm != "" && f.confirm != want {
-		return cli.Fail(cli.ExitConflict, "Nothing was changed. Read the plan; --confirm takes the phrase that it ends with.",
+		return cli.Fail(cli.ExitConflict, "Nothing was changed. Read the plan, and pass the phrase on its last line to --confirm.",
 			"--confirm %q is not the phrase of this plan", f.confirm)
 	}
 	if f.confirm == "" {
-		question := fmt.Sprintf("\n%s can never come back after this, and what is listed may be lost.", render.NodeNames(failed))
+		question := fmt.Sprintf("\nAfter this, %s can never rejoin the cluster, and the listed data may be lost.", render.NodeNames(failed))
 		if err := env.AskPhrase(c, question, want, "--confirm PHRASE"); err != nil {
 			return err
 		}
@@ -189,7 +189,7 @@ func recoverQuorum(o *env.Conn, c *cobra.Command, failed []uint64, f *recoverFla
 	return runRecovery(o, c, failed, plan, f, asJSON)
 }
 
-// recoveryStatus shows the recovery as it is; only one in which a shard failed is a failure.
+// recoveryStatus shows the state of the recovery. It returns an error if the recovery of a shard has failed.
 func recoveryStatus(o *env.Conn, c *cobra.Command, asJSON bool) error {
 	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
 		r, err := a.RecoveryStatus(ctx)
@@ -217,15 +217,15 @@ func cancelRecovery(o *env.Conn, c *cobra.Command, asJSON bool) error {
 			return cli.JSON(c.OutOrStdout(), toRecoveryJSON(r, r.GetFailedNodes()))
 		}
 		if r.GetStage() == "cancelled" {
-			return render.Writef(c.OutOrStdout(), "the recovery is called off, no replica was touched: %s may come back\n",
+			return render.Writef(c.OutOrStdout(), "the recovery is cancelled and no replica was changed: %s may rejoin\n",
 				render.NodeNames(r.GetFailedNodes()))
 		}
-		return render.Writef(c.OutOrStdout(), "the recovery is stopped: %s recovered, the others are left as they are; %s stay "+
-			"struck out\n", recovered(r), render.NodeNames(r.GetFailedNodes()))
+		return render.Writef(c.OutOrStdout(), "the recovery is stopped: %s recovered, and the other shards are unchanged; %s "+
+			"cannot rejoin\n", recovered(r), render.NodeNames(r.GetFailedNodes()))
 	})
 }
 
-// recoveryJSON is a plan of a recovery, or how far one is.
+// recoveryJSON is the plan or the progress of a recovery.
 type recoveryJSON struct {
 	Failed   []string             `json:"failed_nodes"`
 	Stage    string               `json:"stage,omitempty"`  // fence, meta, shards or done; none: a plan
@@ -238,7 +238,7 @@ type recoveredShardJSON struct {
 	Shard     string           `json:"shard"`
 	Start     string           `json:"start"`
 	End       string           `json:"end"`
-	Survivor  string           `json:"survivor,omitempty"` // none: the range is made anew, empty
+	Survivor  string           `json:"survivor,omitempty"` // empty if the range is recreated without data
 	Applied   uint64           `json:"applied"`
 	Commit    uint64           `json:"commit"`
 	LastIndex uint64           `json:"last_index"`
@@ -266,16 +266,16 @@ func toRecoveryJSON(r *sharddv1.RecoverQuorumResponse, failed []uint64) recovery
 	return out
 }
 
-// recoveryText is a plan.
+// recoveryText prints the plan of a recovery.
 func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint64) error {
 	if len(r.GetShards()) == 0 && len(r.GetProblems()) > 0 {
-		return render.Section(w, "in the way", r.GetProblems())
+		return render.Section(w, "obstacles", r.GetProblems())
 	}
 	if len(r.GetShards()) == 0 {
 		return render.Writef(w, "without %s no shard lacks a quorum: nothing to recover\n"+
 			"`shardctl nodes remove NODE --dead` takes a lost node out of the cluster.\n", render.NodeNames(failed))
 	}
-	if err := cli.Fields(w, "lost for ever", render.NodeNames(failed), "to recover",
+	if err := cli.Fields(w, "permanently lost", render.NodeNames(failed), "to recover",
 		cli.Count(len(r.GetShards()), "shard")+" without a quorum"); err != nil {
 		return err
 	}
@@ -287,8 +287,8 @@ func recoveryText(w io.Writer, r *sharddv1.RecoverQuorumResponse, failed []uint6
 	if err := render.Section(w, "what may be lost", losses); err != nil {
 		return err
 	}
-	if r.GetPlanToken() == "" { // not to be started
-		return render.Section(w, "in the way", r.GetProblems())
+	if r.GetPlanToken() == "" { // the plan cannot be started
+		return render.Section(w, "obstacles", r.GetProblems())
 	}
 	if err := render.Section(w, "problems", r.GetProblems()); err != nil {
 		return err
@@ -300,12 +300,12 @@ func recoveredRange(s *sharddv1.RecoverShard) string {
 	return render.KeyRange(&sharddv1.ShardInfo{Start: s.GetStart(), End: s.GetEnd()})
 }
 
-// recoveryProgress is how far a recovery is.
+// recoveryProgress prints the progress of a recovery.
 func recoveryProgress(w io.Writer, r *sharddv1.RecoverQuorumResponse) error {
 	if r.GetStage() == "" {
-		return render.Writef(w, "no recovery is under way\n")
+		return render.Writef(w, "no recovery is in progress\n")
 	}
-	if err := cli.Fields(w, "lost for ever", render.NodeNames(r.GetFailedNodes()), "stage", stageText(r.GetStage()),
+	if err := cli.Fields(w, "permanently lost", render.NodeNames(r.GetFailedNodes()), "stage", stageText(r.GetStage()),
 		"recovered", recovered(r)); err != nil {
 		return err
 	}
@@ -320,7 +320,7 @@ func recoveryProgress(w io.Writer, r *sharddv1.RecoverQuorumResponse) error {
 
 // stageText is a stage with what happens in it.
 func stageText(stage string) string {
-	what := map[string]string{admin.RecoverFence: "the lost nodes are struck out", admin.RecoverMeta: "the cluster's own shard",
+	what := map[string]string{admin.RecoverFence: "removing the lost nodes", admin.RecoverMeta: "the meta shard",
 		admin.RecoverShards: "all other shards"}[stage]
 	if what == "" {
 		return stage
@@ -347,14 +347,14 @@ func recoveryFailure(r *sharddv1.RecoverQuorumResponse) error {
 	if len(names) == 0 {
 		return nil
 	}
-	return cli.Fail(cli.ExitFailed, "`shardctl unsafe recover-quorum --status` says why; the same command tries them again.",
+	return cli.Fail(cli.ExitFailed, "`shardctl unsafe recover-quorum --status` shows the reasons. Repeat the command to retry "+
+		"these shards.",
 		"not recovered: %s", strings.Join(names, " "))
 }
 
-// A recovery goes on in the cluster whatever happens to shardctl, as a job does. The nodes belong to a cluster in trouble,
-// so they may be silent for as long as with jobs.
+// Like a job, a recovery runs in the cluster and continues if shardctl exits.
 
-// runRecovery begins the recovery of a plan, or goes on with it, and follows it to its end.
+// runRecovery starts or resumes the recovery of a plan, and follows it until it ends.
 func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.RecoverQuorumResponse,
 	f *recoverFlags, asJSON bool) error {
 	a, err := o.OpenAdmin()
@@ -375,14 +375,15 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 	r, err = followRecovery(ctx, a.RecoveryStatus, v, r)
 	switch {
 	case c.Context().Err() != nil:
-		return cli.Fail(cli.ExitInterrupted, "It goes on: `shardctl unsafe recover-quorum --status` shows it, --cancel stops it.",
+		return cli.Fail(cli.ExitInterrupted, "The recovery continues. `shardctl unsafe recover-quorum --status` shows it, and "+
+			"--cancel stops it.",
 			"no longer watching the recovery")
 	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil:
-		return cli.Fail(cli.ExitTimeout, "It goes on: `shardctl unsafe recover-quorum --status` shows it.",
+		return cli.Fail(cli.ExitTimeout, "The recovery continues. `shardctl unsafe recover-quorum --status` shows it.",
 			"the recovery had not ended after %s", o.Timeout)
 	case err != nil && env.Retryable(err):
-		return cli.Fail(cli.ExitUnreachable, "Start the nodes that are left and give the same command again: it goes on with it.",
-			"nothing heard of the recovery for %s: %w", env.MaxSilence, err)
+		return cli.Fail(cli.ExitUnreachable, "Start the surviving nodes, and repeat the command to resume the recovery.",
+			"no node has reported on the recovery for %s: %w", env.MaxSilence, err)
 	case err != nil:
 		return o.Explain(ctx, err)
 	}
@@ -392,14 +393,14 @@ func runRecovery(o *env.Conn, c *cobra.Command, failed []uint64, plan *sharddv1.
 		}
 	}
 	if r.GetStage() == "" {
-		return cli.Fail(cli.ExitCancelled, "Shards that were recovered stay so; the same command plans again.",
+		return cli.Fail(cli.ExitCancelled, "Shards that were already recovered stay recovered. Repeat the command to make a new plan.",
 			"the recovery was cancelled")
 	}
 	if err := recoveryFailure(r); err != nil {
 		return err
 	}
-	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each has one replica now; the placement driver makes more as soon as "+
-		"there are\nnodes for them: `shardctl balance status` shows how far that is.\n", recovered(r))
+	return render.Writef(render.Messages(c, asJSON), "recovered %s. Each shard now has one replica. The placement driver adds "+
+		"more when nodes are available,\nand `shardctl balance status` shows the progress.\n", recovered(r))
 }
 
 // followRecovery shows a recovery until it has ended and returns it as it was then. begun is the answer to its start.
@@ -447,7 +448,7 @@ func (v *recoveryView) show(r *sharddv1.RecoverQuorumResponse, trouble string) e
 	line := stageText(r.GetStage()) + ", recovered " + recovered(r)
 	if v.screen == nil {
 		if trouble != "" {
-			line = trouble[:len("no answer")] // once, not with every question
+			line = trouble[:len("no answer")] // print this once, not after every request
 		}
 		if line == v.last {
 			return nil
@@ -493,5 +494,5 @@ func shardOf(s lostShard) string   { return render.ShardName(s.GetShardId()) }
 func appliedOf(s lostShard) string { return fmt.Sprintf("%d of %d", s.GetApplied(), s.GetLastIndex()) }
 
 func recoveredFrom(s lostShard) string {
-	return render.Either(s.GetSurvivor() == 0, "anew, empty", "from "+render.NodeName(s.GetSurvivor()))
+	return render.Either(s.GetSurvivor() == 0, "new, empty", "from "+render.NodeName(s.GetSurvivor()))
 }

@@ -20,7 +20,7 @@ import (
 func newStatus(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "status",
-		Short: "Sum the cluster up: nodes, shards, running jobs",
+		Short: "Show a summary of the nodes, shards and running jobs",
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			if err := o.RequireCluster(ctx, a); err != nil {
 				return err
@@ -30,7 +30,7 @@ func newStatus(o *env.Conn) *cobra.Command {
 				return err
 			}
 			alive, members := render.NodesUp(st.GetNodes())
-			// Who is no admin sees the nodes only.
+			// A user who is not an admin may see only the nodes.
 			ill, err := illShards(ctx, a, st.GetNodes())
 			if err != nil && !errors.Is(err, admin.ErrDenied) {
 				return err
@@ -84,14 +84,14 @@ func newStatus(o *env.Conn) *cobra.Command {
 	}
 }
 
-// accessLine says whether certificates are told apart. It is empty for a cluster without TLS.
+// accessLine says whether an access document is in force. It is empty for a cluster without TLS.
 func accessLine(st *sharddv1.ClusterStatusResponse) string {
 	if v := st.GetAccessVersion(); v != 0 {
 		return fmt.Sprintf("document of version %d", v)
 	}
 	for _, n := range st.GetNodes() {
 		if m := n.GetTls().GetMode(); m == modeAccept || m == modeRequire {
-			return "no document: every certificate may do everything; `shardctl access show` prints a first one"
+			return "no document: every certificate has full access; `shardctl access show` prints an example document"
 		}
 	}
 	return ""
@@ -145,7 +145,7 @@ func shardLine(st *sharddv1.ClusterStatusResponse) string {
 	return s
 }
 
-// versionLine is the cluster's version, and whether all nodes speak a later one.
+// versionLine returns the cluster version, and says so if all nodes support a later version.
 func versionLine(st *sharddv1.ClusterStatusResponse) string {
 	at, next := max(st.GetClusterVersion(), 1), uint32(0)
 	for _, n := range st.GetNodes() {
@@ -154,12 +154,12 @@ func versionLine(st *sharddv1.ClusterStatusResponse) string {
 		}
 	}
 	if next > at {
-		return fmt.Sprintf("%d; all nodes speak %d, see `shardctl upgrade status`", at, next)
+		return fmt.Sprintf("%d; all nodes support %d, see `shardctl upgrade status`", at, next)
 	}
 	return fmt.Sprint(at)
 }
 
-// ill are the shards that status names, in key order.
+// ill lists the shards with problems that status prints, in key order.
 type ill struct {
 	joint []uint64 // between two configurations
 	down  []uint64 // a replica is on a node that is down
@@ -191,7 +191,7 @@ func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo)
 	return out, nil
 }
 
-// shardNames returns the names of at most most shards (0: all), and then how many are left out.
+// shardNames returns the names of the first most shards, or of all shards if most is 0, and then the number of omitted shards.
 func shardNames(ids []uint64, most int) []string {
 	out := []string{}
 	for i, id := range ids {

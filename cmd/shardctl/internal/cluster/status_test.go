@@ -27,13 +27,13 @@ func TestStatusNamesTheNextStepToTLS(t *testing.T) {
 		nodes       []string // address, mode and perhaps "plain"; no mode: a release without TLS
 	}{
 		{"", "", []string{"127.0.0.1:1 off", "localhost:2", "[::1]:3 off"}},
-		{"off on all nodes: whoever", "make certificates", []string{"10.0.0.1:1", "10.0.0.2:1 off"}},
+		{"off on all nodes: anyone", "create certificates", []string{"10.0.0.1:1", "10.0.0.2:1 off"}},
 		{"off on n2 n3, accept on n1", "start n2 with its certificate and tls-mode accept", []string{"127.0.0.1:1 accept", "127.0.0.1:2 off", "127.0.0.1:3"}},
-		{"accept on all nodes", "some came to n2 without TLS", []string{"a:1 accept", "b:1 accept plain"}},
+		{"accept on all nodes", "clients connected to n2 without TLS", []string{"a:1 accept", "b:1 accept plain"}},
 		{"accept on all nodes", "start n1 without tls-mode", []string{"a:1 accept", "b:1 accept"}},
 		{"accept on n2, require on n1", "start n2 without tls-mode", []string{"a:1 require", "b:1 accept"}},
 		{"require on all nodes", "", []string{"a:1 require", "b:1 require"}},
-		{"off on n1, require on n2: these do not talk", "start n2 with tls-mode accept", []string{"a:1 off", "b:1 require"}},
+		{"off on n1, require on n2: these nodes cannot connect", "start n2 with tls-mode accept", []string{"a:1 off", "b:1 require"}},
 	} {
 		var nodes []*sharddv1.NodeInfo
 		for i, n := range c.nodes {

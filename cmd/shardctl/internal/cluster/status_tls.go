@@ -16,11 +16,11 @@ const (
 	modeRequire = "require"
 )
 
-// quietFor is how long no connection without TLS may have come before nobody seems to need them.
+// quietFor is how long a node must see no plaintext connection before status advises to require TLS.
 const quietFor = time.Hour
 
-// tlsState says which nodes are in which mode, and what the next step is on the way to TLS everywhere. Both are empty for a
-// cluster without TLS that nobody else can reach.
+// tlsState returns the TLS modes of the nodes and the next step towards requiring TLS. Both are empty for a cluster without TLS
+// that listens only on loopback addresses.
 func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 	in := map[string][]string{}
 	var plain []string // nodes that still have clients without TLS
@@ -56,17 +56,18 @@ func tlsState(nodes []*sharddv1.NodeInfo) (modes, next string) {
 	modes = strings.Join(parts, ", ")
 	switch {
 	case len(off) == all:
-		modes += ": whoever reaches a node can read and change everything"
-		next = "make certificates (`shardctl certs`), and start one node after the other with them and tls-mode accept"
+		modes += ": anyone who can connect to a node can read and change all data"
+		next = "create certificates with `shardctl certs`, then restart the nodes one at a time with them and with tls-mode accept"
 	case len(off) > 0 && len(require) > 0:
-		modes += ": these do not talk to each other"
+		modes += ": these nodes cannot connect to each other"
 		next = "start " + strings.Join(require, " ") + " with tls-mode accept"
 	case len(off) > 0:
 		next = "start " + off[0] + " with its certificate and tls-mode accept"
 	case len(accept) > 0 && len(plain) > 0:
-		next = "give the clients --tls-ca (client.WithTLS): within the last hour some came to " + strings.Join(plain, " ") + " without TLS"
+		next = "configure TLS in all clients (--tls-ca, client.WithTLS): in the last hour, clients connected to " +
+			strings.Join(plain, " ") + " without TLS"
 	case len(accept) > 0:
-		next = "start " + accept[0] + " without tls-mode: it takes only TLS then"
+		next = "start " + accept[0] + " without tls-mode, so that it requires TLS"
 	}
 	return modes, next
 }

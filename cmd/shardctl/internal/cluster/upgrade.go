@@ -20,18 +20,18 @@ import (
 func newUpgrade(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "upgrade",
-		Short: "See how far an upgrade is, finalize it, or keep that from happening by itself",
-		Long: `See how far an upgrade is, finalize it, or keep that from happening by itself.
+		Short: "Show, finalize or pause a rolling upgrade",
+		Long: `Show, finalize or pause a rolling upgrade.
 
-An upgrade replaces the binary node by node, while the cluster serves. Nothing that the older release would not
-understand is written meanwhile, so that each node can go back to it. Once all nodes have run the new release for a while
-("upgrade-settle", 10 minutes), the cluster goes to its next version by itself: it uses what is new, and no node can go
-back any more. See docs/howto/upgrade.md.`,
+To upgrade, you replace the binary on one node at a time while the cluster serves. During that time the cluster writes
+only formats that the older release can read, so you can roll any node back. When all nodes have run the new release for
+the time in the setting "upgrade-settle" (10 minutes), the cluster raises its version automatically. It then uses the
+new features, and you can no longer roll back. See docs/howto/upgrade.md.`,
 	}
 	yes, no := true, false
 	c.AddCommand(&cobra.Command{
 		Use:   "status",
-		Short: "Show the cluster's version, and what the next one waits for",
+		Short: "Show the cluster version, and what blocks the next version",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return withVersion(o, c, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
 				v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.ClusterVersion(ctx) })
@@ -43,25 +43,26 @@ back any more. See docs/howto/upgrade.md.`,
 		},
 	}, &cobra.Command{
 		Use:   "finalize",
-		Short: "Have the cluster use what is new in the release now; no node can go back then",
-		Long: `Have the cluster use what is new in the release that all nodes run, now, paused or not. No node can go back to the
-release before then: it would refuse its data directory with exit code 15. It fails if a node is down or still runs the
-older release, and may be repeated.`,
+		Short: "Raise the cluster version now; you cannot roll back afterwards",
+		Long: `Raise the cluster version now, even if the upgrade is paused. Afterwards you cannot roll a node back: the older release
+would reject its data directory with exit code 15. The command fails if a node is down or still runs the older release.
+It is safe to repeat.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			return withVersion(o, c, finalize)
 		},
 	}, &cobra.Command{
 		Use:   "pause",
-		Short: "Keep the cluster from going to its next version by itself",
-		Long: `Keep the cluster from going to its next version by itself, until "shardctl upgrade resume". Nodes can go back to the
-release before for as long. The pause is kept by the cluster over restarts.
+		Short: "Prevent the cluster from raising its version automatically",
+		Long: `Prevent the cluster from raising its version automatically, until you run "shardctl upgrade resume". During the pause
+you can roll nodes back to the previous release. The pause persists across restarts.
 
-The first release cannot keep a pause. When upgrading from it, upgrade one node, move the leadership of the meta shard there
-("shardctl shards transfer-leader s1 --to NODE"), and pause then. No clock runs before the last node is upgraded.`,
+The first release cannot store a pause. To pause an upgrade from that release, upgrade one node, make it the leader of
+the meta shard with "shardctl shards transfer-leader s1 --to NODE", and then pause. The settle time does not start until
+the last node is upgraded.`,
 		RunE: func(c *cobra.Command, _ []string) error { return setPaused(o, c, &yes) },
 	}, &cobra.Command{
 		Use:   "resume",
-		Short: "Let the cluster go to its next version by itself",
+		Short: "Let the cluster raise its version automatically again",
 		RunE:  func(c *cobra.Command, _ []string) error { return setPaused(o, c, &no) },
 	})
 	return c
@@ -70,7 +71,7 @@ The first release cannot keep a pause. When upgrading from it, upgrade one node,
 // firstVersion stands for the answer of nodes that do not know cluster versions.
 func firstVersion() *sharddv1.ClusterVersionResponse {
 	return &sharddv1.ClusterVersionResponse{Cluster: 1, Accepted: 1, Waiting: []string{
-		"the node that leads the meta shard runs the first release: start the newer one there"}}
+		"the node that leads the meta shard runs the first release: upgrade that node"}}
 }
 
 // orAtMetaLeader makes a call, and repeats it at the leader of the meta shard if the endpoint does not know it. During an
@@ -102,11 +103,13 @@ func setVersion(ctx context.Context, a *admin.Client, req *sharddv1.SetClusterVe
 	if !errors.Is(err, admin.ErrUnsupported) {
 		return v, err
 	}
-	next := "Start the newer release on all nodes first; `shardctl nodes list` shows which speak version 1 only."
+	next := "Upgrade all nodes first. `shardctl nodes list` shows which nodes support only version 1."
 	if req.GetPaused() {
-		next = "No clock runs yet. Upgrade one node, run `shardctl shards transfer-leader s1 --to NODE` with it, and pause then."
+		next = "The settle time has not started yet. Upgrade one node, run `shardctl shards transfer-leader s1 --to NODE` for that " +
+			"node, and then pause."
 	}
-	return nil, cli.Fail(cli.ExitConflict, next, "the node that leads the meta shard runs the first release, which knows no cluster version")
+	return nil, cli.Fail(cli.ExitConflict, next, "the node that leads the meta shard runs the first release, which does not "+
+		"support cluster versions")
 }
 
 // finalize asks for the next version and waits until the cluster is there.
@@ -114,7 +117,7 @@ func finalize(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionRes
 	v, err := setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Finalize: true})
 	for err == nil && v.GetAccepted() > v.GetCluster() {
 		if !ctxutil.Sleep(ctx, 200*time.Millisecond) {
-			return nil, cli.Fail(cli.ExitTimeout, "It goes on by itself; `shardctl upgrade status` shows how far it is.",
+			return nil, cli.Fail(cli.ExitTimeout, "The upgrade continues in the background. `shardctl upgrade status` shows the progress.",
 				"not all nodes have accepted version %d yet: %s", v.GetAccepted(), strings.Join(v.GetWaiting(), "; "))
 		}
 		next, aerr := a.ClusterVersion(ctx)
@@ -127,7 +130,7 @@ func finalize(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionRes
 	return v, err
 }
 
-// WithVersion makes a call and shows the state that it returns.
+// withVersion makes a call and prints the version state that it returns.
 func withVersion(o *env.Conn, c *cobra.Command,
 	f func(context.Context, *admin.Client) (*sharddv1.ClusterVersionResponse, error)) error {
 	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
@@ -161,7 +164,7 @@ func toClusterVersionJSON(v *sharddv1.ClusterVersionResponse) *clusterVersionJSO
 func nextVersion(v *sharddv1.ClusterVersionResponse) string {
 	paused := ""
 	if v.GetPaused() {
-		paused = "; paused: `shardctl upgrade finalize` or `resume` goes on"
+		paused = "; paused: run `shardctl upgrade finalize` or `shardctl upgrade resume` to continue"
 	}
 	switch {
 	case v.GetAccepted() > v.GetCluster():
@@ -172,11 +175,11 @@ func nextVersion(v *sharddv1.ClusterVersionResponse) string {
 		return fmt.Sprintf("%d%s", v.GetNext(), paused)
 	}
 	in := (time.Duration(v.GetRaiseInMs()) * time.Millisecond).Round(time.Second)
-	return fmt.Sprintf("%d, in %s; `shardctl upgrade finalize` goes there now", v.GetNext(), in)
+	return fmt.Sprintf("%d, in %s; `shardctl upgrade finalize` raises the version now", v.GetNext(), in)
 }
 
-// speaks is the range of cluster versions of a node.
-func speaks(v *sharddv1.Versions) string {
+// supportedVersions returns the range of cluster versions that a node supports.
+func supportedVersions(v *sharddv1.Versions) string {
 	least, greatest := max(v.GetLeast(), 1), max(v.GetGreatest(), 1)
 	if least == greatest {
 		return fmt.Sprint(least)

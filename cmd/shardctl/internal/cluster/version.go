@@ -21,7 +21,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 		Short: "Print the version of shardctl and of the endpoints",
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			v := cli.ReadVersion()
-			servers, spoken := map[string]string{}, map[string]render.VersionsJSON{}
+			servers, supported := map[string]string{}, map[string]render.VersionsJSON{}
 			cluster := uint32(0)
 			if !clientOnly {
 				err = o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
@@ -32,7 +32,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 							first = err
 							continue
 						}
-						servers[e], spoken[e] = st.GetVersion(), render.ToVersionsJSON(st.GetVersions())
+						servers[e], supported[e] = st.GetVersion(), render.ToVersionsJSON(st.GetVersions())
 						if st.GetClusterId() != "" {
 							cluster = max(cluster, st.GetVersions().GetCluster(), 1)
 						}
@@ -45,7 +45,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 			}
 			if o.JSON() {
 				if jerr := cli.JSON(c.OutOrStdout(), map[string]any{"client": v, "servers": servers,
-					"cluster_version": cluster, "speaks": spoken}); jerr != nil {
+					"cluster_version": cluster, "speaks": supported}); jerr != nil {
 					return jerr
 				}
 				return err
@@ -55,7 +55,7 @@ func newVersion(o *env.Conn) *cobra.Command {
 				pairs = append(pairs, e, servers[e])
 			}
 			if cluster > 0 {
-				pairs = append(pairs, "cluster version", versionsLine(cluster, o.Endpoints, spoken))
+				pairs = append(pairs, "cluster version", versionsLine(cluster, o.Endpoints, supported))
 			}
 			if perr := cli.Fields(c.OutOrStdout(), pairs...); perr != nil {
 				return perr
@@ -63,17 +63,17 @@ func newVersion(o *env.Conn) *cobra.Command {
 			return err
 		},
 	}
-	c.Flags().BoolVar(&clientOnly, "client", false, "shardctl's own version only; asks no node")
+	c.Flags().BoolVar(&clientOnly, "client", false, "print only the version of shardctl, without contacting a node")
 	return c
 }
 
-// versionsLine is "1; 127.0.0.1:7401 speaks 1 to 2, 127.0.0.1:7402 speaks 1".
-func versionsLine(cluster uint32, endpoints []string, spoken map[string]render.VersionsJSON) string {
+// versionsLine returns "1; 127.0.0.1:7401 supports 1 to 2, 127.0.0.1:7402 supports 1".
+func versionsLine(cluster uint32, endpoints []string, supported map[string]render.VersionsJSON) string {
 	var each []string
 	for _, e := range endpoints {
-		if s, ok := spoken[e]; ok {
+		if s, ok := supported[e]; ok {
 			r := clusterversion.Range{Least: clusterversion.Version(s.Least), Greatest: clusterversion.Version(s.Greatest)}
-			each = append(each, e+" speaks "+r.String())
+			each = append(each, e+" supports "+r.String())
 		}
 	}
 	return fmt.Sprintf("%d; %s", cluster, strings.Join(each, ", "))

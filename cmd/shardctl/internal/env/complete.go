@@ -16,16 +16,16 @@ const (
 	// completeTimeout is how long the Tab key waits for a cluster. It leaves time to ask a second endpoint, and for the
 	// cluster to find that a node is down.
 	completeTimeout = 1500 * time.Millisecond
-	// mostCompletions bounds a list of shards; more letters narrow it.
+	// mostCompletions limits the number of shards that completion offers.
 	mostCompletions = 1000
 )
 
-// A lister returns candidates, each a word, a tab and a description. It may leave out those that do not begin with start.
-// It returns no error, since a shell has no place for one.
+// A Lister returns completions, each as a word, a tab and a description. It may omit words that do not begin with start. It
+// returns no error, because a shell cannot show one.
 type Lister func(ctx context.Context, a *admin.Client, start string) []string
 
-// AddCompletions gives c and the commands below it live completion. It goes by the words NODE, SHARD and JOB in their
-// usage lines, so that a new command has it too.
+// AddCompletions makes c and its subcommands complete IDs from the cluster. It looks for the words NODE, SHARD and JOB in their
+// usage lines, so a new command needs no code for this.
 func AddCompletions(c *cobra.Command, o *Conn) {
 	for _, sub := range c.Commands() {
 		AddCompletions(sub, o)

@@ -27,10 +27,10 @@ import (
 
 const DefaultEndpoint = defaults.Listen
 
-// Network is the way to the nodes. The zero value is TCP; tests use a network in memory.
+// Network says how to connect to nodes. The zero value uses TCP. Tests use an in-memory network.
 type Network struct {
 	Dial    func(ctx context.Context, addr string) (net.Conn, error)
-	Options []admin.Option // make the clients use dial
+	Options []admin.Option // options that make the clients use Dial
 }
 
 // Probe opens a connection to addr and closes it.
@@ -47,17 +47,18 @@ func (n Network) Probe(ctx context.Context, addr string) error {
 	return c.Close()
 }
 
-// Conn is what every verb needs to reach a cluster.
+// Conn holds the global flags of one run: where the cluster is, the credentials, the timeout and the output format. It holds no
+// open connection. A command may copy it to change a setting.
 type Conn struct {
 	Getenv      func(string) string
 	Network     Network
 	Endpoints   []string
 	Timeout     time.Duration
 	Output      string
-	Labels      map[string]string // where the caller is; nil: not said
+	Labels      map[string]string // location of the user, for choosing the nearest replica
 	credentials credentials
-	context     string // its name, as --context gives it
-	Cluster     string // the id of the only cluster that may answer; empty: any
+	context     string // value of --context
+	Cluster     string // if not empty, only the cluster with this ID may respond
 	from        sources
 	notices     *notices // nil before a command runs
 }
@@ -76,14 +77,12 @@ func New(root *cobra.Command, getenv func(string) string, nw Network) *Conn {
 	}
 	f := root.PersistentFlags()
 	f.StringSliceVar(&o.Endpoints, "endpoints", nil,
-		"addresses of nodes, separated by commas (SHARDCTL_ENDPOINTS; default "+
-			DefaultEndpoint+")")
-	f.DurationVar(&o.Timeout, "timeout", 10*time.Second, "longest time that the command takes; a job is followed "+
-		"without limit unless this is given")
-	f.StringVarP(&o.Output, "output", "o", "text", "text or json")
+		"comma-separated addresses of nodes (SHARDCTL_ENDPOINTS; default "+DefaultEndpoint+")")
+	f.DurationVar(&o.Timeout, "timeout", 10*time.Second, "time limit for the command; waiting for a job has no limit unless you "+
+		"pass this flag")
+	f.StringVarP(&o.Output, "output", "o", "text", "output format: text or json")
 	o.credentials.addFlags(f)
-	f.StringVar(&o.context, "context", "", "cluster to work with, as \"shardctl context\" keeps it ("+contextVariable+"; default: the "+
-		"current one)")
+	f.StringVar(&o.context, "context", "", "name of the saved context to use ("+contextVariable+"; default: the current context)")
 	if err := root.RegisterFlagCompletionFunc("context", contextsOf(o).complete); err != nil {
 		panic(err) // the flag was added just above
 	}
@@ -107,8 +106,8 @@ func (o *Conn) check() error {
 	return nil
 }
 
-// settle gives endpoints and credentials their values. What a flag says counts first, then the environment, then the
-// context, then the default; a context that the flag --context names counts before the environment.
+// settle resolves the endpoints and credentials. The order of precedence is flags, a context named by --context, environment
+// variables, the current context, and the default.
 func (o *Conn) settle() error {
 	flags := o.credentials
 	c, err := contextsOf(o).chosen(o.context)
@@ -134,7 +133,7 @@ func (o *Conn) settle() error {
 	}
 	if c != nil && s.ca == "" && c.CA != "" {
 		s.ca, o.from.ca, o.from.context = c.CA, name, c.Name
-		// A context's credentials are for those whom its CA has vouched for: a token must not go to anybody else.
+		// Use the credentials of a context only with its own CA, so that a token never reaches another cluster.
 		if !s.says() && c.Cert+c.TokenFile != "" {
 			s.cert, s.key, s.tokenFile, o.from.who = c.Cert, c.Key, c.TokenFile, name
 		}
@@ -147,7 +146,7 @@ func (o *Conn) settle() error {
 		o.Cluster = c.Cluster
 	}
 	if err != nil {
-		return nil // it may have what is missing, and is told to who connects
+		return nil // the unreadable context may hold the missing values; opening a client reports its error
 	}
 	return s.check()
 }
@@ -184,7 +183,7 @@ func (o *Conn) LongContext(c *cobra.Command) (context.Context, context.CancelFun
 	return context.WithCancel(c.Context())
 }
 
-// WithAdmin runs f with an admin client, within the time-out.
+// WithAdmin runs f with an admin client and the timeout, and passes the error of f through Explain.
 func (o *Conn) WithAdmin(c *cobra.Command, f func(ctx context.Context, a *admin.Client) error) error {
 	ctx, cancel := context.WithTimeout(c.Context(), o.Timeout)
 	defer cancel()
@@ -203,7 +202,7 @@ func (o *Conn) RunAdmin(f func(context.Context, *admin.Client, *cobra.Command) e
 	}
 }
 
-// RunOnID makes a command whose argument is one numbered thing, such as s12, out of what it asks and prints.
+// RunOnID returns the RunE function of a command whose argument is one ID, such as s12.
 func (o *Conn) RunOnID(kind, prefix string,
 	f func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error,
 ) func(*cobra.Command, []string) error {
@@ -222,7 +221,7 @@ func (o *Conn) RunOnID(kind, prefix string,
 	}
 }
 
-// WithDB runs f with a client, within the time-out.
+// WithDB is like WithAdmin, but with a client for keys.
 func (o *Conn) WithDB(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
 	ctx, cancel := context.WithTimeout(c.Context(), o.Timeout)
 	defer cancel()
@@ -234,7 +233,7 @@ func (o *Conn) WithDB(c *cobra.Command, f func(ctx context.Context, db *client.D
 	return o.Explain(ctx, f(ctx, db))
 }
 
-// WithDBNoDeadline is WithDB for work whose length depends on the data: --timeout bounds it only if given.
+// WithDBNoDeadline is like WithDB, but f has a deadline only if the user passed --timeout.
 func (o *Conn) WithDBNoDeadline(c *cobra.Command, f func(ctx context.Context, db *client.DB) error) error {
 	if c.Flags().Changed("timeout") {
 		return o.WithDB(c, f)
@@ -249,7 +248,7 @@ func (o *Conn) WithDBNoDeadline(c *cobra.Command, f func(ctx context.Context, db
 	return o.Explain(c.Context(), f(c.Context(), db))
 }
 
-// Open connects to the cluster. Its error has its exit code.
+// Open connects to the cluster. The error, if any, has an exit code.
 func (o *Conn) Open(ctx context.Context) (*client.DB, error) {
 	if o.from.err != nil {
 		return nil, o.from.err
@@ -280,10 +279,10 @@ func (o *Conn) Open(ctx context.Context) (*client.DB, error) {
 	return db, nil
 }
 
-// joinTime is what a node that was just started may take to become a member.
+// joinTime is how long a node that has just started may need to join a cluster.
 const joinTime = 1500 * time.Millisecond
 
-// nowhere returns what to do if no endpoint belongs to a cluster, so that nobody waits for one to answer.
+// nowhere returns an error with advice if no endpoint belongs to a cluster, so that the user need not wait for the timeout.
 func (o *Conn) nowhere() error {
 	up := o.ReachableNodes()
 	if len(up) < len(o.Endpoints) || slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool { return st.GetClusterId() != "" }) {

@@ -26,21 +26,22 @@ func Commands(o *Conn) []*cobra.Command { return []*cobra.Command{newContext(o)}
 func newContext(o *Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "context",
-		Short: "Keep the endpoints and credentials of clusters under names, and choose among them",
-		Long: `Keep the endpoints and credentials of clusters under names, and choose among them.
+		Short: "Save endpoints and credentials under a name, and switch between clusters",
+		Long: `A context stores the endpoints and credentials of a cluster under a name.
 
   shardctl context add prod --endpoints a:7400,b:7400 --tls-ca ca.crt --tls-cert me.crt --tls-key me.key
   shardctl context use prod
   shardctl status
   shardctl --context staging status
 
-Commands take each value from the first of these that has it: its flag, the context that --context names, its variable,
-the context of ` + contextVariable + ` or else the current one, the default. The name "` + contexts.Default + `" stands for no context.
-Credentials of a context go only to nodes that the CA of the same context has signed for.
+A command takes each value from the first of these sources that has it: a flag, the context named by --context, an
+environment variable, the context named by ` + contextVariable + ` or else the current context, and the default. The name
+"` + contexts.Default + `" means no context. shardctl sends the credentials of a context only to nodes whose certificate is
+signed by the CA of that context.
 
-The file is shardctl/config.yaml below your configuration directory (~/.config), or the one that ` + contexts.Variable + ` names.
-It holds the names of files, and no secret.`,
-		// These commands have to work whatever flags, environment and contexts say.
+Contexts are stored in shardctl/config.yaml in your configuration directory (~/.config), or in the file that
+` + contexts.Variable + ` names. That file contains paths, but no secrets.`,
+		// These commands must work even if the flags, the environment or the saved contexts are invalid.
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error { return o.checkFormat(c) },
 	}
 	c.AddCommand(newContextAdd(o), newContextUse(o), newContextList(o), newContextShow(o), newContextRename(o), newContextRemove(o))
@@ -64,7 +65,7 @@ func toContextJSON(c *contexts.Context, current string) contextJSON {
 		TokenFile: c.TokenFile, Cluster: c.Cluster}
 }
 
-// aboutContext is contextError for commands about contexts, which cannot do without.
+// aboutContext is like contextError, for the commands that edit or show contexts.
 func aboutContext(err error) error {
 	if e := new(contexts.Error); errors.As(err, &e) {
 		return cli.Fail(cli.ExitFailed, render.Sentence(e.Remedy), "%s: %s", e.File, e.Cause)
@@ -80,12 +81,12 @@ func newContextAdd(o *Conn) *cobra.Command {
 	var cluster string
 	c := &cobra.Command{
 		Use:   "add NAME --endpoints ADDR,...",
-		Short: "Keep endpoints and credentials under a name",
-		Long: `Keep endpoints and credentials under a name: those that the flags give, or else the environment. Files are kept by their
-absolute paths, so leave them where they are.
+		Short: "Save endpoints and credentials as a context",
+		Long: `Save the endpoints and credentials from the flags, or else from the environment, as a context. The context stores the
+absolute paths of the credential files, so do not move those files.
 
-The id of the cluster is kept too, if one of the nodes, the CA or --cluster tells it. Commands then take answers of no
-other cluster, should its nodes come to stand at the same addresses.`,
+The context also stores the cluster ID, if a node, the CA or --cluster provides it. Commands then reject responses from
+any other cluster that later runs at the same addresses.`,
 		Example: `  shardctl context add dev --endpoints 127.0.0.1:7400 --use
   shardctl context add prod --endpoints a:7400,b:7400 --tls-ca ca.crt --tls-cert me.crt --tls-key me.key`,
 		Args: cobra.ExactArgs(1),
@@ -94,7 +95,7 @@ other cluster, should its nodes come to stand at the same addresses.`,
 				return cli.Usagef("%w", err)
 			}
 			if o.context != "" {
-				return cli.Usagef("--context names the context that a command takes, and this one makes one: leave it out")
+				return cli.Usagef("--context selects an existing context, so you cannot use it when you add a context")
 			}
 			id, err := input.ClusterFlag(cluster)
 			if err != nil {
@@ -117,7 +118,7 @@ other cluster, should its nodes come to stand at the same addresses.`,
 			current := ""
 			err = contextsOf(o).change(func(f *contexts.File) error {
 				if _, err := f.Get(made.Name); err == nil && !replace {
-					return cli.Fail(cli.ExitConflict, "Nothing was changed. --replace puts this one in its place.", "there is a context %s already",
+					return cli.Fail(cli.ExitConflict, "Nothing was changed. Pass --replace to overwrite the context.", "there is a context %s already",
 						made.Name)
 				}
 				if err := f.Put(made); err != nil {
@@ -141,30 +142,31 @@ other cluster, should its nodes come to stand at the same addresses.`,
 		},
 	}
 	f := c.Flags()
-	f.BoolVar(&replace, "replace", false, "put it in the place of the context that has this name")
-	f.BoolVar(&use, "use", false, "make it the current one")
-	f.StringVar(&cluster, "cluster", "", "id of the cluster (default: that of the nodes, if they answer, or of the CA)")
+	f.BoolVar(&replace, "replace", false, "overwrite an existing context with this name")
+	f.BoolVar(&use, "use", false, "make the new context the current context")
+	f.StringVar(&cluster, "cluster", "", "ID of the cluster (default: the ID from the nodes or from the CA)")
 	return c
 }
 
 func addedText(w io.Writer, c *contexts.Context, current string) error {
-	next := "`shardctl context use " + c.Name + "` makes it the current one; `--context " + c.Name + "` takes it for one command."
+	next := "`shardctl context use " + c.Name + "` makes it the current context, and `--context " + c.Name + "` selects it for " +
+		"one command."
 	if c.Name == current {
-		next = "It is the current one."
+		next = "This is now the current context."
 	}
 	which := "cluster " + c.Cluster
 	if c.Cluster == "" {
-		which = "no cluster yet: nobody answers at " + strings.Join(c.Endpoints, ", ")
+		which = "no cluster yet: no node responds at " + strings.Join(c.Endpoints, ", ")
 	}
 	return render.Writef(w, "context %s: %s\n%s\n", c.Name, which, next)
 }
 
-// contextOf makes a context of what flags and environment say. Its files have to be good.
+// contextOf builds a context from the flags and the environment, and checks that its files are valid.
 func contextOf(o *Conn, name string) (*contexts.Context, error) {
 	s := &o.credentials
 	if s.token != "" {
-		return nil, cli.Fail(cli.ExitUsage, "Write the token into a file that only you can read, and name that with --token-file; or unset "+
-			"SHARDCTL_TOKEN, and set it when you use the context.", "SHARDCTL_TOKEN is a secret, and contexts hold none")
+		return nil, cli.Fail(cli.ExitUsage, "Write the token to a file that only you can read, and pass that file with "+
+			"--token-file. Or unset SHARDCTL_TOKEN now, and set it when you use the context.", "SHARDCTL_TOKEN is a secret, and a context cannot store secrets")
 	}
 	for _, p := range s.parts() {
 		if *p.to == "" {
@@ -177,18 +179,18 @@ func contextOf(o *Conn, name string) (*contexts.Context, error) {
 	}
 	if s.tokenFile != "" {
 		if st, err := os.Stat(s.tokenFile); err != nil || !st.Mode().IsRegular() {
-			return nil, cli.Fail(cli.ExitUsage, "`shardctl certs token NAME --out FILE` makes one.", "there is no file %s for --token-file",
+			return nil, cli.Fail(cli.ExitUsage, "`shardctl certs token NAME --out FILE` creates a token file.", "there is no file %s for --token-file",
 				s.tokenFile)
 		}
 	}
-	a, err := o.OpenAdmin() // reads the files, and dials nobody
+	a, err := o.OpenAdmin() // reads the files without connecting
 	if err != nil {
 		return nil, o.Explain(context.Background(), err)
 	}
 	return &contexts.Context{Name: name, Endpoints: o.Endpoints, CA: s.ca, Cert: s.cert, Key: s.key, TokenFile: s.tokenFile}, a.Close()
 }
 
-// clusterAt returns the id of the cluster at the endpoints, "" if nobody tells it.
+// clusterAt returns the ID of the cluster at the endpoints, or "" if it is unknown.
 func clusterAt(o *Conn) (string, error) {
 	at := "--cluster"
 	if o.Cluster == "" && o.credentials.ca != "" {
@@ -199,7 +201,7 @@ func clusterAt(o *Conn) (string, error) {
 	for _, st := range o.ReachableNodes() {
 		id := st.GetClusterId()
 		if id != "" && o.Cluster != "" && id != o.Cluster {
-			return "", cli.Fail(cli.ExitConflict, "Nothing was changed. A context is for one cluster.", "cluster %s answers at %s, and %s names %s",
+			return "", cli.Fail(cli.ExitConflict, "Nothing was changed. A context can refer to only one cluster.", "cluster %s answers at %s, and %s names %s",
 				id, st.GetAddress(), at, o.Cluster)
 		}
 		if o.Cluster == "" {
@@ -212,9 +214,9 @@ func clusterAt(o *Conn) (string, error) {
 func newContextUse(o *Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "use NAME",
-		Short: "Make a context the current one, which commands take where none is named",
-		Long: `Make a context the current one, which commands take where none is named. "shardctl context use ` + contexts.Default + `" leaves none:
-commands go to ` + DefaultEndpoint + ` then, without TLS.`,
+		Short: "Set the current context",
+		Long: `Set the current context, which commands use unless you name another. After "shardctl context use ` + contexts.Default + `"
+there is no current context, and commands connect to ` + DefaultEndpoint + ` without TLS.`,
 		Args:              cobra.ExactArgs(1),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -252,7 +254,7 @@ func newContextList(o *Conn) *cobra.Command {
 				return cli.JSON(c.OutOrStdout(), all)
 			}
 			if len(all) == 0 {
-				return render.Writef(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` makes one.\n", f.Path())
+				return render.Writef(c.OutOrStdout(), "There are no contexts in %s; `shardctl context add` creates a context.\n", f.Path())
 			}
 			return contextColumns.Print(c.OutOrStdout(), all)
 		},
@@ -262,9 +264,9 @@ func newContextList(o *Conn) *cobra.Command {
 func newContextShow(o *Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show [NAME]",
-		Short: "Show a context, or what commands take now and where it comes from",
-		Long: `Show what a context holds. Without NAME, show what commands take now, with where each value comes from: a flag, a
-variable, a context or the default.`,
+		Short: "Show a context, or the connection settings in effect",
+		Long: `Show the contents of a context. Without NAME, show the connection settings in effect and the source of each setting: a
+flag, an environment variable, a context or the default.`,
 		Args:              cobra.MaximumNArgs(1),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -289,8 +291,8 @@ variable, a context or the default.`,
 			if o.from.err != nil {
 				return o.from.err
 			}
-			if a, err := o.OpenAdmin(); err != nil { // reads the files, and dials nobody
-				fmt.Fprintf(c.ErrOrStderr(), "warning: commands would fail with these: %s\n", pki.Redact(err.Error()))
+			if a, err := o.OpenAdmin(); err != nil { // reads the files without connecting
+				fmt.Fprintf(c.ErrOrStderr(), "warning: commands would fail with these settings: %s\n", pki.Redact(err.Error()))
 			} else {
 				defer a.Close()
 			}
@@ -299,7 +301,7 @@ variable, a context or the default.`,
 	}
 }
 
-// showSettled shows what commands take, and where it comes from.
+// showSettled prints the connection settings in effect, and their sources.
 func showSettled(w io.Writer, o *Conn, asJSON bool) error {
 	s, from := &o.credentials, o.from
 	if asJSON {
@@ -320,7 +322,7 @@ func showSettled(w io.Writer, o *Conn, asJSON bool) error {
 func newContextRename(o *Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:               "rename NAME NEW",
-		Short:             "Give a context another name",
+		Short:             "Rename a context",
 		Args:              cobra.ExactArgs(2),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -344,15 +346,16 @@ func newContextRename(o *Conn) *cobra.Command {
 func newContextRemove(o *Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "remove NAME",
-		Short: "Remove a context, and leave the files alone that it names",
-		Long: `Remove a context, and leave the files alone that it names. The current one is not removed: the next commands would go
-elsewhere.`,
+		Short: "Remove a context",
+		Long: `Remove a context. The command does not delete the credential files. You cannot remove the current context, because later
+commands would then connect to a different cluster.`,
 		Args:              cobra.ExactArgs(1),
 		ValidArgsFunction: contextsOf(o).completeFirst,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := contextsOf(o).change(func(f *contexts.File) error {
 				if f.Current() == args[0] {
-					return cli.Fail(cli.ExitConflict, "Nothing was changed. `shardctl context use "+contexts.Default+"`, or another name, comes first.",
+					return cli.Fail(cli.ExitConflict, "Nothing was changed. First switch to another context, for example with `shardctl "+
+						"context use "+contexts.Default+"`.",
 						"%s is the current context", args[0])
 				}
 				return f.Remove(args[0])

@@ -16,9 +16,9 @@ const contextVariable = "SHARDCTL_CONTEXT"
 
 // sources say where endpoints and credentials came from.
 type sources struct {
-	context            string // the one that something was taken from; empty: none
+	context            string // the context that supplied a value, if any
 	endpoints, ca, who string // a flag, a variable, "context NAME" or "default"
-	err                error  // why no context could be read, for a command that needs the cluster
+	err                error  // why the context could not be read; reported when a command connects
 }
 
 // contextFile is the file of contexts that the environment names.
@@ -28,7 +28,7 @@ func contextsOf(o *Conn) contextFile { return contextFile{o.Getenv} }
 
 func (f contextFile) path() (string, error) { return contexts.Path(f.getenv(contexts.Variable)) }
 
-// chosen returns the context that a command goes by, nil if there is none. flag is what --context says.
+// chosen returns the context to use, or nil if there is none. flag is the value of --context.
 func (f contextFile) chosen(flag string) (*contexts.Context, error) {
 	name := cmp.Or(flag, f.getenv(contextVariable))
 	if name == contexts.Default {
@@ -37,7 +37,7 @@ func (f contextFile) chosen(flag string) (*contexts.Context, error) {
 	path, err := f.path()
 	if err != nil {
 		if name == "" {
-			return nil, nil // nobody has asked for one
+			return nil, nil // the user did not ask for a context
 		}
 		return nil, contextError(err)
 	}
@@ -57,18 +57,18 @@ func (f contextFile) chosen(flag string) (*contexts.Context, error) {
 
 // contextError gives an error of package contexts its exit code and advice.
 func contextError(err error) error {
-	const without = "`--context " + contexts.Default + "` does without."
+	const without = "Pass `--context " + contexts.Default + "` to run without a context."
 	if e := new(contexts.Error); errors.As(err, &e) {
 		return cli.Fail(cli.ExitUsage, render.Sentence(e.Remedy)+" "+without, "%s: %s", e.File, e.Cause)
 	}
 	if e := new(contexts.MissingError); errors.As(err, &e) {
-		// Not the code for what is not found: `get` has it for an absent key.
+		// Not ExitNotFound, which "get" uses for an absent key.
 		return cli.Fail(cli.ExitUsage, render.Sentence(e.Remedy)+" "+without, "there is no context %s in %s", e.Name, e.File)
 	}
 	return err
 }
 
-// line says where endpoints and credentials came from, if a context has to do with it.
+// line describes the sources of the endpoints and credentials. It is empty if no context was used.
 func (f sources) line() string {
 	if f.context == "" {
 		return ""

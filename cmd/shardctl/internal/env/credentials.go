@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/pki"
 )
 
-// credentials is how the caller proves who it is, and whom it trusts. Without a CA it speaks plain.
+// credentials holds the CA that the user trusts, and the user's certificate or token. Without a CA, shardctl does not use TLS.
 type credentials struct {
 	ca, cert, key string
 	tokenFile     string
@@ -19,15 +19,14 @@ type credentials struct {
 }
 
 func (s *credentials) addFlags(f *pflag.FlagSet) {
-	f.StringVar(&s.ca, "tls-ca", "", "file of the CA that has signed the certificates of the nodes; with it, TLS is spoken "+
-		"(SHARDCTL_TLS_CA)")
-	f.StringVar(&s.cert, "tls-cert", "", "file of your certificate (SHARDCTL_TLS_CERT)")
-	f.StringVar(&s.key, "tls-key", "", "file of its private key (SHARDCTL_TLS_KEY)")
-	f.StringVar(&s.tokenFile, "token-file", "", "file of a token that says who you are, in place of a certificate "+
-		"(SHARDCTL_TOKEN_FILE; SHARDCTL_TOKEN is the token itself)")
+	f.StringVar(&s.ca, "tls-ca", "", "CA certificate file for verifying the nodes; enables TLS (SHARDCTL_TLS_CA)")
+	f.StringVar(&s.cert, "tls-cert", "", "your certificate file (SHARDCTL_TLS_CERT)")
+	f.StringVar(&s.key, "tls-key", "", "private key file for your certificate (SHARDCTL_TLS_KEY)")
+	f.StringVar(&s.tokenFile, "token-file", "", "file with a token to authenticate with instead of a certificate "+
+		"(SHARDCTL_TOKEN_FILE, or the token in SHARDCTL_TOKEN)")
 }
 
-// fromEnv takes from the environment what is not given yet.
+// fromEnv fills the empty fields from environment variables.
 func (s *credentials) fromEnv(getenv func(string) string) {
 	for _, v := range s.parts() {
 		if *v.to == "" && v.to != &s.token {
@@ -44,17 +43,17 @@ type part struct {
 	flag, variable string
 }
 
-// parts are the CA, and what says who calls.
+// parts returns the fields with their flags and variables. The CA comes first.
 func (s *credentials) parts() []part {
 	return []part{{&s.ca, "--tls-ca", "SHARDCTL_TLS_CA"}, {&s.cert, "--tls-cert", "SHARDCTL_TLS_CERT"},
 		{&s.key, "--tls-key", "SHARDCTL_TLS_KEY"}, {&s.tokenFile, "--token-file", "SHARDCTL_TOKEN_FILE"},
 		{&s.token, "", "SHARDCTL_TOKEN"}}
 }
 
-// says reports whether something says who calls.
+// says reports whether a certificate, key or token is set.
 func (s *credentials) says() bool { return s.cert+s.key+s.tokenFile+s.token != "" }
 
-// origin notes where CA and credentials came from, unless that is known. flags is what the flags have said.
+// origin records the sources of the CA and the credentials, unless they are known. flags holds the values of the flags.
 func (s *credentials) origin(flags credentials, to *sources) {
 	said := flags.parts()
 	for i, p := range s.parts() {
@@ -72,12 +71,12 @@ func (s *credentials) origin(flags credentials, to *sources) {
 	}
 }
 
-// check reports whether the parts fit together. A secret in place of a file's name is not repeated.
+// check validates the combination of fields. If a secret was passed instead of a file name, the error does not repeat it.
 func (s *credentials) check() error {
 	for _, p := range s.parts() {
 		if p.to != &s.token && pki.IsSecret(*p.to) {
-			return cli.Fail(cli.ExitUsage, "Write it into a file that only you can read, and name that, or set SHARDCTL_TOKEN to a token. "+
-				"Others may have seen this one, so make a new one.", "%s wants the name of a file, and was given a token or a private key itself",
+			return cli.Fail(cli.ExitUsage, "Write the secret to a file that only you can read and pass that file, or put a token in "+
+				"SHARDCTL_TOKEN. Other users may have seen the secret, so replace it.", "%s needs a file name, but was given the token or private key itself",
 				p.flag)
 		}
 	}
@@ -85,7 +84,7 @@ func (s *credentials) check() error {
 	case (s.cert == "") != (s.key == ""):
 		return cli.Usagef("--tls-cert and --tls-key are needed together")
 	case s.ca == "" && s.says():
-		return cli.Usagef("--tls-ca is missing: without it no TLS is spoken, and neither a certificate nor a token can be shown")
+		return cli.Usagef("--tls-ca is missing: a certificate or token can be sent only over TLS")
 	}
 	return nil
 }
@@ -128,27 +127,27 @@ func (o *Conn) NodeTLSFlags() string {
 	return " --tls-ca " + o.credentials.ca + " --tls-cert CERT --tls-key KEY"
 }
 
-// mismatch says which end does not speak TLS, if an error is about that or about certificates, and what to do. The texts are
-// those of package transport, since gRPC keeps only the text of an error.
+// mismatch returns the cause and remedy of a TLS error, or empty strings for any other error. It matches the error texts of
+// package transport, because gRPC keeps only the text of an error.
 func (s *credentials) mismatch(text string) (what, next string) {
 	switch {
 	case strings.Contains(text, "takes only TLS"):
-		return "the node takes only TLS, and shardctl speaks none", "Name the file of the cluster's CA with --tls-ca, and yours with " +
-			"--tls-cert and --tls-key, or --token-file."
+		return "the node takes only TLS connections, but shardctl is not configured for TLS", "Pass the cluster's CA with --tls-ca. Authenticate with " +
+			"--tls-cert and --tls-key, or with --token-file."
 	case strings.Contains(text, "speaks no TLS"):
-		return "shardctl speaks TLS, and the node speaks none", "Leave --tls-ca out (and SHARDCTL_TLS_CA), or give the node a certificate: " +
-			"tls-cert, tls-key and tls-ca in its settings."
+		return "shardctl uses TLS, but the node does not", "Omit --tls-ca and unset SHARDCTL_TLS_CA, or enable TLS on the " +
+			"node with the settings tls-cert, tls-key and tls-ca."
 	case strings.Contains(text, "refuses the certificate"):
-		return "the node refuses the certificate in " + s.cert + ": " + afterLast(text, "tls: "), "`shardctl certs show " + s.cert +
-			"` says what is in it; the log of the node says why it is refused."
+		return "the node refuses the certificate in " + s.cert + ": " + afterLast(text, "tls: "), "`shardctl certs show " +
+			s.cert + "` shows the certificate. The node's process log has the reason for the rejection."
 	case strings.Contains(text, "authentication handshake failed: "):
 		return "shardctl refuses the certificate of the node: " + afterLast(text, "authentication handshake failed: "),
-			"Does --tls-ca name the CA of this cluster?"
+			"Check that --tls-ca is the CA of this cluster."
 	}
 	return "", ""
 }
 
-// afterLast returns what stands behind the last mark, without gRPC's closing quote.
+// afterLast returns the text after the last occurrence of mark, without gRPC's closing quote.
 func afterLast(text, mark string) string {
 	return strings.TrimRight(text[strings.LastIndex(text, mark)+len(mark):], `"`)
 }

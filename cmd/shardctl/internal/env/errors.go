@@ -17,16 +17,16 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Watching a job is a loop: ask, show, wait. The job runs in the cluster and goes on whatever happens to shardctl. If a
-// node stops answering or the meta shard changes its leader, the watcher asks again, for at most MaxSilence.
+// Commands that follow long work poll for its state. If a node stops responding or the meta shard changes its leader, they retry
+// for at most MaxSilence.
 
 const (
 	PollInterval = 250 * time.Millisecond
-	PollTimeout  = 10 * time.Second // one question, at all endpoints together
+	PollTimeout  = 10 * time.Second // for one request, over all endpoints
 	MaxSilence   = time.Minute
 )
 
-// Retryable reports whether the same question may succeed at another node, or at the same node a moment later.
+// Retryable reports whether the same request may succeed at another node, or later at the same node.
 func Retryable(err error) bool {
 	return errors.Is(err, admin.ErrUnreachable) && !errors.Is(err, admin.ErrDenied) || errors.Is(err, admin.ErrTimedOut)
 }
@@ -37,9 +37,9 @@ func DeniedByRules(err error) bool {
 	return errors.Is(err, admin.ErrDenied) && !errors.Is(err, admin.ErrUnreachable)
 }
 
-const MayHaveHappened = "The write may or may not have happened: read before you write again."
+const MayHaveHappened = "The write may or may not have happened. Read the key before you write again."
 
-// Explain gives an error of the client its exit code and advice.
+// Explain adds an exit code and advice to an error from a client. It returns an error that already has them unchanged.
 func (o *Conn) Explain(ctx context.Context, err error) error {
 	var done *cli.Error
 	if err == nil || errors.As(err, &done) {
@@ -59,7 +59,7 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 	case errors.Is(err, admin.ErrConflict):
 		code = cli.ExitConflict
 	case errors.Is(err, client.ErrConflict):
-		code, next = cli.ExitConflict, "Nothing was written. `shardctl get -o json KEY` shows the version to expect."
+		code, next = cli.ExitConflict, "Nothing was written. `shardctl get -o json KEY` shows the current version."
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrOutOfRange), errors.Is(err, client.ErrCrossShard),
 		errors.Is(err, admin.ErrInvalid):
 		code = cli.ExitUsage
@@ -71,12 +71,12 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 	case errors.Is(err, client.ErrOverloaded):
 		next = "The cluster is busy. Nothing was written; try again."
 	case errors.Is(err, client.ErrDiskFull):
-		next = "Nothing was written. `shardctl nodes list` shows whose disk is full; deletes still work."
+		next = "Nothing was written. `shardctl nodes list` shows which disk is full. Deletes still work."
 	case errors.Is(err, admin.ErrUnreachable):
 		return o.Unreachable(err)
 	case errors.Is(err, client.ErrUnavailable), errors.Is(err, context.DeadlineExceeded),
 		errors.Is(err, admin.ErrTimedOut):
-		code, next = cli.ExitTimeout, "`shardctl health` shows what is wrong; --timeout gives it longer."
+		code, next = cli.ExitTimeout, "`shardctl health` shows what is wrong. To wait longer, raise --timeout."
 		if e := new(admin.Error); errors.As(err, &e) && e.Err != nil && DialReason(e.Err.Error()) == "timed out" {
 			err = fmt.Errorf("no answer from %s within %s", strings.Join(e.Endpoints, ", "), o.Timeout)
 		}
@@ -84,7 +84,7 @@ func (o *Conn) Explain(ctx context.Context, err error) error {
 	return o.tell(&cli.Error{Code: code, Err: err, Next: strings.TrimSpace(next + o.notices.unshown())})
 }
 
-// tell adds to a failed connection's error where endpoints and credentials came from.
+// tell adds the sources of the endpoints and credentials to a connection error.
 func (o *Conn) tell(err error) error {
 	var e *cli.Error
 	if line := o.from.line(); line != "" && errors.As(err, &e) {
@@ -96,8 +96,8 @@ func (o *Conn) tell(err error) error {
 	return err
 }
 
-const SeeHealth = "`shardctl health` shows what is wrong. Most nodes must run; if they are lost for ever, see " +
-	"docs/runbooks/quorum-loss.md."
+const SeeHealth = "`shardctl health` shows what is wrong. A majority of the nodes must be running. If they are permanently " +
+	"lost, see docs/runbooks/quorum-loss.md."
 
 // Unreachable says why no endpoint could serve a call, and where the endpoints came from.
 func (o *Conn) Unreachable(err error) error { return o.tell(o.whyUnreachable(err)) }
@@ -129,27 +129,28 @@ func (o *Conn) whyUnreachable(err error) error {
 	case o.Cluster != "" && len(up) > 0 && !slices.ContainsFunc(up, func(st *sharddv1.NodeStatusResponse) bool {
 		return st.GetClusterId() == o.Cluster
 	}):
-		return cli.Fail(cli.ExitUnreachable, "`shardctl context list` shows the others. If the cluster was made anew, `shardctl context add "+
-			o.from.context+" --replace` takes its new id.", "at %s answers cluster %s, and context %s is for cluster %s",
+		return cli.Fail(cli.ExitUnreachable, "`shardctl context list` shows the other contexts. If the cluster was recreated, "+
+			"`shardctl context add "+o.from.context+" --replace` stores its new ID.", "the node at %s belongs to cluster %s, but context %s is for cluster %s",
 			up[0].GetAddress(), cmp.Or(up[0].GetClusterId(), "none"), o.from.context, o.Cluster)
 	case e != nil && len(said) > 0:
-		return cli.Fail(cli.ExitUnreachable, SeeHealth, "no endpoint could serve it: %s", strings.Join(said, "; "))
+		return cli.Fail(cli.ExitUnreachable, SeeHealth, "no endpoint could serve the request: %s", strings.Join(said, "; "))
 	case e == nil && len(up) > 0:
-		return cli.Fail(cli.ExitUnreachable, SeeHealth, "the node at %s answers, but finds no leader that could serve it",
+		return cli.Fail(cli.ExitUnreachable, SeeHealth, "the node at %s answers, but finds no leader that could serve the request",
 			up[0].GetAddress())
 	}
-	return cli.Fail(cli.ExitUnreachable, "Is a node running there? --endpoints or SHARDCTL_ENDPOINTS name others; "+
-		"`shardctl init` makes a cluster of fresh nodes.", "no answer from %s: %s", strings.Join(o.Endpoints, ", "),
+	return cli.Fail(cli.ExitUnreachable, "Check that a node is running there, or set other addresses with --endpoints or "+
+		"SHARDCTL_ENDPOINTS. New nodes need `shardctl init`.", "no answer from %s: %s", strings.Join(o.Endpoints, ", "),
 		DialReason(text))
 }
 
 // noCluster says what to do with a node that belongs to no cluster yet.
 func noCluster(code int, st *sharddv1.NodeStatusResponse) error {
-	return cli.Fail(code, "`shardctl init "+st.GetAddress()+"` makes a cluster of it; `shardd start --join` takes it into one.",
+	return cli.Fail(code, "Create a cluster with `shardctl init "+st.GetAddress()+"`, or add the node to an existing cluster "+
+		"with `shardd start --join`.",
 		"the node at %s belongs to no cluster: %s", st.GetAddress(), cmp.Or(st.GetWaiting(), "it waits"))
 }
 
-// interrupted is what a command ends with at Ctrl-C.
+// interrupted returns the error of a command that was stopped with Ctrl-C.
 func interrupted(err error) error {
 	next := ""
 	var e *admin.Error
@@ -162,14 +163,15 @@ func interrupted(err error) error {
 	return &cli.Error{Code: cli.ExitInterrupted, Err: errors.New("interrupted"), Next: next}
 }
 
-// reasons maps parts of a connection's error to text for people. An empty text keeps the part as it is.
+// reasons maps substrings of connection errors to short messages. If the message is empty, the substring is used.
 var reasons = []struct{ part, text string }{
 	{"connection refused", ""}, {"no such host", ""}, {"i/o timeout", ""}, {"network is unreachable", ""}, {"no route to host", ""},
-	{"produced zero addresses", "no such host"}, {"error reading server preface", "something takes connections there, and does not answer"},
+	{"produced zero addresses", "no such host"}, {"error reading server preface", "the address accepts connections but does not " +
+		"respond"},
 	{"waiting for connections to become ready", "timed out"},
 }
 
-// DialReason returns the part of a connection's error that reasons knows, or all of the error if it knows none.
+// DialReason shortens a connection error to its cause. It returns the whole text if it does not recognize the cause.
 func DialReason(text string) string {
 	if cause := verdict.TLSCause(text); cause != "" { // gRPC wraps it in the texts of other reasons
 		return cause

@@ -20,7 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/config"
 )
 
-// ReachableNodes asks all endpoints at once what they are, after a command has failed.
+// ReachableNodes returns the status of each endpoint that responds within a second.
 func (o *Conn) ReachableNodes() (up []*sharddv1.NodeStatusResponse) {
 	a, err := o.OpenAdmin()
 	if err != nil {
@@ -42,8 +42,8 @@ func (o *Conn) ReachableNodes() (up []*sharddv1.NodeStatusResponse) {
 	return slices.DeleteFunc(all, func(st *sharddv1.NodeStatusResponse) bool { return st == nil })
 }
 
-// EachNode asks every node that is up, or only the named one, one after the other. It asks them all even if some do not
-// answer; the error counts those.
+// EachNode calls ask for the node only or, if only is empty, for each node that is up. It continues after a failure, and then
+// returns an error that counts the failures.
 func (o *Conn) EachNode(c *cobra.Command, only string,
 	ask func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error) error {
 	want := uint64(0)
@@ -73,14 +73,14 @@ func (o *Conn) EachNode(c *cobra.Command, only string,
 		case want != 0 && asked == 0:
 			return cli.Fail(cli.ExitNotFound, "`shardctl nodes list` shows the nodes.", "no node %s", render.NodeName(want))
 		case len(silent) > 0:
-			return cli.Fail(cli.ExitUnreachable, "The other nodes have answered.", "%d of %d nodes could not be asked: %w",
+			return cli.Fail(cli.ExitUnreachable, "The other nodes have answered.", "%d of %d nodes did not respond: %w",
 				len(silent), asked, silent[0])
 		}
 		return nil
 	})
 }
 
-// NodeID reads a node as people give it: n3, 3, or its name. It asks the cluster only for a name.
+// NodeID parses a node argument: n3, 3, or a name. It contacts the cluster only to look up a name.
 func NodeID(c *cobra.Command, o *Conn, arg string) (uint64, error) {
 	if base.CheckNodeName(arg) != nil {
 		return input.ID("node", "n", arg)
@@ -91,14 +91,15 @@ func NodeID(c *cobra.Command, o *Conn, arg string) (uint64, error) {
 		return err
 	})
 	if e := new(cli.Error); errors.As(err, &e) {
-		return 0, cli.Fail(e.Code, strings.TrimSpace(e.Next+"\nNames are kept in the meta shard; an id such as n3 needs no look-up."),
+		return 0, cli.Fail(e.Code, strings.TrimSpace(e.Next+"\nLooking up a name needs the meta shard. An ID such as n3 works "+
+			"without it."),
 			"find the node named %s: %w", arg, e.Err)
 	}
 	return nodeNamed(nodes, arg)
 }
 
-// nodeNamed finds the node with a name. A removed node gives its name up to a member. It never chooses between two members,
-// not even the live one: a command that removes a node means the dead one.
+// nodeNamed finds the node with a name, and prefers members to removed nodes. If two members have the name, it fails even if only
+// one is up, because a command that removes a node usually means the dead one.
 func nodeNamed(nodes []*sharddv1.NodeInfo, name string) (uint64, error) {
 	var found []*sharddv1.NodeInfo
 	var others []string
@@ -114,7 +115,7 @@ func nodeNamed(nodes []*sharddv1.NodeInfo, name string) (uint64, error) {
 	}
 	switch len(found) {
 	case 0:
-		next := "`shardctl nodes list` shows the nodes; `shardd start --name` names one."
+		next := "`shardctl nodes list` shows the nodes. A node gets its name from `shardd start --name`."
 		if near := config.Similar(others, name); near != "" {
 			next = fmt.Sprintf("Did you mean %s? %s", near, next)
 		}
@@ -125,6 +126,6 @@ func nodeNamed(nodes []*sharddv1.NodeInfo, name string) (uint64, error) {
 	which := render.ListOf(found, func(n *sharddv1.NodeInfo) string {
 		return fmt.Sprintf("%s at %s (%s)", render.NodeName(n.GetNodeId()), n.GetAddress(), render.NodeState(n))
 	})
-	return 0, cli.Fail(cli.ExitUsage, "Give the id of the one that you mean.", "%d nodes are named %s: %s", len(found), name,
+	return 0, cli.Fail(cli.ExitUsage, "Use the node's ID instead of its name.", "%d nodes are named %s: %s", len(found), name,
 		strings.Join(which, ", "))
 }

@@ -9,10 +9,10 @@ import (
 	"sync"
 )
 
-// notices is the log handler of the client. It shows the user the warnings that come with a remedy, such as a node that
-// cannot be reached from here, while the command goes on trying.
+// notices is the log handler of the client. While a command keeps retrying, it shows the warnings that have a remedy, for example
+// that a node is unreachable.
 type notices struct {
-	w io.Writer // nil: standard error is JSON, so they are kept for the command's error
+	w io.Writer // nil with -o json: the warnings are then added to the command's error
 
 	mu   sync.Mutex
 	kept strings.Builder

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// IsTerminal differs from cli.Terminal in that a terminal without colours is one too.
+// IsTerminal reports whether w is a terminal. Unlike cli.Terminal, it ignores whether colours are disabled.
 func IsTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
 	return ok && CanAsk(f)
@@ -59,7 +59,7 @@ func ask(c *cobra.Command, prompt, flag string, accept func(answer string) bool)
 	}
 }
 
-// CanAsk reports whether a person is at the other end of standard input.
+// CanAsk reports whether in is a terminal.
 func CanAsk(in io.Reader) bool {
 	f, ok := in.(*os.File)
 	if !ok {

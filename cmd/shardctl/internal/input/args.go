@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/userfile"
 )
 
-// ClusterFlag reads the id that --cluster gives; none is zero.
+// ClusterFlag parses the value of --cluster. An empty text gives the zero ID.
 func ClusterFlag(text string) (base.ClusterID, error) {
 	id, ok := base.ParseClusterID(text)
 	if text != "" && !ok {
@@ -34,7 +34,7 @@ func ReadKey(text string, isHex bool) ([]byte, error) {
 	return cli.Unquote(text)
 }
 
-// ID reads an id with or without its letter: n4, s12, 12.
+// ID parses an ID with or without its letter: n4, s12 or 12.
 func ID(what, letter, arg string) (uint64, error) {
 	var n uint64
 	digits := strings.TrimPrefix(strings.ToLower(arg), letter)
@@ -44,7 +44,7 @@ func ID(what, letter, arg string) (uint64, error) {
 	return n, nil
 }
 
-// ReadFile reads a small file that a flag names; - is standard input.
+// ReadFile reads a small file, or standard input if name is "-". what is the flag or argument to name in an error.
 func ReadFile(what, name string, in io.Reader) ([]byte, error) {
 	if name == "-" {
 		b, err := userfile.ReadAll(in)
@@ -76,7 +76,7 @@ func ReadYAML(what, name string, in io.Reader) (string, error) {
 	return text, nil
 }
 
-// BytesFlag reads the size that a flag gives. An empty text is 0.
+// BytesFlag parses the size in a flag. An empty text gives 0.
 func BytesFlag(flag, text string) (uint64, error) {
 	if text == "" {
 		return 0, nil

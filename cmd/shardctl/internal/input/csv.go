@@ -16,10 +16,10 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// maxColumns bounds the cells of a row, each of which takes memory. It is four times what a spreadsheet has.
+// maxColumns limits the memory for one row. It is four times the limit of common spreadsheets.
 const maxColumns = 1 << 16
 
-// CSV reads columns of a file as spreadsheets save it. A cell is passed on byte for byte, or its row is refused.
+// CSV reads columns from a file that a spreadsheet has saved. It returns each cell unchanged, or rejects the row.
 type CSV struct {
 	Name    string // of the file
 	What    string // the file, for errors
@@ -35,7 +35,7 @@ func IsCSV(name string) bool {
 
 // CSVHead returns the first lines of a text, with line feeds as their ends, and leaves the text unread.
 func CSVHead(text *bufio.Reader) []byte {
-	head, _ := text.Peek(text.Size()) // whoever reads on meets the error again
+	head, _ := text.Peek(text.Size()) // the next read returns the error again
 	cut := len(head) == text.Size()
 	head = bytes.ReplaceAll(bytes.ReplaceAll(head, []byte("\r\n"), []byte("\n")), []byte("\r"), []byte("\n"))
 	if at := bytes.LastIndexByte(head, '\n'); cut && at > 0 {
@@ -44,11 +44,11 @@ func CSVHead(text *bufio.Reader) []byte {
 	return head
 }
 
-// sepLine is the first line by which a spreadsheet is told of the separator.
+// sepLine matches the optional first line that names the separator.
 var sepLine = regexp.MustCompile(`^"?(?i:sep)=([,;\t|])`)
 
-// Separator finds out what stands between the columns, 0 if there is only one. The one that yields the wanted headings is right,
-// whatever the cells below them hold. The first line is tried alone first, because a cell may hold a table with such headings.
+// Separator detects the column separator, and returns 0 if there is only one column. It prefers a separator that yields the wanted
+// headings. It tries the first line alone first, because a quoted cell may contain a table with the same headings.
 func (t CSV) Separator(head []byte) rune {
 	if m := sepLine.FindSubmatch(head); m != nil {
 		return rune(m[1][0])
@@ -67,8 +67,8 @@ func (t CSV) Separator(head []byte) rune {
 	return likely
 }
 
-// likelySeparator returns the separator that gives the most lines the same number of columns. Tabs win a draw in a .tsv file. In
-// others commas do, unless all of them are in numbers.
+// likelySeparator returns the separator that gives the most lines the same number of columns. In a tie, it prefers tabs for a .tsv
+// file and commas otherwise. It ignores commas if all of them are decimal commas.
 func (t CSV) likelySeparator(head []byte) rune {
 	candidates := []rune{',', ';', '\t'}
 	if strings.HasSuffix(strings.ToLower(t.Name), ".tsv") {
@@ -88,7 +88,7 @@ func (t CSV) likelySeparator(head []byte) rune {
 
 var decimalComma = regexp.MustCompile(`\d,\d`)
 
-// lenientRows reads the head of a table for a guess.
+// lenientRows returns a reader that tolerates malformed rows, for guessing the format.
 func lenientRows(head []byte, sep rune) *csv.Reader {
 	rows := csv.NewReader(bytes.NewReader(head))
 	rows.Comma, rows.FieldsPerRecord, rows.LazyQuotes, rows.ReuseRecord = sep, -1, true, true
@@ -149,12 +149,12 @@ func hasText(cells []string) bool {
 	return slices.ContainsFunc(cells, func(cell string) bool { return cell != "" })
 }
 
-// Read calls each with the line and the wanted cells of every row that is not blank. If a column is named by its heading, the
-// rows begin below the line of headings, whatever stands above.
+// Read calls each with the line number and the wanted cells of every row that is not blank. If a column is named by its heading,
+// Read skips everything up to and including the heading row.
 func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error) error {
 	for _, c := range t.Columns {
 		if n, err := strconv.Atoi(c); c == "" || err == nil && n < 1 {
-			return cli.Usagef("--column %q: want its number, from 1, or its heading", c)
+			return cli.Usagef("--column %q: want a column number, starting at 1, or a heading", c)
 		}
 	}
 	rows := csv.NewReader(&csvSource{in: text, sep: byte(t.Sep), line: 1, rowLine: 1})
@@ -182,8 +182,8 @@ func (t CSV) Read(text *bufio.Reader, each func(line int, cells []string) error)
 			continue
 		}
 		if last := slices.Max(at); len(row) < last {
-			return cli.Usagef("%s line %d has %d columns, and column %d is wanted; rows below a heading are read if the column is "+
-				"named by it", t.What, line, len(row), last)
+			return cli.Usagef("%s line %d has %d columns, and column %d is wanted; to skip lines above a heading, name the column by "+
+				"its heading", t.What, line, len(row), last)
 		}
 		if err := widths.check(line, row); err != nil {
 			return cli.Usagef("%s %w", t.What, err)
@@ -204,7 +204,8 @@ func (t CSV) next(rows *csv.Reader) (row []string, line int, err error) {
 		case errors.Is(err, io.EOF):
 			return nil, 0, err
 		case errors.Is(err, csv.ErrBareQuote), errors.Is(err, csv.ErrQuote):
-			return nil, 0, cli.Usagef(`%s: %w; put a cell that has quotes between quotes, and write each of its own as ""`, t.What, err)
+			return nil, 0, cli.Usagef("%s: %w; put quotes around a cell that contains quotes, and write each quote in the cell as "+
+				"\"\"", t.What, err)
 		case err != nil:
 			return nil, 0, cli.Usagef("%s: %w", t.What, err)
 		}
@@ -234,7 +235,7 @@ func (t CSV) readHeadings(rows *csv.Reader, within int64) ([]string, error) {
 		}
 		for i, c := range t.Columns {
 			if at[i] < len(row) && isHeading(c)(row[at[i]-1]) && slices.ContainsFunc(row[at[i]:], isHeading(c)) {
-				return nil, cli.Usagef("%s line %d has the heading %q twice: rename one", t.What, line, c)
+				return nil, cli.Usagef("%s line %d has the heading %q twice: rename one of the columns", t.What, line, c)
 			}
 		}
 		// Spaces are data in CSV, unless the headings show that the writer puts one after each separator. The reader would trim
@@ -271,7 +272,7 @@ func (w *rowWidths) check(line int, row []string) error {
 	return nil
 }
 
-// end refuses an only row that ends with a separator, since no other row shows that the separator is no part of its last cell.
+// end rejects a file whose only row ends with a separator, because the separator may belong to the last cell.
 func (w *rowWidths) end() error {
 	if w.rows == 1 && w.headings > 0 && w.first > w.headings {
 		return w.tooWide(w.firstLine, w.first)
@@ -284,9 +285,9 @@ func (w *rowWidths) tooWide(line, cells int) error {
 		cli.Count(w.headings, "heading"), w.sep)
 }
 
-// csvSource prepares a text for encoding/csv, which has three gaps. It turns CR LF within quotes into LF, so csvSource doubles
-// that CR. It takes a file whose rows end with a lone CR, as Excel's "CSV (Macintosh)" does, for one row. And it reads a row of
-// any size into memory, which after one stray quote is the rest of the file.
+// csvSource works around three problems of encoding/csv. That package turns CR LF within quotes into LF, so csvSource doubles the
+// CR. It does not accept a lone CR as a row end, which Excel's "CSV (Macintosh)" uses, so csvSource converts it. And it reads a
+// row of any size into memory, so csvSource limits the size.
 type csvSource struct {
 	in  *bufio.Reader
 	sep byte

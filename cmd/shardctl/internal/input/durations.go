@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Lifetime is a flag for long time spans: Go's own have no unit above an hour.
+// Lifetime is a duration flag that also accepts days and years.
 type Lifetime time.Duration
 
 // Set implements pflag.Value.
@@ -47,7 +47,7 @@ func (l *Lifetime) String() string {
 	}
 }
 
-// TTL is a time to live; 0: none was given.
+// TTL is a flag for a time to live. Zero means that the flag was not set.
 type TTL time.Duration
 
 func (f *TTL) Type() string { return "duration" }

@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// Encoding is how keys and values are written in arguments. Without a flag an argument is its bytes, quotes included: a
-// script may pass keys that begin with one.
+// Encoding holds the flags --hex and --quoted, which say how arguments encode keys and values. Without them, an argument is used
+// byte for byte, including any quotes.
 type Encoding struct{ Hex, quoted bool }
 
 func (e *Encoding) Add(c *cobra.Command) {
@@ -32,16 +32,16 @@ func (e Encoding) Read(arg string) ([]byte, error) {
 	return b, nil
 }
 
-// Hint is for a key that is absent, and looks like one that was copied with its quotes.
+// Hint returns advice for an absent key that looks as if it was copied with its quotes, and "" otherwise.
 func (e Encoding) Hint(arg string) string {
 	if b, err := cli.Unquote(arg); e.quoted || err != nil || string(b) == arg {
 		return ""
 	}
-	return "The quotes were taken for a part of the key; --quoted reads a key as shardctl prints it."
+	return "shardctl treated the quotes as part of the key. Pass --quoted to give a key in the form that shardctl prints."
 }
 
-// Value returns what get writes. A terminal gets nothing that could move its cursor, a pipe or a file the value as it is. A
-// single line of text has a line end everywhere, because scripts read it as a line.
+// Value returns the output of "get". For a terminal it quotes control characters. For a pipe or file it returns the value
+// unchanged, but adds a newline to a single line of text, because scripts read such a value as a line.
 func (e Encoding) Value(v []byte, terminal bool) []byte {
 	switch {
 	case e.Hex:

@@ -16,8 +16,8 @@ import (
 	"github.com/shardd/shardd/internal/userfile"
 )
 
-// KeyFile is a file of keys that a flag names: one key a line, as shardctl prints keys, or a table whose name ends in .csv or
-// .tsv. It is understood as editors and spreadsheets save it: UTF-8 and UTF-16, all line ends, commas, semicolons and tabs.
+// KeyFile is a file with one key per line, or a table if its name ends in .csv or .tsv. It may be UTF-8 or UTF-16, with any line
+// endings, and with commas, semicolons or tabs between columns.
 type KeyFile struct {
 	Flag   string
 	Name   string // - is standard input
@@ -58,7 +58,7 @@ const (
 	maxKeyList = 32 << 20
 	// keyOverhead is the memory that a key takes beside its bytes.
 	keyOverhead = 32
-	// maxKeyLine is room for the longest key with each byte escaped.
+	// maxKeyLine fits the longest key with every byte escaped.
 	maxKeyLine = 64 << 10
 )
 
@@ -83,7 +83,8 @@ func (l *keyList) add(key []byte) error {
 		return nil
 	}
 	if !l.sample {
-		return fmt.Errorf("%d keys are too many to split at; `shardctl shards split --sample FILE --parts N` picks some", len(l.keys))
+		return fmt.Errorf("%d keys are too many to split at; `shardctl shards split --sample FILE --parts N` chooses split keys "+
+			"from a large file", len(l.keys))
 	}
 	l.odds = l.odds<<1 | 1
 	l.keys = slices.DeleteFunc(l.keys, func(key []byte) bool {
@@ -127,8 +128,8 @@ func heading(line string) bool {
 	return slices.Contains([]string{"key", "keys", "splitkey", "splitkeys", "startkey", "startkeys"}, word)
 }
 
-// separator returns what stands between the columns of a table, 0 if the file is a list of keys. A table is known by its
-// name. One with a single column is a list, unless the user names its heading.
+// separator returns the column separator, or 0 if the file is a plain list of keys. A .csv or .tsv file with a single column is a
+// plain list, unless the user names its heading.
 func (f KeyFile) separator(t CSV, text *bufio.Reader) rune {
 	if !IsCSV(f.Name) {
 		return 0

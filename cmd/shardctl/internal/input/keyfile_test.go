@@ -59,7 +59,7 @@ func TestAFileOfKeysThatMayMeanTwoThingsIsRefused(t *testing.T) {
 		{"k.csv", "mail", "id;user\n1;a\n", `has no columns ["mail"]; it begins with id, user`},
 		{"k.csv", "2", "Users\n1;a\n2;b\n", "line 1 has 1 columns, and column 2 is wanted"},
 		{"k.csv", "user", "user\nLovelace, Ada\nb\n", "line 2 has 2 cells below 1 heading"},
-		{"k.csv", "0", "1;a\n2;b\n", `--column "0": want its number`},
+		{"k.csv", "0", "1;a\n2;b\n", `--column "0": want a column number`},
 	} {
 		name := tc.name
 		if name != "-" {

@@ -23,11 +23,12 @@ import (
 func NewCommand(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "jobs",
-		Short: "Show, follow and cancel long work",
-		Long: `Show, follow and cancel long work: moves of replicas, splits, merges, drains, verification; that of people and
-that of the placement driver.
+		Short: "List, follow and cancel long-running jobs",
+		Long: `List, follow and cancel jobs. A job is a long-running operation such as a replica move, split, merge, drain or
+verification. Both users and the placement driver start jobs.
 
-A job is kept by the cluster and goes on whoever watches. Jobs are named j1, j2 and so on; the plain number works too.`,
+A job runs in the cluster and continues when shardctl exits. Jobs are named j1, j2 and so on, and you may omit the
+letter.`,
 	}
 	c.AddCommand(newJobsList(o), newJobsShow(o), newJobsWatch(o), newJobsCancel(o),
 		cli.OlderCommand(newJobsShow(o), "describe", "jobs show"))
@@ -51,13 +52,13 @@ func newJobsList(o *env.Conn) *cobra.Command {
 			return Columns.Print(c.OutOrStdout(), jobs)
 		}),
 	}
-	c.Flags().BoolVar(&running, "running", false, "only jobs that have not ended")
-	c.Flags().Uint32Var(&limit, "limit", 0, "list at most this many; 0 is 100")
+	c.Flags().BoolVar(&running, "running", false, "list only jobs that have not ended")
+	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of jobs to list; 0 means 100")
 	return c
 }
 
-// askedBy is who asked for a job. Where that was not recorded it is user or driver; releases without a driver leave that
-// empty too, and all their jobs are a user's.
+// askedBy returns who started a job. If no name was recorded, it returns "user" or "driver". Releases without a driver recorded
+// neither, and all their jobs came from users.
 func askedBy(s *sharddv1.JobSpec) string {
 	return cli.Cut(cmp.Or(s.GetAskedBy(), cmp.Or(s.GetOrigin(), "user")), 40)
 }
@@ -65,7 +66,7 @@ func askedBy(s *sharddv1.JobSpec) string {
 func newJobsShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show JOB",
-		Short: "Show one job with its steps as they stand",
+		Short: "Show a job and the state of its steps",
 		Args:  cobra.ExactArgs(1),
 		RunE: o.RunOnID("job", "j", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
 			j, err := a.GetJob(ctx, id)
@@ -101,14 +102,13 @@ func describeJob(c *cobra.Command, j *sharddv1.Job) error {
 func newJobsWatch(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "watch JOB",
-		Short: "Follow a job to its end",
-		Long: `Follow a job to its end: with bars that are redrawn in place on a terminal, with a line per change elsewhere,
-with -o json silently, printing the job once it has ended.
+		Short: "Follow a job until it ends",
+		Long: `Follow a job until it ends. On a terminal the command draws progress bars. Otherwise it prints a line for each change.
+With -o json it prints only the finished job.
 
-Nodes that stop answering and a change of the leader of the cluster's own shard only mean that shardctl asks again. It
-gives up after a minute of silence, or after --timeout if that is given. Ctrl-C ends the watching; the job goes on.
-
-Exits with the job's result: 0 done, 1 failed, 4 done with findings (verify), 8 cancelled.`,
+If nodes stop responding, the command retries for a minute, or until --timeout if you pass it. Ctrl-C stops the command
+but not the job. The exit code is 0 if the job is done, 1 if it failed, 4 if a verification found differences, and 8 if
+the job was cancelled.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			id, err := input.ID("job", "j", args[0])
@@ -124,14 +124,12 @@ func newJobsCancel(o *env.Conn) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
 		Use:   "cancel JOB",
-		Short: "Ask a job to stop at its next safe point",
-		Long: `Ask a job to stop at its next safe point. A replica that it has begun to make is removed again; once voters
-have been exchanged it is too late, and the job goes on to its end. Its shards are whole either way. An operator of the
-placement driver can be cancelled too; the driver may decide the same again, unless that part of it is paused
-("shardctl balance pause").
+		Short: "Cancel a job at its next safe point",
+		Long: `Cancel a job at its next safe point. The job removes any replica that it has started to create. If the job has already
+changed the voters, it is too late to cancel and the job finishes. In both cases its shards stay intact. If you cancel a
+job of the placement driver, the driver may start the same job again unless you run "shardctl balance pause".
 
-With --wait it is followed until it has stopped. Exits with 0 if the job is or will be cancelled, 6 if it has ended in
-another way before.`,
+The exit code is 0 if the job is or will be cancelled, and 6 if it had already ended in another way.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			asJSON := o.JSON()
@@ -159,12 +157,12 @@ another way before.`,
 				}
 			}
 			if admin.Ended(j) && j.GetState() != admin.JobCancelled {
-				return cli.Fail(cli.ExitConflict, "", "job %s has ended before: %s", render.JobName(id), j.GetState())
+				return cli.Fail(cli.ExitConflict, "", "job %s has already ended: %s", render.JobName(id), j.GetState())
 			}
 			return render.Writef(render.Messages(c, asJSON), "job %s: %s\n", render.JobName(id), j.GetState())
 		},
 	}
-	c.Flags().BoolVar(&wait, "wait", false, "follow the job until it has stopped")
+	c.Flags().BoolVar(&wait, "wait", false, "wait until the job has stopped")
 	return c
 }
 
@@ -176,7 +174,7 @@ func tooLate(id uint64, err error) error {
 	return err
 }
 
-// currentStep is the name of the step that a job is at, "" once it has ended.
+// currentStep returns the name of the job's current step, or "" if the job has ended.
 func currentStep(j *sharddv1.Job) string {
 	if admin.Ended(j) {
 		return ""
@@ -195,7 +193,7 @@ const (
 	stepRunning = "running"
 )
 
-// took is the time that a job ran; of a running job, the time until the node's answer.
+// took returns how long a job ran. For a running job, that is the time until the node's last response.
 func took(j *sharddv1.Job) time.Duration {
 	end := cmp.Or(j.GetEndedUnixMs(), j.GetUpdatedUnixMs())
 	if end <= j.GetStartedUnixMs() || j.GetStartedUnixMs() == 0 {
@@ -204,23 +202,23 @@ func took(j *sharddv1.Job) time.Duration {
 	return time.Duration(end-j.GetStartedUnixMs()) * time.Millisecond
 }
 
-// Result is the error that the end of a job means for the exit code, nil only if the job is done and found nothing wrong.
+// Result returns the error with the exit code for a finished job. It returns nil only if the job is done and has no findings.
 func Result(j *sharddv1.Job) error {
 	name := render.JobName(j.GetJobId())
 	switch {
 	case j.GetState() == admin.JobCancelled:
-		return cli.Fail(cli.ExitCancelled, "Its shards are whole; the same command begins again.",
+		return cli.Fail(cli.ExitCancelled, "The job's shards are intact. Repeat the command to start again.",
 			"job %s was cancelled%s", name, because(j.GetError()))
 	case j.GetState() == admin.JobFailed:
-		return cli.Fail(cli.ExitFailed, fmt.Sprintf("`shardctl jobs show %s` shows how far it came.", name),
+		return cli.Fail(cli.ExitFailed, fmt.Sprintf("`shardctl jobs show %s` shows which step failed.", name),
 			"job %s failed%s", name, because(j.GetError()))
 	case j.GetState() == admin.JobDone && len(j.GetFindings()) > 0:
-		return cli.Fail(cli.ExitUnhealthy, "Replace the replica that is wrong: `shardctl shards remove-replica`, then "+
+		return cli.Fail(cli.ExitUnhealthy, "Replace the replica that differs: run `shardctl shards remove-replica` and then "+
 			"`shardctl shards add-replica`.", "job %s found differences: %d", name, len(j.GetFindings()))
 	case j.GetState() == admin.JobDone:
 		return nil
 	}
-	return cli.Fail(cli.ExitFailed, "A newer shardctl may know it.", "job %s is in a state unknown here: %q", name,
+	return cli.Fail(cli.ExitFailed, "The cluster may run a newer release. Upgrade shardctl.", "job %s has the unknown state %q", name,
 		j.GetState())
 }
 

@@ -5,7 +5,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 )
 
-// JSON is a job in JSON output. Fields that its kind does not use are left out.
+// JSON is a job in JSON output. Fields that its kind does not use are omitted.
 type JSON struct {
 	ID             string           `json:"id,omitempty"` // none: a plan
 	Kind           string           `json:"kind"`

@@ -15,23 +15,23 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
-// Flags are the flags of every verb that begins a job.
+// Flags holds --wait and --dry-run, which every command that starts a job has.
 type Flags struct {
 	Wait   bool
 	DryRun bool
 }
 
 func (f *Flags) Add(c *cobra.Command) {
-	c.Flags().BoolVar(&f.Wait, "wait", false, "follow the job to its end; Ctrl-C stops the following, not the job")
-	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "only print what would be done")
+	c.Flags().BoolVar(&f.Wait, "wait", false, "wait until the job ends; Ctrl-C stops the waiting but not the job")
+	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "print the plan without starting the job")
 	c.MarkFlagsMutuallyExclusive("wait", "dry-run")
 }
 
-// Help ends the help text of every verb that begins a job.
+// Help is the last paragraph of the help text of every command that starts a job.
 const Help = `
 
-The work is a job that the cluster goes on with by itself. Its id is printed; --wait follows it and exits with its
-result: 0 done, 1 failed, 8 cancelled. A dry run exits with 6 if the job would be refused or would fail at once.`
+This command starts a job and prints its ID. With --wait, the exit code is 0 if the job is done, 1 if it failed, and 8
+if it was cancelled. With --dry-run, the exit code is 6 if the job would be rejected or would fail at once.`
 
 // Start begins a job and follows it or prints its id; with --dry-run it only prints the plan.
 func Start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) error {
@@ -57,11 +57,11 @@ func Start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) erro
 		return cli.JSON(out, ToJSON(started))
 	}
 	name := render.JobName(started.GetJobId())
-	return render.Writef(out, "job %s: %s\nIt goes on by itself; `shardctl jobs watch %[1]s` shows it.\n", name,
+	return render.Writef(out, "job %s: %s\nThe job runs in the background; `shardctl jobs watch %[1]s` shows its progress.\n", name,
 		render.JobTitle(started.GetSpec()))
 }
 
-// Follow follows a job over a client of its own, which is not bound to the time-out of one call.
+// Follow shows the progress of a job until it ends. It opens its own client, so that the timeout for one call does not apply.
 func Follow(o *env.Conn, c *cobra.Command, id uint64, last *sharddv1.Job, asJSON bool) error {
 	a, err := o.OpenAdmin()
 	if err != nil {
@@ -71,7 +71,7 @@ func Follow(o *env.Conn, c *cobra.Command, id uint64, last *sharddv1.Job, asJSON
 	return o.Explain(c.Context(), watchJob(o, c, a, id, last, asJSON))
 }
 
-// planFailure is the error of a dry run whose job would fail at once. What a job would only wait for is no error.
+// planFailure returns an error if the job of a dry run would fail at once. An obstacle that the job would wait for is no error.
 func planFailure(j *sharddv1.Job) error {
 	for _, s := range j.GetSteps() {
 		if s.GetName() == placement.StepBlocked && s.GetState() == placement.StepFailed.String() {

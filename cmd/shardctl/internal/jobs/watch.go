@@ -27,13 +27,13 @@ type watcher struct {
 	now   func() time.Time
 }
 
-// jobView shows a job as it stands. trouble is why the last question got no answer, "" if it got one.
+// jobView shows the state of a job. trouble says why the last request failed, and is empty if it succeeded.
 type jobView interface {
 	show(j *sharddv1.Job, elapsed time.Duration, trouble string) error
 }
 
-// follow shows the job until it has ended and returns its last state. It fails with the context's error, with an error
-// that asking again cannot mend, or with the last error after too long a silence.
+// follow shows the job until it ends, and returns its last state. It fails if the context ends, if an error is not retryable, or
+// if no node responds for env.MaxSilence.
 func (w *watcher) follow(ctx context.Context, last *sharddv1.Job) (*sharddv1.Job, error) {
 	answered := w.now()
 	var base time.Duration // how long the job had run at the first look
@@ -98,7 +98,7 @@ type linesView struct {
 
 func (v *linesView) show(j *sharddv1.Job, elapsed time.Duration, trouble string) error {
 	lines := jobLines(v.last, j, elapsed)
-	if trouble != "" && !v.trouble { // once, not with every question
+	if trouble != "" && !v.trouble { // print this once, not after every request
 		lines = append(lines, render.JobName(j.GetJobId())+" "+render.Clock(elapsed)+"  "+trouble)
 	}
 	v.last, v.trouble = j, trouble != ""
@@ -126,7 +126,7 @@ func newView(w io.Writer, asJSON bool) jobView {
 	return &linesView{w: w}
 }
 
-// watchJob follows a job and gives its end as text or JSON and as the exit code. --timeout bounds it only if given.
+// watchJob follows a job, prints the result and returns the error with its exit code.
 func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *sharddv1.Job, asJSON bool) error {
 	ctx, cancel := o.LongContext(c)
 	defer cancel()
@@ -136,23 +136,23 @@ func watchJob(o *env.Conn, c *cobra.Command, a *admin.Client, id uint64, last *s
 	name := render.JobName(id)
 	switch {
 	case c.Context().Err() != nil:
-		return cli.Fail(cli.ExitInterrupted, fmt.Sprintf("It goes on: `shardctl jobs watch %s` shows it again, "+
-			"`shardctl jobs cancel %[1]s` ends it.", name), "no longer watching job %s", name)
-	case j == nil && ctx.Err() != nil && len(o.ReachableNodes()) == 0: // nothing says that there is such a job
-		return o.Unreachable(fmt.Errorf("nothing heard of job %s for %s", name, o.Timeout))
+		return cli.Fail(cli.ExitInterrupted, fmt.Sprintf("The job continues. `shardctl jobs watch %s` shows it, and `shardctl jobs "+
+			"cancel %[1]s` cancels it.", name), "no longer watching job %s", name)
+	case j == nil && ctx.Err() != nil && len(o.ReachableNodes()) == 0: // no node has confirmed that the job exists
+		return o.Unreachable(fmt.Errorf("no node has reported on job %s for %s", name, o.Timeout))
 	case errors.Is(err, context.DeadlineExceeded) && ctx.Err() != nil:
-		return cli.Fail(cli.ExitTimeout, fmt.Sprintf("It goes on: `shardctl jobs watch %s` shows it again; --timeout "+
-			"gives it longer.", name), "job %s had not ended after %s", name, o.Timeout)
+		return cli.Fail(cli.ExitTimeout, fmt.Sprintf("The job continues. `shardctl jobs watch %s` shows it. To wait longer, raise "+
+			"--timeout.", name), "job %s had not ended after %s", name, o.Timeout)
 	case err != nil && env.Retryable(err):
-		return cli.Fail(cli.ExitUnreachable, fmt.Sprintf("The job goes on as soon as most nodes run: `shardctl health`, "+
-			"then `shardctl jobs watch %s`.", name), "nothing heard of job %s for %s: %w", name, env.MaxSilence, err)
+		return cli.Fail(cli.ExitUnreachable, fmt.Sprintf("The job continues when a majority of the nodes is running. Run `shardctl "+
+			"health`, and then `shardctl jobs watch %s`.", name), "no node has reported on job %s for %s: %w", name, env.MaxSilence, err)
 	case err != nil:
 		return err
 	}
 	return PrintResult(c, j, asJSON)
 }
 
-// PrintResult prints a job that has ended and returns what its end means.
+// PrintResult prints a finished job, and returns the same error as Result.
 func PrintResult(c *cobra.Command, j *sharddv1.Job, asJSON bool) error {
 	if asJSON {
 		if err := cli.JSON(c.OutOrStdout(), ToJSON(j)); err != nil {
@@ -167,8 +167,8 @@ func PrintResult(c *cobra.Command, j *sharddv1.Job, asJSON bool) error {
 		render.JobTitle(j.GetSpec()))
 }
 
-// drawing draws a job again and again. Some steps say only how far a replica lags; the bar of such a step compares the
-// lag with the largest one seen so far.
+// drawing holds the state between two redraws of a job. Some steps report only a replica's lag, and their bar compares the lag
+// with the largest lag seen so far.
 type drawing struct {
 	farthest map[string]uint64 // entries, by step
 }
@@ -237,7 +237,7 @@ func progress(s *sharddv1.JobStep) (part float64, ok bool) {
 	return min(float64(done)/float64(total), 1), true
 }
 
-// barCells is the length of a bar if left columns are free. The figures need their columns first.
+// barCells returns the length of a progress bar if left columns are free. The numbers beside the bar have priority.
 func barCells(left int) int {
 	const figuresWidth = 50
 	switch {
@@ -283,8 +283,8 @@ func figures(s *sharddv1.JobStep, timeLeft bool) string {
 	return strings.Join(parts, ", ")
 }
 
-// jobLines returns a line for each change between two states of a job, for output that is no terminal. Progress within a
-// step makes a line only at each tenth, or a log would fill with them.
+// jobLines returns a line for each change between two states of a job. Within a step, it reports only every 10 % of progress, to
+// keep logs short.
 func jobLines(before, now *sharddv1.Job, elapsed time.Duration) []string {
 	var lines []string
 	add := func(format string, args ...any) {

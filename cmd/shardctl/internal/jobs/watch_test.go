@@ -159,7 +159,7 @@ func TestTheEndOfAJobIsAnExitCode(t *testing.T) {
 			"job j1 found differences: 1"},
 		{&sharddv1.Job{JobId: 1, State: admin.JobFailed, Error: "n4 is down"}, cli.ExitFailed, "job j1 failed: n4 is down"},
 		{&sharddv1.Job{JobId: 1, State: admin.JobCancelled}, cli.ExitCancelled, "job j1 was cancelled"},
-		{&sharddv1.Job{JobId: 1, State: "odd"}, cli.ExitFailed, `job j1 is in a state unknown here: "odd"`},
+		{&sharddv1.Job{JobId: 1, State: "odd"}, cli.ExitFailed, `job j1 has the unknown state "odd"`},
 	} {
 		err := Result(tc.job)
 		if cli.ExitCode(err) != tc.code || err != nil && err.Error() != tc.text {

@@ -21,14 +21,14 @@ func newGet(o *env.Conn) *cobra.Command {
 	var from readFlags
 	c := &cobra.Command{
 		Use:   "get KEY [--prefix]",
-		Short: "Print the value of a key; exit 3 if it is absent",
-		Long: `Print the value of a key. On a terminal, or with --quoted, a value that is not printable text is quoted. A pipe or a
-file gets the value as it is, with a line end only after a single line of text. --raw never adds one, --hex
-takes the key and prints the value as hex digits. JSON has "value", or "value_base64" for bytes that are not UTF-8, and
-"version" as a string, since it does not fit the numbers of most JSON tools. With --prefix all keys that begin with KEY are
-listed, as "shardctl scan" lists them.
+		Short: "Print the value of a key",
+		Long: `Print the value of a key. The exit code is 3 if the key does not exist. With --prefix, the command lists all keys that
+begin with KEY, as "shardctl scan" does. It reads from the shard's leader, unless you pass --follower or --stale.
 
-The leader of the shard is read, unless --follower or --stale let any replica serve.`,
+On a terminal, or with --quoted, a value that is not printable text is quoted. In a pipe or file the value is unchanged,
+except that a single line of text gets a newline; --raw omits that newline. With --hex, both the key and the value are
+hex digits. JSON output has "value", or "value_base64" if the value is not UTF-8. Its "version" is a string, because the
+number is too large for most JSON tools.`,
 		Example: "  shardctl get greeting\n  shardctl get --raw picture > picture.png\n" +
 			"  shardctl get greeting --stale 2s --labels zone=a",
 		Args: cobra.ExactArgs(1),
@@ -67,7 +67,7 @@ The leader of the shard is read, unless --follower or --stale let any replica se
 	}
 	enc.Add(c)
 	from.add(c)
-	c.Flags().BoolVar(&raw, "raw", false, "write the exact bytes, without a line end")
+	c.Flags().BoolVar(&raw, "raw", false, "write the exact bytes, without adding a newline")
 	c.Flags().BoolVar(&prefix, "prefix", false, "select all keys that begin with KEY")
 	c.MarkFlagsMutuallyExclusive("raw", "prefix")
 	return c
@@ -78,9 +78,11 @@ func newDel(o *env.Conn) *cobra.Command {
 	var prefix, yes bool
 	c := &cobra.Command{
 		Use:   "del KEY [--prefix]",
-		Short: "Remove a key; removing an absent one succeeds",
-		Long: `Remove a key; removing an absent one succeeds. With --prefix all keys that begin with KEY are removed, shard by shard: an
-error may leave a part of them. An empty KEY is a prefix of every key, for which the user is asked, or --yes says yes.`,
+		Short: "Delete a key, or all keys with a prefix",
+		Long: `Delete a key. The command succeeds even if the key does not exist.
+
+With --prefix, the command deletes all keys that begin with KEY. It works shard by shard, so an error may leave some of
+the keys. An empty KEY matches every key, so the command then asks for confirmation unless you pass --yes.`,
 		Example: "  shardctl del greeting\n  shardctl del user/ --prefix",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -113,12 +115,12 @@ error may leave a part of them. An empty KEY is a prefix of every key, for which
 	}
 	enc.Add(c)
 	c.Flags().BoolVar(&prefix, "prefix", false, "select all keys that begin with KEY")
-	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
 	return c
 }
 
-// mayHaveKeys is false if a range is found empty within a time. An error does not matter: who may delete need not be allowed
-// to read.
+// mayHaveKeys returns false if a scan finds the range empty within the time limit. It returns true on an error, because a user who
+// may delete keys may lack the right to read them.
 func mayHaveKeys(ctx context.Context, r *client.Range, limit time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
@@ -133,7 +135,7 @@ func newPut(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	c := &cobra.Command{
 		Use:   "put KEY VALUE",
-		Short: "Store a value; VALUE - reads standard input",
+		Short: "Store a value under a key; a VALUE of - reads standard input",
 		Example: `  shardctl put greeting hello
   shardctl put session/ada 7 --ttl 30m
   shardctl put picture - < picture.png
@@ -154,7 +156,7 @@ func newPut(o *env.Conn) *cobra.Command {
 		},
 	}
 	enc.Add(c)
-	c.Flags().Var(&ttl, "ttl", "the key expires after this time, such as 90s or 30d; default: never")
+	c.Flags().Var(&ttl, "ttl", "expire the key after this time, such as 90s or 30d (default: never)")
 	return c
 }
 
@@ -163,9 +165,10 @@ func newCAS(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	c := &cobra.Command{
 		Use:   "cas KEY VERSION VALUE",
-		Short: "Store a value if the key has this version (0: if it is absent)",
-		Long: `Store a value only if the key has this version, as shown by "shardctl get -o json"; version 0 means that the
-key must be absent. Exits with 6 and writes nothing if it has another one. "shardctl txn" does that for several keys.`,
+		Short: "Store a value only if the key has a given version (compare-and-swap)",
+		Long: `Store a value only if the key has the given version. "shardctl get -o json" shows the version of a key. Version 0 means
+that the key must not exist. If the version differs, the command writes nothing and exits with 6. To check several keys
+at once, use "shardctl txn".`,
 		Args: cobra.ExactArgs(3),
 		RunE: func(c *cobra.Command, args []string) error {
 			expect, err := strconv.ParseUint(args[1], 10, 64)
@@ -186,7 +189,7 @@ key must be absent. Exits with 6 and writes nothing if it has another one. "shar
 		},
 	}
 	enc.Add(c)
-	c.Flags().Var(&ttl, "ttl", "the key expires after this time; default: it keeps its expiry")
+	c.Flags().Var(&ttl, "ttl", "expire the key after this time (default: keep its current expiry)")
 	return c
 }
 

@@ -29,9 +29,10 @@ func newAdd(o *env.Conn) *cobra.Command {
 	var ttl input.TTL
 	c := &cobra.Command{
 		Use:   "add KEY [NUMBER]",
-		Short: "Add to a counter, 1 by default, and print the sum",
-		Long: `Add to the number under a key, and print the sum. An absent key counts as 0. Numbers are decimal text, so "shardctl get"
-and "put" work on them. A negative NUMBER needs -- before it. "shardctl txn" also has max, min, append and put-if-greater.`,
+		Short: "Add a number to a counter and print the sum",
+		Long: `Add NUMBER, or 1 by default, to the counter under a key, and print the sum. A key that does not exist counts as 0.
+Counters are stored as decimal text, so "shardctl get" and "shardctl put" work on them. Put -- before a negative NUMBER.
+"shardctl txn" has more atomic operations: max, min, append and put-if-greater.`,
 		Example: "  shardctl add visits\n  shardctl add stock/pen -- -3\n  shardctl add requests/ada --ttl 1m",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -57,7 +58,7 @@ and "put" work on them. A negative NUMBER needs -- before it. "shardctl txn" als
 		},
 	}
 	enc.Add(c)
-	c.Flags().Var(&ttl, "ttl", "if this creates the counter, it expires after this time")
+	c.Flags().Var(&ttl, "ttl", "if the command creates the counter, expire it after this time")
 	return c
 }
 
@@ -65,9 +66,9 @@ func newTTL(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	c := &cobra.Command{
 		Use:   "ttl KEY [TTL]",
-		Short: "Show when a key expires, or give it a new time to live; exit 3 if it is absent",
-		Long: `Show when a key expires. With TTL the key expires that long from now, and gets a new version. "shardctl put" without
---ttl makes a key that does not expire.`,
+		Short: "Show or change when a key expires",
+		Long: `Show when a key expires. With TTL, make the key expire that long from now, which also gives the key a new version. The
+exit code is 3 if the key does not exist. To remove the expiry, write the key again with "shardctl put".`,
 		Example: "  shardctl ttl session/ada\n  shardctl ttl session/ada 30m",
 		Args:    cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {

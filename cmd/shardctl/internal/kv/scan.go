@@ -30,13 +30,13 @@ func newScan(o *env.Conn) *cobra.Command {
 	var f scanFlags
 	c := &cobra.Command{
 		Use:   "scan [START [END]] | scan KEY --prefix",
-		Short: "List keys and values from START up to, not including, END",
-		Long: `List keys and values in key order, one a line with a tab between, from START (default: the first key) up to,
-not including, END (default: the last key included). What is not printable is quoted. -o json writes one JSON object a
-line.
+		Short: "List the keys and values in a range",
+		Long: `List keys and values in key order, from START up to but not including END. By default the range covers all keys. With
+--prefix, the command lists all keys that begin with KEY. Each line has a key, a tab and a value, and unprintable text
+is quoted. With -o json, each line is a JSON object.
 
-Rows are read page by page: each page is consistent, all together are not one snapshot. The leaders of the shards are
-read, unless --follower or --stale let any replica serve.`,
+The command reads page by page. Each page is consistent, but the pages together are not a consistent snapshot. It reads
+from the shard leaders, unless you pass --follower or --stale.`,
 		Example: "  shardctl scan user/ --prefix --limit 10\n  shardctl scan a m --reverse --keys-only\n" +
 			"  shardctl scan --parallel 8 --stale 5s --labels zone=a > all.txt",
 		Args: cobra.MaximumNArgs(2),
@@ -66,9 +66,9 @@ read, unless --follower or --stale let any replica serve.`,
 	fl := c.Flags()
 	input.AddPrefix(c, &f.prefix, 0)
 	fl.IntVar(&f.limit, "limit", 0, "stop after this many rows; 0: no limit")
-	fl.BoolVar(&f.reverse, "reverse", false, "from the highest key down")
-	fl.BoolVar(&f.keysOnly, "keys-only", false, "leave the values out")
-	fl.IntVar(&f.parallel, "parallel", 0, "read this many shards at the same time; 0: one after the other")
+	fl.BoolVar(&f.reverse, "reverse", false, "list the keys in descending order")
+	fl.BoolVar(&f.keysOnly, "keys-only", false, "print the keys without their values")
+	fl.IntVar(&f.parallel, "parallel", 0, "number of shards to read in parallel; 0 reads one shard at a time")
 	f.from.add(c)
 	f.enc.Add(c)
 	return c
@@ -115,7 +115,7 @@ func (f *scanFlags) run(
 	enc := cli.NewJSONEncoder(out)
 	for row, err := range r.Scan(ctx, opts...) {
 		if err != nil {
-			_ = out.Flush() // the rows before the error are of use; the error matters more than one of writing
+			_ = out.Flush() // print the rows before the error; the scan error matters more than a write error
 			return err
 		}
 		switch {
@@ -153,10 +153,11 @@ type readFlags struct {
 
 func (f *readFlags) add(c *cobra.Command) {
 	fl := c.Flags()
-	fl.BoolVar(&f.follower, "follower", false, "read at the nearest replica, preferably a follower; as fresh as at the leader")
-	fl.DurationVar(&f.stale, "stale", 0, "read at the nearest replica and accept a state of up to this age, such as 2s")
+	fl.BoolVar(&f.follower, "follower", false, "read from the nearest replica, preferably a follower; the result is as fresh as "+
+		"from the leader")
+	fl.DurationVar(&f.stale, "stale", 0, "read from the nearest replica, and accept data up to this old, such as 2s")
 	fl.StringToStringVar(&f.labels, "labels", nil,
-		"where you are, as nodes label themselves (zone=a,rack=3); the replica that shares the most is the nearest")
+		"your location as node labels, such as zone=a,rack=3; the replica that matches the most labels is the nearest")
 }
 
 // options returns the read options that the flags ask for. It also stores the caller's labels in o, which opens the client.
@@ -172,7 +173,7 @@ func (f *readFlags) options(c *cobra.Command, o *env.Conn) ([]client.ReadOption,
 		out = append(out, client.Stale(f.stale))
 	}
 	if len(f.labels) > 0 && len(out) == 0 {
-		return nil, cli.Usagef("--labels says which replica is near, and without --follower or --stale the leader is read")
+		return nil, cli.Usagef("--labels selects the nearest replica, so it needs --follower or --stale")
 	}
 	o.Labels = f.labels
 	return out, nil

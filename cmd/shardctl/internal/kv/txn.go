@@ -23,18 +23,18 @@ func newTxn(o *env.Conn) *cobra.Command {
 	var dryRun bool
 	c := &cobra.Command{
 		Use:   "txn [STEP...]",
-		Short: "Check and write any keys, all or nothing",
-		Long: `Run conditions and writes on any keys, all or nothing. Steps run in order, and see what earlier ones have written. If a
-condition does not hold, nothing is written, the condition is named, and the exit code is 6.
+		Short: "Check conditions and write several keys atomically",
+		Long: `Check conditions and write any keys in one atomic transaction. The steps run in order, and each step sees the writes of
+earlier steps. If a condition fails, the command writes nothing, names the condition and exits with 6.
 
 ` + stepHelp + `
 
-"shardctl get -o json" shows versions; 0 means absent. An empty PREFIX, START or END reaches to the end of all keys, and
-needs --yes. All steps together take at most 4 MiB.
+"shardctl get -o json" shows the version of a key, and version 0 means that the key does not exist. An empty PREFIX,
+START or END leaves the range unbounded, and needs --yes. All steps together may have at most 4 MiB.
 
-In arguments the steps follow each other, and one VALUE may be -, which reads standard input. Without arguments the steps
-come from --file or standard input, one a line. There keys and values are written as shardctl prints them, so those with
-blanks in double quotes, and a line that begins with # is a comment.`,
+Pass the steps as arguments, one after the other. One VALUE may be -, which reads standard input. Without arguments, the
+command reads one step per line from --file or standard input. In such a line, put double quotes around a key or value
+that contains spaces. A line that begins with # is a comment.`,
 		Example: `  shardctl txn if-absent mail/ada put mail/ada 7 put user/7 'Ada Lovelace'
   shardctl txn -f steps.txt --dry-run
   printf '%s\n' 'if-value stock/pen 1' 'del stock/pen' 'put order/9 "one pen"' | shardctl txn`,
@@ -54,7 +54,7 @@ blanks in double quotes, and a line that begins with # is a comment.`,
 				err = errors.New("no steps")
 			}
 			if err != nil {
-				return cli.Fail(cli.ExitUsage, "Nothing was written. `shardctl txn --help` shows how steps are written.", "%w", err)
+				return cli.Fail(cli.ExitUsage, "Nothing was written. `shardctl txn --help` describes the syntax of the steps.", "%w", err)
 			}
 			if dryRun {
 				return printSteps(c, p.steps, asJSON)
@@ -66,9 +66,9 @@ blanks in double quotes, and a line that begins with # is a comment.`,
 	}
 	p.enc.Add(c)
 	c.Flags().StringVarP(&file, "file", "f", "", "read the steps from this file; - is standard input")
-	c.Flags().BoolVar(&dryRun, "dry-run", false, "only read the steps, and print them as they are understood")
+	c.Flags().BoolVar(&dryRun, "dry-run", false, "parse and print the steps without running them")
 	cli.RenamedFlag(c, "check", "dry-run")
-	c.Flags().BoolVar(&p.openEnds, "yes", false, "allow deletes that reach to the first or last of all keys")
+	c.Flags().BoolVar(&p.openEnds, "yes", false, "allow range deletes that have no lower or no upper bound")
 	return c
 }
 

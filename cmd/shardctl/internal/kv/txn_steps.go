@@ -125,10 +125,10 @@ func (s txnStep) addTo(b *client.Batch) {
 // stepParser reads the steps of one batch.
 type stepParser struct {
 	enc      input.Encoding
-	openEnds bool // an empty bound is meant, and is no shell variable that was not set
+	openEnds bool // the user has confirmed that an empty bound is intended, and not an unset shell variable
 
 	steps []txnStep
-	bytes int // at most those of the batch
+	bytes int // a lower bound for the size of the batch
 }
 
 // arguments reads steps that follow each other.
@@ -179,7 +179,7 @@ func (p *stepParser) file(name string, in io.Reader) error {
 	return lines.Err()
 }
 
-// maxStepWords is far more than any step has. It bounds the memory that a line of a wrong file takes.
+// maxStepWords limits the memory for a line of a file that does not contain steps.
 const maxStepWords = 1024
 
 // stepWords splits a line at blanks, and takes the quotes off its words.
@@ -193,13 +193,14 @@ func stepWords(line string) (words []string, err error) {
 	}
 	for ; line != ""; line = strings.TrimLeft(line, blanks) {
 		if len(words) == maxStepWords {
-			return nil, errors.New("has too many words for a step: put quotes around a value with blanks")
+			return nil, errors.New("has too many words for a step: put quotes around a value that contains spaces")
 		}
 		word := line
 		if line[0] == '"' {
 			word, err = strconv.QuotedPrefix(line)
 			if line = line[len(word):]; err != nil || line != "" && !strings.ContainsAny(line[:1], blanks) {
-				return nil, errors.New(`bad quotes: close them before a blank, and between them write \" for " and \\ for \`)
+				return nil, errors.New("bad quotes: a closing quote must be followed by a space; within quotes, write \\\" for \" and " +
+					"\\\\ for \\")
 			}
 			word, _ = strconv.Unquote(word) // QuotedPrefix has checked it
 		} else {
@@ -207,8 +208,8 @@ func stepWords(line string) (words []string, err error) {
 				word = line[:end]
 			}
 			if line = line[len(word):]; needsQuotes(word) {
-				return nil, fmt.Errorf("write %.48q with these quotes if you mean exactly that; no other quotes count, and a comment "+
-					"needs a line of its own", word)
+				return nil, fmt.Errorf("write %.48q with these quotes if you mean exactly that text; only double quotes are "+
+					"recognized, and a comment needs its own line", word)
 			}
 		}
 		words = append(words, word)
@@ -216,8 +217,8 @@ func stepWords(line string) (words []string, err error) {
 	return words, nil
 }
 
-// needsQuotes reports whether a bare word would be stored otherwise than its writer may think: it begins like a comment or
-// with the quotes of a shell or word processor, or has characters that nobody sees.
+// needsQuotes reports whether an unquoted word is probably a mistake: it begins with # or with a single or typographic quote, or
+// it contains invisible characters.
 func needsQuotes(word string) bool {
 	return strings.IndexAny(word, "#'‘’“”„«") == 0 || strings.ContainsFunc(word, func(r rune) bool { return !unicode.IsPrint(r) })
 }
@@ -232,7 +233,7 @@ func (p *stepParser) add(line int, words []string, read func(name, word string) 
 	case len(words)-1 < len(names):
 		return fmt.Errorf("%s takes %s, and the %s is missing", s.verb, want, names[len(words)-1])
 	case len(words)-1 > len(names):
-		return fmt.Errorf("%s takes %s, and %d words follow: put what has blanks in double quotes", s.verb, want, len(words)-1)
+		return fmt.Errorf("%s takes %s, and %d words follow: put double quotes around text that contains spaces", s.verb, want, len(words)-1)
 	}
 	for i, name := range names {
 		word := words[i+1]
@@ -261,7 +262,7 @@ func (p *stepParser) add(line int, words []string, read func(name, word string) 
 		return errors.New("the start of the range is not below its end")
 	}
 	if p.bytes += wire.SubHeaderSize + 1; p.bytes > base.MaxBatchSize {
-		return fmt.Errorf("the steps take more than %s: divide them, or load rows with `shardctl import`", cli.Bytes(base.MaxBatchSize))
+		return fmt.Errorf("the steps take more than %s: use several transactions, or load the rows with `shardctl import`", cli.Bytes(base.MaxBatchSize))
 	}
 	p.steps = append(p.steps, s)
 	return nil
@@ -276,7 +277,7 @@ func (p *stepParser) count(name string, b []byte) error {
 	case len(b) == 0 && name == "key":
 		return errors.New("the key is empty")
 	case len(b) == 0 && !p.openEnds:
-		return fmt.Errorf("the %s is empty, so the delete has no bound there: --yes allows that", name)
+		return fmt.Errorf("the %s is empty, so the delete is unbounded: pass --yes to allow that", name)
 	}
 	if p.bytes += len(b); len(b) > most {
 		return fmt.Errorf("the %s has %d bytes, at most %d", name, len(b), most)
@@ -287,10 +288,10 @@ func (p *stepParser) count(name string, b []byte) error {
 func unknownStep(word string) error {
 	verbs := slices.Sorted(maps.Keys(stepOperands))
 	if info, err := os.Stat(word); word == "-" || err == nil && !info.IsDir() {
-		return fmt.Errorf("%q is no step: --file reads steps from a file", word)
+		return fmt.Errorf("%q is not a step: to read steps from a file, pass --file", word)
 	}
 	if near := config.Similar(verbs, cli.Cut(word, render.KeyWidth)); near != "" {
-		return fmt.Errorf("%.48q is no step: did you mean %s?", word, near)
+		return fmt.Errorf("%.48q is not a step: did you mean %s?", word, near)
 	}
-	return fmt.Errorf("%.48q is no step: want one of %s", word, strings.Join(verbs, ", "))
+	return fmt.Errorf("%.48q is not a step: want one of %s", word, strings.Join(verbs, ", "))
 }

@@ -28,7 +28,7 @@ func TestStepsAreReadOrRefusedWithTheirPlace(t *testing.T) {
 		{[]string{"put", "del", "-", "del", "put"}, "x\n", `[put del "x\n" del put]`},
 		{[]string{"put", "a", "-", "put", "b", "-"}, "", "step 2: only one value"},
 		{[]string{"del", "a", "put", "b"}, "", "step 2: put takes KEY VALUE, and the value is missing"},
-		{[]string{"if-absnet", "a"}, "", `step 1: "if-absnet" is no step: did you mean if-absent?`},
+		{[]string{"if-absnet", "a"}, "", `step 1: "if-absnet" is not a step: did you mean if-absent?`},
 		{[]string{"if-version", "a", "1.2E+17"}, "", `step 1: "1.2E+17" is not a version`},
 		{nil, "add a -3\ntouch a 30d", "[add a -3 touch a 30d]"},
 		{nil, "max a 1,000", `line 1: "1,000" is not a whole number`},

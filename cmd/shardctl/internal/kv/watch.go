@@ -27,14 +27,16 @@ func newWatch(o *env.Conn) *cobra.Command {
 	var f watchFlags
 	c := &cobra.Command{
 		Use:   "watch [KEY [--prefix] | START END]",
-		Short: "Print the rows of a range, and then each change as it happens",
-		Long: `Print the rows of a key, a prefix, a range or the whole store, and then each change, once and in order for each key.
-A line has the kind, the version, the key and the value, with tabs between. The kinds are row, put, delete, expire, and
-delete-range, which has the end of the range in place of a value. -o json writes one JSON object a line.
+		Short: "Print the rows in a range, and then each change to them",
+		Long: `Print the current rows of a key, a prefix, a range or all keys, and then print each change. Changes to one key appear
+exactly once and in order. Each line has the kind, version, key and value, separated by tabs. The kinds are row, put,
+delete, expire and delete-range. A delete-range line has the end of the range instead of a value. With -o json, each
+line is a JSON object.
 
-The watch outlasts failures of nodes. It runs until Ctrl-C, --limit, or --timeout if that is given. --marks adds lines with a
-cursor, from which --cursor goes on for about a minute after the end. If the nodes no longer have the next changes, the
-exit code is 6. With --reset-if-lost a line "reset" names their range instead, and its rows follow.`,
+The watch survives node failures. It runs until Ctrl-C, --limit, or --timeout if you pass it. With --marks, the command
+also prints cursors. Pass the last cursor to --cursor within about a minute to resume the watch. If the nodes no longer
+have the next changes, the exit code is 6. With --reset-if-lost, the command instead prints a "reset" line with the
+affected range, followed by the current rows of that range.`,
 		Example: "  shardctl watch config/ --prefix\n  shardctl watch leader --now --limit 1\n  shardctl watch a m --marks -o json",
 		Args:    cobra.MaximumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -57,11 +59,11 @@ exit code is 6. With --reset-if-lost a line "reset" names their range instead, a
 	fl := c.Flags()
 	input.AddPrefix(c, &f.scan.prefix, 0)
 	fl.IntVar(&f.scan.limit, "limit", 0, "stop after this many lines; 0: no limit")
-	fl.BoolVar(&f.now, "now", false, "leave the rows out")
-	fl.Uint64Var(&f.version, "from-version", 0, "leave the rows out, and begin behind this version")
-	fl.StringVar(&f.cursor, "cursor", "", "go on behind a mark of an earlier watch of the same keys")
-	fl.BoolVar(&f.marks, "marks", false, "print marks: a version up to which all was printed, and a cursor")
-	fl.BoolVar(&f.reset, "reset-if-lost", false, "if changes are lost, print the rows again and go on")
+	fl.BoolVar(&f.now, "now", false, "skip the current rows, and print only new changes")
+	fl.Uint64Var(&f.version, "from-version", 0, "skip the current rows, and print the changes after this version")
+	fl.StringVar(&f.cursor, "cursor", "", "resume an earlier watch of the same keys from a cursor that --marks printed")
+	fl.BoolVar(&f.marks, "marks", false, "also print mark lines, each with a version up to which the output is complete and a cursor")
+	fl.BoolVar(&f.reset, "reset-if-lost", false, "if changes are no longer available, print the current rows again and continue")
 	c.MarkFlagsMutuallyExclusive("now", "from-version", "cursor")
 	f.scan.enc.Add(c)
 	return c
@@ -97,18 +99,18 @@ func (f *watchFlags) run(ctx context.Context, c *cobra.Command, r *client.Range,
 	for ev, err := range r.Watch(ctx, opts...) {
 		switch {
 		case errors.Is(err, client.ErrWatchLost):
-			return &cli.Error{Code: cli.ExitConflict, Err: err, Next: "--reset-if-lost prints the rows again and goes on."}
+			return &cli.Error{Code: cli.ExitConflict, Err: err, Next: "Pass --reset-if-lost to print the current rows again and continue."}
 		case errors.Is(err, context.DeadlineExceeded) && following:
-			return cli.Fail(cli.ExitTimeout, "Without --timeout it runs until Ctrl-C.", "the watch has reached its --timeout")
+			return cli.Fail(cli.ExitTimeout, "Without --timeout, the watch runs until Ctrl-C.", "the watch has reached its --timeout")
 		case err != nil:
 			return err
 		case ev.Kind == client.EventStalled:
 			following = false
-			fmt.Fprintf(c.ErrOrStderr(), "the watch stands still and keeps trying: %v\n", ev.Err)
+			fmt.Fprintf(c.ErrOrStderr(), "the watch is stalled and keeps retrying: %v\n", ev.Err)
 			continue
 		case ev.Kind == client.EventMark:
 			if !following && env.IsTerminal(c.ErrOrStderr()) {
-				fmt.Fprintln(c.ErrOrStderr(), "waiting for changes; Ctrl-C ends")
+				fmt.Fprintln(c.ErrOrStderr(), "waiting for changes; press Ctrl-C to stop")
 			}
 			if following = true; !f.marks || ev.Cursor.String() == lastCursor {
 				continue

@@ -20,16 +20,16 @@ import (
 func newBalance(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "balance",
-		Short: "See and steer the placement driver, which splits, merges, moves and heals",
-		Long: `See and steer the placement driver: the part of the cluster that splits and merges shards, moves replicas and
-leaderships to spread the load, and replaces replicas that are lost. It runs on the node that leads the cluster's own
-shard (s1). Reads and writes never wait for it.`,
+		Short: "Inspect and control the placement driver",
+		Long: `Inspect and control the placement driver. The driver splits and merges shards, moves replicas and leaders to spread the
+load, and replaces lost replicas. It runs on the node that leads the meta shard (s1). Reads and writes never wait for
+the driver.`,
 	}
 	c.AddCommand(newBalanceStatus(o), newBalancePause(o), newBalanceResume(o), newBalanceLimits(o), newBalanceSimulate(o))
 	return c
 }
 
-// operatorJSON is work of the driver.
+// operatorJSON is an operator: one change that the driver carries out.
 type operatorJSON struct {
 	ID     string `json:"id"`
 	Kind   string `json:"kind"`
@@ -64,7 +64,7 @@ type balanceJSON struct {
 	QuietMS     uint64            `json:"quiet_ms"`
 	Paused      []string          `json:"paused"`
 	Problems    map[string]uint64 `json:"problems"`
-	Replicas    uint32            `json:"replica_spread"` // largest less smallest number of a live node
+	Replicas    uint32            `json:"replica_spread"` // difference between the highest and the lowest count of a live node
 	Leaders     uint32            `json:"leader_spread"`
 	Running     []operatorJSON    `json:"running"`
 	Recent      []operatorJSON    `json:"recent"`
@@ -83,11 +83,11 @@ func newBalanceStatus(o *env.Conn) *cobra.Command {
 	var ended int
 	c := &cobra.Command{
 		Use:   "status",
-		Short: "Say what the placement driver does, what it waits for and what is not as it should be",
-		Long: `Say what the placement driver does, what it waits for and what is not as it should be.
+		Short: "Show what the placement driver is doing, and which problems it sees",
+		Long: `Show what the placement driver is doing, what it is waiting for, and which problems it sees.
 
-An operator j9 is a job ("shardctl jobs show j9"); one of the form t7 is a transfer of a leadership. "shardctl why"
-explains both.`,
+An operator is one change that the driver carries out. An operator named like j9 is a job, which "shardctl jobs show j9"
+shows. An operator named like t7 is a leader transfer. "shardctl why" explains both kinds.`,
 		Args: cobra.NoArgs,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			b, err := a.BalanceStatus(ctx)
@@ -100,7 +100,7 @@ explains both.`,
 			return balanceText(c.OutOrStdout(), b, ended)
 		}),
 	}
-	c.Flags().IntVar(&ended, "ended", 10, "print at most this many operators that have ended; 0: all that are remembered")
+	c.Flags().IntVar(&ended, "ended", 10, "maximum number of finished operators to print; 0 prints all that the driver has kept")
 	return c
 }
 
@@ -109,7 +109,7 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 	if b.GetRounds() > 0 {
 		round = fmt.Sprintf("%d in term %d, the last took %s", b.GetRounds(), b.GetTerm(), render.Micros(b.GetLastRoundMicros()))
 	}
-	quiet := "no: something was proposed or runs"
+	quiet := "no: the driver has proposed or is running an operator"
 	if b.GetQuietRounds() > 0 || b.GetQuietMs() > 0 {
 		quiet = fmt.Sprintf("for %s, %d rounds", render.Duration(render.Millis(b.GetQuietMs())), b.GetQuietRounds())
 	}
@@ -127,7 +127,7 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 	if ended > 0 && len(recent) > ended {
 		recent, more = recent[:ended], len(recent)-ended
 	}
-	if err := operatorTable(w, "ended lately", recent); err != nil || more == 0 {
+	if err := operatorTable(w, "recently ended", recent); err != nil || more == 0 {
 		return err
 	}
 	return render.Writef(w, "and %d more\n", more)
@@ -142,8 +142,7 @@ func operatorTable(w io.Writer, title string, ops []*sharddv1.Operator) error {
 	return operatorColumns.Print(w, ops)
 }
 
-// operatorTitle is what an operator does and why. The reason that nodes give begins with what it does, where that says
-// more than its kind and its shard.
+// operatorTitle returns what an operator does, and why. A node may put a fuller description at the start of the reason.
 func operatorTitle(p *sharddv1.Operator) (what, reason string) {
 	what, reason = p.GetKind(), render.Printable(p.GetReason())
 	if p.GetShardId() != 0 {
@@ -156,19 +155,19 @@ func operatorTitle(p *sharddv1.Operator) (what, reason string) {
 }
 
 const partsHelp = `  all       everything
-  split     splits by size and by load
-  merge     merges of small cold neighbours
-  replicas  moves of replicas for balance
-  leaders   transfers of leaderships for balance
-  hot       moves and transfers of hot shards
-  repair    replacement of lost replicas, moves that the rules ask for`
+  split     splitting shards by size and by load
+  merge     merging small, idle neighbours
+  replicas  moving replicas to balance the nodes
+  leaders   transferring leaders to balance the nodes
+  hot       moving the replicas and leaders of busy shards
+  repair    replacing lost replicas, and moving replicas to satisfy the placement rules`
 
 func newBalancePause(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "pause [PART ...]",
-		Short: "Stop the placement driver, or parts of it, until they are resumed",
-		Long: `Stop the placement driver, or parts of it, until they are resumed. What runs goes on to its end ("shardctl jobs
-cancel" ends it); nothing new of these parts is begun. The pause is kept by the cluster over restarts. Parts:
+		Short: "Pause the placement driver, or parts of it",
+		Long: `Pause the placement driver, or parts of it. A paused part starts no new work. Running jobs finish, unless you stop them
+with "shardctl jobs cancel". The pause persists across restarts. The parts are:
 
 ` + partsHelp,
 		Example: `  shardctl balance pause
@@ -188,8 +187,8 @@ cancel" ends it); nothing new of these parts is begun. The pause is kept by the 
 func newBalanceResume(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "resume [PART ...]",
-		Short: "Let the placement driver, or parts of it, go on",
-		Long: `Let the placement driver, or parts of it, go on; without PART all of it. Parts:
+		Short: "Resume the placement driver, or parts of it",
+		Long: `Resume parts of the placement driver. Without PART, resume all parts. The parts are:
 
 ` + partsHelp,
 		Example: `  shardctl balance resume
@@ -206,7 +205,7 @@ func newBalanceResume(o *env.Conn) *cobra.Command {
 	}
 }
 
-// someParts splits the arguments at blanks and commas into parts of the driver. Without arguments it returns all parts.
+// someParts parses arguments that are comma-separated lists of parts of the driver. No arguments means all parts.
 func someParts(args []string) ([]string, error) {
 	var parts []string
 	for _, a := range args {

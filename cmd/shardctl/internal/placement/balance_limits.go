@@ -34,7 +34,7 @@ func toLimitsJSON(l *sharddv1.BalanceLimits) limitsOfBalance {
 		MergeBytes: l.GetMergeBytes(), MergeAgeMS: l.GetMergeAgeMs(), SplitRequests: l.GetSplitRequests()}
 }
 
-// balanceLimit is one limit: its name for --set, what it means, how it is shown and read.
+// balanceLimit describes one limit: its name for --set, its meaning, and how to print and parse it.
 type balanceLimit struct {
 	name, means string
 	show        func(l *sharddv1.BalanceLimits) string
@@ -43,17 +43,17 @@ type balanceLimit struct {
 
 func balanceLimits() []balanceLimit {
 	return []balanceLimit{
-		countLimit("operators", "operators that run at once",
+		countLimit("operators", "maximum number of operators that run at once",
 			func(l *sharddv1.BalanceLimits) *uint32 { return &l.Operators }),
-		countLimit("node-snapshots", "snapshots that a node sends or receives at once for the driver",
+		countLimit("node-snapshots", "maximum number of Raft snapshots that one node sends or receives at once for the driver",
 			func(l *sharddv1.BalanceLimits) *uint32 { return &l.NodeSnapshots }),
-		countLimit("node-transfers", "leadership transfers at once per node",
+		countLimit("node-transfers", "maximum number of leader transfers at once per node",
 			func(l *sharddv1.BalanceLimits) *uint32 { return &l.NodeTransfers }),
-		timeLimit("down-after", "a node that is silent for this long is lost, its replicas are replaced",
+		timeLimit("down-after", "the driver replaces the replicas of a node that has been down for this long",
 			func(l *sharddv1.BalanceLimits) *uint64 { return &l.DownAfterMs }),
-		sizeLimit("split-bytes", "larger shards split",
+		sizeLimit("split-bytes", "the driver splits shards that are larger than this",
 			func(l *sharddv1.BalanceLimits) *uint64 { return &l.SplitBytes }),
-		{"split-requests", "shards with more requests per second split",
+		{"split-requests", "the driver splits shards that have more requests per second than this",
 			func(l *sharddv1.BalanceLimits) string { return render.Rate(l.GetSplitRequests()) + "/s" },
 			func(l *sharddv1.BalanceLimits, value string) error {
 				n, err := strconv.ParseFloat(strings.TrimSuffix(value, "/s"), 64)
@@ -63,9 +63,9 @@ func balanceLimits() []balanceLimit {
 				l.SplitRequests = n
 				return nil
 			}},
-		sizeLimit("merge-bytes", "smaller cold neighbours merge",
+		sizeLimit("merge-bytes", "the driver merges idle neighbours that are smaller than this",
 			func(l *sharddv1.BalanceLimits) *uint64 { return &l.MergeBytes }),
-		timeLimit("merge-age", "shards younger than this do not merge",
+		timeLimit("merge-age", "the driver does not merge shards that are younger than this",
 			func(l *sharddv1.BalanceLimits) *uint64 { return &l.MergeAgeMs }),
 	}
 }
@@ -76,7 +76,7 @@ func countLimit(name, means string, field func(*sharddv1.BalanceLimits) *uint32)
 		func(l *sharddv1.BalanceLimits, value string) error {
 			n, err := strconv.ParseUint(value, 10, 32)
 			if err != nil || n == 0 {
-				return cli.Usagef("%s=%s: want a whole number above 0 (`shardctl balance pause` stops the driver)", name, value)
+				return cli.Usagef("%s=%s: want a whole number above 0; to stop the driver, use `shardctl balance pause`", name, value)
 			}
 			*field(l) = uint32(n)
 			return nil
@@ -118,8 +118,8 @@ func newBalanceLimits(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "limits [--set NAME=VALUE ...]",
 		Short: "Show or set the limits of the placement driver",
-		Long: `Show or set the limits of the placement driver. They are kept by the cluster and hold from the next round. How
-many bytes per second a move takes is the nodes' own limit: see "shardctl snapshots limits". Names:
+		Long: `Show or set the limits of the placement driver. The cluster stores the limits, and the driver applies them from its next
+round. To limit the transfer rate of replica moves, use "shardctl snapshots limits". The limits are:
 
 ` + strings.TrimRight(help.String(), "\n"),
 		Example: `  shardctl balance limits
@@ -137,7 +137,7 @@ many bytes per second a move takes is the nodes' own limit: see "shardctl snapsh
 	return c
 }
 
-// readLimits are the limits to set; those that are not named stay 0.
+// readLimits parses the values of --set. A limit that is not named stays 0.
 func readLimits(sets []string) (*sharddv1.BalanceLimits, error) {
 	limits := &sharddv1.BalanceLimits{}
 	for _, s := range sets {

@@ -50,13 +50,13 @@ func newBalanceSimulate(o *env.Conn) *cobra.Command {
 	var moves int
 	c := &cobra.Command{
 		Use:   "simulate [--add-node LABELS] [--remove-node NODE] [--lose-zone ZONE] [--lose KEY=VALUE] [--rules FILE]",
-		Short: "Try a change on a copy of the cluster: what would move, how long, how it ends",
-		Long: `Try a change on a copy of the cluster as it is now: the planner itself decides, the moves take as long as their
-bytes take within the limits. Nothing is changed. Without a flag it says what the driver would still do as things are.
+		Short: "Simulate adding or losing nodes, or changing the placement rules",
+		Long: `Simulate a change on a model of the current cluster. The cluster itself is not changed. The simulation uses the real
+planner and the current rate limits. Without flags, it shows the work that the driver still has to do.
 
-Prints the moves, their bytes, the time, replicas and leaders of each node before and after, and what stays wrong. New
-nodes get the next free ids. A zone is what the nodes' label "zone" says (shardd start --labels zone=a); --lose takes any
-label.`,
+The command prints the moves with their size and duration, the replicas and leaders of each node before and after, and
+the problems that remain. Added nodes get the next free IDs. A node's zone is its label "zone", which you set with
+"shardd start --labels zone=a". --lose accepts any label.`,
 		Example: `  shardctl balance simulate --add-node zone=a --add-node zone=b
   shardctl balance simulate --remove-node n3
   shardctl balance simulate --lose-zone b
@@ -85,12 +85,12 @@ label.`,
 		},
 	}
 	fl := c.Flags()
-	fl.StringArrayVar(&f.add, "add-node", nil, "a node more, with these labels, such as zone=a,rack=r1; may be repeated")
-	fl.StringSliceVar(&f.remove, "remove-node", nil, "a node less, by decommission; may be repeated")
-	fl.StringVar(&f.loseZone, "lose-zone", "", "all nodes with this label zone fail at once")
-	fl.StringVar(&f.lose, "lose", "", "all nodes with this label fail at once, such as rack=r7")
-	fl.StringVar(&f.rules, "rules", "", "placement rules to try, a YAML file; - is standard input")
-	fl.IntVar(&moves, "moves", 20, "print at most this many moves; 0: all (JSON has all that the cluster returns)")
+	fl.StringArrayVar(&f.add, "add-node", nil, "add a node with these labels, such as zone=a,rack=r1; may be repeated")
+	fl.StringSliceVar(&f.remove, "remove-node", nil, "decommission this node; may be repeated")
+	fl.StringVar(&f.loseZone, "lose-zone", "", "make all nodes in this zone fail at once")
+	fl.StringVar(&f.lose, "lose", "", "make all nodes with this label fail at once, such as rack=r7")
+	fl.StringVar(&f.rules, "rules", "", "YAML file with the placement rules to simulate; - reads standard input")
+	fl.IntVar(&moves, "moves", 20, "maximum number of moves to print as text; 0 prints all")
 	c.MarkFlagsMutuallyExclusive("lose", "lose-zone")
 	return c
 }
@@ -153,7 +153,7 @@ func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
 	total := max(r.GetMovesTotal(), uint64(len(r.GetMoves())))
 	took := render.Duration(render.Millis(r.GetTookMs()))
 	if r.GetUnfinished() {
-		took = "not at rest after " + took
+		took = "not finished after " + took
 	}
 	if total == 0 {
 		took = "" // nothing to wait for
@@ -180,7 +180,7 @@ func simulationText(w io.Writer, r *sharddv1.SimulateResponse, most int) error {
 			return err
 		}
 	}
-	return render.Section(w, "what stays wrong", r.GetProblems())
+	return render.Section(w, "remaining problems", r.GetProblems())
 }
 
 // change returns "12 -> 9", or one number if both are equal.

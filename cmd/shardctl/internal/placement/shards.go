@@ -20,7 +20,7 @@ import (
 )
 
 func newShards(o *env.Conn) *cobra.Command {
-	c := &cobra.Command{Use: "shards", Short: "Show shards, split and merge them, move their leaders and replicas"}
+	c := &cobra.Command{Use: "shards", Short: "List, split, merge and move shards"}
 	c.AddCommand(newShardsList(o), newShardsShow(o), newShardsLocate(o), newShardsTransfer(o), newShardsMove(o),
 		newShardsAddReplica(o), newShardsRemoveReplica(o), newShardsPromote(o), newShardsSplit(o), newShardsMerge(o),
 		newShardsThaw(o), newShardsScatter(o), newShardsLog(o), cli.OlderCommand(newShardsShow(o), "describe", "shards show"))
@@ -31,7 +31,7 @@ func newShardsList(o *env.Conn) *cobra.Command {
 	var limit int
 	c := &cobra.Command{
 		Use:   "list",
-		Short: "List shards in key order, the system's own first",
+		Short: "List the shards in key order, starting with the meta shard",
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			var shards []shard
 			for s, err := range a.ListShards(ctx) {
@@ -49,7 +49,7 @@ func newShardsList(o *env.Conn) *cobra.Command {
 			return shardColumns.Print(c.OutOrStdout(), shards)
 		}),
 	}
-	c.Flags().IntVar(&limit, "limit", 0, "list at most this many; 0: all")
+	c.Flags().IntVar(&limit, "limit", 0, "maximum number of shards to list; 0 lists all")
 	return c
 }
 
@@ -84,7 +84,7 @@ func newShardsLocate(o *env.Conn) *cobra.Command {
 	var enc input.Encoding
 	c := &cobra.Command{
 		Use:   "locate KEY",
-		Short: "Say which shard holds a key and which node leads it",
+		Short: "Show which shard contains a key, and which node leads that shard",
 		Args:  cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			key, err := enc.Read(args[0])
@@ -126,10 +126,11 @@ func boundName(k []byte) string { return render.Either(len(k) == 0, "", cli.Quot
 func newShardsShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show SHARD",
-		Short: "Ask every replica of a shard for its state",
-		Long: `Ask every replica of a shard for its state: its role (voter, learner, or incoming and outgoing while a joint
-change is under way), whether it leads and holds a lease, whether it sleeps, what it has applied, the bounds and size of its log, the size of its data; and as the leader
-sees them, how many entries each lacks and the snapshot that is on its way to it.`,
+		Short: "Show a shard and the state of each of its replicas",
+		Long: `Show a shard and the state of each of its replicas. A replica's role is voter or learner, or incoming or outgoing during
+a membership change. The command shows whether the replica leads, holds a lease or sleeps. It also shows the applied
+index, the bounds and size of the Raft log, and the size of the data. A second list shows how far each replica lags
+behind the leader, and any Raft snapshot in flight.`,
 		Args: cobra.ExactArgs(1),
 		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
 			d, err := a.DescribeShard(ctx, id)
@@ -149,15 +150,15 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 	joint := ""
 	for _, r := range s.GetReplicas() {
 		if r.GetRole() == "incoming" || r.GetRole() == "outgoing" {
-			joint = "yes: between two configurations, left as soon as the leader can"
+			joint = "yes: a membership change is in progress"
 		}
 	}
 	merging, hot, changed := "", "", ""
 	if s.GetMergingInto() != 0 {
-		merging = "into " + render.ShardName(s.GetMergingInto()) + ", refuses reads and writes until that is decided"
+		merging = "into " + render.ShardName(s.GetMergingInto()) + ", refuses reads and writes until the merge commits or aborts"
 	}
 	if k := render.UserKey(s.GetHotKey()); k != "" {
-		hot = k + ", has most of the load: no split would help"
+		hot = k + ", has most of the load, so a split would not help"
 	}
 	if s.GetChangedMsAgo() > 0 {
 		changed = render.Duration(render.Millis(s.GetChangedMsAgo())) + " ago"
@@ -193,7 +194,7 @@ func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 	return nil
 }
 
-// stateOf is what a replica does: whether it leads, by a lease or without, and whether it sleeps.
+// stateOf returns the Raft state of a replica with its lease and sleep state, or the reason why it has none.
 func stateOf(r *sharddv1.ReplicaStatus) string {
 	switch {
 	case r.GetError() != "":
@@ -258,7 +259,7 @@ func followerColumns(s shard, leader replica) render.Columns[follower] {
 	}
 }
 
-// eventJSON is one event of the life of a shard.
+// eventJSON is one event in the history of a shard.
 type eventJSON struct {
 	Time   string `json:"time"` // RFC 3339, the clock of the node that led the meta shard
 	Kind   string `json:"kind"`
@@ -270,9 +271,9 @@ func newShardsLog(o *env.Conn) *cobra.Command {
 	var limit uint32
 	c := &cobra.Command{
 		Use:   "log SHARD",
-		Short: "Show the life of a shard: splits, merges, moves, leaders",
-		Long: `Show the life of a shard as far as the cluster remembers it, oldest first: what it was split from and into, what
-it took in, which replicas and leaders it had. A shard that was merged away has a log as well.`,
+		Short: "Show the event history of a shard: splits, merges, moves and leaders",
+		Long: `Show the event history of a shard, oldest first: its splits, merges, replicas and leaders. The cluster keeps only a
+limited history. The command also works for a shard that was merged into another. It does not show the Raft log.`,
 		Example: "  shardctl shards log s12",
 		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
@@ -286,7 +287,7 @@ it took in, which replicas and leaders it had. A shard that was merged away has 
 			return eventColumns.Print(c.OutOrStdout(), events)
 		}),
 	}
-	c.Flags().Uint32Var(&limit, "limit", 0, "show at most this many; 0 is 100")
+	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of events to show; 0 means 100")
 	return c
 }
 
@@ -300,7 +301,7 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 	var to string
 	c := &cobra.Command{
 		Use:     "transfer-leader SHARD --to NODE",
-		Short:   "Move the leadership of a shard to a node",
+		Short:   "Transfer the leadership of a shard to another node",
 		Example: "  shardctl shards transfer-leader s7 --to n2",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -332,21 +333,22 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 			})
 		},
 	}
-	c.Flags().StringVar(&to, "to", "", "node that is to lead, such as n2")
+	c.Flags().StringVar(&to, "to", "", "node that becomes the leader, such as n2")
 	return c
 }
 
 func newShardsThaw(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "thaw SHARD",
-		Short: "End the freeze of a shard whose merge did not come about",
-		Long: `End the freeze of a shard whose merge did not come about. A shard is frozen, and takes no reads or writes, while its
-left neighbour takes it in. Its leader ends that by itself when the merge fails; this does the same at once.
+		Short: "Unfreeze a shard after a failed merge",
+		Long: `Unfreeze a shard after a failed merge. During a merge into its left neighbour, a shard is frozen and serves no reads or
+writes. Its leader unfreezes it automatically if the merge fails. This command does that at once, and aborts a merge
+that is in progress.
 
-It is safe at any time: first it is made certain that the merge was not committed and never will be. The left neighbour
-is asked, and decides against the merge if it had not decided. If that shard is no more, the one that ends now where
-SHARD begins is asked, and then every node that has a replica of SHARD. Where none of them can tell, nothing changes and
-the message names the node that is needed. A merge that is under way is aborted.`,
+The command is always safe, because it first confirms that the merge has not committed and never will. It asks the left
+neighbour, which aborts the merge if it is still undecided. If that neighbour no longer exists, the command asks the
+current left neighbour, and then every node with a replica of SHARD. If none of them knows the outcome, nothing changes,
+and the error names the node that is needed.`,
 		Example: "  shardctl shards thaw s13",
 		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, shard uint64, asJSON bool) error {

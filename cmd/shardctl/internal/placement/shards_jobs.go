@@ -23,10 +23,12 @@ func newShardsMove(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "move SHARD --from NODE --to NODE",
 		Short: "Move a replica of a shard from one node to another",
-		Long: `Move a replica of a shard from one node to another: add a learner, send it a snapshot, let it catch up,
-exchange the two in one joint step, remove the old one. The shard serves all the while and never has fewer voters than
-before; a leader hands over first. If the new place is worse by the placement rules, or unsettles the balance, the
-placement driver moves it again, unless that part of it is paused ("shardctl balance pause replicas repair").` + jobs.Help,
+		Long: `Move a replica of a shard from one node to another. The job adds a learner, sends it a Raft snapshot, waits until it has
+caught up, swaps the two replicas by joint consensus, and removes the old replica. If the old replica is the leader, it
+transfers its leadership first. The shard keeps serving, and never has fewer voters than before.
+
+The placement driver moves the replica again if the new node fits the placement rules worse or unbalances the cluster.
+To prevent that, run "shardctl balance pause replicas repair".` + jobs.Help,
 		Example: `  shardctl shards move s12 --from n1 --to n4 --wait
   shardctl shards move s12 --from n1 --to n4 --dry-run`,
 		Args: cobra.ExactArgs(1),
@@ -41,8 +43,8 @@ placement driver moves it again, unless that part of it is paused ("shardctl bal
 			return jobs.Start(o, c, spec, &f)
 		},
 	}
-	c.Flags().StringVar(&from, "from", "", "node that gives its replica up, such as n1")
-	c.Flags().StringVar(&to, "to", "", "node that gets one, such as n4")
+	c.Flags().StringVar(&from, "from", "", "node that loses the replica, such as n1")
+	c.Flags().StringVar(&to, "to", "", "node that receives the replica, such as n4")
 	f.Add(c)
 	return c
 }
@@ -59,8 +61,8 @@ func replicaSpec(c *cobra.Command, o *env.Conn, kind, shard string, places ...pl
 	spec := &sharddv1.JobSpec{Kind: kind, ShardId: id}
 	for _, p := range places {
 		if p.arg == "" {
-			return nil, cli.Usagef("--%s is not set: name a node (`shardctl nodes list` shows them, `shardctl shards show "+
-				"%s` where the shard is)", p.flag, render.ShardName(id))
+			return nil, cli.Usagef("--%s is not set: name a node; `shardctl nodes list` shows all nodes, and `shardctl shards show "+
+				"%s` shows the shard's nodes", p.flag, render.ShardName(id))
 		}
 		node, err := env.NodeID(c, o, p.arg)
 		if err != nil {
@@ -81,9 +83,9 @@ func newShardsAddReplica(o *env.Conn) *cobra.Command {
 	var learner bool
 	c := &cobra.Command{
 		Use:   "add-replica SHARD --to NODE",
-		Short: "Give a shard one more replica",
-		Long: `Give a shard one more replica: add a learner, send it a snapshot, let it catch up, make it a voter. An odd
-number of voters is worth having: two hold no longer than one, three outlive the loss of any one.` + jobs.Help,
+		Short: "Add a replica to a shard",
+		Long: `Add a replica to a shard. The job adds a learner, sends it a Raft snapshot, waits until it has caught up, and promotes
+it to a voter. Prefer an odd number of voters: three voters survive the loss of one node, but two do not.` + jobs.Help,
 		Example: `  shardctl shards add-replica s2 --to n2 --wait
   shardctl shards add-replica s2 --to n3 --learner`,
 		Args: cobra.ExactArgs(1),
@@ -96,9 +98,8 @@ number of voters is worth having: two hold no longer than one, three outlive the
 			return jobs.Start(o, c, spec, &f)
 		},
 	}
-	c.Flags().StringVar(&to, "to", "", "node that gets the replica, such as n2")
-	c.Flags().BoolVar(&learner, "learner", false, "leave it a learner, which holds the data and does not vote; "+
-		"`shardctl shards promote` makes it a voter")
+	c.Flags().StringVar(&to, "to", "", "node that receives the replica, such as n2")
+	c.Flags().BoolVar(&learner, "learner", false, "keep the replica a learner, which stores the data but does not vote")
 	f.Add(c)
 	return c
 }
@@ -108,10 +109,10 @@ func newShardsRemoveReplica(o *env.Conn) *cobra.Command {
 	var from string
 	c := &cobra.Command{
 		Use:   "remove-replica SHARD --from NODE",
-		Short: "Take a replica of a shard away from a node",
-		Long: `Take a replica of a shard away from a node: a leader hands over first, a voter becomes a learner, the learner
-goes and its data is deleted. The node may be down; its replica goes when it comes back. Refused if the voters that
-are left could not serve.` + jobs.Help,
+		Short: "Remove a replica of a shard from a node",
+		Long: `Remove a replica of a shard from a node, and delete its data. If the replica is the leader, it transfers its leadership
+first. If the node is down, it deletes the data when it returns. The cluster rejects the job if the remaining voters
+would have no quorum.` + jobs.Help,
 		Example: "  shardctl shards remove-replica s2 --from n3 --wait",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -122,7 +123,7 @@ are left could not serve.` + jobs.Help,
 			return jobs.Start(o, c, spec, &f)
 		},
 	}
-	c.Flags().StringVar(&from, "from", "", "node that gives its replica up, such as n3")
+	c.Flags().StringVar(&from, "from", "", "node that loses the replica, such as n3")
 	f.Add(c)
 	return c
 }
@@ -131,9 +132,10 @@ func newShardsPromote(o *env.Conn) *cobra.Command {
 	var f jobs.Flags
 	var on string
 	c := &cobra.Command{
-		Use:     "promote SHARD --on NODE",
-		Short:   "Make a learner a voter",
-		Long:    `Make a learner, as add-replica --learner makes them, a voter once it has caught up.` + jobs.Help,
+		Use:   "promote SHARD --on NODE",
+		Short: "Promote a learner to a voter",
+		Long: `Promote a learner to a voter as soon as it has caught up. "shardctl shards add-replica --learner" creates
+learners.` + jobs.Help,
 		Example: "  shardctl shards promote s2 --on n3 --wait",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -165,19 +167,20 @@ func newShardsSplit(o *env.Conn) *cobra.Command {
 	var s splitFlags
 	c := &cobra.Command{
 		Use:   "split [SHARD] [--at KEY ... | --parts N [--by size|load] | --keys-file FILE | --sample FILE --parts N]",
-		Short: "Split a shard in two or more, or many shards at the keys of a file",
-		Long: `Split shards. No data moves: the new shards have their replicas on the same nodes, and writes stand still for
-milliseconds. The placement driver splits by itself too; this is for a load that is known to come.
+		Short: "Split shards at given keys or into equal parts",
+		Long: `Split shards. No data moves: the new shards have replicas on the same nodes, and writes pause for a few milliseconds.
+The placement driver also splits shards automatically, so use this command to prepare for a load that you expect.
 
-  SHARD --at KEY             at a key, which becomes the first of the new shard; several at once with --at again
-  SHARD [--parts N]          into parts of about equal size (2 by default), or with --by load of about equal load
-  --keys-file FILE           at each key of the file, whichever shards hold them
-  --sample FILE --parts N    at the keys that divide a sample of the data to come into N parts of equal number
+  SHARD --at KEY             split at KEY, which becomes the first key of the new shard; may be repeated
+  SHARD [--parts N]          split into N parts (default 2) of about equal size, or of equal load with --by load
+  --keys-file FILE           split at each key in the file, in any shard
+  --sample FILE --parts N    split at the keys that divide a sample of future keys into N equal parts
 
-In a file there is one key a line, as shardctl prints keys: as it is, or quoted if it holds blanks or bytes that do not
-print; with --hex hex digits. Of a table whose name ends in .csv the first column is taken, or --column; if that is a
-heading, the keys begin below it. A name of - reads standard input. With SHARD the keys of a file must lie in that shard; keys where a shard begins already are left
-out by the cluster. Keys inside a group that a rule keeps together are moved to the group's start.` + jobs.Help,
+A file has one key per line. Quote a key that contains spaces or unprintable bytes as shardctl prints it, or use --hex.
+For a .csv file, the command reads the first column, or the column that --column names by number or heading. The name -
+reads standard input. If you name a SHARD, all keys must be in that shard. The cluster skips a key that already starts a
+shard. If a placement rule keeps a group of keys together, a split key inside the group moves to the start of the
+group.` + jobs.Help,
 		Example: `  shardctl shards split s12 --at user5000 --wait
   shardctl shards split s12 --parts 4 --by load --wait
   shardctl shards split --keys-file keys.txt --dry-run
@@ -192,13 +195,13 @@ out by the cluster. Keys inside a group that a rule keeps together are moved to 
 		},
 	}
 	fl := c.Flags()
-	fl.StringArrayVar(&s.at, "at", nil, "a key at which to split, quoted as shardctl prints keys; may be repeated")
+	fl.StringArrayVar(&s.at, "at", nil, "key at which to split, quoted as shardctl prints keys; may be repeated")
 	fl.BoolVar(&s.hex, "hex", false, "keys are hex digits")
-	fl.StringVar(&s.file, "keys-file", "", "file of keys at which to split, one a line; - is standard input")
-	fl.StringVar(&s.sample, "sample", "", "file of keys like those to come, one a line or CSV; - is standard input")
-	fl.StringVar(&s.column, "column", "1", "column of the keys in a file that is CSV: its number, or its heading")
-	fl.Uint32Var(&s.parts, "parts", 0, "how many parts; 0 is 2")
-	fl.StringVar(&s.by, "by", "", "size or load: by what the parts are to be equal (default: size)")
+	fl.StringVar(&s.file, "keys-file", "", "file with one split key per line; - reads standard input")
+	fl.StringVar(&s.sample, "sample", "", "file with a sample of future keys, one per line or as CSV; - reads standard input")
+	fl.StringVar(&s.column, "column", "1", "number or heading of the key column in a CSV file")
+	fl.Uint32Var(&s.parts, "parts", 0, "number of parts; 0 means 2")
+	fl.StringVar(&s.by, "by", "", "make the parts equal in size or in load (default: size)")
 	c.MarkFlagsMutuallyExclusive("at", "keys-file", "sample")
 	c.MarkFlagsMutuallyExclusive("parts", "at")
 	c.MarkFlagsMutuallyExclusive("parts", "keys-file")
@@ -251,7 +254,7 @@ func (s *splitFlags) spec(args []string, in io.Reader) (*sharddv1.JobSpec, error
 	slices.SortFunc(keys, bytes.Compare)
 	for _, k := range slices.CompactFunc(keys, bytes.Equal) {
 		if len(k) == 0 {
-			return nil, cli.Usagef("the empty key is where the first shard begins: no split there")
+			return nil, cli.Usagef("cannot split at the empty key, because the first shard starts there")
 		}
 		spec.Keys = append(spec.Keys, base.UserKey(k))
 	}
@@ -261,7 +264,7 @@ func (s *splitFlags) spec(args []string, in io.Reader) (*sharddv1.JobSpec, error
 // intoParts completes the job of a split whose keys the cluster chooses.
 func (s *splitFlags) intoParts(spec *sharddv1.JobSpec) error {
 	if spec.GetShardId() == 0 {
-		return cli.Usagef("name a shard, or keys by --at, --keys-file or --sample (`shardctl shards list` shows the shards)")
+		return cli.Usagef("name a shard, or pass split keys with --at, --keys-file or --sample; `shardctl shards list` shows the shards")
 	}
 	if s.by != "" && s.by != admin.BySize && s.by != admin.ByLoad {
 		return cli.Usagef("--by %q: want size or load", s.by)
@@ -278,13 +281,12 @@ func newShardsMerge(o *env.Conn) *cobra.Command {
 	var right string
 	c := &cobra.Command{
 		Use:   "merge SHARD",
-		Short: "Have a shard take in its right neighbour",
-		Long: `Have a shard take in its right neighbour, the one whose keys begin where its own end. Replicas are first brought
-onto the same nodes, which may move data; then the neighbour stands still for a moment, and its keys are the shard's.
-SHARD keeps its id, that of the neighbour is never used again. With --right the merge is refused if that shard is not
-the neighbour.
+		Short: "Merge a shard with its right neighbour",
+		Long: `Merge a shard with its right neighbour, which is the shard with the next higher keys. The job first moves the replicas
+of both shards to the same nodes, which may copy data. The neighbour then pauses briefly while SHARD takes over its
+keys. SHARD keeps its ID, and the neighbour's ID is never used again.
 
-The placement driver splits what is too large or too busy again: it takes a merge of such shards back.` + jobs.Help,
+If the merged shard is too large or too busy, the placement driver splits it again.` + jobs.Help,
 		Example: `  shardctl shards merge s12 --dry-run
   shardctl shards merge s12 --right s13 --wait`,
 		Args: cobra.ExactArgs(1),
@@ -302,7 +304,7 @@ The placement driver splits what is too large or too busy again: it takes a merg
 			return jobs.Start(o, c, spec, &f)
 		},
 	}
-	c.Flags().StringVar(&right, "right", "", "the neighbour, such as s13 (default: whichever it is)")
+	c.Flags().StringVar(&right, "right", "", "fail unless this shard is the right neighbour, such as s13")
 	f.Add(c)
 	return c
 }
@@ -314,9 +316,9 @@ func newShardsScatter(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "scatter [SHARD | --start KEY --end KEY]",
 		Short: "Spread neighbouring shards and their leaders over the nodes",
-		Long: `Spread the replicas and leaders of the shards of a range over the nodes that the placement rules allow, or those
-of one shard; without either all shards. Shards that come start one by splitting begin on the same nodes: scattering
-them spreads a load before it comes, where the driver would wait until it sees one.` + jobs.Help,
+		Long: `Spread the replicas and leaders of one shard, a key range or all shards over the nodes that the placement rules allow.
+After a split, the new shards are on the same nodes. Scatter them before a heavy load arrives, because the placement
+driver reacts only to load that it has seen.` + jobs.Help,
 		Example: `  shardctl shards scatter --start user --end uses --wait
   shardctl shards scatter s12`,
 		Args: cobra.MaximumNArgs(1),
@@ -328,8 +330,8 @@ them spreads a load before it comes, where the driver would wait until it sees o
 			return jobs.Start(o, c, spec, &f)
 		},
 	}
-	c.Flags().StringVar(&start, "start", "", "first key of the range, quoted as shardctl prints keys (default: the first)")
-	c.Flags().StringVar(&end, "end", "", "key that the range ends before (default: after the last)")
+	c.Flags().StringVar(&start, "start", "", "first key of the range, quoted as shardctl prints keys (default: no lower bound)")
+	c.Flags().StringVar(&end, "end", "", "end of the range, exclusive (default: no upper bound)")
 	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
 	cli.RenamedFlag(c, "from", "start")
 	cli.RenamedFlag(c, "to", "end")
@@ -368,8 +370,8 @@ func scatterSpec(args []string, start, end string, isHex bool) (*sharddv1.JobSpe
 	return spec, nil
 }
 
-// quantiles returns the parts-1 keys that divide a sample into parts with equal numbers of keys. A key so frequent that two
-// parts would start at it starts only one. A sample with too few different keys is an error.
+// quantiles returns the parts-1 keys that divide a sample into parts with equal numbers of keys. It returns fewer if a frequent
+// key would start two parts. It fails if the sample has too few different keys.
 func quantiles(sample [][]byte, parts int) ([][]byte, error) {
 	slices.SortFunc(sample, bytes.Compare)
 	different := slices.CompactFunc(slices.Clone(sample), bytes.Equal)

@@ -18,15 +18,16 @@ import (
 func newSnapshots(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "snapshots",
-		Short: "Show the snapshots under way and set how fast they go",
-		Long: `Show the snapshots under way and set how fast they go. A snapshot brings a replica the state of its shard: a
-new one, or one that has been away for longer than the log is kept.`,
+		Short: "List Raft snapshots in flight, and limit their rate",
+		Long: `List the Raft snapshots in flight, and limit their transfer rate. A Raft snapshot copies a shard to a new replica, or to
+a replica that has fallen too far behind to catch up from the Raft log. For the read snapshots of clients, see "shardctl
+views".`,
 	}
 	c.AddCommand(newSnapshotsList(o), newSnapshotsLimits(o))
 	return c
 }
 
-// snapshotJSON is one stream as one of its ends sees it.
+// snapshotJSON is one Raft snapshot in flight, as its sender or its receiver reports it.
 type snapshotJSON struct {
 	SeenBy         string `json:"seen_by"`
 	Sending        bool   `json:"sending"`
@@ -40,16 +41,16 @@ type snapshotJSON struct {
 	BytesPerSecond uint64 `json:"bytes_per_second"`
 	ElapsedMS      uint64 `json:"elapsed_ms"`
 	Priority       string `json:"priority"`
-	Declined       string `json:"declined,omitempty"` // why the receiver has put it off
+	Declined       string `json:"declined,omitempty"` // why the receiver postponed the snapshot
 }
 
 func newSnapshotsList(o *env.Conn) *cobra.Command {
 	var node string
 	c := &cobra.Command{
 		Use:   "list",
-		Short: "List the snapshots that the nodes send and receive",
-		Long: `List the snapshots that the nodes send and receive; each stream appears once for each of its ends. Nodes that
-are down are left out.`,
+		Short: "List the Raft snapshots that the nodes are sending and receiving",
+		Long: `List the Raft snapshots that the nodes are sending and receiving. Each snapshot appears twice, for its sender and for
+its receiver. Nodes that are down are omitted.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			out := []snapshotJSON{}
 			err := o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
@@ -84,10 +85,10 @@ func newSnapshotsLimits(o *env.Conn) *cobra.Command {
 	var node, send, receive string
 	c := &cobra.Command{
 		Use:   "limits",
-		Short: "Show or set how fast nodes send and receive snapshots",
-		Long: `Show or set how fast nodes send and receive snapshots. Without --send and --receive nothing is changed. What
-is set holds at once, for streams under way too, and until the node restarts: the settings of "shardd start" hold for
-good.`,
+		Short: "Show or set the transfer rate of Raft snapshots",
+		Long: `Show the rates at which nodes send and receive Raft snapshots, or set them with --send and --receive. A new rate applies
+at once, also to snapshots in flight, and lasts until the node restarts. To change a rate permanently, use the settings
+of "shardd start".`,
 		Example: `  shardctl snapshots limits
   shardctl snapshots limits --send 16MiB --receive 16MiB
   shardctl snapshots limits --node n3 --receive 128MiB`,
@@ -116,8 +117,8 @@ good.`,
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
-	c.Flags().StringVar(&send, "send", "", "most bytes per second that the node sends, such as 16MiB")
-	c.Flags().StringVar(&receive, "receive", "", "most bytes per second that the node receives")
+	c.Flags().StringVar(&send, "send", "", "maximum bytes per second that the node sends, such as 16MiB")
+	c.Flags().StringVar(&receive, "receive", "", "maximum bytes per second that the node receives")
 	return c
 }
 

@@ -20,10 +20,10 @@ import (
 func newZones(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "zones",
-		Short: "Show and change the placement rules, and ask why a shard is where it is",
-		Long: `Show and change the placement rules, and ask why a shard is where it is. The rules say, by prefix of the keys,
-how many replicas a shard has, over which labels of the nodes (zone, rack, host) they are spread, which nodes may hold
-them and which should lead. docs/reference/zones.md describes the file.`,
+		Short: "Show, change and explain the placement rules",
+		Long: `Show, change and explain the placement rules. A rule applies to a key prefix. It sets the number of replicas, the node
+labels (zone, rack, host) to spread them over, the nodes that may store them, and the nodes that should lead.
+docs/reference/zones.md describes the file format.`,
 	}
 	c.AddCommand(newZonesShow(o), newZonesApply(o), newZonesExplain(o), cli.OlderCommand(newZonesShow(o), "get", "zones show"))
 	return c
@@ -33,7 +33,7 @@ func newZonesShow(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "show",
 		Short: "Print the placement rules as YAML",
-		Long: `Print the placement rules as YAML, the form that "shardctl zones apply" takes. Revision 0 are the built-in
+		Long: `Print the placement rules as YAML, in the format that "shardctl zones apply" reads. Revision 0 means the built-in
 defaults.`,
 		Example: `  shardctl zones show > rules.yaml`,
 		Args:    cobra.NoArgs,
@@ -47,7 +47,7 @@ defaults.`,
 			}
 			yaml := strings.TrimSpace(r.GetYaml())
 			if yaml == "" {
-				yaml = "# No rules: the built-in one holds for all keys. docs/reference/zones.md says what it is."
+				yaml = "# No rules: the built-in rule applies to all keys. docs/reference/zones.md describes it."
 			}
 			return render.Writef(c.OutOrStdout(), "# revision %d\n%s\n", r.GetRevision(), yaml)
 		}),
@@ -57,9 +57,9 @@ defaults.`,
 func newZonesExplain(o *env.Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "explain SHARD",
-		Short: "Say why the replicas of a shard are where they are",
-		Long: `Say why the replicas of a shard are where they are: the rule that its keys fall under, what each replica
-satisfies or why it is misplaced, how well they are spread, and why each other node has none.`,
+		Short: "Explain the placement of a shard's replicas",
+		Long: `Explain the placement of a shard's replicas. The command shows the rule that applies, whether each replica satisfies the
+rule, how well the replicas are spread, and why each other node has no replica.`,
 		Example: "  shardctl zones explain s12",
 		Args:    cobra.ExactArgs(1),
 		RunE: o.RunOnID("shard", "s", func(ctx context.Context, a *admin.Client, c *cobra.Command, id uint64, asJSON bool) error {
@@ -132,12 +132,13 @@ func newZonesApply(o *env.Conn) *cobra.Command {
 	var dryRun, yes bool
 	c := &cobra.Command{
 		Use:   "apply FILE",
-		Short: "Check new placement rules, show what they change, and make them the rules",
-		Long: `Check new placement rules, show what they change and what the present nodes cannot satisfy, ask, and make them
-the rules. What is applied is what was shown: if someone else has changed the rules in between, it is refused (exit code
-6), and so are rules that the nodes there are can never satisfy. The placement driver then moves what has to move; "shardctl balance simulate --rules FILE" says before what that is.
+		Short: "Replace the placement rules with the rules in a file",
+		Long: `Replace the placement rules with the rules in FILE. A FILE of - reads standard input. The command shows what would
+change and which rules the current nodes cannot satisfy, and then asks for confirmation unless you pass --yes.
 
-In scripts --yes stands for the answer; --dry-run ends after the showing.`,
+The exit code is 6 if another user changed the rules in the meantime, or if the current nodes can never satisfy the new
+rules. After the change, the placement driver moves replicas as needed. To preview those moves, run "shardctl balance
+simulate --rules FILE".`,
 		Example: `  shardctl zones show > rules.yaml
   shardctl zones apply rules.yaml --dry-run
   shardctl zones apply rules.yaml`,
@@ -151,7 +152,7 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
 				what, file = "FILE", args[0]
 			}
 			if file == "-" && !yes && !dryRun {
-				return cli.Usagef("the rules come from standard input, so nobody can be asked: give --yes or --dry-run")
+				return cli.Usagef("cannot ask for confirmation because the rules come from standard input: pass --yes or --dry-run")
 			}
 			yaml, err := input.ReadYAML(what, file, c.InOrStdin())
 			if err != nil {
@@ -162,14 +163,14 @@ In scripts --yes stands for the answer; --dry-run ends after the showing.`,
 	}
 	c.Flags().StringVarP(&file, "file", "f", "", "")
 	cli.OlderFlag(c, "file", "FILE")
-	c.Flags().BoolVar(&dryRun, "dry-run", false, "only check and show")
-	c.Flags().BoolVar(&yes, "yes", false, "do not ask")
+	c.Flags().BoolVar(&dryRun, "dry-run", false, "check the rules and show the changes without applying them")
+	c.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
 	c.MarkFlagsMutuallyExclusive("dry-run", "yes")
 	return c
 }
 
-// applyZones checks the rules, shows the changes, asks the user and applies them. Each call has a time-out of its own,
-// since the user may take long to answer.
+// applyZones checks the rules, shows the changes, asks the user and applies them. Each call has its own timeout, because the user
+// may take a long time to answer.
 func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON bool) error {
 	var checked *sharddv1.ApplyZonesResponse
 	var revision uint64
@@ -198,12 +199,12 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 			}
 		}
 		return cli.Fail(cli.ExitConflict, "Change the rules, or add nodes first. Nothing was changed.",
-			"the present nodes can never satisfy these rules (errors: %d)", n)
+			"the current nodes can never satisfy these rules (errors: %d)", n)
 	}
 	// A file that was cut off, or a variable that was not set, must not move every replica.
 	if saysNothing(yaml) && len(checked.GetDiff()) > 0 {
-		return cli.Fail(cli.ExitUsage, "If that is meant, write `rules: []` into it. Nothing was changed.",
-			"the file is empty: the rules that there are would go")
+		return cli.Fail(cli.ExitUsage, "Nothing was changed. To remove all rules, write `rules: []` in the file.",
+			"the file is empty, so applying it would remove all rules")
 	}
 	if dryRun || len(checked.GetDiff()) == 0 {
 		if asJSON {
@@ -212,7 +213,7 @@ func applyZones(o *env.Conn, c *cobra.Command, yaml string, dryRun, yes, asJSON 
 		return nil
 	}
 	if !yes {
-		if err := env.AskYesNo(c, "\nMake these the rules?", "--yes"); err != nil {
+		if err := env.AskYesNo(c, "\nApply these rules?", "--yes"); err != nil {
 			return err
 		}
 	}

@@ -12,11 +12,11 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// PlainJSON is the member "plain" of an object whose keys are quoted for people. It has them as they are, under the same
-// names, or as NAME_base64 if they are not UTF-8.
+// PlainJSON is the "plain" member of a JSON object whose other members contain quoted keys. It has the same keys unquoted, under
+// the same names, or under NAME_base64 if they are not UTF-8.
 type PlainJSON map[string]any
 
-// With adds a routing key, unless it is an end of the key space or no user's key.
+// With adds the user key in a routing key. It skips system keys and the two ends of the key space.
 func (p PlainJSON) With(name string, key []byte) PlainJSON {
 	if len(key) > 1 && key[0] == spaceUser {
 		WithBytes(p, name, key[1:])
@@ -67,7 +67,7 @@ func WithBytes(m map[string]any, name string, b []byte) map[string]any {
 // KeyWidth is where a key in a line of text is cut.
 const KeyWidth = 48
 
-// Routing keys begin with the key space; people see user keys.
+// A routing key begins with a byte for its key space. Output omits that byte.
 const spaceUser, SpaceSystem = 0x02, 0x03
 
 func IsSystem(start []byte) bool { return len(start) > 0 && start[0] == SpaceSystem }
@@ -79,7 +79,7 @@ func UserKey(k []byte) string {
 	return cli.Quote(k[1:])
 }
 
-// KeyRange is [start, end) with the two ends of the key space named.
+// KeyRange returns "a .. m" for a shard, with "first" and "last" for the ends of the key space.
 func KeyRange(s *sharddv1.ShardInfo) string {
 	if IsSystem(s.GetStart()) {
 		return "system"

@@ -37,15 +37,15 @@ type nodeJSON struct {
 	Load        *loadJSON         `json:"load,omitempty"`
 	Labels      map[string]string `json:"labels,omitempty"`
 	Version     string            `json:"version"`
-	Speaks      *VersionsJSON     `json:"cluster_versions,omitempty"` // not known of a node that has not reported
+	Supports    *VersionsJSON     `json:"cluster_versions,omitempty"` // nil if the node has not reported
 	TLS         *tlsJSON          `json:"tls,omitempty"`
 }
 
 func ToNodeJSON(n *sharddv1.NodeInfo) nodeJSON {
-	var spoken *VersionsJSON
+	var supported *VersionsJSON
 	if Reported(n) {
 		v := ToVersionsJSON(n.GetVersions())
-		spoken = &v
+		supported = &v
 	}
 	return nodeJSON{ID: NodeName(n.GetNodeId()), Name: n.GetName(), Address: n.GetAddress(), HTTPAddress: n.GetHttpAddress(),
 		Alive: n.GetAlive(), LastSeenMS: n.GetLastSeenMs(),
@@ -54,14 +54,14 @@ func ToNodeJSON(n *sharddv1.NodeInfo) nodeJSON {
 		Version: n.GetVersion(), DiskFree: n.GetDiskFreeBytes(), DiskLevel: cmp.Or(n.GetDiskLevel(), "ok"),
 		Draining: cmp.Or(n.GetDraining(), "none"), Unhealthy: n.GetUnhealthy(),
 		Commission: cmp.Or(n.GetCommission(), "none"), ShardBytes: n.GetShardBytes(), CPUMillis: n.GetCpuMillis(),
-		Load: ToLoadJSON(n.GetLoad()), Speaks: spoken, TLS: toTLSJSON(n.GetTls())}
+		Load: ToLoadJSON(n.GetLoad()), Supports: supported, TLS: toTLSJSON(n.GetTls())}
 }
 
 // NodeName returns "n3", or "-" for the ID 0.
 func NodeName(id uint64) string { return Either(id == 0, "-", fmt.Sprintf("n%d", id)) }
 
-// Reported reports whether the leader of the meta shard has a report of the node. It has none of a node that has been down
-// since the leader changed, only its record.
+// Reported reports whether the meta shard's leader has a report from the node. It has none if the node has been down since that
+// leader was elected.
 func Reported(n *sharddv1.NodeInfo) bool {
 	return n.GetLastSeenMs() > 0 || n.GetDiskBytes() > 0 || n.GetReplicas() > 0 || n.GetVersions() != nil
 }
@@ -69,7 +69,7 @@ func Reported(n *sharddv1.NodeInfo) bool {
 // A reason of more than LongReason bytes is printed below the table of nodes, since it would make the table too wide.
 const LongReason = 40
 
-// NodeState is whether a node is up, and what is special about it.
+// NodeState returns "up" or "down", followed by any special conditions of the node.
 func NodeState(n *sharddv1.NodeInfo) string {
 	if Removed(n) {
 		return "removed"
@@ -102,7 +102,7 @@ func NodeState(n *sharddv1.NodeInfo) string {
 // Removed reports whether a node was removed from the cluster. Lists still show it, and no count includes it.
 func Removed(n *sharddv1.NodeInfo) bool { return n.GetCommission() == "removed" }
 
-// NodesUp are how many nodes are up, and how many there are.
+// NodesUp counts the members that are up, and all members.
 func NodesUp(nodes []*sharddv1.NodeInfo) (up, all int) {
 	for _, n := range nodes {
 		if !Removed(n) {
@@ -115,7 +115,7 @@ func NodesUp(nodes []*sharddv1.NodeInfo) (up, all int) {
 	return up, all
 }
 
-// NodeCPU is the load of a node's processor, in per cent of one core.
+// NodeCPU returns the CPU use of a node, as a percentage of one core.
 func NodeCPU(n *sharddv1.NodeInfo) string {
 	if n.GetCpuMillis() == 0 {
 		return "-" // not reported
@@ -161,7 +161,7 @@ func NodeNames(ids []uint64) string { return strings.Join(ListOf(ids, NodeName),
 type VersionsJSON struct {
 	Least    uint32 `json:"least"`
 	Greatest uint32 `json:"greatest"`
-	Accepted uint32 `json:"accepted"` // binaries that do not speak it refuse the data directory
+	Accepted uint32 `json:"accepted"` // a release that does not support this version rejects the data directory
 }
 
 func ToVersionsJSON(v *sharddv1.Versions) VersionsJSON {

@@ -13,7 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 )
 
-// Sentence makes one of a clause.
+// Sentence capitalizes a clause and adds a full stop.
 func Sentence(s string) string {
 	if s == "" {
 		return ""
@@ -38,7 +38,7 @@ func Indent(lines []string) string {
 	return strings.Join(ListOf(lines, func(line string) string { return "  " + Printable(line) + "\n" }), "")
 }
 
-// Messages returns the writer of text for people. It discards the text if the output is JSON, which must stay parsable.
+// Messages returns the writer for human-readable text. With JSON output it discards the text, so that the output stays valid.
 func Messages(c *cobra.Command, asJSON bool) io.Writer {
 	if asJSON {
 		return io.Discard
@@ -61,8 +61,8 @@ func Bar(part float64, cells int) string {
 	return "[" + b + "]"
 }
 
-// Print prints what nodes have answered, as JSON or by text. It then returns err, the error of EachNode: a node
-// that does not answer must not hide what the others say.
+// Print writes answers as JSON, or else calls text. It then returns err, so that a command can print partial results and still
+// fail.
 func Print(c *cobra.Command, asJSON bool, answers any, err error, text func(w io.Writer) error) error {
 	if asJSON {
 		text = func(w io.Writer) error { return cli.JSON(w, answers) }
@@ -73,7 +73,7 @@ func Print(c *cobra.Command, asJSON bool, answers any, err error, text func(w io
 	return err
 }
 
-// Printable replaces the characters of a text from a node that could control the terminal.
+// Printable replaces the characters that could control a terminal. Use it for text that comes from a node.
 func Printable(text string) string { return cli.Cut(text, 1<<16) }
 
 // Writef is fmt.Fprintf without the byte count.

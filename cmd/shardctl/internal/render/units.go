@@ -52,7 +52,7 @@ func units(big int, bigUnit string, small int, smallUnit string) string {
 
 func Millis(ms uint64) time.Duration { return time.Duration(ms) * time.Millisecond }
 
-// Age is how long ago a moment on the cluster's clock was, in one unit, since two clocks may differ by seconds.
+// Age returns the time since a timestamp of the cluster. It uses only one unit, because the two clocks may differ by seconds.
 func Age(unixMS uint64, now time.Time) string {
 	if unixMS == 0 {
 		return "-"
@@ -120,10 +120,10 @@ func PartOf(done, total uint64) string {
 
 func Percent(part float64) string { return fmt.Sprintf("%.1f %%", part*100) }
 
-// MaxNames is how many shards text names; JSON names all.
+// MaxNames limits the shards that text output lists. JSON output lists all shards.
 const MaxNames = 10
 
-// loadJSON is what a shard or a node does, averaged over the last half minute or so.
+// loadJSON is the load of a shard or node, averaged over about 30 seconds.
 type loadJSON struct {
 	Reads      float64 `json:"reads_per_second"`
 	Writes     float64 `json:"writes_per_second"`
