@@ -204,3 +204,20 @@ func TestAnUpgradeIsPausedOnceANewNodeLeads(t *testing.T) {
 		follower.run(0, "paused", "upgrade status")
 	})
 }
+
+func TestHealthTellsDegradedFromUnavailable(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		s := newSite(t)
+		addrs := s.startNodes(3)
+		o := operator{site: s, endpoint: addrs[0]}
+		o.run(0, "made", "init "+strings.Join(addrs, " "))
+		o.run(0, `"verdict": "healthy"`, "health --wait -o json")
+		o.stop(3)
+		o.await(cli.ExitUnhealthy, `"verdict": "degraded but safe"`, "health -o json")
+		o.run(cli.ExitUnhealthy, "^WHERE CHECK STATE DETAIL n1 answers ok .*unhealthy: ", "health --wait --timeout 3s")
+		if err := s.Machines()[1].Stop(); err != nil {
+			t.Fatal(err)
+		}
+		o.await(cli.ExitUnhealthy, `"verdict": "unavailable"`, "health -o json")
+	})
+}

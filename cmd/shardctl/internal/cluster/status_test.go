@@ -76,3 +76,23 @@ gives out
 		t.Errorf("got\n%s", b.String())
 	}
 }
+
+func TestHealthPrintsTheVerdictAndThenOnlyFailedChecks(t *testing.T) {
+	engine, down := verdict.Check{Where: "n1", Name: "engine", OK: true}, verdict.Check{Where: "n3", Name: "answers", Detail: "refused"}
+	for _, tc := range []struct {
+		level  verdict.Level
+		checks []verdict.Check
+		all    bool
+		want   string
+	}{
+		{verdict.Healthy, []verdict.Check{engine}, false, "healthy: why\n"},
+		{verdict.Healthy, []verdict.Check{engine}, true, "healthy: why\n\nWHERE  CHECK   STATE  DETAIL\nn1     engine  ok\n"},
+		{verdict.Degraded, []verdict.Check{engine, down}, false,
+			"degraded but safe: why\n\nWHERE  CHECK    STATE  DETAIL\nn3     answers  BAD    refused\n"},
+	} {
+		var out strings.Builder
+		if err := printVerdict(&out, tc.level, "why", tc.checks, tc.all); err != nil || out.String() != tc.want {
+			t.Errorf("got %q, %v; want %q", out.String(), err, tc.want)
+		}
+	}
+}

@@ -32,7 +32,10 @@ func (cs Columns[T]) cells(rows []T) (header []string, cells [][]string) {
 	cs = slices.DeleteFunc(slices.Clone(cs), func(c Column[T]) bool { return c.ShowIf != nil && !c.ShowIf(rows) })
 	return ListOf(cs, func(c Column[T]) string { return c.Header }), ListOf(rows, func(row T) (line []string) {
 		for _, c := range cs {
-			cell := Either(c.OnlyIf == nil || c.OnlyIf(row), c.Value(row), "-")
+			cell := "-"
+if c.OnlyIf == nil || c.OnlyIf(row) {
+cell = c.Value(row)
+}
 			if line = append(line, cell); c.LastIf != nil && c.LastIf(row) {
 				break
 			}
