@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 func TestHealthAsksALargeClusterLessOften(t *testing.T) {

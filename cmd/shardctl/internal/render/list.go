@@ -33,9 +33,9 @@ func (cs Columns[T]) cells(rows []T) (header []string, cells [][]string) {
 	return ListOf(cs, func(c Column[T]) string { return c.Header }), ListOf(rows, func(row T) (line []string) {
 		for _, c := range cs {
 			cell := "-"
-if c.OnlyIf == nil || c.OnlyIf(row) {
-cell = c.Value(row)
-}
+			if c.OnlyIf == nil || c.OnlyIf(row) {
+				cell = c.Value(row)
+			}
 			if line = append(line, cell); c.LastIf != nil && c.LastIf(row) {
 				break
 			}

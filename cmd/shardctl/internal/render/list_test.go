@@ -17,10 +17,10 @@ func TestColumnsApplyTheirConditions(t *testing.T) {
 		{Header: "NOTE", Value: func(r row) string { return r.note }},
 	}
 	for want, rows := range map[string][]row{
-		"NAME  NOTE":                               nil,
-		"NAME  NOTE|a     x":                       {{"a", "x", nil}},
+		"NAME  NOTE":         nil,
+		"NAME  NOTE|a     x": {{"a", "x", nil}},
 		"NAME  LOAD  NOTE|a     high|b     -     y": {{"a", "", &high}, {"b", "y", nil}},
-		"NAME  NOTE|a     x|a long error":          {{"a", "x", nil}, {"a long error", "y", nil}},
+		"NAME  NOTE|a     x|a long error":           {{"a", "x", nil}, {"a long error", "y", nil}},
 	} {
 		if got := strings.Join(columns.Lines(rows), "|"); got != want {
 			t.Errorf("got %q, want %q", got, want)
