@@ -340,7 +340,7 @@ func (r *replicaChange) withoutLeader() Action {
 		return r.act(ActWait, at, "waiting for the shard's leader: "+r.w.Why)
 	}
 	return r.end(at, JobFailed, join(r.j.Error, fmt.Sprintf("no leader of %s could be reached for %s (%s): start the nodes of "+
-		"its voters, which shardctl shards describe %s lists", r.j.Spec.Shard, r.stuck.Round(time.Second), r.w.Why, r.j.Spec.Shard)))
+		"its voters, which shardctl shards show %s lists", r.j.Spec.Shard, r.stuck.Round(time.Second), r.w.Why, r.j.Spec.Shard)))
 }
 
 // fail ends the job. If possible it first undoes the job's changes.

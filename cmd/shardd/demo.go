@@ -211,7 +211,7 @@ The cluster keeps serving until you press Ctrl-C. Try these commands in another 
   %[2]s shards list
   %[2]s put hello world
   %[2]s get hello
-  %[2]s scan --prefix user --limit 3 --keys-only
+  %[2]s scan user --prefix --limit 3 --keys-only
   %[2]s verify --wait
   %[2]s nodes drain n2 --wait
   %[2]s bench ycsb run --workload b --records %[3]d --threads 64 --duration 10s

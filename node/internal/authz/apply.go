@@ -78,7 +78,7 @@ func (s *Distributor) Apply(ctx context.Context, who caller.Identity, req *pb.Ap
 	resp.Warnings = accessWarnings(old, next, who)
 	refusal := s.checkChange(who, req.Yaml, now.Version+1)
 	if req.DryRun && status.Code(refusal) != codes.InvalidArgument {
-		if refusal != nil { // only a warning, because `shardctl access diff` still needs the changes
+		if refusal != nil { // only a warning, because `shardctl access apply --dry-run` still needs the changes
 			resp.Warnings = append(resp.Warnings, "error: "+status.Convert(refusal).Message())
 		}
 		return resp, nil

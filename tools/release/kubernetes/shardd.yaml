@@ -1,7 +1,7 @@
 # Three nodes of Shardd, and a cluster made of them:
 #
 #   kubectl apply -f shardd-0.2.0-kubernetes.yaml
-#   kubectl exec shardd-0 -- shardctl health --wait 2m
+#   kubectl exec shardd-0 -- shardctl health --wait --timeout 2m
 #
 # Programs in Kubernetes reach it at shardd-client.NAMESPACE.svc:7400. The image is built from shardd-0.2.0-image.tar.gz; put the
 # registry to which you push it before its name.

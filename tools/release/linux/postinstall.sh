@@ -31,6 +31,6 @@ if [ "$first" = yes ]; then
 else
 	cat <<-END
 	Shardd is upgraded; a running node still has the old release. One node after the other:
-	  systemctl restart shardd && shardctl health --wait 1m
+	  systemctl restart shardd && shardctl health --wait --timeout 1m
 	END
 fi

@@ -37,11 +37,11 @@ var stepOperands = map[string][]string{
 const stepHelp = `  if-absent KEY            put KEY VALUE
   if-present KEY           del KEY
   if-value KEY VALUE       del-prefix PREFIX
-  if-version KEY VERSION   del-range START END    (without END itself)
+  if-version KEY VERSION   del-range START END         (excludes END)
 
   add KEY NUMBER           append KEY VALUE
-  max KEY NUMBER           put-if-greater KEY VALUE    (by bytes; a condition too)
-  min KEY NUMBER           touch KEY TTL               (the key must exist, and expires then)`
+  max KEY NUMBER           put-if-greater KEY VALUE    (compares bytes; fails like a condition)
+  min KEY NUMBER           touch KEY TTL               (sets the expiry of an existing key)`
 
 // txnStep is one condition or write.
 type txnStep struct {

@@ -117,8 +117,7 @@ func newAccessDiff(o *env.Conn) *cobra.Command {
 		Short: "Show what an access document would change, without applying it",
 		Long: `Show what an access document would change, without applying it. Each added right is printed with +, and each removed
 right with -. If FILE is -, the document is read from standard input.`,
-		Example: "  shardctl access diff access.yaml",
-		Args:    cobra.ExactArgs(1),
+		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			text, err := readAccess(c, args[0])
 			if err != nil {
