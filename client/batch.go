@@ -9,9 +9,9 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Batch builds an ordered list of conditions and writes for Range.Batch. Steps run in order and see the effects of
-// earlier ones. A mistake (an oversized key, a batch over 4 MiB) is remembered and returned by Range.Batch. Keys and
-// values are copied. A Batch may be run any number of times, but is not safe for concurrent use.
+// Batch builds an ordered list of conditions and writes for Range.Batch. Steps run in order, and each step sees the effects of
+// the earlier steps. The builder methods return no errors: Range.Batch reports any mistake, such as an oversized key or a batch
+// over 4 MiB. Keys and values are copied. A Batch may be run any number of times, but is not safe for concurrent use.
 type Batch struct {
 	steps []byte // encoded
 	count int
@@ -44,12 +44,12 @@ func (b *Batch) IfAbsent(key []byte) *Batch { return b.add(wire.OpCheckAbsent, k
 // IfPresent requires that the key exists.
 func (b *Batch) IfPresent(key []byte) *Batch { return b.add(wire.OpCheckPresent, key, nil, 0) }
 
-// IfVersion requires that the key has a version, where 0 means absent.
+// IfVersion requires that the key has the given version. Version 0 means that the key is absent.
 func (b *Batch) IfVersion(key []byte, version uint64) *Batch {
 	return b.add(wire.OpCheckVersion, key, nil, version)
 }
 
-// IfValue requires that the key holds a value.
+// IfValue requires that the key holds the given value.
 func (b *Batch) IfValue(key, value []byte) *Batch { return b.add(wire.OpCheckValue, key, value, 0) }
 
 // Len returns the number of steps.
@@ -73,16 +73,16 @@ func (b *Batch) append(s *wire.Sub) *Batch {
 		return b
 	}
 	if n := len(b.steps) + s.Size(); n > base.MaxBatchSize {
-		b.err = fmt.Errorf("step %d: batch of %d bytes, at most %d: %w", b.count-1, n, base.MaxBatchSize, ErrInvalid)
+		b.err = fmt.Errorf("step %d: the batch has %d bytes, but the limit is %d: %w", b.count-1, n, base.MaxBatchSize, ErrInvalid)
 		return b
 	}
 	b.steps = s.Append(b.steps)
 	return b
 }
 
-// Batch runs the steps of b in order, all or nothing, and returns the version of what it wrote. The keys may lie in
-// up to 1,024 shards. If a condition does not hold, nothing is written and it fails with ErrConflict. If
-// several in different shards do not hold, its ConflictError may name any of them.
+// Batch runs the steps of b atomically and in order, and returns the version of the rows that it wrote. The keys may be in up to
+// 1,024 shards. If a condition does not hold, Batch writes nothing and fails with ErrConflict. If conditions fail in several
+// shards, the ConflictError may name any one of those conditions.
 func (r *Range) Batch(ctx context.Context, b *Batch) (version uint64, err error) {
 	a, err := r.run(ctx, "batch", nil, b)
 	return a.Arg, err
@@ -99,7 +99,7 @@ func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none 
 		return none, opError(op, key, b.err)
 	}
 	if b.count == 0 {
-		return none, opError(op, nil, fmt.Errorf("no steps: %w", ErrInvalid))
+		return none, opError(op, nil, fmt.Errorf("the batch has no steps: %w", ErrInvalid))
 	}
 	var s wire.Sub
 	var first []byte

@@ -20,7 +20,7 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Option changes how Open sets a DB up.
+// Option configures the DB that Open returns.
 type Option func(*options)
 
 type options struct {
@@ -37,47 +37,48 @@ type options struct {
 	noSessions bool
 }
 
-// WithTimeout bounds operations whose context has no deadline. Default, also for 0 or less: 10 s.
+// WithTimeout sets the timeout of operations whose context has no deadline. The default is 10 s, which is also used for a value
+// of 0 or less.
 func WithTimeout(d time.Duration) Option { return func(o *options) { o.timeout = d } }
 
-// WithoutSessions has every write sent once: one whose answer is lost ends with ErrAmbiguous at once. Default: the client
-// sends it again, and its shard sees to it that it happens once.
+// WithoutSessions makes the client send each write only once. If the response is lost, the write fails immediately with
+// ErrAmbiguous. By default the client retries the write, and the shard uses a session to apply it only once.
 func WithoutSessions() Option { return func(o *options) { o.noSessions = true } }
 
-// WithLogger makes the client log what it repairs. Default: silent.
+// WithLogger makes the client log the failures that it recovers from. By default the client logs nothing.
 func WithLogger(l *slog.Logger) Option { return func(o *options) { o.logger = l } }
 
 // WithRegisterer makes the client export metrics: the histogram shardd_client_latency_seconds by operation and outcome
 // (see OpResult), and the counters shardd_router_*. Default: none.
 func WithRegisterer(r prometheus.Registerer) Option { return func(o *options) { o.registerer = r } }
 
-// WithDialOptions adds to the gRPC options of every connection, for example credentials or an own dialer.
+// WithDialOptions adds gRPC options to every connection, for example credentials or a custom dialer.
 func WithDialOptions(opts ...grpc.DialOption) Option {
 	return func(o *options) { o.dial = append(o.dial, opts...) }
 }
 
-// WithLabels says where the client is, in the words of the nodes' own labels (shardd --labels), for example zone, rack
-// and host. Reads with AtFollower or Stale go to a replica whose node shares the most of them. Default: none, and all
-// nodes are alike.
+// WithLabels describes the client's location with the same labels that the nodes use (shardd --labels), for example zone, rack
+// and host. Reads with AtFollower or Stale go to the replica whose node shares the most labels with the client. By default the
+// client has no labels and treats all nodes as equally near.
 func WithLabels(labels map[string]string) Option { return func(o *options) { o.labels = labels } }
 
-// WithCluster names the cluster by its id, as `shardctl status` prints it. The client then takes answers of no other one.
-// Default: the cluster of the first node that answers.
+// WithCluster sets the expected cluster id, as `shardctl status` prints it. The client then rejects responses from any other
+// cluster. By default the client uses the cluster of the first node that responds.
 func WithCluster(id string) Option { return func(o *options) { o.cluster = id } }
 
-// WithTLS has the client speak TLS: only with nodes whose certificates the CA in the file ca has signed. cert and key are the
-// files of the client's own certificate, which says who it is; both may be empty if WithToken or WithTokenFile says that. All
-// files may be replaced while the client runs. Default: no TLS.
+// WithTLS makes the client use TLS, and accept only nodes whose certificates are signed by the CA in the file ca. The files cert
+// and key hold the client's own certificate and private key, which identify the client. Both may be empty if you use WithToken
+// or WithTokenFile instead. All three files may be replaced while the client runs. By default the client does not use TLS.
 func WithTLS(ca, cert, key string) Option {
 	return func(o *options) { o.tls = &[3]string{ca, cert, key} }
 }
 
-// WithToken says who the client is by a token, which `shardctl certs token` makes. It is sent over TLS only; see WithTLS.
+// WithToken authenticates the client with a token from `shardctl certs token`. It requires WithTLS.
 func WithToken(token string) Option {
 	return func(o *options) { o.token = []grpc.DialOption{transport.Token(token)} }
 }
 
-// WithTokenFile is WithToken for a token in a file, which may be replaced while the client runs.
+// WithTokenFile is like WithToken, but reads the token from a file. The file may be replaced while the client runs.
 func WithTokenFile(name string) Option {
 	return func(o *options) { o.token = []grpc.DialOption{transport.TokenFile(name)} }
 }
@@ -86,7 +87,7 @@ func WithTokenFile(name string) Option {
 func (o *options) security() ([]grpc.DialOption, error) {
 	if o.tls == nil {
 		if o.token != nil && len(o.dial) == 0 {
-			return nil, fmt.Errorf("a token is sent over TLS only: add WithTLS: %w", ErrInvalid)
+			return nil, fmt.Errorf("a token can only be sent over TLS: add WithTLS: %w", ErrInvalid)
 		}
 		return o.token, nil
 	}
@@ -97,7 +98,7 @@ func (o *options) security() ([]grpc.DialOption, error) {
 	return append(opts, o.token...), nil
 }
 
-// DB is a connection to a cluster, safe for any number of goroutines.
+// DB is a connection to a cluster. It is safe for concurrent use.
 type DB struct {
 	nodes   *nodes
 	mux     *router.Mux
@@ -109,10 +110,11 @@ type DB struct {
 	snapshots *sync.Map // the open ones, as keys
 }
 
-// Open connects to a cluster through any of its nodes (host:port) and returns once one of them has told where the keys
-// are, or with ErrUnavailable at the deadline of ctx (default: that of WithTimeout). More endpoints than one let the
-// client start while a node is down; nodes that are not listed are found by asking. If the nodes refuse the client, it fails at once
-// with ErrDenied.
+// Open connects to a cluster through any of its nodes (host:port). It returns as soon as one node has sent routing information.
+// It fails with ErrUnavailable if no node does so before the deadline of ctx, or within WithTimeout if ctx has no deadline. If
+// the nodes refuse the client, Open fails immediately with ErrDenied.
+//
+// List several endpoints so that the client can start while a node is down. The client discovers the other nodes itself.
 func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) {
 	o := options{logger: slog.New(slog.DiscardHandler)}
 	for _, opt := range opts {
@@ -160,8 +162,8 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	return db, nil
 }
 
-// Close ends all snapshots and connections, and joins all goroutines. Operations in flight fail; a write among them with
-// ErrAmbiguous.
+// Close closes all read snapshots and connections, and waits for the client's goroutines to exit. Operations in flight fail, and
+// writes in flight fail with ErrAmbiguous.
 func (db *DB) Close() error {
 	if db.closed.Swap(true) {
 		return nil
@@ -178,21 +180,22 @@ func (db *DB) Prefix(p []byte) *Range {
 	return db.newRange(bytes.Clone(p), base.PrefixEnd(p))
 }
 
-// Range returns the Range [lo, hi). A nil lo is the start and a nil hi the end of the key space. An empty or inverted
-// range is refused with ErrInvalid. So is a bound that is longer than a key may be, except that hi may be any key and a zero
-// byte, which makes that key the last one of the range.
+// Range returns the Range [lo, hi). A nil lo is the start of the key space, and a nil hi is its end. An empty or inverted range
+// is rejected with ErrInvalid, and so is a bound that is longer than the maximum key size. As an exception, hi may be any valid
+// key followed by a zero byte, which makes that key the last key of the range.
 func (db *DB) Range(lo, hi []byte) (*Range, error) {
 	if hi != nil && bytes.Compare(lo, hi) >= 0 {
 		what := "inverted"
 		if bytes.Equal(lo, hi) {
 			what = "empty"
 		}
-		return nil, opError("range", lo, fmt.Errorf("%s range [%q, %q): the start must lie below the end: %w",
+		return nil, opError("range", lo, fmt.Errorf("%s range [%q, %q): the start must be less than the end: %w",
 			what, shorten(lo), shorten(hi), ErrInvalid))
 	}
 	for _, k := range [][]byte{lo, wire.ShortBound(base.UserKey(hi))[1:]} {
 		if len(k) > base.MaxKeySize {
-			return nil, opError("range", k, fmt.Errorf("bound of %d bytes, at most %d: %w", len(k), base.MaxKeySize, ErrInvalid))
+			return nil, opError("range", k, fmt.Errorf("a range bound has %d bytes, but the limit is %d: %w",
+				len(k), base.MaxKeySize, ErrInvalid))
 		}
 	}
 	return db.newRange(bytes.Clone(lo), bytes.Clone(hi)), nil

@@ -1,23 +1,35 @@
-// Package client is the Go API of Shardd: a key-value store whose handle is a range of keys.
+// Package client is the Go API of Shardd, a distributed key-value store. You read and write through a [Range], which is a handle
+// on a range of keys.
 //
 //	db, err := client.Open(ctx, []string{"127.0.0.1:7001"})
 //	users := db.Prefix([]byte("users/"))
 //	version, err := users.Put(ctx, []byte("users/ada"), []byte("lovelace"))
 //	v, err := users.Get(ctx, []byte("users/ada"))
 //
-// A Range works on the keys within its bounds and refuses every other key before any I/O. Single-key operations,
-// Batch, Update and View are strictly serializable, whatever shards their keys lie in. Scan and MultiGet are linearizable
-// row by row; View and DB.Snapshot read one moment. DeleteAll is atomic shard by shard.
-// The options AtFollower and Stale let any replica serve a read, the nearest one first.
+// A Range rejects any key outside its bounds without contacting the cluster.
 //
-// Errors of operations are *OpError. With errors.Is they match one of the sentinels of this package or, for a watch or a
-// mirror whose context has ended, the error of the context. ErrAmbiguous is the only one after
-// which a write may have happened; every other error of a write is definite. The client itself repeats reads and writes
-// until the context's deadline (or the default of WithTimeout), and a write that is repeated happens once. So callers need
-// no retry loop of their own.
+// # Consistency
 //
-// WithTracerProvider, WithRegisterer and WithHooks show what operations take. Package clienttest runs a cluster with faults
-// inside a test, and the directory examples has whole programs.
+//   - Single-key operations, [Range.Batch], [Range.Update] and [Range.View] are strictly serializable, even across shards.
+//   - [Range.Scan] and [Range.MultiGet] are linearizable for each row, but the rows together are not a consistent snapshot.
+//   - [Range.View] and [DB.Snapshot] read a consistent snapshot of many rows.
+//   - [Range.DeleteAll] is atomic only within each shard.
+//   - The options [AtFollower] and [Stale] let the nearest replica serve a read instead of the leader.
+//
+// # Errors and retries
+//
+// Operations return errors of type [*OpError]. Use errors.Is to match them against the error variables of this package. When the
+// context of a watch or a mirror ends, the error matches the context's error instead.
+//
+// After [ErrAmbiguous], a write may or may not have happened. After any other error, the write has not happened and never will.
+//
+// Callers need no retry loop. The client retries reads and writes until the context's deadline, or for the time of [WithTimeout]
+// if the context has no deadline. A retried write is applied only once.
+//
+// # Monitoring and testing
+//
+// [WithTracerProvider], [WithRegisterer] and [WithHooks] report the latency and outcome of operations. Package clienttest runs a
+// cluster inside a test and injects faults. The directory examples has complete programs.
 //
 // The package never caches values, and keeps no state on disk.
 package client

@@ -9,49 +9,49 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Outcomes of an operation that did not succeed; match them with errors.Is. All but ErrAmbiguous are definite: nothing
-// was written and nothing will be.
+// Errors of failed operations. Match them with errors.Is. All of them except ErrAmbiguous are definite: nothing was written, and
+// nothing will be written later.
 var (
 	// ErrNotFound is returned by Get for an absent key.
 	ErrNotFound = errors.New("not found")
-	// ErrOutOfRange says that a key lies outside the bounds of the Range; nothing was sent.
+	// ErrOutOfRange means that a key is outside the bounds of the Range. No request was sent.
 	ErrOutOfRange = errors.New("key outside the range")
-	// ErrConflict says that a condition of CompareAndSwap, CompareAndDelete or Batch did not hold; see ConflictError.
-	// Update and View return it if they have lost to other writers until their deadline.
+	// ErrConflict means that a condition of CompareAndSwap, CompareAndDelete or Batch did not hold; see ConflictError. Update
+	// and View return it if they keep conflicting with other writers until their deadline.
 	ErrConflict = errors.New("condition does not hold")
-	// ErrSnapshotLost says that no node has a part of a Snapshot any more; the text says why. Take a new one.
+	// ErrSnapshotLost means that some of a Snapshot's data is no longer available on any node. The error text gives the reason.
+	// Take a new snapshot.
 	ErrSnapshotLost = errors.New("the snapshot is lost")
-	// ErrClosed says that the DB or Snapshot was closed. In-flight writes that Close cuts off are ErrAmbiguous as well.
+	// ErrClosed means that the DB or Snapshot was closed. Writes that Close interrupts also match ErrAmbiguous.
 	ErrClosed = router.ErrClosed
-	// ErrCrossShard says that the keys of one Batch lie in more than one shard, in a cluster that still has nodes of the
-	// first release. No other cluster returns it.
+	// ErrCrossShard means that the keys of a Batch are in more than one shard. Only a cluster that still has nodes of the first
+	// release returns it.
 	ErrCrossShard = router.ErrCrossShard
-	// ErrUnavailable says that no replica could serve the operation before the deadline.
+	// ErrUnavailable means that no replica could serve the operation before the deadline.
 	ErrUnavailable = router.ErrUnavailable
-	// ErrOverloaded says that the cluster was too busy to take the operation before the deadline.
+	// ErrOverloaded means that the cluster was too busy to accept the operation before the deadline.
 	ErrOverloaded = router.ErrOverloaded
-	// ErrDiskFull says that the disk of the node that leads the shard was short of space until the deadline. Deletes and
-	// reads are still served.
+	// ErrDiskFull means that the shard's leader was low on disk space until the deadline. Deletes and reads are still served.
 	ErrDiskFull = router.ErrDiskFull
-	// ErrAmbiguous says that a write may or may not have happened, now or later: its shard did not answer until the
-	// deadline, or the client has no sessions. Read before writing again.
+	// ErrAmbiguous means that a write may have happened, or may still happen. Either the shard did not respond before the
+	// deadline, or a response was lost and the client uses no sessions. Read the key before you write it again.
 	ErrAmbiguous = router.ErrAmbiguous
-	// ErrOtherCluster says that at an endpoint a node of another cluster answers than the one that the client speaks with.
-	// It comes with ErrUnavailable, if no node of the right cluster could serve the operation either.
+	// ErrOtherCluster means that an endpoint belongs to a different cluster than the client's. It is returned together with
+	// ErrUnavailable, when no node of the right cluster could serve the operation either.
 	ErrOtherCluster = transport.ErrOtherCluster
-	// ErrDenied says that the cluster's access document does not let this client do it, or that most nodes refuse the client's
-	// certificate. The text names the cause; no retry can help until that is removed.
+	// ErrDenied means that the cluster's access document does not allow the operation, or that most nodes refuse the client's
+	// certificate. The error text names the cause. Retrying does not help until the cause is fixed.
 	ErrDenied = router.ErrDenied
-	// ErrInvalid says that the operation breaks a limit or rule that the text names; no retry can help.
+	// ErrInvalid means that the operation breaks a limit or rule, which the error text names. Retrying does not help.
 	ErrInvalid = router.ErrInvalid
 )
 
-// OpError is what every failed operation on a Range returns; get at it with errors.As.
+// OpError is the error of every failed operation on a Range. Extract it with errors.As.
 type OpError struct {
 	Op       string // get, put, delete, scan, ...
-	Key      []byte // user key; the first one of an operation on several
+	Key      []byte // user key; the first key if the operation has several
 	Shard    uint64 // 0 if none was found
-	Node     uint64 // the last node asked, 0 if none was
+	Node     uint64 // the last node that was tried, or 0
 	Attempts int    // how often the operation was sent
 	Elapsed  time.Duration
 	Err      error
@@ -79,8 +79,8 @@ func (e *OpError) Unwrap() error { return e.Err }
 type ConflictError struct {
 	Step    int    // index of the condition among the steps of a Batch; 0 otherwise
 	Version uint64 // the key's current version, 0 if it is absent
-	// Value is what the key holds, if ReturnValue has asked for it. A value of over 4 KiB, or that of a write which was sent
-	// again, is read after the conflict: it may be newer than Version, and is nil if that read fails.
+	// Value is the key's value, if the write used ReturnValue. If the value is over 4 KiB or the write was retried, the client
+	// reads the value after the conflict. Value may then be newer than Version, and is nil if that read fails.
 	Value *Value
 }
 

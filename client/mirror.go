@@ -12,11 +12,11 @@ import (
 	"github.com/google/btree"
 )
 
-// Mirror is a copy of a Range in memory, which a watch keeps up to date. It is safe for concurrent use.
+// Mirror is an in-memory copy of a Range that a watch keeps up to date. It is safe for concurrent use.
 //
-// Each key goes through its versions in order, a little behind the cluster. Several keys together are no snapshot, so a reader
-// may see a part of a batch. If changes are lost, the Mirror reads the keys concerned again and serves their old rows meanwhile.
-// The bytes that it returns must not be changed.
+// The Mirror lags slightly behind the cluster, and applies the versions of each key in order. Different keys do not form a
+// consistent snapshot, so a reader may see only part of a batch. If the watch misses changes, the Mirror reads the affected keys
+// again, and serves their old rows until then. Callers must not modify the byte slices that it returns.
 type Mirror struct {
 	r    *Range
 	end  context.CancelCauseFunc
@@ -58,8 +58,8 @@ func (r mirrorRow) value() Value {
 	return v
 }
 
-// Mirror reads all rows of the Range and returns a copy that follows their changes. ctx bounds only this call. Without a deadline
-// it takes as long as the rows need, and fails if the watch stalls. The caller must Close the Mirror.
+// Mirror reads all rows of the Range and returns a copy that follows their changes. ctx applies only to this call. If ctx has no
+// deadline, the call takes as long as reading the rows takes, but fails if the watch stalls. The caller must Close the Mirror.
 func (r *Range) Mirror(ctx context.Context) (*Mirror, error) {
 	life, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	m := &Mirror{r: r, end: end, done: make(chan struct{})}
@@ -184,8 +184,8 @@ func (m *Mirror) Len() int {
 	return m.rows.Len()
 }
 
-// Scan iterates in key order over the rows of [lo, hi) that the Mirror has when the loop begins. A nil bound is open. The Mirror
-// goes on meanwhile.
+// Scan iterates in key order over the rows in [lo, hi) as they were when the loop began. A nil bound is unbounded. The Mirror
+// keeps applying changes during the loop.
 func (m *Mirror) Scan(lo, hi []byte) iter.Seq2[[]byte, Value] {
 	return func(yield func([]byte, Value) bool) {
 		m.mu.Lock()
@@ -195,7 +195,8 @@ func (m *Mirror) Scan(lo, hi []byte) iter.Seq2[[]byte, Value] {
 	}
 }
 
-// Wait returns once the Mirror has the write of key that returned version, or a later one. So a program reads its own writes.
+// Wait blocks until the Mirror has the given version of key, or a later version. Pass it the version that a write returned in
+// order to read your own writes.
 func (m *Mirror) Wait(ctx context.Context, key []byte, version uint64) error {
 	if err := m.r.check("mirror", key, nil); err != nil {
 		return err
@@ -207,15 +208,15 @@ func (m *Mirror) Wait(ctx context.Context, key []byte, version uint64) error {
 	})
 }
 
-// Err returns nil while the Mirror follows the cluster, and otherwise why its rows may be old. It recovers by itself from
-// ErrUnavailable, ErrOverloaded and ErrWatchLost. ErrDenied and ErrClosed are final.
+// Err returns nil while the Mirror follows the cluster. Otherwise it returns the reason why the rows may be stale. The Mirror
+// recovers automatically from ErrUnavailable, ErrOverloaded and ErrWatchLost. ErrDenied and ErrClosed are permanent.
 func (m *Mirror) Err() error {
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	return m.err
 }
 
-// Close ends the watch. The rows stay readable as they are.
+// Close stops the watch. The rows remain readable, but no longer change.
 func (m *Mirror) Close() {
 	m.end(ErrClosed)
 	<-m.done

@@ -11,8 +11,8 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// WriteOption says when a row expires, or what a conflict tells. All of them, and the methods that take them, need cluster
-// version 2. Of several that name an expiry, the last counts.
+// WriteOption sets the expiry of a row, or adds detail to a ConflictError. All write options, and the methods that take them,
+// need cluster version 2. If several options set an expiry, the last one applies.
 type WriteOption func(*writeOptions)
 
 type writeOptions struct {
@@ -22,42 +22,44 @@ type writeOptions struct {
 	err         error
 }
 
-// TTL has a row expire d after its shard has accepted the write, by the clock of the shard's leader. That moment lies within the
-// call, after any wait for locks. d is from a millisecond to 100 years.
+// TTL makes a row expire d after its shard accepts the write, measured by the clock of the shard's leader. The shard accepts the
+// write during the call, after any wait for locks. d must be between a millisecond and 100 years.
 //
-// From then on no read or condition finds the row, and watchers see it go. Only a Stale read, a Snapshot (so also a View that has
-// fallen back on one) and the first rows of a watch may have it until it is removed, usually within a second.
+// Reads and conditions treat an expired row as absent, and watchers see it deleted. The row is physically removed later, usually
+// within a second. Until then it may still appear in a Stale read, in the initial rows of a watch, and in a Snapshot, including
+// the snapshot that a View falls back on.
 //
-// Put replaces a row with its expiry. CompareAndSwap, Add, Max, Min, Append and PutIfGreater keep the expiry; for the last five,
-// TTL applies only if they create the row.
+// Put replaces both the value and the expiry of a row. CompareAndSwap, Add, Max, Min, Append and PutIfGreater keep the existing
+// expiry. With Add, Max, Min, Append and PutIfGreater, TTL applies only if the operation creates the row.
 func TTL(d time.Duration) WriteOption {
 	return func(o *writeOptions) {
 		if d < time.Millisecond || d > wire.MaxTTL {
-			o.err = fmt.Errorf("TTL of %s, want 1ms to 100 years: %w", d, ErrInvalid)
+			o.err = fmt.Errorf("the TTL is %s, but must be between 1ms and 100 years: %w", d, ErrInvalid)
 		}
 		o.put, o.arg = wire.OpPutFor, uint64((d + time.Millisecond - 1).Milliseconds())
 	}
 }
 
-// KeepTTL has a put leave the row's expiry as it is.
+// KeepTTL makes a put keep the row's existing expiry.
 func KeepTTL() WriteOption { return func(o *writeOptions) { o.put, o.arg = wire.OpPutFor, 0 } }
 
-// ExpireAt has a put give its row an expiry, such as one that was read WithExpiry. The zero time means never.
+// ExpireAt makes a put set the row's expiry time, for example to a time that was read with WithExpiry. The zero time means that
+// the row never expires.
 func ExpireAt(t time.Time) WriteOption {
 	return func(o *writeOptions) {
 		if o.put, o.arg = wire.OpPutUntil, max(1, wire.StampAt(t)); t.IsZero() {
 			o.put, o.arg = wire.OpPut, 0
 		} else if t.Year() > 9999 {
-			o.err = fmt.Errorf("expiry in the year %d, at most 9999: %w", t.Year(), ErrInvalid)
+			o.err = fmt.Errorf("the expiry is in the year %d, but the latest allowed year is 9999: %w", t.Year(), ErrInvalid)
 		}
 	}
 }
 
-// ReturnValue has a ConflictError carry what the key holds.
+// ReturnValue makes a ConflictError include the key's current value.
 func ReturnValue() WriteOption { return func(o *writeOptions) { o.returnValue = true } }
 
-// WithExpiry has Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires. Nodes of the first release
-// refuse it.
+// WithExpiry makes Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires. Nodes of the first release reject
+// this option.
 func WithExpiry() ReadOption { return readOption(func(m *router.ReadMode) { m.Expiry = true }) }
 
 func expiresAt(expiry uint64) time.Time {
@@ -119,12 +121,12 @@ func (b *Batch) Append(key, suffix []byte, opts ...WriteOption) *Batch {
 	return b.modify(wire.OpAppend, key, suffix, opts...)
 }
 
-// PutIfGreater is Range.PutIfGreater as a step, and so a condition of the whole batch.
+// PutIfGreater is Range.PutIfGreater as a step. If its comparison fails, the whole batch fails.
 func (b *Batch) PutIfGreater(key, value []byte, opts ...WriteOption) *Batch {
 	return b.modify(wire.OpPutIfGreater, key, value, opts...)
 }
 
-// ReturnValue has a ConflictError of the batch carry what the key of its step holds. It is no step itself.
+// ReturnValue makes a ConflictError of the batch include the current value of the failed step's key. It does not add a step.
 func (b *Batch) ReturnValue() *Batch {
 	b.returnValue = true
 	return b
@@ -151,7 +153,8 @@ func (r *Range) CompareAndSwapWith(ctx context.Context, key []byte, expect uint6
 	return a.Arg, err
 }
 
-// Touch has a row expire ttl from now, or fails with ErrNotFound. Like any write it gives the row a new version.
+// Touch makes a row expire ttl from now. It fails with ErrNotFound if the row is absent. Like any write, it gives the row a new
+// version.
 func (r *Range) Touch(ctx context.Context, key []byte, ttl time.Duration) (version uint64, err error) {
 	a, err := r.run(ctx, "touch", key, NewBatch().Touch(key, ttl))
 	if e, ok := errors.AsType[*OpError](err); ok && errors.Is(err, ErrConflict) {
@@ -160,9 +163,9 @@ func (r *Range) Touch(ctx context.Context, key []byte, ttl time.Duration) (versi
 	return a.Arg, err
 }
 
-// Add adds n, which may be negative, to the number under a key, and returns the sum. It costs what a Put costs, however many
-// add at once. Numbers are stored as decimal text, and an absent key gets n. Any other value, or a sum that does not fit,
-// fails with ErrInvalid.
+// Add atomically adds n, which may be negative, to the number stored under a key, and returns the sum. It costs the same as a
+// Put, even when many clients add to the same key. Numbers are stored as decimal text, and an absent key is set to n. Add fails
+// with ErrInvalid if the value is not a number or the sum overflows.
 func (r *Range) Add(ctx context.Context, key []byte, n int64, opts ...WriteOption) (int64, error) {
 	a, err := r.run(ctx, "add", key, NewBatch().Add(key, n, opts...))
 	return wire.NumberOf(a.Payload), err
@@ -180,15 +183,16 @@ func (r *Range) Min(ctx context.Context, key []byte, n int64, opts ...WriteOptio
 	return wire.NumberOf(a.Payload), err
 }
 
-// Append adds bytes to the end of a value, or creates it. Each replica writes the whole value again. Beyond 1 MiB it fails with
-// ErrInvalid.
+// Append adds bytes to the end of a value, and creates the row if it is absent. Each replica rewrites the whole value. Append
+// fails with ErrInvalid if the value would exceed 1 MiB.
 func (r *Range) Append(ctx context.Context, key, suffix []byte, opts ...WriteOption) (version uint64, err error) {
 	a, err := r.run(ctx, "append", key, NewBatch().Append(key, suffix, opts...))
 	return a.Arg, err
 }
 
-// PutIfGreater stores a value if the key is absent or its value is lower by bytes.Compare. Otherwise it fails with ErrConflict.
-// With a timestamp of fixed width in front of each value, the latest one wins in whatever order they arrive.
+// PutIfGreater stores a value if the key is absent or its current value is lower according to bytes.Compare. Otherwise it fails
+// with ErrConflict. If each value starts with a fixed-width timestamp, the latest value wins regardless of the order in which
+// the writes arrive.
 func (r *Range) PutIfGreater(ctx context.Context, key, value []byte, opts ...WriteOption) (version uint64, err error) {
 	a, err := r.run(ctx, "put-if-greater", key, NewBatch().PutIfGreater(key, value, opts...))
 	return a.Arg, err

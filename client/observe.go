@@ -13,9 +13,9 @@ import (
 	"github.com/shardd/shardd/internal/tracing"
 )
 
-// WithTracerProvider makes an OpenTelemetry span of each operation, as a child of the span in its context, and of each
-// attempt. Nodes that trace (shardd --trace-endpoint) add their spans to the traces that the provider samples. No span
-// holds a key or a value. Default: no spans; the global provider is not used unless it is given here.
+// WithTracerProvider creates an OpenTelemetry span for each operation and each attempt. The span of an operation is a child of
+// the span in its context. Nodes with tracing enabled (shardd --trace-endpoint) add their spans to sampled traces. Spans never
+// contain keys or values. By default the client creates no spans, and does not use the global provider.
 func WithTracerProvider(p trace.TracerProvider) Option {
 	return func(o *options) {
 		if o.tracer = nil; p != nil {
@@ -24,31 +24,32 @@ func WithTracerProvider(p trace.TracerProvider) Option {
 	}
 }
 
-// Hooks are called around each operation on keys, once for all its attempts. They run on the caller's goroutine, so they
-// must be quick and safe for concurrent use. Either may be nil.
+// Hooks are called before and after each operation on keys, once per operation rather than once per attempt. They run on the
+// caller's goroutine, so they must be fast and safe for concurrent use. Either hook may be nil.
 type Hooks struct {
-	// Start is called before the operation, with its name as in OpResult. It returns ctx or a context derived from it,
-	// which the operation and Done get.
+	// Start is called before the operation, with the operation's name as in OpResult. It returns ctx or a context derived from
+	// ctx, which is passed to the operation and to Done.
 	Start func(ctx context.Context, op string) context.Context
 	// Done is called after the operation.
 	Done func(ctx context.Context, r OpResult)
 }
 
-// WithHooks adds hooks, for example for a log of slow operations or for another library of traces or metrics. Hooks that
-// are added later run inside the earlier ones.
+// WithHooks adds hooks, for example to log slow operations or to use another tracing or metrics library. Hooks nest: those added
+// later start later and finish earlier.
 func WithHooks(h Hooks) Option { return func(o *options) { o.hooks = append(o.hooks, h) } }
 
-// OpResult says how an operation has ended.
+// OpResult describes how an operation ended.
 type OpResult struct {
 	// Op is get, multi-get, scan, put, delete, compare-and-swap, compare-and-delete, batch, delete-all, update, view, snapshot,
 	// snapshot-get or snapshot-scan.
 	Op string
-	// Outcome is fit for a label: ok, not-found, conflict, ambiguous, closed, denied, cross-shard, invalid, overloaded,
-	// disk-full, canceled or unavailable; or aborted, if the function of a transaction has returned an error of its own.
+	// Outcome is suitable as a metric label: ok, not-found, conflict, ambiguous, closed, denied, cross-shard, invalid,
+	// overloaded, disk-full, canceled or unavailable. It is aborted if the function of a transaction returned its own error.
 	Outcome string
-	// Elapsed includes all attempts. That of a scan lasts until the loop ends, so it includes the body of the loop.
+	// Elapsed includes all attempts. For a scan it runs until the loop ends, so it includes the time spent in the loop body.
 	Elapsed time.Duration
-	// Err is what the caller gets: nil, an *OpError, whose text holds the key, or the error of a transaction's function.
+	// Err is the error that the caller gets: nil, an *OpError, or the error of a transaction's function. The text of an *OpError
+	// contains the key.
 	Err error
 }
 
@@ -100,13 +101,15 @@ func newObserver(o *options) *observer {
 		return obs
 	}
 	obs.latency = o.histogram(prometheus.HistogramOpts{
-		Name:    "shardd_client_latency_seconds",
-		Help:    "Operations as their callers see them, with all attempts. If it rises, compare shardd_node_latency_seconds.",
+		Name: "shardd_client_latency_seconds",
+		Help: "Latency of operations as the caller sees it, including retries. If it rises, compare it with " +
+			"shardd_node_latency_seconds.",
 		Buckets: prometheus.ExponentialBuckets(64e-6, 2, 19), // to 17 s, beyond the default time-out
 	}, "operation", "outcome")
 	obs.tries = o.histogram(prometheus.HistogramOpts{
-		Name:    "shardd_client_transaction_tries",
-		Help:    "How often the function of a transaction has run. If it rises, many transactions want the same keys.",
+		Name: "shardd_client_transaction_tries",
+		Help: "Number of times that the function of a transaction ran. A rise means that many transactions conflict on " +
+			"the same keys.",
 		Buckets: []float64{1, 2, 3, 4, 6, 10},
 	}, "operation")
 	return obs
@@ -119,7 +122,7 @@ func (o *options) histogram(opts prometheus.HistogramOpts, labels ...string) *pr
 	if err := o.registerer.Register(h); errors.As(err, &have) {
 		h, _ = have.ExistingCollector.(*prometheus.HistogramVec)
 	} else if err != nil {
-		o.logger.Warn("a metric is not exported", "metric", opts.Name, "err", err)
+		o.logger.Warn("cannot register a metric", "metric", opts.Name, "err", err)
 	}
 	return h
 }

@@ -10,20 +10,20 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// Value is what a key holds.
+// Value is the value of a key, with its version.
 type Value struct {
 	Bytes []byte
 	// Version grows with every write of the key and is never 0 for a key that exists.
 	Version uint64
-	// Expires is zero for a row without a TTL, and unless it was read WithExpiry.
+	// Expires is the row's expiry time. It is zero if the row has no TTL or was not read with WithExpiry.
 	Expires time.Time
 }
 
 // Exists reports whether the key was there (see Range.MultiGet).
 func (v Value) Exists() bool { return v.Version != 0 }
 
-// Range is a handle on the keys in [lo, hi). It is a value without state of its own: safe for concurrent use, free to
-// make, valid until the DB is closed.
+// Range is a handle on the keys in [lo, hi). It has no state of its own, so it is cheap to create and safe for concurrent use.
+// It is valid until the DB is closed.
 type Range struct {
 	db       *DB
 	lo, hi   []byte // user keys; a nil hi is the end of the key space
@@ -46,14 +46,15 @@ func (r *Range) Delete(ctx context.Context, key []byte) error {
 	return err
 }
 
-// CompareAndSwap stores a value if the key has the version expected, where 0 means that it is absent, and returns the
-// new version. Otherwise it fails with ErrConflict; a ConflictError says which version was found. The row keeps its expiry.
+// CompareAndSwap stores a value if the key has the expected version, and returns the new version. Version 0 means that the key
+// is absent. If the version differs, CompareAndSwap fails with ErrConflict, and the ConflictError has the version that was
+// found. The row keeps its expiry.
 func (r *Range) CompareAndSwap(ctx context.Context, key []byte, expect uint64, value []byte) (uint64, error) {
 	return r.write(ctx, "compare-and-swap", key,
 		wire.Op{Code: wire.OpPut, Flags: wire.FlagIfVersion, Arg: expect, Value: value})
 }
 
-// CompareAndDelete removes a key if it has the version expected; otherwise it fails with ErrConflict.
+// CompareAndDelete removes a key if it has the expected version. Otherwise it fails with ErrConflict.
 func (r *Range) CompareAndDelete(ctx context.Context, key []byte, expect uint64) error {
 	_, err := r.write(ctx, "compare-and-delete", key,
 		wire.Op{Code: wire.OpDelete, Flags: wire.FlagIfVersion, Arg: expect})
@@ -81,8 +82,8 @@ func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) 
 	return a.Arg, nil
 }
 
-// DeleteAll removes every key of the Range, shard by shard; it is atomic within a shard only. After an error, even a
-// definite one, the shards before the one that failed are empty already.
+// DeleteAll removes every key of the Range, one shard at a time. It is atomic only within a shard. After any error, even a
+// definite one, the keys in the shards before the failed shard have already been removed.
 func (r *Range) DeleteAll(ctx context.Context) (err error) {
 	const op = "delete-all"
 	if r.db.observer != nil {
@@ -108,9 +109,10 @@ func (r *Range) check(op string, key, value []byte) error {
 	case len(key) == 0:
 		return opError(op, key, fmt.Errorf("empty key: %w", ErrInvalid))
 	case len(key) > base.MaxKeySize:
-		return opError(op, key, fmt.Errorf("key of %d bytes, at most %d: %w", len(key), base.MaxKeySize, ErrInvalid))
+		return opError(op, key, fmt.Errorf("the key has %d bytes, but the limit is %d: %w", len(key), base.MaxKeySize, ErrInvalid))
 	case len(value) > base.MaxValueSize:
-		return opError(op, key, fmt.Errorf("value of %d bytes, at most %d: %w", len(value), base.MaxValueSize, ErrInvalid))
+		return opError(op, key, fmt.Errorf("the value has %d bytes, but the limit is %d: %w",
+			len(value), base.MaxValueSize, ErrInvalid))
 	case bytes.Compare(key, r.lo) < 0 || r.hi != nil && bytes.Compare(key, r.hi) >= 0:
 		return opError(op, key, r.outside())
 	}

@@ -11,9 +11,8 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// ReadOption says from where a read is served, and how fresh it has to be. Get, MultiGet and Scan take it. Without one a
-// read is served by the leader of the shard and is linearizable: it sees every write that was acknowledged before it
-// began.
+// ReadOption chooses which replica serves a Get, MultiGet or Scan, and how fresh the result must be. By default the shard's
+// leader serves the read, and the read is linearizable: it sees every write that was acknowledged before it began.
 type ReadOption interface {
 	ScanOption
 	read(*router.ReadMode)
@@ -24,25 +23,25 @@ type readOption func(*router.ReadMode)
 func (f readOption) read(m *router.ReadMode)    { f(m) }
 func (f readOption) scan(o *router.ScanOptions) { f(&o.ReadMode) }
 
-// AtFollower reads at the nearest replica (see WithLabels), at a follower rather than the leader where both are equally
-// near. The read is linearizable all the same: the follower first asks the leader how far it has to have come, which
-// costs a small message between the two, shared by all reads that wait for it. If the replica cannot serve, the next one
-// is asked, the leader last.
+// AtFollower reads from the nearest replica (see WithLabels), and prefers a follower to an equally near leader. The read is
+// still linearizable: the follower gets the commit index from the leader, and waits until it has applied that index (Raft's
+// ReadIndex). Concurrent reads share that small request. If a replica cannot serve the read, the client tries the next replica,
+// and the leader last.
 //
-// It takes load off leaders, and keeps values out of the links between zones. It does not help while there is no leader.
+// AtFollower takes load off leaders and avoids sending values between zones. It does not help while a shard has no leader.
 func AtFollower() ReadOption { return readOption(func(m *router.ReadMode) { m.Follower = true }) }
 
-// Stale reads at the nearest replica and accepts a state that is up to d old: every write that was acknowledged d or
-// more before the call began is seen, later ones may be missing. Two stale reads may see time go back by up to d, since
-// each may be served by another replica.
+// Stale reads from the nearest replica and accepts data that is up to d old. The read sees every write that was acknowledged at
+// least d before the call began, and may miss later writes. Different replicas may serve successive stale reads, so a later read
+// may return data that is up to d older than an earlier read.
 //
-// A replica serves such a read at once, without any message, while it can prove the bound: it keeps in mind when it last
-// learned from the leader what had been committed. With d of some hundred milliseconds or more nearly all reads are
-// served that way, for up to d also while there is no leader. A replica that cannot prove it asks the leader, as with
-// AtFollower, and never serves anything older than d. No clocks are compared; a bound on the rate error of clocks (5 %)
-// is taken off d.
+// Each replica remembers when it last learned the commit index from the leader. If that was recent enough, the replica serves
+// the read immediately, without contacting another node. With a d of a few hundred milliseconds or more, nearly all reads are
+// served that way, and they keep working for up to d while the shard has no leader. Otherwise the replica contacts the leader,
+// as with AtFollower. It never serves data older than d. The nodes' clocks need not be synchronized: d is reduced by 5 % to
+// allow for clock drift.
 //
-// d is cut to whole milliseconds; less than one is refused with ErrInvalid.
+// d is rounded down to whole milliseconds. A d below one millisecond is rejected with ErrInvalid.
 func Stale(d time.Duration) ReadOption {
 	return readOption(func(m *router.ReadMode) {
 		m.MaxAge = d
@@ -62,7 +61,7 @@ func readMode(opts []ReadOption) (m router.ReadMode, err error) {
 
 func checkMode(m *router.ReadMode) error {
 	if m.MaxAge < 0 {
-		return fmt.Errorf("stale read bounded by less than 1ms: %w", ErrInvalid)
+		return fmt.Errorf("the maximum staleness of a read must be at least 1ms: %w", ErrInvalid)
 	}
 	m.MaxAge = min(m.MaxAge, math.MaxUint32*time.Millisecond)
 	return nil
@@ -105,10 +104,12 @@ func valueOf(get *wire.Op, a *wire.Answer) (v Value) {
 	return v
 }
 
-// MultiGet returns the values of keys in the order asked for; an absent key has a Value that does not Exist. The keys
-// are read at the same time, whatever shards they lie in: those for one node travel in one frame, and at most 1,024 keys,
-// or about 16 MiB of expected values, are on their way at once. Each key is read as if by Get, all together are not one
-// snapshot. If some keys could not be read, the error is that of the first of them, and the other values are set.
+// MultiGet returns the values of keys, in the same order. For an absent key, Value.Exists reports false.
+//
+// The keys are read concurrently, and may be in any shards. Keys for the same node are sent in one frame. At most 1,024 keys, or
+// about 16 MiB of expected values, are in flight at a time. Each key is read as if by Get, so the values together are not a
+// consistent snapshot. If some keys cannot be read, MultiGet returns the error of the first such key, and still sets the other
+// values.
 func (r *Range) MultiGet(ctx context.Context, keys [][]byte, opts ...ReadOption) (_ []Value, err error) {
 	const op = "multi-get"
 	if r.db.observer != nil {

@@ -19,7 +19,7 @@ type Row struct {
 	Expires time.Time // see Value
 }
 
-// ScanOption changes what a Scan returns, or how it reads; every ReadOption is one too.
+// ScanOption changes what a Scan returns, or how it reads. Every ReadOption is also a ScanOption.
 type ScanOption interface{ scan(*router.ScanOptions) }
 
 type scanOption func(*router.ScanOptions)
@@ -35,12 +35,11 @@ func Reverse() ScanOption { return scanOption(func(o *router.ScanOptions) { o.Re
 // KeysOnly leaves the values out.
 func KeysOnly() ScanOption { return scanOption(func(o *router.ScanOptions) { o.KeysOnly = true }) }
 
-// Prefetch fetches the next page while the caller works on this one.
+// Prefetch fetches the next page while the caller processes the current page.
 func Prefetch() ScanOption { return scanOption(func(o *router.ScanOptions) { o.Prefetch = true }) }
 
-// Parallel reads up to n shards at the same time, ahead of the caller, who still sees all rows in order. What waits for
-// the caller is bounded by Budget. Worth it for long scans; with a small Limit most of what is read ahead is thrown
-// away.
+// Parallel reads ahead in up to n shards concurrently. The caller still sees all rows in order. Budget limits the memory for
+// rows that are read ahead. Parallel speeds up long scans, but with a small Limit most of the rows read ahead are discarded.
 func Parallel(n int) ScanOption { return scanOption(func(o *router.ScanOptions) { o.Parallel = n }) }
 
 // Budget bounds the rows that a Parallel scan reads ahead, in bytes. Default 8 MiB. It may be exceeded by one page.
@@ -48,10 +47,11 @@ func Budget(bytes int) ScanOption {
 	return scanOption(func(o *router.ScanOptions) { o.Budget = bytes })
 }
 
-// Scan iterates over the rows of the Range in key order. It fetches byte-bounded pages as the caller goes along, or ahead
-// of it with Prefetch and Parallel: each page is linearizable, unless an option says otherwise; all together are not one
-// snapshot. Rows of one page share memory: clone what is kept for long. After an error the iteration ends. Breaking off
-// calls off whatever is being read ahead.
+// Scan iterates over the rows of the Range in key order. It fetches pages of limited size on demand, or in advance with Prefetch
+// and Parallel. Each page is linearizable unless an option says otherwise, but the pages together are not a consistent snapshot.
+//
+// The rows of one page share memory, so clone any row that you keep for long. The iteration ends after an error. Leaving the
+// loop cancels any read-ahead.
 //
 //	for row, err := range users.Scan(ctx, client.Limit(10)) {
 //		if err != nil {
@@ -91,11 +91,11 @@ func (r *Range) Scan(ctx context.Context, opts ...ScanOption) iter.Seq2[Row, err
 func (r *Range) checkScan(o *router.ScanOptions) error {
 	switch {
 	case o.Limit < 0:
-		return fmt.Errorf("limit of %d rows, want 0 (none) or more: %w", o.Limit, ErrInvalid)
+		return fmt.Errorf("the row limit is %d, but must be positive, or 0 for no limit: %w", o.Limit, ErrInvalid)
 	case o.Parallel < 0 || o.Parallel > maxParallel:
-		return fmt.Errorf("%d shards in parallel, want 0 to %d: %w", o.Parallel, maxParallel, ErrInvalid)
+		return fmt.Errorf("cannot scan %d shards in parallel: the number must be 0 to %d: %w", o.Parallel, maxParallel, ErrInvalid)
 	case o.Budget < 0:
-		return fmt.Errorf("budget of %d bytes, want 0 (the default) or more: %w", o.Budget, ErrInvalid)
+		return fmt.Errorf("the byte budget is %d, but must be positive, or 0 for the default: %w", o.Budget, ErrInvalid)
 	case r.db.closed.Load():
 		return ErrClosed
 	}
@@ -110,7 +110,7 @@ type ShardInfo struct {
 	ID         uint64
 	Start, End []byte   // user keys; a nil End is the end of the key space
 	Leader     uint64   // node id, 0 if unknown
-	Nodes      []uint64 // where the replicas are
+	Nodes      []uint64 // ids of the nodes that have replicas
 	ConfVer    uint64   // rises with every change of the replicas
 	Version    uint64   // rises with every change of the bounds
 }

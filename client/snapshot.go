@@ -18,12 +18,13 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// Snapshot is some ranges of keys as they were at one moment. It may be read for hours and from any number of goroutines,
-// and nobody waits for its readers. Nodes keep disk space for it until it is closed, or its program has been gone for 30 s.
-// They call it a view: see `shardctl views`.
+// Snapshot is a read snapshot: a consistent, read-only state of one or more key ranges. It may be read for hours and from any
+// number of goroutines, and reading it does not block writers. The nodes keep its data on disk until it is closed, or until its
+// program has been gone for 30 s. On the nodes this pinned state is called a view: see `shardctl views`.
 //
-// A majority of each shard's replicas have it, and any one of them is enough to read. A node loses it when it restarts, is
-// cut off for 30 s, or needs the space. Once all have, reads fail with ErrSnapshotLost.
+// A majority of each shard's replicas keep a copy of the view, and any one copy is enough to read. A node drops its copy when
+// the node restarts, is unreachable for 30 s, or needs the disk space. Once all copies of a shard are gone, reads fail with
+// ErrSnapshotLost.
 type Snapshot struct {
 	db    *DB
 	id    string
@@ -35,13 +36,18 @@ type Snapshot struct {
 	closing sync.Once
 }
 
-// Snapshot takes a snapshot of up to 1,024 ranges, or without any of all keys. Its moment lies within the call: it has every
-// write that was acknowledged before, and all or nothing of each batch. ctx bounds only this call. The caller must Close it.
+// Snapshot takes a read snapshot of up to 1,024 ranges, or of all keys if no range is given. The snapshot includes every write
+// that was acknowledged before the call, and either all or none of each batch. ctx applies only to this call. The caller must
+// Close the snapshot.
 //
-// Writes to the shards of the ranges wait for some milliseconds meanwhile. Shards give a twentieth of their time to that, and
-// further snapshots wait their turn. Every shard needs a leader, or the call ends with ErrUnavailable. It fails with
-// ErrOverloaded if the nodes have too many snapshots or too little disk, with ErrDenied unless the client may read all of the
-// ranges, and with ErrInvalid in a cluster that still has nodes of the first release.
+// Writes to the affected shards pause for a few milliseconds during the call. A shard spends at most 5 % of its time in such
+// pauses, so frequent snapshots have to wait.
+//
+// Snapshot fails with:
+//   - ErrUnavailable if one of the shards has no leader;
+//   - ErrOverloaded if the nodes have too many snapshots or too little disk space;
+//   - ErrDenied unless the client may read all of the ranges;
+//   - ErrInvalid if the cluster still has nodes of the first release.
 func (db *DB) Snapshot(ctx context.Context, ranges ...*Range) (*Snapshot, error) {
 	if len(ranges) == 0 {
 		ranges = []*Range{db.All()}
@@ -97,11 +103,11 @@ func (s *Snapshot) renew(ttl time.Duration) {
 	}
 }
 
-// ID returns the name under which `shardctl views` and ViewService know the snapshot.
+// ID returns the id of the snapshot's view, as used by `shardctl views` and ViewService.
 func (s *Snapshot) ID() string { return s.id }
 
-// Close frees the snapshot; later reads fail with ErrClosed. An error says that no node could be told, so that the nodes free
-// it only after 30 s. A second call does nothing.
+// Close frees the snapshot. Later reads fail with ErrClosed. An error means that no node could be reached, in which case the
+// nodes free the snapshot after 30 s. Calling Close again does nothing.
 func (s *Snapshot) Close() (err error) {
 	s.closing.Do(func() {
 		defer s.db.snapshots.Delete(s)
@@ -135,7 +141,7 @@ func (s *Snapshot) check(span wire.Span) error {
 	return context.Cause(s.life)
 }
 
-// Get returns the value that a key had, or ErrNotFound. A key outside the ranges fails with ErrOutOfRange.
+// Get returns the value of a key in the snapshot, or ErrNotFound. A key outside the ranges fails with ErrOutOfRange.
 func (s *Snapshot) Get(ctx context.Context, key []byte) (Value, error) {
 	values, err := s.MultiGet(ctx, [][]byte{key})
 	switch {
@@ -150,7 +156,7 @@ func (s *Snapshot) Get(ctx context.Context, key []byte) (Value, error) {
 // keysPerCall keeps a request of the longest keys at 1 MiB.
 const keysPerCall = 256
 
-// MultiGet returns the values that keys had, in the order asked for. An absent key has a Value that does not Exist.
+// MultiGet returns the values of keys in the snapshot, in the same order. For an absent key, Value.Exists reports false.
 func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err error) {
 	const op = "snapshot-get"
 	if s.db.observer != nil {
@@ -178,7 +184,7 @@ func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err 
 		resp, err := callViews(ctx, s.db, viewClient.GetInView, req)
 		n, rows := int(resp.GetAnswered()), resp.GetRows()
 		if err == nil && (n < 1 || n > len(req.Keys)) {
-			err = fmt.Errorf("%w: the node has answered for %d of %d keys", ErrUnavailable, n, len(req.Keys))
+			err = fmt.Errorf("%w: the node returned results for only %d of %d keys", ErrUnavailable, n, len(req.Keys))
 		}
 		if err != nil {
 			return nil, opError(op, req.Keys[0], err)
@@ -193,10 +199,11 @@ func (s *Snapshot) MultiGet(ctx context.Context, keys [][]byte) (_ []Value, err 
 	return values, nil
 }
 
-// Scan iterates over the rows that r had, in key order. r must lie within the ranges of the snapshot, or the scan fails with
-// ErrOutOfRange. Of the options it heeds Limit, Reverse, KeysOnly and WithExpiry; an expiry may have passed by now, and nodes
-// that do not tell it yet make that ErrInvalid. If ctx has no deadline, WithTimeout bounds each page. After an error the
-// iteration ends.
+// Scan iterates in key order over the snapshot's rows in r. It fails with ErrOutOfRange unless r is within the ranges of the
+// snapshot. If ctx has no deadline, WithTimeout applies to each page. The iteration ends after an error.
+//
+// Scan supports the options Limit, Reverse, KeysOnly and WithExpiry. A reported expiry time may already have passed. WithExpiry
+// fails with ErrInvalid on nodes of a release that does not report expiry times for snapshots.
 func (s *Snapshot) Scan(ctx context.Context, r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	const op = "snapshot-scan"
 	o := scanOptions(opts)
@@ -232,7 +239,8 @@ func (s *Snapshot) scan(ctx context.Context, span wire.Span, o router.ScanOption
 			return err
 		}
 		if o.Expiry && !resp.WithExpiry {
-			return fmt.Errorf("%w: a node's snapshots tell no expiries yet: upgrade all nodes", ErrInvalid)
+			return fmt.Errorf("%w: a node runs a release whose read snapshots do not report expiry times: upgrade all nodes",
+				ErrInvalid)
 		}
 		for _, r := range resp.Rows {
 			row := Row{Key: r.Key, Value: r.Value, Version: r.Version}

@@ -25,7 +25,7 @@ const (
 	viewPause = 50 * time.Millisecond
 )
 
-var errNoSnapshots = fmt.Errorf("%w: the cluster has no snapshots yet", ErrInvalid)
+var errNoSnapshots = fmt.Errorf("%w: the cluster does not support read snapshots yet", ErrInvalid)
 
 // callViews makes a call of ViewService at one node after the other, until one has a final answer or the time is over.
 func callViews[Q, R any](

@@ -16,12 +16,13 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// Uncommitted is the Version of a row that a transaction has written and reads back.
+// Uncommitted is the Version that a transaction sees when it reads a row that it has written itself.
 const Uncommitted uint64 = math.MaxUint64
 
-// Txn is one run of the function of Update or View. Its reads see its own writes, which stay in the client until the
-// function has returned. Any error but ErrNotFound and the conflict of IfValue fails the transaction, whatever the function
-// returns. A Txn is not safe for concurrent use, and is valid until the function returns.
+// Txn is one run of the function passed to Update or View. Its reads see its own writes, which the client buffers until the
+// function returns. Any error from a Txn method fails the transaction, regardless of what the function returns. The exceptions
+// are ErrNotFound and the conflict of IfValue. A Txn is not safe for concurrent use, and is valid only until the function
+// returns.
 type Txn struct {
 	ctx      context.Context
 	scope    *Range
@@ -44,7 +45,7 @@ func newTxn(ctx context.Context, r *Range, writable bool) *Txn {
 	return &Txn{ctx: ctx, scope: r, writable: writable, versions: make(map[string]uint64)}
 }
 
-var errTxnOver = fmt.Errorf("the transaction is over: use it only within its function: %w", ErrInvalid)
+var errTxnOver = fmt.Errorf("the transaction has ended: use it only inside its function: %w", ErrInvalid)
 
 // run calls the function with a handle of its own, which is useless afterwards.
 func (tx *Txn) run(fn func(*Txn) error) error {
@@ -73,10 +74,11 @@ func (tx *Txn) checkSize(op string, key []byte) error {
 	}
 	switch size := tx.readBytes + len(tx.fences) + tx.writes.bytes; {
 	case size > base.MaxBatchSize:
-		return tx.fail(opError(op, key, fmt.Errorf("%w: %d bytes of writes and of keys that it has read, at most %d: divide it: %w",
+		return tx.fail(opError(op, key, fmt.Errorf("%w: its writes and the keys that it read take %d bytes, but the limit is %d: "+
+			"split it into smaller transactions: %w",
 			errTooLarge, size, base.MaxBatchSize, ErrInvalid)))
 	case tx.writable && tx.scanned > wire.MaxCheckedRows:
-		return tx.fail(opError(op, key, fmt.Errorf("%w: it has scanned more than %d rows: scan with a Limit, or in a View: %w",
+		return tx.fail(opError(op, key, fmt.Errorf("%w: it scanned more than %d rows: scan with a Limit, or use View: %w",
 			errTooLarge, wire.MaxCheckedRows, ErrInvalid)))
 	}
 	return tx.err
@@ -94,8 +96,7 @@ func (tx *Txn) Get(key []byte) (Value, error) {
 	return values[0], nil
 }
 
-// MultiGet reads keys at the same time and returns their values in the order asked for. An absent key has a Value that
-// does not Exist.
+// MultiGet reads keys concurrently and returns their values in the same order. For an absent key, Value.Exists reports false.
 func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 	const op = "get"
 	values := make([]Value, len(keys))
@@ -134,11 +135,12 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 	return values, tx.checkSize(op, keys[0])
 }
 
-// IfValue has the transaction commit only while a key holds a value. Unlike after Get, an Update neither loses to a write that
-// leaves the value as it is, such as Touch, nor claims the key. So it can be fenced by a row that is renewed meanwhile.
+// IfValue makes the transaction commit only if a key still holds the given value. Unlike Get, it does not make an Update
+// conflict with writes that leave the value unchanged, such as Touch, and the Update never claims the key. Use it to fence a
+// transaction with a row that is renewed concurrently, such as a lock.
 //
-// If the key does not hold the value now, IfValue returns a ConflictError for the function to return. That alone does not fail
-// the transaction, which then depends on the key as after Get.
+// If the key does not hold the value now, IfValue returns a ConflictError, which the function can return. That error alone does
+// not fail the transaction. The transaction then depends on the key as it would after Get.
 func (tx *Txn) IfValue(key, value []byte) error {
 	const op = "if-value"
 	if err := tx.fail(tx.scope.check(op, key, value)); err != nil {
@@ -166,9 +168,10 @@ func (tx *Txn) IfValue(key, value []byte) error {
 	return nil
 }
 
-// Scan iterates over the rows of r, which lies within the Range of the transaction. The transaction depends on the keys up
-// to the last row that its caller has taken, or on all of r if the loop comes to its end: no row appears or goes there
-// until it commits. Writes made during the loop do not show in it. Of the options it heeds Limit, Reverse and KeysOnly.
+// Scan iterates over the rows of r, which must be within the Range of the transaction. The transaction depends on the keys up to
+// the last row that the loop consumed, or on all of r if the loop ran to its end. The transaction commits only if no row was
+// added to or removed from those keys. Scan does not see writes made during the loop. It supports the options Limit, Reverse and
+// KeysOnly.
 func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 	const op = "scan"
 	o := scanOptions(opts)
@@ -219,7 +222,7 @@ func (r *Range) covers(o *Range) error {
 // Put stores a value. Key and value are copied.
 func (tx *Txn) Put(key, value []byte) error { return tx.write("put", wire.OpPut, key, value) }
 
-// PutWith is Put with TTL, KeepTTL or ExpireAt. A TTL begins during the commit, not at this call.
+// PutWith is Put with TTL, KeepTTL or ExpireAt. A TTL starts at the commit, not at this call.
 func (tx *Txn) PutWith(key, value []byte, opts ...WriteOption) error {
 	return tx.write("put", wire.OpPut, key, value, opts...)
 }
@@ -238,7 +241,7 @@ func (tx *Txn) write(op string, code wire.OpCode, key, value []byte, opts ...Wri
 	return tx.checkSize(op, key)
 }
 
-// DeleteAll removes every key of r, which lies within the Range of the transaction.
+// DeleteAll removes every key of r, which must be within the Range of the transaction.
 func (tx *Txn) DeleteAll(r *Range) error {
 	const op = "delete-all"
 	if err := tx.scope.covers(r); err != nil {

@@ -242,10 +242,10 @@ func testLimitsOfATxn(t *testing.T, c txnCase) {
 	brief, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
 	for want, err := range map[string]error{
-		"outside the range":       update(func(tx *client.Txn) { tx.Get([]byte("elsewhere")) }),
-		"the transaction is over": over.Put(c.key("a"), nil),
-		"a View cannot write":     c.View(t.Context(), func(tx *client.Txn) error { return tx.Put(c.key("a"), nil) }),
-		"deadline exceeded":       c.Update(brief, func(tx *client.Txn) error { <-brief.Done(); return tx.Put(c.key("a"), nil) }),
+		"outside the range":         update(func(tx *client.Txn) { tx.Get([]byte("elsewhere")) }),
+		"the transaction has ended": over.Put(c.key("a"), nil),
+		"a View cannot write":       c.View(t.Context(), func(tx *client.Txn) error { return tx.Put(c.key("a"), nil) }),
+		"deadline exceeded":         c.Update(brief, func(tx *client.Txn) error { <-brief.Done(); return tx.Put(c.key("a"), nil) }),
 		"more than 10000 rows": update(func(tx *client.Txn) {
 			for range tx.Scan(c.Range) {
 			}

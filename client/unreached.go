@@ -37,7 +37,7 @@ func (u *unreached) trying(id base.StoreID, addr string) (never bool) {
 		defer u.mu.Unlock()
 		if u.timers[id] != nil {
 			u.log.Warn(fmt.Sprintf("cannot reach %s at %s", id, addr), "remedy",
-				"if the node is up, open the way to that address, or forward a port to each node and give them all as endpoints")
+				"if the node is up, make that address reachable, or forward a port to each node and list all the ports as endpoints")
 		}
 	})
 	return true

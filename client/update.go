@@ -19,17 +19,18 @@ func (db *DB) Update(ctx context.Context, fn func(tx *Txn) error) error {
 // View runs fn as a read-only transaction over any keys; see Range.View.
 func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return db.All().View(ctx, fn) }
 
-// Update runs fn as a transaction over keys of the Range. If fn returns nil, all its writes happen at one moment at which
-// all that it has read is still true, scans included. That moment lies within the call: transactions and all other
-// operations are strictly serializable. If fn returns an error, nothing is written and Update returns that error.
+// Update runs fn as a transaction over keys of the Range. If fn returns nil, its writes are committed atomically, provided that
+// nothing it has read or scanned has changed. Transactions are strictly serializable with each other and with all other
+// operations. If fn returns an error, nothing is written and Update returns that error.
 //
-// When another writer has come in between, fn runs again. So it must have no effects but through tx, and must not panic or
-// loop on reads that contradict each other: such a run is thrown away, with its error. After two losses the transaction
-// claims its keys. Other writers then wait until it commits, at most for a second plus twice the time that its last run took.
+// If another writer changed something that fn read, Update runs fn again. So fn must have no side effects except through tx. A
+// run that conflicts may see inconsistent reads, and fn must not panic or loop forever on them. Update discards such a run
+// together with its error. After two conflicts the transaction claims its keys, and other writers wait until it commits. They
+// wait for at most one second plus twice the duration of the last run.
 //
-// All runs together end at the deadline of ctx (default: that of WithTimeout), with ErrConflict if they have lost until
-// then. A transaction may have 4 MiB of writes and keys that it has read, and scan 10,000 rows; beyond that it fails with
-// ErrInvalid. Other errors are those of Batch.
+// Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
+// ErrConflict. The writes of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A
+// larger transaction fails with ErrInvalid. Other errors are the same as for Batch.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 	var lost []byte // the steps of the last run, without its fences
 	var took time.Duration
@@ -74,12 +75,12 @@ const (
 	claimTime = time.Second
 )
 
-// View runs fn as a read-only transaction over keys of the Range: all that it reads was true at one moment within the
-// call. It takes no locks. It reads everything a second time, and runs fn again if something has changed; what Update says
-// of fn and of deadlines holds here too.
+// View runs fn as a read-only transaction over keys of the Range. The reads form a consistent snapshot from some point during
+// the call. View takes no locks. It validates by reading everything a second time, and runs fn again if something has changed.
+// The rules for fn and for deadlines are the same as for Update.
 //
-// After three losses, or once fn has read more than 4 MiB of keys, fn runs on a Snapshot of what it has asked for. So a View
-// ends however busy its keys are, and may read any amount.
+// After three conflicts, or once fn has read more than 4 MiB of keys, View runs fn on a Snapshot of the keys that fn requested.
+// So a View finishes even if its keys change constantly, and may read any amount of data.
 func (r *Range) View(ctx context.Context, fn func(tx *Txn) error) error {
 	return r.transact(ctx, "view", (&viewer{scope: r, fn: fn}).try)
 }
@@ -116,7 +117,8 @@ func (r *Range) transact(ctx context.Context, op string, try func(ctx context.Co
 	}
 	if tries > 1 && errors.Is(err, ErrUnavailable) && errors.Is(err, context.DeadlineExceeded) {
 		return &OpError{Op: op, Key: r.lo, Attempts: tries, Elapsed: time.Since(began),
-			Err: fmt.Errorf("%w: other writers changed what it had read, and then its time was over: %w", ErrConflict, err)}
+			Err: fmt.Errorf("%w: other writers changed the data that the transaction read, and it timed out before a retry "+
+				"succeeded: %w", ErrConflict, err)}
 	}
 	return err
 }

@@ -20,16 +20,16 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// ErrWatchLost says that no node has the next changes of a watch: its reader was too slow or too late, all replicas of a shard
-// have restarted, a restore has replaced the rows, or the cluster was recovered or built again. Begin anew with the rows, or see
-// ResetIfLost.
+// ErrWatchLost means that no node has the next changes of a watch. This happens if the reader was too slow or resumed too late,
+// if all replicas of a shard restarted, if a restore replaced the rows, or if the cluster was recovered or rebuilt. Start a new
+// watch that reads the current rows, or use ResetIfLost.
 var ErrWatchLost = errors.New("the watch is lost")
 
-// EventKind says what an Event tells.
+// EventKind is the type of an Event.
 type EventKind uint8
 
 const (
-	// EventRow is what a key held when the watch reached it. Its changes follow.
+	// EventRow is the initial value of a key. Later events report the key's changes.
 	EventRow EventKind = iota + 1
 	// EventPut is a write of a key.
 	EventPut
@@ -37,13 +37,15 @@ const (
 	EventDelete
 	// EventDeleteRange is a deletion of [Key, End). One deletion may come as several events, each for a part of its keys.
 	EventDeleteRange
-	// EventMark says that all rows have been delivered, and all changes up to Version. That is the version of the shard which was
-	// written longest ago; Cursor.Version knows more of each key. Marks come one to ten times a second.
+	// EventMark is a progress notification, or watermark: all initial rows have been delivered, and so have all changes up to
+	// Version. Version comes from the least recently written shard; Cursor.Version gives a more exact version for each key. A
+	// watch delivers one to ten marks a second.
 	EventMark
-	// EventReset says that changes of [Key, End) are lost. Forget these keys: their rows follow. It needs ResetIfLost.
+	// EventReset means that changes in [Key, End) were missed. Discard these keys: their current rows follow. A watch delivers
+	// it only with ResetIfLost.
 	EventReset
-	// EventStalled says that some keys have not been served for the time of WithTimeout, and Err why. Nothing is lost so far.
-	// The watch keeps trying, and the next mark says that it has succeeded.
+	// EventStalled means that no node has served some of the keys for the time of WithTimeout. Err gives the reason. No changes
+	// are lost so far. The watch keeps trying, and the next EventMark shows that it has recovered.
 	EventStalled
 )
 
@@ -55,20 +57,20 @@ func (k EventKind) String() string {
 	return [...]string{"row", "put", "delete", "delete-range", "mark", "reset", "stalled"}[k-1]
 }
 
-// Event is one step of a Watch. Events that arrive together share memory: clone what is kept for long.
+// Event is one event of a Watch. Events that arrive together share memory, so clone any event that you keep for long.
 type Event struct {
 	Kind    EventKind
-	Expired bool // the deletion is the end of the row's TTL
+	Expired bool // the row was deleted because its TTL ended
 	Key     []byte
-	End     []byte // of a range, exclusive; nil is the end of the key space
+	End     []byte // exclusive end of a deleted or reset range; nil is the end of the key space
 	Value   []byte
-	Version uint64    // grows for each key, but the changes of one batch share it
+	Version uint64    // increases for each key; the changes of one batch have the same version
 	Expires time.Time // zero for a row without a TTL
-	Cursor  *Cursor   // of a mark
-	Err     error     // of EventStalled
+	Cursor  *Cursor   // set for EventMark
+	Err     error     // set for EventStalled
 }
 
-// Cursor is the place of a mark in the changes of a Range. It never changes, and is valid at every node.
+// Cursor is the position of an EventMark in the changes of a Range. It is immutable, and valid on every node.
 type Cursor struct{ c feed.Cursor }
 
 // ParseCursor reads the result of Cursor.String, or fails with ErrInvalid.
@@ -80,10 +82,11 @@ func ParseCursor(text string) (*Cursor, error) {
 	return &Cursor{c}, nil
 }
 
-// String returns the cursor as one word. It holds the keys at which the shards of the range begin.
+// String encodes the cursor as text without spaces. The text contains the start keys of the range's shards.
 func (c *Cursor) String() string { return c.c.String() }
 
-// Version returns the version up to which all changes of a key lie before the cursor, and 0 for a key outside its range.
+// Version returns the version up to which all changes of a key were delivered before the cursor. It returns 0 for a key outside
+// the cursor's range.
 func (c *Cursor) Version(key []byte) uint64 {
 	if p := c.c.Positions.At(base.UserKey(key)); p != nil && p.Value.Phase == feed.Following {
 		return p.Value.Mark
@@ -91,26 +94,27 @@ func (c *Cursor) Version(key []byte) uint64 {
 	return 0
 }
 
-// WatchOption changes where a Watch begins, or how it ends. Of several beginnings the last one counts.
+// WatchOption changes where a Watch starts, or how it ends. If several options set the start, the last one applies.
 type WatchOption func(*watch)
 
-// FromNow leaves the rows out. Every write that begins after the first mark is delivered.
+// FromNow skips the initial rows. The watch delivers every write that begins after the first EventMark.
 func FromNow() WatchOption { return FromVersion(math.MaxUint64) }
 
-// FromVersion is FromNow, and also delivers the earlier changes with a version above v. Nodes have those only if the same
-// Range was being watched then. Otherwise the watch is lost, unless they can tell that there were none.
+// FromVersion is like FromNow, but also delivers earlier changes with a version above v. The nodes have those changes only if
+// the same Range was being watched when they happened. Otherwise the watch fails with ErrWatchLost, unless the nodes can tell
+// that there were no such changes.
 //
-// It suits the Range of one key (DB.Key) that was just read, with 0 for a key that was found absent. If the key has changed
-// since the read, the watch may be lost; with ResetIfLost it delivers the key's present state instead. Version 0 names no moment,
-// so a key that is absent again counts as unchanged.
+// Use FromVersion to watch a single key (DB.Key) that you have just read, with v = 0 if the key was absent. If the key has
+// changed since the read, the watch may be lost; with ResetIfLost it delivers the key's current state instead. With v = 0, a key
+// that was created and deleted again since the read counts as unchanged.
 //
-// Each shard counts its own versions, so use FromCursor to go on with a watch.
+// Each shard has its own versions, so use FromCursor to resume a watch.
 func FromVersion(v uint64) WatchOption {
 	return func(w *watch) { w.beginAt(feed.Position{Phase: feed.NeedsStart, Mark: v}) }
 }
 
-// FromCursor goes on behind a mark of an earlier watch of the same Range. Nodes keep its changes for a minute after its end, as
-// far as their setting watch-history allows. A nil cursor begins with the rows.
+// FromCursor resumes after an EventMark of an earlier watch of the same Range. The nodes keep the changes for a minute after a
+// watch ends, within the memory limit of the setting watch-history. A nil cursor starts with the initial rows.
 func FromCursor(c *Cursor) WatchOption {
 	return func(w *watch) {
 		if w.beginAt(feed.Position{}); c != nil {
@@ -119,7 +123,8 @@ func FromCursor(c *Cursor) WatchOption {
 	}
 }
 
-// ResetIfLost delivers an EventReset and the rows of the keys concerned, in place of ErrWatchLost.
+// ResetIfLost makes a watch that has missed changes deliver an EventReset and the current rows of the affected keys, instead of
+// failing with ErrWatchLost.
 func ResetIfLost() WatchOption { return func(w *watch) { w.reset = true } }
 
 // Key returns the Range of one key.
@@ -127,12 +132,12 @@ func (db *DB) Key(key []byte) *Range {
 	return db.newRange(bytes.Clone(key), append(bytes.Clone(key), 0))
 }
 
-// Watch delivers the rows of the Range and then every change, once and in order for each key. Different keys have no order, and
-// changes of one may come before the row of another. The rows have every write that was acknowledged before the call, and the
-// first mark says that they are complete.
+// Watch delivers the current rows of the Range and then every change, exactly once and in order for each key. Events of
+// different keys are not ordered, so changes of one key may arrive before the initial row of another key. The initial rows
+// include every write that was acknowledged before the call. The first EventMark shows that they are complete.
 //
-// It goes on across failures of nodes, splits, merges and moves, until the caller breaks off or an error ends it: that of ctx,
-// ErrWatchLost, ErrDenied, ErrClosed or ErrInvalid. Writers never wait for a watch.
+// The watch continues across node failures, splits, merges and moves. It ends when the caller leaves the loop, or with one of
+// these errors: the error of ctx, ErrWatchLost, ErrDenied, ErrClosed or ErrInvalid. Writers never wait for a watch.
 //
 //	for ev, err := range users.Watch(ctx) {
 //		if err != nil {
@@ -161,7 +166,7 @@ const packedEvents = 4
 
 var (
 	errBrokenOff = errors.New("the caller has left the loop")
-	errSilent    = errors.New("the node has stopped answering")
+	errSilent    = errors.New("the node has stopped responding")
 )
 
 // watch is one run of Range.Watch.
@@ -233,7 +238,7 @@ func watchError(err error) (final bool, _ error) {
 	case codes.InvalidArgument, codes.FailedPrecondition:
 		kind, final = ErrInvalid, true
 	case codes.Unimplemented:
-		kind, final, text = ErrInvalid, true, "a node runs the first release, which has no watches: upgrade all nodes"
+		kind, final, text = ErrInvalid, true, "a node runs the first release, which does not support watches: upgrade all nodes"
 	case codes.PermissionDenied, codes.Unauthenticated:
 		kind, final = ErrDenied, true
 	case codes.ResourceExhausted:

@@ -307,7 +307,7 @@ func testAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
 	}
 	c := &opClient{t: t, s: s}
 	get := wire.Op{Code: wire.OpGet, Shard: 2, Version: 1, Req: 1, Key: base.UserKey([]byte("k"))}
-	for _, want := range []string{"", "the token has expired", ""} { // the last one after the clock is put right
+	for _, want := range []string{"", "the token expired", ""} { // the last one after the clock is put right
 		c.send(get)
 		a, err := c.next()
 		if err != nil || (a.Flags&wire.FlagDenied != 0) != (want != "") || !strings.Contains(string(a.Payload), want) {

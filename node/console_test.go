@@ -184,6 +184,6 @@ func testTheConsoleOfAPlainCluster(t *testing.T) {
 	sees := local.watchConsole("health")
 	sees(`],"ok":true}`)
 	ps[2].halt()
-	sees("no answer at " + ps[2].Addr())
+	sees("no response from " + ps[2].Addr())
 	local.consoleSays("health", "", 200, `],"ok":false}`)
 }

@@ -234,7 +234,7 @@ func testAPrincipalMayHaveSoManyBytesUnderWay(t *testing.T) {
 	c.send(ops...) // one frame: none is answered before all are taken in
 	refused := 0
 	for _, a := range c.answers(10) {
-		if a.Code == wire.Busy && strings.Contains(string(a.Payload), "shop is at the limit of 8MiB of requests under way") {
+		if a.Code == wire.Busy && strings.Contains(string(a.Payload), "shop is at the limit of 8MiB of requests in flight") {
 			refused++
 		} else if a.Code != wire.OK {
 			t.Errorf("%v %s", a.Code, a.Payload)

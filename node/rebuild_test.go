@@ -266,7 +266,7 @@ func TestARebuiltClusterKeepsTheBackupsOfTheEarlierOne(t *testing.T) {
 		time.Sleep(time.Minute)
 		c.rebuild(c.ps, 0)
 		backUpFor(17 * time.Second)
-		if _, err := a.Restore(testContext(t), &pb.RestoreRequest{Url: "."}, nil); err == nil || !strings.Contains(err.Error(), "give the ID") {
+		if _, err := a.Restore(testContext(t), &pb.RestoreRequest{Url: "."}, nil); err == nil || !strings.Contains(err.Error(), "choose an ID") {
 			t.Errorf("a restore without an ID: %v", err)
 		}
 		_, err = a.Restore(testContext(t), &pb.RestoreRequest{Url: ".", BackupId: earlier}, nil)

@@ -250,7 +250,7 @@ func TestTLSSettingsThatDoNotFitTogetherAreRefused(t *testing.T) {
 	}{
 		{TLS{}, ""}, {TLS{Mode: "off"}, ""}, {TLS{Cert: "a", Key: "b", CA: "c", Mode: "off"}, ""},
 		{TLS{Cert: "a", Key: "b"}, "are needed together"}, {TLS{Mode: "accept"}, "tls-mode accept: it needs tls-cert"},
-		{TLS{Cert: "a", Key: "b", CA: "c", Mode: "on"}, "none of off, accept and require"},
+		{TLS{Cert: "a", Key: "b", CA: "c", Mode: "on"}, "not one of off, accept and require"},
 	} {
 		cfg := Config{DataDir: "d", Listen: "127.0.0.1:0", TLS: c.tls}
 		if err := cfg.Validate(); (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {

@@ -84,7 +84,7 @@ func testANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 	joined.start().ready()
 	reached(t, []*proc{joined}, clusterversion.Latest)
 	_, err := pb.NewInternalServiceClient(ps[1].conn).Join(testContext(t), &pb.JoinRequest{Address: "old:1", Nonce: make([]byte, 16)})
-	const want = "the node at old:1 speaks cluster version 1, the cluster is at 3: start a newer release there"
+	const want = "the node at old:1 supports cluster version 1, but the cluster is at 3: upgrade that node to a newer release"
 	if status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), want) {
 		t.Errorf("a node of the first release joins: %v", err)
 	}
@@ -163,7 +163,7 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	last.start()
 	<-last.Done()
 	if engine.ExitCode(last.Wait()) != engine.ExitNewerFormat ||
-		!strings.Contains(last.Wait().Error(), lastID.String()+" speaks cluster version 1, the cluster is at 3") {
+		!strings.Contains(last.Wait().Error(), lastID.String()+" supports cluster version 1, but the cluster is at 3") {
 		t.Errorf("it ended with %v", last.Wait())
 	}
 }

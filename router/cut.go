@@ -49,7 +49,7 @@ func (r *Router) Cut(ctx context.Context, steps []byte) ([]Piece, error) {
 				}
 				if len(pieces) == wire.MaxParts {
 					return nil, &Error{Op: wire.OpBatch, Key: pieces[0].Span.Start, Kind: ErrInvalid,
-						Reason: fmt.Errorf("its keys lie in more than %d shards: divide it", wire.MaxParts)}
+						Reason: fmt.Errorf("the batch has keys in more than %d shards: split the batch", wire.MaxParts)}
 				}
 				pieces, shardEnd = append(pieces, Piece{Span: span}), rt.Desc.End
 			}
@@ -96,7 +96,7 @@ func (r *Router) Locate(ctx context.Context, key []byte) (Route, error) {
 }
 
 // errStaleCut ends a Prepare or Claim whose shard was split since it was cut.
-var errStaleCut = fmt.Errorf("its shard was split: %w", ErrCrossShard)
+var errStaleCut = fmt.Errorf("the shard of the batch was split: %w", ErrCrossShard)
 
 // spread makes a Batch whose keys reach beyond its shard a Transact, and the reverse.
 func spread(req *request) {

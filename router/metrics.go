@@ -16,16 +16,17 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	return &metrics{
 		lookups: register(reg, prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_router_lookups_total", Help: "Questions to the directory.",
+			Name: "shardd_router_lookups_total", Help: "Shard lookups sent to the directory.",
 		})),
 		ambiguous: register(reg, prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "shardd_router_ambiguous_total", Help: "Writes that ended with an unknown outcome.",
 		})),
 		retries: register(reg, prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_router_retries_total", Help: "Attempts that were followed by another one or by giving up.",
+			Name: "shardd_router_retries_total", Help: "Failed attempts, after which the request was retried or given up.",
 		}, []string{"reason"})),
 		near: register(reg, prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_router_replica_reads_total", Help: "Reads that any replica may serve, by who served them.",
+			Name: "shardd_router_replica_reads_total", Help: "Reads that any replica may serve, by the kind of replica that " +
+				"served them.",
 		}, []string{"by"})),
 	}
 }
@@ -53,7 +54,7 @@ func newMuxMetrics(reg prometheus.Registerer) *muxMetrics {
 	return &muxMetrics{
 		frames: counter("shardd_router_mux_frames_total", "Frames sent to nodes."),
 		ops:    counter("shardd_router_mux_operations_total", "Operations sent to nodes."),
-		broken: counter("shardd_router_mux_broken_streams_total", "Streams that ended while open."),
+		broken: counter("shardd_router_mux_broken_streams_total", "Open streams that broke."),
 		failed: counter("shardd_router_mux_failed_opens_total", "Streams that could not be opened."),
 	}
 }

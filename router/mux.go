@@ -290,9 +290,9 @@ func (l *link) refuseLocked(size int) error {
 	case l.shunnedLocked():
 		return l.mu.down
 	case l.mu.bytes > 0 && l.mu.bytes+size > l.mux.cfg.QueueBytes:
-		return fmt.Errorf("%d bytes wait for %s: %w: %w", l.mu.bytes, l.to, ErrQueueFull, ErrNotSent)
+		return fmt.Errorf("%d bytes are queued for %s: %w: %w", l.mu.bytes, l.to, ErrQueueFull, ErrNotSent)
 	case !l.mu.opening.IsZero() && time.Since(l.mu.opening) > limit:
-		return fmt.Errorf("%s has not taken a stream for %s: %w", l.to,
+		return fmt.Errorf("%s has not accepted a stream for %s: %w", l.to,
 			time.Since(l.mu.opening).Round(time.Millisecond), ErrNotSent)
 	case l.mu.silent.IsZero():
 		return nil

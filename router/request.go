@@ -14,7 +14,7 @@ import (
 )
 
 // errNoAnswer ends an attempt whose answer did not come in time.
-var errNoAnswer = errors.New("no answer in time")
+var errNoAnswer = errors.New("no response in time")
 
 // call is the part of an attempt that a Sender holds on to: pooled, unless an answer may still come after its end.
 type call struct {
@@ -133,7 +133,7 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 	}
 	if req.store == 0 {
 		req.lookup = true
-		req.out.err = fmt.Errorf("%s has no voter to ask: %w", req.entry.desc.Shard, ErrNotSent)
+		req.out.err = fmt.Errorf("%s has no voter to send the request to: %w", req.entry.desc.Shard, ErrNotSent)
 		return false
 	}
 	op := &req.call.op

@@ -208,7 +208,7 @@ func (r *Router) route(ctx context.Context, req *request) error {
 			return err
 		default:
 			// What we know may still be right, and the data path must not depend on the control plane (L3).
-			r.log.Debug("shard look-up failed, going on with the known route", "shard", e.desc.Shard.String(), "err", err)
+			r.log.Debug("shard lookup failed; using the cached route", "shard", e.desc.Shard.String(), "err", err)
 		}
 	}
 	req.lookup, req.entry = false, e
@@ -282,7 +282,7 @@ func (r *Router) find(ctx context.Context, req *request, bad *entry) (*entry, er
 	if e := r.cached(req); e != nil {
 		return e, nil
 	}
-	return nil, fmt.Errorf("look up a shard: the directory knows none for this key: %w", ErrNotSent)
+	return nil, fmt.Errorf("look up a shard: the directory has no shard for this key: %w", ErrNotSent)
 }
 
 // distrustAfter is the number of failed attempts after which the Directory overrules cached routes with newer epochs. A cluster

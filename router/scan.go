@@ -145,7 +145,7 @@ func (c *cursor) fetch(ctx context.Context) (page, error) {
 	case len(next) > 0 && (bytes.Compare(next, lo) < 0 || bytes.Compare(next, hi) >= 0):
 		err = fmt.Errorf("it ended at %q, outside [%q, %q)", next, lo, hi)
 	case n == 0 && len(next) == 0 && req.answer.Flags&wire.FlagMore != 0:
-		err = fmt.Errorf("page without rows says that more follow")
+		err = fmt.Errorf("an empty page claims that more rows follow")
 	}
 	if err != nil {
 		req.fail(ErrUnavailable, fmt.Errorf("%s sent a bad page: %w", req.store, err))

@@ -77,7 +77,8 @@ func (req *request) repeatable() bool {
 }
 
 // errOldCluster is the reason for which a cluster of version 1 refuses what it does not know.
-var errOldCluster = errors.New("this needs cluster version 2, which comes when all nodes are upgraded; see `shardctl version`")
+var errOldCluster = errors.New("this operation needs cluster version 2, which is enabled once all nodes are upgraded; see " +
+	"`shardctl version`")
 
 // tooNew reports whether a node has refused an operation because it, or its cluster, is of the first release. That
 // release says so in words only, and takes a session in a batch of the full size for too many bytes.
@@ -96,7 +97,7 @@ func (r *Router) handleSession(req *request, a *wire.Answer) bool {
 	case a.Code == wire.Expired && req.slots != nil:
 		req.entry.skew.Store(a.Arg - wire.StampAt(time.Now()))
 		if req.unsure != nil { // with another stamp it might happen twice (A3)
-			req.fail(ErrAmbiguous, errors.New("the shard does not remember that far back"))
+			req.fail(ErrAmbiguous, errors.New("the shard no longer has the session record of this write"))
 			break
 		}
 		r.metrics.retries.WithLabelValues(a.Code.String()).Inc()

@@ -9,7 +9,7 @@ import (
 )
 
 var (
-	errTooMany = errors.New("too many snapshots wait for a slot")
+	errTooMany = errors.New("too many snapshots are waiting for a slot")
 	errBusy    = errors.New("no slot was free in time")
 )
 

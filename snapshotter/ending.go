@@ -33,7 +33,8 @@ func (s *Service) drop(sn *session, why error) {
 func (s *Service) discard(sn *session) {
 	if sn.staging != nil {
 		if err := sn.staging.Remove(); err != nil {
-			s.log.Warn("a staging is left until the next start", "shard", sn.shard.String(), "error", err)
+			s.log.Warn("cannot remove the staged files of a snapshot; they stay until the next start",
+				"shard", sn.shard.String(), "error", err)
 		}
 	}
 	s.leaveRoom(sn, math.MaxUint64)

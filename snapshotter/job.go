@@ -125,7 +125,7 @@ func (s *Service) runJob(j *job) {
 		if again := now + d.Wait; d.Wait > 0 && again < j.asked+s.cfg.Timeouts.Reserve {
 			j.meter.enter(Waiting)
 			j.setQueued(true) // the next attempt opens a new view
-			s.log.Debug("snapshot put off", slog.String("shard", j.req.Shard.String()),
+			s.log.Debug("snapshot postponed", slog.String("shard", j.req.Shard.String()),
 				slog.String("to", j.req.ToStore.String()), slog.String("reason", d.Reason), slog.Duration("wait", d.Wait))
 			if s.queue.leave(j, true, again) {
 				return
@@ -204,7 +204,7 @@ func (s *Service) sendSnapshot(j *job) (err error) {
 		}
 		if status.Code(err) == codes.DataLoss {
 			if t.damaged++; t.damaged > maxDamaged {
-				return fmt.Errorf("chunk %d arrives damaged, %d times in a row: %w", t.staged, t.damaged, err)
+				return fmt.Errorf("chunk %d arrived damaged %d times in a row: %w", t.staged, t.damaged, err)
 			}
 		}
 		if t.staged > staged {

@@ -41,22 +41,23 @@ func newMetrics() *metrics {
 	opts := func(name, help string) prometheus.CounterOpts {
 		return prometheus.CounterOpts{Namespace: "shardd", Subsystem: "snapshotter", Name: name, Help: help}
 	}
-	ended := prometheus.NewCounterVec(opts("ended_total", "Snapshots that ended, by side and result."),
+	ended := prometheus.NewCounterVec(opts("ended_total", "Raft snapshots that ended, by side and result."),
 		[]string{"side", "result"})
-	resumes := prometheus.NewCounterVec(opts("resumes_total", "Streams that broke and were resumed."), []string{"side"})
+	resumes := prometheus.NewCounterVec(opts("resumes_total", "Raft snapshot streams that broke and were resumed."), []string{"side"})
 	throttled := prometheus.NewCounterVec(
-		opts("throttled_seconds_total", "Time that streams waited for the rate limit."), []string{"side"})
+		opts("throttled_seconds_total", "Time that Raft snapshot streams waited for the rate limit."), []string{"side"})
 	phases := prometheus.NewHistogramVec(prometheus.HistogramOpts{
 		Namespace: "shardd", Subsystem: "snapshotter", Name: "phase_seconds",
-		Help: "Time that a snapshot spent in each phase; verify runs beside stream.",
+		Help: "Time that a Raft snapshot spent in each phase. The verify and stream phases overlap.",
 		// 1 ms to 17 min.
 		Buckets: prometheus.ExponentialBuckets(0.001, 4, 11),
 	}, []string{"side", "phase"})
-	sent := prometheus.NewCounter(opts("sent_bytes_total", "Bytes of chunks given to the network, repeated ones included."))
-	received := prometheus.NewCounter(opts("received_bytes_total", "Bytes of chunks received, repeated ones included."))
-	m.declines = prometheus.NewCounterVec(opts("declined_total", "Snapshots that this store declined, by reason."),
+	sent := prometheus.NewCounter(opts("sent_bytes_total", "Bytes of Raft snapshot chunks sent, including retransmissions."))
+	received := prometheus.NewCounter(opts("received_bytes_total",
+		"Bytes of Raft snapshot chunks received, including retransmissions."))
+	m.declines = prometheus.NewCounterVec(opts("declined_total", "Raft snapshots that this store declined, by reason."),
 		[]string{"reason"})
-	m.damaged = prometheus.NewCounter(opts("damaged_chunks_total", "Chunks that arrived with a wrong checksum."))
+	m.damaged = prometheus.NewCounter(opts("damaged_chunks_total", "Raft snapshot chunks that arrived with a wrong checksum."))
 	m.collectors = []prometheus.Collector{ended, resumes, throttled, phases, sent, received, m.declines, m.damaged}
 
 	fill := func(d *side, name string, bytes prometheus.Counter, words [numResults]string) {
@@ -81,8 +82,8 @@ func (m *metrics) gauges(s *Service, reg prometheus.Registerer) error {
 			Namespace: "shardd", Subsystem: "snapshotter", Name: name, Help: help,
 			ConstLabels: prometheus.Labels{"side": side}}, f))
 	}
-	const active, waiting = "Snapshots that have a slot.", "Snapshots that wait for a slot."
-	const memory, limit = "Memory held by chunks.", "Rate limit, in bytes per second."
+	const active, waiting = "Raft snapshots that are being sent or received.", "Raft snapshots that are waiting for a slot."
+	const memory, limit = "Memory used by Raft snapshot chunks.", "Rate limit for Raft snapshots, in bytes per second."
 	gauge("active", active, "send", func() float64 { n, _ := s.queue.state(); return float64(n) })
 	gauge("waiting", waiting, "send", func() float64 { _, n := s.queue.state(); return float64(n) })
 	gauge("active", active, "receive", func() float64 { n, _, _ := s.admission.state(); return float64(n) })
@@ -91,7 +92,7 @@ func (m *metrics) gauges(s *Service, reg prometheus.Registerer) error {
 	gauge("memory_bytes", memory, "receive", func() float64 { return float64(s.receiveMemory.used()) })
 	gauge("limit_bytes", limit, "send", func() float64 { return float64(s.send.limit.Load()) })
 	gauge("limit_bytes", limit, "receive", func() float64 { return float64(s.receive.limit.Load()) })
-	gauge("reserved_bytes", "Announced size of the snapshots that are being received.", "receive",
+	gauge("reserved_bytes", "Total declared size of the Raft snapshots that are being received.", "receive",
 		func() float64 { _, n, _ := s.admission.state(); return float64(n) })
 	return m.register(reg)
 }

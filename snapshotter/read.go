@@ -79,7 +79,7 @@ func (r *recvStream) take(a *assembly, p *sharddv1.SnapshotPart) (ev event, err 
 	}
 	data := p.GetData()
 	if len(data) > maxPartBytes {
-		return ev, status.Errorf(codes.InvalidArgument, "a part of %d bytes, at most %d are taken", len(data), maxPartBytes)
+		return ev, status.Errorf(codes.InvalidArgument, "a chunk part has %d bytes, but the limit is %d", len(data), maxPartBytes)
 	}
 	if err := r.s.receive.takeAll(r.ctx, len(data)); err != nil {
 		return ev, err
@@ -97,7 +97,8 @@ func (r *recvStream) take(a *assembly, p *sharddv1.SnapshotPart) (ev event, err 
 	case c == nil:
 		return ev, status.Error(codes.InvalidArgument, "a chunk starts without its header")
 	case p.GetChunk() != c.Seq || len(c.SST)+len(data) > int(c.Size):
-		return ev, status.Errorf(codes.DataLoss, "a part of chunk %d, or too long for chunk %d", p.GetChunk(), c.Seq)
+		return ev, status.Errorf(codes.DataLoss, "received a part of chunk %d that does not fit into the current chunk %d",
+			p.GetChunk(), c.Seq)
 	}
 	a.chunk.SST = append(a.chunk.SST, data...)
 	if !p.GetLast() {
@@ -117,7 +118,7 @@ func (r *recvStream) last(a *assembly, f *sharddv1.SnapshotFinish) (event, error
 		return event{}, err
 	}
 	if a.chunk != nil {
-		return event{}, status.Errorf(codes.DataLoss, "finish within chunk %d", a.chunk.Seq)
+		return event{}, status.Errorf(codes.DataLoss, "the stream finished in the middle of chunk %d", a.chunk.Seq)
 	}
 	r.sn.meter.enter(Verifying)
 	return event{finish: f}, nil
@@ -138,14 +139,14 @@ func (a *assembly) drop() {
 // startChunk takes memory for a chunk as its header describes it.
 func (r *recvStream) startChunk(a *assembly, header []byte) error {
 	if a.chunk != nil {
-		return status.Errorf(codes.DataLoss, "a header within chunk %d", a.chunk.Seq)
+		return status.Errorf(codes.DataLoss, "received a header in the middle of chunk %d", a.chunk.Seq)
 	}
 	c, err := engine.DecodeChunkHeader(header)
 	if err != nil {
 		return status.Error(codes.DataLoss, err.Error())
 	}
 	if c.Size > maxChunkBytes {
-		return status.Errorf(codes.InvalidArgument, "chunk %d of %d bytes, at most %d are taken", c.Seq, c.Size,
+		return status.Errorf(codes.InvalidArgument, "chunk %d has %d bytes, but the limit is %d", c.Seq, c.Size,
 			maxChunkBytes)
 	}
 	release, err := r.s.receiveMemory.take(r.ctx, int64(c.Size))

@@ -18,8 +18,8 @@ import (
 
 var (
 	errTakenOver = errors.New("the sender has opened another stream for the snapshot")
-	errAbandoned = errors.New("the sender did not come back")
-	errSilent    = errors.New("nothing was heard from the sender")
+	errAbandoned = errors.New("the sender did not reconnect")
+	errSilent    = errors.New("the sender stopped responding")
 )
 
 // Why a snapshot is declined, for the metric; the sender is given a text.
@@ -184,7 +184,7 @@ func (r *recvStream) serve() error {
 		return err
 	}
 	if ev.reserve == nil {
-		return status.Error(codes.InvalidArgument, "a snapshot stream starts with a reserve")
+		return status.Error(codes.InvalidArgument, "a snapshot stream must start with a reserve message")
 	}
 	r.idle.Stop() // the sender is silent until it is granted
 	meta, err := r.checkReserve(ev.reserve)
@@ -261,10 +261,11 @@ func (r *recvStream) checkReserve(f *sharddv1.SnapshotReserve) (*engine.Snapshot
 		return nil, status.Error(codes.InvalidArgument, err.Error())
 	}
 	if m.ToStore != cfg.Store {
-		return nil, status.Errorf(codes.FailedPrecondition, "the snapshot is for %s, this is %s", m.ToStore, cfg.Store)
+		return nil, status.Errorf(codes.FailedPrecondition, "the snapshot is for %s, but this node is %s", m.ToStore, cfg.Store)
 	}
 	if who := transport.CallerOf(r.ctx); who.Encrypted && who.Node != m.FromStore {
-		return nil, status.Errorf(codes.Unauthenticated, "the snapshot is said to come from %s, and the certificate is that of %s",
+		return nil, status.Errorf(codes.Unauthenticated,
+			"the snapshot claims to come from %s, but the sender has the certificate of %s",
 			m.FromStore, who.Identity)
 	}
 	return m, nil
@@ -332,7 +333,7 @@ func (r *recvStream) receive() error {
 // again takes the reserve that says what the view holds, which the sender has pinned after the grant.
 func (r *recvStream) again(f *sharddv1.SnapshotReserve) error {
 	if r.sn.staging != nil {
-		return status.Error(codes.InvalidArgument, "a reserve behind chunks")
+		return status.Error(codes.InvalidArgument, "received a reserve message after chunks")
 	}
 	m, err := r.checkReserve(f)
 	if err != nil {
@@ -403,7 +404,8 @@ func (r *recvStream) finish(f *sharddv1.SnapshotFinish) error {
 	}
 	if n := sn.staging.Chunks(); n != f.GetChunks() || sn.bytes != f.GetBytes() {
 		return r.end(&refusal{code: declinedInvalid, reason: fmt.Sprintf(
-			"%d chunks of %d bytes were staged, %d of %d announced", n, sn.bytes, f.GetChunks(), f.GetBytes())})
+			"%d chunks with %d bytes were staged, but %d chunks with %d bytes were announced",
+			n, sn.bytes, f.GetChunks(), f.GetBytes())})
 	}
 	sn.meter.enter(Installing)
 	s.inbox.install(sn)

@@ -59,7 +59,7 @@ var (
 	ErrTimeout = errors.New("snapshot timed out")
 	// ErrStale ends a snapshot whose replica is not what the request says: the view is older than the index asked for, or
 	// its descriptor does not list the target.
-	ErrStale = errors.New("the request does not fit the replica's state")
+	ErrStale = errors.New("the request does not match the replica's state")
 )
 
 // DeclinedError says that the receiver does not take a snapshot.

@@ -66,7 +66,8 @@ func (s *Service) noRoom(free, limit, coming uint64, name string) *refusal {
 		return nil
 	}
 	return &refusal{code: declinedSpace, wait: retryFull, noRoom: true, reason: fmt.Sprintf(
-		"%s has no room: %d bytes are free, snapshots under way will take %d, and %d must stay free (%s)", s.cfg.Store, free,
+		"%s has too little disk space: %d bytes are free, snapshots in progress will take %d, and %d must stay free (%s)",
+		s.cfg.Store, free,
 		coming, limit, name)}
 }
 

@@ -84,7 +84,7 @@ func TestWhatSnapshotsUnderWayWillTakeIsNotFree(t *testing.T) {
 	case err := <-done:
 		t.Fatalf("the first one was not held: %v", err)
 	}
-	p.declinedForRoom(second, "snapshots under way will take")
+	p.declinedForRoom(second, "snapshots in progress will take")
 	release()
 	if err := p.await(done); err != nil {
 		t.Fatal(err)

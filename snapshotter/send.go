@@ -15,7 +15,7 @@ import (
 )
 
 // errIdle ends a stream on which nothing was heard from the receiver; it may be resumed.
-var errIdle = errors.New("nothing was heard from the receiver")
+var errIdle = errors.New("the receiver stopped responding")
 
 // sendStream is one attempt at a snapshot: one stream, three goroutines. The caller's one talks, one listens, and one
 // builds the next chunk.
@@ -241,7 +241,7 @@ func (a *sendStream) talkSmall() error {
 // stream sends the chunks from a position on.
 func (a *sendStream) stream(seq uint32, from []byte) error {
 	if int(seq) > len(a.t.ends) {
-		return fmt.Errorf("%s says to have %d chunks, %d were sent", a.j.req.ToStore, seq, len(a.t.ends))
+		return fmt.Errorf("%s reports %d chunks received, but %d were sent", a.j.req.ToStore, seq, len(a.t.ends))
 	}
 	a.t.ends = a.t.ends[:seq]
 	a.j.meter.setDone(a.t.before(seq))

@@ -105,7 +105,7 @@ func (s *Service) Run(ctx context.Context) error {
 	s.mu.Lock()
 	if s.mu.started {
 		s.mu.Unlock()
-		return errors.New("snapshotter: Run was called before")
+		return errors.New("snapshotter: Run was already called")
 	}
 	s.mu.started, s.mu.running = true, running
 	s.mu.Unlock()

@@ -114,7 +114,7 @@ func (b *inbox) tryAttach(r *recvStream, fresh *session) (sn *session, wait <-ch
 		return nil, nil, nil, &refusal{code: declinedBusy, wait: retrySoon,
 			reason: "another snapshot of the shard is being installed"}
 	case old.term > fresh.term || old.term == fresh.term && old.to > fresh.to:
-		return nil, nil, nil, &refusal{code: declinedOlder, reason: "a snapshot of a later leader is being received"}
+		return nil, nil, nil, &refusal{code: declinedOlder, reason: "a snapshot from a newer leader is being received"}
 	case old.owner != nil:
 		old.owner.cancel(ErrReplaced)
 		return nil, old.detached, nil, nil

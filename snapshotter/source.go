@@ -85,7 +85,7 @@ func (s *Service) openView(j *job) (*engine.View, error) {
 	case !ok || r.Store != j.req.ToStore:
 		err = fmt.Errorf("%s does not list replica %d on %s: %w", v.Desc(), j.req.To, j.req.ToStore, ErrStale)
 	case applied < j.req.Index:
-		err = fmt.Errorf("%s is applied to %d, the snapshot must be at %d: %w", j.req.Shard, applied, j.req.Index,
+		err = fmt.Errorf("%s has applied index %d, but the snapshot needs index %d: %w", j.req.Shard, applied, j.req.Index,
 			ErrStale)
 	}
 	if err != nil {

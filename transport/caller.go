@@ -31,9 +31,9 @@ type MisdirectedError struct {
 
 // Error names both.
 func (e *MisdirectedError) Error() string {
-	s := fmt.Sprintf("at %s answers %s, not %s", e.Addr, e.Got, e.Want)
+	s := fmt.Sprintf("the node at %s is %s, not %s", e.Addr, e.Got, e.Want)
 	if e.Late {
-		s += "; it may have done what was asked"
+		s += "; the request may have been executed"
 	}
 	return s
 }
@@ -321,9 +321,9 @@ func (c *Conn) whoIs(ctx context.Context, at *grpcpeer.Peer) (Identity, error) {
 	case status.Code(err) == codes.Unimplemented:
 		return Identity{}, nil
 	case err != nil:
-		return Identity{}, fmt.Errorf("ask who answers at %s: %w", c.addr, err)
+		return Identity{}, fmt.Errorf("identify the node at %s: %w", c.addr, err)
 	case localEnd(from) != local:
-		return Identity{}, status.Errorf(codes.Unavailable, "the connection to %s has changed while it was checked", c.addr)
+		return Identity{}, status.Errorf(codes.Unavailable, "the connection to %s changed while its identity was being checked", c.addr)
 	}
 	c.remember(from, identityOf(st))
 	return identityOf(st), nil

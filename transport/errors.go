@@ -9,7 +9,7 @@ import (
 
 var (
 	// ErrStale is what Peers.Hello returns for an incarnation below the one on record.
-	ErrStale = errors.New("a higher incarnation of this store is on record")
+	ErrStale = errors.New("the cluster has seen a higher incarnation of this store")
 	// ErrRemoved is what Peers.Hello returns for a store that is gone for good and must not come back.
 	ErrRemoved = errors.New("this store was removed from the cluster")
 	// ErrOtherCluster marks a refusal by a node of another cluster.

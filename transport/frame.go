@@ -104,7 +104,7 @@ func parseHeader(b []byte) (frameHeader, error) {
 		return frameHeader{}, fmt.Errorf("%d bytes, a frame has at least %d: %w", len(b), headerSize, ErrFrame)
 	}
 	if b[0] != frameVersion {
-		return frameHeader{}, fmt.Errorf("layout version %d, this binary knows %d: %w", b[0], frameVersion, ErrFrame)
+		return frameHeader{}, fmt.Errorf("layout version %d, but this binary supports %d: %w", b[0], frameVersion, ErrFrame)
 	}
 	h := frameHeader{
 		kind: kind(b[1]), flags: b[2], count: binary.BigEndian.Uint32(b[4:]),
@@ -161,7 +161,7 @@ func appendStamp(b []byte, s wire.Stamp) []byte {
 func parseStamp(b []byte) (wire.Stamp, error) {
 	s := wire.Stamp{Epoch: binary.BigEndian.Uint64(b), Commit: binary.BigEndian.Uint64(b[8:])}
 	if s.Epoch == 0 {
-		return s, fmt.Errorf("a stamp of epoch 0: %w", ErrFrame)
+		return s, fmt.Errorf("a timestamp has epoch 0: %w", ErrFrame)
 	}
 	return s, nil
 }
@@ -234,7 +234,7 @@ func appendBeat(b []byte, m *wire.RaftMessage) []byte {
 func checkMessage(m *wire.RaftMessage) error {
 	switch {
 	case !Sendable(m.Msg.Type):
-		return fmt.Errorf("%s of %s must not travel between stores", m.Msg.Type, base.ReplicaName(m.Shard, m.From))
+		return fmt.Errorf("%s of %s must not be sent between stores", m.Msg.Type, base.ReplicaName(m.Shard, m.From))
 	case len(m.Msg.Context) > 1<<16-1:
 		return fmt.Errorf("%s of %s: context of %d bytes, at most %d", m.Msg.Type, base.ReplicaName(m.Shard, m.From),
 			len(m.Msg.Context), 1<<16-1)

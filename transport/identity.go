@@ -133,7 +133,7 @@ func (d *Doorman) check(ctx context.Context) (metadata.MD, error) {
 	if d.Refused != nil {
 		d.Refused()
 	}
-	return answer, WithOutcome(codes.Unavailable, NotDone, fmt.Sprintf("at %s answers %s, not%s", d.Addr, self, meant))
+	return answer, WithOutcome(codes.Unavailable, NotDone, fmt.Sprintf("the node at %s is %s, not%s", d.Addr, self, meant))
 }
 
 // Unary is the interceptor of calls.

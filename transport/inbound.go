@@ -60,9 +60,9 @@ func (t *Transport) accept(lane laneKind, ss grpc.ServerStream) error {
 		case <-slow.C:
 			return status.Error(codes.DeadlineExceeded, "no hello")
 		case <-in.evicted:
-			return status.Error(codes.Aborted, "replaced by a later connection of the same store")
+			return status.Error(codes.Aborted, "replaced by a newer connection from the same store")
 		case <-ctx.Done():
-			return status.Error(codes.Unavailable, "the transport stops")
+			return status.Error(codes.Unavailable, "the transport is stopping")
 		}
 	}
 }
@@ -80,7 +80,7 @@ func (t *Transport) receive(in *inbound, ss grpc.ServerStream, greeted chan stru
 	switch {
 	case errors.Is(err, ErrFrame):
 		t.metrics.malformed.Inc()
-		t.log.Warn("peer sent garbage", slog.String("peer", in.peer.store.String()),
+		t.log.Warn("peer sent malformed data", slog.String("peer", in.peer.store.String()),
 			slog.String("lane", in.lane.String()), slog.Any("error", err))
 		return status.Error(codes.InvalidArgument, err.Error())
 	case errors.Is(err, io.EOF):
@@ -106,7 +106,7 @@ func (t *Transport) greet(in *inbound, ss grpc.ServerStream) error {
 	}
 	if who := CallerOf(ss.Context()); who.Encrypted && who.Node != in.peer.store {
 		return t.refuse(in, ss, &refusal{reason: RefusedCertificate, text: fmt.Sprintf(
-			"it says that it is %s and shows the certificate of %s", in.peer.store, who.Identity)})
+			"the peer claims to be %s but has the certificate of %s", in.peer.store, who.Identity)})
 	}
 	if ref := t.vet(&in.peer); ref != nil {
 		return t.refuse(in, ss, ref)
@@ -226,7 +226,7 @@ func (t *Transport) refusedInbound(in *inbound, h frameHeader, body []byte) erro
 	}
 	e := &RefusedError{Peer: in.peer.store, Addr: in.peer.addr, Reason: ref.reason, Text: ref.text}
 	t.metrics.refusals.WithLabelValues("dialler", ref.reason.String()).Inc()
-	t.log.Warn("peer refused us", slog.String("peer", in.peer.store.String()), slog.Any("error", e))
+	t.log.Warn("peer refused this node", slog.String("peer", in.peer.store.String()), slog.Any("error", e))
 	if t.cfg.Fenced != nil && (errors.Is(e, ErrFenced) || errors.Is(e, ErrOtherCluster)) {
 		t.cfg.Fenced(e)
 	}

@@ -27,10 +27,10 @@ const (
 )
 
 var (
-	errSilent     = errors.New("link is half open: the peer does not answer")
+	errSilent     = errors.New("link is half open: the peer does not respond")
 	errSuperseded = errors.New("the peer has restarted")
 	errRemoved    = errors.New("the peer was removed from the cluster")
-	errNoAddress  = errors.New("it has not answered yet, or no address is known")
+	errNoAddress  = errors.New("the peer has not responded yet, or its address is unknown")
 	errDialSlow   = fmt.Errorf("no handshake within %s", dialTimeout)
 )
 
@@ -137,7 +137,7 @@ func (k *link) vetCertificate(got Identity) error {
 	if want := (Identity{Cluster: k.lane.t.cfg.Cluster, Node: k.lane.peer}); want.accepts(got) {
 		return nil
 	}
-	e := &RefusedError{Peer: k.lane.peer, Addr: k.addr, Reason: RefusedWrongID, Text: "it has the certificate of " + got.String()}
+	e := &RefusedError{Peer: k.lane.peer, Addr: k.addr, Reason: RefusedWrongID, Text: "the peer has the certificate of " + got.String()}
 	if got.Cluster == k.lane.t.cfg.Cluster {
 		e.By = got.Node
 	}
@@ -149,7 +149,7 @@ func (k *link) vetCertificate(got Identity) error {
 func (k *link) vetPeer(peer *hello) error {
 	t := k.lane.t
 	if peer.store != k.lane.peer {
-		return fmt.Errorf("%s answered", peer.store)
+		return fmt.Errorf("the node at that address is %s", peer.store)
 	}
 	ref := t.vet(peer)
 	var newer bool

@@ -50,11 +50,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		return register(reg, prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Namespace: "shardd", Subsystem: "transport", Name: name, Help: help}, labels))
 	}
-	sentBytes := counter("sent_bytes_total", "Bytes of peer frames given to the network.", "lane")
-	recvBytes := counter("received_bytes_total", "Bytes of peer frames received.", "lane")
-	sentFrames := counter("sent_frames_total", "Peer frames given to the network.", "lane")
-	recvFrames := counter("received_frames_total", "Peer frames received.", "lane")
-	sentMsgs := counter("sent_messages_total", "Raft messages given to the network.", "lane")
+	sentBytes := counter("sent_bytes_total", "Bytes of frames sent to peers.", "lane")
+	recvBytes := counter("received_bytes_total", "Bytes of frames received from peers.", "lane")
+	sentFrames := counter("sent_frames_total", "Frames sent to peers.", "lane")
+	recvFrames := counter("received_frames_total", "Frames received from peers.", "lane")
+	sentMsgs := counter("sent_messages_total", "Raft messages sent.", "lane")
 	recvMsgs := counter("received_messages_total", "Raft messages received.", "lane")
 	queue := gauge("queue_bytes", "Bytes waiting in the queues of all peers.", "lane")
 	links := gauge("links", "Outbound links that are up.", "lane")
@@ -62,14 +62,17 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	lost := counter("disconnects_total", "Outbound links that broke.", "lane")
 	failed := counter("connect_failures_total", "Attempts to connect that failed or were refused.", "lane")
 	m := &metrics{
-		drops:      counter("dropped_messages_total", "Raft messages dropped, by reason.", "lane", "reason"),
-		refusals:   counter("handshake_refusals_total", "Refused handshakes, by side and reason.", "side", "reason"),
-		malformed:  counter("malformed_frames_total", "Inbound streams closed for their bytes.").WithLabelValues(),
-		compressIn: counter("compress_input_bytes_total", "Bytes of bodies that were sent compressed, before.").WithLabelValues(),
-		compressed: counter("compress_output_bytes_total", "Bytes of bodies that were sent compressed, after.").WithLabelValues(),
-		unreach:    counter("unreachable_reports_total", "Lost appends reported to their groups.").WithLabelValues(),
+		drops:     counter("dropped_messages_total", "Raft messages dropped, by reason.", "lane", "reason"),
+		refusals:  counter("handshake_refusals_total", "Refused handshakes, by side and reason.", "side", "reason"),
+		malformed: counter("malformed_frames_total", "Inbound streams closed because they carried malformed data.").WithLabelValues(),
+		compressIn: counter("compress_input_bytes_total",
+			"Size of the compressed frame bodies before compression, in bytes.").WithLabelValues(),
+		compressed: counter("compress_output_bytes_total",
+			"Size of the compressed frame bodies after compression, in bytes.").WithLabelValues(),
+		unreach: counter("unreachable_reports_total",
+			"Lost Raft append messages that were reported to their Raft groups.").WithLabelValues(),
 
-		livenessDrops: counter("dropped_liveness_total", "Liveness bodies dropped, by reason.", "reason"),
+		livenessDrops: counter("dropped_liveness_total", "Liveness messages dropped, by reason.", "reason"),
 	}
 	for k := range m.lanes {
 		name := laneKind(k).String()

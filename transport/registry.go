@@ -45,11 +45,11 @@ func (r *registry) checkLocked(h *hello) *refusal {
 		return nil
 	case h.incarnation < id.incarnation:
 		return &refusal{reason: RefusedStale, text: fmt.Sprintf(
-			"%s came back with incarnation %d, %d has been seen: this process runs on an old copy of its data",
+			"%s restarted with incarnation %d, but incarnation %d has already been seen: this process runs on an old copy of its data",
 			h.store, h.incarnation, id.incarnation)}
 	case h.process != id.process:
 		return &refusal{reason: RefusedTwice, text: fmt.Sprintf(
-			"another process is %s with incarnation %d: the data directory was copied", h.store, h.incarnation)}
+			"another process is running as %s with incarnation %d: the data directory was copied", h.store, h.incarnation)}
 	}
 	return nil
 }
@@ -172,7 +172,7 @@ func (t *Transport) vetIdentity(h *hello) *refusal {
 	switch {
 	case h.protoMin > protoMax || h.protoMax < protoMin:
 		return &refusal{reason: RefusedProtocol, text: fmt.Sprintf(
-			"no common protocol version: peer speaks %d to %d, this binary %d to %d",
+			"no common protocol version: the peer supports %d to %d, and this binary supports %d to %d",
 			h.protoMin, h.protoMax, protoMin, protoMax)}
 	case h.cluster != t.cfg.Cluster:
 		return &refusal{reason: RefusedCluster, text: fmt.Sprintf(

@@ -124,7 +124,7 @@ func OpenBatch(ctx context.Context, cc grpc.ClientConnInterface, class Class) (*
 		return nil, fmt.Errorf("open %s stream: %w", class, err)
 	}
 	if !late.Stop() {
-		return nil, fmt.Errorf("open %s stream: no answer within %s: %w", class, openTimeout, context.DeadlineExceeded)
+		return nil, fmt.Errorf("open %s stream: no response within %s: %w", class, openTimeout, context.DeadlineExceeded)
 	}
 	return s, nil
 }
@@ -193,7 +193,8 @@ func checkPreamble(b []byte) error {
 	lo, hi := binary.BigEndian.Uint16(b[len(opsMagic):]), binary.BigEndian.Uint16(b[len(opsMagic)+2:])
 	if lo > opsProtoMax || hi < opsProtoMin {
 		return status.Errorf(codes.FailedPrecondition,
-			"no common protocol version: peer speaks %d to %d, this binary %d to %d", lo, hi, opsProtoMin, opsProtoMax)
+			"no common protocol version: the peer supports %d to %d, and this binary supports %d to %d",
+			lo, hi, opsProtoMin, opsProtoMax)
 	}
 	return nil
 }

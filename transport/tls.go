@@ -41,7 +41,7 @@ func (m TLSMode) String() string { return tlsModes[min(int(m), len(tlsModes)-1)]
 func ParseTLSMode(s string) (TLSMode, error) {
 	i := slices.Index(tlsModes, s)
 	if i < 0 {
-		return TLSOff, fmt.Errorf("%q is none of off, accept and require", s)
+		return TLSOff, fmt.Errorf("%q is not one of off, accept and require", s)
 	}
 	return TLSMode(i), nil
 }
@@ -75,8 +75,9 @@ func NewTLS(own *pki.Credentials, mode TLSMode, log *slog.Logger, reg prometheus
 	}
 	return &TLS{
 		own: own, mode: mode, log: log,
-		opened:  counter("accepted_connections_total", "Connections accepted, by whether they are encrypted: tls or plain.", "security"),
-		refused: counter("refused_connections_total", "Connections refused: plain ones, in the handshake, or open ones that were ended because their certificate was revoked.", "reason"),
+		opened: counter("accepted_connections_total", "Connections accepted, by whether they are encrypted: tls or plain.", "security"),
+		refused: counter("refused_connections_total", "Connections refused because they were not encrypted or failed the "+
+			"handshake, and open connections closed because their certificate was revoked.", "reason"),
 	}
 }
 

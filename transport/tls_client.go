@@ -63,9 +63,10 @@ func cleanToken(t, what string) (string, error) {
 	}
 	switch {
 	case t == "":
-		return "", fmt.Errorf("%s is empty: `shardctl certs token` makes one", what)
+		return "", fmt.Errorf("%s is empty: create a token with `shardctl certs token`", what)
 	case strings.ContainsFunc(t, func(r rune) bool { return r <= ' ' || r > '~' }):
-		return "", fmt.Errorf("%s has blanks or other characters that no token has: want one token and nothing else", what)
+		return "", fmt.Errorf("%s contains spaces or other characters that are not valid in a token: it must contain one token "+
+			"and nothing else", what)
 	}
 	return t, nil
 }

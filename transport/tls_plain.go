@@ -17,7 +17,8 @@ import (
 )
 
 // needsTLS is what a client that speaks plain is told.
-const needsTLS = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), a node tls-cert, tls-key and tls-ca"
+const needsTLS = "this node takes only TLS: shardctl and the Go client need its CA file (--tls-ca, client.WithTLS), and a node " +
+	"needs tls-cert, tls-key and tls-ca"
 
 // answerPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
 // cannot be served. Nothing that it sends is kept. The deadline of the connection ends it.

@@ -249,7 +249,7 @@ func (t *Transport) Run(ctx context.Context) error {
 	t.mu.Lock()
 	if t.mu.running != nil || t.mu.stopped {
 		t.mu.Unlock()
-		return errors.New("transport: Run was called before")
+		return errors.New("transport: Run was already called")
 	}
 	t.mu.running = ctx
 	for _, p := range t.mu.peers {

@@ -72,7 +72,7 @@ func TestAStoreThatDoesNotSpeakTheClustersVersionIsRefused(t *testing.T) {
 	old.tr.Send(2, []wire.RaftMessage{voteMsg(1)})
 	untilMetric(t, "the refusal", refused)
 	ref := two.tr.vet(old.tr.greeting(2))
-	const want = "n1 speaks cluster version 1, the cluster is at 2: start a newer release there"
+	const want = "n1 supports cluster version 1, but the cluster is at 2: upgrade that node to a newer release"
 	if ref == nil || ref.reason != RefusedVersion || ref.text != want {
 		t.Errorf("refused with %+v", ref)
 	}

@@ -38,7 +38,7 @@ func (c *counter) acknowledge(n int64) error {
 	defer c.mu.Unlock()
 	limit := c.limit.Load()
 	if n-limit > counterWindow {
-		return fmt.Errorf("insert of record %d is still under way while record %d is done: more than %d apart",
+		return fmt.Errorf("the insert of record %d is still in flight although record %d is done: they are more than %d records apart",
 			limit+1, n, counterWindow)
 	}
 	c.window[n%counterWindow/64] |= 1 << (n % 64)

@@ -9,7 +9,7 @@ import (
 )
 
 // ErrIntegrity marks a record that is not what was written for its key.
-var ErrIntegrity = errors.New("record is not what was written for its key")
+var ErrIntegrity = errors.New("the record differs from the value that was written for its key")
 
 // appendKey appends the key of a record number, named as YCSB names it: the prefix and the number, hashed unless
 // inserts are ordered, padded with zeros.
@@ -134,7 +134,7 @@ func (w *workload) verify(key, record []byte) error {
 	for field := range w.set.fieldCount {
 		value, after, ok := cutField(rest)
 		if !ok {
-			return fmt.Errorf("key %q: field %d of %d is cut short in %d bytes: %w",
+			return fmt.Errorf("key %q: field %d of %d is truncated in a record of %d bytes: %w",
 				key, field, w.set.fieldCount, len(record), ErrIntegrity)
 		}
 		stream := fieldWords(key, field)

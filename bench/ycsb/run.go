@@ -60,7 +60,7 @@ type LoadError struct {
 
 // Error says how to go on.
 func (e *LoadError) Error() string {
-	return fmt.Sprintf("load stopped before record %d: %v (go on with insertstart=%d and insertcount=%d)",
+	return fmt.Sprintf("load stopped before record %d: %v (resume with insertstart=%d and insertcount=%d)",
 		e.Next, e.Err, e.Next, e.Left)
 }
 

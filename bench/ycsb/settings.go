@@ -130,7 +130,8 @@ func (r *reader) consistent(s *settings) {
 		r.bad("dataintegrity", "needs fieldlengthdistribution=constant")
 	}
 	if hot := int64(float64(s.insertCount) * s.hotData); s.request == "hotspot" && (hot < 1 || hot >= s.insertCount) {
-		r.bad("hotspotdatafraction", fmt.Sprintf("makes %d of %d records hot: both sets need records", hot, s.insertCount))
+		r.bad("hotspotdatafraction", fmt.Sprintf("makes %d of %d records hot, but at least one record must be hot and one cold",
+			hot, s.insertCount))
 	}
 	if s.request == "exponential" && (s.expPercentile <= 0 || s.expPercentile >= 100 || s.expFrac <= 0) {
 		r.bad("exponential.percentile", "must lie between 0 and 100, and exponential.frac above 0")
@@ -182,7 +183,7 @@ func (r *reader) duration(key string) time.Duration {
 	}
 	d, err := time.ParseDuration(v)
 	if err != nil || d < 0 {
-		r.bad(key, "must be seconds, or a duration as 90s or 5m")
+		r.bad(key, "must be a number of seconds, or a duration such as 90s or 5m")
 	}
 	return d
 }

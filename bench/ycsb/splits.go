@@ -16,7 +16,7 @@ func Splits(p Properties, shards int) ([][]byte, error) {
 		return nil, err
 	}
 	if shards < 1 || int64(shards) > min(set.insertCount, splitSample) {
-		return nil, fmt.Errorf("divide %d records among %d shards: there must be 1 to %d",
+		return nil, fmt.Errorf("cannot divide %d records among %d shards: the number of shards must be 1 to %d",
 			set.insertCount, shards, min(set.insertCount, splitSample))
 	}
 	n := min(set.insertCount, splitSample)

@@ -11,16 +11,16 @@ func (c *Client) GetAccess(ctx context.Context) (*sharddv1.GetAccessResponse, er
 	return ask(ctx, c, "get access", quick, sharddv1.AdminServiceClient.GetAccess, &sharddv1.GetAccessRequest{})
 }
 
-// CheckAccess says what a new access document would change, and changes nothing. It fails with ErrInvalid on a text that is
-// no such document, and with ErrConflict if that was made from another version than the present one.
+// CheckAccess reports what a new access document would change, without applying it. It fails with ErrInvalid if the text is not
+// a valid access document, and with ErrConflict if the document is based on a version other than the current one.
 func (c *Client) CheckAccess(ctx context.Context, yaml string) (*sharddv1.ApplyAccessResponse, error) {
 	return ask(ctx, c, "check access", quick, sharddv1.AdminServiceClient.ApplyAccess,
 		&sharddv1.ApplyAccessRequest{Yaml: yaml, DryRun: true})
 }
 
-// ApplyAccess makes a new access document the document, if the present one has this version; 0 means that there is none. It
-// returns once all live nodes decide by it, or after a few seconds with those that do not yet. It fails as CheckAccess
-// does. A repeated call finds that the first one has raised the version, and changes nothing.
+// ApplyAccess replaces the access document if the current document has the given version. Version 0 means that there is no
+// document yet. It returns once all live nodes enforce the new document, or after a few seconds with a list of the nodes that do
+// not. It fails as CheckAccess does. Repeating a call changes nothing, because the first call has increased the version.
 func (c *Client) ApplyAccess(ctx context.Context, yaml string, version uint64) (*sharddv1.ApplyAccessResponse, error) {
 	return ask(ctx, c, "apply access", change, sharddv1.AdminServiceClient.ApplyAccess,
 		&sharddv1.ApplyAccessRequest{Yaml: yaml, Version: &version})
@@ -32,9 +32,9 @@ func (c *Client) ExplainAccess(ctx context.Context, req *sharddv1.ExplainAccessR
 	return ask(ctx, c, "explain access", quick, sharddv1.AdminServiceClient.ExplainAccess, req)
 }
 
-// AccessUsage returns what each caller takes of the node that answers first; see At. The difference of two answers is what
-// happened in between, if the incarnation is the same.
+// AccessUsage returns each caller's usage counters on the first node that responds; see At. Subtract two responses with the same
+// incarnation to get the usage between them.
 func (c *Client) AccessUsage(ctx context.Context) (*sharddv1.AccessUsageResponse, error) {
-	return ask(ctx, c, "ask for the usage of callers", quick, sharddv1.AdminServiceClient.AccessUsage,
+	return ask(ctx, c, "get the usage of callers", quick, sharddv1.AdminServiceClient.AccessUsage,
 		&sharddv1.AccessUsageRequest{})
 }

@@ -1,7 +1,7 @@
-// Package admin is a thin typed wrapper over Shardd's AdminService: it asks the endpoints until one answers, the next one
-// beside an endpoint that takes long, and turns gRPC status codes into errors that say what to do.
+// Package admin is a thin, typed wrapper around Shardd's AdminService. It tries the endpoints until one responds, and also tries
+// the next endpoint in parallel when one is slow. It turns gRPC status codes into errors that suggest a remedy.
 //
-// It never repeats a call at a node that has answered, and decides nothing: every rule lives in the node.
+// The package never retries a call on a node that has responded. It contains no policy: the nodes check every rule.
 package admin
 
 import (
@@ -38,8 +38,9 @@ type conns struct {
 	}
 }
 
-// Open returns a Client over the nodes at endpoints (host:port). It does not dial; dial options are added to the
-// defaults, see also WithTLS. It fails with ErrInvalid on no endpoints, one that is not an address, or bad certificates.
+// Open returns a Client for the nodes at endpoints (host:port). It does not connect yet. Dial options are added to the defaults;
+// see also WithTLS. Open fails with ErrInvalid if there are no endpoints, an endpoint is not an address, or a certificate is
+// invalid.
 func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 	if endpoints = base.Addresses(endpoints); len(endpoints) == 0 {
 		return nil, &Error{
@@ -65,7 +66,7 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 	return c, nil
 }
 
-// Close ends all connections, of the views as well.
+// Close closes all connections, including those of the Clients that At returned.
 func (c *Client) Close() error {
 	c.conns.mu.Lock()
 	defer c.conns.mu.Unlock()
@@ -81,8 +82,8 @@ func (c *Client) Close() error {
 // Endpoints returns the addresses in the order given.
 func (c *Client) Endpoints() []string { return slices.Clone(c.endpoints) }
 
-// At returns a view of the Client that asks only this endpoint; it need not be one of those given to Open. Close the
-// Client, not the view.
+// At returns a Client that calls only the given endpoint, which need not be one that was passed to Open. The result shares the
+// connections of the original Client: close only the original.
 func (c *Client) At(endpoint string) *Client {
 	return &Client{endpoints: []string{endpoint}, conns: c.conns}
 }
@@ -104,20 +105,20 @@ func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 	return c.caller.To(c.mu.byAddr[addr], 0), nil
 }
 
-// Init makes a cluster of the nodes at the given addresses, with the user key space divided at splits (user keys). It
-// is idempotent: if the cluster exists the response says so.
+// Init creates a cluster from the nodes at the given addresses, and divides the key space at the user keys in splits. It is
+// idempotent: if the cluster already exists, the response says so.
 func (c *Client) Init(ctx context.Context, nodes []string, splits [][]byte) (*sharddv1.InitResponse, error) {
 	req := &sharddv1.InitRequest{Nodes: nodes, Splits: splits}
 	return ask(ctx, c, "init", slow, sharddv1.AdminServiceClient.Init, req)
 }
 
-// NodeStatus describes the node that answers first, whatever cluster it belongs to; see At. Every other call is refused by
-// nodes of other clusters than the one that has answered the first.
+// NodeStatus describes the first node that responds, whichever cluster it belongs to; see At. All other calls only accept nodes
+// of the cluster that responded first.
 func (c *Client) NodeStatus(ctx context.Context) (*sharddv1.NodeStatusResponse, error) {
 	return ask(ctx, c, "node status", quick, sharddv1.AdminServiceClient.NodeStatus, &sharddv1.NodeStatusRequest{})
 }
 
-// ClusterStatus sums the cluster up as the meta shard's leader sees it.
+// ClusterStatus returns a summary of the cluster from the meta shard's leader.
 func (c *Client) ClusterStatus(ctx context.Context) (*sharddv1.ClusterStatusResponse, error) {
 	return ask(ctx, c, "cluster status", quick, sharddv1.AdminServiceClient.ClusterStatus, &sharddv1.ClusterStatusRequest{})
 }
@@ -159,33 +160,34 @@ func (c *Client) DescribeShard(ctx context.Context, shard uint64) (*sharddv1.Des
 		&sharddv1.DescribeShardRequest{ShardId: shard})
 }
 
-// TransferLeader moves the leadership of a shard to a node and waits until it has, or says why not.
+// TransferLeader moves the leadership of a shard to a node. It waits until the transfer is done, or returns the reason why it
+// failed.
 func (c *Client) TransferLeader(ctx context.Context, shard, to uint64) (*sharddv1.TransferLeaderResponse, error) {
 	req := &sharddv1.TransferLeaderRequest{ShardId: shard, ToNode: to}
 	return ask(ctx, c, fmt.Sprintf("transfer leader of s%d to n%d", shard, to), handOver, sharddv1.AdminServiceClient.TransferLeader,
 		req)
 }
 
-// ThawShard ends the freeze of a shard whose merge did not come about, once that is certain. It changes nothing if the
-// merge was committed, or if that cannot be known now (ErrConflict).
+// ThawShard unfreezes a shard whose merge is certain to have failed. If the merge was committed, or its outcome is not known
+// yet, ThawShard changes nothing and fails with ErrConflict.
 func (c *Client) ThawShard(ctx context.Context, shard uint64) (*sharddv1.ThawShardResponse, error) {
 	return ask(ctx, c, fmt.Sprintf("thaw s%d", shard), slow, sharddv1.AdminServiceClient.ThawShard,
 		&sharddv1.ThawShardRequest{ShardId: shard})
 }
 
-// Health returns the named checks of the node that answers first; see At.
+// Health returns the health checks of the first node that responds; see At.
 func (c *Client) Health(ctx context.Context) (*sharddv1.HealthResponse, error) {
 	return ask(ctx, c, "health", quick, sharddv1.AdminServiceClient.Health, &sharddv1.HealthRequest{})
 }
 
-// Findings is Health with what takes the node out of no service but should not stay: the node asks its peers for it. Nodes
-// that know of no findings answer with their checks alone.
+// Findings is like Health, but adds problems that need attention although they do not take the node out of service. The node
+// contacts its peers to find them. Nodes that do not support findings return only their health checks.
 func (c *Client) Findings(ctx context.Context) (*sharddv1.HealthResponse, error) {
 	return ask(ctx, c, "health", quick, sharddv1.AdminServiceClient.Health, &sharddv1.HealthRequest{Findings: true})
 }
 
-// Locate returns the shards from the one that holds a user key upwards, at most limit (0: the node's default), and the
-// addresses of all nodes.
+// Locate returns the addresses of all nodes, and up to limit shards, starting with the shard that holds a user key. A limit of 0
+// uses the node's default.
 func (c *Client) Locate(ctx context.Context, key []byte, limit uint32) (*sharddv1.LookupResponse, error) {
 	req := &sharddv1.LookupRequest{Key: base.UserKey(key), Limit: limit}
 	return call(ctx, c, "locate", quick,
@@ -194,8 +196,8 @@ func (c *Client) Locate(ctx context.Context, key []byte, limit uint32) (*sharddv
 		})
 }
 
-// Decommission has all replicas leave a node for good: it begins a job that goes on whoever watches. With dryRun it only
-// says what that takes and what is in its way. Like StartJob it is given to one node only.
+// Decommission starts a job that permanently moves all replicas off a node. The job continues if the caller disconnects. With
+// dryRun it only reports the necessary steps and any obstacles. Like StartJob, it is sent to only one node.
 func (c *Client) Decommission(ctx context.Context, node uint64, dryRun bool) (*sharddv1.DecommissionNodeResponse, error) {
 	name := fmt.Sprintf("decommission n%d", node)
 	req := &sharddv1.DecommissionNodeRequest{NodeId: node, DryRun: dryRun}
@@ -205,61 +207,62 @@ func (c *Client) Decommission(ctx context.Context, node uint64, dryRun bool) (*s
 	return askOnce(ctx, c, name, sharddv1.AdminServiceClient.DecommissionNode, req)
 }
 
-// Recommission takes a decommission back and cancels its job; replicas that have left do not return by it.
+// Recommission reverses a decommission and cancels its job. It does not bring back replicas that have already moved.
 func (c *Client) Recommission(ctx context.Context, node uint64) error {
 	_, err := ask(ctx, c, fmt.Sprintf("recommission n%d", node), change, sharddv1.AdminServiceClient.RecommissionNode,
 		&sharddv1.RecommissionNodeRequest{NodeId: node})
 	return err
 }
 
-// RemoveNode strikes a node from the cluster: one that is decommissioned, or with dead one that is gone for good, whose
-// replicas are replaced at once. It returns how many shards still list the node and are repaired now.
+// RemoveNode removes a decommissioned node from the cluster. With dead, it removes a node that is permanently lost, and the
+// cluster replaces that node's replicas immediately. It returns the number of shards that still list the node and are being
+// repaired.
 func (c *Client) RemoveNode(ctx context.Context, node uint64, dead bool) (shards uint32, err error) {
 	resp, err := ask(ctx, c, fmt.Sprintf("remove n%d", node), change, sharddv1.AdminServiceClient.RemoveNode,
 		&sharddv1.RemoveNodeRequest{NodeId: node, Dead: dead})
 	return resp.GetShards(), err
 }
 
-// Liveness returns what the node that answers first and the others promise each other; see At.
+// Liveness returns the state of lease support between the first node that responds and the other nodes; see At.
 func (c *Client) Liveness(ctx context.Context) (*sharddv1.LivenessResponse, error) {
-	return ask(ctx, c, "ask for liveness", quick, sharddv1.AdminServiceClient.Liveness, &sharddv1.LivenessRequest{})
+	return ask(ctx, c, "get liveness", quick, sharddv1.AdminServiceClient.Liveness, &sharddv1.LivenessRequest{})
 }
 
-// Latency returns how long the stages of sampled requests took at the node that answers first, since it was started; see
-// At. The difference of two answers is what happened in between, if the incarnation is the same.
+// Latency returns the time per stage of sampled requests on the first node that responds, since that node started; see At.
+// Subtract two responses with the same incarnation to get the figures for the time between them.
 func (c *Client) Latency(ctx context.Context) (*sharddv1.LatencyResponse, error) {
-	return ask(ctx, c, "ask for latencies", quick, sharddv1.AdminServiceClient.Latency, &sharddv1.LatencyRequest{})
+	return ask(ctx, c, "get latencies", quick, sharddv1.AdminServiceClient.Latency, &sharddv1.LatencyRequest{})
 }
 
-// ListSnapshots returns the snapshot streams of the node that answers first, as sender and as receiver; see At.
+// ListSnapshots returns the Raft snapshots that the first node to respond is sending or receiving; see At.
 func (c *Client) ListSnapshots(ctx context.Context) ([]*sharddv1.SnapshotProgress, error) {
 	resp, err := ask(ctx, c, "list snapshots", quick, sharddv1.AdminServiceClient.ListSnapshots, &sharddv1.ListSnapshotsRequest{})
 	return resp.GetSnapshots(), err
 }
 
-// SetSnapshotLimits changes how many bytes per second the node that answers first sends and receives, until it
-// restarts; 0 leaves a limit as it is. It returns the limits that hold now; see At.
+// SetSnapshotLimits sets the rates, in bytes per second, at which the first node to respond sends and receives Raft snapshots;
+// see At. The change lasts until the node restarts. A value of 0 leaves that limit unchanged. It returns the current limits.
 func (c *Client) SetSnapshotLimits(ctx context.Context, send, receive uint64) (nowSend, nowReceive uint64, err error) {
 	req := &sharddv1.SetSnapshotLimitsRequest{SendBytesPerSecond: send, ReceiveBytesPerSecond: receive}
 	resp, err := ask(ctx, c, "set snapshot limits", local, sharddv1.AdminServiceClient.SetSnapshotLimits, req)
 	return resp.GetSendBytesPerSecond(), resp.GetReceiveBytesPerSecond(), err
 }
 
-// ClusterVersion returns which version the cluster has reached, and what keeps it from the next one. ErrUnsupported: the
-// node that leads the meta shard runs the first release, and so the cluster is at version 1.
+// ClusterVersion returns the cluster version, and the reasons why the cluster cannot move to the next version. It fails with
+// ErrUnsupported if the meta shard's leader runs the first release, which means that the cluster is at version 1.
 func (c *Client) ClusterVersion(ctx context.Context) (*sharddv1.ClusterVersionResponse, error) {
 	return ask(ctx, c, "cluster version", quick, sharddv1.AdminServiceClient.ClusterVersion,
 		&sharddv1.ClusterVersionRequest{})
 }
 
-// SetClusterVersion finalizes an upgrade, or says whether that happens by itself. It may be repeated.
+// SetClusterVersion finalizes an upgrade, or sets whether upgrades are finalized automatically. It is idempotent.
 func (c *Client) SetClusterVersion(ctx context.Context, req *sharddv1.SetClusterVersionRequest) (
 	*sharddv1.ClusterVersionResponse, error) {
 	resp, err := ask(ctx, c, "set cluster version", quick, sharddv1.AdminServiceClient.SetClusterVersion, req)
 	return resp.GetState(), err
 }
 
-// Stages of a recovery of quorums, in this order; no stage: none was started.
+// Stages of a quorum recovery, in order. An empty stage means that no recovery was started.
 const (
 	RecoverFence  = "fence"  // the failed nodes are marked, so that they can never come back
 	RecoverMeta   = "meta"   // the meta shard, if it had lost its quorum as well
@@ -267,36 +270,35 @@ const (
 	RecoverDone   = "done"
 )
 
-// PlanRecovery says what the recovery of all shards that have lost their quorum with these nodes would do, and what
-// may be lost. It changes nothing.
+// PlanRecovery plans the recovery of all shards that lost their quorum when the given nodes failed. It reports what the recovery
+// would do and which data may be lost, and changes nothing.
 func (c *Client) PlanRecovery(ctx context.Context, failed []uint64) (*sharddv1.RecoverQuorumResponse, error) {
 	return c.recover(ctx, "plan recovery", slow, &sharddv1.RecoverQuorumRequest{Action: "plan", FailedNodes: failed})
 }
 
-// StartRecovery begins the recovery that was planned; the token is that of the plan. It fails with ErrConflict if the
-// cluster has changed since, so that the plan is no longer true. Repeating it with the same token goes on with the same
-// recovery.
+// StartRecovery starts a planned recovery, identified by the plan's token. It fails with ErrConflict if the cluster has changed
+// so that the plan is out of date. Calling it again with the same token continues the same recovery.
 func (c *Client) StartRecovery(ctx context.Context, failed []uint64, token string) (*sharddv1.RecoverQuorumResponse,
 	error) {
 	return c.recover(ctx, "start recovery", slow,
 		&sharddv1.RecoverQuorumRequest{Action: "start", FailedNodes: failed, PlanToken: token})
 }
 
-// RecoverOptions are consents that a recovery may need beside its plan's.
+// RecoverOptions allow a recovery to take risks that it refuses by default.
 type RecoverOptions struct {
-	// GiveUpDamaged lets ranges begin anew, empty, although a node that is left has a faulted replica of them, which may be
-	// whole but for one bad block.
+	// GiveUpDamaged allows the recovery to recreate a range as empty even though a surviving node has a faulted replica of it.
+	// That replica may be intact except for one bad block.
 	GiveUpDamaged bool
 }
 
-// PlanRecoveryWith is PlanRecovery with consents.
+// PlanRecoveryWith is PlanRecovery with options.
 func (c *Client) PlanRecoveryWith(ctx context.Context, failed []uint64, o RecoverOptions) (
 	*sharddv1.RecoverQuorumResponse, error) {
 	return c.recover(ctx, "plan recovery", slow,
 		&sharddv1.RecoverQuorumRequest{Action: "plan", FailedNodes: failed, GiveUpDamaged: o.GiveUpDamaged})
 }
 
-// StartRecoveryWith is StartRecovery with the consents that the plan was made with.
+// StartRecoveryWith is StartRecovery with options, which must be the options that the plan was made with.
 func (c *Client) StartRecoveryWith(ctx context.Context, failed []uint64, token string, o RecoverOptions) (
 	*sharddv1.RecoverQuorumResponse, error) {
 	return c.recover(ctx, "start recovery", slow, &sharddv1.RecoverQuorumRequest{
@@ -304,12 +306,12 @@ func (c *Client) StartRecoveryWith(ctx context.Context, failed []uint64, token s
 	})
 }
 
-// RecoveryStatus says how far the recovery has come.
+// RecoveryStatus returns the progress of the recovery.
 func (c *Client) RecoveryStatus(ctx context.Context) (*sharddv1.RecoverQuorumResponse, error) {
 	return c.recover(ctx, "recovery status", quick, &sharddv1.RecoverQuorumRequest{Action: "status"})
 }
 
-// CancelRecovery stops a recovery; shards that have been recovered stay so.
+// CancelRecovery stops a recovery. Shards that are already recovered stay recovered.
 func (c *Client) CancelRecovery(ctx context.Context) (*sharddv1.RecoverQuorumResponse, error) {
 	return c.recover(ctx, "cancel recovery", slow, &sharddv1.RecoverQuorumRequest{Action: "cancel"})
 }

@@ -26,14 +26,14 @@ func askBackups[Q, R any](ctx context.Context, c *Client, name string, p pace,
 	})
 }
 
-// CreateBackup queues a backup, which the cluster makes whether or not the caller stays; see WaitBackup. It fails with
-// ErrInvalid if a node may not use the URL.
+// CreateBackup queues a backup job, which continues if the caller disconnects; see WaitBackup. It fails with ErrInvalid if a
+// node is not allowed to use the URL.
 func (c *Client) CreateBackup(ctx context.Context, spec *sharddv1.BackupSpec) (*sharddv1.BackupJob, error) {
 	resp, err := askBackups(ctx, c, "create backup", handOver, backupClient.CreateBackup, &sharddv1.CreateBackupRequest{Spec: spec, Token: rand.Text()})
 	return resp.GetJob(), err
 }
 
-// DeleteBackup queues a job that removes a backup, but for the files that other backups need.
+// DeleteBackup queues a job that removes a backup. Files that other backups need are kept.
 func (c *Client) DeleteBackup(ctx context.Context, url, id string) (*sharddv1.BackupJob, error) {
 	resp, err := askBackups(ctx, c, "delete backup", handOver, backupClient.DeleteBackup,
 		&sharddv1.DeleteBackupRequest{Url: url, Id: id, Token: rand.Text()})
@@ -52,8 +52,8 @@ func (c *Client) BackupStatus(ctx context.Context) (*sharddv1.BackupCatalog, err
 	return resp.GetCatalog(), err
 }
 
-// WaitBackup waits until a job has ended, also while the cluster does not answer. The state of the result says whether it
-// is done, has failed or was cancelled. progress, if not nil, gets the job a few times a second until then.
+// WaitBackup waits until a job has ended, and keeps waiting while the cluster is unreachable. The result's state is done, failed
+// or cancelled. If progress is not nil, it is called with the job a few times a second.
 func (c *Client) WaitBackup(ctx context.Context, id string, progress func(*sharddv1.BackupJob)) (*sharddv1.BackupJob, error) {
 	for pause := 10 * time.Millisecond; ; pause = min(2*pause, 250*time.Millisecond) {
 		catalog, err := c.BackupStatus(ctx)
@@ -78,8 +78,8 @@ func (c *Client) ListBackups(ctx context.Context, url string) ([]*sharddv1.Backu
 	return resp.GetBackups(), err
 }
 
-// VerifyBackup has a node read all files of a backup, of the newest if id is empty. The backup is good if the result has no
-// Problems. progress, if not nil, gets the result so far every few seconds.
+// VerifyBackup makes a node read all files of a backup, or of the newest backup if id is empty. The backup is intact if the
+// result has no Problems. If progress is not nil, it is called with the partial result every few seconds.
 func (c *Client) VerifyBackup(ctx context.Context, url, id string, progress func(*sharddv1.VerifyBackupResponse),
 ) (*sharddv1.VerifyBackupResponse, error) {
 	var problems []string
@@ -98,8 +98,8 @@ func (c *Client) VerifyBackup(ctx context.Context, url, id string, progress func
 	}
 }
 
-// SetBackupSchedule adds a schedule, or replaces the one of its name. A backup begins at once if the schedule, its URL or its
-// range is new, or if its last backup had an error.
+// SetBackupSchedule adds a schedule, or replaces the schedule with the same name. A backup starts immediately if the schedule,
+// its URL or its range is new, or if its last backup failed.
 func (c *Client) SetBackupSchedule(ctx context.Context, s *sharddv1.BackupSchedule) (*sharddv1.BackupSchedule, error) {
 	resp, err := askBackups(ctx, c, "set backup schedule", handOver, backupClient.SetBackupSchedule, &sharddv1.SetBackupScheduleRequest{Schedule: s})
 	return resp.GetSchedule(), err

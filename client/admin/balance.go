@@ -7,8 +7,8 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 )
 
-// FirstTransfer is the least id of an operator that transfers a leadership. Those live in the memory of the driver; an
-// operator of a smaller id is a job (GetJob).
+// FirstTransfer is the lowest id of a leader transfer by the placement driver. Such operators exist only in the driver's memory.
+// An operator with a lower id is a job; see GetJob.
 const FirstTransfer = 1 << 40
 
 // Parts of the placement driver, as SetBalance takes them.
@@ -27,8 +27,8 @@ func Parts() []string {
 	return []string{PartAll, PartSplit, PartMerge, PartReplicas, PartLeaders, PartHot, PartRepair}
 }
 
-// WhyShard returns what the placement driver would decide about a shard now and at most limit of its past decisions
-// (0: 20), newest first.
+// WhyShard returns the decision that the placement driver would make about a shard now, and up to limit past decisions, newest
+// first. A limit of 0 means 20.
 func (c *Client) WhyShard(ctx context.Context, shard uint64, limit uint32) (*sharddv1.WhyResponse, error) {
 	return c.why(ctx, fmt.Sprintf("why s%d", shard),
 		&sharddv1.WhyRequest{Subject: &sharddv1.WhyRequest_ShardId{ShardId: shard}, Limit: limit})
@@ -56,14 +56,14 @@ func (c *Client) BalanceStatus(ctx context.Context) (*sharddv1.BalanceStatusResp
 		&sharddv1.BalanceStatusRequest{})
 }
 
-// SetBalance pauses and resumes parts of the placement driver (see Parts) and sets those limits that are not 0. It
-// returns what holds now; a request that changes nothing only asks.
+// SetBalance pauses and resumes parts of the placement driver (see Parts), and sets the limits that are not 0. It returns the
+// current settings, so an empty request just reads them.
 func (c *Client) SetBalance(ctx context.Context, req *sharddv1.SetBalanceRequest) (*sharddv1.SetBalanceResponse, error) {
 	return ask(ctx, c, "set balance", change, sharddv1.AdminServiceClient.SetBalance, req)
 }
 
-// Simulate runs the planner on a copy of the live cluster with a change and returns what it would do. It may take as
-// long as the context allows, a minute if that has no deadline.
+// Simulate applies a change to a model of the live cluster, and returns what the planner would do. It may run until the deadline
+// of the context, or for a minute if the context has no deadline.
 func (c *Client) Simulate(ctx context.Context, req *sharddv1.SimulateRequest) (*sharddv1.SimulateResponse, error) {
 	return ask(ctx, c, "simulate", slow, sharddv1.AdminServiceClient.Simulate, req)
 }
@@ -73,16 +73,16 @@ func (c *Client) GetZones(ctx context.Context) (*sharddv1.GetZonesResponse, erro
 	return ask(ctx, c, "get zones", quick, sharddv1.AdminServiceClient.GetZones, &sharddv1.GetZonesRequest{})
 }
 
-// CheckZones says what new placement rules would change and what the nodes cannot satisfy, and changes nothing. It
-// fails with ErrInvalid on rules that are none, with ErrConflict if the present rules do not have this revision (0:
-// whichever).
+// CheckZones reports what new placement rules would change and which rules the nodes cannot satisfy, without applying them. It
+// fails with ErrInvalid if the rules are invalid, and with ErrConflict if the current rules do not have the given revision.
+// Revision 0 matches any revision.
 func (c *Client) CheckZones(ctx context.Context, yaml string, revision uint64) (*sharddv1.ApplyZonesResponse, error) {
 	return ask(ctx, c, "check zones", quick, sharddv1.AdminServiceClient.ApplyZones,
 		&sharddv1.ApplyZonesRequest{Yaml: yaml, DryRun: true, Revision: revision})
 }
 
-// ApplyZones makes new placement rules the rules. It fails as CheckZones does. A repeated call with a revision finds
-// that the first one has raised it, so an answer that was lost shows as ErrConflict, never as a second change.
+// ApplyZones replaces the placement rules. It fails as CheckZones does. If a call with a revision is repeated after a lost
+// response, it fails with ErrConflict and never applies the change twice.
 func (c *Client) ApplyZones(ctx context.Context, yaml string, revision uint64) (*sharddv1.ApplyZonesResponse, error) {
 	return ask(ctx, c, "apply zones", change, sharddv1.AdminServiceClient.ApplyZones,
 		&sharddv1.ApplyZonesRequest{Yaml: yaml, Revision: revision})
@@ -94,17 +94,17 @@ func (c *Client) ExplainZones(ctx context.Context, shard uint64) (*sharddv1.Expl
 		&sharddv1.ExplainZonesRequest{ShardId: shard})
 }
 
-// Measures of load, as Top, HotMap and a split by load take them. Top knows ByCPU and BySize as well, HotMap ByCPU.
+// Measures of load for Top, HotMap and splits by load. Only Top and HotMap accept ByCPU, and only Top accepts BySize.
 const (
 	ByRequests = "requests"
 	ByBytes    = "bytes"
 	ByCPU      = "cpu"
 	BySize     = "size"
-	ByLoad     = "load" // of a split only
+	ByLoad     = "load" // only for splits
 )
 
-// Top returns the nodes and the busiest shards as last reported, at most so many (0: 20), the busiest first by the
-// measure given (empty: requests).
+// Top returns the last reported load of the nodes and of the busiest shards, busiest first. The number of shards defaults to 20,
+// and the measure defaults to requests.
 func (c *Client) Top(ctx context.Context, shards uint32, by string) (*sharddv1.TopResponse, error) {
 	return ask(ctx, c, "top", quick, sharddv1.AdminServiceClient.Top, &sharddv1.TopRequest{Shards: shards, By: by})
 }
@@ -120,7 +120,7 @@ func (c *Client) HotMap(ctx context.Context, req *sharddv1.HotMapRequest) (*shar
 	return ask(ctx, c, "hot map", quick, sharddv1.AdminServiceClient.HotMap, req)
 }
 
-// ShardLog returns at most limit events (0: 100) of the life of a shard, oldest first.
+// ShardLog returns up to limit events from a shard's event history, oldest first. A limit of 0 means 100.
 func (c *Client) ShardLog(ctx context.Context, shard uint64, limit uint32) ([]*sharddv1.ShardEvent, error) {
 	resp, err := ask(ctx, c, fmt.Sprintf("log of s%d", shard), quick, sharddv1.AdminServiceClient.ShardLog,
 		&sharddv1.ShardLogRequest{ShardId: shard, Limit: limit})

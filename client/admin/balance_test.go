@@ -58,7 +58,7 @@ func TestADecommissionIsBegunAtOneNodeOnly(t *testing.T) {
 		lost.fail = status.Error(codes.Unavailable, "connection reset")
 		c := nw.open(t, nw.NewAddr(), nw.start(t, lost), nw.start(t, second))
 		_, err := c.Decommission(context.Background(), 3, false)
-		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have been started all the same") {
+		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have started despite this error") {
 			t.Errorf("lost answer: %v", err)
 		}
 		if lost.begun != 1 || second.begun != 0 {

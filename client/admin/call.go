@@ -20,27 +20,27 @@ import (
 var (
 	// ErrUnreachable says that no endpoint could be reached, or none could serve the call.
 	ErrUnreachable = errors.New("unreachable")
-	// ErrNotFound says that what was asked for does not exist.
+	// ErrNotFound says that the requested object does not exist.
 	ErrNotFound = errors.New("not found")
 	// ErrConflict says that the state of the node or cluster does not allow the call.
 	ErrConflict = errors.New("conflict")
-	// ErrInvalid says that the request must be mended.
+	// ErrInvalid says that the request is invalid and must be corrected.
 	ErrInvalid = errors.New("invalid request")
 	// ErrTimedOut says that the deadline passed; the call may still take effect.
 	ErrTimedOut = errors.New("timed out")
-	// ErrUnsupported says that the endpoint does not know the call.
+	// ErrUnsupported says that the endpoint does not support the call.
 	ErrUnsupported = errors.New("not supported")
-	// ErrDenied says that the cluster's access document does not let the caller do it; the text says what would.
-	// An error also matches it, beside ErrUnreachable, if the nodes refuse the caller's certificate.
+	// ErrDenied says that the cluster's access document does not allow the call. The error text names the missing grant. If the
+	// nodes refuse the caller's certificate, the error matches both ErrDenied and ErrUnreachable.
 	ErrDenied = errors.New("permission denied")
 	// ErrFailed says that the node failed the call for another reason.
 	ErrFailed = errors.New("failed")
 )
 
-// Error is what every failed call returns.
+// Error is the error of every failed call.
 type Error struct {
 	Call      string
-	Endpoints []string // those that were asked
+	Endpoints []string // the endpoints that were tried
 	Kind      error    // one of the errors above
 	Code      codes.Code
 	Err       error
@@ -195,14 +195,14 @@ func newError(name string, asked []string, code codes.Code, err error) *Error {
 	e := &Error{Call: name, Endpoints: asked, Kind: ErrFailed, Code: code, Err: err}
 	switch code {
 	case codes.Unavailable:
-		e.Kind, e.Remedy = ErrUnreachable, "check the endpoints and that the nodes run and have a quorum"
+		e.Kind, e.Remedy = ErrUnreachable, "check the endpoints, and that the nodes are running and have a quorum"
 		if e.Is(ErrDenied) {
 			e.Remedy = "use a certificate that is not revoked, not expired, and signed by the cluster's CA"
 		}
 	case codes.Canceled:
 		e.Kind = ErrTimedOut
 	case codes.DeadlineExceeded:
-		e.Kind, e.Remedy = ErrTimedOut, "try again with a longer time-out, or look at the health of the nodes"
+		e.Kind, e.Remedy = ErrTimedOut, "try again with a longer timeout, or check the health of the nodes"
 	case codes.NotFound:
 		e.Kind = ErrNotFound
 	case codes.PermissionDenied, codes.Unauthenticated:
@@ -212,7 +212,7 @@ func newError(name string, asked []string, code codes.Code, err error) *Error {
 	case codes.InvalidArgument, codes.OutOfRange:
 		e.Kind = ErrInvalid
 	case codes.Unimplemented:
-		e.Kind, e.Remedy = ErrUnsupported, "the endpoint is not a shardd node, or one of an older version"
+		e.Kind, e.Remedy = ErrUnsupported, "the endpoint is not a shardd node, or runs an older release"
 	}
 	return e
 }
@@ -261,7 +261,7 @@ func maybeStarted(err error) error {
 	}
 	switch e.Code {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled, codes.Unknown:
-		e.Remedy = "the job may have been started all the same, the list of jobs tells"
+		e.Remedy = "the job may have started despite this error: check the list of jobs"
 	}
 	return err
 }

@@ -30,7 +30,7 @@ const (
 	JobCancelled  = "cancelled"
 )
 
-// Ended reports whether a job has come to its end, whichever.
+// Ended reports whether a job has ended, successfully or not.
 func Ended(j *sharddv1.Job) bool {
 	switch j.GetState() {
 	case JobDone, JobFailed, JobCancelled:
@@ -39,11 +39,11 @@ func Ended(j *sharddv1.Job) bool {
 	return false
 }
 
-// StartJob begins long work, or with dryRun only returns the plan (a job without an id). The job goes on whoever
-// watches.
+// StartJob starts a job, which continues if the caller disconnects. With dryRun it only returns the plan, as a job without an
+// id.
 //
-// Unlike the other calls it is not repeated at the next endpoint once a node has been given it: it might begin twice.
-// If no answer comes back the error says that the job may have been started; ListJobs tells.
+// Unlike other calls, StartJob is not retried at another endpoint once a node has received it, because the job could start
+// twice. If no response arrives, the error says that the job may have started. Use ListJobs to find out.
 func (c *Client) StartJob(ctx context.Context, spec *sharddv1.JobSpec, dryRun bool) (*sharddv1.Job, error) {
 	name := "start job " + spec.GetKind()
 	req := &sharddv1.StartJobRequest{Spec: spec, DryRun: dryRun}
@@ -55,21 +55,22 @@ func (c *Client) StartJob(ctx context.Context, spec *sharddv1.JobSpec, dryRun bo
 	return resp.GetJob(), err
 }
 
-// ListJobs returns at most limit jobs (0: 100), newest first; with running only those that have not ended.
+// ListJobs returns up to limit jobs, newest first. A limit of 0 means 100. With running, it returns only jobs that have not
+// ended.
 func (c *Client) ListJobs(ctx context.Context, running bool, limit uint32) ([]*sharddv1.Job, error) {
 	req := &sharddv1.ListJobsRequest{Running: running, Limit: limit}
 	resp, err := ask(ctx, c, "list jobs", quick, sharddv1.AdminServiceClient.ListJobs, req)
 	return resp.GetJobs(), err
 }
 
-// GetJob returns one job with its steps as they stand.
+// GetJob returns a job with the current state of its steps.
 func (c *Client) GetJob(ctx context.Context, id uint64) (*sharddv1.Job, error) {
 	resp, err := ask(ctx, c, fmt.Sprintf("get job j%d", id), quick, sharddv1.AdminServiceClient.GetJob,
 		&sharddv1.GetJobRequest{JobId: id})
 	return resp.GetJob(), err
 }
 
-// CancelJob asks a running job to stop at its next safe point; it returns the job as it stands then.
+// CancelJob asks a running job to stop at its next safe point, and returns the job's current state.
 func (c *Client) CancelJob(ctx context.Context, id uint64) (*sharddv1.Job, error) {
 	resp, err := ask(ctx, c, fmt.Sprintf("cancel job j%d", id), change, sharddv1.AdminServiceClient.CancelJob,
 		&sharddv1.CancelJobRequest{JobId: id})

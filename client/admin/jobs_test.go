@@ -33,7 +33,7 @@ func TestAJobIsGivenToOneNodeOnly(t *testing.T) {
 		spec := &sharddv1.JobSpec{Kind: admin.KindMove, ShardId: 12, FromNode: 1, ToNode: 2}
 		c := nw.open(t, nw.NewAddr(), nw.start(t, lost), nw.start(t, second))
 		_, err := c.StartJob(context.Background(), spec, false)
-		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have been started all the same") {
+		if !errors.Is(err, admin.ErrUnreachable) || !strings.Contains(err.Error(), "may have started despite this error") {
 			t.Errorf("lost answer: %v", err)
 		}
 		if lost.started != 1 || second.started != 0 {

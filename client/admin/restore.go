@@ -20,12 +20,12 @@ const (
 	restorePatience = time.Minute
 )
 
-// Restore brings the rows of a backup into an empty range of the cluster, and returns when all are there. The nodes read the
-// backup themselves. progress, which may be nil, is called about once a second. If the coordinating node fails, another endpoint
-// takes over.
+// Restore loads the rows of a backup into an empty range of the cluster, and returns when it is done. The nodes read the backup
+// directly. If progress is not nil, it is called about once a second. If the coordinating node fails, another endpoint takes
+// over.
 //
-// The restore stops when ctx ends. With an error comes the last progress, or nil; a request with its BackupId goes on from
-// there. A target that is not empty fails with ErrConflict, and no row is ever overwritten.
+// The restore stops when ctx ends. On an error, Restore also returns the last progress, or nil. To resume, repeat the request
+// with the BackupId of that progress. Restore never overwrites a row: it fails with ErrConflict if the target is not empty.
 func (c *Client) Restore(ctx context.Context, req *sharddv1.RestoreRequest, progress func(*sharddv1.RestoreResponse)) (
 	last *sharddv1.RestoreResponse, _ error) {
 	req = proto.CloneOf(req)
@@ -78,11 +78,11 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 	e := newError("restore", at.endpoints, status.Code(err), errors.New(status.Convert(err).Message()))
 	switch e.Code {
 	case codes.AlreadyExists:
-		e.Remedy = "delete the rows that are in the way, or restore under another prefix (--to-prefix)"
+		e.Remedy = "delete the existing rows in the target range, or restore under another prefix (--to-prefix)"
 	case codes.DataLoss:
 		e.Remedy = "check that all nodes see the same files, and run `shardctl backup verify`"
 	case codes.ResourceExhausted:
-		e.Remedy = "make room or add nodes"
+		e.Remedy = "free disk space or add nodes"
 	}
 	return e
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Option is what Open takes, for callers that have no gRPC of their own.
+// Option is an option of Open. It lets callers pass options without importing gRPC.
 type Option = grpc.DialOption
 
 // tlsOption names files, which Open reads.
@@ -25,8 +25,9 @@ type tokenOption struct {
 	show grpc.DialOption
 }
 
-// WithTLS has the Client speak TLS: only with nodes whose certificates the CA in the file ca has signed. cert and key are the
-// files of the caller's own certificate; both may be empty if WithToken or WithTokenFile says who calls. It is for Open only.
+// WithTLS makes the Client use TLS, and accept only nodes whose certificates are signed by the CA in the file ca. The files cert
+// and key hold the caller's own certificate and private key. Both may be empty if you use WithToken or WithTokenFile instead.
+// The option works only with Open.
 func WithTLS(ca, cert, key string) Option { return &tlsOption{ca: ca, cert: cert, key: key} }
 
 // clusterOption names a cluster.
@@ -35,11 +36,11 @@ type clusterOption struct {
 	id string
 }
 
-// WithCluster names the cluster by its id, as `shardctl status` prints it. The Client then takes answers of no other one.
-// Default: the cluster of the first node that answers. It is for Open only.
+// WithCluster sets the expected cluster id, as `shardctl status` prints it. The Client then rejects responses from any other
+// cluster. By default it uses the cluster of the first node that responds. The option works only with Open.
 func WithCluster(id string) Option { return &clusterOption{id: id} }
 
-// WithToken says who calls by a token, over TLS only. It is for Open only.
+// WithToken authenticates the caller with a token. It requires WithTLS, and works only with Open.
 func WithToken(token string) Option { return &tokenOption{show: transport.Token(token)} }
 
 // WithTokenFile is WithToken for a token in a file, which may be replaced while the Client is in use.
@@ -71,7 +72,7 @@ func settle(opts []grpc.DialOption) (out []grpc.DialOption, cluster base.Cluster
 		}
 	}
 	if token && !secure {
-		return nil, cluster, errors.New("a token is sent over TLS only: add WithTLS")
+		return nil, cluster, errors.New("a token can only be sent over TLS: add WithTLS")
 	}
 	return out, cluster, nil
 }

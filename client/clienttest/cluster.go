@@ -108,7 +108,8 @@ func Start(t testing.TB, opts ...Option) *Cluster {
 	return c
 }
 
-// New is Start for a cluster that outlives a test, as in TestMain. ctx bounds only the start. The caller calls Close.
+// New is like Start, but for a cluster that outlives a test, as in TestMain. ctx applies only to starting the cluster. The
+// caller must call Close.
 func New(ctx context.Context, opts ...Option) (*Cluster, error) {
 	o := options{nodes: 3, logger: slog.New(slog.DiscardHandler)}
 	for _, opt := range opts {
@@ -171,8 +172,8 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 	})
 }
 
-// Close ends all nodes and joins all goroutines. It reports the nodes that have failed by themselves. In virtual time
-// it lets ten seconds pass, in which the goroutines of closed connections end.
+// Close stops all nodes and waits for their goroutines to exit. Its error lists the nodes that failed unexpectedly. In virtual
+// time it lets ten seconds pass, so that the goroutines of closed connections can exit.
 func (c *Cluster) Close() error {
 	var errs []error
 	if c.db != nil {
@@ -234,8 +235,8 @@ func (c *Cluster) Client(t testing.TB, opts ...client.Option) (db *client.DB) {
 	return db
 }
 
-// Admin returns a client for everything that shardctl can do. The faults of the network spare its connections. The
-// cluster closes it.
+// Admin returns a client for everything that shardctl can do. Network faults do not affect its connections. It is closed with
+// the cluster.
 func (c *Cluster) Admin() *admin.Client { return c.admin }
 
 // must runs f within waitLimit, and ends the test if it fails.
@@ -256,7 +257,7 @@ func retry(ctx context.Context, f func(context.Context) error) error {
 			return err
 		}
 		if !ctxutil.Sleep(ctx, pause) {
-			return fmt.Errorf("gave up; do most nodes run and reach each other? %w", err)
+			return fmt.Errorf("gave up; check that a majority of the nodes are running and connected: %w", err)
 		}
 	}
 }

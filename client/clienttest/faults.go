@@ -7,8 +7,9 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 )
 
-// Partition cuts the given nodes off from the other nodes, until Heal. They still reach each other, and clients reach all
-// nodes. Connections across the cut stay open and carry nothing, as when packets are dropped. Partitions add up.
+// Partition cuts the given nodes off from the other nodes until Heal is called. The given nodes still reach each other, and
+// clients reach all nodes. Connections across the partition stay open but deliver nothing, as when packets are dropped. Several
+// partitions can be in effect at once.
 func (c *Cluster) Partition(nodes ...*Node) {
 	for _, a := range nodes {
 		for _, b := range c.nodes {
@@ -28,7 +29,7 @@ func (c *Cluster) CutOneWay(from, to *Node) {
 
 func cut(l *memnet.Link) { l.Cut = true }
 
-// Isolate cuts a node off from the other nodes and from clients, until Heal. To them it is like a machine that hangs.
+// Isolate cuts a node off from the other nodes and from clients until Heal is called. The node appears to hang.
 func (c *Cluster) Isolate(n *Node) {
 	c.Partition(n)
 	c.changeClientLinks(cut, n)
@@ -58,18 +59,18 @@ func (c *Cluster) SetPeerPacketLoss(p float64) {
 	c.changePeerLinks(func(l *memnet.Link) { l.Loss = p })
 }
 
-// LoseAnswers loses the answers to the next n writes of Go clients that succeed. Each of them has happened. Its client sends
-// it again, which counts as another write, and gets the first result; with client.WithoutSessions the caller gets
-// client.ErrAmbiguous. The client's connection to the node breaks, so the same holds for other writes in flight on it.
-// n replaces what is left of an earlier call.
+// LoseAnswers drops the responses to the next n successful writes of Go clients. Each of these writes has been applied. The
+// client retries it and gets the original result, and the retry counts as another of the n writes. With client.WithoutSessions
+// the caller gets client.ErrAmbiguous instead. The client's connection to the node breaks, which affects the other writes in
+// flight on it in the same way. n replaces the count that remains from an earlier call.
 func (c *Cluster) LoseAnswers(n int) { c.losses.set(toClient, n) }
 
-// LoseWrites is LoseAnswers for the other direction: the next n writes are lost on their way to the node. With
-// client.WithoutSessions they never happen.
+// LoseWrites is like LoseAnswers, but drops the next n writes before they reach the node. With client.WithoutSessions these
+// writes never happen.
 func (c *Cluster) LoseWrites(n int) { c.losses.set(toNode, n) }
 
-// Heal ends all partitions, cuts, latencies and losses. What waited behind a cut on a connection that is still open arrives
-// now. Heal starts no node.
+// Heal ends all partitions, cuts, latencies and losses. Data that was held up on a connection that is still open is now
+// delivered. Heal does not restart nodes.
 func (c *Cluster) Heal() {
 	c.LoseAnswers(0)
 	c.LoseWrites(0)

@@ -51,7 +51,8 @@ func (n *Node) Metrics() prometheus.Gatherer {
 	return prometheus.Gatherers{}
 }
 
-// Stop ends the node as SIGTERM does: it hands its leaderships over and answers open requests. A node that is down stays so.
+// Stop stops the node as SIGTERM does: the node transfers its leaderships and finishes the requests in flight. Stop does nothing
+// if the node is down.
 func (n *Node) Stop(t testing.TB) {
 	t.Helper()
 	if err := n.end(n.machine.Stop); err != nil {
@@ -59,8 +60,8 @@ func (n *Node) Stop(t testing.TB) {
 	}
 }
 
-// Crash ends the node at once. Its connections break, and its store loses all that was not synced, as in a power failure.
-// A node that is down stays so.
+// Crash stops the node immediately. Its connections break, and its store loses all unsynced data, as in a power failure. Crash
+// does nothing if the node is down.
 func (n *Node) Crash(t testing.TB) {
 	t.Helper()
 	err := n.end(func() error { return n.machine.Crash(0, 0) })
@@ -69,8 +70,8 @@ func (n *Node) Crash(t testing.TB) {
 	}
 }
 
-// Restart starts the node on its data, after Stop if it runs. It returns when the node takes requests; its replicas may
-// still be catching up.
+// Restart starts the node with its existing data, and first calls Stop if the node is running. It returns when the node accepts
+// requests. The node's replicas may still be catching up.
 func (n *Node) Restart(t testing.TB) {
 	t.Helper()
 	n.Stop(t)

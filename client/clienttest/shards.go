@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// Leader returns the node that leads the shard of key. It waits until there is one with a quorum.
+// Leader returns the node that leads the shard of key. It waits until the shard has a leader with a quorum.
 func (c *Cluster) Leader(t testing.TB, key []byte) *Node {
 	t.Helper()
 	var id uint64
@@ -39,8 +39,8 @@ func (c *Cluster) locate(ctx context.Context, key []byte) (shard, leader uint64,
 	return shard, leader, err
 }
 
-// TransferLeader makes a node the leader of the shard of key. The node must have a replica of the shard, as all have in a
-// cluster of up to three.
+// TransferLeader makes a node the leader of the shard of key. The node must have a replica of the shard, which is always the
+// case in a cluster of up to three nodes.
 func (c *Cluster) TransferLeader(t testing.TB, key []byte, to *Node) {
 	t.Helper()
 	must(t, fmt.Sprintf("make %s the leader of %q", to, key), func(ctx context.Context) error {
@@ -55,7 +55,7 @@ func (c *Cluster) TransferLeader(t testing.TB, key []byte, to *Node) {
 	})
 }
 
-// Split makes key the first key of a shard, unless it is that already. A cluster that splits by itself may do so at any
+// Split makes key the first key of a shard, and does nothing if it already is. A production cluster may split like this at any
 // time.
 func (c *Cluster) Split(t testing.TB, key []byte) {
 	t.Helper()

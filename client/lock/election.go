@@ -10,8 +10,9 @@ import (
 	"github.com/shardd/shardd/client"
 )
 
-// Campaign waits for the lock under a key and calls lead with it. The context of lead ends with ctx, or when the lock is lost.
-// After a loss Campaign stands again. Otherwise it resigns, and returns the result of lead.
+// Campaign waits for the lock under a key, and then calls lead with the lock. The context of lead ends when ctx ends or the lock
+// is lost. If the lock is lost, Campaign waits for it again. Otherwise Campaign releases the lock and returns the result of
+// lead.
 func Campaign(ctx context.Context, db *client.DB, key []byte, name string, ttl time.Duration, lead func(context.Context, *Lock) error) error {
 	for {
 		l, err := Acquire(ctx, db, key, name, ttl)
@@ -37,7 +38,7 @@ func (l *Lock) term(ctx context.Context, lead func(context.Context, *Lock) error
 	return false, lead(leading, l)
 }
 
-// Holder is who has a lock, or leads.
+// Holder identifies the holder of a lock, or the leader of an election.
 type Holder struct {
 	Held bool
 	Name string
@@ -48,7 +49,8 @@ func holderIn(value []byte) string {
 	return string(name)
 }
 
-// Observe delivers who has the lock under a key: now, and after each change of hands. It ends as client.Range.Watch does.
+// Observe delivers the current holder of the lock under a key, and then each change of holder. It ends in the same way as
+// client.Range.Watch.
 func Observe(ctx context.Context, db *client.DB, key []byte) iter.Seq2[Holder, error] {
 	return func(yield func(Holder, error) bool) {
 		type row struct {

@@ -1,9 +1,10 @@
-// Package lock has locks and leader election on a row with a TTL.
+// Package lock implements distributed locks and leader election, using a row with a TTL.
 //
-// A holder may be paused for longer than its TTL, and wake up in the belief that it still holds. No lock can prevent that. So
-// what a lock protects has to be fenced: writes to Shardd by [Lock.Batch] or [Lock.Check], and other systems by [Lock.Token].
+// A process that holds a lock may be paused for longer than the TTL, and then continue as if it still held the lock. No
+// distributed lock can prevent that, so the protected resource must be fenced. Fence writes to Shardd with [Lock.Batch] or
+// [Lock.Check], and writes to other systems with [Lock.Token].
 //
-// Waiters watch the row, and race for it when it goes. They have no order.
+// Locks are not fair: waiters watch the row, and race to create it when it is deleted.
 package lock
 
 import (
@@ -19,13 +20,13 @@ import (
 )
 
 var (
-	// ErrHeld says that somebody else has the lock.
+	// ErrHeld means that another holder has the lock.
 	ErrHeld = errors.New("the lock is held")
-	// ErrLost says that the lock was released, or not renewed in time. Somebody else may have it.
+	// ErrLost means that the lock was released, or was not renewed in time. Another holder may have it now.
 	ErrLost = errors.New("the lock is lost")
 )
 
-// MinTTL is the shortest TTL of a lock. One of 10 s or more outlasts the failure of a node.
+// MinTTL is the shortest TTL of a lock. A lock with a TTL of 10 s or more survives the failure of a node.
 const MinTTL = time.Second
 
 // retryPause is the time between two tries while the cluster does not answer.
@@ -44,11 +45,11 @@ type Lock struct {
 	stopped chan struct{}
 }
 
-// TryAcquire takes the lock under a key, or fails with ErrHeld. Others see holder as its name. If the process dies, the lock
-// is free after ttl. If TryAcquire fails midway, it frees the lock as Release does.
+// TryAcquire takes the lock under a key, or fails with ErrHeld. holder is the name that other processes see. If this process
+// dies, the lock becomes free after ttl. If TryAcquire fails midway, it frees the lock as Release does.
 func TryAcquire(ctx context.Context, db *client.DB, key []byte, holder string, ttl time.Duration) (*Lock, error) {
 	if ttl < MinTTL {
-		return nil, fmt.Errorf("lock with a TTL of %s, at least %s: %w", ttl, MinTTL, client.ErrInvalid)
+		return nil, fmt.Errorf("the lock's TTL is %s, but must be at least %s: %w", ttl, MinTTL, client.ErrInvalid)
 	}
 	l := &Lock{rows: db.All(), key: bytes.Clone(key), value: []byte(rand.Text() + " " + holder), ttl: ttl, stopped: make(chan struct{})}
 	sent := time.Now()
@@ -78,7 +79,7 @@ func TryAcquire(ctx context.Context, db *client.DB, key []byte, holder string, t
 	return l, nil
 }
 
-// Acquire is TryAcquire that waits until ctx ends, for other holders and for a cluster that does not answer.
+// Acquire is like TryAcquire, but keeps trying until ctx ends while the lock is held or the cluster is unavailable.
 func Acquire(ctx context.Context, db *client.DB, key []byte, holder string, ttl time.Duration) (*Lock, error) {
 	for {
 		l, err := TryAcquire(ctx, db, key, holder, ttl)
@@ -125,15 +126,16 @@ func (l *Lock) renew(sent time.Time) {
 // Context ends when the lock is released or may have expired. Its cause wraps ErrLost.
 func (l *Lock) Context() context.Context { return l.held }
 
-// Token returns the version at which the lock was acquired. Each later holder has a higher one. Send it along to other systems,
-// and have them refuse a token below the highest that they have seen.
+// Token returns a fencing token: the version at which the lock was acquired. Each later holder gets a higher token. Send the
+// token with requests to other systems, and make them reject any token below the highest that they have seen.
 func (l *Lock) Token() uint64 { return l.token }
 
-// Batch returns a batch that happens only while the lock is held. Otherwise it fails with a client.ConflictError of step 0.
+// Batch returns a batch that is applied only if the lock is still held. Otherwise the batch fails with a client.ConflictError
+// for step 0.
 func (l *Lock) Batch() *client.Batch { return client.NewBatch().IfValue(l.key, l.value) }
 
-// Check has a transaction commit only while the lock is held, or fails with ErrLost. It may be called at any point of the
-// transaction. Renewals of the lock do not disturb an Update, and do not wait for it.
+// Check makes a transaction commit only if the lock is still held, and fails with ErrLost if it is not. It may be called at any
+// point in the transaction. Renewals of the lock neither conflict with an Update nor wait for it.
 func (l *Lock) Check(tx *client.Txn) error {
 	err := tx.IfValue(l.key, l.value)
 	if errors.Is(err, client.ErrConflict) {
@@ -142,8 +144,9 @@ func (l *Lock) Check(tx *client.Txn) error {
 	return err
 }
 
-// Release frees the lock, or fails with ErrLost if it was not held any more. After any other error it is free within its TTL.
-// Release goes on for up to a second after ctx has ended, so it may be deferred with the context of the work.
+// Release frees the lock, or fails with ErrLost if the lock was no longer held. After any other error, the lock becomes free
+// within its TTL. Release keeps trying for up to a second after ctx has ended, so you can defer it with the context of your
+// work.
 func (l *Lock) Release(ctx context.Context) error {
 	l.end(fmt.Errorf("%w: released", ErrLost))
 	<-l.stopped

@@ -40,7 +40,7 @@ func TestInputWithoutAnEndIsRefused(t *testing.T) {
 		{"import etcd --check --etcd-cacert " + large + " " + etcdURL, "", "x", "too large"},
 		{"import etcd --check --etcd-cert " + large + " --etcd-key " + large + " " + etcdURL, "", "x", "too large"},
 		{"import etcd --check --etcd-user u --etcd-password-file " + large + " " + etcdURL, "", "x", "too large"},
-		{"status --tls-ca /dev/zero", "", "x", "too many for certificates"},
+		{"status --tls-ca /dev/zero", "", "x", "too large for a certificate"},
 		{"import - --check", "[", `{"key":"a","value":"1"},`, "line 1 is too long.*JSON array"},
 		{"import - --check --format csv", "key,value\na,\"stray\n", "user/1,a value\n", "quote in the row at line 2 is not closed"},
 		{"import - --check --format csv", "key,value\n", ",,,,,,,,", "line 2 has too many cells"},

@@ -27,7 +27,7 @@ func TestConfigCheckSaysWhatStartSays(t *testing.T) {
 		"--backup-s3-auth-endpoint http://[::1]":  "is for roles",
 		"--listen 127.0.0.1:1 --http :1":          "have the same port",
 		"--name n2":                               "looks like an id",
-		"--name a,b":                              "is not a name",
+		"--name a,b":                              "is not a valid name",
 	} {
 		var said []string
 		for _, command := range []string{"config check", "start"} {

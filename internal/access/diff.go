@@ -46,7 +46,8 @@ func Doubts(old, next *Document) (out []string) {
 	for _, p := range next.Principals {
 		for _, g := range p.Grants {
 			if _, had := before.Of(p.Name).Hull(g.On); !had && bytes.HasSuffix(g.On.From, []byte("*")) {
-				out = append(out, fmt.Sprintf("the * in the grant of %s on %s is no wildcard: a prefix needs none", short([]byte(p.Name)), g.On))
+				out = append(out, fmt.Sprintf("the * in the grant of %s on %s is not a wildcard: a prefix already matches every "+
+					"key that starts with it", short([]byte(p.Name)), g.On))
 			}
 		}
 	}
@@ -76,7 +77,7 @@ func (d *Document) statements() (out []statement) {
 		out = append(out, statement{about, name, rank, fmt.Sprintf(format, args...)})
 	}
 	for _, l := range d.Limits.texts() {
-		add(-1, "", 0, "limit of each principal without its own: %s", l)
+		add(-1, "", 0, "default limit of each principal: %s", l)
 	}
 	for i := range d.Principals {
 		p := &d.Principals[i]

@@ -32,7 +32,7 @@ func (p *parser) limits(n *yaml.Node) (out Limits) {
 			case k == quota.Bytes:
 				var err error
 				if out[k], err = config.ParseBytes(text); err != nil || out[k] < leastBytes {
-					p.fail(v.Line, "bytes: want at least %s, which is room for one large batch, or %s; not %s",
+					p.fail(v.Line, "bytes: want at least %s, which is enough for one large batch, or %s; not %s",
 						config.FormatBytes(leastBytes), noLimit, shown(text))
 				}
 			default:

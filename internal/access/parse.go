@@ -75,8 +75,8 @@ func parse(file string, content []byte, isNew bool) (*Document, error) {
 func (p *parser) noSecrets() {
 	for i, l := range strings.Split(p.text, "\n") {
 		if pki.IsSecret(l) {
-			p.fail(i+1, "holds a token or a private key, which many would see here: remove it and make a new one (`shardctl certs "+
-				"token-key` prints the public half of a key, which belongs here)")
+			p.fail(i+1, "contains a token or a private key, which other users could read here: remove it and create a new one "+
+				"(only a public key belongs here; `shardctl certs token-key` prints it)")
 		}
 	}
 }
@@ -97,7 +97,7 @@ func (p *parser) fail(line int, format string, args ...any) {
 }
 
 // example is what an empty file is answered with.
-const example = "say at least who is an admin:\n\n    principals:\n      - name: ops\n        grants: [{admin: true}]"
+const example = "the document must name at least one admin:\n\n    principals:\n      - name: ops\n        grants: [{admin: true}]"
 
 func (p *parser) parse() *Document {
 	dec := yaml.NewDecoder(strings.NewReader(p.text))
@@ -135,15 +135,15 @@ func (p *parser) syntax(err error) {
 	for i, l := range strings.Split(p.text, "\n") {
 		switch {
 		case strings.HasPrefix(l, "```"):
-			p.fail(i+1, "is a mark of Markdown, not of the document: remove the line")
+			p.fail(i+1, "is a Markdown code fence, not part of the document: remove the line")
 			return
 		case strings.Contains(l, ":\u00a0"):
-			p.fail(i+1, "has a non-breaking blank after the colon, as web pages have them: type a plain one")
+			p.fail(i+1, "has a non-breaking space after the colon, perhaps copied from a web page: replace it with a normal space")
 			return
 		}
 	}
-	p.fail(line, "is not YAML: %s (are lists and maps indented with the same number of blanks, and texts with any of "+
-		": , { } [ ] # in quotes?)", text)
+	p.fail(line, "is not YAML: %s (check that lists and maps are indented consistently, and that strings with any of : , { } [ ] "+
+		"# are quoted)", text)
 }
 
 func isNull(n *yaml.Node) bool { return n.Kind == yaml.ScalarNode && n.Tag == "!!null" }
@@ -162,7 +162,7 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(*yaml.No
 		case k.Kind != yaml.ScalarNode:
 			p.fail(k.Line, "%s: want a word before the colon", what)
 		case f == nil && k.Value == "true" && read["on"] != nil:
-			p.fail(k.Line, `unknown key "true": a program that takes on for a truth value has written it; write on`)
+			p.fail(k.Line, `unknown key "true": a YAML tool has probably turned the key on into a boolean; write on`)
 		case f == nil:
 			known := make([]string, 0, len(read))
 			for name := range read {
@@ -171,9 +171,9 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(*yaml.No
 			slices.Sort(known)
 			p.fail(k.Line, "unknown key %s; did you mean %q?", shown(k.Value), config.Nearest(known, k.Value))
 		case line != 0:
-			p.fail(k.Line, "%s is given twice, in line %d too", k.Value, line)
+			p.fail(k.Line, "%s is given twice, here and in line %d", k.Value, line)
 		case v.Kind == yaml.AliasNode:
-			p.fail(v.Line, "%s: aliases are not known here: write it out", k.Value)
+			p.fail(v.Line, "%s: YAML aliases are not supported: write the value out", k.Value)
 		case isNull(v):
 			p.fail(v.Line, "%s has no value: give it one, or remove the line", k.Value)
 		default:
@@ -200,7 +200,7 @@ func (p *parser) list(v *yaml.Node) []*yaml.Node {
 	return slices.DeleteFunc(slices.Clone(items), func(n *yaml.Node) bool {
 		switch {
 		case n.Kind == yaml.AliasNode:
-			p.fail(n.Line, "aliases are not known here: write it out")
+			p.fail(n.Line, "YAML aliases are not supported: write the value out")
 		case isNull(n):
 			p.fail(n.Line, "an entry of the list is empty")
 		default:
@@ -215,7 +215,7 @@ func (p *parser) document(d *Document, n *yaml.Node) {
 		"version": func(v *yaml.Node) {
 			var err error
 			if d.Version, err = strconv.ParseUint(v.Value, 10, 64); err != nil {
-				p.fail(v.Line, "version: want a whole number, the version that this document was made from, or no such line")
+				p.fail(v.Line, "version: want the number of the version that this document is based on, or leave the line out")
 			}
 		},
 		"limits": func(v *yaml.Node) { d.Limits = p.limits(v) },
@@ -242,20 +242,20 @@ func (p *parser) check(d *Document) {
 	names := map[string]int{}
 	for _, pr := range d.Principals {
 		if line := names[pr.Name]; line != 0 {
-			p.fail(pr.line, "principal %s stands in line %d already: put all its grants there", shown(pr.Name), line)
+			p.fail(pr.line, "principal %s is already defined in line %d: put all its grants there", shown(pr.Name), line)
 		}
 		names[pr.Name] = pr.line
 	}
 	keys := map[string]int{}
 	for _, k := range d.TokenKeys {
 		if line := keys[k.Name]; line != 0 {
-			p.fail(k.line, "token key %s stands in line %d already", shown(k.Name), line)
+			p.fail(k.line, "token key %s is already defined in line %d", shown(k.Name), line)
 		}
 		keys[k.Name] = k.line
 	}
 	if len(d.Admins()) == 0 {
-		p.fail(0, "has no admin that is not revoked, so that nobody could change it any more: give one principal "+
-			"grants: [{admin: true}]")
+		p.fail(0,
+			"has no admin that is not revoked, so nobody could change the document again: give one principal grants: [{admin: true}]")
 	}
 }
 
@@ -292,9 +292,9 @@ func CheckName(s string) error {
 	case s == "":
 		return errors.New("is empty")
 	case utf8.RuneCountInString(s) > MaxName:
-		return fmt.Errorf("has %d characters, at most %d", utf8.RuneCountInString(s), MaxName)
+		return fmt.Errorf("has %d characters, but the limit is %d", utf8.RuneCountInString(s), MaxName)
 	case strings.TrimSpace(s) != s:
-		return errors.New("begins or ends with a blank")
+		return errors.New("begins or ends with a space")
 	case strings.ContainsFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }):
 		return errors.New("has a character that cannot be printed")
 	case typographic(s):
@@ -309,7 +309,7 @@ func typographic(s string) bool { return strings.IndexAny(s, "“”„‟«»�
 
 func (p *parser) scalar(v *yaml.Node, what string) string {
 	if v.Kind != yaml.ScalarNode {
-		p.fail(v.Line, "%s: want one text, in quotes if it has any of : , { } [ ] # in it", what)
+		p.fail(v.Line, "%s: want a single string, quoted if it contains any of : , { } [ ] #", what)
 		return ""
 	}
 	return v.Value
@@ -321,7 +321,7 @@ func (p *parser) grant(n *yaml.Node) Grant {
 	p.fields(n, "grant", map[string]func(*yaml.Node){
 		"admin": func(v *yaml.Node) {
 			if g.Admin = v.Tag == "!!bool" && strings.EqualFold(v.Value, "true"); !g.Admin {
-				p.fail(v.Line, "admin: want true; who is no admin has no such grant")
+				p.fail(v.Line, "admin: want true; leave this grant out for a principal that is not an admin")
 			}
 		},
 		"on":  func(v *yaml.Node) { g.On, on = p.keys(v), true },
@@ -330,10 +330,10 @@ func (p *parser) grant(n *yaml.Node) Grant {
 	switch {
 	case len(p.problems) > before:
 	case g.Admin && (on || may):
-		p.fail(n.Line, "an admin may do everything: admin: true stands alone in a grant")
+		p.fail(n.Line, "admin: true allows everything, so it cannot be combined with other fields in a grant")
 	case g.Admin:
 	case !on:
-		p.fail(n.Line, "a grant does not say on which keys: on: {prefix: ...}, {key: ...}, {from: ..., to: ...} or all")
+		p.fail(n.Line, "a grant does not say which keys it covers: add on: {prefix: ...}, {key: ...}, {from: ..., to: ...} or all")
 	case !may:
 		p.fail(n.Line, "a grant does not say what is allowed: may: [%s], or some of these", allVerbs)
 	}

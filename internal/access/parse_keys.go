@@ -44,13 +44,14 @@ func (p *parser) keys(n *yaml.Node) (out Keys) {
 	switch {
 	case len(p.problems) > before:
 	case len(said) == 0:
-		p.fail(n.Line, "on: says no keys: want {prefix: ...}, {key: ...}, {from: ..., to: ...} or all")
+		p.fail(n.Line, "on: names no keys: want {prefix: ...}, {key: ...}, {from: ..., to: ...} or all")
 	case len(said) > 1 && (slices.Contains(said, "prefix") || slices.Contains(said, "key")):
 		p.fail(n.Line, "on: has %s: want prefix alone, key alone, or from and to", strings.Join(said, " and "))
 	case out.Empty() && bytes.Equal(out.From, out.To):
-		p.fail(n.Line, "on: no key is from %s to below %s; for one key write {key: ...}", keyText(out.From), keyText(out.To))
+		p.fail(n.Line, "on: the range from %s to %s is empty, because its end is exclusive; for one key write {key: ...}",
+			keyText(out.From), keyText(out.To))
 	case out.Empty():
-		p.fail(n.Line, "on: from %s is above to %s: exchange them", keyText(out.From), keyText(out.To))
+		p.fail(n.Line, "on: from %s is greater than to %s: swap them", keyText(out.From), keyText(out.To))
 	}
 	return out
 }
@@ -66,7 +67,7 @@ var (
 // would read "\xff" as the character ÿ, hence the look at the source.
 func (p *parser) key(v *yaml.Node) ([]byte, error) {
 	if v.Kind != yaml.ScalarNode {
-		return nil, errors.New("want one text, in quotes if it has any of : , { } [ ] # in it")
+		return nil, errors.New("want a single string, quoted if it contains any of : , { } [ ] #")
 	}
 	k := []byte(v.Value)
 	source := ""
@@ -77,7 +78,7 @@ func (p *parser) key(v *yaml.Node) ([]byte, error) {
 	case highEscape.MatchString(source):
 		u, err := strconv.Unquote(source)
 		if err != nil || octal.MatchString(source) {
-			return nil, fmt.Errorf("%s mixes escapes of bytes with others: write it in hex (0x...)", shown(source))
+			return nil, fmt.Errorf("%s mixes byte escapes with other escapes: write it in hex (0x...)", shown(source))
 		}
 		k = []byte(u)
 	case isHex:
@@ -98,7 +99,7 @@ func (p *parser) key(v *yaml.Node) ([]byte, error) {
 	case len(k) == 0:
 		return nil, errors.New("is empty; for all keys write on: all, and leave out from or to for an open end")
 	case len(k) > base.MaxKeySize:
-		return nil, fmt.Errorf("has %d bytes, a key at most %d", len(k), base.MaxKeySize)
+		return nil, fmt.Errorf("has %d bytes, but the limit for a key is %d", len(k), base.MaxKeySize)
 	}
 	return k, nil
 }

@@ -98,7 +98,7 @@ tokenKeys: [{name: k1, key: short}]
 		"f.yaml:1: version: want a whole number",
 		`f.yaml:2: unknown key "principles"; did you mean "principals"?`,
 		"f.yaml:9: prefix: is empty; for all keys write on: all",
-		"f.yaml:10: on: from m is above to a: exchange them",
+		"f.yaml:10: on: from m is greater than to a: swap them",
 		"f.yaml:11: on: no key is from a to below a",
 		"f.yaml:12: on: has prefix and key: want prefix alone",
 		`f.yaml:13: prefix: "0xabc" is not hex`,
@@ -111,9 +111,9 @@ tokenKeys: [{name: k1, key: short}]
 		"f.yaml:20: prefix: \"“a”\" begins with a typographic quote",
 		"f.yaml:21: prefix: ", // mixed escapes
 		`f.yaml:22: unknown key "true"`,
-		`f.yaml:24: name "tail " begins or ends with a blank`,
+		`f.yaml:24: name "tail " begins or ends with a space`,
 		"f.yaml:25: name: want one text",
-		"f.yaml:27: name is given twice, in line 26 too",
+		"f.yaml:27: name is given twice, here and in line 26",
 		"f.yaml:28: name has no value",
 		"f.yaml:29: serial: want the hex digits",
 		"f.yaml:29: revoked: want either",
@@ -143,13 +143,13 @@ func TestDocumentsThatAreNoneSayWhatToDo(t *testing.T) {
 		{"prose", "hello", "f:1: the document: want `key: value` pairs"},
 		{"list", "- a", "f:1: the document: want `key: value` pairs"},
 		{"broken", "principals:\n  - name: a\n grants: [", "is not YAML: "},
-		{"Markdown", "```yaml\n" + admin + "```\n", "f:1: is a mark of Markdown"},
-		{"copied blank", admin + "revoked:\u00a0[]\n", "f:2: has a non-breaking blank after the colon"},
+		{"Markdown", "```yaml\n" + admin + "```\n", "f:1: is a Markdown code fence"},
+		{"copied blank", admin + "revoked:\u00a0[]\n", "f:2: has a non-breaking space after the colon"},
 		{"two", admin + "---\n" + admin, "f: has more than one YAML document"},
 		{"no admin", "principals: [{name: a}]", "f: has no admin that is not revoked"},
 		{"admin revoked", admin + "revoked: [{principal: ops}]", "f: has no admin that is not revoked"},
-		{"twice", admin + "principals: []", "f:2: principals is given twice, in line 1 too"},
-		{"name twice", "principals:\n- {name: a, grants: [{admin: true}]}\n- {name: a}", `f:3: principal "a" stands in line 2 already`},
+		{"twice", admin + "principals: []", "f:2: principals is given twice, here and in line 1"},
+		{"name twice", "principals:\n- {name: a, grants: [{admin: true}]}\n- {name: a}", `f:3: principal "a" is already defined in line 2`},
 		{"alias", "principals: &a [{name: ops, grants: [{admin: true}]}]\nrevoked: *a", "f:2: revoked: aliases are not known"},
 		{"Latin-1", admin + "# M\xfcller", "f: line 2 has characters that are not UTF-8"},
 		{"half a character", "\xff\xfea", "f: the file is UTF-16 and ends in the middle of a character"},
@@ -280,7 +280,7 @@ func TestNewEntriesThatMayNameNothingAreDoubted(t *testing.T) {
 	next := mustParse(t, admin+"- {name: shop, grants: {on: {prefix: 'shop/*'}, may: read}}\n"+
 		"revoked: [{principal: eve}, {principal: Eve}, {serial: 4096}, {serial: 4f2a}]")
 	got := Doubts(old, next)
-	if len(got) != 3 || !strings.HasPrefix(got[0], "Eve is revoked") || !strings.Contains(got[1], `"0x1000"`) || !strings.Contains(got[2], "no wildcard") {
+	if len(got) != 3 || !strings.HasPrefix(got[0], "Eve is revoked") || !strings.Contains(got[1], `"0x1000"`) || !strings.Contains(got[2], "not a wildcard") {
 		t.Errorf("%q", got)
 	}
 	if got := Doubts(next, next); got != nil {

@@ -38,11 +38,11 @@ func checkSerial(text string) error {
 	switch serial := NormalSerial(text); {
 	case strings.HasPrefix(text, "0x"):
 	case onlyDecimalDigits(text) && len(serial) >= decimalFrom:
-		return fmt.Errorf(`%s looks decimal, and hex is wanted: write "%s" if it is decimal, or put 0x before it if it is hex`,
+		return fmt.Errorf(`%s looks decimal, but serial numbers are read as hex: write "%s" if it is decimal, or put 0x before it if it is hex`,
 			shown(text), decimalAsHex(text))
 	case len(serial) > maxSerialDigits:
-		return fmt.Errorf("has %d hex digits, and a serial number at most %d: is it a fingerprint? `shardctl certs show` prints the "+
-			"serial number", len(serial), maxSerialDigits)
+		return fmt.Errorf("has %d hex digits, but a serial number has at most %d: is it a fingerprint? `shardctl certs show` "+
+			"prints the serial number", len(serial), maxSerialDigits)
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ func WithVersion(text string, version uint64) (string, error) {
 	}
 	d.Version = version
 	if len(text)+len("version: ")+20 > MaxText {
-		return "", fmt.Errorf("%d bytes, at most %d with the version", len(text), MaxText)
+		return "", fmt.Errorf("%d bytes, but the limit is %d including the version line", len(text), MaxText)
 	}
 	if out, ok := replaceVersion(text, root.Content[0], version); ok {
 		// A layout that replaceVersion does not know must not change what the document says.

@@ -59,7 +59,8 @@ func (f *folder) takes(e *Event, flush func()) bool {
 	if r == nil && len(f.kinds) >= maxKinds {
 		r = &f.others
 		if r.wait == 0 {
-			r.event = Event{Outcome: Denied, Reason: "of more callers and calls than are told apart"}
+			r.event = Event{Outcome: Denied, Reason: "summary of further denials: there were too many different callers and " +
+				"calls to list separately"}
 			r.wait, r.next = firstWait, e.Time.Add(firstWait)
 		}
 		r.add(e.Time)

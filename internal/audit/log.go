@@ -64,12 +64,12 @@ func Open(cfg Config) *Log {
 	l := &Log{
 		cfg: cfg, out: cfg.Out,
 		events: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_audit_events_total", Help: "Changes of the cluster and denials that the audit log was given, by outcome: ok, " +
-				"denied or failed. If many are denied, the log says whose and why.",
+			Name: "shardd_audit_events_total", Help: "Cluster changes and denied requests sent to the audit log, by outcome: ok, " +
+				"denied or failed. The audit log names the caller and the reason of each denial.",
 		}, []string{"outcome"}),
 		lost: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_audit_lost_lines_total", Help: "Lines that are missing in the audit log. If it rises, the disk or the reader of the " +
-				"log is too slow, full or gone: the node's log has the error.",
+			Name: "shardd_audit_lost_lines_total", Help: "Lines that could not be written to the audit log. If this rises, the " +
+				"disk is slow or full, or the reader of the audit log is slow or gone. The process log has the error.",
 		}),
 	}
 	for _, outcome := range []string{OK, Denied, "failed"} {
@@ -170,7 +170,7 @@ func (w writer) Write(line []byte) (int, error) {
 func (l *Log) dropped(n uint64) {
 	l.owed += n
 	l.lost.Add(float64(n))
-	l.cfg.Logger.Warn("lines of the audit log were lost: it could not be written fast enough", "lines", n)
+	l.cfg.Logger.Warn("audit log lines were lost because they could not be written fast enough", "lines", n)
 	l.tellLost()
 }
 
@@ -195,10 +195,10 @@ func (l *Log) put(line []byte) error {
 	l.trouble.Unlock()
 	switch {
 	case err != nil && was == nil:
-		l.cfg.Logger.Error("the audit log cannot be written: the node goes on, and what happens is not recorded", "err", err,
-			"remedy", "make room, or give audit-log a place that the node may write to")
+		l.cfg.Logger.Error("the audit log cannot be written: the node keeps running, but events are not recorded", "err", err,
+			"remedy", "free disk space, or set audit-log to a path that the node can write to")
 	case err == nil && was != nil:
-		l.cfg.Logger.Info("the audit log is written again", "lost", l.owed)
+		l.cfg.Logger.Info("the audit log is being written again", "lost", l.owed)
 	}
 	return err
 }

@@ -135,13 +135,13 @@ func (d *decoder) nextRow() bool {
 	for i := range fields {
 		v, n := binary.Uvarint(b)
 		if n <= 0 {
-			return d.damaged("a row before byte %d is cut off", d.read)
+			return d.damaged("a row before byte %d is truncated", d.read)
 		}
 		fields[i], b = v, b[n:]
 	}
 	shared, key, value := fields[0], fields[1], fields[2]
 	if shared > uint64(len(d.row.Key)) || key > base.MaxKeySize-shared || value > base.MaxValueSize || key+value > uint64(len(b)) {
-		return d.damaged("a row before byte %d has impossible lengths", d.read)
+		return d.damaged("a row before byte %d has invalid lengths", d.read)
 	}
 	d.row = Row{Key: append(d.row.Key[:shared], b[:key]...), Value: b[key : key+value : key+value], Version: fields[3], Expiry: fields[4]}
 	d.rest = b[key+value:]
@@ -161,7 +161,7 @@ func (d *decoder) nextBlock() bool {
 	}
 	length, sum := binary.BigEndian.Uint32(d.body), binary.BigEndian.Uint32(d.body[4:])
 	if length > maxBlock {
-		return d.damaged("the block at byte %d has an impossible length", at)
+		return d.damaged("the block at byte %d has an invalid length", at)
 	}
 	if !d.fill(int(length)) {
 		return false

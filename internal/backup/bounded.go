@@ -37,7 +37,7 @@ func within[T any](ctx context.Context, limit time.Duration, call func(context.C
 		case <-ended:
 			ended, grace = nil, time.After(cancelGrace)
 		case <-grace:
-			return none, fmt.Errorf("the file system of backup-dir does not answer: %w", ctx.Err())
+			return none, fmt.Errorf("the file system of backup-dir does not respond: %w", ctx.Err())
 		}
 	}
 }

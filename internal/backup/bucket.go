@@ -190,7 +190,7 @@ func (b *bucket) List(ctx context.Context, dir string) (out []Entry, _ error) {
 		if len(out) == 0 {
 			return nil, nil
 		}
-		err = fmt.Errorf("the listing of %s/%s breaks off", b.URL(), dir)
+		err = fmt.Errorf("the listing of %s/%s is incomplete", b.URL(), dir)
 	}
 	if err != nil {
 		return nil, err

@@ -114,10 +114,10 @@ func (b *bucket) explain(verb, name string, err error) error {
 	case named("AuthorizationHeaderMalformed", "InvalidRegion", "PermanentRedirect"), status == http.StatusMovedPermanently:
 		return refusal(ErrLocation, "check backup-s3-region and backup-s3-endpoint")
 	case status == http.StatusForbidden:
-		return refusal(ErrLocation, "check the credentials and their rights")
+		return refusal(ErrLocation, "check the credentials and their permissions")
 	case status == http.StatusBadRequest, status == http.StatusMethodNotAllowed, status == http.StatusLengthRequired,
 		status == http.StatusNotImplemented:
-		return refusal(ErrLocation, "check the rules of the bucket, backup-s3-region and backup-s3-addressing")
+		return refusal(ErrLocation, "check the bucket's policy, backup-s3-region and backup-s3-addressing")
 	case status == http.StatusRequestEntityTooLarge:
 		return refusal(ErrLocation, "let the proxy in front of the service accept larger requests")
 	}

@@ -127,7 +127,7 @@ func (p checkedProvider) RetrieveWithCredContext(cc *credentials.CredContext) (c
 	case p.auth == authKeys:
 		return v, fmt.Errorf("%w: %v", ErrAuthentication, err)
 	case err == nil: // the library would send the request without a signature
-		err = errors.New("the response has none")
+		err = errors.New("the response contains no credentials")
 	}
 	return v, fmt.Errorf("%w: get keys by %s: %v; check the role and backup-s3-auth-endpoint", ErrAuthentication, p.auth, err)
 }

@@ -19,7 +19,7 @@ var (
 	// errRewrite says that a diff is not worth it.
 	errRewrite = errors.New("too much has changed")
 	// errNoTotals says that a diff needs all rows of its file.
-	errNoTotals = errors.New("the sums have no totals")
+	errNoTotals = errors.New("the checksums have no totals")
 )
 
 // sumOf hashes a row but for its key. The version alone would not do: a restore brings in those of other clusters.

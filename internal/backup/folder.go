@@ -33,12 +33,13 @@ func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
 			path = filepath.Join(root, dir)
 		}
 		if _, err := os.Stat(path); err != nil || root == "" {
-			return nil, fmt.Errorf("%w: this looks mistyped; want s3://BUCKET/PATH, file:///FOLDER, or the plain name of a folder in "+
-				"backup-dir. To use that name all the same, create the folder first", ErrLocation)
+			return nil, fmt.Errorf("%w: this looks mistyped; want s3://BUCKET/PATH, file:///DIR, or the name of a directory in "+
+				"backup-dir. If the name is correct, create the directory first", ErrLocation)
 		}
 	}
 	if root == "" {
-		return nil, fmt.Errorf("%w: no folder is allowed for backups; start every node with --backup-dir, a folder that they share", ErrLocation)
+		return nil, fmt.Errorf("%w: no backup directory is configured; start every node with --backup-dir set to a directory "+
+			"that all nodes share", ErrLocation)
 	}
 	root, err := filepath.Abs(root)
 	if err != nil {
@@ -49,7 +50,7 @@ func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
 		rel, err = filepath.Rel(root, dir)
 	}
 	if err != nil || !filepath.IsLocal(rel) {
-		return nil, fmt.Errorf("%w: %s lies outside %s, the folder that the setting backup-dir allows", ErrLocation, dir, root)
+		return nil, fmt.Errorf("%w: %s is outside %s, the directory that the setting backup-dir allows", ErrLocation, dir, root)
 	}
 	r, err := os.OpenRoot(root)
 	if errors.Is(err, fs.ErrPermission) {
@@ -60,7 +61,8 @@ func openFolder(dir, root string, bytesPerSecond uint64) (Storage, error) {
 	if _, err := r.Stat(rel + "/."); errors.Is(err, fs.ErrPermission) {
 		return nil, errors.Join(fmt.Errorf("%w: %v", ErrLocation, explainDenial(err)), r.Close())
 	} else if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, errors.Join(fmt.Errorf("%w: %s is no folder inside backup-dir: %v", ErrLocation, dir, errors.Unwrap(err)), r.Close())
+		return nil, errors.Join(fmt.Errorf("%w: %s is not a directory inside backup-dir: %v",
+			ErrLocation, dir, errors.Unwrap(err)), r.Close())
 	}
 	f := &folder{root: r, dir: rel, pace: rate.Inf, group: sharingGroup(r)}
 	if bytesPerSecond != 0 {

@@ -172,14 +172,14 @@ func (m *Manifest) validate() error {
 	at := m.Start
 	for i, sh := range m.Shards {
 		if !bytes.Equal(sh.Start, at) || i > 0 && len(at) == 0 {
-			return fmt.Errorf("its shards do not meet at %q", at)
+			return fmt.Errorf("its shards have a gap or an overlap at %q", at)
 		}
 		for j, f := range sh.Files {
 			if !sh.Covers(f.Span) || j > 0 && sh.Files[j-1].endsAbove(f.Start) {
-				return fmt.Errorf("the keys of %s are out of place", f.Data.Path)
+				return fmt.Errorf("the keys of %s are out of order or outside the range", f.Data.Path)
 			}
 			if slices.ContainsFunc(f.Objects(), func(o Object) bool { return !fs.ValidPath(o.Path) }) {
-				return fmt.Errorf("a file of shard %d lies outside the location", sh.ID)
+				return fmt.Errorf("a file of shard %d is outside the backup location", sh.ID)
 			}
 		}
 		at = sh.End
@@ -214,7 +214,7 @@ func (m *Manifest) write(ctx context.Context, s Storage, name string) error {
 		return err
 	}
 	if len(text) >= maxManifest {
-		return fmt.Errorf("the manifest has %d bytes, at most %d: back up smaller ranges", len(text), maxManifest)
+		return fmt.Errorf("the manifest has %d bytes, but the limit is %d: back up smaller ranges", len(text), maxManifest)
 	}
 	return s.Put(ctx, m.ID+"/"+name, append(text, '\n'))
 }
@@ -258,7 +258,7 @@ func Newest(ctx context.Context, s Storage, wanted func(*Manifest) bool) (*Manif
 			return m, err
 		}
 	}
-	return nil, notFoundError(s.URL() + " has no complete backup: give the URL that `shardctl backup create` was given")
+	return nil, notFoundError(s.URL() + " has no complete backup: use the same URL as in `shardctl backup create`")
 }
 
 // IDs returns the ids that have a folder in the location, with or without a manifest, the oldest first.
@@ -296,7 +296,7 @@ func readManifest(ctx context.Context, s Storage, id, name string) (*Manifest, e
 	case m.SHA256 != m.checksum():
 		return nil, fmt.Errorf("%s is %w: it does not match its checksum", name, ErrDamaged)
 	case m.ID != id:
-		return nil, fmt.Errorf("%s is %w: its folder must be named %s", name, ErrDamaged, m.ID)
+		return nil, fmt.Errorf("%s is %w: its directory must be named %s", name, ErrDamaged, m.ID)
 	}
 	return m, nil
 }

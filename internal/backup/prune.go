@@ -18,7 +18,7 @@ func Begin(ctx context.Context, s Storage, id, cluster string) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return s.Put(ctx, id+"/"+ownerName, []byte(cluster+"\n"))
 	case err == nil && owner != cluster:
-		return fmt.Errorf("%w: another cluster has begun %s at the same time; give each cluster its own URL", ErrLocation, id)
+		return fmt.Errorf("%w: another cluster started %s at the same time; give each cluster its own URL", ErrLocation, id)
 	default:
 		return err
 	}

@@ -25,7 +25,7 @@ func ReadFile(ctx context.Context, s Storage, f File, visit func(Row) error) err
 		}
 		if r := from.row; r.Version != 0 {
 			if bytes.Compare(r.Key, last) <= 0 || !f.Contains(r.Key) {
-				return fmt.Errorf("%s is %w: the key %.64q is out of place", from.object.Path, ErrDamaged, r.Key)
+				return fmt.Errorf("%s is %w: the key %.64q is out of order or outside the range", from.object.Path, ErrDamaged, r.Key)
 			}
 			last = append(last[:0], r.Key...)
 			seen.add(r.totals())

@@ -137,9 +137,9 @@ func CheckURL(url string) error {
 	switch {
 	case url == "" || len(url) > maxURL || strings.ContainsFunc(url, func(r rune) bool { return r < ' ' }),
 		hasScheme && scheme != "file" && scheme != "s3", !hasScheme && strings.Contains(url, ":/"):
-		return fmt.Errorf("%w: want s3://BUCKET/PATH, file:///FOLDER, or the name of a folder in backup-dir", ErrLocation)
+		return fmt.Errorf("%w: want s3://BUCKET/PATH, file:///DIR, or the name of a directory in backup-dir", ErrLocation)
 	case strings.ContainsAny(url, "?@"):
-		return fmt.Errorf("%w: a URL takes no credentials or parameters; nodes have the settings backup-s3-endpoint, "+
+		return fmt.Errorf("%w: the URL must not contain credentials or parameters; use the node settings backup-s3-endpoint, "+
 			"backup-s3-region and backup-s3-credentials-file", ErrLocation)
 	case hasScheme && scheme == "file" && !strings.HasPrefix(rest, "/"):
 		return fmt.Errorf("%w: a file URL has three slashes, as in file:///mnt/backups", ErrLocation)

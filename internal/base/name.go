@@ -15,9 +15,10 @@ var (
 func CheckNodeName(name string) error {
 	switch {
 	case !nodeName.MatchString(name):
-		return fmt.Errorf("%.70q is not a name: want up to 63 of a-z, A-Z, 0-9, '.', '-' and '_', a letter or digit first (such as db-1)", name)
+		return fmt.Errorf("%.70q is not a valid name: use up to 63 characters from a-z, A-Z, 0-9, '.', '-' and '_', starting "+
+			"with a letter or digit (such as db-1)", name)
 	case likeID.MatchString(name):
-		return fmt.Errorf("%q looks like an id, and the cluster gives those out itself: choose a name such as db-1", name)
+		return fmt.Errorf("%q looks like an id, and only the cluster assigns ids: choose a name such as db-1", name)
 	}
 	return nil
 }

@@ -17,9 +17,9 @@ func (newerError) Is(target error) bool { return target == ErrCorrupt }
 func CheckLayout(what string, version, least, greatest byte) error {
 	switch {
 	case version > greatest:
-		return fmt.Errorf("%s: layout version %d, this binary knows %d: %w", what, version, greatest, ErrNewer)
+		return fmt.Errorf("%s: layout version %d, but this binary supports %d: %w", what, version, greatest, ErrNewer)
 	case version < least:
-		return fmt.Errorf("%s: layout version %d, this binary knows %d: %w", what, version, least, ErrCorrupt)
+		return fmt.Errorf("%s: layout version %d, but this binary supports %d: %w", what, version, least, ErrCorrupt)
 	}
 	return nil
 }

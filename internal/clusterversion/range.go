@@ -29,9 +29,9 @@ func (r Range) Check(who string, cluster Version) error {
 	if r.Speaks(cluster) {
 		return nil
 	}
-	do := "start a newer release there"
+	do := "upgrade that node to a newer release"
 	if r.known().Least > cluster {
-		do = "bring the cluster to the release in between first, on all nodes"
+		do = "first upgrade all nodes to the intermediate release"
 	}
-	return fmt.Errorf("%s speaks cluster version %s, the cluster is at %s: %s", who, r, cluster, do)
+	return fmt.Errorf("%s supports cluster version %s, but the cluster is at %s: %s", who, r, cluster, do)
 }

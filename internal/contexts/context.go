@@ -37,12 +37,12 @@ func (c *Context) files() []field {
 func CheckName(name string) error {
 	switch {
 	case pki.IsSecret(name):
-		return errors.New("a token or a private key is no name for a context")
+		return errors.New("the name of a context must not be a token or a private key")
 	case name == Default:
-		return fmt.Errorf("%q stands for no context: choose another name", name)
+		return fmt.Errorf("%q is reserved to mean no context: choose another name", name)
 	case name == "" || len(name) > 100 || strings.HasPrefix(name, "-") ||
 		strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) || unicode.IsSpace(r) || r == '"' || r == ',' }):
-		return fmt.Errorf("%.100q is no name for a context: want up to 100 characters without blanks, commas and quotes", name)
+		return fmt.Errorf("%.100q is not a valid context name: use up to 100 characters without spaces, commas or quotes", name)
 	}
 	return nil
 }
@@ -58,7 +58,7 @@ func (f *File) parseContext(name, value *yaml.Node) error {
 		return f.at(name, "has no endpoints")
 	}
 	if value.Kind != yaml.MappingNode {
-		return f.at(name, "want lines such as `endpoints: [HOST:PORT]` below")
+		return f.at(name, "want indented lines such as `endpoints: [HOST:PORT]` below it")
 	}
 	err := f.each(value, func(key, value *yaml.Node) error {
 		switch key.Value {
@@ -91,9 +91,9 @@ func (f *File) parseContext(name, value *yaml.Node) error {
 	case len(c.Endpoints) == 0:
 		return f.at(name, "has no endpoints")
 	case (c.Cert == "") != (c.Key == ""):
-		return f.at(name, "tls-cert and tls-key are needed together")
+		return f.at(name, "tls-cert and tls-key must be set together")
 	case c.CA == "" && (c.Cert != "" || c.TokenFile != ""):
-		return f.at(name, "tls-ca is missing: without it no TLS is spoken, and neither a certificate nor a token can be shown")
+		return f.at(name, "tls-ca is missing: certificates and tokens need TLS, which tls-ca turns on")
 	}
 	return nil
 }

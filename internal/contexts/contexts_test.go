@@ -47,21 +47,21 @@ func TestABadFileIsNamedWithLineAndRemedy(t *testing.T) {
 	const token = "eyJhbGciOiJFZERTQSJ9.eyJzdWIiOiJhZGEifQ.c2lnbmF0dXJl"
 	for _, c := range []struct{ text, want string }{
 		{"contexts:\n  a:\n    endpoints: [a:1, ", "line "},
-		{"contexts:\n  a:\n    endpo", "line 2: a: want lines such as"},
+		{"contexts:\n  a:\n    endpo", "line 2: a: want indented lines such as"},
 		{"contexts:\n  a:\n", "line 2: a: has no endpoints"},
 		{"contexts:\n  a: {tls-ca: x}\n", "line 2: a: has no endpoints"},
 		{"contexts: [a]\n", "line 1: contexts: want the names"},
-		{"- a\n", "holds no contexts"},
+		{"- a\n", "contains no contexts"},
 		{"a: 1\n---\nb: 2\n", "more than one YAML document"},
 		{"contexts:\n  a: {endpoints: a}\n", `"a" is not host:port`},
-		{"contexts:\n  a: {endpoints: 'a:1'}\n  a: {endpoints: 'a:1'}\n", "line 3: a: is there twice"},
-		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, tls-cert: y}\n", "tls-cert and tls-key are needed together"},
+		{"contexts:\n  a: {endpoints: 'a:1'}\n  a: {endpoints: 'a:1'}\n", "line 3: a: appears twice"},
+		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, tls-cert: y}\n", "tls-cert and tls-key must be set together"},
 		{"contexts:\n  a: {endpoints: 'a:1', token-file: y}\n", "tls-ca is missing"},
 		{"contexts:\n  a: {endpoints: 'a:1', cluster: mine}\n", "line 2: cluster: want 32 hex digits"},
 		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, token-file: " + token + "}\n", "line 2: token-file: holds a token"},
 		{"contexts:\n  default: {endpoints: 'a:1'}\n", `line 2: "default" stands for no context`},
 		{"a: \xff\xfe\n", "not UTF-8"},
-		{strings.Repeat("\x00", 512), "only zeros"},
+		{strings.Repeat("\x00", 512), "only zero bytes"},
 	} {
 		path := write(t, c.text)
 		_, err := Read(path)

@@ -45,7 +45,7 @@ func Path(named string) (string, error) {
 	}
 	dir, err := os.UserConfigDir()
 	if err != nil {
-		return "", fmt.Errorf("no place for contexts: %w: name a file with %s", err, Variable)
+		return "", fmt.Errorf("cannot find a directory for the contexts file: %w: name a file with %s", err, Variable)
 	}
 	return filepath.Join(dir, "shardctl", "config.yaml"), nil
 }
@@ -81,7 +81,8 @@ func Read(path string) (*File, error) {
 		return nil, f.unreadable(err)
 	}
 	if len(b) > maxFile {
-		return nil, f.wrong(fmt.Sprintf("has more than %d bytes, too many for contexts", maxFile), "name another file with "+Variable)
+		return nil, f.wrong(fmt.Sprintf("has more than %d bytes, which is too large for a contexts file",
+			maxFile), "name another file with "+Variable)
 	}
 	return f, f.parse(b)
 }
@@ -109,7 +110,7 @@ func (f *File) Get(name string) (*Context, error) {
 		names = append(names, c.Name)
 	}
 	if len(names) == 0 {
-		return nil, &MissingError{File: f.path, Name: name, Remedy: "there are none; `shardctl context add` makes one"}
+		return nil, &MissingError{File: f.path, Name: name, Remedy: "there are none; create one with `shardctl context add`"}
 	}
 	return nil, &MissingError{File: f.path, Name: name, Remedy: "there are " + strings.Join(names, ", ")}
 }
@@ -134,7 +135,8 @@ func (f *File) unreadable(err error) error {
 	if errors.As(err, &p) {
 		err = p.Err // without the path
 	}
-	return f.wrong("cannot be read: "+err.Error(), "give it to the user that runs shardctl, or name another file with "+Variable)
+	return f.wrong("cannot be read: "+err.Error(),
+		"make it readable by the user that runs shardctl, or name another file with "+Variable)
 }
 
 // checkOwner refuses a file that others may write: they could send this user's credentials and data to a cluster of theirs.
@@ -143,22 +145,22 @@ func (f *File) checkOwner(st fs.FileInfo) error {
 		return nil // /dev/null and pipes hold what the caller wants
 	}
 	if m := st.Mode().Perm(); m&0o022 != 0 {
-		return f.wrong(fmt.Sprintf("others may write it (mode %#o), and so choose where your commands go", m),
-			"look through it, and then `chmod go-w "+f.path+"`")
+		return f.wrong(fmt.Sprintf("is writable by other users (mode %#o), who could redirect your commands", m),
+			"check its contents, and then run `chmod go-w "+f.path+"`")
 	}
 	// Root works with the files of those who call it by sudo.
 	if s, ok := st.Sys().(*syscall.Stat_t); ok && os.Geteuid() != 0 && s.Uid != 0 && int(s.Uid) != os.Geteuid() {
-		return f.wrong("belongs to another user, who chooses where your commands go", "name one of your own with "+Variable)
+		return f.wrong("belongs to another user, who could redirect your commands", "name a file of your own with "+Variable)
 	}
 	return nil
 }
 
-const mend = "mend it, or move it away and make the contexts anew with `shardctl context add`"
+const mend = "fix the file, or move it away and create the contexts again with `shardctl context add`"
 
 // parse reads the document as editors leave it.
 func (f *File) parse(b []byte) error {
 	if bytes.IndexByte(b, 0) >= 0 && len(bytes.Trim(b, "\x00")) == 0 && len(b) > 0 {
-		return f.wrong("holds only zeros, as a crash may leave it", mend) // else it could pass for UTF-16
+		return f.wrong("contains only zero bytes, probably because of a crash", mend) // else it could pass for UTF-16
 	}
 	text, err := config.YAMLText(b)
 	if err == nil {
@@ -179,14 +181,14 @@ func (f *File) parse(b []byte) error {
 		return f.wrong(cause, mend)
 	}
 	if err := dec.Decode(new(yaml.Node)); !errors.Is(err, io.EOF) {
-		return f.wrong("is more than one YAML document", mend)
+		return f.wrong("contains more than one YAML document", mend)
 	}
 	root := doc.Content[0]
 	if root.Tag == "!!null" {
 		return nil // only comments
 	}
 	if root.Kind != yaml.MappingNode {
-		return f.wrong("holds no contexts: want a line `contexts:` and their names below", mend)
+		return f.wrong("contains no contexts: want a line `contexts:` with their names below it", mend)
 	}
 	f.doc = &doc
 	return f.each(root, func(key, value *yaml.Node) error {
@@ -198,7 +200,7 @@ func (f *File) parse(b []byte) error {
 				return nil
 			}
 			if value.Kind != yaml.MappingNode {
-				return f.at(key, "want the names of contexts below, each with its values")
+				return f.at(key, "want the names of contexts below it, each with its values")
 			}
 			return f.each(value, f.parseContext)
 		}
@@ -213,7 +215,7 @@ func (f *File) each(m *yaml.Node, do func(key, value *yaml.Node) error) error {
 	for i := 0; i+1 < len(m.Content); i += 2 {
 		key, value := m.Content[i], m.Content[i+1]
 		if seen[key.Value] {
-			return f.at(key, "is there twice")
+			return f.at(key, "appears twice")
 		}
 		seen[key.Value] = true
 		if err := do(key, value); err != nil {
@@ -236,9 +238,9 @@ func (f *File) text(key, value *yaml.Node, to *string) error {
 	case value.Tag == "!!null":
 		return nil
 	case value.Kind != yaml.ScalarNode:
-		return f.at(key, "want one text")
+		return f.at(key, "want a single string")
 	case pki.IsSecret(value.Value):
-		return f.at(key, "holds a token or a private key: no secret belongs here, only the names of files")
+		return f.at(key, "contains a token or a private key: store secrets in separate files, and put only the file names here")
 	}
 	*to = value.Value
 	return nil
@@ -248,11 +250,12 @@ func (f *File) text(key, value *yaml.Node, to *string) error {
 // each other, so that both changes are kept.
 func Update(path string, change func(*File) error) error {
 	if st, err := os.Stat(path); err == nil && !st.Mode().IsRegular() {
-		return &Error{File: path, Cause: "is no file that contexts can be written to", Remedy: "name another one with " + Variable}
+		return &Error{File: path, Cause: "is not a regular file, so contexts cannot be written to it",
+			Remedy: "name another one with " + Variable}
 	}
 	dir := filepath.Dir(path)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("make the folder of the contexts: %w", err)
+		return fmt.Errorf("create the directory for contexts: %w", err)
 	}
 	lock, err := os.Open(dir)
 	if err != nil {

@@ -187,22 +187,23 @@ func (c *Client) explain(err error) error {
 	text = strings.NewReplacer(`connection error: desc = `, "", "transport: ", "", "Error while dialing: ", "", `"`, "").Replace(text)
 	switch {
 	case errors.Is(err, rpctypes.ErrGRPCUserEmpty), errors.Is(err, rpctypes.ErrGRPCAuthFailed):
-		code, next = cli.ExitDenied, "--etcd-user and --etcd-password-file say who you are."
+		code, next = cli.ExitDenied, "Log in with --etcd-user and --etcd-password-file."
 	case st.Code() == codes.PermissionDenied:
 		code, next = cli.ExitDenied, "--etcd-user needs a role for all keys with the prefix: `etcdctl role get ROLE` shows its keys."
 	case errors.Is(err, rpctypes.ErrGRPCNoSpace):
 		next = "Raise etcd's --quota-backend-bytes, then run `etcdctl alarm disarm`."
 	case errors.Is(err, rpctypes.ErrGRPCFutureRev):
-		code, next = cli.ExitUsage, "Go on with the etcd that the import began with."
+		code, next = cli.ExitUsage, "Resume with the same etcd cluster that the import started with."
 	case st.Code() == codes.Unimplemented:
-		code, next = cli.ExitUnreachable, "What answers there is not the client port of etcd 3."
+		code, next = cli.ExitUnreachable, "That address is not the client port of an etcd 3 server."
 	case strings.Contains(text, "x509:"):
-		code, next = cli.ExitUnreachable, "--etcd-cacert names the CA of etcd's certificate, which must be made for the host in the URL."
+		code, next = cli.ExitUnreachable,
+			"Set --etcd-cacert to the CA of etcd's certificate. The certificate must be valid for the host in the URL."
 	case strings.Contains(text, "connection refused"):
 		code, next = cli.ExitUnreachable, "Is etcd running there? `etcdctl member list` shows the client URLs."
 	case unanswered(err):
-		code, next = cli.ExitUnreachable, "Check http:// against https://, and whether etcd wants --etcd-cert and --etcd-key. "+
-			"--etcd-timeout gives it longer."
+		code, next = cli.ExitUnreachable, "Check whether the URL needs http:// or https://, and whether etcd requires "+
+			"--etcd-cert and --etcd-key. To wait longer, raise --etcd-timeout."
 	}
 	return cli.Fail(code, next, "etcd at %s: %s", strings.Join(c.cfg.URLs, ", "), text)
 }

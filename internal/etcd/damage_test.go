@@ -173,8 +173,8 @@ func TestAHistoryThatEtcdCannotHaveWrittenIsRefused(t *testing.T) {
 		{recordName(2, 2), put("b", 2, 2, 1, 0), "records are missing"},
 		{recordName(3, 0), put("a", 2, 3, 3, 0), "history of key"},
 		{recordName(3, 0), put("a", 3, 3, 1, 0), "history of key"},
-		{recordName(3, 0), put("b", 2, 3, 2, 0), "lacks the record before"},
-		{append(recordName(3, 0), 't'), put("b", 0, 0, 0, 0), "lacks the record before"},
+		{recordName(3, 0), put("b", 2, 3, 2, 0), "the previous record of a key"},
+		{append(recordName(3, 0), 't'), put("b", 0, 0, 0, 0), "the previous record of a key"},
 		{recordName(3, 0), put("b", 3, 3, 1, 9), "lease 9"},
 		{recordName(3, 0), append(put("b", 3, 3, 1, 0), 7<<3|2, 1, 'v'), "cannot be read"},
 	} {

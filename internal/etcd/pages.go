@@ -228,8 +228,8 @@ func (p *pages) checkUnused(ctx context.Context, revision int64) error {
 			return err
 		}
 		if isRecordName(name) && revisionOf(name) > revision {
-			return p.s.refuse(saveAgain, "is damaged, or was left in the middle of a write: it ends at revision %d, and the unused page %d has "+
-				"revision %d", revision, n, revisionOf(name))
+			return p.s.refuse(saveAgain, "is damaged, or was copied during a write: it ends at revision %d, but the unused page "+
+				"%d has revision %d", revision, n, revisionOf(name))
 		}
 	}
 	return ctx.Err()

@@ -30,7 +30,7 @@ const (
 	// recordsPerPass bounds the set of keys that findLatest holds in memory, 32 bytes each.
 	recordsPerPass = 2 << 20
 
-	saveAgain = "Copy it again, take another member's, or make a new one with `etcdctl snapshot save FILE`."
+	saveAgain = "Copy the file again, use another member's file, or create a new one with `etcdctl snapshot save FILE`."
 )
 
 // Snapshot is a Source in a file: a member's bbolt database, followed by its SHA-256 if `etcdctl snapshot save` has written it.
@@ -111,7 +111,7 @@ func (s *Snapshot) open(ctx context.Context) error {
 	case info.IsDir():
 		return s.refuse("In etcd's data directory, the file to name is member/snap/db.", "is a directory")
 	case !info.Mode().IsRegular():
-		return s.refuse("Save it to a file first.", "is a pipe or device, and a snapshot is read several times")
+		return s.refuse("Save it to a file first.", "is a pipe or device, but the import must read the snapshot several times")
 	}
 	file, err := os.Open(s.name)
 	if err != nil {
@@ -134,7 +134,8 @@ func (s *Snapshot) open(ctx context.Context) error {
 			return err
 		}
 	case rest != 0:
-		return s.refuse(saveAgain, "is truncated or has bytes added: it ends with %d bytes where its hash of %d belongs", rest, sha256.Size)
+		return s.refuse(saveAgain, "is truncated or has extra bytes: it ends with %d bytes instead of a hash of %d bytes",
+			rest, sha256.Size)
 	}
 	pages, err := s.checkPages(ctx, file, size)
 	if err != nil {
@@ -145,7 +146,8 @@ func (s *Snapshot) open(ctx context.Context) error {
 	}
 	meta := s.tx.Bucket([]byte("meta"))
 	if s.keys, s.leases = s.tx.Bucket([]byte("key")), s.tx.Bucket([]byte("lease")); s.keys == nil || meta == nil {
-		return s.refuse("`etcdctl snapshot save FILE` makes a snapshot.", "is a bbolt database, but damaged or not one of etcd")
+		return s.refuse("`etcdctl snapshot save FILE` makes a snapshot.",
+			"is a bbolt database, but is damaged or was not written by etcd")
 	}
 	s.compacted = 1 // which has no record
 	for _, key := range []string{"scheduledCompactRev", "finishedCompactRev"} {
@@ -306,7 +308,7 @@ func (s *Snapshot) findLatest(ctx context.Context, perPass int) error {
 		}
 		for _, first := range seen {
 			if first.version != wasAbsent && first.version != wasUnknown {
-				return s.damaged("a key of revision %d lacks the record before", first.revision)
+				return s.damaged("the previous record of a key at revision %d is missing", first.revision)
 			}
 		}
 	}
@@ -360,7 +362,7 @@ func (s *Snapshot) Scan(ctx context.Context, after []byte, each func(Row) error)
 		}
 	}
 	if after != nil {
-		return s.refuse("Go on with the file and the prefix that the import began with.", "has no key %q to go on from", after)
+		return s.refuse("Resume with the same file and prefix that the import started with.", "has no key %q to resume from", after)
 	}
 	return nil
 }

@@ -77,12 +77,12 @@ func TestAWrongFileIsRefusedWithItsCause(t *testing.T) {
 		{fileOf(t, b[:100]), "is truncated"},
 		{fileOf(t, b[:4*4096]), "is truncated"},
 		{fileOf(t, b[:len(b)-1]), "is truncated"},
-		{fileOf(t, slices.Concat(b, []byte("\n"))), "has bytes added"},
+		{fileOf(t, slices.Concat(b, []byte("\n"))), "has extra bytes"},
 		{fileOf(t, bytes.ReplaceAll(b, []byte("again"), []byte("agaim"))), "does not match the SHA-256"},
 		{fileOf(t, []byte("\x1f\x8b\x08")), "gzip"},
 		{fileOf(t, []byte(`{"key":"a"}`)), "not an etcd snapshot"},
 		{t.TempDir(), "is a directory"},
-		{foreign, "not one of etcd"},
+		{foreign, "not written by etcd"},
 		{locked, "its etcd is running"},
 	} {
 		if _, err := OpenSnapshot(t.Context(), tc[0], nil); cli.ExitCode(err) != cli.ExitUsage || !strings.Contains(err.Error(), tc[1]) {

@@ -69,7 +69,7 @@ func DecodeCursor(b []byte) (c Cursor, err error) {
 		return c, ErrMalformed
 	}
 	if b[0] != cursorFormat {
-		return c, errors.New("a newer release has made it")
+		return c, errors.New("it was created by a newer release")
 	}
 	d := decoder{rest: b[1+copy(c.Cluster[:], b[1:]) : body]}
 	for last := ""; len(d.rest) > 0; {
@@ -96,7 +96,7 @@ func (c Cursor) String() string { return base64.RawURLEncoding.EncodeToString(c.
 // ParseCursor is the reverse of String. It ignores space around the word.
 func ParseCursor(text string) (Cursor, error) {
 	if len(text) > MaxCursorText {
-		return Cursor{}, fmt.Errorf("it has %d bytes, at most %d", len(text), MaxCursorText)
+		return Cursor{}, fmt.Errorf("it has %d bytes, but the limit is %d", len(text), MaxCursorText)
 	}
 	b, err := base64.RawURLEncoding.DecodeString(strings.TrimSpace(text))
 	if err != nil {

@@ -32,7 +32,7 @@ type Event struct {
 }
 
 // ErrMalformed says that bytes are no event or cursor.
-var ErrMalformed = errors.New("it is cut short or damaged")
+var ErrMalformed = errors.New("it is truncated or damaged")
 
 // Append appends the encoded event.
 func (e *Event) Append(b []byte) []byte {

@@ -243,7 +243,7 @@ func (l *Listener) turnedAway() {
 	}
 	l.mu.Unlock()
 	if speak {
-		l.cfg.Logger.Warn("connections refused: clients have all that the node has for them",
+		l.cfg.Logger.Warn("connections refused: the limit on client connections is reached",
 			"refused", n, "clients", clients, "most_clients", l.cfg.Conns-l.cfg.Kept, "remedy", l.cfg.Remedy)
 	}
 }
@@ -311,7 +311,7 @@ func (c *conn) Open(open func(net.Conn) (net.Conn, Other, error)) error {
 	return nil
 }
 
-var errTurnedAway = errors.New("too many connections of clients")
+var errTurnedAway = errors.New("too many client connections")
 
 // Read looks at what it hands on: at everything from clients, and from nodes at nothing behind the first request.
 func (c *conn) Read(b []byte) (int, error) {

@@ -184,7 +184,7 @@ func parseAddr(addr string) (netip.AddrPort, error) {
 	}
 	parsed, err := netip.ParseAddrPort(addr)
 	if err != nil {
-		return parsed, fmt.Errorf("%q is not IP:port, and a network in memory resolves no names", addr)
+		return parsed, fmt.Errorf("%q is not IP:port, and the in-memory network does not resolve names", addr)
 	}
 	return parsed, nil
 }

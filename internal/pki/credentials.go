@@ -60,7 +60,7 @@ func Load(f Files, o Options) (*Credentials, error) {
 	c.texts = texts
 	c.present.Store(l)
 	if f.Key != "" && readable(f.Key) {
-		o.Log.Warn("everybody on this machine can read the private key", "file", f.Key, "remedy", "chmod 600 "+f.Key)
+		o.Log.Warn("every user on this machine can read the private key", "file", f.Key, "remedy", "chmod 600 "+f.Key)
 	}
 	return c, nil
 }
@@ -109,12 +109,12 @@ func (c *Credentials) look() {
 		l, err = c.files.parse(texts, c.opts)
 	}
 	if is := c.present.Load().id; err == nil && l.cert != nil && l.id != is {
-		err = &FileError{File: c.files.Cert, Cause: fmt.Sprintf("is now the certificate of %s, and this process runs as %s", l.id, is),
-			Remedy: "restart the process if that is meant"}
+		err = &FileError{File: c.files.Cert, Cause: fmt.Sprintf("is now the certificate of %s, but this process runs as %s", l.id, is),
+			Remedy: "restart the process if the change is intended"}
 	}
 	if err != nil {
 		if old == nil || (*old).Error() != err.Error() {
-			c.opts.Log.Warn("new certificate files are not taken, the ones from before stay in use", "err", err,
+			c.opts.Log.Warn("the new certificate files were rejected; the previous certificates stay in use", "err", err,
 				"until", c.present.Load().expires)
 		}
 		c.problem.Store(&err)
@@ -123,7 +123,7 @@ func (c *Credentials) look() {
 	c.texts = texts
 	c.present.Store(l)
 	c.problem.Store(nil)
-	c.opts.Log.Info("certificate files are read again", "for", l.id, "until", l.expires)
+	c.opts.Log.Info("certificate files reloaded", "for", l.id, "until", l.expires)
 }
 
 func same(a, b [3][]byte) bool {
@@ -164,7 +164,7 @@ func (c *Credentials) ServerConfig() *tls.Config {
 		_ = c.Look() // it has logged the error
 		l := c.present.Load()
 		if l.cert == nil {
-			return nil, errors.New("there is no certificate to show: only the file of the CA is given")
+			return nil, errors.New("there is no certificate to present: only a CA file is configured")
 		}
 		return &tls.Config{
 			MinVersion:   tls.VersionTLS13,

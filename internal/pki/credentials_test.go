@@ -105,7 +105,7 @@ func TestWhoMeetsWhom(t *testing.T) {
 		{name: "expired client", server: ca.Node(1), client: short, clock: later, atServer: "expired",
 			atClient: "expired certificate"},
 		{name: "server without a certificate", server: pki.Files{CA: ca.File}, client: ca.Client("shop"),
-			atServer: "no certificate to show", atClient: "internal error"},
+			atServer: "no certificate to present", atClient: "internal error"},
 		{name: "server that is no node", server: ca.Client("eve"), client: ca.Client("shop"), atServer: "bad certificate",
 			atClient: "incompatible key usage"},
 	} {
@@ -128,7 +128,7 @@ func TestClientsThatAskNobodyAreJudgedAllTheSame(t *testing.T) {
 	}{
 		{"good", "principal shop", "node n1", ca.Client("shop")},
 		{"of another CA", "unknown authority", "unknown certificate authority", other.Client("eve")},
-		{"the CA's own", "that of a CA, which only signs", "bad certificate", caFiles(t, ca)},
+		{"the CA's own", "a CA certificate, which can only sign", "bad certificate", caFiles(t, ca)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			atServer, atClient := shake(t, server, careless(t, c.client))
@@ -242,7 +242,7 @@ func TestTheCertificateOfAnotherIsNotTakenWithoutARestart(t *testing.T) {
 	c := load(t, files, pki.Options{Node: true})
 	copyFile(t, files.Cert, other.Cert)
 	copyFile(t, files.Key, other.Key)
-	if err := c.Look(); err == nil || !strings.Contains(err.Error(), "of node n2, and this process runs as node n1") || c.Identity().Node != 1 {
+	if err := c.Look(); err == nil || !strings.Contains(err.Error(), "of node n2, but this process runs as node n1") || c.Identity().Node != 1 {
 		t.Errorf("%v; it is %s", err, c.Identity())
 	}
 }

@@ -101,41 +101,41 @@ func describe(c *x509.Certificate, now time.Time) Description {
 			uris = append(uris, u.String())
 		}
 	}
-	add("URI", strings.Join(uris, " "), true, "says who it is for")
+	add("URI", strings.Join(uris, " "), true, "identifies the owner")
 	switch {
 	case len(uris) > 0:
-		add("common name", c.Subject.CommonName, false, "the URI says who it is for")
+		add("common name", c.Subject.CommonName, false, "ignored: the URI identifies the owner")
 	case d.CA:
-		add("common name", c.Subject.CommonName, false, "a CA is known by its key")
+		add("common name", c.Subject.CommonName, false, "ignored: a CA is identified by its key")
 	default:
-		add("common name", c.Subject.CommonName, true, "is the principal's name, for want of a "+scheme+":// URI")
+		add("common name", c.Subject.CommonName, true, "names the principal, because there is no "+scheme+":// URI")
 	}
-	add("valid", day(c.NotBefore)+" to "+day(c.NotAfter), true, "at each connection")
+	add("valid", day(c.NotBefore)+" to "+day(c.NotAfter), true, "checked at each connection")
 	if d.CA {
-		add("basic constraints", "CA", true, "it may sign others")
+		add("basic constraints", "CA", true, "may sign other certificates")
 	} else {
 		uses, server, client := usesOf(c)
-		add("extended key usage", uses, true, "a node needs serverAuth and clientAuth, a principal clientAuth")
+		add("extended key usage", uses, true, "a node needs serverAuth and clientAuth; a principal needs clientAuth")
 		if !client || d.Identity.Node != 0 && !server {
-			d.Problems = append(d.Problems, "the extended key usage does not allow what it is for: "+uses)
+			d.Problems = append(d.Problems, "the extended key usage is missing a required value: "+uses)
 		}
 	}
 	add("hosts", strings.Join(HostsOf(c), " "), false, "for browsers and curl, not for nodes and clients")
 	if !d.CA {
-		add("signed by", c.Issuer.String(), true, "has to be a CA that the others trust")
-		add("serial number", d.Serial, false, "revokes it, in the access document")
+		add("signed by", c.Issuer.String(), true, "must be a CA that the other side trusts")
+		add("serial number", d.Serial, false, "list it in the access document to revoke the certificate")
 	}
-	add("key", keyKind(c.PublicKey), false, "any that TLS 1.3 knows")
+	add("key", keyKind(c.PublicKey), false, "any type that TLS 1.3 supports")
 	if why := unfitForTLS(c.PublicKey); why != "" && !d.CA {
 		d.Problems = append(d.Problems, why)
 	}
 	switch left := c.NotAfter.Sub(now); {
 	case left < 0:
-		d.Problems = append(d.Problems, "it has expired on "+day(c.NotAfter)+"; "+d.renew())
+		d.Problems = append(d.Problems, "it expired on "+day(c.NotAfter)+"; "+d.renew())
 	case now.Before(c.NotBefore):
 		d.Problems = append(d.Problems, "it is valid only from "+day(c.NotBefore)+" on; is the clock of this machine right?")
 	case left < soon:
-		d.Notes = append(d.Notes, "it ends soon; "+d.renew())
+		d.Notes = append(d.Notes, "it expires soon; "+d.renew())
 	}
 	return d
 }
@@ -148,7 +148,7 @@ func (d *Description) renew() string {
 	case d.Identity.Principal != "":
 		what = "client NAME"
 	}
-	return "`shardctl certs " + what + " --renew` renews it, if that made it"
+	return "`shardctl certs " + what + " --renew` renews it, if shardctl created it"
 }
 
 // HostsOf returns the host names and addresses of a certificate.
@@ -188,7 +188,7 @@ func usesOf(c *x509.Certificate) (text string, server, client bool) {
 // checkChain says whether the CA has signed the first certificate, which others may stand behind.
 func (d *Description) checkChain(certs []*x509.Certificate, trusted *x509.CertPool, ca string, now time.Time) {
 	if trusted == nil {
-		d.Notes = append(d.Notes, "whether the cluster's CA has signed it is not checked: no file of a CA is given")
+		d.Notes = append(d.Notes, "the signature was not checked against the cluster's CA, because no CA file was given")
 		return
 	}
 	if now.After(d.Until) || now.Before(d.From) {
@@ -207,14 +207,14 @@ func (d *Description) checkChain(certs []*x509.Certificate, trusted *x509.CertPo
 		}
 		if err != nil {
 			if len(d.Problems) == 0 {
-				d.Problems = append(d.Problems, fmt.Sprintf("nobody who trusts %s accepts it: %v", ca, err))
+				d.Problems = append(d.Problems, fmt.Sprintf("nodes and clients that trust %s will reject it: %v", ca, err))
 			}
 			return
 		}
 		until = validUntil(chains)
 	}
 	if until.Before(d.Until) {
-		d.Notes = append(d.Notes, "it is accepted only until "+day(until)+", when a CA above it ends")
+		d.Notes = append(d.Notes, "it is accepted only until "+day(until)+", when a CA in its chain expires")
 	}
 }
 
@@ -242,11 +242,12 @@ func (d *Description) checkKey(certs []*x509.Certificate) {
 }
 
 func open(name string) string {
-	return fmt.Sprintf("everybody on this machine can read the private key; `chmod 600 %s`", name)
+	return fmt.Sprintf("every user on this machine can read the private key; run `chmod 600 %s`", name)
 }
 
 func describeKey(file string, k crypto.Signer) Description {
-	d := Description{File: file, Key: true, Fields: []Field{{"private key", keyKind(k.Public()), true, "keep it to its owner"}}}
+	d := Description{File: file, Key: true, Fields: []Field{{"private key", keyKind(k.Public()), true,
+		"only its owner should be able to read it"}}}
 	if readable(file) {
 		d.Problems = append(d.Problems, open(file))
 	}

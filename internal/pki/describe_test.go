@@ -34,14 +34,14 @@ func TestWhatIsWrongWithACertificateIsSaid(t *testing.T) {
 		{"good", node.Cert, ca.File, "", ""},
 		{"the CA", ca.File, "", "", ""},
 		{"a key", node.Key, "", "", ""},
-		{"not checked", node.Cert, "", "", "no file of a CA is given"},
+		{"not checked", node.Cert, "", "", "no CA file was given"},
 		{"ends soon", soon.Cert, ca.File, "", "`shardctl certs node 3 --renew`"},
-		{"expired", old.Cert, ca.File, "it has expired on", ""},
-		{"of another CA", node.Cert, other.File, "nobody who trusts", ""},
-		{"key of another", swapped.Cert, ca.File, "the private key does not fit", ""},
-		{"open key beside it", open.Cert, ca.File, "everybody on this machine can read the private key", ""},
-		{"open key", open.Key, "", "everybody on this machine can read the private key", ""},
-		{"for servers only", oneEnded(t, ca).Cert, ca.File, "does not allow what it is for: serverAuth", "ends soon"},
+		{"expired", old.Cert, ca.File, "it expired on", ""},
+		{"of another CA", node.Cert, other.File, "nodes and clients that trust", ""},
+		{"key of another", swapped.Cert, ca.File, "the private key does not match", ""},
+		{"open key beside it", open.Cert, ca.File, "every user on this machine can read the private key", ""},
+		{"open key", open.Key, "", "every user on this machine can read the private key", ""},
+		{"for servers only", oneEnded(t, ca).Cert, ca.File, "is missing a required value: serverAuth", "ends soon"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			all, err := pki.Describe(c.file, c.ca, time.Now())
@@ -116,7 +116,7 @@ func TestDescribeAndLoadAgree(t *testing.T) {
 		problem, note string
 	}{
 		"intermediate first":            {files: below(1000 * day)},
-		"intermediate ends first":       {files: below(100 * day), note: "when a CA above it ends"},
+		"intermediate ends first":       {files: below(100 * day), note: "when a CA in its chain expires"},
 		"intermediate for clients only": {files: below(1000*day, x509.ExtKeyUsageClientAuth), problem: "incompatible key usage"},
 		"P-224": {
 			files: ca.Issue(pki.Request{Identity: pki.Identity{Node: 3}, Key: newKey(elliptic.P224())}), problem: "TLS 1.3 cannot use",

@@ -58,7 +58,7 @@ func ParseURI(s string) (Identity, error) {
 	var id Identity
 	u, err := url.Parse(s)
 	if err != nil || u.Scheme != scheme {
-		return id, fmt.Errorf("%q is no %s:// URI", s, scheme)
+		return id, fmt.Errorf("%q is not a %s:// URI", s, scheme)
 	}
 	bad := func(why string) (Identity, error) { return Identity{}, fmt.Errorf("URI %q: %s", s, why) }
 	if u.User != nil || u.RawQuery != "" || u.ForceQuery || strings.Contains(s, "#") {
@@ -79,12 +79,12 @@ func ParseURI(s string) (Identity, error) {
 	case "node":
 		n, err := strconv.ParseUint(name, 10, 64)
 		if err != nil || n == 0 || strconv.FormatUint(n, 10) != name {
-			return bad("the node is no number from 1 on")
+			return bad("the node id must be a number of at least 1")
 		}
 		id.Node = base.StoreID(n)
 	case "principal":
 		if id.Principal, err = url.PathUnescape(name); err != nil {
-			return bad("the principal's name is not escaped as a URI needs it")
+			return bad("the principal's name is not correctly escaped for a URI")
 		}
 		if err := CheckPrincipal(id.Principal); err != nil {
 			return bad(err.Error())
@@ -103,15 +103,15 @@ const maxPrincipal = 64
 func CheckPrincipal(name string) error {
 	switch n := utf8.RuneCountInString(name); {
 	case IsSecret(name):
-		return errors.New("a token or a private key is no name of a principal")
+		return errors.New("the name of a principal must not be a token or a private key")
 	case n == 0:
 		return errors.New("the principal's name is empty")
 	case n > maxPrincipal:
-		return fmt.Errorf("the principal's name has %d characters, at most %d are allowed", n, maxPrincipal)
+		return fmt.Errorf("the principal's name has %d characters, but the limit is %d", n, maxPrincipal)
 	case !utf8.ValidString(name) || strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) }):
 		return fmt.Errorf("the principal's name %q has characters that cannot be printed", name)
 	case strings.TrimSpace(name) != name:
-		return fmt.Errorf("the principal's name %q begins or ends with a blank", name)
+		return fmt.Errorf("the principal's name %q begins or ends with a space", name)
 	}
 	return nil
 }
@@ -133,7 +133,7 @@ func IdentityOf(c *x509.Certificate) (Identity, error) {
 	case c.IsCA:
 		return Identity{}, nil
 	case c.Subject.CommonName == "":
-		return Identity{}, fmt.Errorf("the certificate names nobody: it has no %s:// URI and no common name", scheme)
+		return Identity{}, fmt.Errorf("the certificate has no identity: it has no %s:// URI and no common name", scheme)
 	}
 	if err := CheckPrincipal(c.Subject.CommonName); err != nil {
 		return Identity{}, fmt.Errorf("common name of the certificate: %w", err)

@@ -49,11 +49,11 @@ func (f Files) read(last [3][]byte) (texts [3][]byte, err error) {
 func (f Files) parse(texts [3][]byte, o Options) (*loaded, error) {
 	switch {
 	case f.CA == "":
-		return nil, errors.New("no file of a CA is given: it says whose certificates are trusted")
+		return nil, errors.New("no CA file is given: it is needed to verify certificates")
 	case (f.Cert == "") != (f.Key == ""):
-		return nil, errors.New("a certificate and its private key are needed together: only one of the two files is given")
+		return nil, errors.New("a certificate and its private key must be given together, but only one of the two files is given")
 	case o.Node && f.Cert == "":
-		return nil, errors.New("no certificate is given: a node needs one, `shardctl certs node` makes it")
+		return nil, errors.New("no certificate is given: a node needs one; create it with `shardctl certs node`")
 	}
 	now := o.Now()
 	cas, err := f.parseCAs(texts[0], now)
@@ -84,7 +84,8 @@ func (f Files) parse(texts [3][]byte, o Options) (*loaded, error) {
 	}
 	leaf := certs[0]
 	if why := unfitForTLS(leaf.PublicKey); why != "" {
-		return nil, &FileError{File: f.Cert, Cause: why, Remedy: "have it made with ECDSA P-256, Ed25519, or RSA of 2048 bits or more"}
+		return nil, &FileError{File: f.Cert, Cause: why, Remedy: "issue the certificate with an ECDSA P-256 key, an Ed25519 key, " +
+			"or an RSA key of at least 2048 bits"}
 	}
 	if l.id, err = f.owner(leaf, o.Node); err != nil {
 		return nil, err
@@ -121,7 +122,7 @@ func (f Files) parseCAs(text []byte, now time.Time) ([]*x509.Certificate, error)
 	var valid []*x509.Certificate
 	for _, c := range all {
 		if !isCA(c) {
-			return nil, &FileError{File: f.CA, Cause: "holds the certificate of " + whose(c) + ", which is no CA",
+			return nil, &FileError{File: f.CA, Cause: "holds the certificate of " + whose(c) + ", which is not a CA",
 				Remedy: "name the certificate of the CA that signs the others (ca.crt)"}
 		}
 		if now.Before(c.NotAfter) {
@@ -129,8 +130,8 @@ func (f Files) parseCAs(text []byte, now time.Time) ([]*x509.Certificate, error)
 		}
 	}
 	if len(valid) == 0 {
-		return nil, &FileError{File: f.CA, Cause: "the CA has expired on " + day(all[0].NotAfter),
-			Remedy: "`shardctl certs ca --renew` renews it, if that made it"}
+		return nil, &FileError{File: f.CA, Cause: "the CA expired on " + day(all[0].NotAfter),
+			Remedy: "`shardctl certs ca --renew` renews it, if shardctl created it"}
 	}
 	return valid, nil
 }
@@ -161,8 +162,8 @@ func (f Files) pair(certs []*x509.Certificate, key crypto.Signer) ([]*x509.Certi
 	public, ok := key.Public().(interface{ Equal(crypto.PublicKey) bool })
 	i := slices.IndexFunc(certs, func(c *x509.Certificate) bool { return ok && public.Equal(c.PublicKey) })
 	if i < 0 {
-		return nil, &FileError{File: f.Key, Cause: "the private key does not fit the certificate in " + f.Cert,
-			Remedy: "name the two files that were made together, or make a new pair with `shardctl certs`"}
+		return nil, &FileError{File: f.Key, Cause: "the private key does not match the certificate in " + f.Cert,
+			Remedy: "use a certificate and key that belong together, or create a new pair with `shardctl certs`"}
 	}
 	return slices.Concat(certs[i:i+1], certs[:i], certs[i+1:]), nil
 }
@@ -175,11 +176,11 @@ func (f Files) owner(leaf *x509.Certificate, node bool) (Identity, error) {
 		return id, &FileError{File: f.Cert, Cause: err.Error(), Err: err,
 			Remedy: "`shardctl certs show " + f.Cert + "` says what a certificate needs"}
 	case node && id.Node == 0:
-		return id, &FileError{File: f.Cert, Cause: "is the certificate of " + whose(leaf) + ", no node's",
-			Remedy: "`shardctl certs node` makes one for a node"}
+		return id, &FileError{File: f.Cert, Cause: "is the certificate of " + whose(leaf) + ", not of a node",
+			Remedy: "create a node certificate with `shardctl certs node`"}
 	case id.Node == 0 && id.Principal == "":
-		return id, &FileError{File: f.Cert, Cause: "is the certificate of a CA, which only signs others",
-			Remedy: "`shardctl certs client` makes one for a person or a program"}
+		return id, &FileError{File: f.Cert, Cause: "is a CA certificate, which can only sign other certificates",
+			Remedy: "create a certificate for a user or program with `shardctl certs client`"}
 	}
 	return id, nil
 }
@@ -189,8 +190,8 @@ func (f Files) expired(leaf *x509.Certificate, id Identity) error {
 	if id.Node != 0 {
 		renew = fmt.Sprintf("node %d", id.Node)
 	}
-	return &FileError{File: f.Cert, Cause: "the certificate of " + id.String() + " has expired on " + day(leaf.NotAfter),
-		Remedy: "`shardctl certs " + renew + " --renew` renews it, if that made it"}
+	return &FileError{File: f.Cert, Cause: "the certificate of " + id.String() + " expired on " + day(leaf.NotAfter),
+		Remedy: "`shardctl certs " + renew + " --renew` renews it, if shardctl created it"}
 }
 
 // checkNode verifies a node's own certificate as the other nodes will, and returns when they stop to accept it.
@@ -203,11 +204,12 @@ func (f Files) checkNode(l *loaded, certs []*x509.Certificate, now time.Time) (u
 		var invalid x509.CertificateInvalidError
 		switch {
 		case errors.As(err, &invalid) && invalid.Reason == x509.IncompatibleUsage:
-			return until, &FileError{File: f.Cert, Cause: "a node's certificate has to be for both ends of a connection", Err: err,
-				Remedy: "have it made with the extended key usages serverAuth and clientAuth"}
+			return until, &FileError{File: f.Cert, Cause: "a node's certificate must be valid for both server and client " +
+				"authentication", Err: err,
+				Remedy: "issue it with the extended key usages serverAuth and clientAuth"}
 		case err != nil:
 			return until, &FileError{File: f.Cert, Cause: "no node will accept it with the CA in " + f.CA + ": " + err.Error(),
-				Remedy: "have it signed by that CA, or name the CA that has signed it", Err: err}
+				Remedy: "have it signed by that CA, or use the CA that signed it", Err: err}
 		}
 		until = validUntil(chains)
 	}
@@ -236,7 +238,7 @@ func unfitForTLS(key crypto.PublicKey) string {
 	if !unfit {
 		return ""
 	}
-	return "TLS 1.3 cannot use a key of the kind " + keyKind(key)
+	return "TLS 1.3 cannot use a key of type " + keyKind(key)
 }
 
 func verify(roots *x509.CertPool, certs []*x509.Certificate, now time.Time, use x509.ExtKeyUsage) ([][]*x509.Certificate, error) {
@@ -256,11 +258,11 @@ func (l *loaded) whoIs(leaf *x509.Certificate, chains [][]*x509.Certificate) (Id
 	case err != nil:
 		return id, err
 	case id.Node == 0 && id.Principal == "":
-		return id, errors.New("the certificate is that of a CA, which only signs others")
+		return id, errors.New("the certificate is a CA certificate, which can only sign other certificates")
 	case id.Cluster.IsZero():
 		return id, nil
 	case !l.cluster.IsZero() && id.Cluster != l.cluster:
-		return id, fmt.Errorf("the certificate is of %s in cluster %s, not in %s", id, id.Cluster, l.cluster)
+		return id, fmt.Errorf("the certificate belongs to %s in cluster %s, not in %s", id, id.Cluster, l.cluster)
 	}
 	foreign := func(ca *x509.Certificate) bool {
 		return slices.ContainsFunc(ca.URIs, func(u *url.URL) bool {
@@ -273,13 +275,13 @@ func (l *loaded) whoIs(leaf *x509.Certificate, chains [][]*x509.Certificate) (Id
 			return id, nil
 		}
 	}
-	return id, fmt.Errorf("the certificate is of %s in cluster %s, but the CA of another cluster has signed it", id, id.Cluster)
+	return id, fmt.Errorf("the certificate belongs to %s in cluster %s, but was signed by the CA of another cluster", id, id.Cluster)
 }
 
 // verifyNode checks who answers a call.
 func (l *loaded) verifyNode(certs []*x509.Certificate, now time.Time) error {
 	if len(certs) == 0 {
-		return errors.New("who answers shows no certificate")
+		return errors.New("the server presented no certificate")
 	}
 	chains, err := verify(l.pool, certs, now, x509.ExtKeyUsageServerAuth)
 	if err != nil {
@@ -287,7 +289,7 @@ func (l *loaded) verifyNode(certs []*x509.Certificate, now time.Time) error {
 	}
 	id, err := l.whoIs(certs[0], chains)
 	if err == nil && id.Node == 0 {
-		err = fmt.Errorf("who answers shows the certificate of %s, no node's", id)
+		err = fmt.Errorf("the server presented the certificate of %s, which is not a node", id)
 	}
 	return err
 }

@@ -156,28 +156,28 @@ func TestWrongFilesAreRefusedWithTheRemedy(t *testing.T) {
 		{"empty", pki.Files{Key: file(" \n")}, "is empty"},
 		{"cut short", pki.Files{Cert: file(crt[:len(crt)/2])}, "certificate is cut short"},
 		{"second CA cut short", pki.Files{CA: file(readText(t, ca.File) + readText(t, other.File)[:200])}, "cut short"},
-		{"key cut short", pki.Files{Key: file(keyText[:len(keyText)/2])}, "private key is cut short"},
+		{"key cut short", pki.Files{Key: file(keyText[:len(keyText)/2])}, "private key is truncated"},
 		{"damaged DER", pki.Files{Cert: file(asPEM("CERTIFICATE", []byte("x")))}, "certificate 1 cannot be read"},
 		{"damaged key", pki.Files{Key: file(asPEM("PRIVATE KEY", []byte("secret")))}, "private key cannot be read"},
 		{"swapped", pki.Files{Cert: files.Key, Key: files.Cert}, "holds a private key, no certificate|swapped"},
 		{"key is a certificate", pki.Files{Key: files.Cert}, "holds a certificate, no private key|swapped"},
-		{"key of another", pki.Files{Key: client.Key}, client.Key + ": the private key does not fit|" + files.Cert},
+		{"key of another", pki.Files{Key: client.Key}, client.Key + ": the private key does not match|" + files.Cert},
 		{"locked key", pki.Files{Key: file(asPEM("ENCRYPTED PRIVATE KEY", []byte("x")))}, "passphrase|openssl pkey -in"},
 		{"locked key of old", pki.Files{Key: file("-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n" +
 			"DEK-Info: AES-128-CBC,00\n\nAAAA\n-----END RSA PRIVATE KEY-----\n")}, "passphrase|openssl pkey -in"},
 		{"SSH key", pki.Files{Key: file(asPEM("OPENSSH PRIVATE KEY", []byte("x")))}, "a key for SSH"},
-		{"request", pki.Files{Cert: file(asPEM("CERTIFICATE REQUEST", []byte("x")))}, "a request for a certificate"},
+		{"request", pki.Files{Cert: file(asPEM("CERTIFICATE REQUEST", []byte("x")))}, "a certificate signing request"},
 		{"PKCS 7", pki.Files{CA: file(asPEM("PKCS7", []byte("x")))}, "PKCS #7|openssl pkcs7"},
 		{"PKCS 12", pki.Files{Key: file("\x30\x12\x02\x01\x03\x30\x0d\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x01\xa0\x00")},
 			"PKCS #12|openssl pkcs12"},
 		{"OpenSSL's own form", pki.Files{Cert: file(asPEM("TRUSTED CERTIFICATE", []byte("x")))}, "openssl x509 -in"},
 		{"other text", pki.Files{CA: file("<html>")}, "holds no certificate|want PEM"},
 		{"CA file that is no CA", pki.Files{CA: client.Cert}, "the certificate of principal shop, which is no CA|ca.crt"},
-		{"expired CA", pki.Files{CA: file(string(oldCA.CertPEM()))}, "the CA has expired on|--renew"},
+		{"expired CA", pki.Files{CA: file(string(oldCA.CertPEM()))}, "the CA expired on|--renew"},
 		{"another CA", pki.Files{CA: other.File}, "no node will accept it|" + other.File},
 		{"a client's", client, "is the certificate of principal shop, no node's|`shardctl certs node`"},
 		{"the CA's own", caFiles(t, ca), "CA of cluster|no node's"},
-		{"expired", old, "node n3 has expired on|`shardctl certs node 3 --renew`"},
+		{"expired", old, "node n3 expired on|`shardctl certs node 3 --renew`"},
 		{"not valid yet", early, "valid only from|clock"},
 		{"for one end only", oneEnd, "both ends|serverAuth and clientAuth"},
 	} {
@@ -209,7 +209,7 @@ func TestWrongFilesAreRefusedWithTheRemedy(t *testing.T) {
 		})
 	}
 	for want, f := range map[string]pki.Files{
-		"no file of a CA":       {Cert: files.Cert, Key: files.Key},
+		"no CA file":       {Cert: files.Cert, Key: files.Key},
 		"only one of the two":   {Cert: files.Cert, CA: files.CA},
 		"no certificate is giv": {CA: files.CA},
 	} {

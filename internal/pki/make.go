@@ -47,11 +47,11 @@ type Pair struct {
 func NewCA(r Request) (*Pair, error) {
 	if r.Identity.Cluster.IsZero() {
 		if _, err := rand.Read(r.Identity.Cluster[:]); err != nil {
-			return nil, fmt.Errorf("draw a cluster id: %w", err)
+			return nil, fmt.Errorf("generate a cluster id: %w", err)
 		}
 	}
 	if r.Identity != (Identity{Cluster: r.Identity.Cluster}) {
-		return nil, errors.New("a CA is of a cluster, and neither a node nor a principal")
+		return nil, errors.New("a CA belongs to a cluster, and cannot name a node or a principal")
 	}
 	if r.TTL == 0 {
 		r.TTL = CATTL
@@ -72,7 +72,7 @@ func (ca *Pair) Issue(r Request) (*Pair, error) {
 		return nil, err
 	}
 	if !isCA(ca.Cert) {
-		return nil, fmt.Errorf("the certificate of %s is no CA and cannot sign another", whose(ca.Cert))
+		return nil, fmt.Errorf("the certificate of %s is not a CA and cannot sign other certificates", whose(ca.Cert))
 	}
 	if r.Identity.Cluster.IsZero() {
 		r.Identity.Cluster = of.Cluster
@@ -81,9 +81,9 @@ func (ca *Pair) Issue(r Request) (*Pair, error) {
 	c := &x509.Certificate{KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}
 	switch {
 	case id.Cluster.IsZero():
-		return nil, errors.New("the CA belongs to no cluster, and the request names none")
+		return nil, errors.New("neither the CA nor the request names a cluster")
 	case !of.Cluster.IsZero() && id.Cluster != of.Cluster:
-		return nil, fmt.Errorf("the CA is that of cluster %s, not of %s", of.Cluster, id.Cluster)
+		return nil, fmt.Errorf("the CA belongs to cluster %s, not to %s", of.Cluster, id.Cluster)
 	case id.Node != 0 && id.Principal != "":
 		return nil, errors.New("a certificate is for a node or for a principal, not for both")
 	case id.Node != 0:
@@ -126,13 +126,13 @@ func (r Request) sign(ca *Pair, c *x509.Certificate) (*Pair, error) {
 		var err error
 		// All browsers know this curve.
 		if key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
-			return nil, fmt.Errorf("make a key: %w", err)
+			return nil, fmt.Errorf("generate a key: %w", err)
 		}
 	}
 	if ca == nil {
 		ca = &Pair{Cert: c, Key: key}
 	} else if r.From.After(ca.Cert.NotAfter) {
-		return nil, fmt.Errorf("the CA has expired on %s", day(ca.Cert.NotAfter))
+		return nil, fmt.Errorf("the CA expired on %s", day(ca.Cert.NotAfter))
 	} else if c.NotAfter.After(ca.Cert.NotAfter) {
 		c.NotAfter = ca.Cert.NotAfter
 	}
@@ -153,7 +153,7 @@ func CheckHost(host string) error {
 		return r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("-._*", r)
 	}
 	if net.ParseIP(host) == nil && (host == "" || strings.ContainsFunc(host, func(r rune) bool { return !plain(r) })) {
-		return fmt.Errorf("%q is no host name and no IP address: want it without a port or a scheme, in ASCII", host)
+		return fmt.Errorf("%q is not a host name or an IP address: write it in ASCII, without a port or a scheme", host)
 	}
 	return nil
 }
@@ -210,7 +210,7 @@ func ClusterOf(file string) (base.ClusterID, error) {
 	}
 	id := clusterOf(certs)
 	if id.IsZero() {
-		return id, fmt.Errorf("%s does not say of which cluster it is", file)
+		return id, fmt.Errorf("%s does not name its cluster", file)
 	}
 	return id, nil
 }

@@ -42,7 +42,7 @@ func readFile(name string) ([]byte, error) {
 		return nil, unreadable(name, err)
 	}
 	if len(bytes.TrimSpace(b)) == 0 {
-		return nil, &FileError{File: name, Cause: "is empty", Remedy: "copy it anew, or make it with `shardctl certs`"}
+		return nil, &FileError{File: name, Cause: "is empty", Remedy: "copy the file again, or create it with `shardctl certs`"}
 	}
 	return b, nil
 }
@@ -58,10 +58,11 @@ func unreadable(name string, err error) error {
 	case errors.Is(err, fs.ErrNotExist):
 		remedy = "`shardctl certs` makes certificates and keys"
 	case errors.Is(err, userfile.ErrTooLarge):
-		return &FileError{File: name, Cause: fmt.Sprintf("has more than %d bytes, too many for certificates or a key", userfile.Limit),
+		return &FileError{File: name, Cause: fmt.Sprintf("has more than %d bytes, which is too large for a certificate or key file",
+			userfile.Limit),
 			Remedy: "name another file", Err: err}
 	case errors.Is(err, fs.ErrPermission):
-		remedy = "give it to the user that runs this process"
+		remedy = "make it readable by the user that runs this process"
 	}
 	return &FileError{File: name, Cause: cause.Error(), Remedy: remedy, Err: err}
 }
@@ -110,7 +111,7 @@ func parseCerts(name string, b []byte) ([]*x509.Certificate, error) {
 		c, err := x509.ParseCertificate(p.Bytes)
 		if err != nil {
 			return nil, &FileError{File: name, Cause: fmt.Sprintf("certificate %d cannot be read: %v", len(out)+1, err),
-				Remedy: "copy it anew", Err: err}
+				Remedy: "copy the file again", Err: err}
 		}
 		out = append(out, c)
 	}
@@ -136,15 +137,15 @@ func parseKey(name string, b []byte) (crypto.Signer, error) {
 			continue
 		}
 		if p.Type == "ENCRYPTED PRIVATE KEY" || strings.Contains(p.Headers["Proc-Type"], "ENCRYPTED") {
-			return nil, &FileError{File: name, Cause: "the key is locked with a passphrase, which nobody can type here",
+			return nil, &FileError{File: name, Cause: "the key is protected by a passphrase, which is not supported",
 				Remedy: fmt.Sprintf("`openssl pkey -in %s -out NEW` writes it without one; keep that file private", name)}
 		}
 		if k := anyKey(p.Bytes); k != nil {
 			return k, nil
 		}
 		// The parsers' own errors are left out: they may quote what they have read.
-		return nil, &FileError{File: name, Cause: "the private key cannot be read: it is cut short or of an unknown kind",
-			Remedy: "copy it anew, or make a new one with `shardctl certs`"}
+		return nil, &FileError{File: name, Cause: "the private key cannot be read: it is truncated or of an unknown type",
+			Remedy: "copy the file again, or create a new key with `shardctl certs`"}
 	}
 	if len(all) == 0 {
 		if k := anyKey(b); k != nil {
@@ -169,10 +170,10 @@ func anyKey(der []byte) crypto.Signer {
 }
 
 func damaged(name, want string) error {
-	return &FileError{File: name, Cause: "the " + want + " is cut short or damaged", Remedy: "copy it anew"}
+	return &FileError{File: name, Cause: "the " + want + " is truncated or damaged", Remedy: "copy the file again"}
 }
 
-const swapped = "are the files of the certificate and of the key swapped?"
+const swapped = "are the certificate file and the key file swapped?"
 
 // notThis says what a file holds in place of a certificate or a key.
 func notThis(name, want string, b []byte, all []*pem.Block) error {
@@ -186,11 +187,13 @@ func notThis(name, want string, b []byte, all []*pem.Block) error {
 		case strings.HasSuffix(p.Type, "PRIVATE KEY"):
 			return holds("a private key", swapped)
 		case strings.HasSuffix(p.Type, "CERTIFICATE REQUEST"):
-			return holds("a request for a certificate", "take the file that the CA has answered with")
+			return holds("a certificate signing request", "use the certificate that the CA issued for this request")
 		case p.Type == "TRUSTED CERTIFICATE":
-			return holds("a certificate in OpenSSL's own form", fmt.Sprintf("`openssl x509 -in %s -out NEW` writes the usual one", name))
+			return holds("a certificate in OpenSSL's own form", fmt.Sprintf("`openssl x509 -in %s -out NEW` converts it to the "+
+				"standard form", name))
 		case p.Type == "PKCS7" || p.Type == "CMS":
-			return holds("a PKCS #7 archive", fmt.Sprintf("`openssl pkcs7 -print_certs -in %s -out NEW` takes the certificates out", name))
+			return holds("a PKCS #7 archive", fmt.Sprintf("`openssl pkcs7 -print_certs -in %s -out NEW` extracts the certificates",
+				name))
 		case strings.HasSuffix(p.Type, "CERTIFICATE"):
 			return holds("a certificate", swapped)
 		}
@@ -204,7 +207,7 @@ func notThis(name, want string, b []byte, all []*pem.Block) error {
 	}
 	if _, err := asn1.Unmarshal(b, &pfx); err == nil && pfx.Version == 3 {
 		return holds("a PKCS #12 archive (.p12, .pfx)",
-			fmt.Sprintf("`openssl pkcs12 -in %s -nodes -out NEW` takes out what is in it; keep that file private", name))
+			fmt.Sprintf("`openssl pkcs12 -in %s -nodes -out NEW` extracts its contents; keep that file private", name))
 	}
 	if _, err := x509.ParseCertificate(b); err == nil {
 		return holds("a certificate", swapped)

@@ -27,7 +27,7 @@ func Save(name string, text []byte, secret, replace bool) (err error) {
 	}
 	dir := filepath.Dir(name)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return fmt.Errorf("make the folder: %w", err)
+		return fmt.Errorf("create the directory: %w", err)
 	}
 	tmp, err := os.CreateTemp(dir, ".new-*") // readable by its owner only
 	if err != nil {

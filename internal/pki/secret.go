@@ -33,6 +33,7 @@ func CheckFileName(name string) error {
 	if !IsSecret(name) {
 		return nil
 	}
-	return &FileError{File: unnamed, Cause: "is a token or a private key itself, where the name of its file is wanted",
-		Remedy: "write it into a file that only you can read, and name that; others may have seen this one, so make a new one"}
+	return &FileError{File: unnamed, Cause: "is a token or a private key, but a file name is expected",
+		Remedy: "create a new secret, since others may have seen this one; save it in a file that only you can read, and pass " +
+			"the file's name"}
 }

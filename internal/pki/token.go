@@ -57,7 +57,7 @@ type Signer struct{ key ed25519.PrivateKey }
 func NewSigner() (*Signer, error) {
 	_, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
-		return nil, fmt.Errorf("make a key: %w", err)
+		return nil, fmt.Errorf("generate a key: %w", err)
 	}
 	return &Signer{key: key}, nil
 }
@@ -74,7 +74,7 @@ func ReadSigner(name string) (*Signer, error) {
 	}
 	key, ok := k.(ed25519.PrivateKey)
 	if !ok {
-		return nil, &FileError{File: name, Cause: "is a key of the kind " + keyKind(k.Public()) + ", tokens need Ed25519",
+		return nil, &FileError{File: name, Cause: "is a key of type " + keyKind(k.Public()) + ", but tokens need Ed25519",
 			Remedy: "`shardctl certs token-key` makes one"}
 	}
 	return &Signer{key: key}, nil
@@ -89,7 +89,7 @@ func (s *Signer) Key() TokenKey { return TokenKey{Public: s.key.Public().(ed2551
 // Token makes a token for a principal of a cluster.
 func (s *Signer) Token(of Identity, from time.Time, ttl time.Duration) (string, error) {
 	if of.Cluster.IsZero() || of.Node != 0 {
-		return "", errors.New("a token is for a principal of a cluster")
+		return "", errors.New("a token must name a principal and a cluster")
 	}
 	if err := CheckPrincipal(of.Principal); err != nil {
 		return "", err
@@ -139,7 +139,7 @@ func NewVerifier(cluster base.ClusterID, keys ...TokenKey) *Verifier {
 // Verify returns for whom a token is. Its error says what to do, and holds nothing of the token that is not verified.
 func (v *Verifier) Verify(token string, now time.Time) (Token, error) {
 	if len(token) > maxToken {
-		return Token{}, fmt.Errorf("the token has %d bytes, at most %d are allowed", len(token), maxToken)
+		return Token{}, fmt.Errorf("the token has %d bytes, but the limit is %d", len(token), maxToken)
 	}
 	var key TokenKey
 	var claims jwt.RegisteredClaims
@@ -168,9 +168,9 @@ func (v *Verifier) Verify(token string, now time.Time) (Token, error) {
 }
 
 var (
-	errCritical   = errors.New("the token needs an extension that is not known here")
-	errUnknownKey = errors.New("the token is signed with a key that the access document does not hold: " +
-		"`shardctl certs token-key` prints what to put there, and \"kid\" in the token's header must be the name of that key")
+	errCritical   = errors.New("the token requires an unsupported extension")
+	errUnknownKey = errors.New("the token is signed with a key that is not in the access document: add the entry that `shardctl " +
+		"certs token-key` prints, and check that \"kid\" in the token's header is the name of that key")
 )
 
 // explainToken puts the library's errors, which may quote the token, into words of our own.
@@ -181,15 +181,15 @@ func explainToken(err error, claims jwt.RegisteredClaims) error {
 	case errors.Is(err, errUnknownKey):
 		return errUnknownKey
 	case errors.Is(err, jwt.ErrTokenSignatureInvalid):
-		return errors.New("the signature of the token is wrong: it was changed or cut short, or is not of the kind EdDSA")
+		return errors.New("the token's signature is invalid: the token was changed or truncated, or is not signed with EdDSA")
 	case errors.Is(err, jwt.ErrTokenRequiredClaimMissing):
-		return errors.New("the token has no end or no audience, and needs both")
+		return errors.New("the token must have both an expiry time and an audience")
 	case errors.Is(err, jwt.ErrTokenExpired):
-		return fmt.Errorf("the token has expired on %s: `shardctl certs token` makes a new one", day(claims.ExpiresAt.Time))
+		return fmt.Errorf("the token expired on %s: create a new one with `shardctl certs token`", day(claims.ExpiresAt.Time))
 	case errors.Is(err, jwt.ErrTokenNotValidYet):
 		return errors.New("the token is not valid yet: are the clocks right?")
 	case errors.Is(err, jwt.ErrTokenInvalidAudience):
 		return errors.New("the token is for another cluster")
 	}
-	return errors.New("that is no token: want three parts with dots between them, as `shardctl certs token` prints it")
+	return errors.New("the token is malformed: want three parts separated by dots, as `shardctl certs token` prints it")
 }

@@ -94,20 +94,20 @@ func TestTokensThatProveNothingAreRefused(t *testing.T) {
 	for _, c := range []struct{ name, token, want string }{
 		{"empty", "", "no token"},
 		{"a password", "hunter2", "no token"},
-		{"cut short", valid[:len(valid)-10], "signature of the token is wrong"},
-		{"without a signature", parts[0] + "." + parts[1] + ".", "signature of the token is wrong"},
-		{"other claims", parts[0] + "." + other[1] + "." + parts[2], "signature of the token is wrong"},
-		{"unsigned", token(jwt.SigningMethodNone, jwt.UnsafeAllowNoneSignatureType, good, nil), "signature of the token is wrong"},
+		{"cut short", valid[:len(valid)-10], "token's signature is invalid"},
+		{"without a signature", parts[0] + "." + parts[1] + ".", "token's signature is invalid"},
+		{"other claims", parts[0] + "." + other[1] + "." + parts[2], "token's signature is invalid"},
+		{"unsigned", token(jwt.SigningMethodNone, jwt.UnsafeAllowNoneSignatureType, good, nil), "token's signature is invalid"},
 		{"the public key as a shared secret", token(jwt.SigningMethodHS256, []byte(s.Key().Public), good, nil),
-			"signature of the token is wrong"},
-		{"key of another", token(jwt.SigningMethodEdDSA, signer(t).key, good, nil), "signature of the token is wrong"},
+			"token's signature is invalid"},
+		{"key of another", token(jwt.SigningMethodEdDSA, signer(t).key, good, nil), "token's signature is invalid"},
 		{"unknown key", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"kid": "x"}), "does not hold"},
 		{"no key's name", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"kid": 7}), "does not hold"},
 		{"unknown extension", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"crit": []string{"b64"}}), "extension"},
-		{"without an end", with(func(c *jwt.RegisteredClaims) { c.ExpiresAt = nil }), "no end or no audience"},
-		{"without an audience", with(func(c *jwt.RegisteredClaims) { c.Audience = nil }), "no end or no audience"},
+		{"without an end", with(func(c *jwt.RegisteredClaims) { c.ExpiresAt = nil }), "both an expiry time and an audience"},
+		{"without an audience", with(func(c *jwt.RegisteredClaims) { c.Audience = nil }), "both an expiry time and an audience"},
 		{"another cluster", with(func(c *jwt.RegisteredClaims) { c.Audience = jwt.ClaimStrings{base.ClusterID{1}.String()} }), "another cluster"},
-		{"ended", with(func(c *jwt.RegisteredClaims) { c.ExpiresAt = jwt.NewNumericDate(now.Add(-time.Minute)) }), "has expired on"},
+		{"ended", with(func(c *jwt.RegisteredClaims) { c.ExpiresAt = jwt.NewNumericDate(now.Add(-time.Minute)) }), "expired on"},
 		{"begins later", with(func(c *jwt.RegisteredClaims) { c.NotBefore = jwt.NewNumericDate(now.Add(time.Minute)) }), "not valid yet"},
 		{"nobody", with(func(c *jwt.RegisteredClaims) { c.Subject = "" }), "name is empty"},
 		{"too long", strings.Repeat("a", maxToken+1), "at most 4096"},
@@ -172,7 +172,7 @@ func TestKeysOfTokensAreReadBack(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := ReadSigner(file); err == nil || !strings.Contains(err.Error(), "ECDSA P-256, tokens need Ed25519") {
+	if _, err := ReadSigner(file); err == nil || !strings.Contains(err.Error(), "ECDSA P-256, but tokens need Ed25519") {
 		t.Error(err)
 	}
 }

@@ -51,7 +51,7 @@ func (w Who) String() string {
 	if w.Principal != "" {
 		return w.Principal
 	}
-	return "callers without a name at " + w.Host
+	return "anonymous callers at " + w.Host
 }
 
 // Refusal is the error of a caller that has reached a limit.
@@ -70,7 +70,7 @@ func (r *Refusal) Error() string {
 	case Streams:
 		limit = fmt.Sprintf("%d streams and calls", r.Limit)
 	case Bytes:
-		limit = config.FormatBytes(r.Limit) + " of requests under way"
+		limit = config.FormatBytes(r.Limit) + " of requests in flight"
 	case Requests:
 		limit = fmt.Sprintf("%d requests a second", r.Limit)
 	default:

@@ -76,7 +76,7 @@ func TestLimitsChangeWhileTheyAreUsed(t *testing.T) {
 		t.Fatal(r)
 	}
 	_, r := table.Open(who, Connections)
-	if want := "callers without a name at 10.0.0.1 are at the limit of 2 connections at one node; ask for more"; r == nil || r.Error() != want {
+	if want := "anonymous callers at 10.0.0.1 are at the limit of 2 connections at one node; ask for more"; r == nil || r.Error() != want {
 		t.Fatalf("%v", r)
 	}
 	if limits[Connections] = 3; a.Room() != 100 {

@@ -50,12 +50,12 @@ func CheckEndpoint(endpoint string) error {
 	u, err := url.Parse(endpoint)
 	switch {
 	case err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "":
-		return errors.New("wants the URL of an OTLP receiver: http://HOST:PORT, or https://HOST:PORT for TLS")
+		return errors.New("must be the URL of an OTLP receiver: http://HOST:PORT, or https://HOST:PORT for TLS")
 	case strings.Contains(endpoint, "@") || u.RawQuery != "":
-		return errors.New("wants a URL without a user, a password or a query: put credentials into OTEL_EXPORTER_OTLP_HEADERS")
+		return errors.New("must be a URL without a user, a password or a query: put credentials into OTEL_EXPORTER_OTLP_HEADERS")
 	}
 	if port, err := strconv.ParseUint(u.Port(), 10, 16); u.Port() != "" && (err != nil || port == 0) {
-		return errors.New("wants a URL with a port from 1 to 65535")
+		return errors.New("must be a URL with a port from 1 to 65535")
 	}
 	return nil
 }

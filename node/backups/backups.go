@@ -147,7 +147,7 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 		wait, err = 0, newJob(s, next).run(ctx)
 	}
 	if err != nil {
-		s.cfg.Logger.Debug("coordinate backups", "err", err)
+		s.cfg.Logger.Debug("cannot coordinate backups", "err", err)
 		return time.Second
 	}
 	return wait

@@ -71,7 +71,8 @@ func (c *copier) copy(ctx context.Context, st backup.Storage) error {
 	if present, err := backup.Present(ctx, st, c.known); err != nil {
 		return err
 	} else if n := len(c.known) - len(present); n > 0 {
-		return invalid("%s does not find the files of %d shards at %s: they were removed, or the nodes do not share it", c.s.cfg.Node, n, st.URL())
+		return invalid("%s cannot find the files of %d shards at %s: the files were removed, or the nodes do not share "+
+			"that location", c.s.cfg.Node, n, st.URL())
 	}
 	m := c.manifest()
 	m.Finished = timeOf(c.s.nowMS())
@@ -96,7 +97,7 @@ func (c *copier) load(ctx context.Context, st backup.Storage) error {
 	}
 	switch {
 	case errors.Is(err, backup.ErrDamaged):
-		c.log.Warn("backup reads everything, since it cannot build on a damaged manifest", "err", err)
+		c.log.Warn("taking a full backup because the previous manifest is damaged", "err", err)
 		return nil
 	case errors.Is(err, fs.ErrNotExist):
 		return nil
@@ -115,13 +116,14 @@ func (c *copier) view(ctx context.Context) (*pb.ViewPlan, error) {
 			return views.Plan(ctx, p.ViewId)
 		}
 		if p.Views >= maxViews {
-			return nil, invalid("%d views were lost; raise the rate or view-disk-limit. The last: %s", p.Views, textOf(err))
+			return nil, invalid("the backup lost its view %d times; raise the rate or view-disk-limit. Last cause: %s",
+				p.Views, textOf(err))
 		}
 		// A coordinator that is cut off or replaced must not close what its successor reads.
 		if _, err := c.report(ctx); err != nil {
 			return nil, err
 		}
-		c.log.Warn("backup has lost its view, and goes on with a later moment", "err", textOf(err))
+		c.log.Warn("backup lost its view and continues with a newer one", "err", textOf(err))
 		c.closeView(ctx)
 	}
 	opened, err := c.openTracked(ctx, &pb.OpenViewRequest{
@@ -238,7 +240,7 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 	if len(todo) == 0 {
 		return nil
 	}
-	return cmp.Or(context.Cause(ctx), failure, errors.New("a shard has no copy"))
+	return cmp.Or(context.Cause(ctx), failure, errors.New("no node has a copy of a shard in the backup's view"))
 }
 
 // accept takes a shard that a node has written.
@@ -247,7 +249,7 @@ func (c *copier) accept(ctx context.Context, st backup.Storage, sh backup.Shard)
 	c.known = slices.Replace(c.known, from, to, sh)
 	if began := c.s.cfg.Clock.Boot(); began >= c.nextCheckpoint && !sh.Unchanged {
 		if err := backup.WriteProgress(ctx, st, c.manifest()); err != nil && ctx.Err() == nil {
-			c.log.Warn("progress of a backup not saved", "err", err)
+			c.log.Warn("cannot save the progress of a backup", "err", err)
 		}
 		c.nextCheckpoint = began + max(checkpointEvery, 20*(c.s.cfg.Clock.Boot()-began)) // a large one must not take all the time
 	}
@@ -295,7 +297,7 @@ func (s *Service) backUpShardAt(ctx context.Context, node base.StoreID, req *pb.
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	silence := time.AfterFunc(silenceLimit, func() { cancel(status.Errorf(codes.Unavailable, "no answer for %s", silenceLimit)) })
+	silence := time.AfterFunc(silenceLimit, func() { cancel(status.Errorf(codes.Unavailable, "no response for %s", silenceLimit)) })
 	defer silence.Stop()
 	stream, err := peer.BackUpShard(ctx, req)
 	for err == nil {

@@ -16,7 +16,7 @@ import (
 // does not is rewritten, so that a coordinator of an earlier release understands it too.
 func parseCron(text string, now time.Time) (string, error) {
 	if len(text) > 256 || strings.Contains(text, "TZ=") { // nodes may have different tables of zones, or none
-		return "", errors.New("want at most 256 characters, and times in UTC")
+		return "", errors.New("the schedule must have at most 256 characters and use UTC")
 	}
 	times, err := cron.ParseStandard(text)
 	if err != nil {
@@ -31,7 +31,7 @@ func parseCron(text string, now time.Time) (string, error) {
 		}
 	}
 	if times.Next(now.UTC()).IsZero() {
-		return "", errors.New("that day never comes")
+		return "", errors.New("the schedule matches no date")
 	}
 	return text, nil
 }

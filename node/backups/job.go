@@ -101,7 +101,7 @@ func (j *job) report(ctx context.Context) (state pb.BackupState, err error) {
 
 // run returns nil once the job has ended, well or badly. After an error it is left to the next run.
 func (j *job) run(ctx context.Context) error {
-	j.log.Info("backup job taken up", "url", j.claimed.Spec.Url, "state", stateName(j.claimed.State), "run", j.claimed.Runs)
+	j.log.Info("backup job started or resumed", "url", j.claimed.Spec.Url, "state", stateName(j.claimed.State), "run", j.claimed.Runs)
 	ctx, resign := context.WithCancel(ctx)
 	defer resign()
 	copying, cancel := context.WithCancel(ctx)
@@ -170,7 +170,7 @@ func (j *job) retry(ctx context.Context, step func(context.Context, backup.Stora
 			return err
 		}
 		tries := j.tried(err)
-		j.log.Warn("backup job is held up", "tries", tries, "err", textOf(err))
+		j.log.Warn("backup job is delayed", "tries", tries, "err", textOf(err))
 		if tries == maxTries || !ctxutil.Sleep(ctx, min(firstPause<<tries, lastPause)) {
 			return err
 		}
@@ -196,7 +196,7 @@ func (j *job) finish(ctx context.Context, st backup.Storage) error {
 		return err
 	}
 	if m.Finished.IsZero() {
-		return invalid("an earlier coordinator has overwritten the list of files: make the backup again")
+		return invalid("a previous coordinator overwrote the list of files: run the backup again")
 	}
 	return backup.WriteManifest(ctx, st, m)
 }
@@ -280,7 +280,7 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 		if err := backup.DeleteManifest(ctx, st, id); err != nil {
 			return err
 		}
-		j.log.Info("backup deleted after its retention", "backup", id, "schedule", sc.Name)
+		j.log.Info("backup deleted because its retention period ended", "backup", id, "schedule", sc.Name)
 	}
 	return nil
 }

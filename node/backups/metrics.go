@@ -20,33 +20,37 @@ func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 	m := &metrics{
 		read: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "shardd_backup_read_bytes_total",
-			Help: "Keys and values that this node has read for backups. If clients are slow meanwhile, give backups a lower --rate.",
+			Help: "Bytes of keys and values that this node has read for backups. If clients are slow during a backup, " +
+				"lower its --rate.",
 		}),
 		written: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_backup_written_bytes_total", Help: "Bytes that this node has written to the storage of backups.",
+			Name: "shardd_backup_written_bytes_total", Help: "Bytes that this node has written to backup storage.",
 		}),
 		untracked: prometheus.NewCounter(prometheus.CounterOpts{
 			Name: "shardd_backup_untracked_shards_total",
-			Help: "Changed shards that an incremental backup has read whole, since this node has not tracked the writes since the one before. " +
-				"That is expected once after a restart.",
+			Help: "Changed shards that an incremental backup read in full, because this node had not tracked the writes since " +
+				"the previous backup. This is expected once after a restart.",
 		}),
 		jobs: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "shardd_backup_jobs_total",
-			Help: "Backup jobs that this node has ended: done, failed or cancelled. `shardctl backup status` says why one has failed.",
+			Help: "Backup jobs that ended on this node, by result: done, failed or cancelled. `shardctl backup status` shows why " +
+				"a job failed.",
 		}, []string{"state"}),
 		lastGood: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "shardd_backup_last_success_timestamp_seconds",
-			Help: "Moment of the last good backup of a schedule, or without one; 0 before the first. Only the leader of the meta shard has it.",
+			Help: "Time of the last successful backup, per schedule and for unscheduled backups; 0 before the first. Only the " +
+				"meta shard's leader reports it.",
 		}, []string{"schedule"}),
 		overdue: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "shardd_backup_overdue_timestamp_seconds",
-			Help: "When the second backup after a schedule's last good one is due. If that has passed, see `shardctl backup status`.",
+			Help: "Time at which the second backup after a schedule's last successful backup is due. If this time has passed, " +
+				"see `shardctl backup status`.",
 		}, []string{"schedule"}),
 	}
 	reg.MustRegister(m.read, m.written, m.untracked, m.jobs, m.lastGood, m.overdue, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "shardd_backup_tracked_bytes",
-		Help: "Memory for the keys that were written since the last backups. At a 32nd of `cache`, keys are joined to ranges, and the " +
-			"next backup reads more: back up more often.",
+		Help: "Memory used to track the keys written since the last backups. When it reaches 1/32 of `cache`, keys are merged " +
+			"into ranges and the next backup reads more data. To avoid that, back up more often.",
 	}, func() float64 { return float64(e.TrackedBytes()) }))
 	return m
 }
@@ -81,7 +85,7 @@ func (s *Service) Trouble() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if sc := find(s.mu.schedules, func(sc *pb.BackupSchedule) bool { return sc.LastError != "" }); sc != nil {
-		return fmt.Errorf("the last backup of schedule %s has ended with an error: see `shardctl backup schedule list`", sc.Name)
+		return fmt.Errorf("the last backup of schedule %s failed: see `shardctl backup schedule list`", sc.Name)
 	}
 	return nil
 }

@@ -88,11 +88,11 @@ func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	case spec == nil:
 		return invalid("a backup needs a URL")
 	case max(len(spec.StartKey), len(spec.EndKey)) > base.MaxKeySize:
-		return invalid("a bound of the range has more than %d bytes", base.MaxKeySize)
+		return invalid("a range bound has more than %d bytes", base.MaxKeySize)
 	case !spanOf(spec).Contains(spec.StartKey):
-		return invalid("range [%.64q, %.64q): the start must lie below the end", spec.StartKey, spec.EndKey)
+		return invalid("range [%.64q, %.64q): the start must be less than the end", spec.StartKey, spec.EndKey)
 	case spec.Rate != 0 && spec.Rate < minRate:
-		return invalid("rate of %d bytes a second: want at least 16KiB, or 0 for no limit", spec.Rate)
+		return invalid("the rate is %d bytes a second, but must be at least 16KiB, or 0 for no limit", spec.Rate)
 	}
 	return s.checkNodes(ctx, spec.Url, "")
 }
@@ -115,7 +115,7 @@ func (s *Service) idFloor(ctx context.Context, url string) (floor time.Time, err
 // queue adds a job whose id is above floor.
 func (s *Service) queue(ctx context.Context, asked *pb.BackupJob, floor time.Time) (j *pb.BackupJob, err error) {
 	if len(asked.Token) > maxToken {
-		return nil, invalid("token of %d bytes, at most %d", len(asked.Token), maxToken)
+		return nil, invalid("the token has %d bytes, but the limit is %d", len(asked.Token), maxToken)
 	}
 	err = s.change(ctx, func(c catalog) error {
 		if j = find(c.Jobs, func(j *pb.BackupJob) bool { return j.Token != "" && j.Token == asked.Token }); j != nil {
@@ -211,7 +211,7 @@ func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest)
 // checkSchedule also brings the times into the form that the catalog keeps.
 func (s *Service) checkSchedule(ctx context.Context, sc *pb.BackupSchedule) error {
 	if !regexp.MustCompile(`^\w[\w.-]{0,62}$`).MatchString(sc.GetName()) {
-		return invalid("the name of a schedule has 1 to 63 letters, digits, dots, dashes and underscores")
+		return invalid("the name of a schedule must have 1 to 63 letters, digits, dots, dashes or underscores")
 	}
 	times, err := parseCron(sc.Cron, s.cfg.Clock.Wall())
 	if err != nil {

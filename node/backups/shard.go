@@ -56,7 +56,7 @@ func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLo
 func checkShared(ctx context.Context, st backup.Storage, id string) error {
 	_, err := backup.Owner(ctx, st, id)
 	if errors.Is(err, fs.ErrNotExist) {
-		return invalid("%s is not shared: a file that another node has written there is missing here. Mount the same folder as "+
+		return invalid("%s is not shared: this node cannot see a file that another node wrote there. Mount the same directory as "+
 			"backup-dir on all nodes, or give them the same S3 service", st.URL())
 	}
 	return err

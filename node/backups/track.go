@@ -90,7 +90,7 @@ func routingSpan(s backup.Span) wire.Span {
 // TrackWrites implements BackupPeerService.
 func (s *Service) TrackWrites(ctx context.Context, req *pb.TrackWritesRequest) (*pb.TrackWritesResponse, error) {
 	if req.Target == nil {
-		return nil, invalid("writes are tracked for a target")
+		return nil, invalid("tracking writes requires a backup target")
 	}
 	if req.ViewId != "" {
 		s.trackers.rename(req.Token, req.ViewId)
@@ -168,7 +168,7 @@ func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
 	}
 	if !ok {
 		w.s.metrics.untracked.Inc()
-		w.s.cfg.Logger.Info("backup reads a changed shard whole: this node has not tracked the writes since the last one",
+		w.s.cfg.Logger.Info("backup reads a changed shard in full: this node has not tracked the writes since the previous backup",
 			"job", w.req.Id, "shard", base.ShardID(sh.ID).String())
 		return []backup.Span{sh.Span}, nil
 	}

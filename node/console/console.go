@@ -94,9 +94,9 @@ func New(cfg Config) *Console {
 	c := &Console{
 		cfg: cfg,
 		viewers: metrics.NewGauge(prometheus.GaugeOpts{Name: "shardd_console_viewers",
-			Help: "Open event streams of the web console: one for each visible browser tab."}),
+			Help: "Open event streams of the web console. Each visible browser tab has one."}),
 		refreshes: metrics.NewCounter(prometheus.CounterOpts{Name: "shardd_console_refreshes_total",
-			Help: "Views that the web console has read from the cluster. It stands still while nobody watches."}),
+			Help: "Times that the web console has fetched data from the cluster. It does not increase while no console is open."}),
 		refused: metrics.NewCounter(prometheus.CounterOpts{Name: "shardd_console_refused_total",
 			Help: "Requests that the web console refused because it had too many viewers; close tabs, or use another node."}),
 	}

@@ -53,7 +53,7 @@ func noAnswer(address string, err error) string {
 	if _, cause, ok := strings.Cut(reason, "connect: "); ok { // gRPC wraps the cause in three layers
 		reason = strings.TrimSuffix(cause, `"`)
 	}
-	return "no answer at " + address + ": " + reason
+	return "no response from " + address + ": " + reason
 }
 
 // askedNode implements verdict.Node.

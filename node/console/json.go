@@ -82,7 +82,7 @@ func errorObject(err error) object {
 	s := status.Convert(err)
 	text := s.Message()
 	if s.Code() == codes.Unimplemented {
-		text += ": the node that answers runs an older release; upgrade it"
+		text += ": the responding node runs an older release; upgrade it"
 	}
 	return object{"error": text, "code": s.Code().String()}
 }

@@ -37,7 +37,7 @@ func checkOrigin(r *http.Request) error {
 			return nil
 		}
 	}
-	return status.Error(codes.PermissionDenied, "the request comes from the page of another site: open the console itself")
+	return status.Error(codes.PermissionDenied, "the request comes from a page on another site: open the console directly")
 }
 
 // Anonymous says which callers without a certificate or token may use the console of a cluster without access control.
@@ -66,8 +66,9 @@ func (a Anonymous) Check(r *http.Request) error {
 	if from.Addr().IsLoopback() && (ip.IsLoopback() || named("localhost")) && !proxied(r) {
 		return nil
 	}
-	return status.Error(codes.PermissionDenied, "without certificates the console is served only to the node's own machine, as localhost: "+
-		"use ssh -L or kubectl port-forward, or start the node with --console open, which makes everybody who reaches this address an admin")
+	return status.Error(codes.PermissionDenied, "without certificates, the console is only served to localhost: use ssh -L or "+
+		"kubectl port-forward, or start the node with --console open, which gives admin rights to anyone who can reach "+
+		"this address")
 }
 
 // proxied reports whether a proxy has left a trace. No browser speaks HTTP/1.0, but some proxies do.

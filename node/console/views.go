@@ -52,7 +52,7 @@ func parseQuery(view string, values url.Values) (q query, err error) {
 	case "shards":
 		after, err := hex.DecodeString(values.Get("after"))
 		if err != nil || len(after) > base.MaxKeySize+1 {
-			return q, invalid("after: want the value of next in the page before")
+			return q, invalid("after: want the value of next from the previous page")
 		}
 		q.after = string(after)
 	case "heat":

@@ -116,7 +116,8 @@ func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files 
 				return nil
 			}
 			if n := len(key) - 1; n == 0 || n > base.MaxKeySize {
-				return fmt.Errorf("the key %.64q would have %d bytes, want 1 to %d: %w", row.Key, n, base.MaxKeySize, errBadKey)
+				return fmt.Errorf("the key %.64q would have %d bytes, but must have 1 to %d: %w",
+					row.Key, n, base.MaxKeySize, errBadKey)
 			}
 			if req.BytesPerSecond > 0 {
 				if err := limiter.WaitN(ctx, len(key)+len(row.Value)); err != nil {
@@ -214,7 +215,7 @@ func (s *Service) copyMissing(ctx context.Context) {
 		case m := <-s.missing:
 			log := s.cfg.Logger.With("shard", m.set.Shard.String(), "leader", m.holder.String())
 			if err := s.copyTables(ctx, m); err != nil {
-				log.Info("staged tables not copied; the replica tries again or gets a snapshot", "reason", err)
+				log.Info("cannot copy staged tables; the replica will retry or receive a Raft snapshot", "reason", err)
 				ctxutil.Sleep(ctx, time.Second)
 			} else {
 				log.Info("staged tables copied")

@@ -99,7 +99,7 @@ func (p *piece) nextVersion() uint64 {
 	return p.above
 }
 
-var errOvertaken = errors.New("a shard of the target was written to while its rows were staged")
+var errOvertaken = errors.New("a target shard received writes while its rows were being staged")
 
 // stage has all replicas stage the rows of a command, and fills in their number. A majority of the voters is enough. The
 // others cost a snapshot each, so they get as long again.
@@ -145,7 +145,7 @@ func (p *piece) stage(ctx context.Context, d *base.Descriptor, cmd *wire.Ingest)
 			return finalError{status.Errorf(st.Code(), "%s: %s", a.Store, st.Message())}
 		case a.err != nil:
 			err = fmt.Errorf("stage rows of %s on %s: %s", d.Shard, a.Store, st.Message())
-			p.log.Info("a replica has not read its rows", "reason", err)
+			p.log.Info("a replica could not read its rows from the backup", "reason", err)
 		case a.Stamp >= cmd.Version:
 			p.above = a.Stamp
 			return errOvertaken

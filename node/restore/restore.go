@@ -76,7 +76,7 @@ func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report fu
 	}
 	s.running.Inc()
 	defer s.running.Dec()
-	j.log.Info("restore begins", "pieces", len(j.pieces), "bytes", j.progress().TotalBytes, "dry run", req.DryRun)
+	j.log.Info("restore started", "pieces", len(j.pieces), "bytes", j.progress().TotalBytes, "dry run", req.DryRun)
 	ended := make(chan error, 1)
 	go func() { ended <- j.run(ctx) }()
 	for {
@@ -115,13 +115,15 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	j := &job{Service: s, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID), workers: max(s.cfg.Nodes(), stagers)}
 	if j.floor = max(m.MaxVersion, wire.StampAt(m.Moment)); j.floor > math.MaxInt64 {
-		return nil, status.Errorf(codes.DataLoss, "backup %s has the version %d, which leaves no room for later ones", m.ID, j.floor)
+		return nil, status.Errorf(codes.DataLoss,
+			"backup %s has version %d, which is too high to assign newer versions to the restored rows", m.ID, j.floor)
 	}
 	if j.rules, err = s.cfg.Rules(ctx); err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
 	if j.plan = newPlan(m, req.Prefix, to, j.rules); j.plan == nil {
-		return nil, status.Errorf(codes.InvalidArgument, "backup %s is of the keys from %q to %q, and the prefix %q lies outside them",
+		return nil, status.Errorf(codes.InvalidArgument,
+			"backup %s covers the keys from %q to %q, and the prefix %q is outside that range",
 			m.ID, m.Start, m.End, req.Prefix)
 	}
 	if max(len(j.target.Start), len(j.target.End)) > 1+base.MaxKeySize {
@@ -162,7 +164,8 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string, own pl
 		case err != nil: // it may be the one that shows the difference
 			return nil, fmt.Errorf("compare the newest backup with %s: %w; try again, or give an ID", id, err)
 		case other.Cluster != m.Cluster || earlier(other) != earlier(m) || !m.Covers(other.Span):
-			return nil, fmt.Errorf("%w: it has backups of different clusters or keys: give the ID of one from `shardctl backup list %s`",
+			return nil, fmt.Errorf("%w: the location has backups of different clusters or key ranges: choose an ID from "+
+				"`shardctl backup list %s`",
 				backup.ErrLocation, storage.URL())
 		}
 	}
@@ -206,7 +209,7 @@ func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResp
 	}
 	j.log.Info("restore done", "rows", p.Rows, "bytes", p.Bytes)
 	if err := j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}}); err != nil {
-		j.log.Warn("the records of the restore stay in the meta shard", "reason", err)
+		j.log.Warn("cannot remove the records of the restore from the meta shard", "reason", err)
 	}
 	return nil
 }
@@ -257,7 +260,7 @@ func (j *job) retry(ctx context.Context, step func() error) error {
 			j.update(func(p *pb.RestoreResponse) { p.Detail = reason })
 		}
 		j.retries.Inc()
-		j.log.Info("a step of the restore is tried again", "reason", reason)
+		j.log.Info("retrying a step of the restore", "reason", reason)
 		ctxutil.Sleep(ctx, 10*time.Millisecond<<min(failures, 7))
 	}
 	return status.FromContextError(ctx.Err()).Err()
@@ -332,7 +335,7 @@ func (j *job) presplit(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
 		defer cancel()
 		if err := j.cfg.Scatter(ctx, j.target); err != nil {
-			j.log.Warn("the shards of the restore are not spread; the placement driver moves them later", "reason", err)
+			j.log.Warn("cannot spread the restored shards over the nodes; the placement driver will move them later", "reason", err)
 		}
 	}
 	return nil

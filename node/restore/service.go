@@ -94,7 +94,7 @@ func New(cfg Config) *Service {
 		stagedBytes: prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_restore_staged_bytes_total",
 			Help: "Bytes of keys and values that this node has read from backups and written as tables."}),
 		retries: prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_restore_retries_total",
-			Help: "Steps of restores that were tried again. If it keeps rising, see the node's log and `shardctl health`."}),
+			Help: "Restore steps that were retried. If this keeps rising, see the process log and `shardctl health`."}),
 	}
 	cfg.Registerer.MustRegister(s.running, s.stagedBytes, s.retries)
 	return s
@@ -140,7 +140,7 @@ func (s *Service) abandon(ctx context.Context, set engine.TableSet) {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
 	if err := s.ingest(ctx, set.Shard, &wire.Ingest{Version: set.Version}, 0); err != nil {
-		s.cfg.Logger.Info("staged tables stay for now", "shard", set.Shard.String(), "reason", err)
+		s.cfg.Logger.Info("cannot remove staged tables yet", "shard", set.Shard.String(), "reason", err)
 	}
 }
 

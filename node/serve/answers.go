@@ -124,10 +124,10 @@ func (a *answerBudget) admit(ctx context.Context, h *heldAnswer) error {
 		if h.at != nil {
 			return nil // granted meanwhile
 		}
-		why := fmt.Sprintf("other answers take all of the %d bytes that there are for them", a.limit)
+		why := fmt.Sprintf("other responses are using all %d bytes of the node's response memory", a.limit)
 		if share != nil && !h.inShare {
-			why = fmt.Sprintf("other answers to %s take all of the %d bytes that one principal gets: read them sooner, or make "+
-				"fewer calls at a time", h.principal, a.shareLimit())
+			why = fmt.Sprintf("other responses to %s are using all %d bytes allowed for one principal: read responses sooner, or "+
+				"make fewer concurrent calls", h.principal, a.shareLimit())
 			share.waiting.Remove(h.queued)
 		} else {
 			a.mu.waiting.Remove(h.queued)

@@ -32,7 +32,7 @@ func cutRead(key []byte, a *wire.Answer) router.Read {
 // scanTracked does not look beyond its limit as other scans do, since the transaction would depend on that row too.
 func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.ScanOptions) (*pb.ScanResponse, error) {
 	if o.Limit > wire.MaxCheckedRows {
-		return nil, invalid("limit of %d rows, with track at most %d", o.Limit, wire.MaxCheckedRows)
+		return nil, invalid("the limit is %d rows, but a scan with track allows at most %d", o.Limit, wire.MaxCheckedRows)
 	}
 	resp, page := &pb.ScanResponse{}, page{bytes: scanTokenBytes}
 	var reads router.ReadSet
@@ -163,7 +163,7 @@ func (k *kvService) Claim(ctx context.Context, req *pb.ClaimRequest) (*pb.ClaimR
 	}
 	hold := cmp.Or(time.Duration(req.HoldMs)*time.Millisecond, defaultClaim)
 	if hold > wire.MaxClaim {
-		return nil, invalid("hold_ms is %d, at most %d", req.HoldMs, wire.MaxClaim.Milliseconds())
+		return nil, invalid("hold_ms is %d, but the limit is %d", req.HoldMs, wire.MaxClaim.Milliseconds())
 	}
 	reads, err := DecodeReadTokens(req.ReadTokens)
 	if err != nil {
@@ -174,7 +174,7 @@ func (k *kvService) Claim(ctx context.Context, req *pb.ClaimRequest) (*pb.ClaimR
 		return nil, err
 	}
 	if len(steps) == 0 {
-		return nil, invalid("nothing to claim: pass the read tokens and steps of the Commit that has lost")
+		return nil, invalid("nothing to claim: pass the read tokens and steps of the Commit that was aborted")
 	}
 	renewed, err := decodeClaim(req.Claim)
 	if err != nil {

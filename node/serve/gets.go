@@ -101,7 +101,7 @@ func (st *opStream) runGet(op *wire.Op, until time.Duration) (answer []byte, too
 	srv, buf := st.srv, transport.GetBuffer(getBuffer)
 	from := srv.cfg.Clock.Boot()
 	if from >= until {
-		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the get has waited for the disk for too long")}
+		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte("the get timed out waiting for the disk")}
 		return a.Append(buf), 0
 	}
 	buf = st.readInto(op, buf)

@@ -35,7 +35,7 @@ type kvService struct {
 
 func userKey(k []byte) ([]byte, error) {
 	if len(k) == 0 || len(k) > base.MaxKeySize {
-		return nil, invalid("key of %d bytes, want 1 to %d", len(k), base.MaxKeySize)
+		return nil, invalid("the key has %d bytes, but must have 1 to %d", len(k), base.MaxKeySize)
 	}
 	return base.UserKey(k), nil
 }
@@ -43,14 +43,14 @@ func userKey(k []byte) ([]byte, error) {
 // userRange maps a range of user keys, an empty end meaning the end of the space.
 func userRange(start, end []byte) (lo, hi []byte, err error) {
 	if len(start) > base.MaxKeySize || len(end) > base.MaxKeySize {
-		return nil, nil, invalid("range bound over %d bytes", base.MaxKeySize)
+		return nil, nil, invalid("a range bound has more than %d bytes", base.MaxKeySize)
 	}
 	lo, hi = base.UserKey(start), base.UserEnd()
 	if len(end) > 0 {
 		hi = base.UserKey(end)
 	}
 	if bytes.Compare(lo, hi) >= 0 {
-		return nil, nil, invalid("range start %q is not below its end %q", start, end)
+		return nil, nil, invalid("range start %q is not less than its end %q", start, end)
 	}
 	return lo, hi, nil
 }
@@ -78,7 +78,8 @@ func (k *kvService) do(ctx context.Context, op wire.Op) (wire.Answer, error) {
 func readMode(o *pb.ReadOptions) (router.ReadMode, error) {
 	mode := router.ReadMode{Follower: o.GetAtFollower(), MaxAge: time.Duration(o.GetMaxStalenessMs()) * time.Millisecond}
 	if mode.Expiry = o.GetWithExpiry(); o.GetTrack() && mode != (router.ReadMode{}) {
-		return mode, invalid("a transaction reads at leaders: with track, leave at_follower, max_staleness_ms and with_expiry out")
+		return mode, invalid("a transaction reads from leaders: track cannot be combined with at_follower, max_staleness_ms " +
+			"or with_expiry")
 	}
 	return mode, nil
 }
@@ -129,7 +130,7 @@ func (k *kvService) MultiGet(ctx context.Context, req *pb.MultiGetRequest) (*pb.
 		return nil, err
 	}
 	if len(req.Keys) > maxMultiGet {
-		return nil, invalid("%d keys, at most %d", len(req.Keys), maxMultiGet)
+		return nil, invalid("the request has %d keys, but the limit is %d", len(req.Keys), maxMultiGet)
 	}
 	ops := make([]wire.Op, len(req.Keys))
 	for i, k := range req.Keys {
@@ -222,7 +223,7 @@ func appendSteps(buf []byte, steps []*pb.BatchStep) ([]byte, error) {
 			return nil, invalid("step %d: %v", i, err)
 		}
 		if len(buf)+sub.Size() > base.MaxBatchSize {
-			return nil, invalid("batch of more than %d bytes", base.MaxBatchSize)
+			return nil, invalid("the batch has more than %d bytes", base.MaxBatchSize)
 		}
 		buf = sub.Append(buf)
 	}
@@ -297,7 +298,7 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 		limit = scanRows
 	}
 	if limit > maxScanRows {
-		return nil, invalid("limit of %d rows, at most %d", limit, maxScanRows)
+		return nil, invalid("the row limit is %d, but must be at most %d", limit, maxScanRows)
 	}
 	mode, err := readMode(req.Read)
 	if err != nil {
@@ -404,7 +405,8 @@ parts:
 			}
 		}
 		if size > pageBytes && !req.Paged && !held.grow(2*pageBytes) {
-			return nil, transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, "there is no room for so many values: set paged")
+			return nil, transport.WithOutcome(codes.ResourceExhausted, transport.NotDone,
+				"the node has no memory for so many values in one response: set paged")
 		}
 		at += n
 		n = max(1, min(len(ops), pageBytes*at/max(size, 1)))
@@ -460,5 +462,5 @@ func partlyDone(shards int, err error) error {
 	}
 	s := status.Convert(statusOf(err))
 	return transport.WithOutcome(codes.Unknown, transport.PartlyDone,
-		fmt.Sprintf("the first shards of the range are done, %d of them; then: %s", shards, s.Message()))
+		fmt.Sprintf("the first %d shards of the range are done, but the next shard failed: %s", shards, s.Message()))
 }

@@ -27,7 +27,7 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		frames: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_frames_total", Help: "Frames of batched operation streams.",
+			Name: "shardd_node_frames_total", Help: "Frames on batched operation streams.",
 		}, []string{"direction"}),
 		ops: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "shardd_node_operations_total", Help: "Operations received on batched streams.",
@@ -42,7 +42,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			Name: "shardd_node_waiting_scans", Help: "Scans that wait for a scan worker.",
 		}),
 		parallelGets: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_node_parallel_gets_total", Help: "Gets that ran beside their stream, because many recent ones waited for the disk.",
+			Name: "shardd_node_parallel_gets_total", Help: "Gets that ran concurrently with their stream because many recent " +
+				"gets had to wait for the disk.",
 		}),
 		latency: newLatencies(),
 	}
@@ -68,8 +69,9 @@ var latencyBounds = prometheus.ExponentialBuckets(8.192e-6, 2, 21)
 
 func newLatencies() *latencies {
 	l := &latencies{vec: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Name: "shardd_node_latency_seconds",
-		Help: "Stages of sampled requests of batched streams; replicate and sync are inside commit.", Buckets: latencyBounds,
+		Name:    "shardd_node_latency_seconds",
+		Help:    "Time per stage of sampled requests on batched streams. The commit stage includes replicate and sync.",
+		Buckets: latencyBounds,
 	}, []string{"operation", "stage"})}
 	for s := range shard.NumStages {
 		if s != shard.StageRead {

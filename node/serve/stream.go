@@ -290,7 +290,8 @@ func (st *opStream) submit(in *inbound) error {
 			continue
 		case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
 		case st.mu.open >= limit.StreamOps || st.mu.bytes+len(p.raw) > limit.StreamBytes && st.mu.open > 0:
-			st.busyLocked(p.op.Req, busyBackoffMS, fmt.Appendf(nil, "stream has %d operations of %d bytes open", st.mu.open, st.mu.bytes))
+			st.busyLocked(p.op.Req, busyBackoffMS, fmt.Appendf(nil, "the stream already has %d operations with %d bytes in flight",
+				st.mu.open, st.mu.bytes))
 			direct++
 			continue
 		case held+int64(len(p.raw)) > room:
@@ -719,12 +720,12 @@ func check(op *wire.Op, class transport.Class) error {
 	}
 	if op.Code.BetweenNodes() {
 		if class != transport.ClassNode {
-			return fmt.Errorf("%s is between nodes: %w", op.Code, wire.ErrInvalid)
+			return fmt.Errorf("%s is only allowed between nodes: %w", op.Code, wire.ErrInvalid)
 		}
 		return nil
 	}
 	if op.Code.IsWrite() == op.Code.IsRead() {
-		return fmt.Errorf("%s is no operation of its own: %w", op.Code, wire.ErrInvalid)
+		return fmt.Errorf("%s is not a standalone operation: %w", op.Code, wire.ErrInvalid)
 	}
 	if err := checkSpace(op.Code, op.Key, op.Value, class); err != nil {
 		return err
@@ -746,7 +747,7 @@ func checkSpace(code wire.OpCode, key, end []byte, class transport.Class) error 
 	case space != base.SpaceUser && space != base.SpaceSystem:
 		return fmt.Errorf("%s: key in unknown space %#02x: %w", code, space, wire.ErrInvalid)
 	case class != transport.ClassNode && space != base.SpaceUser:
-		return fmt.Errorf("%s: clients may not touch the system space: %w", code, wire.ErrInvalid)
+		return fmt.Errorf("%s: clients may not access the system space: %w", code, wire.ErrInvalid)
 	case ranged && string(end) > string([]byte{space + 1}):
 		return fmt.Errorf("%s: range leaves its key space: %w", code, wire.ErrInvalid)
 	case !ranged && !routesOnly && len(key) < 2:
@@ -801,7 +802,7 @@ func (st *opStream) wanted(id uint64) (wire.Op, bool) {
 // giveUp answers a scan whose caller has gone or was promised an answer before now.
 func (st *opStream) giveUp(id uint64) {
 	st.mu.Lock()
-	a := wire.Answer{Code: wire.TimedOut, Req: st.mu.slots[id].op.Req, Payload: []byte("the scan has waited for too long")}
+	a := wire.Answer{Code: wire.TimedOut, Req: st.mu.slots[id].op.Req, Payload: []byte("the scan timed out waiting for a worker")}
 	st.mu.Unlock()
 	st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
 }

@@ -31,10 +31,10 @@ const (
 )
 
 var (
-	errBadToken     = errors.New("is damaged or of another kind: pass it on as it came")
-	errNoToken      = errors.New("is empty: read with track, at a node that knows transactions")
-	errTooManyReads = fmt.Errorf("is beyond what a transaction may read, which is %d keys, %d scanned rows in %d pages, and %d bytes "+
-		"of keys: divide it", maxReadKeys, wire.MaxCheckedRows, wire.MaxCheckedRanges, base.MaxBatchSize)
+	errBadToken     = errors.New("is damaged or of the wrong kind: pass it back unchanged")
+	errNoToken      = errors.New("is empty: read with track, from a node that supports transactions")
+	errTooManyReads = fmt.Errorf("exceeds the read limit of a transaction (%d keys, %d scanned rows in %d pages, and %d bytes of "+
+		"keys): split the transaction", maxReadKeys, wire.MaxCheckedRows, wire.MaxCheckedRanges, base.MaxBatchSize)
 )
 
 func sizeInToken(rd *router.Read) int {

@@ -135,12 +135,13 @@ func (b *batch) answer(ctx context.Context, t *try) wire.Answer {
 			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: t.pieces[0].Span.Start, Arg: a.Arg, Value: a.Payload[:4],
 		})
 		if err != nil || settled.Code == wire.Expired {
-			return textAnswer(wire.Ambiguous, "a condition does not hold, and it is not known what an earlier copy has done")
+			return textAnswer(wire.Ambiguous,
+				"a condition does not hold, but an earlier attempt of the same batch may have been applied")
 		}
 		return settled
 	}
 	if b.unsure && a.Code != wire.OK && a.Flags&wire.FlagRecorded == 0 {
-		return textAnswer(wire.Ambiguous, "a shard has not answered in time")
+		return textAnswer(wire.Ambiguous, "a shard did not respond in time")
 	}
 	return a
 }
@@ -218,8 +219,8 @@ func (b *batch) cut(ctx context.Context, t *try) []wire.Op {
 		}
 	}
 	if bytes > wire.MaxSpanBytes {
-		t.end(failed, textAnswer(wire.Invalid, fmt.Sprintf("the first and last keys of the batch in its %d shards take %d bytes, "+
-			"at most %d: divide it", len(spans), bytes, wire.MaxSpanBytes)))
+		t.end(failed, textAnswer(wire.Invalid, fmt.Sprintf("the batch spans %d shards, and its first and last keys in them take "+
+			"%d bytes, but the limit is %d: split the batch", len(spans), bytes, wire.MaxSpanBytes)))
 	}
 	ops := make([]wire.Op, len(t.pieces))
 	for i, p := range t.pieces {

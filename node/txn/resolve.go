@@ -74,7 +74,7 @@ func (c *Coordinator) resolve(ctx context.Context, id wire.TxnID, spans []wire.S
 			case errs[i] != nil:
 				err = cmp.Or(err, errs[i])
 			case bytes.Compare(reach, s.Start) <= 0:
-				err = errors.New("a shard has answered for keys behind its end")
+				err = errors.New("a shard responded for keys beyond the end of its range")
 			case bytes.Compare(reach, s.End) < 0:
 				rest = append(rest, wire.Span{Start: reach, End: s.End})
 			}

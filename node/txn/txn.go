@@ -128,18 +128,20 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		return auto.NewCounterVec(prometheus.CounterOpts{Name: "shardd_txn_" + name, Help: help}, []string{label})
 	}
 	return &metrics{
-		batches: counter("batches_total", "Batches over several shards that this node has coordinated, by answer. "+
-			"condition-failed counts the conflicts of transactions.", "code"),
-		tries: counter("tries_total", "Tries of such batches, by outcome. Many that are locked want the same keys.", "outcome"),
-		recoveries: counter("recoveries_total", "Batches that this node has looked after in place of their coordinator, by outcome. "+
-			"If they fail, a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
+		batches: counter("batches_total", "Cross-shard batches that this node has coordinated, by result. The result "+
+			"condition-failed includes transaction conflicts.", "code"),
+		tries: counter("tries_total", "Two-phase commit attempts of cross-shard batches, by outcome. Many locked attempts mean "+
+			"that batches compete for the same keys.", "outcome"),
+		recoveries: counter("recoveries_total", "Cross-shard batches that this node recovered for their coordinator, by outcome. "+
+			"Failures mean that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
 		lockSeconds: auto.NewHistogram(prometheus.HistogramOpts{
-			Name: "shardd_txn_lock_seconds", Help: "From the first Prepare of a try until its last lock is released.",
+			Name: "shardd_txn_lock_seconds", Help: "Time from the first Prepare of a two-phase commit attempt until its last " +
+				"lock is released.",
 			Buckets: prometheus.ExponentialBuckets(0.00025, 2.5, 12),
 		}),
 		oldest: auto.NewGauge(prometheus.GaugeOpts{
 			Name: "shardd_txn_oldest_lock_seconds",
-			Help: "Age of the oldest lock in the shards that this node leads. Above a few seconds, see `shardctl locks`.",
+			Help: "Age of the oldest lock in the shards that this node leads. If it exceeds a few seconds, see `shardctl locks`.",
 		}),
 	}
 }

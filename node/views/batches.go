@@ -75,7 +75,7 @@ func countParts(ctx context.Context, held, read tiling, seal SealFunc) (unsealed
 		for _, record := range h.Parts {
 			p, err := wire.DecodePart(record.Record)
 			if err != nil {
-				return nil, fmt.Errorf("part in %s: %w", h.desc.Shard, err)
+				return nil, fmt.Errorf("participant in %s: %w", h.desc.Shard, err)
 			}
 			if all[p.ID] == nil {
 				all[p.ID] = &openBatch{id: p.ID, spans: p.Spans[:1], parts: make(map[int]*wire.Part)}
@@ -89,7 +89,7 @@ func countParts(ctx context.Context, held, read tiling, seal SealFunc) (unsealed
 		}
 	}
 	if unsealed = decideAll(ctx, needed, held.keys(), seal); len(unsealed) > 0 {
-		return unsealed, errors.New("an open batch reaches into a shard that does not answer: see `shardctl locks`")
+		return unsealed, errors.New("an unfinished batch involves a shard that does not respond: see `shardctl locks`")
 	}
 	for h, parts := range writes {
 		for _, p := range parts {

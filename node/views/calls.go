@@ -95,7 +95,7 @@ func (rs *replies[R]) each(ctx context.Context, f func(base.StoreID, *R) error) 
 		return err != nil
 	})
 	if err == nil && rs.left > 0 {
-		return status.Errorf(codes.Unavailable, "%d nodes have not answered in time", rs.left)
+		return status.Errorf(codes.Unavailable, "%d nodes did not respond in time", rs.left)
 	}
 	return err
 }

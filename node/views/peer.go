@@ -66,12 +66,13 @@ func (s *Service) HoldShards(_ context.Context, req *pb.HoldShardsRequest) (*pb.
 		})
 		s.metrics.holdSeconds.Observe(h.took.Seconds())
 		if limit == shard.MaxHold && errors.Is(ctx.Err(), context.DeadlineExceeded) {
-			s.cfg.Logger.Warn("writes were held for a view until the limit: a node is slow or gone", "view", req.ViewId, "limit", shard.MaxHold)
+			s.cfg.Logger.Warn("the write pause for a view reached its time limit: a node is slow or down",
+				"view", req.ViewId, "limit", shard.MaxHold)
 		}
 	})
 	if err != nil {
 		end()
-		return nil, status.Errorf(codes.Unavailable, "the writes under way were not applied in time: %v", err)
+		return nil, status.Errorf(codes.Unavailable, "the writes in flight were not applied in time: %v", err)
 	}
 	resp := &pb.HoldShardsResponse{}
 	for _, held := range shards {
@@ -210,7 +211,7 @@ func (s *Service) DropCopy(ctx context.Context, req *pb.DropCopyRequest) (*pb.Dr
 	}
 	defer s.running.Done()
 	if req.ClosedBy == "" {
-		s.table.end(req.ViewId, ending{reasonUnused, "it has no copy"})
+		s.table.end(req.ViewId, ending{reasonUnused, "the node has no copy of the view"})
 	} else {
 		s.table.end(req.ViewId, ending{reasonClosed, "it was closed by " + req.ClosedBy})
 	}

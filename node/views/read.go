@@ -69,7 +69,7 @@ type viewCopy struct {
 // check refuses a shard that the copy has at another index, or not at all.
 func (c *viewCopy) check(sh *pb.ViewShard) error {
 	if !slices.Contains(sh.GetNodes(), uint64(c.node)) {
-		return status.Error(codeNoCopy, "its copy lacks the shard")
+		return status.Error(codeNoCopy, "the node's copy of the view does not include the shard")
 	}
 	return nil
 }
@@ -96,7 +96,7 @@ func (c *viewCopy) overlayOf(sh *pb.ViewShard, span wire.Span) (*overlay, error)
 		}
 		p, err := wire.DecodePart(record)
 		if err != nil {
-			return nil, fmt.Errorf("open batch in %s: %w", base.ShardID(sh.ShardId), err)
+			return nil, fmt.Errorf("unfinished batch in %s: %w", base.ShardID(sh.ShardId), err)
 		}
 		for _, step := range wire.Steps(p.Steps) {
 			switch step, ok := step.Within(span.Start, span.End); {

@@ -72,7 +72,8 @@ func (s *Service) find(ctx context.Context, id string) (*plan, error) {
 		s.table.addPlan(p)
 	}
 	if c := callerOf(ctx); !c.Admin && c.Principal != p.Principal {
-		return nil, status.Errorf(codes.PermissionDenied, "view %s is for %s and for admins, not for %s", id, p.Owner, c.Name)
+		return nil, status.Errorf(codes.PermissionDenied, "view %s can only be used by %s and by admins, not by %s",
+			id, p.Owner, c.Name)
 	}
 	return p, nil
 }
@@ -80,7 +81,7 @@ func (s *Service) find(ctx context.Context, id string) (*plan, error) {
 // GetInView implements ViewService.
 func (s *Service) GetInView(ctx context.Context, req *pb.GetInViewRequest) (*pb.GetInViewResponse, error) {
 	if len(req.Keys) == 0 || len(req.Keys) > maxKeys {
-		return nil, status.Errorf(codes.InvalidArgument, "%d keys, want 1 to %d", len(req.Keys), maxKeys)
+		return nil, status.Errorf(codes.InvalidArgument, "the request has %d keys, but must have 1 to %d", len(req.Keys), maxKeys)
 	}
 	p, err := s.find(ctx, req.ViewId)
 	if err != nil {
@@ -88,10 +89,10 @@ func (s *Service) GetInView(ctx context.Context, req *pb.GetInViewRequest) (*pb.
 	}
 	for _, k := range req.Keys {
 		if len(k) == 0 || len(k) > base.MaxKeySize {
-			return nil, status.Errorf(codes.InvalidArgument, "key of %d bytes, want 1 to %d", len(k), base.MaxKeySize)
+			return nil, status.Errorf(codes.InvalidArgument, "the key has %d bytes, but must have 1 to %d", len(k), base.MaxKeySize)
 		}
 		if !p.spans.Covers(wire.SpanOf(base.UserKey(k))) {
-			return nil, status.Errorf(codes.OutOfRange, "%.64q lies outside the ranges of view %s", k, p.ViewId)
+			return nil, status.Errorf(codes.OutOfRange, "%.64q is outside the ranges of view %s", k, p.ViewId)
 		}
 	}
 	resp, err := s.read(ctx, p, p.first(wire.SpanOf(base.UserKey(req.Keys[0])), false), &pb.ReadCopyRequest{Get: req})
@@ -109,7 +110,8 @@ func (s *Service) ScanView(ctx context.Context, req *pb.ScanViewRequest) (*pb.Sc
 	}
 	span := spanOf(req.Start, req.End)
 	if !p.spans.Covers(span) {
-		return nil, status.Errorf(codes.OutOfRange, "[%.64q, %.64q) reaches outside the ranges of view %s", req.Start, req.End, p.ViewId)
+		return nil, status.Errorf(codes.OutOfRange, "[%.64q, %.64q) extends outside the ranges of view %s",
+			req.Start, req.End, p.ViewId)
 	}
 	resp, err := s.read(ctx, p, p.first(span, req.Reverse), &pb.ReadCopyRequest{Scan: req})
 	return resp.GetScan(), err
@@ -186,7 +188,7 @@ func (s *Service) CloseView(ctx context.Context, req *pb.CloseViewRequest) (*pb.
 	}
 	by := cmp.Or(callerOf(ctx).Name, "its reader")
 	if by != p.Owner {
-		s.cfg.Logger.Info("view closed by another than its owner", "view", p.ViewId, "owner", p.Owner, "by", by)
+		s.cfg.Logger.Info("view closed by a caller other than its owner", "view", p.ViewId, "owner", p.Owner, "by", by)
 	}
 	s.dropCopies(append(slices.Clone(p.nodes), s.cfg.Node), p.ViewId, by).within(ctx, callTimeout, func(reply[pb.DropCopyResponse]) {})
 	return &pb.CloseViewResponse{}, nil

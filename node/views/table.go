@@ -85,7 +85,8 @@ func (t *table) room(principal string) error {
 
 func (t *table) roomLocked(principal string) error {
 	if t.diskShort() {
-		return status.Error(codes.ResourceExhausted, "the disk is short of space, and a view would keep more: see `shardctl health`")
+		return status.Error(codes.ResourceExhausted,
+			"the disk is low on space, and a view would prevent freeing more: see `shardctl health`")
 	}
 	if t.mu.copies >= t.cfg.MaxViews {
 		return status.Errorf(codes.ResourceExhausted, "%d views are open, which is the limit: close some (`shardctl views list`), "+
@@ -98,8 +99,8 @@ func (t *table) roomLocked(principal string) error {
 		}
 	}
 	if !quota.WithinShare(held, t.cfg.MaxViews-t.mu.copies) {
-		return status.Errorf(codes.ResourceExhausted, "%s has %d views open, and the rest is kept for others and for backups: close "+
-			"some (`shardctl views list`), or raise max-views", principal, held)
+		return status.Errorf(codes.ResourceExhausted, "%s has %d views open, and the remaining views are reserved for other "+
+			"callers and backups: close some (`shardctl views list`), or raise max-views", principal, held)
 	}
 	return nil
 }
@@ -114,7 +115,7 @@ func (t *table) addCopy(id, principal string, data *engine.MultiView) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if _, ended := t.mu.endings[id]; ended || t.mu.entries[id] != nil {
-		return status.Error(codeNoCopy, "the copy comes too late")
+		return status.Error(codeNoCopy, "the request to copy the view arrived too late")
 	}
 	if err := t.roomLocked(principal); err != nil {
 		return err
@@ -164,7 +165,7 @@ func (t *table) copyOf(id string) (*viewCopy, error) {
 	if why.reason == reasonClosed {
 		return nil, status.Error(codeClosed, why.text)
 	}
-	return nil, status.Error(codeNoCopy, cmp.Or(why.text, "it is unknown, or older than the last restart"))
+	return nil, status.Error(codeNoCopy, cmp.Or(why.text, "the view is unknown, or was opened before the node restarted"))
 }
 
 func (t *table) hasEnded(id string) bool {
@@ -193,7 +194,7 @@ func (t *table) end(id string, why ending) {
 	t.mu.copies--
 	t.mu.Unlock()
 	if err := e.data.Close(); err != nil {
-		t.cfg.Logger.Warn("close a view", "view", id, "err", err)
+		t.cfg.Logger.Warn("cannot close a view", "view", id, "err", err)
 	}
 	t.metrics.open.Dec()
 	t.metrics.ended.WithLabelValues(why.reason).Inc()
@@ -255,7 +256,7 @@ func (t *table) sweep() bool {
 		case now >= e.expires:
 			over[id] = ending{reasonExpired, "its reader did not renew it in time"}
 		case e.data != nil && short:
-			over[id] = ending{reasonEvicted, "the disk ran short of space"}
+			over[id] = ending{reasonEvicted, "the disk ran low on space"}
 		case e.kept > limit:
 			over[id] = ending{reasonEvicted, fmt.Sprintf("it kept %d bytes on disk, and view-disk-limit allows %d", e.kept, limit)}
 		default:
@@ -269,7 +270,7 @@ func (t *table) sweep() bool {
 	}
 	if t.freed.Swap(false) {
 		if err := t.cfg.Engine.FreeKept(); err != nil {
-			t.cfg.Logger.Warn("free the files of views", "err", err)
+			t.cfg.Logger.Warn("cannot free the files of views", "err", err)
 		}
 	}
 	return some

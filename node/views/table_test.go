@@ -83,7 +83,7 @@ func TestAViewThatCannotBeHadIsRefusedWithTheRemedy(t *testing.T) {
 		"want 1s to 10m":  {TtlMs: 5},
 		"below the end":   {Ranges: []*pb.ViewRange{{Start: []byte("b"), End: []byte("a")}}},
 		"at most 4097":    {Ranges: []*pb.ViewRange{{Start: make([]byte, 5000)}}},
-		"fewer and wider": {Ranges: slices.Repeat([]*pb.ViewRange{{}}, maxRanges+1)},
+		"fewer, wider": {Ranges: slices.Repeat([]*pb.ViewRange{{}}, maxRanges+1)},
 	} {
 		_, err := s.OpenView(t.Context(), req)
 		says(t, err, want)

@@ -75,7 +75,7 @@ func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.Op
 			why = err
 		}
 		if !ctxutil.Sleep(ctx, pause/2+rand.N(pause/2)) {
-			return nil, status.Errorf(codes.Unavailable, "no view could be taken in time: %s", textOf(why))
+			return nil, status.Errorf(codes.Unavailable, "could not open a view in time: %s", textOf(why))
 		}
 	}
 }
@@ -94,12 +94,12 @@ type order struct {
 
 func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
 	if !s.cfg.Gate.Allows(clusterversion.V2) {
-		return nil, status.Errorf(codes.FailedPrecondition, "snapshots need cluster version 2, and the cluster is at %s: upgrade all "+
-			"nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
+		return nil, status.Errorf(codes.FailedPrecondition, "read snapshots need cluster version 2, but the cluster is at %s: "+
+			"upgrade all nodes, and see `shardctl upgrade status`", s.cfg.Gate.Active())
 	}
 	o := &order{s: s, caller: c, ttl: cmp.Or(time.Duration(req.TtlMs)*time.Millisecond, defaultTTL)}
 	if o.ttl < minTTL || o.ttl > maxTTL {
-		return nil, status.Errorf(codes.InvalidArgument, "time to live of %s, want %s to %s", o.ttl, minTTL, maxTTL)
+		return nil, status.Errorf(codes.InvalidArgument, "the time to live is %s, but must be %s to %s", o.ttl, minTTL, maxTTL)
 	}
 	size := 0
 	for _, r := range req.Ranges {
@@ -109,7 +109,8 @@ func (s *Service) newOrder(req *pb.OpenViewRequest, c Caller) (*order, error) {
 		size += len(r.Start) + len(r.End)
 	}
 	if len(req.Ranges) > maxRanges || size > maxRangeBytes {
-		return nil, status.Errorf(codes.InvalidArgument, "%d ranges with bounds of %d bytes, at most %d and %d: ask for fewer and wider ones",
+		return nil, status.Errorf(codes.InvalidArgument,
+			"the request has %d ranges with %d bytes of bounds, but the limits are %d and %d: use fewer, wider ranges",
 			len(req.Ranges), size, maxRanges, maxRangeBytes)
 	}
 	if o.spans = spansOf(req.Ranges); len(o.spans) == 0 {
@@ -204,7 +205,7 @@ func (t tiling) check(spans wire.Spans) error {
 	}
 	have := t.keys()
 	if slices.ContainsFunc(spans, func(s wire.Span) bool { return !have.Covers(s) }) {
-		return errors.New("a shard has no leader, or is being split, merged or handed over: see `shardctl health`")
+		return errors.New("a shard has no leader, or is splitting, merging or changing its leader: see `shardctl health`")
 	}
 	return nil
 }
@@ -222,7 +223,7 @@ func (t *try) run(ctx context.Context) (*pb.OpenViewResponse, error) {
 				ctxutil.Sleep(ctx, briefPause)
 			}
 			s.metrics.tries.WithLabelValues(phase.name).Inc()
-			s.cfg.Logger.Debug("view not taken", "owner", t.caller.Name, "phase", phase.name, "err", err)
+			s.cfg.Logger.Debug("cannot open a view", "owner", t.caller.Name, "phase", phase.name, "err", err)
 			return nil, err
 		}
 		d := s.cfg.Clock.Boot() - began
@@ -230,7 +231,7 @@ func (t *try) run(ctx context.Context) (*pb.OpenViewResponse, error) {
 		s.metrics.phaseSeconds.WithLabelValues(phase.name).Observe(d.Seconds())
 	}
 	s.metrics.tries.WithLabelValues("ok").Inc()
-	s.cfg.Logger.Debug("view taken", "view", t.id, "owner", t.caller.Name, "shards", len(t.read), "held_us", t.heldUS)
+	s.cfg.Logger.Debug("view opened", "view", t.id, "owner", t.caller.Name, "shards", len(t.read), "held_us", t.heldUS)
 	return &pb.OpenViewResponse{
 		ViewId: t.id, TtlMs: uint32(t.ttl.Milliseconds()), Shards: uint32(len(t.read)), Tries: t.holds, HeldUs: t.heldUS, PhaseUs: took,
 	}, nil
@@ -244,7 +245,8 @@ func (t *try) surveyRested(ctx context.Context) error {
 		return err
 	}
 	if t.rested = ctxutil.Sleep(ctx, rest); !t.rested {
-		return fmt.Errorf("the shards rest for %s from earlier snapshots: take fewer, or allow more time", rest.Round(time.Millisecond))
+		return fmt.Errorf("the shards are in a cool-down of %s after earlier read snapshots: take fewer snapshots, or "+
+			"allow more time", rest.Round(time.Millisecond))
 	}
 	_, err = t.survey(ctx)
 	return err
@@ -253,7 +255,7 @@ func (t *try) surveyRested(ctx context.Context) error {
 // survey finds the leaders. A view that cannot be had fails here, before it has stopped any write.
 func (t *try) survey(ctx context.Context) (rest time.Duration, err error) {
 	s := t.s
-	t.shards, err = nil, errors.New("no node has answered")
+	t.shards, err = nil, errors.New("no node responded")
 	refusals := make(map[base.StoreID]string)
 	take := func(r reply[pb.SurveyShardsResponse]) {
 		if r.err != nil {
@@ -353,7 +355,7 @@ func (t *try) pin(ctx context.Context) error {
 	if status.Code(failure) == codes.ResourceExhausted && t.holds > 2 { // before that, the others may only have been late
 		return failure
 	}
-	return fmt.Errorf("no majority of a shard's replicas has made a copy: %s", cmp.Or(textOf(failure), "they lag"))
+	return fmt.Errorf("fewer than a majority of a shard's replicas pinned the view: %s", cmp.Or(textOf(failure), "they lag"))
 }
 
 func (t *try) takePin(r reply[pb.PinShardsResponse]) {

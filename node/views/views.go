@@ -155,10 +155,10 @@ func rangesOf(spans wire.Spans) []*pb.ViewRange {
 // checkRange refuses a range of user keys that holds none. A bound may be the successor of the longest key.
 func checkRange(start, end []byte) error {
 	if n := max(len(start), len(end)); n > base.MaxKeySize+1 {
-		return status.Errorf(codes.InvalidArgument, "bound of %d bytes, at most %d", n, base.MaxKeySize+1)
+		return status.Errorf(codes.InvalidArgument, "a range bound has %d bytes, but the limit is %d", n, base.MaxKeySize+1)
 	}
 	if len(end) > 0 && string(start) >= string(end) {
-		return status.Errorf(codes.InvalidArgument, "range [%.64q, %.64q): the start must lie below the end", start, end)
+		return status.Errorf(codes.InvalidArgument, "range [%.64q, %.64q): the start must be less than the end", start, end)
 	}
 	return nil
 }
@@ -175,24 +175,25 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		tries: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "shardd_view_tries_total",
-			Help: "Tries of this node to take a view: ok, or the phase that failed. Elections, splits and merges fail a few; " +
-				"if all fail, see `shardctl health`.",
+			Help: "Attempts of this node to open a view, by result: ok, or the phase that failed. Elections, splits and merges " +
+				"cause a few failures. If all attempts fail, see `shardctl health`.",
 		}, []string{"outcome"}),
 		ended: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "shardd_view_ended_total",
-			Help: "Copies of views that this node has freed: closed, unused, expired (the reader was gone) or evicted (the disk " +
-				"was short, or view-disk-limit was reached).",
+			Help: "Copies of views that this node has freed, by reason: closed, unused, expired (the reader did not renew it) or " +
+				"evicted (the disk was low on space, or view-disk-limit was reached).",
 		}, []string{"reason"}),
 		holdSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
 			Name: "shardd_view_hold_seconds", Buckets: buckets,
-			Help: "Times for which this node has held writes for a view. If they are long, look at shardd_view_phase_seconds.",
+			Help: "Duration of the write pauses that this node made to open views. If they are long, see shardd_view_phase_seconds.",
 		}),
 		phaseSeconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "shardd_view_phase_seconds", Buckets: buckets,
-			Help: "Phases of the views that this node has taken. Writes wait during hold, pin and release.",
+			Help: "Time per phase of the views that this node has opened. Writes wait during the phases hold, pin and release.",
 		}, []string{"phase"}),
 		open: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_view_open", Help: "Views of which this node has a copy, at most max-views. `shardctl views list` names their owners.",
+			Name: "shardd_view_open", Help: "Views that this node has a copy of. The limit is max-views. `shardctl views list` " +
+				"shows their owners.",
 		}),
 		kept: prometheus.NewGauge(prometheus.GaugeOpts{
 			Name: "shardd_view_kept_bytes", Help: "Obsolete files that open views keep on disk. `shardctl views close` frees them.",

@@ -217,6 +217,6 @@ func (b *budget) dropUnread() {
 		r.keep(0)
 	}
 	if closed != "" {
-		b.log.Warn("closed the connection of a watcher that reads nothing, since others wait for its memory", "address", closed)
+		b.log.Warn("closed the connection of a watcher that stopped reading, because other watchers need its memory", "address", closed)
 	}
 }

@@ -21,7 +21,7 @@ import (
 const originTimeout = 2 * time.Second
 
 var (
-	errRebuilt    = errors.New("the cursor is from before the cluster was built again")
+	errRebuilt    = errors.New("the cursor was created before the cluster was rebuilt")
 	errOldVersion = errors.New("the version is older than the cluster")
 )
 
@@ -48,7 +48,8 @@ func (s *Service) checkOrigin(ctx context.Context, span wire.Span, c feed.Cursor
 	if created == 0 || c.Origin != 0 && c.Origin != originOf(created) {
 		var err error
 		if created, err = s.cfg.CreatedMS(ctx); err != nil {
-			return beginning{}, status.Errorf(codes.Unavailable, "%s cannot tell when the cluster was created; see `shardctl health`: %v",
+			return beginning{}, status.Errorf(codes.Unavailable,
+				"%s cannot determine when the cluster was created; see `shardctl health`: %v",
 				s.cfg.Node, err)
 		}
 		s.createdMS.Store(created)

@@ -42,8 +42,8 @@ const (
 )
 
 var (
-	errNoReplica = errors.New("no replica is here")
-	errNotKept   = errors.New("they are older than what the nodes keep")
+	errNoReplica = errors.New("this node has no replica of the shard")
+	errNotKept   = errors.New("the changes are older than the watch history that the nodes keep")
 	errRecovered = errors.New("the shard was recovered from a lost quorum")
 	errDiverged  = errors.New("the watcher has seen writes that the cluster no longer has")
 )
@@ -64,7 +64,7 @@ func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (
 		last = p.End
 	}
 	if !valid || string(last) > string(req.End) {
-		return nil, status.Error(codes.InvalidArgument, "want a range, and pieces of it in key order")
+		return nil, status.Error(codes.InvalidArgument, "the request needs a range, and its subranges in key order")
 	}
 	r := s.forNodes.newRoom(ctx)
 	defer r.release()
@@ -84,7 +84,8 @@ func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (
 }
 
 func (s *Service) noMemory() error {
-	return status.Errorf(codes.ResourceExhausted, "slow readers hold the memory that %s has for watches; see `shardctl watches`", s.cfg.Node)
+	return status.Errorf(codes.ResourceExhausted, "slow readers are using all the watch memory of %s; see `shardctl watches`",
+		s.cfg.Node)
 }
 
 // pollHere answers a poll from the replicas of this node, with the events that fit into r.

@@ -50,11 +50,11 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	case ok:
 		defer s.open.Release(caller.Principal)
 	case free > 0:
-		return status.Errorf(codes.ResourceExhausted, "%s has %d watches at %s, and the rest is kept for others: watch a prefix in "+
-			"place of many keys, and see `shardctl watches`", caller.Principal, held, s.cfg.Node)
+		return status.Errorf(codes.ResourceExhausted, "%s has %d watches at %s, and the remaining watches are reserved for other "+
+			"callers: watch a prefix instead of many keys, and see `shardctl watches`", caller.Principal, held, s.cfg.Node)
 	default:
-		return status.Errorf(codes.ResourceExhausted, "%s serves %d watches, the most for its memory: watch a prefix in place of "+
-			"many keys, and see `shardctl watches`", s.cfg.Node, s.cfg.MaxWatches)
+		return status.Errorf(codes.ResourceExhausted, "%s serves %d watches, which is the limit for its memory: watch a prefix "+
+			"instead of many keys, and see `shardctl watches`", s.cfg.Node, s.cfg.MaxWatches)
 	}
 	begin, err := s.checkOrigin(stream.Context(), span, cursor)
 	if err != nil {
@@ -68,7 +68,7 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 		w.pieces = w.pieces.Add(p.Start, p.End, piece{Position: p.Value, node: s.cfg.Node})
 	}
 	w.out = sender{w: w, stream: stream, lastCursor: w.began, tooSlow: time.AfterFunc(sendTimeout, func() {
-		end(status.Errorf(codes.Unavailable, "the watcher has read nothing for %s: go on with the last cursor", sendTimeout))
+		end(status.Errorf(codes.Unavailable, "the watcher has read nothing for %s: resume from the last cursor", sendTimeout))
 	})}
 	defer w.out.tooSlow.Stop()
 	w.state.Store(stateStarting)
@@ -109,14 +109,14 @@ func (w *watcher) serve(ctx context.Context, lost error) error {
 // startOf returns the keys of a request, and where it begins with them.
 func (s *Service) startOf(req *pb.WatchRequest) (span wire.Span, _ feed.Cursor, _ error) {
 	if n := max(len(req.Start), len(req.End)); n > base.MaxKeySize+1 {
-		return span, feed.Cursor{}, fmt.Errorf("bound of %d bytes, at most %d", n, base.MaxKeySize+1)
+		return span, feed.Cursor{}, fmt.Errorf("a range bound has %d bytes, but the limit is %d", n, base.MaxKeySize+1)
 	}
 	if span = (wire.Span{Start: base.UserKey(req.Start), End: base.UserEnd()}); len(req.End) > 0 {
 		span.End = base.UserKey(req.End)
 	}
 	start, end := string(span.Start), string(span.End)
 	if start >= end {
-		return span, feed.Cursor{}, fmt.Errorf("range %s: the start must lie below the end", rangeText(start, end))
+		return span, feed.Cursor{}, fmt.Errorf("range %s: the start must be less than the end", rangeText(start, end))
 	}
 	var at feed.Position
 	switch from := req.From.(type) {
@@ -130,11 +130,13 @@ func (s *Service) startOf(req *pb.WatchRequest) (span wire.Span, _ feed.Cursor, 
 		c, err := feed.ParseCursor(from.Cursor)
 		switch {
 		case err != nil:
-			err = fmt.Errorf("cursor: %w; pass it as it came, or begin without one", err)
+			err = fmt.Errorf("cursor: %w; pass the cursor unchanged, or start without one", err)
 		case !c.Cluster.IsZero() && c.Cluster != s.cfg.Cluster:
-			err = fmt.Errorf("the cursor is of cluster %s, and this is %s: begin without one", c.Cluster, s.cfg.Cluster)
+			err = fmt.Errorf("the cursor belongs to cluster %s, but this is cluster %s: start without a cursor",
+				c.Cluster, s.cfg.Cluster)
 		case !c.Positions.Tiles(start, end):
-			err = fmt.Errorf("the cursor is of another range than %s: watch that, or begin without one", rangeText(start, end))
+			err = fmt.Errorf("the cursor belongs to a range other than %s: watch the original range, or start without a cursor",
+				rangeText(start, end))
 		}
 		return span, c, err
 	}

@@ -86,26 +86,29 @@ func New(cfg Config) *Service {
 	gauge := func(name, help string, f func() int64) {
 		cfg.Registerer.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(f()) }))
 	}
-	s.events = counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` shows to whom.")
-	s.lost = counter("shardd_watch_lost_total", "Times that a watcher was told to begin anew with some keys. The log names it: "+
-		"make it read faster, or raise watch-history.")
-	s.failovers = counter("shardd_watch_failovers_total", "Times that a watch had to look for another replica. Elections, merges "+
-		"and moves cause a few; if it keeps rising, see `shardctl health`.")
+	s.events = counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")
+	s.lost = counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The "+
+		"process log names the watcher. Make it read faster, or raise watch-history.")
+	s.failovers = counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+
+		"merges and moves cause a few. If this keeps rising, see `shardctl health`.")
 	waits := counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
 		"look for blocked readers in `shardctl watches`, or give the node more memory.")
 	s.forClients, s.forNodes = newBudget(cfg.MaxUnsentBytes, &cfg, waits), newBudget(cfg.MaxUnsentBytes/4, &cfg, waits)
-	gauge("shardd_watch_open", "Watches of this node's clients. `shardctl watches` names their owners.", s.open.Taken)
-	gauge("shardd_watch_unsent_bytes", "Events that wait for their readers. `shardctl watches` shows slow ones as blocked.", func() int64 {
-		return s.forClients.used.Load() + s.forNodes.used.Load()
-	})
-	gauge("shardd_watch_history_bytes", "Recent changes of watched ranges. It is normal that they fill watch-history.", func() int64 {
-		_, bytes := cfg.Store.HistorySize()
-		return bytes
-	})
-	gauge("shardd_watch_ranges", "Ranges whose changes this node keeps, for a watch at any node or one that has just ended.", func() int64 {
-		ranges, _ := cfg.Store.HistorySize()
-		return int64(ranges)
-	})
+	gauge("shardd_watch_open", "Open watches of this node's clients. `shardctl watches` shows their owners.", s.open.Taken)
+	gauge("shardd_watch_unsent_bytes",
+		"Bytes of events that watchers have not read yet. `shardctl watches` shows slow watchers as blocked.", func() int64 {
+			return s.forClients.used.Load() + s.forNodes.used.Load()
+		})
+	gauge("shardd_watch_history_bytes", "Memory used by the change logs of watched ranges. It normally grows to watch-history.",
+		func() int64 {
+			_, bytes := cfg.Store.HistorySize()
+			return bytes
+		})
+	gauge("shardd_watch_ranges",
+		"Ranges for which this node keeps a change log, because a watch on any node uses them or did so recently.", func() int64 {
+			ranges, _ := cfg.Store.HistorySize()
+			return int64(ranges)
+		})
 	return s
 }
 

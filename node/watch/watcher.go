@@ -424,10 +424,11 @@ func (w *watcher) lose(start, end, why string) error {
 	w.s.lost.Inc()
 	if time.Since(w.warned) > time.Minute {
 		w.warned = time.Now()
-		w.s.cfg.Logger.Info("a watcher has lost changes and has to begin anew", "who", w.caller.Name, "why", why)
+		w.s.cfg.Logger.Info("a watcher missed changes and must read the rows again", "who", w.caller.Name, "why", why)
 	}
 	if !w.req.ResetIfLost {
-		return status.Errorf(codes.OutOfRange, "changes of %s are missing: %s; begin anew with the rows", rangeText(start, end), why)
+		return status.Errorf(codes.OutOfRange, "changes of %s are missing: %s; start again by reading the current rows",
+			rangeText(start, end), why)
 	}
 	w.pieces.Update(start, end, func(old piece) piece {
 		return piece{node: cmp.Or(w.choose(old.replicas, nil), w.s.cfg.Node), replicas: old.replicas}

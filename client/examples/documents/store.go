@@ -10,7 +10,7 @@ import (
 )
 
 // ErrMailTaken says that another user has the mail address.
-var ErrMailTaken = errors.New("the mail address is taken")
+var ErrMailTaken = errors.New("the email address is already in use")
 
 // User is a document.
 type User struct {

@@ -22,8 +22,8 @@ var leaderKey, lastKey = []byte("examples/election/leader"), []byte("examples/el
 
 func main() {
 	endpoints := flag.String("endpoints", "127.0.0.1:7400", "addresses of nodes, separated by commas")
-	name := flag.String("name", fmt.Sprint("process-", os.Getpid()), "of this candidate")
-	ttl := flag.Duration("ttl", 5*time.Second, "after which a silent leader is replaced")
+	name := flag.String("name", fmt.Sprint("process-", os.Getpid()), "name of this candidate")
+	ttl := flag.Duration("ttl", 5*time.Second, "time after which an unresponsive leader is replaced")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
@@ -41,7 +41,7 @@ func run(ctx context.Context, endpoints []string, name string, ttl time.Duration
 	defer db.Close()
 	return lock.Campaign(ctx, db, leaderKey, name, ttl, func(ctx context.Context, l *lock.Lock) error {
 		fmt.Printf("%s leads with token %d\n", name, l.Token())
-		defer fmt.Printf("%s leads no more\n", name)
+		defer fmt.Printf("%s is no longer the leader\n", name)
 		last, err := db.All().Get(ctx, lastKey)
 		if err != nil && !errors.Is(err, client.ErrNotFound) {
 			return err
