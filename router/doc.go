@@ -1,21 +1,21 @@
-// Package router finds the shard for a key and survives being wrong about it.
+// Package router sends each operation to the leader of the shard that holds its keys, and recovers from stale routes.
 //
-// Its one job: take an operation on routing keys, send it to the leader of the shard that holds them, and turn every
-// way in which that can go wrong into one of four outcomes: done, not done, unknown, never. The pieces:
+// Operations use routing keys. Every operation ends in one of four outcomes: done, not done, unknown, or invalid. The main
+// parts:
 //
-//	cache    descriptors by key range; the newest epoch wins and evicts what it overlaps
-//	policy   the one table from answers and transport errors to actions, and the one place for retry and back-off
-//	Mux      many operations to one node on one stream, batched without timers
-//	near     which replica to ask first, for reads that any may serve
-//	Scan     a range divided over shards, in byte-bounded pages with a resume key; several shards at once if asked to
-//	DoMany   independent operations at once, in one frame per node
-//	sessions slots under which a write may be sent again
-//	Cut      the steps of a batch, shard by shard
-//	ReadSet  what a transaction has read, and whether it is unchanged; Claim gives one that has lost its turn
+//	cache    descriptors by key range; a newer epoch evicts the descriptors that it overlaps
+//	policy   the table that maps responses and transport errors to actions; all retries and back-off are here
+//	Mux      multiplexes operations to one node on one stream, and batches them without timers
+//	near     chooses the nearest replica for reads that any replica may serve
+//	Scan     reads a range across shards, in pages of limited size with a resume key, optionally in parallel
+//	DoMany   sends independent operations concurrently, in one frame per node
+//	sessions the slots that make a retried write idempotent
+//	Cut      divides the steps of a batch by shard
+//	ReadSet  records and validates a transaction's reads; Claim blocks other writers after repeated conflicts
 //
-// Contract: an error that matches ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrCrossShard or ErrInvalid means that nothing was
-// written and nothing will be. ErrAmbiguous means that a write may or may not have happened; the router sends
-// such a write again only under a session (rule S2). Reads are repeated until the deadline.
+// An error that matches ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrCrossShard or ErrInvalid means that nothing was written
+// and nothing will be. ErrAmbiguous means that a write may or may not have happened. The router retries such a write only if it
+// has a session (rule S2). Reads are retried until the deadline.
 //
-// It never opens a connection, knows nothing of gRPC, and never looks inside a value.
+// The package never opens a connection, does not depend on gRPC, and never inspects a value.
 package router

@@ -1,5 +1,6 @@
-// Package snapshotter streams one shard's state from store to store within a budget. It decides when a stream may run
-// and how fast, never whether one is needed, and it knows nothing about raft: the Target checks and installs.
+// Package snapshotter streams Raft snapshots from store to store, within limits on rate and memory. It decides when a stream may
+// run and how fast, but never whether a snapshot is needed. It contains no Raft logic: the Target checks and installs each
+// snapshot.
 //
 // # One snapshot
 //
@@ -13,25 +14,25 @@
 //	  Finish{chunks, bytes}                    ->    Target.InstallSnapshot
 //	  Done(nil)                                <-    Installed
 //
-// The first Reserve carries the replica's state as it is while nothing is pinned, so that a shard that waits long for
-// its turn does not hold back compactions; the second one carries what the view holds. A shard below
-// Config.SmallBytes is sent in one go, reserve to finish, without waiting for the grant; the receiver may still decline.
+// The sender pins nothing before the first Reserve, so that a shard that waits long for its turn does not hold back compactions.
+// The second Reserve describes the pinned state. A shard smaller than Config.SmallBytes is sent from Reserve to Finish without
+// waiting for the grant, but the receiver may still decline it.
 //
-// # What breaks, and what is left
+// # Failures
 //
-//   - The stream breaks: the sender keeps the view, the receiver the staging, both for Timeouts.Resume. The sender dials
-//     again with the same id and goes on behind the last staged chunk.
-//   - The receiver restarts: its staging is gone (engine.Open removes it). It grants chunk 0 to the same id and the
-//     sender starts over on the same view.
-//   - The sender restarts: nobody comes back; the receiver drops the staging after Timeouts.Resume.
-//   - The stream breaks during the install: the install goes on, and the sender asks for its result with the same id.
-//   - A part or a chunk is damaged on its way: the receiver ends the stream before anything is staged and the sender
-//     resumes, a bounded number of times. A source that cannot be read ends the snapshot with engine.ErrCorrupt.
+//   - If the stream breaks, the sender keeps the pinned state and the receiver keeps the staged chunks, both for
+//     Timeouts.Resume. The sender reconnects with the same id and resumes after the last staged chunk.
+//   - If the receiver restarts, engine.Open removes the staged chunks. The receiver grants chunk 0, and the sender starts over
+//     from the same pinned state.
+//   - If the sender restarts, the receiver drops the staged chunks after Timeouts.Resume.
+//   - If the stream breaks during the installation, the installation continues. The sender requests its result by id.
+//   - If a chunk is damaged in transit, the receiver ends the stream without staging the chunk. The sender resumes a limited
+//     number of times. If the source cannot be read, the snapshot fails with engine.ErrCorrupt.
 //
-// # Not in the way of anybody
+// # Isolation from other traffic
 //
-// A snapshot never delays heartbeats, votes or appends: Config.Dial must return a connection that carries snapshots only
-// (see DialOptions), all work runs on goroutines of this package, bytes pass two token buckets (one for all that is sent,
-// one for all that is received) in slices of 256 KiB, and memory is taken from a budget of its own before a chunk is
-// built or received.
+// A snapshot never delays heartbeats, votes or appends. Config.Dial must return a connection that carries only snapshots (see
+// DialOptions), and all work runs on this package's goroutines. Data passes in slices of 256 KiB through two token buckets, one
+// for sending and one for receiving. Memory for a chunk is reserved from a separate budget before the chunk is built or
+// received.
 package snapshotter

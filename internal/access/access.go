@@ -1,10 +1,9 @@
-// Package access knows the access document of a cluster: which principal may read, write and watch which keys, who is an
-// admin, which certificates and principals are revoked, and with which keys tokens are signed.
+// Package access implements a cluster's access document. The document says which principals may read, write and watch which
+// keys, who is an admin, which certificates and principals are revoked, and which keys sign tokens.
 //
-// Parse reads the document as people write it, and names everything that is wrong with it at once. Compile turns it into a
-// Set, which answers in a few dozen nanoseconds and without allocation whether a principal may do something to a whole
-// range of keys. What no grant allows is denied. The package does no I/O and knows no clock, no certificates and no
-// requests.
+// Parse reads the document and reports all of its errors at once. Compile turns the document into a Set, which checks a
+// principal's access to a key range in a few dozen nanoseconds, without allocating. Anything that no grant allows is denied. The
+// package does no I/O, and does not deal with clocks, certificates or requests.
 package access
 
 import (

@@ -1,9 +1,9 @@
-// Package audit keeps the record of who changed a cluster, and who was denied what: one JSON object per line, in a file that
-// takes a bounded place, or on a stream.
+// Package audit writes the audit log, which records who changed the cluster and who was denied access. It writes one JSON object
+// per line, to a stream or to a file of bounded size.
 //
-// Whoever adds an event never waits. Lines go through a bounded queue to one goroutine; a disk that is full, slow or gone
-// costs lines, never calls. Lost lines are counted, and told in the node's log and in the record itself. Denials that
-// repeat are folded, so that a client in a loop does not push everything else out of the file.
+// Adding an event never blocks. Lines go through a bounded queue to one goroutine, so a full, slow or missing disk loses lines
+// but never delays calls. Lost lines are counted, and reported in the process log and in the audit log itself. Repeated denials
+// are merged, so that a client in a loop cannot push everything else out of the file.
 package audit
 
 import (

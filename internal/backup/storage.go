@@ -1,15 +1,15 @@
-// Package backup reads and writes backups: their storage, their files of rows and their manifests (docs/design/backup.md).
+// Package backup reads and writes backups: their storage, their row files and their manifests (docs/design/backup.md).
 //
 // A URL names a location, which holds any number of backups:
 //
-//	ID/cluster.txt     whose folder this is; written first
-//	ID/manifest.json   what the backup consists of; written last
-//	ID/progress.json   the same for the shards that are done, while it is being made
+//	ID/cluster.txt     the cluster that owns this directory; written first
+//	ID/manifest.json   the list of the backup's shards and files; written last
+//	ID/progress.json   the same list for the finished shards, while the backup is in progress
 //	ID/data/*.rows     rows in key order
-//	ID/data/*.sums     a hash of each of those rows, by which later backups find what has changed
-//	ID/data/*.diff     what has changed since a .rows file of an earlier backup
+//	ID/data/*.sums     a hash of each row, which later backups use to find changes
+//	ID/data/*.diff     the changes since a .rows file of an earlier backup
 //
-// All keys are user keys, and an empty end is the end of all keys. The package knows nothing of a cluster.
+// All keys are user keys, and an empty end means the end of the key space. The package never contacts a cluster.
 package backup
 
 import (

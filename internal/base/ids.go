@@ -1,5 +1,5 @@
-// Package base holds the vocabulary that every floor of Shardd shares: typed ids, epochs, key spaces and the shard
-// descriptor with its fixed byte layout. It has no I/O, no goroutine and no dependency on the other packages.
+// Package base defines the types that all layers of Shardd share: typed ids, epochs, key spaces, and the shard descriptor with
+// its fixed byte layout. It does no I/O, starts no goroutine, and imports no other package of Shardd.
 package base
 
 import (

@@ -1,5 +1,5 @@
-// Package clock gives the two times that Shardd uses. Whatever decides something runs on boot time, which never goes
-// back and keeps counting while the machine sleeps; wall time only stamps versions and logs, and ends TTLs.
+// Package clock provides the two clocks that Shardd uses. Timeouts and leases use boot time, which never goes back and keeps
+// counting while the machine is suspended. Wall time is used only for the timestamps of versions and logs, and to expire TTLs.
 package clock
 
 import (

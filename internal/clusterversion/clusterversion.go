@@ -1,9 +1,9 @@
-// Package clusterversion says which formats a cluster may use. A binary speaks a range of versions; the cluster's own
-// version is the one that all members speak, kept in the meta shard, and only ever rises. What an older member would not
-// understand (an entry kind, the layout of a record, a table format) is written only where the Gate allows its version:
-// a replica that meets an entry that it does not know has to stop.
+// Package clusterversion decides which formats a cluster may use. Each binary supports a range of versions. The cluster version
+// is a version that all nodes support. It is stored in the meta shard and never decreases.
 //
-// A new format takes the next Version here, with a line that says what it brings. Reading it needs no gate, only writing.
+// Code may write a new format, such as an entry kind, a record layout or a table format, only if the Gate allows its version.
+// The reason is that a replica must stop when it finds an entry that it does not understand. To add a format, add the next
+// Version here with a comment on what it introduces. Only writing needs the gate, not reading.
 package clusterversion
 
 import (

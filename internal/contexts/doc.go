@@ -1,5 +1,5 @@
-// Package contexts keeps the clusters that somebody works with, each under a name: endpoints, and the files that say who
-// calls and whom to trust. It reads and writes one YAML file for that:
+// Package contexts stores the clusters that a user works with, each under a name. A context has endpoints, and the paths of the
+// user's credentials and CA. The package reads and writes one YAML file:
 //
 //	current-context: prod
 //	contexts:
@@ -10,5 +10,5 @@
 //	    tls-key: /home/ada/prod/client-ada.key
 //	    cluster: 000102030405060708090a0b0c0d0e0f
 //
-// No secret is in it, only paths. What this release does not know, and comments, survive a change. It dials nobody.
+// The file contains paths, never secrets. Changes preserve comments and unknown fields. The package opens no connections.
 package contexts

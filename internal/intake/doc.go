@@ -1,19 +1,20 @@
-// Package intake stands between a listener and the gRPC server behind it. It bounds what others can take of a process before
-// any handler has seen them: connections, each of which is a file descriptor, and bytes of messages whose end has not come.
+// Package intake sits between a listener and its gRPC server. It limits two resources that callers can use up before any handler
+// sees them: connections, each of which takes a file descriptor, and memory for partly received messages.
 //
-// It never touches what a connection carries, but for one case: the length of a message for which there is no room is
-// changed to one that gRPC refuses (frames.go). And it never decides who may connect; it knows nodes from clients only to
-// keep room for nodes, and clients from each other only to count them.
+// It changes the data of a connection in only one case: if there is no memory for a message, it changes the message's length to
+// a value that gRPC rejects (frames.go). It does not do authorization. It tells nodes from clients only to reserve connections
+// for nodes, and tells clients apart only to count their connections.
 //
 // # Connections
 //
-//	accepted ── room for clients ──────────────────────────> client, or node once its first request says so
-//	         ├─ none, but some kept for nodes ──> on trial ── first request is a node's ──> node
-//	         │                                       └─────── a client's, or none soon ───> closed
-//	         └─ none at all: the oldest one on trial makes room, or the new one is closed
+//	accepted ── a client slot is free ───────────────────────> client, or node if its first request says so
+//	         ├─ only node slots are free ──> on trial ── first request is from a node ──> node
+//	         │                                  └─────── from a client, or too late ────> closed
+//	         └─ no slot is free: the oldest connection on trial is closed, or else the new connection
 //
-// A client that has all the connections that it may have (Accounts) is treated as if there was no room for clients: what it
-// opens may still be a node's. Over TLS it is counted for its host until its certificate has named it.
+// A client that has reached its own connection limit (Accounts) is treated as if no client slot were free, because its new
+// connection may still turn out to be a node's. A TLS connection counts against its host until its certificate identifies it.
 //
-// Whoever is closed has been told nothing yet, or that none of its requests was looked at, so that it may ask another node.
+// When intake closes a connection, the caller has either received nothing or been told that none of its requests was processed.
+// So the caller can safely try another node.
 package intake

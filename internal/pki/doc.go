@@ -1,10 +1,10 @@
-// Package pki is who is who in a cluster: X.509 certificates that name a node or a principal by a URI, the files that
-// they are in, and the TLS configurations made of them. Host names play no part between nodes and clients.
+// Package pki handles identities in a cluster: X.509 certificates that name a node or a principal by a URI, their files, and the
+// TLS configurations built from them. Nodes and clients never check host names.
 //
 //	shardd://CLUSTER                  the certificate authority (CA) of a cluster
 //	shardd://CLUSTER/node/3           node n3
-//	shardd://CLUSTER/principal/NAME   a person or a program
+//	shardd://CLUSTER/principal/NAME   a user or a program
 //
-// A certificate of another PKI names a principal by its subject's common name, if it has no such URI; a node always
-// needs the URI. What somebody may do is not said here, and nothing here dials or listens.
+// If a certificate from another PKI has no such URI, its subject's common name is the principal's name. A node always needs the
+// URI. The package does not do authorization, and opens no connections.
 package pki

@@ -209,7 +209,7 @@ func TestWrongFilesAreRefusedWithTheRemedy(t *testing.T) {
 		})
 	}
 	for want, f := range map[string]pki.Files{
-		"no CA file":       {Cert: files.Cert, Key: files.Key},
+		"no CA file":            {Cert: files.Cert, Key: files.Key},
 		"only one of the two":   {Cert: files.Cert, CA: files.CA},
 		"no certificate is giv": {CA: files.CA},
 	} {

@@ -1,9 +1,9 @@
-// Package quota counts what each caller takes of a node, and says when that is more than it may have: connections, streams,
-// bytes under way, and requests a second.
+// Package quota counts each caller's use of a node, and reports when a caller exceeds a limit on connections, streams, bytes in
+// flight or requests per second.
 //
-// The Table has an Account for each caller that has a connection or stream, and for some that have just gone, so that its
-// memory follows the connections of the node. What is counted for every frame of a stream is a few atomic numbers of the
-// Account. The package decides neither who a caller is nor what its limits are.
+// The Table has an Account for each caller with an open connection or stream, and for some recent callers, so its memory is
+// proportional to the node's connections. Counting a frame of a stream only updates a few atomic counters. The package neither
+// identifies callers nor chooses their limits.
 package quota
 
 import (

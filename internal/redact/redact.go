@@ -1,5 +1,5 @@
-// Package redact takes users' keys and secrets out of messages, texts and log lines that are to leave the cluster. Where it
-// is in doubt it removes too much. It keeps what operators have named: addresses, paths, labels, nodes and rules.
+// Package redact removes users' keys and secrets from messages, texts and log lines before they leave the cluster. When in
+// doubt, it removes too much. It keeps the names that operators chose: addresses, paths, labels, nodes and rules.
 package redact
 
 import (

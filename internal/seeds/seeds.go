@@ -1,8 +1,8 @@
-// Package seeds runs a random test under fresh seeds. It is imported by tests only.
+// Package seeds runs a randomized test with fresh seeds. Only tests import it.
 //
-// Such a test also asks that enough has happened to prove something. Whatever it asks for, some seed does not bring it about,
-// and that says nothing of the product. So that seed is checked like any other but does not count, and one more is drawn.
-// A seed that fails ends the test.
+// A randomized test usually requires that enough happened during a run to prove something. Some seeds miss that requirement by
+// chance, which is not a bug. Such a run is checked like any other, but does not count, and another seed is drawn. A seed that
+// fails ends the test.
 package seeds
 
 import (

@@ -1,5 +1,5 @@
-// Package sysinfo reads what Linux says about this process and its disks. What cannot be read stays zero, as does nearly
-// everything on other systems. It changes nothing and judges nothing.
+// Package sysinfo reads information about this process and its disks from Linux. Values that cannot be read are zero, as are
+// nearly all values on other systems. The package changes nothing, and leaves it to callers to interpret the values.
 package sysinfo
 
 import (

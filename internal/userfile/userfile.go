@@ -1,5 +1,5 @@
-// Package userfile reads files that a user has named. Such a name may be a mistake, and lead to an export, a snapshot or a device
-// without an end, so nothing here reads more than a limit into memory. The package knows no file formats.
+// Package userfile reads files that a user has named. The user may name a huge file or an endless device by mistake, so the
+// package never reads more than a given limit into memory. It does not parse file formats.
 package userfile
 
 import (

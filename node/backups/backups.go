@@ -1,16 +1,16 @@
-// Package backups makes the backups of a cluster (docs/design/backup.md).
+// Package backups takes the backups of a cluster (docs/design/backup.md).
 //
 //	catalog.go    the record of jobs and schedules in the meta shard
-//	serve.go      the calls of admins, at any node
-//	cron.go       the syntax of a schedule's times
+//	serve.go      the admin RPCs, which any node serves
+//	cron.go       the cron syntax of schedules
 //	schedule.go   when backups are due
-//	retention.go  which ones are kept, and how far the clock is believed
-//	job.go        the life of a job, on the leader of the meta shard
-//	copy.go       its middle: the shards of a view are handed out to the nodes
-//	shard.go      a node writes one shard
+//	retention.go  which backups are kept, with protection against a wrong clock
+//	job.go        the life cycle of a job, on the meta shard's leader
+//	copy.go       the copy stage, which assigns the shards of a view to the nodes
+//	shard.go      how a node writes one shard
 //	track.go      which keys were written since the last backup
 //
-// Rows go from each node straight to the storage, never through the coordinator.
+// Rows go from each node directly to the storage, never through the coordinator.
 package backups
 
 import (

@@ -1,8 +1,8 @@
-// Package console serves the web console of a node: the embedded page, its views as JSON and as server-sent events, and the
+// Package console serves the web console of a node: the embedded page, its data as JSON and as server-sent events, and the
 // actions behind its buttons.
 //
-// The console decides no rights. It makes each call of AdminService in the name of the HTTP caller, and the node's guard
-// answers as it answers a gRPC client. The console does nothing while nobody watches.
+// The console does no authorization itself. It calls AdminService on behalf of the HTTP caller, and the node's authorizer checks
+// each call as it does for a gRPC client. The console does no work while no page is open.
 package console
 
 import (

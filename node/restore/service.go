@@ -1,8 +1,8 @@
-// Package restore brings the rows of a backup into a cluster by ingestion (docs/design/restore.md).
+// Package restore loads the rows of a backup into a cluster by ingesting tables (docs/design/restore.md).
 //
-// The node that is asked coordinates: it cuts the target into pieces, has the replicas of each stage its rows, and has their
-// leader propose one log entry. No row passes the coordinator. The shards decide whether rows may enter, so nothing here can
-// overwrite or delete a row.
+// The node that receives the request is the coordinator. It divides the target range into pieces. For each piece, the replicas
+// stage the rows, and then their leader proposes one Raft log entry. Rows never pass through the coordinator. Each shard decides
+// whether it accepts the rows, so this package cannot overwrite or delete a row.
 package restore
 
 import (

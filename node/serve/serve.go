@@ -1,18 +1,18 @@
-// Package serve answers the requests of clients on a node: batched streams of operations, which nodes use among each other
-// as well, and the unary KV service. It bounds what all requests together hold in memory.
+// Package serve handles client requests on a node: the unary KV service, and batched streams of operations, which nodes also use
+// with each other. It limits the total memory of all requests.
 //
-//	stream.go   one batched stream: frames of operations go to the store, answers come back
-//	gets.go     its Gets, while they wait for the disk
+//	stream.go   one batched stream: passes frames of operations to the store, and sends the responses
+//	gets.go     runs a stream's Gets concurrently when they wait for the disk
 //	kv.go       KVService: each call goes through the node's router to the leader
 //	commit.go   transactions in KVService
-//	token.go    what their callers keep between calls
-//	answers.go  the memory of the answers to unary reads
-//	local.go    the node's own router sends its operations here
-//	share.go    what the client of a stream may have under way, and ask in a second
-//	metrics.go  counts operations, and follows samples of them through their stages
+//	token.go    the read tokens and claims that callers keep between the calls of a transaction
+//	answers.go  the memory limit for responses to unary reads
+//	local.go    receives the operations of the node's own router
+//	share.go    per-client limits on bytes in flight and requests per second
+//	metrics.go  counts operations, and times the stages of sampled operations
 //	spans.go    OpenTelemetry spans of sampled requests
 //
-// The package knows of the node only what Config and Member say, and nothing of the cluster beyond the router.
+// The package sees the node only through Config and Member, and the cluster only through the router.
 package serve
 
 import (

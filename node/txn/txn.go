@@ -1,13 +1,13 @@
-// Package txn runs batches over several shards (docs/design/atomic.md#batches).
+// Package txn runs batches that span several shards, using two-phase commit (docs/design/atomic.md#batches).
 //
-// A batch has happened once all its parts are prepared. So the coordinator keeps nothing on disk, and if it dies, the
-// leader of any shard with a part can find out the outcome and end the batch.
+// A batch is committed as soon as all its participants are prepared. So the coordinator keeps nothing on disk. If it dies, the
+// leader of any participating shard can determine the outcome and finish the batch.
 //
-//	batch.go    the coordinator: cuts a batch, prepares its parts, answers, tries again
-//	resolve.go  finds the outcome of a try, and ends it in all shards
-//	recover.go  looks after parts that their coordinator has left
+//	batch.go    the coordinator: divides a batch by shard, prepares the participants, responds, and retries
+//	resolve.go  determines the outcome of an attempt, and applies it in all shards
+//	recover.go  finishes attempts that their coordinator has abandoned
 //
-// The package never decides by a clock whether a batch has happened. Time only says when to ask.
+// The outcome of a batch never depends on a clock. Timeouts only decide when recovery starts.
 package txn
 
 import (

@@ -1,19 +1,19 @@
-// Package views takes and serves views: any number of shards as they were at one moment (docs/design/views.md). The Go
-// client calls a view a Snapshot.
+// Package views opens and serves views. A view is a consistent snapshot of any number of shards (docs/design/views.md). The Go
+// client calls it a Snapshot.
 //
-// A view consists of a plan, which says what it holds and where, and of a copy on each node with replicas of its shards.
-// The node that takes a view has no special part afterwards.
+// A view consists of a plan, which lists its shards and where they are, and of a copy on each node that has replicas of those
+// shards. The node that opens a view has no special role afterwards.
 //
-//	take.go     the coordinator: survey, hold, pin, release, publish
-//	batches.go  which open batches had happened at the moment
-//	peer.go     a node's side of those phases
-//	table.go    the plans and copies of a node, their life and their limits
-//	serve.go    the calls of readers, which any node passes on to a copy
-//	read.go     reads in a copy
+//	take.go     the coordinator's phases: survey, hold (the write pause), pin, release, publish
+//	batches.go  decides which unfinished cross-shard batches belong to the view
+//	peer.go     each node's side of those phases
+//	table.go    a node's plans and copies, with their lifetimes and limits
+//	serve.go    the readers' RPCs, which any node forwards to a node with a copy
+//	read.go     gets and scans in a copy
 //	walk.go     reads of whole shards in a copy
-//	calls.go    calls to many nodes at once
+//	calls.go    concurrent calls to many nodes
 //
-// The package writes nothing to disk, and has no timer while the node knows no view.
+// The package writes nothing to disk, and runs no timer while the node has no view.
 package views
 
 import (

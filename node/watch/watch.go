@@ -1,15 +1,15 @@
-// Package watch serves watches (docs/design/watch.md). The node that a client calls polls one replica of each shard, its own
-// if it can, and has the others stand by. A poll names the reader's positions, so any poll may be dropped or repeated.
+// Package watch serves watches (docs/design/watch.md). The node that a client calls polls one replica of each shard, its own if
+// possible, and keeps the other replicas on standby. Each poll carries the reader's positions, so polls are idempotent.
 //
-//	serve.go    the calls of clients
-//	origin.go   whether a reader has come from an earlier cluster with the same id
-//	watcher.go  one watch: whom it polls for which keys, and its marks
-//	send.go     responses
-//	poll.go     the answer to a poll
-//	events.go   the events of that answer
-//	memory.go   the room that they take
+//	serve.go    the clients' RPCs
+//	origin.go   detects readers that come from an earlier cluster with the same id
+//	watcher.go  one watch: which replica it polls for which keys, and its watermarks
+//	send.go     sends responses to the client
+//	poll.go     a replica's response to a poll
+//	events.go   builds the events of that response
+//	memory.go   the memory limit for events
 //
-// The package writes nothing to disk or to a log, and has no timer while nobody watches.
+// The package stores nothing on disk or in a Raft log, and runs no timer while there is no watch.
 package watch
 
 import (

@@ -1,4 +1,5 @@
-// Bank shows transfers between accounts. It sets up two under examples/bank/, and pays from one until it has too little.
+// Bank shows transfers between accounts. It creates two accounts under examples/bank/, and transfers money from the first to the
+// second until the first has too little.
 package main
 
 import (

@@ -1,6 +1,7 @@
-// Election shows a leader that may be paused. Start it twice with different names. The leader numbers invoices from a counter in
-// its memory, which is right only while nobody else does. Stop it with Ctrl-Z until the other one leads, and let it go on with fg:
-// it writes no number twice, and stands again. Its keys are under examples/election/.
+// Election shows leader election that stays correct when the leader is paused. Start it twice with different names. The leader
+// numbers invoices with a counter in its memory, which is correct only while no other process does the same. Suspend the leader
+// with Ctrl-Z until the other process leads, and resume it with fg. It writes no number twice, and becomes a candidate again.
+// Its keys are under examples/election/.
 package main
 
 import (

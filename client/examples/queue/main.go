@@ -1,4 +1,4 @@
-// Queue shows a work queue on Shardd. It enqueues three jobs under examples/queue/ and works them off.
+// Queue shows a work queue on Shardd. It enqueues three jobs under examples/queue/ and processes them.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Ratelimiter shows a rate limit that many processes share. It asks four times for a user who may do three things in five
-// minutes, so a second run within that time is denied throughout. Its keys are under examples/ratelimiter/.
+// Ratelimiter shows a rate limit that many processes share. It makes four requests for a user whose limit is three requests in
+// five minutes. If you run it again within that time, all requests are denied. Its keys are under examples/ratelimiter/.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// Package s3test is an S3 service in memory for tests. It has one bucket, and knows the four requests that backups make. It
-// checks no signature, and opens no socket unless a test serves it.
+// Package s3test is an in-memory S3 service for tests. It has one bucket, and supports the four requests that backups make. It
+// checks no signatures, and opens no socket unless a test serves it.
 package s3test
 
 import (

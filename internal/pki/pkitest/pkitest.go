@@ -1,4 +1,4 @@
-// Package pkitest makes certificates for tests: a CA in a temporary folder, and files signed by it.
+// Package pkitest creates certificates for tests: a CA in a temporary directory, and certificates signed by it.
 package pkitest
 
 import (

@@ -22,7 +22,7 @@ function field(name, argument, shardID) {
     : !isDown(id) && (name === 'transfer-leader' ? members.includes(id) && id !== leader : !members.includes(id));
   const options = [...state.nodes.values()].filter(n => fits(n.node_id)).map(n => h('option', {value: 'n' + n.node_id}, `${nodeTitle(n)} ${labels(n)}`));
   return h('label', argument === 'from' ? 'From' : 'To',
-    h('select', {name: argument, required: true}, options.length ? options : h('option', {value: ''}, 'No node can take it')));
+    h('select', {name: argument, required: true}, options.length ? options : h('option', {value: ''}, 'No eligible node')));
 }
 
 export function openAction(name, given) {
@@ -39,7 +39,7 @@ export function openAction(name, given) {
     const turn = ++latest;
     const content = await post('action', {action: name, args: args(), dry_run: dryRun}).then(show, error => {
       if (!dryRun) run.disabled = false;
-      return h('p.bad', error.status || dryRun ? error.message : 'The connection was lost. It may have been done: look before you repeat it.');
+      return h('p.bad', error.status || dryRun ? error.message : 'The connection was lost. The action may have run: check before you repeat it.');
     });
     if (turn === latest) patch(outcome, content);
   }

@@ -22,7 +22,7 @@ function colour(share) {
 
 function chart(heat) {
   const rows = heat.bounds.length - 1;
-  if (rows < 1) return h('p.dim', 'No load is recorded yet. The history gets a column every 15 seconds, and begins anew when the meta shard changes its leader.');
+  if (rows < 1) return h('p.dim', 'No load is recorded yet. The history gets a column every 15 seconds, and restarts when the meta shard changes its leader.');
   const step = Math.ceil(rows / keyLabels), labelled = [...Array(rows).keys()].filter(row => row % step === 0);
   const end = heat.times.at(-1), begin = heat.times[firstColumn(heat)] - (heat.times[1] - heat.times[0]);
   return [
@@ -31,7 +31,7 @@ function chart(heat) {
         labelled.map(row => h('code', {title: heat.bounds[row]}, heat.bounds[row] || 'first'))),
       h('canvas', {id: 'heat', role: 'img', 'aria-label': 'Load by key range and time'}),
       h('div.times.dim.small', [0, .25, .5, .75, 1].map(part => h('span', clock(begin + part * (end - begin)))))),
-    h('div.row.dim.small', heat.cells.every(value => value <= 0) && 'No load in this time. ',
+    h('div.row.dim.small', heat.cells.every(value => value <= 0) && 'No load in this period. ',
       heat.cells.slice(firstColumn(heat), heat.times.length).includes(-1) && 'Black: not recorded.', h('span.end', '0'),
       h('span.scale', {style: `background: linear-gradient(to right, ${ramp.map(c => `rgb(${c})`)})`}), amount(heat, peak(heat))),
   ];

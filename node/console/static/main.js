@@ -108,7 +108,7 @@ async function followPage(signal) {
     } catch (error) {
       if (signal.aborted) return;
       if (error.status === 401 || error.status === 403) return refuse(error);
-      state.lost = error.status ? error.message : 'The node does not answer';
+      state.lost = error.status ? error.message : 'The node does not respond';
       delete state.views.health;
       refresh();
       await sleep(retryMs);
@@ -210,7 +210,7 @@ $('#find').onsubmit = event => {
     location.hash = href({open: id});
     event.target.reset();
   } else {
-    input.setCustomValidity('Give a shard such as s12, or a node by its id, name or address.');
+    input.setCustomValidity('Enter a shard such as s12, or a node by its id, name or address.');
     input.reportValidity();
   }
 };

@@ -33,7 +33,7 @@ function nodeCard(node) {
     h('div.row', h('h2', link('n' + node.node_id, nodeTitle(node))), node.meta_leader && badge('dim', 'meta'), h('span.row.end', nodeBadges(node))),
     h('p.dim.small', {title: where}, where),
     h('p.small', node.alive ? `${plural(node.replicas, 'replica')} · leads ${count(node.leaders)} · ${rate(requests(node.load))} req/s`
-      : node.last_seen_ms ? `silent for ${count(Math.round(node.last_seen_ms / 1000))} s` : 'silent'),
+      : node.last_seen_ms ? `not seen for ${count(Math.round(node.last_seen_ms / 1000))} s` : 'silent'),
     h('canvas', {id: 'replicas-' + node.node_id, 'data-node': node.node_id, role: 'img', 'aria-label': 'Replicas on n' + node.node_id}));
 }
 
@@ -57,7 +57,7 @@ export function mapPage() {
   return [
     loaded(state.views.nodes, figures),
     h('div.row', h('h2', 'Replicas by node'), loaded(state.views.shards, page => [
-      page.busiest && h('span.dim', 'The busiest shards, at most 1,000: only admins may list all.'),
+      page.busiest && h('span.dim', 'Showing up to 1,000 of the busiest shards. Only admins may list all shards.'),
       route().after && h('a', {href: href({after: ''})}, 'First shards'),
       page.next && h('a', {href: href({after: page.next})}, `Shards after these ${count(state.shards.size)}`),
     ]), legend()),

@@ -9,7 +9,7 @@ import {state, trouble} from './state.js';
 const heading = (title, ...more) => h('div.row', h('h1', title), more, h('a.end', {href: href({open: ''})}, 'Close'));
 const buttons = (names, args) => [h('h3', 'Actions'), h('div.actions', names.map(name => actionButton(name, args)))];
 const folded = (title, content) => h('details', h('summary.dim', title), h('div.stack.folded', content));
-const forAdmins = show => state.session.admin ? loaded(state.detail, show) : h('p.dim', 'Only admins may ask why.');
+const forAdmins = show => state.session.admin ? loaded(state.detail, show) : h('p.dim', 'Only admins may see placement decisions.');
 
 // An entry whose lines have no verdict holds findings, and no decision.
 const isFindings = d => d.candidates.length > 0 && d.candidates.every(c => !c.verdict);
@@ -27,8 +27,8 @@ function why(id, answer) {
     return [
       h('p', {id: 'why'}, summary),
       now.filter(isFindings).map(d => table(null, d.candidates.map(c => [h('span.dim', c.what), linked(c.detail)]))),
-      h('h3', 'What the driver would do now'), next.length ? next.map(d => decision(d)) : h('p.dim', 'Nothing.'),
-      past.length > 0 && folded(`What it decided before (${past.length})`, past.map(d => decision(d, d.unix_ms))),
+      h('h3', 'What the placement driver would do now'), next.length ? next.map(d => decision(d)) : h('p.dim', 'Nothing.'),
+      past.length > 0 && folded(`Earlier decisions (${past.length})`, past.map(d => decision(d, d.unix_ms))),
     ];
   })];
 }

@@ -88,7 +88,7 @@ function noteReplicas(old, shard) {
   for (const from of removed) {
     const to = shard.newest;
     shard.newest = undefined;
-    if (!shard.nodes.includes(to)) note(`s${id} gave up its replica on n${from}`);
+    if (!shard.nodes.includes(to)) note(`s${id} removed its replica on n${from}`);
     else note(isDown(from) ? `s${id} healed: n${to} replaces n${from}` : `s${id} moved from n${from} to n${to}`);
   }
 }

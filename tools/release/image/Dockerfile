@@ -1,4 +1,4 @@
-# Nothing but the two static binaries and the public CA roots: no shell, no packages.
+# The image contains only the two static binaries and the public CA roots. It has no shell and no packages.
 #
 #   docker build -t shardd:0.2.0 - <shardd-0.2.0-image.tar.gz
 FROM scratch
@@ -6,11 +6,12 @@ ARG TARGETARCH
 COPY LICENSE THIRD-PARTY-LICENSES /licenses/
 COPY etc/ /etc/
 COPY ${TARGETARCH}/ /usr/bin/
-# A new volume takes over the owner of the directory that it covers.
+# A new volume inherits the owner of the directory that it is mounted on.
 COPY --chown=65532:65532 data /data
 USER 65532:65532
 ENV PATH=/usr/bin HOME=/ SHARDD_DATA_DIR=/data SHARDD_LISTEN=0.0.0.0:7400 SHARDD_HTTP=0.0.0.0:7410
-# A node that listens on 0.0.0.0 does not start without it. This one suits a single node; each node of several sets its own.
+# A node that listens on 0.0.0.0 needs an advertised address. This value suits a single node. In a cluster, set it for
+# each node.
 ENV SHARDD_ADVERTISE=127.0.0.1:7400
 VOLUME /data
 EXPOSE 7400 7410

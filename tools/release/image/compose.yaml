@@ -1,16 +1,16 @@
-# Three nodes on one machine, and a cluster made of them:
+# A cluster of three nodes on one machine:
 #
 #   docker compose up -d
 #   docker compose exec n1 shardctl status
 #
-# Only this machine reaches the ports. `docker compose down` keeps the data, `docker compose down --volumes` removes it.
+# The ports are only reachable locally. `docker compose down` keeps the data, `docker compose down --volumes` removes it.
 name: shardd
 
 x-node: &node
   image: shardd:0.2.0
   build: .
   restart: unless-stopped
-  init: true # as process 1, a node that crashes would exit with 2, the code of a bad setting
+  init: true # as PID 1, a crashing node would exit with code 2, which means a bad setting
   stop_grace_period: 60s
   read_only: true
   cap_drop: [ALL]
@@ -31,7 +31,7 @@ services:
     <<: *node
     command: [start, --advertise=n3:7400]
     volumes: ["n3:/data"]
-  init: # ends once the cluster exists; again, it changes nothing
+  init: # creates the cluster and exits; running it again changes nothing
     image: shardd:0.2.0
     entrypoint: [/usr/bin/shardctl]
     command: [init, "n1:7400", "n2:7400", "n3:7400"]

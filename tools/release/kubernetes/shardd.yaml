@@ -1,4 +1,4 @@
-# Three nodes of Shardd, and a cluster made of them:
+# A Shardd cluster of three nodes:
 #
 #   kubectl apply -f shardd-0.2.0-kubernetes.yaml
 #   kubectl exec shardd-0 -- shardctl health --wait --timeout 2m
@@ -6,15 +6,15 @@
 # Programs in Kubernetes reach it at shardd-client.NAMESPACE.svc:7400. The image is built from shardd-0.2.0-image.tar.gz; put the
 # registry to which you push it before its name.
 #
-# Without certificates whoever reaches the pods may do everything.
+# Without certificates, anyone who can reach the pods has full access.
 apiVersion: v1
 kind: Service
 metadata:
   name: shardd
   labels: {app.kubernetes.io/name: shardd}
-spec: # gives each node its name
+spec: # gives each node a DNS name
   clusterIP: None
-  publishNotReadyAddresses: true # nodes find each other before they are ready
+  publishNotReadyAddresses: true # nodes must find each other before they are ready
   selector: {app.kubernetes.io/name: shardd}
   ports:
     - {name: grpc, port: 7400}
@@ -25,7 +25,7 @@ kind: Service
 metadata:
   name: shardd-client
   labels: {app.kubernetes.io/name: shardd}
-spec: # leads to nodes that are ready
+spec: # routes clients to nodes that are ready
   selector: {app.kubernetes.io/name: shardd}
   ports:
     - {name: grpc, port: 7400}
@@ -35,7 +35,7 @@ kind: PodDisruptionBudget
 metadata:
   name: shardd
   labels: {app.kubernetes.io/name: shardd}
-spec: # a shard serves while most of its replicas are up
+spec: # a shard is available while a majority of its replicas are up
   maxUnavailable: 1
   selector:
     matchLabels: {app.kubernetes.io/name: shardd}
@@ -48,7 +48,7 @@ metadata:
 spec:
   serviceName: shardd
   replicas: 3
-  podManagementPolicy: Parallel # no node is ready before the cluster is made of all
+  podManagementPolicy: Parallel # no node becomes ready until all nodes have started and formed the cluster
   minReadySeconds: 10
   selector:
     matchLabels: {app.kubernetes.io/name: shardd}
@@ -58,7 +58,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      shareProcessNamespace: true # as process 1, a node that crashes would exit with 2, the code of a bad setting
+      shareProcessNamespace: true # as PID 1, a crashing node would exit with code 2, which means a bad setting
       terminationGracePeriodSeconds: 60 # more than --stop-timeout
       securityContext:
         runAsNonRoot: true
@@ -69,7 +69,8 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
-          # One node per machine. To try it on a single machine, write preferred rules instead, or take this out.
+          # One node per machine. To try the cluster on a single machine, use a preferred rule instead, or remove this
+          # rule.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -90,7 +91,7 @@ spec:
             - --listen=0.0.0.0:7400
             - --advertise=$(POD_NAME).shardd.$(POD_NAMESPACE).svc:7400
             - --http=0.0.0.0:7410
-            # For nodes that come later, and for one that has lost its volume.
+            # Used by nodes that are added later, and by a node that has lost its volume.
             - --join=shardd-0.shardd:7400,shardd-1.shardd:7400
           env:
             - name: POD_NAME
@@ -100,8 +101,8 @@ spec:
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: http, containerPort: 7410}
-          # The node answers these two paths without TLS also when it has certificates.
-          startupProbe: # a store that recovers after a crash takes its time, and would only begin anew
+          # The node serves these two paths without TLS, even when it has certificates.
+          startupProbe: # crash recovery can be slow, and a restart would only start it over
             httpGet: {path: /livez, port: http}
             periodSeconds: 5
             failureThreshold: 720
@@ -113,7 +114,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 5
             failureThreshold: 2
-          resources: # caches follow the limit
+          resources: # the node sizes its caches from the memory limit
             requests: {cpu: 500m, memory: 2Gi}
             limits: {memory: 2Gi}
           securityContext:
@@ -133,9 +134,9 @@ kind: Job
 metadata:
   name: shardd-init
   labels: {app.kubernetes.io/name: shardd-init}
-spec: # makes the cluster; where there is one, it changes nothing
+spec: # creates the cluster; changes nothing if the cluster exists
   backoffLimit: 30
-  ttlSecondsAfterFinished: 300 # a job's image cannot be changed, so a job that stayed would fail the next release's apply
+  ttlSecondsAfterFinished: 300 # a Job's image is immutable, so a leftover Job would break applying the next release
   template:
     metadata:
       labels: {app.kubernetes.io/name: shardd-init}

@@ -1,9 +1,9 @@
 #!/bin/sh
-# After an installation or upgrade. A node is neither started nor restarted: settings come first, and an upgrade of many
-# machines at once would stop the cluster.
+# Runs after an installation or upgrade. It neither starts nor restarts the node: a new node must be configured first,
+# and restarting many machines at once would stop the cluster.
 set -e
 
-# dpkg gives "configure" and, at an upgrade, the version before; rpm the number of versions that are installed now.
+# dpkg passes "configure" and, on an upgrade, the previous version. rpm passes the number of installed versions.
 first=yes
 if [ "$1" = configure ] && [ -n "$2" ] || [ "$1" -gt 1 ] 2>/dev/null; then
 	first=no

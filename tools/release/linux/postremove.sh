@@ -1,5 +1,5 @@
 #!/bin/sh
-# After a removal. Data is never removed by a package.
+# Runs after the package is removed. It never removes data.
 set -e
 if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload || true

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Before a removal, not before an upgrade: dpkg says "remove", rpm 0.
+# Acts before a removal, but not before an upgrade. For a removal, dpkg passes "remove" and rpm passes 0.
 set -e
 if [ "$1" = remove ] || [ "$1" = 0 ]; then
 	if [ -d /run/systemd/system ]; then

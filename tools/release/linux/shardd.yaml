@@ -1,23 +1,24 @@
-# Settings of this node. `shardd config dump --config /etc/shardd/shardd.yaml` lists all that there are, with what each does;
-# `shardd config check --config /etc/shardd/shardd.yaml` looks for mistakes. A change needs `systemctl restart shardd`.
+# Settings of this node. After a change, run `systemctl restart shardd`.
+# `shardd config dump --config /etc/shardd/shardd.yaml` lists and explains all settings.
+# `shardd config check --config /etc/shardd/shardd.yaml` checks this file.
 
 data-dir: /var/lib/shardd
 
-# Where clients and other nodes are served. For a cluster of several machines, an address that the others reach:
+# The address that serves clients and other nodes. In a cluster of several machines, the others must be able to reach it:
 #   listen: 10.0.0.1:7400
-# Without certificates whoever reaches it may do everything.
+# Without certificates, anyone who can reach this address has full access.
 listen: 127.0.0.1:7400
 
-# What the others are told instead, if they cannot use that (0.0.0.0, NAT):
+# The address that other nodes and clients should use, if it differs from listen (0.0.0.0, NAT):
 #   advertise: db1.example.com:7400
 
-# /metrics, /livez and /readyz:
+# The address that serves /metrics, /livez and /readyz:
 http: 127.0.0.1:7410
 
-# Nodes of the cluster to join. Without it a new node waits for `shardctl init`.
+# Nodes of the cluster to join. Without this setting, a new node waits for `shardctl init`.
 #   join: 10.0.0.1:7400,10.0.0.2:7400
 
-# What tells nodes apart, for placement rules:
+# Labels that describe this node's location, for placement rules:
 #   labels: zone=a,rack=3
 
 # Certificates, readable by the user shardd (`shardctl certs` makes them):
@@ -25,5 +26,5 @@ http: 127.0.0.1:7410
 #   tls-cert: /etc/shardd/node.crt
 #   tls-key: /etc/shardd/node.key
 
-# The longest time for handing leaderships over before the node stops:
+# How long a stopping node may take to transfer its leaderships:
 #   stop-timeout: 10s
