@@ -6,12 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/internal/hedge"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/transport"
 )
@@ -29,67 +29,43 @@ const (
 // Lookup implements router.Directory: it asks the node that answered last, and the others beside it as soon as that takes
 // long. One node that hangs costs a look-up lookupHedge, whatever deadline the operation has that waits for it.
 func (n *nodes) Lookup(ctx context.Context, key []byte, reverse bool) ([]router.Route, error) {
-	type answer struct {
-		at     int
-		routes []router.Route
-		err    error
-	}
 	addrs := n.candidates()
-	answers := make(chan answer, len(addrs))
-	var asked sync.WaitGroup
-	asks, cancel := context.WithCancel(ctx)
-	defer func() {
-		cancel()
-		asked.Wait()
-	}()
-	waiting := make(map[int]bool, len(addrs))
-	next := 0
-	ask := func() {
-		at := next
-		next++
-		waiting[at] = true
-		asked.Go(func() {
-			routes, err := n.ask(asks, addrs[at], key, reverse)
-			answers <- answer{at, routes, err}
-		})
-	}
-	hedge := lookupHedge
-	timer := time.NewTimer(hedge)
-	defer timer.Stop()
-	var errs []error
-	var refused refusals
-	for ask(); len(waiting) > 0; {
-		select {
-		case a := <-answers:
-			delete(waiting, a.at)
-			if a.err == nil {
-				n.rank(addrs, a.at, waiting)
-				return a.routes, nil
-			}
-			if errors.Is(a.err, ErrClosed) {
-				return nil, a.err
-			}
-			if code := status.Code(a.err); code == codes.PermissionDenied || code == codes.Unauthenticated {
-				return nil, fmt.Errorf("%w: %s", ErrDenied, status.Convert(a.err).Message()) // by every node
-			}
-			refused.note(addrs[a.at], a.err)
-			errs = append(errs, fmt.Errorf("%s: %w", addrs[a.at], a.err))
-			if ctx.Err() == nil && next < len(addrs) {
-				ask()
-			}
-		case <-timer.C:
-			if next < len(addrs) {
-				ask()
-				hedge *= 2
-				timer.Reset(hedge)
-			}
-		case <-ctx.Done():
-			n.rank(addrs, len(addrs), waiting)
-			for at := range waiting {
-				errs = append(errs, fmt.Errorf("%s: %w", addrs[at], ctx.Err()))
-			}
-			return nil, cmp.Or(refused.denial(len(addrs)), errors.Join(errs...))
+	var (
+		routes  []router.Route
+		fatal   error
+		errs    []error
+		refused refusals
+	)
+	answered := len(addrs)
+	_, pending := hedge.Call(ctx, len(addrs), lookupHedge, ctx.Done(), func(ctx context.Context, at int) ([]router.Route, error) {
+		return n.ask(ctx, addrs[at], key, reverse)
+	}, func(at int, r []router.Route, err error) bool {
+		switch code := status.Code(err); {
+		case err == nil:
+			routes, answered = r, at
+		case errors.Is(err, ErrClosed):
+			fatal = err
+		case code == codes.PermissionDenied || code == codes.Unauthenticated: // every node would deny it
+			fatal = fmt.Errorf("%w: %s", ErrDenied, status.Convert(err).Message())
+		default:
+			refused.note(addrs[at], err)
+			errs = append(errs, fmt.Errorf("%s: %w", addrs[at], err))
+			return false
 		}
+		return true
+	})
+	switch {
+	case fatal != nil:
+		return nil, fatal
+	case answered < len(addrs):
+		n.rank(addrs, answered, pending)
+		return routes, nil
+	case len(pending) > 0: // ctx has ended
+		n.rank(addrs, answered, pending)
+		for at := range pending {
+			errs = append(errs, fmt.Errorf("%s: %w", addrs[at], ctx.Err()))
+		}
+		return nil, cmp.Or(refused.denial(len(addrs)), errors.Join(errs...))
 	}
 	if err := refused.denial(len(addrs)); err != nil {
 		return nil, err

@@ -1,9 +1,9 @@
 package router
 
 import (
-	"errors"
-
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 type metrics struct {
@@ -14,20 +14,14 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
+	f := promutil.Shared(reg)
 	return &metrics{
-		lookups: register(reg, prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_router_lookups_total", Help: "Shard lookups sent to the directory.",
-		})),
-		ambiguous: register(reg, prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_router_ambiguous_total", Help: "Writes that ended with an unknown outcome.",
-		})),
-		retries: register(reg, prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_router_retries_total", Help: "Failed attempts, after which the request was retried or given up.",
-		}, []string{"reason"})),
-		near: register(reg, prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_router_replica_reads_total", Help: "Reads that any replica may serve, by the kind of replica that " +
-				"served them.",
-		}, []string{"by"})),
+		lookups:   f.Counter("shardd_router_lookups_total", "Shard lookups sent to the directory."),
+		ambiguous: f.Counter("shardd_router_ambiguous_total", "Writes that ended with an unknown outcome."),
+		retries: f.CounterVec("shardd_router_retries_total",
+			"Failed attempts, after which the request was retried or given up.", "reason"),
+		near: f.CounterVec("shardd_router_replica_reads_total",
+			"Reads that any replica may serve, by the kind of replica that served them.", "by"),
 	}
 }
 
@@ -48,27 +42,11 @@ type muxMetrics struct {
 }
 
 func newMuxMetrics(reg prometheus.Registerer) *muxMetrics {
-	counter := func(name, help string) prometheus.Counter {
-		return register(reg, prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help}))
-	}
+	f := promutil.Shared(reg)
 	return &muxMetrics{
-		frames: counter("shardd_router_mux_frames_total", "Frames sent to nodes."),
-		ops:    counter("shardd_router_mux_operations_total", "Operations sent to nodes."),
-		broken: counter("shardd_router_mux_broken_streams_total", "Open streams that broke."),
-		failed: counter("shardd_router_mux_failed_opens_total", "Streams that could not be opened."),
+		frames: f.Counter("shardd_router_mux_frames_total", "Frames sent to nodes."),
+		ops:    f.Counter("shardd_router_mux_operations_total", "Operations sent to nodes."),
+		broken: f.Counter("shardd_router_mux_broken_streams_total", "Open streams that broke."),
+		failed: f.Counter("shardd_router_mux_failed_opens_total", "Streams that could not be opened."),
 	}
-}
-
-// register adds c, or returns the one that is there already, so that several routers can share a registry.
-func register[C prometheus.Collector](reg prometheus.Registerer, c C) C {
-	if reg == nil {
-		return c
-	}
-	var have prometheus.AlreadyRegisteredError
-	if err := reg.Register(c); errors.As(err, &have) {
-		if old, ok := have.ExistingCollector.(C); ok {
-			return old
-		}
-	}
-	return c
 }

@@ -3,6 +3,7 @@ package router
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -90,12 +91,7 @@ type asked struct {
 }
 
 func (a *asked) has(id base.StoreID) bool {
-	for _, s := range a.stores[:a.n] {
-		if s == id {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(a.stores[:a.n], id)
 }
 
 // pickNear returns the next replica to ask for a read that any may serve, 0 if all were.

@@ -1,6 +1,7 @@
 package snapshotter
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"time"
@@ -85,9 +86,7 @@ func (t Timeouts) withDefaults() Timeouts {
 	pick(&t.Resume, time.Minute)
 	pick(&t.Install, 5*time.Minute)
 	pick(&t.Snapshot, 5*time.Minute)
-	if t.SlowestRate == 0 {
-		t.SlowestRate = 1 << 20
-	}
+	t.SlowestRate = cmp.Or(t.SlowestRate, 1<<20)
 	return t
 }
 
@@ -152,9 +151,7 @@ func (c Config) withDefaults() Config {
 		c.MemoryBytes = DefaultMemoryBytes
 	}
 	c.MemoryBytes = max(c.MemoryBytes, int64(c.ChunkBytes))
-	if c.ReserveBytes == 0 {
-		c.ReserveBytes = DefaultReserveBytes
-	}
+	c.ReserveBytes = cmp.Or(c.ReserveBytes, DefaultReserveBytes)
 	c.SendBytesPerSecond = clampLimit(c.SendBytesPerSecond)
 	c.ReceiveBytesPerSecond = clampLimit(c.ReceiveBytesPerSecond)
 	c.Timeouts = c.Timeouts.withDefaults()

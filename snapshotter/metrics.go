@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // How a snapshot ended.
@@ -38,27 +40,22 @@ type side struct {
 
 func newMetrics() *metrics {
 	m := &metrics{}
-	opts := func(name, help string) prometheus.CounterOpts {
-		return prometheus.CounterOpts{Namespace: "shardd", Subsystem: "snapshotter", Name: name, Help: help}
-	}
-	ended := prometheus.NewCounterVec(opts("ended_total", "Raft snapshots that ended, by side and result."),
-		[]string{"side", "result"})
-	resumes := prometheus.NewCounterVec(opts("resumes_total", "Raft snapshot streams that broke and were resumed."), []string{"side"})
-	throttled := prometheus.NewCounterVec(
-		opts("throttled_seconds_total", "Time that Raft snapshot streams waited for the rate limit."), []string{"side"})
-	phases := prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Namespace: "shardd", Subsystem: "snapshotter", Name: "phase_seconds",
-		Help: "Time that a Raft snapshot spent in each phase. The verify and stream phases overlap.",
-		// 1 ms to 17 min.
-		Buckets: prometheus.ExponentialBuckets(0.001, 4, 11),
-	}, []string{"side", "phase"})
-	sent := prometheus.NewCounter(opts("sent_bytes_total", "Bytes of Raft snapshot chunks sent, including retransmissions."))
-	received := prometheus.NewCounter(opts("received_bytes_total",
-		"Bytes of Raft snapshot chunks received, including retransmissions."))
-	m.declines = prometheus.NewCounterVec(opts("declined_total", "Raft snapshots that this store declined, by reason."),
-		[]string{"reason"})
-	m.damaged = prometheus.NewCounter(opts("damaged_chunks_total", "Raft snapshot chunks that arrived with a wrong checksum."))
-	m.collectors = []prometheus.Collector{ended, resumes, throttled, phases, sent, received, m.declines, m.damaged}
+	f := promutil.Factory(func(c prometheus.Collector) prometheus.Collector {
+		m.collectors = append(m.collectors, c)
+		return c
+	})
+	ended := f.CounterVec("shardd_snapshotter_ended_total", "Raft snapshots that ended, by side and result.", "side", "result")
+	resumes := f.CounterVec("shardd_snapshotter_resumes_total", "Raft snapshot streams that broke and were resumed.", "side")
+	throttled := f.CounterVec("shardd_snapshotter_throttled_seconds_total",
+		"Time that Raft snapshot streams waited for the rate limit.", "side")
+	phases := f.HistogramVec("shardd_snapshotter_phase_seconds",
+		"Time that a Raft snapshot spent in each phase. The verify and stream phases overlap.",
+		prometheus.ExponentialBuckets(0.001, 4, 11), "side", "phase") // 1 ms to 17 min
+	sent := f.Counter("shardd_snapshotter_sent_bytes_total", "Bytes of Raft snapshot chunks sent, including retransmissions.")
+	received := f.Counter("shardd_snapshotter_received_bytes_total",
+		"Bytes of Raft snapshot chunks received, including retransmissions.")
+	m.declines = f.CounterVec("shardd_snapshotter_declined_total", "Raft snapshots that this store declined, by reason.", "reason")
+	m.damaged = f.Counter("shardd_snapshotter_damaged_chunks_total", "Raft snapshot chunks that arrived with a wrong checksum.")
 
 	fill := func(d *side, name string, bytes prometheus.Counter, words [numResults]string) {
 		d.bytes, d.resumes, d.throttle = bytes, resumes.WithLabelValues(name), throttled.WithLabelValues(name)

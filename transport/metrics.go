@@ -1,9 +1,9 @@
 package transport
 
 import (
-	"errors"
-
 	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // Why a message was dropped before it left this store.
@@ -42,37 +42,31 @@ type laneMetrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
-		return register(reg, prometheus.NewCounterVec(prometheus.CounterOpts{
-			Namespace: "shardd", Subsystem: "transport", Name: name, Help: help}, labels))
-	}
-	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
-		return register(reg, prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Namespace: "shardd", Subsystem: "transport", Name: name, Help: help}, labels))
-	}
-	sentBytes := counter("sent_bytes_total", "Bytes of frames sent to peers.", "lane")
-	recvBytes := counter("received_bytes_total", "Bytes of frames received from peers.", "lane")
-	sentFrames := counter("sent_frames_total", "Frames sent to peers.", "lane")
-	recvFrames := counter("received_frames_total", "Frames received from peers.", "lane")
-	sentMsgs := counter("sent_messages_total", "Raft messages sent.", "lane")
-	recvMsgs := counter("received_messages_total", "Raft messages received.", "lane")
-	queue := gauge("queue_bytes", "Bytes waiting in the queues of all peers.", "lane")
-	links := gauge("links", "Outbound links that are up.", "lane")
-	connects := counter("connects_total", "Outbound links that came up.", "lane")
-	lost := counter("disconnects_total", "Outbound links that broke.", "lane")
-	failed := counter("connect_failures_total", "Attempts to connect that failed or were refused.", "lane")
+	f := promutil.Shared(reg)
+	sentBytes := f.CounterVec("shardd_transport_sent_bytes_total", "Bytes of frames sent to peers.", "lane")
+	recvBytes := f.CounterVec("shardd_transport_received_bytes_total", "Bytes of frames received from peers.", "lane")
+	sentFrames := f.CounterVec("shardd_transport_sent_frames_total", "Frames sent to peers.", "lane")
+	recvFrames := f.CounterVec("shardd_transport_received_frames_total", "Frames received from peers.", "lane")
+	sentMsgs := f.CounterVec("shardd_transport_sent_messages_total", "Raft messages sent.", "lane")
+	recvMsgs := f.CounterVec("shardd_transport_received_messages_total", "Raft messages received.", "lane")
+	queue := f.GaugeVec("shardd_transport_queue_bytes", "Bytes waiting in the queues of all peers.", "lane")
+	links := f.GaugeVec("shardd_transport_links", "Outbound links that are up.", "lane")
+	connects := f.CounterVec("shardd_transport_connects_total", "Outbound links that came up.", "lane")
+	lost := f.CounterVec("shardd_transport_disconnects_total", "Outbound links that broke.", "lane")
+	failed := f.CounterVec("shardd_transport_connect_failures_total", "Attempts to connect that failed or were refused.", "lane")
 	m := &metrics{
-		drops:     counter("dropped_messages_total", "Raft messages dropped, by reason.", "lane", "reason"),
-		refusals:  counter("handshake_refusals_total", "Refused handshakes, by side and reason.", "side", "reason"),
-		malformed: counter("malformed_frames_total", "Inbound streams closed because they carried malformed data.").WithLabelValues(),
-		compressIn: counter("compress_input_bytes_total",
-			"Size of the compressed frame bodies before compression, in bytes.").WithLabelValues(),
-		compressed: counter("compress_output_bytes_total",
-			"Size of the compressed frame bodies after compression, in bytes.").WithLabelValues(),
-		unreach: counter("unreachable_reports_total",
-			"Lost Raft append messages that were reported to their Raft groups.").WithLabelValues(),
+		drops:    f.CounterVec("shardd_transport_dropped_messages_total", "Raft messages dropped, by reason.", "lane", "reason"),
+		refusals: f.CounterVec("shardd_transport_handshake_refusals_total", "Refused handshakes, by side and reason.", "side", "reason"),
+		malformed: f.Counter("shardd_transport_malformed_frames_total",
+			"Inbound streams closed because they carried malformed data."),
+		compressIn: f.Counter("shardd_transport_compress_input_bytes_total",
+			"Size of the compressed frame bodies before compression, in bytes."),
+		compressed: f.Counter("shardd_transport_compress_output_bytes_total",
+			"Size of the compressed frame bodies after compression, in bytes."),
+		unreach: f.Counter("shardd_transport_unreachable_reports_total",
+			"Lost Raft append messages that were reported to their Raft groups."),
 
-		livenessDrops: counter("dropped_liveness_total", "Liveness messages dropped, by reason.", "reason"),
+		livenessDrops: f.CounterVec("shardd_transport_dropped_liveness_total", "Liveness messages dropped, by reason.", "reason"),
 	}
 	for k := range m.lanes {
 		name := laneKind(k).String()
@@ -86,19 +80,4 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		}
 	}
 	return m
-}
-
-// register adds a collector to reg; if the same one is there already it is shared.
-func register[C prometheus.Collector](reg prometheus.Registerer, c C) C {
-	if reg == nil {
-		return c
-	}
-	err := reg.Register(c)
-	var dup prometheus.AlreadyRegisteredError
-	if errors.As(err, &dup) {
-		if have, ok := dup.ExistingCollector.(C); ok {
-			return have
-		}
-	}
-	return c
 }

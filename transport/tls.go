@@ -20,6 +20,7 @@ import (
 
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // TLSMode says what an end does about others that speak no TLS.
@@ -69,15 +70,14 @@ func NewTLS(own *pki.Credentials, mode TLSMode, log *slog.Logger, reg prometheus
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
-	counter := func(name, help, label string) *prometheus.CounterVec {
-		return register(reg, prometheus.NewCounterVec(prometheus.CounterOpts{
-			Namespace: "shardd", Subsystem: "tls", Name: name, Help: help}, []string{label}))
-	}
+	f := promutil.Shared(reg)
 	return &TLS{
 		own: own, mode: mode, log: log,
-		opened: counter("accepted_connections_total", "Connections accepted, by whether they are encrypted: tls or plain.", "security"),
-		refused: counter("refused_connections_total", "Connections refused because they were not encrypted or failed the "+
-			"handshake, and open connections closed because their certificate was revoked.", "reason"),
+		opened: f.CounterVec("shardd_tls_accepted_connections_total",
+			"Connections accepted, by whether they are encrypted: tls or plain.", "security"),
+		refused: f.CounterVec("shardd_tls_refused_connections_total",
+			"Connections refused because they were not encrypted or failed the "+
+				"handshake, and open connections closed because their certificate was revoked.", "reason"),
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -13,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/hedge"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -282,76 +282,41 @@ func elsewhere(code codes.Code) bool {
 // go this way change nothing: several nodes may serve one.
 func hedged[R any](ctx context.Context, c *Client, name string, limit time.Duration,
 	do func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
-	type answer struct {
-		at  int
-		r   R
-		err error
-	}
-	var zero R
 	if _, ok := ctx.Deadline(); !ok {
 		var stop context.CancelFunc
 		ctx, stop = context.WithTimeout(ctx, limit)
 		defer stop()
 	}
-	asks, cancel := context.WithCancel(ctx)
 	endpoints := c.conns.promptFirst(c.endpoints)
-	answers := make(chan answer, len(endpoints))
-	var asked sync.WaitGroup
-	defer func() {
-		cancel()
-		asked.Wait()
-	}()
-	waiting := make(map[int]bool, len(endpoints))
-	next := 0
-	ask := func() {
-		at := next
-		next++
-		waiting[at] = true
-		asked.Go(func() {
-			cc, err := c.conns.get(endpoints[at])
-			if err != nil {
-				answers <- answer{at: at, err: status.Error(codes.Unavailable, err.Error())}
-				return
-			}
-			r, err := do(asks, cc)
-			answers <- answer{at, r, err}
-		})
-	}
-	after := hedgeAfter
-	timer := time.NewTimer(after)
-	defer timer.Stop()
-	var errs []error
-	code := codes.Unavailable
-	ask()
-	for len(waiting) > 0 {
-		select {
-		case a := <-answers:
-			delete(waiting, a.at)
-			if a.err == nil {
-				for at := range waiting {
-					if at < a.at {
-						c.conns.passedBy(endpoints[at])
-					}
-				}
-				return a.r, nil
-			}
-			ep, text := endpoints[a.at], status.Convert(a.err).Message()
-			if code = status.Code(a.err); !elsewhere(code) {
-				return zero, newError(name, []string{ep}, code, errors.New(text))
-			}
-			errs = append(errs, fmt.Errorf("%s: %s", ep, text))
-			if next < len(endpoints) && ctx.Err() == nil {
-				ask()
-			}
-		case <-timer.C:
-			if next < len(endpoints) {
-				ask()
-				after *= 2
-				timer.Reset(after)
+	var (
+		resp, zero R
+		err        error
+		errs       []error
+	)
+	code, last := codes.Unavailable, 0
+	started, pending := hedge.Call(ctx, len(endpoints), hedgeAfter, nil, func(ctx context.Context, at int) (R, error) {
+		cc, err := c.conns.get(endpoints[at])
+		if err != nil {
+			return zero, status.Error(codes.Unavailable, err.Error())
+		}
+		return do(ctx, cc)
+	}, func(at int, r R, e error) bool {
+		last, resp, err, code = at, r, e, status.Code(e)
+		errs = append(errs, fmt.Errorf("%s: %s", endpoints[at], status.Convert(e).Message()))
+		return err == nil || !elsewhere(code)
+	})
+	switch {
+	case err == nil:
+		for at := range pending {
+			if at < last {
+				c.conns.passedBy(endpoints[at])
 			}
 		}
+		return resp, nil
+	case !elsewhere(code):
+		return zero, newError(name, []string{endpoints[last]}, code, errors.New(status.Convert(err).Message()))
 	}
-	return zero, newError(name, endpoints[:next], code, errors.Join(errs...))
+	return zero, newError(name, endpoints[:started], code, errors.Join(errs...))
 }
 
 // promptFirst puts the endpoints last that were passed by lately.

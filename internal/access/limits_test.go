@@ -48,11 +48,11 @@ func TestLimitsThatAreNoneAreRefused(t *testing.T) {
 		"{requests: 0}":          "f:4: requests: want a whole number from 1 to 1000000000, or none; not \"0\"",
 		"{streams: -1}":          "streams: want a whole number",
 		"{connections: many}":    "connections: want a whole number",
-		"{bytes: 1MiB}":          "bytes: want at least 8MiB, which is room for one large batch, or none",
+		"{bytes: 1MiB}":          "bytes: want at least 8MiB, which is enough for one large batch, or none",
 		"{bytes: 1e99}":          "bytes: want at least",
 		"{bytes: nan}":           "bytes: want at least",
 		"{request: 5}":           `unknown key "request"; did you mean "requests"?`,
-		"{requests: [5]}":        "requests: want one text",
+		"{requests: [5]}":        "requests: want a single string",
 		"{requests: 5, bytes: }": "bytes has no value",
 		"5":                      "limits: want `key: value` pairs",
 	} {

@@ -95,24 +95,24 @@ tokenKeys: [{name: k1, key: short}]
 	}
 	got := err.Error()
 	for _, want := range []string{
-		"f.yaml:1: version: want a whole number",
+		"f.yaml:1: version: want the number of the version",
 		`f.yaml:2: unknown key "principles"; did you mean "principals"?`,
 		"f.yaml:9: prefix: is empty; for all keys write on: all",
 		"f.yaml:10: on: from m is greater than to a: swap them",
-		"f.yaml:11: on: no key is from a to below a",
+		"f.yaml:11: on: the range from a to a is empty",
 		"f.yaml:12: on: has prefix and key: want prefix alone",
 		`f.yaml:13: prefix: "0xabc" is not hex`,
 		`f.yaml:14: may: unknown word "reed"; did you mean "read"?`,
 		"f.yaml:15: a grant does not say what is allowed: may: [read, write, watch]",
-		"f.yaml:16: a grant does not say on which keys",
+		"f.yaml:16: a grant does not say which keys",
 		`f.yaml:17: on: "everything": want {prefix: ...}`,
 		"f.yaml:18: admin: want true",
-		"f.yaml:19: an admin may do everything",
+		"f.yaml:19: admin: true allows everything",
 		"f.yaml:20: prefix: \"“a”\" begins with a typographic quote",
 		"f.yaml:21: prefix: ", // mixed escapes
 		`f.yaml:22: unknown key "true"`,
 		`f.yaml:24: name "tail " begins or ends with a space`,
-		"f.yaml:25: name: want one text",
+		"f.yaml:25: name: want a single string",
 		"f.yaml:27: name is given twice, here and in line 26",
 		"f.yaml:28: name has no value",
 		"f.yaml:29: serial: want the hex digits",
@@ -136,10 +136,10 @@ tokenKeys: [{name: k1, key: short}]
 func TestDocumentsThatAreNoneSayWhatToDo(t *testing.T) {
 	admin := "principals: [{name: ops, grants: [{admin: true}]}]\n"
 	for _, c := range []struct{ name, text, want string }{
-		{"empty", "", "f: is empty; say at least who is an admin"},
-		{"blank", " \r\n\t\n", "f: is empty; say at least"},
-		{"comments", "# nothing\n", "f: is empty; say at least"},
-		{"null", "~", "f: is empty; say at least"},
+		{"empty", "", "f: is empty; the document must name at least one admin"},
+		{"blank", " \r\n\t\n", "f: is empty; the document must name"},
+		{"comments", "# nothing\n", "f: is empty; the document must name"},
+		{"null", "~", "f: is empty; the document must name"},
 		{"prose", "hello", "f:1: the document: want `key: value` pairs"},
 		{"list", "- a", "f:1: the document: want `key: value` pairs"},
 		{"broken", "principals:\n  - name: a\n grants: [", "is not YAML: "},
@@ -150,10 +150,10 @@ func TestDocumentsThatAreNoneSayWhatToDo(t *testing.T) {
 		{"admin revoked", admin + "revoked: [{principal: ops}]", "f: has no admin that is not revoked"},
 		{"twice", admin + "principals: []", "f:2: principals is given twice, here and in line 1"},
 		{"name twice", "principals:\n- {name: a, grants: [{admin: true}]}\n- {name: a}", `f:3: principal "a" is already defined in line 2`},
-		{"alias", "principals: &a [{name: ops, grants: [{admin: true}]}]\nrevoked: *a", "f:2: revoked: aliases are not known"},
+		{"alias", "principals: &a [{name: ops, grants: [{admin: true}]}]\nrevoked: *a", "f:2: revoked: YAML aliases are not supported"},
 		{"Latin-1", admin + "# M\xfcller", "f: line 2 has characters that are not UTF-8"},
 		{"half a character", "\xff\xfea", "f: the file is UTF-16 and ends in the middle of a character"},
-		{"too long", admin + strings.Repeat("#", MaxText), "at most 262144"},
+		{"too long", admin + strings.Repeat("#", MaxText), "the limit is 262144"},
 	} {
 		_, err := Parse("f", []byte(c.text))
 		if err == nil || !strings.Contains(err.Error(), c.want) {

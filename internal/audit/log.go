@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/logq"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // Config says where a Log writes.
@@ -61,22 +62,18 @@ func Open(cfg Config) *Log {
 	if cfg.Bytes <= 0 {
 		cfg.Bytes = defaults.AuditBytes
 	}
+	f := promutil.With(cfg.Registerer)
 	l := &Log{
 		cfg: cfg, out: cfg.Out,
-		events: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_audit_events_total", Help: "Cluster changes and denied requests sent to the audit log, by outcome: ok, " +
-				"denied or failed. The audit log names the caller and the reason of each denial.",
-		}, []string{"outcome"}),
-		lost: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_audit_lost_lines_total", Help: "Lines that could not be written to the audit log. If this rises, the " +
-				"disk is slow or full, or the reader of the audit log is slow or gone. The process log has the error.",
-		}),
+		events: f.CounterVec("shardd_audit_events_total",
+			"Cluster changes and denied requests sent to the audit log, by outcome: ok, denied or failed. The audit log names "+
+				"the caller and the reason of each denial.", "outcome"),
+		lost: f.Counter("shardd_audit_lost_lines_total",
+			"Lines that could not be written to the audit log. If this rises, the disk is slow or full, or the reader of the "+
+				"audit log is slow or gone. The process log has the error."),
 	}
 	for _, outcome := range []string{OK, Denied, "failed"} {
 		l.events.WithLabelValues(outcome)
-	}
-	if cfg.Registerer != nil {
-		cfg.Registerer.MustRegister(l.events, l.lost)
 	}
 	if l.out == nil {
 		l.out = &file{path: cfg.Path, part: max(cfg.Bytes/parts, 1)}

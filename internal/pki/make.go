@@ -1,6 +1,7 @@
 package pki
 
 import (
+	"cmp"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -53,9 +54,7 @@ func NewCA(r Request) (*Pair, error) {
 	if r.Identity != (Identity{Cluster: r.Identity.Cluster}) {
 		return nil, errors.New("a CA belongs to a cluster, and cannot name a node or a principal")
 	}
-	if r.TTL == 0 {
-		r.TTL = CATTL
-	}
+	r.TTL = cmp.Or(r.TTL, CATTL)
 	return r.sign(nil, &x509.Certificate{
 		Subject:               pkix.Name{CommonName: "Shardd CA " + r.Identity.Cluster.String()[:8]},
 		IsCA:                  true,
@@ -105,9 +104,7 @@ func (ca *Pair) Issue(r Request) (*Pair, error) {
 			c.DNSNames = append(c.DNSNames, h)
 		}
 	}
-	if r.TTL == 0 {
-		r.TTL = DefaultTTL
-	}
+	r.TTL = cmp.Or(r.TTL, DefaultTTL)
 	return r.sign(ca, c)
 }
 

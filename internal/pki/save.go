@@ -9,9 +9,6 @@ import (
 	"syscall"
 )
 
-// ErrExists says that a file is there and was not to be replaced.
-var ErrExists = fs.ErrExist
-
 // Save writes a file whole or not at all, in a folder that it makes if need be. Only the owner can read a secret. Without
 // replace the file must not exist; with it, the new file has the owner of the old one and at most its readers: a node that
 // runs as another user goes on reading its key.

@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 type metrics struct {
@@ -17,41 +18,28 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
+	f := promutil.With(reg)
+	f.GaugeFunc("shardd_backup_tracked_bytes",
+		"Memory used to track the keys written since the last backups. When it reaches 1/32 of `cache`, keys are merged into "+
+			"ranges and the next backup reads more data. To avoid that, back up more often.",
+		func() float64 { return float64(e.TrackedBytes()) })
 	m := &metrics{
-		read: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_backup_read_bytes_total",
-			Help: "Bytes of keys and values that this node has read for backups. If clients are slow during a backup, " +
-				"lower its --rate.",
-		}),
-		written: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_backup_written_bytes_total", Help: "Bytes that this node has written to backup storage.",
-		}),
-		untracked: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_backup_untracked_shards_total",
-			Help: "Changed shards that an incremental backup read in full, because this node had not tracked the writes since " +
-				"the previous backup. This is expected once after a restart.",
-		}),
-		jobs: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_backup_jobs_total",
-			Help: "Backup jobs that ended on this node, by result: done, failed or cancelled. `shardctl backup status` shows why " +
-				"a job failed.",
-		}, []string{"state"}),
-		lastGood: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_backup_last_success_timestamp_seconds",
-			Help: "Time of the last successful backup, per schedule and for unscheduled backups; 0 before the first. Only the " +
-				"meta shard's leader reports it.",
-		}, []string{"schedule"}),
-		overdue: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "shardd_backup_overdue_timestamp_seconds",
-			Help: "Time at which the second backup after a schedule's last successful backup is due. If this time has passed, " +
-				"see `shardctl backup status`.",
-		}, []string{"schedule"}),
+		read: f.Counter("shardd_backup_read_bytes_total",
+			"Bytes of keys and values that this node has read for backups. If clients are slow during a backup, lower --rate."),
+		written: f.Counter("shardd_backup_written_bytes_total", "Bytes that this node has written to backup storage."),
+		untracked: f.Counter("shardd_backup_untracked_shards_total",
+			"Changed shards that an incremental backup read in full, because this node had not tracked the writes since the "+
+				"previous backup. This is expected once after a restart."),
+		jobs: f.CounterVec("shardd_backup_jobs_total",
+			"Backup jobs that ended on this node, by result: done, failed or cancelled. `shardctl backup status` shows why a "+
+				"job failed.", "state"),
+		lastGood: f.GaugeVec("shardd_backup_last_success_timestamp_seconds",
+			"Time of the last successful backup, per schedule and for unscheduled backups; 0 before the first. Only the meta "+
+				"shard's leader reports it.", "schedule"),
+		overdue: f.GaugeVec("shardd_backup_overdue_timestamp_seconds",
+			"Time at which the second backup after a schedule's last successful backup is due. If this time has passed, see "+
+				"`shardctl backup status`.", "schedule"),
 	}
-	reg.MustRegister(m.read, m.written, m.untracked, m.jobs, m.lastGood, m.overdue, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "shardd_backup_tracked_bytes",
-		Help: "Memory used to track the keys written since the last backups. When it reaches 1/32 of `cache`, keys are merged " +
-			"into ranges and the next backup reads more data. To avoid that, back up more often.",
-	}, func() float64 { return float64(e.TrackedBytes()) }))
 	return m
 }
 

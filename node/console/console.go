@@ -16,11 +16,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // Path is where the console is on the HTTP address.
@@ -90,15 +90,14 @@ func New(cfg Config) *Console {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
-	metrics := promauto.With(cfg.Registerer)
+	f := promutil.With(cfg.Registerer)
 	c := &Console{
-		cfg: cfg,
-		viewers: metrics.NewGauge(prometheus.GaugeOpts{Name: "shardd_console_viewers",
-			Help: "Open event streams of the web console. Each visible browser tab has one."}),
-		refreshes: metrics.NewCounter(prometheus.CounterOpts{Name: "shardd_console_refreshes_total",
-			Help: "Times that the web console has fetched data from the cluster. It does not increase while no console is open."}),
-		refused: metrics.NewCounter(prometheus.CounterOpts{Name: "shardd_console_refused_total",
-			Help: "Requests that the web console refused because it had too many viewers; close tabs, or use another node."}),
+		cfg:     cfg,
+		viewers: f.Gauge("shardd_console_viewers", "Open event streams of the web console. Each visible browser tab has one."),
+		refreshes: f.Counter("shardd_console_refreshes_total",
+			"Times that the web console has fetched data from the cluster. It does not increase while no console is open."),
+		refused: f.Counter("shardd_console_refused_total",
+			"Requests that the web console refused because it had too many viewers; close tabs, or use another node."),
 	}
 	c.closed, c.close = context.WithCancel(context.Background())
 	return c

@@ -26,6 +26,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/router"
@@ -87,17 +88,16 @@ type Service struct {
 
 // New returns a service that is not running yet.
 func New(cfg Config) *Service {
-	s := &Service{
+	f := promutil.With(cfg.Registerer)
+	return &Service{
 		cfg: cfg, staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
 		calls:   semaphore.NewWeighted(math.MaxInt64),
-		running: prometheus.NewGauge(prometheus.GaugeOpts{Name: "shardd_restore_running", Help: "Restores that this node coordinates."}),
-		stagedBytes: prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_restore_staged_bytes_total",
-			Help: "Bytes of keys and values that this node has read from backups and written as tables."}),
-		retries: prometheus.NewCounter(prometheus.CounterOpts{Name: "shardd_restore_retries_total",
-			Help: "Restore steps that were retried. If this keeps rising, see the process log and `shardctl health`."}),
+		running: f.Gauge("shardd_restore_running", "Restores that this node coordinates."),
+		stagedBytes: f.Counter("shardd_restore_staged_bytes_total",
+			"Bytes of keys and values that this node has read from backups and written as tables."),
+		retries: f.Counter("shardd_restore_retries_total",
+			"Restore steps that were retried. If this keeps rising, see the process log and `shardctl health`."),
 	}
-	cfg.Registerer.MustRegister(s.running, s.stagedBytes, s.retries)
-	return s
 }
 
 // Run copies missing tables and removes those that are left over, until ctx ends. Then it waits for the calls under way.

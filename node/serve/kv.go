@@ -2,6 +2,7 @@ package serve
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -293,10 +294,7 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 	if err != nil {
 		return nil, err
 	}
-	limit := int(req.Limit)
-	if limit == 0 {
-		limit = scanRows
-	}
+	limit := cmp.Or(int(req.Limit), scanRows)
 	if limit > maxScanRows {
 		return nil, invalid("the row limit is %d, but must be at most %d", limit, maxScanRows)
 	}

@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -42,10 +43,7 @@ func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 		l.mux.Send(ctx, to, op, done)
 		return
 	}
-	timeout := time.Duration(op.Timeout) * time.Millisecond
-	if timeout == 0 {
-		timeout = defaultOpTimeout
-	}
+	timeout := cmp.Or(time.Duration(op.Timeout)*time.Millisecond, defaultOpTimeout)
 	deadline := l.clock.Boot() + timeout
 	raw := op.Append(make([]byte, 0, op.Size()))
 	var stages *shard.Trace

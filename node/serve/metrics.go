@@ -8,6 +8,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -25,30 +26,17 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	m := &metrics{
-		frames: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_frames_total", Help: "Frames on batched operation streams.",
-		}, []string{"direction"}),
-		ops: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_operations_total", Help: "Operations received on batched streams.",
-		}, []string{"class"}),
-		refused: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_node_refused_operations_total", Help: "Operations answered without reaching the store.",
-		}, []string{"reason"}),
-		streams: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_node_operation_streams", Help: "Open batched operation streams.",
-		}),
-		scans: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_node_waiting_scans", Help: "Scans that wait for a scan worker.",
-		}),
-		parallelGets: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "shardd_node_parallel_gets_total", Help: "Gets that ran concurrently with their stream because many recent " +
-				"gets had to wait for the disk.",
-		}),
-		latency: newLatencies(),
+	f := promutil.With(reg)
+	return &metrics{
+		frames:  f.CounterVec("shardd_node_frames_total", "Frames on batched operation streams.", "direction"),
+		ops:     f.CounterVec("shardd_node_operations_total", "Operations received on batched streams.", "class"),
+		refused: f.CounterVec("shardd_node_refused_operations_total", "Operations answered without reaching the store.", "reason"),
+		streams: f.Gauge("shardd_node_operation_streams", "Open batched operation streams."),
+		scans:   f.Gauge("shardd_node_waiting_scans", "Scans that wait for a scan worker."),
+		parallelGets: f.Counter("shardd_node_parallel_gets_total",
+			"Gets that ran concurrently with their stream because many recent gets had to wait for the disk."),
+		latency: newLatencies(f),
 	}
-	reg.MustRegister(m.latency.vec, m.frames, m.ops, m.refused, m.streams, m.scans, m.parallelGets)
-	return m
 }
 
 // The latency of each stage is measured on samples: one write and one Get of a stream in each traceInterval. Other
@@ -67,12 +55,10 @@ type latencies struct {
 // latencyBounds go from 8 us to 8.6 s, a factor of two between quantiles that interpolation makes finer.
 var latencyBounds = prometheus.ExponentialBuckets(8.192e-6, 2, 21)
 
-func newLatencies() *latencies {
-	l := &latencies{vec: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Name:    "shardd_node_latency_seconds",
-		Help:    "Time per stage of sampled requests on batched streams. The commit stage includes replicate and sync.",
-		Buckets: latencyBounds,
-	}, []string{"operation", "stage"})}
+func newLatencies(f promutil.Factory) *latencies {
+	l := &latencies{vec: f.HistogramVec("shardd_node_latency_seconds",
+		"Time per stage of sampled requests on batched streams. The commit stage includes replicate and sync.",
+		latencyBounds, "operation", "stage")}
 	for s := range shard.NumStages {
 		if s != shard.StageRead {
 			l.writes[s] = l.vec.WithLabelValues("write", s.String())

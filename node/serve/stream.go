@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -302,10 +303,7 @@ func (st *opStream) submit(in *inbound) error {
 		}
 		held += int64(len(p.raw))
 		id := st.takeLocked(p)
-		timeout := time.Duration(p.op.Timeout) * time.Millisecond
-		if timeout == 0 {
-			timeout = defaultOpTimeout
-		}
+		timeout := cmp.Or(time.Duration(p.op.Timeout)*time.Millisecond, defaultOpTimeout)
 		st.mu.slots[id].until = now + timeout
 		if p.op.Code == wire.OpTransact {
 			batches = append(batches, id)

@@ -11,6 +11,7 @@
 package txn
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"sync"
@@ -18,10 +19,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
@@ -96,10 +97,7 @@ func (c *Coordinator) Coordinate(op wire.Op, client string, done func(wire.Answe
 		done(a)
 		return
 	}
-	timeout := time.Duration(op.Timeout) * time.Millisecond
-	if timeout == 0 {
-		timeout = defaultTimeout
-	}
+	timeout := cmp.Or(time.Duration(op.Timeout)*time.Millisecond, defaultTimeout)
 	b := &batch{c: c, op: op, client: client[:min(len(client), wire.MaxClientLen)]}
 	c.mu.Lock()
 	closed := c.mu.closed
@@ -123,25 +121,21 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	auto := promauto.With(reg)
-	counter := func(name, help, label string) *prometheus.CounterVec {
-		return auto.NewCounterVec(prometheus.CounterOpts{Name: "shardd_txn_" + name, Help: help}, []string{label})
-	}
+	f := promutil.With(reg)
 	return &metrics{
-		batches: counter("batches_total", "Cross-shard batches that this node has coordinated, by result. The result "+
-			"condition-failed includes transaction conflicts.", "code"),
-		tries: counter("tries_total", "Two-phase commit attempts of cross-shard batches, by outcome. Many locked attempts mean "+
-			"that batches compete for the same keys.", "outcome"),
-		recoveries: counter("recoveries_total", "Cross-shard batches that this node recovered for their coordinator, by outcome. "+
-			"Failures mean that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
-		lockSeconds: auto.NewHistogram(prometheus.HistogramOpts{
-			Name: "shardd_txn_lock_seconds", Help: "Time from the first Prepare of a two-phase commit attempt until its last " +
-				"lock is released.",
-			Buckets: prometheus.ExponentialBuckets(0.00025, 2.5, 12),
-		}),
-		oldest: auto.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_txn_oldest_lock_seconds",
-			Help: "Age of the oldest lock in the shards that this node leads. If it exceeds a few seconds, see `shardctl locks`.",
-		}),
+		batches: f.CounterVec("shardd_txn_batches_total",
+			"Cross-shard batches that this node has coordinated, by result. The result "+
+				"condition-failed includes transaction conflicts.", "code"),
+		tries: f.CounterVec("shardd_txn_tries_total",
+			"Two-phase commit attempts of cross-shard batches, by outcome. Many locked attempts mean "+
+				"that batches compete for the same keys.", "outcome"),
+		recoveries: f.CounterVec("shardd_txn_recoveries_total",
+			"Cross-shard batches that this node recovered for their coordinator, by outcome. "+
+				"Failures mean that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
+		lockSeconds: f.Histogram("shardd_txn_lock_seconds",
+			"Time from the first Prepare of a two-phase commit attempt until its last lock is released.",
+			prometheus.ExponentialBuckets(0.00025, 2.5, 12)),
+		oldest: f.Gauge("shardd_txn_oldest_lock_seconds",
+			"Age of the oldest lock in the shards that this node leads. If it exceeds a few seconds, see `shardctl locks`."),
 	}
 }

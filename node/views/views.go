@@ -31,6 +31,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
@@ -172,33 +173,23 @@ type metrics struct {
 
 func newMetrics(reg prometheus.Registerer) *metrics {
 	buckets := prometheus.ExponentialBuckets(0.0005, 2, 12)
+	f := promutil.With(reg)
 	m := &metrics{
-		tries: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_view_tries_total",
-			Help: "Attempts of this node to open a view, by result: ok, or the phase that failed. Elections, splits and merges " +
-				"cause a few failures. If all attempts fail, see `shardctl health`.",
-		}, []string{"outcome"}),
-		ended: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "shardd_view_ended_total",
-			Help: "Copies of views that this node has freed, by reason: closed, unused, expired (the reader did not renew it) or " +
-				"evicted (the disk was low on space, or view-disk-limit was reached).",
-		}, []string{"reason"}),
-		holdSeconds: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: "shardd_view_hold_seconds", Buckets: buckets,
-			Help: "Duration of the write pauses that this node made to open views. If they are long, see shardd_view_phase_seconds.",
-		}),
-		phaseSeconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name: "shardd_view_phase_seconds", Buckets: buckets,
-			Help: "Time per phase of the views that this node has opened. Writes wait during the phases hold, pin and release.",
-		}, []string{"phase"}),
-		open: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_view_open", Help: "Views that this node has a copy of. The limit is max-views. `shardctl views list` " +
-				"shows their owners.",
-		}),
-		kept: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_view_kept_bytes", Help: "Obsolete files that open views keep on disk. `shardctl views close` frees them.",
-		}),
+		tries: f.CounterVec("shardd_view_tries_total",
+			"Attempts of this node to open a view, by result: ok, or the phase that failed. Elections, splits and merges cause "+
+				"a few failures. If all attempts fail, see `shardctl health`.", "outcome"),
+		ended: f.CounterVec("shardd_view_ended_total",
+			"Copies of views that this node has freed, by reason: closed, unused, expired (the reader did not renew it) or "+
+				"evicted (the disk was low on space, or view-disk-limit was reached).", "reason"),
+		holdSeconds: f.Histogram("shardd_view_hold_seconds",
+			"Duration of the write pauses that this node made to open views. If they are long, see shardd_view_phase_seconds.",
+			buckets),
+		phaseSeconds: f.HistogramVec("shardd_view_phase_seconds",
+			"Time per phase of the views that this node has opened. Writes wait during the phases hold, pin and release.",
+			buckets, "phase"),
+		open: f.Gauge("shardd_view_open",
+			"Views that this node has a copy of. The limit is max-views. `shardctl views list` shows their owners."),
+		kept: f.Gauge("shardd_view_kept_bytes", "Obsolete files that open views keep on disk. `shardctl views close` frees them."),
 	}
-	reg.MustRegister(m.tries, m.ended, m.holdSeconds, m.phaseSeconds, m.open, m.kept)
 	return m
 }

@@ -27,6 +27,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
@@ -78,36 +79,29 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{cfg: cfg}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	counter := func(name, help string) prometheus.Counter {
-		c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
-		cfg.Registerer.MustRegister(c)
-		return c
-	}
-	gauge := func(name, help string, f func() int64) {
-		cfg.Registerer.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(f()) }))
-	}
-	s.events = counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")
-	s.lost = counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The "+
+	f := promutil.With(cfg.Registerer)
+	s.events = f.Counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")
+	s.lost = f.Counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The "+
 		"process log names the watcher. Make it read faster, or raise watch-history.")
-	s.failovers = counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+
+	s.failovers = f.Counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+
 		"merges and moves cause a few. If this keeps rising, see `shardctl health`.")
-	waits := counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
+	waits := f.Counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
 		"look for blocked readers in `shardctl watches`, or give the node more memory.")
 	s.forClients, s.forNodes = newBudget(cfg.MaxUnsentBytes, &cfg, waits), newBudget(cfg.MaxUnsentBytes/4, &cfg, waits)
-	gauge("shardd_watch_open", "Open watches of this node's clients. `shardctl watches` shows their owners.", s.open.Taken)
-	gauge("shardd_watch_unsent_bytes",
-		"Bytes of events that watchers have not read yet. `shardctl watches` shows slow watchers as blocked.", func() int64 {
-			return s.forClients.used.Load() + s.forNodes.used.Load()
-		})
-	gauge("shardd_watch_history_bytes", "Memory used by the change logs of watched ranges. It normally grows to watch-history.",
-		func() int64 {
+	f.GaugeFunc("shardd_watch_open", "Open watches of this node's clients. `shardctl watches` shows their owners.",
+		func() float64 { return float64(s.open.Taken()) })
+	f.GaugeFunc("shardd_watch_unsent_bytes",
+		"Bytes of events that watchers have not read yet. `shardctl watches` shows slow watchers as blocked.",
+		func() float64 { return float64(s.forClients.used.Load() + s.forNodes.used.Load()) })
+	f.GaugeFunc("shardd_watch_history_bytes", "Memory used by the change logs of watched ranges. It normally grows to watch-history.",
+		func() float64 {
 			_, bytes := cfg.Store.HistorySize()
-			return bytes
+			return float64(bytes)
 		})
-	gauge("shardd_watch_ranges",
-		"Ranges for which this node keeps a change log, because a watch on any node uses them or did so recently.", func() int64 {
+	f.GaugeFunc("shardd_watch_ranges",
+		"Ranges for which this node keeps a change log, because a watch on any node uses them or did so recently.", func() float64 {
 			ranges, _ := cfg.Store.HistorySize()
-			return int64(ranges)
+			return float64(ranges)
 		})
 	return s
 }
