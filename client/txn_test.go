@@ -250,7 +250,7 @@ func testLimitsOfATxn(t *testing.T, c txnCase) {
 			for range tx.Scan(c.Range) {
 			}
 		}),
-		"at most 4194304": update(func(tx *client.Txn) {
+		"the limit is 4194304": update(func(tx *client.Txn) {
 			for i := range 4 {
 				tx.Put(c.key(fmt.Sprint(i)), make([]byte, 1<<20))
 			}

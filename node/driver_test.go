@@ -741,7 +741,7 @@ func testAReplicaGoesToANodeWithRoomForIt(t *testing.T) {
 			return err
 		}
 		for _, op := range jobs.Recent {
-			tried = tried || op.ShardId == 2 && strings.Contains(op.Error, "has no room")
+			tried = tried || op.ShardId == 2 && strings.Contains(op.Error, "has too little disk space")
 		}
 		if !tried {
 			return fmt.Errorf("ended: %v", jobs.Recent)

@@ -56,7 +56,7 @@ func TestPartsThatAreAlwaysDamagedEndTheSnapshot(t *testing.T) {
 		}}
 	})
 	err := p.await(p.send(d))
-	if err == nil || !strings.Contains(err.Error(), "chunk 4 arrives damaged") {
+	if err == nil || !strings.Contains(err.Error(), "chunk 4 arrived damaged") {
 		t.Fatalf("got %v", err)
 	}
 	if _, ok, _ := p.to.engine.ReplicaState(d.Shard); ok {

@@ -131,7 +131,7 @@ func TestASnapshotUnderWayEndsWhenTheDiskFillsUp(t *testing.T) {
 			}
 		}}
 	})
-	p.declinedForRoom(d, "has no room")
+	p.declinedForRoom(d, "has too little disk space")
 }
 
 func TestTheSenderShowsWhyASnapshotWaits(t *testing.T) {
@@ -142,7 +142,7 @@ func TestTheSenderShowsWhyASnapshotWaits(t *testing.T) {
 	done := p.send(d)
 	waitFor(t, "the reason shows", func() bool {
 		for _, s := range p.from.service.Progress() {
-			if s.Phase == Waiting && s.NoRoom && strings.Contains(s.Declined, "n2 has no room") {
+			if s.Phase == Waiting && s.NoRoom && strings.Contains(s.Declined, "n2 has too little disk space") {
 				return true
 			}
 		}

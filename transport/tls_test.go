@@ -127,7 +127,7 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 		{"node on the way, the other one not yet", nil, dialNode(TLSAccept), 0, "plain", false},
 		{"client of another cluster", require, client(mixed), 0, "TLS: the certificate belongs to node n1 in cluster ", true},
 		{"node of another cluster", require, client(foreign.Client("ops")), 0, "TLS: ", true},
-		{"another node than meant", require, client(ca.Client("ops")), 3, "answers n1 of cluster " + ca.Cluster.String() + ", not n3", true},
+		{"another node than meant", require, client(ca.Client("ops")), 3, "is n1 of cluster " + ca.Cluster.String() + ", not n3", true},
 		{"expired", NewTLS(late, TLSRequire, nil, nil), client(short), 0, refusesUs, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -45,7 +45,7 @@ func TestAJobIsGivenToOneNodeOnly(t *testing.T) {
 		}
 		refuses := &jobFake{startErr: status.Error(codes.FailedPrecondition, "j1 moves s12")}
 		_, err = nw.open(t, nw.start(t, refuses)).StartJob(context.Background(), spec, false)
-		if !errors.Is(err, admin.ErrConflict) || strings.Contains(err.Error(), "may have been") {
+		if !errors.Is(err, admin.ErrConflict) || strings.Contains(err.Error(), "may have started") {
 			t.Errorf("refused: %v", err)
 		}
 		_, err = nw.open(t, nw.NewAddr()).StartJob(context.Background(), spec, false)

@@ -58,8 +58,8 @@ func TestABadFileIsNamedWithLineAndRemedy(t *testing.T) {
 		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, tls-cert: y}\n", "tls-cert and tls-key must be set together"},
 		{"contexts:\n  a: {endpoints: 'a:1', token-file: y}\n", "tls-ca is missing"},
 		{"contexts:\n  a: {endpoints: 'a:1', cluster: mine}\n", "line 2: cluster: want 32 hex digits"},
-		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, token-file: " + token + "}\n", "line 2: token-file: holds a token"},
-		{"contexts:\n  default: {endpoints: 'a:1'}\n", `line 2: "default" stands for no context`},
+		{"contexts:\n  a: {endpoints: 'a:1', tls-ca: x, token-file: " + token + "}\n", "line 2: token-file: contains a token"},
+		{"contexts:\n  default: {endpoints: 'a:1'}\n", `line 2: "default" is reserved to mean no context`},
 		{"a: \xff\xfe\n", "not UTF-8"},
 		{strings.Repeat("\x00", 512), "only zero bytes"},
 	} {

@@ -159,10 +159,10 @@ func TestACAThatServesSeveralClustersKeepsThemApart(t *testing.T) {
 		}
 	}
 	server := load(t, one.Node(1), pki.Options{Node: true})
-	if at, _ := shake(t, server, careless(t, two.Client("shop"))); !strings.Contains(at, "is of principal shop in cluster 02") {
+	if at, _ := shake(t, server, careless(t, two.Client("shop"))); !strings.Contains(at, "belongs to principal shop in cluster 02") {
 		t.Errorf("a client of another cluster: %s", at)
 	}
-	if _, at := meet(t, server, load(t, two.Node(1), pki.Options{})); !strings.Contains(at, "is of node n1 in cluster 01") {
+	if _, at := meet(t, server, load(t, two.Node(1), pki.Options{})); !strings.Contains(at, "belongs to node n1 in cluster 01") {
 		t.Errorf("a node of another cluster: %s", at)
 	}
 	if at, _ := meet(t, server, load(t, one.Client("shop"), pki.Options{})); at != "principal shop" {
@@ -206,10 +206,10 @@ func TestNewFilesAreTakenWithoutARestart(t *testing.T) {
 	for range 3 {
 		serves()
 	}
-	if err := server.Look(); err == nil || !strings.Contains(err.Error(), "does not fit") || !server.Expires().Equal(first) {
+	if err := server.Look(); err == nil || !strings.Contains(err.Error(), "does not match") || !server.Expires().Equal(first) {
 		t.Errorf("half a renewal: %v, until %s", err, server.Expires())
 	}
-	if n := strings.Count(log.String(), "\n"); n != 1 || !strings.Contains(log.String(), "does not fit") {
+	if n := strings.Count(log.String(), "\n"); n != 1 || !strings.Contains(log.String(), "does not match") {
 		t.Errorf("want one line in the log, got %d:\n%s", n, log.String())
 	}
 

@@ -35,13 +35,13 @@ func TestWhatIsWrongWithACertificateIsSaid(t *testing.T) {
 		{"the CA", ca.File, "", "", ""},
 		{"a key", node.Key, "", "", ""},
 		{"not checked", node.Cert, "", "", "no CA file was given"},
-		{"ends soon", soon.Cert, ca.File, "", "`shardctl certs node 3 --renew`"},
+		{"expires soon", soon.Cert, ca.File, "", "`shardctl certs node 3 --renew`"},
 		{"expired", old.Cert, ca.File, "it expired on", ""},
 		{"of another CA", node.Cert, other.File, "nodes and clients that trust", ""},
 		{"key of another", swapped.Cert, ca.File, "the private key does not match", ""},
 		{"open key beside it", open.Cert, ca.File, "every user on this machine can read the private key", ""},
 		{"open key", open.Key, "", "every user on this machine can read the private key", ""},
-		{"for servers only", oneEnded(t, ca).Cert, ca.File, "is missing a required value: serverAuth", "ends soon"},
+		{"for servers only", oneEnded(t, ca).Cert, ca.File, "is missing a required value: serverAuth", "expires soon"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			all, err := pki.Describe(c.file, c.ca, time.Now())

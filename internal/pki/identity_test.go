@@ -38,8 +38,8 @@ func TestURIsNameNodesPrincipalsAndClusters(t *testing.T) {
 
 func TestURIsThatNameNobodyAreRefused(t *testing.T) {
 	for uri, want := range map[string]string{
-		"":                      "no shardd:// URI",
-		"https://a/node/3":      "no shardd:// URI",
+		"":                      "not a shardd:// URI",
+		"https://a/node/3":      "not a shardd:// URI",
 		"shardd:" + testURI[9:]: "32 hex digits",
 		"shardd://short/node/3": "32 hex digits",
 		"shardd://00000000000000000000000000000000/node/3": "32 hex digits",

@@ -92,8 +92,8 @@ func TestTokensThatProveNothingAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, c := range []struct{ name, token, want string }{
-		{"empty", "", "no token"},
-		{"a password", "hunter2", "no token"},
+		{"empty", "", "token is malformed"},
+		{"a password", "hunter2", "token is malformed"},
 		{"cut short", valid[:len(valid)-10], "token's signature is invalid"},
 		{"without a signature", parts[0] + "." + parts[1] + ".", "token's signature is invalid"},
 		{"other claims", parts[0] + "." + other[1] + "." + parts[2], "token's signature is invalid"},
@@ -101,8 +101,8 @@ func TestTokensThatProveNothingAreRefused(t *testing.T) {
 		{"the public key as a shared secret", token(jwt.SigningMethodHS256, []byte(s.Key().Public), good, nil),
 			"token's signature is invalid"},
 		{"key of another", token(jwt.SigningMethodEdDSA, signer(t).key, good, nil), "token's signature is invalid"},
-		{"unknown key", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"kid": "x"}), "does not hold"},
-		{"no key's name", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"kid": 7}), "does not hold"},
+		{"unknown key", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"kid": "x"}), "not in the access document"},
+		{"no key's name", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"kid": 7}), "not in the access document"},
 		{"unknown extension", token(jwt.SigningMethodEdDSA, s.key, good, map[string]any{"crit": []string{"b64"}}), "extension"},
 		{"without an end", with(func(c *jwt.RegisteredClaims) { c.ExpiresAt = nil }), "both an expiry time and an audience"},
 		{"without an audience", with(func(c *jwt.RegisteredClaims) { c.Audience = nil }), "both an expiry time and an audience"},
@@ -110,7 +110,7 @@ func TestTokensThatProveNothingAreRefused(t *testing.T) {
 		{"ended", with(func(c *jwt.RegisteredClaims) { c.ExpiresAt = jwt.NewNumericDate(now.Add(-time.Minute)) }), "expired on"},
 		{"begins later", with(func(c *jwt.RegisteredClaims) { c.NotBefore = jwt.NewNumericDate(now.Add(time.Minute)) }), "not valid yet"},
 		{"nobody", with(func(c *jwt.RegisteredClaims) { c.Subject = "" }), "name is empty"},
-		{"too long", strings.Repeat("a", maxToken+1), "at most 4096"},
+		{"too long", strings.Repeat("a", maxToken+1), "the limit is 4096"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			got, err := v.Verify(c.token, now)

@@ -57,8 +57,8 @@ func TestANodeFreesCopiesThatExpireOrKeepTooMuch(t *testing.T) {
 	says(t, open(b), "too late")
 
 	fs.SetFree(1 << 20)
-	says(t, open(c), "short of space")
-	says(t, renewAfter(0, a), "short of space")
+	says(t, open(c), "low on space")
+	says(t, renewAfter(0, a), "low on space")
 	fs.SetFree(1 << 40)
 
 	put := func(b *engine.Batch) { b.Put(base.UserKey([]byte("k")), engine.ValueHeader{Version: 1}, nil) }
@@ -81,8 +81,8 @@ func TestAViewThatCannotBeHadIsRefusedWithTheRemedy(t *testing.T) {
 	s.cfg.Gate.Raise(clusterversion.V2)
 	for want, req := range map[string]*pb.OpenViewRequest{
 		"want 1s to 10m": {TtlMs: 5},
-		"below the end":  {Ranges: []*pb.ViewRange{{Start: []byte("b"), End: []byte("a")}}},
-		"at most 4097":   {Ranges: []*pb.ViewRange{{Start: make([]byte, 5000)}}},
+		"less than the end":  {Ranges: []*pb.ViewRange{{Start: []byte("b"), End: []byte("a")}}},
+		"the limit is 4097":   {Ranges: []*pb.ViewRange{{Start: make([]byte, 5000)}}},
 		"fewer, wider":   {Ranges: slices.Repeat([]*pb.ViewRange{{}}, maxRanges+1)},
 	} {
 		_, err := s.OpenView(t.Context(), req)

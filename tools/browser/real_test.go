@@ -73,7 +73,7 @@ func TestRealNodesSplitMoveDieAndHeal(t *testing.T) {
 	p.holds(`document.querySelector("#heat") && !document.body.innerText.includes("No load")`)
 	p.shoot("3 heat")
 	p.visit("health")
-	p.shows("#checks-n3", "no answer")
+	p.shows("#checks-n3", "no response")
 	p.shoot("3 checks")
 
 	p.visit("map")
