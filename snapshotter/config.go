@@ -75,17 +75,12 @@ type Timeouts struct {
 }
 
 func (t Timeouts) withDefaults() Timeouts {
-	pick := func(v *time.Duration, d time.Duration) {
-		if *v == 0 {
-			*v = d
-		}
-	}
-	pick(&t.Reserve, 2*time.Minute)
-	pick(&t.ReserveWait, 10*time.Second)
-	pick(&t.Idle, 30*time.Second)
-	pick(&t.Resume, time.Minute)
-	pick(&t.Install, 5*time.Minute)
-	pick(&t.Snapshot, 5*time.Minute)
+	t.Reserve = cmp.Or(t.Reserve, 2*time.Minute)
+	t.ReserveWait = cmp.Or(t.ReserveWait, 10*time.Second)
+	t.Idle = cmp.Or(t.Idle, 30*time.Second)
+	t.Resume = cmp.Or(t.Resume, time.Minute)
+	t.Install = cmp.Or(t.Install, 5*time.Minute)
+	t.Snapshot = cmp.Or(t.Snapshot, 5*time.Minute)
 	t.SlowestRate = cmp.Or(t.SlowestRate, 1<<20)
 	return t
 }
@@ -129,12 +124,8 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
-	if c.Clock == nil {
-		c.Clock = clock.System()
-	}
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
+	c.Clock = cmp.Or(c.Clock, clock.System())
 	pick := func(v *int, d int) {
 		if *v <= 0 {
 			*v = d

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -38,29 +39,21 @@ const (
 	RefusedCertificate Refusal = 9
 )
 
+var refusalNames = map[Refusal]string{
+	RefusedProtocol:    "protocol",
+	RefusedCluster:     "other-cluster",
+	RefusedWrongID:     "wrong-store",
+	RefusedStale:       "stale-incarnation",
+	RefusedTwice:       "duplicate-store",
+	RefusedNotReady:    "not-ready",
+	RefusedRemoved:     "removed-store",
+	RefusedVersion:     "cluster-version",
+	RefusedCertificate: "certificate",
+}
+
 // String returns the word used in logs and metrics.
 func (r Refusal) String() string {
-	switch r {
-	case RefusedProtocol:
-		return "protocol"
-	case RefusedCluster:
-		return "other-cluster"
-	case RefusedWrongID:
-		return "wrong-store"
-	case RefusedStale:
-		return "stale-incarnation"
-	case RefusedTwice:
-		return "duplicate-store"
-	case RefusedNotReady:
-		return "not-ready"
-	case RefusedRemoved:
-		return "removed-store"
-	case RefusedVersion:
-		return "cluster-version"
-	case RefusedCertificate:
-		return "certificate"
-	}
-	return fmt.Sprintf("refusal(%d)", uint16(r))
+	return cmp.Or(refusalNames[r], fmt.Sprintf("refusal(%d)", uint16(r)))
 }
 
 // RefusedError is a handshake that a peer refused. errors.Is finds ErrRefused and, where they apply, ErrOtherCluster

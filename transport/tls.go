@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
@@ -67,9 +68,7 @@ type TLS struct {
 
 // NewTLS returns the part of an end with these credentials. A dialler needs neither log nor metrics: nil is none.
 func NewTLS(own *pki.Credentials, mode TLSMode, log *slog.Logger, reg prometheus.Registerer) *TLS {
-	if log == nil {
-		log = slog.New(slog.DiscardHandler)
-	}
+	log = cmp.Or(log, slog.New(slog.DiscardHandler))
 	f := promutil.Shared(reg)
 	return &TLS{
 		own: own, mode: mode, log: log,

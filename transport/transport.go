@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -87,26 +88,17 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	set := func(v *int, d int) {
-		if *v == 0 {
-			*v = d
-		}
-	}
-	set(&c.QueueBytes, 64<<20)
-	set(&c.ControlQueueBytes, 8<<20)
-	set(&c.CompressMin, 8<<10)
+	c.QueueBytes = cmp.Or(c.QueueBytes, 64<<20)
+	c.ControlQueueBytes = cmp.Or(c.ControlQueueBytes, 8<<20)
+	c.CompressMin = cmp.Or(c.CompressMin, 8<<10)
 	if c.HeartbeatWindow <= 0 {
 		c.HeartbeatWindow = 10 * time.Millisecond
 	}
 	if c.PingInterval <= 0 {
 		c.PingInterval = time.Second
 	}
-	if c.Speaks == (clusterversion.Range{}) {
-		c.Speaks = clusterversion.Own
-	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	c.Speaks = cmp.Or(c.Speaks, clusterversion.Own)
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 

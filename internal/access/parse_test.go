@@ -2,6 +2,7 @@ package access
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/binary"
 	"errors"
 	"strings"
@@ -285,5 +286,18 @@ func TestNewEntriesThatMayNameNothingAreDoubted(t *testing.T) {
 	}
 	if got := Doubts(next, next); got != nil {
 		t.Errorf("without a change: %q", got)
+	}
+}
+
+// The error must not repeat the text, which may be the private key.
+func TestOnlyAPublicKeyIsATokenKey(t *testing.T) {
+	public := base64.StdEncoding.EncodeToString(make([]byte, tokenKeySize))
+	if b, err := (TokenKey{Key: public}).Bytes(); err != nil || len(b) != tokenKeySize {
+		t.Errorf("%x, %v", b, err)
+	}
+	for _, bad := range []string{"", "%", public[4:], base64.StdEncoding.EncodeToString(make([]byte, 2*tokenKeySize))} {
+		if _, err := (TokenKey{Key: bad}).Bytes(); err == nil || bad != "" && strings.Contains(err.Error(), bad) {
+			t.Errorf("%q: %v", bad, err)
+		}
 	}
 }

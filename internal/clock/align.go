@@ -1,12 +1,12 @@
 package clock
 
 import (
-	"context"
 	"time"
 )
 
-// began is when the machine was booted, so that what ticks in step does so in all processes of a machine: they wake it
-// together, and what one sends finds the others awake. Other machines have other boots, so they do not all speak at once.
+// began is when the machine booted. Periodic work is aligned to this time, so that an idle machine wakes once for all its
+// timers and processes; waking is nearly all that an idle process costs. Different machines boot at different times, so they
+// do not all send at once.
 var began = time.Now().Add(-System().Boot())
 
 // UntilAligned returns how long it is until the next multiple of d since the machine began: more than 0, at most d. What comes
@@ -38,25 +38,4 @@ func InStep(pause, step time.Duration) time.Duration {
 		past += step
 	}
 	return pause + (step-past)%step
-}
-
-// Ticker calls f every d until ctx ends, at multiples of d since the machine began. What ticks in step wakes an idle process once
-// instead of once each; and waking is nearly all that an idle process costs.
-func Ticker(ctx context.Context, d time.Duration, f func()) {
-	first := time.NewTimer(UntilAligned(d))
-	defer first.Stop()
-	select {
-	case <-ctx.Done():
-		return
-	case <-first.C:
-	}
-	t := time.NewTicker(d)
-	defer t.Stop()
-	for f(); ; f() {
-		select {
-		case <-ctx.Done():
-			return
-		case <-t.C:
-		}
-	}
 }

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 func TestSystemBootTimeNeverGoesBack(t *testing.T) {
@@ -49,7 +51,11 @@ func TestTickersOfAProcessTickTogether(t *testing.T) {
 		var wg sync.WaitGroup
 		for i, d := range []time.Duration{100 * time.Millisecond, 200 * time.Millisecond} {
 			time.Sleep(13 * time.Millisecond)
-			wg.Go(func() { Ticker(ctx, d, func() { times[i] = append(times[i], time.Now()) }) })
+			wg.Go(func() {
+				for ctxutil.Sleep(ctx, UntilAligned(d)) {
+					times[i] = append(times[i], time.Now())
+				}
+			})
 		}
 		wg.Wait()
 		if len(times[0]) < 9 || len(times[1]) < 4 {

@@ -2,6 +2,7 @@ package pki
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -42,9 +43,7 @@ type Credentials struct {
 // Load reads the files. Without a certificate and a key the process can only dial, and has to show something else, such as
 // a token. What is wrong with a file is a FileError.
 func Load(f Files, o Options) (*Credentials, error) {
-	if o.Log == nil {
-		o.Log = slog.New(slog.DiscardHandler)
-	}
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
 	if o.Now == nil {
 		o.Now = time.Now
 	}

@@ -40,16 +40,6 @@ func (k TokenKey) ID() string {
 // String returns the key as an access document has it.
 func (k TokenKey) String() string { return base64.StdEncoding.EncodeToString(k.Public) }
 
-// ParseTokenKey reads what String returns.
-func ParseTokenKey(name, text string) (TokenKey, error) {
-	b, err := base64.StdEncoding.DecodeString(text)
-	if err != nil || len(b) != ed25519.PublicKeySize {
-		// The text is left out: it may be the private half.
-		return TokenKey{}, fmt.Errorf("token key %s: want the public key that `shardctl certs token-key` prints, 44 characters", name)
-	}
-	return TokenKey{Name: name, Public: b}, nil
-}
-
 // Signer makes tokens.
 type Signer struct{ key ed25519.PrivateKey }
 

@@ -23,10 +23,7 @@ func signer(t *testing.T) *Signer {
 
 func TestATokenStandsForItsPrincipalUntilItEnds(t *testing.T) {
 	s, now := signer(t), time.Unix(1_800_000_000, 0)
-	key, err := ParseTokenKey("k1", s.Key().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	key := TokenKey{Name: "k1", Public: s.Key().Public}
 	text, err := s.Token(Identity{Cluster: testCluster, Principal: "shop"}, now, time.Hour)
 	if err != nil {
 		t.Fatal(err)
@@ -156,11 +153,6 @@ func TestKeysOfTokensAreReadBack(t *testing.T) {
 	}
 	if again, err := ReadSigner(file); err != nil || !again.key.Equal(s.key) {
 		t.Fatal(err)
-	}
-	for _, bad := range []string{"", "x", s.Key().String()[4:], string(text)} {
-		if _, err := ParseTokenKey("k1", bad); err == nil || bad != "" && strings.Contains(err.Error(), bad) {
-			t.Errorf("%q: %v", bad, err)
-		}
 	}
 	ca, err := NewCA(Request{})
 	if err != nil {

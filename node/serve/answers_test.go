@@ -105,7 +105,7 @@ func TestOnePrincipalLeavesRoomForTheAnswersOfOthers(t *testing.T) {
 			t.Fatal("the room that a principal has freed does not go to its next read")
 		}
 		for range 2 {
-			if err := <-refused; !strings.Contains(err.Error(), "answers to greedy") {
+			if err := <-refused; !strings.Contains(err.Error(), "responses to greedy") {
 				t.Error(err)
 			}
 		}

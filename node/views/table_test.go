@@ -80,10 +80,10 @@ func TestAViewThatCannotBeHadIsRefusedWithTheRemedy(t *testing.T) {
 	says(t, err, "shardctl upgrade status")
 	s.cfg.Gate.Raise(clusterversion.V2)
 	for want, req := range map[string]*pb.OpenViewRequest{
-		"want 1s to 10m": {TtlMs: 5},
-		"less than the end":  {Ranges: []*pb.ViewRange{{Start: []byte("b"), End: []byte("a")}}},
-		"the limit is 4097":   {Ranges: []*pb.ViewRange{{Start: make([]byte, 5000)}}},
-		"fewer, wider":   {Ranges: slices.Repeat([]*pb.ViewRange{{}}, maxRanges+1)},
+		"must be 1s to 10m": {TtlMs: 5},
+		"less than the end": {Ranges: []*pb.ViewRange{{Start: []byte("b"), End: []byte("a")}}},
+		"the limit is 4097": {Ranges: []*pb.ViewRange{{Start: make([]byte, 5000)}}},
+		"fewer, wider":      {Ranges: slices.Repeat([]*pb.ViewRange{{}}, maxRanges+1)},
 	} {
 		_, err := s.OpenView(t.Context(), req)
 		says(t, err, want)
