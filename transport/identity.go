@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strconv"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -162,4 +163,10 @@ func (d *Doorman) Stream(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo
 		return err
 	}
 	return next(srv, ss)
+}
+
+// FromNode reports whether a node, not a client, opens the stream with this path: one of raft messages, or of operations
+// that it forwards.
+func FromNode(path string) bool {
+	return strings.HasPrefix(path, "/"+peerService+"/") || path == "/"+opsService+"/Node"
 }

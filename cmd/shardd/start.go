@@ -129,3 +129,12 @@ func nodeSettings(table []*config.Setting) (s node.Settings) {
 func startError(err error) error {
 	return &cli.Error{Code: max(engine.ExitCode(err), cli.ExitFailed), Err: err}
 }
+
+// nodeTLS are the settings of the node's certificate.
+func nodeTLS(cfg *config.Config) node.TLS {
+	t := node.TLS{Cert: cfg.TLSCert, Key: cfg.TLSKey, CA: cfg.TLSCA}
+	if cfg.TLSMode != "auto" {
+		t.Mode = cfg.TLSMode
+	}
+	return t
+}

@@ -136,7 +136,7 @@ func removedRules() []removedRule {
 			edits: []edit{
 				{"internal/backup/storage.go", "return confirmed{s}, nil", "return s, nil"},
 				{"internal/backup/confirmed.go", "ReadManifest(ctx, s, id); !errors", "ReadManifest(ctx, s, id); true || !errors"},
-				{"internal/backup/bucket_errors.go", "if foreign {", "if false && foreign {"},
+				{"internal/backup/bucket.go", "if foreign {", "if false && foreign {"},
 			},
 		},
 		{

@@ -3,6 +3,7 @@ package workload
 import (
 	"context"
 	"fmt"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -40,4 +41,39 @@ func mustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
 	if err := Until(t.Context(), Patience, try); err != nil {
 		t.Fatalf("%s: %v", what, err)
 	}
+}
+
+// stopwatch gives the times of a history. No two readings are equal. In virtual time a call can follow a return at the same
+// instant, and the checkers would take the two operations for concurrent.
+type stopwatch struct {
+	start time.Time
+	last  atomic.Int64
+}
+
+func newStopwatch() *stopwatch { return &stopwatch{start: time.Now()} }
+
+func (s *stopwatch) now() time.Duration {
+	for {
+		last := s.last.Load()
+		if now := max(last+1, int64(time.Since(s.start))); s.last.CompareAndSwap(last, now) {
+			return time.Duration(now)
+		}
+	}
+}
+
+// Pacer decides when clients work. Each client calls it before each operation, with the name of its workload. It returns when
+// the client is to go on, or when ctx ends.
+type Pacer func(ctx context.Context, workload string)
+
+// Names returns the names that a Pacer is called with.
+func Names() []string {
+	return []string{"registers", "transfers", "bank", "index", "lists", "long snapshots", "expiry", "single keys", "watches"}
+}
+
+// wait reports whether the client is to go on. A nil Pacer does not wait.
+func (p Pacer) wait(ctx context.Context, workload string) bool {
+	if p != nil {
+		p(ctx, workload)
+	}
+	return ctx.Err() == nil
 }

@@ -4,7 +4,12 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
 )
 
 // ReadFile passes the rows of a file to visit, in key order and all within its span. A row is valid during the call.
@@ -55,4 +60,65 @@ func VerifyFile(ctx context.Context, s Storage, f File) error {
 		sums.next()
 	}
 	return sums.err
+}
+
+// Listing and verifying are the same at a node, and in shardctl when there is no cluster.
+
+// A call of Verify ends after so long, or with so many problems.
+const (
+	verifyTime  = 5 * time.Second
+	maxProblems = 1000
+)
+
+func (m *Manifest) info() *pb.BackupInfo {
+	info := &pb.BackupInfo{
+		Id: m.ID, ClusterId: m.Cluster, Schedule: m.Schedule, Base: m.Base, MomentMs: uint64(m.Moment.UnixMilli()),
+		StartKey: m.Start, EndKey: m.End, Rows: uint64(m.Rows), Bytes: uint64(m.Bytes),
+	}
+	for _, f := range m.Files() {
+		info.Files++
+		for _, o := range f.Objects() {
+			if info.StoredBytes += uint64(o.Size); o.Backup() == m.ID {
+				info.AddedBytes += uint64(o.Size)
+			}
+		}
+	}
+	return info
+}
+
+// List returns the backups of a location that have a manifest, the oldest first.
+func List(ctx context.Context, s Storage) (list []*pb.BackupInfo, _ error) {
+	ids, err := IDs(ctx, s)
+	for _, id := range ids {
+		switch m, err := ReadListed(ctx, s, id); {
+		case err == nil:
+			list = append(list, m.info())
+		case errors.Is(err, ErrDamaged), errors.Is(err, ErrLocation):
+			list = append(list, &pb.BackupInfo{Id: id, Error: err.Error()})
+		case !errors.Is(err, fs.ErrNotExist):
+			return nil, err
+		}
+	}
+	return list, err
+}
+
+// Verify checks files of a backup for some seconds, from the one with the number first on.
+func Verify(ctx context.Context, s Storage, id string, first uint32) (*pb.VerifyBackupResponse, error) {
+	m, err := ReadManifest(ctx, s, id)
+	if err != nil {
+		return nil, err
+	}
+	files, began := m.Files(), time.Now()
+	resp := &pb.VerifyBackupResponse{Backup: m.info(), NextFile: min(first, uint32(len(files)))}
+	for _, f := range files[resp.NextFile:] {
+		if err := VerifyFile(ctx, s, f); errors.Is(err, ErrDamaged) {
+			resp.Problems = append(resp.Problems, err.Error())
+		} else if err != nil {
+			return nil, err
+		}
+		if resp.NextFile++; time.Since(began) > verifyTime || len(resp.Problems) == maxProblems {
+			break
+		}
+	}
+	return resp, nil
 }

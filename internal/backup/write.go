@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"sync"
 )
 
 // FileBytes ends a file, counted before compression. A Writer holds one in memory.
@@ -107,4 +108,38 @@ func (w *Writer) appendFull(ctx context.Context, files []File, span Span, rows S
 		err = finish(span.End)
 	}
 	return files, err
+}
+
+// WriteBehind is a Storage whose Put returns early, so that the next file is read while the last one is stored. Only Flush says
+// that the objects are durable. It belongs to one goroutine, and keeps copies of one large and one small object.
+type WriteBehind struct {
+	Storage
+	large, small pendingPut
+}
+
+type pendingPut struct {
+	done sync.WaitGroup
+	data []byte
+	err  error // stays, since a Put that has failed may still read data
+}
+
+// Put begins to store an object, or returns why an earlier one was not stored.
+func (w *WriteBehind) Put(ctx context.Context, name string, data []byte) error {
+	p := &w.small
+	if len(data) > FileBytes/16 {
+		p = &w.large
+	}
+	if p.done.Wait(); p.err != nil {
+		return p.err
+	}
+	p.data = append(p.data[:0], data...)
+	p.done.Go(func() { p.err = w.Storage.Put(ctx, name, p.data) })
+	return nil
+}
+
+// Flush waits until every Put has ended.
+func (w *WriteBehind) Flush() error {
+	w.large.done.Wait()
+	w.small.done.Wait()
+	return cmp.Or(w.large.err, w.small.err)
 }

@@ -2,7 +2,6 @@
 //
 //	catalog.go    the record of jobs and schedules in the meta shard
 //	serve.go      the admin RPCs, which any node serves
-//	cron.go       the cron syntax of schedules
 //	schedule.go   when backups are due
 //	retention.go  which backups are kept, with protection against a wrong clock
 //	job.go        the life cycle of a job, on the meta shard's leader

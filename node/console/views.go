@@ -16,9 +16,12 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/verdict"
 )
 
 // readTimeout bounds the calls behind one view. The node gives a whole answer 10 s.
@@ -184,4 +187,142 @@ func (r reader) shard(ctx context.Context) (any, int, error) {
 func (r reader) node(ctx context.Context) (any, int, error) {
 	why, err := r.Client.Why(ctx, &pb.WhyRequest{Subject: &pb.WhyRequest_NodeId{NodeId: r.id}})
 	return object{"why": toObject(why)}, 2, err
+}
+
+func report(checks ...verdict.Check) object {
+	return object{"ok": verdict.Failed(checks) == 0, "checks": checks}
+}
+
+// health asks the cluster and every node.
+func (r reader) health(ctx context.Context) (any, int, error) {
+	self, err := r.Client.NodeStatus(ctx, &pb.NodeStatusRequest{})
+	if err != nil {
+		return nil, 0, err
+	}
+	if self.ClusterId == "" {
+		return report(verdict.Check{Where: "cluster", Name: "exists",
+			Detail: "this node belongs to no cluster yet: run `shardctl init`, or start it with --join"}), 1, nil
+	}
+	// The cluster gets half of the time, so that this node can still be asked if the cluster does not answer.
+	ask, cancel := context.WithTimeout(ctx, readTimeout/2)
+	cluster, err := r.Client.ClusterStatus(ask, &pb.ClusterStatusRequest{})
+	cancel()
+	if denied(err) {
+		return nil, 0, err
+	}
+	asker := verdict.Asker{NoAnswer: noAnswer, At: func(n *pb.NodeInfo) (verdict.Node, error) {
+		if n.NodeId == self.NodeId {
+			return askedNode{r.Client}, nil
+		}
+		peer, err := r.backend.Peer(n.Address)
+		return askedNode{peer}, err
+	}}
+	if err != nil {
+		checks := asker.OfNode(ctx, self.ClusterId, &pb.NodeInfo{NodeId: self.NodeId, Address: self.Address})
+		checks = append(checks, verdict.Check{Where: "cluster", Name: "answers", Detail: verdict.NoMetaLeader + ". " + verdict.NoMetaRemedy})
+		return report(checks...), 1, nil
+	}
+	checks := append(asker.OfNodes(ctx, cluster), verdict.OfCluster(cluster)...)
+	// Each node calls every other one for its findings, so a larger cluster is asked less often.
+	return report(checks...), max(2, len(cluster.Nodes)/6, shardIntervals(int(cluster.Shards))), nil
+}
+
+func noAnswer(address string, err error) string {
+	reason := status.Convert(err).Message()
+	if _, cause, ok := strings.Cut(reason, "connect: "); ok { // gRPC wraps the cause in three layers
+		reason = strings.TrimSuffix(cause, `"`)
+	}
+	return "no response from " + address + ": " + reason
+}
+
+// askedNode implements verdict.Node.
+type askedNode struct{ client pb.AdminServiceClient }
+
+func (n askedNode) NodeStatus(ctx context.Context) (*pb.NodeStatusResponse, error) {
+	return n.client.NodeStatus(ctx, &pb.NodeStatusRequest{})
+}
+
+func (n askedNode) Findings(ctx context.Context) (*pb.HealthResponse, error) {
+	return n.client.Health(ctx, &pb.HealthRequest{Findings: true})
+}
+
+type object = map[string]any
+
+// toObject returns a message with the field names of admin.proto. Unlike protojson it keeps numbers as numbers, and shows
+// bytes as keys: in the answers that the console passes on, all bytes are routing keys.
+func toObject(message proto.Message) object {
+	m := message.ProtoReflect()
+	out := object{}
+	fields := m.Descriptor().Fields()
+	for i := range fields.Len() {
+		f := fields.Get(i)
+		switch v := m.Get(f); {
+		case f.IsList():
+			list := make([]any, v.List().Len())
+			for j := range list {
+				list[j] = toValue(v.List().Get(j))
+			}
+			out[f.TextName()] = list
+		case f.IsMap():
+			pairs := object{}
+			for key, value := range v.Map().Range {
+				pairs[key.String()] = toValue(value)
+			}
+			out[f.TextName()] = pairs
+		case f.Message() == nil || m.Has(f):
+			out[f.TextName()] = toValue(v)
+		}
+	}
+	return out
+}
+
+func toValue(v protoreflect.Value) any {
+	switch x := v.Interface().(type) {
+	case protoreflect.Message:
+		return toObject(x.Interface())
+	case []byte:
+		return keyText(x)
+	default:
+		return x
+	}
+}
+
+// maxKey is how many bytes of a key are shown.
+const maxKey = 128
+
+// keyText shows a routing key as shardctl does: in quotes with Go's escapes unless it is plain text. An open end is empty.
+func keyText(key []byte) string {
+	if len(key) <= 1 {
+		return ""
+	}
+	text := string(key[1:])
+	if len(text) > maxKey {
+		return strconv.Quote(text[:maxKey]) + "…"
+	}
+	if quoted := strconv.Quote(text); len(quoted) != len(text)+2 || strings.Contains(text, " ") {
+		return quoted
+	}
+	return text
+}
+
+// part returns one of several answers in a view, or its error: the others are still worth showing.
+func part(m proto.Message, err error) object {
+	if err != nil {
+		return errorObject(err)
+	}
+	return toObject(m)
+}
+
+func errorObject(err error) object {
+	s := status.Convert(err)
+	text := s.Message()
+	if s.Code() == codes.Unimplemented {
+		text += ": the responding node runs an older release; upgrade it"
+	}
+	return object{"error": text, "code": s.Code().String()}
+}
+
+func errorJSON(err error) []byte {
+	body, _ := json.Marshal(errorObject(err)) // strings always encode
+	return body
 }

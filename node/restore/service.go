@@ -165,3 +165,13 @@ func statusOf(err error) error {
 	}
 	return status.Error(codes.Unknown, err.Error())
 }
+
+// LastActive returns when a restore that is not finished has last ingested something, or the start of 1970.
+func LastActive(ctx context.Context, meta placement.KV) (time.Time, error) {
+	records, err := meta.Scan(ctx, []byte{base.SpaceSystem, recordTag}, []byte{base.SpaceSystem, recordTag + 1}, 0, false)
+	var newest uint64
+	for _, r := range records {
+		newest = max(newest, r.Version)
+	}
+	return wire.TimeOf(newest), err
+}

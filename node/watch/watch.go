@@ -6,7 +6,6 @@
 //	watcher.go  one watch: which replica it polls for which keys, and its watermarks
 //	send.go     sends responses to the client
 //	poll.go     a replica's response to a poll
-//	events.go   builds the events of that response
 //	memory.go   the memory limit for events
 //
 // The package stores nothing on disk or in a Raft log, and runs no timer while there is no watch.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
+	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -515,4 +516,85 @@ func (c *Checkpoints) Close() error {
 	}
 	c.witness.RecordLogs(c.wal)
 	return c.wal.CloseFile()
+}
+
+// FlushEpoch tells writes that have reached the tables from writes that are only in memtables. A write made while Now was n is in
+// the tables once Flushed exceeds n. This is exact except for commits that race with a switch of memtables.
+type FlushEpoch struct{ Now, Flushed uint64 }
+
+// Flushes tracks Pebble's memtables through its events: each memtable begins with a new log, and a flush covers all memtables
+// that were complete when it began. Flushes also reports a failed flush to waiters, whereas Pebble would silently retry.
+type Flushes struct {
+	state *lifecycle.State
+	db    *pebble.DB
+
+	current, begun, flushed atomic.Uint64 // epochs
+
+	mu      sync.Mutex
+	waiters map[chan error]struct{} // of capacity 1
+}
+
+// NewFlushes returns a Flushes. Checkpoints.Attach gives it the database.
+func NewFlushes(state *lifecycle.State) *Flushes { return &Flushes{state: state} }
+
+func (f *Flushes) LogCreated() { f.current.Add(1) }
+func (f *Flushes) FlushBegan() { f.begun.Store(f.current.Load()) }
+func (f *Flushes) FlushEnded() { f.flushed.Store(f.begun.Load()) }
+
+// FlushFailed runs under Pebble's locks.
+func (f *Flushes) FlushFailed(err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for ch := range f.waiters {
+		select {
+		case ch <- err:
+		default: // the first one is enough
+		}
+	}
+}
+
+// Epoch returns the current flush epoch.
+func (f *Flushes) Epoch() FlushEpoch {
+	flushed := f.flushed.Load() // first, so that it is never above now
+	return FlushEpoch{Now: f.current.Load(), Flushed: flushed}
+}
+
+// Flush writes the memtable to tables, or says why that cannot be done now.
+func (f *Flushes) Flush() error { return f.flushUntil(f.state.Closing()) }
+
+// flushUntil is flush that gives up when closing is closed.
+func (f *Flushes) flushUntil(closing <-chan struct{}) error {
+	failed := f.wait()
+	defer f.unwait(failed)
+	done, err := f.db.AsyncFlush()
+	if err != nil {
+		return err
+	}
+	select {
+	case <-done:
+		return nil
+	case err := <-failed:
+		return err
+	case <-f.state.Failed():
+		return f.state.StopErr()
+	case <-closing:
+		return errors.New("the store is closing")
+	}
+}
+
+func (f *Flushes) wait() chan error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.waiters == nil {
+		f.waiters = make(map[chan error]struct{})
+	}
+	ch := make(chan error, 1)
+	f.waiters[ch] = struct{}{}
+	return ch
+}
+
+func (f *Flushes) unwait(ch chan error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	delete(f.waiters, ch)
 }

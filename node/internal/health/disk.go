@@ -8,6 +8,9 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/shard/admission"
 )
 
 // SyncLimit is how long a sync may take before the disk counts as stalled (rule L2).
@@ -66,4 +69,63 @@ func Damage(eng *engine.Engine, stoppedReplicas int) Result {
 		says = append(says, "If damage comes back, replace the disk and start the node on an empty directory with --join")
 	}
 	return Fail("%s", strings.Join(says, ". "))
+}
+
+// lostPressure is the pressure at which admission control has lost hold of the compaction backlog.
+const lostPressure = 3
+
+// Admission reports whether writes are throttled, and for which node's compactions. Throttling is normal, for example during a
+// bulk load. The check fails only if the backlog has grown far beyond its target anyway.
+func Admission(self base.StoreID, a shard.Admission) Result {
+	rate := func(r float64) string { return fmt.Sprintf("%.1f MiB/s", r/(1<<20)) }
+	b := &a.Backlog
+	backlog := fmt.Sprintf("L0 has %d sublevels (target %d), and the compaction debt is %d MiB (limit %d)",
+		b.Sublevels, admission.TargetSublevels, b.DebtBytes>>20, b.DebtLimit>>20)
+	var says []string
+	switch {
+	case b.Blocked != "":
+		says = append(says, fmt.Sprintf("compactions cannot run (%s), so writes are not limited; %s", b.Blocked, backlog))
+	case a.Off:
+		says = append(says, "admission control is off (--admission=false); "+backlog)
+	case a.Rate > 0:
+		says = append(says, fmt.Sprintf("this node takes %s of writes, because compactions are behind and can handle only %s "+
+			"(if this lasts, add nodes, or give this node a faster disk or more CPUs); %s", rate(a.Rate), rate(a.Capacity), backlog))
+	case a.Pressure >= 1:
+		says = append(says, "compactions are behind, and their rate is being measured; "+backlog)
+	}
+	var others []string
+	for _, l := range a.Limits {
+		if l.Store != self {
+			others = append(others, fmt.Sprintf("%s takes %s", l.Store, rate(l.Rate)))
+		}
+	}
+	if len(others) > 0 {
+		says = append(says, "followers are behind with compactions, so the leaders on this node limit writes: "+strings.Join(others, ", "))
+	}
+	if a.Wait > 0 {
+		says = append(says, fmt.Sprintf("writes wait %s on this node", a.Wait.Round(time.Millisecond)))
+	}
+	if len(says) == 0 {
+		says = append(says, "writes are not limited")
+	}
+	return Result{OK: a.Pressure < lostPressure, Detail: strings.Join(says, "; ")}
+}
+
+// WriteAheadLog reports how writes reach the disk, and whether they wait for space in the write-ahead log. A burst may fill
+// the log for a moment, so the check fails only after a second of waiting.
+func WriteAheadLog(w engine.WALStatus, overlap bool) Result {
+	says := "values are logged twice, in Pebble's write-ahead log, until the cluster version is 3"
+	if w.Own {
+		says = fmt.Sprintf("values are logged once, in %d of at most %d segments (%d MiB)", w.Segments, w.MaxSegments, w.Bytes>>20)
+	}
+	if overlap {
+		says += "; shards keep working during a sync"
+	} else {
+		says += "; shards wait for each sync (--overlap-syncs=false)"
+	}
+	if w.Full > 0 {
+		says += fmt.Sprintf("; writes have waited for %s, because syncs or flushes are behind: check the disk",
+			w.Full.Round(time.Millisecond))
+	}
+	return Result{OK: w.Full < time.Second, Detail: says}
 }

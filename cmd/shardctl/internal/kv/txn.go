@@ -1,20 +1,33 @@
 package kv
 
 import (
+	"bufio"
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
+	"os"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/userfile"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 func newTxn(o *env.Conn) *cobra.Command {
@@ -105,4 +118,275 @@ func runSteps(ctx context.Context, c *cobra.Command, db *client.DB, steps []txnS
 	}
 	out["committed"], out["steps"] = true, len(steps)
 	return render.Printf(c, asJSON, out, "%s\n", text)
+}
+
+// stepOperands names what follows each verb of `shardctl txn`.
+var stepOperands = map[string][]string{
+	"if-absent": {"key"}, "if-present": {"key"}, "if-value": {"key", "value"}, "if-version": {"key", "version"},
+	"put": {"key", "value"}, "del": {"key"}, "del-prefix": {"prefix"}, "del-range": {"start", "end"},
+	"add": {"key", "number"}, "max": {"key", "number"}, "min": {"key", "number"},
+	"append": {"key", "value"}, "put-if-greater": {"key", "value"}, "touch": {"key", "ttl"},
+}
+
+// stepHelp lists the verbs in the help text of `shardctl txn`.
+const stepHelp = `  if-absent KEY            put KEY VALUE
+  if-present KEY           del KEY
+  if-value KEY VALUE       del-prefix PREFIX
+  if-version KEY VERSION   del-range START END         (excludes END)
+
+  add KEY NUMBER           append KEY VALUE
+  max KEY NUMBER           put-if-greater KEY VALUE    (compares bytes; fails like a condition)
+  min KEY NUMBER           touch KEY TTL               (sets the expiry of an existing key)`
+
+// txnStep is one condition or write.
+type txnStep struct {
+	number   int // from 1
+	line     int // 0: it is from the arguments
+	verb     string
+	operands [][]byte
+	version  uint64    // of if-version
+	operand  int64     // of add, max and min
+	ttl      input.TTL // of touch
+}
+
+func (s txnStep) writes() bool { return !strings.HasPrefix(s.verb, "if-") }
+
+func (s txnStep) place() string {
+	if s.line > 0 {
+		return fmt.Sprintf("line %d", s.line)
+	}
+	return fmt.Sprintf("step %d", s.number)
+}
+
+// String returns the step as a line of a file.
+func (s txnStep) String() string {
+	return s.verb + " " + strings.Join(render.ListOf(s.operands, func(b []byte) string {
+		if needsQuotes(string(b)) {
+			return strconv.Quote(string(b))
+		}
+		return cli.Quote(b)
+	}), " ")
+}
+
+func (s txnStep) json() map[string]any {
+	m := map[string]any{"step": s.number, "operation": s.verb}
+	if s.line > 0 {
+		m["line"] = s.line
+	}
+	for i, name := range stepOperands[s.verb] {
+		render.WithBytes(m, name, s.operands[i])
+	}
+	return m
+}
+
+func (s txnStep) addTo(b *client.Batch) {
+	key, last := s.operands[0], s.operands[len(s.operands)-1]
+	switch s.verb {
+	case "if-absent":
+		b.IfAbsent(key)
+	case "if-present":
+		b.IfPresent(key)
+	case "if-value":
+		b.IfValue(key, last)
+	case "if-version":
+		b.IfVersion(key, s.version)
+	case "put":
+		b.Put(key, last)
+	case "add":
+		b.Add(key, s.operand)
+	case "max":
+		b.Max(key, s.operand)
+	case "min":
+		b.Min(key, s.operand)
+	case "append":
+		b.Append(key, last)
+	case "put-if-greater":
+		b.PutIfGreater(key, last)
+	case "touch":
+		b.Touch(key, time.Duration(s.ttl))
+	case "del":
+		b.Delete(key)
+	case "del-prefix":
+		last = base.PrefixEnd(base.UserKey(key))[1:]
+		fallthrough
+	case "del-range":
+		if len(last) == 0 {
+			last = nil
+		}
+		b.DeleteRange(key, last)
+	}
+}
+
+// stepParser reads the steps of one batch.
+type stepParser struct {
+	enc      input.Encoding
+	openEnds bool // the user has confirmed that an empty bound is intended, and not an unset shell variable
+
+	steps []txnStep
+	bytes int // a lower bound for the size of the batch
+}
+
+// arguments reads steps that follow each other.
+func (p *stepParser) arguments(args []string, stdin io.Reader) error {
+	read := func(name, word string) ([]byte, error) {
+		if name != "value" || word != "-" {
+			return p.enc.Read(word)
+		}
+		if stdin == nil {
+			return nil, errors.New("only one value can come from standard input")
+		}
+		defer func() { stdin = nil }()
+		return cli.Value(word, p.enc.Hex, stdin, input.MaxValue)
+	}
+	for len(args) > 0 {
+		n := min(1+len(stepOperands[strings.ToLower(args[0])]), len(args))
+		if err := p.add(0, args[:n], read); err != nil {
+			return fmt.Errorf("step %d: %w", len(p.steps)+1, err)
+		}
+		args = args[n:]
+	}
+	return nil
+}
+
+// file reads one step a line, in UTF-8 or UTF-16 and with any line ends.
+func (p *stepParser) file(name string, in io.Reader) error {
+	if name != "-" {
+		f, err := os.Open(name)
+		if err != nil {
+			return fmt.Errorf("--file: %w", err)
+		}
+		defer f.Close()
+		in = f
+	}
+	lines, n := input.ScanLines(userfile.Text(in), input.MaxLine), 1
+	for ; lines.Scan(); n++ {
+		words, err := stepWords(lines.Text())
+		if len(words) > 0 {
+			err = p.add(n, words, func(_, word string) ([]byte, error) { return cli.Key(word, p.enc.Hex) })
+		}
+		if err != nil {
+			return fmt.Errorf("line %d: %w", n, err)
+		}
+	}
+	if errors.Is(lines.Err(), bufio.ErrTooLong) {
+		return fmt.Errorf("line %d is too long: a value has at most %d bytes", n, input.MaxValue)
+	}
+	return lines.Err()
+}
+
+// maxStepWords limits the memory for a line of a file that does not contain steps.
+const maxStepWords = 1024
+
+// stepWords splits a line at blanks, and takes the quotes off its words.
+func stepWords(line string) (words []string, err error) {
+	const blanks = " \t"
+	switch line = strings.Trim(line, blanks); {
+	case strings.HasPrefix(line, "#"):
+		return nil, nil
+	case !utf8.ValidString(line) || strings.ContainsRune(line, 0):
+		return nil, errors.New(`is not UTF-8 text: save the file as UTF-8, and write other bytes as in "\xff"`)
+	}
+	for ; line != ""; line = strings.TrimLeft(line, blanks) {
+		if len(words) == maxStepWords {
+			return nil, errors.New("has too many words for a step: put quotes around a value that contains spaces")
+		}
+		word := line
+		if line[0] == '"' {
+			word, err = strconv.QuotedPrefix(line)
+			if line = line[len(word):]; err != nil || line != "" && !strings.ContainsAny(line[:1], blanks) {
+				return nil, errors.New("bad quotes: a closing quote must be followed by a space; within quotes, write \\\" for \" and " +
+					"\\\\ for \\")
+			}
+			word, _ = strconv.Unquote(word) // QuotedPrefix has checked it
+		} else {
+			if end := strings.IndexAny(line, blanks); end >= 0 {
+				word = line[:end]
+			}
+			if line = line[len(word):]; needsQuotes(word) {
+				return nil, fmt.Errorf("write %.48q with these quotes if you mean exactly that text; only double quotes are "+
+					"recognized, and a comment needs its own line", word)
+			}
+		}
+		words = append(words, word)
+	}
+	return words, nil
+}
+
+// needsQuotes reports whether an unquoted word is probably a mistake: it begins with # or with a single or typographic quote, or
+// it contains invisible characters.
+func needsQuotes(word string) bool {
+	return strings.IndexAny(word, "#'‘’“”„«") == 0 || strings.ContainsFunc(word, func(r rune) bool { return !unicode.IsPrint(r) })
+}
+
+// add takes the words of one step. read decodes a key or value.
+func (p *stepParser) add(line int, words []string, read func(name, word string) ([]byte, error)) (err error) {
+	s := txnStep{number: len(p.steps) + 1, line: line, verb: strings.ToLower(words[0])}
+	names := stepOperands[s.verb]
+	switch want := strings.ToUpper(strings.Join(names, " ")); {
+	case names == nil:
+		return unknownStep(words[0])
+	case len(words)-1 < len(names):
+		return fmt.Errorf("%s takes %s, and the %s is missing", s.verb, want, names[len(words)-1])
+	case len(words)-1 > len(names):
+		return fmt.Errorf("%s takes %s, and %d words follow: put double quotes around text that contains spaces", s.verb, want, len(words)-1)
+	}
+	for i, name := range names {
+		word := words[i+1]
+		b := []byte(word)
+		switch name {
+		case "version":
+			if s.version, err = strconv.ParseUint(word, 10, 64); err != nil {
+				return fmt.Errorf("%.48q is not a version: want a whole number, 0 for absent", word)
+			}
+		case "number":
+			s.operand, err = parseNumber(word)
+			p.bytes += len(wire.Number(0))
+		case "ttl":
+			err = s.ttl.Set(word)
+		default:
+			if b, err = read(name, word); err == nil {
+				err = p.count(name, b)
+			}
+		}
+		if err != nil {
+			return err
+		}
+		s.operands = append(s.operands, b)
+	}
+	if s.verb == "del-range" && len(s.operands[1]) > 0 && bytes.Compare(s.operands[0], s.operands[1]) >= 0 {
+		return errors.New("the start of the range is not below its end")
+	}
+	if p.bytes += wire.SubHeaderSize + 1; p.bytes > base.MaxBatchSize {
+		return fmt.Errorf("the steps take more than %s: use several transactions, or load the rows with `shardctl import`", cli.Bytes(base.MaxBatchSize))
+	}
+	p.steps = append(p.steps, s)
+	return nil
+}
+
+// count checks the size of an operand, and adds it to that of the batch.
+func (p *stepParser) count(name string, b []byte) error {
+	most := base.MaxKeySize
+	switch {
+	case name == "value":
+		most = input.MaxValue
+	case len(b) == 0 && name == "key":
+		return errors.New("the key is empty")
+	case len(b) == 0 && !p.openEnds:
+		return fmt.Errorf("the %s is empty, so the delete is unbounded: pass --yes to allow that", name)
+	}
+	if p.bytes += len(b); len(b) > most {
+		return fmt.Errorf("the %s has %d bytes, at most %d", name, len(b), most)
+	}
+	return nil
+}
+
+func unknownStep(word string) error {
+	verbs := slices.Sorted(maps.Keys(stepOperands))
+	if info, err := os.Stat(word); word == "-" || err == nil && !info.IsDir() {
+		return fmt.Errorf("%q is not a step: to read steps from a file, pass --file", word)
+	}
+	if near := config.Similar(verbs, cli.Cut(word, render.KeyWidth)); near != "" {
+		return fmt.Errorf("%.48q is not a step: did you mean %s?", word, near)
+	}
+	return fmt.Errorf("%.48q is not a step: want one of %s", word, strings.Join(verbs, ", "))
 }

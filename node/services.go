@@ -1,0 +1,161 @@
+package node
+
+import (
+	"context"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/node/backups"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/restore"
+	"github.com/shardd/shardd/node/views"
+	"github.com/shardd/shardd/node/watch"
+	"github.com/shardd/shardd/placement"
+)
+
+func newViews(m *member) *views.Service {
+	n := m.n
+	return views.New(views.Config{
+		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Gate: m.gate, Seal: m.batches.Seal,
+		Peers: m.peers.IDs, Dial: m.peers.Dial,
+		MaxViews: n.cfg.Settings.MaxViews, MaxKeptBytes: n.cfg.Settings.ViewDiskBytes,
+		Clock: m.clock, Logger: m.log, Registerer: n.reg,
+	})
+}
+
+func registerViews(n *Node) {
+	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewService_ServiceDesc, pb.ViewPeerService_ServiceDesc)
+}
+
+// BackupAccess holds the settings backup-dir and backup-s3-*.
+type BackupAccess = backup.Access
+
+func (n *Node) warnS3Endpoint() {
+	if err := backup.CheckEndpoint(n.cfg.Settings.Backup.S3Endpoint); err != nil {
+		n.log.Warn("backups to S3 will fail", "err", err)
+	}
+}
+
+func newBackups(m *member) *backups.Service {
+	return backups.New(backups.Config{
+		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router}, Views: m.views, Gate: m.gate,
+		Engine: m.n.eng, Leader: m.meta.Leader,
+		Leads: func() bool {
+			_, leads := m.meta.Leads()
+			return leads
+		},
+		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive,
+		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
+	})
+}
+
+func registerBackups(n *Node) {
+	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupService_ServiceDesc, pb.BackupPeerService_ServiceDesc)
+}
+
+func newRestores(m *member) *restore.Service {
+	n := m.n
+	c := control.RestoreCluster{Jobs: m.jobCluster, Peers: m.peers, StartJob: m.admin.StartJob}
+	return restore.New(restore.Config{
+		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate, Storage: n.cfg.Settings.Backup,
+		Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader, Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,
+		Clock: m.clock, Logger: m.log, Registerer: n.reg,
+	})
+}
+
+// restoreService passes restores to the member, which is made after the server.
+type restoreService struct {
+	pb.UnimplementedRestoreServiceServer
+	n *Node
+}
+
+func registerRestores(n *Node) {
+	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
+	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
+}
+
+// Restore implements RestoreService.
+func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_RestoreServer) error {
+	m, err := s.n.needMember()
+	if err != nil {
+		return err
+	}
+	return s.n.auth.RunRestore(req, out, m.restores.Restore)
+}
+
+func newWatches(m *member) *watch.Service {
+	return watch.New(watch.Config{
+		Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
+		Peers: m.peers.IDs, Dial: m.peers.Dial,
+		// A watch keeps a call open on the connection to each peer, and other calls need room there.
+		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.answers / 4,
+		Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
+	})
+}
+
+// createdMS returns the time of the cluster's init. The record never changes, so a local replica of the meta shard may answer
+// without a quorum.
+func (m *member) createdMS(ctx context.Context) (uint64, error) {
+	if _, v, ok, err := m.n.eng.Get(placement.ClusterKey(), nil); err == nil && ok {
+		c, err := placement.DecodeCluster(v)
+		return c.CreatedMS, err
+	}
+	c, err := m.dir.Cluster(ctx)
+	return c.CreatedMS, err
+}
+
+// watchService passes the calls of watches on to the member.
+type watchService struct {
+	pb.UnimplementedWatchServiceServer
+	n *Node
+}
+
+// Watch implements WatchService.
+func (s watchService) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[pb.WatchResponse]) error {
+	m, err := s.n.needMember()
+	if err != nil {
+		return err
+	}
+	who, done, err := s.n.auth.AdmitWatch(stream.Context(), req)
+	if err != nil {
+		return err
+	}
+	defer done()
+	return m.watches.Watch(req, stream, who)
+}
+
+// ListWatches implements WatchService.
+func (s watchService) ListWatches(ctx context.Context, req *pb.ListWatchesRequest) (*pb.ListWatchesResponse, error) {
+	m, err := s.n.needMember()
+	if err != nil {
+		return nil, err
+	}
+	return m.watches.ListWatches(ctx, req), nil
+}
+
+// registerWatches adds both services. The generated handler of PollChanges would want the events copied into a message.
+func registerWatches(n *Node) {
+	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
+	poll := func(ctx context.Context, req any) (any, error) {
+		m, err := n.needMember()
+		if err != nil {
+			return nil, err
+		}
+		return m.watches.PollChanges(ctx, req.(*pb.PollChangesRequest))
+	}
+	desc := pb.WatchPeerService_ServiceDesc
+	desc.Methods = []grpc.MethodDesc{{
+		MethodName: "PollChanges",
+		Handler: func(_ any, ctx context.Context, decode func(any) error, chain grpc.UnaryServerInterceptor) (any, error) {
+			req := &pb.PollChangesRequest{}
+			if err := decode(req); err != nil {
+				return nil, err
+			}
+			return chain(ctx, req, &grpc.UnaryServerInfo{FullMethod: pb.WatchPeerService_PollChanges_FullMethodName}, poll)
+		},
+	}}
+	n.server.RegisterService(&desc, nil)
+}
