@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"regexp"
 	"strings"
 	"text/tabwriter"
 	"unicode"
@@ -53,10 +54,13 @@ func Wrapped(w io.Writer, header []string, rows [][]string) error {
 	return Table(w, header, out)
 }
 
-// Wrap breaks a text into lines of at most width characters, between words: a longer word has a line of its own.
+// wordOrCommand matches what Wrap keeps on one line: a word, or a command in backquotes, which users copy.
+var wordOrCommand = regexp.MustCompile("(?:`[^`\n]*`|\\S)+")
+
+// Wrap breaks text into lines of at most width characters. A word or a command that is longer gets its own line.
 func Wrap(text string, width int) []string {
 	lines := []string{""}
-	for word := range strings.FieldsSeq(text) {
+	for _, word := range wordOrCommand.FindAllString(text, -1) {
 		switch l := &lines[len(lines)-1]; {
 		case *l == "":
 			*l = word

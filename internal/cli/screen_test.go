@@ -3,6 +3,7 @@ package cli
 import (
 	"bytes"
 	"os"
+	"slices"
 	"testing"
 )
 
@@ -46,5 +47,12 @@ func TestOnlyATerminalIsAScreen(t *testing.T) {
 	defer null.Close()
 	if NewScreen(null) != nil || NewScreen(&bytes.Buffer{}) != nil {
 		t.Error("drew on something that is no terminal")
+	}
+}
+
+func TestWrapKeepsACommandOnOneLine(t *testing.T) {
+	got := Wrap("it failed: see `shardctl backup schedule list`, or a lone ` mark", 20)
+	if want := []string{"it failed: see", "`shardctl backup schedule list`,", "or a lone ` mark"}; !slices.Equal(got, want) {
+		t.Fatalf("got %q, want %q", got, want)
 	}
 }
