@@ -5,41 +5,52 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/bench"
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
 )
 
-// YCSB A to F on three processes, 16 shards, 1 KiB records, fsync on, with 64 and with 256 clients.
-func TestFiguresOfYCSB(t *testing.T) {
+// How many Raft groups and client writes one synced commit carries, with YCSB A and 64 clients on three processes.
+func TestFiguresOfGroupCommit(t *testing.T) {
 	begin(t)
-	dir := resultsDir(t, "ycsb")
-	cfg := bench.MatrixConfig{Dir: dir, AnyCluster: true, Progress: func(s string) { t.Log(s) }}
-	if !fullSize() {
-		// The cells end by their number of operations, so that each has some on a busy machine too.
-		cfg.Records, cfg.Duration, cfg.Warmup, cfg.Clients = 500, harness.Patience, time.Millisecond, []int{64}
-		cfg.Overrides = []string{"operationcount=500"}
-	}
-	c := newCluster(t, 3)
-	c.StartAll()
-	c.Init(ycsbSplits(t, sized(4, 16), 100_000))
-	c.WaitHealthy()
-	cfg.Endpoints = c.Addrs()
-	cells, err := bench.Matrix(t.Context(), cfg)
+	p, err := ycsb.Workload("a")
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, cell := range cells {
-		if cell.Report.Total.Count == 0 || cell.Report.Total.ErrorCount > 0 {
-			t.Errorf("workload %s with %d clients: %d operations, %d errors", cell.Workload, cell.Clients,
-				cell.Report.Total.Count, cell.Report.Total.ErrorCount)
-		}
-		if cell.Workload == "a" && (cell.GroupsPerCommit <= 1 || cell.WritesPerCommit <= 1) {
-			t.Errorf("a synced commit carries %.1f groups and %.1f writes: nothing is batched", cell.GroupsPerCommit,
-				cell.WritesPerCommit)
-		}
+	records := sized(500, 100_000)
+	p["recordcount"], p["threadcount"] = strconv.Itoa(records), "64"
+	c := newCluster(t, 3)
+	c.StartAll()
+	c.Init(ycsbSplits(t, sized(4, 16), records))
+	c.WaitHealthy()
+	db, err := ycsb.NewClient(c.DB(), p)
+	if err != nil {
+		t.Fatal(err)
 	}
-	t.Logf("\n%s", bench.Table(cells))
+	cfg := ycsb.Config{DB: db, Name: "a", Properties: p}
+	if _, err := ycsb.Load(t.Context(), cfg); err != nil {
+		t.Fatal(err)
+	}
+	totals := func() (commits, groups, writes float64) {
+		for _, n := range c.Nodes {
+			m := harness.Scrape(t, n.HTTP)
+			commits += m["shardd_shard_commit_groups_count"]
+			groups += m["shardd_shard_commit_groups_sum"]
+			writes += m["shardd_shard_commit_writes_sum"]
+		}
+		return commits, groups, writes
+	}
+	commitsBefore, groupsBefore, writesBefore := totals()
+	p.Bound(sized[int64](2000, 0), sized(harness.Patience, 10*time.Second))
+	r, err := ycsb.Run(t.Context(), cfg)
+	if err != nil || r.Total.Count == 0 || r.Total.ErrorCount > 0 {
+		t.Fatalf("YCSB A: %+v, %v", r, err)
+	}
+	commits, groups, writes := totals()
+	groups, writes = (groups-groupsBefore)/(commits-commitsBefore), (writes-writesBefore)/(commits-commitsBefore)
+	t.Logf("a synced commit carries %.1f groups and %.1f writes", groups, writes)
+	if !(groups > 1 && writes > 1) {
+		t.Error("nothing is batched")
+	}
 }
 
 // boundYCSB ends a run at full size after length. A smoke run ends after a few operations, however long they take.

@@ -1,0 +1,86 @@
+package bench
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"syscall"
+	"time"
+
+	dto "github.com/prometheus/client_model/go"
+)
+
+// Sum is a histogram's sum and count; their quotient is the mean.
+type Sum struct {
+	Sum   float64 `json:"sum"`
+	Count uint64  `json:"count"`
+}
+
+func (s *Sum) addDifference(before, after Sum) {
+	if after.Count > before.Count {
+		s.Sum += after.Sum - before.Sum
+		s.Count += after.Count - before.Count
+	}
+}
+
+func (s Sum) mean() float64 {
+	if s.Count == 0 {
+		return 0
+	}
+	return s.Sum / float64(s.Count)
+}
+
+func sumOf(f *dto.MetricFamily) Sum {
+	var s Sum
+	for _, m := range f.GetMetric() {
+		s.Sum += m.GetHistogram().GetSampleSum()
+		s.Count += m.GetHistogram().GetSampleCount()
+	}
+	return s
+}
+
+// ownCPU is the processor time of this process.
+func ownCPU() time.Duration {
+	var u syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
+		return 0 // shown as 0, never as a guess
+	}
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+}
+
+// readFile reports false if there is no such file.
+func readFile(path string, into any) (bool, error) {
+	text, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	if err == nil {
+		err = json.Unmarshal(text, into)
+	}
+	if err != nil {
+		return false, fmt.Errorf("read result %s: %w", path, err)
+	}
+	return true, nil
+}
+
+func writeJSON(path string, v any) error {
+	text, err := json.MarshalIndent(v, "", "  ")
+	if err != nil {
+		return fmt.Errorf("encode result %s: %w", path, err)
+	}
+	return writeFile(path, append(text, '\n'))
+}
+
+// writeFile is whole or not at all: a cell that was cut short would pass for one that is done.
+func writeFile(path string, text []byte) error {
+	temporary := path + ".tmp"
+	if err := os.WriteFile(temporary, text, 0o644); err != nil {
+		return fmt.Errorf("write result: %w", err)
+	}
+	if err := os.Rename(temporary, path); err != nil {
+		return fmt.Errorf("write result: %w", err)
+	}
+	return nil
+}
