@@ -21,15 +21,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// ReadOptions says from where a read is served. Without it: from the leader, linearizable.
+// ReadOptions chooses which replica serves a read. By default the leader serves it, and the read is linearizable.
 type ReadOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Any replica may serve it, the nearest one to the node that is asked; it stays linearizable.
+	// Read from the replica nearest to the node that receives the request. The read is still linearizable.
 	AtFollower bool `protobuf:"varint,1,opt,name=at_follower,json=atFollower,proto3" json:"at_follower,omitempty"`
-	// If above 0: any replica may serve it, from a state that is at most this old.
+	// If above 0, any replica may serve the read, with data that is at most this old.
 	MaxStalenessMs uint32 `protobuf:"varint,2,opt,name=max_staleness_ms,json=maxStalenessMs,proto3" json:"max_staleness_ms,omitempty"`
-	// The read belongs to a transaction: its answer has an opaque read_token for Commit. Get then answers an absent key with
-	// version 0 in place of NOT_FOUND. Leaders serve such reads, so the other options must not be set.
+	// The read is part of a transaction, and its response has an opaque read_token for Commit. For an absent key, Get then
+	// returns version 0 instead of NOT_FOUND. Leaders serve such reads, so the other options must not be set.
 	Track bool `protobuf:"varint,3,opt,name=track,proto3" json:"track,omitempty"`
 	// Fill in expires_unix_ms.
 	WithExpiry    bool `protobuf:"varint,4,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
@@ -151,9 +151,9 @@ type GetResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Value   []byte                 `protobuf:"bytes,1,opt,name=value,proto3" json:"value,omitempty"`
 	Version uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	// With ReadOptions.track.
+	// Set if the request had ReadOptions.track.
 	ReadToken []byte `protobuf:"bytes,3,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"`
-	// With ReadOptions.with_expiry; 0: never.
+	// Set if the request had ReadOptions.with_expiry. 0 means that the row never expires.
 	ExpiresUnixMs int64 `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -221,8 +221,8 @@ type MultiGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Keys  [][]byte               `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
 	Read  *ReadOptions           `protobuf:"bytes,2,opt,name=read,proto3" json:"read,omitempty"`
-	// Cut the answer where it would grow over 4 MiB, the most that gRPC clients take by default, and say in answered how far
-	// it goes. Without it one answer may take 32 MiB, and more than that is refused.
+	// Limit the response to 4 MiB, the default maximum of gRPC clients. The field answered then says how many keys the
+	// response covers. Without paged, a response may have up to 32 MiB, and a request for more is rejected.
 	Paged         bool `protobuf:"varint,3,opt,name=paged,proto3" json:"paged,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -281,11 +281,11 @@ func (x *MultiGetRequest) GetPaged() bool {
 
 type MultiGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Found rows in the order asked for; absent keys are left out.
+	// The rows that were found, in the order of the request. Absent keys are left out.
 	Rows []*Row `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// With paged: how many of the keys, from the first on, this answer is about. Ask for the others again.
+	// With paged: the number of keys, counted from the first, that this response covers. Request the other keys again.
 	Answered uint32 `protobuf:"varint,2,opt,name=answered,proto3" json:"answered,omitempty"`
-	// With ReadOptions.track. It covers the absent keys too.
+	// Set if the request had ReadOptions.track. The token also covers the absent keys.
 	ReadToken     []byte `protobuf:"bytes,3,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -346,7 +346,8 @@ type PutRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	// If set: the version that the key must have, 0 for absent. The row then keeps its expiry; otherwise it has none.
+	// If set, the key must have this version, where 0 means absent. A put with if_version keeps the row's expiry, and a
+	// put without it removes the expiry.
 	IfVersion     *uint64 `protobuf:"varint,3,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -773,13 +774,14 @@ func (*BatchStep_Check) isBatchStep_Step() {}
 
 func (*BatchStep_Modify) isBatchStep_Step() {}
 
-// ModifyStep is a write that the shard works out from the row that it has. It needs cluster version 2, and all but put need the
-// right to read. Numbers are stored as decimal text, and an absent key gets the operand. A value that is no number, a sum beyond
-// 64 bits and a value beyond 1 MiB fail with INVALID_ARGUMENT.
+// ModifyStep is a write that the shard computes from the current row. It needs cluster version 2. All operations except
+// put also need read permission. Numbers are stored as decimal text, and an absent key is set to the operand. The step
+// fails with INVALID_ARGUMENT if the value is not a number, a sum overflows 64 bits, or the value would exceed 1 MiB.
 type ModifyStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// After this time the row is gone. Put and touch set it, the others only if they create the row. 0 keeps the row's expiry.
+	// The row expires after this time. Put and touch always set the expiry, and the other operations set it only if they
+	// create the row. 0 keeps the row's expiry.
 	TtlMs uint64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// Types that are valid to be assigned to Operation:
 	//
@@ -918,7 +920,7 @@ type ModifyStep_Put struct {
 }
 
 type ModifyStep_Touch struct {
-	// Sets the TTL alone. The row must exist, as if by a check.
+	// Sets only the TTL. If the row is absent, the step fails like a check.
 	Touch bool `protobuf:"varint,4,opt,name=touch,proto3,oneof"`
 }
 
@@ -939,7 +941,7 @@ type ModifyStep_Append struct {
 }
 
 type ModifyStep_PutIfGreater struct {
-	// The row must be absent or have a lower value in the order of bytes, as if by a check.
+	// Stores the value if the row is absent or has a lower value in byte order. Otherwise the step fails like a check.
 	PutIfGreater []byte `protobuf:"bytes,9,opt,name=put_if_greater,json=putIfGreater,proto3,oneof"`
 }
 
@@ -1231,7 +1233,7 @@ func (*CheckStep_Value) isCheckStep_Condition() {}
 type BatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Steps []*BatchStep           `protobuf:"bytes,1,rep,name=steps,proto3" json:"steps,omitempty"`
-	// If a step fails, the details of the status have the Row of its key, unless key and value have more than 4 KiB.
+	// If a step fails, include the Row of its key in the status details, unless the key and value exceed 4 KiB.
 	ReturnValue   bool `protobuf:"varint,2,opt,name=return_value,json=returnValue,proto3" json:"return_value,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1339,7 +1341,7 @@ type ScanRequest struct {
 	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	// Exclusive. Empty means the end of the key space.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
-	// Rows in this page; 0 means 1000.
+	// The maximum number of rows in this page. 0 means 1000.
 	Limit         uint32       `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
 	Reverse       bool         `protobuf:"varint,4,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	KeysOnly      bool         `protobuf:"varint,5,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
@@ -1425,7 +1427,7 @@ type Row struct {
 	Key     []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	Value   []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	Version uint64                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
-	// With ReadOptions.with_expiry; 0: never.
+	// Set if the request had ReadOptions.with_expiry. 0 means that the row never expires.
 	ExpiresUnixMs int64 `protobuf:"varint,4,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1492,10 +1494,11 @@ func (x *Row) GetExpiresUnixMs() int64 {
 type ScanResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Rows  []*Row                 `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// Set if rows may remain: the start (or, in reverse, the end) of the next page. A page may have fewer rows than its limit, or
-	// none, and yet be followed by others: where many rows were deleted it ends early.
+	// Set if more rows may follow: the start of the next page, or its end in a reverse scan. A page ends early where many
+	// rows were deleted, so even a short or empty page may be followed by more pages.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	// With ReadOptions.track. It covers the range as far as next: a row that appears there is a change too.
+	// Set if the request had ReadOptions.track. The token covers the range up to next, so a row that is inserted there
+	// also counts as a conflict.
 	ReadToken     []byte `protobuf:"bytes,3,opt,name=read_token,json=readToken,proto3" json:"read_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1552,15 +1555,16 @@ func (x *ScanResponse) GetReadToken() []byte {
 	return nil
 }
 
-// CommitRequest may have read 10,000 keys, and scanned 10,000 rows in 2,048 pages; a Scan has at least one page in each of its
-// shards. The steps and the keys that were read take at most 4 MiB.
+// CommitRequest ends a transaction, which may have read 10,000 keys and scanned 10,000 rows in 2,048 pages. A scan takes
+// at least one page for each shard. The steps and the keys that were read may take 4 MiB together.
 type CommitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Of all reads of this run, in any order. The caller needs the right to read their keys.
+	// The tokens of all reads in this run, in any order. The caller needs read permission for their keys.
 	ReadTokens [][]byte `protobuf:"bytes,1,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
-	// A check among them that does not hold gives FAILED_PRECONDITION.
+	// The writes and checks. If a check does not hold, Commit fails with FAILED_PRECONDITION.
 	Steps []*BatchStep `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
-	// From Claim, if any. Commit ends it, also if the transaction loses. A request with nothing else only gives it up.
+	// The result of Claim, if any. Commit releases the claim, even if the transaction is aborted. A request with only this
+	// field just releases the claim.
 	Claim         []byte `protobuf:"bytes,3,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1619,7 +1623,7 @@ func (x *CommitRequest) GetClaim() []byte {
 
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Of all rows that were written; 0 without steps.
+	// The version of all rows that were written, or 0 if there were no steps.
 	Version       uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1662,15 +1666,17 @@ func (x *CommitResponse) GetVersion() uint64 {
 	return 0
 }
 
-// ClaimRequest repeats the Commit that has lost, and needs the same rights. Values of puts may be left out.
+// ClaimRequest repeats the request of the aborted Commit, and needs the same permissions. Values of puts may be left
+// out.
 type ClaimRequest struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	ReadTokens [][]byte               `protobuf:"bytes,1,rep,name=read_tokens,json=readTokens,proto3" json:"read_tokens,omitempty"`
 	Steps      []*BatchStep           `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
-	// For how long others wait at most: 0 means 1000, the limit is 5000.
+	// The longest time that other writers wait. 0 means 1000, and the limit is 5000.
 	HoldMs uint32 `protobuf:"varint,3,opt,name=hold_ms,json=holdMs,proto3" json:"hold_ms,omitempty"`
-	// The result of an earlier Claim of this run, to renew it for another hold_ms. No other writer comes in between. A run that
-	// takes longer than the limit of hold_ms repeats its request with this field every two seconds, and uses the latest result.
+	// To renew a claim for another hold_ms, pass the result of the previous Claim of this run. No other writer can
+	// intervene. If a run takes longer than the limit of hold_ms, renew its claim every two seconds and use the latest
+	// result.
 	Claim         []byte `protobuf:"bytes,4,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1736,7 +1742,7 @@ func (x *ClaimRequest) GetClaim() []byte {
 
 type ClaimResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Opaque, for Commit.
+	// An opaque value to pass to Commit.
 	Claim         []byte `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

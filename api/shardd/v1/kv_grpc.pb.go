@@ -34,27 +34,33 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// KVService is the plain unary interface for any language. Any node answers; one that does not lead the shard forwards.
-// Keys are user keys of 1 to 4096 bytes, values at most 1 MiB, a batch at most 4 MiB in up to 1024 shards.
-// Errors: INVALID_ARGUMENT (mend the request), NOT_FOUND, FAILED_PRECONDITION (a condition did not hold; nothing was
-// written), RESOURCE_EXHAUSTED (overloaded, nothing was written, retry later), UNAVAILABLE (no replica could serve it,
-// nothing was written), UNKNOWN (the write may have happened: read before writing again), ABORTED (a transaction has lost
-// to another writer, nothing was written: run it again from its first read).
+// KVService is the unary API for clients in any language. Any node serves any call, and forwards it to the shard's
+// leader if necessary. Keys are user keys of 1 to 4096 bytes. A value has at most 1 MiB. A batch has at most 4 MiB, in
+// up to 1024 shards.
 //
-// gRPC libraries make statuses of their own: when a connection breaks they say UNAVAILABLE, and at the deadline
-// DEADLINE_EXCEEDED, whether or not the write had arrived. The errors of nodes carry a google.rpc.ErrorInfo of the domain
-// "shardd" that tells them apart: its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
-// PARTLY_DONE (a DeleteRange that ended on the way). A write that ended without one may have happened. Do not have a library
-// repeat writes on UNAVAILABLE, unless they have a condition or may happen twice.
+// Errors:
+//   - INVALID_ARGUMENT: correct the request.
+//   - NOT_FOUND: the key does not exist.
+//   - FAILED_PRECONDITION: a condition did not hold. Nothing was written.
+//   - RESOURCE_EXHAUSTED: the cluster is overloaded. Nothing was written; retry later.
+//   - UNAVAILABLE: no replica could serve the request. Nothing was written.
+//   - UNKNOWN: the write may have happened. Read before you write again.
+//   - ABORTED: a transaction conflicted with another writer. Nothing was written; run it again from its first read.
 //
-// A transaction reads with ReadOptions.track, keeps its writes, and sends them to Commit with the tokens of its reads.
-// Transactions are strictly serializable. Nodes keep nothing of one between calls, so each call may go to another node, and
-// one that is given up needs no call. Transactions, and batches over several shards, need cluster version 2. A node of the
-// first release returns no tokens, and answers Commit and Claim with UNIMPLEMENTED.
+// gRPC libraries also create statuses themselves: UNAVAILABLE when a connection breaks, and DEADLINE_EXCEEDED at the
+// deadline, whether or not the write had arrived. To tell them apart, errors from nodes carry a google.rpc.ErrorInfo
+// with the domain "shardd". Its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
+// PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened. Do not
+// let a library retry writes on UNAVAILABLE, unless the writes are conditional or idempotent.
+//
+// To run a transaction, read with ReadOptions.track, buffer the writes, and send them to Commit with the tokens of the
+// reads. Transactions are strictly serializable. Nodes keep no transaction state between calls, so each call may go to a
+// different node, and abandoning a transaction needs no call. Transactions and cross-shard batches need cluster version
+// 2. A node of the first release returns no tokens, and fails Commit and Claim with UNIMPLEMENTED.
 type KVServiceClient interface {
 	// Get returns the value and version of one key.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
-	// MultiGet reads several keys; each is linearizable, all together are not one snapshot.
+	// MultiGet reads several keys. Each read is linearizable, but the reads together are not a consistent snapshot.
 	MultiGet(ctx context.Context, in *MultiGetRequest, opts ...grpc.CallOption) (*MultiGetResponse, error)
 	// Put stores a value, optionally only if the key has an expected version.
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
@@ -62,16 +68,18 @@ type KVServiceClient interface {
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
 	// DeleteRange removes all keys in [start, end), shard by shard; it is not atomic across shards.
 	DeleteRange(ctx context.Context, in *DeleteRangeRequest, opts ...grpc.CallOption) (*DeleteRangeResponse, error)
-	// Batch runs conditions and writes in order, all or nothing, over any keys.
+	// Batch runs conditions and writes atomically and in order. The keys may be in any shards.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
-	// Scan returns one page of rows of [start, end), of at most 4 MiB with all that is around them.
+	// Scan returns one page of the rows in [start, end). The whole response has at most 4 MiB.
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
-	// Commit ends a transaction. It runs the steps as Batch does, at a moment at which all reads are still true. Without steps
-	// it confirms that the reads were true together, at some moment since the first of them; that takes no locks unless there
-	// is a claim. Otherwise it fails with ABORTED. Until Commit has succeeded, reads may contradict each other.
+	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
+	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
+	// time since the first read, and takes no locks unless there is a claim. Until Commit succeeds, the reads may be
+	// inconsistent.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
-	// Claim gives a transaction that keeps losing its turn: other writers of its keys wait until its next Commit. Call it after
-	// the second ABORTED and each later one, before reading again. A claim may be lost unnoticed, which costs another run.
+	// Claim lets a transaction succeed after repeated conflicts: other writers of its keys wait until its next Commit.
+	// Call it after the second and each later ABORTED, before you read again. A claim can be lost without notice, in which
+	// case the transaction may need another run.
 	Claim(ctx context.Context, in *ClaimRequest, opts ...grpc.CallOption) (*ClaimResponse, error)
 }
 
@@ -177,27 +185,33 @@ func (c *kVServiceClient) Claim(ctx context.Context, in *ClaimRequest, opts ...g
 // All implementations must embed UnimplementedKVServiceServer
 // for forward compatibility.
 //
-// KVService is the plain unary interface for any language. Any node answers; one that does not lead the shard forwards.
-// Keys are user keys of 1 to 4096 bytes, values at most 1 MiB, a batch at most 4 MiB in up to 1024 shards.
-// Errors: INVALID_ARGUMENT (mend the request), NOT_FOUND, FAILED_PRECONDITION (a condition did not hold; nothing was
-// written), RESOURCE_EXHAUSTED (overloaded, nothing was written, retry later), UNAVAILABLE (no replica could serve it,
-// nothing was written), UNKNOWN (the write may have happened: read before writing again), ABORTED (a transaction has lost
-// to another writer, nothing was written: run it again from its first read).
+// KVService is the unary API for clients in any language. Any node serves any call, and forwards it to the shard's
+// leader if necessary. Keys are user keys of 1 to 4096 bytes. A value has at most 1 MiB. A batch has at most 4 MiB, in
+// up to 1024 shards.
 //
-// gRPC libraries make statuses of their own: when a connection breaks they say UNAVAILABLE, and at the deadline
-// DEADLINE_EXCEEDED, whether or not the write had arrived. The errors of nodes carry a google.rpc.ErrorInfo of the domain
-// "shardd" that tells them apart: its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
-// PARTLY_DONE (a DeleteRange that ended on the way). A write that ended without one may have happened. Do not have a library
-// repeat writes on UNAVAILABLE, unless they have a condition or may happen twice.
+// Errors:
+//   - INVALID_ARGUMENT: correct the request.
+//   - NOT_FOUND: the key does not exist.
+//   - FAILED_PRECONDITION: a condition did not hold. Nothing was written.
+//   - RESOURCE_EXHAUSTED: the cluster is overloaded. Nothing was written; retry later.
+//   - UNAVAILABLE: no replica could serve the request. Nothing was written.
+//   - UNKNOWN: the write may have happened. Read before you write again.
+//   - ABORTED: a transaction conflicted with another writer. Nothing was written; run it again from its first read.
 //
-// A transaction reads with ReadOptions.track, keeps its writes, and sends them to Commit with the tokens of its reads.
-// Transactions are strictly serializable. Nodes keep nothing of one between calls, so each call may go to another node, and
-// one that is given up needs no call. Transactions, and batches over several shards, need cluster version 2. A node of the
-// first release returns no tokens, and answers Commit and Claim with UNIMPLEMENTED.
+// gRPC libraries also create statuses themselves: UNAVAILABLE when a connection breaks, and DEADLINE_EXCEEDED at the
+// deadline, whether or not the write had arrived. To tell them apart, errors from nodes carry a google.rpc.ErrorInfo
+// with the domain "shardd". Its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
+// PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened. Do not
+// let a library retry writes on UNAVAILABLE, unless the writes are conditional or idempotent.
+//
+// To run a transaction, read with ReadOptions.track, buffer the writes, and send them to Commit with the tokens of the
+// reads. Transactions are strictly serializable. Nodes keep no transaction state between calls, so each call may go to a
+// different node, and abandoning a transaction needs no call. Transactions and cross-shard batches need cluster version
+// 2. A node of the first release returns no tokens, and fails Commit and Claim with UNIMPLEMENTED.
 type KVServiceServer interface {
 	// Get returns the value and version of one key.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
-	// MultiGet reads several keys; each is linearizable, all together are not one snapshot.
+	// MultiGet reads several keys. Each read is linearizable, but the reads together are not a consistent snapshot.
 	MultiGet(context.Context, *MultiGetRequest) (*MultiGetResponse, error)
 	// Put stores a value, optionally only if the key has an expected version.
 	Put(context.Context, *PutRequest) (*PutResponse, error)
@@ -205,16 +219,18 @@ type KVServiceServer interface {
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
 	// DeleteRange removes all keys in [start, end), shard by shard; it is not atomic across shards.
 	DeleteRange(context.Context, *DeleteRangeRequest) (*DeleteRangeResponse, error)
-	// Batch runs conditions and writes in order, all or nothing, over any keys.
+	// Batch runs conditions and writes atomically and in order. The keys may be in any shards.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
-	// Scan returns one page of rows of [start, end), of at most 4 MiB with all that is around them.
+	// Scan returns one page of the rows in [start, end). The whole response has at most 4 MiB.
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
-	// Commit ends a transaction. It runs the steps as Batch does, at a moment at which all reads are still true. Without steps
-	// it confirms that the reads were true together, at some moment since the first of them; that takes no locks unless there
-	// is a claim. Otherwise it fails with ABORTED. Until Commit has succeeded, reads may contradict each other.
+	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
+	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
+	// time since the first read, and takes no locks unless there is a claim. Until Commit succeeds, the reads may be
+	// inconsistent.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
-	// Claim gives a transaction that keeps losing its turn: other writers of its keys wait until its next Commit. Call it after
-	// the second ABORTED and each later one, before reading again. A claim may be lost unnoticed, which costs another run.
+	// Claim lets a transaction succeed after repeated conflicts: other writers of its keys wait until its next Commit.
+	// Call it after the second and each later ABORTED, before you read again. A claim can be lost without notice, in which
+	// case the transaction may need another run.
 	Claim(context.Context, *ClaimRequest) (*ClaimResponse, error)
 	mustEmbedUnimplementedKVServiceServer()
 }

@@ -76,11 +76,12 @@ func (x *ViewRange) GetEnd() []byte {
 
 type OpenViewRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 1,024. None means all keys.
+	// At most 1,024 ranges. An empty list means all keys.
 	Ranges []*ViewRange `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// How long nodes keep the view after its last renewal: 1 s to 10 min; 0 means 30 s.
 	TtlMs uint32 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Narrow the ranges to the caller's grants. Without it the caller must have the right to read all their keys.
+	// Narrow the ranges to the caller's grants. Without this flag, the caller needs read permission for all keys in the
+	// ranges.
 	Narrow        bool `protobuf:"varint,3,opt,name=narrow,proto3" json:"narrow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -142,11 +143,11 @@ type OpenViewResponse struct {
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	TtlMs  uint32                 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	Shards uint32                 `protobuf:"varint,3,opt,name=shards,proto3" json:"shards,omitempty"`
-	// How often writes were held.
+	// The number of attempts that paused writes.
 	Tries uint32 `protobuf:"varint,4,opt,name=tries,proto3" json:"tries,omitempty"`
-	// The longest time for which a node held writes in any of the tries, in microseconds.
+	// The longest write pause of any node in any attempt, in microseconds.
 	HeldUs uint64 `protobuf:"varint,5,opt,name=held_us,json=heldUs,proto3" json:"held_us,omitempty"`
-	// What the phases of the last try took: survey, hold, pin, release, publish.
+	// The duration of each phase of the last attempt: survey, hold, pin, release, publish.
 	PhaseUs       map[string]uint64 `protobuf:"bytes,6,rep,name=phase_us,json=phaseUs,proto3" json:"phase_us,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -227,7 +228,7 @@ func (x *OpenViewResponse) GetPhaseUs() map[string]uint64 {
 type GetInViewRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	// 1 to 1,024. Keys in ascending order need the fewest calls.
+	// 1 to 1,024 keys. Keys in ascending order need the fewest calls.
 	Keys          [][]byte `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -279,9 +280,10 @@ func (x *GetInViewRequest) GetKeys() [][]byte {
 
 type GetInViewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Found rows in the order asked for; absent keys are left out.
+	// The rows that were found, in the order of the request. Absent keys are left out.
 	Rows []*Row `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// How many of the keys, from the first on, this answer is about: at least one. Ask for the others again.
+	// The number of keys, counted from the first, that this response covers. It is at least 1. Request the other keys
+	// again.
 	Answered      uint32 `protobuf:"varint,2,opt,name=answered,proto3" json:"answered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -337,11 +339,11 @@ type ScanViewRequest struct {
 	Start  []byte                 `protobuf:"bytes,2,opt,name=start,proto3" json:"start,omitempty"`
 	// Exclusive. Empty means the end of the key space.
 	End []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
-	// Most rows in this page; 0 means as many as fit into about 1 MiB.
+	// The maximum number of rows in this page. 0 means as many as fit into about 1 MiB.
 	Limit    uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	Reverse  bool   `protobuf:"varint,5,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	KeysOnly bool   `protobuf:"varint,6,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
-	// Has the rows carry expires_unix_ms. A row is there until it is removed, so that time may have passed.
+	// Fill in expires_unix_ms. A view includes expired rows that had not been removed yet, so that time may have passed.
 	WithExpiry    bool `protobuf:"varint,7,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -429,9 +431,9 @@ func (x *ScanViewRequest) GetWithExpiry() bool {
 type ScanViewResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Rows  []*Row                 `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// Set if rows may remain, also after a page without any: the start (or, in reverse, the end) of the next page.
+	// Set if more rows may follow, even after an empty page: the start of the next page, or its end in a reverse scan.
 	Next []byte `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
-	// The rows carry their expiries. A node of an older release does not heed with_expiry.
+	// True if the rows carry their expiry times. A node of an older release ignores with_expiry in the request.
 	WithExpiry    bool `protobuf:"varint,3,opt,name=with_expiry,json=withExpiry,proto3" json:"with_expiry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -687,7 +689,7 @@ func (*ListViewsRequest) Descriptor() ([]byte, []int) {
 type ListViewsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Views []*ViewInfo            `protobuf:"bytes,1,rep,name=views,proto3" json:"views,omitempty"`
-	// Nodes that have not answered. What they keep is missing.
+	// Nodes that did not respond. Their copies are missing from the list.
 	SilentNodes   []uint64 `protobuf:"varint,2,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -740,12 +742,13 @@ func (x *ListViewsResponse) GetSilentNodes() []uint64 {
 type ViewInfo struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	// The principal that has opened it, or else its host.
+	// The principal that opened the view, or the caller's host if there is no principal.
 	Owner  string       `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
 	AgeMs  uint64       `protobuf:"varint,3,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
 	Ranges []*ViewRange `protobuf:"bytes,4,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	Shards uint32       `protobuf:"varint,5,opt,name=shards,proto3" json:"shards,omitempty"`
-	// By node that has a copy: an upper bound on the bytes of obsolete files that the view keeps. Views share such files.
+	// For each node with a copy, an upper bound on the bytes of obsolete files that the view keeps. Views share such
+	// files.
 	KeptBytes     map[uint64]uint64 `protobuf:"bytes,6,rep,name=kept_bytes,json=keptBytes,proto3" json:"kept_bytes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -826,7 +829,7 @@ func (x *ViewInfo) GetKeptBytes() map[uint64]uint64 {
 type SurveyShardsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Ranges []*ViewRange           `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// The principal whose share of the views the copy would count against. Empty: none.
+	// The principal whose quota of views the copy would count against, if any.
 	Principal     string `protobuf:"bytes,2,opt,name=principal,proto3" json:"principal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -879,9 +882,9 @@ func (x *SurveyShardsRequest) GetPrincipal() string {
 type SurveyShardsResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Shards []*HeldShard           `protobuf:"bytes,1,rep,name=shards,proto3" json:"shards,omitempty"`
-	// How long the shards still rest from earlier holds.
+	// The remaining cool-down of the shards after earlier write pauses.
 	RestUs uint64 `protobuf:"varint,2,opt,name=rest_us,json=restUs,proto3" json:"rest_us,omitempty"`
-	// Why the node would not make a copy, if so.
+	// If set, the reason why the node would refuse to create a copy.
 	Refusal       string `protobuf:"bytes,3,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -942,7 +945,7 @@ type HeldShard struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	EncodedDescriptor []byte                 `protobuf:"bytes,1,opt,name=encoded_descriptor,json=encodedDescriptor,proto3" json:"encoded_descriptor,omitempty"`
 	Index             uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	// Nodes whose logs reach the index.
+	// Nodes whose Raft logs reach the index.
 	CaughtUp      []uint64    `protobuf:"varint,3,rep,packed,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
 	Parts         []*HeldPart `protobuf:"bytes,4,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1007,12 +1010,12 @@ func (x *HeldShard) GetParts() []*HeldPart {
 	return nil
 }
 
-// HeldPart is a shard's record of a part of a batch.
+// HeldPart is a shard's record of its participant in a cross-shard batch.
 type HeldPart struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Without its steps.
+	// The record, without its steps.
 	Record []byte `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
-	// It has unresolved writes in the ranges.
+	// The participant has unresolved writes in the ranges.
 	Writes        bool `protobuf:"varint,2,opt,name=writes,proto3" json:"writes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1066,7 +1069,7 @@ type HoldShardsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	Ranges []*ViewRange           `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
-	// When the hold ends by itself; 0: after the longest time that there is.
+	// The time after which the write pause ends automatically. 0 means the maximum.
 	LimitUs       uint32 `protobuf:"varint,3,opt,name=limit_us,json=limitUs,proto3" json:"limit_us,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1171,7 +1174,7 @@ type ShardPosition struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	ShardId uint64                 `protobuf:"varint,1,opt,name=shard_id,json=shardId,proto3" json:"shard_id,omitempty"`
 	Index   uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	// The node's log reaches the index, so the node waits until it is applied.
+	// The node's Raft log reaches the index, so the node waits until the index is applied.
 	Wait          bool `protobuf:"varint,3,opt,name=wait,proto3" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1232,7 +1235,7 @@ type PinShardsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
 	Shards []*ShardPosition       `protobuf:"bytes,2,rep,name=shards,proto3" json:"shards,omitempty"`
-	// The principal whose share of the views the copy counts against. Empty: none.
+	// The principal whose quota of views the copy counts against, if any.
 	Principal     string `protobuf:"bytes,3,opt,name=principal,proto3" json:"principal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1593,7 +1596,7 @@ func (x *ViewShard) GetParts() []*CountedPart {
 	return nil
 }
 
-// CountedPart is an unresolved part of a batch that had happened at the moment of the view.
+// CountedPart is an unresolved participant of a batch that was already committed when the view was opened.
 type CountedPart struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Name    []byte                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2019,7 +2022,7 @@ func (*RenewCopyResponse) Descriptor() ([]byte, []int) {
 type DropCopyRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
-	// Who has closed the view. Empty: only this copy is not needed.
+	// The caller that closed the view. Empty means that only this copy is no longer needed.
 	ClosedBy      string `protobuf:"bytes,2,opt,name=closed_by,json=closedBy,proto3" json:"closed_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -31,21 +31,25 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ViewService reads any number of shards as they were at one moment. The Go client calls a view a Snapshot. Any node
-// answers any call, and every call may be repeated. Keys are user keys. A view is for the principal that has opened it,
-// and for admins.
+// ViewService reads a consistent snapshot of any number of shards. The Go client calls a view a Snapshot. Any node
+// serves any call, and every call may be retried. Keys are user keys. Only the principal that opened a view, and admins,
+// may use it.
 //
-// Errors: NOT_FOUND (the view is lost: open another one), OUT_OF_RANGE (keys outside the view), INVALID_ARGUMENT,
-// PERMISSION_DENIED, RESOURCE_EXHAUSTED (a limit, which the text names), FAILED_PRECONDITION (the cluster is at version 1),
-// UNAVAILABLE (ask again, or another node).
+// Errors:
+//   - NOT_FOUND: the view is lost. Open another one.
+//   - OUT_OF_RANGE: keys are outside the view.
+//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
+//   - FAILED_PRECONDITION: the cluster is at version 1.
+//   - UNAVAILABLE: retry, possibly on another node.
+//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 type ViewServiceClient interface {
-	// OpenView takes a view of a moment within the call. Writes to its shards wait for some milliseconds.
+	// OpenView opens a view of the data at some point during the call. Writes to its shards pause for a few milliseconds.
 	OpenView(ctx context.Context, in *OpenViewRequest, opts ...grpc.CallOption) (*OpenViewResponse, error)
 	// GetInView reads keys.
 	GetInView(ctx context.Context, in *GetInViewRequest, opts ...grpc.CallOption) (*GetInViewResponse, error)
 	// ScanView returns one page of rows.
 	ScanView(ctx context.Context, in *ScanViewRequest, opts ...grpc.CallOption) (*ScanViewResponse, error)
-	// RenewView keeps a view for another ttl_ms. Reads do not.
+	// RenewView keeps a view for another ttl_ms. Reads do not renew a view.
 	RenewView(ctx context.Context, in *RenewViewRequest, opts ...grpc.CallOption) (*RenewViewResponse, error)
 	// CloseView frees a view.
 	CloseView(ctx context.Context, in *CloseViewRequest, opts ...grpc.CallOption) (*CloseViewResponse, error)
@@ -125,21 +129,25 @@ func (c *viewServiceClient) ListViews(ctx context.Context, in *ListViewsRequest,
 // All implementations must embed UnimplementedViewServiceServer
 // for forward compatibility.
 //
-// ViewService reads any number of shards as they were at one moment. The Go client calls a view a Snapshot. Any node
-// answers any call, and every call may be repeated. Keys are user keys. A view is for the principal that has opened it,
-// and for admins.
+// ViewService reads a consistent snapshot of any number of shards. The Go client calls a view a Snapshot. Any node
+// serves any call, and every call may be retried. Keys are user keys. Only the principal that opened a view, and admins,
+// may use it.
 //
-// Errors: NOT_FOUND (the view is lost: open another one), OUT_OF_RANGE (keys outside the view), INVALID_ARGUMENT,
-// PERMISSION_DENIED, RESOURCE_EXHAUSTED (a limit, which the text names), FAILED_PRECONDITION (the cluster is at version 1),
-// UNAVAILABLE (ask again, or another node).
+// Errors:
+//   - NOT_FOUND: the view is lost. Open another one.
+//   - OUT_OF_RANGE: keys are outside the view.
+//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
+//   - FAILED_PRECONDITION: the cluster is at version 1.
+//   - UNAVAILABLE: retry, possibly on another node.
+//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 type ViewServiceServer interface {
-	// OpenView takes a view of a moment within the call. Writes to its shards wait for some milliseconds.
+	// OpenView opens a view of the data at some point during the call. Writes to its shards pause for a few milliseconds.
 	OpenView(context.Context, *OpenViewRequest) (*OpenViewResponse, error)
 	// GetInView reads keys.
 	GetInView(context.Context, *GetInViewRequest) (*GetInViewResponse, error)
 	// ScanView returns one page of rows.
 	ScanView(context.Context, *ScanViewRequest) (*ScanViewResponse, error)
-	// RenewView keeps a view for another ttl_ms. Reads do not.
+	// RenewView keeps a view for another ttl_ms. Reads do not renew a view.
 	RenewView(context.Context, *RenewViewRequest) (*RenewViewResponse, error)
 	// CloseView frees a view.
 	CloseView(context.Context, *CloseViewRequest) (*CloseViewResponse, error)
@@ -355,25 +363,25 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// ViewPeerService is what nodes ask of each other for views (docs/design/views.md). It is not for clients.
+// ViewPeerService has the calls between nodes that implement views (docs/design/views.md). It is not for clients.
 type ViewPeerServiceClient interface {
-	// SurveyShards says which shards the node could hold, and when.
+	// SurveyShards reports the shards whose writes the node could pause, and when it could do so.
 	SurveyShards(ctx context.Context, in *SurveyShardsRequest, opts ...grpc.CallOption) (*SurveyShardsResponse, error)
-	// HoldShards stops the writes of the shards that the node leads, and answers once their logs are applied.
+	// HoldShards pauses writes to the shards that the node leads, and responds once their Raft logs are applied.
 	HoldShards(ctx context.Context, in *HoldShardsRequest, opts ...grpc.CallOption) (*HoldShardsResponse, error)
-	// PinShards makes the node's copy of a view, of the replicas that are at the held index.
+	// PinShards creates the node's copy of a view from its replicas that are at the index of the write pause.
 	PinShards(ctx context.Context, in *PinShardsRequest, opts ...grpc.CallOption) (*PinShardsResponse, error)
-	// ReleaseShards ends a hold. It fails unless the shards have committed nothing since.
+	// ReleaseShards ends a write pause. It fails if the shards committed anything during the pause.
 	ReleaseShards(ctx context.Context, in *ReleaseShardsRequest, opts ...grpc.CallOption) (*ReleaseShardsResponse, error)
 	// PublishPlan makes a view readable.
 	PublishPlan(ctx context.Context, in *PublishPlanRequest, opts ...grpc.CallOption) (*PublishPlanResponse, error)
 	// FetchPlan returns the plan of a view.
 	FetchPlan(ctx context.Context, in *FetchPlanRequest, opts ...grpc.CallOption) (*FetchPlanResponse, error)
-	// ReadCopy reads in the node's copy.
+	// ReadCopy reads from the node's copy.
 	ReadCopy(ctx context.Context, in *ReadCopyRequest, opts ...grpc.CallOption) (*ReadCopyResponse, error)
-	// RenewCopy keeps the node's copy.
+	// RenewCopy extends the lifetime of the node's copy.
 	RenewCopy(ctx context.Context, in *RenewCopyRequest, opts ...grpc.CallOption) (*RenewCopyResponse, error)
-	// DropCopy frees all that the node has of a view, also a hold.
+	// DropCopy frees everything that the node has for a view, and ends its write pause.
 	DropCopy(ctx context.Context, in *DropCopyRequest, opts ...grpc.CallOption) (*DropCopyResponse, error)
 	// ListCopies returns the node's copies.
 	ListCopies(ctx context.Context, in *ListCopiesRequest, opts ...grpc.CallOption) (*ListCopiesResponse, error)
@@ -491,25 +499,25 @@ func (c *viewPeerServiceClient) ListCopies(ctx context.Context, in *ListCopiesRe
 // All implementations must embed UnimplementedViewPeerServiceServer
 // for forward compatibility.
 //
-// ViewPeerService is what nodes ask of each other for views (docs/design/views.md). It is not for clients.
+// ViewPeerService has the calls between nodes that implement views (docs/design/views.md). It is not for clients.
 type ViewPeerServiceServer interface {
-	// SurveyShards says which shards the node could hold, and when.
+	// SurveyShards reports the shards whose writes the node could pause, and when it could do so.
 	SurveyShards(context.Context, *SurveyShardsRequest) (*SurveyShardsResponse, error)
-	// HoldShards stops the writes of the shards that the node leads, and answers once their logs are applied.
+	// HoldShards pauses writes to the shards that the node leads, and responds once their Raft logs are applied.
 	HoldShards(context.Context, *HoldShardsRequest) (*HoldShardsResponse, error)
-	// PinShards makes the node's copy of a view, of the replicas that are at the held index.
+	// PinShards creates the node's copy of a view from its replicas that are at the index of the write pause.
 	PinShards(context.Context, *PinShardsRequest) (*PinShardsResponse, error)
-	// ReleaseShards ends a hold. It fails unless the shards have committed nothing since.
+	// ReleaseShards ends a write pause. It fails if the shards committed anything during the pause.
 	ReleaseShards(context.Context, *ReleaseShardsRequest) (*ReleaseShardsResponse, error)
 	// PublishPlan makes a view readable.
 	PublishPlan(context.Context, *PublishPlanRequest) (*PublishPlanResponse, error)
 	// FetchPlan returns the plan of a view.
 	FetchPlan(context.Context, *FetchPlanRequest) (*FetchPlanResponse, error)
-	// ReadCopy reads in the node's copy.
+	// ReadCopy reads from the node's copy.
 	ReadCopy(context.Context, *ReadCopyRequest) (*ReadCopyResponse, error)
-	// RenewCopy keeps the node's copy.
+	// RenewCopy extends the lifetime of the node's copy.
 	RenewCopy(context.Context, *RenewCopyRequest) (*RenewCopyResponse, error)
-	// DropCopy frees all that the node has of a view, also a hold.
+	// DropCopy frees everything that the node has for a view, and ends its write pause.
 	DropCopy(context.Context, *DropCopyRequest) (*DropCopyResponse, error)
 	// ListCopies returns the node's copies.
 	ListCopies(context.Context, *ListCopiesRequest) (*ListCopiesResponse, error)

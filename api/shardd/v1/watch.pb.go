@@ -28,13 +28,13 @@ const (
 	WatchEvent_KIND_PUT         WatchEvent_Kind = 1
 	// The key need not have existed.
 	WatchEvent_KIND_DELETE WatchEvent_Kind = 2
-	// Of [key, end).
+	// A deletion of [key, end).
 	WatchEvent_KIND_DELETE_RANGE WatchEvent_Kind = 3
 	// A deletion at the end of the row's time to live.
 	WatchEvent_KIND_EXPIRE WatchEvent_Kind = 4
-	// What the key held when the watch reached it.
+	// The initial value of a key.
 	WatchEvent_KIND_ROW WatchEvent_Kind = 5
-	// Changes of [key, end) are lost. Forget these keys: their rows follow.
+	// Changes in [key, end) were missed. Discard these keys: their current rows follow.
 	WatchEvent_KIND_RESET WatchEvent_Kind = 6
 )
 
@@ -92,7 +92,7 @@ type WatchPiece_Outcome int32
 const (
 	WatchPiece_OUTCOME_UNSPECIFIED WatchPiece_Outcome = 0
 	WatchPiece_OUTCOME_SERVED      WatchPiece_Outcome = 1
-	// Its turn has not come: ask again.
+	// The piece was not served in this response. Poll it again.
 	WatchPiece_OUTCOME_LATER WatchPiece_Outcome = 2
 	// The node has no replica that is up to date.
 	WatchPiece_OUTCOME_UNAVAILABLE WatchPiece_Outcome = 3
@@ -150,7 +150,7 @@ type WatchRequest struct {
 	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	// Exclusive. Empty means the end of the key space.
 	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
-	// Without any of these the watch begins with the rows.
+	// Where the watch starts. By default it starts with the current rows.
 	//
 	// Types that are valid to be assigned to From:
 	//
@@ -158,9 +158,10 @@ type WatchRequest struct {
 	//	*WatchRequest_Version
 	//	*WatchRequest_Cursor
 	From isWatchRequest_From `protobuf_oneof:"from"`
-	// Send KIND_RESET and the rows of the keys concerned, in place of OUT_OF_RANGE.
+	// If changes were missed, send KIND_RESET and the current rows of the affected keys instead of failing with
+	// OUT_OF_RANGE.
 	ResetIfLost bool `protobuf:"varint,6,opt,name=reset_if_lost,json=resetIfLost,proto3" json:"reset_if_lost,omitempty"`
-	// For the Go client: packed_events and packed_progress in place of events and cursor.
+	// For the Go client: send packed_events and packed_progress instead of events and cursor.
 	Packed        bool `protobuf:"varint,7,opt,name=packed,proto3" json:"packed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -263,17 +264,17 @@ type isWatchRequest_From interface {
 }
 
 type WatchRequest_Now struct {
-	// No rows. Every write that begins after the first mark is sent.
+	// Skip the current rows. Every write that begins after the first mark is sent.
 	Now bool `protobuf:"varint,3,opt,name=now,proto3,oneof"`
 }
 
 type WatchRequest_Version struct {
-	// As now, and also the earlier changes with a higher version.
+	// Like now, but also send earlier changes with a version above this one.
 	Version uint64 `protobuf:"varint,4,opt,name=version,proto3,oneof"`
 }
 
 type WatchRequest_Cursor struct {
-	// Go on behind a response of an earlier watch of the same range.
+	// Resume after a response of an earlier watch of the same range.
 	Cursor string `protobuf:"bytes,5,opt,name=cursor,proto3,oneof"`
 }
 
@@ -286,9 +287,11 @@ func (*WatchRequest_Cursor) isWatchRequest_From() {}
 type WatchResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Events []*WatchEvent          `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
-	// All rows have been sent, and all changes up to this version. It is that of the shard which was written longest ago.
+	// A watermark: all initial rows have been sent, and so have all changes up to this version. The version comes from the
+	// least recently written shard.
 	Mark *uint64 `protobuf:"varint,2,opt,name=mark,proto3,oneof" json:"mark,omitempty"`
-	// Stands for everything up to and with this response. It comes with each mark, and about every second without one.
+	// The position after this response, for resuming the watch. It is sent with each mark, and otherwise about every
+	// second.
 	Cursor         string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	PackedEvents   []byte `protobuf:"bytes,4,opt,name=packed_events,json=packedEvents,proto3" json:"packed_events,omitempty"`
 	PackedProgress []byte `protobuf:"bytes,5,opt,name=packed_progress,json=packedProgress,proto3" json:"packed_progress,omitempty"`
@@ -368,7 +371,7 @@ type WatchEvent struct {
 	// Empty means the end of the key space.
 	End   []byte `protobuf:"bytes,3,opt,name=end,proto3" json:"end,omitempty"`
 	Value []byte `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
-	// The changes of one batch share it.
+	// The changes of one batch have the same version.
 	Version uint64 `protobuf:"varint,5,opt,name=version,proto3" json:"version,omitempty"`
 	// 0 for a row without a time to live.
 	ExpiresUnixMs int64 `protobuf:"varint,6,opt,name=expires_unix_ms,json=expiresUnixMs,proto3" json:"expires_unix_ms,omitempty"`
@@ -450,7 +453,7 @@ func (x *WatchEvent) GetExpiresUnixMs() int64 {
 
 type ListWatchesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only those of the node that is asked.
+	// List only the watches of the node that receives the request.
 	Local         bool `protobuf:"varint,1,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -496,7 +499,7 @@ func (x *ListWatchesRequest) GetLocal() bool {
 type ListWatchesResponse struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Watches []*WatchInfo           `protobuf:"bytes,1,rep,name=watches,proto3" json:"watches,omitempty"`
-	// Nodes that have not answered.
+	// Nodes that did not respond.
 	SilentNodes   []uint64 `protobuf:"varint,2,rep,packed,name=silent_nodes,json=silentNodes,proto3" json:"silent_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -644,11 +647,11 @@ type PollChangesRequest struct {
 	// The whole range of the watch.
 	Start []byte `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	End   []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
-	// In key order. None: the node only stands by.
+	// The subranges to poll, in key order. If there are none, the node only stays on standby.
 	Pieces []*WatchPiece `protobuf:"bytes,3,rep,name=pieces,proto3" json:"pieces,omitempty"`
-	// How long to wait if there is nothing to tell.
+	// How long to wait if there are no changes.
 	WaitMs uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
-	// The bytes of events for which the caller has memory. 0: it does not say.
+	// The bytes of events that the caller has memory for. 0 means unspecified.
 	MaxBytes      uint32 `protobuf:"varint,5,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -723,11 +726,11 @@ type PollChangesResponse struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	PackedEvents []byte                 `protobuf:"bytes,1,opt,name=packed_events,json=packedEvents,proto3" json:"packed_events,omitempty"`
 	Events       uint32                 `protobuf:"varint,2,opt,name=events,proto3" json:"events,omitempty"`
-	// The keys of the request, with their positions behind the events.
+	// The subranges of the request, with their positions after the events.
 	Pieces []*WatchPiece `protobuf:"bytes,3,rep,name=pieces,proto3" json:"pieces,omitempty"`
-	// A limit has ended the response.
+	// The response was cut short by a limit.
 	More bool `protobuf:"varint,4,opt,name=more,proto3" json:"more,omitempty"`
-	// Memory has ended the response, and this much would take it further.
+	// The response was cut short by memory, and needs this many bytes to continue.
 	NeedBytes     uint32 `protobuf:"varint,5,opt,name=need_bytes,json=needBytes,proto3" json:"need_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -807,7 +810,7 @@ type WatchPiece struct {
 	Stamp uint64 `protobuf:"varint,4,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	Mark  uint64 `protobuf:"varint,5,opt,name=mark,proto3" json:"mark,omitempty"`
 	Epoch uint64 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// Where in this node's history to go on; 0 if that is not known.
+	// Where to resume in this node's change log, or 0 if that is unknown.
 	Offset  uint64             `protobuf:"varint,7,opt,name=offset,proto3" json:"offset,omitempty"`
 	Outcome WatchPiece_Outcome `protobuf:"varint,8,opt,name=outcome,proto3,enum=shardd.v1.WatchPiece_Outcome" json:"outcome,omitempty"`
 	Reason  string             `protobuf:"bytes,9,opt,name=reason,proto3" json:"reason,omitempty"`

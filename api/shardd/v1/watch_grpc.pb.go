@@ -29,11 +29,16 @@ const (
 //
 // WatchService follows the changes of a range. Any node serves any range. Keys are user keys.
 type WatchServiceClient interface {
-	// Watch sends the rows of a range and then each change once, in order for each key. A response comes about every second,
-	// even if it is empty: after some seconds without one, go on at another node with the last cursor.
+	// Watch sends the current rows of a range and then each change, exactly once and in order for each key. It sends a
+	// response about every second, even an empty one. If no response arrives for several seconds, resume on another node
+	// with the last cursor.
 	//
-	// Errors: UNAVAILABLE (go on at another node), OUT_OF_RANGE (no node has the next changes: begin anew), INVALID_ARGUMENT,
-	// PERMISSION_DENIED, RESOURCE_EXHAUSTED (a limit, which the text names), FAILED_PRECONDITION (the cluster is at version 1).
+	// Errors:
+	//   - UNAVAILABLE: resume on another node.
+	//   - OUT_OF_RANGE: no node has the next changes. Start again by reading the current rows.
+	//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
+	//   - FAILED_PRECONDITION: the cluster is at version 1.
+	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// ListWatches returns the open watches of the cluster, the oldest first. It is for admins.
 	ListWatches(ctx context.Context, in *ListWatchesRequest, opts ...grpc.CallOption) (*ListWatchesResponse, error)
@@ -82,11 +87,16 @@ func (c *watchServiceClient) ListWatches(ctx context.Context, in *ListWatchesReq
 //
 // WatchService follows the changes of a range. Any node serves any range. Keys are user keys.
 type WatchServiceServer interface {
-	// Watch sends the rows of a range and then each change once, in order for each key. A response comes about every second,
-	// even if it is empty: after some seconds without one, go on at another node with the last cursor.
+	// Watch sends the current rows of a range and then each change, exactly once and in order for each key. It sends a
+	// response about every second, even an empty one. If no response arrives for several seconds, resume on another node
+	// with the last cursor.
 	//
-	// Errors: UNAVAILABLE (go on at another node), OUT_OF_RANGE (no node has the next changes: begin anew), INVALID_ARGUMENT,
-	// PERMISSION_DENIED, RESOURCE_EXHAUSTED (a limit, which the text names), FAILED_PRECONDITION (the cluster is at version 1).
+	// Errors:
+	//   - UNAVAILABLE: resume on another node.
+	//   - OUT_OF_RANGE: no node has the next changes. Start again by reading the current rows.
+	//   - RESOURCE_EXHAUSTED: a limit is reached, which the message names.
+	//   - FAILED_PRECONDITION: the cluster is at version 1.
+	//   - INVALID_ARGUMENT and PERMISSION_DENIED.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// ListWatches returns the open watches of the cluster, the oldest first. It is for admins.
 	ListWatches(context.Context, *ListWatchesRequest) (*ListWatchesResponse, error)
@@ -186,9 +196,10 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// WatchPeerService is what the node of a watch asks of those with replicas. Keys are routing keys.
+// WatchPeerService is how the node that serves a watch polls the nodes that have the replicas. Keys are routing keys.
 type WatchPeerServiceClient interface {
-	// PollChanges returns what follows some positions, and has the node keep the changes of the range for another minute.
+	// PollChanges returns the changes after the given positions, and makes the node keep the range's changes for another
+	// minute.
 	PollChanges(ctx context.Context, in *PollChangesRequest, opts ...grpc.CallOption) (*PollChangesResponse, error)
 }
 
@@ -214,9 +225,10 @@ func (c *watchPeerServiceClient) PollChanges(ctx context.Context, in *PollChange
 // All implementations must embed UnimplementedWatchPeerServiceServer
 // for forward compatibility.
 //
-// WatchPeerService is what the node of a watch asks of those with replicas. Keys are routing keys.
+// WatchPeerService is how the node that serves a watch polls the nodes that have the replicas. Keys are routing keys.
 type WatchPeerServiceServer interface {
-	// PollChanges returns what follows some positions, and has the node keep the changes of the range for another minute.
+	// PollChanges returns the changes after the given positions, and makes the node keep the range's changes for another
+	// minute.
 	PollChanges(context.Context, *PollChangesRequest) (*PollChangesResponse, error)
 	mustEmbedUnimplementedWatchPeerServiceServer()
 }
