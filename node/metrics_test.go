@@ -43,7 +43,7 @@ var metricSections = []struct{ title, when, names string }{
 		shardd_driver_problem_shards shardd_driver_nodes_without_room shardd_engine_disk_space_level shardd_engine_corruptions
 		shardd_engine_damaged shardd_shard_faults shardd_shard_frozen shardd_shard_full shardd_shard_kept_aside
 		shardd_shard_forgotten shardd_tls_certificate`},
-	{"Requests", "How much is asked of a node, and how long it takes. Look here when clients are slow; `shardctl debug latency` " +
+	{"Requests", "The rate and latency of requests. Look here when clients are slow; `shardctl debug latency` " +
 		"shows the stages as a table.",
 		`shardd_node_latency shardd_node_operation shardd_node_frames shardd_node_refused_operations shardd_node_waiting_scans`},
 	{"Connections of clients", "Look here when clients are refused or cannot connect.",
@@ -52,49 +52,49 @@ var metricSections = []struct{ title, when, names string }{
 		"slow. The Go client has the same metrics, if it is given a registerer (`client.WithRegisterer`), and " +
 		"[its own latencies](../howto/trace.md#latency-metrics-of-the-client).",
 		`shardd_router_`},
-	{"Writes", "From the queue of a shard to the synced log and the state machine. Look here when the stages `queue`, `sync` or " +
-		"`apply` are slow: the more shards and writes share a commit, the better the disk is used.",
+	{"Writes", "The path from a shard's queue to the Raft log and the state machine. Look here when the stages `queue`, `sync` or " +
+		"`apply` are slow. The disk is used best when many shards and writes share one commit.",
 		`shardd_shard_pass shardd_shard_commit shardd_shard_sync shardd_shard_propos shardd_shard_appl shardd_shard_log`},
 	{"Transactions", "Batches over several shards, and their locks. Look here when some keys are slow and others are not.",
 		`shardd_txn_ shardd_shard_lock shardd_shard_part`},
-	{"Backups", "[Backups](../howto/backup.md) and their schedules. Look here for the age of the last good one.",
+	{"Backups", "[Backups](../howto/backup.md) and their schedules. Look here for the age of the last successful backup.",
 		`shardd_backup_ shardd_restore_`},
 	{"Views", "[Snapshots that clients read](../howto/read-a-snapshot.md). Look here when writes pause, or disk space is not freed.",
 		`shardd_view_`},
-	{"Expiry", "[Rows with a TTL](../howto/expiry.md). Look here when watchers hear of their end late.", `shardd_expir`},
-	{"Watches", "[Watches of clients](../howto/watch.md). Look here when watchers lag or have to begin anew.", `shardd_watch_`},
+	{"Expiry", "[Rows with a TTL](../howto/expiry.md). Look here when watchers learn of expiries late.", `shardd_expir`},
+	{"Watches", "[Watches of clients](../howto/watch.md). Look here when watchers lag or have to start over.", `shardd_watch_`},
 	{"Reads", "Reads are cheap while the leader has a lease. Look here when they are slow and the disk is not.",
 		`shardd_shard_read shardd_shard_lease shardd_shard_follower shardd_shard_index shardd_shard_waiting_reads
 		shardd_shard_leaders_without`},
-	{"Queues and refusals", "What waits in memory, and what was refused for lack of room. Look here when clients get `busy`.",
+	{"Queues and refusals", "Requests that wait in memory, and requests that a memory limit rejected. Look here when clients get `busy`.",
 		`shardd_shard_inbox shardd_shard_queue shardd_shard_uncommitted shardd_shard_apply_bytes shardd_shard_busy
 		shardd_shard_refused shardd_shard_messages`},
 	{"Admission", "[Writes that wait for compactions](../design/admission.md). Look here when writes are slow and reads are not.",
 		`shardd_admission_`},
 	{"Shards and replicas", "Where leaders are, and whether they change. Look here after a restart or a failure.",
 		`shardd_shard_`},
-	{"Liveness of nodes", "Nodes support each other, and leases rest on that. Look here when leaders change though no node " +
-		"stopped: lapses tell of a slow network or a stalled process.",
+	{"Liveness of nodes", "Leases depend on the support that nodes promise each other. Look here when leaders change although no node " +
+		"has stopped. Lapses of support indicate a slow network or a stalled process.",
 		`shardd_liveness_`},
 	{"Connections between nodes", "Look here when replicas lag or `shardctl health` says that nodes do not reach each other.",
 		`shardd_transport_ shardd_node_misdirected`},
-	{"Snapshots", "A replica that is new or too far behind is sent the whole shard. Look here while nodes are added, drained " +
-		"or replaced; `shardctl snapshots list` shows those under way.",
+	{"Snapshots", "A replica that is new or too far behind receives a Raft snapshot. Look here while nodes are added, drained " +
+		"or replaced; `shardctl snapshots list` shows the snapshots in flight.",
 		`shardd_snapshotter_ shardd_shard_snapshot shardd_engine_chunk shardd_engine_snapshot shardd_engine_staging`},
-	{"Placement", "What the driver and the jobs do. Only the node that leads the meta shard drives. Look here when shards do not " +
-		"get to where they should be; `shardctl balance status` says why.",
+	{"Placement", "The placement driver and the jobs, which run on the leader of the meta shard. Look here when shards stay " +
+		"misplaced; `shardctl balance status` says why.",
 		`shardd_driver_ shardd_node_ shardd_shard_size shardd_shard_sampled`},
 	{"Disk", "Look here when syncs are slow or the disk fills up.",
 		`shardd_engine_disk shardd_engine_commit shardd_engine_sync shardd_engine_unsync shardd_engine_wal shardd_engine_probes
 		shardd_engine_shortages shardd_engine_background`},
-	{"Tables and compactions", "Look here when writes stall or reads become slower with the data: compactions that do not keep " +
-		"up show as debt and sublevels that grow.",
+	{"Tables and compactions", "Look here when writes stall or reads become slower as the data grows. If compactions " +
+		"cannot keep up, the compaction debt and the number of sublevels grow.",
 		`shardd_engine_`},
-	{"Caches", "Look here when reads are slow and the disk is busy with them, and before changing the settings of memory.",
+	{"Caches", "Look here when reads are slow and the disk is busy with them, and before changing the memory settings.",
 		`shardd_engine_block_cache shardd_engine_row_cache shardd_engine_entry_cache shardd_engine_memtable`},
 	{"Traces", "Look here when [traces](../howto/trace.md) lack the spans of a node.",
 		`shardd_trace_`},
-	{"Process", "Memory, files and processor time, from the Prometheus library. It exports more under `process_` and `go_`.",
+	{"Process", "Memory, files and CPU time, from the Prometheus library. It exports more under `process_` and `go_`.",
 		`process_ go_`},
 }
 

@@ -133,7 +133,7 @@ func (c Cause) String() string {
 	case CauseOverflow:
 		return "the sum does not fit a signed number of 64 bits"
 	case CauseValueSize:
-		return fmt.Sprintf("the value would have more than %d bytes: go on under another key", base.MaxValueSize)
+		return fmt.Sprintf("the value would have more than %d bytes: continue with another key", base.MaxValueSize)
 	case CauseBatchSize:
 		return fmt.Sprintf("with the values that it touches or appends to, the batch has more than %d bytes: divide it", base.MaxBatchSize)
 	}
