@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"regexp"
 	"slices"
 	"strconv"
@@ -164,11 +165,7 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(*yaml.No
 		case f == nil && k.Value == "true" && read["on"] != nil:
 			p.fail(k.Line, `unknown key "true": a YAML tool has probably turned the key on into a boolean; write on`)
 		case f == nil:
-			known := make([]string, 0, len(read))
-			for name := range read {
-				known = append(known, name)
-			}
-			slices.Sort(known)
+			known := slices.Sorted(maps.Keys(read))
 			p.fail(k.Line, "unknown key %s; did you mean %q?", shown(k.Value), config.Nearest(known, k.Value))
 		case line != 0:
 			p.fail(k.Line, "%s is given twice, here and in line %d", k.Value, line)

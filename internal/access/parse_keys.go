@@ -2,6 +2,7 @@ package access
 
 import (
 	"bytes"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"regexp"
@@ -83,8 +84,8 @@ func (p *parser) key(v *yaml.Node) ([]byte, error) {
 		k = []byte(u)
 	case isHex:
 		var err error
-		if k, err = parseHex(digits); err != nil {
-			return nil, err
+		if k, err = hex.DecodeString(digits); err != nil {
+			return nil, fmt.Errorf("%s is not hex: want an even number of the digits 0-9a-f after 0x", shown(v.Value))
 		}
 	case strings.HasPrefix(v.Value, `"`): // as shardctl prints it, in single quotes of YAML
 		u, err := strconv.Unquote(v.Value)
@@ -102,21 +103,6 @@ func (p *parser) key(v *yaml.Node) ([]byte, error) {
 		return nil, fmt.Errorf("has %d bytes, but the limit for a key is %d", len(k), base.MaxKeySize)
 	}
 	return k, nil
-}
-
-func parseHex(digits string) ([]byte, error) {
-	out := make([]byte, 0, len(digits)/2)
-	for i := 0; i+1 < len(digits); i += 2 {
-		b, err := strconv.ParseUint(digits[i:i+2], 16, 8)
-		if err != nil {
-			break
-		}
-		out = append(out, byte(b))
-	}
-	if 2*len(out) != len(digits) {
-		return nil, fmt.Errorf("%s is not hex: want an even number of the digits 0-9a-f after 0x", shown("0x"+digits))
-	}
-	return out, nil
 }
 
 // quoted returns the source of a text in double quotes, quotes included, that begins at a place as YAML counts it. It

@@ -17,7 +17,7 @@ func Quote(b []byte) string {
 	if s != "" && plain(s) && !strings.ContainsFunc(s, unicode.IsSpace) {
 		return s
 	}
-	return quoted(s)
+	return strconv.Quote(s)
 }
 
 // QuoteText is Quote for a value on a line of its own, where blanks do no harm.
@@ -25,36 +25,13 @@ func QuoteText(b []byte) string {
 	if s := string(b); plain(s) {
 		return s
 	}
-	return quoted(string(b))
+	return strconv.Quote(string(b))
 }
 
 func plain(s string) bool {
 	return utf8.ValidString(s) && !strings.ContainsFunc(s, func(r rune) bool {
 		return r == '"' || r == '\\' || !unicode.IsPrint(r)
 	})
-}
-
-func quoted(s string) string {
-	var out strings.Builder
-	out.WriteByte('"')
-	for len(s) > 0 {
-		r, n := utf8.DecodeRuneInString(s)
-		switch {
-		case r == utf8.RuneError && n == 1:
-			fmt.Fprintf(&out, `\x%02x`, s[0])
-		case r == '"' || r == '\\':
-			out.WriteByte('\\')
-			out.WriteRune(r)
-		case unicode.IsPrint(r):
-			out.WriteRune(r)
-		default:
-			q := strconv.QuoteRune(r)
-			out.WriteString(q[1 : len(q)-1])
-		}
-		s = s[n:]
-	}
-	out.WriteByte('"')
-	return out.String()
 }
 
 // Unquote reads what Quote wrote.

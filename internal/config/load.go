@@ -48,7 +48,7 @@ func AddFlags(flags *pflag.FlagSet) {
 	for _, s := range Table(&Config{}) {
 		// pflag takes what stands between backquotes for the name of the value.
 		f := flags.VarPF(s.Value, s.Name, "", strings.ReplaceAll(s.Doc, "`", `"`))
-		if b, ok := s.Value.(interface{ IsBoolFlag() bool }); ok && b.IsBoolFlag() {
+		if s.Value.IsBoolFlag() {
 			f.NoOptDefVal = "true"
 		}
 	}
@@ -149,12 +149,7 @@ func fromYAML(table []*Setting, path string, r io.Reader) error {
 		seen[key.Value] = true
 		text, err := val.Value, error(nil)
 		if val.Kind != yaml.ScalarNode {
-			text, err = "", fmt.Errorf("want one %s", s.Value.Type())
-			if c, ok := s.Value.(interface {
-				compound(*yaml.Node) (string, error)
-			}); ok {
-				text, err = c.compound(val)
-			}
+			text, err = s.Value.compound(val)
 		} else if val.Tag == "!!null" {
 			continue // `name:` with nothing after it keeps the default
 		}

@@ -23,7 +23,9 @@ type Value interface {
 	String() string
 	// Type is the word that help and the reference show for the value.
 	Type() string
+	IsBoolFlag() bool
 	get() any
+	compound(*yaml.Node) (string, error)
 }
 
 type value[T any] struct {

@@ -194,7 +194,9 @@ func (f *File) Rename(from, to string) error {
 		return err
 	}
 	c.Name = to
-	for key := range pairs(mapping(f.doc.Content[0], "contexts"), from) {
+	all := mapping(f.doc.Content[0], "contexts")
+	if i := index(all, from); i >= 0 {
+		key := all.Content[i]
 		key.Value, key.Tag, key.Style = to, "!!str", 0
 	}
 	if f.current == from {
@@ -207,45 +209,38 @@ func scalar(text string) *yaml.Node {
 	return &yaml.Node{Kind: yaml.ScalarNode, Tag: "!!str", Value: text}
 }
 
-// pairs yields the key of a mapping with this text, and its value.
-func pairs(m *yaml.Node, key string) func(yield func(key, value *yaml.Node) bool) {
-	return func(yield func(key, value *yaml.Node) bool) {
-		for i := 0; i+1 < len(m.Content); i += 2 {
-			if m.Content[i].Value == key && !yield(m.Content[i], m.Content[i+1]) {
-				return
-			}
+// index returns the position of a key in the content of a mapping, or -1. The key's value is at the next position.
+func index(m *yaml.Node, key string) int {
+	for i := 0; i+1 < len(m.Content); i += 2 {
+		if m.Content[i].Value == key {
+			return i
 		}
 	}
+	return -1
 }
 
 func set(m *yaml.Node, key string, value *yaml.Node) {
-	for i := 0; i+1 < len(m.Content); i += 2 {
-		if m.Content[i].Value == key {
-			old := m.Content[i+1]
-			value.LineComment, value.FootComment = old.LineComment, old.FootComment
-			m.Content[i+1] = value
-			return
-		}
+	i := index(m, key)
+	if i < 0 {
+		m.Content = append(m.Content, scalar(key), value)
+		return
 	}
-	m.Content = append(m.Content, scalar(key), value)
+	old := m.Content[i+1]
+	value.LineComment, value.FootComment = old.LineComment, old.FootComment
+	m.Content[i+1] = value
 }
 
 func unset(m *yaml.Node, key string) {
-	for i := 0; i+1 < len(m.Content); i += 2 {
-		if m.Content[i].Value == key {
-			m.Content = slices.Delete(m.Content, i, i+2)
-			return
-		}
+	if i := index(m, key); i >= 0 {
+		m.Content = slices.Delete(m.Content, i, i+2)
 	}
 }
 
 // mapping returns the mapping below a key, and makes one if there is none.
 func mapping(m *yaml.Node, key string) *yaml.Node {
-	for _, v := range pairs(m, key) {
-		if v.Kind == yaml.MappingNode {
-			v.Style = 0 // `contexts: {}` stays readable as it grows
-			return v
-		}
+	if i := index(m, key); i >= 0 && m.Content[i+1].Kind == yaml.MappingNode {
+		m.Content[i+1].Style = 0 // `contexts: {}` stays readable as it grows
+		return m.Content[i+1]
 	}
 	v := &yaml.Node{Kind: yaml.MappingNode}
 	set(m, key, v)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -89,11 +90,7 @@ func (p *parser) fields(n *yaml.Node, what string, read map[string]func(k string
 		p.fail(n, what, "expected `key: value` lines")
 		return
 	}
-	var known []string
-	for k := range read {
-		known = append(known, k)
-	}
-	slices.Sort(known)
+	known := slices.Sorted(maps.Keys(read))
 	seen := map[string]bool{}
 	for i := 0; i+1 < len(n.Content) && p.err == nil; i += 2 {
 		k, v := n.Content[i], n.Content[i+1]
@@ -165,11 +162,7 @@ func (p *parser) checkGroups(name string, line int, e Effective) {
 func (p *parser) rule(n *yaml.Node) Rule {
 	r := Rule{line: n.Line}
 	read := p.settings(&r.Settings)
-	read["name"] = func(k string, v *yaml.Node) {
-		if r.Name = p.text(k, v); !isWord(r.Name) {
-			p.fail(v, k, "%q must be one word without spaces", r.Name)
-		}
-	}
+	read["name"] = func(k string, v *yaml.Node) { r.Name = p.word(k, v) }
 	where := func(k string, v *yaml.Node, prefix []byte) {
 		if r.Prefix != nil {
 			p.fail(v, k, "a rule can have prefix or shards, but not both")
@@ -267,11 +260,7 @@ func (p *parser) settings(s *Settings) map[string]func(string, *yaml.Node) {
 			s.SplitSize = &n
 		},
 		"merge": func(k string, v *yaml.Node) {
-			t := p.text(k, v)
-			if t != "auto" && t != "never" {
-				p.fail(v, k, "%q is neither auto nor never", t)
-			}
-			auto := t == "auto"
+			auto := p.either(k, v, "auto", "never") == "auto"
 			s.Merge = &auto
 		},
 	}
@@ -300,11 +289,7 @@ func (p *parser) split(k string, v *yaml.Node) *Split {
 				p.fail(v, k, "the delimiter must have 1 to 16 bytes")
 			}
 		},
-		"count": func(k string, v *yaml.Node) {
-			if n := p.number(k, v, 0, 64); n != nil {
-				s.Count = *n
-			}
-		},
+		"count": func(k string, v *yaml.Node) { s.Count = *p.number(k, v, 0, 64) },
 	})
 	if (len(s.Delimiter) > 0) != (s.Count > 0) {
 		p.fail(v, k, "key groups need both delimiter and count")
@@ -315,23 +300,9 @@ func (p *parser) split(k string, v *yaml.Node) *Split {
 func (p *parser) group(n *yaml.Node) Group {
 	g := Group{Replicas: 1}
 	p.fields(n, "group", map[string]func(string, *yaml.Node){
-		"name": func(k string, v *yaml.Node) {
-			if g.Name = p.text(k, v); !isWord(g.Name) {
-				p.fail(v, k, "%q must be one word without spaces", g.Name)
-			}
-		},
-		"replicas": func(k string, v *yaml.Node) {
-			if n := p.number(k, v, 1, MaxReplicas); n != nil {
-				g.Replicas = *n
-			}
-		},
-		"role": func(k string, v *yaml.Node) {
-			t := p.text(k, v)
-			if t != "voter" && t != "learner" {
-				p.fail(v, k, "%q is neither voter nor learner", t)
-			}
-			g.Learner = t == "learner"
-		},
+		"name":     func(k string, v *yaml.Node) { g.Name = p.word(k, v) },
+		"replicas": func(k string, v *yaml.Node) { g.Replicas = *p.number(k, v, 1, MaxReplicas) },
+		"role":     func(k string, v *yaml.Node) { g.Learner = p.either(k, v, "voter", "learner") == "learner" },
 		"required": func(k string, v *yaml.Node) { g.Required = p.selectors(k, v) },
 	})
 	if len(g.Required) == 0 {
@@ -370,6 +341,20 @@ func (p *parser) selectors(k string, v *yaml.Node) []Selector {
 func (p *parser) text(k string, v *yaml.Node) string {
 	if v.Kind != yaml.ScalarNode {
 		p.fail(v, k, "expected a single value; quote it if it contains spaces or any of : , { } [ ] ! #")
+	}
+	return v.Value
+}
+
+func (p *parser) word(k string, v *yaml.Node) string {
+	if !isWord(p.text(k, v)) {
+		p.fail(v, k, "%q must be one word without spaces", v.Value)
+	}
+	return v.Value
+}
+
+func (p *parser) either(k string, v *yaml.Node, a, b string) string {
+	if t := p.text(k, v); t != a && t != b {
+		p.fail(v, k, "%q is neither %s nor %s", t, a, b)
 	}
 	return v.Value
 }
