@@ -55,12 +55,7 @@ func (d *Directory) Access(ctx context.Context) (Access, error) {
 }
 
 func (d *Directory) access(ctx context.Context) (Access, uint64, error) {
-	v, ver, err := d.kv.Get(ctx, accessKey())
-	if err != nil || ver == 0 {
-		return Access{}, 0, err
-	}
-	a, err := DecodeAccess(v)
-	return a, ver, err
+	return getRecord(ctx, d.kv, accessKey(), DecodeAccess)
 }
 
 // UpdateAccess replaces the access document by what change makes of the present one, which has version 0 if there is none.

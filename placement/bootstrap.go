@@ -238,15 +238,12 @@ func RebuildContents(c Cluster, nodes []Node, shards []*base.Descriptor, nextSha
 func (d *Directory) SkipIDs(ctx context.Context, kind IDKind, seen, margin uint64) error {
 	key := counterKey(kind)
 	err := d.retry(ctx, "skip "+kind.String(), func() ([]wire.Sub, error) {
-		v, ver, err := d.kv.Get(ctx, key)
+		next, ver, err := d.number(ctx, "counter", key)
 		if err != nil {
 			return nil, err
 		}
-		next := uint64(1)
-		if ver != 0 {
-			if next, err = decodeNumber("counter", v); err != nil {
-				return nil, err
-			}
+		if ver == 0 {
+			next = 1
 		}
 		next = max(next, seen+1) + margin
 		return []wire.Sub{checkVersion(key, ver), {Code: wire.OpPut, Key: key, Value: appendNumber(nil, next)}}, nil

@@ -97,15 +97,7 @@ func (d *Directory) Nodes(ctx context.Context) ([]Node, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read node records: %w", err)
 	}
-	out := make([]Node, 0, len(rows))
-	for _, r := range rows {
-		n, err := DecodeNode(r.Value)
-		if err != nil {
-			return nil, err
-		}
-		out = append(out, n)
-	}
-	return out, nil
+	return decodeRows(rows, DecodeNode)
 }
 
 // RegisterNode updates the record of a known node. It writes only if something has changed. ErrStale means that a
@@ -116,14 +108,7 @@ func (d *Directory) RegisterNode(ctx context.Context, n Node) error {
 	}
 	key := NodeKey(n.ID)
 	return d.retry(ctx, "register "+n.ID.String(), func() ([]wire.Sub, error) {
-		v, ver, err := d.kv.Get(ctx, key)
-		if err != nil {
-			return nil, err
-		}
-		if ver == 0 {
-			return nil, ErrNotFound
-		}
-		old, err := DecodeNode(v)
+		old, ver, err := d.node(ctx, n.ID)
 		if err != nil {
 			return nil, err
 		}
@@ -317,4 +302,40 @@ func (d *Directory) keepIDs(kind IDKind, r idRange) {
 	if old := d.ids.free[kind]; r.end-r.next > old.end-old.next {
 		d.ids.free[kind] = r
 	}
+}
+
+// getRecord reads and decodes a record, and returns its version. A missing record has the zero value and version 0.
+func getRecord[T any](ctx context.Context, kv KV, key []byte, decode func([]byte) (T, error)) (rec T, ver uint64, err error) {
+	v, ver, err := kv.Get(ctx, key)
+	if err != nil || ver == 0 {
+		return rec, 0, err
+	}
+	rec, err = decode(v)
+	return rec, ver, err
+}
+
+// number is getRecord for a counter or an id. what names the record in errors.
+func (d *Directory) number(ctx context.Context, what string, key []byte) (n, ver uint64, err error) {
+	return getRecord(ctx, d.kv, key, func(b []byte) (uint64, error) { return decodeNumber(what, b) })
+}
+
+// node is getRecord for a node's record. It returns ErrNotFound if there is none.
+func (d *Directory) node(ctx context.Context, id base.StoreID) (Node, uint64, error) {
+	n, ver, err := getRecord(ctx, d.kv, NodeKey(id), DecodeNode)
+	if err == nil && ver == 0 {
+		err = ErrNotFound
+	}
+	return n, ver, err
+}
+
+func decodeRows[T any](rows []Row, decode func([]byte) (T, error)) ([]T, error) {
+	out := make([]T, 0, len(rows))
+	for _, r := range rows {
+		rec, err := decode(r.Value)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, rec)
+	}
+	return out, nil
 }

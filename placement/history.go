@@ -83,12 +83,8 @@ func decodeLife(b []byte) ([]LifeEvent, error) {
 
 // Life returns the latest events of a shard, at most limit of them, the oldest first.
 func (d *Directory) Life(ctx context.Context, id base.ShardID, limit int) ([]LifeEvent, error) {
-	v, ver, err := d.kv.Get(ctx, lifeKey(id))
+	events, ver, err := getRecord(ctx, d.kv, lifeKey(id), decodeLife)
 	if err != nil || ver == 0 {
-		return nil, err
-	}
-	events, err := decodeLife(v)
-	if err != nil {
 		return nil, err
 	}
 	return events[max(0, len(events)-limit):], nil
@@ -116,15 +112,9 @@ func (d *Directory) addLife(ctx context.Context, f *DriverToken, events map[base
 			var puts []wire.Sub
 			for _, id := range some {
 				key := lifeKey(id)
-				v, ver, err := d.kv.Get(ctx, key)
+				life, ver, err := getRecord(ctx, d.kv, key, decodeLife)
 				if err != nil {
 					return nil, err
-				}
-				var life []LifeEvent
-				if ver != 0 {
-					if life, err = decodeLife(v); err != nil {
-						return nil, err
-					}
 				}
 				life = trimLife(append(life, events[id]...))
 				checks = append(checks, checkVersion(key, ver))

@@ -24,7 +24,7 @@ func (d *Directory) Epochs(ctx context.Context) (map[base.ShardID]base.Epoch, er
 		if err != nil {
 			return nil, fmt.Errorf("read the shard index: %w", err)
 		}
-		shards, err := decodeShards(rows)
+		shards, err := decodeRows(rows, DecodeShard)
 		if err != nil {
 			return nil, err
 		}
@@ -83,7 +83,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 		if err != nil {
 			return nil, fmt.Errorf("look up key %x: %w", key, err)
 		}
-		return decodeShards(rows)
+		return decodeRows(rows, DecodeShard)
 	}
 	rows, err := d.kv.Scan(ctx, indexFrom(key), hi, 1, false)
 	if err != nil {
@@ -100,7 +100,7 @@ func (d *Directory) Lookup(ctx context.Context, key []byte, limit int, reverse b
 		}
 		rows = append(rows, more...)
 	}
-	return decodeShards(rows)
+	return decodeRows(rows, DecodeShard)
 }
 
 // ListShards returns a page of index records: first the meta shard, then the user shards in key order. after is the
@@ -159,7 +159,7 @@ func (d *Directory) Creating(ctx context.Context, limit int) ([]Shard, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the shard index: %w", err)
 		}
-		shards, err := decodeShards(rows)
+		shards, err := decodeRows(rows, DecodeShard)
 		if err != nil {
 			return nil, err
 		}
@@ -185,18 +185,11 @@ func (d *Directory) MarkCreated(ctx context.Context, shards []*base.Descriptor) 
 		var steps []wire.Sub
 		for _, desc := range shards {
 			key := indexKey(desc.End)
-			v, ver, err := d.kv.Get(ctx, key)
+			s, ver, err := getRecord(ctx, d.kv, key, DecodeShard)
 			if err != nil {
 				return nil, err
 			}
-			if ver == 0 {
-				continue
-			}
-			s, err := DecodeShard(v)
-			if err != nil {
-				return nil, err
-			}
-			if s.Desc.Shard != desc.Shard || !s.Creating {
+			if ver == 0 || s.Desc.Shard != desc.Shard || !s.Creating {
 				continue
 			}
 			s.Creating = false
@@ -276,16 +269,4 @@ func (d *Directory) overlapping(ctx context.Context, desc *base.Descriptor) (out
 		}
 		lo = append(bytes.Clone(rows[len(rows)-1].Key), 0)
 	}
-}
-
-func decodeShards(rows []Row) ([]Shard, error) {
-	out := make([]Shard, 0, len(rows))
-	for _, r := range rows {
-		s, err := DecodeShard(r.Value)
-		if err != nil {
-			return nil, err
-		}
-		out = append(out, s)
-	}
-	return out, nil
 }

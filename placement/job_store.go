@@ -122,15 +122,11 @@ func (d *Directory) takeLocks(ctx context.Context, j, old *Job) ([]wire.Sub, err
 		if old != nil && slices.ContainsFunc(old.locks(), func(o lock) bool { return bytes.Equal(o.key, l.key) }) {
 			continue
 		}
-		v, ver, err := d.kv.Get(ctx, l.key)
+		other, ver, err := d.number(ctx, "lock of "+l.what, l.key)
 		if err != nil {
 			return nil, err
 		}
 		if ver != 0 {
-			other, err := decodeNumber("lock of "+l.what, v)
-			if err != nil {
-				return nil, err
-			}
 			return nil, &BusyError{What: l.what, Job: JobID(other)}
 		}
 		checks = append(checks, checkVersion(l.key, 0))
@@ -256,15 +252,7 @@ func (d *Directory) scanJobs(ctx context.Context, lo, hi []byte, limit int, reve
 	if err != nil {
 		return nil, fmt.Errorf("read jobs: %w", err)
 	}
-	out := make([]*Job, 0, len(rows))
-	for _, r := range rows {
-		j, err := DecodeJob(r.Value)
-		if err != nil {
-			return nil, err
-		}
-		out = append(out, j)
-	}
-	return out, nil
+	return decodeRows(rows, DecodeJob)
 }
 
 // ErrEnded refuses to cancel a job that has ended otherwise.

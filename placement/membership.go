@@ -71,15 +71,9 @@ func commissionSub(node base.StoreID, c Commission) wire.Sub {
 // removed node cannot become Decommissioning (ErrInvalid). Only a node that is still leaving becomes Decommissioned,
 // so the end of a decommission never reverts a later removal or recommission.
 func (d *Directory) commissionSteps(ctx context.Context, node base.StoreID, to Commission) ([]wire.Sub, error) {
-	v, ver, err := d.kv.Get(ctx, commissionKey(node))
+	have, ver, err := getRecord(ctx, d.kv, commissionKey(node), decodeCommission)
 	if err != nil {
 		return nil, err
-	}
-	have := InCommission
-	if ver != 0 {
-		if have, err = decodeCommission(v); err != nil {
-			return nil, err
-		}
 	}
 	switch {
 	case to == Decommissioning && have == Removed:

@@ -13,9 +13,7 @@ import (
 // The name of a node is a record of its own: u8 version | text name. Older releases refuse a node record with more fields,
 // and never read this span. Nothing is decided by a name, so it need not wait for a version of the cluster.
 
-func nameKey(id base.StoreID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagName), uint64(id))
-}
+func nameKey(id base.StoreID) []byte { return idKey(id, tagName) }
 
 // SetNodeName records the name that an incarnation of a node has; "" takes the name away. It writes only if the name has
 // changed. ErrStale means that a later incarnation has registered, ErrNotFound that there is no such node.
@@ -32,14 +30,7 @@ func (d *Directory) SetNodeName(ctx context.Context, id base.StoreID, incarnatio
 		if err != nil || bytes.Equal(old, write.Value) {
 			return nil, err
 		}
-		v, ver, err := d.kv.Get(ctx, NodeKey(id))
-		if err != nil {
-			return nil, err
-		}
-		if ver == 0 {
-			return nil, ErrNotFound
-		}
-		n, err := DecodeNode(v)
+		n, ver, err := d.node(ctx, id)
 		if err != nil {
 			return nil, err
 		}

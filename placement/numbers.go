@@ -67,17 +67,13 @@ func (d *Directory) claim(ctx context.Context, n *Node) ([]wire.Sub, error) {
 		return nil, err
 	}
 	used := &NumberError{Node: n.ID, Next: base.StoreID(next)}
-	old, oldVer, err := d.kv.Get(ctx, NodeKey(n.ID))
+	before, oldVer, err := getRecord(ctx, d.kv, NodeKey(n.ID), DecodeNode)
 	if err != nil {
 		return nil, err
 	}
 	steps := []wire.Sub{checkVersion(NodeKey(n.ID), oldVer)}
 	if oldVer != 0 {
 		// It may be the same node: one that has ended between the answer and its first report. Nobody else has its address.
-		before, err := DecodeNode(old)
-		if err != nil {
-			return nil, err
-		}
 		_, marked, err := d.kv.Get(ctx, commissionKey(n.ID))
 		if err != nil {
 			return nil, err
@@ -120,12 +116,7 @@ func (r numbers) without(id base.StoreID) (left []numbers) {
 
 // unusedNumbers returns the numbers below the counter that nobody has had, in order.
 func (d *Directory) unusedNumbers(ctx context.Context) ([]numbers, uint64, error) {
-	v, ver, err := d.kv.Get(ctx, unusedKey())
-	if err != nil || ver == 0 {
-		return nil, 0, err
-	}
-	all, err := decodeNumbers(v)
-	return all, ver, err
+	return getRecord(ctx, d.kv, unusedKey(), decodeNumbers)
 }
 
 // appendNumbers encodes: u8 version | u32 ranges | ranges x { u64 first | u64 behind the last }.

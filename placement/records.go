@@ -281,6 +281,11 @@ func tagKey(tag byte, rest ...byte) []byte {
 	return append([]byte{base.SpaceSystem, tag}, rest...)
 }
 
+// idKey returns the key of the record about one node, shard or job.
+func idKey[ID ~uint64](id ID, tag byte, rest ...byte) []byte {
+	return binary.BigEndian.AppendUint64(tagKey(tag, rest...), uint64(id))
+}
+
 // BackupsKey is the routing key of the catalog of backup jobs and schedules.
 func BackupsKey() []byte { return tagKey(tagBackups) }
 
@@ -291,27 +296,15 @@ func BootstrapKey() []byte { return tagKey(tagBootstrap) }
 func ClusterKey() []byte { return tagKey(tagCluster) }
 
 // NodeKey is the routing key of a node's record.
-func NodeKey(id base.StoreID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagNode), uint64(id))
-}
+func NodeKey(id base.StoreID) []byte { return idKey(id, tagNode) }
 
-func drainKey(id base.StoreID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagDrain), uint64(id))
-}
-func commissionKey(id base.StoreID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagCommission), uint64(id))
-}
-func lifeKey(id base.ShardID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagLife), uint64(id))
-}
-func jobKey(id JobID) []byte   { return binary.BigEndian.AppendUint64(tagKey(tagJob), uint64(id)) }
-func endedKey(id JobID) []byte { return binary.BigEndian.AppendUint64(tagKey(tagEnded), uint64(id)) }
-func shardLock(id base.ShardID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagLock, 's'), uint64(id))
-}
-func nodeLock(id base.StoreID) []byte {
-	return binary.BigEndian.AppendUint64(tagKey(tagLock, 'n'), uint64(id))
-}
+func drainKey(id base.StoreID) []byte      { return idKey(id, tagDrain) }
+func commissionKey(id base.StoreID) []byte { return idKey(id, tagCommission) }
+func lifeKey(id base.ShardID) []byte       { return idKey(id, tagLife) }
+func jobKey(id JobID) []byte               { return idKey(id, tagJob) }
+func endedKey(id JobID) []byte             { return idKey(id, tagEnded) }
+func shardLock(id base.ShardID) []byte     { return idKey(id, tagLock, 's') }
+func nodeLock(id base.StoreID) []byte      { return idKey(id, tagLock, 'n') }
 
 func accessKey() []byte                { return tagKey(tagAccess) }
 func balanceKey() []byte               { return tagKey(tagBalance) }

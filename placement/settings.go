@@ -175,12 +175,7 @@ func (d *Directory) Balance(ctx context.Context) (Balance, error) {
 }
 
 func (d *Directory) balance(ctx context.Context) (Balance, uint64, error) {
-	v, ver, err := d.kv.Get(ctx, balanceKey())
-	if err != nil || ver == 0 {
-		return Balance{}, 0, err
-	}
-	b, err := DecodeBalance(v)
-	return b, ver, err
+	return getRecord(ctx, d.kv, balanceKey(), DecodeBalance)
 }
 
 // UpdateBalance changes the settings of the driver and returns the new ones.
@@ -255,18 +250,12 @@ func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) 
 	}
 	var out Rules
 	err := d.retry(ctx, "set rules", func() ([]wire.Sub, error) {
-		v, ver, err := d.kv.Get(ctx, rulesKey())
+		have, ver, err := getRecord(ctx, d.kv, rulesKey(), DecodeRules)
 		if err != nil {
 			return nil, err
 		}
-		out = Rules{}
-		if ver != 0 {
-			if out, err = DecodeRules(v); err != nil {
-				return nil, err
-			}
-			if out.YAML == yaml {
-				return nil, nil // perhaps by an earlier attempt whose answer was lost
-			}
+		if out = have; ver != 0 && out.YAML == yaml {
+			return nil, nil // perhaps by an earlier attempt whose response was lost
 		}
 		if revision != 0 && revision != out.Revision {
 			return nil, fmt.Errorf("the placement rules have revision %d, not %d: %w", out.Revision, revision, ErrStale)
