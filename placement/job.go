@@ -335,10 +335,7 @@ func DecodeJob(b []byte) (*Job, error) {
 	j.Spec.Learner, j.Spec.Replicas = flags&flagLearner != 0, flags&flagReplicas != 0
 	j.Spec.Rate, j.Replica = r.u64(), base.ReplicaID(r.u64())
 	j.State, j.Error = JobState(r.u8()), r.text()
-	j.Done, j.Total = r.u64(), r.u64()
-	if c := r.text(); c != "" {
-		j.Cursor = []byte(c)
-	}
+	j.Done, j.Total, j.Cursor = r.u64(), r.u64(), r.key()
 	j.Started, j.Updated, j.Ended = r.u64(), r.u64(), r.u64()
 	for i := r.u16(); i > 0 && r.err == nil; i-- {
 		j.Steps = append(j.Steps, Step{
@@ -372,23 +369,20 @@ func DecodeJob(b []byte) (*Job, error) {
 
 // jobTail reads the fields that version 2 has added.
 func (r *reader) jobTail(j *Job) {
-	key := func() []byte {
-		if k := r.text(); k != "" {
-			return []byte(k)
-		}
-		return nil
-	}
 	for i := r.u16(); i > 0 && r.err == nil; i-- {
-		j.Spec.Keys = append(j.Spec.Keys, key())
+		j.Spec.Keys = append(j.Spec.Keys, r.key())
 	}
 	j.Spec.Parts, j.Spec.By = uint32(r.u32()), SplitBy(r.u8())
-	j.Spec.Start, j.Spec.End = key(), key()
+	j.Spec.Start, j.Spec.End = r.key(), r.key()
 	j.Spec.Right, j.Spec.Origin, j.Spec.Reason = base.ShardID(r.u64()), Origin(r.u8()), r.text()
 	j.Version, j.Merge = r.u64(), r.u64()
 	for i := range j.Moves {
 		j.Moves[i].From = base.StoreID(r.u64())
 	}
 }
+
+// key reads a text as a copy of its bytes, or nil if it is empty.
+func (r *reader) key() []byte { return append([]byte(nil), r.bytes(r.u16())...) }
 
 // flags reads a byte of flags and refuses those that are not known.
 func (r *reader) flags(known byte) byte {

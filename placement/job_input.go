@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -136,24 +137,12 @@ type Limits struct {
 }
 
 func (l Limits) withDefaults() Limits {
-	if l.Stall <= 0 {
-		l.Stall = 10 * time.Minute
-	}
-	if l.StallRate == 0 {
-		l.StallRate = 1 << 20
-	}
-	if l.Joint <= 0 {
-		l.Joint = 5 * time.Second
-	}
-	if l.Disk <= 0 {
-		l.Disk = 30 * time.Second
-	}
-	if l.Settle <= 0 {
-		l.Settle = 3 * time.Second
-	}
-	if l.Lag == 0 {
-		l.Lag = 512
-	}
+	l.Stall = cmp.Or(max(l.Stall, 0), 10*time.Minute)
+	l.StallRate = cmp.Or(l.StallRate, 1<<20)
+	l.Joint = cmp.Or(max(l.Joint, 0), 5*time.Second)
+	l.Disk = cmp.Or(max(l.Disk, 0), 30*time.Second)
+	l.Settle = cmp.Or(max(l.Settle, 0), 3*time.Second)
+	l.Lag = cmp.Or(l.Lag, 512)
 	return l
 }
 

@@ -112,16 +112,10 @@ type StoreReports struct {
 }
 
 type storeReport struct {
-	node              Node
-	number            uint64
-	seen              time.Duration // Boot
-	disk, heap        uint64
-	replicas, leaders uint32
-	free              uint64
-	level, unhealthy  string
-	speaks            clusterversion.Range
-	accepted          clusterversion.Version
-	states            map[base.ShardID]ReplicaState
+	state  StoreState // without Alive and LastSeen, which depend on the time
+	number uint64
+	seen   time.Duration // Boot
+	states map[base.ShardID]ReplicaState
 	// silent means that the store did not answer a question, and has not reported since.
 	silent bool
 }
@@ -148,21 +142,22 @@ func (v *StoreReports) Add(r *Report) (wantFull bool, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	s := v.mu.stores[r.Node.ID]
-	if s != nil && r.Node.Incarnation < s.node.Incarnation {
+	if s != nil && r.Node.Incarnation < s.state.Node.Incarnation {
 		return false, fmt.Errorf("the report of %s is from incarnation %d, but incarnation %d has already reported: %w",
-			r.Node.ID, r.Node.Incarnation, s.node.Incarnation, ErrStale)
+			r.Node.ID, r.Node.Incarnation, s.state.Node.Incarnation, ErrStale)
 	}
-	if s != nil && r.Node.Incarnation == s.node.Incarnation && r.Number < s.number {
+	if s != nil && r.Node.Incarnation == s.state.Node.Incarnation && r.Number < s.number {
 		return false, fmt.Errorf("report %d of %s arrived after report %d: %w", r.Number, r.Node.ID, s.number, ErrStale)
 	}
-	if s == nil || r.Node.Incarnation != s.node.Incarnation {
+	if s == nil || r.Node.Incarnation != s.state.Node.Incarnation {
 		s = &storeReport{}
 		v.mu.stores[r.Node.ID] = s
 	}
-	s.node, s.number, s.seen, s.silent = r.Node, r.Number, v.clock.Boot(), false
-	s.disk, s.heap, s.replicas, s.leaders = r.DiskBytes, r.HeapBytes, r.Replicas, r.Leaders
-	s.free, s.level, s.unhealthy = r.FreeBytes, r.Level, r.Unhealthy
-	s.speaks, s.accepted = r.Speaks, r.Accepted
+	s.number, s.seen, s.silent = r.Number, v.clock.Boot(), false
+	s.state = StoreState{
+		Node: r.Node, DiskBytes: r.DiskBytes, HeapBytes: r.HeapBytes, Replicas: r.Replicas, Leaders: r.Leaders,
+		FreeBytes: r.FreeBytes, Level: r.Level, Unhealthy: r.Unhealthy, Speaks: r.Speaks, Accepted: r.Accepted,
+	}
 	if r.Full {
 		s.states = make(map[base.ShardID]ReplicaState, len(r.States))
 	}
@@ -207,11 +202,9 @@ func (v *StoreReports) Stores() map[base.StoreID]StoreState {
 	now := v.clock.Boot()
 	out := make(map[base.StoreID]StoreState, len(v.mu.stores))
 	for id, s := range v.mu.stores {
-		out[id] = StoreState{
-			Node: s.node, Alive: s.alive(now), LastSeen: now - s.seen,
-			DiskBytes: s.disk, HeapBytes: s.heap, Replicas: s.replicas, Leaders: s.leaders,
-			FreeBytes: s.free, Level: s.level, Unhealthy: s.unhealthy, Speaks: s.speaks, Accepted: s.accepted,
-		}
+		state := s.state
+		state.Alive, state.LastSeen = s.alive(now), now-s.seen
+		out[id] = state
 	}
 	return out
 }

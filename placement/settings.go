@@ -1,6 +1,7 @@
 package placement
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -74,33 +75,16 @@ type BalanceLimits struct {
 
 // Or returns l, with the limits of o where l has none.
 func (l BalanceLimits) Or(o BalanceLimits) BalanceLimits {
-	pick := func(a, b uint32) uint32 {
-		if a != 0 {
-			return a
-		}
-		return b
+	return BalanceLimits{
+		Operators:     cmp.Or(l.Operators, o.Operators),
+		NodeSnapshots: cmp.Or(l.NodeSnapshots, o.NodeSnapshots),
+		NodeTransfers: cmp.Or(l.NodeTransfers, o.NodeTransfers),
+		DownAfter:     cmp.Or(l.DownAfter, o.DownAfter),
+		SplitBytes:    cmp.Or(l.SplitBytes, o.SplitBytes),
+		MergeBytes:    cmp.Or(l.MergeBytes, o.MergeBytes),
+		MergeAge:      cmp.Or(l.MergeAge, o.MergeAge),
+		SplitRequests: cmp.Or(l.SplitRequests, o.SplitRequests),
 	}
-	out := BalanceLimits{
-		Operators: pick(l.Operators, o.Operators), NodeSnapshots: pick(l.NodeSnapshots, o.NodeSnapshots),
-		NodeTransfers: pick(l.NodeTransfers, o.NodeTransfers), DownAfter: l.DownAfter, SplitBytes: l.SplitBytes,
-		MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, SplitRequests: l.SplitRequests,
-	}
-	if out.DownAfter == 0 {
-		out.DownAfter = o.DownAfter
-	}
-	if out.SplitBytes == 0 {
-		out.SplitBytes = o.SplitBytes
-	}
-	if out.MergeBytes == 0 {
-		out.MergeBytes = o.MergeBytes
-	}
-	if out.MergeAge == 0 {
-		out.MergeAge = o.MergeAge
-	}
-	if out.SplitRequests == 0 {
-		out.SplitRequests = o.SplitRequests
-	}
-	return out
 }
 
 // Append encodes:
@@ -286,10 +270,7 @@ const flagPaused = 1
 func (v *Versions) Append(buf []byte) []byte {
 	buf = binary.BigEndian.AppendUint32(append(buf, recordVersion), uint32(v.Active))
 	buf = binary.BigEndian.AppendUint32(buf, uint32(v.Accepted))
-	if v.Paused {
-		return append(buf, flagPaused)
-	}
-	return append(buf, 0)
+	return append(buf, flagIf(v.Paused, flagPaused))
 }
 
 // DecodeVersions is the reverse of Append; errors wrap base.ErrCorrupt.

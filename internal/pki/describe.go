@@ -95,12 +95,7 @@ func describe(c *x509.Certificate, now time.Time) Description {
 			d.Fields = append(d.Fields, Field{name, value, counts, why})
 		}
 	}
-	var uris []string
-	for _, u := range c.URIs {
-		if u.Scheme == scheme {
-			uris = append(uris, u.String())
-		}
-	}
+	uris := ownURIs(c)
 	add("URI", strings.Join(uris, " "), true, "identifies the owner")
 	switch {
 	case len(uris) > 0:
@@ -131,21 +126,21 @@ func describe(c *x509.Certificate, now time.Time) Description {
 	}
 	switch left := c.NotAfter.Sub(now); {
 	case left < 0:
-		d.Problems = append(d.Problems, "it expired on "+day(c.NotAfter)+"; "+d.renew())
+		d.Problems = append(d.Problems, "it expired on "+day(c.NotAfter)+"; "+howToRenew(d.Identity))
 	case now.Before(c.NotBefore):
 		d.Problems = append(d.Problems, "it is valid only from "+day(c.NotBefore)+" on; is the clock of this machine right?")
 	case left < soon:
-		d.Notes = append(d.Notes, "it expires soon; "+d.renew())
+		d.Notes = append(d.Notes, "it expires soon; "+howToRenew(d.Identity))
 	}
 	return d
 }
 
-func (d *Description) renew() string {
+func howToRenew(id Identity) string {
 	what := "ca"
 	switch {
-	case d.Identity.Node != 0:
-		what = fmt.Sprintf("node %d", d.Identity.Node)
-	case d.Identity.Principal != "":
+	case id.Node != 0:
+		what = fmt.Sprintf("node %d", id.Node)
+	case id.Principal != "":
 		what = "client NAME"
 	}
 	return "`shardctl certs " + what + " --renew` renews it, if shardctl created it"
@@ -224,11 +219,7 @@ func (d *Description) checkKey(certs []*x509.Certificate) {
 	if _, err := os.Stat(name); name == d.File || errors.Is(err, os.ErrNotExist) {
 		return
 	}
-	text, err := readFile(name)
-	var k crypto.Signer
-	if err == nil {
-		k, err = parseKey(name, text)
-	}
+	k, err := readKey(name)
 	if err == nil {
 		_, err = Files{Cert: d.File, Key: name}.pair(certs, k)
 	}

@@ -116,14 +116,19 @@ func CheckPrincipal(name string) error {
 	return nil
 }
 
-// IdentityOf returns whom a certificate names. It does not verify the certificate.
-func IdentityOf(c *x509.Certificate) (Identity, error) {
-	var found []string
+// ownURIs returns the shardd:// URIs of a certificate.
+func ownURIs(c *x509.Certificate) (found []string) {
 	for _, u := range c.URIs {
 		if u.Scheme == scheme {
 			found = append(found, u.String())
 		}
 	}
+	return found
+}
+
+// IdentityOf returns whom a certificate names. It does not verify the certificate.
+func IdentityOf(c *x509.Certificate) (Identity, error) {
+	found := ownURIs(c)
 	switch {
 	case len(found) > 1:
 		return Identity{}, fmt.Errorf("the certificate has %d %s:// URIs, want one: %s", len(found), scheme,

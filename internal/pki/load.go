@@ -71,15 +71,8 @@ func (f Files) parse(texts [3][]byte, o Options) (*loaded, error) {
 		l.id.Cluster = l.cluster
 		return l, nil
 	}
-	certs, err := parseCerts(f.Cert, texts[1])
+	certs, key, err := f.parsePair(texts)
 	if err != nil {
-		return nil, err
-	}
-	key, err := parseKey(f.Key, texts[2])
-	if err != nil {
-		return nil, err
-	}
-	if certs, err = f.pair(certs, key); err != nil {
 		return nil, err
 	}
 	leaf := certs[0]
@@ -157,6 +150,20 @@ func clusterOf(cas []*x509.Certificate) (one base.ClusterID) {
 	return one
 }
 
+// parsePair returns the private key and the certificates, with the key's own certificate first.
+func (f Files) parsePair(texts [3][]byte) ([]*x509.Certificate, crypto.Signer, error) {
+	certs, err := parseCerts(f.Cert, texts[1])
+	if err != nil {
+		return nil, nil, err
+	}
+	key, err := parseKey(f.Key, texts[2])
+	if err != nil {
+		return nil, nil, err
+	}
+	certs, err = f.pair(certs, key)
+	return certs, key, err
+}
+
 // pair returns the certificates with that of the key in front, where TLS wants it.
 func (f Files) pair(certs []*x509.Certificate, key crypto.Signer) ([]*x509.Certificate, error) {
 	public, ok := key.Public().(interface{ Equal(crypto.PublicKey) bool })
@@ -186,12 +193,8 @@ func (f Files) owner(leaf *x509.Certificate, node bool) (Identity, error) {
 }
 
 func (f Files) expired(leaf *x509.Certificate, id Identity) error {
-	renew := "client NAME"
-	if id.Node != 0 {
-		renew = fmt.Sprintf("node %d", id.Node)
-	}
 	return &FileError{File: f.Cert, Cause: "the certificate of " + id.String() + " expired on " + day(leaf.NotAfter),
-		Remedy: "`shardctl certs " + renew + " --renew` renews it, if shardctl created it"}
+		Remedy: howToRenew(id)}
 }
 
 // checkNode verifies a node's own certificate as the other nodes will, and returns when they stop to accept it.

@@ -180,15 +180,8 @@ func ReadPair(cert, key string) (*Pair, error) {
 	if err != nil {
 		return nil, err
 	}
-	certs, err := parseCerts(cert, texts[1])
+	certs, k, err := f.parsePair(texts)
 	if err != nil {
-		return nil, err
-	}
-	k, err := parseKey(key, texts[2])
-	if err != nil {
-		return nil, err
-	}
-	if certs, err = f.pair(certs, k); err != nil {
 		return nil, err
 	}
 	return &Pair{Cert: certs[0], Key: k}, nil
@@ -201,6 +194,14 @@ func ReadCerts(file string) ([]*x509.Certificate, error) {
 		return nil, err
 	}
 	return parseCerts(file, text)
+}
+
+func readKey(file string) (crypto.Signer, error) {
+	text, err := readFile(file)
+	if err != nil {
+		return nil, err
+	}
+	return parseKey(file, text)
 }
 
 // ClusterOf returns the cluster whose CA a file holds.

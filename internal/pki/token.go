@@ -54,11 +54,7 @@ func NewSigner() (*Signer, error) {
 
 // ReadSigner reads the private key of a file.
 func ReadSigner(name string) (*Signer, error) {
-	text, err := readFile(name)
-	if err != nil {
-		return nil, err
-	}
-	k, err := parseKey(name, text)
+	k, err := readKey(name)
 	if err != nil {
 		return nil, err
 	}

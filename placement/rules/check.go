@@ -1,6 +1,7 @@
 package rules
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -157,19 +158,11 @@ func (c *checker) constrained() bool {
 }
 
 func (c *checker) reportShortage(f *Fitter, r int, sl slot, fit int) {
-	var conds []string
-	for _, s := range c.e.Constraints.Required {
-		conds = append(conds, s.String())
-	}
-	for _, s := range c.e.Constraints.Prohibited {
-		conds = append(conds, "not ("+s.String()+")")
-	}
+	conds := c.e.conditions()
 	what := [2]string{"voter", "learner"}[r]
 	if sl.group >= 0 {
 		what += " of group " + c.e.groupName(sl.group)
-		for _, s := range c.e.Groups[sl.group].Required {
-			conds = append(conds, s.String())
-		}
+		conds = append(conds, texts(c.e.Groups[sl.group].Required)...)
 	}
 	if len(conds) == 0 {
 		c.report(false, "needs %s, but %s: shards will have fewer replicas until more nodes join",
@@ -213,15 +206,7 @@ func (e *Effective) wants() string {
 
 // groupName returns a name of the group for people: its own, or else what it requires.
 func (e *Effective) groupName(i int) string {
-	g := e.Groups[i]
-	if g.Name != "" {
-		return g.Name
-	}
-	var out []string
-	for _, s := range g.Required {
-		out = append(out, s.String())
-	}
-	return strings.Join(out, " and ")
+	return cmp.Or(e.Groups[i].Name, strings.Join(texts(e.Groups[i].Required), " and "))
 }
 
 // plural returns a number with a phrase. The first word of the phrase gets an s unless the number is 1.

@@ -106,16 +106,27 @@ func (e *Effective) satisfies(s slot) string {
 	if s.group >= 0 {
 		out = append(out, "group "+e.groupName(s.group))
 	}
-	for _, sel := range e.Constraints.Required {
-		out = append(out, sel.String())
-	}
-	for _, sel := range e.Constraints.Prohibited {
-		out = append(out, "not ("+sel.String()+")")
-	}
+	out = append(out, e.conditions()...)
 	if len(out) == 0 {
 		return "the rule allows any node"
 	}
 	return strings.Join(out, ", ")
+}
+
+// conditions returns the required and the prohibited constraints in words.
+func (e *Effective) conditions() []string {
+	out := texts(e.Constraints.Required)
+	for _, sel := range e.Constraints.Prohibited {
+		out = append(out, "not ("+sel.String()+")")
+	}
+	return out
+}
+
+func texts(selectors []Selector) (out []string) {
+	for _, s := range selectors {
+		out = append(out, s.String())
+	}
+	return out
 }
 
 // misfit says why a replica has no slot.

@@ -141,32 +141,25 @@ func (s *Set) Rule(i int) Effective {
 }
 
 func (e *Effective) override(s *Settings) {
-	if s.Replicas != nil {
-		e.Replicas = *s.Replicas
-	}
-	if s.Learners != nil {
-		e.Learners = *s.Learners
-	}
+	overrideWith(&e.Replicas, s.Replicas)
+	overrideWith(&e.Learners, s.Learners)
 	if s.Spread != nil {
 		e.Spread = s.Spread
 	}
-	if s.Constraints != nil {
-		e.Constraints = *s.Constraints
-	}
+	overrideWith(&e.Constraints, s.Constraints)
 	if s.Groups != nil {
 		e.Groups = s.Groups
 	}
-	if s.Leaders != nil {
-		e.Leaders = *s.Leaders
-	}
-	if s.Split != nil {
-		e.Split = *s.Split
-	}
-	if s.SplitSize != nil {
-		e.SplitSize = *s.SplitSize
-	}
-	if s.Merge != nil {
-		e.Merge = *s.Merge
+	overrideWith(&e.Leaders, s.Leaders)
+	overrideWith(&e.Split, s.Split)
+	overrideWith(&e.SplitSize, s.SplitSize)
+	overrideWith(&e.Merge, s.Merge)
+}
+
+// overrideWith copies a setting if it is set.
+func overrideWith[T any](to, from *T) {
+	if from != nil {
+		*to = *from
 	}
 }
 

@@ -420,11 +420,7 @@ func (s *Settings) node() *yaml.Node {
 		put(n, "learners", num(*s.Learners))
 	}
 	if s.Spread != nil {
-		l := &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle}
-		for _, level := range s.Spread {
-			l.Content = append(l.Content, str(level))
-		}
-		put(n, "spread", l)
+		put(n, "spread", flowList(s.Spread))
 	}
 	if c := s.Constraints; c != nil {
 		m := mapping(&yaml.Node{Kind: yaml.MappingNode}, "required", c.Required, "prohibited", c.Prohibited, "preferred",
@@ -476,20 +472,22 @@ func (s *Settings) node() *yaml.Node {
 // mapping adds the lists that are not empty. pairs alternates names and lists.
 func mapping(m *yaml.Node, pairs ...any) *yaml.Node {
 	for i := 0; i < len(pairs); i += 2 {
-		sels := pairs[i+1].([]Selector)
-		if len(sels) == 0 {
-			continue
+		if sels := pairs[i+1].([]Selector); len(sels) > 0 {
+			put(m, pairs[i].(string), flowList(texts(sels)))
 		}
-		l := &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle}
-		for _, s := range sels {
-			l.Content = append(l.Content, str(s.String()))
-		}
-		put(m, pairs[i].(string), l)
 	}
 	if len(m.Content) == 0 {
 		m.Style = yaml.FlowStyle
 	}
 	return m
+}
+
+func flowList(items []string) *yaml.Node {
+	l := &yaml.Node{Kind: yaml.SequenceNode, Style: yaml.FlowStyle}
+	for _, item := range items {
+		l.Content = append(l.Content, str(item))
+	}
+	return l
 }
 
 func put(m *yaml.Node, k string, v *yaml.Node) { m.Content = append(m.Content, str(k), v) }
