@@ -74,9 +74,7 @@ func (d *Directory) UpdateAccess(ctx context.Context, change func(now Access) (A
 			return nil, fmt.Errorf("cannot store access document version %d after version %d with a size of %d bytes: %w",
 				out.Version, now.Version, len(out.YAML), ErrInvalid)
 		}
-		return []wire.Sub{
-			checkVersion(accessKey(), ver), {Code: wire.OpPut, Key: accessKey(), Value: out.Append(nil)},
-		}, nil
+		return replace(accessKey(), ver, out.Append(nil)), nil
 	})
 	return out, err
 }

@@ -246,7 +246,7 @@ func (d *Directory) SkipIDs(ctx context.Context, kind IDKind, seen, margin uint6
 			next = 1
 		}
 		next = max(next, seen+1) + margin
-		return []wire.Sub{checkVersion(key, ver), {Code: wire.OpPut, Key: key, Value: appendNumber(nil, next)}}, nil
+		return replace(key, ver, appendNumber(nil, next)), nil
 	})
 	if err == nil {
 		d.ids.Lock()

@@ -2,6 +2,7 @@ package placement
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"math"
@@ -119,7 +120,7 @@ func (d *Directory) RegisterNode(ctx context.Context, n Node) error {
 		if n.Equal(&old) {
 			return nil, nil
 		}
-		return []wire.Sub{checkVersion(key, ver), {Code: wire.OpPut, Key: key, Value: n.Append(nil)}}, nil
+		return replace(key, ver, n.Append(nil)), nil
 	})
 }
 
@@ -150,13 +151,9 @@ func (d *Directory) join(ctx context.Context, nonce []byte, n Node, conditions f
 	key := nonceKey(nonce)
 	var id base.StoreID
 	err := d.retry(ctx, "join", func() ([]wire.Sub, error) {
-		v, ver, err := d.kv.Get(ctx, key)
-		if err != nil {
-			return nil, err
-		}
-		if ver != 0 {
-			u, err := decodeNumber("nonce record", v)
-			id = base.StoreID(u)
+		known, ver, err := d.number(ctx, "nonce record", key)
+		if err != nil || ver != 0 {
+			id = base.StoreID(known)
 			return nil, err
 		}
 		steps, err := conditions()
@@ -206,6 +203,11 @@ func checkVersion(key []byte, version uint64) wire.Sub {
 	return wire.Sub{Code: wire.OpCheckVersion, Key: key, Arg: version}
 }
 
+// replace returns the steps that write a value if the key still has the version that was read.
+func replace(key []byte, version uint64, value []byte) []wire.Sub {
+	return []wire.Sub{checkVersion(key, version), {Code: wire.OpPut, Key: key, Value: value}}
+}
+
 // IDKind names a sequence of ids. The numbers are part of the key format.
 type IDKind byte
 
@@ -253,27 +255,21 @@ func (d *Directory) AllocIDs(ctx context.Context, kind IDKind, n int) (first uin
 	}
 	key, got := counterKey(kind), idRange{}
 	err = d.retry(ctx, "allocate "+kind.String(), func() ([]wire.Sub, error) {
-		v, ver, err := d.kv.Get(ctx, key)
-		if err != nil {
-			return nil, err
-		}
-		next := uint64(1)
+		next, ver, err := d.number(ctx, "counter", key)
 		switch {
-		case ver != 0:
-			if next, err = decodeNumber("counter", v); err != nil {
-				return nil, err
-			}
-		case kind != JobIDs: // the first contents of the meta shard have no counter of jobs
+		case err != nil:
+			return nil, err
+		case ver == 0 && kind != JobIDs:
 			return nil, fmt.Errorf("counter: %w", ErrNotFound)
+		case ver == 0: // the first contents of the meta shard have no counter of jobs
+			next = 1
 		}
 		take := max(want, kind.reserve())
 		if next > math.MaxUint64-take {
 			return nil, fmt.Errorf("the id counter is exhausted at %d", next)
 		}
 		got = idRange{next, next + take}
-		return []wire.Sub{
-			checkVersion(key, ver), {Code: wire.OpPut, Key: key, Value: appendNumber(nil, got.end)},
-		}, nil
+		return replace(key, ver, appendNumber(nil, got.end)), nil
 	})
 	if err != nil {
 		return 0, err
@@ -326,6 +322,28 @@ func (d *Directory) node(ctx context.Context, id base.StoreID) (Node, uint64, er
 		err = ErrNotFound
 	}
 	return n, ver, err
+}
+
+// recordsByNode reads all records with a tag whose keys end in a node id. what names the records in errors.
+func recordsByNode[T any](ctx context.Context, kv KV, tag byte, what string,
+	decode func([]byte) (T, error)) (map[base.StoreID]T, error) {
+	lo, hi := tagSpan(tag)
+	rows, err := kv.Scan(ctx, lo, hi, 0, false)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", what, err)
+	}
+	out := make(map[base.StoreID]T, len(rows))
+	for _, row := range rows {
+		rec, err := decode(row.Value)
+		if err != nil {
+			return nil, err
+		}
+		if len(row.Key) != len(lo)+8 {
+			return nil, fmt.Errorf("read %s: the key %x has the wrong length: %w", what, row.Key, base.ErrCorrupt)
+		}
+		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = rec
+	}
+	return out, nil
 }
 
 func decodeRows[T any](rows []Row, decode func([]byte) (T, error)) ([]T, error) {

@@ -2,6 +2,7 @@ package placement
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -96,12 +97,7 @@ func CheckSpec(s JobSpec) error {
 	default:
 		return fmt.Errorf("unknown kind of job %d: %w", s.Kind, ErrInvalid)
 	}
-	for _, err := range errs {
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return cmp.Or(errs...)
 }
 
 // PlanJob checks a job that changes replicas against the present state of the shard and the nodes. It returns the job
@@ -184,10 +180,7 @@ func promoteTo(j *Job) []Change {
 
 // withLearner returns the shard with an additional learner on a store.
 func withLearner(now *ShardStatus, to base.StoreID) *ShardStatus {
-	if to == 0 {
-		return now
-	}
-	if _, ok := now.Desc.ReplicaOn(to); ok {
+	if _, ok := now.Desc.ReplicaOn(to); ok || to == 0 {
 		return now
 	}
 	c := *now

@@ -53,13 +53,9 @@ type DrainAction struct {
 
 // MoveJob returns a move of a drain as a job of its own, for Next.
 func MoveJob(j *Job, m *Move) *Job {
-	from := m.From
-	if from == 0 {
-		from = j.Spec.From
-	}
 	out := &Job{
 		ID:    j.ID,
-		Spec:  JobSpec{Kind: JobMove, Shard: m.Shard, From: from, To: m.To, Learner: m.Learner},
+		Spec:  JobSpec{Kind: JobMove, Shard: m.Shard, From: cmp.Or(m.From, j.Spec.From), To: m.To, Learner: m.Learner},
 		State: m.State, Error: m.Error, Replica: m.Replica, Steps: m.Steps,
 	}
 	if len(out.Steps) == 0 {
@@ -103,7 +99,6 @@ func NextDrain(j *Job, w DrainInput) DrainAction {
 		moving = "stopping: waiting for the moves in progress to finish"
 		if over = len(j.Moves) == 0; over {
 			a.End, a.State = true, JobCancelled
-			a.Reason = ""
 			switch {
 			case leaving && node.Draining != DrainNone:
 				a.Reason = fmt.Sprintf("%s stays marked as decommissioning; to undo that, run shardctl nodes recommission %s",

@@ -278,9 +278,7 @@ func (d *Directory) CancelJob(ctx context.Context, id JobID) (*Job, error) {
 		}
 		out.State = JobCancelling
 		out.Rev++
-		return []wire.Sub{
-			checkVersion(jobKey(id), ver), {Code: wire.OpPut, Key: jobKey(id), Value: out.Append(nil)},
-		}, nil
+		return replace(jobKey(id), ver, out.Append(nil)), nil
 	})
 	if err != nil {
 		return nil, err

@@ -2,7 +2,6 @@ package placement
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
 
 	"github.com/shardd/shardd/internal/base"
@@ -39,20 +38,12 @@ func (d *Directory) SetCommission(ctx context.Context, node base.StoreID, c Comm
 		if ver == 0 {
 			return nil, ErrNotFound
 		}
-		old, oldVer, err := d.kv.Get(ctx, commissionKey(node))
-		if err != nil {
+		have, oldVer, err := getRecord(ctx, d.kv, commissionKey(node), decodeCommission)
+		if err != nil || have == c {
 			return nil, err
 		}
-		if oldVer != 0 {
-			have, err := decodeCommission(old)
-			if err != nil || have == c {
-				return nil, err
-			}
-			if have == Removed {
-				return nil, fmt.Errorf("the node has been removed: %w", ErrStale)
-			}
-		} else if c == InCommission {
-			return nil, nil
+		if have == Removed {
+			return nil, fmt.Errorf("the node has been removed: %w", ErrStale)
 		}
 		return []wire.Sub{
 			checkVersion(NodeKey(node), ver), checkVersion(commissionKey(node), oldVer), commissionSub(node, c),
@@ -86,23 +77,7 @@ func (d *Directory) commissionSteps(ctx context.Context, node base.StoreID, to C
 
 // Commissions returns the commission of each node that is leaving or has left.
 func (d *Directory) Commissions(ctx context.Context) (map[base.StoreID]Commission, error) {
-	lo, hi := tagSpan(tagCommission)
-	rows, err := d.kv.Scan(ctx, lo, hi, 0, false)
-	if err != nil {
-		return nil, fmt.Errorf("read the membership states of nodes: %w", err)
-	}
-	out := make(map[base.StoreID]Commission, len(rows))
-	for _, row := range rows {
-		c, err := decodeCommission(row.Value)
-		if err != nil {
-			return nil, err
-		}
-		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("invalid membership record %x: %w", row.Key, base.ErrCorrupt)
-		}
-		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = c
-	}
-	return out, nil
+	return recordsByNode(ctx, d.kv, tagCommission, "the membership states of nodes", decodeCommission)
 }
 
 // decodeCommission reads: u8 version | u8 commission.
@@ -158,25 +133,12 @@ func drainSub(node base.StoreID, mode DrainMode) wire.Sub {
 
 // Draining returns the marks of all nodes that have one.
 func (d *Directory) Draining(ctx context.Context) (map[base.StoreID]DrainMode, error) {
-	lo, hi := tagSpan(tagDrain)
-	rows, err := d.kv.Scan(ctx, lo, hi, 0, false)
-	if err != nil {
-		return nil, fmt.Errorf("read drain marks: %w", err)
-	}
-	out := make(map[base.StoreID]DrainMode, len(rows))
-	for _, row := range rows {
-		r := newReader("drain mark", row.Value)
+	return recordsByNode(ctx, d.kv, tagDrain, "drain marks", func(b []byte) (DrainMode, error) {
+		r := newReader("drain mark", b)
 		mode := DrainMode(r.u8())
-		if err := r.end(); err != nil {
-			return nil, err
+		if r.end() == nil && mode > DrainReplicas {
+			return 0, fmt.Errorf("a drain mark has the unknown mode %d: %w", mode, base.ErrNewer)
 		}
-		if mode > DrainReplicas {
-			return nil, fmt.Errorf("drain mark %x has the unknown mode %d: %w", row.Key, mode, base.ErrNewer)
-		}
-		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("drain mark %x of mode %d has a key of the wrong length: %w", row.Key, mode, base.ErrCorrupt)
-		}
-		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = mode
-	}
-	return out, nil
+		return mode, r.err
+	})
 }

@@ -3,7 +3,6 @@ package placement
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"fmt"
 
 	"github.com/shardd/shardd/internal/base"
@@ -44,21 +43,9 @@ func (d *Directory) SetNodeName(ctx context.Context, id base.StoreID, incarnatio
 // NodeNames returns the names of the nodes that have one. Several may have the same: a node that replaces a lost one
 // usually has its name.
 func (d *Directory) NodeNames(ctx context.Context) (map[base.StoreID]string, error) {
-	lo, hi := tagSpan(tagName)
-	rows, err := d.kv.Scan(ctx, lo, hi, 0, false)
-	if err != nil {
-		return nil, fmt.Errorf("read names of nodes: %w", err)
-	}
-	out := make(map[base.StoreID]string, len(rows))
-	for _, row := range rows {
-		if len(row.Key) != len(lo)+8 {
-			return nil, fmt.Errorf("invalid name record %x: %w", row.Key, base.ErrCorrupt)
-		}
-		r := newReader("name record", row.Value)
-		out[base.StoreID(binary.BigEndian.Uint64(row.Key[len(lo):]))] = r.text()
-		if err := r.end(); err != nil {
-			return nil, err
-		}
-	}
-	return out, nil
+	return recordsByNode(ctx, d.kv, tagName, "names of nodes", func(b []byte) (string, error) {
+		r := newReader("name record", b)
+		name := r.text()
+		return name, r.end()
+	})
 }

@@ -177,9 +177,7 @@ func (d *Directory) UpdateBalance(ctx context.Context, change func(*Balance) err
 		if err := out.Validate(); err != nil || out == b {
 			return nil, err
 		}
-		return []wire.Sub{
-			checkVersion(balanceKey(), ver), {Code: wire.OpPut, Key: balanceKey(), Value: out.Append(nil)},
-		}, nil
+		return replace(balanceKey(), ver, out.Append(nil)), nil
 	})
 	return out, err
 }
@@ -245,9 +243,7 @@ func (d *Directory) SetRules(ctx context.Context, yaml string, revision uint64) 
 			return nil, fmt.Errorf("the placement rules have revision %d, not %d: %w", out.Revision, revision, ErrStale)
 		}
 		out = Rules{Revision: out.Revision + 1, YAML: yaml}
-		return []wire.Sub{
-			checkVersion(rulesKey(), ver), {Code: wire.OpPut, Key: rulesKey(), Value: out.Append(nil)},
-		}, nil
+		return replace(rulesKey(), ver, out.Append(nil)), nil
 	})
 	return out, err
 }
@@ -326,9 +322,7 @@ func (d *Directory) UpdateVersions(ctx context.Context, change func(*Versions) e
 		if out == old {
 			return nil, nil
 		}
-		return []wire.Sub{
-			checkVersion(versionKey(), ver), {Code: wire.OpPut, Key: versionKey(), Value: out.Append(nil)},
-		}, nil
+		return replace(versionKey(), ver, out.Append(nil)), nil
 	})
 	return out, err
 }
