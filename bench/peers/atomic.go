@@ -43,7 +43,7 @@ func atomicCommand() *cobra.Command {
 	f.StringVar(&cfg.Shardd, "shardd", "", "the binary of shardd")
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
 	f.IntVar(&cfg.Turns, "turns", 100, "turns with and without sessions in each cell")
-	f.StringArrayVar(&cfg.Only, "only", []string{"sessions", "round", "bank"}, "a part; repeatable")
+	f.StringArrayVar(&cfg.Only, "only", []string{"sessions", "round", "bank"}, "run only this part: sessions, round or bank; repeatable")
 	return c
 }
 
@@ -56,11 +56,7 @@ func runAtomic(ctx context.Context, cfg atomicConfig) error {
 		if parts[name] == nil {
 			return fmt.Errorf("--only %s: want sessions, round or bank", name)
 		}
-		dir, err := os.MkdirTemp("", "shardd-atomic-")
-		if err != nil {
-			return err
-		}
-		if err := errors.Join(parts[name](ctx, cfg, dir), os.RemoveAll(dir)); err != nil {
+		if err := inScratch(os.TempDir(), func(dir string) error { return parts[name](ctx, cfg, dir) }); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
 		}
 	}
@@ -82,14 +78,14 @@ func startAccounts(ctx context.Context, binary, dir string, accounts int) (*syst
 	return startSharddAt(ctx, binary, dir, ports, splits, []string{"--balance=false"}, nil)
 }
 
-// tally sums up the turns of one side.
-type tally struct {
+// samples holds the turns of one side.
+type samples struct {
 	took      time.Duration
 	latencies []time.Duration
 }
 
 // turn calls op from so many goroutines for a time, and returns the rate of this turn.
-func (t *tally) turn(clients int, d time.Duration, op func(client int) error) (float64, error) {
+func (t *samples) turn(clients int, d time.Duration, op func(client int) error) (float64, error) {
 	began, before := time.Now(), len(t.latencies)
 	errs, latencies := make([]error, clients), make([][]time.Duration, clients)
 	var wg sync.WaitGroup
@@ -107,16 +103,16 @@ func (t *tally) turn(clients int, d time.Duration, op func(client int) error) (f
 	return float64(len(t.latencies)-before) / took.Seconds(), cmp.Or(errs...)
 }
 
-func (t *tally) rate() float64 { return float64(len(t.latencies)) / t.took.Seconds() }
+func (t *samples) rate() float64 { return float64(len(t.latencies)) / t.took.Seconds() }
 
-func (t *tally) percentile(p int) time.Duration {
+func (t *samples) percentile(p int) time.Duration {
 	slices.Sort(t.latencies)
 	return t.latencies[len(t.latencies)*p/100].Round(time.Microsecond)
 }
 
 // alternate gives two sides turns in random order, so that no period of flushes favours one. It returns the ratios of the
 // second to the first, sorted.
-func alternate(turns, clients int, d time.Duration, op func(side, client int) error) (sides [2]tally, ratios []float64, err error) {
+func alternate(turns, clients int, d time.Duration, op func(side, client int) error) (sides [2]samples, ratios []float64, err error) {
 	for range turns {
 		var rates [2]float64
 		for _, i := range rand.Perm(2) {
@@ -210,8 +206,8 @@ func measureRound(ctx context.Context, cfg atomicConfig, dir string) error {
 		pause   time.Duration
 	}{{"1, pausing", 1, 5 * time.Millisecond}, {"1", 1, 0}, {"16", 16, 0}, {"64", 64, 0}} {
 		var mu sync.Mutex
-		var of [len(kinds)]tally
-		_, err := new(tally).turn(cell.clients, 5*time.Second, func(int) error {
+		var of [len(kinds)]samples
+		_, err := new(samples).turn(cell.clients, 5*time.Second, func(int) error {
 			time.Sleep(cell.pause)
 			kind, k, from := rand.IntN(len(kinds)), keys(), time.Now()
 			err := kinds[kind](k)

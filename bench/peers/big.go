@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // More data than the memory holds, for long enough that compaction has to keep up. Load: in batches of about 32 records and in
@@ -94,19 +95,19 @@ func bigCommand() *cobra.Command {
 	c := &cobra.Command{Use: "big", Short: "YCSB A and C on more data than memory, second by second", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runBig(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringVar(&cfg.Dir, "dir", "../results/big", "where results are kept")
-	f.StringVar(&cfg.Work, "work", filepath.Join(os.TempDir(), "shardd-big"), "where the nodes' data is, kept for the next run")
-	f.BoolVar(&cfg.Report, "report", false, "measure nothing: only show what is there")
-	f.BoolVar(&cfg.Clean, "clean", false, "remove the data of --work when all is measured")
-	f.Float64Var(&cfg.GiB, "gib", 10, "data in GiB, once: the disk needs 3.75 times as much and 13 more, or as much is taken as fits")
+	f.StringVar(&cfg.Dir, "dir", "../results/big", "directory for the results")
+	f.StringVar(&cfg.Work, "work", filepath.Join(os.TempDir(), "shardd-big"), "directory for the nodes' data, which the next run reuses")
+	f.BoolVar(&cfg.Report, "report", false, "print the existing results without measuring")
+	f.BoolVar(&cfg.Clean, "clean", false, "remove the --work directory after the last measurement")
+	f.Float64Var(&cfg.GiB, "gib", 10, "GiB of data before replication; reduced unless the disk has 3.75 times as much plus 13 GiB")
 	f.IntVar(&cfg.Shards, "shards", 64, "shards at the start")
 	f.IntVar(&cfg.Clients, "clients", 256, "concurrent clients")
 	f.DurationVar(&cfg.Duration, "duration", 10*time.Minute, "measured time of a workload")
 	f.StringSliceVar(&cfg.Workloads, "workloads", []string{"a", "c"}, "the workloads after the load")
-	f.DurationVar(&cfg.Interval, "interval", time.Minute, "throughput and p99 are given for every such time")
-	f.IntVar(&cfg.LoadClients, "load-clients", 2048, "concurrent inserts of the load; those of one shard go into one batch")
-	f.BoolVar(&cfg.NoWait, "no-wait", false, "load in one go, without waiting for compactions: only the nodes slow it down")
-	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "a further flag of shardd start; repeatable")
+	f.DurationVar(&cfg.Interval, "interval", time.Minute, "length of the intervals for which throughput and p99 are reported")
+	f.IntVar(&cfg.LoadClients, "load-clients", 2048, "concurrent inserts during the load, batched per shard")
+	f.BoolVar(&cfg.NoWait, "no-wait", false, "do not pause the load to wait for compactions")
+	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start; repeatable")
 	cfg.Programs.sharddFlag(c)
 	return c
 }
@@ -186,16 +187,15 @@ func bigStateOf(cfg bigConfig) (*bigState, error) {
 	free := float64(fs.Bavail) * float64(fs.Bsize) / gib
 	// Compactions keep old and new tables for a while, each node has its logs, and refuses writes before the disk is full.
 	fits := (free - 13) / (3 * 1.25)
-	if gb := min(cfg.GiB, fits); gb < cfg.GiB {
+	gb := min(cfg.GiB, fits)
+	if gb < cfg.GiB {
 		if gb < 0.01 {
-			return nil, fmt.Errorf("%.1f GiB are free below %s: too little", free, cfg.Work)
+			return nil, fmt.Errorf("%s has only %.1f GiB free: choose another --work", cfg.Work, free)
 		}
-		st.Note = fmt.Sprintf("%.1f GiB of %g: three copies of no more fit on the disk, of which %.1f GiB were free", gb, cfg.GiB, free)
+		st.Note = fmt.Sprintf("Only %.1f of %g GiB are loaded, because the disk had %.1f GiB free for three copies", gb, cfg.GiB, free)
 		fmt.Println(st.Note)
-		st.Records = int64(gb * gib / recordBytes)
-	} else {
-		st.Records = int64(cfg.GiB * gib / recordBytes)
 	}
+	st.Records = int64(gb * gib / recordBytes)
 	var err error
 	if st.Ports, err = freePorts(6); err != nil {
 		return nil, err
@@ -207,11 +207,7 @@ func bigStateOf(cfg bigConfig) (*bigState, error) {
 const recordBytes = 1 << 10
 
 func (st *bigState) properties(workload string, clients int, duration time.Duration) (ycsb.Properties, error) {
-	p, err := properties(cellSpec{workload, clients}, config{Records: int(st.Records), Duration: duration})
-	if err == nil {
-		p["warmuptime"] = "0"
-	}
-	return p, err
+	return properties(cellSpec{workload, clients}, config{Records: int(st.Records), Duration: duration})
 }
 
 func (st *bigState) measure(ctx context.Context, binary string, cfg bigConfig, missing []string) error {
@@ -314,16 +310,11 @@ func (s *system) compacted(ctx context.Context, depth float64) (time.Duration, e
 	began := time.Now()
 	for {
 		deepest, err := s.sublevels(ctx)
-		if err != nil {
-			return 0, err
+		if err != nil || deepest <= depth {
+			return time.Since(began), err
 		}
-		if deepest <= depth {
-			return time.Since(began), nil
-		}
-		select {
-		case <-ctx.Done():
+		if !ctxutil.Sleep(ctx, time.Second) {
 			return 0, ctx.Err()
-		case <-time.After(time.Second):
 		}
 	}
 }
@@ -445,12 +436,7 @@ func reportBig(dir string) error {
 	if len(all) == 0 {
 		return errors.New("nothing was measured")
 	}
-	text := bigTable(all)
-	fmt.Print("\n" + text)
-	if err := os.WriteFile(filepath.Join(dir, "table.md"), []byte(text), 0o644); err != nil {
-		return err
-	}
-	return plotRates(all, filepath.Join(dir, "plot.png"))
+	return writeTable(dir, bigTable(all))
 }
 
 func bigTable(all []*bigFile) string {

@@ -37,25 +37,25 @@ func buildsCommand() *cobra.Command {
 	c := &cobra.Command{Use: "builds", Short: "Updates and gets of two builds of shardd, in turns", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runBuilds(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringVar(&cfg.Old, "old", "", "the binary that ratios are to")
-	f.StringVar(&cfg.New, "new", "", "the binary to compare with it")
+	f.StringVar(&cfg.Old, "old", "", "the baseline shardd binary")
+	f.StringVar(&cfg.New, "new", "", "the shardd binary to compare with the baseline")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
-	f.IntVar(&cfg.Shards, "shards", 16, "shards")
+	f.IntVar(&cfg.Shards, "shards", 16, "number of shards")
 	f.IntVar(&cfg.Turns, "turns", 20, "turns of each build in each cell")
 	f.DurationVar(&cfg.Turn, "turn", 3*time.Second, "measured time of a turn")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start for both; repeatable")
 	f.StringArrayVar(&cfg.Own[0], "old-flag", nil, "a further flag of shardd start for --old alone; repeatable")
 	f.StringArrayVar(&cfg.Own[1], "new-flag", nil, "a further flag of shardd start for --new alone; repeatable")
-	f.BoolVar(&cfg.Secure, "secure", false, "the second cluster has TLS and an access document")
+	f.BoolVar(&cfg.Secure, "secure", false, "give the --new cluster TLS and an access document")
 	f.StringSliceVar(&cfg.Only, "only", []string{"update-c256", "c-c256", "update-c64", "c-c64", "update-c1", "c-c1"},
-		"the cells")
+		"the cells to measure")
 	workFlag(c, &cfg.Work)
 	return c
 }
 
 func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 	if cfg.Old == "" || cfg.New == "" || cfg.Turns < 1 {
-		return errors.New("give --old and --new, which may be the same binary, and at least one of --turns")
+		return errors.New("--old and --new are required (they may be the same binary), and --turns must be at least 1")
 	}
 	if err := checkCells("--only", cfg.Only); err != nil {
 		return err
@@ -116,11 +116,7 @@ func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes co
 	for turn := range turns + 1 {
 		order := []int{turn % 2, 1 - turn%2}
 		for _, i := range order {
-			db, err := pair[i].db(p)
-			if err != nil {
-				return err
-			}
-			c, err := measureCell(ctx, pair[i], db, spec, p)
+			c, err := measureCell(ctx, pair[i], spec, p)
 			if err != nil {
 				return err
 			}

@@ -55,7 +55,7 @@ func (d *etcdDB) Read(ctx context.Context, key []byte) ([]byte, error) {
 		return nil, err
 	}
 	if len(r.Kvs) == 0 {
-		return nil, fmt.Errorf("key %q is not there", key)
+		return nil, fmt.Errorf("key %q not found", key)
 	}
 	return r.Kvs[0].Value, nil
 }
@@ -79,8 +79,6 @@ func (d *etcdDB) Scan(ctx context.Context, start []byte, count int, visit func(k
 	}
 	return nil
 }
-
-var _ ycsb.DB = (*etcdDB)(nil)
 
 // startEtcd starts three members (the program in etcdnode) and waits until they answer.
 func startEtcd(ctx context.Context, binary, dir string) (*system, error) {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -21,7 +22,7 @@ type limits struct {
 	SyncedPuts256 float64 `json:"pebble_synced_puts_per_sec_256"`
 	Gets          float64 `json:"pebble_gets_per_sec"` // 64 readers, 100,000 records in the cache
 	UnaryEcho     float64 `json:"grpc_unary_per_sec"`  // 64 callers, 1 KiB both ways, one connection
-	StreamEcho    float64 `json:"grpc_stream_per_sec"` // 64 streams, one message under way on each
+	StreamEcho    float64 `json:"grpc_stream_per_sec"` // 64 streams, one message in flight on each
 }
 
 // limitTime is how long each limit is measured.
@@ -90,35 +91,19 @@ func rate(n int, do func(*rand.Rand) error) (float64, error) {
 	}
 	wg.Wait()
 	sum := 0
-	for i := range n {
-		if errs[i] != nil {
-			return 0, errs[i]
-		}
-		sum += counts[i]
+	for _, count := range counts {
+		sum += count
 	}
-	return float64(sum) / time.Since(began).Seconds(), nil
+	return float64(sum) / time.Since(began).Seconds(), cmp.Or(errs...)
 }
 
-// echoService answers what it is sent, once or on a stream.
-type echoService interface {
-	echo(context.Context, *wrapperspb.BytesValue) (*wrapperspb.BytesValue, error)
-}
-
-type echoer struct{}
-
-func (echoer) echo(_ context.Context, m *wrapperspb.BytesValue) (*wrapperspb.BytesValue, error) {
-	return m, nil
-}
-
+// echoDesc describes a service that returns each message it receives, by a unary call or on a stream.
 var echoDesc = grpc.ServiceDesc{
-	ServiceName: "peers.Echo", HandlerType: (*echoService)(nil),
-	Methods: []grpc.MethodDesc{{MethodName: "Unary", Handler: func(srv any, ctx context.Context, dec func(any) error,
+	ServiceName: "peers.Echo", HandlerType: (*any)(nil),
+	Methods: []grpc.MethodDesc{{MethodName: "Unary", Handler: func(_ any, _ context.Context, dec func(any) error,
 		_ grpc.UnaryServerInterceptor) (any, error) {
 		in := new(wrapperspb.BytesValue)
-		if err := dec(in); err != nil {
-			return nil, err
-		}
-		return srv.(echoService).echo(ctx, in)
+		return in, dec(in)
 	}}},
 	Streams: []grpc.StreamDesc{{StreamName: "Stream", ServerStreams: true, ClientStreams: true,
 		Handler: func(_ any, s grpc.ServerStream) error {
@@ -141,7 +126,7 @@ func (l *limits) echo(ctx context.Context, value []byte) error {
 		return err
 	}
 	srv := grpc.NewServer()
-	srv.RegisterService(&echoDesc, echoer{})
+	srv.RegisterService(&echoDesc, nil)
 	served := make(chan error, 1)
 	go func() { served <- srv.Serve(lis) }()
 	defer func() {

@@ -1,10 +1,10 @@
 // Peers measures Shardd beside etcd, NATS JetStream KV, dragonboat and the limits of the machine, in one run: the same YCSB
 // driver, records, value size, numbers of clients and machine, three server processes each, on loopback, durable, in turn
-// A B A B. It is a module of its own, so that those systems and the plots stay out of the product.
+// A B A B. It is a module of its own, so that those systems stay out of the product.
 //
-//	peers run --dir DIR            measures what is missing in DIR, then writes table.md, results.json and plot.png there
+//	peers run --dir DIR            measures what is missing in DIR, then writes table.md and results.json there
 //	peers shards --dir DIR         updates per second with 16, 128 and 1,024 shards, in turn, then table.md and results.json
-//	peers big --dir DIR            a load and YCSB A and C on more data than memory, minute by minute, then table.md and plot.png
+//	peers big --dir DIR            a load and YCSB A and C on more data than memory, minute by minute, then table.md
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR

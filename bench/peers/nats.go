@@ -39,7 +39,7 @@ func (d *natsDB) Update(ctx context.Context, key, record []byte) error {
 }
 
 func (d *natsDB) Scan(context.Context, []byte, int, func(key, record []byte)) error {
-	return fmt.Errorf("a bucket of NATS has no order of keys: %w", errors.ErrUnsupported)
+	return fmt.Errorf("NATS buckets cannot be scanned in key order: %w", errors.ErrUnsupported)
 }
 
 // natsConfig leaves all at the defaults but for sync_interval, without which a write is acknowledged up to two minutes before
@@ -112,11 +112,11 @@ func natsBucket(ctx context.Context, servers map[string]jetstream.JetStream, nam
 	defer cancel()
 	first := servers["n0"]
 	if _, err := first.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: name, Replicas: 3, Storage: jetstream.FileStorage}); err != nil {
-		return nil, fmt.Errorf("make bucket %s: %w", name, err)
+		return nil, fmt.Errorf("create bucket %s: %w", name, err)
 	}
 	stream, err := first.Stream(ctx, "KV_"+name)
 	if err != nil {
-		return nil, fmt.Errorf("look at bucket %s: %w", name, err)
+		return nil, fmt.Errorf("get the stream of bucket %s: %w", name, err)
 	}
 	cluster := stream.CachedInfo().Cluster
 	if cluster == nil || servers[cluster.Leader] == nil || len(cluster.Replicas) != 2 {

@@ -15,11 +15,11 @@ import (
 // programs says where the servers come from. What no flag names is built from this checkout.
 type programs struct {
 	Shardd string // a binary
-	Bin    string // a folder with the servers of the other systems
+	Bin    string // a directory with the servers of the other systems
 }
 
 func (p *programs) sharddFlag(c *cobra.Command) {
-	c.Flags().StringVar(&p.Shardd, "shardd", "", "a ready-made shardd binary (default: built from this checkout)")
+	c.Flags().StringVar(&p.Shardd, "shardd", "", "path of a shardd binary (default: build it from this checkout)")
 }
 
 func serversCommand() *cobra.Command {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -61,7 +62,7 @@ type results struct {
 	Limits  map[string]stat `json:"limits"`
 }
 
-// report reads every repeat in a folder and writes the table, the results and the plot there.
+// report reads every repeat in a directory and writes the table and the results there.
 func report(dir string) error {
 	paths, err := filepath.Glob(filepath.Join(dir, "*-[0-9]*.json"))
 	if err != nil {
@@ -79,12 +80,13 @@ func report(dir string) error {
 	if err := writeJSON(filepath.Join(dir, "results.json"), res); err != nil {
 		return err
 	}
-	text := res.table()
+	return writeTable(dir, res.table())
+}
+
+// writeTable prints a table and saves it as table.md in dir.
+func writeTable(dir, text string) error {
 	fmt.Print("\n" + text)
-	if err := os.WriteFile(filepath.Join(dir, "table.md"), []byte(text), 0o644); err != nil {
-		return err
-	}
-	return res.plot(filepath.Join(dir, "plot.png"))
+	return os.WriteFile(filepath.Join(dir, "table.md"), []byte(text), 0o644)
 }
 
 func summarise(all []repeatFile) *results {
@@ -145,7 +147,7 @@ func values(cells []cell, get func(cell) float64) (out []float64) {
 
 func sum(cells []cell) figures {
 	f := figures{Repeats: len(cells),
-		OpsPerSec: statOf(values(cells, func(c cell) float64 { return c.Report.Total.OpsPerSec })),
+		OpsPerSec: statOf(values(cells, throughput)),
 		P50:       statOf(values(cells, func(c cell) float64 { return c.Report.Total.Latency.P50 })),
 		P99:       statOf(values(cells, func(c cell) float64 { return c.Report.Total.Latency.P99 })),
 		ServerCPU: statOf(values(cells, func(c cell) float64 { return c.ServerCPU })),
@@ -203,12 +205,7 @@ func (r *results) table() string {
 	r.writeStandings(&b)
 	if len(r.Limits) > 0 {
 		b.WriteString("\n| limit of the machine, in the same run | per second |\n|---|--:|\n")
-		names := make([]string, 0, len(r.Limits))
-		for n := range r.Limits {
-			names = append(names, n)
-		}
-		slices.Sort(names)
-		for _, n := range names {
+		for _, n := range slices.Sorted(maps.Keys(r.Limits)) {
 			fmt.Fprintf(&b, "| %s | %.0f (%.0f-%.0f) |\n", n, r.Limits[n].Median, r.Limits[n].Min, r.Limits[n].Max)
 		}
 	}

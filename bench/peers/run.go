@@ -99,33 +99,33 @@ func systemNames() (names []string) {
 
 func runCommand() *cobra.Command {
 	cfg := config{}
-	c := &cobra.Command{Use: "run", Short: "Measure what is missing and write the table", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "run", Short: "Compare Shardd with other stores, resuming an interrupted run", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return run(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringVar(&cfg.Dir, "dir", "../results/peers", "where results are kept")
+	f.StringVar(&cfg.Dir, "dir", "../results/peers", "directory for the results")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each system")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
 	f.IntVar(&cfg.Shards, "shards", 16, "shards of Shardd and dragonboat, buckets of NATS")
-	f.Int64Var(&cfg.Updates, "updates", 100_000, "updates between the load and the cells, after which memory is compared at equal work")
+	f.Int64Var(&cfg.Updates, "updates", 100_000, "number of updates to run after the load, before memory use is compared")
 	f.DurationVar(&cfg.Duration, "duration", 15*time.Second, "measured time of a cell")
-	f.DurationVar(&cfg.Warmup, "warmup", 3*time.Second, "time before it")
-	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "a further flag of shardd start, to try a setting; repeatable")
+	f.DurationVar(&cfg.Warmup, "warmup", 3*time.Second, "warm-up time before each measurement")
+	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, to try a setting; repeatable")
 	f.StringSliceVar(&cfg.Only, "only", nil, "only these cells, such as update-c256,a-c64 (default: all)")
-	f.StringSliceVar(&cfg.Systems, "systems", systemNames(), "what is measured, in this order")
+	f.StringSliceVar(&cfg.Systems, "systems", systemNames(), "the systems to measure, in this order")
 	f.StringSliceVar(&cfg.PeerOnly, "peer-only", nil, "the cells of NATS and dragonboat (default: as --only)")
-	f.IntVar(&cfg.PeerRepeats, "peer-repeats", 0, "NATS and dragonboat take part in only so many of the repeats (default: in all)")
-	f.StringArrayVar(&cfg.DragonboatFlags, "dragonboat-flag", nil, "a further flag of dragonboatnode, such as --log=tan; repeatable")
-	f.StringVar(&cfg.Programs.Bin, "bin", "", "a folder with the ready-made servers of the other systems (default: they are built)")
+	f.IntVar(&cfg.PeerRepeats, "peer-repeats", 0, "number of repeats for NATS and dragonboat (default: --repeats)")
+	f.StringArrayVar(&cfg.DragonboatFlags, "dragonboat-flag", nil, "an extra flag of dragonboatnode, such as --log=tan; repeatable")
+	f.StringVar(&cfg.Programs.Bin, "bin", "", "directory with the other systems' server binaries (default: build them)")
 	cfg.Programs.sharddFlag(c)
 	workFlag(c, &cfg.Work)
 	return c
 }
 
 func workFlag(c *cobra.Command, work *string) {
-	c.Flags().StringVar(work, "work", os.TempDir(), "below which the servers' data is kept while they run: the disk that is measured")
+	c.Flags().StringVar(work, "work", os.TempDir(), "directory for the servers' data, on the disk to measure")
 }
 
-// scratch makes a folder of its own below work.
+// scratch creates a new directory below work.
 func scratch(work string) (string, error) {
 	if err := os.MkdirAll(work, 0o755); err != nil {
 		return "", err
@@ -133,7 +133,16 @@ func scratch(work string) (string, error) {
 	return os.MkdirTemp(work, "shardd-peers-")
 }
 
-// checkCells refuses a name that is no cell's, which would measure nothing.
+// inScratch calls f with a new directory below work, and then removes the directory.
+func inScratch(work string, f func(dir string) error) error {
+	dir, err := scratch(work)
+	if err != nil {
+		return err
+	}
+	return errors.Join(f(dir), os.RemoveAll(dir))
+}
+
+// checkCells rejects unknown cell names, which would measure nothing.
 func checkCells(flag string, names []string) error {
 	var known []string
 	for _, s := range specs() {
@@ -179,24 +188,20 @@ func run(ctx context.Context, cfg config) error {
 				continue
 			}
 			path := filepath.Join(cfg.Dir, fmt.Sprintf("%s-%d.json", name, repeat+1))
-			if done, err := isDone(path, cfg); err != nil || done {
-				if err != nil {
-					return err
-				}
+			if done, err := isDone(path, cfg); err != nil {
+				return err
+			} else if done {
 				continue
 			}
 			r := &repeatFile{Config: cfg, System: name, Repeat: repeat + 1, Started: time.Now().UTC().Truncate(time.Second)}
-			dir := filepath.Join(work, fmt.Sprintf("%s-%d", name, repeat+1))
-			if err := os.MkdirAll(dir, 0o755); err != nil {
-				return err
-			}
 			fmt.Printf("repeat %d of %d: %s\n", repeat+1, cfg.Repeats, name)
-			if name == limitsName {
-				r.Limits, err = measureLimits(ctx, dir, cfg)
-			} else {
-				err = r.measure(ctx, contenderOf(name), binaries[name], dir)
-			}
-			err = errors.Join(err, os.RemoveAll(dir))
+			err := inScratch(work, func(dir string) (err error) {
+				if name == limitsName {
+					r.Limits, err = measureLimits(ctx, dir, cfg)
+					return err
+				}
+				return r.measure(ctx, contenderOf(name), binaries[name], dir)
+			})
 			if err != nil {
 				return fmt.Errorf("%s, repeat %d: %w", name, repeat+1, err)
 			}
@@ -237,10 +242,7 @@ func properties(s cellSpec, cfg config) (ycsb.Properties, error) {
 		p["readproportion"], p["updateproportion"] = "0", "1"
 	}
 	p.Bound(0, cfg.Duration)
-	if err := p.Override(fmt.Sprintf("warmuptime=%s", cfg.Warmup)); err != nil {
-		return nil, err
-	}
-	return p, nil
+	return p, p.Override(fmt.Sprintf("warmuptime=%s", cfg.Warmup))
 }
 
 func (r *repeatFile) measure(ctx context.Context, of contender, binary, dir string) error {
@@ -271,18 +273,12 @@ func (r *repeatFile) measure(ctx context.Context, of contender, binary, dir stri
 		if err != nil {
 			return err
 		}
-		db, err := s.db(p)
-		if err != nil {
-			return err
-		}
-		c, err := measureCell(ctx, s, db, spec, p)
+		c, err := measureCell(ctx, s, spec, p)
 		if err != nil {
 			return fmt.Errorf("cell %s: %w", spec, err)
 		}
 		c.Repeat, r.Memory.End = r.Repeat, c.RSS
-		fmt.Printf("  %-12s %9.0f ops/s  p50 %7.2f ms  p99 %7.2f ms  %6.1f us/op  %d errors\n", spec,
-			c.Report.Total.OpsPerSec, c.Report.Total.Latency.P50/1000, c.Report.Total.Latency.P99/1000, c.ServerCPU,
-			c.Report.Total.ErrorCount)
+		c.print()
 		r.Cells = append(r.Cells, *c)
 	}
 	return nil
@@ -308,11 +304,7 @@ func (r *repeatFile) prepare(ctx context.Context, s *system, load ycsb.Propertie
 		return err
 	}
 	p.Bound(r.Config.Updates, 0)
-	db, err := s.db(p)
-	if err != nil {
-		return err
-	}
-	c, err := measureCell(ctx, s, db, spec, p)
+	c, err := measureCell(ctx, s, spec, p)
 	if err != nil {
 		return fmt.Errorf("updates after the load: %w", err)
 	}
@@ -325,15 +317,20 @@ func (r *repeatFile) prepare(ctx context.Context, s *system, load ycsb.Propertie
 }
 
 func (c config) wants(s cellSpec) bool {
-	for _, o := range c.Only {
-		if o == s.String() {
-			return true
-		}
-	}
-	return len(c.Only) == 0
+	return len(c.Only) == 0 || slices.Contains(c.Only, s.String())
 }
 
-func measureCell(ctx context.Context, s *system, db ycsb.DB, spec cellSpec, p ycsb.Properties) (*cell, error) {
+func (c *cell) print() {
+	t := c.Report.Total
+	fmt.Printf("  %-12s %9.0f ops/s  p50 %7.2f ms  p99 %7.2f ms  %6.1f us/op  %d errors\n", cellSpec{c.Workload, c.Clients},
+		t.OpsPerSec, t.Latency.P50/1000, t.Latency.P99/1000, c.ServerCPU, t.ErrorCount)
+}
+
+func measureCell(ctx context.Context, s *system, spec cellSpec, p ycsb.Properties) (*cell, error) {
+	db, err := s.db(p)
+	if err != nil {
+		return nil, err
+	}
 	return measureCellWith(ctx, s, ycsb.Config{DB: db, Name: spec.Workload, Properties: p}, spec)
 }
 

@@ -64,13 +64,13 @@ func shardsCommand() *cobra.Command {
 	c := &cobra.Command{Use: "shards", Short: "Updates per second with more and more shards", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runShards(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringVar(&cfg.Dir, "dir", "../results/shards", "where results are kept")
+	f.StringVar(&cfg.Dir, "dir", "../results/shards", "directory for the results")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each number of shards")
 	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
 	f.IntVar(&cfg.Clients, "clients", 256, "concurrent clients")
 	f.IntSliceVar(&cfg.Counts, "shards", []int{16, 128, 1024}, "numbers of shards; ratios are to the first")
 	f.DurationVar(&cfg.Duration, "duration", 15*time.Second, "measured time")
-	f.DurationVar(&cfg.Warmup, "warmup", 5*time.Second, "time before it")
+	f.DurationVar(&cfg.Warmup, "warmup", 5*time.Second, "warm-up time before each measurement")
 	// The number of shards is what is measured: none may split by its load, nor merge.
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start; repeatable")
 	cfg.Programs.sharddFlag(c)
@@ -113,12 +113,7 @@ func runShards(ctx context.Context, cfg shardsConfig) error {
 				continue
 			}
 			fmt.Printf("repeat %d of %d: %d shards\n", repeat, cfg.Repeats, n)
-			dir := filepath.Join(work, fmt.Sprintf("s%d-%d", n, repeat))
-			if err := os.MkdirAll(dir, 0o755); err != nil {
-				return err
-			}
-			err := f.measure(ctx, binary, dir)
-			if err := errors.Join(err, os.RemoveAll(dir)); err != nil {
+			if err := inScratch(work, func(dir string) error { return f.measure(ctx, binary, dir) }); err != nil {
 				return fmt.Errorf("%d shards, repeat %d: %w", n, repeat, err)
 			}
 			if err := writeJSON(path, f); err != nil {
@@ -156,18 +151,13 @@ func (f *shardsFile) measure(ctx context.Context, binary, dir string) error {
 	if err != nil {
 		return err
 	}
-	db, err := s.db(p)
-	if err != nil {
-		return err
-	}
-	c, err := measureCell(ctx, s, db, spec, p)
+	c, err := measureCell(ctx, s, spec, p)
 	if err != nil {
 		return err
 	}
 	c.Repeat = f.Repeat
 	f.Cell = *c
-	fmt.Printf("  %9.0f updates/s  p50 %7.2f ms  p99 %7.2f ms  %6.1f us/op  %d errors\n", c.Report.Total.OpsPerSec,
-		c.Report.Total.Latency.P50/1000, c.Report.Total.Latency.P99/1000, c.ServerCPU, c.Report.Total.ErrorCount)
+	c.print()
 	return nil
 }
 
@@ -188,14 +178,12 @@ func reportShards(cfg shardsConfig) error {
 	}
 	for _, n := range cfg.Counts {
 		res.Rows = append(res.Rows, shardsRow{Shards: n, figures: sum(byCount[n]),
-			Ratio: ratio(byCount[cfg.Counts[0]], byCount[n], func(c cell) float64 { return c.Report.Total.OpsPerSec })})
+			Ratio: ratio(byCount[cfg.Counts[0]], byCount[n], throughput)})
 	}
 	if err := writeJSON(filepath.Join(cfg.Dir, "results.json"), res); err != nil {
 		return err
 	}
-	text := res.table()
-	fmt.Print("\n" + text)
-	return os.WriteFile(filepath.Join(cfg.Dir, "table.md"), []byte(text), 0o644)
+	return writeTable(cfg.Dir, res.table())
 }
 
 func (r *shardsResults) table() string {

@@ -1,8 +1,6 @@
 package main
 
 import (
-	"bufio"
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -11,14 +9,15 @@ import (
 	"os/exec"
 	"sort"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // system is a cluster of server processes that run started and alone may end.
@@ -79,10 +78,8 @@ func (s *system) wait(ctx context.Context, try func(context.Context) error) erro
 		if err == nil {
 			return nil
 		}
-		select {
-		case <-ctx.Done():
-			return errors.Join(fmt.Errorf("%s does not become ready: %w", s.name, err), s.close())
-		case <-time.After(100 * time.Millisecond):
+		if !ctxutil.Sleep(ctx, 100*time.Millisecond) {
+			return errors.Join(fmt.Errorf("%s did not become ready in two minutes: %w", s.name, err), s.close())
 		}
 	}
 }
@@ -100,7 +97,7 @@ func (s *system) close() error {
 	return errors.Join(errs...)
 }
 
-// use is the processor time that all processes have spent, and the memory that they hold.
+// use is the CPU time that all processes have spent, and the memory that they hold.
 func (s *system) use() (cpu time.Duration, rss uint64, err error) {
 	for _, p := range s.procs {
 		c, r, err := processUse(p.Process.Pid)
@@ -112,59 +109,33 @@ func (s *system) use() (cpu time.Duration, rss uint64, err error) {
 	return cpu, rss, nil
 }
 
-// clockTick is the unit of processor times in /proc/PID/stat: USER_HZ, 100 on every Linux that Go runs on.
-const clockTick = time.Second / 100
-
 func processUse(pid int) (cpu time.Duration, rss uint64, err error) {
-	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	p, err := procfs.NewProc(pid)
 	if err != nil {
 		return 0, 0, err
 	}
-	// The name, in brackets, may hold anything; fields 14 and 15 are user and system time.
-	f := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
-	if len(f) < 13 {
-		return 0, 0, fmt.Errorf("/proc/%d/stat has %d fields", pid, len(f))
-	}
-	for _, at := range []int{11, 12} {
-		n, err := strconv.ParseInt(f[at], 10, 64)
-		if err != nil {
-			return 0, 0, err
-		}
-		cpu += time.Duration(n) * clockTick
-	}
-	rss, err = statusBytes(pid, "VmRSS")
-	return cpu, rss, err
+	stat, statErr := p.Stat()
+	status, err := p.NewStatus()
+	return time.Duration(stat.CPUTime() * float64(time.Second)), status.VmRSS, errors.Join(statErr, err)
 }
 
 // anonymous is the resident memory of all processes that is no mapped file.
 func (s *system) anonymous() (sum uint64, err error) {
 	for _, p := range s.procs {
-		n, err := statusBytes(p.Process.Pid, "RssAnon")
+		var status procfs.ProcStatus
+		proc, err := procfs.NewProc(p.Process.Pid)
+		if err == nil {
+			status, err = proc.NewStatus()
+		}
 		if err != nil {
 			return 0, fmt.Errorf("%s has ended: %w", s.name, err)
 		}
-		sum += n
+		sum += status.RssAnon
 	}
 	return sum, nil
 }
 
-// statusBytes reads one size from /proc/PID/status.
-func statusBytes(pid int, name string) (uint64, error) {
-	file, err := os.Open(fmt.Sprintf("/proc/%d/status", pid))
-	if err != nil {
-		return 0, err
-	}
-	defer file.Close()
-	for sc := bufio.NewScanner(file); sc.Scan(); {
-		if v, ok := strings.CutPrefix(sc.Text(), name+":"); ok {
-			kb, err := strconv.ParseUint(strings.TrimSpace(strings.TrimSuffix(v, "kB")), 10, 64)
-			return kb << 10, err
-		}
-	}
-	return 0, fmt.Errorf("/proc/%d/status has no %s", pid, name)
-}
-
-// ownCPU is the processor time of this process: the clients'.
+// ownCPU is the CPU time of this process: the clients'.
 func ownCPU() time.Duration {
 	cpu, _, err := processUse(os.Getpid())
 	if err != nil {

@@ -37,6 +37,8 @@ type Node struct {
 	Shell   []string  // commands of the shell that its process runs before it becomes the node
 }
 
+func (n *Node) running() bool { return n.Proc != nil && n.Proc.Running() }
+
 // Public is the address that the node is known by in the cluster.
 func (n *Node) Public() string {
 	if n.Link != nil {
@@ -134,7 +136,7 @@ func (c *Cluster) Start(i int) {
 	c.Until("node answers", func(ctx context.Context) error {
 		if !n.Proc.Running() {
 			code, _ := n.Proc.Wait(0)
-			c.t.Fatalf("node %d ended with %d while it should start:\n%s", i, code, Tail(n.LogPath, 15))
+			c.t.Fatalf("node %d exited with code %d during startup:\n%s", i, code, Tail(n.LogPath, 15))
 		}
 		_, err := at.NodeStatus(ctx)
 		return err
@@ -145,8 +147,8 @@ func (c *Cluster) Start(i int) {
 func (c *Cluster) Launch(i int) {
 	c.t.Helper()
 	n := c.Nodes[i]
-	if n.Proc != nil && n.Proc.Running() {
-		c.t.Fatalf("node %d runs already", i)
+	if n.running() {
+		c.t.Fatalf("node %d is already running", i)
 	}
 	args := append([]string{"start", "--data-dir", n.Dir, "--listen", n.Addr, "--http", n.HTTP}, n.Args...)
 	if !n.Balance {
@@ -175,7 +177,7 @@ func (c *Cluster) Launch(i int) {
 func (c *Cluster) StartAll() {
 	c.t.Helper()
 	for i, n := range c.Nodes {
-		if n.Proc == nil || !n.Proc.Running() {
+		if !n.running() {
 			c.Start(i)
 		}
 	}
@@ -263,7 +265,7 @@ func (c *Cluster) Leaders() []int {
 	c.t.Helper()
 	out := make([]int, len(c.Nodes))
 	for i, n := range c.Nodes {
-		if n.Proc != nil && n.Proc.Running() {
+		if n.running() {
 			out[i] = int(c.Info(i).GetLeaders())
 		}
 	}
@@ -331,7 +333,7 @@ func (c *Cluster) Join(i int) uint64 {
 		n.Args = slices.Delete(n.Args, at, at+2)
 	}
 	for _, other := range c.Nodes {
-		if other != n && other.Proc != nil && other.Proc.Running() {
+		if other != n && other.running() {
 			n.Args = append(n.Args, "--join", other.Addr)
 			break
 		}
@@ -369,7 +371,7 @@ func (c *Cluster) ID(i int) uint64 {
 func (c *Cluster) Wipe(i int) {
 	c.t.Helper()
 	n := c.Nodes[i]
-	if n.Proc != nil && n.Proc.Running() {
+	if n.running() {
 		c.t.Fatalf("node %d runs: stop it before its data is wiped", i)
 	}
 	if err := os.RemoveAll(n.Dir); err != nil {

@@ -16,7 +16,7 @@ import (
 // eachRunning checks what each node that runs says of itself.
 func (c *Cluster) eachRunning(ctx context.Context, check func(*Node, *sharddv1.NodeStatusResponse) error) error {
 	for i, n := range c.Nodes {
-		if n.Proc == nil || !n.Proc.Running() {
+		if !n.running() {
 			continue
 		}
 		st, err := c.Admin.At(n.Addr).NodeStatus(ctx)

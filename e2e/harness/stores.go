@@ -81,7 +81,7 @@ func (c *Cluster) CheckStores(damaged ...int) error {
 func (c *Cluster) StopAll() {
 	c.t.Helper()
 	for i, n := range c.Nodes {
-		if n.Proc == nil || !n.Proc.Running() {
+		if !n.running() {
 			continue
 		}
 		if code, err := n.Proc.Stop(Patience); code != 0 || err != nil {

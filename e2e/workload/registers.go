@@ -127,10 +127,9 @@ type registerClient struct {
 func (c *registerClient) db() *client.DB { return c.DBs[c.id%len(c.DBs)] }
 
 func (c *registerClient) pause(ctx context.Context) {
-	if c.Pause <= 0 {
-		return
+	if c.Pause > 0 {
+		ctxutil.Sleep(ctx, time.Duration(c.rnd.Int64N(int64(2*c.Pause))))
 	}
-	ctxutil.Sleep(ctx, time.Duration(c.rnd.Int64N(int64(2*c.Pause))))
 }
 
 // step runs one operation, or a read and the swap that follows from it.
@@ -330,10 +329,7 @@ func (l *Registers) Gaps() []time.Duration {
 func (l *Registers) WaitWrites(why string) {
 	l.t.Helper()
 	from := l.Now()
-	err := Until(l.t.Context(), Patience, func(context.Context) error { return l.Written(from) })
-	if err != nil {
-		l.t.Fatalf("writes %s: %v", why, err)
-	}
+	mustUntil(l.t, "writes "+why, func(context.Context) error { return l.Written(from) })
 }
 
 // Written fails while the own client of a shard has no write acknowledged that it called since from.
@@ -398,17 +394,12 @@ func (l *Registers) Judge(round int) (operations int) {
 	for shard := range l.Shards {
 		for r := range l.Keys {
 			key := fmt.Sprintf("%02d/reg/%d/%d", shard, round, r)
-			var version uint64
-			err := Until(l.t.Context(), Patience, func(ctx context.Context) error {
-				var ok bool
-				if version, _, ok = c.get(ctx, key); !ok {
+			mustUntil(l.t, "final read", func(ctx context.Context) error {
+				if _, _, ok := c.get(ctx, key); !ok {
 					return fmt.Errorf("key %s cannot be read", key)
 				}
 				return nil
 			})
-			if err != nil {
-				l.t.Fatalf("last read, version %d: %v", version, err)
-			}
 		}
 	}
 	ops := l.rec.Take()
@@ -425,7 +416,7 @@ func (l *Registers) CompareLedger() {
 	found := map[string]string{}
 	for shard := range l.Shards {
 		prefix := fmt.Appendf(nil, "%02d/led/", shard)
-		err := Until(l.t.Context(), Patience, func(ctx context.Context) error {
+		mustUntil(l.t, "scan "+string(prefix), func(ctx context.Context) error {
 			for row, err := range l.DBs[0].Prefix(prefix).Scan(ctx) {
 				if err != nil {
 					return err
@@ -434,9 +425,6 @@ func (l *Registers) CompareLedger() {
 			}
 			return nil
 		})
-		if err != nil {
-			l.t.Fatalf("scan %s: %v", prefix, err)
-		}
 	}
 	if err := l.ledger.Compare(found); err != nil {
 		l.t.Error(err)

@@ -7,7 +7,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path"
 	"path/filepath"
@@ -135,16 +134,11 @@ func (r *release) checksums() error {
 	}
 	var b strings.Builder
 	for _, name := range files {
-		f, err := os.Open(name)
+		data, err := os.ReadFile(name)
 		if err != nil {
 			return err
 		}
-		h := sha256.New()
-		if _, err := io.Copy(h, f); err != nil {
-			return err
-		}
-		f.Close()
-		fmt.Fprintf(&b, "%x  %s\n", h.Sum(nil), filepath.Base(name))
+		fmt.Fprintf(&b, "%x  %s\n", sha256.Sum256(data), filepath.Base(name))
 	}
 	return os.WriteFile(filepath.Join(r.out, "SHA256SUMS"), []byte(b.String()), 0o644)
 }
