@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -83,10 +84,9 @@ func Steps(j *sharddv1.Job) string {
 func (c *Cluster) Do(specs ...*sharddv1.JobSpec) {
 	c.t.Helper()
 	const atOnce = 6
-	for len(specs) > 0 {
-		n := min(atOnce, len(specs))
+	for batch := range slices.Chunk(specs, atOnce) {
 		var ids []uint64
-		for _, spec := range specs[:n] {
+		for _, spec := range batch {
 			id, err := c.Begin(c.t.Context(), spec)
 			if err != nil {
 				c.t.Fatalf("begin %s of s%d: %v", spec.GetKind(), spec.GetShardId(), err)
@@ -102,7 +102,6 @@ func (c *Cluster) Do(specs ...*sharddv1.JobSpec) {
 				c.t.Fatalf("job j%d is not done: %s", id, Steps(j))
 			}
 		}
-		specs = specs[n:]
 	}
 }
 

@@ -47,8 +47,7 @@ func Release(t testing.TB, today Binaries, commit string) Binaries {
 		return bin
 	}
 	err := buildCommit(bin.Shardd, commit)
-	var missing *noHistoryError
-	if errors.As(err, &missing) && os.Getenv("SHARDD_E2E") != "short" {
+	if errors.Is(err, errNoHistory) && os.Getenv("SHARDD_E2E") != "short" {
 		t.Skip(err)
 	}
 	if err != nil {
@@ -57,15 +56,7 @@ func Release(t testing.TB, today Binaries, commit string) Binaries {
 	return bin
 }
 
-type noHistoryError struct {
-	commit string
-	err    error
-}
-
-func (e *noHistoryError) Error() string {
-	return fmt.Sprintf("the history of this checkout has no commit %s, of which this test needs the commands (%v): "+
-		"`git fetch --unshallow` brings it", e.commit, e.err)
-}
+var errNoHistory = errors.New("the git history is incomplete: run `git fetch --unshallow`")
 
 // buildCommit builds the shardd of a commit as the file binary.
 func buildCommit(binary, commit string) error {
@@ -75,7 +66,7 @@ func buildCommit(binary, commit string) error {
 	}
 	git := func(args ...string) *exec.Cmd { return exec.Command("git", append([]string{"-C", root}, args...)...) }
 	if out, err := git("cat-file", "-e", commit+"^{commit}").CombinedOutput(); err != nil {
-		return &noHistoryError{commit, errors.Join(err, errors.New(strings.TrimSpace(string(out))))}
+		return fmt.Errorf("%w: find commit %s: %w: %s", errNoHistory, commit, err, strings.TrimSpace(string(out)))
 	}
 	// Always the same folder, one run at a time: paths are part of what the build cache knows its packages by.
 	src := filepath.Join(os.TempDir(), "shardd-"+commit)

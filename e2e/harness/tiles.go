@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
@@ -111,24 +112,16 @@ func (c *Cluster) Spread(ctx context.Context) (replicas, leaders uint32, err err
 	if err != nil {
 		return 0, 0, err
 	}
-	type bound struct{ lo, hi uint32 }
-	var r, l *bound
-	widen := func(b **bound, v uint32) {
-		if *b == nil {
-			*b = &bound{v, v}
-		}
-		(*b).lo, (*b).hi = min((*b).lo, v), max((*b).hi, v)
-	}
+	var r, l []uint32
 	for _, n := range nodes {
 		if n.GetAlive() {
-			widen(&r, n.GetReplicas())
-			widen(&l, n.GetLeaders())
+			r, l = append(r, n.GetReplicas()), append(l, n.GetLeaders())
 		}
 	}
-	if r == nil {
+	if len(r) == 0 {
 		return 0, 0, fmt.Errorf("no node is alive")
 	}
-	return r.hi - r.lo, l.hi - l.lo, nil
+	return slices.Max(r) - slices.Min(r), slices.Max(l) - slices.Min(l), nil
 }
 
 // Quiet waits until the placement driver has proposed nothing for so long and in so many rounds, and has nothing under
