@@ -1,40 +1,49 @@
-// Package node builds a running Shardd node from a Config. It joins the engine, the shard store, the transport, the router
-// and placement, and serves the gRPC and HTTP interfaces.
+// Package node builds a running Shardd node from a Config. It opens the engine and the ports, creates the parts of the node,
+// gives each part its dependencies, and starts and stops the parts in order. The work itself is done by the packages below.
 //
-// Life cycle:
+// These packages serve clients:
 //
-//	New ── engine open, port bound ──> Run
-//	        no ident: "waiting for init or join" ── Init | Adopt | Join ──┐
-//	        ident: ──────────────────────────────────────────────────────┤
-//	                                                                      v
-//	        incarnation raised and synced -> store -> transport, snapshots -> router -> services -> loops
-//	        ctx ends: not ready -> leaderships handed over -> streams drained -> store and engine closed
+//	serve     reads and writes, as unary RPCs and as batched streams
+//	txn       batches that span shards, with two-phase commit
+//	views     consistent read snapshots across shards
+//	watch     watches
+//	backups   backups and their schedules
+//	restore   restores from backups
+//	console   the web console
 //
-// A member runs these loops. Each may die with the process at any point, and begins again from what is on disk.
+// The packages in node/internal run the cluster. None of them imports package node.
 //
-//	bootstrap  finishes the making of the cluster, on nodes with a replica of the meta shard
-//	reporter   reports the replicas of this store to the leader of the meta shard, and follows it when it moves
-//	orphans    removes local replicas that are proved to be no members any more
-//	space      tells the store how full the disk is
+//	cluster     finds and calls other nodes and leaders
+//	membership  init, join, rollback detection, store liveness and upgrades
+//	shardops    splits, merges, replica changes and verification of one shard
+//	report      sends this node's status to the meta leader
+//	control     the meta leader's work: collecting reports, the shard index and the placement driver
+//	recovery    recovery of shards that have lost their quorum
+//	admin       the handlers of AdminService
+//	diagnose    the measurements for `shardctl doctor` and `shardctl locks`
+//	health      health checks and readiness
+//	authz       authorization, quotas and the audit log
+//	caller      the identity of the caller of an RPC
+//	rpcpolicy   the table of who may call each RPC and whether it may be retried
 //
-// These work only on the leader of the meta shard:
+// # Start
 //
-//	index      records reported descriptors that are newer than those in the index
-//	jobs       runs the jobs that people and the driver have started (placement/jobs)
-//	driver     has the planner look at the cluster, and starts what it proposes
+//  1. New opens the engine and binds the ports (node.go).
+//  2. Run starts the gRPC and HTTP servers. An empty node waits until init or join has written its ident, the record that holds
+//     the ids of the cluster and of the node.
+//  3. The node asks its peers whether its data directory is an old copy, and exits if it is.
+//  4. The node syncs a new incarnation and creates its parts (wiring.go).
+//  5. The store, the transport and the client services start, and then the background loops (member.go).
 //
-// Where to begin to read:
+// The process may die at any point. Every loop resumes from the state on disk or in the meta shard.
 //
-//	life       node.go, member.go with the list of a member's parts, bootstrap.go
-//	requests   package serve; routes.go for the way to a shard, call_leader.go for calls to its leader
-//	others     peers.go, liveness.go, recall.go
-//	shards     replicas.go, split.go, merge.go, orphans.go, verify.go, recover.go
-//	cluster    metashard.go, report.go and report_receive.go, index.go, versions.go, driver.go
-//	people     admin_*.go, health.go
+// # Stop
 //
-// A node becomes a member by its ident and, if it is listed, its replica of the meta shard. Both are synced before anything
-// acts on them. A crash at any point therefore leaves an empty node, or a member that boots.
+//  1. The node reports that it is not ready and transfers its leaderships. It still serves requests.
+//  2. The background loops stop.
+//  3. The node rejects new operations, ends the streams of clients, and waits for the requests in flight.
+//  4. The gRPC server stops, and then the store and the transport.
+//  5. The HTTP server stops, and the engine is closed.
 //
-// The package never decides where replicas go (placement/plan), and never repeats a client's write with an unknown outcome
-// (router).
+// After a fatal error or Kill, the node neither transfers its leaderships nor waits for requests.
 package node

@@ -43,10 +43,9 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 	m.misdirected = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "shardd_node_misdirected_total",
-		Help: "Calls and streams that were meant for another node or cluster than the one at the address.",
+		Help: "RPCs that reached a different node or cluster than the caller intended, by the end that noticed.",
 	}, []string{"end"})
-	reg.MustRegister(m.misdirected)
-	reg.MustRegister(m.reports, m.indexed, m.orphans, m.orphanAsks, m.verified)
+	reg.MustRegister(m.misdirected, m.reports, m.indexed, m.orphans, m.orphanAsks, m.verified)
 	return m
 }
 
@@ -54,11 +53,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 func newClockMetric(c clock.Clock) prometheus.Collector {
 	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "shardd_node_clock_timestamp_seconds",
-		Help: "The node's wall clock, in Unix seconds. If it is wrong, certificates and tokens are refused.",
+		Help: "The node's wall clock, in Unix seconds. A wrong clock makes the node reject valid certificates and tokens.",
 	}, func() float64 { return float64(c.Wall().UnixMilli()) / 1000 })
 }
 
-// formerNames has the names that metrics had in the last release, by those of today.
+// formerNames maps the current name of each renamed metric to its name in the last release.
 var formerNames = map[string]string{
 	"shardd_snapshotter_received_bytes_total":      "shardd_snapshotter_received_bytes",
 	"shardd_snapshotter_sent_bytes_total":          "shardd_snapshotter_sent_bytes",
@@ -68,9 +67,9 @@ var formerNames = map[string]string{
 	"shardd_transport_sent_bytes_total":            "shardd_transport_sent_bytes",
 }
 
-// withFormerNames shows renamed metrics under both names, so that dashboards of the last release go on working. It does so
-// when somebody gathers; nothing is counted twice. OpenMetrics, which the HTTP server does not offer, could not have both:
-// there the family of a counter has no _total.
+// withFormerNames exports renamed metrics under both names, so that dashboards of the last release keep working. It copies the
+// metrics when they are gathered. The OpenMetrics format could not hold both names, because it strips _total from the name of a
+// counter, but the HTTP server does not offer that format.
 type withFormerNames struct{ prometheus.Gatherer }
 
 // Gather implements prometheus.Gatherer.

@@ -35,15 +35,15 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Node is one Shardd node. Make it with New, serve with Run.
+// Node is one Shardd node. New creates it, and Run serves it.
 type Node struct {
 	cfg  Config
 	log  *slog.Logger
 	reg  *prometheus.Registry
 	eng  *engine.Engine
-	gate *clusterversion.Gate // what the cluster's version allows to be written
+	gate *clusterversion.Gate // the formats that the cluster version allows
 	addr string               // advertised
-	born time.Duration
+	born time.Duration        // when New was called, on the boot clock
 
 	secure  security
 	audit   *audit.Log // nil: off
@@ -59,33 +59,33 @@ type Node struct {
 	health  *grpchealth.Server
 	checks  health.Registry
 	conns   *cluster.ConnPool
-	bulk    *cluster.ConnPool // for snapshots alone
+	bulk    *cluster.ConnPool // only for Raft snapshots
 	metrics *metrics
 
 	versions *membership.LocalVersions
 	enroller *membership.Enroller
 	rollback *membership.RollbackDetector
 
-	requests *serve.Server // of clients, and the operations of other nodes
+	requests *serve.Server // serves reads and writes, from clients and from other nodes
 	console  *console.Console
 
 	recentLog redact.Log // for `shardctl debug zip`
 
 	member  atomic.Pointer[member] // nil until the node serves as a member
 	serving chan struct{}          // closed once member is set
-	drain   chan struct{}          // closed when the streams of clients are to end
-	fail    chan error             // capacity 1: what ends Run early
+	drain   chan struct{}          // closed to end the streams of clients
+	fail    chan error             // holds the first error that ends Run early
 
-	leaving  atomic.Bool // hands its leaderships over; stopping follows
+	leaving  atomic.Bool // the node is transferring its leaderships, and sets stopping next
 	stopping atomic.Bool
 
-	// For tests: halt closed means stop at once, as a kill would; crash is asked at each named point and may halt.
+	// For tests. Closing halt stops the node immediately, like a kill. crash is called at each crash point and may close halt.
 	halt  chan struct{}
 	kill  sync.Once
 	crash func(point string)
 }
 
-// crashPoint names a moment of the making of a cluster at which tests kill the node. The error ends the step.
+// crashPoint marks a point during init or recovery at which a test may kill the node. The caller must stop if it returns an error.
 func (n *Node) crashPoint(name string) error {
 	if n.crash == nil {
 		return nil
@@ -97,19 +97,17 @@ func (n *Node) crashPoint(name string) error {
 	return nil
 }
 
-// New opens the engine and binds the ports. Nothing is served before Run. Errors of the data directory carry an exit code
-// (engine.ExitCode). To close a Node that never runs, call Run with an ended context.
+// New opens the data directory and binds the ports. The node serves nothing before Run. An error about the data directory carries
+// an exit code (see engine.ExitCode). To close a Node without running it, call Run with a cancelled context.
 func New(cfg Config) (_ *Node, err error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("config: %w", err)
 	}
 	cfg = cfg.withDefaults()
 	n := &Node{
-		gate: clusterversion.NewGate(clusterversion.Oldest),
-		cfg:  cfg, log: cfg.Logger, reg: prometheus.NewRegistry(), born: cfg.Clock.Boot(),
-		serving: make(chan struct{}),
-		drain:   make(chan struct{}), fail: make(chan error, 1), halt: make(chan struct{}),
-		lis: cfg.Listener, httpLis: cfg.HTTPListener,
+		cfg: cfg, log: cfg.Logger, reg: prometheus.NewRegistry(), born: cfg.Clock.Boot(),
+		gate: clusterversion.NewGate(clusterversion.Oldest), lis: cfg.Listener, httpLis: cfg.HTTPListener,
+		serving: make(chan struct{}), drain: make(chan struct{}), fail: make(chan error, 1), halt: make(chan struct{}),
 	}
 	n.log = n.recentLog.Tee(n.log)
 	n.reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -125,15 +123,13 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 	n.memory = divideMemory(cfg.Settings.MemoryBytes, cfg.Settings.MemTableBytes)
 	n.planFiles()
+	s := &cfg.Settings
 	n.eng, err = engine.Open(engine.Options{
-		OpenFiles: n.files.tables,
-		Gate:      n.gate,
-		Dir:       cfg.DataDir, FS: cfg.FS, Logger: n.log, Registerer: n.reg, Fatal: cfg.Fatal,
-		CacheBytes: cfg.Settings.CacheBytes, MemTableBytes: cfg.Settings.MemTableBytes, Compression: cfg.Settings.Compression,
-		EntryCacheBytes: cfg.Settings.EntryCacheBytes, StagingBytes: cfg.Settings.StagingBytes,
-		RowCacheBytes: cfg.Settings.RowCacheBytes,
-		LowSpaceBytes: cfg.Settings.LowSpaceBytes, CriticalSpaceBytes: cfg.Settings.CriticalSpaceBytes,
-		ReserveBytes: cfg.Settings.ReserveBytes, OnCorrupt: n.corrupt, ScrubInterval: cfg.Settings.ScrubInterval,
+		Dir: cfg.DataDir, FS: cfg.FS, Gate: n.gate, OpenFiles: n.files.tables, Compression: s.Compression,
+		CacheBytes: s.CacheBytes, MemTableBytes: s.MemTableBytes, EntryCacheBytes: s.EntryCacheBytes, RowCacheBytes: s.RowCacheBytes,
+		StagingBytes: s.StagingBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
+		ReserveBytes: s.ReserveBytes, ScrubInterval: s.ScrubInterval, OnCorrupt: n.corrupt, Fatal: cfg.Fatal,
+		Logger: n.log, Registerer: n.reg,
 	})
 	if err != nil {
 		return nil, err
@@ -168,7 +164,8 @@ func New(cfg Config) (_ *Node, err error) {
 		n.limitHTTPConnections()
 	}
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
-	n.conns, n.bulk = cluster.NewConnPool(append(transport.DialOptions(), dial...)), cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
+	n.conns = cluster.NewConnPool(append(transport.DialOptions(), dial...))
+	n.bulk = cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
 	n.openMembership()
 	n.addHealthChecks()
 	n.console = newConsole(n)
@@ -198,7 +195,7 @@ func (n *Node) record() placement.Node {
 	return placement.Node{Address: n.addr, HTTP: n.publicHTTP(), Version: n.cfg.Version, Labels: n.cfg.Labels}
 }
 
-// Kill makes Run return without handing leaderships over or answering open requests, for tests.
+// Kill makes Run return without transferring leaderships or finishing requests. It is meant for tests.
 func (n *Node) Kill() { n.kill.Do(func() { close(n.halt) }) }
 
 // Addr returns the advertised address of the gRPC server, host:port.
@@ -212,10 +209,10 @@ func (n *Node) HTTPAddr() string {
 	return n.httpLis.Addr().String()
 }
 
-// Metrics gathers what /metrics shows: the node's own metrics, and those of the process and of Go.
+// Metrics returns the source of /metrics: the metrics of the node, of the process and of the Go runtime.
 func (n *Node) Metrics() prometheus.Gatherer { return withFormerNames{n.reg} }
 
-// failWith ends Run with err; the first one counts.
+// failWith makes Run return err, unless another error came first.
 func (n *Node) failWith(err error) {
 	select {
 	case n.fail <- err:
@@ -223,7 +220,7 @@ func (n *Node) failWith(err error) {
 	}
 }
 
-// exitError is an error of membership with the exit code that an operator acts on.
+// exitError adds the exit code of the process to an error.
 func (n *Node) exitError(code int, err error) error {
 	return &engine.OpenError{Code: code, Dir: n.cfg.DataDir, Err: err}
 }
@@ -263,9 +260,9 @@ func (n *Node) closeAll() error {
 	return errors.Join(errs...)
 }
 
-// Run serves until ctx ends. It then stops gracefully within Config.StopTimeout, closes the engine and returns nil.
-// Another error ends the process. It has an exit code (engine.ExitCode) if the node was fenced (12) or belongs to another
-// cluster (11). Run may be called once.
+// Run serves until ctx ends. It then stops gracefully within Config.StopTimeout, closes the data directory and returns nil. If Run
+// returns an error, the process should exit. The error carries an exit code (see engine.ExitCode) if the node was fenced (12) or
+// belongs to another cluster (11). Run may be called only once.
 func (n *Node) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -277,7 +274,8 @@ func (n *Node) Run(ctx context.Context) error {
 	if n.httpLis != nil {
 		web = n.newHTTP()
 		wg.Go(func() {
-			if err := web.Serve(n.secure.tls.ListenWithProbes(n.httpLis, n.probes())); err != nil && !errors.Is(err, http.ErrServerClosed) {
+			err := web.Serve(n.secure.tls.ListenWithProbes(n.httpLis, n.probes()))
+			if err != nil && !errors.Is(err, http.ErrServerClosed) {
 				n.failWith(fmt.Errorf("serve http %s: %w", n.httpLis.Addr(), err))
 			}
 		})
@@ -346,7 +344,7 @@ func (n *Node) awaitIdent(ctx context.Context) error {
 	return nil
 }
 
-// setHealth sets the answer of grpc.health.v1.
+// setHealth sets the status that grpc.health.v1 reports.
 func (n *Node) setHealth(ok bool) {
 	s := healthpb.HealthCheckResponse_NOT_SERVING
 	if ok {
@@ -355,8 +353,8 @@ func (n *Node) setHealth(ok bool) {
 	n.health.SetServingStatus("", s)
 }
 
-// publicHTTP returns the HTTP address for others, "" if there is none. A listener that is bound to all interfaces gets
-// the host of the advertised address.
+// publicHTTP returns the HTTP address that others should use, or "" if there is no HTTP server. If the listener is bound to all
+// interfaces, the host is that of the advertised address.
 func (n *Node) publicHTTP() string {
 	bound := n.HTTPAddr()
 	host, port, err := net.SplitHostPort(bound)
@@ -369,7 +367,7 @@ func (n *Node) publicHTTP() string {
 	return net.JoinHostPort(host, port)
 }
 
-// identity says who this node is when others call it. It is zero while the node belongs to no cluster.
+// identity returns the ids against which incoming RPCs are checked. It is zero while the node belongs to no cluster.
 func (n *Node) identity() transport.Identity {
 	if m := n.member.Load(); m != nil {
 		return transport.Identity{Cluster: m.cluster, Node: m.self, Incarnation: m.incarnation}

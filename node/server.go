@@ -38,11 +38,8 @@ func (n *Node) newServer() {
 	n.server.RegisterService(n.adminService(), nil)
 	pb.RegisterInternalServiceServer(n.server, &internalService{n: n})
 	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
-	registerRestores(n)
 	n.requests.Register(n.server)
-	registerViews(n)
-	registerBackups(n)
-	registerWatches(n)
+	registerServices(n)
 	reflection.Register(n.server)
 }
 

@@ -16,6 +16,8 @@ import (
 	"github.com/shardd/shardd/placement"
 )
 
+// This file creates the services for read snapshots, backups, restores and watches, and registers them with the gRPC server.
+
 func newViews(m *member) *views.Service {
 	n := m.n
 	return views.New(views.Config{
@@ -24,10 +26,6 @@ func newViews(m *member) *views.Service {
 		MaxViews: n.cfg.Settings.MaxViews, MaxKeptBytes: n.cfg.Settings.ViewDiskBytes,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})
-}
-
-func registerViews(n *Node) {
-	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewService_ServiceDesc, pb.ViewPeerService_ServiceDesc)
 }
 
 // BackupAccess holds the settings backup-dir and backup-s3-*.
@@ -41,8 +39,8 @@ func (n *Node) warnS3Endpoint() {
 
 func newBackups(m *member) *backups.Service {
 	return backups.New(backups.Config{
-		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router}, Views: m.views, Gate: m.gate,
-		Engine: m.n.eng, Leader: m.meta.Leader,
+		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router},
+		Views: m.views, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: func() bool {
 			_, leads := m.meta.Leads()
 			return leads
@@ -52,29 +50,21 @@ func newBackups(m *member) *backups.Service {
 	})
 }
 
-func registerBackups(n *Node) {
-	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupService_ServiceDesc, pb.BackupPeerService_ServiceDesc)
-}
-
 func newRestores(m *member) *restore.Service {
 	n := m.n
 	c := control.RestoreCluster{Jobs: m.jobCluster, Peers: m.peers, StartJob: m.admin.StartJob}
 	return restore.New(restore.Config{
-		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate, Storage: n.cfg.Settings.Backup,
-		Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader, Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,
+		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate,
+		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
+		Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})
 }
 
-// restoreService passes restores to the member, which is made after the server.
+// restoreService authorizes restores and passes them to the member, which is created after the server.
 type restoreService struct {
 	pb.UnimplementedRestoreServiceServer
 	n *Node
-}
-
-func registerRestores(n *Node) {
-	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
-	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
 }
 
 // Restore implements RestoreService.
@@ -90,14 +80,14 @@ func newWatches(m *member) *watch.Service {
 	return watch.New(watch.Config{
 		Cluster: m.cluster, Node: m.self, Store: m.store, Router: m.router, Gate: m.gate, Clock: m.clock, CreatedMS: m.createdMS,
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
-		// A watch keeps a call open on the connection to each peer, and other calls need room there.
+		// A watch keeps an RPC open on the connection to each peer. Half of the streams there are left for other RPCs.
 		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.answers / 4,
 		Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
 	})
 }
 
-// createdMS returns the time of the cluster's init. The record never changes, so a local replica of the meta shard may answer
-// without a quorum.
+// createdMS returns the time at which the cluster was created, in Unix milliseconds. That record never changes, so a local replica
+// of the meta shard can serve it without a quorum.
 func (m *member) createdMS(ctx context.Context) (uint64, error) {
 	if _, v, ok, err := m.n.eng.Get(placement.ClusterKey(), nil); err == nil && ok {
 		c, err := placement.DecodeCluster(v)
@@ -107,7 +97,7 @@ func (m *member) createdMS(ctx context.Context) (uint64, error) {
 	return c.CreatedMS, err
 }
 
-// watchService passes the calls of watches on to the member.
+// watchService authorizes watches and passes them to the member, which is created after the server.
 type watchService struct {
 	pb.UnimplementedWatchServiceServer
 	n *Node
@@ -136,9 +126,14 @@ func (s watchService) ListWatches(ctx context.Context, req *pb.ListWatchesReques
 	return m.watches.ListWatches(ctx, req), nil
 }
 
-// registerWatches adds both services. The generated handler of PollChanges would want the events copied into a message.
-func registerWatches(n *Node) {
+// registerServices registers the services of this file.
+func registerServices(n *Node) {
+	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewService_ServiceDesc, pb.ViewPeerService_ServiceDesc)
+	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupService_ServiceDesc, pb.BackupPeerService_ServiceDesc)
+	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
+	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
+	// The generated handler of PollChanges would need the events copied into a message, so it is replaced.
 	poll := func(ctx context.Context, req any) (any, error) {
 		m, err := n.needMember()
 		if err != nil {

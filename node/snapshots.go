@@ -1,8 +1,6 @@
 package node
 
 import (
-	"fmt"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -10,14 +8,11 @@ import (
 	"github.com/shardd/shardd/snapshotter"
 )
 
-// snapshots sends the snapshots of the store. The store and the service need each other to be made, so service is set
-// later, before either runs.
-type snapshots struct {
-	m       *member
-	service *snapshotter.Service
-}
+// snapshots passes the store's requests for Raft snapshots to the snapshotter. The store and the snapshotter depend on each other,
+// so service is set after both are created and before either runs.
+type snapshots struct{ service *snapshotter.Service }
 
-// Send implements shard.Snapshots. Replicas that are needed for a quorum come before those that are only being moved.
+// Send implements shard.Snapshots. A replica that is needed for a quorum has priority over a replica that is only being moved.
 func (s *snapshots) Send(r shard.SnapshotRequest) {
 	p := snapshotter.Rebalance
 	if r.Recovery {
@@ -27,22 +22,6 @@ func (s *snapshots) Send(r shard.SnapshotRequest) {
 		Shard: r.Shard, From: r.From, To: r.To, ToStore: r.ToStore, Term: r.Term, Index: r.Index, Priority: p,
 		Done: r.Done, Queued: r.Queued,
 	})
-}
-
-// open makes the service over the member's store.
-func (s *snapshots) open() error {
-	m := s.m
-	svc, err := snapshotter.New(snapshotter.Config{
-		Engine: m.n.eng, Cluster: m.cluster, Store: m.self, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
-		Logger: m.log, Registerer: m.n.reg, Clock: m.clock,
-		MemoryBytes: m.n.memory.snapshots, ChunkBytes: m.n.memory.chunk,
-		SendBytesPerSecond: m.n.cfg.Settings.SnapshotSendBytes, ReceiveBytesPerSecond: m.n.cfg.Settings.SnapshotReceiveBytes,
-	})
-	if err != nil {
-		return fmt.Errorf("start snapshots: %w", err)
-	}
-	s.service = svc
-	return nil
 }
 
 func (s *snapshots) progress() []*pb.SnapshotProgress {
@@ -58,7 +37,7 @@ func (s *snapshots) progress() []*pb.SnapshotProgress {
 	return out
 }
 
-// fencedTarget takes no snapshot from a fenced store.
+// fencedTarget rejects Raft snapshots from fenced nodes.
 type fencedTarget struct {
 	*shard.Store
 	book *cluster.AddressBook

@@ -5,51 +5,10 @@ import (
 	"context"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/report"
 	"github.com/shardd/shardd/placement"
-	"github.com/shardd/shardd/placement/jobs"
 	"github.com/shardd/shardd/shard"
 )
-
-// wireControl creates the parts that work while this node is the meta leader. It needs the parts of package shardops. The parts
-// of the packages authz and membership are created later, so they are reached through closures.
-func (m *member) wireControl() {
-	n, s := m.n, &m.n.cfg.Settings
-	m.plan = &control.View{}
-	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
-		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
-		SnapshotSendBytes: s.SnapshotSendBytes,
-	})
-	m.index = control.NewIndexWriter(m.meta, m.dir, func() { m.driver.Poke() }, n.metrics.indexed, m.log)
-	m.jobCluster = &control.JobCluster{
-		Shards: m.shards, Merger: m.merges, Meta: m.meta, Dir: m.dir, Reports: m.reports,
-		View: m.plan, Index: m.index, Policy: m.rules,
-	}
-	m.jobs = jobs.New(m.jobCluster, m.dir, m.clock, m.log, n.reg)
-	*m.reports = control.Receiver{
-		Latest: m.reports.Latest, View: m.plan, Index: m.index, Policy: m.rules, Jobs: m.jobs, Peers: m.peers, Meta: m.meta,
-		Dir: m.dir, Clock: m.clock, NoteTLS: n.secure.learn,
-		ShareAccess: func(ctx context.Context, req *pb.ReportRequest, resp *pb.ReportResponse) {
-			m.access.OnReport(ctx, req, resp)
-		},
-		CheckVersions: func(ctx context.Context, req *pb.ReportRequest) (*pb.Versions, bool, error) {
-			return m.upgrader.CheckReport(ctx, req)
-		},
-	}
-	m.roster = &control.Roster{
-		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers,
-		DescribeTLS: n.secure.describe, ReportInterval: n.cfg.Settings.ReportInterval, Clock: m.clock, Logger: m.log,
-	}
-	m.driver = control.NewDriver(control.DriverConfig{
-		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.reports, Jobs: m.jobs, Shards: m.shards,
-		Interval: s.PlanInterval, Clock: m.clock, Logger: m.log, Registerer: n.reg,
-		Bootstrap: func() (*placement.Bootstrap, error) { return m.bootstrapper.Pending() },
-		EachRound: func(ctx context.Context, term uint64, stillLeads func() bool) {
-			m.upgrader.Advance(ctx, term, stillLeads)
-		},
-	})
-}
 
 // runReporter sends this node's reports to the meta leader until ctx ends, and passes the responses on to the other parts.
 func (m *member) runReporter(ctx context.Context) {

@@ -1,0 +1,172 @@
+package node
+
+import (
+	"fmt"
+	"syscall"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/transport"
+)
+
+// memoryLimits divides the node's memory among the requests of clients and of other nodes, so that no single consumer can take all
+// of it. Each limit is a fraction of Settings.MemoryBytes between a floor and a cap. Sizes are in bytes.
+type memoryLimits struct {
+	messages  int64  // large client messages that are being received or await a response
+	answers   int64  // responses to single reads that the client has not received yet
+	firstKeys int    // the keys of a MultiGet that are read before the size of the values is known
+	clients   int    // the number of client connections
+	calls     uint32 // the number of concurrent RPCs on one connection
+	buffer    int    // the read buffer of one connection
+	window    int32  // the flow-control window of one gRPC stream
+	stream    int    // the operations in flight on one stream
+	peer      int    // the send queue to one node
+	pages     int64  // the number of scan pages that streams may hold beyond one page each
+	snapshots int64  // all Raft snapshots in flight
+	chunk     int    // one chunk of a Raft snapshot
+	store     shard.Limits
+	pass      int // one write batch of the store; below half a memtable, or Pebble gives the batch its own memtable
+}
+
+func divideMemory(total, memTable int64) memoryLimits {
+	const mib = 1 << 20
+	if total <= 0 {
+		total = 1 << 40
+	}
+	if memTable <= 0 {
+		memTable = 32 * mib
+	}
+	part := func(oneIn, least, most int64) int64 { return min(max(total/oneIn, least), most) }
+	u := memoryLimits{
+		messages: part(8, 32*mib, 1<<10*mib), answers: part(8, 32*mib, 1<<10*mib),
+		firstKeys: int(part(64, 4*base.MaxValueSize, serve.FirstKeys*base.MaxValueSize) / base.MaxValueSize),
+		clients:   int(part(256<<10, 64, 1<<20)), calls: uint32(part(256<<10, 1000, 100_000)),
+		buffer: transport.ReadBuffer, window: int32(part(1024, 64<<10, transport.StreamWindow)),
+		stream: int(part(16, 8*mib, 64*mib)), peer: int(part(32, 8*mib, 64*mib)),
+		pages:     part(16, 8*mib, 4<<10*mib) / base.MaxValueSize,
+		snapshots: part(32, 8*mib, 64*mib), chunk: int(part(128, mib, 16*mib)),
+		pass: int(min(max(memTable/4, mib), 16*mib)),
+	}
+	if total < 2<<10*mib {
+		u.buffer = 32 << 10
+	}
+	store, group := part(16, 16*mib, 256*mib), part(64, 4*mib, 16*mib)
+	u.store = shard.Limits{
+		GroupInbox: group, StoreInbox: store, GroupQueue: group, StoreQueue: store,
+		GroupUncommitted: group, StoreUncommitted: store, GroupApply: group, StoreApply: store,
+	}
+	return u
+}
+
+// serverOptions returns the gRPC options that depend on the memory. They override the options of package transport.
+func (u *memoryLimits) serverOptions() []grpc.ServerOption {
+	return []grpc.ServerOption{grpc.ReadBufferSize(u.buffer), grpc.InitialWindowSize(u.window), grpc.MaxConcurrentStreams(u.calls)}
+}
+
+// wantedFiles is the limit of open files below which a node warns. With this limit, the engine can keep the tables of about 10 GiB
+// of data open, and more than a thousand clients can connect.
+const wantedFiles = 4096
+
+// ownFiles is the number of files that a node needs under any limit: for logs, flushes, compactions, Raft snapshots and listeners.
+const ownFiles = 40
+
+// filesRemedy tells the operator how to raise the limit of open files.
+var filesRemedy = fmt.Sprintf(
+	"allow %d open files: ulimit -n %[1]d, LimitNOFILE=%[1]d for systemd, --ulimit nofile=%[1]d for containers", wantedFiles)
+
+// fileLimits divides the limit of open files. The share of clients is bounded, so that the store and other nodes never run out.
+type fileLimits struct {
+	limit  int
+	tables int    // kept open by the engine
+	http   int    // connections to the HTTP address
+	conns  int    // connections to the gRPC address
+	kept   int    // how many of conns are reserved for nodes; the same number is set aside for outgoing connections
+	remedy string // tells the operator how to allow more client connections
+}
+
+func divideFiles(limit int) fileLimits {
+	within := func(n, least, most int) int { return min(max(n, least), most) }
+	d := fileLimits{
+		limit: limit, tables: within(limit/8, within(limit*3/8, 64, 1000), 8192),
+		http: within(limit/16, 8, 256), kept: within(limit/8, 24, 4096),
+		remedy: filesRemedy,
+	}
+	d.conns = max(limit-ownFiles-d.tables-d.http-d.kept, d.kept+8)
+	return d
+}
+
+// FileLimit returns how many files the process may have open. The Go runtime raises the soft limit to the hard limit at startup.
+func FileLimit() int {
+	var lim syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &lim); err != nil {
+		return wantedFiles
+	}
+	return int(min(lim.Cur, 1<<20)) // the limit may be infinite
+}
+
+// planFiles divides the limit of open files, and warns if the limit is low.
+func (n *Node) planFiles() {
+	limit := n.cfg.MaxFiles
+	if limit <= 0 {
+		limit = FileLimit()
+	}
+	n.files = divideFiles(limit)
+	if most := n.memory.clients + n.files.kept; most < n.files.conns {
+		n.files.conns, n.files.remedy = most, "give the node more memory, which limits the number of connections"
+	}
+	if limit < wantedFiles {
+		n.log.Warn("the limit of open files is low, so fewer clients can connect and tables must be reopened often",
+			"limit", limit, "wanted", wantedFiles, "most_clients", n.files.conns-n.files.kept, "remedy", filesRemedy)
+	}
+}
+
+// limitConnections puts the limits between the listener and the gRPC server.
+func (n *Node) limitConnections() {
+	n.intake = intake.Listen(n.lis, intake.Config{
+		Conns: n.files.conns, Kept: n.files.kept, Node: authz.IsNodeMethod, Remedy: n.files.remedy,
+		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: transport.MaxMessageSize,
+		UserTimeout: transport.ClientUserTimeout, NodeUserTimeout: transport.UserTimeout,
+		Accounts: n.auth.Quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,
+	})
+	n.lis = n.intake
+}
+
+// newRequests creates the server for reads and writes.
+func (n *Node) newRequests() {
+	s := &n.cfg.Settings
+	n.requests = serve.New(serve.Config{
+		Member: func() (*serve.Member, error) {
+			m, err := n.needMember()
+			if err != nil {
+				return nil, err
+			}
+			return &m.served, nil
+		},
+		Clock: n.cfg.Clock, Drain: n.drain, Halt: n.halt, Gone: n.intake.Gone, StreamOps: s.StreamOps, StreamBytes: s.StreamBytes,
+		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages, AnswerBytes: n.memory.answers, FirstKeys: n.memory.firstKeys,
+		Registerer: n.reg, Guard: n.auth.StreamGuard,
+		Account: n.auth.StreamAccount, Tracer: n.tracers.requests,
+	})
+}
+
+// filesRecent is how long filesCheck keeps failing after a shortage.
+const filesRecent = time.Minute
+
+// filesCheck fails if the limit of open files, or the memory, was recently too small.
+func (n *Node) filesCheck() health.Result {
+	if ago, err := n.eng.Shortage(); err != nil && ago < filesRecent {
+		return health.Fail("the store had to wait for a file descriptor %s ago: %v; %s", ago.Round(time.Second), err, filesRemedy)
+	}
+	if last := n.intake.Refused(); !last.IsZero() && time.Since(last) < filesRecent {
+		return health.Fail("connections are refused, because clients may have only %d with a limit of %d open files; %s",
+			n.files.conns-n.files.kept, n.files.limit, n.files.remedy)
+	}
+	return health.Pass("ok")
+}
