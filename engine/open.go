@@ -57,14 +57,15 @@ func Open(o Options) (*Engine, error) {
 	if err == nil {
 		err = e.tableSets.Load()
 	}
-	if err = storeerr.Classify(o.Dir, err); err == nil {
-		err = e.register()
+	var registerErr error // says nothing about the directory, so it gets no exit code
+	if err == nil {
+		registerErr = e.register()
 	}
 	e.state.MarkOpened()
 	if e.state.Stopped() { // by Pebble's background work
-		err = errors.Join(storeerr.Classify(o.Dir, e.state.Failure()), err)
+		err = errors.Join(e.state.Failure(), err)
 	}
-	if err != nil {
+	if err = errors.Join(storeerr.Classify(o.Dir, err), registerErr); err != nil {
 		e.unregister()
 		err = errors.Join(err, e.closeDB(e.db), e.lock.Close(), e.fsClose())
 		e.events.Close()
