@@ -40,7 +40,7 @@ func appliedV1(a AppliedState) []byte {
 	for _, v := range [...]uint64{a.Index, a.Term, a.Stamp, a.Stats.PutBytes, a.Stats.PutOps, a.Stats.DeleteOps} {
 		b = binary.BigEndian.AppendUint64(b, v)
 	}
-	return append(b, enc(ConfLen(&a.Conf), func(d []byte) { PutConf(d, &a.Conf) })...)
+	return append(b, enc(confLen(&a.Conf), func(d []byte) { putConf(d, &a.Conf) })...)
 }
 
 // golden holds one value of every stored layout: its bytes, and the value that must come back from them.

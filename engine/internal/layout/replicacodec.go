@@ -108,7 +108,7 @@ func DecodeHard(b []byte) (raftpb.HardState, error) {
 	return raftpb.HardState{Term: U64At(b, 1), Vote: U64At(b, 9), Commit: U64At(b, 17)}, nil
 }
 
-func TruncLen(t *TruncatedState) int { return truncLenV1 + ConfLen(&t.Conf) }
+func TruncLen(t *TruncatedState) int { return truncLenV1 + confLen(&t.Conf) }
 
 // PutTruncated fills dst, which has truncLen bytes.
 func PutTruncated(dst []byte, t *TruncatedState) {
@@ -116,7 +116,7 @@ func PutTruncated(dst []byte, t *TruncatedState) {
 	dst[0] = V2
 	binary.BigEndian.PutUint64(dst[1:], t.Index)
 	binary.BigEndian.PutUint64(dst[9:], t.Term)
-	PutConf(dst[truncLenV1:], &t.Conf)
+	putConf(dst[truncLenV1:], &t.Conf)
 }
 
 func DecodeTruncated(b []byte) (TruncatedState, error) {
@@ -153,12 +153,12 @@ func CheckConf(c *raftpb.ConfState) error {
 	return nil
 }
 
-func ConfLen(c *raftpb.ConfState) int {
+func confLen(c *raftpb.ConfState) int {
 	return confFixedLen + 8*(len(c.Voters)+len(c.Learners)+len(c.VotersOutgoing)+len(c.LearnersNext))
 }
 
-// PutConf fills dst, which has confLen bytes.
-func PutConf(dst []byte, c *raftpb.ConfState) {
+// putConf fills dst, which has confLen bytes.
+func putConf(dst []byte, c *raftpb.ConfState) {
 	_ = dst[confFixedLen-1]
 	dst[0] = 0
 	if c.AutoLeave {
@@ -204,7 +204,7 @@ func decodeConf(what string, b []byte) (c raftpb.ConfState, err error) {
 }
 
 func AppliedLen(a *AppliedState) int {
-	n := appliedFixedLen + 1 + ConfLen(&a.Conf)
+	n := appliedFixedLen + 1 + confLen(&a.Conf)
 	if a.Freeze != nil {
 		n += freezeLen
 	}
@@ -270,7 +270,7 @@ func PutApplied(dst []byte, a *AppliedState) {
 		*parts |= partAtomic
 		put(t.SessionFloor, t.SealFloor, uint64(t.Sessions)<<32|uint64(t.Parts))
 	}
-	PutConf(dst[at:], &a.Conf)
+	putConf(dst[at:], &a.Conf)
 }
 
 func DecodeApplied(b []byte) (AppliedState, error) {

@@ -11,3 +11,5 @@ import (
 func lockForReading(name string) (io.Closer, error) {
 	return nil, &os.PathError{Op: "open", Path: name, Err: syscall.EROFS}
 }
+
+func setDirect(uintptr, bool) bool { return false }

@@ -1,5 +1,0 @@
-//go:build !linux
-
-package storefs
-
-func setDirect(uintptr, bool) bool { return false }
