@@ -78,7 +78,7 @@ func (e *Engine) commitAsync(b *Batch, done func()) error {
 func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) {
 	e.wal.AwaitRoom()
 	e.wal.Commits.RLock()
-	defer e.wal.Commits.RUnlock() // also if Pebble gives up, which ends this goroutine
+	defer e.wal.Commits.RUnlock() // also if Pebble calls Fatalf, which ends this goroutine
 	if e.wal.On() {
 		var due bool
 		if it.Pos, due, err = e.wal.Append(w); due && !sync {

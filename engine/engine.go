@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"sync"
@@ -68,12 +69,13 @@ type Engine struct {
 	backlog   *compactsched.Meter
 
 	// Background work (upkeep.go).
-	damage    *damage.Registry
-	reporter  sync.WaitGroup // runs damage.Run
-	scrubber  *damage.Scrubber
-	reclaimer *reclaim.Reclaimer
-	expired   reclaim.Expired
-	upkeep    upkeep
+	damage     *damage.Registry
+	reporter   sync.WaitGroup // runs damage.Run
+	scrubber   *damage.Scrubber
+	reclaimer  *reclaim.Reclaimer
+	expired    reclaim.Expired
+	stopUpkeep context.CancelFunc
+	upkeepDone chan struct{} // closed when the loops of startUpkeep have ended
 
 	// Moving rows in bulk (snapshots.go).
 	staged    ingest.Quota
@@ -101,14 +103,14 @@ func (e *Engine) Close() error {
 	if !e.state.MarkClosed() {
 		return nil
 	}
-	e.upkeep.cancel()
+	e.stopUpkeep()
 	if !e.state.PebbleDead() {
 		e.reader.Heads.Wait()
 		e.trackers.Wait()
 	}
 	e.state.EndWaits()
 	select {
-	case <-e.upkeep.joined:
+	case <-e.upkeepDone:
 	case <-e.state.Dead(): // the loops may be inside Pebble for ever
 	}
 	e.probe.Close()

@@ -14,7 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 )
 
-// This file gives public names to the stored types of package layout. Follow an alias to see its fields and methods.
+// This file gives public names to the types for storing and writing data. Follow an alias to see its fields and methods.
 
 // The state of a replica.
 type (

@@ -35,12 +35,6 @@ const (
 	ReclaimDone    = reclaim.ReclaimDone
 )
 
-// upkeep runs the loops that reclaim space, repair blob files and scrub.
-type upkeep struct {
-	cancel context.CancelFunc
-	joined chan struct{} // closed when the loops have ended
-}
-
 // assembleUpkeep creates the reclaimer and the scrubber.
 func (e *Engine) assembleUpkeep() {
 	o := &e.opts
@@ -61,10 +55,10 @@ func (e *Engine) assembleUpkeep() {
 	})
 }
 
-// startUpkeep starts the loops. They end when they are cancelled or the store fails.
+// startUpkeep starts the loops that reclaim space, repair blob files and scrub. They end when they are cancelled or the store fails.
 func (e *Engine) startUpkeep() {
 	ctx, cancel := context.WithCancel(context.Background())
-	e.upkeep = upkeep{cancel, make(chan struct{})}
+	e.stopUpkeep, e.upkeepDone = cancel, make(chan struct{})
 	var loops sync.WaitGroup
 	if !e.opts.noUpkeep {
 		loops.Go(func() { e.reclaimer.Run(ctx) })
@@ -74,7 +68,7 @@ func (e *Engine) startUpkeep() {
 		}
 	}
 	go func() {
-		defer close(e.upkeep.joined)
+		defer close(e.upkeepDone)
 		select {
 		case <-ctx.Done():
 		case <-e.state.Failed():

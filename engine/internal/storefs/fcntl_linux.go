@@ -20,7 +20,7 @@ func lockForReading(name string) (io.Closer, error) {
 	return file, nil
 }
 
-// setDirect switches direct I/O of an open file on or off, and reports whether the file system has taken that.
+// setDirect switches direct I/O of an open file on or off, and reports whether the file system accepted the change.
 func setDirect(fd uintptr, on bool) bool {
 	flags, err := unix.FcntlInt(fd, unix.F_GETFL, 0)
 	if err != nil {
