@@ -133,9 +133,9 @@ func driverLine(b *sharddv1.BalanceStatusResponse) string {
 	return line
 }
 
-// shardLine is "64 and the system's own", and what is wrong with some.
+// shardLine is "64 and the meta shard", and what is wrong with some.
 func shardLine(st *sharddv1.ClusterStatusResponse) string {
-	s := fmt.Sprintf("%d and the system's own", max(st.GetShards(), 1)-1)
+	s := fmt.Sprintf("%d and the meta shard", max(st.GetShards(), 1)-1)
 	for _, p := range []struct {
 		n    uint32
 		what string
