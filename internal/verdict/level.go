@@ -16,7 +16,7 @@ type Level int
 const (
 	Healthy     Level = iota // all checks pass
 	Degraded                 // every shard has a quorum and at least two running replicas
-	AtRisk                   // every shard serves, but a fault threatens data or service
+	AtRisk                   // no shard is known to have stopped, but a fault threatens data or service
 	Unavailable              // at least one shard does not serve
 )
 
@@ -65,16 +65,25 @@ func Judge(checks []Check, inventory func() ([]*pb.NodeInfo, []*pb.ShardInfo, er
 	if err != nil {
 		return AtRisk, "a check fails, and the list of shards, which would show whether the data is safe, is not available"
 	}
-	single := 0
+	// The cluster reports a dead node as alive for a few seconds, so a node that did not respond may already be down.
+	responding := slices.DeleteFunc(slices.Clone(nodes), func(n *pb.NodeInfo) bool {
+		id := base.StoreID(n.GetNodeId()).String()
+		return slices.ContainsFunc(checks, func(c Check) bool { return !c.OK && c.Name == "answers" && c.Where == id })
+	})
+	single, doubtful := 0, 0
 	for _, s := range shards {
 		running, quorum := runningVoters(s, nodes)
 		if !quorum {
 			return Unavailable, stopped
 		} else if running == 1 {
 			single++
+		} else if running, quorum = runningVoters(s, responding); !quorum || running == 1 {
+			doubtful++
 		}
 	}
 	switch {
+	case doubtful > 0:
+		return AtRisk, fmt.Sprintf("%d of %d shards may stop, because too few of their voters respond", doubtful, len(shards))
 	case single > 0:
 		return AtRisk, fmt.Sprintf("all shards serve, but %d of %d have only one running voter", single, len(shards))
 	case level == AtRisk:

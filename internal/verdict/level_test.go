@@ -26,6 +26,8 @@ func TestJudgeTellsDegradedFromAtRiskAndUnavailable(t *testing.T) {
 		{"a check of a newer release", "n1", "new", three, 3, AtRisk},
 		{"no list of shards", "n3", "answers", "", 2, AtRisk},
 		{"two of three down, and the leader has not noticed", "n3", "answers", three, 1, Unavailable},
+		{"two of three down, and the second still counts as alive", "n2", "answers", three, 2, AtRisk},
+		{"one of three down, and it still counts as alive", "n3", "answers", three, 3, Degraded},
 		{"only the old voters have a quorum", "n3", "answers", "voter outgoing voter incoming", 2, Unavailable},
 		{"no leader", "cluster", "leaders", three, 3, Unavailable},
 		{"no meta shard", "cluster", "answers", "", 1, Unavailable},

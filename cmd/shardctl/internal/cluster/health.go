@@ -33,7 +33,7 @@ if the output is not a terminal, it prints all checks. The verdict is one of:
 
   healthy            all checks pass
   degraded but safe  a check fails, but every shard has a quorum and its data is on at least two running nodes
-  at risk            every shard serves, but a shard has only one running voter, or there is a fault such as a full disk
+  at risk            a shard has only one running voter or too few that respond, or there is a fault such as a full disk
   unavailable        at least one shard cannot serve reads and writes
 
 The exit code is 0 if the cluster is healthy, 4 for every other verdict, and 7 if no endpoint responds. A cluster of one or two
@@ -79,7 +79,8 @@ run "shardctl nodes remove".`,
 
 // printVerdict prints the verdict and then the failed checks, or all checks.
 func printVerdict(w io.Writer, level verdict.Level, why string, checks []verdict.Check, all bool) error {
-	if i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.OK && k.Name == "a node to spare" }); i >= 0 {
+	i := slices.IndexFunc(checks, func(k verdict.Check) bool { return k.Name == "a node to spare" })
+	if i >= 0 && level == verdict.Healthy {
 		why += "; " + checks[i].Detail // a small cluster is healthy although it cannot survive the loss of a node
 	}
 	shown := slices.DeleteFunc(slices.Clone(checks), func(k verdict.Check) bool { return k.OK && !all })
@@ -150,7 +151,7 @@ func Health(ctx context.Context, a *admin.Client, o *env.Conn) ([]verdict.Check,
 				next = append(next, out+".")
 			}
 		}
-		return checks, cli.Fail(cli.ExitUnhealthy, strings.Join(next, "\n"), "unhealthy: %d of %d checks are bad", bad, len(checks))
+		return checks, cli.Fail(cli.ExitUnhealthy, strings.Join(next, "\n"), "unhealthy: %d of %d checks failed", bad, len(checks))
 	}
 	return checks, nil
 }
