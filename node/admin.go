@@ -20,7 +20,7 @@ func (n *Node) newLocalAdmin() *admin.Local {
 		Settings: n.cfg.SettingsText, MaxFiles: n.files.limit, MemoryBytes: n.cfg.Settings.MemoryBytes, Clock: n.cfg.Clock,
 		Logger: n.log,
 		Peers: func() (*cluster.Peers, error) {
-			_, err := n.needMember()
+			err := n.checkServing()
 			if m := n.member.Load(); m != nil {
 				return m.peers, err
 			}

@@ -147,6 +147,12 @@ func (n *Node) needMember() (*member, error) {
 	return m, nil
 }
 
+// checkServing is needMember for callers that already have their part of the member.
+func (n *Node) checkServing() error {
+	_, err := n.needMember()
+	return err
+}
+
 // waiting returns what the node is waiting for, or "" once it is a member.
 func (n *Node) waiting() string {
 	if n.member.Load() != nil {

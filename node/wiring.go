@@ -50,9 +50,10 @@ func newMember(n *Node) (*member, error) {
 	m.peers = cluster.NewPeers(cluster.PeersConfig{
 		Self: cluster.Self{Cluster: id.Cluster, Store: id.Store, Incarnation: inc, Addr: n.addr},
 		Book: m.addresses, Conns: n.conns, SnapshotConns: n.bulk, Join: n.cfg.Join, Started: n.born, Background: &m.background,
-		ReachedMeta: func() bool { return m.meta.LastReport() != 0 },
-		Exit:        func(code int, err error) { n.failWith(n.exitError(code, err)) },
-		Clock:       m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
+		ReachedMeta:  func() bool { return m.meta.LastReport() != 0 },
+		CheckServing: n.checkServing,
+		Exit:         func(code int, err error) { n.failWith(n.exitError(code, err)) },
+		Clock:        m.clock, Logger: log, Misdirected: n.metrics.misdirected.WithLabelValues("caller"),
 	})
 	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
 	metaKV := &cluster.MetaKV{} // gets the router below: the router needs the directory to find shards

@@ -46,7 +46,9 @@ func CallLeader[Req any, Resp leaderResponse](
 		var err error
 		leader = at
 		if at == rt.Self.Store {
-			resp, err = local(ctx, req)
+			if err = rt.cfg.Peers.CheckServing(); err == nil {
+				resp, err = local(ctx, req)
+			}
 			err = asStatus(err)
 		} else {
 			c, cerr := rt.cfg.Peers.Internal(at)
@@ -153,6 +155,9 @@ func CallMetaLeader[Req, Resp any](
 	remote func(pb.AdminServiceClient, context.Context, Req, ...grpc.CallOption) (Resp, error),
 ) (resp Resp, err error) {
 	ps := meta.cfg.Peers
+	if err := ps.CheckServing(); err != nil {
+		return resp, err
+	}
 	wait, cancel := context.WithTimeout(ctx, CallTimeout)
 	defer cancel()
 	t := time.NewTicker(PollInterval)

@@ -98,6 +98,9 @@ type PeersConfig struct {
 
 	// ReachedMeta reports whether the meta leader has responded since the process started.
 	ReachedMeta func() bool
+	// CheckServing returns an Unavailable status unless this node serves as a member. An RPC that this node sends to itself
+	// skips the gRPC server, so it is checked here.
+	CheckServing func() error
 	// Exit stops the node with an exit code.
 	Exit func(code int, err error)
 
