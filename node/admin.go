@@ -1,8 +1,6 @@
 package node
 
 import (
-	"context"
-
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -10,7 +8,6 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/diagnose"
-	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
 // newLocalAdmin returns the handlers of AdminService that work before the node is a member.
@@ -74,17 +71,8 @@ func (m *member) wireAdmin() {
 
 // adminService returns the description of AdminService for the gRPC server and the console. Its handlers need no receiver.
 func (n *Node) adminService() *grpc.ServiceDesc {
-	desc := n.servedByMember(func(m *member) any { return &m.admin }, pb.AdminService_ServiceDesc)
 	early := &admin.Service{Local: n.newLocalAdmin()}
-	for i, method := range pb.AdminService_ServiceDesc.Methods {
-		if rpcpolicy.Of("/" + desc.ServiceName + "/" + method.MethodName).BeforeJoin {
-			desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error,
-				chain grpc.UnaryServerInterceptor) (any, error) {
-				return method.Handler(early, ctx, decode, chain)
-			}
-		}
-	}
-	return desc
+	return n.servedByMember(pb.AdminService_ServiceDesc, func(m *member) any { return &m.admin }, early, nil)
 }
 
 // status describes the node, whether or not it belongs to a cluster.

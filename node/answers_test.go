@@ -22,7 +22,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/testcluster"
-	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
 )
@@ -284,7 +284,7 @@ func TestFilesAreDividedUp(t *testing.T) {
 		"/shardd.v1.Peer/Bulk": true, "/shardd.v1.Ops/Node": true, "/shardd.v1.Ops/Client": false,
 		pb.InternalService_Report_FullMethodName: true, pb.KVService_Put_FullMethodName: false,
 	} {
-		if authz.IsNodeMethod(path) != want {
+		if rpcpolicy.IsNodeMethod(path) != want {
 			t.Errorf("%s from a node: %v", path, !want)
 		}
 	}

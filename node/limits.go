@@ -9,8 +9,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
-	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -130,7 +130,7 @@ func (n *Node) planFiles() {
 // limitConnections puts the limits between the listener and the gRPC server.
 func (n *Node) limitConnections() {
 	n.intake = intake.Listen(n.lis, intake.Config{
-		Conns: n.files.conns, Kept: n.files.kept, Node: authz.IsNodeMethod, Remedy: n.files.remedy,
+		Conns: n.files.conns, Kept: n.files.kept, Node: rpcpolicy.IsNodeMethod, Remedy: n.files.remedy,
 		MessageBytes: n.cfg.Settings.MessageBytes, MaxMessage: transport.MaxMessageSize,
 		UserTimeout: transport.ClientUserTimeout, NodeUserTimeout: transport.UserTimeout,
 		Accounts: n.auth.Quotas, Logger: n.log, Registerer: n.reg, Opened: n.secure.tls.Mode() != transport.TLSOff,

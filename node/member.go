@@ -95,7 +95,8 @@ type member struct {
 	driver     *control.Driver
 	roster     *control.Roster
 
-	admin admin.Service // parts may bind its methods before wireAdmin has filled it
+	internal internalService
+	admin    admin.Service // parts may bind its methods before wireAdmin has filled it
 }
 
 // run starts the parts and serves until ctx ends, a part fails or a test kills the node. It returns after all goroutines have ended.

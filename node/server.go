@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -16,6 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -36,7 +38,7 @@ func (n *Node) newServer() {
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	healthpb.RegisterHealthServer(n.server, n.health)
 	n.server.RegisterService(n.adminService(), nil)
-	pb.RegisterInternalServiceServer(n.server, &internalService{n: n})
+	n.server.RegisterService(n.internalService(), nil)
 	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
 	n.requests.Register(n.server)
 	registerServices(n)
@@ -56,25 +58,42 @@ func methodsOf(services map[string]grpc.ServiceInfo) (out []string) {
 // registerOfMember registers services that a part of the member implements.
 func registerOfMember(n *Node, part func(*member) any, services ...grpc.ServiceDesc) {
 	for _, desc := range services {
-		n.server.RegisterService(n.servedByMember(part, desc), nil)
+		n.server.RegisterService(n.servedByMember(desc, part, nil, nil), nil)
 	}
 }
 
 // servedByMember returns a copy of desc whose handlers call a part of the member. While the node is not a serving member, they
-// run the interceptors and then reject the call.
-func (n *Node) servedByMember(part func(*member) any, desc grpc.ServiceDesc) *grpc.ServiceDesc {
+// run the interceptors and then reject the call. The exception are the RPCs that package rpcpolicy marks as BeforeJoin, which
+// early serves at all times. If check is not nil, it may reject the other unary requests after the interceptors.
+func (n *Node) servedByMember(desc grpc.ServiceDesc, part func(*member) any, early any, check func(req any) error) *grpc.ServiceDesc {
 	desc.Methods, desc.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
 	for i, method := range desc.Methods {
+		beforeJoin := rpcpolicy.Of("/" + desc.ServiceName + "/" + method.MethodName).BeforeJoin
 		desc.Methods[i].Handler = func(_ any, ctx context.Context, decode func(any) error,
 			chain grpc.UnaryServerInterceptor) (any, error) {
-			m, err := n.needMember()
-			if err == nil {
-				return method.Handler(part(m), ctx, decode, chain)
+			if beforeJoin {
+				return method.Handler(early, ctx, decode, chain)
 			}
-			reject := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, _ grpc.UnaryHandler) (any, error) {
-				return chain(ctx, req, info, func(context.Context, any) (any, error) { return nil, err })
+			var impl any
+			m, notServing := n.needMember()
+			if notServing == nil {
+				if impl = part(m); check == nil {
+					return method.Handler(impl, ctx, decode, chain)
+				}
 			}
-			return method.Handler(nil, ctx, decode, reject)
+			checked := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+				return chain(ctx, req, info, func(ctx context.Context, req any) (any, error) {
+					var rejected error
+					if check != nil {
+						rejected = check(req)
+					}
+					if err := cmp.Or(rejected, notServing); err != nil {
+						return nil, err
+					}
+					return next(ctx, req)
+				})
+			}
+			return method.Handler(impl, ctx, decode, checked)
 		}
 	}
 	for i, stream := range desc.Streams {

@@ -112,6 +112,7 @@ func newMember(n *Node) (*member, error) {
 	m.restores = newRestores(m)
 	m.access = newAccessDistributor(m)
 	m.wireMembership()
+	m.wireInternalService()
 	m.wireAdmin()
 	return m, nil
 }

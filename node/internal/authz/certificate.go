@@ -22,13 +22,6 @@ import (
 // the certificate proves which node is calling, and a node cannot speak for another node. Connections without TLS exist only
 // if the TLS mode allows them, and they are trusted.
 
-// IsNodeMethod reports whether a gRPC path belongs to the traffic that nodes need to replicate and to manage shards.
-func IsNodeMethod(path string) bool {
-	return transport.FromNode(path) ||
-		strings.HasPrefix(path, "/"+pb.InternalService_ServiceDesc.ServiceName+"/") ||
-		strings.HasPrefix(path, "/"+pb.SnapshotService_ServiceDesc.ServiceName+"/")
-}
-
 // healthMethods are open to load balancers, which have no certificate.
 var healthMethods = "/" + healthpb.Health_ServiceDesc.ServiceName + "/"
 
@@ -38,7 +31,7 @@ func checkCertificate(ctx context.Context, method string, req any) error {
 	if !who.Encrypted {
 		return nil
 	}
-	if !IsNodeMethod(method) {
+	if !rpcpolicy.IsNodeMethod(method) {
 		if who.Certificate == nil && caller.Token(ctx) == "" && !strings.HasPrefix(method, healthMethods) {
 			return transport.WithOutcome(codes.Unauthenticated, transport.NotDone, "a certificate is needed: pass --tls-cert and "+
 				"--tls-key to shardctl, or the same files to client.WithTLS")

@@ -2,7 +2,8 @@
 // what the audit log records and which keys are hidden in its response. A second table says who may see each HTTP page.
 //
 // A new RPC needs one row in table.go: without it the tests fail and the node does not start. The package only describes
-// policy. Package authz enforces it, and package cluster retries calls by it.
+// policy. Package authz enforces it, and package cluster retries calls by it. The memory that a read reserves for its response
+// is not in the table, because it follows from the page sizes of package serve.
 package rpcpolicy
 
 import (
@@ -12,6 +13,9 @@ import (
 	"strings"
 
 	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/transport"
 )
 
 // Callers says who may call an RPC or see a page, once the cluster has an access document. Nodes may call everything.
@@ -35,8 +39,8 @@ type Policy struct {
 	Allow Callers
 	// AllowRemoved lets a removed node make the call. The response tells that node that it was removed, and it exits.
 	AllowRemoved bool
-	// BeforeJoin serves an RPC of AdminService even while the node is not a member, or is stopping. Its handler must be a
-	// method of admin.Local.
+	// BeforeJoin serves an RPC even while the node is not a member, or is stopping. Its handler must be a method of
+	// admin.Local or, in InternalService, of membership.Enroller or membership.RollbackDetector.
 	BeforeJoin bool
 	// retry classifies a request. It is required for the RPCs of admins, for all of AdminService, and for RPCs to the leader
 	// of a shard. If it is nil, the RPC is never retried.
@@ -76,6 +80,15 @@ const (
 
 // Of returns the policy of an RPC, given its full method name.
 func Of(method string) Policy { return table[method] }
+
+// IsNodeMethod reports whether a gRPC path belongs to the traffic that nodes need to replicate and to manage shards.
+// It goes by service, so it needs no row. Such traffic needs the certificate of a node even without an access document, and
+// may use the connection slots that are reserved for nodes.
+func IsNodeMethod(path string) bool {
+	return transport.FromNode(path) ||
+		strings.HasPrefix(path, "/"+pb.InternalService_ServiceDesc.ServiceName+"/") ||
+		strings.HasPrefix(path, "/"+pb.SnapshotService_ServiceDesc.ServiceName+"/")
+}
 
 // MayRetry reports whether a request may be sent again although an earlier attempt may have taken effect.
 func MayRetry(req any) bool { return classOf(req) != classNever }

@@ -125,7 +125,7 @@ var table = map[string]Policy{
 	pb.ViewPeerService_DropCopy_FullMethodName:      {Allow: Nodes},
 	pb.ViewPeerService_ListCopies_FullMethodName:    {Allow: Nodes},
 
-	pb.InternalService_Adopt_FullMethodName:          {Allow: Nodes},
+	pb.InternalService_Adopt_FullMethodName:          {Allow: Nodes, BeforeJoin: true},
 	pb.InternalService_CreateReplicas_FullMethodName: {Allow: Nodes},
 	pb.InternalService_Join_FullMethodName:           {Allow: Nodes, AllowRemoved: true, AuditSuccess: true, AuditResult: joinResult},
 	pb.InternalService_Report_FullMethodName:         {Allow: Nodes, retry: idempotent},
@@ -146,7 +146,7 @@ var table = map[string]Policy{
 	pb.InternalService_RecoverReplica_FullMethodName: {Allow: Nodes},
 	pb.InternalService_FenceStores_FullMethodName:    {Allow: Nodes},
 	pb.InternalService_Inventory_FullMethodName:      {Allow: Nodes},
-	pb.InternalService_Recall_FullMethodName:         {Allow: Nodes, AllowRemoved: true},
+	pb.InternalService_Recall_FullMethodName:         {Allow: Nodes, AllowRemoved: true, BeforeJoin: true},
 	pb.InternalService_Forgotten_FullMethodName:      {Allow: Nodes},
 	pb.InternalService_Ping_FullMethodName:           {Allow: Nodes},
 }
