@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -14,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/membership"
 )
 
@@ -309,6 +311,26 @@ func eachBirth(t *testing.T, test func(t *testing.T, ps []*proc)) {
 		}
 		test(t, ps)
 	})
+}
+
+func TestStoppingNodeRejectsItsOwnCalls(t *testing.T) {
+	inVirtualTime(t, testStoppingNodeRejectsItsOwnCalls)
+}
+
+func testStoppingNodeRejectsItsOwnCalls(t *testing.T) {
+	ps := startProcs(t, 1)
+	initAll(t, ps[0], ps, 1)
+	settled(t, ps[0], 1)
+	m := ps[0].member()
+	ps[0].n.stopping.Store(true)
+	ctx, cancel := context.WithTimeout(testContext(t), time.Second)
+	defer cancel()
+	if _, err := m.admin.ClusterStatus(ctx, &pb.ClusterStatusRequest{}); status.Code(err) != codes.Unavailable {
+		t.Errorf("call to the meta leader: %v, want Unavailable", err)
+	}
+	if _, _, err := m.shards.HotKeys(ctx, base.MetaShard, 1); status.Code(err) != codes.Unavailable {
+		t.Errorf("call to the leader of a shard: %v, want Unavailable", err)
+	}
 }
 
 func TestStoppingNodeHandsItsLeadershipsOver(t *testing.T) {
