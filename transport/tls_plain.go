@@ -16,9 +16,10 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// needsTLS is what a client that speaks plain is told.
-const needsTLS = "this node takes only TLS: shardctl and the Go client need its CA file (--tls-ca, client.WithTLS), and a node " +
-	"needs tls-cert, tls-key and tls-ca"
+// needsTLS is the error for a client that connects without TLS. Never reword it: TLSMismatch in released clients looks
+// for the whole text.
+const needsTLS = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
+	"a node tls-cert, tls-key and tls-ca"
 
 // answerPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
 // cannot be served. Nothing that it sends is kept. The deadline of the connection ends it.

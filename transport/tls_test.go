@@ -147,6 +147,15 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 	}
 }
 
+// Released clients stop retrying only if they find this exact text, and released nodes send it.
+func TestTheErrorForAPlainClientKeepsItsReleasedText(t *testing.T) {
+	const released = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
+		"a node tls-cert, tls-key and tls-ca"
+	if !strings.Contains(needsTLS, released) || !TLSMismatch(errors.New(released)) {
+		t.Errorf("the text is %q, but releases use %q", needsTLS, released)
+	}
+}
+
 func TestARenewedCertificateIsShownWithoutARestart(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	files := ca.Node(1)
