@@ -52,7 +52,7 @@ type Config struct {
 
 	// SplitBytes is the size above which a shard is split (256 MiB). A rule may set another size.
 	SplitBytes uint64
-	// SplitRequests (2,500), SplitByteRate (64 MiB) and SplitCPUMicros (500,000) are loads per second. A shard above one
+	// SplitRequests (2,500), SplitByteRate (32 MiB) and SplitCPUMicros (500,000) are loads per second. A shard above one
 	// of them is split if its leader knows a key that divides the load.
 	SplitRequests, SplitByteRate, SplitCPUMicros uint64
 	// MergeBytes is the largest size at which a shard may merge with a neighbour (SplitBytes/10). MergeRequests (10) and
@@ -147,7 +147,7 @@ func (c Config) WithDefaults() Config {
 	setDefault(&c.MaxBackoff, 10*time.Minute)
 	setDefault(&c.SplitBytes, defaults.SplitBytes)
 	setDefault(&c.SplitRequests, defaults.SplitLoadRequests)
-	setDefault(&c.SplitByteRate, 64<<20)
+	setDefault(&c.SplitByteRate, defaults.SplitLoadBytes)
 	setDefault(&c.SplitCPUMicros, defaults.SplitCPUMicros)
 	setDefault(&c.MergeBytes, c.SplitBytes/10)
 	setDefault(&c.MergeRequests, 10)
