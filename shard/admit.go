@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -77,30 +78,24 @@ type admissions struct {
 func (g *admissions) init(s *Store) {
 	g.store, g.wake = s, make(chan struct{}, 1)
 	g.backlog = func() (engine.Backlog, bool) { return s.engine.Backlog() }
-	g.waitSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: "shardd_admission_wait_seconds",
-		Help: "Time that admission control delayed writes because a store's compactions were behind. `shardctl why writes` " +
-			"names the store.",
-		Buckets: prometheus.ExponentialBuckets(0.002, 2, 11),
-	})
-	if s.cfg.Registerer == nil {
-		return
-	}
-	gauge := func(name, help string, read func() float64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "shardd_admission_" + name, Help: help}, func() float64 {
+	f := promutil.With(s.cfg.Registerer)
+	g.waitSeconds = f.Histogram("shardd_admission_wait_seconds",
+		"Time that admission control delayed writes because a store's compactions were behind. `shardctl why writes` "+
+			"names the store.", prometheus.ExponentialBuckets(0.002, 2, 11))
+	gauge := func(name, help string, read func() float64) {
+		f.GaugeFunc("shardd_admission_"+name, help, func() float64 {
 			g.mu.Lock()
 			defer g.mu.Unlock()
 			return read()
 		})
 	}
-	s.cfg.Registerer.MustRegister(g.waitSeconds,
-		gauge("limit_bytes_per_second", "Write rate that this store accepts while its compactions are behind; 0 means no limit. "+
-			"If the limit persists, add nodes, or give this node a faster disk or more CPUs.",
-			func() float64 { return g.mu.control.Rate }),
-		gauge("capacity_bytes_per_second", "Write rate that this store's compactions can sustain, as last measured.",
-			func() float64 { return g.mu.control.Capacity }),
-		gauge("waiting_bytes", "Bytes of writes that admission control is delaying on this store.",
-			func() float64 { return float64(g.mu.queue.Bytes()) }))
+	gauge("limit_bytes_per_second", "Write rate that this store accepts while its compactions are behind; 0 means no limit. "+
+		"If the limit persists, add nodes, or give this node a faster disk or more CPUs.",
+		func() float64 { return g.mu.control.Rate })
+	gauge("capacity_bytes_per_second", "Write rate that this store's compactions can sustain, as last measured.",
+		func() float64 { return g.mu.control.Capacity })
+	gauge("waiting_bytes", "Bytes of writes that admission control is delaying on this store.",
+		func() float64 { return float64(g.mu.queue.Bytes()) })
 }
 
 // mustBeAdmitted reports whether admission control may delay a write. The meta shard is exempt, because everything waits for it.

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -93,20 +94,14 @@ type sweeper struct {
 func (w *sweeper) init(reg prometheus.Registerer) {
 	w.wake = make(chan struct{}, 1)
 	w.left.Store(math.MaxUint64)
-	w.delay = prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: "shardd_expiry_delay_seconds", Buckets: prometheus.ExponentialBuckets(0.125, 2, 10),
-		Help: "Time from the expiry of the oldest row in a sweep to its removal. Above 2 s, rows expire faster than this node " +
-			"removes them, or their shard had no leader.",
-	})
-	w.reads = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "shardd_expiry_read_waits_total", Help: "Reads that found an expired row before the sweeper did, and waited for " +
-			"its removal.",
-	})
-	if reg != nil {
-		reg.MustRegister(w.delay, w.reads, prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "shardd_expired_rows_total", Help: "Rows that this node's replicas removed because their TTL had passed.",
-		}, func() float64 { return float64(w.engine.ExpiredRows()) }))
-	}
+	f := promutil.With(reg)
+	w.delay = f.Histogram("shardd_expiry_delay_seconds",
+		"Time from the expiry of the oldest row in a sweep to its removal. Above 2 s, rows expire faster than this node "+
+			"removes them, or their shard had no leader.", prometheus.ExponentialBuckets(0.125, 2, 10))
+	w.reads = f.Counter("shardd_expiry_read_waits_total",
+		"Reads that found an expired row before the sweeper did, and waited for its removal.")
+	f.CounterFunc("shardd_expired_rows_total", "Rows that this node's replicas removed because their TTL had passed.",
+		func() float64 { return float64(w.engine.ExpiredRows()) })
 }
 
 type waiterFunc func(wire.Answer)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -97,16 +98,12 @@ type locks struct {
 func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
 	l.appeared, l.mu.replicas = make(chan struct{}, 1), make(map[*replica]int)
 	l.sessions = apply.NewSessionCache(cacheBytes)
-	l.waitSeconds = prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Name: "shardd_shard_lock_wait_seconds", Buckets: prometheus.ExponentialBuckets(0.00025, 2.5, 12),
-		Help: "Time that requests waited for locks and claims, by operation. If waits are long, `shardctl locks` shows who holds " +
-			"which keys.",
-	}, []string{"operation"})
-	if reg != nil {
-		reg.MustRegister(l.waitSeconds, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "shardd_shard_part_bytes", Help: "Memory used by the records of unfinished cross-shard batches.",
-		}, func() float64 { return float64(l.bytes.Load()) }))
-	}
+	f := promutil.With(reg)
+	l.waitSeconds = f.HistogramVec("shardd_shard_lock_wait_seconds",
+		"Time that requests waited for locks and claims, by operation. If waits are long, `shardctl locks` shows who holds "+
+			"which keys.", prometheus.ExponentialBuckets(0.00025, 2.5, 12), "operation")
+	f.GaugeFunc("shardd_shard_part_bytes", "Memory used by the records of unfinished cross-shard batches.",
+		func() float64 { return float64(l.bytes.Load()) })
 }
 
 // announce tells readers what the machine of a replica is about to commit. The caller owns the machine.

@@ -4,9 +4,9 @@ import (
 	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -65,122 +65,106 @@ type metrics struct {
 }
 
 func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
-	auto := promauto.With(reg)
-	counter := func(name, help string) prometheus.Counter {
-		return auto.NewCounter(prometheus.CounterOpts{Name: "shardd_shard_" + name, Help: help})
-	}
-	vec := func(name, help, label string) *prometheus.CounterVec {
-		return auto.NewCounterVec(prometheus.CounterOpts{Name: "shardd_shard_" + name, Help: help}, []string{label})
-	}
-	hist := func(name, help string, buckets []float64) prometheus.Histogram {
-		return auto.NewHistogram(prometheus.HistogramOpts{Name: "shardd_shard_" + name, Help: help, Buckets: buckets})
-	}
+	f := promutil.With(prometheus.WrapRegistererWithPrefix("shardd_shard_", reg))
 	counts := prometheus.ExponentialBuckets(1, 2, 13)          // 1 .. 4096
 	seconds := prometheus.ExponentialBuckets(0.00025, 2.5, 12) // 250 us .. 6 s
 	m := &metrics{
-		passes:       counter("passes_total", "Passes that the Raft workers made over their groups."),
-		passGroups:   hist("pass_groups", "Raft groups visited per worker pass.", counts),
-		commits:      counter("commits_total", "Synced writes of the Raft logs to disk."),
-		commitGroups: hist("commit_groups", "Raft groups per synced write to disk.", counts),
-		commitWrites: hist("commit_writes", "Client writes proposed on this store per synced write to disk.",
+		passes:       f.Counter("passes_total", "Passes that the Raft workers made over their groups."),
+		passGroups:   f.Histogram("pass_groups", "Raft groups visited per worker pass.", counts),
+		commits:      f.Counter("commits_total", "Synced writes of the Raft logs to disk."),
+		commitGroups: f.Histogram("commit_groups", "Raft groups per synced write to disk.", counts),
+		commitWrites: f.Histogram("commit_writes", "Client writes proposed on this store per synced write to disk.",
 			append([]float64{0}, counts...)),
-		commitBytes: counter("commit_bytes_total", "Bytes in synced writes of the Raft logs."),
-		syncSeconds: hist("sync_seconds", "Time from the start of a worker pass until its synced write to disk is reported as "+
+		commitBytes: f.Counter("commit_bytes_total", "Bytes in synced writes of the Raft logs."),
+		syncSeconds: f.Histogram("sync_seconds", "Time from the start of a worker pass until its synced write to disk is reported as "+
 			"durable.", seconds),
 
-		overlapped: counter("overlapped_readies_total",
+		overlapped: f.Counter("overlapped_readies_total",
 			"Raft Ready batches processed without waiting for a sync in flight. It rises with writes, unless overlap-syncs is off."),
-		exclusive: counter("exclusive_readies_total",
+		exclusive: f.Counter("exclusive_readies_total",
 			"Raft Ready batches that blocked their group until its syncs finished: elections, membership changes, and writes of "+
 				"a sole voter. If it rises with every write, check whether overlap-syncs is off."),
 
-		proposals: counter("proposals_total", "Raft log entries proposed. Each entry holds one or more client writes."),
-		commitSeconds: hist("propose_commit_seconds",
+		proposals: f.Counter("proposals_total", "Raft log entries proposed. Each entry holds one or more client writes."),
+		commitSeconds: f.Histogram("propose_commit_seconds",
 			"Time from the proposal of a Raft log entry to its commit by a quorum.", seconds),
-		applied:      counter("applied_entries_total", "Raft log entries applied."),
-		applyEntries: hist("apply_batch_entries", "Raft log entries per apply batch.", counts),
-		applyGroups:  hist("apply_batch_groups", "Raft groups per apply batch.", counts),
+		applied:      f.Counter("applied_entries_total", "Raft log entries applied."),
+		applyEntries: f.Histogram("apply_batch_entries", "Raft log entries per apply batch.", counts),
+		applyGroups:  f.Histogram("apply_batch_groups", "Raft groups per apply batch.", counts),
 
-		readIndexes: counter("read_indexes_total", "Read indexes requested from Raft. Each read index serves all reads that were "+
+		readIndexes: f.Counter("read_indexes_total", "Read indexes requested from Raft. Each read index serves all reads that were "+
 			"waiting."),
-		readyReads: counter("ready_reads_total", "Reads that were allowed to run by a read index or a lease."),
-		leaseReads: counter("lease_index_reads_total", "Reads that got their read index immediately because the leader held a lease."),
+		readyReads: f.Counter("ready_reads_total", "Reads that were allowed to run by a read index or a lease."),
+		leaseReads: f.Counter("lease_index_reads_total", "Reads that got their read index immediately because the leader held a lease."),
 
-		ignoredVotes: vec("votes_ignored_total",
+		ignoredVotes: f.CounterVec("votes_ignored_total",
 			"Vote requests and orders to campaign that were dropped because this store supports the current leader's lease.", "reason"),
-		elections: counter("run_outs_total", "Election timeouts that were cut short because the leader's store was down or the "+
+		elections: f.Counter("run_outs_total", "Election timeouts that were cut short because the leader's store was down or the "+
 			"leader had stepped down."),
-		yields: counter("yielded_leaderships_total",
+		yields: f.Counter("yielded_leaderships_total",
 			"Leaderships transferred away because syncs to this store's disk had stalled."),
-		stepDowns: counter("abdications_total",
+		stepDowns: f.Counter("abdications_total",
 			"Times that a leader stepped down after a failed transfer, because it can no longer hold a lease in that term."),
 
-		followerReads: vec("follower_reads_total",
+		followerReads: f.CounterVec("follower_reads_total",
 			"Reads served by a follower, either from state known to be fresh enough or after getting a read index from the leader.",
 			"how"),
-		indexAsks: vec("index_questions_total", "Read index requests sent to leaders, by result.", "answer"),
+		indexAsks: f.CounterVec("index_questions_total", "Read index requests sent to leaders, by result.", "answer"),
 
-		busy:    vec("busy_total", "Requests rejected because of a memory limit or the shard size limit.", "limit"),
-		refusal: vec("refused_total", "Requests rejected on arrival, by response code.", "code"),
-		drops:   vec("messages_dropped_total", "Raft messages dropped, by reason.", "reason"),
-		faults:  counter("faults_total", "Replicas that stopped because of an error."),
+		busy:    f.CounterVec("busy_total", "Requests rejected because of a memory limit or the shard size limit.", "limit"),
+		refusal: f.CounterVec("refused_total", "Requests rejected on arrival, by response code.", "code"),
+		drops:   f.CounterVec("messages_dropped_total", "Raft messages dropped, by reason.", "reason"),
+		faults:  f.Counter("faults_total", "Replicas that stopped because of an error."),
 
-		keptAside: counter("kept_aside_total", "Replicas that were stopped and kept because they have writes that the rest of "+
+		keptAside: f.Counter("kept_aside_total", "Replicas that were stopped and kept because they have writes that the rest of "+
 			"their shard lacks."),
-		forgotten: counter("forgotten_total", "Times that a leader stepped down because a follower lacked entries that it had "+
+		forgotten: f.Counter("forgotten_total", "Times that a leader stepped down because a follower lacked entries that it had "+
 			"acknowledged."),
 
-		truncations:      counter("log_truncations_total", "Truncations of Raft logs."),
-		truncatedEntries: counter("log_truncated_entries_total", "Raft log entries removed by truncation."),
-		truncatedBytes:   counter("log_truncated_bytes_total", "Bytes of Raft log entries removed by truncation."),
-		abandoned: counter("catch_ups_abandoned_total", "Times that a leader stopped keeping its Raft log for a follower that "+
+		truncations:      f.Counter("log_truncations_total", "Truncations of Raft logs."),
+		truncatedEntries: f.Counter("log_truncated_entries_total", "Raft log entries removed by truncation."),
+		truncatedBytes:   f.Counter("log_truncated_bytes_total", "Bytes of Raft log entries removed by truncation."),
+		abandoned: f.Counter("catch_ups_abandoned_total", "Times that a leader stopped keeping its Raft log for a follower that "+
 			"was sent a Raft snapshot. If it keeps rising, the follower is not catching up; the leader's process log names the cause."),
 
-		created:   counter("replicas_created_total", "Replicas created, either for an incoming Raft message or for a new shard."),
-		removed:   counter("replicas_removed_total", "Replicas removed."),
-		installed: counter("snapshots_installed_total", "Raft snapshots installed on this store."),
-		ignored:   counter("snapshots_ignored_total", "Raft snapshots that were received completely but were no longer needed."),
-		snapshots: counter("snapshots_wanted_total", "Raft snapshots that leaders on this store needed to send."),
-		snapshotFailures: counter("snapshots_failed_total",
+		created:   f.Counter("replicas_created_total", "Replicas created, either for an incoming Raft message or for a new shard."),
+		removed:   f.Counter("replicas_removed_total", "Replicas removed."),
+		installed: f.Counter("snapshots_installed_total", "Raft snapshots installed on this store."),
+		ignored:   f.Counter("snapshots_ignored_total", "Raft snapshots that were received completely but were no longer needed."),
+		snapshots: f.Counter("snapshots_wanted_total", "Raft snapshots that leaders on this store needed to send."),
+		snapshotFailures: f.Counter("snapshots_failed_total",
 			"Raft snapshots from this store that the receiver declined or did not receive."),
-		installSeconds: hist("snapshot_install_seconds",
+		installSeconds: f.Histogram("snapshot_install_seconds",
 			"Time to install a staged Raft snapshot: pausing the replica, ingesting the data and publishing the result.", seconds),
-		declines: vec("snapshots_declined_total", "Raft snapshots that this store declined, by reason.", "reason"),
+		declines: f.CounterVec("snapshots_declined_total", "Raft snapshots that this store declined, by reason.", "reason"),
 
-		freezes: vec("freezes_total", "Times that a replica was frozen for a merge, or thawed again.", "step"),
-		merges:  vec("merges_total", "Merges decided in the Raft logs of this store's replicas, by decision.", "decision"),
+		freezes: f.CounterVec("freezes_total", "Times that a replica was frozen for a merge, or thawed again.", "step"),
+		merges:  f.CounterVec("merges_total", "Merges decided in the Raft logs of this store's replicas, by decision.", "decision"),
 
-		measures: counter("size_measurements_total", "Measurements of a shard's size."),
+		measures: f.Counter("size_measurements_total", "Measurements of a shard's size."),
 
-		leaders: auto.NewGauge(prometheus.GaugeOpts{
-			Name: "shardd_shard_leaders", Help: "Shards led by this store.",
-		}),
+		leaders: f.Gauge("leaders", "Shards led by this store."),
 	}
 	if reg == nil {
 		return m
 	}
-	gauge := func(name, help string, f func() float64) {
-		auto.NewGaugeFunc(prometheus.GaugeOpts{Name: "shardd_shard_" + name, Help: help}, f)
-	}
 	count := func(name, help string, n *atomic.Int64) {
-		gauge(name, help, func() float64 { return float64(n.Load()) })
+		f.GaugeFunc(name, help, func() float64 { return float64(n.Load()) })
 	}
 	reg.MustRegister(newSizeMetrics(s))
-	gauge("log_bytes", "Bytes in all Raft logs on this store.", func() float64 { return float64(s.totalLogBytes()) })
-	gauge("replicas", "Replicas on this store.", func() float64 {
+	f.GaugeFunc("log_bytes", "Bytes in all Raft logs on this store.", func() float64 { return float64(s.totalLogBytes()) })
+	f.GaugeFunc("replicas", "Replicas on this store.", func() float64 {
 		s.replicas.RLock()
 		defer s.replicas.RUnlock()
 		return float64(len(s.replicas.byShard))
 	})
-	gauge("frozen_seconds", "Longest time that any shard led by this store has been frozen for a merge; 0 if no shard is frozen.",
+	f.GaugeFunc("frozen_seconds", "Longest time that any shard led by this store has been frozen for a merge; 0 if no shard is frozen.",
 		func() float64 { return s.merges.longestFreeze().Seconds() })
 	count("asleep", "Idle replicas that are quiesced and receive no Raft ticks.", &s.quiescedReplicas)
-	gauge("leaders_without_lease", "Shards that this store leads without a lease. Each read of such a shard needs a round trip "+
-		"to a quorum.",
-		func() float64 { return float64(s.leaseless()) })
-	auto.NewCounterFunc(prometheus.CounterOpts{
-		Name: "shardd_shard_lease_reads_total", Help: "Reads served immediately under a leader lease.",
-	}, func() float64 { return float64(s.leaseReads.Load()) })
+	f.GaugeFunc("leaders_without_lease", "Shards that this store leads without a lease. Each read of such a shard needs a round trip "+
+		"to a quorum.", func() float64 { return float64(s.leaseless()) })
+	f.CounterFunc("lease_reads_total", "Reads served immediately under a leader lease.",
+		func() float64 { return float64(s.leaseReads.Load()) })
 	count("inbox_bytes", "Bytes of received Raft messages that are waiting to be processed.", &s.used.inbox)
 	count("queue_bytes", "Bytes of writes that are waiting to be proposed.", &s.used.queue)
 	count("uncommitted_bytes", "Bytes of Raft log entries that are proposed but not yet committed.", &s.used.uncommitted)

@@ -49,6 +49,11 @@ func (f Factory) CounterVec(name, help string, labels ...string) *prometheus.Cou
 	return add(f, prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, labels))
 }
 
+// CounterFunc adds a counter that calls value at every scrape.
+func (f Factory) CounterFunc(name, help string, value func() float64) {
+	f(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help}, value))
+}
+
 // Gauge returns a gauge without labels.
 func (f Factory) Gauge(name, help string) prometheus.Gauge {
 	return add(f, prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help}))

@@ -13,11 +13,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/promutil"
 )
 
 // Config describes this store, the lease support that it grants, and its callbacks. Store, Incarnation, Clock and Send must be set.
@@ -112,9 +112,7 @@ func (c Config) withDefaults() Config {
 		c.Interval = intervalOf(c.Promise)
 	}
 	c.MaxPromise = max(c.MaxPromise, c.Promise)
-	if c.CheckInterval == 0 {
-		c.CheckInterval = 10 * time.Second
-	}
+	c.CheckInterval = cmp.Or(c.CheckInterval, 10*time.Second)
 	if c.Healthy == nil {
 		c.Healthy = func() bool { return true }
 	}
@@ -127,9 +125,7 @@ func (c Config) withDefaults() Config {
 	if c.Disk == nil {
 		c.Disk = func() uint8 { return 0 }
 	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 
@@ -595,31 +591,21 @@ type metrics struct {
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
-	auto := promauto.With(reg)
-	counter := func(name, help string) prometheus.Counter {
-		return auto.NewCounter(prometheus.CounterOpts{Name: "shardd_liveness_" + name, Help: help})
-	}
-	vec := func(name, help, label string) *prometheus.CounterVec {
-		return auto.NewCounterVec(
-			prometheus.CounterOpts{Name: "shardd_liveness_" + name, Help: help}, []string{label})
-	}
-	gauge := func(name, help string) prometheus.Gauge {
-		return auto.NewGauge(prometheus.GaugeOpts{Name: "shardd_liveness_" + name, Help: help})
-	}
-	drops := vec("dropped_bodies_total", "Liveness heartbeats from other stores that were rejected, by reason.", "reason")
+	f := promutil.With(prometheus.WrapRegistererWithPrefix("shardd_liveness_", reg))
+	drops := f.CounterVec("dropped_bodies_total", "Liveness heartbeats from other stores that were rejected, by reason.", "reason")
 	m := &metrics{
-		sent:       counter("sent_bodies_total", "Liveness heartbeats handed to the transport."),
-		received:   counter("received_bodies_total", "Liveness heartbeats from other stores that were accepted."),
-		supporting: gauge("supported_stores", "Other stores whose leases this store supports."),
-		supported:  gauge("supporting_stores", "Other stores that support this store's leases."),
-		longest: gauge("longest_promise_seconds", "Longest period of lease support that this store may grant now. It grows "+
+		sent:       f.Counter("sent_bodies_total", "Liveness heartbeats handed to the transport."),
+		received:   f.Counter("received_bodies_total", "Liveness heartbeats from other stores that were accepted."),
+		supporting: f.Gauge("supported_stores", "Other stores whose leases this store supports."),
+		supported:  f.Gauge("supporting_stores", "Other stores that support this store's leases."),
+		longest: f.Gauge("longest_promise_seconds", "Longest period of lease support that this store may grant now. It grows "+
 			"when support lapses repeatedly."),
-		epochs:   counter("epochs_total", "Times that this store began to support another store's leases."),
-		lapses:   vec("lapses_total", "Times that this store's support for another store's leases ended, by reason.", "reason"),
-		losses:   vec("losses_total", "Times that another store's support for this store's leases ended, by reason.", "reason"),
-		released: counter("releases_total", "Notices from other stores that they no longer lead a shard."),
-		asked:    counter("questions_total", "Queries from other stores about whether this store still leads a shard."),
-		forgotten: counter("forgotten_hints_total", "Leadership notices and queries that were dropped because the receiving "+
+		epochs:   f.Counter("epochs_total", "Times that this store began to support another store's leases."),
+		lapses:   f.CounterVec("lapses_total", "Times that this store's support for another store's leases ended, by reason.", "reason"),
+		losses:   f.CounterVec("losses_total", "Times that another store's support for this store's leases ended, by reason.", "reason"),
+		released: f.Counter("releases_total", "Notices from other stores that they no longer lead a shard."),
+		asked:    f.Counter("questions_total", "Queries from other stores about whether this store still leads a shard."),
+		forgotten: f.Counter("forgotten_hints_total", "Leadership notices and queries that were dropped because the receiving "+
 			"store acknowledged none of them."),
 	}
 	for reason := range m.dropped {
