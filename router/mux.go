@@ -2,6 +2,7 @@ package router
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -66,9 +67,7 @@ func (c MuxConfig) withDefaults() MuxConfig {
 	orDefault(&c.SilenceTimeout, 250*time.Millisecond)
 	orDefault(&c.RedialMin, 20*time.Millisecond)
 	orDefault(&c.RedialMax, 250*time.Millisecond)
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 

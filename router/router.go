@@ -2,6 +2,7 @@ package router
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -92,9 +93,7 @@ func (c Config) withDefaults() Config {
 	orDefault(&c.BackoffMin, 5*time.Millisecond)
 	orDefault(&c.BackoffMax, 250*time.Millisecond)
 	orDefault(&c.PageBytes, 256<<10)
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	c.Logger = cmp.Or(c.Logger, slog.New(slog.DiscardHandler))
 	return c
 }
 

@@ -220,12 +220,8 @@ func orElse[T comparable](v *T, def T) {
 }
 
 func (c Config) withDefaults() Config {
-	if c.Clock == nil {
-		c.Clock = clock.System()
-	}
-	if c.Logger == nil {
-		c.Logger = slog.New(slog.DiscardHandler)
-	}
+	orElse(&c.Clock, clock.System())
+	orElse(&c.Logger, slog.New(slog.DiscardHandler))
 	orElse(&c.Tick, defaults.Tick)
 	orElse(&c.ElectionTick, defaults.ElectionTicks)
 	orElse(&c.HeartbeatTick, defaults.HeartbeatTicks)

@@ -19,17 +19,6 @@ var keyScratch = sync.Pool{New: func() any { return new([]uint64) }}
 // messageOverhead is what a buffered message costs in addition to its entries, in bytes.
 const messageOverhead = 256
 
-// allowed reports whether a message of this type may come from another replica (R11). Proposals and reads are served
-// only where the leader is, the snapshotter carries snapshots, and some types raft sends only to itself.
-func allowed(t raftpb.MessageType) bool {
-	switch t {
-	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp, raftpb.MsgPreVote, raftpb.MsgPreVoteResp,
-		raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgTimeoutNow:
-		return true
-	}
-	return false
-}
-
 // Step takes messages from other stores. It drops messages that this store must not act on; raft repeats those that
 // matter. The data of the entries may be retained. Messages for a shard without a replica here are dropped too, but
 // some of them make the store create an uninitialised replica.
@@ -74,7 +63,7 @@ func (r *replica) refuse(m *wire.RaftMessage) string {
 		return "other-replica" // meant for an earlier or later replica of the shard on this store
 	case m.Msg.To != uint64(m.To) || m.Msg.From != uint64(m.From) || m.From == 0 || m.From == r.id:
 		return "address"
-	case !allowed(m.Msg.Type):
+	case !wire.Sendable(m.Msg.Type):
 		return "type"
 	case m.Msg.Term == 0:
 		return "term" // raft takes it for a message of its own and checks no term; no replica ever sends one

@@ -162,13 +162,7 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 func (l *lifecycle) publishMerged(r, left *replica, ownLocked func()) {
 	s := l.store
 	s.replicas.Lock()
-	if s.replicas.byShard[r.shard] == r {
-		delete(s.replicas.byShard, r.shard)
-		s.replicas.ranges.remove(r)
-		s.peerStores.changed()
-		s.changes.markRemoved(r.shard)
-	}
-	l.cacheTombstoneLocked(r.shard, engine.ReplicaMark{NextReplicaID: engine.MergedAway})
+	l.unpublishLocked(r, engine.ReplicaMark{NextReplicaID: engine.MergedAway})
 	ownLocked()
 	// No write behind the freeze had an effect or ever will, so requests that still wait get a definite answer.
 	answer := wire.Answer{Code: wire.EpochMismatch, Payload: wire.AppendDescriptors(nil, left.desc.Load())}

@@ -60,7 +60,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 		r.worker.sendSnapshot(r, m, w.now)
 		return
 	}
-	if !allowed(m.Type) {
+	if !wire.Sendable(m.Type) {
 		return
 	}
 	if len(r.worker.notices) > 0 && (m.Type == raftpb.MsgApp || m.Type == raftpb.MsgHeartbeat) {

@@ -205,10 +205,9 @@ func (l *lifecycle) commitRemoval(r *replica, mark engine.ReplicaMark, reason st
 	}
 }
 
-// unpublish takes a replica that is gone from disk out of the maps and has its worker end it.
-func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string) {
+// unpublishLocked takes a replica out of the replica table, unless another has replaced it, and caches its tombstone.
+func (l *lifecycle) unpublishLocked(r *replica, mark engine.ReplicaMark) {
 	s := l.store
-	s.replicas.Lock()
 	if s.replicas.byShard[r.shard] == r {
 		delete(s.replicas.byShard, r.shard)
 		s.replicas.ranges.remove(r)
@@ -216,6 +215,13 @@ func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string
 		s.changes.markRemoved(r.shard)
 	}
 	l.cacheTombstoneLocked(r.shard, mark)
+}
+
+// unpublish takes a replica that is gone from disk out of the maps and has its worker end it.
+func (l *lifecycle) unpublish(r *replica, mark engine.ReplicaMark, reason string) {
+	s := l.store
+	s.replicas.Lock()
+	l.unpublishLocked(r, mark)
 	w := s.workerOf(r.shard)
 	w.mu.Lock()
 	w.mu.retiring = append(w.mu.retiring, retirement{

@@ -125,14 +125,7 @@ func parseHeader(b []byte) (frameHeader, error) {
 
 // Sendable reports whether a raft message of this type may travel between stores (R11). MsgSnap belongs to the
 // snapshotter; proposals and transfer requests are never forwarded.
-func Sendable(t raftpb.MessageType) bool {
-	switch t {
-	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp, raftpb.MsgPreVote, raftpb.MsgPreVoteResp,
-		raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgTimeoutNow:
-		return true
-	}
-	return false
-}
+func Sendable(t raftpb.MessageType) bool { return wire.Sendable(t) }
 
 // recordSize is the length of a message's records, dataSize that of its entries' data, in bytes.
 func recordSize(m *wire.RaftMessage) int {

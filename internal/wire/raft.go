@@ -22,3 +22,14 @@ type RaftMessage struct {
 // support of the leader's store, and the follower's commit index after the leader's message. Epoch 0: no stamp, and Commit
 // is not carried.
 type Stamp struct{ Epoch, Commit uint64 }
+
+// Sendable reports whether a Raft message of this type may travel between stores (R11). Only the leader's node serves
+// proposals and reads, the snapshotter carries Raft snapshots, and Raft sends some types only to itself.
+func Sendable(t raftpb.MessageType) bool {
+	switch t {
+	case raftpb.MsgApp, raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp, raftpb.MsgPreVote, raftpb.MsgPreVoteResp,
+		raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgTimeoutNow:
+		return true
+	}
+	return false
+}
