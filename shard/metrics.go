@@ -95,7 +95,8 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		readIndexes: f.Counter("read_indexes_total", "Read indexes requested from Raft. Each read index serves all reads that were "+
 			"waiting."),
 		readyReads: f.Counter("ready_reads_total", "Reads that were allowed to run by a read index or a lease."),
-		leaseReads: f.Counter("lease_index_reads_total", "Reads that got their read index immediately because the leader held a lease."),
+		leaseReads: f.Counter("lease_index_reads_total",
+			"Reads that got their read index immediately because the leader held a lease."),
 
 		ignoredVotes: f.CounterVec("votes_ignored_total",
 			"Vote requests and orders to campaign that were dropped because this store supports the current leader's lease.", "reason"),

@@ -600,9 +600,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		supported:  f.Gauge("supporting_stores", "Other stores that support this store's leases."),
 		longest: f.Gauge("longest_promise_seconds", "Longest period of lease support that this store may grant now. It grows "+
 			"when support lapses repeatedly."),
-		epochs:   f.Counter("epochs_total", "Times that this store began to support another store's leases."),
-		lapses:   f.CounterVec("lapses_total", "Times that this store's support for another store's leases ended, by reason.", "reason"),
-		losses:   f.CounterVec("losses_total", "Times that another store's support for this store's leases ended, by reason.", "reason"),
+		epochs: f.Counter("epochs_total", "Times that this store began to support another store's leases."),
+		lapses: f.CounterVec("lapses_total",
+			"Times that this store's support for another store's leases ended, by reason.", "reason"),
+		losses: f.CounterVec("losses_total",
+			"Times that another store's support for this store's leases ended, by reason.", "reason"),
 		released: f.Counter("releases_total", "Notices from other stores that they no longer lead a shard."),
 		asked:    f.Counter("questions_total", "Queries from other stores about whether this store still leads a shard."),
 		forgotten: f.Counter("forgotten_hints_total", "Leadership notices and queries that were dropped because the receiving "+
