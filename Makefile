@@ -40,8 +40,10 @@ bench-micro: ## the stages of the hot path beside the figures of the last releas
 bench-micro-baseline: ## keep the figures of this version for those to come
 	$(MICRO) > bench/results/micro/release.txt
 
-bench-figures: ## the measurements of bench/figures at full size, into build/figures, resumable; needs 55 GB of disk
-	SHARDD_E2E=figures SHARDD_FIGURES_DIR=$(CURDIR)/build/figures go test -count 1 -p 1 -timeout 4h -v -run '^TestFigures' ./bench ./bench/figures
+bench-figures: ## the figures of docs/performance.md, from this checkout, into bench/results; about 25 minutes
+	rm -rf bench/results/peers bench/results/failover bench/results/idle
+	$(MAKE) bench-peers-short ARGS='--dir ../results/peers'
+	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
 
 # ARGS goes to the program of bench-peers, -peers-short, -shards, -big and -release: make bench-big ARGS='--gib 2 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
