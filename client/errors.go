@@ -67,7 +67,7 @@ func (e *OpError) Error() string {
 		s += fmt.Sprintf(" at node n%d", e.Node)
 	}
 	if e.Attempts > 0 {
-		s += fmt.Sprintf(" (%d attempts in %s)", e.Attempts, e.Elapsed.Round(100*time.Microsecond))
+		s += fmt.Sprintf(" (attempt %d, after %s)", e.Attempts, e.Elapsed.Round(100*time.Microsecond))
 	}
 	return s + ": " + e.Err.Error()
 }
