@@ -31,7 +31,8 @@ func TestOlderSpellingsStillWork(t *testing.T) {
 		s, files := newSite(t), &vault{t: t, dir: t.TempDir()}
 		o := operator{site: s, endpoint: s.startNodes(1, func(c *node.Config) { c.Settings.Backup.Dir = t.TempDir() })[0]}
 		for _, command := range []string{
-			"init", "put app/a 1", "put true 2", "put etcd 3", "put -- --keys-only 4", "put -- -x 5", "verify --wait", "backup create all",
+			"init", "put app/a 1", "put true 2", "put etcd 3", "put -- --keys-only 4", "put -- -x 5", "put -- -orders 6",
+			"verify --wait", "backup create all",
 		} {
 			o.run(0, "", command)
 		}
@@ -58,6 +59,10 @@ func TestOlderSpellingsStillWork(t *testing.T) {
 			{"export --prefix app/ --format csv", "export app/ --prefix --format csv", 0, "app/a,1.*exported 1 row"},
 			{"export --prefix app/ older.jsonl", "export current.jsonl app/ --prefix", 0, "^exported 1 row"},
 			{"export older2.jsonl --prefix app/", "export current2.jsonl app/ --prefix", 0, "^exported 1 row"},
+			{"export dash.jsonl --prefix -orders", "export dash2.jsonl --prefix -- -orders", 0, "^exported 1 row"},
+			{"export dashes.jsonl --prefix --", "export dashes2.jsonl --prefix -- --", 0, "^exported 1 row"},
+			{"export --prefix app/ -ojson", "export app/ --prefix -ojson", 0, `"key":"app/a"`},
+			{"export --prefix app/ etcd", "export etcd app/ --prefix", cli.ExitUsage, "name the etcd|needs a KEY"},
 			{"import ROWS --check", "import ROWS --dry-run", 0, "checked 1 row"},
 			{"import --prefix none etcd SNAPSHOT --check", "import etcd SNAPSHOT none --prefix --dry-run", cli.ExitNotFound, "with none"},
 			{"txn --check put new 1", "txn --dry-run put new 1", 0, "^put new 1$"},

@@ -86,16 +86,24 @@ func (s *Switch) Set(text string) (err error) {
 // chooseSwitchForms prepares every Switch below root for the form that args use.
 func chooseSwitchForms(root *cobra.Command, args []string) {
 	// Find must skip the value in "export --prefix etcd", so it runs with the older forms.
-	setSwitchForms(root, func(*pflag.Flag, *Switch) bool { return true })
+	setSwitchForms(root, func(string) bool { return true })
 	c, args, _ := root.Find(args) // Execute reports the error
 	c.InitDefaultHelpFlag()
-	setSwitchForms(root, func(f *pflag.Flag, s *Switch) bool { return c.Flag(f.Name) == f && s.hasValue(c, args) })
+	// The parents of c must read the flag as c does, or Execute would not find c in "export --prefix app/ etcd URL".
+	setSwitchForms(root, func(name string) bool {
+		f := c.Flag(name)
+		if f == nil {
+			return false
+		}
+		s, ok := f.Value.(*Switch)
+		return ok && s.hasValue(c, args)
+	})
 }
 
-func setSwitchForms(c *cobra.Command, useOlder func(*pflag.Flag, *Switch) bool) {
+func setSwitchForms(c *cobra.Command, useOlder func(flag string) bool) {
 	c.Flags().VisitAll(func(f *pflag.Flag) {
 		if s, ok := f.Value.(*Switch); ok {
-			if s.useOlder, f.NoOptDefVal = useOlder(f, s), "true"; s.useOlder {
+			if s.useOlder, f.NoOptDefVal = useOlder(f.Name), "true"; s.useOlder {
 				f.NoOptDefVal = ""
 			}
 		}
@@ -124,13 +132,27 @@ func (s *Switch) hasValue(c *cobra.Command, args []string) bool {
 			_, value, _ := strings.Cut(args[i], "=")
 			return !slices.Contains([]string{"true", "false"}, value) || s.older.Value.Type() == "string"
 		case i+1 < len(args):
-			if next, _ := flagIn(c, args[i+1]); next == nil && args[i+1] != "--" {
+			if isValue(c, args[i+1:]) {
 				return true
 			}
 			beforeFlag = args[i+1] != "--help" && args[i+1] != "-h"
 		}
 	}
 	return beforeFlag && positional < s.minArgs
+}
+
+// isValue reports whether the first of the words after a Switch can only be its value. A key such as "-orders" is a value,
+// although it could be read as -o with the format "rders". So is "--" if no argument follows it.
+func isValue(c *cobra.Command, words []string) bool {
+	word := words[0]
+	if word == "--" {
+		return len(words) == 1
+	}
+	f, attached := flagIn(c, word)
+	if f != nil && attached && word[1] != '-' {
+		return !slices.Contains([]string{"json", "text"}, strings.TrimPrefix(word[2:], "="))
+	}
+	return f == nil
 }
 
 // flagIn returns the flag of c that a word names, or nil. attached reports whether the word also contains the value.
