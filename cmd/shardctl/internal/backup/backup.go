@@ -91,9 +91,8 @@ type backupCall struct {
 
 func runBackupCall(o *env.Conn, f func(context.Context, backupCall) error) func(*cobra.Command, []string) error {
 	return func(c *cobra.Command, args []string) error {
-		asJSON := o.JSON()
 		return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
-			call := backupCall{Command: c, admin: a, args: args, asJSON: asJSON, long: c.Context()}
+			call := backupCall{Command: c, admin: a, args: args, asJSON: o.JSON(), long: c.Context()}
 			if c.Flags().Changed("timeout") {
 				call.long = ctx
 			}
@@ -150,12 +149,7 @@ func backupRangeText(r backupRange) string {
 	return render.UserRange(r.GetStartKey(), r.GetEndKey())
 }
 
-func backupKind(incremental bool) string {
-	if incremental {
-		return "incremental"
-	}
-	return "full"
-}
+func backupKind(incremental bool) string { return render.Either(incremental, "incremental", "full") }
 
 type backupJobJSON struct {
 	ID      string `json:"id"`

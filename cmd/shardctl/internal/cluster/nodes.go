@@ -1,10 +1,11 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
-	"sort"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -87,19 +88,15 @@ func mixedVersions(nodes []*sharddv1.NodeInfo) bool {
 }
 
 func labels(m map[string]string) string {
-	if len(m) == 0 {
-		return "-"
-	}
-	var l []string
+	var pairs []string
 	for k, v := range m {
-		l = append(l, k+"="+v)
+		pairs = append(pairs, k+"="+v)
 	}
-	sort.Strings(l)
-	return strings.Join(l, ",")
+	slices.Sort(pairs)
+	return cmp.Or(strings.Join(pairs, ","), "-")
 }
 
 func newNodesDrain(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var replicas bool
 	c := &cobra.Command{
 		Use:   "drain NODE",
@@ -111,17 +108,15 @@ decommission".` + jobs.Help,
 		Example: `  shardctl nodes drain n3 --wait
   shardctl nodes drain n3 --replicas`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			node, err := env.NodeID(c, o, args[0])
-			if err != nil {
-				return err
-			}
-			return jobs.Start(o, c, &sharddv1.JobSpec{Kind: admin.KindDrain, FromNode: node, Replicas: replicas}, &f)
-		},
 	}
 	c.Flags().BoolVar(&replicas, "replicas", false, "move the replicas as well as the leaders")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		node, err := env.NodeID(c, o, args[0])
+		if err != nil {
+			return nil, err
+		}
+		return &sharddv1.JobSpec{Kind: admin.KindDrain, FromNode: node, Replicas: replicas}, nil
+	})
 }
 
 func newNodesUndrain(o *env.Conn) *cobra.Command {
@@ -194,8 +189,7 @@ func decommission(o *env.Conn, c *cobra.Command, node uint64, r *sharddv1.Decomm
 		out := decommissionJSON{Node: render.NodeName(node), Replicas: r.GetReplicas(), Leaders: r.GetLeaders(),
 			Bytes: r.GetBytes(), TookMS: r.GetTookMs(), Blocked: append([]string{}, r.GetBlocked()...)}
 		if !f.DryRun {
-			j := jobs.ToJSON(job)
-			out.Job = &j
+			out.Job = new(jobs.ToJSON(job))
 		}
 		if err := cli.JSON(c.OutOrStdout(), out); err != nil {
 			return err
@@ -286,16 +280,12 @@ If a shard has lost a majority of its replicas, use "shardctl unsafe recover-quo
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), map[string]any{"node": name, "commission": "removed", "shards": shards})
-				}
 				text := name + ": removed\n"
 				if shards > 0 {
 					text = fmt.Sprintf("%s: removed; %s had a replica there, and the cluster will create replacements on the other "+
 						"nodes\n`shardctl balance status` shows the progress.\n", name, cli.Count(shards, "shard"))
 				}
-				_, err = fmt.Fprint(c.OutOrStdout(), text)
-				return err
+				return render.Printf(c, o.JSON(), map[string]any{"node": name, "commission": "removed", "shards": shards}, "%s", text)
 			})
 		},
 	}

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"fmt"
 	"io"
 
@@ -50,15 +49,8 @@ quorum serves reads locally, and lets an idle shard sleep.
 GIVES is the support that NODE gives to PEER, and HAS is the support that NODE has from PEER. The value 7.2 means the
 second promise in the supporter's seventh process run. Nodes that are down are omitted.`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			out := []livenessJSON{}
-			err := o.EachNode(c, node, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
-				r, err := a.Liveness(ctx)
-				if err != nil {
-					return err
-				}
-				out = append(out, toLivenessJSON(r))
-				return nil
-			})
+			responses, err := env.AskNodes(o, c, node, (*admin.Client).Liveness)
+			out := render.ListOf(responses, toLivenessJSON)
 			if len(out) == 0 && err != nil {
 				return err
 			}

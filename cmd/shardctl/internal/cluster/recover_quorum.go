@@ -66,7 +66,6 @@ and 8 if the recovery was cancelled.`,
 		Example: `  shardctl unsafe recover-quorum --failed n2,n3 --dry-run
   shardctl unsafe recover-quorum --failed n2,n3
   shardctl unsafe recover-quorum --status`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			asJSON := o.JSON()
 			switch {

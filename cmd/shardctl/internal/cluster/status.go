@@ -179,15 +179,10 @@ func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo)
 		if err != nil {
 			return out, err
 		}
-		joint, down := false, false
-		for _, r := range s.GetReplicas() {
-			joint = joint || r.GetRole() == "incoming" || r.GetRole() == "outgoing"
-			down = down || !up[r.GetNodeId()]
-		}
-		if joint {
+		if render.Joint(s) {
 			out.joint = append(out.joint, s.GetShardId())
 		}
-		if down {
+		if slices.ContainsFunc(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) bool { return !up[r.GetNodeId()] }) {
 			out.down = append(out.down, s.GetShardId())
 		}
 	}
@@ -196,14 +191,11 @@ func illShards(ctx context.Context, a *admin.Client, nodes []*sharddv1.NodeInfo)
 
 // shardNames returns the names of the first most shards, or of all shards if most is 0, and then the number of omitted shards.
 func shardNames(ids []uint64, most int) []string {
-	out := []string{}
-	for i, id := range ids {
-		if most > 0 && i == most {
-			return append(out, fmt.Sprintf("and %d more", len(ids)-most))
-		}
-		out = append(out, render.ShardName(id))
+	names := render.ListOf(ids, render.ShardName)
+	if most > 0 && len(names) > most {
+		return append(names[:most], fmt.Sprintf("and %d more", len(ids)-most))
 	}
-	return out
+	return names
 }
 
 const (

@@ -28,28 +28,23 @@ only formats that the older release can read, so you can roll any node back. Whe
 the time in the setting "upgrade-settle" (10 minutes), the cluster raises its version automatically. It then uses the
 new features, and you can no longer roll back. See docs/howto/upgrade.md.`,
 	}
-	yes, no := true, false
 	c.AddCommand(&cobra.Command{
 		Use:   "status",
 		Short: "Show the cluster version, and what blocks the next version",
-		RunE: func(c *cobra.Command, _ []string) error {
-			return withVersion(o, c, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
-				v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.ClusterVersion(ctx) })
-				if errors.Is(err, admin.ErrUnsupported) {
-					return firstVersion(), nil
-				}
-				return v, err
-			})
-		},
+		RunE: runVersion(o, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
+			v, err := orAtMetaLeader(ctx, a, func(a *admin.Client) (*sharddv1.ClusterVersionResponse, error) { return a.ClusterVersion(ctx) })
+			if errors.Is(err, admin.ErrUnsupported) {
+				return firstVersion(), nil
+			}
+			return v, err
+		}),
 	}, &cobra.Command{
 		Use:   "finalize",
 		Short: "Raise the cluster version now; you cannot roll back afterwards",
 		Long: `Raise the cluster version now, even if the upgrade is paused. Afterwards you cannot roll a node back: the older release
 would reject its data directory with exit code 15. The command fails if a node is down or still runs the older release.
 It is safe to repeat.`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return withVersion(o, c, finalize)
-		},
+		RunE: runVersion(o, finalize),
 	}, &cobra.Command{
 		Use:   "pause",
 		Short: "Prevent the cluster from raising its version automatically",
@@ -59,11 +54,11 @@ you can roll nodes back to the previous release. The pause persists across resta
 The first release cannot store a pause. To pause an upgrade from that release, upgrade one node, make it the leader of
 the meta shard with "shardctl shards transfer-leader s1 --to NODE", and then pause. The settle time does not start until
 the last node is upgraded.`,
-		RunE: func(c *cobra.Command, _ []string) error { return setPaused(o, c, &yes) },
+		RunE: setPaused(o, true),
 	}, &cobra.Command{
 		Use:   "resume",
 		Short: "Let the cluster raise its version automatically again",
-		RunE:  func(c *cobra.Command, _ []string) error { return setPaused(o, c, &no) },
+		RunE:  setPaused(o, false),
 	})
 	return c
 }
@@ -91,9 +86,9 @@ func orAtMetaLeader(ctx context.Context, a *admin.Client, call func(*admin.Clien
 	return nil, err
 }
 
-func setPaused(o *env.Conn, c *cobra.Command, paused *bool) error {
-	return withVersion(o, c, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
-		return setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Paused: paused})
+func setPaused(o *env.Conn, paused bool) func(*cobra.Command, []string) error {
+	return runVersion(o, func(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionResponse, error) {
+		return setVersion(ctx, a, &sharddv1.SetClusterVersionRequest{Paused: &paused})
 	})
 }
 
@@ -130,10 +125,10 @@ func finalize(ctx context.Context, a *admin.Client) (*sharddv1.ClusterVersionRes
 	return v, err
 }
 
-// withVersion makes a call and prints the version state that it returns.
-func withVersion(o *env.Conn, c *cobra.Command,
-	f func(context.Context, *admin.Client) (*sharddv1.ClusterVersionResponse, error)) error {
-	return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+// runVersion returns the RunE function of a command that calls f and prints the cluster version in its response.
+func runVersion(o *env.Conn, f func(context.Context, *admin.Client) (*sharddv1.ClusterVersionResponse, error),
+) func(*cobra.Command, []string) error {
+	return o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 		v, err := f(ctx, a)
 		if err != nil {
 			return err

@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -43,13 +44,6 @@ func newVersion(o *env.Conn) *cobra.Command {
 					return nil
 				})
 			}
-			if o.JSON() {
-				if jerr := cli.JSON(c.OutOrStdout(), map[string]any{"client": v, "servers": servers,
-					"cluster_version": cluster, "speaks": supported}); jerr != nil {
-					return jerr
-				}
-				return err
-			}
 			pairs := []string{"shardctl", v.String()}
 			for _, e := range o.Endpoints {
 				pairs = append(pairs, e, servers[e])
@@ -57,10 +51,8 @@ func newVersion(o *env.Conn) *cobra.Command {
 			if cluster > 0 {
 				pairs = append(pairs, "cluster version", versionsLine(cluster, o.Endpoints, supported))
 			}
-			if perr := cli.Fields(c.OutOrStdout(), pairs...); perr != nil {
-				return perr
-			}
-			return err
+			out := map[string]any{"client": v, "servers": servers, "cluster_version": cluster, "speaks": supported}
+			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error { return cli.Fields(w, pairs...) })
 		},
 	}
 	c.Flags().BoolVar(&clientOnly, "client", false, "print only the version of shardctl, without contacting a node")

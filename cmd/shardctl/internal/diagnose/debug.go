@@ -2,12 +2,9 @@ package diagnose
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"io"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -65,12 +62,11 @@ A read has the stages queue and replicate only if the leader has no lease and mu
 exact. Quantiles are interpolated within buckets that double in size.`,
 		Example: `  shardctl debug latency
   shardctl debug latency --for 30s --node n2 -o json`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if over < 0 || over >= time.Hour {
 				return cli.Usagef("--for %s: want 0 to an hour", over)
 			}
-			before, err := latencies(o, c, node)
+			before, err := env.AskNodes(o, c, node, (*admin.Client).Latency)
 			if len(before) == 0 && err != nil {
 				return err
 			}
@@ -79,19 +75,22 @@ exact. Quantiles are interpolated within buckets that double in size.`,
 				if !ctxutil.Sleep(c.Context(), over) {
 					return c.Context().Err()
 				}
-				if after, err = latencies(o, c, node); len(after) == 0 && err != nil {
+				if after, err = env.AskNodes(o, c, node, (*admin.Client).Latency); len(after) == 0 && err != nil {
 					return err
 				}
 			}
 			out := []stageJSON{}
-			for id, now := range after {
+			slices.SortFunc(after, func(a, b *sharddv1.LatencyResponse) int { return cmp.Compare(a.GetNodeId(), b.GetNodeId()) })
+			for _, now := range after {
 				var was *sharddv1.LatencyResponse
-				if over > 0 {
-					was = before[id]
+				i := slices.IndexFunc(before, func(r *sharddv1.LatencyResponse) bool { return r.GetNodeId() == now.GetNodeId() })
+				if i >= 0 && over > 0 {
+					was = before[i]
 				}
-				out = append(out, stagesOf(now, was)...)
+				stages := stagesOf(now, was)
+				slices.SortStableFunc(stages, func(a, b stageJSON) int { return cmp.Compare(b.Operation, a.Operation) }) // writes first
+				out = append(out, stages...)
 			}
-			sortStages(out)
 			return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
 				if len(out) == 0 && err == nil {
 					return render.Writef(w, "No request was sampled in %s. Check that the cluster has any load.\n", over)
@@ -103,19 +102,6 @@ exact. Quantiles are interpolated within buckets that double in size.`,
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	c.Flags().DurationVar(&over, "for", 5*time.Second, "how long to sample; 0 shows all samples since each node started")
 	return c
-}
-
-// latencies asks the nodes. If only some of them answer, it returns their answers and the error of the others.
-func latencies(o *env.Conn, c *cobra.Command, node string) (map[uint64]*sharddv1.LatencyResponse, error) {
-	out := map[uint64]*sharddv1.LatencyResponse{}
-	err := o.EachNode(c, node, func(ctx context.Context, n *sharddv1.NodeInfo, a *admin.Client) error {
-		r, err := a.Latency(ctx)
-		if err == nil {
-			out[n.GetNodeId()] = r
-		}
-		return err
-	})
-	return out, err
 }
 
 // stagesOf returns what a node has measured between two answers, was and now. A node that restarted in between has begun
@@ -172,20 +158,6 @@ func quantile(bounds []float64, buckets []uint64, p float64) float64 {
 		return 0
 	}
 	return bounds[len(bounds)-1]
-}
-
-// sortStages sorts by node and operation and keeps the order of the stages, which is that of the node.
-func sortStages(s []stageJSON) {
-	slices.SortStableFunc(s, func(a, b stageJSON) int {
-		x, y := nodeOrder(a.Node), nodeOrder(b.Node)
-		return cmp.Or(cmp.Compare(x, y), -cmp.Compare(a.Operation, b.Operation)) // writes first
-	})
-}
-
-// nodeOrder is the number in a node's name.
-func nodeOrder(name string) uint64 {
-	n, _ := strconv.ParseUint(strings.TrimPrefix(name, "n"), 10, 64) // made by NodeName
-	return n
 }
 
 var stageColumns = render.Columns[stageJSON]{

@@ -49,7 +49,6 @@ func newHotShards(o *env.Conn) *cobra.Command {
 		Long: `List the busiest shards. The figures come from the leaders' last reports, and are averages over about half a minute. A
 shard is flagged if a single key has most of its load, because splitting such a shard does not help.`,
 		Example: "  shardctl hot shards --by bytes --limit 5",
-		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if err := checkMeasure(by, measures); err != nil {
 				return err
@@ -59,10 +58,7 @@ shard is flagged if a single key has most of its load, because splitting such a 
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), render.ListOf(r.GetShards(), render.ToShardJSON))
-				}
-				return hotColumns.Print(c.OutOrStdout(), r.GetShards())
+				return render.PrintList(c, o.JSON(), r.GetShards(), render.ToShardJSON, hotColumns)
 			})
 		},
 	}
@@ -157,7 +153,6 @@ A horizontal line is a key range that is always busy. A diagonal line is a load 
 vertical line is a burst. Older data has a lower resolution.`,
 		Example: `  shardctl hot map
   shardctl hot map --back 24h --by bytes`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if err := checkMeasure(f.by, by); err != nil {
 				return err
@@ -174,12 +169,7 @@ vertical line is a burst. Older data has a lower resolution.`,
 				if o.JSON() {
 					return cli.JSON(c.OutOrStdout(), toHotMapJSON(m))
 				}
-				for _, l := range drawHotMap(m, width, cli.Terminal(c.OutOrStdout())) {
-					if _, err := fmt.Fprintln(c.OutOrStdout(), l); err != nil {
-						return err
-					}
-				}
-				return nil
+				return render.Writef(c.OutOrStdout(), "%s\n", strings.Join(drawHotMap(m, width, cli.Terminal(c.OutOrStdout())), "\n"))
 			})
 		},
 	}
@@ -223,14 +213,8 @@ type hotMapJSON struct {
 }
 
 func toHotMapJSON(m *sharddv1.HotMapResponse) hotMapJSON {
-	out := hotMapJSON{Unit: m.GetUnit(), Bounds: []string{}, Times: []string{}, Cells: [][]*float64{},
-		Plain: render.PlainJSON{}.WithList("bounds", m.GetBounds())}
-	for _, b := range m.GetBounds() {
-		out.Bounds = append(out.Bounds, mapKey(b))
-	}
-	for _, t := range m.GetTimes() {
-		out.Times = append(out.Times, render.RFC3339(t))
-	}
+	out := hotMapJSON{Unit: m.GetUnit(), Bounds: render.ListOf(m.GetBounds(), mapKey), Times: render.ListOf(m.GetTimes(), render.RFC3339),
+		Cells: [][]*float64{}, Plain: render.PlainJSON{}.WithList("bounds", m.GetBounds())}
 	for _, row := range mapRows(m) {
 		cells := make([]*float64, len(row))
 		for i := range row {
@@ -282,9 +266,7 @@ func drawHotMap(m *sharddv1.HotMapResponse, width int, colours bool) []string {
 	}
 	most := 0.0
 	for _, row := range rows {
-		for _, v := range row {
-			most = max(most, v)
-		}
+		most = max(most, slices.Max(row))
 	}
 	label := 0
 	for i := range rows {

@@ -133,10 +133,7 @@ func toLockJSON(l *sharddv1.Lock) lockJSON {
 }
 
 func toLockedKeysJSON(k *sharddv1.LockedKeys) lockedKeysJSON {
-	mode := "shared"
-	if k.GetExclusive() {
-		mode = "exclusive"
-	}
+	mode := render.Either(k.GetExclusive(), "exclusive", "shared")
 	if len(k.GetEnd()) == 0 {
 		return lockedKeysJSON{Mode: mode, Key: render.UserKey(k.GetStart()), Plain: render.PlainJSON{}.With("key", k.GetStart())}
 	}

@@ -35,7 +35,6 @@ Press r, b, c or s to sort the shards by requests, bytes, CPU or size. Press the
 to quit.`,
 		Example: `  shardctl top
   shardctl top --by cpu --once`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if err := checkMeasure(by, measures); err != nil {
 				return err

@@ -11,7 +11,6 @@ import (
 )
 
 func newVerify(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var shard, rate string
 	c := &cobra.Command{
 		Use:   "verify",
@@ -22,22 +21,20 @@ replicas and the first key range that differs.` + jobs.Help + `
 Exits with 4 if a difference was found.`,
 		Example: `  shardctl verify --wait
   shardctl verify --shard s12 --rate 16MiB --wait`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			spec := &sharddv1.JobSpec{Kind: admin.KindVerify}
-			var err error
-			if shard != "" {
-				if spec.ShardId, err = input.ID("shard", "s", shard); err != nil {
-					return err
-				}
-			}
-			if spec.BytesPerSecond, err = input.BytesFlag("rate", rate); err != nil {
-				return err
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&shard, "shard", "", "only this shard, such as s12 (default: all)")
 	c.Flags().StringVar(&rate, "rate", "", "maximum bytes per second that each replica reads, such as 16MiB (default: the nodes' setting)")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(_ []string) (*sharddv1.JobSpec, error) {
+		spec := &sharddv1.JobSpec{Kind: admin.KindVerify}
+		var err error
+		if shard != "" {
+			if spec.ShardId, err = input.ID("shard", "s", shard); err != nil {
+				return nil, err
+			}
+		}
+		if spec.BytesPerSecond, err = input.BytesFlag("rate", rate); err != nil {
+			return nil, err
+		}
+		return spec, nil
+	})
 }

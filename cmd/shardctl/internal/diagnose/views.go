@@ -3,7 +3,6 @@ package diagnose
 import (
 	"context"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -85,9 +84,7 @@ views close").`,
 			if silent := resp.GetSilentNodes(); len(silent) > 0 {
 				fmt.Fprintf(c.ErrOrStderr(), "no response from %s: the copies of views there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 			}
-			return render.Print(c, o.JSON(), render.ListOf(resp.GetViews(), toOpenViewJSON), nil, func(w io.Writer) error {
-				return viewColumns.Print(w, resp.GetViews())
-			})
+			return render.PrintList(c, o.JSON(), resp.GetViews(), toOpenViewJSON, viewColumns)
 		}),
 	}
 }

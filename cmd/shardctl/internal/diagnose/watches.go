@@ -3,7 +3,6 @@ package diagnose
 import (
 	"context"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -46,9 +45,7 @@ node. STATE is one of:
 			if silent := resp.GetSilentNodes(); len(silent) > 0 {
 				fmt.Fprintf(c.ErrOrStderr(), "no response from %s: the watches there are not listed\n", strings.Join(render.ListOf(silent, render.NodeName), ", "))
 			}
-			return render.Print(c, o.JSON(), render.ListOf(resp.GetWatches(), toOpenWatchJSON), nil, func(w io.Writer) error {
-				return watchColumns.Print(w, resp.GetWatches())
-			})
+			return render.PrintList(c, o.JSON(), resp.GetWatches(), toOpenWatchJSON, watchColumns)
 		}),
 	}
 }

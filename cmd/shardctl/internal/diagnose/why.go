@@ -50,15 +50,9 @@ type decisionJSON struct {
 	Candidates []render.CandidateJSON `json:"candidates,omitempty"`
 }
 
-func toDecisionsJSON(decisions []*sharddv1.Decision) []decisionJSON {
-	out := []decisionJSON{}
-	for _, d := range decisions {
-		j := decisionJSON{Time: render.RFC3339(d.GetUnixMs()), By: d.GetBy(), Subject: d.GetSubject(), Outcome: d.GetOutcome(),
-			Candidates: render.ToCandidatesJSON(d.GetCandidates())}
-		j.Operator = render.Optional(d.GetOperatorId(), render.OperatorName)
-		out = append(out, j)
-	}
-	return out
+func toDecisionJSON(d *sharddv1.Decision) decisionJSON {
+	return decisionJSON{Time: render.RFC3339(d.GetUnixMs()), By: d.GetBy(), Subject: d.GetSubject(), Outcome: d.GetOutcome(),
+		Operator: render.Optional(d.GetOperatorId(), render.OperatorName), Candidates: render.ToCandidatesJSON(d.GetCandidates())}
 }
 
 func newWhy(o *env.Conn) *cobra.Command {
@@ -106,7 +100,7 @@ The driver remembers only its latest decisions. With --full, the output includes
 					}
 				}
 				out := map[string]any{"subject": s.name, "summary": r.GetSummary(),
-					"now": toDecisionsJSON(r.GetNow()), "past": toDecisionsJSON(r.GetPast())}
+					"now": render.ListOf(r.GetNow(), toDecisionJSON), "past": render.ListOf(r.GetPast(), toDecisionJSON)}
 				if locks != nil {
 					maps.Copy(out, toLocksJSON(locks))
 				}

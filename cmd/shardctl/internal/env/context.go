@@ -243,7 +243,6 @@ func newContextList(o *Conn) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
 		Short: "List the contexts",
-		Args:  cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			f, err := contextsOf(o).read()
 			if err != nil {
@@ -429,12 +428,9 @@ func (f contextFile) chosen(flag string) (*contexts.Context, error) {
 // contextError gives an error of package contexts its exit code and advice.
 func contextError(err error) error {
 	const without = "Pass `--context " + contexts.Default + "` to run without a context."
-	if e := new(contexts.Error); errors.As(err, &e) {
-		return cli.Fail(cli.ExitUsage, render.Sentence(e.Remedy)+" "+without, "%s: %s", e.File, e.Cause)
-	}
-	if e := new(contexts.MissingError); errors.As(err, &e) {
-		// Not ExitNotFound, which "get" uses for an absent key.
-		return cli.Fail(cli.ExitUsage, render.Sentence(e.Remedy)+" "+without, "there is no context %s in %s", e.Name, e.File)
+	err = aboutContext(err)
+	if e, ok := errors.AsType[*cli.Error](err); ok {
+		return cli.Fail(cli.ExitUsage, e.Next+" "+without, "%w", e.Err)
 	}
 	return err
 }

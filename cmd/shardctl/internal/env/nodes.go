@@ -80,6 +80,19 @@ func (o *Conn) EachNode(c *cobra.Command, only string,
 	})
 }
 
+// AskNodes is EachNode for a call with one response per node. It returns the responses that it got, even with an error.
+func AskNodes[R any](o *Conn, c *cobra.Command, only string, ask func(*admin.Client, context.Context) (R, error)) ([]R, error) {
+	var responses []R
+	err := o.EachNode(c, only, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
+		r, err := ask(a, ctx)
+		if err == nil {
+			responses = append(responses, r)
+		}
+		return err
+	})
+	return responses, err
+}
+
 // NodeID parses a node argument: n3, 3, or a name. It contacts the cluster only to look up a name.
 func NodeID(c *cobra.Command, o *Conn, arg string) (uint64, error) {
 	if base.CheckNodeName(arg) != nil {

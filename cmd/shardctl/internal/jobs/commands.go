@@ -46,10 +46,7 @@ func newJobsList(o *env.Conn) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), render.ListOf(jobs, ToJSON))
-			}
-			return Columns.Print(c.OutOrStdout(), jobs)
+			return render.PrintList(c, o.JSON(), jobs, ToJSON, Columns)
 		}),
 	}
 	c.Flags().BoolVar(&running, "running", false, "list only jobs that have not ended")
@@ -60,7 +57,7 @@ func newJobsList(o *env.Conn) *cobra.Command {
 // askedBy returns who started a job. If no name was recorded, it returns "user" or "driver". Releases without a driver recorded
 // neither, and all their jobs came from users.
 func askedBy(s *sharddv1.JobSpec) string {
-	return cli.Cut(cmp.Or(s.GetAskedBy(), cmp.Or(s.GetOrigin(), "user")), 40)
+	return cli.Cut(cmp.Or(s.GetAskedBy(), s.GetOrigin(), "user"), 40)
 }
 
 func newJobsShow(o *env.Conn) *cobra.Command {

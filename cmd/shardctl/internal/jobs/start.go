@@ -33,8 +33,22 @@ const Help = `
 This command starts a job and prints its ID. With --wait, the exit code is 0 if the job is done, 1 if it failed, and 8
 if it was cancelled. With --dry-run, the exit code is 6 if the job would be rejected or would fail at once.`
 
-// Start begins a job and follows it or prints its id; with --dry-run it only prints the plan.
-func Start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) error {
+// Command makes c a command that starts a job, and returns c. spec builds the job from the arguments and the flags of c.
+func Command(o *env.Conn, c *cobra.Command, spec func(args []string) (*sharddv1.JobSpec, error)) *cobra.Command {
+	var f Flags
+	f.Add(c)
+	c.RunE = func(c *cobra.Command, args []string) error {
+		job, err := spec(args)
+		if err != nil {
+			return err
+		}
+		return start(o, c, job, &f)
+	}
+	return c
+}
+
+// start begins a job and follows it or prints its id; with --dry-run it only prints the plan.
+func start(o *env.Conn, c *cobra.Command, spec *sharddv1.JobSpec, f *Flags) error {
 	asJSON := o.JSON()
 	var started *sharddv1.Job
 	if err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) (err error) {

@@ -49,11 +49,7 @@ Counters are stored as decimal text, so "shardctl get" and "shardctl put" work o
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), render.WithKey(map[string]any{"value": strconv.FormatInt(sum, 10)}, key))
-				}
-				_, err = fmt.Fprintln(c.OutOrStdout(), sum)
-				return err
+				return render.Printf(c, o.JSON(), render.WithKey(map[string]any{"value": strconv.FormatInt(sum, 10)}, key), "%d\n", sum)
 			})
 		},
 	}

@@ -42,15 +42,10 @@ type operatorJSON struct {
 	Error  string `json:"error,omitempty"`
 }
 
-func toOperatorsJSON(ops []*sharddv1.Operator) []operatorJSON {
-	out := []operatorJSON{}
-	for _, p := range ops {
-		j := operatorJSON{ID: render.OperatorName(p.GetOperatorId()), Kind: p.GetKind(), Reason: p.GetReason(), Step: p.GetStep(),
-			AgeMS: p.GetAgeMs(), Bytes: p.GetBytes(), State: p.GetState(), Error: p.GetError()}
-		j.Shard = render.Optional(p.GetShardId(), render.ShardName)
-		out = append(out, j)
-	}
-	return out
+func toOperatorJSON(p *sharddv1.Operator) operatorJSON {
+	return operatorJSON{ID: render.OperatorName(p.GetOperatorId()), Kind: p.GetKind(),
+		Shard: render.Optional(p.GetShardId(), render.ShardName), Reason: p.GetReason(), Step: p.GetStep(),
+		AgeMS: p.GetAgeMs(), Bytes: p.GetBytes(), State: p.GetState(), Error: p.GetError()}
 }
 
 // balanceJSON is the driver's state in JSON output.
@@ -75,8 +70,8 @@ func toBalanceJSON(b *sharddv1.BalanceStatusResponse) balanceJSON {
 	return balanceJSON{State: b.GetState(), Detail: b.GetDetail(), Term: b.GetTerm(), Rounds: b.GetRounds(),
 		RoundMicros: b.GetLastRoundMicros(), QuietRounds: b.GetQuietRounds(), QuietMS: b.GetQuietMs(),
 		Paused: append([]string{}, b.GetPaused()...), Problems: render.ProblemCounts(b), Replicas: b.GetReplicaSpread(),
-		Leaders: b.GetLeaderSpread(), Running: toOperatorsJSON(b.GetRunning()), Recent: toOperatorsJSON(b.GetRecent()),
-		Limits: toLimitsJSON(b.GetLimits())}
+		Leaders: b.GetLeaderSpread(), Running: render.ListOf(b.GetRunning(), toOperatorJSON),
+		Recent: render.ListOf(b.GetRecent(), toOperatorJSON), Limits: toLimitsJSON(b.GetLimits())}
 }
 
 func newBalanceStatus(o *env.Conn) *cobra.Command {
@@ -88,7 +83,6 @@ func newBalanceStatus(o *env.Conn) *cobra.Command {
 
 An operator is one change that the driver carries out. An operator named like j9 is a job, which "shardctl jobs show j9"
 shows. An operator named like t7 is a leader transfer. "shardctl why" explains both kinds.`,
-		Args: cobra.NoArgs,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			b, err := a.BalanceStatus(ctx)
 			if err != nil {
@@ -174,13 +168,7 @@ with "shardctl jobs cancel". The pause persists across restarts. The parts are:
   shardctl balance pause merge replicas`,
 		Args:      cobra.ArbitraryArgs,
 		ValidArgs: admin.Parts(),
-		RunE: func(c *cobra.Command, args []string) error {
-			parts, err := someParts(args)
-			if err != nil {
-				return err
-			}
-			return setBalance(o, c, &sharddv1.SetBalanceRequest{Pause: parts}, pausedText)
-		},
+		RunE:      changeParts(o, true),
 	}
 }
 
@@ -195,31 +183,27 @@ func newBalanceResume(o *env.Conn) *cobra.Command {
   shardctl balance resume merge`,
 		Args:      cobra.ArbitraryArgs,
 		ValidArgs: admin.Parts(),
-		RunE: func(c *cobra.Command, args []string) error {
-			parts, err := someParts(args)
-			if err != nil {
-				return err
-			}
-			return setBalance(o, c, &sharddv1.SetBalanceRequest{Resume: parts}, pausedText)
-		},
+		RunE:      changeParts(o, false),
 	}
 }
 
-// someParts parses arguments that are comma-separated lists of parts of the driver. No arguments means all parts.
-func someParts(args []string) ([]string, error) {
-	var parts []string
-	for _, a := range args {
-		for _, p := range strings.Split(a, ",") {
-			if !slices.Contains(admin.Parts(), p) {
-				return nil, cli.Usagef("%q is not a part of the driver: want %s", p, strings.Join(admin.Parts(), ", "))
-			}
-			parts = append(parts, p)
+// changeParts returns the RunE function that pauses or resumes the parts of the driver in its arguments, or else all parts.
+func changeParts(o *env.Conn, pause bool) func(*cobra.Command, []string) error {
+	return func(c *cobra.Command, args []string) error {
+		parts := []string{admin.PartAll}
+		if len(args) > 0 {
+			parts = strings.Split(strings.Join(args, ","), ",")
 		}
+		for _, p := range parts {
+			if !slices.Contains(admin.Parts(), p) {
+				return cli.Usagef("%q is not a part of the driver: want %s", p, strings.Join(admin.Parts(), ", "))
+			}
+		}
+		if pause {
+			return setBalance(o, c, &sharddv1.SetBalanceRequest{Pause: parts}, pausedText)
+		}
+		return setBalance(o, c, &sharddv1.SetBalanceRequest{Resume: parts}, pausedText)
 	}
-	if len(parts) == 0 {
-		return []string{admin.PartAll}, nil
-	}
-	return parts, nil
 }
 
 // setBalance makes the call and shows the settings that the driver then has.

@@ -124,7 +124,6 @@ round. To limit the transfer rate of replica moves, use "shardctl snapshots limi
 ` + strings.TrimRight(help.String(), "\n"),
 		Example: `  shardctl balance limits
   shardctl balance limits --set split-bytes=512MiB --set down-after=10m`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			limits, err := readLimits(sets)
 			if err != nil {

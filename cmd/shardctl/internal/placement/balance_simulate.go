@@ -61,7 +61,6 @@ the problems that remain. Added nodes get the next free IDs. A node's zone is it
   shardctl balance simulate --remove-node n3
   shardctl balance simulate --lose-zone b
   shardctl balance simulate --lose rack=r7 --rules rules.yaml`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			req, err := f.request(c, o)
 			if err != nil {

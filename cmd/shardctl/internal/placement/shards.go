@@ -43,10 +43,7 @@ func newShardsList(o *env.Conn) *cobra.Command {
 				}
 				shards = append(shards, s)
 			}
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), render.ListOf(shards, render.ToShardJSON))
-			}
-			return shardColumns.Print(c.OutOrStdout(), shards)
+			return render.PrintList(c, o.JSON(), shards, render.ToShardJSON, shardColumns)
 		}),
 	}
 	c.Flags().IntVar(&limit, "limit", 0, "maximum number of shards to list; 0 lists all")
@@ -147,12 +144,7 @@ behind the leader, and any Raft snapshot in flight.`,
 
 func describe(c *cobra.Command, d *sharddv1.DescribeShardResponse) error {
 	s := d.GetShard()
-	joint := ""
-	for _, r := range s.GetReplicas() {
-		if r.GetRole() == "incoming" || r.GetRole() == "outgoing" {
-			joint = "yes: a membership change is in progress"
-		}
-	}
+	joint := render.Either(render.Joint(s), "yes: a membership change is in progress", "")
 	merging, hot, changed := "", "", ""
 	if s.GetMergingInto() != 0 {
 		merging = "into " + render.ShardName(s.GetMergingInto()) + ", refuses reads and writes until the merge commits or aborts"
@@ -281,10 +273,7 @@ limited history. The command also works for a shard that was merged into another
 			if err != nil {
 				return err
 			}
-			if asJSON {
-				return cli.JSON(c.OutOrStdout(), render.ListOf(events, toEventJSON))
-			}
-			return eventColumns.Print(c.OutOrStdout(), events)
+			return render.PrintList(c, asJSON, events, toEventJSON, eventColumns)
 		}),
 	}
 	c.Flags().Uint32Var(&limit, "limit", 0, "maximum number of events to show; 0 means 100")
@@ -321,15 +310,12 @@ func newShardsTransfer(o *env.Conn) *cobra.Command {
 				if err != nil {
 					return err
 				}
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), map[string]any{"shard": render.ShardName(shard), "from": render.NodeName(r.GetFromNode()),
-						"to": render.NodeName(r.GetToNode()), "term": r.GetTerm()})
-				}
+				name, before, now := render.ShardName(shard), render.NodeName(r.GetFromNode()), render.NodeName(r.GetToNode())
+				out := map[string]any{"shard": name, "from": before, "to": now, "term": r.GetTerm()}
 				if r.GetFromNode() == r.GetToNode() {
-					return render.Writef(c.OutOrStdout(), "%s: already led by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()))
+					return render.Printf(c, o.JSON(), out, "%s: already led by %s\n", name, now)
 				}
-				return render.Writef(c.OutOrStdout(), "%s: led by %s, before by %s\n", render.ShardName(shard), render.NodeName(r.GetToNode()),
-					render.NodeName(r.GetFromNode()))
+				return render.Printf(c, o.JSON(), out, "%s: led by %s, before by %s\n", name, now, before)
 			})
 		},
 	}
@@ -356,18 +342,13 @@ and the error names the node that is needed.`,
 			if err != nil {
 				return err
 			}
-			if asJSON {
-				out := map[string]any{"shard": render.ShardName(shard), "thawed": r.GetThawed()}
-				if r.GetThawed() {
-					out["merging_into"] = render.ShardName(r.GetIntoShardId())
-				}
-				return cli.JSON(c.OutOrStdout(), out)
-			}
+			out := map[string]any{"shard": render.ShardName(shard), "thawed": r.GetThawed()}
 			text := "was not frozen"
 			if r.GetThawed() {
+				out["merging_into"] = render.ShardName(r.GetIntoShardId())
 				text = "takes reads and writes again; its merge into " + render.ShardName(r.GetIntoShardId()) + " was aborted"
 			}
-			return render.Writef(c.OutOrStdout(), "%s: %s\n", render.ShardName(shard), text)
+			return render.Printf(c, asJSON, out, "%s: %s\n", render.ShardName(shard), text)
 		}),
 	}
 }

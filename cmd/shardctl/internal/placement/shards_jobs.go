@@ -18,7 +18,6 @@ import (
 )
 
 func newShardsMove(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var from, to string
 	c := &cobra.Command{
 		Use:   "move SHARD --from NODE --to NODE",
@@ -32,21 +31,19 @@ To prevent that, run "shardctl balance pause replicas repair".` + jobs.Help,
 		Example: `  shardctl shards move s12 --from n1 --to n4 --wait
   shardctl shards move s12 --from n1 --to n4 --dry-run`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := replicaSpec(c, o, admin.KindMove, args[0], place{"from", from}, place{"to", to})
-			if err != nil {
-				return err
-			}
-			if spec.GetFromNode() == spec.GetToNode() {
-				return cli.Usagef("--from and --to are both %s: name two nodes", render.NodeName(spec.GetToNode()))
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&from, "from", "", "node that loses the replica, such as n1")
 	c.Flags().StringVar(&to, "to", "", "node that receives the replica, such as n4")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		spec, err := replicaSpec(c, o, admin.KindMove, args[0], place{"from", from}, place{"to", to})
+		if err != nil {
+			return nil, err
+		}
+		if spec.GetFromNode() == spec.GetToNode() {
+			return nil, cli.Usagef("--from and --to are both %s: name two nodes", render.NodeName(spec.GetToNode()))
+		}
+		return spec, nil
+	})
 }
 
 // place is a flag that names a node.
@@ -78,7 +75,6 @@ func replicaSpec(c *cobra.Command, o *env.Conn, kind, shard string, places ...pl
 }
 
 func newShardsAddReplica(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var to string
 	var learner bool
 	c := &cobra.Command{
@@ -89,23 +85,20 @@ it to a voter. Prefer an odd number of voters: three voters survive the loss of 
 		Example: `  shardctl shards add-replica s2 --to n2 --wait
   shardctl shards add-replica s2 --to n3 --learner`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := replicaSpec(c, o, admin.KindAddReplica, args[0], place{"to", to})
-			if err != nil {
-				return err
-			}
-			spec.Learner = learner
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&to, "to", "", "node that receives the replica, such as n2")
 	c.Flags().BoolVar(&learner, "learner", false, "keep the replica a learner, which stores the data but does not vote")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		spec, err := replicaSpec(c, o, admin.KindAddReplica, args[0], place{"to", to})
+		if err != nil {
+			return nil, err
+		}
+		spec.Learner = learner
+		return spec, nil
+	})
 }
 
 func newShardsRemoveReplica(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var from string
 	c := &cobra.Command{
 		Use:   "remove-replica SHARD --from NODE",
@@ -115,21 +108,14 @@ first. If the node is down, it deletes the data when it returns. The cluster rej
 would have no quorum.` + jobs.Help,
 		Example: "  shardctl shards remove-replica s2 --from n3 --wait",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := replicaSpec(c, o, admin.KindRemoveReplica, args[0], place{"from", from})
-			if err != nil {
-				return err
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&from, "from", "", "node that loses the replica, such as n3")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		return replicaSpec(c, o, admin.KindRemoveReplica, args[0], place{"from", from})
+	})
 }
 
 func newShardsPromote(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var on string
 	c := &cobra.Command{
 		Use:   "promote SHARD --on NODE",
@@ -138,17 +124,11 @@ func newShardsPromote(o *env.Conn) *cobra.Command {
 learners.` + jobs.Help,
 		Example: "  shardctl shards promote s2 --on n3 --wait",
 		Args:    cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := replicaSpec(c, o, admin.KindPromote, args[0], place{"on", on})
-			if err != nil {
-				return err
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&on, "on", "", "node that holds the learner, such as n3")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		return replicaSpec(c, o, admin.KindPromote, args[0], place{"on", on})
+	})
 }
 
 // splitFlags say where shards are split: at keys that are named or read, or into parts that the cluster measures.
@@ -163,7 +143,6 @@ type splitFlags struct {
 }
 
 func newShardsSplit(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var s splitFlags
 	c := &cobra.Command{
 		Use:   "split [SHARD] [--at KEY ... | --parts N [--by size|load] | --keys-file FILE | --sample FILE --parts N]",
@@ -186,13 +165,6 @@ group.` + jobs.Help,
   shardctl shards split --keys-file keys.txt --dry-run
   shardctl shards split --sample users.csv --column 2 --parts 64 --wait`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := s.spec(args, c.InOrStdin())
-			if err != nil {
-				return err
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	fl := c.Flags()
 	fl.StringArrayVar(&s.at, "at", nil, "key at which to split, quoted as shardctl prints keys; may be repeated")
@@ -208,8 +180,9 @@ group.` + jobs.Help,
 	for _, keys := range []string{"at", "keys-file", "sample"} {
 		c.MarkFlagsMutuallyExclusive("by", keys)
 	}
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		return s.spec(args, c.InOrStdin())
+	})
 }
 
 // spec is the job that the flags ask for. in is standard input.
@@ -277,7 +250,6 @@ func (s *splitFlags) intoParts(spec *sharddv1.JobSpec) error {
 }
 
 func newShardsMerge(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var right string
 	c := &cobra.Command{
 		Use:   "merge SHARD",
@@ -290,27 +262,24 @@ If the merged shard is too large or too busy, the placement driver splits it aga
 		Example: `  shardctl shards merge s12 --dry-run
   shardctl shards merge s12 --right s13 --wait`,
 		Args: cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec := &sharddv1.JobSpec{Kind: admin.KindMerge}
-			var err error
-			if spec.ShardId, err = input.ID("shard", "s", args[0]); err != nil {
-				return err
-			}
-			if right != "" {
-				if spec.RightShardId, err = input.ID("shard", "s", right); err != nil {
-					return err
-				}
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&right, "right", "", "fail unless this shard is the right neighbour, such as s13")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		spec := &sharddv1.JobSpec{Kind: admin.KindMerge}
+		var err error
+		if spec.ShardId, err = input.ID("shard", "s", args[0]); err != nil {
+			return nil, err
+		}
+		if right != "" {
+			if spec.RightShardId, err = input.ID("shard", "s", right); err != nil {
+				return nil, err
+			}
+		}
+		return spec, nil
+	})
 }
 
 func newShardsScatter(o *env.Conn) *cobra.Command {
-	var f jobs.Flags
 	var start, end string
 	var isHex bool
 	c := &cobra.Command{
@@ -322,21 +291,15 @@ driver reacts only to load that it has seen.` + jobs.Help,
 		Example: `  shardctl shards scatter --start user --end uses --wait
   shardctl shards scatter s12`,
 		Args: cobra.MaximumNArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			spec, err := scatterSpec(args, start, end, isHex)
-			if err != nil {
-				return err
-			}
-			return jobs.Start(o, c, spec, &f)
-		},
 	}
 	c.Flags().StringVar(&start, "start", "", "first key of the range, quoted as shardctl prints keys (default: no lower bound)")
 	c.Flags().StringVar(&end, "end", "", "end of the range, exclusive (default: no upper bound)")
 	c.Flags().BoolVar(&isHex, "hex", false, "keys are hex digits")
 	cli.RenamedFlag(c, "from", "start")
 	cli.RenamedFlag(c, "to", "end")
-	f.Add(c)
-	return c
+	return jobs.Command(o, c, func(args []string) (*sharddv1.JobSpec, error) {
+		return scatterSpec(args, start, end, isHex)
+	})
 }
 
 func scatterSpec(args []string, start, end string, isHex bool) (*sharddv1.JobSpec, error) {

@@ -36,7 +36,6 @@ func newZonesShow(o *env.Conn) *cobra.Command {
 		Long: `Print the placement rules as YAML, in the format that "shardctl zones apply" reads. Revision 0 means the built-in
 defaults.`,
 		Example: `  shardctl zones show > rules.yaml`,
-		Args:    cobra.NoArgs,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			r, err := a.GetZones(ctx)
 			if err != nil {
@@ -90,8 +89,8 @@ func explainJSON(id uint64, r *sharddv1.ExplainZonesResponse) map[string]any {
 			Why: e.GetWhy(), Fits: e.GetFits()})
 	}
 	return map[string]any{"shard": render.ShardName(id), "rule": r.GetRule(), "replicas": replicas,
-		"problems": append([]string{}, r.GetProblems()...), "others": append([]render.CandidateJSON{},
-			render.ToCandidatesJSON(r.GetOthers())...), "spread": append([]string{}, r.GetSpread()...)}
+		"problems": append([]string{}, r.GetProblems()...), "others": render.ToCandidatesJSON(r.GetOthers()),
+		"spread": append([]string{}, r.GetSpread()...)}
 }
 
 func explainText(w io.Writer, id uint64, r *sharddv1.ExplainZonesResponse) error {

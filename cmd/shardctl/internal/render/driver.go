@@ -49,12 +49,9 @@ type CandidateJSON struct {
 }
 
 func ToCandidatesJSON(candidates []*sharddv1.Candidate) []CandidateJSON {
-	var out []CandidateJSON
-	for _, k := range candidates {
-		out = append(out, CandidateJSON{What: k.GetWhat(), Verdict: k.GetVerdict(), Detail: k.GetDetail(),
-			Score: k.GetScore()})
-	}
-	return out
+	return ListOf(candidates, func(k *sharddv1.Candidate) CandidateJSON {
+		return CandidateJSON{What: k.GetWhat(), Verdict: k.GetVerdict(), Detail: k.GetDetail(), Score: k.GetScore()}
+	})
 }
 
 // CandidateTable prints the candidates that the placement driver considered, if there are any.

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/shardd/shardd/internal/cli"
 )
 
@@ -48,6 +50,11 @@ func (cs Columns[T]) cells(rows []T) (header []string, cells [][]string) {
 func (cs Columns[T]) Print(w io.Writer, rows []T) error {
 	header, cells := cs.cells(rows)
 	return cli.Table(w, header, cells)
+}
+
+// PrintList writes rows to standard output: as a JSON array if asJSON is set, and in the columns otherwise.
+func PrintList[T, J any](c *cobra.Command, asJSON bool, rows []T, toJSON func(T) J, columns Columns[T]) error {
+	return Print(c, asJSON, ListOf(rows, toJSON), nil, func(w io.Writer) error { return columns.Print(w, rows) })
 }
 
 // PrintWrapped is like Print, but wraps the last column so that the list fits into cli.Width.

@@ -44,8 +44,7 @@ type nodeJSON struct {
 func ToNodeJSON(n *sharddv1.NodeInfo) nodeJSON {
 	var supported *VersionsJSON
 	if Reported(n) {
-		v := ToVersionsJSON(n.GetVersions())
-		supported = &v
+		supported = new(ToVersionsJSON(n.GetVersions()))
 	}
 	return nodeJSON{ID: NodeName(n.GetNodeId()), Name: n.GetName(), Address: n.GetAddress(), HTTPAddress: n.GetHttpAddress(),
 		Alive: n.GetAlive(), LastSeenMS: n.GetLastSeenMs(),
@@ -149,8 +148,7 @@ func toTLSJSON(t *sharddv1.TLS) *tlsJSON {
 	}
 	out := &tlsJSON{Mode: t.GetMode(), PlainAgoMS: t.GetPlainAgoMs()}
 	if ms := t.GetExpiresMs(); ms != 0 {
-		at := time.UnixMilli(int64(ms)).UTC()
-		out.Expires = &at
+		out.Expires = new(time.UnixMilli(int64(ms)).UTC())
 	}
 	return out
 }

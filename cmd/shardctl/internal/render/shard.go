@@ -2,6 +2,7 @@ package render
 
 import (
 	"fmt"
+	"slices"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 )
@@ -49,3 +50,8 @@ func ToShardJSON(s *sharddv1.ShardInfo) ShardJSON {
 }
 
 func ShardName(id uint64) string { return fmt.Sprintf("s%d", id) }
+
+// Joint reports whether a shard is in a joint configuration, that is, in the middle of a membership change.
+func Joint(s *sharddv1.ShardInfo) bool {
+	return slices.ContainsFunc(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) bool { return r.GetRole() == "incoming" || r.GetRole() == "outgoing" })
+}

@@ -62,16 +62,12 @@ func newAccessShow(o *env.Conn) *cobra.Command {
 		Long: `Print the access document as YAML, in the form that "shardctl access apply" accepts. A comment says who applied it and
 when. The field "version" keeps your next change from undoing a change that another admin makes in the meantime.`,
 		Example: "  shardctl access show > access.yaml",
-		Args:    cobra.NoArgs,
 		RunE: o.RunAdmin(func(ctx context.Context, a *admin.Client, c *cobra.Command) error {
 			r, err := a.GetAccess(ctx)
 			if err != nil {
 				return err
 			}
-			at := ""
-			if r.GetVersion() != 0 {
-				at = time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339)
-			}
+			at := render.Either(r.GetVersion() == 0, "", time.UnixMilli(int64(r.GetAppliedUnixMs())).UTC().Format(time.RFC3339))
 			if o.JSON() {
 				return cli.JSON(c.OutOrStdout(), accessJSON{r.GetVersion(), r.GetYaml(), r.GetAppliedBy(), at,
 					render.ListOf(r.GetBehind(), render.NodeName)})
@@ -104,10 +100,7 @@ func readAccess(c *cobra.Command, file string) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	name := file
-	if name == "-" {
-		name = "standard input"
-	}
+	name := render.Either(file == "-", "standard input", file)
 	if _, err := access.ParseNew(name, b); err != nil {
 		return "", cli.Fail(cli.ExitUsage, "docs/reference/access.md describes the file.", "%w", err)
 	}
@@ -295,10 +288,7 @@ key, exclusive. The output names the grant that allows the access, or the grant 
 					return cli.JSON(c.OutOrStdout(), explainedAccess{r.GetAllowed(), r.GetWhy(), grants,
 						append([]string{}, r.GetMissing()...), r.GetRemedy(), r.GetVersion()})
 				}
-				answer := "allowed"
-				if !r.GetAllowed() {
-					answer = "DENIED"
-				}
+				answer := render.Either(r.GetAllowed(), "allowed", "DENIED")
 				if err := cli.Fields(c.OutOrStdout(), "answer", answer, "why", r.GetWhy(), "to allow it", r.GetRemedy()); err != nil {
 					return err
 				}
@@ -346,19 +336,18 @@ by their host. REFUSED is the number of requests that a limit has rejected. To c
 "limits" of the access document. No restart is needed.`,
 		Example: `  shardctl access usage
   shardctl access usage --node n2 -o json`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if over <= 0 || over >= time.Hour {
 				return cli.Usagef("--for %s: want more than 0, and less than an hour", over)
 			}
-			before, err := usages(o, c, node)
+			before, err := env.AskNodes(o, c, node, (*admin.Client).AccessUsage)
 			if len(before) == 0 && err != nil {
 				return err
 			}
 			if !ctxutil.Sleep(c.Context(), over) {
 				return c.Context().Err()
 			}
-			after, err := usages(o, c, node)
+			after, err := env.AskNodes(o, c, node, (*admin.Client).AccessUsage)
 			if len(after) == 0 && err != nil {
 				return err
 			}
@@ -377,18 +366,6 @@ by their host. REFUSED is the number of requests that a limit has rejected. To c
 	c.Flags().StringVar(&node, "node", "", "only this node, such as n3 (default: all)")
 	c.Flags().DurationVar(&over, "for", time.Second, "how long to count requests")
 	return c
-}
-
-// usages asks the nodes. If only some of them answer, it returns their answers and the error of the others.
-func usages(o *env.Conn, c *cobra.Command, node string) (out []*sharddv1.AccessUsageResponse, err error) {
-	err = o.EachNode(c, node, func(ctx context.Context, _ *sharddv1.NodeInfo, a *admin.Client) error {
-		r, err := a.AccessUsage(ctx)
-		if err == nil {
-			out = append(out, r)
-		}
-		return err
-	})
-	return out, err
 }
 
 // usageOf returns what the callers of a node take now, with the rate of requests since was.

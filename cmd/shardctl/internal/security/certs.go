@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -133,20 +134,10 @@ The exit code is 4 if there is a problem.`,
 				}
 				all = append(all, more...)
 			}
-			if o.JSON() {
-				err = cli.JSON(c.OutOrStdout(), render.ListOf(all, toCertJSON))
-			} else {
-				err = certsText(c.OutOrStdout(), all)
+			if i := slices.IndexFunc(all, func(d pki.Description) bool { return len(d.Problems) > 0 }); i >= 0 {
+				err = cli.Fail(cli.ExitUnhealthy, "", "%s: %s", all[i].File, all[i].Problems[0])
 			}
-			if err != nil {
-				return err
-			}
-			for _, d := range all {
-				if len(d.Problems) > 0 {
-					return cli.Fail(cli.ExitUnhealthy, "", "%s: %s", d.File, d.Problems[0])
-				}
-			}
-			return nil
+			return render.Print(c, o.JSON(), render.ListOf(all, toCertJSON), err, func(w io.Writer) error { return certsText(w, all) })
 		},
 	}
 	c.Flags().StringVar(&ca, "ca", "", "CA certificate that must have signed the certificates (default: ca.crt in the same directory)")

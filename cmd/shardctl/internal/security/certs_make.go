@@ -119,7 +119,6 @@ id from the nodes' certificates. For an existing cluster, pass its id with --clu
 them. Afterwards, --only-new removes the old CA. With --same-key, the existing certificates stay valid.`,
 		Example: `  shardctl certs ca
   shardctl certs ca --cluster 6f1d2c3b4a5968778695a4b3c2d1e0f0 --ca-key /media/stick/ca.key`,
-		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if only {
 				return m.onlyNew(c, o.JSON())

@@ -3,7 +3,6 @@ package security
 import (
 	"cmp"
 	"errors"
-	"fmt"
 	"io/fs"
 	"time"
 
@@ -29,7 +28,6 @@ public key.
 --renew creates a new key. Add it to the document beside the old key, and remove the old key once its tokens have
 expired. Removing the old key earlier revokes all of its tokens.`,
 		Example: `  shardctl certs token-key`,
-		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			key := cmp.Or(key, d.file("token.key"))
 			s, err := pki.ReadSigner(key)
@@ -44,17 +42,14 @@ expired. Removing the old key earlier revokes all of its tokens.`,
 				}
 			}
 			k := s.Key()
-			if o.JSON() {
-				return cli.JSON(c.OutOrStdout(), map[string]any{"file": key, "existed": existed, "name": k.ID(), "key": k.String()})
-			}
-			_, err = fmt.Fprintf(c.OutOrStdout(), `%s: private key that signs tokens
+			out := map[string]any{"file": key, "existed": existed, "name": k.ID(), "key": k.String()}
+			return render.Printf(c, o.JSON(), out, `%s: private key that signs tokens
 
 Anyone who has this key can impersonate any principal, so keep it off the nodes. Next, add the public key to the
 access document:
   tokenKeys:
     - {name: "%s", key: "%s"}
 `, key, k.ID(), k)
-			return err
 		},
 	}
 	c.Flags().StringVar(&key, "key", "", "file of the key (default: token.key in --dir)")
@@ -119,22 +114,15 @@ The token is signed with the key that "shardctl certs token-key" creates. It is 
 			said := map[string]any{"principal": args[0], "cluster": id.Cluster.String(), "until": until.Format(time.RFC3339)}
 			if out == "" {
 				said["token"] = token
-				if o.JSON() {
-					return cli.JSON(c.OutOrStdout(), said)
-				}
-				_, err = fmt.Fprintln(c.OutOrStdout(), token)
-				return err
+				return render.Printf(c, o.JSON(), said, "%s\n", token)
 			}
 			if err := pki.Save(out, []byte(token+"\n"), true, renew); errors.Is(err, fs.ErrExist) {
 				return cli.Fail(cli.ExitConflict, "Nothing was changed. Pass --renew to replace the existing file.", "there is a %s already", out)
 			} else if err != nil {
 				return err
 			}
-			if o.JSON() {
-				said["file"] = out
-				return cli.JSON(c.OutOrStdout(), said)
-			}
-			return render.Writef(c.OutOrStdout(), "%s: token of principal %s, until %s\n", out, args[0], until.Format("2006-01-02 15:04 UTC"))
+			said["file"] = out
+			return render.Printf(c, o.JSON(), said, "%s: token of principal %s, until %s\n", out, args[0], until.Format("2006-01-02 15:04 UTC"))
 		},
 	}
 	f := c.Flags()
