@@ -141,12 +141,12 @@ func (s *Switch) hasValue(c *cobra.Command, args []string) bool {
 	return beforeFlag && positional < s.minArgs
 }
 
-// isValue reports whether the first of the words after a Switch can only be its value. A key such as "-orders" is a value,
-// although it could be read as -o with the format "rders". So is "--" if no argument follows it.
+// isValue reports whether the first of the words after a Switch is its value. A key such as "-orders" is a value,
+// although it could be read as -o with the format "rders". So is "--", except in "--prefix -- KEY".
 func isValue(c *cobra.Command, words []string) bool {
 	word := words[0]
 	if word == "--" {
-		return len(words) == 1
+		return len(words) != 2
 	}
 	f, attached := flagIn(c, word)
 	if f != nil && attached && word[1] != '-' {
