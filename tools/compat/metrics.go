@@ -11,14 +11,14 @@ import (
 // metrics compares the names in files that import the Prometheus client: strings in lower case with an underscore. One
 // that is put together from parts is told apart by its folder.
 func metrics(old, today string) ([]string, error) {
-	was, err := metricNames(old)
+	was, err := metricNames(old, false)
 	if err != nil {
 		return nil, err
 	}
 	if len(was) == 0 {
 		return nil, errors.New("no metric found in the release")
 	}
-	is, err := metricNames(today)
+	is, err := metricNames(today, true)
 	if err != nil {
 		return nil, err
 	}
@@ -26,7 +26,7 @@ func metrics(old, today string) ([]string, error) {
 	for _, name := range sorted(was) {
 		// A part may live on in a whole name elsewhere, such as that of a renamed metric that is still exported.
 		dir, part, _ := strings.Cut(name, ": ")
-		if !is[name] && !is["shardd_"+filepath.Base(dir)+"_"+part] {
+		if !is[name] && !is["shardd_"+filepath.Base(dir)+"_"+part] && !is[dir+": shardd_*_"+part] {
 			out = append(out, name+": removed")
 		}
 	}
@@ -35,14 +35,17 @@ func metrics(old, today string) ([]string, error) {
 
 var metricName = regexp.MustCompile(`^[a-z]+(_[a-z0-9]+)+$`)
 
-func metricNames(root string) (map[string]bool, error) {
+// metricNames returns the names below root. withParts adds each whole name without its subsystem, because a release may have
+// declared the subsystem separately.
+func metricNames(root string, withParts bool) (map[string]bool, error) {
 	out := map[string]bool{}
 	err := sources(root, func(path string, f *ast.File) {
 		dir, _ := filepath.Rel(root, filepath.Dir(path))
 		dir, _, _ = strings.Cut(dir, "/internal/") // a metric may move between the parts of a package
 		exports := false
 		for _, i := range f.Imports {
-			exports = exports || strings.Contains(i.Path.Value, "prometheus/client_golang")
+			exports = exports || strings.Contains(i.Path.Value, "prometheus/client_golang") ||
+				strings.HasSuffix(i.Path.Value, `/promutil"`)
 		}
 		if top, _, _ := strings.Cut(dir, "/"); !exports || top == "bench" || top == "e2e" {
 			return
@@ -50,8 +53,10 @@ func metricNames(root string) (map[string]bool, error) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			if e, ok := n.(ast.Expr); ok {
 				if s, ok := text(e); ok && metricName.MatchString(s) {
-					if !strings.HasPrefix(s, "shardd_") {
+					if rest, whole := strings.CutPrefix(s, "shardd_"); !whole {
 						s = dir + ": " + s
+					} else if _, part, ok := strings.Cut(rest, "_"); ok && withParts {
+						out[dir+": shardd_*_"+part] = true
 					}
 					out[s] = true
 				}
