@@ -83,6 +83,10 @@ func TestOlderSpellingsStillWork(t *testing.T) {
 			{"access diff ACCESS", "", 0, "what changes"},
 			{"debug locks s2", "locks s2", 0, "locked"},
 			{"init --nodes ADDR", "init ADDR", 0, "existed before"},
+			{"help -o wide", "", 0, "Usage"},
+			{"shards -o wide", "", 0, "Usage"},
+			{"completion bash -o wide", "", 0, "bash completion"},
+			{"export -o wide", "", cli.ExitUsage, "want text or json"},
 			{"get new", "", cli.ExitNotFound, ""}, // no dry run has written the key
 		} {
 			o.run(tc.code, tc.want, words.Replace(tc.older))

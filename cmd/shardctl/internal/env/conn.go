@@ -163,7 +163,12 @@ func (o *Conn) OpenAdmin() (*admin.Client, error) {
 // ExtraFormat is the annotation of a command that takes a value for -o in addition to text and json.
 const ExtraFormat = "extra-format"
 
+// checkFormat rejects an unknown value of -o. Commands that print only help or a completion script ignore the flag.
 func (o *Conn) checkFormat(c *cobra.Command) error {
+	onlyGroups := c.HasSubCommands() && c.DisableFlagsInUseLine // as cli.Execute marks a command without an action
+	if onlyGroups || c.Name() == "help" || c.Name() == "manual" || c.HasParent() && c.Parent().Name() == "completion" {
+		return nil
+	}
 	formats := strings.Fields("text json " + c.Annotations[ExtraFormat])
 	if !slices.Contains(formats, o.Output) {
 		return cli.Usagef("-o %s: want %s", o.Output, strings.Join(formats, " or "))

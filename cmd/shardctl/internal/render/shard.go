@@ -53,5 +53,7 @@ func ShardName(id uint64) string { return fmt.Sprintf("s%d", id) }
 
 // Joint reports whether a shard is in a joint configuration, that is, in the middle of a membership change.
 func Joint(s *sharddv1.ShardInfo) bool {
-	return slices.ContainsFunc(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) bool { return r.GetRole() == "incoming" || r.GetRole() == "outgoing" })
+	return slices.ContainsFunc(s.GetReplicas(), func(r *sharddv1.ReplicaInfo) bool {
+		return r.GetRole() == "incoming" || r.GetRole() == "outgoing"
+	})
 }

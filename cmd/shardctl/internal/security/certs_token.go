@@ -122,7 +122,8 @@ The token is signed with the key that "shardctl certs token-key" creates. It is 
 				return err
 			}
 			said["file"] = out
-			return render.Printf(c, o.JSON(), said, "%s: token of principal %s, until %s\n", out, args[0], until.Format("2006-01-02 15:04 UTC"))
+			return render.Printf(c, o.JSON(), said, "%s: token of principal %s, until %s\n", out, args[0],
+				until.Format("2006-01-02 15:04 UTC"))
 		},
 	}
 	f := c.Flags()
