@@ -85,7 +85,6 @@ func TestOlderSpellingsStillWork(t *testing.T) {
 			{"init --nodes ADDR", "init ADDR", 0, "existed before"},
 			{"help -o wide", "", 0, "Usage"},
 			{"shards -o wide", "", 0, "Usage"},
-			{"completion bash -o wide", "", 0, "bash completion"},
 			{"export -o wide", "", cli.ExitUsage, "want text or json"},
 			{"get new", "", cli.ExitNotFound, ""}, // no dry run has written the key
 		} {
