@@ -70,7 +70,7 @@ type boundaryOutcome struct {
 func decodeBoundary(e *raftpb.Entry) (boundaryCommand, error) {
 	h, body, err := wire.DecodeEntry(e.Data)
 	if err == nil && h.Count != 0 {
-		err = fmt.Errorf("boundary entry with %d operations: %w", h.Count, base.ErrCorrupt)
+		err = fmt.Errorf("a boundary entry (such as a split) has %d operations, want none: %w", h.Count, base.ErrCorrupt)
 	}
 	if err != nil {
 		return nil, err

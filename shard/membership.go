@@ -623,11 +623,11 @@ func decodeConfContext(b []byte) (confContext, error) {
 		return confContext{}, fmt.Errorf("conf change without a context: %w", base.ErrCorrupt)
 	}
 	if b[0] != confContextVersion {
-		return confContext{}, fmt.Errorf("context of a conf change, layout %d, this binary knows %d: %w",
+		return confContext{}, fmt.Errorf("context of a conf change has layout version %d, but this binary supports %d: %w",
 			b[0], confContextVersion, errConfLayout)
 	}
 	if len(b) < confContextFixed || len(b) != confContextFixed+int(b[1])*confOpSize || b[1] > maxConfOps {
-		return confContext{}, fmt.Errorf("context of a conf change: %d bytes: %w", len(b), base.ErrCorrupt)
+		return confContext{}, fmt.Errorf("context of a conf change has the invalid length %d: %w", len(b), base.ErrCorrupt)
 	}
 	c := confContext{confVer: binary.BigEndian.Uint64(b[2:]), id: binary.BigEndian.Uint64(b[10:])}
 	for i := range int(b[1]) {
@@ -638,9 +638,9 @@ func decodeConfContext(b []byte) (confContext, error) {
 		}
 		switch {
 		case o.op < AddLearner || o.op > Remove:
-			return confContext{}, fmt.Errorf("conf change with operation %d: %w", at[0], errConfLayout)
+			return confContext{}, fmt.Errorf("conf change has the unknown operation %d: %w", at[0], errConfLayout)
 		case o.replica == 0 || o.store == 0:
-			return confContext{}, fmt.Errorf("conf change of replica %d on store %d: %w", o.replica, o.store, base.ErrCorrupt)
+			return confContext{}, fmt.Errorf("conf change has an invalid replica id (%d) or store id (%d): %w", o.replica, o.store, base.ErrCorrupt)
 		}
 		c.ops = append(c.ops, o)
 	}
@@ -653,7 +653,7 @@ func decodeConfContext(b []byte) (confContext, error) {
 // checkShape checks what does not need a descriptor.
 func (c *confContext) checkShape() error {
 	if len(c.ops) > maxConfOps {
-		return fmt.Errorf("%d operations in one change, at most %d", len(c.ops), maxConfOps)
+		return fmt.Errorf("%d operations in one change of replicas, but the limit is %d", len(c.ops), maxConfOps)
 	}
 	for i, o := range c.ops {
 		if (o.op == AddLearner || o.op == Remove) && len(c.ops) > 1 {
@@ -753,7 +753,7 @@ func (o *confOp) apply(n *base.Descriptor) error {
 		case o.op == Remove && r.Role == base.RoleVoter:
 			return fmt.Errorf("replica %s on %s is a voter: demote it first", o.replica, o.store)
 		default:
-			return fmt.Errorf("%s of replica %s on %s, which is a %s", o.op, o.replica, o.store, r.Role)
+			return fmt.Errorf("cannot %s replica %s on %s, which is a %s", o.op, o.replica, o.store, r.Role)
 		}
 		return nil
 	}

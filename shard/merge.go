@@ -91,10 +91,10 @@ func (m *merges) checkCommitMerge(l *replica, c *wire.CommitMerge) error {
 func fits(left base.ShardID, c *wire.CommitMerge, f *engine.Freeze, right *base.Descriptor) error {
 	switch {
 	case f.Into != left || f.IntoEpoch != c.Epoch:
-		return fmt.Errorf("%s was frozen to be merged into %s at epoch %s, not %s at %s",
+		return fmt.Errorf("%s was frozen to be merged into %s at epoch %s, but this merge is into %s at epoch %s",
 			right.Shard, f.Into, f.IntoEpoch, left, c.Epoch)
 	case !bytes.Equal(right.Append(nil), c.Right.Append(nil)):
-		return fmt.Errorf("%s was frozen as %s, not %s", right.Shard, right, c.Right)
+		return fmt.Errorf("%s was frozen with the descriptor %s, but the merge expects the descriptor %s", right.Shard, right, c.Right)
 	}
 	return nil
 }
@@ -123,9 +123,9 @@ func (c *commitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error
 		return boundaryOutcome{refused: refused}, nil
 	}
 	r := c.right
-	name := fmt.Sprintf("merge %d of %s at %d", c.ID, c.Right.Shard, c.Frozen)
+	name := fmt.Sprintf("merge %d of %s (frozen at index %d)", c.ID, c.Right.Shard, c.Frozen)
 	if r == nil || r.uninitialised() {
-		return boundaryOutcome{}, fmt.Errorf("%s: this store has no replica of it", name)
+		return boundaryOutcome{}, fmt.Errorf("%s: this store has no replica of the right-hand shard", name)
 	}
 	if why, bad := r.faultReason(); bad {
 		return boundaryOutcome{}, fmt.Errorf("%s: replica %s is faulted: %s", name, r, why)

@@ -373,7 +373,7 @@ func (w *worker) bind(r *replica, ents []raftpb.Entry) (writes int) {
 	if next < len(rw.unbound) {
 		rw.unbound = rw.unbound[next:] // those before are pending: nobody may be answered twice
 		// Nothing is stepped between the proposal and the Ready, so the Ready must have the entry.
-		panic(fmt.Sprintf("proposal %d was accepted and is not in the Ready", rw.unbound[0].id))
+		panic(fmt.Sprintf("proposal %d was accepted by Raft, but is missing from Raft's next Ready", rw.unbound[0].id))
 	}
 	w.store.metrics.proposals.Add(float64(next))
 	clear(rw.unbound)

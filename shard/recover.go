@@ -172,10 +172,10 @@ func (l *lifecycle) renew(in *renewal) {
 		l.endBoundary(in.op, nil) // done before
 		return
 	case d.Epoch.ConfVer <= old.Epoch.ConfVer || d.Epoch.Version <= old.Epoch.Version:
-		fail("epoch %s is not above %s", d.Epoch, old.Epoch)
+		fail("the new epoch %s is not above the current epoch %s", d.Epoch, old.Epoch)
 		return
 	case d.NextReplicaID < old.NextReplicaID:
-		fail("replica ids from %s are already in use", old.NextReplicaID)
+		fail("the new descriptor would reuse replica ids: its next replica id must be at least %s", old.NextReplicaID)
 		return
 	}
 	if in.alone {
@@ -201,7 +201,7 @@ func (l *lifecycle) renew(in *renewal) {
 	case applied.Index >= target && old.Epoch.Version != in.version:
 		fail("the replica's Raft log has brought it to %s, but the new descriptor was made for version %d", old, in.version)
 	case applied.Index >= target && (string(d.Start) != string(old.Start) || string(d.End) > string(old.End)):
-		fail("%s is not in the range of %s", d, old)
+		fail("the new descriptor %s is not in the range of the current descriptor %s", d, old)
 	case applied.Index >= target:
 		l.commitRenewal(in, applied, max(st.Term+1, in.term))
 	case r.commit.Load() >= target:

@@ -107,12 +107,12 @@ func checkProof(shard base.ShardID, id base.ReplicaID, proof *base.Descriptor) e
 	case proof == nil || proof.Shard != shard:
 		why = "no descriptor of this shard is given"
 	case proof.NextReplicaID <= id:
-		why = fmt.Sprintf("%s was made before the replica", proof)
+		why = fmt.Sprintf("the descriptor %s is older than the replica", proof)
 	default:
 		if _, listed := proof.Replica(id); !listed {
 			return nil
 		}
-		why = fmt.Sprintf("%s still lists the replica", proof)
+		why = fmt.Sprintf("the descriptor %s still lists the replica", proof)
 	}
 	return &ProofError{Shard: shard, Replica: id, Reason: why}
 }
@@ -128,7 +128,7 @@ func (l *lifecycle) removeReplica(
 	if newer, ok := proof.ReplicaOn(l.store.cfg.Store); ok {
 		next = newer.Replica // the newer replica waits for this removal
 	}
-	return l.removeMarked(shard, id, next, "a newer descriptor shows that it is no longer a member", done)
+	return l.removeMarked(shard, id, next, "a newer descriptor shows that the replica is no longer a member", done)
 }
 
 // removeMarked starts a removal. No replica with an id below next may be created afterwards. The caller has made sure

@@ -344,7 +344,7 @@ func checkSnapshot(r *replica, m *engine.SnapshotMeta) error {
 		r.store.suspects.add(r)
 		return decline(m, "other-replica", waitRemoval, "replica %d has to be removed from this store first", r.id)
 	case r.id > m.To:
-		return decline(m, "other-replica", 0, "replica %d is newer", r.id)
+		return decline(m, "other-replica", 0, "this store's replica %d is newer than the Raft snapshot's target", r.id)
 	case bad:
 		return decline(m, "faulted", waitSpace, "the replica is faulted and has to be removed: %s", why)
 	case m.RaftTerm < r.lead.Load().term:
@@ -352,7 +352,7 @@ func checkSnapshot(r *replica, m *engine.SnapshotMeta) error {
 	}
 	if d := r.desc.Load(); d != nil &&
 		(m.Desc.Epoch.Version < d.Epoch.Version || m.Desc.Epoch.ConfVer < d.Epoch.ConfVer) {
-		return decline(m, "epoch", 0, "the Raft snapshot's epoch %s is older than %s", m.Desc.Epoch, d.Epoch)
+		return decline(m, "epoch", 0, "the Raft snapshot's epoch %s is older than the replica's epoch %s", m.Desc.Epoch, d.Epoch)
 	}
 	return nil
 }

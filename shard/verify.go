@@ -75,12 +75,12 @@ func (s *Store) openVerify(r *replica, e *raftpb.Entry) {
 		run.View, err = s.engine.OpenView(r.shard)
 	}
 	if err == nil && run.View.Applied().Index != e.Index {
-		err = fmt.Errorf("the view is at index %d", run.View.Applied().Index)
+		err = fmt.Errorf("the view is at index %d instead of the verify entry's index", run.View.Applied().Index)
 		_ = run.View.Close()
 		run.View = nil
 	}
 	if err != nil {
-		run.Err = fmt.Errorf("view of %s at %d for a verification: %w", r, e.Index, err)
+		run.Err = fmt.Errorf("view of %s at index %d for a verification: %w", r, e.Index, err)
 	}
 	s.cfg.OnVerify(run)
 }

@@ -105,7 +105,7 @@ func (r *recvStream) take(a *assembly, p *sharddv1.SnapshotPart) (ev event, err 
 		return ev, nil
 	}
 	if c := a.chunk; len(c.SST) != int(c.Size) {
-		return ev, status.Errorf(codes.DataLoss, "chunk %d ended at %d bytes of %d", c.Seq, len(c.SST), c.Size)
+		return ev, status.Errorf(codes.DataLoss, "chunk %d ended after %d of its %d bytes", c.Seq, len(c.SST), c.Size)
 	}
 	ev = event{chunk: a.chunk, release: a.release}
 	*a = assembly{}

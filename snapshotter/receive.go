@@ -256,7 +256,7 @@ func (r *recvStream) checkReserve(f *sharddv1.SnapshotReserve) (*engine.Snapshot
 		return nil, status.Error(codes.FailedPrecondition, "this node belongs to another cluster")
 	}
 	if len(f.GetSnapshotId()) != len(session{}.id) {
-		return nil, status.Errorf(codes.InvalidArgument, "snapshot id of %d bytes", len(f.GetSnapshotId()))
+		return nil, status.Errorf(codes.InvalidArgument, "the snapshot id has the invalid length %d", len(f.GetSnapshotId()))
 	}
 	m, err := engine.DecodeSnapshotMeta(f.GetMeta())
 	if err != nil {

@@ -203,7 +203,7 @@ func (a *sendStream) limitTime() {
 			a.over.Reset(d)
 			return
 		}
-		a.cancel(fmt.Errorf("%w: %s after its grant", ErrTimeout, a.s.cfg.Clock.Boot()-a.t.granted))
+		a.cancel(fmt.Errorf("%w: %s have passed since the receiver accepted the snapshot", ErrTimeout, a.s.cfg.Clock.Boot()-a.t.granted))
 	})
 	close(ready)
 }

@@ -128,22 +128,22 @@ const (
 func (d *Descriptor) Validate() error {
 	switch {
 	case d.Shard == 0:
-		return fmt.Errorf("descriptor: shard id 0")
+		return fmt.Errorf("descriptor: shard id 0 is invalid")
 	case len(d.Start) == 0 || len(d.End) == 0:
-		return fmt.Errorf("descriptor %s: empty bound", d.Shard)
+		return fmt.Errorf("descriptor %s: the key range has an empty bound", d.Shard)
 	case len(d.Start) > maxDescKey || len(d.End) > maxDescKey:
-		return fmt.Errorf("descriptor %s: bound over %d bytes", d.Shard, maxDescKey)
+		return fmt.Errorf("descriptor %s: the key range has a bound over %d bytes long", d.Shard, maxDescKey)
 	case bytes.Compare(d.Start, d.End) >= 0:
 		return fmt.Errorf("descriptor %s: start %x is not below end %x", d.Shard, d.Start, d.End)
 	case len(d.Replicas) > maxDescMembers:
-		return fmt.Errorf("descriptor %s: %d replicas, at most %d", d.Shard, len(d.Replicas), maxDescMembers)
+		return fmt.Errorf("descriptor %s: %d replicas, at most %d are allowed", d.Shard, len(d.Replicas), maxDescMembers)
 	}
 	for i, r := range d.Replicas {
 		if r.Replica == 0 || r.Replica >= d.NextReplicaID {
 			return fmt.Errorf("descriptor %s: replica id %d outside [1, %d)", d.Shard, r.Replica, d.NextReplicaID)
 		}
 		if r.Store == 0 || r.Role < RoleVoter || r.Role > RoleOutgoing {
-			return fmt.Errorf("descriptor %s: replica %d has store %d and role %d", d.Shard, r.Replica, r.Store, r.Role)
+			return fmt.Errorf("descriptor %s: replica %d has store %d and role %d, and one is invalid", d.Shard, r.Replica, r.Store, r.Role)
 		}
 		for _, o := range d.Replicas[:i] {
 			if o.Replica == r.Replica || o.Store == r.Store {
@@ -193,7 +193,7 @@ func DecodeDescriptor(b []byte) (*Descriptor, []byte, error) {
 	}
 	ls, le, n := u16(33), u16(35), u16(37)
 	if n > maxDescMembers {
-		return nil, nil, fmt.Errorf("descriptor %s: %d replicas: %w", d.Shard, n, ErrCorrupt)
+		return nil, nil, fmt.Errorf("descriptor %s: invalid number of replicas (%d): %w", d.Shard, n, ErrCorrupt)
 	}
 	need := descFixed + ls + le + n*descReplica
 	if len(b) < need {

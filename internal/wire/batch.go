@@ -130,14 +130,14 @@ func (s *Sub) Append(buf []byte) []byte {
 // DecodeSub reads the step at the front of b into s and returns what follows; Key and Value point into b.
 func DecodeSub(b []byte, s *Sub) (rest []byte, err error) {
 	if len(b) < SubHeaderSize {
-		return nil, fmt.Errorf("batch: %d bytes left, a step has at least %d: %w", len(b), SubHeaderSize, ErrInvalid)
+		return nil, fmt.Errorf("batch: only %d bytes left, but a step needs at least %d: %w", len(b), SubHeaderSize, ErrInvalid)
 	}
 	klen, vlen := int(binary.BigEndian.Uint16(b[2:])), binary.BigEndian.Uint32(b[4:])
 	if b[1] != 0 {
 		return nil, fmt.Errorf("batch: step flags %#x: %w", b[1], ErrUnknown)
 	}
 	if uint64(len(b)) < uint64(SubHeaderSize)+uint64(klen)+uint64(vlen) {
-		return nil, fmt.Errorf("batch: step of key %d and value %d bytes, %d left: %w", klen, vlen, len(b), ErrInvalid)
+		return nil, fmt.Errorf("batch: truncated step: key of %d and value of %d bytes, %d left: %w", klen, vlen, len(b), ErrInvalid)
 	}
 	end := SubHeaderSize + klen + int(vlen)
 	*s = Sub{
@@ -153,7 +153,7 @@ func (s *Sub) IsWrite() bool { return s.Code.is(writeStep) }
 // Validate checks one step against the limits.
 func (s *Sub) Validate() error {
 	if !s.IsCheck() && !s.IsWrite() {
-		return fmt.Errorf("batch: %s as a step: %w", s.Code, ErrUnknown)
+		return fmt.Errorf("batch: %s is not supported as a step: %w", s.Code, ErrUnknown)
 	}
 	if len(s.Key) == 0 || len(s.Key) > base.MaxKeySize+1 {
 		return keyError(s.Code, len(s.Key))
@@ -181,14 +181,14 @@ func validateSteps(steps []byte) error {
 		}
 		if wrote = wrote || s.IsWrite(); s.Code == OpCheckRange {
 			if wrote { // nothing would bound the rows that it skips
-				return fmt.Errorf("%s after a write: %w", s.Code, ErrInvalid)
+				return fmt.Errorf("%s must not come after a write in a batch: %w", s.Code, ErrInvalid)
 			}
 			rows, ranges = rows+uint64(s.Rows()), ranges+1
 		}
 		b = rest
 	}
 	if rows > MaxCheckedRows || ranges > MaxCheckedRanges {
-		return fmt.Errorf("the transaction has scanned %d rows in %d pages, at most %d in %d: scan less, or divide it: %w",
+		return fmt.Errorf("the transaction has scanned %d rows in %d pages, but the limit is %d in %d: scan less, or divide it: %w",
 			rows, ranges, MaxCheckedRows, MaxCheckedRanges, ErrInvalid)
 	}
 	return nil
@@ -212,7 +212,7 @@ func (o *Op) ClaimTime() time.Duration {
 func validateClaim(o *Op) error {
 	switch {
 	case o.Arg == 0:
-		return fmt.Errorf("%s without an owner: %w", o.Code, ErrInvalid)
+		return fmt.Errorf("%s request without an owner id: %w", o.Code, ErrInvalid)
 	case len(o.Value) == 0:
 		return nil
 	}

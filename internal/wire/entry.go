@@ -81,7 +81,7 @@ func (h *EntryHeader) Append(buf []byte) []byte {
 // command of a boundary entry. Errors wrap base.ErrCorrupt: the replica is faulted.
 func DecodeEntry(data []byte) (EntryHeader, []byte, error) {
 	if len(data) < EntryHeaderSize {
-		return EntryHeader{}, nil, fmt.Errorf("entry of %d bytes, want at least %d: %w",
+		return EntryHeader{}, nil, fmt.Errorf("the Raft entry has %d bytes, want at least %d: %w",
 			len(data), EntryHeaderSize, base.ErrCorrupt)
 	}
 	if data[0] != entryVersion || entryKinds[data[1]] == unknownEntry {
@@ -89,10 +89,10 @@ func DecodeEntry(data []byte) (EntryHeader, []byte, error) {
 		if data[0] >= entryVersion && data[1] > 0 {
 			err = base.ErrNewer
 		}
-		return EntryHeader{}, nil, fmt.Errorf("entry layout %d kind %d is not known to this binary: %w", data[0], data[1], err)
+		return EntryHeader{}, nil, fmt.Errorf("a Raft entry with layout version %d and kind %d is not known to this binary: %w", data[0], data[1], err)
 	}
 	if data[2]|data[3] != 0 {
-		return EntryHeader{}, nil, fmt.Errorf("entry with reserved bytes %x set: %w", data[2:4], base.ErrCorrupt)
+		return EntryHeader{}, nil, fmt.Errorf("the reserved bytes of a Raft entry are %x, want zero: %w", data[2:4], base.ErrCorrupt)
 	}
 	return EntryHeader{
 		Kind: EntryKind(data[1]), Count: binary.BigEndian.Uint32(data[4:]),
@@ -140,7 +140,7 @@ func (v *Verify) Append(buf []byte) []byte {
 // DecodeVerify reads the whole body of an EntryVerify. Errors wrap base.ErrCorrupt: the replica is faulted.
 func DecodeVerify(body []byte) (Verify, error) {
 	if len(body) != VerifySize {
-		return Verify{}, fmt.Errorf("verify entry with a body of %d bytes, want %d: %w",
+		return Verify{}, fmt.Errorf("the body of a verify entry has %d bytes, want %d: %w",
 			len(body), VerifySize, base.ErrCorrupt)
 	}
 	return Verify{ID: binary.BigEndian.Uint64(body), BytesPerSecond: binary.BigEndian.Uint64(body[8:])}, nil
@@ -173,17 +173,17 @@ func (c *Ingest) Append(buf []byte) []byte {
 // DecodeIngest reads the whole body of an EntryIngest. The result points into it. Errors wrap base.ErrCorrupt or base.ErrNewer.
 func DecodeIngest(body []byte) (c Ingest, _ error) {
 	if len(body) > 0 && body[0] > ingestVersion {
-		return c, fmt.Errorf("ingest of layout %d: %w", body[0], base.ErrNewer)
+		return c, fmt.Errorf("the ingest entry has the unknown layout version %d: %w", body[0], base.ErrNewer)
 	}
 	if len(body) < ingestFixed || body[0] != ingestVersion {
-		return c, fmt.Errorf("ingest of %d bytes has no header: %w", len(body), base.ErrCorrupt)
+		return c, fmt.Errorf("the ingest entry of %d bytes has no valid header: %w", len(body), base.ErrCorrupt)
 	}
 	for i, n := range [...]*uint64{&c.ID, &c.Version, &c.Now, &c.Rows, &c.Bytes} {
 		*n = binary.BigEndian.Uint64(body[1+8*i:])
 	}
 	n, keys := uint64(binary.BigEndian.Uint32(body[ingestFixed-4:])), body[ingestFixed:]
 	if n > uint64(len(keys)) || c.Rows > 0 && string(keys[:n]) >= string(keys[n:]) {
-		return c, fmt.Errorf("ingest without a span: %w", base.ErrCorrupt)
+		return c, fmt.Errorf("the ingest entry has no valid key range: %w", base.ErrCorrupt)
 	}
 	c.Span = Span{keys[:n:n], keys[n:]}
 	return c, nil

@@ -90,7 +90,7 @@ func DecodeCommitMerge(body []byte) (*CommitMerge, error) {
 	}
 	d, rest, err := base.DecodeDescriptor(body[commitFixed:])
 	if err == nil && len(rest) > 0 {
-		err = fmt.Errorf("%d bytes behind the descriptor: %w", len(rest), base.ErrCorrupt)
+		err = fmt.Errorf("%d unexpected bytes follow the shard descriptor: %w", len(rest), base.ErrCorrupt)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", what, err)
@@ -126,7 +126,7 @@ func DecodeAbortMerge(body []byte) (AbortMerge, error) {
 // checkMerge checks version and length; exact false allows more bytes than want.
 func checkMerge(what string, body []byte, want int, exact bool) error {
 	if len(body) < want || exact && len(body) != want {
-		return fmt.Errorf("%s entry with a body of %d bytes, want %d: %w", what, len(body), want, base.ErrCorrupt)
+		return fmt.Errorf("%s: the entry's body has %d bytes, want %d: %w", what, len(body), want, base.ErrCorrupt)
 	}
 	return base.CheckLayout(what+" entry", body[0], mergeVersion, mergeVersion)
 }

@@ -157,18 +157,18 @@ func (o *Op) Append(buf []byte) []byte {
 // or ErrInvalid.
 func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 	if len(b) < HeaderSize {
-		return nil, nil, fmt.Errorf("%d bytes left, an operation has at least %d: %w", len(b), HeaderSize, ErrTruncated)
+		return nil, nil, fmt.Errorf("only %d bytes are left, but an operation needs at least %d: %w", len(b), HeaderSize, ErrTruncated)
 	}
 	total := binary.BigEndian.Uint32(b)
 	klen, vlen := int(binary.BigEndian.Uint16(b[6:])), binary.BigEndian.Uint32(b[40:])
 	if vlen > maxValueLen && vlen > maxValueLen+beyondMaxValue(b) {
-		return nil, nil, fmt.Errorf("value section of %d bytes, at most %d: %w", vlen, maxValueLen, ErrInvalid)
+		return nil, nil, fmt.Errorf("the operation's value section has %d bytes, but the limit is %d: %w", vlen, maxValueLen, ErrInvalid)
 	}
 	if uint64(total) != uint64(HeaderSize)+uint64(klen)+uint64(vlen) {
-		return nil, nil, fmt.Errorf("length %d does not match key %d and value %d: %w", total, klen, vlen, ErrInvalid)
+		return nil, nil, fmt.Errorf("total length %d does not match key length %d and value length %d: %w", total, klen, vlen, ErrInvalid)
 	}
 	if uint64(len(b)) < uint64(total) {
-		return nil, nil, fmt.Errorf("operation of %d bytes, %d left: %w", total, len(b), ErrTruncated)
+		return nil, nil, fmt.Errorf("the operation has %d bytes, but only %d are left: %w", total, len(b), ErrTruncated)
 	}
 	raw = b[:total:total]
 	*o = Op{
@@ -183,13 +183,13 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 	}
 	if o.stale() {
 		if vlen < ageSize {
-			return nil, nil, fmt.Errorf("%s: value section of %d bytes has no max age: %w", o.Code, vlen, ErrInvalid)
+			return nil, nil, fmt.Errorf("%s: the %d-byte value section is too short for a stale read's max age: %w", o.Code, vlen, ErrInvalid)
 		}
 		o.MaxAge = binary.BigEndian.Uint32(o.Value)
 		o.Value = o.Value[ageSize:]
 	} else if o.HasSession() {
 		if vlen < SessionSize {
-			return nil, nil, fmt.Errorf("%s: value section of %d bytes has no session: %w", o.Code, vlen, ErrInvalid)
+			return nil, nil, fmt.Errorf("%s: the %d-byte value section is too short to hold a session: %w", o.Code, vlen, ErrInvalid)
 		}
 		o.Session, o.Value = decodeSession(o.Value), o.Value[SessionSize:]
 	}
@@ -202,7 +202,7 @@ func DecodeOp(b []byte, o *Op) (raw, rest []byte, err error) {
 func (o *Op) Validate() error {
 	flags := opTable[o.Code].flags
 	if !o.Code.is(request) {
-		return fmt.Errorf("operation %d: %w", uint8(o.Code), ErrUnknown)
+		return fmt.Errorf("operation code %d: %w", uint8(o.Code), ErrUnknown)
 	}
 	if o.Flags&^flags != 0 { // a sender that sets a flag expects an effect, so an unknown flag is never ignored
 		return fmt.Errorf("%s: flags %#x: %w", o.Code, o.Flags&^flags, ErrUnknown)
@@ -211,10 +211,10 @@ func (o *Op) Validate() error {
 		return keyError(o.Code, len(o.Key))
 	}
 	if o.stale() && o.MaxAge == 0 {
-		return fmt.Errorf("%s: stale read with a max age of 0: %w", o.Code, ErrInvalid)
+		return fmt.Errorf("%s: the max age of a stale read must not be 0: %w", o.Code, ErrInvalid)
 	}
 	if o.Flags&FlagSession != 0 && !o.Session.valid() {
-		return fmt.Errorf("%s: slot, sequence and stamp of a session must not be 0: %w", o.Code, ErrInvalid)
+		return fmt.Errorf("%s: a session's slot, sequence number and timestamp must not be 0: %w", o.Code, ErrInvalid)
 	}
 	switch opTable[o.Code].operand {
 	case stepList:
@@ -400,14 +400,14 @@ func CodeOf(b []byte) Code { return Code(b[4]) }
 // DecodeAnswer reads the answer at the front of b into a and returns what follows; Payload points into b.
 func DecodeAnswer(b []byte, a *Answer) (rest []byte, err error) {
 	if len(b) < AnswerHeaderSize {
-		return nil, fmt.Errorf("%d bytes left, an answer has at least %d: %w", len(b), AnswerHeaderSize, ErrTruncated)
+		return nil, fmt.Errorf("only %d bytes are left, but a response needs at least %d: %w", len(b), AnswerHeaderSize, ErrTruncated)
 	}
 	total := binary.BigEndian.Uint32(b)
 	if total < AnswerHeaderSize || total > MaxAnswerSize {
-		return nil, fmt.Errorf("answer of %d bytes, outside [%d, %d]: %w", total, AnswerHeaderSize, MaxAnswerSize, ErrInvalid)
+		return nil, fmt.Errorf("the response has %d bytes, want %d to %d: %w", total, AnswerHeaderSize, MaxAnswerSize, ErrInvalid)
 	}
 	if uint64(len(b)) < uint64(total) {
-		return nil, fmt.Errorf("answer of %d bytes, %d left: %w", total, len(b), ErrTruncated)
+		return nil, fmt.Errorf("the response has %d bytes, but only %d are left: %w", total, len(b), ErrTruncated)
 	}
 	*a = Answer{
 		Code: Code(b[4]), Flags: b[5],
@@ -452,11 +452,11 @@ func (r *Row) Append(buf []byte) []byte {
 // DecodeRow reads the row at the front of b into r and returns what follows; Key and Value point into b.
 func DecodeRow(b []byte, r *Row) (rest []byte, err error) {
 	if len(b) < rowHeaderSize {
-		return nil, fmt.Errorf("%d bytes left, a row has at least %d: %w", len(b), rowHeaderSize, ErrTruncated)
+		return nil, fmt.Errorf("only %d bytes are left, but a row needs at least %d: %w", len(b), rowHeaderSize, ErrTruncated)
 	}
 	klen, vlen := int(binary.BigEndian.Uint16(b)), binary.BigEndian.Uint32(b[4:])
 	if uint64(len(b)) < uint64(rowHeaderSize)+uint64(klen)+uint64(vlen)+uint64(b[3]&8) {
-		return nil, fmt.Errorf("row of key %d and value %d bytes, %d left: %w", klen, vlen, len(b), ErrTruncated)
+		return nil, fmt.Errorf("a row has a %d-byte key and a %d-byte value, but %d bytes remain: %w", klen, vlen, len(b), ErrTruncated)
 	}
 	end := rowHeaderSize + klen + int(vlen)
 	*r = Row{

@@ -101,10 +101,10 @@ func (p *Part) Encode() []byte {
 // DecodePart reads a part that takes all of b, and points into b. It does not look at the steps. Errors wrap ErrInvalid.
 func DecodePart(b []byte) (Part, error) {
 	if len(b) > 1 && (b[0] != partLayout || PartState(b[1]) > PartCommitted) {
-		return Part{}, fmt.Errorf("part of layout %d in state %d: %w", b[0], b[1], ErrUnknown)
+		return Part{}, fmt.Errorf("the two-phase commit record has layout version %d and state %d: %w", b[0], b[1], ErrUnknown)
 	}
 	if len(b) < partFixedSize || len(b) < partFixedSize+int(b[66]) {
-		return Part{}, fmt.Errorf("part of %d bytes is cut off: %w", len(b), ErrInvalid)
+		return Part{}, fmt.Errorf("the two-phase commit record is truncated after %d bytes: %w", len(b), ErrInvalid)
 	}
 	p := Part{
 		State: PartState(b[1]), ID: TxnID(b[2:]), Number: binary.BigEndian.Uint16(b[18:]),
@@ -114,7 +114,7 @@ func DecodePart(b []byte) (Part, error) {
 	}
 	n := int(binary.BigEndian.Uint16(b[64:]))
 	if n == 0 || n > MaxParts || p.Number > 0 && n != 2 {
-		return Part{}, fmt.Errorf("part %d with %d spans: %w", p.Number, n, ErrInvalid)
+		return Part{}, fmt.Errorf("two-phase commit participant %d has an invalid number of key ranges (%d): %w", p.Number, n, ErrInvalid)
 	}
 	b = b[partFixedSize+len(p.Client):]
 	p.Spans = make([]Span, n)
@@ -123,7 +123,7 @@ func DecodePart(b []byte) (Part, error) {
 		s.Start, b = cutBound(b)
 		s.End, b = cutBound(b)
 		if len(s.Start) == 0 || len(s.Start) > base.MaxKeySize+1 || string(s.Start) >= string(s.End) {
-			return Part{}, fmt.Errorf("part %d: span %d is cut off or empty: %w", p.Number, i, ErrInvalid)
+			return Part{}, fmt.Errorf("two-phase commit participant %d: key range %d is truncated or empty: %w", p.Number, i, ErrInvalid)
 		}
 	}
 	p.Steps = b
@@ -157,7 +157,7 @@ func validatePartOp(o *Op) error {
 		ok = len(o.Value) == 4 && o.HasSession()
 	}
 	if !ok {
-		return fmt.Errorf("%s with a value of %d bytes and argument %d: %w", o.Code, len(o.Value), o.Arg, ErrInvalid)
+		return fmt.Errorf("%s request has an invalid value (%d bytes) or argument (%d): %w", o.Code, len(o.Value), o.Arg, ErrInvalid)
 	}
 	return nil
 }
@@ -172,11 +172,11 @@ func validatePrepare(o *Op) error {
 	}
 	span := p.Span()
 	if string(o.Key) != string(span.Start) || p.Session != (Session{}) && (p.Number > 0 || !p.Session.valid()) {
-		return fmt.Errorf("%s: part %d has a wrong anchor or session: %w", o.Code, p.Number, ErrInvalid)
+		return fmt.Errorf("%s: participant %d has an invalid session, or does not start at the request's key: %w", o.Code, p.Number, ErrInvalid)
 	}
 	for i, s := range Steps(p.Steps) {
 		if !span.Contains(s.Key) || string(s.End()) > string(span.End) { // nobody would resolve that lock
-			return fmt.Errorf("%s: step %d lies outside the span of its part: %w", o.Code, i, ErrInvalid)
+			return fmt.Errorf("%s: step %d of the batch is outside its participant's key range: %w", o.Code, i, ErrInvalid)
 		}
 	}
 	return nil

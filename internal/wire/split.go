@@ -78,7 +78,7 @@ func DecodeSplit(body []byte) (*Split, error) {
 	end, n := int(binary.BigEndian.Uint16(body[17:])), int(binary.BigEndian.Uint16(body[19:]))
 	body = body[splitFixed:]
 	if end == 0 || end > MaxSplitBound || len(body) < end {
-		return fail("left end of %d bytes, %d left", end, len(body))
+		return fail("the split key has the invalid length %d (%d bytes remain in the entry)", end, len(body))
 	}
 	if n == 0 || n > MaxSplitRights {
 		return fail("%d right-hand shards, want 1 to %d", n, MaxSplitRights)
@@ -87,25 +87,25 @@ func DecodeSplit(body []byte) (*Split, error) {
 	s.Rights = make([]SplitRight, n)
 	for i := range s.Rights {
 		if len(body) < splitRight {
-			return fail("right-hand shard %d: %d bytes left", i, len(body))
+			return fail("right-hand shard %d is truncated: only %d bytes are left", i, len(body))
 		}
 		s.Rights[i].Share = binary.BigEndian.Uint32(body)
 		size := uint64(binary.BigEndian.Uint32(body[4:]))
 		body = body[splitRight:]
 		if uint64(len(body)) < size {
-			return fail("right-hand shard %d: descriptor of %d bytes, %d left", i, size, len(body))
+			return fail("right-hand shard %d: its descriptor has %d bytes, but only %d are left", i, size, len(body))
 		}
 		d, rest, err := base.DecodeDescriptor(body[:size])
 		if err != nil {
 			return fail("right-hand shard %d: %w", i, err)
 		}
 		if len(rest) > 0 {
-			return fail("right-hand shard %d: %d bytes behind its descriptor", i, len(rest))
+			return fail("right-hand shard %d: %d unexpected bytes follow its descriptor", i, len(rest))
 		}
 		s.Rights[i].Desc, body = d, body[size:]
 	}
 	if len(body) > 0 {
-		return fail("%d bytes behind the last right-hand shard", len(body))
+		return fail("%d unexpected bytes follow the last right-hand shard", len(body))
 	}
 	return s, nil
 }
@@ -114,13 +114,13 @@ func DecodeSplit(body []byte) (*Split, error) {
 // refuses every replica refuses. The error names what does not fit.
 func (s *Split) Validate(left *base.Descriptor) error {
 	if s.Epoch != left.Epoch {
-		return fmt.Errorf("it was made for epoch %s, the shard is at %s", s.Epoch, left.Epoch)
+		return fmt.Errorf("the split was made for epoch %s, but the shard is at epoch %s", s.Epoch, left.Epoch)
 	}
 	if n := len(s.Rights); n == 0 || n > MaxSplitRights {
-		return fmt.Errorf("%d right-hand shards, want 1 to %d", n, MaxSplitRights)
+		return fmt.Errorf("the split has %d right-hand shards, want 1 to %d", n, MaxSplitRights)
 	}
 	if bytes.Compare(s.LeftEnd, left.Start) <= 0 || bytes.Compare(s.LeftEnd, left.End) >= 0 {
-		return fmt.Errorf("key %x is not inside [%x, %x)", s.LeftEnd, left.Start, left.End)
+		return fmt.Errorf("split key %x is not inside the shard's range [%x, %x)", s.LeftEnd, left.Start, left.End)
 	}
 	share := uint64(0)
 	seen := map[base.ShardID]bool{left.Shard: true}
@@ -134,15 +134,15 @@ func (s *Split) Validate(left *base.Descriptor) error {
 		share += uint64(s.Rights[i].Share)
 		switch {
 		case !bytes.Equal(d.Start, start) || !bytes.Equal(d.End, end):
-			return fmt.Errorf("%s: its range should be [%x, %x)", d, start, end)
+			return fmt.Errorf("new shard %s: its range should be [%x, %x)", d, start, end)
 		case bytes.Compare(start, end) >= 0:
-			return fmt.Errorf("%s: keys are not in ascending order", d)
+			return fmt.Errorf("%s: the split keys are not in ascending order", d)
 		case len(start) > MaxSplitBound:
-			return fmt.Errorf("%s: it starts at a key of %d bytes, at most %d", d.Shard, len(start)-1, MaxSplitBound-1)
+			return fmt.Errorf("new shard %s starts at a key of %d bytes, but at most %d are allowed", d.Shard, len(start)-1, MaxSplitBound-1)
 		case seen[d.Shard]:
-			return fmt.Errorf("%s is named twice", d.Shard)
+			return fmt.Errorf("shard %s is named twice in the split", d.Shard)
 		case d.Epoch != base.Epoch{ConfVer: 1, Version: left.Epoch.Version + 1}:
-			return fmt.Errorf("%s: its epoch should be 1.%d", d, left.Epoch.Version+1)
+			return fmt.Errorf("new shard %s: its epoch should be 1.%d", d, left.Epoch.Version+1)
 		}
 		if err := sameStores(left, d); err != nil {
 			return err
@@ -151,7 +151,7 @@ func (s *Split) Validate(left *base.Descriptor) error {
 		start = end
 	}
 	if share > SplitShares {
-		return fmt.Errorf("shares add up to %d millionths", share)
+		return fmt.Errorf("the new shards' shares add up to %d millionths, which is over 100 percent", share)
 	}
 	return nil
 }
@@ -160,14 +160,14 @@ func (s *Split) Validate(left *base.Descriptor) error {
 // refuses a left shard that is joint.
 func sameStores(left, right *base.Descriptor) error {
 	if len(right.Replicas) != len(left.Replicas) || right.NextReplicaID != base.ReplicaID(len(right.Replicas)+1) {
-		return fmt.Errorf("%s: its replicas are not those of %s", right, left)
+		return fmt.Errorf("new shard %s: its replicas do not match the original shard %s", right, left)
 	}
 	for _, rep := range left.Replicas {
 		if rep.Role != base.RoleVoter && rep.Role != base.RoleLearner {
 			return fmt.Errorf("%s is in a joint configuration", left)
 		}
 		if r, ok := right.ReplicaOn(rep.Store); !ok || r.Role != rep.Role {
-			return fmt.Errorf("%s: its replica on %s is not the %s that %s has there", right, rep.Store, rep.Role, left.Shard)
+			return fmt.Errorf("new shard %s: its replica on %s must be a %s, as in the original %s", right, rep.Store, rep.Role, left.Shard)
 		}
 	}
 	return nil

@@ -134,7 +134,7 @@ func (r *run) entry(e *raftpb.Entry) error {
 	if h.Kind == wire.EntryVerify {
 		_, err := wire.DecodeVerify(data) // no effect; the view is the caller's to open
 		if err == nil && h.Count != 0 {
-			err = fmt.Errorf("verify entry with %d operations: %w", h.Count, base.ErrCorrupt)
+			err = fmt.Errorf("a verify entry must have no operations, but has %d: %w", h.Count, base.ErrCorrupt)
 		}
 		return err
 	}

@@ -61,7 +61,7 @@ const slotSize = 25
 
 func decodeSession(s engine.Session) (rec sessionRecord, err error) {
 	if len(s.Data)%slotSize != 0 || len(s.Data) > slotSize*len(rec.slots) || s.Born == 0 {
-		return rec, fmt.Errorf("session record of %d bytes, born %d: %w", len(s.Data), s.Born, base.ErrCorrupt)
+		return rec, fmt.Errorf("session record has an invalid length (%d bytes) or creation timestamp (%d): %w", len(s.Data), s.Born, base.ErrCorrupt)
 	}
 	rec.born = s.Born
 	for i := range len(s.Data) / slotSize {

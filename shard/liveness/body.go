@@ -146,19 +146,19 @@ func parseBody(b []byte) (body, error) {
 	case b[1]&^(flagAsks|flagsDisk|flagUnreached) != 0 || m.disk > maxDisk:
 		return body{}, fmt.Errorf("unknown flags %x: %w", b[1:2], ErrBody)
 	case m.rate > maxRate:
-		return body{}, fmt.Errorf("write rate %d, at most %d: %w", m.rate, maxRate, ErrBody)
+		return body{}, fmt.Errorf("the write rate is %d, but the limit is %d: %w", m.rate, maxRate, ErrBody)
 	case m.margin >= million:
-		return body{}, fmt.Errorf("margin of %d millionths: %w", m.margin, ErrBody)
+		return body{}, fmt.Errorf("the clock margin is %d millionths, want less than a million: %w", m.margin, ErrBody)
 	case m.from == 0 || m.seq == 0:
 		return body{}, fmt.Errorf("invalid incarnation %d or sequence number %d: %w", m.from, m.seq, ErrBody)
 	case bad(m.promise) || bad(m.grantedFor) || m.asks != (m.promise > 0):
-		return body{}, fmt.Errorf("asks for %s, grants %s: %w", m.promise, m.grantedFor, ErrBody)
+		return body{}, fmt.Errorf("invalid lease support period (requested %s, granted %s): %w", m.promise, m.grantedFor, ErrBody)
 	case (m.granted == 0) != (m.epoch == 0) || (m.granted == 0) != (m.grantedFor == 0):
-		return body{}, fmt.Errorf("grants %s to heartbeat %d under epoch %d: %w", m.grantedFor, m.granted, m.epoch, ErrBody)
+		return body{}, fmt.Errorf("incomplete grant of lease support (period %s, heartbeat %d, epoch %d): %w", m.grantedFor, m.granted, m.epoch, ErrBody)
 	case releases > maxItems || queries > maxItems:
-		return body{}, fmt.Errorf("%d releases and %d leadership queries, at most %d: %w", releases, queries, maxItems, ErrBody)
+		return body{}, fmt.Errorf("%d releases and %d leadership queries, but the limit is %d each: %w", releases, queries, maxItems, ErrBody)
 	case len(b) != bodyFixed+int(releases+queries)*groupSize:
-		return body{}, fmt.Errorf("%d bytes for %d releases and %d leadership queries: %w", len(b), releases, queries, ErrBody)
+		return body{}, fmt.Errorf("a length of %d bytes does not match %d releases and %d leadership queries: %w", len(b), releases, queries, ErrBody)
 	}
 	m.releases = parseGroups(b[bodyFixed:], int(releases))
 	m.queries = parseGroups(b[bodyFixed+int(releases)*groupSize:], int(queries))

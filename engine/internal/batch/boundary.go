@@ -158,12 +158,12 @@ type Removal struct {
 func CheckRemoval(r *Removal) error {
 	switch {
 	case r.Shard == 0 || r.Mark.ReplicaID != 0 || r.Mark.NextReplicaID == 0:
-		return fmt.Errorf("remove replica of %s: its mark would be {%d, %d}, want replica 0 and the next id",
+		return fmt.Errorf("remove replica of %s: the tombstone has replica id %d (want 0) and next replica id %d (want above 0)",
 			r.Shard, r.Mark.ReplicaID, r.Mark.NextReplicaID)
 	case r.Desc != nil && r.Desc.Shard != r.Shard:
-		return fmt.Errorf("remove replica of %s: the descriptor is of %s", r.Shard, r.Desc.Shard)
+		return fmt.Errorf("remove replica of %s: the descriptor belongs to another shard, %s", r.Shard, r.Desc.Shard)
 	case r.Desc != nil && !layout.OwnsData(r.Desc):
-		return fmt.Errorf("remove replica of %s: %s reaches beyond the data families", r.Shard, r.Desc)
+		return fmt.Errorf("remove replica of %s: %s extends outside the key space for data", r.Shard, r.Desc)
 	}
 	return nil
 }

@@ -189,7 +189,7 @@ func (r *Records) RaiseIncarnation() (uint64, error) {
 
 // RaisePromise raises the longest lease promise to d, and returns the previous one (rule V7).
 func (r *Records) RaisePromise(d time.Duration) (before time.Duration, err error) {
-	err = r.update("raise promise", func(id *layout.Ident, b *batch.Writes) (bool, error) {
+	err = r.update("raise the longest lease support period", func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		if before = id.LongestPromise; d <= before {
 			return false, nil
 		}
@@ -348,7 +348,7 @@ func (r *Records) ChangeFences(c FenceChange) error {
 		fences := slices.Clone(id.Fences)
 		for _, f := range c.Add {
 			if f.Store == 0 || f.Store == id.Store {
-				return false, fmt.Errorf("fence stores: %s cannot be fenced by %s", f.Store, id.Store)
+				return false, fmt.Errorf("fence stores: store id %s is 0 or is this store's own id (%s)", f.Store, id.Store)
 			}
 			i, found := findFence(fences, f.Store)
 			if found {
@@ -390,7 +390,7 @@ func cloneRecovery(r *layout.Recovery) *layout.Recovery {
 
 // RaiseTally adds one to the store's own write counter, unless the cluster version is too old for the record.
 func (r *Records) RaiseTally(life uint64) (t layout.Tally, err error) {
-	err = r.update("raise tally", func(id *layout.Ident, b *batch.Writes) (bool, error) {
+	err = r.update("raise the write counter", func(id *layout.Ident, b *batch.Writes) (bool, error) {
 		t = id.TallyOf(id.Store)
 		if !r.cfg.Gate.Allows(clusterversion.V2) {
 			return false, nil

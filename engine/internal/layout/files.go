@@ -60,7 +60,7 @@ func SealCRC(b []byte) []byte {
 // OpenCRC checks and cuts off the checksum.
 func OpenCRC(what string, b []byte) ([]byte, error) {
 	if len(b) < CRCLen {
-		return nil, fmt.Errorf("%s: %d bytes: %w", what, len(b), storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("%s has the invalid length %d: %w", what, len(b), storeerr.ErrCorrupt)
 	}
 	body := b[:len(b)-CRCLen]
 	if binary.BigEndian.Uint32(b[len(body):]) != Checksum(body) {
@@ -98,7 +98,7 @@ func CheckBlobFooter(file vfs.File) error {
 		return err
 	}
 	if info.Size() < BlobFooterLen {
-		return fmt.Errorf("%d bytes, too short for its footer: %w", info.Size(), storeerr.ErrCorrupt)
+		return fmt.Errorf("the file has %d bytes, too short for its footer: %w", info.Size(), storeerr.ErrCorrupt)
 	}
 	var b [BlobFooterLen]byte
 	if _, err := file.ReadAt(b[:], info.Size()-BlobFooterLen); err != nil && err != io.EOF {

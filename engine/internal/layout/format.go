@@ -108,7 +108,7 @@ func DecodeMarker(b []byte) (format uint32, state byte, err error) {
 		return 0, 0, fmt.Errorf("%s: format %d, this binary supports up to %d: %w", what, format, NewestFormat, base.ErrNewer)
 	}
 	if format == 0 || (state != MarkerCreating && state != MarkerReady) {
-		return 0, 0, fmt.Errorf("%s: format %d, state %d: %w", what, format, state, storeerr.ErrCorrupt)
+		return 0, 0, fmt.Errorf("%s: invalid format %d or state %d: %w", what, format, state, storeerr.ErrCorrupt)
 	}
 	return format, state, nil
 }

@@ -70,7 +70,7 @@ func DecodeIdent(b []byte) (Ident, error) {
 	}
 	copy(id.Cluster[:], body[1:17])
 	if id.Cluster.IsZero() || id.Store == 0 || id.LongestPromise < 0 {
-		return Ident{}, fmt.Errorf("%s: cluster %s, store %s, promise %s: %w",
+		return Ident{}, fmt.Errorf("%s: invalid cluster id %s, store id %s or lease support period %s: %w",
 			what, id.Cluster, id.Store, id.LongestPromise, storeerr.ErrCorrupt)
 	}
 	return id, nil
@@ -91,7 +91,7 @@ func DecodePeer(store base.StoreID, b []byte) (PeerRecord, error) {
 	}
 	n := int(binary.BigEndian.Uint16(body[9:]))
 	if n > MaxAddrLen || len(body) != peerFixedLen-CRCLen+n {
-		return PeerRecord{}, fmt.Errorf("%s of %s: %d bytes for an address of %d: %w",
+		return PeerRecord{}, fmt.Errorf("%s of %s: a length of %d bytes is invalid for a %d-byte address: %w",
 			what, store, len(b), n, storeerr.ErrCorrupt)
 	}
 	return PeerRecord{Store: store, Addr: string(body[11:]), Incarnation: U64At(body, 1)}, nil
@@ -112,7 +112,7 @@ func DecodeMeta(b []byte) (*base.Descriptor, error) {
 		return nil, fmt.Errorf("%s: %w", what, err)
 	}
 	if len(rest) != 0 {
-		return nil, fmt.Errorf("%s: %d bytes after the descriptor: %w", what, len(rest), storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("%s: %d unexpected bytes after the descriptor: %w", what, len(rest), storeerr.ErrCorrupt)
 	}
 	return d, nil
 }
@@ -194,7 +194,7 @@ func CheckRecovery(r *Recovery) error {
 	for _, list := range [][]base.StoreID{r.Failed, r.Survivors} {
 		for i, s := range list {
 			if s == 0 || i > 0 && s <= list[i-1] {
-				return fmt.Errorf("recovery %d: stores out of order", r.ID)
+				return fmt.Errorf("recovery %d: the store ids are out of order", r.ID)
 			}
 		}
 	}
@@ -253,7 +253,7 @@ func DecodeRecovery(b []byte) (*Recovery, error) {
 	}
 	failed, survivors := int(binary.BigEndian.Uint16(body[50:])), int(binary.BigEndian.Uint16(body[52:]))
 	if len(body) != recoveryFixed+8*(failed+survivors) {
-		return nil, fmt.Errorf("%s: %d bytes for %d stores: %w", what, len(b), failed+survivors, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("%s: a length of %d bytes is invalid for %d stores: %w", what, len(b), failed+survivors, storeerr.ErrCorrupt)
 	}
 	for i := range failed + survivors {
 		s := base.StoreID(U64At(body, recoveryFixed+8*i))
@@ -330,7 +330,7 @@ func DecodeTally(store base.StoreID, b []byte) (Tally, error) {
 	t := Tally{Store: store, Count: U64At(body, 1)}
 	n := int(binary.BigEndian.Uint16(body[9:]))
 	if len(body) != tallyFixed-CRCLen+n*lifeLen {
-		return Tally{}, fmt.Errorf("%s of %s: %d bytes for %d process runs: %w", what, store, len(b), n, storeerr.ErrCorrupt)
+		return Tally{}, fmt.Errorf("%s of %s: a length of %d bytes is invalid for %d process runs: %w", what, store, len(b), n, storeerr.ErrCorrupt)
 	}
 	for i := range n {
 		at := tallyFixed - CRCLen + i*lifeLen

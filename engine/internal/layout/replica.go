@@ -297,7 +297,7 @@ func DecodeSnapshotMeta(b []byte) (*SnapshotMeta, error) {
 	}
 	d, rest, err := base.DecodeDescriptor(b[metaFixedLen : metaFixedLen+desc])
 	if err == nil && len(rest) != 0 {
-		err = fmt.Errorf("%d bytes after the descriptor: %w", len(rest), storeerr.ErrCorrupt)
+		err = fmt.Errorf("%d unexpected bytes after the descriptor: %w", len(rest), storeerr.ErrCorrupt)
 	}
 	if err == nil {
 		m.Desc = d
@@ -316,13 +316,13 @@ func DecodeSnapshotMeta(b []byte) (*SnapshotMeta, error) {
 func CheckSnapshotMeta(m *SnapshotMeta) error {
 	switch r, ok := m.Desc.Replica(m.To); {
 	case m.Desc.Shard != m.Shard:
-		return fmt.Errorf("the descriptor is that of %s: %w", m.Desc.Shard, storeerr.ErrCorrupt)
+		return fmt.Errorf("the descriptor belongs to another shard, %s: %w", m.Desc.Shard, storeerr.ErrCorrupt)
 	case !ok || r.Store != m.ToStore:
 		return fmt.Errorf("%s does not list replica %d on %s: %w", m.Desc, m.To, m.ToStore, storeerr.ErrCorrupt)
 	case m.Applied.Index == 0 || m.Applied.Term == 0:
 		return fmt.Errorf("invalid applied index %d or term %d: %w", m.Applied.Index, m.Applied.Term, storeerr.ErrCorrupt)
 	case !OwnsData(m.Desc):
-		return fmt.Errorf("%s reaches beyond the data families: %w", m.Desc, storeerr.ErrCorrupt)
+		return fmt.Errorf("%s extends outside the key space for data: %w", m.Desc, storeerr.ErrCorrupt)
 	}
 	return nil
 }

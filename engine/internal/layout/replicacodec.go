@@ -184,7 +184,7 @@ func decodeConf(what string, b []byte) (c raftpb.ConfState, err error) {
 		return c, fmt.Errorf("%s: %d bytes of configuration, want %d: %w", what, len(b), confFixedLen, storeerr.ErrCorrupt)
 	}
 	if b[0] > 1 {
-		return c, fmt.Errorf("%s: auto leave is %d: %w", what, b[0], storeerr.ErrCorrupt)
+		return c, fmt.Errorf("%s: the auto-leave flag is %d, want 0 or 1: %w", what, b[0], storeerr.ErrCorrupt)
 	}
 	counts := b[1:confFixedLen]
 	total := int(counts[0]) + int(counts[1]) + int(counts[2]) + int(counts[3])
@@ -374,7 +374,7 @@ func DecodeEntry(index uint64, b []byte) (raftpb.Entry, error) {
 		return raftpb.Entry{}, err
 	}
 	if b[1] > byte(raftpb.EntryConfChangeV2) {
-		return raftpb.Entry{}, fmt.Errorf("log entry %d: type %d: %w", index, b[1], base.ErrNewer)
+		return raftpb.Entry{}, fmt.Errorf("log entry %d has the unknown type %d: %w", index, b[1], base.ErrNewer)
 	}
 	e := raftpb.Entry{Index: index, Type: raftpb.EntryType(b[1]), Term: U64At(b, 2)}
 	if len(b) > EntryHeaderLen {
@@ -417,7 +417,7 @@ func DecodeValue(b []byte) (h ValueHeader, user []byte, err error) {
 		}
 		h.Expiry = U64At(user, 0)
 		if h.Expiry == 0 {
-			return ValueHeader{}, nil, fmt.Errorf("value: expiry flag with expiry 0: %w", storeerr.ErrCorrupt)
+			return ValueHeader{}, nil, fmt.Errorf("the value is flagged as expiring, but its expiry time is 0: %w", storeerr.ErrCorrupt)
 		}
 		user = user[valueExpiryLen:]
 	}

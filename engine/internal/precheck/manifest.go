@@ -177,11 +177,11 @@ func (m *Manifest) Apply(edit []byte) error {
 			r.skip(1)
 			delete(m.Blobs, r.number())
 		default:
-			return fmt.Errorf("an edit has the unknown field %d: %w", tag, storeerr.ErrCorrupt)
+			return fmt.Errorf("a manifest record has the unknown field %d: %w", tag, storeerr.ErrCorrupt)
 		}
 	}
 	if r.bad {
-		return fmt.Errorf("an edit does not follow its layout: %w", storeerr.ErrCorrupt)
+		return fmt.Errorf("a manifest record is malformed: %w", storeerr.ErrCorrupt)
 	}
 	return nil
 }

@@ -41,7 +41,7 @@ func CheckStore(files wal.Files, format uint32, state byte) (s *Result, err erro
 	}
 	s.NoWitness = s.Seen == wal.Witnessed{}
 	if format < s.Seen.Format || state < s.Seen.State {
-		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, but a newer marker had %d and %d: %w",
+		return nil, fmt.Errorf("%s marker is an old copy: it has format %d and state %d, but a newer marker had format %d and state %d: %w",
 			layout.MarkerName, format, state, s.Seen.Format, s.Seen.State, storeerr.ErrCorrupt)
 	}
 	s.Seen.Format, s.Seen.State = format, state

@@ -195,7 +195,7 @@ func CheckLog(b []byte, num uint32) error {
 		at = c.End
 	}
 	if end, ok := closedAfter(b, at, num); ok {
-		return fmt.Errorf("the record at byte %d is damaged: the log was closed cleanly at byte %d: %w", at, end, storeerr.ErrCorrupt)
+		return fmt.Errorf("the record at byte %d is damaged: the file was closed cleanly at byte %d: %w", at, end, storeerr.ErrCorrupt)
 	}
 	for next := at + 1; next+ChunkHeader+12 <= len(b); next++ {
 		if binary.LittleEndian.Uint32(b[next+7:]) != num || binary.LittleEndian.Uint64(b[next+11:]) <= uint64(at) {

@@ -89,14 +89,14 @@ func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 		var storedTerm uint64
 		var err error
 		if stored, storedTerm, counted, err = LastEntry(s.db, st.Shard, first); err != nil {
-			return nil, fmt.Errorf("open log of %s: %w", name, err)
+			return nil, fmt.Errorf("open Raft log of %s: %w", name, err)
 		}
 		if recent == 0 {
 			last, term = stored, storedTerm
 		}
 	}
 	if last > 0 && st.Desc == nil {
-		return nil, fmt.Errorf("log of %s, which is uninitialised, has entry %d: %w", name, last, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("the replica %s is uninitialised, but its Raft log has entry %d: %w", name, last, storeerr.ErrCorrupt)
 	}
 	if last == 0 {
 		last, term = st.Truncated.Index, st.Truncated.Term
@@ -104,7 +104,7 @@ func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 	hard := st.Hard
 	hard.Commit = max(hard.Commit, st.Applied.Index) // rule R3: applied is written without a HardState
 	if hard.Commit > last {
-		return nil, fmt.Errorf("log of %s ends at %d, but %d is committed and %d applied: %w",
+		return nil, fmt.Errorf("the Raft log of %s ends at index %d, but the commit index is %d and the applied index is %d: %w",
 			name, last, st.Hard.Commit, st.Applied.Index, storeerr.ErrCorrupt)
 	}
 	l.first.Store(first)
@@ -117,7 +117,7 @@ func (s *Logs) Open(st layout.ReplicaState) (*Log, error) {
 			var err error
 			counted, err = s.db.EstimateDiskUsage(layout.LogKey(st.Shard, first), layout.LogKey(st.Shard, stored+1))
 			if err != nil {
-				return nil, fmt.Errorf("size of the log of %s: %w", name, storeerr.FromPebble(err))
+				return nil, fmt.Errorf("size of the Raft log of %s: %w", name, storeerr.FromPebble(err))
 			}
 		}
 		w.oldBytes = max(counted+recentBytes, (last-first+1)*layout.EntryHeaderLen)
@@ -144,7 +144,7 @@ func LastEntry(db *pebble.DB, shard base.ShardID, first uint64) (index, term, by
 		return 0, 0, 0, storeerr.FromPebble(it.Error())
 	}
 	if len(it.Key()) != layout.LogKeyLen {
-		return 0, 0, 0, fmt.Errorf("log key %x: %w", it.Key(), storeerr.ErrCorrupt)
+		return 0, 0, 0, fmt.Errorf("invalid Raft log key %x: %w", it.Key(), storeerr.ErrCorrupt)
 	}
 	v, err := it.ValueAndErr()
 	if err != nil {
@@ -183,7 +183,7 @@ func (l *Log) Append(b *batch.Batch, ents []raftpb.Entry) {
 		return
 	}
 	if ents[0].Index > last+1 {
-		batch.Raw(b).Invalid(fmt.Errorf("append to log of %s: entry %d does not follow %d", l.shard, ents[0].Index, last))
+		batch.Raw(b).Invalid(fmt.Errorf("append to Raft log of %s: entry %d does not follow entry %d", l.shard, ents[0].Index, last))
 		return
 	}
 	size := l.bytes.Load() - l.cut(ents[0].Index)
@@ -250,7 +250,7 @@ func (l *Log) Truncate(b *batch.Batch, to, term uint64, conf raftpb.ConfState) {
 		return
 	}
 	if to > last {
-		batch.Raw(b).Invalid(fmt.Errorf("truncate log of %s: index %d is beyond the last index %d", l.shard, to, last))
+		batch.Raw(b).Invalid(fmt.Errorf("truncate Raft log of %s: index %d is beyond the last index %d", l.shard, to, last))
 		return
 	}
 	batch.Raw(b).LogOps = append(batch.Raw(b).LogOps, batch.LogOp{Kind: batch.OpTruncate, Shard: l.shard, From: first, To: to})
@@ -303,7 +303,7 @@ func (l *Log) Bounds() (first, last uint64) { return l.first.Load(), l.last.Load
 func (l *Log) InitialState() (raftpb.HardState, raftpb.ConfState, error) {
 	s := l.worker.initial
 	if s == nil {
-		return raftpb.HardState{}, raftpb.ConfState{}, fmt.Errorf("log of %s: the initial state is gone, because Raft has already started", l.shard)
+		return raftpb.HardState{}, raftpb.ConfState{}, fmt.Errorf("the Raft log of %s: the initial state is gone once Raft has started", l.shard)
 	}
 	return s.hard, s.conf, nil
 }
@@ -352,7 +352,7 @@ func (l *Log) Term(index uint64) (uint64, error) {
 	layout.PutLogKey(key[:], l.shard, index)
 	v, closer, err := l.logs.db.Get(key[:])
 	if errors.Is(err, pebble.ErrNotFound) {
-		return 0, fmt.Errorf("log of %s: entry %d in [%d, %d] is missing: %w", l.shard, index, first, last, storeerr.ErrCorrupt)
+		return 0, fmt.Errorf("the Raft log of %s: entry %d in [%d, %d] is missing: %w", l.shard, index, first, last, storeerr.ErrCorrupt)
 	}
 	if err != nil {
 		return 0, fmt.Errorf("term of entry %d of %s: %w", index, l.shard, storeerr.FromPebble(err))

@@ -126,7 +126,7 @@ func Load(db *pebble.DB) ([]layout.ReplicaState, error) {
 		if dead[shard] {
 			return nil, fmt.Errorf("the replica is marked as removed: %w", storeerr.ErrCorrupt)
 		}
-		return nil, fmt.Errorf("the replica has no mark: %w", storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("the replica has no mark (the record of its replica id): %w", storeerr.ErrCorrupt)
 	}
 	err = ScanSpan(db, layout.SpanDesc, func(shard base.ShardID, v []byte) error {
 		st, err := live(shard)
@@ -190,7 +190,7 @@ func loadRaftState(db *pebble.DB, st *layout.ReplicaState, applied bool) error {
 		return fmt.Errorf("the replica's records are incomplete: has descriptor %t, applied %t, truncated %t, hard %t: %w",
 			initialised, applied, haveTrunc, haveHard, storeerr.ErrCorrupt)
 	case st.Truncated.Index > st.Applied.Index:
-		return fmt.Errorf("log truncated at %d, applied only to %d: %w",
+		return fmt.Errorf("the Raft log truncated at index %d, but applied only to index %d: %w",
 			st.Truncated.Index, st.Applied.Index, storeerr.ErrCorrupt)
 	}
 	return nil

@@ -99,7 +99,7 @@ func (in *Install) check() error {
 	s := in.Staging
 	switch {
 	case s.removed:
-		return errors.New("the staging has been removed")
+		return errors.New("the staged files have been removed")
 	case in.Mark.ReplicaID != s.meta.To:
 		return fmt.Errorf("the replica mark names another replica, %d", in.Mark.ReplicaID)
 	case in.Hard.Term < s.meta.Applied.Term:
@@ -114,7 +114,7 @@ func (in *Install) check() error {
 		}
 		same := func(o batch.Removal) bool { return o.Shard == r.Shard }
 		if r.Shard == s.meta.Shard || slices.ContainsFunc(in.Subsume[:i], same) {
-			return fmt.Errorf("the snapshot subsumes %s twice, or subsumes its own shard", r.Shard)
+			return fmt.Errorf("the snapshot lists %s as a merged shard twice, or lists its own shard as merged", r.Shard)
 		}
 	}
 	return nil

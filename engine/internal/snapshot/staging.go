@@ -177,7 +177,7 @@ func (s *Staging) Resume() []byte {
 // that fails for another reason stops the store.
 func (s *Staging) Add(c *chunk.Chunk) error {
 	if s.removed {
-		return fmt.Errorf("stage %s: the staging has been removed", layout.ReceiverName(s.meta))
+		return fmt.Errorf("stage %s: the staged files have been removed", layout.ReceiverName(s.meta))
 	}
 	if s.rc.State.Stopped() {
 		return s.rc.State.StopErr()
@@ -227,11 +227,11 @@ func (s *Staging) examine(c *chunk.Chunk) (table, end []byte, err error) {
 	s.mu.Unlock()
 	switch sum := layout.Checksum(c.SST); {
 	case c.Seq != chunks:
-		return nil, nil, fmt.Errorf("%w, which is %d", ErrChunkOrder, chunks)
+		return nil, nil, fmt.Errorf("%w, which is chunk %d", ErrChunkOrder, chunks)
 	case chunks > 0 && span == chunk.SpanData && c.Span == chunk.SpanSession:
 		return nil, nil, fmt.Errorf("%w: sessions must come before data", ErrChunkOrder)
 	case chunks > 0 && bytes.Compare(c.First, last) <= 0:
-		return nil, nil, fmt.Errorf("%w: it starts at %x, but the previous chunk ends at %x", ErrChunkOrder, c.First, last)
+		return nil, nil, fmt.Errorf("%w: this chunk starts at %x, but the previous chunk ends at %x", ErrChunkOrder, c.First, last)
 	case uint64(c.Size) != uint64(len(c.SST)):
 		return nil, nil, fmt.Errorf("the table has %d bytes, want %d: %w", len(c.SST), c.Size, storeerr.ErrCorrupt)
 	case sum != c.CRC:

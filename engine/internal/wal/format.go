@@ -192,7 +192,7 @@ func (r *partReader) next() (*walPart, error) {
 		r.bad = true
 	}
 	if r.bad || r.at == len(r.frame) {
-		return nil, fmt.Errorf("the record at %s does not follow its layout: %w", from, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("the record at %s is malformed: %w", from, storeerr.ErrCorrupt)
 	}
 	return p, nil
 }
@@ -242,7 +242,7 @@ func appendCheckpoint(b []byte, c checkpoint) []byte {
 // decodeCheckpoint returns the newer one of the copies that are whole.
 func decodeCheckpoint(file []byte) (checkpoint, error) {
 	if len(file) != MaxBlock+CheckpointLen {
-		return checkpoint{}, fmt.Errorf("%s: %d bytes: %w", CheckpointName, len(file), storeerr.ErrCorrupt)
+		return checkpoint{}, fmt.Errorf("%s has the invalid length %d: %w", CheckpointName, len(file), storeerr.ErrCorrupt)
 	}
 	c, err := decodeCheckpointCopy(file[:CheckpointLen])
 	second, secondErr := decodeCheckpointCopy(file[MaxBlock:])

@@ -40,7 +40,7 @@ func (m recentLogs) replaceFrom(shard base.ShardID, index uint64) (*recentLog, e
 		l = &recentLog{first: index}
 		m[shard] = l
 	case index > l.end():
-		return nil, fmt.Errorf("log of %s: entry %d does not follow %d: %w", shard, index, l.end()-1, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("the Raft log of %s: entry %d does not follow entry %d: %w", shard, index, l.end()-1, storeerr.ErrCorrupt)
 	default:
 		l.entries = l.entries[:index-l.first]
 	}

@@ -74,7 +74,7 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		r.checkpoint, err = decodeCheckpoint(b)
 	}
 	if err == nil && r.before(seen) {
-		err = fmt.Errorf("%s is an old copy: it starts the log at %s, but a newer checkpoint started it at %s: %w",
+		err = fmt.Errorf("%s is an old copy: its replay position is %s, but a newer checkpoint had the replay position %s: %w",
 			CheckpointName, r.checkpoint.redo, seen.redo, storeerr.ErrCorrupt)
 	}
 	if err == nil {
@@ -86,7 +86,7 @@ func Check(files Files, seen *checkpoint) (r *Replay, err error) {
 		return nil, err
 	}
 	if r.end < r.synced {
-		return nil, fmt.Errorf("the frame at %s is damaged or missing, although the log was synced up to %s: %w",
+		return nil, fmt.Errorf("the frame at %s is damaged or missing, although the write-ahead log was synced up to %s: %w",
 			r.end, r.synced, storeerr.ErrCorrupt)
 	}
 	sizes, err := ListSegments(r.Dir)
@@ -199,7 +199,7 @@ func (r *Replay) Redo(into *pebble.Batch, full func() error) error {
 // enter adds entries of the loaded segment to the index.
 func (r *Replay) enter(logs recentLogs, p *walPart) error {
 	if len(p.entries) == 0 {
-		return fmt.Errorf("no entries for %s: %w", p.shard, storeerr.ErrCorrupt)
+		return fmt.Errorf("a record in the write-ahead log has no entries for %s: %w", p.shard, storeerr.ErrCorrupt)
 	}
 	l, err := logs.replaceFrom(p.shard, p.index)
 	if err != nil {
@@ -215,7 +215,7 @@ func (r *Replay) enter(logs recentLogs, p *walPart) error {
 // appendValue appends the bytes that a part refers to. They are in a frame that has been checked.
 func (r *Replay) appendValue(repr []byte, p *walPart, segment uint32, values *segmentReader) ([]byte, error) {
 	if p.pos < r.entries || p.pos.Segment() == segment && p.pos.offset()+p.length > len(r.segment) {
-		return nil, fmt.Errorf("a value at %s lies outside the log: %w", p.pos, storeerr.ErrCorrupt)
+		return nil, fmt.Errorf("a value at %s lies outside the write-ahead log: %w", p.pos, storeerr.ErrCorrupt)
 	}
 	if p.pos.Segment() == segment {
 		return append(repr, r.segment[p.pos.offset():][:p.length]...), nil
