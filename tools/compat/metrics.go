@@ -1,8 +1,10 @@
 package main
 
 import (
+	"bytes"
 	"errors"
 	"go/ast"
+	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -11,14 +13,19 @@ import (
 // metrics compares the names in files that import the Prometheus client: strings in lower case with an underscore. One
 // that is put together from parts is told apart by its folder.
 func metrics(old, today string) ([]string, error) {
-	was, err := metricNames(old, false)
+	was, err := metricNames(old)
 	if err != nil {
 		return nil, err
 	}
 	if len(was) == 0 {
 		return nil, errors.New("no metric found in the release")
 	}
-	is, err := metricNames(today, true)
+	is, err := metricNames(today)
+	if err != nil {
+		return nil, err
+	}
+	// A test generates this page from a running node, so it also has the names that the source puts together in other ways.
+	page, err := os.ReadFile(filepath.Join(today, "docs", "reference", "metrics.md"))
 	if err != nil {
 		return nil, err
 	}
@@ -26,7 +33,8 @@ func metrics(old, today string) ([]string, error) {
 	for _, name := range sorted(was) {
 		// A part may live on in a whole name elsewhere, such as that of a renamed metric that is still exported.
 		dir, part, _ := strings.Cut(name, ": ")
-		if !is[name] && !is["shardd_"+filepath.Base(dir)+"_"+part] && !is[dir+": shardd_*_"+part] {
+		documented := bytes.Contains(page, []byte("| `"+name+"` |")) || part != "" && bytes.Contains(page, []byte("_"+part+"` |"))
+		if !is[name] && !is["shardd_"+filepath.Base(dir)+"_"+part] && !documented {
 			out = append(out, name+": removed")
 		}
 	}
@@ -35,9 +43,7 @@ func metrics(old, today string) ([]string, error) {
 
 var metricName = regexp.MustCompile(`^[a-z]+(_[a-z0-9]+)+$`)
 
-// metricNames returns the names below root. withParts adds each whole name without its subsystem, because a release may have
-// declared the subsystem separately.
-func metricNames(root string, withParts bool) (map[string]bool, error) {
+func metricNames(root string) (map[string]bool, error) {
 	out := map[string]bool{}
 	err := sources(root, func(path string, f *ast.File) {
 		dir, _ := filepath.Rel(root, filepath.Dir(path))
@@ -53,10 +59,8 @@ func metricNames(root string, withParts bool) (map[string]bool, error) {
 		ast.Inspect(f, func(n ast.Node) bool {
 			if e, ok := n.(ast.Expr); ok {
 				if s, ok := text(e); ok && metricName.MatchString(s) {
-					if rest, whole := strings.CutPrefix(s, "shardd_"); !whole {
+					if !strings.HasPrefix(s, "shardd_") {
 						s = dir + ": " + s
-					} else if _, part, ok := strings.Cut(rest, "_"); ok && withParts {
-						out[dir+": shardd_*_"+part] = true
 					}
 					out[s] = true
 				}
