@@ -26,7 +26,7 @@ func metrics(old, today string) ([]string, error) {
 	}
 	// A test generates this page from a running node, so it also has the names that the source puts together in other ways.
 	page, err := os.ReadFile(filepath.Join(today, "docs", "reference", "metrics.md"))
-	if err != nil {
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, err
 	}
 	var out []string
