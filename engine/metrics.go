@@ -73,7 +73,8 @@ func (m *engineMetrics) init() {
 	counter(&m.installSeconds, "snapshot_install_seconds_total", "Time spent installing Raft snapshots.")
 	counter(&m.wal.Checkpoints, "wal_checkpoints_total", "Checkpoints, each of which frees the oldest segments of the write-ahead log.")
 	counter(&m.wal.SpilledBytes, "wal_spilled_bytes_total",
-		"Bytes of Raft entries moved from the write-ahead log to tables. If this nears wal_bytes_total, look for a follower that lags.")
+		"Bytes of Raft entries moved from the write-ahead log to tables. If this grows almost as fast as wal_bytes_total, look for a "+
+			"follower that lags.")
 	counter(&m.wal.ReferencedBytes, "wal_referenced_bytes_total",
 		"Bytes saved in the write-ahead log by referring to values in Raft entries instead of logging them again.")
 	m.wal.SyncSeconds = prometheus.NewHistogram(prometheus.HistogramOpts{
@@ -135,7 +136,7 @@ func newCollector(e *Engine) *collector {
 		cache:  desc("entry_cache_bytes", "Bytes of Raft entries in the entry cache."),
 		drops:  desc("events_dropped_total", "Lines of the process log that the engine dropped because the logger did not keep up."),
 		age:    desc("sync_age_seconds", "Age of the oldest unfinished sync."),
-		staged: desc("staging_bytes", "Bytes of incoming Raft snapshots that are staged or announced."),
+		staged: desc("staging_bytes", "Bytes of incoming Raft snapshots that are in the staging directory or are still expected."),
 		free:   desc("disk_free_bytes", "Bytes free on the store's file system."),
 		space:  desc("disk_space_level", "Level of free disk space: 0 enough, 1 low, 2 critical."),
 		gauges: []gauge{

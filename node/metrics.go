@@ -43,7 +43,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	}
 	m.misdirected = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "shardd_node_misdirected_total",
-		Help: "RPCs that reached a different node or cluster than the caller intended, by the end that noticed.",
+		Help: "RPCs that reached a different node or cluster than the caller intended. The label says which end noticed: caller or " +
+			"server.",
 	}, []string{"end"})
 	reg.MustRegister(m.misdirected, m.reports, m.indexed, m.orphans, m.orphanAsks, m.verified)
 	return m

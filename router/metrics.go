@@ -16,12 +16,13 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	f := promutil.Shared(reg)
 	return &metrics{
-		lookups:   f.Counter("shardd_router_lookups_total", "Shard lookups sent to the directory."),
+		lookups: f.Counter("shardd_router_lookups_total", "Requests sent to find out which shard holds a key and where its replicas "+
+			"are."),
 		ambiguous: f.Counter("shardd_router_ambiguous_total", "Writes that ended with an unknown outcome."),
 		retries: f.CounterVec("shardd_router_retries_total",
 			"Failed attempts, after which the request was retried or given up.", "reason"),
 		near: f.CounterVec("shardd_router_replica_reads_total",
-			"Reads that any replica may serve, by the kind of replica that served them.", "by"),
+			"Reads that did not require the leader, by the replica that served them: leader or follower.", "by"),
 	}
 }
 

@@ -96,8 +96,8 @@ func (w *sweeper) init(reg prometheus.Registerer) {
 	w.left.Store(math.MaxUint64)
 	f := promutil.With(reg)
 	w.delay = f.Histogram("shardd_expiry_delay_seconds",
-		"Time from the expiry of the oldest row in a sweep to its removal. Above 2 s, rows expire faster than this node "+
-			"removes them, or their shard had no leader.", prometheus.ExponentialBuckets(0.125, 2, 10))
+		"Time from the expiry of the oldest row in a sweep to its removal. A delay above 2 s means that rows expire faster than this "+
+			"node removes them, or that their shard had no leader.", prometheus.ExponentialBuckets(0.125, 2, 10))
 	w.reads = f.Counter("shardd_expiry_read_waits_total",
 		"Reads that found an expired row before the sweeper did, and waited for its removal.")
 	f.CounterFunc("shardd_expired_rows_total", "Rows that this node's replicas removed because their TTL had passed.",

@@ -100,8 +100,8 @@ func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
 	l.sessions = apply.NewSessionCache(cacheBytes)
 	f := promutil.With(reg)
 	l.waitSeconds = f.HistogramVec("shardd_shard_lock_wait_seconds",
-		"Time that requests waited for locks and claims, by operation. If waits are long, `shardctl locks` shows who holds "+
-			"which keys.", prometheus.ExponentialBuckets(0.00025, 2.5, 12), "operation")
+		"Time that requests waited for keys that were locked, or reserved by a transaction, by operation. If waits are long, `shardctl "+
+			"locks` shows who holds which keys.", prometheus.ExponentialBuckets(0.00025, 2.5, 12), "operation")
 	f.GaugeFunc("shardd_shard_part_bytes", "Memory used by the records of unfinished cross-shard batches.",
 		func() float64 { return float64(l.bytes.Load()) })
 }

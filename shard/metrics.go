@@ -82,8 +82,8 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		overlapped: f.Counter("overlapped_readies_total",
 			"Raft Ready batches processed without waiting for a sync in flight. It rises with writes, unless overlap-syncs is off."),
 		exclusive: f.Counter("exclusive_readies_total",
-			"Raft Ready batches that blocked their group until its syncs finished: elections, membership changes, and writes of "+
-				"a sole voter. If it rises with every write, check whether overlap-syncs is off."),
+			"Raft Ready batches that made a Raft group wait until its disk syncs had finished. Elections, membership changes and "+
+				"writes in a single-voter group cause such waits. If it rises with every write, check whether overlap-syncs is off."),
 
 		proposals: f.Counter("proposals_total", "Raft log entries proposed. Each entry holds one or more client writes."),
 		commitSeconds: f.Histogram("propose_commit_seconds",
@@ -94,18 +94,21 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 
 		readIndexes: f.Counter("read_indexes_total", "Read indexes requested from Raft. Each read index serves all reads that were "+
 			"waiting."),
-		readyReads: f.Counter("ready_reads_total", "Reads that were allowed to run by a read index or a lease."),
+		readyReads: f.Counter("ready_reads_total", "Reads that were ready to run after a read index or a lease confirmed that they "+
+			"would see current data."),
 		leaseReads: f.Counter("lease_index_reads_total",
 			"Reads that got their read index immediately because the leader held a lease."),
 
 		ignoredVotes: f.CounterVec("votes_ignored_total",
-			"Vote requests and orders to campaign that were dropped because this store supports the current leader's lease.", "reason"),
+			"Vote requests and requests to start an election that this store ignored, because it had promised not to vote against the "+
+				"current leader.", "reason"),
 		elections: f.Counter("run_outs_total", "Election timeouts that were cut short because the leader's store was down or the "+
 			"leader had stepped down."),
 		yields: f.Counter("yielded_leaderships_total",
 			"Leaderships transferred away because syncs to this store's disk had stalled."),
 		stepDowns: f.Counter("abdications_total",
-			"Times that a leader stepped down after a failed transfer, because it can no longer hold a lease in that term."),
+			"Times that a leader stepped down after a failed leadership transfer. A leader that has attempted a transfer cannot hold a "+
+				"lease again in the same term."),
 
 		followerReads: f.CounterVec("follower_reads_total",
 			"Reads served by a follower, either from state known to be fresh enough or after getting a read index from the leader.",
@@ -117,16 +120,17 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		drops:   f.CounterVec("messages_dropped_total", "Raft messages dropped, by reason.", "reason"),
 		faults:  f.Counter("faults_total", "Replicas that stopped because of an error."),
 
-		keptAside: f.Counter("kept_aside_total", "Replicas that were stopped and kept because they have writes that the rest of "+
-			"their shard lacks."),
-		forgotten: f.Counter("forgotten_total", "Times that a leader stepped down because a follower lacked entries that it had "+
-			"acknowledged."),
+		keptAside: f.Counter("kept_aside_total", "Replicas that were stopped because they have writes that the shard's other replicas "+
+			"lack. Their data stays on disk."),
+		forgotten: f.Counter("forgotten_total", "Times that a leader stepped down because a follower had acknowledged Raft log entries "+
+			"and then lost them."),
 
 		truncations:      f.Counter("log_truncations_total", "Truncations of Raft logs."),
 		truncatedEntries: f.Counter("log_truncated_entries_total", "Raft log entries removed by truncation."),
 		truncatedBytes:   f.Counter("log_truncated_bytes_total", "Bytes of Raft log entries removed by truncation."),
-		abandoned: f.Counter("catch_ups_abandoned_total", "Times that a leader stopped keeping its Raft log for a follower that "+
-			"was sent a Raft snapshot. If it keeps rising, the follower is not catching up; the leader's process log names the cause."),
+		abandoned: f.Counter("catch_ups_abandoned_total", "Times that a leader gave up keeping the Raft log entries that a follower "+
+			"needs to catch up after a Raft snapshot. If it keeps rising, the follower is not catching up; the leader's process log "+
+			"names the cause."),
 
 		created:   f.Counter("replicas_created_total", "Replicas created, either for an incoming Raft message or for a new shard."),
 		removed:   f.Counter("replicas_removed_total", "Replicas removed."),
@@ -140,7 +144,8 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		declines: f.CounterVec("snapshots_declined_total", "Raft snapshots that this store declined, by reason.", "reason"),
 
 		freezes: f.CounterVec("freezes_total", "Times that a replica was frozen for a merge, or thawed again.", "step"),
-		merges:  f.CounterVec("merges_total", "Merges decided in the Raft logs of this store's replicas, by decision.", "decision"),
+		merges: f.CounterVec("merges_total", "Shard merges that this store's replicas have seen end, by decision: committed or "+
+			"aborted.", "decision"),
 
 		measures: f.Counter("size_measurements_total", "Measurements of a shard's size."),
 

@@ -64,7 +64,7 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		compressed: f.Counter("shardd_transport_compress_output_bytes_total",
 			"Size of the compressed frame bodies after compression, in bytes."),
 		unreach: f.Counter("shardd_transport_unreachable_reports_total",
-			"Lost Raft append messages that were reported to their Raft groups."),
+			"Times that a Raft group was told that a follower is unreachable because an append message was lost."),
 
 		livenessDrops: f.CounterVec("shardd_transport_dropped_liveness_total", "Liveness messages dropped, by reason.", "reason"),
 	}

@@ -127,8 +127,8 @@ func Table(c *Config) []*Setting {
 		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console. auto: " +
 			"callers with a certificate or a token, and any caller on this machine. open: without TLS, everyone who can reach the " +
 			"HTTP address, with admin rights. off: no one."},
-		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that browsers use to reach an open console, " +
-			"if it differs from the host in --http and --advertise."},
+		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that browsers use to reach the web console when " +
+			"console is set to open. Set it if it differs from the host in --http and --advertise."},
 		{Name: "join", Value: listVar(&c.Join), Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed " +
 			"only for the first start, because a member remembers its peers."},
 		{Name: "name", Value: nameVar(&c.Name), Doc: "Name of the node, such as db-1. `shardctl` shows the name next to the node " +
@@ -173,17 +173,16 @@ func Table(c *Config) []*Setting {
 			Doc: "Maximum number of requests that the node traces per second, including requests that callers have sampled. " +
 				"Further requests are served without tracing."},
 
-		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Doc: "Soft memory limit: near it, the Go GC runs more often " +
-			"instead of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if that is " +
-			"less than 2GiB. -1 means no limit."},
+		{Name: "memory-limit", Value: bytesVar(&c.MemoryLimit, 0), Doc: "Soft memory limit: near it, the Go GC runs more often instead " +
+			"of letting the heap grow. 0 means half of the memory of the machine or cgroup, or three quarters if the memory is less " +
+			"than 2GiB. -1 means no limit."},
 		{Name: "gc-percent", Value: intVar(&c.GCPercent, defaults.GCPercent, 10, 10000), Doc: "Upper limit for GOGC. With a small " +
 			"heap, a higher value saves CPU time: at Go's default of 100, the GC uses a fifth of the CPU time. GOGC in the " +
 			"environment overrides the defaults of gc-percent and gc-slack."},
-		{Name: "gc-slack", Value: bytesVar(&c.GCSlack, 48<<20), Doc: "Maximum amount of garbage between two GC cycles; the node " +
-			"lowers GOGC to stay within it. This matters because caches and memtables count as live heap, so a percentage of the " +
-			"heap is far more than the GC needs. A higher value uses more memory and makes GC cycles rarer. With 0, only " +
-			"gc-percent applies. The default is at most an eighth of the memory, and with 2GiB or more it grows with the number " +
-			"of replicas."},
+		{Name: "gc-slack", Value: bytesVar(&c.GCSlack, 48<<20), Doc: "Maximum amount of garbage between two GC cycles; the node lowers " +
+			"GOGC to stay within it. Caches and memtables count as live heap, so GOGC alone would let too much garbage build up. A " +
+			"higher value uses more memory and makes GC cycles rarer. With 0, only gc-percent applies. The default is at most an " +
+			"eighth of the memory. With 2GiB of memory or more, the default grows with the number of replicas."},
 		{Name: "huge-pages", Value: boolVar(&c.HugePages, true), Doc: "Request transparent huge pages while the node is busy, if " +
 			"Linux is set to grant them on request (madvise). This saves CPU time and uses about a tenth more memory. It has no " +
 			"effect with less than 2GiB of memory, with gc-slack 0, or if GOGC is set."},
@@ -196,17 +195,16 @@ func Table(c *Config) []*Setting {
 			Doc: "Election timeout in ticks. A follower that gets no heartbeat starts an election after one to two times this " +
 				"timeout. Use the same value on all nodes."},
 		{Name: "leases", Value: boolVar(&c.Leases, true), Field: "NoLeases", Doc: "Use leader leases, so that leaders serve " +
-			"linearizable reads without contacting a quorum and idle shards can sleep. A node without leases neither requests nor " +
-			"grants lease support, so leaders elsewhere depend on the remaining nodes for their leases. Use the same value on all " +
-			"nodes."},
+			"linearizable reads without contacting a quorum and idle shards can sleep. If false, leaders on this node hold no leases, " +
+			"and this node does not count towards the quorum that other leaders need for a lease. Use the same value on all nodes."},
 		{Name: "sleep", Value: boolVar(nil, true), Field: "NoSleep", Doc: "Let idle shards sleep, so that they send no messages " +
 			"and use no CPU time. If false, the leader of an idle shard sends a heartbeat every 40 ticks. Shards sleep only if " +
 			"leases is true."},
 		{Name: "lease-support", Value: durationVar(&c.LeaseSupport, defaults.LeaseSupportTicks*defaults.Tick), Field: "LeaseSupport",
-			Doc: "Time for which a node promises not to elect replacements for the leaders on another node. The promise is " +
-				"renewed three times per period. A shorter time gives faster failover, but a node that pauses briefly loses its " +
-				"leases sooner. After a restart, a node stays out of elections for the time that it had promised. Use the same " +
-				"value on all nodes. If two nodes differ, the lower value applies between them."},
+			Doc: "Duration of the promise on which leader leases rely: a node promises another node not to vote against that node's " +
+				"leaders. The promise is renewed three times per period. A shorter time gives faster failover, but a node that pauses " +
+				"briefly loses its leases sooner. After a restart, a node stays out of elections for the time that it had promised. " +
+				"Use the same value on all nodes. If two nodes differ, the lower value applies between them."},
 		{Name: "clock-margin", Value: floatVar(&c.ClockMargin, defaults.ClockMargin, 0.001, 0.5), Field: "ClockMargin",
 			Doc: "Largest relative difference between the clock rates of two nodes. A leader shortens its lease by this fraction. " +
 				"Reads may be stale if clocks drift more than this; quartz clocks and virtual machines stay within 0.001. Use the " +
@@ -216,9 +214,9 @@ func Table(c *Config) []*Setting {
 			"With 0, the number depends on the number of CPUs."},
 		{Name: "apply-workers", Value: intVar(nil, 0, 0, 1024), Field: "ApplyWorkers", Doc: "Number of workers that apply " +
 			"committed Raft entries. With 0, the number depends on the number of CPUs."},
-		{Name: "overlap-syncs", Value: boolVar(nil, true), Field: "NoOverlap", Doc: "Commit, apply and acknowledge durable writes " +
-			"while later writes are still being synced to disk. If false, a shard waits for each sync, so writes take longer " +
-			"under load. Durability is the same either way, and nodes may use different values."},
+		{Name: "overlap-syncs", Value: boolVar(nil, true), Field: "NoOverlap", Doc: "Let a shard commit, apply and acknowledge the " +
+			"writes that are already on disk while it is still syncing later writes. If false, a shard waits for each sync, so writes " +
+			"take longer under load. Durability is the same either way, and nodes may use different values."},
 
 		{Name: "cache", Value: bytesVar(&c.CacheBytes, defaults.CacheBytes), Field: "CacheBytes", Doc: "Size of the storage " +
 			"engine's block cache. A larger cache saves disk reads when the data does not fit in it. With less than 2GiB of " +
@@ -252,14 +250,14 @@ func Table(c *Config) []*Setting {
 				"to the node."},
 
 		{Name: "watch-history", Value: bytesVar(nil, 0), Field: "WatchHistoryBytes", Doc: "Maximum memory for the change log of " +
-			"watched ranges. A watcher that falls further behind than the change log reaches must start again. 0 means 1/32 of " +
-			"the memory, but between 8 and 128 MiB."},
-		{Name: "max-views", Value: intVar(nil, defaults.MaxViews, 1, 4096), Field: "MaxViews", Doc: "Maximum number of views that " +
-			"the node keeps open. A view is the pinned state behind a read snapshot or a backup. The node rejects further views; " +
-			"`shardctl views list` shows the open views."},
-		{Name: "view-disk-limit", Value: bytesVar(nil, 0), Field: "ViewDiskBytes", Doc: "Maximum disk space for obsolete files " +
-			"that open views keep from being deleted. Above the limit, the node drops its copies of the oldest views. 0 means a " +
-			"quarter of the disk."},
+			"watched ranges. If a watcher needs changes that are no longer in the change log, it must read the current rows again. 0 " +
+			"means 1/32 of the memory, but between 8 and 128 MiB."},
+		{Name: "max-views", Value: intVar(nil, defaults.MaxViews, 1, 4096), Field: "MaxViews", Doc: "Maximum number of views that the " +
+			"node keeps open. A view is the point-in-time data that nodes keep for a read snapshot or a backup. The node rejects " +
+			"further views; `shardctl views list` shows the open views."},
+		{Name: "view-disk-limit", Value: bytesVar(nil, 0), Field: "ViewDiskBytes", Doc: "Maximum disk space for obsolete files that " +
+			"cannot be deleted because open views still use them. Above the limit, the node frees the data that it keeps for the " +
+			"oldest views. 0 means a quarter of the disk."},
 
 		{Name: "backup-dir", Value: stringVar(nil, ""), Field: "Backup.Dir", Doc: "Directory in which the node may write and read " +
 			"backups. All nodes must see the same files there, for example on a network file system. If empty, backups to " +
@@ -285,8 +283,8 @@ func Table(c *Config) []*Setting {
 			Doc: "URL of the token service or metadata service for backup-s3-auth. If empty, the node uses the provider's " +
 				"standard URL."},
 
-		{Name: "log-factor", Value: intVar(nil, defaults.LogFactor, 1, 1000), Field: "LogFactor", Doc: "A leader keeps Raft log " +
-			"for a lagging follower up to this multiple of the shard's size. A follower that is further behind gets a Raft " +
+		{Name: "log-factor", Value: intVar(nil, defaults.LogFactor, 1, 1000), Field: "LogFactor", Doc: "Amount of Raft log that a " +
+			"leader keeps for a lagging follower, as a multiple of the shard's size. A follower that is further behind gets a Raft " +
 			"snapshot, which is cheaper."},
 		{Name: "log-floor", Value: bytesVar(nil, defaults.LogFloorBytes), Field: "LogFloorBytes", Doc: "Amount of Raft log that a " +
 			"shard may keep for its followers, however small the shard is."},
@@ -296,9 +294,10 @@ func Table(c *Config) []*Setting {
 		{Name: "log-store-cap", Value: bytesVar(nil, defaults.LogStoreCapBytes), Field: "LogStoreCapBytes",
 			Doc: "Maximum total size of the node's Raft logs. Above it, the largest Raft logs are truncated first, except for " +
 				"entries that a follower needs to catch up after a Raft snapshot."},
-		{Name: "log-spare", Value: bytesVar(nil, defaults.LogSpareBytes), Field: "LogSpareBytes", Doc: "Extra Raft log to keep, " +
-			"summed over active shards, so that a new leader can catch a follower up without a Raft snapshot. A larger value " +
-			"causes more compactions, because entries that outlive three memtables of writes are written to tables."},
+		{Name: "log-spare", Value: bytesVar(nil, defaults.LogSpareBytes), Field: "LogSpareBytes", Doc: "Extra Raft log to keep, summed " +
+			"over active shards, so that a new leader can catch a follower up without a Raft snapshot. A larger value causes more " +
+			"compactions, because an entry moves to the engine's tables if it is still kept after later writes have filled three " +
+			"memtables."},
 
 		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
 			"reject writes that add data, and no replicas are moved to the node. 0 means 3% of the disk, but between 512MiB and " +

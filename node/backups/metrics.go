@@ -37,8 +37,8 @@ func newMetrics(reg prometheus.Registerer, e *engine.Engine) *metrics {
 			"Time of the last successful backup, per schedule and for unscheduled backups; 0 before the first. Only the meta "+
 				"shard's leader reports it.", "schedule"),
 		overdue: f.GaugeVec("shardd_backup_overdue_timestamp_seconds",
-			"Time at which the second backup after a schedule's last successful backup is due. If this time has passed, see "+
-				"`shardctl backup status`.", "schedule"),
+			"Time at which a schedule will have missed two backups in a row, unless a backup succeeds first. If this time has passed, "+
+				"see `shardctl backup status`.", "schedule"),
 	}
 	return m
 }

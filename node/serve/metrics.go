@@ -28,13 +28,14 @@ type metrics struct {
 func newMetrics(reg prometheus.Registerer) *metrics {
 	f := promutil.With(reg)
 	return &metrics{
-		frames:  f.CounterVec("shardd_node_frames_total", "Frames on batched operation streams.", "direction"),
-		ops:     f.CounterVec("shardd_node_operations_total", "Operations received on batched streams.", "class"),
-		refused: f.CounterVec("shardd_node_refused_operations_total", "Operations answered without reaching the store.", "reason"),
+		frames: f.CounterVec("shardd_node_frames_total", "Frames on batched operation streams.", "direction"),
+		ops:    f.CounterVec("shardd_node_operations_total", "Operations received on batched streams.", "class"),
+		refused: f.CounterVec("shardd_node_refused_operations_total", "Operations that the node rejected before they reached the "+
+			"store, by reason.", "reason"),
 		streams: f.Gauge("shardd_node_operation_streams", "Open batched operation streams."),
 		scans:   f.Gauge("shardd_node_waiting_scans", "Scans that wait for a scan worker."),
 		parallelGets: f.Counter("shardd_node_parallel_gets_total",
-			"Gets that ran concurrently with their stream because many recent gets had to wait for the disk."),
+			"Gets that ran in parallel with the other operations of their stream, because many recent gets had to wait for the disk."),
 		latency: newLatencies(f),
 	}
 }
@@ -57,7 +58,8 @@ var latencyBounds = prometheus.ExponentialBuckets(8.192e-6, 2, 21)
 
 func newLatencies(f promutil.Factory) *latencies {
 	l := &latencies{vec: f.HistogramVec("shardd_node_latency_seconds",
-		"Time per stage of sampled requests on batched streams. The commit stage includes replicate and sync.",
+		"Time that requests spent in each stage, for a sample of the requests on batched streams. The commit stage includes the "+
+			"replicate and sync stages.",
 		latencyBounds, "operation", "stage")}
 	for s := range shard.NumStages {
 		if s != shard.StageRead {

@@ -127,11 +127,11 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Cross-shard batches that this node has coordinated, by result. The result "+
 				"condition-failed includes transaction conflicts.", "code"),
 		tries: f.CounterVec("shardd_txn_tries_total",
-			"Two-phase commit attempts of cross-shard batches, by outcome. Many locked attempts mean "+
-				"that batches compete for the same keys.", "outcome"),
+			"Two-phase commit attempts of cross-shard batches, by outcome. If the outcome is often `locked`, batches are competing for "+
+				"the same keys.", "outcome"),
 		recoveries: f.CounterVec("shardd_txn_recoveries_total",
-			"Cross-shard batches that this node recovered for their coordinator, by outcome. "+
-				"Failures mean that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
+			"Cross-shard batches that this node recovered because their coordinator had not finished them, by outcome. Failures mean "+
+				"that a shard of the batch has no quorum: see `shardctl health`.", "outcome"),
 		lockSeconds: f.Histogram("shardd_txn_lock_seconds",
 			"Time from the first Prepare of a two-phase commit attempt until its last lock is released.",
 			prometheus.ExponentialBuckets(0.00025, 2.5, 12)),

@@ -80,8 +80,8 @@ func New(cfg Config) *Service {
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	f := promutil.With(cfg.Registerer)
 	s.events = f.Counter("shardd_watch_events_total", "Rows and changes sent to watchers. `shardctl watches` lists the watchers.")
-	s.lost = f.Counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The "+
-		"process log names the watcher. Make it read faster, or raise watch-history.")
+	s.lost = f.Counter("shardd_watch_lost_total", "Times that a watcher missed changes and had to read some keys again. The process "+
+		"log names the watcher. Make the watcher read faster, or raise watch-history.")
 	s.failovers = f.Counter("shardd_watch_failovers_total", "Times that a watch had to switch to another replica. Elections, "+
 		"merges and moves cause a few. If this keeps rising, see `shardctl health`.")
 	waits := f.Counter("shardd_watch_memory_waits_total", "Times that events had to wait for memory. If it keeps rising, "+
@@ -98,7 +98,8 @@ func New(cfg Config) *Service {
 			return float64(bytes)
 		})
 	f.GaugeFunc("shardd_watch_ranges",
-		"Ranges for which this node keeps a change log, because a watch on any node uses them or did so recently.", func() float64 {
+		"Key ranges for which this node keeps a change log. It does so while a client of any node watches the range, and for a while "+
+			"afterwards.", func() float64 {
 			ranges, _ := cfg.Store.HistorySize()
 			return float64(ranges)
 		})

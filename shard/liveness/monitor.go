@@ -594,12 +594,14 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 	f := promutil.With(prometheus.WrapRegistererWithPrefix("shardd_liveness_", reg))
 	drops := f.CounterVec("dropped_bodies_total", "Liveness heartbeats from other stores that were rejected, by reason.", "reason")
 	m := &metrics{
-		sent:       f.Counter("sent_bodies_total", "Liveness heartbeats handed to the transport."),
-		received:   f.Counter("received_bodies_total", "Liveness heartbeats from other stores that were accepted."),
-		supporting: f.Gauge("supported_stores", "Other stores whose leases this store supports."),
-		supported:  f.Gauge("supporting_stores", "Other stores that support this store's leases."),
-		longest: f.Gauge("longest_promise_seconds", "Longest period of lease support that this store may grant now. It grows "+
-			"when support lapses repeatedly."),
+		sent:     f.Counter("sent_bodies_total", "Liveness heartbeats handed to the transport."),
+		received: f.Counter("received_bodies_total", "Liveness heartbeats from other stores that were accepted."),
+		supporting: f.Gauge("supported_stores", "Other stores that this store supports: it has promised not to vote against their "+
+			"leaders."),
+		supported: f.Gauge("supporting_stores", "Other stores that support this store: they have promised not to vote against its "+
+			"leaders."),
+		longest: f.Gauge("longest_promise_seconds", "Current upper limit on how long this store promises not to vote against another "+
+			"store's leaders. The limit starts at lease-support, and grows if promises repeatedly expire before they are renewed."),
 		epochs: f.Counter("epochs_total", "Times that this store began to support another store's leases."),
 		lapses: f.CounterVec("lapses_total",
 			"Times that this store's support for another store's leases ended, by reason.", "reason"),
@@ -607,8 +609,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 			"Times that another store's support for this store's leases ended, by reason.", "reason"),
 		released: f.Counter("releases_total", "Notices from other stores that they no longer lead a shard."),
 		asked:    f.Counter("questions_total", "Queries from other stores about whether this store still leads a shard."),
-		forgotten: f.Counter("forgotten_hints_total", "Leadership notices and queries that were dropped because the receiving "+
-			"store acknowledged none of them."),
+		forgotten: f.Counter("forgotten_hints_total", "Notices and queries about who leads a shard that this store dropped, because "+
+			"too many were waiting for another store to acknowledge them."),
 	}
 	for reason := range m.dropped {
 		if name := outcomeNames[reason]; name != "" {

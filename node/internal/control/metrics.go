@@ -51,8 +51,8 @@ func newDriverMetrics(reg prometheus.Registerer) *driverMetrics {
 		}),
 		problems: gauges("shardd_driver_problem_shards", "kind", "Shards that need a change, by kind of problem: "+
 			"without_quorum, short_of_voters, misplaced, too_many_replicas and others."),
-		spread: gauges("shardd_driver_spread", "of", "Difference between the highest and the lowest replica count, or leader count, "+
-			"of the eligible nodes. Operators in flight count as finished."),
+		spread: gauges("shardd_driver_spread", "of", "Difference between the highest and the lowest replica count, or leader count, of "+
+			"the eligible nodes. The counts assume that all running moves and leader transfers have finished."),
 		noRoom:   gauge("shardd_driver_nodes_without_room", "Nodes whose disk is too full to receive replicas for balancing."),
 		shards:   gauge("shardd_driver_shards", "Shards that the placement driver knows from the reports of the nodes."),
 		mismatch: gauge("shardd_driver_digest_mismatches", "Full node reports whose digest did not match their content."),

@@ -82,12 +82,13 @@ func NewRollbackDetector(cfg RollbackConfig) *RollbackDetector {
 	r := &RollbackDetector{cfg: cfg}
 	r.counters = prometheus.NewGaugeVec(prometheus.GaugeOpts{
 		Name: "shardd_node_tally",
-		Help: "The write counter of each node, as last seen by this node. It grows while a node accepts Raft log entries or votes.",
+		Help: "Each node's write counter as last seen by this node, used to detect a node that runs on an old copy of its data. The " +
+			"counter grows while the node stores Raft log entries or votes.",
 	}, []string{"node"})
 	r.rollbacks = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "shardd_node_old_copies_total",
-		Help: "Times that a node was found to run on an old copy of its data. The outcome is refused if that node was a peer, " +
-			"and others-keep-out if it was this node.",
+		Help: "Times that a node was found to run on an old copy of its data. The outcome label is `refused` for a peer, and " +
+			"`others-keep-out` for this node.",
 	}, []string{"outcome"})
 	cfg.Registerer.MustRegister(r.counters, r.rollbacks)
 	r.mu.verified, r.mu.asking = make(map[base.StoreID]bool), make(map[base.StoreID]bool)
