@@ -97,7 +97,7 @@ func (r *recvStream) take(a *assembly, p *sharddv1.SnapshotPart) (ev event, err 
 	case c == nil:
 		return ev, status.Error(codes.InvalidArgument, "a chunk starts without its header")
 	case p.GetChunk() != c.Seq || len(c.SST)+len(data) > int(c.Size):
-		return ev, status.Errorf(codes.DataLoss, "received a part of chunk %d that does not fit into the current chunk %d",
+		return ev, status.Errorf(codes.DataLoss, "received data for chunk %d, but it is too long or chunk %d was expected",
 			p.GetChunk(), c.Seq)
 	}
 	a.chunk.SST = append(a.chunk.SST, data...)
