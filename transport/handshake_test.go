@@ -70,8 +70,6 @@ func TestSecondProcessOnACopiedDirectoryIsFenced(t *testing.T) {
 		t.Errorf("fenced with %v", err)
 	}
 	sendUntil(t, one, two, voteMsg(3)) // the first one goes on
-	two.rec.mu.Lock()
-	defer two.rec.mu.Unlock()
 	if two.rec.has(raftpb.MsgVote, 2) || len(one.fenced) != 0 {
 		t.Error("the copy was heard, or the original fenced")
 	}
@@ -85,8 +83,6 @@ func TestWrongStoreAtAnAddressIsNoReasonToStop(t *testing.T) {
 	untilMetric(t, "the refusal", two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedWrongID.String()))
 	three := start(t, b, 3, "", nil) // takes its address back
 	sendUntil(t, one, three, voteMsg(2))
-	two.rec.mu.Lock()
-	defer two.rec.mu.Unlock()
 	if len(one.fenced) != 0 || two.rec.has(raftpb.MsgVote, 1) {
 		t.Error("fenced, or stepped for somebody else")
 	}
@@ -116,10 +112,7 @@ func TestARemovedStoreIsCutOffAndToldWhy(t *testing.T) {
 		t.Errorf("fenced with %v", err)
 	}
 	untilMetric(t, "the refusal", two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedRemoved.String()))
-	two.rec.mu.Lock()
-	heard := two.rec.has(raftpb.MsgVote, 2)
-	two.rec.mu.Unlock()
-	if heard || len(two.fenced) != 0 {
+	if two.rec.has(raftpb.MsgVote, 2) || len(two.fenced) != 0 {
 		t.Error("a vote of a removed store was stepped, or it has fenced the one that removed it")
 	}
 	two.tr.Unfence(1)

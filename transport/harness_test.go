@@ -150,7 +150,14 @@ func (r *recorder) lostGroups() []group {
 	return slices.Clone(r.lost)
 }
 
+// has reports whether a message has arrived. A condition of until, which holds the lock, calls hasLocked.
 func (r *recorder) has(typ raftpb.MessageType, index uint64) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.hasLocked(typ, index)
+}
+
+func (r *recorder) hasLocked(typ raftpb.MessageType, index uint64) bool {
 	for i := range r.msgs {
 		if r.msgs[i].Msg.Type == typ && r.msgs[i].Msg.Index == index {
 			return true
@@ -251,7 +258,7 @@ func sendUntil(t testing.TB, from, to *store, m wire.RaftMessage) {
 	defer wg.Wait()
 	defer cancel()
 	to.rec.until(t, fmt.Sprintf("%s %d", m.Msg.Type, m.Msg.Index), func() bool {
-		return to.rec.has(m.Msg.Type, m.Msg.Index)
+		return to.rec.hasLocked(m.Msg.Type, m.Msg.Index)
 	})
 }
 

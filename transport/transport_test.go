@@ -105,7 +105,7 @@ func TestFullQueueDropsWithoutBlockingOthers(t *testing.T) {
 	// Neither another peer nor this peer's control lane waits.
 	sendUntil(t, one, three, appendMsg(1, 7, data))
 	one.tr.Send(2, []wire.RaftMessage{voteMsg(9)})
-	stuck.until(t, "a vote past a full bulk lane", func() bool { return stuck.has(raftpb.MsgVote, 9) })
+	stuck.until(t, "a vote past a full bulk lane", func() bool { return stuck.hasLocked(raftpb.MsgVote, 9) })
 	release()
 	stuck.until(t, "the queue to drain", func() bool { return len(stuck.msgs) > 20 })
 }
@@ -163,7 +163,7 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 	for _, s := range []*store{two, three} {
 		sendUntil(t, one, s, voteMsg(1)) // the link is up
 		one.tr.Send(s.id, []wire.RaftMessage{voteMsg(2)})
-		s.rec.until(t, "no vote is under way", func() bool { return s.rec.has(raftpb.MsgVote, 2) })
+		s.rec.until(t, "no vote is under way", func() bool { return s.rec.hasLocked(raftpb.MsgVote, 2) })
 	}
 	frames := func() float64 { // the sender counts a frame only after it may have arrived
 		return value(two.tr.metrics.lanes[controlLane].framesIn) + value(three.tr.metrics.lanes[controlLane].framesIn)
