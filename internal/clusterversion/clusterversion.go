@@ -26,10 +26,12 @@ const (
 	// V3 brings the write-ahead log that a store keeps in segment files of its own. Beats of store liveness say how
 	// fast a store takes writes.
 	V3 Version = 3
+	// V4 changes nothing in a store's files.
+	V4 Version = 4
 
 	// Oldest and Latest are the range that this binary speaks.
 	Oldest = V1
-	Latest = V3
+	Latest = V4
 )
 
 // String returns the number.
