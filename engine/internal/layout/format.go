@@ -34,6 +34,7 @@ var PebbleFormats = [...]pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V1
 	pebble.FormatValueSeparation, // V2
 	pebble.FormatValueSeparation, // V3
+	pebble.FormatValueSeparation, // V4
 }
 
 // PebbleFormat is the format of a store whose cluster is at v.
