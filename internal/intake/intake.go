@@ -119,7 +119,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 		l.open.Store(from, c)
 		out, ok := l.admit(c)
 		if out != nil {
-			out.turnAway(0)
+			go out.turnAway(0, trialLeast) // Accept must not wait for a client that does not read
 		}
 		if !ok {
 			l.open.CompareAndDelete(from, c)
@@ -323,7 +323,7 @@ func (c *conn) Read(b []byte) (int, error) {
 	if first {
 		isNode := c.other.MayBeNode && c.l.cfg.Node(path)
 		if !c.l.asked(c, isNode) {
-			c.turnAway(c.frames.first)
+			c.turnAway(c.frames.first, trialMost)
 			return 0, errTurnedAway
 		}
 		if isNode {
@@ -364,7 +364,10 @@ func (c *conn) leave() {
 
 // turnAway ends a connection none of whose requests was handed on, and says that, so that they can be made elsewhere. A client
 // that has too many of them is told so in answer to the request on stream, its first one; 0: it has made none.
-func (c *conn) turnAway(stream uint32) {
+//
+// The write may take as long as wait. That must be far longer than a busy machine delays a goroutine, because the write is not
+// even tried once its deadline has passed.
+func (c *conn) turnAway(stream uint32, wait time.Duration) {
 	c.once.Do(func() {
 		c.l.mu.Lock()
 		inner, why := c.inner, c.over
@@ -374,11 +377,6 @@ func (c *conn) turnAway(stream uint32) {
 			c.l.turnedAway()
 		} else if answer := c.l.cfg.Accounts.Refused(why, stream); stream != 0 {
 			last = answer
-		}
-		// The time may pass on a busy machine before the write is tried. Only the connection's own reader can afford more of it.
-		wait := time.Millisecond
-		if stream != 0 {
-			wait = trialMost
 		}
 		if err := c.Conn.SetWriteDeadline(time.Now().Add(wait)); err == nil && inner != nil {
 			_, _ = inner.Write(last) // it is closed in any case
@@ -390,7 +388,7 @@ func (c *conn) turnAway(stream uint32) {
 // expire ends a trial that has brought nothing.
 func (c *conn) expire() {
 	if c.l.giveUp(c) {
-		c.turnAway(0)
+		c.turnAway(0, trialMost)
 	}
 }
 
