@@ -99,7 +99,7 @@ func TestWritesDuringTheStreamAreNotInIt(t *testing.T) {
 func TestABrokenStreamGoesOnBehindWhatIsStaged(t *testing.T) {
 	r := seeded(t)
 	p := newPair(t, options{})
-	d := p.testShard(10, 4000, 500)
+	d := p.testShard(10, 8000, 500) // over 60 chunks, so that the streams that break cannot bring all of them
 	want := contents(t, p.from.engine, d)
 	var mu sync.Mutex
 	var taps []*tap
