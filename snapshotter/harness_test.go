@@ -234,7 +234,7 @@ func (h *host) start(o options) {
 	h.service, h.server = s, grpc.NewServer(transport.ServerOptions()...)
 	s.Register(h.server)
 	h.wg.Go(func() {
-		if err := h.server.Serve(l); err != nil {
+		if err := h.server.Serve(l); err != nil && !errors.Is(err, grpc.ErrServerStopped) { // Stop may come before Serve
 			h.t.Error(err)
 		}
 	})
