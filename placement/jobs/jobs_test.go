@@ -244,12 +244,8 @@ func TestUndrainCancelsTheRunningDrain(t *testing.T) {
 		probe := &placement.Job{
 			Spec: placement.JobSpec{Kind: placement.JobPromote, Shard: 2, To: 3}, State: placement.JobRunning,
 		}
-		if err := b.dir.CreateJob(ctx, probe); errors.As(err, &busy) {
+		if err := b.dir.Busy(ctx, probe); errors.As(err, &busy) {
 			return nil
-		}
-		probe.State = placement.JobCancelled
-		if err := b.dir.PutJob(ctx, probe); err != nil && !errors.Is(err, placement.ErrStale) {
-			return err
 		}
 		return errPending
 	})
