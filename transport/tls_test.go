@@ -201,26 +201,30 @@ func TestARenewedCertificateIsShownWithoutARestart(t *testing.T) {
 // Whoever opens a connection and goes silent is closed in time, and holds nobody up meanwhile.
 func TestASlowHandshakeEndsAndHoldsNobodyUp(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
-	addr := whoCalls(t, tlsOf(t, ca.Node(1), TLSRequire), grpc.ConnectionTimeout(300*time.Millisecond))
-	var slow []net.Conn
-	for _, first := range []string{"", "\x16", "\x16\x03\x01\x02\x00\x01", "P", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"} {
-		c, err := net.Dial("tcp", addr)
-		if err != nil {
-			t.Fatal(err)
+	beginSlowly := func(timeout time.Duration) (addr string, slow []net.Conn) {
+		addr = whoCalls(t, tlsOf(t, ca.Node(1), TLSRequire), grpc.ConnectionTimeout(timeout))
+		for _, first := range []string{"", "\x16", "\x16\x03\x01\x02\x00\x01", "P", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"} {
+			c, err := net.Dial("tcp", addr)
+			if err != nil {
+				t.Fatal(err)
+			}
+			t.Cleanup(func() { c.Close() })
+			if _, err := c.Write([]byte(first)); err != nil {
+				t.Fatal(err)
+			}
+			slow = append(slow, c)
 		}
-		defer c.Close()
-		if _, err := c.Write([]byte(first)); err != nil {
-			t.Fatal(err)
-		}
-		slow = append(slow, c)
+		return addr, slow
 	}
 	opts, err := ClientTLS(ca.File, "", "")
 	if err != nil {
 		t.Fatal(err)
 	}
+	addr, _ := beginSlowly(patience) // the timeout applies to the good handshake too
 	if _, err := ask(t, addr, 0, opts); err != nil {
 		t.Errorf("beside slow ones: %v", err)
 	}
+	_, slow := beginSlowly(300 * time.Millisecond)
 	for i, c := range slow {
 		if err := c.SetReadDeadline(time.Now().Add(patience)); err != nil {
 			t.Fatal(err)
