@@ -218,7 +218,16 @@ func start(t testing.TB, b *book, id base.StoreID, addr string, edit func(*Confi
 		wg.Wait()
 	})
 	t.Cleanup(s.stop)
+	for !s.runs() { // until then it refuses streams, and a message that is sent only once would be lost
+		time.Sleep(time.Millisecond)
+	}
 	return s
+}
+
+func (s *store) runs() bool {
+	s.tr.mu.RLock()
+	defer s.tr.mu.RUnlock()
+	return s.tr.mu.running != nil
 }
 
 func appendMsg(shard base.ShardID, index uint64, data []byte) wire.RaftMessage {
