@@ -135,6 +135,11 @@ func TestAnotherRangeIsMeasuredAtOnce(t *testing.T) {
 	for i := range 600 {
 		c.put(7, fmt.Sprintf("a%05d", i), incompressible(16<<10, i))
 	}
+	// Bytes in memtables count for the shard whatever its range, so most must be in tables.
+	waitUntil(t, "the flushes end", func() bool {
+		e := n.eng.FlushEpoch()
+		return e.Flushed == e.Now
+	})
 	full, _ := n.size(7)
 	r := n.store.replicas.lookup(7)
 	d := r.desc.Load().Clone()
