@@ -145,27 +145,39 @@ func DecodeBootstrap(b []byte) (*Bootstrap, error) {
 }
 
 // Descriptors returns the descriptor of the meta shard, and those of the user shards in key order. The first replica
-// in a descriptor campaigns first. The order of the nodes rotates from shard to shard, so that the leaders are spread.
+// in a descriptor campaigns first, and is chosen so that the leaders are spread.
+//
+// Nodes of different releases may finish the same bootstrap, so the result must never change for a given cluster version.
 func (f *Bootstrap) Descriptors() (meta *base.Descriptor, shards []*base.Descriptor) {
-	meta = f.descriptor(base.MetaShard, base.SystemStart(), base.SystemEnd(), 0)
+	meta = firstDescriptor(base.MetaShard, base.SystemStart(), base.SystemEnd(), f.rotated(0))
+	place := f.rotated
+	if p := newFirstPlacer(f); p != nil {
+		place = func(int) []base.StoreID { return p.next() }
+	}
 	start := base.UserStart()
 	for i := range len(f.Splits) + 1 {
 		end := base.UserEnd()
 		if i < len(f.Splits) {
 			end = base.UserKey(f.Splits[i])
 		}
-		shards = append(shards, f.descriptor(base.MetaShard+1+base.ShardID(i), start, end, i))
+		shards = append(shards, firstDescriptor(base.MetaShard+1+base.ShardID(i), start, end, place(i)))
 		start = end
 	}
 	return meta, shards
 }
 
-func (f *Bootstrap) descriptor(id base.ShardID, start, end []byte, first int) *base.Descriptor {
-	d := &base.Descriptor{Shard: id, Start: start, End: end, Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 1}
+// rotated returns the stores of a shard in a cluster without copysets: consecutive nodes, beginning with the one at first.
+func (f *Bootstrap) rotated(first int) (stores []base.StoreID) {
 	for j := range min(ReplicationFactor, len(f.Nodes)) {
-		d.Replicas = append(d.Replicas, base.ReplicaDesc{
-			Replica: d.NextReplicaID, Store: f.Nodes[(first+j)%len(f.Nodes)].ID, Role: base.RoleVoter,
-		})
+		stores = append(stores, f.Nodes[(first+j)%len(f.Nodes)].ID)
+	}
+	return stores
+}
+
+func firstDescriptor(id base.ShardID, start, end []byte, stores []base.StoreID) *base.Descriptor {
+	d := &base.Descriptor{Shard: id, Start: start, End: end, Epoch: base.Epoch{ConfVer: 1, Version: 1}, NextReplicaID: 1}
+	for _, s := range stores {
+		d.Replicas = append(d.Replicas, base.ReplicaDesc{Replica: d.NextReplicaID, Store: s, Role: base.RoleVoter})
 		d.NextReplicaID++
 	}
 	return d

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 )
 
 // NodeStatus is what is known of a node when a job is about to move replicas.
@@ -20,6 +21,8 @@ type NodeStatus struct {
 	Unhealthy    string
 	// Replicas and Leaders count what the node holds. Replicas includes those that are on their way to it.
 	Replicas, Leaders uint32
+	// Weight is the share of replicas that the node should hold, by the size of its disk.
+	Weight copyset.Weight
 }
 
 // LevelOK is the level of a disk with room.

@@ -3,14 +3,18 @@ package placement
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 )
 
 // A scatter spreads the shards of a range evenly over the nodes, whatever other shards there are. It moves the
 // replicas first, a few at a time, and then the leaders. Each step depends only on the present state, so a scatter can
 // be stopped or continued by another node at any point. It ends when no step would improve the spread.
+//
+// A shard moves to another copyset one replica at a time. The scatter finishes such shards before it begins with others.
 
 // ScatterAtOnce is how many replicas a scatter moves at the same time.
 const ScatterAtOnce = 4
@@ -29,6 +33,8 @@ type ScatterInput struct {
 	Resting map[base.ShardID]string
 	// Fits reports whether the rules hold at least as well after a replica moves to another node.
 	Fits func(d *base.Descriptor, from, to base.StoreID) bool
+	// Copysets returns the copysets for a shard. It may be nil, and may return nil.
+	Copysets func(d *base.Descriptor) *copyset.Layout
 }
 
 // ScatterStep is the next step: moves to begin, or a leadership to transfer. It is neither if the shards are spread.
@@ -50,9 +56,9 @@ func NextScatter(j *Job, w ScatterInput) ScatterStep {
 			replicas[r.Store]++
 		}
 	}
-	moving := make(map[base.ShardID]bool)
+	moving := make(map[base.ShardID]base.StoreID) // to the target
 	for _, m := range j.Moves {
-		moving[m.Shard] = true
+		moving[m.Shard] = m.To
 		if d := w.desc(m.Shard); d != nil {
 			if _, there := d.ReplicaOn(m.To); !there {
 				replicas[m.To]++
@@ -75,7 +81,7 @@ func NextScatter(j *Job, w ScatterInput) ScatterStep {
 			break
 		}
 		step.Start = append(step.Start, m)
-		moving[m.Shard] = true
+		moving[m.Shard] = m.To
 		replicas[m.From]--
 		replicas[m.To]++
 	}
@@ -107,27 +113,122 @@ func spreadOf(ids []base.StoreID, n map[base.StoreID]int) int {
 	return hi - lo
 }
 
-// move returns the move from the fullest possible node to the emptiest possible one.
-func (w *ScatterInput) move(ids []base.StoreID, count map[base.StoreID]int, moving map[base.ShardID]bool) (Move, bool) {
+// unevenness returns by how much a node with n replicas is fuller than another with m. It is positive if the move of one
+// replica makes them more even, and 0 if the move only swaps their roles.
+func (w *ScatterInput) unevenness(from base.StoreID, n int, to base.StoreID, m int) int {
+	return w.Nodes[from].Weight.Last(n) - w.Nodes[to].Weight.Next(m)
+}
+
+func (w *ScatterInput) layout(d *base.Descriptor) *copyset.Layout {
+	if w.Copysets == nil {
+		return nil
+	}
+	return w.Copysets(d)
+}
+
+// storesOf returns the stores of a shard's replicas.
+func storesOf(d *base.Descriptor) []base.StoreID {
+	on := make([]base.StoreID, len(d.Replicas))
+	for i, r := range d.Replicas {
+		on[i] = r.Store
+	}
+	return on
+}
+
+// newMove returns the move of a shard's replica, and false if that move is not possible now.
+func (w *ScatterInput) newMove(d *base.Descriptor, from, to base.StoreID, moving map[base.ShardID]base.StoreID) (Move, bool) {
+	r, has := d.ReplicaOn(from)
+	_, there := d.ReplicaOn(to)
+	if !has || there || moving[d.Shard] != 0 || w.Resting[d.Shard] != "" || !w.Fits(d, from, to) {
+		return Move{}, false
+	}
+	return Move{Shard: d.Shard, From: from, Replica: r.Replica, To: to, Learner: r.Role == base.RoleLearner, State: JobRunning}, true
+}
+
+// move returns the next move. ids are the nodes that may get replicas, in ascending order.
+func (w *ScatterInput) move(ids []base.StoreID, count map[base.StoreID]int, moving map[base.ShardID]base.StoreID) (Move, bool) {
+	if m, ok := w.moveToCopyset(ids, count, moving); ok {
+		return m, true
+	}
+	// First try a move that is right even after all shards have reached the copysets to which they are on their way.
+	if least, most := w.finalCounts(count, moving); least != nil {
+		if m, ok := w.moveToEmptiest(ids, count, least, most, moving); ok || len(moving) > 0 {
+			return m, ok
+		}
+	}
+	return w.moveToEmptiest(ids, count, count, count, moving)
+}
+
+// moveToCopyset returns the move that brings a shard closest to one copyset without making the nodes less even.
+func (w *ScatterInput) moveToCopyset(ids []base.StoreID, count map[base.StoreID]int,
+	moving map[base.ShardID]base.StoreID) (best Move, found bool) {
+	bestGain, bestUneven := 0, 0
+	for _, s := range w.Shards {
+		layout, on := w.layout(s.Desc), storesOf(s.Desc)
+		for _, to := range layout.Partners(on, nil) {
+			for _, from := range on {
+				gain, uneven := layout.Gain(on, from, to), w.unevenness(from, count[from], to, count[to])
+				if uneven < 0 || cmp.Or(cmp.Compare(gain, bestGain), cmp.Compare(uneven, bestUneven)) <= 0 ||
+					layout.Of(from) == layout.Of(to) || !slices.Contains(ids, from) || !slices.Contains(ids, to) {
+					continue
+				}
+				if m, ok := w.newMove(s.Desc, from, to, moving); ok {
+					best, found, bestGain, bestUneven = m, true, gain, uneven
+				}
+			}
+		}
+	}
+	return best, found
+}
+
+// finalCounts returns how few and how many replicas each node may have once every shard that is on two complete copysets
+// has reached one of them. Both are nil if there are no copysets.
+func (w *ScatterInput) finalCounts(count map[base.StoreID]int, moving map[base.ShardID]base.StoreID) (
+	least, most map[base.StoreID]int) {
+	for _, s := range w.Shards {
+		layout, on := w.layout(s.Desc), storesOf(s.Desc)
+		if layout == nil {
+			continue
+		}
+		if least == nil {
+			least, most = maps.Clone(count), maps.Clone(count)
+		}
+		if to := moving[s.Desc.Shard]; to != 0 && !slices.Contains(on, to) {
+			on = append(on, to)
+		}
+		incomplete := func(id base.StoreID) bool { return layout.Of(id) == nil || !layout.Of(id).Complete }
+		if layout.Together(on) || slices.ContainsFunc(on, incomplete) {
+			continue
+		}
+		for _, id := range on {
+			least[id]--
+		}
+		for _, id := range layout.Partners(on, nil) {
+			most[id]++
+		}
+	}
+	return least, most
+}
+
+// moveToEmptiest returns the move from the fullest possible node to the emptiest possible one. A source is taken to have the
+// number of replicas in least, and a target the number in most.
+func (w *ScatterInput) moveToEmptiest(ids []base.StoreID, count, least, most map[base.StoreID]int,
+	moving map[base.ShardID]base.StoreID) (Move, bool) {
+	last := func(id base.StoreID) int { return w.Nodes[id].Weight.Last(count[id]) }
+	next := func(id base.StoreID) int { return w.Nodes[id].Weight.Next(most[id]) }
 	from := slices.Clone(ids)
-	slices.SortStableFunc(from, func(a, b base.StoreID) int { return cmp.Compare(count[b], count[a]) })
+	slices.SortStableFunc(from, func(a, b base.StoreID) int { return cmp.Compare(last(b), last(a)) })
 	to := slices.Clone(ids)
-	slices.SortStableFunc(to, func(a, b base.StoreID) int { return cmp.Compare(count[a], count[b]) })
+	slices.SortStableFunc(to, func(a, b base.StoreID) int { return cmp.Compare(next(a), next(b)) })
 	for _, f := range from {
 		for _, t := range to {
-			if count[f]-count[t] < 2 {
+			if w.unevenness(f, least[f], t, most[t]) <= 0 {
 				break
 			}
 			for _, s := range w.Shards {
-				d := s.Desc
-				r, has := d.ReplicaOn(f)
-				_, there := d.ReplicaOn(t)
-				if !has || there || moving[d.Shard] || w.Resting[d.Shard] != "" || !w.Fits(d, f, t) {
-					continue
+				if m, ok := w.newMove(s.Desc, f, t, moving); ok {
+					return m, true
 				}
-				return Move{
-					Shard: d.Shard, From: f, Replica: r.Replica, To: t, Learner: r.Role == base.RoleLearner, State: JobRunning,
-				}, true
 			}
 		}
 	}

@@ -46,6 +46,10 @@ type planning struct {
 	Moves       int     `json:"healing_moves"`
 	// Healed is the simulated time from the loss until every shard has all its replicas again.
 	Healed float64 `json:"healed_after_s"`
+	// The remaining figures are those of a cluster whose shards are not on copysets yet, as after an upgrade. Gathering is
+	// the mean round while the driver moves them there.
+	ScatteredFirst float64 `json:"scattered_first_round_cpu_ms"`
+	Gathering      float64 `json:"gathering_round_cpu_ms"`
 }
 
 type planningFigures struct {
@@ -69,6 +73,7 @@ func TestFiguresOfPlanning(t *testing.T) {
 	}
 	for _, size := range sizes[min(len(f.Runs), len(sizes)):] { // an interrupted run continues after the last size in the file
 		p := measurePlanning(t, size[0], size[1], repeats)
+		p.ScatteredFirst, p.Gathering = measureGathering(size[0], size[1])
 		t.Logf("%+v", p)
 		f.Runs = append(f.Runs, p)
 		harness.PutResult(t, path, f)
@@ -110,7 +115,8 @@ func heap() uint64 {
 	return m.HeapAlloc
 }
 
-func measurePlanning(t *testing.T, stores, shards, repeats int) planning {
+// newPlannedCluster returns a cluster in three zones whose shards are on copysets, or else scattered over many sets of stores.
+func newPlannedCluster(stores, shards int, scattered bool) *sim.Cluster {
 	c := sim.New(plan.Config{}, sim.Options{NoDigests: true, Stopwatch: cpu})
 	zones := [3][]base.StoreID{}
 	for i := range stores {
@@ -123,13 +129,33 @@ func measurePlanning(t *testing.T, stores, shards, repeats int) planning {
 		var out []base.StoreID
 		for z := range zones {
 			k, n := i/3, len(zones[z])
-			if z != i%3 {
+			if !scattered {
+				n = stores / 3
+			} else if z != i%3 {
 				k = 7*k + 31*z + 13*(i%3)
 			}
 			out = append(out, zones[z][k%n])
 		}
 		return slices.Concat(out[i%3:], out[:i%3])
 	})
+	return c
+}
+
+func measureGathering(stores, shards int) (first, gathering float64) {
+	c := newPlannedCluster(stores, shards, true)
+	c.Report()
+	first = ms(timed(c.Round))
+	c.Run(c.Config().Settle)
+	const rounds = 100
+	var took time.Duration
+	for range rounds {
+		took += c.TimedStep()
+	}
+	return first, ms(took) / rounds
+}
+
+func measurePlanning(t *testing.T, stores, shards, repeats int) planning {
+	c := newPlannedCluster(stores, shards, false)
 	p := planning{Stores: stores, Shards: c.Shards(), Replicas: 3 * c.Shards()}
 
 	before := heap()

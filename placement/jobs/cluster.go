@@ -10,6 +10,7 @@ import (
 	"errors"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -69,6 +70,12 @@ type Cluster interface {
 	Leader(d *base.Descriptor) base.StoreID
 	// Listing returns the shards that list a node as far as the reports say.
 	Listing(id base.StoreID) []*base.Descriptor
+}
+
+// copysetCluster is a Cluster that knows copysets. A scatter uses them if the Cluster has this method.
+type copysetCluster interface {
+	// Copysets returns a function that returns the copysets for a shard, or nil if there are none.
+	Copysets() func(*base.Descriptor) *copyset.Layout
 }
 
 // SplitCommand is one command to split a shard: at keys, or into parts that its leader chooses.

@@ -316,7 +316,11 @@ func (r *Runner) scatterInput(ctx context.Context, shards []placement.ScatterSha
 	if err != nil {
 		return placement.ScatterInput{}, err
 	}
-	return placement.ScatterInput{Nodes: nodes, Shards: shards, Resting: resting, Fits: r.cluster.Fits()}, nil
+	w := placement.ScatterInput{Nodes: nodes, Shards: shards, Resting: resting, Fits: r.cluster.Fits()}
+	if c, ok := r.cluster.(copysetCluster); ok {
+		w.Copysets = c.Copysets()
+	}
+	return w, nil
 }
 
 // step steps each move and, now and then, looks at the whole.

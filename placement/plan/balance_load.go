@@ -59,6 +59,9 @@ func (r *round) balanceLoad() {
 	var hot []*Shard
 	mean, _ := worst.meanAndMax(eligible)
 	least := max(1, (worst.sum(&from.load)-int64(mean))/10) // a smaller load is not worth a transfer
+	if slices.ContainsFunc(eligible, func(a *projectedStore) bool { return a.weight < from.weight }) {
+		least = 1 // a large store may be busy only because it has many shards
+	}
 	for _, sh := range from.shards {
 		if sh.Leader == from.ID && worst.of(sh.Load) >= least && r.v.now-sh.Led >= r.cfg.Cooldown && r.mayMoveLeader(sh, from) {
 			hot = append(hot, sh)
@@ -144,21 +147,69 @@ func (r *round) moveLoadOff(m *measure, sh *Shard, from *projectedStore, eligibl
 	if p == nil || p.Role != base.RoleVoter {
 		return false
 	}
-	holders := r.eligible()
-	_, _, total := counts(holders, byReplicas)
-	rtol := r.tolerance(total, len(holders))
 	cold := slices.Clone(eligible)
 	slices.SortFunc(cold, func(a, b *projectedStore) int {
 		return cmp.Or(cmp.Compare(m.sum(&b.load), m.sum(&a.load)), cmp.Compare(a.ID, b.ID))
 	})
 	s := &search{r: r, state: &r.p.schedulers[schedLeaders], left: r.cfg.ScanPerRound}
 	to := r.findTarget(s, sh, p, cold, func(a *projectedStore) bool { return r.evensLoad(m, sh.Load, from, a, eligible) })
-	if to == nil || !staysWithinTolerance(holders, byReplicas, from, to, rtol) ||
-		!staysWithinTolerance(eligible, byLeaders, from, to, tol) {
+	if to == nil {
+		return false
+	}
+	leadersAllow := staysWithinTolerance(eligible, byLeaders, from, to, tol)
+	if leadersAllow && r.fillRange(r.eligible()).allows(from, to) {
+		r.move(sh, from, to, why(to))
+		return true
+	}
+	// With copysets, leader transfers cannot take load out of a copyset. A replica comes back in return, so that the
+	// counts stay as they are.
+	if r.v.layout(sh.rule) == nil || from.out > 0 || to.in > 0 || r.operators+2 > r.cfg.Operators {
+		return false
+	}
+	back := r.findReturn(s, m, sh, from, to, leadersAllow || from.leaders > to.leaders)
+	if back == nil {
 		return false
 	}
 	r.move(sh, from, to, why(to))
+	r.move(back, to, from, "in exchange for "+sh.ID.String()+", which is busier")
 	return true
+}
+
+// findReturn returns the shard whose replica moves from the store to to the store from, in exchange for the leader of a busy
+// shard. It is a shard that to only follows if followers is true, and otherwise a quiet shard that to leads. Among those it
+// is the one that is best for the copysets. findReturn returns nil if there is none.
+func (r *round) findReturn(s *search, m *measure, busy *Shard, from, to *projectedStore, followers bool) (best *Shard) {
+	if to.out >= r.cfg.StoreSnapshots {
+		return nil
+	}
+	s.eachShard(to, func(sh *Shard) bool {
+		p := sh.ListedOn(to.ID)
+		leads := sh.Leader == to.ID
+		if p == nil || leads == followers || leads && 2*m.of(sh.Load) > m.of(busy.Load) || r.v.now-sh.Led < r.cfg.Cooldown {
+			return true
+		}
+		if (best == nil || r.gain(sh, to, from) > r.gain(best, to, from)) && r.movable(sh) && r.mayReceive(sh, p, from) {
+			best = sh
+		}
+		return true
+	})
+	return best
+}
+
+// overloads reports whether more load would make a store so busy that balanceLoad takes load off it.
+func (r *round) overloads(load Load, to *projectedStore) bool {
+	for i := range measures {
+		m := &measures[i]
+		if after := m.sum(&to.load) + m.of(load); m.of(load) > 0 && after > m.floor(r.cfg) {
+			if r.leading == nil {
+				r.leading = r.eligibleToLead()
+			}
+			if mean, _ := m.meanAndMax(r.leading); float64(after) > mean*(1+float64(r.cfg.HotTolerancePercent)/100) {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // swap transfers a busy shard to one store and brings back a quiet shard, from a third store or from the receiver

@@ -3,10 +3,12 @@ package plan
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 )
 
 // Balance moves replicas and leaders between stores that could hold them equally well. It always comes to rest and never
@@ -19,9 +21,15 @@ import (
 //     scheduler acts only while the largest and the smallest count differ by more than the tolerance, which is at least 2.
 //     One shard more or less therefore starts no moves.
 //  3. Bytes. A move for bytes leaves all counts within the tolerance, so it never causes a move for counts. It moves n bytes
-//     to a store that has at least 2n bytes less, which reduces the sum of the squares of the bytes.
+//     to a store that has at least 2n bytes less, which reduces the sum of the squares of the bytes. It does not move
+//     a leader to a store that would then be too busy.
 //  4. Space. A store that is short of disk space loses replicas until it no longer is. Balance gives it new ones only when
 //     it has half as much free space again.
+//  5. Copysets. A move for copysets raises the affinity of a shard, or keeps it and evens out the counts. It leaves the counts
+//     within the tolerance, or else does not raise the sum of their squares. It takes no store above the limits for bytes and
+//     load. It therefore causes no other move that could undo it.
+//
+// If disks differ in size, each square is divided by the weight of its store; see copyset.Weight.
 //
 // The same holds for leaders: no move gives a shard a leader on a store that the rule ranks lower, then the numbers of
 // leaders become even, then the load. A shard whose operator has failed pauses for a time that doubles.
@@ -72,17 +80,41 @@ func counts(stores []*projectedStore, by func(*projectedStore) int) (lo, hi, tot
 	return lo, hi, total
 }
 
-func byReplicas(a *projectedStore) int { return a.replicas }
-func byLeaders(a *projectedStore) int  { return a.leaders }
+func byLeaders(a *projectedStore) int { return a.leaders }
 
 func (r *round) spreads() (replicas, leaders int) {
-	lo, hi, _ := counts(r.eligible(), byReplicas)
-	ll, lh, _ := counts(r.eligibleToLead(), byLeaders)
-	return hi - lo, lh - ll
+	lo, hi, _ := counts(r.eligibleToLead(), byLeaders)
+	return r.fillRange(r.eligible()).spread(), hi - lo
 }
 
-// staysWithinTolerance reports whether the numbers stay within the tolerance after one replica or leader moves between
-// two stores.
+// fillRange says how evenly the replicas fill some stores. last is that of the fullest store, and next that of the emptiest.
+type fillRange struct{ last, next, tolerance int }
+
+func (r *round) fillRange(stores []*projectedStore) fillRange {
+	if len(stores) == 0 {
+		return fillRange{next: copyset.Unit, tolerance: r.cfg.Tolerance}
+	}
+	f, total := fillRange{last: math.MinInt, next: math.MaxInt}, 0
+	for _, a := range stores {
+		f.last, f.next, total = max(f.last, a.last()), min(f.next, a.next()), total+a.replicas
+	}
+	f.tolerance = r.tolerance(total, len(stores))
+	return f
+}
+
+func (f fillRange) spread() int { return copyset.Spread(f.last, f.next) }
+func (f fillRange) even() bool  { return f.spread() <= f.tolerance }
+
+// allows reports whether the stores are even after one replica has moved.
+func (f fillRange) allows(from, to *projectedStore) bool {
+	f.last, f.next = max(f.last, to.next()), min(f.next, from.last())
+	return f.even()
+}
+
+// evensCounts reports whether the move of one replica makes the stores more even.
+func evensCounts(from, to *projectedStore) bool { return from.last() > to.next() }
+
+// staysWithinTolerance reports whether the numbers stay within the tolerance after one leader moves between two stores.
 func staysWithinTolerance(of []*projectedStore, by func(*projectedStore) int, from, to *projectedStore, tol int) bool {
 	lo, hi, _ := counts(of, by)
 	return max(hi, by(to)+1)-min(lo, by(from)-1) <= tol
@@ -181,10 +213,8 @@ func (r *round) balanceReplicas() {
 	}
 	eligible := r.eligible()
 	r.relieveFullStores(eligible)
-	lo, hi, total := counts(eligible, byReplicas)
-	tol := r.tolerance(total, len(eligible))
-	if hi-lo <= tol {
-		r.balanceBytes(eligible, tol)
+	if r.fillRange(eligible).even() {
+		r.balanceBytes(eligible)
 		return
 	}
 	s, ok := r.begin(schedReplicas)
@@ -195,18 +225,14 @@ func (r *round) balanceReplicas() {
 	spent := make(map[base.StoreID]bool) // stores of which no replica can move now
 	for !r.atLimit() && s.left > 0 {
 		slices.SortFunc(eligible, func(a, b *projectedStore) int {
-			return cmp.Or(cmp.Compare(b.replicas, a.replicas), cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.ID, b.ID))
+			return cmp.Or(cmp.Compare(b.next(), a.next()), cmp.Compare(b.scaledBytes(), a.scaledBytes()), cmp.Compare(a.ID, b.ID))
 		})
-		lo := eligible[len(eligible)-1].replicas
-		if eligible[0].replicas-lo <= tol {
+		if r.fillRange(eligible).even() {
 			return
 		}
-		moved := false
+		moved, emptiest := false, eligible[len(eligible)-1]
 		for _, from := range eligible {
-			if from.replicas-lo < 2 {
-				break
-			}
-			if spent[from.ID] || from.out >= r.cfg.StoreSnapshots {
+			if !evensCounts(from, emptiest) || spent[from.ID] || from.out >= r.cfg.StoreSnapshots {
 				continue
 			}
 			if moved = r.moveFrom(s, from, eligible); moved {
@@ -221,8 +247,8 @@ func (r *round) balanceReplicas() {
 	}
 }
 
-// moveFrom moves one replica off a store, to the emptiest store that can take one. eligible is sorted by the number of
-// replicas, the fullest store first.
+// moveFrom moves one replica off a store, to the emptiest store that can take one. eligible is sorted by fill, the
+// fullest store first.
 func (r *round) moveFrom(s *search, from *projectedStore, eligible []*projectedStore) bool {
 	var pick *Shard
 	var to *projectedStore
@@ -232,11 +258,11 @@ func (r *round) moveFrom(s *search, from *projectedStore, eligible []*projectedS
 		if p == nil || p.Role != base.RoleVoter && p.Role != base.RoleLearner || !r.movable(sh) {
 			return true
 		}
-		a := r.findTarget(s, sh, p, eligible, func(a *projectedStore) bool { return from.replicas-a.replicas >= 2 })
+		a := r.findTarget(s, sh, p, eligible, func(a *projectedStore) bool { return evensCounts(from, a) })
 		if a == nil {
 			return true
 		}
-		if pick == nil || a.replicas < to.replicas || a.replicas == to.replicas && r.betterToMove(sh, pick, from, a) {
+		if pick == nil || a.next() < to.next() || a.next() == to.next() && r.betterToMove(sh, pick, from, a) {
 			pick, to = sh, a
 		}
 		good++
@@ -245,8 +271,21 @@ func (r *round) moveFrom(s *search, from *projectedStore, eligible []*projectedS
 	if pick == nil {
 		return false
 	}
-	r.move(pick, from, to, fmt.Sprintf("%s has %d replicas and %s has %d", from.ID, from.replicas, to.ID, to.replicas))
+	pick, from, to = r.preferCopyset(pick, from, to)
+	if to = r.firstTarget(pick, from, to, eligible); to == nil {
+		return false
+	}
+	r.move(pick, from, to, fmt.Sprintf("%s has %d replicas and %s has %d", from.ID, from.replicas, to.ID, to.replicas)+
+		weightNote(from, to)+r.copysetNote(pick, to.Store))
 	return true
+}
+
+// weightNote returns the words to append to a comparison of two stores if their disks differ in size.
+func weightNote(from, to *projectedStore) string {
+	if from.weight == to.weight {
+		return ""
+	}
+	return fmt.Sprintf(", but by disk size %s should have %.3g times as much as %s", to.ID, to.weight.Share()/from.weight.Share(), from.ID)
 }
 
 // betterToMove reports whether moving shard a is better than moving shard b. A shard that the store does not lead is
@@ -256,7 +295,7 @@ func (r *round) betterToMove(a, b *Shard, from, to *projectedStore) bool {
 		return lb
 	}
 	if a.Size != b.Size {
-		return (a.Size > b.Size) == (from.bytes > to.bytes)
+		return (a.Size > b.Size) == (from.scaledBytes() > to.scaledBytes())
 	}
 	return a.ID < b.ID
 }
@@ -265,29 +304,30 @@ func (r *round) betterToMove(a, b *Shard, from, to *projectedStore) bool {
 // now.
 func (r *round) findTarget(s *search, sh *Shard, p *Peer, eligible []*projectedStore,
 	want func(*projectedStore) bool) *projectedStore {
-	var buf, with [17]Placed
-	now := sh.rule.Fit(r.v.placed(sh, buf[:0]))
-	keep := append(r.v.placed(sh, with[:0], p.Store), Placed{})
-	for i := len(eligible) - 1; i >= 0; i-- {
-		a := eligible[i]
-		if !want(a) {
+	for _, a := range slices.Backward(eligible) {
+		if !want(a) || !s.step() {
 			return nil
 		}
-		if !s.step() {
-			return nil
-		}
-		if _, no := r.rejects(sh, a.Store, true); no {
-			continue
-		}
-		keep[len(keep)-1] = Placed{a.Store, p.Role == base.RoleLearner}
-		if p.Store == sh.Leader && sh.rule.Leads(a.Store) > sh.rule.Leads(r.v.stores[p.Store]) {
-			continue
-		}
-		if sh.rule.Fit(keep).Compare(now) >= 0 {
+		if r.mayReceive(sh, p, a) {
 			return a
 		}
 	}
 	return nil
+}
+
+// mayReceive reports whether balance may move the replica p to a store: the store can take it, and the shard would be placed
+// at least as well as now.
+func (r *round) mayReceive(sh *Shard, p *Peer, a *projectedStore) bool {
+	if _, no := r.rejects(sh, a.Store, true); no {
+		return false
+	}
+	if p.Store == sh.Leader && sh.rule.Leads(a.Store) > sh.rule.Leads(r.v.stores[p.Store]) {
+		return false
+	}
+	r.placed = r.v.placed(sh, r.placed)
+	now := sh.rule.Fit(r.placed)
+	r.placed = append(r.v.placed(sh, r.placed, p.Store), Placed{a.Store, p.Role == base.RoleLearner})
+	return sh.rule.Fit(r.placed).Compare(now) >= 0
 }
 
 func (r *round) move(sh *Shard, from, to *projectedStore, why string) {
@@ -325,13 +365,30 @@ func (r *round) relieveFullStores(eligible []*projectedStore) {
 			if pick == nil {
 				break
 			}
+			roomy := func(a *projectedStore, _ int) bool { return a.DiskFree >= to.DiskFree-to.DiskFree/10 }
+			if a, _ := r.partnerFor(pick, pick.ListedOn(from.ID), r.gain(pick, from, to), roomy); a != nil {
+				to = a
+			}
 			r.move(pick, from, to, fmt.Sprintf("%s is short of disk space: %s free", from.ID, formatBytes(from.DiskFree)))
 		}
 	}
 }
 
+// byteLimit returns the scaled bytes above which a store gives replicas away.
+func (r *round) byteLimit(eligible []*projectedStore) int64 {
+	var total, shares float64
+	for _, a := range eligible {
+		total, shares = total+float64(a.bytes), shares+a.weight.Share()
+	}
+	if shares == 0 {
+		return 0
+	}
+	mean := int64(total / shares)
+	return mean + max(mean*int64(r.cfg.ByteTolerancePercent)/100, int64(r.cfg.SplitBytes))
+}
+
 // balanceBytes evens out bytes, and keeps the numbers of replicas even.
-func (r *round) balanceBytes(eligible []*projectedStore, tol int) {
+func (r *round) balanceBytes(eligible []*projectedStore) {
 	if len(eligible) < 2 || r.atLimit() {
 		return
 	}
@@ -341,18 +398,15 @@ func (r *round) balanceBytes(eligible []*projectedStore, tol int) {
 	}
 	defer s.end()
 	for !r.atLimit() && s.left > 0 {
-		var total int64
-		for _, a := range eligible {
-			total += a.bytes
-		}
-		mean := total / int64(len(eligible))
-		slack := max(mean*int64(r.cfg.ByteTolerancePercent)/100, int64(r.cfg.SplitBytes))
 		slices.SortFunc(eligible, func(a, b *projectedStore) int {
-			return cmp.Or(cmp.Compare(b.bytes, a.bytes), cmp.Compare(a.ID, b.ID))
+			return cmp.Or(cmp.Compare(b.scaledBytes(), a.scaledBytes()), cmp.Compare(a.ID, b.ID))
 		})
-		from := eligible[0]
-		if from.bytes-mean <= slack || from.out >= r.cfg.StoreSnapshots {
+		from, fill := eligible[0], r.fillRange(eligible)
+		if from.scaledBytes() <= r.byteLimit(eligible) || from.out >= r.cfg.StoreSnapshots {
 			return
+		}
+		evens := func(sh *Shard, a *projectedStore) bool {
+			return from.weight.Scale(from.bytes-int64(sh.Size)) > a.weight.Scale(a.bytes+int64(sh.Size))
 		}
 		var pick *Shard
 		var to *projectedStore
@@ -361,8 +415,8 @@ func (r *round) balanceBytes(eligible []*projectedStore, tol int) {
 			if p == nil || p.Role != base.RoleVoter || sh.Size == 0 || pick != nil && sh.Size <= pick.Size || !r.movable(sh) {
 				return true
 			}
-			a := r.findTarget(s, sh, p, eligible, func(a *projectedStore) bool { return from.bytes-a.bytes > 2*int64(sh.Size) })
-			if a != nil && staysWithinTolerance(eligible, byReplicas, from, a, tol) {
+			a := r.findTarget(s, sh, p, eligible, func(a *projectedStore) bool { return evens(sh, a) })
+			if a != nil && fill.allows(from, a) && (sh.Leader != from.ID || !r.overloads(sh.Load, a)) {
 				pick, to = sh, a
 			}
 			return true
@@ -370,8 +424,12 @@ func (r *round) balanceBytes(eligible []*projectedStore, tol int) {
 		if pick == nil {
 			return
 		}
+		alsoEvens := func(a *projectedStore, _ int) bool { return evens(pick, a) && fill.allows(from, a) }
+		if a, _ := r.partnerFor(pick, pick.ListedOn(from.ID), r.gain(pick, from, to), alsoEvens); a != nil {
+			to = a
+		}
 		r.move(pick, from, to, fmt.Sprintf("%s has %s and %s has %s", from.ID,
-			formatBytes(uint64(from.bytes)), to.ID, formatBytes(uint64(max(to.bytes, 0)))))
+			formatBytes(uint64(from.bytes)), to.ID, formatBytes(uint64(max(to.bytes, 0))))+weightNote(from, to)+r.copysetNote(pick, to.Store))
 		s.found = true
 	}
 }

@@ -113,6 +113,7 @@ func (v *View) checkDirtyShards(cfg *Config) int {
 			n++
 			need, spare := v.check(cfg, sh, nil)
 			v.setNeedAndSpare(sh, need, spare)
+			v.noteScattered(sh)
 		}
 	}
 	return n
@@ -270,8 +271,7 @@ func (v *View) checkPlacement(sh *Shard, h *health, tr *trace) (need Need) {
 		need |= NeedPlace
 	}
 	if need == 0 {
-		if best := v.bestFit(sh.rule, len(placed)); fit.Isolation < best.Isolation-1e-9 ||
-			fit.Isolation < best.Isolation+1e-9 && fit.Preferred < best.Preferred-1e-9 {
+		if best := v.bestFit(sh.rule, len(placed)); fit.spreadsWorseThan(best) {
 			tr.notef("spread", "the replicas have an isolation score of %.3f, but %.3f is possible", fit.Isolation, best.Isolation)
 			need |= NeedSpread
 		}

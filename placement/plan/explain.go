@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 )
 
 // Why explains a shard, a node or an operator.
@@ -49,6 +50,9 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 	}
 	tr := &trace{}
 	need, _ := v.check(&cfg, sh, tr)
+	if text := v.describeCopyset(sh); text != "" {
+		tr.note("copyset", text)
+	}
 	w.Lines = tr.lines
 	w.Summary = sh.String() + ": no change is needed"
 	if sh.keptAside() != nil {
@@ -154,9 +158,12 @@ func (r *round) explainRest(sh *Shard) Decision {
 			c.Verdict, c.Score = filterFuller.String(), f.Isolation
 			c.Detail = fmt.Sprintf("an equally good place, but it has %d replicas, which is not at least 2 fewer than %s with %d",
 				a.replicas, from.ID, from.replicas)
-			if from.replicas-a.replicas >= 2 {
+			if from.weight != a.weight {
+				c.Detail = fmt.Sprintf("an equally good place, but for the size of its disk it is not emptier than %s", from.ID)
+			}
+			if evensCounts(from, a) {
 				c.Detail = fmt.Sprintf("an equally good place that differs from %s by %d replicas; the driver moves some shard "+
-					"only when the largest difference exceeds the tolerance", from.ID, from.replicas-a.replicas)
+					"only when the largest difference exceeds the tolerance", from.ID, copyset.Spread(from.last(), a.next()))
 				break
 			}
 		}
@@ -205,8 +212,15 @@ func (p *Planner) WhyNode(v *View, cfg Config, id base.StoreID, running []*Opera
 				by(a), len(of), lo, hi, total/len(of), r.tolerance(total, len(of)))
 		}
 	}
-	compare("replicas", eligible, byReplicas)
+	if slices.ContainsFunc(eligible, func(o *projectedStore) bool { return o.weight != a.weight }) {
+		add("capacity", "by disk size, this node should hold %.3g times as many replicas as the median node; "+
+			"the replica counts below are scaled to the median node", a.weight.Share())
+	}
+	compare("replicas", eligible, func(o *projectedStore) int { return int(o.weight.Scale(int64(o.replicas))) })
 	compare("leaders", leads, byLeaders)
+	for _, line := range v.describeCopysetsOf(s) {
+		add("copyset", "%s", line)
+	}
 	if !a.takesReplicas() || !a.alive || a.slow || !a.hasRoom(0, &cfg, true) {
 		add("replicas", "the node gets no new replicas because it %s", r.whyIneligible(a))
 	}

@@ -20,6 +20,7 @@ type Planner struct {
 	bestFitsKey uint64                         // View.bestFitsKey at the last call of dropBackoffs
 	cursors     map[Need]*Shard
 	schedulers  [schedulerCount]schedulerState
+	gather      gatherState
 	// evicting is the slow store from which leaders are being moved away.
 	evicting base.StoreID
 
@@ -68,7 +69,8 @@ type Round struct {
 	// need that the round looked at.
 	Checked, Scanned int
 	// ReplicaSpread and LeaderSpread are the difference between the largest and the smallest number per store. Only
-	// stores that may have replicas or leaders count, and running operators count as done.
+	// stores that may have replicas or leaders count, and running operators count as done. If disks differ in size,
+	// replica counts are scaled to the median disk.
 	ReplicaSpread, LeaderSpread int
 	// NoRoom is the number of stores whose disk is too full for balance to give them replicas.
 	NoRoom int
@@ -88,12 +90,15 @@ func (p *Planner) Round(v *View, cfg Config, now time.Duration, running []*Opera
 	cfg = cfg.WithDefaults()
 	p.rounds++
 	v.Tick(&cfg, now)
-	out := &Round{Checked: v.checkDirtyShards(&cfg)}
+	out := &Round{}
 	if p.waitsForReports {
-		if out.Waiting = p.missingReports(v, &cfg); out.Waiting != "" {
-			return out
-		}
-		p.waitsForReports = false
+		out.Waiting = p.missingReports(v, &cfg)
+		p.waitsForReports = out.Waiting != ""
+	}
+	v.refreshCopysets(!p.waitsForReports)
+	out.Checked = v.checkDirtyShards(&cfg)
+	if p.waitsForReports {
+		return out
 	}
 	p.dropBackoffs(v)
 	r := newRound(p, v, &cfg, running)
@@ -122,6 +127,7 @@ func (r *round) run() {
 	r.balanceReplicas()
 	r.balanceLeaders()
 	r.balanceLoad()
+	r.balanceCopysets()
 }
 
 // missingReports says which stores a new driver still waits for, and returns an empty string if the driver may begin.

@@ -87,6 +87,7 @@ func (v *View) Report(r *StoreReport) (wantFull bool, err error) {
 	s.Seen, s.Known = max(s.Seen, r.At), true
 	s.DiskBytes, s.DiskFree, s.DiskCapacity, s.Disk = r.DiskBytes, r.DiskFree, r.DiskCapacity, r.Disk
 	s.DiskLow = r.DiskLow
+	s.noteCapacity(r.DiskCapacity)
 	s.Unhealthy, s.Slow, s.CPUMillis = r.Unhealthy, r.Slow, r.CPUMillis
 	if s.Unhealthy != "" || s.Slow != "" {
 		s.SlowSeen, s.SlowEver = v.now, true
@@ -461,6 +462,7 @@ func (v *View) dropIfGone(sh *Shard) {
 	}
 	sh.Peers = nil
 	v.setNeed(sh, 0)
+	v.noteScattered(sh)
 	if sh.End != "" {
 		v.byKey.Delete(sh)
 	}

@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/shardd/shardd/internal/base"
@@ -17,6 +18,13 @@ type projectedStore struct {
 	incoming           uint64 // bytes on their way to it
 }
 
+// last and next return the fill of the store at its last replica and at the next one; see copyset.Weight.
+func (a *projectedStore) last() int { return a.weight.Last(a.replicas) }
+func (a *projectedStore) next() int { return a.weight.Next(a.replicas) }
+
+// scaledBytes returns the bytes of the store, scaled to a disk of the median size.
+func (a *projectedStore) scaledBytes() int64 { return a.weight.Scale(a.bytes) }
+
 // round is the state of one planning round. Nothing of it is kept for the next.
 type round struct {
 	v        *View
@@ -31,8 +39,10 @@ type round struct {
 	maker                 string // the checker or scheduler at work
 	part                  Parts
 	scanned               int
-	swaps                 int  // shards looked at for a swap of leaderships
-	recovered             bool // stores may be chosen that have been well again for a short time only
+	leading               []*projectedStore // eligibleToLead, once overloads has needed it
+	placed                []Placed          // reused by mayReceive
+	swaps                 int               // shards looked at for a swap of leaderships
+	recovered             bool              // stores may be chosen that have been well again for a short time only
 }
 
 func newRound(p *Planner, v *View, cfg *Config, running []*Operator) *round {
@@ -182,9 +192,9 @@ func (r *round) rejects(sh *Shard, s *Store, balance bool) (filter, bool) {
 	return 0, false
 }
 
-// pickStore chooses the store for a new replica of a shard; keep are the replicas that stay. The best fit wins, then
-// the fewest replicas, the fewest bytes and the lowest id. If atLeast is not nil, a store with a worse fit is not
-// chosen.
+// pickStore chooses the store for a new replica of a shard; keep are the replicas that stay. The best fit wins. Among
+// equal fits, a store in a copyset with the other replicas wins if it is nearly as empty as the emptiest. Otherwise the
+// fewest replicas, the fewest bytes and the lowest id decide. If atLeast is not nil, a store with a worse fit is not chosen.
 func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, atLeast *Fit, tr *trace) (*Store, Fit, tally) {
 	var best *projectedStore
 	var bestFit Fit
@@ -217,10 +227,12 @@ func (r *round) pickStore(sh *Shard, keep []Placed, learner bool, atLeast *Fit, 
 	if best == nil {
 		return nil, Fit{}, t
 	}
+	best = r.pickPartner(sh, with, best, bestFit)
 	if tr.on() {
 		for i := range tr.candidates {
 			if c := &tr.candidates[i]; c.What == best.ID.String() {
 				c.Verdict = chosen
+				c.Detail += r.copysetNote(sh, best.Store)
 			}
 		}
 	}
@@ -231,13 +243,7 @@ func betterTarget(a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
 	if c := fa.Compare(fb); c != 0 {
 		return c > 0
 	}
-	if a.replicas != b.replicas {
-		return a.replicas < b.replicas
-	}
-	if a.bytes != b.bytes {
-		return a.bytes < b.bytes
-	}
-	return a.ID < b.ID
+	return cmp.Or(cmp.Compare(a.next(), b.next()), cmp.Compare(a.scaledBytes(), b.scaledBytes()), cmp.Compare(a.ID, b.ID)) < 0
 }
 
 // canLead reports whether a listed peer could become the leader of its shard now.

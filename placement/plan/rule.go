@@ -66,6 +66,11 @@ func (f Fit) Compare(o Fit) int {
 	return cmp.Compare(f.Preferred, o.Preferred)
 }
 
+// spreadsWorseThan reports whether f is worse than o in spread or in preferences, by more than a rounding error.
+func (f Fit) spreadsWorseThan(o Fit) bool {
+	return f.Isolation < o.Isolation-1e-9 || f.Isolation < o.Isolation+1e-9 && f.Preferred < o.Preferred-1e-9
+}
+
 // Uniform is the built-in rule for all keys: a number of voters, spread over the levels of labels.
 type Uniform struct {
 	Voters int
@@ -188,12 +193,16 @@ func (v *View) refreshBestFits() {
 }
 
 func (v *View) computeBestFit(rule Rule, n int) Fit {
+	return bestFitAmong(slices.DeleteFunc(slices.Clone(v.order), func(s *Store) bool { return !s.takesReplicas() }), rule, n)
+}
+
+func bestFitAmong(stores []*Store, rule Rule, n int) Fit {
 	var placed []Placed
 	var fit Fit
 	for range n {
 		var pick *Store
-		for _, s := range v.order {
-			if !s.takesReplicas() || slices.ContainsFunc(placed, func(p Placed) bool { return p.Store == s }) {
+		for _, s := range stores {
+			if slices.ContainsFunc(placed, func(p Placed) bool { return p.Store == s }) {
 				continue
 			}
 			if ok, _ := rule.Allows(s); !ok {

@@ -159,12 +159,12 @@ func (r *round) repair(sh *Shard, tr *trace) {
 	if from != nil {
 		op.Kind, op.From, op.Reason = OpMove, from.Store, "replaces a lost replica: "+r.v.whyLost(sh, from)
 	}
-	r.propose(op, t.candidates(to, r.describeStore(to)))
+	r.propose(op, t.candidates(to, r.describeTarget(sh, to)))
 }
 
-func (r *round) describeStore(s *Store) string {
+func (r *round) describeTarget(sh *Shard, s *Store) string {
 	a := r.projected(s)
-	return fmt.Sprintf("%d replicas, %s", a.replicas, formatBytes(uint64(max(a.bytes, 0))))
+	return fmt.Sprintf("%d replicas, %s", a.replicas, formatBytes(uint64(max(a.bytes, 0)))) + r.copysetNote(sh, s)
 }
 
 func (r *round) remove(sh *Shard, from base.StoreID, pr Priority, why string) {
@@ -205,7 +205,7 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 		}
 		r.propose(Operator{
 			Kind: OpMove, Shard: sh.ID, From: p.Store, To: to.ID, Learner: learner, Priority: Comply, Reason: why,
-		}, t.candidates(to, r.describeStore(to)))
+		}, t.candidates(to, r.describeTarget(sh, to)))
 		return
 	}
 	if len(h.leave) > 0 || fit.Misplaced == 0 {
@@ -221,7 +221,7 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 	r.propose(Operator{
 		Kind: OpMove, Shard: sh.ID, From: from.Store.ID, To: to.ID, Learner: from.Learner, Priority: Comply,
 		Reason: fmt.Sprintf("rule %s does not allow the replica on %s", sh.rule.Name(), from.Store.ID),
-	}, t.candidates(to, r.describeStore(to)))
+	}, t.candidates(to, r.describeTarget(sh, to)))
 }
 
 // bestImprovement finds the replica and the target store whose move improves the placement most. to is nil if no move
@@ -272,7 +272,7 @@ func (r *round) spread(sh *Shard, tr *trace) {
 	r.propose(Operator{
 		Kind: OpMove, Shard: sh.ID, From: from.Store.ID, To: to.ID, Learner: from.Learner, Priority: Comply,
 		Reason: fmt.Sprintf("the replicas are spread better without %s", from.Store.ID),
-	}, t.candidates(to, r.describeStore(to)))
+	}, t.candidates(to, r.describeTarget(sh, to)))
 }
 
 // removeSurplus removes a replica if the shard has too many. A lost replica goes first, then one on a store that must
@@ -311,7 +311,7 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 		a := r.projected(s)
 		tr.candidate(p.Store, outdone, fmt.Sprintf("without this replica the isolation score is %.3f; the node has %d replicas",
 			f.Isolation, a.replicas), f.Isolation)
-		if pick == nil || k > rank || k == rank && betterTarget(pick, f, a, pickFit) {
+		if pick == nil || k > rank || k == rank && r.betterToRemove(sh, a, f, pick, pickFit) {
 			pick, pickFit, rank = a, f, k
 		}
 	}
@@ -330,6 +330,17 @@ func (r *round) removeSurplus(sh *Shard, tr *trace) {
 		why = "the rule does not ask for this learner"
 	}
 	r.remove(sh, pick.ID, Comply, why)
+}
+
+// betterToRemove reports whether a shard should rather lose its replica on a than that on b. fa and fb are the fits without
+// them. Between stores that are about equally full, the one outside the shard's copyset goes.
+func (r *round) betterToRemove(sh *Shard, a *projectedStore, fa Fit, b *projectedStore, fb Fit) bool {
+	layout, on := r.v.layout(sh.rule), sh.stores(nil)
+	if x, y := layout.Affinity(a.ID, on), layout.Affinity(b.ID, on); x != y && fa.Compare(fb) == 0 &&
+		r.nearlyAsEmpty(a, b) && r.nearlyAsEmpty(b, a) {
+		return x < y
+	}
+	return betterTarget(b, fa, a, fb)
 }
 
 // moveLeaderToPreferred moves the leadership to the store that the rule prefers.

@@ -68,6 +68,8 @@ type Shard struct {
 	need Need
 	// spareVoters is the number of live voters above the quorum, as of the last check.
 	spareVoters int8
+	// scatteredAt is one more than the index of the shard in the view's list of scattered shards, and 0 if it is not there.
+	scatteredAt int32
 }
 
 type rare struct {

@@ -154,6 +154,7 @@ func (w *simulation) applyTrial(t *Trial) map[base.StoreID]*TrialNode {
 		w.v.SetMember(Member{ID: highest, Labels: maps.Clone(labels)}, w.now)
 		s := w.v.stores[highest]
 		s.Known, s.Full, s.DiskCapacity, s.DiskFree = true, true, capacity, capacity
+		s.noteCapacity(capacity)
 		nodes[highest] = &TrialNode{ID: highest, Labels: labels, Note: "added"}
 	}
 	for _, id := range t.Remove {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 )
 
 // Commission says whether a node belongs to the cluster.
@@ -117,6 +118,10 @@ type Store struct {
 	Replicas, Leaders int
 	Bytes             uint64
 	Load              LoadSum
+
+	// capacity is DiskCapacity without its small changes. weight follows from the capacities of all stores.
+	capacity uint64
+	weight   copyset.Weight
 
 	digest uint64
 	// shards are the shards that list the store in their descriptor, or that the store has reported. Peer.pos is an

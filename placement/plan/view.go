@@ -12,6 +12,7 @@ import (
 	"github.com/google/btree"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 )
 
 // ErrStale means that a later report of the same store has already arrived.
@@ -50,6 +51,8 @@ type View struct {
 	bestFits      map[bestFitKey]Fit
 	bestFitsKey   uint64
 	labelRevision uint64
+
+	copysets copysetState
 }
 
 // thresholds are the settings that determine the class of a shard.
@@ -65,7 +68,7 @@ func NewView() *View {
 	v := &View{
 		stores: make(map[base.StoreID]*Store), shards: make(map[base.ShardID]*Shard),
 		byKey: btree.NewG(64, keyLess), rechecks: make(map[int64][]base.ShardID),
-		bestFits: make(map[bestFitKey]Fit),
+		bestFits: make(map[bestFitKey]Fit), copysets: copysetState{layouts: make(map[Rule]*copyset.Layout)},
 	}
 	for i := range v.needs {
 		v.needs[i] = btree.NewG(64, urgencyLess)
@@ -202,6 +205,7 @@ func (v *View) Forget(id base.StoreID) {
 		delete(v.stores, id)
 		v.order = slices.DeleteFunc(v.order, func(o *Store) bool { return o == s })
 		v.renumberStores()
+		v.refreshCopysets(false) // a copyset must not name an unknown store
 	}
 }
 
@@ -301,6 +305,7 @@ func (v *View) setLimits(cfg *Config) {
 	}
 	if v.rules != rules {
 		clear(v.bestFits)
+		clear(v.copysets.layouts)
 	}
 	v.limits, v.rules = l, rules
 	v.revision++
@@ -385,7 +390,7 @@ func (v *View) Clone() *View {
 			r.faults = maps.Clone(r.faults)
 			d.rare = &r
 		}
-		d.need, d.dirty = 0, false
+		d.need, d.dirty, d.scatteredAt = 0, false, 0
 		c.shards[d.ID] = &d
 		for i := range d.Peers {
 			c.stores[d.Peers[i].Store].shards[d.Peers[i].pos] = &d
@@ -397,6 +402,7 @@ func (v *View) Clone() *View {
 		return true
 	})
 	c.limits, c.rules = v.limits, v.rules
+	maps.Copy(c.copysets.layouts, v.copysets.layouts)
 	return c
 }
 
@@ -421,6 +427,9 @@ func (v *View) Check() error {
 			if got, ok := v.byKey.Get(sh); !ok || got != sh {
 				return fmt.Errorf("%s is missing from the index by key", sh.ID)
 			}
+		}
+		if at := int(sh.scatteredAt); at > len(v.copysets.scattered) || at > 0 && v.copysets.scattered[at-1] != sh {
+			return fmt.Errorf("%s is not at position %d in the list of scattered shards", sh.ID, at)
 		}
 		for i, p := range sh.Peers {
 			s := v.stores[p.Store]

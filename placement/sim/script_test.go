@@ -27,6 +27,7 @@ import (
 //	lose-node nX | return nX | drain nX [leaders|replicas|off] | decommission nX | recommission nX | remove nX
 //	lose-zone LABEL=VALUE | return-zone LABEL=VALUE | slow nX [off]
 //	refuse nX [off]                         it declines snapshots of new replicas, whatever room it reports
+//	resize nX capacity=SIZE                 changes the size of its disk
 //	shards n=N size=SIZE on=nX,nY,...       made with all replicas there; together with the meta shard
 //	load requests=N spread=uniform|zipf|spot [every=D] | grow bytes=SIZE within=D spread=... | churn keep=PERCENT
 //	zones                                   (input: a zones file)
@@ -34,8 +35,11 @@ import (
 //	run D | settle [within=D] [rounds=N]    prints which kinds of operators were started; the log has the numbers
 //	expect-spread within=N | percent=N      of replicas and leaders per node
 //	expect-spread label=LABEL               prints in how many of its values shards have replicas
-//	expect-empty nX [of-leaders] | expect-shards [min=N] [max=N]
+//	expect-empty nX [of-leaders] | expect-shards [min=N] [max=N] | expect-replicas nX [min=N] [max=N]
 //	expect-load percent=N                   no node has more load than so many percent above the mean
+//	expect-fill percent=N                   the fraction of each disk that is used is within so many percent of the mean
+//	expect-moves max=N                      the last run or settle moved at most so many replicas
+//	expect-copysets max=N                   the shards are on at most so many distinct sets of nodes
 //	expect-quiet rounds=N                   no operator for so many rounds
 //	expect-well | expect-wrong              every shard is as its rule says, or what is not
 //	print nodes | shards (in the log) | needs | wrong
@@ -212,6 +216,8 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) {
 		c.SetSlow(a.node(0), a.word(1) != "off")
 	case "refuse":
 		c.SetRefuses(a.node(0), a.word(1) != "off")
+	case "resize":
+		c.SetCapacity(a.node(0), a.size("capacity"))
 	case "shards":
 		on := a.nodes(a.take("on", "n1"))
 		c.AddShards(a.number("n", 1), a.size("size"), func(int) []base.StoreID { return on })
@@ -254,6 +260,24 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) {
 		s.done(t)
 	case "expect-spread":
 		s.spread(a)
+	case "expect-fill":
+		var fills []int // in millionths
+		for _, n := range c.Counts() {
+			fills = append(fills, int(n.Bytes*1e6/n.Capacity))
+		}
+		if most := a.number("percent", 0); sim.RangeOf(fills).Percent() > float64(most) {
+			t.Errorf("%s: the disks are filled to %v millionths", d.Pos, fills)
+		}
+	case "expect-moves":
+		if n := c.Stats().Done[plan.OpMove]; n > a.number("max", 0) {
+			t.Errorf("%s: %d moves", d.Pos, n)
+		}
+	case "expect-copysets":
+		e := c.Exposure()
+		t.Logf("%+v", e)
+		if e.Sets > a.number("max", 0) {
+			t.Errorf("%s: the shards are on %d sets of nodes", d.Pos, e.Sets)
+		}
 	case "expect-quiet":
 		c.ResetStats()
 		for range a.number("rounds", 100) {
@@ -275,6 +299,13 @@ func (s *script) do(t *testing.T, d *datadriven.TestData) {
 		for _, n := range c.Counts() {
 			if n.Node == a.node(0) && (n.Leaders > 0 || n.Replicas > 0 && a.word(1) != "of-leaders") {
 				t.Errorf("%s: %s has %d replicas, %d leaders", d.Pos, n.Node, n.Replicas, n.Leaders)
+			}
+		}
+	case "expect-replicas":
+		lo, hi := a.number("min", 0), a.number("max", 1<<30)
+		for _, n := range c.Counts() {
+			if n.Node == a.node(0) && (n.Replicas < lo || n.Replicas > hi) {
+				t.Errorf("%s: %s has %d replicas", d.Pos, n.Node, n.Replicas)
 			}
 		}
 	case "expect-shards":

@@ -31,7 +31,7 @@ func (r Range) Percent() float64 {
 type Count struct {
 	Node              base.StoreID
 	Replicas, Leaders int
-	Bytes             uint64
+	Bytes, Capacity   uint64
 	Requests          uint64 // at its leaders, per second
 }
 
@@ -39,7 +39,7 @@ type Count struct {
 func (c *Cluster) Counts() []Count {
 	at := map[base.StoreID]*Count{}
 	for _, s := range c.order {
-		at[s.id] = &Count{Node: s.id, Bytes: s.bytes}
+		at[s.id] = &Count{Node: s.id, Bytes: s.bytes, Capacity: s.capacity}
 	}
 	for _, sh := range c.shards {
 		for _, r := range sh.desc.Replicas {
@@ -173,4 +173,70 @@ func (c *Cluster) Show(id base.ShardID) string {
 		return id.String() + " is gone"
 	}
 	return fmt.Sprintf("%s, leader %s", sh.desc, sh.leader)
+}
+
+// Exposure says on how many sets of nodes the shards depend.
+type Exposure struct {
+	// Sets is the number of distinct sets of nodes that hold a shard.
+	Sets int
+	// Peers is the number of nodes with which a node shares a shard, over the nodes that have replicas.
+	Peers Range
+	// LoseAll and LoseQuorum are the fractions of all combinations of three such nodes whose simultaneous failure takes all
+	// replicas of some shard, or its quorum.
+	LoseAll, LoseQuorum float64
+}
+
+// Exposure counts exactly, over all combinations of three nodes. The meta shard counts like any other. Shards must have
+// at least two replicas.
+func (c *Cluster) Exposure() Exposure {
+	sets := map[string][]base.StoreID{}
+	peers := map[base.StoreID]map[base.StoreID]bool{}
+	for _, sh := range c.shards {
+		var on []base.StoreID
+		for _, r := range sh.desc.Replicas {
+			on = append(on, r.Store)
+		}
+		slices.Sort(on)
+		sets[fmt.Sprint(on)] = on
+	}
+	for _, on := range sets {
+		for _, a := range on {
+			if peers[a] == nil {
+				peers[a] = map[base.StoreID]bool{}
+			}
+			for _, b := range on {
+				peers[a][b] = true
+			}
+		}
+	}
+	var counts []int
+	for _, p := range peers {
+		counts = append(counts, len(p)-1)
+	}
+	all, quorum := map[[3]base.StoreID]bool{}, map[[3]base.StoreID]bool{}
+	for _, on := range sets {
+		for i, a := range on {
+			for _, b := range on[:i] {
+				for third := range peers {
+					if third == a || third == b {
+						continue
+					}
+					failed, lost := [3]base.StoreID{a, b, third}, 2
+					slices.Sort(failed[:])
+					if slices.Contains(on, third) {
+						lost++
+					}
+					if lost == len(on) {
+						all[failed] = true
+					}
+					if 2*lost >= len(on) {
+						quorum[failed] = true
+					}
+				}
+			}
+		}
+	}
+	n := float64(len(peers))
+	combinations := max(1, n*(n-1)*(n-2)/6)
+	return Exposure{len(sets), RangeOf(counts), float64(len(all)) / combinations, float64(len(quorum)) / combinations}
 }

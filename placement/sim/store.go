@@ -145,6 +145,9 @@ func (c *Cluster) Commission(id base.StoreID, m plan.Commission) {
 // SetSlow makes a node slow or well again.
 func (c *Cluster) SetSlow(id base.StoreID, slow bool) { c.stores[id].slow = slow }
 
+// SetCapacity changes the size of a node's disk. A node with capacity 0 does not report one.
+func (c *Cluster) SetCapacity(id base.StoreID, capacity uint64) { c.stores[id].capacity = capacity }
+
 // SetRefuses makes a node refuse the snapshots of new replicas, whatever free space it reports, or accept them again.
 func (c *Cluster) SetRefuses(id base.StoreID, refuses bool) { c.stores[id].refuses = refuses }
 

@@ -14,6 +14,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/copyset"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/shardops"
 	"github.com/shardd/shardd/placement"
@@ -130,6 +131,14 @@ func (c *JobCluster) Nodes(ctx context.Context) (map[base.StoreID]placement.Node
 			Unhealthy: st.Unhealthy, Replicas: st.Replicas, Leaders: st.Leaders,
 		}
 	}
+	c.View.Read(func(v *plan.View) {
+		for id, n := range out {
+			if s := v.Store(id); s != nil {
+				n.Weight = s.Weight()
+				out[id] = n
+			}
+		}
+	})
 	return out, nil
 }
 
@@ -224,22 +233,52 @@ func (j *ruleJudge) store(id base.StoreID) rules.Store {
 	return rules.Store{ID: id, Labels: j.stores[id].Node.Labels}
 }
 
-// Picker chooses the node that fits the rules best. Among equal nodes it prefers fewer replicas, and then the lower id.
+// Copysets returns a function that returns the driver's copysets for a shard. The function asks the view once for each rule.
+func (c *JobCluster) Copysets() func(*base.Descriptor) *copyset.Layout {
+	policy := c.Policy.Cached()
+	byRule := make(map[int]*copyset.Layout)
+	return func(d *base.Descriptor) *copyset.Layout {
+		rule := policy.Set.For(d.Start)
+		layout, ok := byRule[rule]
+		if !ok {
+			c.View.Read(func(v *plan.View) { layout = v.Copysets(string(d.Start), string(d.End)) })
+			byRule[rule] = layout
+		}
+		return layout
+	}
+}
+
+// pickAmong chooses among nodes that fit the rules equally well. keep are the nodes of the shard's other replicas. A node
+// in their copyset wins if it is nearly as empty as the emptiest node, which wins otherwise.
+func pickAmong(ids, keep []base.StoreID, nodes nodeStatuses, layout *copyset.Layout) base.StoreID {
+	fill := func(id base.StoreID) int { return nodes[id].Weight.Next(int(nodes[id].Replicas)) }
+	byFill := func(a, b base.StoreID) int { return cmp.Compare(fill(a), fill(b)) }
+	least := fill(slices.MinFunc(ids, byFill))
+	limit := least + max(2*copyset.Unit, least/100) // the planner's default tolerance
+	ids = slices.DeleteFunc(ids, func(id base.StoreID) bool { return fill(id) > limit })
+	return slices.MinFunc(ids, func(a, b base.StoreID) int {
+		return cmp.Or(cmp.Compare(layout.Affinity(b, keep), layout.Affinity(a, keep)), byFill(a, b))
+	})
+}
+
+// Picker chooses the node that fits the rules best. pickAmong decides between equal nodes.
 func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, map[base.StoreID]placement.NodeStatus) (
 	base.StoreID, string) {
-	judge := c.newRuleJudge()
+	judge, copysets := c.newRuleJudge(), c.Copysets()
 	return func(d *base.Descriptor, nodes map[base.StoreID]placement.NodeStatus) (base.StoreID, string) {
 		f := judge.fitter(d)
 		var placed []rules.Placed
+		var keep []base.StoreID
 		learner := false
 		for _, r := range d.Replicas {
 			if r.Store == from {
 				learner = r.Role == base.RoleLearner
 				continue
 			}
+			keep = append(keep, r.Store)
 			placed = append(placed, rules.Placed{Store: judge.store(r.Store), Learner: r.Role == base.RoleLearner})
 		}
-		var best base.StoreID
+		var best []base.StoreID
 		var bestFit rules.Fit
 		var wrong []string
 		for _, id := range slices.Sorted(maps.Keys(nodes)) {
@@ -261,13 +300,15 @@ func (c *JobCluster) Picker(from base.StoreID) func(*base.Descriptor, map[base.S
 				continue
 			}
 			fit := f.Fit(append(slices.Clip(placed), rules.Placed{Store: s, Learner: learner}))
-			c := fit.Compare(bestFit)
-			if best == 0 || c > 0 || c == 0 && n.Replicas < nodes[best].Replicas {
-				best, bestFit = id, fit
+			switch c := fit.Compare(bestFit); {
+			case len(best) == 0 || c > 0:
+				best, bestFit = append(best[:0], id), fit
+			case c == 0:
+				best = append(best, id)
 			}
 		}
-		if best != 0 {
-			return best, ""
+		if len(best) > 0 {
+			return pickAmong(best, keep, nodes, copysets(d)), ""
 		}
 		return 0, strings.Join(wrong, ", ")
 	}
