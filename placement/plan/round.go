@@ -15,6 +15,7 @@ type projectedStore struct {
 	bytes              int64
 	load               LoadSum
 	in, out, transfers int
+	sends              int    // snapshots that it has to send as a leader
 	incoming           uint64 // bytes on their way to it
 }
 
@@ -68,6 +69,9 @@ func (r *round) addInFlight(op *Operator) {
 	r.inFlight[op.Shard] = op
 	if op.Other != 0 {
 		r.inFlight[op.Other] = op
+	}
+	if sh := r.v.shards[op.Shard]; sh != nil && (op.Kind == OpMove || op.Kind == OpAdd) && r.v.stores[sh.Leader] != nil {
+		r.projected(r.v.stores[sh.Leader]).sends++
 	}
 	for _, e := range op.Effects(r.v) {
 		s := r.v.stores[e.Store]

@@ -140,6 +140,11 @@ func (r *round) repair(sh *Shard, tr *trace) {
 			break
 		}
 	}
+	// The leader sends the data. With copysets, two stores lead all shards of a lost store. A longer queue there would not
+	// be faster, but would use up the operators of the whole cluster and run into their deadlines.
+	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).sends >= 2*r.cfg.StoreSnapshots {
+		return
+	}
 	to, t := r.pickStoreForNeeded(sh, keep, learner, tr)
 	if to == nil {
 		// If all nodes have a replica already, a faulted replica can only be replaced on its own node. Removing it makes
@@ -193,7 +198,9 @@ func (r *round) replaceMisplaced(sh *Shard, tr *trace) {
 		}
 		to, t := r.pickStoreForNeeded(sh, keep, learner, tr)
 		if to == nil {
-			if t.rejected[filterLimit] == 0 {
+			if t.rejected[filterLimit] == 0 && sh.need&(NeedTrim|NeedRepair) == NeedTrim && fit.Learners < 0 {
+				r.removeSurplus(sh, tr) // a learner that a failed move has left behind may occupy the only possible target
+			} else if t.rejected[filterLimit] == 0 {
 				r.recordUnserved(sh, "no other node can take over the replica on "+p.Store.String(), t.candidates(nil, ""))
 			}
 			return
