@@ -404,6 +404,7 @@ func (s *system) metric(ctx context.Context, name string) (sum float64, err erro
 	return sum, nil
 }
 
+// metricAt returns one metric of one node. The name includes the labels, if the metric has any.
 func metricAt(ctx context.Context, addr, name string) (float64, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+addr+"/metrics", nil)
 	if err != nil {

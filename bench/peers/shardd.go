@@ -25,20 +25,21 @@ func startShardd(ctx context.Context, binary, dir string, shards int, p ycsb.Pro
 	return startSharddAt(ctx, binary, dir, ports, splits, flags, secure)
 }
 
-// startSharddAt starts three nodes on ports, the first three for clients and the others for HTTP, with the data that dir
-// has from before, if any.
+// startSharddAt starts one node for every two ports, with the data that dir has from before, if any. The first half of the
+// ports is for clients and the second half for HTTP. env is added to the environment of the nodes.
 func startSharddAt(ctx context.Context, binary, dir string, ports []string, splits [][]byte, flags []string,
-	secure *credentials) (*system, error) {
-	s := &system{name: "shardd", http: ports[3:]}
-	for i := range 3 {
+	secure *credentials, env ...string) (*system, error) {
+	nodes := len(ports) / 2
+	s := &system{name: "shardd", http: ports[nodes:], env: env}
+	for i := range nodes {
 		args := append([]string{"start", "--data-dir", fmt.Sprintf("%s/n%d", dir, i), "--listen", ports[i],
-			"--http", ports[3+i]}, flags...)
+			"--http", ports[nodes+i]}, flags...)
 		args = append(args, secure.flags(i)...)
 		if err := s.start(fmt.Sprintf("%s/n%d.log", dir, i), binary, args...); err != nil {
 			return nil, errors.Join(err, s.close())
 		}
 	}
-	endpoints := ports[:3]
+	endpoints := ports[:nodes]
 	a, err := admin.Open(endpoints, secure.admin()...)
 	if err != nil {
 		return nil, errors.Join(err, s.close())
@@ -52,7 +53,7 @@ func startSharddAt(ctx context.Context, binary, dir string, ports []string, spli
 	}
 	if err := s.wait(ctx, func(ctx context.Context) error {
 		st, err := a.ClusterStatus(ctx)
-		if err == nil && (len(st.GetNodes()) < 3 || st.GetShardsCreating()+st.GetShardsWithoutLeader()+st.GetShardsUnderReplicated() > 0) {
+		if err == nil && (len(st.GetNodes()) < nodes || st.GetShardsCreating()+st.GetShardsWithoutLeader()+st.GetShardsUnderReplicated() > 0) {
 			err = errors.New("not all shards have their replicas and a leader: " + strings.Join(endpoints, " "))
 		}
 		return err

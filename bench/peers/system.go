@@ -25,6 +25,7 @@ import (
 type system struct {
 	name      string
 	procs     []*exec.Cmd
+	env       []string // added to the environment of the processes
 	closers   []func() error
 	http      []string // addresses of metrics, if it has any
 	db        func(ycsb.Properties) (ycsb.DB, error)
@@ -60,6 +61,7 @@ func (s *system) start(logPath, binary string, args ...string) error {
 	defer log.Close()
 	cmd := exec.Command(binary, args...)
 	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Env = append(os.Environ(), s.env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("start %s: %w", binary, err)

@@ -1,0 +1,424 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Scale-out on one machine. Each node has a CPU cgroup of its own, so that more nodes bring more CPU time, as more machines
+// would. The nodes still share the disk, the CPU caches and the kernel. The largest cluster is therefore compared with as many
+// nodes in independent clusters of three, which are loaded at the same time and suffer from that sharing equally.
+//
+// All clusters run all the time, and the load goes to one setup after the other. The nodes place the shards themselves.
+
+// scaleConfig is what such a run covers.
+type scaleConfig struct {
+	Programs         programs
+	Work             string
+	Nodes            []int
+	Independent      bool
+	Repeats          int
+	Duration, Warmup time.Duration
+	Quota, Period    time.Duration
+	Flags            []string
+
+	Shards, Clients, Records int // per node
+}
+
+func scaleCommand() *cobra.Command {
+	cfg := scaleConfig{}
+	c := &cobra.Command{Use: "scale", Short: "Updates per second with more and more nodes, each with a CPU limit", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return runScale(cmd.Context(), cfg) }}
+	f := c.Flags()
+	f.IntSliceVar(&cfg.Nodes, "nodes", []int{3, 6, 9, 12}, "cluster sizes")
+	f.BoolVar(&cfg.Independent, "independent", true, "compare the largest cluster with as many nodes in independent clusters of three")
+	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each setup")
+	f.DurationVar(&cfg.Duration, "duration", 4*time.Second, "measured time of a repeat")
+	f.DurationVar(&cfg.Warmup, "warmup", time.Second, "warm-up time before each measurement")
+	f.DurationVar(&cfg.Quota, "quota", 1200*time.Microsecond, "CPU time that a node may use in each period")
+	f.DurationVar(&cfg.Period, "period", 10*time.Millisecond, "period of the CPU limit")
+	f.IntVar(&cfg.Shards, "shards", 4, "shards per node")
+	f.IntVar(&cfg.Clients, "clients", 64, "concurrent clients per node")
+	f.IntVar(&cfg.Records, "records", 2000, "records of 1 KiB per node")
+	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, to try a setting; repeatable")
+	cfg.Programs.sharddFlag(c)
+	workFlag(c, &cfg.Work)
+	return c
+}
+
+func (c *scaleConfig) validate() error {
+	switch {
+	case len(c.Nodes) == 0 || slices.Min(c.Nodes) < 3:
+		return errors.New("--nodes: give at least one cluster size, and none below 3")
+	case c.Independent && slices.Max(c.Nodes)%3 != 0:
+		return errors.New("--nodes: the largest size must be a multiple of 3, unless you pass --independent=false")
+	case min(c.Repeats, c.Shards, c.Clients, c.Records) < 1 || c.Duration <= 0:
+		return errors.New("--repeats, --shards, --clients, --records and --duration must be above 0")
+	}
+	return nil
+}
+
+// scaleSetup is one row of the table: clusters that are loaded at the same time.
+type scaleSetup struct {
+	name     string
+	clusters []*limitedCluster
+	turns    []scaleTurn
+}
+
+// scaleTurn is one repeat of a setup.
+type scaleTurn struct {
+	rate          float64    // updates per second of all clusters
+	p50, p99      float64    // in microseconds; the mean of the clusters
+	cpu           float64    // microseconds of all nodes per update
+	busy          [2]float64 // the least and the largest share of its quota that a node has used
+	waiting       [2]float64 // the least and the largest mean number of clients that waited for the shards that one node leads
+	lapses, terms float64
+	errors        int64
+}
+
+func runScale(ctx context.Context, cfg scaleConfig) (err error) {
+	if err := cfg.validate(); err != nil {
+		return err
+	}
+	cfg.Nodes = slices.Compact(slices.Sorted(slices.Values(cfg.Nodes)))
+	probe, err := newCPUGroup(fmt.Sprintf("shardd-peers-%d", os.Getpid()), cfg.Quota, cfg.Period) // fails before anything is built
+	if err != nil {
+		return err
+	}
+	if err := probe.remove(); err != nil {
+		return err
+	}
+	work, err := scratch(cfg.Work)
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(work)
+	binary, err := cfg.Programs.find(ctx, "shardd", work)
+	if err != nil {
+		return err
+	}
+	var all []*limitedCluster
+	defer func() {
+		for _, c := range all {
+			err = errors.Join(err, c.close())
+		}
+	}()
+	var setups []*scaleSetup
+	add := func(name string, sizes ...int) error {
+		s := &scaleSetup{name: name}
+		for _, n := range sizes {
+			c, err := startLimited(ctx, cfg, binary, filepath.Join(work, strconv.Itoa(len(all))), n)
+			if err != nil {
+				return fmt.Errorf("start a cluster of %d nodes: %w", n, err)
+			}
+			all, s.clusters = append(all, c), append(s.clusters, c)
+		}
+		setups = append(setups, s)
+		return nil
+	}
+	for _, n := range cfg.Nodes {
+		if err := add(strconv.Itoa(n), n); err != nil {
+			return err
+		}
+	}
+	if n := slices.Max(cfg.Nodes) / 3; cfg.Independent {
+		if err := add(fmt.Sprintf("%d x 3", n), slices.Repeat([]int{3}, n)...); err != nil {
+			return err
+		}
+	}
+	for i, c := range all {
+		if err := c.limit(ctx, fmt.Sprintf("shardd-peers-%d-%d", os.Getpid(), i)); err != nil {
+			return err
+		}
+	}
+	for repeat := range cfg.Repeats {
+		order := slices.Clone(setups)
+		if repeat%2 == 1 {
+			slices.Reverse(order)
+		}
+		for _, s := range order {
+			t, err := s.measure(ctx)
+			if err != nil {
+				return fmt.Errorf("%s nodes, repeat %d: %w", s.name, repeat+1, err)
+			}
+			fmt.Printf("repeat %d, %6s nodes: %6.0f updates/s  p50 %4.0f ms  p99 %4.0f ms  %4.0f us/update  %.0f lapses  %.0f leader changes\n",
+				repeat+1, s.name, t.rate, t.p50/1000, t.p99/1000, t.cpu, t.lapses, t.terms)
+		}
+	}
+	reportScale(cfg, setups)
+	return nil
+}
+
+// measure loads all clusters of the setup at the same time, and records the turn.
+func (s *scaleSetup) measure(ctx context.Context) (scaleTurn, error) {
+	turns, errs := make([]scaleTurn, len(s.clusters)), make([]error, len(s.clusters))
+	var wg sync.WaitGroup
+	for i, c := range s.clusters {
+		wg.Go(func() { turns[i], errs[i] = c.measure(ctx) })
+	}
+	wg.Wait()
+	if err := errors.Join(errs...); err != nil {
+		return scaleTurn{}, err
+	}
+	sum, n := scaleTurn{busy: turns[0].busy, waiting: turns[0].waiting}, float64(len(turns))
+	for i, t := range turns {
+		lapses, terms, err := s.clusters[i].disruptions(ctx)
+		if err != nil {
+			return sum, err
+		}
+		sum.rate, sum.cpu, sum.errors = sum.rate+t.rate, sum.cpu+t.cpu*t.rate, sum.errors+t.errors
+		sum.p50, sum.p99 = sum.p50+t.p50/n, sum.p99+t.p99/n
+		sum.lapses, sum.terms = sum.lapses+lapses, sum.terms+terms
+		sum.busy = [2]float64{min(sum.busy[0], t.busy[0]), max(sum.busy[1], t.busy[1])}
+		sum.waiting = [2]float64{min(sum.waiting[0], t.waiting[0]), max(sum.waiting[1], t.waiting[1])}
+	}
+	sum.cpu /= max(sum.rate, 1)
+	s.turns = append(s.turns, sum)
+	return sum, nil
+}
+
+// limitedCluster is a cluster whose nodes each have a CPU cgroup.
+type limitedCluster struct {
+	*system
+	cfg     scaleConfig
+	admin   *admin.Client
+	groups  []cpuGroup
+	updates ycsb.Properties
+
+	layout        shardLayout
+	lapses, terms float64 // totals at the last call of disruptions
+}
+
+// shardLayout is where the shards of user data are, in the order of their keys.
+type shardLayout struct {
+	splits  [][]byte
+	leaders []uint64
+	sets    int     // distinct sets of nodes that hold a shard
+	terms   float64 // sum of the Raft terms, including the meta shard's
+}
+
+// startLimited starts and loads a cluster. Its nodes have no CPU limit yet.
+func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string, nodes int) (*limitedCluster, error) {
+	p, err := properties(cellSpec{"update", nodes * cfg.Clients},
+		config{Records: nodes * cfg.Records, Duration: cfg.Duration, Warmup: cfg.Warmup})
+	if err != nil {
+		return nil, err
+	}
+	p["requestdistribution"] = "uniform"
+	splits, err := ycsb.Splits(p, nodes*cfg.Shards)
+	if err != nil {
+		return nil, err
+	}
+	ports, err := freePorts(2 * nodes)
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Mkdir(dir, 0o755); err != nil {
+		return nil, err
+	}
+	s, err := startSharddAt(ctx, binary, dir, ports, splits, cfg.Flags, nil, "GOMAXPROCS=1")
+	if err != nil {
+		return nil, err
+	}
+	c := &limitedCluster{system: s, cfg: cfg, updates: p}
+	if c.admin, err = admin.Open(s.endpoints); err != nil {
+		return nil, errors.Join(err, s.close())
+	}
+	s.closers = append(s.closers, c.admin.Close)
+	if err := s.load(ctx, p); err != nil {
+		return nil, errors.Join(err, s.close())
+	}
+	return c, nil
+}
+
+// limit moves each node into a cgroup of its own. Lapses and leader changes count from here on.
+func (c *limitedCluster) limit(ctx context.Context, name string) error {
+	if _, _, err := c.disruptions(ctx); err != nil {
+		return err
+	}
+	for i, p := range c.procs {
+		g, err := newCPUGroup(fmt.Sprintf("%s-%d", name, i), c.cfg.Quota, c.cfg.Period)
+		if err != nil {
+			return err
+		}
+		c.groups = append(c.groups, g)
+		if err := g.add(p.Process.Pid); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *limitedCluster) close() error {
+	errs := []error{c.system.close()}
+	for _, g := range c.groups {
+		errs = append(errs, g.remove())
+	}
+	return errors.Join(errs...)
+}
+
+// disruptions returns the lapses of store liveness and the leader changes since its last call, and updates the layout.
+func (c *limitedCluster) disruptions(ctx context.Context) (lapses, terms float64, err error) {
+	total, err := c.metric(ctx, `shardd_liveness_lapses_total{reason="lapsed"}`)
+	if err != nil {
+		return 0, 0, err
+	}
+	var l shardLayout
+	sets := map[string]bool{}
+	for s, err := range c.admin.ListShards(ctx) {
+		if err != nil {
+			return 0, 0, err
+		}
+		l.terms += float64(s.GetTerm())
+		if s.GetStart()[0] != base.SpaceUser {
+			continue
+		}
+		if len(l.leaders) > 0 {
+			l.splits = append(l.splits, s.GetStart()[1:])
+		}
+		var nodes []uint64
+		for _, r := range s.GetReplicas() {
+			nodes = append(nodes, r.GetNodeId())
+		}
+		slices.Sort(nodes)
+		l.leaders, sets[fmt.Sprint(nodes)] = append(l.leaders, s.GetLeader()), true
+	}
+	l.sets = len(sets)
+	lapses, terms = total-c.lapses, l.terms-c.terms
+	c.layout, c.lapses, c.terms = l, total, l.terms
+	return lapses, terms, nil
+}
+
+// measure runs the updates once.
+func (c *limitedCluster) measure(ctx context.Context) (t scaleTurn, err error) {
+	db, err := c.db(c.updates)
+	if err != nil {
+		return t, err
+	}
+	timed := &timedDB{DB: db, splits: c.layout.splits, waited: make([]atomic.Int64, len(c.layout.leaders))}
+	before, err := c.cpuTimes()
+	if err != nil {
+		return t, err
+	}
+	began := time.Now()
+	rep, err := ycsb.Run(ctx, ycsb.Config{DB: timed, Name: "update", Properties: c.updates})
+	if err != nil {
+		return t, err
+	}
+	took := time.Since(began).Seconds()
+	after, err := c.cpuTimes()
+	if err != nil {
+		return t, err
+	}
+	t = scaleTurn{rate: rep.Total.OpsPerSec, p50: rep.Total.Latency.P50, p99: rep.Total.Latency.P99, errors: rep.Total.ErrorCount}
+	busy := make([]float64, len(after))
+	for i := range after {
+		used := after[i] - before[i]
+		t.cpu += float64(used.Microseconds()) / float64(max(timed.updates.Load(), 1))
+		busy[i] = used.Seconds() / took * float64(c.cfg.Period) / float64(c.cfg.Quota)
+	}
+	byLeader := map[uint64]float64{}
+	for i, leader := range c.layout.leaders {
+		byLeader[leader] += time.Duration(timed.waited[i].Load()).Seconds() / took // Little's law
+	}
+	waiting := make([]float64, len(c.procs)-min(len(byLeader), len(c.procs))) // nodes that lead nothing
+	for _, w := range byLeader {
+		waiting = append(waiting, w)
+	}
+	t.busy, t.waiting = [2]float64{slices.Min(busy), slices.Max(busy)}, [2]float64{slices.Min(waiting), slices.Max(waiting)}
+	return t, nil
+}
+
+func (c *limitedCluster) cpuTimes() ([]time.Duration, error) {
+	out := make([]time.Duration, len(c.procs))
+	for i, p := range c.procs {
+		var err error
+		if out[i], _, err = processUse(p.Process.Pid); err != nil {
+			return nil, fmt.Errorf("a node has ended: %w", err)
+		}
+	}
+	return out, nil
+}
+
+// timedDB adds up how long the updates of each shard take, warm-up included. Clients in a closed loop gather at the slowest
+// node, and these sums show that.
+type timedDB struct {
+	ycsb.DB
+	splits  [][]byte
+	waited  []atomic.Int64 // nanoseconds, by shard
+	updates atomic.Int64
+}
+
+func (d *timedDB) Update(ctx context.Context, key, record []byte) error {
+	shard, began := shardOf(d.splits, key), time.Now()
+	err := d.DB.Update(ctx, key, record)
+	d.waited[shard].Add(int64(time.Since(began)))
+	d.updates.Add(1)
+	return err
+}
+
+func (s *scaleSetup) median(get func(scaleTurn) float64) float64 { return statOf(s.values(get)).Median }
+
+func (s *scaleSetup) total(get func(scaleTurn) float64) (sum float64) {
+	for _, v := range s.values(get) {
+		sum += v
+	}
+	return sum
+}
+
+func (s *scaleSetup) values(get func(scaleTurn) float64) (out []float64) {
+	for _, t := range s.turns {
+		out = append(out, get(t))
+	}
+	return out
+}
+
+func reportScale(cfg scaleConfig, setups []*scaleSetup) {
+	fmt.Printf("\n%s. Each node has %s of CPU time in %s, GOMAXPROCS=1, %d shards and %d clients. Uniform updates of 1 KiB, %d "+
+		"alternating repeats of %s after %s. Lapses of store liveness, leader changes and errors are totals, and the other figures are "+
+		"medians. The last two columns give the least and the most of any node: how much of its CPU quota it used, and how many clients "+
+		"waited for the shards that it leads.\n\n",
+		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Shards, cfg.Clients, cfg.Repeats, cfg.Duration, cfg.Warmup)
+	fmt.Println("| nodes | copysets | updates/s | of the first row | CPU us/update | p50 ms | p99 ms | p99/p50 | lapses | leader changes | " +
+		"errors | quota used | waiting clients |")
+	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
+	rate := func(t scaleTurn) float64 { return t.rate }
+	for _, s := range setups {
+		sets := 0
+		for _, c := range s.clusters {
+			sets += c.layout.sets
+		}
+		p50, p99 := s.median(func(t scaleTurn) float64 { return t.p50 }), s.median(func(t scaleTurn) float64 { return t.p99 })
+		fmt.Printf("| %s | %d | %.0f | %.2f | %.0f | %.0f | %.0f | %.1f | %.0f | %.0f | %.0f | %.2f-%.2f | %.0f-%.0f |\n", s.name, sets,
+			s.median(rate), s.median(rate)/setups[0].median(rate), s.median(func(t scaleTurn) float64 { return t.cpu }),
+			p50/1000, p99/1000, p99/p50,
+			s.total(func(t scaleTurn) float64 { return t.lapses }), s.total(func(t scaleTurn) float64 { return t.terms }),
+			s.total(func(t scaleTurn) float64 { return float64(t.errors) }),
+			s.median(func(t scaleTurn) float64 { return t.busy[0] }), s.median(func(t scaleTurn) float64 { return t.busy[1] }),
+			s.median(func(t scaleTurn) float64 { return t.waiting[0] }), s.median(func(t scaleTurn) float64 { return t.waiting[1] }))
+	}
+	if !cfg.Independent {
+		return
+	}
+	largest, independent := setups[len(setups)-2], setups[len(setups)-1]
+	var pairs []float64
+	for i, t := range largest.turns {
+		pairs = append(pairs, t.rate/independent.turns[i].rate)
+	}
+	fmt.Printf("\n%s nodes make %.2f of the updates of %s independent nodes (%.2f to %.2f in single repeats).\n", largest.name,
+		largest.median(rate)/independent.median(rate), independent.name, slices.Min(pairs), slices.Max(pairs))
+}
