@@ -91,14 +91,22 @@ func tuneCollector(c *collector, interval time.Duration) (stop func()) {
 		tick := time.NewTimer(clock.UntilAligned(interval))
 		defer tick.Stop()
 		defer c.wake()
+		var collapse <-chan time.Time // nil while there is nothing to collapse
 		for {
 			select {
 			case <-done:
 				return
 			case <-tick.C:
 				tick.Reset(clock.UntilAligned(interval))
+				if c.look(); collapse != nil {
+					continue
+				}
+			case <-collapse:
 			}
-			c.look()
+			collapse = nil
+			if pause, more := c.huge.collapse(collapseHuge); more {
+				collapse = time.After(pause)
+			}
 		}
 	})
 	return func() {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"time"
 	"unsafe"
 )
 
@@ -11,8 +12,9 @@ import (
 // search in a memtable touches another small page at nearly every step. Go asks for none itself, and most distributions give
 // them only to those who ask. An idle process asks for small ones again, or the kernel would fill up what Go has given back.
 type hugePages struct {
-	anchor  *[64]byte // somewhere in the heap
-	advised uint64    // bytes that the runtime had mapped when huge pages were asked for; 0: they are not
+	anchor  *[64]byte    // somewhere in the heap
+	advised uint64       // bytes that the runtime had mapped when huge pages were asked for; 0: they are not
+	small   addressRange // the part of the heap whose existing pages still have to become huge
 }
 
 // newHugePages returns nil where the system uses huge pages anyway, or never.
@@ -30,11 +32,38 @@ func (h *hugePages) follow(busy bool, mapped, released uint64) {
 	case h == nil:
 	case busy && mapped > h.advised: // the advice does not reach what is mapped later
 		h.advised = mapped
-		adviseHuge(h.heap(), true, released < mapped/8)
+		heap := h.heap()
+		if adviseHuge(heap, true); released < mapped/8 {
+			h.small = heap
+		}
 	case !busy && h.advised > 0:
-		h.advised = 0
-		adviseHuge(h.heap(), false, false)
+		h.advised, h.small = 0, addressRange{}
+		adviseHuge(h.heap(), false)
 	}
+}
+
+const (
+	// hugePageBytes is the size of a huge page on x86-64, and on arm64 with pages of 4 KiB.
+	hugePageBytes = 2 << 20
+	// collapsePause is how many times longer than a step of collapse the pause after it lasts.
+	collapsePause = 20
+)
+
+// collapse turns the next part of the heap into one huge page. It returns how long to pause before the next call, or false if
+// nothing is left to do.
+//
+// The kernel copies the memory, and does not interrupt that when the process has used up the CPU quota of its cgroup. Instead it
+// stops the whole process afterwards, until the excess is paid back. A single call for the whole heap can stop a node for longer
+// than its leases last. The time of a step includes such a stop, so a node with less CPU time also pauses for longer.
+func (h *hugePages) collapse(collapseRange func(addressRange)) (pause time.Duration, more bool) {
+	if h == nil || h.small.from >= h.small.to {
+		return 0, false
+	}
+	part := addressRange{h.small.from, min(h.small.to, (h.small.from/hugePageBytes+1)*hugePageBytes)}
+	h.small.from = part.to
+	began := time.Now()
+	collapseRange(part)
+	return collapsePause * time.Since(began), true
 }
 
 // addressRange is the memory from one address to below another.

@@ -2,15 +2,19 @@ package main
 
 import "golang.org/x/sys/unix"
 
-// adviseHuge asks for huge or for small pages. With collapse the pages that exist become huge now, where the kernel can do
-// that (6.1 and later). It is advice: an error changes nothing.
-func adviseHuge(r addressRange, huge, collapse bool) {
-	advise := func(advice uintptr) { _, _, _ = unix.Syscall(unix.SYS_MADVISE, r.from, r.to-r.from, advice) }
-	if !huge {
-		advise(unix.MADV_NOHUGEPAGE)
-		return
+// adviseHuge asks for huge or for small pages.
+func adviseHuge(r addressRange, huge bool) {
+	if huge {
+		advise(r, unix.MADV_HUGEPAGE)
+	} else {
+		advise(r, unix.MADV_NOHUGEPAGE)
 	}
-	if advise(unix.MADV_HUGEPAGE); collapse {
-		advise(unix.MADV_COLLAPSE)
-	}
+}
+
+// collapseHuge makes the pages that exist huge now, where the kernel can do that (6.1 and later).
+func collapseHuge(r addressRange) { advise(r, unix.MADV_COLLAPSE) }
+
+// advise ignores errors, because advice that the kernel rejects changes nothing.
+func advise(r addressRange, advice uintptr) {
+	_, _, _ = unix.Syscall(unix.SYS_MADVISE, r.from, r.to-r.from, advice)
 }

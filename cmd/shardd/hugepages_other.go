@@ -2,4 +2,6 @@
 
 package main
 
-func adviseHuge(addressRange, bool, bool) {}
+func adviseHuge(addressRange, bool) {}
+
+func collapseHuge(addressRange) {}

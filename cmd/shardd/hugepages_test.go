@@ -3,8 +3,11 @@ package main
 import (
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 )
 
 func TestTheHeapIsFoundAmongTheMappings(t *testing.T) {
@@ -44,4 +47,29 @@ func TestHugePagesAreAskedForWhileTheProcessIsBusy(t *testing.T) {
 	if h.follow(false, 1, 1); advised() {
 		t.Error("idle, and huge pages")
 	}
+}
+
+// A single call for the whole heap would stop a node with a CPU quota for longer than its leases last.
+func TestTheHeapIsCollapsedInSmallStepsWithPauses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const mib = 1 << 20
+		h := &hugePages{small: addressRange{5 * mib, 11 * mib}}
+		var parts []addressRange
+		for took := time.Millisecond; ; took *= 3 {
+			pause, more := h.collapse(func(r addressRange) {
+				parts = append(parts, r)
+				time.Sleep(took)
+			})
+			if !more {
+				break
+			}
+			if pause != collapsePause*took {
+				t.Errorf("the pause after a step of %s is %s", took, pause)
+			}
+		}
+		want := []addressRange{{5 * mib, 6 * mib}, {6 * mib, 8 * mib}, {8 * mib, 10 * mib}, {10 * mib, 11 * mib}}
+		if !slices.Equal(parts, want) {
+			t.Errorf("collapsed %x, want %x", parts, want)
+		}
+	})
 }
