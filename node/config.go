@@ -87,6 +87,9 @@ type Settings struct {
 	ApplyWorkers int
 	// NoOverlap makes a shard wait for each sync of the write-ahead log before it processes more input.
 	NoOverlap bool
+	// BusyBytes is the amount of Raft log entries per tick from which followers apply several entries together. A negative value
+	// turns that off. Default: see shard.Config.
+	BusyBytes int64
 	// NoLeases turns leases off: this node neither requests nor gives lease support.
 	NoLeases bool
 	// NoSleep turns quiescence off, so idle shards keep ticking and sending heartbeats.

@@ -126,7 +126,7 @@ func (m *member) storeConfig(sender shard.Sender) shard.Config {
 
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, NoSleep: s.NoSleep, NoOverlap: s.NoOverlap, NoAdmission: s.NoAdmission,
-		Limits: n.memory.store, PassBytes: n.memory.pass, Split: s.splitLimits(),
+		Limits: n.memory.store, PassBytes: n.memory.pass, BusyBytes: s.BusyBytes, Split: s.splitLimits(),
 		WatchHistoryBytes: cmp.Or(s.WatchHistoryBytes, n.memory.store.StoreApply/2),
 		Compaction: shard.Compaction{
 			Factor: uint64(s.LogFactor), FloorBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),

@@ -31,6 +31,8 @@ type applyQueue struct {
 	sync.Mutex
 	tasks      []applyTask
 	closed     bool         // faulted or stopped
+	listed     bool         // in deferredApplies.queue; only the worker uses it
+	deferred   atomic.Bool  // it has tasks that no apply worker was woken for (deferred.go)
 	halt       *halt        // the boundary entry at which apply has halted; no task is taken until it is done
 	halted     atomic.Bool  // halt is set
 	bytes      atomic.Int64 // in the queue or being applied, with the entry of halt
@@ -83,7 +85,8 @@ func (w *worker) handToApply(r *replica, ents []raftpb.Entry) (confs int) {
 		}
 	}
 	rw.committedTerm = max(rw.committedTerm, ents[len(ents)-1].Term)
-	inline := w.inlines(r, &t)
+	later := w.deferred.accepts(r, &t)
+	inline := !later && w.inlines(r, &t)
 	if rw.run != nil && !inline {
 		w.applyNow() // earlier entries are applied first
 	}
@@ -100,6 +103,8 @@ func (w *worker) handToApply(r *replica, ents []raftpb.Entry) (confs int) {
 		r.applyQueue.drop(r, &t, "replica is faulted")
 	case inline:
 		w.applier.add(r, &t)
+	case later:
+		w.deferred.add(r, len(ents))
 	default:
 		s.applyPool.Enqueue(uint64(r.shard))
 	}

@@ -120,6 +120,10 @@ type Config struct {
 	// KiB, if they read nothing. The rest goes to the apply workers. With a negative value everything does.
 	InlineBytes int64
 
+	// BusyBytes is the amount of entries, 64 KiB, that a worker must commit within one tick to count as busy during the next. The
+	// followers of a busy worker apply several entries together (deferred.go). With a negative value they never do.
+	BusyBytes int64
+
 	// CommitNotice is for how long a leader may delay telling followers of a commit if it has nothing else to tell
 	// them, 250 ms. An append or heartbeat that leaves sooner tells them too. With a negative value nothing is delayed.
 	CommitNotice time.Duration
@@ -233,6 +237,7 @@ func (c Config) withDefaults() Config {
 	orElse(&c.SyncDepth, 1)
 	orElse(&c.PipelineGroups, 1)
 	orElse(&c.InlineBytes, 256<<10)
+	orElse(&c.BusyBytes, 64<<10)
 	orElse(&c.MaxSizePerMsg, 64<<10)
 	orElse(&c.MaxInflightMsgs, 128)
 	orElse(&c.EntryBytes, 512<<10)

@@ -14,6 +14,7 @@
 //	worker.go, overlap.go             a worker's pass; work that continues during a sync
 //	inbox.go, outbox.go               incoming and outgoing Raft messages
 //	propose.go, apply.go, trace.go    the path of a write
+//	deferred.go                       busy followers apply several entries together
 //	admit.go                          backpressure while compactions are behind             admissions
 //	reads.go, follower_reads.go       the paths of a read                                   asks
 //	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks

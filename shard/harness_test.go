@@ -140,6 +140,7 @@ func (c *cluster) start(n *testNode) {
 	cfg := Config{
 		Store: n.id, Incarnation: n.life, Engine: eng, Sender: late, Snapshots: n.ship, Clock: n, Liveness: n.live,
 		Workers: 1, ApplyWorkers: 1,
+		BusyBytes:  -1, // after settle, followers have applied whatever they know to be committed
 		Registerer: prometheus.NewRegistry(),
 		Fault: func(_ base.ShardID, _ base.ReplicaID, reason string) {
 			c.t.Logf("fault on %s: %s", n.id, reason)

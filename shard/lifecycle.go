@@ -311,6 +311,7 @@ func (w *worker) tryPark(r *replica) bool {
 	}
 	if !r.applyQueue.atRest() {
 		r.applyQueue.wakeWorker.Store(true) // apply wakes us
+		r.applyDeferred()
 		if !r.applyQueue.atRest() {
 			return true
 		}

@@ -25,6 +25,7 @@ type metrics struct {
 	proposals     prometheus.Counter
 	commitSeconds prometheus.Histogram
 	applied       prometheus.Counter
+	deferred      prometheus.Counter
 	applyEntries  prometheus.Histogram
 	applyGroups   prometheus.Histogram
 
@@ -89,6 +90,7 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 		commitSeconds: f.Histogram("propose_commit_seconds",
 			"Time from the proposal of a Raft log entry to its commit by a quorum.", seconds),
 		applied:      f.Counter("applied_entries_total", "Raft log entries applied."),
+		deferred:     f.Counter("deferred_entries_total", "Raft log entries that a busy follower applied later, together with others."),
 		applyEntries: f.Histogram("apply_batch_entries", "Raft log entries per apply batch.", counts),
 		applyGroups:  f.Histogram("apply_batch_groups", "Raft groups per apply batch.", counts),
 

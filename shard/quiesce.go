@@ -252,6 +252,7 @@ func (w *worker) tick(ticks int) {
 	// More than half an election timeout at once could start an election only because this worker was late.
 	limit := w.store.cfg.ElectionTick / 2
 	w.transfers.checkDisk()
+	w.deferred.tick()
 	w.turns++
 	keep := w.awake[:0]
 	for _, r := range w.awake {

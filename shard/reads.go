@@ -257,6 +257,7 @@ func (r *replica) awaitApplied(index uint64, reqs []ReadRequest) {
 		reqs = nil
 	}
 	r.wait.Unlock()
+	r.applyDeferred()
 	r.readyReads(reqs)
 }
 

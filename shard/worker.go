@@ -59,6 +59,7 @@ type worker struct {
 	turns        uint64 // ticks that were taken
 	strains      strains
 	holds        heldLeaders
+	deferred     deferredApplies
 
 	msgs     []inMessage // scratch of step
 	free     []*pass
@@ -90,7 +91,7 @@ func newWorker(s *Store, i int) *worker {
 		applier:     newApplyWorker(s),
 		orphanLimit: max(2*s.cfg.ElectionTick, int(orphanTime/s.cfg.Tick)),
 	}
-	w.logs.w, w.out.w, w.transfers.w, w.strains.w, w.holds.w = w, w, w, w, w
+	w.logs.w, w.out.w, w.transfers.w, w.strains.w, w.holds.w, w.deferred.w = w, w, w, w, w, w
 	w.queue = wakeQueue{w: w, wakeBatch: wakeBatch, electionDue: never}
 	return w
 }
@@ -104,6 +105,7 @@ func (w *worker) process(keys []uint64) {
 	w.passes++
 	w.active = w.active[:0]
 	w.collect()
+	w.deferred.releaseDue()
 	for _, k := range keys {
 		if r := w.byShard[k]; r != nil {
 			if !r.worker.awake && !r.staysQuiesced() {
@@ -165,6 +167,9 @@ func (w *worker) process(keys []uint64) {
 // noteIdle tells the store's ticker whether the worker needs ticks.
 func (w *worker) noteIdle() {
 	idle := len(w.awake)+len(w.queue.elections)+len(w.queue.wakes)+len(w.awaitingSync)+w.syncing == 0 && !w.transfers.stalled
+	if idle {
+		w.store.pool.SetYield(w.index, false)
+	}
 	if w.idle.Swap(idle) && !idle {
 		ctxutil.Poke(w.store.wakeTicker)
 	}
@@ -309,6 +314,7 @@ func (w *worker) newPass() *pass {
 func (w *worker) commit(p *pass) {
 	s := w.store
 	p.started = w.now
+	s.pool.SetYield(w.index, len(p.groups) > 1 || p.writes > 1) // never for a single client
 	s.metrics.commits.Inc()
 	s.metrics.commitGroups.Observe(float64(len(p.groups)))
 	s.metrics.commitWrites.Observe(float64(p.writes))

@@ -79,6 +79,7 @@ func newScenario(d dice) *scenario {
 			EntryCacheBytes: pick[int64](d, 64<<10, 4<<20), ReserveBytes: -1,
 			Compression: pick(d, engine.CompressFast, engine.CompressBalanced),
 			DownAfter:   pick(d, 0, 20*time.Second), MergeAge: pick(d, 0, 0, time.Minute),
+			BusyBytes: 1 << 10, // each burst of requests makes followers defer their entries
 		},
 	}
 	if d.oneIn(2) { // a follower that is behind gets a snapshot

@@ -9,6 +9,7 @@ package sched
 
 import (
 	"context"
+	"runtime"
 	"sync"
 
 	"github.com/shardd/shardd/internal/ctxutil"
@@ -34,8 +35,9 @@ type worker struct {
 		queued map[uint64]struct{} // the keys in queue
 	}
 
-	keys []uint64 // what process sees; owned by the goroutine in Poll
-	_    [64]byte // workers do not share cache lines
+	keys  []uint64 // what process sees; owned by the goroutine in Poll
+	yield bool     // see SetYield; owned by the same goroutine
+	_     [64]byte // workers do not share cache lines
 }
 
 // New returns a pool of so many workers (at least 1) that calls process for the keys enqueued.
@@ -62,6 +64,14 @@ func (p *Pool) Queued(worker int) int {
 	defer w.mu.Unlock()
 	return len(w.mu.queue)
 }
+
+// SetYield says whether a worker lets other goroutines run before it takes its next keys. Only that worker's call of process may
+// call it.
+//
+// Go runs a goroutine that was just woken ahead of those that were already waiting. Without the yield, the first producer's key
+// would get a call of process to itself, although other producers are ready to add theirs. The yield takes as long as they need,
+// so batches grow when CPU time is short. It returns at once if no other goroutine is waiting.
+func (p *Pool) SetYield(worker int, yield bool) { p.workers[worker].yield = yield }
 
 // Enqueue makes the key's worker process it, unless it waits already. It never blocks.
 func (p *Pool) Enqueue(key uint64) {
@@ -148,6 +158,9 @@ func (p *Pool) Run(ctx context.Context) error {
 func (p *Pool) run(ctx context.Context, i int) {
 	w := &p.workers[i]
 	for ctx.Err() == nil {
+		if w.yield && p.Queued(i) > 0 {
+			runtime.Gosched()
+		}
 		if p.Poll(i) {
 			continue
 		}

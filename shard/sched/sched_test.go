@@ -2,10 +2,12 @@ package sched
 
 import (
 	"context"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 
 	"go.uber.org/goleak"
 )
@@ -140,4 +142,31 @@ func BenchmarkEnqueuePoll(b *testing.B) {
 		p.EnqueueMany(keys)
 		p.Poll(0)
 	}
+}
+
+// With one P, Go runs the worker as soon as the first producer ends. The order of goroutines is only nearly fixed, so the test
+// compares totals with a wide margin.
+func TestAWorkerThatYieldsTakesTheKeysOfWaitingProducersTogether(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	synctest.Test(t, func(t *testing.T) {
+		const rounds, producers = 200, 16
+		calls := 0
+		var p *Pool
+		p = New(1, func(worker int, _ []uint64) {
+			calls++
+			p.SetYield(worker, true)
+		})
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		go p.Run(ctx)
+		for range rounds {
+			for key := range uint64(producers) {
+				go p.Enqueue(key)
+			}
+			synctest.Wait()
+		}
+		if calls > rounds*producers/4 {
+			t.Errorf("%d calls for %d rounds of %d keys", calls, rounds, producers)
+		}
+	})
 }

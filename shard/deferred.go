@@ -1,0 +1,96 @@
+package shard
+
+import (
+	"slices"
+	"time"
+
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// Deferred apply. Each time that a replica applies entries, it also writes its applied state and the records of the client
+// sessions. With one or two writes in an entry, that costs as much as the rows do. A leader has to apply at once, because its
+// clients wait. Usually nobody waits for a follower. So on a busy worker, a follower leaves committed Puts and Deletes in its
+// apply queue until it has deferBytes of them, or for about one tick. It then applies them together.
+//
+// To the rest of the store this looks like a slow apply worker, so no rule depends on it. Whatever waits for the follower ends
+// the delay at once: a read, a view, a request to park the replica, and any entry of another kind, such as the first entry of
+// a new leader. Watched shards are never deferred. There is no timer, because a replica with queued entries gets ticks.
+
+// deferBytes is the amount of committed entries at which a follower applies them without further delay.
+const deferBytes = 64 << 10
+
+// deferredApplies tracks the followers of one worker that delay applying their entries.
+type deferredApplies struct {
+	w         *worker
+	committed int64           // bytes since the last tick
+	busy      bool            // the worker committed Config.BusyBytes between the last two ticks
+	queue     []deferredApply // oldest first
+	keys      []uint64        // scratch of releaseDue
+}
+
+type deferredApply struct {
+	r     *replica
+	since time.Duration
+}
+
+// tick decides whether the worker is busy until the next tick.
+func (d *deferredApplies) tick() {
+	limit := d.w.store.cfg.BusyBytes
+	d.busy, d.committed = limit > 0 && d.committed >= limit, 0
+}
+
+// accepts counts a task that is about to be queued, and reports whether it may be applied later.
+func (d *deferredApplies) accepts(r *replica, t *applyTask) bool {
+	s := d.w.store
+	d.committed += t.bytes
+	if !d.busy || r.worker.leads || r.worker.run != nil || len(t.waits) > 0 || r.in.readCount.Load() > 0 || !plain(t.ents) ||
+		r.applyQueue.bytes.Load()+t.bytes >= min(deferBytes, s.cfg.Limits.GroupApply) || s.used.apply.Load() > s.cfg.Limits.StoreApply/4 {
+		return false
+	}
+	for i := range t.ents {
+		if !wire.Blind(t.ents[i].Data) {
+			return false
+		}
+	}
+	return !s.feeds.watched(r)
+}
+
+// add notes that a replica has queued a task without waking an apply worker.
+func (d *deferredApplies) add(r *replica, entries int) {
+	q := &r.applyQueue
+	q.deferred.Store(true)
+	r.store.metrics.deferred.Add(float64(entries))
+	if !q.listed {
+		q.listed = true
+		d.queue = append(d.queue, deferredApply{r, d.w.now})
+	}
+	if r.in.readCount.Load() > 0 { // checked again, since a read may have come just before deferred was set
+		r.applyDeferred()
+	}
+}
+
+// releaseDue has the entries applied that have waited for a tick. It takes those that are nearly due as well, so that the apply
+// workers wake up only a few times per tick.
+func (d *deferredApplies) releaseDue() {
+	delay := d.w.store.cfg.Tick
+	if len(d.queue) == 0 || d.busy && d.w.now-d.queue[0].since < delay {
+		return
+	}
+	n := 0
+	for ; n < len(d.queue) && (!d.busy || d.w.now-d.queue[n].since >= delay-delay/8); n++ {
+		r := d.queue[n].r
+		if r.applyQueue.listed = false; r.applyQueue.deferred.Swap(false) {
+			d.keys = append(d.keys, uint64(r.shard))
+		}
+	}
+	d.queue = slices.Delete(d.queue, 0, n)
+	d.w.store.applyPool.EnqueueMany(d.keys)
+	d.keys = d.keys[:0]
+}
+
+// applyDeferred has the replica's deferred entries applied now. Any goroutine may call it.
+func (r *replica) applyDeferred() {
+	if q := &r.applyQueue; q.deferred.Load() && q.deferred.Swap(false) {
+		r.store.applyPool.Enqueue(uint64(r.shard))
+	}
+}
