@@ -71,7 +71,7 @@ bench-release: ## updates and gets beside the last release, both clusters up and
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
 	cd bench/peers && go run . builds --old ../../build/release/shardd --new ../../build/shardd $(ARGS)
 
-bench-atomic: ## sessions, batches over shards, and transfers beside etcd's STM; about 4 minutes
+bench-atomic: ## sessions, batches over shards, hot keys, and transfers beside etcd's STM; about 5 minutes
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
 

@@ -25,6 +25,8 @@ import (
 type atomicConfig struct {
 	Shardd, Etcd string
 	Turns        int
+	Repeats      int
+	Turn         time.Duration
 	Only         []string
 }
 
@@ -37,24 +39,30 @@ const (
 
 func atomicCommand() *cobra.Command {
 	cfg := atomicConfig{}
-	c := &cobra.Command{Use: "atomic", Short: "Sessions, batches over shards, and transfers beside etcd's STM", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "atomic", Short: "Sessions, batches over shards, hot keys, and transfers beside etcd's STM", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runAtomic(cmd.Context(), cfg) }}
 	f := c.Flags()
 	f.StringVar(&cfg.Shardd, "shardd", "", "the binary of shardd")
 	f.StringVar(&cfg.Etcd, "etcd", "", "the binary of etcdnode")
 	f.IntVar(&cfg.Turns, "turns", 100, "turns with and without sessions in each cell")
-	f.StringArrayVar(&cfg.Only, "only", []string{"sessions", "round", "bank"}, "run only this part: sessions, round or bank; repeatable")
+	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of the parts repeat, hot and bank")
+	f.DurationVar(&cfg.Turn, "turn", 2*time.Second, "duration of one such repeat")
+	f.StringArrayVar(&cfg.Only, "only", []string{"sessions", "round", "repeat", "hot", "bank"},
+		"run only this part: sessions, round, repeat, hot or bank; repeatable")
 	return c
 }
 
 func runAtomic(ctx context.Context, cfg atomicConfig) error {
 	parts := map[string]func(context.Context, atomicConfig, string) error{
-		"sessions": measureSessions, "round": measureRound, "bank": measureBank,
+		"sessions": measureSessions, "round": measureRound, "repeat": measureRepeat, "hot": measureHot, "bank": measureBank,
+	}
+	if cfg.Repeats < 1 || cfg.Turn <= 0 {
+		return errors.New("--repeats and --turn must be positive")
 	}
 	fmt.Println(ycsb.DescribeMachine())
 	for _, name := range cfg.Only {
 		if parts[name] == nil {
-			return fmt.Errorf("--only %s: want sessions, round or bank", name)
+			return fmt.Errorf("--only %s: want sessions, round, repeat, hot or bank", name)
 		}
 		if err := inScratch(os.TempDir(), func(dir string) error { return parts[name](ctx, cfg, dir) }); err != nil {
 			return fmt.Errorf("%s: %w", name, err)
@@ -269,25 +277,35 @@ func measureBank(ctx context.Context, cfg atomicConfig, dir string) error {
 			})
 		},
 	}
-	fmt.Println("\n| accounts | system | transfers/s | tries of a transfer | most tries | p50 | p99 |\n|--:|---|--:|--:|--:|--:|--:|")
+	fmt.Println("\n| accounts | system | transfers/s | of etcd | tries of a transfer | most tries | p50 | p99 | server CPU per transfer, ms |\n" +
+		"|--:|---|--:|--:|--:|--:|--:|--:|--:|")
+	systems := [2]*system{e, s}
 	for _, accounts := range []int{bankAccounts, 10} {
 		var tries [2]atomic.Int64
 		var most [2][bankClients]int64
-		sides, _, err := alternate(5, bankClients, 2*time.Second, func(side, c int) error {
-			from, step, n := rand.IntN(accounts), bankAccounts/accounts, int64(0)
-			to := (from + 1 + rand.IntN(accounts-1)) % accounts
-			err := transfers[side](c, account(from*step), account(to*step), &n)
-			tries[side].Add(n)
-			most[side][c] = max(most[side][c], n)
-			return err
-		})
-		if err != nil {
-			return err
+		var sides [2]turns
+		var all [2]samples
+		for range cfg.Repeats {
+			for _, side := range rand.Perm(2) {
+				turn, err := sides[side].measure(systems[side], bankClients, cfg.Turn, func(c int) error {
+					from, step, n := rand.IntN(accounts), bankAccounts/accounts, int64(0)
+					to := (from + 1 + rand.IntN(accounts-1)) % accounts
+					err := transfers[side](c, account(from*step), account(to*step), &n)
+					tries[side].Add(n)
+					most[side][c] = max(most[side][c], n)
+					return err
+				})
+				if err != nil {
+					return err
+				}
+				all[side].latencies = append(all[side].latencies, turn.latencies...)
+			}
 		}
 		for i, name := range []string{"etcd " + dependency(cfg.Etcd, "go.etcd.io/etcd/server/v3"), "shardd"} {
-			t := &sides[i]
-			fmt.Printf("| %d | %s | %.0f | %.2f | %d | %s | %s |\n", accounts, name, t.rate(),
-				float64(tries[i].Load())/float64(len(t.latencies)), slices.Max(most[i][:]), t.percentile(50), t.percentile(99))
+			t, rate := &all[i], statOf(sides[i].rate).Median
+			fmt.Printf("| %d | %s | %.0f | %.2f | %.2f | %d | %s | %s | %.2f |\n", accounts, name, rate, rate/statOf(sides[0].rate).Median,
+				float64(tries[i].Load())/float64(len(t.latencies)), slices.Max(most[i][:]), t.percentile(50), t.percentile(99),
+				statOf(sides[i].cpu).Median)
 		}
 	}
 	return checkBank(ctx, s.shardd)
