@@ -34,6 +34,7 @@ const (
 
 type try struct {
 	id      tryID
+	spans   []keySet // of all parts
 	locked  []keySet // spans of the parts that may be prepared
 	unknown []int    // parts whose Prepare has no answer
 	version int
@@ -96,8 +97,19 @@ func (c *coordinator) release(t *try) {
 	if c.resolve(t.id, t.locked, t.version) {
 		if t.outcome == tryCommitted {
 			c.forget(t.id, t.locked)
+		} else if !c.w.profile.lastRelease {
+			c.abortUnknown(t)
 		}
 		t.locked = nil
+	}
+}
+
+// abortUnknown ends the parts whose Prepare the aborting Resolve may have overtaken.
+func (c *coordinator) abortUnknown(t *try) {
+	for _, n := range t.unknown {
+		if c.do(sealOp(t.id, t.spans, n))[0].status == ok {
+			c.resolve(t.id, t.spans[n:n+1], 0)
+		}
 	}
 }
 
@@ -118,6 +130,7 @@ func (c *coordinator) try() *try {
 		t.end(tryConflict, answer{result: result{status: conflict, step: i}})
 		return t
 	}
+	t.spans = spans
 	c.prepare(t, spans)
 	if t.outcome == tryCommitted && len(t.unknown) > 0 {
 		version, known := 0, true

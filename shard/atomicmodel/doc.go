@@ -1,5 +1,5 @@
 // Package atomicmodel is an executable model of sessions, batches over several shards, transactions and snapshots: the
-// rules A1 to A5, T1 to T9 and C1 to C4 (docs/design/atomic.md, views.md). It holds tests and nothing else. It shares no
+// rules A1 to A5, T1 to T10 and C1 to C4 (docs/design/atomic.md, views.md). It holds tests and nothing else. It shares no
 // code with the product, so it checks the protocol and not its implementation.
 //
 // A world is up to six keys, their shards, three nodes and a few clients in virtual time. A seed decides all that happens

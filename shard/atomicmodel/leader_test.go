@@ -28,7 +28,7 @@ func (s *shard) writable() bool { return !s.state.frozen && !s.leader.holds.stop
 // elect begins a term. The old leader commits nothing more, but only a lease check tells that to its readers and holds.
 func (s *shard) elect() {
 	old := s.leader
-	s.leader = &leader{w: s.w, shard: s, node: s.w.anyNode(), recovering: map[tryID]bool{}}
+	s.leader = &leader{w: s.w, shard: s, node: s.w.anyNode(), recovering: map[tryID]bool{}, resolving: map[tryID]int{}}
 	if old != nil {
 		s.w.logf("%v has a new leader", s.state.keys)
 		old.last = s.state
@@ -47,6 +47,7 @@ type leader struct {
 	inbox      []*request // on their way to the log
 	holds      holds
 	recovering map[tryID]bool
+	resolving  map[tryID]int // the versions of the Resolves in the inbox; 0 aborts
 }
 
 func (l *leader) hasLease() bool { return l.last == nil }
@@ -73,6 +74,11 @@ func (l *leader) receive(r *request) {
 		w.spawn(l.node, func(p *process) { coordinate(p, r) })
 	case !l.serves(r), len(l.queue) >= w.profile.queueLimit && !(r.code.endsLocks() && w.has(t8)):
 		r.reply(answerOf(refused))
+	case r.code == opResolve && !w.profile.lastRelease:
+		// It shares the entry of the next write, unless that takes too long.
+		l.inbox, l.resolving[r.id] = append(l.inbox, r), r.version
+		w.after(w.upTo(20), l.commit)
+		l.advance()
 	case r.code != opBatch && r.code != opPrepare:
 		l.propose(r)
 	case r.code == opBatch && w.fault(10): // the queue decides only the order: a new leader may not know all locks yet
@@ -104,7 +110,17 @@ func (l *leader) ahead(r *request) (out []*request) {
 }
 
 func (l *leader) blocked(r *request) bool {
-	return len(l.ahead(r)) > 0 || l.state().blocks(l.w, r.steps)
+	return len(l.ahead(r)) > 0 || len(l.holders(r)) > 0
+}
+
+// holders returns the parts whose locks r has to wait for. It need not wait for a part whose Resolve is ahead of it (T10).
+func (l *leader) holders(r *request) (out []part) {
+	for _, p := range l.state().parts {
+		if _, resolving := l.resolving[p.id]; !resolving && p.steps.blocks(l.w, r.steps) {
+			out = append(out, p)
+		}
+	}
+	return out
 }
 
 // advance proposes the requests whose turn has come. A Prepare keeps its place until it is applied.
@@ -112,6 +128,9 @@ func (l *leader) advance() {
 	for _, r := range slices.Clone(l.queue) {
 		if r.granted || l.serves(r) && l.blocked(r) {
 			continue
+		}
+		if l.state().blocks(l.w, r.steps) {
+			l.w.seen["write behind a Resolve"]++
 		}
 		if r.granted = true; r.code != opPrepare {
 			l.leave(r)
@@ -145,6 +164,9 @@ func (l *leader) commit() {
 				w.logf("%v applies %v: %v", l.state().keys, r.op, a.result)
 			}
 			w.oracle.applied(l.state(), a)
+		}
+		if r.code == opResolve {
+			delete(l.resolving, r.id)
 		}
 		l.leave(r)
 		r.reply(a)

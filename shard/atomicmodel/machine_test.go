@@ -174,12 +174,13 @@ type state struct {
 	epoch  int
 	frozen bool
 
-	rows           rows
-	stamp, removed int
-	sessions       [maxClients]sessionRecord
-	sessionFloor   int
-	parts          []part
-	sealFloor      int
+	rows         rows
+	stamp        int
+	removed      [maxKeys]int // no key was removed at a higher stamp
+	sessions     [maxClients]sessionRecord
+	sessionFloor int
+	parts        []part
+	sealFloor    int
 
 	previous, next *state
 }
@@ -294,8 +295,12 @@ func (st *state) check(w *world, ss steps) result {
 
 func (st *state) write(ss steps, version int) {
 	st.rows.write(ss, version)
-	if ss.keysOf(remove) != 0 {
-		st.removed = st.stamp
+	st.noteRemoved(ss.keysOf(remove))
+}
+
+func (st *state) noteRemoved(keys keySet) {
+	for k := range keys.all() {
+		st.removed[k] = st.stamp
 	}
 }
 
@@ -370,7 +375,8 @@ func (st *state) resolve(w *world, o *op) answer {
 
 // split keeps the keys below key, and returns the state of the others.
 func (st *state) split(w *world, key int) *state {
-	st.epoch, st.removed = w.newID(), st.stamp
+	st.epoch = w.newID()
+	st.noteRemoved(st.keys)
 	right := *st
 	right.previous = nil
 	st.narrow(span(0, key))
@@ -407,7 +413,7 @@ func (st *state) narrow(keys keySet) {
 
 func (st *state) merge(w *world, right *state) {
 	st.keys, st.epoch, st.stamp = st.keys|right.keys, w.newID(), max(st.stamp, right.stamp)
-	st.removed = st.stamp
+	st.noteRemoved(st.keys)
 	st.rows.copyFrom(&right.rows, right.keys)
 	if w.has(a3Merge) {
 		st.sessionFloor = max(st.sessionFloor, right.sessionFloor)

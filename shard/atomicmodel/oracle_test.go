@@ -128,10 +128,7 @@ func (o *oracle) checkDeadlock(at *leader, start *request) {
 		for _, other := range l.ahead(r) {
 			follow(l, other)
 		}
-		for _, holder := range l.state().parts {
-			if !holder.steps.blocks(o.w, r.steps) {
-				continue
-			}
+		for _, holder := range l.holders(r) {
 			for _, s := range o.w.shards {
 				for _, other := range s.leader.queue {
 					if other.id == holder.id && other.awaited {

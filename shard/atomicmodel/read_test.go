@@ -6,7 +6,7 @@ type read struct {
 	page    bool
 	rows    rows
 	before  int // it has seen everything up to this stamp
-	removed int // it has seen no removal above this one
+	removed int // it has seen no removal of its keys above this one
 }
 
 func (r *read) condition(index int) step {
@@ -70,6 +70,33 @@ func (p *process) serveRead(rt route, r *read) bool {
 		locks = locks.next
 		lockedKeys |= locks.writeLocks()
 	}
-	r.removed = last.removed
-	return lockedKeys&r.keys == 0 || !w.has(t7Locks)
+	for k := range last.keys.all() {
+		if r.keys.has(k) || w.profile.lastRelease {
+			r.removed = max(r.removed, last.removed[k])
+		}
+	}
+	return lockedKeys&r.keys == 0 || !w.has(t7Locks) || !r.page && rt.leader.readCommitted(locks, r)
+}
+
+// readCommitted answers the read of a locked key from the part that holds the lock, if that is known to commit (T10).
+func (l *leader) readCommitted(locks *state, r *read) bool {
+	w := l.w
+	for _, p := range locks.parts {
+		if p.steps.writes()&r.keys == 0 {
+			continue
+		}
+		version := l.resolving[p.id]
+		if version == 0 && !w.has(t10Commit) {
+			version = p.version
+		}
+		var after rows
+		if after.write(p.steps, version); after[r.keys.first()].version == 0 {
+			return false // the batch is not known to commit, or it deletes the key
+		}
+		if w.seen["read from a part"]++; w.has(t10Value) {
+			r.rows.copyFrom(&after, r.keys)
+		}
+		return true
+	}
+	return false
 }

@@ -45,6 +45,10 @@ type profile struct {
 	death, pause, slowReads                     int
 	reshape, election, jump, expiry, impatience int
 
+	// lastRelease makes the nodes behave as those of the last release, which remain in a cluster during an upgrade. They lack
+	// T10, keep one removal stamp for a whole shard, and send no Seal after an abort.
+	lastRelease bool
+
 	habits []habit // of all clients; nil: each draws its own
 }
 
@@ -70,6 +74,7 @@ func newWorld(seed int, removed rule) *world {
 			habits: []habit{(*client).put, (*client).put, (*client).putTwo, (*client).scan},
 		}
 	}
+	w.profile.lastRelease = seed%5 == 1 || seed%5 == 2
 	w.oracle = oracle{w: w, history: []rows{{}}, stopped: map[*leader]int{}}
 	w.shards = []*shard{newShard(w, &state{keys: w.allKeys()})}
 	for k := 1; k < w.profile.keys; k++ {
