@@ -139,6 +139,8 @@ func testWhatMakesATxnRunAgain(t *testing.T, c txnCase) {
 		{"a row replaced by another", func() { c.Delete(t.Context(), c.key("b")); c.put(t, "c") }, 2, 2},
 		{"the absent key made", put("x"), 2, 2},
 		{"the absent key made and removed", func() { c.put(t, "x"); c.Delete(t.Context(), c.key("x")) }, 1, 2},
+		{"other keys of the shards removed", func() { c.Delete(t.Context(), c.key("l")); c.Delete(t.Context(), c.key("y")) }, 1, 1},
+		{"a phantom made and removed", func() { c.put(t, "c"); c.Delete(t.Context(), c.key("c")) }, 1, 2},
 		{"a split within the scan", func() { c.cluster.Split(t, c.key("d")) }, 2, 1},
 	} {
 		for kind, want := range []int{change.update, change.view, change.view} {

@@ -126,8 +126,8 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 // Unchanged reads everything in rs a second time, and reports whether nothing has changed in between. All first reads then
 // were true at one moment: when the last of them had ended. It takes no locks.
 //
-// A key that was absent twice may have come and gone. So absent keys and ranges count as changed if their shard has removed
-// any row since (T9).
+// A key that was absent twice may have come and gone. So absent keys and ranges count as changed if their shard may have
+// removed one of their keys since (T9).
 func (r *Router) Unchanged(ctx context.Context, rs ReadSet) (bool, error) {
 	if rs = rs.WithoutGuards(); len(rs) <= 1 {
 		return true, nil

@@ -108,7 +108,7 @@ func (l *locks) init(cacheBytes int64, reg prometheus.Registerer) {
 
 // announce tells readers what the machine of a replica is about to commit. The caller owns the machine.
 func (l *locks) announce(r *replica) {
-	r.removed.Store(r.machine.Removed())
+	r.announceRemovals()
 	if parts := r.machine.Parts(); parts != r.locks.Load().parts() {
 		locksOf(r).published().next.Store(&lockTable{parts: parts})
 	}

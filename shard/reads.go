@@ -499,12 +499,16 @@ func (r *replica) beforeView(op *wire.Op) (v beforeView) {
 	return v
 }
 
-// appendStamps ends the payload of a read with its stamps, if it has asked for them.
-func (v *beforeView) appendStamps(r *replica, op *wire.Op, buf []byte) []byte {
+// appendStamps ends the payload of a read with its stamps, if it has asked for them. code is the result of the read.
+func (v *beforeView) appendStamps(r *replica, op *wire.Op, code wire.Code, buf []byte) []byte {
 	if op.Flags&wire.FlagStamps == 0 {
 		return buf
 	}
-	return wire.Stamps{Before: v.stamp, Removed: r.removed.Load()}.Append(buf)
+	stamps := wire.Stamps{Before: v.stamp, Removed: r.removed.Load()}
+	if op.Code == wire.OpScan || code == wire.NotFound { // the version of a row shows by itself whether the row was removed
+		stamps.Removed = r.removedWithin(op.Footprint().Reads[0])
+	}
+	return stamps.Append(buf)
 }
 
 // get reads one key. The look-up is its own view, so the descriptor is checked after it.
@@ -540,7 +544,7 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 	if op.Flags&wire.FlagExpiry != 0 {
 		out = binary.BigEndian.AppendUint64(out, h.Expiry)
 	}
-	a.Arg, out = h.Version, before.appendStamps(r, op, out)
+	a.Arg, out = h.Version, before.appendStamps(r, op, a.Code, out)
 	a.AppendHeader(out[:at], len(out)-at-wire.AnswerHeaderSize) // written over the header that reserved the space
 	return out
 }
@@ -598,7 +602,7 @@ func (s *Store) scan(r *replica, op *wire.Op, buf []byte, end PageEnd) []byte {
 			return appendAnswer(buf[:at], op, d.Epoch.Version, apply.Locked(holder))
 		}
 	}
-	buf = before.appendStamps(r, op, append(buf, next...))
+	buf = before.appendStamps(r, op, a.Code, append(buf, next...))
 	if cerr := it.Close(); err == nil {
 		err = cerr
 	}

@@ -43,7 +43,7 @@ func TimeOf(stamp uint64) time.Time { return time.UnixMilli(int64(stamp >> 16)) 
 // Removed of the second is not above Before of the first.
 type Stamps struct {
 	Before  uint64 // the read has seen everything up to this stamp of the shard
-	Removed uint64 // it has seen no removal above this one
+	Removed uint64 // it has seen no removal of the keys that it read above this one
 }
 
 const stampsSize = 16

@@ -70,7 +70,7 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 }
 
 // readsAgain reports whether a Commit is checked by reading. With a claim it is a batch of conditions: reading again can lose
-// to the removal of any row of a shard (T9), which no claim keeps out.
+// to the removal of other rows of a shard (T9), which no claim keeps out.
 func readsAgain(req *pb.CommitRequest) bool { return len(req.Steps) == 0 && len(req.Claim) == 0 }
 
 // Commit implements KVService.

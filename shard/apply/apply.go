@@ -65,6 +65,7 @@ func (m *Machine) Apply(b *engine.Batch, ents []raftpb.Entry, sink Sink) error {
 		return m.fault(err)
 	}
 	r.emit(b, ents)
+	r.listRemovals()
 	if m.Observe != nil {
 		for i := range r.writes {
 			m.Observe(r.writes[i].change())
@@ -597,6 +598,9 @@ type Machine struct {
 	removed uint64 // no row was removed at a higher stamp
 	cacheID uint64 // of its entries in Sessions; 0: it has none
 
+	removals     []Removal // by the last call of Apply, until they are taken
+	removalFloor uint64    // every removal above this stamp is in removals, or was taken
+
 	skips     *Skips
 	writeTerm uint64 // of the last entry that has raised the stamp
 
@@ -614,7 +618,7 @@ type Machine struct {
 
 // New returns the machine of a shard that stands at st under descriptor d, both as loaded from the engine.
 func New(e *engine.Engine, d *base.Descriptor, st engine.AppliedState) *Machine {
-	return &Machine{engine: e, desc: d, state: st, removed: st.Stamp}
+	return &Machine{engine: e, desc: d, state: st, removed: st.Stamp, removalFloor: st.Stamp}
 }
 
 // Removed returns a stamp above which no row of the shard was removed. It is no part of the state: a new machine knows
@@ -689,7 +693,7 @@ func (m *Machine) ApplyBoundary(
 			m.noteSkip(term, st.Stamp)
 		}
 		m.state = *st
-		m.removed, m.cacheID = st.Stamp, 0 // a merge brings the history and the sessions of another shard
+		m.removed, m.removalFloor, m.cacheID = st.Stamp, st.Stamp, 0 // a merge brings the history and the sessions of another shard
 	}
 	m.state.Index, m.state.Term = index, term
 	b.SetApplied(m.desc.Shard, &m.state)

@@ -1,5 +1,7 @@
 package apply
 
+import "github.com/shardd/shardd/internal/wire"
+
 // ChangeKind says what has happened to a row.
 type ChangeKind uint8
 
@@ -35,4 +37,29 @@ func (w *write) change() Change {
 		c.Kind = ChangeExpire
 	}
 	return c
+}
+
+// Removal says that the rows of a span were deleted at a stamp of the shard. A span without an End stands for the key Start.
+type Removal struct {
+	wire.Span
+	Stamp uint64
+}
+
+// TakeRemovals returns the removals of the last call of Apply, whose keys point into its entries. Any other row that was
+// removed since the last TakeRemovals was removed at or below the stamp floor.
+func (m *Machine) TakeRemovals() (removals []Removal, floor uint64) {
+	removals, m.removals = m.removals, nil
+	return removals, m.removalFloor
+}
+
+func (r *run) listRemovals() {
+	m := r.m
+	if n := len(m.removals); n > 0 { // nobody has taken them
+		m.removals, m.removalFloor = nil, max(m.removalFloor, m.removals[n-1].Stamp)
+	}
+	for i := range r.writes {
+		if w := &r.writes[i]; w.kind != writePut {
+			m.removals = append(m.removals, Removal{wire.Span{Start: w.key, End: w.value}, w.applied})
+		}
+	}
 }

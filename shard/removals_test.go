@@ -1,0 +1,50 @@
+package shard
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/apply"
+)
+
+func TestARemovalLogMissesNoRemoval(t *testing.T) {
+	const keys = 2000
+	for name, prefix := range map[string]string{"short keys": "\x02", "keys that it truncates": strings.Repeat("\x02", maxRemovalKey-2)} {
+		t.Run(name, func(t *testing.T) {
+			rng := rand.New(rand.NewPCG(1, 0))
+			key := func(i int) []byte { return fmt.Appendf(nil, "%s%04d", prefix, i) }
+			var l removalLog
+			var removed [keys]uint64
+			for n := range uint64(10 * maxRemovals) {
+				from, to := rng.IntN(keys), 0
+				x := apply.Removal{Span: wire.Span{Start: key(from)}, Stamp: (n + 1) * wire.StampSecond / 40}
+				if to = from + 1; rng.IntN(20) == 0 {
+					to = min(to+rng.IntN(50), keys)
+					x.End = key(to)
+				}
+				for i := from; i < to; i++ {
+					removed[i] = x.Stamp
+				}
+				l.add([]apply.Removal{x}, 0)
+				if i := rng.IntN(keys); l.highest(wire.SpanOf(key(i))) < removed[i] || len(l.list) > maxRemovals {
+					t.Fatalf("after %d removals, a log of %d entries has missed that of key %d", n+1, len(l.list), i)
+				}
+			}
+		})
+	}
+}
+
+func TestManyRemovalsDoNotAffectAnotherPrefix(t *testing.T) {
+	rng := rand.New(rand.NewPCG(1, 0))
+	var l removalLog
+	for n := range uint64(20 * maxRemovals) {
+		key := fmt.Appendf(nil, "\x02%s/%d", []string{"jobs", "sessions"}[n%2], rng.Uint32())
+		l.add([]apply.Removal{{Span: wire.Span{Start: key}, Stamp: 2 + n}}, 1)
+	}
+	if stamp := l.highest(wire.Span{Start: []byte("\x02orders/"), End: []byte("\x02orders0")}); stamp != 1 {
+		t.Errorf("the log reports a removal at %d between the two prefixes, want its floor 1", stamp)
+	}
+}
