@@ -34,6 +34,7 @@ type Txn struct {
 	readBytes int               // of their conditions
 	scanned   int               // rows
 	versions  map[string]uint64 // of the keys in reads, so that one that is read again is not listed again
+	contended bool              // another writer was waiting for a key when it was read
 	writes    writeSet
 	fences    []byte // the encoded conditions of IfValue
 
@@ -125,6 +126,7 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 		return nil, tx.fail(opError(op, keys[places[len(reads)]], err))
 	}
 	for i, rd := range reads {
+		tx.contended = tx.contended || answers[i].Flags&wire.FlagContended != 0
 		if rd.Version != 0 {
 			values[places[i]] = Value{Bytes: answers[i].Payload, Version: rd.Version}
 		}

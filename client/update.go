@@ -25,22 +25,26 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 //
 // If another writer changed something that fn read, Update runs fn again. So fn must have no side effects except through tx. A
 // run that conflicts may see inconsistent reads, and fn must not panic or loop forever on them. Update discards such a run
-// together with its error. After two conflicts the transaction claims its keys, and other writers wait until it commits. They
-// wait for at most one second plus twice the duration of the last run.
+// together with its error. After two conflicts, or if other writers are already waiting for a key that fn read, the transaction
+// claims its keys and runs fn again. Other writers then wait until it commits, but for at most one second plus twice the duration
+// of the last run.
 //
 // Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
-// ErrConflict. The writes of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A
-// larger transaction fails with ErrInvalid. Other errors are the same as for Batch.
+// ErrConflict. If more writers are waiting for its keys than can finish by then, it fails earlier with ErrOverloaded. The writes
+// of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A larger transaction fails
+// with ErrInvalid. Other errors are the same as for Batch.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 	var lost []byte // the steps of the last run, without its fences
 	var took time.Duration
+	contended := false // a run has read a key that other writers were waiting for
 	return r.transact(ctx, "update", func(ctx context.Context, losses int) (bool, error) {
 		var claim router.Claim
 		hold := claimTime + 2*took
+		deadline, _ := ctx.Deadline()
 		// Nobody is made to wait for a run that will not end in time.
-		if deadline, _ := ctx.Deadline(); losses >= claimAfter && time.Until(deadline) > took {
+		if (losses >= claimAfter || contended) && time.Until(deadline) > took {
 			claim = r.db.router.Claim(ctx, lost, min(hold, time.Until(deadline)))
-			defer r.db.router.Unclaim(ctx, claim)
+			defer func() { r.db.router.Unclaim(ctx, claim) }()
 		}
 		tx, began := newTxn(ctx, r, true), time.Now()
 		result := tx.run(func(tx *Txn) error {
@@ -58,11 +62,18 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 		if (result != nil || tx.writes.bytes == 0) && len(tx.fences) == 0 && (losses < claimAfter || len(tx.reads) <= 1) {
 			return tx.confirm(result)
 		}
+		if tx.contended && !contended && losses < claimAfter && len(lost) > 0 && time.Until(deadline) > 2*took {
+			contended = true
+			return false, nil // the commit would wait for the other writers, and then conflict with them
+		}
 		a, _, err := r.db.do(ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
 		if err != nil {
 			var first wire.Sub
 			_, _ = wire.DecodeSub(steps, &first) // encoded here
 			return true, opError("update", first.Key[1:], err)
+		}
+		if a.Code == wire.OK {
+			claim.Used(steps)
 		}
 		return a.Code == wire.OK, result
 	})

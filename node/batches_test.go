@@ -170,6 +170,60 @@ func testACoordinatorMayDieAtEveryStep(t *testing.T) {
 	})
 }
 
+// overtakingSender reports the second Prepare as lost, and delivers it right after the first Resolve has been applied.
+type overtakingSender struct {
+	router.Sender
+	prepares int
+	late     *wire.Op
+}
+
+func (s *overtakingSender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+	if op.Code == wire.OpPrepare {
+		if s.prepares++; s.prepares == 2 {
+			late := *op
+			s.late = &late
+			done(wire.Answer{}, router.ErrBroken)
+			return
+		}
+	}
+	if late := s.late; op.Code == wire.OpResolve && late != nil {
+		s.late = nil
+		s.Sender.Send(ctx, to, op, func(a wire.Answer, err error) {
+			go s.Sender.Send(ctx, to, late, func(wire.Answer, error) { done(a, err) })
+		})
+		return
+	}
+	s.Sender.Send(ctx, to, op, done)
+}
+
+func TestAnAbortEndsAPrepareThatItHasOvertaken(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := newProc(t, "p").start()
+		initAll(t, p, []*proc{p}, 2)
+		settled(t, p, 2)
+		m := p.member()
+		sendCopy(t, p, createAll(1, "a"))
+		sender := &overtakingSender{Sender: m.local}
+		r := router.New(router.Config{Directory: m.routes, Sender: sender})
+		op := createAll(2, "a", "x") // its first participant is refused
+		rt, err := r.Locate(testContext(t), op.Key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		op.Code, op.Shard, op.Version = wire.OpTransact, rt.Desc.Shard, rt.Desc.Epoch.Version
+		c := txn.New(txn.Config{Node: 9, Store: m.store, Router: r, Clock: m.clock, Logger: slog.New(slog.DiscardHandler)})
+		var told wire.Answer
+		c.Coordinate(op, "", func(a wire.Answer) { told = a })
+		c.Drain(time.Minute)
+		if told.Code != wire.ConditionFailed || sender.prepares != 2 || sender.late != nil {
+			t.Fatalf("the client was told %+v after %d Prepares", told, sender.prepares)
+		}
+		if left := m.store.Contended(); len(left) > 0 {
+			t.Errorf("%s still has locks after the coordinator has finished", left[0].Shard)
+		}
+	})
+}
+
 func TestACopyOfAWriteHappensOnceWhateverBecomesOfItsShard(t *testing.T) {
 	inVirtualTime(t, testACopyOfAWriteHappensOnceWhateverBecomesOfItsShard)
 }

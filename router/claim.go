@@ -1,9 +1,12 @@
 package router
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -28,7 +31,31 @@ func (r *Router) Claim(ctx context.Context, steps []byte, d time.Duration) Claim
 
 // RenewClaim is Claim for the owner of an earlier claim, and no other writer comes in between. An owner of 0 makes a new claim.
 func (r *Router) RenewClaim(ctx context.Context, owner uint64, steps []byte, d time.Duration) Claim {
-	var bare []byte
+	c := Claim{Owner: cmp.Or(owner, rand.Uint64(), 1), began: time.Now()}
+	pieces, _ := r.Cut(ctx, withoutValues(steps)) // the transaction will meet that error itself
+	for i := range pieces {
+		c.Keys = append(c.Keys, pieces[i].Span.Start)
+		if _, err := r.Do(ctx, c.op(&pieces[i], d)); err != nil {
+			break
+		}
+		c.pieces = pieces[:i+1]
+	}
+	return c
+}
+
+// ExtendClaim adds the keys of a piece to a claim that has an Owner, and waits until they are granted. The piece must lie above
+// all keys that the claim has (T6). Errors are *Error.
+func (r *Router) ExtendClaim(ctx context.Context, c *Claim, p Piece, d time.Duration) error {
+	p.Steps = withoutValues(p.Steps)
+	_, err := r.Do(ctx, c.op(&p, d))
+	if !errors.Is(err, ErrTooLate) || errors.Is(err, ErrAmbiguous) {
+		c.Keys = append(c.Keys, bytes.Clone(p.Span.Start))
+	}
+	return err
+}
+
+// withoutValues returns steps on the same keys, without the data that a claim does not need.
+func withoutValues(steps []byte) (bare []byte) {
 	for _, s := range wire.Steps(steps) {
 		switch s.Code {
 		case wire.OpPut, wire.OpPutFor, wire.OpPutUntil:
@@ -38,16 +65,7 @@ func (r *Router) RenewClaim(ctx context.Context, owner uint64, steps []byte, d t
 		}
 		bare = s.Append(bare)
 	}
-	c := Claim{Owner: cmp.Or(owner, rand.Uint64(), 1), began: time.Now()}
-	pieces, _ := r.Cut(ctx, bare) // the transaction will meet that error itself
-	for i := range pieces {
-		c.Keys = append(c.Keys, pieces[i].Span.Start)
-		if _, err := r.Do(ctx, c.op(&pieces[i], d)); err != nil {
-			break
-		}
-		c.pieces = pieces[:i+1]
-	}
-	return c
+	return bare
 }
 
 func (c *Claim) op(p *Piece, d time.Duration) wire.Op {
@@ -86,6 +104,18 @@ func (r *Router) KeepClaim(ctx context.Context, c Claim, d time.Duration) (stop 
 		cancel()
 		renewer.Wait()
 	}
+}
+
+// Used notes that a batch with these steps has committed under the claim. The batch has ended the claim in each of its shards,
+// so Unclaim skips them.
+func (c *Claim) Used(steps []byte) {
+	if len(c.Keys) == 0 {
+		return
+	}
+	keys := wire.FootprintOf(steps)
+	c.Keys = slices.DeleteFunc(c.Keys, func(key []byte) bool {
+		return keys.Writes.Covers(wire.SpanOf(key)) || keys.Reads.Covers(wire.SpanOf(key))
+	})
 }
 
 // unclaimTimeout bounds Unclaim. A claim ends by itself too.

@@ -29,6 +29,10 @@ var (
 	ErrInvalid = wire.ErrInvalid
 )
 
+// ErrTooLate marks an ErrOverloaded that came before the deadline, because more batches were waiting for the operation's keys
+// than could finish in time.
+var ErrTooLate = errors.New("the keys cannot be locked before the deadline")
+
 // Errors of a Sender.
 var (
 	// ErrNotSent marks a transport error after which no byte of the operation has left or ever will.

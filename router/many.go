@@ -20,6 +20,13 @@ const (
 // frame. Answer and error i belong to operation i, as from Do. Once ctx has ended nothing more is sent.
 func (r *Router) DoMany(ctx context.Context, ops []wire.Op) ([]wire.Answer, []error) {
 	answers, errs := make([]wire.Answer, len(ops)), make([]error, len(ops))
+	r.DoEach(ctx, ops, func(i int, a wire.Answer, err error) { answers[i], errs[i] = a, err })
+	return answers, errs
+}
+
+// DoEach is DoMany for a caller that acts on some results before all are there. It calls result once for each operation, on
+// the caller's goroutine. It waits for the attempts of one round in the order of the operations.
+func (r *Router) DoEach(ctx context.Context, ops []wire.Op, result func(i int, a wire.Answer, err error)) {
 	var reqs []request
 	for at := 0; at < len(ops); {
 		n := r.batchOf(ops[at:])
@@ -32,19 +39,17 @@ func (r *Router) DoMany(ctx context.Context, ops []wire.Op) ([]wire.Answer, []er
 			r.prepare(ctx, &reqs[i], ops[at+i])
 			reqs[i].untraced = at+i >= maxTracedOfMany
 		}
-		r.runMany(ctx, reqs)
 		bytes := 0
-		for i := range reqs {
+		r.runMany(ctx, reqs, func(i int) {
 			r.release(&reqs[i])
-			answers[at+i], errs[at+i] = reqs[i].answer, reqs[i].err
 			bytes += len(reqs[i].answer.Payload)
-		}
+			result(at+i, reqs[i].answer, reqs[i].err)
+		})
 		if ops[at].Code.IsRead() {
 			r.sawAnswers(n, bytes)
 		}
 		at += n
 	}
-	return answers, errs
 }
 
 // batchOf returns how many of the operations, at least one, may be on their way together.
@@ -73,7 +78,13 @@ func (r *Router) sawAnswers(n, bytes int) {
 }
 
 // runMany repeats rounds of attempts until all are over: each round is sent as a whole before any answer is awaited.
-func (r *Router) runMany(ctx context.Context, reqs []request) {
+// It calls over once for each request.
+func (r *Router) runMany(ctx context.Context, reqs []request, over func(i int)) {
+	for i := range reqs {
+		if reqs[i].over { // it is invalid
+			over(i)
+		}
+	}
 	var out round
 	for {
 		open, delay := false, time.Duration(0)
@@ -93,8 +104,11 @@ func (r *Router) runMany(ctx context.Context, reqs []request) {
 		}
 		out.send(ctx, r)
 		for i := range reqs {
-			if !reqs[i].over {
-				r.finishAttempt(ctx, &reqs[i])
+			if reqs[i].over {
+				continue
+			}
+			if r.finishAttempt(ctx, &reqs[i]); reqs[i].over {
+				over(i)
 			}
 		}
 	}

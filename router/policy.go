@@ -84,16 +84,17 @@ func decideCode(write bool, c wire.Code) action {
 
 // answerError is the Reason made of an answer that is not a result.
 type answerError struct {
-	code   wire.Code
-	arg    uint64
-	text   string
-	denied bool
-	locked bool
+	code    wire.Code
+	arg     uint64
+	text    string
+	denied  bool
+	locked  bool
+	tooLate bool
 }
 
 func reasonOf(a *wire.Answer) error {
 	e := &answerError{code: a.Code, arg: a.Arg, denied: a.Code == wire.Invalid && a.Flags&wire.FlagDenied != 0}
-	e.locked = a.Flags&wire.FlagLocked != 0
+	e.locked, e.tooLate = a.Flags&wire.FlagLocked != 0, a.Code == wire.Busy && a.Flags&wire.FlagTooLate != 0
 	switch a.Code {
 	case wire.Busy, wire.Ambiguous, wire.Invalid, wire.Unavailable, wire.TimedOut, wire.Failed, wire.DiskFull:
 		e.text = string(a.Payload[:min(len(a.Payload), 512)])
@@ -112,6 +113,9 @@ func (e *answerError) Error() string {
 	}
 	return fmt.Sprintf("node answered %s", e.code)
 }
+
+// Is makes the error match ErrTooLate.
+func (e *answerError) Is(target error) bool { return e.tooLate && target == ErrTooLate }
 
 // overloaded reports whether the reason of the last attempt was fullness.
 func overloaded(err error) bool {

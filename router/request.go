@@ -267,6 +267,13 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 		req.fail(ErrAmbiguous, err)
 		return
 	}
+	if errors.Is(err, ErrTooLate) {
+		if req.until.Equal(req.deadline) { // no other attempt would have more time
+			req.fail(ErrOverloaded, err)
+			return
+		}
+		req.slow++
+	}
 	r.learn(req, act, a)
 	r.metrics.retries.WithLabelValues(label(a, req.out.err)).Inc()
 	req.delay = req.pacer.next(act, a, &r.cfg)

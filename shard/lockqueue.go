@@ -20,13 +20,23 @@ import (
 //	prepare  waits for everything but gets, and stays until its locks are published
 //	claim    waits like a write, and stays until its owner's write takes its place, or its time is over
 //
+// A lock whose Resolve has arrived keeps only some reads waiting; see resolveQueue. Under overload, the queue refuses the Prepares
+// and claims that it cannot serve before their deadlines; see pace.
+//
 // An owner renews a claim by sending it again, so a claim may last a long time. A write that only renews TTLs must not wait until
 // its rows expire, so it overtakes claims and waiting requests once any of them has blocked it for a third of the TTL.
 type lockQueue struct {
-	r      *replica
-	table  *atomic.Pointer[lockTable]
-	length atomic.Int32 // of mu.list
-	closed atomic.Bool  // the replica is disposed of
+	r        *replica
+	resolves *resolveQueue
+	table    *atomic.Pointer[lockTable]
+	length   atomic.Int32 // of mu.list
+	closed   atomic.Bool  // the replica is disposed of
+
+	// The owner of a claim must see the plain writes that were in flight when the claim arrived, and those that waited in front of
+	// it. A claim therefore goes through the log, unless these writes are known to be applied. Plain writes are numbered for that.
+	lastWrite  atomic.Uint64 // the last that went to the inbox
+	lastQueued atomic.Uint64 // the last that went there from the list
+	unapplied  atomic.Uint64 // all with lower numbers are applied
 
 	mu struct {
 		sync.Mutex
@@ -38,18 +48,22 @@ type lockQueue struct {
 
 // queued is one request in a lockQueue.
 type queued struct {
-	q       *lockQueue
-	code    wire.OpCode
-	keys    wire.Footprint
-	req     WriteRequest // of a read: without Raw
-	since   time.Duration
-	try     wire.TxnID    // of a Prepare
-	owner   uint64        // of a claim
-	hold    time.Duration // the same
-	until   time.Duration // when a granted claim ends
-	passAt  time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
-	granted bool
-	gone    bool
+	q         *lockQueue
+	code      wire.OpCode
+	keys      wire.Footprint
+	req       WriteRequest // of a read: without Raw
+	since     time.Duration
+	try       wire.TxnID    // of a Prepare
+	owner     uint64        // of a claim, or of a Prepare that its coordinator may withdraw
+	hold      time.Duration // of a claim
+	until     time.Duration // when a granted claim ends
+	passAt    time.Duration // from when on a renewal of TTLs passes claims and all who wait; 0: never
+	follows   uint64        // the number of the last plain write when the request arrived, and later when it went to the inbox
+	pace      pace
+	listed    bool
+	granted   bool
+	withdrawn bool
+	gone      bool
 
 	// What it was found waiting for. It is not compared with the others again while that is there.
 	behind *queued
@@ -61,6 +75,50 @@ const (
 	// queueLook is the time between two looks for deadlines, ended claims and a lost leadership.
 	queueLook = 20 * time.Millisecond
 )
+
+// pace records how long the last Prepares and claims in a line of conflicting requests had their turns. Each request inherits it
+// from the request in front, so a slow key does not affect the other keys of its shard.
+type pace struct {
+	began time.Duration    // when the latest turn began; 0: there was none
+	turns [8]time.Duration // the latest first; 0: not known
+}
+
+func (p *pace) beginTurn(now time.Duration) {
+	if p.began != 0 {
+		copy(p.turns[1:], p.turns[:])
+		p.turns[0] = now - p.began
+	}
+	p.began = now
+}
+
+// leastWait returns how long a blocked request waits if all requests in front of it are as fast as the fastest recent one.
+func (e *queued) leastWait() time.Duration {
+	turns, first := 0, e
+	for ; first.behind != nil && !first.behind.gone; first = first.behind {
+		if first.behind.stays() && !first.behind.granted {
+			turns++
+		}
+	}
+	return time.Duration(turns) * slices.Min(first.pace.turns[:])
+}
+
+// missesDeadlineLocked reports whether the request at a place in the list should leave its turn to the next one. In a queue that
+// is served in order of arrival, overload gives every turn to a request that is about to time out, and so none would finish.
+func (q *lockQueue) missesDeadlineLocked(at int, now time.Duration) bool {
+	e := q.mu.list[at]
+	needed := min(slices.Max(e.pace.turns[:])*3/2, now-e.since)
+	return e.stays() && e.req.Deadline-now < needed &&
+		slices.ContainsFunc(q.mu.list[at+1:], func(o *queued) bool { return o.behind == e && !o.gone })
+}
+
+// tooLate is the answer to a request that cannot be served before its deadline.
+func (q *lockQueue) tooLate() wire.Answer {
+	a := q.r.store.busy("lock-wait", busyStoreMs)
+	a.Flags = wire.FlagTooLate
+	a.Payload = []byte("lock-wait: more batches are waiting for these keys than can finish before the deadline; " +
+		"write the keys less often, or see `shardctl locks`")
+	return a
+}
 
 func (e *queued) size() int64 {
 	return int64(256 + len(e.req.Raw) + 64*(len(e.keys.Reads)+len(e.keys.Writes)))
@@ -92,8 +150,12 @@ func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 	if e.code == wire.OpPrepare && len(parts.Of(e.try)) > 0 {
 		at, e.behind = 0, nil // after a merge, those before it may be waiting for another part of its own try
 	}
-	if e.behind != nil && !e.behind.gone || e.holder != nil && parts.Find(e.holder.ID, e.holder.Number) == e.holder {
+	if e.behind != nil && !e.behind.gone ||
+		e.holder != nil && parts.Find(e.holder.ID, e.holder.Number) == e.holder && !q.passesLocked(e, e.holder) {
 		return true
+	}
+	if e.behind != nil && e.behind.pace.began > e.pace.began {
+		e.pace = e.behind.pace
 	}
 	e.behind, e.holder = nil, nil
 	for i, o := range slices.Backward(q.mu.list) { // the last one in the way goes last
@@ -102,8 +164,45 @@ func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 			return true
 		}
 	}
-	e.holder = parts.Holder(&e.keys)
-	return e.holder != nil
+	for _, p := range parts.Locked() {
+		if p.Locks.Conflicts(&e.keys) && !q.passesLocked(e, p) {
+			e.holder = p
+			return true
+		}
+	}
+	return false
+}
+
+// passesLocked reports whether a request may go on although it conflicts with the locks of p (T10).
+func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
+	if e.code.IsRead() {
+		if e.code != wire.OpGet || len(e.keys.Writes) > 0 { // a read of expired rows waits as a writer of the rows
+			return false
+		}
+		_, _, ok := q.resolves.committedRow(p, e.keys.Reads[0].Start)
+		return ok
+	}
+	if !q.resolves.has(p.ID) {
+		return false
+	}
+	// A read that needs the keys unlocked would starve if each Prepare were applied together with the Resolve before it.
+	return !slices.ContainsFunc(q.mu.list, func(o *queued) bool {
+		return o.code.IsRead() && !o.gone && p.Locks.Conflicts(&o.keys) && !q.passesLocked(o, p)
+	})
+}
+
+// hasWriter reports whether one of the last requests in the queue writes a key.
+func (q *lockQueue) hasWriter(key []byte) bool {
+	const most = 64
+	if q.length.Load() == 0 {
+		return false
+	}
+	span := wire.SpanOf(key)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return slices.ContainsFunc(q.mu.list[max(0, len(q.mu.list)-most):], func(o *queued) bool {
+		return !o.gone && !o.code.IsRead() && o.keys.Writes.Covers(span)
+	})
 }
 
 // passTimeLocked returns the passAt of a write that renews a TTL. Every request in its way counts, since that request may itself
@@ -121,40 +220,46 @@ func (q *lockQueue) passTimeLocked(e *queued, ttl time.Duration) time.Duration {
 // addWrite sends a write on to the log, now or in its turn, or returns the answer that ends it.
 func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) (wire.Answer, bool) {
 	r := q.r
+	if (op.Code == wire.OpResolve || op.Code == wire.OpForget) && r.lead.Load().leads {
+		q.resolves.add(op, *req, q.table.Load().parts, now)
+		q.advance()
+		return wire.Answer{}, true
+	}
 	if !op.Code.WaitsForLocks() || op.Code.IsPlainWrite() && q.length.Load() == 0 && len(q.table.Load().parts.Locked()) == 0 {
-		return r.enqueue(req, op, now)
+		return q.enqueue(req, op, now)
 	}
 	if !r.lead.Load().leads {
 		return r.notLeader(), false
 	}
+	if op.Code == wire.OpClaim && len(op.Value) == 0 {
+		q.giveUp(op.Arg)
+		return wire.Answer{Code: wire.OK}, false
+	}
 	if op.Code == wire.OpPrepare && r.store.locks.bytes.Load() > r.store.cfg.Limits.StoreQueue {
 		return r.store.busy("store-locks", busyStoreMs), false
 	}
-	e := &queued{q: q, code: op.Code, req: *req, since: now}
-	if op.Code == wire.OpClaim && len(op.Value) > 0 {
+	e := &queued{q: q, code: op.Code, req: *req, since: now, follows: q.lastWrite.Load()}
+	if op.Code == wire.OpClaim {
 		// A copy, since the claim outlives its request.
 		e.keys, e.owner, e.hold = wire.FootprintOf(bytes.Clone(op.Steps())), op.Arg, op.ClaimTime()
 	} else if op.Code == wire.OpPrepare {
 		p, _ := wire.DecodePart(op.Value) // validated
-		e.keys, e.try = wire.FootprintOf(p.Steps), p.ID
+		e.keys, e.try, e.owner = wire.FootprintOf(p.Steps), p.ID, op.Arg
 	} else {
 		e.keys = op.Footprint()
 	}
 	ttl := op.RenewedTTL()
 	q.mu.Lock()
 	at := len(q.mu.list)
+	var claim *queued
 	if op.Code.UsesClaim() && op.Arg != 0 {
-		if claim := q.dropClaimLocked(op.Arg); claim != nil {
-			at = 0 // it has waited for its turn as the claim
+		if claim = q.dropClaimLocked(op.Arg); claim != nil {
+			at, e.pace = 0, claim.pace // it has waited for its turn as the claim
 			if op.Code == wire.OpClaim {
 				e.since = claim.since
 			}
 			defer q.advance()
 		}
-	}
-	if op.Code == wire.OpClaim && len(op.Value) == 0 {
-		q.mu.Unlock()
-		return wire.Answer{Code: wire.OK}, false
 	}
 	if ttl > 0 {
 		e.passAt = q.passTimeLocked(e, ttl)
@@ -164,7 +269,13 @@ func (q *lockQueue) addWrite(op *wire.Op, req *WriteRequest, now time.Duration) 
 		q.mu.Unlock()
 		return apply.Locked(e.holder), false
 	}
-	e.granted = !blocked
+	if blocked && e.stays() && e.leastWait() > max(req.Deadline-now, 0) {
+		q.mu.Unlock()
+		return q.tooLate(), false
+	}
+	if e.granted = !blocked; e.granted && claim == nil {
+		e.pace.beginTurn(now)
+	}
 	// The write of a claim's owner keeps others back until it is in the inbox.
 	listed := blocked || e.stays() || at < len(q.mu.list)
 	if listed && !q.insertLocked(e, at) {
@@ -202,7 +313,7 @@ func (q *lockQueue) insertLocked(e *queued, at int) bool {
 		n > 0 && (q.mu.bytes+e.size() > lim.GroupQueue || s.used.queue.Load()+e.size() > lim.StoreQueue) {
 		return false
 	}
-	q.mu.list = slices.Insert(q.mu.list, at, e)
+	q.mu.list, e.listed = slices.Insert(q.mu.list, at, e), true
 	q.mu.bytes += e.size()
 	s.used.queue.Add(e.size())
 	q.length.Store(int32(len(q.mu.list)))
@@ -216,7 +327,7 @@ func (q *lockQueue) insertLocked(e *queued, at int) bool {
 func (q *lockQueue) dropClaimLocked(owner uint64) (granted *queued) {
 	for _, e := range q.mu.list {
 		switch {
-		case e.owner != owner || e.gone:
+		case e.code != wire.OpClaim || e.owner != owner || e.gone:
 		case e.granted:
 			e.gone, granted = true, e
 		default:
@@ -224,6 +335,22 @@ func (q *lockQueue) dropClaimLocked(owner uint64) (granted *queued) {
 		}
 	}
 	return granted
+}
+
+// giveUp ends the claims of an owner, and withdraws its Prepares that are still waiting.
+func (q *lockQueue) giveUp(owner uint64) {
+	if owner == 0 {
+		return
+	}
+	q.mu.Lock()
+	q.dropClaimLocked(owner)
+	for _, e := range q.mu.list {
+		if e.code == wire.OpPrepare && e.owner == owner && !e.granted {
+			e.withdrawn = true
+		}
+	}
+	q.mu.Unlock()
+	q.advance()
 }
 
 func (q *lockQueue) look() {
@@ -246,16 +373,24 @@ func (q *lockQueue) advance() {
 		return
 	}
 	now, leads, version := s.clock.Boot(), r.lead.Load().leads, r.desc.Load().Epoch.Version
-	var ready, ended []*queued
+	var ready, ended, late []*queued
+	readWaits := false
 	for _, e := range q.mu.list {
 		e.gone = e.gone || e.until != 0 && (now >= e.until || !leads)
 	}
 	for i, e := range q.mu.list {
 		switch {
 		case e.gone, e.granted:
-		case !leads || now >= e.req.Deadline: // a follower hears of a Resolve late
+		case !leads || now >= e.req.Deadline || e.withdrawn: // a follower hears of a Resolve late
 			e.gone, ended = true, append(ended, e)
-		case e.req.Version != version || !q.blockedLocked(e, i, now): // an old route is refused further on
+		case e.req.Version == version && q.blockedLocked(e, i, now): // an old route is refused further on
+			readWaits = readWaits || e.code.IsRead() && e.holder != nil && q.resolves.commits(e.holder.ID)
+		case q.missesDeadlineLocked(i, now):
+			e.gone, late = true, append(late, e)
+		default:
+			if e.stays() {
+				e.pace.beginTurn(now)
+			}
 			e.granted, e.gone, e.behind, ready = true, !e.stays(), nil, append(ready, e)
 		}
 	}
@@ -270,9 +405,18 @@ func (q *lockQueue) advance() {
 	q.length.Store(int32(len(q.mu.list)))
 	q.mu.Unlock()
 
+	if readWaits {
+		q.resolves.hurry(now)
+	}
+	for _, e := range late {
+		s.locks.waitSeconds.WithLabelValues(e.code.String()).Observe((now - e.since).Seconds())
+		r.complete(e.req.Waiter, e.req.Req, q.tooLate())
+	}
 	for _, e := range ended {
 		a := r.notLeader()
-		if leads {
+		if e.withdrawn {
+			a = wire.Answer{Code: wire.Sealed} // the router would send it again after any other refusal
+		} else if leads {
 			a = apply.Locked(q.table.Load().parts.Holder(&e.keys))
 			s.locks.waitSeconds.WithLabelValues(e.code.String()).Observe((now - e.since).Seconds())
 		}
@@ -286,25 +430,48 @@ func (q *lockQueue) advance() {
 		}
 		var op wire.Op
 		_, _, _ = wire.DecodeOp(e.req.Raw, &op) // admitted
-		e.propose(&op, now)
-		s.pool.Enqueue(uint64(r.shard))
+		if e.propose(&op, now); r.in.writeBytes.Load() > 0 {
+			s.pool.Enqueue(uint64(r.shard))
+		}
 	}
+}
+
+// enqueue puts a write into the inbox of the replica, behind the Resolve requests that have arrived.
+func (q *lockQueue) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wire.Answer, bool) {
+	q.resolves.flush()
+	a, ok := q.r.enqueue(req, op, now)
+	if op.Code.IsPlainWrite() {
+		q.lastWrite.Add(1)
+	}
+	return a, ok
 }
 
 // propose puts a granted write into the inbox of its replica, or answers it.
 func (e *queued) propose(op *wire.Op, now time.Duration) {
-	req := e.req
+	q, r, req := e.q, e.q.r, e.req
 	if e.stays() {
 		req.Waiter = e
 	}
-	if a, ok := e.q.r.enqueue(&req, op, now); !ok {
-		e.q.r.complete(req.Waiter, req.Req, a)
+	if e.code == wire.OpClaim && q.unapplied.Load() > max(e.follows, q.lastQueued.Load()) &&
+		req.Version == r.desc.Load().Epoch.Version && r.frozen.Load() == nil {
+		r.complete(e, req.Req, wire.Answer{Code: wire.OK})
+		return
+	}
+	e.follows = q.lastWrite.Load()
+	if a, ok := q.enqueue(&req, op, now); !ok {
+		r.complete(req.Waiter, req.Req, a)
+	} else if e.listed && !e.stays() {
+		q.lastQueued.Store(q.lastWrite.Load())
 	}
 }
 
 // Complete implements Waiter for a granted Prepare or claim.
 func (e *queued) Complete(req uint64, a wire.Answer) {
-	if q := e.q; e.code == wire.OpClaim && a.Code == wire.OK {
+	q := e.q
+	if a.Code == wire.OK && e.follows >= q.unapplied.Load() {
+		q.unapplied.Store(e.follows + 1)
+	}
+	if e.code == wire.OpClaim && a.Code == wire.OK {
 		q.mu.Lock()
 		e.until = q.r.store.clock.Boot() + e.hold
 		q.mu.Unlock()

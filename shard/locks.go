@@ -17,8 +17,9 @@ import (
 )
 
 // Locks of batches over several shards, as readers see them. A batch may have happened while its rows are not written
-// yet, so nobody may read a key that a prepared part writes. The locks belong to the state machine (apply/parts.go). Apply
-// announces the next table before it commits its batch, and publishes it afterwards, before the applied index.
+// yet, so nobody may read the stored row of a key that a prepared part writes. The locks belong to the state machine
+// (apply/parts.go). Apply announces the next table before it commits its batch, and publishes it afterwards, before the applied
+// index.
 //
 // A read takes the published table before it opens its view (T7). For one key that is enough: a lock that comes later
 // belongs to a batch that happens after the read began. A page also checks every table that was announced until its
@@ -26,8 +27,9 @@ import (
 
 // replicaLocks is a replica's lock state. It is allocated at the replica's first two-phase commit or claim.
 type replicaLocks struct {
-	table atomic.Pointer[lockTable]
-	queue lockQueue
+	table    atomic.Pointer[lockTable]
+	queue    lockQueue
+	resolves resolveQueue
 }
 
 // lockTable holds a shard's two-phase commit records at one applied index.
@@ -41,7 +43,7 @@ func locksOf(r *replica) *replicaLocks {
 	if r.locks.Load() == nil {
 		l := &replicaLocks{}
 		l.table.Store(&lockTable{})
-		l.queue.r, l.queue.table = r, &l.table
+		l.queue.r, l.queue.table, l.queue.resolves, l.resolves.r = r, &l.table, &l.resolves, r
 		r.locks.CompareAndSwap(nil, l)
 	}
 	return r.locks.Load()
@@ -165,6 +167,7 @@ func (l *locks) close(r *replica) {
 	q := &locksOf(r).queue // apply may still be at work, and publish a first table
 	q.closed.Store(true)
 	l.countParts(r)
+	q.resolves.flush()
 	q.advance()
 }
 

@@ -104,6 +104,88 @@ func TestRequestsWaitForLocksInTheirOrder(t *testing.T) {
 	}
 }
 
+// getNow reads a key at the leader without waiting.
+func (c lockTest) getNow(key string, flags uint8) (a wire.Answer) {
+	c.t.Helper()
+	o := op(wire.OpGet, lockedShard, key, "")
+	o.Flags = flags
+	if _, err := wire.DecodeAnswer(c.leader(lockedShard).store.Read(&o, nil), &a); err != nil {
+		c.t.Fatal(err)
+	}
+	return a
+}
+
+func withoutWaiting(o wire.Op) wire.Op {
+	o.Flags |= wire.FlagNoWait
+	return o
+}
+
+// No worker runs between two calls of send, so a Resolve is not applied before the next want.
+func TestNobodyWaitsForAResolveThatHasArrived(t *testing.T) {
+	c := newLockTest(t, nil)
+	c.put(lockedShard, "b", "old")
+	version := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg + 5
+	if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
+		t.Fatalf("a read has passed the lock of an undecided batch: %+v", a)
+	}
+	resolve := c.send(resolveTry(1, version))
+	if a := c.getNow("b", 0); a.Code != wire.OK || a.Arg != version || string(a.Payload) != "batch" {
+		t.Errorf("a read of the committed batch with version %d returns %+v", version, a)
+	}
+	if next := c.want(c.send(withoutWaiting(preparePuts(2, 0, "b"))), wire.OK).Arg; next <= version {
+		t.Errorf("the next batch is prepared at %d, after %d", next, version)
+	}
+	c.want(resolve, wire.OK)
+
+	c.send(resolveTry(2, 0))
+	if a := c.getNow("b", 0); a.Flags&wire.FlagLocked == 0 {
+		t.Errorf("a read has relied on an abort: %+v", a)
+	}
+	version = c.want(c.send(withoutWaiting(preparePuts(3, 0, "b"))), wire.OK).Arg
+
+	// A scan needs the keys unlocked, so nobody passes the lock while it waits.
+	scan := op(wire.OpScan, lockedShard, "a", "\x02z")
+	c.next++
+	read := c.next
+	c.answers.expect(read)
+	c.leader(lockedShard).store.AwaitLocks(&scan, ReadRequest{Req: read, Deadline: c.clock.Boot() + time.Hour, Waiter: c.answers})
+	c.send(resolveTry(3, version))
+	c.want(c.send(withoutWaiting(preparePuts(4, 0, "b"))), wire.Busy)
+	c.want(read, wire.OK)
+}
+
+func TestAWaitingPrepareCanBeWithdrawn(t *testing.T) {
+	c := newLockTest(t, nil)
+	c.want(c.send(preparePuts(1, 0, "b")), wire.OK)
+	prepare, giveUp := preparePuts(2, 1, "b", "c"), op(wire.OpClaim, lockedShard, "b", "")
+	prepare.Arg, giveUp.Arg = 9, 9
+	waiting := c.send(prepare)
+	c.waits(waiting)
+	if c.getNow("c", wire.FlagStamps).Flags != wire.FlagContended || c.getNow("d", wire.FlagStamps).Flags != 0 {
+		t.Error("a tracked read must report a waiting writer of its key, and of no other key")
+	}
+	c.want(c.send(giveUp), wire.OK)
+	c.want(waiting, wire.Sealed)
+	c.want(c.send(withoutWaiting(preparePuts(3, 0, "c"))), wire.OK)
+}
+
+func TestAClaimGoesThroughTheLogOnlyBehindPlainWrites(t *testing.T) {
+	c := newLockTest(t, nil)
+	claim := op(wire.OpClaim, lockedShard, "c", string(wire.ClaimValue(wire.MaxClaim, putSteps("c"))))
+	claim.Arg = 9
+	c.want(c.send(claim), wire.OK)
+	if a, ok := c.answers.of(c.send(claim)); !ok || a.Code != wire.OK {
+		t.Errorf("a claim in a shard without writes was not granted at once: %+v", a)
+	}
+	c.send(op(wire.OpPut, lockedShard, "d", "in flight"))
+	claim.Value = wire.ClaimValue(wire.MaxClaim, putSteps("d"))
+	behind := c.send(claim)
+	if _, ok := c.answers.of(behind); ok {
+		t.Error("a claim has overtaken a write of its key")
+	}
+	c.want(behind, wire.OK)
+}
+
 func TestNoReplicaReadsPastALock(t *testing.T) {
 	c := newLockTest(t, nil)
 	c.put(lockedShard, "b", "")

@@ -117,7 +117,7 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 			"how"),
 		indexAsks: f.CounterVec("index_questions_total", "Read index requests sent to leaders, by result.", "answer"),
 
-		busy:    f.CounterVec("busy_total", "Requests rejected because of a memory limit or the shard size limit.", "limit"),
+		busy:    f.CounterVec("busy_total", "Requests rejected because of a memory limit, the shard size limit, or too long a wait for locks.", "limit"),
 		refusal: f.CounterVec("refused_total", "Requests rejected on arrival, by response code.", "code"),
 		drops:   f.CounterVec("messages_dropped_total", "Raft messages dropped, by reason.", "reason"),
 		faults:  f.Counter("faults_total", "Replicas that stopped because of an error."),

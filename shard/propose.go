@@ -82,6 +82,9 @@ func (s *Store) write(reqs []WriteRequest, admitted bool) {
 			r.complete(req.Waiter, req.Req, a)
 			continue
 		}
+		if r.in.writeBytes.Load() == 0 {
+			continue // the write waits elsewhere, so the worker has nothing to do
+		}
 		if n := len(keys); n == 0 || keys[n-1] != uint64(req.Shard) {
 			keys = append(keys, uint64(req.Shard))
 		}

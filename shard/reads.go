@@ -535,8 +535,15 @@ func (s *Store) get(r *replica, op *wire.Op, buf []byte) []byte {
 	}
 	if t := before.locks; t != nil && t.parts != nil {
 		if holder := t.writer(wire.SpanOf(op.Key), t); holder != nil {
-			return appendAnswer(buf[:at], op, a.Version, apply.Locked(holder))
+			value, version, committed := r.locks.Load().resolves.committedRow(holder, op.Key) // T10
+			if !committed {
+				return appendAnswer(buf[:at], op, a.Version, apply.Locked(holder))
+			}
+			a.Code, h, out = wire.OK, engine.ValueHeader{Version: version}, append(buf, value...)
 		}
+	}
+	if op.Flags&wire.FlagStamps != 0 && before.locks != nil && r.locks.Load().queue.hasWriter(op.Key) {
+		a.Flags = wire.FlagContended
 	}
 	if due := (dueRows{clock: s.clock}); h.Expiry != 0 && due.add(op, op.Key, h.Expiry) {
 		return appendAnswer(buf[:at], op, a.Version, due.answer())

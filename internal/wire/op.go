@@ -334,6 +334,13 @@ const FlagLocked uint8 = 1 << 4
 // payload the Value of an Expire. Such an answer never leaves its node.
 const FlagDue uint8 = 1 << 5
 
+// FlagTooLate on a Busy answer says that the queue for the request's keys is too long to serve it before its timeout.
+const FlagTooLate uint8 = 1 << 6
+
+// FlagContended on the result of a Get with FlagStamps says that a writer of the key is waiting, so the row is about to change.
+// It shares its bit with FlagTooLate.
+const FlagContended uint8 = 1 << 6
+
 // IsLocked reports whether the answer at the front of b, which has a whole header, has FlagLocked.
 func IsLocked(b []byte) bool { return b[5]&FlagLocked != 0 }
 

@@ -1,6 +1,7 @@
 package txn
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -19,7 +20,14 @@ type batch struct {
 	op     wire.Op
 	client string
 
-	ordered  bool          // a try has met a lock: the parts go one by one, and wait (T6)
+	// A batch waits for locks in three ways, all in key order (T6). At first only its last Prepare may wait. For the participants
+	// that are known to be contended, it waits with a claim before it sends any Prepare. If that fails, it becomes ordered.
+	claim     router.Claim // its Owner is the client's, if the client has claimed the keys
+	contended map[int]bool // by the number of the participant; nil until the batch has been divided
+	conflicts int          // attempts that have met a lock
+	ordered   bool         // the Prepares go one by one, and each may wait
+	uncount   func()       // takes the batch out of Coordinator.writers
+
 	patience time.Duration // of the next try
 	// startsTTL says that a step has a TTL, which begins at the Prepare of its part. No Prepare of such a batch may wait for
 	// a lock, or the TTLs of the other parts would run meanwhile. The batch waits with a claim instead.
@@ -34,6 +42,7 @@ type try struct {
 	id      wire.TxnID
 	began   time.Duration
 	pieces  []router.Piece
+	spans   []wire.Span // of all parts
 	locked  []wire.Span // of the parts that are prepared, or may be
 	unknown []int       // parts whose Prepare has no answer
 	version uint64      // highest stamp of a Prepare
@@ -72,43 +81,45 @@ const (
 	maxPatience     = 16 * time.Second
 )
 
+// maxConflicts is the number of attempts that may meet a lock before the batch becomes ordered.
+const maxConflicts = 3
+
 // run tries the batch until it has an answer, and then releases its locks.
 func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	ctx, cancel := context.WithTimeout(b.c.ctx, timeout)
 	defer cancel()
 	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
 	b.startsTTL = b.op.StartsTTL()
-	var claim router.Claim
+	b.claim.Owner, b.uncount = cmp.Or(b.op.Arg, rand.Uint64()|1), func() {}
 	t := b.try(ctx)
 	for t.outcome.retryable() && ctx.Err() == nil && (!b.unsure || b.op.HasSession()) {
-		if b.release(ctx, t); ctx.Err() != nil {
+		b.release(ctx, t)
+		if b.unclaim(ctx); ctx.Err() != nil {
 			break
 		}
-		b.ordered = b.ordered || t.outcome == locked
-		if t.outcome == sealed {
+		switch t.outcome {
+		case locked:
+			b.conflicts++
+			b.ordered = b.ordered || b.startsTTL || b.conflicts >= maxConflicts
+		case sealed:
 			b.patience = min(2*b.patience, maxPatience)
-		}
-		if b.ordered && b.startsTTL {
-			b.c.cfg.Router.Unclaim(ctx, claim)
-			if claim = b.c.cfg.Router.Claim(ctx, b.op.Value, b.patience); ctx.Err() != nil {
-				break
-			}
-			b.op.Arg = claim.Owner
 		}
 		t = b.try(ctx)
 	}
+	b.uncount()
 	a := b.answer(ctx, t)
 	b.c.metrics.batches.WithLabelValues(a.Code.String()).Inc()
-	// No limit counts the batch once it is answered, so nothing may point into it.
-	for i, s := range t.locked {
-		t.locked[i] = wire.Span{Start: slices.Clone(s.Start), End: slices.Clone(s.End)}
-	}
-	b.op, t.pieces = wire.Op{}, nil
+	b.op, t.pieces = wire.Op{}, nil // no limit counts the batch once it is answered, so nothing may point into it
 	done(a)
 	if t.outcome != committed { // otherwise the Prepares have used the claim up
-		b.c.cfg.Router.Unclaim(ctx, claim)
+		b.unclaim(ctx)
 	}
 	b.finish(t)
+}
+
+func (b *batch) unclaim(ctx context.Context) {
+	b.c.cfg.Router.Unclaim(ctx, b.claim)
+	b.claim.Keys = nil
 }
 
 // finish ends the last try after the client has its answer. The client's deadline does not apply: it may be the very reason
@@ -154,20 +165,43 @@ func (b *batch) release(ctx context.Context, t *try) {
 	if t.outcome != committed {
 		t.version = 0
 	}
-	if b.c.resolve(ctx, t.id, t.locked, t.version) == nil {
-		b.c.metrics.lockSeconds.Observe((b.c.cfg.Clock.Boot() - t.began).Seconds())
-		if t.outcome == committed {
-			b.c.forget(t.id, t.locked)
-		}
-		t.locked = nil
+	if b.c.resolve(ctx, t.id, t.locked, t.version) != nil {
+		return
 	}
+	if t.outcome == committed {
+		b.c.forget(t.id, t.locked)
+	} else if b.abortUnknown(ctx, t) != nil {
+		return
+	}
+	b.c.metrics.lockSeconds.Observe((b.c.cfg.Clock.Boot() - t.began).Seconds())
+	t.locked = nil
+}
+
+// abortUnknown follows the Resolve of an aborted attempt. That Resolve may have overtaken a Prepare without a response, whose
+// locks would then stay until recovery. After a Seal, the Prepare either has been applied or never will be (T3).
+func (b *batch) abortUnknown(ctx context.Context, t *try) error {
+	var late []wire.Span
+	for _, n := range t.unknown {
+		p, err := b.c.Seal(ctx, t.id, n, t.spans[n].Start)
+		if err != nil {
+			return err
+		}
+		if p != nil {
+			late = append(late, t.spans[n])
+		}
+	}
+	return b.c.resolve(ctx, t.id, late, 0)
 }
 
 // try cuts the batch and prepares its parts.
 func (b *batch) try(ctx context.Context) *try {
-	t := &try{id: b.c.newID(), began: b.c.cfg.Clock.Boot()}
-	if ops := b.cut(ctx, t); t.outcome == committed {
-		b.prepare(ctx, t, ops)
+	t := &try{}
+	if b.cut(ctx, t); t.outcome == committed {
+		b.awaitTurn(ctx, t)
+	}
+	if t.outcome == committed {
+		t.id, t.began = b.c.newID(), b.c.cfg.Clock.Boot()
+		b.prepare(ctx, t, b.prepares(t))
 	}
 	if t.outcome == committed && len(t.unknown) > 0 {
 		b.decide(ctx, t)
@@ -182,7 +216,7 @@ func (b *batch) try(ctx context.Context) *try {
 // decide finds the outcome of a try whose parts are all prepared, except that some Prepares have no answer.
 func (b *batch) decide(ctx context.Context, t *try) {
 	// A Prepare is never sent twice (T2), and the lost one may still arrive (T3).
-	version, err := b.c.seal(ctx, t.id, t.locked, t.unknown)
+	version, err := b.c.seal(ctx, t.id, t.spans, t.unknown)
 	switch {
 	case err != nil:
 		t.end(undecided, textAnswer(wire.Ambiguous, reasonOf(err)))
@@ -204,16 +238,17 @@ func conditionFailed(f wire.Failure, version uint64) wire.Answer {
 	return wire.Answer{Code: wire.ConditionFailed, Arg: version, Payload: f.Encode()}
 }
 
-// cut returns the Prepares of a try, or ends it.
-func (b *batch) cut(ctx context.Context, t *try) []wire.Op {
+// cut divides the batch into the participants of an attempt, or ends the attempt.
+func (b *batch) cut(ctx context.Context, t *try) {
 	var err error
 	if t.pieces, err = b.c.cfg.Router.Cut(ctx, b.op.Value); err != nil {
 		t.end(failed, refusal(err))
-		return nil
+		return
 	}
 	spans, bytes := make([]wire.Span, len(t.pieces)), 0
 	for i, p := range t.pieces {
-		spans[i], bytes = p.Span, bytes+len(p.Span.Start)+len(p.Span.End)
+		spans[i] = wire.Span{Start: slices.Clone(p.Span.Start), End: slices.Clone(p.Span.End)} // they outlive the request
+		bytes += len(p.Span.Start) + len(p.Span.End)
 		if len(p.Torn) > 0 { // the shard was split since the scan: the transaction reads again
 			t.end(conflict, conditionFailed(wire.Failure{Step: p.Torn[0]}, 0))
 		}
@@ -222,7 +257,49 @@ func (b *batch) cut(ctx context.Context, t *try) []wire.Op {
 		t.end(failed, textAnswer(wire.Invalid, fmt.Sprintf("the batch spans %d shards, and its first and last keys in them take "+
 			"%d bytes, but the limit is %d: split the batch", len(spans), bytes, wire.MaxSpanBytes)))
 	}
-	ops := make([]wire.Op, len(t.pieces))
+	t.spans = spans
+}
+
+// awaitTurn claims the keys of the contended participants, or ends the attempt. While it waits, the batch holds no locks and has
+// written nothing to any log, so a refusal under overload costs almost nothing.
+func (b *batch) awaitTurn(ctx context.Context, t *try) {
+	if b.contended == nil {
+		b.predictConflicts(t)
+	}
+	for i, p := range t.pieces {
+		if wanted := b.ordered && b.startsTTL || !b.ordered && b.contended[i]; !wanted {
+			continue
+		}
+		switch err := b.c.cfg.Router.ExtendClaim(ctx, &b.claim, p, b.patience); {
+		case errors.Is(err, router.ErrCrossShard):
+			t.end(recut, wire.Answer{Code: wire.TimedOut})
+			return
+		case errors.Is(err, router.ErrInvalid): // the Prepare decides
+		case err != nil:
+			t.end(failed, refusal(err))
+			return
+		}
+	}
+}
+
+// predictConflicts marks the participants whose keys other batches of this node are writing. A participant is skipped if an
+// earlier one has as many writers, because these are probably the same batches, which the earlier claim already puts in order.
+func (b *batch) predictConflicts(t *try) {
+	b.contended = make(map[int]bool)
+	if b.op.Arg == 0 { // otherwise the client has waited for its turn
+		var most int32
+		for i, p := range t.pieces {
+			if n := b.c.writers.most(p.Steps); n > most+most/4 {
+				b.contended[i], most = true, n
+			}
+		}
+	}
+	b.uncount = b.c.writers.add(b.op.Value)
+}
+
+// prepares returns the Prepare requests of an attempt.
+func (b *batch) prepares(t *try) []wire.Op {
+	ops, spans := make([]wire.Op, len(t.pieces)), t.spans
 	for i, p := range t.pieces {
 		part := wire.Part{
 			ID: t.id, Number: uint16(i), Patience: b.patienceOf(t), Coordinator: b.c.cfg.Node, Client: b.client,
@@ -231,7 +308,7 @@ func (b *batch) cut(ctx context.Context, t *try) []wire.Op {
 		if i == 0 {
 			part.Spans, part.Session = spans, b.op.Session
 		}
-		ops[i] = wire.Op{Code: wire.OpPrepare, Flags: b.op.Flags & wire.FlagReturnValue, Key: p.Span.Start, Arg: b.op.Arg, Value: part.Encode()}
+		ops[i] = wire.Op{Code: wire.OpPrepare, Flags: b.op.Flags & wire.FlagReturnValue, Key: p.Span.Start, Arg: b.claim.Owner, Value: part.Encode()}
 		if !b.ordered && (i < len(ops)-1 || b.startsTTL) { // whoever waits holds only lower keys (T6)
 			ops[i].Flags |= wire.FlagNoWait
 		}
@@ -245,21 +322,31 @@ func (b *batch) patienceOf(t *try) time.Duration {
 
 // prepare sends the Prepares of a try, all at once or one by one.
 func (b *batch) prepare(ctx context.Context, t *try, ops []wire.Op) {
-	n := len(ops)
 	if b.ordered {
-		n = 1
-	} else {
-		// A leader that hangs must leave time for the Seal at its successor.
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, b.patienceOf(t))
-		defer cancel()
-	}
-	for at := 0; at < len(ops) && t.outcome == committed; at += n {
-		answers, errs := b.c.cfg.Router.DoMany(ctx, ops[at:at+n])
-		for i := range answers {
-			b.take(t, at+i, answers[i], errs[i])
+		for i := 0; i < len(ops) && t.outcome == committed; i++ {
+			a, err := b.c.cfg.Router.Do(ctx, ops[i])
+			b.take(t, i, a, err)
 		}
+		return
 	}
+	// A leader that hangs must leave time for the Seal at its successor.
+	ctx, cancel := context.WithTimeout(ctx, b.patienceOf(t))
+	defer cancel()
+	last := len(ops) - 1
+	mayWait := ops[last].Flags&wire.FlagNoWait == 0 // the last Prepare may be waiting for a lock
+	withdrawn := false
+	b.c.cfg.Router.DoEach(ctx, ops, func(i int, a wire.Answer, err error) {
+		if i == last {
+			if mayWait = false; withdrawn && err == nil && a.Code == wire.Sealed && a.Arg == 0 {
+				return
+			}
+		}
+		if b.take(t, i, a, err); mayWait && !withdrawn && t.outcome != committed && ctx.Err() == nil {
+			// The attempt has failed, so the last Prepare must not take a turn from batches that can still commit.
+			withdrawn = true
+			b.c.cfg.Router.Unclaim(ctx, router.Claim{Owner: b.claim.Owner, Keys: [][]byte{t.spans[last].Start}})
+		}
+	})
 }
 
 // take notes what has become of the Prepare of part i.
@@ -267,17 +354,21 @@ func (b *batch) take(t *try, i int, a wire.Answer, err error) {
 	p, f := &t.pieces[i], wire.FailureOf(a.Payload)
 	switch {
 	case errors.Is(err, router.ErrAmbiguous):
-		t.locked, t.unknown = append(t.locked, p.Span), append(t.unknown, i)
+		t.locked, t.unknown = append(t.locked, t.spans[i]), append(t.unknown, i)
 	case errors.Is(err, router.ErrCrossShard):
 		t.end(recut, wire.Answer{Code: wire.TimedOut})
+	case errors.Is(err, router.ErrTooLate) && !b.ordered: // the batch may have more time than this attempt
+		b.contended[i] = true
+		t.end(locked, refusal(err))
 	case errors.Is(err, router.ErrUnavailable) && !b.ordered:
+		b.conflicts = maxConflicts // so that the other keys are not locked again and again while this shard is down
 		t.end(locked, refusal(err))
 	case err != nil:
 		t.end(failed, refusal(err))
 	case a.Code == wire.Expired, a.Flags&wire.FlagRecorded != 0:
 		t.end(answered, a)
 	case a.Code == wire.OK:
-		t.locked, t.version = append(t.locked, p.Span), max(t.version, a.Arg)
+		t.locked, t.version = append(t.locked, t.spans[i]), max(t.version, a.Arg)
 	case a.Code == wire.ConditionFailed && int(f.Step) < len(p.Indexes):
 		f.Step = p.Indexes[f.Step]
 		t.end(conflict, conditionFailed(f, a.Arg))
@@ -285,6 +376,7 @@ func (b *batch) take(t *try, i int, a wire.Answer, err error) {
 		b.c.raiseBorn(a.Arg)
 		t.end(sealed, wire.Answer{Code: wire.TimedOut})
 	default:
+		b.contended[i] = true
 		t.end(locked, a)
 	}
 }
@@ -295,6 +387,8 @@ func refusal(err error) wire.Answer {
 	switch {
 	case errors.Is(err, router.ErrInvalid):
 		a.Code = wire.Invalid
+	case errors.Is(err, router.ErrTooLate):
+		a.Code, a.Flags = wire.Busy, wire.FlagTooLate
 	case errors.Is(err, router.ErrOverloaded):
 		a.Code = wire.Busy
 	case errors.Is(err, router.ErrDiskFull):

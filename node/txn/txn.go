@@ -3,9 +3,10 @@
 // A batch is committed as soon as all its participants are prepared. So the coordinator keeps nothing on disk. If it dies, the
 // leader of any participating shard can determine the outcome and finish the batch.
 //
-//	batch.go    the coordinator: divides a batch by shard, prepares the participants, responds, and retries
-//	resolve.go  determines the outcome of an attempt, and applies it in all shards
-//	recover.go  finishes attempts that their coordinator has abandoned
+//	batch.go       the coordinator: divides a batch by shard, prepares the participants, responds, and retries
+//	contention.go  predicts which keys a batch will have to wait for
+//	resolve.go     determines the outcome of an attempt, and applies it in all shards
+//	recover.go     finishes attempts that their coordinator has abandoned
 //
 // The outcome of a batch never depends on a clock. Timeouts only decide when recovery starts.
 package txn
@@ -13,6 +14,7 @@ package txn
 import (
 	"cmp"
 	"context"
+	"hash/maphash"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -43,6 +45,7 @@ type Coordinator struct {
 	cfg     Config
 	metrics *metrics
 	born    atomic.Uint64 // of the last try, or the highest seal floor that was met
+	writers writers
 
 	ctx     context.Context // ends with Run
 	cancel  context.CancelFunc
@@ -63,6 +66,7 @@ type Coordinator struct {
 // New returns a Coordinator. It takes batches until Run has ended.
 func New(cfg Config) *Coordinator {
 	c := &Coordinator{cfg: cfg, metrics: newMetrics(cfg.Registerer), wake: make(chan struct{}, 1)}
+	c.writers.seed = maphash.MakeSeed()
 	c.watching.tries = make(map[wire.TxnID]*watched)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return c

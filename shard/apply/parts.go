@@ -54,6 +54,23 @@ func (p *Part) size() int {
 	return fixed + len(p.record) + span*(len(p.Spans)+len(p.Locks.Reads)+len(p.Locks.Writes))
 }
 
+// maxSearchedSteps bounds the work of Stores, in bytes of steps.
+const maxSearchedSteps = 64 << 10
+
+// Stores returns the value that the participant leaves under a key if it commits. ok is false if it does not write the key,
+// deletes it, gives it a TTL, or is too large to search.
+func (p *Part) Stores(key []byte) (value []byte, ok bool) {
+	if len(p.Steps) > maxSearchedSteps {
+		return nil, false
+	}
+	for _, s := range wire.Steps(p.Steps) {
+		if s.IsWrite() && (bytes.Equal(s.Key, key) || wire.Span{Start: s.Key, End: s.End()}.Contains(key)) {
+			value, ok = s.Value, s.Code == wire.OpPut || s.Code == wire.OpPutUntil && s.Arg == 0
+		}
+	}
+	return value, ok
+}
+
 // Parts holds a shard's two-phase commit records at one applied index. It is immutable once a Machine has returned it. nil is
 // empty.
 type Parts struct {
@@ -94,6 +111,12 @@ func (t *Parts) Holder(f *wire.Footprint) *Part {
 		}
 	}
 	return nil
+}
+
+// HasLocks reports whether an attempt to commit a batch holds locks.
+func (t *Parts) HasLocks(id wire.TxnID) bool {
+	i, _ := search(t.Locked(), PartName(id, 0))
+	return i < len(t.Locked()) && t.locked[i].ID == id
 }
 
 // headOf returns the prepared head of a try of the write that s names, or nil.
