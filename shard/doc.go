@@ -18,6 +18,8 @@
 //	admit.go                          backpressure while compactions are behind             admissions
 //	reads.go, follower_reads.go       the paths of a read                                   asks
 //	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
+//	resolves.go                       outcomes of batches that are not applied yet
+//	removals.go                       recent deletes, for read-only transactions
 //	hold.go                           write pauses for consistent read snapshots            holds
 //	feeds.go                          rows and changes for watches                          feeds
 //	expiry.go                         removal of expired rows                               sweeper
