@@ -84,7 +84,8 @@ func testANewClusterBeginsWithTheHighestCommonVersion(t *testing.T) {
 	joined.start().ready()
 	reached(t, []*proc{joined}, clusterversion.Latest)
 	_, err := pb.NewInternalServiceClient(ps[1].conn).Join(testContext(t), &pb.JoinRequest{Address: "old:1", Nonce: make([]byte, 16)})
-	const want = "the node at old:1 supports cluster version 1, but the cluster is at 3: upgrade that node to a newer release"
+	want := fmt.Sprintf("the node at old:1 supports cluster version 1, but the cluster is at %s: upgrade that node to a newer release",
+		clusterversion.Latest)
 	if status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), want) {
 		t.Errorf("a node of the first release joins: %v", err)
 	}
@@ -137,7 +138,7 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	last.start()
 	eventually(t, "nothing is in the way", func(ctx context.Context) error {
 		st, err := last.admin().ClusterVersion(ctx, &pb.ClusterVersionRequest{})
-		if err != nil || st.Next != 3 || st.Cluster != 1 || len(st.Waiting) > 0 || st.RaiseInMs == 0 {
+		if err != nil || st.Next != uint32(clusterversion.Latest) || st.Cluster != 1 || len(st.Waiting) > 0 || st.RaiseInMs == 0 {
 			return fmt.Errorf("%v, %v", st, err)
 		}
 		return nil
@@ -163,7 +164,7 @@ func testTheVersionRisesOnceAllNodesSpeakIt(t *testing.T) {
 	last.start()
 	<-last.Done()
 	if engine.ExitCode(last.Wait()) != engine.ExitNewerFormat ||
-		!strings.Contains(last.Wait().Error(), lastID.String()+" supports cluster version 1, but the cluster is at 3") {
+		!strings.Contains(last.Wait().Error(), lastID.String()+" supports cluster version 1, but the cluster is at "+clusterversion.Latest.String()) {
 		t.Errorf("it ended with %v", last.Wait())
 	}
 }
@@ -196,7 +197,7 @@ func testTheClusterRisesByItselfUnlessItIsPaused(t *testing.T) {
 		return err
 	})
 	st, err := p.admin().ClusterVersion(testContext(t), &pb.ClusterVersionRequest{})
-	if err != nil || st.Cluster != 1 || st.Accepted != 1 || st.Next != 3 || !st.Paused {
+	if err != nil || st.Cluster != 1 || st.Accepted != 1 || st.Next != uint32(clusterversion.Latest) || !st.Paused {
 		t.Fatalf("%v, %v", st, err)
 	}
 	set(&no)
