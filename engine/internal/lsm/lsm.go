@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"sync"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -28,10 +29,11 @@ type Table struct {
 	LastLevel bool
 	Virtual   bool
 
-	Bytes      uint64   // size of the table itself
-	ValueBytes uint64   // size of its values in blob files
-	FileBytes  uint64   // size of its file
-	Blobs      []uint64 // IDs of the blob files that it refers to
+	Bytes      uint64                   // size of the table itself
+	ValueBytes uint64                   // size of its values in blob files
+	FileBytes  uint64                   // size of its file
+	HasBlobs   bool                     // it refers to blob files
+	refersTo   func(blobID uint64) bool // nil unless HasBlobs
 
 	RawBytes           uint64 // lower bound on the uncompressed size of its entries; 0 if unknown
 	Entries, Deletions uint64
@@ -43,8 +45,8 @@ type Blob struct {
 	ID         uint64
 	File       string
 	bytes      uint64
-	values     uint64 // uncompressed size of all values
-	referenced uint64 // uncompressed size of the values that tables refer to
+	values     uint64                   // uncompressed size of all values
+	referenced func() map[uint64]uint64 // by ID, the uncompressed size of the values that tables refer to
 }
 
 // Take lists the current files. Pebble may delete any of them at once.
@@ -75,7 +77,20 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		version = now
 		release()
 	}
-	inv, referenced := &Inventory{}, make(map[uint64]uint64)
+	// A large store has millions of references from tables to blob files, and few callers need them. They are read from the version,
+	// which never changes, on demand.
+	inv = &Inventory{}
+	referenced := sync.OnceValue(func() map[uint64]uint64 {
+		sizes := make(map[uint64]uint64)
+		for level := range version.Levels {
+			for t := range version.Levels[level].All() {
+				for _, ref := range t.BlobReferences {
+					sizes[uint64(ref.FileID)] += ref.ValueSize
+				}
+			}
+		}
+		return sizes
+	})
 	for level := range version.Levels {
 		for t := range version.Levels[level].All() {
 			table := Table{
@@ -90,9 +105,17 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 			}
 			var values uint64
 			for _, ref := range t.BlobReferences {
-				table.Blobs = append(table.Blobs, uint64(ref.FileID))
-				referenced[uint64(ref.FileID)] += ref.ValueSize
 				values += ref.ValueSize
+			}
+			if table.HasBlobs = len(t.BlobReferences) > 0; table.HasBlobs {
+				table.refersTo = func(id uint64) bool {
+					for _, ref := range t.BlobReferences {
+						if uint64(ref.FileID) == id {
+							return true
+						}
+					}
+					return false
+				}
 			}
 			if t.StatsValid() {
 				table.Entries, table.Deletions = t.Stats.NumEntries, t.Stats.NumDeletions
@@ -108,7 +131,7 @@ func Pin(db *pebble.DB) (inv *Inventory, release func(), err error) {
 		id, p := uint64(b.FileID), b.Physical
 		inv.Blobs = append(inv.Blobs, Blob{
 			ID: id, File: fmt.Sprintf("%s.blob", p.FileNum),
-			bytes: p.Size, values: p.ValueSize, referenced: min(referenced[id], p.ValueSize),
+			bytes: p.Size, values: p.ValueSize, referenced: referenced,
 		})
 	}
 	return inv, release, nil
@@ -127,7 +150,7 @@ func (inv *Inventory) Blob(name string) *Blob {
 func (inv *Inventory) RangesOf(name string) (ranges []Range) {
 	blob := inv.Blob(name)
 	for i := range inv.Tables {
-		if t := &inv.Tables[i]; t.File == name || blob != nil && slices.Contains(t.Blobs, blob.ID) {
+		if t := &inv.Tables[i]; t.File == name || blob != nil && t.HasBlobs && t.refersTo(blob.ID) {
 			ranges = append(ranges, t.Range)
 		}
 	}
@@ -161,14 +184,16 @@ func (inv *Inventory) Files() map[string]uint64 {
 }
 
 // LiveShare returns the fraction of the file that tables refer to.
-func (b *Blob) LiveShare() float64 { return float64(b.referenced) / float64(max(b.values, 1)) }
+func (b *Blob) LiveShare() float64 {
+	return float64(min(b.referenced()[b.ID], b.values)) / float64(max(b.values, 1))
+}
 
 // LiveBytes estimates the size of the file after a rewrite.
 func (b *Blob) LiveBytes() uint64 { return uint64(float64(b.bytes) * b.LiveShare()) }
 
 // RefersToAny reports whether the table has values in one of the blob files.
 func (t *Table) RefersToAny(blobs []Blob) bool {
-	return slices.ContainsFunc(blobs, func(b Blob) bool { return slices.Contains(t.Blobs, b.ID) })
+	return t.HasBlobs && slices.ContainsFunc(blobs, func(b Blob) bool { return t.refersTo(b.ID) })
 }
 
 // Range is the keys in [Lo, Hi).

@@ -82,7 +82,7 @@ func cutOut(t *lsm.Table) uint64 { return t.FileBytes - min(t.Bytes, t.FileBytes
 // wastesFile reports whether the unneeded part of the table's file exceeds the given fraction of the table. A virtual table with
 // values in blob files always counts as wasteful, because a rewrite of those files keeps the values that were excised.
 func wastesFile(t *lsm.Table, share float64) bool {
-	return t.Virtual && (len(t.Blobs) > 0 || float64(cutOut(t)) > share*float64(t.Bytes))
+	return t.Virtual && (t.HasBlobs || float64(cutOut(t)) > share*float64(t.Bytes))
 }
 
 // census is the content of a range, in uncompressed bytes of keys and values.
