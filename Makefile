@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-release bench-secure bench-atomic bench-figures
+.PHONY: test simulate test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-atomic bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -45,7 +45,7 @@ bench-figures: ## the figures of docs/performance.md, from this checkout, into b
 	$(MAKE) bench-peers-short ARGS='--dir ../results/peers'
 	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
 
-# ARGS goes to the program of bench-peers, -peers-short, -shards, -big and -release: make bench-big ARGS='--gib 2 --dir /tmp/big'.
+# ARGS goes to the program of bench-peers, -peers-short, -shards, -big and -release: make bench-big bench-large ARGS='--gib 2 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
 	cd bench/peers && go run . run $(ARGS)
 
@@ -62,6 +62,9 @@ bench-scale: ## updates per second on 3 to 12 nodes with a CPU limit each; needs
 
 bench-big: ## YCSB A and C on 10 GiB for 10 minutes each, resumable; about an hour and 50 GiB of disk
 	cd bench/peers && go run . big $(ARGS)
+
+bench-large: ## a random load of a store scaled down from 1 TiB, fast writes to a follower, and many Raft snapshots; about 3 minutes
+	go test ./engine -run NONE -bench 'TerabyteLoad|FastFollower|ManySnapshots' -benchtime 1x -timeout 2h $(ARGS)
 
 RELEASE = $(shell head -n 1 api/released.txt)
 bench-release: ## updates and gets beside the last release, both clusters up and loaded in turns; about 15 minutes

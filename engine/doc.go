@@ -10,8 +10,8 @@
 //
 // # Parts
 //
-// This package has the options, Open and Close, the commit path, the metrics and the public API. The parts are packages below
-// engine/internal. Each receives what it uses, and none refers to the Engine.
+// This package has the options, Open and Close, the commit path, the sizes that grow with the store, the metrics and the public
+// API. The parts are packages below engine/internal. Each receives what it uses, and none refers to the Engine.
 //
 //	Basics        layout        the key map, record encodings, file names and format versions
 //	              storeerr      errors and exit codes
@@ -36,7 +36,7 @@
 //	              tracker       the keys written since a backup
 //	Resources     space         free disk space, and the reserve for a start on a full disk
 //	              reclaim       freeing the space of deleted, overwritten and expired rows
-//	              compactsched  when compactions run, and how far they are behind
+//	              compactsched  when compactions run, how far they are behind, and how the memtable grows
 //	Corruption    precheck      checks before Pebble opens
 //	              damage        tracking damaged files, the scrub, and the repair of blob files
 //	              salvage       rewriting damaged tables at a start

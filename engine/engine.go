@@ -66,6 +66,7 @@ type Engine struct {
 	shortages *storefs.Shortages
 	scheduler *compactsched.Scheduler
 	blobDepth *compactsched.BlobDepth
+	sizes     *sizes
 	backlog   *compactsched.Meter
 
 	// Background work (upkeep.go).

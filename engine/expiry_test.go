@@ -4,6 +4,9 @@ import (
 	"errors"
 	"math"
 	"testing"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // pruned prunes the index, and returns how many entries it has then.
@@ -47,11 +50,11 @@ func TestASnapshotBringsItsExpiries(t *testing.T) {
 		staging := mustStage(t, dst, metaOf(v), allChunks(t, v, sized(1500)))
 		// The first install fails at its last step, when the expiries are in the index already.
 		dst.snapshots.Commit = func(*Batch, bool) error { return errors.ErrUnsupported }
-		dst.ingester.FlushAll = func() error { return errors.ErrUnsupported }
+		dst.ingester.Prepare = func([]wire.Span, []base.ShardID) error { return errors.ErrUnsupported }
 		if _, err := dst.Install(installOf(staging)); !errors.Is(err, errors.ErrUnsupported) || pruned(t, dst) != 50 {
 			t.Errorf("entries were pruned before their rows had come: %v", err)
 		}
-		dst.snapshots.Commit, dst.ingester.FlushAll = dst.Commit, dst.checkpoints.FlushAll
+		dst.snapshots.Commit, dst.ingester.Prepare = dst.Commit, dst.checkpoints.PrepareIngestion
 		if err := staging.Remove(); err != nil || pruned(t, dst) != 0 {
 			t.Errorf("a snapshot that came to nothing has left entries: %v", err)
 		}

@@ -197,3 +197,17 @@ func (f unsyncedFS) OpenDir(name string) (vfs.File, error) {
 func (unsyncedFile) Sync() error                { return nil }
 func (unsyncedFile) SyncData() error            { return nil }
 func (unsyncedFile) SyncTo(int64) (bool, error) { return false, nil }
+
+func (f unsyncedFS) OpenReadWrite(name string, c vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+	file, err := f.FS.OpenReadWrite(name, c, opts...)
+	return unsyncedFile{file}, err
+}
+
+func (f unsyncedFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	file, err := f.FS.ReuseForWrite(from, to, c)
+	return unsyncedFile{file}, err
+}
+
+// Fd hides the descriptor, with which the engine would turn on direct I/O.
+func (unsyncedFile) Fd() uintptr                  { return vfs.InvalidFd }
+func (unsyncedFile) Preallocate(_, _ int64) error { return nil }

@@ -152,6 +152,12 @@ func newCollector(e *Engine) *collector {
 			g("read_amplification", "Tables that a read may have to look into.", G,
 				func(m *M) float64 { return float64(m.ReadAmp()) }),
 			g("memtable_bytes", "Bytes of memtables.", G, func(m *M) float64 { return float64(m.MemTable.Size) }),
+			g("memtable_limit_bytes", "Size at which the memtable is flushed. It grows with the store, up to memtable-max.", G,
+				func(*M) float64 { return float64(e.sizes.memTableBytes.Load()) }),
+			g("block_cache_limit_bytes", "Size of the block cache, memtables included. It grows with the store, up to cache-max.", G,
+				func(*M) float64 { return float64(e.sizes.cacheBytes.Load()) }),
+			g("data_files", "Tables and blob files of the store.", G,
+				func(m *M) float64 { return float64(m.Total().TablesCount) + float64(m.BlobFiles.LiveCount) }),
 			g("memtables", "Number of memtables, including those that wait to be flushed.",
 				G, func(m *M) float64 { return float64(m.MemTable.Count) }),
 			g("compaction_debt_bytes", "Estimated bytes that compactions must write to catch up.", G,
@@ -173,7 +179,8 @@ func newCollector(e *Engine) *collector {
 			}),
 			g("compacted_bytes_total", "Bytes that compactions wrote to tables and blob files.", C, func(m *M) (sum float64) {
 				for i := range m.Levels {
-					sum += float64(m.Levels[i].TableBytesCompacted + m.Levels[i].BlobBytesCompacted)
+					l := &m.Levels[i] // Pebble 2.1 counts the blob files of a flush as compacted too
+					sum += float64(l.TableBytesCompacted + l.BlobBytesCompacted - l.BlobBytesFlushed)
 				}
 				return sum
 			}),

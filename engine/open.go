@@ -93,11 +93,13 @@ func assemble(o Options) *Engine {
 	e.scheduler = compactsched.NewScheduler()
 	e.wal = wal.New(wal.Config{
 		Files: e.walFiles(), Disk: o.FS, State: e.state, Metrics: e.metrics.wal,
-		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, SpaceIsLow: func() bool { return e.space.IsLow() },
+		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, MostKept: o.mostKept,
+		SpaceIsLow: func() bool { return e.space.IsLow() },
 	})
 	e.flushes, e.witness = wal.NewFlushes(e.state), wal.NewWitness(e.wal)
-	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.CacheBytes)
-	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, e.blobDepth)
+	e.blobDepth = compactsched.NewBlobDepth(o.MemTableBytes, o.OpenFiles, o.MaxCacheBytes)
+	e.sizes = newSizes(o, e.blobDepth)
+	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, e.sizes)
 	e.space = space.NewMonitor(space.Config{
 		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
 	})
@@ -106,7 +108,7 @@ func assemble(o Options) *Engine {
 		OnCorrupt: o.OnCorrupt, Corruptions: e.metrics.corruptions, Repaired: e.metrics.repairedFiles,
 	})
 	e.assembleUpkeep()
-	e.backlog = compactsched.NewMeter(e.state.Now, o.MemTableBytes, o.baseLevelBytes())
+	e.backlog = compactsched.NewMeter(e.state.Now, e.sizes.MemTableBytes, o.baseLevelBytes())
 	return e
 }
 
@@ -210,14 +212,17 @@ func (e *Engine) openDB() (err error) {
 	po.EventListener = newListener(e)
 	po.CompactionConcurrencyRange = func() (int, int) {
 		extra := e.damage.ExtraCompactions()
-		return 1 + extra, compactionConcurrency() + extra
+		return 1 + extra, e.opts.MaxCompactions + extra
 	}
 	po.Experimental.CompactionScheduler = e.scheduler
 	if short {
 		e.pauseCompactions(po.EventListener)
 	}
-	po.Cache = pebble.NewCache(e.opts.CacheBytes)
+	po.Cache = pebble.NewCache(e.opts.MaxCacheBytes)
 	defer po.Cache.Unref() // Pebble has its own reference
+	_, diskBytes, _ := storefs.Usage(e.opts.FS, dir)
+	e.sizes.begin(po, checked.Manifest.StoreBytes(), int64(diskBytes))
+	e.backlog.SetBaseLevel(po.LBaseMaxBytes)
 	po.FS = fs
 	if !storefs.InMemory(e.opts.FS) {
 		// Below the guard, whose waits are not the disk's.

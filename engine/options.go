@@ -1,6 +1,7 @@
 package engine
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -35,12 +36,21 @@ type Options struct {
 
 	// CacheBytes is the block cache, in bytes; default 256 MiB (8 MiB in memory). Raise it to hold the hot tables.
 	CacheBytes int64
+	// MaxCacheBytes lets the block cache grow from CacheBytes to a quarter of the store's size, up to this many bytes. Default: the
+	// cache does not grow.
+	MaxCacheBytes int64
 	// RowCacheBytes bounds the rows that are kept in memory because they are read again and again; default 64 MiB (1 MiB
 	// in memory). Negative: none.
 	RowCacheBytes int64
 	// MemTableBytes is the size of one memtable; default 32 MiB (4 MiB in memory). Smaller ones cost write
 	// amplification: 16 MiB was measured slower. A batch above half of it bypasses the memtable.
 	MemTableBytes int64
+	// MaxMemTableBytes lets the memtable grow from MemTableBytes to 1/128 of the store's size, up to this many bytes and to 1/1024
+	// of the disk. A large store needs that to keep its write rate. If the bound is below seven times MemTableBytes, the growth
+	// begins at the first Open that finds the store large enough. Default: the memtable does not grow.
+	MaxMemTableBytes int64
+	// MaxCompactions bounds the compactions that run at once. Only one runs unless compactions are behind. Default: half of GOMAXPROCS.
+	MaxCompactions int
 	// EntryCacheBytes bounds the raft entries kept in memory for all replicas; default 32 MiB (8 MiB in memory).
 	EntryCacheBytes int64
 	// OpenFiles bounds the file descriptors for open tables; default 1000. A read of any other table must open it first. Logs and
@@ -88,6 +98,8 @@ type Options struct {
 	damageHold, spaceWait time.Duration // see the constants; tests shorten them
 	batchInstall          int           // see the constant; negative: every snapshot is ingested
 	segmentBytes          int           // of the write-ahead log: half a memtable; less in memory, where each sync copies the file
+	mostKept              int           // see wal.Config
+	shrink                int64         // benchmarks divide the bounds of table and level sizes by this
 	blockBytes            int           // of tables, 8 KiB; what Pebble does at a damaged block grows with its square
 }
 
@@ -111,6 +123,9 @@ func (o Options) withDefaults() Options {
 	pick(&o.MemTableBytes, defaults.MemTableBytes, 4<<20)
 	pick(&o.EntryCacheBytes, defaults.EntryCacheBytes, 8<<20)
 	pick(&o.StagingBytes, defaults.StagingBytes, 256<<20)
+	o.MaxCacheBytes, o.MaxMemTableBytes = max(o.MaxCacheBytes, o.CacheBytes), max(o.MaxMemTableBytes, o.MemTableBytes)
+	o.MaxCompactions = cmp.Or(o.MaxCompactions, defaults.PerTwoCPUs(runtime.GOMAXPROCS(0)))
+	o.shrink = cmp.Or(o.shrink, 1)
 	if o.OpenFiles == 0 {
 		o.OpenFiles = defaultOpenFiles
 	}
@@ -176,8 +191,12 @@ func (o Options) Validate() error {
 		return errors.New("engine: the critical threshold of free space must not exceed the low threshold")
 	case o.Compression != "" && o.Compression != CompressFast && o.Compression != CompressBalanced:
 		return fmt.Errorf("engine: compression %q: want %s or %s", o.Compression, CompressFast, CompressBalanced)
-	case o.MemTableBytes != 0 && (o.MemTableBytes < 64<<10 || o.MemTableBytes > 1<<30):
+	case o.MemTableBytes != 0 && (o.MemTableBytes*max(o.shrink, 1) < 64<<10 || o.MemTableBytes > 1<<30):
 		return errors.New("engine: the memtable size must be between 64 KiB and 1 GiB")
+	case o.MaxMemTableBytes > 1<<30:
+		return errors.New("engine: the largest memtable size must not exceed 1 GiB")
+	case o.MaxCompactions < 0:
+		return errors.New("engine: the number of concurrent compactions must not be negative")
 	}
 	return nil
 }
@@ -211,7 +230,7 @@ func (o Options) pebbleOptions() *pebble.Options {
 		WALBytesPerSync: 512 << 10,
 
 		// One compaction at rest, more only in debt, never all cores: compactions compete with the workers.
-		CompactionConcurrencyRange: func() (int, int) { return 1, compactionConcurrency() },
+		CompactionConcurrencyRange: func() (int, int) { return 1, o.MaxCompactions },
 		// Deleting many tables at once stalls some SSDs.
 		TargetByteDeletionRate: 128 << 20,
 		// Range tombstones of truncated logs and dropped shards hold their space until they are flushed.
@@ -224,8 +243,11 @@ func (o Options) pebbleOptions() *pebble.Options {
 	// Each table has a blob file, and opening either costs more than the rest of a get. At these sizes, 10 GiB are about a
 	// thousand files; at Pebble's 2 MiB they were more than twice as many.
 	for i := range po.TargetFileSizes {
-		po.TargetFileSizes[i] = min(o.tableBytes()<<i, maxTableBytes)
+		po.TargetFileSizes[i] = min(o.tableBytes()<<i, maxTableBytes/o.shrink)
 	}
+	// Pebble allows one more compaction for every so many sublevels of L0. All of them must be allowed by the 30 sublevels at which
+	// admission control holds L0.
+	po.Experimental.L0CompactionConcurrency = min(max(30/o.MaxCompactions, 2), 10)
 
 	// With 10 bits per key, 99 % of the tables that lack a key are skipped without I/O. Pebble's Get ignores the filters of the
 	// last level. An iterator can use them, but seeks on all levels, which is slower for a key that exists.
@@ -263,26 +285,27 @@ func (o Options) pebbleOptions() *pebble.Options {
 	// Sampling reads to trigger compactions pays for read-mostly tables only, and costs each iterator.
 	po.Experimental.ReadSamplingMultiplier = -1
 	// Few file cache shards: each costs a goroutine, and many stores run in one process in tests.
-	po.Experimental.FileCacheShards = min(4, runtime.GOMAXPROCS(0))
+	po.Experimental.FileCacheShards = max(min(4, runtime.GOMAXPROCS(0)), runtime.GOMAXPROCS(0)/4)
 	return po
 }
 
 func (o Options) spaceLimits() space.Limits {
 	return space.Limits{
 		LowBytes: o.LowSpaceBytes, CriticalBytes: o.CriticalSpaceBytes, ReserveBytes: o.ReserveBytes,
-		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes,
+		SegmentBytes: o.segmentBytes, MemTableBytes: o.MemTableBytes, MaxMemTableBytes: o.MaxMemTableBytes,
 	}
 }
 
-func (o Options) baseLevelBytes() int64 { return max(8*o.MemTableBytes, 4<<20) }
+func (o Options) baseLevelBytes() int64 { return max(8*o.MemTableBytes, 4<<20/o.shrink) }
 
 // tableBytes is the size of a table in L0, with the values that it refers to.
-func (o Options) tableBytes() int64 { return min(max(o.MemTableBytes/2, 2<<20), maxTableBytes) }
+func (o Options) tableBytes() int64 {
+	return min(max(o.MemTableBytes/2, 2<<20/o.shrink), maxTableBytes/o.shrink)
+}
 
-// maxTableBytes bounds tables on all levels, and with them how long one compaction keeps the others waiting.
+// maxTableBytes bounds tables on all levels, and with them how long one compaction keeps the others waiting. A store whose memtable
+// grows may have larger tables; see allowGrowth.
 const maxTableBytes = 128 << 20
-
-func compactionConcurrency() int { return max(1, runtime.GOMAXPROCS(0)/2) }
 
 // spanPolicy keeps the two key spaces apart: a table ends where the local space ends. Log entries and replica states
 // are short-lived, so they stay in their tables, lightly compressed; data may have its values separated. Keys have no

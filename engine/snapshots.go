@@ -62,7 +62,7 @@ func (e *Engine) assembleTransfers() {
 	e.trackers = &tracker.Set{Budget: int(o.CacheBytes / trackedShare), State: e.state, RecoveryID: e.recoveryID, ApproxBytes: e.ApproxBytes}
 	e.ingester = &ingest.Ingester{
 		DB: e.db, Dir: e.dir, State: e.state, Damage: e.damage, Rows: e.rows, Gaps: &e.gaps, Trackers: e.trackers,
-		Reclaimer: e.reclaimer, FlushAll: e.checkpoints.FlushAll, Announce: e.views.Announce,
+		Reclaimer: e.reclaimer, FlushAll: e.checkpoints.FlushAll, Prepare: e.checkpoints.PrepareIngestion, Announce: e.views.Announce,
 	}
 	e.snapshots = &snapshot.Receiver{
 		DB: e.db, Dir: e.dir, State: e.state, Logger: o.Logger, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester,

@@ -1,5 +1,5 @@
 // Package defaults holds the default of every node setting that more than one package needs. The table in internal/config
-// documents the settings. The package holds only constants, so every layer may import it.
+// documents the settings. The package imports no other package of Shardd, so every layer may import it.
 package defaults
 
 import "time"
@@ -39,6 +39,9 @@ const (
 	StagingBytes    = 64 << 30
 	ScrubInterval   = 24 * time.Hour
 )
+
+// PerTwoCPUs is the default number of Raft workers, of apply workers and of concurrent compactions for a process with so many CPUs.
+func PerTwoCPUs(cpus int) int { return max(1, cpus/2) }
 
 // Splits, merges and repairs.
 const (

@@ -46,7 +46,10 @@ func (b *Batch) CreateUninitialised(shard base.ShardID, id base.ReplicaID, hard 
 		b.w.Invalid(fmt.Errorf("create uninitialised replica %s: ids must not be 0", base.ReplicaName(shard, id)))
 		return
 	}
-	b.w.ClearLocal(shard)
+	// A shard without a replica has no records. Needless tombstones would make the replica's first Raft snapshot wait for a flush.
+	if m, _, err := replicas.Mark(b.w.pool.db, shard); err != nil || m.ReplicaID != 0 {
+		b.w.ClearLocal(shard)
+	}
 	b.SetMark(shard, layout.ReplicaMark{ReplicaID: id, NextReplicaID: id + 1})
 	if hard != (raftpb.HardState{}) {
 		b.SetHardState(shard, hard)

@@ -26,6 +26,8 @@ type Writes struct {
 	LogOps   []LogOp          // changes of Raft logs, which take effect after all other writes
 	LogBytes int              // the size of the entries in LogOps, including the keys that they would have in Pebble
 	Refs     []ValueRef       // in ascending order of position
+
+	DeletesRange bool // the batch deletes a range of keys, other than to shorten a Raft log
 }
 
 // Raw returns the content of b. It is a function because the methods of Batch are public API.
@@ -116,6 +118,11 @@ func (w *Writes) DeleteRange(lo, hi []byte) {
 	if string(hi) > string([]byte{layout.DataStart}) {
 		w.pool.rows.NoteRange(&w.Changed, lo, hi)
 	}
+	w.DeletesRange = true
+	w.deleteRange(lo, hi)
+}
+
+func (w *Writes) deleteRange(lo, hi []byte) {
 	op := w.Pebble().DeleteRangeDeferred(len(lo), len(hi))
 	copy(op.Key, lo)
 	copy(op.Value, hi)
@@ -179,7 +186,7 @@ func (w *Writes) DeleteEntries(shard base.ShardID, from, to uint64) {
 			w.DeleteLocal(key[:])
 		}
 	default:
-		w.DeleteRange(layout.LogKey(shard, from), layout.LogKey(shard, to+1))
+		w.deleteRange(layout.LogKey(shard, from), layout.LogKey(shard, to+1))
 	}
 }
 

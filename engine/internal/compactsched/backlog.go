@@ -31,9 +31,10 @@ type Backlog struct {
 
 // Meter measures the Backlog. Its event methods never block, because Pebble's events arrive under Pebble's locks.
 type Meter struct {
-	now                           func() time.Duration
-	memTableBytes, baseLevelBytes uint64
-	grown                         chan struct{} // capacity 1
+	now            func() time.Duration
+	memTable       func() (now, most int64)
+	baseLevelBytes uint64
+	grown          chan struct{} // capacity 1
 
 	mu struct {
 		sync.Mutex
@@ -44,10 +45,14 @@ type Meter struct {
 	}
 }
 
-// NewMeter returns a Meter for a store with these sizes of memtable and base level. now is a monotonic clock.
-func NewMeter(now func() time.Duration, memTableBytes, baseLevelBytes int64) *Meter {
-	return &Meter{now: now, memTableBytes: uint64(memTableBytes), baseLevelBytes: uint64(baseLevelBytes), grown: make(chan struct{}, 1)}
+// NewMeter returns a Meter for a store with this size of base level. now is a monotonic clock. memTable returns the size at which
+// the memtable is flushed now, and the size with which Pebble was opened.
+func NewMeter(now func() time.Duration, memTable func() (now, most int64), baseLevelBytes int64) *Meter {
+	return &Meter{now: now, memTable: memTable, baseLevelBytes: uint64(baseLevelBytes), grown: make(chan struct{}, 1)}
 }
+
+// SetBaseLevel changes the size of the base level. Call it before Pebble opens.
+func (b *Meter) SetBaseLevel(bytes int64) { b.baseLevelBytes = uint64(bytes) }
 
 func (b *Meter) CompactionBegan() {
 	b.mu.Lock()
@@ -106,7 +111,8 @@ func (b *Meter) Measure(m *pebble.Metrics) Backlog {
 		last = uint64(m.Levels[i].AggregateSize())
 		total += last
 	}
-	l0, memTable := &m.Levels[0], b.memTableBytes
+	flushBytes, _ := b.memTable()
+	l0, memTable := &m.Levels[0], uint64(flushBytes)
 	l := Backlog{
 		Sublevels: int(l0.Sublevels), L0Bytes: uint64(l0.AggregateSize()), MemTableBytes: memTable,
 		FlushedBytes: l0.TableBytesFlushed + l0.BlobBytesFlushed, IngestedBytes: l0.TableBytesIngested, Busy: b.busyTime(),

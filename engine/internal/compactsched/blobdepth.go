@@ -10,6 +10,10 @@ import (
 // compaction rewrote its values, especially when compactions were already behind.
 const MinBlobDepth = 100
 
+// maxBlobDepth bounds the limit on any machine. For each row, a compaction searches a list of this length, and each table keeps such
+// a list in memory and in the manifest.
+const maxBlobDepth = 4096
+
 // cachePerBlob is about four times what a scan needs of each blob file: its index and one block.
 const cachePerBlob = 128 << 10
 
@@ -17,29 +21,34 @@ const cachePerBlob = 128 << 10
 // rewrites the values in key order, which drops garbage and makes scans up to twice as fast.
 //
 // With writes all over the key space, each flush adds one overlapping file everywhere. A fixed limit would rewrite the whole
-// store at a fixed rate, so writes would slow down as the store grows. This limit grows with the store instead: values are
-// rewritten once for every twice their size that is flushed. It is capped where a scan could no longer keep the files open and
-// cached.
+// store at a fixed rate, so writes would slow down as the store grows. This limit grows with the store instead: it is
+// twice the number of flushes that it takes to load the store. It is capped where a scan could no longer keep the files open and
+// cached. A store stays below the cap because its memtable grows.
 type BlobDepth struct {
 	Max      int64 // the limit never exceeds this
-	memTable int64
+	MemTable MemTableSize
 	live     atomic.Int64 // bytes of tables and of the values that they refer to; -1: not known yet
 }
 
 // NewBlobDepth returns the limit for a store with these sizes of memtable, file cache and block cache.
 func NewBlobDepth(memTableBytes int64, openFiles int, cacheBytes int64) *BlobDepth {
-	d := &BlobDepth{memTable: memTableBytes, Max: max(min(int64(openFiles/2), cacheBytes/cachePerBlob), MinBlobDepth)}
+	d := &BlobDepth{
+		MemTable: MemTableSize{Least: memTableBytes, Most: memTableBytes},
+		Max:      max(min(int64(openFiles/2), cacheBytes/cachePerBlob, maxBlobDepth), MinBlobDepth),
+	}
 	d.live.Store(-1)
 	return d
 }
 
 // Follow records the size of the store. The policy cannot read the size itself, because Pebble calls the policy under its lock.
-func (d *BlobDepth) Follow(m *pebble.Metrics) {
-	var live int64
+func (d *BlobDepth) Follow(m *pebble.Metrics) { d.live.Store(StoreBytes(m)) }
+
+// StoreBytes returns the size of the tables and of the values that they refer to.
+func StoreBytes(m *pebble.Metrics) (n int64) {
 	for i := range m.Levels {
-		live += m.Levels[i].AggregateSize()
+		n += m.Levels[i].AggregateSize()
 	}
-	d.live.Store(live)
+	return n
 }
 
 func (d *BlobDepth) limit() int {
@@ -47,7 +56,7 @@ func (d *BlobDepth) limit() int {
 	if live < 0 {
 		return int(d.Max) // or a large store would begin to rewrite itself at each start
 	}
-	return int(min(max(2*live/d.memTable, MinBlobDepth), d.Max))
+	return int(min(max(2*d.MemTable.flushes(live), MinBlobDepth), d.Max))
 }
 
 // Govern has Pebble ask for the limit before each compaction.

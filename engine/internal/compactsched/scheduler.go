@@ -1,5 +1,6 @@
 // Package compactsched controls and measures Pebble's compactions: when they may start (Scheduler), when they rewrite separated
-// values (BlobDepth), and how far they are behind (Meter). It never picks the tables to compact, and never throttles writes.
+// values (BlobDepth), how large the flushes are that feed them (MemTableSize), and how far they are behind (Meter). It never picks
+// the tables to compact, and never throttles writes.
 package compactsched
 
 import (

@@ -146,3 +146,18 @@ func TestTheDepthOfValuesEndsWhereAScanWouldThrash(t *testing.T) {
 		t.Errorf("%d with a small cache", d.limit())
 	}
 }
+
+func TestALoadOfATerabyteStaysBelowTheDepthLimitIfTheMemTableGrows(t *testing.T) {
+	d := NewBlobDepth(32<<20, 1<<16, 16<<30)
+	d.MemTable.Most = 1 << 30
+	depth := 0
+	for store := int64(0); store < 1<<40; store += d.MemTable.For(store) {
+		depth++
+		if d.live.Store(store); depth > d.limit() {
+			t.Fatalf("%d flushes load %d GiB, but the limit is %d", depth, store>>30, d.limit())
+		}
+	}
+	if depth > 1500 || d.limit() > 2*depth+10 {
+		t.Errorf("%d flushes, and a limit of %d", depth, d.limit())
+	}
+}

@@ -26,7 +26,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/tracker"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // Ingester replaces ranges of keys. Before it does, it tells every part of the engine that remembers something about keys.
@@ -42,7 +44,10 @@ type Ingester struct {
 
 	// FlushAll moves everything in the memtables and the write-ahead log to tables.
 	FlushAll func() error
-	// Announce keeps views from being opened over a span until done is called. flushed waits until the open views are safe.
+	// Prepare ensures that no replay of the write-ahead log writes to the spans or to the Raft logs of the shards. It rarely flushes.
+	Prepare func(spans []wire.Span, shards []base.ShardID) error
+	// Announce keeps views from being opened over a span until done is called. flushed waits until the open views are safe after a
+	// flush; it is nil if there are none.
 	Announce func(pebble.KeyRange) (flushed, done func())
 }
 
@@ -51,8 +56,20 @@ type Ingester struct {
 // It flushes first, for the write-ahead log and for the views. Also, Pebble would queue tables that overlap the memtable for a later
 // flush. If the excise then met a damaged table, Pebble would retry that flush for ever, and writes would stop.
 func (g *Ingester) Ingest(files []string, span pebble.KeyRange) error {
+	return g.IngestWithin(files, span, nil)
+}
+
+// Extent is everything that an ingestion changes.
+type Extent struct {
+	Spans  []wire.Span    // cover the tables and the span that is excised
+	Shards []base.ShardID // whose Raft logs are replaced
+}
+
+// IngestWithin is Ingest for tables within a known extent. It flushes only if the write-ahead log or a view needs that, and leaves
+// other rows in the row cache. A nil extent stands for all keys.
+func (g *Ingester) IngestWithin(files []string, span pebble.KeyRange, extent *Extent) error {
 	done := make(chan error, 1)
-	go func() { done <- g.exciseAndIngest(files, span) }() // a fatal error of Pebble ends the goroutine that it happens on
+	go func() { done <- g.exciseAndIngest(files, span, extent) }() // a fatal error of Pebble ends the goroutine that it happens on
 	var err error
 	select {
 	case err = <-done:
@@ -68,22 +85,35 @@ func (g *Ingester) Ingest(files []string, span pebble.KeyRange) error {
 	return nil
 }
 
-func (g *Ingester) exciseAndIngest(files []string, span pebble.KeyRange) error {
+func (g *Ingester) exciseAndIngest(files []string, span pebble.KeyRange, extent *Extent) error {
 	defer g.Reclaimer.BeginIngest()()
 	flushed, done := g.Announce(span)
 	defer done()
-	if err := g.FlushAll(); err != nil {
+	prepare := g.FlushAll
+	if extent != nil && flushed == nil {
+		prepare = func() error { return g.Prepare(extent.Spans, extent.Shards) }
+	}
+	if err := prepare(); err != nil {
 		return fmt.Errorf("flush: %w", err)
 	}
-	flushed()
+	if flushed != nil {
+		flushed()
+	}
 	if err := g.checkEdges(lsm.Range{Lo: span.Start, Hi: span.End}); err != nil {
 		return err
 	}
-	all := rowcache.Changes{All: true}
+	rows := rowcache.Changes{All: extent == nil}
+	if extent != nil {
+		for _, s := range extent.Spans {
+			if layout.IsDataKey(s.Start) {
+				g.Rows.NoteRange(&rows, s.Start, s.End)
+			}
+		}
+	}
 	turn, tracked := g.Gaps.BeginAll(), g.Trackers.BeginSpan(span)
-	g.Rows.Begin(&all)
+	g.Rows.Begin(&rows)
 	_, err := g.DB.IngestAndExcise(context.Background(), files, nil, nil, span)
-	g.Rows.End(&all) // not deferred: after a fatal error of Pebble, the cache must stay disabled
+	g.Rows.End(&rows) // not deferred: after a fatal error of Pebble, the cache must stay disabled
 	g.Gaps.End(turn)
 	g.Trackers.End(tracked)
 	return err

@@ -54,6 +54,7 @@ type Manifest struct {
 
 // ManifestTable has the keys in [lo, hi), and lies in a file that it may share with others.
 type ManifestTable struct {
+	Bytes  uint64
 	File   uint64
 	Lo, Hi []byte
 }
@@ -127,8 +128,7 @@ func (r *editReader) key() []byte {
 func (r *editReader) table(more bool) (num uint64, t ManifestTable) {
 	r.skip(1)
 	num = r.number()
-	r.skip(1)
-	t = ManifestTable{File: num, Lo: r.key(), Hi: append(r.key(), 0)}
+	t = ManifestTable{File: num, Bytes: r.number(), Lo: r.key(), Hi: append(r.key(), 0)}
 	r.skip(2)
 	for more && !r.bad {
 		switch r.number() {
@@ -199,6 +199,17 @@ func (m *Manifest) Files() map[string]bool {
 		names[layout.BlobName(num)] = true
 	}
 	return names
+}
+
+// StoreBytes returns the size of the tables and the blob files that are in use.
+func (m *Manifest) StoreBytes() (n int64) {
+	for _, t := range m.Tables {
+		n += int64(t.Bytes)
+	}
+	for _, size := range m.Blobs {
+		n += int64(size)
+	}
+	return n
 }
 
 // Reaches fails if the manifest has less than was once synced.

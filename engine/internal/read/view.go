@@ -248,7 +248,8 @@ func (v *View) awaitClose() {
 
 // Announce prevents new views over a range that is about to be excised, until done is called. Call flushed after a flush, which
 // makes the open views independent of the memtable: it waits for views that were closing, which a flush skips. Pebble's own
-// WaitForFileOnlySnapshot returns too early if a view overlapped only commits in flight when it was opened.
+// WaitForFileOnlySnapshot returns too early if a view overlapped only commits in flight when it was opened. flushed is nil
+// if no view is open over the range, so that no flush is needed.
 func (s *Views) Announce(span pebble.KeyRange) (flushed, done func()) {
 	var touched []*View
 	s.mu.Lock()
@@ -259,9 +260,11 @@ func (s *Views) Announce(span pebble.KeyRange) (flushed, done func()) {
 		}
 	}
 	s.mu.Unlock()
-	flushed = func() {
-		for _, v := range touched {
-			v.awaitClose()
+	if len(touched) > 0 {
+		flushed = func() {
+			for _, v := range touched {
+				v.awaitClose()
+			}
 		}
 	}
 	done = func() {

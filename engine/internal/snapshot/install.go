@@ -35,7 +35,10 @@ import (
 // wait, and a table that crossed the keys of other shards would always overlap it. Within a table, the tombstone and the records
 // have the same sequence number, so the tombstone does not delete the records.
 //
-// An ingestion waits for a flush and for the syncs of its small tables. So a small snapshot that replaces little is committed as
+// The mark and the hard state are left out if they are stored already. An uninitialised replica has written both just before its
+// first snapshot, so they are in the memtable, and tables for them would force a flush.
+//
+// An ingestion waits for the syncs of its small tables, and sometimes for a flush. So a small snapshot that replaces little is committed as
 // one synced batch instead, which is just as atomic and leaves open views valid. An ingestion is still needed to free the space of a
 // large old replica at once, and to cut out damaged tables. It is also used when the disk is short of space, because a table that
 // cannot be written does not stop the store.
@@ -92,7 +95,7 @@ func (rc *Receiver) install(in *Install, st *layout.ReplicaState) error {
 	if rc.fitsBatch(in.Staging, replaced) {
 		return rc.commit(in, st, outside(st.Desc, replaced))
 	}
-	return rc.ingest(in, st, outside(st.Desc, replaced))
+	return rc.ingest(in, st, &old, outside(st.Desc, replaced))
 }
 
 func (in *Install) check() error {
@@ -137,10 +140,20 @@ func outside(d *base.Descriptor, replaced []*base.Descriptor) wire.Spans {
 }
 
 // ingest installs a snapshot by its tables. stale is the old data outside the snapshot's range.
-func (rc *Receiver) ingest(in *Install, st *layout.ReplicaState, stale wire.Spans) error {
+func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, stale wire.Spans) error {
 	s := in.Staging
 	files := slices.Clone(s.files)
-	for _, t := range in.smallTables(st, stale) {
+	data := pebble.KeyRange{Start: bytes.Clone(st.Desc.Start), End: bytes.Clone(st.Desc.End)}
+	sessions, sessionsEnd := layout.ShardSpan(layout.SpanSession, st.Shard)
+	extent := ingest.Extent{Shards: []base.ShardID{st.Shard}}
+	for _, r := range in.Subsume {
+		extent.Shards = append(extent.Shards, r.Shard)
+	}
+	if old.Hard.Term == st.Hard.Term && old.Hard.Vote == st.Hard.Vote && old.Hard.Commit <= st.Hard.Commit {
+		st.Hard = old.Hard // a commit index below the applied index counts as the applied index (rule R3)
+	}
+	for _, t := range in.smallTables(st, old, stale) {
+		extent.Spans = append(extent.Spans, t.span())
 		table, err := sst.Build(rc.Gate.Active(), 0, t.write)
 		if err != nil {
 			return fmt.Errorf("build table: %w", err)
@@ -158,13 +171,22 @@ func (rc *Receiver) ingest(in *Install, st *layout.ReplicaState, stale wire.Span
 	for _, span := range stale { // the Ingester registers only the excised range
 		defer rc.Trackers.End(rc.Trackers.BeginSpan(pebble.KeyRange(span)))
 	}
-	return rc.Ingester.Ingest(files, pebble.KeyRange{Start: bytes.Clone(st.Desc.Start), End: bytes.Clone(st.Desc.End)})
+	extent.Spans = append(extent.Spans, wire.Span{Start: sessions, End: sessionsEnd}, wire.Span(data))
+	return rc.Ingester.IngestWithin(files, data, &extent)
 }
 
 // smallTable is the content of a table that Install ingests together with the chunks.
 type smallTable struct {
 	records []layout.KV // ascending; a nil value deletes the key
 	lo, hi  []byte      // a range to delete, or nil
+}
+
+// span returns the keys that the table changes. A table has either one record, or a range that contains all its records.
+func (t smallTable) span() wire.Span {
+	if t.hi != nil {
+		return wire.Span{Start: t.lo, End: t.hi}
+	}
+	return wire.Span{Start: t.records[0].Key, End: lsm.KeyAfter(t.records[0].Key)}
 }
 
 func (t smallTable) write(w *sstable.Writer) (err error) {
@@ -182,8 +204,8 @@ func (t smallTable) write(w *sstable.Writer) (err error) {
 }
 
 // smallTables returns a table for each span of the local space, for the shard and for each subsumed shard, and a table for each
-// range of stale data.
-func (in *Install) smallTables(st *layout.ReplicaState, stale wire.Spans) []smallTable {
+// range of stale data. It leaves out the mark and the hard state if old has the same.
+func (in *Install) smallTables(st, old *layout.ReplicaState, stale wire.Spans) []smallTable {
 	record := func(span byte, shard base.ShardID, value []byte) smallTable {
 		return smallTable{records: []layout.KV{{Key: layout.ShardKey(span, shard), Value: value}}}
 	}
@@ -204,10 +226,16 @@ func (in *Install) smallTables(st *layout.ReplicaState, stale wire.Spans) []smal
 		{Key: layout.StateKey(st.Shard, layout.RaftHard), Value: hard},
 		{Key: layout.StateKey(st.Shard, layout.RaftTruncated), Value: trunc},
 	}
+	if st.Hard == old.Hard && st.Hard.Term > 0 {
+		raft.lo, raft.records = lsm.KeyAfter(raft.records[0].Key), raft.records[1:]
+	}
 	_, sessionsEnd := layout.ShardSpan(layout.SpanSession, st.Shard)
 	tables := []smallTable{
 		record(layout.SpanApplied, st.Shard, applied), deletion(in.Staging.session, sessionsEnd),
-		record(layout.SpanDesc, st.Shard, st.Desc.Append(nil)), mark(st.Shard, st.Mark), raft,
+		record(layout.SpanDesc, st.Shard, st.Desc.Append(nil)), raft,
+	}
+	if st.Mark != old.Mark {
+		tables = append(tables, mark(st.Shard, st.Mark))
 	}
 	for _, r := range in.Subsume { // the same changes as Batch.RemoveReplica makes
 		tables = append(tables, record(layout.SpanApplied, r.Shard, nil), deletion(layout.ShardSpan(layout.SpanSession, r.Shard)),

@@ -157,7 +157,7 @@ func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
 		r.cfg.Events.Log(slog.LevelWarn, "the disk is almost full; deleting the RESERVE file so that the store can start",
 			slog.Int64("reserve_bytes", r.size), slog.Uint64("free_bytes", free), slog.Uint64("needed_bytes", plan.Need))
 		err = r.remove()
-	case r.size > r.cfg.reserveFor(total, wal.MaxSegments+1): // the settings have changed
+	case r.size > r.cfg.reserveFor(total, r.cfg.WAL.LongestSegments(r.cfg.MaxMemTableBytes)+1): // the settings have changed
 		err = r.remove()
 	}
 	return short, err

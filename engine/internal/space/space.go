@@ -67,10 +67,10 @@ type Monitor struct {
 
 // Limits are the sizes that a Monitor works with, in bytes. For the first three, zero selects the default.
 type Limits struct {
-	LowBytes, CriticalBytes int64
-	ReserveBytes            int64 // negative: no reserve
-	SegmentBytes            int
-	MemTableBytes           int64
+	LowBytes, CriticalBytes         int64
+	ReserveBytes                    int64 // negative: no reserve
+	SegmentBytes                    int
+	MemTableBytes, MaxMemTableBytes int64
 }
 
 // Config is what a Monitor needs. All fields are required.

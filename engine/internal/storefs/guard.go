@@ -310,6 +310,18 @@ func (f *guardFile) SyncTo(length int64) (full bool, err error) {
 	return full, err
 }
 
+// maxLogPreallocation is a little more than the default memtable.
+const maxLogPreallocation = 36 << 20
+
+// Preallocate bounds the space that one of Pebble's logs takes in advance. Pebble asks for the largest size of a memtable, which
+// a small store never reaches.
+func (f *guardFile) Preallocate(offset, length int64) error {
+	if layout.IsLog(f.name) {
+		length = min(length, maxLogPreallocation)
+	}
+	return f.File.Preallocate(offset, length)
+}
+
 func (f *guardFile) Close() error {
 	err := f.File.Close()
 	if f.frozen() {

@@ -9,13 +9,13 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
 	"github.com/shardd/shardd/engine/internal/layout"
-	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
@@ -43,8 +43,8 @@ type Checkpoints struct {
 	wal     *Log
 	flushes *Flushes
 	witness *Witness
-	depth   *compactsched.BlobDepth // is updated after each flush
-	joined  chan struct{}           // nil unless the goroutine runs
+	sizes   Sizes
+	joined  chan struct{} // nil unless the goroutine runs
 
 	flushedSeq atomic.Uint64 // Pebble's tables have all up to this sequence number
 	flushEnd   atomic.Uint64 // walPos: the flush in progress has no later write
@@ -53,6 +53,9 @@ type Checkpoints struct {
 		sync.Mutex
 		marks  []checkpointMark // that wait for a flush, oldest first
 		newest checkpointMark   // also if it is recorded
+
+		spilled   Pos    // all entries before it have left the index
+		redoEpoch uint64 // no start replays what was written to the memtables before this flush epoch
 	}
 	file struct { // held over a write of CHECKPOINT
 		sync.Mutex
@@ -61,15 +64,24 @@ type Checkpoints struct {
 	}
 }
 
+// Sizes are the sizes of the engine that grow with the store.
+type Sizes interface {
+	// Follow is called after each flush and each complete segment, always by the same goroutine.
+	Follow(*pebble.Metrics)
+	// MemTableBytes returns the size at which the memtable is to be flushed now, and the size at which Pebble flushes it by itself.
+	MemTableBytes() (now, most int64)
+}
+
 // checkpointMark is a checkpoint that holds once Pebble has flushed seq.
 type checkpointMark struct {
 	entries, redo Pos
 	seq           uint64
+	epoch         uint64 // of the memtable that begins exactly at redo; 0 if none does
 }
 
-// NewCheckpoints returns the checkpoints of a log. It updates depth with the size of the store after each flush.
-func NewCheckpoints(log *Log, flushes *Flushes, witness *Witness, depth *compactsched.BlobDepth) *Checkpoints {
-	return &Checkpoints{cfg: &log.cfg, wal: log, flushes: flushes, witness: witness, depth: depth}
+// NewCheckpoints returns the checkpoints of a log.
+func NewCheckpoints(log *Log, flushes *Flushes, witness *Witness, sizes Sizes) *Checkpoints {
+	return &Checkpoints{cfg: &log.cfg, wal: log, flushes: flushes, witness: witness, sizes: sizes}
 }
 
 // Attach supplies the database once Pebble has opened it. Until then only Begin, Secure and the event hooks may be called.
@@ -208,18 +220,24 @@ func (c *Checkpoints) recordLocked(next checkpoint) error {
 // Start starts the goroutine.
 func (c *Checkpoints) Start() {
 	c.joined = make(chan struct{})
+	c.mu.redoEpoch = c.flushes.current.Load() // Open has emptied the log, and flushed all that it wrote
 	go c.run()
 }
 
 func (c *Checkpoints) run() {
 	defer close(c.joined)
 	var forced forcedFlush
+	var aged <-chan time.Time // nil unless the log is longer than usual; it must also become short if no more commits come
 	for last := false; !last; {
 		select {
 		case <-c.wal.wake:
 		case <-c.witness.wake:
 			c.witness.RecordLogs(c.wal)
-			continue
+			if now, most := c.sizes.MemTableBytes(); c.wal.on.Load() || now == most {
+				continue
+			}
+			// Pebble's log has no segments that would wake this goroutine in time to flush the memtable.
+		case <-aged:
 		case <-forced.done:
 			c.noteFlushed(forced.seq)
 			forced = forcedFlush{}
@@ -228,11 +246,25 @@ func (c *Checkpoints) run() {
 		case <-c.cfg.State.Failed():
 			return
 		}
-		c.depth.Follow(c.db.Metrics())
-		if !c.wal.on.Load() {
-			continue
+		m := c.db.Metrics()
+		c.sizes.Follow(m)
+		now, most := c.sizes.MemTableBytes()
+		low := c.cfg.SpaceIsLow()
+		if low { // a large flush might not fit
+			now = c.cfg.MemTableBytes
 		}
-		if err := c.poll(&forced); err != nil {
+		filled := now < most && m.Flush.NumInProgress == 0 && m.WAL.Size >= uint64(now)
+		var err error
+		if c.wal.on.Load() {
+			limits := c.wal.adaptLength(now, low)
+			if aged = nil; limits.kept > keptSegments {
+				aged = time.After(keptTime)
+			}
+			err = c.poll(&forced, limits, filled)
+		} else if filled && c.mayForce(&forced) {
+			forced.done, err = c.db.AsyncFlush()
+		}
+		if err != nil {
 			c.cfg.State.Fail(fmt.Errorf("checkpoint of the write-ahead log: %w", err))
 		}
 	}
@@ -245,8 +277,14 @@ type forcedFlush struct {
 	seq  uint64
 }
 
-// poll adds a mark, which leaves behind the segments that have grown old, and records the marks that have been flushed.
-func (c *Checkpoints) poll(forced *forcedFlush) (err error) {
+// mayForce reports whether a flush may be forced now.
+func (c *Checkpoints) mayForce(forced *forcedFlush) bool {
+	return forced.done == nil && !c.FlushesAreBehind() && !c.cfg.State.IsClosing()
+}
+
+// poll adds a mark, which leaves behind the segments that have grown old, and records the marks that have been flushed. It forces
+// a flush if the log is too long, or if the memtable is filled to its current size.
+func (c *Checkpoints) poll(forced *forcedFlush, limits length, filled bool) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	current := Pos(c.wal.synced.Load()).Segment()
@@ -254,7 +292,7 @@ func (c *Checkpoints) poll(forced *forcedFlush) (err error) {
 	from := c.file.entries
 	c.file.Unlock()
 	behind := c.FlushesAreBehind() // the end of a flush brings another poll
-	entries := max(posOf(current-min(current, keptSegments), 0), from, c.mu.newest.entries)
+	entries := max(posOf(current-min(current, limits.kept), 0), from, c.mu.newest.entries)
 	if !behind && (entries > c.mu.newest.entries || c.wal.End() > c.mu.newest.redo) {
 		if err := c.markLocked(entries); err != nil {
 			return err
@@ -265,18 +303,19 @@ func (c *Checkpoints) poll(forced *forcedFlush) (err error) {
 		from = c.mu.marks[done].entries
 		done++
 	}
-	if current-from.Segment() >= ForcedSegments && forced.done == nil && !behind && !c.cfg.State.IsClosing() {
-		forced.seq = c.mu.newest.seq
-		if forced.done, err = c.db.AsyncFlush(); err != nil {
+	if (filled || current-from.Segment() >= limits.forced) && !behind && c.mayForce(forced) {
+		if forced.done, err = c.markAndFlushLocked(entries); err != nil {
 			return err
 		}
+		forced.seq = c.mu.newest.seq
 	}
 	return c.settleLocked(done)
 }
 
 // FlushesAreBehind reports whether Pebble might stall the next write, which would also block Close.
 func (c *Checkpoints) FlushesAreBehind() bool {
-	return c.db.Metrics().MemTable.Size >= uint64((compactsched.MaxMemTables-1)*c.cfg.MemTableBytes)
+	_, most := c.sizes.MemTableBytes()
+	return c.db.Metrics().MemTable.Size >= uint64((compactsched.MaxMemTables-1)*most)
 }
 
 // Finish takes the checkpoint of a clean shutdown, after which the next start has nothing to replay (rule D4). Commits and the
@@ -339,14 +378,13 @@ func (c *Checkpoints) emptyLog() error {
 	if err := pace(); err != nil {
 		return err
 	}
-	if err := c.flushes.flushUntil(nil); err != nil {
+	if err := c.flushes.flushUntil(c.db.AsyncFlush, nil); err != nil {
 		return err
 	}
 	return c.settleLocked(len(c.mu.marks))
 }
 
-// FlushAll flushes all commits to Pebble's tables and ensures that no start replays them. An ingestion needs that because it is
-// not logged, so a replay would put older writes on top of it.
+// FlushAll flushes all commits and Raft entries to Pebble's tables, and ensures that no start replays them.
 func (c *Checkpoints) FlushAll() error {
 	if !c.wal.on.Load() {
 		return c.flushes.Flush()
@@ -354,10 +392,13 @@ func (c *Checkpoints) FlushAll() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.wal.syncTo(c.wal.End())
-	if err := c.markLocked(Pos(c.wal.synced.Load())); err != nil {
-		return err
-	}
-	if err := c.flushes.Flush(); err != nil {
+	return c.flushLocked(Pos(c.wal.synced.Load()))
+}
+
+// flushLocked records a checkpoint at the end of the log. It spills the entries before a frame.
+func (c *Checkpoints) flushLocked(entries Pos) error {
+	begin := func() (<-chan struct{}, error) { return c.markAndFlushLocked(entries) }
+	if err := c.flushes.flushUntil(begin, c.cfg.State.Closing()); err != nil {
 		return err
 	}
 	return c.settleLocked(len(c.mu.marks))
@@ -373,6 +414,24 @@ func (c *Checkpoints) SpillAll() error {
 
 // markLocked spills the entries before a frame and adds a mark.
 func (c *Checkpoints) markLocked(entries Pos) error {
+	return c.markThenLocked(entries, func(*checkpointMark) error { return nil })
+}
+
+// markAndFlushLocked is markLocked, and begins a flush of exactly the commits before the mark.
+func (c *Checkpoints) markAndFlushLocked(entries Pos) (flushed <-chan struct{}, err error) {
+	err = c.markThenLocked(entries, func(m *checkpointMark) (err error) {
+		flushed, err = c.db.AsyncFlush()
+		m.epoch = c.flushes.current.Load()
+		return err
+	})
+	return flushed, err
+}
+
+// markThenLocked is markLocked, and calls then before commits resume.
+func (c *Checkpoints) markThenLocked(entries Pos, then func(*checkpointMark) error) error {
+	c.file.Lock()
+	entries = max(entries, c.mu.spilled, c.file.entries)
+	c.file.Unlock()
 	if err := c.spill(entries, c.cfg.State.Failure); err != nil {
 		c.cfg.State.Fail(fmt.Errorf("move raft entries from the write-ahead log to the tables: %w", err))
 	}
@@ -387,8 +446,11 @@ func (c *Checkpoints) markLocked(entries Pos) error {
 	if err := errors.Join(b.LogData(nil, nil), c.db.Apply(b, pebble.NoSync)); err != nil {
 		return err
 	}
-	c.mu.newest = checkpointMark{entries: entries, redo: c.wal.End(), seq: uint64(b.SeqNum()) - 1}
-	c.mu.marks = append(c.mu.marks, c.mu.newest)
+	m := checkpointMark{entries: entries, redo: c.wal.End(), seq: uint64(b.SeqNum()) - 1}
+	if err := then(&m); err != nil {
+		return err
+	}
+	c.mu.newest, c.mu.marks = m, append(c.mu.marks, m)
 	return nil
 }
 
@@ -397,11 +459,15 @@ func (c *Checkpoints) settleLocked(n int) error {
 	if n == 0 {
 		return nil
 	}
-	m := c.mu.marks[n-1]
+	m, epoch := c.mu.marks[n-1], c.mu.redoEpoch
+	for _, earlier := range c.mu.marks[:n] {
+		epoch = max(epoch, earlier.epoch)
+	}
 	c.mu.marks = slices.Delete(c.mu.marks, 0, n)
 	if c.record(m, m.redo); c.cfg.State.Stopped() {
 		return c.cfg.State.StopErr()
 	}
+	c.mu.redoEpoch = epoch
 	c.cfg.Metrics.Checkpoints.Inc()
 	if err := c.wal.release(m.entries.Segment(), c.freeSegments()); err != nil {
 		c.cfg.Events.Log(slog.LevelWarn, "cannot delete an old segment of the write-ahead log; the next start will try again",
@@ -429,13 +495,14 @@ func (m recentLogs) before(pos Pos) (all []spilled) {
 }
 
 // spill moves the recent entries before pos, which must be synced, into Pebble. A corrupt entry is stored empty, so that only the
-// replica that reads it fails, and not the store. spill calls ready before each portion, and stops if ready fails.
+// replica that reads it fails, and not the store. spill calls ready before each portion, and stops if ready fails. The caller
+// holds c.mu.
 func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 	w := c.wal
 	w.mu.Lock()
 	all := w.mu.logs.before(pos)
 	w.mu.Unlock()
-	return readSpilled(c.cfg.Files, all, func(some []spilled) error {
+	err := readSpilled(c.cfg.Files, all, func(some []spilled) error {
 		if err := ready(); err != nil {
 			return err
 		}
@@ -463,6 +530,10 @@ func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 		}
 		return nil
 	})
+	if err == nil {
+		c.mu.spilled = max(c.mu.spilled, pos)
+	}
+	return err
 }
 
 func setSpilled(b *pebble.Batch, some []spilled) error {
@@ -516,85 +587,4 @@ func (c *Checkpoints) Close() error {
 	}
 	c.witness.RecordLogs(c.wal)
 	return c.wal.CloseFile()
-}
-
-// FlushEpoch tells writes that have reached the tables from writes that are only in memtables. A write made while Now was n is in
-// the tables once Flushed exceeds n. This is exact except for commits that race with a switch of memtables.
-type FlushEpoch struct{ Now, Flushed uint64 }
-
-// Flushes tracks Pebble's memtables through its events: each memtable begins with a new log, and a flush covers all memtables
-// that were complete when it began. Flushes also reports a failed flush to waiters, whereas Pebble would silently retry.
-type Flushes struct {
-	state *lifecycle.State
-	db    *pebble.DB
-
-	current, begun, flushed atomic.Uint64 // epochs
-
-	mu      sync.Mutex
-	waiters map[chan error]struct{} // of capacity 1
-}
-
-// NewFlushes returns a Flushes. Checkpoints.Attach gives it the database.
-func NewFlushes(state *lifecycle.State) *Flushes { return &Flushes{state: state} }
-
-func (f *Flushes) LogCreated() { f.current.Add(1) }
-func (f *Flushes) FlushBegan() { f.begun.Store(f.current.Load()) }
-func (f *Flushes) FlushEnded() { f.flushed.Store(f.begun.Load()) }
-
-// FlushFailed runs under Pebble's locks.
-func (f *Flushes) FlushFailed(err error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for ch := range f.waiters {
-		select {
-		case ch <- err:
-		default: // the first one is enough
-		}
-	}
-}
-
-// Epoch returns the current flush epoch.
-func (f *Flushes) Epoch() FlushEpoch {
-	flushed := f.flushed.Load() // first, so that it is never above now
-	return FlushEpoch{Now: f.current.Load(), Flushed: flushed}
-}
-
-// Flush writes the memtable to tables, or says why that cannot be done now.
-func (f *Flushes) Flush() error { return f.flushUntil(f.state.Closing()) }
-
-// flushUntil is flush that gives up when closing is closed.
-func (f *Flushes) flushUntil(closing <-chan struct{}) error {
-	failed := f.wait()
-	defer f.unwait(failed)
-	done, err := f.db.AsyncFlush()
-	if err != nil {
-		return err
-	}
-	select {
-	case <-done:
-		return nil
-	case err := <-failed:
-		return err
-	case <-f.state.Failed():
-		return f.state.StopErr()
-	case <-closing:
-		return errors.New("the store is closing")
-	}
-}
-
-func (f *Flushes) wait() chan error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.waiters == nil {
-		f.waiters = make(map[chan error]struct{})
-	}
-	ch := make(chan error, 1)
-	f.waiters[ch] = struct{}{}
-	return ch
-}
-
-func (f *Flushes) unwait(ch chan error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	delete(f.waiters, ch)
 }

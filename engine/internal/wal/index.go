@@ -154,6 +154,13 @@ func (w *Log) RecentBounds(shard base.ShardID) (first, last, term, bytes uint64)
 	return l.first, l.end() - 1, l.entries[len(l.entries)-1].term, bytes
 }
 
+// hasRecent reports whether a shard has recent entries.
+func (w *Log) hasRecent(shard base.ShardID) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.mu.logs[shard] != nil
+}
+
 // recentBytes returns at most how much all recent entries take in tables.
 func (w *Log) recentBytes() (bytes uint64) {
 	w.mu.Lock()

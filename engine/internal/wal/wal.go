@@ -23,13 +23,6 @@ import (
 )
 
 const (
-	// keptSegments is how many complete segments keep their Raft entries. They cover a few seconds of the highest load, by which
-	// time most entries have been truncated.
-	keptSegments = 6
-	// ForcedSegments is the length from which a checkpoint flushes the memtable instead of waiting for it to fill.
-	ForcedSegments = keptSegments + 6
-	// MaxSegments is the length at which commits wait for a checkpoint.
-	MaxSegments = 2 * ForcedSegments
 	// FreeSegments is how many files are kept for reuse. Syncing an overwrite is cheaper, because it changes no file metadata.
 	FreeSegments = 3
 	// writeBehind is how many bytes of unsynced commits gather before they are written anyway.
@@ -45,7 +38,7 @@ type Files struct {
 	Corruptions prometheus.Counter // counts the Raft entries that fail their checksum
 }
 
-// Config is what a writer of the log needs. All fields are required.
+// Config is what a writer of the log needs. All fields but MostKept are required.
 type Config struct {
 	Files               // its Dir must be guarded, see storefs.NewGuard
 	Disk    *storefs.FS // the file system below the guard
@@ -53,7 +46,8 @@ type Config struct {
 	Metrics Metrics
 
 	SegmentBytes  int         // the size at which a segment is complete
-	MemTableBytes int64       // commits wait while more than this is unwritten
+	MemTableBytes int64       // the least size of a memtable; commits wait while more than this is unwritten
+	MostKept      int         // for tests: replaces the bound that the size of the disk sets on the kept segments
 	SpaceIsLow    func() bool // while it is true, segments are neither preallocated nor kept for reuse
 }
 
@@ -124,6 +118,11 @@ type Log struct {
 		free    []uint32         // older ones, kept for reuse
 		sizes   map[uint32]int64 // of all files
 		room    chan struct{}    // closed when full is cleared
+
+		most         uint32          // the number of segments at which commits wait
+		wanted       uint32          // the value that most moves towards
+		completed    []time.Duration // when the newest segments became complete, oldest first
+		rangeDeleted Pos             // behind the last batch with batch.Writes.DeletesRange
 	}
 
 	writer struct { // held over write and sync
@@ -136,6 +135,7 @@ type Log struct {
 func New(cfg Config) *Log {
 	w := &Log{cfg: cfg, files: cfg.Dir.FS, wake: make(chan struct{}, 1)}
 	w.mu.logs, w.mu.sizes = make(recentLogs), make(map[uint32]int64)
+	w.mu.most, w.mu.wanted = MaxSegments, MaxSegments
 	return w
 }
 
@@ -182,6 +182,9 @@ func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 		w.appendReprLocked(b)
 	}
 	f.buf = append(f.grow(1), partEndOfRecord)
+	if b.DeletesRange {
+		w.mu.rangeDeleted = f.end()
+	}
 	w.checkRoomLocked()
 	return f.end(), before < w.writeBehind() && len(f.buf) >= w.writeBehind(), nil
 }
@@ -199,7 +202,7 @@ func (f *frame) grow(n int) []byte {
 
 // checkRoomLocked decides whether commits have to wait: for the disk, or for a checkpoint.
 func (w *Log) checkRoomLocked() {
-	full := int64(len(w.mu.open.buf)) > w.cfg.MemTableBytes || w.mu.open.pos.Segment()-w.mu.first >= MaxSegments
+	full := int64(len(w.mu.open.buf)) > w.cfg.MemTableBytes || w.mu.open.pos.Segment()-w.mu.first >= w.mu.most
 	switch {
 	case full == w.full.Load():
 	case full:
@@ -244,6 +247,7 @@ func (w *Log) syncTo(pos Pos) {
 	last := next.offset() >= w.cfg.SegmentBytes
 	if last {
 		next = posOf(f.pos.Segment()+1, 0)
+		w.noteCompleteLocked()
 	}
 	w.mu.writing, w.mu.open, w.mu.spare = f, frame{next, w.mu.spare}, nil
 	w.checkRoomLocked()
@@ -341,7 +345,7 @@ func (w *Log) release(first uint32, keep int) error {
 		delete(w.mu.sizes, n)
 	}
 	w.mu.first = first
-	w.checkRoomLocked()
+	w.moveLimitLocked()
 	w.mu.Unlock()
 	var err error
 	for _, n := range surplus {
@@ -373,7 +377,9 @@ func (w *Log) Status() WALStatus {
 	if !w.on.Load() {
 		return WALStatus{}
 	}
-	s := WALStatus{Own: true, MaxSegments: MaxSegments}
+	w.mu.Lock()
+	s := WALStatus{Own: true, MaxSegments: int(w.mu.most)}
+	w.mu.Unlock()
 	s.Segments, s.Bytes = w.Usage()
 	if since := w.stalled.Load(); since != 0 {
 		s.Full = max(w.cfg.State.Now()-time.Duration(since), 1)

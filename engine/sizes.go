@@ -1,0 +1,106 @@
+package engine
+
+import (
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/compactsched"
+)
+
+// The block cache, the memtable and the limit of blob depth grow with the store, so that a small store on a large machine stays
+// small. Pebble fixes its sizes when it opens. It is therefore opened with the largest sizes, and the engine uses only a part:
+//
+//   - The unused part of the block cache is reserved, which takes no memory.
+//   - A checkpoint flushes the memtable before it is full. Pebble begins with small memtables, and stops doubling them once they
+//     are flushed less than half full. The memtables of a small store thus take up to four times the size at which they are flushed.
+
+const (
+	// storePerCache is how many times larger than its block cache a store is while the cache grows.
+	storePerCache = 4
+	// diskPerMemTable is how many times larger than the largest memtable the disk is. A larger memtable is not needed to fill the
+	// disk, and its tables would be too large to compact on a disk that is nearly full.
+	diskPerMemTable = 1024
+	// roomToGrow is the ratio of the largest memtable to the least from which the half-empty memtables of a small store do not matter.
+	roomToGrow = 7
+)
+
+// memTableSize narrows the range of memtable sizes for one process run. diskBytes is 0 if it is unknown. If there is little room to
+// grow, a small store keeps a fixed size until a later start finds that the store has become large.
+func memTableSize(s compactsched.MemTableSize, storeBytes, diskBytes int64) compactsched.MemTableSize {
+	if diskBytes > 0 {
+		s.Most = max(min(s.Most, diskBytes/diskPerMemTable), s.Least)
+	}
+	if s.Most < roomToGrow*s.Least && s.For(storeBytes) == s.Least {
+		s.Most = s.Least
+	}
+	return s
+}
+
+// allowGrowth sizes Pebble's memtables, levels and tables for a memtable of up to most bytes. Pebble counts the values in blob files
+// towards these sizes, although compactions move only the keys.
+func allowGrowth(po *pebble.Options, most int64) {
+	po.MemTableSize = uint64(most)
+	po.LBaseMaxBytes = max(po.LBaseMaxBytes, 8*most)
+	// Each table that a flush writes has a blob file, which is never merged with others. Each table below L0 refers to nearly all
+	// blob files, and those references take memory and space in the manifest. So both kinds of tables are large.
+	for i := range po.TargetFileSizes {
+		size := most
+		if i > 1 { // below the base level
+			size *= 2
+		}
+		po.TargetFileSizes[i] = max(po.TargetFileSizes[i], size)
+	}
+	// This size does not count values in blob files. A large flush of small rows is cut into parts that are compacted concurrently.
+	po.FlushSplitBytes = max(po.FlushSplitBytes, most/16)
+}
+
+// sizes keeps the sizes in step with the store. Only one goroutine may call Follow; the other methods are safe for concurrent use.
+type sizes struct {
+	depth                 *compactsched.BlobDepth
+	leastCache, mostCache int64
+
+	memTable     compactsched.MemTableSize // fixed once Pebble opens
+	cache        *pebble.Cache
+	releaseCache func() // ends the reservation of the unused part
+
+	memTableBytes, cacheBytes atomic.Int64
+}
+
+func newSizes(o Options, depth *compactsched.BlobDepth) *sizes {
+	s := &sizes{depth: depth, leastCache: o.CacheBytes, mostCache: o.MaxCacheBytes, releaseCache: func() {}}
+	s.memTable = compactsched.MemTableSize{Least: o.MemTableBytes, Most: o.MaxMemTableBytes}
+	s.memTableBytes.Store(o.MemTableBytes)
+	return s
+}
+
+// begin sets the sizes, and adapts po to them, before Pebble opens a store of so many bytes. po must have its cache.
+func (s *sizes) begin(po *pebble.Options, storeBytes, diskBytes int64) {
+	s.memTable = memTableSize(s.memTable, storeBytes, diskBytes)
+	s.depth.MemTable, s.cache = s.memTable, po.Cache
+	if s.memTable.Most > s.memTable.Least {
+		allowGrowth(po, s.memTable.Most)
+	}
+	s.resize(storeBytes, 0)
+}
+
+// Follow adapts the sizes to the store that m describes.
+func (s *sizes) Follow(m *pebble.Metrics) {
+	s.depth.Follow(m)
+	s.resize(compactsched.StoreBytes(m), int64(m.MemTable.Size+m.MemTable.ZombieSize))
+}
+
+func (s *sizes) resize(storeBytes, inMemTables int64) {
+	s.memTableBytes.Store(s.memTable.For(storeBytes))
+	want := max(storeBytes/storePerCache, s.leastCache)
+	if s.memTable.Most > s.memTable.Least {
+		want += inMemTables // Pebble takes the memory of memtables from the cache, and half-empty ones could take all of it
+	}
+	if want = min(want, s.mostCache); want != s.cacheBytes.Swap(want) {
+		s.releaseCache() // first, because two reservations would empty the cache
+		s.releaseCache = s.cache.Reserve(int(s.mostCache - want))
+	}
+}
+
+// MemTableBytes returns the size at which the memtable is flushed now, and the size at which Pebble would flush it by itself.
+func (s *sizes) MemTableBytes() (now, most int64) { return s.memTableBytes.Load(), s.memTable.Most }
