@@ -106,6 +106,12 @@ type Settings struct {
 	CacheBytes int64
 	// MemTableBytes is the size of one memtable. Default: see engine.Options.
 	MemTableBytes int64
+	// MaxCacheBytes and MaxMemTableBytes let the block cache and the memtable grow with the store, up to these sizes. Default: they
+	// do not grow, so a program that embeds several nodes knows what each of them takes. See engine.Options.
+	MaxCacheBytes    int64
+	MaxMemTableBytes int64
+	// MaxCompactions bounds the compactions that run concurrently. Default: see engine.Options.
+	MaxCompactions int
 	// Compression selects the compression of sstables. Default: see engine.Options.
 	Compression engine.Compression
 	// EntryCacheBytes bounds the cache of recent Raft log entries, summed over all shards. Default: see engine.Options.
@@ -289,6 +295,7 @@ func (c Config) Validate() error {
 	}
 	return errors.Join(append(errs, engine.Options{
 		Dir: c.DataDir, MemTableBytes: s.MemTableBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
+		MaxMemTableBytes: s.MaxMemTableBytes, MaxCompactions: s.MaxCompactions,
 	}.Validate())...)
 }
 

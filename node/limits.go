@@ -22,6 +22,7 @@ type memoryLimits struct {
 	messages  int64  // large client messages that are being received or await a response
 	answers   int64  // responses to single reads that the client has not received yet
 	firstKeys int    // the keys of a MultiGet that are read before the size of the values is known
+	tables    int    // the number of tables and blob files that the engine keeps open
 	clients   int    // the number of client connections
 	calls     uint32 // the number of concurrent RPCs on one connection
 	buffer    int    // the read buffer of one connection
@@ -50,6 +51,7 @@ func divideMemory(total, memTable int64) memoryLimits {
 		clients:   int(part(256<<10, 64, 1<<20)), calls: uint32(part(256<<10, 1000, 100_000)),
 		buffer: transport.ReadBuffer, window: int32(part(1024, 64<<10, transport.StreamWindow)),
 		stream: int(part(16, 8*mib, 64*mib)), peer: int(part(32, 8*mib, 64*mib)),
+		tables:    int(part(mib, 8192, mostOpenTables)),
 		pages:     part(16, 8*mib, 4<<10*mib) / base.MaxValueSize,
 		snapshots: part(32, 8*mib, 64*mib), chunk: int(part(128, mib, 16*mib)),
 		pass: int(min(max(memTable/4, mib), 16*mib)),
@@ -74,6 +76,9 @@ func (u *memoryLimits) serverOptions() []grpc.ServerOption {
 // of data open, and more than a thousand clients can connect.
 const wantedFiles = 4096
 
+// mostOpenTables is the most files that the engine keeps open. That is enough for a store of several TiB.
+const mostOpenTables = 1 << 16
+
 // ownFiles is the number of files that a node needs under any limit: for logs, flushes, compactions, Raft snapshots and listeners.
 const ownFiles = 40
 
@@ -94,7 +99,7 @@ type fileLimits struct {
 func divideFiles(limit int) fileLimits {
 	within := func(n, least, most int) int { return min(max(n, least), most) }
 	d := fileLimits{
-		limit: limit, tables: within(limit/8, within(limit*3/8, 64, 1000), 8192),
+		limit: limit, tables: within(limit/8, within(limit*3/8, 64, 1000), mostOpenTables),
 		http: within(limit/16, 8, 256), kept: within(limit/8, 24, 4096),
 		remedy: filesRemedy,
 	}
@@ -118,6 +123,7 @@ func (n *Node) planFiles() {
 		limit = FileLimit()
 	}
 	n.files = divideFiles(limit)
+	n.files.tables = min(n.files.tables, n.memory.tables)
 	if most := n.memory.clients + n.files.kept; most < n.files.conns {
 		n.files.conns, n.files.remedy = most, "give the node more memory, which limits the number of connections"
 	}

@@ -107,7 +107,7 @@ it cannot detect a port that is in use, corrupt data, or a certificate that belo
 				return badConfig(err)
 			}
 			if cfg != nil {
-				fitMemory(cfg, table)
+				fitMachine(cfg, table)
 			}
 			return config.Dump(c.OutOrStdout(), table)
 		},

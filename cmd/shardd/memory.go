@@ -1,15 +1,11 @@
 package main
 
 import (
-	"context"
-	"log/slog"
 	"math"
 	"os"
 	"path"
 	"strconv"
 	"strings"
-
-	"github.com/shardd/shardd/internal/config"
 )
 
 // memory is the most that this process may use, in bytes, and the source of that limit. 0 bytes: it is unknown.
@@ -95,58 +91,4 @@ func goMemLimit(s string) int64 {
 		return 0
 	}
 	return n * unit
-}
-
-// memoryShares says which part of the memory each setting gets, if nobody has set it and the default is more: one in so
-// many bytes. From 2 GiB on all have their defaults. Together with four memtables they make at most a bit more than half; the
-// rest is for connections, requests and replicas, and for the system's cache of the files.
-var memoryShares = []struct {
-	name  string
-	oneIn int64
-}{
-	{"cache", 8}, {"memtable", 32}, {"entry-cache", 16}, {"row-cache", 32}, {"gc-slack", 8},
-}
-
-// leastShare is the least that each setting gets; a smaller cache or memtable is of no use.
-const leastShare = 4 << 20
-
-// fitMemory lowers the defaults of caches and memtables so that they fit in the memory of the process.
-func fitMemory(cfg *config.Config, table []*config.Setting) memory {
-	m := availableMemory(cfg.MemoryLimit)
-	if m.bytes > 0 {
-		fit(table, m)
-	}
-	return m
-}
-
-func fit(table []*config.Setting, m memory) {
-	for _, share := range memoryShares {
-		for _, s := range table {
-			if s.Name != share.name || s.From != config.FromDefault {
-				continue
-			}
-			most, err := config.ParseBytes(s.Value.String())
-			n := max(m.bytes/share.oneIn>>20<<20, leastShare)
-			if err != nil || n >= most {
-				continue
-			}
-			if err := s.Value.Set(strconv.FormatInt(n, 10)); err == nil { // it is a number of bytes
-				s.Why = "default for the " + config.FormatBytes(m.bytes>>20<<20) + " of " + m.from
-			}
-		}
-	}
-}
-
-// logMemory logs the memory of the process and the sizes that follow from it.
-func logMemory(ctx context.Context, log *slog.Logger, m memory, cfg *config.Config, table []*config.Setting) {
-	level := slog.LevelDebug
-	for _, s := range table {
-		if s.Why != "" {
-			level = slog.LevelInfo // smaller than the manual says
-		}
-	}
-	log.Log(ctx, level, "sized the caches for the available memory", "memory", config.FormatBytes(m.bytes), "from", m.from,
-		"cache", config.FormatBytes(cfg.CacheBytes), "memtable", config.FormatBytes(cfg.MemTableBytes),
-		"entry_cache", config.FormatBytes(cfg.EntryCacheBytes), "row_cache", config.FormatBytes(cfg.RowCacheBytes),
-		"gc_slack", config.FormatBytes(cfg.GCSlack))
 }

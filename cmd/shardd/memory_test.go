@@ -13,7 +13,8 @@ func TestDefaultsFitTheMemory(t *testing.T) {
 		mib                                   int64
 		cache, memtable, entries, rows, slack string
 	}{
-		{64 << 10, "256MiB", "32MiB", "32MiB", "64MiB", "48MiB"},
+		{64 << 10, "256MiB", "32MiB", "64MiB", "128MiB", "48MiB"},
+		{32 << 10, "256MiB", "32MiB", "32MiB", "64MiB", "48MiB"},
 		{2048, "256MiB", "32MiB", "32MiB", "64MiB", "48MiB"},
 		{512, "64MiB", "16MiB", "32MiB", "16MiB", "48MiB"},
 		{256, "32MiB", "8MiB", "16MiB", "8MiB", "32MiB"},

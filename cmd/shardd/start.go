@@ -54,7 +54,7 @@ func start(c *cobra.Command, cfg *config.Config, table []*config.Setting) error 
 	outliveReaders()
 	log, flush := cli.Logger(c.ErrOrStderr(), cfg.LogFormat, cfg.LogLevel)
 	defer flush()
-	mem := fitMemory(cfg, table)
+	mem := fitMachine(cfg, table)
 	logMemory(c.Context(), log, mem, cfg, table)
 	stopTuning := limitMemory(cfg, log, table)
 	defer stopTuning()

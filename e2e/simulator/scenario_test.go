@@ -82,6 +82,9 @@ func newScenario(d dice) *scenario {
 			BusyBytes: 1 << 10, // each burst of requests makes followers defer their entries
 		},
 	}
+	if s.settings.Compression == engine.CompressFast { // as on a large machine, where the engine decides when to flush
+		s.settings.MaxMemTableBytes, s.settings.MaxCacheBytes = 8*s.settings.MemTableBytes, 8*s.settings.CacheBytes
+	}
 	if d.oneIn(2) { // a follower that is behind gets a snapshot
 		s.settings.LogFloorBytes, s.settings.LogSpareBytes, s.settings.LogShardCapBytes = 1<<10, 1<<10, 4<<10
 	}

@@ -62,10 +62,11 @@ type Config struct {
 	LeaseSupport time.Duration
 	ClockMargin  float64
 
-	CacheBytes      int64
-	MemTableBytes   int64
-	EntryCacheBytes int64
-	RowCacheBytes   int64 // -1: none
+	CacheBytes                      int64
+	MemTableBytes                   int64
+	MaxCacheBytes, MaxMemTableBytes int64 // 0: derived from the memory
+	EntryCacheBytes                 int64
+	RowCacheBytes                   int64 // -1: none
 
 	BackupS3Endpoint string
 
@@ -99,7 +100,7 @@ type Setting struct {
 	Doc   string
 	Value Value
 	From  Source
-	Why   string // why the default differs from the documented default, if it does
+	Why   string // how the value follows from the machine, if it does
 
 	// Field names the field of node.Settings that receives the value, if any. A field named NoX receives the opposite.
 	Field string
@@ -211,33 +212,45 @@ func Table(c *Config) []*Setting {
 				"same value on all nodes. If two nodes differ, the higher value applies between them."},
 
 		{Name: "workers", Value: intVar(nil, 0, 0, 1024), Field: "Workers", Doc: "Number of workers that drive the Raft groups. " +
-			"With 0, the number depends on the number of CPUs."},
+			"0 means half the number of CPUs."},
 		{Name: "apply-workers", Value: intVar(nil, 0, 0, 1024), Field: "ApplyWorkers", Doc: "Number of workers that apply " +
-			"committed Raft entries. With 0, the number depends on the number of CPUs."},
+			"committed Raft entries. 0 means half the number of CPUs."},
 		{Name: "overlap-syncs", Value: boolVar(nil, true), Field: "NoOverlap", Doc: "Let a shard commit, apply and acknowledge the " +
 			"writes that are already on disk while it is still syncing later writes. If false, a shard waits for each sync, so writes " +
 			"take longer under load. Durability is the same either way, and nodes may use different values."},
 
 		{Name: "cache", Value: bytesVar(&c.CacheBytes, defaults.CacheBytes), Field: "CacheBytes", Doc: "Size of the storage " +
 			"engine's block cache. A larger cache saves disk reads when the data does not fit in it. With less than 2GiB of " +
-			"memory, the default is 1/8 of the memory."},
+			"memory, the default is 1/8 of the memory. If you set cache and not cache-max, the cache does not grow."},
+		{Name: "cache-max", Value: bytesVar(&c.MaxCacheBytes, 0), Field: "MaxCacheBytes", Doc: "Size up to which the block cache " +
+			"grows with the store. The cache is a quarter of the store's size, but at least the setting cache. 0 means 1/8 of the " +
+			"memory, but at most 64GiB."},
 		{Name: "memtable", Value: bytesVar(&c.MemTableBytes, defaults.MemTableBytes), Field: "MemTableBytes",
 			Doc: "Size at which a memtable is flushed; up to four memtables may exist. A larger size means fewer flushes, but a " +
-				"slower start after a crash. The write-ahead log uses about seven times this size on disk. With less than 1GiB of " +
-				"memory, the default is 1/32 of the memory."},
+				"slower start after a crash. The write-ahead log uses about seven times this size on disk, and more " +
+				"while writes are fast. With less than 1GiB of " +
+				"memory, the default is 1/32 of the memory. If you set memtable and not memtable-max, the memtable does not grow."},
+		{Name: "memtable-max", Value: bytesVar(&c.MaxMemTableBytes, 0), Field: "MaxMemTableBytes", Doc: "Size up to which the " +
+			"memtable grows with the store, so that a large store keeps its write rate. The memtable is 1/128 of the store's size, " +
+			"but at least the setting memtable, and it stops growing at 1/1024 of the disk. If it cannot grow sevenfold, growth " +
+			"begins at the first start that finds a large store. 0 means 1/128 of the memory, but at most 1GiB and 1/8 of cache-max."},
+		{Name: "max-compactions", Value: intVar(nil, 0, 0, 1024), Field: "MaxCompactions", Doc: "Maximum number of compactions that " +
+			"run at once. Only one runs unless compactions are behind. 0 means half the number of CPUs."},
 		{Name: "compression", Value: enumVar(nil, "fast", "fast", "balanced"), Field: "Compression",
 			Doc: "Compression of data on disk. fast: MinLZ, or Snappy where that is faster. balanced: Zstd for long-lived data, " +
 				"which saves space and makes writes use about a tenth more CPU time. Existing data changes its compression only " +
 				"when it is compacted."},
 		{Name: "entry-cache", Value: bytesVar(&c.EntryCacheBytes, defaults.EntryCacheBytes), Field: "EntryCacheBytes",
 			Doc: "Size of the cache of recent Raft log entries of all shards, which lets leaders replicate without reading the " +
-				"disk. With less than 512MiB of memory, the default is 1/16 of the memory."},
+				"disk. With less than 512MiB of memory, the default is 1/16 of the memory. With more than 32GiB, it is 1/1024 " +
+				"of the memory, but at most 256MiB."},
 		{Name: "admission", Value: boolVar(nil, true), Field: "NoAdmission", Doc: "Apply backpressure: when compactions fall " +
 			"behind on a leader's or a follower's node, slow writes to the rate that compactions can sustain. If false, bursts " +
 			"run at full speed for longer, and reads slow down as the engine's level 0 grows. Use the same value on all nodes."},
 		{Name: "row-cache", Value: bytesVar(&c.RowCacheBytes, defaults.RowCacheBytes), Field: "RowCacheBytes",
 			Doc: "Size of the cache of frequently read rows, in addition to the block cache. -1 disables the row cache. With less " +
-				"than 2GiB of memory, the default is 1/32 of the memory."},
+				"than 2GiB of memory, the default is 1/32 of the memory. With more than 32GiB, it is 1/512 of the memory, but at most " +
+				"1GiB."},
 
 		{Name: "snapshot-send-limit", Value: bytesVar(nil, defaults.SnapshotRate), Field: "SnapshotSendBytes",
 			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. `shardctl` can change the limit " +
@@ -296,8 +309,8 @@ func Table(c *Config) []*Setting {
 				"entries that a follower needs to catch up after a Raft snapshot."},
 		{Name: "log-spare", Value: bytesVar(nil, defaults.LogSpareBytes), Field: "LogSpareBytes", Doc: "Extra Raft log to keep, summed " +
 			"over active shards, so that a new leader can catch a follower up without a Raft snapshot. A larger value causes more " +
-			"compactions, because an entry moves to the engine's tables if it is still kept after later writes have filled three " +
-			"memtables."},
+			"compactions, because an entry moves to the engine's tables if it is still kept after three seconds and three " +
+			"memtables of later writes."},
 
 		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
 			"reject writes that add data, and no replicas are moved to the node. 0 means 3% of the disk, but between 512MiB and " +
@@ -426,6 +439,12 @@ func (c *Config) Validate() error {
 		if s.bytes < 1<<20 {
 			return fmt.Errorf("%s is %s: it must be at least 1MiB", s.name, FormatBytes(s.bytes))
 		}
+	}
+	switch {
+	case c.MaxCacheBytes != 0 && c.MaxCacheBytes < 1<<20:
+		return fmt.Errorf("cache-max is %s: it must be at least 1MiB, or 0 to follow the memory", FormatBytes(c.MaxCacheBytes))
+	case c.MaxMemTableBytes != 0 && (c.MaxMemTableBytes < 1<<20 || c.MaxMemTableBytes > 1<<30):
+		return fmt.Errorf("memtable-max is %s: it must be between 1MiB and 1GiB, or 0 to follow the memory", FormatBytes(c.MaxMemTableBytes))
 	}
 	return nil
 }

@@ -23,10 +23,10 @@ func Dump(w io.Writer, table []*Setting) error {
 			return err
 		}
 		line := strings.TrimSpace(string(text))
-		if s.From != FromDefault {
-			line += " # " + string(s.From)
-		} else if s.Why != "" {
+		if s.Why != "" {
 			line += " # " + s.Why
+		} else if s.From != FromDefault {
+			line += " # " + string(s.From)
 		}
 		b.WriteString(line + "\n")
 	}

@@ -87,7 +87,8 @@ func memory(_ *Cluster, n *Node) Result {
 		b, _ := config.ParseBytes(n.Report.GetSettings()[name])
 		return uint64(max(b, 0))
 	}
-	caches := size("cache") + size("entry-cache") + size("row-cache") + 4*size("memtable")
+	caches := max(size("cache"), size("cache-max")) + size("entry-cache") + size("row-cache") +
+		4*max(size("memtable"), size("memtable-max"))
 	evidence := fmt.Sprintf("%s allowed, %s for caches and memtables", cli.Bytes(most), cli.Bytes(caches))
 	if used > 0 {
 		evidence += ", " + cli.Bytes(used) + " resident"
