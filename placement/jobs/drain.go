@@ -256,6 +256,8 @@ func (r *Runner) Holding(ctx context.Context, id base.StoreID) (out []*base.Desc
 type scatterTask struct {
 	drainTask
 	tried map[base.ShardID]time.Duration // Boot time of the last transfer
+	// moved has the shards that this job has moved, until the index shows the result.
+	moved map[base.ShardID]bool
 }
 
 // scatterSteps is how many moves and transfers a scatter makes for each of its shards at most.
@@ -329,8 +331,12 @@ func (s *scatterTask) step(ctx context.Context) {
 		s.movers = make(map[base.ShardID]*mover)
 		s.resting = make(map[base.ShardID]restingMove)
 		s.tried = make(map[base.ShardID]time.Duration)
+		s.moved = make(map[base.ShardID]bool)
 		s.planned = -drainLook
 		s.busy = s.yield
+	}
+	for _, m := range s.job.Moves {
+		s.moved[m.Shard] = true
 	}
 	if s.stepMoves(ctx) {
 		s.planned = -drainLook
@@ -356,6 +362,7 @@ func (s *scatterTask) plan(ctx context.Context) {
 	resting := s.coolingDown(s.r.clock.Boot())
 	var w placement.ScatterInput
 	if err == nil {
+		s.refreshMoved(look, shards)
 		w, err = s.r.scatterInput(look, shards, resting)
 	}
 	if err != nil {
@@ -392,6 +399,22 @@ func (s *scatterTask) plan(ctx context.Context) {
 		s.finish(placement.JobDone, "")
 	default:
 		s.steps(placement.ScatterSteps(s.job, &a, "", 0))
+	}
+}
+
+// refreshMoved asks the leaders for the descriptors of the shards whose moves have just ended. The index lags behind, and the
+// next move of a shard depends on its last one.
+func (s *scatterTask) refreshMoved(ctx context.Context, shards []placement.ScatterShard) {
+	for i := range shards {
+		d := shards[i].Desc
+		if !s.moved[d.Shard] || slices.ContainsFunc(s.job.Moves, func(m placement.Move) bool { return m.Shard == d.Shard }) {
+			continue
+		}
+		if now, err := s.r.cluster.Shard(ctx, d.Shard); err == nil && now.Desc.Epoch.Newer(d.Epoch) {
+			shards[i].Desc = now.Desc
+		} else {
+			delete(s.moved, d.Shard)
+		}
 	}
 }
 

@@ -4555,16 +4555,20 @@ type BalanceStatusResponse struct {
 	Limits          *BalanceLimits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
 	// What is not as it should be: shards short of voters, misplaced, over size, ...
 	Problems []*Count `protobuf:"bytes,9,rep,name=problems,proto3" json:"problems,omitempty"`
-	// Largest less smallest number per live node.
+	// Largest less smallest number per live node. If disks differ in size, replicas are scaled to the median disk.
 	ReplicaSpread uint32 `protobuf:"varint,10,opt,name=replica_spread,json=replicaSpread,proto3" json:"replica_spread,omitempty"`
 	LeaderSpread  uint32 `protobuf:"varint,11,opt,name=leader_spread,json=leaderSpread,proto3" json:"leader_spread,omitempty"`
 	// Rounds in a row in which nothing was proposed.
 	QuietRounds uint64   `protobuf:"varint,12,opt,name=quiet_rounds,json=quietRounds,proto3" json:"quiet_rounds,omitempty"`
 	Paused      []string `protobuf:"bytes,13,rep,name=paused,proto3" json:"paused,omitempty"`
 	// How long nothing has been proposed or running, in ms.
-	QuietMs       uint64 `protobuf:"varint,14,opt,name=quiet_ms,json=quietMs,proto3" json:"quiet_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	QuietMs uint64 `protobuf:"varint,14,opt,name=quiet_ms,json=quietMs,proto3" json:"quiet_ms,omitempty"`
+	// The number of complete copysets; 0 if the cluster is too small for two.
+	Copysets uint32 `protobuf:"varint,15,opt,name=copysets,proto3" json:"copysets,omitempty"`
+	// Shards whose replicas are not all on one copyset.
+	ScatteredShards uint64 `protobuf:"varint,16,opt,name=scattered_shards,json=scatteredShards,proto3" json:"scattered_shards,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *BalanceStatusResponse) Reset() {
@@ -4691,6 +4695,20 @@ func (x *BalanceStatusResponse) GetPaused() []string {
 func (x *BalanceStatusResponse) GetQuietMs() uint64 {
 	if x != nil {
 		return x.QuietMs
+	}
+	return 0
+}
+
+func (x *BalanceStatusResponse) GetCopysets() uint32 {
+	if x != nil {
+		return x.Copysets
+	}
+	return 0
+}
+
+func (x *BalanceStatusResponse) GetScatteredShards() uint64 {
+	if x != nil {
+		return x.ScatteredShards
 	}
 	return 0
 }
@@ -9295,7 +9313,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x06age_ms\x18\x06 \x01(\x04R\x05ageMs\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x04R\x05bytes\x12\x14\n" +
 	"\x05state\x18\b \x01(\tR\x05state\x12\x14\n" +
-	"\x05error\x18\t \x01(\tR\x05error\"\xfb\x03\n" +
+	"\x05error\x18\t \x01(\tR\x05error\"\xc2\x04\n" +
 	"\x15BalanceStatusResponse\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\tR\x05state\x12\x16\n" +
 	"\x06detail\x18\x02 \x01(\tR\x06detail\x12\x12\n" +
@@ -9311,7 +9329,9 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\rleader_spread\x18\v \x01(\rR\fleaderSpread\x12!\n" +
 	"\fquiet_rounds\x18\f \x01(\x04R\vquietRounds\x12\x16\n" +
 	"\x06paused\x18\r \x03(\tR\x06paused\x12\x19\n" +
-	"\bquiet_ms\x18\x0e \x01(\x04R\aquietMs\"1\n" +
+	"\bquiet_ms\x18\x0e \x01(\x04R\aquietMs\x12\x1a\n" +
+	"\bcopysets\x18\x0f \x01(\rR\bcopysets\x12)\n" +
+	"\x10scattered_shards\x18\x10 \x01(\x04R\x0fscatteredShards\"1\n" +
 	"\x05Count\x12\x12\n" +
 	"\x04what\x18\x01 \x01(\tR\x04what\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\"\xaa\x02\n" +

@@ -104,6 +104,9 @@ func (f *FS) SetFree(bytes uint64) {
 	f.limit.Store(nil)
 }
 
+// SetCapacity makes the file system report the given size. 0 removes the override, and a clone does not inherit it.
+func (f *FS) SetCapacity(bytes uint64) { f.capacity.Store(bytes) }
+
 // FakeFree returns the free bytes that SetFree or LimitSpace dictate, if either is in effect.
 func FakeFree(f *FS) (bytes uint64, ok bool) {
 	if free, limited := f.limitedFree(); limited {

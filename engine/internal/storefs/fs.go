@@ -23,6 +23,7 @@ type FS struct {
 	hook  atomic.Pointer[func()] // set by tests: see StepHook
 	free  atomic.Uint64          // SetFree's bytes plus one; 0 if not set
 
+	capacity  atomic.Uint64         // see SetCapacity
 	failOpens atomic.Pointer[error] // see FailOpens
 	logDelay  atomic.Int64          // DelayLogSyncs's duration
 	limit     atomic.Pointer[spaceLimit]
@@ -75,6 +76,9 @@ func Usage(f *FS, dir string) (free, total uint64, known bool) {
 	}
 	if v, ok := FakeFree(f); ok {
 		free, known = v, true
+	}
+	if v := f.capacity.Load(); v > 0 {
+		total = v
 	}
 	return free, total, known
 }

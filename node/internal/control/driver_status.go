@@ -45,6 +45,8 @@ func (d *Driver) Status(ctx context.Context, _ *pb.BalanceStatusRequest) (*pb.Ba
 	if st.planner != nil {
 		resp.QuietMs = uint64((now - st.active).Milliseconds())
 	}
+	copysets, scattered := c.view.CopysetCounts()
+	resp.Copysets, resp.ScatteredShards = uint32(copysets), uint64(scattered)
 	resp.State = "running"
 	switch {
 	case p.node.NoBalance:

@@ -11,17 +11,18 @@ import (
 
 // driverMetrics describes the placement driver while this node is the meta leader. No label names a shard or a node.
 type driverMetrics struct {
-	driving  prometheus.Gauge
-	running  *prometheus.GaugeVec   // by kind
-	started  *prometheus.CounterVec // by kind
-	ended    *prometheus.CounterVec // by kind and outcome
-	rounds   prometheus.Counter
-	seconds  prometheus.Histogram
-	problems *prometheus.GaugeVec // by kind
-	spread   *prometheus.GaugeVec // by what
-	noRoom   prometheus.Gauge
-	shards   prometheus.Gauge
-	mismatch prometheus.Gauge
+	driving   prometheus.Gauge
+	running   *prometheus.GaugeVec   // by kind
+	started   *prometheus.CounterVec // by kind
+	ended     *prometheus.CounterVec // by kind and outcome
+	rounds    prometheus.Counter
+	seconds   prometheus.Histogram
+	problems  *prometheus.GaugeVec // by kind
+	spread    *prometheus.GaugeVec // by what
+	noRoom    prometheus.Gauge
+	shards    prometheus.Gauge
+	mismatch  prometheus.Gauge
+	scattered prometheus.Gauge
 }
 
 func newDriverMetrics(reg prometheus.Registerer) *driverMetrics {
@@ -53,9 +54,10 @@ func newDriverMetrics(reg prometheus.Registerer) *driverMetrics {
 			"without_quorum, short_of_voters, misplaced, too_many_replicas and others."),
 		spread: gauges("shardd_driver_spread", "of", "Difference between the highest and the lowest replica count, or leader count, of "+
 			"the eligible nodes. The counts assume that all running moves and leader transfers have finished."),
-		noRoom:   gauge("shardd_driver_nodes_without_room", "Nodes whose disk is too full to receive replicas for balancing."),
-		shards:   gauge("shardd_driver_shards", "Shards that the placement driver knows from the reports of the nodes."),
-		mismatch: gauge("shardd_driver_digest_mismatches", "Full node reports whose digest did not match their content."),
+		noRoom:    gauge("shardd_driver_nodes_without_room", "Nodes whose disk is too full to receive replicas for balancing."),
+		shards:    gauge("shardd_driver_shards", "Shards that the placement driver knows from the reports of the nodes."),
+		mismatch:  gauge("shardd_driver_digest_mismatches", "Full node reports whose digest did not match their content."),
+		scattered: gauge("shardd_driver_scattered_shards", "Shards whose replicas are not all on one copyset."),
 	}
 	m.idle()
 	return m
@@ -67,6 +69,7 @@ var opKinds = []plan.OpKind{plan.OpMove, plan.OpAdd, plan.OpRemove, plan.OpPromo
 func (m *driverMetrics) idle() {
 	m.driving.Set(0)
 	m.noRoom.Set(0)
+	m.scattered.Set(0)
 	m.problems.Reset()
 	for _, k := range opKinds {
 		m.running.WithLabelValues(k.String()).Set(0)
@@ -92,6 +95,8 @@ func (m *driverMetrics) round(v *plan.View, st *driverState, r *plan.Round) {
 	m.spread.WithLabelValues("replicas").Set(float64(r.ReplicaSpread))
 	m.spread.WithLabelValues("leaders").Set(float64(r.LeaderSpread))
 	m.noRoom.Set(float64(r.NoRoom))
+	_, scattered := v.CopysetCounts()
+	m.scattered.Set(float64(scattered))
 	m.shards.Set(float64(v.Len()))
 	m.mismatch.Set(float64(v.Mismatches))
 }

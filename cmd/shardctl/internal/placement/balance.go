@@ -61,6 +61,8 @@ type balanceJSON struct {
 	Problems    map[string]uint64 `json:"problems"`
 	Replicas    uint32            `json:"replica_spread"` // difference between the highest and the lowest count of a live node
 	Leaders     uint32            `json:"leader_spread"`
+	Copysets    uint32            `json:"copysets,omitempty"`
+	Scattered   uint64            `json:"scattered_shards,omitempty"` // not on one copyset
 	Running     []operatorJSON    `json:"running"`
 	Recent      []operatorJSON    `json:"recent"`
 	Limits      limitsOfBalance   `json:"limits"`
@@ -70,8 +72,9 @@ func toBalanceJSON(b *sharddv1.BalanceStatusResponse) balanceJSON {
 	return balanceJSON{State: b.GetState(), Detail: b.GetDetail(), Term: b.GetTerm(), Rounds: b.GetRounds(),
 		RoundMicros: b.GetLastRoundMicros(), QuietRounds: b.GetQuietRounds(), QuietMS: b.GetQuietMs(),
 		Paused: append([]string{}, b.GetPaused()...), Problems: render.ProblemCounts(b), Replicas: b.GetReplicaSpread(),
-		Leaders: b.GetLeaderSpread(), Running: render.ListOf(b.GetRunning(), toOperatorJSON),
-		Recent: render.ListOf(b.GetRecent(), toOperatorJSON), Limits: toLimitsJSON(b.GetLimits())}
+		Leaders: b.GetLeaderSpread(), Copysets: b.GetCopysets(), Scattered: b.GetScatteredShards(),
+		Running: render.ListOf(b.GetRunning(), toOperatorJSON),
+		Recent:  render.ListOf(b.GetRecent(), toOperatorJSON), Limits: toLimitsJSON(b.GetLimits())}
 }
 
 func newBalanceStatus(o *env.Conn) *cobra.Command {
@@ -109,6 +112,7 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 	}
 	if err := cli.Fields(w, "driver", render.DriverState(b), "paused", strings.Join(b.GetPaused(), " "), "rounds", round,
 		"quiet", quiet, "problems", cmp.Or(render.DriverProblems(b), "none"),
+		"copysets", copysetsText(b),
 		"spread", fmt.Sprintf("Replica counts differ by %d between nodes, and leader counts by %d.", b.GetReplicaSpread(),
 			b.GetLeaderSpread())); err != nil {
 		return err
@@ -125,6 +129,15 @@ func balanceText(w io.Writer, b *sharddv1.BalanceStatusResponse, ended int) erro
 		return err
 	}
 	return render.Writef(w, "and %d more\n", more)
+}
+
+// copysetsText is empty for a cluster that is too small for copysets.
+func copysetsText(b *sharddv1.BalanceStatusResponse) string {
+	if b.GetCopysets() == 0 {
+		return ""
+	}
+	return fmt.Sprintf("The nodes form %d complete copysets. Shards that are not on one copyset: %d.", b.GetCopysets(),
+		b.GetScatteredShards())
 }
 
 // operatorTable is a titled table of operators, nothing if there are none.
@@ -151,7 +164,7 @@ func operatorTitle(p *sharddv1.Operator) (what, reason string) {
 const partsHelp = `  all       everything
   split     splitting shards by size and by load
   merge     merging small, idle neighbours
-  replicas  moving replicas to balance the nodes
+  replicas  moving replicas to balance the nodes, and to gather shards on copysets
   leaders   transferring leaders to balance the nodes
   hot       moving the replicas and leaders of busy shards
   repair    replacing lost replicas, and moving replicas to satisfy the placement rules`
