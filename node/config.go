@@ -133,7 +133,7 @@ type Settings struct {
 	// ScanWorkers bounds the scans from batched streams that run concurrently. Default 4.
 	ScanWorkers int
 	// SnapshotSendBytes and SnapshotReceiveBytes limit the total rate of outgoing and of incoming Raft snapshots, in bytes per
-	// second. The RPC SetSnapshotLimits overrides them until the next start. Default 32 MiB/s.
+	// second. The RPC SetSnapshotLimits overrides them until the next start. By default the rates adapt to the load.
 	SnapshotSendBytes    uint64
 	SnapshotReceiveBytes uint64
 	// StagingBytes bounds the received Raft snapshots that wait on disk to be installed. Default: see engine.Options.

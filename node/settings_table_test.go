@@ -8,7 +8,6 @@ import (
 
 	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/snapshotter"
 )
 
 func TestEveryFieldOfSettingsHasARow(t *testing.T) {
@@ -55,7 +54,6 @@ func TestTheTableHasTheDefaultsOfAZeroConfig(t *testing.T) {
 	}
 	s, split := zero.Settings, shard.SplitLimits{}.WithDefaults()
 	s.SplitBytes, s.SplitLoadRequests, s.SplitLoadBytes = split.Bytes, split.Requests, split.RequestBytes
-	s.SnapshotSendBytes, s.SnapshotReceiveBytes = snapshotter.DefaultBytesPerSecond, snapshotter.DefaultBytesPerSecond
 	for _, row := range config.Table(new(config.Config)) {
 		if row.Field == "" || strings.HasPrefix(row.Field, "Backup.") || slices.Contains(checkedBelow, row.Field) {
 			continue

@@ -80,7 +80,7 @@ func newMember(n *Node) (*member, error) {
 	m.snapshots.service, err = snapshotter.New(snapshotter.Config{
 		Engine: n.eng, Cluster: id.Cluster, Store: id.Store, Target: fencedTarget{m.store, m.addresses}, Dial: m.peers.DialSnapshots,
 		MemoryBytes: n.memory.snapshots, ChunkBytes: n.memory.chunk, SendBytesPerSecond: s.SnapshotSendBytes,
-		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Clock: m.clock, Logger: log, Registerer: n.reg,
+		ReceiveBytesPerSecond: s.SnapshotReceiveBytes, Strained: m.store.Strained, Clock: m.clock, Logger: log, Registerer: n.reg,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("start snapshots: %w", err)

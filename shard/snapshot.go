@@ -12,6 +12,7 @@ import (
 
 	"go.etcd.io/etcd/raft/v3"
 	"go.etcd.io/etcd/raft/v3/raftpb"
+	"go.etcd.io/etcd/raft/v3/tracker"
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
@@ -38,7 +39,7 @@ type SnapshotRequest struct {
 	ToStore  base.StoreID
 	Term     uint64 // of the leader that asks
 	Index    uint64 // the snapshot must be at this index or above
-	Recovery bool   // the follower is a voter: before moves, which are to learners
+	Recovery bool   // the follower is a voter, or a voter is down; such snapshots go first and faster
 	Done     func(error)
 	// Queued tells the leader that the snapshot waits for its turn and has read nothing, so that no log is kept for it
 	// meanwhile. A sender that has called it with true calls it with false before it reads the shard. It never blocks.
@@ -102,10 +103,7 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 	id, queued := s.sends.Add(1), new(atomic.Bool)
 	f.endCatchUp(to)
 	f.sending = append(f.sending, sendingSnapshot{To: to, Index: index, Started: now, term: m.Term, id: id, queued: queued, offered: index})
-	recovery := false
-	if rep, ok := r.desc.Load().Replica(to); ok {
-		recovery = rep.Role != base.RoleLearner
-	}
+	recovery := r.isRecovery(to, now)
 	s.metrics.snapshots.Inc()
 	s.log.Info("a follower needs a Raft snapshot", "replica", r.String(), "to", base.ReplicaName(r.shard, to), "store", store,
 		"index", index, "recovery", recovery)
@@ -116,6 +114,32 @@ func (f *followerSnapshots) sendSnapshot(r *replica, m *raftpb.Message, now time
 		Shard: r.shard, From: r.id, To: to, ToStore: store, Term: m.Term, Index: index, Recovery: recovery,
 		Done: ended, Queued: queued.Store,
 	})
+}
+
+// isRecovery reports whether the shard has too few working voters until a follower has its snapshot. The replica that
+// replaces a lost one begins as a learner, like that of any move, so it is recognized by the voter that is down.
+func (r *replica) isRecovery(to base.ReplicaID, now time.Duration) bool {
+	s := r.store
+	return slices.ContainsFunc(r.desc.Load().Replicas, func(rep base.ReplicaDesc) bool {
+		switch {
+		case rep.Role == base.RoleLearner || rep.Replica == r.id:
+			return false
+		case rep.Replica == to:
+			return true
+		}
+		return s.live != nil && !r.isActive(uint64(rep.Replica), &tracker.Progress{RecentActive: true}, now)
+	})
+}
+
+// strainedPressure is the compaction backlog at which snapshots slow down, as a fraction of admission control's target. It is
+// below the backlog at which client writes are limited.
+const strainedPressure = 0.5
+
+// Strained reports whether Raft snapshots to and from this store should slow down, because its compactions are behind or
+// foreground writes to its replicas are slow.
+func (s *Store) Strained() bool {
+	a := s.Admission()
+	return a.Pressure >= strainedPressure || a.Rate > 0
 }
 
 // takeSent turns outcomes into reports. After a failure the log may be truncated again.

@@ -884,3 +884,42 @@ func waitUntil(t *testing.T, what string, cond func() bool) {
 		}
 	}
 }
+
+func TestTheSnapshotThatReplacesALostVoterIsARecovery(t *testing.T) {
+	c := newLiveCluster(t, 5, nil)
+	c.create(desc(7, "", "", 1, 2, 3))
+	lead := c.leader(7)
+	lead.ship.hold = true
+	addLearner := func(on base.StoreID) (req SnapshotRequest) {
+		c.changed(7, ReplicaChange{Op: AddLearner, Store: on})
+		c.until("a snapshot is wanted", func() bool {
+			for _, req = range lead.ship.waiting() {
+				if req.ToStore == on {
+					return true
+				}
+			}
+			return false
+		})
+		return req
+	}
+	if addLearner(4).Recovery {
+		t.Error("the snapshot for a complete shard counts as a recovery")
+	}
+	c.stop(c.nodes[lead.id%3+1])
+	for range 100 {
+		c.tick()
+	}
+	if !addLearner(5).Recovery {
+		t.Error("the snapshot for a shard with a voter that is down does not count as a recovery")
+	}
+}
+
+func TestAStoreWhoseCompactionsAreBehindIsStrained(t *testing.T) {
+	n := newCluster(t, 1, nil).nodes[1]
+	if n.store.Strained() {
+		t.Error("an idle store is strained")
+	}
+	if fallBehind(n); !n.store.Strained() {
+		t.Error("a store that is behind is not strained")
+	}
+}

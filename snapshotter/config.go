@@ -101,8 +101,11 @@ type Config struct {
 	Clock      clock.Clock           // nil: clock.System
 
 	// SendBytesPerSecond and ReceiveBytesPerSecond limit all streams of this store together, each direction by itself;
-	// 0 is DefaultBytesPerSecond. See SetLimits.
+	// 0 is a rate that adapts, or DefaultBytesPerSecond if Strained is nil. See SetLimits.
 	SendBytesPerSecond, ReceiveBytesPerSecond uint64
+	// Strained reports whether the store is behind or its foreground writes are slow. An adaptive rate falls while it is true.
+	// It is called a few times a second while snapshots move, and must not call the Service.
+	Strained func() bool
 	// MaxSending and MaxReceiving are how many streams may run at once in each direction; default DefaultSlots. More
 	// streams share the same limit, so they end later each.
 	MaxSending, MaxReceiving int

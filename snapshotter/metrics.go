@@ -80,15 +80,15 @@ func (m *metrics) gauges(s *Service, reg prometheus.Registerer) error {
 			ConstLabels: prometheus.Labels{"side": side}}, f))
 	}
 	const active, waiting = "Raft snapshots that are being sent or received.", "Raft snapshots that are waiting for a slot."
-	const memory, limit = "Memory used by Raft snapshot chunks.", "Rate limit for Raft snapshots, in bytes per second."
+	const memory, limit = "Memory used by Raft snapshot chunks.", "Current rate limit for Raft snapshots, in bytes per second."
 	gauge("active", active, "send", func() float64 { n, _ := s.queue.state(); return float64(n) })
 	gauge("waiting", waiting, "send", func() float64 { _, n := s.queue.state(); return float64(n) })
 	gauge("active", active, "receive", func() float64 { n, _, _ := s.admission.state(); return float64(n) })
 	gauge("waiting", waiting, "receive", func() float64 { _, _, n := s.admission.state(); return float64(n) })
 	gauge("memory_bytes", memory, "send", func() float64 { return float64(s.sendMemory.used()) })
 	gauge("memory_bytes", memory, "receive", func() float64 { return float64(s.receiveMemory.used()) })
-	gauge("limit_bytes", limit, "send", func() float64 { return float64(s.send.limit.Load()) })
-	gauge("limit_bytes", limit, "receive", func() float64 { return float64(s.receive.limit.Load()) })
+	gauge("limit_bytes", limit, "send", func() float64 { return float64(s.send.currentLimit()) })
+	gauge("limit_bytes", limit, "receive", func() float64 { return float64(s.receive.currentLimit()) })
 	gauge("reserved_bytes", "Total declared size of the Raft snapshots that are being received.", "receive",
 		func() float64 { _, n, _ := s.admission.state(); return float64(n) })
 	return m.register(reg)

@@ -18,6 +18,8 @@ type pacer struct {
 	limit  atomic.Uint64 // bytes per second
 	waited func(time.Duration)
 	sleep  func(context.Context, time.Duration) error // replaced by tests
+
+	adaptation adaptation
 }
 
 // newPacer returns a full bucket of one part. waited hears of every wait.
@@ -52,6 +54,7 @@ func (p *pacer) take(ctx context.Context, want int) (int, error) {
 		return want, nil
 	}
 	p.waited(d)
+	p.noteThrottled()
 	if err := p.sleep(ctx, d); err != nil {
 		r.CancelAt(p.now())
 		return 0, err

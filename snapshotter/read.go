@@ -81,6 +81,7 @@ func (r *recvStream) take(a *assembly, p *sharddv1.SnapshotPart) (ev event, err 
 	if len(data) > maxPartBytes {
 		return ev, status.Errorf(codes.InvalidArgument, "a chunk part has %d bytes, but the limit is %d", len(data), maxPartBytes)
 	}
+	r.s.receive.adapt(r.priority)
 	if err := r.s.receive.takeAll(r.ctx, len(data)); err != nil {
 		return ev, err
 	}

@@ -79,7 +79,8 @@ type recvStream struct {
 	idle   *time.Timer
 	fault  error // why the reader ended; read after events is closed
 
-	sn *session // nil before the reserve
+	sn       *session // nil before the reserve
+	priority Priority // set before open is closed
 }
 
 // event is what the reader hands to the handler: one of the three.
@@ -195,6 +196,7 @@ func (r *recvStream) serve() error {
 	}
 	s := r.s
 	p := parsePriority(ev.reserve.GetPriority())
+	r.priority = p
 	fresh := &session{
 		shard: meta.Shard, from: meta.FromStore, to: meta.To, term: meta.RaftTerm,
 		meter: newMeter(s.cfg.Clock, Progress{

@@ -296,6 +296,7 @@ func (a *sendStream) push(c *engine.Chunk, release func()) error {
 	defer tab.done()
 	header := c.AppendHeader(nil)
 	for at := 0; at < size; {
+		a.s.send.adapt(a.j.req.Priority)
 		n, err := a.s.send.take(a.ctx, size-at)
 		if err != nil {
 			return err

@@ -17,7 +17,7 @@ import (
 // Service sends and receives snapshots of one store. Its methods may be called from anywhere.
 //
 // Lock order: none of the locks of this package is held while another one, Done, the Target or the network is called,
-// but for meter's and budget's, which are innermost.
+// but for meter's and budget's, which are innermost. A pacer's lock is held while Config.Strained is called.
 type Service struct {
 	sharddv1.UnimplementedSnapshotServiceServer
 
@@ -43,6 +43,7 @@ type Service struct {
 
 // New returns a stopped service.
 func New(cfg Config) (*Service, error) {
+	adaptSend, adaptReceive := cfg.SendBytesPerSecond == 0, cfg.ReceiveBytesPerSecond == 0
 	cfg = cfg.withDefaults()
 	switch {
 	case cfg.Engine == nil || cfg.Target == nil || cfg.Dial == nil:
@@ -60,6 +61,12 @@ func New(cfg Config) (*Service, error) {
 		queue:         newQueue(cfg.MaxSending),
 		inbox:         newInbox(),
 		admission:     newAdmission(cfg.MaxReceiving, cfg.MaxWaiting, cfg.ReserveBytes),
+	}
+	if adaptSend {
+		s.send.adaptation.strained = cfg.Strained
+	}
+	if adaptReceive {
+		s.receive.adaptation.strained = cfg.Strained
 	}
 	if err := s.metrics.gauges(s, cfg.Registerer); err != nil {
 		return nil, fmt.Errorf("snapshotter: %w", err)
@@ -86,15 +93,15 @@ func (s *Service) Send(req Request) {
 }
 
 // SetLimits changes the rates of all streams, running ones included, in bytes per second; 0 leaves a rate as it is, and
-// less than MinBytesPerSecond is raised to it. It returns what holds now.
+// less than MinBytesPerSecond is raised to it. A rate that was set no longer adapts. It returns the current rates.
 func (s *Service) SetLimits(send, receive uint64) (uint64, uint64) {
 	if send != 0 {
-		s.send.setLimit(clampLimit(send))
+		s.send.fixLimit(clampLimit(send))
 	}
 	if receive != 0 {
-		s.receive.setLimit(clampLimit(receive))
+		s.receive.fixLimit(clampLimit(receive))
 	}
-	return s.send.limit.Load(), s.receive.limit.Load()
+	return s.send.currentLimit(), s.receive.currentLimit()
 }
 
 // Run sends and receives until ctx ends, which is no error. Then it ends every snapshot with ErrStopped, removes all

@@ -50,7 +50,7 @@ type foreground struct {
 	Ratio map[string]float64 `json:"p99_ratio"`
 }
 
-const snapshotLimit = "32 MiB/s" // the default of snapshot-send-limit and snapshot-receive-limit
+const snapshotLimit = "16 to 256 MiB/s" // the adaptive default of snapshot-send-limit and snapshot-receive-limit
 
 // The latency of YCSB B, on 16 shards of three nodes, while snapshots of another shard go from its leader to a fourth
 // node at the default limit, in windows that alternate with windows without them.
@@ -101,9 +101,12 @@ type foregroundRun struct {
 	extra uint64 // the node that it is streamed to
 }
 
-func newForegroundRun(t *testing.T, f *foreground) *foregroundRun {
+func newForegroundRun(t *testing.T, f *foreground, flags ...string) *foregroundRun {
 	t.Helper()
 	c := newCluster(t, 4)
+	for _, n := range c.Nodes {
+		n.Args = append(n.Args, flags...)
+	}
 	for i := range 3 {
 		c.Start(i)
 	}

@@ -252,12 +252,13 @@ func Table(c *Config) []*Setting {
 				"than 2GiB of memory, the default is 1/32 of the memory. With more than 32GiB, it is 1/512 of the memory, but at most " +
 				"1GiB."},
 
-		{Name: "snapshot-send-limit", Value: bytesVar(nil, defaults.SnapshotRate), Field: "SnapshotSendBytes",
-			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. `shardctl` can change the limit " +
-				"while the node runs."},
-		{Name: "snapshot-receive-limit", Value: bytesVar(nil, defaults.SnapshotRate), Field: "SnapshotReceiveBytes",
-			Doc: "Maximum total rate at which the node receives Raft snapshots, in bytes per second. `shardctl` can change the " +
-				"limit while the node runs."},
+		{Name: "snapshot-send-limit", Value: bytesVar(nil, 0), Field: "SnapshotSendBytes",
+			Doc: "Maximum total rate at which the node sends Raft snapshots, in bytes per second. With 0, the rate adapts to the " +
+				"node's load: between 32MiB and 1GiB for repair, and between 16MiB and 256MiB for other moves. `shardctl` can " +
+				"change the limit while the node runs."},
+		{Name: "snapshot-receive-limit", Value: bytesVar(nil, 0), Field: "SnapshotReceiveBytes",
+			Doc: "Maximum total rate at which the node receives Raft snapshots, in bytes per second. With 0, the rate adapts " +
+				"like that of snapshot-send-limit. `shardctl` can change the limit while the node runs."},
 		{Name: "snapshot-staging", Value: bytesVar(nil, defaults.StagingBytes), Field: "StagingBytes",
 			Doc: "Maximum disk space for received Raft snapshots that are waiting to be installed. A larger shard cannot be moved " +
 				"to the node."},

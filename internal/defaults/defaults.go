@@ -22,7 +22,7 @@ const (
 	ElectionTicks     = 10
 	LeaseSupportTicks = 8
 	ClockMargin       = 0.05
-	SnapshotRate      = 32 << 20 // bytes per second, in each direction
+	SnapshotRate      = 32 << 20 // bytes per second, in each direction; an adaptive rate starts here
 	LogFactor         = 4
 	LogFloorBytes     = 1 << 20
 	LogShardCapBytes  = 64 << 20

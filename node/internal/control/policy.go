@@ -1,6 +1,7 @@
 package control
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
@@ -166,7 +168,7 @@ func (p *Policy) PlanConfig() plan.Config {
 		StoreTransfers: int(l.NodeTransfers), DownAfter: l.DownAfter, SplitBytes: l.SplitBytes,
 		SplitRequests: uint64(l.SplitRequests), SplitByteRate: uint64(neverIfNegative(own.RequestBytes)),
 		SplitCPUMicros: uint64(neverIfNegative(own.CPUMicros)), MergeBytes: l.MergeBytes, MergeAge: l.MergeAge, Off: p.pausedParts(),
-		SnapshotRate: max(p.node.SnapshotSendBytes/8, 1<<20),
+		SnapshotRate: max(cmp.Or(p.node.SnapshotSendBytes, defaults.SnapshotRate)/8, 1<<20),
 	}
 	cfg = cfg.WithDefaults()
 	cfg.AliveFor = min(cfg.AliveFor, cfg.DownAfter)

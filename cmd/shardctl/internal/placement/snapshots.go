@@ -88,7 +88,9 @@ func newSnapshotsLimits(o *env.Conn) *cobra.Command {
 		Short: "Show or set the transfer rate of Raft snapshots",
 		Long: `Show the rates at which nodes send and receive Raft snapshots, or set them with --send and --receive. A new rate applies
 at once, also to snapshots in flight, and lasts until the node restarts. To change a rate permanently, use the settings
-of "shardd start".`,
+of "shardd start".
+
+Unless it is set, a rate adapts to the node's load, and this command shows its current value.`,
 		Example: `  shardctl snapshots limits
   shardctl snapshots limits --send 16MiB --receive 16MiB
   shardctl snapshots limits --node n3 --receive 128MiB`,
