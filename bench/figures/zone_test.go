@@ -2,6 +2,7 @@ package figures
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -68,6 +69,14 @@ func TestFiguresOfZoneLossAndDecommission(t *testing.T) {
 	for i := range shards {
 		workload.Fill(t, db, i, fillEach)
 	}
+	// The driver is also quiet before it has seen the new nodes. It would then begin to balance after the loss, and could
+	// choose a lost node as the target.
+	c.Until("the driver begins to spread the shards", func(context.Context) error {
+		if c.Info(1).GetReplicas()+c.Info(3).GetReplicas()+c.Info(5).GetReplicas() == 0 {
+			return errors.New("the new nodes have no replicas")
+		}
+		return nil
+	})
 	if _, err := c.Quiet(sized(time.Second, 5*time.Second), sized[uint64](1, 5), 4*harness.Patience); err != nil {
 		t.Fatalf("spread over six nodes: %v", err)
 	}
