@@ -8,6 +8,8 @@
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
+//	peers overload                 goodput of puts as the offered load rises above the capacity
+//	peers priority                 latency of small puts alone and beside a bulk import
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
 // A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another. Every
@@ -30,6 +32,7 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores and the limits of the machine", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand())
+	root.AddCommand(overloadCommand(), priorityCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)

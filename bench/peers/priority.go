@@ -1,0 +1,221 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"os"
+	"os/exec"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/shardd/shardd/bench/ycsb"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// Small puts beside a bulk import. The import is a real `shardctl import`, which reads an endless file from its standard input.
+// Each repeat measures the puts alone, the puts beside the import, and the import alone.
+
+// priorityConfig is what such a run covers.
+type priorityConfig struct {
+	Programs           programs
+	Shardctl, Work     string
+	Repeats, Shards    int
+	Rate               float64
+	Duration, Warmup   time.Duration
+	Admission          bool
+	Flags, ImportFlags []string
+}
+
+func priorityCommand() *cobra.Command {
+	cfg := priorityConfig{}
+	c := &cobra.Command{Use: "priority", Short: "Latency of small puts alone and beside a bulk import", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return runPriority(cmd.Context(), cfg) }}
+	f := c.Flags()
+	f.StringVar(&cfg.Shardctl, "shardctl", "shardctl", "path of the shardctl binary that imports")
+	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats")
+	f.IntVar(&cfg.Shards, "shards", 12, "number of shards")
+	f.Float64Var(&cfg.Rate, "rate", 500, "small puts per second")
+	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts; the import runs alone for a quarter of it")
+	f.DurationVar(&cfg.Warmup, "warmup", time.Second, "warm-up time before each measurement")
+	f.BoolVar(&cfg.Admission, "admission", false,
+		"use small memtables, and import until admission control limits writes before each measurement beside the import")
+	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start; repeatable")
+	f.StringArrayVar(&cfg.ImportFlags, "import-flag", nil, "a flag of shardctl import, such as --priority=normal; repeatable")
+	cfg.Programs.sharddFlag(c)
+	workFlag(c, &cfg.Work)
+	return c
+}
+
+// priorityRun is a cluster and what has been measured on it.
+type priorityRun struct {
+	*system
+	cfg  priorityConfig
+	puts putLoad
+
+	alone, beside           putRow
+	importAlone, importSlow []float64 // MiB/s
+	limited                 int       // measurements beside the import that began under a write rate limit
+}
+
+func runPriority(ctx context.Context, cfg priorityConfig) (err error) {
+	if cfg.Repeats < 1 || cfg.Shards < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 {
+		return errors.New("--repeats, --shards, --rate and --duration must be above 0")
+	}
+	if _, err := exec.LookPath(cfg.Shardctl); err != nil {
+		return fmt.Errorf("%w; name the binary with --shardctl", err)
+	}
+	work, err := scratch(cfg.Work)
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(work)
+	binary, err := cfg.Programs.find(ctx, "shardd", work)
+	if err != nil {
+		return err
+	}
+	ports, err := freePorts(6)
+	if err != nil {
+		return err
+	}
+	if cfg.Admission {
+		cfg.Flags = append(cfg.Flags, "--memtable=1MiB")
+	}
+	r := &priorityRun{cfg: cfg, puts: putLoad{value: randomText(100), deadline: 10 * time.Second}}
+	for i := range cfg.Shards {
+		r.puts.prefixes = append(r.puts.prefixes, fmt.Appendf(nil, "%04d", i))
+	}
+	if r.system, err = startSharddAt(ctx, binary, work, ports, r.puts.prefixes[1:], cfg.Flags, nil); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, r.close()) }()
+	r.puts.dbs = []*client.DB{r.shardd}
+	for range cfg.Repeats {
+		r.alone.turns = append(r.alone.turns, r.puts.openLoop(ctx, cfg.Rate, cfg.Warmup, cfg.Duration))
+		if err := r.withImport(ctx, r.measureImport); err != nil {
+			return err
+		}
+		if err := r.awaitRest(ctx); err != nil {
+			return err
+		}
+	}
+	r.report()
+	return nil
+}
+
+// measureImport measures the running import alone, and then beside the puts.
+func (r *priorityRun) measureImport(ctx context.Context) error {
+	ctxutil.Sleep(ctx, r.cfg.Warmup)
+	rate, err := r.writeRate(ctx, func() { ctxutil.Sleep(ctx, r.cfg.Duration/4) })
+	if err != nil {
+		return err
+	}
+	r.importAlone = append(r.importAlone, rate)
+	for end := time.Now().Add(15 * time.Second); ; ctxutil.Sleep(ctx, 100*time.Millisecond) {
+		limit, err := r.metric(ctx, "shardd_admission_limit_bytes_per_second")
+		if err != nil {
+			return err
+		}
+		if limit > 0 {
+			r.limited++
+		}
+		if limit > 0 || !r.cfg.Admission || time.Now().After(end) {
+			break
+		}
+	}
+	r.puts.openLoop(ctx, r.cfg.Rate, r.cfg.Warmup, 0)
+	rate, err = r.writeRate(ctx, func() { r.beside.turns = append(r.beside.turns, r.puts.openLoop(ctx, r.cfg.Rate, 0, r.cfg.Duration)) })
+	r.importSlow = append(r.importSlow, rate)
+	return err
+}
+
+// writeRate returns the MiB per second that a node adds to its Raft logs while f runs. The small puts are a negligible part.
+func (r *priorityRun) writeRate(ctx context.Context, f func()) (float64, error) {
+	const name = "shardd_shard_commit_bytes_total"
+	before, err := r.metric(ctx, name)
+	if err != nil {
+		return 0, err
+	}
+	began := time.Now()
+	f()
+	after, err := r.metric(ctx, name)
+	return (after - before) / float64(len(r.procs)) / (1 << 20) / time.Since(began).Seconds(), err
+}
+
+// awaitRest waits until the nodes use almost no CPU time, so that the puts alone do not meet the compactions of the last import.
+func (r *priorityRun) awaitRest(ctx context.Context) error {
+	const step = 500 * time.Millisecond
+	for last := -time.Hour; ; {
+		cpu, _, err := r.use()
+		if err != nil || cpu-last < step/5 {
+			return err
+		}
+		if last = cpu; !ctxutil.Sleep(ctx, step) {
+			return ctx.Err()
+		}
+	}
+}
+
+// withImport calls f while an import runs. It fails if the import ends first.
+func (r *priorityRun) withImport(ctx context.Context, f func(context.Context) error) error {
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	args := append([]string{"--endpoints", strings.Join(r.endpoints, ","), "import", "-", "--format", "csv"}, r.cfg.ImportFlags...)
+	cmd := exec.CommandContext(running, r.cfg.Shardctl, args...)
+	var said strings.Builder
+	cmd.Stderr = &said
+	file, err := cmd.StdinPipe()
+	if err != nil {
+		return err
+	}
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	endedEarly := make(chan bool)
+	go func() {
+		r.writeRows(file)
+		endedEarly <- running.Err() == nil
+	}()
+	err = f(ctx)
+	stop()
+	early := <-endedEarly
+	if exit := cmd.Wait(); early {
+		return errors.Join(err, fmt.Errorf("the import ended: %w: %s", exit, said.String()))
+	}
+	return err
+}
+
+// writeRows writes rows of 1 KiB with random keys in all shards, until the reader is gone.
+func (r *priorityRun) writeRows(file io.Writer) {
+	w, text := bufio.NewWriterSize(file, 64<<10), randomText(4<<20)
+	_, err := w.WriteString("key,value\n")
+	for err == nil {
+		at := rand.IntN(len(text) - 1024)
+		_, err = fmt.Fprintf(w, "%04d/row/%06d,%s\n", rand.IntN(r.cfg.Shards), rand.IntN(500_000/r.cfg.Shards), text[at:at+1024])
+	}
+}
+
+func (r *priorityRun) report() {
+	fmt.Printf("%s. Three nodes and %d shards. %g puts of 100 bytes a second, and an import of rows of 1 KiB. Medians of %d "+
+		"alternating repeats of %s. %d of the repeats beside the import began under a write rate limit.\n\n",
+		ycsb.DescribeMachine(), r.cfg.Shards, r.cfg.Rate, r.cfg.Repeats, r.cfg.Duration, r.limited)
+	fmt.Println("| load | p50 ms | p90 ms | p99 ms | p99 of that alone | failed puts | import MiB/s |")
+	fmt.Println("|---|--:|--:|--:|--:|--:|--:|")
+	row := func(name string, puts *putRow, imported float64) {
+		failed := 0.0
+		for _, t := range puts.turns {
+			failed += t.refused + t.ambiguous
+		}
+		fmt.Printf("| %s | %.2f | %.2f | %.2f | %.2f | %.0f | %.1f |\n", name, puts.percentile(50), puts.percentile(90),
+			puts.percentile(99), puts.percentile(99)/r.alone.percentile(99), failed, imported)
+	}
+	row("puts alone", &r.alone, 0)
+	row("puts beside the import", &r.beside, statOf(r.importSlow).Median)
+	fmt.Printf("| import alone | | | | | | %.1f |\n", statOf(r.importAlone).Median)
+}
