@@ -98,6 +98,12 @@ func (o *options) security() ([]grpc.DialOption, error) {
 	return append(opts, o.token...), nil
 }
 
+// LowPriority returns a context whose writes yield to other writes. Use it for bulk loads and other background work. The writes
+// run at full speed while the nodes that they go to have no other writes. Otherwise they wait for a turn, and fail with
+// ErrOverloaded if they get none before their deadline. They always keep a small share of each node. Reads are not affected, and
+// nodes of releases without priorities treat the writes like any others.
+func LowPriority(ctx context.Context) context.Context { return router.WithLowPriority(ctx) }
+
 // DB is a connection to a cluster. It is safe for concurrent use.
 type DB struct {
 	nodes   *nodes

@@ -3,6 +3,7 @@ package engine
 import (
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 )
 
@@ -57,4 +58,30 @@ func TestAnIdleEngineLooksForNoCompactions(t *testing.T) {
 	if strings.Contains(string(stacks), "periodicGranter") {
 		t.Error("Pebble's scheduler runs")
 	}
+}
+
+// TestTheBacklogCountsMemTablesThatWaitForAFlush uses the real clock, because it stalls the disk.
+func TestTheBacklogCountsMemTablesThatWaitForAFlush(t *testing.T) {
+	const memTable = 256 << 10
+	fs := NewMemFS()
+	e, err := Open(Options{Dir: "data", FS: fs, MemTableBytes: memTable})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer e.Close()
+	full := func() int {
+		b, _ := e.Backlog()
+		return b.FullMemTables
+	}
+	release := sync.OnceFunc(fs.HoldTableSyncs())
+	defer release()
+	for i := 0; full() < 2; i++ {
+		if i == 3*memTable>>10 {
+			t.Fatal("the writes have filled three memtables, but the backlog does not show it")
+		}
+		commit(t, e, false, func(b *Batch) { b.Put(userKey(i), ValueHeader{Version: 1}, make([]byte, 1<<10)) })
+	}
+	waitFor(t, "the running flush is announced", func() bool { return len(e.BacklogGrown()) == 1 })
+	release()
+	waitFor(t, "the memtables are flushed", func() bool { return full() == 0 })
 }

@@ -222,8 +222,8 @@ func (e *Engine) Backlog() (l Backlog, ok bool) {
 	return l, true
 }
 
-// BacklogGrown returns a channel, for one reader, that receives a value after a flush or an ingestion. Nothing else makes the
-// backlog grow, so a store that keeps up needs no polling.
+// BacklogGrown returns a channel, for one reader, that receives a value before and after a flush, and after an ingestion. Nothing
+// else makes the backlog grow, so a store that keeps up needs no polling.
 func (e *Engine) BacklogGrown() <-chan struct{} { return e.backlog.Grown() }
 
 // Space returns the level of free space, the free bytes, and the two thresholds in bytes. The figures are at most about a second

@@ -94,6 +94,7 @@ func newListener(e *Engine) *pebble.EventListener {
 			}
 		},
 		FlushBegin: func(pebble.FlushInfo) {
+			e.backlog.FlushBegan()
 			e.flushes.FlushBegan()
 			e.checkpoints.FlushBegan()
 		},

@@ -94,7 +94,8 @@ type Settings struct {
 	NoLeases bool
 	// NoSleep turns quiescence off, so idle shards keep ticking and sending heartbeats.
 	NoSleep bool
-	// NoAdmission turns admission control off, so writes are accepted however far compactions are behind.
+	// NoAdmission turns admission control off, so writes are accepted however far compactions are behind and however long
+	// they would wait. Background work then does not yield to foreground writes.
 	NoAdmission bool
 	// LeaseSupport is how long this node promises another node not to elect replacements for that node's leaders. All nodes should
 	// use the same value. If two nodes differ, the lower value applies. Default 8 ticks, but at least 250 ms.

@@ -45,7 +45,7 @@ func newBackups(m *member) *backups.Service {
 			_, leads := m.meta.Leads()
 			return leads
 		},
-		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive,
+		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield,
 		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})
 }

@@ -16,6 +16,8 @@ type entry struct {
 	desc   *base.Descriptor
 	leader atomic.Uint64 // base.StoreID, 0: unknown
 	skew   atomic.Uint64 // the shard's stamps less our clock, modulo 2^64, if it has refused a session for that
+
+	writes, lowWrites window
 }
 
 func (e *entry) route() Route { return Route{Desc: e.desc, Leader: base.StoreID(e.leader.Load())} }

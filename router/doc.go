@@ -5,6 +5,7 @@
 //
 //	cache    descriptors by key range; a newer epoch evicts the descriptors that it overlaps
 //	policy   the table that maps responses and transport errors to actions; all retries and back-off are here
+//	window   limits the writes in flight to an overloaded shard
 //	Mux      multiplexes operations to one node on one stream, and batches them without timers
 //	near     chooses the nearest replica for reads that any replica may serve
 //	Scan     reads a range across shards, in pages of limited size with a resume key, optionally in parallel

@@ -207,6 +207,7 @@ type stream struct {
 	FrameStream
 	cancel context.CancelFunc
 	traces bool          // its node takes trace contexts
+	lows   bool          // its node takes wire.FlagLowPriority
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -333,7 +334,10 @@ func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 		l.mu.frames[last] = op.Trace.Append(l.mu.frames[last], op.Req)
 		l.mu.traced++
 	}
-	l.mu.frames[last] = op.Append(l.mu.frames[last])
+	at := len(l.mu.frames[last])
+	if l.mu.frames[last] = op.Append(l.mu.frames[last]); op.Low {
+		wire.MarkLow(l.mu.frames[last][at:])
+	}
 	l.mu.bytes += size
 }
 
@@ -470,7 +474,7 @@ func (l *link) ensure() (*stream, error) {
 		return nil, fmt.Errorf("open a stream to %s: %w: %w", l.to, err, ErrNotSent)
 	}
 	l.redial.succeeded()
-	s = &stream{FrameStream: fs, cancel: cancel, traces: takesTraceContext(fs), ended: make(chan struct{})}
+	s = &stream{FrameStream: fs, cancel: cancel, traces: takesTraceContext(fs), lows: takesPriorities(fs), ended: make(chan struct{})}
 	l.mu.Lock()
 	l.mu.stream, l.mu.down, l.mu.opening = s, nil, time.Time{}
 	l.mu.Unlock()
@@ -495,6 +499,9 @@ func (l *link) take(s *stream) [][]byte {
 		for at := 0; at < len(f); at += int(binary.BigEndian.Uint32(f[at:])) {
 			l.mu.slots[uint32(binary.BigEndian.Uint64(f[at+reqOffset:]))].state = slotSent
 			ops++
+			if !s.lows {
+				wire.UnmarkLow(f[at:])
+			}
 		}
 	}
 	l.mux.metrics.ops.Add(float64(ops))

@@ -62,6 +62,9 @@ type request struct {
 	unsure   error     // why it is not known what an earlier copy of the write has done; nil: none has done anything
 	slow     int       // attempts of a write that have used up their time
 	pacer    pacer
+	windowed bool       // it may wait in a window
+	window   *window    // in which it has a place, or nil
+	entered  time.Time  // when it got that place
 	span     trace.Span // of this attempt, or nil
 	untraced bool       // see maxTracedOfMany
 
@@ -80,6 +83,7 @@ func (r *Router) prepare(ctx context.Context, req *request, op wire.Op) {
 	}
 	req.call = r.calls.Get().(*call)
 	req.call.op = op
+	req.call.op.Low = op.Code.HasPriority() && isLowPriority(ctx)
 	if op.Code == wire.OpBatch && len(op.Key) == 0 {
 		var s wire.Sub
 		if _, err := wire.DecodeSub(op.Value, &s); err == nil {
@@ -123,6 +127,12 @@ func (r *Router) target(ctx context.Context, req *request) bool {
 	if err := r.route(ctx, req); err != nil {
 		req.out.err = err
 		return false
+	}
+	if req.windowed && usesWindow(&req.call.op) {
+		if req.out.err = req.enterWindow(ctx, now); req.out.err != nil {
+			return false
+		}
+		now = time.Now()
 	}
 	req.store = 0
 	if req.call.op.AnyReplica() {

@@ -162,10 +162,12 @@ func (r *Router) DoTraced(ctx context.Context, op wire.Op) (wire.Answer, Trace, 
 
 // run repeats attempts until req is over.
 func (r *Router) run(ctx context.Context, req *request) {
+	req.windowed = true // not in runMany, which sends all its operations before it awaits any
 	for !req.over {
 		r.pause(ctx, req.delay)
 		r.send(ctx, req)
 		r.finishAttempt(ctx, req)
+		req.leaveWindow()
 	}
 }
 

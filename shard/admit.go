@@ -2,7 +2,6 @@ package shard
 
 import (
 	"context"
-	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,6 +24,8 @@ import (
 const (
 	// sampleEvery is the time between two samples of a store that is behind.
 	sampleEvery = 500 * time.Millisecond
+	// sampleFlushEvery is the same for a store that is flushing, whose memtables can fill up much faster than L0.
+	sampleFlushEvery = 100 * time.Millisecond
 	// releaseEvery is the least time between two releases: writes that leave together share log entries and syncs.
 	releaseEvery = 4 * time.Millisecond
 	// maxAdmissionWait bounds the queue in time. A write that would wait longer gets Busy.
@@ -49,6 +50,16 @@ type Admission struct {
 	Limits []admission.Limit
 	// Wait is for how long the write that was released last has waited, or 0 if that was more than a second ago.
 	Wait time.Duration
+
+	// FlushCapacity is what flushes keep up with, if it is they that limit Rate; otherwise 0.
+	FlushCapacity float64
+	// Shedding says that the store has just rejected writes because a shard's backlog was too long.
+	Shedding bool
+	// LowRate is the pace of low-priority writes while they wait for foreground writes, otherwise 0. LowBytes are waiting.
+	LowRate  float64
+	LowBytes int64
+	// Pausing says that a backup, a restore or a sweep has just paused for foreground writes.
+	Pausing bool
 }
 
 // admissions applies backpressure: it delays writes while compactions are behind. It is safe for concurrent use.
@@ -57,15 +68,22 @@ type admissions struct {
 	backlog func() (engine.Backlog, bool) // the engine's; tests have their own
 	wake    chan struct{}                 // capacity 1: the loop has to set its timer anew
 
-	limiting atomic.Bool   // the queue is not idle: the one flag that writes look at
+	limiting atomic.Bool   // there is a limit, or a write waits
 	written  atomic.Uint64 // bytes of entries applied
 	ownRate  atomic.Uint64 // for each sender
 
-	waitSeconds prometheus.Histogram
+	foreground foregroundWrites
+	shed       lately // a write was rejected for a shard's backlog
+	yielding   lately // a low-priority write has waited
+	pausing    lately // background work has paused
+
+	waitSeconds, lowWaitSeconds prometheus.Histogram
+	pausedSeconds               prometheus.Counter
 
 	mu struct { // no other lock is taken under it
 		sync.Mutex
 		queue      admission.Queue[WriteRequest]
+		background admission.Background[WriteRequest]
 		control    admission.Controller
 		sampled    time.Duration // when last
 		released   time.Duration // the same
@@ -82,6 +100,11 @@ func (g *admissions) init(s *Store) {
 	g.waitSeconds = f.Histogram("shardd_admission_wait_seconds",
 		"Time that admission control delayed writes because a store's compactions were behind. `shardctl why writes` "+
 			"names the store.", prometheus.ExponentialBuckets(0.002, 2, 11))
+	g.lowWaitSeconds = f.Histogram("shardd_admission_low_priority_wait_seconds",
+		"Time that low-priority writes waited for a turn, because of foreground writes or compactions.",
+		prometheus.ExponentialBuckets(0.002, 2, 13))
+	g.pausedSeconds = f.Counter("shardd_admission_background_pause_seconds_total",
+		"Time that backups, restores and expiry sweeps paused because foreground writes were slow.")
 	gauge := func(name, help string, read func() float64) {
 		f.GaugeFunc("shardd_admission_"+name, help, func() float64 {
 			g.mu.Lock()
@@ -89,23 +112,52 @@ func (g *admissions) init(s *Store) {
 			return read()
 		})
 	}
-	gauge("limit_bytes_per_second", "Write rate that this store accepts while its compactions are behind; 0 means no limit. "+
-		"If the limit persists, add nodes, or give this node a faster disk or more CPUs.",
+	gauge("limit_bytes_per_second", "Write rate that this store accepts while its compactions or flushes are behind; "+
+		"0 means no limit. If the limit persists, add nodes, or give this node a faster disk or more CPUs.",
 		func() float64 { return g.mu.control.Rate })
 	gauge("capacity_bytes_per_second", "Write rate that this store's compactions can sustain, as last measured.",
 		func() float64 { return g.mu.control.Capacity })
 	gauge("waiting_bytes", "Bytes of writes that admission control is delaying on this store.",
-		func() float64 { return float64(g.mu.queue.Bytes()) })
+		func() float64 { return float64(g.mu.queue.Bytes() + g.mu.background.Bytes()) })
+	gauge("low_priority_bytes_per_second", "Rate at which this store's leaders accept low-priority writes while those yield to "+
+		"foreground writes; 0 means that none are yielding.", func() float64 { return g.lowRateLocked(s.clock.Boot()) })
 }
 
 // mustBeAdmitted reports whether admission control may delay a write. The meta shard is exempt, because everything waits for it.
 func mustBeAdmitted(op *wire.Op) bool { return op.Code.Throttled() && op.Shard != base.MetaShard }
 
-// holdBack decides about a valid write. If taken is false it goes on now. Otherwise it waits here if ok, or a refuses it.
-func (g *admissions) holdBack(r *replica, op *wire.Op, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
-	if !mustBeAdmitted(op) || !r.lead.Load().leads {
+// receive decides about a valid write. If taken is false it goes on now. Otherwise it waits here if ok, or a refuses it.
+func (g *admissions) receive(r *replica, op *wire.Op, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
+	if req.state = (writeState{}); !mustBeAdmitted(op) {
 		return a, true, false
 	}
+	if req.state = (writeState{class: foreground, sheddable: op.Sheddable()}); req.Low {
+		req.state.class = lowPriority
+	}
+	switch {
+	case g.store.cfg.NoAdmission || !r.lead.Load().leads:
+		return a, true, false
+	case req.Low:
+		return g.holdLow(r, req, now)
+	}
+	if g.foreground.present.note(now); !g.limiting.Load() {
+		return a, true, false
+	}
+	return g.holdBack(r, req, now)
+}
+
+// behind is the answer to a write that would wait too long for the write rate limit of a store.
+func (s *Store) behind(slowest base.StoreID, shard base.ShardID, wait time.Duration) wire.Answer {
+	ms := uint64(max(wait/4/time.Millisecond, busyStoreMs))
+	if slowest == 0 {
+		return s.overloaded("admission", ms, "too many writes to %s are waiting; write more slowly, or see shardctl why writes", shard)
+	}
+	return s.overloaded("admission", ms, "the flushes or compactions of %s are behind, and writes to %s wait for %s; "+
+		"write more slowly, or see shardctl why writes", slowest, shard, wait.Round(time.Millisecond))
+}
+
+// holdBack is receive for a foreground write while there are write rate limits.
+func (g *admissions) holdBack(r *replica, req *WriteRequest, now time.Duration) (a wire.Answer, ok, taken bool) {
 	s, d, size := g.store, r.desc.Load(), int64(len(req.Raw))
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -119,21 +171,17 @@ func (g *admissions) holdBack(r *replica, op *wire.Op, req *WriteRequest, now ti
 		return a, true, false
 	}
 	ahead := turn - now
-	if op.Code == wire.OpPrepare || op.Code == wire.OpBatch && op.Arg != 0 { // others wait for its locks, or its claim would lapse
+	if !req.state.sheddable { // others wait for its locks, or its claim would lapse
 		turn = min(turn, now+maxPrepareWait)
 	}
 	if ahead > maxAdmissionWait || turn >= req.Deadline || q.Bytes() > 0 && q.Bytes()+size > s.cfg.Limits.StoreQueue {
-		a = s.busy("admission", uint64(max(ahead/4/time.Millisecond, busyStoreMs)))
-		if slowest != 0 {
-			a.Payload = fmt.Appendf(nil, "admission: the compactions of %s are behind, and writes to %s wait for %s; "+
-				"write more slowly, or see shardctl why writes", slowest, r.shard, ahead.Round(time.Millisecond))
-		}
-		return a, false, true
+		return s.behind(slowest, r.shard, ahead), false, true
 	}
 	if first, waits := q.Next(); !waits || turn < first {
 		ctxutil.Poke(g.wake)
 	}
 	q.Charge(d, size, now)
+	req.state.granted = true
 	q.Add(admission.Waiting[WriteRequest]{Write: *req, Shard: r.shard, Size: size, Since: now, Turn: turn})
 	return a, true, true
 }
@@ -193,9 +241,9 @@ func (g *admissions) poll(grown bool) (next time.Duration, worked bool) {
 	s := g.store
 	now := s.clock.Boot()
 	g.mu.Lock()
-	behind, sampled := g.mu.control.Behind, g.mu.sampled
+	every, sampled := g.samplePeriodLocked(), g.mu.sampled
 	g.mu.Unlock()
-	if behind && now-sampled >= sampleEvery || !behind && grown {
+	if now-sampled >= every || grown && every != sampleEvery {
 		g.sample(now)
 	}
 
@@ -212,29 +260,52 @@ func (g *admissions) poll(grown bool) (next time.Duration, worked bool) {
 		}
 		s.write(reqs, true)
 	}
+	worked = g.releaseLow(now) || len(due) > 0
 
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if q.Done(due); len(due) > 0 {
 		g.mu.released, g.mu.waited = now, now-due[len(due)-1].Since
 	}
-	g.limiting.Store(!q.Idle())
+	g.limiting.Store(!q.Idle() || g.mu.background.Bytes() > 0)
 	next = never
-	if g.mu.control.Behind {
-		next = g.mu.sampled + sampleEvery - now
+	if every := g.samplePeriodLocked(); every != never {
+		next = g.mu.sampled + every - now
 	} else if !q.Idle() {
 		next = sampleEvery // for limits that lapse
 	}
 	if turn, ok := q.Next(); ok {
 		next = min(next, max(turn-now, releaseEvery))
 	}
-	return next, len(due) > 0
+	if turn, ok := g.mu.background.Next(q, g.foreground.present.at(now)); ok {
+		next = min(next, max(turn-now, releaseEvery), linger/4) // foreground writes may end, or a limit may be lifted
+	}
+	return next, worked
+}
+
+// samplePeriodLocked returns the time from one sample to the next, or never if the next flush is soon enough.
+func (g *admissions) samplePeriodLocked() time.Duration {
+	switch c := &g.mu.control; {
+	case c.Behind:
+		return sampleEvery
+	case c.Flushing:
+		return sampleFlushEvery
+	}
+	return never
+}
+
+func (g *admissions) lowRateLocked(now time.Duration) float64 {
+	if !g.yielding.at(now) || !g.foreground.present.at(now) {
+		return 0
+	}
+	return g.mu.background.Pacer.Rate()
 }
 
 func sampleOf(b *engine.Backlog) admission.Sample {
 	return admission.Sample{
 		Sublevels: b.Sublevels, Debt: float64(b.DebtBytes) / float64(max(b.DebtLimit, 1)), Blocked: b.Blocked != "",
 		Backlog: b.L0Bytes + b.DebtBytes, MemTable: b.MemTableBytes, Flushed: b.FlushedBytes, Ingested: b.IngestedBytes, Busy: b.Busy,
+		MemTables: b.FullMemTables, FlushBusy: b.FlushBusy,
 	}
 }
 
@@ -261,13 +332,15 @@ func (g *admissions) sample(now time.Duration) {
 	g.ownRate.Store(uint64(c.SenderRate()))
 
 	switch {
+	case c.Rate > 0 && was.Rate == 0 && c.FlushCapacity > 0:
+		s.log.Info("writes are limited: flushes are behind", "bytes_per_second", uint64(c.Rate), "full_memtables", b.FullMemTables)
 	case c.Rate > 0 && was.Rate == 0:
 		s.log.Info("writes are limited: compactions are behind", "bytes_per_second", uint64(c.Rate), "l0_sublevels", b.Sublevels,
 			"debt_bytes", b.DebtBytes)
 	case c.Rate == 0 && was.Rate > 0 && b.Blocked != "":
 		s.log.Warn("writes are no longer limited: compactions cannot run", "reason", b.Blocked, "l0_sublevels", b.Sublevels)
 	case c.Rate == 0 && was.Rate > 0:
-		s.log.Info("writes are no longer limited: compactions have caught up", "after", lasted.Round(time.Second))
+		s.log.Info("writes are no longer limited: flushes and compactions have caught up", "after", lasted.Round(time.Second))
 	}
 }
 
@@ -277,6 +350,9 @@ func (g *admissions) close() {
 	g.mu.closed = true
 	left := g.mu.queue.Take(never)
 	g.mu.queue.Done(left)
+	low := g.mu.background.Expire(never)
+	g.mu.background.Done(low)
+	left = append(left, low...)
 	g.mu.Unlock()
 	for i := range left {
 		req, a := &left[i].Write, answerText(wire.Unavailable, "store is stopping")
@@ -296,6 +372,8 @@ func (g *admissions) Admission() Admission {
 	a := Admission{
 		Off: g.store.cfg.NoAdmission, Backlog: b, Pressure: sampleOf(&b).Pressure(),
 		Capacity: g.mu.control.Capacity, Rate: g.mu.control.Rate, Limits: g.mu.queue.Limits(),
+		FlushCapacity: g.mu.control.FlushCapacity, Shedding: g.shed.at(now), Pausing: g.pausing.at(now),
+		LowRate: g.lowRateLocked(now), LowBytes: g.mu.background.Bytes(),
 	}
 	if now-g.mu.released <= time.Second {
 		a.Wait = g.mu.waited

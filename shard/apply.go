@@ -498,6 +498,7 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 			p.trace.applied.set(now)
 		}
 	}
+	s.admissions.noteApplied(r, run.ents, run.waits, now)
 	for i := range run.answers {
 		a := &run.answers[i]
 		a.waiter.Complete(a.req, a.answer)

@@ -40,6 +40,9 @@ type WriteRequest struct {
 	Deadline time.Duration // on Clock.Boot; 0 means Config.RequestTimeout from now
 	Waiter   Waiter
 	Trace    *Trace // nil: not traced
+	Low      bool   // the write yields to foreground writes (priority.go)
+
+	state writeState
 }
 
 // ReadRequest asks for a linearizable read of a shard at this store.
@@ -79,7 +82,8 @@ type Config struct {
 	Liveness *liveness.Monitor
 	// NoSleep keeps replicas awake that could quiesce. Their leaders send heartbeats less often instead (quiesce.go).
 	NoSleep bool
-	// NoAdmission lets writes in however far compactions are behind, here or on the stores of followers (admit.go).
+	// NoAdmission lets writes in however far compactions are behind, here or on the stores of followers (admit.go). It also turns
+	// off load shedding (overload.go) and priorities (priority.go).
 	NoAdmission bool
 
 	// Indexes asks leaders on other stores for read indexes. Without it this store serves reads only of shards that it

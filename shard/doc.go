@@ -16,6 +16,7 @@
 //	propose.go, apply.go, trace.go    the path of a write
 //	deferred.go                       busy followers apply several entries together
 //	admit.go                          backpressure while compactions are behind             admissions
+//	overload.go, priority.go          load shedding; background work that yields            admissions
 //	reads.go, follower_reads.go       the paths of a read                                   asks
 //	locks.go, lockqueue.go            two-phase commit locks, and waiting for them          locks
 //	resolves.go                       outcomes of batches that are not applied yet

@@ -31,6 +31,11 @@ const (
 	// faster than a busy node removes them.
 	sweepBytes = 1 << 20
 
+	// While foreground writes suffer, an Expire holds yieldingExpireBytes and is followed by a pause. That ends for rows that are
+	// yieldUntilLate overdue, so that the sweeper keeps up with any rate of expiries that it could keep up with at full speed.
+	yieldingExpireBytes = expireBytes / 16
+	yieldUntilLate      = time.Second
+
 	// maxPasses run at once, enough to outlast one that waits for its timeout. If each waited for the one before, a stall of the
 	// disk would count twice for the rows that fall due during it, and a shard without a quorum would delay all others.
 	maxPasses = int(sweepTimeout/sweepInterval) + 1
@@ -83,6 +88,8 @@ type sweeper struct {
 	write    func([]WriteRequest)
 	clock    clock.Clock
 	log      *slog.Logger
+
+	admissions *admissions // says when to yield
 
 	swept atomic.Uint64 // the first pass has seen all entries below this expiry
 	left  atomic.Uint64 // lowest expiry that the second pass has yet to look at
@@ -295,8 +302,12 @@ func (w *sweeper) sweep(ctx context.Context, groups map[*replica][]engine.Expiri
 // expireFirst proposes one Expire for the first of entries, and passes to done those that are next. Entries without a row wake no
 // shard.
 func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(rest []engine.Expiring)) error {
-	n := 0
-	for size := 0; n < len(entries) && size < expireBytes; n++ {
+	n, limit, began := 0, expireBytes, w.clock.Boot()
+	yields := w.admissions.suffering(began) && w.clock.Wall().Sub(wire.TimeOf(entries[0].Expiry)) < yieldUntilLate
+	if yields {
+		limit = yieldingExpireBytes
+	}
+	for size := 0; n < len(entries) && size < limit; n++ {
 		size += len(entries[n].Key) + expireStepBytes
 	}
 	rows, unread, err := w.engine.PruneExpiring(entries[:n], expireValueBytes)
@@ -319,6 +330,10 @@ func (w *sweeper) expireFirst(r *replica, entries []engine.Expiring, done func(r
 			rest = nil
 		}
 		w.log.Debug("swept expired rows", "shard", d.Shard, "rows", len(rows), "late", late, "outcome", a.Code)
+		if yields && len(rest) > 0 {
+			time.AfterFunc(w.admissions.pauseAfter(w.clock.Boot()-began), func() { done(rest) })
+			return
+		}
 		done(rest)
 	})
 	return nil

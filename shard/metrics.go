@@ -117,7 +117,9 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 			"how"),
 		indexAsks: f.CounterVec("index_questions_total", "Read index requests sent to leaders, by result.", "answer"),
 
-		busy:    f.CounterVec("busy_total", "Requests rejected because of a memory limit, the shard size limit, or too long a wait for locks.", "limit"),
+		busy: f.CounterVec("busy_total", "Requests rejected as Busy, by the limit that they met: a memory limit, `shard-size`, "+
+			"`admission` (flushes or compactions are behind), `overload` (a shard's backlog is too long), `deadline` (too little time is "+
+			"left for a commit) or `low-priority` (no turn in time). Too long a wait for locks also counts.", "limit"),
 		refusal: f.CounterVec("refused_total", "Requests rejected on arrival, by response code.", "code"),
 		drops:   f.CounterVec("messages_dropped_total", "Raft messages dropped, by reason.", "reason"),
 		faults:  f.Counter("faults_total", "Replicas that stopped because of an error."),

@@ -30,6 +30,8 @@ type proposal struct {
 	reqs        []WriteRequest
 	open        int    // reqs without an answer
 	trace       *Trace // of one of reqs that is followed
+	foreground  bool   // one of reqs is a foreground write
+	lowBytes    int64  // of those with low priority
 }
 
 var proposalPool = sync.Pool{New: func() any { return new(proposal) }}
@@ -56,7 +58,7 @@ const (
 //	Ambiguous                                     proposed, and nobody here learned what became of it
 //
 // Requests of one call for one shard keep their order, unless they wait for locks, or pass others in admission
-// because they hold locks or a claim.
+// because they hold locks or a claim, or have a higher priority.
 func (s *Store) Write(reqs []WriteRequest) { s.write(reqs, false) }
 
 // write is Write. admitted says that the requests have waited for their turn already (admit.go).
@@ -122,8 +124,8 @@ func (r *replica) admit(req *WriteRequest, now time.Duration, admitted bool) (wi
 		return a, false
 	}
 	req.Deadline = s.deadline(req.Deadline, now)
-	if !admitted && s.admissions.limiting.Load() {
-		if a, ok, taken := s.admissions.holdBack(r, &op, req, now); taken {
+	if !admitted {
+		if a, ok, taken := s.admissions.receive(r, &op, req, now); taken {
 			return a, ok
 		}
 	}
@@ -168,6 +170,9 @@ func (r *replica) enqueue(req *WriteRequest, op *wire.Op, now time.Duration) (wi
 		if s.used.queue.Load()+size > lim.StoreQueue {
 			return s.busy("store-queue", busyStoreMs), false
 		}
+	}
+	if a, ok := r.refuseForDelayLocked(req, now); !ok {
+		return a, false
 	}
 	in.writeBytes.Add(size)
 	s.used.queue.Add(size)
@@ -267,11 +272,12 @@ func (w *worker) propose(r *replica) {
 	rw.blocked = false
 	version := r.desc.Load().Epoch.Version
 	wall := wire.StampAt(s.clock.Wall())
+	fastest := r.fastestCommit(w.now)
 	var ents []raftpb.Entry
 	done, total := 0, 0
 	for done < len(rw.writes) && total < s.cfg.PassBytes/4 {
 		n, size := rw.takeEntry(done, s.cfg.EntryBytes)
-		if rw.uncommitted > 0 && (rw.uncommitted+int64(size) > s.cfg.Limits.GroupUncommitted ||
+		if held := r.in.uncommitted.Load(); held > 0 && (held+int64(size) > s.cfg.Limits.GroupUncommitted ||
 			s.used.uncommitted.Load()+int64(size) > s.cfg.Limits.StoreUncommitted) {
 			rw.blocked = true
 			break
@@ -288,7 +294,12 @@ func (w *worker) propose(r *replica) {
 				r.complete(req.Waiter, req.Req, r.mismatchOf(&op))
 			case req.Deadline <= w.now:
 				r.complete(req.Waiter, req.Req, wire.Answer{Code: wire.TimedOut})
+			case req.state.sheddable && req.Deadline-w.now < min(fastest, shortDeadline):
+				r.complete(req.Waiter, req.Req, r.tooLate(req.Deadline-w.now, fastest))
 			default:
+				if p.foreground = p.foreground || req.state.class == foreground; req.state.class == lowPriority {
+					p.lowBytes += int64(len(req.Raw))
+				}
 				data = append(data, req.Raw...)
 				req.Raw = nil // in the entry now
 				if req.Trace != nil && p.trace == nil {
@@ -307,9 +318,10 @@ func (w *worker) propose(r *replica) {
 		}
 		p.id, p.open, p.at = s.proposals.Add(1), len(p.reqs), w.now
 		h := wire.EntryHeader{Kind: wire.EntryData, Count: uint32(len(p.reqs)), Proposal: p.id, Stamp: wall}
+		h.Hint = s.admissions.hint(r, p, w.now)
 		h.Append(data[:0])
 		p.bytes = int64(len(data))
-		rw.uncommitted += p.bytes
+		r.in.uncommitted.Add(p.bytes)
 		s.used.uncommitted.Add(p.bytes)
 		ents = append(ents, raftpb.Entry{Data: data})
 		rw.unbound = append(rw.unbound, p)
@@ -392,7 +404,7 @@ func (s *Store) answerWrite(r *replica, p *proposal, a wire.Answer) {
 }
 
 func (s *Store) uncount(r *replica, p *proposal) {
-	r.worker.uncommitted -= p.bytes
+	r.in.uncommitted.Add(-p.bytes)
 	s.used.uncommitted.Add(-p.bytes)
 }
 

@@ -146,16 +146,15 @@ type replicaWorker struct {
 	nonvoter    bool // according to the applied configuration (V13)
 
 	// Requests (propose.go, reads.go).
-	blocked     bool             // writes wait for uncommitted entries to commit
-	freezing    bool             // writes wait for the outcome of a proposed Freeze
-	orphans     uint16           // sweeps that pending writes have waited since the leadership was lost
-	writes      []WriteRequest   // not yet proposed
-	unbound     []*proposal      // proposed in this step, before Ready
-	pending     []*proposal      // in (term, index) order
-	uncommitted int64            // bytes of pending and unbound
-	reads       []ReadRequest    // not yet assigned to a read index
-	indexes     []readIndex      // requested, oldest first
-	calls       []func(*replica) // taken from the inbox, not run
+	blocked  bool             // writes wait for uncommitted entries to commit
+	freezing bool             // writes wait for the outcome of a proposed Freeze
+	orphans  uint16           // sweeps that pending writes have waited since the leadership was lost
+	writes   []WriteRequest   // not yet proposed
+	unbound  []*proposal      // proposed in this step, before Ready
+	pending  []*proposal      // in (term, index) order
+	reads    []ReadRequest    // not yet assigned to a read index
+	indexes  []readIndex      // requested, oldest first
+	calls    []func(*replica) // taken from the inbox, not run
 	trackedEntries
 
 	// Membership and merges (membership.go, merge.go).
@@ -218,10 +217,12 @@ type inbox struct {
 	confs       []confResult
 	park        func(ok bool)
 	awaitedAcks []awaitedAck
+	delay       *leaderDelay // nil until the replica gets a write as the leader
 
-	msgBytes   int64
-	writeBytes atomic.Int64 // unproposed, here and in worker.writes
-	readCount  atomic.Int64 // unanswered, wherever they are
+	msgBytes    int64
+	writeBytes  atomic.Int64 // unproposed, here and in worker.writes
+	uncommitted atomic.Int64 // bytes of worker.pending and worker.unbound
+	readCount   atomic.Int64 // unanswered, wherever they are
 }
 
 // rareInbox is the part of an inbox that is empty nearly always.

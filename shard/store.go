@@ -118,7 +118,7 @@ func (s *Store) initParts() {
 	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
 	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate}
 	s.suspects = suspects{replicas: &s.replicas, tick: cfg.Tick, electionTick: cfg.ElectionTick}
-	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, clock: s.clock, log: s.log}
+	s.sweeper = sweeper{engine: s.engine, replicas: &s.replicas, write: s.Write, admissions: &s.admissions, clock: s.clock, log: s.log}
 	s.sweeper.init(cfg.Registerer)
 
 	s.admissions.init(s)

@@ -84,13 +84,23 @@ func (s *Stream) EarlyPages() bool {
 const traceContext = "shardd-trace-context"
 
 // TakesTraceContext reports, on the dialling side, whether the node has asked for trace contexts.
-func (s *Stream) TakesTraceContext() bool {
+func (s *Stream) TakesTraceContext() bool { return s.announces(traceContext) }
+
+// priorities is the header by which a node says that it knows wire.FlagLowPriority. A node that does not send it would reject
+// writes with that flag.
+const priorities = "shardd-priorities"
+
+// TakesPriorities reports, on the dialling side, whether the node knows the priorities of writes.
+func (s *Stream) TakesPriorities() bool { return s.announces(priorities) }
+
+// announces reports whether the node has sent a header.
+func (s *Stream) announces(name string) bool {
 	cs, ok := s.s.(grpc.ClientStream)
 	if !ok {
 		return false
 	}
 	header, err := cs.Header() // it came before the greeting
-	return err == nil && len(header.Get(traceContext)) > 0
+	return err == nil && len(header.Get(name)) > 0
 }
 
 // openTimeout bounds how long OpenBatch waits for the node's first frame.
@@ -143,13 +153,18 @@ type BatchService struct {
 	Accept func() (serve func(Class, *Stream) error, err error)
 	// TraceContext asks for trace contexts between the operations of a frame.
 	TraceContext bool
+	// Priorities says that writes may have wire.FlagLowPriority.
+	Priorities bool
 }
 
 // Register adds the service to a server made with ServerOptions.
 func (b BatchService) Register(r grpc.ServiceRegistrar) {
-	var header metadata.MD
+	header := metadata.MD{}
 	if b.TraceContext {
-		header = metadata.Pairs(traceContext, "1")
+		header.Set(traceContext, "1")
+	}
+	if b.Priorities {
+		header.Set(priorities, "1")
 	}
 	handler := func(class Class) grpc.StreamHandler {
 		return func(_ any, ss grpc.ServerStream) error {

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"sync"
 	"time"
@@ -18,7 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
-// Goodput under overload. Closed loops find the capacity of three nodes. An open loop then starts puts on a fixed schedule,
+// Goodput under overload. A search finds the capacity of three nodes. An open loop then starts puts on a fixed schedule,
 // however many are still in flight, at multiples of that capacity. The nodes have CPU limits, so that the load generator has the
 // CPU time to outrun them.
 
@@ -26,6 +27,7 @@ import (
 type overloadConfig struct {
 	scaleConfig
 	Loads    []float64
+	Capacity float64
 	Deadline time.Duration
 	DBs      int
 }
@@ -36,6 +38,7 @@ func overloadCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error { return runOverload(cmd.Context(), cfg) }}
 	f := c.Flags()
 	f.Float64SliceVar(&cfg.Loads, "loads", []float64{0.5, 1, 2, 3}, "offered loads, as multiples of the capacity")
+	f.Float64Var(&cfg.Capacity, "capacity", 0, "puts per second that count as the capacity (default: search for it)")
 	f.DurationVar(&cfg.Deadline, "deadline", time.Second, "deadline of each put in the open loop")
 	f.IntVar(&cfg.DBs, "connections", 1, "Go clients that share the load")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each load")
@@ -64,6 +67,7 @@ type putTurn struct {
 	latencies          []time.Duration // of the puts that were acknowledged within their deadline, sorted
 	refused, ambiguous float64         // an acknowledgement after the deadline counts as ambiguous
 	lapses, terms      float64
+	generator          float64 // cores that this process used
 }
 
 func (t putTurn) goodput() float64 { return float64(len(t.latencies)) / t.seconds }
@@ -85,7 +89,7 @@ type putRecorder struct {
 
 // put runs one put. Its latency and its deadline count from the time at which it was due.
 func (l *putLoad) put(ctx context.Context, due time.Time, rec *putRecorder) {
-	ctx, cancel := context.WithDeadline(ctx, due.Add(l.deadline))
+	ctx, cancel := context.WithDeadline(context.WithoutCancel(ctx), due.Add(l.deadline)) // or all puts would share one lock
 	defer cancel()
 	key := fmt.Appendf(slices.Clip(l.prefixes[rand.IntN(len(l.prefixes))]), "/%d", rand.IntN(500))
 	_, err := l.dbs[rand.IntN(len(l.dbs))].All().Put(ctx, key, l.value)
@@ -165,6 +169,7 @@ func runOverload(ctx context.Context, cfg overloadConfig) (err error) {
 	if cfg.Repeats < 1 || cfg.DBs < 1 || cfg.Duration <= 0 || cfg.Deadline <= 0 || len(cfg.Loads) == 0 || slices.Min(cfg.Loads) <= 0 {
 		return errors.New("--repeats, --connections, --duration, --deadline and --loads must be above 0")
 	}
+	debug.SetGCPercent(800) // each GC cycle visits the stacks of tens of thousands of waiting puts
 	work, err := scratch(cfg.Work)
 	if err != nil {
 		return err
@@ -194,14 +199,19 @@ func runOverload(ctx context.Context, cfg overloadConfig) (err error) {
 	closed.deadline = 10 * time.Second // the client's default
 
 	measure := func(r *putRow) (err error) {
+		began, cpu := time.Now(), ownCPU()
 		t := r.run()
+		t.generator = (ownCPU() - cpu).Seconds() / time.Since(began).Seconds()
 		t.lapses, t.terms, err = c.disruptions(ctx)
 		r.turns = append(r.turns, t)
 		return err
 	}
 	var rows []*putRow
-	capacity := 0.0
-	for _, clients := range []int{256, 2048} {
+	capacity, closedLoops := cfg.Capacity, []int{256, 2048}
+	if capacity > 0 {
+		closedLoops = nil
+	}
+	for _, clients := range closedLoops {
 		r := &putRow{name: fmt.Sprintf("closed loop, %d clients", clients), run: func() putTurn {
 			return closed.closedLoop(ctx, clients, cfg.Warmup/2, cfg.Duration)
 		}}
@@ -212,13 +222,21 @@ func runOverload(ctx context.Context, cfg overloadConfig) (err error) {
 		}
 		rows, capacity = append(rows, r), max(capacity, r.median(putTurn.goodput))
 	}
+	// Batches grow with the load, so an open loop may get more through than any closed one.
+	for rising := cfg.Capacity <= 0; rising && ctx.Err() == nil; {
+		goodput := open.openLoop(ctx, 1.5*capacity, cfg.Warmup, cfg.Duration).goodput()
+		rising, capacity = goodput > 1.4*capacity, max(capacity, goodput)
+	}
+	if _, _, err := c.disruptions(ctx); err != nil {
+		return err
+	}
 	for _, load := range cfg.Loads {
-		rows = append(rows, &putRow{name: fmt.Sprintf("%g x capacity", load), run: func() putTurn {
+		rows = append(rows, &putRow{name: fmt.Sprintf("%g x capacity: %.0f/s", load, load*capacity), run: func() putTurn {
 			return open.openLoop(ctx, load*capacity, cfg.Warmup, cfg.Duration)
 		}})
 	}
 	for range cfg.Repeats {
-		for _, r := range rows[2:] {
+		for _, r := range rows[len(closedLoops):] {
 			if err := measure(r); err != nil {
 				return err
 			}
@@ -240,13 +258,14 @@ func randomText(n int) []byte {
 
 func reportOverload(cfg overloadConfig, rows []*putRow) {
 	fmt.Printf("%s. Three nodes, each with %s of CPU time in %s. Puts of 1 KiB with a deadline of %s, %d alternating repeats of %s "+
-		"after %s. The capacity is the rate of the faster closed loop, and the peak is the highest goodput of an open loop. Lapses of "+
-		"store liveness and leader changes are totals, and the other figures are medians.\n\n",
+		"after %s. The capacity is the highest goodput in a search before the repeats, and the peak is the highest in the table. "+
+		"Lapses of store liveness and leader changes are totals, and the other figures are medians.\n\n",
 		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Deadline, cfg.Repeats, cfg.Duration, cfg.Warmup)
-	fmt.Println("| load | goodput/s | of the peak | refused/s | ambiguous/s | p50 ms | p99 ms | lapses | leader changes |")
-	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|--:|")
+	fmt.Println("| load | goodput/s | of the peak | refused/s | ambiguous/s | p50 ms | p99 ms | lapses | leader changes | " +
+		"generator cores |")
+	fmt.Println("|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
 	peak := 0.0
-	for _, r := range rows[2:] {
+	for _, r := range rows {
 		peak = max(peak, r.median(putTurn.goodput))
 	}
 	for _, r := range rows {
@@ -254,8 +273,9 @@ func reportOverload(cfg overloadConfig, rows []*putRow) {
 		for _, t := range r.turns {
 			lapses, terms = lapses+t.lapses, terms+t.terms
 		}
-		fmt.Printf("| %s | %.0f | %.2f | %.0f | %.0f | %.0f | %.0f | %.0f | %.0f |\n", r.name, r.median(putTurn.goodput),
+		fmt.Printf("| %s | %.0f | %.2f | %.0f | %.0f | %.0f | %.0f | %.0f | %.0f | %.1f |\n", r.name, r.median(putTurn.goodput),
 			r.median(putTurn.goodput)/peak, r.median(func(t putTurn) float64 { return t.refused / t.seconds }),
-			r.median(func(t putTurn) float64 { return t.ambiguous / t.seconds }), r.percentile(50), r.percentile(99), lapses, terms)
+			r.median(func(t putTurn) float64 { return t.ambiguous / t.seconds }), r.percentile(50), r.percentile(99), lapses, terms,
+			r.median(func(t putTurn) float64 { return t.generator }))
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -319,6 +320,9 @@ func (in *incident) slowDisk() bool {
 	delay := in.dice.between(50*time.Millisecond, 5*time.Second)
 	in.strike("the syncs of %s take %s, for %s", m, delay, in.lasts)
 	m.Disk().DelayLogSyncs(delay)
+	var flooding sync.WaitGroup
+	flooding.Go((&incident{cluster: in.cluster, storm: in.storm, dice: in.dice.fork()}).flood)
+	defer flooding.Wait()
 	in.endure(false)
 	if in.dice.oneIn(2) { // much is unsynced now
 		in.strike("%s loses power, and starts with a fast disk", m)

@@ -79,7 +79,7 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 
 	s.registers = workload.NewRegisters(s.timeline, s.db, registerPrefixes, 2)
 	s.registers.DBs, s.registers.Pace = []*client.DB{s.db, second, bare}, s.rhythm.wait
-	s.registers.Keys, s.registers.Seed = 2, s.dice.Uint64()
+	s.registers.Keys, s.registers.Seed, s.registers.LowPriority = 2, s.dice.Uint64(), true
 
 	s.transactions = workload.NewTransactions(s.timeline, second, bare, s.dice.Uint64())
 	s.transactions.Pace, s.transactions.ClockError = s.rhythm.wait, s.scenario.clockError

@@ -48,6 +48,8 @@ type Registers struct {
 	Pace  Pacer  // nil: only Pause holds the clients back
 	Keys  int    // how many registers of a shard a round uses, at most RegistersPerShard
 	Seed  uint64 // decides the operations
+	// LowPriority gives every third write low priority.
+	LowPriority bool
 
 	t      testing.TB
 	rec    history.Recorder
@@ -137,6 +139,9 @@ func (c *registerClient) step(shard, n int) {
 	// Not the round's context: an operation under way at the end of a round is seen to its end.
 	ctx, cancel := context.WithTimeout(context.Background(), c.Timeout)
 	defer cancel()
+	if c.LowPriority && n%3 == 2 {
+		ctx = client.LowPriority(ctx)
+	}
 	began := time.Now()
 	defer func() {
 		if took := time.Since(began); took > slowOperation && c.Pace == nil {

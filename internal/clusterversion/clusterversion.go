@@ -27,6 +27,7 @@ const (
 	// fast a store takes writes.
 	V3 Version = 3
 	// V4 changes nothing in a store's files.
+	// The header of a log entry may have a hint about the priority of its writes.
 	V4 Version = 4
 
 	// Oldest and Latest are the range that this binary speaks.

@@ -246,7 +246,8 @@ func Table(c *Config) []*Setting {
 				"of the memory, but at most 256MiB."},
 		{Name: "admission", Value: boolVar(nil, true), Field: "NoAdmission", Doc: "Apply backpressure: when compactions fall " +
 			"behind on a leader's or a follower's node, slow writes to the rate that compactions can sustain. If false, bursts " +
-			"run at full speed for longer, and reads slow down as the engine's level 0 grows. Use the same value on all nodes."},
+			"run at full speed for longer, and reads slow down as the engine's level 0 grows. Nodes then also accept writes however " +
+			"long their queues are, and background work does not yield. Use the same value on all nodes."},
 		{Name: "row-cache", Value: bytesVar(&c.RowCacheBytes, defaults.RowCacheBytes), Field: "RowCacheBytes",
 			Doc: "Size of the cache of frequently read rows, in addition to the block cache. -1 disables the row cache. With less " +
 				"than 2GiB of memory, the default is 1/32 of the memory. With more than 32GiB, it is 1/512 of the memory, but at most " +

@@ -53,7 +53,7 @@ const entryVersion = 1
 
 // EntryHeaderSize is the fixed part of a log entry's data, in bytes:
 //
-//	0 u8 layout version | 1 u8 kind | 2 u16 reserved | 4 u32 operations | 8 u64 proposal id | 16 u64 version stamp
+//	0 u8 layout version | 1 u8 kind | 2 u8 hint | 3 u8 reserved | 4 u32 operations | 8 u64 proposal id | 16 u64 version stamp
 //	24 operations, each exactly as it came on the wire
 //
 // An empty entry (no data at all) is raft's own: a new leader's first, or a refused conf change.
@@ -64,6 +64,7 @@ const EntryHeaderSize = 24
 // it above the shard's last stamp, and each operation takes the next one.
 type EntryHeader struct {
 	Kind     EntryKind
+	Hint     EntryHint
 	Count    uint32
 	Proposal uint64
 	Stamp    uint64
@@ -71,7 +72,7 @@ type EntryHeader struct {
 
 // Append encodes the header at the end of buf.
 func (h *EntryHeader) Append(buf []byte) []byte {
-	buf = append(buf, entryVersion, byte(h.Kind), 0, 0)
+	buf = append(buf, entryVersion, byte(h.Kind), byte(h.Hint), 0)
 	buf = binary.BigEndian.AppendUint32(buf, h.Count)
 	buf = binary.BigEndian.AppendUint64(buf, h.Proposal)
 	return binary.BigEndian.AppendUint64(buf, h.Stamp)
@@ -91,11 +92,12 @@ func DecodeEntry(data []byte) (EntryHeader, []byte, error) {
 		}
 		return EntryHeader{}, nil, fmt.Errorf("a Raft entry with layout version %d and kind %d is not known to this binary: %w", data[0], data[1], err)
 	}
-	if data[2]|data[3] != 0 {
-		return EntryHeader{}, nil, fmt.Errorf("the reserved bytes of a Raft entry are %x, want zero: %w", data[2:4], base.ErrCorrupt)
+	if !HintOf(data).known() || data[3] != 0 {
+		return EntryHeader{}, nil, fmt.Errorf("the hint and the reserved byte of a Raft entry are %x, want a known hint and zero: %w",
+			data[2:4], base.ErrCorrupt)
 	}
 	return EntryHeader{
-		Kind: EntryKind(data[1]), Count: binary.BigEndian.Uint32(data[4:]),
+		Kind: EntryKind(data[1]), Hint: HintOf(data), Count: binary.BigEndian.Uint32(data[4:]),
 		Proposal: binary.BigEndian.Uint64(data[8:]), Stamp: binary.BigEndian.Uint64(data[16:]),
 	}, data[EntryHeaderSize:], nil
 }

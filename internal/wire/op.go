@@ -81,6 +81,8 @@ type Op struct {
 	Trace *TraceContext
 	// Began is the stamp at which a read first met an expired row at this node, or 0. It is no part of the encoding either.
 	Began uint64
+	// Low says that the write has low priority. Append does not encode it; see FlagLowPriority.
+	Low bool
 }
 
 // stale reports whether the encoding holds MaxAge.

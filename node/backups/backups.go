@@ -68,6 +68,8 @@ type Config struct {
 	Leads  func() bool
 	// LastRestore is restore.LastActive.
 	LastRestore func(context.Context, placement.KV) (time.Time, error)
+	// Yield is shard.Store.Yield. If it is nil, backups never pause for foreground writes.
+	Yield func(ctx context.Context, worked time.Duration)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)

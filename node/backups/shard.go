@@ -92,6 +92,7 @@ type shardWriter struct {
 	shard   backup.Shard
 	limit   *rate.Limiter // nil: none
 	stretch struct{ bytes, rows int }
+	rested  time.Duration // when the stretch began
 
 	read, written atomic.Uint64 // bytes that are not reported yet
 }
@@ -116,6 +117,7 @@ func (w *shardWriter) write(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+	w.rested = w.s.cfg.Clock.Boot()
 	changed, err := w.changes(ctx)
 	if err != nil {
 		return err
@@ -175,11 +177,15 @@ func (w *shardWriter) rest(ctx context.Context) error {
 	size := w.stretch.bytes
 	w.stretch.bytes, w.stretch.rows = 0, 0
 	w.read.Add(uint64(size))
+	if yield := w.s.cfg.Yield; yield != nil {
+		yield(ctx, w.s.cfg.Clock.Boot()-w.rested)
+	}
 	runtime.Gosched()
 	for ; w.limit != nil && size > 0; size -= burstBytes {
 		if err := w.limit.WaitN(ctx, min(size, burstBytes)); err != nil {
 			return err
 		}
 	}
+	w.rested = w.s.cfg.Clock.Boot()
 	return ctx.Err()
 }

@@ -98,6 +98,14 @@ func (s *Service) stageTables(set engine.TableSet, size uint64, fill func(engine
 	return err
 }
 
+// stretch is the work of a restore between two chances to yield to foreground writes.
+type stretch struct {
+	began time.Duration
+	bytes int
+}
+
+const stretchBytes = 64 << 10
+
 // readRows passes on the rows of files whose new keys lie in span. Each file is read to its end, where its checksum is checked.
 func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files []backup.File, span wire.Span, add engine.RowFunc) error {
 	storage, err := backup.Open(req.Url, s.cfg.Storage)
@@ -108,7 +116,7 @@ func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files 
 	const burst = base.MaxKeySize + 1 + base.MaxValueSize
 	limiter := rate.NewLimiter(rate.Limit(req.BytesPerSecond), burst)
 	limiter.AllowN(time.Now(), burst) // or many small pieces would pass at any speed
-	key := base.UserKey(req.ToPrefix)
+	key, work := base.UserKey(req.ToPrefix), stretch{began: s.cfg.Clock.Boot()}
 	for _, f := range files {
 		err := backup.ReadFile(ctx, storage, f, func(row backup.Row) error {
 			rest, ok := bytes.CutPrefix(row.Key, req.Prefix)
@@ -120,9 +128,15 @@ func (s *Service) readRows(ctx context.Context, req *pb.StageRowsRequest, files 
 					row.Key, n, base.MaxKeySize, errBadKey)
 			}
 			if req.BytesPerSecond > 0 {
+				from := s.cfg.Clock.Boot()
 				if err := limiter.WaitN(ctx, len(key)+len(row.Value)); err != nil {
 					return err
 				}
+				work.began += s.cfg.Clock.Boot() - from // waiting is no work
+			}
+			if work.bytes += len(key) + len(row.Value); work.bytes >= stretchBytes {
+				s.cfg.Store.Yield(ctx, s.cfg.Clock.Boot()-work.began)
+				work = stretch{began: s.cfg.Clock.Boot()}
 			}
 			return add(key, row.Value, row.Expiry)
 		})

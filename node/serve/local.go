@@ -53,12 +53,13 @@ func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 	if op.Code == wire.OpTransact {
 		var own wire.Op
 		_, _, _ = wire.DecodeOp(raw, &own) // encoded here
-		l.Batches.Coordinate(own, clientOf(ctx), func(a wire.Answer) { done(a, nil) })
+		own.Low = op.Low
+		coordinate(l.store, l.Batches, l.clock, own, clientOf(ctx), func(a wire.Answer) { done(a, nil) })
 		return
 	}
 	if op.Code.IsWrite() {
 		l.store.Write([]shard.WriteRequest{{
-			Shard: op.Shard, Version: op.Version, Raw: raw, Deadline: deadline, Waiter: localWrite(done), Trace: stages,
+			Shard: op.Shard, Version: op.Version, Raw: raw, Deadline: deadline, Waiter: localWrite(done), Trace: stages, Low: op.Low,
 		}})
 		return
 	}

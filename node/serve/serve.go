@@ -8,6 +8,7 @@
 //	token.go    the read tokens and claims that callers keep between the calls of a transaction
 //	answers.go  the memory limit for responses to unary reads
 //	local.go    receives the operations of the node's own router
+//	priority.go how callers ask for low priority
 //	share.go    per-client limits on bytes in flight and requests per second
 //	metrics.go  counts operations, and times the stages of sampled operations
 //	spans.go    OpenTelemetry spans of sampled requests
@@ -120,13 +121,17 @@ func New(cfg Config) *Server {
 // Register adds the services to a gRPC server, which needs Unary among its interceptors.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterKVServiceServer(r, &kvService{s: s})
-	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil}.Register(r)
+	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil, Priorities: true}.Register(r)
 }
 
 // Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their answers.
 func (s *Server) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	s.calls.enter()
 	defer s.calls.leave()
+	ctx, err := withPriority(ctx)
+	if err != nil {
+		return nil, err
+	}
 	if t := s.cfg.Tracer; t != nil {
 		return t.unary(ctx, req, info.FullMethod, func(ctx context.Context, req any) (any, error) {
 			return s.answers.unary(ctx, req, info, next)

@@ -71,8 +71,9 @@ type opStream struct {
 		sync.Mutex
 		slots   []slot
 		free    []uint64
-		open    int // slots in use
-		bytes   int // of their operations
+		open    int                       // slots in use
+		bytes   int                       // of their operations
+		low     struct{ open, bytes int } // the part of both that low-priority writes take
 		done    []finished
 		gets    getQueue
 		direct  int   // of done: answers without a slot
@@ -147,7 +148,11 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 // read takes frames until the other side closes the stream (io.EOF) or it breaks.
 func (st *opStream) read() error {
 	frames, ops := st.srv.metrics.frames.WithLabelValues("in"), st.srv.metrics.ops.WithLabelValues(st.class.String())
-	var in inbound
+	low, err := asksLowPriority(st.s.Context())
+	if err != nil {
+		return err
+	}
+	in := inbound{low: low}
 	for {
 		frame, err := st.s.Recv()
 		if err != nil {
@@ -290,7 +295,7 @@ func (st *opStream) submit(in *inbound) error {
 			direct++
 			continue
 		case p.op.Code.EndsLocks(): // from nodes only, which bound them (T8)
-		case st.mu.open >= limit.StreamOps || st.mu.bytes+len(p.raw) > limit.StreamBytes && st.mu.open > 0:
+		case st.fullLocked(p):
 			st.busyLocked(p.op.Req, busyBackoffMS, fmt.Appendf(nil, "the stream already has %d operations with %d bytes in flight",
 				st.mu.open, st.mu.bytes))
 			direct++
@@ -309,7 +314,7 @@ func (st *opStream) submit(in *inbound) error {
 			batches = append(batches, id)
 		} else if p.op.Code.IsWrite() {
 			in.writes = append(in.writes, shard.WriteRequest{
-				Shard: p.op.Shard, Version: p.op.Version, Req: id, Raw: p.raw, Deadline: now + timeout, Waiter: st,
+				Shard: p.op.Shard, Version: p.op.Version, Req: id, Raw: p.raw, Deadline: now + timeout, Waiter: st, Low: p.op.Low,
 			})
 		} else {
 			in.reads = append(in.reads, readRequest(&p.op, id, now+timeout, st))
@@ -335,9 +340,17 @@ func (st *opStream) submit(in *inbound) error {
 	}
 	for _, id := range batches {
 		op, _ := st.wanted(id)
-		st.m.Batches.Coordinate(op, clientOf(st.s.Context()), func(a wire.Answer) { st.Complete(id, a) })
+		coordinate(st.m.Store, st.m.Batches, limit.Clock, op, clientOf(st.s.Context()), func(a wire.Answer) { st.Complete(id, a) })
 	}
 	return nil
+}
+
+// fullLocked reports whether the stream has no room for an operation. Low-priority writes may wait for a long time, so together
+// they get only half of the room.
+func (st *opStream) fullLocked(p *parsed) bool {
+	mu, ops, bytes := &st.mu, st.srv.cfg.StreamOps, st.srv.cfg.StreamBytes
+	return mu.open >= ops || mu.bytes+len(p.raw) > bytes && mu.open > 0 ||
+		p.op.Low && mu.low.open > 0 && (mu.low.open >= ops/2 || mu.low.bytes+len(p.raw) > bytes/2)
 }
 
 // readRequest asks the store for the right to run a read, or for the index that a read elsewhere needs.
@@ -385,6 +398,10 @@ func (st *opStream) takeLocked(p *parsed) uint64 {
 	st.mu.slots[id] = slot{op: p.op, size: len(p.raw)}
 	st.mu.open++
 	st.mu.bytes += len(p.raw)
+	if p.op.Low {
+		st.mu.low.open++
+		st.mu.low.bytes += len(p.raw)
+	}
 	return id
 }
 
@@ -449,6 +466,10 @@ func (st *opStream) take() bool {
 	before := st.mu.bytes
 	for _, id := range a.released {
 		st.mu.bytes -= st.mu.slots[id].size
+		if st.mu.slots[id].op.Low {
+			st.mu.low.open--
+			st.mu.low.bytes -= st.mu.slots[id].size
+		}
 		st.mu.slots[id] = slot{}
 		st.mu.free = append(st.mu.free, id)
 		st.mu.open--
@@ -652,6 +673,7 @@ type inbound struct {
 	reads  []shard.ReadRequest
 
 	tooMany, tooLarge excess
+	low               bool // all writes of the stream have low priority
 }
 
 // parsed is one operation of a frame; key, value and raw point into it.
@@ -691,6 +713,10 @@ func (in *inbound) parse(frame []byte, class transport.Class) error {
 			continue
 		}
 		frame, p.raw = rest, raw
+		if p.op.Code.HasPriority() {
+			p.op.Low = wire.UnmarkLow(raw) || in.low
+			p.op.Flags &^= wire.FlagLowPriority
+		}
 		if err := check(&p.op, class); err != nil {
 			p.refused = err.Error()
 		}
@@ -707,7 +733,7 @@ func (in *inbound) release() {
 	in.tooMany.end()
 	in.tooLarge.end()
 	if cap(in.ops) > maxRetained {
-		*in = inbound{}
+		*in = inbound{low: in.low}
 	}
 }
 

@@ -88,6 +88,9 @@ const maxConflicts = 3
 func (b *batch) run(timeout time.Duration, done func(wire.Answer)) {
 	ctx, cancel := context.WithTimeout(b.c.ctx, timeout)
 	defer cancel()
+	if b.op.Low {
+		ctx = router.WithLowPriority(ctx)
+	}
 	b.patience = basePatience + time.Duration(len(b.op.Value)>>10)*patiencePerKiB
 	b.startsTTL = b.op.StartsTTL()
 	b.claim.Owner, b.uncount = cmp.Or(b.op.Arg, rand.Uint64()|1), func() {}

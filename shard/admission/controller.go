@@ -1,6 +1,7 @@
 // Package admission decides how fast a store takes writes while its compactions are behind, and when each write has its
 // turn (docs/design/admission.md). The Controller turns samples of a store into a rate, and the Queue spaces writes out by
-// the rates of the stores that they go to.
+// the rates of the stores that they go to. Low-priority writes wait in a Background, whose Pacer keeps them out of the way of
+// foreground writes. Delay tells when a shard's backlog is too long to accept more.
 //
 // The package has no clock, lock, goroutine or I/O, and knows nothing of raft or of what a write means.
 package admission
@@ -44,6 +45,12 @@ const (
 	// mostPerFlush bounds the writes that count for one flush, in memtables: those whose conditions fail fill none.
 	mostPerFlush = 8
 
+	// Pebble stalls when a fourth memtable is full. One full memtable is normal: it is being flushed. Writes are limited once
+	// startMemTables are full, and until fewer than endMemTables are full in the mean over flushWindow.
+	startMemTables = 2
+	endMemTables   = 0.5
+	flushWindow    = 2 * time.Second
+
 	// longCompaction is for how long compactions may run without a result before that counts as being slow.
 	longCompaction = 30 * time.Second
 )
@@ -62,6 +69,9 @@ type Sample struct {
 	Ingested uint64        // total of those that ingested tables have added
 	Busy     time.Duration // total of the time in which a compaction ran
 
+	MemTables int           // that are full and not yet flushed
+	FlushBusy time.Duration // total of the time that finished flushes took
+
 	Written uint64 // total of the writes that were applied, in the bytes that the Queue counts
 	Senders int    // stores that may lead a shard of this one, itself included
 }
@@ -78,6 +88,15 @@ type Controller struct {
 	Capacity float64
 	// Rate is what the store should take from all leaders together, in bytes a second; 0: no limit.
 	Rate float64
+
+	// Flushing says that the store needs frequent samples, because a memtable is full or flushes have been behind.
+	Flushing bool
+	// FlushCapacity is the rate of writes that flushes keep up with, if it is they that limit Rate. Otherwise it is 0.
+	FlushCapacity float64
+
+	compactionRate float64 // what compactions allow; 0: no limit
+	memTables      float64 // mean of the full ones while flushes are behind, otherwise 0
+	flushSeconds   float64 // that the writes in written took to flush
 
 	share    float64 // of Rate, for one sender
 	pressure float64 // mean
@@ -119,19 +138,19 @@ func (c Controller) Next(s Sample) Controller {
 		c.pressure = s.Pressure()
 		c.Behind = c.pressure >= startPressure && !s.Blocked
 	}
-	if !c.Behind || !known {
-		c.Rate = 0
-		return c
+	if c.Behind && known {
+		c.limitForCompactions(weight(dt, rateMemTables*perMemTable))
+	} else {
+		c.compactionRate = 0
+	}
+	rate := c.compactionRate
+	c.FlushCapacity = 0
+	if allowed := c.limitForFlushes(s, dt); allowed > 0 && (rate == 0 || allowed < rate) {
+		rate, c.FlushCapacity = allowed, c.written/c.flushSeconds
 	}
 
-	// Below the target the rate rises faster: compactions out of a shallow L0 are dear, so the capacity measured there is too low.
-	factor := math.Exp(gain * (1 - c.pressure))
-	if c.pressure < 1 {
-		factor = 1 / c.pressure
-	}
-	rate := max(c.Capacity*factor, MinRate)
 	even := 1 / float64(max(s.Senders, 1))
-	if c.Rate == 0 {
+	if c.Rate == 0 || rate == 0 {
 		c.Rate, c.share = rate, even
 		return c
 	}
@@ -142,8 +161,40 @@ func (c Controller) Next(s Sample) Controller {
 		c.share *= 1 + (1-min(used, 2))*weight(dt, shareWindow)
 		c.share = min(max(c.share, even), 1)
 	}
-	c.Rate += (rate - c.Rate) * weight(dt, rateMemTables*perMemTable)
+	c.Rate = rate
 	return c
+}
+
+// limitForCompactions moves compactionRate towards what the pressure allows, by a part of the way.
+func (c *Controller) limitForCompactions(part float64) {
+	// Below the target the rate rises faster: compactions out of a shallow L0 are dear, so the capacity measured there is too low.
+	factor := math.Exp(gain * (1 - c.pressure))
+	if c.pressure < 1 {
+		factor = 1 / c.pressure
+	}
+	if c.compactionRate == 0 {
+		part = 1
+	}
+	c.compactionRate += (max(c.Capacity*factor, MinRate) - c.compactionRate) * part
+}
+
+// limitForFlushes returns the rate that the full memtables allow, or 0 for no limit. That is the speed of flushes while one memtable
+// is full in the mean, and half as much for each further one.
+func (c *Controller) limitForFlushes(s Sample, dt time.Duration) float64 {
+	if c.memTables > 0 {
+		c.memTables += (float64(s.MemTables) - c.memTables) * weight(dt, flushWindow)
+	}
+	if s.MemTables >= startMemTables {
+		c.memTables = max(c.memTables, float64(s.MemTables)-0.75) // the mean alone would react after the stall
+	}
+	if c.memTables < endMemTables || s.Blocked {
+		c.memTables = 0
+	}
+	c.Flushing = !s.Blocked && (s.MemTables > 0 || c.memTables > 0)
+	if c.memTables == 0 || c.flushSeconds == 0 || c.written == 0 {
+		return 0
+	}
+	return max(c.written/c.flushSeconds*math.Exp2(1-c.memTables), MinRate)
 }
 
 // measure updates Capacity, and reports whether anything is known of it.
@@ -153,6 +204,7 @@ func (c *Controller) measure(s Sample) (known bool) {
 		const keep = 1 - 1.0/flushesInMean
 		c.written = c.written*keep + float64(min(s.Written-c.flush.Written, mostPerFlush*max(s.MemTable, s.Flushed-c.flush.Flushed)))
 		c.flushed = c.flushed*keep + float64(s.Flushed-c.flush.Flushed)
+		c.flushSeconds = c.flushSeconds*keep + (s.FlushBusy - c.flush.FlushBusy).Seconds()
 		c.flush = s
 	}
 	writtenPerFlushed := 1.0

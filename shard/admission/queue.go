@@ -14,10 +14,16 @@ import (
 // burst is how much unused time of a store is kept for later: writes that come in bunches, at less than the rate, do not wait.
 const burst = 100 * time.Millisecond
 
+// lowShare is the part of a limit that low-priority writes get even if foreground writes use all of it: one in so many bytes.
+const lowShare = 10
+
 // Queue paces the writes that one store proposes. It has a token bucket for each store with a limit, kept as the time at which the
 // bucket is out of debt (the generic cell rate algorithm). A write's release time is therefore known on arrival: a write that would
 // wait too long is rejected at once, and later writes cannot starve it. A write waits only for the stores that it goes to, and for
 // earlier writes to its shard.
+//
+// Low-priority writes wait in a Background, and get the tokens that foreground writes leave. Their debt delays only other
+// low-priority writes.
 //
 // The zero value is an empty Queue without limits. It is not safe for concurrent use.
 type Queue[T any] struct {
@@ -31,7 +37,18 @@ type Queue[T any] struct {
 type bucket struct {
 	rate  float64       // bytes a second
 	until time.Duration // when the limit lapses
-	paid  time.Duration // when all that was charged is paid for
+	paid  time.Duration // when the foreground writes that were charged are paid for
+	all   time.Duration // the same for the writes of both priorities
+	low   time.Duration // the same for low-priority writes, at their guaranteed share of the rate
+}
+
+func (b *bucket) cost(size int64) time.Duration {
+	return time.Duration(float64(size) / b.rate * float64(time.Second))
+}
+
+// chargeAll adds to the debt of both priorities. What low-priority writes take as their guaranteed share leaves no lasting debt.
+func (b *bucket) chargeAll(cost, now time.Duration) {
+	b.all = min(max(b.all, now-burst)+cost, max(b.paid, b.low))
 }
 
 type shardTurn struct {
@@ -46,6 +63,8 @@ type Waiting[T any] struct {
 	Size  int64
 	Since time.Duration
 	Turn  time.Duration
+	// ChargedLater keeps a Background from charging the write to the token buckets, because its parts will be charged.
+	ChargedLater bool
 
 	number uint64
 }
@@ -110,7 +129,32 @@ func (q *Queue[T]) Turn(d *base.Descriptor, now time.Duration) (turn time.Durati
 func (q *Queue[T]) Charge(d *base.Descriptor, size int64, now time.Duration) {
 	for i := range d.Replicas {
 		if b := q.buckets[d.Replicas[i].Store]; b != nil {
-			b.paid = max(b.paid, now-burst) + time.Duration(float64(size)/b.rate*float64(time.Second))
+			b.paid = max(b.paid, now-burst) + b.cost(size)
+			b.chargeAll(b.cost(size), now)
+		}
+	}
+}
+
+// LowTurn returns when the buckets allow the next low-priority write to a shard, unless foreground writes come first. It also
+// returns the store that the write waits for longest, or 0.
+func (q *Queue[T]) LowTurn(d *base.Descriptor) (turn time.Duration, slowest base.StoreID) {
+	for i := range d.Replicas {
+		if b := q.buckets[d.Replicas[i].Store]; b != nil && min(b.all, b.low) > turn {
+			turn, slowest = min(b.all, b.low), d.Replicas[i].Store
+		}
+	}
+	return turn, slowest
+}
+
+// ChargeLow is Charge for a low-priority write.
+func (q *Queue[T]) ChargeLow(d *base.Descriptor, size int64, now time.Duration) {
+	for i := range d.Replicas {
+		if b := q.buckets[d.Replicas[i].Store]; b != nil {
+			if b.all <= now {
+				b.low = min(b.low, now) // spare tokens do not count against the guaranteed share
+			}
+			b.low = max(b.low, now-burst) + lowShare*b.cost(size)
+			b.chargeAll(b.cost(size), now)
 		}
 	}
 }

@@ -53,6 +53,9 @@ const (
 // PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened. Do not
 // let a library retry writes on UNAVAILABLE, unless the writes are conditional or idempotent.
 //
+// To give the writes of a call low priority, send the metadata "shardd-priority: low". Such writes yield to other writes,
+// and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline. Releases without priorities ignore it.
+//
 // To run a transaction, read with ReadOptions.track, buffer the writes, and send them to Commit with the tokens of the
 // reads. Transactions are strictly serializable. Nodes keep no transaction state between calls, so each call may go to a
 // different node, and abandoning a transaction needs no call. Transactions and cross-shard batches need cluster version
@@ -203,6 +206,9 @@ func (c *kVServiceClient) Claim(ctx context.Context, in *ClaimRequest, opts ...g
 // with the domain "shardd". Its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
 // PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened. Do not
 // let a library retry writes on UNAVAILABLE, unless the writes are conditional or idempotent.
+//
+// To give the writes of a call low priority, send the metadata "shardd-priority: low". Such writes yield to other writes,
+// and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline. Releases without priorities ignore it.
 //
 // To run a transaction, read with ReadOptions.track, buffer the writes, and send them to Commit with the tokens of the
 // reads. Transactions are strictly serializable. Nodes keep no transaction state between calls, so each call may go to a

@@ -25,6 +25,9 @@ type Backlog struct {
 	IngestedBytes uint64        // total, into L0
 	Busy          time.Duration // total of the time in which at least one compaction ran
 
+	FullMemTables int           // that wait for a flush or are being flushed
+	FlushBusy     time.Duration // total of the time that finished flushes took
+
 	// Blocked says why compactions cannot do their work now; empty if they can.
 	Blocked string
 }
@@ -98,10 +101,13 @@ func (b *Meter) busyTime() time.Duration {
 	return b.mu.busy
 }
 
+// FlushBegan records that a memtable is full.
+func (b *Meter) FlushBegan() { ctxutil.Poke(b.grown) }
+
 // TablesAdded records a flush or an ingestion.
 func (b *Meter) TablesAdded() { ctxutil.Poke(b.grown) }
 
-// Grown returns a channel, for one reader, that receives a value after TablesAdded.
+// Grown returns a channel, for one reader, that receives a value after FlushBegan and TablesAdded.
 func (b *Meter) Grown() <-chan struct{} { return b.grown }
 
 // Measure computes the backlog from Pebble's metrics.
@@ -111,11 +117,14 @@ func (b *Meter) Measure(m *pebble.Metrics) Backlog {
 		last = uint64(m.Levels[i].AggregateSize())
 		total += last
 	}
-	flushBytes, _ := b.memTable()
+	flushBytes, largest := b.memTable()
 	l0, memTable := &m.Levels[0], uint64(flushBytes)
 	l := Backlog{
 		Sublevels: int(l0.Sublevels), L0Bytes: uint64(l0.AggregateSize()), MemTableBytes: memTable,
 		FlushedBytes: l0.TableBytesFlushed + l0.BlobBytesFlushed, IngestedBytes: l0.TableBytesIngested, Busy: b.busyTime(),
+		FlushBusy: m.Flush.WriteThroughput.WorkDuration,
+		// In the unit of Pebble's stall limit: memtables may be smaller than that, and a large batch counts as one of its own.
+		FullMemTables: max(int(m.MemTable.Size/uint64(largest))-1, 0),
 	}
 	// At rest Pebble leaves at most its base level and about a quarter of all bytes above the last level. The limit is as
 	// much again, and for a small store somewhat more than a deep L0.

@@ -23,6 +23,10 @@ func TestTheFindingOfAdmissionNamesWhoIsBehind(t *testing.T) {
 		{shard.Admission{Capacity: 9 << 20}, true, "writes are not limited"},
 		{shard.Admission{Pressure: 1, Rate: 6 << 20, Limits: []admission.Limit{own}}, true, "this node takes 6.0 MiB/s"},
 		{shard.Admission{Limits: []admission.Limit{own, other}, Wait: 40e6}, true, "limit writes: n3 takes 1.0 MiB/s; writes wait 40ms"},
+		{shard.Admission{Rate: 6 << 20, FlushCapacity: 7 << 20}, true, "memtable flushes are behind and can handle only 7.0 MiB/s"},
+		{shard.Admission{Shedding: true}, true, "this node rejects some writes"},
+		{shard.Admission{LowRate: 2 << 20, LowBytes: 4096}, true, "get at most 2.0 MiB/s; 4 KiB of low-priority writes are waiting"},
+		{shard.Admission{Pausing: true}, true, "is pausing, because foreground writes are slow"},
 		{shard.Admission{Pressure: 4, Off: true}, false, "--admission=false"},
 		{shard.Admission{Pressure: 4, Backlog: engine.Backlog{Blocked: "the disk is full"}}, false, "cannot run (the disk is full"},
 	} {

@@ -87,6 +87,10 @@ func Admission(self base.StoreID, a shard.Admission) Result {
 		says = append(says, fmt.Sprintf("compactions cannot run (%s), so writes are not limited; %s", b.Blocked, backlog))
 	case a.Off:
 		says = append(says, "admission control is off (--admission=false); "+backlog)
+	case a.Rate > 0 && a.FlushCapacity > 0:
+		says = append(says, fmt.Sprintf("this node takes %s of writes, because memtable flushes are behind and can handle only %s "+
+			"(if this lasts, add nodes, or give this node a faster disk or more CPUs); %d memtables wait for a flush",
+			rate(a.Rate), rate(a.FlushCapacity), b.FullMemTables))
 	case a.Rate > 0:
 		says = append(says, fmt.Sprintf("this node takes %s of writes, because compactions are behind and can handle only %s "+
 			"(if this lasts, add nodes, or give this node a faster disk or more CPUs); %s", rate(a.Rate), rate(a.Capacity), backlog))
@@ -105,8 +109,21 @@ func Admission(self base.StoreID, a shard.Admission) Result {
 	if a.Wait > 0 {
 		says = append(says, fmt.Sprintf("writes wait %s on this node", a.Wait.Round(time.Millisecond)))
 	}
+	if a.Shedding {
+		says = append(says, "this node rejects some writes, because they arrive faster than its shards can commit them (if this lasts, "+
+			"write more slowly, give bulk loads low priority, or add nodes)")
+	}
 	if len(says) == 0 {
 		says = append(says, "writes are not limited")
+	}
+	if a.LowRate > 0 {
+		says = append(says, fmt.Sprintf("low-priority writes yield to foreground writes and get at most %s", rate(a.LowRate)))
+	}
+	if a.LowBytes > 0 {
+		says = append(says, fmt.Sprintf("%d KiB of low-priority writes are waiting", (a.LowBytes+1023)>>10))
+	}
+	if a.Pausing {
+		says = append(says, "a backup, restore or expiry sweep is pausing, because foreground writes are slow")
 	}
 	return Result{OK: a.Pressure < lostPressure, Detail: strings.Join(says, "; ")}
 }

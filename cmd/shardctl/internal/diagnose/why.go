@@ -69,8 +69,9 @@ s12" is enough. Jobs and operators have ids like j9, and leadership transfers ha
 For a shard, the output also lists the oldest locks, as "shardctl locks" does. "why key KEY" explains the shard that
 holds a key, and the locks on that key. Write the key as shardctl prints it.
 
-"why writes" explains slow writes. It shows which nodes throttle writes because their compactions are behind, and by
-how much. It also shows how full each write-ahead log is, and any other disk problem.
+"why writes" explains slow writes. It shows which nodes throttle writes because their flushes or compactions are
+behind, which reject writes under overload, and where background work yields. It also shows how full each write-ahead
+log is, and any other disk problem.
 
 The driver remembers only its latest decisions. With --full, the output includes the candidates of those decisions.`,
 		Example: `  shardctl why s12

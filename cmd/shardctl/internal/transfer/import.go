@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sort"
 	"sync"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -17,6 +18,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // Rows are written part by part. A part is written as batches, one or more for each shard, several at a time; all of them are
@@ -29,6 +31,8 @@ const (
 	batchBytes = 512 << 10
 	// importRepeats is how often a batch whose outcome is not known is written again.
 	importRepeats = 5
+	// importPatience is for how long an import goes on while the cluster is too busy to store any of its batches.
+	importPatience = 2 * time.Minute
 )
 
 type importFlags struct {
@@ -36,8 +40,32 @@ type importFlags struct {
 	key, value string
 	from       int
 	parallel   int
+	priority   priority
 	dryRun     bool
 	noExpiry   bool
+}
+
+// priority is the value of --priority.
+type priority string
+
+const (
+	lowPriority    priority = "low"
+	normalPriority priority = "normal"
+)
+
+func (p *priority) String() string { return string(*p) }
+func (p *priority) Type() string   { return "string" }
+
+func (p *priority) Set(s string) error {
+	if *p = priority(s); *p != lowPriority && *p != normalPriority {
+		return errors.New("want low or normal")
+	}
+	return nil
+}
+
+func (p *priority) addFlag(c *cobra.Command) {
+	*p = lowPriority
+	c.Flags().Var(p, "priority", "low yields to the writes of other clients; normal competes with them")
 }
 
 func newImport(o *env.Conn) *cobra.Command {
@@ -105,6 +133,7 @@ safe to start over.`,
 	fl.StringVar(&f.value, "value", "value", "name or number of the CSV column that holds the values")
 	fl.IntVar(&f.from, "from-line", 1, "skip the lines before this line number")
 	fl.IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
+	f.priority.addFlag(c)
 	fl.BoolVar(&f.dryRun, "dry-run", false, "check the file and list bad rows, but write nothing")
 	cli.RenamedFlag(c, "check", "dry-run")
 	fl.BoolVar(&f.noExpiry, "no-expiry", false, "store all rows without a TTL, including rows that have expired")
@@ -146,6 +175,7 @@ type importer struct {
 
 	mu     sync.Mutex
 	shards []client.ShardInfo // those that rows have gone to, by their start
+	moved  time.Time          // when the last batch was stored, or the part began
 }
 
 // add takes a row, and writes what has gathered once that is enough for a part.
@@ -188,6 +218,10 @@ func (im *importer) store(rows []importRow) error {
 	rows = last
 	ctx, cancel := context.WithCancelCause(im.ctx)
 	defer cancel(nil)
+	if im.flags.priority == lowPriority {
+		ctx = client.LowPriority(ctx)
+	}
+	im.noteProgress()
 	var writers sync.WaitGroup
 	free := make(chan struct{}, im.flags.parallel)
 	for len(rows) > 0 && ctx.Err() == nil {
@@ -257,6 +291,19 @@ func (im *importer) forgetShards() {
 	im.shards = nil
 }
 
+func (im *importer) noteProgress() {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.moved = time.Now()
+}
+
+// progresses reports whether a batch has been stored within importPatience.
+func (im *importer) progresses() bool {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	return time.Since(im.moved) < importPatience
+}
+
 // write stores rows that were in one shard when they were grouped. Writing them twice does no harm.
 func (im *importer) write(ctx context.Context, rows []importRow) error {
 	b := client.NewBatch()
@@ -267,10 +314,11 @@ func (im *importer) write(ctx context.Context, rows []importRow) error {
 			b.PutWith(r.key, r.value, r.expiry)
 		}
 	}
-	for try := 1; ; try++ {
+	for try := 1; ; {
 		_, err := im.db.All().Batch(ctx, b)
 		switch {
 		case err == nil:
+			im.noteProgress()
 			return nil
 		case errors.Is(err, client.ErrCrossShard) && len(rows) > 1: // it was split meanwhile
 			im.forgetShards()
@@ -286,6 +334,8 @@ func (im *importer) write(ctx context.Context, rows []importRow) error {
 			}
 			return nil
 		case errors.Is(err, client.ErrAmbiguous) && try < importRepeats && ctx.Err() == nil:
+			try++
+		case errors.Is(err, client.ErrOverloaded) && im.progresses() && ctxutil.Sleep(ctx, 100*time.Millisecond):
 		default:
 			return err
 		}

@@ -23,6 +23,8 @@ type etcdImport struct {
 	leases   string
 	parallel int
 
+	priority priority
+
 	asJSON bool
 	source etcd.Source
 	stored []byte // in etcd, the key of the row up to which all are stored
@@ -65,6 +67,7 @@ it in Shardd. An interrupted import prints the --from flag that resumes it. It i
 	c.Flags().StringVar(&f.leases, "leases", "ttl", "what happens to keys with a lease: they expire (ttl), never expire (permanent) or "+
 		"are skipped (skip)")
 	c.Flags().IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
+	f.priority.addFlag(c)
 	return c
 }
 
@@ -170,7 +173,7 @@ func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) 
 	if file, ok := f.source.(*etcd.Snapshot); ok {
 		done.hashChecked = &file.Hashed
 	}
-	im := &importer{flags: &importFlags{parallel: f.parallel}, ctx: ctx, db: db, done: done}
+	im := &importer{flags: &importFlags{parallel: f.parallel, priority: f.priority}, ctx: ctx, db: db, done: done}
 	err := f.source.Scan(ctx, f.stored, func(from etcd.Row) error {
 		row := importRow{key: f.mapped(from.Key), value: from.Value}
 		switch {

@@ -1,0 +1,56 @@
+package serve
+
+import (
+	"cmp"
+	"context"
+	"time"
+
+	"google.golang.org/grpc/metadata"
+
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/shard"
+)
+
+// priorityHeader is the metadata with which a caller sets the priority of a unary call, or of all writes of a stream.
+const priorityHeader = "shardd-priority"
+
+// asksLowPriority reports whether the metadata of a call or stream asks for low priority.
+func asksLowPriority(ctx context.Context) (bool, error) {
+	switch v := metadata.ValueFromIncomingContext(ctx, priorityHeader); {
+	case len(v) == 0 || v[0] == "normal":
+		return false, nil
+	case v[0] == "low":
+		return true, nil
+	default:
+		return false, invalid("the metadata %s is %.32q, but must be low or normal", priorityHeader, v[0])
+	}
+}
+
+// withPriority gives the writes of a unary call the priority that its caller asks for.
+func withPriority(ctx context.Context) (context.Context, error) {
+	low, err := asksLowPriority(ctx)
+	if low {
+		ctx = router.WithLowPriority(ctx)
+	}
+	return ctx, err
+}
+
+// coordinate runs a Transact. One with low priority first waits for its turn, because it must not wait once it holds locks.
+func coordinate(store *shard.Store, batches Coordinator, c clock.Clock, op wire.Op, client string, done func(wire.Answer)) {
+	if !op.Low || !op.Sheddable() {
+		batches.Coordinate(op, client, done)
+		return
+	}
+	waiting := op // only this copy escapes to the heap
+	deadline := c.Boot() + cmp.Or(time.Duration(op.Timeout)*time.Millisecond, defaultOpTimeout)
+	store.AwaitLowTurn(&waiting, deadline, func(a wire.Answer) {
+		if a.Code != wire.OK {
+			done(a)
+			return
+		}
+		waiting.Timeout = uint32(max(1, (deadline - c.Boot()).Milliseconds()))
+		batches.Coordinate(waiting, client, done)
+	})
+}

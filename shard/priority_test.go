@@ -1,0 +1,231 @@
+package shard
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/shard/admission"
+)
+
+// writeLow is cluster.write with low priority.
+func (c *cluster) writeLow(n *testNode, o wire.Op, a *answers, deadline time.Duration) uint64 {
+	c.next++
+	a.expect(c.next)
+	n.store.Write([]WriteRequest{{
+		Shard: o.Shard, Version: o.Version, Req: c.next, Raw: o.Append(nil), Deadline: c.clock.Boot() + deadline, Waiter: a, Low: true,
+	}})
+	return c.next
+}
+
+// slowCommit commits the writes that send submits, and lets a time pass between their proposal and their commit.
+func (c *cluster) slowCommit(n *testNode, took time.Duration, send func()) {
+	release := c.holdSyncs(n)
+	send()
+	c.drain()
+	c.clock.now.Add(int64(took))
+	release()
+	c.settle()
+}
+
+// twoLeaders returns a cluster in which the first node leads shard 7, and the second node leads shard 8 and follows shard 7.
+func twoLeaders(t *testing.T, tune func(*Config)) (c *cluster, of7, of8 *testNode) {
+	c = newCluster(t, 3, tune)
+	c.create(desc(7, "a", "b", 1, 2, 3))
+	c.create(desc(8, "b", "c", 2, 3, 1))
+	c.put(7, "a", "")
+	c.put(8, "b", "")
+	if c.leader(7) == c.leader(8) {
+		t.Fatal("the shards have the same leader")
+	}
+	for range 10 {
+		c.tick()
+	}
+	return c, c.leader(7), c.leader(8)
+}
+
+func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T) {
+	for name, tc := range map[string]struct {
+		beside  func(c *cluster, of7 *testNode)
+		version clusterversion.Version
+		yields  bool
+	}{
+		"nothing":                     {beside: func(*cluster, *testNode) {}},
+		"puts at the same leader":     {beside: func(c *cluster, _ *testNode) { c.put(8, "b", "") }, yields: true},
+		"puts at another leader":      {beside: func(c *cluster, _ *testNode) { c.put(7, "a", "") }, yields: true},
+		"the same before the upgrade": {beside: func(c *cluster, _ *testNode) { c.put(7, "a", "") }, version: clusterversion.V3},
+		"low-priority puts at another leader": {beside: func(c *cluster, of7 *testNode) {
+			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), time.Second)
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, of7, of8 := twoLeaders(t, func(cfg *Config) {
+				if cfg.CommitNotice = -1; tc.version != 0 {
+					cfg.Gate = clusterversion.NewGate(tc.version)
+				}
+			})
+			of7.filter(func(m *wire.RaftMessage) bool {
+				for _, e := range m.Msg.Entries {
+					if tc.version != 0 && len(e.Data) > 0 && wire.HintOf(e.Data) != wire.HintNone {
+						t.Error("an entry has a hint that older nodes would reject")
+					}
+				}
+				return true
+			})
+			c.slowCommit(of8, 50*time.Millisecond, func() { c.writeLow(of8, op(wire.OpPut, 8, "b", tenth), newAnswers(t), time.Second) })
+			c.writeLow(of7, op(wire.OpPut, 7, "a", ""), newAnswers(t), time.Second)
+			tc.beside(c, of7)
+			c.settle()
+			low := newAnswers(t)
+			var last uint64
+			for i := range 5 {
+				last = c.writeLow(of8, op(wire.OpPut, 8, "b1", fmt.Sprint(tenth, i)), low, time.Minute)
+			}
+			c.settle()
+			if st := of8.store.Admission(); (low.missing() > 0) != tc.yields || (st.LowRate > 0) != tc.yields {
+				t.Fatalf("%d writes wait: %+v", low.missing(), st)
+			}
+			c.until("all have had their turn", func() bool {
+				tc.beside(c, of7)
+				return low.missing() == 0
+			})
+			if a, _ := low.of(last); a.Code != wire.OK {
+				t.Fatalf("%s %q", a.Code, a.Payload)
+			}
+			c.mustGet(8, "b1", fmt.Sprint(tenth, 4))
+			c.tick()
+			if next, _ := of8.store.admissions.poll(false); next != never {
+				t.Errorf("nothing waits, but the store wants a timer in %s", next)
+			}
+		})
+	}
+}
+
+func TestASmallPutNeitherWaitsBehindLowPriorityWritesNorPaysTheirDebt(t *testing.T) {
+	c := newLockTest(t, nil)
+	n := c.leader(lockedShard)
+	fallBehind(n)
+	low := func(key string, deadline time.Duration) uint64 {
+		return c.writeLow(n, op(wire.OpPut, lockedShard, key, strings.Repeat("x", admission.MinRate)), c.answers, deadline)
+	}
+	first, hasty, overtaken, patient := low("b", time.Hour), low("c", time.Second), low("d", time.Hour), low("e", 6*time.Second)
+	small := c.send(op(wire.OpPut, lockedShard, "f", ""))
+	c.waits(overtaken, patient)
+	if a, ok := c.answers.of(small); !ok || a.Code != wire.OK {
+		t.Fatalf("the small put: answered %v, %s", ok, a.Code)
+	}
+	c.want(first, wire.OK)
+	c.want(overtaken, wire.OK)
+	for key, req := range map[string]uint64{"c": hasty, "e": patient} {
+		if a := c.want(req, wire.Busy); a.Flags&wire.FlagOverloaded == 0 {
+			t.Errorf("the rejection of %s has the flags %#x", key, a.Flags)
+		}
+		if _, found := c.get(lockedShard, key); found {
+			t.Errorf("%s was rejected, and yet written", key)
+		}
+	}
+
+	left, turn := low("g", time.Hour), make(chan wire.Answer, 1)
+	batch := op(wire.OpTransact, lockedShard, "h", "")
+	n.store.AwaitLowTurn(&batch, c.clock.Boot()+time.Hour, func(a wire.Answer) { turn <- a })
+	c.waits(left)
+	c.stop(n)
+	c.want(left, wire.Unavailable)
+	if a := <-turn; a.Code != wire.Unavailable {
+		t.Errorf("a batch over shards that waited when the store stopped: %s", a.Code)
+	}
+}
+
+func TestBackgroundWorkPausesOnAllReplicasWhileForegroundWritesAreSlow(t *testing.T) {
+	c, leader, follower := twoLeaders(t, func(cfg *Config) { cfg.CommitNotice = -1 })
+	want := func(when string, pause time.Duration) {
+		t.Helper()
+		for _, n := range []*testNode{leader, follower} {
+			if got := n.store.admissions.pauseAfter(time.Millisecond); got != pause {
+				t.Errorf("%s, work on %s pauses for %s, want %s", when, n.id, got, pause)
+			}
+		}
+	}
+	c.put(7, "a", "")
+	want("beside fast puts", 0)
+	c.makeWritesSuffer(leader)
+	want("beside slow puts", yieldFactor*time.Millisecond)
+	c.clock.now.Add(int64(linger))
+	want("after the puts", 0)
+}
+
+func (c *cluster) makeWritesSuffer(of7 *testNode) {
+	for range 6 {
+		c.slowCommit(of7, 20*time.Millisecond, func() { c.write(of7, op(wire.OpPut, 7, "a", ""), newAnswers(c.t), 0) })
+	}
+}
+
+func TestSweepsYieldToSlowWritesUntilTheirRowsAreOverdue(t *testing.T) {
+	const rows = 6
+	for late, entries := range map[time.Duration]uint64{0: rows / 2, yieldUntilLate: 1} {
+		c, n, _ := twoLeaders(t, nil)
+		for i := range rows {
+			c.putFor(7, fmt.Sprint(strings.Repeat("a", yieldingExpireBytes/2), i), 1, time.Millisecond)
+		}
+		c.clock.now.Add(int64(late))
+		c.makeWritesSuffer(n)
+		r, ended := n.store.replicas.lookup(7), make(chan error, 1)
+		before := r.applied.Load()
+		go func() {
+			_, err := n.store.sweeper.pass(t.Context(), 0, n.store.sweeper.now(), false)
+			ended <- err
+		}()
+		c.beside("the pass has ended", func() bool { return len(ended) > 0 })
+		if err, got := <-ended, r.applied.Load()-before; err != nil || got != entries || n.eng.ExpiredRows() != rows {
+			t.Errorf("%s late: %d entries removed %d rows, want %d entries: %v", late, got, n.eng.ExpiredRows(), entries, err)
+		}
+	}
+}
+
+func TestWritesThatWouldWaitTooLongAreRejectedBeforeTheLog(t *testing.T) {
+	c := newLockTest(t, nil)
+	n := c.leader(lockedShard)
+	c.create(desc(lockedShard+1, "z", "", n.id))
+	c.put(lockedShard+1, "z", "")
+	c.put(lockedShard, "b", "")
+
+	release := c.holdSyncs(n)
+	burst := []uint64{c.send(op(wire.OpPut, lockedShard, "b", tenth+tenth)), c.send(op(wire.OpPut, lockedShard, "b", tenth))}
+	c.drain()
+	c.clock.now.Add(int64(admission.TargetDelay))
+	excess := c.send(op(wire.OpPut, lockedShard, "c", ""))
+	spared := append(burst, c.send(preparePuts(1, 0, "d")), c.write(n, op(wire.OpPut, lockedShard+1, "z", ""), c.answers, 0))
+	a, _ := c.answers.of(excess)
+	if a.Code != wire.Busy || a.Flags&wire.FlagOverloaded == 0 || !n.store.Admission().Shedding {
+		t.Errorf("a write behind a long backlog: %s %q", a.Code, a.Payload)
+	}
+	release()
+	for _, req := range spared {
+		c.want(req, wire.OK)
+	}
+	if _, found := c.get(lockedShard, "c"); found {
+		t.Error("the rejected write has happened")
+	}
+	c.want(c.send(op(wire.OpPut, lockedShard, "c", "")), wire.OK)
+}
+
+func TestAWriteWithLessTimeThanACommitTakesIsNotProposed(t *testing.T) {
+	c := newLockTest(t, nil)
+	n := c.leader(lockedShard)
+	for range 20 {
+		c.slowCommit(n, 50*time.Millisecond, func() { c.send(op(wire.OpPut, lockedShard, "b", "")) })
+	}
+	put := func(key string, deadline time.Duration) uint64 {
+		return c.write(n, op(wire.OpPut, lockedShard, key, ""), c.answers, deadline)
+	}
+	if a := c.want(put("c", 40*time.Millisecond), wire.Busy); !strings.Contains(string(a.Payload), "take at least 50ms") {
+		t.Errorf("%q", a.Payload)
+	}
+	c.want(put("d", 60*time.Millisecond), wire.OK)
+	if _, found := c.get(lockedShard, "c"); found {
+		t.Error("the rejected write has happened")
+	}
+}
