@@ -324,10 +324,12 @@ func (r *round) mayReceive(sh *Shard, p *Peer, a *projectedStore) bool {
 	if p.Store == sh.Leader && sh.rule.Leads(a.Store) > sh.rule.Leads(r.v.stores[p.Store]) {
 		return false
 	}
-	r.placed = r.v.placed(sh, r.placed)
-	now := sh.rule.Fit(r.placed)
+	if r.fitOf != sh {
+		r.placed = r.v.placed(sh, r.placed)
+		r.fitOf, r.fit = sh, sh.rule.Fit(r.placed)
+	}
 	r.placed = append(r.v.placed(sh, r.placed, p.Store), Placed{a.Store, p.Role == base.RoleLearner})
-	return sh.rule.Fit(r.placed).Compare(now) >= 0
+	return sh.rule.Fit(r.placed).Compare(r.fit) >= 0
 }
 
 func (r *round) move(sh *Shard, from, to *projectedStore, why string) {

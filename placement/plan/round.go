@@ -41,9 +41,13 @@ type round struct {
 	part                  Parts
 	scanned               int
 	leading               []*projectedStore // eligibleToLead, once overloads has needed it
-	placed                []Placed          // reused by mayReceive
 	swaps                 int               // shards looked at for a swap of leaderships
 	recovered             bool              // stores may be chosen that have been well again for a short time only
+
+	// mayReceive reuses placed, and remembers the present fit of the last shard that it was asked about.
+	placed []Placed
+	fitOf  *Shard
+	fit    Fit
 }
 
 func newRound(p *Planner, v *View, cfg *Config, running []*Operator) *round {
