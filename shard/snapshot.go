@@ -139,7 +139,7 @@ const strainedPressure = 0.5
 // foreground writes to its replicas are slow.
 func (s *Store) Strained() bool {
 	a := s.Admission()
-	return a.Pressure >= strainedPressure || a.Rate > 0
+	return a.Pressure >= strainedPressure || a.Rate > 0 || s.admissions.suffering(s.clock.Boot())
 }
 
 // takeSent turns outcomes into reports. After a failure the log may be truncated again.
