@@ -45,7 +45,7 @@ bench-figures: ## the figures of docs/performance.md, from this checkout, into b
 	$(MAKE) bench-peers-short ARGS='--dir ../results/peers'
 	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
 
-# ARGS goes to the program of bench-peers, -peers-short, -shards, -big and -release: make bench-big ARGS='--gib 2 --dir /tmp/big'.
+# ARGS goes to the program of each target below: make bench-big ARGS='--gib 2 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
 	cd bench/peers && go run . run $(ARGS)
 

@@ -26,8 +26,8 @@ const (
 	// V3 brings the write-ahead log that a store keeps in segment files of its own. Beats of store liveness say how
 	// fast a store takes writes.
 	V3 Version = 3
-	// V4 changes nothing in a store's files.
-	// The header of a log entry may have a hint about the priority of its writes.
+	// V4 brings a hint about the priority of its writes in the header of a Raft log entry. A cluster that begins at V4 places its
+	// first shards on copysets.
 	V4 Version = 4
 
 	// Oldest and Latest are the range that this binary speaks.
