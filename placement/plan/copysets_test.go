@@ -36,6 +36,31 @@ func TestLoadLeavesABusyCopyset(t *testing.T) {
 	}
 }
 
+func TestOnlyRepairsCountTowardsTheRepairsOfALeader(t *testing.T) {
+	// n1 leads all shards. The first 8 are being moved for balance, and the other 12 lack a replica.
+	v := newTestView(zones(9, 1), 20, func(i int) ([]base.StoreID, uint64, Load) {
+		if i < 8 {
+			return []base.StoreID{1, 2, 3}, 50 << 20, Load{}
+		}
+		return []base.StoreID{1, 2}, 50 << 20, Load{}
+	})
+	var running []*Operator
+	for sh := range v.Shards("") {
+		if i := base.StoreID(len(running) % 2); len(sh.Listed()) == 3 && !sh.Meta() {
+			running = append(running, &Operator{Kind: OpMove, Shard: sh.ID, From: 2 + i, To: 4 + i})
+		}
+	}
+	repairs := 0
+	for _, op := range Plan(v, Config{}, v.Now(), running...).Ops {
+		if op.Kind == OpAdd {
+			repairs++
+		}
+	}
+	if len(running) != 8 || repairs != 8 {
+		t.Errorf("%d repairs begin beside %d other moves, want 8 of each", repairs, len(running))
+	}
+}
+
 func TestWhyExplainsCopysetsAndCapacity(t *testing.T) {
 	v := newTestView(zones(6, 1), 12, func(i int) ([]base.StoreID, uint64, Load) {
 		if i == 0 {

@@ -15,7 +15,7 @@ type projectedStore struct {
 	bytes              int64
 	load               LoadSum
 	in, out, transfers int
-	sends              int    // snapshots that it has to send as a leader
+	repairs            int    // snapshots that it has to send as the leader of shards that need repair
 	incoming           uint64 // bytes on their way to it
 }
 
@@ -74,8 +74,10 @@ func (r *round) addInFlight(op *Operator) {
 	if op.Other != 0 {
 		r.inFlight[op.Other] = op
 	}
-	if sh := r.v.shards[op.Shard]; sh != nil && (op.Kind == OpMove || op.Kind == OpAdd) && r.v.stores[sh.Leader] != nil {
-		r.projected(r.v.stores[sh.Leader]).sends++
+	// The shard's need identifies a repair, because an operator that an earlier driver started has no priority.
+	if sh := r.v.shards[op.Shard]; sh != nil && sh.need&NeedRepair != 0 && (op.Kind == OpMove || op.Kind == OpAdd) &&
+		r.v.stores[sh.Leader] != nil {
+		r.projected(r.v.stores[sh.Leader]).repairs++
 	}
 	for _, e := range op.Effects(r.v) {
 		s := r.v.stores[e.Store]

@@ -141,8 +141,9 @@ func (r *round) repair(sh *Shard, tr *trace) {
 		}
 	}
 	// The leader sends the data. With copysets, two stores lead all shards of a lost store. A longer queue there would not
-	// be faster, but would use up the operators of the whole cluster and run into their deadlines.
-	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).sends >= 2*r.cfg.StoreSnapshots {
+	// be faster, but would use up the operators of the whole cluster and run into their deadlines. Other moves do not
+	// count, because the snapshots of repairs go first.
+	if s := r.v.stores[sh.Leader]; s != nil && r.projected(s).repairs >= 2*r.cfg.StoreSnapshots {
 		return
 	}
 	to, t := r.pickStoreForNeeded(sh, keep, learner, tr)
