@@ -72,13 +72,18 @@ func (v *View) refreshCopysets(reported bool) {
 	if key != c.key {
 		c.key, c.changed = key, v.now
 		v.weighStores()
+		changed := make([]bool, len(v.order))
 		for rule, old := range c.layouts {
 			l := v.formCopysets(rule, old)
 			c.layouts[rule] = l
-			for _, s := range v.order {
-				if !sameCopyset(old.Of(s.ID), l.Of(s.ID)) {
-					v.noteScattered(s.shards...)
-				}
+			for i, s := range v.order {
+				changed[i] = changed[i] || !sameCopyset(old.Of(s.ID), l.Of(s.ID))
+			}
+		}
+		// This loop is separate so that the order of the scattered shards, and with it the plan, does not depend on map order.
+		for i, s := range v.order {
+			if changed[i] {
+				v.noteScattered(s.shards...)
 			}
 		}
 	}
