@@ -54,6 +54,8 @@ type member struct {
 	claimed bool          // guarded by cluster.mu
 	id      atomic.Uint64 // 0 until the node has joined
 
+	capacity uint64 // of the disk; 0 if it reports none
+
 	// These belong to whoever has claimed the member, and to the simulation between storms.
 	node    *node.Node // of the last start
 	fatal   chan error // the failure of that node's store
@@ -116,6 +118,9 @@ func (c *cluster) addMember() *member {
 	defer c.mu.Unlock()
 	c.added++
 	m := &member{Machine: c.machines.Add(fmt.Sprint("machine", c.added)), claimed: c.admin != nil}
+	if sizes := c.scenario.capacities; len(sizes) > 0 {
+		m.capacity = sizes[c.added%len(sizes)]
+	}
 	c.network.addHost(m.Host)
 	c.members = append(c.members, m)
 	return m
@@ -187,6 +192,7 @@ func (c *cluster) release(members ...*member) {
 
 // start starts a node on a disk without faults.
 func (c *cluster) start(m *member) error {
+	m.Disk().SetCapacity(m.capacity)
 	m.Disk().SetFree(freeBytes)
 	m.Disk().FailWrites(nil)
 	m.Disk().DelayLogSyncs(c.scenario.syncTime)

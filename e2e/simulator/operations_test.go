@@ -17,10 +17,7 @@ import (
 // The faults in this file are the work of an operator. The cluster may refuse each request, and a job may fail, because other
 // faults and the placement driver are at work too. But every job must end, which the checks after the storm verify.
 
-const (
-	maxNodes  = 5
-	maxShards = 20
-)
+const maxShards = 20
 
 // request makes one call while clients work, and notes a refusal. It reports whether the call succeeded.
 func (in *incident) request(call func(context.Context) error, format string, args ...any) bool {
@@ -96,7 +93,7 @@ func (in *incident) drain() bool {
 }
 
 func (in *incident) addNode() bool {
-	if len(in.all()) >= maxNodes || in.scenario.settings.NoBalance || !in.storm.once("a change of members") {
+	if len(in.all()) >= in.scenario.maxNodes || in.scenario.settings.NoBalance || !in.storm.once("a change of members") {
 		return false
 	}
 	// A second node would take part in every quorum, so a single node grows to three.

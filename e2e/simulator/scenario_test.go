@@ -24,6 +24,9 @@ type scenario struct {
 	splits   [][]byte
 	settings node.Settings
 
+	maxNodes   int
+	capacities []uint64 // of the machines' disks, in turn; empty if they report none
+
 	latency    time.Duration // of every link
 	syncTime   time.Duration // of every disk
 	clockError time.Duration // bounds the jumps of wall clocks
@@ -68,6 +71,7 @@ func splitKeys() [][]byte {
 func newScenario(d dice) *scenario {
 	s := &scenario{
 		nodes:      pick(d, 1, 3, 3, 3, 3, 3, 4, 4, 5),
+		maxNodes:   5,
 		latency:    pick(d, 0, 0, time.Millisecond, 5*time.Millisecond),
 		syncTime:   pick(d, 200*time.Microsecond, time.Millisecond, 5*time.Millisecond, 20*time.Millisecond),
 		clockError: pick(d, 0, 0, 500*time.Millisecond, 30*time.Second, time.Hour),
@@ -112,6 +116,15 @@ func newScenario(d dice) *scenario {
 		s.faults = append(s.faults, slices.Repeat([]fault{f}, copies)...)
 	}
 	return s
+}
+
+// isLarge reports whether a seed has enough nodes for copysets. Such a seed is slow, so none of those that CI runs is large.
+func isLarge(seed int64) bool { return seed > 1000 && seed%10 == 7 }
+
+// enlarge gives the scenario six or seven nodes, whose disks differ in size.
+func (s *scenario) enlarge(d dice) {
+	s.nodes, s.maxNodes = pick(d, 6, 6, 7), 7
+	s.capacities = shuffled(d, []uint64{2 * freeBytes, 2 * freeBytes, pick[uint64](d, 3, 4, 8) * freeBytes})
 }
 
 // writeTime is about how long a write takes without faults.

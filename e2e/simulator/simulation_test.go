@@ -45,6 +45,9 @@ type simulation struct {
 func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	began, d, tl := time.Now(), newDice(uint64(seed)), &timeline{t}
 	scenario := newScenario(d)
+	if isLarge(seed) {
+		scenario.enlarge(d)
+	}
 	tl.Logf("seed %d\n%s", seed, scenario)
 	s := &simulation{cluster: startCluster(t, seed, scenario, tl, nodeLog), dice: d, rhythm: newRhythm(d.fork(), scenario.workloads)}
 	s.result.Faults = map[string]int{}
