@@ -1,6 +1,8 @@
 package node
 
 import (
+	"context"
+
 	"google.golang.org/grpc"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -22,6 +24,11 @@ func (n *Node) newLocalAdmin() *admin.Local {
 				return m.peers, err
 			}
 			return nil, err
+		},
+		ApplyCommitted: func(ctx context.Context) {
+			if m := n.member.Load(); m != nil {
+				m.store.ApplyCommitted(ctx)
+			}
 		},
 	}
 	if n.cfg.FS == nil {

@@ -1,9 +1,11 @@
 package shard
 
 import (
+	"context"
 	"slices"
 	"time"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -92,5 +94,21 @@ func (d *deferredApplies) releaseDue() {
 func (r *replica) applyDeferred() {
 	if q := &r.applyQueue; q.deferred.Load() && q.deferred.Swap(false) {
 		r.store.applyPool.Enqueue(uint64(r.shard))
+	}
+}
+
+// ApplyCommitted ends all delays, and waits until the entries that are now queued for apply have been applied, or ctx ends.
+func (s *Store) ApplyCommitted(ctx context.Context) {
+	commits := make(map[*replica]uint64)
+	for _, r := range s.replicas.all() {
+		if r.applyQueue.bytes.Load() > 0 {
+			commits[r] = r.commit.Load()
+			r.applyDeferred()
+		}
+	}
+	for r, commit := range commits {
+		for r.applied.Load() < commit && r.applyQueue.bytes.Load() > 0 && ctx.Err() == nil {
+			ctxutil.Sleep(ctx, time.Millisecond)
+		}
 	}
 }

@@ -46,7 +46,13 @@ type Local struct {
 	MemoryBytes int64
 	Clock       clock.Clock
 	Logger      *slog.Logger
+
+	// ApplyCommitted waits until the node's replicas have applied the entries that they know to be committed, or ctx ends.
+	ApplyCommitted func(ctx context.Context)
 }
+
+// applyTimeout bounds how long Reclaim waits for deletes that are committed, but not yet applied.
+const applyTimeout = time.Second
 
 // measureTimeout bounds the measurements of Diagnose if the caller's deadline is far away, or absent.
 const measureTimeout = 10 * time.Second
@@ -79,6 +85,9 @@ func (s *Local) Reclaim(ctx context.Context, req *pb.ReclaimRequest) (*pb.Reclai
 	}
 	eng := s.Engine
 	if req.Start {
+		applying, cancel := context.WithTimeout(ctx, applyTimeout)
+		s.ApplyCommitted(applying)
+		cancel()
 		eng.StartReclaim()
 	}
 	st := eng.ReclaimStatus()
