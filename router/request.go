@@ -293,7 +293,7 @@ func (r *Router) handleOutcome(ctx context.Context, req *request) {
 	}
 	// A context ends a moment after its deadline.
 	late := ctx.Err() != nil || !time.Now().Before(req.deadline) || errors.Is(err, errNoAnswer)
-	if late && req.out.err != nil && req.said != nil {
+	if late && req.out.err != nil && req.said != nil && (overloaded(req.said) || !errors.Is(err, ErrOverloaded)) {
 		err = req.said // the last attempt was cut short: what the one before heard says more
 	}
 	kind := ErrUnavailable

@@ -143,3 +143,21 @@ func TestOnlyNodesThatKnowPrioritiesGetTheFlag(t *testing.T) {
 		})
 	}
 }
+
+func TestAWriteThatEndsInAWindowAfterARedirectionFailsAsOverloaded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(0)
+		r := New(Config{Directory: w, Sender: w})
+		if err := putWithin(t.Context(), r, time.Second); err != nil {
+			t.Fatal(err)
+		}
+		w.splitLocked(key(5))
+		w.perSend = func(*wire.Op) { // the write learns of the split, and finds its new window closed
+			r.Learn([]Route{{Desc: w.shards[0]}})
+			r.cache.at(key(1)).writes.limit = &windowLimit{rejection: errors.New("overload")}
+		}
+		if err := putWithin(t.Context(), r, probeEvery/4); !errors.Is(err, ErrOverloaded) {
+			t.Error(err)
+		}
+	})
+}
