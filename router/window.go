@@ -50,8 +50,10 @@ type windowLimit struct {
 	rejection error         // the last one; may be nil
 
 	// Writes are served in order of arrival. But in a queue that never drains, each write would then be sent just before its
-	// deadline, and fail. So a write that has used a third of its time moves to late, which is served last, newest first. A write
-	// with less time left than the mean latency is not served while others are in flight.
+	// deadline, and fail. So a write that has used three quarters of its time moves to late, which is served last, newest first.
+	// While late is not empty, a third of its time is enough. The first limit is high because late writes may starve, and a fixed
+	// number of callers whose queue fits into their timeout should get no errors. A write with less time left than the mean latency
+	// is not served while others are in flight.
 	fresh, late list.List // of *windowWaiter
 
 	probing   bool // a timer is running
@@ -59,10 +61,10 @@ type windowLimit struct {
 }
 
 type windowWaiter struct {
-	lateAt, deadline time.Time
-	granted          chan struct{}
-	in               *list.List // nil once granted
-	at               *list.Element
+	start, deadline time.Time
+	granted         chan struct{}
+	in              *list.List // nil once granted
+	at              *list.Element
 }
 
 func (w *window) overdueLocked(req *request) time.Duration {
@@ -92,10 +94,12 @@ func (w *window) enter(ctx context.Context, req *request, now time.Time) error {
 // waitLocked waits for a place in flight. It releases the lock meanwhile.
 func (w *window) waitLocked(ctx context.Context, req *request, now time.Time) error {
 	l := w.limit
-	me := &windowWaiter{
-		lateAt: req.start.Add(req.deadline.Sub(req.start) / 3), deadline: req.deadline, granted: make(chan struct{}), in: &l.fresh,
+	me := &windowWaiter{start: req.start, deadline: req.deadline, granted: make(chan struct{}), in: &l.fresh}
+	if l.needed = now; req.attempts > 0 { // it has had its turn, and may not have the time to wait for another
+		me.at = l.fresh.PushFront(me)
+	} else {
+		me.at = l.fresh.PushBack(me)
 	}
-	me.at, l.needed = l.fresh.PushBack(me), now
 	w.grantLocked()
 	w.probeLaterLocked(l)
 	w.mu.Unlock()
@@ -207,7 +211,11 @@ func (w *window) grantLocked() {
 func (l *windowLimit) next(now time.Time) *windowWaiter {
 	for e := l.fresh.Front(); e != nil; e = l.fresh.Front() {
 		first := e.Value.(*windowWaiter)
-		if now.Before(first.lateAt) && first.deadline.Sub(now) >= l.latency {
+		allowed := first.deadline.Sub(first.start) / 4 * 3
+		if l.late.Len() > 0 {
+			allowed = first.deadline.Sub(first.start) / 3
+		}
+		if now.Sub(first.start) < allowed && first.deadline.Sub(now) >= l.latency {
 			return first
 		}
 		l.fresh.Remove(e)

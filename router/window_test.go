@@ -144,6 +144,28 @@ func TestOnlyNodesThatKnowPrioritiesGetTheFlag(t *testing.T) {
 	}
 }
 
+// Each write waits for less than its timeout if all are served in order, so none has to be given up for the others.
+func TestAClosedLoopThatWaitsForHalfOfItsTimeoutHasNoErrors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const clients, timeout = 500, time.Second
+		r, began := New(Config{Directory: newWorld(0), Sender: &narrowShard{}}), time.Now()
+		var running sync.WaitGroup
+		var failed atomic.Int64
+		for range clients {
+			running.Go(func() {
+				for time.Since(began) < 3*timeout {
+					if putWithin(t.Context(), r, timeout) != nil {
+						failed.Add(1)
+					}
+				}
+			})
+		}
+		if running.Wait(); failed.Load() > 0 {
+			t.Errorf("%d writes have failed", failed.Load())
+		}
+	})
+}
+
 func TestAWriteThatEndsInAWindowAfterARedirectionFailsAsOverloaded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(0)
