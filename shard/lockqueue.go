@@ -68,6 +68,11 @@ type queued struct {
 	// What it was found waiting for. It is not compared with the others again while that is there.
 	behind *queued
 	holder *apply.Part
+
+	// Of a Get: the last part that was searched for its key, and whether that stores a row under the key. Each waiting write asks
+	// this of each waiting Get, and a search takes as long as the part has steps.
+	searched *apply.Part
+	stored   bool
 }
 
 const (
@@ -176,11 +181,15 @@ func (q *lockQueue) blockedLocked(e *queued, at int, now time.Duration) bool {
 // passesLocked reports whether a request may go on although it conflicts with the locks of p (T10).
 func (q *lockQueue) passesLocked(e *queued, p *apply.Part) bool {
 	if e.code.IsRead() {
-		if e.code != wire.OpGet || len(e.keys.Writes) > 0 { // a read of expired rows waits as a writer of the rows
+		// A read of expired rows waits as a writer of the rows.
+		if e.code != wire.OpGet || len(e.keys.Writes) > 0 || !q.resolves.commits(p.ID) {
 			return false
 		}
-		_, _, ok := q.resolves.committedRow(p, e.keys.Reads[0].Start)
-		return ok
+		if e.searched != p {
+			_, e.stored = p.Stores(e.keys.Reads[0].Start)
+			e.searched = p
+		}
+		return e.stored
 	}
 	if !q.resolves.has(p.ID) {
 		return false

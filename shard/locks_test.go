@@ -234,3 +234,23 @@ func TestSessionsAndPartsWaitForTheClusterVersion(t *testing.T) {
 		c.want(c.send(o), wire.Invalid)
 	}
 }
+
+// Each waiting write checks all waiting reads before it passes a lock, so the answer for a read must not be computed again.
+func TestAWaitingGetSearchesACommittedPartOnce(t *testing.T) {
+	c := newLockTest(t, nil)
+	version := c.want(c.send(preparePuts(1, 0, "b")), wire.OK).Arg
+	resolve := c.send(resolveTry(1, version))
+	q := &c.leader(lockedShard).store.replicas.lookup(lockedShard).locks.Load().queue
+	part, read := *q.table.Load().parts.Locked()[0], op(wire.OpGet, lockedShard, "b", "")
+	get := &queued{code: wire.OpGet, keys: read.Footprint()}
+	if !q.passesLocked(get, &part) {
+		t.Fatal("a Get does not pass the lock of a committed batch")
+	}
+	if part.Steps = nil; !q.passesLocked(get, &part) {
+		t.Error("the steps of the part were searched again")
+	}
+	if other := part; q.passesLocked(get, &other) {
+		t.Error("the result for one part was used for another")
+	}
+	c.want(resolve, wire.OK)
+}
