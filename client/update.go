@@ -30,9 +30,9 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 // of the last run.
 //
 // Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
-// ErrConflict. If more writers are waiting for its keys than can finish by then, it fails earlier with ErrOverloaded. The writes
-// of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A larger transaction fails
-// with ErrInvalid. Other errors are the same as for Batch.
+// ErrConflict. If more writers are waiting for its keys than can finish by then, it may fail earlier with ErrOverloaded. The
+// writes of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A larger transaction
+// fails with ErrInvalid. Other errors are the same as for Batch.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 	var lost []byte // the steps of the last run, without its fences
 	var took time.Duration
