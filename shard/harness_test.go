@@ -63,9 +63,9 @@ type testNode struct {
 	mute     bool          // its Monitor is not heard
 	deaf     bool          // it forgets what leaders release
 	released []liveness.Group
-	skew     time.Duration // of its clock
-	rate     float64       // by which that runs too fast
-	onBoot   func()        // its clock is about to be read
+	skew     atomic.Int64 // of its clock, which timers of the store read too
+	rate     float64      // by which that runs too fast
+	onBoot   func()       // its clock is about to be read
 }
 
 func newCluster(t *testing.T, stores int, tune func(*Config)) *cluster {
@@ -165,7 +165,7 @@ func (n *testNode) Boot() time.Duration {
 	if f := n.onBoot; f != nil {
 		f()
 	}
-	return n.c.clock.Boot() + n.skew
+	return n.c.clock.Boot() + time.Duration(n.skew.Load())
 }
 
 // Wall implements clock.Clock.
@@ -668,6 +668,6 @@ func (c *cluster) beat() {
 // drift moves the clocks of all stores apart, as their rates say; those that are paused and those that are down too.
 func (c *cluster) drift(d time.Duration) {
 	for _, n := range c.nodes {
-		n.skew += time.Duration(n.rate * float64(d))
+		n.skew.Add(int64(n.rate * float64(d)))
 	}
 }
