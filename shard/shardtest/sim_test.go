@@ -185,7 +185,10 @@ func (s *sim) start(n *node) {
 		},
 		Fault: func(id base.ShardID, r base.ReplicaID, reason string) {
 			reason, _, _ = strings.Cut(reason, "\n")
-			n.faults = append(n.faults, reason)
+			// After a failed sync the whole store has stopped. Entries that were being applied during that sync may fail too.
+			if !strings.Contains(reason, engine.ErrStopped.Error()) {
+				n.faults = append(n.faults, reason)
+			}
 			s.logf("%s faults: %s", base.ReplicaName(id, r), reason)
 		},
 	}
