@@ -180,8 +180,8 @@ func TestWhatWaitsForAdmissionIsBoundedInBytes(t *testing.T) {
 	c.want(first, wire.OK)
 }
 
-// TestARunningStoreLimitsWritesByWhatItsEngineMeasures has real flushes, compactions and timers. Only the depth of L0 is
-// made up: how deep it really gets depends on the machine.
+// TestARunningStoreLimitsWritesByWhatItsEngineMeasures has real flushes, compactions and timers. Only the depth of L0 and the
+// number of full memtables are made up, because they depend on the machine.
 func TestARunningStoreLimitsWritesByWhatItsEngineMeasures(t *testing.T) {
 	eng, err := engine.Open(engine.Options{Dir: "data", FS: engine.NewMemFS(), MemTableBytes: 256 << 10})
 	if err != nil {
@@ -194,6 +194,7 @@ func TestARunningStoreLimitsWritesByWhatItsEngineMeasures(t *testing.T) {
 	}
 	s.admissions.backlog = func() (engine.Backlog, bool) {
 		b, ok := eng.Backlog()
+		b.FullMemTables = 0 // or slow flushes could make a write wait before the speed of compactions is known
 		if b.Busy > 0 {
 			b.Sublevels += 20 * admission.TargetSublevels
 		}
