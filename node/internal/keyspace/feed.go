@@ -1,0 +1,384 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+const (
+	// followHold is how long the sequencer holds a request for new changes before it replies that there are none.
+	followHold = 2 * time.Second
+	// followRetry is the pause after a failed request for new changes.
+	followRetry = 50 * time.Millisecond
+	// silenceLimit is how long a node may fail to read the head before it ends its watch streams. It outlasts an election, and
+	// the locks of a coordinator that has died.
+	silenceLimit = 6 * time.Second
+	// readBytes is the size of changes at which a read of them ends with the current revision.
+	readBytes = 1 << 20
+	// maxRecentBytes bounds the recent changes of one keyspace.
+	maxRecentBytes = 16 << 20
+)
+
+// feed holds the recent changes of a keyspace on one node, and tells the node's watchers which of them have something to read.
+// The local sequencer feeds it. On other nodes, a loop asks the sequencer for new changes while there are watch streams. The
+// change rows hold the same changes, so the feed may forget any of them, and a silent sequencer only delays it.
+type feed struct {
+	k *Keyspace
+
+	mu       sync.Mutex
+	revision int64
+	term     uint64
+	first    int64     // recent has all changes from this revision on
+	recent   []*change // in order; its elements never change, so readers may keep parts of it
+	bytes    int
+	advanced chan struct{} // closed when the revision rises; nil if nobody waits for that
+
+	streams map[*watchStream]bool
+	byKey   map[string][]*watcher // of one key
+	ranges  []*watcher            // the others
+	follow  struct {
+		running bool
+		node    base.StoreID       // that the loop is waiting for
+		cancel  context.CancelFunc // ends that wait; nil if there is none
+	}
+}
+
+func (f *feed) init(k *Keyspace, h *head) {
+	f.k, f.revision, f.term, f.first = k, h.revision, h.term, h.revision+1
+	f.streams, f.byKey = map[*watchStream]bool{}, map[string][]*watcher{}
+}
+
+func (f *feed) position() (revision int64, term uint64) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.revision, f.term
+}
+
+func sizeInMemory(c *change) int { return len(c.key) + len(c.value) + itemOverhead }
+
+// publish adds all changes after revision from, up to revision to. They may overlap with those that the feed has. If from is
+// ahead of the feed, the watchers read the missing changes themselves.
+func (f *feed) publish(from, to int64, term uint64, changes []*change) {
+	for _, c := range changes {
+		f.k.cacheVersion(&c.entry) // the next change of the key needs it as its previous value
+	}
+	limit := min(f.k.service.cfg.CacheBytes/int(max(f.k.service.opened.Load(), 1)), maxRecentBytes)
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.term = max(f.term, term); to <= f.revision {
+		return
+	}
+	if from > f.revision {
+		f.eachWatcherLocked(func(w *watcher) { w.wakeLocked(f.revision + 1) })
+		f.recent, f.bytes, f.first = nil, 0, from+1
+	}
+	for _, c := range changes[indexOf(changes, f.revision+1):] {
+		f.recent, f.bytes = append(f.recent, c), f.bytes+sizeInMemory(c)
+		for _, w := range f.byKey[string(c.key)] {
+			w.wakeLocked(c.at.rev)
+		}
+		for _, w := range f.ranges {
+			if !w.due && w.keys.contains(c.key) {
+				w.wakeLocked(c.at.rev)
+			}
+		}
+	}
+	f.revision = to
+	if f.bytes > limit {
+		f.trimLocked(limit * 3 / 4)
+	}
+	if f.advanced != nil {
+		close(f.advanced)
+		f.advanced = nil
+	}
+	for s := range f.streams {
+		if s.progressAt != 0 {
+			ctxutil.Poke(s.wake)
+		}
+	}
+}
+
+// trimLocked forgets the oldest revisions until the rest has at most so many bytes.
+func (f *feed) trimLocked(bytes int) {
+	n := 0
+	for ; n < len(f.recent) && (f.bytes > bytes || f.recent[n].at.rev < f.first); n++ {
+		f.bytes -= sizeInMemory(f.recent[n])
+		f.first = f.recent[n].at.rev + 1
+	}
+	f.recent = append([]*change(nil), f.recent[n:]...)
+}
+
+// indexOf returns the index of the first change at or after a revision.
+func indexOf(changes []*change, rev int64) int {
+	i, _ := slices.BinarySearchFunc(changes, position{rev: rev}, func(c *change, p position) int { return c.at.compare(p) })
+	return i
+}
+
+// recentFrom returns the feed's revision, and the changes from a revision up to it. ok is false if it has forgotten some.
+func (f *feed) recentFrom(rev int64) (changes []*change, revision int64, ok bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if rev < f.first {
+		return nil, f.revision, false
+	}
+	return slices.Clip(f.recent[indexOf(f.recent, rev):]), f.revision, true
+}
+
+// firstRevisions returns those of the changes that are wanted, up to the end of the revision at which they reach readBytes. through
+// is the last revision that the result covers, and is revision if the result covers all changes.
+func firstRevisions(changes []*change, revision int64, wanted func(*change) bool) (out []*change, through int64) {
+	size := 0
+	for i, c := range changes {
+		if size >= readBytes && c.at.rev != changes[i-1].at.rev {
+			return out, c.at.rev - 1
+		}
+		if wanted(c) {
+			out, size = append(out, c), size+sizeInMemory(c)+int(c.prevSize)
+		}
+	}
+	return out, revision
+}
+
+func everyChange(*change) bool { return true }
+
+// await serves the loop of another node: it waits until there are changes after a revision, and returns some of them.
+func (f *feed) await(after int64) *pb.FollowResponse {
+	f.mu.Lock()
+	if f.advanced == nil {
+		f.advanced = make(chan struct{})
+	}
+	advanced, behind := f.advanced, f.revision <= after
+	f.mu.Unlock()
+	if behind {
+		ctxutil.SleepOrWake(f.k.ctx, followHold, advanced)
+	}
+	changes, revision, _ := f.recentFrom(after + 1)
+	changes, revision = firstRevisions(changes, revision, everyChange)
+	_, term := f.position()
+	return &pb.FollowResponse{Changes: encodeChanges(changes), Revision: revision, Term: term}
+}
+
+// errCompacted means that the changes of a revision can no longer be read.
+type errCompacted struct{ compacted int64 }
+
+func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
+
+// readChanges is firstRevisions for the change rows from a revision up to the revision to. It reads the values of the wanted
+// changes.
+func (k *Keyspace) readChanges(ctx context.Context, from, to int64, wanted func(*change) bool, memory *Reservation) (
+	changes []*change, through int64, err error) {
+	var entries []*entry
+	size, next, whole := 0, position{rev: from}, true
+	through = to
+	for c, err := range k.rows.scanChanges(ctx, next, to, 0) {
+		if err != nil {
+			return nil, 0, err
+		}
+		if whole = c.at == next || next.step > 0 && c.at == (position{rev: next.rev + 1}); !whole {
+			break
+		}
+		if c.at.step == 0 && size >= readBytes {
+			through = c.at.rev - 1
+			break
+		}
+		// Changes that are not wanted count a little, so that a watcher that is far behind does not hold up its stream.
+		if next, size = c.at.next(), size+16; wanted(c) {
+			if err := memory.take(k, sizeInMemory(c)+int(c.size)); err != nil {
+				return nil, 0, err
+			}
+			changes, entries = append(changes, c), append(entries, &c.entry)
+			size += sizeInMemory(c) + int(c.size) + int(c.prevSize)
+		}
+	}
+	if !whole || next.rev != through || next.step == 0 {
+		err = damaged("the changes of revision %d or the next are missing", next.rev)
+	} else {
+		err = k.loadValues(ctx, entries)
+	}
+	if err != nil && !isDamage(err) {
+		return nil, 0, err
+	}
+	// The sweep may have deleted rows during the read.
+	if h, err := k.head(ctx); err != nil {
+		return nil, 0, err
+	} else if from < h.compacted {
+		return nil, 0, errCompacted{h.compacted}
+	}
+	return changes, through, err
+}
+
+// catchUp brings the feed to the revision of a head. It reads a few missing changes once for all watchers. Any others are left
+// to the watchers.
+func (f *feed) catchUp(ctx context.Context, h *head) {
+	f.mu.Lock()
+	from, watched := f.revision, len(f.streams) > 0
+	f.mu.Unlock()
+	if watched && from < h.revision && h.revision-from <= sweepAhead {
+		var memory Reservation
+		defer memory.Release()
+		ctx, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		if changes, through, err := f.k.readChanges(ctx, from+1, h.revision, everyChange, &memory); err == nil {
+			f.publish(from, through, h.term, detach(changes))
+		}
+	}
+	f.publish(h.revision, h.revision, h.term, nil)
+}
+
+// detach gives changes values of their own, so that they do not keep whole pages of rows in memory.
+func detach(changes []*change) []*change {
+	for _, c := range changes {
+		c.value = slices.Clone(c.value)
+	}
+	return changes
+}
+
+// addStream registers a stream, and starts the loop that follows the keyspace.
+func (f *feed) addStream(s *watchStream, h *head) {
+	f.mu.Lock()
+	stale := !f.follow.running
+	f.mu.Unlock()
+	if stale {
+		f.publish(h.revision, h.revision, h.term, nil)
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.streams[s] = true
+	if !f.follow.running {
+		f.follow.running = f.k.service.tasks.start(f.followLoop)
+	}
+}
+
+func (f *feed) removeStream(s *watchStream) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	delete(f.streams, s)
+}
+
+// followLoop keeps the feed up to date while there are streams. Whenever the sequencer has nothing to tell, the loop reads the
+// head, because the node that it asked may have been deposed.
+func (f *feed) followLoop() {
+	k, clock := f.k, f.k.service.cfg.Clock
+	heard := clock.Boot()
+	for f.keepFollowing() {
+		advanced, err := f.askSequencer()
+		if advanced {
+			heard = clock.Boot()
+			continue
+		}
+		h, headErr := k.head(k.ctx)
+		if headErr == nil {
+			heard = clock.Boot()
+			f.catchUp(k.ctx, h)
+		} else if clock.Boot()-heard > silenceLimit {
+			f.endStreams()
+		}
+		if err != nil && !errors.Is(err, context.Canceled) || headErr != nil {
+			ctxutil.Sleep(k.ctx, followRetry)
+		}
+	}
+}
+
+func (f *feed) keepFollowing() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.follow.running = len(f.streams) > 0 && f.k.ctx.Err() == nil
+	return f.follow.running
+}
+
+// askSequencer waits for new changes, and publishes them. If this node leads, it only waits, because the sequencer publishes.
+func (f *feed) askSequencer() (advanced bool, err error) {
+	k := f.k
+	ctx, cancel := context.WithTimeout(k.ctx, followHold+time.Second)
+	defer cancel()
+	to := k.leader(ctx)
+	f.mu.Lock()
+	after := f.revision
+	f.follow.node, f.follow.cancel = to, cancel
+	f.mu.Unlock()
+	if to == k.service.cfg.Node {
+		ctxutil.Sleep(ctx, followHold)
+		return false, nil
+	}
+	reply, err := k.forward(ctx, to, pb.SequencerCall_KIND_FOLLOW, &pb.FollowRequest{After: after})
+	if err != nil {
+		return false, err
+	}
+	resp := reply.(*pb.FollowResponse)
+	changes, err := decodeChanges(resp.Changes)
+	if err != nil || len(changes) == 0 {
+		return false, err
+	}
+	f.publish(after, resp.Revision, resp.Term, changes)
+	return true, nil
+}
+
+// leaderMayHaveChanged ends the wait for a node that no longer leads.
+func (f *feed) leaderMayHaveChanged() {
+	f.mu.Lock()
+	follow := f.follow
+	f.mu.Unlock()
+	if follow.running && follow.cancel != nil && f.k.localLeader() != follow.node {
+		follow.cancel()
+	}
+}
+
+// endStreams makes the clients look for a node that can reach the keyspace.
+func (f *feed) endStreams() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for s := range f.streams {
+		s.end(errSilent)
+	}
+}
+
+func (f *feed) eachWatcherLocked(visit func(*watcher)) {
+	for _, watchers := range f.byKey {
+		for _, w := range watchers {
+			visit(w)
+		}
+	}
+	for _, w := range f.ranges {
+		visit(w)
+	}
+}
+
+// addWatcher registers a watcher, and wakes it if the feed has passed its next revision.
+func (f *feed) addWatcher(w *watcher) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if w.keys.single() {
+		f.byKey[string(w.keys.key)] = append(f.byKey[string(w.keys.key)], w)
+		w.index = len(f.byKey[string(w.keys.key)]) - 1
+	} else {
+		f.ranges, w.index = append(f.ranges, w), len(f.ranges)
+	}
+	if w.next <= f.revision {
+		w.wakeLocked(w.next)
+	}
+}
+
+func (f *feed) removeWatcher(w *watcher) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	without := func(watchers []*watcher) []*watcher {
+		last := len(watchers) - 1
+		watchers[w.index], watchers[last].index = watchers[last], w.index
+		watchers[last] = nil
+		return watchers[:last]
+	}
+	if key := string(w.keys.key); !w.keys.single() {
+		f.ranges = without(f.ranges)
+	} else if f.byKey[key] = without(f.byKey[key]); len(f.byKey[key]) == 0 {
+		delete(f.byKey, key)
+	}
+}

@@ -1,0 +1,310 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"math"
+	"sync"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+type kind = pb.SequencerCall_Kind
+
+// messagesOf returns an empty request and an empty response of a kind, or nils if the kind is unknown.
+func messagesOf(k kind) (request, response proto.Message) {
+	switch k {
+	case pb.SequencerCall_KIND_TXN:
+		return &etcdpb.TxnRequest{}, &etcdpb.TxnResponse{}
+	case pb.SequencerCall_KIND_COMPACT:
+		return &etcdpb.CompactionRequest{}, &etcdpb.CompactionResponse{}
+	case pb.SequencerCall_KIND_GRANT:
+		return &etcdpb.LeaseGrantRequest{}, &etcdpb.LeaseGrantResponse{}
+	case pb.SequencerCall_KIND_REVOKE:
+		return &etcdpb.LeaseRevokeRequest{}, &etcdpb.LeaseRevokeResponse{}
+	case pb.SequencerCall_KIND_RENEW:
+		return &etcdpb.LeaseKeepAliveRequest{}, &etcdpb.LeaseKeepAliveResponse{}
+	case pb.SequencerCall_KIND_TIME_TO_LIVE:
+		return &etcdpb.LeaseTimeToLiveRequest{}, &etcdpb.LeaseTimeToLiveResponse{}
+	case pb.SequencerCall_KIND_LEASES:
+		return &etcdpb.LeaseLeasesRequest{}, &etcdpb.LeaseLeasesResponse{}
+	case pb.SequencerCall_KIND_CONFIGURE:
+		return &pb.KeyspaceLimits{}, &pb.KeyspaceLimits{}
+	case pb.SequencerCall_KIND_FOLLOW:
+		return &pb.FollowRequest{}, &pb.FollowResponse{}
+	}
+	return nil, nil
+}
+
+const (
+	// findTimeout is how long a request looks for a sequencer. It is the time after which etcd gives up too.
+	findTimeout = 7 * time.Second
+	// The pause between two attempts to find the sequencer doubles from firstPause to lastPause.
+	firstPause, lastPause = 2 * time.Millisecond, 100 * time.Millisecond
+	// requestOverhead estimates the memory of a request in flight beside its message, which includes the stack of its handler.
+	requestOverhead = 8 << 10
+	// greetingTimeout bounds the opening of a stream to another node.
+	greetingTimeout = 2 * time.Second
+	// frameBytes is the size at which a frame is sent although more calls or replies are waiting.
+	frameBytes = 256 << 10
+)
+
+// sequence has the sequencer of a keyspace serve a request, on whichever node it runs.
+func sequence[R proto.Message](ctx context.Context, s *Service, name string, kind kind, req proto.Message) (R, error) {
+	return with(ctx, s, name, func(k *Keyspace) (none R, err error) {
+		size := proto.Size(req)
+		if size > MaxRequestBytes {
+			return none, rpctypes.ErrGRPCRequestTooLarge
+		}
+		resp, err := k.sequence(ctx, kind, req, size)
+		if err != nil {
+			return none, err
+		}
+		if r, ok := resp.(interface{ GetHeader() *etcdpb.ResponseHeader }); ok {
+			r.GetHeader().MemberId = uint64(s.cfg.Node)
+		}
+		return resp.(R), nil
+	})
+}
+
+func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
+	var memory Reservation
+	defer memory.Release()
+	if err := memory.take(k, size+requestOverhead); err != nil {
+		return nil, err
+	}
+	clock := k.service.cfg.Clock
+	giveUp := clock.Boot() + findTimeout
+	for pause := firstPause; ; pause = min(2*pause, lastPause) {
+		resp, err := k.attempt(ctx, kind, req, size)
+		if err != errNotSequencer || clock.Boot() > giveUp {
+			return resp, err
+		}
+		// Reading the head waits for an election, teaches the router the new leader, and notices if the keyspace was replaced.
+		if _, err := k.head(ctx); err != nil {
+			return nil, err
+		}
+		ctxutil.Sleep(ctx, pause)
+	}
+}
+
+// attempt sends a request once. It returns errNotSequencer only if the request has had no effect.
+func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
+	to := k.leader(ctx)
+	if to != k.service.cfg.Node {
+		return k.forward(ctx, to, kind, req)
+	}
+	done := make(chan struct{})
+	r := &request{message: req, size: size, timeout: timeoutOf(ctx), done: func(r *request) {
+		r.memory.Release()
+		close(done)
+	}}
+	k.submit(r)
+	select {
+	case <-done:
+		return r.response, r.err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// timeoutOf returns how long a caller still waits, or 0 if it has no deadline.
+func timeoutOf(ctx context.Context) time.Duration {
+	if deadline, ok := ctx.Deadline(); ok {
+		return max(time.Until(deadline), time.Millisecond)
+	}
+	return 0
+}
+
+// forward sends a request to another node.
+func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req proto.Message) (proto.Message, error) {
+	if to == 0 {
+		return nil, errNotSequencer
+	}
+	encoded, err := proto.Marshal(req)
+	if err != nil {
+		return nil, err
+	}
+	reply, err := k.service.linkTo(to).call(ctx, &pb.SequencerCall{
+		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
+	})
+	switch {
+	case errors.Is(err, errLinkBroken) && kind == pb.SequencerCall_KIND_RENEW: // a second renewal does no harm
+		return nil, errNotSequencer
+	case err != nil:
+		return nil, err
+	case reply.NotSequencer:
+		return nil, errNotSequencer
+	case reply.Code != 0:
+		return nil, status.Error(codes.Code(reply.Code), reply.Message)
+	}
+	_, resp := messagesOf(kind)
+	return resp, proto.Unmarshal(reply.Response, resp)
+}
+
+// errLinkBroken means that a call was sent, but its reply will never come.
+var errLinkBroken = rpctypes.ErrGRPCTimeoutDueToConnectionLost
+
+// links holds the open link to each node.
+type links struct {
+	mu   sync.Mutex
+	open map[base.StoreID]*link
+}
+
+// link is one stream to another node, which carries the calls of all keyspaces. Once it has ended, a new link replaces it.
+type link struct {
+	wake chan struct{}
+
+	mu     sync.Mutex
+	ended  bool
+	lastID uint64
+	queue  []*pendingCall          // not sent yet
+	sent   map[uint64]*pendingCall // by id
+}
+
+type pendingCall struct {
+	call  *pb.SequencerCall
+	done  chan struct{}
+	reply *pb.SequencerReply
+	err   error
+
+	abandoned bool // guarded by link.mu
+}
+
+func (p *pendingCall) finish(reply *pb.SequencerReply, err error) {
+	p.reply, p.err = reply, err
+	close(p.done)
+}
+
+func (s *Service) linkTo(to base.StoreID) *link {
+	s.links.mu.Lock()
+	defer s.links.mu.Unlock()
+	if l := s.links.open[to]; l != nil {
+		return l
+	}
+	l := &link{wake: make(chan struct{}, 1), sent: map[uint64]*pendingCall{}}
+	run := func() {
+		if err := l.run(s.ctx, func() (grpc.ClientConnInterface, error) { return s.cfg.Dial(to) }); s.ctx.Err() == nil {
+			s.cfg.Logger.Debug("the stream to a sequencer has ended", "to", to.String(), "err", err)
+		}
+		s.links.mu.Lock()
+		delete(s.links.open, to)
+		s.links.mu.Unlock()
+		l.end()
+	}
+	if !s.tasks.start(run) {
+		l.end()
+		return l
+	}
+	if s.links.open == nil {
+		s.links.open = map[base.StoreID]*link{}
+	}
+	s.links.open[to] = l
+	return l
+}
+
+func (l *link) call(ctx context.Context, call *pb.SequencerCall) (*pb.SequencerReply, error) {
+	p := &pendingCall{call: call, done: make(chan struct{})}
+	l.mu.Lock()
+	if l.ended {
+		l.mu.Unlock()
+		return nil, errNotSequencer
+	}
+	l.lastID++
+	call.Id = l.lastID
+	l.queue = append(l.queue, p)
+	l.mu.Unlock()
+	ctxutil.Poke(l.wake)
+	select {
+	case <-p.done:
+		return p.reply, p.err
+	case <-ctx.Done():
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		p.abandoned, p.call = true, nil
+		delete(l.sent, call.Id)
+		return nil, ctx.Err()
+	}
+}
+
+// run opens the stream and serves it until it fails. No call is sent before the other node's greeting, so a call to a node that
+// is down, or that runs an older release, has a definite outcome.
+func (l *link) run(ctx context.Context, dial func() (grpc.ClientConnInterface, error)) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	conn, err := dial()
+	if err != nil {
+		return err
+	}
+	slow := time.AfterFunc(greetingTimeout, cancel)
+	stream, err := pb.NewKeyspacePeerServiceClient(conn).Sequence(ctx)
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	if slow.Stop(); err != nil {
+		return err
+	}
+	var sender sync.WaitGroup
+	defer sender.Wait()
+	defer cancel()
+	sender.Go(func() {
+		for ctx.Err() == nil {
+			if frame := l.nextFrame(); len(frame.Calls) == 0 {
+				awaitMore(ctx, l.wake)
+			} else if stream.Send(frame) != nil {
+				return // Recv returns the reason
+			}
+		}
+	})
+	for {
+		frame, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		l.mu.Lock()
+		for _, reply := range frame.Replies {
+			if p := l.sent[reply.Id]; p != nil {
+				delete(l.sent, reply.Id)
+				p.finish(reply, nil)
+			}
+		}
+		l.mu.Unlock()
+	}
+}
+
+// nextFrame takes calls from the queue, and counts them as sent.
+func (l *link) nextFrame() *pb.SequenceRequest {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	frame := &pb.SequenceRequest{}
+	for size := 0; len(l.queue) > 0 && size < frameBytes; l.queue[0], l.queue = nil, l.queue[1:] {
+		if p := l.queue[0]; !p.abandoned {
+			frame.Calls, size = append(frame.Calls, p.call), size+len(p.call.Request)
+			l.sent[p.call.Id] = p
+		}
+	}
+	return frame
+}
+
+// end fails all calls.
+func (l *link) end() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, p := range l.queue {
+		p.finish(nil, errNotSequencer)
+	}
+	for _, p := range l.sent {
+		p.finish(nil, errLinkBroken)
+	}
+	l.ended, l.queue, l.sent = true, nil, nil
+}

@@ -1,0 +1,355 @@
+package keyspace
+
+import (
+	"bytes"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+)
+
+const (
+	// groupBytes is the size at which a group takes no more requests.
+	groupBytes = 1 << 20
+	// batchBytes bounds the rows of the changes in one batch. The rest of the batch is for the head and the sweep.
+	batchBytes = base.MaxBatchSize - sweepBytes - 64<<10
+	// changeOverhead bounds the size of the five steps of a change, without the prefix, the key and the value.
+	changeOverhead = 384
+)
+
+// group is a sequence of requests that are committed together, and their effects. Until the group is committed, nothing outside
+// it has changed, so a group that fails is simply dropped.
+type group struct {
+	s    *sequencer
+	head head // as it will be stored; its revision excludes the request that is being evaluated
+	unix int64
+
+	stored  map[string]meta      // the current rows that the group has read
+	changes []*change            // in order
+	byKey   map[string][]*change // in order
+	leases  []leaseUpdate        // in order
+	bytes   int                  // at least the size of the rows of the changes
+	steps   uint32               // the changes of the request that is being evaluated
+
+	large   bool // the group is one request, and needs several batches
+	decided bool // the large change has been or will be completed
+	swept   sweepResult
+}
+
+// currentID identifies a current row in the node's cache.
+type currentID struct {
+	sequencer uint64
+	key       string
+}
+
+func (s *sequencer) newGroup() *group {
+	return &group{
+		s: s, head: s.head, unix: s.k.service.cfg.Clock.Wall().Unix(),
+		stored: map[string]meta{}, byKey: map[string][]*change{},
+	}
+}
+
+// revision returns the revision that a read sees now. It includes the writes of the request that is being evaluated.
+func (g *group) revision() int64 {
+	if g.steps > 0 {
+		return g.head.revision + 1
+	}
+	return g.head.revision
+}
+
+// evaluate evaluates requests in order until the group is full, and sets their results. It returns those requests and the rest.
+// A request whose caller has stopped waiting is finished without being evaluated.
+func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest []*request) {
+	var keys [][]byte
+	for _, r := range requests {
+		if t, ok := r.message.(*etcdpb.TxnRequest); ok {
+			keys = appendSingleKeys(keys, t)
+		}
+	}
+	if err := g.prefetch(ctx, keys); err != nil {
+		for _, r := range requests {
+			r.finish(nil, err)
+		}
+		g.s.pausedUntil = g.s.now() + failurePause
+		return nil, nil
+	}
+	for i, r := range requests {
+		if g.bytes >= groupBytes {
+			return served, requests[i:]
+		}
+		if r.deadline != 0 && g.s.now() > r.deadline {
+			r.finish(nil, rpctypes.ErrGRPCDeadlineExceeded)
+			continue
+		}
+		before := g.mark()
+		if r.response, r.err = g.serve(ctx, r); r.err == nil {
+			r.err = g.checkSize(r)
+		}
+		switch {
+		case r.err != nil:
+			g.rollBack(before)
+			if r.expiry {
+				g.s.pausedUntil = g.s.now() + failurePause
+			}
+		case g.bytes > batchBytes && len(served) > 0: // it goes first in the next group
+			g.rollBack(before)
+			if r.expiry {
+				r.memory.Release()
+			}
+			return served, requests[i:]
+		}
+		g.head.revision, g.steps = g.revision(), 0
+		g.large = g.bytes > batchBytes
+		served = append(served, r)
+	}
+	return served, nil
+}
+
+// checkSize refuses a request whose response could not be forwarded, or whose puts do not fit in one batch.
+func (g *group) checkSize(r *request) error {
+	if r.memory.bytes > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
+		return status.Errorf(codes.ResourceExhausted, "the response of a write may have at most %d MiB: read the keys in a separate "+
+			"request, or delete them without prev_kv", maxReplyBytes>>20)
+	}
+	size := 0
+	for _, c := range g.changes[len(g.changes)-int(g.steps):] {
+		if c.live() {
+			size += g.sizeOf(c)
+		}
+	}
+	if size > batchBytes {
+		return rpctypes.ErrGRPCRequestTooLarge
+	}
+	return nil
+}
+
+// serve evaluates one request.
+func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
+	v := &view{k: g.s.k, head: &g.s.head, group: g, memory: &r.memory}
+	switch m := r.message.(type) {
+	case *etcdpb.TxnRequest:
+		resp, err := v.runTxn(ctx, m)
+		if err == nil {
+			resp.Header = g.header()
+		}
+		return resp, err
+	case *etcdpb.CompactionRequest:
+		err := g.compact(m.Revision)
+		return &etcdpb.CompactionResponse{Header: g.header()}, err
+	case *etcdpb.LeaseGrantRequest:
+		return g.grant(m)
+	case *etcdpb.LeaseRevokeRequest:
+		return g.revoke(ctx, v, m.ID, r.expiry)
+	case *etcdpb.LeaseKeepAliveRequest:
+		return g.renew(ctx, v, m.ID)
+	case *etcdpb.LeaseTimeToLiveRequest:
+		return g.timeToLive(ctx, v, m)
+	case *etcdpb.LeaseLeasesRequest:
+		return g.listLeases(v)
+	case *pb.KeyspaceLimits:
+		return g.configure(m), nil
+	}
+	return nil, status.Errorf(codes.Internal, "the sequencer cannot serve a %T", r.message)
+}
+
+func (g *group) header() *etcdpb.ResponseHeader { return g.s.k.header(g.revision(), g.head.term) }
+
+func (g *group) configure(l *pb.KeyspaceLimits) *pb.KeyspaceLimits {
+	if l.QuotaBytes != nil {
+		g.head.quota = *l.QuotaBytes
+	}
+	if l.HistoryAgeMs != nil {
+		g.head.historyAge = time.Duration(*l.HistoryAgeMs) * time.Millisecond
+		g.s.sweeper.nextAgeCheck = 0
+	}
+	return &pb.KeyspaceLimits{QuotaBytes: new(g.head.quota), HistoryAgeMs: new(g.head.historyAge.Milliseconds())}
+}
+
+// appendSingleKeys appends the keys that a transaction names one by one.
+func appendSingleKeys(keys [][]byte, t *etcdpb.TxnRequest) [][]byte {
+	add := func(key, end []byte) {
+		if len(key) > 0 && len(end) == 0 && keyFits(key) {
+			keys = append(keys, key)
+		}
+	}
+	for _, c := range t.GetCompare() {
+		add(c.Key, c.RangeEnd)
+	}
+	for op := range branches(t) {
+		add(op.GetRequestPut().GetKey(), nil)
+		add(op.GetRequestRange().GetKey(), op.GetRequestRange().GetRangeEnd())
+		add(op.GetRequestDeleteRange().GetKey(), op.GetRequestDeleteRange().GetRangeEnd())
+		if nested := op.GetRequestTxn(); nested != nil {
+			keys = appendSingleKeys(keys, nested)
+		}
+	}
+	return keys
+}
+
+// prefetch adds the current rows of keys to g.stored. It reads those that are not cached in one round trip.
+func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
+	k := g.s.k
+	var missing []string
+	var rowKeys [][]byte
+	for _, key := range keys {
+		if _, ok := g.stored[string(key)]; ok {
+			continue
+		}
+		id := currentID{g.s.serial, string(key)}
+		m, cached := k.service.current.get(id)
+		if g.stored[id.key] = m; !cached {
+			missing, rowKeys = append(missing, id.key), append(rowKeys, k.rows.currentKey(key))
+		}
+	}
+	if len(missing) == 0 {
+		return nil
+	}
+	found, err := k.rows.get(ctx, atLeader, rowKeys...)
+	for i, key := range missing {
+		if err == nil && found[i].Version != 0 {
+			g.stored[key], _, err = decodeMeta(found[i].Value)
+		}
+		if err != nil {
+			delete(g.stored, key)
+		} else {
+			g.s.cacheCurrent(key, g.stored[key])
+		}
+	}
+	return err
+}
+
+func (s *sequencer) cacheCurrent(key string, m meta) {
+	s.k.service.current.put(currentID{s.serial, key}, m, len(key))
+}
+
+// storedMeta returns the content of a key's current row before the group.
+func (g *group) storedMeta(ctx context.Context, key []byte) (meta, error) {
+	if m, ok := g.stored[string(key)]; ok {
+		return m, nil
+	}
+	err := g.prefetch(ctx, [][]byte{key})
+	return g.stored[string(key)], err
+}
+
+// entryOf returns the group's last change of a key up to a revision, or nil. The group may be nil.
+func (g *group) entryOf(key []byte, rev int64) *entry {
+	if g == nil {
+		return nil
+	}
+	for _, c := range slices.Backward(g.byKey[string(key)]) {
+		if c.at.rev <= rev {
+			return &c.entry
+		}
+	}
+	return nil
+}
+
+// entriesIn returns entryOf for each key of a range that the group has changed, in key order. The group may be nil.
+func (g *group) entriesIn(keys keyRange, rev int64) (entries []*entry) {
+	if g == nil {
+		return nil
+	}
+	for _, c := range g.changes {
+		if keys.contains(c.key) && g.entryOf(c.key, rev) == &c.entry {
+			entries = append(entries, &c.entry)
+		}
+	}
+	slices.SortFunc(entries, func(a, b *entry) int { return bytes.Compare(a.key, b.key) })
+	return entries
+}
+
+// put adds a put. prev is the present version of the key, which may be a deletion or zero.
+func (g *group) put(key, value []byte, lease int64, prev *meta) {
+	m := meta{create: prev.create, version: prev.version + 1, lease: lease, size: uint32(len(value)), first: prev.first}
+	if !prev.live() {
+		m.create, m.first = g.head.revision+1, prev.at == position{}
+	}
+	g.add(entry{key: key, value: value, meta: m}, prev)
+}
+
+// delete adds the deletion of a key that exists.
+func (g *group) delete(key []byte, prev *meta) {
+	g.add(entry{key: key, meta: meta{create: prev.create, first: prev.first}}, prev)
+}
+
+func (g *group) add(e entry, prev *meta) {
+	e.at, e.loaded = position{g.head.revision + 1, g.steps}, true
+	c := &change{entry: e, unix: g.unix}
+	if prev.live() {
+		c.prevAt, c.prevSize, c.prevLease = prev.at, prev.size, prev.lease
+	}
+	g.changes, g.byKey[string(c.key)] = append(g.changes, c), append(g.byKey[string(c.key)], c)
+	g.steps++
+	g.bytes += g.sizeOf(c)
+	g.head.bytes += storedSize(c.key, c.size)
+}
+
+// sizeOf bounds what a change adds to a batch: its change, version and current rows, and two attachments.
+func (g *group) sizeOf(c *change) int {
+	return changeOverhead + 5*len(g.s.k.rows.prefix) + 6*len(c.key) + len(c.value)
+}
+
+// mark is the state of a group between two requests.
+type mark struct {
+	head    head
+	changes int
+	leases  int
+	bytes   int
+}
+
+func (g *group) mark() mark { return mark{g.head, len(g.changes), len(g.leases), g.bytes} }
+
+// rollBack undoes the request that is being evaluated.
+func (g *group) rollBack(to mark) {
+	for _, c := range g.changes[to.changes:] {
+		key := string(c.key)
+		if g.byKey[key] = g.byKey[key][:len(g.byKey[key])-1]; len(g.byKey[key]) == 0 {
+			delete(g.byKey, key)
+		}
+	}
+	g.changes, g.leases = g.changes[:to.changes], g.leases[:to.leases]
+	g.head, g.bytes, g.steps = to.head, to.bytes, 0
+}
+
+// markReplaced marks the changes whose current row a later change of the group overwrites.
+func (g *group) markReplaced() {
+	for changes := range maps.Values(g.byKey) {
+		for _, c := range changes[:len(changes)-1] {
+			c.replaced = true
+		}
+	}
+}
+
+// write adds the rows of the group to a batch.
+func (g *group) write(b *batch) {
+	b.steps = slices.Grow(b.steps, g.bytes)
+	if len(g.changes) > 0 {
+		b.requireNewRevision(&g.s.head)
+	}
+	g.markReplaced()
+	for _, c := range g.changes {
+		b.putChange(c)
+		b.apply(c)
+	}
+	g.writeLeases(b)
+}
+
+// publish brings the memory of the node up to date once the group is committed.
+func (g *group) publish() {
+	k := g.s.k
+	g.s.sweeper.committed(g)
+	for key, changes := range g.byKey {
+		g.s.cacheCurrent(key, changes[len(changes)-1].meta)
+	}
+	g.s.leases.apply(g.leases, g.s.now())
+	k.feed.publish(g.s.head.revision, g.head.revision, g.head.term, g.changes)
+}

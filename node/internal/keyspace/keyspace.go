@@ -1,0 +1,128 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// headTimeout bounds one read of the head. It outlasts an election.
+const headTimeout = 5 * time.Second
+
+// Keyspace is an active keyspace that this node has opened. It is closed for good when the keyspace is deleted, restored or
+// activated again, so everything that it remembers belongs to one history of revisions.
+type Keyspace struct {
+	service *Service
+	name    string
+	birth   uint64
+	rows    rows
+	serial  uint64 // tells its entries in the node's caches from those of other keyspaces
+
+	ctx   context.Context // ends when the keyspace is closed
+	close context.CancelFunc
+
+	held     atomic.Int64 // of the node's budget
+	watchers atomic.Int64 // of the node's limit
+	counts   counts
+	feed     feed
+
+	mu struct {
+		sync.Mutex
+		sequencer *sequencer // nil unless this node runs one
+		nextRead  *headRead  // the read that new callers wait for; it has not been sent yet
+		reading   bool
+	}
+}
+
+// headRead is one read of the head, which serves all callers that were waiting before it was sent.
+type headRead struct {
+	done chan struct{}
+	head head
+	err  error
+}
+
+// head returns the result of a linearizable read of the head. The caller must not modify it.
+func (k *Keyspace) head(ctx context.Context) (*head, error) {
+	k.mu.Lock()
+	if k.mu.nextRead == nil {
+		k.mu.nextRead = &headRead{done: make(chan struct{})}
+	}
+	read := k.mu.nextRead
+	if !k.mu.reading {
+		k.mu.reading = k.service.tasks.start(k.readHeads)
+	}
+	k.mu.Unlock()
+	select {
+	case <-read.done:
+		return &read.head, read.err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	case <-k.ctx.Done():
+		return nil, k.whyClosed()
+	}
+}
+
+func (k *Keyspace) readHeads() {
+	for {
+		k.mu.Lock()
+		read := k.mu.nextRead
+		k.mu.nextRead, k.mu.reading = nil, read != nil
+		k.mu.Unlock()
+		if read == nil {
+			return
+		}
+		read.head, read.err = k.readHead()
+		close(read.done)
+	}
+}
+
+// readHead reads the head, and closes k if the head is no longer that of the keyspace that was opened.
+func (k *Keyspace) readHead() (head, error) {
+	ctx, cancel := context.WithTimeout(k.ctx, headTimeout)
+	defer cancel()
+	h, err := k.service.readHead(ctx, k.rows)
+	if errors.Is(err, errNoHead) || err == nil && (h.state != Active || h.birth != k.birth) {
+		k.service.forget(k)
+	}
+	if k.ctx.Err() != nil {
+		return h, k.whyClosed()
+	}
+	return h, err
+}
+
+// whyClosed returns the error for a request that meets a closed keyspace.
+func (k *Keyspace) whyClosed() error {
+	if k.service.ctx.Err() != nil {
+		return errStopped
+	}
+	return errReplaced
+}
+
+// leader returns the node that should run the sequencer, as far as this node knows, or 0. It returns this node only if the local
+// store says that it leads. A hint is not enough for that, because two nodes with outdated hints would depose each other for ever.
+func (k *Keyspace) leader(ctx context.Context) base.StoreID {
+	if leader := k.localLeader(); leader != 0 {
+		return leader
+	}
+	if route, err := k.rows.router.Locate(ctx, k.rows.headKey()); err == nil && route.Leader != k.service.cfg.Node {
+		return route.Leader
+	}
+	return 0
+}
+
+// localLeader returns the leader of the head's shard as the local replica knows it, or 0.
+func (k *Keyspace) localLeader() base.StoreID { return k.service.leaderOf(k.rows) }
+
+// leads reports whether this node should run the sequencer.
+func (k *Keyspace) leads() bool { return k.localLeader() == k.service.cfg.Node }
+
+// header returns the header of a response.
+func (k *Keyspace) header(revision int64, term uint64) *etcdpb.ResponseHeader {
+	return &etcdpb.ResponseHeader{ClusterId: k.birth, MemberId: uint64(k.service.cfg.Node), Revision: revision, RaftTerm: term}
+}

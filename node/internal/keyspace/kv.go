@@ -1,0 +1,205 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// The methods in this file serve the RPCs of the same names for the named keyspace. They may keep a request, and a response may
+// share memory with the caches, so the caller must modify neither.
+
+// read runs f on a view of the present, and again if the sweep has overtaken it. A request for a revision that is swept in the
+// meantime then fails as compacted. The memory of the result stays in the reservation.
+func read[T any](ctx context.Context, k *Keyspace, memory *Reservation, f func(*view) (T, error)) (result T, err error) {
+	h, err := k.head(ctx)
+	for err == nil {
+		v := &view{k: k, head: h, memory: memory}
+		result, err = f(v)
+		missing := errors.Is(err, errVersionMissing)
+		if !missing && (err != nil || v.oldest == 0) {
+			break
+		}
+		if h, err = k.head(ctx); err != nil {
+			break
+		}
+		if missing && h.compacted == v.head.compacted {
+			return result, errVersionMissing
+		} else if !missing && h.floor() <= v.oldest {
+			break
+		}
+		memory.Release()
+	}
+	return result, err
+}
+
+// Range reads keys. A serializable request is served like a linearizable one. The caller releases memory once it has sent the
+// response, even after an error.
+func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, memory *Reservation) (*etcdpb.RangeResponse, error) {
+	if err := validateRange(r); err != nil {
+		return nil, err
+	}
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) {
+		memory.Release()
+		resp, err := read(ctx, k, memory, func(v *view) (*etcdpb.RangeResponse, error) {
+			resp, err := v.readRange(ctx, r)
+			if err == nil {
+				resp.Header = k.header(v.head.revision, v.head.term)
+			}
+			return resp, err
+		})
+		if err == nil && resp.More {
+			k.counts.remember(countAt{keyRange{r.Key, r.RangeEnd}, revisionRead(r, resp), resp.Count})
+		}
+		return resp, err
+	})
+}
+
+func revisionRead(r *etcdpb.RangeRequest, resp *etcdpb.RangeResponse) int64 {
+	if r.Revision > 0 {
+		return r.Revision
+	}
+	return resp.Header.Revision
+}
+
+// RangeStream reads keys at one revision, and sends them in parts. Only the last part has a header and a count.
+func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeRequest, send func(*etcdpb.RangeResponse) error) error {
+	switch err := validateRange(r); {
+	case err != nil:
+		return err
+	case !inKeyOrder(r):
+		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
+	case hasFilters(r):
+		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
+	}
+	var memory Reservation
+	defer memory.Release()
+	var header *etcdpb.ResponseHeader
+	var total, sent int64
+	page := &etcdpb.RangeRequest{Key: r.Key, RangeEnd: r.RangeEnd, Revision: r.Revision, KeysOnly: r.KeysOnly, CountOnly: r.CountOnly}
+	for pageKeys := int64(16); ; {
+		if page.Limit = pageKeys; r.Limit > 0 {
+			page.Limit = min(pageKeys, r.Limit-sent)
+		}
+		resp, err := s.Range(ctx, name, page, &memory)
+		if err != nil {
+			return err
+		}
+		if header == nil {
+			header, total = resp.Header, resp.Count
+		}
+		if sent += int64(len(resp.Kvs)); !resp.More || sent == r.Limit {
+			return send(&etcdpb.RangeResponse{Header: header, Kvs: resp.Kvs, More: resp.More, Count: total})
+		}
+		if err := send(&etcdpb.RangeResponse{Kvs: resp.Kvs}); err != nil {
+			return err
+		}
+		page.Key, page.Revision = slices.Concat(resp.Kvs[len(resp.Kvs)-1].Key, []byte{0}), revisionRead(page, resp)
+		pageKeys = max(1, min(4*pageKeys, pageKeys*MaxRequestBytes/int64(proto.Size(resp))))
+	}
+}
+
+// Txn runs a transaction. Any node serves one that has no writes. The caller releases memory as for Range.
+func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, memory *Reservation) (*etcdpb.TxnResponse, error) {
+	if err := validateTxn(t); err != nil {
+		return nil, err
+	}
+	if Writes(t) {
+		return sequence[*etcdpb.TxnResponse](ctx, s, name, pb.SequencerCall_KIND_TXN, t)
+	}
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.TxnResponse, error) {
+		memory.Release()
+		return read(ctx, k, memory, func(v *view) (*etcdpb.TxnResponse, error) {
+			resp, err := v.runTxn(ctx, t)
+			if err == nil {
+				resp.Header = k.header(v.head.revision, v.head.term)
+			}
+			return resp, err
+		})
+	})
+}
+
+// writeOne runs one operation as a transaction.
+func (s *Service) writeOne(ctx context.Context, name string, op *etcdpb.RequestOp) (*etcdpb.TxnResponse, error) {
+	return s.Txn(ctx, name, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{op}}, nil)
+}
+
+// Put writes a key.
+func (s *Service) Put(ctx context.Context, name string, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
+	txn, err := s.writeOne(ctx, name, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: p}})
+	if err != nil {
+		return nil, err
+	}
+	resp := txn.Responses[0].GetResponsePut()
+	resp.Header = txn.Header
+	return resp, nil
+}
+
+// DeleteRange deletes keys in one revision.
+func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
+	txn, err := s.writeOne(ctx, name, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}})
+	if err != nil {
+		return nil, err
+	}
+	resp := txn.Responses[0].GetResponseDeleteRange()
+	resp.Header = txn.Header
+	return resp, nil
+}
+
+// sweepPoll is how often a physical compaction looks whether the sweep has ended.
+const sweepPoll = 20 * time.Millisecond
+
+// Compact discards the history below a revision. A physical compaction returns once the rows are deleted.
+func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.CompactionRequest) (*etcdpb.CompactionResponse, error) {
+	resp, err := sequence[*etcdpb.CompactionResponse](ctx, s, name, pb.SequencerCall_KIND_COMPACT, c)
+	if err != nil || !c.Physical {
+		return resp, err
+	}
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.CompactionResponse, error) {
+		for {
+			if h, err := k.head(ctx); err != nil || h.pruned.rev > c.Revision && h.swept.rev >= c.Revision {
+				return resp, err
+			}
+			ctxutil.Sleep(ctx, sweepPoll)
+		}
+	})
+}
+
+// LeaseGrant creates a lease.
+func (s *Service) LeaseGrant(ctx context.Context, name string, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
+	if r.TTL > maxLeaseTTL {
+		return nil, rpctypes.ErrGRPCLeaseTTLTooLarge
+	}
+	return sequence[*etcdpb.LeaseGrantResponse](ctx, s, name, pb.SequencerCall_KIND_GRANT, r)
+}
+
+// LeaseRevoke deletes a lease and its keys.
+func (s *Service) LeaseRevoke(ctx context.Context, name string, r *etcdpb.LeaseRevokeRequest) (*etcdpb.LeaseRevokeResponse, error) {
+	return sequence[*etcdpb.LeaseRevokeResponse](ctx, s, name, pb.SequencerCall_KIND_REVOKE, r)
+}
+
+// LeaseRenew gives a lease its full TTL again. The TTL in the response is 0 if the lease has ended.
+func (s *Service) LeaseRenew(ctx context.Context, name string, r *etcdpb.LeaseKeepAliveRequest) (*etcdpb.LeaseKeepAliveResponse, error) {
+	return sequence[*etcdpb.LeaseKeepAliveResponse](ctx, s, name, pb.SequencerCall_KIND_RENEW, r)
+}
+
+// LeaseTimeToLive describes a lease. The TTL in the response is -1 if the lease has ended.
+func (s *Service) LeaseTimeToLive(ctx context.Context, name string, r *etcdpb.LeaseTimeToLiveRequest) (
+	*etcdpb.LeaseTimeToLiveResponse, error) {
+	return sequence[*etcdpb.LeaseTimeToLiveResponse](ctx, s, name, pb.SequencerCall_KIND_TIME_TO_LIVE, r)
+}
+
+// LeaseLeases lists the leases.
+func (s *Service) LeaseLeases(ctx context.Context, name string, r *etcdpb.LeaseLeasesRequest) (*etcdpb.LeaseLeasesResponse, error) {
+	return sequence[*etcdpb.LeaseLeasesResponse](ctx, s, name, pb.SequencerCall_KIND_LEASES, r)
+}

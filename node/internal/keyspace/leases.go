@@ -1,0 +1,386 @@
+package keyspace
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/google/btree"
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// The sequencer times leases in memory, on the boot clock. A new sequencer does not know when a lease was last renewed, so it
+// gives a short lease its full TTL. Changes of the sequencer could keep a long lease alive for ever in that way. The grant and
+// each renewal of a long lease therefore store its end on the lease clock. That clock is in the head, and runs only while the
+// keyspace has a sequencer, so an outage never uses up a lease.
+
+const (
+	// The bounds of a TTL in seconds, as in etcd. A smaller TTL is raised.
+	minLeaseTTL, maxLeaseTTL = 2, 9_000_000_000
+	// longLeaseTTL is the TTL in seconds above which a lease is long.
+	longLeaseTTL = 300
+	// leaseClockInterval is how often an idle sequencer stores the lease clock while there are long leases.
+	leaseClockInterval = 30 * time.Second
+	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
+	maxLeases = 1_000_000
+	// expiriesPerGroup leaves room in a group for the requests of clients.
+	expiriesPerGroup = 64
+
+	never = time.Duration(math.MaxInt64)
+)
+
+var errTooManyLeases = status.Errorf(codes.ResourceExhausted,
+	"the keyspace has %d leases, which is the limit: revoke some, or let keys share a lease", maxLeases)
+
+// after returns the time that lies so many seconds after t, without overflow.
+func after(t time.Duration, seconds int64) time.Duration {
+	return t + min(time.Duration(seconds)*time.Second, never-max(t, 0))
+}
+
+type lease struct {
+	id, ttl int64
+	expiry  time.Duration // on the boot clock
+	// ending says that a group has revoked the lease. That group may have been committed, so only the queue may renew the lease.
+	ending bool
+}
+
+func (l lease) long() bool { return l.ttl > longLeaseTTL }
+
+func byExpiry(a, b lease) int {
+	return cmp.Or(cmp.Compare(a.expiry, b.expiry), cmp.Compare(a.id, b.id))
+}
+
+// leaseTable holds the committed leases of a sequencer. It is safe for concurrent use, because renewals bypass the queue.
+type leaseTable struct {
+	mu      sync.Mutex
+	term    uint64 // 0 before the leases are loaded, and after the term
+	byID    map[int64]lease
+	ordered *btree.BTreeG[lease]
+	long    int
+}
+
+func (t *leaseTable) get(id int64) (lease, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	l, ok := t.byID[id]
+	return l, ok
+}
+
+func (t *leaseTable) setLocked(l lease) {
+	t.removeLocked(l.id)
+	t.byID[l.id] = l
+	t.ordered.ReplaceOrInsert(l)
+	t.long += int(flag(l.long()))
+}
+
+func (t *leaseTable) removeLocked(id int64) {
+	if old, ok := t.byID[id]; ok {
+		delete(t.byID, id)
+		t.ordered.Delete(old)
+		t.long -= int(flag(old.long()))
+	}
+}
+
+func (t *leaseTable) markEnding(id int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l, ok := t.byID[id]; ok {
+		l.ending = true
+		t.byID[id] = l
+	}
+}
+
+func (t *leaseTable) hasLong() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.long > 0
+}
+
+func (t *leaseTable) nextExpiry() time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if first, ok := t.ordered.Min(); ok {
+		return first.expiry
+	}
+	return never
+}
+
+func (t *leaseTable) end() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.term = 0
+}
+
+// leaseUpdate is the grant, renewal or revocation of a lease in a group.
+type leaseUpdate struct {
+	id, ttl int64 // ttl is 0 for a revocation
+}
+
+// apply takes the updates of a committed group.
+func (t *leaseTable) apply(updates []leaseUpdate, now time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, u := range updates {
+		if u.ttl == 0 {
+			t.removeLocked(u.id)
+		} else {
+			t.setLocked(lease{id: u.id, ttl: u.ttl, expiry: after(now, u.ttl)})
+		}
+	}
+}
+
+// loadLeases starts the timers of all leases, and the lease clock.
+func (s *sequencer) loadLeases() error {
+	r, stored := s.k.rows, map[int64]leaseRow{}
+	for row, err := range r.scan(s.k.ctx, r.table(tableLeases), 0) {
+		if err != nil {
+			return err
+		}
+		if len(r.suffix(row.Key)) != 8 {
+			return damaged("the key of a lease row has the wrong length")
+		}
+		if stored[int64(binary.BigEndian.Uint64(r.suffix(row.Key)))], err = decodeLease(row.Value); err != nil {
+			return err
+		}
+	}
+	t, now := &s.leases, s.now()
+	s.clockOffset = s.head.leaseClock - now
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.term, t.byID = s.head.term, make(map[int64]lease, len(stored))
+	t.ordered = btree.NewG(16, func(a, b lease) bool { return byExpiry(a, b) < 0 })
+	for id, row := range stored {
+		l := lease{id: id, ttl: row.ttl, expiry: after(now, row.ttl)}
+		if l.long() {
+			l.expiry = now + min(row.ends-s.head.leaseClock, l.expiry-now)
+		}
+		t.setLocked(l)
+	}
+	return nil
+}
+
+// expiries returns requests that revoke expired leases. The leases stay in the table until their revocation is committed.
+func (s *sequencer) expiries() (requests []*request) {
+	t := &s.leases
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	now := s.now()
+	t.ordered.Ascend(func(l lease) bool {
+		if l.expiry > now {
+			return false
+		}
+		requests = append(requests, &request{
+			message: &etcdpb.LeaseRevokeRequest{ID: l.id}, expiry: true, done: func(r *request) { r.memory.Release() },
+		})
+		return len(requests) < expiriesPerGroup
+	})
+	return requests
+}
+
+// renewAtOnce renews a short lease without the queue, so that a backlog of writes cannot make it expire. It finishes the request
+// only after it has confirmed the term: a later sequencer then starts its timers after this renewal. It returns false if the
+// request has to go through the queue.
+func (s *sequencer) renewAtOnce(r *request, id int64) bool {
+	revision, _ := s.k.feed.position() // no later than the renewal, so that it never covers the lease's end
+	t := &s.leases
+	t.mu.Lock()
+	l, ok := t.byID[id]
+	now, term := s.now(), t.term
+	if ok = ok && term != 0 && !l.long() && !l.ending && now < l.expiry; ok {
+		l.expiry = after(now, l.ttl)
+		t.setLocked(l)
+	}
+	t.mu.Unlock()
+	return ok && s.k.service.tasks.start(func() {
+		if s.confirm(s.k.ctx, term) != nil {
+			r.finish(nil, errNotSequencer)
+		} else {
+			r.finish(&etcdpb.LeaseKeepAliveResponse{Header: s.k.header(revision, term), ID: id, TTL: l.ttl}, nil)
+		}
+	})
+}
+
+// lease returns a lease as the group has left it.
+func (g *group) lease(id int64) (l lease, exists bool) {
+	if id == 0 {
+		return lease{}, false
+	}
+	for _, u := range slices.Backward(g.leases) {
+		if u.id == id {
+			return lease{id: id, ttl: u.ttl, expiry: after(g.s.now(), u.ttl)}, u.ttl > 0
+		}
+	}
+	return g.s.leases.get(id)
+}
+
+func (g *group) updateLease(id, ttl int64) {
+	g.leases = append(g.leases, leaseUpdate{id, ttl})
+	g.bytes += changeOverhead
+}
+
+func (g *group) writeLeases(b *batch) {
+	for _, u := range g.leases {
+		if u.ttl == 0 {
+			b.delete(b.rows.leaseKey(u.id))
+		} else {
+			b.put(b.rows.leaseKey(u.id), leaseRow{u.ttl, after(g.head.leaseClock, u.ttl)}.encode())
+		}
+	}
+}
+
+func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
+	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, minLeaseTTL)
+	t := &g.s.leases
+	t.mu.Lock()
+	count := len(t.byID)
+	t.mu.Unlock()
+	switch _, exists := g.lease(id); {
+	case g.head.full():
+		return nil, rpctypes.ErrGRPCNoSpace
+	case exists:
+		return nil, rpctypes.ErrGRPCLeaseExist
+	case count >= maxLeases:
+		return nil, errTooManyLeases
+	}
+	g.updateLease(id, ttl)
+	return &etcdpb.LeaseGrantResponse{Header: g.header(), ID: id, TTL: ttl}, nil
+}
+
+// attached returns the first keys of a lease in key order.
+func (g *group) attached(ctx context.Context, v *view, id int64, limit int) (keys [][]byte, err error) {
+	r := g.s.k.rows
+	prefix := r.attachmentKey(id, nil)
+	for row, err := range r.scan(ctx, wire.Span{Start: prefix, End: base.PrefixEnd(prefix)}, 0) {
+		if err != nil {
+			return nil, err
+		}
+		if key := row.Key[len(prefix):]; len(g.byKey[string(key)]) == 0 {
+			if err := v.memory.take(v.k, len(key)+itemOverhead); err != nil {
+				return nil, err
+			}
+			if keys = append(keys, bytes.Clone(key)); len(keys) == limit {
+				break
+			}
+		}
+	}
+	for _, changes := range g.byKey {
+		if last := changes[len(changes)-1]; last.lease == id {
+			keys = append(keys, last.key)
+		}
+	}
+	slices.SortFunc(keys, bytes.Compare)
+	return keys, nil
+}
+
+// revoke deletes a lease and all its keys in one revision. The expiry of a lease cannot be refused, so if the keys are too many for
+// that, it deletes a part of them and leaves the lease, which then expires again.
+func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*etcdpb.LeaseRevokeResponse, error) {
+	if _, exists := g.lease(id); !exists {
+		return nil, rpctypes.ErrGRPCLeaseNotFound
+	}
+	limit := min(maxDeletions, int(g.s.k.service.memory.limit/4/(itemOverhead+256)))
+	keys, err := g.attached(ctx, v, id, limit+1)
+	if err != nil {
+		return nil, err
+	}
+	whole := len(keys) <= limit
+	if !whole && !expiry {
+		return nil, status.Errorf(codes.ResourceExhausted, "the lease has more than %d keys: delete some of them first, or let the "+
+			"lease expire", limit)
+	}
+	if err := g.prefetch(ctx, keys); err != nil {
+		return nil, err
+	}
+	for _, key := range keys {
+		e, err := v.one(ctx, key, g.revision())
+		if err != nil {
+			return nil, err
+		}
+		if !e.live() || e.lease != id {
+			return nil, damaged("key %q is attached to a lease that it does not have", key)
+		}
+		g.delete(key, &e.meta)
+	}
+	if g.s.leases.markEnding(id); whole {
+		g.updateLease(id, 0)
+	}
+	return &etcdpb.LeaseRevokeResponse{Header: g.header()}, nil
+}
+
+// renew renews a lease in a group. A lease that has expired is revoked first, so a client that learns of its end also finds the
+// keys gone.
+func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeepAliveResponse, error) {
+	l, exists := g.lease(id)
+	switch {
+	case !exists:
+		l.ttl = 0
+	case l.expiry > g.s.now():
+		g.updateLease(id, l.ttl)
+	default:
+		if _, err := g.revoke(ctx, v, id, true); err != nil {
+			return nil, err
+		}
+		l.ttl = 0
+	}
+	return &etcdpb.LeaseKeepAliveResponse{Header: g.header(), ID: id, TTL: l.ttl}, nil
+}
+
+func (g *group) timeToLive(ctx context.Context, v *view, r *etcdpb.LeaseTimeToLiveRequest) (
+	resp *etcdpb.LeaseTimeToLiveResponse, err error) {
+	resp = &etcdpb.LeaseTimeToLiveResponse{Header: g.header(), ID: r.ID, TTL: -1}
+	l, exists := g.lease(r.ID)
+	if !exists {
+		return resp, nil
+	}
+	resp.GrantedTTL, resp.TTL = l.ttl, int64(max(l.expiry-g.s.now(), 0)/time.Second)
+	if r.Keys {
+		resp.Keys, err = g.attached(ctx, v, r.ID, 0)
+	}
+	return resp, err
+}
+
+// listLeases lists the leases in the order in which they expire.
+func (g *group) listLeases(v *view) (*etcdpb.LeaseLeasesResponse, error) {
+	t := &g.s.leases
+	ids := map[int64]bool{}
+	t.mu.Lock()
+	for id := range t.byID {
+		ids[id] = true
+	}
+	t.mu.Unlock()
+	updated := map[int64]bool{}
+	for _, u := range g.leases {
+		ids[u.id], updated[u.id] = true, true
+	}
+	if err := v.memory.take(v.k, len(ids)*itemOverhead); err != nil {
+		return nil, err
+	}
+	leases := make([]lease, 0, len(ids))
+	for id := range ids {
+		find := t.get
+		if updated[id] {
+			find = g.lease
+		}
+		if l, exists := find(id); exists {
+			leases = append(leases, l)
+		}
+	}
+	slices.SortFunc(leases, byExpiry)
+	resp := &etcdpb.LeaseLeasesResponse{Header: g.header(), Leases: make([]*etcdpb.LeaseStatus, len(leases))}
+	for i, l := range leases {
+		resp.Leases[i] = &etcdpb.LeaseStatus{ID: l.id}
+	}
+	return resp, nil
+}

@@ -1,0 +1,158 @@
+package keyspace
+
+import (
+	"context"
+	"runtime"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/transport"
+)
+
+// Sequence implements KeyspacePeerService: it passes the calls of another node to the local sequencers. It never waits for a
+// keyspace, because the stream also carries the calls of other keyspaces.
+func (s *Service) Sequence(stream pb.KeyspacePeerService_SequenceServer) error {
+	if err := stream.Send(&pb.SequenceResponse{}); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithCancel(stream.Context())
+	out := &outbox{wake: make(chan struct{}, 1)}
+	var sender sync.WaitGroup
+	defer out.close()
+	defer sender.Wait()
+	defer cancel()
+	sender.Go(func() {
+		for ctx.Err() == nil {
+			if frame := out.nextFrame(); len(frame.Replies) == 0 {
+				awaitMore(ctx, out.wake)
+			} else if stream.Send(frame) != nil {
+				return // Recv returns the reason
+			}
+		}
+	})
+	for {
+		frame, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		for _, call := range frame.Calls {
+			s.serveCall(ctx, call, out)
+		}
+	}
+}
+
+// awaitMore waits for a wake-up. It then yields once, so that the goroutines that are ready can add to the same frame.
+func awaitMore(ctx context.Context, wake <-chan struct{}) {
+	select {
+	case <-wake:
+		runtime.Gosched()
+	case <-ctx.Done():
+	}
+}
+
+func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *outbox) {
+	id := call.Id
+	r := &request{
+		size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
+		done: func(r *request) { out.add(id, r) },
+	}
+	if r.message, _ = messagesOf(call.Kind); r.message == nil || proto.Unmarshal(call.Request, r.message) != nil {
+		r.finish(nil, status.Errorf(codes.Unimplemented, "%s cannot decode a request of %s: finish the upgrade", s.cfg.Node, call.Kind))
+		return
+	}
+	k := s.lookUp(call.Keyspace)
+	if k == nil || k.birth != call.Birth {
+		// Open the keyspace, or notice that it was replaced, and let the caller try again.
+		reopen := func() {
+			_, _ = s.Status(ctx, call.Keyspace) // the caller reads the head too, and reports any error
+			r.finish(nil, errNotSequencer)
+		}
+		if !s.tasks.start(reopen) {
+			r.finish(nil, errNotSequencer)
+		}
+		return
+	}
+	if err := r.memory.take(k, r.size+itemOverhead); err != nil {
+		r.finish(nil, err)
+		return
+	}
+	k.submit(r)
+}
+
+// outbox holds the finished requests whose replies have not been sent. They keep their memory reserved until then.
+type outbox struct {
+	wake chan struct{}
+
+	mu     sync.Mutex
+	closed bool
+	queue  []finishedCall
+}
+
+type finishedCall struct {
+	id uint64
+	*request
+}
+
+func (o *outbox) add(id uint64, r *request) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.closed {
+		r.memory.Release()
+		return
+	}
+	o.queue = append(o.queue, finishedCall{id, r})
+	ctxutil.Poke(o.wake)
+}
+
+func (o *outbox) pop() (c finishedCall, ok bool) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if ok = len(o.queue) > 0; ok {
+		c, o.queue[0], o.queue = o.queue[0], finishedCall{}, o.queue[1:]
+	}
+	return c, ok
+}
+
+func (o *outbox) nextFrame() *pb.SequenceResponse {
+	frame := &pb.SequenceResponse{}
+	for size := 0; size < frameBytes; {
+		c, ok := o.pop()
+		if !ok {
+			break
+		}
+		reply := c.reply()
+		c.memory.Release()
+		frame.Replies, size = append(frame.Replies, reply), size+len(reply.Response)+len(reply.Message)+16
+	}
+	return frame
+}
+
+// maxReplyBytes leaves room for the rest of a frame in one gRPC message.
+const maxReplyBytes = transport.MaxMessageSize - 2*frameBytes
+
+func (c finishedCall) reply() *pb.SequencerReply {
+	reply, err := &pb.SequencerReply{Id: c.id}, c.err
+	if err == nil {
+		reply.Response, err = proto.Marshal(c.response)
+	}
+	if reply.NotSequencer = err == errNotSequencer; err != nil && !reply.NotSequencer {
+		s := status.Convert(toStatus(context.Background(), err))
+		reply.Code, reply.Message = uint32(s.Code()), s.Message()
+	}
+	return reply
+}
+
+func (o *outbox) close() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for _, c := range o.queue {
+		c.memory.Release()
+	}
+	o.closed, o.queue = true, nil
+}

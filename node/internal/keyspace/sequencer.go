@@ -1,0 +1,323 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
+)
+
+const (
+	// maxQueue bounds the requests that wait for one sequencer.
+	maxQueue = 10_000
+	// commitTimeout bounds one batch.
+	commitTimeout = 7 * time.Second
+	// confirmInterval is how often an idle sequencer checks that it has not been deposed. A node that wrongly believed that it
+	// leads may have taken over for a moment, and granted leases that this sequencer does not know.
+	confirmInterval = 5 * time.Second
+	// failurePause is how long the sequencer's own work waits after a failure.
+	failurePause = 250 * time.Millisecond
+)
+
+// request is one request to a sequencer.
+type request struct {
+	message proto.Message
+	size    int
+	timeout time.Duration // how long the caller waits; 0 means no limit
+	expiry  bool          // the sequencer itself revokes a lease that has expired
+	// done is called once, from any goroutine. It must not block, and it must release memory sooner or later.
+	done   func(*request)
+	memory Reservation
+
+	deadline time.Duration // on the boot clock; 0 means none
+	response proto.Message
+	err      error
+}
+
+func (r *request) finish(response proto.Message, err error) {
+	r.response, r.err = response, err
+	r.done(r)
+}
+
+// sequencer orders the writes of one keyspace during one term. A term ends when the node stops leading, when another sequencer
+// writes the head, or when the outcome of a batch is unknown. Nothing that the sequencer has cached outlives its term.
+type sequencer struct {
+	k      *Keyspace
+	serial uint64 // tells its entries in the node's cache of current rows from those of other terms
+	wake   chan struct{}
+	leases leaseTable
+
+	mu struct {
+		sync.Mutex
+		queue []*request
+		ended bool
+	}
+
+	// The fields below belong to the goroutine of run. Times are on the boot clock.
+	head        head          // as it is stored
+	clockOffset time.Duration // the lease clock minus the boot clock
+	confirmed   time.Duration // when the head was last read or written
+	written     time.Duration // when the head was last written
+	pausedUntil time.Duration // the sequencer starts no work of its own before then
+	sweeper     sweeper
+}
+
+func (s *sequencer) now() time.Duration { return s.k.service.cfg.Clock.Boot() }
+
+// localSequencer returns the sequencer that this node runs, and starts one if the node leads. It returns nil otherwise.
+func (k *Keyspace) localSequencer() *sequencer {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.mu.sequencer == nil && k.ctx.Err() == nil && k.leads() {
+		s := &sequencer{k: k, serial: k.service.serials.Add(1), wake: make(chan struct{}, 1)}
+		if k.service.tasks.start(s.run) {
+			k.mu.sequencer = s
+		}
+	}
+	return k.mu.sequencer
+}
+
+// leaderMayHaveChanged makes the sequencer and the feed check who leads.
+func (k *Keyspace) leaderMayHaveChanged() {
+	k.mu.Lock()
+	if s := k.mu.sequencer; s != nil {
+		ctxutil.Poke(s.wake)
+	}
+	k.mu.Unlock()
+	k.feed.leaderMayHaveChanged()
+}
+
+// submit hands a request to the local sequencer, or finishes it with an error. It does not block.
+func (k *Keyspace) submit(r *request) {
+	s := k.localSequencer()
+	if s == nil {
+		r.finish(nil, errNotSequencer)
+		return
+	}
+	switch m := r.message.(type) {
+	case *pb.FollowRequest:
+		if !k.service.tasks.start(func() { r.finish(k.feed.await(m.After), nil) }) {
+			r.finish(nil, errNotSequencer)
+		}
+		return
+	case *etcdpb.LeaseKeepAliveRequest:
+		if s.renewAtOnce(r, m.ID) {
+			return
+		}
+	}
+	if r.timeout > 0 {
+		r.deadline = s.now() + r.timeout
+	}
+	if err := s.enqueue(r); err != nil {
+		r.finish(nil, err)
+	}
+}
+
+func (s *sequencer) enqueue(r *request) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch {
+	case s.mu.ended:
+		return errNotSequencer
+	case len(s.mu.queue) >= maxQueue:
+		return errTooManyRequests
+	}
+	s.mu.queue = append(s.mu.queue, r)
+	ctxutil.Poke(s.wake)
+	return nil
+}
+
+// dequeue takes about as many requests as one group can hold.
+func (s *sequencer) dequeue() []*request {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := 0
+	for size := 0; n < len(s.mu.queue) && size < groupBytes; n++ {
+		size += s.mu.queue[n].size + changeOverhead
+	}
+	taken := slices.Clone(s.mu.queue[:n])
+	s.mu.queue = slices.Delete(s.mu.queue, 0, n)
+	return taken
+}
+
+// requeue puts requests back at the front of the queue.
+func (s *sequencer) requeue(requests []*request) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.mu.queue = slices.Insert(s.mu.queue, 0, requests...)
+}
+
+func (s *sequencer) run() {
+	k := s.k
+	err := s.takeOver()
+	for err == nil {
+		if !k.leads() || k.ctx.Err() != nil {
+			break
+		}
+		var worked bool
+		if worked, err = s.poll(); !worked && err == nil {
+			ctxutil.SleepOrWake(k.ctx, s.nextDuty()-s.now(), s.wake)
+		}
+	}
+	if err != nil && k.ctx.Err() == nil {
+		k.service.cfg.Logger.Debug("the sequencer of a keyspace has ended", "keyspace", k.name, "err", err)
+	}
+	k.mu.Lock()
+	k.mu.sequencer = nil
+	k.mu.Unlock()
+	s.leases.end()
+	s.mu.Lock()
+	waiting := s.mu.queue
+	s.mu.queue, s.mu.ended = nil, true
+	s.mu.Unlock()
+	for _, r := range waiting {
+		r.finish(nil, whyNotServed(err))
+	}
+	// Leases have to expire even if no request starts the next term.
+	if k.leads() && ctxutil.Sleep(k.ctx, failurePause) {
+		k.localSequencer()
+	}
+}
+
+// whyNotServed returns the error for the requests that were still waiting when a term ended. They are sent again, unless the
+// next sequencer would fail in the same way.
+func whyNotServed(cause error) error {
+	if isDamage(cause) || errors.Is(cause, router.ErrDiskFull) {
+		return cause
+	}
+	return errNotSequencer
+}
+
+// takeOver begins a term. Writing the head deposes the previous sequencer, and rules out any batch of it that is still in flight.
+func (s *sequencer) takeOver() error {
+	k := s.k
+	h, err := k.head(k.ctx)
+	if err != nil {
+		return err
+	}
+	s.head = *h
+	s.head.term++
+	s.head.sequencer = uint64(k.service.cfg.Node)
+	if err := k.rows.newBatch(&s.head).commit(k.ctx, &s.head); err != nil {
+		return err
+	}
+	if err := k.rows.settleLargeChange(k.ctx, &s.head); err != nil {
+		return err
+	}
+	if err := s.loadLeases(); err != nil {
+		return err
+	}
+	s.confirmed, s.written = s.now(), s.now()
+	k.feed.catchUp(k.ctx, &s.head)
+	return nil
+}
+
+// nextDuty returns when the sequencer next has work of its own.
+func (s *sequencer) nextDuty() time.Duration {
+	next := min(s.confirmed+confirmInterval, s.leases.nextExpiry(), s.nextSweep())
+	return max(next, s.pausedUntil)
+}
+
+// poll commits one group, if there is anything to do. An error ends the term.
+func (s *sequencer) poll() (worked bool, err error) {
+	requests := s.dequeue()
+	if len(requests) == 0 && s.now() < s.nextDuty() {
+		return false, nil
+	}
+	if s.now() >= s.pausedUntil {
+		requests = slices.Concat(s.expiries(), requests)
+	}
+	g := s.newGroup()
+	served, rest := g.evaluate(s.k.ctx, requests)
+	s.requeue(slices.DeleteFunc(rest, func(r *request) bool { return r.expiry }))
+
+	err = s.commit(g)
+	outcome := err
+	switch {
+	case err == nil:
+	case g.decided || errors.Is(err, router.ErrAmbiguous):
+		outcome = rpctypes.ErrGRPCTimeout
+	case errors.Is(err, router.ErrOverloaded), errors.Is(err, router.ErrDiskFull), errors.Is(err, router.ErrUnavailable):
+		// Nothing was written, so the term can go on. A new term would give every lease its full TTL again.
+		if s.pausedUntil = s.now() + failurePause; !g.large {
+			err = nil
+		}
+	default:
+		outcome = whyNotServed(err)
+	}
+	for _, r := range served {
+		if outcome != nil {
+			r.finish(nil, outcome)
+		} else {
+			r.done(r)
+		}
+	}
+	return true, err
+}
+
+// commit makes a group durable and visible. If the group changes nothing, commit only confirms that the state on which it was
+// evaluated is still the present one.
+func (s *sequencer) commit(g *group) error {
+	ctx, cancel := context.WithTimeout(s.k.ctx, commitTimeout)
+	defer cancel()
+	began := s.now()
+	b := s.k.rows.newBatch(&s.head)
+	if !g.large && began >= s.pausedUntil {
+		if err := g.sweep(ctx, b); err != nil {
+			s.pausedUntil = began + failurePause
+			s.k.service.cfg.Logger.Debug("cannot sweep a keyspace; will retry", "keyspace", s.k.name, "err", err)
+		}
+	}
+	tick := s.leases.hasLong() && began-s.written >= leaseClockInterval
+	if g.head == s.head && len(g.leases) == 0 && !tick {
+		err := s.confirm(ctx, s.head.term)
+		if err == nil {
+			s.confirmed = began
+			g.publish()
+		}
+		return err
+	}
+	g.head.leaseClock = began + s.clockOffset
+	var err error
+	if g.large {
+		err = g.commitLarge(s.k.ctx)
+	} else {
+		g.write(b)
+		err = b.commit(ctx, &g.head)
+	}
+	if errors.Is(err, errRowExists) { // of two failed conditions, either may be reported
+		if err = s.confirm(ctx, s.head.term); err == nil {
+			err = damaged("revision %d has a change although the head is older", s.head.revision+1)
+		}
+	}
+	if err == nil {
+		g.publish()
+		s.head, s.confirmed, s.written = g.head, began, began
+	}
+	return err
+}
+
+// confirm returns nil if a term was still the latest at some moment during the call.
+func (s *sequencer) confirm(ctx context.Context, term uint64) error {
+	h, err := s.k.head(ctx)
+	if err == nil && h.term != term {
+		return errHeadChanged
+	}
+	return err
+}
+
+// requireNewRevision makes a batch fail if the next revision has a change already. That happens only if the shard of the head
+// has lost writes, and the batch would then use a revision twice.
+func (b *batch) requireNewRevision(h *head) {
+	b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.rows.changeKey(position{rev: h.revision + 1})})
+}

@@ -1,0 +1,200 @@
+package keyspace
+
+import (
+	"context"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+// A compaction only sets a number in the head. The sweep then follows the change rows with two cursors, and deletes rows in the
+// batches of ordinary groups:
+//
+//	pruned  passes the changes up to the compacted revision, and deletes the versions that they replaced
+//	swept   passes the changes below the compacted revision, and deletes the change rows and the tombstones
+//
+// The changes of the compacted revision itself stay, so that a watch can begin there.
+
+const (
+	// sweepBytes bounds what the sweep adds to a batch.
+	sweepBytes = 256 << 10
+	// sweepAhead is how many change rows the sweep reads at once.
+	sweepAhead = 1024
+	// sweepPause is the pause between the batches of a sequencer that has no requests. It leaves most of the node to others.
+	sweepPause = 10 * time.Millisecond
+	// maxAgeCheck bounds the time between two searches for revisions that are older than the history age.
+	maxAgeCheck = 5 * time.Minute
+)
+
+// sweeper is the state of the sweep in a sequencer. Times are on the boot clock.
+type sweeper struct {
+	ahead        []*change // the next change rows, from cursor() on
+	nextBatch    time.Duration
+	nextAgeCheck time.Duration
+}
+
+// sweepResult is what the sweep has done in a group.
+type sweepResult struct {
+	changes int      // of sweeper.ahead
+	keys    []string // whose current rows it has deleted
+}
+
+func (g *group) compact(rev int64) error {
+	switch {
+	case rev <= g.head.compacted:
+		return rpctypes.ErrGRPCCompacted
+	case rev > g.head.revision:
+		return rpctypes.ErrGRPCFutureRev
+	}
+	g.head.compacted = rev
+	return nil
+}
+
+// cursor returns the position of the next change that the sweep has to look at. ok is false if the sweep is complete.
+func (h *head) cursor() (at position, ok bool) {
+	if h.swept.rev < h.compacted {
+		return h.swept, true
+	}
+	return h.pruned, h.pruned.rev <= h.compacted
+}
+
+// nextSweep returns when the sweep needs a group of its own.
+func (s *sequencer) nextSweep() time.Duration {
+	if _, ok := s.head.cursor(); ok {
+		return s.sweeper.nextBatch
+	}
+	if s.head.historyAge > 0 && s.head.revision > max(s.head.compacted, 1) {
+		return s.sweeper.nextAgeCheck
+	}
+	return never
+}
+
+// sweep compacts what is older than the history age, and adds deletions to the group's batch. It takes more changes than the
+// group adds, so it keeps up with any load. It works from the stored head, because the group's own changes have no rows yet.
+// After an error it has changed nothing.
+func (g *group) sweep(ctx context.Context, b *batch) error {
+	s, w := g.s, &g.s.sweeper
+	if err := g.compactByAge(ctx); err != nil {
+		return err
+	}
+	from, ok := s.head.cursor()
+	limit := 2*len(g.changes) + 16
+	if s.now() >= w.nextBatch {
+		limit = sweepAhead
+	}
+	if !ok {
+		return nil
+	}
+	compacted := s.head.compacted
+	if len(w.ahead) == 0 {
+		for c, err := range s.k.rows.scanChanges(ctx, from, compacted, sweepAhead) {
+			if err != nil {
+				w.ahead = nil
+				return err
+			}
+			w.ahead = append(w.ahead, c)
+		}
+	}
+	if len(w.ahead) == 0 {
+		g.head.swept, g.head.pruned = position{rev: compacted}, position{rev: compacted + 1}
+		return nil
+	}
+	changes := w.ahead[:min(limit, len(w.ahead))]
+	var deleted [][]byte
+	for _, c := range changes {
+		if !c.live() && c.at.rev < compacted {
+			deleted = append(deleted, c.key)
+		}
+	}
+	if err := g.prefetch(ctx, deleted); err != nil {
+		return err
+	}
+	for _, c := range changes {
+		if len(b.steps) > sweepBytes-8*MaxKeyBytes {
+			break
+		}
+		g.sweepChange(b, c, compacted)
+		g.swept.changes++
+	}
+	return nil
+}
+
+// sweepChange moves the cursors past one change.
+func (g *group) sweepChange(b *batch, c *change, compacted int64) {
+	h := &g.head
+	deleteVersion := func(at position, size uint32) {
+		b.deleteVersion(c.key, at, size)
+		h.bytes -= storedSize(c.key, size)
+	}
+	if c.at.compare(h.pruned) >= 0 {
+		if c.prevAt.rev != 0 && c.prevAt.rev < c.at.rev {
+			deleteVersion(c.prevAt, c.prevSize)
+		}
+		h.pruned = c.at.next()
+	}
+	if c.at.rev == compacted {
+		h.swept = position{rev: compacted}
+		return
+	}
+	if c.prevAt.rev == c.at.rev { // a watch of this revision has needed it until now
+		deleteVersion(c.prevAt, c.prevSize)
+	}
+	if key := string(c.key); !c.live() {
+		deleteVersion(c.at, 0)
+		if g.stored[key].at == c.at && len(g.byKey[key]) == 0 {
+			b.delete(b.rows.currentKey(c.key))
+			g.swept.keys = append(g.swept.keys, key)
+		}
+	}
+	b.delete(b.rows.changeKey(c.at))
+	h.swept = c.at.next()
+}
+
+// committed drops what a committed group has swept.
+func (w *sweeper) committed(g *group) {
+	for _, key := range g.swept.keys {
+		g.s.cacheCurrent(key, meta{})
+	}
+	if w.ahead = w.ahead[g.swept.changes:]; len(w.ahead) == 0 || g.head.compacted != g.s.head.compacted {
+		w.ahead = nil // a new compaction moves the cursor back to the changes of the previous one
+	}
+	if g.swept.changes > 0 {
+		w.nextBatch = g.s.now() + sweepPause
+	}
+}
+
+// compactByAge compacts to the last revision that is older than the history age. It finds that revision by a binary search, since
+// every revision above the compacted one has a change at step 0.
+func (g *group) compactByAge(ctx context.Context) error {
+	s, age := g.s, g.head.historyAge
+	if age == 0 || s.now() < s.sweeper.nextAgeCheck {
+		return nil
+	}
+	cutoff := g.unix - int64((age+time.Second-1)/time.Second)
+	first := max(g.head.compacted, 1)
+	old, young := first, s.head.revision+1
+	for young-old > 1 {
+		middle := old + (young-old)/2
+		if old == first {
+			middle = old + 1 // usually nothing is old enough, and one read shows that
+		}
+		found, err := s.k.rows.get(ctx, atLeader, s.k.rows.changeKey(position{rev: middle}))
+		if err != nil {
+			return err
+		}
+		c, err := decodeChange(found[0].Value)
+		if err != nil {
+			return err
+		}
+		if c.unix < cutoff {
+			old = middle
+		} else {
+			young = middle
+		}
+	}
+	if old > first {
+		g.head.compacted = old
+	}
+	s.sweeper.nextAgeCheck = s.now() + min(max(age/10, time.Second), maxAgeCheck)
+	return nil
+}

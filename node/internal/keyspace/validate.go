@@ -1,0 +1,176 @@
+package keyspace
+
+import (
+	"bytes"
+	"slices"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// These limits are the defaults of etcd.
+const (
+	// MaxRequestBytes bounds a request that writes.
+	MaxRequestBytes = 1536 << 10
+	// MaxTxnOps bounds the comparisons of a transaction, and the operations of each branch. Nested transactions share it.
+	MaxTxnOps = 128
+)
+
+var errKeyTooLong = status.Errorf(codes.InvalidArgument,
+	"the key is longer than %d bytes, where a zero byte counts twice: use a shorter key", MaxKeyBytes)
+
+// keyRange is a set of keys as etcd names it: one key if end is empty, all keys from key on if end is a zero byte, and otherwise
+// the keys from key up to but not including end.
+type keyRange struct{ key, end []byte }
+
+func (r keyRange) single() bool { return len(r.end) == 0 }
+func (r keyRange) toEnd() bool  { return len(r.end) == 1 && r.end[0] == 0 }
+
+func (r keyRange) contains(key []byte) bool {
+	if r.single() {
+		return bytes.Equal(key, r.key)
+	}
+	return bytes.Compare(key, r.key) >= 0 && (r.toEnd() || bytes.Compare(key, r.end) < 0)
+}
+
+func validateRange(r *etcdpb.RangeRequest) error {
+	switch {
+	case len(r.GetKey()) == 0:
+		return rpctypes.ErrGRPCEmptyKey
+	case etcdpb.RangeRequest_SortOrder_name[int32(r.SortOrder)] == "", etcdpb.RangeRequest_SortTarget_name[int32(r.SortTarget)] == "":
+		return rpctypes.ErrGRPCInvalidSortOption
+	}
+	return nil
+}
+
+func validatePut(p *etcdpb.PutRequest) error {
+	switch {
+	case len(p.GetKey()) == 0:
+		return rpctypes.ErrGRPCEmptyKey
+	case p.IgnoreValue && len(p.Value) > 0:
+		return rpctypes.ErrGRPCValueProvided
+	case p.IgnoreLease && p.Lease != 0:
+		return rpctypes.ErrGRPCLeaseProvided
+	case !keyFits(p.Key):
+		return errKeyTooLong
+	}
+	return nil
+}
+
+func validateTxn(t *etcdpb.TxnRequest) error {
+	if err := validateOps(t, MaxTxnOps); err != nil {
+		return err
+	}
+	for _, ops := range [][]*etcdpb.RequestOp{t.Success, t.Failure} {
+		if len(ops) == 1 && ops[0].GetRequestTxn() == nil {
+			continue
+		}
+		if _, overlap := writesOf(ops); overlap {
+			return rpctypes.ErrGRPCDuplicateKey
+		}
+	}
+	return nil
+}
+
+func validateOps(t *etcdpb.TxnRequest, limit int) error {
+	if limit -= max(len(t.GetCompare()), len(t.GetSuccess()), len(t.GetFailure())); limit < 0 {
+		return rpctypes.ErrGRPCTooManyOps
+	}
+	if slices.ContainsFunc(t.GetCompare(), func(c *etcdpb.Compare) bool { return len(c.GetKey()) == 0 }) {
+		return rpctypes.ErrGRPCEmptyKey
+	}
+	for op := range branches(t) {
+		var err error
+		switch op := op.GetRequest().(type) {
+		case *etcdpb.RequestOp_RequestRange:
+			err = validateRange(op.RequestRange)
+		case *etcdpb.RequestOp_RequestPut:
+			err = validatePut(op.RequestPut)
+		case *etcdpb.RequestOp_RequestDeleteRange:
+			if len(op.RequestDeleteRange.GetKey()) == 0 {
+				err = rpctypes.ErrGRPCEmptyKey
+			}
+		case *etcdpb.RequestOp_RequestTxn:
+			err = validateOps(op.RequestTxn, limit)
+		default:
+			err = rpctypes.ErrGRPCKeyNotFound // as in etcd
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// branches iterates over the operations of both branches of a transaction.
+func branches(t *etcdpb.TxnRequest) func(yield func(*etcdpb.RequestOp) bool) {
+	return func(yield func(*etcdpb.RequestOp) bool) {
+		for _, ops := range [][]*etcdpb.RequestOp{t.GetSuccess(), t.GetFailure()} {
+			for _, op := range ops {
+				if !yield(op) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// writeSet is what the operations of one branch may write.
+type writeSet struct {
+	puts    map[string]bool
+	deletes []keyRange
+}
+
+// addPuts adds keys, and reports whether one of them is put or deleted already. Like etcd, it overlooks a deletion that reaches
+// to the last key. One revision may therefore change a key more than once.
+func (w *writeSet) addPuts(keys map[string]bool) (overlap bool) {
+	for key := range keys {
+		if w.puts[key] || slices.ContainsFunc(w.deletes, func(r keyRange) bool { return !r.toEnd() && r.contains([]byte(key)) }) {
+			return true
+		}
+		w.puts[key] = true
+	}
+	return false
+}
+
+// writesOf returns the writes of a branch, or reports that the branch puts a key that it also puts or deletes elsewhere. It takes
+// the operations in the order in which etcd checks them, so that the same transactions pass.
+func writesOf(ops []*etcdpb.RequestOp) (w writeSet, overlap bool) {
+	w.puts = map[string]bool{}
+	for _, op := range ops {
+		if d := op.GetRequestDeleteRange(); d != nil {
+			w.deletes = append(w.deletes, keyRange{d.Key, d.RangeEnd})
+		}
+	}
+	for _, op := range ops {
+		if t := op.GetRequestTxn(); t != nil {
+			success, badSuccess := writesOf(t.Success)
+			failure, badFailure := writesOf(t.Failure)
+			for key := range failure.puts { // only one branch runs, so both may put a key
+				success.puts[key] = true
+			}
+			if badSuccess || badFailure || w.addPuts(success.puts) {
+				return w, true
+			}
+			w.deletes = append(append(w.deletes, success.deletes...), failure.deletes...)
+		}
+	}
+	for _, op := range ops {
+		if p := op.GetRequestPut(); p != nil && w.addPuts(map[string]bool{string(p.Key): true}) {
+			return w, true
+		}
+	}
+	return w, false
+}
+
+// Writes reports whether any branch of a transaction has a put or a deletion.
+func Writes(t *etcdpb.TxnRequest) bool {
+	for op := range branches(t) {
+		if op.GetRequestPut() != nil || op.GetRequestDeleteRange() != nil || op.GetRequestTxn() != nil && Writes(op.GetRequestTxn()) {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,238 @@
+package keyspace
+
+import (
+	"bytes"
+	"context"
+	"slices"
+	"sync"
+)
+
+// view reads the keys of a keyspace at any revision up to that of its head. A reader's view consists of rows alone. The view of
+// the sequencer also has the changes of the group that is being evaluated.
+type view struct {
+	k      *Keyspace
+	head   *head  // as it is stored
+	group  *group // nil for a reader
+	memory *Reservation
+	// oldest is the oldest revision at which the view has relied on the absence of a row, or 0. The sweep may have deleted that
+	// row, so the result holds only if the sweep has not passed this revision by the end of the read.
+	oldest int64
+}
+
+// revision returns the present revision.
+func (v *view) revision() int64 {
+	if v.group != nil {
+		return v.group.revision()
+	}
+	return v.head.revision
+}
+
+// compacted returns the oldest revision that may be read.
+func (v *view) compacted() int64 {
+	if v.group != nil {
+		return v.group.head.compacted
+	}
+	return v.head.compacted
+}
+
+func (v *view) reliesOn(rev int64) {
+	if v.oldest == 0 || rev < v.oldest {
+		v.oldest = rev
+	}
+}
+
+// each calls visit in key order with the keys of a range that exist at a revision, until visit returns false. It reads no values.
+// If a key has changed since the revision, its entry may describe the later version, and resolve corrects that. The key of an
+// entry is valid only during the call of visit.
+func (v *view) each(ctx context.Context, keys keyRange, rev int64, visit func(*entry) bool) error {
+	stored := min(rev, v.head.revision)
+	if keys.single() {
+		e, err := v.one(ctx, keys.key, rev)
+		if err == nil && e.live() {
+			visit(&e)
+		}
+		return err
+	}
+	v.reliesOn(stored)
+	newer := v.group.entriesIn(keys, rev)
+	// visitNewer visits the group's entries up to a key, or all of them for nil. It reports whether the key was among them.
+	stopped := false
+	visitNewer := func(upTo []byte) (found bool) {
+		for ; !stopped && len(newer) > 0 && (upTo == nil || bytes.Compare(newer[0].key, upTo) <= 0); newer = newer[1:] {
+			found = bytes.Equal(newer[0].key, upTo)
+			stopped = newer[0].live() && !visit(newer[0])
+		}
+		return found
+	}
+	var e entry
+	for row, err := range v.k.rows.scan(ctx, v.k.rows.currentSpan(keys), 0) {
+		if err != nil {
+			return err
+		}
+		e = entry{key: v.k.rows.suffix(row.Key)}
+		if replaced := visitNewer(e.key); stopped {
+			return nil
+		} else if replaced {
+			continue
+		}
+		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+			return err
+		}
+		if exists, err := v.existed(ctx, &e, stored); err != nil || exists && !visit(&e) {
+			return err
+		}
+	}
+	visitNewer(nil)
+	return nil
+}
+
+// one returns the version of a key at a revision, possibly without its value. The entry is not live if the key did not exist.
+func (v *view) one(ctx context.Context, key []byte, rev int64) (e entry, err error) {
+	if newer := v.group.entryOf(key, rev); newer != nil {
+		return *newer, nil
+	}
+	if !keyFits(key) {
+		return entry{}, nil
+	}
+	e.key = key
+	if v.group != nil {
+		e.meta, err = v.group.storedMeta(ctx, key)
+	} else {
+		e.meta, err = v.k.readCurrent(ctx, key)
+	}
+	stored := min(rev, v.head.revision)
+	if err == nil && e.at.rev > stored {
+		e, err = v.k.seek(ctx, key, stored)
+	}
+	if !e.live() {
+		v.reliesOn(stored)
+	}
+	return e, err
+}
+
+// existed reports whether the key of a current row existed at a revision. The row usually tells. Otherwise existed replaces e by
+// the version at that revision.
+func (v *view) existed(ctx context.Context, e *entry, rev int64) (exists bool, err error) {
+	switch {
+	case e.at.rev <= rev:
+		return e.live(), nil
+	case e.create <= rev:
+		return true, nil
+	case e.first:
+		return false, nil
+	}
+	*e, err = v.k.seek(ctx, e.key, rev)
+	return e.live(), err
+}
+
+// collect returns the first keys of a range at a revision, without their values. A limit of 0 means all. If total is set, it
+// receives the number of keys in the whole range.
+func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, total *int64) (entries []*entry, err error) {
+	var count int64
+	var refusal error
+	// A list in pages would count the rest of its range for every page. If a count from an earlier key is known, only the keys
+	// between that key and this page are counted.
+	known, remembered := countAt{}, false
+	if total != nil && limit > 0 && v.group == nil {
+		known, remembered = v.k.counts.before(keys, rev)
+	}
+	err = v.each(ctx, keys, rev, func(e *entry) bool {
+		if count++; limit == 0 || count <= limit {
+			own := *e
+			own.key = bytes.Clone(e.key)
+			entries = append(entries, &own)
+			refusal = v.memory.take(v.k, len(e.key)+itemOverhead)
+		}
+		return refusal == nil && (limit == 0 || count < limit || total != nil && !remembered)
+	})
+	if err == nil && refusal == nil && remembered && count == limit {
+		var skipped int64
+		if !bytes.Equal(known.keys.key, keys.key) {
+			skipped, err = v.count(ctx, keyRange{known.keys.key, keys.key}, rev)
+		}
+		count = known.count - skipped
+	}
+	if err != nil {
+		return nil, err
+	} else if refusal != nil {
+		return nil, refusal
+	}
+	if total != nil {
+		*total = count
+	}
+	return entries, v.resolve(ctx, entries, rev)
+}
+
+// count returns the number of keys in a range at a revision.
+func (v *view) count(ctx context.Context, keys keyRange, rev int64) (n int64, err error) {
+	err = v.each(ctx, keys, rev, func(*entry) bool { n++; return true })
+	return n, err
+}
+
+// resolve replaces the entries that describe a later version than rev.
+func (v *view) resolve(ctx context.Context, entries []*entry, rev int64) error {
+	stored := min(rev, v.head.revision)
+	var later []*entry
+	for _, e := range entries {
+		if !e.loaded && e.at.rev > stored {
+			later = append(later, e)
+		}
+	}
+	return inParallel(ctx, later, func(ctx context.Context, e *entry) (err error) {
+		if *e, err = v.k.seek(ctx, e.key, stored); err == nil && !e.live() {
+			return errVersionMissing
+		}
+		return err
+	})
+}
+
+// load reserves memory for the values of entries, and reads them. The entries must belong to the caller.
+func (v *view) load(ctx context.Context, entries []*entry) error {
+	size := 0
+	for _, e := range entries {
+		size += int(e.size)
+	}
+	if err := v.memory.take(v.k, size); err != nil {
+		return err
+	}
+	return v.k.loadValues(ctx, entries)
+}
+
+// countAt is the number of keys that a range had at a revision.
+type countAt struct {
+	keys  keyRange
+	rev   int64
+	count int64
+}
+
+// counts remembers the counts of the latest pages of lists.
+type counts struct {
+	mu     sync.Mutex
+	recent []countAt
+}
+
+const maxCounts = 32
+
+// before returns the remembered count of a range that has the same end and revision, and begins as little earlier as possible.
+func (c *counts) before(keys keyRange, rev int64) (best countAt, found bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, r := range c.recent {
+		if r.rev == rev && bytes.Equal(r.keys.end, keys.end) && bytes.Compare(r.keys.key, keys.key) <= 0 &&
+			bytes.Compare(r.keys.key, best.keys.key) > 0 {
+			best, found = r, true
+		}
+	}
+	return best, found
+}
+
+// remember replaces the count of the previous page of the same list, or else the oldest count.
+func (c *counts) remember(r countAt) {
+	if len(r.keys.key) > MaxKeyBytes || len(r.keys.end) > MaxKeyBytes {
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.recent = slices.DeleteFunc(c.recent, func(old countAt) bool { return old.rev == r.rev && bytes.Equal(old.keys.end, r.keys.end) })
+	c.recent = append(slices.Delete(c.recent, 0, max(0, len(c.recent)+1-maxCounts)), r)
+}

@@ -1,0 +1,468 @@
+package keyspace
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/quota"
+)
+
+const (
+	// progressInterval is how often a watcher that has asked for it is told of revisions that had no events for it.
+	progressInterval = 5 * time.Second
+	// quietIntervals is the number of such intervals after which it is told even if there are no new revisions. That makes etcd's
+	// ten minutes.
+	quietIntervals = 120
+	// noWatch is the id in a response that belongs to no single watch.
+	noWatch = -1
+	// memoryRetry is how long a watcher waits when the node has no memory for its events.
+	memoryRetry = 100 * time.Millisecond
+)
+
+// errSilent ends the streams of a node that cannot reach the keyspace.
+var errSilent = errors.New("the head cannot be read")
+
+var errTooManyWatchers = status.Error(codes.ResourceExhausted,
+	"the keyspace has all the watches that this node allows: close some, connect to other nodes too, or give the node more memory")
+
+// WatchServer is the server's end of a stream of etcd's Watch RPC.
+type WatchServer interface {
+	Recv() (*etcdpb.WatchRequest, error)
+	Send(*etcdpb.WatchResponse) error
+}
+
+// watcher is one watch. It is only a range and the next revision. A watcher that is due reads its events from the feed, or from
+// the change rows if it is far behind, so no events ever queue up for a slow client.
+type watcher struct {
+	stream *watchStream
+	id     int64
+	keys   keyRange
+	start  int64 // as requested; 0 means after the revision at which the watcher was created
+
+	noPut, noDelete, prevKV, fragment, progress bool
+
+	created   int64 // the revision at which the watcher was created
+	compacted int64 // the events up to this revision have no previous values
+	told      int64 // the last revision that the client knows the watcher to have reached
+	quiet     int   // the progress intervals since the last response
+	canceled  bool
+
+	// The feed's lock guards these fields. Unless the watcher is due, it has seen all revisions of the feed that are not below next.
+	next  int64
+	due   bool
+	index int // in the feed's list
+}
+
+// wakeLocked tells the watcher that a revision may have events for it.
+func (w *watcher) wakeLocked(rev int64) {
+	if !w.due {
+		w.due, w.next = true, max(w.next, rev)
+		w.stream.due = append(w.stream.due, w)
+		ctxutil.Poke(w.stream.wake)
+	}
+}
+
+func (w *watcher) wants(c *change) bool {
+	return w.keys.contains(c.key) && (c.live() && !w.noPut || !c.live() && !w.noDelete)
+}
+
+// watchStream serves the watchers of one stream on one goroutine.
+type watchStream struct {
+	k      *Keyspace
+	server WatchServer
+	ctx    context.Context
+	end    context.CancelCauseFunc
+	wake   chan struct{}
+
+	watchers map[int64]*watcher
+	nextID   int64
+	ticks    <-chan time.Time // nil until a watcher asks for progress notifications
+
+	// The feed's lock guards these fields.
+	due        []*watcher
+	progressAt int64 // the revision that a progress request waits for; 0 if there is none
+}
+
+// Watch serves a stream until it fails or ctx ends. The goroutine that receives from the stream ends only once the caller has
+// ended the stream.
+func (s *Service) Watch(ctx context.Context, name string, server WatchServer) error {
+	stream, err := with(ctx, s, name, func(k *Keyspace) (*watchStream, error) {
+		h, err := k.head(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if !k.takeWatcher() {
+			return nil, errTooManyWatchers
+		}
+		stream := &watchStream{k: k, server: server, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
+		stream.ctx, stream.end = context.WithCancelCause(ctx)
+		k.feed.addStream(stream, h)
+		return stream, nil
+	})
+	if err == nil {
+		err = stream.run()
+		stream.close()
+	}
+	// A client gives up its watches after "no leader", and tries another node after any other error of this kind.
+	if err = toStatus(ctx, err); errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) {
+		return rpctypes.ErrGRPCTimeout
+	}
+	return err
+}
+
+func requiresLeader(ctx context.Context) bool {
+	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
+	return len(values) > 0 && values[0] == rpctypes.MetadataHasLeader
+}
+
+// takeWatcher counts a watcher or a stream, unless the keyspace has its share of the node's limit.
+func (k *Keyspace) takeWatcher() bool {
+	held, all := k.watchers.Add(1)-1, k.service.watchers.Add(1)-1
+	if free := k.service.cfg.MaxWatchers - int(all); free > 0 && quota.WithinShare(int(held), free) {
+		return true
+	}
+	k.releaseWatcher()
+	return false
+}
+
+func (k *Keyspace) releaseWatcher() {
+	k.watchers.Add(-1)
+	k.service.watchers.Add(-1)
+}
+
+func (s *watchStream) close() {
+	s.end(nil)
+	for _, w := range s.watchers {
+		s.remove(w)
+	}
+	s.k.feed.removeStream(s)
+	s.k.releaseWatcher()
+}
+
+func (s *watchStream) run() error {
+	defer context.AfterFunc(s.k.ctx, func() { s.end(s.k.whyClosed()) })()
+	requests := make(chan *etcdpb.WatchRequest)
+	go s.receive(requests)
+	var err error
+	for err == nil {
+		select {
+		case req := <-requests:
+			err = s.handle(req)
+		case <-s.wake:
+			err = s.deliver()
+		case <-s.ticks:
+			err = s.notifyProgress()
+		case <-s.ctx.Done():
+			err = s.ctx.Err()
+		}
+	}
+	if err = cmp.Or(context.Cause(s.ctx), err); err == errSilent {
+		return rpctypes.ErrGRPCNoLeader
+	}
+	return err
+}
+
+// receive passes the client's requests on. A client that closes its side of the stream keeps its watches.
+func (s *watchStream) receive(requests chan<- *etcdpb.WatchRequest) {
+	for {
+		req, err := s.server.Recv()
+		if err != nil {
+			if !errors.Is(err, io.EOF) {
+				s.end(err)
+			}
+			return
+		}
+		select {
+		case requests <- req:
+		case <-s.ctx.Done():
+			return
+		}
+	}
+}
+
+func (s *watchStream) header(rev int64) *etcdpb.ResponseHeader {
+	_, term := s.k.feed.position()
+	return s.k.header(rev, term)
+}
+
+func (s *watchStream) handle(req *etcdpb.WatchRequest) error {
+	switch r := req.RequestUnion.(type) {
+	case *etcdpb.WatchRequest_CreateRequest:
+		if r.CreateRequest != nil {
+			return s.create(r.CreateRequest)
+		}
+	case *etcdpb.WatchRequest_CancelRequest:
+		if w := s.watchers[r.CancelRequest.GetWatchId()]; w != nil {
+			return s.cancel(w, &etcdpb.WatchResponse{})
+		}
+	case *etcdpb.WatchRequest_ProgressRequest:
+		h, err := s.k.head(s.ctx)
+		if err != nil {
+			return err
+		}
+		f := &s.k.feed
+		f.mu.Lock()
+		s.progressAt = cmp.Or(s.progressAt, h.revision)
+		f.mu.Unlock()
+		return s.deliver()
+	}
+	return nil
+}
+
+func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
+	h, err := s.k.head(s.ctx)
+	if err != nil {
+		return err
+	}
+	w := &watcher{
+		stream: s, id: r.WatchId, keys: keyRange{r.Key, r.RangeEnd}, start: r.StartRevision, prevKV: r.PrevKv, fragment: r.Fragment,
+		progress: r.ProgressNotify, created: h.revision, compacted: h.compacted, next: cmp.Or(r.StartRevision, h.revision+1),
+	}
+	if len(r.Key) == 0 {
+		w.keys.key = []byte{0}
+	}
+	resp := &etcdpb.WatchResponse{Header: s.k.header(h.revision, h.term), WatchId: noWatch, Created: true}
+	switch {
+	case r.StartRevision < 0:
+		resp.CancelReason = rpctypes.ErrCompacted.Error()
+	case !w.keys.single() && !w.keys.toEnd() && bytes.Compare(w.keys.key, w.keys.end) >= 0:
+		resp.CancelReason = "mvcc: watcher range is empty"
+	case r.WatchId != 0 && s.watchers[r.WatchId] != nil:
+		resp.CancelReason = "mvcc: duplicate watch ID provided on the WatchStream"
+	case !s.k.takeWatcher():
+		resp.CancelReason = status.Convert(errTooManyWatchers).Message()
+	}
+	if resp.Canceled = resp.CancelReason != ""; resp.Canceled {
+		return s.server.Send(resp)
+	}
+	// Bounds beyond the longest key make no difference, and would only take memory.
+	w.keys = keyRange{shorten(w.keys.key), shorten(w.keys.end)}
+	for _, filter := range r.Filters {
+		w.noPut = w.noPut || filter == etcdpb.WatchCreateRequest_NOPUT
+		w.noDelete = w.noDelete || filter == etcdpb.WatchCreateRequest_NODELETE
+	}
+	if r.WatchId == 0 {
+		for s.watchers[s.nextID] != nil {
+			s.nextID++
+		}
+		w.id, s.nextID = s.nextID, s.nextID+1
+	}
+	if w.progress && s.ticks == nil {
+		s.ticks = time.Tick(progressInterval)
+	}
+	resp.WatchId, s.watchers[w.id] = w.id, w
+	w.next = max(w.next, 2) // revision 1 has no changes
+	s.k.feed.addWatcher(w)
+	if err := s.server.Send(resp); err != nil {
+		return err
+	}
+	if w.start != 0 && w.start < h.compacted {
+		return s.cancel(w, &etcdpb.WatchResponse{CompactRevision: h.compacted})
+	}
+	return nil
+}
+
+func shorten(bound []byte) []byte {
+	if len(bound) > MaxKeyBytes+1 {
+		return bytes.Clone(bound[:MaxKeyBytes+1])
+	}
+	return bound
+}
+
+func (s *watchStream) remove(w *watcher) {
+	w.canceled = true
+	delete(s.watchers, w.id)
+	s.k.feed.removeWatcher(w)
+	s.k.releaseWatcher()
+}
+
+// cancel ends a watcher, and tells the client with resp.
+func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
+	s.remove(w)
+	rev, _ := s.k.feed.position()
+	resp.Header, resp.WatchId, resp.Canceled = s.header(rev), w.id, true
+	return s.server.Send(resp)
+}
+
+// deliver gives each watcher that is due one response, and answers a progress request once all watchers have reached its revision.
+func (s *watchStream) deliver() error {
+	f := &s.k.feed
+	f.mu.Lock()
+	due, upTo := s.due, f.revision
+	s.due = nil
+	f.mu.Unlock()
+	reached := upTo
+	for _, w := range due {
+		if w.canceled {
+			continue
+		}
+		through, err := s.advance(w, upTo)
+		if err != nil {
+			return err
+		}
+		reached = min(reached, through)
+		f.mu.Lock()
+		if w.due, w.next = false, max(w.next, through+1); w.next <= f.revision && !w.canceled {
+			w.wakeLocked(w.next)
+		}
+		f.mu.Unlock()
+	}
+	// Every watcher has now got its events up to reached.
+	f.mu.Lock()
+	answer := s.progressAt != 0 && s.progressAt <= reached
+	f.mu.Unlock()
+	if !answer {
+		return nil
+	}
+	return s.answerProgressRequest(reached)
+}
+
+// advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
+func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error) {
+	var memory Reservation
+	defer memory.Release()
+	if w.next > upTo {
+		return upTo, nil
+	}
+	changes, _, ok := s.k.feed.recentFrom(w.next)
+	if ok {
+		changes, through = firstRevisions(changes[:indexOf(changes, upTo+1)], upTo, w.wants)
+	} else {
+		changes, through, err = s.k.readChanges(s.ctx, w.next, upTo, w.wants, &memory)
+	}
+	var events []*mvccpb.Event
+	if err == nil {
+		events, err = s.events(w, changes, &memory)
+	}
+	switch compacted, isCompacted := errors.AsType[errCompacted](err); {
+	case isCompacted:
+		return upTo, s.cancel(w, &etcdpb.WatchResponse{CompactRevision: compacted.compacted})
+	case err == errTooManyRequests:
+		memory.Release()
+		ctxutil.Sleep(s.ctx, memoryRetry)
+		return w.next - 1, nil
+	case status.Code(err) == codes.ResourceExhausted, isDamage(err):
+		return upTo, s.cancel(w, &etcdpb.WatchResponse{CancelReason: status.Convert(err).Message()})
+	case err != nil || len(events) == 0:
+		return through, err
+	}
+	w.told, w.quiet = through, 0
+	return through, s.sendEvents(w, through, events)
+}
+
+// events turns changes into events. The previous value of an event is the one before its revision.
+func (s *watchStream) events(w *watcher, changes []*change, memory *Reservation) (events []*mvccpb.Event, err error) {
+	events = make([]*mvccpb.Event, len(changes))
+	var previous []*entry
+	var owners []*mvccpb.Event
+	for i, c := range changes {
+		if events[i] = (&mvccpb.Event{Kv: c.keyValue()}); !c.live() {
+			events[i].Type = mvccpb.Event_DELETE
+		}
+		if !w.prevKV || c.prevAt.rev == 0 || c.live() && c.create == c.at.rev || c.at.rev <= w.compacted {
+			continue
+		}
+		prev := entry{key: c.key, meta: meta{at: c.prevAt}}
+		if c.prevAt.rev == c.at.rev {
+			if prev, err = s.k.seek(s.ctx, c.key, c.at.rev-1); err != nil {
+				return nil, err
+			} else if !prev.live() {
+				continue
+			}
+		}
+		if err := memory.take(s.k, int(c.prevSize)); err != nil {
+			return nil, err
+		}
+		previous, owners = append(previous, &prev), append(owners, events[i])
+	}
+	if err = s.k.loadValues(s.ctx, previous); errors.Is(err, errVersionMissing) {
+		// As in etcd, an event lacks its previous value if that was compacted.
+		h, err := s.k.head(s.ctx)
+		switch {
+		case err != nil:
+			return nil, err
+		case h.compacted <= w.compacted:
+			return nil, errVersionMissing
+		}
+		w.compacted = h.compacted
+		return s.events(w, changes, memory)
+	}
+	for i, prev := range previous {
+		owners[i].PrevKv = prev.keyValue()
+	}
+	return events, err
+}
+
+// sendEvents sends whole revisions in one response, or in fragments if the watcher allows them.
+func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Event) error {
+	for len(events) > 0 {
+		n := len(events)
+		if w.fragment {
+			size := proto.Size(events[0])
+			for n = 1; n < len(events); n++ {
+				if size += proto.Size(events[n]) + 8; size > MaxRequestBytes {
+					break
+				}
+			}
+		}
+		resp := &etcdpb.WatchResponse{Header: s.header(through), WatchId: w.id, Events: events[:n], Fragment: n < len(events)}
+		if err := s.server.Send(resp); err != nil {
+			return err
+		}
+		events = events[n:]
+	}
+	return nil
+}
+
+// answerProgressRequest tells all watchers of the stream that they have reached a revision. Like etcd, it stays silent if there
+// are none, or if one of them starts later, because its client would resume at an earlier revision than it asked for.
+func (s *watchStream) answerProgressRequest(rev int64) error {
+	silent := len(s.watchers) == 0
+	for _, w := range s.watchers {
+		if max(w.told, w.created) > rev {
+			return nil // wait for a later revision
+		}
+		silent = silent || w.start > rev
+	}
+	s.k.feed.mu.Lock()
+	s.progressAt = 0
+	s.k.feed.mu.Unlock()
+	if silent {
+		return nil
+	}
+	return s.server.Send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: noWatch})
+}
+
+// notifyProgress sends the periodic progress notifications.
+func (s *watchStream) notifyProgress() error {
+	f := &s.k.feed
+	for _, w := range s.watchers {
+		if w.quiet++; !w.progress || w.quiet < 2 && w.told != 0 {
+			continue
+		}
+		f.mu.Lock()
+		rev, due := f.revision, w.due
+		f.mu.Unlock()
+		if due || rev < max(w.start, w.created) || rev <= w.told && w.quiet <= quietIntervals {
+			continue
+		}
+		w.told, w.quiet = rev, 1
+		if err := s.server.Send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: w.id}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
