@@ -37,6 +37,8 @@ type Config struct {
 	HTTPListener net.Listener
 	// Console says who may open the web console. Default: callers with a certificate or a token, and callers on this machine.
 	Console Console
+	// Etcd configures the port for etcd's clients. Default: no such port.
+	Etcd Etcd
 	// Join lists addresses of the cluster that an empty node asks for membership. A node that is already a member uses them
 	// to find peers whose addresses have changed, and exits with code 11 if all of them belong to another cluster.
 	Join []string

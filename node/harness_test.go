@@ -129,6 +129,11 @@ func (p *proc) build(env testcluster.Env) (_ testcluster.Process, err error) {
 			return nil, err
 		}
 	}
+	if cfg.Etcd.Listen != "" {
+		if cfg.Etcd.Listener, err = p.Host.Listen(cfg.Etcd.Listen); err != nil {
+			return nil, err
+		}
+	}
 	if p.n, err = New(cfg); err != nil {
 		return nil, err
 	}

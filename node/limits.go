@@ -34,6 +34,9 @@ type memoryLimits struct {
 	chunk     int    // one chunk of a Raft snapshot
 	store     shard.Limits
 	pass      int // one write batch of the store; below half a memtable, or Pebble gives the batch its own memtable
+
+	keyspaceCache    int // each of the caches that all keyspaces share
+	keyspaceWatchers int // the number of watches of etcd's clients
 }
 
 func divideMemory(total, memTable int64) memoryLimits {
@@ -55,6 +58,8 @@ func divideMemory(total, memTable int64) memoryLimits {
 		pages:     part(16, 8*mib, 4<<10*mib) / base.MaxValueSize,
 		snapshots: part(32, 8*mib, 64*mib), chunk: int(part(128, mib, 16*mib)),
 		pass: int(min(max(memTable/4, mib), 16*mib)),
+
+		keyspaceCache: int(part(256, 4*mib, 32*mib)), keyspaceWatchers: int(part(64<<10, 4096, 250_000)),
 	}
 	if total < 2<<10*mib {
 		u.buffer = 32 << 10

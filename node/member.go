@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
 	"github.com/shardd/shardd/node/internal/report"
@@ -53,6 +54,7 @@ type member struct {
 	views     *views.Service
 	backups   *backups.Service
 	watches   *watch.Service
+	keyspaces *keyspace.Service
 	routes    *cluster.Routes
 	local     *serve.Sender
 	mux       *router.Mux
@@ -193,6 +195,7 @@ func (m *member) loops() []func(context.Context) {
 			m.backups.Run(views.WithCaller(ctx, views.Caller{Name: "backup", Admin: true}))
 		},
 		m.driver.Run,
+		m.keyspaces.Run,
 		m.background.Run,
 		m.liveness.TrackPeers,
 		n.rollback.RunCounter,

@@ -26,6 +26,7 @@ import (
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/etcdapi"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
@@ -54,6 +55,8 @@ type Node struct {
 	lis     net.Listener
 	intake  *intake.Listener // lis, as the gRPC server sees it
 	httpLis net.Listener     // nil: none
+	etcdLis net.Listener     // nil: none
+	etcd    *etcdapi.Server  // nil without etcdLis
 	server  *grpc.Server
 	late    *lateServices // the transport's services, which exist only once the node is a member
 	health  *grpchealth.Server
@@ -106,7 +109,7 @@ func New(cfg Config) (_ *Node, err error) {
 	cfg = cfg.withDefaults()
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, reg: prometheus.NewRegistry(), born: cfg.Clock.Boot(),
-		gate: clusterversion.NewGate(clusterversion.Oldest), lis: cfg.Listener, httpLis: cfg.HTTPListener,
+		gate: clusterversion.NewGate(clusterversion.Oldest), lis: cfg.Listener, httpLis: cfg.HTTPListener, etcdLis: cfg.Etcd.Listener,
 		serving: make(chan struct{}), drain: make(chan struct{}), fail: make(chan error, 1), halt: make(chan struct{}),
 	}
 	n.log = n.recentLog.Tee(n.log)
@@ -163,6 +166,9 @@ func New(cfg Config) (_ *Node, err error) {
 	}
 	if n.httpLis != nil {
 		n.limitHTTPConnections()
+	}
+	if err := n.openEtcd(); err != nil {
+		return nil, err
 	}
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
 	n.conns = cluster.NewConnPool(append(transport.DialOptions(), dial...))
@@ -235,11 +241,14 @@ func (n *Node) self() base.StoreID {
 // closeAll closes what New opened.
 func (n *Node) closeAll() error {
 	var errs []error
+	if n.etcd != nil {
+		n.etcd.Stop()
+	}
 	if n.server != nil {
 		n.server.Stop()
 		n.requests.Wait()
 	}
-	for _, l := range []net.Listener{n.lis, n.httpLis} {
+	for _, l := range []net.Listener{n.lis, n.httpLis, n.etcdLis} {
 		if l != nil {
 			if err := l.Close(); err != nil && !errors.Is(err, net.ErrClosed) {
 				errs = append(errs, fmt.Errorf("close listener: %w", err))
@@ -278,6 +287,13 @@ func (n *Node) Run(ctx context.Context) error {
 			err := web.Serve(n.secure.tls.ListenWithProbes(n.httpLis, n.probes()))
 			if err != nil && !errors.Is(err, http.ErrServerClosed) {
 				n.failWith(fmt.Errorf("serve http %s: %w", n.httpLis.Addr(), err))
+			}
+		})
+	}
+	if n.etcd != nil {
+		wg.Go(func() {
+			if err := n.etcd.Serve(n.etcdLis); err != nil {
+				n.failWith(fmt.Errorf("serve etcd's API on %s: %w", n.etcdLis.Addr(), err))
 			}
 		})
 	}

@@ -131,6 +131,7 @@ func registerServices(n *Node) {
 	registerOfMember(n, func(m *member) any { return m.views }, pb.ViewService_ServiceDesc, pb.ViewPeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupService_ServiceDesc, pb.BackupPeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
+	registerOfMember(n, func(m *member) any { return m.keyspaces }, pb.KeyspacePeerService_ServiceDesc)
 	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
 	// The generated handler of PollChanges would need the events copied into a message, so it is replaced.

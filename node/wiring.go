@@ -106,6 +106,7 @@ func newMember(n *Node) (*member, error) {
 	m.views = newViews(m)
 	m.backups = newBackups(m)
 	m.watches = newWatches(m)
+	m.keyspaces = newKeyspaces(m)
 	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches}
 	m.wireShardOps()
 	m.wireControl()
@@ -136,10 +137,9 @@ func (m *member) storeConfig(sender shard.Sender) shard.Config {
 		MayLead: m.reporter.MayLead, OnLeader: m.onLeader,
 		OnVerify:        func(run shard.VerifyRun) { m.shards.Checksums.Add(run) },
 		OnMissingTables: func(set engine.TableSet, leader base.StoreID) { m.restores.OnMissingTables(set, leader) },
-		// A report updates the shard index within milliseconds. Every replica reports, because the leader's report may be lost.
-		OnSplit:   func(*base.Descriptor, []*base.Descriptor, bool) { m.reporter.SendNow() },
-		OnMerge:   func(*base.Descriptor, base.ShardID) { m.reporter.SendNow() },
-		Forgotten: func(on base.StoreID, f shard.Forgotten) { membership.ReportForgotten(m.peers, on, f) },
+		OnSplit:         func(*base.Descriptor, []*base.Descriptor, bool) { m.onRangeChange() },
+		OnMerge:         func(*base.Descriptor, base.ShardID) { m.onRangeChange() },
+		Forgotten:       func(on base.StoreID, f shard.Forgotten) { membership.ReportForgotten(m.peers, on, f) },
 		Fault: func(sh base.ShardID, r base.ReplicaID, reason string) {
 			m.log.Error("replica stopped", "replica", base.ReplicaName(sh, r), "reason", reason)
 		},
@@ -269,4 +269,12 @@ func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {
 		}
 	}
 	m.liveness.LeaderChanged()
+	m.keyspaces.LeadersChanged()
+}
+
+// onRangeChange is called by the store's workers after a split or merge. A report updates the shard index within milliseconds.
+// Every replica reports, because the leader's report may be lost.
+func (m *member) onRangeChange() {
+	m.reporter.SendNow()
+	m.keyspaces.LeadersChanged()
 }

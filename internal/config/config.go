@@ -32,6 +32,8 @@ type Config struct {
 	Console     string
 	ConsoleHost string
 
+	EtcdListen, EtcdKeyspace string
+
 	TLSCert, TLSKey, TLSCA string
 	TLSMode                string
 
@@ -130,6 +132,10 @@ func Table(c *Config) []*Setting {
 			"HTTP address, with admin rights. off: no one."},
 		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that browsers use to reach the web console when " +
 			"console is set to open. Set it if it differs from the host in --http and --advertise."},
+		{Name: "etcd-listen", Value: addrVar(&c.EtcdListen, ""), Doc: "Address at which the node serves etcd's v3 API, for programs " +
+			"that were written for etcd. If empty, the node does not serve it."},
+		{Name: "etcd-keyspace", Value: stringVar(&c.EtcdKeyspace, ""), Doc: "Keyspace that all callers at etcd-listen use. If empty, " +
+			"the host name or the credentials of a caller choose the keyspace."},
 		{Name: "join", Value: listVar(&c.Join), Doc: "Comma-separated addresses of nodes in the cluster to join. They are needed " +
 			"only for the first start, because a member remembers its peers."},
 		{Name: "name", Value: nameVar(&c.Name), Doc: "Name of the node, such as db-1. `shardctl` shows the name next to the node " +

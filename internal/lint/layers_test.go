@@ -96,7 +96,8 @@ var only = []struct {
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
 	{"google.golang.org/grpc", []string{"api/...", "transport", "snapshotter", "node/...", "client", "client/admin", "client/clienttest",
 		"internal/etcd", "internal/tracing/otlp"}, "everything else goes through these"},
-	{"go.etcd.io/etcd/api", []string{"internal/etcd"}, "only import and export know etcd"},
+	{"go.etcd.io/etcd/api", []string{"internal/etcd", "node/internal/keyspace", "node/internal/etcdapi", "e2e/..."},
+		"only keyspaces, import and export know etcd"},
 	{"go.etcd.io/bbolt", []string{"internal/etcd"}, "only import and export know etcd"},
 }
 
@@ -110,6 +111,7 @@ var never = []struct {
 	{"shard", []string{"transport", "snapshotter", "placement", "router"},
 		"shard declares the small interfaces it needs and node injects them"},
 	{"placement", []string{"engine", "shard"}, "placement works on an injected KV and on reports"},
+	{"node/internal/keyspace", []string{"engine", "shard", "placement"}, "keyspaces are a layer on ordinary rows"},
 	{"router", []string{"engine", "shard", "placement"}, "the router also runs in clients"},
 	{"client$", []string{"engine", "shard", "placement", "internal/tracing/otlp"}, "a client is not a server"},
 	{"client/admin", []string{"engine", "shard", "placement", "internal/tracing/otlp"}, "a client is not a server"},

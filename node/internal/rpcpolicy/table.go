@@ -102,6 +102,8 @@ var table = map[string]Policy{
 	pb.WatchService_ListWatches_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.WatchPeerService_PollChanges_FullMethodName: {Allow: Nodes},
 
+	pb.KeyspacePeerService_Sequence_FullMethodName: {Allow: Nodes},
+
 	pb.ViewService_OpenView_FullMethodName:  {Allow: ByKeys},
 	pb.ViewService_GetInView_FullMethodName: {Allow: ByKeys},
 	pb.ViewService_ScanView_FullMethodName:  {Allow: ByKeys},
