@@ -28,6 +28,7 @@ type Node struct {
 	Dir     string
 	Addr    string
 	HTTP    string
+	Etcd    string // the address of its etcd port, after ServeEtcd
 	LogPath string
 	Proc    *Proc
 	Args    []string  // further flags of shardd start
