@@ -126,7 +126,7 @@ func (s *Service) giveBirth(ctx context.Context, name string, r rows, h head) (e
 	if h.birth, err = b.run(ctx); err != nil {
 		return err
 	}
-	h.state, h.recovery = Active, max(h.recovery, s.cfg.Recovery())
+	h.state, h.origin, h.recovery = Active, h.revision, max(h.recovery, s.cfg.Recovery())
 	if err := r.newBatch(&h).commit(ctx, &h); err != nil {
 		return err
 	}

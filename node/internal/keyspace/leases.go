@@ -32,7 +32,7 @@ const (
 	// longLeaseTTL is the TTL in seconds above which a lease is long.
 	longLeaseTTL = 300
 	// leaseClockInterval is how often an idle sequencer stores the lease clock while there are long leases.
-	leaseClockInterval = 30 * time.Second
+	leaseClockInterval = 10 * time.Second
 	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
 	maxLeases = 1_000_000
 	// expiriesPerGroup leaves room in a group for the requests of clients.

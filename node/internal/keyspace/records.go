@@ -58,6 +58,7 @@ type head struct {
 	recovery uint64 // the last recovery of lost quorums before the keyspace was activated
 
 	revision  int64
+	origin    int64    // the revision at which the keyspace was activated; it has no changes
 	compacted int64    // reads below it are refused; -1 before the first compaction
 	pruned    position // the versions that the changes before it have replaced are deleted
 	swept     position // the change rows before it are deleted
@@ -94,7 +95,8 @@ func (h *head) floor() int64 {
 func (h *head) full() bool { return h.bytes >= h.quota }
 
 func (h *head) encode() []byte {
-	return appendInts(make([]byte, 0, 96), layoutVersion, int64(h.state), int64(h.birth), int64(h.recovery), h.revision, h.compacted,
+	return appendInts(make([]byte, 0, 96), layoutVersion, int64(h.state), int64(h.birth), int64(h.recovery), h.revision, h.origin,
+		h.compacted,
 		h.pruned.rev, int64(h.pruned.step), h.swept.rev, int64(h.swept.step), h.bytes, h.quota, int64(h.historyAge),
 		int64(h.sequencer), int64(h.term), int64(h.leaseClock), flag(h.large.staging), flag(h.large.decided), int64(h.large.next))
 }
@@ -106,8 +108,9 @@ func decodeHead(b []byte, rowVersion uint64) (head, error) {
 			"upgrade this node", layout, layoutVersion)
 	}
 	h := head{
-		state: State(d.int()), birth: uint64(d.int()), recovery: uint64(d.int()), revision: d.int(), compacted: d.int(),
-		pruned: d.position(), swept: d.position(), bytes: d.int(), quota: d.int(), historyAge: time.Duration(d.int()),
+		state: State(d.int()), birth: uint64(d.int()), recovery: uint64(d.int()), revision: d.int(), origin: d.int(),
+		compacted: d.int(),
+		pruned:    d.position(), swept: d.position(), bytes: d.int(), quota: d.int(), historyAge: time.Duration(d.int()),
 		sequencer: uint64(d.int()), term: uint64(d.int()), leaseClock: time.Duration(d.int()),
 		large: largeChange{staging: d.flag(), decided: d.flag(), next: uint32(d.int())}, rowVersion: rowVersion,
 	}

@@ -63,7 +63,7 @@ func (s *sequencer) nextSweep() time.Duration {
 	if _, ok := s.head.cursor(); ok {
 		return s.sweeper.nextBatch
 	}
-	if s.head.historyAge > 0 && s.head.revision > max(s.head.compacted, 1) {
+	if s.head.historyAge > 0 && s.head.revision > max(s.head.compacted, s.head.origin) {
 		return s.sweeper.nextAgeCheck
 	}
 	return never
@@ -171,7 +171,7 @@ func (g *group) compactByAge(ctx context.Context) error {
 		return nil
 	}
 	cutoff := g.unix - int64((age+time.Second-1)/time.Second)
-	first := max(g.head.compacted, 1)
+	first := max(g.head.compacted, g.head.origin)
 	old, young := first, s.head.revision+1
 	for young-old > 1 {
 		middle := old + (young-old)/2

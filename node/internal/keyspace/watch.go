@@ -264,7 +264,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		s.ticks = time.Tick(progressInterval)
 	}
 	resp.WatchId, s.watchers[w.id] = w.id, w
-	w.next = max(w.next, 2) // revision 1 has no changes
+	w.next = max(w.next, h.origin+1)
 	s.k.feed.addWatcher(w)
 	if err := s.server.Send(resp); err != nil {
 		return err

@@ -1,0 +1,52 @@
+package keyspace
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
+	const size, fit = 1000 - itemOverhead, 100
+	c := newCache[int, int](fit * 1000)
+	c.put(0, 42, size)
+	for key := 1; key < 10*fit; key++ {
+		c.put(key, key, size)
+		if v, ok := c.get(0); !ok || v != 42 {
+			t.Fatalf("after %d other keys, the key in use has %d, %t", key, v, ok)
+		}
+		if n := len(c.young) + len(c.old); n > fit {
+			t.Fatalf("the cache has %d items, but only %d fit", n, fit)
+		}
+	}
+}
+
+func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
+	const limit, piece = 64 << 20, 1 << 20
+	s := &Service{memory: budget{limit: limit}}
+	fill := func(k *Keyspace) (held []Reservation) {
+		for {
+			var r Reservation
+			if err := r.take(k, piece); err != nil {
+				if r.Release(); err != errTooManyRequests {
+					t.Fatalf("a small request is refused with %v", err)
+				}
+				return held
+			}
+			held = append(held, r)
+		}
+	}
+	busy, other := fill(&Keyspace{service: s}), fill(&Keyspace{service: s})
+	if len(busy) != 48 || len(other) != 12 {
+		t.Errorf("the keyspaces hold %d and %d MiB, want 48 and 12", len(busy), len(other))
+	}
+	for _, r := range append(busy, other...) {
+		r.Release()
+	}
+	var huge Reservation
+	if err := huge.take(&Keyspace{service: s}, limit); err == nil || !strings.Contains(err.Error(), "in smaller parts") {
+		t.Errorf("a request that can never fit gets %v", err)
+	}
+	if huge.Release(); s.memory.used.Load() != 0 {
+		t.Errorf("%d bytes are still reserved", s.memory.used.Load())
+	}
+}
