@@ -20,7 +20,7 @@ func TestAllCommandsFailAlike(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		s := newSite(t)
 		gone, v := s.refusing(), &vault{t: t, dir: t.TempDir()}
-		words := map[string]string{"NODE": "n1", "SHARD": "s2", "JOB": "j1", "VERSION": "1", "PRINCIPAL": "ops",
+		words := map[string]string{"NODE": "n1", "SHARD": "s2", "JOB": "j1", "VERSION": "1", "PRINCIPAL": "ops", "NAME": "prod", "KEYSPACE": "prod",
 			"FILE": v.file("f", "principals: [{name: ops, grants: [{admin: true}]}]\n")}
 		special := map[string][]string{
 			"why": {"s2"}, "move": {"s2", "--from=n1", "--to=n2"}, "split": {"s2"}, "scatter": {"s2"}, "recover-quorum": {"--failed=n2"},
@@ -44,6 +44,9 @@ func TestAllCommandsFailAlike(t *testing.T) {
 				for _, w := range strings.Fields(required)[1:] {
 					args = append(args, cmp.Or(words[w], w))
 				}
+			}
+			if c.CommandPath() == "shardctl keyspace set" {
+				args = append(args, "--quota=1GiB")
 			}
 			wg.Go(func() {
 				code, _, stderr := s.execute(gone, append(args, "-o", "json", "--timeout", "300ms")...)

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/cluster"
 	"github.com/shardd/shardd/cmd/shardctl/internal/diagnose"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/keyspace"
 	"github.com/shardd/shardd/cmd/shardctl/internal/kv"
 	"github.com/shardd/shardd/cmd/shardctl/internal/placement"
 	"github.com/shardd/shardd/cmd/shardctl/internal/security"
@@ -40,6 +41,7 @@ var groups = []struct {
 }{
 	{"kv", "Read and write keys:", kv.Commands},
 	{"transfer", "Transfer rows to and from files or etcd:", transfer.Commands},
+	{"keyspace", "Serve etcd's API:", keyspace.Commands},
 	{"cluster", "Run the cluster:", cluster.Commands},
 	{"placement", "Control the placement of shards:", placement.Commands},
 	{"backup", "Back up and restore:", backup.Commands},

@@ -52,3 +52,9 @@ const (
 	DownAfter         = 5 * time.Minute
 	MergeAge          = 10 * time.Minute
 )
+
+// The limits of a new keyspace.
+const (
+	KeyspaceQuota      = 8 << 30
+	KeyspaceHistoryAge = 24 * time.Hour
+)

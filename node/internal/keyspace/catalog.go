@@ -3,6 +3,7 @@ package keyspace
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"strconv"
 	"time"
@@ -85,7 +86,7 @@ func (s *Service) find(ctx context.Context, name string) (rows, head, error) {
 
 // Limits are the settings of one keyspace.
 type Limits struct {
-	// QuotaBytes bounds the size of all versions. At the quota, the keyspace refuses puts and new leases.
+	// QuotaBytes bounds the size of all versions. At the quota, the keyspace refuses puts and new leases. With 0, there is no quota.
 	QuotaBytes int64
 	// HistoryAge is the age at which revisions are compacted. With 0, only clients compact.
 	HistoryAge time.Duration
@@ -93,7 +94,13 @@ type Limits struct {
 
 // Create creates an empty keyspace at revision 1. It fails with AlreadyExists if the name is taken.
 func (s *Service) Create(ctx context.Context, name string, limits Limits) error {
-	r, h, err := s.begin(ctx, name, limits)
+	r, h, err := s.beginAs(ctx, name, limits, Creating)
+	if status.Code(err) == codes.AlreadyExists {
+		if found, stored, findErr := s.find(ctx, name); findErr == nil && stored.state == Creating {
+			r, h, err = found, stored, nil
+			h.quota, h.historyAge = limits.QuotaBytes, limits.HistoryAge
+		}
+	}
 	if err == nil {
 		err = s.giveBirth(ctx, name, r, h)
 	}
@@ -102,12 +109,16 @@ func (s *Service) Create(ctx context.Context, name string, limits Limits) error 
 
 // begin creates a keyspace in the state Loading.
 func (s *Service) begin(ctx context.Context, name string, limits Limits) (rows, head, error) {
+	return s.beginAs(ctx, name, limits, Loading)
+}
+
+func (s *Service) beginAs(ctx context.Context, name string, limits Limits, state State) (rows, head, error) {
 	if err := base.CheckKeyspaceName(name); err != nil {
 		return rows{}, head{}, status.Error(codes.InvalidArgument, err.Error())
 	}
 	id := uint64(rand.Uint32())
 	r := newRows(s.cfg.Router, name, id)
-	h := head{state: Loading, revision: 1, compacted: -1, quota: limits.QuotaBytes, historyAge: limits.HistoryAge, term: 1}
+	h := head{state: state, revision: 1, compacted: -1, quota: limits.QuotaBytes, historyAge: limits.HistoryAge, term: 1}
 	b := r.newBatch(&h)
 	b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalogKey(name)})
 	b.put(catalogKey(name), encodeCatalogRow(id))
@@ -200,7 +211,19 @@ type Info struct {
 }
 
 // Full reports whether the keyspace has reached its quota.
-func (i *Info) Full() bool { return i.State == Active && i.Bytes >= i.QuotaBytes }
+func (i *Info) Full() bool { return i.State == Active && i.QuotaBytes > 0 && i.Bytes >= i.QuotaBytes }
+
+// Problem says why the keyspace rejects some or all requests, and what to do about it. It returns "" if there is no problem.
+func (i *Info) Problem() string {
+	switch {
+	case i.State != Active:
+		return status.Convert(errInactive(i.Name, i.State)).Message()
+	case i.Full():
+		return fmt.Sprintf("keyspace %s has reached its quota and rejects puts: raise the quota with `shardctl keyspace set %[1]s --quota SIZE`, "+
+			"or delete keys and compact the history", i.Name)
+	}
+	return ""
+}
 
 func newInfo(name string, r rows, h *head) Info {
 	return Info{
@@ -236,4 +259,29 @@ func (s *Service) Names(ctx context.Context) (names []string, err error) {
 		names = append(names, c.name)
 	}
 	return names, err
+}
+
+// List describes all keyspaces in the order of their names.
+func (s *Service) List(ctx context.Context) (all []Info, err error) {
+	names, err := s.Names(ctx)
+	for _, name := range names {
+		if info, err := s.Describe(ctx, name); err == nil {
+			all = append(all, info)
+		} else if status.Code(err) != codes.NotFound {
+			return nil, err
+		}
+	}
+	return all, err
+}
+
+// Activate makes a keyspace serve requests after a restore or a quorum recovery. It does nothing to an active keyspace.
+func (s *Service) Activate(ctx context.Context, name string) error {
+	r, h, err := s.find(ctx, name)
+	switch {
+	case err != nil || h.state == Active:
+		return err
+	case h.state != Restored && h.state != Recovered:
+		return errInactive(name, h.state)
+	}
+	return s.activate(ctx, name, r, h)
 }

@@ -31,24 +31,28 @@ func (p position) next() position { return position{p.rev, p.step + 1} }
 // State says whether a keyspace serves requests.
 type State uint8
 
-// The states of a keyspace. Only the first three are stored.
+// The states of a keyspace. Restored and Recovered are not stored, but follow from other fields of the head.
 const (
 	Active State = iota + 1
-	// Loading is a keyspace that is being created or imported.
+	// Loading is a keyspace that is being imported.
 	Loading
 	Deleting
 	// Restored is a keyspace whose rows were copied, for example from a backup. It needs to be activated.
 	Restored
 	// Recovered is a keyspace that may have lost writes in a recovery of lost quorums. It needs to be activated.
 	Recovered
+	// Creating is an empty keyspace whose creation has not ended yet. Any later creation completes it.
+	Creating
+	// Damaged is a keyspace whose head is missing or unreadable, or whose repair has not ended yet.
+	Damaged
 )
 
 // String returns the lower-case name.
 func (s State) String() string {
-	if s < Active || s > Recovered {
+	if s < Active || s > Damaged {
 		return fmt.Sprintf("state(%d)", uint8(s))
 	}
-	return [...]string{"active", "loading", "deleting", "restored", "recovered"}[s-1]
+	return [...]string{"active", "loading", "deleting", "restored", "recovered", "creating", "damaged"}[s-1]
 }
 
 // head is the row that every group of writes replaces.
@@ -63,8 +67,8 @@ type head struct {
 	pruned    position // the versions that the changes before it have replaced are deleted
 	swept     position // the change rows before it are deleted
 
-	bytes      int64 // of all versions, see storedSize
-	quota      int64
+	bytes      int64         // of all versions, see storedSize
+	quota      int64         // 0: none
 	historyAge time.Duration // 0: only clients compact
 
 	sequencer  uint64 // the node
@@ -92,7 +96,7 @@ func (h *head) floor() int64 {
 }
 
 // full reports whether the keyspace has reached its quota.
-func (h *head) full() bool { return h.bytes >= h.quota }
+func (h *head) full() bool { return h.quota > 0 && h.bytes >= h.quota }
 
 func (h *head) encode() []byte {
 	return appendInts(make([]byte, 0, 96), layoutVersion, int64(h.state), int64(h.birth), int64(h.recovery), h.revision, h.origin,

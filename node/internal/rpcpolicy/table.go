@@ -102,6 +102,14 @@ var table = map[string]Policy{
 	pb.WatchService_ListWatches_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.WatchPeerService_PollChanges_FullMethodName: {Allow: Nodes},
 
+	pb.KeyspaceService_CreateKeyspace_FullMethodName:    {Allow: Admins, retry: idempotent},
+	pb.KeyspaceService_ListKeyspaces_FullMethodName:     {Allow: Admins, retry: readOnly},
+	pb.KeyspaceService_DescribeKeyspace_FullMethodName:  {Allow: Admins, retry: readOnly},
+	pb.KeyspaceService_SetKeyspaceLimits_FullMethodName: {Allow: Admins, retry: idempotent},
+	pb.KeyspaceService_CheckKeyspace_FullMethodName:     {Allow: Admins, retry: readOnly},
+	pb.KeyspaceService_ActivateKeyspace_FullMethodName:  {Allow: Admins, retry: idempotent, AuditResult: activationResult},
+	pb.KeyspaceService_DeleteKeyspace_FullMethodName:    {Allow: Admins, retry: never},
+
 	pb.KeyspacePeerService_Sequence_FullMethodName: {Allow: Nodes},
 
 	pb.ViewService_OpenView_FullMethodName:  {Allow: ByKeys},
@@ -210,6 +218,11 @@ func scheduleResult(_, resp any) map[string]any {
 
 func restoreResult(req, resp any) map[string]any {
 	return map[string]any{"backup_id": resp.(*pb.RestoreResponse).BackupId, "url": req.(*pb.RestoreRequest).Url}
+}
+
+func activationResult(_, resp any) map[string]any {
+	r := resp.(*pb.ActivateKeyspaceResponse)
+	return map[string]any{"activated": r.Activated, "revision": r.Keyspace.GetRevision(), "problems_repaired": r.Check.GetProblemCount()}
 }
 
 func joinResult(_, resp any) map[string]any {

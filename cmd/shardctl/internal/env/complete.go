@@ -24,13 +24,13 @@ const (
 // returns no error, because a shell cannot show one.
 type Lister func(ctx context.Context, a *admin.Client, start string) []string
 
-// AddCompletions makes c and its subcommands complete IDs from the cluster. It looks for the words NODE, SHARD and JOB in their
-// usage lines, so a new command needs no code for this.
+// AddCompletions makes c and its subcommands complete IDs from the cluster. It looks for the words NODE, SHARD, JOB and
+// KEYSPACE in their usage lines, so a new command needs no code for this.
 func AddCompletions(c *cobra.Command, o *Conn) {
 	for _, sub := range c.Commands() {
 		AddCompletions(sub, o)
 	}
-	listers := map[string]Lister{"NODE": ListNodes, "SHARD": ListShards, "JOB": ListJobs}
+	listers := map[string]Lister{"NODE": ListNodes, "SHARD": ListShards, "JOB": ListJobs, "KEYSPACE": ListKeyspaces}
 	flags := map[string]Lister{"node": ListNodes, "shard": ListShards, "right": ListShards}
 	words := strings.FieldsFunc(c.Use, func(r rune) bool { return strings.ContainsRune(" [],", r) })
 	for i := 1; i < len(words); i++ {
@@ -112,6 +112,14 @@ func ListJobs(ctx context.Context, a *admin.Client, _ string) (out []string) {
 	jobs, _ := a.ListJobs(ctx, false, 0)
 	for _, j := range jobs {
 		out = append(out, render.JobName(j.GetJobId())+"\t"+render.JobTitle(j.GetSpec())+", "+j.GetState())
+	}
+	return out
+}
+
+func ListKeyspaces(ctx context.Context, a *admin.Client, _ string) (out []string) {
+	keyspaces, _ := a.ListKeyspaces(ctx)
+	for _, k := range keyspaces {
+		out = append(out, k.GetName()+"\t"+k.GetState())
 	}
 	return out
 }

@@ -1,0 +1,178 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"math"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/cmd/shardctl/internal/render"
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/config"
+	"github.com/shardd/shardd/internal/defaults"
+)
+
+// turnsOff reports whether the value of a flag turns a limit off.
+func turnsOff(text string) bool { return text == "none" || text == "0" }
+
+// quotaFlag is a size in bytes. Zero means no quota.
+type quotaFlag int64
+
+func (*quotaFlag) Type() string { return "size" }
+
+func (q *quotaFlag) String() string { return render.Either(*q == 0, "", cli.Bytes(uint64(*q))) }
+
+func (q *quotaFlag) Set(text string) error {
+	if turnsOff(text) {
+		*q = 0
+		return nil
+	}
+	n, err := config.ParseBytes(text)
+	if err != nil || n <= 0 || n == math.MaxInt64 {
+		return errors.New("want a size such as 500MiB or 8GiB, or none")
+	}
+	*q = quotaFlag(n)
+	return nil
+}
+
+// ageFlag is the age at which revisions are compacted. Zero means never.
+type ageFlag time.Duration
+
+func (*ageFlag) Type() string { return "duration" }
+
+func (a *ageFlag) String() string {
+	return render.Either(*a == 0, "", render.Duration(time.Duration(*a)))
+}
+
+func (a *ageFlag) Set(text string) error {
+	var d input.Lifetime
+	if !turnsOff(text) && (d.Set(text) != nil || time.Duration(d) < time.Second) {
+		return errors.New("want a time span from 1s to 100y, such as 30m, 12h or 7d, or none")
+	}
+	*a = ageFlag(d)
+	return nil
+}
+
+type limitFlags struct {
+	quota quotaFlag
+	age   ageFlag
+}
+
+func (f *limitFlags) add(c *cobra.Command) {
+	c.Flags().Var(&f.quota, "quota", "reject puts once the keys and their history have this size; none for no quota")
+	c.Flags().Var(&f.age, "history-age", "compact revisions at this age; none leaves compaction to the clients")
+}
+
+func (f *limitFlags) ageMS() int64 { return time.Duration(f.age).Milliseconds() }
+
+func limitsText(k *sharddv1.KeyspaceInfo) string {
+	return "quota " + quotaText(k) + ", history age " + ageText(k)
+}
+
+func newCreate(o *env.Conn) *cobra.Command {
+	f := limitFlags{quota: defaults.KeyspaceQuota, age: ageFlag(defaults.KeyspaceHistoryAge)}
+	c := &cobra.Command{
+		Use:   "create NAME",
+		Short: "Create an empty keyspace",
+		Long: `Create an empty keyspace. The name has up to 63 lower-case letters, digits and hyphens, and begins with a letter.
+
+It is safe to repeat the command. If the keyspace exists with the same limits, the command says so and succeeds. If it
+exists with other limits, the command changes nothing and exits with 6.`,
+		Example: `  shardctl keyspace create prod
+  shardctl keyspace create events --quota 50GiB --history-age 1h`,
+		Args: oneName,
+		RunE: func(c *cobra.Command, args []string) error {
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				resp, err := a.CreateKeyspace(ctx, &sharddv1.CreateKeyspaceRequest{Name: args[0], QuotaBytes: int64(f.quota), HistoryAgeMs: f.ageMS()})
+				if err != nil {
+					return err
+				}
+				out := struct {
+					keyspaceJSON
+					Created bool `json:"created"`
+				}{toJSON(resp.Keyspace), resp.Created}
+				return render.Printf(c, o.JSON(), out, "keyspace %s %s: %s\n", args[0], render.Either(resp.Created, "is created", "exists already"),
+					limitsText(resp.Keyspace))
+			})
+		},
+	}
+	f.add(c)
+	return c
+}
+
+func newSet(o *env.Conn) *cobra.Command {
+	var f limitFlags
+	c := &cobra.Command{
+		Use:   "set KEYSPACE",
+		Short: "Change the quota or the history age of a keyspace",
+		Long: `Change the quota or the history age of a keyspace. A limit that you do not name keeps its value. The change applies to
+the next request. A quota below the present size deletes nothing, but makes the keyspace reject puts.`,
+		Example: `  shardctl keyspace set prod --quota 20GiB
+  shardctl keyspace set prod --history-age none`,
+		Args: oneName,
+		RunE: func(c *cobra.Command, args []string) error {
+			req := &sharddv1.SetKeyspaceLimitsRequest{Name: args[0]}
+			if c.Flags().Changed("quota") {
+				req.QuotaBytes = new(int64(f.quota))
+			}
+			if c.Flags().Changed("history-age") {
+				req.HistoryAgeMs = new(f.ageMS())
+			}
+			if req.QuotaBytes == nil && req.HistoryAgeMs == nil {
+				return cli.Usagef("nothing to change: pass --quota or --history-age")
+			}
+			return o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+				k, err := a.SetKeyspaceLimits(ctx, req)
+				if err != nil {
+					return err
+				}
+				return render.Printf(c, o.JSON(), toJSON(k), "keyspace %s: %s\n%s", k.Name, limitsText(k), problemLine(k))
+			})
+		},
+	}
+	f.add(c)
+	return c
+}
+
+func newDelete(o *env.Conn) *cobra.Command {
+	var yes bool
+	c := &cobra.Command{
+		Use:   "delete KEYSPACE",
+		Short: "Delete a keyspace with all its keys",
+		Long: `Delete a keyspace with all its keys, history and leases. Its clients get errors from then on. Only a backup can bring the
+data back. The command asks you to type the name, unless you pass --yes. If it is interrupted, run it again.`,
+		Example: "  shardctl keyspace delete staging",
+		Args:    oneName,
+		RunE: func(c *cobra.Command, args []string) error {
+			name := args[0]
+			if !yes {
+				var k *sharddv1.KeyspaceInfo
+				err := o.WithAdmin(c, func(ctx context.Context, a *admin.Client) error {
+					resp, err := a.DescribeKeyspace(ctx, name)
+					k = resp.GetKeyspace()
+					return err
+				})
+				if err == nil {
+					err = env.AskPhrase(c, "This deletes keyspace "+name+" and its "+cli.Bytes(uint64(k.Bytes))+" of data.", name, "--yes")
+				}
+				if err != nil {
+					return err
+				}
+			}
+			return withoutTimeout(o, c, func(ctx context.Context, a *admin.Client) error {
+				if err := a.DeleteKeyspace(ctx, name); err != nil {
+					return err
+				}
+				return render.Printf(c, o.JSON(), map[string]any{"name": name, "deleted": true}, "keyspace %s is deleted\n", name)
+			})
+		},
+	}
+	c.Flags().BoolVar(&yes, "yes", false, "do not ask for confirmation")
+	return c
+}

@@ -1,0 +1,153 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/router"
+)
+
+// Admin implements KeyspaceService. Its errors are meant for operators, and are not those of etcd.
+type Admin struct {
+	pb.UnimplementedKeyspaceServiceServer
+	Service *Service
+	Gate    *clusterversion.Gate
+}
+
+// RequireVersion returns an error unless the cluster may have keyspaces. Every node must be able to run a sequencer.
+func RequireVersion(gate *clusterversion.Gate) error {
+	if gate.Allows(clusterversion.V4) {
+		return nil
+	}
+	return status.Errorf(codes.FailedPrecondition, "keyspaces need cluster version %s, but the cluster is at version %s: "+
+		"upgrade all nodes, and see `shardctl upgrade status`", clusterversion.V4, gate.Active())
+}
+
+// maxHistoryAge keeps the age within a time.Duration.
+const maxHistoryAge = 100 * 365 * 24 * time.Hour
+
+// NewLimits validates the limits of a request.
+func NewLimits(quotaBytes, historyAgeMS int64) (Limits, error) {
+	if quotaBytes < 0 {
+		return Limits{}, status.Errorf(codes.InvalidArgument, "the quota is %d bytes: use a positive size, or 0 for no quota", quotaBytes)
+	}
+	if historyAgeMS != 0 && (historyAgeMS < time.Second.Milliseconds() || historyAgeMS > maxHistoryAge.Milliseconds()) {
+		return Limits{}, status.Errorf(codes.InvalidArgument, "the history age is %d ms: use one from a second to 100 years, or 0 for none", historyAgeMS)
+	}
+	return Limits{QuotaBytes: quotaBytes, HistoryAge: time.Duration(historyAgeMS) * time.Millisecond}, nil
+}
+
+// adminStatus turns an error into the status of an admin call.
+func adminStatus(ctx context.Context, err error) error {
+	if _, isStatus := status.FromError(err); isStatus {
+		return err
+	}
+	switch {
+	case ctx.Err() != nil:
+		return status.FromContextError(ctx.Err()).Err()
+	case errors.Is(err, errHeadChanged), errors.Is(err, errRowExists):
+		return status.Error(codes.Aborted, "somebody else has changed the keyspace at the same time: try again")
+	case errors.Is(err, router.ErrDiskFull):
+		return status.Error(codes.ResourceExhausted, err.Error())
+	case errors.Is(err, router.ErrUnavailable), errors.Is(err, router.ErrAmbiguous), errors.Is(err, router.ErrOverloaded):
+		return status.Error(codes.Unavailable, err.Error())
+	}
+	return status.Error(codes.Internal, err.Error())
+}
+
+func (i *Info) toProto() *pb.KeyspaceInfo {
+	return &pb.KeyspaceInfo{
+		Name: i.Name, State: i.State.String(), Problem: i.Problem(), Prefix: base.KeyspacePrefix(i.Name), Revision: i.Revision,
+		CompactedRevision: max(i.Compacted, 0), Bytes: i.Bytes, QuotaBytes: i.QuotaBytes, HistoryAgeMs: i.HistoryAge.Milliseconds(),
+		SequencerNode: uint64(i.Sequencer),
+	}
+}
+
+func (a Admin) describe(ctx context.Context, name string) (*pb.KeyspaceInfo, error) {
+	info, err := a.Service.Describe(ctx, name)
+	if err != nil {
+		return nil, adminStatus(ctx, err)
+	}
+	return info.toProto(), nil
+}
+
+// CreateKeyspace implements KeyspaceService.
+func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest) (*pb.CreateKeyspaceResponse, error) {
+	limits, err := NewLimits(req.QuotaBytes, req.HistoryAgeMs)
+	if err != nil {
+		return nil, err
+	}
+	if err := RequireVersion(a.Gate); err != nil {
+		return nil, err
+	}
+	err = a.Service.Create(ctx, req.Name, limits)
+	created := err == nil
+	if !created && status.Code(err) != codes.AlreadyExists {
+		return nil, adminStatus(ctx, err)
+	}
+	k, err := a.describe(ctx, req.Name)
+	switch {
+	case err != nil:
+		return nil, err
+	case !created && k.State != Active.String():
+		return nil, status.Error(codes.AlreadyExists, "the name is taken: "+k.Problem)
+	case !created && (k.QuotaBytes != req.QuotaBytes || k.HistoryAgeMs != req.HistoryAgeMs):
+		return nil, status.Errorf(codes.AlreadyExists, "keyspace %s exists already with other limits: change them with `shardctl keyspace set %[1]s`", req.Name)
+	}
+	return &pb.CreateKeyspaceResponse{Keyspace: k, Created: created}, nil
+}
+
+// SetKeyspaceLimits implements KeyspaceService.
+func (a Admin) SetKeyspaceLimits(ctx context.Context, req *pb.SetKeyspaceLimitsRequest) (*pb.SetKeyspaceLimitsResponse, error) {
+	if _, err := NewLimits(req.GetQuotaBytes(), req.GetHistoryAgeMs()); err != nil {
+		return nil, err
+	}
+	if _, err := a.Service.Configure(ctx, req.Name, &pb.KeyspaceLimits{QuotaBytes: req.QuotaBytes, HistoryAgeMs: req.HistoryAgeMs}); err != nil {
+		return nil, err
+	}
+	k, err := a.describe(ctx, req.Name)
+	return &pb.SetKeyspaceLimitsResponse{Keyspace: k}, err
+}
+
+// ListKeyspaces implements KeyspaceService.
+func (a Admin) ListKeyspaces(ctx context.Context, _ *pb.ListKeyspacesRequest) (*pb.ListKeyspacesResponse, error) {
+	all, err := a.Service.List(ctx)
+	resp := &pb.ListKeyspacesResponse{}
+	for _, info := range all {
+		resp.Keyspaces = append(resp.Keyspaces, info.toProto())
+	}
+	return resp, adminStatus(ctx, err)
+}
+
+// DescribeKeyspace implements KeyspaceService.
+func (a Admin) DescribeKeyspace(ctx context.Context, req *pb.DescribeKeyspaceRequest) (*pb.DescribeKeyspaceResponse, error) {
+	k, err := a.describe(ctx, req.Name)
+	if err != nil {
+		return nil, err
+	}
+	return &pb.DescribeKeyspaceResponse{Keyspace: k}, nil
+}
+
+// ActivateKeyspace implements KeyspaceService.
+func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error) {
+	if err := RequireVersion(a.Gate); err != nil {
+		return nil, err
+	}
+	if err := a.Service.Activate(ctx, req.Name); err != nil {
+		return nil, adminStatus(ctx, err)
+	}
+	k, err := a.describe(ctx, req.Name)
+	return &pb.ActivateKeyspaceResponse{Keyspace: k, Activated: true}, err
+}
+
+// DeleteKeyspace implements KeyspaceService.
+func (a Admin) DeleteKeyspace(ctx context.Context, req *pb.DeleteKeyspaceRequest) (*pb.DeleteKeyspaceResponse, error) {
+	return &pb.DeleteKeyspaceResponse{}, adminStatus(ctx, a.Service.Delete(ctx, req.Name))
+}
