@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-figures
+.PHONY: test simulate test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -77,6 +77,9 @@ bench-release: ## updates and gets beside the last release, both clusters up and
 bench-atomic: ## sessions, batches over shards, hot keys, and transfers beside etcd's STM; about 5 minutes
 	CGO_ENABLED=0 go build -o build/shardd ./cmd/shardd
 	cd bench/peers && go build -o ../../build/etcdnode ./etcdnode && go run . atomic --shardd ../../build/shardd --etcd ../../build/etcdnode
+
+bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 15 minutes and 45 GiB of disk
+	cd bench/peers && go run . keyspaces $(ARGS)
 
 bench-overload: ## goodput of puts at 0.5 to 3 times the capacity; as root, for the CPU limits; about 2 minutes
 	cd bench/peers && go run . overload $(ARGS)

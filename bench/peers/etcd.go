@@ -8,6 +8,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/bench/ycsb"
 )
@@ -21,10 +22,10 @@ type etcdDB struct {
 
 const etcdConns = 8
 
-func openEtcd(endpoints []string) (*etcdDB, error) {
-	d := &etcdDB{next: make(chan *clientv3.Client, etcdConns)}
-	for range etcdConns {
-		c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second})
+func openEtcd(endpoints []string, conns int, options ...grpc.DialOption) (*etcdDB, error) {
+	d := &etcdDB{next: make(chan *clientv3.Client, conns)}
+	for range conns {
+		c, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 10 * time.Second, DialOptions: options})
 		if err != nil {
 			return nil, errors.Join(err, d.close())
 		}
@@ -80,8 +81,8 @@ func (d *etcdDB) Scan(ctx context.Context, start []byte, count int, visit func(k
 	return nil
 }
 
-// startEtcd starts three members (the program in etcdnode) and waits until they answer.
-func startEtcd(ctx context.Context, binary, dir string) (*system, error) {
+// startEtcd starts three members (the program in etcdnode) and waits until they answer. Each member gets the flags.
+func startEtcd(ctx context.Context, binary, dir string, flags ...string) (*system, error) {
 	ports, err := freePorts(6)
 	if err != nil {
 		return nil, err
@@ -91,16 +92,15 @@ func startEtcd(ctx context.Context, binary, dir string) (*system, error) {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i, ports[3+i]))
 		endpoints = append(endpoints, "http://"+ports[i])
 	}
-	s := &system{name: "etcd"}
+	s := &system{name: "etcd", endpoints: endpoints}
 	for i := range 3 {
-		err := s.start(fmt.Sprintf("%s/m%d.log", dir, i), binary, "--name", fmt.Sprintf("m%d", i),
-			"--dir", fmt.Sprintf("%s/m%d", dir, i), "--client", endpoints[i], "--peer", "http://"+ports[3+i],
-			"--cluster", strings.Join(members, ","))
-		if err != nil {
+		args := []string{"--name", fmt.Sprintf("m%d", i), "--dir", fmt.Sprintf("%s/m%d", dir, i), "--client", endpoints[i],
+			"--peer", "http://" + ports[3+i], "--cluster", strings.Join(members, ",")}
+		if err := s.start(fmt.Sprintf("%s/m%d.log", dir, i), binary, append(args, flags...)...); err != nil {
 			return nil, errors.Join(err, s.close())
 		}
 	}
-	db, err := openEtcd(endpoints)
+	db, err := openEtcd(endpoints, etcdConns)
 	if err != nil {
 		return nil, errors.Join(err, s.close())
 	}

@@ -7,6 +7,7 @@
 //	peers big --dir DIR            a load and YCSB A and C on more data than memory, minute by minute, then table.md
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM
+//	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
 //	peers overload                 goodput of puts as the offered load rises above the capacity
 //	peers priority                 latency of small puts alone and beside a bulk import
@@ -31,7 +32,7 @@ func main() {
 	defer stop()
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores and the limits of the machine", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
-	root.AddCommand(scaleCommand())
+	root.AddCommand(scaleCommand(), keyspacesCommand())
 	root.AddCommand(overloadCommand(), priorityCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)

@@ -29,11 +29,17 @@ func startShardd(ctx context.Context, binary, dir string, shards int, p ycsb.Pro
 // ports is for clients and the second half for HTTP. env is added to the environment of the nodes.
 func startSharddAt(ctx context.Context, binary, dir string, ports []string, splits [][]byte, flags []string,
 	secure *credentials, env ...string) (*system, error) {
+	return startSharddNodes(ctx, binary, dir, ports, splits, func(int) []string { return flags }, secure, env)
+}
+
+// startSharddNodes is startSharddAt for nodes whose flags differ.
+func startSharddNodes(ctx context.Context, binary, dir string, ports []string, splits [][]byte, flags func(node int) []string,
+	secure *credentials, env []string) (*system, error) {
 	nodes := len(ports) / 2
 	s := &system{name: "shardd", http: ports[nodes:], env: env}
 	for i := range nodes {
 		args := append([]string{"start", "--data-dir", fmt.Sprintf("%s/n%d", dir, i), "--listen", ports[i],
-			"--http", ports[nodes+i]}, flags...)
+			"--http", ports[nodes+i]}, flags(i)...)
 		args = append(args, secure.flags(i)...)
 		if err := s.start(fmt.Sprintf("%s/n%d.log", dir, i), binary, args...); err != nil {
 			return nil, errors.Join(err, s.close())

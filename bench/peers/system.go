@@ -30,7 +30,7 @@ type system struct {
 	http      []string // addresses of metrics, if it has any
 	db        func(ycsb.Properties) (ycsb.DB, error)
 	shardd    *client.DB         // nil for others
-	endpoints []string           // of shardd
+	endpoints []string           // for clients, of shardd and etcd
 	etcd      []*clientv3.Client // nil for others
 }
 
@@ -134,6 +134,22 @@ func (s *system) anonymous() (sum uint64, err error) {
 			return 0, fmt.Errorf("%s has ended: %w", s.name, err)
 		}
 		sum += status.RssAnon
+	}
+	return sum, nil
+}
+
+// proportional is the sum of the proportional set sizes of all processes. It counts a page that they share only once.
+func (s *system) proportional() (sum uint64, err error) {
+	for _, p := range s.procs {
+		var rollup procfs.ProcSMapsRollup
+		proc, err := procfs.NewProc(p.Process.Pid)
+		if err == nil {
+			rollup, err = proc.ProcSMapsRollup()
+		}
+		if err != nil {
+			return 0, fmt.Errorf("%s has ended: %w", s.name, err)
+		}
+		sum += rollup.Pss
 	}
 	return sum, nil
 }

@@ -30,6 +30,7 @@ func run(ctx context.Context) error {
 	flag.StringVar(&cfg.Name, "name", "", "name of the member")
 	flag.StringVar(&cfg.Dir, "dir", "", "data directory")
 	flag.StringVar(&cfg.InitialCluster, "cluster", "", "all members, as name=url,...")
+	flag.DurationVar(&cfg.WatchProgressNotifyInterval, "progress-interval", 0, "time between progress notifications; 0 is etcd's default")
 	client := flag.String("client", "", "URL for clients")
 	peer := flag.String("peer", "", "URL for the other members")
 	flag.Parse()

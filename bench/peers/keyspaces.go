@@ -1,0 +1,215 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/sys/unix"
+
+	"github.com/shardd/shardd/bench/ycsb"
+)
+
+// Keyspaces beside etcd. The same code drives both through etcd's own client, whose calls are spread over all three nodes. Both
+// systems run all the time, and the load goes to one and the other in turns.
+//
+//	keyspaces.go        the command, the turns and the table
+//	keyspaces_sides.go  starts the two systems
+//	keyspaces_cells.go  the loads, and the checks of their responses
+//	keyspaces_many.go   the load of many small keyspaces
+
+type keyspacesConfig struct {
+	Programs  programs
+	Baseline  string
+	Only      []string
+	Repeats   int
+	Duration  time.Duration
+	Keys      int
+	GiB       float64
+	Keyspaces int
+	Flags     []string
+	Profiles  string
+	Work      string
+}
+
+func keyspacesCells() []string {
+	return []string{"list", "get", "put", "watch", "update", "large", "many"}
+}
+
+func keyspacesCommand() *cobra.Command {
+	cfg := keyspacesConfig{}
+	c := &cobra.Command{Use: "keyspaces", Short: "Keyspaces beside etcd, both through etcd's own client", Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return runKeyspaces(cmd.Context(), cfg) }}
+	f := c.Flags()
+	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure")
+	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
+	f.DurationVar(&cfg.Duration, "duration", 0,
+		"measured time of a repeat (default: 4s for list, get and update, 2s for put and watch, 10s for large and many)")
+	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in all cells but large and many")
+	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the cell large; etcd gets the same, but at most 1 GiB")
+	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces and etcd clusters in the cell many")
+	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "a flag of shardd start; repeatable")
+	f.StringVar(&cfg.Baseline, "baseline", "", "compare with this shardd binary instead of etcd")
+	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the Shardd nodes, taken in one further turn of each cell")
+	f.StringVar(&cfg.Programs.Bin, "bin", "", "directory that `peers servers` has filled (default: build etcd)")
+	cfg.Programs.sharddFlag(c)
+	workFlag(c, &cfg.Work)
+	return c
+}
+
+// keyspacesRun is one run of the command.
+type keyspacesRun struct {
+	keyspacesConfig
+	binaries [2]string // of the baseline and of Shardd
+}
+
+func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
+	if err := checkNames("--only", cfg.Only, keyspacesCells()); err != nil {
+		return err
+	}
+	if cfg.Repeats < 1 || cfg.Keyspaces < 1 || cfg.Duration < 0 || cfg.Keys < manyClients || cfg.GiB < 0.01 {
+		return fmt.Errorf("--repeats, --keyspaces and --duration must be positive, --keys at least %d, and --gib at least 0.01", manyClients)
+	}
+	return inScratch(cfg.Work, func(work string) (err error) {
+		r := &keyspacesRun{keyspacesConfig: cfg, binaries: [2]string{cfg.Baseline}}
+		if err := r.checkSpace(work); err != nil {
+			return err
+		}
+		baseline := "the baseline"
+		if cfg.Baseline == "" {
+			if r.binaries[0], err = cfg.Programs.find(ctx, "etcd", work); err != nil {
+				return err
+			}
+			baseline = "etcd " + dependency(r.binaries[0], contenderOf("etcd").module)
+		}
+		if r.binaries[1], err = cfg.Programs.find(ctx, "shardd", work); err != nil {
+			return err
+		}
+		fmt.Printf("%s; Shardd %s; medians of %d alternating repeats. Pairs of figures are %s / Shardd.\n\n", ycsb.DescribeMachine(),
+			cfg.Programs.revision(ctx, r.binaries[1]), cfg.Repeats, baseline)
+		fmt.Printf("| cell | %s | Shardd | ratio (least and largest of a repeat) | p99 ms | server CPU us/op | client CPU us/op |\n", baseline)
+		fmt.Println("|---|--:|--:|--:|--:|--:|--:|")
+		for _, part := range []struct {
+			cells   []string
+			measure func(context.Context, string) error
+		}{
+			{[]string{"list", "get", "put", "watch", "update"}, r.measureOneShard},
+			{[]string{"large"}, r.measureLarge},
+			{[]string{"many"}, r.measureMany},
+		} {
+			if slices.ContainsFunc(part.cells, r.wants) {
+				if err := inScratch(work, func(dir string) error { return part.measure(ctx, dir) }); err != nil {
+					return err
+				}
+			}
+		}
+		return nil
+	})
+}
+
+func (r *keyspacesRun) wants(cell string) bool { return slices.Contains(r.Only, cell) }
+
+// checkSpace fails before a run that would fill the disk.
+func (r *keyspacesRun) checkSpace(dir string) error {
+	var fs unix.Statfs_t
+	if err := unix.Statfs(dir, &fs); err != nil {
+		return err
+	}
+	free := float64(fs.Bavail) * float64(fs.Bsize) / (1 << 30)
+	// Each system has three replicas. etcd also keeps the whole load in its log, and each member allocates two log files of 64 MiB.
+	if need := 3*r.GiB + 7*min(r.GiB, 1) + 4; r.wants("large") && need > free {
+		return fmt.Errorf("the cell large needs about %.0f GiB in %s, which has %.0f: lower --gib, or name another --work", need, r.Work, free)
+	}
+	if need := 0.4*float64(r.Keyspaces) + 1; r.wants("many") && r.Baseline == "" && need > free {
+		return fmt.Errorf("the cell many needs about %.0f GiB in %s, which has %.0f: lower --keyspaces, or name another --work", need,
+			r.Work, free)
+	}
+	return nil
+}
+
+// comparison is one row of the table.
+type comparison struct {
+	cell     string
+	title    string
+	format   string // of a figure
+	duration time.Duration
+	// turn loads one side for a time. It returns the figure of that turn, and adds the latencies of its operations to t.
+	turn func(side int, d time.Duration, t *samples) (float64, error)
+}
+
+// turnResults holds the results of one side, with an element for each repeat.
+type turnResults struct{ figure, p99, serverCPU, clientCPU []float64 }
+
+// compare warms both sides up, gives them turns in alternating order, and prints the row.
+func (r *keyspacesRun) compare(ctx context.Context, sides pair, c comparison) error {
+	if !r.wants(c.cell) {
+		return nil
+	}
+	d := cmp.Or(r.Duration, c.duration)
+	var warmUp, results [2]turnResults
+	for repeat := range r.Repeats + 1 {
+		for _, i := range []int{repeat % 2, 1 - repeat%2} {
+			into, d := &results[i], d
+			if repeat == 0 {
+				into, d = &warmUp[i], d/4
+			}
+			if err := into.add(ctx, sides[i], func(t *samples) (float64, error) { return c.turn(i, d, t) }); err != nil {
+				return fmt.Errorf("cell %s, %s: %w", c.cell, sides[i].name, err)
+			}
+		}
+	}
+	both := func(format string, a, b []float64) string {
+		return fmt.Sprintf(format+" / "+format, statOf(a).Median, statOf(b).Median)
+	}
+	a, b := results[0], results[1]
+	fmt.Printf("%s %s | %s | %s |\n", figureColumns(c.title, c.format, a.figure, b.figure), both("%.1f", a.p99, b.p99),
+		both("%.0f", a.serverCPU, b.serverCPU), both("%.0f", a.clientCPU, b.clientCPU))
+	if r.Profiles == "" {
+		return nil
+	}
+	profiled := make(chan error)
+	go func() { profiled <- sides[1].profile(ctx, r.Profiles, c.cell, d) }()
+	_, err := c.turn(1, d, new(samples))
+	return errors.Join(err, <-profiled)
+}
+
+// figureColumns returns the first columns of a row: the medians of both sides, and their ratio.
+func figureColumns(title, format string, baseline, own []float64) string {
+	var ratios []float64
+	for i := range own {
+		ratios = append(ratios, own[i]/baseline[i])
+	}
+	a, b, ratio := statOf(baseline).Median, statOf(own).Median, statOf(ratios)
+	ratio.Median = b / a
+	return fmt.Sprintf("| %s | "+format+" | "+format+" | %s |", title, a, b, ratio.spread())
+}
+
+// add runs one turn. The CPU time of the servers includes the work that they leave for afterwards.
+func (t *turnResults) add(ctx context.Context, s *side, turn func(*samples) (float64, error)) error {
+	servers, _, err := s.use()
+	if err != nil {
+		return err
+	}
+	var ops samples
+	clients := ownCPU()
+	figure, err := turn(&ops)
+	if err != nil {
+		return err
+	}
+	clients = ownCPU() - clients
+	after, err := s.settle(ctx)
+	perOp := func(d time.Duration) float64 { return float64(d.Microseconds()) / float64(len(ops.latencies)) }
+	t.figure, t.p99 = append(t.figure, figure), append(t.p99, milliseconds(ops.percentile(99)))
+	t.serverCPU, t.clientCPU = append(t.serverCPU, perOp(after-servers)), append(t.clientCPU, perOp(clients))
+	return err
+}
+
+func milliseconds(d time.Duration) float64 { return 1000 * d.Seconds() }
+
+// note reports what is not part of the table.
+func note(format string, args ...any) { fmt.Fprintf(os.Stderr, format+"\n", args...) }

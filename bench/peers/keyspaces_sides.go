@@ -1,0 +1,201 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client/admin"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// progressInterval is the time between the progress notifications of a keyspace. etcd is set to the same.
+const progressInterval = 5 * time.Second
+
+// side is one of the two systems: a Shardd cluster with some keyspaces, or as many etcd clusters.
+type side struct {
+	*system
+	tenants []tenant
+	admin   *admin.Client // nil for etcd
+	// background says that the load never ends, so that there is no rest to wait for between two turns.
+	background bool
+}
+
+// pair holds the baseline, and then Shardd.
+type pair [2]*side
+
+// tenant is a keyspace or an etcd cluster.
+type tenant struct {
+	name      string
+	endpoints []string
+	options   []grpc.DialOption
+}
+
+// withSides starts both systems, calls f, and stops them. flags are for Shardd.
+func (r *keyspacesRun) withSides(ctx context.Context, dir string, tenants int, flags []string, f func(pair) error) (err error) {
+	var sides pair
+	if flags = slices.Concat(flags, r.Flags); r.Profiles != "" {
+		flags = append(flags, "--pprof")
+	}
+	for i, binary := range r.binaries {
+		own, err := scratch(dir)
+		if err != nil {
+			return err
+		}
+		s := &side{system: &system{name: "etcd"}}
+		defer func() { _ = s.close() }() // only clients are closed, and the data is thrown away
+		if i == 0 && r.Baseline == "" {
+			err = s.startClusters(ctx, binary, own, tenants)
+		} else {
+			err = s.startKeyspaces(ctx, binary, own, tenants, flags)
+		}
+		if err != nil {
+			return err
+		}
+		sides[i] = s
+	}
+	return f(sides)
+}
+
+// startClusters starts etcd clusters of three members each, and takes over their processes.
+func (s *side) startClusters(ctx context.Context, binary, dir string, count int) error {
+	for i := range count {
+		own, err := scratch(dir)
+		if err != nil {
+			return err
+		}
+		cluster, err := startEtcd(ctx, binary, own, "--progress-interval", progressInterval.String())
+		if err != nil {
+			return err
+		}
+		s.procs, cluster.procs = append(s.procs, cluster.procs...), nil
+		s.tenants = append(s.tenants, tenant{name: tenantName(i), endpoints: cluster.endpoints})
+		if err := cluster.close(); err != nil { // its connections would cost the members memory
+			return err
+		}
+	}
+	return nil
+}
+
+func tenantName(i int) string { return fmt.Sprintf("tenant-%d", i) }
+
+// startKeyspaces starts three nodes and creates keyspaces. A single keyspace is bound to the port. Several are chosen by host name.
+func (s *side) startKeyspaces(ctx context.Context, binary, dir string, count int, flags []string) error {
+	ports, err := freePorts(9)
+	if err != nil {
+		return err
+	}
+	if count == 1 {
+		flags = append([]string{"--etcd-keyspace", tenantName(0)}, flags...)
+	}
+	endpoints := ports[6:]
+	flagsOf := func(node int) []string { return append([]string{"--etcd-listen", endpoints[node]}, flags...) }
+	cluster, err := startSharddNodes(ctx, binary, dir, ports[:6], nil, flagsOf, nil, nil)
+	if err != nil {
+		return err
+	}
+	s.system = cluster
+	if s.admin, err = admin.Open(s.endpoints); err != nil {
+		return err
+	}
+	s.closers = append(s.closers, s.admin.Close)
+	for i := range count {
+		t := tenant{name: tenantName(i), endpoints: endpoints}
+		if count > 1 {
+			t.options = []grpc.DialOption{grpc.WithAuthority(t.name + ".localhost")}
+		}
+		if _, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: t.name}); err != nil {
+			return err
+		}
+		s.tenants = append(s.tenants, t)
+	}
+	return nil
+}
+
+// connect opens clients that are closed with the side. Each has a connection to each of the endpoints.
+func (s *side) connect(t tenant, clients int) (*etcdDB, error) {
+	db, err := openEtcd(t.endpoints, clients, t.options...)
+	if err == nil {
+		s.closers = append(s.closers, db.close)
+	}
+	return db, err
+}
+
+// shards returns the number of shards that hold rows of the first keyspace. An etcd cluster counts as one.
+func (s *side) shards(ctx context.Context) (n int, err error) {
+	if s.admin == nil {
+		return 1, nil
+	}
+	prefix := base.KeyspacePrefix(s.tenants[0].name)
+	start, end := base.UserKey(prefix), base.UserKey(base.PrefixEnd(prefix))
+	for shard, err := range s.admin.ListShards(ctx) {
+		if err != nil {
+			return 0, err
+		}
+		if bytes.Compare(shard.Start, end) < 0 && bytes.Compare(start, shard.End) < 0 {
+			n++
+		}
+	}
+	return n, nil
+}
+
+// settle waits until the servers are nearly idle, so that their compactions do not slow down the turn of the other side. It returns
+// the CPU time that they have used by then.
+func (s *side) settle(ctx context.Context) (time.Duration, error) {
+	const step, limit = 200 * time.Millisecond, time.Minute
+	cpu, _, err := s.use()
+	for waited := time.Duration(0); err == nil && !s.background; waited += step {
+		if waited >= limit {
+			note("%s is still busy %s after its turn", s.name, limit)
+			break
+		}
+		if !ctxutil.Sleep(ctx, step) {
+			return 0, ctx.Err()
+		}
+		before := cpu
+		if cpu, _, err = s.use(); cpu-before <= step/10 {
+			break
+		}
+	}
+	return cpu, err
+}
+
+// profile writes a CPU profile of each node.
+func (s *side) profile(ctx context.Context, dir, name string, d time.Duration) error {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		return err
+	}
+	var nodes errgroup.Group
+	for i, addr := range s.http {
+		nodes.Go(func() error {
+			url := fmt.Sprintf("http://%s/debug/pprof/profile?seconds=%.0f", addr, max(1, d.Seconds()))
+			req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+			if err != nil {
+				return err
+			}
+			resp, err := http.DefaultClient.Do(req)
+			if err != nil {
+				return err
+			}
+			defer resp.Body.Close()
+			if resp.StatusCode != http.StatusOK {
+				return fmt.Errorf("%s: %s", url, resp.Status)
+			}
+			profile, err := io.ReadAll(resp.Body)
+			return errors.Join(err, os.WriteFile(filepath.Join(dir, fmt.Sprintf("%s-%d.pprof", name, i)), profile, 0o644))
+		})
+	}
+	return nodes.Wait()
+}
