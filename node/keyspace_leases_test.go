@@ -1,6 +1,7 @@
 package node
 
 import (
+	"sync"
 	"testing"
 	"time"
 
@@ -93,6 +94,37 @@ func TestALongLeaseIsNeitherProlongedByRestartsNorUsedUpByOutages(t *testing.T) 
 		restart()
 		if ttl := left(); ttl < 390 {
 			t.Errorf("after a renewal and an outage, the lease has %d s left", ttl)
+		}
+	})
+}
+
+func TestRenewalsLeaveASequencerThatDoesNotRespond(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		lease := others[0].mustGrant(4)
+		sequencer.Host.Unplug()
+		if ttl := others[0].renewLease(lease); ttl != 4 {
+			t.Errorf("the renewal returns %d", ttl)
+		}
+	})
+}
+
+func TestAnOutageEndsNoLeaseIfTheSameNodeLeadsAgain(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		sequencer, others := sequencerOf(startEtcd(t, 3, nil))
+		lease := sequencer.mustGrant(4)
+		for _, p := range others {
+			p.kill(0, 0)
+		}
+		// The put keeps the sequencer in its batch, and gives its node the longest log, which wins the next election.
+		var put sync.WaitGroup
+		put.Go(func() { _, _ = sequencer.Put(testContext(t), &etcdpb.PutRequest{Key: []byte("k")}) }) // any outcome is right
+		time.Sleep(4500 * time.Millisecond)
+		others[0].start()
+		put.Wait()
+		sequencer.countKeys()
+		if ttl := sequencer.renewLease(lease); ttl != 4 {
+			t.Errorf("the renewal after the outage returns %d", ttl)
 		}
 	})
 }

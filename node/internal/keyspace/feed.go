@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"slices"
@@ -81,15 +82,12 @@ func (f *feed) publish(from, to int64, term uint64, changes []*change) {
 		f.eachWatcherLocked(func(w *watcher) { w.wakeLocked(f.revision + 1) })
 		f.recent, f.bytes, f.first = nil, 0, from+1
 	}
-	for _, c := range changes[indexOf(changes, f.revision+1):] {
+	changes = changes[indexOf(changes, f.revision+1):]
+	f.wakeRangesLocked(changes)
+	for _, c := range changes {
 		f.recent, f.bytes = append(f.recent, c), f.bytes+sizeInMemory(c)
 		for _, w := range f.byKey[string(c.key)] {
 			w.wakeLocked(c.at.rev)
-		}
-		for _, w := range f.ranges {
-			if !w.due && w.keys.contains(c.key) {
-				w.wakeLocked(c.at.rev)
-			}
 		}
 	}
 	f.revision = to
@@ -107,10 +105,28 @@ func (f *feed) publish(from, to int64, term uint64, changes []*change) {
 	}
 }
 
+// wakeRangesLocked wakes the watchers of ranges that have one of the changes. It searches the sorted keys once for each watcher,
+// so the cost of many watchers does not multiply with the size of a group.
+func (f *feed) wakeRangesLocked(changes []*change) {
+	if len(f.ranges) == 0 || len(changes) == 0 {
+		return
+	}
+	keys := make([][]byte, len(changes))
+	for i, c := range changes {
+		keys[i] = c.key
+	}
+	slices.SortFunc(keys, bytes.Compare)
+	for _, w := range f.ranges {
+		if i, _ := slices.BinarySearchFunc(keys, w.keys.key, bytes.Compare); i < len(keys) && w.keys.contains(keys[i]) {
+			w.wakeLocked(changes[0].at.rev)
+		}
+	}
+}
+
 // trimLocked forgets the oldest revisions until the rest has at most so many bytes.
-func (f *feed) trimLocked(bytes int) {
+func (f *feed) trimLocked(most int) {
 	n := 0
-	for ; n < len(f.recent) && (f.bytes > bytes || f.recent[n].at.rev < f.first); n++ {
+	for ; n < len(f.recent) && (f.bytes > most || f.recent[n].at.rev < f.first); n++ {
 		f.bytes -= sizeInMemory(f.recent[n])
 		f.first = f.recent[n].at.rev + 1
 	}
@@ -223,7 +239,7 @@ func (f *feed) catchUp(ctx context.Context, h *head) {
 	from, watched := f.revision, len(f.streams) > 0
 	f.mu.Unlock()
 	if watched && from < h.revision && h.revision-from <= sweepAhead {
-		var memory Reservation
+		memory := Reservation{pool: watchPool}
 		defer memory.Release()
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()

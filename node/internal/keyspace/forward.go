@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -53,6 +54,8 @@ const (
 	firstPause, lastPause = 2 * time.Millisecond, 100 * time.Millisecond
 	// requestOverhead estimates the memory of a request in flight beside its message, which includes the stack of its handler.
 	requestOverhead = 8 << 10
+	// deposedCheck is how often a forwarded call checks whether its node still leads.
+	deposedCheck = 500 * time.Millisecond
 	// greetingTimeout bounds the opening of a stream to another node.
 	greetingTimeout = 2 * time.Second
 	// frameBytes is the size at which a frame is sent although more calls or replies are waiting.
@@ -78,11 +81,6 @@ func sequence[R proto.Message](ctx context.Context, s *Service, name string, kin
 }
 
 func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
-	var memory Reservation
-	defer memory.Release()
-	if err := memory.take(k, size+requestOverhead); err != nil {
-		return nil, err
-	}
 	clock := k.service.cfg.Clock
 	giveUp := clock.Boot() + findTimeout
 	for pause := firstPause; ; pause = min(2*pause, lastPause) {
@@ -100,12 +98,17 @@ func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, s
 
 // attempt sends a request once. It returns errNotSequencer only if the request has had no effect.
 func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
+	var memory Reservation
+	if err := memory.takeForCall(k, kind, size+requestOverhead); err != nil {
+		return nil, err
+	}
 	to := k.leader(ctx)
 	if to != k.service.cfg.Node {
+		defer memory.Release()
 		return k.forward(ctx, to, kind, req)
 	}
 	done := make(chan struct{})
-	r := &request{message: req, size: size, timeout: timeoutOf(ctx), done: func(r *request) {
+	r := &request{message: req, size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
 		r.memory.Release()
 		close(done)
 	}}
@@ -116,6 +119,15 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+}
+
+// takeForCall reserves the memory of a request. Renewals and requests for changes are exempt, because a backlog of writes must
+// neither end leases nor stop watches. A stream has only one of them in flight.
+func (r *Reservation) takeForCall(k *Keyspace, kind kind, bytes int) error {
+	if kind == pb.SequencerCall_KIND_RENEW || kind == pb.SequencerCall_KIND_FOLLOW {
+		return nil
+	}
+	return r.take(k, bytes)
 }
 
 // timeoutOf returns how long a caller still waits, or 0 if it has no deadline.
@@ -135,7 +147,17 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	if err != nil {
 		return nil, err
 	}
-	reply, err := k.service.linkTo(to).call(ctx, &pb.SequencerCall{
+	// A node that is frozen neither replies nor closes the stream. Once another node leads, a renewal is sent again at once. A
+	// write waits a little longer, because after a transfer of the leadership its reply is probably on the way.
+	strikes := 0
+	deposed := func() bool {
+		if k.localLeader() == 0 {
+			_, _ = k.head(ctx) // teaches the router who leads; after an error the next check tries again
+		}
+		strikes += int(flag(k.leader(ctx) != to))
+		return strikes > 2 || strikes > 0 && kind == pb.SequencerCall_KIND_RENEW
+	}
+	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{
 		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
 	})
 	switch {
@@ -213,7 +235,8 @@ func (s *Service) linkTo(to base.StoreID) *link {
 	return l
 }
 
-func (l *link) call(ctx context.Context, call *pb.SequencerCall) (*pb.SequencerReply, error) {
+// call sends a call and waits for its reply. It asks giveUp now and then whether the reply can still be expected.
+func (l *link) call(ctx context.Context, giveUp func() bool, call *pb.SequencerCall) (*pb.SequencerReply, error) {
 	p := &pendingCall{call: call, done: make(chan struct{})}
 	l.mu.Lock()
 	if l.ended {
@@ -225,16 +248,23 @@ func (l *link) call(ctx context.Context, call *pb.SequencerCall) (*pb.SequencerR
 	l.queue = append(l.queue, p)
 	l.mu.Unlock()
 	ctxutil.Poke(l.wake)
-	select {
-	case <-p.done:
-		return p.reply, p.err
-	case <-ctx.Done():
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		p.abandoned, p.call = true, nil
-		delete(l.sent, call.Id)
-		return nil, ctx.Err()
+	check := time.NewTicker(deposedCheck)
+	defer check.Stop()
+	for waiting := true; waiting; {
+		select {
+		case <-p.done:
+			return p.reply, p.err
+		case <-check.C:
+			waiting = !giveUp()
+		case <-ctx.Done():
+			waiting = false
+		}
 	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	p.abandoned, p.call = true, nil
+	delete(l.sent, call.Id)
+	return nil, cmp.Or(ctx.Err(), errLinkBroken)
 }
 
 // run opens the stream and serves it until it fails. No call is sent before the other node's greeting, so a call to a node that

@@ -90,21 +90,21 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			r.finish(nil, rpctypes.ErrGRPCDeadlineExceeded)
 			continue
 		}
-		before := g.mark()
+		before, reserved := g.mark(), r.memory.bytes
 		if r.response, r.err = g.serve(ctx, r); r.err == nil {
 			r.err = g.checkSize(r)
 		}
 		switch {
 		case r.err != nil:
 			g.rollBack(before)
+			r.memory.resize(reserved)
 			if r.expiry {
-				g.s.pausedUntil = g.s.now() + failurePause
+				g.s.expiryFailed(r.err)
 			}
 		case g.bytes > batchBytes && len(served) > 0: // it goes first in the next group
 			g.rollBack(before)
-			if r.expiry {
-				r.memory.Release()
-			}
+			r.memory.resize(reserved)
+			g.s.deferred = !r.expiry
 			return served, requests[i:]
 		}
 		g.head.revision, g.steps = g.revision(), 0

@@ -27,8 +27,8 @@ type Keyspace struct {
 	ctx   context.Context // ends when the keyspace is closed
 	close context.CancelFunc
 
-	held     atomic.Int64 // of the node's budget
-	watchers atomic.Int64 // of the node's limit
+	held     [pools]atomic.Int64 // of the node's budget
+	watchers atomic.Int64        // of the node's limit
 	counts   counts
 	feed     feed
 
@@ -117,7 +117,7 @@ func (k *Keyspace) leader(ctx context.Context) base.StoreID {
 }
 
 // localLeader returns the leader of the head's shard as the local replica knows it, or 0.
-func (k *Keyspace) localLeader() base.StoreID { return k.service.leaderOf(k.rows) }
+func (k *Keyspace) localLeader() base.StoreID { return k.service.leadershipOf(k.rows).Leader }
 
 // leads reports whether this node should run the sequencer.
 func (k *Keyspace) leads() bool { return k.localLeader() == k.service.cfg.Node }

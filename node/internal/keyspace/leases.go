@@ -126,6 +126,16 @@ func (t *leaseTable) end() {
 // leaseUpdate is the grant, renewal or revocation of a lease in a group.
 type leaseUpdate struct {
 	id, ttl int64 // ttl is 0 for a revocation
+	// expired says that the lease has expired, and only some of its keys are deleted so far. It can never be renewed again.
+	expired bool
+}
+
+// lease returns the lease after the update.
+func (u leaseUpdate) lease(now time.Duration) lease {
+	if u.expired {
+		return lease{id: u.id, ttl: u.ttl, expiry: now}
+	}
+	return lease{id: u.id, ttl: u.ttl, expiry: after(now, u.ttl)}
 }
 
 // apply takes the updates of a committed group.
@@ -136,7 +146,7 @@ func (t *leaseTable) apply(updates []leaseUpdate, now time.Duration) {
 		if u.ttl == 0 {
 			t.removeLocked(u.id)
 		} else {
-			t.setLocked(lease{id: u.id, ttl: u.ttl, expiry: after(now, u.ttl)})
+			t.setLocked(u.lease(now))
 		}
 	}
 }
@@ -163,7 +173,9 @@ func (s *sequencer) loadLeases() error {
 	t.ordered = btree.NewG(16, func(a, b lease) bool { return byExpiry(a, b) < 0 })
 	for id, row := range stored {
 		l := lease{id: id, ttl: row.ttl, expiry: after(now, row.ttl)}
-		if l.long() {
+		if row.ends == 0 {
+			l.expiry = now
+		} else if l.long() {
 			l.expiry = now + min(row.ends-s.head.leaseClock, l.expiry-now)
 		}
 		t.setLocked(l)
@@ -187,6 +199,15 @@ func (s *sequencer) expiries() (requests []*request) {
 		return len(requests) < expiriesPerGroup
 	})
 	return requests
+}
+
+// expiryFailed postpones the expiries. The other work of the sequencer goes on.
+func (s *sequencer) expiryFailed(err error) {
+	if isDamage(err) && (s.warned == 0 || s.now() >= s.warned+time.Minute) {
+		s.warned = s.now()
+		s.k.service.cfg.Logger.Warn("cannot revoke an expired lease", "keyspace", s.k.name, "err", err)
+	}
+	s.expiryAfter = s.now() + expiryRetry
 }
 
 // renewAtOnce renews a short lease without the queue, so that a backlog of writes cannot make it expire. It finishes the request
@@ -219,22 +240,25 @@ func (g *group) lease(id int64) (l lease, exists bool) {
 	}
 	for _, u := range slices.Backward(g.leases) {
 		if u.id == id {
-			return lease{id: id, ttl: u.ttl, expiry: after(g.s.now(), u.ttl)}, u.ttl > 0
+			return u.lease(g.s.now()), u.ttl > 0
 		}
 	}
 	return g.s.leases.get(id)
 }
 
-func (g *group) updateLease(id, ttl int64) {
-	g.leases = append(g.leases, leaseUpdate{id, ttl})
+func (g *group) updateLease(u leaseUpdate) {
+	g.leases = append(g.leases, u)
 	g.bytes += changeOverhead
 }
 
 func (g *group) writeLeases(b *batch) {
 	for _, u := range g.leases {
-		if u.ttl == 0 {
+		switch {
+		case u.ttl == 0:
 			b.delete(b.rows.leaseKey(u.id))
-		} else {
+		case u.expired:
+			b.put(b.rows.leaseKey(u.id), leaseRow{ttl: u.ttl}.encode())
+		default:
 			b.put(b.rows.leaseKey(u.id), leaseRow{u.ttl, after(g.head.leaseClock, u.ttl)}.encode())
 		}
 	}
@@ -254,25 +278,26 @@ func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, 
 	case count >= maxLeases:
 		return nil, errTooManyLeases
 	}
-	g.updateLease(id, ttl)
+	g.updateLease(leaseUpdate{id: id, ttl: ttl})
 	return &etcdpb.LeaseGrantResponse{Header: g.header(), ID: id, TTL: ttl}, nil
 }
 
-// attached returns the first keys of a lease in key order.
-func (g *group) attached(ctx context.Context, v *view, id int64, limit int) (keys [][]byte, err error) {
-	r := g.s.k.rows
+// attached returns the keys of a lease in key order. It leaves some out if they would take more than half of the node's budget.
+func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte, whole bool, err error) {
+	r, whole := g.s.k.rows, true
 	prefix := r.attachmentKey(id, nil)
 	for row, err := range r.scan(ctx, wire.Span{Start: prefix, End: base.PrefixEnd(prefix)}, 0) {
 		if err != nil {
-			return nil, err
+			return nil, false, err
+		}
+		if whole = len(keys) < maxDeletions && v.memory.bytes < v.k.service.memory.limit/2; !whole {
+			break
 		}
 		if key := row.Key[len(prefix):]; len(g.byKey[string(key)]) == 0 {
 			if err := v.memory.take(v.k, len(key)+itemOverhead); err != nil {
-				return nil, err
+				return nil, false, err
 			}
-			if keys = append(keys, bytes.Clone(key)); len(keys) == limit {
-				break
-			}
+			keys = append(keys, bytes.Clone(key))
 		}
 	}
 	for _, changes := range g.byKey {
@@ -281,24 +306,23 @@ func (g *group) attached(ctx context.Context, v *view, id int64, limit int) (key
 		}
 	}
 	slices.SortFunc(keys, bytes.Compare)
-	return keys, nil
+	return keys, whole, nil
 }
 
-// revoke deletes a lease and all its keys in one revision. The expiry of a lease cannot be refused, so if the keys are too many for
-// that, it deletes a part of them and leaves the lease, which then expires again.
+// revoke deletes a lease and all its keys in one revision. If the keys are too many for that, it refuses a client. After an
+// expiry it deletes a part of them instead, and leaves the lease as expired for the next group.
 func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*etcdpb.LeaseRevokeResponse, error) {
-	if _, exists := g.lease(id); !exists {
+	l, exists := g.lease(id)
+	if !exists {
 		return nil, rpctypes.ErrGRPCLeaseNotFound
 	}
-	limit := min(maxDeletions, int(g.s.k.service.memory.limit/4/(itemOverhead+256)))
-	keys, err := g.attached(ctx, v, id, limit+1)
+	keys, whole, err := g.attached(ctx, v, id)
 	if err != nil {
 		return nil, err
 	}
-	whole := len(keys) <= limit
 	if !whole && !expiry {
-		return nil, status.Errorf(codes.ResourceExhausted, "the lease has more than %d keys: delete some of them first, or let the "+
-			"lease expire", limit)
+		return nil, status.Error(codes.ResourceExhausted, "the lease has too many keys for one revision: delete some of them "+
+			"first, or let the lease expire")
 	}
 	if err := g.prefetch(ctx, keys); err != nil {
 		return nil, err
@@ -314,7 +338,9 @@ func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*et
 		g.delete(key, &e.meta)
 	}
 	if g.s.leases.markEnding(id); whole {
-		g.updateLease(id, 0)
+		g.updateLease(leaseUpdate{id: id})
+	} else {
+		g.updateLease(leaseUpdate{id: id, ttl: l.ttl, expired: true})
 	}
 	return &etcdpb.LeaseRevokeResponse{Header: g.header()}, nil
 }
@@ -327,7 +353,7 @@ func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeep
 	case !exists:
 		l.ttl = 0
 	case l.expiry > g.s.now():
-		g.updateLease(id, l.ttl)
+		g.updateLease(leaseUpdate{id: id, ttl: l.ttl})
 	default:
 		if _, err := g.revoke(ctx, v, id, true); err != nil {
 			return nil, err
@@ -345,8 +371,12 @@ func (g *group) timeToLive(ctx context.Context, v *view, r *etcdpb.LeaseTimeToLi
 		return resp, nil
 	}
 	resp.GrantedTTL, resp.TTL = l.ttl, int64(max(l.expiry-g.s.now(), 0)/time.Second)
+	whole := true
 	if r.Keys {
-		resp.Keys, err = g.attached(ctx, v, r.ID, 0)
+		resp.Keys, whole, err = g.attached(ctx, v, r.ID)
+	}
+	if err == nil && !whole {
+		err = status.Error(codes.ResourceExhausted, "the lease has too many keys to list them: ask without its keys")
 	}
 	return resp, err
 }

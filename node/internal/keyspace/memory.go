@@ -56,38 +56,65 @@ func (c *cache[K, V]) putLocked(key K, item cached[V]) {
 	c.young[key] = item
 }
 
+// pool names one of the node's budgets. Watches have their own, so that a client that does not read its events cannot stop writes.
+type pool uint8
+
+const (
+	requestPool pool = iota
+	watchPool
+	pools
+)
+
+// watchAllowance is the size of a watch response that needs no reservation. A stream has one response at a time, and gRPC
+// buffers as much for it anyway. A watcher that keeps up therefore does not depend on what other watchers hold.
+const watchAllowance = 64 << 10
+
 // budget bounds the memory of the requests and responses that are in flight on a node. A keyspace may hold three times as much as
 // it leaves free, so a busy keyspace cannot starve the others.
 type budget struct {
-	limit int64
-	used  atomic.Int64
+	limit int64 // of each pool
+	used  [pools]atomic.Int64
 }
 
 // Reservation is the memory that one request holds. The zero value holds nothing. It is not safe for concurrent use.
 type Reservation struct {
 	keyspace *Keyspace
 	bytes    int64
+	pool     pool
 }
 
-// take adds to the reservation, or fails at once.
+// charged returns how much of a reservation of that size counts against the budget.
+func (r *Reservation) charged(bytes int64) int64 {
+	if r.pool == watchPool && bytes <= watchAllowance {
+		return 0
+	}
+	return bytes
+}
+
+// resize sets the size of the reservation, and reports whether the keyspace is within its share.
+func (r *Reservation) resize(bytes int64) bool {
+	delta := r.charged(bytes) - r.charged(r.bytes)
+	if r.bytes = bytes; delta == 0 {
+		return true
+	}
+	b := &r.keyspace.service.memory
+	return r.keyspace.held[r.pool].Add(delta) <= 3*(b.limit-b.used[r.pool].Add(delta))
+}
+
+// take adds to the reservation. If there is no room, it fails at once and leaves the reservation as it was.
 func (r *Reservation) take(k *Keyspace, bytes int) error {
-	b, n := &k.service.memory, int64(bytes)
-	r.keyspace, r.bytes = k, r.bytes+n
-	if held, used := k.held.Add(n), b.used.Add(n); held <= 3*(b.limit-used) {
-		return nil
-	}
-	if r.bytes > b.limit*3/4 {
+	r.keyspace = k
+	before, most := r.bytes, k.service.memory.limit*3/4
+	if before+int64(bytes) > most {
 		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d MiB of memory at this node: read or delete the "+
-			"keys in smaller parts, or give the node more memory", b.limit*3/4>>20)
+			"keys in smaller parts, or give the node more memory", most>>20)
 	}
-	return errTooManyRequests
+	if !r.resize(before + int64(bytes)) {
+		r.resize(before)
+		return errTooManyRequests
+	}
+	return nil
 }
 
 // Release frees the memory.
-func (r *Reservation) Release() {
-	if r.bytes > 0 {
-		r.keyspace.held.Add(-r.bytes)
-		r.keyspace.service.memory.used.Add(-r.bytes)
-	}
-	*r = Reservation{}
-}
+func (r *Reservation) Release() { r.resize(0) }

@@ -39,6 +39,10 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	if len(busy) != 48 || len(other) != 12 {
 		t.Errorf("the keyspaces hold %d and %d MiB, want 48 and 12", len(busy), len(other))
 	}
+	watch := Reservation{pool: watchPool}
+	if err := watch.take(busy[0].keyspace, piece); err != nil {
+		t.Errorf("the requests have taken the memory of watches: %v", err)
+	}
 	for _, r := range append(busy, other...) {
 		r.Release()
 	}
@@ -46,7 +50,7 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	if err := huge.take(&Keyspace{service: s}, limit); err == nil || !strings.Contains(err.Error(), "in smaller parts") {
 		t.Errorf("a request that can never fit gets %v", err)
 	}
-	if huge.Release(); s.memory.used.Load() != 0 {
-		t.Errorf("%d bytes are still reserved", s.memory.used.Load())
+	if s.memory.used[requestPool].Load() != 0 {
+		t.Errorf("%d bytes are still reserved", s.memory.used[requestPool].Load())
 	}
 }

@@ -212,7 +212,7 @@ func decodeChanges(b []byte) (changes []*change, err error) {
 // leaseRow is the content of a lease row.
 type leaseRow struct {
 	ttl  int64         // as granted, in seconds
-	ends time.Duration // on the keyspace's lease clock; it counts only for long leases
+	ends time.Duration // on the keyspace's lease clock; it counts only for long leases, but 0 means that the lease has expired
 }
 
 func (l leaseRow) encode() []byte { return appendInts(nil, l.ttl, int64(l.ends)) }

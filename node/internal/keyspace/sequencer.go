@@ -25,6 +25,8 @@ const (
 	// confirmInterval is how often an idle sequencer checks that it has not been deposed. A node that wrongly believed that it
 	// leads may have taken over for a moment, and granted leases that this sequencer does not know.
 	confirmInterval = 5 * time.Second
+	// expiryRetry is how long expiries wait after one of them could not be evaluated.
+	expiryRetry = time.Second
 	// failurePause is how long the sequencer's own work waits after a failure.
 	failurePause = 250 * time.Millisecond
 )
@@ -69,6 +71,9 @@ type sequencer struct {
 	confirmed   time.Duration // when the head was last read or written
 	written     time.Duration // when the head was last written
 	pausedUntil time.Duration // the sequencer starts no work of its own before then
+	expiryAfter time.Duration // no lease is revoked for its expiry before then
+	warned      time.Duration // when a failed expiry was last logged
+	deferred    bool          // the first request in the queue needs a group of its own
 	sweeper     sweeper
 }
 
@@ -159,9 +164,11 @@ func (s *sequencer) requeue(requests []*request) {
 
 func (s *sequencer) run() {
 	k := s.k
+	began := k.service.leadershipOf(k.rows)
 	err := s.takeOver()
-	for err == nil {
-		if !k.leads() || k.ctx.Err() != nil {
+	for err == nil && k.ctx.Err() == nil {
+		// If this node was elected again, clients could not renew their leases in between. A new term gives that time back.
+		if now := k.service.leadershipOf(k.rows); now.Leader != k.service.cfg.Node || now.Shard != began.Shard || now.Term != began.Term {
 			break
 		}
 		var worked bool
@@ -224,7 +231,7 @@ func (s *sequencer) takeOver() error {
 
 // nextDuty returns when the sequencer next has work of its own.
 func (s *sequencer) nextDuty() time.Duration {
-	next := min(s.confirmed+confirmInterval, s.leases.nextExpiry(), s.nextSweep())
+	next := min(s.confirmed+confirmInterval, max(s.leases.nextExpiry(), s.expiryAfter), s.nextSweep())
 	return max(next, s.pausedUntil)
 }
 
@@ -234,9 +241,10 @@ func (s *sequencer) poll() (worked bool, err error) {
 	if len(requests) == 0 && s.now() < s.nextDuty() {
 		return false, nil
 	}
-	if s.now() >= s.pausedUntil {
+	if s.now() >= max(s.pausedUntil, s.expiryAfter) && !s.deferred {
 		requests = slices.Concat(s.expiries(), requests)
 	}
+	s.deferred = false
 	g := s.newGroup()
 	served, rest := g.evaluate(s.k.ctx, requests)
 	s.requeue(slices.DeleteFunc(rest, func(r *request) bool { return r.expiry }))

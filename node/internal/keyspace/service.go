@@ -30,7 +30,7 @@ type Config struct {
 	Recovery func() uint64
 	Dial     func(base.StoreID) (grpc.ClientConnInterface, error)
 
-	// RequestBytes bounds the requests and responses in flight, of all keyspaces together.
+	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. Watch responses may take as much again.
 	RequestBytes int64
 	// CacheBytes bounds each of the three kinds of cached data: current rows, versions and recent changes.
 	CacheBytes int
@@ -143,7 +143,7 @@ func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 	defer cancel()
 	catalog, err := s.readCatalog(ctx)
 	for _, c := range catalog {
-		if s.leaderOf(newRows(s.cfg.Router, c.name, c.id)) != s.cfg.Node {
+		if s.leadershipOf(newRows(s.cfg.Router, c.name, c.id)).Leader != s.cfg.Node {
 			continue
 		}
 		if k, openErr := s.open(ctx, c.name); openErr == nil {
@@ -155,12 +155,12 @@ func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 	return len(catalog) > 0, err
 }
 
-// leaderOf returns the leader of the shard of a keyspace's head as the local replica knows it, or 0.
-func (s *Service) leaderOf(r rows) base.StoreID {
+// leadershipOf returns what the local replica of the shard of a keyspace's head knows. It is zero if there is no such replica.
+func (s *Service) leadershipOf(r rows) Leadership {
 	if local := s.cfg.Leaders(wire.SpanOf(r.headKey())); len(local) > 0 {
-		return local[0].Leader
+		return local[0]
 	}
-	return 0
+	return Leadership{}
 }
 
 func (s *Service) openKeyspaces() []*Keyspace {

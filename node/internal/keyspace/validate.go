@@ -14,7 +14,7 @@ import (
 const (
 	// MaxRequestBytes bounds a request that writes.
 	MaxRequestBytes = 1536 << 10
-	// MaxTxnOps bounds the comparisons of a transaction, and the operations of each branch. Nested transactions share it.
+	// MaxTxnOps bounds the comparisons of a transaction, and the operations of each branch. A nested transaction gets what the one around it leaves.
 	MaxTxnOps = 128
 )
 

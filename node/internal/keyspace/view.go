@@ -231,8 +231,11 @@ func (c *counts) remember(r countAt) {
 	if len(r.keys.key) > MaxKeyBytes || len(r.keys.end) > MaxKeyBytes {
 		return
 	}
+	previous, _ := c.before(r.keys, r.rev)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.recent = slices.DeleteFunc(c.recent, func(old countAt) bool { return old.rev == r.rev && bytes.Equal(old.keys.end, r.keys.end) })
+	c.recent = slices.DeleteFunc(c.recent, func(old countAt) bool {
+		return old.rev == r.rev && bytes.Equal(old.keys.end, r.keys.end) && bytes.Equal(old.keys.key, previous.keys.key)
+	})
 	c.recent = append(slices.Delete(c.recent, 0, max(0, len(c.recent)+1-maxCounts)), r)
 }

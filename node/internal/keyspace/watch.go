@@ -60,7 +60,7 @@ type watcher struct {
 	quiet     int   // the progress intervals since the last response
 	canceled  bool
 
-	// The feed's lock guards these fields. Unless the watcher is due, it has seen all revisions of the feed that are not below next.
+	// The feed's lock guards these fields. Unless the watcher is due, the feed has no unsent events for it.
 	next  int64
 	due   bool
 	index int // in the feed's list
@@ -116,8 +116,9 @@ func (s *Service) Watch(ctx context.Context, name string, server WatchServer) er
 		err = stream.run()
 		stream.close()
 	}
-	// A client gives up its watches after "no leader", and tries another node after any other error of this kind.
-	if err = toStatus(ctx, err); errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) {
+	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
+	err = toStatus(ctx, err)
+	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
 		return rpctypes.ErrGRPCTimeout
 	}
 	return err
@@ -332,7 +333,7 @@ func (s *watchStream) deliver() error {
 
 // advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
 func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error) {
-	var memory Reservation
+	memory := Reservation{pool: watchPool}
 	defer memory.Release()
 	if w.next > upTo {
 		return upTo, nil
