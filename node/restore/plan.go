@@ -42,7 +42,15 @@ func newPlan(m *backup.Manifest, from, to []byte, rules SplitRules) *plan {
 				continue
 			}
 			cut, splitBytes := rules(span.Start)
-			if size > 0 && bytes.Compare(cut, start) > 0 && (i == 0 || size+storedBytes(f) > min(splitBytes/4*3, maxPieceBytes)) {
+			limit := splitBytes / 4 * 3
+			if keyspace := base.KeyspaceOf(cut); i > 0 && keyspace != nil { // it is cut only if it does not fit in a shard of its own
+				if bytes.Compare(keyspace, start) > 0 {
+					cut, _ = rules(keyspace)
+				} else {
+					cut, limit = base.KeyspaceSplitKey(cut), splitBytes
+				}
+			}
+			if size > 0 && bytes.Compare(cut, start) > 0 && (i == 0 || size+storedBytes(f) > min(limit, maxPieceBytes)) {
 				p.pieces = append(p.pieces, wire.Span{Start: start, End: cut})
 				start, size = cut, 0
 			}

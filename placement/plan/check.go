@@ -394,6 +394,10 @@ func (v *View) checkMerge(cfg *Config, sh *Shard, need Need, tr *trace) Need {
 	right := v.Right(sh)
 	if why := v.whyNotMerged(cfg, sh, right); why != "" {
 		tr.note("merge", why)
+		if base.CutsKeyspace([]byte(sh.End)) {
+			// The shards may shrink without changing their class. The time is rounded, so that repeated checks schedule only one more.
+			v.recheckUnlessTraced(tr, sh, v.now.Truncate(cfg.MergeColdFor)+cfg.MergeColdFor)
+		}
 		return 0
 	}
 	tr.notef("merge", "the shard can merge with its right neighbour %s", right.ID)
@@ -411,15 +415,19 @@ func (v *View) setReadyToMerge(sh *Shard, ready bool) {
 }
 
 func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool {
-	const asWell = classSmall | classCold
+	// The parts of a keyspace merge as soon as they fit together, however busy they are, because writes to one shard are cheaper.
+	idleOnly, obstacles := true, NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedSplit|NeedHotKey
+	if base.CutsKeyspace([]byte(sh.Start)) || base.CutsKeyspace([]byte(sh.End)) {
+		idleOnly, obstacles = false, obstacles&^NeedHotKey
+	}
 	switch {
 	case sh.Meta():
 		return false
-	case sh.class&asWell != asWell:
+	case idleOnly && !sh.smallAndCold():
 		tr.notef("merge", "the shard is too large or too busy to merge, with %s and %d requests per second",
 			formatBytes(sh.Size), sh.Load.Requests())
 		return false
-	case need&(NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedSplit|NeedHotKey) != 0:
+	case need&obstacles != 0:
 		tr.note("merge", "the shard needs other changes before it can merge")
 		return false
 	case !sh.rule.Merges():
@@ -429,7 +437,7 @@ func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool
 		tr.notef("merge", "the shard's key range changed only %s ago", (v.now - sh.Changed).Round(time.Second))
 		v.recheckUnlessTraced(tr, sh, sh.Changed+cfg.MergeAge)
 		return false
-	case v.checkTime() < sh.Cold+cfg.MergeColdFor:
+	case idleOnly && v.checkTime() < sh.Cold+cfg.MergeColdFor:
 		tr.notef("merge", "the shard has been idle for only %s", (v.now - sh.Cold).Round(time.Second))
 		v.recheckUnlessTraced(tr, sh, sh.Cold+cfg.MergeColdFor)
 		return false
@@ -442,6 +450,8 @@ func (v *View) isReadyToMerge(cfg *Config, sh *Shard, need Need, tr *trace) bool
 	}
 	return true
 }
+
+func (s *Shard) smallAndCold() bool { return s.class&classSmall != 0 && s.class&classCold != 0 }
 
 // whyNotMerged returns why a shard that is ready to merge is not merged with its right neighbour, or an empty string
 // if it is.
@@ -459,6 +469,10 @@ func (v *View) whyNotMerged(cfg *Config, l, r *Shard) string {
 		return fmt.Sprintf("a rule begins between the shard and its right neighbour %s", r.ID)
 	case l.Size+r.Size > v.splitSize(l)/2 || l.Size+r.Size > v.splitSize(r)/2:
 		return fmt.Sprintf("after a merge with %s, the shard would be large enough to split again soon", r.ID)
+	case base.CutsKeyspace([]byte(l.End)):
+		return "" // the load does not matter
+	case !l.smallAndCold() || !r.smallAndCold(): // one of them is ready only to merge with another part of its keyspace
+		return fmt.Sprintf("the shard or its right neighbour %s is too large or too busy to merge", r.ID)
 	case l.Load.Requests()+r.Load.Requests() > cfg.SplitRequests/2:
 		return fmt.Sprintf("after a merge with %s, the shard would be too busy", r.ID)
 	}

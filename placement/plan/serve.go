@@ -393,9 +393,13 @@ func (r *round) merge(l *Shard, tr *trace) {
 		}
 	}
 	if from == nil {
+		why := "both shards are idle"
+		if base.CutsKeyspace([]byte(l.End)) {
+			why = "both shards hold parts of one keyspace"
+		}
 		r.propose(Operator{
 			Kind: OpMerge, Shard: l.ID, Other: right.ID, Priority: Shape,
-			Reason: fmt.Sprintf("both shards are idle, and together they have only %s", formatBytes(l.Size+right.Size)),
+			Reason: fmt.Sprintf("%s, and together they have only %s", why, formatBytes(l.Size+right.Size)),
 		}, nil)
 		return
 	}

@@ -42,7 +42,8 @@ type Split struct {
 	Samples int
 }
 
-// Divide judges the last whole window. The key that it returns is never inside one of the groups of keys.
+// Divide judges the last whole window. The key that it returns is never inside one of the groups of keys, and never
+// inside a keyspace: each of its writes would then need a two-phase commit, and its head row would stay as busy as before.
 func (s *Sampler) Divide(d *base.Descriptor, groups []engine.KeyGroup, now time.Duration) Split {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -90,6 +91,9 @@ func (w *window) divide(d *base.Descriptor, groups []engine.KeyGroup) Split {
 	var last []byte
 	for i := range spans {
 		key, ok := engine.GroupStart(spans[i].lo, groups)
+		if keyspace := base.KeyspaceOf(key); keyspace != nil {
+			key = keyspace
+		}
 		if !ok || !inside(key, d) || bytes.Equal(key, last) {
 			continue
 		}

@@ -1,9 +1,11 @@
 package shardops
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -166,7 +168,7 @@ func (s *Server) keysBySize(ctx context.Context, req *pb.SplitShardRequest, grou
 	}
 	defer s.keyScans.Release(1)
 	id := base.ShardID(req.ShardId)
-	div, err := s.store.SplitKeys(ctx, id, engine.SplitOptions{
+	div, err := s.divide(ctx, id, engine.SplitOptions{
 		Parts: int(min(req.Parts, 1<<16)), TargetBytes: req.TargetBytes, MaxKeys: max(len(req.NewShardIds), 1), Groups: groups,
 	})
 	switch {
@@ -181,6 +183,43 @@ func (s *Server) keysBySize(ctx context.Context, req *pb.SplitShardRequest, grou
 		return ChosenKeys{}, cluster.LeadStatus(err)
 	}
 	return ChosenKeys{Keys: div.Keys, Shares: sharesOf(div.Bytes)}, nil
+}
+
+// divide chooses split keys by size. A keyspace that spans shards needs a two-phase commit for each group of writes, so divide cuts
+// a keyspace only if the shard holds nothing else. A shard with a large keyspace and other rows is therefore split twice.
+func (s *Server) divide(ctx context.Context, id base.ShardID, o engine.SplitOptions) (engine.Division, error) {
+	keyspace := engine.KeyGroup{Prefix: []byte(base.KeyspaceRoot), Delimiter: []byte("/"), Count: 2}
+	between := o
+	between.Groups = append(slices.Clip(o.Groups), keyspace)
+	div, err := s.store.SplitKeys(ctx, id, between)
+	if !errors.Is(err, engine.ErrOneGroup) {
+		return div, err
+	}
+	d, ok := s.store.Descriptor(id)
+	root := base.UserKey(keyspace.Prefix)
+	if !ok || bytes.Compare(d.End, root) <= 0 || bytes.Compare(d.Start, base.PrefixEnd(root)) >= 0 {
+		return div, err
+	}
+	if div, err = s.store.SplitKeys(ctx, id, o); err != nil {
+		return div, err
+	}
+	return keepHeadWithChanges(div, d.Start)
+}
+
+// keepHeadWithChanges applies base.KeyspaceSplitKey to the keys that divide a shard. It drops a key that no longer lies behind the
+// previous one.
+func keepHeadWithChanges(div engine.Division, start []byte) (engine.Division, error) {
+	out := engine.Division{Bytes: []uint64{div.Bytes[0]}}
+	for i, key := range div.Keys {
+		if key = base.KeyspaceSplitKey(key); bytes.Compare(key, start) > 0 {
+			out.Keys, out.Bytes, start = append(out.Keys, key), append(out.Bytes, 0), key
+		}
+		out.Bytes[len(out.Keys)] += div.Bytes[i+1]
+	}
+	if len(out.Keys) == 0 {
+		return out, engine.ErrOneGroup
+	}
+	return out, nil
 }
 
 // sharesOf converts sizes to millionths of their total. The shares add up to exactly one million.
