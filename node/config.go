@@ -251,6 +251,7 @@ func (c Config) Validate() error {
 			bad("listen address %s and http address %s have the same port: choose another port for --http", c.Listen, c.HTTP)
 		}
 	}
+	errs = append(errs, c.validateEtcd()...)
 	for _, j := range c.Join {
 		checkAddr("join address", j)
 	}

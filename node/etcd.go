@@ -1,12 +1,15 @@
 package node
 
 import (
+	"context"
 	"fmt"
 	"net"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/etcdapi"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/transport"
 )
 
 // Etcd configures the port that serves etcd's v3 API. The zero value opens no port.
@@ -19,28 +22,95 @@ type Etcd struct {
 	Keyspace string
 }
 
+func (c Etcd) enabled() bool { return c.Listen != "" || c.Listener != nil }
+
+// validateEtcd checks the settings of the etcd port.
+func (c Config) validateEtcd() (errs []error) {
+	bad := func(format string, args ...any) { errs = append(errs, fmt.Errorf(format, args...)) }
+	e := c.Etcd
+	if _, _, err := net.SplitHostPort(e.Listen); e.Listen != "" && err != nil {
+		bad("etcd-listen %q is not host:port: %w", e.Listen, err)
+	}
+	if samePort(c.Listen, e.Listen) {
+		bad("listen address %s and etcd-listen %s have the same port: choose another port for --etcd-listen", c.Listen, e.Listen)
+	}
+	if samePort(c.HTTP, e.Listen) {
+		bad("http address %s and etcd-listen %s have the same port: choose another port for --etcd-listen", c.HTTP, e.Listen)
+	}
+	if e.Keyspace == "" {
+		return errs
+	}
+	if err := base.CheckKeyspaceName(e.Keyspace); err != nil {
+		bad("etcd-keyspace: %w", err)
+	}
+	if !e.enabled() {
+		bad("etcd-keyspace is set, but the node has no port for etcd's clients: set --etcd-listen too")
+	}
+	return errs
+}
+
 // openEtcd binds the etcd port, if there is one.
 func (n *Node) openEtcd() (err error) {
 	c := n.cfg.Etcd
-	if n.etcdLis == nil && c.Listen != "" {
+	if !c.enabled() {
+		return nil
+	}
+	if n.etcdLis == nil {
 		if n.etcdLis, err = net.Listen("tcp", c.Listen); err != nil {
 			return fmt.Errorf("listen on etcd address %s: %w", c.Listen, err)
 		}
 	}
+	n.warnOpen(n.etcdLis)
+	n.etcd, err = etcdapi.New(etcdapi.Config{
+		Listener: n.etcdLis, Port: n.etcdPort(), TLS: n.secure.tls, Authorizer: n.auth, Enrolled: n.enroller.Enrolled(), Serving: n.serving,
+		Member: func() (etcdapi.Member, error) {
+			m, err := n.needMember()
+			if err != nil {
+				return etcdapi.Member{}, err
+			}
+			return etcdapi.Member{Node: m.self, Address: n.addr, Keyspaces: m.keyspaces, Peers: etcdPeers{m.peers}}, nil
+		},
+		Limits: etcdapi.Limits{
+			Connections: n.files.etcd, MoreConnections: n.files.remedy, Calls: n.memory.calls,
+			MessageBytes: n.cfg.Settings.MessageBytes / 2, UnreadBytes: n.memory.answers / 2,
+		},
+		Health: n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,
+	})
+	return err
+}
+
+// etcdPort describes the etcd port for MemberList, or returns nil if there is none. If the port is bound to all interfaces, its host
+// is that of the advertised address.
+func (n *Node) etcdPort() *pb.EtcdPort {
 	if n.etcdLis == nil {
 		return nil
 	}
-	n.etcd = etcdapi.New(etcdapi.Config{
-		Keyspace: c.Keyspace,
-		Member: func() (base.StoreID, *keyspace.Service, error) {
-			m, err := n.needMember()
-			if err != nil {
-				return 0, nil, err
-			}
-			return m.self, m.keyspaces, nil
-		},
-	})
-	return nil
+	host, port, _ := net.SplitHostPort(n.EtcdAddr())
+	if configured, _, err := net.SplitHostPort(n.cfg.Etcd.Listen); err == nil {
+		host = configured // a certificate is more likely to have the name than the IP address
+	}
+	if unspecified(host) {
+		host, _, _ = net.SplitHostPort(n.addr)
+	}
+	mode := n.secure.tls.Mode()
+	return &pb.EtcdPort{
+		Address: net.JoinHostPort(host, port), Keyspace: n.cfg.Etcd.Keyspace,
+		Tls: mode != transport.TLSOff, Plain: mode != transport.TLSRequire,
+	}
+}
+
+// etcdPeers implements etcdapi.Peers.
+type etcdPeers struct{ peers *cluster.Peers }
+
+func (p etcdPeers) Addresses() map[base.StoreID]string { return p.peers.Book.All() }
+
+func (p etcdPeers) EtcdPort(ctx context.Context, id base.StoreID) (*pb.EtcdPort, error) {
+	node, err := p.peers.Internal(id)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := node.Ping(ctx, &pb.PingRequest{ClusterId: p.peers.Self.Cluster[:]})
+	return resp.GetEtcd(), err
 }
 
 // EtcdAddr returns the bound address of the etcd port, host:port, or "" if there is none.

@@ -29,6 +29,7 @@ type internalService struct {
 	*control.Receiver
 	store *shard.Store
 	clock clock.Clock
+	etcd  *pb.EtcdPort // nil if the node has none
 }
 
 var _ pb.InternalServiceServer = (*internalService)(nil)
@@ -37,7 +38,7 @@ var _ pb.InternalServiceServer = (*internalService)(nil)
 func (m *member) wireInternalService() {
 	m.internal = internalService{
 		Bootstrapper: m.bootstrapper, Recoverer: m.recoverer, Server: m.shards.Local, Merger: m.merges,
-		Checksums: m.shards.Checksums, Receiver: m.reports, store: m.store, clock: m.clock,
+		Checksums: m.shards.Checksums, Receiver: m.reports, store: m.store, clock: m.clock, etcd: m.n.etcdPort(),
 	}
 }
 
@@ -73,5 +74,5 @@ func (s *internalService) Forgotten(_ context.Context, req *pb.ForgottenRequest)
 }
 
 func (s *internalService) Ping(context.Context, *pb.PingRequest) (*pb.PingResponse, error) {
-	return &pb.PingResponse{WallUnixMicros: s.clock.Wall().UnixMicro()}, nil
+	return &pb.PingResponse{WallUnixMicros: s.clock.Wall().UnixMicro(), Etcd: s.etcd}, nil
 }

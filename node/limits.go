@@ -97,6 +97,7 @@ type fileLimits struct {
 	tables int    // kept open by the engine
 	http   int    // connections to the HTTP address
 	conns  int    // connections to the gRPC address
+	etcd   int    // connections to the port for etcd's clients
 	kept   int    // how many of conns are reserved for nodes; the same number is set aside for outgoing connections
 	remedy string // tells the operator how to allow more client connections
 }
@@ -131,6 +132,10 @@ func (n *Node) planFiles() {
 	n.files.tables = min(n.files.tables, n.memory.tables)
 	if most := n.memory.clients + n.files.kept; most < n.files.conns {
 		n.files.conns, n.files.remedy = most, "give the node more memory, which limits the number of connections"
+	}
+	if n.cfg.Etcd.enabled() {
+		n.files.etcd = (n.files.conns - n.files.kept) / 2
+		n.files.conns -= n.files.etcd
 	}
 	if limit < wantedFiles {
 		n.log.Warn("the limit of open files is low, so fewer clients can connect and tables must be reopened often",
@@ -178,6 +183,10 @@ func (n *Node) filesCheck() health.Result {
 	if last := n.intake.Refused(); !last.IsZero() && time.Since(last) < filesRecent {
 		return health.Fail("connections are refused, because clients may have only %d with a limit of %d open files; %s",
 			n.files.conns-n.files.kept, n.files.limit, n.files.remedy)
+	}
+	if n.etcd != nil && time.Since(n.etcd.LastRefusal()) < filesRecent {
+		return health.Fail("connections are refused, because etcd's clients may have only %d with a limit of %d open files; %s",
+			n.files.etcd, n.files.limit, n.files.remedy)
 	}
 	return health.Pass("ok")
 }

@@ -149,7 +149,12 @@ func (m *member) run(ctx context.Context) error {
 	}
 	limit := n.cfg.StopTimeout
 	if err == nil && !isClosed(n.halt) {
+		var etcd sync.WaitGroup
+		if n.etcd != nil {
+			etcd.Go(func() { n.etcd.Drain(limit / 5) })
+		}
 		m.handLeadershipsOver(core, limit*3/5)
+		etcd.Wait()
 	}
 	n.stopping.Store(true)
 	n.setHealth(false)

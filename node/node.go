@@ -148,7 +148,7 @@ func New(cfg Config) (_ *Node, err error) {
 			return nil, fmt.Errorf("listen on %s: %w", cfg.Listen, err)
 		}
 	}
-	n.warnOpen()
+	n.warnOpen(n.lis)
 	n.warnS3Endpoint()
 	if err := n.tracers.open(n); err != nil {
 		return nil, err
@@ -167,9 +167,6 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.httpLis != nil {
 		n.limitHTTPConnections()
 	}
-	if err := n.openEtcd(); err != nil {
-		return nil, err
-	}
 	dial := n.secure.tls.DialOptionsVia(cfg.Dial)
 	n.conns = cluster.NewConnPool(append(transport.DialOptions(), dial...))
 	n.bulk = cluster.NewConnPool(append(snapshotter.DialOptions(), dial...))
@@ -177,6 +174,9 @@ func New(cfg Config) (_ *Node, err error) {
 	n.addHealthChecks()
 	n.console = newConsole(n)
 	n.newServer()
+	if err := n.openEtcd(); err != nil {
+		return nil, err
+	}
 	if err := rpcpolicy.CheckListed(methodsOf(n.server.GetServiceInfo())); err != nil {
 		return nil, err
 	}
@@ -292,7 +292,7 @@ func (n *Node) Run(ctx context.Context) error {
 	}
 	if n.etcd != nil {
 		wg.Go(func() {
-			if err := n.etcd.Serve(n.etcdLis); err != nil {
+			if err := n.etcd.Serve(); err != nil {
 				n.failWith(fmt.Errorf("serve etcd's API on %s: %w", n.etcdLis.Addr(), err))
 			}
 		})

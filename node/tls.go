@@ -129,12 +129,12 @@ func (n *Node) checkCertificate() error {
 }
 
 // warnOpen logs a warning if the node listens without TLS on an address other than loopback.
-func (n *Node) warnOpen() {
-	host, _, err := net.SplitHostPort(n.lis.Addr().String())
+func (n *Node) warnOpen(l net.Listener) {
+	host, _, err := net.SplitHostPort(l.Addr().String())
 	if ip := net.ParseIP(host); n.secure.tls != nil || err != nil || ip != nil && ip.IsLoopback() {
 		return
 	}
-	n.log.Warn("no TLS: anybody who can reach this address can read and change all data", "address", n.lis.Addr().String(),
+	n.log.Warn("no TLS: anybody who can reach this address can read and change all data", "address", l.Addr().String(),
 		"remedy", "give the node a certificate (tls-cert, tls-key, tls-ca; see `shardctl certs`), or keep the address private")
 }
 

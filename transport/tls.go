@@ -195,9 +195,9 @@ const (
 
 var errPlain = errors.New("the other end speaks no TLS")
 
-// greet opens an accepted connection for a protocol, by its name in TLS. Who speaks plain and may not is given an answer by
-// tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
-func (t *TLS) greet(c net.Conn, protocol string, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *authInfo, error) {
+// greet opens an accepted connection for one of the protocols, by their names in TLS. Who speaks plain and may not is given an
+// answer by tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
+func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *authInfo, error) {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(c, first); err != nil {
 		return nil, nil, err // often somebody who only looked whether the port is open
@@ -223,7 +223,7 @@ func (t *TLS) greet(c net.Conn, protocol string, probe func(*opening) bool, tell
 		if err != nil {
 			return nil, err
 		}
-		now.NextProtos = []string{protocol}
+		now.NextProtos = protocols
 		verify := now.VerifyConnection
 		now.VerifyConnection = func(cs tls.ConnectionState) error {
 			if err := verify(cs); err != nil || len(cs.PeerCertificates) == 0 {
@@ -289,7 +289,7 @@ type acceptor struct{ t *TLS }
 func (a acceptor) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	var who *authInfo
 	open := func(c net.Conn) (in net.Conn, other intake.Other, err error) {
-		if in, who, err = a.t.greet(c, "h2", nil, answerPlain); err == nil {
+		if in, who, err = a.t.greet(c, []string{"h2"}, nil, func(c net.Conn) { answerPlain(c, needsTLS) }); err == nil {
 			other = intake.Other{MayBeNode: !who.Encrypted || who.Node != 0, Principal: who.Principal}
 		}
 		return in, other, err

@@ -23,7 +23,7 @@ const needsTLS = "this node takes only TLS: shardctl and the Go client need the 
 
 // answerPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
 // cannot be served. Nothing that it sends is kept. The deadline of the connection ends it.
-func answerPlain(c net.Conn) {
+func answerPlain(c net.Conn, why string) {
 	preface := make([]byte, len(http2.ClientPreface))
 	if _, err := io.ReadFull(c, preface); err != nil || string(preface) != http2.ClientPreface {
 		return
@@ -35,7 +35,7 @@ func answerPlain(c net.Conn) {
 	if f.WriteSettings() != nil {
 		return
 	}
-	refused := outcomeStatus(codes.Unavailable, NotDone, needsTLS).Err()
+	refused := outcomeStatus(codes.Unavailable, NotDone, why).Err()
 	for {
 		frame, err := f.ReadFrame()
 		if err != nil {

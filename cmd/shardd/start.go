@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -76,6 +77,9 @@ func start(c *cobra.Command, cfg *config.Config, table []*config.Setting) error 
 		"version", cli.ReadVersion().String())
 	if url := n.ConsoleURL(); url != "" {
 		log.Info("web console", "url", url)
+	}
+	if addr := n.EtcdAddr(); addr != "" {
+		log.Info("serving etcd's API", "address", addr, "keyspace", cmp.Or(cfg.EtcdKeyspace, "chosen by host name or credentials"))
 	}
 	endWatch := supervisorOf(os.Getenv, os.Getpid(), log).watch(c.Context(), n.Addr(), cfg.StopTimeout, n.Alive)
 	err = n.Run(c.Context())

@@ -1,6 +1,7 @@
 package intake
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 	"net"
@@ -30,6 +31,9 @@ type Config struct {
 	Remedy     string
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
+
+	// Subsystem is the second word in the names of the metrics. Default: node.
+	Subsystem string
 
 	// Accounts bounds the connections of each client; nil: it does not.
 	Accounts Accounts
@@ -145,6 +149,25 @@ func (l *Listener) Gone(from string, still time.Duration) bool {
 	}
 	_ = c.Conn.Close() // the server finds out, and closes the rest
 	return true
+}
+
+// Confirm is for an accepted connection that carries another protocol than HTTP/2, whose first request the Listener cannot see. It
+// returns why the client may not have the connection. The server then tells the client, and closes the connection.
+func (l *Listener) Confirm(accepted net.Conn) error {
+	c := accepted.(*conn)
+	if l.asked(c, false) {
+		return nil
+	}
+	l.giveUp(c)
+	l.mu.Lock()
+	why := c.over
+	l.mu.Unlock()
+	if why == nil {
+		l.turnedAway()
+		return errTurnedAway
+	}
+	l.cfg.Accounts.Refused(why, 0)
+	return why
 }
 
 // admit finds room for a connection. The one that it returns has to make way.
@@ -407,15 +430,16 @@ func (l *Listener) giveUp(c *conn) bool {
 type metrics struct{ refused prometheus.Counter }
 
 func (m *metrics) init(l *Listener, reg prometheus.Registerer) {
+	prefix := "shardd_" + cmp.Or(l.cfg.Subsystem, "node")
 	m.refused = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "shardd_node_refused_connections_total", Help: "Connections closed because the limit on client connections was reached.",
+		Name: prefix + "_refused_connections_total", Help: "Connections closed because the limit on client connections was reached.",
 	})
 	if reg == nil {
 		return
 	}
 	connections := func(from string, n func() int) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "shardd_node_connections", Help: "Open connections to the node, by kind of caller.",
+			Name: prefix + "_connections", Help: "Open connections to the node, by kind of caller.",
 			ConstLabels: prometheus.Labels{"from": from},
 		}, func() float64 {
 			l.mu.Lock()
@@ -423,14 +447,16 @@ func (m *metrics) init(l *Listener, reg prometheus.Registerer) {
 			return float64(n())
 		})
 	}
+	if l.cfg.Subsystem == "" { // other ports are not for nodes
+		reg.MustRegister(connections("nodes", func() int { return l.mu.nodes }))
+	}
 	reg.MustRegister(m.refused,
 		connections("clients", func() int { return l.mu.clients + len(l.mu.trials) }),
-		connections("nodes", func() int { return l.mu.nodes }),
 		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "shardd_node_unfinished_message_bytes", Help: "Total declared size of the large messages that are still " +
+			Name: prefix + "_unfinished_message_bytes", Help: "Total declared size of the large messages that are still " +
 				"being received.",
 		}, func() float64 { return float64(l.messages.used.Load()) }),
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "shardd_node_refused_messages_total", Help: "Large messages refused because too many others were being received.",
+			Name: prefix + "_refused_messages_total", Help: "Large messages refused because too many others were being received.",
 		}, func() float64 { return float64(l.messages.refused.Load()) }))
 }

@@ -4984,8 +4984,10 @@ func (x *PingRequest) GetClusterId() []byte {
 type PingResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	WallUnixMicros int64                  `protobuf:"varint,1,opt,name=wall_unix_micros,json=wallUnixMicros,proto3" json:"wall_unix_micros,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Not set if the node does not serve etcd's API.
+	Etcd          *EtcdPort `protobuf:"bytes,2,opt,name=etcd,proto3" json:"etcd,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PingResponse) Reset() {
@@ -5023,6 +5025,85 @@ func (x *PingResponse) GetWallUnixMicros() int64 {
 		return x.WallUnixMicros
 	}
 	return 0
+}
+
+func (x *PingResponse) GetEtcd() *EtcdPort {
+	if x != nil {
+		return x.Etcd
+	}
+	return nil
+}
+
+// EtcdPort describes the port at which a node serves etcd's API.
+type EtcdPort struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The host:port at which clients reach it.
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	// The keyspace that the port is bound to, if any.
+	Keyspace string `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// Whether the port accepts connections with TLS, and without it.
+	Tls           bool `protobuf:"varint,3,opt,name=tls,proto3" json:"tls,omitempty"`
+	Plain         bool `protobuf:"varint,4,opt,name=plain,proto3" json:"plain,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EtcdPort) Reset() {
+	*x = EtcdPort{}
+	mi := &file_shardd_v1_internal_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EtcdPort) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EtcdPort) ProtoMessage() {}
+
+func (x *EtcdPort) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_internal_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EtcdPort.ProtoReflect.Descriptor instead.
+func (*EtcdPort) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_internal_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *EtcdPort) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *EtcdPort) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *EtcdPort) GetTls() bool {
+	if x != nil {
+		return x.Tls
+	}
+	return false
+}
+
+func (x *EtcdPort) GetPlain() bool {
+	if x != nil {
+		return x.Plain
+	}
+	return false
 }
 
 var File_shardd_v1_internal_proto protoreflect.FileDescriptor
@@ -5514,9 +5595,15 @@ const file_shardd_v1_internal_proto_rawDesc = "" +
 	"\x06leader\x18\x05 \x01(\x04R\x06leader\",\n" +
 	"\vPingRequest\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x01 \x01(\fR\tclusterId\"8\n" +
+	"cluster_id\x18\x01 \x01(\fR\tclusterId\"a\n" +
 	"\fPingResponse\x12(\n" +
-	"\x10wall_unix_micros\x18\x01 \x01(\x03R\x0ewallUnixMicros2\xd7\r\n" +
+	"\x10wall_unix_micros\x18\x01 \x01(\x03R\x0ewallUnixMicros\x12'\n" +
+	"\x04etcd\x18\x02 \x01(\v2\x13.shardd.v1.EtcdPortR\x04etcd\"h\n" +
+	"\bEtcdPort\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1a\n" +
+	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x10\n" +
+	"\x03tls\x18\x03 \x01(\bR\x03tls\x12\x14\n" +
+	"\x05plain\x18\x04 \x01(\bR\x05plain2\xd7\r\n" +
 	"\x0fInternalService\x12:\n" +
 	"\x05Adopt\x12\x17.shardd.v1.AdoptRequest\x1a\x18.shardd.v1.AdoptResponse\x12U\n" +
 	"\x0eCreateReplicas\x12 .shardd.v1.CreateReplicasRequest\x1a!.shardd.v1.CreateReplicasResponse\x127\n" +
@@ -5559,7 +5646,7 @@ func file_shardd_v1_internal_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_internal_proto_rawDescData
 }
 
-var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_shardd_v1_internal_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_shardd_v1_internal_proto_goTypes = []any{
 	(*Memory)(nil),                 // 0: shardd.v1.Memory
 	(*Life)(nil),                   // 1: shardd.v1.Life
@@ -5625,19 +5712,20 @@ var file_shardd_v1_internal_proto_goTypes = []any{
 	(*EndFreezeResponse)(nil),      // 61: shardd.v1.EndFreezeResponse
 	(*PingRequest)(nil),            // 62: shardd.v1.PingRequest
 	(*PingResponse)(nil),           // 63: shardd.v1.PingResponse
-	nil,                            // 64: shardd.v1.AdoptRequest.AddressesEntry
-	nil,                            // 65: shardd.v1.JoinRequest.LabelsEntry
-	nil,                            // 66: shardd.v1.JoinResponse.AddressesEntry
-	nil,                            // 67: shardd.v1.ReportRequest.LabelsEntry
-	nil,                            // 68: shardd.v1.ReportResponse.AddressesEntry
-	nil,                            // 69: shardd.v1.InventoryResponse.AddressesEntry
-	nil,                            // 70: shardd.v1.InventoryResponse.LabelsEntry
-	(*Versions)(nil),               // 71: shardd.v1.Versions
-	(*Load)(nil),                   // 72: shardd.v1.Load
-	(*TLS)(nil),                    // 73: shardd.v1.TLS
-	(*ReplicaStatus)(nil),          // 74: shardd.v1.ReplicaStatus
-	(*HotKey)(nil),                 // 75: shardd.v1.HotKey
-	(*SnapshotProgress)(nil),       // 76: shardd.v1.SnapshotProgress
+	(*EtcdPort)(nil),               // 64: shardd.v1.EtcdPort
+	nil,                            // 65: shardd.v1.AdoptRequest.AddressesEntry
+	nil,                            // 66: shardd.v1.JoinRequest.LabelsEntry
+	nil,                            // 67: shardd.v1.JoinResponse.AddressesEntry
+	nil,                            // 68: shardd.v1.ReportRequest.LabelsEntry
+	nil,                            // 69: shardd.v1.ReportResponse.AddressesEntry
+	nil,                            // 70: shardd.v1.InventoryResponse.AddressesEntry
+	nil,                            // 71: shardd.v1.InventoryResponse.LabelsEntry
+	(*Versions)(nil),               // 72: shardd.v1.Versions
+	(*Load)(nil),                   // 73: shardd.v1.Load
+	(*TLS)(nil),                    // 74: shardd.v1.TLS
+	(*ReplicaStatus)(nil),          // 75: shardd.v1.ReplicaStatus
+	(*HotKey)(nil),                 // 76: shardd.v1.HotKey
+	(*SnapshotProgress)(nil),       // 77: shardd.v1.SnapshotProgress
 }
 var file_shardd_v1_internal_proto_depIdxs = []int32{
 	1,  // 0: shardd.v1.Memory.lives:type_name -> shardd.v1.Life
@@ -5653,84 +5741,85 @@ var file_shardd_v1_internal_proto_depIdxs = []int32{
 	13, // 10: shardd.v1.StreamResponse.staged:type_name -> shardd.v1.SnapshotStaged
 	14, // 11: shardd.v1.StreamResponse.installed:type_name -> shardd.v1.SnapshotInstalled
 	15, // 12: shardd.v1.AdoptRequest.meta_data:type_name -> shardd.v1.KeyValue
-	64, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
-	71, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
-	65, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
-	71, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
-	66, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
-	71, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
-	67, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
+	65, // 13: shardd.v1.AdoptRequest.addresses:type_name -> shardd.v1.AdoptRequest.AddressesEntry
+	72, // 14: shardd.v1.AdoptRequest.versions:type_name -> shardd.v1.Versions
+	66, // 15: shardd.v1.JoinRequest.labels:type_name -> shardd.v1.JoinRequest.LabelsEntry
+	72, // 16: shardd.v1.JoinRequest.versions:type_name -> shardd.v1.Versions
+	67, // 17: shardd.v1.JoinResponse.addresses:type_name -> shardd.v1.JoinResponse.AddressesEntry
+	72, // 18: shardd.v1.JoinResponse.versions:type_name -> shardd.v1.Versions
+	68, // 19: shardd.v1.ReportRequest.labels:type_name -> shardd.v1.ReportRequest.LabelsEntry
 	23, // 20: shardd.v1.ReportRequest.replicas:type_name -> shardd.v1.ReplicaReport
-	72, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
-	71, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
-	73, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
-	72, // 24: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
-	68, // 25: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
-	71, // 26: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
-	74, // 27: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
+	73, // 21: shardd.v1.ReportRequest.load:type_name -> shardd.v1.Load
+	72, // 22: shardd.v1.ReportRequest.versions:type_name -> shardd.v1.Versions
+	74, // 23: shardd.v1.ReportRequest.tls:type_name -> shardd.v1.TLS
+	73, // 24: shardd.v1.ReplicaReport.load:type_name -> shardd.v1.Load
+	69, // 25: shardd.v1.ReportResponse.addresses:type_name -> shardd.v1.ReportResponse.AddressesEntry
+	72, // 26: shardd.v1.ReportResponse.versions:type_name -> shardd.v1.Versions
+	75, // 27: shardd.v1.ReplicaResponse.status:type_name -> shardd.v1.ReplicaStatus
 	29, // 28: shardd.v1.ChangeReplicasRequest.changes:type_name -> shardd.v1.ReplicaChange
 	36, // 29: shardd.v1.ChecksumResponse.spans:type_name -> shardd.v1.SpanSum
-	75, // 30: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
+	76, // 30: shardd.v1.ShardKeysResponse.keys:type_name -> shardd.v1.HotKey
 	15, // 31: shardd.v1.RecoverReplicaRequest.meta_data:type_name -> shardd.v1.KeyValue
 	58, // 32: shardd.v1.InventoryResponse.replicas:type_name -> shardd.v1.LocalReplica
-	69, // 33: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
-	70, // 34: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
-	76, // 35: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
-	16, // 36: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
-	18, // 37: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
-	20, // 38: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
-	22, // 39: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
-	25, // 40: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
-	27, // 41: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
-	30, // 42: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
-	32, // 43: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
-	34, // 44: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
-	37, // 45: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
-	38, // 46: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
-	40, // 47: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
-	42, // 48: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
-	44, // 49: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
-	46, // 50: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
-	48, // 51: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
-	60, // 52: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
-	50, // 53: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
-	52, // 54: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
-	54, // 55: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
-	56, // 56: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
-	4,  // 57: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
-	2,  // 58: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
-	62, // 59: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
-	6,  // 60: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
-	17, // 61: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
-	19, // 62: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
-	21, // 63: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
-	24, // 64: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
-	26, // 65: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
-	28, // 66: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
-	31, // 67: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
-	33, // 68: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
-	35, // 69: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
-	59, // 70: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
-	39, // 71: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
-	41, // 72: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
-	43, // 73: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
-	45, // 74: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
-	47, // 75: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
-	49, // 76: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
-	61, // 77: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
-	51, // 78: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
-	53, // 79: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
-	55, // 80: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
-	57, // 81: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
-	5,  // 82: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
-	3,  // 83: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
-	63, // 84: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
-	10, // 85: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
-	61, // [61:86] is the sub-list for method output_type
-	36, // [36:61] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	70, // 33: shardd.v1.InventoryResponse.addresses:type_name -> shardd.v1.InventoryResponse.AddressesEntry
+	71, // 34: shardd.v1.InventoryResponse.labels:type_name -> shardd.v1.InventoryResponse.LabelsEntry
+	77, // 35: shardd.v1.SnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
+	64, // 36: shardd.v1.PingResponse.etcd:type_name -> shardd.v1.EtcdPort
+	16, // 37: shardd.v1.InternalService.Adopt:input_type -> shardd.v1.AdoptRequest
+	18, // 38: shardd.v1.InternalService.CreateReplicas:input_type -> shardd.v1.CreateReplicasRequest
+	20, // 39: shardd.v1.InternalService.Join:input_type -> shardd.v1.JoinRequest
+	22, // 40: shardd.v1.InternalService.Report:input_type -> shardd.v1.ReportRequest
+	25, // 41: shardd.v1.InternalService.Replica:input_type -> shardd.v1.ReplicaRequest
+	27, // 42: shardd.v1.InternalService.Transfer:input_type -> shardd.v1.TransferRequest
+	30, // 43: shardd.v1.InternalService.ChangeReplicas:input_type -> shardd.v1.ChangeReplicasRequest
+	32, // 44: shardd.v1.InternalService.Verify:input_type -> shardd.v1.VerifyRequest
+	34, // 45: shardd.v1.InternalService.Checksum:input_type -> shardd.v1.ChecksumRequest
+	37, // 46: shardd.v1.InternalService.Snapshots:input_type -> shardd.v1.SnapshotsRequest
+	38, // 47: shardd.v1.InternalService.SplitShard:input_type -> shardd.v1.SplitShardRequest
+	40, // 48: shardd.v1.InternalService.FreezeShard:input_type -> shardd.v1.FreezeShardRequest
+	42, // 49: shardd.v1.InternalService.FreezeState:input_type -> shardd.v1.FreezeStateRequest
+	44, // 50: shardd.v1.InternalService.CommitMerge:input_type -> shardd.v1.CommitMergeRequest
+	46, // 51: shardd.v1.InternalService.AbortMerge:input_type -> shardd.v1.AbortMergeRequest
+	48, // 52: shardd.v1.InternalService.MergeDecision:input_type -> shardd.v1.MergeDecisionRequest
+	60, // 53: shardd.v1.InternalService.EndFreeze:input_type -> shardd.v1.EndFreezeRequest
+	50, // 54: shardd.v1.InternalService.ShardKeys:input_type -> shardd.v1.ShardKeysRequest
+	52, // 55: shardd.v1.InternalService.RecoverReplica:input_type -> shardd.v1.RecoverReplicaRequest
+	54, // 56: shardd.v1.InternalService.FenceStores:input_type -> shardd.v1.FenceStoresRequest
+	56, // 57: shardd.v1.InternalService.Inventory:input_type -> shardd.v1.InventoryRequest
+	4,  // 58: shardd.v1.InternalService.Recall:input_type -> shardd.v1.RecallRequest
+	2,  // 59: shardd.v1.InternalService.Forgotten:input_type -> shardd.v1.ForgottenRequest
+	62, // 60: shardd.v1.InternalService.Ping:input_type -> shardd.v1.PingRequest
+	6,  // 61: shardd.v1.SnapshotService.Stream:input_type -> shardd.v1.StreamRequest
+	17, // 62: shardd.v1.InternalService.Adopt:output_type -> shardd.v1.AdoptResponse
+	19, // 63: shardd.v1.InternalService.CreateReplicas:output_type -> shardd.v1.CreateReplicasResponse
+	21, // 64: shardd.v1.InternalService.Join:output_type -> shardd.v1.JoinResponse
+	24, // 65: shardd.v1.InternalService.Report:output_type -> shardd.v1.ReportResponse
+	26, // 66: shardd.v1.InternalService.Replica:output_type -> shardd.v1.ReplicaResponse
+	28, // 67: shardd.v1.InternalService.Transfer:output_type -> shardd.v1.TransferResponse
+	31, // 68: shardd.v1.InternalService.ChangeReplicas:output_type -> shardd.v1.ChangeReplicasResponse
+	33, // 69: shardd.v1.InternalService.Verify:output_type -> shardd.v1.VerifyResponse
+	35, // 70: shardd.v1.InternalService.Checksum:output_type -> shardd.v1.ChecksumResponse
+	59, // 71: shardd.v1.InternalService.Snapshots:output_type -> shardd.v1.SnapshotsResponse
+	39, // 72: shardd.v1.InternalService.SplitShard:output_type -> shardd.v1.SplitShardResponse
+	41, // 73: shardd.v1.InternalService.FreezeShard:output_type -> shardd.v1.FreezeShardResponse
+	43, // 74: shardd.v1.InternalService.FreezeState:output_type -> shardd.v1.FreezeStateResponse
+	45, // 75: shardd.v1.InternalService.CommitMerge:output_type -> shardd.v1.CommitMergeResponse
+	47, // 76: shardd.v1.InternalService.AbortMerge:output_type -> shardd.v1.AbortMergeResponse
+	49, // 77: shardd.v1.InternalService.MergeDecision:output_type -> shardd.v1.MergeDecisionResponse
+	61, // 78: shardd.v1.InternalService.EndFreeze:output_type -> shardd.v1.EndFreezeResponse
+	51, // 79: shardd.v1.InternalService.ShardKeys:output_type -> shardd.v1.ShardKeysResponse
+	53, // 80: shardd.v1.InternalService.RecoverReplica:output_type -> shardd.v1.RecoverReplicaResponse
+	55, // 81: shardd.v1.InternalService.FenceStores:output_type -> shardd.v1.FenceStoresResponse
+	57, // 82: shardd.v1.InternalService.Inventory:output_type -> shardd.v1.InventoryResponse
+	5,  // 83: shardd.v1.InternalService.Recall:output_type -> shardd.v1.RecallResponse
+	3,  // 84: shardd.v1.InternalService.Forgotten:output_type -> shardd.v1.ForgottenResponse
+	63, // 85: shardd.v1.InternalService.Ping:output_type -> shardd.v1.PingResponse
+	10, // 86: shardd.v1.SnapshotService.Stream:output_type -> shardd.v1.StreamResponse
+	62, // [62:87] is the sub-list for method output_type
+	37, // [37:62] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_internal_proto_init() }
@@ -5757,7 +5846,7 @@ func file_shardd_v1_internal_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_internal_proto_rawDesc), len(file_shardd_v1_internal_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   71,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

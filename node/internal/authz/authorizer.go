@@ -11,9 +11,9 @@
 //	redact.go       which keys in the response must be hidden?
 //	audit.go        must the call be recorded?
 //
-// stream.go applies the same checks to long calls, and http.go and console.go to the HTTP server. document.go holds this
-// node's copy of the access document, and distributor.go spreads new versions. While the cluster has no access document,
-// every caller that can connect may do everything.
+// stream.go applies the same checks to long calls, http.go and console.go to the HTTP server, and keyspace.go to the port for
+// etcd's clients. document.go holds this node's copy of the access document, and distributor.go spreads new versions. While
+// the cluster has no access document, every caller that can connect may do everything.
 package authz
 
 import (
@@ -79,6 +79,8 @@ type Authorizer struct {
 	seed   maphash.Seed             // for the hashes that replace hidden keys
 	member atomic.Pointer[Member]   // nil until Attach
 	doc    atomic.Pointer[Document] // the document in force; nil if there is none
+
+	keyspaceStreams sync.Map // the set of open *keyspaceStream
 
 	installing sync.Mutex // serializes changes of doc, and guards early
 	early      []byte     // the last document that another node sent before Attach

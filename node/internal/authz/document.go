@@ -80,11 +80,12 @@ func (a *Authorizer) loadDocument() {
 	a.enforce(d)
 }
 
-// enforce puts a document in force, applies its limits, and closes the connections whose certificates it revokes.
+// enforce puts a document in force, applies its limits, and ends the connections and streams that it revokes.
 func (a *Authorizer) enforce(d *Document) {
 	a.doc.Store(d)
 	a.Quotas.use(d.Set)
 	a.cfg.TLS.Revoke(func(c *x509.Certificate) bool { return d.Set.RevokedSerial(pki.Serial(c)) })
+	a.recheckKeyspaceStreams()
 }
 
 // Attach tells the Authorizer that the node is a member of a cluster. It installs a document that arrived earlier.

@@ -1,203 +1,196 @@
-// Package etcdapi serves etcd's v3 API on a port of its own. It finds the keyspace of each call and passes the call to package
-// keyspace, which holds all state.
+// Package etcdapi serves etcd's v3 API on a port of its own, as gRPC and as JSON. It finds the keyspace of each call, has package
+// authz check the caller, and passes the call to package keyspace. It stores nothing. docs/reference/etcd-api.md describes what
+// clients see.
+//
+//	server.go       the life cycle of the port
+//	conn.go         accepting a connection, and handing it to the gRPC or the HTTP server
+//	methods.go      the table of all RPCs: the rights that each needs, or why it is refused
+//	call.go         the interceptors, which every call passes
+//	route.go        the choice of the keyspace
+//	unread.go       the memory of responses that the client has not read yet
+//	kv.go           the KV, Watch and Lease services
+//	maintenance.go  Status, Alarm, Defragment and authentication
+//	members.go      MemberList
+//	http.go         the HTTP server: the JSON gateway, /version and the probes
+//	local.go        the calls of the JSON gateway
+//	metrics.go      the metrics
 package etcdapi
 
 import (
 	"context"
-	"errors"
-	"io"
+	"log/slog"
 	"math"
 	"net"
+	"net/http"
+	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/keepalive"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/transport"
 )
 
 // Version is the release of etcd whose API the port serves.
 const Version = "3.7.0"
 
-// Config holds the dependencies of a Server.
+// Config holds the dependencies and limits of a Server. All fields but TLS are required.
 type Config struct {
-	// Member returns the node's id and keyspaces, or an Unavailable status while the node does not serve.
-	Member func() (base.StoreID, *keyspace.Service, error)
-	// Keyspace is the keyspace that the port is bound to.
-	Keyspace string
+	// Listener is the bound port. The Server closes it.
+	Listener net.Listener
+	// Port says how clients reach the port, and which keyspace it is bound to.
+	Port *pb.EtcdPort
+	// Member returns the parts of the node, or an Unavailable status while the node does not serve.
+	Member func() (Member, error)
+	// Enrolled is closed once the node belongs to a cluster, and Serving once Member first succeeds.
+	Enrolled, Serving <-chan struct{}
+
+	TLS        *transport.TLS
+	Authorizer *authz.Authorizer
+	Limits     Limits
+
+	// Health, Livez and Readyz report the state of the node.
+	Health        healthpb.HealthServer
+	Livez, Readyz transport.Probe
+
+	Logger     *slog.Logger
+	Registerer prometheus.Registerer
 }
+
+// Member holds the parts of a node that belongs to a cluster.
+type Member struct {
+	Node      base.StoreID
+	Address   string // at which other nodes reach this node
+	Keyspaces *keyspace.Service
+	Peers     Peers
+}
+
+// Limits bounds what all clients of the port use together.
+type Limits struct {
+	Connections int
+	// MoreConnections tells an operator how to raise Connections.
+	MoreConnections string
+	// Calls is the number of concurrent calls on one connection. Further calls wait at the client.
+	Calls uint32
+	// MessageBytes bounds the large gRPC requests that are being received or served. It bounds the JSON requests separately.
+	MessageBytes int64
+	// UnreadBytes bounds the large messages of streams that clients have not read yet.
+	UnreadBytes int64
+}
+
+const (
+	// maxMessageBytes bounds any request. As in etcd, it is above the limit for writes, so that most of the writes that are too large
+	// get etcd's own error.
+	maxMessageBytes = keyspace.MaxRequestBytes + 512<<10
+	// maxHeaderBytes bounds the headers of a call.
+	maxHeaderBytes = 64 << 10
+	// streamWindow is how much of a stream may arrive before its handler reads it. gRPC widens it for a larger message.
+	streamWindow = 128 << 10
+	// ioBuffer is the size of the read and the write buffer of a connection. One API server opens about 60 connections.
+	ioBuffer = 32 << 10
+)
 
 // Server serves one port.
 type Server struct {
-	etcdpb.UnimplementedMaintenanceServer
 	etcdpb.UnsafeKVServer
 	etcdpb.UnsafeWatchServer
 	etcdpb.UnsafeLeaseServer
+	// The interceptors refuse the RPCs that Server does not implement.
+	etcdpb.UnimplementedMaintenanceServer
+	etcdpb.UnimplementedClusterServer
+	etcdpb.UnimplementedAuthServer
 
-	cfg  Config
-	grpc *grpc.Server
+	cfg     Config
+	intake  *intake.Listener
+	grpc    *grpc.Server
+	web     *http.Server
+	methods map[string]*method // by full name
+	unknown *method
+	metrics *metrics
+	members memberCache
+	unread  *unreadBudget
+	bodies  bodyBudget
+
+	stopped  context.Context // its end closes all connections
+	stop     context.CancelFunc
+	draining context.Context // its end closes the listener, and ends all streams
+	drain    context.CancelFunc
+	webConns sync.WaitGroup
 }
 
-// New returns a Server that serves nothing before Serve.
-func New(cfg Config) *Server {
-	s := &Server{cfg: cfg}
-	s.grpc = grpc.NewServer(
-		grpc.MaxRecvMsgSize(keyspace.MaxRequestBytes+512<<10), grpc.MaxSendMsgSize(math.MaxInt32), grpc.WaitForHandlers(true),
-		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
-	)
-	etcdpb.RegisterKVServer(s.grpc, s)
-	etcdpb.RegisterWatchServer(s.grpc, s)
-	etcdpb.RegisterLeaseServer(s.grpc, s)
-	etcdpb.RegisterMaintenanceServer(s.grpc, s)
-	return s
-}
-
-// Serve serves a listener until Stop is called.
-func (s *Server) Serve(l net.Listener) error {
-	if err := s.grpc.Serve(l); !errors.Is(err, grpc.ErrServerStopped) {
-		return err
-	}
-	return nil
-}
-
-// Stop closes all connections, and waits for the calls in flight.
-func (s *Server) Stop() { s.grpc.Stop() }
-
-// call is where a call goes.
-type call struct {
-	node      base.StoreID
-	keyspaces *keyspace.Service
-	name      string
-}
-
-func (s *Server) admit(context.Context) (c call, err error) {
-	c.name = s.cfg.Keyspace
-	c.node, c.keyspaces, err = s.cfg.Member()
-	return c, err
-}
-
-// unary serves a call with a method of keyspace.Service.
-func unary[Req, Resp any](ctx context.Context, s *Server, req Req,
-	method func(*keyspace.Service, context.Context, string, Req) (Resp, error)) (none Resp, err error) {
-	c, err := s.admit(ctx)
-	if err != nil {
-		return none, err
-	}
-	return method(c.keyspaces, ctx, c.name, req)
-}
-
-// Range implements etcd's KV service.
-func (s *Server) Range(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
-	c, err := s.admit(ctx)
-	if err != nil {
-		return nil, err
-	}
-	var memory keyspace.Reservation
-	defer memory.Release()
-	return c.keyspaces.Range(ctx, c.name, r, &memory)
-}
-
-// RangeStream implements etcd's KV service.
-func (s *Server) RangeStream(r *etcdpb.RangeRequest, stream etcdpb.KV_RangeStreamServer) error {
-	c, err := s.admit(stream.Context())
-	if err != nil {
-		return err
-	}
-	return c.keyspaces.RangeStream(stream.Context(), c.name, r, func(part *etcdpb.RangeResponse) error {
-		return stream.Send(&etcdpb.RangeStreamResponse{RangeResponse: part})
+// New returns a Server that serves nothing before Serve. The caller must call Stop.
+func New(cfg Config) (*Server, error) {
+	s := &Server{cfg: cfg, metrics: newMetrics(cfg.Registerer), unread: newUnreadBudget(cfg.Limits.UnreadBytes)}
+	s.bodies.limit = cfg.Limits.MessageBytes
+	s.stopped, s.stop = context.WithCancel(context.Background())
+	s.draining, s.drain = context.WithCancel(s.stopped)
+	s.intake = intake.Listen(cfg.Listener, intake.Config{
+		Conns: cfg.Limits.Connections, Remedy: cfg.Limits.MoreConnections, Accounts: cfg.Authorizer.Quotas, Opened: true,
+		MessageBytes: cfg.Limits.MessageBytes, MaxMessage: maxMessageBytes, UserTimeout: transport.ClientUserTimeout,
+		Node: func(string) bool { return false }, Logger: cfg.Logger, Registerer: cfg.Registerer, Subsystem: "etcd",
 	})
-}
-
-// Txn implements etcd's KV service.
-func (s *Server) Txn(ctx context.Context, r *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	c, err := s.admit(ctx)
+	s.grpc = grpc.NewServer(append(transport.ServerOptions(),
+		grpc.Creds(opened{}), grpc.UnaryInterceptor(s.unary), grpc.StreamInterceptor(s.stream),
+		grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return errUnknownMethod }),
+		grpc.MaxRecvMsgSize(maxMessageBytes), grpc.MaxSendMsgSize(math.MaxInt32), grpc.MaxHeaderListSize(maxHeaderBytes),
+		grpc.MaxConcurrentStreams(cfg.Limits.Calls), grpc.InitialWindowSize(streamWindow),
+		grpc.ReadBufferSize(ioBuffer), grpc.WriteBufferSize(ioBuffer), grpc.WaitForHandlers(true),
+	)...)
+	err := s.register()
+	if err == nil {
+		s.web, err = s.newHTTP()
+	}
 	if err != nil {
+		s.stop()
+		s.grpc.Stop()
 		return nil, err
 	}
-	var memory keyspace.Reservation
-	defer memory.Release()
-	return c.keyspaces.Txn(ctx, c.name, r, &memory)
+	return s, nil
 }
 
-// Put implements etcd's KV service.
-func (s *Server) Put(ctx context.Context, r *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).Put)
-}
-
-// DeleteRange implements etcd's KV service.
-func (s *Server) DeleteRange(ctx context.Context, r *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).DeleteRange)
-}
-
-// Compact implements etcd's KV service.
-func (s *Server) Compact(ctx context.Context, r *etcdpb.CompactionRequest) (*etcdpb.CompactionResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).Compact)
-}
-
-// Watch implements etcd's Watch service.
-func (s *Server) Watch(stream etcdpb.Watch_WatchServer) error {
-	c, err := s.admit(stream.Context())
+// Serve serves the port until Drain or Stop is called.
+func (s *Server) Serve() error {
+	toGRPC, toWeb := newHandover(s.intake.Addr()), newHandover(s.intake.Addr())
+	var wg sync.WaitGroup
+	defer wg.Wait()
+	// A server returns an error only once it has closed its listener itself.
+	wg.Go(func() { _ = s.grpc.Serve(toGRPC) })
+	wg.Go(func() { _ = s.web.Serve(toWeb) })
+	err := s.accept(func(raw net.Conn) { wg.Go(func() { s.open(raw, toGRPC, toWeb) }) })
 	if err != nil {
-		return err
+		toGRPC.Close()
+		toWeb.Close()
 	}
-	return c.keyspaces.Watch(stream.Context(), c.name, stream)
+	return err
 }
 
-// LeaseGrant implements etcd's Lease service.
-func (s *Server) LeaseGrant(ctx context.Context, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).LeaseGrant)
+// Drain stops gracefully. It accepts no more calls, ends all streams with Unavailable, and waits for the other calls. After limit,
+// it closes the connections that are still open.
+func (s *Server) Drain(limit time.Duration) {
+	s.drain()
+	_ = s.intake.Close() // Stop may have closed it
+	defer time.AfterFunc(limit, s.stop).Stop()
+	var wg sync.WaitGroup
+	wg.Go(s.grpc.GracefulStop)
+	_ = s.web.Shutdown(s.stopped) // it fails only after the limit
+	wg.Wait()
 }
 
-// LeaseRevoke implements etcd's Lease service.
-func (s *Server) LeaseRevoke(ctx context.Context, r *etcdpb.LeaseRevokeRequest) (*etcdpb.LeaseRevokeResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).LeaseRevoke)
+// Stop closes all connections, and waits until their handlers have returned.
+func (s *Server) Stop() {
+	s.stop()
+	_ = s.intake.Close() // Drain may have closed it
+	s.grpc.Stop()
+	_ = s.web.Close() // closing a handover cannot fail
+	s.webConns.Wait()
 }
 
-// LeaseKeepAlive implements etcd's Lease service.
-func (s *Server) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) error {
-	for {
-		req, err := stream.Recv()
-		if errors.Is(err, io.EOF) {
-			return nil
-		} else if err != nil {
-			return err
-		}
-		resp, err := unary(stream.Context(), s, req, (*keyspace.Service).LeaseRenew)
-		if err != nil {
-			return err
-		}
-		if err := stream.Send(resp); err != nil {
-			return err
-		}
-	}
-}
-
-// LeaseTimeToLive implements etcd's Lease service.
-func (s *Server) LeaseTimeToLive(ctx context.Context, r *etcdpb.LeaseTimeToLiveRequest) (*etcdpb.LeaseTimeToLiveResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).LeaseTimeToLive)
-}
-
-// LeaseLeases implements etcd's Lease service.
-func (s *Server) LeaseLeases(ctx context.Context, r *etcdpb.LeaseLeasesRequest) (*etcdpb.LeaseLeasesResponse, error) {
-	return unary(ctx, s, r, (*keyspace.Service).LeaseLeases)
-}
-
-// Status implements etcd's Maintenance service.
-func (s *Server) Status(ctx context.Context, _ *etcdpb.StatusRequest) (*etcdpb.StatusResponse, error) {
-	c, err := s.admit(ctx)
-	if err != nil {
-		return nil, err
-	}
-	info, err := c.keyspaces.Status(ctx, c.name)
-	if err != nil {
-		return nil, err
-	}
-	return &etcdpb.StatusResponse{
-		Header:  &etcdpb.ResponseHeader{ClusterId: info.ClusterID, MemberId: uint64(c.node), Revision: info.Revision, RaftTerm: info.Term},
-		Version: Version, StorageVersion: Version, Leader: uint64(info.Sequencer), RaftTerm: info.Term,
-		RaftIndex: uint64(info.Revision), RaftAppliedIndex: uint64(info.Revision),
-		DbSize: info.Bytes, DbSizeInUse: info.Bytes, DbSizeQuota: info.QuotaBytes, DowngradeInfo: &etcdpb.DowngradeInfo{},
-	}, nil
-}
+// LastRefusal returns when the port last refused a connection because it had too many, or the zero time.
+func (s *Server) LastRefusal() time.Time { return s.intake.Refused() }

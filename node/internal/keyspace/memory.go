@@ -74,6 +74,8 @@ const watchAllowance = 64 << 10
 type budget struct {
 	limit int64 // of each pool
 	used  [pools]atomic.Int64
+
+	shortages atomic.Uint64 // the requests that found no room
 }
 
 // Reservation is the memory that one request holds. The zero value holds nothing. It is not safe for concurrent use.
@@ -111,6 +113,7 @@ func (r *Reservation) take(k *Keyspace, bytes int) error {
 	}
 	if !r.resize(before + int64(bytes)) {
 		r.resize(before)
+		k.service.memory.shortages.Add(1)
 		return errTooManyRequests
 	}
 	return nil
@@ -118,3 +121,17 @@ func (r *Reservation) take(k *Keyspace, bytes int) error {
 
 // Release frees the memory.
 func (r *Reservation) Release() { r.resize(0) }
+
+// Retain changes a reservation to the size of a response that waits for its client. It cannot fail, because the request has been
+// executed. If the response exceeds the budget, later requests are refused instead.
+func (s *Service) Retain(name string, r *Reservation, bytes int) {
+	if r.keyspace == nil {
+		r.keyspace = s.lookUp(name)
+	}
+	if r.keyspace != nil {
+		r.resize(int64(bytes))
+	}
+}
+
+// Shortages returns how often the memory for requests and responses has run out.
+func (s *Service) Shortages() uint64 { return s.memory.shortages.Load() }

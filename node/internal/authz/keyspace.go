@@ -1,0 +1,273 @@
+package authz
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/internal/audit"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/transport"
+)
+
+// The callers at the port for etcd's clients are the principals of the access document. A right to a keyspace is a grant that
+// covers all of base.KeyspacePrefix. Clients compare the texts of etcd's errors, so a denial has etcd's text, and only the audit
+// log has the reason.
+
+// KeyspaceConn identifies the callers on one connection. It is safe for concurrent use.
+type KeyspaceConn struct {
+	a      *Authorizer
+	who    caller.Identity
+	latest atomic.Pointer[KeyspaceCaller] // verifying a token costs more than serving a read
+}
+
+// KeyspaceConn returns the authorizer of a connection.
+func (a *Authorizer) KeyspaceConn(remote transport.Remote, from net.Addr) *KeyspaceConn {
+	who := caller.Identity{Principal: remote.Principal, Node: remote.Node, Encrypted: remote.Encrypted, Host: caller.HostOf(from.String())}
+	if remote.Certificate != nil {
+		who.Serial = pki.Serial(remote.Certificate)
+	}
+	return &KeyspaceConn{a: a, who: who}
+}
+
+// UsesTokens reports whether tokens count on the connection. They are ignored without TLS, and beside a certificate.
+func (c *KeyspaceConn) UsesTokens() bool { return c.who.Encrypted && c.who.Serial == "" }
+
+// KeyspaceCaller is a caller with its rights under one version of the access document. It never changes.
+type KeyspaceCaller struct {
+	authorization
+	conn  *KeyspaceConn
+	doc   *Document
+	token string
+
+	refusal error  // why the caller may do nothing, for the client; nil if it was admitted
+	reason  string // the same for the audit log
+}
+
+var errNeedsCertificate = status.Error(codes.Unauthenticated,
+	"a client certificate is needed, because the cluster has no access document: create one with `shardctl certs client`")
+
+// Identify returns the caller that has sent a token, which may be empty. It returns the same pointer for as long as the token and
+// the rights stay the same.
+func (c *KeyspaceConn) Identify(token string) *KeyspaceCaller {
+	a, doc := c.a, c.a.doc.Load()
+	if k := c.latest.Load(); k != nil && k.doc == doc && k.token == token &&
+		(k.who.TokenExpiry.IsZero() || a.cfg.Clock.Wall().Before(k.who.TokenExpiry)) {
+		return k
+	}
+	k := &KeyspaceCaller{authorization: authorization{who: c.who}, conn: c, doc: doc, token: token}
+	if doc == nil {
+		if c.UsesTokens() {
+			return k.refuse(errNeedsCertificate, errNeedsCertificate)
+		}
+	} else {
+		k.set = doc.Set
+		if err := a.identify(&k.authorization, token, doc); err != nil {
+			return k.refuse(rpctypes.ErrGRPCInvalidAuthToken, err)
+		}
+		if err := k.check("etcd's API", rpcpolicy.Principals); err != nil && k.who.Anonymous() {
+			return k.refuse(rpctypes.ErrGRPCUserEmpty, err)
+		} else if err != nil {
+			return k.refuse(rpctypes.ErrGRPCPermissionDenied, err)
+		}
+	}
+	if err := a.checkRemoved(k.who); err != nil {
+		return k.refuse(rpctypes.ErrGRPCPermissionDenied, err)
+	}
+	c.latest.Store(k)
+	return k
+}
+
+func (k *KeyspaceCaller) refuse(refusal, reason error) *KeyspaceCaller {
+	k.refusal, k.reason = refusal, status.Convert(reason).Message()
+	return k
+}
+
+// Admitted reports whether the access document knows the caller, or the cluster needs no credentials.
+func (k *KeyspaceCaller) Admitted() bool { return k.refusal == nil }
+
+// Admit returns an error and records the denial of the call, unless the caller is admitted.
+func (k *KeyspaceCaller) Admit(call string) error {
+	if k.refusal != nil {
+		k.denied(call, k.reason)
+	}
+	return k.refusal
+}
+
+func (k *KeyspaceCaller) denied(call, reason string) {
+	e := eventOf(k.who, call)
+	e.Outcome, e.Reason = audit.Denied, reason
+	k.conn.a.audit.log.Add(e)
+}
+
+// Rights returns what the caller may do with a keyspace.
+func (k *KeyspaceCaller) Rights(keyspace string) (may access.Verb) {
+	if k.refusal != nil {
+		return 0
+	}
+	prefix := base.KeyspacePrefix(keyspace)
+	for _, verb := range []access.Verb{access.Read, access.Write, access.Watch} {
+		if k.unrestricted() || k.rights.May(verb, prefix, base.PrefixEnd(prefix)) {
+			may |= verb
+		}
+	}
+	return may
+}
+
+// Deny records that the caller lacks rights to a keyspace, and returns the error for the client. If lacks is 0, any right would
+// have been enough.
+func (k *KeyspaceCaller) Deny(call, keyspace string, lacks access.Verb) error {
+	k.denied(call, fmt.Sprintf("%s needs a grant of %s on the prefix %s to use keyspace %s (shardctl access apply)",
+		k.who, cmp.Or(lacks.String(), "read, write or watch"), base.KeyspacePrefix(keyspace), keyspace))
+	return rpctypes.ErrGRPCPermissionDenied
+}
+
+// OnlyKeyspace returns the keyspace that holds all of the caller's grants on keyspaces, or "". It looks only at the access
+// document, so creating or deleting a keyspace never sends a client to another one.
+func (k *KeyspaceCaller) OnlyKeyspace() string {
+	root := []byte(base.KeyspaceRoot)
+	hull, some := k.rights.Hull(access.Keys{From: root, To: base.PrefixEnd(root)})
+	name, _, found := bytes.Cut(bytes.TrimPrefix(hull.From, root), []byte("/"))
+	if !some || !found || base.CheckKeyspaceName(string(name)) != nil ||
+		bytes.Compare(hull.To, base.PrefixEnd(base.KeyspacePrefix(string(name)))) > 0 {
+		return ""
+	}
+	return string(name)
+}
+
+// DenyWithoutGrants is Deny for a caller whose call names no keyspace. It returns nil if the caller has a grant on any keyspace.
+func (k *KeyspaceCaller) DenyWithoutGrants(call string) error {
+	root := []byte(base.KeyspaceRoot)
+	if _, some := k.rights.Hull(access.Keys{From: root, To: base.PrefixEnd(root)}); some || k.unrestricted() {
+		return nil
+	}
+	k.denied(call, fmt.Sprintf("%s has no grant on any keyspace: add one on the prefix %sNAME/ (shardctl access apply)", k.who, root))
+	return rpctypes.ErrGRPCPermissionDenied
+}
+
+// Record writes the outcome of a call on a keyspace to the audit log. revision is 0 if the call names none.
+func (k *KeyspaceCaller) Record(call, keyspace string, revision int64, err error) {
+	e := eventOf(k.who, call)
+	e.Outcome, e.Request = audit.OK, map[string]any{"keyspace": keyspace}
+	if revision != 0 {
+		e.Request["revision"] = revision
+	}
+	if err != nil {
+		e.Outcome = status.Code(err).String()
+	}
+	k.conn.a.audit.log.Add(e)
+}
+
+// Count charges a call to the caller's limits until done is called. req is nil for a stream.
+func (k *KeyspaceCaller) Count(req proto.Message) (done func(), err error) {
+	return k.conn.a.Quotas.call(k.who, req)
+}
+
+// Pace charges a message of a stream to the caller's rate of requests, and waits until the rate allows it. An error would end all
+// watches of the stream.
+func (k *KeyspaceCaller) Pace(ctx context.Context) {
+	for k.who.Node == 0 && ctx.Err() == nil {
+		allowed, pause := k.conn.a.Quotas.table.Account(countedAs(k.who)).Request(1)
+		if allowed > 0 {
+			return
+		}
+		ctxutil.Sleep(ctx, pause)
+	}
+}
+
+var errTokenNeedsTLS = status.Error(codes.FailedPrecondition, "a token is accepted only over TLS: use an https:// endpoint")
+
+// Authenticate checks a user and a password, which must be a token of that user. It returns what the client is to send as its
+// token from now on.
+func (c *KeyspaceConn) Authenticate(call, user, password string) (token string, err error) {
+	k := c.Identify(password)
+	switch {
+	case k.doc == nil:
+		return "", rpctypes.ErrGRPCAuthNotEnabled // etcd's clients then go on without a token
+	case !c.who.Encrypted:
+		k.denied(call, status.Convert(errTokenNeedsTLS).Message())
+		return "", errTokenNeedsTLS
+	case k.refusal != nil:
+		k.denied(call, k.reason)
+	case !c.UsesTokens():
+		return "certificate", nil // the certificate names the caller, whatever the client sends
+	case k.who.Principal != user:
+		k.denied(call, fmt.Sprintf("the user name must be %s, the principal of the token", k.who))
+	default:
+		return password, nil
+	}
+	return "", rpctypes.ErrGRPCAuthFailed
+}
+
+// keyspaceStream is an open stream whose caller may lose its rights.
+type keyspaceStream struct {
+	opener         *KeyspaceCaller
+	call, keyspace string
+	needs          access.Verb
+	end            func(error)
+
+	mu     sync.Mutex
+	ended  bool
+	expiry *time.Timer // nil unless the caller has a token
+}
+
+// WhileAllowed calls end, at most once, if the caller loses one of the rights that an open stream needs, or its token expires.
+// end must not block. The caller calls stop when the stream has ended.
+func (k *KeyspaceCaller) WhileAllowed(call, keyspace string, needs access.Verb, end func(error)) (stop func()) {
+	s := &keyspaceStream{opener: k, call: call, keyspace: keyspace, needs: needs, end: end}
+	open := &k.conn.a.keyspaceStreams
+	open.Store(s, nil)
+	s.recheck() // the document may have changed since the caller was identified
+	return func() {
+		open.Delete(s)
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if s.ended = true; s.expiry != nil {
+			s.expiry.Stop()
+		}
+	}
+}
+
+func (a *Authorizer) recheckKeyspaceStreams() {
+	for s := range a.keyspaceStreams.Range {
+		s.(*keyspaceStream).recheck()
+	}
+}
+
+func (s *keyspaceStream) recheck() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ended {
+		return
+	}
+	if s.expiry != nil {
+		s.expiry.Stop()
+	}
+	k := s.opener.conn.Identify(s.opener.token)
+	err := k.Admit(s.call)
+	if lacks := s.needs &^ k.Rights(s.keyspace); err == nil && lacks != 0 {
+		err = k.Deny(s.call, s.keyspace, lacks)
+	}
+	if err != nil {
+		s.ended = true
+		s.end(endOfRights(err))
+	} else if until := k.who.TokenExpiry; !until.IsZero() {
+		// A token is accepted for a while after its expiry, because clocks differ.
+		s.expiry = time.AfterFunc(max(until.Sub(k.conn.a.cfg.Clock.Wall()), time.Second), s.recheck)
+	}
+}

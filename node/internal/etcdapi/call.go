@@ -1,0 +1,202 @@
+package etcdapi
+
+import (
+	"cmp"
+	"context"
+	"strings"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/keyspace"
+)
+
+// call is a call that the interceptors have admitted. It is also the context of the handler, which saves an allocation.
+type call struct {
+	context.Context
+	conn   *conn
+	caller *authz.KeyspaceCaller
+	done   func() // ends its count in the caller's limits
+
+	// A public RPC does not have these.
+	node      base.StoreID
+	keyspaces *keyspace.Service
+	name      string               // of the keyspace
+	memory    keyspace.Reservation // of the response to a unary call; the interceptor releases it
+}
+
+type callKey struct{}
+
+// Value implements context.Context.
+func (c *call) Value(key any) any {
+	if key == (callKey{}) {
+		return c
+	}
+	return c.Context.Value(key)
+}
+
+// callOf returns the call of a handler.
+func callOf(ctx context.Context) *call { return ctx.Value(callKey{}).(*call) }
+
+func (s *Server) admit(ctx context.Context) (*call, error) { return callOf(ctx), nil }
+
+// enter admits a call: it identifies the caller, finds the keyspace, and checks rights and limits. req is nil for a stream. Unless
+// enter fails, the caller must call done of the result.
+func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *call, err error) {
+	if m.refusal != nil {
+		return nil, m.refusal
+	}
+	c = &call{Context: ctx, conn: connOf(ctx)}
+	c.caller = c.conn.auth.Identify(tokenOf(ctx, c.conn))
+	if !m.public {
+		if err := s.authorize(c, m, req); err != nil {
+			return nil, err
+		}
+	}
+	c.done, err = c.caller.Count(req)
+	return c, err
+}
+
+func (s *Server) authorize(c *call, m *method, req proto.Message) error {
+	member, err := s.cfg.Member()
+	if err != nil {
+		return err
+	}
+	if err := c.caller.Admit(m.call); err != nil {
+		return err
+	}
+	r, err := s.routeOf(c, member.Keyspaces)
+	if isNoKeyspace(err) {
+		return cmp.Or(c.caller.DenyWithoutGrants(m.call), err)
+	} else if err != nil {
+		return err
+	}
+	if lacks := (m.needs | needsOf(req)) &^ r.rights; lacks != 0 || r.rights == 0 {
+		return c.caller.Deny(m.call, r.name, lacks)
+	}
+	r.requests.Inc()
+	c.node, c.keyspaces, c.name = member.Node, member.Keyspaces, r.name
+	return nil
+}
+
+// tokenOf returns the token of a call. etcd's clients send it as the metadata "token", or as an Authorization header without a
+// scheme.
+func tokenOf(ctx context.Context, c *conn) string {
+	if !c.auth.UsesTokens() {
+		return ""
+	}
+	if token := header(ctx, rpctypes.TokenFieldNameGRPC); token != "" {
+		return token
+	}
+	token := header(ctx, rpctypes.TokenFieldNameSwagger)
+	if strings.Contains(token, " ") {
+		return caller.TokenIn([]string{token})
+	}
+	return token
+}
+
+func header(ctx context.Context, name string) string {
+	if values := metadata.ValueFromIncomingContext(ctx, name); len(values) > 0 {
+		return values[0]
+	}
+	return ""
+}
+
+// unary is the interceptor of unary calls.
+func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (_ any, err error) {
+	m, began := s.methods[info.FullMethod], time.Now()
+	defer func() {
+		m.metrics.count(err)
+		m.metrics.observe(time.Since(began))
+	}()
+	c, err := s.enter(ctx, m, req.(proto.Message))
+	if err != nil {
+		return nil, err
+	}
+	defer c.done()
+	defer c.memory.Release()
+	resp, err := handler(c, req)
+	if m.audited {
+		compaction, _ := req.(*etcdpb.CompactionRequest)
+		c.caller.Record(m.call, c.name, compaction.GetRevision(), err)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return s.holdResponse(c, resp.(proto.Message)), nil
+}
+
+// stream is the interceptor of streams. It ends the handler's context when the server drains or the caller loses its rights.
+func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
+	m := cmp.Or(s.methods[info.FullMethod], s.unknown)
+	defer func() { m.metrics.count(err) }()
+	c, err := s.enter(ss.Context(), m, nil)
+	if err != nil {
+		return err
+	}
+	defer c.done()
+	s.metrics.streams.Inc()
+	defer s.metrics.streams.Dec()
+
+	ctx, end := context.WithCancelCause(c)
+	defer end(nil)
+	defer context.AfterFunc(s.draining, func() { end(rpctypes.ErrGRPCStopped) })()
+	if !m.public {
+		defer c.caller.WhileAllowed(m.call, c.name, m.needs, end)()
+	}
+	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx}
+	if m.audited {
+		// The record precedes the data, because the node may not see the end of the stream.
+		c.caller.Record(m.call, c.name, 0, nil)
+	}
+	if err = handler(service, out); err != nil && ctx.Err() != nil && c.Err() == nil {
+		err = context.Cause(ctx)
+	}
+	if m.audited && err != nil {
+		c.caller.Record(m.call, c.name, 0, err)
+	}
+	return err
+}
+
+// admittedStream is the stream that a handler sees.
+type admittedStream struct {
+	grpc.ServerStream
+	server *Server
+	call   *call
+	ctx    context.Context
+	begun  bool // a message was received
+}
+
+// Context implements grpc.ServerStream.
+func (s *admittedStream) Context() context.Context { return s.ctx }
+
+// RecvMsg implements grpc.ServerStream.
+func (s *admittedStream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	if s.begun { // the first message was counted with the stream
+		s.call.caller.Pace(s.ctx)
+	}
+	s.begun = true
+	return context.Cause(s.ctx)
+}
+
+// SendMsg implements grpc.ServerStream.
+func (s *admittedStream) SendMsg(m any) error {
+	if s.ctx.Err() != nil {
+		return context.Cause(s.ctx)
+	}
+	held, err := s.server.holdMessage(s.ctx, s.call, m.(proto.Message))
+	if err != nil {
+		return err
+	}
+	return s.ServerStream.SendMsg(held)
+}

@@ -1,0 +1,322 @@
+package etcdapi
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	gateway "github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	etcdgw "go.etcd.io/etcd/api/v3/etcdserverpb/gw"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/shardd/shardd/transport"
+)
+
+const (
+	// maxBodyBytes bounds a JSON request. It has room for the largest message in base64.
+	maxBodyBytes = 3 << 20
+	// transferTimeout bounds the reading of a request, and the writing of each writeChunk of a response.
+	transferTimeout = 20 * time.Second
+	writeChunk      = 256 << 10
+	idleTimeout     = 5 * time.Minute
+	// healthTimeout bounds the read of the keyspace that /health makes.
+	healthTimeout = 3 * time.Second
+)
+
+// newHTTP builds the HTTP server. The gateway is etcd's generated code, with etcd's options.
+func (s *Server) newHTTP() (*http.Server, error) {
+	codec := jsonCodec{&gateway.JSONPb{
+		MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
+	}}
+	api, local := gateway.NewServeMux(gateway.WithMarshalerOption(gateway.MIMEWildcard, codec)), localConn{s}
+	if err := errors.Join(
+		etcdgw.RegisterKVHandlerClient(s.stopped, api, etcdpb.NewKVClient(local)),
+		etcdgw.RegisterWatchHandlerClient(s.stopped, api, etcdpb.NewWatchClient(local)),
+		etcdgw.RegisterLeaseHandlerClient(s.stopped, api, etcdpb.NewLeaseClient(local)),
+		etcdgw.RegisterClusterHandlerClient(s.stopped, api, etcdpb.NewClusterClient(local)),
+		etcdgw.RegisterMaintenanceHandlerClient(s.stopped, api, etcdpb.NewMaintenanceClient(local)),
+		etcdgw.RegisterAuthHandlerClient(s.stopped, api, etcdpb.NewAuthClient(local)),
+	); err != nil {
+		return nil, err
+	}
+	mux := http.NewServeMux()
+	for _, prefix := range []string{"/v3/", "/v3beta/"} {
+		mux.HandleFunc(prefix, func(w http.ResponseWriter, r *http.Request) {
+			r.URL.Path = "/v3/" + strings.TrimPrefix(r.URL.Path, prefix)
+			s.serveJSON(api, w, r)
+		})
+	}
+	mux.HandleFunc("GET /version", func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		_, _ = io.WriteString(w, `{"etcdserver":"`+Version+`","etcdcluster":"`+Version+`","storage":"`+Version+`"}`)
+	})
+	for path, probe := range s.probes() {
+		mux.HandleFunc("GET "+path, func(w http.ResponseWriter, r *http.Request) {
+			code, text := probe(r)
+			w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+			w.WriteHeader(code)
+			_, _ = io.WriteString(w, text)
+		})
+	}
+	mux.HandleFunc("/metrics", func(w http.ResponseWriter, _ *http.Request) {
+		http.Error(w, "Shardd serves its metrics at the node's HTTP address (--http).", http.StatusNotFound)
+	})
+	return &http.Server{
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			rc := http.NewResponseController(w)
+			_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // these fail only if the connection is lost
+			if r.ContentLength != 0 {
+				_ = rc.SetReadDeadline(time.Now().Add(transferTimeout))
+			}
+			if err := connOf(r.Context()).refusal; err != nil {
+				writeError(w, status.Error(codes.ResourceExhausted, err.Error()))
+				return
+			}
+			mux.ServeHTTP(w, r)
+		}),
+		ReadHeaderTimeout: openTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		ErrorLog: slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug),
+		ConnContext: func(_ context.Context, c net.Conn) context.Context {
+			return peer.NewContext(c.(*conn).ctx, &peer.Peer{Addr: c.RemoteAddr(), AuthInfo: c.(*conn)})
+		},
+		ConnState: func(_ net.Conn, state http.ConnState) {
+			switch state {
+			case http.StateNew:
+				s.webConns.Add(1)
+			case http.StateClosed:
+				s.webConns.Done()
+			}
+		},
+	}, nil
+}
+
+// probes returns the pages that need neither credentials nor TLS.
+func (s *Server) probes() map[string]transport.Probe {
+	return map[string]transport.Probe{"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health}
+}
+
+// health serves /health in etcd's format. At a port that is bound to a keyspace, it also reads that keyspace.
+func (s *Server) health(r *http.Request) (code int, text string) {
+	var page struct {
+		Health string `json:"health"`
+		Reason string `json:"reason"`
+	}
+	code, page.Health = http.StatusOK, "true"
+	if page.Reason = s.whyUnhealthy(r); page.Reason != "" {
+		code, page.Health = http.StatusServiceUnavailable, "false"
+	}
+	encoded, _ := json.Marshal(page) // strings cannot fail
+	return code, string(encoded)
+}
+
+func (s *Server) whyUnhealthy(r *http.Request) string {
+	m, err := s.cfg.Member()
+	if err != nil {
+		return status.Convert(err).Message()
+	}
+	if s.cfg.Port.Keyspace == "" {
+		if code, text := s.cfg.Readyz(r); code != http.StatusOK {
+			return strings.TrimSpace(text)
+		}
+		return ""
+	}
+	ctx, cancel := context.WithTimeout(s.stopped, healthTimeout)
+	defer cancel()
+	info, err := m.Keyspaces.Status(ctx, s.cfg.Port.Keyspace)
+	switch {
+	case err != nil:
+		return status.Convert(err).Message()
+	case info.Full() && !slices.Contains(r.URL.Query()["exclude"], "NOSPACE"):
+		return "ALARM NOSPACE"
+	}
+	return ""
+}
+
+var (
+	errFromBrowser = status.Error(codes.PermissionDenied, "this port does not serve web pages: send the request without an Origin header")
+	errWebSocket   = status.Error(codes.Unimplemented, "this port does not serve WebSockets: use POST, and read the streamed response")
+)
+
+// serveJSON passes a request to the gateway, within the limits for its body.
+func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Request) {
+	switch path := r.URL.Path; {
+	case len(r.Header["Origin"]) > 0:
+		// A browser sends an Origin with every POST. It may well be this host, if a page has pointed its own name at it.
+		writeError(w, errFromBrowser)
+		return
+	case strings.EqualFold(r.Header.Get("Upgrade"), "websocket"):
+		writeError(w, errWebSocket)
+		return
+	case strings.HasPrefix(path, "/v3/lock/"), strings.HasPrefix(path, "/v3/election/"):
+		writeError(w, errUnknownMethod)
+		return
+	}
+	x := &exchange{authority: r.Host}
+	ctx, end := context.WithCancelCause(context.WithValue(r.Context(), exchangeKey{}, x))
+	body := &requestBody{source: r.Body, budget: &s.bodies, fail: end}
+	defer body.Close()
+	defer x.finish()
+	defer end(nil)
+	rc := http.NewResponseController(w)
+	if r.ContentLength < 0 && (r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive") {
+		// The client may go on sending while it reads. The gateway reads on after this handler, so the connection has to end.
+		w.Header().Set("Connection", "close")
+		_ = rc.EnableFullDuplex() // HTTP/1.1 supports it
+		_ = rc.SetReadDeadline(time.Time{})
+		defer rc.SetReadDeadline(time.Unix(1, 0))
+		body.streamed = true
+	} else {
+		if r.ContentLength > maxBodyBytes {
+			writeError(w, rpctypes.ErrGRPCRequestTooLarge)
+			return
+		}
+		whole, err := io.ReadAll(body)
+		if err != nil {
+			writeError(w, bodyError(err))
+			return
+		}
+		_ = rc.SetReadDeadline(time.Time{})
+		body = &requestBody{source: bytes.NewReader(whole), fail: end}
+		body.streamed = r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive"
+	}
+	r = r.WithContext(ctx)
+	r.Body = body
+	// The gateway would take the body of a form for parameters, and curl -d sends that type.
+	r.Header.Del("X-HTTP-Method-Override")
+	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end}, r)
+}
+
+// writeError responds as the gateway does, and closes the connection, because the body may be unread.
+func writeError(w http.ResponseWriter, err error) {
+	s := status.Convert(err)
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Connection", "close")
+	w.WriteHeader(gateway.HTTPStatusFromCode(s.Code()))
+	_ = json.NewEncoder(w).Encode(struct { // it fails only if the client has gone
+		Code    codes.Code `json:"code"`
+		Message string     `json:"message"`
+	}{s.Code(), s.Message()})
+}
+
+// bodyError returns the status for a body that cannot be read or decoded.
+func bodyError(err error) error {
+	if _, isStatus := status.FromError(err); isStatus {
+		return err
+	}
+	return status.Error(codes.InvalidArgument, err.Error())
+}
+
+// bodyBudget bounds the bytes of all JSON requests that are being received or served.
+type bodyBudget struct {
+	limit int64
+	used  atomic.Int64
+}
+
+// freeBodyBytes is the size up to which a JSON request does not count, so that large requests cannot keep small ones out. The limit
+// on connections bounds small requests.
+const freeBodyBytes = 16 << 10
+
+// requestBody bounds each message of a request. A decoder keeps its buffer, so the largest message counts until Close.
+type requestBody struct {
+	source   io.Reader
+	budget   *bodyBudget // nil if the source is in memory
+	fail     func(error) // ends the request
+	streamed bool        // it is the input of a stream
+	message  int64       // the bytes that were read since the last message was decoded
+
+	mu     sync.Mutex
+	held   int64
+	closed bool
+}
+
+// Read implements io.Reader.
+func (b *requestBody) Read(p []byte) (int, error) {
+	n, err := b.source.Read(p)
+	if b.message += int64(n); b.message > maxBodyBytes {
+		return 0, rpctypes.ErrGRPCRequestTooLarge
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if more := b.message - freeBodyBytes - b.held; more > 0 && b.budget != nil && !b.closed {
+		if b.budget.used.Add(more) > b.budget.limit {
+			b.budget.used.Add(-more)
+			return 0, rpctypes.ErrGRPCRequestTooManyRequests
+		}
+		b.held += more
+	}
+	return n, err
+}
+
+// Close implements io.Closer. It releases the memory.
+func (b *requestBody) Close() error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.held > 0 {
+		b.budget.used.Add(-b.held)
+	}
+	b.held, b.closed = 0, true
+	return nil
+}
+
+// jsonCodec is etcd's marshaler. It differs only in that a bad message ends a stream with an error. The gateway would only log it,
+// and leave the client waiting.
+type jsonCodec struct{ *gateway.JSONPb }
+
+// NewDecoder implements gateway.Marshaler.
+func (c jsonCodec) NewDecoder(r io.Reader) gateway.Decoder {
+	decoder := c.JSONPb.NewDecoder(r)
+	body, ok := r.(*requestBody)
+	if !ok || !body.streamed {
+		return decoder
+	}
+	return gateway.DecoderFunc(func(v any) error {
+		err := decoder.Decode(v)
+		if body.message = 0; err != nil && !errors.Is(err, io.EOF) {
+			body.fail(bodyError(err))
+			return io.EOF
+		}
+		return err
+	})
+}
+
+// responseWriter ends a request whose client does not read. It reports no error, because the gateway would print it to stderr.
+type responseWriter struct {
+	http.ResponseWriter
+	control *http.ResponseController
+	fail    func(error)
+}
+
+// Write implements http.ResponseWriter.
+func (w *responseWriter) Write(b []byte) (int, error) {
+	for chunk := range slices.Chunk(b, writeChunk) {
+		_ = w.control.SetWriteDeadline(time.Now().Add(transferTimeout)) // if it fails, so does Write
+		if _, err := w.ResponseWriter.Write(chunk); err != nil {
+			w.fail(err)
+			break
+		}
+	}
+	return len(b), nil
+}
+
+// Flush implements http.Flusher.
+func (w *responseWriter) Flush() {
+	if err := w.control.Flush(); err != nil {
+		w.fail(err)
+	}
+}

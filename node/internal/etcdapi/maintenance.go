@@ -1,0 +1,102 @@
+package etcdapi
+
+import (
+	"context"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace"
+)
+
+func headerOf(node base.StoreID, info *keyspace.Info) *etcdpb.ResponseHeader {
+	return &etcdpb.ResponseHeader{ClusterId: info.ClusterID, MemberId: uint64(node), Revision: info.Revision, RaftTerm: info.Term}
+}
+
+// alarmsOf returns the alarms of a keyspace. They belong to no single member, so each member reports them as its own.
+func alarmsOf(node base.StoreID, info *keyspace.Info) []*etcdpb.AlarmMember {
+	if !info.Full() {
+		return nil
+	}
+	return []*etcdpb.AlarmMember{{MemberID: uint64(node), Alarm: etcdpb.AlarmType_NOSPACE}}
+}
+
+// Status implements etcd's Maintenance service. The leader is the keyspace's sequencer, and the Raft index is the revision.
+func (s *Server) Status(ctx context.Context, _ *etcdpb.StatusRequest) (*etcdpb.StatusResponse, error) {
+	c := callOf(ctx)
+	info, err := c.keyspaces.Status(ctx, c.name)
+	if err != nil {
+		return nil, err
+	}
+	resp := &etcdpb.StatusResponse{
+		Header: headerOf(c.node, &info), Version: Version, StorageVersion: Version, Leader: uint64(info.Sequencer), RaftTerm: info.Term,
+		RaftIndex: uint64(info.Revision), RaftAppliedIndex: uint64(info.Revision),
+		DbSize: info.Bytes, DbSizeInUse: info.Bytes, DbSizeQuota: info.QuotaBytes, DowngradeInfo: &etcdpb.DowngradeInfo{},
+	}
+	for _, alarm := range alarmsOf(c.node, &info) {
+		resp.Errors = append(resp.Errors, alarm.String())
+	}
+	return resp, nil
+}
+
+// Alarm implements etcd's Maintenance service. The only alarm is NOSPACE, and it follows the size of the keyspace.
+func (s *Server) Alarm(ctx context.Context, r *etcdpb.AlarmRequest) (*etcdpb.AlarmResponse, error) {
+	c := callOf(ctx)
+	if r.Action != etcdpb.AlarmRequest_GET && r.Action != etcdpb.AlarmRequest_DEACTIVATE {
+		return nil, status.Error(codes.Unimplemented, "a client cannot raise an alarm: to stop the writes to a keyspace, "+
+			"take away the grants (`shardctl access apply`)")
+	}
+	info, err := c.keyspaces.Status(ctx, c.name)
+	if err != nil {
+		return nil, err
+	}
+	resp := &etcdpb.AlarmResponse{Header: headerOf(c.node, &info)}
+	noSpace := r.Alarm == etcdpb.AlarmType_NOSPACE
+	if r.Action == etcdpb.AlarmRequest_GET && (noSpace || r.Alarm == etcdpb.AlarmType_NONE) {
+		resp.Alarms = alarmsOf(c.node, &info)
+	} else if noSpace && info.Full() {
+		return nil, status.Errorf(codes.FailedPrecondition, "the alarm ends by itself once keyspace %s is below its quota: "+
+			"delete keys and compact, or raise the quota (`shardctl keyspace set`)", c.name)
+	}
+	return resp, nil
+}
+
+// Defragment implements etcd's Maintenance service. It does nothing, because space returns by itself.
+func (s *Server) Defragment(ctx context.Context, _ *etcdpb.DefragmentRequest) (*etcdpb.DefragmentResponse, error) {
+	c := callOf(ctx)
+	if _, err := c.keyspaces.Status(ctx, c.name); err != nil {
+		return nil, err
+	}
+	return &etcdpb.DefragmentResponse{}, nil
+}
+
+// nodeHeader returns the header of a response that concerns no keyspace.
+func (s *Server) nodeHeader() (*etcdpb.ResponseHeader, error) {
+	member, err := s.cfg.Member()
+	return &etcdpb.ResponseHeader{MemberId: uint64(member.Node)}, err
+}
+
+// AuthStatus implements etcd's Auth service. Authentication is enabled if the cluster has an access document.
+func (s *Server) AuthStatus(context.Context, *etcdpb.AuthStatusRequest) (*etcdpb.AuthStatusResponse, error) {
+	header, err := s.nodeHeader()
+	if err != nil {
+		return nil, err
+	}
+	auth := s.cfg.Authorizer
+	return &etcdpb.AuthStatusResponse{Header: header, Enabled: auth.Document() != nil, AuthRevision: auth.Version()}, nil
+}
+
+// Authenticate implements etcd's Auth service. The password is a token of Shardd.
+func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest) (*etcdpb.AuthenticateResponse, error) {
+	header, err := s.nodeHeader()
+	if err != nil {
+		return nil, err
+	}
+	token, err := callOf(ctx).conn.auth.Authenticate(s.methods[etcdpb.Auth_Authenticate_FullMethodName].call, r.Name, r.Password)
+	if err != nil {
+		return nil, err
+	}
+	return &etcdpb.AuthenticateResponse{Header: header, Token: token}, nil
+}

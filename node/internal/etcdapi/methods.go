@@ -1,0 +1,154 @@
+package etcdapi
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/node/internal/keyspace"
+)
+
+// policy says who may call an RPC. With the zero value, the caller needs any one right to the keyspace.
+type policy struct {
+	needs   access.Verb // the rights that every request needs; see also needsOf
+	public  bool        // anybody may call it, and it has no keyspace
+	audited bool        // calls that are allowed are recorded too
+	refusal error       // the RPC is not served
+}
+
+func refused(why string) policy { return policy{refusal: status.Error(codes.Unimplemented, why)} }
+
+var (
+	refusedMembers = refused("the members of a keyspace are the nodes of its Shardd cluster: add a node with `shardd start --join`, " +
+		"and remove one with `shardctl nodes decommission`")
+	refusedAccess = refused("Shardd keeps users and their rights in its access document: see `shardctl access show` and " +
+		"`shardctl access apply`")
+
+	errUnknownMethod = status.Error(codes.Unimplemented, "this port serves only etcd's KV, Watch, Lease, Cluster, Maintenance and "+
+		"Auth services: for locks and elections use a client library such as clientv3/concurrency, and for shardctl the node's "+
+		"listen address")
+)
+
+// policies has a row for each RPC of the port, by its name without the package.
+var policies = map[string]policy{
+	"KV/Range":       {needs: access.Read},
+	"KV/RangeStream": {needs: access.Read},
+	"KV/Put":         {needs: access.Write},
+	"KV/DeleteRange": {needs: access.Write},
+	"KV/Txn":         {needs: access.Read},
+	"KV/Compact":     {needs: access.Write, audited: true},
+
+	"Watch/Watch": {needs: access.Watch},
+
+	"Lease/LeaseGrant":      {needs: access.Write},
+	"Lease/LeaseRevoke":     {needs: access.Write},
+	"Lease/LeaseKeepAlive":  {needs: access.Write},
+	"Lease/LeaseTimeToLive": {needs: access.Read},
+	"Lease/LeaseLeases":     {needs: access.Read},
+
+	"Cluster/MemberList":    {public: true}, // it checks the caller itself
+	"Cluster/MemberAdd":     refusedMembers,
+	"Cluster/MemberRemove":  refusedMembers,
+	"Cluster/MemberUpdate":  refusedMembers,
+	"Cluster/MemberPromote": refusedMembers,
+
+	"Maintenance/Status":     {},
+	"Maintenance/Alarm":      {},
+	"Maintenance/Defragment": {},
+	"Maintenance/Hash":       {needs: access.Read},
+	"Maintenance/HashKV":     {needs: access.Read},
+	"Maintenance/Snapshot":   {needs: access.Read, audited: true},
+	"Maintenance/MoveLeader": refused("Shardd places leaders by itself: to move one, use `shardctl shards transfer-leader`"),
+	"Maintenance/Downgrade":  refused("the version of a keyspace is that of its Shardd cluster: see `shardctl upgrade status`"),
+
+	"Auth/AuthStatus":           {public: true},
+	"Auth/Authenticate":         {public: true},
+	"Auth/AuthEnable":           refusedAccess,
+	"Auth/AuthDisable":          refusedAccess,
+	"Auth/UserAdd":              refusedAccess,
+	"Auth/UserGet":              refusedAccess,
+	"Auth/UserList":             refusedAccess,
+	"Auth/UserDelete":           refusedAccess,
+	"Auth/UserChangePassword":   refusedAccess,
+	"Auth/UserGrantRole":        refusedAccess,
+	"Auth/UserRevokeRole":       refusedAccess,
+	"Auth/RoleAdd":              refusedAccess,
+	"Auth/RoleGet":              refusedAccess,
+	"Auth/RoleList":             refusedAccess,
+	"Auth/RoleDelete":           refusedAccess,
+	"Auth/RoleGrantPermission":  refusedAccess,
+	"Auth/RoleRevokePermission": refusedAccess,
+
+	"Health/Check": {public: true},
+	"Health/List":  {public: true},
+	"Health/Watch": {public: true},
+}
+
+// needsOf returns the rights that a request needs in addition to those of its RPC.
+func needsOf(req any) access.Verb {
+	switch r := req.(type) {
+	case *etcdpb.TxnRequest:
+		if keyspace.Writes(r) {
+			return access.Write
+		}
+	case interface{ GetPrevKv() bool }:
+		if r.GetPrevKv() {
+			return access.Read
+		}
+	}
+	return 0
+}
+
+// method is an RPC of one Server.
+type method struct {
+	policy
+	call    string // its name in the audit log
+	metrics *methodMetrics
+
+	// For the JSON gateway.
+	service any
+	unary   grpc.MethodHandler
+	stream  grpc.StreamHandler
+}
+
+// register registers all services with the gRPC server. It fails if an RPC has no policy.
+func (s *Server) register() (err error) {
+	s.methods = map[string]*method{}
+	s.unknown = &method{policy: policy{refusal: errUnknownMethod}, metrics: s.metrics.of("unknown")}
+	for _, service := range []struct {
+		name string
+		desc *grpc.ServiceDesc
+		impl any
+	}{
+		{"KV", &etcdpb.KV_ServiceDesc, s}, {"Watch", &etcdpb.Watch_ServiceDesc, s}, {"Lease", &etcdpb.Lease_ServiceDesc, s},
+		{"Cluster", &etcdpb.Cluster_ServiceDesc, s}, {"Maintenance", &etcdpb.Maintenance_ServiceDesc, s},
+		{"Auth", &etcdpb.Auth_ServiceDesc, s}, {"Health", &healthpb.Health_ServiceDesc, s.cfg.Health},
+	} {
+		add := func(name string, m *method) {
+			short, listed := service.name+"/"+name, false
+			if m.policy, listed = policies[short]; !listed {
+				err = fmt.Errorf("etcd's RPC %s has no policy", short)
+			}
+			m.call, m.metrics, m.service = "etcd "+name, s.metrics.of(short), service.impl
+			s.methods["/"+service.desc.ServiceName+"/"+name] = m
+		}
+		for _, m := range service.desc.Methods {
+			add(m.MethodName, &method{unary: m.Handler})
+		}
+		for _, m := range service.desc.Streams {
+			add(m.StreamName, &method{stream: m.Handler})
+		}
+		s.grpc.RegisterService(service.desc, service.impl)
+	}
+	return err
+}
+
+// Methods returns the full names of all RPCs of the port, in order.
+func (s *Server) Methods() []string { return slices.Sorted(maps.Keys(s.methods)) }

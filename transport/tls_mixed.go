@@ -1,0 +1,73 @@
+package transport
+
+import (
+	"io"
+	"net"
+
+	"github.com/shardd/shardd/internal/intake"
+)
+
+// Accepted is an open connection to a port that serves both gRPC and HTTP/1.1.
+type Accepted struct {
+	net.Conn
+	Remote Remote
+	// ServerName is the host name that the client has sent in the TLS handshake, if any.
+	ServerName string
+	// HTTP2 reports whether the client has begun with the preface of HTTP/2, as gRPC does.
+	HTTP2 bool
+}
+
+// needsHTTPS is the error for a gRPC client that connects to such a port without TLS.
+const needsHTTPS = "this port accepts only TLS: use an https:// endpoint, and give the client the file of the cluster's CA"
+
+// Accept opens a connection to a port that serves both gRPC and HTTP/1.1, and that is not for other nodes. It does the TLS
+// handshake if the mode asks for one, and waits for the first bytes of the client. It treats probes as ListenWithProbes does. The
+// caller bounds the time with a deadline on c, and closes c after an error. t may be nil.
+func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
+	a, who := &Accepted{Conn: c}, plainInfo
+	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
+		if t.Mode() != TLSOff {
+			// gRPC offers only h2. A client that also offers HTTP/1.1 is not gRPC's, so that comes first.
+			c, who, err = t.greet(c, []string{"http/1.1", "h2"}, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
+			if err != nil {
+				return nil, intake.Other{}, err
+			}
+		}
+		if s, ok := c.(*sealed); ok {
+			a.ServerName = s.ConnectionState().ServerName
+		}
+		c, a.HTTP2, err = sniff(c)
+		// Without TLS, intake gives all callers one budget, as it does at the port for nodes.
+		return c, intake.Other{MayBeNode: !who.Encrypted, Principal: who.Principal}, err
+	}
+	var err error
+	if l, ok := c.(intake.Layer); ok {
+		err = l.Open(open)
+	} else {
+		a.Conn, _, err = open(c)
+	}
+	if err == nil && t != nil {
+		a.Remote = who.Remote
+		a.Conn, err = t.revocation.watch(a.Conn, who)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return a, nil
+}
+
+// sniff reports whether a connection begins like HTTP/2. The connection that it returns delivers all bytes again.
+func sniff(c net.Conn) (_ net.Conn, http2 bool, err error) {
+	const method = "PRI "
+	first := make([]byte, len(method))
+	n, err := io.ReadFull(c, first)
+	return &opening{Conn: c, first: first[:n]}, string(first) == method, err
+}
+
+func answerPlainMixed(c net.Conn) {
+	if c, http2, err := sniff(c); http2 {
+		answerPlain(c, needsHTTPS)
+	} else if err == nil {
+		answerPlainHTTP(c)
+	}
+}
