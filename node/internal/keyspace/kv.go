@@ -77,7 +77,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 	switch err := validateRange(r); {
 	case err != nil:
 		return err
-	case !inKeyOrder(r):
+	case !inKeyOrder(r) || r.SortTarget != etcdpb.RangeRequest_KEY: // without an order, etcd sorts each part and loses its place
 		return status.Error(codes.Unimplemented, "RangeStream does not support custom sort orders")
 	case hasFilters(r):
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
