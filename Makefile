@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -15,6 +15,9 @@ test-console: ## the web console in Chromium, with screenshots in build/console;
 test-s3: ## backups against a real S3 server on loopback; needs minio on PATH
 	@command -v minio >/dev/null || { echo "the MinIO server (minio) is not on PATH"; exit 1; }
 	go test -count 1 -v -run InS3 ./cmd/shardctl
+
+test-etcd: ## keyspaces against a real etcd, Kubernetes' storage tests and etcd's robustness validator; ARGS=-short for a quick run
+	CGO_ENABLED=0 go test -C e2e/etcd -count 1 -timeout 1h $(ARGS) .
 
 ci: ## what has to pass before a change lands
 	bash .ci/run

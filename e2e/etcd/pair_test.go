@@ -1,0 +1,331 @@
+package etcd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"net/url"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	gocmp "github.com/google/go-cmp/cmp"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/server/v3/embed"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/testing/protocmp"
+
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// requestLimit turns a request that hangs into a failure. It is far above what a busy machine needs.
+const requestLimit = 2 * time.Minute
+
+// pair is a keyspace and an etcd that have received the same requests. Its methods end the test at the first difference.
+type pair struct {
+	t       *testing.T
+	gen     *generator
+	cluster *harness.Cluster
+	name    string
+	etcd    *embed.Etcd
+
+	reference endpoint   // of etcd
+	nodes     []endpoint // of the keyspace
+	streams   []*streamPair
+	lastStart int64          // the highest start revision of any watch
+	repeats   map[int64]bool // the revisions that have changed a key twice, as of the last syncWatches
+
+	responses, asJSON, errors, events int // how many were compared
+}
+
+// endpoint is a port that serves etcd's API.
+type endpoint struct {
+	addr, host string
+	conn       *grpc.ClientConn
+	http       *http.Client
+}
+
+func newPair(t *testing.T, c *harness.Cluster, seed uint64) *pair {
+	p := &pair{t: t, gen: newGenerator(seed), cluster: c, name: createKeyspace(t, c), etcd: startEtcd(t), repeats: map[int64]bool{}}
+	p.reference = connect(t, p.etcd.Clients[0].Addr().String(), "localhost")
+	for _, addr := range c.EtcdAddrs() {
+		node := connect(t, addr, hostOf(p.name))
+		p.nodes, p.streams = append(p.nodes, node), append(p.streams, p.openStreams(node))
+	}
+	return p
+}
+
+func startEtcd(t *testing.T) *embed.Etcd {
+	ports := harness.FreePorts(t, 2)
+	clients, peers := []url.URL{{Scheme: "http", Host: ports[0]}}, []url.URL{{Scheme: "http", Host: ports[1]}}
+	cfg := embed.NewConfig()
+	cfg.Dir, cfg.UnsafeNoFsync, cfg.EnableGRPCGateway = t.TempDir(), true, true
+	cfg.ListenClientUrls, cfg.AdvertiseClientUrls, cfg.ListenPeerUrls, cfg.AdvertisePeerUrls = clients, clients, peers, peers
+	cfg.InitialCluster = cfg.InitialClusterFromName(cfg.Name)
+	cfg.ZapLoggerBuilder = embed.NewZapLoggerBuilder(zap.NewExample(zap.IncreaseLevel(zap.PanicLevel))) // only why etcd crashes
+	e := must(embed.StartEtcd(cfg))(t)
+	t.Cleanup(e.Close)
+	select {
+	case <-e.Server.ReadyNotify():
+	case <-time.After(requestLimit):
+		t.Fatal("etcd has not started")
+	}
+	return e
+}
+
+func connect(t *testing.T, addr, host string) endpoint {
+	conn := must(grpc.NewClient("passthrough:///"+addr, grpc.WithAuthority(host), grpc.WithNoProxy(),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32))))(t)
+	e := endpoint{addr: addr, host: host, conn: conn, http: &http.Client{Transport: &http.Transport{}, Timeout: requestLimit}}
+	t.Cleanup(func() {
+		_ = conn.Close()
+		e.http.CloseIdleConnections()
+	})
+	return e
+}
+
+func (p *pair) revision() int64 { return p.etcd.Server.KV().Rev() }
+
+// split splits the keyspace at n random rows. In the long run it also moves the leaders, and with them the sequencer.
+func (p *pair) split(n int) {
+	var keys [][]byte
+	for row, err := range p.cluster.DB().Prefix(base.KeyspacePrefix(p.name)).Scan(p.t.Context(), client.KeysOnly()) {
+		keys = append(keys, bytes.Clone(must(row, err)(p.t).Key))
+	}
+	for range n {
+		// The number of rows depends on the sweep, and must not change the requests that follow.
+		key, leader := keys[int(p.gen.Float64()*float64(len(keys)))], p.cluster.ID(p.gen.IntN(len(p.nodes)))
+		if p.shardAt(key) == 0 {
+			p.cluster.Do(harness.Split(0, key))
+			p.cluster.WaitTiles()
+		}
+		shard := p.shardAt(key)
+		if shard == 0 {
+			p.t.Fatalf("no shard begins at %q after the split", key)
+		}
+		if !testing.Short() {
+			p.cluster.Until("transfer the leader", func(ctx context.Context) error {
+				_, err := p.cluster.Admin.TransferLeader(ctx, shard, leader)
+				return err
+			})
+		}
+	}
+}
+
+// shardAt returns the shard that begins at a key, or 0.
+func (p *pair) shardAt(key []byte) uint64 {
+	for _, s := range p.cluster.Shards() {
+		if bytes.Equal(s.GetStart(), base.UserKey(key)) {
+			return s.GetShardId()
+		}
+	}
+	return 0
+}
+
+// route returns the gRPC method and the HTTP path of a request, and an empty response.
+func route(req proto.Message) (method, path string, resp proto.Message) {
+	switch req.(type) {
+	case *pb.RangeRequest:
+		return pb.KV_Range_FullMethodName, "/v3/kv/range", &pb.RangeResponse{}
+	case *pb.PutRequest:
+		return pb.KV_Put_FullMethodName, "/v3/kv/put", &pb.PutResponse{}
+	case *pb.DeleteRangeRequest:
+		return pb.KV_DeleteRange_FullMethodName, "/v3/kv/deleterange", &pb.DeleteRangeResponse{}
+	case *pb.TxnRequest:
+		return pb.KV_Txn_FullMethodName, "/v3/kv/txn", &pb.TxnResponse{}
+	case *pb.CompactionRequest:
+		return pb.KV_Compact_FullMethodName, "/v3/kv/compaction", &pb.CompactionResponse{}
+	case *pb.LeaseGrantRequest:
+		return pb.Lease_LeaseGrant_FullMethodName, "/v3/lease/grant", &pb.LeaseGrantResponse{}
+	case *pb.LeaseRevokeRequest:
+		return pb.Lease_LeaseRevoke_FullMethodName, "/v3/kv/lease/revoke", &pb.LeaseRevokeResponse{}
+	case *pb.LeaseTimeToLiveRequest:
+		return pb.Lease_LeaseTimeToLive_FullMethodName, "/v3/lease/timetolive", &pb.LeaseTimeToLiveResponse{}
+	case *pb.LeaseLeasesRequest:
+		return pb.Lease_LeaseLeases_FullMethodName, "/v3/lease/leases", &pb.LeaseLeasesResponse{}
+	}
+	panic(fmt.Sprintf("no route for a %T", req))
+}
+
+// send compares the responses to a request. It sends every fifth request as JSON.
+func (p *pair) send(req proto.Message) {
+	if p.gen.oneIn(5) {
+		_, path, _ := route(req)
+		p.post(path, req)
+	} else {
+		p.call(req)
+	}
+}
+
+// call compares the responses to a unary gRPC request. It returns the response, or nil after an error.
+func (p *pair) call(req proto.Message) proto.Message {
+	return p.compare(req, func(ctx context.Context, conn *grpc.ClientConn) (proto.Message, error) {
+		method, _, resp := route(req)
+		return resp, conn.Invoke(ctx, method, req, resp)
+	})
+}
+
+// mustCall is call for a request that has to succeed.
+func (p *pair) mustCall(req proto.Message) {
+	if p.call(req) == nil {
+		p.t.Fatalf("both servers have rejected %s", describe(req))
+	}
+}
+
+// rangeStream compares the merged parts of the responses, because a server may cut them anywhere.
+func (p *pair) rangeStream(req *pb.RangeRequest) {
+	p.compare(req, func(ctx context.Context, conn *grpc.ClientConn) (proto.Message, error) {
+		merged := &pb.RangeStreamResponse{}
+		stream, err := pb.NewKVClient(conn).RangeStream(ctx, req)
+		for err == nil {
+			var part *pb.RangeStreamResponse
+			if part, err = stream.Recv(); err == nil {
+				if merged.GetRangeResponse().GetHeader() != nil {
+					return nil, errors.New("a part follows the one with the header")
+				}
+				proto.Merge(merged, part)
+			}
+		}
+		if err == io.EOF {
+			err = nil
+		}
+		return merged, err
+	})
+}
+
+func (p *pair) keepAlive(id int64) {
+	req := &pb.LeaseKeepAliveRequest{ID: id}
+	if p.gen.oneIn(3) {
+		p.post("/v3/lease/keepalive", req)
+		return
+	}
+	p.compare(req, func(ctx context.Context, conn *grpc.ClientConn) (proto.Message, error) {
+		stream, err := pb.NewLeaseClient(conn).LeaseKeepAlive(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if err := stream.Send(req); err != nil {
+			return nil, err
+		}
+		return stream.Recv()
+	})
+}
+
+// compare runs a call on etcd and on a random node. It returns the response, or nil after an error.
+func (p *pair) compare(req proto.Message, call func(context.Context, *grpc.ClientConn) (proto.Message, error)) proto.Message {
+	ctx, cancel := context.WithTimeout(p.t.Context(), requestLimit)
+	defer cancel()
+	want, wantErr := call(ctx, p.reference.conn)
+	got, gotErr := call(ctx, oneOf(p.gen, p.nodes...).conn)
+	if !proto.Equal(status.Convert(wantErr).Proto(), status.Convert(gotErr).Proto()) {
+		p.t.Fatalf("%s\netcd:     %v\nkeyspace: %v", describe(req), wantErr, gotErr)
+	}
+	if wantErr != nil {
+		p.errors++
+		return nil
+	}
+	p.responses++
+	p.requireEqual(req, want, got)
+	return want
+}
+
+func (p *pair) requireEqual(req, want, got proto.Message) {
+	if normalize(want); !proto.Equal(want, normalize(got)) {
+		p.t.Fatalf("%s at revision %d, compacted to %d\n(-etcd +keyspace)\n%.6000s", describe(req), p.revision(),
+			p.etcd.Server.KV().FirstRev(), gocmp.Diff(want, got, protocmp.Transform()))
+	}
+}
+
+func describe(m proto.Message) string { return fmt.Sprintf("%T{%.3000s}", m, fmt.Sprint(m)) }
+
+// normalize removes from a response what differs between two etcd clusters too.
+func normalize(resp proto.Message) proto.Message {
+	switch r := resp.(type) {
+	case *pb.RangeStreamResponse:
+		normalize(r.RangeResponse)
+	case *pb.LeaseTimeToLiveResponse:
+		slices.SortFunc(r.Keys, bytes.Compare)
+		if r.TTL > 0 && r.TTL <= r.GrantedTTL && r.TTL > r.GrantedTTL-3600 {
+			r.TTL = r.GrantedTTL
+		}
+	case *pb.LeaseLeasesResponse:
+		slices.SortFunc(r.Leases, func(a, b *pb.LeaseStatus) int { return cmp.Compare(a.ID, b.ID) })
+	}
+	// The headers inside a transaction have only a revision, so they stay as they are.
+	if r, ok := resp.(interface{ GetHeader() *pb.ResponseHeader }); ok && r.GetHeader() != nil {
+		h := r.GetHeader()
+		h.ClusterId, h.MemberId, h.RaftTerm = min(h.ClusterId, 1), min(h.MemberId, 1), min(h.RaftTerm, 1)
+	}
+	return resp
+}
+
+// jsonResponse is a response of the JSON gateway.
+type jsonResponse struct {
+	Status      int
+	ContentType string
+	Body        map[string]any
+}
+
+// post compares the responses of the JSON gateways. It compares JSON values, so the spelling of names and numbers counts.
+func (p *pair) post(path string, req proto.Message) {
+	body := must(protojson.MarshalOptions{UseProtoNames: p.gen.oneIn(2), UseEnumNumbers: p.gen.oneIn(2)}.Marshal(req))(p.t)
+	want, got := p.postTo(p.reference, path, body), p.postTo(oneOf(p.gen, p.nodes...), path, body)
+	if !reflect.DeepEqual(want, got) {
+		p.t.Fatalf("POST %s %.3000s\n(-etcd +keyspace)\n%.6000s", path, body, gocmp.Diff(want, got))
+	}
+	if want.Status != http.StatusOK {
+		p.errors++
+		return
+	}
+	p.responses++
+	p.asJSON++
+}
+
+func (p *pair) postTo(e endpoint, path string, body []byte) jsonResponse {
+	req := must(http.NewRequestWithContext(p.t.Context(), http.MethodPost, "http://"+e.addr+path, bytes.NewReader(body)))(p.t)
+	req.Host = e.host
+	resp := must(e.http.Do(req))(p.t)
+	defer resp.Body.Close()
+	out, text := jsonResponse{Status: resp.StatusCode, ContentType: resp.Header.Get("Content-Type")}, must(io.ReadAll(resp.Body))(p.t)
+	if err := json.Unmarshal(text, &out.Body); err != nil {
+		p.t.Fatalf("POST %s to %s: %v in %.500q", path, e.host, err, text)
+	}
+	normalizeJSON(out.Body)
+	return out
+}
+
+// normalizeJSON is normalize for a JSON object.
+func normalizeJSON(body map[string]any) {
+	if result, ok := body["result"].(map[string]any); ok {
+		body = result
+	}
+	if header, ok := body["header"].(map[string]any); ok {
+		for _, name := range []string{"cluster_id", "member_id", "raft_term"} {
+			if _, ok := header[name].(string); ok {
+				header[name] = "1"
+			}
+		}
+	}
+	if _, ok := body["TTL"].(string); ok && body["grantedTTL"] != nil {
+		body["TTL"] = body["grantedTTL"]
+	}
+	for _, name := range []string{"keys", "leases"} {
+		list, _ := body[name].([]any)
+		slices.SortFunc(list, func(a, b any) int { return strings.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
+	}
+}

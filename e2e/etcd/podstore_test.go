@@ -1,0 +1,192 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"sync/atomic"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/kubernetes"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"k8s.io/apimachinery/pkg/api/apitesting"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apimachinery/pkg/runtime/serializer"
+	"k8s.io/apiserver/pkg/apis/example"
+	examplev1 "k8s.io/apiserver/pkg/apis/example/v1"
+	"k8s.io/apiserver/pkg/storage"
+	"k8s.io/apiserver/pkg/storage/cacher"
+	"k8s.io/apiserver/pkg/storage/etcd3"
+	storagetesting "k8s.io/apiserver/pkg/storage/testing"
+	"k8s.io/apiserver/pkg/storage/value"
+	"k8s.io/utils/clock"
+
+	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
+)
+
+// storedPrefix is what the store's transformer puts before each value. Kubernetes' tests expect this one.
+const storedPrefix = "test!"
+
+// podStore is Kubernetes' etcd3 store on a keyspace, with the helpers that Kubernetes' tests ask for.
+type podStore struct {
+	storage.Interface
+	codec       runtime.Codec
+	prefix      *storagetesting.PrefixTransformer
+	transformer swappedTransformer
+
+	gets  *storagetesting.KVRecorder // the store's own requests
+	lists *storagetesting.KubernetesRecorder
+	other *clientv3.Client // for all other requests
+}
+
+func newPod() runtime.Object     { return &example.Pod{} }
+func newPodList() runtime.Object { return &example.PodList{} }
+
+func podKey(pod runtime.Object) (string, error) { return storage.NamespaceKeyFunc("/pods", pod) }
+
+// newPodStore returns a store on a new keyspace. Its client spreads the requests over all nodes.
+func newPodStore(t testing.TB, c *harness.Cluster) *podStore {
+	cfg := clientv3.Config{Endpoints: c.EtcdAddrs(), Logger: zap.NewNop(),
+		DialOptions: []grpc.DialOption{grpc.WithAuthority(hostOf(createKeyspace(t, c)))}}
+	client, other := must(kubernetes.New(cfg))(t), must(clientv3.New(cfg))(t)
+	t.Cleanup(func() { _, _ = client.Close(), other.Close() })
+
+	scheme := runtime.NewScheme()
+	metav1.AddToGroupVersion(scheme, metav1.SchemeGroupVersion)
+	if err := errors.Join(example.AddToScheme(scheme), examplev1.AddToScheme(scheme)); err != nil {
+		t.Fatal(err)
+	}
+	s := &podStore{
+		codec:  apitesting.TestCodec(serializer.NewCodecFactory(scheme), examplev1.SchemeGroupVersion),
+		prefix: storagetesting.NewPrefixTransformer([]byte(storedPrefix), false),
+		gets:   storagetesting.NewKVRecorder(client.KV), lists: storagetesting.NewKubernetesRecorder(client.Kubernetes), other: other,
+	}
+	client.KV, client.Kubernetes = s.gets, s.lists
+	s.transformer.swap(s.prefix)
+
+	compactor := etcd3.NewCompactor(other, 0, clock.RealClock{}, nil)
+	t.Cleanup(compactor.Stop)
+	leases := etcd3.NewDefaultLeaseManagerConfig()
+	leases.ReuseDurationSeconds = 1 // the tests wait for leases to expire
+	versioner := storage.APIObjectVersioner{}
+	store := etcd3.New(client, compactor, s.codec, newPod, newPodList, "", "/pods", schema.GroupResource{Resource: "pods"},
+		&s.transformer, leases, etcd3.NewDefaultDecoder(s.codec, versioner), versioner)
+	t.Cleanup(store.Close)
+	s.Interface = store
+	return s
+}
+
+// behindWatchCache returns the store behind the watch cache of an API server.
+func (s *podStore) behindWatchCache(t *testing.T) storage.Interface {
+	cache := must(cacher.NewCacherFromConfig(cacher.Config{
+		Storage: s, Versioner: s.Versioner(), GroupResource: schema.GroupResource{Resource: "pods"}, ResourcePrefix: "/pods",
+		EventsHistoryWindow: cacher.DefaultEventFreshDuration, KeyFunc: podKey, GetAttrsFunc: storage.DefaultNamespaceScopedAttr,
+		NewFunc: newPod, NewListFunc: newPodList, Codec: s.codec,
+	}))(t)
+	t.Cleanup(cache.Stop)
+	if err := cache.Wait(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	store := cacher.NewCacheDelegator(cache, s)
+	t.Cleanup(store.Stop)
+	return store
+}
+
+// checkKey checks that a key holds a pod without the fields that the store must not write.
+func (s *podStore) checkKey() storagetesting.KeyValidation {
+	return func(ctx context.Context, t *testing.T, key string) {
+		kvs := must(s.other.Get(ctx, key))(t).Kvs
+		if len(kvs) != 1 {
+			t.Fatalf("key %q does not exist", key)
+		}
+		pod := must(runtime.Decode(s.codec, kvs[0].Value[len(storedPrefix):]))(t).(*example.Pod)
+		if pod.ResourceVersion != "" || pod.GetSelfLink() != "" {
+			t.Errorf("key %q has a resource version or a self link: %v", key, pod.ObjectMeta)
+		}
+	}
+}
+
+// checkCalls checks how many objects and pages a list has read. The store doubles the size of each further page.
+func (s *podStore) checkCalls() storagetesting.CallsValidation {
+	return func(t *testing.T, pageSize, objects uint64) {
+		pages := uint64(1)
+		for read := uint64(1); pageSize > 0 && read < objects; read += pageSize << (pages - 1) {
+			pages++
+		}
+		if gotObjects, gotPages := s.prefix.GetReadsAndReset(), s.gets.GetReadsAndReset(); gotObjects != objects || gotPages != pages {
+			t.Errorf("the list has read %d objects in %d pages, want %d in %d", gotObjects, gotPages, objects, pages)
+		}
+	}
+}
+
+func (s *podStore) raiseRevision() storagetesting.IncreaseRVFunc {
+	return func(ctx context.Context, t *testing.T) { must(s.other.Put(ctx, "unrelated", ""))(t) }
+}
+
+// compact compacts as an API server does, and waits until the store has noticed.
+func (s *podStore) compact() storagetesting.Compaction {
+	return func(ctx context.Context, t *testing.T, resourceVersion string) {
+		revision := must(strconv.ParseInt(resourceVersion, 10, 64))(t)
+		// The first call only learns the version of the compaction key, if that key exists.
+		version, _, compacted, err := etcd3.Compact(ctx, s.other, 0, revision)
+		if err == nil && compacted != revision {
+			_, _, _, err = etcd3.Compact(ctx, s.other, version, revision)
+		}
+		if err == nil {
+			err = workload.Until(ctx, harness.Patience, func(context.Context) error {
+				if s.CompactRevision() != revision {
+					return errors.New("the store has not noticed the compaction")
+				}
+				return nil
+			})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// keys lists the keys of all pods.
+func (s *podStore) keys(ctx context.Context) (keys []string, err error) {
+	resp, err := s.other.Get(ctx, "/pods/", clientv3.WithPrefix(), clientv3.WithKeysOnly())
+	if err != nil {
+		return nil, err
+	}
+	for _, kv := range resp.Kvs {
+		keys = append(keys, string(kv.Key))
+	}
+	return keys, nil
+}
+
+// UpdatePrefixTransformer implements storagetesting.InterfaceWithPrefixTransformer.
+func (s *podStore) UpdatePrefixTransformer(modify storagetesting.PrefixTransformerModifier) (undo func()) {
+	return s.transformer.swap(modify(storagetesting.NewPrefixTransformer([]byte(storedPrefix), false)))
+}
+
+// CorruptTransformer implements storagetesting.InterfaceWithCorruptTransformer. No stored value has the new prefix.
+func (s *podStore) CorruptTransformer() (undo func()) {
+	return s.transformer.swap(etcd3.WithCorruptObjErrorHandlingTransformer(storagetesting.NewPrefixTransformer([]byte("other!"), false)))
+}
+
+// swappedTransformer is a transformer that a test can replace while the store uses it.
+type swappedTransformer struct {
+	current atomic.Pointer[value.Transformer]
+}
+
+func (s *swappedTransformer) swap(next value.Transformer) (undo func()) {
+	previous := s.current.Swap(&next)
+	return func() { s.current.Store(previous) }
+}
+
+func (s *swappedTransformer) TransformFromStorage(ctx context.Context, data []byte, c value.Context) ([]byte, bool, error) {
+	return (*s.current.Load()).TransformFromStorage(ctx, data, c)
+}
+
+func (s *swappedTransformer) TransformToStorage(ctx context.Context, data []byte, c value.Context) ([]byte, error) {
+	return (*s.current.Load()).TransformToStorage(ctx, data, c)
+}
