@@ -76,7 +76,9 @@ func (e *Engine) commitAsync(b *Batch, done func()) error {
 
 // write logs a batch and makes it visible. With sync it returns what to wait for.
 func (e *Engine) write(w *batch.Writes, sync bool) (it wal.SyncItem, err error) {
-	e.wal.AwaitRoom()
+	if !w.HasRoom {
+		e.wal.AwaitRoom()
+	}
 	e.wal.Commits.RLock()
 	defer e.wal.Commits.RUnlock() // also if Pebble calls Fatalf, which ends this goroutine
 	if e.wal.On() {

@@ -51,7 +51,7 @@ func Open(o Options) (*Engine, error) {
 	}
 	var err error
 	e.identity, err = identity.Load(e.db, identity.Config{
-		Dir: o.Dir, Gate: o.Gate, State: e.state, Batches: e.batches,
+		Dir: o.Dir, Gate: o.Gate, State: e.state, Batches: e.batches, AwaitRoom: e.wal.AwaitRoom,
 		CommitSynced: e.commitAsync, CommitUnsynced: func(b *Batch) error { return e.Commit(b, false) },
 	})
 	if err == nil {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
@@ -182,7 +183,7 @@ type applyWorker struct {
 	store *Store
 	runs  []*applyRun
 	free  []*applyRun
-	busy  sync.Mutex // held from the first entry of a batch until it is published
+	busy  ctxutil.Mutex // held from the first entry of a batch until it is published
 }
 
 // await returns once the batch that is under way is published. Any goroutine may call it.
@@ -214,7 +215,7 @@ type answered struct {
 	answer wire.Answer
 }
 
-func newApplyWorker(s *Store) *applyWorker { return &applyWorker{store: s} }
+func newApplyWorker(s *Store) *applyWorker { return &applyWorker{store: s, busy: ctxutil.NewMutex()} }
 
 // applyBytes is about what one group adds to a batch. applyBatchBytes is what a batch of several groups may hold,
 // well below half a memtable.

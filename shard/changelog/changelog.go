@@ -51,7 +51,7 @@ type Log struct {
 type History struct {
 	log        *Log
 	start, end string
-	begun      sync.Once
+	begun      chan struct{} // closed once the first Open has set the floor
 
 	// Guarded by Log.mu.
 	floor   feed.Map[uint64] // it has every change that this store has applied at a higher stamp (N1)
@@ -126,6 +126,7 @@ func (l *Log) Open(span wire.Span, present func() feed.Map[uint64]) *History {
 	x, at, found := l.find(start, end)
 	if !found {
 		h := &History{log: l, start: start, end: end, floor: feed.Map[uint64]{{Start: start, End: end}}, first: 1 + rand.Uint64()>>1}
+		h.begun = make(chan struct{})
 		x = slices.Concat(x[:at], index{{History: h}}, x[at:])
 		l.setIndexLocked(x)
 		l.mu.bytes += h.size()
@@ -137,14 +138,17 @@ func (l *Log) Open(span wire.Span, present func() feed.Map[uint64]) *History {
 	}
 	l.trimLocked()
 	l.mu.Unlock()
-	h.begun.Do(func() {
-		stamps := present()
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		for _, p := range stamps {
-			h.raiseLocked(p.Start, p.End, p.Value)
-		}
-	})
+	if found {
+		<-h.begun
+		return h
+	}
+	defer close(h.begun)
+	stamps := present()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, p := range stamps {
+		h.raiseLocked(p.Start, p.End, p.Value)
+	}
 	return h
 }
 

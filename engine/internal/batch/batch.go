@@ -66,7 +66,7 @@ func (b *Batch) Err() error { return b.w.Err }
 // Reset empties the batch for its next use and keeps its memory, up to 8 MiB.
 func (b *Batch) Reset() {
 	b.w.Err, b.w.Deleted, b.w.Expired, b.w.Earliest = nil, 0, nil, 0
-	b.w.DeletesRange = false
+	b.w.DeletesRange, b.w.HasRoom = false, false
 	b.w.Changed.Reset()
 	clear(b.w.LogOps)
 	b.w.LogOps, b.w.LogBytes, b.w.Refs = b.w.LogOps[:0], 0, b.w.Refs[:0]

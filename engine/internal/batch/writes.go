@@ -28,6 +28,7 @@ type Writes struct {
 	Refs     []ValueRef       // in ascending order of position
 
 	DeletesRange bool // the batch deletes a range of keys, other than to shorten a Raft log
+	HasRoom      bool // the caller has waited for room in the write-ahead log, so the commit does not
 }
 
 // Raw returns the content of b. It is a function because the methods of Batch are public API.

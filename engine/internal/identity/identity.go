@@ -22,7 +22,7 @@ import (
 )
 
 // Records holds the store's own records in memory. A change is made in memory and committed under one lock, so that both see the
-// same order. The wait for the sync happens outside the lock.
+// same order. The waits for room in the write-ahead log and for the sync happen outside the lock, so they delay no reader.
 type Records struct {
 	cfg Config
 	mu  struct {
@@ -40,6 +40,8 @@ type Config struct {
 	Gate    *clusterversion.Gate
 	State   *lifecycle.State
 	Batches *batch.Pool
+	// AwaitRoom blocks while the write-ahead log is full.
+	AwaitRoom func()
 	// CommitSynced makes the batch visible, and calls done once the batch is durable.
 	CommitSynced func(b *batch.Batch, done func()) error
 	// CommitUnsynced makes the batch visible and does not sync.
@@ -278,7 +280,7 @@ func (r *Records) update(op string, do func(id *layout.Ident, b *batch.Writes) (
 // change calls do under the lock, commits its writes, and waits until they are durable. If do changes nothing, change still waits
 // for the previous change, because the caller may depend on it.
 func (r *Records) change(do func(id *layout.Ident, b *batch.Writes) (changed bool, err error)) error {
-	b := r.cfg.Batches.Get()
+	b := r.newBatch()
 	r.mu.Lock()
 	changed, err := do(&r.mu.v, batch.Raw(b))
 	if err == nil && changed {
@@ -301,6 +303,14 @@ func (r *Records) change(do func(id *layout.Ident, b *batch.Writes) (changed boo
 	}
 	b.Close()
 	return nil
+}
+
+// newBatch waits for room in the write-ahead log, and returns a batch whose commit does not wait for that again.
+func (r *Records) newBatch() *batch.Batch {
+	r.cfg.AwaitRoom()
+	b := r.cfg.Batches.Get()
+	batch.Raw(b).HasRoom = true
+	return b
 }
 
 func setPeer(b *batch.Writes, p *layout.PeerRecord) error {
@@ -410,7 +420,7 @@ func (r *Records) RecordTally(t layout.Tally) error {
 	if !r.cfg.Gate.Allows(clusterversion.V2) {
 		return nil
 	}
-	b := r.cfg.Batches.Get()
+	b := r.newBatch()
 	defer b.Close()
 	r.mu.Lock()
 	defer r.mu.Unlock()

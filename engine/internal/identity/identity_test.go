@@ -30,6 +30,7 @@ func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 	db, state, syncs := newDB(t), lifecycle.New(nil), 0
 	cfg := Config{
 		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), nil, state),
+		AwaitRoom: func() {},
 		CommitSynced: func(b *batch.Batch, done func()) error {
 			syncs++
 			defer done()
@@ -58,5 +59,38 @@ func TestChangesAreLoadedAgainAndOnlyChangesSync(t *testing.T) {
 	}
 	if err := r.CheckIdent(base.ClusterID{2}, 0); storeerr.ExitCode(err) != storeerr.ExitOtherCluster {
 		t.Errorf("another cluster: %v", err)
+	}
+}
+
+func TestAChangeWaitsForRoomWithoutBlockingReaders(t *testing.T) {
+	db, state := newDB(t), lifecycle.New(nil)
+	var r *Records
+	waits := 0
+	commit := func(b *batch.Batch) error {
+		if !batch.Raw(b).HasRoom {
+			t.Error("a commit may wait for room under the lock")
+		}
+		return nil
+	}
+	r, err := Load(db, Config{
+		Gate: clusterversion.NewGate(clusterversion.Latest), State: state, Batches: batch.NewPool(db, rowcache.New(0), nil, state),
+		AwaitRoom: func() {
+			if waits++; r.mu.TryLock() {
+				r.mu.Unlock()
+			} else {
+				t.Error("a change waits for room under the lock")
+			}
+		},
+		CommitSynced:   func(b *batch.Batch, done func()) error { done(); return commit(b) },
+		CommitUnsynced: commit,
+	})
+	if err == nil {
+		err = r.WriteIdent(layout.Ident{Cluster: base.ClusterID{1}, Store: 1})
+	}
+	if err == nil {
+		err = r.RecordTally(layout.Tally{Store: 2, Count: 1})
+	}
+	if err != nil || waits != 2 {
+		t.Errorf("two changes have waited %d times: %v", waits, err)
 	}
 }
