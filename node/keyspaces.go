@@ -22,12 +22,19 @@ func newKeyspaces(m *member) *keyspace.Service {
 	})
 }
 
+// leadershipClaimer is implemented by the etcd listener of the simulator. It makes a node run sequencers although other nodes lead,
+// which in production happens only for moments. It affects nothing but keyspaces, whose safety does not depend on leadership.
+type leadershipClaimer interface{ ClaimsLeadership() bool }
+
 // leaderships describes the local replicas that overlap a span.
 func (m *member) leaderships(span wire.Span) (out []keyspace.Leadership) {
 	for _, f := range m.store.Feeds(span) {
 		l := keyspace.Leadership{Shard: f.Desc.Shard, Epoch: f.Desc.Epoch}
 		if leader, term, known := m.store.Leader(l.Shard); known {
 			l.Leader, l.Term = leader, term
+		}
+		if claimer, ok := m.n.cfg.Etcd.Listener.(leadershipClaimer); ok && claimer.ClaimsLeadership() {
+			l.Leader = m.self
 		}
 		out = append(out, l)
 	}

@@ -15,14 +15,14 @@ const rulesPage = "docs/design/rules.md"
 
 var (
 	// ruleRow is how the page defines a rule: the first cell of a row is its code.
-	ruleRow = regexp.MustCompile(`^\| ([DGRISWLVATCEN][1-9][0-9]?) \|`)
+	ruleRow = regexp.MustCompile(`^\| ([DGRISWLVATCENK][1-9][0-9]?) \|`)
 	// ruleCode is how a comment cites one. A dot before it makes a Go name, such as clusterversion.V1.
-	ruleCode = regexp.MustCompile(`(?:^|[^A-Za-z0-9_.])([DGRISWVATCEN][1-9][0-9]?)\b`)
+	ruleCode = regexp.MustCompile(`(?:^|[^A-Za-z0-9_.])([DGRISWVATCENK][1-9][0-9]?)\b`)
 	// levelCode is the same for L, which is also the name of Pebble's levels: a rule stands in parentheses or behind "rule".
-	levelCode = regexp.MustCompile(`(?:\(|\brules? )(?:[DGRISWLVATCEN][0-9]+(?:,| and) )*(L[1-9][0-9]?)\b`)
+	levelCode = regexp.MustCompile(`(?:\(|\brules? )(?:[DGRISWLVATCENK][0-9]+(?:,| and) )*(L[1-9][0-9]?)\b`)
 	// ruleTest is a test that has the codes in its name.
-	ruleTest = regexp.MustCompile(`^Test((?:[DGRISWLVATCEN][1-9][0-9]?)+)[A-Z]`)
-	oneCode  = regexp.MustCompile(`[DGRISWLVATCEN][0-9]+`)
+	ruleTest = regexp.MustCompile(`^Test((?:[DGRISWLVATCENK][1-9][0-9]?)+)[A-Z]`)
+	oneCode  = regexp.MustCompile(`[DGRISWLVATCENK][0-9]+`)
 )
 
 // citedRules returns the codes that comments and names of tests in a Go file cite.

@@ -165,7 +165,7 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 	if err != nil || !c.Physical {
 		return resp, err
 	}
-	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.CompactionResponse, error) {
+	resp, err = with(ctx, s, name, func(k *Keyspace) (*etcdpb.CompactionResponse, error) {
 		for {
 			if h, err := k.head(ctx); err != nil || h.pruned.rev > c.Revision && h.swept.rev >= c.Revision {
 				return resp, err
@@ -173,6 +173,11 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 			ctxutil.Sleep(ctx, sweepPoll)
 		}
 	})
+	// The compaction has happened, so the error must not be one that says the opposite.
+	if errors.Is(err, rpctypes.ErrGRPCNoLeader) || errors.Is(err, errTooManyRequests) {
+		return nil, rpctypes.ErrGRPCTimeout
+	}
+	return resp, err
 }
 
 // LeaseGrant creates a lease.
