@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -18,6 +18,9 @@ test-s3: ## backups against a real S3 server on loopback; needs minio on PATH
 
 test-etcd: ## keyspaces against a real etcd, Kubernetes' storage tests and etcd's robustness validator; ARGS=-short for a quick run
 	CGO_ENABLED=0 go test -C e2e/etcd -count 1 -timeout 1h $(ARGS) .
+
+test-etcd-programs: ## etcdctl, Kubernetes, Patroni and Vault on a keyspace under faults; a test fails if its programs are not on PATH
+	SHARDD_E2E=programs go test -count 1 -timeout 30m -v ./e2e/programs $(ARGS)
 
 ci: ## what has to pass before a change lands
 	bash .ci/run

@@ -55,6 +55,8 @@ type Cluster struct {
 	Dir   string
 	Nodes []*Node
 	Admin *admin.Client
+
+	CtlFlags []string // further flags of shardctl, such as its certificate
 }
 
 // New prepares a cluster of n nodes; nothing runs yet. All its processes are killed at the end of the test, and its
@@ -299,7 +301,7 @@ func (c *Cluster) DB(opts ...client.Option) *client.DB {
 // Ctl runs shardctl against the cluster.
 func (c *Cluster) Ctl(args ...string) (stdout, stderr string, code int) {
 	c.t.Helper()
-	return Run(c.t, "", c.bin.Shardctl, append(args, "--endpoints", c.Endpoints())...)
+	return Run(c.t, "", c.bin.Shardctl, slices.Concat(args, c.CtlFlags, []string{"--endpoints", c.Endpoints()})...)
 }
 
 // PutBehindProxy lets the others reach node i through a proxy, which it returns; the test itself goes past it. Call it

@@ -58,16 +58,24 @@ type Proc struct {
 
 // StartProc starts a process whose output is appended to logPath. The environment has no SHARDD_ variables of ours.
 func StartProc(name, logPath, binary string, args ...string) (*Proc, error) {
+	return StartCmd(name, logPath, exec.Command(binary, args...))
+}
+
+// StartCmd is StartProc for a command that the caller has prepared, for example to run as another user.
+func StartCmd(name, logPath string, cmd *exec.Cmd) (*Proc, error) {
 	log, err := os.OpenFile(logPath, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return nil, err
 	}
-	fmt.Fprintf(log, "--- %s %s %s\n", time.Now().Format("15:04:05.000"), filepath.Base(binary), strings.Join(args, " "))
-	p := &Proc{Name: name, cmd: exec.Command(binary, args...), log: log, done: make(chan struct{})}
+	fmt.Fprintf(log, "--- %s %s %s\n", time.Now().Format("15:04:05.000"), filepath.Base(cmd.Path), strings.Join(cmd.Args[1:], " "))
+	p := &Proc{Name: name, cmd: cmd, log: log, done: make(chan struct{})}
 	p.cmd.Stdout, p.cmd.Stderr = log, log
 	p.cmd.Env = CleanEnv()
+	if p.cmd.SysProcAttr == nil {
+		p.cmd.SysProcAttr = &syscall.SysProcAttr{}
+	}
 	// A test binary that dies (go test's own time-out panics) takes its processes with it.
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	p.cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
 	if err := p.cmd.Start(); err != nil {
 		log.Close()
 		return nil, fmt.Errorf("start %s: %w", name, err)
