@@ -25,6 +25,7 @@ func (n *Node) newLocalAdmin() *admin.Local {
 			}
 			return nil, err
 		},
+		KeyspaceFindings: n.keyspaceFindings,
 		ApplyCommitted: func(ctx context.Context) {
 			if m := n.member.Load(); m != nil {
 				m.store.ApplyCommitted(ctx)

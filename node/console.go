@@ -43,7 +43,7 @@ func newConsole(n *Node) *console.Console {
 	}
 	return console.New(console.Config{
 		Backend: authz.ConsoleBackend{
-			Authorizer: n.auth, Admin: n.adminService(),
+			Authorizer: n.auth, Admin: n.adminService(), Keyspaces: n.keyspaceService(),
 			Dial: func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
 			Anonymous: console.Anonymous{
 				Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)},

@@ -127,6 +127,7 @@ tokenKeys: [{name: k, key: %q}]
 	shop.consoleSays("action", `{"action": "pause"}`, 403, "for admins")
 	ada.consoleSays("action", `{"action": "pause"}`, 200, `"paused":["all"]`)
 	ada.consoleSays("action", `{"action": "split-at", "args": {"shard": "s2", "key": "a"}, "dry_run": true}`, 200, `"keys":["a"]`)
+	ada.consoleSays("keyspaces", "", 200, `"keyspaces":[]`)
 	ada.consoleSays("jobs", "", 200, `"jobs":[]`)
 	ada.consoleSays("shard?id=s2", "", 200, `"summary"`)
 	ada.consoleSays("node?id=n1", "", 200, `"summary"`)

@@ -19,6 +19,7 @@ func TestTheDocsListEveryHealthCheck(t *testing.T) {
 		health.Metric: "metric", health.Finding | health.Metric: "finding, metric",
 	}
 	want := map[string]string{"answers": "finding", "reaches nX": "finding"} // one of each for every node
+	want["keyspaces"] = "finding"                                            // it reads shards, so it is not in the registry
 	n := &Node{reg: prometheus.NewRegistry()}
 	n.addHealthChecks()
 	for name, scope := range n.checks.Scopes() {

@@ -1,6 +1,12 @@
 package node
 
 import (
+	"context"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace"
 )
@@ -9,17 +15,14 @@ import (
 // shard of a keyspace's head orders its writes.
 func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
-	return keyspace.New(keyspace.Config{
+	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Dial: m.peers.Dial, Leaders: m.leaderships,
-		Recovery: func() uint64 {
-			if id, _ := n.eng.Ident(); id.Recovery != nil {
-				return id.Recovery.ID
-			}
-			return 0
-		},
+		Recoveries: m.recoverer, Views: m.views,
 		RequestBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache, MaxWatchers: n.memory.keyspaceWatchers,
 		Clock: m.clock, Logger: m.log,
 	})
+	n.reg.MustRegister(s.Collector())
+	return s
 }
 
 // leadershipClaimer is implemented by the etcd listener of the simulator. It makes a node run sequencers although other nodes lead,
@@ -39,4 +42,29 @@ func (m *member) leaderships(span wire.Span) (out []keyspace.Leadership) {
 		out = append(out, l)
 	}
 	return out
+}
+
+// keyspaceService returns the description of KeyspaceService for the gRPC server and the console. Its handlers need no receiver.
+func (n *Node) keyspaceService() *grpc.ServiceDesc {
+	admin := func(m *member) any { return keyspace.Admin{Service: m.keyspaces, Gate: m.gate} }
+	return n.servedByMember(pb.KeyspaceService_ServiceDesc, admin, nil, nil)
+}
+
+// keyspaceFindings runs the health check of the keyspaces. It sends no request if the local store shows that there are none.
+func (n *Node) keyspaceFindings(ctx context.Context) []*pb.HealthCheck {
+	m, err := n.needMember()
+	if err != nil {
+		return nil
+	}
+	start := base.UserKey([]byte(base.KeyspaceRoot))
+	end := base.PrefixEnd(start)
+	if local := m.store.Feeds(wire.SpanOf(start)); len(local) == 1 && local[0].Desc.Contains(end) {
+		if it, err := n.eng.NewIter(start, end, false); err == nil {
+			hasRows := it.Valid()
+			if it.Close() == nil && !hasRows {
+				return nil
+			}
+		}
+	}
+	return m.keyspaces.Findings(ctx)
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
 var update = flag.Bool("update", false, "rewrite the reference page of the metrics")
@@ -63,6 +64,8 @@ var metricSections = []struct{ title, when, names string }{
 		`shardd_view_`},
 	{"Expiry", "[Rows with a TTL](../howto/expiry.md). Look here when watchers learn of expiries late.", `shardd_expir`},
 	{"Watches", "[Watches of clients](../howto/watch.md). Look here when watchers lag or have to start over.", `shardd_watch_`},
+	{"Keyspaces", "[Keyspaces](../howto/keyspaces.md), which serve etcd's API. Look here when one nears its quota, or its clients get errors.",
+		`shardd_keyspace_`},
 	{"Reads", "Reads are cheap while the leader has a lease. Look here when they are slow and the disk is not.",
 		`shardd_shard_read shardd_shard_lease shardd_shard_follower shardd_shard_index shardd_shard_waiting_reads
 		shardd_shard_leaders_without`},
@@ -177,7 +180,7 @@ func kindOf(reg *prometheus.Registry, d *metricDoc) string {
 	return ""
 }
 
-// clusterOfOne starts a node that has all metrics: with TLS, an audit log and a real file system.
+// clusterOfOne starts a node that has all metrics: with TLS, an audit log, a keyspace and a real file system.
 func clusterOfOne(t *testing.T) *proc {
 	p := newProc(t, "1")
 	dir := t.TempDir()
@@ -185,6 +188,9 @@ func clusterOfOne(t *testing.T) *proc {
 	p.withTLS(pkitest.New(t, base.ClusterID{}), 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
 	settled(t, p, 1)
+	if err := p.n.member.Load().keyspaces.Create(testContext(t), testKeyspace, keyspace.Limits{}); err != nil {
+		t.Fatal(err)
+	}
 	return p
 }
 

@@ -10,7 +10,6 @@ import (
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
-	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/views"
 	"github.com/shardd/shardd/node/watch"
@@ -133,7 +132,7 @@ func registerServices(n *Node) {
 	registerOfMember(n, func(m *member) any { return m.backups }, pb.BackupService_ServiceDesc, pb.BackupPeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.keyspaces }, pb.KeyspacePeerService_ServiceDesc)
-	registerOfMember(n, func(m *member) any { return keyspace.Admin{Service: m.keyspaces, Gate: m.gate} }, pb.KeyspaceService_ServiceDesc)
+	n.server.RegisterService(n.keyspaceService(), nil)
 	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
 	// The generated handler of PollChanges would need the events copied into a message, so it is replaced.

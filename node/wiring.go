@@ -106,13 +106,13 @@ func newMember(n *Node) (*member, error) {
 	m.views = newViews(m)
 	m.backups = newBackups(m)
 	m.watches = newWatches(m)
-	m.keyspaces = newKeyspaces(m)
 	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches}
 	m.wireShardOps()
 	m.wireControl()
 	m.restores = newRestores(m)
 	m.access = newAccessDistributor(m)
 	m.wireMembership()
+	m.keyspaces = newKeyspaces(m)
 	m.wireInternalService()
 	m.wireAdmin()
 	return m, nil
@@ -180,6 +180,7 @@ func (m *member) wireMembership() {
 	})
 	m.recoverer = recovery.New(recovery.Config{
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
+		MetaKV: cluster.MetaKV{Router: m.router}, Gate: m.gate,
 		CancelJobs: m.roster.CancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
 	})
 }

@@ -26,6 +26,7 @@
 //	'm' node        name of the node
 //	'n' node        node record
 //	'o' node        membership state of the node: decommissioning, decommissioned or removed
+//	'q'             id of the last recovery of lost quorums (node/internal/recovery)
 //	'r'             placement rules
 //	't' restore     the ingestions that an unfinished restore has proposed (node/restore)
 //	'v'             the cluster's version

@@ -275,6 +275,7 @@ const (
 	tagRules      = 'r'
 	tagVersion    = 'v'
 	tagUnused     = 'u'
+	tagRecovery   = 'q'
 )
 
 func tagKey(tag byte, rest ...byte) []byte {
@@ -288,6 +289,9 @@ func idKey[ID ~uint64](id ID, tag byte, rest ...byte) []byte {
 
 // BackupsKey is the routing key of the catalog of backup jobs and schedules.
 func BackupsKey() []byte { return tagKey(tagBackups) }
+
+// RecoveryKey is the routing key of the id of the last recovery of lost quorums.
+func RecoveryKey() []byte { return tagKey(tagRecovery) }
 
 // BootstrapKey is the routing key of the bootstrap record.
 func BootstrapKey() []byte { return tagKey(tagBootstrap) }

@@ -67,7 +67,8 @@ func TestAllCommandsFailAlike(t *testing.T) {
 func TestCompletionGivesUpOnAnEndpointThatHangs(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		s := newSite(t)
-		if code, out, _ := s.execute(s.listen().Addr().String(), "__complete", "why", ""); code != 0 || out != "shard\nnode\noperator\nkey\nwrites\n:36\n" {
+		code, out, _ := s.execute(s.listen().Addr().String(), "__complete", "why", "")
+		if code != 0 || out != "shard\nnode\noperator\nkey\nkeyspace\nwrites\n:36\n" {
 			t.Errorf("exit code %d, %q", code, out)
 		}
 	})

@@ -8,8 +8,10 @@ import (
 	"io"
 	"io/fs"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -38,7 +40,13 @@ type demoFlags struct {
 	exit     bool
 	dataDir  string
 	logLevel string
+
+	etcdListen  string
+	noBenchmark bool
 }
+
+// demoKeyspace is the keyspace that the etcd port of the demo serves.
+const demoKeyspace = "demo"
 
 func newDemo() *cobra.Command {
 	var f demoFlags
@@ -49,12 +57,19 @@ func newDemo() *cobra.Command {
 disk on a majority of them. The demo loads YCSB records, runs a workload and prints a summary. It then removes a replica
 from one node and adds it again. After that it keeps serving until Ctrl-C, so that you can try shardctl.
 
+With --etcd-listen, the first node serves etcd's API at that address, with a keyspace called demo. The demo then skips
+the benchmark, unless you also pass --workload, --records, --threads or --duration.
+
 By default the data is stored in a temporary directory that is removed on exit. With --data-dir, the data is kept and the
 next demo reuses it. The exit code is 1 if an operation failed.`,
 		Example: `  shardd demo
+  shardd demo --etcd-listen 127.0.0.1:2379
   shardd demo --exit --duration 10s --workload b
   shardd demo --nodes 5 --shards 128 --data-dir demo-data`,
-		RunE: func(c *cobra.Command, _ []string) error { return f.run(c.Context(), c.OutOrStdout(), c.ErrOrStderr()) },
+		RunE: func(c *cobra.Command, _ []string) error {
+			f.noBenchmark = f.etcdListen != "" && !slices.ContainsFunc([]string{"workload", "records", "threads", "duration"}, c.Flags().Changed)
+			return f.run(c.Context(), c.OutOrStdout(), c.ErrOrStderr())
+		},
 	}
 	fl := c.Flags()
 	fl.SortFlags = false
@@ -64,6 +79,7 @@ next demo reuses it. The exit code is 1 if an operation failed.`,
 	fl.Int64Var(&f.records, "records", 50000, "number of 1 KB records to load")
 	fl.IntVar(&f.threads, "threads", 64, "number of concurrent clients")
 	fl.DurationVar(&f.duration, "duration", 10*time.Second, "how long to run the workload")
+	fl.StringVar(&f.etcdListen, "etcd-listen", "", "host:port at which to serve etcd's API, such as 127.0.0.1:2379")
 	fl.BoolVar(&f.exit, "exit", false, "exit after the summary instead of continuing to serve")
 	fl.StringVar(&f.dataDir, "data-dir", "", "directory in which to keep the data (default: a temporary directory)")
 	fl.StringVar(&f.logLevel, "log-level", "error",
@@ -91,7 +107,9 @@ func (f *demoFlags) properties() (ycsb.Properties, error) {
 }
 
 func (f *demoFlags) check() error {
-	switch {
+	switch _, _, badAddress := net.SplitHostPort(f.etcdListen); {
+	case f.etcdListen != "" && badAddress != nil:
+		return cli.Usagef("--etcd-listen %s: want host:port, such as 127.0.0.1:2379", f.etcdListen)
 	case f.nodes < 1 || f.nodes > 9:
 		return cli.Usagef("--nodes %d: want 1 to 9", f.nodes)
 	case f.shards < 1 || f.shards > 4096:
@@ -127,7 +145,7 @@ func (f *demoFlags) run(ctx context.Context, out, errOut io.Writer) (err error) 
 	defer flush()
 	defer limitMemory(&config.Config{GCPercent: defaults.GCPercent, GCSlack: 256 << 20}, log, nil)()
 
-	cluster, err := newDemoCluster(ctx, dir, f.nodes, log)
+	cluster, err := newDemoCluster(ctx, dir, f.nodes, f.etcdListen, log)
 	if err != nil {
 		return err
 	}
@@ -138,6 +156,28 @@ func (f *demoFlags) run(ctx context.Context, out, errOut io.Writer) (err error) 
 	if err := cluster.init(ctx, out, splits); err != nil {
 		return err
 	}
+	if f.etcdListen != "" {
+		if err := cluster.createKeyspace(ctx, out); err != nil {
+			return fmt.Errorf("create the keyspace: %w", err)
+		}
+	}
+	if !f.noBenchmark {
+		if err := f.benchmark(ctx, out, cluster, props); err != nil {
+			return err
+		}
+	}
+	if f.exit {
+		return nil
+	}
+	f.next(out, cluster.addrs(), cluster.nodes[0].EtcdAddr())
+	fmt.Fprintf(out, "The web console: %s\n", cluster.nodes[0].ConsoleURL())
+	<-ctx.Done()
+	fmt.Fprintln(out, "stopping")
+	return nil // a node that failed is in what cluster.stop returns
+}
+
+// benchmark runs the workload, and then moves a replica.
+func (f *demoFlags) benchmark(ctx context.Context, out io.Writer, cluster *demoCluster, props ycsb.Properties) error {
 	report, err := f.measure(ctx, out, cluster.addrs(), props)
 	if errors.Is(context.Cause(ctx), context.Canceled) {
 		return cli.Fail(cli.ExitFailed, "", "interrupted before the workload was done")
@@ -152,14 +192,7 @@ func (f *demoFlags) run(ctx context.Context, out, errOut io.Writer) (err error) 
 	if err := cluster.move(ctx, out); err != nil {
 		return fmt.Errorf("move a replica: %w", err)
 	}
-	if f.exit {
-		return nil
-	}
-	f.next(out, cluster.addrs())
-	fmt.Fprintf(out, "The web console: %s\n", cluster.nodes[0].ConsoleURL())
-	<-ctx.Done()
-	fmt.Fprintln(out, "stopping")
-	return nil // a node that failed is in what cluster.stop returns
+	return nil
 }
 
 // measure loads the records and runs the workload, with a line per second.
@@ -192,7 +225,7 @@ func (f *demoFlags) measure(ctx context.Context, out io.Writer, addrs []string,
 }
 
 // next prints what to try on the cluster, as it can be pasted.
-func (f *demoFlags) next(out io.Writer, addrs []string) {
+func (f *demoFlags) next(out io.Writer, addrs []string, etcdAddr string) {
 	ctl := "shardctl"
 	exe, err := os.Executable()
 	if err == nil {
@@ -203,10 +236,19 @@ func (f *demoFlags) next(out io.Writer, addrs []string) {
 			ctl = beside
 		}
 	}
-	fmt.Fprintf(out, `
-The cluster keeps serving until you press Ctrl-C. Try these commands in another terminal:
+	fmt.Fprint(out, "\nThe cluster keeps serving until you press Ctrl-C. Try these commands in another terminal:\n\n")
+	if etcdAddr != "" {
+		fmt.Fprintf(out, `  export ETCDCTL_ENDPOINTS=%s
+  etcdctl put hello world
+  etcdctl get hello
+  %s --endpoints %s keyspace show %s
 
-  export SHARDCTL_ENDPOINTS=%[1]s
+`, etcdAddr, ctl, addrs[0], demoKeyspace)
+	}
+	if f.noBenchmark {
+		return
+	}
+	fmt.Fprintf(out, `  export SHARDCTL_ENDPOINTS=%[1]s
   %[2]s status
   %[2]s shards list
   %[2]s put hello world
@@ -248,7 +290,7 @@ type demoState struct {
 }
 
 // newDemoCluster opens the nodes; they run from start on, until ctx ends or one of them fails.
-func newDemoCluster(ctx context.Context, dir string, count int, log *slog.Logger) (*demoCluster, error) {
+func newDemoCluster(ctx context.Context, dir string, count int, etcdListen string, log *slog.Logger) (*demoCluster, error) {
 	var st demoState
 	path := filepath.Join(dir, demoFile)
 	b, err := userfile.Read(path)
@@ -271,13 +313,17 @@ func newDemoCluster(ctx context.Context, dir string, count int, log *slog.Logger
 		if len(st.Nodes) > 0 {
 			listen = st.Nodes[i]
 		}
+		var etcd node.Etcd
+		if i == 0 && etcdListen != "" {
+			etcd = node.Etcd{Listen: etcdListen, Keyspace: demoKeyspace}
+		}
 		n, err := node.New(node.Config{
 			DataDir: filepath.Join(dir, fmt.Sprintf("node%d", i+1)), Listen: listen, HTTP: "127.0.0.1:0", Logger: log,
 			Version: cli.ReadVersion().String(), StopTimeout: 5 * time.Second,
 			MaxFiles: node.FileLimit() / count,
 			Settings: node.Settings{CacheBytes: 64 << 20, MemTableBytes: 32 << 20, EntryCacheBytes: 32 << 20,
 				RowCacheBytes: 16 << 20, NoBalance: true}, // the demo moves replicas itself
-			Fatal: d.fatal,
+			Etcd: etcd, Fatal: d.fatal,
 		})
 		if err != nil {
 			return nil, errors.Join(startError(err), d.abandon())
@@ -376,6 +422,26 @@ func (d *demoCluster) init(ctx context.Context, out io.Writer, splits [][]byte) 
 			return fmt.Errorf("the cluster did not come up: %w", errors.Join(last, context.Cause(ctx)))
 		}
 	}
+}
+
+// createKeyspace creates the keyspace of the etcd port, unless an earlier demo has left it in the directory.
+func (d *demoCluster) createKeyspace(ctx context.Context, out io.Writer) error {
+	a, err := admin.Open(d.addrs())
+	if err != nil {
+		return err
+	}
+	defer a.Close()
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	if _, err = a.DescribeKeyspace(ctx, demoKeyspace); errors.Is(err, admin.ErrNotFound) {
+		_, err = a.CreateKeyspace(ctx, &sharddv1.CreateKeyspaceRequest{
+			Name: demoKeyspace, QuotaBytes: defaults.KeyspaceQuota, HistoryAgeMs: defaults.KeyspaceHistoryAge.Milliseconds(),
+		})
+	}
+	if err == nil {
+		fmt.Fprintf(out, "Keyspace %s serves etcd's API at %s\n", demoKeyspace, d.nodes[0].EtcdAddr())
+	}
+	return err
 }
 
 // demoShard is the shard whose replica the demo takes away and gives back: the first of the user's.

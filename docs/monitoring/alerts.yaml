@@ -155,6 +155,15 @@ groups:
           description: "The schedule has missed two backups since its last successful one. `shardctl backup status` says why."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddbackupoverdue
 
+      - alert: SharddKeyspaceNearQuota
+        expr: max by (job, keyspace) (shardd_keyspace_bytes / (shardd_keyspace_quota_bytes > 0)) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Keyspace {{ $labels.keyspace }} has used {{ $value | humanizePercentage }} of its quota"
+          description: "At its quota, a keyspace rejects puts and new leases. Raise the quota with `shardctl keyspace set`, or delete keys and compact the history."
+          runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddkeyspacenearquota
+
       - alert: SharddCertificate
         expr: shardd_node_failed_check{check="certificate"} == 1
         for: 5m

@@ -258,6 +258,22 @@ tests:
         exp_samples:
           - {labels: '{alertname="SharddBackupOverdue", severity="warning"}', value: 1}
 
+  - name: a keyspace that grows
+    interval: 1m
+    input_series:
+      - {series: 'shardd_keyspace_bytes{job="shardd", instance="n1", keyspace="a"}', values: '70x10 90x20'}
+      - {series: 'shardd_keyspace_quota_bytes{job="shardd", instance="n1", keyspace="a"}', values: '100x31'}
+      - {series: 'shardd_keyspace_bytes{job="shardd", instance="n1", keyspace="no-quota"}', values: '90x31'}
+      - {series: 'shardd_keyspace_quota_bytes{job="shardd", instance="n1", keyspace="no-quota"}', values: '0x31'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples: []
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="SharddKeyspaceNearQuota", severity="warning"}', value: 1}
+
   - name: any other check
     interval: 1m
     input_series:

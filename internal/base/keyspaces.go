@@ -53,3 +53,7 @@ func CheckKeyspaceName(name string) error {
 	}
 	return nil
 }
+
+// KeyspaceCatalogKey returns the user key of a keyspace's row in the catalog. The catalog sorts before all keyspaces, and its
+// prefix is not that of any name.
+func KeyspaceCatalogKey(name string) []byte { return []byte(KeyspaceRoot + "-/" + name) }

@@ -46,6 +46,8 @@ type Viewer struct {
 	Scope string
 	// Client makes calls in the name of the viewer.
 	Client pb.AdminServiceClient
+	// Keyspaces does the same for KeyspaceService. If it is nil, the console shows no keyspaces.
+	Keyspaces pb.KeyspaceServiceClient
 }
 
 // Config says what a console is made of.

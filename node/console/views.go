@@ -36,6 +36,8 @@ var views = map[string]func(reader, context.Context) (content any, intervals int
 	"jobs":   reader.jobs,
 	"shard":  reader.shard,
 	"node":   reader.node,
+
+	"keyspaces": reader.keyspaces,
 }
 
 // query is a view with those parameters that it uses.
@@ -139,6 +141,15 @@ func (r reader) nodes(ctx context.Context) (any, int, error) {
 func (r reader) heat(ctx context.Context) (any, int, error) {
 	heat, err := r.Client.HotMap(ctx, &pb.HotMapRequest{BackMs: uint64(r.back.Milliseconds()), By: r.by, Columns: 60, Rows: 96})
 	return toObject(heat), 5, err
+}
+
+// keyspaces is refreshed less often if there are many, because the node reads the head of each.
+func (r reader) keyspaces(ctx context.Context) (any, int, error) {
+	if r.Keyspaces == nil {
+		return toObject(&pb.ListKeyspacesResponse{}), 2, nil
+	}
+	list, err := r.Keyspaces.ListKeyspaces(ctx, &pb.ListKeyspacesRequest{})
+	return toObject(list), 2 + len(list.GetKeyspaces())/100, err
 }
 
 // jobs returns the running jobs, then the latest ended ones, and the state of the placement driver.

@@ -131,3 +131,19 @@ func TestATokenSignsInAndLosesItsRights(t *testing.T) {
 	p.shows("#refusal", "ada is revoked")
 	p.holds(`!document.querySelector('.node') && !sessionStorage.token`)
 }
+
+func TestKeyspacesAreListedWithTheirProblems(t *testing.T) {
+	c := newCluster(t)
+	p := openTab(t, c.start().console)
+	c.ctl("init")
+	p.visit("keyspaces")
+	p.shows("#page", "No keyspaces yet")
+	c.ctl("keyspace", "create", "prod")
+	c.ctl("keyspace", "create", "events", "--quota", "none", "--history-age", "90m")
+	c.ctl("put", "_etcd/old/0000beef/ck", "the rest of a deletion")
+	p.shows("#page tr", `prod\s+active\s+1\s+0 B\s+8.0 GiB \(0 % used\)\s+1d\s+n1`)
+	p.shows("#page tr", `events\s+active\s+1\s+0 B\s+none\s+90m`)
+	p.shows("#page .bad", "shardctl keyspace delete old")
+	p.shows("#verdict", "keyspace old")
+	p.shoot("keyspaces")
+}

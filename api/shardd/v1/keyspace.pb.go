@@ -24,12 +24,12 @@ const (
 type KeyspaceInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// active, creating, loading, deleting, restored, recovered or damaged. Only an active keyspace serves requests.
+	// active, creating, loading, incomplete, restored, recovered or damaged. Only an active keyspace serves requests.
 	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	// Why the keyspace rejects some or all requests, and what to do about it. Empty if it serves all.
 	Problem string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
 	// The prefix of the keys of its rows. Grants, backups and placement rules name the keyspace by it.
-	Prefix   []byte `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Prefix   string `protobuf:"bytes,4,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	Revision int64  `protobuf:"varint,5,opt,name=revision,proto3" json:"revision,omitempty"`
 	// Reads and watches below this revision are rejected. 0 before the first compaction.
 	CompactedRevision int64 `protobuf:"varint,6,opt,name=compacted_revision,json=compactedRevision,proto3" json:"compacted_revision,omitempty"`
@@ -96,11 +96,11 @@ func (x *KeyspaceInfo) GetProblem() string {
 	return ""
 }
 
-func (x *KeyspaceInfo) GetPrefix() []byte {
+func (x *KeyspaceInfo) GetPrefix() string {
 	if x != nil {
 		return x.Prefix
 	}
-	return nil
+	return ""
 }
 
 func (x *KeyspaceInfo) GetRevision() int64 {
@@ -931,7 +931,7 @@ const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x16\n" +
-	"\x06prefix\x18\x04 \x01(\fR\x06prefix\x12\x1a\n" +
+	"\x06prefix\x18\x04 \x01(\tR\x06prefix\x12\x1a\n" +
 	"\brevision\x18\x05 \x01(\x03R\brevision\x12-\n" +
 	"\x12compacted_revision\x18\x06 \x01(\x03R\x11compactedRevision\x12\x14\n" +
 	"\x05bytes\x18\a \x01(\x03R\x05bytes\x12\x1f\n" +

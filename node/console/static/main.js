@@ -6,6 +6,7 @@ import {$, h, href, patch, route, tabs} from './dom.js';
 import {healthPage, verdict, verdictCard} from './health.js';
 import {drawHeat, heatPage, heatQuery, pointAtHeat} from './heat.js';
 import {jobsPage} from './jobs.js';
+import {keyspacesPage} from './keyspaces.js';
 import {clickMap, drawMap, mapPage, pointAtMap} from './map.js';
 import {panel} from './panel.js';
 import {forget, receive, state} from './state.js';
@@ -14,6 +15,7 @@ const pages = new Map(Object.entries({
   map: {title: 'Cluster', view: 'shards', show: mapPage, draw: drawMap, query: () => route().after && {after: route().after}, command: 'shards list'},
   heat: {title: 'Heat map', view: 'heat', show: heatPage, draw: drawHeat, query: heatQuery, command: 'hot map'},
   jobs: {title: 'Jobs', view: 'jobs', show: jobsPage, command: 'jobs list', forAdmins: true},
+  keyspaces: {title: 'Keyspaces', view: 'keyspaces', show: keyspacesPage, command: 'keyspace list', forAdmins: true},
   health: {title: 'Checks', view: 'health', show: healthPage, command: 'health'},
 }));
 const retryMs = 2000, detailMs = 2000, silenceMs = 12000;

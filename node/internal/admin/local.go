@@ -49,6 +49,8 @@ type Local struct {
 
 	// ApplyCommitted waits until the node's replicas have applied the entries that they know to be committed, or ctx ends.
 	ApplyCommitted func(ctx context.Context)
+	// KeyspaceFindings checks the keyspaces. Unlike the functions in Checks, it may block.
+	KeyspaceFindings func(context.Context) []*pb.HealthCheck
 }
 
 // applyTimeout bounds how long Reclaim waits for deletes that are committed, but not yet applied.
@@ -70,6 +72,7 @@ func (s *Local) Health(ctx context.Context, req *pb.HealthRequest) (*pb.HealthRe
 	resp := &pb.HealthResponse{Ok: health.AllPass(checks), Checks: checks}
 	if peers, _ := s.Peers(); req.Findings && peers != nil {
 		resp.Findings = append(health.Peers(ctx, peers), s.Checks.Findings()...)
+		resp.Findings = append(resp.Findings, s.KeyspaceFindings(ctx)...)
 	}
 	return resp, nil
 }

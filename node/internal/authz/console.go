@@ -26,6 +26,7 @@ type ConsoleBackend struct {
 	Authorizer *Authorizer
 	Anonymous  console.Anonymous // which callers without credentials may use the console
 	Admin      *grpc.ServiceDesc // this node's AdminService, with handlers that need no receiver
+	Keyspaces  *grpc.ServiceDesc // its KeyspaceService, likewise
 	Dial       func(address string) (grpc.ClientConnInterface, error)
 }
 
@@ -39,7 +40,8 @@ func (b ConsoleBackend) Identify(r *http.Request) (console.Viewer, error) {
 		b.Authorizer.audit.page(r, p.who, r.Pattern, rpcpolicy.Principals, err)
 		return console.Viewer{}, err
 	}
-	v := console.Viewer{Admin: p.unrestricted(), Client: pb.NewAdminServiceClient(localConn{b, r})}
+	v := console.Viewer{Admin: p.unrestricted(), Client: pb.NewAdminServiceClient(localConn{b, r, b.Admin})}
+	v.Keyspaces = pb.NewKeyspaceServiceClient(localConn{b, r, b.Keyspaces})
 	if !p.who.Anonymous() {
 		v.Name = p.who.String()
 	}
@@ -74,11 +76,12 @@ func (b ConsoleBackend) OpenStream(r *http.Request) (done func(), err error) {
 	return func() { account.Close(quota.Streams) }, nil
 }
 
-// localConn calls AdminService in this process for the caller of an HTTP request. The calls pass the interceptors that
+// localConn calls a service in this process for the caller of an HTTP request. The calls pass the interceptors that
 // admit, redact and audit those of gRPC.
 type localConn struct {
-	b ConsoleBackend
-	r *http.Request
+	b       ConsoleBackend
+	r       *http.Request
+	service *grpc.ServiceDesc
 }
 
 // Invoke implements grpc.ClientConnInterface.
@@ -94,7 +97,7 @@ func (c localConn) Invoke(ctx context.Context, method string, req, reply any, _ 
 		proto.Merge(into.(proto.Message), req.(proto.Message))
 		return nil
 	}
-	for _, m := range c.b.Admin.Methods {
+	for _, m := range c.service.Methods {
 		if m.MethodName == path.Base(method) {
 			resp, err := m.Handler(nil, ctx, decode, c.intercept)
 			if err == nil {

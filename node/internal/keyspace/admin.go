@@ -64,7 +64,7 @@ func adminStatus(ctx context.Context, err error) error {
 
 func (i *Info) toProto() *pb.KeyspaceInfo {
 	return &pb.KeyspaceInfo{
-		Name: i.Name, State: i.State.String(), Problem: i.Problem(), Prefix: base.KeyspacePrefix(i.Name), Revision: i.Revision,
+		Name: i.Name, State: i.State.String(), Problem: i.Problem(), Prefix: string(base.KeyspacePrefix(i.Name)), Revision: i.Revision,
 		CompactedRevision: max(i.Compacted, 0), Bytes: i.Bytes, QuotaBytes: i.QuotaBytes, HistoryAgeMs: i.HistoryAge.Milliseconds(),
 		SequencerNode: uint64(i.Sequencer),
 	}
@@ -132,7 +132,18 @@ func (a Admin) DescribeKeyspace(ctx context.Context, req *pb.DescribeKeyspaceReq
 	if err != nil {
 		return nil, err
 	}
-	return &pb.DescribeKeyspaceResponse{Keyspace: k}, nil
+	resp, span := &pb.DescribeKeyspaceResponse{Keyspace: k}, prefixSpan([]byte(k.Prefix))
+	routes, err := a.Service.cfg.Router.Shards(ctx, span.Start, span.End)
+	for _, route := range routes {
+		resp.ShardIds = append(resp.ShardIds, uint64(route.Desc.Shard))
+	}
+	return resp, adminStatus(ctx, err)
+}
+
+// CheckKeyspace implements KeyspaceService.
+func (a Admin) CheckKeyspace(ctx context.Context, req *pb.CheckKeyspaceRequest) (*pb.CheckKeyspaceResponse, error) {
+	report, err := a.Service.Check(ctx, req.Name)
+	return &pb.CheckKeyspaceResponse{Check: report}, adminStatus(ctx, err)
 }
 
 // ActivateKeyspace implements KeyspaceService.
@@ -140,11 +151,12 @@ func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceReq
 	if err := RequireVersion(a.Gate); err != nil {
 		return nil, err
 	}
-	if err := a.Service.Activate(ctx, req.Name); err != nil {
+	report, activated, err := a.Service.checkAndActivate(ctx, req.Name, req.Repair)
+	if err != nil {
 		return nil, adminStatus(ctx, err)
 	}
 	k, err := a.describe(ctx, req.Name)
-	return &pb.ActivateKeyspaceResponse{Keyspace: k, Activated: true}, err
+	return &pb.ActivateKeyspaceResponse{Keyspace: k, Activated: activated, Check: report}, err
 }
 
 // DeleteKeyspace implements KeyspaceService.

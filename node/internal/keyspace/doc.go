@@ -19,7 +19,13 @@
 // # Files
 //
 //	service.go    the keyspaces that this node has open, and the loop that starts their sequencers
-//	catalog.go    create, list, activate and delete
+//	catalog.go    find, create, list and delete
+//	activate.go   activation after a restore or a recovery, and repair
+//	recovery.go   how a node learns of a recovery of lost quorums
+//	check.go      the check that the rows agree with each other
+//	snapshot.go   reading all rows as they were at one moment
+//	admin.go      the RPCs of shardctl keyspace
+//	metrics.go    the metrics
 //	keyspace.go   one open keyspace, and the shared read of its head
 //	rows.go       the keys of the rows, and access to them
 //	records.go    the values of the rows

@@ -32,12 +32,13 @@ func errNotFound(name string) error {
 func errInactive(name string, s State) error {
 	const activate = "run `shardctl keyspace activate %[1]s`"
 	why := map[State]string{
-		Loading:   "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
-		Deleting:  "is being deleted: if that was interrupted, run `shardctl keyspace delete %[1]s` again",
-		Restored:  "was restored and is not active yet: once the restore has ended, " + activate,
-		Recovered: "may have lost writes in a recovery of lost quorums: " + activate,
-		Creating:  "is still being created: if that was interrupted, run `shardctl keyspace create %[1]s` again",
-		Damaged:   "is damaged: restore it from a backup, or keep what is left with `shardctl keyspace activate %[1]s --repair`",
+		Loading:    "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
+		Incomplete: "is being deleted or restored: if that was interrupted, repeat the restore or run `shardctl keyspace delete %[1]s`",
+		Restored:   "was restored and is not active yet: once the restore has ended, " + activate,
+		Recovered:  "may have lost writes in a recovery of lost quorums: " + activate,
+		Creating:   "is still being created: if that was interrupted, run `shardctl keyspace create %[1]s` again",
+		Damaged: "is damaged, unless a restore is still running: restore it from a backup, or keep what is left with " +
+			"`shardctl keyspace activate %[1]s --repair`",
 	}[s]
 	if why == "" {
 		return damaged("its head has %s", s)

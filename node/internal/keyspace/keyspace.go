@@ -32,6 +32,9 @@ type Keyspace struct {
 	counts   counts
 	feed     feed
 
+	figures     figures
+	damageNoted atomic.Bool
+
 	mu struct {
 		sync.Mutex
 		sequencer *sequencer // nil unless this node runs one

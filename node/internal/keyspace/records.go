@@ -31,12 +31,13 @@ func (p position) next() position { return position{p.rev, p.step + 1} }
 // State says whether a keyspace serves requests.
 type State uint8
 
-// The states of a keyspace. Restored and Recovered are not stored, but follow from other fields of the head.
+// The states of a keyspace. The head of a restored or recovered keyspace may still say Active.
 const (
 	Active State = iota + 1
 	// Loading is a keyspace that is being imported.
 	Loading
-	Deleting
+	// Incomplete is a keyspace that has rows, but neither a head nor a catalog row. It is being deleted or restored.
+	Incomplete
 	// Restored is a keyspace whose rows were copied, for example from a backup. It needs to be activated.
 	Restored
 	// Recovered is a keyspace that may have lost writes in a recovery of lost quorums. It needs to be activated.
@@ -52,7 +53,7 @@ func (s State) String() string {
 	if s < Active || s > Damaged {
 		return fmt.Sprintf("state(%d)", uint8(s))
 	}
-	return [...]string{"active", "loading", "deleting", "restored", "recovered", "creating", "damaged"}[s-1]
+	return [...]string{"active", "loading", "incomplete", "restored", "recovered", "creating", "damaged"}[s-1]
 }
 
 // head is the row that every group of writes replaces.

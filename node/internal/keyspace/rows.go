@@ -235,6 +235,15 @@ func (b *batch) add(s wire.Sub) {
 	b.steps = s.Append(b.steps)
 }
 
+// require makes the batch depend on the version of a row. Version 0 means that the row is absent.
+func (b *batch) require(key []byte, version uint64) {
+	if version == 0 {
+		b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: key})
+	} else {
+		b.add(wire.Sub{Code: wire.OpCheckVersion, Key: key, Arg: version})
+	}
+}
+
 func (b *batch) put(key, value []byte) { b.add(wire.Sub{Code: wire.OpPut, Key: key, Value: value}) }
 func (b *batch) delete(key []byte)     { b.add(wire.Sub{Code: wire.OpDelete, Key: key}) }
 

@@ -221,6 +221,8 @@ func (s *sequencer) takeOver() error {
 	if err := k.rows.settleLargeChange(k.ctx, &s.head); err != nil {
 		return err
 	}
+	k.figures.show(&s.head)
+	k.figures.terms.Add(1)
 	if err := s.loadLeases(); err != nil {
 		return err
 	}
@@ -240,6 +242,10 @@ func (s *sequencer) poll() (worked bool, err error) {
 	requests := s.dequeue()
 	if len(requests) == 0 && s.now() < s.nextDuty() {
 		return false, nil
+	}
+	if err := s.stopAfterRecovery(); err != nil {
+		s.requeue(requests)
+		return true, err
 	}
 	if s.now() >= max(s.pausedUntil, s.expiryAfter) && !s.deferred {
 		requests = slices.Concat(s.expiries(), requests)
@@ -311,6 +317,8 @@ func (s *sequencer) commit(g *group) error {
 	if err == nil {
 		g.publish()
 		s.head, s.confirmed, s.written = g.head, began, began
+		s.k.figures.show(&s.head)
+		s.k.figures.groups.Add(1)
 	}
 	return err
 }

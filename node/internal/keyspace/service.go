@@ -25,10 +25,11 @@ type Config struct {
 	Node   base.StoreID
 	Router *router.Router
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
-	Leaders func(wire.Span) []Leadership
-	// Recovery returns the id of the last recovery of lost quorums that this node knows of, or 0.
-	Recovery func() uint64
-	Dial     func(base.StoreID) (grpc.ClientConnInterface, error)
+	Leaders    func(wire.Span) []Leadership
+	Recoveries Recoveries
+	// Views opens the snapshots in which a whole keyspace is read.
+	Views pb.ViewServiceServer
+	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. Watch responses may take as much again.
 	RequestBytes int64
@@ -60,6 +61,7 @@ type Service struct {
 	wake  chan struct{} // for the loop of Run
 
 	serials  atomic.Uint64
+	recovery atomic.Pointer[cachedRecovery]
 	memory   budget
 	current  *cache[currentID, meta]
 	versions *cache[versionID, *entry]
@@ -180,12 +182,13 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.lookUp(name); k != nil {
 		return k, nil
 	}
-	r, h, err := s.find(ctx, name)
+	found, err := s.locate(ctx, name)
 	if err != nil {
 		return nil, err
 	}
+	r, h := found.rows, found.head
 	if h.state != Active {
-		return nil, errInactive(name, h.state)
+		return nil, found.errInactive()
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -214,7 +217,11 @@ func (s *Service) forget(k *Keyspace) {
 // readHead reads a head. It reports a keyspace as Recovered if quorums were recovered after its activation.
 func (s *Service) readHead(ctx context.Context, r rows) (head, error) {
 	h, err := r.readHead(ctx)
-	if err == nil && h.state == Active && s.cfg.Recovery() > h.recovery {
+	if err != nil || h.state != Active {
+		return h, err
+	}
+	recovered, err := s.recoveredSince(ctx, &h)
+	if recovered {
 		h.state = Recovered
 	}
 	return h, err
@@ -225,7 +232,9 @@ func with[T any](ctx context.Context, s *Service, name string, use func(*Keyspac
 	for range 3 {
 		var k *Keyspace
 		if k, err = s.open(ctx, name); err == nil {
-			result, err = use(k)
+			if result, err = use(k); err != nil {
+				k.failed(toStatus(ctx, err))
+			}
 		}
 		if err != errReplaced {
 			break

@@ -218,6 +218,9 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 		if err := r.cfg.CancelJobs(ctx, rec.Failed); err != nil {
 			return err
 		}
+		if err := r.storeID(ctx, rec); err != nil {
+			return cluster.DirectoryStatus(err)
+		}
 		if rec, err = r.advance(ctx, rec, engine.RecoveryShards); err != nil || rec == nil {
 			return err
 		}

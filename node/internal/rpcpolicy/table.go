@@ -311,6 +311,8 @@ var pages = map[string]Callers{
 	"/console/api/shard":   Admins,
 	"/console/api/node":    Admins,
 	"/console/api/action":  Admins,
+
+	"/console/api/keyspaces": Admins,
 }
 
 // OfPage returns who may see the page with an http.ServeMux pattern. A page that is not in the table is for admins.

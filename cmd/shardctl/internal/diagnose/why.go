@@ -28,11 +28,14 @@ import (
 func completeWhy(o *env.Conn) cobra.CompletionFunc {
 	return func(c *cobra.Command, args []string, start string) ([]string, cobra.ShellCompDirective) {
 		if len(args) == 0 {
-			kinds := slices.DeleteFunc([]string{"shard", "node", "operator", "key", "writes"}, func(k string) bool { return !strings.HasPrefix(k, start) })
+			kinds := slices.DeleteFunc([]string{"shard", "node", "operator", "key", "keyspace", "writes"},
+				func(k string) bool { return !strings.HasPrefix(k, start) })
 			ids, directive := env.CompleteLive(o, env.ListNodes, env.ListJobs, env.ListShards)(c, args, start)
 			return append(kinds, ids...), directive
 		}
-		list := map[string]env.Lister{"shard": env.ListShards, "node": env.ListNodes, "operator": env.ListJobs, "job": env.ListJobs}[args[0]]
+		list := map[string]env.Lister{
+			"shard": env.ListShards, "node": env.ListNodes, "operator": env.ListJobs, "job": env.ListJobs, "keyspace": env.ListKeyspaces,
+		}[args[0]]
 		if list == nil || len(args) > 1 {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}
@@ -59,7 +62,7 @@ func newWhy(o *env.Conn) *cobra.Command {
 	var limit uint32
 	var full bool
 	c := &cobra.Command{
-		Use:   "why shard|node|operator|key ID | why writes",
+		Use:   "why shard|node|operator|key|keyspace ID | why writes",
 		Short: "Explain the state of a shard, a node or a job, and what will happen next",
 		Long: `Explain the state of a shard, a node, or an operator (a job of the placement driver). The output gives the current
 state, and then what the driver would do now, with each node that it considers and its reason for rejecting the
@@ -68,6 +71,9 @@ s12" is enough. Jobs and operators have ids like j9, and leadership transfers ha
 
 For a shard, the output also lists the oldest locks, as "shardctl locks" does. "why key KEY" explains the shard that
 holds a key, and the locks on that key. Write the key as shardctl prints it.
+
+"why keyspace NAME" says whether a keyspace serves requests, why not, and which of its shards have a leader. The output
+for a shard or a key names the keyspaces that it belongs to.
 
 "why writes" explains slow writes. It shows which nodes throttle writes because their flushes or compactions are
 behind, which reject writes under overload, and where background work yields. It also shows how full each write-ahead
@@ -84,6 +90,9 @@ The driver remembers only its latest decisions. With --full, the output includes
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 && args[0] == "writes" {
 				return whyWrites(c, o, o.JSON())
+			}
+			if len(args) == 2 && args[0] == "keyspace" {
+				return whyKeyspace(c, o, args[1])
 			}
 			s, err := whySubject(c, o, args)
 			if err != nil {
@@ -105,9 +114,18 @@ The driver remembers only its latest decisions. With --full, the output includes
 				if locks != nil {
 					maps.Copy(out, toLocksJSON(locks))
 				}
+				var keyspaces []string
+				if s.locks != nil { // it is a shard or a key
+					if keyspaces = keyspacesOf(ctx, a, s.id, s.locks.Key); len(keyspaces) > 0 {
+						out["keyspaces"] = keyspaces
+					}
+				}
 				return render.Print(c, o.JSON(), out, err, func(w io.Writer) error {
 					if err := whyText(w, s.name, r, time.Now(), full); err != nil || locks == nil {
 						return err
+					}
+					if len(keyspaces) > 0 {
+						fmt.Fprintf(w, "\nkeyspaces\n%s", render.Indent(cli.Wrap(strings.Join(keyspaces, " "), cli.Width-2)))
 					}
 					fmt.Fprintln(w, "\nlocks")
 					return locksText(w, locks, "  ")

@@ -33,7 +33,7 @@ type keyspaceJSON struct {
 
 func toJSON(k info) keyspaceJSON {
 	return keyspaceJSON{
-		Name: k.Name, State: k.State, Problem: k.Problem, Prefix: string(k.Prefix), Revision: k.Revision, CompactedRevision: k.CompactedRevision,
+		Name: k.Name, State: k.State, Problem: k.Problem, Prefix: k.Prefix, Revision: k.Revision, CompactedRevision: k.CompactedRevision,
 		Bytes: k.Bytes, QuotaBytes: k.QuotaBytes, HistoryAgeMS: k.HistoryAgeMs, Sequencer: sequencerText(k),
 	}
 }
@@ -131,7 +131,7 @@ func describe(w io.Writer, k info, shards []string) error {
 			"compacted", render.Either(k.CompactedRevision == 0, "never", "at revision "+strconv.FormatInt(k.CompactedRevision, 10)),
 			"size", sizeText(k), "history age", ageText(k))
 	}
-	fields = append(fields, "shards", shardsText, "sequencer", sequencerText(k), "prefix", string(k.Prefix),
+	fields = append(fields, "shards", shardsText, "sequencer", sequencerText(k), "prefix", k.Prefix,
 		"grant", fmt.Sprintf("{on: {prefix: %s}, may: [read, write]}", k.Prefix))
 	if err := cli.Fields(w, fields...); err != nil {
 		return err

@@ -1,0 +1,300 @@
+package keyspace
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"iter"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// An activation makes a keyspace serve requests whose rows were copied or may have lost writes.
+//
+//	Check:   The rows must agree with each other. Nothing is written before that, because a restore may still be running.
+//	Claim:   One batch writes the catalog row and the head. If a repair follows, the head says Damaged.
+//	Repair:  Only on request. Batches reduce each key to its newest complete version, and drop the history.
+//	Birth:   The revision is raised, and the head becomes Active.
+//
+// Every batch after the claim is conditional on the head. After a failure the keyspace is still inactive, and the next activation
+// begins again.
+
+// revisionGap is how far an activation raises the revision at least.
+const revisionGap = 1_000_000_000
+
+// Activate checks a keyspace and makes it serve requests after a restore or a quorum recovery. It does nothing to an active
+// keyspace.
+func (s *Service) Activate(ctx context.Context, name string) error {
+	_, _, err := s.checkAndActivate(ctx, name, false)
+	return err
+}
+
+// checkAndActivate is Activate with the option to repair. The report is nil if no check was needed.
+func (s *Service) checkAndActivate(ctx context.Context, name string, repair bool) (report *pb.KeyspaceCheck, activated bool, err error) {
+	k, err := s.locate(ctx, name)
+	switch state := k.head.state; {
+	case err != nil || state == Active && !repair && !k.catalog.damaged:
+		return nil, false, err
+	case state == Loading, state == Creating, state == Incomplete && !repair, k.several, k.empty:
+		return nil, false, k.errInactive()
+	}
+	if report, err = s.check(ctx, k.rows); err != nil {
+		return nil, false, err
+	}
+	broken := report.ProblemCount > 0
+	switch {
+	case broken && !repair:
+		return nil, false, status.Errorf(codes.DataLoss, "keyspace %[1]s is not activated, because its rows disagree (%[2]d found):\n  %[3]s\n"+
+			"If a restore is still running, wait for its end. Otherwise restore the keyspace from a backup, or keep what is left with "+
+			"`shardctl keyspace activate %[1]s --repair`.", name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
+	case !broken && k.head.state == Active:
+		s.noteDamage(ctx, k.catalog, false)
+		return report, false, nil
+	}
+	h, err := k.claim(ctx, broken)
+	if err == nil && broken {
+		s.cfg.Logger.Warn("repairing a keyspace", "keyspace", name, "problems", report.ProblemCount)
+		h, err = repairRows(ctx, k.rows, h)
+	}
+	if err == nil {
+		err = s.activate(ctx, name, k.rows, h)
+	}
+	return report, err == nil, err
+}
+
+// claim enters a keyspace in the catalog, and writes a head that is not active. It returns that head.
+func (k *location) claim(ctx context.Context, repair bool) (head, error) {
+	h, b := k.head, &batch{rows: k.rows}
+	if h.state != Active { // a busy sequencer would fail the condition every time, and a repair takes the revision from the rows
+		b.require(k.rows.headKey(), h.rowVersion)
+	}
+	b.require(catalogKey(k.name), k.catalog.version)
+	b.put(catalogKey(k.name), catalogRow{id: k.id}.encode())
+	if h.revision == 0 { // the head is lost
+		h.quota, h.historyAge = defaults.KeyspaceQuota, defaults.KeyspaceHistoryAge
+	}
+	if repair {
+		h.state = Damaged
+	}
+	err := b.commit(ctx, &h)
+	return h, err
+}
+
+// activate raises the revision of a keyspace and makes it active. Clients may have seen later revisions than the rows have, so
+// the keyspace continues far above them, and compacts everything before. The clock keeps two activations of one backup apart.
+// Every watcher is thus told to list again, and no revision is used twice.
+func (s *Service) activate(ctx context.Context, name string, r rows, h head) error {
+	if err := r.settleLargeChange(ctx, &h); err != nil {
+		return err
+	}
+	h.revision = max(h.revision+revisionGap, s.cfg.Clock.Wall().UnixMicro())
+	h.compacted = h.revision
+	h.term++
+	return s.giveBirth(ctx, name, r, h)
+}
+
+// lostLeaseTTL is the TTL in seconds of a lease that a repair finds on a key but not in a lease row. Either its grant or the
+// deletion of its keys was lost. A holder that is alive can renew it, and otherwise the keys go away.
+const lostLeaseTTL = 60
+
+// repairer rewrites the rows of a keyspace that nobody else writes.
+type repairer struct {
+	rows  rows
+	head  head
+	batch *batch
+	large map[position]uint32 // the sizes of the values that are kept and have several chunks: one entry for a MiB or more
+}
+
+// repairRows keeps the newest complete version of each key, and derives all other rows from those. It returns the head that
+// describes the result, which is not stored yet.
+func repairRows(ctx context.Context, r rows, h head) (head, error) {
+	if err := r.settleLargeChange(ctx, &h); err != nil && !isDamage(err) {
+		return h, err
+	}
+	if h.large.decided {
+		h.revision++
+	}
+	h.large, h.bytes, h.pruned, h.swept = largeChange{}, 0, position{}, position{}
+	p := &repairer{rows: r, head: h, batch: r.newBatch(&h), large: map[position]uint32{}}
+	for _, step := range []func(context.Context) error{p.dropDerivedRows, p.repairKeys, p.dropChunks, p.dropBadLeases, p.addLostLeases} {
+		if err := step(ctx); err != nil {
+			return h, err
+		}
+		if err := p.flush(ctx); err != nil {
+			return h, err
+		}
+	}
+	return p.head, nil
+}
+
+// flush writes the batch. It also writes the head, so that of two repairs at once only one goes on.
+func (p *repairer) flush(ctx context.Context) error {
+	err := p.batch.commit(ctx, &p.head)
+	p.batch = p.rows.newBatch(&p.head)
+	return err
+}
+
+func (p *repairer) flushIfFull(ctx context.Context) error {
+	if len(p.batch.steps) < groupBytes {
+		return nil
+	}
+	return p.flush(ctx)
+}
+
+// each calls visit for the rows of a table.
+func (p *repairer) each(ctx context.Context, table byte, visit func(row wire.Row) error) error {
+	for row, err := range p.rows.scan(ctx, p.rows.table(table), 0) {
+		if err == nil {
+			err = visit(row)
+		}
+		if err == nil {
+			err = p.flushIfFull(ctx)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// dropDerivedRows deletes the history and the attachments.
+func (p *repairer) dropDerivedRows(ctx context.Context) error {
+	drop := func(row wire.Row) error {
+		p.batch.delete(row.Key)
+		return nil
+	}
+	if err := p.each(ctx, tableAttachments, drop); err != nil {
+		return err
+	}
+	return p.each(ctx, tableChanges, func(row wire.Row) error {
+		if c, err := decodeChange(row.Value); err == nil {
+			p.head.revision = max(p.head.revision, c.at.rev)
+		}
+		return drop(row)
+	})
+}
+
+func (p *repairer) repairKeys(ctx context.Context) error {
+	var key []byte
+	var best, current meta // the newest complete version of key, and its current row
+	var hasCurrent bool
+	endKey := func() {
+		deleted := !best.live() || !current.live() && current.at.compare(best.at) > 0
+		if deleted && best != (meta{}) {
+			p.batch.delete(p.rows.versionKey(key, best.at))
+		}
+		if deleted && hasCurrent {
+			p.batch.delete(p.rows.currentKey(key))
+		}
+		if !deleted {
+			p.keep(key, best, current)
+		}
+		best, current, hasCurrent = meta{}, meta{}, false
+	}
+	for row, err := range p.rows.keyRows(func(span wire.Span) iter.Seq2[wire.Row, error] { return p.rows.scan(ctx, span, 0) }) {
+		if err != nil {
+			return err
+		}
+		if !row.valid && !row.current {
+			p.batch.delete(row.Key)
+		} else if !bytes.Equal(row.key, key) {
+			endKey()
+			key = row.key
+		}
+		if row.valid {
+			p.head.revision = max(p.head.revision, row.meta.at.rev)
+		}
+		if row.current {
+			if hasCurrent = true; row.valid {
+				current = row.meta
+			}
+		} else if row.valid {
+			if best, err = p.better(ctx, key, best, row.meta); err != nil {
+				return err
+			}
+		}
+		if err := p.flushIfFull(ctx); err != nil {
+			return err
+		}
+	}
+	endKey()
+	return nil
+}
+
+// better returns the newer of two versions of a key if all its chunks exist, and otherwise the older, which may be zero. It
+// deletes the other one.
+func (p *repairer) better(ctx context.Context, key []byte, older, newer meta) (meta, error) {
+	for n := 1; n < chunks(newer.size); n++ {
+		found, err := p.rows.get(ctx, atLeader, p.rows.chunkKey(newer.at, n))
+		if err != nil {
+			return older, err
+		}
+		if len(found[0].Value) != chunkSize(newer.size, n) {
+			p.batch.delete(p.rows.versionKey(key, newer.at))
+			return older, nil
+		}
+	}
+	if older != (meta{}) {
+		p.batch.delete(p.rows.versionKey(key, older.at))
+	}
+	return newer, nil
+}
+
+// keep makes a version the current one of its key.
+func (p *repairer) keep(key []byte, m, current meta) {
+	p.head.bytes += storedSize(key, m.size)
+	if m != current {
+		p.batch.putCurrent(&entry{key: key, meta: m})
+	}
+	if m.lease != 0 {
+		p.batch.put(p.rows.attachmentKey(m.lease, key), nil)
+	}
+	if chunks(m.size) > 1 {
+		p.large[m.at] = m.size
+	}
+}
+
+// dropChunks deletes the chunks that belong to no version.
+func (p *repairer) dropChunks(ctx context.Context) error {
+	return p.each(ctx, tableChunks, func(row wire.Row) error {
+		if s := p.rows.suffix(row.Key); len(s) == positionSize+1 {
+			at := position{int64(binary.BigEndian.Uint64(s)), binary.BigEndian.Uint32(s[8:])}
+			if n := int(s[positionSize]); n > 0 && n < chunks(p.large[at]) {
+				return nil
+			}
+		}
+		p.batch.delete(row.Key)
+		return nil
+	})
+}
+
+func (p *repairer) dropBadLeases(ctx context.Context) error {
+	return p.each(ctx, tableLeases, func(row wire.Row) error {
+		if !validLease(p.rows.suffix(row.Key), row.Value) {
+			p.batch.delete(row.Key)
+		}
+		return nil
+	})
+}
+
+func (p *repairer) addLostLeases(ctx context.Context) error {
+	var last int64
+	return p.each(ctx, tableAttachments, func(row wire.Row) error {
+		id := int64(binary.BigEndian.Uint64(p.rows.suffix(row.Key))) // repairKeys has written all attachments
+		if id == last {
+			return nil
+		}
+		last = id
+		found, err := p.rows.get(ctx, atLeader, p.rows.leaseKey(id))
+		if err == nil && found[0].Version == 0 {
+			p.batch.put(p.rows.leaseKey(id), leaseRow{lostLeaseTTL, after(p.head.leaseClock, lostLeaseTTL)}.encode())
+		}
+		return err
+	})
+}

@@ -1,0 +1,83 @@
+package keyspace
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// A recovery of lost quorums may lose acknowledged writes, so a keyspace must not simply go on after one. Each recovery stores its
+// id in the meta shard before it changes any other shard, and each activation copies the stored id to the head. A keyspace whose
+// head has another id is Recovered.
+//
+// Nodes cache the stored id. Every node of the cluster takes part in a recovery, and is told of its next stage after the id is
+// stored and before a shard is changed. That invalidates its cache. Only a node that joins in the middle of a recovery is not
+// told, so the cache is also refreshed in the background while it is used.
+
+// Recoveries tells a Service about recoveries of lost quorums.
+type Recoveries interface {
+	// Last reads the stored id of the last recovery, or 0 if there was none. The read is linearizable.
+	Last(context.Context) (uint64, error)
+	// Progress returns a number that changes whenever this node is told of a stage of a recovery. It must be quick.
+	Progress() uint64
+}
+
+// recoveryRefresh is the age at which a cached id is refreshed in the background.
+const recoveryRefresh = 10 * time.Second
+
+// cachedRecovery is the result of one call of Recoveries.Last.
+type cachedRecovery struct {
+	id         uint64
+	progress   uint64        // before the call
+	read       time.Duration // on the boot clock
+	refreshing atomic.Bool
+}
+
+// lastRecovery reads the id of the last recovery, and caches it.
+func (s *Service) lastRecovery(ctx context.Context) (uint64, error) {
+	c := &cachedRecovery{progress: s.cfg.Recoveries.Progress(), read: s.cfg.Clock.Boot()}
+	var err error
+	if c.id, err = s.cfg.Recoveries.Last(ctx); err == nil {
+		s.recovery.Store(c)
+	}
+	return c.id, err
+}
+
+// noRecoverySince reports whether the cache shows that a head was activated after the last recovery. It does not block.
+func (s *Service) noRecoverySince(h *head) bool {
+	c := s.recovery.Load()
+	if c == nil || c.id != h.recovery || c.progress != s.cfg.Recoveries.Progress() {
+		return false
+	}
+	if s.cfg.Clock.Boot()-c.read > recoveryRefresh && c.refreshing.CompareAndSwap(false, true) {
+		s.tasks.start(func() {
+			defer c.refreshing.Store(false)
+			ctx, cancel := context.WithTimeout(s.ctx, headTimeout)
+			defer cancel()
+			if _, err := s.lastRecovery(ctx); err != nil {
+				s.cfg.Logger.Debug("cannot read the id of the last recovery; will retry", "err", err)
+				ctxutil.Sleep(s.ctx, recoveryRefresh)
+			}
+		})
+	}
+	return true
+}
+
+// recoveredSince reports whether quorums were recovered after a head was activated.
+func (s *Service) recoveredSince(ctx context.Context, h *head) (bool, error) {
+	if s.noRecoverySince(h) {
+		return false, nil
+	}
+	id, err := s.lastRecovery(ctx)
+	return err == nil && id != h.recovery, err
+}
+
+// stopAfterRecovery ends the term if quorums were recovered. A busy sequencer does not read the head, and would not notice.
+func (s *sequencer) stopAfterRecovery() error {
+	if s.k.service.noRecoverySince(&s.head) {
+		return nil
+	}
+	return s.confirm(s.k.ctx, s.head.term)
+}
