@@ -1,6 +1,7 @@
 package serve
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/transport"
 )
 
 // Sender is the Sender of the node's own router. Operations for this node go straight to the store, others to the batched
@@ -26,7 +28,7 @@ type Sender struct {
 	store *shard.Store
 	mux   *router.Mux
 	clock clock.Clock
-	reads sync.WaitGroup // on their own goroutine
+	reads readQueue
 }
 
 // NewSender returns the Sender of the node self.
@@ -35,7 +37,7 @@ func NewSender(self base.StoreID, store *shard.Store, mux *router.Mux, c clock.C
 }
 
 // Wait waits for the local reads that go on, once the store has ended.
-func (l *Sender) Wait() { l.reads.Wait() }
+func (l *Sender) Wait() { l.reads.running.Wait() }
 
 // Send implements router.Sender.
 func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
@@ -94,8 +96,8 @@ type localWrite func(wire.Answer, error)
 // Complete implements shard.Waiter.
 func (w localWrite) Complete(_ uint64, a wire.Answer) { w(a, nil) }
 
-// localRead is a read that waits for its confirmation. It then reads the engine on a goroutine of its own, because
-// Complete must not block the worker of the store.
+// localRead is a read that waits for its confirmation. It then reads the engine on another goroutine, because Complete must not
+// block the worker of the store.
 type localRead struct {
 	l        *Sender
 	op       wire.Op
@@ -109,22 +111,77 @@ func (r *localRead) Complete(_ uint64, a wire.Answer) {
 		r.done(a, nil)
 		return
 	}
-	r.l.reads.Go(func() {
-		var out wire.Answer
-		if _, err := wire.DecodeAnswer(r.l.store.ReadPage(&r.op, nil, shard.PageEnd{Early: true}), &out); err != nil {
-			out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
-		}
-		if out.Flags&wire.FlagDue != 0 {
-			r.op.Began = out.Arg
-			r.l.store.AwaitExpiry(&r.op, &out, readRequest(&r.op, 0, r.deadline, r))
-			return
-		}
-		if out.Flags&wire.FlagLocked != 0 {
-			r.l.store.AwaitLocks(&r.op, readRequest(&r.op, 0, r.deadline, r))
-			return
-		}
+	r.l.reads.add(r)
+}
+
+func (r *localRead) run() {
+	// The size of the answer is not known. Growing a new buffer would copy a page of a scan several times.
+	size := getBuffer
+	if r.op.Code == wire.OpScan {
+		_, pageBytes := wire.SplitScanArg(r.op.Arg)
+		size += int(min(pageBytes, maxPageBuffer))
+	}
+	buf := r.l.store.ReadPage(&r.op, transport.GetBuffer(size), shard.PageEnd{Early: true})
+	var out wire.Answer
+	if _, err := wire.DecodeAnswer(bytes.Clone(buf), &out); err != nil {
+		out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
+	}
+	transport.PutBuffer(buf)
+	switch {
+	case out.Flags&wire.FlagDue != 0:
+		r.op.Began = out.Arg
+		r.l.store.AwaitExpiry(&r.op, &out, readRequest(&r.op, 0, r.deadline, r))
+	case out.Flags&wire.FlagLocked != 0:
+		r.l.store.AwaitLocks(&r.op, readRequest(&r.op, 0, r.deadline, r))
+	default:
 		r.done(out, nil)
-	})
+	}
+}
+
+// maxPageBuffer bounds the first size of a buffer for a page of a local scan.
+const maxPageBuffer = 256 << 10
+
+// readQueue runs confirmed reads. A new goroutine for each read would spend more time on growing its stack than on reading a cached
+// row, so a goroutine that has finished a read takes the next one.
+//
+// INVARIANT: while reads wait, a goroutine has been started that has not taken a read yet. So no read waits for another one, even
+// if that one waits for the disk.
+type readQueue struct {
+	running sync.WaitGroup
+
+	mu       sync.Mutex
+	waiting  []runner
+	starting bool // a goroutine has been started, and has not looked at the queue yet
+}
+
+// runner is a confirmed read.
+type runner interface{ run() }
+
+func (q *readQueue) add(r runner) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.waiting = append(q.waiting, r)
+	q.startLocked()
+}
+
+func (q *readQueue) startLocked() {
+	if len(q.waiting) > 0 && !q.starting {
+		q.starting = true
+		q.running.Go(q.work)
+	}
+}
+
+func (q *readQueue) work() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	for q.starting = false; len(q.waiting) > 0; {
+		r := q.waiting[0]
+		q.waiting[0], q.waiting = nil, q.waiting[1:]
+		q.startLocked()
+		q.mu.Unlock()
+		r.run()
+		q.mu.Lock()
+	}
 }
 
 // IndexAsker asks leaders on other nodes for the read indexes of local followers. It sends the questions as operations on
