@@ -33,6 +33,7 @@
 //	validate.go   the checks of a request that need no data
 //	txn.go        etcd's rules for ranges, comparisons and transactions
 //	view.go       the keys at one revision
+//	gets.go       concurrent gets, which read their rows together
 //	versions.go   reading values
 //	forward.go    the way from any node to the sequencer
 //	peer.go       the calls that other nodes forward to this one

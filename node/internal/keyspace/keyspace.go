@@ -48,19 +48,29 @@ type headRead struct {
 	done chan struct{}
 	head head
 	err  error
+	gets *getRound // the round that further gets may join; guarded by Keyspace.mu
 }
 
 // head returns the result of a linearizable read of the head. The caller must not modify it.
 func (k *Keyspace) head(ctx context.Context) (*head, error) {
 	k.mu.Lock()
+	read := k.nextReadLocked()
+	k.mu.Unlock()
+	return k.awaitHead(ctx, read)
+}
+
+// nextReadLocked returns a read of the head that will be sent, but not before k.mu is released.
+func (k *Keyspace) nextReadLocked() *headRead {
 	if k.mu.nextRead == nil {
 		k.mu.nextRead = &headRead{done: make(chan struct{})}
 	}
-	read := k.mu.nextRead
 	if !k.mu.reading {
 		k.mu.reading = k.service.tasks.start(k.readHeads)
 	}
-	k.mu.Unlock()
+	return k.mu.nextRead
+}
+
+func (k *Keyspace) awaitHead(ctx context.Context, read *headRead) (*head, error) {
 	select {
 	case <-read.done:
 		return &read.head, read.err

@@ -20,11 +20,12 @@ import (
 // share memory with the caches, so the caller must modify neither.
 
 // read runs f on a view of the present, and again if the sweep has overtaken it. A request for a revision that is swept in the
-// meantime then fails as compacted. The memory of the result stays in the reservation.
-func read[T any](ctx context.Context, k *Keyspace, memory *Reservation, f func(*view) (T, error)) (result T, err error) {
-	h, err := k.head(ctx)
-	for err == nil {
-		v := &view{k: k, head: h, memory: memory}
+// meantime then fails as compacted. The memory of the result stays in the reservation. If f reads just the present value
+// of one key, the caller should name that key, and otherwise nil.
+func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *Reservation, f func(*view) (T, error)) (result T, err error) {
+	h, known, err := k.headAndKey(ctx, key)
+	for ; err == nil; known = nil {
+		v := &view{k: k, head: h, known: known, memory: memory}
 		result, err = f(v)
 		missing := errors.Is(err, errVersionMissing)
 		if !missing && (err != nil || v.oldest == 0) {
@@ -51,7 +52,7 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 	}
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) {
 		memory.Release()
-		resp, err := read(ctx, k, memory, func(v *view) (*etcdpb.RangeResponse, error) {
+		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *view) (*etcdpb.RangeResponse, error) {
 			resp, err := v.readRange(ctx, r)
 			if err == nil {
 				resp.Header = k.header(v.head.revision, v.head.term)
@@ -119,7 +120,7 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, me
 	}
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.TxnResponse, error) {
 		memory.Release()
-		return read(ctx, k, memory, func(v *view) (*etcdpb.TxnResponse, error) {
+		return read(ctx, k, nil, memory, func(v *view) (*etcdpb.TxnResponse, error) {
 			resp, err := v.runTxn(ctx, t)
 			if err == nil {
 				resp.Header = k.header(v.head.revision, v.head.term)

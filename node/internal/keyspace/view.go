@@ -13,6 +13,7 @@ type view struct {
 	k      *Keyspace
 	head   *head  // as it is stored
 	group  *group // nil for a reader
+	known  *entry // a current row that was read after the head, possibly with its value; nil if there is none
 	memory *Reservation
 	// oldest is the oldest revision at which the view has relied on the absence of a row, or 0. The sweep may have deleted that
 	// row, so the result holds only if the sweep has not passed this revision by the end of the read.
@@ -95,9 +96,12 @@ func (v *view) one(ctx context.Context, key []byte, rev int64) (e entry, err err
 		return entry{}, nil
 	}
 	e.key = key
-	if v.group != nil {
+	switch {
+	case v.group != nil:
 		e.meta, err = v.group.storedMeta(ctx, key)
-	} else {
+	case v.known != nil && bytes.Equal(v.known.key, key):
+		e = *v.known
+	default:
 		e.meta, err = v.k.readCurrent(ctx, key)
 	}
 	stored := min(rev, v.head.revision)

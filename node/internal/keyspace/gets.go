@@ -1,0 +1,110 @@
+package keyspace
+
+import (
+	"context"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// A get reads the head, a current row and a version, one after the other. The gets that share a read of the head form a round and
+// share the other two steps as well, so that each of them waits only once. The first get of a round reads the rows for all.
+//
+// A round only reads ahead, and in the same order as a single get does. If it fails, each get reads its rows itself.
+
+const (
+	// roundKeys bounds the keys of a round.
+	roundKeys = 256
+	// roundValueBytes bounds the values that a round reads. Each get reads a larger value itself.
+	roundValueBytes = 16 << 10
+	// roundTimeout bounds how long a shard without a leader delays the gets of other shards.
+	roundTimeout = 250 * time.Millisecond
+)
+
+type getRound struct {
+	// index holds the position of each key in found. Keyspace.mu guards it until the read of the head is sent.
+	index map[string]int
+	done  chan struct{}
+	found []entry // set before done is closed; nil if the round has read nothing
+}
+
+// keyOfGet returns the key of a request for the present value of one key, or nil.
+func keyOfGet(r *etcdpb.RangeRequest) []byte {
+	if len(r.RangeEnd) > 0 || r.Revision > 0 || r.KeysOnly || r.CountOnly || !keyFits(r.Key) {
+		return nil
+	}
+	return r.Key
+}
+
+// headAndKey reads the head. If key is not nil, it may also return the key's current row, as it was at some time after that read.
+// The caller must modify neither result.
+func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*head, *entry, error) {
+	if key == nil {
+		h, err := k.head(ctx)
+		return h, nil, err
+	}
+	k.mu.Lock()
+	read := k.nextReadLocked()
+	first := read.gets == nil || len(read.gets.index) == roundKeys
+	if first {
+		read.gets = &getRound{index: map[string]int{}, done: make(chan struct{})}
+	}
+	round := read.gets
+	i, ok := round.index[string(key)]
+	if !ok {
+		i = len(round.index)
+		round.index[string(key)] = i
+	}
+	k.mu.Unlock()
+
+	if first {
+		if h, err := k.awaitHead(ctx, read); err == nil && len(round.index) > 1 {
+			round.found = k.readAhead(ctx, h, round.index)
+		}
+		close(round.done)
+	}
+	select {
+	case <-round.done:
+	case <-ctx.Done():
+		return nil, nil, ctx.Err()
+	}
+	if round.found != nil {
+		return &read.head, &round.found[i], nil
+	}
+	h, err := k.awaitHead(ctx, read)
+	return h, nil, err
+}
+
+// readAhead returns the current rows of keys, with the small values that are visible at the head. It returns nil after any error.
+func (k *Keyspace) readAhead(ctx context.Context, h *head, index map[string]int) []entry {
+	ctx, cancel := context.WithTimeout(ctx, roundTimeout)
+	defer cancel()
+	entries, rowKeys := make([]entry, len(index)), make([][]byte, len(index))
+	for key, i := range index {
+		rowKeys[i] = append(k.rows.key(tableCurrent, len(key)), key...)
+		entries[i].key = k.rows.suffix(rowKeys[i])
+	}
+	found, err := k.rows.get(ctx, atLeader, rowKeys...)
+	if err != nil {
+		return nil
+	}
+	small, size := make([]*entry, 0, len(entries)), 0
+	for i, row := range found {
+		if row.Version == 0 {
+			continue
+		}
+		e := &entries[i]
+		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+			return nil
+		}
+		if e.live() && e.at.rev <= h.revision && e.size <= roundValueBytes {
+			small, size = append(small, e), size+int(e.size)
+		}
+	}
+	var memory Reservation // each get reserves its own value next
+	defer memory.Release()
+	if memory.take(k, size) != nil || k.loadValues(ctx, small) != nil {
+		return nil
+	}
+	return entries
+}
