@@ -59,8 +59,10 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 			}
 			return resp, err
 		})
-		if err == nil && resp.More {
-			k.counts.remember(countAt{keyRange{r.Key, r.RangeEnd}, revisionRead(r, resp), resp.Count})
+		if err == nil && resp.More && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
+			last := len(resp.Kvs) - 1
+			rest := keyRange{slices.Clone(resp.Kvs[last].Key), r.RangeEnd}
+			k.counts.remember(keyRange{r.Key, r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
 		}
 		return resp, err
 	})

@@ -173,10 +173,31 @@ func (r rows) get(ctx context.Context, mode router.ReadMode, keys ...[]byte) ([]
 
 // scan iterates over a span, which may be empty or inverted. A limit of 0 means all rows. The rows of a page share memory.
 func (r rows) scan(ctx context.Context, span wire.Span, limit int) iter.Seq2[wire.Row, error] {
+	return r.scanIn(ctx, nearby, span, limit)
+}
+
+func (r rows) scanIn(ctx context.Context, mode router.ReadMode, span wire.Span, limit int) iter.Seq2[wire.Row, error] {
 	if bytes.Compare(span.Start, span.End) >= 0 {
 		return func(func(wire.Row, error) bool) {}
 	}
-	return r.router.Scan(ctx, span.Start, span.End, router.ScanOptions{Limit: limit, ReadMode: nearby})
+	return r.router.Scan(ctx, span.Start, span.End, router.ScanOptions{Limit: limit, ReadMode: mode})
+}
+
+// scanAbout iterates over a whole span for a caller that expects to stop after so many rows. It reads further rows only if the
+// caller goes on. With 0, it reads whole pages from the start.
+func (r rows) scanAbout(ctx context.Context, span wire.Span, expected int) iter.Seq2[wire.Row, error] {
+	return func(yield func(wire.Row, error) bool) {
+		n := 0
+		for row, err := range r.scan(ctx, span, expected) {
+			if !yield(row, err) || err != nil {
+				return
+			}
+			if n++; n == expected {
+				r.scan(ctx, wire.Span{Start: wire.SpanOf(row.Key).End, End: span.End}, 0)(yield)
+				return
+			}
+		}
+	}
 }
 
 // scanChanges iterates over change rows. The changes have no values.

@@ -125,13 +125,14 @@ func (k *Keyspace) getVersions(ctx context.Context, mode router.ReadMode, entrie
 }
 
 // scanVersions reads the version rows from the first entry to the last, which costs far less for each row than single reads do.
-// It gives up when most of the bytes are other versions, and leaves the remaining entries unloaded.
+// It gives up when most of the bytes are other versions, or when the replica lacks a version, and leaves the remaining entries
+// unloaded.
 func (k *Keyspace) scanVersions(ctx context.Context, entries []*entry) error {
 	const allowance = 64 << 10
 	last := entries[len(entries)-1]
 	wanted := k.rows.versionKey(entries[0].key, entries[0].at)
 	waste := 0
-	for row, err := range k.rows.scan(ctx, wire.Span{Start: wanted, End: k.rows.versionKey(last.key, last.at.next())}, 0) {
+	for row, err := range k.rows.scanIn(ctx, anyAge, wire.Span{Start: wanted, End: k.rows.versionKey(last.key, last.at.next())}, 0) {
 		if err != nil {
 			return err
 		}

@@ -3,6 +3,7 @@ package keyspace
 import (
 	"bytes"
 	"context"
+	"math"
 	"slices"
 	"sync"
 )
@@ -44,8 +45,8 @@ func (v *view) reliesOn(rev int64) {
 
 // each calls visit in key order with the keys of a range that exist at a revision, until visit returns false. It reads no values.
 // If a key has changed since the revision, its entry may describe the later version, and resolve corrects that. The key of an
-// entry is valid only during the call of visit.
-func (v *view) each(ctx context.Context, keys keyRange, rev int64, visit func(*entry) bool) error {
+// entry is valid only during the call of visit. If the caller expects to stop after some keys, it passes their number, and else 0.
+func (v *view) each(ctx context.Context, keys keyRange, rev int64, expected int, visit func(*entry) bool) error {
 	stored := min(rev, v.head.revision)
 	if keys.single() {
 		e, err := v.one(ctx, keys.key, rev)
@@ -66,7 +67,7 @@ func (v *view) each(ctx context.Context, keys keyRange, rev int64, visit func(*e
 		return found
 	}
 	var e entry
-	for row, err := range v.k.rows.scan(ctx, v.k.rows.currentSpan(keys), 0) {
+	for row, err := range v.k.rows.scanAbout(ctx, v.k.rows.currentSpan(keys), expected) {
 		if err != nil {
 			return err
 		}
@@ -140,7 +141,11 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 	if total != nil && limit > 0 && v.group == nil {
 		known, remembered = v.k.counts.before(keys, rev)
 	}
-	err = v.each(ctx, keys, rev, func(e *entry) bool {
+	expected := 0
+	if total == nil || remembered {
+		expected = int(min(limit, math.MaxInt32))
+	}
+	err = v.each(ctx, keys, rev, expected, func(e *entry) bool {
 		if count++; limit == 0 || count <= limit {
 			own := *e
 			own.key = bytes.Clone(e.key)
@@ -151,7 +156,11 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 	})
 	if err == nil && refusal == nil && remembered && count == limit {
 		var skipped int64
-		if !bytes.Equal(known.keys.key, keys.key) {
+		switch next, ok := bytes.CutPrefix(keys.key, known.keys.key); {
+		case ok && len(next) == 0:
+		case ok && string(next) == "\x00": // the usual start of the next page
+			skipped = 1
+		default:
 			skipped, err = v.count(ctx, keyRange{known.keys.key, keys.key}, rev)
 		}
 		count = known.count - skipped
@@ -169,7 +178,7 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 
 // count returns the number of keys in a range at a revision.
 func (v *view) count(ctx context.Context, keys keyRange, rev int64) (n int64, err error) {
-	err = v.each(ctx, keys, rev, func(*entry) bool { n++; return true })
+	err = v.each(ctx, keys, rev, 0, func(*entry) bool { n++; return true })
 	return n, err
 }
 
@@ -202,7 +211,7 @@ func (v *view) load(ctx context.Context, entries []*entry) error {
 	return v.k.loadValues(ctx, entries)
 }
 
-// countAt is the number of keys that a range had at a revision.
+// countAt is the number of keys that a range had at a revision. The range begins with a key that existed then.
 type countAt struct {
 	keys  keyRange
 	rev   int64
@@ -221,25 +230,33 @@ const maxCounts = 32
 func (c *counts) before(keys keyRange, rev int64) (best countAt, found bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, r := range c.recent {
-		if r.rev == rev && bytes.Equal(r.keys.end, keys.end) && bytes.Compare(r.keys.key, keys.key) <= 0 &&
-			bytes.Compare(r.keys.key, best.keys.key) > 0 {
-			best, found = r, true
-		}
+	if i := c.beforeLocked(keys, rev); i >= 0 {
+		return c.recent[i], true
 	}
-	return best, found
+	return countAt{}, false
 }
 
-// remember replaces the count of the previous page of the same list, or else the oldest count.
-func (c *counts) remember(r countAt) {
-	if len(r.keys.key) > MaxKeyBytes || len(r.keys.end) > MaxKeyBytes {
+func (c *counts) beforeLocked(keys keyRange, rev int64) (best int) {
+	best = -1
+	for i, r := range c.recent {
+		if r.rev == rev && bytes.Equal(r.keys.end, keys.end) && bytes.Compare(r.keys.key, keys.key) <= 0 &&
+			(best < 0 || bytes.Compare(r.keys.key, c.recent[best].keys.key) > 0) {
+			best = i
+		}
+	}
+	return best
+}
+
+// remember adds the count from the last key of a page on. It replaces the count that the page has used, or else the oldest one.
+// Other lists of the same range and revision keep their counts.
+func (c *counts) remember(page keyRange, r countAt) {
+	if len(r.keys.end) > MaxKeyBytes {
 		return
 	}
-	previous, _ := c.before(r.keys, r.rev)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.recent = slices.DeleteFunc(c.recent, func(old countAt) bool {
-		return old.rev == r.rev && bytes.Equal(old.keys.end, r.keys.end) && bytes.Equal(old.keys.key, previous.keys.key)
-	})
+	if i := c.beforeLocked(page, r.rev); i >= 0 {
+		c.recent = slices.Delete(c.recent, i, i+1)
+	}
 	c.recent = append(slices.Delete(c.recent, 0, max(0, len(c.recent)+1-maxCounts)), r)
 }
