@@ -2,6 +2,7 @@ package keyspace
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -336,9 +337,17 @@ func (g *group) write(b *batch) {
 		b.requireNewRevision(&g.s.head)
 	}
 	g.markReplaced()
+	// The engine inserts a row faster if it lies just after the previous one. The changes of one key keep their order.
+	sorted := slices.Clone(g.changes)
+	slices.SortFunc(sorted, func(a, b *change) int { return cmp.Or(bytes.Compare(a.key, b.key), a.at.compare(b.at)) })
+	for _, c := range sorted {
+		b.makeCurrent(c)
+	}
+	for _, c := range sorted {
+		b.putVersion(&c.entry)
+	}
 	for _, c := range g.changes {
 		b.putChange(c)
-		b.apply(c)
 	}
 	g.writeLeases(b)
 }

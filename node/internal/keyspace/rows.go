@@ -296,6 +296,11 @@ func (b *batch) putChange(c *change) {
 // apply writes the rows of a change, except for its change row.
 func (b *batch) apply(c *change) {
 	b.putVersion(&c.entry)
+	b.makeCurrent(c)
+}
+
+// makeCurrent writes the current row and the attachments of a change.
+func (b *batch) makeCurrent(c *change) {
 	if !c.replaced {
 		b.putCurrent(&c.entry)
 	}
