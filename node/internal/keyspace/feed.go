@@ -27,6 +27,8 @@ const (
 	readBytes = 1 << 20
 	// maxRecentBytes bounds the recent changes of one keyspace.
 	maxRecentBytes = 16 << 20
+	// recentSeconds is how far the changes that a feed keeps reach back from the newest one, if they fit. It keeps up to twice as many.
+	recentSeconds = 3
 )
 
 // feed holds the recent changes of a keyspace on one node, and tells the node's watchers which of them have something to read.
@@ -73,10 +75,17 @@ func (f *feed) publish(from, to int64, term uint64, changes []*change) {
 		f.k.cacheVersion(&c.entry) // the next change of the key needs it as its previous value
 	}
 	limit := min(f.k.service.cfg.CacheBytes/int(max(f.k.service.opened.Load(), 1)), maxRecentBytes)
+	for _, c := range f.add(from, to, term, changes, limit) {
+		f.k.forgetVersion(c.prevAt) // only a watcher of that change was likely to read it
+	}
+}
+
+// add is the part of publish that needs the lock. It returns the changes that the feed has forgotten to stay within its limits.
+func (f *feed) add(from, to int64, term uint64, changes []*change, limit int) (forgotten []*change) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.term = max(f.term, term); to <= f.revision {
-		return
+		return nil
 	}
 	if from > f.revision {
 		f.eachWatcherLocked(func(w *watcher) { w.wakeLocked(f.revision + 1) })
@@ -91,8 +100,8 @@ func (f *feed) publish(from, to int64, term uint64, changes []*change) {
 		}
 	}
 	f.revision = to
-	if f.bytes > limit {
-		f.trimLocked(limit * 3 / 4)
+	if n := len(f.recent); n > 0 && (f.bytes > limit || f.recent[n-1].unix-f.recent[0].unix > 2*recentSeconds) {
+		forgotten = f.trimLocked(limit*3/4, f.recent[n-1].unix-recentSeconds)
 	}
 	if f.advanced != nil {
 		close(f.advanced)
@@ -103,6 +112,7 @@ func (f *feed) publish(from, to int64, term uint64, changes []*change) {
 			ctxutil.Poke(s.wake)
 		}
 	}
+	return forgotten
 }
 
 // wakeRangesLocked wakes the watchers of ranges that have one of the changes. It searches the sorted keys once for each watcher,
@@ -123,14 +133,15 @@ func (f *feed) wakeRangesLocked(changes []*change) {
 	}
 }
 
-// trimLocked forgets the oldest revisions until the rest has at most so many bytes.
-func (f *feed) trimLocked(most int) {
+// trimLocked forgets the oldest revisions until the rest has at most so many bytes, and was not made before a time.
+func (f *feed) trimLocked(most int, since int64) (forgotten []*change) {
 	n := 0
-	for ; n < len(f.recent) && (f.bytes > most || f.recent[n].at.rev < f.first); n++ {
+	for ; n < len(f.recent) && (f.bytes > most || f.recent[n].unix < since || f.recent[n].at.rev < f.first); n++ {
 		f.bytes -= sizeInMemory(f.recent[n])
 		f.first = f.recent[n].at.rev + 1
 	}
-	f.recent = append([]*change(nil), f.recent[n:]...)
+	forgotten, f.recent = f.recent[:n], append([]*change(nil), f.recent[n:]...)
+	return forgotten
 }
 
 // indexOf returns the index of the first change at or after a revision.

@@ -48,6 +48,14 @@ func (c *cache[K, V]) put(key K, value V, size int) {
 	c.putLocked(key, cached[V]{value, size + itemOverhead})
 }
 
+func (c *cache[K, V]) delete(key K) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.bytes -= c.young[key].size
+	delete(c.young, key)
+	delete(c.old, key)
+}
+
 func (c *cache[K, V]) putLocked(key K, item cached[V]) {
 	if c.bytes+item.size > c.limit {
 		c.old, c.young, c.bytes = c.young, make(map[K]cached[V], len(c.young)), 0

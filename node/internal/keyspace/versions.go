@@ -26,6 +26,8 @@ func (k *Keyspace) cacheVersion(e *entry) {
 	}
 }
 
+func (k *Keyspace) forgetVersion(at position) { k.service.versions.delete(versionID{k.serial, at}) }
+
 // readCurrent returns the content of a key's current row, or the zero meta.
 func (k *Keyspace) readCurrent(ctx context.Context, key []byte) (m meta, err error) {
 	found, err := k.rows.get(ctx, atLeader, k.rows.currentKey(key))
