@@ -81,12 +81,17 @@ func (d *etcdDB) Scan(ctx context.Context, start []byte, count int, visit func(k
 	return nil
 }
 
-// startEtcd starts three members (the program in etcdnode) and waits until they answer. Each member gets the flags.
-func startEtcd(ctx context.Context, binary, dir string, flags ...string) (*system, error) {
+// startEtcd starts three members (the program in etcdnode) and waits until they answer.
+func startEtcd(ctx context.Context, binary, dir string) (*system, error) {
 	ports, err := freePorts(6)
 	if err != nil {
 		return nil, err
 	}
+	return startEtcdAt(ctx, binary, dir, ports, nil)
+}
+
+// startEtcdAt is startEtcd on six given ports. Each member gets the flags.
+func startEtcdAt(ctx context.Context, binary, dir string, ports, flags []string) (*system, error) {
 	var members, endpoints []string
 	for i := range 3 {
 		members = append(members, fmt.Sprintf("m%d=http://%s", i, ports[3+i]))

@@ -32,13 +32,14 @@ type keyspacesConfig struct {
 	Keys      int
 	GiB       float64
 	Keyspaces int
+	Clusters  int
 	Flags     []string
 	Profiles  string
 	Work      string
 }
 
 func keyspacesCells() []string {
-	return []string{"list", "get", "put", "watch", "update", "large", "many"}
+	return []string{"list", "get", "put", "watch", "update", "compact", "large", "large-compact", "many"}
 }
 
 func keyspacesCommand() *cobra.Command {
@@ -49,10 +50,12 @@ func keyspacesCommand() *cobra.Command {
 	f.StringSliceVar(&cfg.Only, "only", keyspacesCells(), "the cells to measure")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each cell")
 	f.DurationVar(&cfg.Duration, "duration", 0,
-		"measured time of a repeat (default: 4s for list, get and update, 2s for put and watch, 10s for large and many)")
-	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in all cells but large and many")
-	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the cell large; etcd gets the same, but at most 1 GiB")
-	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces and etcd clusters in the cell many")
+		"measured time of a repeat (default: 1.5s for put and watch, 10s for the large cells and many, 3s for the others)")
+	f.IntVar(&cfg.Keys, "keys", 100_000, "keys of 1 KiB in the cells of one shard")
+	f.Float64Var(&cfg.GiB, "gib", 10, "size of the keyspace in the large cells; etcd gets the same, but at most 1 GiB")
+	f.IntVar(&cfg.Keyspaces, "keyspaces", 30, "keyspaces in the cell many")
+	f.IntVar(&cfg.Clusters, "clusters", 5, "etcd clusters that run in the cell many; their figures are scaled up to --keyspaces. "+
+		"Two cores cannot run 30")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "a flag of shardd start; repeatable")
 	f.StringVar(&cfg.Baseline, "baseline", "", "compare with this shardd binary instead of etcd")
 	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the Shardd nodes, taken in one further turn of each cell")
@@ -72,8 +75,9 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 	if err := checkNames("--only", cfg.Only, keyspacesCells()); err != nil {
 		return err
 	}
-	if cfg.Repeats < 1 || cfg.Keyspaces < 1 || cfg.Duration < 0 || cfg.Keys < manyClients || cfg.GiB < 0.01 {
-		return fmt.Errorf("--repeats, --keyspaces and --duration must be positive, --keys at least %d, and --gib at least 0.01", manyClients)
+	if cfg.Repeats < 1 || min(cfg.Keyspaces, cfg.Clusters) < 1 || cfg.Duration < 0 || cfg.Keys < manyClients || cfg.GiB < 0.01 {
+		return fmt.Errorf("--repeats, --keyspaces, --clusters and --duration must be positive, --keys at least %d, and --gib at least 0.01",
+			manyClients)
 	}
 	return inScratch(cfg.Work, func(work string) (err error) {
 		r := &keyspacesRun{keyspacesConfig: cfg, binaries: [2]string{cfg.Baseline}}
@@ -98,8 +102,8 @@ func runKeyspaces(ctx context.Context, cfg keyspacesConfig) error {
 			cells   []string
 			measure func(context.Context, string) error
 		}{
-			{[]string{"list", "get", "put", "watch", "update"}, r.measureOneShard},
-			{[]string{"large"}, r.measureLarge},
+			{[]string{"list", "get", "put", "watch", "update", "compact"}, r.measureOneShard},
+			{[]string{"large", "large-compact"}, r.measureLarge},
 			{[]string{"many"}, r.measureMany},
 		} {
 			if slices.ContainsFunc(part.cells, r.wants) {
@@ -121,12 +125,13 @@ func (r *keyspacesRun) checkSpace(dir string) error {
 		return err
 	}
 	free := float64(fs.Bavail) * float64(fs.Bsize) / (1 << 30)
-	// Each system has three replicas. etcd also keeps the whole load in its log, and each member allocates two log files of 64 MiB.
-	if need := 3*r.GiB + 7*min(r.GiB, 1) + 4; r.wants("large") && need > free {
-		return fmt.Errorf("the cell large needs about %.0f GiB in %s, which has %.0f: lower --gib, or name another --work", need, r.Work, free)
+	// Each system has three replicas. etcd also keeps the whole load in its log.
+	if need := 3*r.GiB + 7*min(r.GiB, 1) + 4; (r.wants("large") || r.wants("large-compact")) && need > free {
+		return fmt.Errorf("the large cells need about %.0f GiB in %s, which has %.0f: lower --gib, or name another --work", need, r.Work, free)
 	}
-	if need := 0.4*float64(r.Keyspaces) + 1; r.wants("many") && r.Baseline == "" && need > free {
-		return fmt.Errorf("the cell many needs about %.0f GiB in %s, which has %.0f: lower --keyspaces, or name another --work", need,
+	// Each member of etcd allocates two log files of 64 MiB.
+	if need := 0.4*float64(min(r.Clusters, r.Keyspaces)) + 1; r.wants("many") && need > free {
+		return fmt.Errorf("the cell many needs about %.0f GiB in %s, which has %.0f: lower --clusters, or name another --work", need,
 			r.Work, free)
 	}
 	return nil

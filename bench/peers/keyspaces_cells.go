@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,14 +10,17 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sync/errgroup"
+
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 const (
 	manyClients  = 256
 	objectBytes  = 1 << 10
-	largeBytes   = 4 << 10 // of an object in the cell large, which would take too long to load with small ones
+	largeBytes   = 4 << 10 // of an object in the large cells, which would take too long to load with small ones
 	pageKeys     = 500
 	objectPrefix = "/registry/pods/"
 	// eventTimeout is how long a cell waits for a watch event before it fails.
@@ -64,6 +68,17 @@ func (o *objects) check(kv *mvccpb.KeyValue, key string, want objectState) error
 	return nil
 }
 
+// commitTxn sends a transaction again while the server refuses it as one of too many. The wait counts as latency, and the client logs
+// each refusal.
+func commitTxn(ctx context.Context, txn clientv3.Txn) (*clientv3.TxnResponse, error) {
+	for began := time.Now(); ; {
+		resp, err := txn.Commit()
+		if !errors.Is(err, rpctypes.ErrTooManyRequests) || time.Since(began) > time.Minute || !ctxutil.Sleep(ctx, 100*time.Millisecond) {
+			return resp, err
+		}
+	}
+}
+
 // load writes every step-th object, in transactions of 100 puts.
 func (o *objects) load(ctx context.Context, step int) error {
 	const puts = 100
@@ -78,7 +93,7 @@ func (o *objects) load(ctx context.Context, step int) error {
 				o.state[i].offset = offset
 				ops, written = append(ops, clientv3.OpPut(objectKey(i), value)), append(written, &o.state[i])
 			}
-			resp, err := o.db.client().Txn(ctx).Then(ops...).Commit()
+			resp, err := commitTxn(ctx, o.db.client().Txn(ctx).Then(ops...))
 			if err != nil {
 				return fmt.Errorf("load: %w", err)
 			}
@@ -170,8 +185,8 @@ func (o *objects) put(ctx context.Context, c *clientv3.Client, i int) error {
 func (o *objects) update(ctx context.Context, c *clientv3.Client, i int) error {
 	key := objectKey(i)
 	value, offset := o.newValue()
-	resp, err := c.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", o.state[i].modRevision)).
-		Then(clientv3.OpPut(key, value)).Else(clientv3.OpGet(key)).Commit()
+	resp, err := commitTxn(ctx, c.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", o.state[i].modRevision)).
+		Then(clientv3.OpPut(key, value)).Else(clientv3.OpGet(key)))
 	if err != nil {
 		return err
 	} else if !resp.Succeeded {
@@ -181,16 +196,16 @@ func (o *objects) update(ctx context.Context, c *clientv3.Client, i int) error {
 }
 
 // compact does what Kubernetes does every five minutes: it compacts to the revision that it noted the time before. Unlike
-// Kubernetes, it waits until the history is deleted, so that this work does not fall into the turn of the other side.
+// Kubernetes, it waits until the history is deleted, so that this work does not fall into the turn of the other side. The first call,
+// which is in a warm-up, compacts all that earlier cells have left.
 func (o *objects) compact(ctx context.Context) error {
-	c, rev := o.db.clients[0], o.compactTo
-	resp, err := c.Put(ctx, "compact_rev_key", strconv.FormatInt(rev, 10))
+	c := o.db.clients[0]
+	resp, err := c.Put(ctx, "compact_rev_key", strconv.FormatInt(o.compactTo, 10))
 	if err != nil {
 		return err
 	}
-	if o.compactTo = resp.Header.Revision; rev != 0 {
-		_, err = c.Compact(ctx, rev, clientv3.WithCompactPhysical())
-	}
+	_, err = c.Compact(ctx, cmp.Or(o.compactTo, resp.Header.Revision-1), clientv3.WithCompactPhysical())
+	o.compactTo = resp.Header.Revision
 	return err
 }
 
@@ -199,18 +214,31 @@ func (o *objects) clientOf(goroutine int) *clientv3.Client {
 	return o.db.clients[goroutine%len(o.db.clients)]
 }
 
-// updateTurn updates random objects beside one compaction, and then reads some objects back. Each client has objects of its own.
+// updateTurn updates random objects, and then reads some objects back. Each client has objects of its own.
 func (o *objects) updateTurn(ctx context.Context, d time.Duration, t *samples) (float64, error) {
-	compacted := make(chan error)
-	go func() { compacted <- o.compact(ctx) }()
 	rate, err := t.turn(manyClients, d, func(c int) error {
 		return o.update(ctx, o.clientOf(c), rand.IntN(len(o.state)/manyClients)*manyClients+c)
 	})
-	err = errors.Join(err, <-compacted)
 	for n := 0; n < 100 && err == nil; n++ {
 		err = o.get(ctx, o.clientOf(n), rand.IntN(len(o.state)))
 	}
 	return rate, err
+}
+
+// updateCells returns two cells of updates: between compactions, and with one compaction in each turn. Kubernetes' load lies
+// between the two, and much nearer to the first. The second is hard on etcd, whose compaction reads all keys.
+func updateCells(ctx context.Context, all [2]*objects, names [2]string, title string, d time.Duration) []comparison {
+	between := func(side int, d time.Duration, t *samples) (float64, error) { return all[side].updateTurn(ctx, d, t) }
+	during := func(side int, d time.Duration, t *samples) (float64, error) {
+		compacted := make(chan error)
+		go func() { compacted <- all[side].compact(ctx) }()
+		rate, err := between(side, d, t)
+		return rate, errors.Join(err, <-compacted)
+	}
+	return []comparison{
+		{names[0], fmt.Sprintf("%s, %d clients", title, manyClients), "%.0f/s", d, between},
+		{names[1], title + ", with a compaction in each repeat", "%.0f/s", d, during},
+	}
 }
 
 // watchProbe measures the time from the start of a put to its event. The watch at node i is on object i.
@@ -305,7 +333,7 @@ func (r *keyspacesRun) measureOneShard(ctx context.Context, dir string) error {
 }
 
 func (r *keyspacesRun) oneShardCells(ctx context.Context, sides pair, all [2]*objects) []comparison {
-	const long, short = 4 * time.Second, 2 * time.Second
+	const long, short = 3 * time.Second, 1500 * time.Millisecond
 	list := func(side int, d time.Duration, t *samples) (float64, error) {
 		lists, err := t.turn(1, d, func(int) error { return all[side].list(ctx) })
 		return lists * float64(r.Keys), err
@@ -331,14 +359,12 @@ func (r *keyspacesRun) oneShardCells(ctx context.Context, sides pair, all [2]*ob
 		})
 		return milliseconds(t.percentile(50)), err
 	}
-	update := func(side int, d time.Duration, t *samples) (float64, error) { return all[side].updateTurn(ctx, d, t) }
-	return []comparison{
+	return append([]comparison{
 		{"list", fmt.Sprintf("list of %d keys in pages of %d (an op is a list)", r.Keys, pageKeys), "%.0f keys/s", long, list},
 		{"get", fmt.Sprintf("linearizable gets, %d clients", manyClients), "%.0f/s", long, get},
 		{"put", "put of one client, p50", "%.2f ms", short, put},
 		{"watch", "from a put to its watch event, p50", "%.2f ms", short, watch},
-		{"update", fmt.Sprintf("Kubernetes' update, %d clients", manyClients), "%.0f/s", long, update},
-	}
+	}, updateCells(ctx, all, [2]string{"update", "compact"}, "Kubernetes' update", long)...)
 }
 
 // measureLarge updates a keyspace of many shards, beside an etcd cluster of at most 1 GiB.
@@ -352,10 +378,11 @@ func (r *keyspacesRun) measureLarge(ctx context.Context, dir string) error {
 		if err != nil {
 			return err
 		}
-		title := fmt.Sprintf("Kubernetes' update of %d KiB in %g / %g GiB, %d clients", largeBytes>>10, gib[0], gib[1], manyClients)
-		update := func(side int, d time.Duration, t *samples) (float64, error) { return all[side].updateTurn(ctx, d, t) }
-		if err := r.compare(ctx, sides, comparison{"large", title, "%.0f/s", 10 * time.Second, update}); err != nil {
-			return err
+		title := fmt.Sprintf("Kubernetes' update of %d KiB in %g / %g GiB", largeBytes>>10, gib[0], gib[1])
+		for _, c := range updateCells(ctx, all, [2]string{"large", "large-compact"}, title, 10*time.Second) {
+			if err := r.compare(ctx, sides, c); err != nil {
+				return err
+			}
 		}
 		n, err := sides[1].shards(ctx)
 		note("the large keyspace has %d shards", n)

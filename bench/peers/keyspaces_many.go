@@ -88,7 +88,8 @@ func (a *apiServer) write(ctx context.Context, d time.Duration) (latencies []tim
 	return latencies, nil
 }
 
-// writeAll runs one turn of all tenants of a side, and returns how many cores the servers have used.
+// writeAll runs one turn of all tenants of a side, and returns how many cores the servers need for it. If the machine is too
+// small and the turn takes longer, that is more than they have used at any moment.
 func writeAll(ctx context.Context, s *side, servers []*apiServer, d time.Duration, t *samples) (float64, error) {
 	before, _, err := s.use()
 	if err != nil {
@@ -111,10 +112,11 @@ func writeAll(ctx context.Context, s *side, servers []*apiServer, d time.Duratio
 		t.latencies = append(t.latencies, l...)
 	}
 	after, _, err := s.use()
-	return (after - before).Seconds() / took.Seconds(), err
+	return (after - before).Seconds() / d.Seconds(), err
 }
 
-// measureMany compares keyspaces in one cluster with as many etcd clusters.
+// measureMany compares keyspaces in one cluster with as many etcd clusters. Clusters share nothing but their program, so if the
+// machine cannot run them all, some of them stand for the rest.
 func (r *keyspacesRun) measureMany(ctx context.Context, dir string) error {
 	return r.withSides(ctx, dir, r.Keyspaces, nil, func(sides pair) error {
 		ctx, cancel := context.WithCancel(ctx)
@@ -134,11 +136,15 @@ func (r *keyspacesRun) measureMany(ctx context.Context, dir string) error {
 		var memory [2][]float64 // in MiB, after each turn
 		turn := func(i int, d time.Duration, t *samples) (float64, error) {
 			cores, err := writeAll(ctx, sides[i], servers[i], d, t)
-			pss, pssErr := sides[i].proportional()
-			memory[i] = append(memory[i], float64(pss)/(1<<20))
-			return cores, errors.Join(err, pssErr)
+			pss, private, pssErr := sides[i].proportional()
+			scale := float64(r.Keyspaces) / float64(len(servers[i]))
+			memory[i] = append(memory[i], (float64(pss)+(scale-1)*float64(private))/(1<<20))
+			return scale * cores, errors.Join(err, pssErr)
 		}
 		title := fmt.Sprintf("%d keyspaces with %d writes/s and %d watches each", r.Keyspaces, tenantWrites, tenantWatches)
+		if n := len(servers[0]); n < r.Keyspaces {
+			title += fmt.Sprintf(" (etcd scaled up from %d clusters)", n)
+		}
 		if err := r.compare(ctx, sides, comparison{"many", title + ": CPU", "%.2f cores", 2 * progressInterval, turn}); err != nil {
 			return err
 		}
@@ -149,7 +155,7 @@ func (r *keyspacesRun) measureMany(ctx context.Context, dir string) error {
 			for _, a := range servers[i] {
 				notifications += a.progress.Load()
 			}
-			note("%s has sent %d progress notifications", s.name, notifications)
+			note("%s has sent %d progress notifications to %d watches", s.name, notifications, len(servers[i])*tenantWatches)
 		}
 		return nil
 	})

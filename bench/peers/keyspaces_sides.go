@@ -24,7 +24,7 @@ import (
 // progressInterval is the time between the progress notifications of a keyspace. etcd is set to the same.
 const progressInterval = 5 * time.Second
 
-// side is one of the two systems: a Shardd cluster with some keyspaces, or as many etcd clusters.
+// side is one of the two systems: a Shardd cluster with some keyspaces, or some etcd clusters.
 type side struct {
 	*system
 	tenants []tenant
@@ -57,7 +57,7 @@ func (r *keyspacesRun) withSides(ctx context.Context, dir string, tenants int, f
 		s := &side{system: &system{name: "etcd"}}
 		defer func() { _ = s.close() }() // only clients are closed, and the data is thrown away
 		if i == 0 && r.Baseline == "" {
-			err = s.startClusters(ctx, binary, own, tenants)
+			err = s.startClusters(ctx, binary, own, min(tenants, r.Clusters))
 		} else {
 			err = s.startKeyspaces(ctx, binary, own, tenants, flags)
 		}
@@ -71,22 +71,32 @@ func (r *keyspacesRun) withSides(ctx context.Context, dir string, tenants int, f
 
 // startClusters starts etcd clusters of three members each, and takes over their processes.
 func (s *side) startClusters(ctx context.Context, binary, dir string, count int) error {
-	for i := range count {
-		own, err := scratch(dir)
-		if err != nil {
+	ports, err := freePorts(6 * count)
+	if err != nil {
+		return err
+	}
+	flags := []string{"--progress-interval", progressInterval.String()}
+	clusters := make([]*system, count)
+	var starts errgroup.Group
+	starts.SetLimit(10) // most of a start is the wait for an election
+	for i := range clusters {
+		starts.Go(func() error {
+			own, err := scratch(dir)
+			if err == nil {
+				clusters[i], err = startEtcdAt(ctx, binary, own, ports[6*i:][:6], flags)
+			}
 			return err
-		}
-		cluster, err := startEtcd(ctx, binary, own, "--progress-interval", progressInterval.String())
-		if err != nil {
-			return err
-		}
-		s.procs, cluster.procs = append(s.procs, cluster.procs...), nil
-		s.tenants = append(s.tenants, tenant{name: tenantName(i), endpoints: cluster.endpoints})
-		if err := cluster.close(); err != nil { // its connections would cost the members memory
-			return err
+		})
+	}
+	err = starts.Wait()
+	for i, cluster := range clusters {
+		if cluster != nil {
+			s.procs, cluster.procs = append(s.procs, cluster.procs...), nil
+			s.tenants = append(s.tenants, tenant{name: tenantName(i), endpoints: cluster.endpoints})
+			err = errors.Join(err, cluster.close()) // its connections would cost the members memory
 		}
 	}
-	return nil
+	return err
 }
 
 func tenantName(i int) string { return fmt.Sprintf("tenant-%d", i) }

@@ -138,8 +138,9 @@ func (s *system) anonymous() (sum uint64, err error) {
 	return sum, nil
 }
 
-// proportional is the sum of the proportional set sizes of all processes. It counts a page that they share only once.
-func (s *system) proportional() (sum uint64, err error) {
+// proportional is the sum of the proportional set sizes of all processes. It counts a page that they share only once. private
+// is the part that no process shares.
+func (s *system) proportional() (sum, private uint64, err error) {
 	for _, p := range s.procs {
 		var rollup procfs.ProcSMapsRollup
 		proc, err := procfs.NewProc(p.Process.Pid)
@@ -147,11 +148,11 @@ func (s *system) proportional() (sum uint64, err error) {
 			rollup, err = proc.ProcSMapsRollup()
 		}
 		if err != nil {
-			return 0, fmt.Errorf("%s has ended: %w", s.name, err)
+			return 0, 0, fmt.Errorf("%s has ended: %w", s.name, err)
 		}
-		sum += rollup.Pss
+		sum, private = sum+rollup.Pss, private+rollup.PrivateClean+rollup.PrivateDirty
 	}
-	return sum, nil
+	return sum, private, nil
 }
 
 // ownCPU is the CPU time of this process: the clients'.
