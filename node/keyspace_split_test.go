@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -33,7 +34,7 @@ func (p *etcdProc) shardsOfKeyspace(name string) (ids []base.ShardID) {
 // putRandomValues writes values that cannot be compressed to a keyspace.
 func (p *etcdProc) putRandomValues(name, prefix string, keys, size int) {
 	p.t.Helper()
-	random := rand.NewChaCha8([32]byte{name[0], prefix[0]})
+	random := rand.NewChaCha8(sha256.Sum256([]byte(name + prefix)))
 	ctx := testContext(p.t)
 	for i := range keys {
 		put := &etcdpb.PutRequest{Key: fmt.Appendf(nil, "%s%04d", prefix, i), Value: make([]byte, size)}
@@ -54,6 +55,33 @@ func (p *etcdProc) awaitPlacement(what string, done func() bool) {
 			p.t.Fatalf("timed out waiting until %s: %v, %v", what, why, err)
 		}
 	}
+}
+
+func TestOnlyALargeKeyspaceIsCut(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.SplitBytes = false, 1<<20 })[0]
+		small := []string{"a", "b", "c"}
+		for _, name := range small {
+			if err := p.keyspaces().Create(testContext(t), name, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+				t.Fatal(err)
+			}
+			p.putRandomValues(name, "k", 36, 16<<10)
+		}
+		p.awaitPlacement("the shard with all keyspaces is split", func() bool {
+			return !slices.Equal(p.shardsOfKeyspace("a"), p.shardsOfKeyspace("c"))
+		})
+		written := 0
+		p.awaitPlacement("the growing keyspace is split", func() bool {
+			p.putRandomValues(testKeyspace, fmt.Sprint(written), 1, 16<<10)
+			written++
+			return len(p.shardsOfKeyspace(testKeyspace)) > 1
+		})
+		for _, name := range small {
+			if ids := p.shardsOfKeyspace(name); len(ids) != 1 {
+				t.Errorf("the small keyspace %s lies in the shards %v", name, ids)
+			}
+		}
+	})
 }
 
 func TestLoadSplitsCutOnlyBetweenKeyspaces(t *testing.T) {
