@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"iter"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -93,10 +94,22 @@ func (s *Service) activate(ctx context.Context, name string, r rows, h head) err
 	if err := r.settleLargeChange(ctx, &h); err != nil {
 		return err
 	}
-	h.revision = max(h.revision+revisionGap, s.cfg.Clock.Wall().UnixMicro())
+	h.revision = h.nextOrigin(s.cfg.Clock.Wall())
 	h.compacted = h.revision
 	h.term++
 	return s.giveBirth(ctx, name, r, h)
+}
+
+// nextOrigin returns the revision of an activation. It is at least revisionGap above the head, and at least the clock in
+// microseconds. It rises with the clock even if the head is close to the clock or ahead of it, as it is after an activation.
+// Otherwise two activations of one backup would choose the same revision.
+func (h *head) nextOrigin(now time.Time) int64 {
+	least, clock := h.revision+revisionGap, now.UnixMicro()
+	if h.birth != 0 { // the version of the birth row tells when the keyspace was at its origin
+		return max(least, clock, h.origin+revisionGap+now.Sub(wire.TimeOf(h.birth)).Microseconds())
+	}
+	// The source of an import has no such time, so the clock is moved ahead by whole gaps.
+	return clock + max(least-clock+revisionGap-1, 0)/revisionGap*revisionGap
 }
 
 // lostLeaseTTL is the TTL in seconds of a lease that a repair finds on a key but not in a lease row. Either its grant or the
