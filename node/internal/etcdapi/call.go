@@ -45,8 +45,6 @@ func (c *call) Value(key any) any {
 // callOf returns the call of a handler.
 func callOf(ctx context.Context) *call { return ctx.Value(callKey{}).(*call) }
 
-func (s *Server) admit(ctx context.Context) (*call, error) { return callOf(ctx), nil }
-
 // enter admits a call: it identifies the caller, finds the keyspace, and checks rights and limits. req is nil for a stream. Unless
 // enter fails, the caller must call done of the result.
 func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *call, err error) {

@@ -29,6 +29,7 @@ type Keyspace struct {
 
 	held     [pools]atomic.Int64 // of the node's budget
 	watchers atomic.Int64        // of the node's limit
+	exports  atomic.Int32        // snapshots and hashes in flight
 	counts   counts
 	feed     feed
 

@@ -66,6 +66,7 @@ type Service struct {
 	current  *cache[currentID, meta]
 	versions *cache[versionID, *entry]
 	links    links
+	exports  atomic.Int32 // snapshots and hashes in flight
 	opened   atomic.Int64 // len(mu.open)
 	watchers atomic.Int64 // of all keyspaces; a stream counts as one too
 

@@ -1,0 +1,38 @@
+package etcdapi
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"io"
+	"slices"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// snapshotBlobBytes bounds the bytes of one response.
+const snapshotBlobBytes = 256 << 10
+
+// Snapshot implements etcd's Maintenance service.
+func (s *Server) Snapshot(_ *etcdpb.SnapshotRequest, stream etcdpb.Maintenance_SnapshotServer) error {
+	c := callOf(stream.Context())
+	return c.keyspaces.Snapshot(stream.Context(), c.name, func(size int64) io.Writer {
+		return &snapshotWriter{stream: stream, remaining: size - sha256.Size}
+	})
+}
+
+// snapshotWriter sends a file to a client.
+type snapshotWriter struct {
+	stream    etcdpb.Maintenance_SnapshotServer
+	remaining int64 // as in etcd, the hash does not count
+}
+
+func (w *snapshotWriter) Write(b []byte) (sent int, err error) {
+	for blob := range slices.Chunk(b, snapshotBlobBytes) {
+		w.remaining = max(w.remaining-int64(len(blob)), 0)
+		if err := w.stream.Send(&etcdpb.SnapshotResponse{RemainingBytes: uint64(w.remaining), Blob: bytes.Clone(blob)}); err != nil {
+			return sent, err
+		}
+		sent += len(blob)
+	}
+	return sent, nil
+}

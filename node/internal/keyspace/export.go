@@ -1,0 +1,363 @@
+package keyspace
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"io"
+	"iter"
+	"maps"
+	"slices"
+	"time"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/etcd/snapfile"
+)
+
+// etcd stores and hashes its records in the order of their positions, but the current rows are in the order of their keys. An export
+// therefore sorts the keys, without their values, in memory. If they do not fit, it scans the current rows several times, and keeps
+// the next window of positions each time. It writes nothing to disk.
+//
+// Like any reader, an export holds no snapshot. It checks at its end that the sweep has deleted nothing that it needed.
+
+const (
+	// maxExports and maxExportsOfKeyspace bound the snapshots and hashes that a node computes at the same time.
+	maxExports, maxExportsOfKeyspace = 4, 2
+	// maxWindowBytes bounds the keys that an export sorts at once.
+	maxWindowBytes = 256 << 20
+	// entryOverhead is the memory of an entry in a window, beside its key.
+	entryOverhead = 128
+	// exportPageBytes and exportPageEntries bound the values that an export reads at once.
+	exportPageBytes, exportPageEntries = 2 << 20, 2048
+)
+
+var (
+	errTooManyExports = status.Error(codes.ResourceExhausted,
+		"this node is busy with other snapshots and hashes: try again when they have ended, or ask another node")
+	errOvertaken = status.Error(codes.Aborted,
+		"the keyspace was compacted beyond the revision that was being read: try again, and compact less often until that has ended")
+)
+
+// export reads the versions of a keyspace in the order of their positions.
+type export struct {
+	ctx  context.Context
+	k    *Keyspace
+	head *head
+
+	memory Reservation // of the largest window so far
+	// whole is the result of the last scan, if one window held all of it. The second pass of a snapshot then needs no scan.
+	whole []*entry
+}
+
+// runExport calls f with an export of the present. It does not call f again if the keyspace is replaced, because f may have sent data.
+func (s *Service) runExport(ctx context.Context, name string, f func(*export) error) error {
+	x, err := with(ctx, s, name, func(k *Keyspace) (*export, error) {
+		h, err := k.head(ctx)
+		return &export{ctx: ctx, k: k, head: h}, err
+	})
+	if err != nil {
+		return err
+	}
+	defer s.exports.Add(-1)
+	defer x.k.exports.Add(-1)
+	if all, own := s.exports.Add(1), x.k.exports.Add(1); all > maxExports || own > maxExportsOfKeyspace {
+		return errTooManyExports
+	}
+	defer x.memory.Release()
+	return toStatus(ctx, f(x))
+}
+
+// window is the entries with the lowest positions that a scan has found so far.
+type window struct {
+	from, to position // it takes the positions in [from, to)
+	entries  []*entry
+	bytes    int64
+	cut      bool // entries were dropped, and to was lowered
+}
+
+func (w *window) takes(at position) bool { return at.compare(w.from) >= 0 && at.compare(w.to) < 0 }
+
+func (w *window) sort() {
+	slices.SortFunc(w.entries, func(a, b *entry) int { return a.at.compare(b.at) })
+}
+
+// add adds an entry if the window takes it, and drops the last quarter of a full window.
+func (x *export) add(w *window, e *entry) error {
+	if !w.takes(e.at) {
+		return nil
+	}
+	w.entries, w.bytes = append(w.entries, e), w.bytes+int64(len(e.key))+entryOverhead
+	if w.bytes > x.memory.bytes {
+		const step = 64 << 10
+		if err := x.memory.take(x.k, step); err != nil {
+			return err
+		}
+	}
+	if w.bytes > min(x.k.service.memory.limit/8, maxWindowBytes) && len(w.entries) >= 4 {
+		w.sort()
+		keep := len(w.entries) / 4 * 3
+		for _, dropped := range w.entries[keep:] {
+			w.bytes -= int64(len(dropped.key)) + entryOverhead
+		}
+		w.to, w.cut = w.entries[keep].at, true
+		w.entries = slices.Delete(w.entries, keep, len(w.entries))
+	}
+	return nil
+}
+
+// fill scans the keys that exist at a revision, and sorts those into the window whose versions it takes.
+func (x *export) fill(w *window, rev int64) error {
+	v := &view{k: x.k, head: x.head}
+	var changed []*entry // since the revision, so their positions are not known yet
+	var failure error
+	resolve := func() {
+		failure = v.resolve(x.ctx, changed, rev)
+		for _, e := range changed {
+			if failure == nil {
+				failure = x.add(w, e)
+			}
+		}
+		changed = changed[:0]
+	}
+	err := v.each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, func(e *entry) bool {
+		if e.at.rev > rev {
+			if changed = append(changed, &entry{key: bytes.Clone(e.key), meta: e.meta}); len(changed) == 256 {
+				resolve()
+			}
+		} else if w.takes(e.at) {
+			failure = x.add(w, &entry{key: bytes.Clone(e.key), meta: e.meta})
+		}
+		return failure == nil
+	})
+	if err == nil && failure == nil {
+		resolve()
+	}
+	w.sort()
+	return cmp.Or(err, failure)
+}
+
+// versions iterates over the versions that exist at the revision rev and are older than the revision from, and then over all
+// changes in [from, through]. The entries have no values. Each call for one export must have the same arguments.
+func (x *export) versions(rev, from, through int64) iter.Seq2[*entry, error] {
+	return func(yield func(*entry, error) bool) {
+		for w := (window{cut: true}); w.cut; {
+			if w = (window{from: w.to, to: position{rev: from}, entries: x.whole}); x.whole == nil {
+				if err := x.fill(&w, rev); err != nil {
+					yield(nil, err)
+					return
+				}
+				if w.from == (position{}) && !w.cut {
+					x.whole = w.entries
+				}
+			}
+			for _, e := range w.entries {
+				if !yield(e, nil) {
+					return
+				}
+			}
+		}
+		for c, err := range x.k.rows.scanChanges(x.ctx, position{rev: from}, through, 0) {
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			if !yield(&c.entry, nil) {
+				return
+			}
+		}
+	}
+}
+
+func record(e *entry) snapfile.Record {
+	return snapfile.Record{KeyValue: e.keyValue(), Step: e.at.step}
+}
+
+// withValues reads the values of entries, page by page.
+func (x *export) withValues(entries iter.Seq2[*entry, error]) iter.Seq2[snapfile.Record, error] {
+	return func(yield func(snapfile.Record, error) bool) {
+		var page []*entry
+		size := 0
+		flush := func() bool {
+			var memory Reservation
+			defer memory.Release()
+			err := memory.take(x.k, size)
+			if err == nil {
+				err = x.k.loadValues(x.ctx, page)
+			}
+			for _, e := range page {
+				if err == nil && !yield(record(e), nil) {
+					return false
+				}
+			}
+			if page, size = slices.Delete(page, 0, len(page)), 0; err != nil {
+				yield(snapfile.Record{}, err)
+			}
+			return err == nil
+		}
+		for e, err := range entries {
+			if err != nil {
+				yield(snapfile.Record{}, err)
+				return
+			}
+			page, size = append(page, new(*e)), size+len(e.key)+int(e.size)
+			if (size >= exportPageBytes || len(page) == exportPageEntries) && !flush() {
+				return
+			}
+		}
+		flush()
+	}
+}
+
+// confirm returns the outcome of a read of the keys at a revision, and of the changes from a revision on. That is errOvertaken if the
+// sweep may have deleted some of them, and otherwise the error of the read.
+func (x *export) confirm(rev, from int64, readErr error) error {
+	if readErr != nil && !errors.Is(readErr, errVersionMissing) {
+		return readErr
+	}
+	h, err := x.k.head(x.ctx)
+	if err != nil {
+		return err
+	}
+	if h.floor() > rev || h.swept.compare(position{rev: from}) > 0 {
+		return errOvertaken
+	}
+	return readErr
+}
+
+// Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. The file has the keys and
+// leases of the present revision, and no older history. After an error the file lacks its hash, so that etcd rejects it.
+func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int64) io.Writer) error {
+	return s.runExport(ctx, name, func(x *export) error {
+		rev := x.head.revision
+		var leaseMemory Reservation
+		defer leaseMemory.Release()
+		leases, err := x.leases(&leaseMemory)
+		if err != nil {
+			return err
+		}
+		// confirmed ends a pass with its outcome.
+		confirmed := func(records iter.Seq2[snapfile.Record, error]) iter.Seq2[snapfile.Record, error] {
+			return func(yield func(snapfile.Record, error) bool) {
+				var err error
+				for r, readErr := range records {
+					if err = readErr; err == nil && !yield(r, nil) {
+						return
+					}
+				}
+				if err = x.confirm(rev, rev, err); err != nil {
+					yield(snapfile.Record{}, err)
+				}
+			}
+		}
+		var blank []byte
+		withoutValues := func(yield func(snapfile.Record, error) bool) {
+			for e, err := range x.versions(rev, rev, rev) {
+				var r snapfile.Record
+				if err == nil {
+					r, blank = record(e), slices.Grow(blank, int(e.size))
+					r.Value = blank[:e.size]
+					// A lease that has ended since the revision must still end in etcd, or its keys would stay for ever.
+					if _, known := leases[e.lease]; e.lease != 0 && !known {
+						leases[e.lease] = snapfile.Lease{ID: e.lease, TTL: minLeaseTTL}
+					}
+				}
+				if !yield(r, err) {
+					return
+				}
+			}
+		}
+		contents := snapfile.Contents{Revision: rev, Records: confirmed(withoutValues), Leases: func() []snapfile.Lease {
+			return slices.SortedFunc(maps.Values(leases), func(a, b snapfile.Lease) int { return cmp.Compare(uint64(a.ID), uint64(b.ID)) })
+		}}
+		layout, err := snapfile.Plan(contents)
+		if err != nil {
+			return err
+		}
+		contents.Records = confirmed(x.withValues(x.versions(rev, rev, rev)))
+		return snapfile.Write(begin(layout.Size()), layout, contents)
+	})
+}
+
+// leases reads the leases. They have no revisions, so they are those of a moment later than the head.
+func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
+	r, leases := x.k.rows, map[int64]snapfile.Lease{}
+	for row, err := range r.scan(x.ctx, r.table(tableLeases), 0) {
+		if err != nil {
+			return nil, err
+		}
+		stored, err := decodeLease(row.Value)
+		if err != nil || len(r.suffix(row.Key)) != 8 {
+			return nil, damaged("a lease row cannot be decoded")
+		}
+		l := snapfile.Lease{ID: int64(binary.BigEndian.Uint64(r.suffix(row.Key))), TTL: stored.ttl}
+		if l.TTL > longLeaseTTL {
+			l.Remaining = min(max(int64((stored.ends-x.head.leaseClock)/time.Second)+1, 1), l.TTL)
+		}
+		leases[l.ID] = l
+		if err := memory.take(x.k, 96); err != nil {
+			return nil, err
+		}
+	}
+	return leases, nil
+}
+
+// HashKV returns the hash that etcd returns for the same history and the same compacted revision. That is the CRC-32C of the records
+// of all changes after the compacted revision, preceded by the older records of the keys that have not changed since.
+func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVRequest) (resp *etcdpb.HashKVResponse, err error) {
+	for range 3 {
+		if err = s.runExport(ctx, name, func(x *export) (err error) {
+			resp, err = x.hash(r.Revision)
+			return err
+		}); err != errOvertaken {
+			break
+		}
+	}
+	return resp, err
+}
+
+func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
+	h := x.head
+	switch {
+	case rev > 0 && rev < h.compacted:
+		return nil, rpctypes.ErrGRPCCompacted
+	case rev > h.revision:
+		return nil, rpctypes.ErrGRPCFutureRev
+	case rev == 0:
+		rev = h.revision
+	}
+	table := crc32.MakeTable(crc32.Castagnoli)
+	resp := &etcdpb.HashKVResponse{
+		Header: x.k.header(h.revision, h.term), Hash: crc32.Checksum([]byte("key"), table), CompactRevision: h.compacted, HashRevision: rev,
+	}
+	if rev < 0 { // etcd hashes no record then
+		return resp, nil
+	}
+	// If no key exists at the revision, etcd hashes all that its compaction has left.
+	compacted := max(h.compacted, 0)
+	keysAt := compacted
+	err := (&view{k: x.k, head: h}).each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, func(*entry) bool { keysAt = rev; return false })
+	if err != nil {
+		return nil, x.confirm(compacted, compacted+1, err)
+	}
+	var b []byte
+	for r, readErr := range x.withValues(x.versions(keysAt, compacted+1, rev)) {
+		if err = readErr; err == nil {
+			b, err = r.AppendValue(r.AppendName(b[:0]))
+		}
+		if err != nil {
+			break
+		}
+		resp.Hash = crc32.Update(resp.Hash, table, b)
+	}
+	if err := x.confirm(compacted, compacted+1, err); err != nil {
+		return nil, err
+	}
+	return resp, nil
+}
