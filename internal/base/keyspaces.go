@@ -2,6 +2,7 @@ package base
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"regexp"
 )
@@ -41,6 +42,38 @@ func KeyspaceSplitKey(key []byte) []byte {
 		return key
 	}
 	return fmt.Appendf(nil, "%s%s/x", prefix, id)
+}
+
+var keyspaceRow = regexp.MustCompile(`^` + KeyspaceRoot + `(-/|[a-z][a-z0-9-]*/[0-9a-f]{8}/)`)
+
+// IsKeyspaceRow reports whether a user key is that of a row of a keyspace, or of the catalog of keyspaces.
+func IsKeyspaceRow(key []byte) bool {
+	return bytes.HasPrefix(key, []byte(KeyspaceRoot)) && keyspaceRow.Match(key)
+}
+
+// The limits of a keyspace that an import has to know.
+const (
+	// KeyspaceMaxKeyBytes bounds a key. A zero byte counts twice.
+	KeyspaceMaxKeyBytes   = 3968
+	KeyspaceMaxValueBytes = 3 << 20
+	KeyspaceMaxLeases     = 1_000_000
+	// KeyspaceVersionOverhead is what a version counts against the quota beside its key and value.
+	KeyspaceVersionOverhead = 96
+)
+
+// CheckKeyspaceEntry says why a keyspace cannot hold a key with a value of that size.
+func CheckKeyspaceEntry(key []byte, valueSize int) error {
+	switch zeros := bytes.Count(key, []byte{0}); {
+	case len(key) == 0:
+		return errors.New("the key is empty")
+	case len(key) > KeyspaceMaxKeyBytes:
+		return fmt.Errorf("the key has %d bytes, but the limit is %d", len(key), KeyspaceMaxKeyBytes)
+	case len(key)+zeros > KeyspaceMaxKeyBytes:
+		return fmt.Errorf("the key has %d bytes, of which %d are zero and count twice, but the limit is %d", len(key), zeros, KeyspaceMaxKeyBytes)
+	case valueSize > KeyspaceMaxValueBytes:
+		return fmt.Errorf("the value has %d bytes, but the limit is %d", valueSize, KeyspaceMaxValueBytes)
+	}
+	return nil
 }
 
 var keyspaceName = regexp.MustCompile(`^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$`)

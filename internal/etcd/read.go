@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -82,7 +83,7 @@ func (l *live) Scan(ctx context.Context, after []byte, each func(Row) error) err
 			return l.c.explain(err)
 		}
 		for _, kv := range page.Kvs {
-			if err := each(Row{Key: kv.Key, Value: kv.Value, TTL: *ttls[kv.Lease]}); err != nil {
+			if err := each(rowOf(kv, *ttls[kv.Lease])); err != nil {
 				return err
 			}
 		}
@@ -92,6 +93,31 @@ func (l *live) Scan(ctx context.Context, after []byte, each func(Row) error) err
 		req.Key = slices.Concat(page.Kvs[len(page.Kvs)-1].Key, []byte{0})
 		req.Limit = max(1, min(4*req.Limit, maxPageRows, req.Limit*pageBytes/int64(proto.Size(&page))))
 	}
+}
+
+// Leases implements Source.
+func (l *live) Leases(ctx context.Context) (map[int64]Lease, error) {
+	var list pb.LeaseLeasesResponse
+	if err := l.c.call(ctx, pb.Lease_LeaseLeases_FullMethodName, &pb.LeaseLeasesRequest{}, &list); err != nil {
+		return nil, l.c.explain(err)
+	}
+	var mu sync.Mutex
+	leases := make(map[int64]Lease, len(list.Leases))
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(leaseCalls)
+	for _, lease := range list.Leases {
+		calls.Go(func() error {
+			var resp pb.LeaseTimeToLiveResponse
+			err := l.c.call(ctx, pb.Lease_LeaseTimeToLive_FullMethodName, &pb.LeaseTimeToLiveRequest{ID: lease.ID}, &resp)
+			if err == nil && resp.TTL >= 0 {
+				mu.Lock()
+				defer mu.Unlock()
+				leases[lease.ID] = Lease{TTL: resp.GrantedTTL, Remaining: min(resp.TTL+1, resp.GrantedTTL)}
+			}
+			return err
+		})
+	}
+	return leases, l.c.explain(calls.Wait())
 }
 
 // timesToLive returns Row.TTL for the leases of some keys. Leases have no revisions, so these are their times now.
@@ -123,6 +149,21 @@ type Row struct {
 	Key, Value []byte
 	// TTL is what is left of the key's lease. It is 0 without a lease, and negative if the lease has ended.
 	TTL time.Duration
+
+	CreateRevision, ModRevision, Version, Lease int64
+}
+
+func rowOf(kv *mvccpb.KeyValue, ttl time.Duration) Row {
+	return Row{
+		Key: kv.Key, Value: kv.Value, TTL: ttl,
+		CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version, Lease: kv.Lease,
+	}
+}
+
+// Lease describes a lease in seconds.
+type Lease struct {
+	TTL       int64 // as granted
+	Remaining int64 // 0 if it is not known
 }
 
 // Source is the keys with one prefix as they were at one revision.
@@ -131,6 +172,8 @@ type Source interface {
 	// Scan calls each for every row, always in the same order, and returns its first error. With after set, it begins behind the
 	// row of that key.
 	Scan(ctx context.Context, after []byte, each func(Row) error) error
+	// Leases returns all leases by their ids, whatever keys they have. A running cluster returns those that exist now.
+	Leases(ctx context.Context) (map[int64]Lease, error)
 }
 
 // maxLeaseSeconds is the longest lease that etcd grants, about 285 years.

@@ -373,7 +373,7 @@ func (s *Snapshot) row(record []byte) (Row, error) {
 		return Row{}, s.damaged("%v", err)
 	}
 	ttl, err := s.ttl(kv.Lease)
-	return Row{Key: kv.Key, Value: kv.Value, TTL: ttl}, err
+	return rowOf(&kv, ttl), err
 }
 
 // ttl returns what an etcd that starts from the file would give a key with a lease: the rest of the lease at its last checkpoint,
@@ -386,13 +386,36 @@ func (s *Snapshot) ttl(lease int64) (time.Duration, error) {
 	if s.leases != nil {
 		b = s.leases.Get(binary.BigEndian.AppendUint64(nil, uint64(lease)))
 	}
+	l, err := s.decodeLease(lease, b)
+	return seconds(cmp.Or(l.Remaining, l.TTL)), err
+}
+
+// Leases implements Source.
+func (s *Snapshot) Leases(ctx context.Context) (map[int64]Lease, error) {
+	leases := map[int64]Lease{}
+	if s.leases == nil {
+		return leases, nil
+	}
+	return leases, s.guard(func() error {
+		return s.leases.ForEach(func(name, record []byte) (err error) {
+			if len(name) != 8 {
+				return s.damaged("a lease has no valid id")
+			}
+			id := int64(binary.BigEndian.Uint64(name))
+			leases[id], err = s.decodeLease(id, record)
+			return cmp.Or(err, ctx.Err())
+		})
+	})
+}
+
+func (s *Snapshot) decodeLease(lease int64, b []byte) (Lease, error) {
 	// The message of a lease is declared in etcd's server module, which is too heavy for three numbers.
 	const idField, grantedField, remainingField = 1, 2, 3
 	var fields [remainingField + 1]uint64
 	for len(b) > 0 {
 		number, kind, n := protowire.ConsumeField(b)
 		if n < 0 {
-			return 0, s.damaged("lease %x cannot be read", lease)
+			return Lease{}, s.damaged("lease %x cannot be read", lease)
 		}
 		if kind == protowire.VarintType && int(number) < len(fields) {
 			fields[number], _ = protowire.ConsumeVarint(b[protowire.SizeTag(number):])
@@ -400,7 +423,7 @@ func (s *Snapshot) ttl(lease int64) (time.Duration, error) {
 		b = b[n:]
 	}
 	if !s.Hashed && (int64(fields[idField]) != lease || int64(fields[grantedField]) <= 0) {
-		return 0, s.damaged("a key has lease %x, which is missing or cannot be read", lease)
+		return Lease{}, s.damaged("a key has lease %x, which is missing or cannot be read", lease)
 	}
-	return seconds(int64(cmp.Or(fields[remainingField], fields[grantedField]))), nil
+	return Lease{TTL: int64(fields[grantedField]), Remaining: int64(fields[remainingField])}, nil
 }

@@ -31,6 +31,7 @@ import (
 // Check: earlier calls' work is found, and the rest of the target must be empty. Split: each piece becomes a shard. Ingest:
 // piece.go. Each ingestion is recorded in the meta shard before it is proposed, and has happened if its span has a row of its
 // version. So the coordinator may die anywhere. The records go once the caller has been told of the end.
+// Activate: keyspaces.go.
 
 const (
 	recordTag = 't' // in the meta shard; package placement lists all tags
@@ -184,12 +185,15 @@ func (j *job) run(ctx context.Context) error {
 		return err
 	}
 	j.update(func(p *pb.RestoreResponse) { p.Phase = "ingesting" })
-	group, ctx := errgroup.WithContext(ctx)
+	group, ingesting := errgroup.WithContext(ctx)
 	group.SetLimit(j.workers)
 	for _, span := range j.pieces {
-		group.Go(func() error { return (&piece{job: j, span: span, above: j.floor}).restore(ctx) })
+		group.Go(func() error { return (&piece{job: j, span: span, above: j.floor}).restore(ingesting) })
 	}
-	return group.Wait()
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	return j.activateKeyspaces(ctx)
 }
 
 func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResponse) error) error {
@@ -208,10 +212,14 @@ func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResp
 		return nil
 	}
 	j.log.Info("restore done", "rows", p.Rows, "bytes", p.Bytes)
-	if err := j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}}); err != nil {
+	if err := j.deleteRecords(ctx); err != nil {
 		j.log.Warn("cannot remove the records of the restore from the meta shard", "reason", err)
 	}
 	return nil
+}
+
+func (j *job) deleteRecords(ctx context.Context) error {
+	return j.cfg.Meta.Apply(ctx, []wire.Sub{{Code: wire.OpDeleteRange, Key: j.records, Value: base.PrefixEnd(j.records)}})
 }
 
 func (j *job) update(f func(*pb.RestoreResponse)) {

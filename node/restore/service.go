@@ -62,6 +62,8 @@ type Config struct {
 	Split    func(ctx context.Context, d *base.Descriptor, keys [][]byte) error
 	// Scatter spreads the shards of a span over the nodes, and waits for that.
 	Scatter func(context.Context, wire.Span) error
+	// Activate makes a restored keyspace serve requests.
+	Activate func(context.Context, *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error)
 
 	Clock      clock.Clock
 	Logger     *slog.Logger

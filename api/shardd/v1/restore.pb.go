@@ -116,7 +116,7 @@ type RestoreResponse struct {
 	BackupId string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
 	// The moment of the backup, in Unix milliseconds.
 	MomentMs int64 `protobuf:"varint,2,opt,name=moment_ms,json=momentMs,proto3" json:"moment_ms,omitempty"`
-	// checking, splitting, ingesting or done.
+	// checking, splitting, ingesting, activating (only if keyspaces were restored) or done.
 	Phase string `protobuf:"bytes,3,opt,name=phase,proto3" json:"phase,omitempty"`
 	// The user keys of the target. An empty end is the end of all keys.
 	Start []byte `protobuf:"bytes,4,opt,name=start,proto3" json:"start,omitempty"`
@@ -131,7 +131,9 @@ type RestoreResponse struct {
 	TotalRows  uint64 `protobuf:"varint,10,opt,name=total_rows,json=totalRows,proto3" json:"total_rows,omitempty"`
 	TotalBytes uint64 `protobuf:"varint,11,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
 	// Why something is being tried again.
-	Detail        string `protobuf:"bytes,12,opt,name=detail,proto3" json:"detail,omitempty"`
+	Detail string `protobuf:"bytes,12,opt,name=detail,proto3" json:"detail,omitempty"`
+	// The keyspaces that were restored. One that could not be activated has only a name and a problem.
+	Keyspaces     []*KeyspaceInfo `protobuf:"bytes,13,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -248,6 +250,13 @@ func (x *RestoreResponse) GetDetail() string {
 		return x.Detail
 	}
 	return ""
+}
+
+func (x *RestoreResponse) GetKeyspaces() []*KeyspaceInfo {
+	if x != nil {
+		return x.Keyspaces
+	}
+	return nil
 }
 
 type StageRowsRequest struct {
@@ -672,7 +681,7 @@ var File_shardd_v1_restore_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"\x17shardd/v1/restore.proto\x12\tshardd.v1\"\xca\x01\n" +
+	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\xca\x01\n" +
 	"\x0eRestoreRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x16\n" +
@@ -681,7 +690,7 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\x10bytes_per_second\x18\x05 \x01(\x04R\x0ebytesPerSecond\x12\x17\n" +
 	"\adry_run\x18\x06 \x01(\bR\x06dryRunB\f\n" +
 	"\n" +
-	"_to_prefix\"\xd3\x02\n" +
+	"_to_prefix\"\x8a\x03\n" +
 	"\x0fRestoreResponse\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x1b\n" +
 	"\tmoment_ms\x18\x02 \x01(\x03R\bmomentMs\x12\x14\n" +
@@ -697,7 +706,8 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	" \x01(\x04R\ttotalRows\x12\x1f\n" +
 	"\vtotal_bytes\x18\v \x01(\x04R\n" +
 	"totalBytes\x12\x16\n" +
-	"\x06detail\x18\f \x01(\tR\x06detail\"\xce\x01\n" +
+	"\x06detail\x18\f \x01(\tR\x06detail\x125\n" +
+	"\tkeyspaces\x18\r \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\"\xce\x01\n" +
 	"\x10StageRowsRequest\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\x12\x10\n" +
@@ -756,22 +766,24 @@ var file_shardd_v1_restore_proto_goTypes = []any{
 	(*CopyRowsRequest)(nil),    // 6: shardd.v1.CopyRowsRequest
 	(*CopyRowsResponse)(nil),   // 7: shardd.v1.CopyRowsResponse
 	(*StagedRow)(nil),          // 8: shardd.v1.StagedRow
+	(*KeyspaceInfo)(nil),       // 9: shardd.v1.KeyspaceInfo
 }
 var file_shardd_v1_restore_proto_depIdxs = []int32{
-	8, // 0: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
-	0, // 1: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
-	2, // 2: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
-	4, // 3: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
-	6, // 4: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
-	1, // 5: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
-	3, // 6: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
-	5, // 7: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
-	7, // 8: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
-	5, // [5:9] is the sub-list for method output_type
-	1, // [1:5] is the sub-list for method input_type
-	1, // [1:1] is the sub-list for extension type_name
-	1, // [1:1] is the sub-list for extension extendee
-	0, // [0:1] is the sub-list for field type_name
+	9, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	8, // 1: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
+	0, // 2: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
+	2, // 3: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
+	4, // 4: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
+	6, // 5: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
+	1, // 6: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
+	3, // 7: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
+	5, // 8: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
+	7, // 9: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
+	6, // [6:10] is the sub-list for method output_type
+	2, // [2:6] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_restore_proto_init() }
@@ -779,6 +791,7 @@ func file_shardd_v1_restore_proto_init() {
 	if File_shardd_v1_restore_proto != nil {
 		return
 	}
+	file_shardd_v1_keyspace_proto_init()
 	file_shardd_v1_restore_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

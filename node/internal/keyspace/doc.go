@@ -44,6 +44,8 @@
 //	sweep.go      compaction, and the deletion of compacted rows
 //	feed.go       the recent changes on this node, and who waits for them
 //	watch.go      a stream of watches
+//	export.go     snapshot files and hashes, as etcd makes them
+//	import.go     filling a new keyspace from etcd
 //	memory.go     the caches, and the budget for requests and responses
 //
 // Lock order: Service.mu, Keyspace.mu, and then any one of the other locks. No lock is held while a goroutine waits.

@@ -34,7 +34,7 @@ const (
 	// leaseClockInterval is how often an idle sequencer stores the lease clock while there are long leases.
 	leaseClockInterval = 10 * time.Second
 	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
-	maxLeases = 1_000_000
+	maxLeases = base.KeyspaceMaxLeases
 	// expiriesPerGroup leaves room in a group for the requests of clients.
 	expiriesPerGroup = 64
 

@@ -42,14 +42,14 @@ const (
 const (
 	// MaxKeyBytes bounds a key. A zero byte counts twice, because it is escaped. The rest of Shardd's limit is for the prefix and
 	// the position.
-	MaxKeyBytes = 3968
+	MaxKeyBytes = base.KeyspaceMaxKeyBytes
 	// MaxValueBytes bounds a value. Only an import can reach it, because requests are smaller.
-	MaxValueBytes = 3 << 20
+	MaxValueBytes = base.KeyspaceMaxValueBytes
 
 	chunkBytes   = base.MaxValueSize - 128
 	positionSize = 12
 	// rowOverhead estimates what a version takes on disk beside its key and value.
-	rowOverhead = 96
+	rowOverhead = base.KeyspaceVersionOverhead
 )
 
 // storedSize is what a version counts against the quota.

@@ -110,6 +110,10 @@ var table = map[string]Policy{
 	pb.KeyspaceService_ActivateKeyspace_FullMethodName:  {Allow: Admins, retry: idempotent, AuditResult: activationResult},
 	pb.KeyspaceService_DeleteKeyspace_FullMethodName:    {Allow: Admins, retry: never},
 
+	pb.KeyspaceImportService_BeginKeyspaceImport_FullMethodName:  {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_LoadKeyspace_FullMethodName:         {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_FinishKeyspaceImport_FullMethodName: {Allow: Admins, retry: idempotent},
+
 	pb.KeyspacePeerService_Sequence_FullMethodName: {Allow: Nodes},
 
 	pb.ViewService_OpenView_FullMethodName:  {Allow: ByKeys},

@@ -42,6 +42,7 @@ Start with "shardctl backup create URL". These commands require admin rights.`,
 // backupFlags say what is backed up, and how.
 type backupFlags struct {
 	prefix, start, end, rate string
+	keyspace                 string
 	incremental              bool
 	enc                      input.Encoding
 }
@@ -50,6 +51,7 @@ type backupFlags struct {
 func (f *backupFlags) add(c *cobra.Command, args int) {
 	fl := c.Flags()
 	input.AddPrefix(c, &f.prefix, args)
+	fl.StringVar(&f.keyspace, "keyspace", "", "back up only this keyspace")
 	fl.StringVar(&f.start, "start", "", "first key of the range")
 	fl.StringVar(&f.end, "end", "", "end of the range, exclusive")
 	fl.StringVar(&f.rate, "rate", "64MiB", "bytes per second that each node may read; 0 means no limit")
@@ -68,7 +70,15 @@ func (f *backupFlags) spec(url string) (_ *sharddv1.BackupSpec, err error) {
 	if spec.StartKey, err = f.enc.Read(cmp.Or(f.prefix, f.start)); err != nil {
 		return nil, err
 	}
-	if f.prefix != "" {
+	if f.keyspace != "" {
+		if f.prefix+f.start+f.end != "" {
+			return nil, cli.Usagef("give --keyspace or a range of keys, but not both")
+		}
+		if spec.StartKey, err = keyspacePrefix("keyspace", f.keyspace); err != nil {
+			return nil, err
+		}
+	}
+	if f.prefix+f.keyspace != "" {
 		spec.EndKey = base.PrefixEnd(spec.StartKey)
 	} else if spec.EndKey, err = f.enc.Read(f.end); err != nil {
 		return nil, err
@@ -77,6 +87,25 @@ func (f *backupFlags) spec(url string) (_ *sharddv1.BackupSpec, err error) {
 		spec.Rate, err = input.BytesFlag("rate", strings.TrimSuffix(f.rate, "/s"))
 	}
 	return spec, err
+}
+
+// keyspacePrefix returns the prefix of the keyspace that a flag names.
+func keyspacePrefix(flag, name string) ([]byte, error) {
+	if err := base.CheckKeyspaceName(name); err != nil {
+		return nil, cli.Usagef("--%s: %w", flag, err)
+	}
+	return base.KeyspacePrefix(name), nil
+}
+
+// checkKeyspace fails if --keyspace names no keyspace. The backups of a mistyped name would succeed, and be empty.
+func (f *backupFlags) checkKeyspace(ctx context.Context, c backupCall) (err error) {
+	if !c.Flags().Changed("keyspace") {
+		return nil
+	}
+	if _, err = keyspacePrefix("keyspace", f.keyspace); err == nil {
+		_, err = c.admin.DescribeKeyspace(ctx, f.keyspace)
+	}
+	return err
 }
 
 // backupCall is one run of a backup command.
@@ -252,10 +281,13 @@ With --incremental, the nodes read and store only the rows that were written sin
 restarted since then reads its changed shards in full. An incremental backup shares files with earlier backups, so
 remove backups only with "shardctl backup delete".`,
 		Example: "  shardctl backup create s3://backups/prod\n  shardctl backup create s3://backups/prod --incremental\n" +
-			"  shardctl backup create users user/ --prefix --rate 16MiB",
+			"  shardctl backup create users user/ --prefix --rate 16MiB\n  shardctl backup create kubernetes --keyspace prod",
 		Args: cobra.ExactArgs(1),
 		RunE: runBackupCall(o, func(ctx context.Context, c backupCall) error {
 			spec, err := f.spec(c.args[0])
+			if err == nil {
+				err = f.checkKeyspace(ctx, c)
+			}
 			if err != nil {
 				return err
 			}

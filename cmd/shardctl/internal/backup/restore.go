@@ -18,7 +18,7 @@ import (
 )
 
 func newBackupRestore(o *env.Conn) *cobra.Command {
-	var prefix, toPrefix, rate string
+	var prefix, toPrefix, rate, keyspace, toKeyspace string
 	var enc input.Encoding
 	req := &sharddv1.RestoreRequest{}
 	c := &cobra.Command{
@@ -30,9 +30,13 @@ versions.
 
 The target range must be empty, because a restore never overwrites a row. Rows appear shard by shard, so programs
 should not use the target range until the command has finished. If the restore is interrupted, run the command again,
-and it resumes where it stopped.`,
+and it resumes where it stopped.
+
+At its end, the restore activates the keyspaces that it has restored. They continue at a much higher revision and
+without their history. With --keyspace, it restores one keyspace from a backup of the cluster or of that keyspace.`,
 		Example: `  shardctl backup restore s3://backups/prod
-  shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB`,
+  shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB
+  shardctl backup restore nightly --keyspace prod --to-keyspace prod-monday`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			if req.Url = args[0]; len(args) > 1 {
@@ -49,6 +53,9 @@ and it resumes where it stopped.`,
 			} else if c.Flags().Changed("to-prefix") {
 				req.ToPrefix = append([]byte{}, to...)
 			}
+			if err := chooseKeyspace(c, req, keyspace, toKeyspace); err != nil {
+				return err
+			}
 			if rate != "0" {
 				if req.BytesPerSecond, err = input.BytesFlag("rate", strings.TrimSuffix(rate, "/s")); err != nil {
 					return err
@@ -60,10 +67,36 @@ and it resumes where it stopped.`,
 	fl := c.Flags()
 	input.AddPrefix(c, &prefix, 1)
 	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, prepend this text to each key")
+	fl.StringVar(&keyspace, "keyspace", "", "restore only this keyspace")
+	fl.StringVar(&toKeyspace, "to-keyspace", "", "give the keyspace of --keyspace this name (default: the name in the backup)")
 	fl.StringVar(&rate, "rate", "", "maximum bytes of rows per second, such as 32MiB (default: no limit)")
 	fl.BoolVar(&req.DryRun, "dry-run", false, "check the manifest and that the target is empty, but restore nothing")
 	enc.Add(c)
 	return c
+}
+
+// chooseKeyspace sets the prefixes of a request from --keyspace and --to-keyspace.
+func chooseKeyspace(c *cobra.Command, req *sharddv1.RestoreRequest, from, to string) (err error) {
+	renames := c.Flags().Changed("to-keyspace")
+	switch chooses := c.Flags().Changed("keyspace"); {
+	case !chooses && renames:
+		return cli.Usagef("--to-keyspace needs --keyspace, which names the keyspace in the backup")
+	case !chooses:
+		return nil
+	case len(req.Prefix) > 0 || req.ToPrefix != nil:
+		return cli.Usagef("give --keyspace, or --prefix and --to-prefix, but not both")
+	}
+	if req.Prefix, err = keyspacePrefix("keyspace", from); err == nil && renames {
+		req.ToPrefix, err = keyspacePrefix("to-keyspace", to)
+	}
+	return err
+}
+
+type restoredKeyspaceJSON struct {
+	Name     string `json:"name"`
+	Active   bool   `json:"active"`
+	Revision int64  `json:"revision,omitempty"`
+	Problem  string `json:"problem,omitempty"`
 }
 
 type restoreJSON struct {
@@ -75,17 +108,24 @@ type restoreJSON struct {
 	ResumedRows uint64    `json:"resumed_rows"`
 	TookMS      int64     `json:"took_ms"`
 	render.RangeJSON
+	Keyspaces []restoredKeyspaceJSON `json:"keyspaces,omitempty"`
 }
 
 func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	var meter restoreMeter
 	began := time.Now()
 	show, erase := c.progress()
+	activating := false
 	p, err := c.admin.Restore(c.long, req, func(p *sharddv1.RestoreResponse) {
+		activating = activating || p.Phase == "activating"
 		show(uint32(100*p.Bytes/max(p.TotalBytes, 1)), 100, meter.describe(p))
 	})
 	if erase(); err != nil {
-		return explainRestore(c.long, o, p, err)
+		return explainRestore(c, o, p, activating, err)
+	}
+	keyspace, _ := c.Flags().GetString("keyspace")
+	if keyspace != "" && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
+		return cli.Fail(cli.ExitNotFound, "Check --keyspace, and the ID of the backup.", "backup %s has no keyspace %s", p.BackupId, keyspace)
 	}
 	if len(req.Prefix) > 0 && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
 		return cli.Fail(cli.ExitNotFound, "Check --prefix, and the ID of the backup.", "backup %s has no row that begins with %s",
@@ -103,14 +143,39 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	if p.ResumedRows > 0 {
 		rest += fmt.Sprintf("; an earlier run has restored %d of them", p.ResumedRows)
 	}
-	return c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
+	var inactive []string
+	for _, k := range p.Keyspaces {
+		j := restoredKeyspaceJSON{Name: k.Name, Active: k.State == "active", Revision: k.Revision, Problem: k.Problem}
+		if out.Keyspaces = append(out.Keyspaces, j); j.Active {
+			rest += fmt.Sprintf("\nkeyspace %s is active at revision %d", k.Name, k.Revision)
+		} else {
+			rest, inactive = rest+fmt.Sprintf("\nkeyspace %s is not active: %s", k.Name, k.Problem), append(inactive, k.Name)
+		}
+	}
+	err = c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
 		render.UserRange(p.Start, p.End), rest)
+	switch {
+	case len(inactive) > 0:
+		return cli.Fail(cli.ExitFailed, "Do not repeat the restore. Fix the cause, and run `shardctl keyspace activate NAME`.",
+			"all rows are restored, but these keyspaces are not active: %s", strings.Join(inactive, ", "))
+	case keyspace != "" && !req.DryRun && len(p.Keyspaces) == 0:
+		return cli.Fail(cli.ExitFailed, "Delete the restored rows, and restore a backup that covers the whole keyspace.",
+			"keyspace %s was not activated: the backup covers only a part of it, or the node runs an older release", keyspace)
+	}
+	return err
 }
 
 // explainRestore says how to go on from the last progress, which may be nil.
-func explainRestore(ctx context.Context, o *env.Conn, p *sharddv1.RestoreResponse, err error) error {
-	err = o.Explain(ctx, err)
-	if e, ok := errors.AsType[*cli.Error](err); ok && p != nil && p.Phase != "checking" {
+func explainRestore(c backupCall, o *env.Conn, p *sharddv1.RestoreResponse, activating bool, err error) error {
+	err = o.Explain(c.long, err)
+	switch e, ok := errors.AsType[*cli.Error](err); {
+	case !ok || p == nil:
+	case activating:
+		e.Next = "All rows are restored. Run `shardctl keyspace activate NAME` for each restored keyspace."
+	case p.Phase == "checking" && e.Code == cli.ExitConflict && c.Flags().Changed("keyspace"):
+		e.Next = "The keyspace exists. Choose another name with --to-keyspace, or remove it with `shardctl keyspace delete NAME`. " +
+			"If an earlier restore of it was interrupted at its end, run `shardctl keyspace activate NAME`."
+	case p.Phase != "checking":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
 			"the ID %s.",
 			e.Next, p.Rows, p.TotalRows, p.BackupId))

@@ -77,6 +77,9 @@ younger than --keep-for. It never deletes files that a retained backup needs, or
 			if s.Spec, err = f.spec(c.args[1]); err != nil {
 				return err
 			}
+			if err := f.checkKeyspace(ctx, c); err != nil {
+				return err
+			}
 			set, err := c.admin.SetBackupSchedule(ctx, s)
 			if err != nil {
 				return err

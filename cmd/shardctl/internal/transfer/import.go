@@ -183,6 +183,11 @@ func (im *importer) add(line int, row importRow) error {
 	if err := row.check(); err != nil {
 		return err
 	}
+	// Single rows would damage a keyspace that exists, and an export need not be a consistent snapshot of one.
+	if base.IsKeyspaceRow(row.key) {
+		im.done.ofKeyspaces++
+		return nil
+	}
 	if row.expiry != nil {
 		im.done.expiring++
 	}

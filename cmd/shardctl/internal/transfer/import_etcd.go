@@ -1,6 +1,7 @@
 package transfer
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/env"
+	"github.com/shardd/shardd/cmd/shardctl/internal/keyspace"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 	"github.com/shardd/shardd/internal/wire"
@@ -24,6 +26,9 @@ type etcdImport struct {
 	parallel int
 
 	priority priority
+
+	keyspace string
+	limits   func() (quotaBytes, historyAgeMS int64)
 
 	asJSON bool
 	source etcd.Source
@@ -40,26 +45,34 @@ func newImportEtcd(o *env.Conn) *cobra.Command {
   FILE   a file from "etcdctl snapshot save", whose hash is verified, or member/snap/db of a stopped member
   URL    http://HOST:PORT or https://HOST:PORT of one or more members; the import never writes to etcd
 
-All rows are checked first. If a key is larger than 4 KiB or a value is larger than 1 MiB, the import lists that row
-and writes nothing. Existing keys are overwritten. A key with a lease gets a TTL, and expires unless a client renews
-it in Shardd. An interrupted import prints the --from flag that resumes it. It is also safe to start over.`,
-		Example: "  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
+All keys are checked first. If a key or a value is too large, the import lists that key and writes nothing.
+
+With --keyspace, the import creates a new keyspace for programs that use etcd's API. The keys keep their revisions,
+versions and leases. The keyspace serves nothing until the import has finished, and then continues at a much higher
+revision. After an interruption, repeat the command. This import requires admin rights.
+
+Without --keyspace, the keys become ordinary rows, and existing rows are overwritten. A key with a lease gets a TTL, and
+expires unless a client renews it in Shardd. An interrupted import prints the --from flag that resumes it.`,
+		Example: "  shardctl import etcd snapshot.db --keyspace prod\n  shardctl import etcd snapshot.db --dry-run\n  shardctl import etcd snapshot.db /app/ --prefix --to-prefix app/\n" +
 			"  shardctl import etcd https://etcd1:2379 --etcd-cacert ca.crt --etcd-user root --etcd-password-file password",
 		Args: etcdArgs,
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			f.asJSON = o.JSON()
-			switch err := f.settle(c); {
+			switch err := cmp.Or(f.settle(c), f.checkKeyspaceFlags(c)); {
 			case err != nil:
 				return err
 			case f.leases != "ttl" && f.leases != "permanent" && f.leases != "skip":
 				return cli.Usagef("--leases %s: want ttl, permanent or skip", f.leases)
 			case f.parallel < 1 || f.parallel > 1024:
 				return cli.Usagef("--parallel %d: want 1 to 1024", f.parallel)
-			case !f.dryRun:
+			case !f.dryRun && f.keyspace == "":
 				return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error { return f.run(ctx, o, c, db, args[0]) })
 			}
 			ctx, cancel := o.LongContext(c)
 			defer cancel()
+			if f.keyspace != "" {
+				return o.Explain(ctx, f.intoKeyspace(ctx, o, c, args[0]))
+			}
 			return o.Explain(ctx, f.run(ctx, o, c, nil, args[0]))
 		},
 	}
@@ -68,6 +81,8 @@ it in Shardd. An interrupted import prints the --from flag that resumes it. It i
 		"are skipped (skip)")
 	c.Flags().IntVar(&f.parallel, "parallel", 64, "write this many batches at the same time")
 	f.priority.addFlag(c)
+	c.Flags().StringVar(&f.keyspace, "keyspace", "", "create a keyspace with this name, and import into it")
+	f.limits = keyspace.AddLimitFlags(c)
 	return c
 }
 
@@ -86,9 +101,8 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 		return cli.Fail(cli.ExitUsage, "Change these rows in etcd, or skip them with --skip-bad.",
 			"%s cannot be stored in Shardd; nothing was written", cli.Count(done.bad, "row"))
 	}
-	if err == nil && f.prefix != "" && f.from == "" && done.rows+done.bad+done.leased+done.expired == 0 {
-		return cli.Fail(cli.ExitNotFound, "Keys in etcd often begin with a slash. Without --prefix, all keys are copied.",
-			"no key in %s begins with %s", name, cli.Quote([]byte(f.prefix)))
+	if err == nil && f.prefix != "" && f.from == "" && done.rows+done.bad+done.leased+done.expired+done.ofKeyspaces == 0 {
+		return f.noKeyWithPrefix(name)
 	}
 	if err == nil && db != nil {
 		done, err = f.pass(ctx, c, db)
@@ -106,6 +120,21 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 		return advise(err, "Some rows were stored. To resume, repeat the command with --from %s:%x.", f.label(), f.stored)
 	}
 	return err
+}
+
+func (f *etcdImport) noKeyWithPrefix(name string) error {
+	return cli.Fail(cli.ExitNotFound, "Keys in etcd often begin with a slash. Without --prefix, all keys are copied.",
+		"no key in %s begins with %s", name, cli.Quote([]byte(f.prefix)))
+}
+
+// progress returns the progress of a pass over the source.
+func (f *etcdImport) progress(c *cobra.Command, verb string) *rowProgress {
+	done := newRowProgress(c, verb)
+	done.revision = f.source.Revision()
+	if file, ok := f.source.(*etcd.Snapshot); ok {
+		done.hashChecked = &file.Hashed
+	}
+	return done
 }
 
 // label names the source in a position. A file and a cluster give their rows in different orders, even at the same revision.
@@ -165,13 +194,9 @@ func looksLikeAddress(name string) bool {
 
 // pass reads the source once. It writes the rows to db, or without one names those that do not fit.
 func (f *etcdImport) pass(ctx context.Context, c *cobra.Command, db *client.DB) (*rowProgress, error) {
-	done := newRowProgress(c, "imported")
+	done := f.progress(c, "imported")
 	if db == nil {
 		done.verb = "checked"
-	}
-	done.revision = f.source.Revision()
-	if file, ok := f.source.(*etcd.Snapshot); ok {
-		done.hashChecked = &file.Hashed
 	}
 	im := &importer{flags: &importFlags{parallel: f.parallel, priority: f.priority}, ctx: ctx, db: db, done: done}
 	err := f.source.Scan(ctx, f.stored, func(from etcd.Row) error {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 )
@@ -27,6 +28,9 @@ type rowProgress struct {
 
 	expiring             int64 // of rows
 	expired, leased, bad int64 // left out
+	ofKeyspaces          int64 // left out
+	leases               int64 // of an import into a keyspace
+	keyspace             *sharddv1.KeyspaceInfo
 	badRows              []map[string]any
 	revision             int64 // of an etcd that is read
 	hashChecked          *bool // of its file
@@ -77,6 +81,8 @@ func (p *rowProgress) end(asJSON bool) error {
 		{p.expiring, "expiring", "rows that expire"},
 		{p.expired, "expired", "left out, expired already"},
 		{p.leased, "leased", "left out, with a lease"},
+		{p.leases, "leases", "leases"},
+		{p.ofKeyspaces, "keyspace_rows", "left out, rows of keyspaces (copy a keyspace with `shardctl backup` or `etcdctl snapshot save`)"},
 		{p.bad, "bad", "rows that are too large"},
 	} {
 		if n.value != 0 {
@@ -85,6 +91,9 @@ func (p *rowProgress) end(asJSON bool) error {
 	}
 	if p.bad > 0 {
 		out["bad_rows"] = p.badRows
+	}
+	if k := p.keyspace; k != nil {
+		out["keyspace"], lines = map[string]any{"name": k.Name, "revision": k.Revision}, append(lines, activeText(k))
 	}
 	if p.hashChecked != nil {
 		out["hash_checked"] = *p.hashChecked

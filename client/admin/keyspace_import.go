@@ -1,0 +1,73 @@
+package admin
+
+import (
+	"context"
+	"time"
+
+	"google.golang.org/grpc"
+
+	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+// importPatience is how long a step of an import is repeated. A low-priority write may wait that long in a busy cluster.
+const importPatience = 5 * time.Minute
+
+// KeyspaceImport is an import that has begun. It is not safe for concurrent use.
+type KeyspaceImport struct {
+	// NormalPriority makes the import compete with the writes of other clients instead of yielding to them.
+	NormalPriority bool
+
+	client *Client
+	name   string
+	id     uint64
+	loaded uint64
+}
+
+// BeginKeyspaceImport creates a keyspace for the keys and leases of an etcd cluster. The keyspace serves nothing until Finish has
+// succeeded. If an earlier import of the name has not finished, its keyspace is deleted. The call fails with ErrConflict if any
+// other keyspace has the name.
+func (c *Client) BeginKeyspaceImport(ctx context.Context, req *sharddv1.BeginKeyspaceImportRequest) (*KeyspaceImport, error) {
+	resp, err := call(ctx, c, "begin the import", wholeKeyspace,
+		func(ctx context.Context, cc grpc.ClientConnInterface) (*sharddv1.BeginKeyspaceImportResponse, error) {
+			return sharddv1.NewKeyspaceImportServiceClient(cc).BeginKeyspaceImport(ctx, req)
+		})
+	if err != nil {
+		return nil, err
+	}
+	return &KeyspaceImport{client: c, name: req.Name, id: resp.ImportId}, nil
+}
+
+// Load stores the next leases and keys. LoadKeyspaceRequest describes how many fit in one call. After an error, repeat the call
+// with the same arguments, or begin a new import.
+func (im *KeyspaceImport) Load(ctx context.Context, leases []*sharddv1.ImportedLease, keys []*sharddv1.ImportedKey) error {
+	req := &sharddv1.LoadKeyspaceRequest{
+		Name: im.name, ImportId: im.id, Offset: im.loaded, Leases: leases, Keys: keys, NormalPriority: im.NormalPriority,
+	}
+	_, err := importStep(ctx, im.client, "import keys", sharddv1.KeyspaceImportServiceClient.LoadKeyspace, req)
+	if err == nil {
+		im.loaded += uint64(len(leases) + len(keys))
+	}
+	return err
+}
+
+// Finish activates the keyspace. It is idempotent.
+func (im *KeyspaceImport) Finish(ctx context.Context) (*sharddv1.KeyspaceInfo, error) {
+	req := &sharddv1.FinishKeyspaceImportRequest{Name: im.name, ImportId: im.id, Total: im.loaded}
+	resp, err := importStep(ctx, im.client, "finish the import", sharddv1.KeyspaceImportServiceClient.FinishKeyspaceImport, req)
+	return resp.GetKeyspace(), err
+}
+
+// importStep makes a call, and repeats it while the cluster is unavailable or overloaded.
+func importStep[Q, R any](ctx context.Context, c *Client, name string,
+	method func(sharddv1.KeyspaceImportServiceClient, context.Context, *Q, ...grpc.CallOption) (*R, error), req *Q) (*R, error) {
+	p := pace{limit: time.Minute}
+	for began := time.Now(); ; p.find = true {
+		resp, err := call(ctx, c, name, p, func(ctx context.Context, cc grpc.ClientConnInterface) (*R, error) {
+			return method(sharddv1.NewKeyspaceImportServiceClient(cc), ctx, req)
+		})
+		if !mayPass(err) || time.Since(began) > importPatience || !ctxutil.Sleep(ctx, 200*time.Millisecond) {
+			return resp, err
+		}
+	}
+}

@@ -1,0 +1,232 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"math"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
+)
+
+// An import keeps no state in a node, so any node can serve any of its calls.
+//
+//	Begin:  One batch creates a keyspace in the state Loading. The id in the keyspace's prefix identifies the import.
+//	Load:   Each batch writes some leases and keys, and counts them in the head. The count makes a repeated call harmless.
+//	Finish: The keyspace is activated.
+//
+// An import that stops leaves a keyspace that serves nothing. The next import of that name deletes it. The head of a keyspace that
+// is loading has the revision of the source, and keeps the count in large.next. An imported key gets the count as the step of its
+// position, which is therefore unique. The keys need no change rows, because the activation compacts their revisions.
+
+// maxImportedRevision leaves room for all later revisions and activations.
+const maxImportedRevision = 1 << 62
+
+// Importer implements KeyspaceImportService.
+type Importer struct {
+	pb.UnimplementedKeyspaceImportServiceServer
+	Service *Service
+	Gate    *clusterversion.Gate
+}
+
+// BeginKeyspaceImport implements KeyspaceImportService.
+func (im Importer) BeginKeyspaceImport(ctx context.Context, req *pb.BeginKeyspaceImportRequest) (*pb.BeginKeyspaceImportResponse, error) {
+	limits, err := NewLimits(req.QuotaBytes, req.HistoryAgeMs)
+	if err != nil {
+		return nil, err
+	}
+	if req.Revision < 1 || req.Revision > maxImportedRevision {
+		return nil, invalidImport("its revision is %d, but must be from 1 to %d", req.Revision, int64(maxImportedRevision))
+	}
+	if err := RequireVersion(im.Gate); err != nil {
+		return nil, err
+	}
+	id, err := im.Service.beginImport(ctx, req.Name, limits, req.Revision)
+	return &pb.BeginKeyspaceImportResponse{ImportId: id}, adminStatus(ctx, err)
+}
+
+func invalidImport(format string, args ...any) error {
+	return status.Errorf(codes.InvalidArgument, "the import is invalid: "+format, args...)
+}
+
+func (s *Service) beginImport(ctx context.Context, name string, limits Limits, revision int64) (id uint64, err error) {
+	switch k, err := s.locate(ctx, name); {
+	case status.Code(err) == codes.NotFound:
+	case err != nil:
+		return 0, err
+	case k.head.state == Active:
+		return 0, status.Errorf(codes.AlreadyExists, "keyspace %s exists already, and an import needs a new keyspace: "+
+			"choose another name, or delete the keyspace with `shardctl keyspace delete %[1]s`", name)
+	case k.head.state != Loading:
+		return 0, status.Error(codes.AlreadyExists, "the name is taken: "+status.Convert(k.errInactive()).Message())
+	default:
+		// A head without a revision stops the other import, so that it cannot finish before the deletion.
+		if err := k.rows.newBatch(&k.head).commit(ctx, &head{state: Loading}); err != nil {
+			return 0, err
+		}
+		if err := s.Delete(ctx, name); err != nil {
+			return 0, err
+		}
+	}
+	r, h, err := s.begin(ctx, name, limits)
+	if err != nil {
+		return 0, err
+	}
+	h.revision = revision
+	if err := r.newBatch(&h).commit(ctx, &h); err != nil {
+		return 0, err
+	}
+	k, err := s.locate(ctx, name)
+	if err == nil && k.head.rowVersion != h.rowVersion {
+		err = errHeadChanged
+	}
+	return k.id, err
+}
+
+// findImport returns the keyspace of an import. Its head has an origin once the activation has begun.
+func (s *Service) findImport(ctx context.Context, name string, id uint64) (rows, head, error) {
+	k, err := s.locate(ctx, name)
+	h := k.head
+	if status.Code(err) == codes.NotFound || err == nil && (k.id != id || h.revision == 0 || h.state != Loading && h.state != Active) {
+		err = status.Errorf(codes.FailedPrecondition, "keyspace %s was deleted during the import, or another import has replaced it", name)
+	}
+	return k.rows, h, err
+}
+
+// LoadKeyspace implements KeyspaceImportService.
+func (im Importer) LoadKeyspace(ctx context.Context, req *pb.LoadKeyspaceRequest) (*pb.LoadKeyspaceResponse, error) {
+	if !req.NormalPriority {
+		ctx = router.WithLowPriority(ctx)
+	}
+	err := im.Service.load(ctx, req)
+	if errors.Is(err, errHeadChanged) { // an earlier attempt of this call may have been committed meanwhile
+		err = im.Service.load(ctx, req)
+	}
+	return &pb.LoadKeyspaceResponse{}, adminStatus(ctx, err)
+}
+
+func (s *Service) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
+	r, h, err := s.findImport(ctx, req.Name, req.ImportId)
+	loaded, items := uint64(h.large.next), uint64(len(req.Leases)+len(req.Keys))
+	switch {
+	case err != nil:
+		return err
+	case h.origin != 0:
+		return invalidImport("it has ended already")
+	case req.Offset > math.MaxUint32-items:
+		return invalidImport("it has more than %d leases and keys", uint32(math.MaxUint32))
+	case req.Offset+items == loaded:
+		return nil
+	case req.Offset != loaded:
+		return invalidImport("the call begins at offset %d, but %d leases and keys are stored", req.Offset, loaded)
+	}
+	b := r.newBatch(&h)
+	if err := b.importLeases(ctx, req); err != nil {
+		return err
+	}
+	if err := b.importKeys(req, &h); err != nil {
+		return err
+	}
+	if h.quota > 0 && h.bytes > h.quota {
+		return status.Errorf(codes.FailedPrecondition, "the keys exceed the quota of keyspace %s: import them again with a larger quota", req.Name)
+	}
+	if len(b.steps) > batchBytes {
+		return invalidImport("the rows of one call have %d bytes, but the limit is %d", len(b.steps), batchBytes)
+	}
+	h.large.next += uint32(items)
+	if err = b.commit(ctx, &h); !errors.Is(err, errRowExists) {
+		return err
+	}
+	// Of two failed conditions, either may be reported.
+	if _, now, err := s.findImport(ctx, req.Name, req.ImportId); err != nil {
+		return err
+	} else if uint64(now.large.next) != loaded {
+		return errHeadChanged
+	}
+	return invalidImport("it has a key twice")
+}
+
+// importLeases adds the leases of a request, and checks that the leases of its keys exist.
+func (b *batch) importLeases(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
+	needed := map[int64]bool{}
+	for _, k := range req.Keys {
+		needed[k.Lease] = true
+	}
+	delete(needed, 0)
+	for _, l := range req.Leases {
+		if l.Id == 0 || l.Ttl < 0 || l.Ttl > maxLeaseTTL || l.RemainingTtl < 0 {
+			return invalidImport("lease %x has a TTL of %d s, of which %d s remain", l.Id, l.Ttl, l.RemainingTtl)
+		}
+		ttl := max(l.Ttl, minLeaseTTL)
+		remaining := ttl
+		if l.RemainingTtl > 0 {
+			remaining = min(l.RemainingTtl, ttl)
+		}
+		b.put(b.rows.leaseKey(l.Id), leaseRow{ttl, after(0, remaining)}.encode())
+		delete(needed, l.Id)
+	}
+	if len(needed) == 0 {
+		return nil
+	}
+	ids := slices.Sorted(maps.Keys(needed))
+	keys := make([][]byte, len(ids))
+	for i, id := range ids {
+		keys[i] = b.rows.leaseKey(id)
+	}
+	found, err := b.rows.get(ctx, atLeader, keys...)
+	if i := slices.IndexFunc(found, func(row wire.Row) bool { return row.Version == 0 }); err == nil && i >= 0 {
+		return invalidImport("a key has lease %x, which was not imported before it", ids[i])
+	}
+	return err
+}
+
+// importKeys adds the keys of a request, and counts their bytes in h.
+func (b *batch) importKeys(req *pb.LoadKeyspaceRequest, h *head) error {
+	seen := make(map[string]bool, len(req.Keys))
+	for i, k := range req.Keys {
+		if err := base.CheckKeyspaceEntry(k.Key, len(k.Value)); err != nil {
+			return invalidImport("key %.100q: %v", k.Key, err)
+		}
+		if k.Version < 1 || k.Version > maxImportedRevision || k.CreateRevision < 1 || k.CreateRevision > k.ModRevision || k.ModRevision > h.revision {
+			return invalidImport("key %.100q has version %d, create revision %d and mod revision %d, in a source at revision %d",
+				k.Key, k.Version, k.CreateRevision, k.ModRevision, h.revision)
+		}
+		if seen[string(k.Key)] {
+			return invalidImport("it has a key twice")
+		}
+		seen[string(k.Key)] = true
+		b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.rows.currentKey(k.Key)})
+		b.apply(&change{entry: entry{key: k.Key, value: k.Value, meta: meta{
+			at: position{k.ModRevision, uint32(req.Offset) + uint32(i)}, create: k.CreateRevision, version: k.Version, lease: k.Lease,
+			size: uint32(len(k.Value)), first: true,
+		}}})
+		h.bytes += storedSize(k.Key, uint32(len(k.Value)))
+	}
+	return nil
+}
+
+// FinishKeyspaceImport implements KeyspaceImportService.
+func (im Importer) FinishKeyspaceImport(ctx context.Context, req *pb.FinishKeyspaceImportRequest) (*pb.FinishKeyspaceImportResponse, error) {
+	r, h, err := im.Service.findImport(ctx, req.Name, req.ImportId)
+	switch {
+	case err != nil || h.state == Active:
+	case h.origin == 0 && uint64(h.large.next) != req.Total:
+		err = invalidImport("it should have %d leases and keys, but %d are stored", req.Total, h.large.next)
+	default:
+		h.large = largeChange{}
+		err = im.Service.activate(ctx, req.Name, r, h)
+	}
+	if err != nil {
+		return nil, adminStatus(ctx, err)
+	}
+	info, err := Admin{Service: im.Service}.describe(ctx, req.Name)
+	return &pb.FinishKeyspaceImportResponse{Keyspace: info}, err
+}
