@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"fmt"
 	"maps"
 	"slices"
@@ -226,6 +227,59 @@ func TestActivationFindsARestoredKeyspaceByItsRows(t *testing.T) {
 	})
 }
 
+// inLargeChange returns a head row at a revision, with the progress of a large change. A head is a sequence of varints.
+func inLargeChange(head wire.Row, revision, staging, decided, next int64) []wire.Row {
+	var numbers []int64
+	for rest := head.Value; len(rest) > 0; {
+		n, size := binary.Varint(rest)
+		numbers, rest = append(numbers, n), rest[size:]
+	}
+	numbers[4] = revision
+	copy(numbers[len(numbers)-3:], []int64{staging, decided, next})
+	head.Value = nil
+	for _, n := range numbers {
+		head.Value = binary.AppendVarint(head.Value, n)
+	}
+	return []wire.Row{head}
+}
+
+// A backup may catch the revocation of a lease between any two of its batches.
+func TestALargeChangeInProgressIsNoDamage(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startEtcd(t, 1, nil)[0]
+		lease := p.mustGrant(100)
+		p.mustPut("first", "v", lease)
+		p.mustPut("second", "v", lease)
+		revision := p.mustPut("stays", "v", 0)
+		before := p.rowsBelow(base.KeyspacePrefix(testKeyspace))
+		if _, err := p.LeaseRevoke(testContext(t), &etcdpb.LeaseRevokeRequest{ID: lease}); err != nil {
+			t.Fatal(err)
+		}
+		after := p.rowsBelow(base.KeyspacePrefix(testKeyspace))
+		without := func(rows []wire.Row, key string) []wire.Row {
+			return slices.DeleteFunc(inTables(rows, "acv"), func(row wire.Row) bool { return bytes.Contains(row.Key, []byte(key)) })
+		}
+		oldHead, newHead := inTables(before, "z")[0], inTables(after, "z")[0]
+		for _, c := range []struct {
+			name string
+			rows []wire.Row
+			keys int
+		}{
+			{"staged", slices.Concat(inTables(before, "aclv"), inLargeChange(oldHead, revision, 1, 0, 0)), 3},
+			{"decided", slices.Concat(inTables(before, "acv"), inLargeChange(newHead, revision, 0, 1, 0)), 1},
+			{"half-applied", slices.Concat(without(before, "first"), without(after, "second"), inLargeChange(newHead, revision, 0, 1, 1)), 1},
+		} {
+			p.putRows(renamed(append(c.rows, inTables(after, "xy")...), c.name)...)
+			if _, err := p.activateKeyspace(c.name, false); err != nil {
+				t.Fatalf("%s: %v", c.name, err)
+			}
+			if got, check := p.contents(c.name), p.checkKeyspace(c.name); len(got) != c.keys || check.ProblemCount > 0 {
+				t.Errorf("%s: after the activation: %v and %q, want %d keys", c.name, got, check.Problems, c.keys)
+			}
+		}
+	})
+}
+
 // splitKeyspace gives the current rows, the versions, the changes and the head of testKeyspace a shard each.
 func splitKeyspace(t *testing.T, ps []*etcdProc) {
 	var procs []*proc
@@ -237,7 +291,7 @@ func splitKeyspace(t *testing.T, ps []*etcdProc) {
 	settled(t, procs[0], 4)
 }
 
-// The links are slow, so that checks also meet a large change that is staged or half applied.
+// The links are slow, so that checks overlap with batches across shards.
 func TestACheckFindsNothingWhileAKeyspaceIsWrittenAndSwept(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps := startEtcd(t, 2, nil)

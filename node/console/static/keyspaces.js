@@ -13,7 +13,7 @@ function age(ms) {
 const quota = k => k.quota_bytes ? `${bytes(k.quota_bytes)} (${Math.floor(100 * k.bytes / k.quota_bytes)} % used)` : 'none';
 
 // A keyspace without a revision has no head, so it has no figures either.
-const row = k => [k.name, badge(k.problem ? 'bad' : 'ok', k.state),
+const row = k => [k.name, badge(k.problem ? 'bad' : 'good', k.state),
   ...k.revision ? [String(k.revision), bytes(k.bytes), quota(k), age(k.history_age_ms)] : ['-', '-', '-', '-'],
   k.sequencer_node ? link('n' + k.sequencer_node) : '-'];
 
