@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/grpc/codes"
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
@@ -99,7 +98,7 @@ transactions may be applied in part. The keyspace serves no requests during a re
 			}
 			return withoutTimeout(o, c, func(ctx context.Context, a *admin.Client) error {
 				resp, err := a.ActivateKeyspace(ctx, &sharddv1.ActivateKeyspaceRequest{Name: args[0], Repair: repair})
-				if e, ok := errors.AsType[*admin.Error](err); ok && e.Code == codes.DataLoss {
+				if e, ok := errors.AsType[*admin.Error](err); ok && e.Code.String() == "DataLoss" {
 					return cli.Fail(cli.ExitUnhealthy, "", "%w", e.Err)
 				} else if err != nil {
 					return err
