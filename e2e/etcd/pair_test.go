@@ -4,16 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"math"
 	"net/http"
 	"net/url"
-	"reflect"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -24,7 +21,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/testing/protocmp"
 
@@ -272,60 +268,4 @@ func normalize(resp proto.Message) proto.Message {
 		h.ClusterId, h.MemberId, h.RaftTerm = min(h.ClusterId, 1), min(h.MemberId, 1), min(h.RaftTerm, 1)
 	}
 	return resp
-}
-
-// jsonResponse is a response of the JSON gateway.
-type jsonResponse struct {
-	Status      int
-	ContentType string
-	Body        map[string]any
-}
-
-// post compares the responses of the JSON gateways. It compares JSON values, so the spelling of names and numbers counts.
-func (p *pair) post(path string, req proto.Message) {
-	body := must(protojson.MarshalOptions{UseProtoNames: p.gen.oneIn(2), UseEnumNumbers: p.gen.oneIn(2)}.Marshal(req))(p.t)
-	want, got := p.postTo(p.reference, path, body), p.postTo(oneOf(p.gen, p.nodes...), path, body)
-	if !reflect.DeepEqual(want, got) {
-		p.t.Fatalf("POST %s %.3000s\n(-etcd +keyspace)\n%.6000s", path, body, gocmp.Diff(want, got))
-	}
-	if want.Status != http.StatusOK {
-		p.errors++
-		return
-	}
-	p.responses++
-	p.asJSON++
-}
-
-func (p *pair) postTo(e endpoint, path string, body []byte) jsonResponse {
-	req := must(http.NewRequestWithContext(p.t.Context(), http.MethodPost, "http://"+e.addr+path, bytes.NewReader(body)))(p.t)
-	req.Host = e.host
-	resp := must(e.http.Do(req))(p.t)
-	defer resp.Body.Close()
-	out, text := jsonResponse{Status: resp.StatusCode, ContentType: resp.Header.Get("Content-Type")}, must(io.ReadAll(resp.Body))(p.t)
-	if err := json.Unmarshal(text, &out.Body); err != nil {
-		p.t.Fatalf("POST %s to %s: %v in %.500q", path, e.host, err, text)
-	}
-	normalizeJSON(out.Body)
-	return out
-}
-
-// normalizeJSON is normalize for a JSON object.
-func normalizeJSON(body map[string]any) {
-	if result, ok := body["result"].(map[string]any); ok {
-		body = result
-	}
-	if header, ok := body["header"].(map[string]any); ok {
-		for _, name := range []string{"cluster_id", "member_id", "raft_term"} {
-			if _, ok := header[name].(string); ok {
-				header[name] = "1"
-			}
-		}
-	}
-	if _, ok := body["TTL"].(string); ok && body["grantedTTL"] != nil {
-		body["TTL"] = body["grantedTTL"]
-	}
-	for _, name := range []string{"keys", "leases"} {
-		list, _ := body[name].([]any)
-		slices.SortFunc(list, func(a, b any) int { return strings.Compare(fmt.Sprint(a), fmt.Sprint(b)) })
-	}
 }
