@@ -126,7 +126,7 @@ func (x *export) fill(w *window, rev int64) error {
 		}
 		changed = changed[:0]
 	}
-	err := v.each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, func(e *entry) bool {
+	err := v.each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, 0, func(e *entry) bool {
 		if e.at.rev > rev {
 			if changed = append(changed, &entry{key: bytes.Clone(e.key), meta: e.meta}); len(changed) == 256 {
 				resolve()
@@ -342,7 +342,7 @@ func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
 	// If no key exists at the revision, etcd hashes all that its compaction has left.
 	compacted := max(h.compacted, 0)
 	keysAt := compacted
-	err := (&view{k: x.k, head: h}).each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, func(*entry) bool { keysAt = rev; return false })
+	err := (&view{k: x.k, head: h}).each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, 1, func(*entry) bool { keysAt = rev; return false })
 	if err != nil {
 		return nil, x.confirm(compacted, compacted+1, err)
 	}
