@@ -22,6 +22,8 @@
 //	admin       the handlers of AdminService
 //	diagnose    the measurements for `shardctl doctor` and `shardctl locks`
 //	health      health checks and readiness
+//	keyspace    keyspaces: etcd's revisions, watches and leases on ordinary rows
+//	etcdapi     the port that serves etcd's API
 //	authz       authorization, quotas and the audit log
 //	caller      the identity of the caller of an RPC
 //	rpcpolicy   the table of who may call each RPC and whether it may be retried
