@@ -26,6 +26,7 @@ func idleGauges() []string {
 		"shardd_shard_waiting_reads", "shardd_admission_waiting_bytes", "shardd_node_unfinished_message_bytes",
 		"shardd_node_waiting_scans", "shardd_snapshotter_memory_bytes", "shardd_watch_open", "shardd_watch_unsent_bytes",
 		"shardd_view_open", "shardd_engine_open_table_iterators",
+		"shardd_keyspace_reserved_bytes", "shardd_keyspace_node_watchers",
 		// Disk.
 		"shardd_view_kept_bytes", "shardd_engine_staging_bytes", "shardd_snapshotter_reserved_bytes", "shardd_node_orphans",
 		// Work.
@@ -94,12 +95,15 @@ func (c *cluster) checkNodeAtRest(m *member, replicas float64, liveBytes int) er
 	return err
 }
 
+func goroutineStacks() []string {
+	stacks := make([]byte, 16<<20)
+	return strings.Split(string(stacks[:runtime.Stack(stacks, true)]), "\n\n")
+}
+
 // checkGoroutines fails if more goroutines of the product run than the nodes and the connections between them need.
 func (c *cluster) checkGoroutines() error {
-	stacks := make([]byte, 16<<20)
-	stacks = stacks[:runtime.Stack(stacks, true)]
 	nodes, byCreator := len(c.all()), map[string]int{}
-	for stack := range strings.SplitSeq(string(stacks), "\n\n") {
+	for _, stack := range goroutineStacks() {
 		// The last frame of the product says what the goroutine is for.
 		if at := strings.LastIndex(stack, "\ngithub.com/shardd/shardd/"); at >= 0 {
 			line := stack[at+1:]

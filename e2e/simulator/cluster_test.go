@@ -56,6 +56,10 @@ type member struct {
 
 	capacity uint64 // of the disk; 0 if it reports none
 
+	etcdAddr string // empty if the seed has no keyspace
+	// leadershipClaims counts the faults that make the node believe that it leads the head of the keyspace.
+	leadershipClaims atomic.Int32
+
 	// These belong to whoever has claimed the member, and to the simulation between storms.
 	node    *node.Node // of the last start
 	fatal   chan error // the failure of that node's store
@@ -120,6 +124,9 @@ func (c *cluster) addMember() *member {
 	m := &member{Machine: c.machines.Add(fmt.Sprint("machine", c.added)), claimed: c.admin != nil}
 	if sizes := c.scenario.capacities; len(sizes) > 0 {
 		m.capacity = sizes[c.added%len(sizes)]
+	}
+	if c.scenario.keyspace {
+		m.etcdAddr = c.machines.Net.NewAddr()
 	}
 	c.network.addHost(m.Host)
 	c.members = append(c.members, m)
@@ -207,11 +214,19 @@ func (c *cluster) launch(m *member) error {
 	fatal, settings := make(chan error, 1), c.scenario.settings
 	settings.Backup = c.backups.access
 	return m.Start(func(env testcluster.Env) (_ testcluster.Process, err error) {
+		var etcd node.Etcd
+		if m.etcdAddr != "" {
+			lis, err := env.ListenAt(m.etcdAddr)
+			if err != nil {
+				return nil, err
+			}
+			etcd = node.Etcd{Listener: etcdListener{lis, m}, Keyspace: keyspaceName}
+		}
 		m.fatal = fatal
 		m.node, err = node.New(node.Config{
 			DataDir: dataDir, FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			Join: join, Settings: settings, Version: "simulated", Logger: c.nodeLog.With("machine", m.Machine.String()),
-			Fatal: func(err error) { fatal <- err },
+			Etcd: etcd, Fatal: func(err error) { fatal <- err },
 		})
 		return m.node, err
 	})

@@ -74,7 +74,10 @@ func (in *incident) move() bool {
 }
 
 func (in *incident) transferLeader() bool {
-	shard := pick(in.dice, in.storm.knownShards()...)
+	return in.transferLeaderOf(pick(in.dice, in.storm.knownShards()...))
+}
+
+func (in *incident) transferLeaderOf(shard *pb.ShardInfo) bool {
 	to := pick(in.dice, shard.GetReplicas()...).GetNodeId()
 	return to != shard.GetLeader() && in.request(func(ctx context.Context) error {
 		_, err := in.admin.TransferLeader(ctx, shard.GetShardId(), to)

@@ -45,13 +45,24 @@ func (r *rhythm) pulse() { r.release(false) }
 // pulseAll is pulse for all workloads.
 func (r *rhythm) pulseAll() { r.release(true) }
 
+// pulseOne is pulse for one workload.
+func (r *rhythm) pulseOne(name string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.releaseLocked(name)
+}
+
+func (r *rhythm) releaseLocked(name string) {
+	close(r.next[name])
+	r.next[name] = make(chan struct{})
+}
+
 func (r *rhythm) release(all bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for name, share := range r.shares {
 		if all || r.dice.Float64() < share {
-			close(r.next[name])
-			r.next[name] = make(chan struct{})
+			r.releaseLocked(name)
 		}
 	}
 }

@@ -175,6 +175,34 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "K1",
+			what: "A sequencer writes the head of a keyspace although another sequencer has written it since.",
+			edits: []edit{
+				{"node/internal/keyspace/rows.go", "b.add(wire.Sub{Code: wire.OpCheckVersion, Key: r.headKey(), Arg: h.rowVersion})", ""},
+			},
+		},
+		{
+			code: "K2",
+			what: "A sequencer answers a group without writes although it may have been deposed.",
+			edits: []edit{
+				{"node/internal/keyspace/sequencer.go", "err := s.confirm(ctx, s.head.term)\n", "var err error\nif began >= s.confirmed+confirmInterval {\nerr = s.confirm(ctx, s.head.term)\n}\n"},
+			},
+		},
+		{
+			code: "K3",
+			what: "A sequencer renews a lease although it may have been deposed.",
+			edits: []edit{
+				{"node/internal/keyspace/leases.go", "if s.confirm(s.k.ctx, term) != nil {", "if false {"},
+			},
+		},
+		{
+			code: "K4",
+			what: "A read of a keyspace does not check whether the sweep has overtaken it.",
+			edits: []edit{
+				{"node/internal/keyspace/kv.go", "v.oldest == 0", "true"},
+			},
+		},
+		{
 			code: "L6",
 			what: "A leader cuts its log to the budget as soon as a snapshot is installed, although the follower lacks it.",
 			edits: []edit{

@@ -23,6 +23,7 @@ type scenario struct {
 	nodes    int
 	splits   [][]byte
 	settings node.Settings
+	keyspace bool // whether the nodes have etcd ports and serve a keyspace
 
 	maxNodes   int
 	capacities []uint64 // of the machines' disks, in turn; empty if they report none
@@ -127,6 +128,9 @@ func (s *scenario) enlarge(d dice) {
 	s.capacities = shuffled(d, []uint64{2 * freeBytes, 2 * freeBytes, pick[uint64](d, 3, 4, 8) * freeBytes})
 }
 
+// addKeyspace adds a keyspace, whose clients take part in half of the pulses.
+func (s *scenario) addKeyspace() { s.keyspace, s.workloads[workload.KeyspaceName] = true, 0.5 }
+
 // writeTime is about how long a write takes without faults.
 func (s *scenario) writeTime() time.Duration { return s.syncTime + 4*(s.latency+memnet.BaseLatency) }
 
@@ -136,6 +140,9 @@ func (s *scenario) String() string {
 		if s.workloads[name] > 0.5 {
 			busy = append(busy, name)
 		}
+	}
+	if s.keyspace {
+		busy = append(busy, workload.KeyspaceName)
 	}
 	c := &s.settings
 	return fmt.Sprintf("%d nodes, splits at %q\n"+

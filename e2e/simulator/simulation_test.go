@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
 	"testing"
 	"time"
@@ -38,6 +39,7 @@ type simulation struct {
 	registers    *workload.Registers
 	transactions *workload.Transactions
 	transfers    *workload.TransferLedger
+	keyspace     *keyspace // nil if the seed has none
 	result       result
 }
 
@@ -48,12 +50,18 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if isLarge(seed) {
 		scenario.enlarge(d)
 	}
+	if hasKeyspace(seed) {
+		scenario.addKeyspace()
+	}
 	tl.Logf("seed %d\n%s", seed, scenario)
 	s := &simulation{cluster: startCluster(t, seed, scenario, tl, nodeLog), dice: d, rhythm: newRhythm(d.fork(), scenario.workloads)}
 	s.result.Faults = map[string]int{}
 	s.repair()
 
 	stopTransfers := s.startWorkloads()
+	if scenario.keyspace {
+		s.keyspace = s.startKeyspace(seed)
+	}
 	for round := 1; round <= rounds; round++ {
 		s.runRound(round)
 	}
@@ -61,6 +69,9 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.transfers.Check(tl, s.db, "", s.transfers.Counts(), s.transfers.Counts())
 	s.transactions.Report()
 	s.transactions.CloseSnapshots()
+	if scenario.keyspace {
+		s.finishKeyspace()
+	}
 	s.checkExpiredRowsAreSwept()
 	s.checkBaseline(liveBytes)
 	tl.Logf("the nodes are back at their baseline")
@@ -72,6 +83,12 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.result.Operations["registers: write"] = s.registers.Counts().Acked
 	for _, n := range s.transfers.Counts() {
 		s.result.Operations["transfers: batch"] += int(n)
+	}
+	if scenario.keyspace {
+		maps.Copy(s.result.Operations, s.keyspace.Succeeded())
+		if scenario.nodes > 1 {
+			s.result.Operations["keyspace: takeover between two sequencers"] = int(s.keyspace.takeovers.Load())
+		}
 	}
 	return s.result
 }
@@ -99,7 +116,8 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 func (s *simulation) runRound(round int) {
 	s.timeline.Logf("---- round %d", round)
 	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
-	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers}
+	finishKeyspace := s.keyspace.run(round)
+	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers, keyspace: s.keyspace}
 	began := time.Now()
 	storm.run(s.dice.fork())
 	ended := time.Now()
@@ -137,6 +155,7 @@ func (s *simulation) runRound(round int) {
 	stopPulses()
 	stopRegisters()
 	finishTransactions()
+	finishKeyspace()
 	s.timeline.Logf("%d operations on registers were checked", s.registers.Judge(round))
 	workload.CheckFill(s.timeline, s.db, round%registerPrefixes, fillBytes)
 	workload.Fill(s.timeline, s.db, round%registerPrefixes, fillBytes)

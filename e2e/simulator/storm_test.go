@@ -23,7 +23,8 @@ type storm struct {
 	rhythm    *rhythm
 	registers *workload.Registers
 	transfers *workload.TransferLedger
-	nodes     []uint64 // the ids of the members at the beginning
+	keyspace  *keyspace // nil if the seed has none
+	nodes     []uint64  // the ids of the members at the beginning
 	// suspect is the id of a node that still has a damaged file from an earlier storm, or 0. That damage may be met at any time,
 	// so no other node may lose data.
 	suspect  uint64
@@ -88,8 +89,7 @@ func (s *storm) run(d dice) {
 		_ = s.listShards(ctx) // the old list will do
 	})()
 	var incidents sync.WaitGroup
-	for i := 0; i < faultsPerStorm && !c.t.Failed(); i++ {
-		f := pick(d, c.scenario.faults...)
+	inject := func(d dice, f fault) {
 		in := &incident{cluster: c, storm: s, dice: d.fork(), lasts: d.between(200*time.Millisecond, time.Minute).Round(time.Millisecond)}
 		incidents.Go(func() {
 			happened := f.run(in)
@@ -100,6 +100,12 @@ func (s *storm) run(d dice) {
 				s.happened[f.name]++
 			}
 		})
+	}
+	for i := 0; i < faultsPerStorm && !c.t.Failed(); i++ {
+		inject(d, pick(d, c.scenario.faults...))
+		if k := s.keyspace; k != nil && i%3 == 0 {
+			inject(k.dice, k.nextFault())
+		}
 		if d.oneIn(3) { // the next fault meets the first steps of this one
 			time.Sleep(d.between(time.Millisecond, 500*time.Millisecond))
 		} else {

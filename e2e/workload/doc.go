@@ -1,7 +1,8 @@
 // Package workload has the clients that tests run against a cluster while they inject faults. Registers reads and writes
 // single keys. Transactions runs a bank, a unique index, append-only lists, expiring rows, watches and long snapshots.
-// Both check what their clients saw, and fail the test if the store broke a guarantee.
+// Keyspace uses etcd's API. All check what their clients saw, and fail the test if the store broke a guarantee.
 //
-// The package reaches the cluster only through client.DB. It never starts a node or injects a fault, so it works with real
+// The package reaches the cluster only through client.DB and etcd's gRPC API.
+// It never starts a node or injects a fault, so it works with real
 // processes and inside testing/synctest alike.
 package workload

@@ -21,13 +21,15 @@ type Process interface {
 	Kill()
 }
 
-// Env is what a machine gives to one run of a process. Its fields go into those of node.Config with the same names.
+// Env is what a machine gives to one run of a process. Most fields go into those of node.Config with the same names.
 type Env struct {
 	FS       *engine.FS
 	Listen   string
 	Listener net.Listener
 	Dial     func(ctx context.Context, addr string) (net.Conn, error)
 	Clock    clock.Clock
+	// ListenAt opens a further port, such as the one for etcd's clients. Call it only while the process is being built.
+	ListenAt func(addr string) (net.Listener, error)
 }
 
 // Machine keeps its address, disk and clock while processes come and go. It is safe for concurrent use, but two calls of
@@ -95,12 +97,26 @@ func (m *Machine) Start(build func(Env) (Process, error)) error {
 		return err
 	}
 	r := &run{done: make(chan struct{})}
+	listeners := []net.Listener{lis}
+	closeListeners := func() {
+		for _, l := range listeners {
+			_ = l.Close() // the process has usually closed it
+		}
+	}
 	r.process, err = build(Env{
 		FS: m.Disk(), Listen: lis.Addr().String(), Listener: fencedListener{lis, r}, Clock: m.Clock,
 		Dial: func(ctx context.Context, addr string) (net.Conn, error) { return r.fence(m.Host.Dial(ctx, addr)) },
+		ListenAt: func(addr string) (net.Listener, error) {
+			l, err := m.Host.Listen(addr)
+			if err != nil {
+				return nil, err
+			}
+			listeners = append(listeners, l)
+			return fencedListener{l, r}, nil
+		},
 	})
 	if err != nil {
-		_ = lis.Close() // build may have closed it
+		closeListeners()
 		return err
 	}
 	var ctx context.Context
@@ -112,7 +128,7 @@ func (m *Machine) Start(build func(Env) (Process, error)) error {
 		defer close(r.done)
 		defer r.stop()
 		r.err = r.process.Run(ctx)
-		_ = lis.Close() // the process has usually closed it
+		closeListeners()
 	}()
 	return nil
 }

@@ -1,0 +1,217 @@
+package simulator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/credentials/insecure"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/memnet"
+)
+
+const keyspaceName = "simulated"
+
+// hasKeyspace reports whether a seed runs a keyspace beside the other workloads.
+func hasKeyspace(seed int64) bool { return seed%3 == 1 }
+
+// keyspace is the keyspace of a simulation, with its clients.
+type keyspace struct {
+	*workload.Keyspace
+	cluster *cluster
+	prefix  []byte // of its rows
+	dice    dice   // belongs to the goroutine of the test
+	deck    []fault
+	hosts   []*memnet.Host // of the clients
+	// takeovers counts how often one sequencer has deposed another while both nodes believed that they lead.
+	takeovers atomic.Int64
+	// Large requests cost much CPU time, so each kind takes place once in a simulation.
+	hadLargeValue, hadLargeChange atomic.Bool
+
+	mu    sync.Mutex
+	conns map[etcdRoute]*grpc.ClientConn
+}
+
+type etcdRoute struct {
+	from *memnet.Host
+	to   *member
+}
+
+// etcdListener is the listener of a node's etcd port. The node asks it whether to believe that it leads the heads of all keyspaces.
+type etcdListener struct {
+	net.Listener
+	member *member
+}
+
+// ClaimsLeadership makes the node run a sequencer, whoever leads the shard of the head.
+func (l etcdListener) ClaimsLeadership() bool { return l.member.leadershipClaims.Load() > 0 }
+
+// startKeyspace creates the keyspace. It draws from dice of its own, so the rest of a seed's scenario does not depend on it.
+func (s *simulation) startKeyspace(seed int64) *keyspace {
+	k := &keyspace{cluster: s.cluster, dice: newDice(^uint64(seed)), conns: map[etcdRoute]*grpc.ClientConn{}}
+	for _, name := range []string{"etcd-client1", "etcd-client2"} {
+		host := s.machines.Net.NewHost(name)
+		s.network.addHost(host)
+		k.hosts = append(k.hosts, host)
+	}
+	s.t.Cleanup(k.disconnect)
+	s.await("the keyspace is created", servedWithin, func(ctx context.Context) error {
+		resp, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{Name: keyspaceName})
+		if err != nil {
+			return err
+		}
+		// The prefix of the rows ends with a random id. A new keyspace has only rows whose keys add one letter to it.
+		for row, err := range s.db.Prefix([]byte(resp.GetKeyspace().GetPrefix())).Scan(ctx) {
+			if err == nil {
+				k.prefix = slices.Clone(row.Key[:len(row.Key)-1])
+			}
+			return err
+		}
+		return errors.New("it has no rows")
+	})
+	k.Keyspace = workload.NewKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, func(rnd *rand.Rand) grpc.ClientConnInterface {
+		return k.connect(dice{rnd}, pick(dice{rnd}, s.all()...))
+	})
+	return k
+}
+
+// connect returns a connection from one of the clients' hosts to the etcd port of a node.
+func (k *keyspace) connect(d dice, m *member) *grpc.ClientConn {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	route := etcdRoute{pick(d, k.hosts...), m}
+	if k.conns[route] == nil {
+		conn, err := grpc.NewClient("passthrough:///"+m.etcdAddr, grpc.WithContextDialer(route.from.Dial),
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
+			grpc.WithConnectParams(grpc.ConnectParams{
+				Backoff: backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, MaxDelay: 3 * time.Second}, MinConnectTimeout: 5 * time.Second,
+			}))
+		if err != nil {
+			panic(err) // the options are constant
+		}
+		k.conns[route] = conn
+	}
+	return k.conns[route]
+}
+
+func (k *keyspace) disconnect() {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	for _, conn := range k.conns {
+		_ = conn.Close() // it fails only if it is closed already
+	}
+	clear(k.conns)
+}
+
+// run starts the clients of a round, if there is a keyspace.
+func (k *keyspace) run(round int) (finish func()) {
+	if k == nil {
+		return func() {}
+	}
+	finishWorkload := k.Run(round)
+	return func() {
+		finishWorkload()
+		k.check()
+		k.disconnect()
+	}
+}
+
+// check does what `shardctl keyspace check` does.
+func (k *keyspace) check() {
+	k.cluster.await("the keyspace can be checked", servedWithin, func(ctx context.Context) error {
+		result, err := k.cluster.admin.CheckKeyspace(ctx, keyspaceName)
+		if result.GetProblemCount() > 0 {
+			k.cluster.timeline.Errorf("the check of the keyspace finds %d problems: %q", result.GetProblemCount(), result.GetProblems())
+		}
+		return err
+	})
+}
+
+// finishKeyspace checks that a keyspace without clients keeps nothing but its live keys, and that its deletion leaves nothing.
+func (s *simulation) finishKeyspace() {
+	k := s.keyspace
+	live := k.Finish()
+	k.disconnect()
+	k.check()
+	s.checkOnlyLiveRowsRemain(live)
+	s.await("the idle keyspace has only one goroutine", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(1) })
+	s.await("the keyspace is deleted", servedWithin, func(ctx context.Context) error {
+		if all, err := s.admin.ListKeyspaces(ctx); err != nil || len(all) == 0 {
+			return err
+		}
+		return errors.Join(s.admin.DeleteKeyspace(ctx, keyspaceName), errors.New("it was still listed"))
+	})
+	s.await("the deleted keyspace has no rows and no goroutines", time.Minute, func(ctx context.Context) error {
+		rows, err := s.countKeyspaceRows(ctx)
+		if len(rows) > 0 {
+			return fmt.Errorf("its tables have these numbers of rows: %v", rows)
+		}
+		return errors.Join(err, checkKeyspaceGoroutines(0))
+	})
+	s.timeline.Logf("the keyspace has left nothing behind")
+}
+
+// countKeyspaceRows counts the rows by the letter of their table.
+func (s *simulation) countKeyspaceRows(ctx context.Context) (map[string]int, error) {
+	rows := map[string]int{}
+	for row, err := range s.db.Prefix(s.keyspace.prefix).Scan(ctx) {
+		if err != nil {
+			return nil, err
+		}
+		rows[string(row.Key[len(s.keyspace.prefix):][:1])]++
+	}
+	return rows, nil
+}
+
+// checkOnlyLiveRowsRemain checks a keyspace that was compacted physically to its last revision, which has one put.
+func (s *simulation) checkOnlyLiveRowsRemain(live []*mvccpb.KeyValue) {
+	const overhead = 96 // that the quota counts for each version
+	wantRows, wantBytes := map[string]int{"c": len(live), "v": len(live), "x": 1, "y": 1, "z": 1}, int64(0)
+	for _, kv := range live {
+		wantBytes += int64(len(kv.Key) + len(kv.Value) + overhead)
+	}
+	s.await("the rows of the keyspace can be counted", servedWithin, func(ctx context.Context) error {
+		rows, err := s.countKeyspaceRows(ctx)
+		if err != nil {
+			return err
+		}
+		resp, err := s.admin.DescribeKeyspace(ctx, keyspaceName)
+		if got := resp.GetKeyspace().GetBytes(); err == nil && (got != wantBytes || !maps.Equal(rows, wantRows)) {
+			s.timeline.Errorf("the compacted keyspace has the rows %v and counts %d bytes, want %v and %d", rows, got, wantRows, wantBytes)
+		}
+		return err
+	})
+}
+
+// checkKeyspaceGoroutines fails unless so many sequencers run, and nothing else works for a keyspace. Each node keeps the loop that
+// starts sequencers, and its streams to other nodes.
+func checkKeyspaceGoroutines(sequencers int) error {
+	running := 0
+	for _, stack := range goroutineStacks() {
+		has := func(function string) bool { return strings.Contains(stack, "/node/internal/keyspace."+function) }
+		switch frames, _, _ := strings.Cut(stack, "\ncreated by "); {
+		case !strings.Contains(frames, "/node/internal/keyspace."):
+		case has("(*sequencer).run("):
+			running++
+		case !slices.ContainsFunc([]string{"(*Service).Run(", "(*Service).Sequence", "(*link).run"}, has):
+			return fmt.Errorf("this one is left: %s", stack)
+		}
+	}
+	if running != sequencers {
+		return fmt.Errorf("%d sequencers run, want %d", running, sequencers)
+	}
+	return nil
+}
