@@ -26,7 +26,7 @@ import (
 // Every batch after the claim is conditional on the head. After a failure the keyspace is still inactive, and the next activation
 // begins again.
 
-// revisionGap is how far an activation raises the revision at least.
+// revisionGap is how far an activation raises the revision at least if the clock is behind the revision.
 const revisionGap = 1_000_000_000
 
 // Activate checks a keyspace and makes it serve requests after a restore or a quorum recovery. It does nothing to an active
@@ -100,16 +100,19 @@ func (s *Service) activate(ctx context.Context, name string, r rows, h head) err
 	return s.giveBirth(ctx, name, r, h)
 }
 
-// nextOrigin returns the revision of an activation. It is at least revisionGap above the head, and at least the clock in
-// microseconds. It rises with the clock even if the head is close to the clock or ahead of it, as it is after an activation.
-// Otherwise two activations of one backup would choose the same revision.
+// nextOrigin returns the revision of an activation, which is the clock in microseconds. No keyspace makes a million revisions a
+// second, so that is above every revision of every earlier activation, whichever backup the head comes from. If the keyspace was
+// ahead of the clock at its last activation, it keeps that lead.
 func (h *head) nextOrigin(now time.Time) int64 {
-	least, clock := h.revision+revisionGap, now.UnixMicro()
+	next := now.UnixMicro()
 	if h.birth != 0 { // the version of the birth row tells when the keyspace was at its origin
-		return max(least, clock, h.origin+revisionGap+now.Sub(wire.TimeOf(h.birth)).Microseconds())
+		next = max(next, h.origin+now.Sub(wire.TimeOf(h.birth)).Microseconds())
 	}
-	// The source of an import has no such time, so the clock is moved ahead by whole gaps.
-	return clock + max(least-clock+revisionGap-1, 0)/revisionGap*revisionGap
+	if next > h.revision {
+		return next
+	}
+	// The clock is behind. Whole gaps are added to it, so that two activations of one head still differ.
+	return next + ((h.revision-next)/revisionGap+2)*revisionGap
 }
 
 // lostLeaseTTL is the TTL in seconds of a lease that a repair finds on a key but not in a lease row. Either its grant or the

@@ -275,7 +275,7 @@ func (s *Service) giveBirth(ctx context.Context, name string, r rows, h head) er
 	if err != nil {
 		return err
 	}
-	h.origin = h.revision
+	h.origin, h.birth = h.revision, 0 // the old birth does not tell the time of the new origin
 	b := r.newBatch(&h)
 	b.put(r.birthKey(), nil)
 	if err := b.commit(ctx, &h); err != nil {
