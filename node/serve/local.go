@@ -173,7 +173,6 @@ func (q *readQueue) startLocked() {
 
 func (q *readQueue) work() {
 	q.mu.Lock()
-	defer q.mu.Unlock()
 	for q.starting = false; len(q.waiting) > 0; {
 		r := q.waiting[0]
 		q.waiting[0], q.waiting = nil, q.waiting[1:]
@@ -182,6 +181,7 @@ func (q *readQueue) work() {
 		r.run()
 		q.mu.Lock()
 	}
+	q.mu.Unlock()
 }
 
 // IndexAsker asks leaders on other nodes for the read indexes of local followers. It sends the questions as operations on
