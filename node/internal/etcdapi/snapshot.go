@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"io"
 	"slices"
+	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -16,20 +17,24 @@ const snapshotBlobBytes = 256 << 10
 func (s *Server) Snapshot(_ *etcdpb.SnapshotRequest, stream etcdpb.Maintenance_SnapshotServer) error {
 	c := callOf(stream.Context())
 	return c.keyspaces.Snapshot(stream.Context(), c.name, func(size int64) io.Writer {
-		return &snapshotWriter{stream: stream, remaining: size - sha256.Size}
+		return &snapshotWriter{stream: stream, conn: c.conn, remaining: size - sha256.Size}
 	})
 }
 
 // snapshotWriter sends a file to a client.
 type snapshotWriter struct {
 	stream    etcdpb.Maintenance_SnapshotServer
+	conn      *conn
 	remaining int64 // as in etcd, the hash does not count
 }
 
 func (w *snapshotWriter) Write(b []byte) (sent int, err error) {
 	for blob := range slices.Chunk(b, snapshotBlobBytes) {
 		w.remaining = max(w.remaining-int64(len(blob)), 0)
-		if err := w.stream.Send(&etcdpb.SnapshotResponse{RemainingBytes: uint64(w.remaining), Blob: bytes.Clone(blob)}); err != nil {
+		// A node runs only a few snapshots at a time, so a client that has stopped reading must not keep its turn.
+		stalled := time.AfterFunc(transferTimeout, w.conn.end)
+		err := w.stream.Send(&etcdpb.SnapshotResponse{RemainingBytes: uint64(w.remaining), Blob: bytes.Clone(blob)})
+		if stalled.Stop(); err != nil {
 			return sent, err
 		}
 		sent += len(blob)

@@ -76,7 +76,8 @@ func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any
 
 // hold wraps a response so that release is called once the response is written or the connection is closed.
 func (s *Server) hold(c *call, m proto.Message, release func()) *transport.Held {
-	u := &unreadResponse{budget: s.unread, conn: c.conn, keyspaces: c.keyspaces, shortages: c.keyspaces.Shortages(), release: release}
+	u := &unreadResponse{budget: s.unread, conn: c.conn, keyspaces: c.keyspaces, name: c.name, release: release}
+	u.shortages = c.keyspaces.Shortages(c.name)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.timer = time.AfterFunc(unreadTimeout, u.check)
@@ -89,6 +90,7 @@ type unreadResponse struct {
 	budget    *unreadBudget
 	conn      *conn
 	keyspaces *keyspace.Service
+	name      string // of the keyspace
 	shortages uint64 // the count when the response was ready
 
 	mu      sync.Mutex
@@ -102,7 +104,7 @@ func (u *unreadResponse) check() {
 	defer u.mu.Unlock()
 	switch {
 	case u.release == nil:
-	case u.budget.waiting.Load() > 0 || u.keyspaces.Shortages() != u.shortages:
+	case u.budget.waiting.Load() > 0 || u.keyspaces.Shortages(u.name) != u.shortages:
 		u.conn.end()
 	default:
 		u.timer.Reset(unreadTimeout / 5)

@@ -27,11 +27,12 @@ type Keyspace struct {
 	ctx   context.Context // ends when the keyspace is closed
 	close context.CancelFunc
 
-	held     [pools]atomic.Int64 // of the node's budget
-	watchers atomic.Int64        // of the node's limit
-	exports  atomic.Int32        // snapshots and hashes in flight
-	counts   counts
-	feed     feed
+	held      [pools]atomic.Int64 // of the node's budget
+	watchers  atomic.Int64        // of the node's limit
+	exports   atomic.Int32        // snapshots and hashes in flight
+	shortages atomic.Uint64       // its requests that found no memory
+	counts    counts
+	feed      feed
 
 	figures     figures
 	damageNoted atomic.Bool

@@ -83,7 +83,7 @@ type budget struct {
 	limit int64 // of each pool
 	used  [pools]atomic.Int64
 
-	shortages atomic.Uint64 // the requests that found no room
+	shortages atomic.Uint64 // the requests that found no room because other keyspaces held most of it
 }
 
 // Reservation is the memory that one request holds. The zero value holds nothing. It is not safe for concurrent use.
@@ -121,7 +121,10 @@ func (r *Reservation) take(k *Keyspace, bytes int) error {
 	}
 	if !r.resize(before + int64(bytes)) {
 		r.resize(before)
-		k.service.memory.shortages.Add(1)
+		if b := &k.service.memory; 2*k.held[r.pool].Load() < b.used[r.pool].Load() {
+			b.shortages.Add(1)
+		}
+		k.shortages.Add(1)
 		return errTooManyRequests
 	}
 	return nil
@@ -141,5 +144,12 @@ func (s *Service) Retain(name string, r *Reservation, bytes int) {
 	}
 }
 
-// Shortages returns how often the memory for requests and responses has run out.
-func (s *Service) Shortages() uint64 { return s.memory.shortages.Load() }
+// Shortages counts the requests that were refused for lack of memory, and that the memory of a keyspace could have served. A busy
+// keyspace that merely exceeds its own share does not raise the count of the others.
+func (s *Service) Shortages(name string) uint64 {
+	count := s.memory.shortages.Load()
+	if k := s.lookUp(name); k != nil {
+		count += k.shortages.Load()
+	}
+	return count
+}
