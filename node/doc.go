@@ -41,7 +41,8 @@
 //
 // # Stop
 //
-//  1. The node reports that it is not ready and transfers its leaderships. It still serves requests.
+//  1. The node reports that it is not ready and transfers its leaderships. It still serves requests. Meanwhile it ends the
+//     streams at the etcd port, and waits for the calls in flight there.
 //  2. The background loops stop.
 //  3. The node rejects new operations, ends the streams of clients, and waits for the requests in flight.
 //  4. The gRPC server stops, and then the store and the transport.

@@ -169,6 +169,9 @@ func (m *member) run(ctx context.Context) error {
 		m.drainServer(limit / 5)
 		m.batches.Drain(limit / 10)
 	}
+	if n.etcd != nil {
+		n.etcd.Stop()
+	}
 	n.server.Stop()
 	n.requests.Wait()
 	if merr := m.mux.Close(); merr != nil {

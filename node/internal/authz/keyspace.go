@@ -4,13 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -26,8 +26,16 @@ import (
 )
 
 // The callers at the port for etcd's clients are the principals of the access document. A right to a keyspace is a grant that
-// covers all of base.KeyspacePrefix. Clients compare the texts of etcd's errors, so a denial has etcd's text, and only the audit
-// log has the reason.
+// covers all of base.KeyspacePrefix. Clients compare the texts of etcd's errors, so only the audit log has the reason for a denial.
+
+// These are the kinds of denial. The port turns each into etcd's error.
+var (
+	ErrNoCredentials = errors.New("the caller has no credentials")
+	ErrInvalidToken  = errors.New("the token is invalid")
+	ErrDenied        = errors.New("the caller lacks a right")
+	ErrLoginFailed   = errors.New("the password is no token of the user")
+	ErrNoDocument    = errors.New("the cluster has no access document")
+)
 
 // KeyspaceConn identifies the callers on one connection. It is safe for concurrent use.
 type KeyspaceConn struct {
@@ -78,16 +86,16 @@ func (c *KeyspaceConn) Identify(token string) *KeyspaceCaller {
 	} else {
 		k.set = doc.Set
 		if err := a.identify(&k.authorization, token, doc); err != nil {
-			return k.refuse(rpctypes.ErrGRPCInvalidAuthToken, err)
+			return k.refuse(ErrInvalidToken, err)
 		}
 		if err := k.check("etcd's API", rpcpolicy.Principals); err != nil && k.who.Anonymous() {
-			return k.refuse(rpctypes.ErrGRPCUserEmpty, err)
+			return k.refuse(ErrNoCredentials, err)
 		} else if err != nil {
-			return k.refuse(rpctypes.ErrGRPCPermissionDenied, err)
+			return k.refuse(ErrDenied, err)
 		}
 	}
 	if err := a.checkRemoved(k.who); err != nil {
-		return k.refuse(rpctypes.ErrGRPCPermissionDenied, err)
+		return k.refuse(ErrDenied, err)
 	}
 	c.latest.Store(k)
 	return k
@@ -134,7 +142,7 @@ func (k *KeyspaceCaller) Rights(keyspace string) (may access.Verb) {
 func (k *KeyspaceCaller) Deny(call, keyspace string, lacks access.Verb) error {
 	k.denied(call, fmt.Sprintf("%s needs a grant of %s on the prefix %s to use keyspace %s (shardctl access apply)",
 		k.who, cmp.Or(lacks.String(), "read, write or watch"), base.KeyspacePrefix(keyspace), keyspace))
-	return rpctypes.ErrGRPCPermissionDenied
+	return ErrDenied
 }
 
 // OnlyKeyspace returns the keyspace that holds all of the caller's grants on keyspaces, or "". It looks only at the access
@@ -157,7 +165,7 @@ func (k *KeyspaceCaller) DenyWithoutGrants(call string) error {
 		return nil
 	}
 	k.denied(call, fmt.Sprintf("%s has no grant on any keyspace: add one on the prefix %sNAME/ (shardctl access apply)", k.who, root))
-	return rpctypes.ErrGRPCPermissionDenied
+	return ErrDenied
 }
 
 // Record writes the outcome of a call on a keyspace to the audit log. revision is 0 if the call names none.
@@ -198,7 +206,7 @@ func (c *KeyspaceConn) Authenticate(call, user, password string) (token string, 
 	k := c.Identify(password)
 	switch {
 	case k.doc == nil:
-		return "", rpctypes.ErrGRPCAuthNotEnabled // etcd's clients then go on without a token
+		return "", ErrNoDocument // etcd's clients then go on without a token
 	case !c.who.Encrypted:
 		k.denied(call, status.Convert(errTokenNeedsTLS).Message())
 		return "", errTokenNeedsTLS
@@ -211,7 +219,7 @@ func (c *KeyspaceConn) Authenticate(call, user, password string) (token string, 
 	default:
 		return password, nil
 	}
-	return "", rpctypes.ErrGRPCAuthFailed
+	return "", ErrLoginFailed
 }
 
 // keyspaceStream is an open stream whose caller may lose its rights.
@@ -265,7 +273,7 @@ func (s *keyspaceStream) recheck() {
 	}
 	if err != nil {
 		s.ended = true
-		s.end(endOfRights(err))
+		s.end(err)
 	} else if until := k.who.TokenExpiry; !until.IsZero() {
 		// A token is accepted for a while after its expiry, because clocks differ.
 		s.expiry = time.AfterFunc(max(until.Sub(k.conn.a.cfg.Clock.Wall()), time.Second), s.recheck)

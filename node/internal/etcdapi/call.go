@@ -9,7 +9,9 @@ import (
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/base"
@@ -45,7 +47,7 @@ func (c *call) Value(key any) any {
 // callOf returns the call of a handler.
 func callOf(ctx context.Context) *call { return ctx.Value(callKey{}).(*call) }
 
-// enter admits a call: it identifies the caller, finds the keyspace, and checks rights and limits. req is nil for a stream. Unless
+// enter admits a call: it identifies the caller, finds the keyspace, and checks limits and rights. req is nil for a stream. Unless
 // enter fails, the caller must call done of the result.
 func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *call, err error) {
 	if m.refusal != nil {
@@ -53,35 +55,66 @@ func (s *Server) enter(ctx context.Context, m *method, req proto.Message) (c *ca
 	}
 	c = &call{Context: ctx, conn: connOf(ctx)}
 	c.caller = c.conn.auth.Identify(tokenOf(ctx, c.conn))
+	// The limits come first, because finding the keyspace may take a read.
+	if c.done, err = c.caller.Count(req); err != nil {
+		return nil, err
+	}
 	if !m.public {
 		if err := s.authorize(c, m, req); err != nil {
+			c.done()
 			return nil, err
 		}
 	}
-	c.done, err = c.caller.Count(req)
-	return c, err
+	return c, nil
 }
 
+// authorize gives a call its keyspace, if the caller has the rights.
 func (s *Server) authorize(c *call, m *method, req proto.Message) error {
 	member, err := s.cfg.Member()
 	if err != nil {
 		return err
 	}
 	if err := c.caller.Admit(m.call); err != nil {
-		return err
+		return denial(err)
 	}
 	r, err := s.routeOf(c, member.Keyspaces)
 	if isNoKeyspace(err) {
-		return cmp.Or(c.caller.DenyWithoutGrants(m.call), err)
+		return cmp.Or(denial(c.caller.DenyWithoutGrants(m.call)), err)
 	} else if err != nil {
 		return err
 	}
 	if lacks := (m.needs | needsOf(req)) &^ r.rights; lacks != 0 || r.rights == 0 {
-		return c.caller.Deny(m.call, r.name, lacks)
+		return denial(c.caller.Deny(m.call, r.name, lacks))
 	}
 	r.requests.Inc()
 	c.node, c.keyspaces, c.name = member.Node, member.Keyspaces, r.name
 	return nil
+}
+
+// denial turns an error of package authz into the one that etcd returns in the same situation.
+func denial(err error) error {
+	switch err {
+	case authz.ErrNoCredentials:
+		return rpctypes.ErrGRPCUserEmpty
+	case authz.ErrInvalidToken:
+		return rpctypes.ErrGRPCInvalidAuthToken
+	case authz.ErrDenied:
+		return rpctypes.ErrGRPCPermissionDenied
+	case authz.ErrLoginFailed:
+		return rpctypes.ErrGRPCAuthFailed
+	case authz.ErrNoDocument:
+		return rpctypes.ErrGRPCAuthNotEnabled
+	}
+	return err
+}
+
+// endOfRights returns the error that ends an open stream. After Unavailable, a client opens the stream again, and may have a newer
+// token by then.
+func endOfRights(why error) error {
+	if why == authz.ErrInvalidToken {
+		return status.Error(codes.Unavailable, rpctypes.ErrInvalidAuthToken.Error())
+	}
+	return denial(why)
 }
 
 // tokenOf returns the token of a call. etcd's clients send it as the metadata "token", or as an Authorization header without a
@@ -147,7 +180,7 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	defer end(nil)
 	defer context.AfterFunc(s.draining, func() { end(rpctypes.ErrGRPCStopped) })()
 	if !m.public {
-		defer c.caller.WhileAllowed(m.call, c.name, m.needs, end)()
+		defer c.caller.WhileAllowed(m.call, c.name, m.needs, func(why error) { end(endOfRights(why)) })()
 	}
 	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx}
 	if m.audited {

@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -30,6 +29,8 @@ import (
 const (
 	// maxBodyBytes bounds a JSON request. It has room for the largest message in base64.
 	maxBodyBytes = 3 << 20
+	// maxStreamedBytes bounds a JSON request to a watch or a keepalive. It has room for two of the longest keys.
+	maxStreamedBytes = 32 << 10
 	// transferTimeout bounds the reading of a request, and the writing of each writeChunk of a response.
 	transferTimeout = 20 * time.Second
 	writeChunk      = 256 << 10
@@ -167,44 +168,42 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 		writeError(w, errUnknownMethod)
 		return
 	}
-	x := &exchange{authority: r.Host}
-	ctx, end := context.WithCancelCause(context.WithValue(r.Context(), exchangeKey{}, x))
-	body := &requestBody{source: r.Body, budget: &s.bodies, fail: end}
-	defer body.Close()
-	defer x.finish()
-	defer end(nil)
 	rc := http.NewResponseController(w)
-	if r.ContentLength < 0 && (r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive") {
+	streamed := r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive"
+	body := r.Body
+	if streamed && r.ContentLength < 0 {
 		// The client may go on sending while it reads. The gateway reads on after this handler, so the connection has to end.
 		w.Header().Set("Connection", "close")
 		_ = rc.EnableFullDuplex() // HTTP/1.1 supports it
-		_ = rc.SetReadDeadline(time.Time{})
 		defer rc.SetReadDeadline(time.Unix(1, 0))
-		body.streamed = true
 	} else {
-		if r.ContentLength > maxBodyBytes {
-			writeError(w, rpctypes.ErrGRPCRequestTooLarge)
-			return
-		}
-		whole, err := io.ReadAll(body)
+		counted := &countedBody{source: r.Body, budget: &s.bodies}
+		defer counted.release()
+		whole, err := counted.readAll(r.ContentLength)
 		if err != nil {
 			writeError(w, bodyError(err))
 			return
 		}
-		_ = rc.SetReadDeadline(time.Time{})
-		body = &requestBody{source: bytes.NewReader(whole), fail: end}
-		body.streamed = r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive"
+		body = io.NopCloser(bytes.NewReader(whole))
 	}
+	_ = rc.SetReadDeadline(time.Time{})
+
+	x := &exchange{authority: r.Host}
+	defer x.finish()
+	ctx, end := context.WithCancelCause(context.WithValue(r.Context(), exchangeKey{}, x))
+	defer end(nil)
 	r = r.WithContext(ctx)
-	r.Body = body
-	// The gateway would take the body of a form for parameters, and curl -d sends that type.
-	r.Header.Del("X-HTTP-Method-Override")
+	if r.Body = body; streamed {
+		r.Body = &streamBody{ReadCloser: body, fail: end}
+	}
 	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end}, r)
+	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
 }
 
 // writeError responds as the gateway does, and closes the connection, because the body may be unread.
 func writeError(w http.ResponseWriter, err error) {
 	s := status.Convert(err)
+	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(transferTimeout)) // reading may have used up the time
 	w.Header().Set("Content-Type", "application/json")
 	w.Header().Set("Connection", "close")
 	w.WriteHeader(gateway.HTTPStatusFromCode(s.Code()))
@@ -232,46 +231,51 @@ type bodyBudget struct {
 // on connections bounds small requests.
 const freeBodyBytes = 16 << 10
 
-// requestBody bounds each message of a request. A decoder keeps its buffer, so the largest message counts until Close.
-type requestBody struct {
-	source   io.Reader
-	budget   *bodyBudget // nil if the source is in memory
-	fail     func(error) // ends the request
-	streamed bool        // it is the input of a stream
-	message  int64       // the bytes that were read since the last message was decoded
+// countedBody charges a body to the budget as it arrives.
+type countedBody struct {
+	source     io.Reader
+	budget     *bodyBudget
+	read, held int64
+}
 
-	mu     sync.Mutex
-	held   int64
-	closed bool
+func (b *countedBody) readAll(announced int64) ([]byte, error) {
+	if announced > maxBodyBytes {
+		return nil, rpctypes.ErrGRPCRequestTooLarge
+	}
+	return io.ReadAll(b)
 }
 
 // Read implements io.Reader.
-func (b *requestBody) Read(p []byte) (int, error) {
-	n, err := b.source.Read(p)
-	if b.message += int64(n); b.message > maxBodyBytes {
+func (b *countedBody) Read(p []byte) (int, error) {
+	n, err := b.source.Read(p[:min(len(p), freeBodyBytes)])
+	if b.read += int64(n); b.read > maxBodyBytes {
 		return 0, rpctypes.ErrGRPCRequestTooLarge
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if more := b.message - freeBodyBytes - b.held; more > 0 && b.budget != nil && !b.closed {
-		if b.budget.used.Add(more) > b.budget.limit {
-			b.budget.used.Add(-more)
+	if more := b.read - freeBodyBytes - b.held; more > 0 {
+		if b.held += more; b.budget.used.Add(more) > b.budget.limit {
 			return 0, rpctypes.ErrGRPCRequestTooManyRequests
 		}
-		b.held += more
 	}
 	return n, err
 }
 
-// Close implements io.Closer. It releases the memory.
-func (b *requestBody) Close() error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.held > 0 {
-		b.budget.used.Add(-b.held)
+func (b *countedBody) release() { b.budget.used.Add(-b.held) }
+
+// streamBody is the input of a stream. It bounds each message.
+type streamBody struct {
+	io.ReadCloser
+	fail    func(error) // ends the request
+	message int         // the bytes that were read since the last message was decoded
+}
+
+// Read implements io.Reader.
+func (b *streamBody) Read(p []byte) (int, error) {
+	if b.message >= maxStreamedBytes {
+		return 0, rpctypes.ErrGRPCRequestTooLarge
 	}
-	b.held, b.closed = 0, true
-	return nil
+	n, err := b.ReadCloser.Read(p[:min(len(p), maxStreamedBytes-b.message)])
+	b.message += n
+	return n, err
 }
 
 // jsonCodec is etcd's marshaler. It differs only in that a bad message ends a stream with an error. The gateway would only log it,
@@ -281,8 +285,8 @@ type jsonCodec struct{ *gateway.JSONPb }
 // NewDecoder implements gateway.Marshaler.
 func (c jsonCodec) NewDecoder(r io.Reader) gateway.Decoder {
 	decoder := c.JSONPb.NewDecoder(r)
-	body, ok := r.(*requestBody)
-	if !ok || !body.streamed {
+	body, ok := r.(*streamBody)
+	if !ok {
 		return decoder
 	}
 	return gateway.DecoderFunc(func(v any) error {

@@ -157,12 +157,19 @@ func (serverEnd) SetHeader(metadata.MD) error  { return nil }
 func (serverEnd) SendHeader(metadata.MD) error { return nil }
 func (serverEnd) SetTrailer(metadata.MD)       {}
 
+// SendMsg copies the message, because a handler may reuse it once Send has returned.
 func (p serverEnd) SendMsg(m any) error {
+	held, isHeld := m.(*transport.Held)
+	if isHeld {
+		held.Message = proto.Clone(held.Message)
+	} else {
+		m = proto.Clone(m.(proto.Message))
+	}
 	select {
 	case p.responses <- m:
 		return nil
 	case <-p.ctx.Done():
-		if held, ok := m.(*transport.Held); ok {
+		if isHeld {
 			held.Gone()
 		}
 		return p.ctx.Err()

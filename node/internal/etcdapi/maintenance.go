@@ -96,7 +96,7 @@ func (s *Server) Authenticate(ctx context.Context, r *etcdpb.AuthenticateRequest
 	}
 	token, err := callOf(ctx).conn.auth.Authenticate(s.methods[etcdpb.Auth_Authenticate_FullMethodName].call, r.Name, r.Password)
 	if err != nil {
-		return nil, err
+		return nil, denial(err)
 	}
 	return &etcdpb.AuthenticateResponse{Header: header, Token: token}, nil
 }

@@ -30,6 +30,8 @@ var (
 		"and remove one with `shardctl nodes decommission`")
 	refusedAccess = refused("Shardd keeps users and their rights in its access document: see `shardctl access show` and " +
 		"`shardctl access apply`")
+	refusedHash = refused("Hash covers the database file of an etcd member, and a keyspace has no such file: use HashKV " +
+		"(`etcdctl endpoint hashkv`) to compare keys, or `shardctl keyspace check` to look for damage")
 
 	errUnknownMethod = status.Error(codes.Unimplemented, "this port serves only etcd's KV, Watch, Lease, Cluster, Maintenance and "+
 		"Auth services: for locks and elections use a client library such as clientv3/concurrency, and for shardctl the node's "+
@@ -62,7 +64,7 @@ var policies = map[string]policy{
 	"Maintenance/Status":     {},
 	"Maintenance/Alarm":      {},
 	"Maintenance/Defragment": {},
-	"Maintenance/Hash":       {needs: access.Read},
+	"Maintenance/Hash":       refusedHash,
 	"Maintenance/HashKV":     {needs: access.Read},
 	"Maintenance/Snapshot":   {needs: access.Read, audited: true},
 	"Maintenance/MoveLeader": refused("Shardd places leaders by itself: to move one, use `shardctl shards transfer-leader`"),

@@ -10,6 +10,8 @@
 //	unread.go       the memory of responses that the client has not read yet
 //	kv.go           the KV, Watch and Lease services
 //	maintenance.go  Status, Alarm, Defragment and authentication
+//	hash.go         HashKV
+//	snapshot.go     Snapshot
 //	members.go      MemberList
 //	http.go         the HTTP server: the JSON gateway, /version and the probes
 //	local.go        the calls of the JSON gateway
@@ -95,6 +97,9 @@ const (
 	streamWindow = 128 << 10
 	// ioBuffer is the size of the read and the write buffer of a connection. One API server opens about 60 connections.
 	ioBuffer = 32 << 10
+	// workers is the number of goroutines that keep their grown stacks between calls. With 256 clients, they cut the CPU time of a
+	// get from 66-75 µs to 58 µs. A call that finds no free worker gets a new goroutine, so workers limit nothing.
+	workers = 300
 )
 
 // Server serves one port.
@@ -141,7 +146,7 @@ func New(cfg Config) (*Server, error) {
 		grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return errUnknownMethod }),
 		grpc.MaxRecvMsgSize(maxMessageBytes), grpc.MaxSendMsgSize(math.MaxInt32), grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(cfg.Limits.Calls), grpc.InitialWindowSize(streamWindow),
-		grpc.ReadBufferSize(ioBuffer), grpc.WriteBufferSize(ioBuffer), grpc.WaitForHandlers(true),
+		grpc.ReadBufferSize(ioBuffer), grpc.WriteBufferSize(ioBuffer), grpc.NumStreamWorkers(workers), grpc.WaitForHandlers(true),
 	)...)
 	err := s.register()
 	if err == nil {

@@ -29,12 +29,13 @@ const (
 // unreadBudget bounds the bytes of the large messages of streams that clients have not read.
 type unreadBudget struct {
 	all     *semaphore.Weighted
+	limit   int64
 	share   int64 // what one connection may hold, so that a few stalled clients do not delay the others
 	waiting atomic.Int64
 }
 
 func newUnreadBudget(bytes int64) *unreadBudget {
-	return &unreadBudget{all: semaphore.NewWeighted(bytes), share: bytes / 4}
+	return &unreadBudget{all: semaphore.NewWeighted(bytes), limit: bytes, share: bytes / 4}
 }
 
 // holdResponse returns what the interceptor of a unary call passes to gRPC. It may take over the call's reservation.
@@ -56,7 +57,7 @@ func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any
 		return m, nil
 	}
 	b, own := s.unread, c.conn.unread
-	ownSize, size := min(size, b.share), min(size, 4*b.share)
+	ownSize, size := min(size, b.share), min(size, b.limit)
 	if err := own.Acquire(ctx, ownSize); err != nil {
 		return nil, err
 	}
