@@ -49,6 +49,8 @@ var metricSections = []struct{ title, when, names string }{
 		`shardd_node_latency shardd_node_operation shardd_node_frames shardd_node_refused_operations shardd_node_waiting_scans`},
 	{"Connections of clients", "Look here when clients are refused or cannot connect.",
 		`shardd_node_connections shardd_node_limit shardd_node_refused shardd_node_unfinished shardd_tls_ shardd_audit_ shardd_console_`},
+	{"The port for etcd's clients", "[etcd's API](etcd-api.md), on nodes that have `etcd-listen`. Look here when its clients are " +
+		"slow or refused.", `shardd_etcd_`},
 	{"Routing", "Operations that this node sends to the leaders of other shards. Look here when `shardctl` and the unary API are " +
 		"slow. The Go client has the same metrics, if it is given a registerer (`client.WithRegisterer`), and " +
 		"[its own latencies](../howto/trace.md#latency-metrics-of-the-client).",
@@ -180,11 +182,14 @@ func kindOf(reg *prometheus.Registry, d *metricDoc) string {
 	return ""
 }
 
-// clusterOfOne starts a node that has all metrics: with TLS, an audit log, a keyspace and a real file system.
+// clusterOfOne starts a node that has all metrics: with TLS, an audit log, an etcd port, a keyspace and a real file system.
 func clusterOfOne(t *testing.T) *proc {
 	p := newProc(t, "1")
 	dir := t.TempDir()
-	p.tune = func(c *Config) { c.FS, c.DataDir, c.Audit.Log = nil, dir, filepath.Join(dir, "audit.log") }
+	p.tune = func(c *Config) {
+		c.FS, c.DataDir, c.Audit.Log = nil, dir, filepath.Join(dir, "audit.log")
+		c.Etcd.Listen = clusterOf(t).Net.NewAddr()
+	}
 	p.withTLS(pkitest.New(t, base.ClusterID{}), 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
 	settled(t, p, 1)

@@ -210,8 +210,8 @@ func newCertsNode(o *env.Conn, d *folder) *cobra.Command {
 it creates or joins a cluster. A number is never reused, so a node that has lost its data needs a certificate with a
 new number.
 
-Nodes and Shardd's clients do not check host names. Browsers and curl do, so use --host to add the names and addresses
-that they will use.`,
+Nodes and Shardd's clients do not check host names. Browsers, curl and etcd's clients do, so use --host to add the
+names and addresses that they will use.`,
 		Example: `  shardctl certs node 1
   shardctl certs node 2 --host db2.example.com --host 10.0.0.2
   shardctl certs node 2 --renew`,
@@ -237,8 +237,8 @@ that they will use.`,
 		},
 	}
 	m.flags(c, pki.DefaultTTL)
-	c.Flags().StringSliceVar(&m.hosts, "host", nil, "host name or IP address for browsers and curl; may be repeated; --renew keeps the "+
-		"existing names")
+	c.Flags().StringSliceVar(&m.hosts, "host", nil, "host name or IP address for browsers, curl and etcd's clients; may be "+
+		"repeated; --renew keeps the existing names")
 	return c
 }
 
