@@ -71,7 +71,7 @@ func TestRowsGoToEtcdAndComeBack(t *testing.T) {
 	run(0, `"one_moment": true`, append(out, "--check", "-o", "json")...)
 	run(0, "checked 0 rows", "import", "etcd", server.URL, "--check")
 	position := fmt.Sprintf("%x", "a/compacted")
-	run(cli.ExitFailed, `refuses key "/out/d".*--from `+position+" ", out...)
+	run(cli.ExitFailed, `refuses key "/out/d".*--from `+position+`\.`, out...)
 	run(0, "", "put", "a/d", "small")
 	run(0, `"one_moment": false.*"rows": 4`, append(out, "--from", position, "-o", "json")...)
 	if got := server.Ctl("get", "/out/", "--prefix", "--print-value-only"); got != "again\n2\nnew\nsmall\n\nhere\n\x00\xff\n" {
