@@ -294,7 +294,7 @@ func (s *watchStream) remove(w *watcher) {
 func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 	s.remove(w)
 	rev, _ := s.k.feed.position()
-	resp.Header, resp.WatchId, resp.Canceled = s.header(rev), w.id, true
+	resp.Header, resp.WatchId, resp.Canceled = s.header(max(rev, w.created)), w.id, true
 	return s.server.Send(resp)
 }
 
@@ -409,6 +409,7 @@ func (s *watchStream) events(w *watcher, changes []*change, memory *Reservation)
 
 // sendEvents sends whole revisions in one response, or in fragments if the watcher allows them.
 func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Event) error {
+	header := s.header(max(through, w.created)) // the feed may be behind the revision that the creation has reported
 	for len(events) > 0 {
 		n := len(events)
 		if w.fragment {
@@ -419,7 +420,7 @@ func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Eve
 				}
 			}
 		}
-		resp := &etcdpb.WatchResponse{Header: s.header(through), WatchId: w.id, Events: events[:n], Fragment: n < len(events)}
+		resp := &etcdpb.WatchResponse{Header: header, WatchId: w.id, Events: events[:n], Fragment: n < len(events)}
 		if err := s.server.Send(resp); err != nil {
 			return err
 		}
