@@ -109,6 +109,9 @@ func runTraffic(t *testing.T, kind traffic.Traffic, rounds int) *trafficRun {
 	profile, watches, finish := traffic.KeyValueMedium, traffic.WatchDefault, make(chan struct{})
 	// A failover makes the requests of all clients overlap, and the validator's time then doubles with each client.
 	profile.MemberClientCount, profile.ClusterClientCount = len(endpoints), 1
+	if testing.Short() {
+		profile.MemberClientCount = 2
+	}
 	watches.MemberClientCount, watches.ClusterClientCount = 1, 1
 	limiter := rate.NewLimiter(rate.Limit(profile.MaximalQPS), profile.BurstableQPS)
 	keys, pods := traffic.NewKeyStore(10, "key"), traffic.NewKubernetesStorage()
@@ -216,7 +219,8 @@ func probe(t *testing.T, c *client.RecordingClient) {
 func untilDone[T any](t *testing.T, write func() (T, error)) T {
 	for start := time.Now(); ; time.Sleep(50 * time.Millisecond) {
 		resp, err := write()
-		transient := errors.Is(err, rpctypes.ErrTimeout) || errors.Is(err, rpctypes.ErrNoLeader) || errors.Is(err, rpctypes.ErrTooManyRequests)
+		transient := errors.Is(err, rpctypes.ErrTimeout) || errors.Is(err, rpctypes.ErrNoLeader) || errors.Is(err, rpctypes.ErrTooManyRequests) ||
+			errors.Is(err, rpctypes.ErrTimeoutDueToConnectionLost)
 		if !transient || time.Since(start) > requestLimit {
 			return must(resp, err)(t)
 		}

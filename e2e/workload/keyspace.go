@@ -200,7 +200,11 @@ func (c *etcdClient) until(what string, limit time.Duration, try func() error) {
 
 // record makes a call, and adds it to the history.
 func (c *etcdClient) record(name string, req proto.Message, do func(context.Context) (history.EtcdResponse, error)) *history.EtcdCall {
-	ctx, cancel := context.WithTimeout(c.ctx, oneOf(c.rnd, time.Second, 3*time.Second, 10*time.Second))
+	timeout := oneOf(c.rnd, time.Second, 3*time.Second, 10*time.Second)
+	if proto.Size(req) > 100<<10 { // such requests are rare, and slow links take seconds for them
+		timeout = 10 * time.Second
+	}
+	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
 	call := &history.EtcdCall{Call: c.now(), Request: req}
 	call.Response, call.Err = do(ctx)
