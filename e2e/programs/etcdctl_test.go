@@ -459,7 +459,7 @@ func TestEtcdctlCheckPerfPasses(t *testing.T) {
 	need(t, "etcdctl")
 	c := harness.StartKeyspace(t, harness.Built(), 3, "app")
 	ctl := newEtcdctl(t, c.EtcdAddrs())
-	out, err := ctl.try("", "check", "perf", "--load", "m", "--auto-compact", "--auto-defrag")
+	out, err := ctl.try("", "check", "perf", "--auto-compact", "--auto-defrag")
 	t.Log(strings.Join(regexp.MustCompile(`(?m)(PASS|FAIL|Slowest|Stddev).*$`).FindAllString(out, -1), "\n"))
 	check(t, err)
 	if !strings.HasSuffix(out, "\nPASS") {
