@@ -25,7 +25,8 @@ var (
 )
 
 func errNotFound(name string) error {
-	return status.Errorf(codes.NotFound, "keyspace %s does not exist: create it with `shardctl keyspace create %[1]s`", name)
+	return status.Errorf(codes.NotFound, "keyspace %s does not exist: restore it from a backup, or create an empty one with "+
+		"`shardctl keyspace create %[1]s`", name)
 }
 
 // errInactive says why a keyspace serves no requests.
