@@ -127,7 +127,7 @@ func TestDamageWithoutAHashCostsNoRowsSilently(t *testing.T) {
 		for i, w := range want {
 			if g := got[i]; !bytes.Equal(g.Key, w.Key) && !hit(w.Key) || g.TTL != w.TTL && !hit(protowire.AppendVarint(nil, 600)) ||
 				len(g.Value) != len(w.Value) || !bytes.Equal(g.Value, w.Value) && !hit([]byte("v")) {
-				t.Errorf("%s at %d: %.20q becomes %.20q", what, at, w, g)
+				t.Errorf("%s at %d: %.20q = %.20q for %s becomes %.20q = %.20q for %s", what, at, w.Key, w.Value, w.TTL, g.Key, g.Value, g.TTL)
 			}
 		}
 	}
