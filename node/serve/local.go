@@ -28,12 +28,12 @@ type Sender struct {
 	store *shard.Store
 	mux   *router.Mux
 	clock clock.Clock
-	reads readQueue
+	reads *readQueue
 }
 
 // NewSender returns the Sender of the node self.
 func NewSender(self base.StoreID, store *shard.Store, mux *router.Mux, c clock.Clock) *Sender {
-	return &Sender{self: self, store: store, mux: mux, clock: c}
+	return &Sender{self: self, store: store, mux: mux, clock: c, reads: &readQueue{}}
 }
 
 // Wait waits for the local reads that go on, once the store has ended.
