@@ -55,7 +55,8 @@ func (o *sender) send(resp any) error {
 func (o *sender) sendHeld(r *room, message func(gone func()) any) error {
 	gone := r.lend()
 	err := o.send(message(gone))
-	if err != nil {
+	// If the client cancels the stream during the send, gRPC may accept the message and then drop it without releasing it.
+	if err != nil || o.stream.Context().Err() != nil {
 		gone()
 	} else {
 		r.sent()
