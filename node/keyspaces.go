@@ -17,7 +17,7 @@ func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Dial: m.peers.Dial, Leaders: m.leaderships,
-		Recoveries: m.recoverer, Views: m.views,
+		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, Views: m.views,
 		RequestBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache, MaxWatchers: n.memory.keyspaceWatchers,
 		Clock: m.clock, Logger: m.log,
 	})
@@ -57,14 +57,19 @@ func (n *Node) keyspaceFindings(ctx context.Context) []*pb.HealthCheck {
 		return nil
 	}
 	start := base.UserKey([]byte(base.KeyspaceRoot))
-	end := base.PrefixEnd(start)
-	if local := m.store.Feeds(wire.SpanOf(start)); len(local) == 1 && local[0].Desc.Contains(end) {
-		if it, err := n.eng.NewIter(start, end, false); err == nil {
-			hasRows := it.Valid()
-			if it.Close() == nil && !hasRows {
-				return nil
-			}
-		}
+	if local := m.store.Feeds(wire.SpanOf(start)); len(local) == 1 && local[0].Desc.Contains(base.PrefixEnd(start)) && !n.hasKeyspaceRows() {
+		return nil
 	}
 	return m.keyspaces.Findings(ctx)
+}
+
+// hasKeyspaceRows reports whether the local store has rows of keyspaces, or cannot tell.
+func (n *Node) hasKeyspaceRows() bool {
+	start := base.UserKey([]byte(base.KeyspaceRoot))
+	it, err := n.eng.NewIter(start, base.PrefixEnd(start), false)
+	if err != nil {
+		return true
+	}
+	found := it.Valid()
+	return it.Close() != nil || found
 }

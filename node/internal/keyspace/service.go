@@ -25,8 +25,10 @@ type Config struct {
 	Node   base.StoreID
 	Router *router.Router
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
-	Leaders    func(wire.Span) []Leadership
-	Recoveries Recoveries
+	Leaders func(wire.Span) []Leadership
+	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
+	HasLocalRows func() bool
+	Recoveries   Recoveries
 	// Views opens the snapshots in which a whole keyspace is read.
 	Views pb.ViewServiceServer
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
@@ -98,8 +100,8 @@ const (
 )
 
 // Run keeps a sequencer running for every keyspace whose head this node leads, so that leases expire even if nobody sends
-// requests. When ctx ends, it closes all keyspaces and waits for their goroutines. In a cluster without keyspaces, Run reads the
-// catalog once for each leadership that could hold one, and otherwise sleeps.
+// requests. When ctx ends, it closes all keyspaces and waits for their goroutines. In a cluster without keyspaces, Run sends no
+// requests, and sleeps until a leadership changes.
 func (s *Service) Run(ctx context.Context) {
 	defer s.tasks.wait()
 	defer s.stop()
@@ -124,6 +126,12 @@ func (s *Service) Run(ctx context.Context) {
 			continue
 		}
 		if led, timer = now, nil; len(led) == 0 {
+			continue
+		}
+		if !s.cfg.HasLocalRows() {
+			if !due { // a new leader may not have applied the creation of a keyspace yet
+				timer = time.After(superviseInterval)
+			}
 			continue
 		}
 		switch found, err := s.startSequencers(ctx); {
