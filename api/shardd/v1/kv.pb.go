@@ -348,7 +348,9 @@ type PutRequest struct {
 	Value []byte                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
 	// If set, the key must have this version, where 0 means absent. A put with if_version keeps the row's expiry, and a
 	// put without it removes the expiry.
-	IfVersion     *uint64 `protobuf:"varint,3,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
+	IfVersion *uint64 `protobuf:"varint,3,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
+	// Optional. Makes it safe to repeat the request; see KVService.
+	RequestId     string `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -404,6 +406,13 @@ func (x *PutRequest) GetIfVersion() uint64 {
 	return 0
 }
 
+func (x *PutRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
 type PutResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
@@ -452,7 +461,9 @@ type DeleteRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// If set: the version that the key must have.
-	IfVersion     *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
+	IfVersion *uint64 `protobuf:"varint,2,opt,name=if_version,json=ifVersion,proto3,oneof" json:"if_version,omitempty"`
+	// Optional. Makes it safe to repeat the request; see KVService.
+	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -499,6 +510,13 @@ func (x *DeleteRequest) GetIfVersion() uint64 {
 		return *x.IfVersion
 	}
 	return 0
+}
+
+func (x *DeleteRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 type DeleteResponse struct {
@@ -549,7 +567,9 @@ type DeleteRangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Start []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
 	// Exclusive. Empty means the end of the key space.
-	End           []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	End []byte `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"`
+	// Optional. Makes it safe to repeat the request; see KVService.
+	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -596,6 +616,13 @@ func (x *DeleteRangeRequest) GetEnd() []byte {
 		return x.End
 	}
 	return nil
+}
+
+func (x *DeleteRangeRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 type DeleteRangeResponse struct {
@@ -1234,7 +1261,9 @@ type BatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Steps []*BatchStep           `protobuf:"bytes,1,rep,name=steps,proto3" json:"steps,omitempty"`
 	// If a step fails, include the Row of its key in the status details, unless the key and value exceed 4 KiB.
-	ReturnValue   bool `protobuf:"varint,2,opt,name=return_value,json=returnValue,proto3" json:"return_value,omitempty"`
+	ReturnValue bool `protobuf:"varint,2,opt,name=return_value,json=returnValue,proto3" json:"return_value,omitempty"`
+	// Optional. Makes it safe to repeat the request; see KVService.
+	RequestId     string `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1281,6 +1310,13 @@ func (x *BatchRequest) GetReturnValue() bool {
 		return x.ReturnValue
 	}
 	return false
+}
+
+func (x *BatchRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
 }
 
 type BatchResponse struct {
@@ -1565,7 +1601,9 @@ type CommitRequest struct {
 	Steps []*BatchStep `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The result of Claim, if any. Commit releases the claim, even if the transaction is aborted. A request with only this
 	// field just releases the claim.
-	Claim         []byte `protobuf:"bytes,3,opt,name=claim,proto3" json:"claim,omitempty"`
+	Claim []byte `protobuf:"bytes,3,opt,name=claim,proto3" json:"claim,omitempty"`
+	// Optional. Makes it safe to repeat the request; see KVService.
+	RequestId     string `protobuf:"bytes,4,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1621,10 +1659,20 @@ func (x *CommitRequest) GetClaim() []byte {
 	return nil
 }
 
+func (x *CommitRequest) GetRequestId() string {
+	if x != nil {
+		return x.RequestId
+	}
+	return ""
+}
+
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The version of all rows that were written, or 0 if there were no steps.
-	Version       uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	// Set if the request had a request_id and the cluster supports ids. To check for support, send a Commit that has only
+	// a request_id, which writes nothing. Once any node has set this field, all nodes of the cluster support ids for good.
+	RequestIds    bool `protobuf:"varint,2,opt,name=request_ids,json=requestIds,proto3" json:"request_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1664,6 +1712,13 @@ func (x *CommitResponse) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *CommitResponse) GetRequestIds() bool {
+	if x != nil {
+		return x.RequestIds
+	}
+	return false
 }
 
 // ClaimRequest repeats the request of the aborted Commit, and needs the same permissions. Values of puts may be left
@@ -1815,26 +1870,32 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\x04rows\x18\x01 \x03(\v2\x0e.shardd.v1.RowR\x04rows\x12\x1a\n" +
 	"\banswered\x18\x02 \x01(\rR\banswered\x12\x1d\n" +
 	"\n" +
-	"read_token\x18\x03 \x01(\fR\treadToken\"g\n" +
+	"read_token\x18\x03 \x01(\fR\treadToken\"\x86\x01\n" +
 	"\n" +
 	"PutRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\fR\x05value\x12\"\n" +
 	"\n" +
-	"if_version\x18\x03 \x01(\x04H\x00R\tifVersion\x88\x01\x01B\r\n" +
+	"if_version\x18\x03 \x01(\x04H\x00R\tifVersion\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x04 \x01(\tR\trequestIdB\r\n" +
 	"\v_if_version\"'\n" +
 	"\vPutResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"T\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"s\n" +
 	"\rDeleteRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\"\n" +
 	"\n" +
-	"if_version\x18\x02 \x01(\x04H\x00R\tifVersion\x88\x01\x01B\r\n" +
+	"if_version\x18\x02 \x01(\x04H\x00R\tifVersion\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x03 \x01(\tR\trequestIdB\r\n" +
 	"\v_if_version\"*\n" +
 	"\x0eDeleteResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"<\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\"[\n" +
 	"\x12DeleteRangeRequest\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
-	"\x03end\x18\x02 \x01(\fR\x03end\"-\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x03 \x01(\tR\trequestId\"-\n" +
 	"\x13DeleteRangeResponse\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\"\x8c\x02\n" +
 	"\tBatchStep\x12&\n" +
@@ -1871,10 +1932,12 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\apresent\x18\x03 \x01(\bH\x00R\apresent\x12\x1a\n" +
 	"\aversion\x18\x04 \x01(\x04H\x00R\aversion\x12\x16\n" +
 	"\x05value\x18\x05 \x01(\fH\x00R\x05valueB\v\n" +
-	"\tcondition\"]\n" +
+	"\tcondition\"|\n" +
 	"\fBatchRequest\x12*\n" +
 	"\x05steps\x18\x01 \x03(\v2\x14.shardd.v1.BatchStepR\x05steps\x12!\n" +
-	"\freturn_value\x18\x02 \x01(\bR\vreturnValue\"A\n" +
+	"\freturn_value\x18\x02 \x01(\bR\vreturnValue\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x03 \x01(\tR\trequestId\"A\n" +
 	"\rBatchResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x03R\x06number\"\xae\x01\n" +
@@ -1894,14 +1957,18 @@ const file_shardd_v1_kv_proto_rawDesc = "" +
 	"\x04rows\x18\x01 \x03(\v2\x0e.shardd.v1.RowR\x04rows\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\fR\x04next\x12\x1d\n" +
 	"\n" +
-	"read_token\x18\x03 \x01(\fR\treadToken\"r\n" +
+	"read_token\x18\x03 \x01(\fR\treadToken\"\x91\x01\n" +
 	"\rCommitRequest\x12\x1f\n" +
 	"\vread_tokens\x18\x01 \x03(\fR\n" +
 	"readTokens\x12*\n" +
 	"\x05steps\x18\x02 \x03(\v2\x14.shardd.v1.BatchStepR\x05steps\x12\x14\n" +
-	"\x05claim\x18\x03 \x01(\fR\x05claim\"*\n" +
+	"\x05claim\x18\x03 \x01(\fR\x05claim\x12\x1d\n" +
+	"\n" +
+	"request_id\x18\x04 \x01(\tR\trequestId\"K\n" +
 	"\x0eCommitResponse\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\x04R\aversion\"\x8a\x01\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1f\n" +
+	"\vrequest_ids\x18\x02 \x01(\bR\n" +
+	"requestIds\"\x8a\x01\n" +
 	"\fClaimRequest\x12\x1f\n" +
 	"\vread_tokens\x18\x01 \x03(\fR\n" +
 	"readTokens\x12*\n" +

@@ -44,14 +44,27 @@ const (
 //   - FAILED_PRECONDITION: a condition did not hold. Nothing was written.
 //   - RESOURCE_EXHAUSTED: the cluster is overloaded. Nothing was written; retry later.
 //   - UNAVAILABLE: no replica could serve the request. Nothing was written.
-//   - UNKNOWN: the write may have happened. Read before you write again.
+//   - UNKNOWN: the write may have happened. Repeat it if it has a request_id, and otherwise read before you write again.
 //   - ABORTED: a transaction conflicted with another writer. Nothing was written; run it again from its first read.
 //
 // gRPC libraries also create statuses themselves: UNAVAILABLE when a connection breaks, and DEADLINE_EXCEEDED at the
 // deadline, whether or not the write had arrived. To tell them apart, errors from nodes carry a google.rpc.ErrorInfo
 // with the domain "shardd". Its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
-// PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened. Do not
-// let a library retry writes on UNAVAILABLE, unless the writes are conditional or idempotent.
+// PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened.
+//
+// To retry a write safely, give it a request_id of 1 to 128 bytes, such as a random UUID, and repeat the same request at
+// any node. For 10 minutes after you first sent it, the request has at most one effect, and each repeat returns the
+// first result, even if that was FAILED_PRECONDITION or ABORTED. A later repeat may run as a new write.
+//   - An id names one request of one principal. A request with the same id and other contents is a different write.
+//     So give each run of a transaction a new id, and settle a Commit by repeating it before you start another run.
+//   - With an id, NOT_DONE says that no attempt has written anything. It comes only with FAILED_PRECONDITION, ABORTED
+//     and INVALID_ARGUMENT. After any other error, an earlier attempt may have succeeded, whatever the list above says.
+//   - Ids need cluster version 4. Below it, a node fails the call with UNIMPLEMENTED, but a node of an older release
+//     ignores the id. CommitResponse.request_ids says how a program can check.
+//
+// The gRPC service config in service-config.json makes a library retry reads and writes. Load it only if the cluster
+// supports ids, and then give every write an id. Do not let a library retry writes without an id, unless they are
+// conditional or idempotent.
 //
 // To give the writes of a call low priority, send the metadata "shardd-priority: low". Such writes yield to other writes,
 // and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline. Releases without priorities ignore it.
@@ -69,7 +82,8 @@ type KVServiceClient interface {
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	// Delete removes a key, optionally only if it has an expected version. Removing an absent key succeeds.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
-	// DeleteRange removes all keys in [start, end), shard by shard; it is not atomic across shards.
+	// DeleteRange removes all keys in [start, end), shard by shard; it is not atomic across shards. With a
+	// request_id it is atomic, and the range may span at most 1024 shards, as in a Batch.
 	DeleteRange(ctx context.Context, in *DeleteRangeRequest, opts ...grpc.CallOption) (*DeleteRangeResponse, error)
 	// Batch runs conditions and writes atomically and in order. The keys may be in any shards.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
@@ -77,8 +91,8 @@ type KVServiceClient interface {
 	Scan(ctx context.Context, in *ScanRequest, opts ...grpc.CallOption) (*ScanResponse, error)
 	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
 	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
-	// time since the first read, and takes no locks unless there is a claim. Until Commit succeeds, the reads may be
-	// inconsistent.
+	// time since the first read, and takes no locks unless there is a claim or a request_id. Until Commit succeeds, the
+	// reads may be inconsistent.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
 	// Claim lets a transaction succeed after repeated conflicts: other writers of its keys wait until its next Commit.
 	// Call it after the second and each later ABORTED, before you read again. A claim can be lost without notice, in which
@@ -198,14 +212,27 @@ func (c *kVServiceClient) Claim(ctx context.Context, in *ClaimRequest, opts ...g
 //   - FAILED_PRECONDITION: a condition did not hold. Nothing was written.
 //   - RESOURCE_EXHAUSTED: the cluster is overloaded. Nothing was written; retry later.
 //   - UNAVAILABLE: no replica could serve the request. Nothing was written.
-//   - UNKNOWN: the write may have happened. Read before you write again.
+//   - UNKNOWN: the write may have happened. Repeat it if it has a request_id, and otherwise read before you write again.
 //   - ABORTED: a transaction conflicted with another writer. Nothing was written; run it again from its first read.
 //
 // gRPC libraries also create statuses themselves: UNAVAILABLE when a connection breaks, and DEADLINE_EXCEEDED at the
 // deadline, whether or not the write had arrived. To tell them apart, errors from nodes carry a google.rpc.ErrorInfo
 // with the domain "shardd". Its reason is NOT_DONE (nothing was written and nothing will be), OUTCOME_UNKNOWN, or
-// PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened. Do not
-// let a library retry writes on UNAVAILABLE, unless the writes are conditional or idempotent.
+// PARTLY_DONE (a DeleteRange that failed midway). A write that fails without this ErrorInfo may have happened.
+//
+// To retry a write safely, give it a request_id of 1 to 128 bytes, such as a random UUID, and repeat the same request at
+// any node. For 10 minutes after you first sent it, the request has at most one effect, and each repeat returns the
+// first result, even if that was FAILED_PRECONDITION or ABORTED. A later repeat may run as a new write.
+//   - An id names one request of one principal. A request with the same id and other contents is a different write.
+//     So give each run of a transaction a new id, and settle a Commit by repeating it before you start another run.
+//   - With an id, NOT_DONE says that no attempt has written anything. It comes only with FAILED_PRECONDITION, ABORTED
+//     and INVALID_ARGUMENT. After any other error, an earlier attempt may have succeeded, whatever the list above says.
+//   - Ids need cluster version 4. Below it, a node fails the call with UNIMPLEMENTED, but a node of an older release
+//     ignores the id. CommitResponse.request_ids says how a program can check.
+//
+// The gRPC service config in service-config.json makes a library retry reads and writes. Load it only if the cluster
+// supports ids, and then give every write an id. Do not let a library retry writes without an id, unless they are
+// conditional or idempotent.
 //
 // To give the writes of a call low priority, send the metadata "shardd-priority: low". Such writes yield to other writes,
 // and fail with RESOURCE_EXHAUSTED if they get no turn before the deadline. Releases without priorities ignore it.
@@ -223,7 +250,8 @@ type KVServiceServer interface {
 	Put(context.Context, *PutRequest) (*PutResponse, error)
 	// Delete removes a key, optionally only if it has an expected version. Removing an absent key succeeds.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
-	// DeleteRange removes all keys in [start, end), shard by shard; it is not atomic across shards.
+	// DeleteRange removes all keys in [start, end), shard by shard; it is not atomic across shards. With a
+	// request_id it is atomic, and the range may span at most 1024 shards, as in a Batch.
 	DeleteRange(context.Context, *DeleteRangeRequest) (*DeleteRangeResponse, error)
 	// Batch runs conditions and writes atomically and in order. The keys may be in any shards.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
@@ -231,8 +259,8 @@ type KVServiceServer interface {
 	Scan(context.Context, *ScanRequest) (*ScanResponse, error)
 	// Commit ends a transaction. If nothing that the transaction read has changed, Commit runs the steps as Batch does.
 	// Otherwise it fails with ABORTED. Without steps, Commit confirms that the reads were a consistent snapshot at some
-	// time since the first read, and takes no locks unless there is a claim. Until Commit succeeds, the reads may be
-	// inconsistent.
+	// time since the first read, and takes no locks unless there is a claim or a request_id. Until Commit succeeds, the
+	// reads may be inconsistent.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
 	// Claim lets a transaction succeed after repeated conflicts: other writers of its keys wait until its next Commit.
 	// Call it after the second and each later ABORTED, before you read again. A claim can be lost without notice, in which
