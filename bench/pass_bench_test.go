@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -34,7 +35,7 @@ type linked struct {
 	to   *trio
 }
 
-func (l linked) Send(to base.StoreID, msgs []wire.RaftMessage) {
+func (l linked) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	frame, err := transport.AppendFrame(nil, msgs)
 	if err != nil {
 		return // dropped, as a transport would

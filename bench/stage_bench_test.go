@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node"
 	"github.com/shardd/shardd/shard"
@@ -41,7 +42,7 @@ func (l *lone) Complete(_ uint64, a wire.Answer) {
 
 type nowhere struct{}
 
-func (nowhere) Send(base.StoreID, []wire.RaftMessage) {}
+func (nowhere) Send(base.StoreID, []raftwire.RaftMessage) {}
 
 func newLone(b *testing.B, shards int) *lone {
 	b.Helper()

@@ -15,16 +15,16 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/transport"
 )
 
 // passMessages is what one pass of a busy leader sends to one peer: an append of one entry for each group.
-func passMessages(groups, writes int) []wire.RaftMessage {
+func passMessages(groups, writes int) []raftwire.RaftMessage {
 	r := rand.New(rand.NewPCG(1, 1))
-	msgs := make([]wire.RaftMessage, groups)
+	msgs := make([]raftwire.RaftMessage, groups)
 	for i := range msgs {
-		msgs[i] = wire.RaftMessage{
+		msgs[i] = raftwire.RaftMessage{
 			Shard: base.ShardID(10 + i), From: 1, To: 2, FromStore: 1, ToStore: 2,
 			Msg: raftpb.Message{Type: raftpb.MsgApp, From: 1, To: 2, Term: engine.InitialTerm, LogTerm: engine.InitialTerm,
 				Index: 99, Commit: 99, Entries: []raftpb.Entry{benchEntry(r, i, groups, writes, 100)}},
@@ -33,7 +33,7 @@ func passMessages(groups, writes int) []wire.RaftMessage {
 	return msgs
 }
 
-func messageBytes(msgs []wire.RaftMessage) (n int64) {
+func messageBytes(msgs []raftwire.RaftMessage) (n int64) {
 	for i := range msgs {
 		for _, e := range msgs[i].Msg.Entries {
 			n += int64(len(e.Data))
@@ -63,7 +63,7 @@ func BenchmarkTransportFrame(b *testing.B) {
 		b.Run(fmt.Sprintf("decode/groups=%d", groups), func(b *testing.B) {
 			b.SetBytes(messageBytes(msgs))
 			b.ReportAllocs()
-			var out []wire.RaftMessage
+			var out []raftwire.RaftMessage
 			for b.Loop() {
 				if out, _, err = transport.DecodeFrame(frame, 1, 2, out[:0]); err != nil {
 					b.Fatal(err)
@@ -81,7 +81,7 @@ type counting struct {
 	free chan struct{}
 }
 
-func (c *counting) Step(msgs []wire.RaftMessage) {
+func (c *counting) Step(msgs []raftwire.RaftMessage) {
 	for i := range msgs {
 		switch {
 		case msgs[i].Msg.Type == raftpb.MsgAppResp: // see BenchmarkTransport
@@ -122,7 +122,7 @@ func BenchmarkTransport(b *testing.B) {
 			b.ReportAllocs()
 
 			// Before the link is up messages are dropped: something small goes out until it arrives.
-			hello := []wire.RaftMessage{msgs[0]}
+			hello := []raftwire.RaftMessage{msgs[0]}
 			hello[0].Msg = raftpb.Message{Type: raftpb.MsgAppResp, From: 1, To: 2, Term: engine.InitialTerm}
 			again := time.NewTicker(10 * time.Millisecond)
 			defer again.Stop()

@@ -15,9 +15,9 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // Option configures the DB that Open returns.
@@ -75,12 +75,12 @@ func WithTLS(ca, cert, key string) Option {
 
 // WithToken authenticates the client with a token from `shardctl certs token`. It requires WithTLS.
 func WithToken(token string) Option {
-	return func(o *options) { o.token = []grpc.DialOption{transport.Token(token)} }
+	return func(o *options) { o.token = []grpc.DialOption{rpc.Token(token)} }
 }
 
 // WithTokenFile is like WithToken, but reads the token from a file. The file may be replaced while the client runs.
 func WithTokenFile(name string) Option {
-	return func(o *options) { o.token = []grpc.DialOption{transport.TokenFile(name)} }
+	return func(o *options) { o.token = []grpc.DialOption{rpc.TokenFile(name)} }
 }
 
 // security returns the options of gRPC for TLS and the token.
@@ -91,7 +91,7 @@ func (o *options) security() ([]grpc.DialOption, error) {
 		}
 		return o.token, nil
 	}
-	opts, err := transport.ClientTLS(o.tls[0], o.tls[1], o.tls[2])
+	opts, err := rpc.ClientTLS(o.tls[0], o.tls[1], o.tls[2])
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", err, ErrInvalid)
 	}
@@ -132,7 +132,7 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	if endpoints = base.Addresses(endpoints); len(endpoints) == 0 {
 		return nil, fmt.Errorf("open: no endpoints, give at least one host:port: %w", ErrInvalid)
 	}
-	cluster, ok := transport.ParseCluster(o.cluster)
+	cluster, ok := base.ParseClusterID(o.cluster)
 	if o.cluster != "" && !ok {
 		return nil, fmt.Errorf("open: cluster id %q: want 32 hex digits, as `shardctl status` prints them: %w", o.cluster, ErrInvalid)
 	}
@@ -147,7 +147,7 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	ns.secure = o.tls != nil
 	db := &DB{nodes: ns, snapshots: new(sync.Map), timeout: o.timeout, observer: newObserver(&o)}
 	db.mux = router.NewMux(ns.open, router.MuxConfig{
-		Buffer: transport.GetBuffer, Logger: o.logger, Registerer: o.registerer,
+		Buffer: rpc.GetBuffer, Logger: o.logger, Registerer: o.registerer,
 	})
 	db.router = router.New(router.Config{
 		Directory: ns, Sender: db.mux, OpTimeout: o.timeout, Logger: o.logger, Registerer: o.registerer,

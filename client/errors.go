@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // Errors of failed operations. Match them with errors.Is. All of them except ErrAmbiguous are definite: nothing was written, and
@@ -38,7 +38,7 @@ var (
 	ErrAmbiguous = router.ErrAmbiguous
 	// ErrOtherCluster means that an endpoint belongs to a different cluster than the client's. It is returned together with
 	// ErrUnavailable, when no node of the right cluster could serve the operation either.
-	ErrOtherCluster = transport.ErrOtherCluster
+	ErrOtherCluster = rpc.ErrOtherCluster
 	// ErrDenied means that the cluster's access document does not allow the operation, or that most nodes refuse the client's
 	// certificate. The error text names the cause. Retrying does not help until the cause is fixed.
 	ErrDenied = router.ErrDenied

@@ -12,8 +12,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/hedge"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 const (
@@ -71,7 +71,7 @@ func (n *nodes) Lookup(ctx context.Context, key []byte, reverse bool) ([]router.
 		return nil, err
 	}
 	err := errors.Join(errs...)
-	if end := n.hopeless.Load(); end != nil && !slices.ContainsFunc(errs, func(err error) bool { return !transport.TLSMismatch(err) }) {
+	if end := n.hopeless.Load(); end != nil && !slices.ContainsFunc(errs, func(err error) bool { return !rpc.TLSMismatch(err) }) {
 		(*end)(err)
 	}
 	return nil, err

@@ -19,8 +19,8 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // nodes is the dialer: the address book and one connection per address. It is the router's Directory, answered by
@@ -28,7 +28,7 @@ import (
 type nodes struct {
 	seeds     []string
 	dial      []grpc.DialOption
-	caller    *transport.Caller                    // holds on to the cluster
+	caller    *rpc.Caller                          // holds on to the cluster
 	labels    map[string]string                    // the client's own
 	near      atomic.Pointer[map[base.StoreID]int] // how many labels nodes share with the client; never changed
 	secure    bool                                 // the nodes know who the client is
@@ -38,7 +38,7 @@ type nodes struct {
 	mu       struct {
 		sync.Mutex
 		closed bool
-		conns  map[string]*transport.Conn
+		conns  map[string]*rpc.Conn
 		addrs  map[base.StoreID]string
 		last   string               // the address that answered the previous look-up
 		slow   map[string]time.Time // see rank: until when it comes last
@@ -48,10 +48,10 @@ type nodes struct {
 func newNodes(seeds []string, dial []grpc.DialOption, labels map[string]string, cluster base.ClusterID) (
 	*nodes, error) {
 	n := &nodes{
-		seeds: slices.Clone(seeds), dial: append(transport.DialOptions(), dial...), labels: maps.Clone(labels),
+		seeds: slices.Clone(seeds), dial: append(rpc.DialOptions(), dial...), labels: maps.Clone(labels),
 	}
-	n.caller = transport.NewCaller(cluster, n.met)
-	n.mu.conns = make(map[string]*transport.Conn)
+	n.caller = rpc.NewCaller(cluster, n.met)
+	n.mu.conns = make(map[string]*rpc.Conn)
 	n.mu.addrs = make(map[base.StoreID]string)
 	for _, s := range seeds {
 		if _, err := n.conn(s); err != nil {
@@ -63,7 +63,7 @@ func newNodes(seeds []string, dial []grpc.DialOption, labels map[string]string, 
 }
 
 // conn returns the connection to an address, made on first use. gRPC connects when it is needed.
-func (n *nodes) conn(addr string) (*transport.Conn, error) {
+func (n *nodes) conn(addr string) (*rpc.Conn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.mu.closed {
@@ -76,13 +76,13 @@ func (n *nodes) conn(addr string) (*transport.Conn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w: %w", addr, err, ErrInvalid)
 	}
-	n.mu.conns[addr] = transport.NewConn(addr, cc)
+	n.mu.conns[addr] = rpc.NewConn(addr, cc)
 	return n.mu.conns[addr], nil
 }
 
 // redial replaces a connection that gRPC found broken. It would fail every call with what it knows until it has tried again,
 // in its own time; the Mux has its own pace, and wants to know what is true now.
-func (n *nodes) redial(addr string, old *transport.Conn) (*transport.Conn, error) {
+func (n *nodes) redial(addr string, old *rpc.Conn) (*rpc.Conn, error) {
 	n.mu.Lock()
 	if n.mu.conns[addr] == old {
 		delete(n.mu.conns, addr)
@@ -181,7 +181,7 @@ func (n *nodes) openAt(ctx context.Context, to base.StoreID, addr string) (route
 			return nil, err
 		}
 	}
-	s, err := transport.OpenBatch(ctx, n.caller.To(cc, to), transport.ClassClient)
+	s, err := rpc.OpenBatch(ctx, n.caller.To(cc, to), rpc.ClassClient)
 	if status.Code(err) == codes.ResourceExhausted { // the client has all the streams that it may have there
 		return nil, fmt.Errorf("%w: %w", router.ErrOverloaded, err)
 	}
@@ -245,7 +245,7 @@ func (n *nodes) learn(from string, addrs map[uint64]string) {
 
 // met is told by the caller when somebody else answers than the one who was meant: that is where a node of the cluster is
 // now. What the others say of their addresses comes with the next look-up.
-func (n *nodes) met(e *transport.MisdirectedError) {
+func (n *nodes) met(e *rpc.MisdirectedError) {
 	if e.Got.Node == 0 || e.Got.Cluster != n.caller.Cluster() {
 		return
 	}
@@ -381,7 +381,7 @@ type refusals struct {
 
 // note takes the error of the node at an address.
 func (r *refusals) note(addr string, err error) {
-	if transport.CertificateRefused(err) {
+	if rpc.CertificateRefused(err) {
 		r.count++
 		r.last = addr + ": " + status.Convert(err).Message()
 	}

@@ -19,9 +19,9 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
-	"github.com/shardd/shardd/transport"
 )
 
 // Snapshot is a read snapshot: a consistent, read-only state of one or more key ranges. It may be read for hours and from any
@@ -346,7 +346,7 @@ func viewError(err error) (final bool, _ error) {
 		kind, text = errNoSnapshots, "a node runs the first release: upgrade all nodes"
 	case codes.ResourceExhausted:
 		// The limits on a caller's rate and on the memory of answers name an outcome, and pass. Those on views do neither.
-		kind, final = ErrOverloaded, transport.OutcomeIn(err) == ""
+		kind, final = ErrOverloaded, rpc.OutcomeIn(err) == ""
 	default:
 		final = false
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // ErrWatchLost means that no node has the next changes of a watch. This happens if the reader was too slow or resumed too late,
@@ -263,7 +263,7 @@ func (w *watch) follow(ctx context.Context, addr string, silence time.Duration) 
 	})
 	for err == nil {
 		resp := &sharddv1.WatchResponse{}
-		message := &transport.Spliced{Message: resp, Field: packedEvents}
+		message := &rpc.Spliced{Message: resp, Field: packedEvents}
 		if err = stream.RecvMsg(message); err == nil {
 			if silent.Stop(); len(message.Parts) > 0 {
 				resp.PackedEvents = message.Parts[0]

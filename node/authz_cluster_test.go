@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -125,7 +126,7 @@ func testTokensAndPagesFollowTheAccessDocument(t *testing.T) {
 	p.start()
 	initAll(t, p, []*proc{p}, 1)
 	ctx := testContext(t)
-	signer, err := pki.NewSigner()
+	signer, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -138,14 +139,14 @@ func testTokensAndPagesFollowTheAccessDocument(t *testing.T) {
 	if _, err := p.admin().ApplyAccess(ctx, &pb.ApplyAccessRequest{Yaml: yaml}); err != nil {
 		t.Fatal(err)
 	}
-	other, err := pki.NewSigner()
+	other, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}
 	shop := pki.Identity{Cluster: ca.Cluster, Principal: "shop"}
 	for _, c := range []struct {
 		name   string
-		signer *pki.Signer
+		signer *tokens.Signer
 		from   time.Time
 		key    string
 		want   codes.Code

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
@@ -290,7 +291,7 @@ func testAnOpenStreamEndsItsRightsWithItsToken(t *testing.T) {
 	ca := pkitest.New(t, base.ClusterID{})
 	p := newProc(t, "1").withTLS(ca, 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
-	sign, err := pki.NewSigner()
+	sign, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -33,6 +33,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
@@ -231,12 +232,12 @@ func (v *visitor) visit(ctx context.Context, path string) string {
 }
 
 // visitors returns all kinds of callers, in the order of the columns.
-func visitors(t *testing.T, ca *pkitest.CA, sign, other *pki.Signer) []*visitor {
+func visitors(t *testing.T, ca *pkitest.CA, sign, other *tokens.Signer) []*visitor {
 	t.Helper()
 	none, day := pki.Files{CA: ca.File}, 24*time.Hour
 	foreign := pkitest.New(t, base.ClusterID{}).Node(3)
 	foreign.CA = ca.File
-	token := func(s *pki.Signer, from time.Time) string {
+	token := func(s *tokens.Signer, from time.Time) string {
 		text, err := s.Token(pki.Identity{Cluster: ca.Cluster, Principal: "own"}, from, time.Hour)
 		if err != nil {
 			t.Fatal(err)
@@ -287,11 +288,11 @@ func TestWhoMayCallWhat(t *testing.T) {
 	}
 	p.start()
 	initAll(t, p, []*proc{p}, 1)
-	sign, err := pki.NewSigner()
+	sign, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}
-	other, err := pki.NewSigner()
+	other, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}

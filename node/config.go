@@ -53,7 +53,8 @@ type Config struct {
 	Clock clock.Clock
 	// Version is the release of this binary, as shown to operators.
 	Version string
-	// PProf adds net/http/pprof to the HTTP server. Profiles reveal memory contents, so never set it on a public port.
+	// PProf adds /debug/pprof/ to the HTTP server. Profiles reveal memory contents, so never set it on a public port. Profiles of
+	// the change over some seconds, such as heap?seconds=10, are served only if the program imports net/http/pprof.
 	PProf bool
 	// TLS names the node's certificate. Default: no certificate, and all connections are unencrypted.
 	TLS TLS

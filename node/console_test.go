@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 )
 
 // askConsole makes a GET, or with a body a POST.
@@ -87,7 +88,7 @@ func testTheConsoleShowsAndDoesWhatTheGuardAllows(t *testing.T) {
 	p.http = "127.0.0.1:0"
 	log := p.audited(t)
 	initAll(t, p.start(), []*proc{p}, 3)
-	signer, err := pki.NewSigner()
+	signer, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}

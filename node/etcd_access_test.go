@@ -33,13 +33,14 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 )
 
 // securedPort is a cluster of one node with TLS, an audit log, an etcd port and testKeyspace.
 type securedPort struct {
 	*etcdProc
 	ca       *pkitest.CA
-	signer   *pki.Signer
+	signer   *tokens.Signer
 	auditLog string
 }
 
@@ -50,7 +51,7 @@ func startSecuredPort(t *testing.T, tlsMode, bound string) *securedPort {
 		ca:       pkitest.New(t, base.ClusterID{}), auditLog: filepath.Join(t.TempDir(), "audit.log"),
 	}
 	var err error
-	if p.signer, err = pki.NewSigner(); err != nil {
+	if p.signer, err = tokens.NewSigner(); err != nil {
 		t.Fatal(err)
 	}
 	f := p.ca.Node(1, "127.0.0.1", "*.db1.example.com")

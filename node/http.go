@@ -6,7 +6,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"net/http/pprof"
 	"strconv"
 	"strings"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/profiles"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -42,9 +42,9 @@ func (n *Node) pages() []page {
 		}
 	}
 	if n.cfg.PProf {
-		out = append(out, page{"/debug/pprof/", pprof.Index}, page{"/debug/pprof/cmdline", pprof.Cmdline},
-			page{"/debug/pprof/profile", pprof.Profile}, page{"/debug/pprof/symbol", pprof.Symbol},
-			page{"/debug/pprof/trace", pprof.Trace})
+		for _, name := range []string{"", "cmdline", "profile", "symbol", "trace"} {
+			out = append(out, page{profiles.Path + name, profiles.Serve})
+		}
 	}
 	return out
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/pki"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/health"
@@ -257,7 +257,7 @@ func (m *member) enforceFences(c engine.FenceChange) {
 type lateSender struct{ to shard.Sender }
 
 // Send implements shard.Sender.
-func (l *lateSender) Send(to base.StoreID, msgs []wire.RaftMessage) { l.to.Send(to, msgs) }
+func (l *lateSender) Send(to base.StoreID, msgs []raftwire.RaftMessage) { l.to.Send(to, msgs) }
 
 // onLeader is called by the store's workers when the leader of a shard changes.
 func (m *member) onLeader(s base.ShardID, leader base.StoreID, term uint64) {

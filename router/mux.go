@@ -13,7 +13,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/shardd/shardd/internal/base"
@@ -669,21 +668,18 @@ const wantedFor = 10 * time.Second
 
 // redial is the pace at which a link tries a node that cannot be reached. It belongs to the link's sender.
 type redial struct {
-	pause *backoff.ExponentialBackOff
+	pause backoff
 	timer *time.Timer // runs while the node is tried again
 }
 
 func (r *redial) init(cfg *MuxConfig) {
-	r.pause = &backoff.ExponentialBackOff{
-		InitialInterval: cfg.RedialMin, MaxInterval: cfg.RedialMax, Multiplier: 2, RandomizationFactor: 0.3,
-	}
-	r.pause.Reset()
+	r.pause = backoff{least: cfg.RedialMin, most: cfg.RedialMax, factor: 2, jitter: 0.3}
 	r.timer = time.NewTimer(time.Hour)
 	r.timer.Stop()
 }
 
 func (r *redial) succeeded() {
-	r.pause.Reset()
+	r.pause.reset()
 	r.timer.Stop()
 }
 
@@ -691,7 +687,7 @@ func (r *redial) succeeded() {
 // that has been done operations go on failing: a host that swallows what is sent to it costs none of them OpenTimeout.
 func (l *link) shunLocked(err error) {
 	now := time.Now()
-	pause := l.redial.pause.NextBackOff()
+	pause := l.redial.pause.next()
 	l.mu.down, l.mu.downUntil = err, now.Add(pause)
 	if now.Sub(l.mu.wanted) < wantedFor {
 		l.redial.timer.Reset(pause)

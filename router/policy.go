@@ -7,8 +7,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
-
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -139,7 +137,7 @@ func denied(err error) bool {
 // exponentially with jitter. A full node is never asked again without a pause.
 type pacer struct {
 	used bool
-	exp  *backoff.ExponentialBackOff
+	exp  *backoff
 }
 
 func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
@@ -148,12 +146,9 @@ func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
 		return 0
 	}
 	if p.exp == nil {
-		p.exp = &backoff.ExponentialBackOff{
-			InitialInterval: cfg.BackoffMin, MaxInterval: cfg.BackoffMax, Multiplier: 1.5, RandomizationFactor: 0.5,
-		}
-		p.exp.Reset()
+		p.exp = &backoff{least: cfg.BackoffMin, most: cfg.BackoffMax, factor: 1.5, jitter: 0.5}
 	}
-	d := p.exp.NextBackOff()
+	d := p.exp.next()
 	if act == waitFor && a.Code == wire.Busy {
 		// The node's own wish, spread so that those it turned away do not come back together.
 		asked := min(time.Duration(min(a.Arg, 60_000))*time.Millisecond, maxBusyPause)

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 )
 
 // catchUpTest is a shard with a small log budget, whose third replica needs a snapshot.
@@ -28,7 +28,7 @@ func newCatchUpTest(t *testing.T) *catchUpTest {
 	c.start(c.late)
 	c.until("a snapshot is wanted", func() bool { return len(c.lead.ship.waiting()) == 1 })
 	c.req, c.lead.ship.queue = c.lead.ship.queue[0], nil
-	c.lead.filter(func(m *wire.RaftMessage) bool {
+	c.lead.filter(func(m *raftwire.RaftMessage) bool {
 		ents := m.Msg.Entries
 		if m.To != 3 || len(ents) == 0 {
 			return true

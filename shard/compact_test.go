@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -122,7 +123,7 @@ func TestAnActiveFollowerThatLagsIsFedFromTheLogWithinTheBudget(t *testing.T) {
 	c.everywhere(7, "k0", strings.Repeat("v", 450))
 	c.settled()
 	// It is alive and takes nothing in.
-	c.nodes[1].filter(func(m *wire.RaftMessage) bool { return m.To != 3 || len(m.Msg.Entries) == 0 })
+	c.nodes[1].filter(func(m *raftwire.RaftMessage) bool { return m.To != 3 || len(m.Msg.Entries) == 0 })
 	_, has, _ := c.nodes[3].log(7)
 	for range 3 {
 		c.fill(7, 3<<10)
@@ -244,7 +245,7 @@ func TestTheLogBehindAnInstalledSnapshotIsKept(t *testing.T) {
 		c.settled()
 	}
 	c.start(late)
-	late.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.Msg.Reject })
+	late.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.Msg.Reject })
 	c.until("a snapshot", func() bool { return counted(t, late.store.metrics.installed) > 0 })
 	applied := late.store.replicas.lookup(7).applied.Load()
 	for range 6 {

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -21,7 +22,7 @@ import (
 // Sender carries raft messages to another store. Send never blocks and may drop messages. It does not keep msgs after
 // the call, but may keep the entries in them.
 type Sender interface {
-	Send(to base.StoreID, msgs []wire.RaftMessage)
+	Send(to base.StoreID, msgs []raftwire.RaftMessage)
 }
 
 // Waiter takes the outcome of a request. Complete is called exactly once for each request, by a worker, or within Write

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -87,7 +88,7 @@ func TestGroupsOfALostStoreElectInBoundedBatches(t *testing.T) {
 	most := 0
 	c.each(func(n *testNode) {
 		campaigns[n.id] = map[base.ShardID]bool{}
-		n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+		n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				if msgs[i].Msg.Type == raftpb.MsgPreVote {
 					campaigns[n.id][msgs[i].Shard] = true
@@ -138,7 +139,7 @@ func TestCandidatesThatStandTogetherHaveALeaderSoon(t *testing.T) {
 	c, ids := manyShards(t, 60)
 	rest := []*testNode{c.nodes[2], c.nodes[3]}
 	for _, n := range rest {
-		n.filter(func(*wire.RaftMessage) bool { return false })
+		n.filter(func(*raftwire.RaftMessage) bool { return false })
 	}
 	c.crash(c.nodes[1], 100)
 	c.until("both stand in every group", func() bool {
@@ -150,7 +151,7 @@ func TestCandidatesThatStandTogetherHaveALeaderSoon(t *testing.T) {
 		})
 	})
 	for _, n := range rest {
-		n.filter(func(*wire.RaftMessage) bool { return true })
+		n.filter(func(*raftwire.RaftMessage) bool { return true })
 	}
 	led := func(id base.ShardID) bool { return c.leader(id) != nil }
 	for ticks := 0; ; ticks++ {
@@ -178,7 +179,7 @@ func TestARestartOfAllStoresElectsWithoutAStorm(t *testing.T) {
 			t.Errorf("%d replicas of %s sleep", got, n.id)
 		}
 	})
-	campaigns := c.count(func(m *wire.RaftMessage) bool {
+	campaigns := c.count(func(m *raftwire.RaftMessage) bool {
 		return m.Msg.Type == raftpb.MsgVote && m.To == 1 || m.From == 1 && m.Msg.Type == raftpb.MsgVote && m.To == 2
 	})
 	ticks := 0
@@ -224,7 +225,7 @@ func TestAVoterThatHasToRefuseACandidateGoesNext(t *testing.T) {
 		n := c.nodes[id]
 		c.start(n)
 		n.store.workers[0].queue.wakeBatch = batch
-		n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+		n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				if m := &msgs[i]; m.Msg.Type == raftpb.MsgPreVote {
 					if _, ok := asked[m.Shard]; !ok {
@@ -272,7 +273,7 @@ func TestAStartedStoreVotesOnlyOnceItsOldLeaseGrantsAreOver(t *testing.T) {
 	}
 	term := c.termOf(two, 7)
 	said := 0
-	two.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	two.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for _, m := range msgs {
 			switch m.Msg.Type {
 			case raftpb.MsgVoteResp, raftpb.MsgPreVoteResp, raftpb.MsgVote, raftpb.MsgPreVote:
@@ -293,7 +294,7 @@ func TestAStartedStoreVotesOnlyOnceItsOldLeaseGrantsAreOver(t *testing.T) {
 			{Type: raftpb.MsgPreVote, Term: term + 1, Index: 1000, LogTerm: term},
 			{Type: raftpb.MsgVote, Term: term + 1, Index: 1000, LogTerm: term},
 		} {
-			two.store.Step([]wire.RaftMessage{msgBetween(7, 3, 2, m)})
+			two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, m)})
 			c.drain()
 		}
 	}
@@ -438,7 +439,7 @@ func replacedOn3(t *testing.T) (c *cluster, lead *testNode, old, next *replica) 
 	t.Helper()
 	c, lead = liveShard(t, small)
 	three := c.nodes[3]
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
 	old = three.store.replicas.lookup(7)
 	c.outgrow(7, "k", three)
 	lead.filter(nil)
@@ -455,7 +456,7 @@ func replacedOn3(t *testing.T) (c *cluster, lead *testNode, old, next *replica) 
 	if old.activeGrant(three.Boot()) == nil {
 		t.Fatal("the old replica has promised nothing")
 	}
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 3 })
 	return c, lead, old, next
 }
 
@@ -470,7 +471,7 @@ func TestASnapshotKeepsThePromiseOfTheReplicaItReplaces(t *testing.T) {
 		t.Fatalf("promised %+v, before %+v", p, old.grant.Load())
 	}
 	granted := 0
-	three.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	three.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if m := &msgs[i].Msg; m.Type == raftpb.MsgPreVoteResp && !m.Reject {
 				granted++
@@ -505,7 +506,7 @@ func TestAReleaseThatOvertakesTheLeadersLastWordsStands(t *testing.T) {
 	if r.grant.Load() != nil {
 		t.Fatal("the promise stays")
 	}
-	two.store.Step([]wire.RaftMessage{msgBetween(7, 1, 2, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
+	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 2, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	c.drain()
 	if p := r.grant.Load(); p != nil {
 		t.Fatalf("promised again to a leader that gave up: %+v", p)
@@ -514,7 +515,7 @@ func TestAReleaseThatOvertakesTheLeadersLastWordsStands(t *testing.T) {
 
 // asks hands a replica of shard 7 another store's question for a pre-vote in the next term.
 func (n *testNode) asks(from base.StoreID, logTerm, index uint64) {
-	n.store.Step([]wire.RaftMessage{msgBetween(7, from, n.id, raftpb.Message{
+	n.store.Step([]raftwire.RaftMessage{msgBetween(7, from, n.id, raftpb.Message{
 		Type: raftpb.MsgPreVote, Term: n.store.replicas.lookup(7).worker.term + 1, LogTerm: logTerm, Index: index,
 	})})
 	n.passes()
@@ -525,7 +526,7 @@ func queuedElection(t *testing.T) (c *cluster, two *testNode) {
 	t.Helper()
 	c, lead := liveShard(t, nil)
 	two = c.nodes[2]
-	c.nodes[3].filter(func(*wire.RaftMessage) bool { return false })
+	c.nodes[3].filter(func(*raftwire.RaftMessage) bool { return false })
 	c.crash(lead, 100)
 	c.until("store 2 waits for its turn", func() bool { return two.store.replicas.lookup(7).worker.election.queued })
 	if rank, ok := two.store.workerOf(7).queue.rank(two.store.replicas.lookup(7), 1); !ok || rank != 1 {
@@ -560,11 +561,11 @@ func TestACandidateThatCannotWinHoldsNobodyUp(t *testing.T) {
 	if rank, ok := three.store.workerOf(7).queue.rank(three.store.replicas.lookup(7), 1); !ok || rank != 0 {
 		t.Fatalf("turn %d (%t)", rank, ok)
 	}
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
 	c.put(7, "a", "2")
 	c.crash(lead, 100)
 	asked := 0
-	three.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+	three.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if to == 2 && msgs[i].Msg.Type == raftpb.MsgPreVote {
 				asked++
@@ -618,7 +619,7 @@ func TestWhoLetsACandidateEndItsPromiseStandsIfThatOneLoses(t *testing.T) {
 	two := c.nodes[2]
 	r := two.store.replicas.lookup(7)
 	for _, id := range []base.StoreID{1, 3} {
-		c.nodes[id].filter(func(*wire.RaftMessage) bool { return false })
+		c.nodes[id].filter(func(*raftwire.RaftMessage) bool { return false })
 	}
 	c.clock.now.Add(int64(testPromise + time.Millisecond))
 	two.asks(3, 1, 1)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -101,7 +102,7 @@ func TestAPassThatWaitsHoldsUpNoLaterRows(t *testing.T) {
 	if c.leader(8) != n {
 		t.Fatal("the shards have different leaders")
 	}
-	n.filter(func(m *wire.RaftMessage) bool {
+	n.filter(func(m *raftwire.RaftMessage) bool {
 		proposed = proposed || m.Shard == 7 && len(m.Msg.Entries) > 0
 		return m.Shard != 7
 	})

@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -118,7 +119,7 @@ func TestForgottenAcknowledgementsAreNotCounted(t *testing.T) {
 	c.everywhere(7, "c", "x")
 	st, _ := lead.store.Status(7)
 	// Its heartbeats would tell the follower of a commit that it lacks: here the append comes first.
-	lead.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgHeartbeat })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgHeartbeat })
 	c.restore(follower, disk)
 	c.write(lead, op(wire.OpPut, 7, "d", "y"), newAnswers(t), 0)
 	c.until("the leader has noticed", func() bool { return len(told) > 0 })
@@ -164,7 +165,7 @@ func TestAFollowerThatHasForgottenWritesElectsNobodyWithoutThem(t *testing.T) {
 	c.net.Isolate(third.id)
 	c.put(7, "c", "x")
 	c.until("the follower has it", func() bool { v, _ := c.local(follower, 7, "c"); return v == "x" })
-	lead.filter(func(m *wire.RaftMessage) bool { return noticed.Load() || m.Msg.Type != raftpb.MsgHeartbeat })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return noticed.Load() || m.Msg.Type != raftpb.MsgHeartbeat })
 	c.restore(follower, disk)
 	c.write(lead, op(wire.OpPut, 7, "d", "y"), newAnswers(t), 0)
 	c.until("the leader has noticed", noticed.Load) // nobody is asked to look, and the leader is cut off from the third one
@@ -185,7 +186,7 @@ func TestAFollowerThatHasForgottenWritesElectsNobodyWithoutThem(t *testing.T) {
 // deafSender sends nothing: the store is alone.
 type deafSender struct{}
 
-func (deafSender) Send(base.StoreID, []wire.RaftMessage) {}
+func (deafSender) Send(base.StoreID, []raftwire.RaftMessage) {}
 
 // TestAStoreStartsWithoutTheReplicasWhoseLogsAreDamaged, and so again at the next start: what they have promised is lost.
 func TestAStoreStartsWithoutTheReplicasWhoseLogsAreDamaged(t *testing.T) {

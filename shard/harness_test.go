@@ -16,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/transport/simnet"
@@ -175,17 +176,17 @@ func (n *testNode) Wall() time.Time { return n.c.clock.Wall() }
 type lateSender struct {
 	from *testNode
 	to   Sender
-	tap  func(to base.StoreID, msgs []wire.RaftMessage)
-	pass func(m *wire.RaftMessage) bool // nil: all
+	tap  func(to base.StoreID, msgs []raftwire.RaftMessage)
+	pass func(m *raftwire.RaftMessage) bool // nil: all
 }
 
-func (l *lateSender) Send(to base.StoreID, msgs []wire.RaftMessage) {
+func (l *lateSender) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	l.checkLeases(msgs)
 	if l.tap != nil {
 		l.tap(to, msgs)
 	}
 	if l.pass != nil {
-		var kept []wire.RaftMessage
+		var kept []raftwire.RaftMessage
 		for _, m := range msgs {
 			if l.pass(&m) { // it may have changed it
 				kept = append(kept, m)
@@ -197,9 +198,9 @@ func (l *lateSender) Send(to base.StoreID, msgs []wire.RaftMessage) {
 }
 
 // filter drops what the store sends unless f says otherwise; nil passes everything.
-func (n *testNode) filter(f func(m *wire.RaftMessage) bool) { n.sender.(*lateSender).pass = f }
+func (n *testNode) filter(f func(m *raftwire.RaftMessage) bool) { n.sender.(*lateSender).pass = f }
 
-func (n *testNode) tap(f func(to base.StoreID, msgs []wire.RaftMessage)) {
+func (n *testNode) tap(f func(to base.StoreID, msgs []raftwire.RaftMessage)) {
 	n.sender.(*lateSender).tap = f
 }
 
@@ -605,7 +606,7 @@ func (c *cluster) newMonitor(n *testNode) *liveness.Monitor {
 }
 
 // checkLeases is rule V4: nothing of a later term, and no order to campaign, leaves a store that still holds a lease.
-func (l *lateSender) checkLeases(msgs []wire.RaftMessage) {
+func (l *lateSender) checkLeases(msgs []raftwire.RaftMessage) {
 	if l.from == nil || !l.from.c.live {
 		return
 	}

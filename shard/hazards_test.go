@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -23,7 +24,7 @@ func forge(shard base.ShardID, from base.StoreID, to *testNode, m raftpb.Message
 	a, _ := d.ReplicaOn(from)
 	b, _ := d.ReplicaOn(to.id)
 	m.From, m.To = uint64(a.Replica), uint64(b.Replica)
-	to.store.Step([]wire.RaftMessage{{
+	to.store.Step([]raftwire.RaftMessage{{
 		Shard: shard, From: a.Replica, To: b.Replica, FromStore: from, ToStore: to.id, Msg: m,
 	}})
 }
@@ -97,7 +98,7 @@ func TestWhatOnePassSendsIsBounded(t *testing.T) {
 	c.until("writes", func() bool { return a.missing() == 0 })
 	most, total := 0, 0
 	for _, id := range []base.StoreID{1, 2} {
-		c.nodes[id].tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+		c.nodes[id].tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			n := 0
 			for i := range msgs {
 				for _, e := range msgs[i].Msg.Entries {

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -137,7 +138,7 @@ func TestAHoldWaitsForNoFollowerThatLagsAndWakesNobody(t *testing.T) {
 	if release(); len(at) != 1 || len(got) != 3 || err != nil || !c.asleep(7) {
 		t.Errorf("%v pinned on %v, confirmed: %v, asleep: %t", at, got, err, c.asleep(7))
 	}
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
 	c.put(7, "a", "1")
 	at, _ = c.holdAll(lead)
 	if got := c.pinning(at); !slices.Equal(got, []base.StoreID{1, 2}) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -22,7 +23,7 @@ const messageOverhead = 256
 // Step takes messages from other stores. It drops messages that this store must not act on; raft repeats those that
 // matter. The data of the entries may be retained. Messages for a shard without a replica here are dropped too, but
 // some of them make the store create an uninitialised replica.
-func (s *Store) Step(msgs []wire.RaftMessage) {
+func (s *Store) Step(msgs []raftwire.RaftMessage) {
 	scratch := keyScratch.Get().(*[]uint64)
 	keys := (*scratch)[:0]
 	s.replicas.RLock()
@@ -53,7 +54,7 @@ func (s *Store) Step(msgs []wire.RaftMessage) {
 
 // refuse returns why a message must not reach this replica: it is meant for another replica, or its sender has no right
 // to send it. It returns an empty string if the message is fine.
-func (r *replica) refuse(m *wire.RaftMessage) string {
+func (r *replica) refuse(m *raftwire.RaftMessage) string {
 	switch {
 	case m.To != r.id || m.ToStore != r.store.cfg.Store:
 		if m.To > r.id && m.ToStore == r.store.cfg.Store && creates(m.Msg.Type) {
@@ -63,7 +64,7 @@ func (r *replica) refuse(m *wire.RaftMessage) string {
 		return "other-replica" // meant for an earlier or later replica of the shard on this store
 	case m.Msg.To != uint64(m.To) || m.Msg.From != uint64(m.From) || m.From == 0 || m.From == r.id:
 		return "address"
-	case !wire.Sendable(m.Msg.Type):
+	case !raftwire.Sendable(m.Msg.Type):
 		return "type"
 	case m.Msg.Term == 0:
 		return "term" // raft takes it for a message of its own and checks no term; no replica ever sends one
@@ -108,7 +109,7 @@ func messageBytes(m *raftpb.Message) int64 {
 }
 
 // push adds a message to the inbox, unless the inbox is full.
-func (in *inbox) push(s *Store, m *wire.RaftMessage) bool {
+func (in *inbox) push(s *Store, m *raftwire.RaftMessage) bool {
 	size := messageBytes(&m.Msg)
 	in.Lock()
 	defer in.Unlock()

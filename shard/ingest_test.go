@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -145,7 +146,9 @@ func TestAnIngestionCommitsOnlyOnceAQuorumHasTheTables(t *testing.T) {
 
 func TestAllReplicasMayCrashBeforeTheyApplyAnIngestion(t *testing.T) {
 	c := newIngestTest(t, 1, 2, 3)
-	c.each(func(n *testNode) { n.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp }) })
+	c.each(func(n *testNode) {
+		n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
+	})
 	c.propose(c.cmd)
 	c.settle() // all logs have the entry, and nobody knows
 	for _, id := range c.ids() {
@@ -163,7 +166,9 @@ func TestAllReplicasMayCrashBeforeTheyApplyAnIngestion(t *testing.T) {
 
 func TestAReplicaThatLosesItsTablesStopsAlone(t *testing.T) {
 	c := newIngestTest(t, 1, 2, 3)
-	c.each(func(n *testNode) { n.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp }) })
+	c.each(func(n *testNode) {
+		n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
+	})
 	c.propose(c.cmd)
 	c.settle()
 	if err := c.nodes[3].store.engine.DropTables(func(engine.TableSet) bool { return true }); err != nil {

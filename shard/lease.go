@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/tracker"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard/liveness"
 )
 
@@ -485,7 +485,7 @@ func (w *worker) grantLease(r *replica, m *inMessage) {
 
 // leaseStamp returns the stamp of an answer to a leader: the epoch of the lease grant, if it was given to that leader.
 // It is computed when the message leaves, after the sync that the answer waits for.
-func (w *worker) leaseStamp(r *replica, m *raftpb.Message, to base.StoreID) (s wire.Stamp) {
+func (w *worker) leaseStamp(r *replica, m *raftpb.Message, to base.StoreID) (s raftwire.Stamp) {
 	if w.store.live == nil || m.Type != raftpb.MsgAppResp && m.Type != raftpb.MsgHeartbeatResp {
 		return s
 	}
@@ -497,7 +497,7 @@ func (w *worker) leaseStamp(r *replica, m *raftpb.Message, to base.StoreID) (s w
 	if st.Term != p.term {
 		return s // it has moved on within this step
 	}
-	return wire.Stamp{Epoch: p.epoch, Commit: st.Commit}
+	return raftwire.Stamp{Epoch: p.epoch, Commit: st.Commit}
 }
 
 // inheritGrant takes over the lease grant of the replica object whose place this one takes. The worker calls it after

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -68,7 +69,7 @@ func TestNoMessageLeavesBeforeItsTermIsOnDisk(t *testing.T) {
 	c.crash(n, 100)
 	c.start(n)
 	term := n.store.replicas.lookup(7).worker.term
-	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if m := msgs[i].Msg; m.Term > term && m.Type != raftpb.MsgPreVote {
 				t.Errorf("%s of term %d left with %d entries, term %d is on disk", m.Type, m.Term, len(m.Entries), term)
@@ -162,7 +163,7 @@ func TestAnAnswerCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 	a := newAnswers(t)
 	c.write(lead, op(wire.OpPut, 7, "b", "1"), a, time.Hour)
 	c.drain() // the entry stands in the log of store 2, whose sync hangs
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 2 })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 2 })
 	lead.mute = true
 	for range 12 {
 		c.tickDraining(two)
@@ -176,7 +177,7 @@ func TestAnAnswerCarriesTheEpochInWhichItsMessageWasTaken(t *testing.T) {
 		t.Fatalf("epochs %d and %d: want a new one", old, now)
 	}
 	answers := 0
-	two.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	two.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if m := &msgs[i]; m.Msg.Type == raftpb.MsgAppResp && m.ToStore == 1 {
 				answers++
@@ -247,7 +248,7 @@ func TestAReplicaAsksForNoVotesWhileItsStoreKeepsQuiet(t *testing.T) {
 			c.stop(c.nodes[1])
 			c.stop(c.nodes[2])
 			w, r := three.on()
-			three.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+			three.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 				for i := range msgs {
 					if ty := msgs[i].Msg.Type; ty == raftpb.MsgPreVote || ty == raftpb.MsgVote {
 						t.Errorf("it asks for votes %s before it may vote", three.live.QuietUntil()-three.Boot())
@@ -256,7 +257,7 @@ func TestAReplicaAsksForNoVotesWhileItsStoreKeepsQuiet(t *testing.T) {
 			})
 			c.settle()
 			if hears { // it waits for no turn any more, and goes by raft's own clock
-				three.store.Step([]wire.RaftMessage{msgBetween(7, 2, 3, raftpb.Message{Type: raftpb.MsgAppResp, Term: later})})
+				three.store.Step([]raftwire.RaftMessage{msgBetween(7, 2, 3, raftpb.Message{Type: raftpb.MsgAppResp, Term: later})})
 				c.settle()
 			}
 			w.wake(r)
@@ -277,7 +278,7 @@ func TestALateHeartbeatOfAnEarlierLeaderMovesNoPromise(t *testing.T) {
 	three := c.nodes[3]
 	_, r := three.on()
 	c.until("a promise", func() bool { p := r.activeGrant(three.Boot()); return p != nil && p.store == 2 })
-	three.store.Step([]wire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
+	three.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	three.passes()
 	if p := r.activeGrant(three.Boot()); p == nil || p.store != 2 {
 		t.Errorf("promised %+v", p)
@@ -334,7 +335,7 @@ func TestFollowersRenewAPromiseThatNamesAnEarlierEpochOrTerm(t *testing.T) {
 	} {
 		r.grant.Store(&old)
 		w.queue.addElection(r, 1)
-		two.store.Step([]wire.RaftMessage{msgBetween(7, 1, 2, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: c.termOf(lead, 7)})})
+		two.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 2, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: c.termOf(lead, 7)})})
 		two.passes()
 		if p := r.grant.Load(); p == nil || *p != good {
 			t.Errorf("an earlier %s: promised %+v, want %+v", what, p, good)
@@ -371,7 +372,7 @@ func TestALeaseFollowsTheConfigurationAtOnce(t *testing.T) {
 func TestTheSecondTransferLooksForAnotherTarget(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	orders := map[base.StoreID]int{}
-	lead.filter(func(m *wire.RaftMessage) bool {
+	lead.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type != raftpb.MsgTimeoutNow {
 			return true
 		}

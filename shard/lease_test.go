@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -67,9 +68,9 @@ func liveShard(t *testing.T, tune func(*Config)) (c *cluster, lead *testNode) {
 }
 
 // msgBetween is one from the replica on a store to that on another.
-func msgBetween(shard base.ShardID, from, to base.StoreID, m raftpb.Message) wire.RaftMessage {
+func msgBetween(shard base.ShardID, from, to base.StoreID, m raftpb.Message) raftwire.RaftMessage {
 	m.From, m.To = uint64(from), uint64(to)
-	return wire.RaftMessage{
+	return raftwire.RaftMessage{
 		Shard: shard, From: base.ReplicaID(from), To: base.ReplicaID(to), FromStore: from, ToStore: to, Msg: m,
 	}
 }
@@ -81,7 +82,7 @@ func (c *cluster) termOf(n *testNode, shard base.ShardID) uint64 {
 func TestALeaderWithALeaseReadsAloneAndAtOnce(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	sent := 0
-	lead.tap(func(_ base.StoreID, msgs []wire.RaftMessage) { sent += len(msgs) })
+	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) { sent += len(msgs) })
 	c.mustReadNow(lead, 7, "a", "1")
 	if a, ok := c.readNow(lead, 7, "absent"); !ok || a.Code != wire.NotFound {
 		t.Fatalf("absent: %t %s", ok, a.Code)
@@ -109,7 +110,7 @@ func TestAFollowerIgnoresVotesWhileItsLeaseGrantIsActive(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	two := c.nodes[2]
 	granted := 0
-	two.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	two.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for _, m := range msgs {
 			if (m.Msg.Type == raftpb.MsgVoteResp || m.Msg.Type == raftpb.MsgPreVoteResp) && !m.Msg.Reject {
 				granted++
@@ -118,13 +119,13 @@ func TestAFollowerIgnoresVotesWhileItsLeaseGrantIsActive(t *testing.T) {
 	})
 	term := c.termOf(two, 7)
 	// A delayed answer of a higher term: raft takes the term and forgets its leader.
-	two.store.Step([]wire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 3})})
+	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 3})})
 	two.passes()
 	if st := two.store.replicas.lookup(7).worker.rn.BasicStatus(); st.Lead != 0 || st.Term != term+3 {
 		t.Fatalf("leader %d in term %d", st.Lead, st.Term)
 	}
 	for _, typ := range []raftpb.MessageType{raftpb.MsgPreVote, raftpb.MsgVote} {
-		two.store.Step([]wire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{
+		two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{
 			Type: typ, Term: term + 4, Index: 1000, LogTerm: term + 3,
 		})})
 		two.passes()
@@ -145,7 +146,7 @@ func TestAFollowerIgnoresVotesWhileItsLeaseGrantIsActive(t *testing.T) {
 func TestFollowersOfASupportedStoreNeverCampaign(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	term := c.termOf(lead, 7)
-	lead.filter(func(m *wire.RaftMessage) bool { return false })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return false })
 	lead.paused = true // its raft group, that is: it would step down
 	for range 50 {
 		c.clock.now.Add(int64(100 * time.Millisecond))
@@ -170,7 +171,7 @@ func TestAnAnswerGivenUnderAnEarlierEpochDoesNotCount(t *testing.T) {
 	old := map[base.StoreID]uint64{}
 	for _, id := range []base.StoreID{2, 3} {
 		old[id] = lead.live.Held(id).Epoch
-		c.nodes[id].filter(func(m *wire.RaftMessage) bool { return false }) // no answers, no votes
+		c.nodes[id].filter(func(m *raftwire.RaftMessage) bool { return false }) // no answers, no votes
 	}
 	lead.mute = true
 	c.until("support lapses", func() bool {
@@ -205,7 +206,7 @@ func TestAFollowerWithoutTheTermsFirstEntryDoesNotCount(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	// The next leader's appends get no answers; its heartbeats do, with stamps.
 	for _, id := range []base.StoreID{1, 3} {
-		c.nodes[id].filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.ToStore != 2 })
+		c.nodes[id].filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.ToStore != 2 })
 	}
 	two := c.nodes[2]
 	_ = c.transfer(lead, 7, 2)
@@ -276,7 +277,7 @@ func TestATransferEndsTheLeaseOfTheTerm(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	term := c.termOf(lead, 7)
 	orders := 0
-	lead.filter(func(m *wire.RaftMessage) bool { // what leaves with a lease is checked on the way here
+	lead.filter(func(m *raftwire.RaftMessage) bool { // what leaves with a lease is checked on the way here
 		if m.Msg.Type == raftpb.MsgTimeoutNow {
 			orders++
 			return orders > 1 // the first one is lost
@@ -310,7 +311,7 @@ func TestATransferEndsTheLeaseOfTheTerm(t *testing.T) {
 func TestALeaderThatCannotHandOverFreesItsFollowers(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	term := c.termOf(lead, 7)
-	lead.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgTimeoutNow })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgTimeoutNow })
 	_ = c.transfer(lead, 7, 2)
 	ticks := 0
 	for c.settle(); lead.store.replicas.lookup(7).worker.leads; ticks++ {
@@ -476,7 +477,7 @@ func TestAReleasedFollowerFirstWaitsForTheNextLeader(t *testing.T) {
 	if st := r.worker.rn.BasicStatus(); st.RaftState != raft.StateFollower || !r.worker.election.queued {
 		t.Fatalf("%s at once", st.RaftState)
 	}
-	three.filter(func(*wire.RaftMessage) bool { return false })
+	three.filter(func(*raftwire.RaftMessage) bool { return false })
 	ticks := 0
 	for ; r.worker.rn.BasicStatus().RaftState == raft.StateFollower; ticks++ {
 		if ticks > 3*rankTicks {
@@ -496,7 +497,7 @@ func TestAReleasedFollowerFirstWaitsForTheNextLeader(t *testing.T) {
 func TestAFollowerThatIgnoresACandidateAsksAboutItsLeader(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	term, three := c.termOf(lead, 7), c.nodes[3]
-	three.filter(func(*wire.RaftMessage) bool { return false }) // nobody can be elected meanwhile
+	three.filter(func(*raftwire.RaftMessage) bool { return false }) // nobody can be elected meanwhile
 	lead.store.faults.fault(lead.store.replicas.lookup(7), "as by a damaged disk", nil)
 	lead.store.pool.Enqueue(7)
 	lead.faults = nil
@@ -504,7 +505,7 @@ func TestAFollowerThatIgnoresACandidateAsksAboutItsLeader(t *testing.T) {
 	for range 2 * election {
 		c.tick()
 	}
-	three.store.Step([]wire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
+	three.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	three.passes()
 	if three.store.replicas.lookup(7).activeGrant(three.Boot()) == nil {
 		t.Fatal("the late heartbeat has got no lease grant")
@@ -528,12 +529,12 @@ func TestALateAppendOfALeaderThatGaveUpStopsNoElection(t *testing.T) {
 	r, term := three.store.replicas.lookup(7), c.termOf(three, 7)
 	three.store.OnReleased(1, []liveness.Group{{Shard: 7, Term: term}})
 	three.passes()
-	three.store.Step([]wire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
+	three.store.Step([]raftwire.RaftMessage{msgBetween(7, 1, 3, raftpb.Message{Type: raftpb.MsgHeartbeat, Term: term})})
 	three.passes()
 	if r.grant.Load() != nil || !r.worker.election.queued {
 		t.Fatalf("promise %v, queued %t", r.grant.Load(), r.worker.election.queued)
 	}
-	three.filter(func(*wire.RaftMessage) bool { return false })
+	three.filter(func(*raftwire.RaftMessage) bool { return false })
 	for ticks := 0; r.worker.rn.BasicStatus().RaftState == raft.StateFollower; ticks++ {
 		if ticks > 3*rankTicks {
 			t.Fatal("it does not stand in its turn")
@@ -667,8 +668,8 @@ func TestOnlyStampsOfTheTermCountAndNoneReplacesALaterOne(t *testing.T) {
 		"an earlier commit index":          {term, was.epoch, was.commit - 1},
 	} {
 		m := msgBetween(7, 3, 1, raftpb.Message{Type: raftpb.MsgHeartbeatResp, Term: tc.term})
-		m.Stamp = wire.Stamp{Epoch: tc.epoch, Commit: tc.commit}
-		lead.store.Step([]wire.RaftMessage{m})
+		m.Stamp = raftwire.Stamp{Epoch: tc.epoch, Commit: tc.commit}
+		lead.store.Step([]raftwire.RaftMessage{m})
 		lead.passes()
 		if got := r.worker.leading.stampOf(3); got.epoch != was.epoch || got.commit != was.commit {
 			t.Fatalf("%s: %+v, was %+v", what, got, was)
@@ -702,7 +703,7 @@ func TestALeaseStampGoesToTheLeaderOfItsTermAlone(t *testing.T) {
 		}
 	}
 	// What was to be said in the old term is no promise once raft has moved on.
-	two.store.Step([]wire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 1})})
+	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 1})})
 	two.passes()
 	if got := stamp(1, good); got != 0 || r.grant.Load() != p {
 		t.Errorf("stamp of %x in term %d", got, c.termOf(two, 7))
@@ -814,7 +815,7 @@ func TestALeaderOnAQuietStoreSendsAgainWhatWasLost(t *testing.T) {
 		t.Fatal("it does not lead, or need not keep quiet")
 	}
 	lost := 0
-	two.filter(func(m *wire.RaftMessage) bool {
+	two.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type == raftpb.MsgApp && lost < 3 {
 			lost++
 			return false
@@ -886,9 +887,9 @@ func TestACandidateChecksForALeaderBeforeItCampaigns(t *testing.T) {
 func TestACandidateThatNobodyAnswersAsksAgain(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	three := c.nodes[3]
-	c.nodes[2].filter(func(*wire.RaftMessage) bool { return false })
+	c.nodes[2].filter(func(*raftwire.RaftMessage) bool { return false })
 	asked := 0
-	three.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+	three.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if to == 2 && msgs[i].Msg.Type == raftpb.MsgPreVote {
 				asked++
@@ -910,8 +911,8 @@ func TestOfTwoCandidatesThatAreEqualOneYields(t *testing.T) {
 		c, lead := liveShard(t, nil)
 		n := c.nodes[id]
 		other := 5 - id
-		n.filter(func(*wire.RaftMessage) bool { return false })
-		c.nodes[other].filter(func(*wire.RaftMessage) bool { return false })
+		n.filter(func(*raftwire.RaftMessage) bool { return false })
+		c.nodes[other].filter(func(*raftwire.RaftMessage) bool { return false })
 		c.crash(lead, 100)
 		c.until("it stands", func() bool { return n.state() == raft.StatePreCandidate })
 		w, r := n.on()
@@ -953,14 +954,14 @@ func TestALeaderThatSleepsIsToldOfAHigherTermUntilItKnows(t *testing.T) {
 	c.untilAsleep(7)
 	two, term := c.nodes[2], c.termOf(lead, 7)
 	lost := 0
-	two.filter(func(m *wire.RaftMessage) bool {
+	two.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type == raftpb.MsgAppResp && m.Msg.Term > term && lost < 2 {
 			lost++
 			return false
 		}
 		return true
 	})
-	two.store.Step([]wire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 3})})
+	two.store.Step([]raftwire.RaftMessage{msgBetween(7, 3, 2, raftpb.Message{Type: raftpb.MsgAppResp, Term: term + 3})})
 	c.until("a leader that all follow", func() bool {
 		n := c.leader(7)
 		return n != nil && c.termOf(n, 7) > term+3

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -572,7 +573,7 @@ func (l *lifecycle) publishCreated(c *creation, st engine.ReplicaState) {
 	}
 	r.in.campaign = c.campaign
 	r.worker.predecessor = c.replaces
-	var inbox []wire.RaftMessage
+	var inbox []raftwire.RaftMessage
 	s.replicas.Lock()
 	stopped := s.replicas.stopped
 	if !stopped {

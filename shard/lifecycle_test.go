@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -69,39 +70,39 @@ func (c *cluster) inClones(n *testNode, f func(), check func(e *engine.Engine, s
 }
 
 // message is one raft message between stores.
-func message(t raftpb.MessageType, shard base.ShardID, from, to base.ReplicaID, fromStore, toStore base.StoreID, term uint64) wire.RaftMessage {
-	return wire.RaftMessage{
+func message(t raftpb.MessageType, shard base.ShardID, from, to base.ReplicaID, fromStore, toStore base.StoreID, term uint64) raftwire.RaftMessage {
+	return raftwire.RaftMessage{
 		Shard: shard, From: from, To: to, FromStore: fromStore, ToStore: toStore,
 		Msg: raftpb.Message{Type: t, From: uint64(from), To: uint64(to), Term: term},
 	}
 }
 
 // vote asks for one with a log that is ahead of everybody's.
-func vote(shard base.ShardID, from, to base.ReplicaID, fromStore, toStore base.StoreID, term uint64) wire.RaftMessage {
+func vote(shard base.ShardID, from, to base.ReplicaID, fromStore, toStore base.StoreID, term uint64) raftwire.RaftMessage {
 	m := message(raftpb.MsgVote, shard, from, to, fromStore, toStore, term)
 	m.Msg.Index, m.Msg.LogTerm = 1000, term-1
 	return m
 }
 
-func (c *cluster) step(n *testNode, msgs ...wire.RaftMessage) {
+func (c *cluster) step(n *testNode, msgs ...raftwire.RaftMessage) {
 	n.store.Step(msgs)
 	c.settle()
 }
 
 // sentBy collects what a store sends.
-func (n *testNode) sentBy() *[]wire.RaftMessage {
-	var out []wire.RaftMessage
-	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) { out = append(out, msgs...) })
+func (n *testNode) sentBy() *[]raftwire.RaftMessage {
+	var out []raftwire.RaftMessage
+	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) { out = append(out, msgs...) })
 	return &out
 }
 
 func TestAMessageCreatesAReplicaOnlyWhereItMay(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.nodes[1]
-	hb := func(to base.ReplicaID) wire.RaftMessage {
+	hb := func(to base.ReplicaID) raftwire.RaftMessage {
 		return message(raftpb.MsgHeartbeat, 9, 1, to, 2, 1, 6)
 	}
-	wrong := map[string]wire.RaftMessage{
+	wrong := map[string]raftwire.RaftMessage{
 		"an answer":            message(raftpb.MsgAppResp, 9, 1, 4, 2, 1, 6),
 		"an order":             message(raftpb.MsgTimeoutNow, 9, 1, 4, 2, 1, 6),
 		"for another store":    message(raftpb.MsgHeartbeat, 9, 1, 4, 2, 3, 6),
@@ -156,10 +157,10 @@ func TestAReplicaIsOnDiskBeforeItHearsItsFirstMessage(t *testing.T) {
 	n := c.nodes[1]
 	sent := n.sentBy()
 	release := c.holdSyncs(n)
-	n.store.Step([]wire.RaftMessage{vote(9, 1, 4, 2, 1, 6)})
+	n.store.Step([]raftwire.RaftMessage{vote(9, 1, 4, 2, 1, 6)})
 	for range 5 {
 		c.drain()
-		n.store.Step([]wire.RaftMessage{vote(9, 1, 4, 2, 1, 6)}) // it asks again and again
+		n.store.Step([]raftwire.RaftMessage{vote(9, 1, 4, 2, 1, 6)}) // it asks again and again
 	}
 	if n.store.replicas.lookup(9) != nil || len(*sent) > 0 {
 		t.Fatalf("answered before the mark was durable: %v", *sent)
@@ -302,7 +303,7 @@ func TestCreateOverAnUninitialisedReplicaKeepsItsVote(t *testing.T) {
 func TestCreationsByMessageAreBounded(t *testing.T) {
 	c := newCluster(t, 1, nil)
 	n := c.nodes[1]
-	var msgs []wire.RaftMessage
+	var msgs []raftwire.RaftMessage
 	for i := range maxNewcomers + 50 {
 		m := message(raftpb.MsgHeartbeat, shardID(100+i), 1, 4, 2, 1, 6)
 		msgs = append(msgs, m, m)
@@ -480,7 +481,7 @@ func TestMessagesForOtherReplicasOrFromStrangersAreDropped(t *testing.T) {
 	follower := c.nodes[c.leader(7).id%3+1]
 	r := follower.store.replicas.lookup(7)
 	lead := c.leader(7).id
-	good := wire.RaftMessage{
+	good := raftwire.RaftMessage{
 		Shard: 7, From: base.ReplicaID(lead), To: r.id, FromStore: lead, ToStore: follower.id,
 	}
 	good.Msg.From, good.Msg.To, good.Msg.Type = uint64(good.From), uint64(good.To), 8 // heartbeat
@@ -493,23 +494,23 @@ func TestMessagesForOtherReplicasOrFromStrangersAreDropped(t *testing.T) {
 	if why := r.refuse(&newer); why != "" {
 		t.Fatalf("a replica newer than our descriptor is refused: %s", why)
 	}
-	for what, change := range map[string]func(m *wire.RaftMessage){
-		"older replica here":   func(m *wire.RaftMessage) { m.To, m.Msg.To = m.To+1, m.Msg.To+1 },
-		"other store":          func(m *wire.RaftMessage) { m.ToStore++ },
-		"inner address":        func(m *wire.RaftMessage) { m.Msg.To++ },
-		"from another store":   func(m *wire.RaftMessage) { m.FromStore = 9 },
-		"from nobody":          func(m *wire.RaftMessage) { m.From, m.Msg.From = 0, 0 },
-		"from ourselves":       func(m *wire.RaftMessage) { m.From, m.Msg.From, m.FromStore = m.To, m.Msg.To, m.ToStore },
-		"snapshot":             func(m *wire.RaftMessage) { m.Msg.Type = 7 },
-		"proposal":             func(m *wire.RaftMessage) { m.Msg.Type = 2 },
-		"campaign":             func(m *wire.RaftMessage) { m.Msg.Type = 0 },
-		"forwarded read index": func(m *wire.RaftMessage) { m.Msg.Type = 15 },
-		"no term":              func(m *wire.RaftMessage) { m.Msg.Term = 0 },
-		"entries with a gap": func(m *wire.RaftMessage) {
+	for what, change := range map[string]func(m *raftwire.RaftMessage){
+		"older replica here":   func(m *raftwire.RaftMessage) { m.To, m.Msg.To = m.To+1, m.Msg.To+1 },
+		"other store":          func(m *raftwire.RaftMessage) { m.ToStore++ },
+		"inner address":        func(m *raftwire.RaftMessage) { m.Msg.To++ },
+		"from another store":   func(m *raftwire.RaftMessage) { m.FromStore = 9 },
+		"from nobody":          func(m *raftwire.RaftMessage) { m.From, m.Msg.From = 0, 0 },
+		"from ourselves":       func(m *raftwire.RaftMessage) { m.From, m.Msg.From, m.FromStore = m.To, m.Msg.To, m.ToStore },
+		"snapshot":             func(m *raftwire.RaftMessage) { m.Msg.Type = 7 },
+		"proposal":             func(m *raftwire.RaftMessage) { m.Msg.Type = 2 },
+		"campaign":             func(m *raftwire.RaftMessage) { m.Msg.Type = 0 },
+		"forwarded read index": func(m *raftwire.RaftMessage) { m.Msg.Type = 15 },
+		"no term":              func(m *raftwire.RaftMessage) { m.Msg.Term = 0 },
+		"entries with a gap": func(m *raftwire.RaftMessage) {
 			m.Msg.Type, m.Msg.Index = 3, 11
 			m.Msg.Entries = []raftpb.Entry{{Term: 6, Index: 12}, {Term: 6, Index: 14}}
 		},
-		"an entry of a later term": func(m *wire.RaftMessage) {
+		"an entry of a later term": func(m *raftwire.RaftMessage) {
 			m.Msg.Type, m.Msg.Index = 3, 11
 			m.Msg.Entries = []raftpb.Entry{{Term: 7, Index: 12}}
 		},
@@ -576,7 +577,7 @@ func TestAParkedReplicaHasNothingUnderWayAndTakesNothing(t *testing.T) {
 	}
 
 	term := r.worker.rn.BasicStatus().Term
-	lead.store.Step([]wire.RaftMessage{msgBetween(7, lead.id%3+1, lead.id, raftpb.Message{
+	lead.store.Step([]raftwire.RaftMessage{msgBetween(7, lead.id%3+1, lead.id, raftpb.Message{
 		Type: raftpb.MsgHeartbeat, Term: term + 1,
 	})})
 	c.settle()

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -333,7 +334,7 @@ func TestWaitingReadsOfAllGroupsShareOneBudget(t *testing.T) {
 	const limit = 40
 	c, lead := newBudgetCluster(t, 3, Limits{StoreReads: limit})
 	c.each(func(n *testNode) {
-		n.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgHeartbeatResp })
+		n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgHeartbeatResp })
 	})
 	a := newAnswers(t)
 	var reqs []uint64
@@ -467,7 +468,7 @@ func TestWhatIsOnItsWayToAFollowerIsBoundedInBytes(t *testing.T) {
 		t.Fatalf("a window of %d bytes does not show", window)
 	}
 	sent, most := map[uint64]uint64{}, uint64(0) // what is not acknowledged, by index
-	lead.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+	lead.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if to != slow.id || msgs[i].Msg.Type != raftpb.MsgApp {
 				continue
@@ -482,7 +483,7 @@ func TestWhatIsOnItsWayToAFollowerIsBoundedInBytes(t *testing.T) {
 			most = max(most, bytes)
 		}
 	})
-	slow.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	slow.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if m := &msgs[i].Msg; m.Type == raftpb.MsgAppResp {
 				for index := range sent {

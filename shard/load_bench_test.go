@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/loadstats"
 )
@@ -110,4 +111,4 @@ func BenchmarkCountedApply(b *testing.B) {
 
 type nobody struct{}
 
-func (nobody) Send(base.StoreID, []wire.RaftMessage) {}
+func (nobody) Send(base.StoreID, []raftwire.RaftMessage) {}

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -188,7 +189,7 @@ func TestALaggingLearnerIsNotPromoted(t *testing.T) {
 	c.create(learners(desc(7, "", "", 1, 2, 3), 3))
 	c.put(7, "a", "1")
 	lead := c.leader(7)
-	c.nodes[3].filter(func(m *wire.RaftMessage) bool { // hears and acknowledges nothing, and seems alive
+	c.nodes[3].filter(func(m *raftwire.RaftMessage) bool { // hears and acknowledges nothing, and seems alive
 		return m.Msg.Type != raftpb.MsgAppResp
 	})
 	a := newAnswers(t)
@@ -270,7 +271,7 @@ func TestAChangeOfALeaderThatIsCutOffIsAmbiguous(t *testing.T) {
 	// The acknowledgements are lost, then the leadership.
 	c.each(func(n *testNode) {
 		if n != old {
-			n.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
+			n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
 		}
 	})
 	ch := c.change(old, 7, 0, add(9))
@@ -522,7 +523,7 @@ func TestInAGroupOfTwoTheLeaderLeavesWhateverMessageIsLost(t *testing.T) {
 			c.settle()
 			seen := 0
 			c.each(func(n *testNode) {
-				n.filter(func(m *wire.RaftMessage) bool {
+				n.filter(func(m *raftwire.RaftMessage) bool {
 					if m.Msg.Type == lost {
 						seen++
 					}
@@ -549,7 +550,7 @@ func TestAPromotedLearnerThatDoesNotKnowItVotes(t *testing.T) {
 	c.leads(7, 1)
 	c.everywhere(7, "a", "1")
 	c.settle()
-	c.nodes[1].filter(func(m *wire.RaftMessage) bool { return m.To != 3 || len(m.Msg.Entries) == 0 })
+	c.nodes[1].filter(func(m *raftwire.RaftMessage) bool { return m.To != 3 || len(m.Msg.Entries) == 0 })
 	c.mustChange(7, promote(3))
 	c.until("the joint configuration is left", func() bool {
 		d, _ := c.nodes[2].store.Descriptor(7)
@@ -576,7 +577,7 @@ func TestALeaderThatIsNoVoterAnyMoreServesNobodyAndHandsOver(t *testing.T) {
 	c.put(7, "a", "1")
 	c.leads(7, 1)
 	n := c.nodes[1]
-	n.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgTimeoutNow }) // no transfer succeeds
+	n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgTimeoutNow }) // no transfer succeeds
 	if d := c.mustChange(7, demote(1)); shape(d) != "2 next 4: 1o 2v 3v" {
 		t.Fatalf("%s", d)
 	}
@@ -691,7 +692,7 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 	enter := confContext{confVer: 1, id: 1, ops: []confOp{{Demote, 1, 1}}}
 	leave := confContext{confVer: 2, id: 2}
 	term := r.lead.Load().term
-	m := wire.RaftMessage{
+	m := raftwire.RaftMessage{
 		Shard: 7, From: 1, To: 2, FromStore: 1, ToStore: 2,
 		Msg: raftpb.Message{
 			Type: raftpb.MsgApp, From: 1, To: 2, Term: term, Index: last, LogTerm: lastTerm, Commit: last + 1,
@@ -708,12 +709,12 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 		})
 	}
 	acked := false
-	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			acked = acked || msgs[i].Msg.Type == raftpb.MsgAppResp && msgs[i].Msg.Index == last+2
 		}
 	})
-	n.store.Step([]wire.RaftMessage{m})
+	n.store.Step([]raftwire.RaftMessage{m})
 	c.settle()
 	if !acked {
 		t.Fatal("the follower has not acknowledged the end of the change")
@@ -722,7 +723,7 @@ func TestACrashForgetsNoCommittedConfChange(t *testing.T) {
 	c.crash(n, 0)
 	n.hold = true
 	c.start(n)
-	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if typ := msgs[i].Msg.Type; typ == raftpb.MsgPreVote || typ == raftpb.MsgVote {
 				t.Fatalf("%s in a configuration that is known to be on its way out", typ)

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -24,10 +25,10 @@ type outbox struct {
 
 type destination struct {
 	store base.StoreID
-	msgs  []wire.RaftMessage
+	msgs  []raftwire.RaftMessage
 }
 
-func (o *outbox) add(to base.StoreID, m wire.RaftMessage) {
+func (o *outbox) add(to base.StoreID, m raftwire.RaftMessage) {
 	for i := range m.Msg.Entries {
 		o.bytes += len(m.Msg.Entries[i].Data)
 	}
@@ -37,7 +38,7 @@ func (o *outbox) add(to base.StoreID, m wire.RaftMessage) {
 			return
 		}
 	}
-	o.to = append(o.to, destination{store: to, msgs: []wire.RaftMessage{m}})
+	o.to = append(o.to, destination{store: to, msgs: []raftwire.RaftMessage{m}})
 }
 
 func (o *outbox) flush(s Sender) {
@@ -60,7 +61,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 		r.worker.sendSnapshot(r, m, w.now)
 		return
 	}
-	if !wire.Sendable(m.Type) {
+	if !raftwire.Sendable(m.Type) {
 		return
 	}
 	if len(r.worker.notices) > 0 && (m.Type == raftpb.MsgApp || m.Type == raftpb.MsgHeartbeat) {
@@ -76,7 +77,7 @@ func (o *outbox) send(r *replica, m *raftpb.Message) {
 		return // a full disk drops them; raft offers them again with each answer to a heartbeat
 	}
 	r.worker.compaction.noteIngestsSent(r, m.Entries)
-	o.add(store, wire.RaftMessage{
+	o.add(store, raftwire.RaftMessage{
 		Shard: r.shard, From: r.id, To: to, FromStore: w.store.cfg.Store, ToStore: store, Msg: *m,
 		Stamp: w.leaseStamp(r, m, store),
 	})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -21,7 +22,7 @@ const testNotice = 10 * time.Millisecond
 func noticing(t *testing.T, notice time.Duration) (c *cluster, lead *testNode, sent *[]raftpb.Message) {
 	c, lead = liveShard(t, func(cfg *Config) { cfg.CommitNotice = notice })
 	sent = &[]raftpb.Message{}
-	lead.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for _, m := range msgs {
 			if m.Shard == 7 && m.Msg.Type == raftpb.MsgApp {
 				*sent = append(*sent, m.Msg)

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -24,9 +25,9 @@ func (c *cluster) settleBut(stalled *testNode) {
 
 // holdMessages keeps what is sent to a store, until deliver is called.
 func (c *cluster) holdMessages(to *testNode) (deliver func()) {
-	var held []wire.RaftMessage
+	var held []raftwire.RaftMessage
 	c.each(func(n *testNode) {
-		n.filter(func(m *wire.RaftMessage) bool {
+		n.filter(func(m *raftwire.RaftMessage) bool {
 			if m.ToStore == to.id {
 				held = append(held, *m)
 			}
@@ -42,7 +43,7 @@ func (c *cluster) holdMessages(to *testNode) (deliver func()) {
 // record returns what a store sends from now on.
 func (n *testNode) record() *[]raftpb.Message {
 	var sent []raftpb.Message
-	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			sent = append(sent, msgs[i].Msg)
 		}
@@ -224,7 +225,7 @@ func TestALaterTermWaitsForTheSyncsOfTheGroup(t *testing.T) {
 	c.write(lead, op(wire.OpPut, 7, "a", "2"), newAnswers(t), 0)
 	c.settleBut(n)
 	term := r.worker.term
-	n.store.Step([]wire.RaftMessage{{
+	n.store.Step([]raftwire.RaftMessage{{
 		Shard: 7, From: 3, To: 2, FromStore: 3, ToStore: 2, Msg: raftpb.Message{Type: raftpb.MsgHeartbeat, From: 3, To: 2, Term: term + 1},
 	}})
 	c.settleBut(n)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/admission"
 )
@@ -67,7 +68,7 @@ func TestLowPriorityWritesYieldOnlyWhileAReplicaHasForegroundWrites(t *testing.T
 					cfg.Gate = clusterversion.NewGate(tc.version)
 				}
 			})
-			of7.filter(func(m *wire.RaftMessage) bool {
+			of7.filter(func(m *raftwire.RaftMessage) bool {
 				for _, e := range m.Msg.Entries {
 					if tc.version != 0 && len(e.Data) > 0 && wire.HintOf(e.Data) != wire.HintNone {
 						t.Error("an entry has a hint that older nodes would reject")

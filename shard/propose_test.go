@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -39,7 +40,7 @@ func TestOnePassMakesOneCommitAndOneFramePerPeer(t *testing.T) {
 	n := c.nodes[1]
 	frames := map[base.StoreID]int{}
 	entries := 0
-	n.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		frames[to]++
 		for i := range msgs {
 			entries += len(msgs[i].Msg.Entries)
@@ -82,7 +83,7 @@ func TestALargeQueueIsCutIntoEntriesOfBoundedSize(t *testing.T) {
 	c.create(desc(7, "", "", 1, 2, 3))
 	n := c.leader(7)
 	largest, count := 0, 0
-	n.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			for _, e := range msgs[i].Msg.Entries {
 				largest = max(largest, len(e.Data))

@@ -14,7 +14,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/tracker"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/shard/sched"
 )
@@ -76,10 +76,10 @@ func (c *cluster) untilAsleep(shard base.ShardID) {
 }
 
 // count counts what all stores send.
-func (c *cluster) count(f func(m *wire.RaftMessage) bool) *int {
+func (c *cluster) count(f func(m *raftwire.RaftMessage) bool) *int {
 	n := new(int)
 	c.eachStore(func(node *testNode) {
-		node.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+		node.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				if f(&msgs[i]) {
 					*n++
@@ -90,7 +90,7 @@ func (c *cluster) count(f func(m *wire.RaftMessage) bool) *int {
 	return n
 }
 
-func anyMessage(*wire.RaftMessage) bool { return true }
+func anyMessage(*raftwire.RaftMessage) bool { return true }
 
 // A cached entry keeps the whole frame that it came in, with entries of other shards.
 func TestAGroupThatSleepsKeepsNoEntriesInMemory(t *testing.T) {
@@ -212,7 +212,7 @@ func TestAFollowerThatWasCutOffIsFedWhenItsSupportReturns(t *testing.T) {
 // Rule V9.
 func TestAFollowerThatLivesAndLagsKeepsItsLeaderAwake(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != 3 || m.Msg.Type != raftpb.MsgApp })
 	c.put(7, "a", "2")
 	for range 60 {
 		c.tick()
@@ -229,7 +229,7 @@ func TestAFollowerThatLivesAndLagsKeepsItsLeaderAwake(t *testing.T) {
 func TestALostAppendIsSentAgainBeforeTheGroupQuiesces(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	lost := 0
-	lead.filter(func(m *wire.RaftMessage) bool {
+	lead.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type == raftpb.MsgApp && lost < 3 {
 			lost++
 			return false
@@ -263,10 +263,10 @@ func TestAllKnowWhatIsCommittedWhenTheyQuiesce(t *testing.T) {
 func TestAnIgnoredVoteWakesTheLeader(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	c.untilAsleep(7)
-	beats := c.count(func(m *wire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat })
+	beats := c.count(func(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat })
 	term := c.termOf(lead, 7)
 	for _, to := range []base.StoreID{1, 3} {
-		c.nodes[to].store.Step([]wire.RaftMessage{msgBetween(7, 2, to, raftpb.Message{
+		c.nodes[to].store.Step([]raftwire.RaftMessage{msgBetween(7, 2, to, raftpb.Message{
 			Type: raftpb.MsgPreVote, Term: term + 1, Index: 1000, LogTerm: term,
 		})})
 	}
@@ -342,7 +342,7 @@ func TestAReplicaThatMissedItsRemovalDoesNotSleepForEver(t *testing.T) {
 	c.untilAsleep(7)
 	c.mustChange(7, ReplicaChange{Op: Demote, Store: gone})
 	c.until("the joint configuration is left", func() bool { return !isJoint(c.desc(7)) })
-	c.each(func(n *testNode) { n.filter(func(m *wire.RaftMessage) bool { return m.ToStore != gone }) }) // hears no farewell
+	c.each(func(n *testNode) { n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != gone }) }) // hears no farewell
 	c.mustChange(7, ReplicaChange{Op: Remove, Store: gone})
 	for range 3 {
 		c.tick()
@@ -367,7 +367,7 @@ func TestAReplicaThatWasRemovedIsNotLed(t *testing.T) {
 		t.Fatal("it does not lead its learner")
 	}
 	listed := lead.store.replicas.lookup(7).desc.Load()
-	c.each(func(n *testNode) { n.filter(func(m *wire.RaftMessage) bool { return m.ToStore != gone.id }) })
+	c.each(func(n *testNode) { n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != gone.id }) })
 	gone.deaf = true
 	c.mustChange(7, ReplicaChange{Op: Remove, Store: gone.id})
 	for range 5 {
@@ -405,12 +405,12 @@ func TestARemovedReplicaThatFollowsAnOldMessageWakesAgain(t *testing.T) {
 	gone := lead.id%4 + 1
 	c.mustChange(7, ReplicaChange{Op: Demote, Store: gone})
 	c.until("the joint configuration is left", func() bool { return !isJoint(c.desc(7)) })
-	c.each(func(n *testNode) { n.filter(func(m *wire.RaftMessage) bool { return m.ToStore != gone }) }) // hears no farewell
+	c.each(func(n *testNode) { n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != gone }) }) // hears no farewell
 	c.mustChange(7, ReplicaChange{Op: Remove, Store: gone})
 	n := c.nodes[gone]
 	c.until("it looks for proof", func() bool { return len(n.store.Orphans()) > 0 })
 	old := raftpb.Message{Type: raftpb.MsgHeartbeat, Term: c.termOf(lead, 7)}
-	n.store.Step([]wire.RaftMessage{msgBetween(7, lead.id, gone, old)})
+	n.store.Step([]raftwire.RaftMessage{msgBetween(7, lead.id, gone, old)})
 	c.until("it sleeps", func() bool { return n.store.replicas.lookup(7).quiesced.Load() })
 	c.until("it looks for proof again", func() bool { return len(n.store.Orphans()) > 0 })
 }
@@ -538,8 +538,8 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 // Rule V9.
 func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 	c, lead := liveShard(t, nil)
-	var beat wire.RaftMessage
-	lead.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+	var beat raftwire.RaftMessage
+	lead.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 		for _, m := range msgs {
 			if to == 2 && m.Msg.Type == raftpb.MsgHeartbeat {
 				beat = m
@@ -550,14 +550,14 @@ func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 	c.until("a heartbeat was sent", func() bool { return beat.Shard == 7 })
 	c.untilAsleep(7)
 	others := 0
-	answers := c.count(func(m *wire.RaftMessage) bool {
+	answers := c.count(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type != raftpb.MsgHeartbeatResp {
 			others++
 		}
 		return m.Msg.Type == raftpb.MsgHeartbeatResp
 	})
 	for range 3 {
-		c.nodes[2].store.Step([]wire.RaftMessage{beat})
+		c.nodes[2].store.Step([]raftwire.RaftMessage{beat})
 		c.settle()
 		if !c.asleep(7) {
 			t.Fatal("a replica was woken")
@@ -570,7 +570,7 @@ func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 
 func noSleep(cfg *Config) { cfg.NoSleep = true }
 
-func isBeat(m *wire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat }
+func isBeat(m *raftwire.RaftMessage) bool { return m.Msg.Type == raftpb.MsgHeartbeat }
 
 // rests reports whether every running replica of a shard rests.
 func (c *cluster) rests(shard base.ShardID) bool {
@@ -595,7 +595,7 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 	c, lead := restingShard(t)
 	term := c.termOf(lead, 7)
 	var beats, others int
-	c.count(func(m *wire.RaftMessage) bool {
+	c.count(func(m *raftwire.RaftMessage) bool {
 		switch {
 		case isBeat(m):
 			beats++
@@ -686,7 +686,7 @@ func TestBeatsOfGroupsThatRestAreSpread(t *testing.T) {
 func TestAGroupThatRestsSendsWhatWasLostAgainAtItsUsualBeat(t *testing.T) {
 	c, lead := restingShard(t)
 	lost := 0
-	lead.filter(func(m *wire.RaftMessage) bool {
+	lead.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type == raftpb.MsgApp && m.ToStore == 3 && lost < 1 {
 			lost++
 			return false
@@ -710,7 +710,7 @@ func TestAnIgnoredVoteMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 		w := lead.store.workerOf(7)
 		c.until("its beat is far", func() bool { return w.turnOf(lead.store.replicas.lookup(7))%slowHeartbeatEvery == 1 })
 		beats := c.count(isBeat)
-		lead.store.Step([]wire.RaftMessage{msgBetween(7, 2, 1, raftpb.Message{
+		lead.store.Step([]raftwire.RaftMessage{msgBetween(7, 2, 1, raftpb.Message{
 			Type: raftpb.MsgPreVote, Term: c.termOf(lead, 7) + 1, Index: 1000, LogTerm: 1,
 		})})
 		for range 4 {
@@ -768,7 +768,7 @@ func TestALeaderThatRestsStepsDownWhenItsQuorumIsGone(t *testing.T) {
 func TestABusyLeaderSendsItsHeartbeatsInTime(t *testing.T) {
 	c, lead := liveShard(t, nil)
 	beats := 0
-	lead.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			if msgs[i].Shard == 7 && msgs[i].Msg.Type == raftpb.MsgHeartbeat {
 				beats++
@@ -874,7 +874,7 @@ func TestOrphansAreFoundWithoutALookAtAllReplicas(t *testing.T) {
 	}
 	newer := msgBetween(7, 2, 1, raftpb.Message{Type: raftpb.MsgVote, Term: c.termOf(lead, 7) + 1})
 	newer.To, newer.Msg.To = r.id+9, uint64(r.id)+9
-	s.Step([]wire.RaftMessage{newer})
+	s.Step([]raftwire.RaftMessage{newer})
 	if o := s.Orphans(); len(o) != 1 {
 		t.Fatalf("%d orphans once a newer replica is addressed", len(o))
 	}

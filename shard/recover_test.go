@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -95,7 +96,7 @@ func (c *cluster) tellNothingCommitted(shard base.ShardID) {
 	c.t.Helper()
 	c.leads(shard, 1)
 	before, _ := c.nodes[3].store.Status(shard)
-	c.leader(shard).filter(func(m *wire.RaftMessage) bool {
+	c.leader(shard).filter(func(m *raftwire.RaftMessage) bool {
 		if m.ToStore == 3 && m.Shard == shard {
 			m.Msg.Commit = min(m.Msg.Commit, before.Commit)
 		}

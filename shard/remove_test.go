@@ -8,6 +8,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -139,9 +140,9 @@ func TestACrashBeforeTheRemovalIsDurableRemovesAgain(t *testing.T) {
 // and after restarts: the mark outlives everything (hazard tikv#10533).
 func TestOldMessagesNeverBringARemovedReplicaBack(t *testing.T) {
 	c := newCluster(t, 4, nil)
-	var old []wire.RaftMessage
+	var old []raftwire.RaftMessage
 	for _, id := range []base.StoreID{1, 2, 3} {
-		c.nodes[id].tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+		c.nodes[id].tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 			if to == 4 {
 				old = append(old, msgs...)
 			}
@@ -175,9 +176,9 @@ func TestOldMessagesNeverBringARemovedReplicaBack(t *testing.T) {
 // first replica at the second: messages, reports of lost appends, the end of a snapshot (hazard tikv#17469).
 func TestAReplicaComesBackUnderANewIDOnly(t *testing.T) {
 	c := newCluster(t, 4, nil)
-	var old []wire.RaftMessage
+	var old []raftwire.RaftMessage
 	for _, id := range []base.StoreID{1, 2, 3} {
-		c.nodes[id].tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+		c.nodes[id].tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 			for _, m := range msgs {
 				if to == 4 && m.To == 4 {
 					old = append(old, m)

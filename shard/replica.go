@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 	"github.com/shardd/shardd/shard/overlap"
@@ -251,7 +252,7 @@ func (in *inbox) takeRareLocked() (out rareInbox) {
 
 type inMessage struct {
 	store base.StoreID
-	stamp wire.Stamp
+	stamp raftwire.Stamp
 	msg   raftpb.Message
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -32,7 +33,7 @@ func TestNoCommitLeavesBeforeTheSyncThatMakesItTrue(t *testing.T) {
 	durable := n.store.replicas.lookup(7).applied.Load()
 
 	var sent []raftpb.Message
-	n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			sent = append(sent, msgs[i].Msg)
 		}
@@ -70,7 +71,7 @@ func TestAppendsLeaveBeforeTheSyncAndVotesDoNot(t *testing.T) {
 	lead := c.leader(7)
 	release := c.holdSyncs(lead)
 	entries := 0
-	lead.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 		for i := range msgs {
 			entries += len(msgs[i].Msg.Entries)
 		}
@@ -92,7 +93,7 @@ func TestAppendsLeaveBeforeTheSyncAndVotesDoNot(t *testing.T) {
 			return
 		}
 		releases = append(releases, c.holdSyncs(n))
-		n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+		n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				if m := msgs[i].Msg; m.Type == raftpb.MsgVote || m.Type == raftpb.MsgVoteResp && !m.Reject {
 					votes = append(votes, m.Type)
@@ -236,7 +237,7 @@ func TestReadContextsAreNeverReused(t *testing.T) {
 	seen := map[string]int{} // context -> life of the store that sent it
 	watch := func(n *testNode) {
 		life := int(n.life)
-		n.tap(func(_ base.StoreID, msgs []wire.RaftMessage) {
+		n.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				m := msgs[i].Msg
 				if m.Type != raftpb.MsgHeartbeat || len(m.Context) == 0 {
@@ -306,7 +307,7 @@ func TestReadsBeforeTheFirstCommitOfATermWaitOutsideRaft(t *testing.T) {
 	old := c.leader(7)
 	// Votes pass and appends do not: the next leader cannot commit in its term.
 	c.each(func(n *testNode) {
-		n.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
+		n.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp })
 	})
 	c.stop(old)
 	var lead *testNode
@@ -358,7 +359,7 @@ func TestAPanicOfRaftStopsOneReplicaOnly(t *testing.T) {
 	})
 	from, _ := desc(7, "a", "c", 1, 2, 3).ReplicaOn(lead.id)
 	to, _ := desc(7, "a", "c", 1, 2, 3).ReplicaOn(victim.id)
-	victim.store.Step([]wire.RaftMessage{{
+	victim.store.Step([]raftwire.RaftMessage{{
 		Shard: 7, From: from.Replica, To: to.Replica, FromStore: lead.id, ToStore: victim.id,
 		Msg: raftpb.Message{
 			Type: raftpb.MsgHeartbeat, From: uint64(from.Replica), To: uint64(to.Replica), Commit: 1 << 40,

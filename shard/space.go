@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 )
@@ -281,7 +282,7 @@ func (g *space) isStrained(r *replica) bool {
 
 // refuseEntries reports whether a store in critical need of space drops the entries of a message. It drops them before
 // they reach the log, and the leader sends them again once there is room.
-func (g *space) refuseEntries(r *replica, m *wire.RaftMessage) bool {
+func (g *space) refuseEntries(r *replica, m *raftwire.RaftMessage) bool {
 	if m.Msg.Type != raftpb.MsgApp || len(m.Msg.Entries) == 0 || g.level() != engine.SpaceCritical {
 		return false
 	}

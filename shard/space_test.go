@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -140,7 +141,7 @@ func TestADrainedStoreLeadsOnlyWhereNobodyElseCan(t *testing.T) {
 		t.Fatal("nobody leads")
 	}
 	// The other may not win: nobody stands, but for the drained store, late.
-	other.filter(func(m *wire.RaftMessage) bool {
+	other.filter(func(m *raftwire.RaftMessage) bool {
 		return m.Msg.Type != raftpb.MsgPreVote && m.Msg.Type != raftpb.MsgVote &&
 			m.Msg.Type != raftpb.MsgApp && m.Msg.Type != raftpb.MsgHeartbeat && m.Msg.Type != raftpb.MsgTimeoutNow
 	})
@@ -168,7 +169,7 @@ func TestADrainedStoreLeavesWhatItCannotCommit(t *testing.T) {
 			c.put(7, "a", "1")
 			n := c.nodes[1]
 			for _, other := range []*testNode{c.nodes[2], c.nodes[3]} {
-				other.filter(func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.Msg.To != 1 })
+				other.filter(func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp || m.Msg.To != 1 })
 			}
 			c.transfer(c.nodes[2], 7, 1)
 			c.until("it is elected", func() bool { return c.leader(7) == n })
@@ -308,7 +309,7 @@ func TestAFullDiskOfThreeIsLeftOutAndCatchesUp(t *testing.T) {
 	}
 	sent := 0
 	c.each(func(n *testNode) {
-		n.tap(func(to base.StoreID, msgs []wire.RaftMessage) {
+		n.tap(func(to base.StoreID, msgs []raftwire.RaftMessage) {
 			for i := range msgs {
 				if to == full.id && len(msgs[i].Msg.Entries) > 0 {
 					sent++
@@ -370,8 +371,8 @@ func TestLargeEntriesAreTakenOnAFullDiskOnlyWithinWhatIsSpared(t *testing.T) {
 	c.until("leaders", func() bool { return c.leader(7) != nil })
 	n.store.SetSpace(engine.SpaceCritical)
 	r := n.store.replicas.lookup(7)
-	m := func(size int) *wire.RaftMessage {
-		out := &wire.RaftMessage{}
+	m := func(size int) *raftwire.RaftMessage {
+		out := &raftwire.RaftMessage{}
 		out.Msg.Type = raftpb.MsgApp
 		out.Msg.Entries = append(out.Msg.Entries, raftpb.Entry{Data: make([]byte, size)})
 		return out

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/apply"
 )
@@ -357,7 +358,7 @@ func (l *lifecycle) publishSplit(left *replica, made []half, leads bool, ownLock
 		s.inheritLoad(r, left, made[i].share)
 		born, overs = append(born, r), append(overs, made[i].replaces)
 	}
-	inboxes := make([][]wire.RaftMessage, len(born))
+	inboxes := make([][]raftwire.RaftMessage, len(born))
 	s.replicas.Lock()
 	ownLocked()
 	stopped := s.replicas.stopped

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
@@ -187,7 +188,7 @@ func TestASplitWhoseLeaderIsCutOffIsAmbiguous(t *testing.T) {
 			if reaches { // appends get through, their answers do not
 				c.each(func(n *testNode) {
 					if n != old {
-						n.filter(func(m *wire.RaftMessage) bool { return m.ToStore != old.id })
+						n.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != old.id })
 					}
 				})
 			} else {

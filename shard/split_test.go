@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -215,7 +216,7 @@ func TestAnswersToOldRoutesNameBothSides(t *testing.T) {
 // without drops the messages of a shard between all stores.
 func (c *cluster) without(shards ...base.ShardID) {
 	c.each(func(n *testNode) {
-		n.filter(func(m *wire.RaftMessage) bool {
+		n.filter(func(m *raftwire.RaftMessage) bool {
 			for _, s := range shards {
 				if m.Shard == s {
 					return false
@@ -521,7 +522,7 @@ func TestAVoteAskedForDuringTheSplitIsGivenAfterIt(t *testing.T) {
 		t.Fatal("the split is not under way")
 	}
 	sent := n.sentBy()
-	n.store.Step([]wire.RaftMessage{vote(8, 2, 3, 2, 3, 60)})
+	n.store.Step([]raftwire.RaftMessage{vote(8, 2, 3, 2, 3, 60)})
 	c.drain()
 	if len(*sent) > 0 {
 		t.Fatalf("it was not still: %v", *sent)

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -79,7 +80,7 @@ func TestTransfersToUnfitTargetsAreRefusedAndSayWhy(t *testing.T) {
 		}
 	}
 	// The learner keeps quiet about the leader's fate: with the other voter cut off the target is inactive.
-	lead.filter(func(m *wire.RaftMessage) bool { return m.ToStore != other })
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.ToStore != other })
 	c.net.Cut(other, lead.id)
 	ch := c.transfer(lead, 7, other)
 	res := c.outcome(ch)
@@ -98,7 +99,7 @@ func TestWritesDuringATransferThatIsLostGoOnAfterwards(t *testing.T) {
 	c.put(7, "a", "1")
 	lead := c.leader(7)
 	to := lead.id%3 + 1
-	c.nodes[to].filter(func(*wire.RaftMessage) bool { return false }) // hears everything, says nothing
+	c.nodes[to].filter(func(*raftwire.RaftMessage) bool { return false }) // hears everything, says nothing
 	ch := c.transfer(lead, 7, to)
 	c.drain()
 	a := newAnswers(t)
@@ -271,7 +272,7 @@ func TestHandOverTriesAgainWhatDoesNotArrive(t *testing.T) {
 	c.everywhere(7, "a", "1")
 	n := c.nodes[1]
 	lost := 0
-	n.filter(func(m *wire.RaftMessage) bool {
+	n.filter(func(m *raftwire.RaftMessage) bool {
 		if m.Msg.Type != raftpb.MsgTimeoutNow || lost > 0 {
 			return true
 		}
@@ -399,7 +400,7 @@ func TestALeadershipThatWasGivenAwayInVainEndsWithTheStall(t *testing.T) {
 		n, a := c.leader(7), newAnswers(t)
 		term := c.termOf(n, 7)
 		_, release := c.stall(n, op(wire.OpPut, 7, "a", "2"), a)
-		n.filter(func(*wire.RaftMessage) bool { return false })
+		n.filter(func(*raftwire.RaftMessage) bool { return false })
 		c.tickDraining(n)
 		if l := n.store.replicas.lookup(7).lead.Load(); l.leads || l.store == 0 || l.store == n.id {
 			t.Fatalf("leads %t, and names %s", l.leads, l.store)

@@ -10,7 +10,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 )
 
 // Uninitialised replicas. A leader or candidate may write to a replica that this store does not have. If the replica
@@ -44,7 +44,7 @@ func creates(t raftpb.MessageType) bool {
 
 // createFromMessageLocked handles a message for a shard without a replica here. It queues the creation of the replica
 // if that may exist, and returns the reason for which the message is dropped. Store.replicas is read-locked.
-func (l *lifecycle) createFromMessageLocked(m *wire.RaftMessage) string {
+func (l *lifecycle) createFromMessageLocked(m *raftwire.RaftMessage) string {
 	s := l.store
 	switch {
 	case !creates(m.Msg.Type):
@@ -195,7 +195,7 @@ func (l *lifecycle) cacheTombstoneLocked(shard base.ShardID, m engine.ReplicaMar
 // so nothing can follow on index 0 and nothing can be committed in an empty log. Raft would accept such an append and
 // panic at such a commit. An append that belongs to a split which this store has not applied yet is kept until then.
 // Store.replicas is held.
-func (l *lifecycle) refuseUninitialised(r *replica, m *wire.RaftMessage) string {
+func (l *lifecycle) refuseUninitialised(r *replica, m *raftwire.RaftMessage) string {
 	switch msg := &m.Msg; {
 	case msg.Type == raftpb.MsgApp && msg.Index == 0, msg.Type == raftpb.MsgHeartbeat && msg.Commit > 0:
 		return "entries"
@@ -228,11 +228,11 @@ const (
 // early holds messages that arrived before a shard's replica exists.
 type early struct {
 	since time.Duration
-	msgs  []wire.RaftMessage
+	msgs  []raftwire.RaftMessage
 }
 
 // keepLocked keeps a message for a replica that does not exist yet. lifecycle.mu is held.
-func (l *lifecycle) keepLocked(m *wire.RaftMessage, now time.Duration) {
+func (l *lifecycle) keepLocked(m *raftwire.RaftMessage, now time.Duration) {
 	e := l.mu.early[m.Shard]
 	if e == nil {
 		for shard, old := range l.mu.early { // few, unless many replicas are being made at once
@@ -254,7 +254,7 @@ func (l *lifecycle) keepLocked(m *wire.RaftMessage, now time.Duration) {
 			break
 		}
 	}
-	same := func(o wire.RaftMessage) bool {
+	same := func(o raftwire.RaftMessage) bool {
 		return o.From == m.From && o.FromStore == m.FromStore && o.To == m.To && o.Msg.Type == m.Msg.Type
 	}
 	if at := slices.IndexFunc(e.msgs, same); at >= 0 {
@@ -286,7 +286,7 @@ func (l *lifecycle) dropEarly(shard base.ShardID) {
 // splitPendingLocked reports whether an append is the first one to a new shard whose other half this store may not have
 // split yet. It keeps such an append. Two things show that: the log begins where that of a new shard does, and the
 // sender shares another shard with this store, as the stores on both sides of a split do. Store.replicas is held.
-func (l *lifecycle) splitPendingLocked(r *replica, m *wire.RaftMessage) bool {
+func (l *lifecycle) splitPendingLocked(r *replica, m *raftwire.RaftMessage) bool {
 	s := r.store
 	now := s.clock.Boot()
 	if m.Msg.Type != raftpb.MsgApp || m.Msg.Index != engine.InitialIndex || m.Msg.LogTerm != engine.InitialTerm ||
@@ -315,15 +315,15 @@ func (l *lifecycle) splitPendingLocked(r *replica, m *wire.RaftMessage) bool {
 // takeInboxLocked takes the messages that a replica has not stepped, before another object takes its place. A lost
 // request for a vote would cost an election timeout. Store.replicas is held, so no message is added any more, and the replica
 // is parked.
-func (l *lifecycle) takeInboxLocked(old *replica) []wire.RaftMessage {
+func (l *lifecycle) takeInboxLocked(old *replica) []raftwire.RaftMessage {
 	if old == nil {
 		return nil
 	}
 	old.in.Lock()
 	defer old.in.Unlock()
-	msgs := make([]wire.RaftMessage, len(old.in.msgs))
+	msgs := make([]raftwire.RaftMessage, len(old.in.msgs))
 	for i, m := range old.in.msgs {
-		msgs[i] = wire.RaftMessage{
+		msgs[i] = raftwire.RaftMessage{
 			Shard: old.shard, From: base.ReplicaID(m.msg.From), To: old.id, FromStore: m.store, ToStore: l.store.cfg.Store, Msg: m.msg,
 			Stamp: m.stamp,
 		}

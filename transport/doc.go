@@ -1,6 +1,6 @@
 // Package transport carries batches of Raft messages between stores, and raw frames between clients and nodes. It may drop
 // messages, and it never blocks the caller. It looks at a message's type only to choose a lane. It does not carry Raft
-// snapshots: package snapshotter streams those.
+// snapshots: package snapshotter streams those. What the Go client needs too is declared in internal/rpc (see shared.go).
 //
 // # Lanes
 //

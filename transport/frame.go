@@ -4,17 +4,12 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"math/bits"
-	"sync"
 
 	"github.com/golang/snappy"
 	"go.etcd.io/etcd/raft/v3/raftpb"
-	"google.golang.org/grpc/encoding"
-	"google.golang.org/grpc/encoding/proto"
-	"google.golang.org/grpc/mem"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 )
 
 // A frame is one gRPC message on a peer stream. All integers are big-endian.
@@ -125,24 +120,24 @@ func parseHeader(b []byte) (frameHeader, error) {
 
 // Sendable reports whether a raft message of this type may travel between stores (R11). MsgSnap belongs to the
 // snapshotter; proposals and transfer requests are never forwarded.
-func Sendable(t raftpb.MessageType) bool { return wire.Sendable(t) }
+func Sendable(t raftpb.MessageType) bool { return raftwire.Sendable(t) }
 
 // recordSize is the length of a message's records, dataSize that of its entries' data, in bytes.
-func recordSize(m *wire.RaftMessage) int {
+func recordSize(m *raftwire.RaftMessage) int {
 	return messageSize + stampLen(m) + len(m.Msg.Context) + entrySize*len(m.Msg.Entries)
 }
 
 // beatLen is the length of a message's compact record; isBeat holds.
-func beatLen(m *wire.RaftMessage) int { return beatSize + stampLen(m) }
+func beatLen(m *raftwire.RaftMessage) int { return beatSize + stampLen(m) }
 
-func stampLen(m *wire.RaftMessage) int {
+func stampLen(m *raftwire.RaftMessage) int {
 	if m.Stamp.Epoch != 0 {
 		return stampSize
 	}
 	return 0
 }
 
-func appendStamp(b []byte, s wire.Stamp) []byte {
+func appendStamp(b []byte, s raftwire.Stamp) []byte {
 	if s.Epoch == 0 {
 		return b
 	}
@@ -151,15 +146,15 @@ func appendStamp(b []byte, s wire.Stamp) []byte {
 }
 
 // parseStamp reads a stamp that its flag announces; b has room for it.
-func parseStamp(b []byte) (wire.Stamp, error) {
-	s := wire.Stamp{Epoch: binary.BigEndian.Uint64(b), Commit: binary.BigEndian.Uint64(b[8:])}
+func parseStamp(b []byte) (raftwire.Stamp, error) {
+	s := raftwire.Stamp{Epoch: binary.BigEndian.Uint64(b), Commit: binary.BigEndian.Uint64(b[8:])}
 	if s.Epoch == 0 {
 		return s, fmt.Errorf("a timestamp has epoch 0: %w", ErrFrame)
 	}
 	return s, nil
 }
 
-func dataSize(m *wire.RaftMessage) int {
+func dataSize(m *raftwire.RaftMessage) int {
 	n := 0
 	for i := range m.Msg.Entries {
 		n += len(m.Msg.Entries[i].Data)
@@ -168,7 +163,7 @@ func dataSize(m *wire.RaftMessage) int {
 }
 
 // appendRecord encodes a message without its entries' data.
-func appendRecord(b []byte, m *wire.RaftMessage) []byte {
+func appendRecord(b []byte, m *raftwire.RaftMessage) []byte {
 	msg := &m.Msg
 	var flags uint8
 	if msg.Reject {
@@ -207,7 +202,7 @@ func isBeat(m *raftpb.Message) bool {
 }
 
 // appendBeat encodes the compact form; isBeat holds.
-func appendBeat(b []byte, m *wire.RaftMessage) []byte {
+func appendBeat(b []byte, m *raftwire.RaftMessage) []byte {
 	b = binary.BigEndian.AppendUint64(b, uint64(m.Shard))
 	b = binary.BigEndian.AppendUint64(b, uint64(m.From))
 	b = binary.BigEndian.AppendUint64(b, uint64(m.To))
@@ -224,7 +219,7 @@ func appendBeat(b []byte, m *wire.RaftMessage) []byte {
 }
 
 // checkMessage says why a message can not be encoded, or nil.
-func checkMessage(m *wire.RaftMessage) error {
+func checkMessage(m *raftwire.RaftMessage) error {
 	switch {
 	case !Sendable(m.Msg.Type):
 		return fmt.Errorf("%s of %s must not be sent between stores", m.Msg.Type, base.ReplicaName(m.Shard, m.From))
@@ -241,7 +236,7 @@ func checkMessage(m *wire.RaftMessage) error {
 // AppendFrame encodes messages into one contiguous, uncompressed frame at the end of buf, as the transport would put
 // them on the wire. For simulated networks and tools; the transport itself passes entry data by reference. It fails
 // on message types that must not travel and on messages past the frame limit.
-func AppendFrame(buf []byte, msgs []wire.RaftMessage) ([]byte, error) {
+func AppendFrame(buf []byte, msgs []raftwire.RaftMessage) ([]byte, error) {
 	at := len(buf)
 	var header [headerSize]byte
 	buf = append(buf, header[:]...)
@@ -281,8 +276,8 @@ func AppendFrame(buf []byte, msgs []wire.RaftMessage) ([]byte, error) {
 // DecodeFrame appends the messages of a frame to msgs, addressed from one store to another. Entry data and contexts
 // point into the frame (or, if it was compressed, into one new buffer). Messages of a type that must not travel are
 // left out and counted in refused. Anything else that is not as it should be is an error that wraps ErrFrame.
-func DecodeFrame(frame []byte, from, to base.StoreID, msgs []wire.RaftMessage) (
-	out []wire.RaftMessage, refused int, err error) {
+func DecodeFrame(frame []byte, from, to base.StoreID, msgs []raftwire.RaftMessage) (
+	out []raftwire.RaftMessage, refused int, err error) {
 	h, err := parseHeader(frame)
 	if err != nil {
 		return msgs, 0, err
@@ -313,8 +308,8 @@ func frameBody(h frameHeader, frame []byte) ([]byte, error) {
 	return body, nil
 }
 
-func decodeBody(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.RaftMessage) (
-	[]wire.RaftMessage, int, error) {
+func decodeBody(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwire.RaftMessage) (
+	[]raftwire.RaftMessage, int, error) {
 	switch h.kind {
 	case kindHeartbeats:
 		out, err := decodeBeats(h, body, from, to, msgs)
@@ -325,8 +320,8 @@ func decodeBody(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.R
 	return msgs, 0, fmt.Errorf("kind %d carries no raft messages: %w", h.kind, ErrFrame)
 }
 
-func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.RaftMessage) (
-	[]wire.RaftMessage, error) {
+func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwire.RaftMessage) (
+	[]raftwire.RaftMessage, error) {
 	if uint64(h.count)*beatSize > uint64(len(body)) || h.records != h.body {
 		return msgs, fmt.Errorf("%d heartbeats in %d bytes: %w", h.count, len(body), ErrFrame)
 	}
@@ -336,7 +331,7 @@ func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.
 			return msgs, fmt.Errorf("heartbeat of %d bytes: %w", len(body), ErrFrame)
 		}
 		size := beatSize
-		var stamp wire.Stamp
+		var stamp raftwire.Stamp
 		switch flags := body[40]; {
 		case flags&^(beatResponse|beatStamped) != 0:
 			return msgs, fmt.Errorf("unknown heartbeat flags %#x: %w", flags, ErrFrame)
@@ -353,7 +348,7 @@ func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.
 		if body[40]&beatResponse != 0 {
 			t = raftpb.MsgHeartbeatResp
 		}
-		msgs = append(msgs, wire.RaftMessage{
+		msgs = append(msgs, raftwire.RaftMessage{
 			Shard: base.ShardID(u64(body)), From: base.ReplicaID(u64(body[8:])), To: base.ReplicaID(u64(body[16:])),
 			FromStore: from, ToStore: to,
 			Msg: raftpb.Message{
@@ -369,8 +364,8 @@ func decodeBeats(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.
 	return msgs, nil
 }
 
-func decodeMessages(h frameHeader, body []byte, from, to base.StoreID, msgs []wire.RaftMessage) (
-	[]wire.RaftMessage, int, error) {
+func decodeMessages(h frameHeader, body []byte, from, to base.StoreID, msgs []raftwire.RaftMessage) (
+	[]raftwire.RaftMessage, int, error) {
 	rec, data := body[:h.records], body[h.records:]
 	entries, err := countEntries(h.count, rec)
 	if err != nil {
@@ -385,7 +380,7 @@ func decodeMessages(h frameHeader, body []byte, from, to base.StoreID, msgs []wi
 	u64 := binary.BigEndian.Uint64
 	for range h.count {
 		ctx, n := int(binary.BigEndian.Uint16(rec[2:])), int(binary.BigEndian.Uint32(rec[4:]))
-		m := wire.RaftMessage{
+		m := raftwire.RaftMessage{
 			Shard: base.ShardID(u64(rec[8:])), From: base.ReplicaID(u64(rec[16:])), To: base.ReplicaID(u64(rec[24:])),
 			FromStore: from, ToStore: to,
 			Msg: raftpb.Message{
@@ -461,137 +456,4 @@ func countEntries(count uint32, rec []byte) (entries int, err error) {
 		return 0, fmt.Errorf("%d bytes after the last message: %w", len(rec), ErrFrame)
 	}
 	return entries, nil
-}
-
-// outFrame is a message that is bytes already. Its buffers belong to gRPC once it was given to SendMsg.
-type outFrame struct{ bufs mem.BufferSlice }
-
-// inFrame receives a message as bytes that belong to the garbage collector.
-type inFrame struct{ b []byte }
-
-// codec passes raw frames through and leaves everything else to protobuf. It is forced on servers and connections, so
-// that one port serves raw streams and ordinary gRPC; both travel as "application/grpc+proto".
-type codec struct{ proto encoding.CodecV2 }
-
-func newCodec() codec { return codec{proto: encoding.GetCodecV2(proto.Name)} }
-
-// Name implements encoding.CodecV2.
-func (codec) Name() string { return proto.Name }
-
-// Marshal implements encoding.CodecV2.
-func (c codec) Marshal(v any) (mem.BufferSlice, error) {
-	if f, ok := v.(*outFrame); ok {
-		return f.bufs, nil
-	}
-	if _, ok := v.(*inFrame); ok {
-		return nil, fmt.Errorf("marshal %T: it is for receiving only", v)
-	}
-	if h, ok := v.(*Held); ok {
-		return h.marshal()
-	}
-	if s, ok := v.(*Spliced); ok {
-		return s.marshal()
-	}
-	return c.proto.Marshal(v)
-}
-
-// Unmarshal implements encoding.CodecV2.
-func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
-	if s, ok := v.(*Spliced); ok {
-		return s.unmarshal(data)
-	}
-	f, ok := v.(*inFrame)
-	if !ok {
-		return c.proto.Unmarshal(data, v)
-	}
-	// A SliceBuffer has no reference count: nobody can take it back, so it may be kept without a copy.
-	if len(data) == 1 {
-		if s, ok := data[0].(mem.SliceBuffer); ok {
-			f.b = s[:len(s):len(s)]
-			return nil
-		}
-	}
-	f.b = data.Materialize()
-	return nil
-}
-
-// Pool classes are powers of two. Below the least class the garbage collector is cheaper (and grpc's mem.NewBuffer
-// never returns small buffers to a pool); above the greatest one a buffer is too much to keep around.
-const (
-	minClassBits = 12 // 4 KiB
-	maxClassBits = 22 // 4 MiB
-)
-
-// bufferPool is a mem.BufferPool over power-of-two classes. It keeps *[]byte handles apart so that turning a buffer
-// into a mem.Buffer and back allocates nothing.
-type bufferPool struct {
-	classes [maxClassBits - minClassBits + 1]sync.Pool // of *[]byte
-	handles sync.Pool                                  // of *[]byte holding nil
-}
-
-// buffers is shared by all transports of a process: it holds no state but free memory, and GetBuffer has no receiver.
-var buffers bufferPool
-
-// GetBuffer returns an empty buffer with room for at least n bytes, from a pool that Stream.Send returns it to. A
-// buffer that is never sent is simply left to the garbage collector.
-func GetBuffer(n int) []byte {
-	h := buffers.Get(n)
-	b := (*h)[:0]
-	buffers.putHandle(h)
-	return b
-}
-
-// PutBuffer gives a buffer back that came from GetBuffer and was not sent. The caller must not use it any more.
-func PutBuffer(b []byte) { buffers.Put(buffers.handle(b)) }
-
-// Get implements mem.BufferPool: a slice of length n.
-func (p *bufferPool) Get(n int) *[]byte {
-	class := max(bits.Len(uint(max(n, 1)-1)), minClassBits)
-	if class > maxClassBits {
-		b := make([]byte, n)
-		return p.handle(b)
-	}
-	if h, ok := p.classes[class-minClassBits].Get().(*[]byte); ok {
-		*h = (*h)[:n]
-		return h
-	}
-	return p.handle(make([]byte, n, 1<<class))
-}
-
-// Put implements mem.BufferPool. Buffers of foreign sizes are welcome: they count by what they can hold.
-func (p *bufferPool) Put(h *[]byte) {
-	c := cap(*h)
-	if c < 1<<minClassBits || c >= 2<<maxClassBits {
-		p.putHandle(h)
-		return
-	}
-	*h = (*h)[:0]
-	p.classes[bits.Len(uint(c))-1-minClassBits].Put(h)
-}
-
-func (p *bufferPool) handle(b []byte) *[]byte {
-	h, ok := p.handles.Get().(*[]byte)
-	if !ok {
-		h = new([]byte)
-	}
-	*h = b
-	return h
-}
-
-func (p *bufferPool) putHandle(h *[]byte) {
-	*h = nil
-	p.handles.Put(h)
-}
-
-// grow returns b with room for n more bytes, moving it to a larger pooled buffer where needed.
-func (p *bufferPool) grow(h *[]byte, n int) {
-	b := *h
-	if cap(b)-len(b) >= n {
-		return
-	}
-	next := p.Get(max(2*cap(b), len(b)+n))
-	nb := (*next)[:len(b)]
-	copy(nb, b)
-	*h, *next = nb, b // the handle that the caller holds keeps its identity
-	p.Put(next)
 }

@@ -14,12 +14,12 @@ import (
 
 	"github.com/golang/snappy"
 	"go.etcd.io/etcd/raft/v3/raftpb"
-	"google.golang.org/grpc/mem"
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -29,9 +29,9 @@ var sendable = []raftpb.MessageType{
 	raftpb.MsgHeartbeat, raftpb.MsgHeartbeatResp, raftpb.MsgTimeoutNow,
 }
 
-func drawMessage(t *rapid.T) wire.RaftMessage {
+func drawMessage(t *rapid.T) raftwire.RaftMessage {
 	u64 := rapid.Uint64()
-	m := wire.RaftMessage{
+	m := raftwire.RaftMessage{
 		Shard: base.ShardID(u64.Draw(t, "shard")), From: base.ReplicaID(u64.Draw(t, "from")),
 		To: base.ReplicaID(u64.Draw(t, "to")), FromStore: 3, ToStore: 4,
 		Msg: raftpb.Message{
@@ -45,7 +45,7 @@ func drawMessage(t *rapid.T) wire.RaftMessage {
 		m.Msg.Context = ctx
 	}
 	if rapid.Bool().Draw(t, "stamped") {
-		m.Stamp = wire.Stamp{Epoch: rapid.Uint64Min(1).Draw(t, "epoch"), Commit: u64.Draw(t, "stamp commit")}
+		m.Stamp = raftwire.Stamp{Epoch: rapid.Uint64Min(1).Draw(t, "epoch"), Commit: u64.Draw(t, "stamp commit")}
 	}
 	for range rapid.IntRange(0, 4).Draw(t, "entries") {
 		e := raftpb.Entry{Term: u64.Draw(t, "entry term"), Index: u64.Draw(t, "entry index"),
@@ -59,7 +59,7 @@ func drawMessage(t *rapid.T) wire.RaftMessage {
 }
 
 // build encodes as a lane does.
-func build(msgs []wire.RaftMessage, min int) (frame []byte, packed int) {
+func build(msgs []raftwire.RaftMessage, min int) (frame []byte, packed int) {
 	f := newOutgoing(kindMessages)
 	for i := range msgs {
 		f.add(&msgs[i])
@@ -93,8 +93,8 @@ func TestFrameRoundTrip(t *testing.T) {
 	})
 }
 
-func beatMessage(shard base.ShardID, resp bool) wire.RaftMessage {
-	m := wire.RaftMessage{Shard: shard, From: 1, To: 2, FromStore: 3, ToStore: 4, Msg: raftpb.Message{
+func beatMessage(shard base.ShardID, resp bool) raftwire.RaftMessage {
+	m := raftwire.RaftMessage{Shard: shard, From: 1, To: 2, FromStore: 3, ToStore: 4, Msg: raftpb.Message{
 		Type: raftpb.MsgHeartbeat, From: 1, To: 2, Term: 9, Commit: 77}}
 	if resp {
 		m.Msg.Type, m.Msg.Commit = raftpb.MsgHeartbeatResp, 0
@@ -103,7 +103,7 @@ func beatMessage(shard base.ShardID, resp bool) wire.RaftMessage {
 }
 
 func TestHeartbeatsTakeFortyOneBytesEach(t *testing.T) {
-	msgs := []wire.RaftMessage{beatMessage(1, false), beatMessage(2, true), beatMessage(3, false)}
+	msgs := []raftwire.RaftMessage{beatMessage(1, false), beatMessage(2, true), beatMessage(3, false)}
 	frame, err := AppendFrame(nil, msgs)
 	if err != nil || len(frame) != headerSize+3*41 {
 		t.Fatalf("%d bytes, %v", len(frame), err)
@@ -118,14 +118,14 @@ func TestHeartbeatsTakeFortyOneBytesEach(t *testing.T) {
 	}
 }
 
-func stampedBeat(shard base.ShardID) wire.RaftMessage {
+func stampedBeat(shard base.ShardID) raftwire.RaftMessage {
 	m := beatMessage(shard, true)
-	m.Stamp = wire.Stamp{Epoch: 3<<32 | 7, Commit: 76}
+	m.Stamp = raftwire.Stamp{Epoch: 3<<32 | 7, Commit: 76}
 	return m
 }
 
 func TestAStampCostsSixteenBytesInAHeartbeatToo(t *testing.T) {
-	msgs := []wire.RaftMessage{beatMessage(1, true), stampedBeat(2), beatMessage(3, false), stampedBeat(4)}
+	msgs := []raftwire.RaftMessage{beatMessage(1, true), stampedBeat(2), beatMessage(3, false), stampedBeat(4)}
 	frame, err := AppendFrame(nil, msgs)
 	if err != nil || frame[1] != byte(kindHeartbeats) || len(frame) != headerSize+4*41+2*16 {
 		t.Fatalf("kind %d, %d bytes, %v", frame[1], len(frame), err)
@@ -155,8 +155,8 @@ func TestAStampCostsSixteenBytesInAHeartbeatToo(t *testing.T) {
 	}
 }
 
-func goldenMessages() []wire.RaftMessage {
-	return []wire.RaftMessage{
+func goldenMessages() []raftwire.RaftMessage {
+	return []raftwire.RaftMessage{
 		{Shard: 12, From: 3, To: 5, FromStore: 3, ToStore: 4, Msg: raftpb.Message{Type: raftpb.MsgApp, From: 3, To: 5,
 			Term: 7, LogTerm: 6, Index: 100, Commit: 99, Entries: []raftpb.Entry{
 				{Term: 6, Index: 101, Data: []byte("first")}, {Term: 7, Index: 102},
@@ -195,17 +195,17 @@ func TestGoldenBytes(t *testing.T) {
 	}
 	golden(t, "messages.hex", frame)
 	stamped := goldenMessages()
-	stamped[1].Stamp, stamped[2].Stamp = wire.Stamp{Epoch: 3<<32 | 7, Commit: 99}, wire.Stamp{Epoch: 1}
+	stamped[1].Stamp, stamped[2].Stamp = raftwire.Stamp{Epoch: 3<<32 | 7, Commit: 99}, raftwire.Stamp{Epoch: 1}
 	if frame, err = AppendFrame(nil, stamped); err != nil {
 		t.Fatal(err)
 	}
 	golden(t, "stamped-messages.hex", frame)
-	beats, err := AppendFrame(nil, []wire.RaftMessage{beatMessage(1, false), beatMessage(2, true)})
+	beats, err := AppendFrame(nil, []raftwire.RaftMessage{beatMessage(1, false), beatMessage(2, true)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	golden(t, "heartbeats.hex", beats)
-	if beats, err = AppendFrame(nil, []wire.RaftMessage{stampedBeat(1), beatMessage(2, true)}); err != nil {
+	if beats, err = AppendFrame(nil, []raftwire.RaftMessage{stampedBeat(1), beatMessage(2, true)}); err != nil {
 		t.Fatal(err)
 	}
 	golden(t, "stamped-heartbeats.hex", beats)
@@ -214,7 +214,7 @@ func TestGoldenBytes(t *testing.T) {
 	golden(t, "hello-versions.hex", h.append(nil))
 	golden(t, "refusal.hex", (&refusal{reason: RefusedStale, cluster: h.cluster, store: 5, text: "too old"}).append(nil))
 	golden(t, "ping.hex", smallFrame(kindPing).Materialize())
-	golden(t, "ops-preamble.hex", appendPreamble(nil))
+	golden(t, "ops-preamble.hex", rpc.AppendPreamble(nil))
 }
 
 func TestHelloAndRefusalRoundTrip(t *testing.T) {
@@ -285,7 +285,7 @@ func TestCompressionStopsTryingWhereItDoesNotPay(t *testing.T) {
 			}
 		}
 		f := newOutgoing(kindMessages)
-		f.add(&wire.RaftMessage{Msg: raftpb.Message{Type: raftpb.MsgApp, Entries: []raftpb.Entry{{Data: data}}}})
+		f.add(&raftwire.RaftMessage{Msg: raftpb.Message{Type: raftpb.MsgApp, Entries: []raftpb.Entry{{Data: data}}}})
 		return f
 	}
 	c := compressor{min: 10000}
@@ -312,10 +312,10 @@ func TestCompressionStopsTryingWhereItDoesNotPay(t *testing.T) {
 
 func FuzzDecodeFrame(f *testing.F) {
 	stamped := goldenMessages()
-	stamped[0].Stamp = wire.Stamp{Epoch: 9, Commit: 9}
+	stamped[0].Stamp = raftwire.Stamp{Epoch: 9, Commit: 9}
 	frame, _ := AppendFrame(nil, stamped)
 	packed, _ := build(append(goldenMessages(), goldenMessages()...), 0)
-	beats, _ := AppendFrame(nil, []wire.RaftMessage{beatMessage(1, false), stampedBeat(2)})
+	beats, _ := AppendFrame(nil, []raftwire.RaftMessage{beatMessage(1, false), stampedBeat(2)})
 	for _, b := range [][]byte{frame, packed, beats, smallFrame(kindPing).Materialize(), nil} {
 		f.Add(b)
 	}
@@ -358,55 +358,10 @@ func FuzzFirstFrame(f *testing.F) {
 	})
 }
 
-func TestBuffersReturnWhatTheyPromise(t *testing.T) {
-	for _, n := range []int{0, 1, 4096, 4097, 1 << 20, 4 << 20, 4<<20 + 1, 20 << 20} {
-		b := GetBuffer(n)
-		if len(b) != 0 || cap(b) < n {
-			t.Errorf("GetBuffer(%d): len %d cap %d", n, len(b), cap(b))
-		}
-		PutBuffer(b[:cap(b)])
-	}
-	PutBuffer(nil)
-	PutBuffer(make([]byte, 5000)) // a foreign size must not come back as more than it holds
-	for range 100 {
-		if b := GetBuffer(8192); cap(b) < 8192 {
-			t.Fatalf("cap %d", cap(b))
-		}
-	}
-	h := buffers.Get(10)
-	*h = append((*h)[:0], "0123456789"...)
-	buffers.grow(h, 100000)
-	if string(*h) != "0123456789" || cap(*h)-len(*h) < 100000 {
-		t.Errorf("grow: %q cap %d", *h, cap(*h))
-	}
-}
-
-func TestCodecKeepsUncountedBuffersAndCopiesPooledOnes(t *testing.T) {
-	c := newCodec()
-	var in inFrame
-	small := mem.SliceBuffer("abc")
-	if err := c.Unmarshal(mem.BufferSlice{small}, &in); err != nil || &in.b[0] != &small[0] {
-		t.Errorf("copied a buffer that nobody owns: %v", err)
-	}
-	h := buffers.Get(5000)
-	copy(*h, "abc")
-	pooled := mem.BufferSlice{mem.NewBuffer(h, &buffers)}
-	if err := c.Unmarshal(pooled, &in); err != nil || len(in.b) != 5000 || &in.b[0] == &(*h)[0] {
-		t.Errorf("kept a pooled buffer: %v", err)
-	}
-	pooled.Free()
-	if _, err := c.Marshal(&in); err == nil {
-		t.Error("an inbound frame went out")
-	}
-	if _, err := c.Marshal(struct{}{}); err == nil {
-		t.Error("a struct is no protobuf")
-	}
-}
-
-func benchMessages(entries, size int) []wire.RaftMessage {
-	msgs := make([]wire.RaftMessage, 64)
+func benchMessages(entries, size int) []raftwire.RaftMessage {
+	msgs := make([]raftwire.RaftMessage, 64)
 	for i := range msgs {
-		msgs[i] = wire.RaftMessage{Shard: base.ShardID(i), From: 1, To: 2, Msg: raftpb.Message{Type: raftpb.MsgApp, Term: 5}}
+		msgs[i] = raftwire.RaftMessage{Shard: base.ShardID(i), From: 1, To: 2, Msg: raftpb.Message{Type: raftpb.MsgApp, Term: 5}}
 		for j := range entries {
 			msgs[i].Msg.Entries = append(msgs[i].Msg.Entries, raftpb.Entry{Term: 5, Index: uint64(j), Data: make([]byte, size)})
 		}
@@ -414,8 +369,8 @@ func benchMessages(entries, size int) []wire.RaftMessage {
 	return msgs
 }
 
-func benchCases() map[string][]wire.RaftMessage {
-	return map[string][]wire.RaftMessage{"append-2KiB": benchMessages(1, 2048), "no-entries": benchMessages(0, 0)}
+func benchCases() map[string][]raftwire.RaftMessage {
+	return map[string][]raftwire.RaftMessage{"append-2KiB": benchMessages(1, 2048), "no-entries": benchMessages(0, 0)}
 }
 
 func BenchmarkFrameEncode(b *testing.B) {
@@ -442,7 +397,7 @@ func BenchmarkFrameDecode(b *testing.B) {
 			frame, _ := AppendFrame(nil, msgs)
 			b.ReportAllocs()
 			b.SetBytes(int64(len(frame)))
-			var out []wire.RaftMessage
+			var out []raftwire.RaftMessage
 			for b.Loop() {
 				var err error
 				if out, _, err = DecodeFrame(frame, 1, 2, out[:0]); err != nil {

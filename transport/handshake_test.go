@@ -15,14 +15,15 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func TestStoreOfAnotherClusterIsRefused(t *testing.T) {
 	b := newBook()
 	one := start(t, b, 1, "", func(c *Config) { c.Cluster = base.ClusterID{9} })
 	two := start(t, b, 2, "", nil)
-	one.tr.Send(2, []wire.RaftMessage{voteMsg(1), appendMsg(1, 1, nil)})
+	one.tr.Send(2, []raftwire.RaftMessage{voteMsg(1), appendMsg(1, 1, nil)})
 	err := fencedBy(t, one)
 	var ref *RefusedError
 	if !errors.Is(err, ErrOtherCluster) || errors.Is(err, ErrFenced) || !errors.As(err, &ref) || ref.Peer != 2 {
@@ -39,7 +40,7 @@ func TestOldIncarnationIsFenced(t *testing.T) {
 	two := start(t, b, 2, "", nil)
 	b.seen[1] = 5
 	one := start(t, b, 1, "", func(c *Config) { c.Incarnation = 4 })
-	one.tr.Send(2, []wire.RaftMessage{voteMsg(1)})
+	one.tr.Send(2, []raftwire.RaftMessage{voteMsg(1)})
 	if err := fencedBy(t, one); !errors.Is(err, ErrFenced) || !errors.Is(err, ErrRefused) {
 		t.Errorf("fenced with %v", err)
 	}
@@ -47,7 +48,7 @@ func TestOldIncarnationIsFenced(t *testing.T) {
 		t.Error("a vote of an old copy was stepped")
 	}
 	// The other way round: the store that dials sees that who answers is an old copy, and tells it.
-	two.tr.Send(1, []wire.RaftMessage{voteMsg(2)})
+	two.tr.Send(1, []raftwire.RaftMessage{voteMsg(2)})
 	if err := fencedBy(t, one); !errors.Is(err, ErrFenced) {
 		t.Errorf("fenced with %v", err)
 	}
@@ -65,7 +66,7 @@ func TestSecondProcessOnACopiedDirectoryIsFenced(t *testing.T) {
 	addr, _ := b.Addr(1)
 	copied := start(t, b, 1, "", nil) // same id, same incarnation
 	b.set(1, addr)
-	copied.tr.Send(2, []wire.RaftMessage{voteMsg(2)})
+	copied.tr.Send(2, []raftwire.RaftMessage{voteMsg(2)})
 	if err := fencedBy(t, copied); !errors.Is(err, ErrFenced) {
 		t.Errorf("fenced with %v", err)
 	}
@@ -79,7 +80,7 @@ func TestWrongStoreAtAnAddressIsNoReasonToStop(t *testing.T) {
 	b := newBook()
 	one, two := start(t, b, 1, "", nil), start(t, b, 2, "", nil)
 	b.set(3, two.addr)
-	one.tr.Send(3, []wire.RaftMessage{voteMsg(1)})
+	one.tr.Send(3, []raftwire.RaftMessage{voteMsg(1)})
 	untilMetric(t, "the refusal", two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedWrongID.String()))
 	three := start(t, b, 3, "", nil) // takes its address back
 	sendUntil(t, one, three, voteMsg(2))
@@ -98,7 +99,7 @@ func TestARemovedStoreIsCutOffAndToldWhy(t *testing.T) {
 	go func() { // as a candidate does: the first may be lost with the connection
 		defer close(sends)
 		for {
-			one.tr.Send(2, []wire.RaftMessage{voteMsg(2)})
+			one.tr.Send(2, []raftwire.RaftMessage{voteMsg(2)})
 			select {
 			case <-stop:
 				return
@@ -125,7 +126,7 @@ func TestTheAddressBookMayRefuseARemovedStore(t *testing.T) {
 	two := start(t, b, 2, "", nil)
 	one := start(t, b, 1, "", nil)
 	b.refuse(1, ErrRemoved)
-	one.tr.Send(2, []wire.RaftMessage{voteMsg(1)})
+	one.tr.Send(2, []raftwire.RaftMessage{voteMsg(1)})
 	var ref *RefusedError
 	if err := fencedBy(t, one); !errors.As(err, &ref) || ref.Reason != RefusedRemoved {
 		t.Errorf("fenced with %v", err)
@@ -192,7 +193,7 @@ func dialLane(t *testing.T, s *store, lane laneKind) grpc.ClientStream {
 
 func rawSend(t *testing.T, s grpc.ClientStream, b []byte) {
 	t.Helper()
-	if err := s.SendMsg(&outFrame{bufs: mem.BufferSlice{mem.SliceBuffer(b)}}); err != nil {
+	if err := s.SendMsg(&rpc.OutFrame{Buffers: mem.BufferSlice{mem.SliceBuffer(b)}}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -230,11 +231,11 @@ func TestGarbageIsRefusedAndHarmsNobody(t *testing.T) {
 	} {
 		s := dialRaw(t, two)
 		rawSend(t, s, first)
-		var in inFrame
+		var in rpc.InFrame
 		if err := s.RecvMsg(&in); err != nil {
 			t.Fatalf("%s: no refusal frame: %v", name, err)
 		}
-		if _, ref, err := firstFrame(in.b); err != nil || ref == nil || ref.reason != RefusedProtocol || ref.text == "" {
+		if _, ref, err := firstFrame(in.Bytes); err != nil || ref == nil || ref.reason != RefusedProtocol || ref.text == "" {
 			t.Errorf("%s: got %+v, %v", name, ref, err)
 		}
 		if err := s.RecvMsg(&in); status.Code(err) != codes.FailedPrecondition {
@@ -248,11 +249,11 @@ func TestGarbageIsRefusedAndHarmsNobody(t *testing.T) {
 	for name, frame := range map[string][]byte{"junk": []byte("\x01\x01garbage"), "bomb": append(bomb, 1, 2, 3)} {
 		s := dialRaw(t, two)
 		rawSend(t, s, me.append(nil))
-		var in inFrame
+		var in rpc.InFrame
 		if err := s.RecvMsg(&in); err != nil {
 			t.Fatal(err)
 		}
-		if peer, ref, err := firstFrame(in.b); err != nil || ref != nil || peer.store != 2 {
+		if peer, ref, err := firstFrame(in.Bytes); err != nil || ref != nil || peer.store != 2 {
 			t.Fatalf("handshake: %+v %+v %v", peer, ref, err)
 		}
 		rawSend(t, s, frame)
@@ -263,14 +264,14 @@ func TestGarbageIsRefusedAndHarmsNobody(t *testing.T) {
 	// A frame of a kind from the future is not garbage.
 	s := dialRaw(t, two)
 	rawSend(t, s, me.append(nil))
-	var in inFrame
+	var in rpc.InFrame
 	if err := s.RecvMsg(&in); err != nil {
 		t.Fatal(err)
 	}
 	rawSend(t, s, smallFrame(kind(77)).Materialize())
 	rawSend(t, s, smallFrame(kindPing).Materialize())
-	if err := s.RecvMsg(&in); err != nil || kind(in.b[1]) != kindPong {
-		t.Errorf("got %x, %v", in.b, err)
+	if err := s.RecvMsg(&in); err != nil || kind(in.Bytes[1]) != kindPong {
+		t.Errorf("got %x, %v", in.Bytes, err)
 	}
 	sendUntil(t, one, two, voteMsg(1))
 	if got := two.rec.stepped(); len(got) == 0 || got[0].FromStore != 1 {

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -74,7 +74,7 @@ func (b *book) Hello(id base.StoreID, addr string, incarnation uint64) error {
 type recorder struct {
 	mu   sync.Mutex
 	cond *sync.Cond
-	msgs []wire.RaftMessage
+	msgs []raftwire.RaftMessage
 	lost []group
 	live []liveBody
 	hold chan struct{} // if set, Step of an append waits for it to close
@@ -92,7 +92,7 @@ func newRecorder() *recorder {
 	return r
 }
 
-func (r *recorder) Step(msgs []wire.RaftMessage) {
+func (r *recorder) Step(msgs []raftwire.RaftMessage) {
 	if r.hold != nil && msgs[0].Msg.Type == raftpb.MsgApp {
 		<-r.hold
 	}
@@ -138,7 +138,7 @@ func (r *recorder) until(t testing.TB, what string, ok func() bool) {
 }
 
 // stepped and lostGroups return what has come so far.
-func (r *recorder) stepped() []wire.RaftMessage {
+func (r *recorder) stepped() []raftwire.RaftMessage {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.msgs)
@@ -230,25 +230,25 @@ func (s *store) runs() bool {
 	return s.tr.mu.running != nil
 }
 
-func appendMsg(shard base.ShardID, index uint64, data []byte) wire.RaftMessage {
-	return wire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
+func appendMsg(shard base.ShardID, index uint64, data []byte) raftwire.RaftMessage {
+	return raftwire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
 		Type: raftpb.MsgApp, From: 1, To: 2, Term: 3, Index: index,
 		Entries: []raftpb.Entry{{Term: 3, Index: index + 1, Data: data}},
 	}}
 }
 
-func voteMsg(index uint64) wire.RaftMessage {
-	return wire.RaftMessage{Shard: 1, From: 1, To: 2, Msg: raftpb.Message{
+func voteMsg(index uint64) raftwire.RaftMessage {
+	return raftwire.RaftMessage{Shard: 1, From: 1, To: 2, Msg: raftpb.Message{
 		Type: raftpb.MsgVote, From: 1, To: 2, Term: 3, Index: index}}
 }
 
-func beatMsg(shard base.ShardID) wire.RaftMessage {
-	return wire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
+func beatMsg(shard base.ShardID) raftwire.RaftMessage {
+	return raftwire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
 		Type: raftpb.MsgHeartbeat, From: 1, To: 2, Term: 3, Commit: 4}}
 }
 
 // sendUntil repeats a message, as raft does, until it is there.
-func sendUntil(t testing.TB, from, to *store, m wire.RaftMessage) {
+func sendUntil(t testing.TB, from, to *store, m raftwire.RaftMessage) {
 	t.Helper()
 	ticker := time.NewTicker(2 * time.Millisecond)
 	defer ticker.Stop()
@@ -256,7 +256,7 @@ func sendUntil(t testing.TB, from, to *store, m wire.RaftMessage) {
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		for {
-			from.tr.Send(to.id, []wire.RaftMessage{m})
+			from.tr.Send(to.id, []raftwire.RaftMessage{m})
 			select {
 			case <-ctx.Done():
 				return

@@ -8,7 +8,8 @@ import (
 
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // cockroach#93397, yugabyte#256: heartbeats wait behind bulk traffic, and a busy peer is taken for a dead one. Here the
@@ -28,21 +29,21 @@ func TestHeartbeatsPassAFullBulkLane(t *testing.T) {
 	drops := one.tr.metrics.drops.WithLabelValues("bulk", dropFull)
 	left := one.tr.metrics.lanes[bulkLane].bytesOut
 	data := make([]byte, 100<<10)
-	for i := uint64(0); value(left) < streamWindow/2 || value(drops) < 20; i++ {
-		one.tr.Send(2, []wire.RaftMessage{appendMsg(1, i, data)})
+	for i := uint64(0); value(left) < rpc.StreamWindow/2 || value(drops) < 20; i++ {
+		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, i, data)})
 		runtime.Gosched()
 	}
 	for round := range 20 {
 		for full := value(drops); value(drops) == full; {
-			one.tr.Send(2, []wire.RaftMessage{appendMsg(1, 1<<20, data)})
+			one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, 1<<20, data)})
 		}
 		beat, read := beatMsg(1), beatMsg(2)
 		read.Msg.Context = []byte{byte(round)}
-		one.tr.Send(2, []wire.RaftMessage{beat, read})
+		one.tr.Send(2, []raftwire.RaftMessage{beat, read})
 		back := beat
 		back.From, back.To = 2, 1
 		back.Msg.Type, back.Msg.From, back.Msg.To, back.Msg.Commit = raftpb.MsgHeartbeatResp, 2, 1, 0
-		two.tr.Send(1, []wire.RaftMessage{back})
+		two.tr.Send(1, []raftwire.RaftMessage{back})
 		count := func(r *recorder, typ raftpb.MessageType, context bool) (n int) {
 			for i := range r.msgs {
 				if m := &r.msgs[i].Msg; m.Type == typ && (len(m.Context) > 0) == context {

@@ -12,7 +12,8 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Register adds the peer service to a server made with ServerOptions. Streams are accepted while Run runs; before and
@@ -48,7 +49,7 @@ func (t *Transport) accept(lane laneKind, ss grpc.ServerStream) error {
 		defer t.inbounds.Done()
 		ended <- t.receive(in, ss, greeted)
 	}()
-	slow := time.NewTimer(dialTimeout)
+	slow := time.NewTimer(rpc.DialTimeout)
 	defer slow.Stop()
 	for {
 		select {
@@ -91,13 +92,13 @@ func (t *Transport) receive(in *inbound, ss grpc.ServerStream, greeted chan stru
 
 // greet checks the dialler's Hello and answers with ours, or with a refusal. Nothing else is decoded before.
 func (t *Transport) greet(in *inbound, ss grpc.ServerStream) error {
-	var frame inFrame
+	var frame rpc.InFrame
 	if err := ss.RecvMsg(&frame); err != nil {
 		return err
 	}
-	h, err := parseHeader(frame.b)
+	h, err := parseHeader(frame.Bytes)
 	if err == nil {
-		in.peer, err = parseHello(h, frame.b[headerSize:])
+		in.peer, err = parseHello(h, frame.Bytes[headerSize:])
 	}
 	if err != nil {
 		t.metrics.malformed.Inc()
@@ -115,7 +116,7 @@ func (t *Transport) greet(in *inbound, ss grpc.ServerStream) error {
 		return t.refuse(in, ss, ref)
 	}
 	me := t.greeting(in.peer.store)
-	if err := ss.SendMsg(&outFrame{bufs: mem.BufferSlice{mem.SliceBuffer(me.append(nil))}}); err != nil {
+	if err := ss.SendMsg(&rpc.OutFrame{Buffers: mem.BufferSlice{mem.SliceBuffer(me.append(nil))}}); err != nil {
 		t.registry.leave(in)
 		return err
 	}
@@ -129,7 +130,7 @@ func (t *Transport) refuse(in *inbound, ss grpc.ServerStream, ref *refusal) erro
 	ref.cluster, ref.store = t.cfg.Cluster, t.cfg.Store
 	t.log.Debug("peer refused", slog.String("peer", in.peer.store.String()), slog.String("addr", in.peer.addr),
 		slog.String("reason", ref.reason.String()), slog.String("detail", ref.text))
-	if err := ss.SendMsg(&outFrame{bufs: mem.BufferSlice{mem.SliceBuffer(ref.append(nil))}}); err != nil {
+	if err := ss.SendMsg(&rpc.OutFrame{Buffers: mem.BufferSlice{mem.SliceBuffer(ref.append(nil))}}); err != nil {
 		return err
 	}
 	return status.Error(codes.FailedPrecondition, ref.text)
@@ -138,36 +139,36 @@ func (t *Transport) refuse(in *inbound, ss grpc.ServerStream, ref *refusal) erro
 // stepAll hands every frame to the handler.
 func (t *Transport) stepAll(in *inbound, ss grpc.ServerStream) error {
 	var (
-		frame inFrame
-		msgs  []wire.RaftMessage
+		frame rpc.InFrame
+		msgs  []raftwire.RaftMessage
 		acked = ackBytes // bytes until the next acknowledgement
-		pong  outFrame
+		pong  rpc.OutFrame
 	)
 	for {
-		frame.b = nil
+		frame.Bytes = nil
 		if err := ss.RecvMsg(&frame); err != nil {
 			return err
 		}
-		h, err := parseHeader(frame.b)
+		h, err := parseHeader(frame.Bytes)
 		if err != nil {
 			return err
 		}
 		if h.kind == kindRefusal { // the dialler does not believe us: we are an old copy
-			return t.refusedInbound(in, h, frame.b[headerSize:])
+			return t.refusedInbound(in, h, frame.Bytes[headerSize:])
 		}
 		answer := h.kind == kindPing
 		if answer {
-			t.pinged(in, frame.b[headerSize:])
+			t.pinged(in, frame.Bytes[headerSize:])
 		}
-		if acked -= len(frame.b); acked <= 0 {
+		if acked -= len(frame.Bytes); acked <= 0 {
 			acked, answer = ackBytes, true
 		}
 		live := true
-		if msgs, live, err = t.stepFrame(in, h, frame.b, msgs); err != nil || !live {
+		if msgs, live, err = t.stepFrame(in, h, frame.Bytes, msgs); err != nil || !live {
 			return err
 		}
 		if answer {
-			pong.bufs = smallFrame(kindPong)
+			pong.Buffers = smallFrame(kindPong)
 			if err := ss.SendMsg(&pong); err != nil {
 				return err
 			}
@@ -176,8 +177,8 @@ func (t *Transport) stepAll(in *inbound, ss grpc.ServerStream) error {
 }
 
 // stepFrame hands one frame to the handler; msgs is room for its messages. It reports whether the stream goes on.
-func (t *Transport) stepFrame(in *inbound, h frameHeader, frame []byte, msgs []wire.RaftMessage) (
-	_ []wire.RaftMessage, live bool, err error) {
+func (t *Transport) stepFrame(in *inbound, h frameHeader, frame []byte, msgs []raftwire.RaftMessage) (
+	_ []raftwire.RaftMessage, live bool, err error) {
 	if h.kind != kindMessages && h.kind != kindHeartbeats && h.kind != kindLiveness {
 		return msgs, true, nil
 	}

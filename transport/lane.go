@@ -14,7 +14,8 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // laneKind says which of a peer's two queues and connections a message takes.
@@ -92,7 +93,7 @@ func newLane(t *Transport, peer base.StoreID, kind laneKind, limit int) *lane {
 }
 
 // send queues those of msgs that belong to this lane. It never blocks.
-func (l *lane) send(msgs []wire.RaftMessage) {
+func (l *lane) send(msgs []raftwire.RaftMessage) {
 	l.mu.Lock()
 	before, wake := l.mu.bytes, false
 	for i := range msgs {
@@ -113,7 +114,7 @@ func (l *lane) send(msgs []wire.RaftMessage) {
 }
 
 // addLocked queues one message and reports whether the sender should look at once.
-func (l *lane) addLocked(m *wire.RaftMessage) bool {
+func (l *lane) addLocked(m *raftwire.RaftMessage) bool {
 	beat := isBeat(&m.Msg)
 	size := recordSize(m) + dataSize(m)
 	if beat {
@@ -204,7 +205,7 @@ func (l *lane) dropLiveness(reason string) {
 	}
 }
 
-func (l *lane) dropLocked(m *wire.RaftMessage, reason string) {
+func (l *lane) dropLocked(m *raftwire.RaftMessage, reason string) {
 	l.t.metrics.drops.WithLabelValues(l.kind.String(), reason).Inc()
 	if m.Msg.Type == raftpb.MsgApp && reason != dropStopped {
 		l.lostLocked(group{m.Shard, m.From, m.To})
@@ -417,11 +418,11 @@ func (l *lane) pause(ctx context.Context, failures int) bool {
 
 // redialDelay is the wait after the n-th failure in a row: from 50 ms to 1 s, with 20 % jitter.
 func redialDelay(n int) time.Duration {
-	d := float64(baseRedial)
-	for ; n > 1 && d < float64(maxRedial); n-- {
-		d *= redialFactor
+	d := float64(rpc.BaseRedial)
+	for ; n > 1 && d < float64(rpc.MaxRedial); n-- {
+		d *= rpc.RedialFactor
 	}
-	d = min(d, float64(maxRedial)) * (1 - redialJitter*rand.Float64())
+	d = min(d, float64(rpc.MaxRedial)) * (1 - rpc.RedialJitter*rand.Float64())
 	return time.Duration(d)
 }
 
@@ -558,7 +559,7 @@ type outgoing struct {
 }
 
 func newOutgoing(k kind) *outgoing {
-	f := &outgoing{kind: k, head: buffers.Get(1 << minClassBits)}
+	f := &outgoing{kind: k, head: rpc.Buffers.Get(1 << rpc.MinClassBits)}
 	*f.head = (*f.head)[:headerSize]
 	return f
 }
@@ -566,14 +567,14 @@ func newOutgoing(k kind) *outgoing {
 func (f *outgoing) size() int { return len(*f.head) + f.bytes }
 
 // add encodes one message. checkMessage has passed.
-func (f *outgoing) add(m *wire.RaftMessage) {
+func (f *outgoing) add(m *raftwire.RaftMessage) {
 	f.count++
 	if f.kind == kindHeartbeats {
-		buffers.grow(f.head, beatLen(m))
+		rpc.Buffers.Grow(f.head, beatLen(m))
 		*f.head = appendBeat(*f.head, m)
 		return
 	}
-	buffers.grow(f.head, recordSize(m))
+	rpc.Buffers.Grow(f.head, recordSize(m))
 	*f.head = appendRecord(*f.head, m)
 	if m.Msg.Type == raftpb.MsgApp {
 		f.apps = append(f.apps, group{m.Shard, m.From, m.To})
@@ -591,7 +592,7 @@ func (f *outgoing) add(m *wire.RaftMessage) {
 
 // release gives the buffers of a frame back that is not sent.
 func (f *outgoing) release() {
-	buffers.Put(f.head)
+	rpc.Buffers.Put(f.head)
 	f.head, f.data = nil, nil
 }
 
@@ -604,7 +605,7 @@ func (f *outgoing) finish() mem.BufferSlice {
 	if len(f.data) == 0 {
 		f.data = make(mem.BufferSlice, 1)
 	}
-	f.data[0] = mem.NewBuffer(f.head, &buffers)
+	f.data[0] = mem.NewBuffer(f.head, &rpc.Buffers)
 	bufs := f.data
 	f.head, f.data = nil, nil
 	return bufs
@@ -645,16 +646,16 @@ func (c *compressor) pack(f *outgoing) (bufs mem.BufferSlice, packed int) {
 		c.skip--
 		return f.finish(), 0
 	}
-	raw := buffers.Get(body)
+	raw := rpc.Buffers.Get(body)
 	n := copy(*raw, (*f.head)[headerSize:])
 	for i := 1; i < len(f.data); i++ {
 		n += copy((*raw)[n:], f.data[i].ReadOnlyData())
 	}
-	out := buffers.Get(headerSize + snappy.MaxEncodedLen(body))
+	out := rpc.Buffers.Get(headerSize + snappy.MaxEncodedLen(body))
 	packed = len(snappy.Encode((*out)[headerSize:], (*raw)[:n]))
-	buffers.Put(raw)
+	rpc.Buffers.Put(raw)
 	if packed > body-body/8 {
-		buffers.Put(out)
+		rpc.Buffers.Put(out)
 		c.penalty = min(max(2*c.penalty, 2), maxCompressSkip)
 		c.skip = c.penalty
 		return f.finish(), 0
@@ -665,5 +666,5 @@ func (c *compressor) pack(f *outgoing) (bufs mem.BufferSlice, packed int) {
 		kind: f.kind, flags: flagSnappy, count: f.count, records: uint32(len(*f.head) - headerSize), body: uint32(body),
 	})
 	f.release()
-	return mem.BufferSlice{mem.NewBuffer(out, &buffers)}, packed
+	return mem.BufferSlice{mem.NewBuffer(out, &rpc.Buffers)}, packed
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 const (
@@ -31,7 +32,7 @@ var (
 	errSuperseded = errors.New("the peer has restarted")
 	errRemoved    = errors.New("the peer was removed from the cluster")
 	errNoAddress  = errors.New("the peer has not responded yet, or its address is unknown")
-	errDialSlow   = fmt.Errorf("no handshake within %s", dialTimeout)
+	errDialSlow   = fmt.Errorf("no handshake within %s", rpc.DialTimeout)
 )
 
 // link is one outbound stream whose handshake is done. The lane's goroutine sends; one goroutine receives answers.
@@ -47,7 +48,7 @@ type link struct {
 	pingDue atomic.Bool
 	heard   atomic.Bool // since the last tick of watch
 
-	out   outFrame // the sender's
+	out   rpc.OutFrame // the sender's
 	press compressor
 
 	mu struct {
@@ -71,7 +72,7 @@ func (l *lane) connect(ctx context.Context) (*link, error) {
 		return nil, fmt.Errorf("dial %s at %s: %w", l.peer, addr, err)
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
-	slow := time.AfterFunc(dialTimeout, func() { cancel(errDialSlow) })
+	slow := time.AfterFunc(rpc.DialTimeout, func() { cancel(errDialSlow) })
 	k := &link{
 		lane: l, addr: addr, conn: conn, cancel: cancel, done: make(chan struct{}),
 		press: compressor{min: t.cfg.CompressMin},
@@ -102,10 +103,10 @@ func (k *link) handshake(ctx context.Context) error {
 	desc := &grpc.StreamDesc{StreamName: l.kind.method(), ClientStreams: true, ServerStreams: true}
 	var err error
 	var other error // gRPC keeps only its text
-	only := grpc.PerRPCCredentials(meant{func(got Identity) error {
+	only := rpc.OnlyTo(func(got Identity) error {
 		other = k.vetCertificate(got)
 		return other
-	}})
+	})
 	if k.stream, err = k.conn.NewStream(ctx, desc, "/"+peerService+"/"+l.kind.method(), only); err != nil {
 		return cmp.Or(other, err)
 	}
@@ -113,11 +114,11 @@ func (k *link) handshake(ctx context.Context) error {
 	if err := k.write(mem.BufferSlice{mem.SliceBuffer(me.append(nil))}); err != nil {
 		return k.recvError()
 	}
-	var in inFrame
+	var in rpc.InFrame
 	if err := k.stream.RecvMsg(&in); err != nil {
 		return err
 	}
-	peer, ref, err := firstFrame(in.b)
+	peer, ref, err := firstFrame(in.Bytes)
 	if err != nil {
 		return err
 	}
@@ -134,7 +135,7 @@ func (k *link) handshake(ctx context.Context) error {
 
 // vetCertificate refuses a node whose certificate is not the peer's, before anything is sent.
 func (k *link) vetCertificate(got Identity) error {
-	if want := (Identity{Cluster: k.lane.t.cfg.Cluster, Node: k.lane.peer}); want.accepts(got) {
+	if want := (Identity{Cluster: k.lane.t.cfg.Cluster, Node: k.lane.peer}); rpc.Matches(want, got) {
 		return nil
 	}
 	e := &RefusedError{Peer: k.lane.peer, Addr: k.addr, Reason: RefusedWrongID, Text: "the peer has the certificate of " + got.String()}
@@ -162,7 +163,7 @@ func (k *link) vetPeer(peer *hello) error {
 		if err := k.write(mem.BufferSlice{mem.SliceBuffer(ref.append(nil))}); err == nil {
 			// Wait until it has read the reason: closing the connection at once might overtake it.
 			if k.stream.CloseSend() == nil {
-				var in inFrame
+				var in rpc.InFrame
 				for k.stream.RecvMsg(&in) == nil {
 				}
 			}
@@ -189,20 +190,20 @@ func (t *Transport) peerAlive(peer *hello) {
 }
 
 func (k *link) write(bufs mem.BufferSlice) error {
-	k.out.bufs = bufs
+	k.out.Buffers = bufs
 	err := k.stream.SendMsg(&k.out)
-	k.out.bufs = nil
+	k.out.Buffers = nil
 	return err
 }
 
 // recvError returns the reason for the io.EOF that a broken stream gives its sender; only RecvMsg has it.
 func (k *link) recvError() error {
-	var in inFrame
+	var in rpc.InFrame
 	for {
 		if err := k.stream.RecvMsg(&in); err != nil {
 			return err
 		}
-		if _, ref, err := firstFrame(in.b); err == nil && ref != nil {
+		if _, ref, err := firstFrame(in.Bytes); err == nil && ref != nil {
 			return &RefusedError{Peer: k.lane.peer, Addr: k.addr, Reason: ref.reason, Text: ref.text}
 		}
 	}
@@ -240,20 +241,20 @@ func (k *link) ping() error {
 // receive takes pongs and refusals until the stream ends.
 func (k *link) receive() {
 	defer close(k.done)
-	var in inFrame
+	var in rpc.InFrame
 	for {
 		if err := k.stream.RecvMsg(&in); err != nil {
 			k.fail(err)
 			return
 		}
-		h, err := parseHeader(in.b)
+		h, err := parseHeader(in.Bytes)
 		if err != nil {
 			k.fail(err)
 			return
 		}
 		k.heard.Store(true)
 		if h.kind == kindRefusal {
-			ref, err := parseRefusal(h, in.b[headerSize:])
+			ref, err := parseRefusal(h, in.Bytes[headerSize:])
 			if err == nil {
 				err = &RefusedError{Peer: k.lane.peer, Addr: k.addr, Reason: ref.reason, Text: ref.text}
 			}

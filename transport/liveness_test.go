@@ -12,7 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // say repeats a liveness body, as a Monitor does, until it is there.
@@ -69,7 +70,7 @@ func TestLivenessComesWithTheIncarnationOfTheHandshake(t *testing.T) {
 func TestLivenessLeavesAtOnceAndDoesNotWaitForTheHeartbeatTick(t *testing.T) {
 	b := newBook()
 	one, two := start(t, b, 1, "", func(c *Config) { c.HeartbeatWindow = time.Hour }), start(t, b, 2, "", nil)
-	one.tr.Send(2, []wire.RaftMessage{beatMsg(1)})
+	one.tr.Send(2, []raftwire.RaftMessage{beatMsg(1)})
 	one.tr.SendLiveness(2, []byte("now"))
 	two.rec.until(t, "the body", func() bool { return len(two.rec.live) > 0 })
 	if len(two.rec.stepped()) != 0 {
@@ -102,7 +103,7 @@ func TestALaterLivenessBodyReplacesOneThatWaits(t *testing.T) {
 func TestLivenessPassesAFullControlQueue(t *testing.T) {
 	tr := New(Config{Store: 1, ControlQueueBytes: 200})
 	for i := range uint64(5) {
-		tr.Send(2, []wire.RaftMessage{voteMsg(i)})
+		tr.Send(2, []raftwire.RaftMessage{voteMsg(i)})
 	}
 	tr.SendLiveness(2, []byte("alive"))
 	l := tr.mu.peers[2][controlLane]
@@ -124,7 +125,7 @@ func TestLivenessOnTheBulkLaneOrWithMessagesIsGarbage(t *testing.T) {
 	}{"bulk": {bulkLane, good}, "counted": {controlLane, counted}} {
 		s := dialLane(t, two, c.lane)
 		rawSend(t, s, me.append(nil))
-		var in inFrame
+		var in rpc.InFrame
 		if err := s.RecvMsg(&in); err != nil {
 			t.Fatal(err)
 		}
@@ -147,7 +148,7 @@ func TestNothingOfAnEarlierIncarnationIsSteppedOnceALaterOneIsAdmitted(t *testin
 	if _, ref := tr.registry.admit(&old.peer, old); ref != nil {
 		t.Fatal(ref.text)
 	}
-	frame, err := AppendFrame(nil, []wire.RaftMessage{voteMsg(1)})
+	frame, err := AppendFrame(nil, []raftwire.RaftMessage{voteMsg(1)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +189,7 @@ func TestHeartbeatsWakeTheTransportOnlyIfThereAreAny(t *testing.T) {
 			t.Errorf("%d looks in an hour without heartbeats", n)
 		}
 		for round := uint64(1); round <= 2; round++ {
-			l.send([]wire.RaftMessage{beatMsg(1), beatMsg(2)})
+			l.send([]raftwire.RaftMessage{beatMsg(1), beatMsg(2)})
 			time.Sleep(100 * time.Millisecond)
 			synctest.Wait()
 			if n := tr.flushes.Load(); n != round {

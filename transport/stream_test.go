@@ -17,6 +17,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // opsServer serves operation streams and an ordinary protobuf service on one port.
@@ -156,7 +158,7 @@ func TestProtobufServicesShareThePortAndTheConnection(t *testing.T) {
 func TestStreamThatIsNoOperationStreamIsRefused(t *testing.T) {
 	served := make(chan Class, 10)
 	conn := opsServer(t, func(c Class, _ *Stream) error { served <- c; return nil })
-	late := append([]byte(opsMagic), 0, 9, 0, 12)
+	late := append([]byte("SHARDOPS"), 0, 9, 0, 12)
 	for name, c := range map[string]struct {
 		first []byte
 		want  codes.Code
@@ -169,10 +171,10 @@ func TestStreamThatIsNoOperationStreamIsRefused(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := cs.SendMsg(&outFrame{bufs: mem.BufferSlice{mem.SliceBuffer(c.first)}}); err != nil {
+		if err := cs.SendMsg(&rpc.OutFrame{Buffers: mem.BufferSlice{mem.SliceBuffer(c.first)}}); err != nil {
 			t.Fatal(err)
 		}
-		var in inFrame
+		var in rpc.InFrame
 		if err := cs.RecvMsg(&in); status.Code(err) != c.want {
 			t.Errorf("%s: %v", name, err)
 		}

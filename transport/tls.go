@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -22,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/promutil"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // TLSMode says what an end does about others that speak no TLS.
@@ -100,72 +100,14 @@ func (t *TLS) PlainSince() (time.Duration, bool) {
 	return 0, false
 }
 
-// Remote is who is at the other end of a connection, by its certificate. The identity is zero if it has shown none.
-type Remote struct {
-	pki.Identity
-	Certificate *x509.Certificate // nil: none
-	Encrypted   bool
-}
-
 // CallerOf returns who has made the call or opened the stream with this context. On a connection without TLS that is
 // nobody.
 func CallerOf(ctx context.Context) Remote {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
-		return remoteIn(p.AuthInfo)
+		return rpc.RemoteIn(p.AuthInfo)
 	}
 	return Remote{}
 }
-
-func remoteIn(a credentials.AuthInfo) Remote {
-	if i, ok := a.(*authInfo); ok {
-		return i.Remote
-	}
-	return Remote{}
-}
-
-// authInfo is what gRPC keeps of a connection.
-type authInfo struct {
-	credentials.CommonAuthInfo
-	Remote
-}
-
-// AuthType implements credentials.AuthInfo.
-func (i *authInfo) AuthType() string {
-	if i.Encrypted {
-		return "tls"
-	}
-	return "plain"
-}
-
-// ValidateAuthority implements credentials.AuthorityValidator. Host names say nothing of a node.
-func (i *authInfo) ValidateAuthority(string) error { return nil }
-
-var plainInfo = &authInfo{CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.NoSecurity}}
-
-func infoOf(s tls.ConnectionState) (*authInfo, error) {
-	i := &authInfo{
-		CommonAuthInfo: credentials.CommonAuthInfo{SecurityLevel: credentials.PrivacyAndIntegrity},
-		Remote:         Remote{Encrypted: true},
-	}
-	if len(s.PeerCertificates) == 0 {
-		return i, nil
-	}
-	i.Certificate = s.PeerCertificates[0]
-	var err error
-	i.Identity, err = pki.IdentityOf(i.Certificate)
-	return i, err
-}
-
-// sealed is a connection whose handshake is done.
-type sealed struct {
-	*tls.Conn
-	raw net.Conn
-	who *authInfo
-}
-
-// Close ends the connection at once. The last word of TLS could wait for seconds until the other end reads, and HTTP/2 has
-// its own.
-func (c *sealed) Close() error { return c.raw.Close() }
 
 // opening is a connection whose first bytes were read to tell TLS from plain.
 type opening struct {
@@ -193,11 +135,9 @@ const (
 	refusedOpen      = "revoked"
 )
 
-var errPlain = errors.New("the other end speaks no TLS")
-
 // greet opens an accepted connection for one of the protocols, by their names in TLS. Who speaks plain and may not is given an
 // answer by tell. Before that, probe may serve a plain connection itself, which ends it; nil serves none.
-func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *authInfo, error) {
+func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, tell func(net.Conn)) (net.Conn, *rpc.AuthInfo, error) {
 	first := make([]byte, 1)
 	if _, err := io.ReadFull(c, first); err != nil {
 		return nil, nil, err // often somebody who only looked whether the port is open
@@ -208,13 +148,13 @@ func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, t
 			return nil, nil, io.EOF
 		}
 		if t.mode == TLSRequire {
-			t.refuse(refusedPlain, c, errPlain)
+			t.refuse(refusedPlain, c, rpc.ErrPlain)
 			tell(in)
-			return nil, nil, errPlain
+			return nil, nil, rpc.ErrPlain
 		}
 		t.plain.Store(new(time.Now()))
 		t.opened.WithLabelValues("plain").Inc()
-		return in, plainInfo, nil
+		return in, rpc.PlainInfo, nil
 	}
 	cfg := t.own.ServerConfig()
 	present := cfg.GetConfigForClient
@@ -235,9 +175,9 @@ func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, t
 	}
 	conn := tls.Server(in, cfg)
 	err := conn.Handshake()
-	var who *authInfo
+	var who *rpc.AuthInfo
 	if err == nil {
-		who, err = infoOf(conn.ConnectionState())
+		who, err = rpc.InfoOf(conn.ConnectionState())
 	}
 	if err != nil {
 		t.refuse(refusedHandshake, c, err)
@@ -245,7 +185,7 @@ func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, t
 		return nil, nil, err
 	}
 	t.opened.WithLabelValues("tls").Inc()
-	return &sealed{Conn: conn, raw: c, who: who}, who, nil
+	return &rpc.Sealed{Conn: conn, Raw: c, Who: who}, who, nil
 }
 
 // linger waits for the other end to close a connection that it was refused. A dialler of TLS 1.3 has sent its first request by
@@ -287,9 +227,9 @@ type acceptor struct{ t *TLS }
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (a acceptor) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	var who *authInfo
+	var who *rpc.AuthInfo
 	open := func(c net.Conn) (in net.Conn, other intake.Other, err error) {
-		if in, who, err = a.t.greet(c, []string{"h2"}, nil, func(c net.Conn) { answerPlain(c, needsTLS) }); err == nil {
+		if in, who, err = a.t.greet(c, []string{"h2"}, nil, func(c net.Conn) { answerPlain(c, rpc.NeedsTLS) }); err == nil {
 			other = intake.Other{MayBeNode: !who.Encrypted || who.Node != 0, Principal: who.Principal}
 		}
 		return in, other, err

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	grpcpeer "google.golang.org/grpc/peer"
+
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Listen returns l for an HTTP server, whose connections then speak what the mode allows. With ConnContext as the server's,
@@ -52,7 +54,7 @@ func (l *webListener) Accept() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &webConn{Conn: c, l: l, who: new(authInfo)}, nil
+	return &webConn{Conn: c, l: l, who: new(rpc.AuthInfo)}, nil
 }
 
 // webConn opens with its first Read, which the server bounds in time.
@@ -60,7 +62,7 @@ type webConn struct {
 	net.Conn
 	l      *webListener
 	inner  net.Conn // nil: not open yet
-	who    *authInfo
+	who    *rpc.AuthInfo
 	failed error
 }
 
@@ -122,7 +124,7 @@ func writeLastResponse(c net.Conn, r *http.Request, code int, text string) {
 		Body:   io.NopCloser(strings.NewReader(text)), ContentLength: int64(len(text)),
 	}
 	var out bytes.Buffer
-	if resp.Write(&out) == nil && c.SetWriteDeadline(time.Now().Add(dialTimeout)) == nil {
+	if resp.Write(&out) == nil && c.SetWriteDeadline(time.Now().Add(rpc.DialTimeout)) == nil {
 		_, _ = c.Write(out.Bytes()) // the connection ends in any case
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"net"
 
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Accepted is an open connection to a port that serves both gRPC and HTTP/1.1.
@@ -24,7 +25,7 @@ const needsHTTPS = "this port accepts only TLS: use an https:// endpoint, and gi
 // handshake if the mode asks for one, and waits for the first bytes of the client. It treats probes as ListenWithProbes does. The
 // caller bounds the time with a deadline on c, and closes c after an error. t may be nil.
 func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
-	a, who := &Accepted{Conn: c}, plainInfo
+	a, who := &Accepted{Conn: c}, rpc.PlainInfo
 	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
 		if t.Mode() != TLSOff {
 			// gRPC offers only h2. A client that also offers HTTP/1.1 is not gRPC's, so that comes first.
@@ -33,7 +34,7 @@ func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 				return nil, intake.Other{}, err
 			}
 		}
-		if s, ok := c.(*sealed); ok {
+		if s, ok := c.(*rpc.Sealed); ok {
 			a.ServerName = s.ConnectionState().ServerName
 		}
 		c, a.HTTP2, err = sniff(c)

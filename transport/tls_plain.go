@@ -16,11 +16,6 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// needsTLS is the error for a client that connects without TLS. Never reword it: TLSMismatch in released clients looks
-// for the whole text.
-const needsTLS = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
-	"a node tls-cert, tls-key and tls-ca"
-
 // answerPlain tells a gRPC client that speaks plain why it is not served: its first request is answered, as any other that
 // cannot be served. Nothing that it sends is kept. The deadline of the connection ends it.
 func answerPlain(c net.Conn, why string) {
@@ -35,7 +30,7 @@ func answerPlain(c net.Conn, why string) {
 	if f.WriteSettings() != nil {
 		return
 	}
-	refused := outcomeStatus(codes.Unavailable, NotDone, why).Err()
+	refused := WithOutcome(codes.Unavailable, NotDone, why)
 	for {
 		frame, err := f.ReadFrame()
 		if err != nil {

@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // A connection is judged when it opens and may then last for months, streams of nodes among them. So the open ones are
@@ -85,12 +86,12 @@ func (r *revocation) checkLocked(c *x509.Certificate) error {
 	if err != nil {
 		return err
 	}
-	return fmt.Errorf(failedTLS+"the certificate %s of %s is revoked by the access document", pki.Serial(c), id)
+	return fmt.Errorf(rpc.FailedTLS+"the certificate %s of %s is revoked by the access document", pki.Serial(c), id)
 }
 
 // watch keeps an open connection in mind until it is closed. It refuses one whose certificate was revoked since it was
 // looked at.
-func (r *revocation) watch(c net.Conn, who *authInfo) (net.Conn, error) {
+func (r *revocation) watch(c net.Conn, who *rpc.AuthInfo) (net.Conn, error) {
 	if who.Certificate == nil {
 		return c, nil
 	}

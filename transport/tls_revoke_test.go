@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func (r *revocation) watched() int {
@@ -28,7 +29,7 @@ func TestARevokedCertificateEndsConnectionsBothWays(t *testing.T) {
 		clientDoes bool // knows that the certificate of the server is revoked
 		want       string
 	}{
-		{"that of a dialler", false, refusesUs},
+		{"that of a dialler", false, rpc.RefusesUs},
 		{"that of a server", true, " of node n1 is revoked by the access document"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -19,7 +19,8 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func tlsOf(t testing.TB, f pki.Files, mode TLSMode) *TLS {
@@ -121,14 +122,14 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 		{"node", require, dialNode(TLSRequire), 1, "node n2", false},
 		{"without a certificate", require, client(pki.Files{CA: ca.File}), 0, "nobody", false},
 		{"plain client, node takes both", accept, nil, 0, "plain", false},
-		{"plain client, node takes only TLS", require, nil, 0, needsTLS, true},
+		{"plain client, node takes only TLS", require, nil, 0, rpc.NeedsTLS, true},
 		{"plain node", nil, client(ca.Client("ops")), 0, "the other end speaks no TLS", true},
 		{"nodes on the way to TLS", accept, dialNode(TLSAccept), 1, "node n2", false},
 		{"node on the way, the other one not yet", nil, dialNode(TLSAccept), 0, "plain", false},
 		{"client of another cluster", require, client(mixed), 0, "TLS: the certificate belongs to node n1 in cluster ", true},
 		{"node of another cluster", require, client(foreign.Client("ops")), 0, "TLS: ", true},
 		{"another node than meant", require, client(ca.Client("ops")), 3, "is n1 of cluster " + ca.Cluster.String() + ", not n3", true},
-		{"expired", NewTLS(late, TLSRequire, nil, nil), client(short), 0, refusesUs, true},
+		{"expired", NewTLS(late, TLSRequire, nil, nil), client(short), 0, rpc.RefusesUs, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			got, err := ask(t, whoCalls(t, c.server), c.meant, c.client)
@@ -151,8 +152,8 @@ func TestTLSBetweenAllKindsOfEnds(t *testing.T) {
 func TestTheErrorForAPlainClientKeepsItsReleasedText(t *testing.T) {
 	const released = "this node takes only TLS: shardctl and the Go client need the file of its CA (--tls-ca, client.WithTLS), " +
 		"a node tls-cert, tls-key and tls-ca"
-	if !strings.Contains(needsTLS, released) || !TLSMismatch(errors.New(released)) {
-		t.Errorf("the text is %q, but releases use %q", needsTLS, released)
+	if !strings.Contains(rpc.NeedsTLS, released) || !TLSMismatch(errors.New(released)) {
+		t.Errorf("the text is %q, but releases use %q", rpc.NeedsTLS, released)
 	}
 }
 
@@ -251,9 +252,9 @@ func TestAStoreSpeaksOnlyForTheNodeOfItsCertificate(t *testing.T) {
 
 	edit, creds = with(ca.Node(7))
 	liar := start(t, b, 3, "", edit, creds)
-	liar.tr.Send(2, []wire.RaftMessage{voteMsg(3)})
+	liar.tr.Send(2, []raftwire.RaftMessage{voteMsg(3)})
 	untilMetric(t, "the refusal by the one that is dialled", two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedCertificate.String()))
-	two.tr.Send(3, []wire.RaftMessage{voteMsg(4)})
+	two.tr.Send(3, []raftwire.RaftMessage{voteMsg(4)})
 	untilMetric(t, "the refusal by the one that dials", two.tr.metrics.refusals.WithLabelValues("dialler", RefusedWrongID.String()))
 	if two.rec.has(voteMsg(3).Msg.Type, 3) || len(liar.rec.stepped()) != 0 {
 		t.Error("messages passed between a store and one with another's certificate")

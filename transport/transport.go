@@ -17,14 +17,15 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Handler takes what arrives. shard.Store satisfies it. The methods are called from the transport's goroutines, never
 // from within Send, and must not block.
 type Handler interface {
 	// Step takes inbound messages. The slice is reused after the call; entries, their data and contexts may be kept.
-	Step(msgs []wire.RaftMessage)
+	Step(msgs []raftwire.RaftMessage)
 	// Unreachable says that an append of a local replica to another one was lost before it left this store.
 	Unreachable(shard base.ShardID, from, to base.ReplicaID)
 	// Liveness takes what another store says of itself, as it was given to its SendLiveness, and the incarnation that the
@@ -133,7 +134,7 @@ func New(cfg Config) *Transport {
 	cfg = cfg.withDefaults()
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, metrics: newMetrics(cfg.Registerer), process: rand.Uint64(),
-		dial:    slices.Concat(DialOptions(), []grpc.DialOption{keepaliveOf(linkPing)}, cfg.DialOptions),
+		dial:    slices.Concat(DialOptions(), []grpc.DialOption{rpc.Keepalive(linkPing)}, cfg.DialOptions),
 		reports: reports{wake: make(chan struct{}, 1)},
 		beats:   make(chan struct{}, 1),
 	}
@@ -146,7 +147,7 @@ func New(cfg Config) *Transport {
 // Send queues messages for a store. It never blocks, may drop, and does not keep msgs; entry data is kept until it has
 // left and must not change. Safe for any number of goroutines; appends of one group that are sent in order by one
 // goroutine arrive in order, or with gaps.
-func (t *Transport) Send(to base.StoreID, msgs []wire.RaftMessage) {
+func (t *Transport) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	var want [numLanes]bool
 	for i := range msgs {
 		typ := msgs[i].Msg.Type

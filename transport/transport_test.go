@@ -12,7 +12,8 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 func TestAppendsArriveOnceInOrderAndWhole(t *testing.T) {
@@ -32,7 +33,7 @@ func TestAppendsArriveOnceInOrderAndWhole(t *testing.T) {
 		for shard := range base.ShardID(groups) {
 			wg.Go(func() {
 				for i := range uint64(count) {
-					m := []wire.RaftMessage{appendMsg(shard, i, payload(s.id, shard, i))}
+					m := []raftwire.RaftMessage{appendMsg(shard, i, payload(s.id, shard, i))}
 					for _, to := range stores {
 						if to != s {
 							s.tr.Send(to.id, m)
@@ -94,8 +95,8 @@ func TestFullQueueDropsWithoutBlockingOthers(t *testing.T) {
 	drops := one.tr.metrics.drops.WithLabelValues("bulk", dropFull)
 	left := one.tr.metrics.lanes[bulkLane].bytesOut
 	data := make([]byte, 100<<10)
-	for i := uint64(0); value(left) < streamWindow/2 || value(drops) < 20; i++ {
-		one.tr.Send(2, []wire.RaftMessage{appendMsg(1, i, data), appendMsg(2, i, data)})
+	for i := uint64(0); value(left) < rpc.StreamWindow/2 || value(drops) < 20; i++ {
+		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, i, data), appendMsg(2, i, data)})
 		runtime.Gosched()
 	}
 	one.rec.until(t, "both groups reported", func() bool { return len(one.rec.lost) >= 2 })
@@ -104,7 +105,7 @@ func TestFullQueueDropsWithoutBlockingOthers(t *testing.T) {
 	}
 	// Neither another peer nor this peer's control lane waits.
 	sendUntil(t, one, three, appendMsg(1, 7, data))
-	one.tr.Send(2, []wire.RaftMessage{voteMsg(9)})
+	one.tr.Send(2, []raftwire.RaftMessage{voteMsg(9)})
 	stuck.until(t, "a vote past a full bulk lane", func() bool { return stuck.hasLocked(raftpb.MsgVote, 9) })
 	release()
 	stuck.until(t, "the queue to drain", func() bool { return len(stuck.msgs) > 20 })
@@ -115,12 +116,12 @@ func TestLostAppendIsReportedOncePerLoss(t *testing.T) {
 	one, two := start(t, b, 1, "", nil), start(t, b, 2, "", nil)
 	two.stop()
 	for i := range uint64(500) {
-		one.tr.Send(2, []wire.RaftMessage{appendMsg(5, i, nil), appendMsg(6, i, nil), voteMsg(i)})
+		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(5, i, nil), appendMsg(6, i, nil), voteMsg(i)})
 	}
 	one.rec.until(t, "both reports", func() bool { return len(one.rec.lost) == 2 })
 	untilMetric(t, "a failed dial", one.tr.metrics.lanes[bulkLane].failures)
 	for i := range uint64(500) {
-		one.tr.Send(2, []wire.RaftMessage{appendMsg(5, i, nil), appendMsg(7, i, nil)})
+		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(5, i, nil), appendMsg(7, i, nil)})
 	}
 	one.rec.until(t, "the third group", func() bool { return len(one.rec.lost) == 3 })
 	want := map[group]bool{{5, 1, 2}: true, {6, 1, 2}: true, {7, 1, 2}: true}
@@ -137,7 +138,7 @@ func TestLostAppendIsReportedOncePerLoss(t *testing.T) {
 	two.stop()
 	deadline := time.Now().Add(patience)
 	for {
-		one.tr.Send(2, []wire.RaftMessage{appendMsg(5, 1001, nil)})
+		one.tr.Send(2, []raftwire.RaftMessage{appendMsg(5, 1001, nil)})
 		one.rec.mu.Lock()
 		n := 0
 		for _, g := range one.rec.lost {
@@ -162,7 +163,7 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 	two, three := start(t, b, 2, "", nil), start(t, b, 3, "", nil)
 	for _, s := range []*store{two, three} {
 		sendUntil(t, one, s, voteMsg(1)) // the link is up
-		one.tr.Send(s.id, []wire.RaftMessage{voteMsg(2)})
+		one.tr.Send(s.id, []raftwire.RaftMessage{voteMsg(2)})
 		s.rec.until(t, "no vote is under way", func() bool { return s.rec.hasLocked(raftpb.MsgVote, 2) })
 	}
 	frames := func() float64 { // the sender counts a frame only after it may have arrived
@@ -175,8 +176,8 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 			if g%2 == 1 {
 				m.Msg.Type, m.Msg.Commit = raftpb.MsgHeartbeatResp, 0
 			}
-			one.tr.Send(2, []wire.RaftMessage{m})
-			one.tr.Send(3, []wire.RaftMessage{m})
+			one.tr.Send(2, []raftwire.RaftMessage{m})
+			one.tr.Send(3, []raftwire.RaftMessage{m})
 		}
 		one.tr.flushBeats()
 		for _, s := range []*store{two, three} {
@@ -197,7 +198,7 @@ func TestHeartbeatsOfAThousandGroupsAreOneFramePerTick(t *testing.T) {
 	// One that carries a read index does not wait for the tick.
 	m := beatMsg(4)
 	m.Msg.Context = []byte("read 1")
-	one.tr.Send(2, []wire.RaftMessage{m})
+	one.tr.Send(2, []raftwire.RaftMessage{m})
 	two.rec.until(t, "the heartbeat with context", func() bool {
 		return string(two.rec.msgs[len(two.rec.msgs)-1].Msg.Context) == "read 1"
 	})
@@ -223,18 +224,18 @@ func TestTransportWithoutPeersOrRunStaysQuiet(t *testing.T) {
 	b := newBook()
 	rec := newRecorder()
 	tr := New(Config{Cluster: testCluster, Store: 1, Handler: rec, Peers: b})
-	tr.Send(1, []wire.RaftMessage{voteMsg(1)})                                  // to itself
-	tr.Send(2, []wire.RaftMessage{{Msg: raftpb.Message{Type: raftpb.MsgSnap}}}) // never
+	tr.Send(1, []raftwire.RaftMessage{voteMsg(1)})                                  // to itself
+	tr.Send(2, []raftwire.RaftMessage{{Msg: raftpb.Message{Type: raftpb.MsgSnap}}}) // never
 	tr.Send(3, nil)
 	if len(tr.mu.peers) != 0 {
 		t.Error("made lanes for nothing")
 	}
 	one := start(t, b, 4, "", nil)
-	one.tr.Send(9, []wire.RaftMessage{appendMsg(1, 1, nil)}) // no address
+	one.tr.Send(9, []raftwire.RaftMessage{appendMsg(1, 1, nil)}) // no address
 	one.rec.until(t, "the report", func() bool { return len(one.rec.lost) == 1 })
 	one.stop()
-	one.tr.Send(9, []wire.RaftMessage{appendMsg(1, 2, nil)})
-	one.tr.Send(8, []wire.RaftMessage{appendMsg(1, 2, nil)})
+	one.tr.Send(9, []raftwire.RaftMessage{appendMsg(1, 2, nil)})
+	one.tr.Send(8, []raftwire.RaftMessage{appendMsg(1, 2, nil)})
 	for k := range numLanes {
 		if q := value(one.tr.metrics.lanes[k].queue); q != 0 {
 			t.Errorf("%s queue holds %v bytes after the end", k, q)
@@ -254,9 +255,9 @@ func BenchmarkLoopback(b *testing.B) {
 			one := start(b, book, 1, "", func(c *Config) { c.CompressMin = -1 })
 			two := start(b, book, 2, "", func(c *Config) { c.Handler = count })
 			count.want = 1
-			one.tr.Send(2, []wire.RaftMessage{appendMsg(1, 1, nil)})
+			one.tr.Send(2, []raftwire.RaftMessage{appendMsg(1, 1, nil)})
 			<-count.full
-			msgs := make([]wire.RaftMessage, 64)
+			msgs := make([]raftwire.RaftMessage, 64)
 			for i := range msgs {
 				msgs[i] = appendMsg(base.ShardID(i), 1, make([]byte, size))
 			}
@@ -281,7 +282,7 @@ type counter struct {
 	full chan struct{}
 }
 
-func (c *counter) Step(msgs []wire.RaftMessage) {
+func (c *counter) Step(msgs []raftwire.RaftMessage) {
 	if c.want -= len(msgs); c.want == 0 {
 		c.full <- struct{}{}
 	}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 )
 
 const v1, v2 = clusterversion.V1, clusterversion.V2
@@ -69,7 +69,7 @@ func TestAStoreThatDoesNotSpeakTheClustersVersionIsRefused(t *testing.T) {
 	two := start(t, b, 2, "", at(clusterversion.Own, v2))
 	old := start(t, b, 1, "", at(clusterversion.Range{Least: v1, Greatest: v1}, v1))
 	refused := two.tr.metrics.refusals.WithLabelValues("acceptor", RefusedVersion.String())
-	old.tr.Send(2, []wire.RaftMessage{voteMsg(1)})
+	old.tr.Send(2, []raftwire.RaftMessage{voteMsg(1)})
 	untilMetric(t, "the refusal", refused)
 	ref := two.tr.vet(old.tr.greeting(2))
 	const want = "n1 supports cluster version 1, but the cluster is at 2: upgrade that node to a newer release"

@@ -17,7 +17,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Client talks to the nodes of one cluster. It is safe for concurrent use.
@@ -29,11 +29,11 @@ type Client struct {
 // conns are the connections of a Client and its views, by address.
 type conns struct {
 	dial   []grpc.DialOption
-	caller *transport.Caller // holds on to the cluster that answers first
+	caller *rpc.Caller // holds on to the cluster that answers first
 	mu     struct {
 		sync.Mutex
 		closed bool
-		byAddr map[string]*transport.Conn
+		byAddr map[string]*rpc.Conn
 		late   map[string]time.Time // until when an endpoint is asked last, see hedged
 	}
 }
@@ -52,9 +52,9 @@ func Open(endpoints []string, opts ...grpc.DialOption) (*Client, error) {
 		return nil, &Error{Call: "open", Kind: ErrInvalid, Err: err}
 	}
 	c := &Client{endpoints: endpoints, conns: &conns{
-		dial: append(transport.DialOptions(), opts...), caller: transport.NewCaller(cluster, nil),
+		dial: append(rpc.DialOptions(), opts...), caller: rpc.NewCaller(cluster, nil),
 	}}
-	c.conns.mu.byAddr = make(map[string]*transport.Conn)
+	c.conns.mu.byAddr = make(map[string]*rpc.Conn)
 	for _, e := range endpoints {
 		if _, err := c.conns.get(e); err != nil {
 			_ = c.Close() // the bad endpoint is the error to report
@@ -101,7 +101,7 @@ func (c *conns) get(addr string) (grpc.ClientConnInterface, error) {
 	if err != nil {
 		return nil, fmt.Errorf("endpoint %q: %w", addr, err)
 	}
-	c.mu.byAddr[addr] = transport.NewConn(addr, cc)
+	c.mu.byAddr[addr] = rpc.NewConn(addr, cc)
 	return c.caller.To(c.mu.byAddr[addr], 0), nil
 }
 

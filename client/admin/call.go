@@ -13,7 +13,7 @@ import (
 
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/hedge"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Kinds of failure; match them with errors.Is.
@@ -73,7 +73,7 @@ func (e *Error) Unwrap() []error {
 
 // Is matches ErrDenied if most of the endpoints have refused the caller's certificate. Kind is ErrUnreachable then.
 func (e *Error) Is(target error) bool {
-	return target == ErrDenied && e.Kind == ErrUnreachable && e.Err != nil && transport.CertificateRefused(e.Err)
+	return target == ErrDenied && e.Kind == ErrUnreachable && e.Err != nil && rpc.CertificateRefused(e.Err)
 }
 
 // mayPass reports whether a call that has failed may succeed a moment later.

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/transport"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // Option is an option of Open. It lets callers pass options without importing gRPC.
@@ -41,10 +41,10 @@ type clusterOption struct {
 func WithCluster(id string) Option { return &clusterOption{id: id} }
 
 // WithToken authenticates the caller with a token. It requires WithTLS, and works only with Open.
-func WithToken(token string) Option { return &tokenOption{show: transport.Token(token)} }
+func WithToken(token string) Option { return &tokenOption{show: rpc.Token(token)} }
 
 // WithTokenFile is WithToken for a token in a file, which may be replaced while the Client is in use.
-func WithTokenFile(name string) Option { return &tokenOption{show: transport.TokenFile(name)} }
+func WithTokenFile(name string) Option { return &tokenOption{show: rpc.TokenFile(name)} }
 
 // settle puts options of gRPC in the place of this package's own, and returns the cluster that they name, or a zero one.
 func settle(opts []grpc.DialOption) (out []grpc.DialOption, cluster base.ClusterID, err error) {
@@ -57,7 +57,7 @@ func settle(opts []grpc.DialOption) (out []grpc.DialOption, cluster base.Cluster
 				return nil, cluster, fmt.Errorf("cluster id %q: want 32 hex digits, as `shardctl status` prints them", o.id)
 			}
 		case *tlsOption:
-			tls, err := transport.ClientTLS(o.ca, o.cert, o.key)
+			tls, err := rpc.ClientTLS(o.ca, o.cert, o.key)
 			if err != nil {
 				return nil, cluster, err
 			}

@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
@@ -174,7 +175,7 @@ revoked: [{principal: eve}, {serial: "0x%s"}]
 func TestARestoreOutlivesItsTokenButNotTheKeyOfTheToken(t *testing.T) {
 	testcluster.Run(t, func(t *testing.T) {
 		s := newSecuredSite(t)
-		signer, err := pki.NewSigner()
+		signer, err := tokens.NewSigner()
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -31,6 +31,7 @@ import (
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/node"
 )
@@ -130,7 +131,7 @@ func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
 		}
 		signerFile := v.file("token.key", string(signerPEM))
 		signerText, _ := v.key(signerFile)
-		made := func(s *pki.Signer, cluster base.ClusterID, from time.Time) string {
+		made := func(s *tokens.Signer, cluster base.ClusterID, from time.Time) string {
 			token, err := s.Token(pki.Identity{Cluster: cluster, Principal: "shop"}, from, time.Hour)
 			if err != nil {
 				t.Fatal(err)
@@ -249,9 +250,9 @@ func TestNoSecretGetsIntoLogsErrorsMetricsOrData(t *testing.T) {
 	})
 }
 
-func newTestSigner(t *testing.T) *pki.Signer {
+func newTestSigner(t *testing.T) *tokens.Signer {
 	t.Helper()
-	s, err := pki.NewSigner()
+	s, err := tokens.NewSigner()
 	if err != nil {
 		t.Fatal(err)
 	}

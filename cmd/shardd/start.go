@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	_ "net/http/pprof" // for --pprof; the node never serves http.DefaultServeMux itself
 	"os"
 	"path/filepath"
 

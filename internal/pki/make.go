@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto"
 	"crypto/ecdsa"
+	"crypto/ed25519"
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
@@ -202,6 +203,20 @@ func readKey(file string) (crypto.Signer, error) {
 		return nil, err
 	}
 	return parseKey(file, text)
+}
+
+// ReadEd25519 reads a private key that signs tokens.
+func ReadEd25519(name string) (ed25519.PrivateKey, error) {
+	k, err := readKey(name)
+	if err != nil {
+		return nil, err
+	}
+	key, ok := k.(ed25519.PrivateKey)
+	if !ok {
+		return nil, &FileError{File: name, Cause: "is a key of type " + keyKind(k.Public()) + ", but tokens need Ed25519",
+			Remedy: "`shardctl certs token-key` makes one"}
+	}
+	return key, nil
 }
 
 // ClusterOf returns the cluster whose CA a file holds.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -36,7 +37,7 @@ func TestRetriesWithoutAQuorumGrowNoLogWithoutBound(t *testing.T) {
 		before, _ := s.leader(7).store.Status(7)
 		// Nothing gets through but votes: leaders come and go, and none commits anything.
 		for _, n := range s.nodes {
-			n.filter = func(m *wire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp }
+			n.filter = func(m *raftwire.RaftMessage) bool { return m.Msg.Type != raftpb.MsgAppResp }
 		}
 		value := strings.Repeat("x", 500)
 		codes := map[wire.Code]int{}
@@ -128,7 +129,7 @@ func TestAfterOneFailedSyncAStoreAcknowledgesNothingAnyMore(t *testing.T) {
 					sick = s.nodes[lead.id%3]
 				}
 				said := 0
-				sick.filter = func(m *wire.RaftMessage) bool {
+				sick.filter = func(m *raftwire.RaftMessage) bool {
 					switch m.Msg.Type {
 					case raftpb.MsgAppResp, raftpb.MsgVote, raftpb.MsgVoteResp:
 						said++

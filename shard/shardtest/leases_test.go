@@ -13,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
@@ -133,7 +134,7 @@ func (in *inlet) run(ctx context.Context) {
 }
 
 // Step implements transport.Handler.
-func (in *inlet) Step(msgs []wire.RaftMessage) {
+func (in *inlet) Step(msgs []raftwire.RaftMessage) {
 	msgs = slices.Clone(msgs)
 	in.push(func() { in.store.Step(msgs) })
 }

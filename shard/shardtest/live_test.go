@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
@@ -126,7 +127,7 @@ func (n *liveNode) sendLiveness(to base.StoreID, payload []byte) {
 }
 
 // Send implements shard.Sender.
-func (n *liveNode) Send(to base.StoreID, msgs []wire.RaftMessage) {
+func (n *liveNode) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
 	if n.mu.dead {

@@ -18,8 +18,8 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/seeds"
-	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport/simnet"
 )
@@ -34,7 +34,7 @@ type moving struct {
 	mu struct {
 		sync.Mutex
 		rng      *rand.Rand
-		old      []wire.RaftMessage
+		old      []raftwire.RaftMessage
 		stagings uint64
 		counts   map[string]int
 	}
@@ -47,7 +47,7 @@ func (m *moving) count(what string) {
 }
 
 // sent checks what holds for members that come and go: one vote per replica and term, one leader per term.
-func (m *moving) sent(msg *wire.RaftMessage) {
+func (m *moving) sent(msg *raftwire.RaftMessage) {
 	o := m.c.obs
 	o.mu.Lock()
 	g := o.groupLocked(msg.Shard)
@@ -77,14 +77,14 @@ func (m *moving) sent(msg *wire.RaftMessage) {
 // again delivers some old messages.
 func (m *moving) again() {
 	m.mu.Lock()
-	var msgs []wire.RaftMessage
+	var msgs []raftwire.RaftMessage
 	for range min(len(m.mu.old), 50) {
 		msgs = append(msgs, m.mu.old[m.mu.rng.IntN(len(m.mu.old))])
 	}
 	m.mu.Unlock()
 	for _, msg := range msgs {
 		if n := m.c.nodes[msg.ToStore-1]; n.up() {
-			n.mu.store.Step([]wire.RaftMessage{msg})
+			n.mu.store.Step([]raftwire.RaftMessage{msg})
 		}
 	}
 }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 )
 
 // observer checks the published properties of raft (Ongaro and Ousterhout 2014, figure 3 and section 5.4) on every
@@ -149,7 +149,7 @@ func (o *observer) leadsLocked(g *group, shard base.ShardID, s base.StoreID, ter
 }
 
 // sent takes a message that leaves a store. end reads where the sender's log ends; it is asked for votes only.
-func (o *observer) sent(m *wire.RaftMessage, end func() (logEnd, error)) {
+func (o *observer) sent(m *raftwire.RaftMessage, end func() (logEnd, error)) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	g, msg := o.groupLocked(m.Shard), &m.Msg
@@ -195,7 +195,7 @@ func (o *observer) sent(m *wire.RaftMessage, end func() (logEnd, error)) {
 }
 
 // contextLocked checks that no read index context is used again, by another leader or in another term (etcd#20418).
-func (o *observer) contextLocked(g *group, m *wire.RaftMessage) {
+func (o *observer) contextLocked(g *group, m *raftwire.RaftMessage) {
 	by := ballot{m.Msg.Term, m.From}
 	if was, ok := g.contexts[string(m.Msg.Context)]; ok && was != by {
 		o.failLocked("read index context %x of %s in term %d comes back from %d in term %d",
@@ -214,7 +214,7 @@ func (o *observer) voteLocked(g *group, shard base.ShardID, b ballot, to base.Re
 
 // restrictedLocked checks the election restriction: nobody votes for a candidate whose log is behind its own. A voter
 // that has heard of the winner since then has entries of the vote's term and proves nothing.
-func (o *observer) restrictedLocked(g *group, m *wire.RaftMessage, end func() (logEnd, error)) {
+func (o *observer) restrictedLocked(g *group, m *raftwire.RaftMessage, end func() (logEnd, error)) {
 	asked, ok := g.asked[ballot{m.Msg.Term, m.To}]
 	if !ok {
 		o.failLocked("%s votes for %d in term %d, which did not ask", base.ReplicaName(m.Shard, m.From), m.To, m.Msg.Term)

@@ -8,6 +8,7 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -137,7 +138,7 @@ func (s *sim) mustGet(id base.ShardID, key string) (value string, ok bool) {
 }
 
 // describe prints a raft message on one line: who, what, and what it stands for.
-func describe(m *wire.RaftMessage) string {
+func describe(m *raftwire.RaftMessage) string {
 	msg := &m.Msg
 	var b strings.Builder
 	fmt.Fprintf(&b, "%s>%s %s %s t%d", m.FromStore, m.ToStore, m.Shard, msg.Type, msg.Term)

@@ -13,7 +13,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard"
 )
 
@@ -201,14 +201,14 @@ func (sc *script) network(d *datadriven.TestData) {
 			nodes = sc.s.live()
 		}
 		for _, n := range nodes {
-			n.filter = func(m *wire.RaftMessage) bool { return pass(m, term, typ) }
+			n.filter = func(m *raftwire.RaftMessage) bool { return pass(m, term, typ) }
 		}
 	}
 }
 
 // pass drops a type of message, and the entries of a term and what follows them, as a network that delivers only the
 // first of many messages would.
-func pass(m *wire.RaftMessage, term uint64, typ string) bool {
+func pass(m *raftwire.RaftMessage, term uint64, typ string) bool {
 	if m.Msg.Type.String() == typ {
 		return false
 	}

@@ -19,7 +19,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/transport/simnet"
@@ -60,12 +60,12 @@ type node struct {
 	store   *shard.Store // nil: down
 	life    uint64
 	net     *simnet.Node
-	monitor *liveness.Monitor              // nil: no leases
-	release func()                         // of held syncs, nil if they are not held
-	filter  func(m *wire.RaftMessage) bool // false drops what the store sends; may change the message
-	fatal   atomic.Pointer[error]          // the engine gave up
-	faults  []string                       // replicas that stopped
-	commits map[base.ShardID]shard.Status  // as of the last poll
+	monitor *liveness.Monitor                  // nil: no leases
+	release func()                             // of held syncs, nil if they are not held
+	filter  func(m *raftwire.RaftMessage) bool // false drops what the store sends; may change the message
+	fatal   atomic.Pointer[error]              // the engine gave up
+	faults  []string                           // replicas that stopped
+	commits map[base.ShardID]shard.Status      // as of the last poll
 }
 
 // simulate runs f over a new sim in a bubble.
@@ -210,7 +210,7 @@ func (s *sim) start(n *node) {
 }
 
 // Send implements shard.Sender: what leaves the store is observed, traced, and given to the network.
-func (n *node) Send(to base.StoreID, msgs []wire.RaftMessage) {
+func (n *node) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	for i := range msgs {
 		m := msgs[i]
 		if n.filter != nil && !n.filter(&m) {
@@ -223,7 +223,7 @@ func (n *node) Send(to base.StoreID, msgs []wire.RaftMessage) {
 			early = " (disk held)"
 		}
 		n.s.logMessage("%s%s", describe(&m), early)
-		n.net.Send(to, []wire.RaftMessage{m})
+		n.net.Send(to, []raftwire.RaftMessage{m})
 	}
 }
 
@@ -493,7 +493,7 @@ func (s *sim) campaign(n *node, id base.ShardID) {
 			from = r
 		}
 	}
-	n.store.Step([]wire.RaftMessage{{
+	n.store.Step([]raftwire.RaftMessage{{
 		Shard: id, From: from.Replica, To: st.Replica, FromStore: from.Store, ToStore: n.id, Msg: raftpb.Message{
 			Type: raftpb.MsgTimeoutNow, From: uint64(from.Replica), To: uint64(st.Replica), Term: st.Term,
 		},

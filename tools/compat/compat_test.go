@@ -26,6 +26,8 @@ type Hook interface{ Done() }
 func Open(Options) error { return nil }
 `,
 	"internal/cli/exit.go":            "package cli\n\nconst ExitConflict = 6\n\nconst Width = 80\n",
+	"transport/transport.go":          "package transport\n\nimport \"example.test/small/internal/rpc\"\n\ntype Held = rpc.Held\n\ntype Conn struct{ Addr string }\n",
+	"internal/rpc/rpc.go":             "package rpc\n\ntype Held struct{ Size int }\n\ntype Conn struct{ Addr string }\n",
 	"internal/other/other.go":         "package other\n\nfunc Gone() {}\n",
 	"client/internal/x/x.go":          "package x\n\nfunc Gone() {}\n\ntype Moved struct{ Size int }\n\ntype Options struct{ Limit int }\n",
 	"cmd/shardctl/internal/kv/get.go": "package kv\n\ntype getJSON struct {\n\tValue string `json:\"value\"`\n}\n",
@@ -106,6 +108,9 @@ func TestEveryKindOfBreakIsFound(t *testing.T) {
 		{"type moved behind an alias", "Go API", "client/client.go", "Options struct{ Limit int }", "Options = x.Options", ""},
 		{"removed field behind an alias", "Go API", "client/internal/x/x.go", "Size int", "size int",
 			"./client.Moved.Size: removed"},
+		{"type moved to a package that was split off", "Go API", "transport/transport.go", "Conn struct{ Addr string }", "Conn = rpc.Conn", ""},
+		{"removed field in a package that was split off", "Go API", "internal/rpc/rpc.go", "Size int", "size int",
+			"./transport.Held.Size: removed"},
 		{"new field", "Go API", "client/client.go", "Limit int", "Limit, More int", ""},
 
 		{"removed field", "protobuf", "api/small/v1/small.proto", "  uint64 version = 2;\n", "",

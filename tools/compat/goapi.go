@@ -69,6 +69,7 @@ func loadAPI(dir string) (*apidiff.Module, error) {
 			return nil, fmt.Errorf("load %s: %w", p.PkgPath, err)
 		}
 	}
+	reuniteSplitPackages(pkgs)
 	m := &apidiff.Module{}
 	for _, p := range pkgs {
 		m.Path = p.Module.Path
@@ -79,6 +80,35 @@ func loadAPI(dir string) (*apidiff.Module, error) {
 		}
 	}
 	return m, nil
+}
+
+// splitFrom lists internal packages that have taken over types of a released package, each with that package. Programs cannot
+// import an internal package, so they cannot tell which one declares a type.
+var splitFrom = map[string]string{
+	"internal/raftwire": "internal/wire",
+	"internal/rpc":      "transport",
+}
+
+// reuniteSplitPackages treats the types of the packages in splitFrom as declared where they came from. apidiff then compares their
+// fields and methods with the released ones, and reports a missing alias as a removed type.
+func reuniteSplitPackages(roots []*packages.Package) {
+	byPath := map[string]*types.Package{}
+	for p := range packages.Postorder(roots) {
+		if p.Module != nil && p.Module.Main {
+			byPath[strings.TrimPrefix(p.PkgPath, p.Module.Path+"/")] = p.Types
+		}
+	}
+	for part, origin := range splitFrom {
+		if byPath[part] == nil || byPath[origin] == nil {
+			continue
+		}
+		scope := byPath[part].Scope()
+		for _, name := range scope.Names() {
+			if t, ok := scope.Lookup(name).(*types.TypeName); ok && t.Exported() && !t.IsAlias() {
+				*t = *types.NewTypeName(t.Pos(), byPath[origin], name, t.Type())
+			}
+		}
+	}
 }
 
 // adoptAliasedTypes treats a type below p/internal as declared in p if p exports an alias for it. Otherwise apidiff would

@@ -21,7 +21,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -41,8 +41,8 @@ type Event struct {
 	At       time.Duration // since New, virtual or real
 	Kind     string        // "deliver", "drop", "duplicate", "cut", "down" or "unreachable"
 	From, To base.StoreID
-	Msg      wire.RaftMessage // for "unreachable" only Shard, From and To are set, for liveness nothing
-	Liveness []byte           // the body, if that is what travels
+	Msg      raftwire.RaftMessage // for "unreachable" only Shard, From and To are set, for liveness nothing
+	Liveness []byte               // the body, if that is what travels
 }
 
 // String prints the event on one line.
@@ -329,7 +329,7 @@ func (n *Net) deliver(limit time.Duration) bool {
 		to = first.link.from
 	}
 	node := n.mu.nodes[to]
-	var msgs []wire.RaftMessage
+	var msgs []raftwire.RaftMessage
 	for _, e := range batch {
 		switch {
 		case node == nil:
@@ -392,7 +392,7 @@ const (
 // Send implements shard.Sender: it never blocks. Messages of a type that the transport refuses are dropped. An append
 // over a cut link or to a store that is down is reported to the sender's handler, once per group until one gets
 // through.
-func (d *Node) Send(to base.StoreID, msgs []wire.RaftMessage) {
+func (d *Node) Send(to base.StoreID, msgs []raftwire.RaftMessage) {
 	n := d.net
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -415,10 +415,10 @@ func (n *Net) faultsLocked(l link) (*linkState, Faults) {
 	return s, n.mu.faults
 }
 
-func (n *Net) sendLocked(d *Node, s *linkState, f Faults, to base.StoreID, m wire.RaftMessage) {
+func (n *Net) sendLocked(d *Node, s *linkState, f Faults, to base.StoreID, m raftwire.RaftMessage) {
 	e := &event{link: link{d.store, to}, msg: m}
 	e.msg.FromStore, e.msg.ToStore = d.store, to
-	frame, err := transport.AppendFrame(nil, []wire.RaftMessage{m})
+	frame, err := transport.AppendFrame(nil, []raftwire.RaftMessage{m})
 	if err != nil {
 		n.traceLocked("drop", e)
 		return
@@ -429,7 +429,7 @@ func (n *Net) sendLocked(d *Node, s *linkState, f Faults, to base.StoreID, m wir
 		n.traceLocked("cut", e)
 		if m.Msg.Type == raftpb.MsgApp && !s.lost[g] {
 			s.lost[g] = true
-			n.pushLocked(&event{at: n.nowLocked(), link: e.link, msg: wire.RaftMessage{
+			n.pushLocked(&event{at: n.nowLocked(), link: e.link, msg: raftwire.RaftMessage{
 				Shard: m.Shard, From: m.From, To: m.To, FromStore: d.store, ToStore: to}})
 		}
 		return
@@ -482,9 +482,9 @@ type event struct {
 	seq   uint64 // order of Send among those due at the same instant
 	link  link
 	frame []byte
-	live  []byte           // not nil for liveness, though it may be empty
-	life  uint64           // with live: the sender's incarnation
-	msg   wire.RaftMessage // as it was sent: for the trace only
+	live  []byte               // not nil for liveness, though it may be empty
+	life  uint64               // with live: the sender's incarnation
+	msg   raftwire.RaftMessage // as it was sent: for the trace only
 }
 
 // report says that the event goes back to the sender of what was lost.

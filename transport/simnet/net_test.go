@@ -13,19 +13,19 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/transport"
 	"github.com/shardd/shardd/transport/simnet"
 )
 
 type sink struct {
-	got  []wire.RaftMessage
+	got  []raftwire.RaftMessage
 	lost []string
 	live []string
-	step func([]wire.RaftMessage)
+	step func([]raftwire.RaftMessage)
 }
 
-func (s *sink) Step(msgs []wire.RaftMessage) {
+func (s *sink) Step(msgs []raftwire.RaftMessage) {
 	s.got = append(s.got, msgs...)
 	if s.step != nil {
 		s.step(msgs)
@@ -48,8 +48,8 @@ func (s *sink) indexes() []uint64 {
 	return out
 }
 
-func app(shard base.ShardID, index uint64, data ...byte) wire.RaftMessage {
-	return wire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
+func app(shard base.ShardID, index uint64, data ...byte) raftwire.RaftMessage {
+	return raftwire.RaftMessage{Shard: shard, From: 1, To: 2, Msg: raftpb.Message{
 		Type: raftpb.MsgApp, From: 1, To: 2, Term: 3, Index: index,
 		Entries: []raftpb.Entry{{Term: 3, Index: index + 1, Data: data}},
 	}}
@@ -61,7 +61,7 @@ func TestMessagesAreCopiedAndAddressed(t *testing.T) {
 	na := net.Node(1, &a)
 	net.Node(2, &b)
 	data := []byte("abc")
-	na.Send(2, []wire.RaftMessage{app(7, 1, data...), app(8, 2, data...)})
+	na.Send(2, []raftwire.RaftMessage{app(7, 1, data...), app(8, 2, data...)})
 	data[0] = 'x'
 	if !net.Step() || net.Step() {
 		t.Fatal("want one delivery for messages of one instant")
@@ -87,12 +87,12 @@ func play(seed int64) []string {
 	nodes := make([]*simnet.Node, 4)
 	for id := 1; id <= 3; id++ {
 		s := &sink{}
-		s.step = func(msgs []wire.RaftMessage) {
+		s.step = func(msgs []raftwire.RaftMessage) {
 			for _, m := range msgs {
 				if m.Msg.Type == raftpb.MsgApp {
-					r := wire.RaftMessage{Shard: m.Shard, From: m.To, To: m.From}
+					r := raftwire.RaftMessage{Shard: m.Shard, From: m.To, To: m.From}
 					r.Msg = raftpb.Message{Type: raftpb.MsgAppResp, From: uint64(m.To), To: uint64(m.From), Index: m.Msg.Index}
-					nodes[id].Send(m.FromStore, []wire.RaftMessage{r})
+					nodes[id].Send(m.FromStore, []raftwire.RaftMessage{r})
 				}
 			}
 		}
@@ -100,7 +100,7 @@ func play(seed int64) []string {
 	}
 	for i := range uint64(200) {
 		from := 1 + i%3
-		nodes[from].Send(base.StoreID(1+(from+i/3)%3), []wire.RaftMessage{app(base.ShardID(1+i%5), i, byte(i))})
+		nodes[from].Send(base.StoreID(1+(from+i/3)%3), []raftwire.RaftMessage{app(base.ShardID(1+i%5), i, byte(i))})
 		switch i {
 		case 50:
 			net.Cut(1, 2)
@@ -147,7 +147,7 @@ func TestLinkKeepsOrderUnlessReordering(t *testing.T) {
 		na := net.Node(1, &a)
 		net.Node(2, &b)
 		for i := range uint64(100) {
-			na.Send(2, []wire.RaftMessage{app(1, i)})
+			na.Send(2, []raftwire.RaftMessage{app(1, i)})
 			net.Advance(time.Millisecond)
 		}
 		for net.Step() {
@@ -163,16 +163,16 @@ func TestCutIsOneWayAndReportedOncePerLoss(t *testing.T) {
 	var a, b sink
 	na, nb := net.Node(1, &a), net.Node(2, &b)
 	net.Cut(1, 2)
-	na.Send(2, []wire.RaftMessage{app(5, 1), app(5, 2), app(6, 1)})
-	nb.Send(1, []wire.RaftMessage{app(5, 9)})
+	na.Send(2, []raftwire.RaftMessage{app(5, 1), app(5, 2), app(6, 1)})
+	nb.Send(1, []raftwire.RaftMessage{app(5, 9)})
 	net.Advance(0)
 	if len(b.got) != 0 || len(a.got) != 1 || !slices.Equal(a.lost, []string{"s5/1->2", "s6/1->2"}) {
 		t.Fatalf("got %d and %d messages, lost %v", len(b.got), len(a.got), a.lost)
 	}
 	net.Heal(1, 2)
-	na.Send(2, []wire.RaftMessage{app(5, 3)})
+	na.Send(2, []raftwire.RaftMessage{app(5, 3)})
 	net.Cut(1, 2) // takes what is on its way
-	na.Send(2, []wire.RaftMessage{app(5, 4)})
+	na.Send(2, []raftwire.RaftMessage{app(5, 4)})
 	net.Advance(0)
 	if len(b.got) != 0 || len(a.lost) != 3 {
 		t.Errorf("got %d messages, lost %v", len(b.got), a.lost)
@@ -184,10 +184,10 @@ func TestCrashedNodeIsSilentUntilItsRestart(t *testing.T) {
 	net.SetFaults(simnet.Faults{MinDelay: time.Second, MaxDelay: time.Second})
 	var a, b, b2 sink
 	na, nb := net.Node(1, &a), net.Node(2, &b)
-	na.Send(2, []wire.RaftMessage{app(1, 1)})
+	na.Send(2, []raftwire.RaftMessage{app(1, 1)})
 	nb2 := net.Node(2, &b2)
-	nb.Send(1, []wire.RaftMessage{app(1, 2)}) // from its previous life
-	nb2.Send(1, []wire.RaftMessage{app(1, 3)})
+	nb.Send(1, []raftwire.RaftMessage{app(1, 2)}) // from its previous life
+	nb2.Send(1, []raftwire.RaftMessage{app(1, 3)})
 	net.Advance(time.Minute)
 	if len(b.got)+len(b2.got) != 0 || !slices.Equal(a.indexes(), []uint64{3}) {
 		t.Errorf("got %v %v %v", b.indexes(), b2.indexes(), a.indexes())
@@ -202,7 +202,7 @@ func TestRefusedTypesDoNotTravel(t *testing.T) {
 	m := app(1, 1)
 	for typ := range raftpb.MessageType_name {
 		m.Msg.Type = raftpb.MessageType(typ)
-		na.Send(2, []wire.RaftMessage{m})
+		na.Send(2, []raftwire.RaftMessage{m})
 	}
 	net.Advance(0)
 	for _, m := range b.got {
@@ -222,14 +222,14 @@ func TestRunDeliversInTimeOfTheBubble(t *testing.T) {
 		var a, b sink
 		na := net.Node(1, &a)
 		arrived := make(chan time.Time, 1)
-		b.step = func([]wire.RaftMessage) { arrived <- time.Now() }
+		b.step = func([]raftwire.RaftMessage) { arrived <- time.Now() }
 		net.Node(2, &b)
 		ctx, cancel := context.WithCancel(t.Context())
 		done := make(chan error)
 		go func() { done <- net.Run(ctx) }()
 		synctest.Wait()
 		start := time.Now()
-		na.Send(2, []wire.RaftMessage{app(1, 1)})
+		na.Send(2, []raftwire.RaftMessage{app(1, 1)})
 		if d := (<-arrived).Sub(start); d != time.Second {
 			t.Errorf("arrived after %v, want 1s of the bubble", d)
 		}
@@ -251,7 +251,7 @@ func TestLivenessBodiesTravelLikeMessages(t *testing.T) {
 	na.SetIncarnation(4)
 	word := []byte("abc")
 	na.SendLiveness(2, word)
-	na.Send(2, []wire.RaftMessage{app(7, 1)})
+	na.Send(2, []raftwire.RaftMessage{app(7, 1)})
 	na.SendLiveness(2, nil)
 	word[0] = 'x'
 	for net.Step() {

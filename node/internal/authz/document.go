@@ -8,6 +8,7 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -27,7 +28,7 @@ type Document struct {
 	Set    *access.Set
 
 	encoded  []byte
-	tokens   *pki.Verifier
+	tokens   *tokens.Verifier
 	recorded atomic.Bool // the document is on disk
 }
 
@@ -41,14 +42,14 @@ func decodeDocument(encoded []byte, cluster base.ClusterID) (*Document, error) {
 	if err != nil {
 		return nil, fmt.Errorf("version %d: %w", rec.Version, err)
 	}
-	var keys []pki.TokenKey
+	var keys []tokens.Key
 	for _, k := range d.TokenKeys {
 		if public, err := k.Bytes(); err == nil { // Parse has checked it
-			keys = append(keys, pki.TokenKey{Name: k.Name, Public: public})
+			keys = append(keys, tokens.Key{Name: k.Name, Public: public})
 		}
 	}
 	return &Document{
-		Record: rec, encoded: encoded, Set: d.Compile(), tokens: pki.NewVerifier(cluster, keys...),
+		Record: rec, encoded: encoded, Set: d.Compile(), tokens: tokens.NewVerifier(cluster, keys...),
 	}, nil
 }
 
@@ -74,7 +75,7 @@ func (a *Authorizer) loadDocument() {
 	if err != nil {
 		a.cfg.Logger.Error("cannot read the access document on disk; denying all callers until another node sends it again",
 			"err", err)
-		d = &Document{Set: (&access.Document{}).Compile(), tokens: pki.NewVerifier(id.Cluster)}
+		d = &Document{Set: (&access.Document{}).Compile(), tokens: tokens.NewVerifier(id.Cluster)}
 	}
 	d.recorded.Store(err == nil)
 	a.enforce(d)

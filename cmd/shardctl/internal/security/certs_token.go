@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/cmd/shardctl/internal/render"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/pki"
+	"github.com/shardd/shardd/internal/pki/tokens"
 )
 
 func newCertsTokenKey(o *env.Conn, d *folder) *cobra.Command {
@@ -30,7 +31,7 @@ expired. Removing the old key earlier revokes all of its tokens.`,
 		Example: `  shardctl certs token-key`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			key := cmp.Or(key, d.file("token.key"))
-			s, err := pki.ReadSigner(key)
+			s, err := tokens.ReadSigner(key)
 			existed := err == nil && !renew
 			switch {
 			case existed:
@@ -57,8 +58,8 @@ access document:
 	return c
 }
 
-func newSigner(file string, replace bool) (*pki.Signer, error) {
-	s, err := pki.NewSigner()
+func newSigner(file string, replace bool) (*tokens.Signer, error) {
+	s, err := tokens.NewSigner()
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +100,7 @@ The token is signed with the key that "shardctl certs token-key" creates. It is 
 					return cli.Fail(cli.ExitUsage, "Pass the cluster's id with --cluster. `shardctl status` prints it.", "for which cluster? %w", err)
 				}
 			}
-			s, err := pki.ReadSigner(cmp.Or(key, d.file("token.key")))
+			s, err := tokens.ReadSigner(cmp.Or(key, d.file("token.key")))
 			if errors.Is(err, fs.ErrNotExist) {
 				return cli.Fail(cli.ExitNotFound, "Create the key with `shardctl certs token-key`.", "there is no key to sign tokens with: %w", err)
 			} else if err != nil {

@@ -1,4 +1,4 @@
-package pki
+package tokens
 
 import (
 	"os"
@@ -10,7 +10,10 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/pki"
 )
+
+var testCluster = base.ClusterID{0xc1, 0x05}
 
 func signer(t *testing.T) *Signer {
 	t.Helper()
@@ -23,8 +26,8 @@ func signer(t *testing.T) *Signer {
 
 func TestATokenStandsForItsPrincipalUntilItEnds(t *testing.T) {
 	s, now := signer(t), time.Unix(1_800_000_000, 0)
-	key := TokenKey{Name: "k1", Public: s.Key().Public}
-	text, err := s.Token(Identity{Cluster: testCluster, Principal: "shop"}, now, time.Hour)
+	key := Key{Name: "k1", Public: s.Key().Public}
+	text, err := s.Token(pki.Identity{Cluster: testCluster, Principal: "shop"}, now, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,7 +47,7 @@ func TestATokenStandsForItsPrincipalUntilItEnds(t *testing.T) {
 
 func TestATokenMayNameItsKeyAsTheDocumentDoes(t *testing.T) {
 	s, other, now := signer(t), signer(t), time.Unix(1_800_000_000, 0)
-	v := NewVerifier(testCluster, TokenKey{"k1", s.Key().Public}, TokenKey{s.Key().ID(), other.Key().Public}, TokenKey{"k2", other.Key().Public})
+	v := NewVerifier(testCluster, Key{"k1", s.Key().Public}, Key{s.Key().ID(), other.Key().Public}, Key{"k2", other.Key().Public})
 	for kid, want := range map[string]string{"k1": "", s.Key().ID(): "", "k2": "signature", "k3": `"kid"`, "": `"kid"`} {
 		j := jwt.NewWithClaims(jwt.SigningMethodEdDSA, jwt.RegisteredClaims{Subject: "shop", Audience: jwt.ClaimStrings{testCluster.String()},
 			ExpiresAt: jwt.NewNumericDate(now.Add(time.Hour))})
@@ -126,14 +129,14 @@ func TestTokensThatProveNothingAreRefused(t *testing.T) {
 func TestTokensAreMadeForPrincipalsOnly(t *testing.T) {
 	s, now := signer(t), time.Now()
 	for _, c := range []struct {
-		id  Identity
+		id  pki.Identity
 		ttl time.Duration
 	}{
-		{Identity{Principal: "shop"}, time.Hour},
-		{Identity{Cluster: testCluster}, time.Hour},
-		{Identity{Cluster: testCluster, Node: 1}, time.Hour},
-		{Identity{Cluster: testCluster, Principal: "a\n"}, time.Hour},
-		{Identity{Cluster: testCluster, Principal: "shop"}, 0},
+		{pki.Identity{Principal: "shop"}, time.Hour},
+		{pki.Identity{Cluster: testCluster}, time.Hour},
+		{pki.Identity{Cluster: testCluster, Node: 1}, time.Hour},
+		{pki.Identity{Cluster: testCluster, Principal: "a\n"}, time.Hour},
+		{pki.Identity{Cluster: testCluster, Principal: "shop"}, 0},
 	} {
 		if text, err := s.Token(c.id, now, c.ttl); err == nil || text != "" {
 			t.Errorf("%+v for %s: %v", c.id, c.ttl, err)
@@ -154,7 +157,7 @@ func TestKeysOfTokensAreReadBack(t *testing.T) {
 	if again, err := ReadSigner(file); err != nil || !again.key.Equal(s.key) {
 		t.Fatal(err)
 	}
-	ca, err := NewCA(Request{})
+	ca, err := pki.NewCA(pki.Request{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-package transport
+package rpc
 
 import (
 	"fmt"
@@ -18,10 +18,10 @@ type Held struct {
 }
 
 func (h *Held) marshal() (mem.BufferSlice, error) {
-	buf := buffers.Get(proto.Size(h.Message))
+	buf := Buffers.Get(proto.Size(h.Message))
 	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend((*buf)[:0], h.Message)
 	if err != nil {
-		buffers.Put(buf)
+		Buffers.Put(buf)
 		return nil, fmt.Errorf("marshal %T: %w", h.Message, err)
 	}
 	*buf = b
@@ -39,10 +39,10 @@ func (h *Held) marshal() (mem.BufferSlice, error) {
 type heldPool struct{ gone func() }
 
 // Get implements mem.BufferPool; nothing is taken from here.
-func (*heldPool) Get(n int) *[]byte { return buffers.Get(n) }
+func (*heldPool) Get(n int) *[]byte { return Buffers.Get(n) }
 
 // Put implements mem.BufferPool.
 func (p *heldPool) Put(b *[]byte) {
-	buffers.Put(b)
+	Buffers.Put(b)
 	p.gone()
 }

@@ -1,4 +1,4 @@
-package transport
+package rpc
 
 import (
 	"bytes"
@@ -19,7 +19,7 @@ func TestASplicedMessageIsThePlainOneOnTheWire(t *testing.T) {
 			parts = append(parts, bytes.Repeat([]byte{byte(i)}, size))
 		}
 		want, gone := &pb.WatchResponse{Cursor: "before", PackedEvents: bytes.Join(parts, nil), PackedProgress: []byte("behind")}, 0
-		sent, err := newCodec().Marshal(&Spliced{
+		sent, err := NewCodec().Marshal(&Spliced{
 			Message: &pb.WatchResponse{Cursor: want.Cursor, PackedProgress: want.PackedProgress}, Field: field, Parts: parts,
 			Gone: func() { gone++ },
 		})
@@ -36,11 +36,11 @@ func TestASplicedMessageIsThePlainOneOnTheWire(t *testing.T) {
 
 		plain, _ := proto.Marshal(want)
 		cut, received := rapid.IntRange(0, len(plain)).Draw(t, "cut"), &Spliced{Message: got, Field: field}
-		err = newCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(plain[:cut]), mem.SliceBuffer(plain[cut:])}, received)
+		err = NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(plain[:cut]), mem.SliceBuffer(plain[cut:])}, received)
 		if got.PackedEvents = bytes.Join(received.Parts, nil); err != nil || !proto.Equal(got, want) {
 			t.Fatalf("a plain sender brings %.200s: %v", got, err)
 		}
-		if newCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(plain[:len(plain)-1])}, received) == nil {
+		if NewCodec().Unmarshal(mem.BufferSlice{mem.SliceBuffer(plain[:len(plain)-1])}, received) == nil {
 			t.Fatal("a message that is cut short is taken")
 		}
 	})

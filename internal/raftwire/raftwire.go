@@ -1,4 +1,6 @@
-package wire
+// Package raftwire defines the Raft messages that stores send to each other. It is apart from package wire, so that the Go client
+// links no Raft. Package transport encodes the messages.
+package raftwire
 
 import (
 	"go.etcd.io/etcd/raft/v3/raftpb"

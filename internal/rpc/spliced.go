@@ -1,4 +1,4 @@
-package transport
+package rpc
 
 import (
 	"bytes"
@@ -32,7 +32,7 @@ func (s *Spliced) marshal() (mem.BufferSlice, error) {
 			copied += len(p)
 		}
 	}
-	whole := size < 1<<minClassBits // a pooled buffer would be larger than the message, and gRPC queues hundreds of those
+	whole := size < 1<<MinClassBits // a pooled buffer would be larger than the message, and gRPC queues hundreds of those
 	if whole {
 		copied = size + proto.Size(s.Message)
 	}

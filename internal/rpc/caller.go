@@ -1,4 +1,4 @@
-package transport
+package rpc
 
 import (
 	"context"
@@ -149,7 +149,7 @@ func (c *Caller) judge(addr string, want, got Identity, late bool) error {
 		c.cluster.CompareAndSwap(nil, &got.Cluster)
 		want.Cluster = c.Cluster() // another answer may have been faster
 	}
-	if want.accepts(got) {
+	if Matches(want, got) {
 		return nil
 	}
 	e := &MisdirectedError{Addr: addr, Want: want, Got: got, Late: late}
@@ -216,7 +216,7 @@ func (n *namedConn) Invoke(ctx context.Context, method string, req, resp any, op
 
 // only has a call or stream go to no other node than the one that is meant, as far as certificates tell.
 func (n *namedConn) only(want Identity) grpc.CallOption {
-	return grpc.PerRPCCredentials(meant{func(got Identity) error { return n.caller.judge(n.cc.addr, want, got, false) }})
+	return OnlyTo(func(got Identity) error { return n.caller.judge(n.cc.addr, want, got, false) })
 }
 
 // askFirst asks who answers, before a call that a node of an older version would take from anybody.
@@ -348,6 +348,6 @@ func localEnd(p *grpcpeer.Peer) string {
 }
 
 func identityOf(st *pb.NodeStatusResponse) Identity {
-	cluster, _ := ParseCluster(st.GetClusterId())
+	cluster, _ := base.ParseClusterID(st.GetClusterId())
 	return Identity{Cluster: cluster, Node: base.StoreID(st.GetNodeId()), Incarnation: st.GetIncarnation()}
 }

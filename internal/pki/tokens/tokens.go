@@ -1,4 +1,7 @@
-package pki
+// Package tokens signs and verifies JSON Web Tokens, which identify a principal that has no certificate. A token is signed with an
+// Ed25519 key whose public half is in the cluster's access document. It is valid for one cluster, and always expires. Clients only
+// pass tokens on, so they do not link this package.
+package tokens
 
 import (
 	"crypto/ed25519"
@@ -14,10 +17,8 @@ import (
 	"github.com/golang-jwt/jwt/v5"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/pki"
 )
-
-// Tokens are JSON Web Tokens that stand for a principal where a certificate is in the way. They are signed with an Ed25519
-// key whose public half the cluster's access document holds, are good for one cluster, and always end.
 
 // leeway is how far the clocks of who makes a token and who checks it may be apart.
 const leeway = 10 * time.Second
@@ -25,20 +26,20 @@ const leeway = 10 * time.Second
 // maxToken bounds what is decoded before its signature is checked.
 const maxToken = 4 << 10
 
-// TokenKey is the public half of a key that signs tokens.
-type TokenKey struct {
+// Key is the public half of a key that signs tokens.
+type Key struct {
 	Name   string // in an access document; a token may name its key by this, or by ID
 	Public ed25519.PublicKey
 }
 
 // ID returns the name that tokens have for the key: it is made of the key itself, so that a renamed key goes on working.
-func (k TokenKey) ID() string {
+func (k Key) ID() string {
 	sum := sha256.Sum256(k.Public)
 	return hex.EncodeToString(sum[:8])
 }
 
 // String returns the key as an access document has it.
-func (k TokenKey) String() string { return base64.StdEncoding.EncodeToString(k.Public) }
+func (k Key) String() string { return base64.StdEncoding.EncodeToString(k.Public) }
 
 // Signer makes tokens.
 type Signer struct{ key ed25519.PrivateKey }
@@ -54,30 +55,25 @@ func NewSigner() (*Signer, error) {
 
 // ReadSigner reads the private key of a file.
 func ReadSigner(name string) (*Signer, error) {
-	k, err := readKey(name)
+	key, err := pki.ReadEd25519(name)
 	if err != nil {
 		return nil, err
-	}
-	key, ok := k.(ed25519.PrivateKey)
-	if !ok {
-		return nil, &FileError{File: name, Cause: "is a key of type " + keyKind(k.Public()) + ", but tokens need Ed25519",
-			Remedy: "`shardctl certs token-key` makes one"}
 	}
 	return &Signer{key: key}, nil
 }
 
 // PEM returns the private key as its file has it.
-func (s *Signer) PEM() ([]byte, error) { return (&Pair{Key: s.key}).KeyPEM() }
+func (s *Signer) PEM() ([]byte, error) { return (&pki.Pair{Key: s.key}).KeyPEM() }
 
 // Key returns the public half.
-func (s *Signer) Key() TokenKey { return TokenKey{Public: s.key.Public().(ed25519.PublicKey)} }
+func (s *Signer) Key() Key { return Key{Public: s.key.Public().(ed25519.PublicKey)} }
 
 // Token makes a token for a principal of a cluster.
-func (s *Signer) Token(of Identity, from time.Time, ttl time.Duration) (string, error) {
+func (s *Signer) Token(of pki.Identity, from time.Time, ttl time.Duration) (string, error) {
 	if of.Cluster.IsZero() || of.Node != 0 {
 		return "", errors.New("a token must name a principal and a cluster")
 	}
-	if err := CheckPrincipal(of.Principal); err != nil {
+	if err := pki.CheckPrincipal(of.Principal); err != nil {
 		return "", err
 	}
 	if ttl < time.Second {
@@ -105,12 +101,12 @@ type Token struct {
 // Verifier checks tokens.
 type Verifier struct {
 	cluster base.ClusterID
-	keys    map[string]TokenKey // by what "kid" may be
+	keys    map[string]Key // by what "kid" may be
 }
 
 // NewVerifier takes tokens for a cluster that one of the keys has signed.
-func NewVerifier(cluster base.ClusterID, keys ...TokenKey) *Verifier {
-	v := &Verifier{cluster: cluster, keys: map[string]TokenKey{}}
+func NewVerifier(cluster base.ClusterID, keys ...Key) *Verifier {
+	v := &Verifier{cluster: cluster, keys: map[string]Key{}}
 	for _, k := range keys {
 		if k.Name != "" {
 			v.keys[k.Name] = k
@@ -127,7 +123,7 @@ func (v *Verifier) Verify(token string, now time.Time) (Token, error) {
 	if len(token) > maxToken {
 		return Token{}, fmt.Errorf("the token has %d bytes, but the limit is %d", len(token), maxToken)
 	}
-	var key TokenKey
+	var key Key
 	var claims jwt.RegisteredClaims
 	// The only method: with others the public key could pass for a shared secret, or no signature for a good one.
 	_, err := jwt.NewParser(jwt.WithValidMethods([]string{jwt.SigningMethodEdDSA.Alg()}), jwt.WithStrictDecoding(),
@@ -147,7 +143,7 @@ func (v *Verifier) Verify(token string, now time.Time) (Token, error) {
 	if err != nil {
 		return Token{}, explainToken(err, claims)
 	}
-	if err := CheckPrincipal(claims.Subject); err != nil {
+	if err := pki.CheckPrincipal(claims.Subject); err != nil {
 		return Token{}, fmt.Errorf("subject of the token: %w", err)
 	}
 	return Token{Principal: claims.Subject, Expires: claims.ExpiresAt.Time, ID: claims.ID, Key: key.Name}, nil
@@ -171,7 +167,8 @@ func explainToken(err error, claims jwt.RegisteredClaims) error {
 	case errors.Is(err, jwt.ErrTokenRequiredClaimMissing):
 		return errors.New("the token must have both an expiry time and an audience")
 	case errors.Is(err, jwt.ErrTokenExpired):
-		return fmt.Errorf("the token expired on %s: create a new one with `shardctl certs token`", day(claims.ExpiresAt.Time))
+		return fmt.Errorf("the token expired on %s: create a new one with `shardctl certs token`",
+			claims.ExpiresAt.UTC().Format("2006-01-02 15:04 UTC"))
 	case errors.Is(err, jwt.ErrTokenNotValidYet):
 		return errors.New("the token is not valid yet: are the clocks right?")
 	case errors.Is(err, jwt.ErrTokenInvalidAudience):

@@ -1,0 +1,104 @@
+package rpc
+
+import (
+	"fmt"
+
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/protoadapt"
+)
+
+// OutFrame is a message that is bytes already. Its buffers belong to gRPC once it was given to SendMsg.
+type OutFrame struct{ Buffers mem.BufferSlice }
+
+// InFrame receives a message as bytes that belong to the garbage collector.
+type InFrame struct{ Bytes []byte }
+
+// codec passes raw frames through and leaves everything else to protobuf. It is forced on servers and connections, so
+// that one port serves raw streams and ordinary gRPC; both travel as "application/grpc+proto".
+//
+// It does not use gRPC's registry of codecs, because the program may have replaced the codec for protobuf there.
+type codec struct{}
+
+// NewCodec returns the codec of all servers and connections.
+func NewCodec() encoding.CodecV2 { return codec{} }
+
+// Name implements encoding.CodecV2.
+func (codec) Name() string { return "proto" }
+
+// Marshal implements encoding.CodecV2.
+func (codec) Marshal(v any) (mem.BufferSlice, error) {
+	if f, ok := v.(*OutFrame); ok {
+		return f.Buffers, nil
+	}
+	if _, ok := v.(*InFrame); ok {
+		return nil, fmt.Errorf("marshal %T: it is for receiving only", v)
+	}
+	if h, ok := v.(*Held); ok {
+		return h.marshal()
+	}
+	if s, ok := v.(*Spliced); ok {
+		return s.marshal()
+	}
+	return marshalProto(v)
+}
+
+// Unmarshal implements encoding.CodecV2.
+func (codec) Unmarshal(data mem.BufferSlice, v any) error {
+	if s, ok := v.(*Spliced); ok {
+		return s.unmarshal(data)
+	}
+	f, ok := v.(*InFrame)
+	if !ok {
+		return unmarshalProto(data, v)
+	}
+	// A SliceBuffer has no reference count: nobody can take it back, so it may be kept without a copy.
+	if len(data) == 1 {
+		if s, ok := data[0].(mem.SliceBuffer); ok {
+			f.Bytes = s[:len(s):len(s)]
+			return nil
+		}
+	}
+	f.Bytes = data.Materialize()
+	return nil
+}
+
+func messageOf(v any) (proto.Message, error) {
+	switch v := v.(type) {
+	case proto.Message:
+		return v, nil
+	case protoadapt.MessageV1:
+		return protoadapt.MessageV2Of(v), nil
+	}
+	return nil, fmt.Errorf("%T is not a protobuf message", v)
+}
+
+func marshalProto(v any) (mem.BufferSlice, error) {
+	m, err := messageOf(v)
+	if err != nil {
+		return nil, err
+	}
+	size, sized := proto.Size(m), proto.MarshalOptions{UseCachedSize: true}
+	if mem.IsBelowBufferPoolingThreshold(size) {
+		b, err := sized.Marshal(m)
+		return mem.BufferSlice{mem.SliceBuffer(b)}, err
+	}
+	pool := mem.DefaultBufferPool()
+	buf := pool.Get(size)
+	if _, err := sized.MarshalAppend((*buf)[:0], m); err != nil {
+		pool.Put(buf)
+		return nil, err
+	}
+	return mem.BufferSlice{mem.NewBuffer(buf, pool)}, nil
+}
+
+func unmarshalProto(data mem.BufferSlice, v any) error {
+	m, err := messageOf(v)
+	if err != nil {
+		return err
+	}
+	buf := data.MaterializeToBuffer(mem.DefaultBufferPool())
+	defer buf.Free()
+	return proto.Unmarshal(buf.ReadOnlyData(), m)
+}
