@@ -49,7 +49,7 @@ func (m *member) wireAdmin() {
 		Local: n.newLocalAdmin(),
 		Activity: admin.Activity{
 			Locks: locks, Snapshots: m.snapshots.service, SnapshotProgress: m.snapshots.progress, Monitor: m.liveness,
-			Requests: n.requests, Self: m.peers.Self, Clock: m.clock, Logger: m.log,
+			Requests: n.requests, Traffic: n.traffic, Self: m.peers.Self, Clock: m.clock, Logger: m.log,
 		},
 		Access: admin.Access{Meta: m.meta, Authorizer: n.auth, Distributor: m.access, Self: m.peers.Self, Clock: m.clock},
 		Cluster: admin.Cluster{
@@ -64,8 +64,9 @@ func (m *member) wireAdmin() {
 			Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, View: m.plan, Routes: m.routes, Ops: m.shards,
 			Merger: m.merges, Store: m.store, Clock: m.clock, Logger: m.log,
 		},
-		Load: admin.Load{Meta: m.meta, Roster: m.roster, View: m.plan, Ops: m.shards, Clock: m.clock},
-		Jobs: admin.Jobs{Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Gate: m.gate, Logger: m.log},
+		Load:   admin.Load{Meta: m.meta, Roster: m.roster, View: m.plan, Ops: m.shards, Clock: m.clock},
+		Events: admin.Events{Log: m.events},
+		Jobs:   admin.Jobs{Dir: m.dir, Meta: m.meta, DryRun: dryRun, Jobs: m.jobs, Gate: m.gate, Logger: m.log},
 		Balance: admin.Balance{
 			Receiver: m.reports, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, Policy: m.rules, View: m.plan, Driver: m.driver,
 			Snapshots: m.snapshots.service, Peers: m.peers, Logger: m.log,

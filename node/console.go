@@ -7,9 +7,11 @@ import (
 
 	"google.golang.org/grpc"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/cluster"
 )
 
 // Console configures who may use the web console on the HTTP address. The access document applies in every mode.
@@ -44,7 +46,9 @@ func newConsole(n *Node) *console.Console {
 	return console.New(console.Config{
 		Backend: authz.ConsoleBackend{
 			Authorizer: n.auth, Admin: n.adminService(), Keyspaces: n.keyspaceService(),
-			Dial: func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
+			Backups: n.servedByMember(pb.BackupService_ServiceDesc, func(m *member) any { return m.backups }, nil, nil),
+			Routes:  n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil),
+			Dial:    func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
 			Anonymous: console.Anonymous{
 				Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)},
 			},

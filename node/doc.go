@@ -18,6 +18,7 @@
 //	shardops    splits, merges, replica changes and verification of one shard
 //	report      sends this node's status to the meta leader
 //	control     the meta leader's work: collecting reports, the shard index and the placement driver
+//	eventlog    the list of events that the console shows
 //	recovery    recovery of shards that have lost their quorum
 //	admin       the handlers of AdminService
 //	diagnose    the measurements for `shardctl doctor` and `shardctl locks`

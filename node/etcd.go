@@ -74,7 +74,8 @@ func (n *Node) openEtcd() (err error) {
 			Connections: n.files.etcd, MoreConnections: n.files.remedy, Calls: n.memory.calls,
 			MessageBytes: n.cfg.Settings.MessageBytes / 2, UnreadBytes: n.memory.answers / 2,
 		},
-		Health: n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,
+		Traffic: n.traffic,
+		Health:  n.health, Livez: n.livez, Readyz: n.readyz, Logger: n.log.With("listener", "etcd"), Registerer: n.reg,
 	})
 	return err
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
@@ -157,6 +158,7 @@ func (n *Node) limitConnections() {
 // newRequests creates the server for reads and writes.
 func (n *Node) newRequests() {
 	s := &n.cfg.Settings
+	n.traffic = traffic.NewMeter(n.cfg.Clock)
 	n.requests = serve.New(serve.Config{
 		Member: func() (*serve.Member, error) {
 			m, err := n.needMember()
@@ -168,7 +170,7 @@ func (n *Node) newRequests() {
 		Clock: n.cfg.Clock, Drain: n.drain, Halt: n.halt, Gone: n.intake.Gone, StreamOps: s.StreamOps, StreamBytes: s.StreamBytes,
 		ScanWorkers: s.ScanWorkers, Pages: n.memory.pages, AnswerBytes: n.memory.answers, FirstKeys: n.memory.firstKeys,
 		Registerer: n.reg, Guard: n.auth.StreamGuard,
-		Account: n.auth.StreamAccount, Tracer: n.tracers.requests,
+		Account: n.auth.StreamAccount, Tracer: n.tracers.requests, Traffic: n.traffic,
 	})
 }
 

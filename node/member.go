@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
@@ -82,6 +83,7 @@ type member struct {
 	// The meta shard, and the reports to its leader.
 	meta     *cluster.Meta
 	dir      *placement.Directory
+	events   *eventlog.Log
 	reporter *report.Reporter
 	cpu      cpuMeter
 	access   *authz.Distributor
@@ -96,6 +98,7 @@ type member struct {
 	jobs       *jobs.Runner
 	driver     *control.Driver
 	roster     *control.Roster
+	recorder   *eventlog.Recorder
 
 	internal internalService
 	admin    admin.Service // parts may bind its methods before wireAdmin has filled it
@@ -208,6 +211,8 @@ func (m *member) loops() []func(context.Context) {
 		m.liveness.TrackPeers,
 		n.rollback.RunCounter,
 		m.reachability.Run,
+		n.traffic.Run,
+		m.recorder.Run,
 	}
 }
 

@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/redact"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/cluster"
@@ -69,7 +70,8 @@ type Node struct {
 	enroller *membership.Enroller
 	rollback *membership.RollbackDetector
 
-	requests *serve.Server // serves reads and writes, from clients and from other nodes
+	requests *serve.Server  // serves reads and writes, from clients and from other nodes
+	traffic  *traffic.Meter // counts those of clients
 	console  *console.Console
 
 	recentLog redact.Log // for `shardctl debug zip`

@@ -10,6 +10,7 @@ import (
 	"github.com/shardd/shardd/node/backups"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/views"
@@ -77,7 +78,20 @@ func (s restoreService) Restore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	if err != nil {
 		return err
 	}
-	return s.n.auth.RunRestore(req, out, m.restores.Restore)
+	return s.n.auth.RunRestore(req, out, m.restore)
+}
+
+// restore runs a restore, and adds its outcome to the event log unless it was rejected before it began.
+func (m *member) restore(ctx context.Context, req *pb.RestoreRequest, report func(*pb.RestoreResponse) error) error {
+	var last *pb.RestoreResponse
+	err := m.restores.Restore(ctx, req, func(p *pb.RestoreResponse) error {
+		last = p
+		return report(p)
+	})
+	if last != nil && !req.DryRun {
+		m.addEvent(eventlog.Restored(req.Url, last, err))
+	}
+	return err
 }
 
 func newWatches(m *member) *watch.Service {

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
+	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/health"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
@@ -58,6 +59,7 @@ func newMember(n *Node) (*member, error) {
 	m.fences = &cluster.Fences{Peers: m.peers, OnChange: m.enforceFences}
 	metaKV := &cluster.MetaKV{} // gets the router below: the router needs the directory to find shards
 	m.dir = placement.NewDirectory(metaKV)
+	m.events = &eventlog.Log{KV: metaKV, Dir: m.dir, Gate: m.gate, Clock: m.clock, Logger: log}
 	m.snapshots = &snapshots{}
 	m.merges = &shardops.Merger{} // filled in by wireShardOps: the merger and the store need each other
 	m.reporter = report.New()
@@ -182,6 +184,7 @@ func (m *member) wireMembership() {
 		Node: n.record(), Peers: m.peers, Fences: m.fences, Meta: m.meta, Dir: m.dir, Store: m.store, Engine: n.eng,
 		MetaKV: cluster.MetaKV{Router: m.router}, Gate: m.gate,
 		CancelJobs: m.roster.CancelJobsFor, OnRemoved: m.jobs.Marks.Forget, CrashPoint: n.crashPoint, Clock: m.clock, Logger: m.log,
+		OnDone: func(lost []base.StoreID) { m.addEvent(eventlog.Recovered(lost)) },
 	})
 }
 
@@ -229,14 +232,24 @@ func (m *member) wireControl() {
 		Reports: m.reports.Latest, Dir: m.dir, Meta: m.meta, Jobs: m.jobs, View: m.plan, Fences: m.fences, Peers: m.peers,
 		DescribeTLS: n.secure.describe, ReportInterval: n.cfg.Settings.ReportInterval, Clock: m.clock, Logger: m.log,
 	}
+	m.recorder = eventlog.NewRecorder(eventlog.RecorderConfig{
+		Log: m.events, Self: m.self, Leads: m.meta.Leads, Interval: s.PlanInterval, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
+		Marks: &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: func() uint64 { return n.auth.Version() },
+	})
 	m.driver = control.NewDriver(control.DriverConfig{
 		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.reports, Jobs: m.jobs, Shards: m.shards,
 		Interval: s.PlanInterval, Clock: m.clock, Logger: m.log, Registerer: n.reg,
 		Bootstrap: func() (*placement.Bootstrap, error) { return m.bootstrapper.Pending() },
 		EachRound: func(ctx context.Context, term uint64, stillLeads func() bool) {
+			m.recorder.Poke()
 			m.upgrader.Advance(ctx, term, stillLeads)
 		},
 	})
+}
+
+// addEvent adds an event to the event log in the background, so that the work which it describes does not wait for it.
+func (m *member) addEvent(e *pb.ClusterEvent) {
+	m.background.Add(func(ctx context.Context) { m.events.Add(ctx, e) })
 }
 
 // enforceFences disconnects the nodes that a change fences, and readmits the nodes whose fence it lifts.

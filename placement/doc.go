@@ -12,6 +12,7 @@
 // Keys, all in the system space (0x03):
 //
 //	'B'             backup jobs and schedules (node/backups)
+//	'E'             event log of the cluster (node/internal/eventlog)
 //	'a'             access document
 //	'b'             settings of the placement driver
 //	'c'             cluster record

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"mime"
 	"net/http"
-	"strconv"
 	"strings"
 	"time"
 
@@ -13,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
-	"github.com/shardd/shardd/internal/base"
 )
 
 // action is a button of the page.
@@ -107,16 +105,9 @@ func (r *actionRequest) parse() (err error) {
 		}
 	}
 	if strings.Contains(a.Command, "{key}") {
-		key := r.Args["key"]
-		if strings.HasPrefix(key, `"`) {
-			key, err = strconv.Unquote(key)
-		}
-		if err != nil || key == "" {
-			return invalid(`key: want text, or a quoted key such as "a\x00"`)
-		}
-		r.key = base.UserKey([]byte(key))
+		r.key, err = parseKey(r.Args["key"])
 	}
-	return nil
+	return err
 }
 
 func (r *actionRequest) call(ctx context.Context, admin pb.AdminServiceClient) (proto.Message, error) {

@@ -31,7 +31,8 @@ const Path = "/console/"
 type Backend interface {
 	// Identify says who makes a request, or refuses it. An event stream asks again before each event.
 	Identify(r *http.Request) (Viewer, error)
-	// Peer returns the AdminService at an address. The console calls only NodeStatus and Health there, which every viewer may.
+	// Peer returns the AdminService at an address. The console calls only NodeStatus, Health and RequestHistory there,
+	// which every viewer may.
 	Peer(address string) (pb.AdminServiceClient, error)
 	// OpenStream counts an event stream against the limits of the caller until done is called.
 	OpenStream(r *http.Request) (done func(), err error)
@@ -48,6 +49,10 @@ type Viewer struct {
 	Client pb.AdminServiceClient
 	// Keyspaces does the same for KeyspaceService. If it is nil, the console shows no keyspaces.
 	Keyspaces pb.KeyspaceServiceClient
+	// Backups does the same for BackupService. If it is nil, the console shows no backups.
+	Backups pb.BackupServiceClient
+	// Routes does the same for RouteService. If it is nil, the console cannot look up keys.
+	Routes pb.RouteServiceClient
 }
 
 // Config says what a console is made of.

@@ -134,6 +134,11 @@ func TestBadRequestsAreRefusedBeforeAnyCall(t *testing.T) {
 		{"heat?back=1y", "", "", 400, "1m to 168h"},
 		{"heat?by=size", "", "", 400, "requests, bytes or cpu"},
 		{"shards?after=x", "", "", 400, "next"},
+		{"key", "", "", 400, "quoted key"},
+		{"key?key=%22a", "", "", 400, "quoted key"},
+		{"key?key=" + strings.Repeat("k", base.MaxKeySize+1), "", "", 400, "the limit is 4096"},
+		{"eventlog?limit=1001", "", "", 400, "1 to 1000"},
+		{"eventlog?topic=" + strings.Repeat("t", 33), "", "", 400, "such as nodes"},
 		{"events", "", "", 400, "health, heat"},
 		{"events?views=jobs,jobs", "", "", 400, "twice"},
 	} {

@@ -38,6 +38,10 @@ var views = map[string]func(reader, context.Context) (content any, intervals int
 	"node":   reader.node,
 
 	"keyspaces": reader.keyspaces,
+	"backups":   reader.backups,
+	"requests":  reader.requests,
+	"eventlog":  reader.eventlog,
+	"key":       reader.locate,
 }
 
 // query is a view with those parameters that it uses.
@@ -47,6 +51,9 @@ type query struct {
 	after string        // shards: a routing key
 	by    string        // heat
 	back  time.Duration // heat
+	key   string        // key: a routing key
+	topic string        // eventlog
+	limit uint32        // eventlog
 }
 
 func parseQuery(view string, values url.Values) (q query, err error) {
@@ -68,6 +75,18 @@ func parseQuery(view string, values url.Values) (q query, err error) {
 		if err != nil || q.back < time.Minute || q.back > 168*time.Hour {
 			return q, invalid("back %.32q: want a time from 1m to 168h", values.Get("back"))
 		}
+	case "key":
+		key, err := parseKey(values.Get("key"))
+		q.key = string(key)
+		return q, err
+	case "eventlog":
+		limit, err := strconv.ParseUint(cmp.Or(values.Get("limit"), "100"), 10, 32)
+		if err != nil || limit == 0 || limit > maxEvents {
+			return q, invalid("limit %.32q: want a number from 1 to %d", values.Get("limit"), maxEvents)
+		}
+		if q.limit, q.topic = uint32(limit), values.Get("topic"); len(q.topic) > 32 { // the node knows the topics
+			return q, invalid("topic %.32q: want a topic such as nodes", q.topic)
+		}
 	default:
 		if views[view] == nil {
 			err = invalid("view %.32q: want one of %s", view, strings.Join(slices.Sorted(maps.Keys(views)), ", "))
@@ -83,6 +102,20 @@ func parseID(what, letter, text string) (uint64, error) {
 		return 0, invalid("%s %.32q: want an id such as %s2", what, text, letter)
 	}
 	return id, nil
+}
+
+// parseKey reads a user key as keyText shows it, and returns its routing key.
+func parseKey(text string) (key []byte, err error) {
+	if strings.HasPrefix(text, `"`) {
+		text, err = strconv.Unquote(text)
+	}
+	switch {
+	case err != nil || text == "":
+		return nil, invalid(`key: want text, or a quoted key such as "a\x00"`)
+	case len(text) > base.MaxKeySize:
+		return nil, invalid("the key has %d bytes; the limit is %d", len(text), base.MaxKeySize)
+	}
+	return base.UserKey([]byte(text)), nil
 }
 
 func (c *Console) serveView(name string) handler {
@@ -141,6 +174,38 @@ func (r reader) nodes(ctx context.Context) (any, int, error) {
 func (r reader) heat(ctx context.Context) (any, int, error) {
 	heat, err := r.Client.HotMap(ctx, &pb.HotMapRequest{BackMs: uint64(r.back.Milliseconds()), By: r.by, Columns: 60, Rows: 96})
 	return toObject(heat), 5, err
+}
+
+// maxEvents is the most that ListEvents returns.
+const maxEvents = 1000
+
+func (r reader) eventlog(ctx context.Context) (any, int, error) {
+	list, err := r.Client.ListEvents(ctx, &pb.ListEventsRequest{Limit: r.limit, Topic: r.topic})
+	return toObject(list), 2 + int(r.limit)/250, err
+}
+
+// locate finds the shard of a key as a client does, so a viewer needs a right to the key. It leaves out the shard's bounds, which
+// the viewer may have no right to read.
+func (r reader) locate(ctx context.Context) (any, int, error) {
+	if r.Routes == nil {
+		return nil, 0, status.Error(codes.FailedPrecondition, "this console cannot look up keys")
+	}
+	found, err := r.Routes.Lookup(ctx, &pb.LookupRequest{Key: []byte(r.key), Limit: 1})
+	if err != nil {
+		return nil, 0, err
+	}
+	if len(found.Routes) == 0 {
+		return nil, 0, status.Error(codes.Unavailable, "the shard index has no shard for the key yet: try again")
+	}
+	d, _, err := base.DecodeDescriptor(found.Routes[0].Descriptor_)
+	if err != nil {
+		return nil, 0, status.Errorf(codes.Internal, "look up the key: %v", err)
+	}
+	replicas := make([]object, len(d.Replicas))
+	for i, r := range d.Replicas {
+		replicas[i] = object{"node_id": r.Store, "role": r.Role.String(), "address": found.Addresses[uint64(r.Store)]}
+	}
+	return object{"key": keyText([]byte(r.key)), "shard_id": d.Shard, "leader": found.Routes[0].Leader, "replicas": replicas}, 1, nil
 }
 
 // keyspaces is refreshed less often if there are many, because the node reads the head of each.

@@ -9,8 +9,10 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/promutil"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
+	"github.com/shardd/shardd/transport"
 )
 
 // metrics tell of operation streams.
@@ -37,6 +39,40 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		parallelGets: f.Counter("shardd_node_parallel_gets_total",
 			"Gets that ran in parallel with the other operations of their stream, because many recent gets had to wait for the disk."),
 		latency: newLatencies(f),
+	}
+}
+
+// unaryKind returns whether an RPC reads or writes keys, and false if it does neither.
+func unaryKind(method string) (traffic.Kind, bool) {
+	switch method {
+	case pb.KVService_Get_FullMethodName, pb.KVService_MultiGet_FullMethodName, pb.KVService_Scan_FullMethodName:
+		return traffic.Read, true
+	case pb.KVService_Put_FullMethodName, pb.KVService_Delete_FullMethodName, pb.KVService_DeleteRange_FullMethodName,
+		pb.KVService_Batch_FullMethodName, pb.KVService_Commit_FullMethodName:
+		return traffic.Write, true
+	}
+	return 0, false
+}
+
+// meter returns the meter for the operations of a stream. It is nil for the stream of a node, which has counted them itself.
+func (st *opStream) meter() *traffic.Meter {
+	if st.class != transport.ClassClient {
+		return nil
+	}
+	return st.srv.cfg.Traffic
+}
+
+// countFrame counts the operations of a frame that were submitted. Batches over shards are timed, and count when they end.
+func (st *opStream) countFrame(in *inbound, refused, batches int) {
+	st.meter().Count(traffic.Read, len(in.ops)-len(in.writes)-refused-batches)
+	st.meter().Count(traffic.Write, len(in.writes))
+}
+
+// timeBatch returns the function that completes a batch over shards, which arrived at the given time.
+func (st *opStream) timeBatch(slot uint64, arrived time.Duration) func(wire.Answer) {
+	return func(a wire.Answer) {
+		st.meter().Observe(traffic.Write, st.srv.cfg.Clock.Boot()-arrived)
+		st.Complete(slot, a)
 	}
 }
 
@@ -141,15 +177,16 @@ func (st *opStream) endLook(l *look) {
 	of[shard.StageRead].Observe((l.ended - l.began).Seconds())
 	of[shard.StageAnswer].Observe((now - l.ended).Seconds())
 	of[shard.StageTotal].Observe((now - l.arrived).Seconds())
+	st.meter().Sample(traffic.Read, now-l.arrived)
 }
 
 // left records the followed requests whose answers have just been sent.
-func (l *latencies) left(all []followed, now time.Duration) {
+func (l *latencies) left(all []followed, now time.Duration, meter *traffic.Meter) {
 	for i := range all {
 		f := &all[i]
-		of := &l.reads
+		of, kind := &l.reads, traffic.Read
 		if f.write {
-			of = &l.writes
+			of, kind = &l.writes, traffic.Write
 		}
 		observe := func(s shard.Stage, d time.Duration) {
 			if of[s] != nil {
@@ -162,6 +199,7 @@ func (l *latencies) left(all []followed, now time.Duration) {
 			}
 			observe(shard.StageAnswer, max(now-applied-f.read, 0))
 			observe(shard.StageTotal, now-f.trace.Arrived)
+			meter.Sample(kind, now-f.trace.Arrived)
 		}
 	}
 }

@@ -30,13 +30,14 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
 )
 
-// Config says for which node requests are served, and what they may take. All fields but Tracer are required.
+// Config says for which node requests are served, and what they may take. All fields but Tracer and Traffic are required.
 type Config struct {
 	// Member returns what requests are served with, or the status with which they are refused as long as the node is no
 	// member.
@@ -67,6 +68,8 @@ type Config struct {
 
 	Registerer prometheus.Registerer
 	Tracer     *Tracer // nil: tracing is off
+	// Traffic counts the requests of clients for the web console. It may be nil.
+	Traffic *traffic.Meter
 }
 
 // Member is the member of a cluster that requests are served with.
@@ -128,6 +131,9 @@ func (s *Server) Register(r grpc.ServiceRegistrar) {
 func (s *Server) Unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
 	s.calls.enter()
 	defer s.calls.leave()
+	if kind, ok := unaryKind(info.FullMethod); ok {
+		defer s.cfg.Traffic.Time(kind, time.Now())
+	}
 	ctx, err := withPriority(ctx)
 	if err != nil {
 		return nil, err

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
@@ -257,6 +258,7 @@ func (st *opStream) submit(in *inbound) error {
 	now, draining := st.srv.cfg.Clock.Boot(), isClosed(st.srv.refuse)
 	if !draining && !st.srv.gets.cold.Load() {
 		if left, err := st.readNow(in, now); left == 0 || err != nil {
+			st.meter().Count(traffic.Read, len(in.ops)-left)
 			return err
 		}
 	}
@@ -328,6 +330,7 @@ func (st *opStream) submit(in *inbound) error {
 	if direct > 0 {
 		st.signal()
 	}
+	st.countFrame(in, direct, len(batches))
 	st.follow(in, now)
 	if st.spans != nil {
 		st.spans.follow(in)
@@ -340,7 +343,7 @@ func (st *opStream) submit(in *inbound) error {
 	}
 	for _, id := range batches {
 		op, _ := st.wanted(id)
-		coordinate(st.m.Store, st.m.Batches, limit.Clock, op, clientOf(st.s.Context()), func(a wire.Answer) { st.Complete(id, a) })
+		coordinate(st.m.Store, st.m.Batches, limit.Clock, op, clientOf(st.s.Context()), st.timeBatch(id, now))
 	}
 	return nil
 }
@@ -629,7 +632,7 @@ func (st *opStream) flush() error {
 		return err
 	}
 	if len(a.followed) > 0 {
-		st.srv.metrics.latency.left(a.followed, st.srv.cfg.Clock.Boot())
+		st.srv.metrics.latency.left(a.followed, st.srv.cfg.Clock.Boot(), st.meter())
 		clear(a.followed)
 		a.followed = a.followed[:0]
 	}

@@ -3792,6 +3792,441 @@ func (x *StageLatency) GetBuckets() []uint64 {
 	return nil
 }
 
+type RequestHistoryRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestHistoryRequest) Reset() {
+	*x = RequestHistoryRequest{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestHistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestHistoryRequest) ProtoMessage() {}
+
+func (x *RequestHistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestHistoryRequest.ProtoReflect.Descriptor instead.
+func (*RequestHistoryRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
+}
+
+type RequestHistoryResponse struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId   string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	NodeId      uint64                 `protobuf:"varint,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Incarnation uint64                 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	// Consecutive intervals of 10 seconds, oldest first.
+	Intervals []*RequestInterval `protobuf:"bytes,4,rep,name=intervals,proto3" json:"intervals,omitempty"`
+	// The time since the end of the last interval, which is the start of the interval that is still open.
+	AgeMs         uint64 `protobuf:"varint,5,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestHistoryResponse) Reset() {
+	*x = RequestHistoryResponse{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestHistoryResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestHistoryResponse) ProtoMessage() {}
+
+func (x *RequestHistoryResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestHistoryResponse.ProtoReflect.Descriptor instead.
+func (*RequestHistoryResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *RequestHistoryResponse) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+func (x *RequestHistoryResponse) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *RequestHistoryResponse) GetIncarnation() uint64 {
+	if x != nil {
+		return x.Incarnation
+	}
+	return 0
+}
+
+func (x *RequestHistoryResponse) GetIntervals() []*RequestInterval {
+	if x != nil {
+		return x.Intervals
+	}
+	return nil
+}
+
+func (x *RequestHistoryResponse) GetAgeMs() uint64 {
+	if x != nil {
+		return x.AgeMs
+	}
+	return 0
+}
+
+type RequestInterval struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent if there were no such requests.
+	Reads  *RequestCounts `protobuf:"bytes,1,opt,name=reads,proto3" json:"reads,omitempty"`
+	Writes *RequestCounts `protobuf:"bytes,2,opt,name=writes,proto3" json:"writes,omitempty"`
+	// The node's process was suspended, so the counts are unknown.
+	Unknown       bool `protobuf:"varint,3,opt,name=unknown,proto3" json:"unknown,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestInterval) Reset() {
+	*x = RequestInterval{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestInterval) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestInterval) ProtoMessage() {}
+
+func (x *RequestInterval) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestInterval.ProtoReflect.Descriptor instead.
+func (*RequestInterval) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *RequestInterval) GetReads() *RequestCounts {
+	if x != nil {
+		return x.Reads
+	}
+	return nil
+}
+
+func (x *RequestInterval) GetWrites() *RequestCounts {
+	if x != nil {
+		return x.Writes
+	}
+	return nil
+}
+
+func (x *RequestInterval) GetUnknown() bool {
+	if x != nil {
+		return x.Unknown
+	}
+	return false
+}
+
+type RequestCounts struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Requests uint64                 `protobuf:"varint,1,opt,name=requests,proto3" json:"requests,omitempty"`
+	// A histogram of the latency, without the empty buckets at both ends. Bucket i has the upper bound 2^(i/4) microseconds. Samples
+	// are weighted by the requests that they stand for, so the histograms of several nodes can be added.
+	FirstBucket   uint32   `protobuf:"varint,2,opt,name=first_bucket,json=firstBucket,proto3" json:"first_bucket,omitempty"`
+	Buckets       []uint64 `protobuf:"varint,3,rep,packed,name=buckets,proto3" json:"buckets,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RequestCounts) Reset() {
+	*x = RequestCounts{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RequestCounts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RequestCounts) ProtoMessage() {}
+
+func (x *RequestCounts) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RequestCounts.ProtoReflect.Descriptor instead.
+func (*RequestCounts) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
+}
+
+func (x *RequestCounts) GetRequests() uint64 {
+	if x != nil {
+		return x.Requests
+	}
+	return 0
+}
+
+func (x *RequestCounts) GetFirstBucket() uint32 {
+	if x != nil {
+		return x.FirstBucket
+	}
+	return 0
+}
+
+func (x *RequestCounts) GetBuckets() []uint64 {
+	if x != nil {
+		return x.Buckets
+	}
+	return nil
+}
+
+type ListEventsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 0 means 100, and more than 1000 means 1000. The response also ends at 1 MiB.
+	Limit uint32 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Only events of this topic; empty: all.
+	Topic         string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListEventsRequest) Reset() {
+	*x = ListEventsRequest{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListEventsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListEventsRequest) ProtoMessage() {}
+
+func (x *ListEventsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListEventsRequest.ProtoReflect.Descriptor instead.
+func (*ListEventsRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *ListEventsRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *ListEventsRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+type ListEventsResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Events []*ClusterEvent        `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	// The cluster version is below 4, so the list has only jobs and backups.
+	UpgradePending bool `protobuf:"varint,2,opt,name=upgrade_pending,json=upgradePending,proto3" json:"upgrade_pending,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *ListEventsResponse) Reset() {
+	*x = ListEventsResponse{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListEventsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListEventsResponse) ProtoMessage() {}
+
+func (x *ListEventsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListEventsResponse.ProtoReflect.Descriptor instead.
+func (*ListEventsResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *ListEventsResponse) GetEvents() []*ClusterEvent {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
+func (x *ListEventsResponse) GetUpgradePending() bool {
+	if x != nil {
+		return x.UpgradePending
+	}
+	return false
+}
+
+type ClusterEvent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By the wall clock of the node that recorded the event.
+	UnixMs uint64 `protobuf:"varint,1,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
+	// nodes, shards, backups or cluster. Only admins see the topic backups.
+	Topic string `protobuf:"bytes,2,opt,name=topic,proto3" json:"topic,omitempty"`
+	// What happened, for people. It never contains a key.
+	Summary string `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
+	// Something failed or was lost.
+	Warning bool `protobuf:"varint,4,opt,name=warning,proto3" json:"warning,omitempty"`
+	// The reason, who asked for it, or the error. Only admins see it.
+	Detail string `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
+	// Of a split at given keys: the first of them, as a routing key.
+	Key           []byte `protobuf:"bytes,6,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterEvent) Reset() {
+	*x = ClusterEvent{}
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterEvent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterEvent) ProtoMessage() {}
+
+func (x *ClusterEvent) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterEvent.ProtoReflect.Descriptor instead.
+func (*ClusterEvent) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
+}
+
+func (x *ClusterEvent) GetUnixMs() uint64 {
+	if x != nil {
+		return x.UnixMs
+	}
+	return 0
+}
+
+func (x *ClusterEvent) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ClusterEvent) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *ClusterEvent) GetWarning() bool {
+	if x != nil {
+		return x.Warning
+	}
+	return false
+}
+
+func (x *ClusterEvent) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+func (x *ClusterEvent) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
 type LivenessRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -3800,7 +4235,7 @@ type LivenessRequest struct {
 
 func (x *LivenessRequest) Reset() {
 	*x = LivenessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3812,7 +4247,7 @@ func (x *LivenessRequest) String() string {
 func (*LivenessRequest) ProtoMessage() {}
 
 func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[52]
+	mi := &file_shardd_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3825,7 +4260,7 @@ func (x *LivenessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessRequest.ProtoReflect.Descriptor instead.
 func (*LivenessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 type LivenessResponse struct {
@@ -3844,7 +4279,7 @@ type LivenessResponse struct {
 
 func (x *LivenessResponse) Reset() {
 	*x = LivenessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3856,7 +4291,7 @@ func (x *LivenessResponse) String() string {
 func (*LivenessResponse) ProtoMessage() {}
 
 func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[53]
+	mi := &file_shardd_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3869,7 +4304,7 @@ func (x *LivenessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LivenessResponse.ProtoReflect.Descriptor instead.
 func (*LivenessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LivenessResponse) GetNodeId() uint64 {
@@ -3927,7 +4362,7 @@ type PeerLiveness struct {
 
 func (x *PeerLiveness) Reset() {
 	*x = PeerLiveness{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3939,7 +4374,7 @@ func (x *PeerLiveness) String() string {
 func (*PeerLiveness) ProtoMessage() {}
 
 func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[54]
+	mi := &file_shardd_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3952,7 +4387,7 @@ func (x *PeerLiveness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerLiveness.ProtoReflect.Descriptor instead.
 func (*PeerLiveness) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *PeerLiveness) GetNodeId() uint64 {
@@ -4019,7 +4454,7 @@ type Support struct {
 
 func (x *Support) Reset() {
 	*x = Support{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4031,7 +4466,7 @@ func (x *Support) String() string {
 func (*Support) ProtoMessage() {}
 
 func (x *Support) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[55]
+	mi := &file_shardd_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4044,7 +4479,7 @@ func (x *Support) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Support.ProtoReflect.Descriptor instead.
 func (*Support) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *Support) GetIncarnation() uint64 {
@@ -4084,7 +4519,7 @@ type WhyRequest struct {
 
 func (x *WhyRequest) Reset() {
 	*x = WhyRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4096,7 +4531,7 @@ func (x *WhyRequest) String() string {
 func (*WhyRequest) ProtoMessage() {}
 
 func (x *WhyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[56]
+	mi := &file_shardd_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4109,7 +4544,7 @@ func (x *WhyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyRequest.ProtoReflect.Descriptor instead.
 func (*WhyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *WhyRequest) GetSubject() isWhyRequest_Subject {
@@ -4193,7 +4628,7 @@ type Decision struct {
 
 func (x *Decision) Reset() {
 	*x = Decision{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4205,7 +4640,7 @@ func (x *Decision) String() string {
 func (*Decision) ProtoMessage() {}
 
 func (x *Decision) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[57]
+	mi := &file_shardd_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4218,7 +4653,7 @@ func (x *Decision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Decision.ProtoReflect.Descriptor instead.
 func (*Decision) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *Decision) GetUnixMs() uint64 {
@@ -4276,7 +4711,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4288,7 +4723,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[58]
+	mi := &file_shardd_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4301,7 +4736,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *Candidate) GetWhat() string {
@@ -4346,7 +4781,7 @@ type WhyResponse struct {
 
 func (x *WhyResponse) Reset() {
 	*x = WhyResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4358,7 +4793,7 @@ func (x *WhyResponse) String() string {
 func (*WhyResponse) ProtoMessage() {}
 
 func (x *WhyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[59]
+	mi := &file_shardd_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4371,7 +4806,7 @@ func (x *WhyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WhyResponse.ProtoReflect.Descriptor instead.
 func (*WhyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *WhyResponse) GetSummary() string {
@@ -4403,7 +4838,7 @@ type BalanceStatusRequest struct {
 
 func (x *BalanceStatusRequest) Reset() {
 	*x = BalanceStatusRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4415,7 +4850,7 @@ func (x *BalanceStatusRequest) String() string {
 func (*BalanceStatusRequest) ProtoMessage() {}
 
 func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[60]
+	mi := &file_shardd_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4428,7 +4863,7 @@ func (x *BalanceStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusRequest.ProtoReflect.Descriptor instead.
 func (*BalanceStatusRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 type Operator struct {
@@ -4450,7 +4885,7 @@ type Operator struct {
 
 func (x *Operator) Reset() {
 	*x = Operator{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4462,7 +4897,7 @@ func (x *Operator) String() string {
 func (*Operator) ProtoMessage() {}
 
 func (x *Operator) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[61]
+	mi := &file_shardd_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4475,7 +4910,7 @@ func (x *Operator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operator.ProtoReflect.Descriptor instead.
 func (*Operator) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *Operator) GetOperatorId() uint64 {
@@ -4573,7 +5008,7 @@ type BalanceStatusResponse struct {
 
 func (x *BalanceStatusResponse) Reset() {
 	*x = BalanceStatusResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4585,7 +5020,7 @@ func (x *BalanceStatusResponse) String() string {
 func (*BalanceStatusResponse) ProtoMessage() {}
 
 func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[62]
+	mi := &file_shardd_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4598,7 +5033,7 @@ func (x *BalanceStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceStatusResponse.ProtoReflect.Descriptor instead.
 func (*BalanceStatusResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *BalanceStatusResponse) GetState() string {
@@ -4723,7 +5158,7 @@ type Count struct {
 
 func (x *Count) Reset() {
 	*x = Count{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4735,7 +5170,7 @@ func (x *Count) String() string {
 func (*Count) ProtoMessage() {}
 
 func (x *Count) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[63]
+	mi := &file_shardd_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4748,7 +5183,7 @@ func (x *Count) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Count.ProtoReflect.Descriptor instead.
 func (*Count) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Count) GetWhat() string {
@@ -4788,7 +5223,7 @@ type BalanceLimits struct {
 
 func (x *BalanceLimits) Reset() {
 	*x = BalanceLimits{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4800,7 +5235,7 @@ func (x *BalanceLimits) String() string {
 func (*BalanceLimits) ProtoMessage() {}
 
 func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[64]
+	mi := &file_shardd_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4813,7 +5248,7 @@ func (x *BalanceLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BalanceLimits.ProtoReflect.Descriptor instead.
 func (*BalanceLimits) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *BalanceLimits) GetOperators() uint32 {
@@ -4885,7 +5320,7 @@ type SetBalanceRequest struct {
 
 func (x *SetBalanceRequest) Reset() {
 	*x = SetBalanceRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4897,7 +5332,7 @@ func (x *SetBalanceRequest) String() string {
 func (*SetBalanceRequest) ProtoMessage() {}
 
 func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[65]
+	mi := &file_shardd_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4910,7 +5345,7 @@ func (x *SetBalanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceRequest.ProtoReflect.Descriptor instead.
 func (*SetBalanceRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *SetBalanceRequest) GetPause() []string {
@@ -4944,7 +5379,7 @@ type SetBalanceResponse struct {
 
 func (x *SetBalanceResponse) Reset() {
 	*x = SetBalanceResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4956,7 +5391,7 @@ func (x *SetBalanceResponse) String() string {
 func (*SetBalanceResponse) ProtoMessage() {}
 
 func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[66]
+	mi := &file_shardd_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4969,7 +5404,7 @@ func (x *SetBalanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBalanceResponse.ProtoReflect.Descriptor instead.
 func (*SetBalanceResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *SetBalanceResponse) GetLimits() *BalanceLimits {
@@ -5001,7 +5436,7 @@ type SimulateRequest struct {
 
 func (x *SimulateRequest) Reset() {
 	*x = SimulateRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5013,7 +5448,7 @@ func (x *SimulateRequest) String() string {
 func (*SimulateRequest) ProtoMessage() {}
 
 func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[67]
+	mi := &file_shardd_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5026,7 +5461,7 @@ func (x *SimulateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateRequest.ProtoReflect.Descriptor instead.
 func (*SimulateRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *SimulateRequest) GetAddNodes() []string {
@@ -5072,7 +5507,7 @@ type SimulatedMove struct {
 
 func (x *SimulatedMove) Reset() {
 	*x = SimulatedMove{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5084,7 +5519,7 @@ func (x *SimulatedMove) String() string {
 func (*SimulatedMove) ProtoMessage() {}
 
 func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[68]
+	mi := &file_shardd_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5097,7 +5532,7 @@ func (x *SimulatedMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedMove.ProtoReflect.Descriptor instead.
 func (*SimulatedMove) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *SimulatedMove) GetAtMs() uint64 {
@@ -5166,7 +5601,7 @@ type SimulatedNode struct {
 
 func (x *SimulatedNode) Reset() {
 	*x = SimulatedNode{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5178,7 +5613,7 @@ func (x *SimulatedNode) String() string {
 func (*SimulatedNode) ProtoMessage() {}
 
 func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[69]
+	mi := &file_shardd_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5191,7 +5626,7 @@ func (x *SimulatedNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulatedNode.ProtoReflect.Descriptor instead.
 func (*SimulatedNode) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *SimulatedNode) GetNodeId() uint64 {
@@ -5274,7 +5709,7 @@ type SimulateResponse struct {
 
 func (x *SimulateResponse) Reset() {
 	*x = SimulateResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5286,7 +5721,7 @@ func (x *SimulateResponse) String() string {
 func (*SimulateResponse) ProtoMessage() {}
 
 func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[70]
+	mi := &file_shardd_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5299,7 +5734,7 @@ func (x *SimulateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SimulateResponse.ProtoReflect.Descriptor instead.
 func (*SimulateResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *SimulateResponse) GetMoves() []*SimulatedMove {
@@ -5359,7 +5794,7 @@ type GetZonesRequest struct {
 
 func (x *GetZonesRequest) Reset() {
 	*x = GetZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5371,7 +5806,7 @@ func (x *GetZonesRequest) String() string {
 func (*GetZonesRequest) ProtoMessage() {}
 
 func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[71]
+	mi := &file_shardd_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5384,7 +5819,7 @@ func (x *GetZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesRequest.ProtoReflect.Descriptor instead.
 func (*GetZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 type GetZonesResponse struct {
@@ -5398,7 +5833,7 @@ type GetZonesResponse struct {
 
 func (x *GetZonesResponse) Reset() {
 	*x = GetZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5410,7 +5845,7 @@ func (x *GetZonesResponse) String() string {
 func (*GetZonesResponse) ProtoMessage() {}
 
 func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[72]
+	mi := &file_shardd_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5423,7 +5858,7 @@ func (x *GetZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetZonesResponse.ProtoReflect.Descriptor instead.
 func (*GetZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *GetZonesResponse) GetYaml() string {
@@ -5452,7 +5887,7 @@ type ApplyZonesRequest struct {
 
 func (x *ApplyZonesRequest) Reset() {
 	*x = ApplyZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5464,7 +5899,7 @@ func (x *ApplyZonesRequest) String() string {
 func (*ApplyZonesRequest) ProtoMessage() {}
 
 func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[73]
+	mi := &file_shardd_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5477,7 +5912,7 @@ func (x *ApplyZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *ApplyZonesRequest) GetYaml() string {
@@ -5514,7 +5949,7 @@ type ApplyZonesResponse struct {
 
 func (x *ApplyZonesResponse) Reset() {
 	*x = ApplyZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5526,7 +5961,7 @@ func (x *ApplyZonesResponse) String() string {
 func (*ApplyZonesResponse) ProtoMessage() {}
 
 func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[74]
+	mi := &file_shardd_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5539,7 +5974,7 @@ func (x *ApplyZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyZonesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *ApplyZonesResponse) GetDiff() []string {
@@ -5572,7 +6007,7 @@ type ExplainZonesRequest struct {
 
 func (x *ExplainZonesRequest) Reset() {
 	*x = ExplainZonesRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5584,7 +6019,7 @@ func (x *ExplainZonesRequest) String() string {
 func (*ExplainZonesRequest) ProtoMessage() {}
 
 func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[75]
+	mi := &file_shardd_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5597,7 +6032,7 @@ func (x *ExplainZonesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesRequest.ProtoReflect.Descriptor instead.
 func (*ExplainZonesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *ExplainZonesRequest) GetShardId() uint64 {
@@ -5621,7 +6056,7 @@ type ExplainedReplica struct {
 
 func (x *ExplainedReplica) Reset() {
 	*x = ExplainedReplica{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5633,7 +6068,7 @@ func (x *ExplainedReplica) String() string {
 func (*ExplainedReplica) ProtoMessage() {}
 
 func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[76]
+	mi := &file_shardd_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5646,7 +6081,7 @@ func (x *ExplainedReplica) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainedReplica.ProtoReflect.Descriptor instead.
 func (*ExplainedReplica) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *ExplainedReplica) GetNodeId() uint64 {
@@ -5700,7 +6135,7 @@ type ExplainZonesResponse struct {
 
 func (x *ExplainZonesResponse) Reset() {
 	*x = ExplainZonesResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5712,7 +6147,7 @@ func (x *ExplainZonesResponse) String() string {
 func (*ExplainZonesResponse) ProtoMessage() {}
 
 func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[77]
+	mi := &file_shardd_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5725,7 +6160,7 @@ func (x *ExplainZonesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainZonesResponse.ProtoReflect.Descriptor instead.
 func (*ExplainZonesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *ExplainZonesResponse) GetRule() string {
@@ -5771,7 +6206,7 @@ type GetAccessRequest struct {
 
 func (x *GetAccessRequest) Reset() {
 	*x = GetAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5783,7 +6218,7 @@ func (x *GetAccessRequest) String() string {
 func (*GetAccessRequest) ProtoMessage() {}
 
 func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[78]
+	mi := &file_shardd_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5796,7 +6231,7 @@ func (x *GetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 type GetAccessResponse struct {
@@ -5816,7 +6251,7 @@ type GetAccessResponse struct {
 
 func (x *GetAccessResponse) Reset() {
 	*x = GetAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5828,7 +6263,7 @@ func (x *GetAccessResponse) String() string {
 func (*GetAccessResponse) ProtoMessage() {}
 
 func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[79]
+	mi := &file_shardd_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5841,7 +6276,7 @@ func (x *GetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *GetAccessResponse) GetYaml() string {
@@ -5892,7 +6327,7 @@ type ApplyAccessRequest struct {
 
 func (x *ApplyAccessRequest) Reset() {
 	*x = ApplyAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5904,7 +6339,7 @@ func (x *ApplyAccessRequest) String() string {
 func (*ApplyAccessRequest) ProtoMessage() {}
 
 func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[80]
+	mi := &file_shardd_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5917,7 +6352,7 @@ func (x *ApplyAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessRequest.ProtoReflect.Descriptor instead.
 func (*ApplyAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *ApplyAccessRequest) GetYaml() string {
@@ -5956,7 +6391,7 @@ type ApplyAccessResponse struct {
 
 func (x *ApplyAccessResponse) Reset() {
 	*x = ApplyAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5968,7 +6403,7 @@ func (x *ApplyAccessResponse) String() string {
 func (*ApplyAccessResponse) ProtoMessage() {}
 
 func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[81]
+	mi := &file_shardd_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5981,7 +6416,7 @@ func (x *ApplyAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyAccessResponse.ProtoReflect.Descriptor instead.
 func (*ApplyAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *ApplyAccessResponse) GetDiff() []string {
@@ -6027,7 +6462,7 @@ type ExplainAccessRequest struct {
 
 func (x *ExplainAccessRequest) Reset() {
 	*x = ExplainAccessRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6039,7 +6474,7 @@ func (x *ExplainAccessRequest) String() string {
 func (*ExplainAccessRequest) ProtoMessage() {}
 
 func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[82]
+	mi := &file_shardd_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6052,7 +6487,7 @@ func (x *ExplainAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessRequest.ProtoReflect.Descriptor instead.
 func (*ExplainAccessRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *ExplainAccessRequest) GetPrincipal() string {
@@ -6094,7 +6529,7 @@ type AccessGrant struct {
 
 func (x *AccessGrant) Reset() {
 	*x = AccessGrant{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6106,7 +6541,7 @@ func (x *AccessGrant) String() string {
 func (*AccessGrant) ProtoMessage() {}
 
 func (x *AccessGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[83]
+	mi := &file_shardd_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6119,7 +6554,7 @@ func (x *AccessGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessGrant.ProtoReflect.Descriptor instead.
 func (*AccessGrant) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *AccessGrant) GetGrant() string {
@@ -6154,7 +6589,7 @@ type ExplainAccessResponse struct {
 
 func (x *ExplainAccessResponse) Reset() {
 	*x = ExplainAccessResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6166,7 +6601,7 @@ func (x *ExplainAccessResponse) String() string {
 func (*ExplainAccessResponse) ProtoMessage() {}
 
 func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[84]
+	mi := &file_shardd_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6179,7 +6614,7 @@ func (x *ExplainAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainAccessResponse.ProtoReflect.Descriptor instead.
 func (*ExplainAccessResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *ExplainAccessResponse) GetAllowed() bool {
@@ -6232,7 +6667,7 @@ type AccessUsageRequest struct {
 
 func (x *AccessUsageRequest) Reset() {
 	*x = AccessUsageRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6244,7 +6679,7 @@ func (x *AccessUsageRequest) String() string {
 func (*AccessUsageRequest) ProtoMessage() {}
 
 func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[85]
+	mi := &file_shardd_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6257,7 +6692,7 @@ func (x *AccessUsageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageRequest.ProtoReflect.Descriptor instead.
 func (*AccessUsageRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 type AccessUsageResponse struct {
@@ -6274,7 +6709,7 @@ type AccessUsageResponse struct {
 
 func (x *AccessUsageResponse) Reset() {
 	*x = AccessUsageResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6286,7 +6721,7 @@ func (x *AccessUsageResponse) String() string {
 func (*AccessUsageResponse) ProtoMessage() {}
 
 func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[86]
+	mi := &file_shardd_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6299,7 +6734,7 @@ func (x *AccessUsageResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AccessUsageResponse.ProtoReflect.Descriptor instead.
 func (*AccessUsageResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *AccessUsageResponse) GetNodeId() uint64 {
@@ -6343,7 +6778,7 @@ type CallerUsage struct {
 
 func (x *CallerUsage) Reset() {
 	*x = CallerUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6355,7 +6790,7 @@ func (x *CallerUsage) String() string {
 func (*CallerUsage) ProtoMessage() {}
 
 func (x *CallerUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[87]
+	mi := &file_shardd_v1_admin_proto_msgTypes[94]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6368,7 +6803,7 @@ func (x *CallerUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CallerUsage.ProtoReflect.Descriptor instead.
 func (*CallerUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
 }
 
 func (x *CallerUsage) GetPrincipal() string {
@@ -6408,7 +6843,7 @@ type LimitUsage struct {
 
 func (x *LimitUsage) Reset() {
 	*x = LimitUsage{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6420,7 +6855,7 @@ func (x *LimitUsage) String() string {
 func (*LimitUsage) ProtoMessage() {}
 
 func (x *LimitUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[88]
+	mi := &file_shardd_v1_admin_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6433,7 +6868,7 @@ func (x *LimitUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitUsage.ProtoReflect.Descriptor instead.
 func (*LimitUsage) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *LimitUsage) GetLimit() string {
@@ -6475,7 +6910,7 @@ type ShardLogRequest struct {
 
 func (x *ShardLogRequest) Reset() {
 	*x = ShardLogRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6487,7 +6922,7 @@ func (x *ShardLogRequest) String() string {
 func (*ShardLogRequest) ProtoMessage() {}
 
 func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[89]
+	mi := &file_shardd_v1_admin_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6500,7 +6935,7 @@ func (x *ShardLogRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogRequest.ProtoReflect.Descriptor instead.
 func (*ShardLogRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *ShardLogRequest) GetShardId() uint64 {
@@ -6530,7 +6965,7 @@ type ShardEvent struct {
 
 func (x *ShardEvent) Reset() {
 	*x = ShardEvent{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6542,7 +6977,7 @@ func (x *ShardEvent) String() string {
 func (*ShardEvent) ProtoMessage() {}
 
 func (x *ShardEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[90]
+	mi := &file_shardd_v1_admin_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6555,7 +6990,7 @@ func (x *ShardEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardEvent.ProtoReflect.Descriptor instead.
 func (*ShardEvent) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *ShardEvent) GetUnixMs() uint64 {
@@ -6596,7 +7031,7 @@ type ShardLogResponse struct {
 
 func (x *ShardLogResponse) Reset() {
 	*x = ShardLogResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6608,7 +7043,7 @@ func (x *ShardLogResponse) String() string {
 func (*ShardLogResponse) ProtoMessage() {}
 
 func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[91]
+	mi := &file_shardd_v1_admin_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6621,7 +7056,7 @@ func (x *ShardLogResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLogResponse.ProtoReflect.Descriptor instead.
 func (*ShardLogResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *ShardLogResponse) GetEvents() []*ShardEvent {
@@ -6643,7 +7078,7 @@ type TopRequest struct {
 
 func (x *TopRequest) Reset() {
 	*x = TopRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6655,7 +7090,7 @@ func (x *TopRequest) String() string {
 func (*TopRequest) ProtoMessage() {}
 
 func (x *TopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[92]
+	mi := &file_shardd_v1_admin_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6668,7 +7103,7 @@ func (x *TopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopRequest.ProtoReflect.Descriptor instead.
 func (*TopRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *TopRequest) GetShards() uint32 {
@@ -6697,7 +7132,7 @@ type TopResponse struct {
 
 func (x *TopResponse) Reset() {
 	*x = TopResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6709,7 +7144,7 @@ func (x *TopResponse) String() string {
 func (*TopResponse) ProtoMessage() {}
 
 func (x *TopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[93]
+	mi := &file_shardd_v1_admin_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6722,7 +7157,7 @@ func (x *TopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopResponse.ProtoReflect.Descriptor instead.
 func (*TopResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{93}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *TopResponse) GetNodes() []*NodeInfo {
@@ -6764,7 +7199,7 @@ type HotKeysRequest struct {
 
 func (x *HotKeysRequest) Reset() {
 	*x = HotKeysRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6776,7 +7211,7 @@ func (x *HotKeysRequest) String() string {
 func (*HotKeysRequest) ProtoMessage() {}
 
 func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[94]
+	mi := &file_shardd_v1_admin_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6789,7 +7224,7 @@ func (x *HotKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysRequest.ProtoReflect.Descriptor instead.
 func (*HotKeysRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{94}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *HotKeysRequest) GetShardId() uint64 {
@@ -6819,7 +7254,7 @@ type HotKey struct {
 
 func (x *HotKey) Reset() {
 	*x = HotKey{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6831,7 +7266,7 @@ func (x *HotKey) String() string {
 func (*HotKey) ProtoMessage() {}
 
 func (x *HotKey) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[95]
+	mi := &file_shardd_v1_admin_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6844,7 +7279,7 @@ func (x *HotKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKey.ProtoReflect.Descriptor instead.
 func (*HotKey) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{95}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *HotKey) GetKey() []byte {
@@ -6879,7 +7314,7 @@ type HotKeysResponse struct {
 
 func (x *HotKeysResponse) Reset() {
 	*x = HotKeysResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6891,7 +7326,7 @@ func (x *HotKeysResponse) String() string {
 func (*HotKeysResponse) ProtoMessage() {}
 
 func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[96]
+	mi := &file_shardd_v1_admin_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6904,7 +7339,7 @@ func (x *HotKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotKeysResponse.ProtoReflect.Descriptor instead.
 func (*HotKeysResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{96}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *HotKeysResponse) GetKeys() []*HotKey {
@@ -6942,7 +7377,7 @@ type HotMapRequest struct {
 
 func (x *HotMapRequest) Reset() {
 	*x = HotMapRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6954,7 +7389,7 @@ func (x *HotMapRequest) String() string {
 func (*HotMapRequest) ProtoMessage() {}
 
 func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[97]
+	mi := &file_shardd_v1_admin_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6967,7 +7402,7 @@ func (x *HotMapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapRequest.ProtoReflect.Descriptor instead.
 func (*HotMapRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{97}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *HotMapRequest) GetBackMs() uint64 {
@@ -7013,7 +7448,7 @@ type HotMapResponse struct {
 
 func (x *HotMapResponse) Reset() {
 	*x = HotMapResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7025,7 +7460,7 @@ func (x *HotMapResponse) String() string {
 func (*HotMapResponse) ProtoMessage() {}
 
 func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[98]
+	mi := &file_shardd_v1_admin_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7038,7 +7473,7 @@ func (x *HotMapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HotMapResponse.ProtoReflect.Descriptor instead.
 func (*HotMapResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{98}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *HotMapResponse) GetBounds() [][]byte {
@@ -7079,7 +7514,7 @@ type DecommissionNodeRequest struct {
 
 func (x *DecommissionNodeRequest) Reset() {
 	*x = DecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7091,7 +7526,7 @@ func (x *DecommissionNodeRequest) String() string {
 func (*DecommissionNodeRequest) ProtoMessage() {}
 
 func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[99]
+	mi := &file_shardd_v1_admin_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7104,7 +7539,7 @@ func (x *DecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{99}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *DecommissionNodeRequest) GetNodeId() uint64 {
@@ -7138,7 +7573,7 @@ type DecommissionNodeResponse struct {
 
 func (x *DecommissionNodeResponse) Reset() {
 	*x = DecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7150,7 +7585,7 @@ func (x *DecommissionNodeResponse) String() string {
 func (*DecommissionNodeResponse) ProtoMessage() {}
 
 func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[100]
+	mi := &file_shardd_v1_admin_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7163,7 +7598,7 @@ func (x *DecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*DecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{100}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *DecommissionNodeResponse) GetJob() *Job {
@@ -7217,7 +7652,7 @@ type RecommissionNodeRequest struct {
 
 func (x *RecommissionNodeRequest) Reset() {
 	*x = RecommissionNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7229,7 +7664,7 @@ func (x *RecommissionNodeRequest) String() string {
 func (*RecommissionNodeRequest) ProtoMessage() {}
 
 func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[101]
+	mi := &file_shardd_v1_admin_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7242,7 +7677,7 @@ func (x *RecommissionNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeRequest.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{101}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *RecommissionNodeRequest) GetNodeId() uint64 {
@@ -7260,7 +7695,7 @@ type RecommissionNodeResponse struct {
 
 func (x *RecommissionNodeResponse) Reset() {
 	*x = RecommissionNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7272,7 +7707,7 @@ func (x *RecommissionNodeResponse) String() string {
 func (*RecommissionNodeResponse) ProtoMessage() {}
 
 func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[102]
+	mi := &file_shardd_v1_admin_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7285,7 +7720,7 @@ func (x *RecommissionNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecommissionNodeResponse.ProtoReflect.Descriptor instead.
 func (*RecommissionNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{102}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
 }
 
 type RemoveNodeRequest struct {
@@ -7299,7 +7734,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7311,7 +7746,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[103]
+	mi := &file_shardd_v1_admin_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7324,7 +7759,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{103}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *RemoveNodeRequest) GetNodeId() uint64 {
@@ -7351,7 +7786,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7363,7 +7798,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[104]
+	mi := &file_shardd_v1_admin_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7376,7 +7811,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{104}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *RemoveNodeResponse) GetShards() uint32 {
@@ -7402,7 +7837,7 @@ type RecoverQuorumRequest struct {
 
 func (x *RecoverQuorumRequest) Reset() {
 	*x = RecoverQuorumRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7414,7 +7849,7 @@ func (x *RecoverQuorumRequest) String() string {
 func (*RecoverQuorumRequest) ProtoMessage() {}
 
 func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[105]
+	mi := &file_shardd_v1_admin_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7427,7 +7862,7 @@ func (x *RecoverQuorumRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumRequest.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{105}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *RecoverQuorumRequest) GetAction() string {
@@ -7481,7 +7916,7 @@ type RecoverShard struct {
 
 func (x *RecoverShard) Reset() {
 	*x = RecoverShard{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7493,7 +7928,7 @@ func (x *RecoverShard) String() string {
 func (*RecoverShard) ProtoMessage() {}
 
 func (x *RecoverShard) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[106]
+	mi := &file_shardd_v1_admin_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7506,7 +7941,7 @@ func (x *RecoverShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverShard.ProtoReflect.Descriptor instead.
 func (*RecoverShard) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{106}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *RecoverShard) GetShardId() uint64 {
@@ -7600,7 +8035,7 @@ type RecoverQuorumResponse struct {
 
 func (x *RecoverQuorumResponse) Reset() {
 	*x = RecoverQuorumResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7612,7 +8047,7 @@ func (x *RecoverQuorumResponse) String() string {
 func (*RecoverQuorumResponse) ProtoMessage() {}
 
 func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[107]
+	mi := &file_shardd_v1_admin_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7625,7 +8060,7 @@ func (x *RecoverQuorumResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoverQuorumResponse.ProtoReflect.Descriptor instead.
 func (*RecoverQuorumResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{107}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *RecoverQuorumResponse) GetPlanToken() string {
@@ -7671,7 +8106,7 @@ type ClusterVersionRequest struct {
 
 func (x *ClusterVersionRequest) Reset() {
 	*x = ClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7683,7 +8118,7 @@ func (x *ClusterVersionRequest) String() string {
 func (*ClusterVersionRequest) ProtoMessage() {}
 
 func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[108]
+	mi := &file_shardd_v1_admin_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7696,7 +8131,7 @@ func (x *ClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*ClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{108}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
 }
 
 type ClusterVersionResponse struct {
@@ -7719,7 +8154,7 @@ type ClusterVersionResponse struct {
 
 func (x *ClusterVersionResponse) Reset() {
 	*x = ClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7731,7 +8166,7 @@ func (x *ClusterVersionResponse) String() string {
 func (*ClusterVersionResponse) ProtoMessage() {}
 
 func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[109]
+	mi := &file_shardd_v1_admin_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7744,7 +8179,7 @@ func (x *ClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*ClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{109}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *ClusterVersionResponse) GetCluster() uint32 {
@@ -7801,7 +8236,7 @@ type SetClusterVersionRequest struct {
 
 func (x *SetClusterVersionRequest) Reset() {
 	*x = SetClusterVersionRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7813,7 +8248,7 @@ func (x *SetClusterVersionRequest) String() string {
 func (*SetClusterVersionRequest) ProtoMessage() {}
 
 func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[110]
+	mi := &file_shardd_v1_admin_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7826,7 +8261,7 @@ func (x *SetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{110}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *SetClusterVersionRequest) GetFinalize() bool {
@@ -7852,7 +8287,7 @@ type SetClusterVersionResponse struct {
 
 func (x *SetClusterVersionResponse) Reset() {
 	*x = SetClusterVersionResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7864,7 +8299,7 @@ func (x *SetClusterVersionResponse) String() string {
 func (*SetClusterVersionResponse) ProtoMessage() {}
 
 func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[111]
+	mi := &file_shardd_v1_admin_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7877,7 +8312,7 @@ func (x *SetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*SetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{111}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *SetClusterVersionResponse) GetState() *ClusterVersionResponse {
@@ -7899,7 +8334,7 @@ type ReclaimRequest struct {
 
 func (x *ReclaimRequest) Reset() {
 	*x = ReclaimRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7911,7 +8346,7 @@ func (x *ReclaimRequest) String() string {
 func (*ReclaimRequest) ProtoMessage() {}
 
 func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[112]
+	mi := &file_shardd_v1_admin_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7924,7 +8359,7 @@ func (x *ReclaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimRequest.ProtoReflect.Descriptor instead.
 func (*ReclaimRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{112}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ReclaimRequest) GetNodeId() uint64 {
@@ -7962,7 +8397,7 @@ type ReclaimResponse struct {
 
 func (x *ReclaimResponse) Reset() {
 	*x = ReclaimResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7974,7 +8409,7 @@ func (x *ReclaimResponse) String() string {
 func (*ReclaimResponse) ProtoMessage() {}
 
 func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[113]
+	mi := &file_shardd_v1_admin_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7987,7 +8422,7 @@ func (x *ReclaimResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimResponse.ProtoReflect.Descriptor instead.
 func (*ReclaimResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{113}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ReclaimResponse) GetNodeId() uint64 {
@@ -8056,7 +8491,7 @@ type DiagnoseRequest struct {
 
 func (x *DiagnoseRequest) Reset() {
 	*x = DiagnoseRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8068,7 +8503,7 @@ func (x *DiagnoseRequest) String() string {
 func (*DiagnoseRequest) ProtoMessage() {}
 
 func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[114]
+	mi := &file_shardd_v1_admin_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8081,7 +8516,7 @@ func (x *DiagnoseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseRequest.ProtoReflect.Descriptor instead.
 func (*DiagnoseRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{114}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *DiagnoseRequest) GetNodeId() uint64 {
@@ -8108,7 +8543,7 @@ type DiagnoseResponse struct {
 
 func (x *DiagnoseResponse) Reset() {
 	*x = DiagnoseResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8120,7 +8555,7 @@ func (x *DiagnoseResponse) String() string {
 func (*DiagnoseResponse) ProtoMessage() {}
 
 func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[115]
+	mi := &file_shardd_v1_admin_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8133,7 +8568,7 @@ func (x *DiagnoseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiagnoseResponse.ProtoReflect.Descriptor instead.
 func (*DiagnoseResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{115}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
 }
 
 func (x *DiagnoseResponse) GetStatus() *NodeStatusResponse {
@@ -8200,7 +8635,7 @@ type DiskStats struct {
 
 func (x *DiskStats) Reset() {
 	*x = DiskStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8212,7 +8647,7 @@ func (x *DiskStats) String() string {
 func (*DiskStats) ProtoMessage() {}
 
 func (x *DiskStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[116]
+	mi := &file_shardd_v1_admin_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8225,7 +8660,7 @@ func (x *DiskStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStats.ProtoReflect.Descriptor instead.
 func (*DiskStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{116}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *DiskStats) GetSyncMicros() []uint64 {
@@ -8300,7 +8735,7 @@ type SystemStats struct {
 
 func (x *SystemStats) Reset() {
 	*x = SystemStats{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8312,7 +8747,7 @@ func (x *SystemStats) String() string {
 func (*SystemStats) ProtoMessage() {}
 
 func (x *SystemStats) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[117]
+	mi := &file_shardd_v1_admin_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8325,7 +8760,7 @@ func (x *SystemStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SystemStats.ProtoReflect.Descriptor instead.
 func (*SystemStats) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{117}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *SystemStats) GetOpenFiles() uint64 {
@@ -8415,7 +8850,7 @@ type PeerProbe struct {
 
 func (x *PeerProbe) Reset() {
 	*x = PeerProbe{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8427,7 +8862,7 @@ func (x *PeerProbe) String() string {
 func (*PeerProbe) ProtoMessage() {}
 
 func (x *PeerProbe) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[118]
+	mi := &file_shardd_v1_admin_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8440,7 +8875,7 @@ func (x *PeerProbe) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerProbe.ProtoReflect.Descriptor instead.
 func (*PeerProbe) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{118}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *PeerProbe) GetNodeId() uint64 {
@@ -8488,7 +8923,7 @@ type DebugInfoRequest struct {
 
 func (x *DebugInfoRequest) Reset() {
 	*x = DebugInfoRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8500,7 +8935,7 @@ func (x *DebugInfoRequest) String() string {
 func (*DebugInfoRequest) ProtoMessage() {}
 
 func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[119]
+	mi := &file_shardd_v1_admin_proto_msgTypes[126]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8513,7 +8948,7 @@ func (x *DebugInfoRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoRequest.ProtoReflect.Descriptor instead.
 func (*DebugInfoRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{119}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{126}
 }
 
 func (x *DebugInfoRequest) GetNodeId() uint64 {
@@ -8537,7 +8972,7 @@ type DebugInfoResponse struct {
 
 func (x *DebugInfoResponse) Reset() {
 	*x = DebugInfoResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8549,7 +8984,7 @@ func (x *DebugInfoResponse) String() string {
 func (*DebugInfoResponse) ProtoMessage() {}
 
 func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[120]
+	mi := &file_shardd_v1_admin_proto_msgTypes[127]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8562,7 +8997,7 @@ func (x *DebugInfoResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DebugInfoResponse.ProtoReflect.Descriptor instead.
 func (*DebugInfoResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{120}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{127}
 }
 
 func (x *DebugInfoResponse) GetMetrics() []byte {
@@ -8602,7 +9037,7 @@ type ListLocksRequest struct {
 
 func (x *ListLocksRequest) Reset() {
 	*x = ListLocksRequest{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8614,7 +9049,7 @@ func (x *ListLocksRequest) String() string {
 func (*ListLocksRequest) ProtoMessage() {}
 
 func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[121]
+	mi := &file_shardd_v1_admin_proto_msgTypes[128]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8627,7 +9062,7 @@ func (x *ListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksRequest.ProtoReflect.Descriptor instead.
 func (*ListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{121}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{128}
 }
 
 func (x *ListLocksRequest) GetShardId() uint64 {
@@ -8672,7 +9107,7 @@ type ListLocksResponse struct {
 
 func (x *ListLocksResponse) Reset() {
 	*x = ListLocksResponse{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8684,7 +9119,7 @@ func (x *ListLocksResponse) String() string {
 func (*ListLocksResponse) ProtoMessage() {}
 
 func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[122]
+	mi := &file_shardd_v1_admin_proto_msgTypes[129]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8697,7 +9132,7 @@ func (x *ListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLocksResponse.ProtoReflect.Descriptor instead.
 func (*ListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{122}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{129}
 }
 
 func (x *ListLocksResponse) GetLocks() []*Lock {
@@ -8748,7 +9183,7 @@ type Lock struct {
 
 func (x *Lock) Reset() {
 	*x = Lock{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8760,7 +9195,7 @@ func (x *Lock) String() string {
 func (*Lock) ProtoMessage() {}
 
 func (x *Lock) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[123]
+	mi := &file_shardd_v1_admin_proto_msgTypes[130]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8773,7 +9208,7 @@ func (x *Lock) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lock.ProtoReflect.Descriptor instead.
 func (*Lock) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{123}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{130}
 }
 
 func (x *Lock) GetShardId() uint64 {
@@ -8866,7 +9301,7 @@ type LockedKeys struct {
 
 func (x *LockedKeys) Reset() {
 	*x = LockedKeys{}
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8878,7 +9313,7 @@ func (x *LockedKeys) String() string {
 func (*LockedKeys) ProtoMessage() {}
 
 func (x *LockedKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_admin_proto_msgTypes[124]
+	mi := &file_shardd_v1_admin_proto_msgTypes[131]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8891,7 +9326,7 @@ func (x *LockedKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockedKeys.ProtoReflect.Descriptor instead.
 func (*LockedKeys) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{124}
+	return file_shardd_v1_admin_proto_rawDescGZIP(), []int{131}
 }
 
 func (x *LockedKeys) GetStart() []byte {
@@ -9252,7 +9687,36 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x05stage\x18\x02 \x01(\tR\x05stage\x12\x14\n" +
 	"\x05count\x18\x03 \x01(\x04R\x05count\x12\x18\n" +
 	"\aseconds\x18\x04 \x01(\x01R\aseconds\x12\x18\n" +
-	"\abuckets\x18\x05 \x03(\x04R\abuckets\"\x11\n" +
+	"\abuckets\x18\x05 \x03(\x04R\abuckets\"\x17\n" +
+	"\x15RequestHistoryRequest\"\xc3\x01\n" +
+	"\x16RequestHistoryResponse\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12 \n" +
+	"\vincarnation\x18\x03 \x01(\x04R\vincarnation\x128\n" +
+	"\tintervals\x18\x04 \x03(\v2\x1a.shardd.v1.RequestIntervalR\tintervals\x12\x15\n" +
+	"\x06age_ms\x18\x05 \x01(\x04R\x05ageMs\"\x8d\x01\n" +
+	"\x0fRequestInterval\x12.\n" +
+	"\x05reads\x18\x01 \x01(\v2\x18.shardd.v1.RequestCountsR\x05reads\x120\n" +
+	"\x06writes\x18\x02 \x01(\v2\x18.shardd.v1.RequestCountsR\x06writes\x12\x18\n" +
+	"\aunknown\x18\x03 \x01(\bR\aunknown\"h\n" +
+	"\rRequestCounts\x12\x1a\n" +
+	"\brequests\x18\x01 \x01(\x04R\brequests\x12!\n" +
+	"\ffirst_bucket\x18\x02 \x01(\rR\vfirstBucket\x12\x18\n" +
+	"\abuckets\x18\x03 \x03(\x04R\abuckets\"?\n" +
+	"\x11ListEventsRequest\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\rR\x05limit\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\"n\n" +
+	"\x12ListEventsResponse\x12/\n" +
+	"\x06events\x18\x01 \x03(\v2\x17.shardd.v1.ClusterEventR\x06events\x12'\n" +
+	"\x0fupgrade_pending\x18\x02 \x01(\bR\x0eupgradePending\"\x9b\x01\n" +
+	"\fClusterEvent\x12\x17\n" +
+	"\aunix_ms\x18\x01 \x01(\x04R\x06unixMs\x12\x14\n" +
+	"\x05topic\x18\x02 \x01(\tR\x05topic\x12\x18\n" +
+	"\asummary\x18\x03 \x01(\tR\asummary\x12\x18\n" +
+	"\awarning\x18\x04 \x01(\bR\awarning\x12\x16\n" +
+	"\x06detail\x18\x05 \x01(\tR\x06detail\x12\x10\n" +
+	"\x03key\x18\x06 \x01(\fR\x03key\"\x11\n" +
 	"\x0fLivenessRequest\"\xb6\x01\n" +
 	"\x10LivenessResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
@@ -9663,7 +10127,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"LockedKeys\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\fR\x03end\x12\x1c\n" +
-	"\texclusive\x18\x03 \x01(\bR\texclusive2\x8f\x19\n" +
+	"\texclusive\x18\x03 \x01(\bR\texclusive2\xb1\x1a\n" +
 	"\fAdminService\x127\n" +
 	"\x04Init\x12\x16.shardd.v1.InitRequest\x1a\x17.shardd.v1.InitResponse\x12I\n" +
 	"\n" +
@@ -9685,7 +10149,10 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\rListSnapshots\x12\x1f.shardd.v1.ListSnapshotsRequest\x1a .shardd.v1.ListSnapshotsResponse\x12@\n" +
 	"\aReclaim\x12\x19.shardd.v1.ReclaimRequest\x1a\x1a.shardd.v1.ReclaimResponse\x12C\n" +
 	"\bLiveness\x12\x1a.shardd.v1.LivenessRequest\x1a\x1b.shardd.v1.LivenessResponse\x12@\n" +
-	"\aLatency\x12\x19.shardd.v1.LatencyRequest\x1a\x1a.shardd.v1.LatencyResponse\x124\n" +
+	"\aLatency\x12\x19.shardd.v1.LatencyRequest\x1a\x1a.shardd.v1.LatencyResponse\x12U\n" +
+	"\x0eRequestHistory\x12 .shardd.v1.RequestHistoryRequest\x1a!.shardd.v1.RequestHistoryResponse\x12I\n" +
+	"\n" +
+	"ListEvents\x12\x1c.shardd.v1.ListEventsRequest\x1a\x1d.shardd.v1.ListEventsResponse\x124\n" +
 	"\x03Why\x12\x15.shardd.v1.WhyRequest\x1a\x16.shardd.v1.WhyResponse\x12R\n" +
 	"\rBalanceStatus\x12\x1f.shardd.v1.BalanceStatusRequest\x1a .shardd.v1.BalanceStatusResponse\x12I\n" +
 	"\n" +
@@ -9728,7 +10195,7 @@ func file_shardd_v1_admin_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_admin_proto_rawDescData
 }
 
-var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 131)
+var file_shardd_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 138)
 var file_shardd_v1_admin_proto_goTypes = []any{
 	(*Versions)(nil),                  // 0: shardd.v1.Versions
 	(*TLS)(nil),                       // 1: shardd.v1.TLS
@@ -9782,94 +10249,101 @@ var file_shardd_v1_admin_proto_goTypes = []any{
 	(*LatencyRequest)(nil),            // 49: shardd.v1.LatencyRequest
 	(*LatencyResponse)(nil),           // 50: shardd.v1.LatencyResponse
 	(*StageLatency)(nil),              // 51: shardd.v1.StageLatency
-	(*LivenessRequest)(nil),           // 52: shardd.v1.LivenessRequest
-	(*LivenessResponse)(nil),          // 53: shardd.v1.LivenessResponse
-	(*PeerLiveness)(nil),              // 54: shardd.v1.PeerLiveness
-	(*Support)(nil),                   // 55: shardd.v1.Support
-	(*WhyRequest)(nil),                // 56: shardd.v1.WhyRequest
-	(*Decision)(nil),                  // 57: shardd.v1.Decision
-	(*Candidate)(nil),                 // 58: shardd.v1.Candidate
-	(*WhyResponse)(nil),               // 59: shardd.v1.WhyResponse
-	(*BalanceStatusRequest)(nil),      // 60: shardd.v1.BalanceStatusRequest
-	(*Operator)(nil),                  // 61: shardd.v1.Operator
-	(*BalanceStatusResponse)(nil),     // 62: shardd.v1.BalanceStatusResponse
-	(*Count)(nil),                     // 63: shardd.v1.Count
-	(*BalanceLimits)(nil),             // 64: shardd.v1.BalanceLimits
-	(*SetBalanceRequest)(nil),         // 65: shardd.v1.SetBalanceRequest
-	(*SetBalanceResponse)(nil),        // 66: shardd.v1.SetBalanceResponse
-	(*SimulateRequest)(nil),           // 67: shardd.v1.SimulateRequest
-	(*SimulatedMove)(nil),             // 68: shardd.v1.SimulatedMove
-	(*SimulatedNode)(nil),             // 69: shardd.v1.SimulatedNode
-	(*SimulateResponse)(nil),          // 70: shardd.v1.SimulateResponse
-	(*GetZonesRequest)(nil),           // 71: shardd.v1.GetZonesRequest
-	(*GetZonesResponse)(nil),          // 72: shardd.v1.GetZonesResponse
-	(*ApplyZonesRequest)(nil),         // 73: shardd.v1.ApplyZonesRequest
-	(*ApplyZonesResponse)(nil),        // 74: shardd.v1.ApplyZonesResponse
-	(*ExplainZonesRequest)(nil),       // 75: shardd.v1.ExplainZonesRequest
-	(*ExplainedReplica)(nil),          // 76: shardd.v1.ExplainedReplica
-	(*ExplainZonesResponse)(nil),      // 77: shardd.v1.ExplainZonesResponse
-	(*GetAccessRequest)(nil),          // 78: shardd.v1.GetAccessRequest
-	(*GetAccessResponse)(nil),         // 79: shardd.v1.GetAccessResponse
-	(*ApplyAccessRequest)(nil),        // 80: shardd.v1.ApplyAccessRequest
-	(*ApplyAccessResponse)(nil),       // 81: shardd.v1.ApplyAccessResponse
-	(*ExplainAccessRequest)(nil),      // 82: shardd.v1.ExplainAccessRequest
-	(*AccessGrant)(nil),               // 83: shardd.v1.AccessGrant
-	(*ExplainAccessResponse)(nil),     // 84: shardd.v1.ExplainAccessResponse
-	(*AccessUsageRequest)(nil),        // 85: shardd.v1.AccessUsageRequest
-	(*AccessUsageResponse)(nil),       // 86: shardd.v1.AccessUsageResponse
-	(*CallerUsage)(nil),               // 87: shardd.v1.CallerUsage
-	(*LimitUsage)(nil),                // 88: shardd.v1.LimitUsage
-	(*ShardLogRequest)(nil),           // 89: shardd.v1.ShardLogRequest
-	(*ShardEvent)(nil),                // 90: shardd.v1.ShardEvent
-	(*ShardLogResponse)(nil),          // 91: shardd.v1.ShardLogResponse
-	(*TopRequest)(nil),                // 92: shardd.v1.TopRequest
-	(*TopResponse)(nil),               // 93: shardd.v1.TopResponse
-	(*HotKeysRequest)(nil),            // 94: shardd.v1.HotKeysRequest
-	(*HotKey)(nil),                    // 95: shardd.v1.HotKey
-	(*HotKeysResponse)(nil),           // 96: shardd.v1.HotKeysResponse
-	(*HotMapRequest)(nil),             // 97: shardd.v1.HotMapRequest
-	(*HotMapResponse)(nil),            // 98: shardd.v1.HotMapResponse
-	(*DecommissionNodeRequest)(nil),   // 99: shardd.v1.DecommissionNodeRequest
-	(*DecommissionNodeResponse)(nil),  // 100: shardd.v1.DecommissionNodeResponse
-	(*RecommissionNodeRequest)(nil),   // 101: shardd.v1.RecommissionNodeRequest
-	(*RecommissionNodeResponse)(nil),  // 102: shardd.v1.RecommissionNodeResponse
-	(*RemoveNodeRequest)(nil),         // 103: shardd.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),        // 104: shardd.v1.RemoveNodeResponse
-	(*RecoverQuorumRequest)(nil),      // 105: shardd.v1.RecoverQuorumRequest
-	(*RecoverShard)(nil),              // 106: shardd.v1.RecoverShard
-	(*RecoverQuorumResponse)(nil),     // 107: shardd.v1.RecoverQuorumResponse
-	(*ClusterVersionRequest)(nil),     // 108: shardd.v1.ClusterVersionRequest
-	(*ClusterVersionResponse)(nil),    // 109: shardd.v1.ClusterVersionResponse
-	(*SetClusterVersionRequest)(nil),  // 110: shardd.v1.SetClusterVersionRequest
-	(*SetClusterVersionResponse)(nil), // 111: shardd.v1.SetClusterVersionResponse
-	(*ReclaimRequest)(nil),            // 112: shardd.v1.ReclaimRequest
-	(*ReclaimResponse)(nil),           // 113: shardd.v1.ReclaimResponse
-	(*DiagnoseRequest)(nil),           // 114: shardd.v1.DiagnoseRequest
-	(*DiagnoseResponse)(nil),          // 115: shardd.v1.DiagnoseResponse
-	(*DiskStats)(nil),                 // 116: shardd.v1.DiskStats
-	(*SystemStats)(nil),               // 117: shardd.v1.SystemStats
-	(*PeerProbe)(nil),                 // 118: shardd.v1.PeerProbe
-	(*DebugInfoRequest)(nil),          // 119: shardd.v1.DebugInfoRequest
-	(*DebugInfoResponse)(nil),         // 120: shardd.v1.DebugInfoResponse
-	(*ListLocksRequest)(nil),          // 121: shardd.v1.ListLocksRequest
-	(*ListLocksResponse)(nil),         // 122: shardd.v1.ListLocksResponse
-	(*Lock)(nil),                      // 123: shardd.v1.Lock
-	(*LockedKeys)(nil),                // 124: shardd.v1.LockedKeys
-	nil,                               // 125: shardd.v1.NodeStatusResponse.LabelsEntry
-	nil,                               // 126: shardd.v1.NodeInfo.LabelsEntry
-	nil,                               // 127: shardd.v1.LookupResponse.AddressesEntry
-	nil,                               // 128: shardd.v1.LookupResponse.LabelsEntry
-	nil,                               // 129: shardd.v1.NodeLabels.LabelsEntry
-	nil,                               // 130: shardd.v1.DiagnoseResponse.SettingsEntry
+	(*RequestHistoryRequest)(nil),     // 52: shardd.v1.RequestHistoryRequest
+	(*RequestHistoryResponse)(nil),    // 53: shardd.v1.RequestHistoryResponse
+	(*RequestInterval)(nil),           // 54: shardd.v1.RequestInterval
+	(*RequestCounts)(nil),             // 55: shardd.v1.RequestCounts
+	(*ListEventsRequest)(nil),         // 56: shardd.v1.ListEventsRequest
+	(*ListEventsResponse)(nil),        // 57: shardd.v1.ListEventsResponse
+	(*ClusterEvent)(nil),              // 58: shardd.v1.ClusterEvent
+	(*LivenessRequest)(nil),           // 59: shardd.v1.LivenessRequest
+	(*LivenessResponse)(nil),          // 60: shardd.v1.LivenessResponse
+	(*PeerLiveness)(nil),              // 61: shardd.v1.PeerLiveness
+	(*Support)(nil),                   // 62: shardd.v1.Support
+	(*WhyRequest)(nil),                // 63: shardd.v1.WhyRequest
+	(*Decision)(nil),                  // 64: shardd.v1.Decision
+	(*Candidate)(nil),                 // 65: shardd.v1.Candidate
+	(*WhyResponse)(nil),               // 66: shardd.v1.WhyResponse
+	(*BalanceStatusRequest)(nil),      // 67: shardd.v1.BalanceStatusRequest
+	(*Operator)(nil),                  // 68: shardd.v1.Operator
+	(*BalanceStatusResponse)(nil),     // 69: shardd.v1.BalanceStatusResponse
+	(*Count)(nil),                     // 70: shardd.v1.Count
+	(*BalanceLimits)(nil),             // 71: shardd.v1.BalanceLimits
+	(*SetBalanceRequest)(nil),         // 72: shardd.v1.SetBalanceRequest
+	(*SetBalanceResponse)(nil),        // 73: shardd.v1.SetBalanceResponse
+	(*SimulateRequest)(nil),           // 74: shardd.v1.SimulateRequest
+	(*SimulatedMove)(nil),             // 75: shardd.v1.SimulatedMove
+	(*SimulatedNode)(nil),             // 76: shardd.v1.SimulatedNode
+	(*SimulateResponse)(nil),          // 77: shardd.v1.SimulateResponse
+	(*GetZonesRequest)(nil),           // 78: shardd.v1.GetZonesRequest
+	(*GetZonesResponse)(nil),          // 79: shardd.v1.GetZonesResponse
+	(*ApplyZonesRequest)(nil),         // 80: shardd.v1.ApplyZonesRequest
+	(*ApplyZonesResponse)(nil),        // 81: shardd.v1.ApplyZonesResponse
+	(*ExplainZonesRequest)(nil),       // 82: shardd.v1.ExplainZonesRequest
+	(*ExplainedReplica)(nil),          // 83: shardd.v1.ExplainedReplica
+	(*ExplainZonesResponse)(nil),      // 84: shardd.v1.ExplainZonesResponse
+	(*GetAccessRequest)(nil),          // 85: shardd.v1.GetAccessRequest
+	(*GetAccessResponse)(nil),         // 86: shardd.v1.GetAccessResponse
+	(*ApplyAccessRequest)(nil),        // 87: shardd.v1.ApplyAccessRequest
+	(*ApplyAccessResponse)(nil),       // 88: shardd.v1.ApplyAccessResponse
+	(*ExplainAccessRequest)(nil),      // 89: shardd.v1.ExplainAccessRequest
+	(*AccessGrant)(nil),               // 90: shardd.v1.AccessGrant
+	(*ExplainAccessResponse)(nil),     // 91: shardd.v1.ExplainAccessResponse
+	(*AccessUsageRequest)(nil),        // 92: shardd.v1.AccessUsageRequest
+	(*AccessUsageResponse)(nil),       // 93: shardd.v1.AccessUsageResponse
+	(*CallerUsage)(nil),               // 94: shardd.v1.CallerUsage
+	(*LimitUsage)(nil),                // 95: shardd.v1.LimitUsage
+	(*ShardLogRequest)(nil),           // 96: shardd.v1.ShardLogRequest
+	(*ShardEvent)(nil),                // 97: shardd.v1.ShardEvent
+	(*ShardLogResponse)(nil),          // 98: shardd.v1.ShardLogResponse
+	(*TopRequest)(nil),                // 99: shardd.v1.TopRequest
+	(*TopResponse)(nil),               // 100: shardd.v1.TopResponse
+	(*HotKeysRequest)(nil),            // 101: shardd.v1.HotKeysRequest
+	(*HotKey)(nil),                    // 102: shardd.v1.HotKey
+	(*HotKeysResponse)(nil),           // 103: shardd.v1.HotKeysResponse
+	(*HotMapRequest)(nil),             // 104: shardd.v1.HotMapRequest
+	(*HotMapResponse)(nil),            // 105: shardd.v1.HotMapResponse
+	(*DecommissionNodeRequest)(nil),   // 106: shardd.v1.DecommissionNodeRequest
+	(*DecommissionNodeResponse)(nil),  // 107: shardd.v1.DecommissionNodeResponse
+	(*RecommissionNodeRequest)(nil),   // 108: shardd.v1.RecommissionNodeRequest
+	(*RecommissionNodeResponse)(nil),  // 109: shardd.v1.RecommissionNodeResponse
+	(*RemoveNodeRequest)(nil),         // 110: shardd.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),        // 111: shardd.v1.RemoveNodeResponse
+	(*RecoverQuorumRequest)(nil),      // 112: shardd.v1.RecoverQuorumRequest
+	(*RecoverShard)(nil),              // 113: shardd.v1.RecoverShard
+	(*RecoverQuorumResponse)(nil),     // 114: shardd.v1.RecoverQuorumResponse
+	(*ClusterVersionRequest)(nil),     // 115: shardd.v1.ClusterVersionRequest
+	(*ClusterVersionResponse)(nil),    // 116: shardd.v1.ClusterVersionResponse
+	(*SetClusterVersionRequest)(nil),  // 117: shardd.v1.SetClusterVersionRequest
+	(*SetClusterVersionResponse)(nil), // 118: shardd.v1.SetClusterVersionResponse
+	(*ReclaimRequest)(nil),            // 119: shardd.v1.ReclaimRequest
+	(*ReclaimResponse)(nil),           // 120: shardd.v1.ReclaimResponse
+	(*DiagnoseRequest)(nil),           // 121: shardd.v1.DiagnoseRequest
+	(*DiagnoseResponse)(nil),          // 122: shardd.v1.DiagnoseResponse
+	(*DiskStats)(nil),                 // 123: shardd.v1.DiskStats
+	(*SystemStats)(nil),               // 124: shardd.v1.SystemStats
+	(*PeerProbe)(nil),                 // 125: shardd.v1.PeerProbe
+	(*DebugInfoRequest)(nil),          // 126: shardd.v1.DebugInfoRequest
+	(*DebugInfoResponse)(nil),         // 127: shardd.v1.DebugInfoResponse
+	(*ListLocksRequest)(nil),          // 128: shardd.v1.ListLocksRequest
+	(*ListLocksResponse)(nil),         // 129: shardd.v1.ListLocksResponse
+	(*Lock)(nil),                      // 130: shardd.v1.Lock
+	(*LockedKeys)(nil),                // 131: shardd.v1.LockedKeys
+	nil,                               // 132: shardd.v1.NodeStatusResponse.LabelsEntry
+	nil,                               // 133: shardd.v1.NodeInfo.LabelsEntry
+	nil,                               // 134: shardd.v1.LookupResponse.AddressesEntry
+	nil,                               // 135: shardd.v1.LookupResponse.LabelsEntry
+	nil,                               // 136: shardd.v1.NodeLabels.LabelsEntry
+	nil,                               // 137: shardd.v1.DiagnoseResponse.SettingsEntry
 }
 var file_shardd_v1_admin_proto_depIdxs = []int32{
-	125, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
+	132, // 0: shardd.v1.NodeStatusResponse.labels:type_name -> shardd.v1.NodeStatusResponse.LabelsEntry
 	0,   // 1: shardd.v1.NodeStatusResponse.versions:type_name -> shardd.v1.Versions
 	1,   // 2: shardd.v1.NodeStatusResponse.tls:type_name -> shardd.v1.TLS
 	10,  // 3: shardd.v1.ClusterStatusResponse.nodes:type_name -> shardd.v1.NodeInfo
 	25,  // 4: shardd.v1.ClusterStatusResponse.findings:type_name -> shardd.v1.HealthCheck
 	10,  // 5: shardd.v1.ListNodesResponse.nodes:type_name -> shardd.v1.NodeInfo
-	126, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
+	133, // 6: shardd.v1.NodeInfo.labels:type_name -> shardd.v1.NodeInfo.LabelsEntry
 	11,  // 7: shardd.v1.NodeInfo.load:type_name -> shardd.v1.Load
 	0,   // 8: shardd.v1.NodeInfo.versions:type_name -> shardd.v1.Versions
 	1,   // 9: shardd.v1.NodeInfo.tls:type_name -> shardd.v1.TLS
@@ -9882,9 +10356,9 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	25,  // 16: shardd.v1.HealthResponse.checks:type_name -> shardd.v1.HealthCheck
 	25,  // 17: shardd.v1.HealthResponse.findings:type_name -> shardd.v1.HealthCheck
 	30,  // 18: shardd.v1.LookupResponse.routes:type_name -> shardd.v1.Route
-	127, // 19: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
-	128, // 20: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
-	129, // 21: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
+	134, // 19: shardd.v1.LookupResponse.addresses:type_name -> shardd.v1.LookupResponse.AddressesEntry
+	135, // 20: shardd.v1.LookupResponse.labels:type_name -> shardd.v1.LookupResponse.LabelsEntry
+	136, // 21: shardd.v1.NodeLabels.labels:type_name -> shardd.v1.NodeLabels.LabelsEntry
 	31,  // 22: shardd.v1.Job.spec:type_name -> shardd.v1.JobSpec
 	32,  // 23: shardd.v1.Job.steps:type_name -> shardd.v1.JobStep
 	31,  // 24: shardd.v1.StartJobRequest.spec:type_name -> shardd.v1.JobSpec
@@ -9894,135 +10368,143 @@ var file_shardd_v1_admin_proto_depIdxs = []int32{
 	33,  // 28: shardd.v1.CancelJobResponse.job:type_name -> shardd.v1.Job
 	48,  // 29: shardd.v1.ListSnapshotsResponse.snapshots:type_name -> shardd.v1.SnapshotProgress
 	51,  // 30: shardd.v1.LatencyResponse.stages:type_name -> shardd.v1.StageLatency
-	54,  // 31: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
-	55,  // 32: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
-	55,  // 33: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
-	58,  // 34: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
-	57,  // 35: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
-	57,  // 36: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
-	61,  // 37: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
-	61,  // 38: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
-	64,  // 39: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
-	63,  // 40: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
-	64,  // 41: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
-	64,  // 42: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
-	68,  // 43: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
-	69,  // 44: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
-	76,  // 45: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
-	58,  // 46: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
-	83,  // 47: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
-	87,  // 48: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
-	88,  // 49: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
-	90,  // 50: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
-	10,  // 51: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
-	15,  // 52: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
-	11,  // 53: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
-	95,  // 54: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
-	33,  // 55: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
-	106, // 56: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
-	109, // 57: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
-	5,   // 58: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
-	116, // 59: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
-	117, // 60: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
-	118, // 61: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
-	130, // 62: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
-	25,  // 63: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
-	123, // 64: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
-	124, // 65: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
-	29,  // 66: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
-	2,   // 67: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
-	4,   // 68: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
-	6,   // 69: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
-	8,   // 70: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
-	12,  // 71: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
-	18,  // 72: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
-	22,  // 73: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
-	16,  // 74: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
-	24,  // 75: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
-	34,  // 76: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
-	36,  // 77: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
-	38,  // 78: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
-	40,  // 79: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
-	42,  // 80: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
-	44,  // 81: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
-	46,  // 82: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
-	112, // 83: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
-	52,  // 84: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
-	49,  // 85: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
-	56,  // 86: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
-	60,  // 87: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
-	65,  // 88: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
-	67,  // 89: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
-	71,  // 90: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
-	73,  // 91: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
-	75,  // 92: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
-	78,  // 93: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
-	80,  // 94: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
-	82,  // 95: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
-	85,  // 96: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
-	89,  // 97: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
-	92,  // 98: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
-	94,  // 99: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
-	97,  // 100: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
-	99,  // 101: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
-	101, // 102: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
-	103, // 103: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
-	105, // 104: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
-	108, // 105: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
-	110, // 106: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
-	114, // 107: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
-	119, // 108: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
-	121, // 109: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
-	27,  // 110: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
-	3,   // 111: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
-	5,   // 112: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
-	7,   // 113: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
-	9,   // 114: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
-	13,  // 115: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
-	19,  // 116: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
-	23,  // 117: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
-	17,  // 118: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
-	26,  // 119: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
-	35,  // 120: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
-	37,  // 121: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
-	39,  // 122: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
-	41,  // 123: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
-	43,  // 124: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
-	45,  // 125: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
-	47,  // 126: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
-	113, // 127: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
-	53,  // 128: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
-	50,  // 129: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
-	59,  // 130: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
-	62,  // 131: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
-	66,  // 132: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
-	70,  // 133: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
-	72,  // 134: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
-	74,  // 135: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
-	77,  // 136: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
-	79,  // 137: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
-	81,  // 138: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
-	84,  // 139: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
-	86,  // 140: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
-	91,  // 141: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
-	93,  // 142: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
-	96,  // 143: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
-	98,  // 144: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
-	100, // 145: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
-	102, // 146: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
-	104, // 147: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
-	107, // 148: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
-	109, // 149: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
-	111, // 150: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
-	115, // 151: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
-	120, // 152: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
-	122, // 153: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
-	28,  // 154: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
-	111, // [111:155] is the sub-list for method output_type
-	67,  // [67:111] is the sub-list for method input_type
-	67,  // [67:67] is the sub-list for extension type_name
-	67,  // [67:67] is the sub-list for extension extendee
-	0,   // [0:67] is the sub-list for field type_name
+	54,  // 31: shardd.v1.RequestHistoryResponse.intervals:type_name -> shardd.v1.RequestInterval
+	55,  // 32: shardd.v1.RequestInterval.reads:type_name -> shardd.v1.RequestCounts
+	55,  // 33: shardd.v1.RequestInterval.writes:type_name -> shardd.v1.RequestCounts
+	58,  // 34: shardd.v1.ListEventsResponse.events:type_name -> shardd.v1.ClusterEvent
+	61,  // 35: shardd.v1.LivenessResponse.peers:type_name -> shardd.v1.PeerLiveness
+	62,  // 36: shardd.v1.PeerLiveness.gives:type_name -> shardd.v1.Support
+	62,  // 37: shardd.v1.PeerLiveness.has:type_name -> shardd.v1.Support
+	65,  // 38: shardd.v1.Decision.candidates:type_name -> shardd.v1.Candidate
+	64,  // 39: shardd.v1.WhyResponse.now:type_name -> shardd.v1.Decision
+	64,  // 40: shardd.v1.WhyResponse.past:type_name -> shardd.v1.Decision
+	68,  // 41: shardd.v1.BalanceStatusResponse.running:type_name -> shardd.v1.Operator
+	68,  // 42: shardd.v1.BalanceStatusResponse.recent:type_name -> shardd.v1.Operator
+	71,  // 43: shardd.v1.BalanceStatusResponse.limits:type_name -> shardd.v1.BalanceLimits
+	70,  // 44: shardd.v1.BalanceStatusResponse.problems:type_name -> shardd.v1.Count
+	71,  // 45: shardd.v1.SetBalanceRequest.limits:type_name -> shardd.v1.BalanceLimits
+	71,  // 46: shardd.v1.SetBalanceResponse.limits:type_name -> shardd.v1.BalanceLimits
+	75,  // 47: shardd.v1.SimulateResponse.moves:type_name -> shardd.v1.SimulatedMove
+	76,  // 48: shardd.v1.SimulateResponse.nodes:type_name -> shardd.v1.SimulatedNode
+	83,  // 49: shardd.v1.ExplainZonesResponse.replicas:type_name -> shardd.v1.ExplainedReplica
+	65,  // 50: shardd.v1.ExplainZonesResponse.others:type_name -> shardd.v1.Candidate
+	90,  // 51: shardd.v1.ExplainAccessResponse.grants:type_name -> shardd.v1.AccessGrant
+	94,  // 52: shardd.v1.AccessUsageResponse.callers:type_name -> shardd.v1.CallerUsage
+	95,  // 53: shardd.v1.CallerUsage.limits:type_name -> shardd.v1.LimitUsage
+	97,  // 54: shardd.v1.ShardLogResponse.events:type_name -> shardd.v1.ShardEvent
+	10,  // 55: shardd.v1.TopResponse.nodes:type_name -> shardd.v1.NodeInfo
+	15,  // 56: shardd.v1.TopResponse.shards:type_name -> shardd.v1.ShardInfo
+	11,  // 57: shardd.v1.TopResponse.total:type_name -> shardd.v1.Load
+	102, // 58: shardd.v1.HotKeysResponse.keys:type_name -> shardd.v1.HotKey
+	33,  // 59: shardd.v1.DecommissionNodeResponse.job:type_name -> shardd.v1.Job
+	113, // 60: shardd.v1.RecoverQuorumResponse.shards:type_name -> shardd.v1.RecoverShard
+	116, // 61: shardd.v1.SetClusterVersionResponse.state:type_name -> shardd.v1.ClusterVersionResponse
+	5,   // 62: shardd.v1.DiagnoseResponse.status:type_name -> shardd.v1.NodeStatusResponse
+	123, // 63: shardd.v1.DiagnoseResponse.disk:type_name -> shardd.v1.DiskStats
+	124, // 64: shardd.v1.DiagnoseResponse.system:type_name -> shardd.v1.SystemStats
+	125, // 65: shardd.v1.DiagnoseResponse.peers:type_name -> shardd.v1.PeerProbe
+	137, // 66: shardd.v1.DiagnoseResponse.settings:type_name -> shardd.v1.DiagnoseResponse.SettingsEntry
+	25,  // 67: shardd.v1.DiagnoseResponse.checks:type_name -> shardd.v1.HealthCheck
+	130, // 68: shardd.v1.ListLocksResponse.locks:type_name -> shardd.v1.Lock
+	131, // 69: shardd.v1.Lock.keys:type_name -> shardd.v1.LockedKeys
+	29,  // 70: shardd.v1.LookupResponse.LabelsEntry.value:type_name -> shardd.v1.NodeLabels
+	2,   // 71: shardd.v1.AdminService.Init:input_type -> shardd.v1.InitRequest
+	4,   // 72: shardd.v1.AdminService.NodeStatus:input_type -> shardd.v1.NodeStatusRequest
+	6,   // 73: shardd.v1.AdminService.ClusterStatus:input_type -> shardd.v1.ClusterStatusRequest
+	8,   // 74: shardd.v1.AdminService.ListNodes:input_type -> shardd.v1.ListNodesRequest
+	12,  // 75: shardd.v1.AdminService.ListShards:input_type -> shardd.v1.ListShardsRequest
+	18,  // 76: shardd.v1.AdminService.DescribeShard:input_type -> shardd.v1.DescribeShardRequest
+	22,  // 77: shardd.v1.AdminService.TransferLeader:input_type -> shardd.v1.TransferLeaderRequest
+	16,  // 78: shardd.v1.AdminService.ThawShard:input_type -> shardd.v1.ThawShardRequest
+	24,  // 79: shardd.v1.AdminService.Health:input_type -> shardd.v1.HealthRequest
+	34,  // 80: shardd.v1.AdminService.StartJob:input_type -> shardd.v1.StartJobRequest
+	36,  // 81: shardd.v1.AdminService.ListJobs:input_type -> shardd.v1.ListJobsRequest
+	38,  // 82: shardd.v1.AdminService.GetJob:input_type -> shardd.v1.GetJobRequest
+	40,  // 83: shardd.v1.AdminService.CancelJob:input_type -> shardd.v1.CancelJobRequest
+	42,  // 84: shardd.v1.AdminService.Undrain:input_type -> shardd.v1.UndrainRequest
+	44,  // 85: shardd.v1.AdminService.SetSnapshotLimits:input_type -> shardd.v1.SetSnapshotLimitsRequest
+	46,  // 86: shardd.v1.AdminService.ListSnapshots:input_type -> shardd.v1.ListSnapshotsRequest
+	119, // 87: shardd.v1.AdminService.Reclaim:input_type -> shardd.v1.ReclaimRequest
+	59,  // 88: shardd.v1.AdminService.Liveness:input_type -> shardd.v1.LivenessRequest
+	49,  // 89: shardd.v1.AdminService.Latency:input_type -> shardd.v1.LatencyRequest
+	52,  // 90: shardd.v1.AdminService.RequestHistory:input_type -> shardd.v1.RequestHistoryRequest
+	56,  // 91: shardd.v1.AdminService.ListEvents:input_type -> shardd.v1.ListEventsRequest
+	63,  // 92: shardd.v1.AdminService.Why:input_type -> shardd.v1.WhyRequest
+	67,  // 93: shardd.v1.AdminService.BalanceStatus:input_type -> shardd.v1.BalanceStatusRequest
+	72,  // 94: shardd.v1.AdminService.SetBalance:input_type -> shardd.v1.SetBalanceRequest
+	74,  // 95: shardd.v1.AdminService.Simulate:input_type -> shardd.v1.SimulateRequest
+	78,  // 96: shardd.v1.AdminService.GetZones:input_type -> shardd.v1.GetZonesRequest
+	80,  // 97: shardd.v1.AdminService.ApplyZones:input_type -> shardd.v1.ApplyZonesRequest
+	82,  // 98: shardd.v1.AdminService.ExplainZones:input_type -> shardd.v1.ExplainZonesRequest
+	85,  // 99: shardd.v1.AdminService.GetAccess:input_type -> shardd.v1.GetAccessRequest
+	87,  // 100: shardd.v1.AdminService.ApplyAccess:input_type -> shardd.v1.ApplyAccessRequest
+	89,  // 101: shardd.v1.AdminService.ExplainAccess:input_type -> shardd.v1.ExplainAccessRequest
+	92,  // 102: shardd.v1.AdminService.AccessUsage:input_type -> shardd.v1.AccessUsageRequest
+	96,  // 103: shardd.v1.AdminService.ShardLog:input_type -> shardd.v1.ShardLogRequest
+	99,  // 104: shardd.v1.AdminService.Top:input_type -> shardd.v1.TopRequest
+	101, // 105: shardd.v1.AdminService.HotKeys:input_type -> shardd.v1.HotKeysRequest
+	104, // 106: shardd.v1.AdminService.HotMap:input_type -> shardd.v1.HotMapRequest
+	106, // 107: shardd.v1.AdminService.DecommissionNode:input_type -> shardd.v1.DecommissionNodeRequest
+	108, // 108: shardd.v1.AdminService.RecommissionNode:input_type -> shardd.v1.RecommissionNodeRequest
+	110, // 109: shardd.v1.AdminService.RemoveNode:input_type -> shardd.v1.RemoveNodeRequest
+	112, // 110: shardd.v1.AdminService.RecoverQuorum:input_type -> shardd.v1.RecoverQuorumRequest
+	115, // 111: shardd.v1.AdminService.ClusterVersion:input_type -> shardd.v1.ClusterVersionRequest
+	117, // 112: shardd.v1.AdminService.SetClusterVersion:input_type -> shardd.v1.SetClusterVersionRequest
+	121, // 113: shardd.v1.AdminService.Diagnose:input_type -> shardd.v1.DiagnoseRequest
+	126, // 114: shardd.v1.AdminService.DebugInfo:input_type -> shardd.v1.DebugInfoRequest
+	128, // 115: shardd.v1.AdminService.ListLocks:input_type -> shardd.v1.ListLocksRequest
+	27,  // 116: shardd.v1.RouteService.Lookup:input_type -> shardd.v1.LookupRequest
+	3,   // 117: shardd.v1.AdminService.Init:output_type -> shardd.v1.InitResponse
+	5,   // 118: shardd.v1.AdminService.NodeStatus:output_type -> shardd.v1.NodeStatusResponse
+	7,   // 119: shardd.v1.AdminService.ClusterStatus:output_type -> shardd.v1.ClusterStatusResponse
+	9,   // 120: shardd.v1.AdminService.ListNodes:output_type -> shardd.v1.ListNodesResponse
+	13,  // 121: shardd.v1.AdminService.ListShards:output_type -> shardd.v1.ListShardsResponse
+	19,  // 122: shardd.v1.AdminService.DescribeShard:output_type -> shardd.v1.DescribeShardResponse
+	23,  // 123: shardd.v1.AdminService.TransferLeader:output_type -> shardd.v1.TransferLeaderResponse
+	17,  // 124: shardd.v1.AdminService.ThawShard:output_type -> shardd.v1.ThawShardResponse
+	26,  // 125: shardd.v1.AdminService.Health:output_type -> shardd.v1.HealthResponse
+	35,  // 126: shardd.v1.AdminService.StartJob:output_type -> shardd.v1.StartJobResponse
+	37,  // 127: shardd.v1.AdminService.ListJobs:output_type -> shardd.v1.ListJobsResponse
+	39,  // 128: shardd.v1.AdminService.GetJob:output_type -> shardd.v1.GetJobResponse
+	41,  // 129: shardd.v1.AdminService.CancelJob:output_type -> shardd.v1.CancelJobResponse
+	43,  // 130: shardd.v1.AdminService.Undrain:output_type -> shardd.v1.UndrainResponse
+	45,  // 131: shardd.v1.AdminService.SetSnapshotLimits:output_type -> shardd.v1.SetSnapshotLimitsResponse
+	47,  // 132: shardd.v1.AdminService.ListSnapshots:output_type -> shardd.v1.ListSnapshotsResponse
+	120, // 133: shardd.v1.AdminService.Reclaim:output_type -> shardd.v1.ReclaimResponse
+	60,  // 134: shardd.v1.AdminService.Liveness:output_type -> shardd.v1.LivenessResponse
+	50,  // 135: shardd.v1.AdminService.Latency:output_type -> shardd.v1.LatencyResponse
+	53,  // 136: shardd.v1.AdminService.RequestHistory:output_type -> shardd.v1.RequestHistoryResponse
+	57,  // 137: shardd.v1.AdminService.ListEvents:output_type -> shardd.v1.ListEventsResponse
+	66,  // 138: shardd.v1.AdminService.Why:output_type -> shardd.v1.WhyResponse
+	69,  // 139: shardd.v1.AdminService.BalanceStatus:output_type -> shardd.v1.BalanceStatusResponse
+	73,  // 140: shardd.v1.AdminService.SetBalance:output_type -> shardd.v1.SetBalanceResponse
+	77,  // 141: shardd.v1.AdminService.Simulate:output_type -> shardd.v1.SimulateResponse
+	79,  // 142: shardd.v1.AdminService.GetZones:output_type -> shardd.v1.GetZonesResponse
+	81,  // 143: shardd.v1.AdminService.ApplyZones:output_type -> shardd.v1.ApplyZonesResponse
+	84,  // 144: shardd.v1.AdminService.ExplainZones:output_type -> shardd.v1.ExplainZonesResponse
+	86,  // 145: shardd.v1.AdminService.GetAccess:output_type -> shardd.v1.GetAccessResponse
+	88,  // 146: shardd.v1.AdminService.ApplyAccess:output_type -> shardd.v1.ApplyAccessResponse
+	91,  // 147: shardd.v1.AdminService.ExplainAccess:output_type -> shardd.v1.ExplainAccessResponse
+	93,  // 148: shardd.v1.AdminService.AccessUsage:output_type -> shardd.v1.AccessUsageResponse
+	98,  // 149: shardd.v1.AdminService.ShardLog:output_type -> shardd.v1.ShardLogResponse
+	100, // 150: shardd.v1.AdminService.Top:output_type -> shardd.v1.TopResponse
+	103, // 151: shardd.v1.AdminService.HotKeys:output_type -> shardd.v1.HotKeysResponse
+	105, // 152: shardd.v1.AdminService.HotMap:output_type -> shardd.v1.HotMapResponse
+	107, // 153: shardd.v1.AdminService.DecommissionNode:output_type -> shardd.v1.DecommissionNodeResponse
+	109, // 154: shardd.v1.AdminService.RecommissionNode:output_type -> shardd.v1.RecommissionNodeResponse
+	111, // 155: shardd.v1.AdminService.RemoveNode:output_type -> shardd.v1.RemoveNodeResponse
+	114, // 156: shardd.v1.AdminService.RecoverQuorum:output_type -> shardd.v1.RecoverQuorumResponse
+	116, // 157: shardd.v1.AdminService.ClusterVersion:output_type -> shardd.v1.ClusterVersionResponse
+	118, // 158: shardd.v1.AdminService.SetClusterVersion:output_type -> shardd.v1.SetClusterVersionResponse
+	122, // 159: shardd.v1.AdminService.Diagnose:output_type -> shardd.v1.DiagnoseResponse
+	127, // 160: shardd.v1.AdminService.DebugInfo:output_type -> shardd.v1.DebugInfoResponse
+	129, // 161: shardd.v1.AdminService.ListLocks:output_type -> shardd.v1.ListLocksResponse
+	28,  // 162: shardd.v1.RouteService.Lookup:output_type -> shardd.v1.LookupResponse
+	117, // [117:163] is the sub-list for method output_type
+	71,  // [71:117] is the sub-list for method input_type
+	71,  // [71:71] is the sub-list for extension type_name
+	71,  // [71:71] is the sub-list for extension extendee
+	0,   // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_admin_proto_init() }
@@ -10030,23 +10512,23 @@ func file_shardd_v1_admin_proto_init() {
 	if File_shardd_v1_admin_proto != nil {
 		return
 	}
-	file_shardd_v1_admin_proto_msgTypes[54].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[56].OneofWrappers = []any{
+	file_shardd_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[63].OneofWrappers = []any{
 		(*WhyRequest_ShardId)(nil),
 		(*WhyRequest_NodeId)(nil),
 		(*WhyRequest_OperatorId)(nil),
 	}
-	file_shardd_v1_admin_proto_msgTypes[80].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[82].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[110].OneofWrappers = []any{}
-	file_shardd_v1_admin_proto_msgTypes[118].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[87].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[89].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[117].OneofWrappers = []any{}
+	file_shardd_v1_admin_proto_msgTypes[125].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_admin_proto_rawDesc), len(file_shardd_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   131,
+			NumMessages:   138,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

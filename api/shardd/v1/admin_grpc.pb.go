@@ -38,6 +38,8 @@ const (
 	AdminService_Reclaim_FullMethodName           = "/shardd.v1.AdminService/Reclaim"
 	AdminService_Liveness_FullMethodName          = "/shardd.v1.AdminService/Liveness"
 	AdminService_Latency_FullMethodName           = "/shardd.v1.AdminService/Latency"
+	AdminService_RequestHistory_FullMethodName    = "/shardd.v1.AdminService/RequestHistory"
+	AdminService_ListEvents_FullMethodName        = "/shardd.v1.AdminService/ListEvents"
 	AdminService_Why_FullMethodName               = "/shardd.v1.AdminService/Why"
 	AdminService_BalanceStatus_FullMethodName     = "/shardd.v1.AdminService/BalanceStatus"
 	AdminService_SetBalance_FullMethodName        = "/shardd.v1.AdminService/SetBalance"
@@ -109,6 +111,11 @@ type AdminServiceClient interface {
 	Liveness(ctx context.Context, in *LivenessRequest, opts ...grpc.CallOption) (*LivenessResponse, error)
 	// Latency returns what the node that answers knows of the stages of sampled requests, since it was started.
 	Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error)
+	// RequestHistory returns the number and the latency of the client requests that the answering node received in the last hour.
+	// The history is in memory, so it begins when the node starts.
+	RequestHistory(ctx context.Context, in *RequestHistoryRequest, opts ...grpc.CallOption) (*RequestHistoryResponse, error)
+	// ListEvents returns the latest events of the cluster, newest first. They are stored in the meta shard.
+	ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error)
 	// Why returns the decisions of the placement driver about a shard, a node or an operator.
 	Why(ctx context.Context, in *WhyRequest, opts ...grpc.CallOption) (*WhyResponse, error)
 	// BalanceStatus says what the placement driver does and what it waits for.
@@ -351,6 +358,26 @@ func (c *adminServiceClient) Latency(ctx context.Context, in *LatencyRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(LatencyResponse)
 	err := c.cc.Invoke(ctx, AdminService_Latency_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) RequestHistory(ctx context.Context, in *RequestHistoryRequest, opts ...grpc.CallOption) (*RequestHistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RequestHistoryResponse)
+	err := c.cc.Invoke(ctx, AdminService_RequestHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListEventsResponse)
+	err := c.cc.Invoke(ctx, AdminService_ListEvents_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -642,6 +669,11 @@ type AdminServiceServer interface {
 	Liveness(context.Context, *LivenessRequest) (*LivenessResponse, error)
 	// Latency returns what the node that answers knows of the stages of sampled requests, since it was started.
 	Latency(context.Context, *LatencyRequest) (*LatencyResponse, error)
+	// RequestHistory returns the number and the latency of the client requests that the answering node received in the last hour.
+	// The history is in memory, so it begins when the node starts.
+	RequestHistory(context.Context, *RequestHistoryRequest) (*RequestHistoryResponse, error)
+	// ListEvents returns the latest events of the cluster, newest first. They are stored in the meta shard.
+	ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error)
 	// Why returns the decisions of the placement driver about a shard, a node or an operator.
 	Why(context.Context, *WhyRequest) (*WhyResponse, error)
 	// BalanceStatus says what the placement driver does and what it waits for.
@@ -756,6 +788,12 @@ func (UnimplementedAdminServiceServer) Liveness(context.Context, *LivenessReques
 }
 func (UnimplementedAdminServiceServer) Latency(context.Context, *LatencyRequest) (*LatencyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Latency not implemented")
+}
+func (UnimplementedAdminServiceServer) RequestHistory(context.Context, *RequestHistoryRequest) (*RequestHistoryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RequestHistory not implemented")
+}
+func (UnimplementedAdminServiceServer) ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListEvents not implemented")
 }
 func (UnimplementedAdminServiceServer) Why(context.Context, *WhyRequest) (*WhyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Why not implemented")
@@ -1188,6 +1226,42 @@ func _AdminService_Latency_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).Latency(ctx, req.(*LatencyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_RequestHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RequestHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).RequestHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_RequestHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).RequestHistory(ctx, req.(*RequestHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_ListEvents_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListEventsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).ListEvents(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_ListEvents_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).ListEvents(ctx, req.(*ListEventsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1706,6 +1780,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Latency",
 			Handler:    _AdminService_Latency_Handler,
+		},
+		{
+			MethodName: "RequestHistory",
+			Handler:    _AdminService_RequestHistory_Handler,
+		},
+		{
+			MethodName: "ListEvents",
+			Handler:    _AdminService_ListEvents_Handler,
 		},
 		{
 			MethodName: "Why",

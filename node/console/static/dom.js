@@ -87,3 +87,13 @@ export function clock(ms) {
   const date = new Date(ms), time = date.toTimeString().slice(0, 8);
   return date.toDateString() === new Date().toDateString() ? time : `${date.toDateString().slice(4, 10)} ${time.slice(0, 5)}`;
 }
+
+// duration shows a length of time in its largest unit.
+export function duration(ms) {
+  const [unit, size] = [['d', 86400e3], ['h', 3600e3], ['min', 60e3]].find(([, size]) => ms >= 2 * size) ?? ['s', 1e3];
+  return `${Math.round(Math.max(ms, 0) / size)} ${unit}`;
+}
+
+// A canvas cannot refer to the colours of the style sheet, so it is drawn again when the scheme changes.
+export const lightScheme = matchMedia('(prefers-color-scheme: light)');
+export const colour = name => getComputedStyle(document.documentElement).getPropertyValue('--' + name);

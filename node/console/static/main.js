@@ -2,19 +2,25 @@
 
 import {openAction} from './actions.js';
 import {events, get} from './api.js';
-import {$, h, href, patch, route, tabs} from './dom.js';
+import {backupsPage} from './backups.js';
+import {$, h, href, lightScheme, patch, route, tabs} from './dom.js';
+import {eventsPage, eventsQuery} from './eventlog.js';
 import {healthPage, verdict, verdictCard} from './health.js';
 import {drawHeat, heatPage, heatQuery, pointAtHeat} from './heat.js';
 import {jobsPage} from './jobs.js';
 import {keyspacesPage} from './keyspaces.js';
 import {clickMap, drawMap, mapPage, pointAtMap} from './map.js';
 import {panel} from './panel.js';
+import {pointAtChart} from './requests.js';
 import {forget, receive, state} from './state.js';
 
 const pages = new Map(Object.entries({
-  map: {title: 'Cluster', view: 'shards', show: mapPage, draw: drawMap, query: () => route().after && {after: route().after}, command: 'shards list'},
+  map: {title: 'Cluster', view: 'shards', also: ['requests', 'eventlog'], show: mapPage, draw: drawMap, command: 'shards list',
+    query: () => ({limit: 20, ...route().after && {after: route().after}})},
   heat: {title: 'Heat map', view: 'heat', show: heatPage, draw: drawHeat, query: heatQuery, command: 'hot map'},
+  events: {title: 'Events', view: 'eventlog', show: eventsPage, query: eventsQuery},
   jobs: {title: 'Jobs', view: 'jobs', show: jobsPage, command: 'jobs list', forAdmins: true},
+  backups: {title: 'Backups', view: 'backups', show: backupsPage, command: 'backup status', forAdmins: true},
   keyspaces: {title: 'Keyspaces', view: 'keyspaces', show: keyspacesPage, command: 'keyspace list', forAdmins: true},
   health: {title: 'Checks', view: 'health', show: healthPage, command: 'health'},
 }));
@@ -23,8 +29,10 @@ const retryMs = 2000, detailMs = 2000, silenceMs = 12000;
 const currentPage = () => pages.get(route().page) ?? pages.get('map');
 const pageQuery = () => new URLSearchParams(currentPage().query?.());
 const pagePath = () => `${currentPage().view}?${pageQuery()}`;
-const openID = () => route().open?.match(/^[sn]\d+$/)?.[0];
-const detailPath = id => `${id[0] === 's' ? 'shard' : 'node'}?id=${id}`;
+const openID = () => route().open?.match(/^([sn]\d+|k:.+)$/s)?.[0]; // a shard, a node, or a key as it was typed
+const isKey = id => id[0] === 'k';
+const detailPath = id => isKey(id) ? 'key?' + new URLSearchParams({key: id.slice(2)}) : `${id[0] === 's' ? 'shard' : 'node'}?id=${id}`;
+const maySee = id => state.session && (state.session.admin || isKey(id));
 const sleep = ms => new Promise(resolve => setTimeout(resolve, ms));
 const twin = path => h('a', {href: 'api/' + path, 'data-json': path}, 'JSON');
 
@@ -48,9 +56,9 @@ function render() {
     sessionStorage.token && h('button', {id: 'sign-out'}, 'Sign out')]);
   patch($('#verdict'), $('#refused').hidden && verdictCard(tone, title, reasons));
   patch($('#page'), session && page.show());
-  patch($('#footer'), session && h('div.row', twin(pagePath()), h('code', `shardctl --endpoints ${session.node.address} ${page.command}`),
+  patch($('#footer'), session && h('div.row', twin(pagePath()), page.command && h('code', `shardctl --endpoints ${session.node.address} ${page.command}`),
     h('span.end', session.node.cluster_id && `n${session.node.node_id} of cluster ${session.node.cluster_id} · `, session.node.version)));
-  patch($('#panel'), open && [panel(open), session.admin && twin(detailPath(open))]);
+  patch($('#panel'), open && [panel(open), maySee(open) && twin(detailPath(open))]);
   const opens = open && $('#panel').hidden;
   $('#panel').hidden = !open;
   if (opens) $('#panel').focus();
@@ -88,7 +96,7 @@ async function stream(stop) {
     if (state.session && state.session.admin !== session.admin) clear();
     state.session = session;
     $('#refused').hidden = true;
-    query.set('views', [...new Set(['health', 'nodes', page.forAdmins && !session.admin ? 'nodes' : page.view])]);
+    query.set('views', [...new Set(['health', 'nodes', page.forAdmins && !session.admin ? 'nodes' : page.view, ...page.also ?? []])]);
     for await (const [name, data] of events(query, signal, heard)) {
       if (name === 'end') return clear();
       if (name === 'ping') continue;
@@ -121,10 +129,11 @@ async function followPage(signal) {
 // The panel polls. A new stream for each click would send all shards again.
 async function followDetail(signal) {
   for (const id = openID(); id && !signal.aborted; await sleep(state.session ? detailMs : 200)) {
-    if (!state.session?.admin) continue;
-    const detail = await get(detailPath(id), signal).catch(error => ({code: 'failed', error: error.message}));
+    if (!maySee(id) || state.detail?.final) continue; // each denial would be another line in the audit log
+    const detail = await get(detailPath(id), signal)
+      .catch(error => ({code: 'failed', error: error.message, final: error.status === 400 || error.status === 403}));
     if (signal.aborted) return;
-    if (state.session?.admin) state.detail = detail;
+    if (maySee(id)) state.detail = detail;
     refresh();
   }
 }
@@ -168,6 +177,7 @@ async function download(path) {
 
 addEventListener('hashchange', navigate);
 addEventListener('resize', refresh);
+lightScheme.onchange = refresh;
 document.addEventListener('visibilitychange', () => {
   delete state.views.health;
   [followPage, followDetail].forEach(restart);
@@ -182,6 +192,7 @@ for (const type of ['pointermove', 'pointerdown']) {
     $('#tip').hidden = true;
     pointAtMap(event);
     pointAtHeat(event);
+    pointAtChart(event);
   });
 }
 addEventListener('click', event => {
@@ -202,19 +213,14 @@ $('#sign-in').onsubmit = event => {
   event.target.reset();
   restart(followPage);
 };
-$('#find').oninput = event => event.target.setCustomValidity('');
+// Anything but an id or the name of a node is a key. Quotes make a key of those too.
 $('#find').onsubmit = event => {
   event.preventDefault();
-  const input = event.target.what, text = input.value.trim();
+  const typed = event.target.what.value, text = typed.trim();
   const named = text && [...state.nodes.values()].find(n => n.name === text || n.address === text);
   const id = named ? 'n' + named.node_id : text.toLowerCase();
-  if (/^[sn]\d+$/.test(id)) {
-    location.hash = href({open: id});
-    event.target.reset();
-  } else {
-    input.setCustomValidity('Enter a shard such as s12, or a node by its id, name or address.');
-    input.reportValidity();
-  }
+  location.hash = href({open: /^[sn]\d+$/.test(id) ? id : 'k:' + (text.startsWith('"') ? text : typed)});
+  event.target.reset();
 };
 
 navigate();

@@ -1,16 +1,26 @@
 // The map: a card for each node, and on its canvas a cell for each replica, in key order.
 
-import {$, badge, bytes, card, clock, count, h, href, labels, link, linked, loaded, nodeTitle, plural, range, rate, requests, route, showTip, table} from './dom.js';
+import {$, badge, bytes, card, colour, count, h, href, labels, lightScheme, link, loaded, nodeTitle, plural, range, rate, requests, route, showTip, table} from './dom.js';
+import {eventList} from './eventlog.js';
+import {drawCharts, requestsCard} from './requests.js';
 import {isDown, state, trouble} from './state.js';
 
 // Each state has a colour for a leader and one for a follower.
-const colours = {
+const onDark = {
   quiet: ['#5f96e8', '#27395a'],
   hot: ['#d68cf5', '#5b3d75'],
   'replica down': ['#e0ac4c', '#5f4c28'],
   'no leader': ['#ee706d', '#a33d3f'],
   down: ['#2a303a', '#2a303a'],
 };
+const onLight = {
+  quiet: ['#2c67c7', '#c6d8f5'],
+  hot: ['#9236b8', '#e5c9f1'],
+  'replica down': ['#9c6a08', '#f1dcae'],
+  'no leader': ['#c42f2b', '#f0a3a1'],
+  down: ['#e1e5eb', '#e1e5eb'],
+};
+const colours = () => lightScheme.matches ? onLight : onDark;
 const maxEffects = 60;
 
 let grids = new Map(); // by node: {canvas, shards, columns, width, height, gap}
@@ -40,22 +50,25 @@ function nodeCard(node) {
 function figures(top) {
   const up = [...state.nodes.values()].filter(n => n.alive);
   const sum = field => up.reduce((total, n) => total + n[field], 0);
+  // The nodes read the meta shard even while no client does anything.
+  const ofUsers = field => rate(Math.max(0, top.total[field] - (top.shards.find(s => s.shard_id === 1)?.load?.[field] ?? 0)));
   return h('section.card.figures', Object.entries({
-    'Nodes up': `${up.length} of ${state.nodes.size}`, Shards: count(top.shard_count), 'Reads/s': rate(top.total.reads),
-    'Writes/s': rate(top.total.writes), 'On disk': bytes(sum('disk_bytes')), 'Disk free': bytes(sum('disk_free_bytes')),
+    'Nodes up': `${up.length} of ${state.nodes.size}`, Shards: count(top.shard_count), 'Reads/s': ofUsers('reads'),
+    'Writes/s': ofUsers('writes'), 'On disk': bytes(sum('disk_bytes')), 'Disk free': bytes(sum('disk_free_bytes')),
   }).map(([name, value]) => h('div', h('h3', name), h('b', value))));
 }
 
 function legend() {
-  const swatch = (text, colour, kind = '') => h('span.swatch' + kind, {style: '--colour: ' + colour}, text);
-  return h('span.row.end.dim.small', swatch('leader', colours.quiet[0]), swatch('follower', colours.quiet[1]),
-    swatch('learner', colours.quiet[0], '.hollow'), ['hot', 'replica down', 'no leader'].map(name => swatch(name, colours[name][0])));
+  const swatch = (text, fill, kind = '') => h('span.swatch' + kind, {style: '--colour: ' + fill}, text);
+  return h('span.row.end.dim.small', swatch('leader', colours().quiet[0]), swatch('follower', colours().quiet[1]),
+    swatch('learner', colours().quiet[0], '.hollow'), ['hot', 'replica down', 'no leader'].map(name => swatch(name, colours()[name][0])));
 }
 
 export function mapPage() {
   const ill = [...state.shards.values()].filter(trouble).sort((a, b) => trouble(a).localeCompare(trouble(b)));
   return [
     loaded(state.views.nodes, figures),
+    requestsCard(),
     h('div.row', h('h2', 'Replicas by node'), loaded(state.views.shards, page => [
       page.busiest && h('span.dim', 'Showing up to 1,000 of the busiest shards. Only admins may list all shards.'),
       route().after && h('a', {href: href({after: ''})}, 'First shards'),
@@ -63,8 +76,8 @@ export function mapPage() {
     ]), legend()),
     h('div.nodes' + (state.views.nodes?.code || state.views.shards?.code ? '.stale' : ''), [...state.nodes.values()].map(nodeCard)),
     h('div.columns',
-      card('Activity', h('ol', {id: 'activity'}, state.activity.map(a => h('li', h('code.dim', clock(a.time)), ' ', linked(a.text))),
-        !state.activity.length && h('li.dim', 'Nothing has moved since this page was opened.'))),
+      h('section.card.stack', h('div.row', h('h2', 'Latest events'), h('a.end.small', {href: href({page: 'events'})}, 'All events')),
+        h('div', {id: 'activity'}, loaded(state.views.eventlog, eventList))),
       card('Busiest shards', loaded(state.views.nodes, top => table(['Shard', 'Req/s', 'Size', 'Keys'],
         top.shards.map(s => [link('s' + s.shard_id), rate(requests(s.load)), bytes(s.size_bytes), range(s)])))),
       ill.length > 0 && card(`${plural(ill.length, 'shard')} in trouble`, table(['Shard', 'State', 'Keys'],
@@ -80,6 +93,7 @@ function cellSize(replicas, cardWidth) {
 }
 
 export function drawMap() {
+  drawCharts();
   const before = grids;
   grids = new Map([...state.nodes.keys()].map(id => {
     const canvas = $('#replicas-' + id);
@@ -113,9 +127,10 @@ function drawGrid(grid) {
   pen.scale(devicePixelRatio, devicePixelRatio);
   Object.assign(pen, {font: '500 12px Inter, system-ui, sans-serif', textAlign: 'center', textBaseline: 'middle'});
   const down = isDown(node), named = grid.width > 40, open = Number(route().open?.match(/^s(\d+)$/)?.[1]), marked = [];
+  const palette = colours(), [ground, dim, text] = ['ground', 'dim', 'text'].map(colour);
   grid.shards.forEach((shard, i) => {
     const [x, y, w, tall] = cellOf(grid, i), leads = shard.leader === node && !down;
-    const [bright, muted] = colours[down ? 'down' : trouble(shard) || (shard.requests >= grid.hot ? 'hot' : 'quiet')];
+    const [bright, muted] = palette[down ? 'down' : trouble(shard) || (shard.requests >= grid.hot ? 'hot' : 'quiet')];
     pen.fillStyle = leads ? bright : muted;
     if (shard.learners?.includes(node)) {
       pen.strokeStyle = bright;
@@ -126,12 +141,12 @@ function drawGrid(grid) {
       pen.fill();
     } else pen.fillRect(x, y, w, tall);
     if (named) {
-      pen.fillStyle = leads ? '#0d1117' : down ? '#8b98ab' : '#d0d8e4';
+      pen.fillStyle = leads && !shard.learners?.includes(node) ? ground : down ? dim : text;
       pen.fillText('s' + shard.shard_id, x + w / 2, y + tall / 2 + 1, w - 4);
     }
     if (shard.shard_id === hovered || shard.shard_id === open) marked.push(named ? [x + 1, y + 1, w - 2, tall - 2] : [x - 2, y - 2, w + 4, tall + 4]);
   });
-  Object.assign(pen, {strokeStyle: '#e6edf6', lineWidth: 2});
+  Object.assign(pen, {strokeStyle: text, lineWidth: 2});
   for (const box of marked) pen.strokeRect(...box);
 }
 

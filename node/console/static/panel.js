@@ -1,10 +1,10 @@
-// The panel of one shard or node: why it is as it is, and what can be done with it.
+// The panel of one shard or node: why it is as it is, and what can be done with it. The panel of a key says where it is.
 
 import {actionButton} from './actions.js';
 import {badge, bytes, clock, count, h, href, labels, link, linked, loaded, nodeTitle, range, rate, table} from './dom.js';
 import {checkTable} from './health.js';
 import {nodeBadges} from './map.js';
-import {state, trouble} from './state.js';
+import {isDown, state, trouble} from './state.js';
 
 const heading = (title, ...more) => h('div.row', h('h1', title), more, h('a.end', {href: href({open: ''})}, 'Close'));
 const buttons = (names, args) => [h('h3', 'Actions'), h('div.actions', names.map(name => actionButton(name, args)))];
@@ -68,4 +68,23 @@ function nodePanel(id, number) {
   ];
 }
 
-export const panel = id => (id[0] === 's' ? shardPanel : nodePanel)(id, Number(id.slice(1)));
+// An error may quote the key, so it is shown as it is, without links.
+function keyPanel() {
+  const found = state.detail;
+  if (found?.code) return [heading('Key'), h('p.warn', found.error)];
+  return [heading('Key'), loaded(found, ({key, shard_id: id, leader, replicas}) => {
+    const row = state.shards.get(id), led = leader && !isDown(leader);
+    return [
+      h('code.command', h('bdi', key)),
+      h('p', {id: 'holder'}, 'This key belongs to shard ', link('s' + id), led ? [', which ', link('n' + leader), ' leads.'] : ', which has no known leader.'),
+      row && h('p', range(row), h('span.dim', ` · ${bytes(row.size_bytes)} · ${rate(row.requests)} req/s`)),
+      h('h3', 'Replicas'),
+      table(['Node', 'Role', 'State', 'Address'], replicas.map(({node_id: n, role, address}) => [
+        link('n' + n, state.nodes.has(n) ? nodeTitle(state.nodes.get(n)) : 'n' + n), led && n === leader ? 'leader' : role,
+        state.nodes.has(n) && nodeBadges(state.nodes.get(n)), address])),
+      h('p.dim.small', 'The console does not read the key, so it may or may not exist.'),
+    ];
+  })];
+}
+
+export const panel = id => ({s: shardPanel, n: nodePanel, k: keyPanel})[id[0]](id, Number(id.slice(1)));

@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/diagnose"
 	"github.com/shardd/shardd/node/internal/membership"
@@ -26,6 +27,7 @@ type Activity struct {
 	SnapshotProgress func() []*pb.SnapshotProgress
 	Monitor          *membership.Liveness
 	Requests         *serve.Server
+	Traffic          *traffic.Meter
 	Self             cluster.Self
 	Clock            clock.Clock
 	Logger           *slog.Logger
@@ -34,6 +36,12 @@ type Activity struct {
 func (s *Activity) Latency(context.Context, *pb.LatencyRequest) (*pb.LatencyResponse, error) {
 	out := s.Requests.Latency()
 	out.NodeId, out.Incarnation = uint64(s.Self.Store), s.Self.Incarnation
+	return out, nil
+}
+
+func (s *Activity) RequestHistory(context.Context, *pb.RequestHistoryRequest) (*pb.RequestHistoryResponse, error) {
+	out := s.Traffic.History()
+	out.ClusterId, out.NodeId, out.Incarnation = s.Self.Cluster.String(), uint64(s.Self.Store), s.Self.Incarnation
 	return out, nil
 }
 

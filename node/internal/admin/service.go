@@ -34,6 +34,7 @@ type Service struct {
 	Jobs
 	Balance
 	Zones
+	Events
 }
 
 var _ pb.AdminServiceServer = (*Service)(nil)

@@ -27,6 +27,8 @@ type ConsoleBackend struct {
 	Anonymous  console.Anonymous // which callers without credentials may use the console
 	Admin      *grpc.ServiceDesc // this node's AdminService, with handlers that need no receiver
 	Keyspaces  *grpc.ServiceDesc // its KeyspaceService, likewise
+	Backups    *grpc.ServiceDesc // its BackupService
+	Routes     *grpc.ServiceDesc // its RouteService
 	Dial       func(address string) (grpc.ClientConnInterface, error)
 }
 
@@ -42,6 +44,7 @@ func (b ConsoleBackend) Identify(r *http.Request) (console.Viewer, error) {
 	}
 	v := console.Viewer{Admin: p.unrestricted(), Client: pb.NewAdminServiceClient(localConn{b, r, b.Admin})}
 	v.Keyspaces = pb.NewKeyspaceServiceClient(localConn{b, r, b.Keyspaces})
+	v.Backups, v.Routes = pb.NewBackupServiceClient(localConn{b, r, b.Backups}), pb.NewRouteServiceClient(localConn{b, r, b.Routes})
 	if !p.who.Anonymous() {
 		v.Name = p.who.String()
 	}

@@ -68,6 +68,12 @@ func (b *PolicyCache) Cached() Policy {
 	return b.policy
 }
 
+// Recorded returns the paused parts of the driver and the revision of the rules, as they were read last.
+func (b *PolicyCache) Recorded() (paused placement.Part, rules uint64) {
+	p := b.Cached()
+	return p.balance.Paused, p.Revision
+}
+
 // Current returns a policy that is at most a second old. Its errors are those of Reload.
 func (b *PolicyCache) Current(ctx context.Context) (Policy, error) {
 	b.mu.Lock()

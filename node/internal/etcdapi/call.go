@@ -145,7 +145,11 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	m, began := s.methods[info.FullMethod], time.Now()
 	defer func() {
 		m.metrics.count(err)
-		m.metrics.observe(time.Since(began))
+		took := time.Since(began)
+		m.metrics.observe(took)
+		if kind, ok := trafficKind(req); ok {
+			s.cfg.Traffic.Observe(kind, took)
+		}
 	}()
 	c, err := s.enter(ctx, m, req.(proto.Message))
 	if err != nil {

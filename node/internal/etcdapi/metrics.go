@@ -6,8 +6,12 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/traffic"
+	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
 const (
@@ -88,4 +92,20 @@ func toStatus(err error) *status.Status {
 		return s
 	}
 	return status.FromContextError(err)
+}
+
+// trafficKind returns whether a request reads or writes keys, and false if it does neither.
+func trafficKind(req any) (traffic.Kind, bool) {
+	switch r := req.(type) {
+	case *etcdpb.RangeRequest:
+		return traffic.Read, true
+	case *etcdpb.PutRequest, *etcdpb.DeleteRangeRequest:
+		return traffic.Write, true
+	case *etcdpb.TxnRequest:
+		if keyspace.Writes(r) {
+			return traffic.Write, true
+		}
+		return traffic.Read, true
+	}
+	return 0, false
 }

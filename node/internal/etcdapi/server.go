@@ -35,6 +35,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/transport"
@@ -57,6 +58,7 @@ type Config struct {
 	TLS        *transport.TLS
 	Authorizer *authz.Authorizer
 	Limits     Limits
+	Traffic    *traffic.Meter // counts reads and writes for the web console
 
 	// Health, Livez and Readyz report the state of the node.
 	Health        healthpb.HealthServer

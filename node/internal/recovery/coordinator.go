@@ -431,6 +431,7 @@ func (r *Recoverer) finish(ctx context.Context, rec *engine.Recovery) error {
 		return err
 	}
 	r.cfg.Logger.Warn("recovery is done", "recovery", rec.ID)
+	r.cfg.OnDone(rec.Failed)
 	r.setProblems(nil)
 	r.set(nil)
 	return nil

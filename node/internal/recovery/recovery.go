@@ -59,6 +59,7 @@ type Config struct {
 
 	CancelJobs func(ctx context.Context, lost []base.StoreID) error // cancels the jobs that involve the lost nodes
 	OnRemoved  func()                                               // called after the lost nodes are marked as removed
+	OnDone     func(lost []base.StoreID)                            // called on the coordinator when a recovery has ended
 
 	CrashPoint func(name string) error // lets tests kill the node between two steps
 	Clock      clock.Clock

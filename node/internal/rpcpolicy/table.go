@@ -2,12 +2,14 @@ package rpcpolicy
 
 import (
 	"cmp"
+	"slices"
 	"strings"
 
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -46,6 +48,8 @@ var table = map[string]Policy{
 	pb.AdminService_ClusterVersion_FullMethodName: {Allow: Principals, retry: readOnly},
 	pb.AdminService_Liveness_FullMethodName:       {Allow: Principals, retry: readOnly},
 	pb.AdminService_Latency_FullMethodName:        {Allow: Principals, retry: readOnly},
+	pb.AdminService_RequestHistory_FullMethodName: {Allow: Principals, retry: readOnly},
+	pb.AdminService_ListEvents_FullMethodName:     {Allow: Principals, retry: readOnly, Redact: redactEvents},
 	pb.AdminService_ListSnapshots_FullMethodName:  {Allow: Principals, retry: readOnly},
 	pb.AdminService_Top_FullMethodName:            {Allow: Principals, retry: readOnly, Redact: redactTop},
 	pb.AdminService_HotKeys_FullMethodName:        {Allow: Principals, retry: readOnly, Redact: redactHotKeys},
@@ -267,6 +271,16 @@ func redactHotMap(v Viewer, _, resp any) error {
 	return nil
 }
 
+// redactEvents also removes what only admins may read elsewhere: backups, and the reasons and errors of jobs.
+func redactEvents(v Viewer, _, resp any) error {
+	r := resp.(*pb.ListEventsResponse)
+	r.Events = slices.DeleteFunc(r.Events, func(e *pb.ClusterEvent) bool { return e.Topic == eventlog.Backups })
+	for _, e := range r.Events {
+		e.Detail, e.Key = "", v.Hide(e.Key)
+	}
+	return nil
+}
+
 // redactLocks denies a request about a key that the caller may not read, because the response would confirm a guess.
 func redactLocks(v Viewer, req, resp any) error {
 	if err := v.RequireRead(req.(*pb.ListLocksRequest).Key); err != nil {
@@ -317,6 +331,10 @@ var pages = map[string]Callers{
 	"/console/api/action":  Admins,
 
 	"/console/api/keyspaces": Admins,
+	"/console/api/backups":   Admins,
+	"/console/api/requests":  Principals,
+	"/console/api/eventlog":  Principals,
+	"/console/api/key":       Principals,
 }
 
 // OfPage returns who may see the page with an http.ServeMux pattern. A page that is not in the table is for admins.

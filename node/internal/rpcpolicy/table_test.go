@@ -130,6 +130,13 @@ func (allKeys) Hide(key []byte) []byte   { return key }
 func (allKeys) MayRead(_, _ []byte) bool { return true }
 func (allKeys) RequireRead([]byte) error { return nil }
 
+func TestOnlyAdminsSeeTheEventsOfBackupsAndTheDetailsOfOthers(t *testing.T) {
+	resp := &pb.ListEventsResponse{Events: []*pb.ClusterEvent{{Topic: "backups"}, {Topic: "shards", Detail: "an error with a key"}}}
+	if err := redactEvents(allKeys{}, nil, resp); err != nil || len(resp.Events) != 1 || resp.Events[0].Topic != "shards" || resp.Events[0].Detail != "" {
+		t.Errorf("%v (%v)", resp, err)
+	}
+}
+
 func TestResponsesForEveryPrincipalHideTheirKeys(t *testing.T) {
 	for method, m := range described() {
 		p := table[method]

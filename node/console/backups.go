@@ -1,0 +1,94 @@
+package console
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/redact"
+)
+
+// backupsView is the catalog of backups. It names its fields one by one, so that nothing secret is passed on by accident.
+type backupsView struct {
+	// NowMS is the time on this node, so that the ages do not depend on the browser's clock.
+	NowMS      int64         `json:"now_unix_ms"`
+	LastGoodMS uint64        `json:"last_good_unix_ms"` // the time that the newest successful backup shows
+	Schedules  []scheduleRow `json:"schedules"`
+	Jobs       []backupRow   `json:"jobs"` // newest first
+}
+
+// backupTarget says what is backed up, and where. A node rejects a URL with credentials or parameters before it stores it.
+type backupTarget struct {
+	URL   string `json:"url"`
+	Start string `json:"start"`
+	End   string `json:"end"`
+}
+
+func targetOf(s *pb.BackupSpec) backupTarget {
+	return backupTarget{s.GetUrl(), keyText(base.UserKey(s.GetStartKey())), keyText(base.UserKey(s.GetEndKey()))}
+}
+
+type scheduleRow struct {
+	Name string `json:"name"`
+	backupTarget
+	Cron        string `json:"cron"`
+	Incremental bool   `json:"incremental"`
+	Keep        uint32 `json:"keep"`
+	KeepMS      uint64 `json:"keep_ms"`
+	NextMS      uint64 `json:"next_unix_ms"`
+	LastGoodMS  uint64 `json:"last_good_unix_ms"`
+	Error       string `json:"last_error"`
+}
+
+type backupRow struct {
+	ID string `json:"id"`
+	backupTarget
+	Schedule     string `json:"schedule"`
+	Deletes      string `json:"deletes"`
+	Base         string `json:"base"` // of an incremental backup
+	State        string `json:"state"`
+	Error        string `json:"error"`
+	StartedMS    uint64 `json:"started_unix_ms"`
+	EndedMS      uint64 `json:"ended_unix_ms"`
+	Shards       uint32 `json:"shards"`
+	ShardsDone   uint32 `json:"shards_done"`
+	Rows         uint64 `json:"rows"`
+	Bytes        uint64 `json:"bytes"`
+	WrittenBytes uint64 `json:"written_bytes"`
+}
+
+// backups reads only the meta shard, never the storage. Errors may quote a request to the storage, so their URLs are cut.
+func (r reader) backups(ctx context.Context) (any, int, error) {
+	var catalog *pb.BackupCatalog
+	if r.Backups != nil {
+		resp, err := r.Backups.BackupStatus(ctx, &pb.BackupStatusRequest{})
+		if err != nil {
+			return nil, 0, err
+		}
+		catalog = resp.Catalog
+	}
+	view := backupsView{NowMS: time.Now().UnixMilli(), LastGoodMS: catalog.GetLastGoodMs(), Schedules: []scheduleRow{}, Jobs: []backupRow{}}
+	for _, s := range catalog.GetSchedules() {
+		view.LastGoodMS = max(view.LastGoodMS, s.LastGoodMs)
+		view.Schedules = append(view.Schedules, scheduleRow{
+			Name: s.Name, backupTarget: targetOf(s.Spec), Cron: s.Cron, Incremental: s.Spec.GetIncremental(), Keep: s.Keep, KeepMS: s.KeepMs,
+			NextMS: s.NextMs, LastGoodMS: s.LastGoodMs, Error: redact.Secrets(s.LastError),
+		})
+	}
+	for _, j := range slices.Backward(catalog.GetJobs()) {
+		p := j.Progress
+		if j.State == pb.BackupState_BACKUP_STATE_DONE { // its schedule may have been removed
+			view.LastGoodMS = max(view.LastGoodMS, p.GetMomentMs())
+		}
+		view.Jobs = append(view.Jobs, backupRow{
+			ID: j.Id, backupTarget: targetOf(j.Spec), Schedule: j.Schedule, Deletes: j.Deletes, Base: p.GetBase(),
+			State: strings.ToLower(strings.TrimPrefix(j.State.String(), "BACKUP_STATE_")), Error: redact.Secrets(j.Error),
+			StartedMS: j.StartedMs, EndedMS: j.EndedMs, Shards: p.GetShards(), ShardsDone: p.GetShardsDone(),
+			Rows: p.GetRows(), Bytes: p.GetBytes(), WrittenBytes: p.GetWrittenBytes(),
+		})
+	}
+	return view, 2, nil
+}

@@ -1,0 +1,115 @@
+package console
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+)
+
+// canned is a connection with one response for each RPC. Like an older release, it does not know the other RPCs.
+type canned struct {
+	grpc.ClientConnInterface
+	responses []proto.Message
+	peers     map[string]canned
+}
+
+func (c canned) Invoke(_ context.Context, method string, _, reply any, _ ...grpc.CallOption) error {
+	for _, m := range c.responses {
+		if proto.MessageName(m) == proto.MessageName(reply.(proto.Message)) {
+			proto.Merge(reply.(proto.Message), m)
+			return nil
+		}
+	}
+	return status.Error(codes.Unimplemented, method)
+}
+
+func (c canned) Identify(*http.Request) (Viewer, error) {
+	return Viewer{Admin: true, Client: pb.NewAdminServiceClient(c), Backups: pb.NewBackupServiceClient(c)}, nil
+}
+func (c canned) OpenStream(*http.Request) (func(), error) { return func() {}, nil }
+func (c canned) Peer(address string) (pb.AdminServiceClient, error) {
+	return pb.NewAdminServiceClient(c.peers[address]), nil
+}
+
+// view returns the JSON of a view.
+func (c canned) view(t *testing.T, name string) []byte {
+	console, mux := New(Config{Backend: c}), http.NewServeMux()
+	defer console.Close()
+	for _, r := range console.Routes() {
+		mux.Handle(r.Pattern, r.Handler)
+	}
+	w := record(mux, "api/"+name, "", "")
+	if w.Code != http.StatusOK {
+		t.Fatalf("%s: %d %s", name, w.Code, w.Body)
+	}
+	return w.Body.Bytes()
+}
+
+func TestTheChartsSayWhichNodesTheyLack(t *testing.T) {
+	history := func(cluster string, node uint64) *pb.RequestHistoryResponse {
+		ten := &pb.RequestInterval{Reads: &pb.RequestCounts{Requests: 100}}
+		return &pb.RequestHistoryResponse{ClusterId: cluster, NodeId: node, Incarnation: 1, Intervals: []*pb.RequestInterval{ten, ten}}
+	}
+	peers := map[string]canned{
+		"new": {responses: []proto.Message{history("ours", 2)}}, "foreign": {responses: []proto.Message{history("other", 2)}},
+	}
+	for _, c := range []struct {
+		other   *pb.NodeInfo // nil: the nodes cannot be listed
+		reads   float64
+		partial []bool
+		says    string
+	}{
+		{&pb.NodeInfo{Alive: true, Address: "new"}, 20, []bool{false, false}, ""},
+		{&pb.NodeInfo{Alive: true, Address: "old"}, 10, []bool{true, true}, "older release"},
+		{&pb.NodeInfo{Alive: true, Address: "foreign"}, 10, []bool{true, true}, "no response"},
+		{&pb.NodeInfo{Address: "new"}, 10, []bool{true, true}, "down"},
+		{&pb.NodeInfo{Commission: "removed", LastSeenMs: 15_000}, 10, []bool{true, false}, "left the cluster"},
+		{&pb.NodeInfo{Commission: "removed", LastSeenMs: 4_000_000}, 10, []bool{false, false}, ""},
+		{nil, 10, []bool{true, true}, "meta leader"},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			backend := canned{responses: []proto.Message{history("ours", 1)}, peers: peers}
+			if c.other != nil {
+				c.other.NodeId = 2
+				backend.responses = append(backend.responses, &pb.ListNodesResponse{Nodes: []*pb.NodeInfo{{NodeId: 1, Alive: true}, c.other}})
+			}
+			var view requestsView
+			if err := json.Unmarshal(backend.view(t, "requests"), &view); err != nil {
+				t.Fatal(err)
+			}
+			rates, last := view.Reads.PerSecond, len(view.Partial)-1
+			if *rates[last] != c.reads || rates[last-2] != nil || view.Reads.P99[last] != nil || !slices.Equal(view.Partial[last-1:], c.partial) {
+				t.Errorf("%v: %v reads a second, partial %v", c.other, *rates[last], view.Partial[last-1:])
+			}
+			if len(view.Missing) != min(len(c.says), 1) || c.says != "" && !strings.Contains(view.Missing[0].Reason, c.says) {
+				t.Errorf("%v: missing %v, want %q", c.other, view.Missing, c.says)
+			}
+		})
+	}
+}
+
+func TestBackupsAreShownWithoutSecrets(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const failure = `Put "https://ada:secret@s3.example/b?X-Amz-Signature=secret": refused`
+		spec := &pb.BackupSpec{Url: "s3://bucket/prod", StartKey: []byte("a b")}
+		text := string(canned{responses: []proto.Message{&pb.BackupStatusResponse{Catalog: &pb.BackupCatalog{
+			Jobs:      []*pb.BackupJob{{Id: "b1", Spec: spec, Token: "secret", State: pb.BackupState_BACKUP_STATE_FAILED, Error: failure}},
+			Schedules: []*pb.BackupSchedule{{Name: "nightly", Spec: spec, LastError: failure}},
+		}}}}.view(t, "backups"))
+		if strings.Contains(text, "secret") || strings.Count(text, "refused") != 2 || !strings.Contains(text, `"state":"failed"`) ||
+			!strings.Contains(text, `"url":"s3://bucket/prod","start":"\"a b\"","end":""`) {
+			t.Error(text)
+		}
+	})
+}

@@ -1,0 +1,59 @@
+// The page of the backups and their schedules.
+
+import {badge, bytes, card, clock, count, duration, h, linked, loaded, plural, range, table} from './dom.js';
+import {state} from './state.js';
+
+const tones = {done: 'good', failed: 'bad', failing: 'bad', running: 'busy', finishing: 'busy', cancelling: 'warn'};
+const ended = job => ['done', 'failed', 'cancelled'].includes(job.state);
+
+const nowrap = (...content) => h('span.nowrap', content);
+const target = t => [h('code', t.url), (t.start || t.end) && h('p.dim', 'keys ', range(t))];
+const failure = (what, text) => text && h('p.bad', h('b', what + ': '), text);
+
+const advice = () => [
+  h('p', linked('Give all nodes the setting `--backup-dir`, or those for S3. Then create a schedule, or take one backup now:')),
+  h('code.command', "shardctl backup schedule set nightly s3://BUCKET/PATH --cron '0 3 * * *' --keep 14"),
+  h('code.command', 'shardctl backup create s3://BUCKET/PATH'),
+];
+
+function summary({jobs, schedules, last_good_unix_ms: good}, ago) {
+  if (!jobs.length && !schedules.length) return card('This cluster has no backups', advice());
+  return card(good ? `The newest successful backup is ${ago(good)} old` : 'No backup has succeeded yet',
+    good > 0 && h('p.dim', `It has the data as of ${clock(good)}.`),
+    !schedules.length && [h('p.warn', 'No schedule takes backups regularly.'), advice()[1]]);
+}
+
+const scheduleRow = (s, ago, now) => [
+  nowrap(s.name), s.last_error ? badge('bad', 'error') : s.last_good_unix_ms ? badge('good', 'ok') : badge('dim', 'waiting'),
+  nowrap(h('code', s.cron), s.incremental && h('span.dim', ' incremental')),
+  nowrap([s.keep && 'newest ' + s.keep, s.keep_ms && duration(s.keep_ms)].filter(Boolean).join(', ') || 'all'),
+  nowrap(s.last_good_unix_ms ? ago(s.last_good_unix_ms) + ' ago' : 'never'),
+  nowrap(s.next_unix_ms > now ? 'in ' + duration(s.next_unix_ms - now) : 'due'), target(s),
+];
+
+const jobRow = (j, ago, now) => [
+  nowrap(h('code', j.deletes || j.id)), badge(tones[j.state] ?? 'dim', j.state),
+  nowrap(j.deletes ? 'deletion' : j.state === 'done' ? j.base ? 'incremental' : 'full' : '', j.schedule && h('span.dim', ' ' + j.schedule)),
+  nowrap(j.started_unix_ms ? ago(j.started_unix_ms) + ' ago' : '–'),
+  nowrap(j.started_unix_ms ? duration((j.ended_unix_ms || now) - j.started_unix_ms) : '–'),
+  !ended(j) && j.shards ? nowrap(h('progress', {value: j.shards_done, max: j.shards}), ` ${count(j.shards_done)} of ${plural(j.shards, 'shard')}`)
+    : j.state === 'done' && !j.deletes ? nowrap(bytes(j.bytes), h('span.dim', ` · ${plural(j.rows, 'row')} · ${bytes(j.written_bytes)} written`)) : '–',
+  target(j),
+];
+
+export function backupsPage() {
+  if (!state.session.admin) return h('p.card.dim', 'Only admins may see backups.');
+  return loaded(state.views.backups, view => {
+    const now = view.now_unix_ms, ago = ms => duration(now - ms);
+    return [
+      summary(view, ago),
+      view.schedules.length > 0 && card('Schedules',
+        table(['Name', 'State', 'When (UTC)', 'Keeps', 'Last success', 'Next', 'Location'], view.schedules.map(s => scheduleRow(s, ago, now))),
+        view.schedules.map(s => failure(s.name, s.last_error))),
+      view.jobs.length > 0 && card('Recent backups',
+        table(['Backup', 'State', 'Kind', 'Started', 'Took', 'Size', 'Location'], view.jobs.map(j => jobRow(j, ago, now))),
+        view.jobs.map(j => failure(j.deletes || j.id, j.error)),
+        h('p.dim.small', linked('These are the latest jobs. `shardctl backup list URL` shows which backups a location still has.'))),
+    ];
+  });
+}

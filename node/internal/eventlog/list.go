@@ -1,0 +1,224 @@
+package eventlog
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/redact"
+	"github.com/shardd/shardd/placement"
+)
+
+const (
+	maxListBytes = 1 << 20
+	// extraJobs is how many more jobs List reads than it returns. Jobs are stored in the order in which they began, not ended.
+	extraJobs = 100
+)
+
+// List returns the newest events of a topic, or of all topics if it is empty. The newest event comes first.
+func (l *Log) List(ctx context.Context, topic string, limit int) (*pb.ListEventsResponse, error) {
+	var events []*pb.ClusterEvent
+	for _, source := range []func(context.Context, string, int) ([]*pb.ClusterEvent, error){l.ofJobs, l.ofBackups, l.stored} {
+		some, err := source(ctx, topic, limit)
+		if err != nil {
+			return nil, err
+		}
+		events = append(events, some...)
+	}
+	slices.SortStableFunc(events, func(a, b *pb.ClusterEvent) int { return cmp.Compare(b.UnixMs, a.UnixMs) })
+	resp, size := &pb.ListEventsResponse{UpgradePending: !l.enabled()}, 0
+	for _, e := range events {
+		if topic != "" && e.Topic != topic {
+			continue
+		}
+		if size += proto.Size(e); len(resp.Events) == limit || size > maxListBytes {
+			break
+		}
+		resp.Events = append(resp.Events, e)
+	}
+	return resp, nil
+}
+
+func (l *Log) stored(ctx context.Context, topic string, limit int) (events []*pb.ClusterEvent, _ error) {
+	if topic != "" {
+		limit = Capacity
+	}
+	rows, err := l.KV.Scan(ctx, eventKey(0), eventKey(math.MaxUint64), limit, true)
+	if err != nil {
+		return nil, fmt.Errorf("read the event log: %w", err)
+	}
+	for _, row := range rows {
+		e := &pb.ClusterEvent{}
+		if err := proto.Unmarshal(row.Value, e); err != nil {
+			return nil, fmt.Errorf("event %x: %v: %w", row.Key, err, base.ErrCorrupt)
+		}
+		events = append(events, e)
+	}
+	return events, nil
+}
+
+func (l *Log) ofJobs(ctx context.Context, topic string, limit int) (events []*pb.ClusterEvent, _ error) {
+	if topic != "" && topic != Shards {
+		return nil, nil
+	}
+	jobs, err := l.Dir.Jobs(ctx, false, limit+extraJobs)
+	for _, j := range jobs {
+		if j.State.Ended() {
+			events = append(events, jobEvent(j))
+		}
+	}
+	return events, err
+}
+
+// jobEvent describes a job that has ended. The reason and the error go into the detail, because they may contain keys.
+func jobEvent(j *placement.Job) *pb.ClusterEvent {
+	s := &j.Spec
+	did, do, what := jobWords(j)
+	e := &pb.ClusterEvent{UnixMs: j.Ended, Topic: Shards, Summary: did + " " + what}
+	switch {
+	case j.State == placement.JobFailed:
+		e.Summary, e.Warning = fmt.Sprintf("Could not %s %s", do, what), true
+	case j.State == placement.JobCancelled:
+		e.Summary = fmt.Sprintf("Cancelled the job to %s %s", do, what)
+	case len(j.Findings) > 0:
+		e.Summary, e.Warning = e.Summary+" and found problems", true
+	}
+	if len(s.Keys) > 0 {
+		e.Key = s.Keys[0]
+	}
+	why := s.Reason
+	if s.Origin != placement.OriginDriver {
+		why = "requested by " + cmp.Or(s.Asker, "a user")
+	}
+	e.Detail = clip(join(fmt.Sprintf("job %s, %s", j.ID, why), j.Error), maxDetail)
+	return e
+}
+
+// jobWords returns the verb of a job in the past and in the infinitive, and its object.
+func jobWords(j *placement.Job) (did, do, what string) {
+	s := &j.Spec
+	switch s.Kind {
+	case placement.JobMove:
+		return "Moved", "move", fmt.Sprintf("a replica of %s from %s to %s", s.Shard, s.From, s.To)
+	case placement.JobAddReplica:
+		return "Added", "add", fmt.Sprintf("a replica of %s on %s", s.Shard, s.To)
+	case placement.JobRemoveReplica:
+		return "Removed", "remove", fmt.Sprintf("the replica of %s on %s", s.Shard, s.From)
+	case placement.JobPromote:
+		return "Promoted", "promote", fmt.Sprintf("the learner of %s on %s", s.Shard, s.To)
+	case placement.JobMerge:
+		return "Merged", "merge", fmt.Sprintf("%s into %s", s.Right, s.Shard)
+	case placement.JobDrain, placement.JobDecommission:
+		if s.Kind == placement.JobDrain && !s.Replicas {
+			return "Moved", "move", fmt.Sprintf("the leaderships off %s", s.From)
+		}
+		return "Moved", "move", fmt.Sprintf("the replicas off %s", s.From)
+	case placement.JobScatter:
+		return "Scattered", "scatter", shardOr(s.Shard, "the shards of a key range")
+	case placement.JobVerify:
+		return "Verified", "verify", shardOr(s.Shard, "all shards")
+	case placement.JobSplit:
+		if len(s.Keys) > 1 {
+			return "Split", "split", fmt.Sprintf("%s at %d keys", shardOr(s.Shard, "shards"), len(s.Keys))
+		}
+		return "Split", "split", shardOr(s.Shard, "a shard")
+	}
+	return "Ran", "run", "a job of the kind " + s.Kind.String()
+}
+
+func shardOr(id base.ShardID, none string) string {
+	if id == 0 {
+		return none
+	}
+	return id.String()
+}
+
+func (l *Log) ofBackups(ctx context.Context, topic string, _ int) (events []*pb.ClusterEvent, _ error) {
+	if topic != "" && topic != Backups {
+		return nil, nil
+	}
+	value, _, err := l.KV.Get(ctx, placement.BackupsKey())
+	if err != nil {
+		return nil, fmt.Errorf("read the catalog of backups: %w", err)
+	}
+	var catalog pb.BackupCatalog
+	if err := proto.Unmarshal(value, &catalog); err != nil {
+		return nil, fmt.Errorf("catalog of backups: %v: %w", err, base.ErrCorrupt)
+	}
+	for _, j := range slices.Backward(catalog.Jobs) {
+		if e := backupEvent(j); e != nil {
+			events = append(events, e)
+		}
+	}
+	return events, nil
+}
+
+// backupEvent describes a backup job, or returns nil if it has not ended.
+func backupEvent(j *pb.BackupJob) *pb.ClusterEvent {
+	e := &pb.ClusterEvent{UnixMs: j.EndedMs, Topic: Backups, Summary: "Backup " + j.Id, Warning: j.Error != ""}
+	if j.Deletes != "" {
+		e.Summary = "The deletion of backup " + j.Deletes
+	}
+	switch j.State {
+	case pb.BackupState_BACKUP_STATE_DONE:
+		e.Summary += " finished"
+	case pb.BackupState_BACKUP_STATE_FAILED:
+		e.Summary += " failed"
+	case pb.BackupState_BACKUP_STATE_CANCELLED:
+		e.Summary += " was cancelled"
+	default:
+		return nil
+	}
+	where := j.GetSpec().GetUrl() // a URL with credentials or parameters is rejected before it gets into the catalog
+	if j.Schedule != "" {
+		where += ", schedule " + j.Schedule
+	}
+	e.Detail = clip(join(where, redact.Secrets(j.Error)), maxDetail)
+	return e
+}
+
+// Restored returns the event of a restore that has ended, given its last progress and its error.
+func Restored(url string, p *pb.RestoreResponse, err error) *pb.ClusterEvent {
+	if p.Phase == "done" { // an error only says that the caller did not get this progress
+		return &pb.ClusterEvent{Topic: Backups, Summary: fmt.Sprintf("Restored %s from backup %s", plural(p.Rows, "row"), p.BackupId), Detail: url}
+	}
+	return &pb.ClusterEvent{
+		Topic: Backups, Summary: fmt.Sprintf("The restore of backup %s stopped after %s", p.BackupId, plural(p.Rows, "row")), Warning: true,
+		Detail: join(url, redact.Secrets(status.Convert(err).Message())),
+	}
+}
+
+// Recovered returns the event of a recovery from the loss of quorums.
+func Recovered(lost []base.StoreID) *pb.ClusterEvent {
+	names := make([]string, len(lost))
+	for i, id := range lost {
+		names[i] = id.String()
+	}
+	return &pb.ClusterEvent{
+		Topic: Cluster, Summary: "Recovered from the loss of " + strings.Join(names, ", "), Warning: true,
+		Detail: "writes that only these nodes had are lost",
+	}
+}
+
+// join appends an error to a text, if there is one.
+func join(text, failure string) string {
+	if failure == "" {
+		return text
+	}
+	return text + "; " + failure
+}
+
+func plural(n uint64, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}
