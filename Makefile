@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -86,6 +86,9 @@ bench-atomic: ## sessions, batches over shards, hot keys, and transfers beside e
 
 bench-keyspaces: ## keyspaces beside etcd, both through etcd's own client; about 15 minutes and 45 GiB of disk
 	cd bench/peers && go run . keyspaces $(ARGS)
+
+bench-http: ## gets and puts over HTTP beside unary gRPC, in turns; about a minute
+	SHARDD_E2E=figures go test -count 1 -v -run '^TestFiguresOfHTTP$$' ./bench/figures
 
 bench-overload: ## goodput of puts at 0.5 to 3 times the capacity; as root, for the CPU limits; about 2 minutes
 	cd bench/peers && go run . overload $(ARGS)

@@ -35,6 +35,7 @@ import (
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/httpapi"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/transport"
 )
@@ -195,17 +196,33 @@ func (v *visitor) operate(ctx context.Context) string {
 	return letIn
 }
 
-// visit asks for a page and says whether it was shown.
+// dataRequests has a valid request for each route of the HTTP API for data: what replaces the path, and the body. A request that is
+// invalid would be rejected before its keys are checked.
+var dataRequests = map[string]string{
+	"GET /v1/kv/{key}":    "/v1/kv/own/k",
+	"HEAD /v1/kv/{key}":   "/v1/kv/own/k",
+	"PUT /v1/kv/{key}":    "/v1/kv/own/k 1",
+	"DELETE /v1/kv/{key}": "/v1/kv/own/k",
+	"POST /v1/kv/{key}":   "/v1/kv/own/n?add=1",
+	"GET /v1/kv":          "/v1/kv?prefix=own/",
+	"DELETE /v1/kv":       "/v1/kv?prefix=own/k",
+	"POST /v1/batch":      `/v1/batch {"steps": [{"op": "del", "key": "own/k"}]}`,
+	"GET /v1/watch":       "/v1/watch?prefix=own/",
+	"POST /v1/watch":      "/v1/watch?prefix=own/ cursor",
+}
+
+// visit asks for a page and says whether it was shown. A method may precede the path, and then a body may follow it.
 func (v *visitor) visit(ctx context.Context, path string) string {
 	method := http.MethodGet
-	if rest, ok := strings.CutPrefix(path, "POST "); ok {
-		method, path = http.MethodPost, rest
+	if first, rest, ok := strings.Cut(path, " "); ok {
+		method, path = first, rest
 	}
+	path, send, _ := strings.Cut(path, " ")
 	scheme := "https://"
 	if v.plain {
 		scheme = "http://"
 	}
-	req, err := http.NewRequestWithContext(ctx, method, scheme+v.n.HTTPAddr()+path, nil)
+	req, err := http.NewRequestWithContext(ctx, method, scheme+v.n.HTTPAddr()+path, strings.NewReader(send))
 	if err != nil {
 		return err.Error()
 	}
@@ -220,12 +237,16 @@ func (v *visitor) visit(ctx context.Context, path string) string {
 		return err.Error()
 	}
 	defer resp.Body.Close()
+	if resp.Header.Get("Content-Type") == "application/x-ndjson" { // a watch, which does not end
+		return letIn
+	}
 	body, err := io.ReadAll(resp.Body)
 	switch {
 	case err != nil:
 		return err.Error()
 	case resp.StatusCode == http.StatusUnauthorized, resp.StatusCode == http.StatusForbidden,
-		resp.StatusCode == http.StatusBadRequest && bytes.Contains(body, []byte("only HTTPS")):
+		resp.StatusCode == http.StatusBadRequest && bytes.Contains(body, []byte("only HTTPS")),
+		resp.StatusCode == http.StatusBadRequest && v.plain && method == http.MethodHead: // the same, without the body
 		return denied
 	}
 	return letIn
@@ -343,6 +364,15 @@ tokenKeys: [{name: k, key: %q}]
 			return untilTold(ctx, func() string { return v.visit(ctx, path+"?seconds=0.01") })
 		}
 	}
+	for _, r := range httpapi.Routes() {
+		route := r.Method + " " + r.Path
+		if dataRequests[route] == "" {
+			t.Fatalf("%s has no request in dataRequests, and needs a line in %s", route, whoMay)
+		}
+		routes[route] = func(v *visitor) string {
+			return untilTold(ctx, func() string { return v.visit(ctx, r.Method+" "+dataRequests[route]) })
+		}
+	}
 
 	got := make(map[string][]string)
 	var mu sync.Mutex
@@ -412,6 +442,8 @@ func readWhoMay(t *testing.T, all []*visitor) map[string][]string {
 			}
 		case len(f) == 1:
 			service = f[0]
+		case len(f) == len(all)+2 && strings.HasPrefix(f[1], "/"): // an HTTP method and a path
+			out[f[0]+" "+f[1]] = f[2:]
 		case len(f) != len(all)+1:
 			t.Fatal(errors.New("not an answer for each caller: " + line))
 		case strings.HasPrefix(f[0], "/"):

@@ -10,11 +10,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
 )
 
-// Console configures who may use the web console on the HTTP address. The access document applies in every mode.
+// Console configures who may use the web console and the API for data on the HTTP address. The access document applies in every mode.
 type Console struct {
 	// Mode is "auto", "open" or "off". With auto, the default, a caller needs a certificate or a token unless it is on this
 	// machine. With open, callers on other machines need none either.
@@ -40,18 +39,16 @@ const maxViewers = 16
 func newConsole(n *Node) *console.Console {
 	cfg := n.cfg.Console
 	if cfg.Mode == "open" && n.httpLis != nil && n.secure.tls == nil {
-		n.log.Warn("the console is open: anybody who can reach this address can see keys and change the cluster",
+		n.log.Warn("the console is open: anybody who can reach this address can read and write all data, and change the cluster",
 			"address", n.HTTPAddr(), "remedy", "use --console auto, or keep the address private")
 	}
 	return console.New(console.Config{
 		Backend: authz.ConsoleBackend{
 			Authorizer: n.auth, Admin: n.adminService(), Keyspaces: n.keyspaceService(),
-			Backups: n.servedByMember(pb.BackupService_ServiceDesc, func(m *member) any { return m.backups }, nil, nil),
-			Routes:  n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil),
-			Dial:    func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
-			Anonymous: console.Anonymous{
-				Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)},
-			},
+			Backups:   n.servedByMember(pb.BackupService_ServiceDesc, func(m *member) any { return m.backups }, nil, nil),
+			Routes:    n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil),
+			Dial:      func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
+			Anonymous: n.anonymousHTTP(),
 		},
 		// Streams and other requests each get this many, which leaves half of the connections to probes and scrapes.
 		MaxViewers: min(n.files.http/4, maxViewers),

@@ -25,6 +25,7 @@
 //	health      health checks and readiness
 //	keyspace    keyspaces: etcd's revisions, watches and leases on ordinary rows
 //	etcdapi     the port that serves etcd's API
+//	httpapi     the HTTP API for data, which calls the handlers of gRPC
 //	authz       authorization, quotas and the audit log
 //	caller      the identity of the caller of an RPC
 //	rpcpolicy   the table of who may call each RPC and whether it may be retried
@@ -46,7 +47,7 @@
 //     streams at the etcd port, and waits for the calls in flight there.
 //  2. The background loops stop.
 //  3. The node rejects new operations, ends the streams of clients, and waits for the requests in flight.
-//  4. The gRPC server stops, and then the store and the transport.
+//  4. The calls of the HTTP API end and the gRPC server stops, and then the store and the transport.
 //  5. The HTTP server stops, and the engine is closed.
 //
 // After a fatal error or Kill, the node neither transfers its leaderships nor waits for requests.

@@ -15,7 +15,10 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/node/console"
+	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/httpapi"
 	"github.com/shardd/shardd/node/internal/profiles"
 	"github.com/shardd/shardd/transport"
 )
@@ -63,14 +66,46 @@ func (n *Node) ConsoleURL() string {
 	return "http://" + n.publicHTTP() + console.Path
 }
 
+// anonymousHTTP says which callers without credentials may use the console and the API for data.
+func (n *Node) anonymousHTTP() console.Anonymous {
+	cfg := n.cfg.Console
+	return console.Anonymous{Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)}}
+}
+
+// newDataAPI creates the HTTP API for data, with the handlers and interceptors of the gRPC server.
+func newDataAPI(n *Node) *httpapi.Server {
+	unary, stream := n.interceptors()
+	api := httpapi.New(httpapi.Config{
+		Gate: authz.DataGate{Authorizer: n.auth, Anonymous: n.anonymousHTTP(), Off: n.cfg.Console.Mode == "off"},
+		Slot: func(from, principal string) (*intake.Slot, error) {
+			return n.intake.Adopt(n.httpIntake, from, principal)
+		},
+		Unary: unary, Stream: stream,
+	})
+	n.requests.Register(api)
+	pb.RegisterWatchServiceServer(api, watchService{n: n})
+	return api
+}
+
+// maxHeaderBytes bounds the URL and the headers of a request. It has room for a range of the longest keys with every byte escaped.
+const maxHeaderBytes = 64 << 10
+
 // newHTTP builds the HTTP server.
 func (n *Node) newHTTP() *http.Server {
 	mux := http.NewServeMux()
 	for _, p := range n.pages() {
 		mux.HandleFunc(p.pattern, p.serve)
 	}
+	pages := withTimeout(n.auth.Pages(mux), responseTimeout)
 	return &http.Server{
-		Handler: withTimeout(n.auth.Pages(mux), responseTimeout), ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute,
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if httpapi.Serves(r) { // not through mux, which would clean the path and so change the key
+				n.dataAPI.ServeHTTP(w, r)
+			} else {
+				pages.ServeHTTP(w, r)
+			}
+		}),
+		ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeaderBytes,
 		ConnContext: n.secure.tls.ConnContext,
 		ErrorLog:    slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
 	}
@@ -169,10 +204,12 @@ func (k *bufferedResponse) WriteHeader(code int) {
 	}
 }
 
-// limitHTTPConnections bounds the connections to the HTTP address.
+// limitHTTPConnections bounds the connections to the HTTP address. Once a connection is used for data, it counts among the
+// client connections of the gRPC address instead.
 func (n *Node) limitHTTPConnections() {
-	n.httpLis = intake.Listen(n.httpLis, intake.Config{
+	n.httpIntake = intake.Listen(n.httpLis, intake.Config{
 		Conns: n.files.http, Node: func(string) bool { return false }, Remedy: "close the HTTP clients that do not read their responses; " + filesRemedy,
 		Logger: n.log.With("listener", "http"),
 	})
+	n.httpLis = n.httpIntake
 }

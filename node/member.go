@@ -175,6 +175,7 @@ func (m *member) run(ctx context.Context) error {
 	if n.etcd != nil {
 		n.etcd.Stop()
 	}
+	n.dataAPI.Stop()
 	n.server.Stop()
 	n.requests.Wait()
 	if merr := m.mux.Close(); merr != nil {

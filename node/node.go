@@ -29,6 +29,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/etcdapi"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/httpapi"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
@@ -73,6 +74,9 @@ type Node struct {
 	requests *serve.Server  // serves reads and writes, from clients and from other nodes
 	traffic  *traffic.Meter // counts those of clients
 	console  *console.Console
+
+	dataAPI    *httpapi.Server  // serves reads and writes at the HTTP address
+	httpIntake *intake.Listener // httpLis, as the HTTP server sees it
 
 	recentLog redact.Log // for `shardctl debug zip`
 
@@ -176,6 +180,7 @@ func New(cfg Config) (_ *Node, err error) {
 	n.addHealthChecks()
 	n.console = newConsole(n)
 	n.newServer()
+	n.dataAPI = newDataAPI(n)
 	if err := n.openEtcd(); err != nil {
 		return nil, err
 	}
@@ -304,6 +309,7 @@ func (n *Node) Run(ctx context.Context) error {
 	err := n.serve(ctx)
 	stopWatch()
 	n.stopping.Store(true)
+	n.dataAPI.Stop()
 	n.console.Close()
 	if web != nil {
 		// Scrapes are short. Connections that are still open after the drain are closed.

@@ -25,14 +25,12 @@ import (
 // joined.
 func (n *Node) newServer() {
 	n.late = &lateServices{}
-	door := &transport.Doorman{
-		Addr: n.addr, Self: n.identity, Refused: n.metrics.misdirected.WithLabelValues("server").Inc,
-	}
+	unary, stream := n.interceptors()
 	options := slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
 	n.server = grpc.NewServer(append(options,
 		grpc.UnknownServiceHandler(n.late.serve),
-		grpc.ChainUnaryInterceptor(n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary),
-		grpc.ChainStreamInterceptor(n.auth.CertificateStream, door.Stream, n.auth.Stream),
+		grpc.ChainUnaryInterceptor(unary...),
+		grpc.ChainStreamInterceptor(stream...),
 	)...)
 	n.health = health.NewServer()
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
@@ -43,6 +41,15 @@ func (n *Node) newServer() {
 	n.requests.Register(n.server)
 	registerServices(n)
 	reflection.Register(n.server)
+}
+
+// interceptors returns what every call passes, the outermost first. The HTTP API for data uses them too.
+func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServerInterceptor) {
+	door := &transport.Doorman{
+		Addr: n.addr, Self: n.identity, Refused: n.metrics.misdirected.WithLabelValues("server").Inc,
+	}
+	return []grpc.UnaryServerInterceptor{n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary},
+		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, door.Stream, n.auth.Stream}
 }
 
 // methodsOf returns the full names of the methods of a server.

@@ -125,12 +125,12 @@ func Table(c *Config) []*Setting {
 			"nodes. Port 0 selects a free port."},
 		{Name: "advertise", Value: addrVar(&c.Advertise, ""), Doc: "Address that clients and other nodes use to reach this node. " +
 			"Set it if --listen is a wildcard address or is behind NAT."},
-		{Name: "http", Value: addrVar(&c.HTTP, ""), Doc: "Address of the web console, /metrics, /livez and /readyz. If empty, the " +
-			"node serves no HTTP."},
-		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console. auto: " +
-			"callers with a certificate or a token, and any caller on this machine. open: without TLS, everyone who can reach the " +
-			"HTTP address, with admin rights. off: no one."},
-		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that browsers use to reach the web console when " +
+		{Name: "http", Value: addrVar(&c.HTTP, ""), Doc: "Address of the HTTP API for data, the web console, /metrics, /livez and " +
+			"/readyz. If empty, the node serves no HTTP."},
+		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console and the " +
+			"HTTP API for data. auto: callers with a certificate or a token, and any caller on this machine. open: without TLS, " +
+			"everyone who can reach the HTTP address, with admin rights. off: no one."},
+		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that clients use to reach the HTTP address when " +
 			"console is set to open. Set it if it differs from the host in --http and --advertise."},
 		{Name: "etcd-listen", Value: addrVar(&c.EtcdListen, ""), Doc: "Address at which the node serves etcd's v3 API, for programs " +
 			"that were written for etcd. If empty, the node does not serve it."},

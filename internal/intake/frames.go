@@ -175,7 +175,7 @@ func (f *frames) data(b []byte) {
 		if m.have == messageHead {
 			m.have = 0
 			m.left = int64(binary.BigEndian.Uint32(m.head[1:]))
-			if m.left > freeMessage && m.left <= f.most {
+			if m.left > FreeMessage && m.left <= f.most {
 				f.begins(m, b[:n])
 			}
 		}
@@ -218,9 +218,9 @@ func (f *frames) path() (path string) {
 	return path
 }
 
-// freeMessage is the length up to which a message is not counted. Frames of operations are far shorter, and so are almost
+// FreeMessage is the length up to which a message is not counted. Frames of operations are far shorter, and so are almost
 // all requests.
-const freeMessage = 256 << 10
+const FreeMessage = 256 << 10
 
 // messages is the sum of the lengths of larger messages whose last byte has not come, of all connections. What ends a
 // request counts until it is answered: whoever works on it holds it, and perhaps a copy.

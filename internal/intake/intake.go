@@ -310,6 +310,8 @@ type conn struct {
 	isNode  atomic.Bool
 	wrote   atomic.Int64 // when the last bytes got away, in nanoseconds since born; of clients only
 
+	slot atomic.Pointer[Slot] // set, under Listener.mu, once another Listener has adopted the connection
+
 	once sync.Once
 	err  error
 }
@@ -382,6 +384,9 @@ func (c *conn) leave() {
 	c.l.mu.Unlock()
 	c.l.open.CompareAndDelete(c.Conn.RemoteAddr().String(), c)
 	c.large.close()
+	if s := c.slot.Load(); s != nil {
+		s.leave(c)
+	}
 	c.err = c.Conn.Close()
 }
 

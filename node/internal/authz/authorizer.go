@@ -11,9 +11,9 @@
 //	redact.go       which keys in the response must be hidden?
 //	audit.go        must the call be recorded?
 //
-// stream.go applies the same checks to long calls, http.go and console.go to the HTTP server, and keyspace.go to the port for
-// etcd's clients. document.go holds this node's copy of the access document, and distributor.go spreads new versions. While
-// the cluster has no access document, every caller that can connect may do everything.
+// stream.go applies the same checks to long calls, http.go, console.go and data.go to the HTTP server, and keyspace.go to the
+// port for etcd's clients. document.go holds this node's copy of the access document, and distributor.go spreads new versions.
+// While the cluster has no access document, every caller that can connect may do everything.
 package authz
 
 import (
@@ -127,7 +127,7 @@ func (a *Authorizer) admitSince(ctx context.Context, method string, began time.T
 		return p, err
 	}
 	doc := a.doc.Load()
-	if err := a.identify(p, caller.Token(ctx), doc); err != nil {
+	if err := a.identifyCaller(ctx, p, doc); err != nil {
 		return p, err
 	}
 	if doc == nil || !p.who.Encrypted &&

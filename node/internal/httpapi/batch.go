@@ -1,0 +1,292 @@
+package httpapi
+
+import (
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"io"
+	"maps"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf16"
+	"unicode/utf8"
+
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// maxBatchJSON has room for the largest batch in base64.
+const maxBatchJSON = 2 * base.MaxBatchSize
+
+func (x *exchange) batch() error {
+	req := &pb.BatchRequest{RequestId: x.requestID()}
+	if x.params.err != nil {
+		return x.params.err
+	}
+	body, err := x.readBody("the batch", maxBatchJSON)
+	if err != nil {
+		return err
+	}
+	if req.Steps, err = parseBatch(body); err != nil {
+		return err
+	}
+	resp, err := call[*pb.BatchResponse](x, pb.KVService_Batch_FullMethodName, req)
+	if err != nil {
+		return err
+	}
+	counter := false
+	switch req.Steps[0].GetModify().GetOperation().(type) {
+	case *pb.ModifyStep_Add, *pb.ModifyStep_Max, *pb.ModifyStep_Min:
+		counter = len(req.Steps) == 1
+	}
+	return x.sendBatch(resp, counter)
+}
+
+// stepFields lists the fields that each operation needs, and those that it may also have. The operations have the names that they
+// have in `shardctl txn`.
+var stepFields = map[string]struct{ required, optional []string }{
+	"if-absent":      {[]string{"key"}, nil},
+	"if-present":     {[]string{"key"}, nil},
+	"if-version":     {[]string{"key", "version"}, nil},
+	"if-value":       {[]string{"key", "value"}, nil},
+	"put":            {[]string{"key", "value"}, []string{"ttl"}},
+	"del":            {[]string{"key"}, nil},
+	"del-prefix":     {[]string{"prefix"}, nil},
+	"del-range":      {[]string{"start", "end"}, nil},
+	"add":            {[]string{"key", "number"}, []string{"ttl"}},
+	"max":            {[]string{"key", "number"}, []string{"ttl"}},
+	"min":            {[]string{"key", "number"}, []string{"ttl"}},
+	"append":         {[]string{"key", "value"}, []string{"ttl"}},
+	"put-if-greater": {[]string{"key", "value"}, []string{"ttl"}},
+	"touch":          {[]string{"key", "ttl"}, nil},
+}
+
+// byteFields may also be given as NAME_base64.
+var byteFields = []string{"key", "value", "prefix", "start", "end"}
+
+var errBatchShape = invalid(`the body must be one JSON object such as {"steps": [{"op": "put", "key": "a", "value": "1"}]}`)
+
+// parseBatch returns at least one step, or an error. It accepts nothing that it would have to ignore or change.
+func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
+	if !utf8.Valid(body) || hasLoneSurrogate(body) {
+		return nil, invalid(`the body is not valid UTF-8 text: put binary data in "key_base64" or "value_base64"`)
+	}
+	in := json.NewDecoder(bytes.NewReader(body))
+	in.UseNumber()
+	if err := expect(in, json.Delim('{'), "steps", json.Delim('[')); err != nil {
+		return nil, err
+	}
+	for size := 0; in.More(); {
+		p, err := readFields(in)
+		var step *pb.BatchStep
+		if err == nil {
+			step, err = stepOf(&p)
+		}
+		if err != nil {
+			return nil, invalid("step %d: %s", len(steps), status.Convert(err).Message())
+		}
+		// The service checks the exact size. This check bounds the memory of very many small steps.
+		if size += wire.SubHeaderSize + len(p.values["key"]) + len(p.values["value"]); size > base.MaxBatchSize {
+			return nil, withStatus(http.StatusRequestEntityTooLarge, invalid("the batch has more than %d bytes", base.MaxBatchSize))
+		}
+		steps = append(steps, step)
+	}
+	if err := expect(in, json.Delim(']'), json.Delim('}')); err != nil {
+		return nil, err
+	}
+	if _, err := in.Token(); !errors.Is(err, io.EOF) {
+		return nil, errBatchShape
+	}
+	if len(steps) == 0 {
+		return nil, invalid("the batch has no steps")
+	}
+	return steps, nil
+}
+
+func nextToken(in *json.Decoder) (json.Token, error) {
+	token, err := in.Token()
+	switch {
+	case errors.Is(err, io.EOF):
+		return nil, errBatchShape
+	case err != nil:
+		return nil, invalid("the JSON is malformed near byte %d: %v", in.InputOffset(), err)
+	}
+	return token, nil
+}
+
+func expect(in *json.Decoder, tokens ...json.Token) error {
+	for _, want := range tokens {
+		if got, err := nextToken(in); err != nil {
+			return err
+		} else if got != want {
+			return errBatchShape
+		}
+	}
+	return nil
+}
+
+// readFields reads the object of one step. It stores the decoded bytes of NAME_base64 under NAME.
+func readFields(in *json.Decoder) (params, error) {
+	p := params{values: make(map[string]string, 4)}
+	if err := expect(in, json.Delim('{')); err != nil {
+		return p, err
+	}
+	for in.More() {
+		token, err := nextToken(in)
+		if err != nil {
+			return p, err
+		}
+		field, _ := token.(string) // the decoder allows only strings here
+		name, encoded := strings.CutSuffix(field, "_base64")
+		if !slices.Contains(byteFields, name) && !slices.Contains([]string{"op", "version", "number", "ttl"}, field) {
+			return p, invalid("unknown field %.64q", field)
+		}
+		if p.has(name) {
+			return p, invalid("%s is given twice: give it once", name)
+		}
+		if token, err = nextToken(in); err != nil {
+			return p, err
+		}
+		text, ok := token.(string)
+		// A version must be a string, because JavaScript would already have rounded a number.
+		if n, isNumber := token.(json.Number); isNumber && name == "number" {
+			text, ok = string(n), true
+		}
+		if !ok {
+			return p, invalid("%s must be a JSON string", field)
+		}
+		if encoded {
+			decoded, err := base64.StdEncoding.DecodeString(text)
+			if err != nil {
+				return p, invalid("%s is not standard base64: %v", field, err)
+			}
+			text = string(decoded)
+		}
+		p.values[name] = text
+	}
+	return p, expect(in, json.Delim('}'))
+}
+
+// checkFields rejects a step that lacks a field of its operation, or has another one.
+func checkFields(p *params) error {
+	op := p.values["op"]
+	fields, known := stepFields[op]
+	if !known {
+		return invalid("op is %.64q, but must be one of %s", op, strings.Join(slices.Sorted(maps.Keys(stepFields)), ", "))
+	}
+	for _, name := range fields.required {
+		if !p.has(name) {
+			return invalid("%s needs the field %s", op, name)
+		}
+	}
+	for name := range p.values {
+		if name != "op" && !slices.Contains(fields.required, name) && !slices.Contains(fields.optional, name) {
+			return invalid("%s takes no field %s", op, name)
+		}
+	}
+	return nil
+}
+
+func stepOf(p *params) (step *pb.BatchStep, _ error) {
+	if err := checkFields(p); err != nil {
+		return nil, err
+	}
+	key, value, ttl := []byte(p.values["key"]), []byte(p.values["value"]), p.ttl("ttl")
+	switch op := p.values["op"]; op {
+	case "if-absent":
+		step = checkStep(&pb.CheckStep{Key: key, Condition: &pb.CheckStep_Absent{Absent: true}})
+	case "if-present":
+		step = checkStep(&pb.CheckStep{Key: key, Condition: &pb.CheckStep_Present{Present: true}})
+	case "if-version":
+		step = versionStep(key, p.version("version"))
+	case "if-value":
+		step = checkStep(&pb.CheckStep{Key: key, Condition: &pb.CheckStep_Value{Value: value}})
+	case "put":
+		if ttl == 0 { // a ModifyStep would keep the expiry
+			step = &pb.BatchStep{Step: &pb.BatchStep_Put{Put: &pb.PutStep{Key: key, Value: value}}}
+		} else {
+			step = modifyStep(&pb.ModifyStep{Key: key, TtlMs: ttl, Operation: &pb.ModifyStep_Put{Put: value}})
+		}
+	case "del":
+		step = deleteStep(key)
+	case "del-prefix", "del-range":
+		start, end := p.rangeToDelete()
+		step = &pb.BatchStep{Step: &pb.BatchStep_DeleteRange{DeleteRange: &pb.DeleteRangeStep{Start: start, End: end}}}
+	case "add", "max", "min":
+		step = modifyStep(numberStep(op, key, p.integer("number"), ttl))
+	case "append":
+		step = modifyStep(&pb.ModifyStep{Key: key, TtlMs: ttl, Operation: &pb.ModifyStep_Append{Append: value}})
+	case "put-if-greater":
+		step = modifyStep(&pb.ModifyStep{Key: key, TtlMs: ttl, Operation: &pb.ModifyStep_PutIfGreater{PutIfGreater: value}})
+	case "touch":
+		step = modifyStep(&pb.ModifyStep{Key: key, TtlMs: ttl, Operation: &pb.ModifyStep_Touch{Touch: true}})
+	}
+	return step, p.err
+}
+
+func checkStep(c *pb.CheckStep) *pb.BatchStep {
+	return &pb.BatchStep{Step: &pb.BatchStep_Check{Check: c}}
+}
+
+// versionStep checks the version of a key, where 0 means absent.
+func versionStep(key []byte, version uint64) *pb.BatchStep {
+	if version == 0 {
+		return checkStep(&pb.CheckStep{Key: key, Condition: &pb.CheckStep_Absent{Absent: true}})
+	}
+	return checkStep(&pb.CheckStep{Key: key, Condition: &pb.CheckStep_Version{Version: version}})
+}
+
+func deleteStep(key []byte) *pb.BatchStep {
+	return &pb.BatchStep{Step: &pb.BatchStep_Delete{Delete: &pb.DeleteStep{Key: key}}}
+}
+
+func modifyStep(m *pb.ModifyStep) *pb.BatchStep {
+	return &pb.BatchStep{Step: &pb.BatchStep_Modify{Modify: m}}
+}
+
+// numberStep returns the step for the operation add, max or min.
+func numberStep(op string, key []byte, n int64, ttl uint64) *pb.ModifyStep {
+	m := &pb.ModifyStep{Key: key, TtlMs: ttl}
+	switch op {
+	case "add":
+		m.Operation = &pb.ModifyStep_Add{Add: n}
+	case "max":
+		m.Operation = &pb.ModifyStep_Max{Max: n}
+	case "min":
+		m.Operation = &pb.ModifyStep_Min{Min: n}
+	}
+	return m
+}
+
+// hasLoneSurrogate reports whether JSON has an escape for half of a surrogate pair, which encoding/json would replace by U+FFFD.
+func hasLoneSurrogate(text []byte) bool {
+	const size = len(`\u0000`)
+	escaped := func(b []byte) rune { // -1 unless b begins with \uXXXX
+		if len(b) >= size && b[0] == '\\' && b[1] == 'u' {
+			if r, err := strconv.ParseUint(string(b[2:size]), 16, 16); err == nil {
+				return rune(r)
+			}
+		}
+		return -1
+	}
+	for {
+		at := bytes.IndexByte(text, '\\')
+		if at < 0 || at == len(text)-1 {
+			return false
+		}
+		switch text = text[at:]; {
+		case !utf16.IsSurrogate(escaped(text)):
+			text = text[2:]
+		case utf16.DecodeRune(escaped(text), escaped(text[size:])) == utf8.RuneError:
+			return true
+		default:
+			text = text[2*size:]
+		}
+	}
+}

@@ -1,0 +1,78 @@
+package httpapi
+
+import (
+	"bytes"
+	"encoding/base64"
+	"math"
+	"strconv"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+)
+
+func (x *exchange) scan() error {
+	p := &x.params
+	req := &pb.ScanRequest{Reverse: p.flag("reverse"), KeysOnly: p.flag("keys_only"), Read: p.readOptions()}
+	req.Start, req.End = p.keyRange()
+	if p.has("limit") {
+		limit := p.integer("limit")
+		if limit < 1 {
+			p.reject("limit is %d, but must be at least 1", limit)
+		}
+		req.Limit = uint32(min(limit, math.MaxUint32)) // the service knows the upper limit
+	}
+	if page := p.values["page"]; page != "" {
+		switch key, err := base64.RawURLEncoding.DecodeString(page); {
+		case err != nil || bytes.Compare(key, req.Start) < 0 || len(req.End) > 0 && bytes.Compare(key, req.End) > 0:
+			p.reject(`page does not belong to this range: repeat the request, and pass the "next" of its response unchanged`)
+		case req.Reverse:
+			req.End = key
+		default:
+			req.Start = key
+		}
+	}
+	if p.err != nil {
+		return p.err
+	}
+	resp, err := call[*pb.ScanResponse](x, pb.KVService_Scan_FullMethodName, req)
+	if err != nil {
+		return err
+	}
+	out := x.beginJSON()
+	out.name("rows")
+	out.raw("[")
+	for i, row := range resp.Rows {
+		if i > 0 {
+			out.raw(",")
+		}
+		out.beginObject()
+		out.bytes("key", row.Key)
+		if !req.KeysOnly {
+			out.bytes("value", row.Value)
+		}
+		out.version(row.Version)
+		out.expires(row.ExpiresUnixMs)
+		out.endObject()
+	}
+	out.raw("]")
+	if len(resp.Next) > 0 {
+		out.word("next", base64.RawURLEncoding.EncodeToString(resp.Next))
+	}
+	out.endResponse()
+	return nil
+}
+
+func (x *exchange) deleteRange() error {
+	req := &pb.DeleteRangeRequest{RequestId: x.requestID()}
+	if req.Start, req.End = x.params.rangeToDelete(); x.params.err != nil {
+		return x.params.err
+	}
+	resp, err := call[*pb.DeleteRangeResponse](x, pb.KVService_DeleteRange_FullMethodName, req)
+	if err != nil {
+		return err
+	}
+	out := x.beginJSON()
+	out.name("shards")
+	out.raw(strconv.Itoa(int(resp.Shards)))
+	out.endResponse()
+	return nil
+}

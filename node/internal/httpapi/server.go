@@ -1,0 +1,327 @@
+// Package httpapi serves keys and values over HTTP, below /v1/. api/openapi.yaml describes the routes.
+//
+// The package only translates. Each request becomes one call of KVService or WatchService, which passes the interceptors and the
+// handler of the gRPC server. So grants, quotas, priorities, the audit log and the memory for responses are those of gRPC.
+//
+//	server.go    routes and admits a request, and makes its call
+//	request.go   parameters, conditions and bodies
+//	keys.go      the operations on one key
+//	ranges.go    scans and deletions of ranges
+//	batch.go     the JSON form of a batch
+//	watch.go     watches as lines of JSON
+//	response.go  JSON and errors
+//
+// Three libraries do not fit. http.ServeMux redirects a path with // or .., which would change the key. grpc-gateway and protojson
+// write all keys and values as base64, which is unusable with curl. And json.Unmarshal accepts repeated fields and replaces invalid
+// text, so batch.go reads tokens instead.
+package httpapi
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/transport"
+)
+
+// Gate decides who may use the API. Its errors are gRPC statuses.
+type Gate interface {
+	// Admit checks that the caller of a request may call a gRPC method at all. It returns the context for the call, and
+	// the caller's principal if there is one.
+	Admit(ctx context.Context, r *http.Request, method string) (_ context.Context, principal string, _ error)
+	// Denied records a denial that did not come from Admit.
+	Denied(ctx context.Context, method string, err error)
+}
+
+// Config is what a Server needs. All fields are required.
+type Config struct {
+	Gate Gate
+	// Slot counts the connection from an address among the node's client connections, or says why there is no room for it.
+	Slot func(from, principal string) (*intake.Slot, error)
+	// Unary and Stream are the interceptors of the gRPC server, the outermost first.
+	Unary  []grpc.UnaryServerInterceptor
+	Stream []grpc.StreamServerInterceptor
+}
+
+// Server is the http.Handler of the API. KVService and WatchService must be registered before it serves.
+type Server struct {
+	cfg     Config
+	unary   grpc.UnaryServerInterceptor
+	methods map[string]handler // by full name
+	origins http.CrossOriginProtection
+
+	stopped context.Context
+	stop    context.CancelFunc
+	mu      sync.Mutex // orders calls.Add and stop
+	calls   sync.WaitGroup
+}
+
+// handler is a registered method. One of unary and stream is set.
+type handler struct {
+	impl   any
+	unary  grpc.MethodHandler
+	stream grpc.StreamHandler
+}
+
+// New returns a Server. It starts no goroutine.
+func New(cfg Config) *Server {
+	s := &Server{cfg: cfg, methods: make(map[string]handler)}
+	s.stopped, s.stop = context.WithCancel(context.Background())
+	s.unary = func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		for _, intercept := range slices.Backward(cfg.Unary) {
+			inner := next
+			next = func(ctx context.Context, req any) (any, error) { return intercept(ctx, req, info, inner) }
+		}
+		return next(ctx, req)
+	}
+	return s
+}
+
+// RegisterService implements grpc.ServiceRegistrar. Only the methods that a route calls become reachable.
+func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	for _, m := range desc.Methods {
+		s.methods["/"+desc.ServiceName+"/"+m.MethodName] = handler{impl: impl, unary: m.Handler}
+	}
+	for _, m := range desc.Streams {
+		s.methods["/"+desc.ServiceName+"/"+m.StreamName] = handler{impl: impl, stream: m.Handler}
+	}
+}
+
+// Stop cancels all calls and waits for them. It does not wait for responses to be read. Later requests are rejected.
+func (s *Server) Stop() {
+	s.mu.Lock()
+	s.stop()
+	s.mu.Unlock()
+	s.calls.Wait()
+}
+
+var errStopping = notDone(codes.Unavailable, "the node is stopping: use another node")
+
+// enter adds one to s.calls, unless the server has stopped.
+func (s *Server) enter() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stopped.Err() != nil {
+		return errStopping
+	}
+	s.calls.Add(1)
+	return nil
+}
+
+const (
+	root    = "/v1/"
+	keyRoot = "/v1/kv/"
+	keyPath = keyRoot + "{key}"
+)
+
+// Route is an operation of the API.
+type Route struct {
+	Method, Path string
+	// Params are the names of the query parameters that it accepts.
+	Params []string
+
+	rpc   string // the gRPC method for which the caller is admitted
+	write bool
+	serve func(*exchange) error // returns an error only if it has sent nothing
+}
+
+var (
+	rangeParams = []string{"prefix", "start", "end"}
+	readParams  = []string{"with_expiry", "at_follower", "max_staleness"}
+	scanParams  = slices.Concat(rangeParams, []string{"limit", "reverse", "keys_only", "page"}, readParams)
+	watchParams = slices.Concat(rangeParams, []string{"key", "reset_if_lost"})
+)
+
+var routes = []Route{
+	{http.MethodGet, keyPath, readParams, pb.KVService_Get_FullMethodName, false, (*exchange).get},
+	{http.MethodHead, keyPath, readParams, pb.KVService_Get_FullMethodName, false, (*exchange).get},
+	{http.MethodPut, keyPath, []string{"ttl"}, pb.KVService_Put_FullMethodName, true, (*exchange).put},
+	{http.MethodDelete, keyPath, nil, pb.KVService_Delete_FullMethodName, true, (*exchange).delete},
+	{http.MethodPost, keyPath, []string{"add", "max", "min", "ttl", "touch"}, pb.KVService_Batch_FullMethodName, true, (*exchange).modify},
+	{http.MethodGet, "/v1/kv", scanParams, pb.KVService_Scan_FullMethodName, false, (*exchange).scan},
+	{http.MethodDelete, "/v1/kv", rangeParams, pb.KVService_DeleteRange_FullMethodName, true, (*exchange).deleteRange},
+	{http.MethodPost, "/v1/batch", nil, pb.KVService_Batch_FullMethodName, true, (*exchange).batch},
+	{http.MethodGet, "/v1/watch", slices.Concat(watchParams, []string{"now", "version", "cursor"}),
+		pb.WatchService_Watch_FullMethodName, false, (*exchange).watch},
+	{http.MethodPost, "/v1/watch", watchParams, pb.WatchService_Watch_FullMethodName, false, (*exchange).watch},
+}
+
+// Routes returns all operations of the API.
+func Routes() []Route { return slices.Clone(routes) }
+
+// sentPath returns the path of a request in a form in which an escaped slash is not a slash.
+func sentPath(r *http.Request) string { return cmp.Or(r.URL.RawPath, r.URL.Path) }
+
+// Serves reports whether a request is for the API.
+func Serves(r *http.Request) bool { return strings.HasPrefix(sentPath(r), root) }
+
+// exchange is one request and its response.
+type exchange struct {
+	s       *Server
+	w       http.ResponseWriter
+	control *http.ResponseController
+	r       *http.Request
+	route   *Route
+	ctx     context.Context // that of the call
+	slot    *intake.Slot    // nil until the caller is admitted
+	params  params
+
+	unread  bool   // the request has a body that was not read to its end
+	called  bool   // the call has begun, so a write may have happened
+	release func() // frees the memory that is counted for the response; may be nil
+}
+
+// ServeHTTP implements http.Handler.
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	x := &exchange{s: s, w: w, control: http.NewResponseController(w), r: r, unread: r.ContentLength != 0}
+	defer x.finish()
+	setSafetyHeaders(w.Header())
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	defer context.AfterFunc(s.stopped, cancel)()
+	if err := x.serve(ctx); err != nil {
+		x.fail(err)
+	}
+}
+
+func (x *exchange) serve(ctx context.Context) (err error) {
+	if x.route, err = x.findRoute(); err != nil {
+		return err
+	}
+	if err := x.admit(ctx); err != nil {
+		return err
+	}
+	if x.params, err = parseParams(x.r.URL.RawQuery, x.route.Params); err != nil {
+		return err
+	}
+	if err := x.checkHeaders(); err != nil {
+		return err
+	}
+	return x.route.serve(x)
+}
+
+func (x *exchange) finish() {
+	if x.release != nil {
+		x.release()
+	}
+	if x.slot != nil {
+		x.slot.Release()
+	}
+}
+
+func (x *exchange) findRoute() (*Route, error) {
+	path := sentPath(x.r)
+	if strings.HasPrefix(path, keyRoot) {
+		path = keyPath
+	}
+	var allowed []string
+	for i := range routes {
+		switch route := &routes[i]; {
+		case route.Path != path:
+		case route.Method == x.r.Method:
+			return route, nil
+		default:
+			allowed = append(allowed, route.Method)
+		}
+	}
+	if allowed == nil {
+		return nil, withStatus(http.StatusNotFound,
+			notDone(codes.Unimplemented, "there is no such route: use /v1/kv/KEY, /v1/kv?prefix=PREFIX, /v1/batch or /v1/watch"))
+	}
+	list := strings.Join(allowed, ", ")
+	x.w.Header().Set("Allow", list)
+	return nil, withStatus(http.StatusMethodNotAllowed, notDone(codes.Unimplemented, "%s accepts only the methods %s", path, list))
+}
+
+// forwardedHeaders become the metadata of the call. No other header does, because a caller could then pose as a node.
+var forwardedHeaders = map[string]string{"Authorization": "authorization", "Shardd-Priority": "shardd-priority", "Traceparent": "traceparent"}
+
+var errCrossOrigin = notDone(codes.PermissionDenied,
+	"the request comes from a web page on another site: call the API from your server instead of from the browser")
+
+// admit decides whether the caller gets in, and sets the context of the call. It runs before any of the body is read.
+func (x *exchange) admit(ctx context.Context) error {
+	r, from := x.r, &peer.Peer{}
+	if p, ok := peer.FromContext(ctx); ok {
+		*from = *p
+	} else { // the node has no TLS
+		addr, _ := netip.ParseAddrPort(r.RemoteAddr) // the server has written it
+		from.Addr = net.TCPAddrFromAddrPort(addr)
+	}
+	ctx = peer.NewContext(ctx, from)
+	md := metadata.MD{}
+	for header, key := range forwardedHeaders {
+		if values := r.Header[header]; values != nil {
+			md[key] = values
+		}
+	}
+	ctx = metadata.NewIncomingContext(ctx, md)
+
+	// A browser would add its certificate, or come from the loopback address. Check lets every GET pass, so it is shown a POST.
+	if x.s.origins.Check(&http.Request{Method: http.MethodPost, Host: r.Host, URL: r.URL, Header: r.Header}) != nil {
+		x.s.cfg.Gate.Denied(ctx, x.route.rpc, errCrossOrigin)
+		return errCrossOrigin
+	}
+	ctx, principal, err := x.s.cfg.Gate.Admit(ctx, r, x.route.rpc)
+	if err != nil {
+		return err
+	}
+	if x.slot, err = x.s.cfg.Slot(r.RemoteAddr, principal); err != nil {
+		return notDone(codes.ResourceExhausted, "%v", err)
+	}
+	x.ctx, from.Addr = ctx, x.slot.Addr()
+	return nil
+}
+
+// call makes a unary call. A large response counts against the node's memory until the exchange ends.
+func call[Response proto.Message](x *exchange, method string, req proto.Message) (resp Response, err error) {
+	if err := x.s.enter(); err != nil {
+		return resp, err
+	}
+	defer x.s.calls.Done()
+	x.called = true
+	h := x.s.methods[method]
+	out, err := h.unary(h.impl, x.ctx, func(into any) error {
+		proto.Merge(into.(proto.Message), req)
+		return nil
+	}, x.s.unary)
+	if err != nil {
+		return resp, err
+	}
+	if held, ok := out.(*transport.Held); ok {
+		out, x.release = held.Message, held.Gone
+	}
+	return out.(Response), nil
+}
+
+// callStream makes a call with a stream of responses.
+func (s *Server) callStream(method string, stream grpc.ServerStream) error {
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.calls.Done()
+	h, info := s.methods[method], &grpc.StreamServerInfo{FullMethod: method, IsServerStream: true}
+	next := h.stream
+	for _, intercept := range slices.Backward(s.cfg.Stream) {
+		inner := next
+		next = func(impl any, stream grpc.ServerStream) error { return intercept(impl, stream, info, inner) }
+	}
+	return next(h.impl, stream)
+}
+
+// transferTimeout is how long a client may take to send a body, and to read each piece of a response.
+const transferTimeout = 20 * time.Second
