@@ -3,6 +3,7 @@ package engine
 import (
 	"fmt"
 
+	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
@@ -39,6 +40,15 @@ func (e *Engine) Session(shard base.ShardID, id uint64) (s Session, ok bool, err
 func (e *Engine) Sessions(shard base.ShardID) (out []Session, err error) {
 	return replicas.Sessions(e.db, shard)
 }
+
+// RequestGenerations is the number of generations in which the results of writes with request ids are stored.
+const RequestGenerations = layout.RequestGenerations
+
+// RequestReader reads the results of writes with request ids, which Batch.PutRequest stores.
+type RequestReader = replicas.RequestReader
+
+// NewRequestReader returns a RequestReader, which the caller must close.
+func (e *Engine) NewRequestReader() RequestReader { return replicas.NewRequestReader(e.db) }
 
 // Parts reads a shard's participant records of cross-shard batches, ordered by name.
 func (e *Engine) Parts(shard base.ShardID) (out [][]byte, err error) {

@@ -37,6 +37,7 @@ type (
 // The spans that a Raft snapshot carries, in this order.
 const (
 	SpanSession = chunk.SpanSession // client sessions
+	SpanRequest = chunk.SpanRequest // results of writes with request ids
 	SpanData    = chunk.SpanData    // the shard's range in the data families
 )
 

@@ -28,7 +28,7 @@ type (
 	AppliedState = layout.AppliedState
 	// Stats counts the bytes and operations that a replica has applied.
 	Stats = layout.Stats
-	// Atomic summarizes a shard's client sessions and its participant records of cross-shard batches.
+	// Atomic summarizes a shard's client sessions, request records and participant records.
 	Atomic = layout.Atomic
 	// Freeze records that a shard is frozen so that it can be merged into its left neighbour.
 	Freeze = layout.Freeze

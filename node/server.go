@@ -11,13 +11,13 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/reflection"
 	"google.golang.org/grpc/status"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
+	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -40,7 +40,7 @@ func (n *Node) newServer() {
 	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
 	n.requests.Register(n.server)
 	registerServices(n)
-	reflection.Register(n.server)
+	registerReflection(n.server)
 }
 
 // interceptors returns what every call passes, the outermost first. The HTTP API for data uses them too.
@@ -48,7 +48,7 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 	door := &transport.Doorman{
 		Addr: n.addr, Self: n.identity, Refused: n.metrics.misdirected.WithLabelValues("server").Inc,
 	}
-	return []grpc.UnaryServerInterceptor{n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary},
+	return []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary},
 		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, door.Stream, n.auth.Stream}
 }
 

@@ -108,7 +108,7 @@ func newMember(n *Node) (*member, error) {
 	m.views = newViews(m)
 	m.backups = newBackups(m)
 	m.watches = newWatches(m)
-	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches}
+	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches, Gate: n.gate}
 	m.wireShardOps()
 	m.wireControl()
 	m.restores = newRestores(m)

@@ -24,6 +24,7 @@
 //	hold.go                           write pauses for consistent read snapshots            holds
 //	feeds.go                          rows and changes for watches                          feeds
 //	expiry.go                         removal of expired rows                               sweeper
+//	requests.go                       removal of old request records                        rotator
 //	lease.go, election.go, quiesce.go leader leases, elections, idle groups
 //	liveness.go                       heartbeats between stores                             peerStores
 //	transfer.go, membership.go        leadership transfers, configuration changes
@@ -56,7 +57,8 @@
 // The life-cycle goroutine commits creations, removals and recoveries of replicas (lifecycle.go). It also commits boundary
 // commands, such as splits (boundary.go); apply stops at such an entry until the command is committed. Another goroutine installs
 // Raft snapshots, which takes longer (snapshot.go). Both touch a replica only while its worker has parked it, and both replace
-// the replica object instead of modifying it. Admission control and the sweeper have their own goroutines, which submit writes.
+// the replica object instead of modifying it. Admission control, the sweeper and the rotator have their own goroutines, which
+// submit writes.
 //
 // ReadNow reads on its caller's goroutine, using state that the worker has published: the lease, the commit and applied indexes,
 // and the descriptor. Events about other stores go from the liveness Monitor to the workers through worker.mu.events.

@@ -141,6 +141,9 @@ func (s *Store) refuseTooNew(op *wire.Op) (a wire.Answer, ok bool) {
 	if s.cfg.Gate.Allows(clusterversion.Latest) || s.cfg.Gate.Allows(op.MinVersion()) {
 		return a, true
 	}
+	if op.HasRequestID() { // only a node sends one, and only once it knows that the cluster has the version
+		return s.busy("cluster-version", busySizeMs), false
+	}
 	return answerText(wire.Invalid, fmt.Sprintf("%s at cluster version %s: %v", op.Code, s.cfg.Gate.Active(), wire.ErrUnknown)), false
 }
 

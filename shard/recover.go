@@ -285,7 +285,7 @@ func (l *lifecycle) commitRenewal(in *renewal, applied engine.AppliedState, term
 	b.SetApplied(r.shard, &applied)
 	b.SetHardState(r.shard, raftpb.HardState{Term: term, Commit: max(r.commit.Load(), applied.Index)})
 	if cut {
-		b.DeleteRange(d.End, old.End)
+		b.DropRange(d.End, old.End)
 		r.dataGoing.Store(true) // before it shows: a read that was confirmed earlier must not find the keys gone
 	}
 	err := l.commitBoundary(b, func() {

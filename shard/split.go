@@ -243,7 +243,7 @@ func (c *splitCommand) decide(h *halt, b *engine.Batch) (boundaryOutcome, error)
 				return boundaryOutcome{}, fmt.Errorf("split: %w", err)
 			}
 			dropped = true
-			b.DeleteRange(right.Start, right.End)
+			b.DropRange(right.Start, right.End)
 			s.log.Info("dropping the right-hand side of a split, because its replica was already removed", "replica",
 				base.ReplicaName(right.Shard, self.Replica), "range", right.String())
 		case halfMade:

@@ -143,6 +143,7 @@ func (s *Store) Run(ctx context.Context) error {
 	wg.Go(func() { s.tickLoop(ctx) })
 	wg.Go(func() { s.admissions.run(ctx) })
 	s.sweeper.start(ctx, &wg)
+	wg.Go(func() { (&rotator{replicas: &s.replicas, write: s.Write, clock: s.clock}).run(ctx) })
 	wg.Go(func() { followCompactions(ctx, s) })
 	wg.Wait()
 	s.stop()

@@ -108,6 +108,9 @@ func (o *Op) MinVersion() clusterversion.Version {
 	if o.Flags&(FlagSession|FlagReturnValue) != 0 {
 		v = max(v, v2)
 	}
+	if o.HasRequestID() {
+		v = max(v, v4)
+	}
 	for _, s := range Steps(o.Steps()) {
 		v = max(v, opTable[s.Code].since)
 	}

@@ -61,6 +61,9 @@ func NumberOf(b []byte) int64 {
 
 // CopiesRows reports whether an operation writes stored values again, and so may write far more than its own size.
 func (o *Op) CopiesRows() bool {
+	if o.Flags&FlagReturnValue != 0 && o.Session.IsRequest() { // its record holds the row on which it fails
+		return true
+	}
 	for _, s := range Steps(o.Steps()) {
 		if s.CopiesRow() {
 			return true

@@ -46,6 +46,7 @@ const (
 	OpAppend       OpCode = 27
 	OpPutIfGreater OpCode = 28 // compares bytes
 	OpExpire       OpCode = 29 // the leader removes expired rows: Key is any key of the shard, Value has a Delete step per row
+	OpRotate       OpCode = 30 // the leader removes old request records: Key is any key of the shard, Arg its number of rotations
 )
 
 // opInfo is one row of opTable.
@@ -109,6 +110,7 @@ const (
 const (
 	v1 = clusterversion.V1
 	v2 = clusterversion.V2
+	v4 = clusterversion.V4
 
 	readFlags  = flagsAnyReplica | FlagStamps | FlagExpiry
 	pointFlags = FlagSession | FlagIfVersion
@@ -129,6 +131,7 @@ var opTable = [256]opInfo{
 	OpTransact:    {name: "transact", since: v2, is: write | hasSession | usesClaim, operand: stepList, flags: batchFlags | FlagResent},
 	OpClaim:       {name: "claim", since: v2, is: write | queues | usesClaim, operand: claimValue},
 	OpExpire:      {name: "expire", since: v2, is: write | nodesOnly, operand: stepList},
+	OpRotate:      {name: "rotate", since: v4, is: write | nodesOnly},
 
 	OpPrepare: {name: "prepare", since: v2, is: write | nodesOnly | queues | usesClaim | throttled, operand: partValue,
 		flags: FlagNoWait | FlagReturnValue},

@@ -66,8 +66,9 @@ type Part struct {
 }
 
 const (
-	partLayout    = 1
-	partFixedSize = 67
+	partLayout        = 1
+	partFixedSize     = 67
+	partSessionOffset = 40
 )
 
 // Span returns the span that holds all keys of the part. Its start is the part's anchor.
@@ -109,7 +110,7 @@ func DecodePart(b []byte) (Part, error) {
 	p := Part{
 		State: PartState(b[1]), ID: TxnID(b[2:]), Number: binary.BigEndian.Uint16(b[18:]),
 		Version: binary.BigEndian.Uint64(b[20:]), Patience: time.Duration(binary.BigEndian.Uint32(b[28:])) * time.Millisecond,
-		Coordinator: base.StoreID(binary.BigEndian.Uint64(b[32:])), Session: decodeSession(b[40:]),
+		Coordinator: base.StoreID(binary.BigEndian.Uint64(b[32:])), Session: decodeSession(b[partSessionOffset:]),
 		Client: string(b[partFixedSize : partFixedSize+int(b[66])]),
 	}
 	n := int(binary.BigEndian.Uint16(b[64:]))
@@ -154,7 +155,7 @@ func validatePartOp(o *Op) error {
 	case OpForget:
 		ok = len(o.Value)%len(TxnID{}) == 0
 	case OpSettle:
-		ok = len(o.Value) == 4 && o.HasSession()
+		ok = len(o.Value) == 4 && o.HasSession() || len(o.Value) > 4 && len(o.Value) <= 4+MaxReturnedValue && o.HasRequestID()
 	}
 	if !ok {
 		return fmt.Errorf("%s request has an invalid value (%d bytes) or argument (%d): %w", o.Code, len(o.Value), o.Arg, ErrInvalid)

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// Session names a write, so that all its copies have one effect and one answer (docs/design/atomic.md#sessions).
+// Session names a write, so that all its copies have one effect and one answer (docs/design/atomic.md#sessions). It is
+// either a slot of a client, or a RequestID.
 type Session struct {
 	Slot     uint64 // random; a client uses it for one write at a time
 	Sequence uint64 // rises with each write in the slot
@@ -18,7 +19,7 @@ const SlotsPerRecord = 8
 // SessionSize is the encoded size of a Session, in bytes: u64 slot | u64 sequence | u64 born.
 const SessionSize = 24
 
-func (s Session) valid() bool { return s.Slot != 0 && s.Sequence != 0 && s.Born != 0 }
+func (s Session) valid() bool { return s.Slot != 0 && s.Sequence != 0 && s.Born != 0 || s.IsRequest() }
 
 func (s Session) append(buf []byte) []byte {
 	buf = binary.BigEndian.AppendUint64(buf, s.Slot)

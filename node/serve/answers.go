@@ -56,7 +56,7 @@ func (a *answerBudget) shareLimit() int64 { return a.limit * 3 / 4 }
 
 type principalKey struct{}
 
-// WithPrincipal names the principal whose share of the memory the answer of a call takes.
+// WithPrincipal names the principal of a call. The answer takes its share of the memory, and the request id is its own.
 func WithPrincipal(ctx context.Context, name string) context.Context {
 	return context.WithValue(ctx, principalKey{}, name)
 }

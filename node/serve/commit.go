@@ -70,8 +70,11 @@ func scanTracked(ctx context.Context, r *router.Router, lo, hi []byte, o router.
 }
 
 // readsAgain reports whether a Commit is checked by reading. With a claim it is a batch of conditions: reading again can lose
-// to the removal of other rows of a shard (T9), which no claim keeps out.
-func readsAgain(req *pb.CommitRequest) bool { return len(req.Steps) == 0 && len(req.Claim) == 0 }
+// to the removal of other rows of a shard (T9), which no claim keeps out. With a request id it is a batch too, so that its
+// result is recorded.
+func readsAgain(req *pb.CommitRequest) bool {
+	return len(req.Steps) == 0 && len(req.Claim) == 0 && req.RequestId == ""
+}
 
 // Commit implements KVService.
 func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.CommitResponse, error) {
@@ -88,23 +91,27 @@ func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Comm
 	if err != nil {
 		return nil, err
 	}
+	if err := checkRequestID(m, req.RequestId); err != nil {
+		return nil, err
+	}
+	resp := &pb.CommitResponse{RequestIds: req.RequestId != ""}
 	if readsAgain(req) || len(reads)+len(req.Steps) == 0 {
-		return &pb.CommitResponse{}, confirm(ctx, m.Router, reads, k.s.cfg.FirstKeys)
+		return resp, confirm(ctx, m.Router, reads, k.s.cfg.FirstKeys)
 	}
 	steps, err := appendSteps(reads.Conditions(nil), req.Steps)
 	if err != nil {
 		return nil, err
 	}
-	a, err := m.Router.Do(ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
+	a, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
 	switch {
 	case err != nil:
-		return nil, statusOf(err)
+		return nil, err
 	case a.Code == wire.ConditionFailed:
 		return nil, commitFailed(reads, &a)
-	case len(req.Steps) == 0:
-		return &pb.CommitResponse{}, nil
+	case len(req.Steps) > 0:
+		resp.Version = a.Arg
 	}
-	return &pb.CommitResponse{Version: a.Arg}, nil
+	return resp, nil
 }
 
 // commitFailed tells a read that is no longer true from a check of the caller's, which another run would not mend.

@@ -56,15 +56,15 @@ func userRange(start, end []byte) (lo, hi []byte, err error) {
 	return lo, hi, nil
 }
 
-// do runs one operation.
-func (k *kvService) do(ctx context.Context, op wire.Op) (wire.Answer, error) {
+// do runs one operation. id is the request id of a write, or empty.
+func (k *kvService) do(ctx context.Context, id string, op wire.Op) (wire.Answer, error) {
 	m, err := k.s.cfg.Member()
 	if err != nil {
 		return wire.Answer{}, err
 	}
-	a, err := m.Router.Do(ctx, op)
+	a, err := k.run(ctx, m, id, op)
 	if err != nil {
-		return a, statusOf(err)
+		return a, err
 	}
 	if a.Code == wire.ConditionFailed {
 		if op.Code == wire.OpBatch {
@@ -106,7 +106,7 @@ func (k *kvService) Get(ctx context.Context, req *pb.GetRequest) (*pb.GetRespons
 	if err != nil {
 		return nil, err
 	}
-	a, err := k.do(ctx, op)
+	a, err := k.do(ctx, "", op)
 	if err == nil {
 		err = heldAnswerOf(ctx).resultArrived(ctx)
 	}
@@ -152,7 +152,7 @@ func (k *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutRespons
 	if req.IfVersion != nil {
 		op.Flags, op.Arg = wire.FlagIfVersion, *req.IfVersion
 	}
-	a, err := k.do(ctx, op)
+	a, err := k.do(ctx, req.RequestId, op)
 	if err != nil {
 		return nil, err
 	}
@@ -169,7 +169,7 @@ func (k *kvService) Delete(ctx context.Context, req *pb.DeleteRequest) (*pb.Dele
 	if req.IfVersion != nil {
 		op.Flags, op.Arg = wire.FlagIfVersion, *req.IfVersion
 	}
-	a, err := k.do(ctx, op)
+	a, err := k.do(ctx, req.RequestId, op)
 	if err != nil {
 		return nil, err
 	}
@@ -185,6 +185,15 @@ func (k *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	lo, hi, err := userRange(req.Start, req.End)
 	if err != nil {
 		return nil, err
+	}
+	if req.RequestId != "" {
+		// A repeat may find other shards than the first attempt did. As one batch, the deletion has one result wherever they end.
+		step := wire.Sub{Code: wire.OpDeleteRange, Key: lo, Value: hi}
+		a, err := k.run(ctx, m, req.RequestId, wire.Op{Code: wire.OpBatch, Value: step.Append(nil)})
+		if err != nil {
+			return nil, err
+		}
+		return &pb.DeleteRangeResponse{Shards: uint32(wire.ParticipantsOf(a.Payload))}, nil
 	}
 	shards, err := m.Router.DeleteRange(ctx, lo, hi)
 	if err != nil {
@@ -206,7 +215,7 @@ func (k *kvService) Batch(ctx context.Context, req *pb.BatchRequest) (*pb.BatchR
 	if req.ReturnValue {
 		op.Flags = wire.FlagReturnValue
 	}
-	a, err := k.do(ctx, op)
+	a, err := k.do(ctx, req.RequestId, op)
 	if err != nil {
 		return nil, err
 	}

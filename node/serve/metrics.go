@@ -25,6 +25,7 @@ type metrics struct {
 	latency *latencies
 
 	parallelGets prometheus.Counter
+	repeats      prometheus.Counter
 }
 
 func newMetrics(reg prometheus.Registerer) *metrics {
@@ -38,6 +39,8 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		scans:   f.Gauge("shardd_node_waiting_scans", "Scans that wait for a scan worker."),
 		parallelGets: f.Counter("shardd_node_parallel_gets_total",
 			"Gets that ran in parallel with the other operations of their stream, because many recent gets had to wait for the disk."),
+		repeats: f.Counter("shardd_request_repeats_total",
+			"Writes with a request id that this node answered with the result of an earlier attempt, instead of running them again."),
 		latency: newLatencies(f),
 	}
 }

@@ -1,17 +1,18 @@
 // Package serve handles client requests on a node: the unary KV service, and batched streams of operations, which nodes also use
 // with each other. It limits the total memory of all requests.
 //
-//	stream.go   one batched stream: passes frames of operations to the store, and sends the responses
-//	gets.go     runs a stream's Gets concurrently when they wait for the disk
-//	kv.go       KVService: each call goes through the node's router to the leader
-//	commit.go   transactions in KVService
-//	token.go    the read tokens and claims that callers keep between the calls of a transaction
-//	answers.go  the memory limit for responses to unary reads
-//	local.go    receives the operations of the node's own router
-//	priority.go how callers ask for low priority
-//	share.go    per-client limits on bytes in flight and requests per second
-//	metrics.go  counts operations, and times the stages of sampled operations
-//	spans.go    OpenTelemetry spans of sampled requests
+//	stream.go     one batched stream: passes frames of operations to the store, and sends the responses
+//	gets.go       runs a stream's Gets concurrently when they wait for the disk
+//	kv.go         KVService: each call goes through the node's router to the leader
+//	commit.go     transactions in KVService
+//	requestid.go  request ids, which make the writes of KVService idempotent
+//	token.go      the read tokens and claims that callers keep between the calls of a transaction
+//	answers.go    the memory limit for responses to unary reads
+//	local.go      receives the operations of the node's own router
+//	priority.go   how callers ask for low priority
+//	share.go      per-client limits on bytes in flight and requests per second
+//	metrics.go    counts operations, and times the stages of sampled operations
+//	spans.go      OpenTelemetry spans of sampled requests
 //
 // The package sees the node only through Config and Member, and the cluster only through the router.
 package serve
@@ -29,6 +30,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/internal/wire"
@@ -79,6 +81,7 @@ type Member struct {
 	Store   *shard.Store
 	Router  *router.Router
 	Batches Coordinator
+	Gate    *clusterversion.Gate
 }
 
 // Coordinator runs batches over several shards.

@@ -751,6 +751,9 @@ func check(op *wire.Op, class transport.Class) error {
 		}
 		return nil
 	}
+	if op.HasRequestID() && class != transport.ClassNode { // a client could name the request of another principal
+		return fmt.Errorf("%s: only nodes may send a session without a timestamp: %w", op.Code, wire.ErrInvalid)
+	}
 	if op.Code.IsWrite() == op.Code.IsRead() {
 		return fmt.Errorf("%s is not a standalone operation: %w", op.Code, wire.ErrInvalid)
 	}

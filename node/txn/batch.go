@@ -142,11 +142,15 @@ func (b *batch) finish(t *try) {
 // answer returns what the client is told after the last try.
 func (b *batch) answer(ctx context.Context, t *try) wire.Answer {
 	a := t.answer
-	if t.outcome == conflict && b.op.HasSession() && (b.unsure || b.op.Flags&wire.FlagResent != 0) {
-		// Another copy may be what the condition has failed on, or may yet succeed (A5).
+	if t.outcome == conflict && b.op.HasSession() && (b.unsure || b.op.Flags&wire.FlagResent != 0 || b.op.HasRequestID()) {
+		// Another copy may be what the condition has failed on, or may yet succeed (A5). With a request id, any node may have one.
 		b.release(ctx, t)
+		failure := a.Payload
+		if !b.op.HasRequestID() { // a session slot has no room for the row's value
+			failure = failure[:4]
+		}
 		settled, err := b.c.cfg.Router.Do(ctx, wire.Op{
-			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: t.pieces[0].Span.Start, Arg: a.Arg, Value: a.Payload[:4],
+			Code: wire.OpSettle, Flags: wire.FlagSession, Session: b.op.Session, Key: t.pieces[0].Span.Start, Arg: a.Arg, Value: failure,
 		})
 		if err != nil || settled.Code == wire.Expired {
 			return textAnswer(wire.Ambiguous,
@@ -211,6 +215,9 @@ func (b *batch) try(ctx context.Context) *try {
 	}
 	if t.outcome == committed {
 		t.answer = wire.Answer{Code: wire.OK, Arg: t.version}
+		if b.op.HasRequestID() {
+			t.answer.Payload = wire.Participants(len(t.pieces))
+		}
 	}
 	b.c.metrics.tries.WithLabelValues(t.outcome.String()).Inc()
 	return t

@@ -61,6 +61,7 @@ func (m *Machine) Apply(b *engine.Batch, ents []raftpb.Entry, sink Sink) error {
 	}
 	r.emitParts(b)
 	r.emitSessions(b)
+	r.requests.emit(b, m.desc)
 	if err := r.emitExpiries(b); err != nil {
 		return m.fault(err)
 	}
@@ -93,9 +94,10 @@ type run struct {
 
 	sessions     []loadedSession // that the call has looked at
 	sessionIndex map[uint64]int  // into sessions
-	before       *Parts          // as they were before the call, if it has changed them
-	lookups      engine.Lookups  // in use while many
-	many         bool            // expireKeysOf is reading rows
+	requests     requests
+	before       *Parts         // as they were before the call, if it has changed them
+	lookups      engine.Lookups // in use while many
+	many         bool           // expireKeysOf is reading rows
 }
 
 // write is one change to a row or range. Its key and value point into the entry, or to immutable memory.
@@ -221,6 +223,9 @@ func (r *run) operation(op *wire.Op) error {
 		err := r.expireKeysOf(op.Value)
 		r.ok(op)
 		return err
+	case wire.OpRotate:
+		r.rotate(op)
+		return nil
 	case wire.OpClaim:
 		r.ok(op) // its owner now reads behind every write that was under way
 		return nil
@@ -288,32 +293,6 @@ func (r *run) answer(op *wire.Op, a wire.Answer) {
 	}
 	a.Req, a.Version = op.Req, r.m.desc.Epoch.Version
 	r.sink(r.ent, r.op, op.Req, a)
-}
-
-func (r *run) ok(op *wire.Op) { r.decided(op, result{code: wire.OK, version: r.m.state.Stamp}) }
-
-// failed is decided for a write of which a step has failed on the row cur.
-func (r *run) failed(op *wire.Op, f wire.Failure, cur current) {
-	if op.HasSession() {
-		r.record(op.Session, result{code: wire.ConditionFailed, detail: uint64(f.Cause)<<32 | uint64(f.Step), version: cur.version})
-	}
-	if r.sink == nil {
-		return
-	}
-	if op.Flags&wire.FlagReturnValue != 0 && len(cur.value) > 0 && len(cur.value) <= wire.MaxReturnedValue {
-		f.Value = cur.value
-	}
-	r.answer(op, wire.Answer{Code: wire.ConditionFailed, Arg: cur.version, Payload: f.Encode()})
-}
-
-// decided answers a write with its result, and records that for its copies.
-func (r *run) decided(op *wire.Op, res result) {
-	if op.HasSession() {
-		r.record(op.Session, res)
-	}
-	if r.sink != nil {
-		r.answer(op, res.answer())
-	}
 }
 
 // invalid takes the reason as a func so that a replica where nobody waits does not format it.
@@ -557,7 +536,7 @@ var runs = sync.Pool{New: func() any { return new(run) }}
 
 func getRun(m *Machine, sink Sink) *run {
 	r := runs.Get().(*run)
-	r.m, r.sink = m, sink
+	r.m, r.sink, r.requests.stored = m, sink, m.engine.NewRequestReader()
 	return r
 }
 
@@ -569,6 +548,7 @@ func putRun(r *run) {
 		r.sessions, r.sessionIndex = nil, nil
 	}
 	clear(r.sessionIndex)
+	r.requests.reset()
 	r.seen.reset(maxKeptWrites)
 	r.own.reset(maxKeptSteps)
 	clear(r.writes)

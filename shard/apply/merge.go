@@ -91,6 +91,8 @@ func MergeStates(
 		SessionFloor: max(left.Atomic.SessionFloor, right.Atomic.SessionFloor),
 		SealFloor:    max(left.Atomic.SealFloor, right.Atomic.SealFloor),
 		Sessions:     min(left.Atomic.Sessions+right.Atomic.Sessions, 1<<30),
+		Rotations:    left.Atomic.Rotations,
+		Generations:  left.Atomic.Generations | right.Atomic.Generations,
 	}
 	next.MergesForgotten = max(left.MergesForgotten, right.MergesForgotten)
 	next.EndSince = EndSince(c.Right, right)

@@ -416,7 +416,9 @@ func (r *run) commit(p *Part, version uint64) error {
 		r.changeParts().remove(p.name)
 		return nil
 	}
-	if p.Session.Slot != 0 {
+	if p.Session.IsRequest() {
+		r.recordRequest(p.Span().Start, p.Session, wire.Answer{Code: wire.OK, Arg: version, Payload: wire.Participants(len(p.Spans))})
+	} else if p.Session.Slot != 0 {
 		if _, err := r.loadSlot(p.Session.Slot); err != nil {
 			return err
 		}

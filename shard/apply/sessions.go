@@ -126,6 +126,9 @@ func (r *run) addSession(id uint64, rec *sessionRecord) {
 
 // refuseCopy answers a write that has happened before, or may have.
 func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) {
+	if s.IsRequest() {
+		return r.refuseRepeat(op, s)
+	}
 	st := &r.m.state
 	if st.Atomic.Sessions >= maxSessions || st.Stamp > st.Atomic.SessionFloor+2*sessionAge {
 		if err := r.expireSessions(); err != nil {
@@ -153,6 +156,44 @@ func (r *run) refuseCopy(op *wire.Op, s wire.Session) (refused bool, err error) 
 		r.answer(op, Locked(head)) // an earlier copy is not decided yet (A4)
 	}
 	return true, nil
+}
+
+// ok is decided for a write that has succeeded at the shard's stamp.
+func (r *run) ok(op *wire.Op) { r.decided(op, result{code: wire.OK, version: r.m.state.Stamp}) }
+
+// failed is decided for a write of which a step has failed on the row cur.
+func (r *run) failed(op *wire.Op, f wire.Failure, cur current) {
+	if op.Flags&wire.FlagReturnValue != 0 && len(cur.value) > 0 && len(cur.value) <= wire.MaxReturnedValue {
+		f.Value = cur.value
+	}
+	answer := func() wire.Answer {
+		return wire.Answer{Code: wire.ConditionFailed, Arg: cur.version, Payload: f.Encode()}
+	}
+	switch {
+	case !op.HasSession():
+	case op.Session.IsRequest():
+		r.recordRequest(op.Key, op.Session, answer())
+		r.copied += len(f.Value)
+	default:
+		r.record(op.Session, result{code: wire.ConditionFailed, detail: uint64(f.Cause)<<32 | uint64(f.Step), version: cur.version})
+	}
+	if r.sink != nil {
+		r.answer(op, answer())
+	}
+}
+
+// decided answers a write with its result, and records that for its copies.
+func (r *run) decided(op *wire.Op, res result) {
+	switch {
+	case !op.HasSession():
+	case op.Session.IsRequest():
+		r.recordRequest(op.Key, op.Session, res.answer())
+	default:
+		r.record(op.Session, res)
+	}
+	if r.sink != nil {
+		r.answer(op, res.answer())
+	}
 }
 
 // record keeps the result of a write, unless its slot has gone on. The slot was loaded in this call.

@@ -154,7 +154,7 @@ func (b *Batch) moveSessions(from, into base.ShardID) error {
 type Removal struct {
 	Shard base.ShardID
 	Mark  layout.ReplicaMark // ReplicaID 0
-	Desc  *base.Descriptor   // the rows in its range are deleted; nil for an uninitialised replica
+	Desc  *base.Descriptor   // the rows and request records in its range are deleted; nil for an uninitialised replica
 }
 
 // CheckRemoval verifies that r can be carried out.
@@ -182,6 +182,7 @@ func (b *Batch) RemoveReplica(r Removal) {
 	b.w.ClearLocal(r.Shard)
 	if r.Desc != nil {
 		b.w.DeleteRange(r.Desc.Start, r.Desc.End)
+		b.w.ClearRequests(r.Desc.Start, r.Desc.End)
 	}
 	b.SetMark(r.Shard, r.Mark)
 }

@@ -20,11 +20,13 @@ import (
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // The spans that a Raft snapshot carries, in this order. The numbers are part of the format of chunk headers.
 const (
 	SpanSession = layout.SpanSession // client sessions, under their keys in the local space
+	SpanRequest = layout.SpanRequest // request records, likewise; there are none before clusterversion.V4
 	SpanData    = layout.DataStart   // the shard's range in the data families
 )
 
@@ -32,7 +34,7 @@ const (
 // those of the source.
 type Chunk struct {
 	Seq         uint32
-	Span        byte   // SpanSession or SpanData
+	Span        byte   // SpanSession, SpanRequest or SpanData
 	First, Last []byte // keys of the first and last row
 	Rows        uint32 // at least 1
 	RawBytes    uint64 // of keys and stored values
@@ -90,10 +92,14 @@ func DecodeHeader(b []byte) (*Chunk, error) {
 
 // Check fails with ErrCorrupt if the header of c has values that no sender writes.
 func Check(c *Chunk) error {
+	maxKeyLen := maxChunkKey
+	if c.Span == SpanRequest {
+		maxKeyLen = layout.MaxRequestKeyLen
+	}
 	switch {
-	case c.Span != SpanSession && c.Span != SpanData:
+	case c.Span != SpanSession && c.Span != SpanRequest && c.Span != SpanData:
 		return fmt.Errorf("unknown span %#x: %w", c.Span, storeerr.ErrCorrupt)
-	case len(c.First) == 0 || len(c.First) > maxChunkKey || len(c.Last) > maxChunkKey ||
+	case len(c.First) == 0 || len(c.First) > maxKeyLen || len(c.Last) > maxKeyLen ||
 		bytes.Compare(c.First, c.Last) > 0:
 		return fmt.Errorf("invalid length or order of the bounds (%d and %d bytes): %w", len(c.First), len(c.Last), storeerr.ErrCorrupt)
 	case c.Rows == 0 || c.Size == 0 || c.Size > maxChunkSize || c.RawBytes < uint64(c.Rows):
@@ -134,15 +140,18 @@ func (b *Builder) buffer(size int) *sst.Buffer {
 }
 
 // Build returns the chunk that starts at the key from, and the key at which the next chunk starts, or nil after the last chunk.
-// Both results are nil if src has no rows at or after from. Sessions come before data, and no chunk has rows of both.
+// Both results are nil if src has no rows at or after from. Records come before data, and a chunk stays within one span.
 func (b *Builder) Build(src Source, seq uint32, from []byte, targetBytes int) (c *Chunk, next []byte, err error) {
 	d := src.Desc
-	lo, hi := layout.ShardSpan(layout.SpanSession, d.Shard)
-	c, next, err = b.build(src, SpanSession, maxKey(lo, from), hi, targetBytes)
-	if err == nil && c == nil {
-		c, next, err = b.build(src, SpanData, maxKey(d.Start, from), d.End, targetBytes)
-	} else if err == nil && next == nil {
-		next, err = firstKey(src)
+	for _, span := range append(layout.RecordSpans(d), wire.Span{Start: d.Start, End: d.End}) {
+		if c == nil {
+			c, next, err = b.build(src, kindOf(span), maxKey(span.Start, from), span.End, targetBytes)
+		} else {
+			next, err = firstKey(src, span)
+		}
+		if err != nil || next != nil {
+			break
+		}
 	}
 	if err != nil {
 		return nil, nil, fmt.Errorf("chunk %d of %s: %w", seq, d.Shard, err)
@@ -157,9 +166,17 @@ func (b *Builder) Build(src Source, seq uint32, from []byte, targetBytes int) (c
 
 func maxKey(a, b []byte) []byte { return slices.MaxFunc([][]byte{a, b}, bytes.Compare) }
 
-// firstKey returns a copy of the first key of the data, or nil if there is none.
-func firstKey(src Source) ([]byte, error) {
-	it, err := src.NewIter(src.Desc.Start, src.Desc.End)
+// kindOf returns the Span of the chunks with the keys of span.
+func kindOf(span wire.Span) byte {
+	if span.Start[0] == layout.SpaceLocal {
+		return span.Start[1]
+	}
+	return SpanData
+}
+
+// firstKey returns a copy of the first key of a span, or nil if there is none.
+func firstKey(src Source, span wire.Span) ([]byte, error) {
+	it, err := src.NewIter(span.Start, span.End)
 	if err != nil {
 		return nil, err
 	}

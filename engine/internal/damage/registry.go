@@ -416,7 +416,7 @@ func LocalShards(lo, hi []byte) (first, last base.ShardID, ok bool) {
 	if bytes.Compare(lo, hi) >= 0 {
 		return 0, 0, false
 	}
-	if len(hi) <= 2 || lo[1] != hi[1] {
+	if len(hi) <= 2 || lo[1] != hi[1] || lo[1] == layout.SpanRequest { // request records carry no shard id
 		return 0, math.MaxUint64, true
 	}
 	at := func(k []byte) uint64 {

@@ -18,6 +18,7 @@
 //	0x01 'c' shard session       client session
 //	0x01 'c' shard 0 name        participant record of a cross-shard batch
 //	0x01 'e' expiry key          expiry index
+//	0x01 'i' generation key id   result of a write with a request id; a shard owns those of its range
 //	0x01 'r' shard 'h'           HardState
 //	0x01 'r' shard 'l' index     Raft log entry, unless it is recent and only in the write-ahead log
 //	0x01 'r' shard 't'           TruncatedState

@@ -19,6 +19,7 @@ const (
 	SpanSession byte = 'c'
 	SpanDesc    byte = 'd'
 	SpanExpiry  byte = 'e'
+	SpanRequest byte = 'i'
 	SpanMark    byte = 'm'
 	SpanRaft    byte = 'r'
 	SpanStore   byte = 's'

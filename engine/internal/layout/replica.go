@@ -59,12 +59,14 @@ type AppliedState struct {
 	Atomic   Atomic
 }
 
-// Atomic summarizes a shard's client sessions and its participant records of cross-shard batches (docs/design/atomic.md).
+// Atomic summarizes a shard's client sessions, request records and participant records (docs/design/atomic.md).
 type Atomic struct {
 	SessionFloor uint64 // sessions born at or below this timestamp are rejected; their records may be gone
 	SealFloor    uint64 // participants born at or below this timestamp are never prepared
 	Sessions     uint32 // at least the number of session records
 	Parts        uint32 // number of participant records
+	Rotations    uint32 // how often the generations of request records were rotated; its parity is the current generation
+	Generations  uint8  // a bit for each generation that may have request records
 }
 
 // MaxMerges is how many decided merges an AppliedState remembers.

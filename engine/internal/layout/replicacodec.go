@@ -18,11 +18,12 @@ import (
 //	TruncatedState  u8 version 2 | u64 index | u64 term | conf      (version 1 had no conf)
 //	AppliedState    u8 version 2 | u64 index | u64 term | u64 stamp | u64 put bytes | u64 put ops | u64 delete ops
 //	                u8 parts | freeze iff parts & 1 | merges iff parts & 2 | u64 end since iff parts & 4
-//	                atomic iff parts & 8 | conf
+//	                atomic iff parts & 8 | requests iff parts & 16 | conf
 //	                (version 1 had no parts, and no byte for them)
 //	freeze          u64 merge | u64 into | u64 into conf | u64 into version | u64 index
 //	merges          u64 forgotten | u8 count | count x { u64 merge | u64 shard | u64 version | u8 committed }
 //	atomic          u64 session floor | u64 seal floor | u32 sessions | u32 parts
+//	requests        u32 rotations | u8 generations
 //	conf            u8 auto leave | u8 voters | u8 learners | u8 outgoing voters | u8 next learners | u64 ids ...
 //	log entry       u8 version | u8 type | u64 term | data            (the index is in the key)
 //	value           u8 version | u8 flags | u64 stamp | u64 expiry iff flags & 0x80 | user bytes
@@ -40,6 +41,7 @@ const (
 	appliedFixedLen = 1 + 6*8
 	freezeLen       = 5 * 8
 	atomicLen       = 3 * 8
+	requestsLen     = 4 + 1
 	mergesFixedLen  = 8 + 1
 	mergeLen        = 3*8 + 1
 	EntryHeaderLen  = 1 + 1 + 8
@@ -52,6 +54,8 @@ const (
 	partMerges byte = 2
 	partEnd    byte = 4 // written from clusterversion.V2 on
 	partAtomic byte = 8 // the same
+
+	partRequests byte = 16 // written from clusterversion.V4 on
 )
 
 // Check verifies that b has layout version 1 and want bytes. If exact is false, b may be longer.
@@ -214,11 +218,20 @@ func AppliedLen(a *AppliedState) int {
 	if a.EndSince > 0 {
 		n += 8
 	}
-	if a.Atomic != (Atomic{}) {
+	if hasAtomic(&a.Atomic) {
 		n += atomicLen
+	}
+	if hasRequests(&a.Atomic) {
+		n += requestsLen
 	}
 	return n
 }
+
+func hasAtomic(t *Atomic) bool {
+	return t.SessionFloor|t.SealFloor != 0 || t.Sessions|t.Parts != 0
+}
+
+func hasRequests(t *Atomic) bool { return t.Rotations != 0 || t.Generations != 0 }
 
 func hasMerges(a *AppliedState) bool { return len(a.Merges) > 0 || a.MergesForgotten > 0 }
 
@@ -266,9 +279,15 @@ func PutApplied(dst []byte, a *AppliedState) {
 		*parts |= partEnd
 		put(a.EndSince)
 	}
-	if t := a.Atomic; t != (Atomic{}) {
+	if t := &a.Atomic; hasAtomic(t) {
 		*parts |= partAtomic
 		put(t.SessionFloor, t.SealFloor, uint64(t.Sessions)<<32|uint64(t.Parts))
+	}
+	if t := &a.Atomic; hasRequests(t) {
+		*parts |= partRequests
+		binary.BigEndian.PutUint32(dst[at:], t.Rotations)
+		dst[at+4] = t.Generations
+		at += requestsLen
 	}
 	putConf(dst[at:], &a.Conf)
 }
@@ -305,7 +324,7 @@ func DecodeApplied(b []byte) (AppliedState, error) {
 func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error) {
 	fail := func(why string) ([]byte, error) { return nil, fmt.Errorf("%s: %s: %w", what, why, storeerr.ErrCorrupt) }
 	parts, b := b[0], b[1:]
-	if parts&^(partFreeze|partMerges|partEnd|partAtomic) != 0 {
+	if parts&^(partFreeze|partMerges|partEnd|partAtomic|partRequests) != 0 {
 		return nil, fmt.Errorf("%s: unknown parts %#x: %w", what, parts, base.ErrNewer)
 	}
 	if parts&partFreeze != 0 {
@@ -329,15 +348,24 @@ func decodeParts(what string, a *AppliedState, b []byte) (rest []byte, err error
 		}
 		a.EndSince, b = U64At(b, 0), b[8:]
 	}
-	if parts&partAtomic == 0 {
+	if parts&partAtomic != 0 {
+		if len(b) < atomicLen || U64At(b, 0)|U64At(b, 8)|U64At(b, 16) == 0 {
+			return fail("the counts of sessions and participants are truncated or zero")
+		}
+		counts := U64At(b, 16)
+		a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Parts: uint32(counts)}
+		b = b[atomicLen:]
+	}
+	if parts&partRequests == 0 {
 		return b, nil
 	}
-	if len(b) < atomicLen || U64At(b, 0)|U64At(b, 8)|U64At(b, 16) == 0 {
-		return fail("the counts of sessions and participants are truncated or zero")
+	if len(b) >= requestsLen {
+		a.Atomic.Rotations, a.Atomic.Generations = binary.BigEndian.Uint32(b), b[4]
 	}
-	counts := U64At(b, 16)
-	a.Atomic = Atomic{SessionFloor: U64At(b, 0), SealFloor: U64At(b, 8), Sessions: uint32(counts >> 32), Parts: uint32(counts)}
-	return b[atomicLen:], nil
+	if !hasRequests(&a.Atomic) || a.Atomic.Generations >= 1<<RequestGenerations {
+		return fail("the generations of request records are truncated, zero or unknown")
+	}
+	return b[requestsLen:], nil
 }
 
 func decodeMerges(a *AppliedState, b []byte) (rest []byte, err error) {

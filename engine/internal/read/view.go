@@ -89,6 +89,11 @@ func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 		}
 		if bytes.Equal(v.desc.Start, d.Start) && bytes.Equal(v.desc.End, d.End) {
 			v.approx = lsm.ApproxBytes(s.r.db, d.Start, d.End)
+			if v.applied.Atomic.Generations != 0 {
+				for _, span := range layout.RequestSpans(d.Start, d.End) {
+					v.approx += lsm.ApproxBytes(s.r.db, span.Start, span.End)
+				}
+			}
 			return v, nil
 		}
 		if err := v.Close(); err != nil {
@@ -100,10 +105,13 @@ func (s *Views) OpenView(shard base.ShardID) (*View, error) {
 
 // open opens a view over the range of d and reads descriptor and applied state in it.
 func (s *Views) open(d *base.Descriptor) (*View, error) {
-	spans := make([]pebble.KeyRange, 0, 4)
+	spans := make([]pebble.KeyRange, 0, 6)
 	for _, span := range [...]byte{layout.SpanApplied, layout.SpanSession, layout.SpanDesc} { // ascending
 		lo, hi := layout.ShardSpan(span, d.Shard)
 		spans = append(spans, pebble.KeyRange{Start: lo, End: hi})
+	}
+	for _, span := range layout.RequestSpans(d.Start, d.End) {
+		spans = append(spans, pebble.KeyRange(span))
 	}
 	v := &View{views: s, shard: d.Shard, data: []pebble.KeyRange{{Start: d.Start, End: d.End}}}
 	if err := s.pin(v, spans); err != nil {
@@ -172,8 +180,8 @@ func (v *View) Desc() *base.Descriptor { return v.desc }
 // change its lists.
 func (v *View) Applied() layout.AppliedState { return v.applied }
 
-// ApproxBytes returns what the shard's data took on disk when the view was opened; what has not been flushed is not
-// counted.
+// ApproxBytes returns what the shard's data and request records took on disk when the view was opened; what has not been
+// flushed is not counted.
 func (v *View) ApproxBytes() uint64 { return v.approx }
 
 // NewIter opens an iterator over the routing keys of [lo, hi), which must lie in the shard's range, placed at its first
@@ -192,9 +200,19 @@ func (v *View) NewIter(lo, hi []byte) (*Iter, error) {
 	return i, nil
 }
 
-// Records calls f for the stored bytes of every session and participant record of the shard, in key order. f must not keep them.
+// Records calls f for the stored bytes of every session, participant and request record of the shard, in key order. f must not
+// keep them.
 func (v *View) Records(f func(key, value []byte)) error {
-	it, err := v.iter(layout.ShardSpan(layout.SpanSession, v.shard))
+	for _, span := range layout.RecordSpans(v.desc) {
+		if err := v.records(span.Start, span.End, f); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (v *View) records(lo, hi []byte, f func(key, value []byte)) error {
+	it, err := v.iter(lo, hi)
 	if err != nil {
 		return fmt.Errorf("records in a view of %s: %w", v.shard, err)
 	}
@@ -281,8 +299,8 @@ func rangesOverlap(a, b pebble.KeyRange) bool {
 
 // Chunk builds the chunk that starts at the key from, which is nil for the first chunk. The chunk has at least one row, and ends
 // with the row that takes it to targetBytes of keys and values. next is the key at which the next chunk starts, or nil after the
-// last chunk. Both results are nil if there is no row at or after from, so an empty shard has no chunks. Sessions come before data,
-// and no chunk has rows of both. Chunk fails with ErrCorrupt if the source cannot be read.
+// last chunk. Both results are nil if there is no row at or after from, so an empty shard has no chunks. Records come before data,
+// and a chunk stays within one span. Chunk fails with ErrCorrupt if the source cannot be read.
 func (v *View) Chunk(seq uint32, from []byte, targetBytes int) (c *chunk.Chunk, next []byte, err error) {
 	return v.views.chunks.Build(chunk.Source{Desc: v.desc, ApproxBytes: v.approx, NewIter: v.iter}, seq, from, targetBytes)
 }

@@ -147,7 +147,8 @@ func (s *salvager) local() (lost int, err error) {
 	}
 	var gaps []gap
 	for _, span := range [...]byte{
-		layout.SpanApplied, layout.SpanSession, layout.SpanDesc, layout.SpanExpiry, layout.SpanMark, layout.SpanRaft, layout.SpanStore,
+		layout.SpanApplied, layout.SpanSession, layout.SpanDesc, layout.SpanExpiry, layout.SpanRequest, layout.SpanMark, layout.SpanRaft,
+		layout.SpanStore,
 	} {
 		gaps = append(gaps, s.findGaps(span)...)
 	}
@@ -169,9 +170,8 @@ func (s *salvager) local() (lost int, err error) {
 		if g.span == layout.SpanExpiry {
 			continue // RepairExpiries rebuilds the index
 		}
-		first, end := g.shards()
 		for _, shard := range s.shards {
-			if s.live[shard] && shard >= first && uint64(shard) < end && damaged[shard] == "" {
+			if s.live[shard] && damaged[shard] == "" && s.mayHaveLost(shard, g) {
 				damaged[shard] = g.err.Error()
 			}
 		}
@@ -185,6 +185,28 @@ func (s *salvager) local() (lost int, err error) {
 	}
 	s.Lost.Add(float64(len(damaged)))
 	return len(damaged), nil
+}
+
+// mayHaveLost reports whether records of a replica may be in a gap.
+func (s *salvager) mayHaveLost(shard base.ShardID, g *gap) bool {
+	if g.span != layout.SpanRequest {
+		first, end := g.shards()
+		return shard >= first && uint64(shard) < end
+	}
+	// Request records are stored by key range. If the replica's range cannot be read, it is in a gap of its own.
+	desc, _, _ := layout.GetRecord(s.DB, layout.ShardKey(layout.SpanDesc, shard))
+	applied, _, _ := layout.GetRecord(s.DB, layout.ShardKey(layout.SpanApplied, shard))
+	d, descErr := layout.DecodeDescriptor(shard, desc)
+	st, appliedErr := layout.DecodeApplied(applied)
+	if descErr != nil || appliedErr != nil {
+		return false
+	}
+	for generation, span := range layout.RequestSpans(d.Start, d.End) {
+		if _, meets := span.Within(g.after, g.to); meets && st.Atomic.Generations&(1<<generation) != 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // shards returns the shards in [first, end) whose records may be in the gap.
@@ -213,7 +235,13 @@ func (s *salvager) findGaps(span byte) (gaps []gap) {
 			g.after = from // the seek succeeded, but the first record cannot be read
 		}
 		from = nil
-		if span != layout.SpanStore && span != layout.SpanMark && span != layout.SpanExpiry {
+		if span == layout.SpanRequest {
+			// As with data, the gap ends where a backward scan meets damage, if a forward scan from there succeeds.
+			to := readableFrom(s.DB, lo, hi)
+			if _, err := readTo(s.DB, to, hi); err == nil && bytes.Compare(g.after, to) < 0 {
+				g.to = to
+			}
+		} else if span != layout.SpanStore && span != layout.SpanMark && span != layout.SpanExpiry {
 			first, _ := g.shards()
 			at, _ := slices.BinarySearch(s.shards, first+1)
 			rest := s.shards[at:]

@@ -11,7 +11,6 @@ import (
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
 	"github.com/shardd/shardd/engine/internal/batch"
-	"github.com/shardd/shardd/engine/internal/chunk"
 	"github.com/shardd/shardd/engine/internal/ingest"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lsm"
@@ -152,7 +151,11 @@ func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, stale wire
 	if old.Hard.Term == st.Hard.Term && old.Hard.Vote == st.Hard.Vote && old.Hard.Commit <= st.Hard.Commit {
 		st.Hard = old.Hard // a commit index below the applied index counts as the applied index (rule R3)
 	}
-	for _, t := range in.smallTables(st, old, stale) {
+	tables := in.smallTables(st, old, stale)
+	for _, r := range rc.requestSpans(s, stale) {
+		tables, extent.Spans = append(tables, smallTable{lo: r.rest, hi: r.End}), append(extent.Spans, r.Span)
+	}
+	for _, t := range tables {
 		extent.Spans = append(extent.Spans, t.span())
 		table, err := sst.Build(rc.Gate.Active(), 0, t.write)
 		if err != nil {
@@ -173,6 +176,20 @@ func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, stale wire
 	}
 	extent.Spans = append(extent.Spans, wire.Span{Start: sessions, End: sessionsEnd}, wire.Span(data))
 	return rc.Ingester.IngestWithin(files, data, &extent)
+}
+
+// requestSpans returns the spans of request records that an ingestion changes: those with staged records, and those in which the
+// old replicas have records.
+func (rc *Receiver) requestSpans(s *Staging, stale wire.Spans) []recordSpan {
+	spans := slices.Clone(s.records[1:])
+	for _, data := range stale {
+		for _, span := range layout.RequestSpans(data.Start, data.End) {
+			spans = append(spans, recordSpan{span, span.Start})
+		}
+	}
+	return slices.DeleteFunc(spans, func(r recordSpan) bool {
+		return bytes.Equal(r.rest, r.Start) && !batch.MayHaveKeys(rc.DB, r.Span)
+	})
 }
 
 // smallTable is the content of a table that Install ingests together with the chunks.
@@ -229,9 +246,9 @@ func (in *Install) smallTables(st, old *layout.ReplicaState, stale wire.Spans) [
 	if st.Hard == old.Hard && st.Hard.Term > 0 {
 		raft.lo, raft.records = lsm.KeyAfter(raft.records[0].Key), raft.records[1:]
 	}
-	_, sessionsEnd := layout.ShardSpan(layout.SpanSession, st.Shard)
+	sessions := in.Staging.records[0]
 	tables := []smallTable{
-		record(layout.SpanApplied, st.Shard, applied), deletion(in.Staging.session, sessionsEnd),
+		record(layout.SpanApplied, st.Shard, applied), deletion(sessions.rest, sessions.End),
 		record(layout.SpanDesc, st.Shard, st.Desc.Append(nil)), raft,
 	}
 	if st.Mark != old.Mark {
@@ -275,16 +292,12 @@ func (rc *Receiver) commit(in *Install, st *layout.ReplicaState, stale wire.Span
 		w.ClearLocal(r.Shard)
 		b.SetMark(r.Shard, r.Mark)
 	}
-	w.DeleteRange(st.Desc.Start, st.Desc.End)
-	for _, span := range stale {
+	for _, span := range append(wire.Spans{{Start: st.Desc.Start, End: st.Desc.End}}, stale...) {
 		w.DeleteRange(span.Start, span.End)
+		w.ClearRequests(span.Start, span.End)
 	}
 	for _, c := range in.Staging.rows {
-		lo, hi := st.Desc.Start, st.Desc.End
-		if c.span == chunk.SpanSession {
-			lo, hi = layout.ShardSpan(layout.SpanSession, st.Shard)
-		}
-		_, err := sst.Walk(c.sst, lo, hi, func(key, value []byte) error {
+		_, err := sst.Walk(c.sst, c.span.Start, c.span.End, func(key, value []byte) error {
 			k, v := w.Set(len(key), len(value))
 			copy(k, key)
 			copy(v, value)

@@ -32,6 +32,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/tracker"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // ChunkError says why a chunk was rejected. Nothing of the chunk has been kept, so it can be sent again.
@@ -80,9 +81,9 @@ type Staging struct {
 	meta *layout.SnapshotMeta
 	dir  string
 
-	files    []string // the staged tables, in key order
-	session  []byte   // the key up to which the staged tables replace the session span
-	local    int      // numbers the small tables of Install
+	files    []string     // the staged tables, in key order
+	records  []recordSpan // as layout.RecordSpans has them
+	local    int          // numbers the small tables of Install
 	reserved uint64
 	removed  bool
 	raw      uint64          // bytes of all rows
@@ -99,10 +100,26 @@ type Staging struct {
 	}
 }
 
+// recordSpan is a span of the local space that the snapshot replaces.
+type recordSpan struct {
+	wire.Span
+	rest []byte // the key up to which the staged tables replace the span
+}
+
 // keptChunk is a chunk of a small snapshot, with the table as it was received.
 type keptChunk struct {
-	span byte
+	span wire.Span // that holds its keys
 	sst  []byte
+}
+
+// recordsOf returns the span of records that a chunk belongs to, or nil if there is none.
+func (s *Staging) recordsOf(c *chunk.Chunk) *recordSpan {
+	for i := range s.records {
+		if r := &s.records[i]; r.Start[1] == c.Span && r.Contains(c.First) {
+			return r
+		}
+	}
+	return nil
 }
 
 // NewStaging creates the directory for a snapshot and reserves its announced size. id tells the attempts to send it apart.
@@ -112,7 +129,9 @@ func (rc *Receiver) NewStaging(m *layout.SnapshotMeta, id [16]byte) (*Staging, e
 	}
 	s := &Staging{rc: rc, meta: m, reserved: m.ApproxBytes, expiring: make(map[uint32]bool)}
 	s.dir = rc.Dir.PathJoin(rc.Dir.Path, ingest.StagingDir, fmt.Sprintf("%d-%d-%x", m.Shard, m.To, id))
-	s.session, _ = layout.ShardSpan(layout.SpanSession, m.Shard)
+	for _, span := range layout.RecordSpans(m.Desc) {
+		s.records = append(s.records, recordSpan{span, span.Start})
+	}
 	if err := rc.begin(s, id); err != nil {
 		return nil, fmt.Errorf("stage %s: %w", layout.ReceiverName(m), err)
 	}
@@ -192,17 +211,21 @@ func (s *Staging) Add(c *chunk.Chunk) error {
 		}
 		s.reserved = want
 	}
+	records, span := s.recordsOf(c), wire.Span{Start: s.meta.Desc.Start, End: s.meta.Desc.End}
+	if records != nil {
+		span = records.Span
+	}
 	var kept []keptChunk
 	if s.raw+c.RawBytes <= s.rc.BatchBytes { // copy first: the file system may change what it is given to write
-		kept = append(s.rows, keptChunk{c.Span, bytes.Clone(c.SST)})
+		kept = append(s.rows, keptChunk{span, bytes.Clone(c.SST)})
 	}
 	name, err := s.write(ingest.TableName(int(s.Chunks())), table)
 	if err != nil {
 		return &ChunkError{Shard: s.meta.Shard, Seq: c.Seq, Err: err}
 	}
 	s.files = append(s.files, name)
-	if c.Span == chunk.SpanSession {
-		s.session = end
+	if records != nil {
+		records.rest = end
 	}
 	s.rows, s.raw = kept, s.raw+c.RawBytes
 	s.mu.Lock()
@@ -216,7 +239,7 @@ func (s *Staging) Add(c *chunk.Chunk) error {
 }
 
 // examine verifies a chunk and returns the table to stage. A table of data is staged as it is, because the excise clears its
-// range. The session span is not excised. So a table of sessions is rebuilt with a range tombstone that reaches from the end of
+// range. The spans of records are not excised. So a table of records is rebuilt with a range tombstone that reaches from the end of
 // the previous table to the returned key end.
 func (s *Staging) examine(c *chunk.Chunk) (table, end []byte, err error) {
 	if err := chunk.Check(c); err != nil {
@@ -250,13 +273,16 @@ func (s *Staging) examine(c *chunk.Chunk) (table, end []byte, err error) {
 			return nil
 		})
 	}
+	records := s.recordsOf(c)
+	if records == nil {
+		return nil, nil, fmt.Errorf("the key %x is outside the records of the shard: %w", c.First, storeerr.ErrCorrupt)
+	}
 	end = lsm.KeyAfter(c.Last)
 	table, err = sst.Build(s.rc.Gate.Active(), len(c.SST), func(w *sstable.Writer) error {
-		lo, hi := layout.ShardSpan(layout.SpanSession, s.meta.Shard)
-		if err := walk(c, lo, hi, w.Set); err != nil {
+		if err := walk(c, records.Start, records.End, w.Set); err != nil {
 			return err
 		}
-		return w.DeleteRange(s.session, end)
+		return w.DeleteRange(records.rest, end)
 	})
 	return table, end, err
 }

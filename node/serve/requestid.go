@@ -1,0 +1,114 @@
+package serve
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
+	"github.com/shardd/shardd/transport"
+)
+
+// Request ids make the writes of KVService idempotent (docs/design/atomic.md#request-ids). The node that receives a call keeps
+// nothing. It derives the write's session from the request, so every node gives a repeat the same session.
+
+// maxRequestID is the greatest length of a request id, in bytes.
+const maxRequestID = 128
+
+// checkRequestID fails unless the cluster can keep the promise of a request id. The empty id promises nothing.
+func checkRequestID(m *Member, id string) error {
+	switch {
+	case len(id) > maxRequestID:
+		return invalid("the request id has %d bytes, but the limit is %d", len(id), maxRequestID)
+	case id != "" && !m.Gate.Allows(clusterversion.V4):
+		return notDone(codes.Unimplemented, "request ids need cluster version %s, but the cluster is at %s: finish the upgrade of all "+
+			"nodes (see `shardctl version`), or send the write without an id and without retries", clusterversion.V4, m.Gate.Active())
+	}
+	return nil
+}
+
+// run runs an operation with the request id of its call, which may be empty. A failed condition is an answer, not an error.
+func (k *kvService) run(ctx context.Context, m *Member, id string, op wire.Op) (wire.Answer, error) {
+	if id == "" {
+		a, err := m.Router.Do(ctx, op)
+		if err != nil {
+			return a, statusOf(err)
+		}
+		return a, nil
+	}
+	if err := checkRequestID(m, id); err != nil {
+		return wire.Answer{}, err
+	}
+	if op.Code == wire.OpBatch {
+		op.Key = wire.LowestKey(op.Value)
+	}
+	if err := op.Validate(); err != nil { // no attempt can have passed this check, unlike those of the router
+		return wire.Answer{}, invalid("%v", err)
+	}
+	principal, _ := ctx.Value(principalKey{}).(string)
+	op.Session = hashRequest(principal, id, &op).Session()
+	op.Flags |= wire.FlagSession
+	a, err := m.Router.Do(ctx, op)
+	if err != nil {
+		return a, unsettled(err)
+	}
+	if a.Flags&wire.FlagRecorded != 0 {
+		k.s.metrics.repeats.Inc()
+	}
+	return a, nil
+}
+
+// hashRequest names a write by its principal, its id and its contents. So a caller can neither read nor suppress the result of
+// another principal's write, and never gets the result of a different request. The hash is stored, and must never change.
+func hashRequest(principal, id string, op *wire.Op) wire.RequestID {
+	head := append(make([]byte, 0, 256), byte(op.Code), op.Flags)
+	if op.Flags&wire.FlagIfVersion != 0 { // the Arg of a batch is its claim, which a repeat need not have
+		head = binary.BigEndian.AppendUint64(head, op.Arg)
+	}
+	for _, field := range [...]string{principal, id, string(op.Key)} {
+		head = append(binary.BigEndian.AppendUint32(head, uint32(len(field))), field...)
+	}
+	h := sha256.New()
+	h.Write(head)
+	h.Write(op.Value)
+	return wire.RequestID(h.Sum(head[:0]))
+}
+
+// unsettled is the status of a write with a request id that got no result. An earlier attempt may have happened, whatever the
+// router knows about this one.
+func unsettled(err error) error {
+	text := earlierAttempt(err.Error())
+	if errors.Is(err, router.ErrAmbiguous) {
+		text = "the write may have happened, or may happen yet: repeat the request with the same id: " + err.Error()
+	}
+	return transport.WithOutcome(status.Code(statusOf(err)), transport.OutcomeUnknown, text)
+}
+
+func earlierAttempt(text string) string {
+	return text + " (this attempt wrote nothing, but an earlier attempt with the same request id may have)"
+}
+
+// RepeatOutcomes is the outermost interceptor of calls to KVService. A node cannot tell a first attempt from a repeat, and a
+// library that retries shows its caller only the last status. So for a request with an id, NOT_DONE must hold for all attempts
+// (A8). That is true of a recorded result and of an invalid request. All other errors get the reason OUTCOME_UNKNOWN.
+func RepeatOutcomes(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	resp, err := next(ctx, req)
+	if err == nil {
+		return resp, nil
+	}
+	if r, ok := req.(interface{ GetRequestId() string }); !ok || r.GetRequestId() == "" || transport.OutcomeIn(err) != transport.NotDone {
+		return resp, err
+	}
+	s := status.Convert(err)
+	if c := s.Code(); c == codes.FailedPrecondition || c == codes.Aborted || c == codes.InvalidArgument {
+		return resp, err
+	}
+	return resp, transport.WithOutcome(s.Code(), transport.OutcomeUnknown, earlierAttempt(s.Message()))
+}
