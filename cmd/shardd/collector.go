@@ -29,7 +29,7 @@ func limitMemory(cfg *config.Config, log *slog.Logger, table []*config.Setting) 
 		if cfg.GCSlack > 0 {
 			c := newCollector(cfg.GCPercent, cfg.GCSlack)
 			if roomy := availableMemory(cfg.MemoryLimit).bytes >= 2<<30; roomy {
-				c.byScan = !given["gc-slack"]
+				c.adapts = !given["gc-slack"]
 				if cfg.HugePages {
 					c.huge = newHugePages()
 				}
@@ -63,13 +63,21 @@ const (
 	mostScanSlack   = 256 << 20
 )
 
+// leastSlack is the default slack of a node that allocates little. About one collection a second costs hardly any CPU time, so a
+// node that takes longer to fill a larger slack would only waste memory.
+const leastSlack = 16 << 20
+
 // slackFor returns the garbage that may pile up beside so many bytes with pointers.
 func (c *collector) slackFor(scanned uint64) int64 {
-	if !c.byScan {
+	if !c.adapts {
 		return c.slack
 	}
-	return max(c.slack, min(slackPerScanned*int64(scanned), mostScanSlack))
+	return max(min(max(c.rate, leastSlack), c.slack), min(slackPerScanned*int64(scanned), mostScanSlack))
 }
+
+// noteAllocated updates the rate with the bytes that were allocated since the last look. The rate rises at once and falls slowly,
+// so that a load that comes in bursts keeps its slack.
+func (c *collector) noteAllocated(bytes int64) { c.rate = max(bytes, c.rate-c.rate/8) }
 
 // leastGCPercent bounds how often a large heap is walked for a small slack.
 const leastGCPercent = 20
@@ -134,7 +142,8 @@ type collector struct {
 	slack int64
 	set   int // GOGC; during a rest, the value that wake restores
 
-	byScan bool       // the slack grows with what a collection walks
+	adapts bool       // the slack follows the rate of allocation and what a collection walks
+	rate   int64      // the recent peak of the bytes that were allocated between two looks
 	huge   *hugePages // nil: none are asked for
 
 	samples []metrics.Sample
@@ -163,8 +172,9 @@ func (c *collector) look() {
 	at := func(i int) uint64 { return c.samples[i].Value.Uint64() }
 	live, allocs, cycles := at(0), at(1), at(2)
 	busy, collected, idle := allocs-c.allocs > restBelow, cycles != c.cycles, c.since >= restAfter
+	c.noteAllocated(int64(allocs - c.allocs))
+	c.huge.follow(allocs-c.allocs > hugeAbove, at(5), at(6))
 	c.allocs, c.cycles = allocs, cycles
-	c.huge.follow(busy, at(5), at(6))
 	if c.since++; collected {
 		c.since = 0
 	}

@@ -32,10 +32,25 @@ func TestTheDefaultSlackGrowsWithWhatIsScannedUpToABound(t *testing.T) {
 	if got := c.slackFor(1 << 30); got != 48<<20 {
 		t.Errorf("a slack that was set became %d", got)
 	}
-	c.byScan = true
+	c.adapts, c.rate = true, 1<<30
 	for scanned, want := range map[uint64]int64{1 << 20: 48 << 20, 30 << 20: 90 << 20, 1 << 30: mostScanSlack} {
 		if got := c.slackFor(scanned); got != want {
 			t.Errorf("%d MiB scanned: %d, want %d", scanned>>20, got, want)
+		}
+	}
+}
+
+func TestTheDefaultSlackFollowsTheRateOfAllocation(t *testing.T) {
+	c := newCollector(400, 48<<20)
+	c.adapts = true
+	for _, step := range []struct{ allocatedMiB, looks, wantMiB int64 }{
+		{1, 1, 16}, {30, 1, 30}, {200, 1, 48}, {0, 5, 48}, {0, 30, 16},
+	} {
+		for range step.looks {
+			c.noteAllocated(step.allocatedMiB << 20)
+		}
+		if got := c.slackFor(1 << 20); got != step.wantMiB<<20 {
+			t.Errorf("after %d looks with %d MiB each, the slack is %d MiB, want %d", step.looks, step.allocatedMiB, got>>20, step.wantMiB)
 		}
 	}
 }

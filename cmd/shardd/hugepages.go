@@ -43,6 +43,9 @@ func (h *hugePages) follow(busy bool, mapped, released uint64) {
 }
 
 const (
+	// hugeAbove is how many bytes a busy process allocates between two looks. Below that, huge pages cost more memory than the CPU
+	// time that they save is worth.
+	hugeAbove = 32 << 20
 	// hugePageBytes is the size of a huge page on x86-64, and on arm64 with pages of 4 KiB.
 	hugePageBytes = 2 << 20
 	// collapsePause is how many times longer than a step of collapse the pause after it lasts.

@@ -189,7 +189,8 @@ func Table(c *Config) []*Setting {
 		{Name: "gc-slack", Value: bytesVar(&c.GCSlack, 48<<20), Doc: "Maximum amount of garbage between two GC cycles; the node lowers " +
 			"GOGC to stay within it. Caches and memtables count as live heap, so GOGC alone would let too much garbage build up. A " +
 			"higher value uses more memory and makes GC cycles rarer. With 0, only gc-percent applies. The default is at most an " +
-			"eighth of the memory. With 2GiB of memory or more, the default grows with the number of replicas."},
+			"eighth of the memory. With 2GiB of memory or more, the default grows with the number of replicas, and falls to 16MiB " +
+			"under a light load."},
 		{Name: "huge-pages", Value: boolVar(&c.HugePages, true), Doc: "Request transparent huge pages while the node is busy, if " +
 			"Linux is set to grant them on request (madvise). This saves CPU time and uses about a tenth more memory. It has no " +
 			"effect with less than 2GiB of memory, with gc-slack 0, or if GOGC is set."},
