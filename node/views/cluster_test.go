@@ -94,6 +94,44 @@ func TestSnapshotsInACluster(t *testing.T) {
 	run("a View that is too large", fixture.viewThatIsTooLarge)
 	run("nodes that die", fixture.nodesThatDie)
 	run("limit and close", fixture.limitAndClose)
+	run("consensus is slower than a short pause", fixture.slowConsensus)
+}
+
+// Every short write pause fails here. Repeating them for each view would add cool-down until the views miss their deadlines.
+func (f fixture) slowConsensus(t *testing.T) {
+	var tries []uint32
+	note := func(ctx context.Context, method string, req, resp any, cc *grpc.ClientConn, call grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		err := call(ctx, method, req, resp, cc, opts...)
+		if opened, ok := resp.(*pb.OpenViewResponse); ok && err == nil {
+			tries = append(tries, opened.Tries)
+		}
+		return err
+	}
+	db := f.Client(t, client.WithDialOptions(grpc.WithChainUnaryInterceptor(note)))
+	f.put(t, "v", "a1")
+	f.SetPeerLatency(12 * time.Millisecond)
+	ctx, stop := context.WithCancel(t.Context())
+	var writers sync.WaitGroup
+	defer writers.Wait()
+	defer stop()
+	for i := range 4 {
+		writers.Go(func() {
+			for time.Sleep(time.Duration(i) * 6 * time.Millisecond); ctx.Err() == nil; {
+				if _, err := f.db.All().Put(ctx, []byte("a1"), nil); err != nil && ctx.Err() == nil {
+					t.Error(err)
+				}
+			}
+		})
+	}
+	for range 2 {
+		time.Sleep(4 * time.Second) // the cool-down ends
+		s, err := db.Snapshot(ctx)
+		check(t, err)
+		_ = s.Close() // it does not wait long for the nodes
+	}
+	if tries[0] != 6 || tries[1] != 1 {
+		t.Errorf("the views needed %v write pauses, want five short ones and a long one, and then only a long one", tries)
+	}
 }
 
 func (f fixture) reads(t *testing.T) {

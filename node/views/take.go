@@ -50,7 +50,12 @@ const (
 	// briefUntil is the time before the caller's deadline from which no hold is brief. The Go client gives its first
 	// attempt 3 s.
 	briefUntil = 1500 * time.Millisecond
+	// slowFor is how long a node uses no brief holds after all those of one view have failed. They would only add cool-down.
+	slowFor = 10 * time.Second
 )
+
+// isSlow reports whether brief holds have lately been too short for the cluster.
+func (s *Service) isSlow() bool { return s.cfg.Clock.Boot() < time.Duration(s.slowUntil.Load()) }
 
 // OpenView implements ViewService.
 func (s *Service) OpenView(ctx context.Context, req *pb.OpenViewRequest) (*pb.OpenViewResponse, error) {
@@ -87,7 +92,7 @@ type order struct {
 	ttl    time.Duration
 	spans  wire.Spans // to be read
 	toHold wire.Spans // these, and the anchors of parts that could not be sealed
-	rested bool       // it has waited for the rest of the shards since its last hold
+	rested bool       // it has waited for the rest of the shards since its last hold of full length
 	holds  uint32
 	heldUS uint64 // the longest of them
 }
@@ -221,6 +226,9 @@ func (t *try) run(ctx context.Context) (*pb.OpenViewResponse, error) {
 			if drops := s.dropCopies(t.asked, t.id, ""); t.brief {
 				drops.within(ctx, briefPause, func(r reply[pb.DropCopyResponse]) { t.heldUS = max(t.heldUS, r.resp.GetHeldUs()) })
 				ctxutil.Sleep(ctx, briefPause)
+				if t.holds == briefHolds {
+					s.slowUntil.Store(int64(s.cfg.Clock.Boot() + slowFor))
+				}
 			}
 			s.metrics.tries.WithLabelValues(phase.name).Inc()
 			s.cfg.Logger.Debug("cannot open a view", "owner", t.caller.Name, "phase", phase.name, "err", err)
@@ -308,10 +316,11 @@ func (t *try) hold(ctx context.Context) error {
 	}
 	req := &pb.HoldShardsRequest{ViewId: t.id, Ranges: rangesOf(t.toHold)}
 	deadline, _ := ctx.Deadline()
-	if t.brief = t.holds < briefHolds && time.Until(deadline) > briefUntil; t.brief {
+	if t.brief = t.holds < briefHolds && time.Until(deadline) > briefUntil && !s.isSlow(); t.brief {
 		req.LimitUs = uint32((briefHold + time.Duration(len(t.shards))*briefPerShard).Microseconds())
 	}
-	t.shards, t.rested = nil, false
+	// If each brief hold had to wait for the cool-down again, the deadline would pass before the first hold of full length.
+	t.shards, t.rested = nil, t.rested && t.brief
 	t.holds++
 	err := callAll(s, bind(s, s.HoldShards, peerClient.HoldShards), toEach(t.asked, req)).each(ctx,
 		func(node base.StoreID, resp *pb.HoldShardsResponse) error { return t.shards.add(node, resp.Shards) })

@@ -20,6 +20,7 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
@@ -67,6 +68,8 @@ type Service struct {
 	cfg     Config
 	metrics *metrics
 	table   *table
+
+	slowUntil atomic.Int64 // on the boot clock; see slowFor
 
 	ctx     context.Context // ends with Run
 	cancel  context.CancelFunc
