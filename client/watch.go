@@ -100,15 +100,16 @@ type WatchOption func(*watch)
 // FromNow skips the initial rows. The watch delivers every write that begins after the first EventMark.
 func FromNow() WatchOption { return FromVersion(math.MaxUint64) }
 
-// FromVersion is like FromNow, but also delivers earlier changes with a version above v. The nodes have those changes only if
-// the same Range was being watched when they happened. Otherwise the watch fails with ErrWatchLost, unless the nodes can tell
-// that there were no such changes.
+// FromVersion is like FromNow, but also delivers earlier changes with a version above v. The nodes keep the changes of all keys
+// for 10 seconds, within a memory limit, and those of a watched Range for longer. If a change above v may be older than that,
+// the watch fails with ErrWatchLost. How old v itself is does not matter.
 //
-// Use FromVersion to watch a single key (DB.Key) that you have just read, with v = 0 if the key was absent. If the key has
-// changed since the read, the watch may be lost; with ResetIfLost it delivers the key's current state instead. With v = 0, a key
-// that was created and deleted again since the read counts as unchanged.
+// Use FromVersion to watch a key (DB.Key) that you have just read, with v = 0 if the key was absent. With v = 0, the watch starts
+// after the key's last deletion, so a key that was created and deleted again since the read counts as unchanged.
 //
-// Each shard has its own versions, so use FromCursor to resume a watch.
+// After a Scan, pass the highest version of its rows. That watch is also lost if the Range may have lost a row between v and the
+// last 10 seconds. Each shard has its own versions, so a later change in another shard can have a version below v. To read and
+// follow a Range over several shards, use a watch with the initial rows. To resume a watch, use FromCursor.
 func FromVersion(v uint64) WatchOption {
 	return func(w *watch) { w.beginAt(feed.Position{Phase: feed.NeedsStart, Mark: v}) }
 }

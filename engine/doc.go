@@ -22,7 +22,7 @@
 //	Writing       batch         Batch, and the steps that create, split, merge and remove replicas
 //	              wal           the write-ahead log: syncs, checkpoints and replay
 //	              raftlog       raft.Storage for each replica, and the entry cache
-//	Reading       read          gets, iterators, pages and views
+//	Reading       read          gets, iterators, pages, views and pins
 //	              rowcache      frequently read rows
 //	              scanskip      runs of deleted keys that scans skip
 //	              splitkeys     where to split a range

@@ -55,6 +55,7 @@ type Engine struct {
 	// Reading, and the indexes and caches that writes keep up to date.
 	reader   *read.Reader
 	views    *read.Views
+	pins     read.Pins
 	rows     *rowcache.Cache
 	gaps     scanskip.Gaps
 	logs     *raftlog.Logs
@@ -106,6 +107,7 @@ func (e *Engine) Close() error {
 	}
 	e.stopUpkeep()
 	if !e.state.PebbleDead() {
+		e.pins.Close()
 		e.reader.Heads.Wait()
 		e.trackers.Wait()
 	}

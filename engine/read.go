@@ -20,6 +20,8 @@ type (
 	View = read.View
 	// MultiView is a consistent view of many shards of a store.
 	MultiView = read.MultiView
+	// Pin keeps the rows of a store readable as they were at one instant, for some seconds.
+	Pin = read.Pin
 )
 
 var (
@@ -68,6 +70,10 @@ func (e *Engine) OpenView(shard base.ShardID) (*View, error) { return e.views.Op
 func (e *Engine) OpenMultiView(shards []*base.Descriptor) (*MultiView, error) {
 	return e.views.OpenMultiView(shards)
 }
+
+// Pin pins the current rows, which costs as much as opening an iterator. The engine releases all pins when it closes, and when
+// it reclaims space on request, for lack of space, or on an idle store.
+func (e *Engine) Pin() *Pin { return e.pins.Pin(e.reader) }
 
 // KeptBytes returns the size of the files that only open views and iterators still need.
 func (e *Engine) KeptBytes() uint64 {

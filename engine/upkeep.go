@@ -43,6 +43,7 @@ func (e *Engine) assembleUpkeep() {
 		Dir: e.dir, State: e.state, Events: e.events, Damage: e.damage, Reclaimed: e.metrics.reclaimedBytes,
 		MemTableBytes: o.MemTableBytes, TableBytes: o.tableBytes(), Commits: &e.wal.Commits,
 		Flush: e.flushes.Flush, FlushAll: e.checkpoints.FlushAll, FlushesAreBehind: e.checkpoints.FlushesAreBehind,
+		Unpin:     e.pins.ReleaseAll,
 		ViewsOpen: func() bool { return e.views.AnyOpen() }, // e.views is set once Pebble has opened
 		Level:     func() SpaceLevel { level, _, _, _ := e.Space(); return level },
 		UsedBytes: func() uint64 { _, used := e.DiskStats(); return used },

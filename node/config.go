@@ -147,6 +147,7 @@ type Settings struct {
 	// ViewDiskBytes bounds the obsolete files that views keep on disk. Default: a quarter of the disk.
 	ViewDiskBytes uint64
 	// WatchHistoryBytes bounds the change log that the node keeps for watches. Default: 1/32 of MemoryBytes, from 8 to 128 MiB.
+	// The changes of the last seconds to all keys take up to a quarter of this in addition.
 	WatchHistoryBytes int64
 	// Backup lists the locations where backups may be written and read. Default: none.
 	Backup BackupAccess

@@ -122,6 +122,7 @@ func newMember(n *Node) (*member, error) {
 
 func (m *member) storeConfig(sender shard.Sender) shard.Config {
 	n, s := m.n, &m.n.cfg.Settings
+	history := cmp.Or(s.WatchHistoryBytes, n.memory.store.StoreApply/2)
 	return shard.Config{
 		Store: m.self, Incarnation: m.incarnation, Gate: n.gate, Engine: n.eng, Sender: sender, Snapshots: m.snapshots,
 		Liveness: m.liveness.Monitor, Indexes: &serve.IndexAsker{Mux: m.mux, Cluster: m.cluster}, Merges: m.merges,
@@ -130,7 +131,7 @@ func (m *member) storeConfig(sender shard.Sender) shard.Config {
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, NoSleep: s.NoSleep, NoOverlap: s.NoOverlap, NoAdmission: s.NoAdmission,
 		Limits: n.memory.store, PassBytes: n.memory.pass, BusyBytes: s.BusyBytes, Split: s.splitLimits(),
-		WatchHistoryBytes: cmp.Or(s.WatchHistoryBytes, n.memory.store.StoreApply/2),
+		WatchHistoryBytes: history, RecentChangesBytes: history / 4,
 		Compaction: shard.Compaction{
 			Factor: uint64(s.LogFactor), FloorBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),
 			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes),

@@ -201,8 +201,10 @@ type applyRun struct {
 	waits   []*proposal
 	next    int // of waits
 	answers []answered
-	events  []feed.Event // if the shard is watched
-	sink    apply.Sink   // bound once: onAnswer
+	events  []feed.Event // if feeds collects them
+	ticket  changelog.Ticket
+	sink    apply.Sink         // bound once: onAnswer
+	observe func(apply.Change) // bound once: onChange
 	conf    *confResult
 	removed bool // the conf change is the removal of this replica
 	bytes   int64
@@ -259,7 +261,7 @@ func (aw *applyWorker) newRun(r *replica) *applyRun {
 		run, aw.free = aw.free[n-1], aw.free[:n-1]
 	} else {
 		run = &applyRun{}
-		run.sink = run.onAnswer
+		run.sink, run.observe = run.onAnswer, run.onChange
 	}
 	run.r = r
 	return run
@@ -392,7 +394,7 @@ func (run *applyRun) reset() {
 	clear(run.answers)
 	*run = applyRun{
 		tasks: run.tasks[:0], scratch: run.scratch[:0], waits: run.waits[:0], answers: run.answers[:0], sink: run.sink,
-		events: run.events[:0],
+		events: run.events[:0], observe: run.observe,
 	}
 }
 
@@ -411,6 +413,8 @@ func (run *applyRun) onAnswer(ent, op int, _ uint64, a wire.Answer) {
 		run.answers = append(run.answers, answered{req.Waiter, req.Req, a})
 	}
 }
+
+func (run *applyRun) onChange(c apply.Change) { run.events = append(run.events, eventOf(c)) }
 
 // applyAll commits the runs in one batch. If one replica has to be faulted, half of its effects must not reach the
 // disk. Then the batch is dropped, all machines go back to the committed state, and each group is applied alone.
@@ -435,6 +439,7 @@ func (aw *applyWorker) applyAll(runs []*applyRun) {
 		aw.store.locks.announce(run.r)
 		run.r.announceSkips()
 	}
+	aw.store.feeds.prepare(runs)
 	if err := aw.store.engine.Commit(b, false); err != nil {
 		for _, run := range runs {
 			aw.fail(run, "commit applied entries: "+err.Error())
@@ -475,10 +480,7 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 		aw.endApply(run)
 		return
 	}
-	var grown []*changelog.History
-	if d := r.desc.Load(); len(run.events) > 0 {
-		grown = s.feeds.histories.Append(d.Start, d.End, run.events)
-	}
+	grown := s.feeds.record(run)
 	st := r.machine.Applied()
 	r.state.Lock()
 	before := r.state.applied.Stats
@@ -571,8 +573,8 @@ func (run *applyRun) apply(b *engine.Batch) (err error) {
 	if len(run.waits) == 0 {
 		sink = nil
 	}
-	if run.r.machine.Observe = nil; run.r.store.feeds.watched(run.r) {
-		run.r.machine.Observe = func(c apply.Change) { run.events = append(run.events, eventOf(c)) }
+	if run.r.machine.Observe = nil; run.r.store.feeds.collects(run.r) {
+		run.r.machine.Observe = run.observe
 	}
 	return run.r.machine.Apply(b, run.ents, sink)
 }

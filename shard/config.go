@@ -134,6 +134,9 @@ type Config struct {
 	CommitNotice time.Duration
 	// WatchHistoryBytes bounds the recent changes that are kept for watches. Default 64 MiB.
 	WatchHistoryBytes int64
+	// RecentChangesBytes bounds the changes of the last seconds that are kept for all keys, so that a watch can start in the
+	// past. Default 0: none are kept.
+	RecentChangesBytes int64
 
 	// MaxSizePerMsg (64 KiB) x MaxInflightMsgs (128) bounds what is in flight to one follower. A single entry may be
 	// larger.

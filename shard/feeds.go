@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/feed"
 	"github.com/shardd/shardd/internal/wire"
@@ -20,9 +21,48 @@ import (
 // historyLinger is how long the changes of a range are kept after its last watch, for a reader that comes back.
 const historyLinger = time.Minute
 
-// feeds keeps the recent changes of watched ranges.
+// feeds keeps the changes of watched ranges, and the most recent changes of all keys.
 type feeds struct {
 	histories *changelog.Log
+	recent    *changelog.Recent // nil: none are kept
+}
+
+// collects reports whether apply has to collect the changes of an initialised replica.
+func (f *feeds) collects(r *replica) bool { return f.recent.Keeps(r.desc.Load()) || f.watched(r) }
+
+// prepare is called before the runs are committed.
+func (f *feeds) prepare(runs []*applyRun) {
+	var ticket changelog.Ticket
+	for _, run := range runs {
+		if len(run.events) > 0 && f.recent.Keeps(run.r.desc.Load()) {
+			if ticket == 0 {
+				ticket = f.recent.Prepare()
+			}
+			run.ticket = ticket
+		}
+	}
+}
+
+// record adds the changes of a committed run, and returns the histories that have grown. The recent changes come first, so that
+// a reader who reads a history and then the recent changes has all that the history had.
+func (f *feeds) record(run *applyRun) []*changelog.History {
+	if len(run.events) == 0 {
+		return nil
+	}
+	d := run.r.desc.Load()
+	if f.recent.Keeps(d) {
+		f.recent.Append(run.ticket, d, run.events)
+	}
+	if !f.watched(run.r) {
+		return nil
+	}
+	return f.histories.Append(d.Start, d.End, run.events)
+}
+
+// skip records that [start, end) has reached a stamp by changes that apply has not seen (N1).
+func (f *feeds) skip(start, end []byte, stamp uint64) {
+	f.recent.Skip(start, end, stamp)
+	f.histories.Skip(start, end, stamp)
 }
 
 // watched reports whether a history has keys of an initialised replica.
@@ -36,7 +76,7 @@ func (f *feeds) watched(r *replica) bool {
 // published, or a history opened in between would start at the old timestamp.
 func (f *feeds) invalidateHistoryLocked(r *replica) {
 	if d := r.desc.Load(); d != nil {
-		f.histories.Skip(d.Start, d.End, r.appliedState().Stamp)
+		f.skip(d.Start, d.End, r.appliedState().Stamp)
 	}
 }
 
@@ -55,6 +95,9 @@ func eventOf(c apply.Change) feed.Event {
 
 // HistorySize returns the number of watched ranges, and the bytes of their histories.
 func (s *Store) HistorySize() (ranges int, bytes int64) { return s.feeds.histories.Size() }
+
+// RecentBytes returns the memory of the changes that are kept for all keys.
+func (s *Store) RecentBytes() int64 { return s.feeds.recent.Bytes() }
 
 // OpenHistory has the store keep the changes of a span, also of replicas that come later. The caller closes the history.
 func (s *Store) OpenHistory(span wire.Span) *changelog.History {
@@ -176,8 +219,35 @@ func (f Feed) Rows(visit func(*feed.Event) bool) (Page, error) {
 	if err != nil {
 		return Page{}, err
 	}
+	page, err := f.visitRows(it, Page{Stamp: stamp, Removed: f.r.removed.Load()}, visit)
+	if err != nil {
+		s.faults.damaged(f.r, err)
+		return Page{}, err
+	}
+	return page, f.check()
+}
+
+// Past returns the oldest state of the keys from which the store has all their changes, or nil. It has the changes up to the
+// stamp of an earlier call of Position. The caller closes it.
+func (f Feed) Past() *changelog.Past { return f.r.store.feeds.recent.Past(f.Span) }
+
+// PastRows is Rows for the rows of a Past. The page has no stamp.
+func (f Feed) PastRows(past *changelog.Past, visit func(*feed.Event) bool) (Page, error) {
+	it, err := past.Rows.NewPage(f.Span.Start, f.Span.End, f.r.store.cfg.ScanWork)
+	if err != nil {
+		return Page{}, err
+	}
+	page, err := f.visitRows(it, Page{Removed: past.Removed}, visit)
+	if err != nil { // the replica is not faulted, because it may no longer use the damaged file
+		return Page{}, err
+	}
+	return page, f.check()
+}
+
+// visitRows reads a page, sets its end, and closes the iterator.
+func (f Feed) visitRows(it *engine.Iter, page Page, visit func(*feed.Event) bool) (Page, error) {
 	defer it.Close()
-	page := Page{End: f.Span.End, Stamp: stamp, Removed: f.r.removed.Load()}
+	page.End = f.Span.End
 	for e := (&feed.Event{Kind: feed.Row}); it.Valid(); it.Next() {
 		h := it.Header()
 		if e.Key, e.Value, e.Version, e.Stamp, e.Expiry = it.Key(), it.Value(), h.Version, h.Version, h.Expiry; !visit(e) {
@@ -188,9 +258,5 @@ func (f Feed) Rows(visit func(*feed.Event) bool) (Page, error) {
 	if at, cut := it.Cut(); cut && !it.Valid() && bytes.Compare(at, page.End) < 0 {
 		page.End = wire.SpanOf(at).End
 	}
-	if err := it.Err(); err != nil {
-		s.faults.damaged(f.r, err)
-		return Page{}, err
-	}
-	return page, f.check()
+	return page, it.Err()
 }

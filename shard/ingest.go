@@ -154,7 +154,7 @@ func (c *ingestCommand) run(h *halt) {
 		c.outcome.publish = func(ownLocked func()) {
 			s.replicas.Lock()
 			defer s.replicas.Unlock()
-			s.feeds.histories.Skip(c.cmd.Span.Start, c.cmd.Span.End, next.Stamp) // N1; see invalidateHistoryLocked
+			s.feeds.skip(c.cmd.Span.Start, c.cmd.Span.End, next.Stamp) // N1; see invalidateHistoryLocked
 			ownLocked()
 		}
 		r.size.forget()

@@ -712,6 +712,7 @@ func (l *lifecycle) boot() error {
 			continue
 		}
 		s.replicas.Lock()
+		s.feeds.invalidateHistoryLocked(r)
 		l.publishLocked(r, nil, "")
 		s.replicas.Unlock()
 	}

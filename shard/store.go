@@ -114,6 +114,7 @@ func New(cfg Config) (*Store, error) {
 func (s *Store) initParts() {
 	cfg := &s.cfg
 	s.feeds.histories = changelog.New(cfg.WatchHistoryBytes, historyLinger)
+	s.feeds.recent = changelog.NewRecent(cfg.RecentChangesBytes, s.engine.Pin)
 	s.ingestions = ingestions{engine: s.engine, onMissing: cfg.OnMissingTables}
 	s.locks.init(cfg.Limits.StoreApply/8, cfg.Registerer)
 	s.space = space{self: cfg.Store, clock: s.clock, live: s.live, gate: cfg.Gate}
@@ -264,6 +265,7 @@ func (s *Store) stop() {
 		r.dispose(wire.Unavailable, "store is stopping", ErrStopping)
 		r.applyQueue.close(r, "store is stopping")
 	}
+	s.feeds.recent.Close()
 	s.log.Info("store stopped", "store", s.cfg.Store, "replicas", len(all))
 }
 

@@ -273,7 +273,8 @@ func Table(c *Config) []*Setting {
 
 		{Name: "watch-history", Value: bytesVar(nil, 0), Field: "WatchHistoryBytes", Doc: "Maximum memory for the change log of " +
 			"watched ranges. If a watcher needs changes that are no longer in the change log, it must read the current rows again. 0 " +
-			"means 1/32 of the memory, but between 8 and 128 MiB."},
+			"means 1/32 of the memory, but between 8 and 128 MiB. The changes of the last seconds to all keys take up to a quarter " +
+			"of this in addition."},
 		{Name: "max-views", Value: intVar(nil, defaults.MaxViews, 1, 4096), Field: "MaxViews", Doc: "Maximum number of views that the " +
 			"node keeps open. A view is the point-in-time data that nodes keep for a read snapshot or a backup. The node rejects " +
 			"further views; `shardctl views list` shows the open views."},

@@ -177,9 +177,11 @@ func TestWithoutAHistoryOnlyUnchangedKeysGoOn(t *testing.T) {
 		c := start(t, 1)
 		a, b, d := c.put("a", "1"), c.put("b", "1"), c.put("d", "1")
 		c.put("b", "2")
+		outliveRecentChanges()
 		c.watch(c.db.Prefix([]byte("a")), client.FromVersion(a)).expect("mark")
 		c.watch(c.db.Key([]byte("b")), client.FromVersion(b)).expect("lost")
 		c.check(c.db.All().Delete(c.ctx, []byte("d")))
+		outliveRecentChanges()
 		c.watch(c.db.Key([]byte("d")), client.FromVersion(d)).expect("lost")
 		w := c.watch(c.db.Key([]byte("a")), client.FromVersion(a))
 		w.expect("mark")
@@ -201,6 +203,9 @@ func TestAWatchBeginsAtAKeyThatWasFoundAbsent(t *testing.T) {
 			w.expect("put " + key + " 2")
 		}
 		// A key that was created after the read is not passed over in silence, and neither is a deletion in a range.
+		c.put("d1", "1")
+		c.check(c.db.All().Delete(c.ctx, []byte("d1")))
+		outliveRecentChanges()
 		c.watch(c.db.Key([]byte("b")), client.FromVersion(0)).expect("lost")
 		c.watch(c.db.Prefix([]byte("d")), client.FromVersion(0)).expect("lost")
 	})

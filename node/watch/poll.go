@@ -22,7 +22,7 @@ import (
 
 // A poll. Cut: the pieces are cut along the local replicas. Confirm: each replica proves that it is up to date, and names its
 // position. Changes: what the history has behind the reader's positions. Rows: a page for keys that have no position yet,
-// or that the history does not reach back to.
+// or that the history does not reach back to (past.go).
 
 const (
 	// pollBytes is the size at which the changes of a response end, and its rows too.
@@ -132,7 +132,6 @@ type source struct {
 	shard.Feed
 	reader, replica feed.Position
 	offset          uint64
-	fromAbsent      bool // the reader begins with this poll, at version 0
 	caughtUp        func(context.Context) error
 }
 
@@ -215,7 +214,6 @@ func (src *source) locate(ctx context.Context) (err error) {
 	}
 	if err == nil && src.reader.Phase == feed.NeedsStart {
 		from := min(src.reader.Mark, src.replica.Mark)
-		src.fromAbsent = src.reader.Mark == 0
 		src.reader = feed.Position{Phase: feed.Following, Stamp: from, Mark: from, Epoch: src.replica.Epoch}
 		if below, skipped := src.Skipped(from); skipped { // a version, unlike a position, may come from another shard
 			src.reader.Stamp = below
@@ -355,13 +353,13 @@ func (p *poll) readRows(sources []source) {
 			p.answer(src, later, nil)
 			continue
 		}
-		read := src.proveUnchanged
+		read := func() (shard.Page, error) { return src.proveUnchanged(src.Rows) }
 		if src.reader.Phase == feed.NeedsRows {
 			read = func() (shard.Page, error) { return p.emitPage(src, limit) }
 		}
 		switch page, err := read(); {
 		case errors.Is(err, errNotKept):
-			p.answer(src, gap, err)
+			p.readPast(src, limit)
 		case err != nil:
 			p.answer(src, unavailable, err)
 		case string(page.End) == string(src.Span.Start): // the first row has found no room
@@ -391,23 +389,6 @@ func (p *poll) emitPage(src source, limit int) (shard.Page, error) {
 		undo()
 	} else if refused != nil {
 		page.End = refused
-	}
-	return page, err
-}
-
-// proveUnchanged bridges a gap in the history for one page in which nothing has happened. A newer row cannot stand in for
-// its changes, since there may have been several (N3).
-func (src *source) proveUnchanged() (shard.Page, error) {
-	var newest uint64
-	page, err := src.Rows(func(e *feed.Event) bool {
-		newest = max(newest, e.Version)
-		return newest <= src.reader.Mark
-	})
-	// The only key still has the reader's version, so removals were of other rows. A reader who has found it absent names no
-	// moment, so earlier removals of the key itself do not count either.
-	same := (newest != 0 || src.fromAbsent) && newest == src.reader.Mark && string(src.Span.End) == string(src.Span.Start)+"\x00"
-	if err == nil && !same && (newest > src.reader.Mark || page.Removed > src.reader.Stamp) {
-		err = errNotKept
 	}
 	return page, err
 }

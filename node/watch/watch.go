@@ -6,6 +6,7 @@
 //	watcher.go  one watch: which replica it polls for which keys, and its watermarks
 //	send.go     sends responses to the client
 //	poll.go     a replica's response to a poll
+//	past.go     serves a reader whom the history does not reach back to
 //	memory.go   the memory limit for events
 //
 // The package stores nothing on disk or in a Raft log, and runs no timer while there is no watch.
@@ -97,6 +98,8 @@ func New(cfg Config) *Service {
 			_, bytes := cfg.Store.HistorySize()
 			return float64(bytes)
 		})
+	f.GaugeFunc("shardd_watch_recent_bytes", "Memory used by the changes of the last seconds to all keys, from which a watch can "+
+		"start. It is at most a quarter of watch-history, and 0 on an idle node.", func() float64 { return float64(cfg.Store.RecentBytes()) })
 	f.GaugeFunc("shardd_watch_ranges",
 		"Key ranges for which this node keeps a change log. It does so while a client of any node watches the range, and for a while "+
 			"afterwards.", func() float64 {

@@ -100,6 +100,7 @@ type Config struct {
 	Free      func() (free, low, critical uint64) // checks the disk; low and critical are the thresholds of the levels
 	UsedBytes func() uint64                       // the size of the store
 	ViewsOpen func() bool
+	Unpin     func() // releases the pins, which keep old files for some seconds
 
 	Commits          sync.Locker  // while locked, no batch is committed
 	Flush            func() error // writes the memtables to tables
@@ -232,7 +233,9 @@ func (r *Reclaimer) Poll(ctx context.Context) {
 	} else {
 		p.resumed = l.left
 	}
-	p.shortenLog = p.requested || quiet || level != space.SpaceOK
+	if p.shortenLog = p.requested || quiet || level != space.SpaceOK; p.shortenLog {
+		r.Unpin()
+	}
 
 	before := r.UsedBytes()
 	compactions := r.DB.Metrics().Compact.Count

@@ -1,0 +1,111 @@
+package read
+
+import (
+	"fmt"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cockroachdb/pebble/v2"
+
+	"github.com/shardd/shardd/engine/internal/storeerr"
+)
+
+// Pin keeps the rows of a store readable as they were at one instant. It is an iterator that is never positioned, so unlike a
+// View it costs no flush, has no effect on compactions, and needs no care around an excise. It keeps the memtables and files of
+// that instant, so it should live for seconds. The engine may release it at any time. It is safe for concurrent use.
+type Pin struct {
+	pins     *Pins
+	it       *pebble.Iterator // guarded by pins.mu
+	released atomic.Bool
+}
+
+// Pins holds the pins of a store. The zero value is ready for use.
+type Pins struct {
+	mu     sync.Mutex
+	reader *Reader
+	held   map[*Pin]struct{}
+	closed bool
+}
+
+// Pin pins the rows that r reads now. If that is impossible, it returns a Pin that is already released.
+func (s *Pins) Pin(r *Reader) *Pin {
+	p := &Pin{pins: s}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.closed {
+		p.it, _ = r.db.NewIter(nil)
+	}
+	if p.it == nil {
+		p.released.Store(true)
+		return p
+	}
+	if s.held == nil {
+		s.reader, s.held = r, make(map[*Pin]struct{})
+	}
+	s.held[p] = struct{}{}
+	return p
+}
+
+// ReleaseAll releases all pins, so that Pebble can delete the files that only they keep.
+func (s *Pins) ReleaseAll() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for p := range s.held {
+		p.releaseLocked()
+	}
+}
+
+// Close releases all pins, and prevents new ones.
+func (s *Pins) Close() {
+	s.mu.Lock()
+	s.closed = true
+	s.mu.Unlock()
+	s.ReleaseAll()
+}
+
+// Released reports whether the rows can no longer be read.
+func (p *Pin) Released() bool { return p.released.Load() }
+
+// Release ends the pin. A second call does nothing. Open pages are not affected.
+func (p *Pin) Release() {
+	p.pins.mu.Lock()
+	defer p.pins.mu.Unlock()
+	p.releaseLocked()
+}
+
+func (p *Pin) releaseLocked() {
+	if p.released.Swap(true) {
+		return
+	}
+	delete(p.pins.held, p)
+	if !p.pins.reader.state.PebbleDead() { // its locks may be held for ever
+		_ = p.it.Close() // it has read nothing, so it has no error
+	}
+	p.it = nil
+}
+
+// NewPage is a forward Reader.NewPage over the pinned rows. It fails with ErrViewClosed once the pin is released.
+func (p *Pin) NewPage(lo, hi []byte, w Work) (*Iter, error) {
+	i, err := p.clone(lo, hi)
+	if err != nil {
+		return nil, fmt.Errorf("pinned page of [%x, %x): %w", lo, hi, err)
+	}
+	i.allow(w)
+	i.at(i.it.SeekGEWithLimit(lo, i.work.limit[:]))
+	return i, nil
+}
+
+func (p *Pin) clone(lo, hi []byte) (*Iter, error) {
+	p.pins.mu.Lock()
+	defer p.pins.mu.Unlock()
+	if p.Released() {
+		return nil, ErrViewClosed
+	}
+	i := p.pins.reader.iters.Get().(*Iter)
+	it, err := p.it.Clone(pebble.CloneOptions{IterOptions: &pebble.IterOptions{LowerBound: lo, UpperBound: hi, SkipPoint: i.seen}})
+	if err != nil {
+		return nil, storeerr.FromPebble(err)
+	}
+	i.it, i.reverse, i.err, i.paged = it, false, nil, true
+	return i, nil
+}

@@ -1,0 +1,376 @@
+package changelog
+
+import (
+	"bytes"
+	"iter"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+const (
+	// Window is how long Recent keeps a change at least, unless it runs out of memory.
+	Window = 10 * time.Second
+	// A segment takes changes until the next tick, or until it has its share of the memory.
+	tick             = Window / 2
+	segmentsPerLimit = 4
+	// blockBytes is the size of the buffers that hold the events.
+	blockBytes = 64 << 10
+	// segmentOverhead, recordOverhead and skipOverhead are about the memory of each beside its keys and events.
+	segmentOverhead = 2 << 10
+	recordOverhead  = 96
+	skipOverhead    = 96
+)
+
+// Recent keeps the changes of the last seconds to all keys of a store, watched or not, for watches that start in the past.
+//
+// The changes alone would not do. A reader names the version of a row, which may be years old, and a put does not read the row
+// that it replaces. So the changes are kept in segments, and each segment pins the rows as they were when it began. The pinned
+// rows prove that the reader has missed nothing before the segment (N3), and the segments have everything since (N8).
+//
+// INVARIANT(recent): a change that is committed after a segment has pinned the rows is in that segment or a later one, or a
+// skip in one of them covers its key.
+//
+// A store without writes has no segment and no timer. Recent is safe for concurrent use. A nil Recent keeps nothing.
+type Recent struct {
+	limit     int64
+	blockSize int
+	pin       func() *engine.Pin
+	blocks    sync.Pool // of *[]byte
+
+	mu struct {
+		sync.Mutex
+		segments []*segment // the oldest first
+		last     uint64     // number of the newest segment so far
+		bytes    int64
+		removed  removals // by changes that are in no segment
+		timer    *time.Timer
+		closed   bool
+	}
+}
+
+// segment is the changes that were appended during some time. Recent.mu guards its fields, and its slices only grow.
+type segment struct {
+	number  uint64
+	rows    *engine.Pin
+	records []record
+	skips   []wire.Span
+	blocks  []*[]byte
+	free    []byte // the rest of the last block, with length 0
+	bytes   int64
+	ticks   int
+	refs    atomic.Int32 // Recent itself, and each Past
+}
+
+// record is consecutive events of one shard. It is immutable.
+type record struct {
+	shard    *base.Descriptor
+	events   []byte
+	ticket   Ticket
+	removals bool // it has an event other than a put
+}
+
+// Ticket is the number of the last segment that certainly pinned the rows before a commit.
+type Ticket uint64
+
+// NewRecent returns a Recent of at most limit bytes, or nil if limit is 0. pin pins the rows of the store.
+func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
+	if limit <= 0 {
+		return nil
+	}
+	r := &Recent{limit: limit, blockSize: int(min(blockBytes, limit/16)), pin: pin}
+	r.blocks.New = func() any { return new(make([]byte, r.blockSize)) }
+	r.mu.removed = newRemovals()
+	return r
+}
+
+// Keeps reports whether the changes of a shard belong in r.
+func (r *Recent) Keeps(d *base.Descriptor) bool {
+	return r != nil && string(d.Start) < string(base.UserEnd())
+}
+
+// Bytes returns the memory that the changes take.
+func (r *Recent) Bytes() int64 {
+	if r == nil {
+		return 0
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.mu.bytes
+}
+
+// Prepare must be called before changes are committed, so that the rows are pinned without them.
+func (r *Recent) Prepare() Ticket {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.prepareLocked()
+	return Ticket(r.mu.last)
+}
+
+// prepareLocked begins a segment unless the newest one can take more changes.
+func (r *Recent) prepareLocked() {
+	if n := len(r.mu.segments); n > 0 {
+		if s := r.mu.segments[n-1]; s.ticks == 0 && s.bytes < r.limit/segmentsPerLimit && len(s.skips) == 0 && !s.rows.Released() {
+			return
+		}
+	}
+	if r.mu.closed {
+		return
+	}
+	r.mu.last++
+	s := &segment{number: r.mu.last, rows: r.pin()}
+	s.refs.Store(1)
+	r.mu.segments = append(r.mu.segments, s)
+	if r.growLocked(s, segmentOverhead); r.mu.timer == nil {
+		r.mu.timer = time.AfterFunc(tick, r.age)
+	}
+}
+
+func (r *Recent) growLocked(s *segment, bytes int) {
+	s.bytes += int64(bytes)
+	r.mu.bytes += int64(bytes)
+}
+
+// Append records the committed changes of a shard. It copies them.
+func (r *Recent) Append(t Ticket, shard *base.Descriptor, events []feed.Event) {
+	size := 0
+	for i := range events {
+		size += len(events[i].Key) + len(events[i].Value)
+	}
+	if int64(size) > r.limit/2 { // it would only displace the changes of other shards
+		r.Skip(shard.Start, shard.End, events[len(events)-1].Stamp)
+		return
+	}
+	r.mu.Lock()
+	defer r.unlock()
+	if len(r.mu.segments) == 0 {
+		if r.prepareLocked(); r.mu.closed {
+			return
+		}
+	}
+	s := r.mu.segments[len(r.mu.segments)-1]
+	rec := record{shard: shard, events: s.free, ticket: t}
+	for i := range events {
+		e := &events[i]
+		if n := e.Size(); n > cap(rec.events)-len(rec.events) {
+			r.addLocked(s, rec)
+			rec.events, rec.removals = r.allocateLocked(s, n), false
+		}
+		rec.events, rec.removals = e.Append(rec.events), rec.removals || e.Kind != feed.Put
+	}
+	r.addLocked(s, rec)
+}
+
+// addLocked adds a record, and keeps the rest of its buffer for the next one.
+func (r *Recent) addLocked(s *segment, rec record) {
+	if n := len(rec.events); n > 0 {
+		s.records, s.free = append(s.records, rec), rec.events[n:]
+		r.growLocked(s, recordOverhead)
+	}
+}
+
+// allocateLocked returns an empty buffer with room for at least n bytes.
+func (r *Recent) allocateLocked(s *segment, n int) []byte {
+	if n > r.blockSize {
+		r.growLocked(s, n)
+		return make([]byte, 0, n)
+	}
+	block := r.blocks.Get().(*[]byte)
+	s.blocks = append(s.blocks, block)
+	r.growLocked(s, r.blockSize)
+	return (*block)[:0]
+}
+
+// Skip records that [start, end) has reached a stamp by changes that were not appended.
+func (r *Recent) Skip(start, end []byte, stamp uint64) {
+	if r == nil || string(start) >= string(base.UserEnd()) {
+		return
+	}
+	r.mu.Lock()
+	defer r.unlock()
+	r.mu.removed.add(start, end, stamp)
+	if n := len(r.mu.segments); n > 0 {
+		s := r.mu.segments[n-1]
+		s.skips = append(s.skips, wire.Span{Start: bytes.Clone(start), End: bytes.Clone(end)})
+		r.growLocked(s, skipOverhead+len(start)+len(end))
+	}
+}
+
+// age runs at each tick while there are segments.
+func (r *Recent) age() {
+	r.mu.Lock()
+	defer r.unlock()
+	for _, s := range r.mu.segments {
+		s.ticks++
+	}
+	if n := len(r.mu.segments); n > 0 && !r.mu.segments[n-1].expired() {
+		r.mu.timer.Reset(tick)
+	} else {
+		r.mu.timer = nil
+	}
+}
+
+func (s *segment) expired() bool { return s.ticks > int(Window/tick) }
+
+// Close drops all changes. It must be called before the engine is closed.
+func (r *Recent) Close() {
+	if r == nil {
+		return
+	}
+	r.mu.Lock()
+	defer r.unlock()
+	if r.mu.closed = true; r.mu.timer != nil {
+		r.mu.timer.Stop()
+	}
+}
+
+// unlock drops the segments that are too old or too many, and unlocks. Releasing a pin may wait for the engine, so it comes last.
+func (r *Recent) unlock() {
+	var dropped []*segment
+	for len(r.mu.segments) > 0 && (r.mu.bytes > r.limit || r.mu.segments[0].expired() || r.mu.closed) {
+		s := r.mu.segments[0]
+		r.mu.removed.addAll(s.records)
+		r.mu.segments, r.mu.bytes, dropped = slices.Delete(r.mu.segments, 0, 1), r.mu.bytes-s.bytes, append(dropped, s)
+	}
+	r.mu.Unlock()
+	r.release(dropped)
+}
+
+func (r *Recent) release(segments []*segment) {
+	for _, s := range segments {
+		if s.refs.Add(-1) == 0 {
+			s.rows.Release()
+			for _, block := range s.blocks {
+				r.blocks.Put(block)
+			}
+		}
+	}
+}
+
+// Past is the rows of a span at an earlier instant, and all changes since. The rows may already show the first of the changes.
+type Past struct {
+	// Rows has the rows of the whole store.
+	Rows *engine.Pin
+	// Removed is a stamp above which no row of the span was removed before Rows was pinned.
+	Removed uint64
+
+	recent   *Recent
+	span     wire.Span
+	segments []*segment
+	records  [][]record
+}
+
+// Past returns the oldest state of a span from which all changes are known, or nil. The caller must Close it.
+func (r *Recent) Past(span wire.Span) *Past {
+	if r == nil {
+		return nil
+	}
+	p := &Past{recent: r, span: span}
+	first := 0 // of the segments that count
+	r.mu.Lock()
+	r.prepareLocked() // on an idle store, the past is the present
+	p.Removed, p.segments = r.mu.removed.highest(span), slices.Clone(r.mu.segments)
+	for i, s := range p.segments {
+		s.refs.Add(1)
+		p.records = append(p.records, s.records)
+		if s.rows.Released() || slices.ContainsFunc(s.skips, p.overlaps) {
+			first = i + 1
+		}
+	}
+	r.unlock()
+	if first == len(p.segments) {
+		p.Close()
+		return nil
+	}
+	p.Rows = p.segments[first].rows
+	mayBePinned := func(rec *record) bool { return rec.removals && uint64(rec.ticket) < p.segments[first].number }
+	for _, e := range p.events(mayBePinned) {
+		if e.Kind != feed.Put {
+			p.Removed = max(p.Removed, e.Stamp)
+		}
+	}
+	p.records = p.records[first:]
+	return p
+}
+
+// Close releases the rows and the changes. Chunks stay valid.
+func (p *Past) Close() { p.recent.release(p.segments) }
+
+func (p *Past) overlaps(s wire.Span) bool {
+	return string(s.Start) < string(p.span.End) && string(p.span.Start) < string(s.End)
+}
+
+// events iterates over the events of the span in some records. An event is valid until the next one.
+func (p *Past) events(wanted func(*record) bool) iter.Seq2[*base.Descriptor, *feed.Event] {
+	return func(yield func(*base.Descriptor, *feed.Event) bool) {
+		var e feed.Event
+		for _, records := range p.records {
+			for i := range records {
+				rec := &records[i]
+				if !wanted(rec) || !p.overlaps(wire.Span{Start: rec.shard.Start, End: rec.shard.End}) {
+					continue
+				}
+				for rest := rec.events; len(rest) > 0; {
+					rest, _ = e.Decode(rest) // encoded by this process
+					concerned := p.span.Contains(e.Key) || e.IsRange() && p.overlaps(wire.Span{Start: e.Key, End: e.Value})
+					if concerned && !yield(rec.shard, &e) {
+						return
+					}
+				}
+			}
+		}
+	}
+}
+
+func everyRecord(*record) bool { return true }
+
+// LastAbsence returns the position after the last operation that has left the only key of the span absent.
+func (p *Past) LastAbsence() (stamp, version uint64, ok bool) {
+	var last, absent feed.Event
+	for _, e := range p.events(everyRecord) {
+		if e.Stamp != last.Stamp && last.Kind != feed.Put {
+			absent = last
+		}
+		last = *e
+	}
+	if last.Kind != feed.Put {
+		absent = last
+	}
+	return absent.Stamp, absent.Version, absent.Kind != 0
+}
+
+// Chunks iterates over copies of the changes above a stamp.
+func (p *Past) Chunks(after uint64) iter.Seq[*Chunk] {
+	return func(yield func(*Chunk) bool) {
+		var c *Chunk
+		var shard *base.Descriptor // of c
+		var buf []byte
+		flush := func() bool {
+			c.Events, buf = bytes.Clone(buf), buf[:0]
+			return yield(c)
+		}
+		for d, e := range p.events(everyRecord) {
+			if e.Stamp <= after {
+				continue
+			}
+			if c == nil || d != shard || len(buf) >= chunkBytes && e.Stamp != c.Stamp {
+				if c != nil && !flush() {
+					return
+				}
+				own, _ := p.span.Within(d.Start, d.End)
+				c, shard = &Chunk{Start: string(own.Start), End: string(own.End), firstStamp: e.Stamp, minVersion: e.Version}, d
+			}
+			c.Stamp, c.Count, c.ranges, c.minVersion = e.Stamp, c.Count+1, c.ranges || e.IsRange(), min(c.minVersion, e.Version)
+			buf = e.Append(buf)
+		}
+		if c != nil {
+			flush()
+		}
+	}
+}

@@ -1,0 +1,103 @@
+package changelog
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+func userKey(format string, args ...any) []byte {
+	return base.UserKey(fmt.Appendf(nil, format, args...))
+}
+
+func allKeys() *base.Descriptor {
+	return &base.Descriptor{Shard: 7, Start: base.UserStart(), End: base.UserEnd()}
+}
+
+func openRecent(t testing.TB, limit int64) *Recent {
+	e, err := engine.Open(engine.Options{Dir: "store", FS: engine.NewMemFS(), Fatal: func(err error) { t.Error(err) }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := NewRecent(limit, e.Pin)
+	t.Cleanup(func() {
+		if err := e.Close(); err != nil { // first, because it has to release the pins itself
+			t.Error(err)
+		}
+		r.Close()
+	})
+	return r
+}
+
+func TestEveryRemovalIsEitherKeptOrCounted(t *testing.T) {
+	const limit = 256 << 10
+	r, shard, rnd := openRecent(t, limit), allKeys(), rand.New(rand.NewPCG(1, 1))
+	var all []feed.Event
+	for stamp := uint64(1); stamp <= 40_000; stamp++ {
+		all = append(all, feed.Event{Kind: feed.Delete, Key: userKey("queue/%06d", rnd.IntN(1e6)), Version: stamp, Stamp: stamp})
+		r.Append(r.Prepare(), shard, all[len(all)-1:])
+		if r.Bytes() > limit || len(r.mu.removed.stamps) > maxRemovalPieces {
+			t.Fatalf("%d bytes and %d spans", r.Bytes(), len(r.mu.removed.stamps))
+		}
+	}
+	for i := 0; i < len(all); i += 199 {
+		e, p := all[i], r.Past(wire.SpanOf(all[i].Key))
+		kept := false
+		for c := range p.Chunks(e.Stamp - 1) {
+			kept = kept || c.firstStamp == e.Stamp
+		}
+		if p.Close(); !kept && p.Removed < e.Stamp {
+			t.Fatalf("%q was removed at %d, but its past says %d", e.Key, e.Stamp, p.Removed)
+		}
+	}
+	p := r.Past(wire.Span{Start: userKey("config/"), End: userKey("config0")})
+	if p.Close(); p.Removed != 0 {
+		t.Errorf("removals under another prefix count up to %d", p.Removed)
+	}
+}
+
+func TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow(t *testing.T) {
+	r, shard, a, b := openRecent(t, 1<<20), allKeys(), userKey("a"), userKey("b")
+	want := func(key []byte, removed uint64, changes uint32) {
+		t.Helper()
+		p, count := r.Past(wire.SpanOf(key)), uint32(0)
+		defer p.Close()
+		for c := range p.Chunks(0) {
+			count += c.Count
+		}
+		if p.Removed != removed || count != changes {
+			t.Errorf("%q has %d changes and removals up to %d, want %d and %d", key, count, p.Removed, changes, removed)
+		}
+	}
+	r.Append(r.Prepare(), shard, []feed.Event{{Kind: feed.Put, Key: a, Stamp: 2}, {Kind: feed.Put, Key: b, Stamp: 3}})
+	slow := r.Prepare()
+	r.Skip(a, b, 4)
+	want(a, 4, 0)
+	want(b, 0, 1)
+	r.Append(r.Prepare(), shard, []feed.Event{{Kind: feed.Delete, Key: a, Stamp: 5}})
+	want(a, 4, 1)
+	r.Append(slow, shard, []feed.Event{{Kind: feed.Delete, Key: a, Stamp: 6}})
+	want(a, 6, 2)
+}
+
+// BenchmarkRecent measures what one put adds to apply.
+func BenchmarkRecent(b *testing.B) {
+	for _, size := range []int{16, 1 << 10} {
+		b.Run(fmt.Sprintf("put-%dB", size), func(b *testing.B) {
+			r, shard, events := openRecent(b, 32<<20), allKeys(), make([]feed.Event, 16)
+			for i := range events {
+				events[i] = feed.Event{Kind: feed.Put, Key: userKey("user%016d", i), Value: make([]byte, size)}
+			}
+			b.ReportAllocs()
+			b.ResetTimer()
+			for n := 0; n < b.N; n += len(events) {
+				r.Append(r.Prepare(), shard, events)
+			}
+		})
+	}
+}
