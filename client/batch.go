@@ -18,6 +18,7 @@ type Batch struct {
 	err   error // the first mistake
 
 	returnValue bool
+	versions    *versionSink
 }
 
 // NewBatch returns an empty Batch.
@@ -126,5 +127,6 @@ func (r *Range) run(ctx context.Context, op string, key []byte, b *Batch) (none 
 	case a.Code == wire.ConditionFailed:
 		return none, resultError(op, first[1:], trace, r.failure(ctx, b, &a))
 	}
+	b.versions.set(a.Arg)
 	return a, nil
 }

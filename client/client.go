@@ -42,7 +42,8 @@ type options struct {
 func WithTimeout(d time.Duration) Option { return func(o *options) { o.timeout = d } }
 
 // WithoutSessions makes the client send each write only once. If the response is lost, the write fails immediately with
-// ErrAmbiguous. By default the client retries the write, and the shard uses a session to apply it only once.
+// ErrAmbiguous, which DB.Resolve cannot settle. By default the client retries the write, and the shard uses a session to apply it
+// only once.
 func WithoutSessions() Option { return func(o *options) { o.noSessions = true } }
 
 // WithLogger makes the client log the failures that it recovers from. By default the client logs nothing.
@@ -151,7 +152,7 @@ func Open(ctx context.Context, endpoints []string, opts ...Option) (*DB, error) 
 	})
 	db.router = router.New(router.Config{
 		Directory: ns, Sender: db.mux, OpTimeout: o.timeout, Logger: o.logger, Registerer: o.registerer,
-		Near: ns.nearness, Tracer: o.tracer, Sessions: !o.noSessions, CrossShard: true,
+		Near: ns.nearness, Tracer: o.tracer, Sessions: !o.noSessions, CrossShard: true, Cluster: ns.caller.Cluster,
 	})
 	ns.unreached.log = o.logger
 	first, cancel := context.WithCancelCause(ctx)
@@ -236,7 +237,7 @@ func opError(op string, key []byte, err error) error {
 	var re *router.Error
 	if errors.As(err, &re) {
 		e.Shard, e.Node, e.Attempts, e.Elapsed = uint64(re.Shard), uint64(re.Store), re.Attempts, re.Elapsed
-		e.Err = re.Kind
+		e.Err, e.unresolved.write = re.Kind, re.Unresolved
 		if re.Reason != nil && !errors.Is(re.Reason, re.Kind) {
 			e.Err = fmt.Errorf("%w: %w", re.Kind, re.Reason)
 		} else if re.Reason != nil {

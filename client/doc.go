@@ -14,6 +14,7 @@
 //   - [Range.Scan] and [Range.MultiGet] are linearizable for each row, but the rows together are not a consistent snapshot.
 //   - [Range.View] and [DB.Snapshot] read a consistent snapshot of many rows.
 //   - [Range.DeleteAll] is atomic only within each shard.
+//   - [Mirror.Wait] waits until a [Mirror] shows a write. [ReturnVersion] gives the version of a write that returns none.
 //   - The options [AtFollower] and [Stale] let the nearest replica serve a read instead of the leader.
 //
 // # Errors and retries
@@ -21,7 +22,8 @@
 // Operations return errors of type [*OpError]. Use errors.Is to match them against the error variables of this package. When the
 // context of a watch or a mirror ends, the error matches the context's error instead.
 //
-// After [ErrAmbiguous], a write may or may not have happened. After any other error, the write has not happened and never will.
+// After [ErrAmbiguous], a write may or may not have happened. [DB.Resolve] determines which. After any other error,
+// the write has not happened and never will.
 //
 // Callers need no retry loop. The client retries reads and writes until the context's deadline, or for the time of [WithTimeout]
 // if the context has no deadline. A retried write is applied only once.

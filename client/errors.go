@@ -9,8 +9,8 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// Errors of failed operations. Match them with errors.Is. All of them except ErrAmbiguous are definite: nothing was written, and
-// nothing will be written later.
+// Errors of failed operations. Match them with errors.Is. All of them except ErrAmbiguous and ErrOutcomeLost are definite:
+// nothing was written, and nothing will be written later.
 var (
 	// ErrNotFound is returned by Get for an absent key.
 	ErrNotFound = errors.New("not found")
@@ -34,8 +34,11 @@ var (
 	// ErrDiskFull means that the shard's leader was low on disk space until the deadline. Deletes and reads are still served.
 	ErrDiskFull = router.ErrDiskFull
 	// ErrAmbiguous means that a write may have happened, or may still happen. Either the shard did not respond before the
-	// deadline, or a response was lost and the client uses no sessions. Read the key before you write it again.
+	// deadline, or a response was lost and the client uses no sessions. DB.Resolve determines the outcome.
 	ErrAmbiguous = router.ErrAmbiguous
+	// ErrOutcomeLost means that DB.Resolve can never determine the outcome of a write. It is returned together with ErrAmbiguous.
+	// Read the keys before you write them again.
+	ErrOutcomeLost = router.ErrOutcomeLost
 	// ErrOtherCluster means that an endpoint belongs to a different cluster than the client's. It is returned together with
 	// ErrUnavailable, when no node of the right cluster could serve the operation either.
 	ErrOtherCluster = rpc.ErrOtherCluster
@@ -55,6 +58,8 @@ type OpError struct {
 	Attempts int    // how often the operation was sent
 	Elapsed  time.Duration
 	Err      error
+
+	unresolved unresolved
 }
 
 // Error names the operation, the key, where it failed and why.

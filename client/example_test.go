@@ -155,3 +155,93 @@ func ExampleOpError() {
 	// batch a true
 	// nothing was written
 }
+
+func ExampleTxn_Add() {
+	ctx, cancel := exampleContext()
+	defer cancel()
+	db, stop := exampleDB(ctx)
+	defer stop()
+
+	// Concurrent orders do not conflict on the counter, because the transaction does not read it.
+	err := db.Update(ctx, func(tx *client.Txn) error {
+		return errors.Join(tx.Put([]byte("orders/1"), []byte("3 pens")), tx.Add([]byte("sold/pens"), 3))
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	v, err := db.All().Get(ctx, []byte("sold/pens"))
+	fmt.Println(string(v.Bytes), err)
+	// Output: 3 <nil>
+}
+
+func ExampleMirror_Wait() {
+	ctx, cancel := exampleContext()
+	defer cancel()
+	db, stop := exampleDB(ctx)
+	defer stop()
+
+	key, counters := []byte("counters/visits"), db.Prefix([]byte("counters/"))
+	mirror, err := counters.Mirror(ctx)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer mirror.Close()
+
+	var version uint64
+	if _, err := counters.Add(ctx, key, 1, client.ReturnVersion(&version)); err != nil {
+		log.Fatal(err)
+	}
+	if err := mirror.Wait(ctx, key, version); err != nil {
+		log.Fatal(err)
+	}
+	v, _ := mirror.Get(key)
+	fmt.Printf("%s\n", v.Bytes)
+	// Output: 1
+}
+
+func ExampleMirror_Changes() {
+	ctx, cancel := exampleContext()
+	defer cancel()
+	db, stop := exampleDB(ctx)
+	defer stop()
+
+	key, config := []byte("config/mode"), db.Prefix([]byte("config/"))
+	mirror, err := config.Mirror(ctx)
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer mirror.Close()
+	if _, err := config.Put(ctx, key, []byte("fast")); err != nil {
+		log.Fatal(err)
+	}
+	for range mirror.Changes(ctx) {
+		if v, ok := mirror.Get(key); ok {
+			fmt.Printf("%s\n", v.Bytes)
+			break
+		}
+	}
+	// Output: fast
+}
+
+func ExampleDB_Resolve() {
+	ctx, cancel := exampleContext()
+	defer cancel()
+	db, stop := exampleDB(ctx)
+	defer stop()
+
+	// addOnce adds to a counter exactly once, even if the cluster is unreachable for longer than the timeout of one call.
+	addOnce := func(key []byte) (int64, error) {
+		for {
+			attempt, cancel := context.WithTimeout(ctx, 5*time.Second)
+			sum, err := db.All().Add(attempt, key, 1)
+			if cancel(); !errors.Is(err, client.ErrAmbiguous) {
+				return sum, err
+			}
+			if out, err := db.Resolve(ctx, err); err != nil || out.Applied {
+				return out.Number, err
+			}
+		}
+	}
+	fmt.Println(addOnce([]byte("visits")))
+	// Output: 1 <nil>
+}

@@ -29,6 +29,9 @@ type Mirror struct {
 	cursor  *Cursor       // of the last mark
 	err     error
 	changed chan struct{} // nil: nobody waits
+
+	// subscribers has the channels of Changes, each with the function that detaches it from its context. nil: the Mirror has ended.
+	subscribers map[chan struct{}]func() bool
 }
 
 // mirrorRow is small and has one allocation, since there may be many millions.
@@ -62,10 +65,11 @@ func (r mirrorRow) value() Value {
 // deadline, the call takes as long as reading the rows takes, but fails if the watch stalls. The caller must Close the Mirror.
 func (r *Range) Mirror(ctx context.Context) (*Mirror, error) {
 	life, end := context.WithCancelCause(context.WithoutCancel(ctx))
-	m := &Mirror{r: r, end: end, done: make(chan struct{})}
+	m := &Mirror{r: r, end: end, done: make(chan struct{}), subscribers: make(map[chan struct{}]func() bool)}
 	m.rows = btree.NewG(32, func(a, b mirrorRow) bool { return bytes.Compare(a.key(), b.key()) < 0 })
 	go func() {
 		defer close(m.done)
+		defer m.endSubscriptions()
 		for ev, err := range r.Watch(life, ResetIfLost()) {
 			if err != nil && life.Err() != nil {
 				err = context.Cause(life)
@@ -102,12 +106,17 @@ func (m *Mirror) apply(ev *Event, err error) {
 		if !ev.Expires.IsZero() {
 			row.expires = max(1, ev.Expires.UnixMilli())
 		}
-		m.rows.ReplaceOrInsert(row)
+		// After a reset, the rows that have not changed come again.
+		if old, _ := m.rows.ReplaceOrInsert(row); ev.Kind == EventPut || old.version != row.version || !bytes.Equal(old.data, row.data) {
+			m.notifyLocked()
+		}
 		if m.cursor == nil {
 			return // only Range.Mirror waits, and not for this
 		}
 	case EventDelete:
-		m.rows.Delete(rowAt(ev.Key))
+		if _, had := m.rows.Delete(rowAt(ev.Key)); had {
+			m.notifyLocked()
+		}
 	case EventDeleteRange:
 		m.removeLocked(ev.Key, ev.End, m.era+1)
 	case EventReset:
@@ -131,12 +140,16 @@ func (m *Mirror) apply(ev *Event, err error) {
 
 // removeLocked removes the rows of [start, end) that came before an era.
 func (m *Mirror) removeLocked(start, end []byte, era uint32) {
+	before := m.rows.Len()
 	ascend(m.rows.Clone(), start, end, func(row mirrorRow) bool {
 		if row.era < era {
 			m.rows.Delete(row)
 		}
 		return true
 	})
+	if m.rows.Len() != before {
+		m.notifyLocked()
+	}
 }
 
 func ascend(rows *btree.BTreeG[mirrorRow], start, end []byte, f func(mirrorRow) bool) {
@@ -195,8 +208,57 @@ func (m *Mirror) Scan(lo, hi []byte) iter.Seq2[[]byte, Value] {
 	}
 }
 
-// Wait blocks until the Mirror has the given version of key, or a later version. Pass it the version that a write returned in
-// order to read your own writes.
+// Changes returns a channel that receives a value after the rows of the Mirror have changed. The channel holds one value, which
+// stands for all changes since the last receive, so a slow receiver neither delays the Mirror nor misses a change. The channel
+// starts with a value, so a loop over it also handles the current rows. It is closed when ctx ends or the Mirror stops for good;
+// Err then says why the Mirror stopped. Each call returns a new channel. To learn which keys changed, use Range.Watch.
+//
+//	for range config.Changes(ctx) {
+//		reload(config)
+//	}
+func (m *Mirror) Changes(ctx context.Context) <-chan struct{} {
+	c := make(chan struct{}, 1)
+	c <- struct{}{}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.subscribers == nil {
+		close(c)
+		return c
+	}
+	m.subscribers[c] = context.AfterFunc(ctx, func() {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if _, open := m.subscribers[c]; open {
+			delete(m.subscribers, c)
+			close(c)
+		}
+	})
+	return c
+}
+
+func (m *Mirror) notifyLocked() {
+	for c := range m.subscribers {
+		select {
+		case c <- struct{}{}:
+		default:
+		}
+	}
+}
+
+func (m *Mirror) endSubscriptions() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for c, detach := range m.subscribers {
+		detach()
+		close(c)
+	}
+	m.subscribers = nil
+}
+
+// Wait blocks until the Mirror shows the write that gave key a version, or a later write. Pass it the version of a write in order
+// to read your own writes. That includes deletions: see Range.DeleteWith, ReturnVersion and Txn.ReturnVersion. key must be one
+// that the write has written or deleted, because each shard has its own versions. After a write of several keys, call Wait for
+// each key that you will read.
 func (m *Mirror) Wait(ctx context.Context, key []byte, version uint64) error {
 	if err := m.r.check("mirror", key, nil); err != nil {
 		return err

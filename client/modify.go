@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// WriteOption sets the expiry of a row, or adds detail to a ConflictError. All write options, and the methods that take them,
+// WriteOption sets the expiry of a row, or asks for more of a write's result. All write options, and the methods that take them,
 // need cluster version 2. If several options set an expiry, the last one applies.
 type WriteOption func(*writeOptions)
 
@@ -19,6 +19,7 @@ type writeOptions struct {
 	put         wire.OpCode // that stores a value with this expiry
 	arg         uint64
 	returnValue bool
+	versions    *versionSink
 	err         error
 }
 
@@ -58,6 +59,38 @@ func ExpireAt(t time.Time) WriteOption {
 // ReturnValue makes a ConflictError include the key's current value.
 func ReturnValue() WriteOption { return func(o *writeOptions) { o.returnValue = true } }
 
+// ReturnVersion makes a write store its version in *v if it succeeds, for example to pass it to Mirror.Wait after an Add. A step
+// of a Batch or a write in a transaction has the version of the whole batch or transaction, which is stored when that commits.
+func ReturnVersion(v *uint64) WriteOption {
+	return func(o *writeOptions) { o.versions = o.versions.add(v) }
+}
+
+// versionSink is an immutable list of the variables that receive the version of a write. nil is empty.
+type versionSink struct {
+	to   *uint64
+	next *versionSink
+}
+
+func (s *versionSink) add(v *uint64) *versionSink {
+	if v == nil {
+		return s
+	}
+	return &versionSink{v, s}
+}
+
+func (s *versionSink) join(other *versionSink) *versionSink {
+	for ; other != nil; other = other.next {
+		s = s.add(other.to)
+	}
+	return s
+}
+
+func (s *versionSink) set(version uint64) {
+	for ; s != nil; s = s.next {
+		*s.to = version
+	}
+}
+
 // WithExpiry makes Get, MultiGet and Scan of a Range, and Scan of a Snapshot, fill in Expires. Nodes of the first release reject
 // this option.
 func WithExpiry() ReadOption { return readOption(func(m *router.ReadMode) { m.Expiry = true }) }
@@ -77,6 +110,8 @@ func stepOf(code wire.OpCode, key, value []byte, opts []WriteOption) (wire.Sub, 
 	}
 	if code == wire.OpPut {
 		code = o.put
+	} else if code == wire.OpDelete && o.put != wire.OpPut {
+		o.err = fmt.Errorf("a deletion takes no expiry: %w", ErrInvalid)
 	} else if o.put == wire.OpPutUntil {
 		o.err = fmt.Errorf("%s takes TTL, not ExpireAt: %w", code, ErrInvalid)
 	}
@@ -85,6 +120,7 @@ func stepOf(code wire.OpCode, key, value []byte, opts []WriteOption) (wire.Sub, 
 
 func (b *Batch) modify(code wire.OpCode, key, value []byte, opts ...WriteOption) *Batch {
 	s, o := stepOf(code, key, value, opts)
+	b.versions = b.versions.join(o.versions)
 	if b.returnValue = b.returnValue || o.returnValue; o.err != nil && b.err == nil {
 		b.err = fmt.Errorf("step %d: %w", b.count, o.err)
 	}
@@ -153,6 +189,21 @@ func (r *Range) CompareAndSwapWith(ctx context.Context, key []byte, expect uint6
 	return a.Arg, err
 }
 
+// DeleteWith is Delete with options, and returns the version of the deletion. A deletion has a version even if the key was absent.
+func (r *Range) DeleteWith(ctx context.Context, key []byte, opts ...WriteOption) (version uint64, err error) {
+	if len(opts) == 0 {
+		return r.write(ctx, "delete", key, wire.Op{Code: wire.OpDelete})
+	}
+	a, err := r.run(ctx, "delete", key, NewBatch().modify(wire.OpDelete, key, nil, opts...))
+	return a.Arg, err
+}
+
+// CompareAndDeleteWith is CompareAndDelete with options, and returns the version of the deletion.
+func (r *Range) CompareAndDeleteWith(ctx context.Context, key []byte, expect uint64, opts ...WriteOption) (version uint64, err error) {
+	a, err := r.run(ctx, "compare-and-delete", key, NewBatch().IfVersion(key, expect).modify(wire.OpDelete, key, nil, opts...))
+	return a.Arg, err
+}
+
 // Touch makes a row expire ttl from now. It fails with ErrNotFound if the row is absent. Like any write, it gives the row a new
 // version.
 func (r *Range) Touch(ctx context.Context, key []byte, ttl time.Duration) (version uint64, err error) {
@@ -165,7 +216,7 @@ func (r *Range) Touch(ctx context.Context, key []byte, ttl time.Duration) (versi
 
 // Add atomically adds n, which may be negative, to the number stored under a key, and returns the sum. It costs the same as a
 // Put, even when many clients add to the same key. Numbers are stored as decimal text, and an absent key is set to n. Add fails
-// with ErrInvalid if the value is not a number or the sum overflows.
+// with ErrInvalid if the value is not a number or the sum overflows. The option ReturnVersion gives the version of the row.
 func (r *Range) Add(ctx context.Context, key []byte, n int64, opts ...WriteOption) (int64, error) {
 	a, err := r.run(ctx, "add", key, NewBatch().Add(key, n, opts...))
 	return wire.NumberOf(a.Payload), err

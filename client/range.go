@@ -41,7 +41,7 @@ func (r *Range) Put(ctx context.Context, key, value []byte) (version uint64, err
 	return r.write(ctx, "put", key, wire.Op{Code: wire.OpPut, Value: value})
 }
 
-// Delete removes a key. Removing an absent key succeeds.
+// Delete removes a key. Removing an absent key succeeds. DeleteWith also returns the version of the deletion.
 func (r *Range) Delete(ctx context.Context, key []byte) error {
 	_, err := r.write(ctx, "delete", key, wire.Op{Code: wire.OpDelete})
 	return err
@@ -85,6 +85,8 @@ func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) 
 
 // DeleteAll removes every key of the Range, one shard at a time. It is atomic only within a shard. After any error, even a
 // definite one, the keys in the shards before the failed shard have already been removed.
+//
+// Each shard gives its deletion a version of its own. For an atomic deletion with one version, use Batch.DeleteRange.
 func (r *Range) DeleteAll(ctx context.Context) (err error) {
 	const op = "delete-all"
 	if r.db.observer != nil {
@@ -99,7 +101,9 @@ func (r *Range) DeleteAll(ctx context.Context) (err error) {
 		return opError(op, r.lo, err)
 	}
 	if _, err := r.db.router.DeleteRange(ctx, r.from, r.to); err != nil {
-		return opError(op, r.lo, err)
+		e := opError(op, r.lo, err).(*OpError)
+		e.unresolved.noVersion = true
+		return e
 	}
 	return nil
 }

@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
-	"slices"
-
-	"github.com/google/btree"
+	"time"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
@@ -36,7 +34,8 @@ type Txn struct {
 	versions  map[string]uint64 // of the keys in reads, so that one that is read again is not listed again
 	contended bool              // another writer was waiting for a key when it was read
 	writes    writeSet
-	fences    []byte // the encoded conditions of IfValue
+	fences    []byte // the encoded conditions of IfValue and Touch
+	committed *versionSink
 
 	snapshot *Snapshot   // that a View reads; nil: it reads at the leaders
 	asked    []wire.Span // see ask
@@ -107,8 +106,10 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 		if err := tx.fail(tx.scope.check(op, k, nil)); err != nil {
 			return nil, err
 		}
-		key, own := base.UserKey(k), false
-		if values[i], own = tx.writes.get(key); !own {
+		key := base.UserKey(k)
+		if own, ok := tx.writes.find(key); ok && !own.blind() {
+			values[i], _ = own.result(Value{}) // only a blind write can fail
+		} else {
 			asked, places = append(asked, key), append(places, i)
 			tx.ask(wire.SpanOf(key))
 		}
@@ -133,6 +134,11 @@ func (tx *Txn) MultiGet(keys [][]byte) ([]Value, error) {
 		if v, ok := tx.versions[string(rd.Key)]; !ok || v != rd.Version {
 			tx.reads, tx.versions[string(rd.Key)] = append(tx.reads, rd), rd.Version
 		}
+		if own, ok := tx.writes.point(asked[i]); ok {
+			if values[places[i]], err = own.result(values[places[i]]); err != nil {
+				return nil, tx.fail(opError(op, keys[places[i]], err))
+			}
+		}
 	}
 	return values, tx.checkSize(op, keys[0])
 }
@@ -149,7 +155,7 @@ func (tx *Txn) IfValue(key, value []byte) error {
 		return err
 	}
 	fence := wire.Sub{Code: wire.OpCheckValue, Key: base.UserKey(key), Value: value}
-	if _, own := tx.writes.get(fence.Key); tx.writable && !own {
+	if _, own := tx.writes.find(fence.Key); tx.writable && !own {
 		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: fence.Key})
 		if err != nil {
 			return tx.fail(opError(op, key, err))
@@ -232,13 +238,78 @@ func (tx *Txn) PutWith(key, value []byte, opts ...WriteOption) error {
 // Delete removes a key. Removing an absent key succeeds.
 func (tx *Txn) Delete(key []byte) error { return tx.write("delete", wire.OpDelete, key, nil) }
 
+// Add adds n to the number under a key when the transaction commits; see Range.Add. It does not read the key, so transactions
+// that only add to a key do not conflict with each other. To learn the sum, call Get afterwards. The transaction then depends on
+// the key, as after any read. If the value is not a number or the sum overflows, the transaction fails with ErrInvalid.
+func (tx *Txn) Add(key []byte, n int64, opts ...WriteOption) error {
+	return tx.write("add", wire.OpAdd, key, wire.Number(n), opts...)
+}
+
+// Max stores the higher of n and the number under a key. Like Add, it does not read the key.
+func (tx *Txn) Max(key []byte, n int64, opts ...WriteOption) error {
+	return tx.write("max", wire.OpMax, key, wire.Number(n), opts...)
+}
+
+// Min stores the lower of n and the number under a key. Like Add, it does not read the key.
+func (tx *Txn) Min(key []byte, n int64, opts ...WriteOption) error {
+	return tx.write("min", wire.OpMin, key, wire.Number(n), opts...)
+}
+
+// Append adds bytes to the end of a value, and creates the row if it is absent. Like Add, it does not read the key.
+func (tx *Txn) Append(key, suffix []byte, opts ...WriteOption) error {
+	return tx.write("append", wire.OpAppend, key, suffix, opts...)
+}
+
+// Touch makes a row expire ttl after the commit. It returns ErrNotFound if the row is absent. The transaction depends only on
+// whether the row exists, so it does not conflict with other writes to the row.
+func (tx *Txn) Touch(key []byte, ttl time.Duration) error {
+	const op = "touch"
+	s, o := stepOf(wire.OpTouch, key, nil, []WriteOption{TTL(ttl)})
+	if o.err != nil {
+		return tx.fail(opError(op, key, o.err))
+	}
+	if tx.fail(tx.scope.check(op, key, nil)) != nil || tx.checkWritable(op, key) != nil {
+		return tx.err
+	}
+	own, written := tx.writes.find(s.Key)
+	exists := written && own.Code != wire.OpDelete
+	if !written {
+		a, _, err := tx.scope.db.do(tx.ctx, wire.Op{Code: wire.OpGet, Key: s.Key})
+		if err != nil {
+			return tx.fail(opError(op, key, err))
+		}
+		// The step checks that too, but a later write of the key may replace it, and a function that fails has no steps.
+		present := wire.Sub{Code: wire.OpCheckPresent, Key: s.Key}
+		if exists = a.Code == wire.OK; exists {
+			tx.fences = present.Append(tx.fences)
+		}
+	}
+	if !exists { // the transaction depends on the absence, as after Get
+		values, err := tx.MultiGet([][]byte{key})
+		if err != nil {
+			return err
+		}
+		if !values[0].Exists() {
+			return opError(op, key, ErrNotFound)
+		}
+	}
+	return tx.write(op, wire.OpTouch, key, nil, TTL(ttl))
+}
+
+// ReturnVersion makes Update store the version of the transaction's writes in *v when it commits, for example to pass it to
+// Mirror.Wait. All writes of a transaction have the same version. It is 0 if the transaction wrote nothing.
+func (tx *Txn) ReturnVersion(v *uint64) { tx.committed = tx.committed.add(v) }
+
 func (tx *Txn) write(op string, code wire.OpCode, key, value []byte, opts ...WriteOption) error {
 	s, o := stepOf(code, key, bytes.Clone(value), opts)
 	if o.err != nil {
 		return tx.fail(opError(op, key, o.err))
 	}
 	if tx.fail(tx.scope.check(op, key, value)) == nil && tx.checkWritable(op, key) == nil {
-		tx.writes.set(s)
+		if err := tx.writes.set(s); err != nil {
+			return tx.fail(opError(op, key, err))
+		}
+		tx.committed = tx.committed.join(o.versions)
 	}
 	return tx.checkSize(op, key)
 }
@@ -260,128 +331,4 @@ func (tx *Txn) checkWritable(op string, key []byte) error {
 		return tx.fail(opError(op, key, fmt.Errorf("a View cannot write: use Update: %w", ErrInvalid)))
 	}
 	return tx.err
-}
-
-// writeSet is the writes of a transaction: ranges that it clears, and then the last write of each key.
-type writeSet struct {
-	cleared wire.Spans
-	points  *btree.BTreeG[wire.Sub] // nil: none
-	bytes   int                     // at least those of its steps
-}
-
-func (w *writeSet) set(s wire.Sub) {
-	if w.points == nil {
-		w.points = btree.NewWithFreeListG(8, func(a, b wire.Sub) bool { return bytes.Compare(a.Key, b.Key) < 0 },
-			btree.NewFreeListG[wire.Sub](0))
-	}
-	if old, ok := w.points.ReplaceOrInsert(s); ok {
-		w.bytes -= old.Size()
-		if s.Code == wire.OpPutFor && s.Arg == 0 { // KeepTTL keeps what the transaction itself has left
-			if s.Code, s.Arg = old.Code, old.Arg; old.Code == wire.OpDelete {
-				s.Code = wire.OpPut
-			}
-			w.points.ReplaceOrInsert(s)
-		}
-	}
-	w.bytes += s.Size()
-}
-
-func (w *writeSet) clear(span wire.Span) {
-	for _, s := range w.within(span) {
-		w.points.Delete(s)
-		w.bytes -= s.Size()
-	}
-	w.cleared = wire.Union(append(w.cleared, span))
-	w.bytes += wire.SubHeaderSize + len(span.Start) + len(span.End)
-}
-
-// within returns the writes of single keys in a span, in key order.
-func (w *writeSet) within(span wire.Span) (out []wire.Sub) {
-	if w.points != nil {
-		w.points.AscendRange(wire.Sub{Key: span.Start}, wire.Sub{Key: span.End}, func(s wire.Sub) bool {
-			out = append(out, s)
-			return true
-		})
-	}
-	return out
-}
-
-// get returns what the transaction has left under a key; own is false if it has not written it.
-func (w *writeSet) get(key []byte) (v Value, own bool) {
-	if w.points != nil {
-		if s, ok := w.points.Get(wire.Sub{Key: key}); ok && s.Code != wire.OpDelete {
-			return Value{Bytes: bytes.Clone(s.Value), Version: Uncommitted}, true
-		} else if ok {
-			return Value{}, true
-		}
-	}
-	return Value{}, len(w.cleared) > 0 && w.cleared.Covers(wire.SpanOf(key))
-}
-
-// steps appends the encoded writes to buf.
-func (w *writeSet) steps(buf []byte) []byte {
-	for _, span := range w.cleared {
-		buf = (&wire.Sub{Code: wire.OpDeleteRange, Key: span.Start, Value: span.End}).Append(buf)
-	}
-	for _, s := range w.within(wire.Span{Start: base.UserStart(), End: base.UserEnd()}) {
-		buf = s.Append(buf)
-	}
-	return buf
-}
-
-// kept returns the parts of a span that the transaction has not cleared, in key order.
-func (w *writeSet) kept(span wire.Span) (out []wire.Span) {
-	from := span.Start
-	for _, c := range w.cleared {
-		if s, ok := span.Within(from, c.Start); ok {
-			out = append(out, s)
-		}
-		from = c.End
-	}
-	if s, ok := span.Within(from, span.End); ok {
-		out = append(out, s)
-	}
-	return out
-}
-
-// over iterates over the rows of a span as the writes leave them. It yields at least o.Limit rows, if there are so many.
-func (w *writeSet) over(
-	span wire.Span, o router.ScanOptions, stored func(wire.Span, router.ScanOptions) iter.Seq2[wire.Row, error],
-) iter.Seq2[wire.Row, error] {
-	return func(yield func(wire.Row, error) bool) {
-		own, kept, direction := w.within(span), w.kept(span), 1
-		if o.Reverse {
-			slices.Reverse(own)
-			slices.Reverse(kept)
-			direction = -1
-		}
-		if o.Limit > 0 {
-			o.Limit += min(len(own), math.MaxInt-o.Limit) // each may hide a stored row
-		}
-		// upTo yields the own rows up to and with key, or all of them, and reports whether one of the writes was to key.
-		upTo := func(key []byte) (hidden, more bool) {
-			for ; len(own) > 0 && (key == nil || direction*bytes.Compare(own[0].Key, key) <= 0); own = own[1:] {
-				row := wire.Row{Key: bytes.Clone(own[0].Key), Version: Uncommitted}
-				if hidden = bytes.Equal(row.Key, key); !o.KeysOnly {
-					row.Value = bytes.Clone(own[0].Value)
-				}
-				if own[0].Code != wire.OpDelete && !yield(row, nil) {
-					return hidden, false
-				}
-			}
-			return hidden, true
-		}
-		for _, s := range kept {
-			for row, err := range stored(s, o) {
-				if err != nil {
-					yield(row, err)
-					return
-				}
-				if hidden, more := upTo(row.Key); !more || !hidden && !yield(row, nil) {
-					return
-				}
-			}
-		}
-		upTo(nil)
-	}
 }

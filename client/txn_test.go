@@ -26,6 +26,9 @@ func TestTransactions(t *testing.T) {
 		"fair":     testALoserGetsItsTurn,
 		"crossing": testCrossingBatchesAllHappen,
 		"limits":   testLimitsOfATxn,
+		"modify":   testModifyingStepsMatchThoseOfABatch,
+		"blind":    testBlindWritesDoNotConflict,
+		"invalid":  testAStepThatCannotModifyItsRowFailsTheTxn,
 	}
 	for name, test := range cases {
 		t.Run(name, func(t *testing.T) {

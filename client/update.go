@@ -32,7 +32,7 @@ func (db *DB) View(ctx context.Context, fn func(tx *Txn) error) error { return d
 // Update retries until the deadline of ctx, or for the time of WithTimeout if ctx has no deadline, and then fails with
 // ErrConflict. If more writers are waiting for its keys than can finish by then, it may fail earlier with ErrOverloaded. The
 // writes of a transaction and the keys that it reads may take 4 MiB together, and it may scan 10,000 rows. A larger transaction
-// fails with ErrInvalid. Other errors are the same as for Batch.
+// fails with ErrInvalid. Other errors are the same as for Batch. Txn.ReturnVersion gives the version of the writes.
 func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 	var lost []byte // the steps of the last run, without its fences
 	var took time.Duration
@@ -51,7 +51,9 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 			defer r.db.router.KeepClaim(ctx, claim, hold)()
 			return fn(tx)
 		})
-		if took = time.Since(began); tx.err != nil {
+		if took = time.Since(began); errors.As(tx.err, new(valueError)) {
+			result = tx.err // like an error of fn, it counts only if the reads were consistent
+		} else if tx.err != nil {
 			return true, tx.err
 		}
 		steps := tx.reads.Conditions(slices.Clip(tx.fences))
@@ -60,7 +62,11 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 		}
 		lost = steps[len(tx.fences):]
 		if (result != nil || tx.writes.bytes == 0) && len(tx.fences) == 0 && (losses < claimAfter || len(tx.reads) <= 1) {
-			return tx.confirm(result)
+			done, err := tx.confirm(result)
+			if done && err == nil {
+				tx.committed.set(0)
+			}
+			return done, err
 		}
 		if tx.contended && !contended && losses < claimAfter && len(lost) > 0 && time.Until(deadline) > 2*took {
 			contended = true
@@ -68,15 +74,30 @@ func (r *Range) Update(ctx context.Context, fn func(tx *Txn) error) error {
 		}
 		a, _, err := r.db.do(ctx, wire.Op{Code: wire.OpBatch, Arg: claim.Owner, Value: steps})
 		if err != nil {
-			var first wire.Sub
-			_, _ = wire.DecodeSub(steps, &first) // encoded here
-			return true, opError("update", first.Key[1:], err)
+			e := opError("update", wire.KeyOfStep(steps, 0)[1:], err).(*OpError)
+			e.unresolved.declined, e.unresolved.noVersion = result != nil, tx.writes.bytes == 0
+			return true, e
 		}
-		if a.Code == wire.OK {
-			claim.Used(steps)
+		if a.Code != wire.OK {
+			return tx.rejected(steps, wire.FailureOf(a.Payload))
 		}
-		return a.Code == wire.OK, result
+		if claim.Used(steps); tx.writes.bytes == 0 {
+			a.Arg = 0
+		}
+		if result == nil {
+			tx.committed.set(a.Arg)
+		}
+		return true, result
 	})
+}
+
+// rejected reports whether a commit that has failed ends the transaction. After a conflict it does not. If a step cannot modify
+// its row, another run would help only if this one had outdated reads, which other shards may not have checked.
+func (tx *Txn) rejected(steps []byte, f wire.Failure) (done bool, err error) {
+	if f.Cause == wire.CauseCondition {
+		return false, nil
+	}
+	return tx.confirm(opError("update", wire.KeyOfStep(steps, f.Step)[1:], valueError{f.Cause}))
 }
 
 const (

@@ -11,6 +11,7 @@
 //	Scan     reads a range across shards, in pages of limited size with a resume key, optionally in parallel
 //	DoMany   sends independent operations concurrently, in one frame per node
 //	sessions the slots that make a retried write idempotent
+//	Resolve  settles a write whose outcome is unknown
 //	Cut      divides the steps of a batch by shard
 //	ReadSet  records and validates a transaction's reads; Claim blocks other writers after repeated conflicts
 //

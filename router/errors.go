@@ -56,6 +56,8 @@ type Error struct {
 	Elapsed  time.Duration
 	Kind     error
 	Reason   error // the last thing that went wrong; may be nil
+	// Unresolved is the argument of Resolve. It is set with ErrAmbiguous if the write had a session and Config.Cluster is set.
+	Unresolved *Unresolved
 }
 
 // Error names the operation, where it failed and why.

@@ -60,6 +60,7 @@ type request struct {
 	oneShard bool      // the cluster has refused to coordinate this Batch
 	slots    *slotPool // where the slot of its session is from; nil: this Router has given it none
 	unsure   error     // why it is not known what an earlier copy of the write has done; nil: none has done anything
+	barrier  bool      // it is the barrier of Resolve
 	slow     int       // attempts of a write that have used up their time
 	pacer    pacer
 	windowed bool       // it may wait in a window
@@ -98,11 +99,16 @@ func (r *Router) prepare(ctx context.Context, req *request, op wire.Op) {
 
 // release gives the call back. The answer stays valid.
 func (r *Router) release(req *request) {
-	if req.slots != nil {
-		req.slots.giveBack(req.call.op.Session)
-	}
-	if req.err != nil && errors.Is(req.err, ErrAmbiguous) {
+	var unresolved *Unresolved
+	if e, ok := req.err.(*Error); ok && !req.barrier && errors.Is(e, ErrAmbiguous) {
 		r.metrics.ambiguous.Inc()
+		unresolved = req.unresolved(r.cfg.Cluster)
+		e.Unresolved = unresolved
+	}
+	if unresolved != nil {
+		req.slots.park(req.call.op.Session)
+	} else if req.slots != nil {
+		req.slots.giveBack(req.call.op.Session)
 	}
 	req.call.op = wire.Op{}
 	r.calls.Put(req.call)

@@ -62,6 +62,8 @@ type Config struct {
 	ReadTimeout time.Duration
 	// Sessions gives writes of user keys a session, and sends them again when their outcome is not known.
 	Sessions bool
+	// Cluster returns the id of the cluster. If it is set, writes that end with ErrAmbiguous keep their sessions for Resolve.
+	Cluster func() base.ClusterID
 	// CrossShard has a node coordinate a Batch of user keys in several shards, which otherwise fails with ErrCrossShard.
 	CrossShard bool
 	// LookupTimeout bounds one question to the Directory. Default 3 s.

@@ -244,6 +244,9 @@ func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, er
 		}
 		r.release(&req)
 		if req.err != nil {
+			if e, ok := req.err.(*Error); ok && e.Unresolved != nil {
+				e.Unresolved.partial = bytes.Compare(lo, hi) < 0
+			}
 			return shards, req.err
 		}
 		shards++

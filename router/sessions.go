@@ -29,6 +29,7 @@ type slotPool struct {
 	first     uint64   // id of the first slot; the others follow
 	sequences []uint64 // the last of each slot
 	taken     []uint64 // a bit for each slot
+	parked    []uint64 // taken slots of writes with an unknown outcome, the oldest first
 }
 
 // sessionsOffFor is how long writes go without a session after a node has refused one. The cluster may be upgraded.
@@ -53,8 +54,26 @@ func (p *slotPool) take() wire.Session {
 func (p *slotPool) giveBack(used wire.Session) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	n := used.Slot - p.first
+	p.freeLocked(used.Slot)
+}
+
+func (p *slotPool) freeLocked(slot uint64) {
+	n := slot - p.first
 	p.taken[n/64] &^= 1 << (n % 64)
+}
+
+// maxParked bounds the parked slots of a pool, and with them the extra session records of a shard.
+const maxParked = 1024
+
+// park keeps the slot of a write with an unknown outcome from later writes, whose results would replace the one that Resolve
+// asks for.
+func (p *slotPool) park(used wire.Session) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.parked = append(p.parked, used.Slot); len(p.parked) > maxParked {
+		p.freeLocked(p.parked[0])
+		p.parked = p.parked[1:]
+	}
 }
 
 // openSession gives a write of user keys a session, before its first attempt.
@@ -91,6 +110,8 @@ func tooNew(a *wire.Answer) bool {
 func (r *Router) handleSession(req *request, a *wire.Answer) bool {
 	op := &req.call.op
 	switch {
+	case req.barrier:
+		return req.handleBarrier(a)
 	case op.Code.BetweenNodes() && (a.Code == wire.Expired || a.Code == wire.Sealed || a.Flags&wire.FlagRecorded != 0),
 		op.Code == wire.OpPrepare && a.Flags&wire.FlagLocked != 0 && op.Flags&wire.FlagNoWait != 0:
 		req.over, req.answer = true, *a // the coordinator decides

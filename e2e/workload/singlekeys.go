@@ -22,6 +22,7 @@ type singleKeys struct {
 	mu      sync.Mutex
 	begun   int64                   // additions that may have happened
 	sums    map[int64]time.Duration // when each sum was returned
+	written map[int64]uint64        // the version of each sum that was returned
 	entries map[string]history.Outcome
 }
 
@@ -32,9 +33,10 @@ func SingleKeys(round int) [][]byte {
 
 func singleKeyWorkload(round int) clientSet {
 	keys := SingleKeys(round)
-	s := &singleKeys{counter: keys[0], journal: keys[1], sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{}}
+	s := &singleKeys{counter: keys[0], journal: keys[1], sums: map[int64]time.Duration{}, entries: map[string]history.Outcome{},
+		written: map[int64]uint64{}}
 	return clientSet{
-		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit},
+		name: "single keys", beat: 570 * time.Millisecond, clients: []func(*txnClient){s.add, s.add, s.append, s.audit, s.readAndWatch},
 		work: []string{"single keys: add", "single keys: append", "single keys: touch", "single keys: stale get", "single keys: get"},
 	}
 }
@@ -61,7 +63,7 @@ func (s *singleKeys) add(c *txnClient) {
 	least := s.least(c.load.now())
 	s.countBegun(1)
 	if c.write("single keys: add", func(ctx context.Context) error {
-		sum, err := c.db.All().Add(ctx, s.counter, 1)
+		sum, version, err := s.addOne(ctx, c)
 		if err != nil {
 			return err
 		}
@@ -70,11 +72,75 @@ func (s *singleKeys) add(c *txnClient) {
 		if _, twice := s.sums[sum]; twice || sum <= least || sum > s.begun {
 			return fmt.Errorf("an addition returns %d, want a new sum from %d to %d", sum, least+1, s.begun)
 		}
-		s.sums[sum] = c.load.now()
+		s.sums[sum], s.written[sum] = c.load.now(), version
 		return nil
 	}) == history.Aborted {
 		s.countBegun(-1)
 	}
+}
+
+// addOne adds 1 to the counter, alone or in a transaction.
+func (s *singleKeys) addOne(ctx context.Context, c *txnClient) (sum int64, version uint64, err error) {
+	alone := c.turn%4 != 0
+	if alone {
+		sum, err = c.db.All().Add(ctx, s.counter, 1, client.ReturnVersion(&version))
+	} else {
+		err = c.db.Update(ctx, func(tx *client.Txn) error {
+			if err := tx.Add(s.counter, 1, client.ReturnVersion(&version)); err != nil {
+				return err
+			}
+			v, err := tx.Get(s.counter)
+			sum, _ = strconv.ParseInt(string(v.Bytes), 10, 64)
+			return err
+		})
+	}
+	out, err := c.resolve(err)
+	if out.Applied {
+		if version = out.Version; alone {
+			sum = out.Number
+		}
+	}
+	return sum, version, err
+}
+
+// readAndWatch watches the counter from the version that it has read. Until its first mark, the watch must deliver each later sum.
+func (s *singleKeys) readAndWatch(c *txnClient) {
+	c.read("single keys: read and watch", func(ctx context.Context) error {
+		v, err := c.db.All().Get(ctx, s.counter)
+		if err != nil && !errors.Is(err, client.ErrNotFound) {
+			return err
+		}
+		sum, _ := strconv.ParseInt(string(v.Bytes), 10, 64) // an absent key counts as 0
+		time.Sleep(c.upTo(200 * time.Millisecond))
+		for ev, err := range c.db.Key(s.counter).Watch(ctx, client.FromVersion(v.Version)) {
+			switch {
+			case errors.Is(err, client.ErrWatchLost):
+				return errDeclined
+			case err != nil:
+				return err
+			case ev.Kind == client.EventMark:
+				return s.checkDelivered(sum, ev.Cursor.Version(s.counter))
+			case ev.Kind == client.EventStalled:
+			case string(ev.Value) != strconv.FormatInt(sum+1, 10):
+				return fmt.Errorf("a watch from version %d delivers %s %q after the sum %d", v.Version, ev.Kind, ev.Value, sum)
+			default:
+				sum++
+			}
+		}
+		return nil
+	})
+}
+
+// checkDelivered checks that a mark does not cover a sum above the last one that the watch has delivered.
+func (s *singleKeys) checkDelivered(delivered int64, mark uint64) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for sum, version := range s.written {
+		if sum > delivered && version <= mark {
+			return fmt.Errorf("a watch has the mark %d after the sum %d, and lacks the sum %d of version %d", mark, delivered, sum, version)
+		}
+	}
+	return nil
 }
 
 func (s *singleKeys) append(c *txnClient) {
@@ -97,6 +163,7 @@ func (s *singleKeys) append(c *txnClient) {
 	record(history.Ambiguous)
 	record(c.write("single keys: append", func(ctx context.Context) error {
 		_, err := c.db.All().Append(ctx, s.journal, []byte(entry+" "))
+		_, err = c.resolve(err)
 		return err
 	}))
 }

@@ -269,7 +269,29 @@ func (c *txnClient) do(op string, timeout time.Duration, f func(context.Context)
 }
 
 func (c *txnClient) update(op string, f func(*client.Txn) error) history.Outcome {
-	return c.write(op, func(ctx context.Context) error { return c.db.Update(ctx, f) })
+	return c.write(op, func(ctx context.Context) error {
+		_, err := c.resolve(c.db.Update(ctx, f))
+		return err
+	})
+}
+
+// resolve settles the error of a write if that is ambiguous. The error is then nil if the write was applied, and errDeclined if it
+// never will be, so the checkers treat the outcome as definite.
+func (c *txnClient) resolve(err error) (out client.Outcome, _ error) {
+	if !errors.Is(err, client.ErrAmbiguous) || c.db == c.load.bare {
+		return out, err
+	}
+	var failure error
+	c.read("resolve", func(ctx context.Context) error {
+		out, failure = c.db.Resolve(ctx, err)
+		return failure
+	})
+	if failure != nil {
+		return out, err
+	} else if !out.Applied {
+		return out, errDeclined
+	}
+	return out, nil
 }
 
 // reader reads one moment of the store.

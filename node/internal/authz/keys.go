@@ -171,6 +171,10 @@ func deniedSub(r *access.Rights, s *wire.Sub) denial {
 	case wire.OpDeleteRange:
 		return deniedRange(r, access.Write, s.Key[1:], userEnd(s.Value))
 	case wire.OpCheckRange:
+		// One key never has two rows, so this condition reads nothing. A client sends it to resolve an ambiguous write of the key.
+		if s.Rows() > 1 && string(s.End()) == string(wire.ShortBound(wire.SpanOf(s.Key).End)) {
+			return deniedWrite(r, s.Key[1:], false)
+		}
 		return deniedRange(r, access.Read, s.Key[1:], userEnd(s.End()))
 	}
 	if s.IsWrite() {

@@ -117,6 +117,19 @@ func TestOperationsNeedRightsOnAllTheirKeys(t *testing.T) {
 	}
 }
 
+func TestResolvingAWriteNeedsOnlyTheRightToWrite(t *testing.T) {
+	for _, c := range []struct {
+		key, end string
+		rows     uint32
+		want     access.Verb
+	}{{"w/1", "w/1\x00", 2, 0}, {"r/1", "r/1\x00", 2, access.Write}, {"w/1", "w/1\x00", 1, access.Read}, {"w/1", "w/2", 2, access.Read}} {
+		s := wire.CheckRange(base.UserKey([]byte(c.key)), base.UserKey([]byte(c.end)), c.rows, 0)
+		if got := deniedSub(shopRights(t), &s).verb; got != c.want {
+			t.Errorf("%d rows in [%q, %q): denied %q, want %q", c.rows, c.key, c.end, got, c.want)
+		}
+	}
+}
+
 func TestShardsAreCutToWhatTheCallerMayKnow(t *testing.T) {
 	r := shopRights(t)
 	d := &base.Descriptor{Shard: 2, Start: base.UserKey([]byte("secret")), End: base.UserEnd(), NextReplicaID: 1}
