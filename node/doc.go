@@ -28,6 +28,7 @@
 //	httpapi     the HTTP API for data, which calls the handlers of gRPC
 //	authz       authorization, quotas and the audit log
 //	caller      the identity of the caller of an RPC
+//	decoding    the limits on the memory of decoded requests
 //	rpcpolicy   the table of who may call each RPC and whether it may be retried
 //
 // # Start

@@ -39,7 +39,7 @@ func TestBadInputAtTheEtcdPortHarmsNothing(t *testing.T) {
 		_, err = c.Txn(ctx, nested(1000))
 		wantEtcdError(t, "a deep transaction", err, rpctypes.ErrGRPCTooManyOps)
 		_, err = c.Txn(ctx, nested(6000))
-		wantPortError(t, "a deeper transaction", err, codes.Internal, "recursion depth")
+		wantEtcdError(t, "a deeper transaction", err, rpctypes.ErrGRPCTooManyOps)
 		garbage := &emptypb.Empty{}
 		garbage.ProtoReflect().SetUnknown([]byte{0x0a, 0xff, 0xff})
 		wantPortError(t, "garbage", c.callAny(ctx, etcdpb.KV_Put_FullMethodName, garbage), codes.Internal, "invalid wire-format")

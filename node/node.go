@@ -59,7 +59,7 @@ type Node struct {
 	httpLis net.Listener     // nil: none
 	etcdLis net.Listener     // nil: none
 	etcd    *etcdapi.Server  // nil without etcdLis
-	server  *grpc.Server
+	server  *grpcServer
 	late    *lateServices // the transport's services, which exist only once the node is a member
 	health  *grpchealth.Server
 	checks  health.Registry

@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
@@ -27,11 +28,11 @@ func (n *Node) newServer() {
 	n.late = &lateServices{}
 	unary, stream := n.interceptors()
 	options := slices.Concat(transport.ServerOptions(), n.secure.tls.ServerOptions(), n.memory.serverOptions())
-	n.server = grpc.NewServer(append(options,
+	n.server = newGRPCServer(n.cfg.Settings.MessageBytes/2, append(options,
 		grpc.UnknownServiceHandler(n.late.serve),
 		grpc.ChainUnaryInterceptor(unary...),
 		grpc.ChainStreamInterceptor(stream...),
-	)...)
+	))
 	n.health = health.NewServer()
 	n.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	healthpb.RegisterHealthServer(n.server, n.health)
@@ -50,6 +51,38 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 	}
 	return []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary},
 		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, door.Stream, n.auth.Stream}
+}
+
+// grpcServer is a gRPC server that bounds the memory of decoded requests, for every service that is registered with it.
+type grpcServer struct {
+	*grpc.Server
+	// The RPCs between nodes have their own budget, because the requests of clients may wait for them.
+	clients, nodes *decoding.Budget
+}
+
+// maxDecodedBytes bounds the memory of one decoded request beside its keys and values. The largest valid batch needs 48 MiB.
+const maxDecodedBytes = 64 << 20
+
+func newGRPCServer(budgetBytes int64, options []grpc.ServerOption) *grpcServer {
+	return &grpcServer{grpc.NewServer(options...), decoding.NewBudget(budgetBytes), decoding.NewBudget(budgetBytes)}
+}
+
+// RegisterService implements grpc.ServiceRegistrar.
+func (s *grpcServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	s.Server.RegisterService(decoding.Bound(desc, s.limitOf), impl)
+}
+
+func (s *grpcServer) limitOf(method string) decoding.Limit {
+	limit := decoding.Limit{MaxBytes: maxDecodedBytes, Budget: s.clients, Refuse: func(why error) error {
+		if why == decoding.ErrBusy {
+			return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why.Error())
+		}
+		return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, why.Error())
+	}}
+	if rpcpolicy.Of(method).Allow == rpcpolicy.Nodes {
+		limit.Budget = s.nodes
+	}
+	return limit
 }
 
 // methodsOf returns the full names of the methods of a server.

@@ -49,6 +49,12 @@ func (codec) Unmarshal(data mem.BufferSlice, v any) error {
 	if s, ok := v.(*Spliced); ok {
 		return s.unmarshal(data)
 	}
+	// Such a value decodes a protobuf message itself. It must not keep the bytes.
+	if u, ok := v.(interface{ UnmarshalWire([]byte) error }); ok {
+		buf := data.MaterializeToBuffer(&Buffers)
+		defer buf.Free()
+		return u.UnmarshalWire(buf.ReadOnlyData())
+	}
 	f, ok := v.(*InFrame)
 	if !ok {
 		return unmarshalProto(data, v)

@@ -184,6 +184,14 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 			writeError(w, bodyError(err))
 			return
 		}
+		if !streamed { // the messages of a stream are small
+			release, err := s.admitJSON(r, whole)
+			if err != nil {
+				writeError(w, err)
+				return
+			}
+			defer release()
+		}
 		body = io.NopCloser(bytes.NewReader(whole))
 	}
 	_ = rc.SetReadDeadline(time.Time{})
@@ -198,6 +206,16 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	}
 	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end}, r)
 	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
+}
+
+// admitJSON applies the limit on decoded requests to a body, before the gateway decodes it.
+func (s *Server) admitJSON(r *http.Request, body []byte) (release func(), err error) {
+	method := ""
+	if r.URL.Path == "/v3/kv/txn" {
+		method = etcdpb.KV_Txn_FullMethodName
+	}
+	limit := s.limitOf(method)
+	return limit.AdmitJSON(r.Context(), body)
 }
 
 // writeError responds as the gateway does, and closes the connection, because the body may be unread.

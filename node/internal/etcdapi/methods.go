@@ -1,17 +1,20 @@
 package etcdapi
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
@@ -147,9 +150,31 @@ func (s *Server) register() (err error) {
 		for _, m := range service.desc.Streams {
 			add(m.StreamName, &method{stream: m.Handler})
 		}
-		s.grpc.RegisterService(service.desc, service.impl)
+		s.grpc.RegisterService(decoding.Bound(service.desc, s.limitOf), service.impl)
 	}
 	return err
+}
+
+// maxDecodedTxn bounds the memory of a decoded transaction beside its keys and values. etcd's limit on operations does not bound it,
+// because each level of nesting multiplies them. Every valid transaction with one level of nesting fits.
+const maxDecodedTxn = 10 << 20
+
+// limitOf returns the limit on the decoded requests of an RPC. Only a transaction has a reason to have many elements.
+func (s *Server) limitOf(name string) decoding.Limit {
+	m, most, tooLarge := cmp.Or(s.methods[name], s.unknown), int64(decoding.FreeBytes), rpctypes.ErrGRPCRequestTooLarge
+	if name == etcdpb.KV_Txn_FullMethodName {
+		most, tooLarge = maxDecodedTxn, rpctypes.ErrGRPCTooManyOps
+	}
+	return decoding.Limit{MaxBytes: most, Budget: s.decoded, Refuse: func(why error) error {
+		err := tooLarge
+		if why == decoding.ErrBusy {
+			err = rpctypes.ErrGRPCRequestTooManyRequests
+		}
+		if m.stream == nil { // the interceptor counts a stream, but a unary call does not reach it
+			m.metrics.count(err)
+		}
+		return err
+	}}
 }
 
 // Methods returns the full names of all RPCs of the port, in order.

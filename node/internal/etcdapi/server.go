@@ -37,6 +37,7 @@ import (
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/transport"
 )
@@ -83,7 +84,8 @@ type Limits struct {
 	MoreConnections string
 	// Calls is the number of concurrent calls on one connection. Further calls wait at the client.
 	Calls uint32
-	// MessageBytes bounds the large gRPC requests that are being received or served. It bounds the JSON requests separately.
+	// MessageBytes bounds the large gRPC requests that are being received or served. It separately bounds the JSON
+	// requests, and what requests with many elements take once they are decoded.
 	MessageBytes int64
 	// UnreadBytes bounds the large messages of streams that clients have not read yet.
 	UnreadBytes int64
@@ -124,6 +126,7 @@ type Server struct {
 	members memberCache
 	unread  *unreadBudget
 	bodies  bodyBudget
+	decoded *decoding.Budget
 
 	stopped  context.Context // its end closes all connections
 	stop     context.CancelFunc
@@ -135,7 +138,7 @@ type Server struct {
 // New returns a Server that serves nothing before Serve. The caller must call Stop.
 func New(cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, metrics: newMetrics(cfg.Registerer), unread: newUnreadBudget(cfg.Limits.UnreadBytes)}
-	s.bodies.limit = cfg.Limits.MessageBytes
+	s.bodies.limit, s.decoded = cfg.Limits.MessageBytes, decoding.NewBudget(cfg.Limits.MessageBytes)
 	s.stopped, s.stop = context.WithCancel(context.Background())
 	s.draining, s.drain = context.WithCancel(s.stopped)
 	s.intake = intake.Listen(cfg.Listener, intake.Config{
