@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -68,6 +69,40 @@ func TestAKeyspaceWaitsForItsActivationAfterAQuorumRecovery(t *testing.T) {
 		if got := late.contents(testKeyspace); len(got) != 2 || got["kept"] != "v" || got["new"] != "v" {
 			t.Errorf("the keyspace has %v", got)
 		}
+	})
+}
+
+// The meta shard and the shard of the keyspace keep their quorums here, so the new node can read the keyspace until it is told.
+func TestANodeThatJoinsDuringARecoveryStopsServingKeyspaces(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startProcs(t, 5)
+		initAll(t, ps[0], ps, 5)
+		settled(t, ps[0], 5)
+		if err := ps[0].member().keyspaces.Create(testContext(t), testKeyspace, keyspace.Limits{}); err != nil {
+			t.Fatal(err)
+		}
+		caughtUp(t, ps)
+		failed := []uint64{ps[3].id(t), ps[4].id(t)}
+		slices.Sort(failed)
+		ps[3].kill(100, 1)
+		ps[4].kill(100, 1)
+		plan := planned(t, ps[0], failed)
+		paused, resume := context.WithCancel(t.Context())
+		defer resume()
+		ps[0].n.crash = func(string) { <-paused.Done() }
+		begin(t, ps[0], failed, plan)
+
+		late := newProc(t, "late")
+		late.join = addrs(ps[:1])
+		late.start()
+		read := func(ctx context.Context) error {
+			_, err := late.member().keyspaces.Status(ctx, testKeyspace)
+			return err
+		}
+		eventually(t, "a read before the recovery has changed anything", read)
+		resume()
+		recovered(t, ps[0])
+		wantRefusal(t, read(testContext(t)), codes.FailedPrecondition, "may have lost writes")
 	})
 }
 

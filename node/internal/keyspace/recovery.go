@@ -12,15 +12,15 @@ import (
 // id in the meta shard before it changes any other shard, and each activation copies the stored id to the head. A keyspace whose
 // head has another id is Recovered.
 //
-// Nodes cache the stored id. Every node of the cluster takes part in a recovery, and is told of its next stage after the id is
-// stored and before a shard is changed. That invalidates its cache. Only a node that joins in the middle of a recovery is not
-// told, so the cache is also refreshed in the background while it is used.
+// Nodes cache the stored id. Every node is told of a recovery after the id is stored and before a shard is changed, including the
+// nodes that have joined meanwhile. That invalidates its cache. A recovery cannot tell a node whose record was lost with the meta
+// shard and that no survivor knows, so the cache is also refreshed in the background while it is used.
 
 // Recoveries tells a Service about recoveries of lost quorums.
 type Recoveries interface {
 	// Last reads the stored id of the last recovery, or 0 if there was none. The read is linearizable.
 	Last(context.Context) (uint64, error)
-	// Progress returns a number that changes whenever this node is told of a stage of a recovery. It must be quick.
+	// Progress returns a number that changes whenever this node is told of a recovery. It must be quick.
 	Progress() uint64
 }
 

@@ -221,6 +221,9 @@ func (r *Recoverer) round(ctx context.Context, rec *engine.Recovery) error {
 		if err := r.storeID(ctx, rec); err != nil {
 			return cluster.DirectoryStatus(err)
 		}
+		if err := r.tellNewcomers(ctx, rec); err != nil {
+			return err
+		}
 		if rec, err = r.advance(ctx, rec, engine.RecoveryShards); err != nil || rec == nil {
 			return err
 		}

@@ -4,10 +4,16 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
+	"slices"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -26,6 +32,40 @@ func (r *Recoverer) storeID(ctx context.Context, rec *engine.Recovery) error {
 	return r.cfg.MetaKV.Apply(ctx, []wire.Sub{{Code: wire.OpPut, Key: placement.RecoveryKey(), Value: value}})
 }
 
+// tellNewcomers fences the lost nodes on the nodes that have joined since the recovery was planned. That also makes them drop an id
+// that they have cached. The coordinator calls it after storeID, so a node that joins even later reads the new id.
+func (r *Recoverer) tellNewcomers(ctx context.Context, rec *engine.Recovery) error {
+	if !r.cfg.Gate.Allows(clusterversion.V4) {
+		return nil
+	}
+	nodes, err := r.cfg.Dir.Nodes(ctx)
+	if err != nil {
+		return cluster.DirectoryStatus(err)
+	}
+	commissions, err := r.cfg.Dir.Commissions(ctx)
+	if err != nil {
+		return cluster.DirectoryStatus(err)
+	}
+	nodes = slices.DeleteFunc(nodes, func(n placement.Node) bool {
+		return slices.Contains(rec.Survivors, n.ID) || r.cfg.Peers.Book.IsFenced(n.ID) || commissions[n.ID] == placement.Removed
+	})
+	req := &pb.FenceStoresRequest{ClusterId: r.self.Cluster[:], Nodes: numbers(rec.Failed)}
+	ctx, cancel := context.WithTimeout(ctx, cluster.CallTimeout)
+	defer cancel()
+	return cluster.InParallel(len(nodes), func(i int) error {
+		n := nodes[i]
+		c, err := r.cfg.Peers.InternalAt(cluster.NodeAddr{ID: n.ID, Addr: n.Address})
+		if err == nil {
+			_, err = c.FenceStores(ctx, req)
+		}
+		if err != nil {
+			return status.Errorf(codes.Unavailable, "%s at %s has joined since the plan was made, and does not respond (%s): start it, "+
+				"or list it as failed too", n.ID, n.Address, status.Convert(err).Message())
+		}
+		return nil
+	})
+}
+
 // Last reads the stored id of the last recovery, or 0 if there is none. No two recoveries of a cluster have the same id.
 func (r *Recoverer) Last(ctx context.Context) (uint64, error) {
 	value, version, err := r.cfg.MetaKV.Get(ctx, placement.RecoveryKey())
@@ -38,10 +78,5 @@ func (r *Recoverer) Last(ctx context.Context) (uint64, error) {
 	return binary.BigEndian.Uint64(value[1:]), nil
 }
 
-// Progress returns a number that changes whenever this node records a recovery or its next stage.
-func (r *Recoverer) Progress() uint64 {
-	if id, _ := r.cfg.Engine.Ident(); id.Recovery != nil {
-		return id.Recovery.ID<<8 | uint64(id.Recovery.Stage)
-	}
-	return 0
-}
+// Progress returns a number that changes whenever this node is told of a recovery, or of another change of the fences.
+func (r *Recoverer) Progress() uint64 { return r.told.Load() }

@@ -75,6 +75,7 @@ type Recoverer struct {
 	// giveUpDamaged is the operator's consent to lose the data of faulted replicas. It is not stored on disk. After a restart or
 	// a takeover, a coordinator that needs the consent waits until the operator gives it again.
 	giveUpDamaged atomic.Bool
+	told          atomic.Uint64 // counts the calls of takeFences
 
 	mu struct {
 		sync.Mutex

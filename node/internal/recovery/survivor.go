@@ -173,6 +173,7 @@ func (r *Recoverer) FenceStores(_ context.Context, req *pb.FenceStoresRequest) (
 func (r *Recoverer) takeFences(c engine.FenceChange) error {
 	r.stepMu.Lock()
 	defer r.stepMu.Unlock()
+	defer r.told.Add(1)
 	var stale *engine.StaleRecoveryError
 	switch err := r.cfg.Fences.Change(c); {
 	case errors.As(err, &stale):
