@@ -1,9 +1,11 @@
 package rpc
 
 import (
+	"context"
 	"fmt"
 	"runtime"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
@@ -15,6 +17,9 @@ type Held struct {
 	Message proto.Message
 	// Gone is called once, when the encoded answer is no longer in memory. It must not block.
 	Gone func()
+	// Call is the context of the call, or nil. If the client cancels the call during the send, gRPC can accept the answer and then
+	// drop it without releasing it. Without Call, only the garbage collector then calls Gone.
+	Call context.Context
 }
 
 func (h *Held) marshal() (mem.BufferSlice, error) {
@@ -22,6 +27,7 @@ func (h *Held) marshal() (mem.BufferSlice, error) {
 	b, err := proto.MarshalOptions{UseCachedSize: true}.MarshalAppend((*buf)[:0], h.Message)
 	if err != nil {
 		Buffers.Put(buf)
+		h.Gone()
 		return nil, fmt.Errorf("marshal %T: %w", h.Message, err)
 	}
 	*buf = b
@@ -32,7 +38,30 @@ func (h *Held) marshal() (mem.BufferSlice, error) {
 		// What is queued when a connection breaks is left to the garbage collector.
 		runtime.AddCleanup(pool, func(gone func()) { gone() }, pool.gone)
 	}
-	return mem.BufferSlice{mem.NewBuffer(buf, pool)}, nil
+	if h.Call == nil {
+		return mem.BufferSlice{mem.NewBuffer(buf, pool)}, nil
+	}
+	return mem.BufferSlice{&callBuffer{Buffer: mem.NewBuffer(buf, pool), call: h.Call, gone: pool.gone}}, nil
+}
+
+// callBuffer notices an answer that gRPC drops. A unary handler cannot do that, because it returns before the send.
+//
+// gRPC frees its first reference when it has queued the answer, and before it ends the call. If the call is still live then, the
+// answer is ahead of any cancellation in gRPC's queue, and gRPC releases it. Otherwise the client will never get it. Later calls
+// of Free tell nothing, because the context of a call also ends while a slow client is reading the answer.
+type callBuffer struct {
+	mem.Buffer
+	call  context.Context
+	gone  func()
+	freed atomic.Bool
+}
+
+// Free implements mem.Buffer.
+func (b *callBuffer) Free() {
+	if !b.freed.Swap(true) && b.call.Err() != nil {
+		b.gone()
+	}
+	b.Buffer.Free()
 }
 
 // heldPool takes one buffer back.

@@ -341,5 +341,5 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 		return nil, err
 	}
 	h.shrink(int64(size))
-	return &transport.Held{Message: m, Gone: h.release}, nil
+	return &transport.Held{Message: m, Gone: h.release, Call: ctx}, nil
 }

@@ -80,7 +80,7 @@ func (s *Service) PollChanges(ctx context.Context, req *pb.PollChangesRequest) (
 		return nil, err
 	}
 	r.shrink(p.held)
-	return &transport.Spliced{Message: p.resp, Field: polledEvents, Parts: p.parts, Gone: r.lend()}, nil
+	return &transport.Spliced{Message: p.resp, Field: polledEvents, Parts: p.parts, Gone: r.lend(), Call: ctx}, nil
 }
 
 func (s *Service) noMemory() error {

@@ -83,7 +83,7 @@ func (s *Server) hold(c *call, m proto.Message, release func()) *transport.Held 
 	defer u.mu.Unlock()
 	u.timer = time.AfterFunc(unreadTimeout, u.check)
 	u.detach = context.AfterFunc(c.conn.ctx, u.gone)
-	return &transport.Held{Message: m, Gone: u.gone}
+	return &transport.Held{Message: m, Gone: u.gone, Call: c.Context}
 }
 
 // unreadResponse is a large response that waits for its client.
