@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -49,7 +50,9 @@ func (s *Server) Compact(ctx context.Context, r *etcdpb.CompactionRequest) (*etc
 // Watch implements etcd's Watch service.
 func (s *Server) Watch(stream etcdpb.Watch_WatchServer) error {
 	c := callOf(stream.Context())
-	return c.keyspaces.Watch(stream.Context(), c.name, stream)
+	return serveStream(stream.Context(), &s.receivers, stream.Recv, func(ctx context.Context, requests <-chan *etcdpb.WatchRequest) error {
+		return c.keyspaces.Watch(ctx, c.name, requests, stream.Send)
+	})
 }
 
 // LeaseGrant implements etcd's Lease service.
@@ -66,15 +69,47 @@ func (s *Server) LeaseRevoke(ctx context.Context, r *etcdpb.LeaseRevokeRequest) 
 
 // LeaseKeepAlive implements etcd's Lease service.
 func (s *Server) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) error {
-	ctx := stream.Context()
-	c := callOf(ctx)
-	// The end of ctx does not interrupt Recv, so Recv has a goroutine of its own. It returns once the stream has ended.
-	requests, failed := make(chan *etcdpb.LeaseKeepAliveRequest), make(chan error, 1)
-	go func() {
+	c := callOf(stream.Context())
+	return serveStream(stream.Context(), &s.receivers, stream.Recv, func(ctx context.Context, requests <-chan *etcdpb.LeaseKeepAliveRequest) error {
 		for {
-			req, err := stream.Recv()
-			if err != nil {
-				failed <- err
+			select {
+			case req, open := <-requests:
+				if !open {
+					return nil
+				}
+				// A bad request must not cancel the renewal before it.
+				resp, err := c.keyspaces.LeaseRenew(stream.Context(), c.name, req)
+				if err == nil {
+					err = stream.Send(resp)
+				}
+				if err != nil {
+					return err
+				}
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		}
+	})
+}
+
+// serveStream calls serve with the requests of a stream. The channel is closed when the client closes its side. If a request cannot
+// be received, the context of serve ends, and serveStream returns that error.
+//
+// A goroutine receives the requests, because no context interrupts recv. gRPC interrupts it only after the handler has returned, so
+// the handler cannot join that goroutine. Server.Stop joins it through receivers.
+func serveStream[R any](ctx context.Context, receivers *sync.WaitGroup, recv func() (*R, error),
+	serve func(context.Context, <-chan *R) error) error {
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
+	requests := make(chan *R)
+	receivers.Go(func() {
+		for {
+			req, err := recv()
+			if errors.Is(err, io.EOF) {
+				close(requests)
+				return
+			} else if err != nil {
+				end(err)
 				return
 			}
 			select {
@@ -83,26 +118,12 @@ func (s *Server) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) error 
 				return
 			}
 		}
-	}()
-	for {
-		select {
-		case req := <-requests:
-			resp, err := c.keyspaces.LeaseRenew(ctx, c.name, req)
-			if err == nil {
-				err = stream.Send(resp)
-			}
-			if err != nil {
-				return err
-			}
-		case err := <-failed:
-			if errors.Is(err, io.EOF) {
-				return nil
-			}
-			return err
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+	})
+	err := serve(ctx, requests)
+	if err != nil && ctx.Err() != nil {
+		return context.Cause(ctx)
 	}
+	return err
 }
 
 // LeaseTimeToLive implements etcd's Lease service.

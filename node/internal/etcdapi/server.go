@@ -133,6 +133,8 @@ type Server struct {
 	draining context.Context // its end closes the listener, and ends all streams
 	drain    context.CancelFunc
 	webConns sync.WaitGroup
+	// receivers are the goroutines that receive the requests of streams. Only handlers start them.
+	receivers sync.WaitGroup
 }
 
 // New returns a Server that serves nothing before Serve. The caller must call Stop.
@@ -200,6 +202,7 @@ func (s *Server) Stop() {
 	s.grpc.Stop()
 	_ = s.web.Close() // closing a handover cannot fail
 	s.webConns.Wait()
+	s.receivers.Wait()
 }
 
 // LastRefusal returns when the port last refused a connection because it had too many, or the zero time.

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io"
 	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -37,12 +36,6 @@ var errSilent = errors.New("the head cannot be read")
 
 var errTooManyWatchers = status.Error(codes.ResourceExhausted,
 	"the keyspace has all the watches that this node allows: close some, connect to other nodes too, or give the node more memory")
-
-// WatchServer is the server's end of a stream of etcd's Watch RPC.
-type WatchServer interface {
-	Recv() (*etcdpb.WatchRequest, error)
-	Send(*etcdpb.WatchResponse) error
-}
 
 // watcher is one watch. It is only a range and the next revision. A watcher that is due reads its events from the feed, or from
 // the change rows if it is far behind, so no events ever queue up for a slow client.
@@ -81,11 +74,11 @@ func (w *watcher) wants(c *change) bool {
 
 // watchStream serves the watchers of one stream on one goroutine.
 type watchStream struct {
-	k      *Keyspace
-	server WatchServer
-	ctx    context.Context
-	end    context.CancelCauseFunc
-	wake   chan struct{}
+	k    *Keyspace
+	send func(*etcdpb.WatchResponse) error
+	ctx  context.Context
+	end  context.CancelCauseFunc
+	wake chan struct{}
 
 	watchers map[int64]*watcher
 	nextID   int64
@@ -96,9 +89,8 @@ type watchStream struct {
 	progressAt int64 // the revision that a progress request waits for; 0 if there is none
 }
 
-// Watch serves a stream until it fails or ctx ends. The goroutine that receives from the stream ends only once the caller has
-// ended the stream.
-func (s *Service) Watch(ctx context.Context, name string, server WatchServer) error {
+// Watch serves a stream of etcd's Watch RPC until it fails or ctx ends. The watches go on after requests is closed.
+func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
 	stream, err := with(ctx, s, name, func(k *Keyspace) (*watchStream, error) {
 		h, err := k.head(ctx)
 		if err != nil {
@@ -107,13 +99,13 @@ func (s *Service) Watch(ctx context.Context, name string, server WatchServer) er
 		if !k.takeWatcher() {
 			return nil, errTooManyWatchers
 		}
-		stream := &watchStream{k: k, server: server, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
+		stream := &watchStream{k: k, send: send, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
 		stream.ctx, stream.end = context.WithCancelCause(ctx)
 		k.feed.addStream(stream, h)
 		return stream, nil
 	})
 	if err == nil {
-		err = stream.run()
+		err = stream.run(requests)
 		stream.close()
 	}
 	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
@@ -153,15 +145,17 @@ func (s *watchStream) close() {
 	s.k.releaseWatcher()
 }
 
-func (s *watchStream) run() error {
+func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
 	defer context.AfterFunc(s.k.ctx, func() { s.end(s.k.whyClosed()) })()
-	requests := make(chan *etcdpb.WatchRequest)
-	go s.receive(requests)
 	var err error
 	for err == nil {
 		select {
-		case req := <-requests:
-			err = s.handle(req)
+		case req, open := <-requests:
+			if open {
+				err = s.handle(req)
+			} else {
+				requests = nil
+			}
 		case <-s.wake:
 			err = s.deliver()
 		case <-s.ticks:
@@ -174,24 +168,6 @@ func (s *watchStream) run() error {
 		return rpctypes.ErrGRPCNoLeader
 	}
 	return err
-}
-
-// receive passes the client's requests on. A client that closes its side of the stream keeps its watches.
-func (s *watchStream) receive(requests chan<- *etcdpb.WatchRequest) {
-	for {
-		req, err := s.server.Recv()
-		if err != nil {
-			if !errors.Is(err, io.EOF) {
-				s.end(err)
-			}
-			return
-		}
-		select {
-		case requests <- req:
-		case <-s.ctx.Done():
-			return
-		}
-	}
 }
 
 func (s *watchStream) header(rev int64) *etcdpb.ResponseHeader {
@@ -247,7 +223,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		resp.CancelReason = status.Convert(errTooManyWatchers).Message()
 	}
 	if resp.Canceled = resp.CancelReason != ""; resp.Canceled {
-		return s.server.Send(resp)
+		return s.send(resp)
 	}
 	// Bounds beyond the longest key make no difference, and would only take memory.
 	w.keys = keyRange{shorten(w.keys.key), shorten(w.keys.end)}
@@ -267,7 +243,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	resp.WatchId, s.watchers[w.id] = w.id, w
 	w.next = max(w.next, h.origin+1)
 	s.k.feed.addWatcher(w)
-	if err := s.server.Send(resp); err != nil {
+	if err := s.send(resp); err != nil {
 		return err
 	}
 	if w.start != 0 && w.start < h.compacted {
@@ -295,7 +271,7 @@ func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 	s.remove(w)
 	rev, _ := s.k.feed.position()
 	resp.Header, resp.WatchId, resp.Canceled = s.header(max(rev, w.created)), w.id, true
-	return s.server.Send(resp)
+	return s.send(resp)
 }
 
 // deliver gives each watcher that is due one response, and answers a progress request once all watchers have reached its revision.
@@ -421,7 +397,7 @@ func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Eve
 			}
 		}
 		resp := &etcdpb.WatchResponse{Header: header, WatchId: w.id, Events: events[:n], Fragment: n < len(events)}
-		if err := s.server.Send(resp); err != nil {
+		if err := s.send(resp); err != nil {
 			return err
 		}
 		events = events[n:]
@@ -445,7 +421,7 @@ func (s *watchStream) answerProgressRequest(rev int64) error {
 	if silent {
 		return nil
 	}
-	return s.server.Send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: noWatch})
+	return s.send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: noWatch})
 }
 
 // notifyProgress sends the periodic progress notifications.
@@ -462,7 +438,7 @@ func (s *watchStream) notifyProgress() error {
 			continue
 		}
 		w.told, w.quiet = rev, 1
-		if err := s.server.Send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: w.id}); err != nil {
+		if err := s.send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: w.id}); err != nil {
 			return err
 		}
 	}
