@@ -17,7 +17,7 @@ func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Dial: m.peers.Dial, Leaders: m.leaderships,
-		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, Views: m.views,
+		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, Views: m.views, NewScratchFile: n.eng.NewScratchFile,
 		RequestBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache, MaxWatchers: n.memory.keyspaceWatchers,
 		Clock: m.clock, Logger: m.log,
 	})

@@ -45,6 +45,7 @@
 //	feed.go       the recent changes on this node, and who waits for them
 //	watch.go      a stream of watches
 //	export.go     snapshot files and hashes, as etcd makes them
+//	sorter.go     sorting more keys than fit in memory
 //	import.go     filling a new keyspace from etcd
 //	memory.go     the caches, and the budget for requests and responses
 //

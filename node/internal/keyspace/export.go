@@ -22,18 +22,16 @@ import (
 )
 
 // etcd stores and hashes its records in the order of their positions, but the current rows are in the order of their keys. An export
-// therefore sorts the keys, without their values, in memory. If they do not fit, it scans the current rows several times, and keeps
-// the next window of positions each time. It writes nothing to disk.
+// therefore scans the current rows once, and sorts the keys without their values. If they do not fit in memory, it uses a
+// temporary file.
 //
 // Like any reader, an export holds no snapshot. It checks at its end that the sweep has deleted nothing that it needed.
 
 const (
 	// maxExports and maxExportsOfKeyspace bound the snapshots and hashes that a node computes at the same time.
 	maxExports, maxExportsOfKeyspace = 4, 2
-	// maxWindowBytes bounds the keys that an export sorts at once.
-	maxWindowBytes = 256 << 20
-	// entryOverhead is the memory of an entry in a window, beside its key.
-	entryOverhead = 128
+	// maxSortBytes bounds the keys that an export sorts in memory.
+	maxSortBytes = 64 << 20
 	// exportPageBytes and exportPageEntries bound the values that an export reads at once.
 	exportPageBytes, exportPageEntries = 2 << 20, 2048
 )
@@ -50,10 +48,7 @@ type export struct {
 	ctx  context.Context
 	k    *Keyspace
 	head *head
-
-	memory Reservation // of the largest window so far
-	// whole is the result of the last scan, if one window held all of it. The second pass of a snapshot then needs no scan.
-	whole []*entry
+	keys sorter
 }
 
 // runExport calls f with an export of the present. It does not call f again if the keyspace is replaced, because f may have sent data.
@@ -70,97 +65,56 @@ func (s *Service) runExport(ctx context.Context, name string, f func(*export) er
 	if all, own := s.exports.Add(1), x.k.exports.Add(1); all > maxExports || own > maxExportsOfKeyspace {
 		return errTooManyExports
 	}
-	defer x.memory.Release()
+	var memory Reservation
+	defer memory.Release()
+	x.keys = sorter{
+		limit: int(min(s.memory.limit/8, maxSortBytes)), create: s.cfg.NewScratchFile,
+		reserve: func(bytes int) error { return memory.take(x.k, bytes) },
+	}
+	defer x.keys.close()
 	return toStatus(ctx, f(x))
 }
 
-// window is the entries with the lowest positions that a scan has found so far.
-type window struct {
-	from, to position // it takes the positions in [from, to)
-	entries  []*entry
-	bytes    int64
-	cut      bool // entries were dropped, and to was lowered
-}
-
-func (w *window) takes(at position) bool { return at.compare(w.from) >= 0 && at.compare(w.to) < 0 }
-
-func (w *window) sort() {
-	slices.SortFunc(w.entries, func(a, b *entry) int { return a.at.compare(b.at) })
-}
-
-// add adds an entry if the window takes it, and drops the last quarter of a full window.
-func (x *export) add(w *window, e *entry) error {
-	if !w.takes(e.at) {
-		return nil
-	}
-	w.entries, w.bytes = append(w.entries, e), w.bytes+int64(len(e.key))+entryOverhead
-	if w.bytes > x.memory.bytes {
-		const step = 64 << 10
-		if err := x.memory.take(x.k, step); err != nil {
-			return err
-		}
-	}
-	if w.bytes > min(x.k.service.memory.limit/8, maxWindowBytes) && len(w.entries) >= 4 {
-		w.sort()
-		keep := len(w.entries) / 4 * 3
-		for _, dropped := range w.entries[keep:] {
-			w.bytes -= int64(len(dropped.key)) + entryOverhead
-		}
-		w.to, w.cut = w.entries[keep].at, true
-		w.entries = slices.Delete(w.entries, keep, len(w.entries))
-	}
-	return nil
-}
-
-// fill scans the keys that exist at a revision, and sorts those into the window whose versions it takes.
-func (x *export) fill(w *window, rev int64) error {
+// sortKeys sorts the versions that exist at the revision rev and are older than the revision from.
+func (x *export) sortKeys(rev, from int64) error {
 	v := &view{k: x.k, head: x.head}
 	var changed []*entry // since the revision, so their positions are not known yet
 	var failure error
+	add := func(e *entry) {
+		if failure == nil && e.at.rev < from {
+			failure = x.keys.add(e)
+		}
+	}
 	resolve := func() {
 		failure = v.resolve(x.ctx, changed, rev)
 		for _, e := range changed {
-			if failure == nil {
-				failure = x.add(w, e)
-			}
+			add(e)
 		}
 		changed = changed[:0]
 	}
 	err := v.each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, 0, func(e *entry) bool {
-		if e.at.rev > rev {
-			if changed = append(changed, &entry{key: bytes.Clone(e.key), meta: e.meta}); len(changed) == 256 {
-				resolve()
-			}
-		} else if w.takes(e.at) {
-			failure = x.add(w, &entry{key: bytes.Clone(e.key), meta: e.meta})
+		if e.at.rev <= rev {
+			add(e)
+		} else if changed = append(changed, &entry{key: bytes.Clone(e.key), meta: e.meta}); len(changed) == 256 {
+			resolve()
 		}
 		return failure == nil
 	})
 	if err == nil && failure == nil {
 		resolve()
 	}
-	w.sort()
-	return cmp.Or(err, failure)
+	if err = cmp.Or(err, failure); err != nil {
+		return err
+	}
+	return x.keys.finish()
 }
 
-// versions iterates over the versions that exist at the revision rev and are older than the revision from, and then over all
-// changes in [from, through]. The entries have no values. Each call for one export must have the same arguments.
-func (x *export) versions(rev, from, through int64) iter.Seq2[*entry, error] {
+// versions iterates over the sorted versions, and then over all changes in [from, through]. The entries have no values.
+func (x *export) versions(from, through int64) iter.Seq2[*entry, error] {
 	return func(yield func(*entry, error) bool) {
-		for w := (window{cut: true}); w.cut; {
-			if w = (window{from: w.to, to: position{rev: from}, entries: x.whole}); x.whole == nil {
-				if err := x.fill(&w, rev); err != nil {
-					yield(nil, err)
-					return
-				}
-				if w.from == (position{}) && !w.cut {
-					x.whole = w.entries
-				}
-			}
-			for _, e := range w.entries {
-				if !yield(e, nil) {
-					return
-				}
+		for e, err := range x.keys.sorted() {
+			if !yield(e, err) || err != nil {
+				return
 			}
 		}
 		for c, err := range x.k.rows.scanChanges(x.ctx, position{rev: from}, through, 0) {
@@ -242,6 +196,9 @@ func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int
 		if err != nil {
 			return err
 		}
+		if err := x.sortKeys(rev, rev); err != nil {
+			return x.confirm(rev, rev, err)
+		}
 		// confirmed ends a pass with its outcome.
 		confirmed := func(records iter.Seq2[snapfile.Record, error]) iter.Seq2[snapfile.Record, error] {
 			return func(yield func(snapfile.Record, error) bool) {
@@ -258,7 +215,7 @@ func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int
 		}
 		var blank []byte
 		withoutValues := func(yield func(snapfile.Record, error) bool) {
-			for e, err := range x.versions(rev, rev, rev) {
+			for e, err := range x.versions(rev, rev) {
 				var r snapfile.Record
 				if err == nil {
 					r, blank = record(e), slices.Grow(blank, int(e.size))
@@ -280,7 +237,7 @@ func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int
 		if err != nil {
 			return err
 		}
-		contents.Records = confirmed(x.withValues(x.versions(rev, rev, rev)))
+		contents.Records = confirmed(x.withValues(x.versions(rev, rev)))
 		return snapfile.Write(begin(layout.Size()), layout, contents)
 	})
 }
@@ -343,11 +300,14 @@ func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
 	compacted := max(h.compacted, 0)
 	keysAt := compacted
 	err := (&view{k: x.k, head: h}).each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, 1, func(*entry) bool { keysAt = rev; return false })
+	if err == nil {
+		err = x.sortKeys(keysAt, compacted+1)
+	}
 	if err != nil {
 		return nil, x.confirm(compacted, compacted+1, err)
 	}
 	var b []byte
-	for r, readErr := range x.withValues(x.versions(keysAt, compacted+1, rev)) {
+	for r, readErr := range x.withValues(x.versions(compacted+1, rev)) {
 		if err = readErr; err == nil {
 			b, err = r.AppendValue(r.AppendName(b[:0]))
 		}

@@ -32,6 +32,8 @@ type Config struct {
 	// Views opens the snapshots in which a whole keyspace is read.
 	Views pb.ViewServiceServer
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
+	// NewScratchFile creates the file in which an export sorts many keys.
+	NewScratchFile func() (ScratchFile, error)
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. Watch responses may take as much again.
 	RequestBytes int64

@@ -1,0 +1,51 @@
+package engine
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/storefs"
+)
+
+// ScratchFile is a temporary file that is written from its start, and read at any offset. Close deletes it.
+type ScratchFile = interface {
+	io.WriteCloser
+	io.ReaderAt
+}
+
+// NewScratchFile creates a temporary file in the data directory. The file is never synced, and the next Open deletes it if the
+// process dies. Its errors do not stop the store. A write fails with ErrNoRoom before the free space becomes critical.
+func (e *Engine) NewScratchFile() (ScratchFile, error) {
+	fs := storefs.Raw(e.opts.FS)
+	dir := fs.PathJoin(e.opts.Dir, ingest.StagingDir)
+	if err := fs.MkdirAll(dir, 0o755); err != nil {
+		return nil, err
+	}
+	path := fs.PathJoin(dir, fmt.Sprintf("scratch-%016x", rand.Uint64()))
+	file, err := fs.Create(path, vfs.WriteCategoryUnspecified)
+	if err != nil {
+		return nil, err
+	}
+	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, space: e.Space}, nil
+}
+
+type scratchFile struct {
+	vfs.File
+	remove func() error
+	space  func() (level SpaceLevel, free, low, critical uint64)
+}
+
+// Write may use half of the space between the two thresholds, so that data can still be exported from a disk that is low on space.
+func (f *scratchFile) Write(p []byte) (int, error) {
+	if _, free, low, critical := f.space(); free < low/2+critical/2+uint64(len(p)) {
+		return 0, ErrNoRoom
+	}
+	return f.File.Write(p)
+}
+
+func (f *scratchFile) Close() error { return errors.Join(f.File.Close(), f.remove()) }
