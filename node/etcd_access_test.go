@@ -366,7 +366,7 @@ func TestCredentialsChooseTheKeyspace(t *testing.T) {
   - {name: shop, grants: [{on: {prefix: shop/}, may: read}]}`)
 		wantKeyspace := func(c *portClient, name string) {
 			t.Helper()
-			info, err := p.keyspaces().Describe(ctx, name)
+			info, err := p.keyspaces().Catalog().Describe(ctx, name)
 			resp, err2 := c.Status(ctx, &etcdpb.StatusRequest{})
 			if err != nil || err2 != nil || resp.Header.ClusterId != info.ClusterID {
 				t.Errorf("want keyspace %s: got %v, %v, %v", name, resp, err, err2)

@@ -160,7 +160,7 @@ func wantStreamed(t *testing.T, lines *bufio.Reader, words string) {
 
 func mustCreateKeyspace(p *etcdProc, name string) {
 	p.t.Helper()
-	if err := p.keyspaces().Create(testContext(p.t), name, keyspace.Limits{}); err != nil {
+	if err := p.member().keyspaceManager().Create(testContext(p.t), name, keyspace.Limits{}); err != nil {
 		p.t.Fatal(err)
 	}
 }
@@ -294,7 +294,7 @@ func TestTheHostNameChoosesTheKeyspace(t *testing.T) {
 
 		wantPortError(t, "an address", at(p.etcdAddr).readKey(ctx), codes.NotFound, "names no keyspace")
 		wantPortError(t, "another name", at("tset.example.com").readKey(ctx), codes.NotFound, "begins with tset, but no keyspace")
-		if names, err := p.keyspaces().Names(ctx); err != nil || !slices.Equal(names, []string{"other", testKeyspace}) {
+		if names, err := p.keyspaces().Catalog().Names(ctx); err != nil || !slices.Equal(names, []string{"other", testKeyspace}) {
 			t.Errorf("keyspaces %q, %v", names, err)
 		}
 		want := []string{listedAs(p, "http://other.example.com:443")}

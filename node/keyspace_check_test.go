@@ -206,7 +206,7 @@ func TestActivationFindsARestoredKeyspaceByItsRows(t *testing.T) {
 		}
 		_, err = p.keyspaces().Status(ctx, "copy")
 		wantRefusal(t, err, codes.FailedPrecondition, "shardctl keyspace activate copy")
-		wantRefusal(t, p.keyspaces().Create(ctx, "copy", keyspace.Limits{}), codes.AlreadyExists, "exists already")
+		wantRefusal(t, p.member().keyspaceManager().Create(ctx, "copy", keyspace.Limits{}), codes.AlreadyExists, "exists already")
 		resp, err := p.activateKeyspace("copy", false)
 		if err != nil || !resp.Activated || resp.Check.Keys != 1 || resp.Keyspace.Revision < last+1e9 || p.contents("copy")["a"] != "1" {
 			t.Errorf("activate: %v, %v", resp, err)
@@ -215,13 +215,13 @@ func TestActivationFindsARestoredKeyspaceByItsRows(t *testing.T) {
 			t.Errorf("the original is at revision %d, want %d", got, last)
 		}
 
-		if err := p.keyspaces().Create(ctx, "tst2", keyspace.Limits{}); err != nil { // as long a name as testKeyspace
+		if err := p.member().keyspaceManager().Create(ctx, "tst2", keyspace.Limits{}); err != nil { // as long a name as testKeyspace
 			t.Fatal(err)
 		}
 		p.putRows(renamed(append(rows, p.rowsBelow(base.KeyspacePrefix("tst2"))...), "both")...)
 		_, err = p.activateKeyspace("both", true)
 		wantRefusal(t, err, codes.FailedPrecondition, "the rows of several keyspaces")
-		if err := p.keyspaces().Delete(ctx, "both"); err != nil || len(p.rowsBelow(base.KeyspacePrefix("both"))) > 0 {
+		if err := p.member().keyspaceManager().Delete(ctx, "both"); err != nil || len(p.rowsBelow(base.KeyspacePrefix("both"))) > 0 {
 			t.Errorf("the deletion of both keyspaces has failed or left rows: %v", err)
 		}
 	})

@@ -54,7 +54,7 @@ func startEtcd(t *testing.T, nodes int, tune func(*Config)) (out []*etcdProc) {
 	}
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
-	if err := out[0].keyspaces().Create(testContext(t), testKeyspace, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+	if err := out[0].member().keyspaceManager().Create(testContext(t), testKeyspace, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
 		t.Fatal(err)
 	}
 	return out
@@ -126,7 +126,7 @@ func (p *etcdProc) openWatch(ctx context.Context, create *etcdpb.WatchCreateRequ
 func (p *etcdProc) keyspaceInfo() (info keyspace.Info) {
 	p.t.Helper()
 	eventually(p.t, "describe the keyspace", func(ctx context.Context) (err error) {
-		info, err = p.keyspaces().Describe(ctx, testKeyspace)
+		info, err = p.keyspaces().Catalog().Describe(ctx, testKeyspace)
 		return err
 	})
 	return info

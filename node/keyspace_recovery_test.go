@@ -78,7 +78,7 @@ func TestANodeThatJoinsDuringARecoveryStopsServingKeyspaces(t *testing.T) {
 		ps := startProcs(t, 5)
 		initAll(t, ps[0], ps, 5)
 		settled(t, ps[0], 5)
-		if err := ps[0].member().keyspaces.Create(testContext(t), testKeyspace, keyspace.Limits{}); err != nil {
+		if err := ps[0].member().keyspaceManager().Create(testContext(t), testKeyspace, keyspace.Limits{}); err != nil {
 			t.Fatal(err)
 		}
 		caughtUp(t, ps)

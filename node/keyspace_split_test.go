@@ -20,7 +20,7 @@ import (
 // shardsOfKeyspace returns the local shards that hold the rows of a keyspace.
 func (p *etcdProc) shardsOfKeyspace(name string) (ids []base.ShardID) {
 	p.t.Helper()
-	info, err := p.keyspaces().Describe(testContext(p.t), name)
+	info, err := p.keyspaces().Catalog().Describe(testContext(p.t), name)
 	if err != nil {
 		p.t.Fatal(err)
 	}
@@ -62,7 +62,7 @@ func TestOnlyALargeKeyspaceIsCut(t *testing.T) {
 		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.SplitBytes = false, 1<<20 })[0]
 		small := []string{"a", "b", "c"}
 		for _, name := range small {
-			if err := p.keyspaces().Create(testContext(t), name, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+			if err := p.member().keyspaceManager().Create(testContext(t), name, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
 				t.Fatal(err)
 			}
 			p.putRandomValues(name, "k", 36, 16<<10)
@@ -87,7 +87,7 @@ func TestOnlyALargeKeyspaceIsCut(t *testing.T) {
 func TestLoadSplitsCutOnlyBetweenKeyspaces(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.SplitLoadRequests = false, 100 })[0]
-		if err := p.keyspaces().Create(testContext(t), "a", keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+		if err := p.member().keyspaceManager().Create(testContext(t), "a", keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
 			t.Fatal(err)
 		}
 		// Reads of many different rows are a load that a split inside a keyspace would divide well.
@@ -126,7 +126,7 @@ func TestThePartsOfABusySmallKeyspaceMerge(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := startEtcd(t, 3, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.MergeAge = false, 10*time.Second })[0]
 		p.putRandomValues(testKeyspace, "k", 4, 100)
-		info, err := p.keyspaces().Describe(testContext(t), testKeyspace)
+		info, err := p.keyspaces().Catalog().Describe(testContext(t), testKeyspace)
 		if err != nil {
 			t.Fatal(err)
 		}

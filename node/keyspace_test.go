@@ -255,7 +255,7 @@ func TestAKeyspaceIsNeverCreatedByUse(t *testing.T) {
 			p.mustPut("k", "v", 0)
 			watches = append(watches, p.openWatch(ctx, &etcdpb.WatchCreateRequest{Key: []byte("other")}))
 		}
-		if err := ps[0].keyspaces().Delete(ctx, testKeyspace); err != nil {
+		if err := ps[0].member().keyspaceManager().Delete(ctx, testKeyspace); err != nil {
 			t.Fatal(err)
 		}
 		for i, p := range ps {
@@ -268,7 +268,7 @@ func TestAKeyspaceIsNeverCreatedByUse(t *testing.T) {
 				t.Errorf("%s: the watch ends with %v", p.name, err)
 			}
 		}
-		if err := ps[1].keyspaces().Create(ctx, testKeyspace, keyspace.Limits{QuotaBytes: 1 << 20}); err != nil {
+		if err := ps[1].member().keyspaceManager().Create(ctx, testKeyspace, keyspace.Limits{QuotaBytes: 1 << 20}); err != nil {
 			t.Fatal(err)
 		}
 		if count, revision := ps[2].countKeys(); count != 0 || revision != 1 {

@@ -17,12 +17,19 @@ func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
 		Node: m.self, Router: m.router, Dial: m.peers.Dial, Leaders: m.leaderships,
-		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, Views: m.views, NewScratchFile: n.eng.NewScratchFile,
+		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile,
 		RequestBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache, MaxWatchers: n.memory.keyspaceWatchers,
 		Clock: m.clock, Logger: m.log,
 	})
 	n.reg.MustRegister(s.Collector())
 	return s
+}
+
+// keyspaceManager returns the administration of keyspaces, which has no state of its own.
+func (m *member) keyspaceManager() *keyspace.Manager {
+	return keyspace.NewManager(keyspace.ManagerConfig{
+		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Clock: m.clock, Logger: m.log,
+	})
 }
 
 // leadershipClaimer is implemented by the etcd listener of the simulator. It makes a node run sequencers although other nodes lead,
@@ -46,7 +53,7 @@ func (m *member) leaderships(span wire.Span) (out []keyspace.Leadership) {
 
 // keyspaceService returns the description of KeyspaceService for the gRPC server and the console. Its handlers need no receiver.
 func (n *Node) keyspaceService() *grpc.ServiceDesc {
-	admin := func(m *member) any { return keyspace.Admin{Service: m.keyspaces, Gate: m.gate} }
+	admin := func(m *member) any { return keyspace.Admin{Manager: m.keyspaceManager(), Gate: m.gate} }
 	return n.servedByMember(pb.KeyspaceService_ServiceDesc, admin, nil, nil)
 }
 
@@ -60,7 +67,7 @@ func (n *Node) keyspaceFindings(ctx context.Context) []*pb.HealthCheck {
 	if local := m.store.Feeds(wire.SpanOf(start)); len(local) == 1 && local[0].Desc.Contains(base.PrefixEnd(start)) && !n.hasKeyspaceRows() {
 		return nil
 	}
-	return m.keyspaces.Findings(ctx)
+	return m.keyspaceManager().Findings(ctx)
 }
 
 // hasKeyspaceRows reports whether the local store has rows of keyspaces, or cannot tell.

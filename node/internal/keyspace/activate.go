@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"iter"
 	"strings"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -26,19 +25,16 @@ import (
 // Every batch after the claim is conditional on the head. After a failure the keyspace is still inactive, and the next activation
 // begins again.
 
-// revisionGap is how far an activation raises the revision at least if the clock is behind the revision.
-const revisionGap = 1_000_000_000
-
 // Activate checks a keyspace and makes it serve requests after a restore or a quorum recovery. It does nothing to an active
 // keyspace.
-func (s *Service) Activate(ctx context.Context, name string) error {
+func (s *Manager) Activate(ctx context.Context, name string) error {
 	_, _, err := s.checkAndActivate(ctx, name, false)
 	return err
 }
 
 // checkAndActivate is Activate with the option to repair. The report is nil if no check was needed.
-func (s *Service) checkAndActivate(ctx context.Context, name string, repair bool) (report *pb.KeyspaceCheck, activated bool, err error) {
-	k, err := s.locate(ctx, name)
+func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool) (report *pb.KeyspaceCheck, activated bool, err error) {
+	k, err := s.cfg.Catalog.locate(ctx, name)
 	switch state := k.head.state; {
 	case err != nil || state == Active && !repair && !k.catalog.damaged:
 		return nil, false, err
@@ -55,10 +51,10 @@ func (s *Service) checkAndActivate(ctx context.Context, name string, repair bool
 			"If a restore is still running, wait for its end. Otherwise restore the keyspace from a backup, or keep what is left with "+
 			"`shardctl keyspace activate %[1]s --repair`.", name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
 	case !broken && k.head.state == Active:
-		s.noteDamage(ctx, k.catalog, false)
+		s.cfg.Catalog.noteDamage(ctx, k.catalog, false)
 		return report, false, nil
 	}
-	h, err := k.claim(ctx, broken)
+	h, err := claim(ctx, &k, broken)
 	if err == nil && broken {
 		s.cfg.Logger.Warn("repairing a keyspace", "keyspace", name, "problems", report.ProblemCount)
 		h, err = repairRows(ctx, k.rows, h)
@@ -70,7 +66,7 @@ func (s *Service) checkAndActivate(ctx context.Context, name string, repair bool
 }
 
 // claim enters a keyspace in the catalog, and writes a head that is not active. It returns that head.
-func (k *location) claim(ctx context.Context, repair bool) (head, error) {
+func claim(ctx context.Context, k *location, repair bool) (head, error) {
 	h, b := k.head, &batch{rows: k.rows}
 	if h.state != Active { // a busy sequencer would fail the condition every time, and a repair takes the revision from the rows
 		b.require(k.rows.headKey(), h.rowVersion)
@@ -90,7 +86,7 @@ func (k *location) claim(ctx context.Context, repair bool) (head, error) {
 // activate raises the revision of a keyspace and makes it active. Clients may have seen later revisions than the rows have, so
 // the keyspace continues far above them, and compacts everything before. The clock keeps two activations of one backup apart.
 // Every watcher is thus told to list again, and no revision is used twice.
-func (s *Service) activate(ctx context.Context, name string, r rows, h head) error {
+func (s *Manager) activate(ctx context.Context, name string, r rows, h head) error {
 	if err := r.settleLargeChange(ctx, &h); err != nil {
 		return err
 	}
@@ -98,21 +94,6 @@ func (s *Service) activate(ctx context.Context, name string, r rows, h head) err
 	h.compacted = h.revision
 	h.term++
 	return s.giveBirth(ctx, name, r, h)
-}
-
-// nextOrigin returns the revision of an activation, which is the clock in microseconds. No keyspace makes a million revisions a
-// second, so that is above every revision of every earlier activation, whichever backup the head comes from. If the keyspace was
-// ahead of the clock at its last activation, it keeps that lead.
-func (h *head) nextOrigin(now time.Time) int64 {
-	next := now.UnixMicro()
-	if h.birth != 0 { // the version of the birth row tells when the keyspace was at its origin
-		next = max(next, h.origin+now.Sub(wire.TimeOf(h.birth)).Microseconds())
-	}
-	if next > h.revision {
-		return next
-	}
-	// The clock is behind. Whole gaps are added to it, so that two activations of one head still differ.
-	return next + ((h.revision-next)/revisionGap+2)*revisionGap
 }
 
 // lostLeaseTTL is the TTL in seconds of a lease that a repair finds on a key but not in a lease row. Either its grant or the
@@ -157,7 +138,7 @@ func (p *repairer) flush(ctx context.Context) error {
 }
 
 func (p *repairer) flushIfFull(ctx context.Context) error {
-	if len(p.batch.steps) < groupBytes {
+	if len(p.batch.steps) < fullBatchBytes {
 		return nil
 	}
 	return p.flush(ctx)
@@ -213,7 +194,7 @@ func (p *repairer) repairKeys(ctx context.Context) error {
 		}
 		best, current, hasCurrent = meta{}, meta{}, false
 	}
-	for row, err := range p.rows.keyRows(func(span wire.Span) iter.Seq2[wire.Row, error] { return p.rows.scan(ctx, span, 0) }) {
+	for row, err := range keyRows(p.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return p.rows.scan(ctx, span, 0) }) {
 		if err != nil {
 			return err
 		}

@@ -17,7 +17,7 @@ import (
 // Admin implements KeyspaceService. Its errors are meant for operators, and are not those of etcd.
 type Admin struct {
 	pb.UnimplementedKeyspaceServiceServer
-	Service *Service
+	Manager *Manager
 	Gate    *clusterversion.Gate
 }
 
@@ -62,7 +62,7 @@ func adminStatus(ctx context.Context, err error) error {
 	return status.Error(codes.Internal, err.Error())
 }
 
-func (i *Info) toProto() *pb.KeyspaceInfo {
+func infoToProto(i *Info) *pb.KeyspaceInfo {
 	return &pb.KeyspaceInfo{
 		Name: i.Name, State: i.State.String(), Problem: i.Problem(), Prefix: string(base.KeyspacePrefix(i.Name)), Revision: i.Revision,
 		CompactedRevision: max(i.Compacted, 0), Bytes: i.Bytes, QuotaBytes: i.QuotaBytes, HistoryAgeMs: i.HistoryAge.Milliseconds(),
@@ -71,11 +71,11 @@ func (i *Info) toProto() *pb.KeyspaceInfo {
 }
 
 func (a Admin) describe(ctx context.Context, name string) (*pb.KeyspaceInfo, error) {
-	info, err := a.Service.Describe(ctx, name)
+	info, err := a.Manager.cfg.Catalog.Describe(ctx, name)
 	if err != nil {
 		return nil, adminStatus(ctx, err)
 	}
-	return info.toProto(), nil
+	return infoToProto(&info), nil
 }
 
 // CreateKeyspace implements KeyspaceService.
@@ -87,7 +87,7 @@ func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest
 	if err := RequireVersion(a.Gate); err != nil {
 		return nil, err
 	}
-	err = a.Service.Create(ctx, req.Name, limits)
+	err = a.Manager.Create(ctx, req.Name, limits)
 	created := err == nil
 	if !created && status.Code(err) != codes.AlreadyExists {
 		return nil, adminStatus(ctx, err)
@@ -109,7 +109,7 @@ func (a Admin) SetKeyspaceLimits(ctx context.Context, req *pb.SetKeyspaceLimitsR
 	if _, err := NewLimits(req.GetQuotaBytes(), req.GetHistoryAgeMs()); err != nil {
 		return nil, err
 	}
-	if _, err := a.Service.Configure(ctx, req.Name, &pb.KeyspaceLimits{QuotaBytes: req.QuotaBytes, HistoryAgeMs: req.HistoryAgeMs}); err != nil {
+	if _, err := a.Manager.cfg.Served.Configure(ctx, req.Name, &pb.KeyspaceLimits{QuotaBytes: req.QuotaBytes, HistoryAgeMs: req.HistoryAgeMs}); err != nil {
 		return nil, err
 	}
 	k, err := a.describe(ctx, req.Name)
@@ -118,10 +118,10 @@ func (a Admin) SetKeyspaceLimits(ctx context.Context, req *pb.SetKeyspaceLimitsR
 
 // ListKeyspaces implements KeyspaceService.
 func (a Admin) ListKeyspaces(ctx context.Context, _ *pb.ListKeyspacesRequest) (*pb.ListKeyspacesResponse, error) {
-	all, err := a.Service.List(ctx)
+	all, err := a.Manager.List(ctx)
 	resp := &pb.ListKeyspacesResponse{}
 	for _, info := range all {
-		resp.Keyspaces = append(resp.Keyspaces, info.toProto())
+		resp.Keyspaces = append(resp.Keyspaces, infoToProto(&info))
 	}
 	return resp, adminStatus(ctx, err)
 }
@@ -133,7 +133,7 @@ func (a Admin) DescribeKeyspace(ctx context.Context, req *pb.DescribeKeyspaceReq
 		return nil, err
 	}
 	resp, span := &pb.DescribeKeyspaceResponse{Keyspace: k}, prefixSpan([]byte(k.Prefix))
-	routes, err := a.Service.cfg.Router.Shards(ctx, span.Start, span.End)
+	routes, err := a.Manager.cfg.Router.Shards(ctx, span.Start, span.End)
 	for _, route := range routes {
 		resp.ShardIds = append(resp.ShardIds, uint64(route.Desc.Shard))
 	}
@@ -142,7 +142,7 @@ func (a Admin) DescribeKeyspace(ctx context.Context, req *pb.DescribeKeyspaceReq
 
 // CheckKeyspace implements KeyspaceService.
 func (a Admin) CheckKeyspace(ctx context.Context, req *pb.CheckKeyspaceRequest) (*pb.CheckKeyspaceResponse, error) {
-	report, err := a.Service.Check(ctx, req.Name)
+	report, err := a.Manager.Check(ctx, req.Name)
 	return &pb.CheckKeyspaceResponse{Check: report}, adminStatus(ctx, err)
 }
 
@@ -151,7 +151,7 @@ func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceReq
 	if err := RequireVersion(a.Gate); err != nil {
 		return nil, err
 	}
-	report, activated, err := a.Service.checkAndActivate(ctx, req.Name, req.Repair)
+	report, activated, err := a.Manager.checkAndActivate(ctx, req.Name, req.Repair)
 	if err != nil {
 		return nil, adminStatus(ctx, err)
 	}
@@ -161,5 +161,5 @@ func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceReq
 
 // DeleteKeyspace implements KeyspaceService.
 func (a Admin) DeleteKeyspace(ctx context.Context, req *pb.DeleteKeyspaceRequest) (*pb.DeleteKeyspaceResponse, error) {
-	return &pb.DeleteKeyspaceResponse{}, adminStatus(ctx, a.Service.Delete(ctx, req.Name))
+	return &pb.DeleteKeyspaceResponse{}, adminStatus(ctx, a.Manager.Delete(ctx, req.Name))
 }

@@ -26,8 +26,8 @@ const (
 
 // Check verifies that the rows of a keyspace agree with each other. It records in the catalog whether an active keyspace is
 // damaged, so that the health checks can report it.
-func (s *Service) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, error) {
-	k, err := s.locate(ctx, name)
+func (s *Manager) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, error) {
+	k, err := s.cfg.Catalog.locate(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -36,12 +36,12 @@ func (s *Service) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, er
 	}
 	report, err := s.check(ctx, k.rows)
 	if err == nil && k.head.state == Active {
-		s.noteDamage(ctx, k.catalog, report.ProblemCount > 0)
+		s.cfg.Catalog.noteDamage(ctx, k.catalog, report.ProblemCount > 0)
 	}
 	return report, err
 }
 
-func (s *Service) check(ctx context.Context, r rows) (*pb.KeyspaceCheck, error) {
+func (s *Manager) check(ctx context.Context, r rows) (*pb.KeyspaceCheck, error) {
 	c := &checker{rows: r, report: &pb.KeyspaceCheck{}, reported: map[string]int{}}
 	return c.report, s.inSnapshot(ctx, r, func(snap *snapshot) error {
 		c.snap = snap
@@ -166,7 +166,7 @@ type keyRow struct {
 
 // keyRows merges the version rows and the current rows. It yields the versions of each key from the oldest on, and then its
 // current row.
-func (r rows) keyRows(scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2[keyRow, error] {
+func keyRows(r rows, scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2[keyRow, error] {
 	return func(yield func(keyRow, error) bool) {
 		nextCurrent, stop := iter.Pull2(scan(r.table(tableCurrent)))
 		defer stop()
@@ -194,7 +194,7 @@ func (r rows) keyRows(scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2
 				yield(keyRow{}, err)
 				return
 			}
-			if v := r.decodeVersion(row); v.valid && !yieldCurrent(v.key) || !yield(v, nil) {
+			if v := decodeVersion(r, row); v.valid && !yieldCurrent(v.key) || !yield(v, nil) {
 				return
 			}
 		}
@@ -202,7 +202,7 @@ func (r rows) keyRows(scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2
 	}
 }
 
-func (r rows) decodeVersion(row wire.Row) keyRow {
+func decodeVersion(r rows, row wire.Row) keyRow {
 	escaped := r.suffix(row.Key)
 	escaped = escaped[:max(len(escaped)-positionSize-2, 0)]
 	v := keyRow{Row: row, key: bytes.ReplaceAll(escaped, []byte{0, 0xff}, []byte{0})}
@@ -212,9 +212,6 @@ func (r rows) decodeVersion(row wire.Row) keyRow {
 		len(v.chunk) == chunkSize(v.meta.size, 0)
 	return v
 }
-
-// chunkSize returns the size of the chunk with the number n of a value.
-func chunkSize(valueSize uint32, n int) int { return min(int(valueSize)-n*chunkBytes, chunkBytes) }
 
 // checkKeys compares each key's versions with its current row, and looks up the rows that they refer to.
 func (c *checker) checkKeys(ctx context.Context) error {
@@ -226,7 +223,7 @@ func (c *checker) checkKeys(ctx context.Context) error {
 		}
 		last = meta{}
 	}
-	for row, err := range c.rows.keyRows(func(span wire.Span) iter.Seq2[wire.Row, error] { return c.snap.scan(ctx, span) }) {
+	for row, err := range keyRows(c.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return c.snap.scan(ctx, span) }) {
 		if err != nil {
 			return err
 		}

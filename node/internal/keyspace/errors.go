@@ -20,32 +20,7 @@ var (
 	// errReplaced means that a request has had no effect, because the keyspace was deleted, restored or activated since this node
 	// opened it.
 	errReplaced = status.Error(codes.Unavailable, "the keyspace was deleted, restored or activated: send the request again")
-	// errVersionMissing means that a version row is absent. Unless the sweep has deleted it, the keyspace is damaged.
-	errVersionMissing = damaged("a version row is missing")
 )
-
-func errNotFound(name string) error {
-	return status.Errorf(codes.NotFound, "keyspace %s does not exist: restore it from a backup, or create an empty one with "+
-		"`shardctl keyspace create %[1]s`", name)
-}
-
-// errInactive says why a keyspace serves no requests.
-func errInactive(name string, s State) error {
-	const activate = "run `shardctl keyspace activate %[1]s`"
-	why := map[State]string{
-		Loading:    "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
-		Incomplete: "is being deleted or restored: if that was interrupted, repeat the restore or run `shardctl keyspace delete %[1]s`",
-		Restored:   "was restored and is not active yet: once the restore has ended, " + activate,
-		Recovered:  "may have lost writes in a recovery of lost quorums: " + activate,
-		Creating:   "is still being created: if that was interrupted, run `shardctl keyspace create %[1]s` again",
-		Damaged: "is damaged, unless a restore is still running: restore it from a backup, or keep what is left with " +
-			"`shardctl keyspace activate %[1]s --repair`",
-	}[s]
-	if why == "" {
-		return damaged("its head has %s", s)
-	}
-	return status.Errorf(codes.FailedPrecondition, "keyspace %[1]s "+why, name)
-}
 
 // toStatus turns an error into the status that etcd returns in the same situation. Clients compare both the code and the text.
 func toStatus(ctx context.Context, err error) error {
@@ -68,5 +43,3 @@ func toStatus(ctx context.Context, err error) error {
 	}
 	return status.Error(codes.Internal, err.Error())
 }
-
-func isDamage(err error) bool { return status.Code(err) == codes.DataLoss }

@@ -11,6 +11,7 @@ import (
 	"iter"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -43,41 +44,80 @@ var (
 		"the keyspace was compacted beyond the revision that was being read: try again, and compact less often until that has ended")
 )
 
-// export reads the versions of a keyspace in the order of their positions.
-type export struct {
-	ctx  context.Context
-	k    *Keyspace
-	head *head
-	keys sorter
+// exportLimit counts the snapshots and hashes that a node is computing. The zero value is ready for use.
+type exportLimit struct{ running atomic.Int32 }
+
+// exporterConfig holds the dependencies of an exporter. All fields are required.
+type exporterConfig struct {
+	Rows     rows
+	Versions *versionReader
+	// Head returns the result of a linearizable read of the head.
+	Head func(context.Context) (*head, error)
+	// Header returns the header of a response.
+	Header func(revision int64, term uint64) *etcdpb.ResponseHeader
+
+	Memory         *account
+	Limit          *exportLimit // shared by all keyspaces of the node
+	NewScratchFile func() (ScratchFile, error)
 }
 
-// runExport calls f with an export of the present. It does not call f again if the keyspace is replaced, because f may have sent data.
-func (s *Service) runExport(ctx context.Context, name string, f func(*export) error) error {
-	x, err := with(ctx, s, name, func(k *Keyspace) (*export, error) {
-		h, err := k.head(ctx)
-		return &export{ctx: ctx, k: k, head: h}, err
-	})
-	if err != nil {
-		return err
-	}
-	defer s.exports.Add(-1)
-	defer x.k.exports.Add(-1)
-	if all, own := s.exports.Add(1), x.k.exports.Add(1); all > maxExports || own > maxExportsOfKeyspace {
+// exporter computes the snapshots and hashes of one keyspace. It is safe for concurrent use.
+type exporter struct {
+	cfg     exporterConfig
+	running atomic.Int32
+}
+
+// newExporter returns an exporter.
+func newExporter(cfg exporterConfig) *exporter { return &exporter{cfg: cfg} }
+
+// run calls f with an export of the revision of a head.
+func (e *exporter) run(ctx context.Context, h *head, f func(*export) error) error {
+	defer e.cfg.Limit.running.Add(-1)
+	defer e.running.Add(-1)
+	if all, own := e.cfg.Limit.running.Add(1), e.running.Add(1); all > maxExports || own > maxExportsOfKeyspace {
 		return errTooManyExports
 	}
 	var memory Reservation
 	defer memory.Release()
-	x.keys = sorter{
-		limit: int(min(s.memory.limit/8, maxSortBytes)), create: s.cfg.NewScratchFile,
-		reserve: func(bytes int) error { return memory.take(x.k, bytes) },
-	}
+	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: sorter{
+		limit: int(min(e.cfg.Memory.limit()/8, maxSortBytes)), create: e.cfg.NewScratchFile,
+		reserve: func(bytes int) error { return memory.take(e.cfg.Memory, bytes) },
+	}}
 	defer x.keys.close()
-	return toStatus(ctx, f(x))
+	return f(x)
+}
+
+// export reads the versions of a keyspace in the order of their positions.
+type export struct {
+	ctx  context.Context
+	cfg  *exporterConfig
+	head *head
+	keys sorter
+}
+
+// eachKey calls visit with the keys that exist at a revision, until visit returns false. If a key has changed since, its entry may
+// describe the later version. The entry is valid only during the call. If the caller expects to stop after some keys, it passes
+// their number, and else 0.
+func (x *export) eachKey(rev int64, expected int, visit func(*entry) bool) error {
+	r := x.cfg.Rows
+	var e entry
+	for row, err := range r.scanAbout(x.ctx, r.table(tableCurrent), expected) {
+		if err != nil {
+			return err
+		}
+		e = entry{key: r.suffix(row.Key)}
+		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+			return err
+		}
+		if exists, err := x.cfg.Versions.existed(x.ctx, &e, rev); err != nil || exists && !visit(&e) {
+			return err
+		}
+	}
+	return nil
 }
 
 // sortKeys sorts the versions that exist at the revision rev and are older than the revision from.
 func (x *export) sortKeys(rev, from int64) error {
-	v := &view{k: x.k, head: x.head}
 	var changed []*entry // since the revision, so their positions are not known yet
 	var failure error
 	add := func(e *entry) {
@@ -86,13 +126,13 @@ func (x *export) sortKeys(rev, from int64) error {
 		}
 	}
 	resolve := func() {
-		failure = v.resolve(x.ctx, changed, rev)
+		failure = x.cfg.Versions.resolve(x.ctx, changed, rev)
 		for _, e := range changed {
 			add(e)
 		}
 		changed = changed[:0]
 	}
-	err := v.each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, 0, func(e *entry) bool {
+	err := x.eachKey(rev, 0, func(e *entry) bool {
 		if e.at.rev <= rev {
 			add(e)
 		} else if changed = append(changed, &entry{key: bytes.Clone(e.key), meta: e.meta}); len(changed) == 256 {
@@ -117,7 +157,7 @@ func (x *export) versions(from, through int64) iter.Seq2[*entry, error] {
 				return
 			}
 		}
-		for c, err := range x.k.rows.scanChanges(x.ctx, position{rev: from}, through, 0) {
+		for c, err := range x.cfg.Rows.scanChanges(x.ctx, position{rev: from}, through, 0) {
 			if err != nil {
 				yield(nil, err)
 				return
@@ -141,9 +181,9 @@ func (x *export) withValues(entries iter.Seq2[*entry, error]) iter.Seq2[snapfile
 		flush := func() bool {
 			var memory Reservation
 			defer memory.Release()
-			err := memory.take(x.k, size)
+			err := memory.take(x.cfg.Memory, size)
 			if err == nil {
-				err = x.k.loadValues(x.ctx, page)
+				err = x.cfg.Versions.loadValues(x.ctx, page)
 			}
 			for _, e := range page {
 				if err == nil && !yield(record(e), nil) {
@@ -175,7 +215,7 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 	if readErr != nil && !errors.Is(readErr, errVersionMissing) {
 		return readErr
 	}
-	h, err := x.k.head(x.ctx)
+	h, err := x.cfg.Head(x.ctx)
 	if err != nil {
 		return err
 	}
@@ -186,9 +226,9 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 }
 
 // Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. The file has the keys and
-// leases of the present revision, and no older history. After an error the file lacks its hash, so that etcd rejects it.
-func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int64) io.Writer) error {
-	return s.runExport(ctx, name, func(x *export) error {
+// leases of the revision of h, and no older history. After an error the file lacks its hash, so that etcd rejects it.
+func (e *exporter) Snapshot(ctx context.Context, h *head, begin func(size int64) io.Writer) error {
+	return e.run(ctx, h, func(x *export) error {
 		rev := x.head.revision
 		var leaseMemory Reservation
 		defer leaseMemory.Release()
@@ -244,7 +284,7 @@ func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int
 
 // leases reads the leases. They have no revisions, so they are those of a moment later than the head.
 func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
-	r, leases := x.k.rows, map[int64]snapfile.Lease{}
+	r, leases := x.cfg.Rows, map[int64]snapfile.Lease{}
 	for row, err := range r.scan(x.ctx, r.table(tableLeases), 0) {
 		if err != nil {
 			return nil, err
@@ -258,7 +298,7 @@ func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
 			l.Remaining = min(max(int64((stored.ends-x.head.leaseClock)/time.Second)+1, 1), l.TTL)
 		}
 		leases[l.ID] = l
-		if err := memory.take(x.k, 96); err != nil {
+		if err := memory.take(x.cfg.Memory, 96); err != nil {
 			return nil, err
 		}
 	}
@@ -267,9 +307,13 @@ func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
 
 // HashKV returns the hash that etcd returns for the same history and the same compacted revision. That is the CRC-32C of the records
 // of all changes after the compacted revision, preceded by the older records of the keys that have not changed since.
-func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVRequest) (resp *etcdpb.HashKVResponse, err error) {
+func (e *exporter) HashKV(ctx context.Context, r *etcdpb.HashKVRequest) (resp *etcdpb.HashKVResponse, err error) {
 	for range 3 {
-		if err = s.runExport(ctx, name, func(x *export) (err error) {
+		var h *head
+		if h, err = e.cfg.Head(ctx); err != nil {
+			return nil, err
+		}
+		if err = e.run(ctx, h, func(x *export) (err error) {
 			resp, err = x.hash(r.Revision)
 			return err
 		}); err != errOvertaken {
@@ -291,7 +335,7 @@ func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
 	}
 	table := crc32.MakeTable(crc32.Castagnoli)
 	resp := &etcdpb.HashKVResponse{
-		Header: x.k.header(h.revision, h.term), Hash: crc32.Checksum([]byte("key"), table), CompactRevision: h.compacted, HashRevision: rev,
+		Header: x.cfg.Header(h.revision, h.term), Hash: crc32.Checksum([]byte("key"), table), CompactRevision: h.compacted, HashRevision: rev,
 	}
 	if rev < 0 { // etcd hashes no record then
 		return resp, nil
@@ -299,7 +343,7 @@ func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
 	// If no key exists at the revision, etcd hashes all that its compaction has left.
 	compacted := max(h.compacted, 0)
 	keysAt := compacted
-	err := (&view{k: x.k, head: h}).each(x.ctx, keyRange{[]byte{0}, []byte{0}}, rev, 1, func(*entry) bool { keysAt = rev; return false })
+	err := x.eachKey(rev, 1, func(*entry) bool { keysAt = rev; return false })
 	if err == nil {
 		err = x.sortKeys(keysAt, compacted+1)
 	}

@@ -6,12 +6,15 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 )
 
@@ -25,17 +28,54 @@ const (
 	silenceLimit = 6 * time.Second
 	// readBytes is the size of changes at which a read of them ends with the current revision.
 	readBytes = 1 << 20
+	// catchUpRevisions bounds the missing revisions that a feed reads for its watchers.
+	catchUpRevisions = 1024
 	// maxRecentBytes bounds the recent changes of one keyspace.
 	maxRecentBytes = 16 << 20
 	// recentSeconds is how far the changes that a feed keeps reach back from the newest one, if they fit. It keeps up to twice as many.
 	recentSeconds = 3
 )
 
+// feedConfig holds the dependencies of a feed. All fields are required.
+type feedConfig struct {
+	Node     base.StoreID
+	Rows     rows
+	Versions *versionReader
+	// Head returns the result of a linearizable read of the head.
+	Head func(context.Context) (*head, error)
+	// Header returns the header of a response.
+	Header    func(revision int64, term uint64) *etcdpb.ResponseHeader
+	Sequencer feedSource
+
+	// Open ends when the keyspace is closed. WhyClosed then returns the error for its streams.
+	Open      context.Context
+	WhyClosed func() error
+	// Go starts a goroutine that the owner of the feed joins. It returns false and does nothing if the node is stopping.
+	Go    func(func()) bool
+	Clock clock.Clock
+
+	Memory   *account
+	Watchers *watcherLimit // shared by all keyspaces of the node
+	// RecentBytes returns how many bytes of changes the feed may keep.
+	RecentBytes func() int
+}
+
+// feedSource is the way to the sequencer of a keyspace.
+type feedSource interface {
+	// Leader returns the node that should run the sequencer, or 0.
+	Leader(context.Context) base.StoreID
+	// LocalLeader returns that node if a local replica knows it, and otherwise 0. It does not block.
+	LocalLeader() base.StoreID
+	// Follow asks another node for the changes after a revision.
+	Follow(ctx context.Context, node base.StoreID, after int64) (*pb.FollowResponse, error)
+}
+
 // feed holds the recent changes of a keyspace on one node, and tells the node's watchers which of them have something to read.
 // The local sequencer feeds it. On other nodes, a loop asks the sequencer for new changes while there are watch streams. The
 // change rows hold the same changes, so the feed may forget any of them, and a silent sequencer only delays it.
 type feed struct {
-	k *Keyspace
+	cfg      feedConfig
+	watchers atomic.Int64 // of the node's limit
 
 	mu       sync.Mutex
 	revision int64
@@ -55,11 +95,14 @@ type feed struct {
 	}
 }
 
-func (f *feed) init(k *Keyspace, h *head) {
-	f.k, f.revision, f.term, f.first = k, h.revision, h.term, h.revision+1
-	f.streams, f.byKey = map[*watchStream]bool{}, map[string][]*watcher{}
+// newFeed returns a feed that begins at the revision of a head.
+func newFeed(h *head, cfg feedConfig) *feed {
+	return &feed{
+		cfg: cfg, revision: h.revision, term: h.term, first: h.revision + 1, streams: map[*watchStream]bool{}, byKey: map[string][]*watcher{},
+	}
 }
 
+// position returns the newest revision and term that the feed knows.
 func (f *feed) position() (revision int64, term uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -72,11 +115,11 @@ func sizeInMemory(c *change) int { return len(c.key) + len(c.value) + itemOverhe
 // ahead of the feed, the watchers read the missing changes themselves.
 func (f *feed) publish(from, to int64, term uint64, changes []*change) {
 	for _, c := range changes {
-		f.k.cacheVersion(&c.entry) // the next change of the key needs it as its previous value
+		f.cfg.Versions.cacheVersion(&c.entry) // the next change of the key needs it as its previous value
 	}
-	limit := min(f.k.service.cfg.CacheBytes/int(max(f.k.service.opened.Load(), 1)), maxRecentBytes)
+	limit := min(f.cfg.RecentBytes(), maxRecentBytes)
 	for _, c := range f.add(from, to, term, changes, limit) {
-		f.k.forgetVersion(c.prevAt) // only a watcher of that change was likely to read it
+		f.cfg.Versions.forgetVersion(c.prevAt) // only a watcher of that change was likely to read it
 	}
 }
 
@@ -186,7 +229,7 @@ func (f *feed) await(after int64) *pb.FollowResponse {
 	advanced, behind := f.advanced, f.revision <= after
 	f.mu.Unlock()
 	if behind {
-		ctxutil.SleepOrWake(f.k.ctx, followHold, advanced)
+		ctxutil.SleepOrWake(f.cfg.Open, followHold, advanced)
 	}
 	changes, revision, _ := f.recentFrom(after + 1)
 	changes, revision = firstRevisions(changes, revision, everyChange)
@@ -201,12 +244,12 @@ func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
 
 // readChanges is firstRevisions for the change rows from a revision up to the revision to. It reads the values of the wanted
 // changes.
-func (k *Keyspace) readChanges(ctx context.Context, from, to int64, wanted func(*change) bool, memory *Reservation) (
+func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*change) bool, memory *Reservation) (
 	changes []*change, through int64, err error) {
 	var entries []*entry
 	size, next, whole := 0, position{rev: from}, true
 	through = to
-	for c, err := range k.rows.scanChanges(ctx, next, to, 0) {
+	for c, err := range f.cfg.Rows.scanChanges(ctx, next, to, 0) {
 		if err != nil {
 			return nil, 0, err
 		}
@@ -219,7 +262,7 @@ func (k *Keyspace) readChanges(ctx context.Context, from, to int64, wanted func(
 		}
 		// Changes that are not wanted count a little, so that a watcher that is far behind does not hold up its stream.
 		if next, size = c.at.next(), size+16; wanted(c) {
-			if err := memory.take(k, sizeInMemory(c)+int(c.size)); err != nil {
+			if err := memory.take(f.cfg.Memory, sizeInMemory(c)+int(c.size)); err != nil {
 				return nil, 0, err
 			}
 			changes, entries = append(changes, c), append(entries, &c.entry)
@@ -229,13 +272,13 @@ func (k *Keyspace) readChanges(ctx context.Context, from, to int64, wanted func(
 	if !whole || next.rev != through || next.step == 0 {
 		err = damaged("the changes of revision %d or the next are missing", next.rev)
 	} else {
-		err = k.loadValues(ctx, entries)
+		err = f.cfg.Versions.loadValues(ctx, entries)
 	}
 	if err != nil && !isDamage(err) {
 		return nil, 0, err
 	}
 	// The sweep may have deleted rows during the read.
-	if h, err := k.head(ctx); err != nil {
+	if h, err := f.cfg.Head(ctx); err != nil {
 		return nil, 0, err
 	} else if from < h.compacted {
 		return nil, 0, errCompacted{h.compacted}
@@ -249,12 +292,12 @@ func (f *feed) catchUp(ctx context.Context, h *head) {
 	f.mu.Lock()
 	from, watched := f.revision, len(f.streams) > 0
 	f.mu.Unlock()
-	if watched && from < h.revision && h.revision-from <= sweepAhead {
-		memory := Reservation{pool: watchPool}
+	if watched && from < h.revision && h.revision-from <= catchUpRevisions {
+		memory := forWatch()
 		defer memory.Release()
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		if changes, through, err := f.k.readChanges(ctx, from+1, h.revision, everyChange, &memory); err == nil {
+		if changes, through, err := f.readChanges(ctx, from+1, h.revision, everyChange, &memory); err == nil {
 			f.publish(from, through, h.term, detach(changes))
 		}
 	}
@@ -281,7 +324,7 @@ func (f *feed) addStream(s *watchStream, h *head) {
 	defer f.mu.Unlock()
 	f.streams[s] = true
 	if !f.follow.running {
-		f.follow.running = f.k.service.tasks.start(f.followLoop)
+		f.follow.running = f.cfg.Go(f.followLoop)
 	}
 }
 
@@ -294,7 +337,7 @@ func (f *feed) removeStream(s *watchStream) {
 // followLoop keeps the feed up to date while there are streams. Whenever the sequencer has nothing to tell, the loop reads the
 // head, because the node that it asked may have been deposed.
 func (f *feed) followLoop() {
-	k, clock := f.k, f.k.service.cfg.Clock
+	clock := f.cfg.Clock
 	heard := clock.Boot()
 	for f.keepFollowing() {
 		advanced, err := f.askSequencer()
@@ -302,15 +345,15 @@ func (f *feed) followLoop() {
 			heard = clock.Boot()
 			continue
 		}
-		h, headErr := k.head(k.ctx)
+		h, headErr := f.cfg.Head(f.cfg.Open)
 		if headErr == nil {
 			heard = clock.Boot()
-			f.catchUp(k.ctx, h)
+			f.catchUp(f.cfg.Open, h)
 		} else if clock.Boot()-heard > silenceLimit {
 			f.endStreams()
 		}
 		if err != nil && !errors.Is(err, context.Canceled) || headErr != nil {
-			ctxutil.Sleep(k.ctx, followRetry)
+			ctxutil.Sleep(f.cfg.Open, followRetry)
 		}
 	}
 }
@@ -318,29 +361,27 @@ func (f *feed) followLoop() {
 func (f *feed) keepFollowing() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.follow.running = len(f.streams) > 0 && f.k.ctx.Err() == nil
+	f.follow.running = len(f.streams) > 0 && f.cfg.Open.Err() == nil
 	return f.follow.running
 }
 
 // askSequencer waits for new changes, and publishes them. If this node leads, it only waits, because the sequencer publishes.
 func (f *feed) askSequencer() (advanced bool, err error) {
-	k := f.k
-	ctx, cancel := context.WithTimeout(k.ctx, followHold+time.Second)
+	ctx, cancel := context.WithTimeout(f.cfg.Open, followHold+time.Second)
 	defer cancel()
-	to := k.leader(ctx)
+	to := f.cfg.Sequencer.Leader(ctx)
 	f.mu.Lock()
 	after := f.revision
 	f.follow.node, f.follow.cancel = to, cancel
 	f.mu.Unlock()
-	if to == k.service.cfg.Node {
+	if to == f.cfg.Node {
 		ctxutil.Sleep(ctx, followHold)
 		return false, nil
 	}
-	reply, err := k.forward(ctx, to, pb.SequencerCall_KIND_FOLLOW, &pb.FollowRequest{After: after})
+	resp, err := f.cfg.Sequencer.Follow(ctx, to, after)
 	if err != nil {
 		return false, err
 	}
-	resp := reply.(*pb.FollowResponse)
 	changes, err := decodeChanges(resp.Changes)
 	if err != nil || len(changes) == 0 {
 		return false, err
@@ -354,7 +395,7 @@ func (f *feed) leaderMayHaveChanged() {
 	f.mu.Lock()
 	follow := f.follow
 	f.mu.Unlock()
-	if follow.running && follow.cancel != nil && f.k.localLeader() != follow.node {
+	if follow.running && follow.cancel != nil && f.cfg.Sequencer.LocalLeader() != follow.node {
 		follow.cancel()
 	}
 }

@@ -99,7 +99,7 @@ func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, s
 // attempt sends a request once. It returns errNotSequencer only if the request has had no effect.
 func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
 	var memory Reservation
-	if err := memory.takeForCall(k, kind, size+requestOverhead); err != nil {
+	if err := k.reserveCall(&memory, kind, size+requestOverhead); err != nil {
 		return nil, err
 	}
 	to := k.leader(ctx)
@@ -121,13 +121,13 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 	}
 }
 
-// takeForCall reserves the memory of a request. Renewals and requests for changes are exempt, because a backlog of writes must
+// reserveCall reserves the memory of a request. Renewals and requests for changes are exempt, because a backlog of writes must
 // neither end leases nor stop watches. A stream has only one of them in flight.
-func (r *Reservation) takeForCall(k *Keyspace, kind kind, bytes int) error {
+func (k *Keyspace) reserveCall(r *Reservation, kind kind, bytes int) error {
 	if kind == pb.SequencerCall_KIND_RENEW || kind == pb.SequencerCall_KIND_FOLLOW {
 		return nil
 	}
-	return r.take(k, bytes)
+	return r.take(k.memory, bytes)
 }
 
 // timeoutOf returns how long a caller still waits, or 0 if it has no deadline.
@@ -172,6 +172,18 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	}
 	_, resp := messagesOf(kind)
 	return resp, proto.Unmarshal(reply.Response, resp)
+}
+
+// remoteSequencer is how a feed reaches the sequencer.
+type remoteSequencer struct{ k *Keyspace }
+
+func (s remoteSequencer) Leader(ctx context.Context) base.StoreID { return s.k.leader(ctx) }
+func (s remoteSequencer) LocalLeader() base.StoreID               { return s.k.localLeader() }
+
+func (s remoteSequencer) Follow(ctx context.Context, node base.StoreID, after int64) (*pb.FollowResponse, error) {
+	reply, err := s.k.forward(ctx, node, pb.SequencerCall_KIND_FOLLOW, &pb.FollowRequest{After: after})
+	resp, _ := reply.(*pb.FollowResponse)
+	return resp, err
 }
 
 // errLinkBroken means that a call was sent, but its reply will never come.

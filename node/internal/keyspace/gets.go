@@ -103,7 +103,7 @@ func (k *Keyspace) readAhead(ctx context.Context, h *head, index map[string]int)
 	}
 	var memory Reservation // each get reserves its own value next
 	defer memory.Release()
-	if memory.take(k, size) != nil || k.loadValues(ctx, small) != nil {
+	if memory.take(k.memory, size) != nil || k.versions.loadValues(ctx, small) != nil {
 		return nil
 	}
 	return entries

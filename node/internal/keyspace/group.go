@@ -20,7 +20,7 @@ import (
 
 const (
 	// groupBytes is the size at which a group takes no more requests.
-	groupBytes = 1 << 20
+	groupBytes = fullBatchBytes
 	// batchBytes bounds the rows of the changes in one batch. The rest of the batch is for the head and the sweep.
 	batchBytes = base.MaxBatchSize - sweepBytes - 64<<10
 	// changeOverhead bounds the size of the five steps of a change, without the prefix, the key and the value.
@@ -91,7 +91,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			r.finish(nil, rpctypes.ErrGRPCDeadlineExceeded)
 			continue
 		}
-		before, reserved := g.mark(), r.memory.bytes
+		before, reserved := g.mark(), r.memory.size()
 		if r.response, r.err = g.serve(ctx, r); r.err == nil {
 			r.err = g.checkSize(r)
 		}
@@ -117,7 +117,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 
 // checkSize refuses a request whose response could not be forwarded, or whose puts do not fit in one batch.
 func (g *group) checkSize(r *request) error {
-	if r.memory.bytes > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
+	if r.memory.size() > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
 		return status.Errorf(codes.ResourceExhausted, "the response of a write may have at most %d MiB: read the keys in a separate "+
 			"request, or delete them without prev_kv", maxReplyBytes>>20)
 	}

@@ -30,10 +30,13 @@ import (
 // maxImportedRevision leaves room for all later revisions and activations.
 const maxImportedRevision = 1 << 62
 
+// maxLoadBytes bounds the rows of one call. The rest of the batch is for the head.
+const maxLoadBytes = base.MaxBatchSize - 64<<10
+
 // Importer implements KeyspaceImportService.
 type Importer struct {
 	pb.UnimplementedKeyspaceImportServiceServer
-	Service *Service
+	Manager *Manager
 	Gate    *clusterversion.Gate
 }
 
@@ -49,7 +52,7 @@ func (im Importer) BeginKeyspaceImport(ctx context.Context, req *pb.BeginKeyspac
 	if err := RequireVersion(im.Gate); err != nil {
 		return nil, err
 	}
-	id, err := im.Service.beginImport(ctx, req.Name, limits, req.Revision)
+	id, err := im.Manager.beginImport(ctx, req.Name, limits, req.Revision)
 	return &pb.BeginKeyspaceImportResponse{ImportId: id}, adminStatus(ctx, err)
 }
 
@@ -57,8 +60,8 @@ func invalidImport(format string, args ...any) error {
 	return status.Errorf(codes.InvalidArgument, "the import is invalid: "+format, args...)
 }
 
-func (s *Service) beginImport(ctx context.Context, name string, limits Limits, revision int64) (id uint64, err error) {
-	switch k, err := s.locate(ctx, name); {
+func (s *Manager) beginImport(ctx context.Context, name string, limits Limits, revision int64) (id uint64, err error) {
+	switch k, err := s.cfg.Catalog.locate(ctx, name); {
 	case status.Code(err) == codes.NotFound:
 	case err != nil:
 		return 0, err
@@ -84,7 +87,7 @@ func (s *Service) beginImport(ctx context.Context, name string, limits Limits, r
 	if err := r.newBatch(&h).commit(ctx, &h); err != nil {
 		return 0, err
 	}
-	k, err := s.locate(ctx, name)
+	k, err := s.cfg.Catalog.locate(ctx, name)
 	if err == nil && k.head.rowVersion != h.rowVersion {
 		err = errHeadChanged
 	}
@@ -92,8 +95,8 @@ func (s *Service) beginImport(ctx context.Context, name string, limits Limits, r
 }
 
 // findImport returns the keyspace of an import. Its head has an origin once the activation has begun.
-func (s *Service) findImport(ctx context.Context, name string, id uint64) (rows, head, error) {
-	k, err := s.locate(ctx, name)
+func (s *Manager) findImport(ctx context.Context, name string, id uint64) (rows, head, error) {
+	k, err := s.cfg.Catalog.locate(ctx, name)
 	h := k.head
 	if status.Code(err) == codes.NotFound || err == nil && (k.id != id || h.revision == 0 || h.state != Loading && h.state != Active) {
 		err = status.Errorf(codes.FailedPrecondition, "keyspace %s was deleted during the import, or another import has replaced it", name)
@@ -106,14 +109,14 @@ func (im Importer) LoadKeyspace(ctx context.Context, req *pb.LoadKeyspaceRequest
 	if !req.NormalPriority {
 		ctx = router.WithLowPriority(ctx)
 	}
-	err := im.Service.load(ctx, req)
+	err := im.Manager.load(ctx, req)
 	if errors.Is(err, errHeadChanged) { // an earlier attempt of this call may have been committed meanwhile
-		err = im.Service.load(ctx, req)
+		err = im.Manager.load(ctx, req)
 	}
 	return &pb.LoadKeyspaceResponse{}, adminStatus(ctx, err)
 }
 
-func (s *Service) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
+func (s *Manager) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
 	r, h, err := s.findImport(ctx, req.Name, req.ImportId)
 	loaded, items := uint64(h.large.next), uint64(len(req.Leases)+len(req.Keys))
 	switch {
@@ -129,17 +132,17 @@ func (s *Service) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
 		return invalidImport("the call begins at offset %d, but %d leases and keys are stored", req.Offset, loaded)
 	}
 	b := r.newBatch(&h)
-	if err := b.importLeases(ctx, req); err != nil {
+	if err := importLeases(ctx, b, req); err != nil {
 		return err
 	}
-	if err := b.importKeys(req, &h); err != nil {
+	if err := importKeys(b, req, &h); err != nil {
 		return err
 	}
 	if h.quota > 0 && h.bytes > h.quota {
 		return status.Errorf(codes.FailedPrecondition, "the keys exceed the quota of keyspace %s: import them again with a larger quota", req.Name)
 	}
-	if len(b.steps) > batchBytes {
-		return invalidImport("the rows of one call have %d bytes, but the limit is %d", len(b.steps), batchBytes)
+	if len(b.steps) > maxLoadBytes {
+		return invalidImport("the rows of one call have %d bytes, but the limit is %d", len(b.steps), maxLoadBytes)
 	}
 	h.large.next += uint32(items)
 	if err = b.commit(ctx, &h); !errors.Is(err, errRowExists) {
@@ -155,7 +158,7 @@ func (s *Service) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
 }
 
 // importLeases adds the leases of a request, and checks that the leases of its keys exist.
-func (b *batch) importLeases(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
+func importLeases(ctx context.Context, b *batch, req *pb.LoadKeyspaceRequest) error {
 	needed := map[int64]bool{}
 	for _, k := range req.Keys {
 		needed[k.Lease] = true
@@ -189,7 +192,7 @@ func (b *batch) importLeases(ctx context.Context, req *pb.LoadKeyspaceRequest) e
 }
 
 // importKeys adds the keys of a request, and counts their bytes in h.
-func (b *batch) importKeys(req *pb.LoadKeyspaceRequest, h *head) error {
+func importKeys(b *batch, req *pb.LoadKeyspaceRequest, h *head) error {
 	seen := make(map[string]bool, len(req.Keys))
 	for i, k := range req.Keys {
 		if err := base.CheckKeyspaceEntry(k.Key, len(k.Value)); err != nil {
@@ -215,18 +218,18 @@ func (b *batch) importKeys(req *pb.LoadKeyspaceRequest, h *head) error {
 
 // FinishKeyspaceImport implements KeyspaceImportService.
 func (im Importer) FinishKeyspaceImport(ctx context.Context, req *pb.FinishKeyspaceImportRequest) (*pb.FinishKeyspaceImportResponse, error) {
-	r, h, err := im.Service.findImport(ctx, req.Name, req.ImportId)
+	r, h, err := im.Manager.findImport(ctx, req.Name, req.ImportId)
 	switch {
 	case err != nil || h.state == Active:
 	case h.origin == 0 && uint64(h.large.next) != req.Total:
 		err = invalidImport("it should have %d leases and keys, but %d are stored", req.Total, h.large.next)
 	default:
 		h.large = largeChange{}
-		err = im.Service.activate(ctx, req.Name, r, h)
+		err = im.Manager.activate(ctx, req.Name, r, h)
 	}
 	if err != nil {
 		return nil, adminStatus(ctx, err)
 	}
-	info, err := Admin{Service: im.Service}.describe(ctx, req.Name)
+	info, err := Admin{Manager: im.Manager}.describe(ctx, req.Name)
 	return &pb.FinishKeyspaceImportResponse{Keyspace: info}, err
 }

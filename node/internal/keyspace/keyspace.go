@@ -22,17 +22,15 @@ type Keyspace struct {
 	name    string
 	birth   uint64
 	rows    rows
-	serial  uint64 // tells its entries in the node's caches from those of other keyspaces
 
 	ctx   context.Context // ends when the keyspace is closed
 	close context.CancelFunc
 
-	held      [pools]atomic.Int64 // of the node's budget
-	watchers  atomic.Int64        // of the node's limit
-	exports   atomic.Int32        // snapshots and hashes in flight
-	shortages atomic.Uint64       // its requests that found no memory
-	counts    counts
-	feed      feed
+	memory   *account
+	versions *versionReader
+	counts   counts
+	feed     *feed
+	exporter *exporter
 
 	figures     figures
 	damageNoted atomic.Bool
@@ -101,7 +99,7 @@ func (k *Keyspace) readHeads() {
 func (k *Keyspace) readHead() (head, error) {
 	ctx, cancel := context.WithTimeout(k.ctx, headTimeout)
 	defer cancel()
-	h, err := k.service.readHead(ctx, k.rows)
+	h, err := k.service.catalog.readHead(ctx, k.rows)
 	if errors.Is(err, errNoHead) || err == nil && (h.state != Active || h.birth != k.birth) {
 		k.service.forget(k)
 	}
@@ -140,4 +138,18 @@ func (k *Keyspace) leads() bool { return k.localLeader() == k.service.cfg.Node }
 // header returns the header of a response.
 func (k *Keyspace) header(revision int64, term uint64) *etcdpb.ResponseHeader {
 	return &etcdpb.ResponseHeader{ClusterId: k.birth, MemberId: uint64(k.service.cfg.Node), Revision: revision, RaftTerm: term}
+}
+
+// failed counts the error of a request. The first damage that a request meets is recorded in the catalog.
+func (k *Keyspace) failed(err error) {
+	s := k.service
+	if k.figures.countRefusal(err); !isDamage(err) || k.damageNoted.Swap(true) {
+		return
+	}
+	s.cfg.Logger.Error("a keyspace is damaged", "keyspace", k.name, "err", err)
+	s.tasks.start(func() {
+		if found, err := s.catalog.locate(k.ctx, k.name); err == nil && found.head.state == Active && found.head.birth == k.birth {
+			s.catalog.noteDamage(k.ctx, found.catalog, true)
+		}
+	})
 }

@@ -3,12 +3,14 @@ package keyspace
 import (
 	"context"
 	"errors"
+	"io"
 	"slices"
 	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -210,4 +212,53 @@ func (s *Service) LeaseTimeToLive(ctx context.Context, name string, r *etcdpb.Le
 // LeaseLeases lists the leases.
 func (s *Service) LeaseLeases(ctx context.Context, name string, r *etcdpb.LeaseLeasesRequest) (*etcdpb.LeaseLeasesResponse, error) {
 	return sequence[*etcdpb.LeaseLeasesResponse](ctx, s, name, pb.SequencerCall_KIND_LEASES, r)
+}
+
+// Configure changes the limits of an active keyspace, and returns all its limits.
+func (s *Service) Configure(ctx context.Context, name string, limits *pb.KeyspaceLimits) (*pb.KeyspaceLimits, error) {
+	return sequence[*pb.KeyspaceLimits](ctx, s, name, pb.SequencerCall_KIND_CONFIGURE, limits)
+}
+
+// Status describes an active keyspace. Its errors are those of etcd.
+func (s *Service) Status(ctx context.Context, name string) (Info, error) {
+	return with(ctx, s, name, func(k *Keyspace) (Info, error) {
+		h, err := k.head(ctx)
+		if err != nil {
+			return Info{}, err
+		}
+		return newInfo(name, k.rows, h), nil
+	})
+}
+
+// Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file.
+func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int64) io.Writer) error {
+	k, h, err := s.openAtHead(ctx, name)
+	if err != nil {
+		return err
+	}
+	return toStatus(ctx, k.exporter.Snapshot(ctx, h, begin))
+}
+
+// HashKV returns the hash that etcd returns for the same history and the same compacted revision.
+func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVRequest) (*etcdpb.HashKVResponse, error) {
+	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.HashKVResponse, error) { return k.exporter.HashKV(ctx, r) })
+}
+
+// Watch serves a stream of etcd's Watch RPC until it fails or ctx ends. The watches go on after requests is closed.
+func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
+	k, h, err := s.openAtHead(ctx, name)
+	if err == nil {
+		err = k.feed.serve(ctx, h, requests, send)
+	}
+	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
+	err = toStatus(ctx, err)
+	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
+		return rpctypes.ErrGRPCTimeout
+	}
+	return err
+}
+
+func requiresLeader(ctx context.Context) bool {
+	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
+	return len(values) > 0 && values[0] == rpctypes.MetadataHasLeader
 }

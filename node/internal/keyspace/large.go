@@ -2,8 +2,6 @@ package keyspace
 
 import (
 	"context"
-
-	"github.com/shardd/shardd/internal/wire"
 )
 
 // A revision that deletes many keys does not fit in one batch. Its puts do, because requests are bounded. Every batch below is
@@ -47,39 +45,4 @@ func (g *group) commitLarge(ctx context.Context) error {
 	}
 	g.decided = true
 	return r.settleLargeChange(ctx, &g.head)
-}
-
-// settleLargeChange completes or discards the large change that h notes, if there is one.
-func (r rows) settleLargeChange(ctx context.Context, h *head) error {
-	rev := h.revision + 1
-	b := r.newBatch(h)
-	switch {
-	case h.large.staging:
-		staged := r.changeSpan(position{rev: rev}, rev)
-		b.add(wire.Sub{Code: wire.OpDeleteRange, Key: staged.Start, Value: staged.End})
-	case h.large.decided:
-		// The puts are applied already. Their attachments are written again, because an earlier deletion of the same key removes them.
-		for c, err := range r.scanChanges(ctx, position{rev, h.large.next}, rev, 0) {
-			if err != nil {
-				return err
-			}
-			if !c.live() {
-				b.apply(c)
-			} else if c.lease != 0 {
-				b.put(r.attachmentKey(c.lease, c.key), nil)
-			}
-			if len(b.steps) >= groupBytes {
-				h.large.next = c.at.step + 1
-				if err := b.commit(ctx, h); err != nil {
-					return err
-				}
-				b = r.newBatch(h)
-			}
-		}
-		h.revision = rev
-	default:
-		return nil
-	}
-	h.large = largeChange{}
-	return b.commit(ctx, h)
 }

@@ -27,27 +27,16 @@ import (
 // keyspace has a sequencer, so an outage never uses up a lease.
 
 const (
-	// The bounds of a TTL in seconds, as in etcd. A smaller TTL is raised.
-	minLeaseTTL, maxLeaseTTL = 2, 9_000_000_000
-	// longLeaseTTL is the TTL in seconds above which a lease is long.
-	longLeaseTTL = 300
 	// leaseClockInterval is how often an idle sequencer stores the lease clock while there are long leases.
 	leaseClockInterval = 10 * time.Second
 	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
 	maxLeases = base.KeyspaceMaxLeases
 	// expiriesPerGroup leaves room in a group for the requests of clients.
 	expiriesPerGroup = 64
-
-	never = time.Duration(math.MaxInt64)
 )
 
 var errTooManyLeases = status.Errorf(codes.ResourceExhausted,
 	"the keyspace has %d leases, which is the limit: revoke some, or let keys share a lease", maxLeases)
-
-// after returns the time that lies so many seconds after t, without overflow.
-func after(t time.Duration, seconds int64) time.Duration {
-	return t + min(time.Duration(seconds)*time.Second, never-max(t, 0))
-}
 
 type lease struct {
 	id, ttl int64
@@ -290,11 +279,11 @@ func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte,
 		if err != nil {
 			return nil, false, err
 		}
-		if whole = len(keys) < maxDeletions && v.memory.bytes < v.k.service.memory.limit/2; !whole {
+		if whole = len(keys) < maxDeletions && v.memory.size() < v.k.memory.limit()/2; !whole {
 			break
 		}
 		if key := row.Key[len(prefix):]; len(g.byKey[string(key)]) == 0 {
-			if err := v.memory.take(v.k, len(key)+itemOverhead); err != nil {
+			if err := v.memory.take(v.k.memory, len(key)+itemOverhead); err != nil {
 				return nil, false, err
 			}
 			keys = append(keys, bytes.Clone(key))
@@ -394,7 +383,7 @@ func (g *group) listLeases(v *view) (*etcdpb.LeaseLeasesResponse, error) {
 	for _, u := range g.leases {
 		ids[u.id], updated[u.id] = true, true
 	}
-	if err := v.memory.take(v.k, len(ids)*itemOverhead); err != nil {
+	if err := v.memory.take(v.k.memory, len(ids)*itemOverhead); err != nil {
 		return nil, err
 	}
 	leases := make([]lease, 0, len(ids))

@@ -3,6 +3,8 @@ package keyspace
 import (
 	"strings"
 	"testing"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
 func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
@@ -22,12 +24,12 @@ func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
 
 func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	const limit, piece = 64 << 20, 1 << 20
-	s := &Service{memory: budget{limit: limit}}
-	fill := func(k *Keyspace) (held []Reservation) {
+	b := newBudget(limit)
+	fill := func(a *account) (held []Reservation) {
 		for {
 			var r Reservation
-			if err := r.take(k, piece); err != nil {
-				if r.Release(); err != errTooManyRequests {
+			if err := r.take(a, piece); err != nil {
+				if r.Release(); err != rpctypes.ErrGRPCRequestTooManyRequests {
 					t.Fatalf("a small request is refused with %v", err)
 				}
 				return held
@@ -35,22 +37,22 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 			held = append(held, r)
 		}
 	}
-	busy, other := fill(&Keyspace{service: s}), fill(&Keyspace{service: s})
+	busy, other := fill(b.newAccount()), fill(b.newAccount())
 	if len(busy) != 48 || len(other) != 12 {
 		t.Errorf("the keyspaces hold %d and %d MiB, want 48 and 12", len(busy), len(other))
 	}
-	watch := Reservation{pool: watchPool}
-	if err := watch.take(busy[0].keyspace, piece); err != nil {
+	watch := forWatch()
+	if err := watch.take(busy[0].account, piece); err != nil {
 		t.Errorf("the requests have taken the memory of watches: %v", err)
 	}
 	for _, r := range append(busy, other...) {
 		r.Release()
 	}
 	var huge Reservation
-	if err := huge.take(&Keyspace{service: s}, limit); err == nil || !strings.Contains(err.Error(), "in smaller parts") {
+	if err := huge.take(b.newAccount(), limit); err == nil || !strings.Contains(err.Error(), "in smaller parts") {
 		t.Errorf("a request that can never fit gets %v", err)
 	}
-	if s.memory.used[requestPool].Load() != 0 {
-		t.Errorf("%d bytes are still reserved", s.memory.used[requestPool].Load())
+	if b.reserved() != 0 {
+		t.Errorf("%d bytes are still reserved", b.reserved())
 	}
 }

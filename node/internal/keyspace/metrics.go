@@ -73,12 +73,8 @@ func (collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
-	var reserved int64
-	for i := range c.s.memory.used {
-		reserved += c.s.memory.used[i].Load()
-	}
-	ch <- prometheus.MustNewConstMetric(reservedDesc, prometheus.GaugeValue, float64(reserved))
-	ch <- prometheus.MustNewConstMetric(allWatchersDesc, prometheus.GaugeValue, float64(c.s.watchers.Load()))
+	ch <- prometheus.MustNewConstMetric(reservedDesc, prometheus.GaugeValue, float64(c.s.memory.reserved()))
+	ch <- prometheus.MustNewConstMetric(allWatchersDesc, prometheus.GaugeValue, float64(c.s.watchers.count()))
 	for _, k := range c.s.openKeyspaces() {
 		gauge := func(d *prometheus.Desc, n int64) {
 			ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(n), k.name)
@@ -87,7 +83,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 			ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n.Load()), append([]string{k.name}, labels...)...)
 		}
 		f := &k.figures
-		gauge(watchersDesc, k.watchers.Load())
+		gauge(watchersDesc, k.feed.watcherCount())
 		counter(groupsDesc, &f.groups)
 		counter(termsDesc, &f.terms)
 		counter(refusedDesc, &f.refusedAtQuota, "no_space")

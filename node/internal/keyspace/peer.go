@@ -78,7 +78,7 @@ func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *ou
 		}
 		return
 	}
-	if err := r.memory.takeForCall(k, call.Kind, r.size+itemOverhead); err != nil {
+	if err := k.reserveCall(&r.memory, call.Kind, r.size+itemOverhead); err != nil {
 		r.finish(nil, err)
 		return
 	}

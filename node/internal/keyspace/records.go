@@ -4,11 +4,14 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"math"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // The values of rows are sequences of signed varints. A key or a value of etcd follows them, without a length.
@@ -210,6 +213,21 @@ func decodeChanges(b []byte) (changes []*change, err error) {
 	return changes, d.err("change")
 }
 
+const (
+	// The bounds of a TTL in seconds, as in etcd. A smaller TTL is raised.
+	minLeaseTTL, maxLeaseTTL = 2, 9_000_000_000
+	// longLeaseTTL is the TTL in seconds above which a lease is long.
+	longLeaseTTL = 300
+
+	// never is the latest time on any clock.
+	never = time.Duration(math.MaxInt64)
+)
+
+// after returns the time that lies so many seconds after t, without overflow.
+func after(t time.Duration, seconds int64) time.Duration {
+	return t + min(time.Duration(seconds)*time.Second, never-max(t, 0))
+}
+
 // leaseRow is the content of a lease row.
 type leaseRow struct {
 	ttl  int64         // as granted, in seconds
@@ -292,4 +310,43 @@ func (d *decoder) err(row string) error {
 func damaged(format string, args ...any) error {
 	return status.Errorf(codes.DataLoss, "the keyspace is damaged: %s; run `shardctl keyspace check`, and restore the keyspace from "+
 		"a backup if it confirms the damage", fmt.Sprintf(format, args...))
+}
+
+// setVersion takes the meta and the first chunk of the value from a version row.
+func (e *entry) setVersion(row []byte) (err error) {
+	e.meta, e.value, err = decodeMeta(row)
+	e.loaded = err == nil
+	return err
+}
+
+// isDamage reports whether an error says that rows are damaged.
+func isDamage(err error) bool { return status.Code(err) == codes.DataLoss }
+
+// cursor returns the position of the next change that the sweep has to look at. ok is false if the sweep is complete.
+func (h *head) cursor() (at position, ok bool) {
+	if h.swept.rev < h.compacted {
+		return h.swept, true
+	}
+	return h.pruned, h.pruned.rev <= h.compacted
+}
+
+// errVersionMissing means that a version row is absent. Unless the sweep has deleted it, the keyspace is damaged.
+var errVersionMissing = damaged("a version row is missing")
+
+// revisionGap is how far an activation raises the revision at least if the clock is behind the revision.
+const revisionGap = 1_000_000_000
+
+// nextOrigin returns the revision of an activation, which is the clock in microseconds. No keyspace makes a million revisions a
+// second, so that is above every revision of every earlier activation, whichever backup the head comes from. If the keyspace was
+// ahead of the clock at its last activation, it keeps that lead.
+func (h *head) nextOrigin(now time.Time) int64 {
+	next := now.UnixMicro()
+	if h.birth != 0 { // the version of the birth row tells when the keyspace was at its origin
+		next = max(next, h.origin+now.Sub(wire.TimeOf(h.birth)).Microseconds())
+	}
+	if next > h.revision {
+		return next
+	}
+	// The clock is behind. Whole gaps are added to it, so that two activations of one head still differ.
+	return next + ((h.revision-next)/revisionGap+2)*revisionGap
 }

@@ -16,7 +16,7 @@ import (
 // nodes that have joined meanwhile. That invalidates its cache. A recovery cannot tell a node whose record was lost with the meta
 // shard and that no survivor knows, so the cache is also refreshed in the background while it is used.
 
-// Recoveries tells a Service about recoveries of lost quorums.
+// Recoveries tells a directory about recoveries of lost quorums.
 type Recoveries interface {
 	// Last reads the stored id of the last recovery, or 0 if there was none. The read is linearizable.
 	Last(context.Context) (uint64, error)
@@ -27,6 +27,9 @@ type Recoveries interface {
 // recoveryRefresh is the age at which a cached id is refreshed in the background.
 const recoveryRefresh = 10 * time.Second
 
+// refreshTimeout bounds such a refresh. It outlasts an election.
+const refreshTimeout = 5 * time.Second
+
 // cachedRecovery is the result of one call of Recoveries.Last.
 type cachedRecovery struct {
 	id         uint64
@@ -36,7 +39,7 @@ type cachedRecovery struct {
 }
 
 // lastRecovery reads the id of the last recovery, and caches it.
-func (s *Service) lastRecovery(ctx context.Context) (uint64, error) {
+func (s *directory) lastRecovery(ctx context.Context) (uint64, error) {
 	c := &cachedRecovery{progress: s.cfg.Recoveries.Progress(), read: s.cfg.Clock.Boot()}
 	var err error
 	if c.id, err = s.cfg.Recoveries.Last(ctx); err == nil {
@@ -46,19 +49,19 @@ func (s *Service) lastRecovery(ctx context.Context) (uint64, error) {
 }
 
 // noRecoverySince reports whether the cache shows that a head was activated after the last recovery. It does not block.
-func (s *Service) noRecoverySince(h *head) bool {
+func (s *directory) noRecoverySince(h *head) bool {
 	c := s.recovery.Load()
 	if c == nil || c.id != h.recovery || c.progress != s.cfg.Recoveries.Progress() {
 		return false
 	}
 	if s.cfg.Clock.Boot()-c.read > recoveryRefresh && c.refreshing.CompareAndSwap(false, true) {
-		s.tasks.start(func() {
+		s.cfg.Go(func(running context.Context) {
 			defer c.refreshing.Store(false)
-			ctx, cancel := context.WithTimeout(s.ctx, headTimeout)
+			ctx, cancel := context.WithTimeout(running, refreshTimeout)
 			defer cancel()
 			if _, err := s.lastRecovery(ctx); err != nil {
 				s.cfg.Logger.Debug("cannot read the id of the last recovery; will retry", "err", err)
-				ctxutil.Sleep(s.ctx, recoveryRefresh)
+				ctxutil.Sleep(running, recoveryRefresh)
 			}
 		})
 	}
@@ -66,18 +69,10 @@ func (s *Service) noRecoverySince(h *head) bool {
 }
 
 // recoveredSince reports whether quorums were recovered after a head was activated.
-func (s *Service) recoveredSince(ctx context.Context, h *head) (bool, error) {
+func (s *directory) recoveredSince(ctx context.Context, h *head) (bool, error) {
 	if s.noRecoverySince(h) {
 		return false, nil
 	}
 	id, err := s.lastRecovery(ctx)
 	return err == nil && id != h.recovery, err
-}
-
-// stopAfterRecovery ends the term if quorums were recovered. A busy sequencer does not read the head, and would not notice.
-func (s *sequencer) stopAfterRecovery() error {
-	if s.k.service.noRecoverySince(&s.head) {
-		return nil
-	}
-	return s.confirm(s.k.ctx, s.head.term)
 }

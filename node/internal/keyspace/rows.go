@@ -138,6 +138,9 @@ func appendPosition(b []byte, p position) []byte {
 	return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(b, uint64(p.rev)), p.step)
 }
 
+// chunkSize returns the size of the chunk with the number n of a value.
+func chunkSize(valueSize uint32, n int) int { return min(int(valueSize)-n*chunkBytes, chunkBytes) }
+
 // The ways to read rows. The first two are linearizable.
 var (
 	atLeader = router.ReadMode{}
@@ -233,6 +236,9 @@ func (r rows) readHead(ctx context.Context) (head, error) {
 	}
 	return h, err
 }
+
+// fullBatchBytes is the size at which work that takes several batches commits one.
+const fullBatchBytes = 1 << 20
 
 // batch collects the steps of an atomic write.
 type batch struct {
@@ -340,4 +346,50 @@ func (b *batch) commit(ctx context.Context, h *head) error {
 		h.rowVersion = version
 	}
 	return err
+}
+
+// requireNewRevision makes a batch fail if the next revision has a change already. That happens only if the shard of the head
+// has lost writes, and the batch would then use a revision twice.
+func (b *batch) requireNewRevision(h *head) {
+	b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.rows.changeKey(position{rev: h.revision + 1})})
+}
+
+// settleLargeChange completes or discards the large change that h notes, if there is one.
+func (r rows) settleLargeChange(ctx context.Context, h *head) error {
+	rev := h.revision + 1
+	b := r.newBatch(h)
+	switch {
+	case h.large.staging:
+		staged := r.changeSpan(position{rev: rev}, rev)
+		b.add(wire.Sub{Code: wire.OpDeleteRange, Key: staged.Start, Value: staged.End})
+	case h.large.decided:
+		// The puts are applied already. Their attachments are written again, because an earlier deletion of the same key removes them.
+		for c, err := range r.scanChanges(ctx, position{rev, h.large.next}, rev, 0) {
+			if err != nil {
+				return err
+			}
+			if !c.live() {
+				b.apply(c)
+			} else if c.lease != 0 {
+				b.put(r.attachmentKey(c.lease, c.key), nil)
+			}
+			if len(b.steps) >= fullBatchBytes {
+				h.large.next = c.at.step + 1
+				if err := b.commit(ctx, h); err != nil {
+					return err
+				}
+				b = r.newBatch(h)
+			}
+		}
+		h.revision = rev
+	default:
+		return nil
+	}
+	h.large = largeChange{}
+	return b.commit(ctx, h)
+}
+
+// prefixSpan returns the routing keys of all user keys with a prefix.
+func prefixSpan(prefix []byte) wire.Span {
+	return wire.Span{Start: base.UserKey(prefix), End: base.UserKey(base.PrefixEnd(prefix))}
 }

@@ -13,7 +13,6 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
-	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 )
 
@@ -332,8 +331,10 @@ func (s *sequencer) confirm(ctx context.Context, term uint64) error {
 	return err
 }
 
-// requireNewRevision makes a batch fail if the next revision has a change already. That happens only if the shard of the head
-// has lost writes, and the batch would then use a revision twice.
-func (b *batch) requireNewRevision(h *head) {
-	b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.rows.changeKey(position{rev: h.revision + 1})})
+// stopAfterRecovery ends the term if quorums were recovered. A busy sequencer does not read the head, and would not notice.
+func (s *sequencer) stopAfterRecovery() error {
+	if s.k.service.catalog.noRecoverySince(&s.head) {
+		return nil
+	}
+	return s.confirm(s.k.ctx, s.head.term)
 }

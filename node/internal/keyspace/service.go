@@ -1,6 +1,7 @@
 package keyspace
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"log/slog"
@@ -29,9 +30,7 @@ type Config struct {
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
 	HasLocalRows func() bool
 	Recoveries   Recoveries
-	// Views opens the snapshots in which a whole keyspace is read.
-	Views pb.ViewServiceServer
-	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)
+	Dial         func(base.StoreID) (grpc.ClientConnInterface, error)
 	// NewScratchFile creates the file in which an export sorts many keys.
 	NewScratchFile func() (ScratchFile, error)
 
@@ -65,14 +64,14 @@ type Service struct {
 	wake  chan struct{} // for the loop of Run
 
 	serials  atomic.Uint64
-	recovery atomic.Pointer[cachedRecovery]
-	memory   budget
+	catalog  *directory
+	memory   *budget
 	current  *cache[currentID, meta]
-	versions *cache[versionID, *entry]
+	versions *versionCache
 	links    links
-	exports  atomic.Int32 // snapshots and hashes in flight
+	exports  exportLimit
 	opened   atomic.Int64 // len(mu.open)
-	watchers atomic.Int64 // of all keyspaces; a stream counts as one too
+	watchers *watcherLimit
 
 	mu struct {
 		sync.RWMutex
@@ -83,10 +82,14 @@ type Service struct {
 // New returns a Service. It serves requests at once, but expires leases and sweeps only while Run runs.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, wake: make(chan struct{}, 1), memory: budget{limit: cfg.RequestBytes},
-		current: newCache[currentID, meta](cfg.CacheBytes), versions: newCache[versionID, *entry](cfg.CacheBytes),
+		cfg: cfg, wake: make(chan struct{}, 1), memory: newBudget(cfg.RequestBytes), watchers: newWatcherLimit(cfg.MaxWatchers),
+		current: newCache[currentID, meta](cfg.CacheBytes), versions: newVersionCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
+	s.catalog = newDirectory(directoryConfig{
+		Router: cfg.Router, Recoveries: cfg.Recoveries, Clock: cfg.Clock, Logger: cfg.Logger,
+		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
+	})
 	s.mu.open = map[string]*Keyspace{}
 	return s
 }
@@ -146,16 +149,12 @@ func (s *Service) Run(ctx context.Context) {
 	}
 }
 
-func prefixSpan(prefix []byte) wire.Span {
-	return wire.Span{Start: base.UserKey(prefix), End: base.UserKey(base.PrefixEnd(prefix))}
-}
-
 // startSequencers starts the sequencers that this node should run. It reports whether the cluster has any keyspaces.
 func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, headTimeout)
 	defer cancel()
-	catalog, err := s.readCatalog(ctx)
-	for _, c := range catalog {
+	listed, err := s.catalog.readCatalog(ctx)
+	for _, c := range listed {
 		if s.leadershipOf(newRows(s.cfg.Router, c.name, c.id)).Leader != s.cfg.Node {
 			continue
 		}
@@ -165,7 +164,7 @@ func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 			err = openErr
 		}
 	}
-	return len(catalog) > 0, err
+	return len(listed) > 0, err
 }
 
 // leadershipOf returns what the local replica of the shard of a keyspace's head knows. It is zero if there is no such replica.
@@ -193,7 +192,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.lookUp(name); k != nil {
 		return k, nil
 	}
-	found, err := s.locate(ctx, name)
+	found, err := s.catalog.locate(ctx, name)
 	if err != nil {
 		return nil, err
 	}
@@ -206,9 +205,17 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.mu.open[name]; k != nil {
 		return k, nil
 	}
-	k := &Keyspace{service: s, name: name, birth: h.birth, rows: r, serial: s.serials.Add(1)}
+	k := &Keyspace{service: s, name: name, birth: h.birth, rows: r, memory: s.memory.newAccount()}
+	k.versions = newVersionReader(r, s.versions, s.serials.Add(1))
 	k.ctx, k.close = context.WithCancel(s.ctx)
-	k.feed.init(k, &h)
+	k.feed = newFeed(&h, feedConfig{
+		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Sequencer: remoteSequencer{k},
+		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock,
+		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
+	})
+	k.exporter = newExporter(exporterConfig{
+		Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
+	})
 	s.mu.open[name] = k
 	s.opened.Add(1)
 	return k, nil
@@ -225,19 +232,6 @@ func (s *Service) forget(k *Keyspace) {
 	k.close()
 }
 
-// readHead reads a head. It reports a keyspace as Recovered if quorums were recovered after its activation.
-func (s *Service) readHead(ctx context.Context, r rows) (head, error) {
-	h, err := r.readHead(ctx)
-	if err != nil || h.state != Active {
-		return h, err
-	}
-	recovered, err := s.recoveredSince(ctx, &h)
-	if recovered {
-		h.state = Recovered
-	}
-	return h, err
-}
-
 // with calls use with the keyspace of a name, and again if that keyspace turns out to have been replaced.
 func with[T any](ctx context.Context, s *Service, name string, use func(*Keyspace) (T, error)) (result T, err error) {
 	for range 3 {
@@ -252,6 +246,15 @@ func with[T any](ctx context.Context, s *Service, name string, use func(*Keyspac
 		}
 	}
 	return result, toStatus(ctx, err)
+}
+
+// openAtHead returns a keyspace and its present head. It is for streams, which cannot begin again once they have sent something.
+func (s *Service) openAtHead(ctx context.Context, name string) (k *Keyspace, h *head, err error) {
+	k, err = with(ctx, s, name, func(k *Keyspace) (_ *Keyspace, err error) {
+		h, err = k.head(ctx)
+		return k, err
+	})
+	return k, h, err
 }
 
 // tasks tracks the goroutines of a Service.
@@ -276,4 +279,35 @@ func (t *tasks) wait() {
 	t.ended = true
 	t.mu.Unlock()
 	t.running.Wait()
+}
+
+// accountOf returns the account of an open keyspace, or nil.
+func (s *Service) accountOf(name string) *account {
+	if k := s.lookUp(name); k != nil {
+		return k.memory
+	}
+	return nil
+}
+
+// Retain changes a reservation to the size of a response that waits for its client. It cannot fail, because the request has been
+// executed. If the response exceeds the budget, later requests are refused instead.
+func (s *Service) Retain(name string, r *Reservation, bytes int) { r.force(s.accountOf(name), bytes) }
+
+// Shortages counts the requests that were refused for lack of memory, and that the memory of a keyspace could have served.
+func (s *Service) Shortages(name string) uint64 { return s.memory.shortagesOf(s.accountOf(name)) }
+
+// Catalog returns the catalog in which the service finds its keyspaces.
+func (s *Service) Catalog() *directory { return s.catalog }
+
+// LeadsCatalog reports whether this node leads the shard of the catalog.
+func (s *Service) LeadsCatalog() bool {
+	local := s.cfg.Leaders(wire.SpanOf(catalogKey("")))
+	return len(local) > 0 && local[0].Leader == s.cfg.Node
+}
+
+// Deleted closes a keyspace if its rows have this prefix. Other nodes notice the deletion when they read the head.
+func (s *Service) Deleted(name string, prefix []byte) {
+	if k := s.lookUp(name); k != nil && bytes.Equal(k.rows.prefix, prefix) {
+		s.forget(k)
+	}
 }

@@ -29,7 +29,7 @@ type snapshot struct {
 }
 
 // inSnapshot calls read with a snapshot of all rows of a keyspace, and keeps the snapshot until read returns.
-func (s *Service) inSnapshot(ctx context.Context, r rows, read func(*snapshot) error) error {
+func (s *Manager) inSnapshot(ctx context.Context, r rows, read func(*snapshot) error) error {
 	views, prefix := s.cfg.Views, r.prefix[1:]
 	opening, cancel := context.WithTimeout(ctx, snapshotTimeout)
 	defer cancel()

@@ -50,14 +50,6 @@ func (g *group) compact(rev int64) error {
 	return nil
 }
 
-// cursor returns the position of the next change that the sweep has to look at. ok is false if the sweep is complete.
-func (h *head) cursor() (at position, ok bool) {
-	if h.swept.rev < h.compacted {
-		return h.swept, true
-	}
-	return h.pruned, h.pruned.rev <= h.compacted
-}
-
 // nextSweep returns when the sweep needs a group of its own.
 func (s *sequencer) nextSweep() time.Duration {
 	if _, ok := s.head.cursor(); ok {

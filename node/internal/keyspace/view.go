@@ -80,7 +80,7 @@ func (v *view) each(ctx context.Context, keys keyRange, rev int64, expected int,
 		if e.meta, _, err = decodeMeta(row.Value); err != nil {
 			return err
 		}
-		if exists, err := v.existed(ctx, &e, stored); err != nil || exists && !visit(&e) {
+		if exists, err := v.k.versions.existed(ctx, &e, stored); err != nil || exists && !visit(&e) {
 			return err
 		}
 	}
@@ -103,31 +103,16 @@ func (v *view) one(ctx context.Context, key []byte, rev int64) (e entry, err err
 	case v.known != nil && bytes.Equal(v.known.key, key):
 		e = *v.known
 	default:
-		e.meta, err = v.k.readCurrent(ctx, key)
+		e.meta, err = v.k.versions.readCurrent(ctx, key)
 	}
 	stored := min(rev, v.head.revision)
 	if err == nil && e.at.rev > stored {
-		e, err = v.k.seek(ctx, key, stored)
+		e, err = v.k.versions.seek(ctx, key, stored)
 	}
 	if !e.live() {
 		v.reliesOn(stored)
 	}
 	return e, err
-}
-
-// existed reports whether the key of a current row existed at a revision. The row usually tells. Otherwise existed replaces e by
-// the version at that revision.
-func (v *view) existed(ctx context.Context, e *entry, rev int64) (exists bool, err error) {
-	switch {
-	case e.at.rev <= rev:
-		return e.live(), nil
-	case e.create <= rev:
-		return true, nil
-	case e.first:
-		return false, nil
-	}
-	*e, err = v.k.seek(ctx, e.key, rev)
-	return e.live(), err
 }
 
 // collect returns the first keys of a range at a revision, without their values. A limit of 0 means all. If total is set, it
@@ -150,7 +135,7 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 			own := *e
 			own.key = bytes.Clone(e.key)
 			entries = append(entries, &own)
-			refusal = v.memory.take(v.k, len(e.key)+itemOverhead)
+			refusal = v.memory.take(v.k.memory, len(e.key)+itemOverhead)
 		}
 		return refusal == nil && (limit == 0 || count < limit || total != nil && !remembered)
 	})
@@ -173,7 +158,7 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 	if total != nil {
 		*total = count
 	}
-	return entries, v.resolve(ctx, entries, rev)
+	return entries, v.k.versions.resolve(ctx, entries, min(rev, v.head.revision))
 }
 
 // count returns the number of keys in a range at a revision.
@@ -182,33 +167,16 @@ func (v *view) count(ctx context.Context, keys keyRange, rev int64) (n int64, er
 	return n, err
 }
 
-// resolve replaces the entries that describe a later version than rev.
-func (v *view) resolve(ctx context.Context, entries []*entry, rev int64) error {
-	stored := min(rev, v.head.revision)
-	var later []*entry
-	for _, e := range entries {
-		if !e.loaded && e.at.rev > stored {
-			later = append(later, e)
-		}
-	}
-	return inParallel(ctx, later, func(ctx context.Context, e *entry) (err error) {
-		if *e, err = v.k.seek(ctx, e.key, stored); err == nil && !e.live() {
-			return errVersionMissing
-		}
-		return err
-	})
-}
-
 // load reserves memory for the values of entries, and reads them. The entries must belong to the caller.
 func (v *view) load(ctx context.Context, entries []*entry) error {
 	size := 0
 	for _, e := range entries {
 		size += int(e.size)
 	}
-	if err := v.memory.take(v.k, size); err != nil {
+	if err := v.memory.take(v.k.memory, size); err != nil {
 		return err
 	}
-	return v.k.loadValues(ctx, entries)
+	return v.k.versions.loadValues(ctx, entries)
 }
 
 // countAt is the number of keys that a range had at a revision. The range begins with a key that existed then.

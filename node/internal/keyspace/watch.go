@@ -5,13 +5,13 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"sync/atomic"
 	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -27,6 +27,8 @@ const (
 	quietIntervals = 120
 	// noWatch is the id in a response that belongs to no single watch.
 	noWatch = -1
+	// fragmentBytes bounds a fragment of a response. As in etcd, it is the limit of a request.
+	fragmentBytes = 1536 << 10
 	// memoryRetry is how long a watcher waits when the node has no memory for its events.
 	memoryRetry = 100 * time.Millisecond
 )
@@ -74,7 +76,7 @@ func (w *watcher) wants(c *change) bool {
 
 // watchStream serves the watchers of one stream on one goroutine.
 type watchStream struct {
-	k    *Keyspace
+	feed *feed
 	send func(*etcdpb.WatchResponse) error
 	ctx  context.Context
 	end  context.CancelCauseFunc
@@ -89,51 +91,46 @@ type watchStream struct {
 	progressAt int64 // the revision that a progress request waits for; 0 if there is none
 }
 
-// Watch serves a stream of etcd's Watch RPC until it fails or ctx ends. The watches go on after requests is closed.
-func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
-	stream, err := with(ctx, s, name, func(k *Keyspace) (*watchStream, error) {
-		h, err := k.head(ctx)
-		if err != nil {
-			return nil, err
-		}
-		if !k.takeWatcher() {
-			return nil, errTooManyWatchers
-		}
-		stream := &watchStream{k: k, send: send, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
-		stream.ctx, stream.end = context.WithCancelCause(ctx)
-		k.feed.addStream(stream, h)
-		return stream, nil
-	})
-	if err == nil {
-		err = stream.run(requests)
-		stream.close()
+// serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
+func (f *feed) serve(ctx context.Context, h *head, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
+	if !f.takeWatcher() {
+		return errTooManyWatchers
 	}
-	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
-	err = toStatus(ctx, err)
-	if errors.Is(err, rpctypes.ErrGRPCNoLeader) && !requiresLeader(ctx) || errors.Is(err, errTooManyRequests) {
-		return rpctypes.ErrGRPCTimeout
-	}
-	return err
+	s := &watchStream{feed: f, send: send, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
+	s.ctx, s.end = context.WithCancelCause(ctx)
+	f.addStream(s, h)
+	defer s.close()
+	return s.run(requests)
 }
 
-func requiresLeader(ctx context.Context) bool {
-	values := metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)
-	return len(values) > 0 && values[0] == rpctypes.MetadataHasLeader
+// watcherLimit bounds the watchers of all keyspaces of a node. A stream counts as one too.
+type watcherLimit struct {
+	most int
+	used atomic.Int64
 }
+
+// newWatcherLimit returns a limit of so many watchers.
+func newWatcherLimit(most int) *watcherLimit { return &watcherLimit{most: most} }
+
+// count returns the number of watchers and streams.
+func (l *watcherLimit) count() int64 { return l.used.Load() }
+
+// watcherCount returns the number of the keyspace's watchers and streams.
+func (f *feed) watcherCount() int64 { return f.watchers.Load() }
 
 // takeWatcher counts a watcher or a stream, unless the keyspace has its share of the node's limit.
-func (k *Keyspace) takeWatcher() bool {
-	held, all := k.watchers.Add(1)-1, k.service.watchers.Add(1)-1
-	if free := k.service.cfg.MaxWatchers - int(all); free > 0 && quota.WithinShare(int(held), free) {
+func (f *feed) takeWatcher() bool {
+	held, all := f.watchers.Add(1)-1, f.cfg.Watchers.used.Add(1)-1
+	if free := f.cfg.Watchers.most - int(all); free > 0 && quota.WithinShare(int(held), free) {
 		return true
 	}
-	k.releaseWatcher()
+	f.releaseWatcher()
 	return false
 }
 
-func (k *Keyspace) releaseWatcher() {
-	k.watchers.Add(-1)
-	k.service.watchers.Add(-1)
+func (f *feed) releaseWatcher() {
+	f.watchers.Add(-1)
+	f.cfg.Watchers.used.Add(-1)
 }
 
 func (s *watchStream) close() {
@@ -141,12 +138,12 @@ func (s *watchStream) close() {
 	for _, w := range s.watchers {
 		s.remove(w)
 	}
-	s.k.feed.removeStream(s)
-	s.k.releaseWatcher()
+	s.feed.removeStream(s)
+	s.feed.releaseWatcher()
 }
 
 func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
-	defer context.AfterFunc(s.k.ctx, func() { s.end(s.k.whyClosed()) })()
+	defer context.AfterFunc(s.feed.cfg.Open, func() { s.end(s.feed.cfg.WhyClosed()) })()
 	var err error
 	for err == nil {
 		select {
@@ -171,8 +168,8 @@ func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
 }
 
 func (s *watchStream) header(rev int64) *etcdpb.ResponseHeader {
-	_, term := s.k.feed.position()
-	return s.k.header(rev, term)
+	_, term := s.feed.position()
+	return s.feed.cfg.Header(rev, term)
 }
 
 func (s *watchStream) handle(req *etcdpb.WatchRequest) error {
@@ -186,11 +183,11 @@ func (s *watchStream) handle(req *etcdpb.WatchRequest) error {
 			return s.cancel(w, &etcdpb.WatchResponse{})
 		}
 	case *etcdpb.WatchRequest_ProgressRequest:
-		h, err := s.k.head(s.ctx)
+		h, err := s.feed.cfg.Head(s.ctx)
 		if err != nil {
 			return err
 		}
-		f := &s.k.feed
+		f := s.feed
 		f.mu.Lock()
 		s.progressAt = cmp.Or(s.progressAt, h.revision)
 		f.mu.Unlock()
@@ -200,7 +197,7 @@ func (s *watchStream) handle(req *etcdpb.WatchRequest) error {
 }
 
 func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
-	h, err := s.k.head(s.ctx)
+	h, err := s.feed.cfg.Head(s.ctx)
 	if err != nil {
 		return err
 	}
@@ -211,7 +208,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	if len(r.Key) == 0 {
 		w.keys.key = []byte{0}
 	}
-	resp := &etcdpb.WatchResponse{Header: s.k.header(h.revision, h.term), WatchId: noWatch, Created: true}
+	resp := &etcdpb.WatchResponse{Header: s.feed.cfg.Header(h.revision, h.term), WatchId: noWatch, Created: true}
 	switch {
 	case r.StartRevision < 0:
 		resp.CancelReason = rpctypes.ErrCompacted.Error()
@@ -219,7 +216,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		resp.CancelReason = "mvcc: watcher range is empty"
 	case r.WatchId != 0 && s.watchers[r.WatchId] != nil:
 		resp.CancelReason = "mvcc: duplicate watch ID provided on the WatchStream"
-	case !s.k.takeWatcher():
+	case !s.feed.takeWatcher():
 		resp.CancelReason = status.Convert(errTooManyWatchers).Message()
 	}
 	if resp.Canceled = resp.CancelReason != ""; resp.Canceled {
@@ -242,7 +239,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	}
 	resp.WatchId, s.watchers[w.id] = w.id, w
 	w.next = max(w.next, h.origin+1)
-	s.k.feed.addWatcher(w)
+	s.feed.addWatcher(w)
 	if err := s.send(resp); err != nil {
 		return err
 	}
@@ -262,21 +259,21 @@ func shorten(bound []byte) []byte {
 func (s *watchStream) remove(w *watcher) {
 	w.canceled = true
 	delete(s.watchers, w.id)
-	s.k.feed.removeWatcher(w)
-	s.k.releaseWatcher()
+	s.feed.removeWatcher(w)
+	s.feed.releaseWatcher()
 }
 
 // cancel ends a watcher, and tells the client with resp.
 func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 	s.remove(w)
-	rev, _ := s.k.feed.position()
+	rev, _ := s.feed.position()
 	resp.Header, resp.WatchId, resp.Canceled = s.header(max(rev, w.created)), w.id, true
 	return s.send(resp)
 }
 
 // deliver gives each watcher that is due one response, and answers a progress request once all watchers have reached its revision.
 func (s *watchStream) deliver() error {
-	f := &s.k.feed
+	f := s.feed
 	f.mu.Lock()
 	due, upTo := s.due, f.revision
 	s.due = nil
@@ -309,16 +306,16 @@ func (s *watchStream) deliver() error {
 
 // advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
 func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error) {
-	memory := Reservation{pool: watchPool}
+	memory := forWatch()
 	defer memory.Release()
 	if w.next > upTo {
 		return upTo, nil
 	}
-	changes, _, ok := s.k.feed.recentFrom(w.next)
+	changes, _, ok := s.feed.recentFrom(w.next)
 	if ok {
 		changes, through = firstRevisions(changes[:indexOf(changes, upTo+1)], upTo, w.wants)
 	} else {
-		changes, through, err = s.k.readChanges(s.ctx, w.next, upTo, w.wants, &memory)
+		changes, through, err = s.feed.readChanges(s.ctx, w.next, upTo, w.wants, &memory)
 	}
 	var events []*mvccpb.Event
 	if err == nil {
@@ -327,7 +324,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 	switch compacted, isCompacted := errors.AsType[errCompacted](err); {
 	case isCompacted:
 		return upTo, s.cancel(w, &etcdpb.WatchResponse{CompactRevision: compacted.compacted})
-	case err == errTooManyRequests:
+	case err == rpctypes.ErrGRPCRequestTooManyRequests:
 		memory.Release()
 		ctxutil.Sleep(s.ctx, memoryRetry)
 		return w.next - 1, nil
@@ -354,20 +351,20 @@ func (s *watchStream) events(w *watcher, changes []*change, memory *Reservation)
 		}
 		prev := entry{key: c.key, meta: meta{at: c.prevAt}}
 		if c.prevAt.rev == c.at.rev {
-			if prev, err = s.k.seek(s.ctx, c.key, c.at.rev-1); err != nil {
+			if prev, err = s.feed.cfg.Versions.seek(s.ctx, c.key, c.at.rev-1); err != nil {
 				return nil, err
 			} else if !prev.live() {
 				continue
 			}
 		}
-		if err := memory.take(s.k, int(c.prevSize)); err != nil {
+		if err := memory.take(s.feed.cfg.Memory, int(c.prevSize)); err != nil {
 			return nil, err
 		}
 		previous, owners = append(previous, &prev), append(owners, events[i])
 	}
-	if err = s.k.loadValues(s.ctx, previous); errors.Is(err, errVersionMissing) {
+	if err = s.feed.cfg.Versions.loadValues(s.ctx, previous); errors.Is(err, errVersionMissing) {
 		// As in etcd, an event lacks its previous value if that was compacted.
-		h, err := s.k.head(s.ctx)
+		h, err := s.feed.cfg.Head(s.ctx)
 		switch {
 		case err != nil:
 			return nil, err
@@ -391,7 +388,7 @@ func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Eve
 		if w.fragment {
 			size := proto.Size(events[0])
 			for n = 1; n < len(events); n++ {
-				if size += proto.Size(events[n]) + 8; size > MaxRequestBytes {
+				if size += proto.Size(events[n]) + 8; size > fragmentBytes {
 					break
 				}
 			}
@@ -415,9 +412,9 @@ func (s *watchStream) answerProgressRequest(rev int64) error {
 		}
 		silent = silent || w.start > rev
 	}
-	s.k.feed.mu.Lock()
+	s.feed.mu.Lock()
 	s.progressAt = 0
-	s.k.feed.mu.Unlock()
+	s.feed.mu.Unlock()
 	if silent {
 		return nil
 	}
@@ -426,7 +423,7 @@ func (s *watchStream) answerProgressRequest(rev int64) error {
 
 // notifyProgress sends the periodic progress notifications.
 func (s *watchStream) notifyProgress() error {
-	f := &s.k.feed
+	f := s.feed
 	for _, w := range s.watchers {
 		if w.quiet++; !w.progress || w.quiet < 2 && w.told != 0 {
 			continue

@@ -1,0 +1,59 @@
+package keyspace
+
+import "sync"
+
+// cache is a map that is bounded in bytes. It keeps two generations. When the young one is full, the old one is dropped, so the
+// items that were used recently stay. It is safe for concurrent use.
+type cache[K comparable, V any] struct {
+	limit int // of one generation
+
+	mu         sync.Mutex
+	young, old map[K]cached[V]
+	bytes      int // of young
+}
+
+type cached[V any] struct {
+	value V
+	size  int
+}
+
+// itemOverhead estimates the memory that an item of a cache, a response or a list of changes takes beside its key and value.
+const itemOverhead = 192
+
+func newCache[K comparable, V any](bytes int) *cache[K, V] {
+	return &cache[K, V]{limit: bytes / 2, young: map[K]cached[V]{}}
+}
+
+func (c *cache[K, V]) get(key K) (V, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	item, ok := c.young[key]
+	if !ok {
+		if item, ok = c.old[key]; ok {
+			c.putLocked(key, item)
+		}
+	}
+	return item.value, ok
+}
+
+func (c *cache[K, V]) put(key K, value V, size int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.putLocked(key, cached[V]{value, size + itemOverhead})
+}
+
+func (c *cache[K, V]) delete(key K) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.bytes -= c.young[key].size
+	delete(c.young, key)
+	delete(c.old, key)
+}
+
+func (c *cache[K, V]) putLocked(key K, item cached[V]) {
+	if c.bytes+item.size > c.limit {
+		c.old, c.young, c.bytes = c.young, make(map[K]cached[V], len(c.young)), 0
+	}
+	c.bytes += item.size - c.young[key].size
+	c.young[key] = item
+}

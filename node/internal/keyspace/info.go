@@ -1,0 +1,85 @@
+package keyspace
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Limits are the settings of one keyspace.
+type Limits struct {
+	// QuotaBytes bounds the size of all versions. At the quota, the keyspace refuses puts and new leases. With 0, there is no quota.
+	QuotaBytes int64
+	// HistoryAge is the age at which revisions are compacted. With 0, only clients compact.
+	HistoryAge time.Duration
+}
+
+// Info describes a keyspace.
+type Info struct {
+	Name   string
+	Prefix []byte // of the user keys of its rows
+	State  State
+	Limits
+	// ClusterID is what responses report as the id of the etcd cluster. It changes with each activation.
+	ClusterID uint64
+	Revision  int64
+	Compacted int64 // -1 before the first compaction
+	Bytes     int64
+	// Sequencer is the node that last took over the keyspace, and Term counts such changes.
+	Sequencer base.StoreID
+	Term      uint64
+
+	inactive error // why State is not Active
+	damaged  bool
+}
+
+// Full reports whether the keyspace has reached its quota.
+func (i *Info) Full() bool { return i.State == Active && i.QuotaBytes > 0 && i.Bytes >= i.QuotaBytes }
+
+// Problem says why the keyspace rejects some or all requests, and what to do about it. It returns "" if there is no problem.
+func (i *Info) Problem() string {
+	switch {
+	case i.inactive != nil:
+		return status.Convert(i.inactive).Message()
+	case i.damaged:
+		return fmt.Sprintf("keyspace %s has damaged rows, and requests that need them fail: see `shardctl keyspace check %[1]s`", i.Name)
+	case i.Full():
+		return fmt.Sprintf("keyspace %s has reached its quota and rejects puts: raise the quota with `shardctl keyspace set %[1]s --quota SIZE`, "+
+			"or delete keys and compact the history", i.Name)
+	}
+	return ""
+}
+
+// newInfo describes a keyspace by its head.
+func newInfo(name string, r rows, h *head) Info {
+	return Info{
+		Name: name, Prefix: r.prefix[1:], State: h.state, Limits: Limits{h.quota, h.historyAge}, ClusterID: h.birth,
+		Revision: h.revision, Compacted: h.compacted, Bytes: h.bytes, Sequencer: base.StoreID(h.sequencer), Term: h.term,
+	}
+}
+
+// Describe describes a keyspace in any state.
+func (s *directory) Describe(ctx context.Context, name string) (Info, error) {
+	k, err := s.locate(ctx, name)
+	if err != nil {
+		return Info{}, err
+	}
+	info := newInfo(name, k.rows, &k.head)
+	if info.damaged = k.catalog.damaged; info.State != Active {
+		info.inactive, info.Sequencer = k.errInactive(), 0
+	}
+	return info, nil
+}
+
+// Names returns the names in the catalog, in order.
+func (s *directory) Names(ctx context.Context) (names []string, err error) {
+	catalog, err := s.readCatalog(ctx)
+	for _, c := range catalog {
+		names = append(names, c.name)
+	}
+	return names, err
+}

@@ -1,0 +1,219 @@
+package keyspace
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
+)
+
+// ManagerConfig holds the dependencies of a manager. All fields are required.
+type ManagerConfig struct {
+	Router  *router.Router
+	Catalog *directory
+	// Views opens the snapshots in which a whole keyspace is read.
+	Views  pb.ViewServiceServer
+	Served servedKeyspaces
+	Clock  clock.Clock
+	Logger *slog.Logger
+}
+
+// servedKeyspaces is the part of a node that serves active keyspaces.
+type servedKeyspaces interface {
+	// Configure changes the limits of a keyspace through its sequencer, and returns all its limits.
+	Configure(ctx context.Context, name string, limits *pb.KeyspaceLimits) (*pb.KeyspaceLimits, error)
+	// Deleted tells the node that the keyspace whose rows have this prefix has lost its head.
+	Deleted(name string, prefix []byte)
+	// LeadsCatalog reports whether this node leads the shard of the catalog.
+	LeadsCatalog() bool
+}
+
+// Manager administers keyspaces. It has no state and no goroutines, so any node can serve any call.
+type Manager struct{ cfg ManagerConfig }
+
+// NewManager returns a manager.
+func NewManager(cfg ManagerConfig) *Manager { return &Manager{cfg} }
+
+const (
+	// createPause bounds how long the loser of two concurrent creations waits.
+	createPause = 250 * time.Millisecond
+	// concurrentDescriptions bounds the keyspaces that List reads at once.
+	concurrentDescriptions = 16
+)
+
+// Create creates an empty keyspace at revision 1. It fails with AlreadyExists if the name is taken.
+func (s *Manager) Create(ctx context.Context, name string, limits Limits) error {
+	for {
+		// Of two callers that complete one creation, the loser waits a moment and then finds the keyspace.
+		if err := s.create(ctx, name, limits); !errors.Is(err, errHeadChanged) || !ctxutil.Sleep(ctx, rand.N(createPause)) {
+			return err
+		}
+	}
+}
+
+func (s *Manager) create(ctx context.Context, name string, limits Limits) error {
+	r, h, err := s.beginAs(ctx, name, limits, Creating)
+	if status.Code(err) == codes.AlreadyExists {
+		if k, findErr := s.cfg.Catalog.locate(ctx, name); findErr == nil && k.head.state == Creating && k.catalog.version != 0 {
+			r, h, err = k.rows, k.head, nil
+			h.quota, h.historyAge = limits.QuotaBytes, limits.HistoryAge
+		}
+	}
+	if err == nil {
+		err = s.giveBirth(ctx, name, r, h)
+	}
+	return err
+}
+
+// begin creates a keyspace in the state Loading.
+func (s *Manager) begin(ctx context.Context, name string, limits Limits) (rows, head, error) {
+	return s.beginAs(ctx, name, limits, Loading)
+}
+
+func (s *Manager) beginAs(ctx context.Context, name string, limits Limits, state State) (rows, head, error) {
+	exists := status.Errorf(codes.AlreadyExists, "keyspace %s exists already", name)
+	if _, err := s.cfg.Catalog.locate(ctx, name); status.Code(err) != codes.NotFound {
+		return rows{}, head{}, cmp.Or(err, exists)
+	}
+	id := uint64(rand.Uint32())
+	r := newRows(s.cfg.Router, name, id)
+	h := head{state: state, revision: 1, compacted: -1, quota: limits.QuotaBytes, historyAge: limits.HistoryAge, term: 1}
+	b := r.newBatch(&h)
+	b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalogKey(name)})
+	b.put(catalogKey(name), catalogRow{id: id}.encode())
+	err := b.commit(ctx, &h)
+	if errors.Is(err, errRowExists) {
+		err = exists
+	}
+	return r, h, err
+}
+
+// giveBirth makes a keyspace active with the given head, which is not active. The head has to name the version of the birth row,
+// so it takes two batches. The first writes the head too, so that only one of two callers gets to the second.
+func (s *Manager) giveBirth(ctx context.Context, name string, r rows, h head) error {
+	recovery, err := s.cfg.Catalog.lastRecovery(ctx)
+	if err != nil {
+		return err
+	}
+	h.origin, h.birth = h.revision, 0 // the old birth does not tell the time of the new origin
+	b := r.newBatch(&h)
+	b.put(r.birthKey(), nil)
+	if err := b.commit(ctx, &h); err != nil {
+		return err
+	}
+	h.state, h.birth, h.recovery = Active, h.rowVersion, recovery
+	if err := r.newBatch(&h).commit(ctx, &h); err != nil {
+		return err
+	}
+	// Any request starts the sequencer, which may have leases to expire and rows to sweep.
+	_, err = s.cfg.Served.Configure(ctx, name, &pb.KeyspaceLimits{})
+	return err
+}
+
+// Delete deletes a keyspace in any state with all its rows. It writes no row, so it works on a full disk. If it fails, another
+// call completes the deletion.
+func (s *Manager) Delete(ctx context.Context, name string) error {
+	c, listed, err := s.cfg.Catalog.readCatalogRow(ctx, name)
+	if err != nil {
+		return err
+	}
+	ids, err := s.cfg.Catalog.idsOf(ctx, name)
+	if err != nil {
+		return err
+	}
+	if !listed && len(ids) == 0 {
+		return errNotFound(name)
+	}
+	// The catalog row goes first, because a catalog row without a head means damage.
+	b := &batch{rows: newRows(s.cfg.Router, name, c.id)}
+	b.require(catalogKey(name), c.version)
+	b.delete(catalogKey(name))
+	if _, err := b.run(ctx); err != nil {
+		return err
+	}
+	for _, id := range ids {
+		// The head goes next, so that no reader takes a half-deleted keyspace for one with fewer keys. That also stops the sequencer.
+		r := newRows(s.cfg.Router, name, id)
+		if _, err := s.cfg.Router.Do(ctx, wire.Op{Code: wire.OpDelete, Key: r.headKey()}); err != nil {
+			return err
+		}
+		s.cfg.Served.Deleted(name, r.prefix)
+		if _, err := s.cfg.Router.DeleteRange(ctx, r.prefix, base.PrefixEnd(r.prefix)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// List describes all keyspaces in the order of their names, including restored keyspaces that are not in the catalog yet. After an
+// error, it returns those that it could describe.
+func (s *Manager) List(ctx context.Context) ([]Info, error) {
+	names, err := s.cfg.Catalog.children(ctx, []byte(base.KeyspaceRoot))
+	if err != nil || len(names) == 0 {
+		return nil, err
+	}
+	listed, err := s.cfg.Catalog.Names(ctx)
+	if err != nil {
+		return nil, err
+	}
+	names = slices.DeleteFunc(append(names, listed...), func(name string) bool { return base.CheckKeyspaceName(name) != nil })
+	slices.Sort(names)
+	names = slices.Compact(names)
+	all := make([]Info, len(names))
+	var calls errgroup.Group
+	calls.SetLimit(concurrentDescriptions)
+	for i, name := range names {
+		calls.Go(func() (err error) {
+			if all[i], err = s.cfg.Catalog.Describe(ctx, name); status.Code(err) == codes.NotFound {
+				return nil
+			}
+			return err
+		})
+	}
+	err = calls.Wait()
+	return slices.DeleteFunc(all, func(i Info) bool { return i.Name == "" }), err
+}
+
+// findingsTimeout bounds the reads for the health checks.
+const findingsTimeout = 2 * time.Second
+
+// Findings returns the results of the health check of all keyspaces. Only the node that leads the shard of the catalog has any, so
+// that each appears once in the health of the cluster. A cluster without keyspaces has none.
+func (s *Manager) Findings(ctx context.Context) (findings []*pb.HealthCheck) {
+	if !s.cfg.Served.LeadsCatalog() {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, findingsTimeout)
+	defer cancel()
+	add := func(ok bool, detail string) {
+		findings = append(findings, &pb.HealthCheck{Name: "keyspaces", Ok: ok, Detail: detail})
+	}
+	all, err := s.List(ctx)
+	for _, info := range all {
+		if problem := info.Problem(); problem != "" {
+			add(false, problem)
+		}
+	}
+	switch {
+	case err != nil && len(all) > 0: // otherwise there may be no keyspaces, and the checks of the shards name the cause
+		add(false, "some keyspaces cannot be read: see `shardctl keyspace list`")
+	case len(findings) == 0 && len(all) > 0:
+		add(true, fmt.Sprintf("%d of %[1]d active and below their quota", len(all)))
+	}
+	return findings
+}
