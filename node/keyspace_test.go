@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 func TestEveryNodeWritesReadsAndWatchesAKeyspace(t *testing.T) {
@@ -118,7 +119,7 @@ func TestAValueAboveTheLimitOfARowIsStoredWhole(t *testing.T) {
 		if !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) {
 			t.Errorf("a request above etcd's limit gets %v", err)
 		}
-		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: make([]byte, keyspace.MaxKeyBytes)}); status.Code(err) != codes.InvalidArgument {
+		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: make([]byte, rows.MaxKeyBytes)}); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("a key that is too long gets %v", err)
 		}
 		if _, err := p.Compact(ctx, &etcdpb.CompactionRequest{Revision: p.mustPut("k", "", 0), Physical: true}); err != nil {

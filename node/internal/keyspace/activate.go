@@ -13,14 +13,15 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // An activation makes a keyspace serve requests whose rows were copied or may have lost writes.
 //
 //	Check:   The rows must agree with each other. Nothing is written before that, because a restore may still be running.
-//	Claim:   One batch writes the catalog row and the head. If a repair follows, the head says Damaged.
+//	Claim:   One batch writes the catalog row and the head. If a repair follows, the head says rows.Damaged.
 //	Repair:  Only on request. Batches reduce each key to its newest complete version, and drop the history.
-//	Birth:   The revision is raised, and the head becomes Active.
+//	Birth:   The revision is raised, and the head becomes rows.Active.
 //
 // Every batch after the claim is conditional on the head. After a failure the keyspace is still inactive, and the next activation
 // begins again.
@@ -35,10 +36,10 @@ func (s *Manager) Activate(ctx context.Context, name string) error {
 // checkAndActivate is Activate with the option to repair. The report is nil if no check was needed.
 func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool) (report *pb.KeyspaceCheck, activated bool, err error) {
 	k, err := s.cfg.Catalog.locate(ctx, name)
-	switch state := k.head.state; {
-	case err != nil || state == Active && !repair && !k.catalog.damaged:
+	switch state := k.head.State; {
+	case err != nil || state == rows.Active && !repair && !k.catalog.damaged:
 		return nil, false, err
-	case state == Loading, state == Creating, state == Incomplete && !repair, k.several, k.empty:
+	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.several, k.empty:
 		return nil, false, k.errInactive()
 	}
 	if report, err = s.check(ctx, k.rows); err != nil {
@@ -50,7 +51,7 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 		return nil, false, status.Errorf(codes.DataLoss, "keyspace %[1]s is not activated, because its rows disagree (%[2]d found):\n  %[3]s\n"+
 			"If a restore is still running, wait for its end. Otherwise restore the keyspace from a backup, or keep what is left with "+
 			"`shardctl keyspace activate %[1]s --repair`.", name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
-	case !broken && k.head.state == Active:
+	case !broken && k.head.State == rows.Active:
 		s.cfg.Catalog.noteDamage(ctx, k.catalog, false)
 		return report, false, nil
 	}
@@ -66,33 +67,33 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 }
 
 // claim enters a keyspace in the catalog, and writes a head that is not active. It returns that head.
-func claim(ctx context.Context, k *location, repair bool) (head, error) {
-	h, b := k.head, &batch{rows: k.rows}
-	if h.state != Active { // a busy sequencer would fail the condition every time, and a repair takes the revision from the rows
-		b.require(k.rows.headKey(), h.rowVersion)
+func claim(ctx context.Context, k *location, repair bool) (rows.Head, error) {
+	h, b := k.head, &rows.Batch{Rows: k.rows}
+	if h.State != rows.Active { // a busy sequencer would fail the condition every time, and a repair takes the revision from the rows
+		b.Require(k.rows.HeadKey(), h.RowVersion)
 	}
-	b.require(catalogKey(k.name), k.catalog.version)
-	b.put(catalogKey(k.name), catalogRow{id: k.id}.encode())
-	if h.revision == 0 { // the head is lost
-		h.quota, h.historyAge = defaults.KeyspaceQuota, defaults.KeyspaceHistoryAge
+	b.Require(catalogKey(k.name), k.catalog.version)
+	b.Put(catalogKey(k.name), catalogRow{id: k.id}.encode())
+	if h.Revision == 0 { // the head is lost
+		h.Quota, h.HistoryAge = defaults.KeyspaceQuota, defaults.KeyspaceHistoryAge
 	}
 	if repair {
-		h.state = Damaged
+		h.State = rows.Damaged
 	}
-	err := b.commit(ctx, &h)
+	err := b.Commit(ctx, &h)
 	return h, err
 }
 
 // activate raises the revision of a keyspace and makes it active. Clients may have seen later revisions than the rows have, so
 // the keyspace continues far above them, and compacts everything before. The clock keeps two activations of one backup apart.
 // Every watcher is thus told to list again, and no revision is used twice.
-func (s *Manager) activate(ctx context.Context, name string, r rows, h head) error {
-	if err := r.settleLargeChange(ctx, &h); err != nil {
+func (s *Manager) activate(ctx context.Context, name string, r rows.Tables, h rows.Head) error {
+	if err := r.SettleLargeChange(ctx, &h); err != nil {
 		return err
 	}
-	h.revision = h.nextOrigin(s.cfg.Clock.Wall())
-	h.compacted = h.revision
-	h.term++
+	h.Revision = h.NextOrigin(s.cfg.Clock.Wall())
+	h.Compacted = h.Revision
+	h.Term++
 	return s.giveBirth(ctx, name, r, h)
 }
 
@@ -102,23 +103,23 @@ const lostLeaseTTL = 60
 
 // repairer rewrites the rows of a keyspace that nobody else writes.
 type repairer struct {
-	rows  rows
-	head  head
-	batch *batch
-	large map[position]uint32 // the sizes of the values that are kept and have several chunks: one entry for a MiB or more
+	rows  rows.Tables
+	head  rows.Head
+	batch *rows.Batch
+	large map[rows.Position]uint32 // the sizes of the values that are kept and have several chunks: one entry for a MiB or more
 }
 
 // repairRows keeps the newest complete version of each key, and derives all other rows from those. It returns the head that
 // describes the result, which is not stored yet.
-func repairRows(ctx context.Context, r rows, h head) (head, error) {
-	if err := r.settleLargeChange(ctx, &h); err != nil && !isDamage(err) {
+func repairRows(ctx context.Context, r rows.Tables, h rows.Head) (rows.Head, error) {
+	if err := r.SettleLargeChange(ctx, &h); err != nil && !rows.IsDamage(err) {
 		return h, err
 	}
-	if h.large.decided {
-		h.revision++
+	if h.Large.Decided {
+		h.Revision++
 	}
-	h.large, h.bytes, h.pruned, h.swept = largeChange{}, 0, position{}, position{}
-	p := &repairer{rows: r, head: h, batch: r.newBatch(&h), large: map[position]uint32{}}
+	h.Large, h.Bytes, h.Pruned, h.Swept = rows.LargeChange{}, 0, rows.Position{}, rows.Position{}
+	p := &repairer{rows: r, head: h, batch: r.NewBatch(&h), large: map[rows.Position]uint32{}}
 	for _, step := range []func(context.Context) error{p.dropDerivedRows, p.repairKeys, p.dropChunks, p.dropBadLeases, p.addLostLeases} {
 		if err := step(ctx); err != nil {
 			return h, err
@@ -132,13 +133,13 @@ func repairRows(ctx context.Context, r rows, h head) (head, error) {
 
 // flush writes the batch. It also writes the head, so that of two repairs at once only one goes on.
 func (p *repairer) flush(ctx context.Context) error {
-	err := p.batch.commit(ctx, &p.head)
-	p.batch = p.rows.newBatch(&p.head)
+	err := p.batch.Commit(ctx, &p.head)
+	p.batch = p.rows.NewBatch(&p.head)
 	return err
 }
 
 func (p *repairer) flushIfFull(ctx context.Context) error {
-	if len(p.batch.steps) < fullBatchBytes {
+	if len(p.batch.Steps) < rows.FullBatchBytes {
 		return nil
 	}
 	return p.flush(ctx)
@@ -146,7 +147,7 @@ func (p *repairer) flushIfFull(ctx context.Context) error {
 
 // each calls visit for the rows of a table.
 func (p *repairer) each(ctx context.Context, table byte, visit func(row wire.Row) error) error {
-	for row, err := range p.rows.scan(ctx, p.rows.table(table), 0) {
+	for row, err := range p.rows.Scan(ctx, p.rows.Table(table), 0) {
 		if err == nil {
 			err = visit(row)
 		}
@@ -163,15 +164,15 @@ func (p *repairer) each(ctx context.Context, table byte, visit func(row wire.Row
 // dropDerivedRows deletes the history and the attachments.
 func (p *repairer) dropDerivedRows(ctx context.Context) error {
 	drop := func(row wire.Row) error {
-		p.batch.delete(row.Key)
+		p.batch.Delete(row.Key)
 		return nil
 	}
-	if err := p.each(ctx, tableAttachments, drop); err != nil {
+	if err := p.each(ctx, rows.TableAttachments, drop); err != nil {
 		return err
 	}
-	return p.each(ctx, tableChanges, func(row wire.Row) error {
-		if c, err := decodeChange(row.Value); err == nil {
-			p.head.revision = max(p.head.revision, c.at.rev)
+	return p.each(ctx, rows.TableChanges, func(row wire.Row) error {
+		if c, err := rows.DecodeChange(row.Value); err == nil {
+			p.head.Revision = max(p.head.Revision, c.At.Rev)
 		}
 		return drop(row)
 	})
@@ -179,33 +180,33 @@ func (p *repairer) dropDerivedRows(ctx context.Context) error {
 
 func (p *repairer) repairKeys(ctx context.Context) error {
 	var key []byte
-	var best, current meta // the newest complete version of key, and its current row
+	var best, current rows.Meta // the newest complete version of key, and its current row
 	var hasCurrent bool
 	endKey := func() {
-		deleted := !best.live() || !current.live() && current.at.compare(best.at) > 0
-		if deleted && best != (meta{}) {
-			p.batch.delete(p.rows.versionKey(key, best.at))
+		deleted := !best.Live() || !current.Live() && current.At.Compare(best.At) > 0
+		if deleted && best != (rows.Meta{}) {
+			p.batch.Delete(p.rows.VersionKey(key, best.At))
 		}
 		if deleted && hasCurrent {
-			p.batch.delete(p.rows.currentKey(key))
+			p.batch.Delete(p.rows.CurrentKey(key))
 		}
 		if !deleted {
 			p.keep(key, best, current)
 		}
-		best, current, hasCurrent = meta{}, meta{}, false
+		best, current, hasCurrent = rows.Meta{}, rows.Meta{}, false
 	}
-	for row, err := range keyRows(p.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return p.rows.scan(ctx, span, 0) }) {
+	for row, err := range keyRows(p.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return p.rows.Scan(ctx, span, 0) }) {
 		if err != nil {
 			return err
 		}
 		if !row.valid && !row.current {
-			p.batch.delete(row.Key)
+			p.batch.Delete(row.Key)
 		} else if !bytes.Equal(row.key, key) {
 			endKey()
 			key = row.key
 		}
 		if row.valid {
-			p.head.revision = max(p.head.revision, row.meta.at.rev)
+			p.head.Revision = max(p.head.Revision, row.meta.At.Rev)
 		}
 		if row.current {
 			if hasCurrent = true; row.valid {
@@ -226,55 +227,55 @@ func (p *repairer) repairKeys(ctx context.Context) error {
 
 // better returns the newer of two versions of a key if all its chunks exist, and otherwise the older, which may be zero. It
 // deletes the other one.
-func (p *repairer) better(ctx context.Context, key []byte, older, newer meta) (meta, error) {
-	for n := 1; n < chunks(newer.size); n++ {
-		found, err := p.rows.get(ctx, atLeader, p.rows.chunkKey(newer.at, n))
+func (p *repairer) better(ctx context.Context, key []byte, older, newer rows.Meta) (rows.Meta, error) {
+	for n := 1; n < rows.Chunks(newer.Size); n++ {
+		found, err := p.rows.Get(ctx, rows.AtLeader, p.rows.ChunkKey(newer.At, n))
 		if err != nil {
 			return older, err
 		}
-		if len(found[0].Value) != chunkSize(newer.size, n) {
-			p.batch.delete(p.rows.versionKey(key, newer.at))
+		if len(found[0].Value) != rows.ChunkSize(newer.Size, n) {
+			p.batch.Delete(p.rows.VersionKey(key, newer.At))
 			return older, nil
 		}
 	}
-	if older != (meta{}) {
-		p.batch.delete(p.rows.versionKey(key, older.at))
+	if older != (rows.Meta{}) {
+		p.batch.Delete(p.rows.VersionKey(key, older.At))
 	}
 	return newer, nil
 }
 
 // keep makes a version the current one of its key.
-func (p *repairer) keep(key []byte, m, current meta) {
-	p.head.bytes += storedSize(key, m.size)
+func (p *repairer) keep(key []byte, m, current rows.Meta) {
+	p.head.Bytes += rows.StoredSize(key, m.Size)
 	if m != current {
-		p.batch.putCurrent(&entry{key: key, meta: m})
+		p.batch.PutCurrent(&rows.Entry{Key: key, Meta: m})
 	}
-	if m.lease != 0 {
-		p.batch.put(p.rows.attachmentKey(m.lease, key), nil)
+	if m.Lease != 0 {
+		p.batch.Put(p.rows.AttachmentKey(m.Lease, key), nil)
 	}
-	if chunks(m.size) > 1 {
-		p.large[m.at] = m.size
+	if rows.Chunks(m.Size) > 1 {
+		p.large[m.At] = m.Size
 	}
 }
 
 // dropChunks deletes the chunks that belong to no version.
 func (p *repairer) dropChunks(ctx context.Context) error {
-	return p.each(ctx, tableChunks, func(row wire.Row) error {
-		if s := p.rows.suffix(row.Key); len(s) == positionSize+1 {
-			at := position{int64(binary.BigEndian.Uint64(s)), binary.BigEndian.Uint32(s[8:])}
-			if n := int(s[positionSize]); n > 0 && n < chunks(p.large[at]) {
+	return p.each(ctx, rows.TableChunks, func(row wire.Row) error {
+		if s := p.rows.Suffix(row.Key); len(s) == rows.PositionSize+1 {
+			at := rows.Position{int64(binary.BigEndian.Uint64(s)), binary.BigEndian.Uint32(s[8:])}
+			if n := int(s[rows.PositionSize]); n > 0 && n < rows.Chunks(p.large[at]) {
 				return nil
 			}
 		}
-		p.batch.delete(row.Key)
+		p.batch.Delete(row.Key)
 		return nil
 	})
 }
 
 func (p *repairer) dropBadLeases(ctx context.Context) error {
-	return p.each(ctx, tableLeases, func(row wire.Row) error {
-		if !validLease(p.rows.suffix(row.Key), row.Value) {
-			p.batch.delete(row.Key)
+	return p.each(ctx, rows.TableLeases, func(row wire.Row) error {
+		if !validLease(p.rows.Suffix(row.Key), row.Value) {
+			p.batch.Delete(row.Key)
 		}
 		return nil
 	})
@@ -282,15 +283,15 @@ func (p *repairer) dropBadLeases(ctx context.Context) error {
 
 func (p *repairer) addLostLeases(ctx context.Context) error {
 	var last int64
-	return p.each(ctx, tableAttachments, func(row wire.Row) error {
-		id := int64(binary.BigEndian.Uint64(p.rows.suffix(row.Key))) // repairKeys has written all attachments
+	return p.each(ctx, rows.TableAttachments, func(row wire.Row) error {
+		id := int64(binary.BigEndian.Uint64(p.rows.Suffix(row.Key))) // repairKeys has written all attachments
 		if id == last {
 			return nil
 		}
 		last = id
-		found, err := p.rows.get(ctx, atLeader, p.rows.leaseKey(id))
+		found, err := p.rows.Get(ctx, rows.AtLeader, p.rows.LeaseKey(id))
 		if err == nil && found[0].Version == 0 {
-			p.batch.put(p.rows.leaseKey(id), leaseRow{lostLeaseTTL, after(p.head.leaseClock, lostLeaseTTL)}.encode())
+			p.batch.Put(p.rows.LeaseKey(id), rows.LeaseRow{lostLeaseTTL, rows.After(p.head.LeaseClock, lostLeaseTTL)}.Encode())
 		}
 		return err
 	})

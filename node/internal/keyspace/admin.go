@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
@@ -52,7 +53,7 @@ func adminStatus(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
 		return status.FromContextError(ctx.Err()).Err()
-	case errors.Is(err, errHeadChanged), errors.Is(err, errRowExists):
+	case errors.Is(err, rows.ErrHeadChanged), errors.Is(err, rows.ErrRowExists):
 		return status.Error(codes.Aborted, "somebody else has changed the keyspace at the same time: try again")
 	case errors.Is(err, router.ErrDiskFull):
 		return status.Error(codes.ResourceExhausted, err.Error())
@@ -96,7 +97,7 @@ func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest
 	switch {
 	case err != nil:
 		return nil, err
-	case !created && k.State != Active.String():
+	case !created && k.State != rows.Active.String():
 		return nil, status.Error(codes.AlreadyExists, "the name is taken: "+k.Problem)
 	case !created && (k.QuotaBytes != req.QuotaBytes || k.HistoryAgeMs != req.HistoryAgeMs):
 		return nil, status.Errorf(codes.AlreadyExists, "keyspace %s exists already with other limits: change them with `shardctl keyspace set %[1]s`", req.Name)
@@ -132,7 +133,7 @@ func (a Admin) DescribeKeyspace(ctx context.Context, req *pb.DescribeKeyspaceReq
 	if err != nil {
 		return nil, err
 	}
-	resp, span := &pb.DescribeKeyspaceResponse{Keyspace: k}, prefixSpan([]byte(k.Prefix))
+	resp, span := &pb.DescribeKeyspaceResponse{Keyspace: k}, rows.PrefixSpan([]byte(k.Prefix))
 	routes, err := a.Manager.cfg.Router.Shards(ctx, span.Start, span.End)
 	for _, route := range routes {
 		resp.ShardIds = append(resp.ShardIds, uint64(route.Desc.Shard))

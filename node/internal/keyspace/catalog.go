@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
@@ -73,7 +74,7 @@ func decodeCatalogRow(row wire.Row) (c catalogRow, ok bool) {
 
 // readCatalog returns the keyspaces in the order of their names. It skips rows that it has not written.
 func (s *directory) readCatalog(ctx context.Context) (catalog []catalogRow, err error) {
-	for row, err := range (rows{router: s.cfg.Router}).scan(ctx, prefixSpan(base.KeyspaceCatalogKey("")), 0) {
+	for row, err := range (rows.Tables{Router: s.cfg.Router}).Scan(ctx, rows.PrefixSpan(base.KeyspaceCatalogKey("")), 0) {
 		if err != nil {
 			return nil, err
 		}
@@ -89,7 +90,7 @@ func (s *directory) readCatalogRow(ctx context.Context, name string) (c catalogR
 	if err := base.CheckKeyspaceName(name); err != nil {
 		return c, false, status.Error(codes.InvalidArgument, err.Error())
 	}
-	found, err := rows{router: s.cfg.Router}.get(ctx, atLeader, catalogKey(name))
+	found, err := rows.Tables{Router: s.cfg.Router}.Get(ctx, rows.AtLeader, catalogKey(name))
 	if err == nil && found[0].Version != 0 {
 		c, ok = decodeCatalogRow(found[0])
 	}
@@ -102,17 +103,17 @@ func (s *directory) noteDamage(ctx context.Context, c catalogRow, damaged bool) 
 		return
 	}
 	c.damaged = damaged
-	b := &batch{rows: newRows(s.cfg.Router, c.name, c.id)}
-	b.require(catalogKey(c.name), c.version)
-	b.put(catalogKey(c.name), c.encode())
-	if _, err := b.run(ctx); err != nil && !errors.Is(err, errRowExists) {
+	b := &rows.Batch{Rows: rows.New(s.cfg.Router, c.name, c.id)}
+	b.Require(catalogKey(c.name), c.version)
+	b.Put(catalogKey(c.name), c.encode())
+	if _, err := b.Run(ctx); err != nil && !errors.Is(err, rows.ErrRowExists) {
 		s.cfg.Logger.Warn("cannot record whether a keyspace is damaged", "keyspace", c.name, "damaged", damaged, "err", err)
 	}
 }
 
 // children returns the distinct names that follow a prefix of user keys and end with a slash. It reads one row for each.
 func (s *directory) children(ctx context.Context, prefix []byte) (names []string, err error) {
-	span := prefixSpan(prefix)
+	span := rows.PrefixSpan(prefix)
 	for more := true; more; {
 		more = false
 		for row, err := range s.cfg.Router.Scan(ctx, span.Start, span.End, router.ScanOptions{Limit: 1, KeysOnly: true}) {
@@ -144,8 +145,8 @@ func (s *directory) idsOf(ctx context.Context, name string) (ids []uint64, err e
 type location struct {
 	name    string
 	id      uint64
-	rows    rows
-	head    head // only the state is set if the head is missing or cannot be decoded
+	rows    rows.Tables
+	head    rows.Head // only the state is set if the head is missing or cannot be decoded
 	catalog catalogRow
 	empty   bool // it has a catalog row and nothing else
 	several bool // rows of several keyspaces lie below the prefix of the name, and the catalog names none of them
@@ -158,15 +159,15 @@ func (s *directory) locate(ctx context.Context, name string) (k location, err er
 		return k, err
 	}
 	read := func(id uint64) error {
-		k = location{name: name, id: id, rows: newRows(s.cfg.Router, name, id), catalog: c}
+		k = location{name: name, id: id, rows: rows.New(s.cfg.Router, name, id), catalog: c}
 		h, err := s.readHead(ctx, k.rows)
-		if k.head = h; isDamage(err) {
-			k.head, err = head{state: Damaged, rowVersion: h.rowVersion}, nil
+		if k.head = h; rows.IsDamage(err) {
+			k.head, err = rows.Head{State: rows.Damaged, RowVersion: h.RowVersion}, nil
 		}
 		return err
 	}
 	if listed {
-		if err := read(c.id); !errors.Is(err, errNoHead) {
+		if err := read(c.id); !errors.Is(err, rows.ErrNoHead) {
 			return k, err
 		}
 		if now, _, err := s.readCatalogRow(ctx, name); err != nil {
@@ -180,13 +181,13 @@ func (s *directory) locate(ctx context.Context, name string) (k location, err er
 	case err != nil:
 		return k, err
 	case listed && (len(ids) == 0 || slices.Contains(ids, c.id)):
-		k.head.state, k.empty = Damaged, len(ids) == 0
+		k.head.State, k.empty = rows.Damaged, len(ids) == 0
 		return k, nil
 	case len(ids) == 0:
 		return k, errNotFound(name)
 	}
-	if err = read(ids[0]); errors.Is(err, errNoHead) {
-		k.head.state, err = Incomplete, nil
+	if err = read(ids[0]); errors.Is(err, rows.ErrNoHead) {
+		k.head.State, err = rows.Incomplete, nil
 	}
 	if err != nil {
 		return k, err
@@ -197,9 +198,9 @@ func (s *directory) locate(ctx context.Context, name string) (k location, err er
 		return s.locate(ctx, name)
 	}
 	if k.several = len(ids) > 1; k.several {
-		k.head = head{state: Damaged}
-	} else if k.head.state == Active {
-		k.head.state = Restored
+		k.head = rows.Head{State: rows.Damaged}
+	} else if k.head.State == rows.Active {
+		k.head.State = rows.Restored
 	}
 	return k, nil
 }
@@ -214,7 +215,7 @@ func (k *location) errInactive() error {
 		return status.Errorf(codes.FailedPrecondition, "keyspace %[1]s has no rows: restore it from a backup, or run `shardctl keyspace "+
 			"delete %[1]s`", k.name)
 	}
-	return errInactive(k.name, k.head.state)
+	return errInactive(k.name, k.head.State)
 }
 
 // errNotFound says that a keyspace does not exist.
@@ -224,32 +225,32 @@ func errNotFound(name string) error {
 }
 
 // errInactive says why a keyspace serves no requests.
-func errInactive(name string, s State) error {
+func errInactive(name string, s rows.State) error {
 	const activate = "run `shardctl keyspace activate %[1]s`"
-	why := map[State]string{
-		Loading:    "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
-		Incomplete: "is being deleted or restored: if that was interrupted, repeat the restore or run `shardctl keyspace delete %[1]s`",
-		Restored:   "was restored and is not active yet: once the restore has ended, " + activate,
-		Recovered:  "may have lost writes in a recovery of lost quorums: " + activate,
-		Creating:   "is still being created: if that was interrupted, run `shardctl keyspace create %[1]s` again",
-		Damaged: "is damaged, unless a restore is still running: restore it from a backup, or keep what is left with " +
+	why := map[rows.State]string{
+		rows.Loading:    "is still being imported: if that has failed, run `shardctl keyspace delete %[1]s` and start again",
+		rows.Incomplete: "is being deleted or restored: if that was interrupted, repeat the restore or run `shardctl keyspace delete %[1]s`",
+		rows.Restored:   "was restored and is not active yet: once the restore has ended, " + activate,
+		rows.Recovered:  "may have lost writes in a recovery of lost quorums: " + activate,
+		rows.Creating:   "is still being created: if that was interrupted, run `shardctl keyspace create %[1]s` again",
+		rows.Damaged: "is damaged, unless a restore is still running: restore it from a backup, or keep what is left with " +
 			"`shardctl keyspace activate %[1]s --repair`",
 	}[s]
 	if why == "" {
-		return damaged("its head has %s", s)
+		return rows.Damage("its head has %s", s)
 	}
 	return status.Errorf(codes.FailedPrecondition, "keyspace %[1]s "+why, name)
 }
 
 // readHead reads a head. It reports a keyspace as Recovered if quorums were recovered after its activation.
-func (s *directory) readHead(ctx context.Context, r rows) (head, error) {
-	h, err := r.readHead(ctx)
-	if err != nil || h.state != Active {
+func (s *directory) readHead(ctx context.Context, r rows.Tables) (rows.Head, error) {
+	h, err := r.ReadHead(ctx)
+	if err != nil || h.State != rows.Active {
 		return h, err
 	}
 	recovered, err := s.recoveredSince(ctx, &h)
 	if recovered {
-		h.state = Recovered
+		h.State = rows.Recovered
 	}
 	return h, err
 }

@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // A check reads a snapshot of the rows, so writes and the sweep can go on. It scans each table once. Versions and current rows
@@ -31,17 +32,17 @@ func (s *Manager) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, er
 	if err != nil {
 		return nil, err
 	}
-	if k.head.state == Loading || k.head.state == Creating || k.several {
+	if k.head.State == rows.Loading || k.head.State == rows.Creating || k.several {
 		return nil, k.errInactive()
 	}
 	report, err := s.check(ctx, k.rows)
-	if err == nil && k.head.state == Active {
+	if err == nil && k.head.State == rows.Active {
 		s.cfg.Catalog.noteDamage(ctx, k.catalog, report.ProblemCount > 0)
 	}
 	return report, err
 }
 
-func (s *Manager) check(ctx context.Context, r rows) (*pb.KeyspaceCheck, error) {
+func (s *Manager) check(ctx context.Context, r rows.Tables) (*pb.KeyspaceCheck, error) {
 	c := &checker{rows: r, report: &pb.KeyspaceCheck{}, reported: map[string]int{}}
 	return c.report, s.inSnapshot(ctx, r, func(snap *snapshot) error {
 		c.snap = snap
@@ -52,8 +53,8 @@ func (s *Manager) check(ctx context.Context, r rows) (*pb.KeyspaceCheck, error) 
 				return err
 			}
 		}
-		if c.hasHead && c.report.Bytes != c.head.bytes {
-			c.problem("the head counts %d bytes, but the versions have %d", c.head.bytes, c.report.Bytes)
+		if c.hasHead && c.report.Bytes != c.head.Bytes {
+			c.problem("the head counts %d bytes, but the versions have %d", c.head.Bytes, c.report.Bytes)
 		}
 		return nil
 	})
@@ -61,10 +62,10 @@ func (s *Manager) check(ctx context.Context, r rows) (*pb.KeyspaceCheck, error) 
 
 // checker is the state of one check.
 type checker struct {
-	rows rows
+	rows rows.Tables
 	snap *snapshot
 
-	head    head
+	head    rows.Head
 	hasHead bool
 	newest  int64 // the newest revision that may have versions
 
@@ -118,11 +119,11 @@ func (c *checker) flush(ctx context.Context) error {
 
 // each calls visit for the rows of a table.
 func (c *checker) each(ctx context.Context, table byte, visit func(suffix, value []byte)) error {
-	for row, err := range c.snap.scan(ctx, c.rows.table(table)) {
+	for row, err := range c.snap.scan(ctx, c.rows.Table(table)) {
 		if err != nil {
 			return err
 		}
-		visit(c.rows.suffix(row.Key), row.Value)
+		visit(c.rows.Suffix(row.Key), row.Value)
 		if err := c.flushIfFull(ctx); err != nil {
 			return err
 		}
@@ -131,23 +132,23 @@ func (c *checker) each(ctx context.Context, table byte, visit func(suffix, value
 }
 
 func (c *checker) readHead(ctx context.Context) error {
-	found, err := c.snap.get(ctx, c.rows.headKey())
+	found, err := c.snap.get(ctx, c.rows.HeadKey())
 	if err != nil {
 		return err
 	}
-	switch c.head, err = decodeHead(found[0].Value, found[0].Version); {
+	switch c.head, err = rows.DecodeHead(found[0].Value, found[0].Version); {
 	case found[0].Version == 0:
 		c.problem("the head row is missing")
-	case isDamage(err):
+	case rows.IsDamage(err):
 		c.problem("the head row cannot be decoded")
 	case err != nil:
 		return err
 	default:
-		c.hasHead, c.report.Revision, c.newest = true, c.head.revision, c.head.revision
-		if c.head.large.decided {
+		c.hasHead, c.report.Revision, c.newest = true, c.head.Revision, c.head.Revision
+		if c.head.Large.Decided {
 			c.newest++
 		}
-		if c.head.state == Damaged {
+		if c.head.State == rows.Damaged {
 			c.problem("a repair has begun but not ended")
 		}
 	}
@@ -159,16 +160,16 @@ type keyRow struct {
 	wire.Row
 	current bool
 	key     []byte // of etcd
-	meta    meta
+	meta    rows.Meta
 	chunk   []byte // the first chunk of a version's value
 	valid   bool   // the row could be decoded
 }
 
 // keyRows merges the version rows and the current rows. It yields the versions of each key from the oldest on, and then its
 // current row.
-func keyRows(r rows, scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2[keyRow, error] {
+func keyRows(r rows.Tables, scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2[keyRow, error] {
 	return func(yield func(keyRow, error) bool) {
-		nextCurrent, stop := iter.Pull2(scan(r.table(tableCurrent)))
+		nextCurrent, stop := iter.Pull2(scan(r.Table(rows.TableCurrent)))
 		defer stop()
 		current, currentErr, more := nextCurrent()
 		// yieldCurrent yields the current rows before a key, or all if the key is nil.
@@ -178,18 +179,18 @@ func keyRows(r rows, scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2[
 					yield(keyRow{}, currentErr)
 					return false
 				}
-				key := r.suffix(current.Key)
+				key := r.Suffix(current.Key)
 				if before != nil && bytes.Compare(key, before) >= 0 {
 					break
 				}
-				m, rest, err := decodeMeta(current.Value)
+				m, rest, err := rows.DecodeMeta(current.Value)
 				if !yield(keyRow{Row: current, current: true, key: key, meta: m, valid: err == nil && len(rest) == 0}, nil) {
 					return false
 				}
 			}
 			return true
 		}
-		for row, err := range scan(r.table(tableVersions)) {
+		for row, err := range scan(r.Table(rows.TableVersions)) {
 			if err != nil {
 				yield(keyRow{}, err)
 				return
@@ -202,26 +203,26 @@ func keyRows(r rows, scan func(wire.Span) iter.Seq2[wire.Row, error]) iter.Seq2[
 	}
 }
 
-func decodeVersion(r rows, row wire.Row) keyRow {
-	escaped := r.suffix(row.Key)
-	escaped = escaped[:max(len(escaped)-positionSize-2, 0)]
+func decodeVersion(r rows.Tables, row wire.Row) keyRow {
+	escaped := r.Suffix(row.Key)
+	escaped = escaped[:max(len(escaped)-rows.PositionSize-2, 0)]
 	v := keyRow{Row: row, key: bytes.ReplaceAll(escaped, []byte{0, 0xff}, []byte{0})}
 	var err error
-	v.meta, v.chunk, err = decodeMeta(row.Value)
-	v.valid = err == nil && len(v.key) > 0 && bytes.Equal(row.Key, r.versionKey(v.key, v.meta.at)) &&
-		len(v.chunk) == chunkSize(v.meta.size, 0)
+	v.meta, v.chunk, err = rows.DecodeMeta(row.Value)
+	v.valid = err == nil && len(v.key) > 0 && bytes.Equal(row.Key, r.VersionKey(v.key, v.meta.At)) &&
+		len(v.chunk) == rows.ChunkSize(v.meta.Size, 0)
 	return v
 }
 
 // checkKeys compares each key's versions with its current row, and looks up the rows that they refer to.
 func (c *checker) checkKeys(ctx context.Context) error {
 	var key []byte
-	var last meta // the newest version of key so far; zero if there is none, or once the current row has passed
+	var last rows.Meta // the newest version of key so far; zero if there is none, or once the current row has passed
 	endKey := func() {
-		if last != (meta{}) && !c.unsettled(last) {
-			c.problem("key %.128q has a version at revision %d, but no current row", key, last.at.rev)
+		if last != (rows.Meta{}) && !c.unsettled(last) {
+			c.problem("key %.128q has a version at revision %d, but no current row", key, last.At.Rev)
 		}
-		last = meta{}
+		last = rows.Meta{}
 	}
 	for row, err := range keyRows(c.rows, func(span wire.Span) iter.Seq2[wire.Row, error] { return c.snap.scan(ctx, span) }) {
 		if err != nil {
@@ -237,9 +238,9 @@ func (c *checker) checkKeys(ctx context.Context) error {
 		}
 		if row.current {
 			c.checkCurrent(key, row.meta, last)
-			last = meta{}
+			last = rows.Meta{}
 		} else {
-			c.checkVersion(key, row.meta, last.at)
+			c.checkVersion(key, row.meta, last.At)
 			last = row.meta
 		}
 		if err := c.flushIfFull(ctx); err != nil {
@@ -251,76 +252,76 @@ func (c *checker) checkKeys(ctx context.Context) error {
 }
 
 // unsettled reports whether a version belongs to a large change that is still being applied. Its current row may be missing.
-func (c *checker) unsettled(m meta) bool { return c.head.large.decided && m.at.rev == c.newest }
+func (c *checker) unsettled(m rows.Meta) bool { return c.head.Large.Decided && m.At.Rev == c.newest }
 
 // checkVersion checks one version. before is the position of the key's previous version row.
-func (c *checker) checkVersion(key []byte, m meta, before position) {
+func (c *checker) checkVersion(key []byte, m rows.Meta, before rows.Position) {
 	c.report.Versions++
-	c.report.Bytes += storedSize(key, m.size)
-	for n := 1; n < chunks(m.size); n++ {
-		c.later(c.rows.chunkKey(m.at, n), chunkSize(m.size, n), func(row wire.Row) {
+	c.report.Bytes += rows.StoredSize(key, m.Size)
+	for n := 1; n < rows.Chunks(m.Size); n++ {
+		c.later(c.rows.ChunkKey(m.At, n), rows.ChunkSize(m.Size, n), func(row wire.Row) {
 			if row.Version != 0 {
 				c.chunksFound++
 			}
-			if len(row.Value) != chunkSize(m.size, n) {
-				c.problem("a part of the value of key %.128q at revision %d is missing", key, m.at.rev)
+			if len(row.Value) != rows.ChunkSize(m.Size, n) {
+				c.problem("a part of the value of key %.128q at revision %d is missing", key, m.At.Rev)
 			}
 		})
 	}
-	if !c.hasHead || m.at.compare(c.head.swept) < 0 {
+	if !c.hasHead || m.At.Compare(c.head.Swept) < 0 {
 		return
 	}
-	if m.at.rev > c.newest {
-		c.problem("key %.128q has a version at revision %d, ahead of the head at revision %d", key, m.at.rev, c.head.revision)
+	if m.At.Rev > c.newest {
+		c.problem("key %.128q has a version at revision %d, ahead of the head at revision %d", key, m.At.Rev, c.head.Revision)
 		return
 	}
-	c.later(c.rows.changeKey(m.at), 0, func(row wire.Row) {
+	c.later(c.rows.ChangeKey(m.At), 0, func(row wire.Row) {
 		if row.Version == 0 {
-			if m.at.rev > c.head.origin { // an import has no history
-				c.problem("the change of key %.128q at revision %d is missing", key, m.at.rev)
+			if m.At.Rev > c.head.Origin { // an import has no history
+				c.problem("the change of key %.128q at revision %d is missing", key, m.At.Rev)
 			}
 			return
 		}
-		ch, err := decodeChange(row.Value)
-		if err != nil || ch.at != m.at {
+		ch, err := rows.DecodeChange(row.Value)
+		if err != nil || ch.At != m.At {
 			return // checkChanges reports it
 		}
 		c.changesFound++
-		switch unpruned := m.at.compare(c.head.pruned) >= 0 || ch.prevAt.rev == m.at.rev; {
-		case ch.meta != m || !bytes.Equal(ch.key, key):
-			c.problem("the version and the change of key %.128q at revision %d differ", key, m.at.rev)
-		case unpruned && ch.prevAt.rev != 0 && ch.prevAt != before && !(c.unsettled(m) && ch.prevAt.rev == m.at.rev):
-			c.problem("the version of key %.128q at revision %d is missing", key, ch.prevAt.rev)
+		switch unpruned := m.At.Compare(c.head.Pruned) >= 0 || ch.PrevAt.Rev == m.At.Rev; {
+		case ch.Meta != m || !bytes.Equal(ch.Key, key):
+			c.problem("the version and the change of key %.128q at revision %d differ", key, m.At.Rev)
+		case unpruned && ch.PrevAt.Rev != 0 && ch.PrevAt != before && !(c.unsettled(m) && ch.PrevAt.Rev == m.At.Rev):
+			c.problem("the version of key %.128q at revision %d is missing", key, ch.PrevAt.Rev)
 		}
 	})
 }
 
 // checkCurrent checks the current row of a key. newest is the key's newest version, or zero.
-func (c *checker) checkCurrent(key []byte, m, newest meta) {
-	switch order := m.at.compare(newest.at); {
+func (c *checker) checkCurrent(key []byte, m, newest rows.Meta) {
+	switch order := m.At.Compare(newest.At); {
 	case order > 0:
-		c.problem("the version of key %.128q at revision %d is missing", key, m.at.rev)
+		c.problem("the version of key %.128q at revision %d is missing", key, m.At.Rev)
 	case order < 0 && !c.unsettled(newest):
-		c.problem("the current row of key %.128q is at revision %d, behind its version at revision %d", key, m.at.rev, newest.at.rev)
+		c.problem("the current row of key %.128q is at revision %d, behind its version at revision %d", key, m.At.Rev, newest.At.Rev)
 	case order == 0 && m != newest:
-		c.problem("the current row and the version of key %.128q at revision %d differ", key, m.at.rev)
+		c.problem("the current row and the version of key %.128q at revision %d differ", key, m.At.Rev)
 	}
-	if !m.live() {
+	if !m.Live() {
 		return
 	}
 	c.report.Keys++
 	// A large change deletes a lease before its keys, and writes attachments twice.
-	if m.lease == 0 || c.head.large.decided {
+	if m.Lease == 0 || c.head.Large.Decided {
 		return
 	}
-	c.later(c.rows.leaseKey(m.lease), 0, func(row wire.Row) {
+	c.later(c.rows.LeaseKey(m.Lease), 0, func(row wire.Row) {
 		if row.Version == 0 {
-			c.problem("lease %x of key %.128q is missing", m.lease, key)
+			c.problem("lease %x of key %.128q is missing", m.Lease, key)
 		}
 	})
-	c.later(c.rows.attachmentKey(m.lease, key), 0, func(row wire.Row) {
+	c.later(c.rows.AttachmentKey(m.Lease, key), 0, func(row wire.Row) {
 		if row.Version == 0 {
-			c.problem("key %.128q is not attached to its lease %x", key, m.lease)
+			c.problem("key %.128q is not attached to its lease %x", key, m.Lease)
 		}
 	})
 }
@@ -331,43 +332,43 @@ func (c *checker) checkChanges(ctx context.Context) error {
 		return nil
 	}
 	h := &c.head
-	want := position{rev: h.origin + 1}
-	if h.swept.compare(want) > 0 {
-		want = h.swept
+	want := rows.Position{Rev: h.Origin + 1}
+	if h.Swept.Compare(want) > 0 {
+		want = h.Swept
 	}
-	reach := func(at position) {
-		if at.rev > want.rev && want.step > 0 { // the revision may have ended there
-			want = position{rev: want.rev + 1}
+	reach := func(at rows.Position) {
+		if at.Rev > want.Rev && want.Step > 0 { // the revision may have ended there
+			want = rows.Position{Rev: want.Rev + 1}
 		}
 		if at != want {
-			c.problem("the history has a gap from revision %d to revision %d", want.rev, at.rev-flag(at.step == 0))
+			c.problem("the history has a gap from revision %d to revision %d", want.Rev, at.Rev-rows.Flag(at.Step == 0))
 		}
-		want = at.next()
+		want = at.Next()
 	}
 	var applied int64
-	err := c.each(ctx, tableChanges, func(suffix, value []byte) {
-		ch, err := decodeChange(value)
+	err := c.each(ctx, rows.TableChanges, func(suffix, value []byte) {
+		ch, err := rows.DecodeChange(value)
 		switch {
-		case err != nil || !bytes.Equal(suffix, appendPosition(nil, ch.at)):
+		case err != nil || !bytes.Equal(suffix, rows.AppendPosition(nil, ch.At)):
 			c.problem("change row %.32x cannot be decoded", suffix)
-		case h.large.staging && ch.at.rev == h.revision+1:
-		case ch.at.rev > c.newest:
-			c.problem("key %.128q has a change at revision %d, ahead of the head at revision %d", ch.key, ch.at.rev, h.revision)
-		case ch.at.compare(h.swept) < 0:
-			c.problem("key %.128q has a change at revision %d, which the head says was swept", ch.key, ch.at.rev)
+		case h.Large.Staging && ch.At.Rev == h.Revision+1:
+		case ch.At.Rev > c.newest:
+			c.problem("key %.128q has a change at revision %d, ahead of the head at revision %d", ch.Key, ch.At.Rev, h.Revision)
+		case ch.At.Compare(h.Swept) < 0:
+			c.problem("key %.128q has a change at revision %d, which the head says was swept", ch.Key, ch.At.Rev)
 		default:
-			if c.unsettled(ch.meta) && !ch.live() && ch.at.step >= h.large.next {
-				c.report.Bytes += storedSize(ch.key, 0) // the head counts the deletion already
+			if c.unsettled(ch.Meta) && !ch.Live() && ch.At.Step >= h.Large.Next {
+				c.report.Bytes += rows.StoredSize(ch.Key, 0) // the head counts the deletion already
 			} else {
 				applied++
 			}
-			if ch.at.rev > h.origin {
-				reach(ch.at)
+			if ch.At.Rev > h.Origin {
+				reach(ch.At)
 			}
 		}
 	})
-	if want.rev <= c.newest {
-		reach(position{rev: c.newest + 1})
+	if want.Rev <= c.newest {
+		reach(rows.Position{Rev: c.newest + 1})
 	}
 	if applied > c.changesFound {
 		c.problem("the versions of %d of the %d changes are missing", applied-c.changesFound, applied)
@@ -377,7 +378,7 @@ func (c *checker) checkChanges(ctx context.Context) error {
 
 func (c *checker) checkChunks(ctx context.Context) error {
 	var count int64
-	err := c.each(ctx, tableChunks, func(_, _ []byte) { count++ })
+	err := c.each(ctx, rows.TableChunks, func(_, _ []byte) { count++ })
 	if count > c.chunksFound {
 		c.problem("%d of the %d parts of large values belong to no version", count-c.chunksFound, count)
 	}
@@ -385,12 +386,12 @@ func (c *checker) checkChunks(ctx context.Context) error {
 }
 
 func validLease(suffix, value []byte) bool {
-	l, err := decodeLease(value)
-	return err == nil && len(suffix) == 8 && l.ttl > 0
+	l, err := rows.DecodeLease(value)
+	return err == nil && len(suffix) == 8 && l.Ttl > 0
 }
 
 func (c *checker) checkLeases(ctx context.Context) error {
-	return c.each(ctx, tableLeases, func(suffix, value []byte) {
+	return c.each(ctx, rows.TableLeases, func(suffix, value []byte) {
 		if c.report.Leases++; !validLease(suffix, value) {
 			c.problem("lease row %.32x cannot be decoded", suffix)
 		}
@@ -398,17 +399,17 @@ func (c *checker) checkLeases(ctx context.Context) error {
 }
 
 func (c *checker) checkAttachments(ctx context.Context) error {
-	if c.head.large.decided {
+	if c.head.Large.Decided {
 		return nil
 	}
-	return c.each(ctx, tableAttachments, func(suffix, _ []byte) {
+	return c.each(ctx, rows.TableAttachments, func(suffix, _ []byte) {
 		if len(suffix) <= 8 {
 			c.problem("attachment row %x cannot be decoded", suffix)
 			return
 		}
 		lease, key := int64(binary.BigEndian.Uint64(suffix)), suffix[8:]
-		c.later(c.rows.currentKey(key), 0, func(row wire.Row) {
-			if m, _, err := decodeMeta(row.Value); err != nil || !m.live() || m.lease != lease {
+		c.later(c.rows.CurrentKey(key), 0, func(row wire.Row) {
+			if m, _, err := rows.DecodeMeta(row.Value); err != nil || !m.Live() || m.Lease != lease {
 				c.problem("key %.128q is attached to lease %x, which it does not have", key, lease)
 			}
 		})

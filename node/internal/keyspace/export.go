@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/etcd/snapfile"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // etcd stores and hashes its records in the order of their positions, but the current rows are in the order of their keys. An export
@@ -49,10 +50,10 @@ type exportLimit struct{ running atomic.Int32 }
 
 // exporterConfig holds the dependencies of an exporter. All fields are required.
 type exporterConfig struct {
-	Rows     rows
+	Rows     rows.Tables
 	Versions *versionReader
 	// Head returns the result of a linearizable read of the head.
-	Head func(context.Context) (*head, error)
+	Head func(context.Context) (*rows.Head, error)
 	// Header returns the header of a response.
 	Header func(revision int64, term uint64) *etcdpb.ResponseHeader
 
@@ -71,7 +72,7 @@ type exporter struct {
 func newExporter(cfg exporterConfig) *exporter { return &exporter{cfg: cfg} }
 
 // run calls f with an export of the revision of a head.
-func (e *exporter) run(ctx context.Context, h *head, f func(*export) error) error {
+func (e *exporter) run(ctx context.Context, h *rows.Head, f func(*export) error) error {
 	defer e.cfg.Limit.running.Add(-1)
 	defer e.running.Add(-1)
 	if all, own := e.cfg.Limit.running.Add(1), e.running.Add(1); all > maxExports || own > maxExportsOfKeyspace {
@@ -91,22 +92,22 @@ func (e *exporter) run(ctx context.Context, h *head, f func(*export) error) erro
 type export struct {
 	ctx  context.Context
 	cfg  *exporterConfig
-	head *head
+	head *rows.Head
 	keys sorter
 }
 
 // eachKey calls visit with the keys that exist at a revision, until visit returns false. If a key has changed since, its entry may
 // describe the later version. The entry is valid only during the call. If the caller expects to stop after some keys, it passes
 // their number, and else 0.
-func (x *export) eachKey(rev int64, expected int, visit func(*entry) bool) error {
+func (x *export) eachKey(rev int64, expected int, visit func(*rows.Entry) bool) error {
 	r := x.cfg.Rows
-	var e entry
-	for row, err := range r.scanAbout(x.ctx, r.table(tableCurrent), expected) {
+	var e rows.Entry
+	for row, err := range r.ScanAbout(x.ctx, r.Table(rows.TableCurrent), expected) {
 		if err != nil {
 			return err
 		}
-		e = entry{key: r.suffix(row.Key)}
-		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+		e = rows.Entry{Key: r.Suffix(row.Key)}
+		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return err
 		}
 		if exists, err := x.cfg.Versions.existed(x.ctx, &e, rev); err != nil || exists && !visit(&e) {
@@ -118,10 +119,10 @@ func (x *export) eachKey(rev int64, expected int, visit func(*entry) bool) error
 
 // sortKeys sorts the versions that exist at the revision rev and are older than the revision from.
 func (x *export) sortKeys(rev, from int64) error {
-	var changed []*entry // since the revision, so their positions are not known yet
+	var changed []*rows.Entry // since the revision, so their positions are not known yet
 	var failure error
-	add := func(e *entry) {
-		if failure == nil && e.at.rev < from {
+	add := func(e *rows.Entry) {
+		if failure == nil && e.At.Rev < from {
 			failure = x.keys.add(e)
 		}
 	}
@@ -132,10 +133,10 @@ func (x *export) sortKeys(rev, from int64) error {
 		}
 		changed = changed[:0]
 	}
-	err := x.eachKey(rev, 0, func(e *entry) bool {
-		if e.at.rev <= rev {
+	err := x.eachKey(rev, 0, func(e *rows.Entry) bool {
+		if e.At.Rev <= rev {
 			add(e)
-		} else if changed = append(changed, &entry{key: bytes.Clone(e.key), meta: e.meta}); len(changed) == 256 {
+		} else if changed = append(changed, &rows.Entry{Key: bytes.Clone(e.Key), Meta: e.Meta}); len(changed) == 256 {
 			resolve()
 		}
 		return failure == nil
@@ -150,33 +151,33 @@ func (x *export) sortKeys(rev, from int64) error {
 }
 
 // versions iterates over the sorted versions, and then over all changes in [from, through]. The entries have no values.
-func (x *export) versions(from, through int64) iter.Seq2[*entry, error] {
-	return func(yield func(*entry, error) bool) {
+func (x *export) versions(from, through int64) iter.Seq2[*rows.Entry, error] {
+	return func(yield func(*rows.Entry, error) bool) {
 		for e, err := range x.keys.sorted() {
 			if !yield(e, err) || err != nil {
 				return
 			}
 		}
-		for c, err := range x.cfg.Rows.scanChanges(x.ctx, position{rev: from}, through, 0) {
+		for c, err := range x.cfg.Rows.ScanChanges(x.ctx, rows.Position{Rev: from}, through, 0) {
 			if err != nil {
 				yield(nil, err)
 				return
 			}
-			if !yield(&c.entry, nil) {
+			if !yield(&c.Entry, nil) {
 				return
 			}
 		}
 	}
 }
 
-func record(e *entry) snapfile.Record {
-	return snapfile.Record{KeyValue: e.keyValue(), Step: e.at.step}
+func record(e *rows.Entry) snapfile.Record {
+	return snapfile.Record{KeyValue: e.KeyValue(), Step: e.At.Step}
 }
 
 // withValues reads the values of entries, page by page.
-func (x *export) withValues(entries iter.Seq2[*entry, error]) iter.Seq2[snapfile.Record, error] {
+func (x *export) withValues(entries iter.Seq2[*rows.Entry, error]) iter.Seq2[snapfile.Record, error] {
 	return func(yield func(snapfile.Record, error) bool) {
-		var page []*entry
+		var page []*rows.Entry
 		size := 0
 		flush := func() bool {
 			var memory Reservation
@@ -200,7 +201,7 @@ func (x *export) withValues(entries iter.Seq2[*entry, error]) iter.Seq2[snapfile
 				yield(snapfile.Record{}, err)
 				return
 			}
-			page, size = append(page, new(*e)), size+len(e.key)+int(e.size)
+			page, size = append(page, new(*e)), size+len(e.Key)+int(e.Size)
 			if (size >= exportPageBytes || len(page) == exportPageEntries) && !flush() {
 				return
 			}
@@ -212,14 +213,14 @@ func (x *export) withValues(entries iter.Seq2[*entry, error]) iter.Seq2[snapfile
 // confirm returns the outcome of a read of the keys at a revision, and of the changes from a revision on. That is errOvertaken if the
 // sweep may have deleted some of them, and otherwise the error of the read.
 func (x *export) confirm(rev, from int64, readErr error) error {
-	if readErr != nil && !errors.Is(readErr, errVersionMissing) {
+	if readErr != nil && !errors.Is(readErr, rows.ErrVersionMissing) {
 		return readErr
 	}
 	h, err := x.cfg.Head(x.ctx)
 	if err != nil {
 		return err
 	}
-	if h.floor() > rev || h.swept.compare(position{rev: from}) > 0 {
+	if h.Floor() > rev || h.Swept.Compare(rows.Position{Rev: from}) > 0 {
 		return errOvertaken
 	}
 	return readErr
@@ -227,9 +228,9 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 
 // Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. The file has the keys and
 // leases of the revision of h, and no older history. After an error the file lacks its hash, so that etcd rejects it.
-func (e *exporter) Snapshot(ctx context.Context, h *head, begin func(size int64) io.Writer) error {
+func (e *exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size int64) io.Writer) error {
 	return e.run(ctx, h, func(x *export) error {
-		rev := x.head.revision
+		rev := x.head.Revision
 		var leaseMemory Reservation
 		defer leaseMemory.Release()
 		leases, err := x.leases(&leaseMemory)
@@ -258,11 +259,11 @@ func (e *exporter) Snapshot(ctx context.Context, h *head, begin func(size int64)
 			for e, err := range x.versions(rev, rev) {
 				var r snapfile.Record
 				if err == nil {
-					r, blank = record(e), slices.Grow(blank, int(e.size))
-					r.Value = blank[:e.size]
+					r, blank = record(e), slices.Grow(blank, int(e.Size))
+					r.Value = blank[:e.Size]
 					// A lease that has ended since the revision must still end in etcd, or its keys would stay for ever.
-					if _, known := leases[e.lease]; e.lease != 0 && !known {
-						leases[e.lease] = snapfile.Lease{ID: e.lease, TTL: minLeaseTTL}
+					if _, known := leases[e.Lease]; e.Lease != 0 && !known {
+						leases[e.Lease] = snapfile.Lease{ID: e.Lease, TTL: rows.MinLeaseTTL}
 					}
 				}
 				if !yield(r, err) {
@@ -285,17 +286,17 @@ func (e *exporter) Snapshot(ctx context.Context, h *head, begin func(size int64)
 // leases reads the leases. They have no revisions, so they are those of a moment later than the head.
 func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
 	r, leases := x.cfg.Rows, map[int64]snapfile.Lease{}
-	for row, err := range r.scan(x.ctx, r.table(tableLeases), 0) {
+	for row, err := range r.Scan(x.ctx, r.Table(rows.TableLeases), 0) {
 		if err != nil {
 			return nil, err
 		}
-		stored, err := decodeLease(row.Value)
-		if err != nil || len(r.suffix(row.Key)) != 8 {
-			return nil, damaged("a lease row cannot be decoded")
+		stored, err := rows.DecodeLease(row.Value)
+		if err != nil || len(r.Suffix(row.Key)) != 8 {
+			return nil, rows.Damage("a lease row cannot be decoded")
 		}
-		l := snapfile.Lease{ID: int64(binary.BigEndian.Uint64(r.suffix(row.Key))), TTL: stored.ttl}
-		if l.TTL > longLeaseTTL {
-			l.Remaining = min(max(int64((stored.ends-x.head.leaseClock)/time.Second)+1, 1), l.TTL)
+		l := snapfile.Lease{ID: int64(binary.BigEndian.Uint64(r.Suffix(row.Key))), TTL: stored.Ttl}
+		if l.TTL > rows.LongLeaseTTL {
+			l.Remaining = min(max(int64((stored.Ends-x.head.LeaseClock)/time.Second)+1, 1), l.TTL)
 		}
 		leases[l.ID] = l
 		if err := memory.take(x.cfg.Memory, 96); err != nil {
@@ -309,7 +310,7 @@ func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
 // of all changes after the compacted revision, preceded by the older records of the keys that have not changed since.
 func (e *exporter) HashKV(ctx context.Context, r *etcdpb.HashKVRequest) (resp *etcdpb.HashKVResponse, err error) {
 	for range 3 {
-		var h *head
+		var h *rows.Head
 		if h, err = e.cfg.Head(ctx); err != nil {
 			return nil, err
 		}
@@ -326,24 +327,24 @@ func (e *exporter) HashKV(ctx context.Context, r *etcdpb.HashKVRequest) (resp *e
 func (x *export) hash(rev int64) (*etcdpb.HashKVResponse, error) {
 	h := x.head
 	switch {
-	case rev > 0 && rev < h.compacted:
+	case rev > 0 && rev < h.Compacted:
 		return nil, rpctypes.ErrGRPCCompacted
-	case rev > h.revision:
+	case rev > h.Revision:
 		return nil, rpctypes.ErrGRPCFutureRev
 	case rev == 0:
-		rev = h.revision
+		rev = h.Revision
 	}
 	table := crc32.MakeTable(crc32.Castagnoli)
 	resp := &etcdpb.HashKVResponse{
-		Header: x.cfg.Header(h.revision, h.term), Hash: crc32.Checksum([]byte("key"), table), CompactRevision: h.compacted, HashRevision: rev,
+		Header: x.cfg.Header(h.Revision, h.Term), Hash: crc32.Checksum([]byte("key"), table), CompactRevision: h.Compacted, HashRevision: rev,
 	}
 	if rev < 0 { // etcd hashes no record then
 		return resp, nil
 	}
 	// If no key exists at the revision, etcd hashes all that its compaction has left.
-	compacted := max(h.compacted, 0)
+	compacted := max(h.Compacted, 0)
 	keysAt := compacted
-	err := x.eachKey(rev, 1, func(*entry) bool { keysAt = rev; return false })
+	err := x.eachKey(rev, 1, func(*rows.Entry) bool { keysAt = rev; return false })
 	if err == nil {
 		err = x.sortKeys(keysAt, compacted+1)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 const (
@@ -39,10 +40,10 @@ const (
 // feedConfig holds the dependencies of a feed. All fields are required.
 type feedConfig struct {
 	Node     base.StoreID
-	Rows     rows
+	Rows     rows.Tables
 	Versions *versionReader
 	// Head returns the result of a linearizable read of the head.
-	Head func(context.Context) (*head, error)
+	Head func(context.Context) (*rows.Head, error)
 	// Header returns the header of a response.
 	Header    func(revision int64, term uint64) *etcdpb.ResponseHeader
 	Sequencer feedSource
@@ -80,8 +81,8 @@ type feed struct {
 	mu       sync.Mutex
 	revision int64
 	term     uint64
-	first    int64     // recent has all changes from this revision on
-	recent   []*change // in order; its elements never change, so readers may keep parts of it
+	first    int64          // recent has all changes from this revision on
+	recent   []*rows.Change // in order; its elements never change, so readers may keep parts of it
 	bytes    int
 	advanced chan struct{} // closed when the revision rises; nil if nobody waits for that
 
@@ -96,9 +97,9 @@ type feed struct {
 }
 
 // newFeed returns a feed that begins at the revision of a head.
-func newFeed(h *head, cfg feedConfig) *feed {
+func newFeed(h *rows.Head, cfg feedConfig) *feed {
 	return &feed{
-		cfg: cfg, revision: h.revision, term: h.term, first: h.revision + 1, streams: map[*watchStream]bool{}, byKey: map[string][]*watcher{},
+		cfg: cfg, revision: h.Revision, term: h.Term, first: h.Revision + 1, streams: map[*watchStream]bool{}, byKey: map[string][]*watcher{},
 	}
 }
 
@@ -109,22 +110,22 @@ func (f *feed) position() (revision int64, term uint64) {
 	return f.revision, f.term
 }
 
-func sizeInMemory(c *change) int { return len(c.key) + len(c.value) + itemOverhead }
+func sizeInMemory(c *rows.Change) int { return len(c.Key) + len(c.Value) + itemOverhead }
 
 // publish adds all changes after revision from, up to revision to. They may overlap with those that the feed has. If from is
 // ahead of the feed, the watchers read the missing changes themselves.
-func (f *feed) publish(from, to int64, term uint64, changes []*change) {
+func (f *feed) publish(from, to int64, term uint64, changes []*rows.Change) {
 	for _, c := range changes {
-		f.cfg.Versions.cacheVersion(&c.entry) // the next change of the key needs it as its previous value
+		f.cfg.Versions.cacheVersion(&c.Entry) // the next change of the key needs it as its previous value
 	}
 	limit := min(f.cfg.RecentBytes(), maxRecentBytes)
 	for _, c := range f.add(from, to, term, changes, limit) {
-		f.cfg.Versions.forgetVersion(c.prevAt) // only a watcher of that change was likely to read it
+		f.cfg.Versions.forgetVersion(c.PrevAt) // only a watcher of that change was likely to read it
 	}
 }
 
 // add is the part of publish that needs the lock. It returns the changes that the feed has forgotten to stay within its limits.
-func (f *feed) add(from, to int64, term uint64, changes []*change, limit int) (forgotten []*change) {
+func (f *feed) add(from, to int64, term uint64, changes []*rows.Change, limit int) (forgotten []*rows.Change) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.term = max(f.term, term); to <= f.revision {
@@ -138,13 +139,13 @@ func (f *feed) add(from, to int64, term uint64, changes []*change, limit int) (f
 	f.wakeRangesLocked(changes)
 	for _, c := range changes {
 		f.recent, f.bytes = append(f.recent, c), f.bytes+sizeInMemory(c)
-		for _, w := range f.byKey[string(c.key)] {
-			w.wakeLocked(c.at.rev)
+		for _, w := range f.byKey[string(c.Key)] {
+			w.wakeLocked(c.At.Rev)
 		}
 	}
 	f.revision = to
-	if n := len(f.recent); n > 0 && (f.bytes > limit || f.recent[n-1].unix-f.recent[0].unix > 2*recentSeconds) {
-		forgotten = f.trimLocked(limit*3/4, f.recent[n-1].unix-recentSeconds)
+	if n := len(f.recent); n > 0 && (f.bytes > limit || f.recent[n-1].Unix-f.recent[0].Unix > 2*recentSeconds) {
+		forgotten = f.trimLocked(limit*3/4, f.recent[n-1].Unix-recentSeconds)
 	}
 	if f.advanced != nil {
 		close(f.advanced)
@@ -160,41 +161,41 @@ func (f *feed) add(from, to int64, term uint64, changes []*change, limit int) (f
 
 // wakeRangesLocked wakes the watchers of ranges that have one of the changes. It searches the sorted keys once for each watcher,
 // so the cost of many watchers does not multiply with the size of a group.
-func (f *feed) wakeRangesLocked(changes []*change) {
+func (f *feed) wakeRangesLocked(changes []*rows.Change) {
 	if len(f.ranges) == 0 || len(changes) == 0 {
 		return
 	}
 	keys := make([][]byte, len(changes))
 	for i, c := range changes {
-		keys[i] = c.key
+		keys[i] = c.Key
 	}
 	slices.SortFunc(keys, bytes.Compare)
 	for _, w := range f.ranges {
-		if i, _ := slices.BinarySearchFunc(keys, w.keys.key, bytes.Compare); i < len(keys) && w.keys.contains(keys[i]) {
-			w.wakeLocked(changes[0].at.rev)
+		if i, _ := slices.BinarySearchFunc(keys, w.keys.Key, bytes.Compare); i < len(keys) && w.keys.Contains(keys[i]) {
+			w.wakeLocked(changes[0].At.Rev)
 		}
 	}
 }
 
 // trimLocked forgets the oldest revisions until the rest has at most so many bytes, and was not made before a time.
-func (f *feed) trimLocked(most int, since int64) (forgotten []*change) {
+func (f *feed) trimLocked(most int, since int64) (forgotten []*rows.Change) {
 	n := 0
-	for ; n < len(f.recent) && (f.bytes > most || f.recent[n].unix < since || f.recent[n].at.rev < f.first); n++ {
+	for ; n < len(f.recent) && (f.bytes > most || f.recent[n].Unix < since || f.recent[n].At.Rev < f.first); n++ {
 		f.bytes -= sizeInMemory(f.recent[n])
-		f.first = f.recent[n].at.rev + 1
+		f.first = f.recent[n].At.Rev + 1
 	}
-	forgotten, f.recent = f.recent[:n], append([]*change(nil), f.recent[n:]...)
+	forgotten, f.recent = f.recent[:n], append([]*rows.Change(nil), f.recent[n:]...)
 	return forgotten
 }
 
 // indexOf returns the index of the first change at or after a revision.
-func indexOf(changes []*change, rev int64) int {
-	i, _ := slices.BinarySearchFunc(changes, position{rev: rev}, func(c *change, p position) int { return c.at.compare(p) })
+func indexOf(changes []*rows.Change, rev int64) int {
+	i, _ := slices.BinarySearchFunc(changes, rows.Position{Rev: rev}, func(c *rows.Change, p rows.Position) int { return c.At.Compare(p) })
 	return i
 }
 
 // recentFrom returns the feed's revision, and the changes from a revision up to it. ok is false if it has forgotten some.
-func (f *feed) recentFrom(rev int64) (changes []*change, revision int64, ok bool) {
+func (f *feed) recentFrom(rev int64) (changes []*rows.Change, revision int64, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if rev < f.first {
@@ -205,20 +206,20 @@ func (f *feed) recentFrom(rev int64) (changes []*change, revision int64, ok bool
 
 // firstRevisions returns those of the changes that are wanted, up to the end of the revision at which they reach readBytes. through
 // is the last revision that the result covers, and is revision if the result covers all changes.
-func firstRevisions(changes []*change, revision int64, wanted func(*change) bool) (out []*change, through int64) {
+func firstRevisions(changes []*rows.Change, revision int64, wanted func(*rows.Change) bool) (out []*rows.Change, through int64) {
 	size := 0
 	for i, c := range changes {
-		if size >= readBytes && c.at.rev != changes[i-1].at.rev {
-			return out, c.at.rev - 1
+		if size >= readBytes && c.At.Rev != changes[i-1].At.Rev {
+			return out, c.At.Rev - 1
 		}
 		if wanted(c) {
-			out, size = append(out, c), size+sizeInMemory(c)+int(c.prevSize)
+			out, size = append(out, c), size+sizeInMemory(c)+int(c.PrevSize)
 		}
 	}
 	return out, revision
 }
 
-func everyChange(*change) bool { return true }
+func everyChange(*rows.Change) bool { return true }
 
 // await serves the loop of another node: it waits until there are changes after a revision, and returns some of them.
 func (f *feed) await(after int64) *pb.FollowResponse {
@@ -234,7 +235,7 @@ func (f *feed) await(after int64) *pb.FollowResponse {
 	changes, revision, _ := f.recentFrom(after + 1)
 	changes, revision = firstRevisions(changes, revision, everyChange)
 	_, term := f.position()
-	return &pb.FollowResponse{Changes: encodeChanges(changes), Revision: revision, Term: term}
+	return &pb.FollowResponse{Changes: rows.EncodeChanges(changes), Revision: revision, Term: term}
 }
 
 // errCompacted means that the changes of a revision can no longer be read.
@@ -244,81 +245,81 @@ func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
 
 // readChanges is firstRevisions for the change rows from a revision up to the revision to. It reads the values of the wanted
 // changes.
-func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*change) bool, memory *Reservation) (
-	changes []*change, through int64, err error) {
-	var entries []*entry
-	size, next, whole := 0, position{rev: from}, true
+func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *Reservation) (
+	changes []*rows.Change, through int64, err error) {
+	var entries []*rows.Entry
+	size, next, whole := 0, rows.Position{Rev: from}, true
 	through = to
-	for c, err := range f.cfg.Rows.scanChanges(ctx, next, to, 0) {
+	for c, err := range f.cfg.Rows.ScanChanges(ctx, next, to, 0) {
 		if err != nil {
 			return nil, 0, err
 		}
-		if whole = c.at == next || next.step > 0 && c.at == (position{rev: next.rev + 1}); !whole {
+		if whole = c.At == next || next.Step > 0 && c.At == (rows.Position{Rev: next.Rev + 1}); !whole {
 			break
 		}
-		if c.at.step == 0 && size >= readBytes {
-			through = c.at.rev - 1
+		if c.At.Step == 0 && size >= readBytes {
+			through = c.At.Rev - 1
 			break
 		}
 		// Changes that are not wanted count a little, so that a watcher that is far behind does not hold up its stream.
-		if next, size = c.at.next(), size+16; wanted(c) {
-			if err := memory.take(f.cfg.Memory, sizeInMemory(c)+int(c.size)); err != nil {
+		if next, size = c.At.Next(), size+16; wanted(c) {
+			if err := memory.take(f.cfg.Memory, sizeInMemory(c)+int(c.Size)); err != nil {
 				return nil, 0, err
 			}
-			changes, entries = append(changes, c), append(entries, &c.entry)
-			size += sizeInMemory(c) + int(c.size) + int(c.prevSize)
+			changes, entries = append(changes, c), append(entries, &c.Entry)
+			size += sizeInMemory(c) + int(c.Size) + int(c.PrevSize)
 		}
 	}
-	if !whole || next.rev != through || next.step == 0 {
-		err = damaged("the changes of revision %d or the next are missing", next.rev)
+	if !whole || next.Rev != through || next.Step == 0 {
+		err = rows.Damage("the changes of revision %d or the next are missing", next.Rev)
 	} else {
 		err = f.cfg.Versions.loadValues(ctx, entries)
 	}
-	if err != nil && !isDamage(err) {
+	if err != nil && !rows.IsDamage(err) {
 		return nil, 0, err
 	}
 	// The sweep may have deleted rows during the read.
 	if h, err := f.cfg.Head(ctx); err != nil {
 		return nil, 0, err
-	} else if from < h.compacted {
-		return nil, 0, errCompacted{h.compacted}
+	} else if from < h.Compacted {
+		return nil, 0, errCompacted{h.Compacted}
 	}
 	return changes, through, err
 }
 
 // catchUp brings the feed to the revision of a head. It reads a few missing changes once for all watchers. Any others are left
 // to the watchers.
-func (f *feed) catchUp(ctx context.Context, h *head) {
+func (f *feed) catchUp(ctx context.Context, h *rows.Head) {
 	f.mu.Lock()
 	from, watched := f.revision, len(f.streams) > 0
 	f.mu.Unlock()
-	if watched && from < h.revision && h.revision-from <= catchUpRevisions {
+	if watched && from < h.Revision && h.Revision-from <= catchUpRevisions {
 		memory := forWatch()
 		defer memory.Release()
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
-		if changes, through, err := f.readChanges(ctx, from+1, h.revision, everyChange, &memory); err == nil {
-			f.publish(from, through, h.term, detach(changes))
+		if changes, through, err := f.readChanges(ctx, from+1, h.Revision, everyChange, &memory); err == nil {
+			f.publish(from, through, h.Term, detach(changes))
 		}
 	}
-	f.publish(h.revision, h.revision, h.term, nil)
+	f.publish(h.Revision, h.Revision, h.Term, nil)
 }
 
 // detach gives changes values of their own, so that they do not keep whole pages of rows in memory.
-func detach(changes []*change) []*change {
+func detach(changes []*rows.Change) []*rows.Change {
 	for _, c := range changes {
-		c.value = slices.Clone(c.value)
+		c.Value = slices.Clone(c.Value)
 	}
 	return changes
 }
 
 // addStream registers a stream, and starts the loop that follows the keyspace.
-func (f *feed) addStream(s *watchStream, h *head) {
+func (f *feed) addStream(s *watchStream, h *rows.Head) {
 	f.mu.Lock()
 	stale := !f.follow.running
 	f.mu.Unlock()
 	if stale {
-		f.publish(h.revision, h.revision, h.term, nil)
+		f.publish(h.Revision, h.Revision, h.Term, nil)
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -382,7 +383,7 @@ func (f *feed) askSequencer() (advanced bool, err error) {
 	if err != nil {
 		return false, err
 	}
-	changes, err := decodeChanges(resp.Changes)
+	changes, err := rows.DecodeChanges(resp.Changes)
 	if err != nil || len(changes) == 0 {
 		return false, err
 	}
@@ -424,9 +425,9 @@ func (f *feed) eachWatcherLocked(visit func(*watcher)) {
 func (f *feed) addWatcher(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if w.keys.single() {
-		f.byKey[string(w.keys.key)] = append(f.byKey[string(w.keys.key)], w)
-		w.index = len(f.byKey[string(w.keys.key)]) - 1
+	if w.keys.Single() {
+		f.byKey[string(w.keys.Key)] = append(f.byKey[string(w.keys.Key)], w)
+		w.index = len(f.byKey[string(w.keys.Key)]) - 1
 	} else {
 		f.ranges, w.index = append(f.ranges, w), len(f.ranges)
 	}
@@ -444,7 +445,7 @@ func (f *feed) removeWatcher(w *watcher) {
 		watchers[last] = nil
 		return watchers[:last]
 	}
-	if key := string(w.keys.key); !w.keys.single() {
+	if key := string(w.keys.Key); !w.keys.Single() {
 		f.ranges = without(f.ranges)
 	} else if f.byKey[key] = without(f.byKey[key]); len(f.byKey[key]) == 0 {
 		delete(f.byKey, key)

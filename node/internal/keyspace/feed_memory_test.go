@@ -1,34 +1,38 @@
 package keyspace
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+)
 
 func TestASteadyLoadKeepsOnlyRecentChangesInMemory(t *testing.T) {
 	const keys, perSecond, seconds = 5, 10, 100
-	reader := newVersionReader(rows{}, newVersionCache(32<<20), 1)
-	f := newFeed(&head{revision: 1}, feedConfig{Versions: reader, RecentBytes: func() int { return 32 << 20 }})
-	var latest [keys]position
+	reader := newVersionReader(rows.Tables{}, newVersionCache(32<<20), 1)
+	f := newFeed(&rows.Head{Revision: 1}, feedConfig{Versions: reader, RecentBytes: func() int { return 32 << 20 }})
+	var latest [keys]rows.Position
 	for i := range int64(perSecond * seconds) {
-		at := position{rev: i + 2}
-		e := entry{key: []byte{byte(i % keys)}, value: []byte("value"), meta: meta{at: at, version: 1}, loaded: true}
-		f.publish(at.rev-1, at.rev, 1, []*change{{entry: e, prevAt: latest[i%keys], unix: i / perSecond}})
+		at := rows.Position{Rev: i + 2}
+		e := rows.Entry{Key: []byte{byte(i % keys)}, Value: []byte("value"), Meta: rows.Meta{At: at, Version: 1}, Loaded: true}
+		f.publish(at.Rev-1, at.Rev, 1, []*rows.Change{{Entry: e, PrevAt: latest[i%keys], Unix: i / perSecond}})
 		latest[i%keys] = at
 
-		recent, _, ok := f.recentFrom(max(2, at.rev-recentSeconds*perSecond))
+		recent, _, ok := f.recentFrom(max(2, at.Rev-recentSeconds*perSecond))
 		if !ok {
-			t.Fatalf("at revision %d, the feed has forgotten a change of the last %d seconds", at.rev, recentSeconds)
+			t.Fatalf("at revision %d, the feed has forgotten a change of the last %d seconds", at.Rev, recentSeconds)
 		}
-		if _, cached := reader.cached(recent[0].prevAt); !cached && recent[0].prevAt.rev != 0 {
-			t.Fatalf("at revision %d, the previous value of revision %d is not cached", at.rev, recent[0].at.rev)
+		if _, cached := reader.cached(recent[0].PrevAt); !cached && recent[0].PrevAt.Rev != 0 {
+			t.Fatalf("at revision %d, the previous value of revision %d is not cached", at.Rev, recent[0].At.Rev)
 		}
 		cached := 0
-		for rev := int64(2); rev <= at.rev; rev++ {
-			if _, ok := reader.cached(position{rev: rev}); ok {
+		for rev := int64(2); rev <= at.Rev; rev++ {
+			if _, ok := reader.cached(rows.Position{Rev: rev}); ok {
 				cached++
 			}
 		}
 		const most = (2*recentSeconds + 1) * perSecond
 		if changes, versions := len(f.recent), cached; changes > most || versions > most+keys {
-			t.Fatalf("at revision %d, the node holds %d changes and %d versions", at.rev, changes, versions)
+			t.Fatalf("at revision %d, the node holds %d changes and %d versions", at.Rev, changes, versions)
 		}
 	}
 }

@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 type kind = pb.SequencerCall_Kind
@@ -154,7 +155,7 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 		if k.localLeader() == 0 {
 			_, _ = k.head(ctx) // teaches the router who leads; after an error the next check tries again
 		}
-		strikes += int(flag(k.leader(ctx) != to))
+		strikes += int(rows.Flag(k.leader(ctx) != to))
 		return strikes > 2 || strikes > 0 && kind == pb.SequencerCall_KIND_RENEW
 	}
 	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{

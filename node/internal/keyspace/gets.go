@@ -5,6 +5,8 @@ import (
 	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // A get reads the head, a current row and a version, one after the other. The gets that share a read of the head form a round and
@@ -25,12 +27,12 @@ type getRound struct {
 	// index holds the position of each key in found. Keyspace.mu guards it until the read of the head is sent.
 	index map[string]int
 	done  chan struct{}
-	found []entry // set before done is closed; nil if the round has read nothing
+	found []rows.Entry // set before done is closed; nil if the round has read nothing
 }
 
 // keyOfGet returns the key of a request for the present value of one key, or nil.
 func keyOfGet(r *etcdpb.RangeRequest) []byte {
-	if len(r.RangeEnd) > 0 || r.Revision > 0 || r.KeysOnly || r.CountOnly || !keyFits(r.Key) {
+	if len(r.RangeEnd) > 0 || r.Revision > 0 || r.KeysOnly || r.CountOnly || !rows.KeyFits(r.Key) {
 		return nil
 	}
 	return r.Key
@@ -38,7 +40,7 @@ func keyOfGet(r *etcdpb.RangeRequest) []byte {
 
 // headAndKey reads the head. If key is not nil, it may also return the key's current row, as it was at some time after that read.
 // The caller must modify neither result.
-func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*head, *entry, error) {
+func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*rows.Head, *rows.Entry, error) {
 	if key == nil {
 		h, err := k.head(ctx)
 		return h, nil, err
@@ -76,29 +78,29 @@ func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*head, *entry, e
 }
 
 // readAhead returns the current rows of keys, with the small values that are visible at the head. It returns nil after any error.
-func (k *Keyspace) readAhead(ctx context.Context, h *head, index map[string]int) []entry {
+func (k *Keyspace) readAhead(ctx context.Context, h *rows.Head, index map[string]int) []rows.Entry {
 	ctx, cancel := context.WithTimeout(ctx, roundTimeout)
 	defer cancel()
-	entries, rowKeys := make([]entry, len(index)), make([][]byte, len(index))
+	entries, rowKeys := make([]rows.Entry, len(index)), make([][]byte, len(index))
 	for key, i := range index {
-		rowKeys[i] = append(k.rows.key(tableCurrent, len(key)), key...)
-		entries[i].key = k.rows.suffix(rowKeys[i])
+		rowKeys[i] = append(k.rows.Key(rows.TableCurrent, len(key)), key...)
+		entries[i].Key = k.rows.Suffix(rowKeys[i])
 	}
-	found, err := k.rows.get(ctx, atLeader, rowKeys...)
+	found, err := k.rows.Get(ctx, rows.AtLeader, rowKeys...)
 	if err != nil {
 		return nil
 	}
-	small, size := make([]*entry, 0, len(entries)), 0
+	small, size := make([]*rows.Entry, 0, len(entries)), 0
 	for i, row := range found {
 		if row.Version == 0 {
 			continue
 		}
 		e := &entries[i]
-		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return nil
 		}
-		if e.live() && e.at.rev <= h.revision && e.size <= roundValueBytes {
-			small, size = append(small, e), size+int(e.size)
+		if e.Live() && e.At.Rev <= h.Revision && e.Size <= roundValueBytes {
+			small, size = append(small, e), size+int(e.Size)
 		}
 	}
 	var memory Reservation // each get reserves its own value next

@@ -16,11 +16,12 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 const (
 	// groupBytes is the size at which a group takes no more requests.
-	groupBytes = fullBatchBytes
+	groupBytes = rows.FullBatchBytes
 	// batchBytes bounds the rows of the changes in one batch. The rest of the batch is for the head and the sweep.
 	batchBytes = base.MaxBatchSize - sweepBytes - 64<<10
 	// changeOverhead bounds the size of the five steps of a change, without the prefix, the key and the value.
@@ -31,15 +32,15 @@ const (
 // it has changed, so a group that fails is simply dropped.
 type group struct {
 	s    *sequencer
-	head head // as it will be stored; its revision excludes the request that is being evaluated
+	head rows.Head // as it will be stored; its revision excludes the request that is being evaluated
 	unix int64
 
-	stored  map[string]meta      // the current rows that the group has read
-	changes []*change            // in order
-	byKey   map[string][]*change // in order
-	leases  []leaseUpdate        // in order
-	bytes   int                  // at least the size of the rows of the changes
-	steps   uint32               // the changes of the request that is being evaluated
+	stored  map[string]rows.Meta      // the current rows that the group has read
+	changes []*rows.Change            // in order
+	byKey   map[string][]*rows.Change // in order
+	leases  []leaseUpdate             // in order
+	bytes   int                       // at least the size of the rows of the changes
+	steps   uint32                    // the changes of the request that is being evaluated
 
 	large   bool // the group is one request, and needs several batches
 	decided bool // the large change has been or will be completed
@@ -55,16 +56,16 @@ type currentID struct {
 func (s *sequencer) newGroup() *group {
 	return &group{
 		s: s, head: s.head, unix: s.k.service.cfg.Clock.Wall().Unix(),
-		stored: map[string]meta{}, byKey: map[string][]*change{},
+		stored: map[string]rows.Meta{}, byKey: map[string][]*rows.Change{},
 	}
 }
 
 // revision returns the revision that a read sees now. It includes the writes of the request that is being evaluated.
 func (g *group) revision() int64 {
 	if g.steps > 0 {
-		return g.head.revision + 1
+		return g.head.Revision + 1
 	}
-	return g.head.revision
+	return g.head.Revision
 }
 
 // evaluate evaluates requests in order until the group is full, and sets their results. It returns those requests and the rest.
@@ -108,7 +109,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			g.s.deferred = !r.expiry
 			return served, requests[i:]
 		}
-		g.head.revision, g.steps = g.revision(), 0
+		g.head.Revision, g.steps = g.revision(), 0
 		g.large = g.bytes > batchBytes
 		served = append(served, r)
 	}
@@ -123,7 +124,7 @@ func (g *group) checkSize(r *request) error {
 	}
 	size := 0
 	for _, c := range g.changes[len(g.changes)-int(g.steps):] {
-		if c.live() {
+		if c.Live() {
 			size += g.sizeOf(c)
 		}
 	}
@@ -162,23 +163,23 @@ func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
 	return nil, status.Errorf(codes.Internal, "the sequencer cannot serve a %T", r.message)
 }
 
-func (g *group) header() *etcdpb.ResponseHeader { return g.s.k.header(g.revision(), g.head.term) }
+func (g *group) header() *etcdpb.ResponseHeader { return g.s.k.header(g.revision(), g.head.Term) }
 
 func (g *group) configure(l *pb.KeyspaceLimits) *pb.KeyspaceLimits {
 	if l.QuotaBytes != nil {
-		g.head.quota = *l.QuotaBytes
+		g.head.Quota = *l.QuotaBytes
 	}
 	if l.HistoryAgeMs != nil {
-		g.head.historyAge = time.Duration(*l.HistoryAgeMs) * time.Millisecond
+		g.head.HistoryAge = time.Duration(*l.HistoryAgeMs) * time.Millisecond
 		g.s.sweeper.nextAgeCheck = 0
 	}
-	return &pb.KeyspaceLimits{QuotaBytes: new(g.head.quota), HistoryAgeMs: new(g.head.historyAge.Milliseconds())}
+	return &pb.KeyspaceLimits{QuotaBytes: new(g.head.Quota), HistoryAgeMs: new(g.head.HistoryAge.Milliseconds())}
 }
 
 // appendSingleKeys appends the keys that a transaction names one by one.
 func appendSingleKeys(keys [][]byte, t *etcdpb.TxnRequest) [][]byte {
 	add := func(key, end []byte) {
-		if len(key) > 0 && len(end) == 0 && keyFits(key) {
+		if len(key) > 0 && len(end) == 0 && rows.KeyFits(key) {
 			keys = append(keys, key)
 		}
 	}
@@ -208,16 +209,16 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 		id := currentID{g.s.serial, string(key)}
 		m, cached := k.service.current.get(id)
 		if g.stored[id.key] = m; !cached {
-			missing, rowKeys = append(missing, id.key), append(rowKeys, k.rows.currentKey(key))
+			missing, rowKeys = append(missing, id.key), append(rowKeys, k.rows.CurrentKey(key))
 		}
 	}
 	if len(missing) == 0 {
 		return nil
 	}
-	found, err := k.rows.get(ctx, atLeader, rowKeys...)
+	found, err := k.rows.Get(ctx, rows.AtLeader, rowKeys...)
 	for i, key := range missing {
 		if err == nil && found[i].Version != 0 {
-			g.stored[key], _, err = decodeMeta(found[i].Value)
+			g.stored[key], _, err = rows.DecodeMeta(found[i].Value)
 		}
 		if err != nil {
 			delete(g.stored, key)
@@ -228,12 +229,12 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 	return err
 }
 
-func (s *sequencer) cacheCurrent(key string, m meta) {
+func (s *sequencer) cacheCurrent(key string, m rows.Meta) {
 	s.k.service.current.put(currentID{s.serial, key}, m, len(key))
 }
 
 // storedMeta returns the content of a key's current row before the group.
-func (g *group) storedMeta(ctx context.Context, key []byte) (meta, error) {
+func (g *group) storedMeta(ctx context.Context, key []byte) (rows.Meta, error) {
 	if m, ok := g.stored[string(key)]; ok {
 		return m, nil
 	}
@@ -242,66 +243,66 @@ func (g *group) storedMeta(ctx context.Context, key []byte) (meta, error) {
 }
 
 // entryOf returns the group's last change of a key up to a revision, or nil. The group may be nil.
-func (g *group) entryOf(key []byte, rev int64) *entry {
+func (g *group) entryOf(key []byte, rev int64) *rows.Entry {
 	if g == nil {
 		return nil
 	}
 	for _, c := range slices.Backward(g.byKey[string(key)]) {
-		if c.at.rev <= rev {
-			return &c.entry
+		if c.At.Rev <= rev {
+			return &c.Entry
 		}
 	}
 	return nil
 }
 
 // entriesIn returns entryOf for each key of a range that the group has changed, in key order. The group may be nil.
-func (g *group) entriesIn(keys keyRange, rev int64) (entries []*entry) {
+func (g *group) entriesIn(keys rows.KeyRange, rev int64) (entries []*rows.Entry) {
 	if g == nil {
 		return nil
 	}
 	for _, c := range g.changes {
-		if keys.contains(c.key) && g.entryOf(c.key, rev) == &c.entry {
-			entries = append(entries, &c.entry)
+		if keys.Contains(c.Key) && g.entryOf(c.Key, rev) == &c.Entry {
+			entries = append(entries, &c.Entry)
 		}
 	}
-	slices.SortFunc(entries, func(a, b *entry) int { return bytes.Compare(a.key, b.key) })
+	slices.SortFunc(entries, func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) })
 	return entries
 }
 
 // put adds a put. prev is the present version of the key, which may be a deletion or zero.
-func (g *group) put(key, value []byte, lease int64, prev *meta) {
-	m := meta{create: prev.create, version: prev.version + 1, lease: lease, size: uint32(len(value)), first: prev.first}
-	if !prev.live() {
-		m.create, m.first = g.head.revision+1, prev.at == position{}
+func (g *group) put(key, value []byte, lease int64, prev *rows.Meta) {
+	m := rows.Meta{Create: prev.Create, Version: prev.Version + 1, Lease: lease, Size: uint32(len(value)), First: prev.First}
+	if !prev.Live() {
+		m.Create, m.First = g.head.Revision+1, prev.At == rows.Position{}
 	}
-	g.add(entry{key: key, value: value, meta: m}, prev)
+	g.add(rows.Entry{Key: key, Value: value, Meta: m}, prev)
 }
 
 // delete adds the deletion of a key that exists.
-func (g *group) delete(key []byte, prev *meta) {
-	g.add(entry{key: key, meta: meta{create: prev.create, first: prev.first}}, prev)
+func (g *group) delete(key []byte, prev *rows.Meta) {
+	g.add(rows.Entry{Key: key, Meta: rows.Meta{Create: prev.Create, First: prev.First}}, prev)
 }
 
-func (g *group) add(e entry, prev *meta) {
-	e.at, e.loaded = position{g.head.revision + 1, g.steps}, true
-	c := &change{entry: e, unix: g.unix}
-	if prev.live() {
-		c.prevAt, c.prevSize, c.prevLease = prev.at, prev.size, prev.lease
+func (g *group) add(e rows.Entry, prev *rows.Meta) {
+	e.At, e.Loaded = rows.Position{g.head.Revision + 1, g.steps}, true
+	c := &rows.Change{Entry: e, Unix: g.unix}
+	if prev.Live() {
+		c.PrevAt, c.PrevSize, c.PrevLease = prev.At, prev.Size, prev.Lease
 	}
-	g.changes, g.byKey[string(c.key)] = append(g.changes, c), append(g.byKey[string(c.key)], c)
+	g.changes, g.byKey[string(c.Key)] = append(g.changes, c), append(g.byKey[string(c.Key)], c)
 	g.steps++
 	g.bytes += g.sizeOf(c)
-	g.head.bytes += storedSize(c.key, c.size)
+	g.head.Bytes += rows.StoredSize(c.Key, c.Size)
 }
 
 // sizeOf bounds what a change adds to a batch: its change, version and current rows, and two attachments.
-func (g *group) sizeOf(c *change) int {
-	return changeOverhead + 5*len(g.s.k.rows.prefix) + 6*len(c.key) + len(c.value)
+func (g *group) sizeOf(c *rows.Change) int {
+	return changeOverhead + 5*len(g.s.k.rows.Prefix) + 6*len(c.Key) + len(c.Value)
 }
 
 // mark is the state of a group between two requests.
 type mark struct {
-	head    head
+	head    rows.Head
 	changes int
 	leases  int
 	bytes   int
@@ -312,7 +313,7 @@ func (g *group) mark() mark { return mark{g.head, len(g.changes), len(g.leases),
 // rollBack undoes the request that is being evaluated.
 func (g *group) rollBack(to mark) {
 	for _, c := range g.changes[to.changes:] {
-		key := string(c.key)
+		key := string(c.Key)
 		if g.byKey[key] = g.byKey[key][:len(g.byKey[key])-1]; len(g.byKey[key]) == 0 {
 			delete(g.byKey, key)
 		}
@@ -325,29 +326,29 @@ func (g *group) rollBack(to mark) {
 func (g *group) markReplaced() {
 	for changes := range maps.Values(g.byKey) {
 		for _, c := range changes[:len(changes)-1] {
-			c.replaced = true
+			c.Replaced = true
 		}
 	}
 }
 
 // write adds the rows of the group to a batch.
-func (g *group) write(b *batch) {
-	b.steps = slices.Grow(b.steps, g.bytes)
+func (g *group) write(b *rows.Batch) {
+	b.Steps = slices.Grow(b.Steps, g.bytes)
 	if len(g.changes) > 0 {
-		b.requireNewRevision(&g.s.head)
+		b.RequireNewRevision(&g.s.head)
 	}
 	g.markReplaced()
 	// The engine inserts a row faster if it lies just after the previous one. The changes of one key keep their order.
 	sorted := slices.Clone(g.changes)
-	slices.SortFunc(sorted, func(a, b *change) int { return cmp.Or(bytes.Compare(a.key, b.key), a.at.compare(b.at)) })
+	slices.SortFunc(sorted, func(a, b *rows.Change) int { return cmp.Or(bytes.Compare(a.Key, b.Key), a.At.Compare(b.At)) })
 	for _, c := range sorted {
-		b.makeCurrent(c)
+		b.MakeCurrent(c)
 	}
 	for _, c := range sorted {
-		b.putVersion(&c.entry)
+		b.PutVersion(&c.Entry)
 	}
 	for _, c := range g.changes {
-		b.putChange(c)
+		b.PutChange(c)
 	}
 	g.writeLeases(b)
 }
@@ -357,8 +358,8 @@ func (g *group) publish() {
 	k := g.s.k
 	g.s.sweeper.committed(g)
 	for key, changes := range g.byKey {
-		g.s.cacheCurrent(key, changes[len(changes)-1].meta)
+		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}
 	g.s.leases.apply(g.leases, g.s.now())
-	k.feed.publish(g.s.head.revision, g.head.revision, g.head.term, g.changes)
+	k.feed.publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)
 }

@@ -14,12 +14,13 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
 // An import keeps no state in a node, so any node can serve any of its calls.
 //
-//	Begin:  One batch creates a keyspace in the state Loading. The id in the keyspace's prefix identifies the import.
+//	Begin:  One batch creates a keyspace in the state rows.Loading. The id in the keyspace's prefix identifies the import.
 //	Load:   Each batch writes some leases and keys, and counts them in the head. The count makes a repeated call harmless.
 //	Finish: The keyspace is activated.
 //
@@ -65,14 +66,14 @@ func (s *Manager) beginImport(ctx context.Context, name string, limits Limits, r
 	case status.Code(err) == codes.NotFound:
 	case err != nil:
 		return 0, err
-	case k.head.state == Active:
+	case k.head.State == rows.Active:
 		return 0, status.Errorf(codes.AlreadyExists, "keyspace %s exists already, and an import needs a new keyspace: "+
 			"choose another name, or delete the keyspace with `shardctl keyspace delete %[1]s`", name)
-	case k.head.state != Loading:
+	case k.head.State != rows.Loading:
 		return 0, status.Error(codes.AlreadyExists, "the name is taken: "+status.Convert(k.errInactive()).Message())
 	default:
 		// A head without a revision stops the other import, so that it cannot finish before the deletion.
-		if err := k.rows.newBatch(&k.head).commit(ctx, &head{state: Loading}); err != nil {
+		if err := k.rows.NewBatch(&k.head).Commit(ctx, &rows.Head{State: rows.Loading}); err != nil {
 			return 0, err
 		}
 		if err := s.Delete(ctx, name); err != nil {
@@ -83,22 +84,22 @@ func (s *Manager) beginImport(ctx context.Context, name string, limits Limits, r
 	if err != nil {
 		return 0, err
 	}
-	h.revision = revision
-	if err := r.newBatch(&h).commit(ctx, &h); err != nil {
+	h.Revision = revision
+	if err := r.NewBatch(&h).Commit(ctx, &h); err != nil {
 		return 0, err
 	}
 	k, err := s.cfg.Catalog.locate(ctx, name)
-	if err == nil && k.head.rowVersion != h.rowVersion {
-		err = errHeadChanged
+	if err == nil && k.head.RowVersion != h.RowVersion {
+		err = rows.ErrHeadChanged
 	}
 	return k.id, err
 }
 
 // findImport returns the keyspace of an import. Its head has an origin once the activation has begun.
-func (s *Manager) findImport(ctx context.Context, name string, id uint64) (rows, head, error) {
+func (s *Manager) findImport(ctx context.Context, name string, id uint64) (rows.Tables, rows.Head, error) {
 	k, err := s.cfg.Catalog.locate(ctx, name)
 	h := k.head
-	if status.Code(err) == codes.NotFound || err == nil && (k.id != id || h.revision == 0 || h.state != Loading && h.state != Active) {
+	if status.Code(err) == codes.NotFound || err == nil && (k.id != id || h.Revision == 0 || h.State != rows.Loading && h.State != rows.Active) {
 		err = status.Errorf(codes.FailedPrecondition, "keyspace %s was deleted during the import, or another import has replaced it", name)
 	}
 	return k.rows, h, err
@@ -110,7 +111,7 @@ func (im Importer) LoadKeyspace(ctx context.Context, req *pb.LoadKeyspaceRequest
 		ctx = router.WithLowPriority(ctx)
 	}
 	err := im.Manager.load(ctx, req)
-	if errors.Is(err, errHeadChanged) { // an earlier attempt of this call may have been committed meanwhile
+	if errors.Is(err, rows.ErrHeadChanged) { // an earlier attempt of this call may have been committed meanwhile
 		err = im.Manager.load(ctx, req)
 	}
 	return &pb.LoadKeyspaceResponse{}, adminStatus(ctx, err)
@@ -118,11 +119,11 @@ func (im Importer) LoadKeyspace(ctx context.Context, req *pb.LoadKeyspaceRequest
 
 func (s *Manager) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
 	r, h, err := s.findImport(ctx, req.Name, req.ImportId)
-	loaded, items := uint64(h.large.next), uint64(len(req.Leases)+len(req.Keys))
+	loaded, items := uint64(h.Large.Next), uint64(len(req.Leases)+len(req.Keys))
 	switch {
 	case err != nil:
 		return err
-	case h.origin != 0:
+	case h.Origin != 0:
 		return invalidImport("it has ended already")
 	case req.Offset > math.MaxUint32-items:
 		return invalidImport("it has more than %d leases and keys", uint32(math.MaxUint32))
@@ -131,49 +132,49 @@ func (s *Manager) load(ctx context.Context, req *pb.LoadKeyspaceRequest) error {
 	case req.Offset != loaded:
 		return invalidImport("the call begins at offset %d, but %d leases and keys are stored", req.Offset, loaded)
 	}
-	b := r.newBatch(&h)
+	b := r.NewBatch(&h)
 	if err := importLeases(ctx, b, req); err != nil {
 		return err
 	}
 	if err := importKeys(b, req, &h); err != nil {
 		return err
 	}
-	if h.quota > 0 && h.bytes > h.quota {
+	if h.Quota > 0 && h.Bytes > h.Quota {
 		return status.Errorf(codes.FailedPrecondition, "the keys exceed the quota of keyspace %s: import them again with a larger quota", req.Name)
 	}
-	if len(b.steps) > maxLoadBytes {
-		return invalidImport("the rows of one call have %d bytes, but the limit is %d", len(b.steps), maxLoadBytes)
+	if len(b.Steps) > maxLoadBytes {
+		return invalidImport("the rows of one call have %d bytes, but the limit is %d", len(b.Steps), maxLoadBytes)
 	}
-	h.large.next += uint32(items)
-	if err = b.commit(ctx, &h); !errors.Is(err, errRowExists) {
+	h.Large.Next += uint32(items)
+	if err = b.Commit(ctx, &h); !errors.Is(err, rows.ErrRowExists) {
 		return err
 	}
 	// Of two failed conditions, either may be reported.
 	if _, now, err := s.findImport(ctx, req.Name, req.ImportId); err != nil {
 		return err
-	} else if uint64(now.large.next) != loaded {
-		return errHeadChanged
+	} else if uint64(now.Large.Next) != loaded {
+		return rows.ErrHeadChanged
 	}
 	return invalidImport("it has a key twice")
 }
 
 // importLeases adds the leases of a request, and checks that the leases of its keys exist.
-func importLeases(ctx context.Context, b *batch, req *pb.LoadKeyspaceRequest) error {
+func importLeases(ctx context.Context, b *rows.Batch, req *pb.LoadKeyspaceRequest) error {
 	needed := map[int64]bool{}
 	for _, k := range req.Keys {
 		needed[k.Lease] = true
 	}
 	delete(needed, 0)
 	for _, l := range req.Leases {
-		if l.Id == 0 || l.Ttl < 0 || l.Ttl > maxLeaseTTL || l.RemainingTtl < 0 {
+		if l.Id == 0 || l.Ttl < 0 || l.Ttl > rows.MaxLeaseTTL || l.RemainingTtl < 0 {
 			return invalidImport("lease %x has a TTL of %d s, of which %d s remain", l.Id, l.Ttl, l.RemainingTtl)
 		}
-		ttl := max(l.Ttl, minLeaseTTL)
+		ttl := max(l.Ttl, rows.MinLeaseTTL)
 		remaining := ttl
 		if l.RemainingTtl > 0 {
 			remaining = min(l.RemainingTtl, ttl)
 		}
-		b.put(b.rows.leaseKey(l.Id), leaseRow{ttl, after(0, remaining)}.encode())
+		b.Put(b.Rows.LeaseKey(l.Id), rows.LeaseRow{ttl, rows.After(0, remaining)}.Encode())
 		delete(needed, l.Id)
 	}
 	if len(needed) == 0 {
@@ -182,9 +183,9 @@ func importLeases(ctx context.Context, b *batch, req *pb.LoadKeyspaceRequest) er
 	ids := slices.Sorted(maps.Keys(needed))
 	keys := make([][]byte, len(ids))
 	for i, id := range ids {
-		keys[i] = b.rows.leaseKey(id)
+		keys[i] = b.Rows.LeaseKey(id)
 	}
-	found, err := b.rows.get(ctx, atLeader, keys...)
+	found, err := b.Rows.Get(ctx, rows.AtLeader, keys...)
 	if i := slices.IndexFunc(found, func(row wire.Row) bool { return row.Version == 0 }); err == nil && i >= 0 {
 		return invalidImport("a key has lease %x, which was not imported before it", ids[i])
 	}
@@ -192,26 +193,26 @@ func importLeases(ctx context.Context, b *batch, req *pb.LoadKeyspaceRequest) er
 }
 
 // importKeys adds the keys of a request, and counts their bytes in h.
-func importKeys(b *batch, req *pb.LoadKeyspaceRequest, h *head) error {
+func importKeys(b *rows.Batch, req *pb.LoadKeyspaceRequest, h *rows.Head) error {
 	seen := make(map[string]bool, len(req.Keys))
 	for i, k := range req.Keys {
 		if err := base.CheckKeyspaceEntry(k.Key, len(k.Value)); err != nil {
 			return invalidImport("key %.100q: %v", k.Key, err)
 		}
-		if k.Version < 1 || k.Version > maxImportedRevision || k.CreateRevision < 1 || k.CreateRevision > k.ModRevision || k.ModRevision > h.revision {
+		if k.Version < 1 || k.Version > maxImportedRevision || k.CreateRevision < 1 || k.CreateRevision > k.ModRevision || k.ModRevision > h.Revision {
 			return invalidImport("key %.100q has version %d, create revision %d and mod revision %d, in a source at revision %d",
-				k.Key, k.Version, k.CreateRevision, k.ModRevision, h.revision)
+				k.Key, k.Version, k.CreateRevision, k.ModRevision, h.Revision)
 		}
 		if seen[string(k.Key)] {
 			return invalidImport("it has a key twice")
 		}
 		seen[string(k.Key)] = true
-		b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.rows.currentKey(k.Key)})
-		b.apply(&change{entry: entry{key: k.Key, value: k.Value, meta: meta{
-			at: position{k.ModRevision, uint32(req.Offset) + uint32(i)}, create: k.CreateRevision, version: k.Version, lease: k.Lease,
-			size: uint32(len(k.Value)), first: true,
+		b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.Rows.CurrentKey(k.Key)})
+		b.Apply(&rows.Change{Entry: rows.Entry{Key: k.Key, Value: k.Value, Meta: rows.Meta{
+			At: rows.Position{k.ModRevision, uint32(req.Offset) + uint32(i)}, Create: k.CreateRevision, Version: k.Version, Lease: k.Lease,
+			Size: uint32(len(k.Value)), First: true,
 		}}})
-		h.bytes += storedSize(k.Key, uint32(len(k.Value)))
+		h.Bytes += rows.StoredSize(k.Key, uint32(len(k.Value)))
 	}
 	return nil
 }
@@ -220,11 +221,11 @@ func importKeys(b *batch, req *pb.LoadKeyspaceRequest, h *head) error {
 func (im Importer) FinishKeyspaceImport(ctx context.Context, req *pb.FinishKeyspaceImportRequest) (*pb.FinishKeyspaceImportResponse, error) {
 	r, h, err := im.Manager.findImport(ctx, req.Name, req.ImportId)
 	switch {
-	case err != nil || h.state == Active:
-	case h.origin == 0 && uint64(h.large.next) != req.Total:
-		err = invalidImport("it should have %d leases and keys, but %d are stored", req.Total, h.large.next)
+	case err != nil || h.State == rows.Active:
+	case h.Origin == 0 && uint64(h.Large.Next) != req.Total:
+		err = invalidImport("it should have %d leases and keys, but %d are stored", req.Total, h.Large.Next)
 	default:
-		h.large = largeChange{}
+		h.Large = rows.LargeChange{}
 		err = im.Manager.activate(ctx, req.Name, r, h)
 	}
 	if err != nil {

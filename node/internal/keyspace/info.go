@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // Limits are the settings of one keyspace.
@@ -22,7 +23,7 @@ type Limits struct {
 type Info struct {
 	Name   string
 	Prefix []byte // of the user keys of its rows
-	State  State
+	State  rows.State
 	Limits
 	// ClusterID is what responses report as the id of the etcd cluster. It changes with each activation.
 	ClusterID uint64
@@ -38,7 +39,9 @@ type Info struct {
 }
 
 // Full reports whether the keyspace has reached its quota.
-func (i *Info) Full() bool { return i.State == Active && i.QuotaBytes > 0 && i.Bytes >= i.QuotaBytes }
+func (i *Info) Full() bool {
+	return i.State == rows.Active && i.QuotaBytes > 0 && i.Bytes >= i.QuotaBytes
+}
 
 // Problem says why the keyspace rejects some or all requests, and what to do about it. It returns "" if there is no problem.
 func (i *Info) Problem() string {
@@ -55,10 +58,10 @@ func (i *Info) Problem() string {
 }
 
 // newInfo describes a keyspace by its head.
-func newInfo(name string, r rows, h *head) Info {
+func newInfo(name string, r rows.Tables, h *rows.Head) Info {
 	return Info{
-		Name: name, Prefix: r.prefix[1:], State: h.state, Limits: Limits{h.quota, h.historyAge}, ClusterID: h.birth,
-		Revision: h.revision, Compacted: h.compacted, Bytes: h.bytes, Sequencer: base.StoreID(h.sequencer), Term: h.term,
+		Name: name, Prefix: r.Prefix[1:], State: h.State, Limits: Limits{h.Quota, h.HistoryAge}, ClusterID: h.Birth,
+		Revision: h.Revision, Compacted: h.Compacted, Bytes: h.Bytes, Sequencer: base.StoreID(h.Sequencer), Term: h.Term,
 	}
 }
 
@@ -69,7 +72,7 @@ func (s *directory) Describe(ctx context.Context, name string) (Info, error) {
 		return Info{}, err
 	}
 	info := newInfo(name, k.rows, &k.head)
-	if info.damaged = k.catalog.damaged; info.State != Active {
+	if info.damaged = k.catalog.damaged; info.State != rows.Active {
 		info.inactive, info.Sequencer = k.errInactive(), 0
 	}
 	return info, nil

@@ -10,6 +10,7 @@ import (
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // headTimeout bounds one read of the head. It outlasts an election.
@@ -21,7 +22,7 @@ type Keyspace struct {
 	service *Service
 	name    string
 	birth   uint64
-	rows    rows
+	rows    rows.Tables
 
 	ctx   context.Context // ends when the keyspace is closed
 	close context.CancelFunc
@@ -46,13 +47,13 @@ type Keyspace struct {
 // headRead is one read of the head, which serves all callers that were waiting before it was sent.
 type headRead struct {
 	done chan struct{}
-	head head
+	head rows.Head
 	err  error
 	gets *getRound // the round that further gets may join; guarded by Keyspace.mu
 }
 
 // head returns the result of a linearizable read of the head. The caller must not modify it.
-func (k *Keyspace) head(ctx context.Context) (*head, error) {
+func (k *Keyspace) head(ctx context.Context) (*rows.Head, error) {
 	k.mu.Lock()
 	read := k.nextReadLocked()
 	k.mu.Unlock()
@@ -70,7 +71,7 @@ func (k *Keyspace) nextReadLocked() *headRead {
 	return k.mu.nextRead
 }
 
-func (k *Keyspace) awaitHead(ctx context.Context, read *headRead) (*head, error) {
+func (k *Keyspace) awaitHead(ctx context.Context, read *headRead) (*rows.Head, error) {
 	select {
 	case <-read.done:
 		return &read.head, read.err
@@ -96,11 +97,11 @@ func (k *Keyspace) readHeads() {
 }
 
 // readHead reads the head, and closes k if the head is no longer that of the keyspace that was opened.
-func (k *Keyspace) readHead() (head, error) {
+func (k *Keyspace) readHead() (rows.Head, error) {
 	ctx, cancel := context.WithTimeout(k.ctx, headTimeout)
 	defer cancel()
 	h, err := k.service.catalog.readHead(ctx, k.rows)
-	if errors.Is(err, errNoHead) || err == nil && (h.state != Active || h.birth != k.birth) {
+	if errors.Is(err, rows.ErrNoHead) || err == nil && (h.State != rows.Active || h.Birth != k.birth) {
 		k.service.forget(k)
 	}
 	if k.ctx.Err() != nil {
@@ -123,7 +124,7 @@ func (k *Keyspace) leader(ctx context.Context) base.StoreID {
 	if leader := k.localLeader(); leader != 0 {
 		return leader
 	}
-	if route, err := k.rows.router.Locate(ctx, k.rows.headKey()); err == nil && route.Leader != k.service.cfg.Node {
+	if route, err := k.rows.Router.Locate(ctx, k.rows.HeadKey()); err == nil && route.Leader != k.service.cfg.Node {
 		return route.Leader
 	}
 	return 0
@@ -143,12 +144,12 @@ func (k *Keyspace) header(revision int64, term uint64) *etcdpb.ResponseHeader {
 // failed counts the error of a request. The first damage that a request meets is recorded in the catalog.
 func (k *Keyspace) failed(err error) {
 	s := k.service
-	if k.figures.countRefusal(err); !isDamage(err) || k.damageNoted.Swap(true) {
+	if k.figures.countRefusal(err); !rows.IsDamage(err) || k.damageNoted.Swap(true) {
 		return
 	}
 	s.cfg.Logger.Error("a keyspace is damaged", "keyspace", k.name, "err", err)
 	s.tasks.start(func() {
-		if found, err := s.catalog.locate(k.ctx, k.name); err == nil && found.head.state == Active && found.head.birth == k.birth {
+		if found, err := s.catalog.locate(k.ctx, k.name); err == nil && found.head.State == rows.Active && found.head.Birth == k.birth {
 			s.catalog.noteDamage(k.ctx, found.catalog, true)
 		}
 	})

@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // The methods in this file serve the RPCs of the same names for the named keyspace. They may keep a request, and a response may
@@ -29,16 +30,16 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *Reservati
 	for ; err == nil; known = nil {
 		v := &view{k: k, head: h, known: known, memory: memory}
 		result, err = f(v)
-		missing := errors.Is(err, errVersionMissing)
+		missing := errors.Is(err, rows.ErrVersionMissing)
 		if !missing && (err != nil || v.oldest == 0) {
 			break
 		}
 		if h, err = k.head(ctx); err != nil {
 			break
 		}
-		if missing && h.compacted == v.head.compacted {
-			return result, errVersionMissing
-		} else if !missing && h.floor() <= v.oldest {
+		if missing && h.Compacted == v.head.Compacted {
+			return result, rows.ErrVersionMissing
+		} else if !missing && h.Floor() <= v.oldest {
 			break
 		}
 		memory.Release()
@@ -57,14 +58,14 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *view) (*etcdpb.RangeResponse, error) {
 			resp, err := v.readRange(ctx, r)
 			if err == nil {
-				resp.Header = k.header(v.head.revision, v.head.term)
+				resp.Header = k.header(v.head.Revision, v.head.Term)
 			}
 			return resp, err
 		})
 		if err == nil && resp.More && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
 			last := len(resp.Kvs) - 1
-			rest := keyRange{slices.Clone(resp.Kvs[last].Key), r.RangeEnd}
-			k.counts.remember(keyRange{r.Key, r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
+			rest := rows.KeyRange{slices.Clone(resp.Kvs[last].Key), r.RangeEnd}
+			k.counts.remember(rows.KeyRange{r.Key, r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
 		}
 		return resp, err
 	})
@@ -127,7 +128,7 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, me
 		return read(ctx, k, nil, memory, func(v *view) (*etcdpb.TxnResponse, error) {
 			resp, err := v.runTxn(ctx, t)
 			if err == nil {
-				resp.Header = k.header(v.head.revision, v.head.term)
+				resp.Header = k.header(v.head.Revision, v.head.Term)
 			}
 			return resp, err
 		})
@@ -172,7 +173,7 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 	}
 	resp, err = with(ctx, s, name, func(k *Keyspace) (*etcdpb.CompactionResponse, error) {
 		for {
-			if h, err := k.head(ctx); err != nil || h.pruned.rev > c.Revision && h.swept.rev >= c.Revision {
+			if h, err := k.head(ctx); err != nil || h.Pruned.Rev > c.Revision && h.Swept.Rev >= c.Revision {
 				return resp, err
 			}
 			ctxutil.Sleep(ctx, sweepPoll)
@@ -187,7 +188,7 @@ func (s *Service) Compact(ctx context.Context, name string, c *etcdpb.Compaction
 
 // LeaseGrant creates a lease.
 func (s *Service) LeaseGrant(ctx context.Context, name string, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
-	if r.TTL > maxLeaseTTL {
+	if r.TTL > rows.MaxLeaseTTL {
 		return nil, rpctypes.ErrGRPCLeaseTTLTooLarge
 	}
 	return sequence[*etcdpb.LeaseGrantResponse](ctx, s, name, pb.SequencerCall_KIND_GRANT, r)

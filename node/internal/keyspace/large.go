@@ -2,6 +2,8 @@ package keyspace
 
 import (
 	"context"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // A revision that deletes many keys does not fit in one batch. Its puts do, because requests are bounded. Every batch below is
@@ -17,32 +19,32 @@ import (
 func (g *group) commitLarge(ctx context.Context) error {
 	r, h := g.s.k.rows, g.s.head
 	g.markReplaced()
-	b := r.newBatch(&h)
-	b.requireNewRevision(&h)
-	h.large.staging = true
+	b := r.NewBatch(&h)
+	b.RequireNewRevision(&h)
+	h.Large.Staging = true
 	for i, c := range g.changes {
-		if !c.live() {
-			b.putChange(c)
+		if !c.Live() {
+			b.PutChange(c)
 		}
-		if len(b.steps) >= groupBytes || i == len(g.changes)-1 {
-			if err := b.commit(ctx, &h); err != nil {
+		if len(b.Steps) >= groupBytes || i == len(g.changes)-1 {
+			if err := b.Commit(ctx, &h); err != nil {
 				return err
 			}
-			b = r.newBatch(&h)
+			b = r.NewBatch(&h)
 		}
 	}
 
 	for _, c := range g.changes {
-		if c.live() {
-			b.putChange(c)
-			b.apply(c)
+		if c.Live() {
+			b.PutChange(c)
+			b.Apply(c)
 		}
 	}
 	g.writeLeases(b)
-	g.head.revision, g.head.large = h.revision, largeChange{decided: true}
-	if err := b.commit(ctx, &g.head); err != nil {
+	g.head.Revision, g.head.Large = h.Revision, rows.LargeChange{Decided: true}
+	if err := b.Commit(ctx, &g.head); err != nil {
 		return err
 	}
 	g.decided = true
-	return r.settleLargeChange(ctx, &g.head)
+	return r.SettleLargeChange(ctx, &g.head)
 }

@@ -19,6 +19,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // The sequencer times leases in memory, on the boot clock. A new sequencer does not know when a lease was last renewed, so it
@@ -45,7 +46,7 @@ type lease struct {
 	ending bool
 }
 
-func (l lease) long() bool { return l.ttl > longLeaseTTL }
+func (l lease) long() bool { return l.ttl > rows.LongLeaseTTL }
 
 func byExpiry(a, b lease) int {
 	return cmp.Or(cmp.Compare(a.expiry, b.expiry), cmp.Compare(a.id, b.id))
@@ -71,14 +72,14 @@ func (t *leaseTable) setLocked(l lease) {
 	t.removeLocked(l.id)
 	t.byID[l.id] = l
 	t.ordered.ReplaceOrInsert(l)
-	t.long += int(flag(l.long()))
+	t.long += int(rows.Flag(l.long()))
 }
 
 func (t *leaseTable) removeLocked(id int64) {
 	if old, ok := t.byID[id]; ok {
 		delete(t.byID, id)
 		t.ordered.Delete(old)
-		t.long -= int(flag(old.long()))
+		t.long -= int(rows.Flag(old.long()))
 	}
 }
 
@@ -103,7 +104,7 @@ func (t *leaseTable) nextExpiry() time.Duration {
 	if first, ok := t.ordered.Min(); ok {
 		return first.expiry
 	}
-	return never
+	return rows.Never
 }
 
 func (t *leaseTable) end() {
@@ -124,7 +125,7 @@ func (u leaseUpdate) lease(now time.Duration) lease {
 	if u.expired {
 		return lease{id: u.id, ttl: u.ttl, expiry: now}
 	}
-	return lease{id: u.id, ttl: u.ttl, expiry: after(now, u.ttl)}
+	return lease{id: u.id, ttl: u.ttl, expiry: rows.After(now, u.ttl)}
 }
 
 // apply takes the updates of a committed group.
@@ -142,30 +143,30 @@ func (t *leaseTable) apply(updates []leaseUpdate, now time.Duration) {
 
 // loadLeases starts the timers of all leases, and the lease clock.
 func (s *sequencer) loadLeases() error {
-	r, stored := s.k.rows, map[int64]leaseRow{}
-	for row, err := range r.scan(s.k.ctx, r.table(tableLeases), 0) {
+	r, stored := s.k.rows, map[int64]rows.LeaseRow{}
+	for row, err := range r.Scan(s.k.ctx, r.Table(rows.TableLeases), 0) {
 		if err != nil {
 			return err
 		}
-		if len(r.suffix(row.Key)) != 8 {
-			return damaged("the key of a lease row has the wrong length")
+		if len(r.Suffix(row.Key)) != 8 {
+			return rows.Damage("the key of a lease row has the wrong length")
 		}
-		if stored[int64(binary.BigEndian.Uint64(r.suffix(row.Key)))], err = decodeLease(row.Value); err != nil {
+		if stored[int64(binary.BigEndian.Uint64(r.Suffix(row.Key)))], err = rows.DecodeLease(row.Value); err != nil {
 			return err
 		}
 	}
 	t, now := &s.leases, s.now()
-	s.clockOffset = s.head.leaseClock - now
+	s.clockOffset = s.head.LeaseClock - now
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.term, t.byID = s.head.term, make(map[int64]lease, len(stored))
+	t.term, t.byID = s.head.Term, make(map[int64]lease, len(stored))
 	t.ordered = btree.NewG(16, func(a, b lease) bool { return byExpiry(a, b) < 0 })
 	for id, row := range stored {
-		l := lease{id: id, ttl: row.ttl, expiry: after(now, row.ttl)}
-		if row.ends == 0 {
+		l := lease{id: id, ttl: row.Ttl, expiry: rows.After(now, row.Ttl)}
+		if row.Ends == 0 {
 			l.expiry = now
 		} else if l.long() {
-			l.expiry = now + min(row.ends-s.head.leaseClock, l.expiry-now)
+			l.expiry = now + min(row.Ends-s.head.LeaseClock, l.expiry-now)
 		}
 		t.setLocked(l)
 	}
@@ -192,7 +193,7 @@ func (s *sequencer) expiries() (requests []*request) {
 
 // expiryFailed postpones the expiries. The other work of the sequencer goes on.
 func (s *sequencer) expiryFailed(err error) {
-	if isDamage(err) && (s.warned == 0 || s.now() >= s.warned+time.Minute) {
+	if rows.IsDamage(err) && (s.warned == 0 || s.now() >= s.warned+time.Minute) {
 		s.warned = s.now()
 		s.k.service.cfg.Logger.Warn("cannot revoke an expired lease", "keyspace", s.k.name, "err", err)
 	}
@@ -209,7 +210,7 @@ func (s *sequencer) renewAtOnce(r *request, id int64) bool {
 	l, ok := t.byID[id]
 	now, term := s.now(), t.term
 	if ok = ok && term != 0 && !l.long() && !l.ending && now < l.expiry; ok {
-		l.expiry = after(now, l.ttl)
+		l.expiry = rows.After(now, l.ttl)
 		t.setLocked(l)
 	}
 	t.mu.Unlock()
@@ -240,27 +241,27 @@ func (g *group) updateLease(u leaseUpdate) {
 	g.bytes += changeOverhead
 }
 
-func (g *group) writeLeases(b *batch) {
+func (g *group) writeLeases(b *rows.Batch) {
 	for _, u := range g.leases {
 		switch {
 		case u.ttl == 0:
-			b.delete(b.rows.leaseKey(u.id))
+			b.Delete(b.Rows.LeaseKey(u.id))
 		case u.expired:
-			b.put(b.rows.leaseKey(u.id), leaseRow{ttl: u.ttl}.encode())
+			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{Ttl: u.ttl}.Encode())
 		default:
-			b.put(b.rows.leaseKey(u.id), leaseRow{u.ttl, after(g.head.leaseClock, u.ttl)}.encode())
+			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{u.ttl, rows.After(g.head.LeaseClock, u.ttl)}.Encode())
 		}
 	}
 }
 
 func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
-	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, minLeaseTTL)
+	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, rows.MinLeaseTTL)
 	t := &g.s.leases
 	t.mu.Lock()
 	count := len(t.byID)
 	t.mu.Unlock()
 	switch _, exists := g.lease(id); {
-	case g.head.full():
+	case g.head.Full():
 		return nil, rpctypes.ErrGRPCNoSpace
 	case exists:
 		return nil, rpctypes.ErrGRPCLeaseExist
@@ -274,8 +275,8 @@ func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, 
 // attached returns the keys of a lease in key order. It leaves some out if they would take more than half of the node's budget.
 func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte, whole bool, err error) {
 	r, whole := g.s.k.rows, true
-	prefix := r.attachmentKey(id, nil)
-	for row, err := range r.scan(ctx, wire.Span{Start: prefix, End: base.PrefixEnd(prefix)}, 0) {
+	prefix := r.AttachmentKey(id, nil)
+	for row, err := range r.Scan(ctx, wire.Span{Start: prefix, End: base.PrefixEnd(prefix)}, 0) {
 		if err != nil {
 			return nil, false, err
 		}
@@ -290,8 +291,8 @@ func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte,
 		}
 	}
 	for _, changes := range g.byKey {
-		if last := changes[len(changes)-1]; last.lease == id {
-			keys = append(keys, last.key)
+		if last := changes[len(changes)-1]; last.Lease == id {
+			keys = append(keys, last.Key)
 		}
 	}
 	slices.SortFunc(keys, bytes.Compare)
@@ -321,10 +322,10 @@ func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*et
 		if err != nil {
 			return nil, err
 		}
-		if !e.live() || e.lease != id {
-			return nil, damaged("key %q is attached to a lease that it does not have", key)
+		if !e.Live() || e.Lease != id {
+			return nil, rows.Damage("key %q is attached to a lease that it does not have", key)
 		}
-		g.delete(key, &e.meta)
+		g.delete(key, &e.Meta)
 	}
 	if g.s.leases.markEnding(id); whole {
 		g.updateLease(leaseUpdate{id: id})

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
@@ -60,18 +61,18 @@ const (
 func (s *Manager) Create(ctx context.Context, name string, limits Limits) error {
 	for {
 		// Of two callers that complete one creation, the loser waits a moment and then finds the keyspace.
-		if err := s.create(ctx, name, limits); !errors.Is(err, errHeadChanged) || !ctxutil.Sleep(ctx, rand.N(createPause)) {
+		if err := s.create(ctx, name, limits); !errors.Is(err, rows.ErrHeadChanged) || !ctxutil.Sleep(ctx, rand.N(createPause)) {
 			return err
 		}
 	}
 }
 
 func (s *Manager) create(ctx context.Context, name string, limits Limits) error {
-	r, h, err := s.beginAs(ctx, name, limits, Creating)
+	r, h, err := s.beginAs(ctx, name, limits, rows.Creating)
 	if status.Code(err) == codes.AlreadyExists {
-		if k, findErr := s.cfg.Catalog.locate(ctx, name); findErr == nil && k.head.state == Creating && k.catalog.version != 0 {
+		if k, findErr := s.cfg.Catalog.locate(ctx, name); findErr == nil && k.head.State == rows.Creating && k.catalog.version != 0 {
 			r, h, err = k.rows, k.head, nil
-			h.quota, h.historyAge = limits.QuotaBytes, limits.HistoryAge
+			h.Quota, h.HistoryAge = limits.QuotaBytes, limits.HistoryAge
 		}
 	}
 	if err == nil {
@@ -81,23 +82,23 @@ func (s *Manager) create(ctx context.Context, name string, limits Limits) error 
 }
 
 // begin creates a keyspace in the state Loading.
-func (s *Manager) begin(ctx context.Context, name string, limits Limits) (rows, head, error) {
-	return s.beginAs(ctx, name, limits, Loading)
+func (s *Manager) begin(ctx context.Context, name string, limits Limits) (rows.Tables, rows.Head, error) {
+	return s.beginAs(ctx, name, limits, rows.Loading)
 }
 
-func (s *Manager) beginAs(ctx context.Context, name string, limits Limits, state State) (rows, head, error) {
+func (s *Manager) beginAs(ctx context.Context, name string, limits Limits, state rows.State) (rows.Tables, rows.Head, error) {
 	exists := status.Errorf(codes.AlreadyExists, "keyspace %s exists already", name)
 	if _, err := s.cfg.Catalog.locate(ctx, name); status.Code(err) != codes.NotFound {
-		return rows{}, head{}, cmp.Or(err, exists)
+		return rows.Tables{}, rows.Head{}, cmp.Or(err, exists)
 	}
 	id := uint64(rand.Uint32())
-	r := newRows(s.cfg.Router, name, id)
-	h := head{state: state, revision: 1, compacted: -1, quota: limits.QuotaBytes, historyAge: limits.HistoryAge, term: 1}
-	b := r.newBatch(&h)
-	b.add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalogKey(name)})
-	b.put(catalogKey(name), catalogRow{id: id}.encode())
-	err := b.commit(ctx, &h)
-	if errors.Is(err, errRowExists) {
+	r := rows.New(s.cfg.Router, name, id)
+	h := rows.Head{State: state, Revision: 1, Compacted: -1, Quota: limits.QuotaBytes, HistoryAge: limits.HistoryAge, Term: 1}
+	b := r.NewBatch(&h)
+	b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalogKey(name)})
+	b.Put(catalogKey(name), catalogRow{id: id}.encode())
+	err := b.Commit(ctx, &h)
+	if errors.Is(err, rows.ErrRowExists) {
 		err = exists
 	}
 	return r, h, err
@@ -105,19 +106,19 @@ func (s *Manager) beginAs(ctx context.Context, name string, limits Limits, state
 
 // giveBirth makes a keyspace active with the given head, which is not active. The head has to name the version of the birth row,
 // so it takes two batches. The first writes the head too, so that only one of two callers gets to the second.
-func (s *Manager) giveBirth(ctx context.Context, name string, r rows, h head) error {
+func (s *Manager) giveBirth(ctx context.Context, name string, r rows.Tables, h rows.Head) error {
 	recovery, err := s.cfg.Catalog.lastRecovery(ctx)
 	if err != nil {
 		return err
 	}
-	h.origin, h.birth = h.revision, 0 // the old birth does not tell the time of the new origin
-	b := r.newBatch(&h)
-	b.put(r.birthKey(), nil)
-	if err := b.commit(ctx, &h); err != nil {
+	h.Origin, h.Birth = h.Revision, 0 // the old birth does not tell the time of the new origin
+	b := r.NewBatch(&h)
+	b.Put(r.BirthKey(), nil)
+	if err := b.Commit(ctx, &h); err != nil {
 		return err
 	}
-	h.state, h.birth, h.recovery = Active, h.rowVersion, recovery
-	if err := r.newBatch(&h).commit(ctx, &h); err != nil {
+	h.State, h.Birth, h.Recovery = rows.Active, h.RowVersion, recovery
+	if err := r.NewBatch(&h).Commit(ctx, &h); err != nil {
 		return err
 	}
 	// Any request starts the sequencer, which may have leases to expire and rows to sweep.
@@ -140,20 +141,20 @@ func (s *Manager) Delete(ctx context.Context, name string) error {
 		return errNotFound(name)
 	}
 	// The catalog row goes first, because a catalog row without a head means damage.
-	b := &batch{rows: newRows(s.cfg.Router, name, c.id)}
-	b.require(catalogKey(name), c.version)
-	b.delete(catalogKey(name))
-	if _, err := b.run(ctx); err != nil {
+	b := &rows.Batch{Rows: rows.New(s.cfg.Router, name, c.id)}
+	b.Require(catalogKey(name), c.version)
+	b.Delete(catalogKey(name))
+	if _, err := b.Run(ctx); err != nil {
 		return err
 	}
 	for _, id := range ids {
 		// The head goes next, so that no reader takes a half-deleted keyspace for one with fewer keys. That also stops the sequencer.
-		r := newRows(s.cfg.Router, name, id)
-		if _, err := s.cfg.Router.Do(ctx, wire.Op{Code: wire.OpDelete, Key: r.headKey()}); err != nil {
+		r := rows.New(s.cfg.Router, name, id)
+		if _, err := s.cfg.Router.Do(ctx, wire.Op{Code: wire.OpDelete, Key: r.HeadKey()}); err != nil {
 			return err
 		}
-		s.cfg.Served.Deleted(name, r.prefix)
-		if _, err := s.cfg.Router.DeleteRange(ctx, r.prefix, base.PrefixEnd(r.prefix)); err != nil {
+		s.cfg.Served.Deleted(name, r.Prefix)
+		if _, err := s.cfg.Router.DeleteRange(ctx, r.Prefix, base.PrefixEnd(r.Prefix)); err != nil {
 			return err
 		}
 	}

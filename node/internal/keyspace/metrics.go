@@ -6,6 +6,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // figures are the metrics of an open keyspace. They go away with it, so deleted keyspaces leave no series behind.
@@ -18,10 +20,10 @@ type figures struct {
 }
 
 // show publishes the head that a sequencer has stored.
-func (f *figures) show(h *head) {
-	f.revision.Store(h.revision)
-	f.bytes.Store(h.bytes)
-	f.quota.Store(h.quota)
+func (f *figures) show(h *rows.Head) {
+	f.revision.Store(h.Revision)
+	f.bytes.Store(h.Bytes)
+	f.quota.Store(h.Quota)
 }
 
 // countRefusal counts the error of a request if the keyspace, and not the request, is the cause.
@@ -31,7 +33,7 @@ func (f *figures) countRefusal(err error) {
 		f.refusedAtQuota.Add(1)
 	case errors.Is(err, errTooManyRequests):
 		f.refusedAsBusy.Add(1)
-	case isDamage(err):
+	case rows.IsDamage(err):
 		f.refusedAsDamaged.Add(1)
 	}
 }

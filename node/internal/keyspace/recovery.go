@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // A recovery of lost quorums may lose acknowledged writes, so a keyspace must not simply go on after one. Each recovery stores its
@@ -49,9 +50,9 @@ func (s *directory) lastRecovery(ctx context.Context) (uint64, error) {
 }
 
 // noRecoverySince reports whether the cache shows that a head was activated after the last recovery. It does not block.
-func (s *directory) noRecoverySince(h *head) bool {
+func (s *directory) noRecoverySince(h *rows.Head) bool {
 	c := s.recovery.Load()
-	if c == nil || c.id != h.recovery || c.progress != s.cfg.Recoveries.Progress() {
+	if c == nil || c.id != h.Recovery || c.progress != s.cfg.Recoveries.Progress() {
 		return false
 	}
 	if s.cfg.Clock.Boot()-c.read > recoveryRefresh && c.refreshing.CompareAndSwap(false, true) {
@@ -69,10 +70,10 @@ func (s *directory) noRecoverySince(h *head) bool {
 }
 
 // recoveredSince reports whether quorums were recovered after a head was activated.
-func (s *directory) recoveredSince(ctx context.Context, h *head) (bool, error) {
+func (s *directory) recoveredSince(ctx context.Context, h *rows.Head) (bool, error) {
 	if s.noRecoverySince(h) {
 		return false, nil
 	}
 	id, err := s.lastRecovery(ctx)
-	return err == nil && id != h.recovery, err
+	return err == nil && id != h.Recovery, err
 }

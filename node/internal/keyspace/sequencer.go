@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
@@ -65,7 +66,7 @@ type sequencer struct {
 	}
 
 	// The fields below belong to the goroutine of run. Times are on the boot clock.
-	head        head          // as it is stored
+	head        rows.Head     // as it is stored
 	clockOffset time.Duration // the lease clock minus the boot clock
 	confirmed   time.Duration // when the head was last read or written
 	written     time.Duration // when the head was last written
@@ -198,7 +199,7 @@ func (s *sequencer) run() {
 // whyNotServed returns the error for the requests that were still waiting when a term ended. They are sent again, unless the
 // next sequencer would fail in the same way.
 func whyNotServed(cause error) error {
-	if isDamage(cause) || errors.Is(cause, router.ErrDiskFull) {
+	if rows.IsDamage(cause) || errors.Is(cause, router.ErrDiskFull) {
 		return cause
 	}
 	return errNotSequencer
@@ -212,12 +213,12 @@ func (s *sequencer) takeOver() error {
 		return err
 	}
 	s.head = *h
-	s.head.term++
-	s.head.sequencer = uint64(k.service.cfg.Node)
-	if err := k.rows.newBatch(&s.head).commit(k.ctx, &s.head); err != nil {
+	s.head.Term++
+	s.head.Sequencer = uint64(k.service.cfg.Node)
+	if err := k.rows.NewBatch(&s.head).Commit(k.ctx, &s.head); err != nil {
 		return err
 	}
-	if err := k.rows.settleLargeChange(k.ctx, &s.head); err != nil {
+	if err := k.rows.SettleLargeChange(k.ctx, &s.head); err != nil {
 		return err
 	}
 	k.figures.show(&s.head)
@@ -284,7 +285,7 @@ func (s *sequencer) commit(g *group) error {
 	ctx, cancel := context.WithTimeout(s.k.ctx, commitTimeout)
 	defer cancel()
 	began := s.now()
-	b := s.k.rows.newBatch(&s.head)
+	b := s.k.rows.NewBatch(&s.head)
 	if !g.large && began >= s.pausedUntil {
 		if err := g.sweep(ctx, b); err != nil {
 			s.pausedUntil = began + failurePause
@@ -293,24 +294,24 @@ func (s *sequencer) commit(g *group) error {
 	}
 	tick := s.leases.hasLong() && began-s.written >= leaseClockInterval
 	if g.head == s.head && len(g.leases) == 0 && !tick {
-		err := s.confirm(ctx, s.head.term)
+		err := s.confirm(ctx, s.head.Term)
 		if err == nil {
 			s.confirmed = began
 			g.publish()
 		}
 		return err
 	}
-	g.head.leaseClock = began + s.clockOffset
+	g.head.LeaseClock = began + s.clockOffset
 	var err error
 	if g.large {
 		err = g.commitLarge(s.k.ctx)
 	} else {
 		g.write(b)
-		err = b.commit(ctx, &g.head)
+		err = b.Commit(ctx, &g.head)
 	}
-	if errors.Is(err, errRowExists) { // of two failed conditions, either may be reported
-		if err = s.confirm(ctx, s.head.term); err == nil {
-			err = damaged("revision %d has a change although the head is older", s.head.revision+1)
+	if errors.Is(err, rows.ErrRowExists) { // of two failed conditions, either may be reported
+		if err = s.confirm(ctx, s.head.Term); err == nil {
+			err = rows.Damage("revision %d has a change although the head is older", s.head.Revision+1)
 		}
 	}
 	if err == nil {
@@ -325,8 +326,8 @@ func (s *sequencer) commit(g *group) error {
 // confirm returns nil if a term was still the latest at some moment during the call.
 func (s *sequencer) confirm(ctx context.Context, term uint64) error {
 	h, err := s.k.head(ctx)
-	if err == nil && h.term != term {
-		return errHeadChanged
+	if err == nil && h.Term != term {
+		return rows.ErrHeadChanged
 	}
 	return err
 }
@@ -336,5 +337,5 @@ func (s *sequencer) stopAfterRecovery() error {
 	if s.k.service.catalog.noRecoverySince(&s.head) {
 		return nil
 	}
-	return s.confirm(s.k.ctx, s.head.term)
+	return s.confirm(s.k.ctx, s.head.Term)
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
@@ -66,7 +67,7 @@ type Service struct {
 	serials  atomic.Uint64
 	catalog  *directory
 	memory   *budget
-	current  *cache[currentID, meta]
+	current  *cache[currentID, rows.Meta]
 	versions *versionCache
 	links    links
 	exports  exportLimit
@@ -83,7 +84,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: newBudget(cfg.RequestBytes), watchers: newWatcherLimit(cfg.MaxWatchers),
-		current: newCache[currentID, meta](cfg.CacheBytes), versions: newVersionCache(cfg.CacheBytes),
+		current: newCache[currentID, rows.Meta](cfg.CacheBytes), versions: newVersionCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = newDirectory(directoryConfig{
@@ -124,7 +125,7 @@ func (s *Service) Run(ctx context.Context) {
 		for _, k := range s.openKeyspaces() {
 			k.leaderMayHaveChanged()
 		}
-		now := slices.DeleteFunc(s.cfg.Leaders(prefixSpan([]byte(base.KeyspaceRoot))), func(l Leadership) bool {
+		now := slices.DeleteFunc(s.cfg.Leaders(rows.PrefixSpan([]byte(base.KeyspaceRoot))), func(l Leadership) bool {
 			return l.Leader != s.cfg.Node
 		})
 		if !due && slices.Equal(now, led) {
@@ -155,7 +156,7 @@ func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 	defer cancel()
 	listed, err := s.catalog.readCatalog(ctx)
 	for _, c := range listed {
-		if s.leadershipOf(newRows(s.cfg.Router, c.name, c.id)).Leader != s.cfg.Node {
+		if s.leadershipOf(rows.New(s.cfg.Router, c.name, c.id)).Leader != s.cfg.Node {
 			continue
 		}
 		if k, openErr := s.open(ctx, c.name); openErr == nil {
@@ -168,8 +169,8 @@ func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 }
 
 // leadershipOf returns what the local replica of the shard of a keyspace's head knows. It is zero if there is no such replica.
-func (s *Service) leadershipOf(r rows) Leadership {
-	if local := s.cfg.Leaders(wire.SpanOf(r.headKey())); len(local) > 0 {
+func (s *Service) leadershipOf(r rows.Tables) Leadership {
+	if local := s.cfg.Leaders(wire.SpanOf(r.HeadKey())); len(local) > 0 {
 		return local[0]
 	}
 	return Leadership{}
@@ -197,7 +198,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 		return nil, err
 	}
 	r, h := found.rows, found.head
-	if h.state != Active {
+	if h.State != rows.Active {
 		return nil, found.errInactive()
 	}
 	s.mu.Lock()
@@ -205,7 +206,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.mu.open[name]; k != nil {
 		return k, nil
 	}
-	k := &Keyspace{service: s, name: name, birth: h.birth, rows: r, memory: s.memory.newAccount()}
+	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.newAccount()}
 	k.versions = newVersionReader(r, s.versions, s.serials.Add(1))
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = newFeed(&h, feedConfig{
@@ -249,7 +250,7 @@ func with[T any](ctx context.Context, s *Service, name string, use func(*Keyspac
 }
 
 // openAtHead returns a keyspace and its present head. It is for streams, which cannot begin again once they have sent something.
-func (s *Service) openAtHead(ctx context.Context, name string) (k *Keyspace, h *head, err error) {
+func (s *Service) openAtHead(ctx context.Context, name string) (k *Keyspace, h *rows.Head, err error) {
 	k, err = with(ctx, s, name, func(k *Keyspace) (_ *Keyspace, err error) {
 		h, err = k.head(ctx)
 		return k, err
@@ -307,7 +308,7 @@ func (s *Service) LeadsCatalog() bool {
 
 // Deleted closes a keyspace if its rows have this prefix. Other nodes notice the deletion when they read the head.
 func (s *Service) Deleted(name string, prefix []byte) {
-	if k := s.lookUp(name); k != nil && bytes.Equal(k.rows.prefix, prefix) {
+	if k := s.lookUp(name); k != nil && bytes.Equal(k.rows.Prefix, prefix) {
 		s.forget(k)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 const (
@@ -29,8 +30,8 @@ type snapshot struct {
 }
 
 // inSnapshot calls read with a snapshot of all rows of a keyspace, and keeps the snapshot until read returns.
-func (s *Manager) inSnapshot(ctx context.Context, r rows, read func(*snapshot) error) error {
-	views, prefix := s.cfg.Views, r.prefix[1:]
+func (s *Manager) inSnapshot(ctx context.Context, r rows.Tables, read func(*snapshot) error) error {
+	views, prefix := s.cfg.Views, r.Prefix[1:]
 	opening, cancel := context.WithTimeout(ctx, snapshotTimeout)
 	defer cancel()
 	opened, err := views.OpenView(opening, &pb.OpenViewRequest{

@@ -14,6 +14,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // ScratchFile is a temporary file that is written from its start, and read at any offset. Close deletes it.
@@ -36,7 +38,7 @@ type sorter struct {
 	reserve func(bytes int) error // is told of each growth of the memory
 	create  func() (ScratchFile, error)
 
-	entries         []*entry // that are in no run yet
+	entries         []*rows.Entry // that are in no run yet
 	bytes, reserved int
 	file            ScratchFile // nil until the first run
 	runs            []run
@@ -54,8 +56,8 @@ func scratchError(err error) error {
 }
 
 // add adds a copy of an entry.
-func (s *sorter) add(e *entry) error {
-	s.entries, s.bytes = append(s.entries, &entry{key: bytes.Clone(e.key), meta: e.meta}), s.bytes+len(e.key)+entryOverhead
+func (s *sorter) add(e *rows.Entry) error {
+	s.entries, s.bytes = append(s.entries, &rows.Entry{Key: bytes.Clone(e.Key), Meta: e.Meta}), s.bytes+len(e.Key)+entryOverhead
 	if s.bytes > s.reserved {
 		if err := s.reserve(runBuffer); err != nil {
 			return err
@@ -90,7 +92,7 @@ func (s *sorter) close() {
 }
 
 func (s *sorter) sort() {
-	slices.SortFunc(s.entries, func(a, b *entry) int { return a.at.compare(b.at) })
+	slices.SortFunc(s.entries, func(a, b *rows.Entry) int { return a.At.Compare(b.At) })
 }
 
 func (s *sorter) writeRun() (err error) {
@@ -105,7 +107,7 @@ func (s *sorter) writeRun() (err error) {
 	w := bufio.NewWriterSize(s.file, runBuffer)
 	var b []byte
 	for _, e := range s.entries {
-		b = append(e.meta.append(append(b[:0], 0, 0)), e.key...)
+		b = append(e.Meta.Append(append(b[:0], 0, 0)), e.Key...)
 		binary.BigEndian.PutUint16(b, uint16(len(b)-2))
 		r.end, r.checksum = r.end+int64(len(b)), crc32.Update(r.checksum, crc32.IEEETable, b)
 		_, _ = w.Write(b) // Flush returns the error
@@ -118,21 +120,21 @@ func (s *sorter) writeRun() (err error) {
 }
 
 // sorted iterates over the entries in the order of their positions. The caller must not modify them. It may iterate several times.
-func (s *sorter) sorted() iter.Seq2[*entry, error] {
-	return func(yield func(*entry, error) bool) {
+func (s *sorter) sorted() iter.Seq2[*rows.Entry, error] {
+	return func(yield func(*rows.Entry, error) bool) {
 		for _, e := range s.entries {
 			if !yield(e, nil) {
 				return
 			}
 		}
-		if err := s.merge(func(e *entry) bool { return yield(e, nil) }); err != nil {
+		if err := s.merge(func(e *rows.Entry) bool { return yield(e, nil) }); err != nil {
 			yield(nil, scratchError(err))
 		}
 	}
 }
 
 // merge visits the entries of all runs, until visit returns false.
-func (s *sorter) merge(visit func(*entry) bool) error {
+func (s *sorter) merge(visit func(*rows.Entry) bool) error {
 	var open runHeap
 	for _, r := range s.runs {
 		sum, size := crc32.NewIEEE(), min(max(s.reserved/len(s.runs), leastRunBuffer), runBuffer)
@@ -160,7 +162,7 @@ type runReader struct {
 	in    *bufio.Reader
 	sum   hash.Hash32 // of the bytes so far
 	want  uint32
-	entry *entry // nil after the last one
+	entry *rows.Entry // nil after the last one
 }
 
 var errBadRun = errors.New("the file is damaged")
@@ -180,11 +182,11 @@ func (r *runReader) next() error {
 	if _, err := io.ReadFull(r.in, b); err != nil {
 		return err
 	}
-	m, key, err := decodeMeta(b)
+	m, key, err := rows.DecodeMeta(b)
 	if err != nil {
 		return errBadRun
 	}
-	r.entry = &entry{key: key, meta: m}
+	r.entry = &rows.Entry{Key: key, Meta: m}
 	return nil
 }
 
@@ -192,7 +194,7 @@ func (r *runReader) next() error {
 type runHeap []*runReader
 
 func (h runHeap) Len() int           { return len(h) }
-func (h runHeap) Less(i, j int) bool { return h[i].entry.at.compare(h[j].entry.at) < 0 }
+func (h runHeap) Less(i, j int) bool { return h[i].entry.At.Compare(h[j].entry.At) < 0 }
 func (h runHeap) Swap(i, j int)      { h[i], h[j] = h[j], h[i] }
 func (h *runHeap) Push(r any)        { *h = append(*h, r.(*runReader)) }
 

@@ -7,6 +7,8 @@ import (
 	"math/rand/v2"
 	"strings"
 	"testing"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // memoryFile is a ScratchFile.
@@ -44,7 +46,7 @@ func keyAt(rev int) []byte { return fmt.Appendf(nil, "%08d", rev) }
 func sortRevisions(n int, file *memoryFile) (*sorter, error) {
 	s := &sorter{limit: testSorterBytes, reserve: func(int) error { return nil }, create: func() (ScratchFile, error) { return file, nil }}
 	for _, rev := range rand.New(rand.NewPCG(1, 2)).Perm(n) {
-		if err := s.add(&entry{key: keyAt(rev), meta: meta{at: position{rev: int64(rev)}}}); err != nil {
+		if err := s.add(&rows.Entry{Key: keyAt(rev), Meta: rows.Meta{At: rows.Position{Rev: int64(rev)}}}); err != nil {
 			return s, err
 		}
 	}
@@ -61,7 +63,7 @@ func TestASorterWritesEachEntryOnceAndStaysWithinItsMemory(t *testing.T) {
 		for range 2 {
 			next := 0
 			for e, err := range s.sorted() {
-				if err != nil || e.at.rev != int64(next) || !bytes.Equal(e.key, keyAt(next)) {
+				if err != nil || e.At.Rev != int64(next) || !bytes.Equal(e.Key, keyAt(next)) {
 					t.Fatalf("entry %d of %d is %+v, %v", next, n, e, err)
 				}
 				next++

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // A compaction only sets a number in the head. The sweep then follows the change rows with two cursors, and deletes rows in the
@@ -28,7 +30,7 @@ const (
 
 // sweeper is the state of the sweep in a sequencer. Times are on the boot clock.
 type sweeper struct {
-	ahead        []*change // the next change rows, from cursor() on
+	ahead        []*rows.Change // the next change rows, from cursor() on
 	nextBatch    time.Duration
 	nextAgeCheck time.Duration
 }
@@ -41,35 +43,35 @@ type sweepResult struct {
 
 func (g *group) compact(rev int64) error {
 	switch {
-	case rev <= g.head.compacted:
+	case rev <= g.head.Compacted:
 		return rpctypes.ErrGRPCCompacted
-	case rev > g.head.revision:
+	case rev > g.head.Revision:
 		return rpctypes.ErrGRPCFutureRev
 	}
-	g.head.compacted = rev
+	g.head.Compacted = rev
 	return nil
 }
 
 // nextSweep returns when the sweep needs a group of its own.
 func (s *sequencer) nextSweep() time.Duration {
-	if _, ok := s.head.cursor(); ok {
+	if _, ok := s.head.Cursor(); ok {
 		return s.sweeper.nextBatch
 	}
-	if s.head.historyAge > 0 && s.head.revision > max(s.head.compacted, s.head.origin) {
+	if s.head.HistoryAge > 0 && s.head.Revision > max(s.head.Compacted, s.head.Origin) {
 		return s.sweeper.nextAgeCheck
 	}
-	return never
+	return rows.Never
 }
 
 // sweep compacts what is older than the history age, and adds deletions to the group's batch. It takes more changes than the
 // group adds, so it keeps up with any load. It works from the stored head, because the group's own changes have no rows yet.
 // After an error it has changed nothing.
-func (g *group) sweep(ctx context.Context, b *batch) error {
+func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	s, w := g.s, &g.s.sweeper
 	if err := g.compactByAge(ctx); err != nil {
 		return err
 	}
-	from, ok := s.head.cursor()
+	from, ok := s.head.Cursor()
 	limit := 2*len(g.changes) + 16
 	if s.now() >= w.nextBatch {
 		limit = sweepAhead
@@ -77,9 +79,9 @@ func (g *group) sweep(ctx context.Context, b *batch) error {
 	if !ok {
 		return nil
 	}
-	compacted := s.head.compacted
+	compacted := s.head.Compacted
 	if len(w.ahead) == 0 {
-		for c, err := range s.k.rows.scanChanges(ctx, from, compacted, sweepAhead) {
+		for c, err := range s.k.rows.ScanChanges(ctx, from, compacted, sweepAhead) {
 			if err != nil {
 				w.ahead = nil
 				return err
@@ -88,21 +90,21 @@ func (g *group) sweep(ctx context.Context, b *batch) error {
 		}
 	}
 	if len(w.ahead) == 0 {
-		g.head.swept, g.head.pruned = position{rev: compacted}, position{rev: compacted + 1}
+		g.head.Swept, g.head.Pruned = rows.Position{Rev: compacted}, rows.Position{Rev: compacted + 1}
 		return nil
 	}
 	changes := w.ahead[:min(limit, len(w.ahead))]
 	var deleted [][]byte
 	for _, c := range changes {
-		if !c.live() && c.at.rev < compacted {
-			deleted = append(deleted, c.key)
+		if !c.Live() && c.At.Rev < compacted {
+			deleted = append(deleted, c.Key)
 		}
 	}
 	if err := g.prefetch(ctx, deleted); err != nil {
 		return err
 	}
 	for _, c := range changes {
-		if len(b.steps) > sweepBytes-8*MaxKeyBytes {
+		if len(b.Steps) > sweepBytes-8*rows.MaxKeyBytes {
 			break
 		}
 		g.sweepChange(b, c, compacted)
@@ -112,42 +114,42 @@ func (g *group) sweep(ctx context.Context, b *batch) error {
 }
 
 // sweepChange moves the cursors past one change.
-func (g *group) sweepChange(b *batch, c *change, compacted int64) {
+func (g *group) sweepChange(b *rows.Batch, c *rows.Change, compacted int64) {
 	h := &g.head
-	deleteVersion := func(at position, size uint32) {
-		b.deleteVersion(c.key, at, size)
-		h.bytes -= storedSize(c.key, size)
+	deleteVersion := func(at rows.Position, size uint32) {
+		b.DeleteVersion(c.Key, at, size)
+		h.Bytes -= rows.StoredSize(c.Key, size)
 	}
-	if c.at.compare(h.pruned) >= 0 {
-		if c.prevAt.rev != 0 && c.prevAt.rev < c.at.rev {
-			deleteVersion(c.prevAt, c.prevSize)
+	if c.At.Compare(h.Pruned) >= 0 {
+		if c.PrevAt.Rev != 0 && c.PrevAt.Rev < c.At.Rev {
+			deleteVersion(c.PrevAt, c.PrevSize)
 		}
-		h.pruned = c.at.next()
+		h.Pruned = c.At.Next()
 	}
-	if c.at.rev == compacted {
-		h.swept = position{rev: compacted}
+	if c.At.Rev == compacted {
+		h.Swept = rows.Position{Rev: compacted}
 		return
 	}
-	if c.prevAt.rev == c.at.rev { // a watch of this revision has needed it until now
-		deleteVersion(c.prevAt, c.prevSize)
+	if c.PrevAt.Rev == c.At.Rev { // a watch of this revision has needed it until now
+		deleteVersion(c.PrevAt, c.PrevSize)
 	}
-	if key := string(c.key); !c.live() {
-		deleteVersion(c.at, 0)
-		if g.stored[key].at == c.at && len(g.byKey[key]) == 0 {
-			b.delete(b.rows.currentKey(c.key))
+	if key := string(c.Key); !c.Live() {
+		deleteVersion(c.At, 0)
+		if g.stored[key].At == c.At && len(g.byKey[key]) == 0 {
+			b.Delete(b.Rows.CurrentKey(c.Key))
 			g.swept.keys = append(g.swept.keys, key)
 		}
 	}
-	b.delete(b.rows.changeKey(c.at))
-	h.swept = c.at.next()
+	b.Delete(b.Rows.ChangeKey(c.At))
+	h.Swept = c.At.Next()
 }
 
 // committed drops what a committed group has swept.
 func (w *sweeper) committed(g *group) {
 	for _, key := range g.swept.keys {
-		g.s.cacheCurrent(key, meta{})
+		g.s.cacheCurrent(key, rows.Meta{})
 	}
-	if w.ahead = w.ahead[g.swept.changes:]; len(w.ahead) == 0 || g.head.compacted != g.s.head.compacted {
+	if w.ahead = w.ahead[g.swept.changes:]; len(w.ahead) == 0 || g.head.Compacted != g.s.head.Compacted {
 		w.ahead = nil // a new compaction moves the cursor back to the changes of the previous one
 	}
 	if g.swept.changes > 0 {
@@ -158,34 +160,34 @@ func (w *sweeper) committed(g *group) {
 // compactByAge compacts to the last revision that is older than the history age. It finds that revision by a binary search, since
 // every revision above the compacted one has a change at step 0.
 func (g *group) compactByAge(ctx context.Context) error {
-	s, age := g.s, g.head.historyAge
+	s, age := g.s, g.head.HistoryAge
 	if age == 0 || s.now() < s.sweeper.nextAgeCheck {
 		return nil
 	}
 	cutoff := g.unix - int64((age+time.Second-1)/time.Second)
-	first := max(g.head.compacted, g.head.origin)
-	old, young := first, s.head.revision+1
+	first := max(g.head.Compacted, g.head.Origin)
+	old, young := first, s.head.Revision+1
 	for young-old > 1 {
 		middle := old + (young-old)/2
 		if old == first {
 			middle = old + 1 // usually nothing is old enough, and one read shows that
 		}
-		found, err := s.k.rows.get(ctx, atLeader, s.k.rows.changeKey(position{rev: middle}))
+		found, err := s.k.rows.Get(ctx, rows.AtLeader, s.k.rows.ChangeKey(rows.Position{Rev: middle}))
 		if err != nil {
 			return err
 		}
-		c, err := decodeChange(found[0].Value)
+		c, err := rows.DecodeChange(found[0].Value)
 		if err != nil {
 			return err
 		}
-		if c.unix < cutoff {
+		if c.Unix < cutoff {
 			old = middle
 		} else {
 			young = middle
 		}
 	}
 	if old > first {
-		g.head.compacted = old
+		g.head.Compacted = old
 	}
 	s.sweeper.nextAgeCheck = s.now() + min(max(age/10, time.Second), maxAgeCheck)
 	return nil

@@ -12,6 +12,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // checkRevision returns the revision at which a range is read.
@@ -41,7 +43,7 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 	if err != nil {
 		return nil, err
 	}
-	keys, resp := keyRange{r.Key, r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
+	keys, resp := rows.KeyRange{r.Key, r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
 	if r.CountOnly {
 		resp.Count, err = v.count(ctx, keys, rev)
 		return resp, err
@@ -56,8 +58,8 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 		return nil, err
 	}
 	if hasFilters(r) {
-		entries = slices.DeleteFunc(entries, func(e *entry) bool {
-			return outside(e.at.rev, r.MinModRevision, r.MaxModRevision) || outside(e.create, r.MinCreateRevision, r.MaxCreateRevision)
+		entries = slices.DeleteFunc(entries, func(e *rows.Entry) bool {
+			return outside(e.At.Rev, r.MinModRevision, r.MaxModRevision) || outside(e.Create, r.MinCreateRevision, r.MaxCreateRevision)
 		})
 	}
 	byValue := r.SortTarget == etcdpb.RangeRequest_VALUE
@@ -92,17 +94,17 @@ func outside(rev, least, most int64) bool {
 }
 
 // sortEntries sorts entries that are in key order.
-func sortEntries(entries []*entry, target etcdpb.RangeRequest_SortTarget, descending bool) {
-	var compare func(a, b *entry) int
+func sortEntries(entries []*rows.Entry, target etcdpb.RangeRequest_SortTarget, descending bool) {
+	var compare func(a, b *rows.Entry) int
 	switch target {
 	case etcdpb.RangeRequest_VERSION:
-		compare = func(a, b *entry) int { return cmp.Compare(a.version, b.version) }
+		compare = func(a, b *rows.Entry) int { return cmp.Compare(a.Version, b.Version) }
 	case etcdpb.RangeRequest_CREATE:
-		compare = func(a, b *entry) int { return cmp.Compare(a.create, b.create) }
+		compare = func(a, b *rows.Entry) int { return cmp.Compare(a.Create, b.Create) }
 	case etcdpb.RangeRequest_MOD:
-		compare = func(a, b *entry) int { return cmp.Compare(a.at.rev, b.at.rev) }
+		compare = func(a, b *rows.Entry) int { return cmp.Compare(a.At.Rev, b.At.Rev) }
 	case etcdpb.RangeRequest_VALUE:
-		compare = func(a, b *entry) int { return bytes.Compare(a.value, b.value) }
+		compare = func(a, b *rows.Entry) int { return bytes.Compare(a.Value, b.Value) }
 	default:
 		if descending {
 			slices.Reverse(entries)
@@ -110,16 +112,16 @@ func sortEntries(entries []*entry, target etcdpb.RangeRequest_SortTarget, descen
 		return
 	}
 	if descending {
-		slices.SortFunc(entries, func(a, b *entry) int { return compare(b, a) })
+		slices.SortFunc(entries, func(a, b *rows.Entry) int { return compare(b, a) })
 	} else {
 		slices.SortFunc(entries, compare)
 	}
 }
 
-func keyValues(entries []*entry) []*mvccpb.KeyValue {
+func keyValues(entries []*rows.Entry) []*mvccpb.KeyValue {
 	kvs := make([]*mvccpb.KeyValue, len(entries))
 	for i, e := range entries {
-		kvs[i] = e.keyValue()
+		kvs[i] = e.KeyValue()
 	}
 	return kvs
 }
@@ -127,29 +129,29 @@ func keyValues(entries []*entry) []*mvccpb.KeyValue {
 // holds evaluates a comparison. It must hold for every key in its range. An empty range counts as one key whose numbers are 0,
 // and whose value fails every comparison.
 func (v *view) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
-	entries, err := v.collect(ctx, keyRange{c.Key, c.RangeEnd}, v.revision(), 0, nil)
+	entries, err := v.collect(ctx, rows.KeyRange{c.Key, c.RangeEnd}, v.revision(), 0, nil)
 	if err == nil && c.Target == etcdpb.Compare_VALUE {
 		err = v.load(ctx, entries)
 	}
 	if err != nil || len(entries) == 0 {
-		return c.Target != etcdpb.Compare_VALUE && satisfies(&entry{}, c), err
+		return c.Target != etcdpb.Compare_VALUE && satisfies(&rows.Entry{}, c), err
 	}
-	return !slices.ContainsFunc(entries, func(e *entry) bool { return !satisfies(e, c) }), nil
+	return !slices.ContainsFunc(entries, func(e *rows.Entry) bool { return !satisfies(e, c) }), nil
 }
 
-func satisfies(e *entry, c *etcdpb.Compare) bool {
+func satisfies(e *rows.Entry, c *etcdpb.Compare) bool {
 	order := 0
 	switch c.Target {
 	case etcdpb.Compare_VALUE:
-		order = bytes.Compare(e.value, c.GetValue())
+		order = bytes.Compare(e.Value, c.GetValue())
 	case etcdpb.Compare_VERSION:
-		order = cmp.Compare(e.version, c.GetVersion())
+		order = cmp.Compare(e.Version, c.GetVersion())
 	case etcdpb.Compare_CREATE:
-		order = cmp.Compare(e.create, c.GetCreateRevision())
+		order = cmp.Compare(e.Create, c.GetCreateRevision())
 	case etcdpb.Compare_MOD:
-		order = cmp.Compare(e.at.rev, c.GetModRevision())
+		order = cmp.Compare(e.At.Rev, c.GetModRevision())
 	case etcdpb.Compare_LEASE:
-		order = cmp.Compare(e.lease, c.GetLease())
+		order = cmp.Compare(e.Lease, c.GetLease())
 	}
 	switch c.Result {
 	case etcdpb.Compare_EQUAL:
@@ -219,7 +221,7 @@ func (v *view) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.T
 }
 
 func (v *view) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
-	if v.group.head.full() {
+	if v.group.head.Full() {
 		return rpctypes.ErrGRPCNoSpace
 	}
 	if _, exists := v.group.lease(p.Lease); p.Lease != 0 && !exists {
@@ -229,7 +231,7 @@ func (v *view) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
 		return nil
 	}
 	e, err := v.one(ctx, p.Key, v.revision())
-	if err == nil && !e.live() {
+	if err == nil && !e.Live() {
 		return rpctypes.ErrGRPCKeyNotFound
 	}
 	return err
@@ -263,26 +265,26 @@ func (v *view) execute(ctx context.Context, t *etcdpb.TxnRequest, resp *etcdpb.T
 
 func (v *view) put(ctx context.Context, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
 	prev, err := v.one(ctx, p.Key, v.revision())
-	if err == nil && prev.live() && (p.PrevKv || p.IgnoreValue) {
-		err = v.load(ctx, []*entry{&prev})
+	if err == nil && prev.Live() && (p.PrevKv || p.IgnoreValue) {
+		err = v.load(ctx, []*rows.Entry{&prev})
 	}
 	if err != nil {
 		return nil, err
 	}
-	if !prev.live() && (p.IgnoreValue || p.IgnoreLease) { // the transaction has deleted the key
+	if !prev.Live() && (p.IgnoreValue || p.IgnoreLease) { // the transaction has deleted the key
 		return nil, rpctypes.ErrGRPCKeyNotFound
 	}
 	value, lease := p.Value, p.Lease
 	if p.IgnoreValue {
-		value = bytes.Clone(prev.value)
+		value = bytes.Clone(prev.Value)
 	}
 	if p.IgnoreLease {
-		lease = prev.lease
+		lease = prev.Lease
 	}
-	v.group.put(p.Key, value, lease, &prev.meta)
+	v.group.put(p.Key, value, lease, &prev.Meta)
 	resp := &etcdpb.PutResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
-	if p.PrevKv && prev.live() {
-		resp.PrevKv = prev.keyValue()
+	if p.PrevKv && prev.Live() {
+		resp.PrevKv = prev.KeyValue()
 	}
 	return resp, nil
 }
@@ -294,7 +296,7 @@ var errTooManyDeletions = status.Errorf(codes.ResourceExhausted,
 	"the request would delete more than %d keys: delete the range in smaller parts", maxDeletions)
 
 func (v *view) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
-	entries, err := v.collect(ctx, keyRange{d.Key, d.RangeEnd}, v.revision(), maxDeletions+1, nil)
+	entries, err := v.collect(ctx, rows.KeyRange{d.Key, d.RangeEnd}, v.revision(), maxDeletions+1, nil)
 	if err == nil && len(entries)+int(v.group.steps) > maxDeletions {
 		err = errTooManyDeletions
 	}
@@ -305,7 +307,7 @@ func (v *view) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*
 		return nil, err
 	}
 	for _, e := range entries {
-		v.group.delete(e.key, &e.meta)
+		v.group.delete(e.Key, &e.Meta)
 	}
 	resp := &etcdpb.DeleteRangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}, Deleted: int64(len(entries))}
 	if d.PrevKv {

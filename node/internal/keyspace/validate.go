@@ -7,6 +7,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // These limits are the defaults of etcd.
@@ -18,7 +20,7 @@ const (
 )
 
 var errKeyTooLong = status.Errorf(codes.InvalidArgument,
-	"the key is longer than %d bytes, where a zero byte counts twice: use a shorter key", MaxKeyBytes)
+	"the key is longer than %d bytes, where a zero byte counts twice: use a shorter key", rows.MaxKeyBytes)
 
 func validateRange(r *etcdpb.RangeRequest) error {
 	switch {
@@ -38,7 +40,7 @@ func validatePut(p *etcdpb.PutRequest) error {
 		return rpctypes.ErrGRPCValueProvided
 	case p.IgnoreLease && p.Lease != 0:
 		return rpctypes.ErrGRPCLeaseProvided
-	case !keyFits(p.Key):
+	case !rows.KeyFits(p.Key):
 		return errKeyTooLong
 	}
 	return nil
@@ -105,14 +107,14 @@ func branches(t *etcdpb.TxnRequest) func(yield func(*etcdpb.RequestOp) bool) {
 // writeSet is what the operations of one branch may write.
 type writeSet struct {
 	puts    map[string]bool
-	deletes []keyRange
+	deletes []rows.KeyRange
 }
 
 // addPuts adds keys, and reports whether one of them is put or deleted already. Like etcd, it overlooks a deletion that reaches
 // to the last key. One revision may therefore change a key more than once.
 func (w *writeSet) addPuts(keys map[string]bool) (overlap bool) {
 	for key := range keys {
-		if w.puts[key] || slices.ContainsFunc(w.deletes, func(r keyRange) bool { return !r.toEnd() && r.contains([]byte(key)) }) {
+		if w.puts[key] || slices.ContainsFunc(w.deletes, func(r rows.KeyRange) bool { return !r.ToEnd() && r.Contains([]byte(key)) }) {
 			return true
 		}
 		w.puts[key] = true
@@ -126,7 +128,7 @@ func writesOf(ops []*etcdpb.RequestOp) (w writeSet, overlap bool) {
 	w.puts = map[string]bool{}
 	for _, op := range ops {
 		if d := op.GetRequestDeleteRange(); d != nil {
-			w.deletes = append(w.deletes, keyRange{d.Key, d.RangeEnd})
+			w.deletes = append(w.deletes, rows.KeyRange{d.Key, d.RangeEnd})
 		}
 	}
 	for _, op := range ops {

@@ -8,29 +8,30 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
 
 // versionID identifies a version in the node's cache. A position has one change, so the key is not needed.
 type versionID struct {
 	keyspace uint64
-	at       position
+	at       rows.Position
 }
 
 // versionCache holds versions of all keyspaces of a node.
-type versionCache = cache[versionID, *entry]
+type versionCache = cache[versionID, *rows.Entry]
 
-func newVersionCache(bytes int) *versionCache { return newCache[versionID, *entry](bytes) }
+func newVersionCache(bytes int) *versionCache { return newCache[versionID, *rows.Entry](bytes) }
 
 // versionReader reads the versions of one keyspace. It is safe for concurrent use.
 type versionReader struct {
-	rows   rows
+	rows   rows.Tables
 	cache  *versionCache
 	serial uint64
 }
 
 // newVersionReader returns a reader. No other reader of the cache may ever have the same serial number.
-func newVersionReader(r rows, c *versionCache, serial uint64) *versionReader {
+func newVersionReader(r rows.Tables, c *versionCache, serial uint64) *versionReader {
 	return &versionReader{r, c, serial}
 }
 
@@ -38,38 +39,38 @@ func newVersionReader(r rows, c *versionCache, serial uint64) *versionReader {
 const maxCachedValue = 256 << 10
 
 // cacheVersion caches a version with its value. The entry must never change afterwards.
-func (r *versionReader) cacheVersion(e *entry) {
-	if e.live() && len(e.value) <= maxCachedValue {
-		r.cache.put(versionID{r.serial, e.at}, e, len(e.key)+len(e.value))
+func (r *versionReader) cacheVersion(e *rows.Entry) {
+	if e.Live() && len(e.Value) <= maxCachedValue {
+		r.cache.put(versionID{r.serial, e.At}, e, len(e.Key)+len(e.Value))
 	}
 }
 
 // cached returns a version from the cache. The caller must not modify it.
-func (r *versionReader) cached(at position) (*entry, bool) {
+func (r *versionReader) cached(at rows.Position) (*rows.Entry, bool) {
 	return r.cache.get(versionID{r.serial, at})
 }
 
 // forgetVersion drops a version from the cache.
-func (r *versionReader) forgetVersion(at position) { r.cache.delete(versionID{r.serial, at}) }
+func (r *versionReader) forgetVersion(at rows.Position) { r.cache.delete(versionID{r.serial, at}) }
 
 // readCurrent returns the content of a key's current row, or the zero meta.
-func (r *versionReader) readCurrent(ctx context.Context, key []byte) (m meta, err error) {
-	found, err := r.rows.get(ctx, atLeader, r.rows.currentKey(key))
+func (r *versionReader) readCurrent(ctx context.Context, key []byte) (m rows.Meta, err error) {
+	found, err := r.rows.Get(ctx, rows.AtLeader, r.rows.CurrentKey(key))
 	if err == nil && found[0].Version != 0 {
-		m, _, err = decodeMeta(found[0].Value)
+		m, _, err = rows.DecodeMeta(found[0].Value)
 	}
 	return m, err
 }
 
 // seek returns the newest version of a key at or below a revision. The entry is not live if there is none.
-func (r *versionReader) seek(ctx context.Context, key []byte, rev int64) (e entry, err error) {
-	e.key = key
-	from, to := r.rows.versionKey(key, position{}), r.rows.versionKey(key, position{rev: rev + 1})
-	for row, err := range r.rows.router.Scan(ctx, from, to, router.ScanOptions{Reverse: true, Limit: 1, ReadMode: nearby}) {
+func (r *versionReader) seek(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
+	e.Key = key
+	from, to := r.rows.VersionKey(key, rows.Position{}), r.rows.VersionKey(key, rows.Position{Rev: rev + 1})
+	for row, err := range r.rows.Router.Scan(ctx, from, to, router.ScanOptions{Reverse: true, Limit: 1, ReadMode: rows.Nearby}) {
 		if err != nil {
 			return e, err
 		}
-		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return e, err
 		}
 	}
@@ -85,59 +86,59 @@ const (
 
 // loadValues sets the meta and the value of entries that have a key and a position. The entries must belong to the caller. It
 // fails with errVersionMissing if the sweep has deleted one of the versions.
-func (r *versionReader) loadValues(ctx context.Context, entries []*entry) error {
-	var missing []*entry
+func (r *versionReader) loadValues(ctx context.Context, entries []*rows.Entry) error {
+	var missing []*rows.Entry
 	for _, e := range entries {
-		if e.loaded {
+		if e.Loaded {
 			continue
 		}
-		if hit, ok := r.cached(e.at); ok {
+		if hit, ok := r.cached(e.At); ok {
 			*e = *hit
 		} else {
 			missing = append(missing, e)
 		}
 	}
 	many := len(missing) >= scanVersionsFrom
-	if many && slices.IsSortedFunc(missing, func(a, b *entry) int { return bytes.Compare(a.key, b.key) }) {
+	if many && slices.IsSortedFunc(missing, func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) }) {
 		if err := r.scanVersions(ctx, missing); err != nil {
 			return err
 		}
 	}
 	// A version never changes, so the nearest replica may serve it however far behind it is. The leader has the rest.
-	for _, mode := range []router.ReadMode{anyAge, atLeader} {
+	for _, mode := range []router.ReadMode{rows.AnyAge, rows.AtLeader} {
 		if err := r.getVersions(ctx, mode, missing); err != nil {
 			return err
 		}
 	}
 	for _, e := range missing {
-		if !e.loaded {
-			return errVersionMissing
+		if !e.Loaded {
+			return rows.ErrVersionMissing
 		}
 		if err := r.loadChunks(ctx, e); err != nil {
 			return err
 		}
 		if !many { // a list would displace the versions that are read often
-			r.cacheVersion(&entry{key: bytes.Clone(e.key), value: bytes.Clone(e.value), meta: e.meta, loaded: true})
+			r.cacheVersion(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
 		}
 	}
 	return nil
 }
 
-func (r *versionReader) getVersions(ctx context.Context, mode router.ReadMode, entries []*entry) error {
-	var wanted []*entry
+func (r *versionReader) getVersions(ctx context.Context, mode router.ReadMode, entries []*rows.Entry) error {
+	var wanted []*rows.Entry
 	var keys [][]byte
 	for _, e := range entries {
-		if !e.loaded {
-			wanted, keys = append(wanted, e), append(keys, r.rows.versionKey(e.key, e.at))
+		if !e.Loaded {
+			wanted, keys = append(wanted, e), append(keys, r.rows.VersionKey(e.Key, e.At))
 		}
 	}
 	if len(wanted) == 0 {
 		return nil
 	}
-	found, err := r.rows.get(ctx, mode, keys...)
+	found, err := r.rows.Get(ctx, mode, keys...)
 	for i := 0; err == nil && i < len(found); i++ {
 		if found[i].Version != 0 {
-			err = wanted[i].setVersion(found[i].Value)
+			err = wanted[i].SetVersion(found[i].Value)
 		}
 	}
 	return err
@@ -146,12 +147,12 @@ func (r *versionReader) getVersions(ctx context.Context, mode router.ReadMode, e
 // scanVersions reads the version rows from the first entry to the last, which costs far less for each row than single reads do.
 // It gives up when most of the bytes are other versions, or when the replica lacks a version, and leaves the remaining entries
 // unloaded.
-func (r *versionReader) scanVersions(ctx context.Context, entries []*entry) error {
+func (r *versionReader) scanVersions(ctx context.Context, entries []*rows.Entry) error {
 	const allowance = 64 << 10
 	last := entries[len(entries)-1]
-	wanted := r.rows.versionKey(entries[0].key, entries[0].at)
+	wanted := r.rows.VersionKey(entries[0].Key, entries[0].At)
 	waste := 0
-	for row, err := range r.rows.scanIn(ctx, anyAge, wire.Span{Start: wanted, End: r.rows.versionKey(last.key, last.at.next())}, 0) {
+	for row, err := range r.rows.ScanIn(ctx, rows.AnyAge, wire.Span{Start: wanted, End: r.rows.VersionKey(last.Key, last.At.Next())}, 0) {
 		if err != nil {
 			return err
 		}
@@ -165,34 +166,34 @@ func (r *versionReader) scanVersions(ctx context.Context, entries []*entry) erro
 			continue
 		}
 		waste -= row.Size()
-		if err := entries[0].setVersion(row.Value); err != nil {
+		if err := entries[0].SetVersion(row.Value); err != nil {
 			return err
 		}
 		if entries = entries[1:]; len(entries) == 0 {
 			return nil
 		}
-		wanted = r.rows.versionKey(entries[0].key, entries[0].at)
+		wanted = r.rows.VersionKey(entries[0].Key, entries[0].At)
 	}
 	return nil
 }
 
 // loadChunks completes a value that takes several rows.
-func (r *versionReader) loadChunks(ctx context.Context, e *entry) error {
-	for n := 1; n < chunks(e.size); n++ {
-		found, err := r.rows.get(ctx, nearby, r.rows.chunkKey(e.at, n))
+func (r *versionReader) loadChunks(ctx context.Context, e *rows.Entry) error {
+	for n := 1; n < rows.Chunks(e.Size); n++ {
+		found, err := r.rows.Get(ctx, rows.Nearby, r.rows.ChunkKey(e.At, n))
 		if err != nil {
 			return err
 		}
-		e.value = append(slices.Clip(e.value), found[0].Value...)
+		e.Value = append(slices.Clip(e.Value), found[0].Value...)
 	}
-	if len(e.value) != int(e.size) {
-		return errVersionMissing
+	if len(e.Value) != int(e.Size) {
+		return rows.ErrVersionMissing
 	}
 	return nil
 }
 
 // inParallel calls f for each entry, a few at a time, and returns the first error.
-func inParallel(ctx context.Context, entries []*entry, f func(context.Context, *entry) error) error {
+func inParallel(ctx context.Context, entries []*rows.Entry, f func(context.Context, *rows.Entry) error) error {
 	if len(entries) == 0 {
 		return nil
 	}
@@ -206,30 +207,30 @@ func inParallel(ctx context.Context, entries []*entry, f func(context.Context, *
 
 // existed reports whether the key of a current row existed at a revision. The row usually tells. Otherwise existed replaces e by
 // the version at that revision.
-func (r *versionReader) existed(ctx context.Context, e *entry, rev int64) (exists bool, err error) {
+func (r *versionReader) existed(ctx context.Context, e *rows.Entry, rev int64) (exists bool, err error) {
 	switch {
-	case e.at.rev <= rev:
-		return e.live(), nil
-	case e.create <= rev:
+	case e.At.Rev <= rev:
+		return e.Live(), nil
+	case e.Create <= rev:
 		return true, nil
-	case e.first:
+	case e.First:
 		return false, nil
 	}
-	*e, err = r.seek(ctx, e.key, rev)
-	return e.live(), err
+	*e, err = r.seek(ctx, e.Key, rev)
+	return e.Live(), err
 }
 
 // resolve replaces the entries that describe a later version than rev.
-func (r *versionReader) resolve(ctx context.Context, entries []*entry, rev int64) error {
-	var later []*entry
+func (r *versionReader) resolve(ctx context.Context, entries []*rows.Entry, rev int64) error {
+	var later []*rows.Entry
 	for _, e := range entries {
-		if !e.loaded && e.at.rev > rev {
+		if !e.Loaded && e.At.Rev > rev {
 			later = append(later, e)
 		}
 	}
-	return inParallel(ctx, later, func(ctx context.Context, e *entry) (err error) {
-		if *e, err = r.seek(ctx, e.key, rev); err == nil && !e.live() {
-			return errVersionMissing
+	return inParallel(ctx, later, func(ctx context.Context, e *rows.Entry) (err error) {
+		if *e, err = r.seek(ctx, e.Key, rev); err == nil && !e.Live() {
+			return rows.ErrVersionMissing
 		}
 		return err
 	})

@@ -6,15 +6,17 @@ import (
 	"math"
 	"slices"
 	"sync"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 // view reads the keys of a keyspace at any revision up to that of its head. A reader's view consists of rows alone. The view of
 // the sequencer also has the changes of the group that is being evaluated.
 type view struct {
 	k      *Keyspace
-	head   *head  // as it is stored
-	group  *group // nil for a reader
-	known  *entry // a current row that was read after the head, possibly with its value; nil if there is none
+	head   *rows.Head  // as it is stored
+	group  *group      // nil for a reader
+	known  *rows.Entry // a current row that was read after the head, possibly with its value; nil if there is none
 	memory *Reservation
 	// oldest is the oldest revision at which the view has relied on the absence of a row, or 0. The sweep may have deleted that
 	// row, so the result holds only if the sweep has not passed this revision by the end of the read.
@@ -26,15 +28,15 @@ func (v *view) revision() int64 {
 	if v.group != nil {
 		return v.group.revision()
 	}
-	return v.head.revision
+	return v.head.Revision
 }
 
 // compacted returns the oldest revision that may be read.
 func (v *view) compacted() int64 {
 	if v.group != nil {
-		return v.group.head.compacted
+		return v.group.head.Compacted
 	}
-	return v.head.compacted
+	return v.head.Compacted
 }
 
 func (v *view) reliesOn(rev int64) {
@@ -46,11 +48,11 @@ func (v *view) reliesOn(rev int64) {
 // each calls visit in key order with the keys of a range that exist at a revision, until visit returns false. It reads no values.
 // If a key has changed since the revision, its entry may describe the later version, and resolve corrects that. The key of an
 // entry is valid only during the call of visit. If the caller expects to stop after some keys, it passes their number, and else 0.
-func (v *view) each(ctx context.Context, keys keyRange, rev int64, expected int, visit func(*entry) bool) error {
-	stored := min(rev, v.head.revision)
-	if keys.single() {
-		e, err := v.one(ctx, keys.key, rev)
-		if err == nil && e.live() {
+func (v *view) each(ctx context.Context, keys rows.KeyRange, rev int64, expected int, visit func(*rows.Entry) bool) error {
+	stored := min(rev, v.head.Revision)
+	if keys.Single() {
+		e, err := v.one(ctx, keys.Key, rev)
+		if err == nil && e.Live() {
 			visit(&e)
 		}
 		return err
@@ -60,24 +62,24 @@ func (v *view) each(ctx context.Context, keys keyRange, rev int64, expected int,
 	// visitNewer visits the group's entries up to a key, or all of them for nil. It reports whether the key was among them.
 	stopped := false
 	visitNewer := func(upTo []byte) (found bool) {
-		for ; !stopped && len(newer) > 0 && (upTo == nil || bytes.Compare(newer[0].key, upTo) <= 0); newer = newer[1:] {
-			found = bytes.Equal(newer[0].key, upTo)
-			stopped = newer[0].live() && !visit(newer[0])
+		for ; !stopped && len(newer) > 0 && (upTo == nil || bytes.Compare(newer[0].Key, upTo) <= 0); newer = newer[1:] {
+			found = bytes.Equal(newer[0].Key, upTo)
+			stopped = newer[0].Live() && !visit(newer[0])
 		}
 		return found
 	}
-	var e entry
-	for row, err := range v.k.rows.scanAbout(ctx, v.k.rows.currentSpan(keys), expected) {
+	var e rows.Entry
+	for row, err := range v.k.rows.ScanAbout(ctx, v.k.rows.CurrentSpan(keys), expected) {
 		if err != nil {
 			return err
 		}
-		e = entry{key: v.k.rows.suffix(row.Key)}
-		if replaced := visitNewer(e.key); stopped {
+		e = rows.Entry{Key: v.k.rows.Suffix(row.Key)}
+		if replaced := visitNewer(e.Key); stopped {
 			return nil
 		} else if replaced {
 			continue
 		}
-		if e.meta, _, err = decodeMeta(row.Value); err != nil {
+		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return err
 		}
 		if exists, err := v.k.versions.existed(ctx, &e, stored); err != nil || exists && !visit(&e) {
@@ -89,27 +91,27 @@ func (v *view) each(ctx context.Context, keys keyRange, rev int64, expected int,
 }
 
 // one returns the version of a key at a revision, possibly without its value. The entry is not live if the key did not exist.
-func (v *view) one(ctx context.Context, key []byte, rev int64) (e entry, err error) {
+func (v *view) one(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
 	if newer := v.group.entryOf(key, rev); newer != nil {
 		return *newer, nil
 	}
-	if !keyFits(key) {
-		return entry{}, nil
+	if !rows.KeyFits(key) {
+		return rows.Entry{}, nil
 	}
-	e.key = key
+	e.Key = key
 	switch {
 	case v.group != nil:
-		e.meta, err = v.group.storedMeta(ctx, key)
-	case v.known != nil && bytes.Equal(v.known.key, key):
+		e.Meta, err = v.group.storedMeta(ctx, key)
+	case v.known != nil && bytes.Equal(v.known.Key, key):
 		e = *v.known
 	default:
-		e.meta, err = v.k.versions.readCurrent(ctx, key)
+		e.Meta, err = v.k.versions.readCurrent(ctx, key)
 	}
-	stored := min(rev, v.head.revision)
-	if err == nil && e.at.rev > stored {
+	stored := min(rev, v.head.Revision)
+	if err == nil && e.At.Rev > stored {
 		e, err = v.k.versions.seek(ctx, key, stored)
 	}
-	if !e.live() {
+	if !e.Live() {
 		v.reliesOn(stored)
 	}
 	return e, err
@@ -117,7 +119,7 @@ func (v *view) one(ctx context.Context, key []byte, rev int64) (e entry, err err
 
 // collect returns the first keys of a range at a revision, without their values. A limit of 0 means all. If total is set, it
 // receives the number of keys in the whole range.
-func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, total *int64) (entries []*entry, err error) {
+func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64, total *int64) (entries []*rows.Entry, err error) {
 	var count int64
 	var refusal error
 	// A list in pages would count the rest of its range for every page. If a count from an earlier key is known, only the keys
@@ -130,23 +132,23 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 	if total == nil || remembered {
 		expected = int(min(limit, math.MaxInt32))
 	}
-	err = v.each(ctx, keys, rev, expected, func(e *entry) bool {
+	err = v.each(ctx, keys, rev, expected, func(e *rows.Entry) bool {
 		if count++; limit == 0 || count <= limit {
 			own := *e
-			own.key = bytes.Clone(e.key)
+			own.Key = bytes.Clone(e.Key)
 			entries = append(entries, &own)
-			refusal = v.memory.take(v.k.memory, len(e.key)+itemOverhead)
+			refusal = v.memory.take(v.k.memory, len(e.Key)+itemOverhead)
 		}
 		return refusal == nil && (limit == 0 || count < limit || total != nil && !remembered)
 	})
 	if err == nil && refusal == nil && remembered && count == limit {
 		var skipped int64
-		switch next, ok := bytes.CutPrefix(keys.key, known.keys.key); {
+		switch next, ok := bytes.CutPrefix(keys.Key, known.keys.Key); {
 		case ok && len(next) == 0:
 		case ok && string(next) == "\x00": // the usual start of the next page
 			skipped = 1
 		default:
-			skipped, err = v.count(ctx, keyRange{known.keys.key, keys.key}, rev)
+			skipped, err = v.count(ctx, rows.KeyRange{known.keys.Key, keys.Key}, rev)
 		}
 		count = known.count - skipped
 	}
@@ -158,20 +160,20 @@ func (v *view) collect(ctx context.Context, keys keyRange, rev, limit int64, tot
 	if total != nil {
 		*total = count
 	}
-	return entries, v.k.versions.resolve(ctx, entries, min(rev, v.head.revision))
+	return entries, v.k.versions.resolve(ctx, entries, min(rev, v.head.Revision))
 }
 
 // count returns the number of keys in a range at a revision.
-func (v *view) count(ctx context.Context, keys keyRange, rev int64) (n int64, err error) {
-	err = v.each(ctx, keys, rev, 0, func(*entry) bool { n++; return true })
+func (v *view) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int64, err error) {
+	err = v.each(ctx, keys, rev, 0, func(*rows.Entry) bool { n++; return true })
 	return n, err
 }
 
 // load reserves memory for the values of entries, and reads them. The entries must belong to the caller.
-func (v *view) load(ctx context.Context, entries []*entry) error {
+func (v *view) load(ctx context.Context, entries []*rows.Entry) error {
 	size := 0
 	for _, e := range entries {
-		size += int(e.size)
+		size += int(e.Size)
 	}
 	if err := v.memory.take(v.k.memory, size); err != nil {
 		return err
@@ -181,7 +183,7 @@ func (v *view) load(ctx context.Context, entries []*entry) error {
 
 // countAt is the number of keys that a range had at a revision. The range begins with a key that existed then.
 type countAt struct {
-	keys  keyRange
+	keys  rows.KeyRange
 	rev   int64
 	count int64
 }
@@ -195,7 +197,7 @@ type counts struct {
 const maxCounts = 32
 
 // before returns the remembered count of a range that has the same end and revision, and begins as little earlier as possible.
-func (c *counts) before(keys keyRange, rev int64) (best countAt, found bool) {
+func (c *counts) before(keys rows.KeyRange, rev int64) (best countAt, found bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if i := c.beforeLocked(keys, rev); i >= 0 {
@@ -204,11 +206,11 @@ func (c *counts) before(keys keyRange, rev int64) (best countAt, found bool) {
 	return countAt{}, false
 }
 
-func (c *counts) beforeLocked(keys keyRange, rev int64) (best int) {
+func (c *counts) beforeLocked(keys rows.KeyRange, rev int64) (best int) {
 	best = -1
 	for i, r := range c.recent {
-		if r.rev == rev && bytes.Equal(r.keys.end, keys.end) && bytes.Compare(r.keys.key, keys.key) <= 0 &&
-			(best < 0 || bytes.Compare(r.keys.key, c.recent[best].keys.key) > 0) {
+		if r.rev == rev && bytes.Equal(r.keys.End, keys.End) && bytes.Compare(r.keys.Key, keys.Key) <= 0 &&
+			(best < 0 || bytes.Compare(r.keys.Key, c.recent[best].keys.Key) > 0) {
 			best = i
 		}
 	}
@@ -217,8 +219,8 @@ func (c *counts) beforeLocked(keys keyRange, rev int64) (best int) {
 
 // remember adds the count from the last key of a page on. It replaces the count that the page has used, or else the oldest one.
 // Other lists of the same range and revision keep their counts.
-func (c *counts) remember(page keyRange, r countAt) {
-	if len(r.keys.end) > MaxKeyBytes {
+func (c *counts) remember(page rows.KeyRange, r countAt) {
+	if len(r.keys.End) > rows.MaxKeyBytes {
 		return
 	}
 	c.mu.Lock()

@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
 const (
@@ -44,7 +45,7 @@ var errTooManyWatchers = status.Error(codes.ResourceExhausted,
 type watcher struct {
 	stream *watchStream
 	id     int64
-	keys   keyRange
+	keys   rows.KeyRange
 	start  int64 // as requested; 0 means after the revision at which the watcher was created
 
 	noPut, noDelete, prevKV, fragment, progress bool
@@ -70,8 +71,8 @@ func (w *watcher) wakeLocked(rev int64) {
 	}
 }
 
-func (w *watcher) wants(c *change) bool {
-	return w.keys.contains(c.key) && (c.live() && !w.noPut || !c.live() && !w.noDelete)
+func (w *watcher) wants(c *rows.Change) bool {
+	return w.keys.Contains(c.Key) && (c.Live() && !w.noPut || !c.Live() && !w.noDelete)
 }
 
 // watchStream serves the watchers of one stream on one goroutine.
@@ -92,7 +93,7 @@ type watchStream struct {
 }
 
 // serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
-func (f *feed) serve(ctx context.Context, h *head, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
+func (f *feed) serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
 	if !f.takeWatcher() {
 		return errTooManyWatchers
 	}
@@ -189,7 +190,7 @@ func (s *watchStream) handle(req *etcdpb.WatchRequest) error {
 		}
 		f := s.feed
 		f.mu.Lock()
-		s.progressAt = cmp.Or(s.progressAt, h.revision)
+		s.progressAt = cmp.Or(s.progressAt, h.Revision)
 		f.mu.Unlock()
 		return s.deliver()
 	}
@@ -202,17 +203,17 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		return err
 	}
 	w := &watcher{
-		stream: s, id: r.WatchId, keys: keyRange{r.Key, r.RangeEnd}, start: r.StartRevision, prevKV: r.PrevKv, fragment: r.Fragment,
-		progress: r.ProgressNotify, created: h.revision, compacted: h.compacted, next: cmp.Or(r.StartRevision, h.revision+1),
+		stream: s, id: r.WatchId, keys: rows.KeyRange{r.Key, r.RangeEnd}, start: r.StartRevision, prevKV: r.PrevKv, fragment: r.Fragment,
+		progress: r.ProgressNotify, created: h.Revision, compacted: h.Compacted, next: cmp.Or(r.StartRevision, h.Revision+1),
 	}
 	if len(r.Key) == 0 {
-		w.keys.key = []byte{0}
+		w.keys.Key = []byte{0}
 	}
-	resp := &etcdpb.WatchResponse{Header: s.feed.cfg.Header(h.revision, h.term), WatchId: noWatch, Created: true}
+	resp := &etcdpb.WatchResponse{Header: s.feed.cfg.Header(h.Revision, h.Term), WatchId: noWatch, Created: true}
 	switch {
 	case r.StartRevision < 0:
 		resp.CancelReason = rpctypes.ErrCompacted.Error()
-	case !w.keys.single() && !w.keys.toEnd() && bytes.Compare(w.keys.key, w.keys.end) >= 0:
+	case !w.keys.Single() && !w.keys.ToEnd() && bytes.Compare(w.keys.Key, w.keys.End) >= 0:
 		resp.CancelReason = "mvcc: watcher range is empty"
 	case r.WatchId != 0 && s.watchers[r.WatchId] != nil:
 		resp.CancelReason = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -223,7 +224,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		return s.send(resp)
 	}
 	// Bounds beyond the longest key make no difference, and would only take memory.
-	w.keys = keyRange{shorten(w.keys.key), shorten(w.keys.end)}
+	w.keys = rows.KeyRange{shorten(w.keys.Key), shorten(w.keys.End)}
 	for _, filter := range r.Filters {
 		w.noPut = w.noPut || filter == etcdpb.WatchCreateRequest_NOPUT
 		w.noDelete = w.noDelete || filter == etcdpb.WatchCreateRequest_NODELETE
@@ -238,20 +239,20 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		s.ticks = time.Tick(progressInterval)
 	}
 	resp.WatchId, s.watchers[w.id] = w.id, w
-	w.next = max(w.next, h.origin+1)
+	w.next = max(w.next, h.Origin+1)
 	s.feed.addWatcher(w)
 	if err := s.send(resp); err != nil {
 		return err
 	}
-	if w.start != 0 && w.start < h.compacted {
-		return s.cancel(w, &etcdpb.WatchResponse{CompactRevision: h.compacted})
+	if w.start != 0 && w.start < h.Compacted {
+		return s.cancel(w, &etcdpb.WatchResponse{CompactRevision: h.Compacted})
 	}
 	return nil
 }
 
 func shorten(bound []byte) []byte {
-	if len(bound) > MaxKeyBytes+1 {
-		return bytes.Clone(bound[:MaxKeyBytes+1])
+	if len(bound) > rows.MaxKeyBytes+1 {
+		return bytes.Clone(bound[:rows.MaxKeyBytes+1])
 	}
 	return bound
 }
@@ -328,7 +329,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 		memory.Release()
 		ctxutil.Sleep(s.ctx, memoryRetry)
 		return w.next - 1, nil
-	case status.Code(err) == codes.ResourceExhausted, isDamage(err):
+	case status.Code(err) == codes.ResourceExhausted, rows.IsDamage(err):
 		return upTo, s.cancel(w, &etcdpb.WatchResponse{CancelReason: status.Convert(err).Message()})
 	case err != nil || len(events) == 0:
 		return through, err
@@ -338,44 +339,44 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 }
 
 // events turns changes into events. The previous value of an event is the one before its revision.
-func (s *watchStream) events(w *watcher, changes []*change, memory *Reservation) (events []*mvccpb.Event, err error) {
+func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *Reservation) (events []*mvccpb.Event, err error) {
 	events = make([]*mvccpb.Event, len(changes))
-	var previous []*entry
+	var previous []*rows.Entry
 	var owners []*mvccpb.Event
 	for i, c := range changes {
-		if events[i] = (&mvccpb.Event{Kv: c.keyValue()}); !c.live() {
+		if events[i] = (&mvccpb.Event{Kv: c.KeyValue()}); !c.Live() {
 			events[i].Type = mvccpb.Event_DELETE
 		}
-		if !w.prevKV || c.prevAt.rev == 0 || c.live() && c.create == c.at.rev || c.at.rev <= w.compacted {
+		if !w.prevKV || c.PrevAt.Rev == 0 || c.Live() && c.Create == c.At.Rev || c.At.Rev <= w.compacted {
 			continue
 		}
-		prev := entry{key: c.key, meta: meta{at: c.prevAt}}
-		if c.prevAt.rev == c.at.rev {
-			if prev, err = s.feed.cfg.Versions.seek(s.ctx, c.key, c.at.rev-1); err != nil {
+		prev := rows.Entry{Key: c.Key, Meta: rows.Meta{At: c.PrevAt}}
+		if c.PrevAt.Rev == c.At.Rev {
+			if prev, err = s.feed.cfg.Versions.seek(s.ctx, c.Key, c.At.Rev-1); err != nil {
 				return nil, err
-			} else if !prev.live() {
+			} else if !prev.Live() {
 				continue
 			}
 		}
-		if err := memory.take(s.feed.cfg.Memory, int(c.prevSize)); err != nil {
+		if err := memory.take(s.feed.cfg.Memory, int(c.PrevSize)); err != nil {
 			return nil, err
 		}
 		previous, owners = append(previous, &prev), append(owners, events[i])
 	}
-	if err = s.feed.cfg.Versions.loadValues(s.ctx, previous); errors.Is(err, errVersionMissing) {
+	if err = s.feed.cfg.Versions.loadValues(s.ctx, previous); errors.Is(err, rows.ErrVersionMissing) {
 		// As in etcd, an event lacks its previous value if that was compacted.
 		h, err := s.feed.cfg.Head(s.ctx)
 		switch {
 		case err != nil:
 			return nil, err
-		case h.compacted <= w.compacted:
-			return nil, errVersionMissing
+		case h.Compacted <= w.compacted:
+			return nil, rows.ErrVersionMissing
 		}
-		w.compacted = h.compacted
+		w.compacted = h.Compacted
 		return s.events(w, changes, memory)
 	}
 	for i, prev := range previous {
-		owners[i].PrevKv = prev.keyValue()
+		owners[i].PrevKv = prev.KeyValue()
 	}
 	return events, err
 }

@@ -1,0 +1,352 @@
+package rows
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// The values of rows are sequences of signed varints. A key or a value of etcd follows them, without a length.
+
+// layoutVersion is the first number of the head. It covers the layout of all rows of a keyspace.
+const layoutVersion = 1
+
+// Position identifies one change. A step counts the changes of one revision from 0.
+type Position struct {
+	Rev  int64
+	Step uint32
+}
+
+func (p Position) Compare(q Position) int {
+	return cmp.Or(cmp.Compare(p.Rev, q.Rev), cmp.Compare(p.Step, q.Step))
+}
+
+func (p Position) Next() Position { return Position{p.Rev, p.Step + 1} }
+
+// State says whether a keyspace serves requests.
+type State uint8
+
+// The states of a keyspace. The head of a restored or recovered keyspace may still say Active.
+const (
+	Active State = iota + 1
+	// Loading is a keyspace that is being imported.
+	Loading
+	// Incomplete is a keyspace that has rows, but neither a head nor a catalog row. It is being deleted or restored.
+	Incomplete
+	// Restored is a keyspace whose rows were copied, for example from a backup. It needs to be activated.
+	Restored
+	// Recovered is a keyspace that may have lost writes in a recovery of lost quorums. It needs to be activated.
+	Recovered
+	// Creating is an empty keyspace whose creation has not ended yet. Any later creation completes it.
+	Creating
+	// Damaged is a keyspace whose head is missing or unreadable, or whose repair has not ended yet.
+	Damaged
+)
+
+// String returns the lower-case name.
+func (s State) String() string {
+	if s < Active || s > Damaged {
+		return fmt.Sprintf("state(%d)", uint8(s))
+	}
+	return [...]string{"active", "loading", "incomplete", "restored", "recovered", "creating", "damaged"}[s-1]
+}
+
+// Head is the row that every group of writes replaces.
+type Head struct {
+	State    State
+	Birth    uint64 // the version that the birth row had when the keyspace was activated
+	Recovery uint64 // the last recovery of lost quorums before the keyspace was activated
+
+	Revision  int64
+	Origin    int64    // the revision at which the keyspace was activated; it has no changes
+	Compacted int64    // reads below it are refused; -1 before the first compaction
+	Pruned    Position // the versions that the changes before it have replaced are deleted
+	Swept     Position // the change rows before it are deleted
+
+	Bytes      int64         // of all versions, see storedSize
+	Quota      int64         // 0: none
+	HistoryAge time.Duration // 0: only clients compact
+
+	Sequencer  uint64 // the node
+	Term       uint64 // rises with each new sequencer
+	LeaseClock time.Duration
+
+	Large LargeChange
+
+	RowVersion uint64 // the version of the row itself; not stored
+}
+
+// LargeChange is the progress of a revision that needs several batches. It is zero if there is none.
+type LargeChange struct {
+	Staging bool   // change rows above the revision may exist, and do not count
+	Decided bool   // all change rows are written, and the change will be completed
+	Next    uint32 // the deletions before this step are applied
+}
+
+// Floor returns the oldest revision that the rows still describe completely.
+func (h *Head) Floor() int64 {
+	if h.Pruned.Step > 0 {
+		return h.Pruned.Rev
+	}
+	return h.Pruned.Rev - 1
+}
+
+// Full reports whether the keyspace has reached its quota.
+func (h *Head) Full() bool { return h.Quota > 0 && h.Bytes >= h.Quota }
+
+func (h *Head) encode() []byte {
+	return appendInts(make([]byte, 0, 96), layoutVersion, int64(h.State), int64(h.Birth), int64(h.Recovery), h.Revision, h.Origin,
+		h.Compacted,
+		h.Pruned.Rev, int64(h.Pruned.Step), h.Swept.Rev, int64(h.Swept.Step), h.Bytes, h.Quota, int64(h.HistoryAge),
+		int64(h.Sequencer), int64(h.Term), int64(h.LeaseClock), Flag(h.Large.Staging), Flag(h.Large.Decided), int64(h.Large.Next))
+}
+
+func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
+	d := decoder{rest: b}
+	if layout := d.int(); layout != layoutVersion && !d.failed {
+		return Head{}, status.Errorf(codes.FailedPrecondition, "the keyspace has layout %d, but this release reads only layout %d: "+
+			"upgrade this node", layout, layoutVersion)
+	}
+	h := Head{
+		State: State(d.int()), Birth: uint64(d.int()), Recovery: uint64(d.int()), Revision: d.int(), Origin: d.int(),
+		Compacted: d.int(),
+		Pruned:    d.position(), Swept: d.position(), Bytes: d.int(), Quota: d.int(), HistoryAge: time.Duration(d.int()),
+		Sequencer: uint64(d.int()), Term: uint64(d.int()), LeaseClock: time.Duration(d.int()),
+		Large: LargeChange{Staging: d.flag(), Decided: d.flag(), Next: uint32(d.int())}, RowVersion: rowVersion,
+	}
+	return h, d.err("head")
+}
+
+// Meta describes one version of a key, without the value. It is the content of a current row.
+type Meta struct {
+	At      Position
+	Create  int64 // a deletion keeps the create revision of what it deleted
+	Version int64 // 0 for a deletion
+	Lease   int64
+	Size    uint32 // of the value
+	// First says that the key has no versions from before the create revision.
+	First bool
+}
+
+// Live reports whether the key exists. The zero meta is that of a key without a current row.
+func (m *Meta) Live() bool { return m.Version > 0 }
+
+func (m *Meta) Append(b []byte) []byte {
+	return appendInts(b, m.At.Rev, int64(m.At.Step), m.At.Rev-m.Create, m.Version, m.Lease, int64(m.Size), Flag(m.First))
+}
+
+func DecodeMeta(b []byte) (m Meta, rest []byte, err error) {
+	d := decoder{rest: b}
+	m = d.meta()
+	return m, d.rest, d.err("current or version")
+}
+
+// Entry is one version of a key. An entry that others can see is never modified.
+type Entry struct {
+	Key, Value []byte
+	Meta
+	Loaded bool // the value is present
+}
+
+func (e *Entry) KeyValue() *mvccpb.KeyValue {
+	if !e.Live() {
+		return &mvccpb.KeyValue{Key: e.Key, ModRevision: e.At.Rev}
+	}
+	return &mvccpb.KeyValue{Key: e.Key, Value: e.Value, CreateRevision: e.Create, ModRevision: e.At.Rev, Version: e.Version, Lease: e.Lease}
+}
+
+// Change is a put or a deletion. Without its value, it is the content of a change row.
+type Change struct {
+	Entry
+	// The version that the change replaced. prevAt is zero if the key did not exist.
+	PrevAt    Position
+	PrevSize  uint32
+	PrevLease int64
+	Unix      int64 // when the change was made, in seconds
+	// Replaced says that a later change of the same group writes the key's current row.
+	Replaced bool
+}
+
+func (c *Change) append(b []byte) []byte { return append(c.appendNumbers(b), c.Key...) }
+
+func (c *Change) appendNumbers(b []byte) []byte {
+	return appendInts(c.Meta.Append(b), c.PrevAt.Rev, int64(c.PrevAt.Step), int64(c.PrevSize), c.PrevLease, c.Unix, Flag(c.Replaced))
+}
+
+func DecodeChange(b []byte) (*Change, error) {
+	d := decoder{rest: b}
+	c := d.change()
+	c.Key, c.Loaded = d.rest, !c.Live()
+	return c, d.err("change")
+}
+
+// EncodeChanges encodes changes with their values, for another node.
+func EncodeChanges(changes []*Change) []byte {
+	size := 0
+	for _, c := range changes {
+		size += len(c.Key) + len(c.Value) + 64
+	}
+	b := make([]byte, 0, size)
+	for _, c := range changes {
+		b = appendInts(c.appendNumbers(b), int64(len(c.Key)))
+		b = append(append(b, c.Key...), c.Value...)
+	}
+	return b
+}
+
+// DecodeChanges undoes encodeChanges. The changes share no memory with b or with each other.
+func DecodeChanges(b []byte) (changes []*Change, err error) {
+	d := decoder{rest: b}
+	for len(d.rest) > 0 && !d.failed {
+		c := d.change()
+		c.Key, c.Value, c.Loaded = d.bytes(d.int()), d.bytes(int64(c.Size)), true
+		changes = append(changes, c)
+	}
+	return changes, d.err("change")
+}
+
+const (
+	// The bounds of a TTL in seconds, as in etcd. A smaller TTL is raised.
+	MinLeaseTTL, MaxLeaseTTL = 2, 9_000_000_000
+	// LongLeaseTTL is the TTL in seconds above which a lease is long.
+	LongLeaseTTL = 300
+
+	// Never is the latest time on any clock.
+	Never = time.Duration(math.MaxInt64)
+)
+
+// After returns the time that lies so many seconds after t, without overflow.
+func After(t time.Duration, seconds int64) time.Duration {
+	return t + min(time.Duration(seconds)*time.Second, Never-max(t, 0))
+}
+
+// LeaseRow is the content of a lease row.
+type LeaseRow struct {
+	Ttl  int64         // as granted, in seconds
+	Ends time.Duration // on the keyspace's lease clock; it counts only for long leases, but 0 means that the lease has expired
+}
+
+func (l LeaseRow) Encode() []byte { return appendInts(nil, l.Ttl, int64(l.Ends)) }
+
+func DecodeLease(b []byte) (LeaseRow, error) {
+	d := decoder{rest: b}
+	l := LeaseRow{Ttl: d.int(), Ends: time.Duration(d.int())}
+	return l, d.err("lease")
+}
+
+func appendInts(b []byte, numbers ...int64) []byte {
+	for _, n := range numbers {
+		b = binary.AppendVarint(b, n)
+	}
+	return b
+}
+
+func Flag(set bool) int64 {
+	if set {
+		return 1
+	}
+	return 0
+}
+
+// decoder reads numbers from a row. After a failure it returns zeros.
+type decoder struct {
+	rest   []byte
+	failed bool
+}
+
+func (d *decoder) int() int64 {
+	n, size := binary.Varint(d.rest)
+	if size <= 0 {
+		d.rest, d.failed = nil, true
+		return 0
+	}
+	d.rest = d.rest[size:]
+	return n
+}
+
+func (d *decoder) flag() bool { return d.int() != 0 }
+
+func (d *decoder) position() Position { return Position{d.int(), uint32(d.int())} }
+
+func (d *decoder) bytes(n int64) []byte {
+	if n < 0 || n > int64(len(d.rest)) {
+		d.rest, d.failed = nil, true
+		return nil
+	}
+	b := append([]byte(nil), d.rest[:n]...)
+	d.rest = d.rest[n:]
+	return b
+}
+
+func (d *decoder) meta() Meta {
+	at := d.position()
+	m := Meta{At: at, Create: at.Rev - d.int(), Version: d.int(), Lease: d.int(), Size: uint32(d.int()), First: d.flag()}
+	d.failed = d.failed || m.Size > MaxValueBytes
+	return m
+}
+
+func (d *decoder) change() *Change {
+	return &Change{
+		Entry: Entry{Meta: d.meta()}, PrevAt: d.position(), PrevSize: uint32(d.int()), PrevLease: d.int(), Unix: d.int(), Replaced: d.flag(),
+	}
+}
+
+func (d *decoder) err(row string) error {
+	if d.failed {
+		return Damage("a %s row cannot be decoded", row)
+	}
+	return nil
+}
+
+// Damage returns the error for rows that the package cannot have written.
+func Damage(format string, args ...any) error {
+	return status.Errorf(codes.DataLoss, "the keyspace is damaged: %s; run `shardctl keyspace check`, and restore the keyspace from "+
+		"a backup if it confirms the damage", fmt.Sprintf(format, args...))
+}
+
+// SetVersion takes the meta and the first chunk of the value from a version row.
+func (e *Entry) SetVersion(row []byte) (err error) {
+	e.Meta, e.Value, err = DecodeMeta(row)
+	e.Loaded = err == nil
+	return err
+}
+
+// IsDamage reports whether an error says that rows are damaged.
+func IsDamage(err error) bool { return status.Code(err) == codes.DataLoss }
+
+// Cursor returns the position of the next change that the sweep has to look at. ok is false if the sweep is complete.
+func (h *Head) Cursor() (at Position, ok bool) {
+	if h.Swept.Rev < h.Compacted {
+		return h.Swept, true
+	}
+	return h.Pruned, h.Pruned.Rev <= h.Compacted
+}
+
+// ErrVersionMissing means that a version row is absent. Unless the sweep has deleted it, the keyspace is damaged.
+var ErrVersionMissing = Damage("a version row is missing")
+
+// revisionGap is how far an activation raises the revision at least if the clock is behind the revision.
+const revisionGap = 1_000_000_000
+
+// NextOrigin returns the revision of an activation, which is the clock in microseconds. No keyspace makes a million revisions a
+// second, so that is above every revision of every earlier activation, whichever backup the head comes from. If the keyspace was
+// ahead of the clock at its last activation, it keeps that lead.
+func (h *Head) NextOrigin(now time.Time) int64 {
+	next := now.UnixMicro()
+	if h.Birth != 0 { // the version of the birth row tells when the keyspace was at its origin
+		next = max(next, h.Origin+now.Sub(wire.TimeOf(h.Birth)).Microseconds())
+	}
+	if next > h.Revision {
+		return next
+	}
+	// The clock is behind. Whole gaps are added to it, so that two activations of one head still differ.
+	return next + ((h.Revision-next)/revisionGap+2)*revisionGap
+}
