@@ -21,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 )
 
 func (p *proc) checkKeyspace(name string) *pb.KeyspaceCheck {
@@ -39,7 +40,7 @@ func (p *proc) activateKeyspace(name string, repair bool) (*pb.ActivateKeyspaceR
 // contents returns the keys of a keyspace with the first bytes of their values.
 func (p *proc) contents(name string) map[string]string {
 	p.t.Helper()
-	var held keyspace.Reservation
+	var held budget.Reservation
 	defer held.Release()
 	resp, err := p.n.member.Load().keyspaces.Range(testContext(p.t), name, &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys}, &held)
 	if err != nil {

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 )
 
 // call is a call that the interceptors have admitted. It is also the context of the handler, which saves an allocation.
@@ -30,8 +31,8 @@ type call struct {
 	// A public RPC does not have these.
 	node      base.StoreID
 	keyspaces *keyspace.Service
-	name      string               // of the keyspace
-	memory    keyspace.Reservation // of the response to a unary call; the interceptor releases it
+	name      string             // of the keyspace
+	memory    budget.Reservation // of the response to a unary call; the interceptor releases it
 }
 
 type callKey struct{}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -45,7 +46,7 @@ func (s *Server) holdResponse(c *call, resp proto.Message) any {
 		return resp
 	}
 	memory := c.memory
-	c.memory = keyspace.Reservation{}
+	c.memory = budget.Reservation{}
 	c.keyspaces.Retain(c.name, &memory, size)
 	return s.hold(c, resp, memory.Release)
 }

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/etcd/snapfile"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -57,7 +58,7 @@ type exporterConfig struct {
 	// Header returns the header of a response.
 	Header func(revision int64, term uint64) *etcdpb.ResponseHeader
 
-	Memory         *account
+	Memory         *budget.Account
 	Limit          *exportLimit // shared by all keyspaces of the node
 	NewScratchFile func() (ScratchFile, error)
 }
@@ -78,11 +79,11 @@ func (e *exporter) run(ctx context.Context, h *rows.Head, f func(*export) error)
 	if all, own := e.cfg.Limit.running.Add(1), e.running.Add(1); all > maxExports || own > maxExportsOfKeyspace {
 		return errTooManyExports
 	}
-	var memory Reservation
+	var memory budget.Reservation
 	defer memory.Release()
 	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: sorter{
-		limit: int(min(e.cfg.Memory.limit()/8, maxSortBytes)), create: e.cfg.NewScratchFile,
-		reserve: func(bytes int) error { return memory.take(e.cfg.Memory, bytes) },
+		limit: int(min(e.cfg.Memory.Limit()/8, maxSortBytes)), create: e.cfg.NewScratchFile,
+		reserve: func(bytes int) error { return memory.Take(e.cfg.Memory, bytes) },
 	}}
 	defer x.keys.close()
 	return f(x)
@@ -180,9 +181,9 @@ func (x *export) withValues(entries iter.Seq2[*rows.Entry, error]) iter.Seq2[sna
 		var page []*rows.Entry
 		size := 0
 		flush := func() bool {
-			var memory Reservation
+			var memory budget.Reservation
 			defer memory.Release()
-			err := memory.take(x.cfg.Memory, size)
+			err := memory.Take(x.cfg.Memory, size)
 			if err == nil {
 				err = x.cfg.Versions.loadValues(x.ctx, page)
 			}
@@ -231,7 +232,7 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 func (e *exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size int64) io.Writer) error {
 	return e.run(ctx, h, func(x *export) error {
 		rev := x.head.Revision
-		var leaseMemory Reservation
+		var leaseMemory budget.Reservation
 		defer leaseMemory.Release()
 		leases, err := x.leases(&leaseMemory)
 		if err != nil {
@@ -284,7 +285,7 @@ func (e *exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size i
 }
 
 // leases reads the leases. They have no revisions, so they are those of a moment later than the head.
-func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
+func (x *export) leases(memory *budget.Reservation) (map[int64]snapfile.Lease, error) {
 	r, leases := x.cfg.Rows, map[int64]snapfile.Lease{}
 	for row, err := range r.Scan(x.ctx, r.Table(rows.TableLeases), 0) {
 		if err != nil {
@@ -299,7 +300,7 @@ func (x *export) leases(memory *Reservation) (map[int64]snapfile.Lease, error) {
 			l.Remaining = min(max(int64((stored.Ends-x.head.LeaseClock)/time.Second)+1, 1), l.TTL)
 		}
 		leases[l.ID] = l
-		if err := memory.take(x.cfg.Memory, 96); err != nil {
+		if err := memory.Take(x.cfg.Memory, 96); err != nil {
 			return nil, err
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -55,7 +56,7 @@ type feedConfig struct {
 	Go    func(func()) bool
 	Clock clock.Clock
 
-	Memory   *account
+	Memory   *budget.Account
 	Watchers *watcherLimit // shared by all keyspaces of the node
 	// RecentBytes returns how many bytes of changes the feed may keep.
 	RecentBytes func() int
@@ -110,7 +111,7 @@ func (f *feed) position() (revision int64, term uint64) {
 	return f.revision, f.term
 }
 
-func sizeInMemory(c *rows.Change) int { return len(c.Key) + len(c.Value) + itemOverhead }
+func sizeInMemory(c *rows.Change) int { return len(c.Key) + len(c.Value) + budget.ItemOverhead }
 
 // publish adds all changes after revision from, up to revision to. They may overlap with those that the feed has. If from is
 // ahead of the feed, the watchers read the missing changes themselves.
@@ -245,7 +246,7 @@ func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
 
 // readChanges is firstRevisions for the change rows from a revision up to the revision to. It reads the values of the wanted
 // changes.
-func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *Reservation) (
+func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *budget.Reservation) (
 	changes []*rows.Change, through int64, err error) {
 	var entries []*rows.Entry
 	size, next, whole := 0, rows.Position{Rev: from}, true
@@ -263,7 +264,7 @@ func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*row
 		}
 		// Changes that are not wanted count a little, so that a watcher that is far behind does not hold up its stream.
 		if next, size = c.At.Next(), size+16; wanted(c) {
-			if err := memory.take(f.cfg.Memory, sizeInMemory(c)+int(c.Size)); err != nil {
+			if err := memory.Take(f.cfg.Memory, sizeInMemory(c)+int(c.Size)); err != nil {
 				return nil, 0, err
 			}
 			changes, entries = append(changes, c), append(entries, &c.Entry)
@@ -294,7 +295,7 @@ func (f *feed) catchUp(ctx context.Context, h *rows.Head) {
 	from, watched := f.revision, len(f.streams) > 0
 	f.mu.Unlock()
 	if watched && from < h.Revision && h.Revision-from <= catchUpRevisions {
-		memory := forWatch()
+		memory := budget.ForWatch()
 		defer memory.Release()
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()

@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -99,7 +100,7 @@ func (k *Keyspace) sequence(ctx context.Context, kind kind, req proto.Message, s
 
 // attempt sends a request once. It returns errNotSequencer only if the request has had no effect.
 func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, size int) (proto.Message, error) {
-	var memory Reservation
+	var memory budget.Reservation
 	if err := k.reserveCall(&memory, kind, size+requestOverhead); err != nil {
 		return nil, err
 	}
@@ -124,11 +125,11 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 
 // reserveCall reserves the memory of a request. Renewals and requests for changes are exempt, because a backlog of writes must
 // neither end leases nor stop watches. A stream has only one of them in flight.
-func (k *Keyspace) reserveCall(r *Reservation, kind kind, bytes int) error {
+func (k *Keyspace) reserveCall(r *budget.Reservation, kind kind, bytes int) error {
 	if kind == pb.SequencerCall_KIND_RENEW || kind == pb.SequencerCall_KIND_FOLLOW {
 		return nil
 	}
-	return r.take(k.memory, bytes)
+	return r.Take(k.memory, bytes)
 }
 
 // timeoutOf returns how long a caller still waits, or 0 if it has no deadline.

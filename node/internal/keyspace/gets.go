@@ -6,6 +6,7 @@ import (
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -103,9 +104,9 @@ func (k *Keyspace) readAhead(ctx context.Context, h *rows.Head, index map[string
 			small, size = append(small, e), size+int(e.Size)
 		}
 	}
-	var memory Reservation // each get reserves its own value next
+	var memory budget.Reservation // each get reserves its own value next
 	defer memory.Release()
-	if memory.take(k.memory, size) != nil || k.versions.loadValues(ctx, small) != nil {
+	if memory.Take(k.memory, size) != nil || k.versions.loadValues(ctx, small) != nil {
 		return nil
 	}
 	return entries

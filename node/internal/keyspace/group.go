@@ -92,20 +92,20 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			r.finish(nil, rpctypes.ErrGRPCDeadlineExceeded)
 			continue
 		}
-		before, reserved := g.mark(), r.memory.size()
+		before, reserved := g.mark(), r.memory.Size()
 		if r.response, r.err = g.serve(ctx, r); r.err == nil {
 			r.err = g.checkSize(r)
 		}
 		switch {
 		case r.err != nil:
 			g.rollBack(before)
-			r.memory.resize(reserved)
+			r.memory.Resize(reserved)
 			if r.expiry {
 				g.s.expiryFailed(r.err)
 			}
 		case g.bytes > batchBytes && len(served) > 0: // it goes first in the next group
 			g.rollBack(before)
-			r.memory.resize(reserved)
+			r.memory.Resize(reserved)
 			g.s.deferred = !r.expiry
 			return served, requests[i:]
 		}
@@ -118,7 +118,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 
 // checkSize refuses a request whose response could not be forwarded, or whose puts do not fit in one batch.
 func (g *group) checkSize(r *request) error {
-	if r.memory.size() > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
+	if r.memory.Size() > maxReplyBytes/2 && proto.Size(r.response) > maxReplyBytes {
 		return status.Errorf(codes.ResourceExhausted, "the response of a write may have at most %d MiB: read the keys in a separate "+
 			"request, or delete them without prev_kv", maxReplyBytes>>20)
 	}
@@ -207,7 +207,7 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 			continue
 		}
 		id := currentID{g.s.serial, string(key)}
-		m, cached := k.service.current.get(id)
+		m, cached := k.service.current.Get(id)
 		if g.stored[id.key] = m; !cached {
 			missing, rowKeys = append(missing, id.key), append(rowKeys, k.rows.CurrentKey(key))
 		}
@@ -230,7 +230,7 @@ func (g *group) prefetch(ctx context.Context, keys [][]byte) error {
 }
 
 func (s *sequencer) cacheCurrent(key string, m rows.Meta) {
-	s.k.service.current.put(currentID{s.serial, key}, m, len(key))
+	s.k.service.current.Put(currentID{s.serial, key}, m, len(key))
 }
 
 // storedMeta returns the content of a key's current row before the group.

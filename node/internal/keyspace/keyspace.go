@@ -10,6 +10,7 @@ import (
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -27,7 +28,7 @@ type Keyspace struct {
 	ctx   context.Context // ends when the keyspace is closed
 	close context.CancelFunc
 
-	memory   *account
+	memory   *budget.Account
 	versions *versionReader
 	counts   counts
 	feed     *feed

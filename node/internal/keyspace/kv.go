@@ -16,6 +16,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -25,7 +26,7 @@ import (
 // read runs f on a view of the present, and again if the sweep has overtaken it. A request for a revision that is swept in the
 // meantime then fails as compacted. The memory of the result stays in the reservation. If f reads just the present value
 // of one key, the caller should name that key, and otherwise nil.
-func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *Reservation, f func(*view) (T, error)) (result T, err error) {
+func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Reservation, f func(*view) (T, error)) (result T, err error) {
 	h, known, err := k.headAndKey(ctx, key)
 	for ; err == nil; known = nil {
 		v := &view{k: k, head: h, known: known, memory: memory}
@@ -49,7 +50,7 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *Reservati
 
 // Range reads keys. A serializable request is served like a linearizable one. The caller releases memory once it has sent the
 // response, even after an error.
-func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, memory *Reservation) (*etcdpb.RangeResponse, error) {
+func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, memory *budget.Reservation) (*etcdpb.RangeResponse, error) {
 	if err := validateRange(r); err != nil {
 		return nil, err
 	}
@@ -88,7 +89,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 	case hasFilters(r):
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
-	var memory Reservation
+	var memory budget.Reservation
 	defer memory.Release()
 	var header *etcdpb.ResponseHeader
 	var total, sent int64
@@ -116,7 +117,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 }
 
 // Txn runs a transaction. Any node serves one that has no writes. The caller releases memory as for Range.
-func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, memory *Reservation) (*etcdpb.TxnResponse, error) {
+func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, memory *budget.Reservation) (*etcdpb.TxnResponse, error) {
 	if err := validateTxn(t); err != nil {
 		return nil, err
 	}

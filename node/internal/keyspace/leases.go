@@ -19,6 +19,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -280,11 +281,11 @@ func (g *group) attached(ctx context.Context, v *view, id int64) (keys [][]byte,
 		if err != nil {
 			return nil, false, err
 		}
-		if whole = len(keys) < maxDeletions && v.memory.size() < v.k.memory.limit()/2; !whole {
+		if whole = len(keys) < maxDeletions && v.memory.Size() < v.k.memory.Limit()/2; !whole {
 			break
 		}
 		if key := row.Key[len(prefix):]; len(g.byKey[string(key)]) == 0 {
-			if err := v.memory.take(v.k.memory, len(key)+itemOverhead); err != nil {
+			if err := v.memory.Take(v.k.memory, len(key)+budget.ItemOverhead); err != nil {
 				return nil, false, err
 			}
 			keys = append(keys, bytes.Clone(key))
@@ -384,7 +385,7 @@ func (g *group) listLeases(v *view) (*etcdpb.LeaseLeasesResponse, error) {
 	for _, u := range g.leases {
 		ids[u.id], updated[u.id] = true, true
 	}
-	if err := v.memory.take(v.k.memory, len(ids)*itemOverhead); err != nil {
+	if err := v.memory.Take(v.k.memory, len(ids)*budget.ItemOverhead); err != nil {
 		return nil, err
 	}
 	leases := make([]lease, 0, len(ids))

@@ -75,7 +75,7 @@ func (collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
-	ch <- prometheus.MustNewConstMetric(reservedDesc, prometheus.GaugeValue, float64(c.s.memory.reserved()))
+	ch <- prometheus.MustNewConstMetric(reservedDesc, prometheus.GaugeValue, float64(c.s.memory.Reserved()))
 	ch <- prometheus.MustNewConstMetric(allWatchersDesc, prometheus.GaugeValue, float64(c.s.watchers.count()))
 	for _, k := range c.s.openKeyspaces() {
 		gauge := func(d *prometheus.Desc, n int64) {

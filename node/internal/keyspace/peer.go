@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -78,7 +79,7 @@ func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *ou
 		}
 		return
 	}
-	if err := k.reserveCall(&r.memory, call.Kind, r.size+itemOverhead); err != nil {
+	if err := k.reserveCall(&r.memory, call.Kind, r.size+budget.ItemOverhead); err != nil {
 		r.finish(nil, err)
 		return
 	}

@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -39,7 +40,7 @@ type request struct {
 	expiry  bool          // the sequencer itself revokes a lease that has expired
 	// done is called once, from any goroutine. It must not block, and it must release memory sooner or later.
 	done   func(*request)
-	memory Reservation
+	memory budget.Reservation
 
 	deadline time.Duration // on the boot clock; 0 means none
 	response proto.Message

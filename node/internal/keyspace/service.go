@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -66,8 +67,8 @@ type Service struct {
 
 	serials  atomic.Uint64
 	catalog  *directory
-	memory   *budget
-	current  *cache[currentID, rows.Meta]
+	memory   *budget.Budget
+	current  *budget.Cache[currentID, rows.Meta]
 	versions *versionCache
 	links    links
 	exports  exportLimit
@@ -83,8 +84,8 @@ type Service struct {
 // New returns a Service. It serves requests at once, but expires leases and sweeps only while Run runs.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, wake: make(chan struct{}, 1), memory: newBudget(cfg.RequestBytes), watchers: newWatcherLimit(cfg.MaxWatchers),
-		current: newCache[currentID, rows.Meta](cfg.CacheBytes), versions: newVersionCache(cfg.CacheBytes),
+		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes), watchers: newWatcherLimit(cfg.MaxWatchers),
+		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: newVersionCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = newDirectory(directoryConfig{
@@ -206,7 +207,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.mu.open[name]; k != nil {
 		return k, nil
 	}
-	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.newAccount()}
+	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
 	k.versions = newVersionReader(r, s.versions, s.serials.Add(1))
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = newFeed(&h, feedConfig{
@@ -283,7 +284,7 @@ func (t *tasks) wait() {
 }
 
 // accountOf returns the account of an open keyspace, or nil.
-func (s *Service) accountOf(name string) *account {
+func (s *Service) accountOf(name string) *budget.Account {
 	if k := s.lookUp(name); k != nil {
 		return k.memory
 	}
@@ -292,10 +293,12 @@ func (s *Service) accountOf(name string) *account {
 
 // Retain changes a reservation to the size of a response that waits for its client. It cannot fail, because the request has been
 // executed. If the response exceeds the budget, later requests are refused instead.
-func (s *Service) Retain(name string, r *Reservation, bytes int) { r.force(s.accountOf(name), bytes) }
+func (s *Service) Retain(name string, r *budget.Reservation, bytes int) {
+	r.Force(s.accountOf(name), bytes)
+}
 
 // Shortages counts the requests that were refused for lack of memory, and that the memory of a keyspace could have served.
-func (s *Service) Shortages(name string) uint64 { return s.memory.shortagesOf(s.accountOf(name)) }
+func (s *Service) Shortages(name string) uint64 { return s.memory.ShortagesOf(s.accountOf(name)) }
 
 // Catalog returns the catalog in which the service finds its keyspaces.
 func (s *Service) Catalog() *directory { return s.catalog }

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -19,9 +20,9 @@ type versionID struct {
 }
 
 // versionCache holds versions of all keyspaces of a node.
-type versionCache = cache[versionID, *rows.Entry]
+type versionCache = budget.Cache[versionID, *rows.Entry]
 
-func newVersionCache(bytes int) *versionCache { return newCache[versionID, *rows.Entry](bytes) }
+func newVersionCache(bytes int) *versionCache { return budget.NewCache[versionID, *rows.Entry](bytes) }
 
 // versionReader reads the versions of one keyspace. It is safe for concurrent use.
 type versionReader struct {
@@ -41,17 +42,17 @@ const maxCachedValue = 256 << 10
 // cacheVersion caches a version with its value. The entry must never change afterwards.
 func (r *versionReader) cacheVersion(e *rows.Entry) {
 	if e.Live() && len(e.Value) <= maxCachedValue {
-		r.cache.put(versionID{r.serial, e.At}, e, len(e.Key)+len(e.Value))
+		r.cache.Put(versionID{r.serial, e.At}, e, len(e.Key)+len(e.Value))
 	}
 }
 
 // cached returns a version from the cache. The caller must not modify it.
 func (r *versionReader) cached(at rows.Position) (*rows.Entry, bool) {
-	return r.cache.get(versionID{r.serial, at})
+	return r.cache.Get(versionID{r.serial, at})
 }
 
 // forgetVersion drops a version from the cache.
-func (r *versionReader) forgetVersion(at rows.Position) { r.cache.delete(versionID{r.serial, at}) }
+func (r *versionReader) forgetVersion(at rows.Position) { r.cache.Delete(versionID{r.serial, at}) }
 
 // readCurrent returns the content of a key's current row, or the zero meta.
 func (r *versionReader) readCurrent(ctx context.Context, key []byte) (m rows.Meta, err error) {

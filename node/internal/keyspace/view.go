@@ -7,6 +7,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -17,7 +18,7 @@ type view struct {
 	head   *rows.Head  // as it is stored
 	group  *group      // nil for a reader
 	known  *rows.Entry // a current row that was read after the head, possibly with its value; nil if there is none
-	memory *Reservation
+	memory *budget.Reservation
 	// oldest is the oldest revision at which the view has relied on the absence of a row, or 0. The sweep may have deleted that
 	// row, so the result holds only if the sweep has not passed this revision by the end of the read.
 	oldest int64
@@ -137,7 +138,7 @@ func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64
 			own := *e
 			own.Key = bytes.Clone(e.Key)
 			entries = append(entries, &own)
-			refusal = v.memory.take(v.k.memory, len(e.Key)+itemOverhead)
+			refusal = v.memory.Take(v.k.memory, len(e.Key)+budget.ItemOverhead)
 		}
 		return refusal == nil && (limit == 0 || count < limit || total != nil && !remembered)
 	})
@@ -175,7 +176,7 @@ func (v *view) load(ctx context.Context, entries []*rows.Entry) error {
 	for _, e := range entries {
 		size += int(e.Size)
 	}
-	if err := v.memory.take(v.k.memory, size); err != nil {
+	if err := v.memory.Take(v.k.memory, size); err != nil {
 		return err
 	}
 	return v.k.versions.loadValues(ctx, entries)

@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -307,7 +308,7 @@ func (s *watchStream) deliver() error {
 
 // advance sends a watcher that is due its next events up to a revision, and returns the revision that it has reached.
 func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error) {
-	memory := forWatch()
+	memory := budget.ForWatch()
 	defer memory.Release()
 	if w.next > upTo {
 		return upTo, nil
@@ -339,7 +340,7 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 }
 
 // events turns changes into events. The previous value of an event is the one before its revision.
-func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *Reservation) (events []*mvccpb.Event, err error) {
+func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.Reservation) (events []*mvccpb.Event, err error) {
 	events = make([]*mvccpb.Event, len(changes))
 	var previous []*rows.Entry
 	var owners []*mvccpb.Event
@@ -358,7 +359,7 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *Reserva
 				continue
 			}
 		}
-		if err := memory.take(s.feed.cfg.Memory, int(c.PrevSize)); err != nil {
+		if err := memory.Take(s.feed.cfg.Memory, int(c.PrevSize)); err != nil {
 			return nil, err
 		}
 		previous, owners = append(previous, &prev), append(owners, events[i])

@@ -1,4 +1,4 @@
-package keyspace
+package budget
 
 import (
 	"cmp"
@@ -22,40 +22,40 @@ const (
 // buffers as much for it anyway. A watcher that keeps up therefore does not depend on what other watchers hold.
 const watchAllowance = 64 << 10
 
-// budget bounds the memory of the requests and responses that are in flight on a node. A keyspace may hold three times as much as
+// Budget bounds the memory of the requests and responses that are in flight on a node. A keyspace may hold three times as much as
 // it leaves free, so a busy keyspace cannot starve the others.
-type budget struct {
+type Budget struct {
 	limit int64 // of each pool
 	used  [pools]atomic.Int64
 
 	shortages atomic.Uint64 // the requests that found no room because other keyspaces held most of it
 }
 
-func newBudget(bytes int64) *budget { return &budget{limit: bytes} }
+func New(bytes int64) *Budget { return &Budget{limit: bytes} }
 
-// reserved returns the bytes that are in use, in all pools.
-func (b *budget) reserved() (bytes int64) {
+// Reserved returns the bytes that are in use, in all pools.
+func (b *Budget) Reserved() (bytes int64) {
 	for i := range b.used {
 		bytes += b.used[i].Load()
 	}
 	return bytes
 }
 
-// account is the part of the budget that one keyspace holds.
-type account struct {
-	budget    *budget
+// Account is the part of the budget that one keyspace holds.
+type Account struct {
+	budget    *Budget
 	held      [pools]atomic.Int64
 	shortages atomic.Uint64 // its requests that found no memory
 }
 
-func (b *budget) newAccount() *account { return &account{budget: b} }
+func (b *Budget) NewAccount() *Account { return &Account{budget: b} }
 
-// limit returns the size of the whole budget.
-func (a *account) limit() int64 { return a.budget.limit }
+// Limit returns the size of the whole budget.
+func (a *Account) Limit() int64 { return a.budget.limit }
 
-// shortagesOf counts the requests that were refused for lack of memory, and that the memory of an account could have served. A busy
+// ShortagesOf counts the requests that were refused for lack of memory, and that the memory of an account could have served. A busy
 // keyspace that merely exceeds its own share does not raise the count of the others. The account may be nil.
-func (b *budget) shortagesOf(a *account) uint64 {
+func (b *Budget) ShortagesOf(a *Account) uint64 {
 	count := b.shortages.Load()
 	if a != nil {
 		count += a.shortages.Load()
@@ -65,16 +65,16 @@ func (b *budget) shortagesOf(a *account) uint64 {
 
 // Reservation is the memory that one request holds. The zero value holds nothing. It is not safe for concurrent use.
 type Reservation struct {
-	account *account
+	account *Account
 	bytes   int64
 	pool    pool
 }
 
-// forWatch returns an empty reservation for a response of a watch.
-func forWatch() Reservation { return Reservation{pool: watchPool} }
+// ForWatch returns an empty reservation for a response of a watch.
+func ForWatch() Reservation { return Reservation{pool: watchPool} }
 
-// size returns the reserved bytes.
-func (r *Reservation) size() int64 { return r.bytes }
+// Size returns the reserved bytes.
+func (r *Reservation) Size() int64 { return r.bytes }
 
 // charged returns how much of a reservation of that size counts against the budget.
 func (r *Reservation) charged(bytes int64) int64 {
@@ -84,8 +84,8 @@ func (r *Reservation) charged(bytes int64) int64 {
 	return bytes
 }
 
-// resize sets the size of the reservation, and reports whether the keyspace is within its share.
-func (r *Reservation) resize(bytes int64) bool {
+// Resize sets the size of the reservation, and reports whether the keyspace is within its share.
+func (r *Reservation) Resize(bytes int64) bool {
 	delta := r.charged(bytes) - r.charged(r.bytes)
 	if r.bytes = bytes; delta == 0 {
 		return true
@@ -94,16 +94,16 @@ func (r *Reservation) resize(bytes int64) bool {
 	return r.account.held[r.pool].Add(delta) <= 3*(b.limit-b.used[r.pool].Add(delta))
 }
 
-// take adds to the reservation. If there is no room, it fails at once and leaves the reservation as it was.
-func (r *Reservation) take(a *account, bytes int) error {
+// Take adds to the reservation. If there is no room, it fails at once and leaves the reservation as it was.
+func (r *Reservation) Take(a *Account, bytes int) error {
 	r.account = a
-	before, most := r.bytes, a.limit()*3/4
+	before, most := r.bytes, a.Limit()*3/4
 	if before+int64(bytes) > most {
 		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d MiB of memory at this node: read or delete the "+
 			"keys in smaller parts, or give the node more memory", most>>20)
 	}
-	if !r.resize(before + int64(bytes)) {
-		r.resize(before)
+	if !r.Resize(before + int64(bytes)) {
+		r.Resize(before)
 		if b := a.budget; 2*a.held[r.pool].Load() < b.used[r.pool].Load() {
 			b.shortages.Add(1)
 		}
@@ -114,11 +114,11 @@ func (r *Reservation) take(a *account, bytes int) error {
 }
 
 // Release frees the memory.
-func (r *Reservation) Release() { r.resize(0) }
+func (r *Reservation) Release() { r.Resize(0) }
 
-// force sets the size of the reservation, even beyond the budget. A reservation that has no account yet takes a, which may be nil.
-func (r *Reservation) force(a *account, bytes int) {
+// Force sets the size of the reservation, even beyond the budget. A reservation that has no account yet takes a, which may be nil.
+func (r *Reservation) Force(a *Account, bytes int) {
 	if r.account = cmp.Or(r.account, a); r.account != nil {
-		r.resize(int64(bytes))
+		r.Resize(int64(bytes))
 	}
 }

@@ -1,10 +1,10 @@
-package keyspace
+package budget
 
 import "sync"
 
-// cache is a map that is bounded in bytes. It keeps two generations. When the young one is full, the old one is dropped, so the
+// Cache is a map that is bounded in bytes. It keeps two generations. When the young one is full, the old one is dropped, so the
 // items that were used recently stay. It is safe for concurrent use.
-type cache[K comparable, V any] struct {
+type Cache[K comparable, V any] struct {
 	limit int // of one generation
 
 	mu         sync.Mutex
@@ -17,14 +17,14 @@ type cached[V any] struct {
 	size  int
 }
 
-// itemOverhead estimates the memory that an item of a cache, a response or a list of changes takes beside its key and value.
-const itemOverhead = 192
+// ItemOverhead estimates the memory that an item of a cache, a response or a list of changes takes beside its key and value.
+const ItemOverhead = 192
 
-func newCache[K comparable, V any](bytes int) *cache[K, V] {
-	return &cache[K, V]{limit: bytes / 2, young: map[K]cached[V]{}}
+func NewCache[K comparable, V any](bytes int) *Cache[K, V] {
+	return &Cache[K, V]{limit: bytes / 2, young: map[K]cached[V]{}}
 }
 
-func (c *cache[K, V]) get(key K) (V, bool) {
+func (c *Cache[K, V]) Get(key K) (V, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	item, ok := c.young[key]
@@ -36,13 +36,13 @@ func (c *cache[K, V]) get(key K) (V, bool) {
 	return item.value, ok
 }
 
-func (c *cache[K, V]) put(key K, value V, size int) {
+func (c *Cache[K, V]) Put(key K, value V, size int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.putLocked(key, cached[V]{value, size + itemOverhead})
+	c.putLocked(key, cached[V]{value, size + ItemOverhead})
 }
 
-func (c *cache[K, V]) delete(key K) {
+func (c *Cache[K, V]) Delete(key K) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.bytes -= c.young[key].size
@@ -50,7 +50,7 @@ func (c *cache[K, V]) delete(key K) {
 	delete(c.old, key)
 }
 
-func (c *cache[K, V]) putLocked(key K, item cached[V]) {
+func (c *Cache[K, V]) putLocked(key K, item cached[V]) {
 	if c.bytes+item.size > c.limit {
 		c.old, c.young, c.bytes = c.young, make(map[K]cached[V], len(c.young)), 0
 	}

@@ -1,4 +1,4 @@
-package keyspace
+package budget
 
 import (
 	"strings"
@@ -8,12 +8,12 @@ import (
 )
 
 func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
-	const size, fit = 1000 - itemOverhead, 100
-	c := newCache[int, int](fit * 1000)
-	c.put(0, 42, size)
+	const size, fit = 1000 - ItemOverhead, 100
+	c := NewCache[int, int](fit * 1000)
+	c.Put(0, 42, size)
 	for key := 1; key < 10*fit; key++ {
-		c.put(key, key, size)
-		if v, ok := c.get(0); !ok || v != 42 {
+		c.Put(key, key, size)
+		if v, ok := c.Get(0); !ok || v != 42 {
 			t.Fatalf("after %d other keys, the key in use has %d, %t", key, v, ok)
 		}
 		if n := len(c.young) + len(c.old); n > fit {
@@ -24,11 +24,11 @@ func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
 
 func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	const limit, piece = 64 << 20, 1 << 20
-	b := newBudget(limit)
-	fill := func(a *account) (held []Reservation) {
+	b := New(limit)
+	fill := func(a *Account) (held []Reservation) {
 		for {
 			var r Reservation
-			if err := r.take(a, piece); err != nil {
+			if err := r.Take(a, piece); err != nil {
 				if r.Release(); err != rpctypes.ErrGRPCRequestTooManyRequests {
 					t.Fatalf("a small request is refused with %v", err)
 				}
@@ -37,22 +37,22 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 			held = append(held, r)
 		}
 	}
-	busy, other := fill(b.newAccount()), fill(b.newAccount())
+	busy, other := fill(b.NewAccount()), fill(b.NewAccount())
 	if len(busy) != 48 || len(other) != 12 {
 		t.Errorf("the keyspaces hold %d and %d MiB, want 48 and 12", len(busy), len(other))
 	}
-	watch := forWatch()
-	if err := watch.take(busy[0].account, piece); err != nil {
+	watch := ForWatch()
+	if err := watch.Take(busy[0].account, piece); err != nil {
 		t.Errorf("the requests have taken the memory of watches: %v", err)
 	}
 	for _, r := range append(busy, other...) {
 		r.Release()
 	}
 	var huge Reservation
-	if err := huge.take(b.newAccount(), limit); err == nil || !strings.Contains(err.Error(), "in smaller parts") {
+	if err := huge.Take(b.NewAccount(), limit); err == nil || !strings.Contains(err.Error(), "in smaller parts") {
 		t.Errorf("a request that can never fit gets %v", err)
 	}
-	if b.reserved() != 0 {
-		t.Errorf("%d bytes are still reserved", b.reserved())
+	if b.Reserved() != 0 {
+		t.Errorf("%d bytes are still reserved", b.Reserved())
 	}
 }
