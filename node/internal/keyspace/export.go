@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/snapfile"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
 
 // etcd stores and hashes its records in the order of their positions, but the current rows are in the order of their keys. An export
@@ -52,7 +53,7 @@ type exportLimit struct{ running atomic.Int32 }
 // exporterConfig holds the dependencies of an exporter. All fields are required.
 type exporterConfig struct {
 	Rows     rows.Tables
-	Versions *versionReader
+	Versions *versions.Reader
 	// Head returns the result of a linearizable read of the head.
 	Head func(context.Context) (*rows.Head, error)
 	// Header returns the header of a response.
@@ -111,7 +112,7 @@ func (x *export) eachKey(rev int64, expected int, visit func(*rows.Entry) bool) 
 		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return err
 		}
-		if exists, err := x.cfg.Versions.existed(x.ctx, &e, rev); err != nil || exists && !visit(&e) {
+		if exists, err := x.cfg.Versions.Existed(x.ctx, &e, rev); err != nil || exists && !visit(&e) {
 			return err
 		}
 	}
@@ -128,7 +129,7 @@ func (x *export) sortKeys(rev, from int64) error {
 		}
 	}
 	resolve := func() {
-		failure = x.cfg.Versions.resolve(x.ctx, changed, rev)
+		failure = x.cfg.Versions.Resolve(x.ctx, changed, rev)
 		for _, e := range changed {
 			add(e)
 		}
@@ -185,7 +186,7 @@ func (x *export) withValues(entries iter.Seq2[*rows.Entry, error]) iter.Seq2[sna
 			defer memory.Release()
 			err := memory.Take(x.cfg.Memory, size)
 			if err == nil {
-				err = x.cfg.Versions.loadValues(x.ctx, page)
+				err = x.cfg.Versions.LoadValues(x.ctx, page)
 			}
 			for _, e := range page {
 				if err == nil && !yield(record(e), nil) {

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
 
 const (
@@ -42,7 +43,7 @@ const (
 type feedConfig struct {
 	Node     base.StoreID
 	Rows     rows.Tables
-	Versions *versionReader
+	Versions *versions.Reader
 	// Head returns the result of a linearizable read of the head.
 	Head func(context.Context) (*rows.Head, error)
 	// Header returns the header of a response.
@@ -117,11 +118,11 @@ func sizeInMemory(c *rows.Change) int { return len(c.Key) + len(c.Value) + budge
 // ahead of the feed, the watchers read the missing changes themselves.
 func (f *feed) publish(from, to int64, term uint64, changes []*rows.Change) {
 	for _, c := range changes {
-		f.cfg.Versions.cacheVersion(&c.Entry) // the next change of the key needs it as its previous value
+		f.cfg.Versions.CacheVersion(&c.Entry) // the next change of the key needs it as its previous value
 	}
 	limit := min(f.cfg.RecentBytes(), maxRecentBytes)
 	for _, c := range f.add(from, to, term, changes, limit) {
-		f.cfg.Versions.forgetVersion(c.PrevAt) // only a watcher of that change was likely to read it
+		f.cfg.Versions.ForgetVersion(c.PrevAt) // only a watcher of that change was likely to read it
 	}
 }
 
@@ -274,7 +275,7 @@ func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*row
 	if !whole || next.Rev != through || next.Step == 0 {
 		err = rows.Damage("the changes of revision %d or the next are missing", next.Rev)
 	} else {
-		err = f.cfg.Versions.loadValues(ctx, entries)
+		err = f.cfg.Versions.LoadValues(ctx, entries)
 	}
 	if err != nil && !rows.IsDamage(err) {
 		return nil, 0, err

@@ -4,11 +4,12 @@ import (
 	"testing"
 
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
 
 func TestASteadyLoadKeepsOnlyRecentChangesInMemory(t *testing.T) {
 	const keys, perSecond, seconds = 5, 10, 100
-	reader := newVersionReader(rows.Tables{}, newVersionCache(32<<20), 1)
+	reader := versions.NewReader(rows.Tables{}, versions.NewCache(32<<20), 1)
 	f := newFeed(&rows.Head{Revision: 1}, feedConfig{Versions: reader, RecentBytes: func() int { return 32 << 20 }})
 	var latest [keys]rows.Position
 	for i := range int64(perSecond * seconds) {
@@ -21,12 +22,12 @@ func TestASteadyLoadKeepsOnlyRecentChangesInMemory(t *testing.T) {
 		if !ok {
 			t.Fatalf("at revision %d, the feed has forgotten a change of the last %d seconds", at.Rev, recentSeconds)
 		}
-		if _, cached := reader.cached(recent[0].PrevAt); !cached && recent[0].PrevAt.Rev != 0 {
+		if _, cached := reader.Cached(recent[0].PrevAt); !cached && recent[0].PrevAt.Rev != 0 {
 			t.Fatalf("at revision %d, the previous value of revision %d is not cached", at.Rev, recent[0].At.Rev)
 		}
 		cached := 0
 		for rev := int64(2); rev <= at.Rev; rev++ {
-			if _, ok := reader.cached(rows.Position{Rev: rev}); ok {
+			if _, ok := reader.Cached(rows.Position{Rev: rev}); ok {
 				cached++
 			}
 		}

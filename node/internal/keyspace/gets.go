@@ -106,7 +106,7 @@ func (k *Keyspace) readAhead(ctx context.Context, h *rows.Head, index map[string
 	}
 	var memory budget.Reservation // each get reserves its own value next
 	defer memory.Release()
-	if memory.Take(k.memory, size) != nil || k.versions.loadValues(ctx, small) != nil {
+	if memory.Take(k.memory, size) != nil || k.versions.LoadValues(ctx, small) != nil {
 		return nil
 	}
 	return entries

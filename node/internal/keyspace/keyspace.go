@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
 
 // headTimeout bounds one read of the head. It outlasts an election.
@@ -29,7 +30,7 @@ type Keyspace struct {
 	close context.CancelFunc
 
 	memory   *budget.Account
-	versions *versionReader
+	versions *versions.Reader
 	counts   counts
 	feed     *feed
 	exporter *exporter

@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/router"
 )
 
@@ -69,7 +70,7 @@ type Service struct {
 	catalog  *directory
 	memory   *budget.Budget
 	current  *budget.Cache[currentID, rows.Meta]
-	versions *versionCache
+	versions *versions.Cache
 	links    links
 	exports  exportLimit
 	opened   atomic.Int64 // len(mu.open)
@@ -85,7 +86,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	s := &Service{
 		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes), watchers: newWatcherLimit(cfg.MaxWatchers),
-		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: newVersionCache(cfg.CacheBytes),
+		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
 	s.catalog = newDirectory(directoryConfig{
@@ -208,7 +209,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 		return k, nil
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
-	k.versions = newVersionReader(r, s.versions, s.serials.Add(1))
+	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1))
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = newFeed(&h, feedConfig{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Sequencer: remoteSequencer{k},

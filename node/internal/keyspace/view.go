@@ -83,7 +83,7 @@ func (v *view) each(ctx context.Context, keys rows.KeyRange, rev int64, expected
 		if e.Meta, _, err = rows.DecodeMeta(row.Value); err != nil {
 			return err
 		}
-		if exists, err := v.k.versions.existed(ctx, &e, stored); err != nil || exists && !visit(&e) {
+		if exists, err := v.k.versions.Existed(ctx, &e, stored); err != nil || exists && !visit(&e) {
 			return err
 		}
 	}
@@ -106,11 +106,11 @@ func (v *view) one(ctx context.Context, key []byte, rev int64) (e rows.Entry, er
 	case v.known != nil && bytes.Equal(v.known.Key, key):
 		e = *v.known
 	default:
-		e.Meta, err = v.k.versions.readCurrent(ctx, key)
+		e.Meta, err = v.k.versions.ReadCurrent(ctx, key)
 	}
 	stored := min(rev, v.head.Revision)
 	if err == nil && e.At.Rev > stored {
-		e, err = v.k.versions.seek(ctx, key, stored)
+		e, err = v.k.versions.Seek(ctx, key, stored)
 	}
 	if !e.Live() {
 		v.reliesOn(stored)
@@ -161,7 +161,7 @@ func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64
 	if total != nil {
 		*total = count
 	}
-	return entries, v.k.versions.resolve(ctx, entries, min(rev, v.head.Revision))
+	return entries, v.k.versions.Resolve(ctx, entries, min(rev, v.head.Revision))
 }
 
 // count returns the number of keys in a range at a revision.
@@ -179,7 +179,7 @@ func (v *view) load(ctx context.Context, entries []*rows.Entry) error {
 	if err := v.memory.Take(v.k.memory, size); err != nil {
 		return err
 	}
-	return v.k.versions.loadValues(ctx, entries)
+	return v.k.versions.LoadValues(ctx, entries)
 }
 
 // countAt is the number of keys that a range had at a revision. The range begins with a key that existed then.

@@ -353,7 +353,7 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.
 		}
 		prev := rows.Entry{Key: c.Key, Meta: rows.Meta{At: c.PrevAt}}
 		if c.PrevAt.Rev == c.At.Rev {
-			if prev, err = s.feed.cfg.Versions.seek(s.ctx, c.Key, c.At.Rev-1); err != nil {
+			if prev, err = s.feed.cfg.Versions.Seek(s.ctx, c.Key, c.At.Rev-1); err != nil {
 				return nil, err
 			} else if !prev.Live() {
 				continue
@@ -364,7 +364,7 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.
 		}
 		previous, owners = append(previous, &prev), append(owners, events[i])
 	}
-	if err = s.feed.cfg.Versions.loadValues(s.ctx, previous); errors.Is(err, rows.ErrVersionMissing) {
+	if err = s.feed.cfg.Versions.LoadValues(s.ctx, previous); errors.Is(err, rows.ErrVersionMissing) {
 		// As in etcd, an event lacks its previous value if that was compacted.
 		h, err := s.feed.cfg.Head(s.ctx)
 		switch {

@@ -1,4 +1,4 @@
-package keyspace
+package versions
 
 import (
 	"bytes"
@@ -19,43 +19,43 @@ type versionID struct {
 	at       rows.Position
 }
 
-// versionCache holds versions of all keyspaces of a node.
-type versionCache = budget.Cache[versionID, *rows.Entry]
+// Cache holds versions of all keyspaces of a node.
+type Cache = budget.Cache[versionID, *rows.Entry]
 
-func newVersionCache(bytes int) *versionCache { return budget.NewCache[versionID, *rows.Entry](bytes) }
+func NewCache(bytes int) *Cache { return budget.NewCache[versionID, *rows.Entry](bytes) }
 
-// versionReader reads the versions of one keyspace. It is safe for concurrent use.
-type versionReader struct {
+// Reader reads the versions of one keyspace. It is safe for concurrent use.
+type Reader struct {
 	rows   rows.Tables
-	cache  *versionCache
+	cache  *Cache
 	serial uint64
 }
 
-// newVersionReader returns a reader. No other reader of the cache may ever have the same serial number.
-func newVersionReader(r rows.Tables, c *versionCache, serial uint64) *versionReader {
-	return &versionReader{r, c, serial}
+// NewReader returns a reader. No other reader of the cache may ever have the same serial number.
+func NewReader(r rows.Tables, c *Cache, serial uint64) *Reader {
+	return &Reader{r, c, serial}
 }
 
 // maxCachedValue keeps one value from displacing many.
 const maxCachedValue = 256 << 10
 
-// cacheVersion caches a version with its value. The entry must never change afterwards.
-func (r *versionReader) cacheVersion(e *rows.Entry) {
+// CacheVersion caches a version with its value. The entry must never change afterwards.
+func (r *Reader) CacheVersion(e *rows.Entry) {
 	if e.Live() && len(e.Value) <= maxCachedValue {
 		r.cache.Put(versionID{r.serial, e.At}, e, len(e.Key)+len(e.Value))
 	}
 }
 
-// cached returns a version from the cache. The caller must not modify it.
-func (r *versionReader) cached(at rows.Position) (*rows.Entry, bool) {
+// Cached returns a version from the cache. The caller must not modify it.
+func (r *Reader) Cached(at rows.Position) (*rows.Entry, bool) {
 	return r.cache.Get(versionID{r.serial, at})
 }
 
-// forgetVersion drops a version from the cache.
-func (r *versionReader) forgetVersion(at rows.Position) { r.cache.Delete(versionID{r.serial, at}) }
+// ForgetVersion drops a version from the cache.
+func (r *Reader) ForgetVersion(at rows.Position) { r.cache.Delete(versionID{r.serial, at}) }
 
-// readCurrent returns the content of a key's current row, or the zero meta.
-func (r *versionReader) readCurrent(ctx context.Context, key []byte) (m rows.Meta, err error) {
+// ReadCurrent returns the content of a key's current row, or the zero meta.
+func (r *Reader) ReadCurrent(ctx context.Context, key []byte) (m rows.Meta, err error) {
 	found, err := r.rows.Get(ctx, rows.AtLeader, r.rows.CurrentKey(key))
 	if err == nil && found[0].Version != 0 {
 		m, _, err = rows.DecodeMeta(found[0].Value)
@@ -63,8 +63,8 @@ func (r *versionReader) readCurrent(ctx context.Context, key []byte) (m rows.Met
 	return m, err
 }
 
-// seek returns the newest version of a key at or below a revision. The entry is not live if there is none.
-func (r *versionReader) seek(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
+// Seek returns the newest version of a key at or below a revision. The entry is not live if there is none.
+func (r *Reader) Seek(ctx context.Context, key []byte, rev int64) (e rows.Entry, err error) {
 	e.Key = key
 	from, to := r.rows.VersionKey(key, rows.Position{}), r.rows.VersionKey(key, rows.Position{Rev: rev + 1})
 	for row, err := range r.rows.Router.Scan(ctx, from, to, router.ScanOptions{Reverse: true, Limit: 1, ReadMode: rows.Nearby}) {
@@ -85,15 +85,15 @@ const (
 	concurrentReads = 16
 )
 
-// loadValues sets the meta and the value of entries that have a key and a position. The entries must belong to the caller. It
+// LoadValues sets the meta and the value of entries that have a key and a position. The entries must belong to the caller. It
 // fails with errVersionMissing if the sweep has deleted one of the versions.
-func (r *versionReader) loadValues(ctx context.Context, entries []*rows.Entry) error {
+func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 	var missing []*rows.Entry
 	for _, e := range entries {
 		if e.Loaded {
 			continue
 		}
-		if hit, ok := r.cached(e.At); ok {
+		if hit, ok := r.Cached(e.At); ok {
 			*e = *hit
 		} else {
 			missing = append(missing, e)
@@ -119,13 +119,13 @@ func (r *versionReader) loadValues(ctx context.Context, entries []*rows.Entry) e
 			return err
 		}
 		if !many { // a list would displace the versions that are read often
-			r.cacheVersion(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
+			r.CacheVersion(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
 		}
 	}
 	return nil
 }
 
-func (r *versionReader) getVersions(ctx context.Context, mode router.ReadMode, entries []*rows.Entry) error {
+func (r *Reader) getVersions(ctx context.Context, mode router.ReadMode, entries []*rows.Entry) error {
 	var wanted []*rows.Entry
 	var keys [][]byte
 	for _, e := range entries {
@@ -148,7 +148,7 @@ func (r *versionReader) getVersions(ctx context.Context, mode router.ReadMode, e
 // scanVersions reads the version rows from the first entry to the last, which costs far less for each row than single reads do.
 // It gives up when most of the bytes are other versions, or when the replica lacks a version, and leaves the remaining entries
 // unloaded.
-func (r *versionReader) scanVersions(ctx context.Context, entries []*rows.Entry) error {
+func (r *Reader) scanVersions(ctx context.Context, entries []*rows.Entry) error {
 	const allowance = 64 << 10
 	last := entries[len(entries)-1]
 	wanted := r.rows.VersionKey(entries[0].Key, entries[0].At)
@@ -179,7 +179,7 @@ func (r *versionReader) scanVersions(ctx context.Context, entries []*rows.Entry)
 }
 
 // loadChunks completes a value that takes several rows.
-func (r *versionReader) loadChunks(ctx context.Context, e *rows.Entry) error {
+func (r *Reader) loadChunks(ctx context.Context, e *rows.Entry) error {
 	for n := 1; n < rows.Chunks(e.Size); n++ {
 		found, err := r.rows.Get(ctx, rows.Nearby, r.rows.ChunkKey(e.At, n))
 		if err != nil {
@@ -206,9 +206,9 @@ func inParallel(ctx context.Context, entries []*rows.Entry, f func(context.Conte
 	return calls.Wait()
 }
 
-// existed reports whether the key of a current row existed at a revision. The row usually tells. Otherwise existed replaces e by
+// Existed reports whether the key of a current row existed at a revision. The row usually tells. Otherwise existed replaces e by
 // the version at that revision.
-func (r *versionReader) existed(ctx context.Context, e *rows.Entry, rev int64) (exists bool, err error) {
+func (r *Reader) Existed(ctx context.Context, e *rows.Entry, rev int64) (exists bool, err error) {
 	switch {
 	case e.At.Rev <= rev:
 		return e.Live(), nil
@@ -217,12 +217,12 @@ func (r *versionReader) existed(ctx context.Context, e *rows.Entry, rev int64) (
 	case e.First:
 		return false, nil
 	}
-	*e, err = r.seek(ctx, e.Key, rev)
+	*e, err = r.Seek(ctx, e.Key, rev)
 	return e.Live(), err
 }
 
-// resolve replaces the entries that describe a later version than rev.
-func (r *versionReader) resolve(ctx context.Context, entries []*rows.Entry, rev int64) error {
+// Resolve replaces the entries that describe a later version than rev.
+func (r *Reader) Resolve(ctx context.Context, entries []*rows.Entry, rev int64) error {
 	var later []*rows.Entry
 	for _, e := range entries {
 		if !e.Loaded && e.At.Rev > rev {
@@ -230,7 +230,7 @@ func (r *versionReader) resolve(ctx context.Context, entries []*rows.Entry, rev 
 		}
 	}
 	return inParallel(ctx, later, func(ctx context.Context, e *rows.Entry) (err error) {
-		if *e, err = r.seek(ctx, e.Key, rev); err == nil && !e.Live() {
+		if *e, err = r.Seek(ctx, e.Key, rev); err == nil && !e.Live() {
 			return rows.ErrVersionMissing
 		}
 		return err
