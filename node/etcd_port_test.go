@@ -24,7 +24,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/memnet"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
 // portClient is one connection to an etcd port.
@@ -160,7 +160,7 @@ func wantStreamed(t *testing.T, lines *bufio.Reader, words string) {
 
 func mustCreateKeyspace(p *etcdProc, name string) {
 	p.t.Helper()
-	if err := p.member().keyspaceManager().Create(testContext(p.t), name, keyspace.Limits{}); err != nil {
+	if err := p.member().keyspaceManager().Create(testContext(p.t), name, catalog.Limits{}); err != nil {
 		p.t.Fatal(err)
 	}
 }

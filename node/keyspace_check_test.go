@@ -20,8 +20,8 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
 func (p *proc) checkKeyspace(name string) *pb.KeyspaceCheck {
@@ -207,7 +207,7 @@ func TestActivationFindsARestoredKeyspaceByItsRows(t *testing.T) {
 		}
 		_, err = p.keyspaces().Status(ctx, "copy")
 		wantRefusal(t, err, codes.FailedPrecondition, "shardctl keyspace activate copy")
-		wantRefusal(t, p.member().keyspaceManager().Create(ctx, "copy", keyspace.Limits{}), codes.AlreadyExists, "exists already")
+		wantRefusal(t, p.member().keyspaceManager().Create(ctx, "copy", catalog.Limits{}), codes.AlreadyExists, "exists already")
 		resp, err := p.activateKeyspace("copy", false)
 		if err != nil || !resp.Activated || resp.Check.Keys != 1 || resp.Keyspace.Revision < last+1e9 || p.contents("copy")["a"] != "1" {
 			t.Errorf("activate: %v, %v", resp, err)
@@ -216,7 +216,7 @@ func TestActivationFindsARestoredKeyspaceByItsRows(t *testing.T) {
 			t.Errorf("the original is at revision %d, want %d", got, last)
 		}
 
-		if err := p.member().keyspaceManager().Create(ctx, "tst2", keyspace.Limits{}); err != nil { // as long a name as testKeyspace
+		if err := p.member().keyspaceManager().Create(ctx, "tst2", catalog.Limits{}); err != nil { // as long a name as testKeyspace
 			t.Fatal(err)
 		}
 		p.putRows(renamed(append(rows, p.rowsBelow(base.KeyspacePrefix("tst2"))...), "both")...)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/router"
 )
 
@@ -54,7 +55,7 @@ func startEtcd(t *testing.T, nodes int, tune func(*Config)) (out []*etcdProc) {
 	}
 	initAll(t, ps[0], ps, 1)
 	settled(t, ps[0], 1)
-	if err := out[0].member().keyspaceManager().Create(testContext(t), testKeyspace, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+	if err := out[0].member().keyspaceManager().Create(testContext(t), testKeyspace, catalog.Limits{QuotaBytes: 1 << 30}); err != nil {
 		t.Fatal(err)
 	}
 	return out
@@ -123,7 +124,7 @@ func (p *etcdProc) openWatch(ctx context.Context, create *etcdpb.WatchCreateRequ
 	return w
 }
 
-func (p *etcdProc) keyspaceInfo() (info keyspace.Info) {
+func (p *etcdProc) keyspaceInfo() (info catalog.Info) {
 	p.t.Helper()
 	eventually(p.t, "describe the keyspace", func(ctx context.Context) (err error) {
 		info, err = p.keyspaces().Catalog().Describe(ctx, testKeyspace)

@@ -15,7 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/cluster"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/placement"
 )
 
@@ -78,7 +78,7 @@ func TestANodeThatJoinsDuringARecoveryStopsServingKeyspaces(t *testing.T) {
 		ps := startProcs(t, 5)
 		initAll(t, ps[0], ps, 5)
 		settled(t, ps[0], 5)
-		if err := ps[0].member().keyspaceManager().Create(testContext(t), testKeyspace, keyspace.Limits{}); err != nil {
+		if err := ps[0].member().keyspaceManager().Create(testContext(t), testKeyspace, catalog.Limits{}); err != nil {
 			t.Fatal(err)
 		}
 		caughtUp(t, ps)

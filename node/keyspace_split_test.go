@@ -14,7 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
 // shardsOfKeyspace returns the local shards that hold the rows of a keyspace.
@@ -62,7 +62,7 @@ func TestOnlyALargeKeyspaceIsCut(t *testing.T) {
 		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.SplitBytes = false, 1<<20 })[0]
 		small := []string{"a", "b", "c"}
 		for _, name := range small {
-			if err := p.member().keyspaceManager().Create(testContext(t), name, keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+			if err := p.member().keyspaceManager().Create(testContext(t), name, catalog.Limits{QuotaBytes: 1 << 30}); err != nil {
 				t.Fatal(err)
 			}
 			p.putRandomValues(name, "k", 36, 16<<10)
@@ -87,7 +87,7 @@ func TestOnlyALargeKeyspaceIsCut(t *testing.T) {
 func TestLoadSplitsCutOnlyBetweenKeyspaces(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.SplitLoadRequests = false, 100 })[0]
-		if err := p.member().keyspaceManager().Create(testContext(t), "a", keyspace.Limits{QuotaBytes: 1 << 30}); err != nil {
+		if err := p.member().keyspaceManager().Create(testContext(t), "a", catalog.Limits{QuotaBytes: 1 << 30}); err != nil {
 			t.Fatal(err)
 		}
 		// Reads of many different rows are a load that a split inside a keyspace would divide well.

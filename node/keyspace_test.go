@@ -18,6 +18,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -269,7 +270,7 @@ func TestAKeyspaceIsNeverCreatedByUse(t *testing.T) {
 				t.Errorf("%s: the watch ends with %v", p.name, err)
 			}
 		}
-		if err := ps[1].member().keyspaceManager().Create(ctx, testKeyspace, keyspace.Limits{QuotaBytes: 1 << 20}); err != nil {
+		if err := ps[1].member().keyspaceManager().Create(ctx, testKeyspace, catalog.Limits{QuotaBytes: 1 << 20}); err != nil {
 			t.Fatal(err)
 		}
 		if count, revision := ps[2].countKeys(); count != 0 || revision != 1 {

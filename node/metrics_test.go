@@ -18,7 +18,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/pki/pkitest"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
 var update = flag.Bool("update", false, "rewrite the reference page of the metrics")
@@ -194,7 +194,7 @@ func clusterOfOne(t *testing.T) *proc {
 	p.withTLS(pkitest.New(t, base.ClusterID{}), 1, "").start()
 	initAll(t, p, []*proc{p}, 1)
 	settled(t, p, 1)
-	if err := p.n.member.Load().keyspaceManager().Create(testContext(t), testKeyspace, keyspace.Limits{}); err != nil {
+	if err := p.n.member.Load().keyspaceManager().Create(testContext(t), testKeyspace, catalog.Limits{}); err != nil {
 		t.Fatal(err)
 	}
 	return p

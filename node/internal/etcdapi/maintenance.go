@@ -8,15 +8,15 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
-func headerOf(node base.StoreID, info *keyspace.Info) *etcdpb.ResponseHeader {
+func headerOf(node base.StoreID, info *catalog.Info) *etcdpb.ResponseHeader {
 	return &etcdpb.ResponseHeader{ClusterId: info.ClusterID, MemberId: uint64(node), Revision: info.Revision, RaftTerm: info.Term}
 }
 
 // alarmsOf returns the alarms of a keyspace. They belong to no single member, so each member reports them as its own.
-func alarmsOf(node base.StoreID, info *keyspace.Info) []*etcdpb.AlarmMember {
+func alarmsOf(node base.StoreID, info *catalog.Info) []*etcdpb.AlarmMember {
 	if !info.Full() {
 		return nil
 	}

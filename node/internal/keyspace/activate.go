@@ -13,6 +13,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -35,14 +36,14 @@ func (s *Manager) Activate(ctx context.Context, name string) error {
 
 // checkAndActivate is Activate with the option to repair. The report is nil if no check was needed.
 func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool) (report *pb.KeyspaceCheck, activated bool, err error) {
-	k, err := s.cfg.Catalog.locate(ctx, name)
-	switch state := k.head.State; {
-	case err != nil || state == rows.Active && !repair && !k.catalog.damaged:
+	k, err := s.cfg.Catalog.Locate(ctx, name)
+	switch state := k.Head.State; {
+	case err != nil || state == rows.Active && !repair && !k.Catalog.Damaged:
 		return nil, false, err
-	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.several, k.empty:
-		return nil, false, k.errInactive()
+	case state == rows.Loading, state == rows.Creating, state == rows.Incomplete && !repair, k.Several, k.Empty:
+		return nil, false, k.ErrInactive()
 	}
-	if report, err = s.check(ctx, k.rows); err != nil {
+	if report, err = s.check(ctx, k.Rows); err != nil {
 		return nil, false, err
 	}
 	broken := report.ProblemCount > 0
@@ -51,29 +52,29 @@ func (s *Manager) checkAndActivate(ctx context.Context, name string, repair bool
 		return nil, false, status.Errorf(codes.DataLoss, "keyspace %[1]s is not activated, because its rows disagree (%[2]d found):\n  %[3]s\n"+
 			"If a restore is still running, wait for its end. Otherwise restore the keyspace from a backup, or keep what is left with "+
 			"`shardctl keyspace activate %[1]s --repair`.", name, report.ProblemCount, strings.Join(report.Problems, "\n  "))
-	case !broken && k.head.State == rows.Active:
-		s.cfg.Catalog.noteDamage(ctx, k.catalog, false)
+	case !broken && k.Head.State == rows.Active:
+		s.cfg.Catalog.NoteDamage(ctx, k.Catalog, false)
 		return report, false, nil
 	}
 	h, err := claim(ctx, &k, broken)
 	if err == nil && broken {
 		s.cfg.Logger.Warn("repairing a keyspace", "keyspace", name, "problems", report.ProblemCount)
-		h, err = repairRows(ctx, k.rows, h)
+		h, err = repairRows(ctx, k.Rows, h)
 	}
 	if err == nil {
-		err = s.activate(ctx, name, k.rows, h)
+		err = s.activate(ctx, name, k.Rows, h)
 	}
 	return report, err == nil, err
 }
 
 // claim enters a keyspace in the catalog, and writes a head that is not active. It returns that head.
-func claim(ctx context.Context, k *location, repair bool) (rows.Head, error) {
-	h, b := k.head, &rows.Batch{Rows: k.rows}
+func claim(ctx context.Context, k *catalog.Location, repair bool) (rows.Head, error) {
+	h, b := k.Head, &rows.Batch{Rows: k.Rows}
 	if h.State != rows.Active { // a busy sequencer would fail the condition every time, and a repair takes the revision from the rows
-		b.Require(k.rows.HeadKey(), h.RowVersion)
+		b.Require(k.Rows.HeadKey(), h.RowVersion)
 	}
-	b.Require(catalogKey(k.name), k.catalog.version)
-	b.Put(catalogKey(k.name), catalogRow{id: k.id}.encode())
+	b.Require(catalog.Key(k.Name), k.Catalog.Version)
+	b.Put(catalog.Key(k.Name), catalog.Row{Id: k.Id}.Encode())
 	if h.Revision == 0 { // the head is lost
 		h.Quota, h.HistoryAge = defaults.KeyspaceQuota, defaults.KeyspaceHistoryAge
 	}

@@ -11,6 +11,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -35,14 +36,14 @@ func RequireVersion(gate *clusterversion.Gate) error {
 const maxHistoryAge = 100 * 365 * 24 * time.Hour
 
 // NewLimits validates the limits of a request.
-func NewLimits(quotaBytes, historyAgeMS int64) (Limits, error) {
+func NewLimits(quotaBytes, historyAgeMS int64) (catalog.Limits, error) {
 	if quotaBytes < 0 {
-		return Limits{}, status.Errorf(codes.InvalidArgument, "the quota is %d bytes: use a positive size, or 0 for no quota", quotaBytes)
+		return catalog.Limits{}, status.Errorf(codes.InvalidArgument, "the quota is %d bytes: use a positive size, or 0 for no quota", quotaBytes)
 	}
 	if historyAgeMS != 0 && (historyAgeMS < time.Second.Milliseconds() || historyAgeMS > maxHistoryAge.Milliseconds()) {
-		return Limits{}, status.Errorf(codes.InvalidArgument, "the history age is %d ms: use one from a second to 100 years, or 0 for none", historyAgeMS)
+		return catalog.Limits{}, status.Errorf(codes.InvalidArgument, "the history age is %d ms: use one from a second to 100 years, or 0 for none", historyAgeMS)
 	}
-	return Limits{QuotaBytes: quotaBytes, HistoryAge: time.Duration(historyAgeMS) * time.Millisecond}, nil
+	return catalog.Limits{QuotaBytes: quotaBytes, HistoryAge: time.Duration(historyAgeMS) * time.Millisecond}, nil
 }
 
 // adminStatus turns an error into the status of an admin call.
@@ -63,7 +64,7 @@ func adminStatus(ctx context.Context, err error) error {
 	return status.Error(codes.Internal, err.Error())
 }
 
-func infoToProto(i *Info) *pb.KeyspaceInfo {
+func infoToProto(i *catalog.Info) *pb.KeyspaceInfo {
 	return &pb.KeyspaceInfo{
 		Name: i.Name, State: i.State.String(), Problem: i.Problem(), Prefix: string(base.KeyspacePrefix(i.Name)), Revision: i.Revision,
 		CompactedRevision: max(i.Compacted, 0), Bytes: i.Bytes, QuotaBytes: i.QuotaBytes, HistoryAgeMs: i.HistoryAge.Milliseconds(),

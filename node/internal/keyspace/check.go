@@ -28,16 +28,16 @@ const (
 // Check verifies that the rows of a keyspace agree with each other. It records in the catalog whether an active keyspace is
 // damaged, so that the health checks can report it.
 func (s *Manager) Check(ctx context.Context, name string) (*pb.KeyspaceCheck, error) {
-	k, err := s.cfg.Catalog.locate(ctx, name)
+	k, err := s.cfg.Catalog.Locate(ctx, name)
 	if err != nil {
 		return nil, err
 	}
-	if k.head.State == rows.Loading || k.head.State == rows.Creating || k.several {
-		return nil, k.errInactive()
+	if k.Head.State == rows.Loading || k.Head.State == rows.Creating || k.Several {
+		return nil, k.ErrInactive()
 	}
-	report, err := s.check(ctx, k.rows)
-	if err == nil && k.head.State == rows.Active {
-		s.cfg.Catalog.noteDamage(ctx, k.catalog, report.ProblemCount > 0)
+	report, err := s.check(ctx, k.Rows)
+	if err == nil && k.Head.State == rows.Active {
+		s.cfg.Catalog.NoteDamage(ctx, k.Catalog, report.ProblemCount > 0)
 	}
 	return report, err
 }

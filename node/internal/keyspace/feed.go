@@ -118,11 +118,11 @@ func sizeInMemory(c *rows.Change) int { return len(c.Key) + len(c.Value) + budge
 // ahead of the feed, the watchers read the missing changes themselves.
 func (f *feed) publish(from, to int64, term uint64, changes []*rows.Change) {
 	for _, c := range changes {
-		f.cfg.Versions.CacheVersion(&c.Entry) // the next change of the key needs it as its previous value
+		f.cfg.Versions.Remember(&c.Entry) // the next change of the key needs it as its previous value
 	}
 	limit := min(f.cfg.RecentBytes(), maxRecentBytes)
 	for _, c := range f.add(from, to, term, changes, limit) {
-		f.cfg.Versions.ForgetVersion(c.PrevAt) // only a watcher of that change was likely to read it
+		f.cfg.Versions.Forget(c.PrevAt) // only a watcher of that change was likely to read it
 	}
 }
 

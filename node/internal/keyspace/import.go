@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -61,19 +62,19 @@ func invalidImport(format string, args ...any) error {
 	return status.Errorf(codes.InvalidArgument, "the import is invalid: "+format, args...)
 }
 
-func (s *Manager) beginImport(ctx context.Context, name string, limits Limits, revision int64) (id uint64, err error) {
-	switch k, err := s.cfg.Catalog.locate(ctx, name); {
+func (s *Manager) beginImport(ctx context.Context, name string, limits catalog.Limits, revision int64) (id uint64, err error) {
+	switch k, err := s.cfg.Catalog.Locate(ctx, name); {
 	case status.Code(err) == codes.NotFound:
 	case err != nil:
 		return 0, err
-	case k.head.State == rows.Active:
+	case k.Head.State == rows.Active:
 		return 0, status.Errorf(codes.AlreadyExists, "keyspace %s exists already, and an import needs a new keyspace: "+
 			"choose another name, or delete the keyspace with `shardctl keyspace delete %[1]s`", name)
-	case k.head.State != rows.Loading:
-		return 0, status.Error(codes.AlreadyExists, "the name is taken: "+status.Convert(k.errInactive()).Message())
+	case k.Head.State != rows.Loading:
+		return 0, status.Error(codes.AlreadyExists, "the name is taken: "+status.Convert(k.ErrInactive()).Message())
 	default:
 		// A head without a revision stops the other import, so that it cannot finish before the deletion.
-		if err := k.rows.NewBatch(&k.head).Commit(ctx, &rows.Head{State: rows.Loading}); err != nil {
+		if err := k.Rows.NewBatch(&k.Head).Commit(ctx, &rows.Head{State: rows.Loading}); err != nil {
 			return 0, err
 		}
 		if err := s.Delete(ctx, name); err != nil {
@@ -88,21 +89,21 @@ func (s *Manager) beginImport(ctx context.Context, name string, limits Limits, r
 	if err := r.NewBatch(&h).Commit(ctx, &h); err != nil {
 		return 0, err
 	}
-	k, err := s.cfg.Catalog.locate(ctx, name)
-	if err == nil && k.head.RowVersion != h.RowVersion {
+	k, err := s.cfg.Catalog.Locate(ctx, name)
+	if err == nil && k.Head.RowVersion != h.RowVersion {
 		err = rows.ErrHeadChanged
 	}
-	return k.id, err
+	return k.Id, err
 }
 
 // findImport returns the keyspace of an import. Its head has an origin once the activation has begun.
 func (s *Manager) findImport(ctx context.Context, name string, id uint64) (rows.Tables, rows.Head, error) {
-	k, err := s.cfg.Catalog.locate(ctx, name)
-	h := k.head
-	if status.Code(err) == codes.NotFound || err == nil && (k.id != id || h.Revision == 0 || h.State != rows.Loading && h.State != rows.Active) {
+	k, err := s.cfg.Catalog.Locate(ctx, name)
+	h := k.Head
+	if status.Code(err) == codes.NotFound || err == nil && (k.Id != id || h.Revision == 0 || h.State != rows.Loading && h.State != rows.Active) {
 		err = status.Errorf(codes.FailedPrecondition, "keyspace %s was deleted during the import, or another import has replaced it", name)
 	}
-	return k.rows, h, err
+	return k.Rows, h, err
 }
 
 // LoadKeyspace implements KeyspaceImportService.

@@ -102,7 +102,7 @@ func (k *Keyspace) readHeads() {
 func (k *Keyspace) readHead() (rows.Head, error) {
 	ctx, cancel := context.WithTimeout(k.ctx, headTimeout)
 	defer cancel()
-	h, err := k.service.catalog.readHead(ctx, k.rows)
+	h, err := k.service.catalog.ReadHead(ctx, k.rows)
 	if errors.Is(err, rows.ErrNoHead) || err == nil && (h.State != rows.Active || h.Birth != k.birth) {
 		k.service.forget(k)
 	}
@@ -151,8 +151,8 @@ func (k *Keyspace) failed(err error) {
 	}
 	s.cfg.Logger.Error("a keyspace is damaged", "keyspace", k.name, "err", err)
 	s.tasks.start(func() {
-		if found, err := s.catalog.locate(k.ctx, k.name); err == nil && found.head.State == rows.Active && found.head.Birth == k.birth {
-			s.catalog.noteDamage(k.ctx, found.catalog, true)
+		if found, err := s.catalog.Locate(k.ctx, k.name); err == nil && found.Head.State == rows.Active && found.Head.Birth == k.birth {
+			s.catalog.NoteDamage(k.ctx, found.Catalog, true)
 		}
 	})
 }

@@ -17,6 +17,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -222,13 +223,13 @@ func (s *Service) Configure(ctx context.Context, name string, limits *pb.Keyspac
 }
 
 // Status describes an active keyspace. Its errors are those of etcd.
-func (s *Service) Status(ctx context.Context, name string) (Info, error) {
-	return with(ctx, s, name, func(k *Keyspace) (Info, error) {
+func (s *Service) Status(ctx context.Context, name string) (catalog.Info, error) {
+	return with(ctx, s, name, func(k *Keyspace) (catalog.Info, error) {
 		h, err := k.head(ctx)
 		if err != nil {
-			return Info{}, err
+			return catalog.Info{}, err
 		}
-		return newInfo(name, k.rows, h), nil
+		return catalog.NewInfo(name, k.rows, h), nil
 	})
 }
 

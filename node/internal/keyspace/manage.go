@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/router"
 )
@@ -26,7 +27,7 @@ import (
 // ManagerConfig holds the dependencies of a manager. All fields are required.
 type ManagerConfig struct {
 	Router  *router.Router
-	Catalog *directory
+	Catalog *catalog.Catalog
 	// Views opens the snapshots in which a whole keyspace is read.
 	Views  pb.ViewServiceServer
 	Served servedKeyspaces
@@ -58,7 +59,7 @@ const (
 )
 
 // Create creates an empty keyspace at revision 1. It fails with AlreadyExists if the name is taken.
-func (s *Manager) Create(ctx context.Context, name string, limits Limits) error {
+func (s *Manager) Create(ctx context.Context, name string, limits catalog.Limits) error {
 	for {
 		// Of two callers that complete one creation, the loser waits a moment and then finds the keyspace.
 		if err := s.create(ctx, name, limits); !errors.Is(err, rows.ErrHeadChanged) || !ctxutil.Sleep(ctx, rand.N(createPause)) {
@@ -67,11 +68,11 @@ func (s *Manager) Create(ctx context.Context, name string, limits Limits) error 
 	}
 }
 
-func (s *Manager) create(ctx context.Context, name string, limits Limits) error {
+func (s *Manager) create(ctx context.Context, name string, limits catalog.Limits) error {
 	r, h, err := s.beginAs(ctx, name, limits, rows.Creating)
 	if status.Code(err) == codes.AlreadyExists {
-		if k, findErr := s.cfg.Catalog.locate(ctx, name); findErr == nil && k.head.State == rows.Creating && k.catalog.version != 0 {
-			r, h, err = k.rows, k.head, nil
+		if k, findErr := s.cfg.Catalog.Locate(ctx, name); findErr == nil && k.Head.State == rows.Creating && k.Catalog.Version != 0 {
+			r, h, err = k.Rows, k.Head, nil
 			h.Quota, h.HistoryAge = limits.QuotaBytes, limits.HistoryAge
 		}
 	}
@@ -82,21 +83,21 @@ func (s *Manager) create(ctx context.Context, name string, limits Limits) error 
 }
 
 // begin creates a keyspace in the state Loading.
-func (s *Manager) begin(ctx context.Context, name string, limits Limits) (rows.Tables, rows.Head, error) {
+func (s *Manager) begin(ctx context.Context, name string, limits catalog.Limits) (rows.Tables, rows.Head, error) {
 	return s.beginAs(ctx, name, limits, rows.Loading)
 }
 
-func (s *Manager) beginAs(ctx context.Context, name string, limits Limits, state rows.State) (rows.Tables, rows.Head, error) {
+func (s *Manager) beginAs(ctx context.Context, name string, limits catalog.Limits, state rows.State) (rows.Tables, rows.Head, error) {
 	exists := status.Errorf(codes.AlreadyExists, "keyspace %s exists already", name)
-	if _, err := s.cfg.Catalog.locate(ctx, name); status.Code(err) != codes.NotFound {
+	if _, err := s.cfg.Catalog.Locate(ctx, name); status.Code(err) != codes.NotFound {
 		return rows.Tables{}, rows.Head{}, cmp.Or(err, exists)
 	}
 	id := uint64(rand.Uint32())
 	r := rows.New(s.cfg.Router, name, id)
 	h := rows.Head{State: state, Revision: 1, Compacted: -1, Quota: limits.QuotaBytes, HistoryAge: limits.HistoryAge, Term: 1}
 	b := r.NewBatch(&h)
-	b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalogKey(name)})
-	b.Put(catalogKey(name), catalogRow{id: id}.encode())
+	b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalog.Key(name)})
+	b.Put(catalog.Key(name), catalog.Row{Id: id}.Encode())
 	err := b.Commit(ctx, &h)
 	if errors.Is(err, rows.ErrRowExists) {
 		err = exists
@@ -107,7 +108,7 @@ func (s *Manager) beginAs(ctx context.Context, name string, limits Limits, state
 // giveBirth makes a keyspace active with the given head, which is not active. The head has to name the version of the birth row,
 // so it takes two batches. The first writes the head too, so that only one of two callers gets to the second.
 func (s *Manager) giveBirth(ctx context.Context, name string, r rows.Tables, h rows.Head) error {
-	recovery, err := s.cfg.Catalog.lastRecovery(ctx)
+	recovery, err := s.cfg.Catalog.LastRecovery(ctx)
 	if err != nil {
 		return err
 	}
@@ -129,21 +130,21 @@ func (s *Manager) giveBirth(ctx context.Context, name string, r rows.Tables, h r
 // Delete deletes a keyspace in any state with all its rows. It writes no row, so it works on a full disk. If it fails, another
 // call completes the deletion.
 func (s *Manager) Delete(ctx context.Context, name string) error {
-	c, listed, err := s.cfg.Catalog.readCatalogRow(ctx, name)
+	c, listed, err := s.cfg.Catalog.ReadRow(ctx, name)
 	if err != nil {
 		return err
 	}
-	ids, err := s.cfg.Catalog.idsOf(ctx, name)
+	ids, err := s.cfg.Catalog.IdsOf(ctx, name)
 	if err != nil {
 		return err
 	}
 	if !listed && len(ids) == 0 {
-		return errNotFound(name)
+		return catalog.ErrNotFound(name)
 	}
 	// The catalog row goes first, because a catalog row without a head means damage.
-	b := &rows.Batch{Rows: rows.New(s.cfg.Router, name, c.id)}
-	b.Require(catalogKey(name), c.version)
-	b.Delete(catalogKey(name))
+	b := &rows.Batch{Rows: rows.New(s.cfg.Router, name, c.Id)}
+	b.Require(catalog.Key(name), c.Version)
+	b.Delete(catalog.Key(name))
 	if _, err := b.Run(ctx); err != nil {
 		return err
 	}
@@ -163,8 +164,8 @@ func (s *Manager) Delete(ctx context.Context, name string) error {
 
 // List describes all keyspaces in the order of their names, including restored keyspaces that are not in the catalog yet. After an
 // error, it returns those that it could describe.
-func (s *Manager) List(ctx context.Context) ([]Info, error) {
-	names, err := s.cfg.Catalog.children(ctx, []byte(base.KeyspaceRoot))
+func (s *Manager) List(ctx context.Context) ([]catalog.Info, error) {
+	names, err := s.cfg.Catalog.Children(ctx, []byte(base.KeyspaceRoot))
 	if err != nil || len(names) == 0 {
 		return nil, err
 	}
@@ -175,7 +176,7 @@ func (s *Manager) List(ctx context.Context) ([]Info, error) {
 	names = slices.DeleteFunc(append(names, listed...), func(name string) bool { return base.CheckKeyspaceName(name) != nil })
 	slices.Sort(names)
 	names = slices.Compact(names)
-	all := make([]Info, len(names))
+	all := make([]catalog.Info, len(names))
 	var calls errgroup.Group
 	calls.SetLimit(concurrentDescriptions)
 	for i, name := range names {
@@ -187,7 +188,7 @@ func (s *Manager) List(ctx context.Context) ([]Info, error) {
 		})
 	}
 	err = calls.Wait()
-	return slices.DeleteFunc(all, func(i Info) bool { return i.Name == "" }), err
+	return slices.DeleteFunc(all, func(i catalog.Info) bool { return i.Name == "" }), err
 }
 
 // findingsTimeout bounds the reads for the health checks.

@@ -335,7 +335,7 @@ func (s *sequencer) confirm(ctx context.Context, term uint64) error {
 
 // stopAfterRecovery ends the term if quorums were recovered. A busy sequencer does not read the head, and would not notice.
 func (s *sequencer) stopAfterRecovery() error {
-	if s.k.service.catalog.noRecoverySince(&s.head) {
+	if s.k.service.catalog.NoRecoverySince(&s.head) {
 		return nil
 	}
 	return s.confirm(s.k.ctx, s.head.Term)

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/router"
@@ -32,7 +33,7 @@ type Config struct {
 	Leaders func(wire.Span) []Leadership
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
 	HasLocalRows func() bool
-	Recoveries   Recoveries
+	Recoveries   catalog.Recoveries
 	Dial         func(base.StoreID) (grpc.ClientConnInterface, error)
 	// NewScratchFile creates the file in which an export sorts many keys.
 	NewScratchFile func() (ScratchFile, error)
@@ -67,7 +68,7 @@ type Service struct {
 	wake  chan struct{} // for the loop of Run
 
 	serials  atomic.Uint64
-	catalog  *directory
+	catalog  *catalog.Catalog
 	memory   *budget.Budget
 	current  *budget.Cache[currentID, rows.Meta]
 	versions *versions.Cache
@@ -89,7 +90,7 @@ func New(cfg Config) *Service {
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
-	s.catalog = newDirectory(directoryConfig{
+	s.catalog = catalog.New(catalog.Config{
 		Router: cfg.Router, Recoveries: cfg.Recoveries, Clock: cfg.Clock, Logger: cfg.Logger,
 		Go: func(f func(context.Context)) bool { return s.tasks.start(func() { f(s.ctx) }) },
 	})
@@ -156,12 +157,12 @@ func (s *Service) Run(ctx context.Context) {
 func (s *Service) startSequencers(ctx context.Context) (found bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, headTimeout)
 	defer cancel()
-	listed, err := s.catalog.readCatalog(ctx)
+	listed, err := s.catalog.Read(ctx)
 	for _, c := range listed {
-		if s.leadershipOf(rows.New(s.cfg.Router, c.name, c.id)).Leader != s.cfg.Node {
+		if s.leadershipOf(rows.New(s.cfg.Router, c.Name, c.Id)).Leader != s.cfg.Node {
 			continue
 		}
-		if k, openErr := s.open(ctx, c.name); openErr == nil {
+		if k, openErr := s.open(ctx, c.Name); openErr == nil {
 			k.localSequencer()
 		} else if _, transient := errors.AsType[*router.Error](openErr); transient {
 			err = openErr
@@ -195,13 +196,13 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	if k := s.lookUp(name); k != nil {
 		return k, nil
 	}
-	found, err := s.catalog.locate(ctx, name)
+	found, err := s.catalog.Locate(ctx, name)
 	if err != nil {
 		return nil, err
 	}
-	r, h := found.rows, found.head
+	r, h := found.Rows, found.Head
 	if h.State != rows.Active {
-		return nil, found.errInactive()
+		return nil, found.ErrInactive()
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -302,11 +303,11 @@ func (s *Service) Retain(name string, r *budget.Reservation, bytes int) {
 func (s *Service) Shortages(name string) uint64 { return s.memory.ShortagesOf(s.accountOf(name)) }
 
 // Catalog returns the catalog in which the service finds its keyspaces.
-func (s *Service) Catalog() *directory { return s.catalog }
+func (s *Service) Catalog() *catalog.Catalog { return s.catalog }
 
 // LeadsCatalog reports whether this node leads the shard of the catalog.
 func (s *Service) LeadsCatalog() bool {
-	local := s.cfg.Leaders(wire.SpanOf(catalogKey("")))
+	local := s.cfg.Leaders(wire.SpanOf(catalog.Key("")))
 	return len(local) > 0 && local[0].Leader == s.cfg.Node
 }
 

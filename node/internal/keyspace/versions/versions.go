@@ -39,8 +39,8 @@ func NewReader(r rows.Tables, c *Cache, serial uint64) *Reader {
 // maxCachedValue keeps one value from displacing many.
 const maxCachedValue = 256 << 10
 
-// CacheVersion caches a version with its value. The entry must never change afterwards.
-func (r *Reader) CacheVersion(e *rows.Entry) {
+// Remember caches a version with its value. The entry must never change afterwards.
+func (r *Reader) Remember(e *rows.Entry) {
 	if e.Live() && len(e.Value) <= maxCachedValue {
 		r.cache.Put(versionID{r.serial, e.At}, e, len(e.Key)+len(e.Value))
 	}
@@ -51,8 +51,8 @@ func (r *Reader) Cached(at rows.Position) (*rows.Entry, bool) {
 	return r.cache.Get(versionID{r.serial, at})
 }
 
-// ForgetVersion drops a version from the cache.
-func (r *Reader) ForgetVersion(at rows.Position) { r.cache.Delete(versionID{r.serial, at}) }
+// Forget drops a version from the cache.
+func (r *Reader) Forget(at rows.Position) { r.cache.Delete(versionID{r.serial, at}) }
 
 // ReadCurrent returns the content of a key's current row, or the zero meta.
 func (r *Reader) ReadCurrent(ctx context.Context, key []byte) (m rows.Meta, err error) {
@@ -119,7 +119,7 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 			return err
 		}
 		if !many { // a list would displace the versions that are read often
-			r.CacheVersion(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
+			r.Remember(&rows.Entry{Key: bytes.Clone(e.Key), Value: bytes.Clone(e.Value), Meta: e.Meta, Loaded: true})
 		}
 	}
 	return nil

@@ -1,4 +1,4 @@
-package keyspace
+package catalog
 
 import (
 	"context"
@@ -57,8 +57,8 @@ func (i *Info) Problem() string {
 	return ""
 }
 
-// newInfo describes a keyspace by its head.
-func newInfo(name string, r rows.Tables, h *rows.Head) Info {
+// NewInfo describes a keyspace by its head.
+func NewInfo(name string, r rows.Tables, h *rows.Head) Info {
 	return Info{
 		Name: name, Prefix: r.Prefix[1:], State: h.State, Limits: Limits{h.Quota, h.HistoryAge}, ClusterID: h.Birth,
 		Revision: h.Revision, Compacted: h.Compacted, Bytes: h.Bytes, Sequencer: base.StoreID(h.Sequencer), Term: h.Term,
@@ -66,23 +66,23 @@ func newInfo(name string, r rows.Tables, h *rows.Head) Info {
 }
 
 // Describe describes a keyspace in any state.
-func (s *directory) Describe(ctx context.Context, name string) (Info, error) {
-	k, err := s.locate(ctx, name)
+func (s *Catalog) Describe(ctx context.Context, name string) (Info, error) {
+	k, err := s.Locate(ctx, name)
 	if err != nil {
 		return Info{}, err
 	}
-	info := newInfo(name, k.rows, &k.head)
-	if info.damaged = k.catalog.damaged; info.State != rows.Active {
-		info.inactive, info.Sequencer = k.errInactive(), 0
+	info := NewInfo(name, k.Rows, &k.Head)
+	if info.damaged = k.Catalog.Damaged; info.State != rows.Active {
+		info.inactive, info.Sequencer = k.ErrInactive(), 0
 	}
 	return info, nil
 }
 
 // Names returns the names in the catalog, in order.
-func (s *directory) Names(ctx context.Context) (names []string, err error) {
-	catalog, err := s.readCatalog(ctx)
+func (s *Catalog) Names(ctx context.Context) (names []string, err error) {
+	catalog, err := s.Read(ctx)
 	for _, c := range catalog {
-		names = append(names, c.name)
+		names = append(names, c.Name)
 	}
 	return names, err
 }

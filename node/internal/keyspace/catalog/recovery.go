@@ -1,4 +1,4 @@
-package keyspace
+package catalog
 
 import (
 	"context"
@@ -39,8 +39,8 @@ type cachedRecovery struct {
 	refreshing atomic.Bool
 }
 
-// lastRecovery reads the id of the last recovery, and caches it.
-func (s *directory) lastRecovery(ctx context.Context) (uint64, error) {
+// LastRecovery reads the id of the last recovery, and caches it.
+func (s *Catalog) LastRecovery(ctx context.Context) (uint64, error) {
 	c := &cachedRecovery{progress: s.cfg.Recoveries.Progress(), read: s.cfg.Clock.Boot()}
 	var err error
 	if c.id, err = s.cfg.Recoveries.Last(ctx); err == nil {
@@ -49,8 +49,8 @@ func (s *directory) lastRecovery(ctx context.Context) (uint64, error) {
 	return c.id, err
 }
 
-// noRecoverySince reports whether the cache shows that a head was activated after the last recovery. It does not block.
-func (s *directory) noRecoverySince(h *rows.Head) bool {
+// NoRecoverySince reports whether the cache shows that a head was activated after the last recovery. It does not block.
+func (s *Catalog) NoRecoverySince(h *rows.Head) bool {
 	c := s.recovery.Load()
 	if c == nil || c.id != h.Recovery || c.progress != s.cfg.Recoveries.Progress() {
 		return false
@@ -60,7 +60,7 @@ func (s *directory) noRecoverySince(h *rows.Head) bool {
 			defer c.refreshing.Store(false)
 			ctx, cancel := context.WithTimeout(running, refreshTimeout)
 			defer cancel()
-			if _, err := s.lastRecovery(ctx); err != nil {
+			if _, err := s.LastRecovery(ctx); err != nil {
 				s.cfg.Logger.Debug("cannot read the id of the last recovery; will retry", "err", err)
 				ctxutil.Sleep(running, recoveryRefresh)
 			}
@@ -70,10 +70,10 @@ func (s *directory) noRecoverySince(h *rows.Head) bool {
 }
 
 // recoveredSince reports whether quorums were recovered after a head was activated.
-func (s *directory) recoveredSince(ctx context.Context, h *rows.Head) (bool, error) {
-	if s.noRecoverySince(h) {
+func (s *Catalog) recoveredSince(ctx context.Context, h *rows.Head) (bool, error) {
+	if s.NoRecoverySince(h) {
 		return false, nil
 	}
-	id, err := s.lastRecovery(ctx)
+	id, err := s.LastRecovery(ctx)
 	return err == nil && id != h.Recovery, err
 }
