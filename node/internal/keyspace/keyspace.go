@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
@@ -33,7 +34,7 @@ type Keyspace struct {
 	versions *versions.Reader
 	counts   counts
 	feed     *feed
-	exporter *exporter
+	exporter *export.Exporter
 
 	figures     figures
 	damageNoted atomic.Bool

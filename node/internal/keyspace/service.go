@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/router"
@@ -36,7 +37,7 @@ type Config struct {
 	Recoveries   catalog.Recoveries
 	Dial         func(base.StoreID) (grpc.ClientConnInterface, error)
 	// NewScratchFile creates the file in which an export sorts many keys.
-	NewScratchFile func() (ScratchFile, error)
+	NewScratchFile func() (export.ScratchFile, error)
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. Watch responses may take as much again.
 	RequestBytes int64
@@ -73,7 +74,7 @@ type Service struct {
 	current  *budget.Cache[currentID, rows.Meta]
 	versions *versions.Cache
 	links    links
-	exports  exportLimit
+	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
 	watchers *watcherLimit
 
@@ -217,7 +218,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 	})
-	k.exporter = newExporter(exporterConfig{
+	k.exporter = export.New(export.Config{
 		Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Memory: k.memory, Limit: &s.exports, NewScratchFile: s.cfg.NewScratchFile,
 	})
 	s.mu.open[name] = k

@@ -1,4 +1,4 @@
-package keyspace
+package export
 
 import (
 	"bytes"
@@ -47,11 +47,11 @@ var (
 		"the keyspace was compacted beyond the revision that was being read: try again, and compact less often until that has ended")
 )
 
-// exportLimit counts the snapshots and hashes that a node is computing. The zero value is ready for use.
-type exportLimit struct{ running atomic.Int32 }
+// Limit counts the snapshots and hashes that a node is computing. The zero value is ready for use.
+type Limit struct{ running atomic.Int32 }
 
-// exporterConfig holds the dependencies of an exporter. All fields are required.
-type exporterConfig struct {
+// Config holds the dependencies of an exporter. All fields are required.
+type Config struct {
 	Rows     rows.Tables
 	Versions *versions.Reader
 	// Head returns the result of a linearizable read of the head.
@@ -60,21 +60,21 @@ type exporterConfig struct {
 	Header func(revision int64, term uint64) *etcdpb.ResponseHeader
 
 	Memory         *budget.Account
-	Limit          *exportLimit // shared by all keyspaces of the node
+	Limit          *Limit // shared by all keyspaces of the node
 	NewScratchFile func() (ScratchFile, error)
 }
 
-// exporter computes the snapshots and hashes of one keyspace. It is safe for concurrent use.
-type exporter struct {
-	cfg     exporterConfig
+// Exporter computes the snapshots and hashes of one keyspace. It is safe for concurrent use.
+type Exporter struct {
+	cfg     Config
 	running atomic.Int32
 }
 
-// newExporter returns an exporter.
-func newExporter(cfg exporterConfig) *exporter { return &exporter{cfg: cfg} }
+// New returns an exporter.
+func New(cfg Config) *Exporter { return &Exporter{cfg: cfg} }
 
 // run calls f with an export of the revision of a head.
-func (e *exporter) run(ctx context.Context, h *rows.Head, f func(*export) error) error {
+func (e *Exporter) run(ctx context.Context, h *rows.Head, f func(*export) error) error {
 	defer e.cfg.Limit.running.Add(-1)
 	defer e.running.Add(-1)
 	if all, own := e.cfg.Limit.running.Add(1), e.running.Add(1); all > maxExports || own > maxExportsOfKeyspace {
@@ -93,7 +93,7 @@ func (e *exporter) run(ctx context.Context, h *rows.Head, f func(*export) error)
 // export reads the versions of a keyspace in the order of their positions.
 type export struct {
 	ctx  context.Context
-	cfg  *exporterConfig
+	cfg  *Config
 	head *rows.Head
 	keys sorter
 }
@@ -230,7 +230,7 @@ func (x *export) confirm(rev, from int64, readErr error) error {
 
 // Snapshot writes the keyspace as a snapshot file of etcd, and first tells begin the size of that file. The file has the keys and
 // leases of the revision of h, and no older history. After an error the file lacks its hash, so that etcd rejects it.
-func (e *exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size int64) io.Writer) error {
+func (e *Exporter) Snapshot(ctx context.Context, h *rows.Head, begin func(size int64) io.Writer) error {
 	return e.run(ctx, h, func(x *export) error {
 		rev := x.head.Revision
 		var leaseMemory budget.Reservation
@@ -310,7 +310,7 @@ func (x *export) leases(memory *budget.Reservation) (map[int64]snapfile.Lease, e
 
 // HashKV returns the hash that etcd returns for the same history and the same compacted revision. That is the CRC-32C of the records
 // of all changes after the compacted revision, preceded by the older records of the keys that have not changed since.
-func (e *exporter) HashKV(ctx context.Context, r *etcdpb.HashKVRequest) (resp *etcdpb.HashKVResponse, err error) {
+func (e *Exporter) HashKV(ctx context.Context, r *etcdpb.HashKVRequest) (resp *etcdpb.HashKVResponse, err error) {
 	for range 3 {
 		var h *rows.Head
 		if h, err = e.cfg.Head(ctx); err != nil {
