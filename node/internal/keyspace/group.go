@@ -361,5 +361,5 @@ func (g *group) publish() {
 		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}
 	g.s.leases.apply(g.leases, g.s.now())
-	k.feed.publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)
+	k.feed.Publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)
 }

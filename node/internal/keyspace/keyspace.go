@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
+	"github.com/shardd/shardd/node/internal/keyspace/watch"
 )
 
 // headTimeout bounds one read of the head. It outlasts an election.
@@ -33,7 +34,7 @@ type Keyspace struct {
 	memory   *budget.Account
 	versions *versions.Reader
 	counts   counts
-	feed     *feed
+	feed     *watch.Feed
 	exporter *export.Exporter
 
 	figures     figures

@@ -251,7 +251,7 @@ func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVReque
 func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
 	k, h, err := s.openAtHead(ctx, name)
 	if err == nil {
-		err = k.feed.serve(ctx, h, requests, send)
+		err = k.feed.Serve(ctx, h, requests, send)
 	}
 	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
 	err = toStatus(ctx, err)

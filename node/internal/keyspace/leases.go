@@ -205,7 +205,7 @@ func (s *sequencer) expiryFailed(err error) {
 // only after it has confirmed the term: a later sequencer then starts its timers after this renewal. It returns false if the
 // request has to go through the queue.
 func (s *sequencer) renewAtOnce(r *request, id int64) bool {
-	revision, _ := s.k.feed.position() // no later than the renewal, so that it never covers the lease's end
+	revision, _ := s.k.feed.Position() // no later than the renewal, so that it never covers the lease's end
 	t := &s.leases
 	t.mu.Lock()
 	l, ok := t.byID[id]

@@ -76,7 +76,7 @@ func (collector) Describe(ch chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
 	ch <- prometheus.MustNewConstMetric(reservedDesc, prometheus.GaugeValue, float64(c.s.memory.Reserved()))
-	ch <- prometheus.MustNewConstMetric(allWatchersDesc, prometheus.GaugeValue, float64(c.s.watchers.count()))
+	ch <- prometheus.MustNewConstMetric(allWatchersDesc, prometheus.GaugeValue, float64(c.s.watchers.Count()))
 	for _, k := range c.s.openKeyspaces() {
 		gauge := func(d *prometheus.Desc, n int64) {
 			ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, float64(n), k.name)
@@ -85,7 +85,7 @@ func (c collector) Collect(ch chan<- prometheus.Metric) {
 			ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n.Load()), append([]string{k.name}, labels...)...)
 		}
 		f := &k.figures
-		gauge(watchersDesc, k.feed.watcherCount())
+		gauge(watchersDesc, k.feed.WatcherCount())
 		counter(groupsDesc, &f.groups)
 		counter(termsDesc, &f.terms)
 		counter(refusedDesc, &f.refusedAtQuota, "no_space")

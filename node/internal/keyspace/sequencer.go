@@ -100,7 +100,7 @@ func (k *Keyspace) leaderMayHaveChanged() {
 		ctxutil.Poke(s.wake)
 	}
 	k.mu.Unlock()
-	k.feed.leaderMayHaveChanged()
+	k.feed.LeaderMayHaveChanged()
 }
 
 // submit hands a request to the local sequencer, or finishes it with an error. It does not block.
@@ -112,7 +112,7 @@ func (k *Keyspace) submit(r *request) {
 	}
 	switch m := r.message.(type) {
 	case *pb.FollowRequest:
-		if !k.service.tasks.start(func() { r.finish(k.feed.await(m.After), nil) }) {
+		if !k.service.tasks.start(func() { r.finish(k.feed.Await(m.After), nil) }) {
 			r.finish(nil, errNotSequencer)
 		}
 		return
@@ -228,7 +228,7 @@ func (s *sequencer) takeOver() error {
 		return err
 	}
 	s.confirmed, s.written = s.now(), s.now()
-	k.feed.catchUp(k.ctx, &s.head)
+	k.feed.CatchUp(k.ctx, &s.head)
 	return nil
 }
 

@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
+	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/router"
 )
 
@@ -76,7 +77,7 @@ type Service struct {
 	links    links
 	exports  export.Limit
 	opened   atomic.Int64 // len(mu.open)
-	watchers *watcherLimit
+	watchers *watch.Limit
 
 	mu struct {
 		sync.RWMutex
@@ -87,7 +88,7 @@ type Service struct {
 // New returns a Service. It serves requests at once, but expires leases and sweeps only while Run runs.
 func New(cfg Config) *Service {
 	s := &Service{
-		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes), watchers: newWatcherLimit(cfg.MaxWatchers),
+		cfg: cfg, wake: make(chan struct{}, 1), memory: budget.New(cfg.RequestBytes), watchers: watch.NewLimit(cfg.MaxWatchers),
 		current: budget.NewCache[currentID, rows.Meta](cfg.CacheBytes), versions: versions.NewCache(cfg.CacheBytes),
 	}
 	s.ctx, s.stop = context.WithCancel(context.Background())
@@ -213,7 +214,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
 	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1))
 	k.ctx, k.close = context.WithCancel(s.ctx)
-	k.feed = newFeed(&h, feedConfig{
+	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Sequencer: remoteSequencer{k},
 		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock,
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },

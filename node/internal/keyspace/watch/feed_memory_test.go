@@ -1,4 +1,4 @@
-package keyspace
+package watch
 
 import (
 	"testing"
@@ -10,12 +10,12 @@ import (
 func TestASteadyLoadKeepsOnlyRecentChangesInMemory(t *testing.T) {
 	const keys, perSecond, seconds = 5, 10, 100
 	reader := versions.NewReader(rows.Tables{}, versions.NewCache(32<<20), 1)
-	f := newFeed(&rows.Head{Revision: 1}, feedConfig{Versions: reader, RecentBytes: func() int { return 32 << 20 }})
+	f := NewFeed(&rows.Head{Revision: 1}, Config{Versions: reader, RecentBytes: func() int { return 32 << 20 }})
 	var latest [keys]rows.Position
 	for i := range int64(perSecond * seconds) {
 		at := rows.Position{Rev: i + 2}
 		e := rows.Entry{Key: []byte{byte(i % keys)}, Value: []byte("value"), Meta: rows.Meta{At: at, Version: 1}, Loaded: true}
-		f.publish(at.Rev-1, at.Rev, 1, []*rows.Change{{Entry: e, PrevAt: latest[i%keys], Unix: i / perSecond}})
+		f.Publish(at.Rev-1, at.Rev, 1, []*rows.Change{{Entry: e, PrevAt: latest[i%keys], Unix: i / perSecond}})
 		latest[i%keys] = at
 
 		recent, _, ok := f.recentFrom(max(2, at.Rev-recentSeconds*perSecond))

@@ -1,4 +1,4 @@
-package keyspace
+package watch
 
 import (
 	"bytes"
@@ -39,8 +39,8 @@ const (
 	recentSeconds = 3
 )
 
-// feedConfig holds the dependencies of a feed. All fields are required.
-type feedConfig struct {
+// Config holds the dependencies of a feed. All fields are required.
+type Config struct {
 	Node     base.StoreID
 	Rows     rows.Tables
 	Versions *versions.Reader
@@ -58,7 +58,7 @@ type feedConfig struct {
 	Clock clock.Clock
 
 	Memory   *budget.Account
-	Watchers *watcherLimit // shared by all keyspaces of the node
+	Watchers *Limit // shared by all keyspaces of the node
 	// RecentBytes returns how many bytes of changes the feed may keep.
 	RecentBytes func() int
 }
@@ -73,11 +73,11 @@ type feedSource interface {
 	Follow(ctx context.Context, node base.StoreID, after int64) (*pb.FollowResponse, error)
 }
 
-// feed holds the recent changes of a keyspace on one node, and tells the node's watchers which of them have something to read.
+// Feed holds the recent changes of a keyspace on one node, and tells the node's watchers which of them have something to read.
 // The local sequencer feeds it. On other nodes, a loop asks the sequencer for new changes while there are watch streams. The
 // change rows hold the same changes, so the feed may forget any of them, and a silent sequencer only delays it.
-type feed struct {
-	cfg      feedConfig
+type Feed struct {
+	cfg      Config
 	watchers atomic.Int64 // of the node's limit
 
 	mu       sync.Mutex
@@ -98,15 +98,15 @@ type feed struct {
 	}
 }
 
-// newFeed returns a feed that begins at the revision of a head.
-func newFeed(h *rows.Head, cfg feedConfig) *feed {
-	return &feed{
+// NewFeed returns a feed that begins at the revision of a head.
+func NewFeed(h *rows.Head, cfg Config) *Feed {
+	return &Feed{
 		cfg: cfg, revision: h.Revision, term: h.Term, first: h.Revision + 1, streams: map[*watchStream]bool{}, byKey: map[string][]*watcher{},
 	}
 }
 
-// position returns the newest revision and term that the feed knows.
-func (f *feed) position() (revision int64, term uint64) {
+// Position returns the newest revision and term that the feed knows.
+func (f *Feed) Position() (revision int64, term uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.revision, f.term
@@ -114,9 +114,9 @@ func (f *feed) position() (revision int64, term uint64) {
 
 func sizeInMemory(c *rows.Change) int { return len(c.Key) + len(c.Value) + budget.ItemOverhead }
 
-// publish adds all changes after revision from, up to revision to. They may overlap with those that the feed has. If from is
+// Publish adds all changes after revision from, up to revision to. They may overlap with those that the feed has. If from is
 // ahead of the feed, the watchers read the missing changes themselves.
-func (f *feed) publish(from, to int64, term uint64, changes []*rows.Change) {
+func (f *Feed) Publish(from, to int64, term uint64, changes []*rows.Change) {
 	for _, c := range changes {
 		f.cfg.Versions.Remember(&c.Entry) // the next change of the key needs it as its previous value
 	}
@@ -127,7 +127,7 @@ func (f *feed) publish(from, to int64, term uint64, changes []*rows.Change) {
 }
 
 // add is the part of publish that needs the lock. It returns the changes that the feed has forgotten to stay within its limits.
-func (f *feed) add(from, to int64, term uint64, changes []*rows.Change, limit int) (forgotten []*rows.Change) {
+func (f *Feed) add(from, to int64, term uint64, changes []*rows.Change, limit int) (forgotten []*rows.Change) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.term = max(f.term, term); to <= f.revision {
@@ -163,7 +163,7 @@ func (f *feed) add(from, to int64, term uint64, changes []*rows.Change, limit in
 
 // wakeRangesLocked wakes the watchers of ranges that have one of the changes. It searches the sorted keys once for each watcher,
 // so the cost of many watchers does not multiply with the size of a group.
-func (f *feed) wakeRangesLocked(changes []*rows.Change) {
+func (f *Feed) wakeRangesLocked(changes []*rows.Change) {
 	if len(f.ranges) == 0 || len(changes) == 0 {
 		return
 	}
@@ -180,7 +180,7 @@ func (f *feed) wakeRangesLocked(changes []*rows.Change) {
 }
 
 // trimLocked forgets the oldest revisions until the rest has at most so many bytes, and was not made before a time.
-func (f *feed) trimLocked(most int, since int64) (forgotten []*rows.Change) {
+func (f *Feed) trimLocked(most int, since int64) (forgotten []*rows.Change) {
 	n := 0
 	for ; n < len(f.recent) && (f.bytes > most || f.recent[n].Unix < since || f.recent[n].At.Rev < f.first); n++ {
 		f.bytes -= sizeInMemory(f.recent[n])
@@ -197,7 +197,7 @@ func indexOf(changes []*rows.Change, rev int64) int {
 }
 
 // recentFrom returns the feed's revision, and the changes from a revision up to it. ok is false if it has forgotten some.
-func (f *feed) recentFrom(rev int64) (changes []*rows.Change, revision int64, ok bool) {
+func (f *Feed) recentFrom(rev int64) (changes []*rows.Change, revision int64, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if rev < f.first {
@@ -223,8 +223,8 @@ func firstRevisions(changes []*rows.Change, revision int64, wanted func(*rows.Ch
 
 func everyChange(*rows.Change) bool { return true }
 
-// await serves the loop of another node: it waits until there are changes after a revision, and returns some of them.
-func (f *feed) await(after int64) *pb.FollowResponse {
+// Await serves the loop of another node: it waits until there are changes after a revision, and returns some of them.
+func (f *Feed) Await(after int64) *pb.FollowResponse {
 	f.mu.Lock()
 	if f.advanced == nil {
 		f.advanced = make(chan struct{})
@@ -236,7 +236,7 @@ func (f *feed) await(after int64) *pb.FollowResponse {
 	}
 	changes, revision, _ := f.recentFrom(after + 1)
 	changes, revision = firstRevisions(changes, revision, everyChange)
-	_, term := f.position()
+	_, term := f.Position()
 	return &pb.FollowResponse{Changes: rows.EncodeChanges(changes), Revision: revision, Term: term}
 }
 
@@ -247,7 +247,7 @@ func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
 
 // readChanges is firstRevisions for the change rows from a revision up to the revision to. It reads the values of the wanted
 // changes.
-func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *budget.Reservation) (
+func (f *Feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *budget.Reservation) (
 	changes []*rows.Change, through int64, err error) {
 	var entries []*rows.Entry
 	size, next, whole := 0, rows.Position{Rev: from}, true
@@ -289,9 +289,9 @@ func (f *feed) readChanges(ctx context.Context, from, to int64, wanted func(*row
 	return changes, through, err
 }
 
-// catchUp brings the feed to the revision of a head. It reads a few missing changes once for all watchers. Any others are left
+// CatchUp brings the feed to the revision of a head. It reads a few missing changes once for all watchers. Any others are left
 // to the watchers.
-func (f *feed) catchUp(ctx context.Context, h *rows.Head) {
+func (f *Feed) CatchUp(ctx context.Context, h *rows.Head) {
 	f.mu.Lock()
 	from, watched := f.revision, len(f.streams) > 0
 	f.mu.Unlock()
@@ -301,10 +301,10 @@ func (f *feed) catchUp(ctx context.Context, h *rows.Head) {
 		ctx, cancel := context.WithTimeout(ctx, time.Second)
 		defer cancel()
 		if changes, through, err := f.readChanges(ctx, from+1, h.Revision, everyChange, &memory); err == nil {
-			f.publish(from, through, h.Term, detach(changes))
+			f.Publish(from, through, h.Term, detach(changes))
 		}
 	}
-	f.publish(h.Revision, h.Revision, h.Term, nil)
+	f.Publish(h.Revision, h.Revision, h.Term, nil)
 }
 
 // detach gives changes values of their own, so that they do not keep whole pages of rows in memory.
@@ -316,12 +316,12 @@ func detach(changes []*rows.Change) []*rows.Change {
 }
 
 // addStream registers a stream, and starts the loop that follows the keyspace.
-func (f *feed) addStream(s *watchStream, h *rows.Head) {
+func (f *Feed) addStream(s *watchStream, h *rows.Head) {
 	f.mu.Lock()
 	stale := !f.follow.running
 	f.mu.Unlock()
 	if stale {
-		f.publish(h.Revision, h.Revision, h.Term, nil)
+		f.Publish(h.Revision, h.Revision, h.Term, nil)
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -331,7 +331,7 @@ func (f *feed) addStream(s *watchStream, h *rows.Head) {
 	}
 }
 
-func (f *feed) removeStream(s *watchStream) {
+func (f *Feed) removeStream(s *watchStream) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	delete(f.streams, s)
@@ -339,7 +339,7 @@ func (f *feed) removeStream(s *watchStream) {
 
 // followLoop keeps the feed up to date while there are streams. Whenever the sequencer has nothing to tell, the loop reads the
 // head, because the node that it asked may have been deposed.
-func (f *feed) followLoop() {
+func (f *Feed) followLoop() {
 	clock := f.cfg.Clock
 	heard := clock.Boot()
 	for f.keepFollowing() {
@@ -351,7 +351,7 @@ func (f *feed) followLoop() {
 		h, headErr := f.cfg.Head(f.cfg.Open)
 		if headErr == nil {
 			heard = clock.Boot()
-			f.catchUp(f.cfg.Open, h)
+			f.CatchUp(f.cfg.Open, h)
 		} else if clock.Boot()-heard > silenceLimit {
 			f.endStreams()
 		}
@@ -361,7 +361,7 @@ func (f *feed) followLoop() {
 	}
 }
 
-func (f *feed) keepFollowing() bool {
+func (f *Feed) keepFollowing() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.follow.running = len(f.streams) > 0 && f.cfg.Open.Err() == nil
@@ -369,7 +369,7 @@ func (f *feed) keepFollowing() bool {
 }
 
 // askSequencer waits for new changes, and publishes them. If this node leads, it only waits, because the sequencer publishes.
-func (f *feed) askSequencer() (advanced bool, err error) {
+func (f *Feed) askSequencer() (advanced bool, err error) {
 	ctx, cancel := context.WithTimeout(f.cfg.Open, followHold+time.Second)
 	defer cancel()
 	to := f.cfg.Sequencer.Leader(ctx)
@@ -389,12 +389,12 @@ func (f *feed) askSequencer() (advanced bool, err error) {
 	if err != nil || len(changes) == 0 {
 		return false, err
 	}
-	f.publish(after, resp.Revision, resp.Term, changes)
+	f.Publish(after, resp.Revision, resp.Term, changes)
 	return true, nil
 }
 
-// leaderMayHaveChanged ends the wait for a node that no longer leads.
-func (f *feed) leaderMayHaveChanged() {
+// LeaderMayHaveChanged ends the wait for a node that no longer leads.
+func (f *Feed) LeaderMayHaveChanged() {
 	f.mu.Lock()
 	follow := f.follow
 	f.mu.Unlock()
@@ -404,7 +404,7 @@ func (f *feed) leaderMayHaveChanged() {
 }
 
 // endStreams makes the clients look for a node that can reach the keyspace.
-func (f *feed) endStreams() {
+func (f *Feed) endStreams() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for s := range f.streams {
@@ -412,7 +412,7 @@ func (f *feed) endStreams() {
 	}
 }
 
-func (f *feed) eachWatcherLocked(visit func(*watcher)) {
+func (f *Feed) eachWatcherLocked(visit func(*watcher)) {
 	for _, watchers := range f.byKey {
 		for _, w := range watchers {
 			visit(w)
@@ -424,7 +424,7 @@ func (f *feed) eachWatcherLocked(visit func(*watcher)) {
 }
 
 // addWatcher registers a watcher, and wakes it if the feed has passed its next revision.
-func (f *feed) addWatcher(w *watcher) {
+func (f *Feed) addWatcher(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if w.keys.Single() {
@@ -438,7 +438,7 @@ func (f *feed) addWatcher(w *watcher) {
 	}
 }
 
-func (f *feed) removeWatcher(w *watcher) {
+func (f *Feed) removeWatcher(w *watcher) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	without := func(watchers []*watcher) []*watcher {

@@ -1,4 +1,4 @@
-package keyspace
+package watch
 
 import (
 	"bytes"
@@ -78,7 +78,7 @@ func (w *watcher) wants(c *rows.Change) bool {
 
 // watchStream serves the watchers of one stream on one goroutine.
 type watchStream struct {
-	feed *feed
+	feed *Feed
 	send func(*etcdpb.WatchResponse) error
 	ctx  context.Context
 	end  context.CancelCauseFunc
@@ -93,8 +93,8 @@ type watchStream struct {
 	progressAt int64 // the revision that a progress request waits for; 0 if there is none
 }
 
-// serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
-func (f *feed) serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
+// Serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
+func (f *Feed) Serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
 	if !f.takeWatcher() {
 		return errTooManyWatchers
 	}
@@ -105,23 +105,23 @@ func (f *feed) serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.
 	return s.run(requests)
 }
 
-// watcherLimit bounds the watchers of all keyspaces of a node. A stream counts as one too.
-type watcherLimit struct {
+// Limit bounds the watchers of all keyspaces of a node. A stream counts as one too.
+type Limit struct {
 	most int
 	used atomic.Int64
 }
 
-// newWatcherLimit returns a limit of so many watchers.
-func newWatcherLimit(most int) *watcherLimit { return &watcherLimit{most: most} }
+// NewLimit returns a limit of so many watchers.
+func NewLimit(most int) *Limit { return &Limit{most: most} }
 
-// count returns the number of watchers and streams.
-func (l *watcherLimit) count() int64 { return l.used.Load() }
+// Count returns the number of watchers and streams.
+func (l *Limit) Count() int64 { return l.used.Load() }
 
-// watcherCount returns the number of the keyspace's watchers and streams.
-func (f *feed) watcherCount() int64 { return f.watchers.Load() }
+// WatcherCount returns the number of the keyspace's watchers and streams.
+func (f *Feed) WatcherCount() int64 { return f.watchers.Load() }
 
 // takeWatcher counts a watcher or a stream, unless the keyspace has its share of the node's limit.
-func (f *feed) takeWatcher() bool {
+func (f *Feed) takeWatcher() bool {
 	held, all := f.watchers.Add(1)-1, f.cfg.Watchers.used.Add(1)-1
 	if free := f.cfg.Watchers.most - int(all); free > 0 && quota.WithinShare(int(held), free) {
 		return true
@@ -130,7 +130,7 @@ func (f *feed) takeWatcher() bool {
 	return false
 }
 
-func (f *feed) releaseWatcher() {
+func (f *Feed) releaseWatcher() {
 	f.watchers.Add(-1)
 	f.cfg.Watchers.used.Add(-1)
 }
@@ -170,7 +170,7 @@ func (s *watchStream) run(requests <-chan *etcdpb.WatchRequest) error {
 }
 
 func (s *watchStream) header(rev int64) *etcdpb.ResponseHeader {
-	_, term := s.feed.position()
+	_, term := s.feed.Position()
 	return s.feed.cfg.Header(rev, term)
 }
 
@@ -268,7 +268,7 @@ func (s *watchStream) remove(w *watcher) {
 // cancel ends a watcher, and tells the client with resp.
 func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 	s.remove(w)
-	rev, _ := s.feed.position()
+	rev, _ := s.feed.Position()
 	resp.Header, resp.WatchId, resp.Canceled = s.header(max(rev, w.created)), w.id, true
 	return s.send(resp)
 }
