@@ -9,6 +9,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/manage"
 )
 
 // newKeyspaces creates the service for keyspaces. Every node has one, even without an etcd port, because the node that leads the
@@ -26,8 +27,8 @@ func newKeyspaces(m *member) *keyspace.Service {
 }
 
 // keyspaceManager returns the administration of keyspaces, which has no state of its own.
-func (m *member) keyspaceManager() *keyspace.Manager {
-	return keyspace.NewManager(keyspace.ManagerConfig{
+func (m *member) keyspaceManager() *manage.Manager {
+	return manage.New(manage.Config{
 		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Clock: m.clock, Logger: m.log,
 	})
 }
@@ -53,7 +54,7 @@ func (m *member) leaderships(span wire.Span) (out []keyspace.Leadership) {
 
 // keyspaceService returns the description of KeyspaceService for the gRPC server and the console. Its handlers need no receiver.
 func (n *Node) keyspaceService() *grpc.ServiceDesc {
-	admin := func(m *member) any { return keyspace.Admin{Manager: m.keyspaceManager(), Gate: m.gate} }
+	admin := func(m *member) any { return manage.Admin{Manager: m.keyspaceManager(), Gate: m.gate} }
 	return n.servedByMember(pb.KeyspaceService_ServiceDesc, admin, nil, nil)
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/eventlog"
-	"github.com/shardd/shardd/node/internal/keyspace"
+	"github.com/shardd/shardd/node/internal/keyspace/manage"
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/node/views"
 	"github.com/shardd/shardd/node/watch"
@@ -60,7 +60,7 @@ func newRestores(m *member) *restore.Service {
 		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
 		Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,
 		Activate: func(ctx context.Context, req *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error) {
-			return keyspace.Admin{Manager: m.keyspaceManager(), Gate: m.gate}.ActivateKeyspace(ctx, req)
+			return manage.Admin{Manager: m.keyspaceManager(), Gate: m.gate}.ActivateKeyspace(ctx, req)
 		},
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})
@@ -151,7 +151,7 @@ func registerServices(n *Node) {
 	registerOfMember(n, func(m *member) any { return m.restores }, pb.RestorePeerService_ServiceDesc)
 	registerOfMember(n, func(m *member) any { return m.keyspaces }, pb.KeyspacePeerService_ServiceDesc)
 	n.server.RegisterService(n.keyspaceService(), nil)
-	registerOfMember(n, func(m *member) any { return keyspace.Importer{Manager: m.keyspaceManager(), Gate: m.gate} }, pb.KeyspaceImportService_ServiceDesc)
+	registerOfMember(n, func(m *member) any { return manage.Importer{Manager: m.keyspaceManager(), Gate: m.gate} }, pb.KeyspaceImportService_ServiceDesc)
 	pb.RegisterRestoreServiceServer(n.server, restoreService{n: n})
 	pb.RegisterWatchServiceServer(n.server, watchService{n: n})
 	// The generated handler of PollChanges would need the events copied into a message, so it is replaced.

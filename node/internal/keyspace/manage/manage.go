@@ -1,4 +1,4 @@
-package keyspace
+package manage
 
 import (
 	"cmp"
@@ -24,8 +24,8 @@ import (
 	"github.com/shardd/shardd/router"
 )
 
-// ManagerConfig holds the dependencies of a manager. All fields are required.
-type ManagerConfig struct {
+// Config holds the dependencies of a manager. All fields are required.
+type Config struct {
 	Router  *router.Router
 	Catalog *catalog.Catalog
 	// Views opens the snapshots in which a whole keyspace is read.
@@ -46,10 +46,10 @@ type servedKeyspaces interface {
 }
 
 // Manager administers keyspaces. It has no state and no goroutines, so any node can serve any call.
-type Manager struct{ cfg ManagerConfig }
+type Manager struct{ cfg Config }
 
-// NewManager returns a manager.
-func NewManager(cfg ManagerConfig) *Manager { return &Manager{cfg} }
+// New returns a manager.
+func New(cfg Config) *Manager { return &Manager{cfg} }
 
 const (
 	// createPause bounds how long the loser of two concurrent creations waits.
