@@ -23,7 +23,7 @@
 //	admin       the handlers of AdminService
 //	diagnose    the measurements for `shardctl doctor` and `shardctl locks`
 //	health      health checks and readiness
-//	keyspace    keyspaces: etcd's revisions, watches and leases on ordinary rows
+//	keyspace    keyspaces: etcd's revisions, watches and leases on ordinary rows; its doc.go maps the packages below it
 //	etcdapi     the port that serves etcd's API
 //	httpapi     the HTTP API for data, which calls the handlers of gRPC
 //	authz       authorization, quotas and the audit log

@@ -96,7 +96,7 @@ var only = []struct {
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
 	{"google.golang.org/grpc", []string{"api/...", "transport", "snapshotter", "node/...", "client", "client/admin", "client/clienttest",
 		"internal/etcd", "internal/rpc", "internal/tracing/otlp", "e2e/history", "e2e/workload"}, "everything else goes through these"},
-	{"go.etcd.io/etcd/api", []string{"internal/etcd/...", "node/internal/keyspace", "node/internal/etcdapi", "e2e/..."},
+	{"go.etcd.io/etcd/api", []string{"internal/etcd/...", "node/internal/keyspace/...", "node/internal/etcdapi", "e2e/..."},
 		"only keyspaces, import and export know etcd"},
 	{"go.etcd.io/bbolt", []string{"internal/etcd"}, "only import and export know etcd"},
 }

@@ -16,25 +16,28 @@
 // Any node reads. It takes the revision from the head, and then reads the keys as they were at that revision. Versions never
 // change, so a read needs no snapshot. It only has to check afterwards that the sweep has not deleted what it needed.
 //
+// # Packages
+//
+// The packages below this one receive only what they use, and none of them imports this one.
+//
+//	rows      the keys and values of the rows, and access to them
+//	budget    the memory of requests and responses, and caches
+//	versions  reading the keys of a revision, and their values
+//	catalog   finding a keyspace, and its state
+//	watch     the recent changes on this node, and the streams of watches
+//	export    snapshot files and hashes, as etcd makes them
+//	manage    create, delete, check, activate, repair and import; package node builds it beside the Service
+//
 // # Files
 //
 //	service.go    the keyspaces that this node has open, and the loop that starts their sequencers
-//	catalog.go    find, create, list and delete
-//	activate.go   activation after a restore or a recovery, and repair
-//	recovery.go   how a node learns of a recovery of lost quorums
-//	check.go      the check that the rows agree with each other
-//	snapshot.go   reading all rows as they were at one moment
-//	admin.go      the RPCs of shardctl keyspace
-//	metrics.go    the metrics
 //	keyspace.go   one open keyspace, and the shared read of its head
-//	rows.go       the keys of the rows, and access to them
-//	records.go    the values of the rows
-//	kv.go         the requests of etcd's KV and Lease services
+//	kv.go         the requests of etcd's services
 //	validate.go   the checks of a request that need no data
+//	errors.go     etcd's errors
 //	txn.go        etcd's rules for ranges, comparisons and transactions
 //	view.go       the keys at one revision
 //	gets.go       concurrent gets, which read their rows together
-//	versions.go   reading values
 //	forward.go    the way from any node to the sequencer
 //	peer.go       the calls that other nodes forward to this one
 //	sequencer.go  the sequencer's queue and loop
@@ -42,12 +45,7 @@
 //	large.go      a change that needs several batches
 //	leases.go     leases and their timers
 //	sweep.go      compaction, and the deletion of compacted rows
-//	feed.go       the recent changes on this node, and who waits for them
-//	watch.go      a stream of watches
-//	export.go     snapshot files and hashes, as etcd makes them
-//	sorter.go     sorting more keys than fit in memory
-//	import.go     filling a new keyspace from etcd
-//	memory.go     the caches, and the budget for requests and responses
+//	metrics.go    the metrics
 //
 // Lock order: Service.mu, Keyspace.mu, and then any one of the other locks. No lock is held while a goroutine waits.
 package keyspace

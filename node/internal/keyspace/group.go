@@ -284,7 +284,7 @@ func (g *group) delete(key []byte, prev *rows.Meta) {
 }
 
 func (g *group) add(e rows.Entry, prev *rows.Meta) {
-	e.At, e.Loaded = rows.Position{g.head.Revision + 1, g.steps}, true
+	e.At, e.Loaded = rows.Position{Rev: g.head.Revision + 1, Step: g.steps}, true
 	c := &rows.Change{Entry: e, Unix: g.unix}
 	if prev.Live() {
 		c.PrevAt, c.PrevSize, c.PrevLease = prev.At, prev.Size, prev.Lease

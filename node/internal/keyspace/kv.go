@@ -66,8 +66,8 @@ func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest
 		})
 		if err == nil && resp.More && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
 			last := len(resp.Kvs) - 1
-			rest := rows.KeyRange{slices.Clone(resp.Kvs[last].Key), r.RangeEnd}
-			k.counts.remember(rows.KeyRange{r.Key, r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
+			rest := rows.KeyRange{Key: slices.Clone(resp.Kvs[last].Key), End: r.RangeEnd}
+			k.counts.remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
 		}
 		return resp, err
 	})

@@ -163,7 +163,7 @@ func (s *sequencer) loadLeases() error {
 	t.term, t.byID = s.head.Term, make(map[int64]lease, len(stored))
 	t.ordered = btree.NewG(16, func(a, b lease) bool { return byExpiry(a, b) < 0 })
 	for id, row := range stored {
-		l := lease{id: id, ttl: row.Ttl, expiry: rows.After(now, row.Ttl)}
+		l := lease{id: id, ttl: row.TTL, expiry: rows.After(now, row.TTL)}
 		if row.Ends == 0 {
 			l.expiry = now
 		} else if l.long() {
@@ -248,9 +248,9 @@ func (g *group) writeLeases(b *rows.Batch) {
 		case u.ttl == 0:
 			b.Delete(b.Rows.LeaseKey(u.id))
 		case u.expired:
-			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{Ttl: u.ttl}.Encode())
+			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{TTL: u.ttl}.Encode())
 		default:
-			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{u.ttl, rows.After(g.head.LeaseClock, u.ttl)}.Encode())
+			b.Put(b.Rows.LeaseKey(u.id), rows.LeaseRow{TTL: u.ttl, Ends: rows.After(g.head.LeaseClock, u.ttl)}.Encode())
 		}
 	}
 }

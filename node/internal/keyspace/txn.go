@@ -43,7 +43,7 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 	if err != nil {
 		return nil, err
 	}
-	keys, resp := rows.KeyRange{r.Key, r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
+	keys, resp := rows.KeyRange{Key: r.Key, End: r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
 	if r.CountOnly {
 		resp.Count, err = v.count(ctx, keys, rev)
 		return resp, err
@@ -129,7 +129,7 @@ func keyValues(entries []*rows.Entry) []*mvccpb.KeyValue {
 // holds evaluates a comparison. It must hold for every key in its range. An empty range counts as one key whose numbers are 0,
 // and whose value fails every comparison.
 func (v *view) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
-	entries, err := v.collect(ctx, rows.KeyRange{c.Key, c.RangeEnd}, v.revision(), 0, nil)
+	entries, err := v.collect(ctx, rows.KeyRange{Key: c.Key, End: c.RangeEnd}, v.revision(), 0, nil)
 	if err == nil && c.Target == etcdpb.Compare_VALUE {
 		err = v.load(ctx, entries)
 	}
@@ -296,7 +296,7 @@ var errTooManyDeletions = status.Errorf(codes.ResourceExhausted,
 	"the request would delete more than %d keys: delete the range in smaller parts", maxDeletions)
 
 func (v *view) deleteRange(ctx context.Context, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
-	entries, err := v.collect(ctx, rows.KeyRange{d.Key, d.RangeEnd}, v.revision(), maxDeletions+1, nil)
+	entries, err := v.collect(ctx, rows.KeyRange{Key: d.Key, End: d.RangeEnd}, v.revision(), maxDeletions+1, nil)
 	if err == nil && len(entries)+int(v.group.steps) > maxDeletions {
 		err = errTooManyDeletions
 	}

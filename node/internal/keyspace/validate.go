@@ -128,7 +128,7 @@ func writesOf(ops []*etcdpb.RequestOp) (w writeSet, overlap bool) {
 	w.puts = map[string]bool{}
 	for _, op := range ops {
 		if d := op.GetRequestDeleteRange(); d != nil {
-			w.deletes = append(w.deletes, rows.KeyRange{d.Key, d.RangeEnd})
+			w.deletes = append(w.deletes, rows.KeyRange{Key: d.Key, End: d.RangeEnd})
 		}
 	}
 	for _, op := range ops {

@@ -149,7 +149,7 @@ func (v *view) collect(ctx context.Context, keys rows.KeyRange, rev, limit int64
 		case ok && string(next) == "\x00": // the usual start of the next page
 			skipped = 1
 		default:
-			skipped, err = v.count(ctx, rows.KeyRange{known.keys.Key, keys.Key}, rev)
+			skipped, err = v.count(ctx, rows.KeyRange{Key: known.keys.Key, End: keys.Key}, rev)
 		}
 		count = known.count - skipped
 	}

@@ -20,6 +20,7 @@ type cached[V any] struct {
 // ItemOverhead estimates the memory that an item of a cache, a response or a list of changes takes beside its key and value.
 const ItemOverhead = 192
 
+// NewCache returns a cache of so many bytes.
 func NewCache[K comparable, V any](bytes int) *Cache[K, V] {
 	return &Cache[K, V]{limit: bytes / 2, young: map[K]cached[V]{}}
 }

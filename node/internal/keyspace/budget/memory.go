@@ -1,3 +1,5 @@
+// Package budget bounds the memory that keyspaces use on one node. It has the budget for requests and responses in flight, of which
+// each keyspace has an account, and a cache of a fixed size. It never waits for memory.
 package budget
 
 import (
@@ -31,6 +33,7 @@ type Budget struct {
 	shortages atomic.Uint64 // the requests that found no room because other keyspaces held most of it
 }
 
+// New returns a budget that has so many bytes for requests, and as many for watches.
 func New(bytes int64) *Budget { return &Budget{limit: bytes} }
 
 // Reserved returns the bytes that are in use, in all pools.

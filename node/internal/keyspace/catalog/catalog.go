@@ -1,3 +1,5 @@
+// Package catalog finds a keyspace by its name, and tells its state. That includes keyspaces that were restored without their catalog
+// row, and those that a recovery of lost quorums has made inactive. It writes nothing but the note that a keyspace is damaged.
 package catalog
 
 import (
@@ -25,7 +27,7 @@ import (
 // copy of the rows below base.KeyspacePrefix is a complete keyspace. Each creation draws a new id. A deletion that is slow can
 // therefore never delete the rows of a later keyspace with the same name.
 
-// Config holds the dependencies of a directory. All fields are required.
+// Config holds the dependencies of a Catalog. All fields are required.
 type Config struct {
 	Router     *router.Router
 	Recoveries Recoveries
@@ -41,7 +43,7 @@ type Catalog struct {
 	recovery atomic.Pointer[cachedRecovery]
 }
 
-// New returns a directory. It sends no request yet.
+// New returns a Catalog. It sends no request yet.
 func New(cfg Config) *Catalog { return &Catalog{cfg: cfg} }
 
 // Key returns the routing key of a keyspace's row in the catalog.

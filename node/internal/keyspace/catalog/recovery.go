@@ -17,7 +17,7 @@ import (
 // nodes that have joined meanwhile. That invalidates its cache. A recovery cannot tell a node whose record was lost with the meta
 // shard and that no survivor knows, so the cache is also refreshed in the background while it is used.
 
-// Recoveries tells a directory about recoveries of lost quorums.
+// Recoveries tells a Catalog about recoveries of lost quorums.
 type Recoveries interface {
 	// Last reads the stored id of the last recovery, or 0 if there was none. The read is linearizable.
 	Last(context.Context) (uint64, error)

@@ -1,3 +1,4 @@
+// Package export computes the snapshot files and hashes of a keyspace, as etcd makes them. It writes no rows.
 package export
 
 import (
@@ -296,7 +297,7 @@ func (x *export) leases(memory *budget.Reservation) (map[int64]snapfile.Lease, e
 		if err != nil || len(r.Suffix(row.Key)) != 8 {
 			return nil, rows.Damage("a lease row cannot be decoded")
 		}
-		l := snapfile.Lease{ID: int64(binary.BigEndian.Uint64(r.Suffix(row.Key))), TTL: stored.Ttl}
+		l := snapfile.Lease{ID: int64(binary.BigEndian.Uint64(r.Suffix(row.Key))), TTL: stored.TTL}
 		if l.TTL > rows.LongLeaseTTL {
 			l.Remaining = min(max(int64((stored.Ends-x.head.LeaseClock)/time.Second)+1, 1), l.TTL)
 		}

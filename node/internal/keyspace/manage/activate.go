@@ -292,7 +292,7 @@ func (p *repairer) addLostLeases(ctx context.Context) error {
 		last = id
 		found, err := p.rows.Get(ctx, rows.AtLeader, p.rows.LeaseKey(id))
 		if err == nil && found[0].Version == 0 {
-			p.batch.Put(p.rows.LeaseKey(id), rows.LeaseRow{lostLeaseTTL, rows.After(p.head.LeaseClock, lostLeaseTTL)}.Encode())
+			p.batch.Put(p.rows.LeaseKey(id), rows.LeaseRow{TTL: lostLeaseTTL, Ends: rows.After(p.head.LeaseClock, lostLeaseTTL)}.Encode())
 		}
 		return err
 	})

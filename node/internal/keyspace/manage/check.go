@@ -387,7 +387,7 @@ func (c *checker) checkChunks(ctx context.Context) error {
 
 func validLease(suffix, value []byte) bool {
 	l, err := rows.DecodeLease(value)
-	return err == nil && len(suffix) == 8 && l.Ttl > 0
+	return err == nil && len(suffix) == 8 && l.TTL > 0
 }
 
 func (c *checker) checkLeases(ctx context.Context) error {

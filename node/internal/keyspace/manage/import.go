@@ -175,7 +175,7 @@ func importLeases(ctx context.Context, b *rows.Batch, req *pb.LoadKeyspaceReques
 		if l.RemainingTtl > 0 {
 			remaining = min(l.RemainingTtl, ttl)
 		}
-		b.Put(b.Rows.LeaseKey(l.Id), rows.LeaseRow{ttl, rows.After(0, remaining)}.Encode())
+		b.Put(b.Rows.LeaseKey(l.Id), rows.LeaseRow{TTL: ttl, Ends: rows.After(0, remaining)}.Encode())
 		delete(needed, l.Id)
 	}
 	if len(needed) == 0 {
@@ -210,7 +210,7 @@ func importKeys(b *rows.Batch, req *pb.LoadKeyspaceRequest, h *rows.Head) error 
 		seen[string(k.Key)] = true
 		b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: b.Rows.CurrentKey(k.Key)})
 		b.Apply(&rows.Change{Entry: rows.Entry{Key: k.Key, Value: k.Value, Meta: rows.Meta{
-			At: rows.Position{k.ModRevision, uint32(req.Offset) + uint32(i)}, Create: k.CreateRevision, Version: k.Version, Lease: k.Lease,
+			At: rows.Position{Rev: k.ModRevision, Step: uint32(req.Offset) + uint32(i)}, Create: k.CreateRevision, Version: k.Version, Lease: k.Lease,
 			Size: uint32(len(k.Value)), First: true,
 		}}})
 		h.Bytes += rows.StoredSize(k.Key, uint32(len(k.Value)))

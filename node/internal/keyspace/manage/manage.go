@@ -1,3 +1,12 @@
+// Package manage administers keyspaces. It keeps no state, and it changes the head of an active keyspace only through the sequencer,
+// except to repair or delete the keyspace.
+//
+//	manage.go    create, list and delete, and the health check
+//	admin.go     the RPCs of shardctl keyspace
+//	check.go     the check that the rows agree with each other
+//	snapshot.go  reading all rows as they were at one moment
+//	activate.go  activation after a restore or a recovery, and repair
+//	import.go    filling a new keyspace from etcd
 package manage
 
 import (

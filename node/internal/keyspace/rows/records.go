@@ -71,7 +71,7 @@ type Head struct {
 	Pruned    Position // the versions that the changes before it have replaced are deleted
 	Swept     Position // the change rows before it are deleted
 
-	Bytes      int64         // of all versions, see storedSize
+	Bytes      int64         // of all versions, see StoredSize
 	Quota      int64         // 0: none
 	HistoryAge time.Duration // 0: only clients compact
 
@@ -109,6 +109,7 @@ func (h *Head) encode() []byte {
 		int64(h.Sequencer), int64(h.Term), int64(h.LeaseClock), Flag(h.Large.Staging), Flag(h.Large.Decided), int64(h.Large.Next))
 }
 
+// DecodeHead decodes the value of a head row that has this version.
 func DecodeHead(b []byte, rowVersion uint64) (Head, error) {
 	d := decoder{rest: b}
 	if layout := d.int(); layout != layoutVersion && !d.failed {
@@ -143,6 +144,7 @@ func (m *Meta) Append(b []byte) []byte {
 	return appendInts(b, m.At.Rev, int64(m.At.Step), m.At.Rev-m.Create, m.Version, m.Lease, int64(m.Size), Flag(m.First))
 }
 
+// DecodeMeta decodes a current row or a version row. For a version row, rest is the first chunk of the value.
 func DecodeMeta(b []byte) (m Meta, rest []byte, err error) {
 	d := decoder{rest: b}
 	m = d.meta()
@@ -181,6 +183,7 @@ func (c *Change) appendNumbers(b []byte) []byte {
 	return appendInts(c.Meta.Append(b), c.PrevAt.Rev, int64(c.PrevAt.Step), int64(c.PrevSize), c.PrevLease, c.Unix, Flag(c.Replaced))
 }
 
+// DecodeChange decodes a change row. The key shares memory with b.
 func DecodeChange(b []byte) (*Change, error) {
 	d := decoder{rest: b}
 	c := d.change()
@@ -202,7 +205,7 @@ func EncodeChanges(changes []*Change) []byte {
 	return b
 }
 
-// DecodeChanges undoes encodeChanges. The changes share no memory with b or with each other.
+// DecodeChanges undoes EncodeChanges. The changes share no memory with b or with each other.
 func DecodeChanges(b []byte) (changes []*Change, err error) {
 	d := decoder{rest: b}
 	for len(d.rest) > 0 && !d.failed {
@@ -230,15 +233,16 @@ func After(t time.Duration, seconds int64) time.Duration {
 
 // LeaseRow is the content of a lease row.
 type LeaseRow struct {
-	Ttl  int64         // as granted, in seconds
+	TTL  int64         // as granted, in seconds
 	Ends time.Duration // on the keyspace's lease clock; it counts only for long leases, but 0 means that the lease has expired
 }
 
-func (l LeaseRow) Encode() []byte { return appendInts(nil, l.Ttl, int64(l.Ends)) }
+func (l LeaseRow) Encode() []byte { return appendInts(nil, l.TTL, int64(l.Ends)) }
 
+// DecodeLease decodes a lease row.
 func DecodeLease(b []byte) (LeaseRow, error) {
 	d := decoder{rest: b}
-	l := LeaseRow{Ttl: d.int(), Ends: time.Duration(d.int())}
+	l := LeaseRow{TTL: d.int(), Ends: time.Duration(d.int())}
 	return l, d.err("lease")
 }
 
@@ -249,6 +253,7 @@ func appendInts(b []byte, numbers ...int64) []byte {
 	return b
 }
 
+// Flag returns 1 for true and 0 for false.
 func Flag(set bool) int64 {
 	if set {
 		return 1

@@ -38,7 +38,7 @@ func TestTheLayoutIsStable(t *testing.T) {
 		{"head", sampleHead.encode(), "020204060802010a0c0e10121416181a1c00021e"},
 		{"meta", c.Meta.Append(nil), "12020404050202"},
 		{"change", c.append(nil), "120204040502020e04080a0c006b00"},
-		{"lease", LeaseRow{Ttl: 1, Ends: 2 * time.Nanosecond}.Encode(), "0204"},
+		{"lease", LeaseRow{TTL: 1, Ends: 2 * time.Nanosecond}.Encode(), "0204"},
 		{"attachment key", r.AttachmentKey(1, c.Key), "6100000000000000016b00"},
 		{"current key", r.CurrentKey(c.Key), "636b00"},
 		{"lease key", r.LeaseKey(1), "6c0000000000000001"},

@@ -1,3 +1,5 @@
+// Package rows defines the rows of a keyspace: their keys, their values, and how to read and write them through the router. Backups
+// hold these bytes, so they may change only together with the layout version. The package caches nothing and starts no goroutines.
 package rows
 
 import (
@@ -57,6 +59,7 @@ func StoredSize(key []byte, valueSize uint32) int64 {
 	return int64(len(key)) + int64(valueSize) + rowOverhead
 }
 
+// KeyFits reports whether a key is within MaxKeyBytes.
 func KeyFits(key []byte) bool {
 	return len(key) <= MaxKeyBytes/2 || len(key)+bytes.Count(key, []byte{0}) <= MaxKeyBytes
 }
@@ -67,6 +70,7 @@ type Tables struct {
 	Prefix []byte
 }
 
+// New returns the tables of the keyspace with this name and id.
 func New(r *router.Router, name string, id uint64) Tables {
 	return Tables{r, base.UserKey(fmt.Appendf(base.KeyspacePrefix(name), "%08x/", id))}
 }
@@ -134,6 +138,7 @@ func (r Tables) changeSpan(from Position, through int64) wire.Span {
 	return wire.Span{Start: r.ChangeKey(from), End: r.ChangeKey(Position{Rev: through + 1})}
 }
 
+// AppendPosition appends a position as it appears in keys.
 func AppendPosition(b []byte, p Position) []byte {
 	return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint64(b, uint64(p.Rev)), p.Step)
 }

@@ -1,3 +1,5 @@
+// Package versions reads the keys of a keyspace as they were at a revision, and caches their values. It never reads the head, so the
+// caller must check afterwards that the sweep has not deleted what it has asked for.
 package versions
 
 import (
@@ -22,6 +24,7 @@ type versionID struct {
 // Cache holds versions of all keyspaces of a node.
 type Cache = budget.Cache[versionID, *rows.Entry]
 
+// NewCache returns a cache of so many bytes.
 func NewCache(bytes int) *Cache { return budget.NewCache[versionID, *rows.Entry](bytes) }
 
 // Reader reads the versions of one keyspace. It is safe for concurrent use.
@@ -86,7 +89,7 @@ const (
 )
 
 // LoadValues sets the meta and the value of entries that have a key and a position. The entries must belong to the caller. It
-// fails with errVersionMissing if the sweep has deleted one of the versions.
+// fails with rows.ErrVersionMissing if the sweep has deleted one of the versions.
 func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 	var missing []*rows.Entry
 	for _, e := range entries {

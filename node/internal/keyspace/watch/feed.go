@@ -1,3 +1,5 @@
+// Package watch serves etcd's watches for one keyspace on one node. A Feed holds the recent changes (feed.go), and serves the streams
+// of watches (watch.go). It writes no rows, and it never queues events for a slow client.
 package watch
 
 import (

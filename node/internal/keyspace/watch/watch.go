@@ -204,7 +204,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		return err
 	}
 	w := &watcher{
-		stream: s, id: r.WatchId, keys: rows.KeyRange{r.Key, r.RangeEnd}, start: r.StartRevision, prevKV: r.PrevKv, fragment: r.Fragment,
+		stream: s, id: r.WatchId, keys: rows.KeyRange{Key: r.Key, End: r.RangeEnd}, start: r.StartRevision, prevKV: r.PrevKv, fragment: r.Fragment,
 		progress: r.ProgressNotify, created: h.Revision, compacted: h.Compacted, next: cmp.Or(r.StartRevision, h.Revision+1),
 	}
 	if len(r.Key) == 0 {
@@ -225,7 +225,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		return s.send(resp)
 	}
 	// Bounds beyond the longest key make no difference, and would only take memory.
-	w.keys = rows.KeyRange{shorten(w.keys.Key), shorten(w.keys.End)}
+	w.keys = rows.KeyRange{Key: shorten(w.keys.Key), End: shorten(w.keys.End)}
 	for _, filter := range r.Filters {
 		w.noPut = w.noPut || filter == etcdpb.WatchCreateRequest_NOPUT
 		w.noDelete = w.noDelete || filter == etcdpb.WatchCreateRequest_NODELETE
