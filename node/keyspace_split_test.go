@@ -76,10 +76,31 @@ func TestOnlyALargeKeyspaceIsCut(t *testing.T) {
 			written++
 			return len(p.shardsOfKeyspace(testKeyspace)) > 1
 		})
+		if written*16<<10 < 7<<20/8 {
+			t.Errorf("the keyspace was cut at %d KiB, far below the split size", written*16)
+		}
 		for _, name := range small {
 			if ids := p.shardsOfKeyspace(name); len(ids) != 1 {
 				t.Errorf("the small keyspace %s lies in the shards %v", name, ids)
 			}
+		}
+	})
+}
+
+// The shard of a single node lacks replicas for ever, and it is split twice before the keyspace is cut. Neither may stop the writer.
+func TestAGrowingKeyspaceIsSplitBeforeItsShardRejectsWrites(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startEtcd(t, 1, func(cfg *Config) { cfg.Settings.NoBalance, cfg.Settings.SplitBytes = false, 1<<20 })[0]
+		time.Sleep(80 * time.Second) // the search for more replicas now pauses for over a minute
+		for i := range 160 {
+			began := time.Now()
+			if p.putRandomValues(testKeyspace, fmt.Sprint(i), 1, 16<<10); time.Since(began) > 3*time.Second {
+				t.Fatalf("put %d took %s", i, time.Since(began))
+			}
+			time.Sleep(125 * time.Millisecond)
+		}
+		if ids := p.shardsOfKeyspace(testKeyspace); len(ids) < 2 {
+			t.Errorf("the keyspace lies in the shards %v", ids)
 		}
 	})
 }

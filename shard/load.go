@@ -477,8 +477,8 @@ func (s *shardSize) measure(store *Store, desc *atomic.Pointer[base.Descriptor],
 	mem := s.unflushed(epoch)
 	tables := store.engine.ApproxBytes(d.Start, d.End)
 	total := tables + mem
-	if limit := store.splitLimits().Bytes; limit > 0 && total > uint64(limit) {
-		// The shard is about to be split or refuses writes. If it has few keys, an exact count is worth its cost.
+	if limit := store.splitLimits().Bytes; limit > 0 && total+total/sizeFraction > uint64(limit) {
+		// The shard refuses writes, or may be split before it is measured again. If it has few keys, an exact count is worth its cost.
 		if n, whole := store.engine.CountBytes(d.Start, d.End, countedKeys); whole {
 			total = min(total, n)
 		}
@@ -503,7 +503,12 @@ func (s *shardSize) sizeNow(
 	if s.at.Load() == 0 || int64(now) >= s.due.Load() || !sameRange(s.desc.Load(), d) {
 		s.measure(store, desc, now)
 	}
-	return s.bytes(), s.age(now)
+	bytes = s.bytes()
+	// Another goroutine may still be measuring the new range. The size of the old one must not cause a split.
+	if limit := store.splitLimits().Bytes; limit > 0 && !sameRange(s.desc.Load(), d) {
+		bytes = min(bytes, uint64(limit))
+	}
+	return bytes, s.age(now)
 }
 
 func sameRange(a, b *base.Descriptor) bool {

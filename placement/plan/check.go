@@ -348,14 +348,14 @@ func (v *View) checkSplit(cfg *Config, sh *Shard, tr *trace) (need Need) {
 		return 0
 	}
 	// The size and load of a shard that has just been split or merged are still those of its old range. They count only
-	// after some time.
+	// after some time, unless the leader has measured the new range and the shard will soon reject writes.
 	age := v.checkTime() - sh.Changed
 	if b := v.rules.Boundary(sh.Start, sh.End); b != "" {
 		tr.notef("split", "another rule begins inside the shard, at %q", b)
 		need |= NeedSplit
 	}
 	if sh.class&classBig != 0 {
-		if age >= cfg.Settle/12 {
+		if age >= cfg.Settle/12 || sh.class&classOverdue != 0 {
 			tr.notef("split", "the shard has %s, which is above the split size of %s",
 				formatBytes(sh.Size), formatBytes(v.splitSize(sh)))
 			need |= NeedSplit

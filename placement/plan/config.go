@@ -43,7 +43,7 @@ type Config struct {
 	// SlowFor is how long a store counts as slow after its last report that said so (1 min).
 	SlowFor time.Duration
 	// Settle is how long a shard is not split by load after its range has changed (1 min), because the reported load is
-	// still that of the old range. A split by size waits a twelfth of Settle. Cooldown is how long a shard keeps a new
+	// still that of the old range. A split by size waits up to Settle/12. Cooldown is how long a shard keeps a new
 	// leader although its store is busy (2 min).
 	Settle, Cooldown time.Duration
 	// Backoff is the first pause of a shard after an operator has failed (10 s). The pause doubles with each failure, up

@@ -52,6 +52,49 @@ func TestANewDriverStartsNothingBeforeAllStoresReport(t *testing.T) {
 	}
 }
 
+// A shard rejects writes at twice the split size, so neither a fruitless search for a replica nor an earlier split may delay its split.
+func TestASplitWaitsOnlyForItsOwnFailuresAndForACurrentSize(t *testing.T) {
+	const large = 400 << 20
+	v := newTestView(zones(2, 2), 1, func(int) ([]base.StoreID, uint64, Load) { return []base.StoreID{1, 2}, 1 << 20, Load{} })
+	p, now := NewPlanner(0), time.Duration(0)
+	d := desc(2, "0000000", "0000001", 1, 1, 1, 2)
+	report := func(on base.StoreID, size uint64) {
+		r := holds(d, on, on == 1)
+		r.Size = size
+		mustReport(t, v, StoreReport{Store: on, Incarnation: 1, At: now, Replicas: []ReplicaReport{r}})
+	}
+	round := func(what string, wantSplit bool) (op Operator) {
+		t.Helper()
+		ops := p.Round(v, Config{}, now, nil).Ops
+		if wantSplit != (len(ops) > 0) || wantSplit && ops[0].Kind != OpSplit {
+			t.Fatalf("%s: the planner proposes %v", what, ops)
+		} else if wantSplit {
+			op = ops[0]
+		}
+		return op
+	}
+	for ; now < 80*time.Second; now += time.Second {
+		report(1, 1<<20)
+		report(2, 1<<20)
+		round("no store can take the third replica", false)
+	}
+	report(1, large)
+	op := round("the shard has grown", true)
+	p.Ended(&op, "it has failed", now, Config{})
+	round("after a failed split", false)
+	now += 10 * time.Second
+	report(1, large)
+	report(2, large)
+	op = round("after the pause", true)
+
+	p.Ended(&op, "", now, Config{})
+	d = desc(2, "0000000", "00000005", 1, 2, 1, 2)
+	report(2, large)
+	round("the size is that of the old range", false)
+	report(1, large)
+	round("the leader has measured the new range", true)
+}
+
 // pd#4136, cockroach#108420: schedulers reverted each other's moves, and the same shards were split and merged again
 // and again.
 func TestSplitsAndMergesDoNotFlap(t *testing.T) {

@@ -33,6 +33,10 @@ type backoff struct {
 	until            time.Duration
 	tries            uint8
 	retryOnNewStores bool // no store was found; the shard is tried again if the set of stores changes
+	// A split pauses only after its own failures. A shard that is not split in time rejects writes, so it must not wait for the
+	// next search for a store, which may be minutes away.
+	splitUntil time.Duration
+	splitTries uint8
 	// failed are the stores that failed to get a replica of the shard.
 	failed []failure
 }
@@ -177,6 +181,9 @@ func (p *Planner) Ended(op *Operator, failed string, now time.Duration, cfg Conf
 		w := p.backoff(op.Shard, now, &cfg)
 		w.retryOnNewStores = false
 		w.addFailedStore(op.To, now, &cfg)
+		if op.Kind == OpSplit {
+			w.splitUntil, w.splitTries = now+min(cfg.Backoff<<w.splitTries, cfg.MaxBackoff), min(w.splitTries+1, 16)
+		}
 	}
 	p.journal.add(Decision{
 		At: now, By: op.Maker, Shard: op.Shard, Stores: [2]base.StoreID{op.From, op.To}, Outcome: outcome, Operator: op.ID,

@@ -183,6 +183,10 @@ func (v *View) applyReplicaReport(s *Store, r *ReplicaReport) {
 // applyLeaderReport applies what only the leader of a shard reports.
 func (v *View) applyLeaderReport(sh *Shard, r *ReplicaReport) {
 	v.setNumbers(sh, r.Size, r.Put, r.Load)
+	if !sh.sizeIsCurrent && r.Desc != nil && r.Desc.Epoch.Version == sh.Epoch.Version {
+		sh.sizeIsCurrent = true
+		v.classify(sh)
+	}
 	if sh.rare != nil || len(r.HotKey) > 0 || len(r.SplitKey) > 0 || r.MergeID != 0 {
 		x := sh.ensureRare()
 		if x.hotKey != string(r.HotKey) {
@@ -313,7 +317,7 @@ func (v *View) setDesc(sh *Shard, d *base.Descriptor) {
 	}
 	if sh.End != string(d.End) {
 		sh.End = string(d.End)
-		sh.Changed = v.now
+		sh.Changed, sh.sizeIsCurrent, sh.class = v.now, false, sh.class&^classOverdue
 	}
 	v.setPeers(sh, d)
 	if old.Start != sh.Start || old.End != sh.End {

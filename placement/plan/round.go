@@ -311,10 +311,10 @@ func (r *round) pickLeader(sh *Shard, tr *trace) (*Store, tally) {
 }
 
 // mayServeNeed reports whether the planner may propose an operator for the need of a shard: no other operator runs on
-// the shard, and the shard does not pause.
-func (r *round) mayServeNeed(sh *Shard) bool {
+// the shard, and the shard does not pause. A shard in a joint configuration cannot be split, so its split pauses with the rest.
+func (r *round) mayServeNeed(sh *Shard, need Need) bool {
 	w := r.p.backoffs[sh.ID]
-	return r.inFlight[sh.ID] == nil && (w == nil || r.v.now >= w.until)
+	return r.inFlight[sh.ID] == nil && (w == nil || r.v.now >= w.until || need == NeedSplit && !sh.Joint() && r.v.now >= w.splitUntil)
 }
 
 // mayBalance reports whether balance may move a shard. No operator may run on it, and none may have failed lately. A

@@ -27,7 +27,7 @@ func (r *round) serve(k needHandler) {
 		if r.atLimit() {
 			return false
 		}
-		if !r.mayServeNeed(sh) {
+		if !r.mayServeNeed(sh, need) {
 			// A pausing shard costs little to skip, but a million of them in each round would be too many.
 			if skipped++; skipped >= 20*r.cfg.ScanPerRound {
 				r.p.cursors[need] = &Shard{ID: sh.ID, spareVoters: sh.spareVoters}
@@ -374,7 +374,7 @@ func (r *round) moveLeaderToPreferred(sh *Shard, tr *trace) {
 // the smaller shard to the stores of the other.
 func (r *round) merge(l *Shard, tr *trace) {
 	right := r.v.Right(l)
-	if right == nil || !r.mayServeNeed(right) || r.boundaries >= r.cfg.Boundaries || l.Leader == 0 || right.Leader == 0 ||
+	if right == nil || !r.mayServeNeed(right, NeedMerge) || r.boundaries >= r.cfg.Boundaries || l.Leader == 0 || right.Leader == 0 ||
 		right.need&(NeedRepair|NeedPlace|NeedTrim|NeedUnavailable|NeedLeaveJoint) != 0 {
 		return
 	}

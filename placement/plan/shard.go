@@ -17,6 +17,7 @@ const (
 	PeerSilent                              // the leader has not heard of it lately
 	PeerBehind                              // needs a snapshot
 	PeerFrozen                              // frozen for a merge
+	classOverdue                            // a quarter above the size to split at, as the leader has measured the present range
 )
 
 // Peer is one replica of a shard. Either the descriptor lists it, or only its store reports it (a stray, with Role 0).
@@ -59,6 +60,8 @@ type Shard struct {
 	rule  Rule // of the range, as of the last Tick
 	class class
 	dirty bool
+	// sizeIsCurrent says that the leader has reported the size since the range last changed.
+	sizeIsCurrent bool
 	// readyToMerge says that the last check found the shard small, cold and unchanged for long enough to be merged.
 	readyToMerge bool
 	// superseded says that a newer descriptor of another shard holds the range. This shard was merged away, or has not

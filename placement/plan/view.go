@@ -339,6 +339,9 @@ func (v *View) classify(sh *Shard) {
 	over := func(x, limit uint64) bool { return limit > 0 && x > limit }
 	if over(sh.Size, v.splitSize(sh)) {
 		c |= classBig
+		if sh.sizeIsCurrent && sh.Size-v.splitSize(sh) > v.splitSize(sh)/4 {
+			c |= classOverdue
+		}
 	}
 	if over(sh.Load.Requests(), l.splitRequests) || over(sh.Load.Bytes(), l.splitBytes) ||
 		over(uint64(sh.Load.CPUMicros), l.splitCPU) {
