@@ -41,7 +41,7 @@ func (n *Node) newServer() {
 	registerOfMember(n, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, pb.RouteService_ServiceDesc)
 	n.requests.Register(n.server)
 	registerServices(n)
-	registerReflection(n.server)
+	registerReflection(n.server.Server)
 }
 
 // interceptors returns what every call passes, the outermost first. The HTTP API for data uses them too.
@@ -74,10 +74,14 @@ func (s *grpcServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 
 func (s *grpcServer) limitOf(method string) decoding.Limit {
 	limit := decoding.Limit{MaxBytes: maxDecodedBytes, Budget: s.clients, Refuse: func(why error) error {
-		if why == decoding.ErrBusy {
-			return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why.Error())
+		switch {
+		case why != decoding.ErrBusy:
+			return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, why.Error())
+		case method == pb.KVService_Batch_FullMethodName, method == pb.KVService_Commit_FullMethodName:
+			// The request is not decoded, so it may have a request id. An earlier attempt may then have been written (A8).
+			return transport.WithOutcome(codes.ResourceExhausted, transport.OutcomeUnknown, why.Error()+" (this attempt wrote nothing)")
 		}
-		return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, why.Error())
+		return transport.WithOutcome(codes.ResourceExhausted, transport.NotDone, why.Error())
 	}}
 	if rpcpolicy.Of(method).Allow == rpcpolicy.Nodes {
 		limit.Budget = s.nodes

@@ -17,7 +17,6 @@ const (
 	PeerSilent                              // the leader has not heard of it lately
 	PeerBehind                              // needs a snapshot
 	PeerFrozen                              // frozen for a merge
-	classOverdue                            // a quarter above the size to split at, as the leader has measured the present range
 )
 
 // Peer is one replica of a shard. Either the descriptor lists it, or only its store reports it (a stray, with Role 0).
@@ -96,6 +95,7 @@ const (
 	classHotKey                    // one key carries the load
 	classHasSpot                   // the leader knows a key that divides the load
 	classFrozen                    // frozen for a merge
+	classOverdue                   // a quarter above the size to split at, as the leader has measured the present range
 )
 
 // Listed returns the peers of the descriptor.
