@@ -45,7 +45,7 @@ func TestAKeyspaceThatTakesAllItCanLeavesMemoryForOthers(t *testing.T) {
 	if err := watch.Take(busy[0].account, piece); err != nil {
 		t.Errorf("the requests have taken the memory of watches: %v", err)
 	}
-	for _, r := range append(busy, other...) {
+	for _, r := range append(append(busy, other...), watch) {
 		r.Release()
 	}
 	var huge Reservation
