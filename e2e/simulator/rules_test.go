@@ -99,6 +99,13 @@ func removedRules() []removedRule {
 			},
 		},
 		{
+			code: "A6",
+			what: "A shard applies a write again although it has a record of its request id.",
+			edits: []edit{
+				{"shard/apply/requests.go", "case data == nil:", "case true:"},
+			},
+		},
+		{
 			code: "A2",
 			what: "A split gives the new shard no session records, so a write that is retried there happens twice.",
 			edits: []edit{

@@ -9,6 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/workload"
 )
@@ -39,6 +42,7 @@ type simulation struct {
 	registers    *workload.Registers
 	transactions *workload.Transactions
 	transfers    *workload.TransferLedger
+	additions    *workload.Additions
 	keyspace     *keyspace // nil if the seed has none
 	result       result
 }
@@ -59,6 +63,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.repair()
 
 	stopTransfers := s.startWorkloads()
+	s.additions = s.newAdditions(seed)
 	if scenario.keyspace {
 		s.keyspace = s.startKeyspace(seed)
 	}
@@ -81,6 +86,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 
 	s.result.ClusterTime, s.result.Operations = time.Since(began), s.transactions.Succeeded()
 	s.result.Operations["registers: write"] = s.registers.Counts().Acked
+	s.result.Operations["additions: with a request id"] = s.additions.Acked()
 	for _, n := range s.transfers.Counts() {
 		s.result.Operations["transfers: batch"] += int(n)
 	}
@@ -112,11 +118,20 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 	return s.transfers.Start(s.timeline, s.db, 0)
 }
 
+// newAdditions returns the unary workload. It runs on the host of a client, so the faults of the network strike it too.
+func (s *simulation) newAdditions(seed int64) *workload.Additions {
+	hosts := s.network.hostsExcept(hostsOf(s.all()))
+	return &workload.Additions{
+		Addrs: s.addrs, Pace: s.rhythm.wait, Seed: uint64(seed),
+		Dial: []grpc.DialOption{grpc.WithContextDialer(hosts[0].Dial), grpc.WithTransportCredentials(insecure.NewCredentials())},
+	}
+}
+
 // runRound runs a storm under load, and then checks progress and safety.
 func (s *simulation) runRound(round int) {
 	s.timeline.Logf("---- round %d", round)
 	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
-	finishKeyspace := s.keyspace.run(round)
+	finishKeyspace, finishAdditions := s.keyspace.run(round), s.additions.Run(s.timeline, round)
 	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers, keyspace: s.keyspace}
 	began := time.Now()
 	storm.run(s.dice.fork())
@@ -156,6 +171,7 @@ func (s *simulation) runRound(round int) {
 	stopRegisters()
 	finishTransactions()
 	finishKeyspace()
+	finishAdditions()
 	s.timeline.Logf("%d operations on registers were checked", s.registers.Judge(round))
 	workload.CheckFill(s.timeline, s.db, round%registerPrefixes, fillBytes)
 	workload.Fill(s.timeline, s.db, round%registerPrefixes, fillBytes)
