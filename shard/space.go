@@ -47,7 +47,7 @@ func addsBytes(op *wire.Op) bool {
 			return true
 		}
 	}
-	return op.Code == wire.OpPut
+	return op.Code == wire.OpPut || op.RecordsValue()
 }
 
 // Full disks of other stores. A follower in critical need of space takes no entries while the others are a quorum

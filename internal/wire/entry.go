@@ -103,7 +103,8 @@ func DecodeEntry(data []byte) (EntryHeader, []byte, error) {
 }
 
 // Blind reports whether the data of a well-formed entry is empty or holds nothing but Puts and Deletes of one key
-// without a condition: applying it reads no rows. False for everything else, and for what cannot be decoded.
+// without a condition or a request id: applying it reads no rows and no request records. False for everything else, and for what
+// cannot be decoded.
 func Blind(data []byte) bool {
 	if len(data) == 0 {
 		return true
@@ -117,6 +118,10 @@ func Blind(data []byte) bool {
 		}
 		n := uint64(binary.BigEndian.Uint32(b))
 		if c := OpCode(b[4]); c != OpPut && c != OpDelete || b[5]&^FlagSession != 0 || n < HeaderSize || n > uint64(len(b)) {
+			return false
+		}
+		session := HeaderSize + uint64(binary.BigEndian.Uint16(b[6:]))
+		if b[5] == FlagSession && (session+SessionSize > n || decodeSession(b[session:]).IsRequest()) {
 			return false
 		}
 		b = b[n:]

@@ -77,12 +77,16 @@ func TestOnlyEntriesThatReadNothingAreBlind(t *testing.T) {
 	put := Op{Code: OpPut, Key: []byte{2, 'k'}, Value: []byte("v")}
 	del := Op{Code: OpDelete, Key: []byte{2, 'k'}}
 	cas := Op{Code: OpPut, Flags: FlagIfVersion, Key: []byte{2, 'k'}}
+	inSession, withID := put, put
+	inSession.Flags, inSession.Session = FlagSession, Session{Slot: 1, Sequence: 1, Born: 1}
+	withID.Flags, withID.Session = FlagSession, RequestID{}.Session()
 	verify := EntryHeader{Kind: EntryVerify}
 	for name, c := range map[string]struct {
 		data []byte
 		want bool
 	}{
 		"empty": {nil, true}, "put and delete": {entry(put, del), true}, "no operations": {entry(), true},
+		"session": {entry(inSession), true}, "request id": {entry(inSession, withID), false},
 		"conditional": {entry(put, cas), false}, "batch": {entry(put, Op{Code: OpBatch, Key: []byte{2, 'k'}}), false},
 		"range":  {entry(Op{Code: OpDeleteRange, Key: []byte{2, 'k'}, Value: []byte{2, 'l'}}), false},
 		"verify": {verify.Append(nil), false}, "cut": {entry(put)[:EntryHeaderSize+HeaderSize], false},

@@ -61,7 +61,7 @@ func NumberOf(b []byte) int64 {
 
 // CopiesRows reports whether an operation writes stored values again, and so may write far more than its own size.
 func (o *Op) CopiesRows() bool {
-	if o.Flags&FlagReturnValue != 0 && o.Session.IsRequest() { // its record holds the row on which it fails
+	if o.Code == OpBatch && o.RecordsValue() {
 		return true
 	}
 	for _, s := range Steps(o.Steps()) {

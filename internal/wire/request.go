@@ -35,6 +35,11 @@ func (o *Op) HasRequestID() bool {
 	return o.HasSession() && o.Session.IsRequest()
 }
 
+// RecordsValue reports whether the request record of the write may hold the value of the row on which a condition fails.
+func (o *Op) RecordsValue() bool {
+	return o.Session.IsRequest() && (o.Flags&FlagReturnValue != 0 || o.Code == OpSettle && len(o.Value) > 4)
+}
+
 // LowestKey returns the lowest key of valid steps. It is the anchor of the primary participant, however the batch is divided.
 func LowestKey(steps []byte) (key []byte) {
 	for i, s := range Steps(steps) {
