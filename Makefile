@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -21,6 +21,15 @@ test-etcd: ## keyspaces against a real etcd, Kubernetes' storage tests and etcd'
 
 test-etcd-programs: ## etcdctl, Kubernetes, Patroni and Vault on a keyspace under faults; a test fails if its programs are not on PATH
 	SHARDD_E2E=programs go test -count 1 -timeout 30m -v ./e2e/programs $(ARGS)
+
+LANGUAGES = build/languages
+test-languages: ## the Python and Node.js programs of the docs, and curl, while nodes are killed; installs their libraries into build/
+	@for p in python3 node npm curl; do command -v $$p >/dev/null || { echo "$$p is not on PATH: install it to run these tests"; exit 1; }; done
+	python3 -m venv --system-site-packages $(LANGUAGES)/venv
+	$(LANGUAGES)/venv/bin/pip install --quiet --requirement docs/examples/python/requirements.txt
+	cp docs/examples/node/package.json $(LANGUAGES)
+	npm install --prefix $(LANGUAGES) --ignore-scripts --no-audit --no-fund
+	SHARDD_E2E=languages go test -count 1 -timeout 30m -v ./e2e/languages $(ARGS)
 
 ci: ## what has to pass before a change lands
 	bash .ci/run
