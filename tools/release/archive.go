@@ -7,6 +7,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path"
 	"path/filepath"
@@ -52,6 +53,11 @@ func (r *release) common() ([]entry, error) {
 		{"LICENSE", filepath.Join(r.src, "LICENSE"), 0o644}, {licenses, filepath.Join(r.manual, licenses), 0o644},
 		{"CHANGELOG.md", filepath.Join(r.src, "CHANGELOG.md"), 0o644}, {"shardd.yaml", r.file("linux/shardd.yaml"), 0o644},
 	}
+	shared, err := r.shared()
+	if err != nil {
+		return nil, err
+	}
+	all = append(all, shared...)
 	for dir, shown := range map[string]string{"man1": "man/man1", "bash": "completions/bash", "zsh": "completions/zsh", "fish": "completions/fish"} {
 		files, err := filepath.Glob(filepath.Join(r.manual, dir, "*"))
 		if err != nil {
@@ -62,6 +68,27 @@ func (r *release) common() ([]entry, error) {
 		}
 	}
 	slices.SortFunc(all, func(a, b entry) int { return strings.Compare(a.name, b.name) })
+	return all, nil
+}
+
+// shared returns the files for other programs: clients in other languages, Prometheus and Grafana. Archives have them at the top,
+// and packages in /usr/share/shardd. The directory api keeps the layout of the repository, in which the .proto files import each other.
+func (r *release) shared() ([]entry, error) {
+	var all []entry
+	for _, pattern := range []string{
+		"api/openapi.yaml", "api/service-config.json", "api/shardd/v1/*.proto", "docs/monitoring/alerts.yaml", "docs/monitoring/dashboard.json",
+	} {
+		names, err := fs.Glob(os.DirFS(r.src), pattern)
+		if err != nil {
+			return nil, err
+		}
+		if len(names) == 0 {
+			return nil, fmt.Errorf("the commit has no %s", pattern)
+		}
+		for _, name := range names {
+			all = append(all, entry{strings.TrimPrefix(name, "docs/"), filepath.Join(r.src, filepath.FromSlash(name)), 0o644})
+		}
+	}
 	return all, nil
 }
 

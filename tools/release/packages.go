@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path"
 	"path/filepath"
 
 	"github.com/goreleaser/nfpm/v2"
@@ -32,6 +33,10 @@ func (r *release) writePackage(t target, format string) error {
 	if err != nil {
 		return err
 	}
+	contents, err := r.contents(t, format)
+	if err != nil {
+		return err
+	}
 	info := nfpm.WithDefaults(&nfpm.Info{
 		Name: "shardd", Arch: t.arch, Platform: t.os, Version: r.version, Release: "1", MTime: r.date, DisableGlobbing: true,
 		Section: "database", Priority: "optional", License: "Apache-2.0", Homepage: "https://github.com/shardd/shardd",
@@ -39,7 +44,7 @@ func (r *release) writePackage(t target, format string) error {
 		Description: "Sharded, replicated key-value store\n" +
 			"Many Raft groups share one storage engine, one transport and one pool of\nworkers. Holds the node, shardd, and its command line, shardctl.",
 		Overridables: nfpm.Overridables{
-			Contents: r.contents(t, format),
+			Contents: contents,
 			Scripts: nfpm.Scripts{PostInstall: r.file("linux/postinstall.sh"), PreRemove: r.file("linux/preremove.sh"),
 				PostRemove: r.file("linux/postremove.sh")},
 			RPM: nfpm.RPM{Summary: "Sharded, replicated key-value store", BuildHost: "localhost", Compression: "xz"},
@@ -57,7 +62,7 @@ func (r *release) writePackage(t target, format string) error {
 }
 
 // contents says where everything goes on a system.
-func (r *release) contents(t target, format string) files.Contents {
+func (r *release) contents(t target, format string) (files.Contents, error) {
 	zsh := "/usr/share/zsh/site-functions/"
 	if format == "deb" {
 		zsh = "/usr/share/zsh/vendor-completions/"
@@ -86,5 +91,19 @@ func (r *release) contents(t target, format string) files.Contents {
 	add(filepath.Join(r.src, "LICENSE"), "/usr/share/doc/shardd/copyright", files.TypeFile, 0o644)
 	add(filepath.Join(r.manual, licenses), "/usr/share/doc/shardd/"+licenses, files.TypeFile, 0o644)
 	add(filepath.Join(r.src, "CHANGELOG.md"), "/usr/share/doc/shardd/CHANGELOG.md", files.TypeFile, 0o644)
-	return all
+
+	shared, err := r.shared()
+	if err != nil {
+		return nil, err
+	}
+	listed := map[string]bool{}
+	for _, e := range shared {
+		to := path.Join("/usr/share/shardd", e.name)
+		add(e.from, to, files.TypeFile, 0o644)
+		for dir := path.Dir(to); dir != "/usr/share" && !listed[dir]; dir = path.Dir(dir) {
+			listed[dir] = true
+			add("", dir, files.TypeDir, 0o755)
+		}
+	}
+	return all, nil
 }

@@ -39,6 +39,7 @@ package() {
 	$1 | grep 'Shardd is installed'
 	[ "$(unit ActiveState)" = inactive ]
 	man shardctl-put | grep SYNOPSIS
+	has_shared_files /usr/share/shardd
 	systemd-analyze verify shardd.service
 	systemd-analyze security --threshold 20 shardd.service | tail -n 1
 	shardd config check --config /etc/shardd/shardd.yaml

@@ -7,6 +7,7 @@ check_files() {
 	local target kind name
 	while read -r target kind; do
 		tar -xzf "$RELEASE_DIR/shardd-$VERSION-$target.tar.gz"
+		has_shared_files "shardd-$VERSION-$target"
 		for name in shardd shardctl; do
 			file -b "shardd-$VERSION-$target/$name" | grep -E "$kind"
 			go version -m "shardd-$VERSION-$target/$name" | grep -P "^\tmod\t.*\tv$VERSION\t"

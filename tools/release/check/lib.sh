@@ -17,6 +17,14 @@ stop() {
 	wait "$1"
 }
 
+# has_shared_files DIR looks for the files that clients in other languages, Prometheus and Grafana need.
+has_shared_files() {
+	local name
+	for name in api/shardd/v1/{kv,watch,view,admin}.proto api/{service-config.json,openapi.yaml} monitoring/{alerts.yaml,dashboard.json}; do
+		[ -s "$1/$name" ]
+	done
+}
+
 # first_use SHARDCTL... makes a cluster, stores a value and reads it.
 first_use() {
 	"$@" init --timeout 2m
