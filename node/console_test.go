@@ -133,7 +133,7 @@ tokenKeys: [{name: k, key: %q}]
 	ada.consoleSays("shard?id=s2", "", 200, `"summary"`)
 	ada.consoleSays("node?id=n1", "", 200, `"summary"`)
 	ada.consoleSays("action", `{"action": "split-at", "args": {"shard": "s4", "key": "k002-x"}}`, 200, `"job_id":1`)
-	ada.consoleSays("eventlog", "", 200, `requested by ada","key":"k002-x","summary":"Split s4"`)
+	ada.consoleSays("eventlog", "", 200, `requested by ada (job j1)","key":"k002-x","summary":"Split s4"`)
 	ada.consoleSays("key?key=k002", "", 200, `"shard_id":4`)
 	seen += shop.consoleSays("eventlog", "", 200, `{"detail":"","key":"hidden:`) + shop.consoleSays("requests", "", 200, "p99_ms")
 	seen += shop.consoleSays("key?key=k001-x", "", 200, `"shard_id":3`) + shop.consoleSays("key?key=other", "", 403, "may not")

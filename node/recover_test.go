@@ -134,6 +134,7 @@ func testOneNodeOfThreeGoesOnAlone(t *testing.T) {
 			t.Errorf("the life of s%d does not tell: %v %v", s.ShardId, life, err)
 		}
 	}
+	p.awaitEvent(fmt.Sprintf("Recovered from the loss of n%d, n%d", failed[0], failed[1]))
 	l.check(t, p)
 	l.put(t, p, 20, 4)
 	settled(t, p, 4)

@@ -6,13 +6,16 @@ import (
 	"log/slog"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/workload"
 )
 
@@ -77,6 +80,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	if scenario.keyspace {
 		s.finishKeyspace()
 	}
+	s.checkNoEventAppearsTwice()
 	s.checkExpiredRowsAreSwept()
 	s.checkBaseline(liveBytes)
 	tl.Logf("the nodes are back at their baseline")
@@ -182,6 +186,40 @@ func (s *simulation) runRound(round int) {
 		})
 	}
 	s.must("round", nil)
+}
+
+// checkNoEventAppearsTwice counts events instead of following them, because wrong clocks may have changed their order.
+func (s *simulation) checkNoEventAppearsTwice() {
+	const limit = 1000
+	var events []*pb.ClusterEvent
+	s.await("the events are listed", servedWithin, func(ctx context.Context) error {
+		events = nil
+		for _, topic := range []string{"nodes", "cluster"} {
+			list, err := admin.Read(ctx, s.admin, "list events", pb.AdminServiceClient.ListEvents, &pb.ListEventsRequest{Topic: topic, Limit: limit})
+			if err != nil {
+				return err
+			}
+			events = append(events, list.Events...)
+		}
+		return nil
+	})
+	if len(events) > limit/2 {
+		return // the oldest events may be gone
+	}
+	s.timeline.Logf("%d events of nodes and of the cluster are checked", len(events))
+	counts := map[string]int{}
+	for _, e := range events {
+		if node, _, ok := strings.Cut(e.Summary, " is up again"); ok {
+			counts[node+" is down"]--
+		} else if strings.HasSuffix(e.Summary, " is down") || strings.Contains(e.Summary, "meta leader") || strings.Contains(e.Summary, "joined") {
+			counts[e.Summary]++
+		}
+	}
+	for summary, n := range counts {
+		if n < 0 || n > 1 {
+			s.must("events", fmt.Errorf("the balance of %q is %d, but must be 0 or 1: %v", summary, n, events))
+		}
+	}
 }
 
 // checkExpiredRowsAreSwept moves all clocks past the TTLs that a wrong clock has set, and waits for the sweepers.

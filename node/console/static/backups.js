@@ -7,11 +7,11 @@ const tones = {done: 'good', failed: 'bad', failing: 'bad', running: 'busy', fin
 const ended = job => ['done', 'failed', 'cancelled'].includes(job.state);
 
 const nowrap = (...content) => h('span.nowrap', content);
-const target = t => [h('code', t.url), (t.start || t.end) && h('p.dim', 'keys ', range(t))];
+const target = t => h('div.location', h('code', t.url), (t.start || t.end) && h('p.dim', 'keys ', range(t)));
 const failure = (what, text) => text && h('p.bad', h('b', what + ': '), text);
 
 const advice = () => [
-  h('p', linked('Give all nodes the setting `--backup-dir`, or those for S3. Then create a schedule, or take one backup now:')),
+  h('p', linked('Start all nodes with the `--backup-s3-*` settings, or with a shared `--backup-dir`. Then create a schedule, or take one backup now:')),
   h('code.command', "shardctl backup schedule set nightly s3://BUCKET/PATH --cron '0 3 * * *' --keep 14"),
   h('code.command', 'shardctl backup create s3://BUCKET/PATH'),
 ];
@@ -33,7 +33,7 @@ const scheduleRow = (s, ago, now) => [
 
 const jobRow = (j, ago, now) => [
   nowrap(h('code', j.deletes || j.id)), badge(tones[j.state] ?? 'dim', j.state),
-  nowrap(j.deletes ? 'deletion' : j.state === 'done' ? j.base ? 'incremental' : 'full' : '', j.schedule && h('span.dim', ' ' + j.schedule)),
+  j.deletes ? 'deletion' : j.base ? 'incremental' : j.state === 'done' ? 'full' : '–', nowrap(j.schedule || '–'),
   nowrap(j.started_unix_ms ? ago(j.started_unix_ms) + ' ago' : '–'),
   nowrap(j.started_unix_ms ? duration((j.ended_unix_ms || now) - j.started_unix_ms) : '–'),
   !ended(j) && j.shards ? nowrap(h('progress', {value: j.shards_done, max: j.shards}), ` ${count(j.shards_done)} of ${plural(j.shards, 'shard')}`)
@@ -51,7 +51,7 @@ export function backupsPage() {
         table(['Name', 'State', 'When (UTC)', 'Keeps', 'Last success', 'Next', 'Location'], view.schedules.map(s => scheduleRow(s, ago, now))),
         view.schedules.map(s => failure(s.name, s.last_error))),
       view.jobs.length > 0 && card('Recent backups',
-        table(['Backup', 'State', 'Kind', 'Started', 'Took', 'Size', 'Location'], view.jobs.map(j => jobRow(j, ago, now))),
+        table(['Backup', 'State', 'Kind', 'Schedule', 'Started', 'Took', 'Size', 'Location'], view.jobs.map(j => jobRow(j, ago, now))),
         view.jobs.map(j => failure(j.deletes || j.id, j.error)),
         h('p.dim.small', linked('These are the latest jobs. `shardctl backup list URL` shows which backups a location still has.'))),
     ];

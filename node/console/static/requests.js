@@ -21,18 +21,25 @@ function logAxis(values) {
   return {ticks: Array.from({length: high - low + 1}, (_, i) => 10 ** (low + i)), share: value => (Math.log10(value) - low) / (high - low)};
 }
 
-const latencyChart = (title, kind) => ({title, format: latency, axis: logAxis, empty: `No ${kind} in this period`,
+const latencyChart = (title, kind) => ({title, format: latency, axis: logAxis, empty: `No ${kind} were timed in this period`,
   lines: [{name: 'median', colour: 'link', of: view => view[kind].p50_ms}, {name: 'p99', colour: 'warn', of: view => view[kind].p99_ms}]});
 
 const charts = {
-  rate: {title: 'Request rate', format: perSecond, axis: linearAxis, empty: 'The first values appear within 10 seconds',
+  rate: {title: 'Request rate', format: perSecond, axis: linearAxis, empty: 'No values yet',
     lines: [{name: 'reads', colour: 'good', of: view => view.reads.per_second}, {name: 'writes', colour: 'second', of: view => view.writes.per_second}]},
   reads: latencyChart('Read latency', 'reads'),
   writes: latencyChart('Write latency', 'writes'),
 };
 
 const margin = {left: 52, right: 6, top: 8, bottom: 20};
-const minutes = () => route().span === '10m' ? 10 : 60;
+const spans = {10: '10 min', 60: '1 h'}; // by minutes
+
+// Unless the viewer has chosen, a history of less than ten minutes is not squeezed into the corner of an hour.
+function minutes() {
+  const view = state.views.requests, older = view?.reads?.per_second.slice(0, -600e3 / view.interval_ms);
+  return Object.hasOwn(spans, route().span) ? Number(route().span) : older?.every(value => value == null) ? 10 : 60;
+}
+
 const shown = (view, list) => list.slice(-minutes() * 60e3 / view.interval_ms);
 const valueText = (chart, value) => value == null ? '–' : chart.format(value);
 
@@ -41,12 +48,12 @@ function missingNote(view) {
   const groups = Map.groupBy(view.missing, node => node.reason), partial = shown(view, view.partial).includes(true);
   if (!groups.size || !partial && !shown(view, view.reads.per_second).includes(null)) return null;
   const names = nodes => nodes.map(n => n.node_id ? 'n' + n.node_id : 'the other nodes').join(', ');
-  return h('p.warn.small', {id: 'missing'}, partial ? 'Shaded periods are not totals of the cluster. They lack ' : 'The gaps lack ',
+  return h('p.warn.small', {id: 'missing'}, partial ? 'In the shaded periods, the values lack the requests of ' : 'In the gaps, there is no data for ',
     linked([...groups].map(([reason, nodes]) => `${names(nodes)} (${reason})`).join(' and ')), '.');
 }
 
 export const requestsCard = () => h('section.card.stack', {id: 'requests'},
-  h('div.row', h('h2', 'Client requests'), h('nav.end', tabs('span', minutes() === 10 ? '10m' : '', {'10m': '10 min', '': '1 h'}))),
+  h('div.row', h('h2', 'Client requests'), h('nav.end', tabs('span', String(minutes()), spans))),
   loaded(state.views.requests, view => [
     h('div.charts', Object.entries(charts).map(([name, chart]) => h('div',
       h('div.row', h('h3', chart.title), h('span.row.end.small', chart.lines.map(line =>
@@ -85,7 +92,7 @@ function drawChart(canvas, chart, view) {
     pen.fillRect(Math.round(x), height, 1, 4);
     pen.fillText(new Date(time).toTimeString().slice(0, 5), Math.min(x, width - 10), height + 13);
   }
-  if (!values.length) pen.fillText(chart.empty, width / 2, height * .3);
+  if (!values.length) pen.fillText(chart.empty, width / 2, height * .3, width);
 
   // A line ends at a gap. Round caps turn a value between two gaps into a dot.
   Object.assign(pen, {lineWidth: 1.5, lineJoin: 'round', lineCap: 'round'});

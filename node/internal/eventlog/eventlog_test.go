@@ -259,10 +259,10 @@ func TestKeysAndErrorsStayOutOfTheSummary(t *testing.T) {
 	for kind := placement.JobMove; kind <= placement.JobDecommission; kind++ {
 		e := jobEvent(&placement.Job{
 			ID: 7, State: placement.JobFailed, Error: "key secret\xff",
-			Spec: placement.JobSpec{Kind: kind, Shard: 2, Keys: [][]byte{[]byte("\x02secret")}, Origin: placement.OriginDriver, Reason: "secret rule"},
+			Spec: placement.JobSpec{Kind: kind, Shard: 2, Keys: [][]byte{[]byte("\x02secret")}, Origin: placement.OriginDriver, Reason: "rules: secret rule"},
 		})
 		if strings.Contains(e.Summary, "secret") || strings.Contains(e.Summary, "kind") || !e.Warning ||
-			e.Detail != "job j7, secret rule; key secret?" || !utf8.ValidString(e.Detail) {
+			e.Detail != "secret rule (job j7); key secret?" || !utf8.ValidString(e.Detail) {
 			t.Errorf("%s: %v", kind, e)
 		}
 	}

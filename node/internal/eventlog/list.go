@@ -94,11 +94,12 @@ func jobEvent(j *placement.Job) *pb.ClusterEvent {
 	if len(s.Keys) > 0 {
 		e.Key = s.Keys[0]
 	}
-	why := s.Reason
-	if s.Origin != placement.OriginDriver {
-		why = "requested by " + cmp.Or(s.Asker, "a user")
+	why := "requested by " + cmp.Or(s.Asker, "a user")
+	if s.Origin == placement.OriginDriver {
+		_, reason, _ := strings.Cut(s.Reason, ": ") // without the name of the planner's part
+		why = cmp.Or(reason, s.Reason)
 	}
-	e.Detail = clip(join(fmt.Sprintf("job %s, %s", j.ID, why), j.Error), maxDetail)
+	e.Detail = clip(join(fmt.Sprintf("%s (job %s)", why, j.ID), j.Error), maxDetail)
 	return e
 }
 
