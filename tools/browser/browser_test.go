@@ -10,6 +10,7 @@ import (
 	"github.com/go-rod/rod"
 	"github.com/go-rod/rod/lib/input"
 	"github.com/go-rod/rod/lib/launcher"
+	"github.com/go-rod/rod/lib/proto"
 )
 
 const (
@@ -58,6 +59,7 @@ func openTab(t *testing.T, url string) tab {
 	p := tab{b.MustIgnoreCertErrors(true).MustPage(), t} // the CA is the test's own
 	p.MustEvalOnNewDocument(observer)
 	p.resize(wide)
+	p.prefer("dark")
 	p.MustNavigate(url)
 	return p
 }
@@ -78,6 +80,14 @@ func eventually(t *testing.T, f func() error) {
 func (p tab) resize(width int) {
 	p.MustSetViewport(width, 900, 1, false)
 	p.MustEval(`() => new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))`)
+}
+
+// prefer sets the colour scheme of the system.
+func (p tab) prefer(scheme string) {
+	features := []*proto.EmulationMediaFeature{{Name: "prefers-color-scheme", Value: scheme}}
+	if err := (proto.EmulationSetEmulatedMedia{Features: features}).Call(p); err != nil {
+		p.t.Fatal(err)
+	}
 }
 
 // holds waits until an expression is true.
@@ -116,6 +126,11 @@ func (p tab) search(id string) {
 	p.shows("#panel h1", id)
 }
 
+func (p tab) searchKey(key string) {
+	p.find("#find input").MustInput(key).MustType(input.Enter)
+	p.shows("#panel h1", "Key")
+}
+
 // run checks the line in the open dialog, runs it, and closes the dialog and the panel.
 func (p tab) run(line string) {
 	p.t.Helper()
@@ -127,12 +142,15 @@ func (p tab) run(line string) {
 	p.holds(`document.querySelector('#panel').hidden`)
 }
 
-// shoot takes a screenshot at each width, and checks that the page fits and has taken no text for markup.
+// shoot takes a screenshot at each width and in each scheme. It checks that the page fits and has taken no text for markup.
 func (p tab) shoot(name string) {
 	p.t.Helper()
-	for _, width := range []int{narrow, wide} {
-		p.resize(width)
-		p.MustScreenshot(fmt.Sprintf("%s%s-%d.png", screenshots, strings.ReplaceAll(name, " ", "-"), width))
-		p.holds(`document.documentElement.scrollWidth <= innerWidth && !document.querySelector('u')`)
+	for _, scheme := range []string{"light", "dark"} {
+		p.prefer(scheme)
+		for _, width := range []int{narrow, wide} {
+			p.resize(width)
+			p.MustScreenshot(fmt.Sprintf("%s%s-%s-%d.png", screenshots, strings.ReplaceAll(name, " ", "-"), scheme, width))
+			p.holds(`document.documentElement.scrollWidth <= innerWidth && !document.querySelector('u')`)
+		}
 	}
 }

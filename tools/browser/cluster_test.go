@@ -63,7 +63,7 @@ func (c *cluster) read(name string) string {
 func (c *cluster) start(flags ...string) *process {
 	name := fmt.Sprintf("db-%d", len(c.nodes)+1)
 	flags = append(flags, "--name", name, "--data-dir", name, "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0",
-		"--log-format", "json", "--down-after", "15s", "--labels", fmt.Sprintf("zone=%c", 'a'+len(c.nodes)))
+		"--log-format", "json", "--down-after", "15s", "--backup-dir", c.dir, "--labels", fmt.Sprintf("zone=%c", 'a'+len(c.nodes)))
 	if len(c.nodes) > 0 {
 		flags = append(flags, "--join", c.nodes[0].address)
 	}

@@ -38,7 +38,7 @@ type generated struct {
 }
 
 func (g generated) Identify(*http.Request) (console.Viewer, error) {
-	return console.Viewer{Admin: true, Client: pb.NewAdminServiceClient(g)}, nil
+	return console.Viewer{Admin: true, Client: pb.NewAdminServiceClient(g), Backups: pb.NewBackupServiceClient(g)}, nil
 }
 
 func (g generated) OpenStream(*http.Request) (func(), error) { return func() {}, nil }
@@ -107,6 +107,46 @@ func heat(req *pb.HotMapRequest) *pb.HotMapResponse {
 	return out
 }
 
+// history has a wave of load, slow writes for some minutes, and no reads for some others. One node was restarted 50 minutes ago.
+func (g generated) history() *pb.RequestHistoryResponse {
+	out := &pb.RequestHistoryResponse{ClusterId: "generated", NodeId: g.self, Incarnation: 2}
+	random := rand.New(rand.NewPCG(g.self, 2))
+	counts := func(perSecond float64, bucket uint32) *pb.RequestCounts {
+		n := uint64(perSecond * (9 + 2*random.Float64()))
+		return &pb.RequestCounts{Requests: n, FirstBucket: bucket + random.Uint32N(3), Buckets: []uint64{n / 2, n / 3, n / 8, 0, 0, 0, 0, 0, n / 30}}
+	}
+	for i := range 360 {
+		interval := &pb.RequestInterval{Reads: counts(2500+800*math.Sin(float64(i)/40), 28), Writes: counts(700, 44)}
+		if i/20 == 11 {
+			interval.Writes = counts(300, 60)
+		} else if i/20 == 6 {
+			interval.Reads = nil
+		}
+		if g.self != 2 || i >= 60 {
+			out.Intervals = append(out.Intervals, interval)
+		}
+	}
+	return out
+}
+
+func backups() *pb.BackupCatalog {
+	now, spec := uint64(time.Now().UnixMilli()), &pb.BackupSpec{Url: "s3://backups/prod", Incremental: true}
+	const hour, failure = 3600_000, "n4: S3 refuses to write (AccessDenied); " + markup
+	job := func(age uint64, state pb.BackupState, p *pb.BackupProgress) *pb.BackupJob {
+		id := time.UnixMilli(int64(now - age)).UTC().Format("20060102-150405.000")
+		return &pb.BackupJob{Id: id, Spec: spec, Schedule: "hourly", State: state, StartedMs: now - age, EndedMs: now - age + 400_000, Progress: p}
+	}
+	jobs := []*pb.BackupJob{
+		job(2*hour, pb.BackupState_BACKUP_STATE_DONE, &pb.BackupProgress{Rows: 900_000_000, Bytes: 1200 << 30, WrittenBytes: 500 << 30}),
+		job(hour, pb.BackupState_BACKUP_STATE_FAILED, nil),
+		job(90_000, pb.BackupState_BACKUP_STATE_RUNNING, &pb.BackupProgress{Shards: largeShards, ShardsDone: 3100}),
+	}
+	jobs[1].Error, jobs[2].EndedMs = failure, 0
+	return &pb.BackupCatalog{Jobs: jobs, Schedules: []*pb.BackupSchedule{
+		{Name: "hourly", Spec: spec, Cron: "@hourly", Keep: 48, NextMs: now + hour, LastGoodMs: now - 2*hour, LastError: failure},
+	}}
+}
+
 func (g generated) Invoke(_ context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
 	if !g.alive(g.self) {
 		return status.Error(codes.Unavailable, "connection refused")
@@ -117,7 +157,7 @@ func (g generated) Invoke(_ context.Context, method string, req, reply any, _ ..
 	case *pb.HealthResponse:
 		out.Checks = []*pb.HealthCheck{{Name: "engine", Ok: true}}
 	case *pb.ClusterStatusResponse:
-		out.Nodes, out.Shards = g.nodes(), largeShards
+		out.ClusterId, out.Nodes, out.Shards = "generated", g.nodes(), largeShards
 		if n := out.Nodes[lostNode-1]; !n.Alive {
 			out.ShardsUnderReplicated = n.Replicas
 		}
@@ -134,6 +174,16 @@ func (g generated) Invoke(_ context.Context, method string, req, reply any, _ ..
 		}
 	case *pb.HotMapResponse:
 		proto.Merge(out, heat(req.(*pb.HotMapRequest)))
+	case *pb.ListNodesResponse:
+		out.Nodes = g.nodes()
+	case *pb.RequestHistoryResponse:
+		proto.Merge(out, g.history())
+	case *pb.ListEventsResponse:
+		if g.stage.Load() == healed {
+			out.Events = []*pb.ClusterEvent{{UnixMs: uint64(time.Now().UnixMilli()), Summary: "Moved a replica of s9 from n4 to n1", Detail: markup}}
+		}
+	case *pb.BackupStatusResponse:
+		out.Catalog = backups()
 	case *pb.BalanceStatusResponse:
 		out.State = "running"
 	case *pb.ListJobsResponse:
@@ -159,7 +209,10 @@ func TestThirtyNodesAndTenThousandShards(t *testing.T) {
 	p.shows("#verdict", "Healthy")
 	p.shows(".node", markup)
 	p.holds(`[...document.querySelectorAll('.node canvas')].filter(c => c.height > 60).length === args[0]`, largeNodes)
+	p.shows("#missing", `n2 \(restarted`)
 	p.shoot("30 map")
+	p.find("#chart-writes").MustHover()
+	p.shows("#tip", `median [\d.]+ ms[^]*p99 [\d.]+ ms`)
 	t.Logf("drawing the map takes %.0f ms at best", p.MustEval(`async () => {
 		const {drawMap} = await import('/console/static/map.js');
 		return Math.min(...Array.from({length: 10}, () => { const from = performance.now(); drawMap(); return performance.now() - from; }));
@@ -170,7 +223,7 @@ func TestThirtyNodesAndTenThousandShards(t *testing.T) {
 	p.shows("#page", "shards in trouble")
 	p.shoot("30 dead")
 	g.stage.Store(healed)
-	p.shows("#activity", "healed: n1 replaces n4")
+	p.shows("#activity", "from n4 to n1 · "+markup)
 	p.holds("flights > 0")
 
 	p.search("s10000")
@@ -183,4 +236,7 @@ func TestThirtyNodesAndTenThousandShards(t *testing.T) {
 	p.visit("jobs")
 	p.shows(".job", "80.0 MiB of 200.0 MiB[^]*shardctl jobs cancel j7")
 	p.shoot("30 jobs")
+	p.visit("backups")
+	p.shows("#page", "backup is 2 h old[^]*running[^]*3,100 of 10,000 shards[^]*1.2 TiB[^]*AccessDenied")
+	p.shoot("30 backups")
 }
