@@ -8,11 +8,14 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -196,10 +199,10 @@ type keyspaceUser struct {
 	port string
 }
 
-func newKeyspaceUser(t *testing.T, nodes int) keyspaceUser {
+func newKeyspaceUser(t *testing.T, nodes int, tune ...func(*node.Config)) keyspaceUser {
 	s, dir := newSite(t), t.TempDir()
 	var ports []string
-	endpoints := strings.Join(s.startNodes(nodes, func(cfg *node.Config) {
+	endpoints := strings.Join(s.startNodes(nodes, append(tune, func(cfg *node.Config) {
 		lis, err := s.Clients.Listen(s.Net.NewAddr()) // the node closes it
 		if err != nil {
 			t.Fatal(err)
@@ -207,7 +210,7 @@ func newKeyspaceUser(t *testing.T, nodes int) keyspaceUser {
 		cfg.Etcd.Listener, cfg.Settings.Backup.Dir = lis, dir
 		cfg.Settings.MemoryBytes = 256 << 20 // a snapshot sorts 4 MiB of keys at once
 		ports = append(ports, cfg.Etcd.Listener.Addr().String())
-	}), ",")
+	})...), ",")
 	u := keyspaceUser{backupUser{t, s, endpoints}, ports[0]}
 	u.run("init --nodes "+endpoints, 0, "")
 	u.run("health --wait 60s", 0, "")
@@ -300,6 +303,13 @@ func TestKeysGoFromEtcdToAKeyspaceAndBack(t *testing.T) {
 	restored := dialEtcd(t, strings.TrimPrefix(etcdtest.Start(t, "--data-dir", dir).URL, "http://"))
 	got, _ := restored.state()
 	requireSame(t, "the restored etcd", got, want)
+	var hashes []string // the import has left the keyspace compacted at its revision, as the restored etcd is
+	for _, c := range []etcdClient{u.client("live"), restored} {
+		resp, err := c.maint.HashKV(t.Context(), &etcdpb.HashKVRequest{})
+		c.must(err)
+		hashes = append(hashes, fmt.Sprint(resp.Hash, resp.CompactRevision, resp.HashRevision))
+	}
+	requireSame(t, "the hash of the restored etcd", hashes[1:], hashes[:1])
 	if next := restored.put("a", "3", 0); next != revision+1 {
 		t.Errorf("etcd continues at revision %d, want %d", next, revision+1)
 	}
@@ -341,6 +351,70 @@ func TestASnapshotOfAKeyspaceIsImportedAsAnother(t *testing.T) {
 		time.Sleep(251 * time.Second)
 		if got, _ := b.state(); len(got) != len(want)-2 {
 			t.Errorf("after the end of a lease: %q", got)
+		}
+	})
+}
+
+// limitedConn calls cut once so many bytes were written, and fails from then on.
+type limitedConn struct {
+	net.Conn
+	left *atomic.Int64
+	cut  func()
+}
+
+func (c limitedConn) Write(p []byte) (int, error) {
+	if c.left.Add(-int64(len(p))) < 0 {
+		c.cut()
+		return 0, errors.Join(net.ErrClosed, c.Close())
+	}
+	return c.Conn.Write(p)
+}
+
+func TestAnInterruptedImportServesNothingAndCanBeRepeated(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		u := newKeyspaceUser(t, 1, func(cfg *node.Config) { cfg.Fatal = func(error) {} }) // the node may notice the power cut
+		source, machine := u.create("source"), u.site.Machines()[0]
+		source.grant(1, 3600)
+		for i := range 4 {
+			source.put(fmt.Sprint("k", i), strings.Repeat(fmt.Sprint(i), 800<<10), int64(i%2))
+		}
+		want, _ := source.state()
+		file := source.snapshot()
+		for _, name := range []string{"client-dies", "node-dies"} {
+			// The calls of an import follow each other, and have two of these keys each. The cut comes during the second call.
+			var left atomic.Int64
+			left.Store(2 << 20)
+			cut := sync.OnceFunc(func() {
+				if name == "node-dies" {
+					_ = machine.Crash(50, 1) // the node may have noticed that its disk is gone
+				}
+			})
+			code, _, errOut := executeOn(t, networkOf(func(ctx context.Context, addr string) (net.Conn, error) {
+				conn, err := u.site.Dial(ctx, addr)
+				if err != nil {
+					return nil, err
+				}
+				return limitedConn{conn, &left, cut}, nil
+			}), u.endpoints, "import", "etcd", file, "--keyspace", name)
+			if code == 0 || !strings.Contains(errOut, "Repeat the command") {
+				t.Fatalf("%s: the import ends with code %d and %q", name, code, errOut)
+			}
+			if name == "node-dies" {
+				lis, err := u.site.Clients.Listen(u.site.Net.NewAddr()) // the node closes it
+				source.must(err)
+				u.port = lis.Addr().String()
+				u.site.start(machine, func(cfg *node.Config) { cfg.Etcd.Listener = lis })
+				u.run("get nothing", cli.ExitNotFound, "")
+			}
+			u.run("keyspace show "+name, 0, `(?s)loading.*1\.6 MiB`)
+			c := u.client(name)
+			if _, err := c.kv.Range(t.Context(), &etcdpb.RangeRequest{Key: []byte("k0")}); status.Code(err) != codes.FailedPrecondition {
+				t.Errorf("%s: a read after the interruption: %v", name, err)
+			}
+			u.run("import etcd --keyspace "+name, 0, "is active", file)
+			u.run("keyspace check "+name, 0, "")
+			got, _ := c.state()
+			requireSame(t, "keyspace "+name, got, want)
 		}
 	})
 }

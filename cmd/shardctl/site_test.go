@@ -75,23 +75,29 @@ func (s site) startNodes(count int, tune ...func(*node.Config)) (addrs []string)
 	s.t.Helper()
 	for range count {
 		m := s.Add(fmt.Sprint("machine-", len(s.Machines())+1))
-		err := m.Start(func(env testcluster.Env) (testcluster.Process, error) {
-			cfg := node.Config{
-				DataDir: m.String(), FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
-				Version: "test", Logger: slog.New(slog.DiscardHandler), Labels: map[string]string{"zone": "a"},
-				Settings: node.Settings{CacheBytes: 8 << 20, MemTableBytes: 8 << 20, EntryCacheBytes: 8 << 20, ReserveBytes: -1, NoBalance: true},
-			}
-			for _, f := range tune {
-				f(&cfg)
-			}
-			return node.New(cfg)
-		})
-		if err != nil {
-			s.t.Fatal(err)
-		}
+		s.start(m, tune...)
 		addrs = append(addrs, m.Addr())
 	}
 	return addrs
+}
+
+// start starts the node of a machine.
+func (s site) start(m *testcluster.Machine, tune ...func(*node.Config)) {
+	s.t.Helper()
+	err := m.Start(func(env testcluster.Env) (testcluster.Process, error) {
+		cfg := node.Config{
+			DataDir: m.String(), FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
+			Version: "test", Logger: slog.New(slog.DiscardHandler), Labels: map[string]string{"zone": "a"},
+			Settings: node.Settings{CacheBytes: 8 << 20, MemTableBytes: 8 << 20, EntryCacheBytes: 8 << 20, ReserveBytes: -1, NoBalance: true},
+		}
+		for _, f := range tune {
+			f(&cfg)
+		}
+		return node.New(cfg)
+	})
+	if err != nil {
+		s.t.Fatal(err)
+	}
 }
 
 // joining makes a node join the cluster of the nodes at addrs.
