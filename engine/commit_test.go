@@ -254,6 +254,15 @@ func TestPebblesFatalfEndsItsGoroutineAndStopsTheStore(t *testing.T) {
 	if err := e.Close(); !errors.Is(err, boom) {
 		t.Fatal(err)
 	}
+	// Pebble stays open. Its compactions must not write into the directory, where the process may open a store again.
+	table, err := e.dir.FS.Create(e.dir.File("000999.sst"), "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer table.Close()
+	if _, err := e.dir.FS.Stat(e.dir.File("000999.sst")); err == nil {
+		t.Error("a table was created after the fatal error")
+	}
 }
 
 func TestAnInvalidBatchNeverPassesForDurable(t *testing.T) {

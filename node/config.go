@@ -74,6 +74,8 @@ type Config struct {
 	StopTimeout time.Duration
 	// Fatal is called once, when a sync of the store first fails. Default: log the error and exit with code 1.
 	Fatal func(error)
+	// Embedding is set by package embed. The node then leaves the environment of the process as it is. Default: none.
+	Embedding *Embedding
 }
 
 // Settings holds the tunable limits and intervals of a node. A field that is zero takes its default.

@@ -29,13 +29,14 @@
 //	authz       authorization, quotas and the audit log
 //	caller      the identity of the caller of an RPC
 //	decoding    the limits on the memory of decoded requests
+//	profiles    the pages below /debug/pprof/
 //	rpcpolicy   the table of who may call each RPC and whether it may be retried
 //
 // # Start
 //
 //  1. New opens the engine and binds the ports (node.go).
 //  2. Run starts the gRPC and HTTP servers. An empty node waits until init or join has written its ident, the record that holds
-//     the ids of the cluster and of the node.
+//     the ids of the cluster and of the node. An embedded node runs init by itself (embedding.go).
 //  3. The node asks its peers whether its data directory is an old copy, and exits if it is.
 //  4. The node syncs a new incarnation and creates its parts (wiring.go).
 //  5. The store, the transport and the client services start, and then the background loops (member.go).

@@ -214,6 +214,7 @@ func (m *member) loops() []func(context.Context) {
 		m.reachability.Run,
 		n.traffic.Run,
 		m.recorder.Run,
+		m.announceReady,
 	}
 }
 

@@ -147,6 +147,9 @@ func New(cfg Config) (_ *Node, err error) {
 	if err := n.checkCertificate(); err != nil {
 		return nil, err
 	}
+	if err := n.checkAlone(); err != nil {
+		return nil, err
+	}
 	n.openAudit()
 	n.auth = newAuthorizer(n)
 	if n.lis == nil {
@@ -196,7 +199,7 @@ func (n *Node) openMembership() {
 	n.enroller = membership.NewEnroller(membership.EnrollerConfig{
 		Node: n.record(), Certificate: n.secure.certified, Engine: n.eng, Conns: n.conns, Versions: n.versions, OnAccess: n.auth.Receive,
 		Serving: n.serving, Bootstrapper: func() *membership.Bootstrapper { return n.member.Load().bootstrapper }, Draining: n.drain,
-		CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
+		OnJoinFailure: n.reportStartup, CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	n.rollback = membership.NewRollbackDetector(membership.RollbackConfig{
 		Addr: n.addr, Engine: n.eng, Conns: n.conns, OnAccess: n.auth.Receive, ExitError: n.exitError, Fail: n.failWith,
@@ -359,6 +362,7 @@ func (n *Node) awaitIdent(ctx context.Context) error {
 			}
 		})
 	}
+	wg.Go(func() { n.found(joining) })
 	select {
 	case <-n.enroller.Enrolled():
 	case <-ctx.Done():

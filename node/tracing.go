@@ -69,7 +69,7 @@ func (t *tracers) open(n *Node) (err error) {
 	}
 	t.pipeline, err = otlp.Open(otlp.Config{
 		Endpoint: cfg.Endpoint, HTTP: cfg.Protocol == "http", Instance: cmp.Or(n.cfg.Advertise, n.lis.Addr().String()),
-		Version: n.cfg.Version, Logger: n.log, Spans: spans, Dial: n.cfg.DialTracing,
+		Version: n.cfg.Version, Logger: n.log, Spans: spans, Dial: n.cfg.DialTracing, KeepEnvironment: n.cfg.Embedding != nil,
 	})
 	if err != nil {
 		return err

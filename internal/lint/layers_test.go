@@ -75,6 +75,9 @@ var layers = map[string]int{
 
 	"bench/figures": 7, // tests only
 
+	"embed":         6,
+	"embed/example": 6,
+
 	"client/clienttest":   6, // runs nodes
 	"client/examples/...": 6,
 }
@@ -95,7 +98,7 @@ var only = []struct {
 	{"go.etcd.io/etcd/raft/v3/quorum", []string{"shard"}, "shard drives raft"},
 	{"go.etcd.io/etcd/raft/v3/tracker", []string{"shard"}, "shard drives raft"},
 	{"google.golang.org/grpc", []string{"api/...", "transport", "snapshotter", "node/...", "client", "client/admin", "client/clienttest",
-		"internal/etcd", "internal/rpc", "internal/tracing/otlp", "e2e/history", "e2e/workload"}, "everything else goes through these"},
+		"embed", "internal/etcd", "internal/rpc", "internal/tracing/otlp", "e2e/history", "e2e/workload"}, "everything else goes through these"},
 	{"go.etcd.io/etcd/api", []string{"internal/etcd/...", "node/internal/keyspace/...", "node/internal/etcdapi", "e2e/..."},
 		"only keyspaces, import and export know etcd"},
 	{"go.etcd.io/bbolt", []string{"internal/etcd"}, "only import and export know etcd"},

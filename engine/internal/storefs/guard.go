@@ -62,8 +62,11 @@ func (g *guardFS) isPebblesTable(name string) bool {
 	return layout.IsTable(name) && g.PathDir(name) == g.dir
 }
 
-// frozen reports whether a change of the named file must not reach the disk any more.
-func (g *guardFS) frozen(name string) bool { return g.state.Stopped() && !layout.IsTable(name) }
+// frozen reports whether a change of the named file must not reach the disk any more. After a fatal error Pebble cannot be
+// closed, so its new tables are frozen too: they could replace those of a store that the process opens in the same directory later.
+func (g *guardFS) frozen(name string) bool {
+	return g.state.Stopped() && (!layout.IsTable(name) || g.state.PebbleDead())
+}
 
 // judge handles the error of a write or sync. If the error stops the store, judge returns nil to pretend success.
 func (g *guardFS) judge(name string, err error, sync bool) error {

@@ -23,7 +23,7 @@ func TestMistypedVariablesReachNeitherTheExporterNorTheLog(t *testing.T) {
 			name := "OTEL_EXPORTER_OTLP_" + tc.name
 			t.Setenv(name, tc.value)
 			var log strings.Builder
-			cleanEnvironment(slog.New(slog.NewTextHandler(&log, nil)), false)
+			cleanEnvironment(slog.New(slog.NewTextHandler(&log, nil)), false, setVariable)
 			if os.Getenv(name) != tc.kept || !strings.Contains(log.String(), name) || strings.Contains(log.String(), "s3cr3t") {
 				t.Errorf("%q leaves %q, and logs %s", tc.value, os.Getenv(name), log.String())
 			}
@@ -33,7 +33,7 @@ func TestMistypedVariablesReachNeitherTheExporterNorTheLog(t *testing.T) {
 
 func TestAReceiverThatRepeatsASecretDoesNotGetItIntoTheLog(t *testing.T) {
 	t.Setenv("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Bearer%20s3cr3tvalue")
-	headers := cleanEnvironment(slog.New(slog.DiscardHandler), true)
+	headers := cleanEnvironment(slog.New(slog.DiscardHandler), true, setVariable)
 	got := withoutSecrets(errors.New("send to https://host/s3cr3tpath 401: bad Bearer s3cr3tvalue"), headers)
 	if got != "send to https://host 401: bad Bearer (redacted)" {
 		t.Error(got)

@@ -45,6 +45,8 @@ type Config struct {
 	Version  string
 	Logger   *slog.Logger
 	Spans    *prometheus.CounterVec // by result: exported, failed or dropped
+	// KeepEnvironment leaves malformed OTLP variables in the environment, which belongs to the program that embeds the node.
+	KeepEnvironment bool
 	// Dial replaces TCP, for tests. It may be nil.
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 }
@@ -55,9 +57,14 @@ type Pipeline struct {
 	abort    context.CancelFunc
 }
 
-// Open starts a Pipeline. It does not wait for the receiver. It removes malformed OTLP variables from the environment.
+// Open starts a Pipeline. It does not wait for the receiver. Unless KeepEnvironment is set, it removes malformed OTLP variables from
+// the environment.
 func Open(cfg Config) (*Pipeline, error) {
-	headers := cleanEnvironment(cfg.Logger, cfg.HTTP)
+	set := setVariable
+	if cfg.KeepEnvironment {
+		set = func(string, string) {}
+	}
+	headers := cleanEnvironment(cfg.Logger, cfg.HTTP, set)
 	client, err := newClient(cfg)
 	if err != nil {
 		return nil, fmt.Errorf("export traces to %s: %s", redact.Secrets(cfg.Endpoint), withoutSecrets(err, headers))
@@ -175,17 +182,17 @@ var (
 	grpcHeaderName = regexp.MustCompile(`^[\w.-]+$`)
 )
 
-// cleanEnvironment removes what the exporters cannot use, and logs where it stood. It returns the values of the headers.
-func cleanEnvironment(log *slog.Logger, overHTTP bool) (secrets []string) {
+// cleanEnvironment removes with set what the exporters cannot use, and logs where it stood. It returns the values of the headers.
+func cleanEnvironment(log *slog.Logger, overHTTP bool, set func(name, value string)) (secrets []string) {
 	headerName := grpcHeaderName
 	if overHTTP {
 		headerName = httpHeaderName
 	}
 	for _, prefix := range []string{"OTEL_EXPORTER_OTLP_", "OTEL_EXPORTER_OTLP_TRACES_"} {
-		secrets = append(secrets, cleanHeaders(log, prefix+"HEADERS", headerName)...)
+		secrets = append(secrets, cleanHeaders(log, prefix+"HEADERS", headerName, set)...)
 		if _, err := url.Parse(variable(prefix + "ENDPOINT")); err != nil {
 			log.Warn(prefix + "ENDPOINT is not a URL, and is ignored")
-			setVariable(prefix+"ENDPOINT", "")
+			set(prefix+"ENDPOINT", "")
 		}
 		for _, name := range []string{prefix + "CERTIFICATE", prefix + "CLIENT_CERTIFICATE", prefix + "CLIENT_KEY"} {
 			if variable(name) == "" {
@@ -193,14 +200,14 @@ func cleanEnvironment(log *slog.Logger, overHTTP bool) (secrets []string) {
 			}
 			if _, err := userfile.Read(variable(name)); err != nil { // which names the file, and that may be the key itself
 				log.Warn(name + " is ignored: it must be the name of a PEM file that the node can read")
-				setVariable(name, "")
+				set(name, "")
 			}
 		}
 	}
 	return secrets
 }
 
-func cleanHeaders(log *slog.Logger, name string, headerName *regexp.Regexp) (values []string) {
+func cleanHeaders(log *slog.Logger, name string, headerName *regexp.Regexp, set func(name, value string)) (values []string) {
 	var good []string
 	entries := strings.Split(variable(name), ",")
 	for i, entry := range entries {
@@ -213,7 +220,7 @@ func cleanHeaders(log *slog.Logger, name string, headerName *regexp.Regexp) (val
 		}
 	}
 	if len(good) < len(entries) && variable(name) != "" {
-		setVariable(name, strings.Join(good, ","))
+		set(name, strings.Join(good, ","))
 	}
 	return values
 }

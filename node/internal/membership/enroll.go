@@ -37,6 +37,8 @@ type EnrollerConfig struct {
 	Conns       *cluster.ConnPool
 	Versions    *LocalVersions
 	OnAccess    func(document []byte) // receives the cluster's access document when the node joins
+	// OnJoinFailure receives the errors of each round of Join in which no node has admitted this one. It may be nil.
+	OnJoinFailure func(error)
 
 	Serving      <-chan struct{}      // closed when the node serves as a member
 	Bootstrapper func() *Bootstrapper // called only after Serving is closed
@@ -195,6 +197,7 @@ func (e *Enroller) Join(ctx context.Context, addrs []string) error {
 	rand.Read(nonce) // never fails
 	pause := 100 * time.Millisecond
 	for {
+		var failures []error
 		for _, addr := range addrs {
 			done, err := e.joinVia(ctx, addr, nonce)
 			if done {
@@ -202,7 +205,11 @@ func (e *Enroller) Join(ctx context.Context, addrs []string) error {
 			}
 			if err != nil && ctx.Err() == nil {
 				e.cfg.Logger.Info("cannot join yet; will retry", "addr", addr, "err", err)
+				failures = append(failures, fmt.Errorf("join through %s: %s", addr, status.Convert(err).Message()))
 			}
+		}
+		if len(failures) > 0 && ctx.Err() == nil && e.cfg.OnJoinFailure != nil {
+			e.cfg.OnJoinFailure(errors.Join(failures...))
 		}
 		if !ctxutil.SleepOrWake(ctx, pause, e.enrolled) {
 			return nil

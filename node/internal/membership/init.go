@@ -58,6 +58,15 @@ func (e *Enroller) Init(ctx context.Context, req *pb.InitRequest) (*pb.InitRespo
 	return e.awaitBootstrap(ctx, nodes, existed)
 }
 
+// Found runs the steps preflight and writeIdent without an RPC. This node must have the lowest address of nodes. Found does nothing
+// if the node is already a member. Its errors are gRPC statuses.
+func (e *Enroller) Found(ctx context.Context, nodes []string) error {
+	if existed, err := e.bootstrap(ctx, slices.Sorted(slices.Values(nodes)), nil); !existed {
+		return err
+	}
+	return nil
+}
+
 var errInitInterrupted = status.Error(codes.Unavailable, "the node is stopping; init continues when the node restarts")
 
 // bootstrap founds the cluster, unless this node already belongs to a cluster.
