@@ -5,11 +5,11 @@ import (
 	"sync/atomic"
 
 	"google.golang.org/grpc/encoding"
-	"google.golang.org/grpc/encoding/proto"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/rpc"
 )
 
 // partFrame is a StreamRequest with a part whose data is not copied on its way to the network.
@@ -23,10 +23,10 @@ type partFrame struct {
 // codec writes part frames and leaves everything else to protobuf. Only the sender uses it; what it writes is protobuf.
 type codec struct{ proto encoding.CodecV2 }
 
-func newCodec() codec { return codec{proto: encoding.GetCodecV2(proto.Name)} }
+func newCodec() codec { return codec{proto: rpc.NewCodec()} }
 
 // Name implements encoding.CodecV2.
-func (codec) Name() string { return proto.Name }
+func (c codec) Name() string { return c.proto.Name() }
 
 // Unmarshal implements encoding.CodecV2.
 func (c codec) Unmarshal(data mem.BufferSlice, v any) error { return c.proto.Unmarshal(data, v) }
