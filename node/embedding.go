@@ -36,6 +36,13 @@ func (n *Node) reportStartup(waiting error) {
 	}
 }
 
+func (n *Node) reportJoinFailure(err error) {
+	if e := n.cfg.Embedding; e != nil && len(e.Founders) > 0 {
+		err = fmt.Errorf("a new cluster needs all peers, and an existing one a majority: %w", err)
+	}
+	n.reportStartup(err)
+}
+
 // checkAlone implements Embedding.Alone.
 func (n *Node) checkAlone() error {
 	if e := n.cfg.Embedding; e == nil || !e.Alone {

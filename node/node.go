@@ -199,7 +199,7 @@ func (n *Node) openMembership() {
 	n.enroller = membership.NewEnroller(membership.EnrollerConfig{
 		Node: n.record(), Certificate: n.secure.certified, Engine: n.eng, Conns: n.conns, Versions: n.versions, OnAccess: n.auth.Receive,
 		Serving: n.serving, Bootstrapper: func() *membership.Bootstrapper { return n.member.Load().bootstrapper }, Draining: n.drain,
-		OnJoinFailure: n.reportStartup, CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
+		OnJoinFailure: n.reportJoinFailure, CrashPoint: n.crashPoint, Clock: n.cfg.Clock, Logger: n.log,
 	})
 	n.rollback = membership.NewRollbackDetector(membership.RollbackConfig{
 		Addr: n.addr, Engine: n.eng, Conns: n.conns, OnAccess: n.auth.Receive, ExitError: n.exitError, Fail: n.failWith,
