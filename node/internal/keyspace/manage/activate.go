@@ -263,7 +263,7 @@ func (p *repairer) keep(key []byte, m, current rows.Meta) {
 func (p *repairer) dropChunks(ctx context.Context) error {
 	return p.each(ctx, rows.TableChunks, func(row wire.Row) error {
 		if s := p.rows.Suffix(row.Key); len(s) == rows.PositionSize+1 {
-			at := rows.Position{int64(binary.BigEndian.Uint64(s)), binary.BigEndian.Uint32(s[8:])}
+			at := rows.Position{Rev: int64(binary.BigEndian.Uint64(s)), Step: binary.BigEndian.Uint32(s[8:])}
 			if n := int(s[rows.PositionSize]); n > 0 && n < rows.Chunks(p.large[at]) {
 				return nil
 			}
