@@ -6,6 +6,7 @@ import (
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -22,6 +23,10 @@ const (
 	roundValueBytes = 16 << 10
 	// roundTimeout bounds how long a shard without a leader delays the gets of other shards.
 	roundTimeout = 250 * time.Millisecond
+	// After a round of at least busyRound keys, the next read of the head waits until that round is done, but at most for
+	// roundOverlap. Under load the rounds are then larger, and cost fewer messages and system calls for each get.
+	busyRound    = 4
+	roundOverlap = 10 * time.Millisecond
 )
 
 type getRound struct {
@@ -76,6 +81,13 @@ func (k *Keyspace) headAndKey(ctx context.Context, key []byte) (*rows.Head, *row
 	}
 	h, err := k.awaitHead(ctx, read)
 	return h, nil, err
+}
+
+// pace waits after a read of the head while its round of gets is likely to keep the node busy.
+func (k *Keyspace) pace(read *headRead) {
+	if read.err == nil && read.gets != nil && len(read.gets.index) >= busyRound {
+		ctxutil.SleepOrWake(k.ctx, roundOverlap, read.gets.done)
+	}
 }
 
 // readAhead returns the current rows of keys, with the small values that are visible at the head. It returns nil after any error.

@@ -97,6 +97,7 @@ func (k *Keyspace) readHeads() {
 		}
 		read.head, read.err = k.readHead()
 		close(read.done)
+		k.pace(read)
 	}
 }
 

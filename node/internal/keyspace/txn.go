@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -44,6 +45,10 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 		return nil, err
 	}
 	keys, resp := rows.KeyRange{Key: r.Key, End: r.RangeEnd}, &etcdpb.RangeResponse{Header: &etcdpb.ResponseHeader{Revision: v.revision()}}
+	if e := v.known; e != nil && e.Loaded && !hasFilters(r) { // a get whose round has read the value
+		resp.Count, resp.Kvs = 1, []*mvccpb.KeyValue{e.KeyValue()}
+		return resp, v.memory.Take(v.k.memory, len(e.Key)+len(e.Value)+budget.ItemOverhead)
+	}
 	if r.CountOnly {
 		resp.Count, err = v.count(ctx, keys, rev)
 		return resp, err
