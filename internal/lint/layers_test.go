@@ -101,6 +101,7 @@ var only = []struct {
 		"embed", "internal/etcd", "internal/rpc", "internal/tracing/otlp", "e2e/history", "e2e/workload"}, "everything else goes through these"},
 	{"go.etcd.io/etcd/api", []string{"internal/etcd/...", "node/internal/keyspace/...", "node/internal/etcdapi", "e2e/..."},
 		"only keyspaces, import and export know etcd"},
+	{"github.com/getkin/kin-openapi", nil, "only tests validate against the OpenAPI description"},
 	{"go.etcd.io/bbolt", []string{"internal/etcd"}, "only import and export know etcd"},
 }
 

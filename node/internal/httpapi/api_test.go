@@ -232,6 +232,7 @@ func TestMistakesAreRejectedAndChangeNothing(t *testing.T) {
 			{"GET /v1/kv?limit=4294967297", "", "", 400, "at most 100000"},
 			{"GET /v1/kv?reverse=yes", "", "", 400, "true or false"},
 			{"GET /v1/kv?prefix=b&page=YQ", "", "", 400, "does not belong"},
+			{"GET /v1/kv?end=b&reverse=true&page=%0A", "", "", 400, "does not belong"},
 			{"GET /v1/watch?key=a&prefix=a", "", "", 400, "cannot be combined"},
 			{"GET /v1/watch?key=", "", "", 400, "the key is empty"},
 			{"GET /v1/watch?cursor=", "", "", 400, "cursor"},
@@ -324,5 +325,29 @@ func TestErrorsSayWhetherAWriteMayHaveHappened(t *testing.T) {
 		for _, other := range s.c.nodes[1:] {
 			other.Host.Plug()
 		}
+	})
+}
+
+func TestAWriteWithAnIdempotencyKeyHappensOnce(t *testing.T) {
+	run(t, options{nodes: 3}, func(t *testing.T, s *server) {
+		other := s.c.nodes[1]
+		for i, c := range []struct{ line, body string }{
+			{"PUT /v1/kv/a", "1"}, {"PUT /v1/kv/a?ttl=1h", "1"}, {"POST /v1/kv/a?add=1", ""}, {"POST /v1/kv/a?touch=1h", ""},
+			{"DELETE /v1/kv/a", ""}, {"DELETE /v1/kv?start=a&end=z", ""},
+			{"POST /v1/batch", `{"steps": [{"op": "add", "key": "a", "number": 1}, {"op": "add", "key": "x", "number": 1}]}`},
+		} {
+			id := fmt.Sprint("Idempotency-Key: ", i)
+			first := s.do(c.line, c.body, id).want(200)
+			later := s.do("PUT /v1/kv/a", "7").want(200)
+			other.do(c.line, c.body, id).wantValue(first.body)
+			s.do("GET /v1/kv/a", "", "If-Match: "+later.etag()).wantValue("7")
+		}
+		for range 2 {
+			s.do("PUT /v1/kv/new", "1", "If-None-Match: *", "Idempotency-Key: create").want(200)
+			s.do("PUT /v1/kv/a", "1", "If-None-Match: *", "Idempotency-Key: conflict").want(412, `"outcome":"NOT_DONE"`)
+			s.do("DELETE /v1/kv/a", "").want(200)
+		}
+		// A rejection says nothing about earlier attempts.
+		s.do("POST /v1/kv/a?add=1", "", "Idempotency-Key: 2", "Via: proxy").want(403, `"outcome":"OUTCOME_UNKNOWN"`)
 	})
 }

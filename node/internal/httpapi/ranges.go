@@ -22,7 +22,7 @@ func (x *exchange) scan() error {
 	}
 	if page := p.values["page"]; page != "" {
 		switch key, err := base64.RawURLEncoding.DecodeString(page); {
-		case err != nil || bytes.Compare(key, req.Start) < 0 || len(req.End) > 0 && bytes.Compare(key, req.End) > 0:
+		case err != nil || len(key) == 0 || bytes.Compare(key, req.Start) < 0 || len(req.End) > 0 && bytes.Compare(key, req.End) > 0:
 			p.reject(`page does not belong to this range: repeat the request, and pass the "next" of its response unchanged`)
 		case req.Reverse:
 			req.End = key
