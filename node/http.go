@@ -80,7 +80,8 @@ func newDataAPI(n *Node) *httpapi.Server {
 		Slot: func(from, principal string) (*intake.Slot, error) {
 			return n.intake.Adopt(n.httpIntake, from, principal)
 		},
-		Unary: unary, Stream: stream,
+		Decoding: n.server.limitOf(pb.KVService_Batch_FullMethodName),
+		Unary:    unary, Stream: stream,
 	})
 	n.requests.Register(api)
 	pb.RegisterWatchServiceServer(api, watchService{n: n})

@@ -180,6 +180,7 @@ func TestBatchesAreAtomic(t *testing.T) {
 			{"op": "min", "key": "n3", "number": -3, "ttl": "1s"}, {"op": "touch", "key": "t", "ttl": "1s"},
 			{"op": "put", "key": "u", "value": "u", "ttl": "1s"}, {"op": "put", "key_base64": "/w==", "value_base64": "/gA="}`).want(200)
 		s.wantRows("", "a=1😀\\ud83d g=g n1=9007199254740993 n2=2 n3=-3 t=t u=u \xff=\xfe\x00")
+		batch("{}"+strings.Repeat(",{}", 500_000)).want(400, "too many elements")
 		batch(`{"op": "add", "key": "n2", "number": 1}`).want(200, `"number":"3"`)
 		time.Sleep(2 * time.Second)
 		s.wantRows("start=n2&end=z", "n2=3")

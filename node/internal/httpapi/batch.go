@@ -33,6 +33,11 @@ func (x *exchange) batch() error {
 	if err != nil {
 		return err
 	}
+	release, err := x.s.cfg.Decoding.AdmitJSON(x.ctx, body)
+	if err != nil {
+		return err
+	}
+	defer release()
 	if req.Steps, err = parseBatch(body); err != nil {
 		return err
 	}
@@ -91,7 +96,7 @@ func parseBatch(body []byte) (steps []*pb.BatchStep, _ error) {
 		if err != nil {
 			return nil, invalid("step %d: %s", len(steps), status.Convert(err).Message())
 		}
-		// The service checks the exact size. This check bounds the memory of very many small steps.
+		// The service checks the exact size, but only after it has copied the steps.
 		if size += wire.SubHeaderSize + len(p.values["key"]) + len(p.values["value"]); size > base.MaxBatchSize {
 			return nil, withStatus(http.StatusRequestEntityTooLarge, invalid("the batch has more than %d bytes", base.MaxBatchSize))
 		}

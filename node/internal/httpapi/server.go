@@ -35,6 +35,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/node/internal/decoding"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -52,6 +53,8 @@ type Config struct {
 	Gate Gate
 	// Slot counts the connection from an address among the node's client connections, or says why there is no room for it.
 	Slot func(from, principal string) (*intake.Slot, error)
+	// Decoding bounds the memory of the decoded steps of batches.
+	Decoding decoding.Limit
 	// Unary and Stream are the interceptors of the gRPC server, the outermost first.
 	Unary  []grpc.UnaryServerInterceptor
 	Stream []grpc.StreamServerInterceptor
