@@ -42,7 +42,12 @@ type Recent struct {
 	limit     int64
 	blockSize int
 	pin       func() *engine.Pin
-	blocks    sync.Pool // of *[]byte
+
+	// spare has the blocks of dropped segments until the store is idle. A sync.Pool would lose them to the GC before they are needed.
+	spare struct {
+		sync.Mutex
+		blocks [][]byte
+	}
 
 	mu struct {
 		sync.Mutex
@@ -61,7 +66,7 @@ type segment struct {
 	rows    *engine.Pin
 	records []record
 	skips   []wire.Span
-	blocks  []*[]byte
+	blocks  [][]byte
 	free    []byte // the rest of the last block, with length 0
 	bytes   int64
 	ticks   int
@@ -85,7 +90,6 @@ func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
 		return nil
 	}
 	r := &Recent{limit: limit, blockSize: int(min(blockBytes, limit/16)), pin: pin}
-	r.blocks.New = func() any { return new(make([]byte, r.blockSize)) }
 	r.mu.removed = newRemovals()
 	return r
 }
@@ -181,10 +185,22 @@ func (r *Recent) allocateLocked(s *segment, n int) []byte {
 		r.growLocked(s, n)
 		return make([]byte, 0, n)
 	}
-	block := r.blocks.Get().(*[]byte)
+	block := r.takeBlock()
 	s.blocks = append(s.blocks, block)
 	r.growLocked(s, r.blockSize)
-	return (*block)[:0]
+	return block
+}
+
+func (r *Recent) takeBlock() (block []byte) {
+	r.spare.Lock()
+	defer r.spare.Unlock()
+	last := len(r.spare.blocks) - 1
+	if last < 0 {
+		return make([]byte, 0, r.blockSize)
+	}
+	block = r.spare.blocks[last]
+	r.spare.blocks = slices.Delete(r.spare.blocks, last, last+1)
+	return block
 }
 
 // Skip records that [start, end) has reached a stamp by changes that were not appended.
@@ -238,17 +254,22 @@ func (r *Recent) unlock() {
 		r.mu.removed.addAll(s.records)
 		r.mu.segments, r.mu.bytes, dropped = slices.Delete(r.mu.segments, 0, 1), r.mu.bytes-s.bytes, append(dropped, s)
 	}
+	idle := r.mu.timer == nil || r.mu.closed
 	r.mu.Unlock()
-	r.release(dropped)
+	if r.release(dropped); idle {
+		r.spare.Lock()
+		defer r.spare.Unlock()
+		r.spare.blocks = nil
+	}
 }
 
 func (r *Recent) release(segments []*segment) {
 	for _, s := range segments {
 		if s.refs.Add(-1) == 0 {
 			s.rows.Release()
-			for _, block := range s.blocks {
-				r.blocks.Put(block)
-			}
+			r.spare.Lock()
+			r.spare.blocks = append(r.spare.blocks, s.blocks...)
+			r.spare.Unlock()
 		}
 	}
 }
