@@ -39,6 +39,7 @@ func (f *feeds) prepare(runs []*applyRun) {
 				ticket = f.recent.Prepare()
 			}
 			run.ticket = ticket
+			f.recent.Announce(ticket, run.r.desc.Load(), run.events)
 		}
 	}
 }

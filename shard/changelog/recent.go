@@ -55,6 +55,7 @@ type Recent struct {
 		last     uint64     // number of the newest segment so far
 		bytes    int64
 		removed  removals // by changes that are in no segment
+		inFlight map[base.ShardID]announcement
 		timer    *time.Timer
 		closed   bool
 	}
@@ -81,6 +82,13 @@ type record struct {
 	removals bool // it has an event other than a put
 }
 
+// announcement says that changes of a shard remove rows. They may be committed already, but have not been appended yet.
+type announcement struct {
+	span   wire.Span
+	ticket Ticket
+	stamp  uint64 // of the last change
+}
+
 // Ticket is the number of the last segment that certainly pinned the rows before a commit.
 type Ticket uint64
 
@@ -90,7 +98,7 @@ func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
 		return nil
 	}
 	r := &Recent{limit: limit, blockSize: int(min(blockBytes, limit/16)), pin: pin}
-	r.mu.removed = newRemovals()
+	r.mu.removed, r.mu.inFlight = newRemovals(), make(map[base.ShardID]announcement)
 	return r
 }
 
@@ -115,6 +123,17 @@ func (r *Recent) Prepare() Ticket {
 	defer r.mu.Unlock()
 	r.prepareLocked()
 	return Ticket(r.mu.last)
+}
+
+// Announce must be called before the changes of a shard are committed, and Append after that. Rows that are pinned in between
+// may lack a row that the changes remove, and with it the only evidence of an earlier put.
+func (r *Recent) Announce(t Ticket, shard *base.Descriptor, events []feed.Event) {
+	if !slices.ContainsFunc(events, func(e feed.Event) bool { return e.Kind != feed.Put }) {
+		return
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.mu.inFlight[shard.Shard] = announcement{wire.Span{Start: shard.Start, End: shard.End}, t, events[len(events)-1].Stamp}
 }
 
 // prepareLocked begins a segment unless the newest one can take more changes.
@@ -147,12 +166,13 @@ func (r *Recent) Append(t Ticket, shard *base.Descriptor, events []feed.Event) {
 	for i := range events {
 		size += len(events[i].Key) + len(events[i].Value)
 	}
-	if int64(size) > r.limit/2 { // it would only displace the changes of other shards
-		r.Skip(shard.Start, shard.End, events[len(events)-1].Stamp)
-		return
-	}
 	r.mu.Lock()
 	defer r.unlock()
+	delete(r.mu.inFlight, shard.Shard)
+	if int64(size) > r.limit/2 { // it would only displace the changes of other shards
+		r.skipLocked(shard.Start, shard.End, events[len(events)-1].Stamp)
+		return
+	}
 	if len(r.mu.segments) == 0 {
 		if r.prepareLocked(); r.mu.closed {
 			return
@@ -210,6 +230,10 @@ func (r *Recent) Skip(start, end []byte, stamp uint64) {
 	}
 	r.mu.Lock()
 	defer r.unlock()
+	r.skipLocked(start, end, stamp)
+}
+
+func (r *Recent) skipLocked(start, end []byte, stamp uint64) {
 	r.mu.removed.add(start, end, stamp)
 	if n := len(r.mu.segments); n > 0 {
 		s := r.mu.segments[n-1]
@@ -302,6 +326,11 @@ func (r *Recent) Past(span wire.Span) *Past {
 		p.records = append(p.records, s.records)
 		if s.rows.Released() || slices.ContainsFunc(s.skips, p.overlaps) {
 			first = i + 1
+		}
+	}
+	for _, a := range r.mu.inFlight {
+		if first < len(p.segments) && uint64(a.ticket) < p.segments[first].number && p.overlaps(a.span) {
+			p.Removed = max(p.Removed, a.stamp)
 		}
 	}
 	r.unlock()

@@ -85,6 +85,25 @@ func TestAPastBeginsAfterASkipAndCountsRemovalsThatItsRowsMayShow(t *testing.T) 
 	want(a, 6, 2)
 }
 
+func TestAPastCountsARemovalThatIsCommittedButNotYetAppended(t *testing.T) {
+	r, shard, key := openRecent(t, 1<<20), allKeys(), userKey("a")
+	r.Append(r.Prepare(), shard, []feed.Event{{Kind: feed.Put, Key: key, Stamp: 2}})
+	ticket, deletion := r.Prepare(), []feed.Event{{Kind: feed.Delete, Key: key, Stamp: 3}}
+	r.Announce(ticket, shard, deletion)
+	p := r.Past(wire.SpanOf(key))
+	p.Rows.Release() // as the engine may do; the next past has neither the put nor its row
+	if p.Close(); p.Removed != 0 {
+		t.Errorf("rows that were pinned before the deletion count removals up to %d", p.Removed)
+	}
+	p = r.Past(wire.SpanOf(key))
+	if p.Close(); p.Removed != 3 {
+		t.Errorf("rows that were pinned after the deletion count removals up to %d, want 3", p.Removed)
+	}
+	if r.Append(ticket, shard, deletion); len(r.mu.inFlight) != 0 {
+		t.Error("the deletion is still in flight after Append")
+	}
+}
+
 // BenchmarkRecent measures what one put adds to apply.
 func BenchmarkRecent(b *testing.B) {
 	for _, size := range []int{16, 1 << 10} {
