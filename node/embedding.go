@@ -60,8 +60,8 @@ func (n *Node) checkAlone() error {
 
 // found creates the cluster of Embedding.Founders if that is this node's job. It retries until the node has an ident or ctx ends.
 //
-// No second cluster can result from a restart or a lost disk, because the attempt fails while any founder belongs to a cluster or
-// does not respond. The node then becomes a member by Config.Join instead.
+// The attempt fails while any other founder belongs to a cluster or does not respond. The node then becomes a member by Config.Join
+// instead. So a second cluster can result only if all founders have lost their disks.
 func (n *Node) found(ctx context.Context) {
 	e := n.cfg.Embedding
 	if e == nil || len(e.Founders) == 0 || slices.Min(e.Founders) != n.addr {
