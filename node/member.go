@@ -164,6 +164,7 @@ func (m *member) run(ctx context.Context) error {
 	stopLoops()
 	background.Wait()
 	n.requests.Refuse()
+	n.dataAPI.Refuse()
 	if err == nil && !isClosed(n.halt) {
 		ctxutil.Sleep(core, drainLinger)
 	}

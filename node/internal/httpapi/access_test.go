@@ -7,11 +7,13 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/pki"
 	"github.com/shardd/shardd/internal/pki/tokens"
 	"github.com/shardd/shardd/node"
@@ -205,5 +207,39 @@ func TestClientsThatDoNotReadAreDisconnectedAndDelayNoStop(t *testing.T) {
 		if must(t, s.Stop()); time.Since(began) > 10*time.Second {
 			t.Errorf("the stop took %s of virtual time", time.Since(began))
 		}
+	})
+}
+
+// A write that a stop cancels has an unknown outcome. The test uses reads, because a change of the leader cannot make them fail.
+func TestAGracefulStopCancelsNoRequest(t *testing.T) {
+	run(t, options{nodes: 3}, func(t *testing.T, s *server) {
+		s.do("PUT /v1/kv/a", "1", "Idempotency-Key: 1").want(200)
+		for _, other := range s.c.nodes[1:] {
+			s.c.Net.ChangeLink(s.Host, other.Host, func(l *memnet.Link) { l.Latency = 20 * time.Millisecond })
+		}
+		var readers sync.WaitGroup
+		for range 4 {
+			req := s.newRequest("GET /v1/kv/a", "", nil)
+			readers.Go(func() {
+				for ; ; time.Sleep(time.Millisecond) {
+					resp, err := s.web.Do(req)
+					if err != nil {
+						return // the port is closed
+					}
+					body, err := io.ReadAll(resp.Body)
+					resp.Body.Close()
+					if resp.StatusCode != 200 {
+						if err == nil && !strings.Contains(string(body), "the node is stopping") {
+							t.Errorf("%s: %s", resp.Status, body)
+						}
+						return
+					}
+				}
+			})
+			time.Sleep(5 * time.Millisecond) // so that some request is always in flight
+		}
+		err := s.Stop()
+		readers.Wait()
+		must(t, err)
 	})
 }

@@ -67,10 +67,11 @@ type Server struct {
 	methods map[string]handler // by full name
 	origins http.CrossOriginProtection
 
-	stopped context.Context
-	stop    context.CancelFunc
-	mu      sync.Mutex // orders calls.Add and stop
-	calls   sync.WaitGroup
+	stopped  context.Context
+	stop     context.CancelFunc
+	mu       sync.Mutex // guards refusing, and orders it with calls.Add
+	refusing bool
+	calls    sync.WaitGroup
 }
 
 // handler is a registered method. One of unary and stream is set.
@@ -104,21 +105,27 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
+// Refuse rejects new calls, and lets the calls in flight finish.
+func (s *Server) Refuse() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.refusing = true
+}
+
 // Stop cancels all calls and waits for them. It does not wait for responses to be read. Later requests are rejected.
 func (s *Server) Stop() {
-	s.mu.Lock()
+	s.Refuse()
 	s.stop()
-	s.mu.Unlock()
 	s.calls.Wait()
 }
 
 var errStopping = notDone(codes.Unavailable, "the node is stopping: use another node")
 
-// enter adds one to s.calls, unless the server has stopped.
+// enter adds one to s.calls, unless the server refuses new calls.
 func (s *Server) enter() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.stopped.Err() != nil {
+	if s.refusing {
 		return errStopping
 	}
 	s.calls.Add(1)
