@@ -118,7 +118,9 @@ func BenchmarkApplyRequestIDs(b *testing.B) {
 	b.ReportAllocs()
 	for n := 0; n < b.N; n += benchOps * benchEntries {
 		b.StopTimer()
-		ents := benchCall(0, func(string, string) wire.Op { return withRequestID(putOp(benchKey(rng.IntN(1_000_000)), value), rng.Int()) })
+		ents := benchCall(0, func(string, string) wire.Op {
+			return withRequestID(putOp(benchKey(rng.IntN(1_000_000)), value), rng.Int())
+		})
 		s.renumber(ents)
 		b.StartTimer()
 		s.apply(ents, false)
