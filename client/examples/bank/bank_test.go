@@ -69,13 +69,14 @@ func TestTheHowToShowsTheCodeOfTheExamples(t *testing.T) {
 		}
 		return string(b)
 	}
-	code := read("bank.go") + read("../documents/store.go") + read("../queue/queue.go")
+	code := read("bank.go") + read("../documents/store.go") + read("../queue/queue.go") + read("../../example_test.go")
+	unindent := strings.NewReplacer("\t", "").Replace
 	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read("../../../docs/howto/transactions.md"), -1)
 	if len(blocks) < 3 {
 		t.Errorf("%d blocks of Go, want one for each pattern", len(blocks))
 	}
 	for _, b := range blocks {
-		if !strings.Contains(code, b[1]) {
+		if !strings.Contains(unindent(code), unindent(b[1])) {
 			t.Errorf("no example has this code:\n%s", b[1])
 		}
 	}
