@@ -185,14 +185,14 @@ func removedRules() []removedRule {
 			code: "K1",
 			what: "A sequencer writes the head of a keyspace although another sequencer has written it since.",
 			edits: []edit{
-				{"node/internal/keyspace/rows.go", "b.add(wire.Sub{Code: wire.OpCheckVersion, Key: r.headKey(), Arg: h.rowVersion})", ""},
+				{"node/internal/keyspace/rows/rows.go", "b.Add(wire.Sub{Code: wire.OpCheckVersion, Key: r.HeadKey(), Arg: h.RowVersion})", ""},
 			},
 		},
 		{
 			code: "K2",
 			what: "A sequencer answers a group without writes although it may have been deposed.",
 			edits: []edit{
-				{"node/internal/keyspace/sequencer.go", "err := s.confirm(ctx, s.head.term)\n", "var err error\nif began >= s.confirmed+confirmInterval {\nerr = s.confirm(ctx, s.head.term)\n}\n"},
+				{"node/internal/keyspace/sequencer.go", "err := s.confirm(ctx, s.head.Term)\n", "var err error\nif began >= s.confirmed+confirmInterval {\nerr = s.confirm(ctx, s.head.Term)\n}\n"},
 			},
 		},
 		{
