@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 )
 
 // canned is a connection with one response for each RPC. Like an older release, it does not know the other RPCs.
@@ -112,4 +113,18 @@ func TestBackupsAreShownWithoutSecrets(t *testing.T) {
 			t.Error(text)
 		}
 	})
+}
+
+func TestAKeyInAGapOfTheIndexHasNoShard(t *testing.T) {
+	right := &base.Descriptor{
+		Shard: 3, Start: base.UserKey([]byte("m")), End: base.UserEnd(), Epoch: base.Epoch{ConfVer: 1, Version: 2},
+		Replicas: []base.ReplicaDesc{{Replica: 1, Store: 1, Role: base.RoleVoter}}, NextReplicaID: 2,
+	}
+	index := canned{responses: []proto.Message{&pb.LookupResponse{Routes: []*pb.Route{{Descriptor_: right.Append(nil)}}}}}
+	for key, want := range map[string]codes.Code{"a": codes.Unavailable, "m": codes.OK} {
+		r := reader{Viewer: Viewer{Routes: pb.NewRouteServiceClient(index)}, query: query{key: string(base.UserKey([]byte(key)))}}
+		if found, _, err := r.locate(t.Context()); status.Code(err) != want {
+			t.Errorf("key %q: %v (%v), want %s", key, found, err, want)
+		}
+	}
 }

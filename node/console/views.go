@@ -194,12 +194,16 @@ func (r reader) locate(ctx context.Context) (any, int, error) {
 	if err != nil {
 		return nil, 0, err
 	}
+	notIndexed := status.Error(codes.Unavailable, "the shard index has no shard for the key yet: try again")
 	if len(found.Routes) == 0 {
-		return nil, 0, status.Error(codes.Unavailable, "the shard index has no shard for the key yet: try again")
+		return nil, 0, notIndexed
 	}
 	d, _, err := base.DecodeDescriptor(found.Routes[0].Descriptor_)
 	if err != nil {
 		return nil, 0, status.Errorf(codes.Internal, "look up the key: %v", err)
+	}
+	if !d.Contains([]byte(r.key)) { // the index may have only the right half of a split so far
+		return nil, 0, notIndexed
 	}
 	replicas := make([]object, len(d.Replicas))
 	for i, r := range d.Replicas {
