@@ -128,3 +128,17 @@ func TestAKeyInAGapOfTheIndexHasNoShard(t *testing.T) {
 		}
 	}
 }
+
+// hiddenBackups lists events for a caller who is not an admin. The newest 48 are backups, which count against the limit.
+type hiddenBackups struct{ pb.AdminServiceClient }
+
+func (hiddenBackups) ListEvents(_ context.Context, req *pb.ListEventsRequest, _ ...grpc.CallOption) (*pb.ListEventsResponse, error) {
+	return &pb.ListEventsResponse{Events: slices.Repeat([]*pb.ClusterEvent{{Topic: "nodes"}}, max(int(req.Limit)-48, 0))}, nil
+}
+
+func TestHiddenBackupsDoNotDisplaceOtherEvents(t *testing.T) {
+	view, _, err := reader{Viewer: Viewer{Client: hiddenBackups{}}, query: query{limit: 20}}.eventlog(t.Context())
+	if events := view.(object)["events"].([]any); err != nil || len(events) != 20 {
+		t.Errorf("%d events (%v), want 20", len(events), err)
+	}
+}

@@ -179,8 +179,19 @@ func (r reader) heat(ctx context.Context) (any, int, error) {
 // maxEvents is the most that ListEvents returns.
 const maxEvents = 1000
 
+// hiddenEvents is how many more events the console requests for a viewer who is not an admin. The node removes the events of
+// backups after it has applied the limit, so the latest backups and restores would otherwise displace all other events.
+const hiddenEvents = 100
+
 func (r reader) eventlog(ctx context.Context) (any, int, error) {
-	list, err := r.Client.ListEvents(ctx, &pb.ListEventsRequest{Limit: r.limit, Topic: r.topic})
+	req := &pb.ListEventsRequest{Limit: r.limit, Topic: r.topic}
+	if !r.Admin && r.topic == "" {
+		req.Limit += hiddenEvents
+	}
+	list, err := r.Client.ListEvents(ctx, req)
+	if len(list.GetEvents()) > int(r.limit) {
+		list.Events = list.Events[:r.limit]
+	}
 	return toObject(list), 2 + int(r.limit)/250, err
 }
 
