@@ -217,6 +217,10 @@ func TestAGracefulStopCancelsNoRequest(t *testing.T) {
 		for _, other := range s.c.nodes[1:] {
 			s.c.Net.ChangeLink(s.Host, other.Host, func(l *memnet.Link) { l.Latency = 20 * time.Millisecond })
 		}
+		// The node marks itself as stopping just before the API refuses calls. The service rejects a request that arrives in between.
+		rejected := func(body string) bool {
+			return strings.Contains(body, "the node is stopping") || strings.Contains(body, `"error":"node `+s.Addr()+` is stopping"`)
+		}
 		var readers sync.WaitGroup
 		for range 4 {
 			req := s.newRequest("GET /v1/kv/a", "", nil)
@@ -229,7 +233,7 @@ func TestAGracefulStopCancelsNoRequest(t *testing.T) {
 					body, err := io.ReadAll(resp.Body)
 					resp.Body.Close()
 					if resp.StatusCode != 200 {
-						if err == nil && !strings.Contains(string(body), "the node is stopping") {
+						if err == nil && !rejected(string(body)) {
 							t.Errorf("%s: %s", resp.Status, body)
 						}
 						return
