@@ -350,5 +350,9 @@ func TestAWriteWithAnIdempotencyKeyHappensOnce(t *testing.T) {
 		}
 		// A rejection says nothing about earlier attempts.
 		s.do("POST /v1/kv/a?add=1", "", "Idempotency-Key: 2", "Via: proxy").want(403, `"outcome":"OUTCOME_UNKNOWN"`)
+		broken := s.sendHead("PUT /v1/kv/a", "Idempotency-Key: 0", "Transfer-Encoding: chunked")
+		_, err := fmt.Fprint(broken, "no chunk\r\n")
+		must(t, err)
+		broken.read().want(400, "incomplete", `"outcome":"OUTCOME_UNKNOWN"`)
 	})
 }

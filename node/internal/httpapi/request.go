@@ -282,8 +282,8 @@ func (x *exchange) readBody(what string, most int64) ([]byte, error) {
 	switch {
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return nil, withStatus(http.StatusRequestTimeout, notDone(codes.DeadlineExceeded, "the body did not arrive within %s", transferTimeout))
-	case err != nil:
-		return nil, invalid("the body is incomplete: %v", err)
+	case err != nil: // not InvalidArgument, which would say that no attempt with this Idempotency-Key can have succeeded
+		return nil, withStatus(http.StatusBadRequest, notDone(codes.Canceled, "the body is incomplete: %v", err))
 	case int64(len(body)) > most:
 		return nil, tooLarge()
 	}
