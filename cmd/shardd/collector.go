@@ -72,7 +72,8 @@ func (c *collector) slackFor(scanned uint64) int64 {
 	if !c.adapts {
 		return c.slack
 	}
-	return max(min(max(c.rate, leastSlack), c.slack), min(slackPerScanned*int64(scanned), mostScanSlack))
+	unneeded := max(c.slack-max(c.rate, leastSlack), 0)
+	return max(c.slack, min(slackPerScanned*int64(scanned), mostScanSlack)) - unneeded
 }
 
 // noteAllocated updates the rate with the bytes that were allocated since the last look. The rate rises at once and falls slowly,

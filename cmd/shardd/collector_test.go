@@ -53,6 +53,11 @@ func TestTheDefaultSlackFollowsTheRateOfAllocation(t *testing.T) {
 			t.Errorf("after %d looks with %d MiB each, the slack is %d MiB, want %d", step.looks, step.allocatedMiB, got>>20, step.wantMiB)
 		}
 	}
+	for scannedMiB, wantMiB := range map[uint64]int64{14: 16, 70: 178} {
+		if got := c.slackFor(scannedMiB << 20); got != wantMiB<<20 {
+			t.Errorf("under a light load with %d MiB scanned, the slack is %d MiB, want %d", scannedMiB, got>>20, wantMiB)
+		}
+	}
 }
 
 func TestTheCollectorFollowsALargeHeap(t *testing.T) {
