@@ -27,7 +27,8 @@ const (
 	// fast a store takes writes.
 	V3 Version = 3
 	// V4 brings a hint about the priority of its writes in the header of a Raft log entry. A cluster that begins at V4 places its
-	// first shards on copysets. Writes have request ids, whose records are stored and sent in snapshots.
+	// first shards on copysets. Writes have request ids, whose records are stored and sent in snapshots. The meta shard
+	// has an event log.
 	V4 Version = 4
 
 	// Oldest and Latest are the range that this binary speaks.
