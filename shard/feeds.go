@@ -34,7 +34,7 @@ func (f *feeds) collects(r *replica) bool { return f.recent.Keeps(r.desc.Load())
 func (f *feeds) prepare(runs []*applyRun) {
 	var ticket changelog.Ticket
 	for _, run := range runs {
-		if len(run.events) > 0 && f.recent.Keeps(run.r.desc.Load()) {
+		if f.recent.Takes(run.r.desc.Load(), run.events) {
 			if ticket == 0 {
 				ticket = f.recent.Prepare()
 			}
@@ -51,7 +51,7 @@ func (f *feeds) record(run *applyRun) []*changelog.History {
 		return nil
 	}
 	d := run.r.desc.Load()
-	if f.recent.Keeps(d) {
+	if f.recent.Takes(d, run.events) {
 		f.recent.Append(run.ticket, d, run.events)
 	}
 	if !f.watched(run.r) {

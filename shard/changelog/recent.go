@@ -35,13 +35,14 @@ const (
 // rows prove that the reader has missed nothing before the segment (N3), and the segments have everything since (N8).
 //
 // INVARIANT(recent): a change that is committed after a segment has pinned the rows is in that segment or a later one, or a
-// skip in one of them covers its key.
+// skip in one of them covers its key, or its key is in keyspaceRows and leftOut is set.
 //
 // A store without writes has no segment and no timer. Recent is safe for concurrent use. A nil Recent keeps nothing.
 type Recent struct {
 	limit     int64
 	blockSize int
 	pin       func() *engine.Pin
+	leftOut   atomic.Bool // Takes has declined a change of keyspaceRows
 
 	// spare has the blocks of dropped segments until the store is idle. A sync.Pool would lose them to the GC before they are needed.
 	spare struct {
@@ -105,6 +106,26 @@ func NewRecent(limit int64, pin func() *engine.Pin) *Recent {
 // Keeps reports whether the changes of a shard belong in r.
 func (r *Recent) Keeps(d *base.Descriptor) bool {
 	return r != nil && string(d.Start) < string(base.UserEnd())
+}
+
+// keyspaceRows is the span of the rows of all keyspaces.
+var keyspaceRows = wire.Span{Start: base.UserKey([]byte(base.KeyspaceRoot)), End: base.PrefixEnd(base.UserKey([]byte(base.KeyspaceRoot)))}
+
+// Takes reports whether some changes of a shard have to be announced and appended. It must be called before they are committed.
+//
+// Keyspaces store their own history, so a copy of their changes would only use memory and displace the changes of other keys.
+// Once Takes has declined such changes, their rows have no Past.
+func (r *Recent) Takes(d *base.Descriptor, events []feed.Event) bool {
+	if len(events) == 0 || !r.Keeps(d) {
+		return false
+	}
+	for i := range events {
+		if e := &events[i]; !keyspaceRows.Contains(e.Key) || e.IsRange() && string(e.Value) > string(keyspaceRows.End) {
+			return true
+		}
+	}
+	r.leftOut.Store(true)
+	return false
 }
 
 // Bytes returns the memory that the changes take.
@@ -334,7 +355,7 @@ func (r *Recent) Past(span wire.Span) *Past {
 		}
 	}
 	r.unlock()
-	if first == len(p.segments) {
+	if first == len(p.segments) || r.leftOut.Load() && p.overlaps(keyspaceRows) {
 		p.Close()
 		return nil
 	}

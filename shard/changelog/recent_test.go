@@ -105,6 +105,35 @@ func TestAPastCountsARemovalThatIsCommittedButNotYetAppended(t *testing.T) {
 }
 
 // BenchmarkRecent measures what one put adds to apply.
+func TestChangesOfKeyspacesAreLeftOutAndTheirRowsHaveNoPast(t *testing.T) {
+	r, shard, row, other := openRecent(t, 1<<20), allKeys(), userKey("_etcd/prod/row"), userKey("a")
+	hasPast := func(span wire.Span) bool {
+		p := r.Past(span)
+		if p != nil {
+			p.Close()
+		}
+		return p != nil
+	}
+	everything := wire.Span{Start: shard.Start, End: shard.End}
+	for _, events := range [][]feed.Event{
+		{{Kind: feed.Put, Key: row}, {Kind: feed.Put, Key: other}},
+		{{Kind: feed.DeleteRange, Key: row, Value: other}},
+	} {
+		if !r.Takes(shard, events) || !hasPast(everything) {
+			t.Errorf("changes that reach beyond the keyspaces were left out: %v", events)
+		}
+	}
+	if r.Takes(shard, []feed.Event{{Kind: feed.Put, Key: row}, {Kind: feed.DeleteRange, Key: row, Value: keyspaceRows.End}}) {
+		t.Error("changes of a keyspace were taken")
+	}
+	if hasPast(wire.SpanOf(row)) || hasPast(everything) {
+		t.Error("a span has a past although its changes were left out")
+	}
+	if !hasPast(wire.SpanOf(other)) {
+		t.Error("a key outside the keyspaces has no past")
+	}
+}
+
 func BenchmarkRecent(b *testing.B) {
 	for _, size := range []int{16, 1 << 10} {
 		b.Run(fmt.Sprintf("put-%dB", size), func(b *testing.B) {
