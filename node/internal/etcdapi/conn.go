@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -42,6 +43,18 @@ type conn struct {
 
 // AuthType implements credentials.AuthInfo.
 func (*conn) AuthType() string { return "etcd" }
+
+// Write implements net.Conn. gRPC's writer waits for further responses only while it has less than grpcBatchBytes, so it would
+// send each larger response with a system call of its own. Yielding after such a write lets the handlers that are ready queue their
+// responses, which then leave together.
+func (c *conn) Write(p []byte) (int, error) {
+	const grpcBatchBytes = 1000
+	n, err := c.Accepted.Write(p)
+	if n >= grpcBatchBytes {
+		runtime.Gosched()
+	}
+	return n, err
+}
 
 // Close implements net.Conn.
 func (c *conn) Close() error {
