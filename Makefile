@@ -67,7 +67,7 @@ bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the ma
 bench-peers-short: ## the same systems on fewer and shorter cells, into build/peers; about 8 minutes
 	rm -rf build/peers
 	cd bench/peers && go run . run --dir ../../build/peers --systems etcd,shardd,nats,dragonboat --duration 3s --warmup 500ms \
-		--updates 20000 --only update-c256,a-c256,c-c256,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
+		--updates 20000 --only update-c256,a-c256,c-c256,update-c64,update-c1 --peer-only update-c256,a-c256,c-c256 --peer-repeats 3 $(ARGS)
 
 bench-shards: ## updates per second with 16, 128 and 1,024 shards, resumable; about 12 minutes
 	cd bench/peers && go run . shards $(ARGS)
