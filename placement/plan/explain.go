@@ -67,8 +67,11 @@ func (p *Planner) WhyShard(v *View, cfg Config, id base.ShardID, running []*Oper
 		return w, true
 	}
 	if x := r.p.backoffs[id]; x != nil && v.now < x.until {
-		w.Lines = append(w.Lines, Line{"waits", fmt.Sprintf("the driver is backing off for another %s, after %d attempts",
-			(x.until - v.now).Round(time.Second), x.tries)})
+		text := fmt.Sprintf("the driver is backing off for another %s, after %d attempts", (x.until - v.now).Round(time.Second), x.tries)
+		if need&NeedSplit != 0 && r.mayServeNeed(sh, NeedSplit) {
+			text += "; the split does not wait for that"
+		}
+		w.Lines = append(w.Lines, Line{"waits", text})
 		delete(r.p.backoffs, id)
 	}
 	if p.waitsForReports {

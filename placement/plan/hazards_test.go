@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -79,6 +80,10 @@ func TestASplitWaitsOnlyForItsOwnFailuresAndForACurrentSize(t *testing.T) {
 		round("no store can take the third replica", false)
 	}
 	report(1, large)
+	why, _ := p.WhyShard(v, Config{}, d.Shard, nil, 0)
+	if !slices.ContainsFunc(why.Lines, func(l Line) bool { return strings.HasSuffix(l.Detail, "the split does not wait for that") }) {
+		t.Errorf("the explanation lets the split wait: %v", why.Lines)
+	}
 	op := round("the shard has grown", true)
 	p.Ended(&op, "it has failed", now, Config{})
 	round("after a failed split", false)
