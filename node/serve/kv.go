@@ -70,7 +70,7 @@ func (k *kvService) do(ctx context.Context, id string, op wire.Op) (wire.Answer,
 		if op.Code == wire.OpBatch {
 			return a, batchFailed(ctx, m.Router, &op, &a)
 		}
-		return a, notDone(codes.FailedPrecondition, "the key has version %d (0: absent)", a.Arg)
+		return a, notDone(codes.FailedPrecondition, "%s", describeVersion(a.Arg))
 	}
 	return a, nil
 }

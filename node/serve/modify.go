@@ -39,7 +39,7 @@ func stepFailed(f wire.Failure, version uint64) error {
 		return invalid("step %d: %s", f.Step, f.Cause)
 	}
 	return transport.WithOutcome(codes.FailedPrecondition, transport.NotDone,
-		fmt.Sprintf("step %d does not hold: the key has version %d (0: absent)", f.Step, version))
+		fmt.Sprintf("step %d does not hold: %s", f.Step, describeVersion(version)))
 }
 
 // batchFailed is stepFailed with the row in the details, if that was asked for and fits: gRPC libraries limit a status to 8 KiB.
@@ -67,4 +67,12 @@ func cutExpiry(get *wire.Op, a *wire.Answer) int64 {
 		return 0
 	}
 	return unixMillis(a.CutExpiry())
+}
+
+// describeVersion says which version a failed condition has found.
+func describeVersion(version uint64) string {
+	if version == 0 {
+		return "the key has version 0, which means that it is absent"
+	}
+	return fmt.Sprintf("the key has version %d", version)
 }

@@ -109,7 +109,7 @@ func (p *params) millis(name string, most time.Duration) uint64 {
 	}
 	d, err := time.ParseDuration(p.values[name])
 	if err != nil || d <= 0 || d > most {
-		p.reject("%s is %.64q, but must be a duration with a unit, such as 500ms, 30s or 24h, above 0 and up to %.0fh",
+		p.reject("%s is %.64q, but must be a duration with a unit (ms, s, m or h), such as 30s, above 0 and up to %.0fh",
 			name, p.values[name], most.Hours())
 		return 0
 	}
