@@ -114,6 +114,10 @@ func (r *Receiver) Report(ctx context.Context, req *pb.ReportRequest) (*pb.Repor
 	if err := r.register(ctx, &report.Node, req.Name); err != nil {
 		return nil, cluster.DirectoryStatus(err)
 	}
+	// A new node counts as ready after this report, so the leader's ident record must have it even if the leader stops now.
+	if _, known := r.Peers.Book.LastAddr(report.Node.ID); !known && report.Node.ID != r.Peers.Self.Store {
+		r.Peers.LearnAddresses(map[uint64]string{req.NodeId: req.Address})
+	}
 	full, err := r.add(term, report)
 	if err != nil {
 		return nil, cluster.DirectoryStatus(err)
