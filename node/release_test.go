@@ -149,7 +149,7 @@ func TestAClusterWrittenByAnEarlierReleaseOpensWhole(t *testing.T) {
 	for _, release := range []struct {
 		name    string
 		version clusterversion.Version // that its clusters are at
-	}{{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}} {
+	}{{"first-release", clusterversion.V1}, {"283505f", clusterversion.V3}, {"052e249f", clusterversion.V4}} {
 		runInVirtualTime(t, release.name, func(t *testing.T) {
 			from := filepath.Join("testdata", release.name)
 			dir := unpack(t, filepath.Join(from, "cluster.tar.gz"))
