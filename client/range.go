@@ -2,7 +2,9 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -97,7 +99,7 @@ func (r *Range) DeleteAll(ctx context.Context) (err error) {
 	if r.db.closed.Load() {
 		return opError(op, r.lo, ErrClosed)
 	}
-	if err := r.db.nodes.mayDelete(ctx, r.lo, r.hi); err != nil {
+	if err := r.checkRight(ctx, "write"); err != nil { // a deletion that is denied at a later shard would be partly done
 		return opError(op, r.lo, err)
 	}
 	if _, err := r.db.router.DeleteRange(ctx, r.from, r.to); err != nil {
@@ -131,9 +133,19 @@ func (r *Range) outside() error {
 	return fmt.Errorf("%w [%q, %q)", ErrOutOfRange, shorten(r.lo), shorten(r.hi))
 }
 
-// mayDelete asks a node whether the client may delete a whole range. A range is deleted shard by shard, and one that is
-// denied in the middle would be gone up to there. Without an answer it goes on: the nodes check each part again.
-func (n *nodes) mayDelete(ctx context.Context, lo, hi []byte) error {
+// explainDenial returns the error of a scan. Nodes see a scan shard by shard, so their denial names only its first keys. This
+// one names the grant that would allow the whole scan.
+func (r *Range) explainDenial(ctx context.Context, err error) error {
+	if !errors.Is(err, ErrDenied) {
+		return err
+	}
+	return cmp.Or(r.checkRight(ctx, "read"), err)
+}
+
+// checkRight asks a node whether the client has a right to the whole Range. It returns nil if it gets no response, because the nodes
+// check each part of an operation again.
+func (r *Range) checkRight(ctx context.Context, verb string) error {
+	n := r.db.nodes
 	if !n.secure { // nobody can be told apart
 		return nil
 	}
@@ -144,7 +156,7 @@ func (n *nodes) mayDelete(ctx context.Context, lo, hi []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, lookupTry)
 	defer cancel()
 	resp, err := sharddv1.NewAdminServiceClient(n.caller.To(cc, 0)).ExplainAccess(ctx, &sharddv1.ExplainAccessRequest{
-		Key: lo, To: append([]byte{}, hi...), May: "write",
+		Key: r.lo, To: append([]byte{}, r.hi...), May: verb,
 	})
 	if err != nil || resp.GetAllowed() {
 		return nil

@@ -77,7 +77,7 @@ func (r *Range) Scan(ctx context.Context, opts ...ScanOption) iter.Seq2[Row, err
 		}
 		for row, err := range r.db.router.Scan(ctx, r.from, r.to, o) {
 			if err != nil {
-				failure = opError(op, r.lo, err)
+				failure = opError(op, r.lo, r.explainDenial(ctx, err))
 				yield(Row{}, failure)
 				return
 			}

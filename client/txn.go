@@ -195,7 +195,7 @@ func (tx *Txn) Scan(r *Range, opts ...ScanOption) iter.Seq2[Row, error] {
 		rows := 0
 		for row, err := range tx.writes.over(r.span(), o, tx.scanStored) {
 			if err != nil {
-				err = opError(op, r.lo, err)
+				err = opError(op, r.lo, r.explainDenial(tx.ctx, err))
 			}
 			if tx.fail(err) != nil || tx.checkSize(op, r.lo) != nil {
 				yield(Row{}, tx.err)

@@ -25,7 +25,7 @@ func deniedKey(r *access.Rights, verb access.Verb, key []byte) denial {
 }
 
 func deniedRange(r *access.Rights, verb access.Verb, from, to []byte) denial {
-	if len(to) > 0 && bytes.Compare(from, to) >= 0 || r.May(verb, from, to) { // an empty range needs no rights
+	if (access.Keys{From: from, To: to}).Empty() || r.May(verb, from, to) { // an empty range needs no rights
 		return denial{}
 	}
 	if len(from) == base.MaxKeySize && bytes.Equal(to, base.PrefixEnd(from)) { // the range of one key; see wire.ShortBound
