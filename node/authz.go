@@ -6,6 +6,9 @@ import (
 	"github.com/shardd/shardd/internal/audit"
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/authz"
+	"github.com/shardd/shardd/node/internal/fence"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
+	"github.com/shardd/shardd/router"
 )
 
 // Audit configures the audit log, which records who changed the cluster and who was denied what. Default: no audit log.
@@ -43,7 +46,14 @@ func (n *Node) openAudit() {
 func newAuthorizer(n *Node) *authz.Authorizer {
 	return authz.New(authz.Config{
 		Engine: n.eng, TLS: n.secure.tls, Audit: n.audit, Limits: n.defaultQuotas(), MoreConnections: n.files.remedy,
-		Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
+		Fence: n.newFence(), Clock: n.cfg.Clock, Logger: n.log, Registerer: n.reg,
+	})
+}
+
+func (n *Node) newFence() *fence.Fence {
+	return fence.New(func() (*router.Router, *catalog.Catalog) {
+		m := n.member.Load()
+		return m.router, m.keyspaces.Catalog()
 	})
 }
 

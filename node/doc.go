@@ -27,6 +27,7 @@
 //	etcdapi     the port that serves etcd's API
 //	httpapi     the HTTP API for data, which calls the handlers of gRPC
 //	authz       authorization, quotas and the audit log
+//	fence       keeps clients away from the rows of keyspaces
 //	caller      the identity of the caller of an RPC
 //	decoding    the limits on the memory of decoded requests
 //	profiles    the pages below /debug/pprof/

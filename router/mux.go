@@ -207,6 +207,7 @@ type stream struct {
 	cancel context.CancelFunc
 	traces bool          // its node takes trace contexts
 	lows   bool          // its node takes wire.FlagLowPriority
+	fence  bool          // its node takes the flag for wire.Op.Named
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -336,6 +337,9 @@ func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 	at := len(l.mu.frames[last])
 	if l.mu.frames[last] = op.Append(l.mu.frames[last]); op.Low {
 		wire.MarkLow(l.mu.frames[last][at:])
+	}
+	if op.Named {
+		wire.MarkNamed(l.mu.frames[last][at:])
 	}
 	l.mu.bytes += size
 }
@@ -473,7 +477,10 @@ func (l *link) ensure() (*stream, error) {
 		return nil, fmt.Errorf("open a stream to %s: %w: %w", l.to, err, ErrNotSent)
 	}
 	l.redial.succeeded()
-	s = &stream{FrameStream: fs, cancel: cancel, traces: takesTraceContext(fs), lows: takesPriorities(fs), ended: make(chan struct{})}
+	s = &stream{
+		FrameStream: fs, cancel: cancel, ended: make(chan struct{}),
+		traces: takesTraceContext(fs), lows: takesPriorities(fs), fence: hasFence(fs),
+	}
 	l.mu.Lock()
 	l.mu.stream, l.mu.down, l.mu.opening = s, nil, time.Time{}
 	l.mu.Unlock()
@@ -501,6 +508,9 @@ func (l *link) take(s *stream) [][]byte {
 			if !s.lows {
 				wire.UnmarkLow(f[at:])
 			}
+			if !s.fence {
+				wire.UnmarkNamed(f[at:])
+			}
 		}
 	}
 	l.mux.metrics.ops.Add(float64(ops))
@@ -510,6 +520,12 @@ func (l *link) take(s *stream) [][]byte {
 	l.mu.lastTake = l.mu.bytes
 	l.mu.frames, l.mu.bytes, l.mu.traced = nil, 0, 0
 	return frames
+}
+
+// hasFence reports whether the node at the other end of a stream knows the flag for wire.Op.Named.
+func hasFence(s FrameStream) bool {
+	f, ok := s.(interface{ HasFence() bool })
+	return ok && f.HasFence()
 }
 
 // reqOffset is where an encoded operation holds its request id (wire.HeaderSize's layout).

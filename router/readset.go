@@ -69,6 +69,11 @@ func (r *Router) GetTracked(ctx context.Context, keys [][]byte, rs *ReadSet) ([]
 // ScanTracked is a Scan at the leaders that adds to rs what its caller has seen: one read for each page, as far as the
 // caller has come, and an expiry guard if rows of the page expire. Of the options it heeds Reverse, KeysOnly and Limit.
 func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet) iter.Seq2[wire.Row, error] {
+	return r.scanTracked(ctx, lo, hi, o, rs, true)
+}
+
+// scanTracked is ScanTracked. If whole is false, the range is one page of a wider scan, so it does not name a keyspace.
+func (r *Router) scanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, rs *ReadSet, whole bool) iter.Seq2[wire.Row, error] {
 	return func(yield func(wire.Row, error) bool) {
 		span, ok := wire.Span{Start: lo, End: hi}.Shortened()
 		if !ok {
@@ -77,7 +82,7 @@ func (r *Router) ScanTracked(ctx context.Context, lo, hi []byte, o ScanOptions, 
 		c := newCursor(r, span.Start, span.End, ScanOptions{
 			Reverse: o.Reverse, KeysOnly: o.KeysOnly, Limit: o.Limit, ReadMode: ReadMode{Expiry: true},
 		})
-		c.stamps = true
+		c.stamps, c.named = true, c.named && whole
 		for last := false; !last; {
 			from, to := c.lo, c.hi
 			p, err := c.fetch(ctx)
@@ -162,7 +167,7 @@ func (r *Router) Unchanged(ctx context.Context, rs ReadSet) (bool, error) {
 
 func (r *Router) rangeUnchanged(ctx context.Context, rd *Read) (bool, error) {
 	var pages ReadSet
-	for _, err := range r.ScanTracked(ctx, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}, &pages) {
+	for _, err := range r.scanTracked(ctx, rd.Key, rd.End, ScanOptions{KeysOnly: true, Limit: int(rd.Rows) + 1}, &pages, false) {
 		if err != nil {
 			return false, err
 		}

@@ -79,6 +79,7 @@ func (r *Router) pages(ctx context.Context, lo, hi []byte, o ScanOptions) (next 
 
 func newCursor(r *Router, lo, hi []byte, o ScanOptions) *cursor {
 	c := &cursor{r: r, lo: lo, hi: hi, o: o, left: math.MaxInt, pageBytes: r.cfg.PageBytes, spin: r.spin.Add(1)}
+	c.named = wire.Span{Start: lo, End: hi}.NamesKeyspace()
 	if o.Limit > 0 {
 		c.left = o.Limit
 	}
@@ -94,6 +95,7 @@ type cursor struct {
 	pageBytes uint32
 	spin      uint32 // so that one replica serves page after page, where any may
 	stamps    bool   // its pages have them
+	named     bool   // the whole range of the scan names a keyspace
 }
 
 type page struct {
@@ -109,7 +111,7 @@ type page struct {
 // new descriptors: the cursor is a key, not a place in a shard.
 func (c *cursor) fetch(ctx context.Context) (page, error) {
 	req := request{clip: true, reverse: c.o.Reverse, lo: c.lo, hi: c.hi}
-	op := wire.Op{Code: wire.OpScan, Key: c.lo, Value: c.hi}
+	op := wire.Op{Code: wire.OpScan, Key: c.lo, Value: c.hi, Named: c.named}
 	op.Arg = wire.ScanArg(uint32(min(c.left, math.MaxUint32)), c.pageBytes)
 	if c.left == math.MaxInt {
 		op.Arg = wire.ScanArg(0, c.pageBytes)
@@ -237,7 +239,7 @@ func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, er
 	}
 	for lo, hi = span.Start, span.End; ; {
 		req := request{clip: true, lo: lo, hi: hi}
-		r.prepare(ctx, &req, wire.Op{Code: wire.OpDeleteRange, Key: lo, Value: hi})
+		r.prepare(ctx, &req, wire.Op{Code: wire.OpDeleteRange, Key: lo, Value: hi, Named: span.NamesKeyspace()})
 		r.run(ctx, &req)
 		if lo = req.call.op.Value; !req.clip { // it was sent again as a Batch
 			lo = req.hi

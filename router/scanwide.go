@@ -112,7 +112,7 @@ func (w *wide) start() {
 	for len(w.legs) < w.o.Parallel && !w.given {
 		lo, hi := w.cut()
 		l := &leg{c: newCursor(w.r, lo, hi, w.o), pages: make(chan page, legPages)}
-		l.c.pageBytes = w.page
+		l.c.pageBytes, l.c.named = w.page, wire.Span{Start: w.from, End: w.to}.NamesKeyspace()
 		w.legs = append(w.legs, l)
 		w.wg.Go(func() { w.run(l) })
 	}

@@ -26,6 +26,8 @@ type BatchService struct {
 	TraceContext bool
 	// Priorities says that writes may have wire.FlagLowPriority.
 	Priorities bool
+	// Fence says that operations may have the flag for wire.Op.Named.
+	Fence bool
 }
 
 // Register adds the service to a server made with ServerOptions.
@@ -36,6 +38,9 @@ func (b BatchService) Register(r grpc.ServiceRegistrar) {
 	}
 	if b.Priorities {
 		header.Set(rpc.PrioritiesHeader, "1")
+	}
+	if b.Fence {
+		header.Set(rpc.FenceHeader, "1")
 	}
 	handler := func(class Class) grpc.StreamHandler {
 		return func(_ any, ss grpc.ServerStream) error {

@@ -94,6 +94,13 @@ const PrioritiesHeader = "shardd-priorities"
 // TakesPriorities reports, on the dialling side, whether the node knows the priorities of writes.
 func (s *Stream) TakesPriorities() bool { return s.announces(PrioritiesHeader) }
 
+// FenceHeader is the header by which a node says that it knows the flag for wire.Op.Named. A node that does not send it would reject
+// operations with that flag.
+const FenceHeader = "shardd-fence"
+
+// HasFence reports, on the dialling side, whether the node keeps clients away from the rows of keyspaces.
+func (s *Stream) HasFence() bool { return s.announces(FenceHeader) }
+
 // announces reports whether the node has sent a header.
 func (s *Stream) announces(name string) bool {
 	cs, ok := s.s.(grpc.ClientStream)

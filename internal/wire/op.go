@@ -83,6 +83,9 @@ type Op struct {
 	Began uint64
 	// Low says that the write has low priority. Append does not encode it; see FlagLowPriority.
 	Low bool
+	// Named says that the range which the caller has asked for names a keyspace; see Span.NamesKeyspace. The operation cannot show
+	// that by its keys, because it may be one shard's part of a wider range. Append does not encode it; see MarkNamed.
+	Named bool
 }
 
 // stale reports whether the encoding holds MaxAge.

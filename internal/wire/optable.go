@@ -195,6 +195,14 @@ func (c OpCode) String() string {
 	return fmt.Sprintf("op(%d)", uint8(c))
 }
 
+// CallName returns the name of the unary RPC that does the same as a client's request.
+func (c OpCode) CallName() string {
+	return map[OpCode]string{
+		OpGet: "Get", OpScan: "Scan", OpPut: "Put", OpDelete: "Delete", OpDeleteRange: "DeleteRange",
+		OpBatch: "Batch", OpTransact: "Batch", OpClaim: "Claim",
+	}[c]
+}
+
 // IsRead reports whether the request reads rows of a shard.
 func (c OpCode) IsRead() bool { return c.is(reads) }
 

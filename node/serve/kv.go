@@ -454,6 +454,8 @@ func statusOf(err error) error {
 	case errors.Is(err, router.ErrAmbiguous):
 		return transport.WithOutcome(codes.Unknown, transport.OutcomeUnknown,
 			"the write may have happened, or may happen yet: read before writing again: "+err.Error())
+	case errors.Is(err, router.ErrDenied):
+		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, err.Error())
 	case errors.Is(err, router.ErrInvalid), errors.Is(err, router.ErrCrossShard):
 		return transport.WithOutcome(codes.InvalidArgument, transport.NotDone, err.Error())
 	case errors.Is(err, router.ErrOverloaded), errors.Is(err, router.ErrDiskFull):

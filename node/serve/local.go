@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -41,6 +42,14 @@ func (l *Sender) Wait() { l.reads.running.Wait() }
 
 // Send implements router.Sender.
 func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+	if f := fenceOf(ctx, op); f != nil {
+		l.sendFenced(ctx, f, to, op, done)
+		return
+	}
+	l.send(ctx, to, op, done)
+}
+
+func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
 	if to != l.self {
 		l.mux.Send(ctx, to, op, done)
 		return
@@ -77,7 +86,7 @@ func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 
 // SendMany implements router.ManySender.
 func (l *Sender) SendMany(ctx context.Context, to base.StoreID, ops []*wire.Op, dones []func(wire.Answer, error)) {
-	if to != l.self {
+	if to != l.self && !slices.ContainsFunc(ops, func(op *wire.Op) bool { return fenceOf(ctx, op) != nil }) {
 		l.mux.SendMany(ctx, to, ops, dones)
 		return
 	}

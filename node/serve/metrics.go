@@ -66,9 +66,10 @@ func (st *opStream) meter() *traffic.Meter {
 }
 
 // countFrame counts the operations of a frame that were submitted. Batches over shards are timed, and count when they end.
-func (st *opStream) countFrame(in *inbound, refused, batches int) {
-	st.meter().Count(traffic.Read, len(in.ops)-len(in.writes)-refused-batches)
-	st.meter().Count(traffic.Write, len(in.writes))
+func (st *opStream) countFrame(in *inbound, refused, batches, fencedWrites int) {
+	writes := len(in.writes) + fencedWrites
+	st.meter().Count(traffic.Read, len(in.ops)-writes-refused-batches)
+	st.meter().Count(traffic.Write, writes)
 }
 
 // timeBatch returns the function that completes a batch over shards, which arrived at the given time.

@@ -3,12 +3,14 @@
 //
 //	stream.go     one batched stream: passes frames of operations to the store, and sends the responses
 //	gets.go       runs a stream's Gets concurrently when they wait for the disk
+//	scans.go      runs the scans of streams on a bounded number of workers
 //	kv.go         KVService: each call goes through the node's router to the leader
 //	commit.go     transactions in KVService
 //	requestid.go  request ids, which make the writes of KVService idempotent
 //	token.go      the read tokens and claims that callers keep between the calls of a transaction
 //	answers.go    the memory limit for responses to unary reads
 //	local.go      receives the operations of the node's own router
+//	fence.go      passes operations that may meet the rows of keyspaces to the client's Fence
 //	priority.go   how callers ask for low priority
 //	share.go      per-client limits on bytes in flight and requests per second
 //	metrics.go    counts operations, and times the stages of sampled operations
@@ -39,7 +41,7 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-// Config says for which node requests are served, and what they may take. All fields but Tracer and Traffic are required.
+// Config says for which node requests are served, and what they may take. All fields but Tracer, Traffic and Fence are required.
 type Config struct {
 	// Member returns what requests are served with, or the status with which they are refused as long as the node is no
 	// member.
@@ -53,6 +55,8 @@ type Config struct {
 
 	// Guard returns what decides about the operations of a client's stream, by the context of that.
 	Guard func(stream context.Context) Guard
+	// Fence returns what keeps a client's stream away from the rows of keyspaces. It may be nil.
+	Fence func(stream context.Context) Fence
 	// Account returns what counts the operations of a client's stream and bounds them, nil if nothing does.
 	Account func(stream context.Context) *quota.Account
 
@@ -112,7 +116,7 @@ type Server struct {
 	refuse  chan struct{}
 
 	scans     *scanWorkers
-	longScans *scanWorkers // of clients that do not understand a page without rows
+	longScans *scanWorkers // of clients that do not understand a page without rows, and for pages that pass the fence
 }
 
 // New returns a Server. It has no goroutines while there are no requests.
@@ -127,7 +131,7 @@ func New(cfg Config) *Server {
 // Register adds the services to a gRPC server, which needs Unary among its interceptors.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterKVServiceServer(r, &kvService{s: s})
-	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil, Priorities: true}.Register(r)
+	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil, Priorities: true, Fence: true}.Register(r)
 }
 
 // Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their answers.
@@ -216,7 +220,7 @@ type Guard interface {
 	Answered(a *wire.Answer)
 }
 
-// deny marks the operations of a frame that the client may not do.
+// deny marks the operations of a frame that the client may not do, and those that have to pass the fence before they run.
 func (st *opStream) deny(in *inbound) {
 	if st.guard == nil {
 		return
@@ -225,6 +229,7 @@ func (st *opStream) deny(in *inbound) {
 		if p := &in.ops[i]; p.refused == "" {
 			p.refused = st.guard.Denied(&p.op)
 			p.denied = p.refused != ""
+			p.fenced = p.op.Code != wire.OpScan && p.op.MeetsKeyspaceRoot() && st.fence != nil
 		}
 	}
 }

@@ -54,6 +54,7 @@ type opStream struct {
 	m     *Member
 	class transport.Class
 	guard Guard // nil: of a node, which may do everything
+	fence Fence // nil: the same
 	share *quota.Account
 	s     *transport.Stream
 	wake  chan struct{} // capacity 1
@@ -127,6 +128,9 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 	}
 	if class == transport.ClassClient {
 		st.guard, st.share = s.cfg.Guard(ts.Context()), s.cfg.Account(ts.Context())
+	}
+	if class == transport.ClassClient && s.cfg.Fence != nil {
+		st.fence = s.cfg.Fence(ts.Context())
 	}
 	if s.cfg.Tracer != nil {
 		st.spans = newStreamSpans(s.cfg.Tracer, st)
@@ -210,7 +214,7 @@ func (st *opStream) readNow(in *inbound, now time.Duration) (left int, err error
 	look := st.looks(now)
 	for i := range in.ops {
 		p := &in.ops[i]
-		if p.refused != "" || p.op.Code != wire.OpGet {
+		if p.refused != "" || p.op.Code != wire.OpGet || p.fenced {
 			left++
 			continue
 		}
@@ -263,7 +267,7 @@ func (st *opStream) submit(in *inbound) error {
 		}
 	}
 	in.writes, in.reads = in.writes[:0], in.reads[:0]
-	direct := 0
+	direct, fencedWrites := 0, 0
 	var batches []uint64 // slots
 	limit := &st.srv.cfg
 	room, held := st.share.Room(), int64(0)
@@ -312,7 +316,12 @@ func (st *opStream) submit(in *inbound) error {
 		id := st.takeLocked(p)
 		timeout := cmp.Or(time.Duration(p.op.Timeout)*time.Millisecond, defaultOpTimeout)
 		st.mu.slots[id].until = now + timeout
-		if p.op.Code == wire.OpTransact {
+		if p.fenced {
+			st.srv.readers.Go(func() { st.submitFenced(id, now+timeout) })
+			if p.op.Code.IsWrite() {
+				fencedWrites++
+			}
+		} else if p.op.Code == wire.OpTransact {
 			batches = append(batches, id)
 		} else if p.op.Code.IsWrite() {
 			in.writes = append(in.writes, shard.WriteRequest{
@@ -330,7 +339,7 @@ func (st *opStream) submit(in *inbound) error {
 	if direct > 0 {
 		st.signal()
 	}
-	st.countFrame(in, direct, len(batches))
+	st.countFrame(in, direct, len(batches), fencedWrites)
 	st.follow(in, now)
 	if st.spans != nil {
 		st.spans.follow(in)
@@ -685,6 +694,7 @@ type parsed struct {
 	raw     []byte
 	refused string // why it is answered Invalid, "" if it is fine
 	denied  bool   // refused because the client may not do it
+	fenced  bool   // it has to pass the fence before it runs
 	done    bool   // answered already
 	over    bool   // refused because the client asks too much at once
 }
@@ -720,6 +730,7 @@ func (in *inbound) parse(frame []byte, class transport.Class) error {
 			p.op.Low = wire.UnmarkLow(raw) || in.low
 			p.op.Flags &^= wire.FlagLowPriority
 		}
+		p.op.TakeNamed(raw)
 		if err := check(&p.op, class); err != nil {
 			p.refused = err.Error()
 		}
@@ -785,105 +796,3 @@ func checkSpace(code wire.OpCode, key, end []byte, class transport.Class) error 
 	}
 	return nil
 }
-
-// longScanWorkers bounds how many scans over deleted rows go on at the same time for clients that do not understand an
-// empty page.
-const longScanWorkers = 2
-
-// scan runs on a scan worker. The work for one page is bounded, so that scans over deleted rows leave workers to others.
-// A client that does not understand an empty page has to wait for rows, or for the end of the range; the workers for long
-// scans go on with such a page.
-func (st *opStream) scan(id uint64) {
-	op, wanted := st.wanted(id)
-	if !wanted {
-		st.giveUp(id)
-		return
-	}
-	first := true
-	end := shard.PageEnd{Early: st.early, GoOn: func() bool { first = false; return false }}
-	buf := st.shown(st.m.Store.ReadPage(&op, transport.GetBuffer(readBuffer), end), 0)
-	if first {
-		st.push(finished{slot: id, encoded: buf})
-		return
-	}
-	transport.PutBuffer(buf)
-	st.srv.longScans.submit(func() { st.scanLong(id) })
-}
-
-// scanLong runs on a worker for long scans, as long as the client waits for the page.
-func (st *opStream) scanLong(id uint64) {
-	op, wanted := st.wanted(id)
-	if !wanted {
-		st.giveUp(id)
-		return
-	}
-	end := shard.PageEnd{GoOn: func() bool { _, wanted := st.wanted(id); return wanted }}
-	st.push(finished{slot: id, encoded: st.shown(st.m.Store.ReadPage(&op, transport.GetBuffer(readBuffer), end), 0)})
-}
-
-// wanted returns a scan, and whether its client still waits.
-func (st *opStream) wanted(id uint64) (wire.Op, bool) {
-	st.mu.Lock()
-	defer st.mu.Unlock()
-	s := &st.mu.slots[id]
-	return s.op, !st.mu.dead && st.srv.cfg.Clock.Boot() < s.until
-}
-
-// giveUp answers a scan whose caller has gone or was promised an answer before now.
-func (st *opStream) giveUp(id uint64) {
-	st.mu.Lock()
-	a := wire.Answer{Code: wire.TimedOut, Req: st.mu.slots[id].op.Req, Payload: []byte("the scan timed out waiting for a worker")}
-	st.mu.Unlock()
-	st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
-}
-
-// scanWorkers runs the scans of all streams on at most max goroutines, in the order of their arrival. Long scans
-// therefore take neither the answer loops nor all processors. The goroutines exist only while there is work. submit never
-// blocks, because the streams bound what they submit.
-type scanWorkers struct {
-	max     int
-	waiting prometheus.Gauge
-
-	mu struct {
-		sync.Mutex
-		queue   []func()
-		running int
-	}
-	wg sync.WaitGroup
-}
-
-func newScanWorkers(max int, waiting prometheus.Gauge) *scanWorkers {
-	return &scanWorkers{max: max, waiting: waiting}
-}
-
-func (w *scanWorkers) submit(f func()) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.queue = append(w.mu.queue, f)
-	w.waiting.Inc()
-	if w.mu.running < w.max {
-		w.mu.running++
-		w.wg.Go(w.run)
-	}
-}
-
-func (w *scanWorkers) run() {
-	for {
-		w.mu.Lock()
-		if len(w.mu.queue) == 0 {
-			w.mu.running--
-			w.mu.queue = nil
-			w.mu.Unlock()
-			return
-		}
-		f := w.mu.queue[0]
-		w.mu.queue[0] = nil
-		w.mu.queue = w.mu.queue[1:]
-		w.mu.Unlock()
-		w.waiting.Dec()
-		f()
-	}
-}
-
-// wait joins the workers; nothing is submitted any more.
-func (w *scanWorkers) wait() { w.wg.Wait() }

@@ -34,6 +34,8 @@ type Caller struct {
 	Principal string // "" if the caller has no name
 	// Allowed is asked before each response. Its error ends the watch.
 	Allowed func() error
+	// Fence keeps the watch away from the rows of keyspaces. It may be nil.
+	Fence Fence
 }
 
 // Watch serves a call of WatchService.Watch.
@@ -98,6 +100,9 @@ func (w *watcher) serve(ctx context.Context, lost error) error {
 		if err := w.lose(string(w.span.Start), string(w.span.End), lost.Error()); err != nil {
 			return err
 		}
+	}
+	if err := w.skipKeyspaces(ctx); err != nil {
+		return err
 	}
 	err := w.run(ctx)
 	if ctx.Err() == nil && !w.out.failed {

@@ -4,6 +4,7 @@
 //	serve.go    the clients' RPCs
 //	origin.go   detects readers that come from an earlier cluster with the same id
 //	watcher.go  one watch: which replica it polls for which keys, and its watermarks
+//	fence.go    leaves out the rows of keyspaces
 //	send.go     sends responses to the client
 //	poll.go     a replica's response to a poll
 //	past.go     serves a reader whom the history does not reach back to

@@ -145,7 +145,7 @@ func (w *watcher) run(ctx context.Context) error {
 func (w *watcher) startCalls(ctx context.Context) error {
 	for node, p := range w.peers {
 		if p.call != nil && time.Now().After(p.call.deadline.Add(w.out.blocked)) {
-			if err := w.take(node, p.call, polled{err: context.DeadlineExceeded}); err != nil {
+			if err := w.take(ctx, node, p.call, polled{err: context.DeadlineExceeded}); err != nil {
 				return err
 			}
 		}
@@ -215,6 +215,7 @@ func (w *watcher) poll(ctx context.Context, node base.StoreID, pieces []*feed.Pi
 	for _, p := range pieces {
 		c.req.Pieces = append(c.req.Pieces, pieceAt([]byte(p.Start), []byte(p.End), p.Value.Position, p.Value.offset))
 	}
+	watching := ctx
 	ctx, c.cancel = context.WithCancel(ctx)
 	p.call, p.need = c, 0
 	w.calls.Go(func() {
@@ -225,7 +226,7 @@ func (w *watcher) poll(ctx context.Context, node base.StoreID, pieces []*feed.Pi
 		got := w.s.pollNode(ctx, node, c.req, r)
 		if !w.post(ctx, func() error {
 			defer r.release()
-			return w.take(node, c, got)
+			return w.take(watching, node, c, got)
 		}) {
 			r.release()
 		}
@@ -310,7 +311,7 @@ func (s *Service) pollNode(ctx context.Context, node base.StoreID, req *pb.PollC
 }
 
 // take passes the outcome of a poll on.
-func (w *watcher) take(node base.StoreID, c *call, got polled) error {
+func (w *watcher) take(ctx context.Context, node base.StoreID, c *call, got polled) error {
 	p, resp, err := w.peers[node], got.resp, got.err
 	if p.call != c {
 		return nil
@@ -330,6 +331,10 @@ func (w *watcher) take(node base.StoreID, c *call, got polled) error {
 			pieces = append(pieces, failed)
 		}
 	}
+	shown, err := w.withoutKeyspaces(ctx, got.events)
+	if err != nil {
+		return err
+	}
 	slices.SortFunc(pieces, func(a, b *pb.WatchPiece) int { return slices.Compare(a.Start, b.Start) })
 	var progress feed.Map[feed.Position]
 	for _, answer := range pieces {
@@ -343,7 +348,7 @@ func (w *watcher) take(node base.StoreID, c *call, got polled) error {
 		}
 	}
 	if len(progress) > 0 {
-		if err := w.out.sendEvents(got.events, got.room, progress); err != nil {
+		if err := w.out.sendEvents(shown, got.room, progress); err != nil {
 			return err
 		}
 	}

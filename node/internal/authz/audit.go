@@ -95,18 +95,12 @@ func (a auditor) called(ctx context.Context, who caller.Identity, method string,
 	a.log.Add(e)
 }
 
-// opCalls names the operations of a stream like the calls that do the same.
-var opCalls = map[wire.OpCode]string{
-	wire.OpGet: "Get", wire.OpScan: "Scan", wire.OpPut: "Put", wire.OpDelete: "Delete", wire.OpDeleteRange: "DeleteRange",
-	wire.OpBatch: "Batch", wire.OpTransact: "Batch", wire.OpClaim: "Claim",
-}
-
 // operation records an operation on a stream that was denied.
 func (a auditor) operation(who caller.Identity, op *wire.Op, d denial, reason string) {
 	if a.log == nil {
 		return
 	}
-	e := eventOf(who, opCalls[op.Code])
+	e := eventOf(who, op.Code.CallName())
 	e.Outcome, e.Reason = audit.Denied, reason
 	if d.verb != 0 {
 		e.Verb, e.From, e.To = d.verb.String(), d.on.From, d.on.To

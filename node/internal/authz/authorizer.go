@@ -8,6 +8,7 @@
 //	authorizer.go   who is the caller, and does the access document allow the method (see package rpcpolicy)?
 //	quota.go        is the caller within its limits?
 //	keys.go         does the caller have rights to the keys in the request?
+//	fence.go        does the request meet the rows of keyspaces (see package fence)?
 //	redact.go       which keys in the response must be hidden?
 //	audit.go        must the call be recorded?
 //
@@ -40,6 +41,7 @@ import (
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/fence"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 	"github.com/shardd/shardd/node/serve"
 	"github.com/shardd/shardd/node/views"
@@ -51,6 +53,7 @@ type Config struct {
 	Engine *engine.Engine // stores the node's copy of the access document
 	TLS    *transport.TLS // nil without TLS
 	Audit  *audit.Log     // nil: nothing is recorded
+	Fence  *fence.Fence
 	// Limits are the quotas of a caller for which the access document sets none.
 	Limits quota.Limits
 	// MoreConnections tells an operator how to let the node accept more connections.
@@ -212,8 +215,17 @@ func (a *Authorizer) Unary(ctx context.Context, req any, info *grpc.UnaryServerI
 		return nil, err
 	}
 	began := time.Now()
+	atFence := &callAtFence{authorization: p, audit: a.audit}
+	if rpcpolicy.Of(info.FullMethod).Allow == rpcpolicy.ByKeys {
+		handler := next
+		next = func(ctx context.Context, req any) (any, error) {
+			return a.cfg.Fence.For(atFence).Unary(ctx, req, handler)
+		}
+	}
 	resp, err := a.call(ctx, p, info.FullMethod, req, next)
-	a.audit.called(ctx, p.who, info.FullMethod, req, resp, err, time.Since(began))
+	if !atFence.denied.Load() {
+		a.audit.called(ctx, p.who, info.FullMethod, req, resp, err, time.Since(began))
+	}
 	return resp, err
 }
 

@@ -114,7 +114,8 @@ func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (w
 	}
 	id := g.current().who
 	done, err = a.Quotas.call(id, req)
-	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed}, done, err
+	fence := a.cfg.Fence.For(g).Watch(req.Start, req.End)
+	return watch.Caller{Name: id.Name(), Principal: id.Principal, Allowed: allowed, Fence: fence}, done, err
 }
 
 // RunRestore runs a restore for as long as its caller is allowed to. The Stream interceptor audits only denials, so RunRestore

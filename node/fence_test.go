@@ -1,0 +1,336 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/pki/pkitest"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/httpapi"
+	"github.com/shardd/shardd/node/internal/rpcpolicy"
+)
+
+// ordinaryKeys are in key order. Those below _etcd/ lie before, between and behind keyspaces, and two have the form of their rows.
+var ordinaryKeys = []string{
+	"A", "_a", "_etcd/", "_etcd/backup/20261227/config", "_etcd/backup/20261227/members", "_etcd/notes", "_etcd/zebra/1", "_z", "b",
+}
+
+// protectedRows is one kind of rows that the fence protects.
+type protectedRows struct {
+	kind     string
+	keyspace string // as the audit log names it
+	prefix   string // a range that names the rows
+	key      string // one of them, which no keyspace reads
+}
+
+// fencedCluster is one node with TLS and keyspaces. One shard lies wholly inside testKeyspace.
+type fencedCluster struct {
+	*etcdProc
+	auditLog    string
+	admin, user *fenceClient // the user has every right to all keys
+	protected   []protectedRows
+}
+
+func startFenced(t *testing.T) *fencedCluster {
+	ca := pkitest.New(t, base.ClusterID{})
+	c := &fencedCluster{etcdProc: &etcdProc{proc: newProc(t, "1").withTLS(ca, 1, "")}}
+	c.http, c.auditLog = "127.0.0.1:0", c.audited(t)
+	initAll(t, c.start(), []*proc{c.proc}, 1)
+	settled(t, c.proc, 1)
+	applyRights(t, c.proc, "  - {name: user, grants: [{on: all, may: [read, write, watch]}]}\n")
+	mustCreateKeyspace(c.etcdProc, testKeyspace)
+	c.putRows(renamed(c.rowsBelow(base.KeyspacePrefix(testKeyspace)), "copy")...)
+
+	active := string(c.keyspaceInfo().Prefix)
+	restored := strings.Replace(active, testKeyspace, "copy", 1)
+	c.protected = []protectedRows{
+		{"catalog", "-", "_etcd/-/", "_etcd/-/no name"},
+		{"active keyspace", testKeyspace, "_etcd/test/", active + "d2"},
+		{"restored keyspace", "copy", "_etcd/copy/", restored + "d2"},
+	}
+	splitAt(t, []*proc{c.proc}, []uint64{101, 102}, active+"d", active+"e")
+	settled(t, c.proc, 3)
+	c.admin, c.user = newFenceClient(t, c.proc, ca, "ops"), newFenceClient(t, c.proc, ca, "user")
+	return c
+}
+
+// reset writes the ordinary keys and one row of each protected kind, without passing the fence.
+func (c *fencedCluster) reset() {
+	keys := slices.Clone(ordinaryKeys)
+	for _, p := range c.protected {
+		keys = append(keys, p.key)
+	}
+	var steps []byte
+	for _, key := range keys {
+		steps = (&wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte(key)), Value: []byte("1")}).Append(steps)
+	}
+	if _, err := c.member().router.Do(testContext(c.t), wire.Op{Code: wire.OpBatch, Value: steps}); err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// stored returns all rows below a prefix, without passing the fence.
+func (c *fencedCluster) stored(prefix string) map[string]string {
+	rows := map[string]string{}
+	for _, row := range c.rowsBelow([]byte(prefix)) {
+		rows[string(row.Key)] = string(row.Value)
+	}
+	return rows
+}
+
+// recorded counts the lines of the audit log about allowed access to the rows of a keyspace.
+func (c *fencedCluster) recorded(keyspace string) int {
+	synctest.Wait()
+	_, lines := auditLines(c.t, c.auditLog)
+	return len(find(lines, map[string]any{"who": "ops", "outcome": "ok", "result": map[string]any{"rows_of_keyspace": keyspace}}))
+}
+
+func isDenied(err error) bool {
+	return status.Code(err) == codes.PermissionDenied || errors.Is(err, client.ErrDenied)
+}
+
+// try runs a way on a range, of which the ways for one key take the start. want has the keys that it must read or change, and all
+// other rows must stay as they are. A nil want means that the caller must be denied.
+func (c *fencedCluster) try(t *testing.T, w way, as *fenceClient, lo, hi string, want []string) {
+	t.Helper()
+	c.reset()
+	before := c.stored("")
+	got, err := w.run(testContext(t), as, []byte(lo), []byte(hi))
+	what := fmt.Sprintf("%s of %q to %q as %s", w.name, lo, hi, as.name)
+	if want == nil && (!isDenied(err) || !strings.Contains(err.Error(), "only admins")) || want != nil && err != nil {
+		t.Errorf("%s: got %v, want the keys %q", what, err, want)
+		return
+	}
+	after := c.stored("")
+	var changed []string
+	for key := range maps.Keys(before) {
+		if value, ok := after[key]; !ok || value != before[key] {
+			changed = append(changed, key)
+		}
+	}
+	for key := range maps.Keys(after) {
+		if _, ok := before[key]; !ok {
+			changed = append(changed, key)
+		}
+	}
+	changed = slices.DeleteFunc(changed, func(key string) bool { return key == scratchKey })
+	switch {
+	case w.writes:
+		got = changed
+	case len(changed) > 0:
+		t.Errorf("%s has changed %q", what, changed)
+	}
+	if slices.Sort(got); !slices.Equal(got, want) && !(w.blind && want != nil) {
+		t.Errorf("%s has reached %q, want %q", what, got, want)
+	}
+}
+
+func TestEveryWayToKeysPassesTheFence(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startFenced(t)
+		for _, w := range ways() {
+			if w.onRange {
+				c.tryRanges(t, w)
+			} else {
+				c.tryKeys(t, w)
+			}
+		}
+		if _, err := c.keyspaceAdmin().ActivateKeyspace(testContext(t), &pb.ActivateKeyspaceRequest{Name: testKeyspace}); err != nil {
+			t.Errorf("the keyspace has not survived: %v", err)
+		}
+	})
+}
+
+func (c *fencedCluster) tryKeys(t *testing.T, w way) {
+	for _, own := range []string{"_etcd/backup/20261227/config", "_etcd/notes"} {
+		c.try(t, w, c.user, own, "", []string{own})
+	}
+	for _, p := range c.protected {
+		c.try(t, w, c.user, p.key, "", nil)
+		c.tryAsAdmin(t, w, p, p.key, "", []string{p.key})
+	}
+	if w.stores { // beside the rows of a keyspace, and as the head of a new one
+		c.try(t, w, c.user, "_etcd/test/extra", "", nil)
+		c.try(t, w, c.user, "_etcd/backup/20261227/z", "", nil)
+	}
+}
+
+func (c *fencedCluster) tryRanges(t *testing.T, w way) {
+	inside := c.protected[1].key
+	for _, as := range []*fenceClient{c.user, c.admin} {
+		for _, r := range [][2]string{{"A", "c"}, {"_etcd/", "_etcd0"}, {"_", inside + "x"}, {inside, "c"}, {"_etcd/backup/", "_etcd/backup0"}} {
+			within := slices.DeleteFunc(slices.Clone(ordinaryKeys), func(key string) bool { return key < r[0] || key >= r[1] })
+			c.try(t, w, as, r[0], r[1], within)
+		}
+	}
+	if w.ignoresNames {
+		return
+	}
+	for _, p := range c.protected {
+		end := string(base.PrefixEnd([]byte(p.prefix)))
+		c.try(t, w, c.user, p.prefix, end, nil)
+		if w.writes {
+			c.tryAsAdmin(t, w, p, p.key, p.key+"x", []string{p.key})
+		} else {
+			c.tryAsAdmin(t, w, p, p.prefix, end, slices.Sorted(maps.Keys(c.stored(p.prefix))))
+		}
+	}
+}
+
+func (c *fencedCluster) tryAsAdmin(t *testing.T, w way, p protectedRows, lo, hi string, want []string) {
+	t.Helper()
+	before := c.recorded(p.keyspace)
+	c.try(t, w, c.admin, lo, hi, want)
+	if c.recorded(p.keyspace) == before {
+		t.Errorf("%s of the %s by an admin is not in the audit log", w.name, p.kind)
+	}
+}
+
+// A new RPC on keys, a new route of the HTTP API and a new operation or step each need a row in ways.
+func TestEveryWayToKeysHasARowInTheTestOfTheFence(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		var all []string
+		for _, method := range methodsOf(newProc(t, "1").start().n.server.GetServiceInfo()) {
+			if rpcpolicy.Of(method).Allow == rpcpolicy.ByKeys {
+				all = append(all, method)
+			}
+		}
+		for _, r := range httpapi.Routes() {
+			all = append(all, r.Method+" "+r.Path)
+		}
+		for code := range 256 {
+			step := wire.Sub{Code: wire.OpCode(code)}
+			if c := step.Code; (c.IsRead() || c.IsWrite()) && !c.BetweenNodes() {
+				all = append(all, "operation "+c.String())
+			}
+			if step.IsCheck() || step.IsWrite() {
+				all = append(all, "step "+step.Code.String())
+			}
+		}
+		for _, name := range all {
+			if !slices.ContainsFunc(ways(), func(w way) bool { return w.name == name || slices.Contains(w.uses, name) }) {
+				t.Errorf("%s can read or write keys, but ways has no row for it", name)
+			}
+		}
+	})
+}
+
+// The keyspace's rows lie in the pages that a transaction has scanned, and its ranges are divided into several steps.
+func TestTransactionsConflictWithOrdinaryKeysButNotWithKeyspaces(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startFenced(t)
+		ctx, db := testContext(t), c.user.db
+		put := func(key string) {
+			if _, err := c.member().router.Do(ctx, wire.Op{Code: wire.OpPut, Key: base.UserKey([]byte(key))}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for key, want := range map[string]int{c.protected[1].key + "+": 1, "_etcd/-/no name+": 1, "_etcd/notes": 2, "_etcd/new": 2, "_y": 2} {
+			c.reset()
+			attempts := 0
+			err := db.Update(ctx, func(tx *client.Txn) error {
+				_, err := keysIn(tx.Scan(db.All()))
+				if attempts++; attempts == 1 {
+					put(key)
+				}
+				return errors.Join(err, tx.Put([]byte(scratchKey), nil))
+			})
+			if err != nil || attempts != want {
+				t.Errorf("beside a write of %q, the transaction took %d attempts, want %d: %v", key, attempts, want, err)
+			}
+		}
+
+		_, err := c.user.kv().Batch(ctx, &pb.BatchRequest{Steps: []*pb.BatchStep{
+			deleteRangeStep([]byte("A"), []byte("a")),
+			{Step: &pb.BatchStep_Check{Check: &pb.CheckStep{Key: []byte("b"), Condition: &pb.CheckStep_Absent{Absent: true}}}},
+		}})
+		if status.Code(err) != codes.FailedPrecondition || !strings.Contains(err.Error(), "step 1") {
+			t.Errorf("got %v, want that step 1 has failed", err)
+		}
+	})
+}
+
+// The second attempt finds other own keys than the first, so the fence rewrites it differently.
+func TestARepeatedDeletionAcrossKeyspacesHasOneEffect(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startFenced(t)
+		c.reset()
+		req := addOnce("id", "counter")
+		req.Steps = append(req.Steps, deleteRangeStep([]byte("_etcd/b"), []byte("_f")))
+		first := mustWrite(t, c.user.kv(), req).(*pb.BatchResponse)
+		c.putRows(wire.Row{Key: []byte("_etcd/zebra/2")})
+		again := mustWrite(t, c.user.kv(), req).(*pb.BatchResponse)
+		if rows := c.stored(""); again.Version != first.Version || rows["counter"] != "1" || len(c.stored("_etcd/zebra/")) != 1 {
+			t.Errorf("the versions are %d and %d, and the rows are %q", first.Version, again.Version, rows)
+		}
+	})
+}
+
+func TestAWatchOfAllKeysDeliversNoChangesOfKeyspaces(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startEtcd(t, 3, nil)
+		ctx := testContext(t)
+		db, err := openDB(ctx, t, []string{ps[0].Addr()})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer db.Close()
+		version, err := db.All().Put(ctx, []byte("first"), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		ps[0].mustPut("before the watch", "value", 0) // the store keeps no history of this change
+		var got []string
+		for e, err := range db.All().Watch(ctx, client.FromVersion(version)) {
+			switch {
+			case err != nil:
+				t.Fatal(err)
+			case e.Kind != client.EventMark:
+				got = append(got, string(e.Key))
+			case got == nil:
+				got = []string{}
+				ps[1].mustPut("key", "value", 0)
+				mustCreateKeyspace(ps[2], "later")
+				ps[1].putRows(wire.Row{Key: []byte("_etcd/backup/20261227/config")})
+				if _, err := ps[2].keyspaceAdmin().DeleteKeyspace(ctx, &pb.DeleteKeyspaceRequest{Name: testKeyspace}); err != nil {
+					t.Fatal(err)
+				}
+				ps[1].putRows(wire.Row{Key: []byte("last")})
+			}
+			if slices.Contains(got, "last") {
+				break
+			}
+		}
+		if want := []string{"_etcd/backup/20261227/config", "last"}; !slices.Equal(got, want) {
+			t.Errorf("got changes of %q, want %q", got, want)
+		}
+	})
+}
+
+// A page that ends inside a keyspace goes on behind it, in both directions.
+func TestAScanCostsTheSameWhateverTheSizeOfTheKeyspacesThatItSkips(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		p := startEtcd(t, 1, nil)[0]
+		p.putRows(wire.Row{Key: []byte("A")}, wire.Row{Key: []byte("z")})
+		p.putMany(2000, func(i int) string { return fmt.Sprint("key", i) }, "value", 0)
+		for _, reverse := range []bool{false, true} {
+			pages := &countingFence{Fence: p.n.auth.StreamFence(context.Background())}
+			got := pages.scan(t, p.proc, reverse)
+			if slices.Sort(got); !slices.Equal(got, []string{"A", "z"}) || pages.n > 3 {
+				t.Errorf("reverse %v: got %q from %d filtered pages of 2 rows, want at most 3 pages", reverse, got, pages.n)
+			}
+		}
+	})
+}

@@ -1,0 +1,60 @@
+package authz
+
+import (
+	"context"
+	"sync/atomic"
+
+	"github.com/shardd/shardd/internal/access"
+	"github.com/shardd/shardd/internal/audit"
+	"github.com/shardd/shardd/node/internal/caller"
+	"github.com/shardd/shardd/node/internal/fence"
+	"github.com/shardd/shardd/node/serve"
+)
+
+// callAtFence implements fence.Caller for one unary call.
+type callAtFence struct {
+	*authorization
+	audit  auditor
+	denied atomic.Bool // the fence has recorded a denial of the call
+}
+
+func (c *callAtFence) IsAdmin() bool { return c.unrestricted() }
+
+func (c *callAtFence) Record(a fence.Access) {
+	if a.Denied {
+		c.denied.Store(true)
+	}
+	c.audit.keyspaceRows(c.who, a)
+}
+
+// StreamFence returns the serve.Fence of a client's stream.
+func (a *Authorizer) StreamFence(stream context.Context) serve.Fence {
+	return a.cfg.Fence.For(&streamGuard{a: a, ctx: stream})
+}
+
+// IsAdmin implements fence.Caller.
+func (g *streamGuard) IsAdmin() bool {
+	r := g.current()
+	return r.err == nil && r.unrestricted()
+}
+
+// Record implements fence.Caller.
+func (g *streamGuard) Record(a fence.Access) { g.a.audit.keyspaceRows(g.current().who, a) }
+
+// keyspaceRows records that a client has reached the rows of a keyspace at the main port, or was denied that.
+func (a auditor) keyspaceRows(who caller.Identity, to fence.Access) {
+	if a.log == nil {
+		return
+	}
+	verb := access.Read
+	if to.Write {
+		verb = access.Write
+	}
+	e := eventOf(who, to.Call)
+	e.Verb, e.From, e.To = verb.String(), to.Keys.Start[1:], userEnd(to.Keys.End)
+	e.Outcome, e.Result = audit.OK, map[string]any{"rows_of_keyspace": to.Keyspace}
+	if to.Denied {
+		e.Outcome, e.Result, e.Reason = audit.Denied, nil, "only admins may reach the storage of keyspace "+to.Keyspace
+	}
+	a.log.Add(e)
+}

@@ -1,0 +1,208 @@
+package fence
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/serve"
+	"github.com/shardd/shardd/transport"
+)
+
+// Ranges are read as they are, and the rows of keyspaces are then taken out of the result. A page that ends within a keyspace
+// continues behind it, so a keyspace costs one page whatever its size.
+
+// rangeRead is the passage of a scan or a watch.
+type rangeRead struct {
+	passage
+	span  wire.Span
+	named bool // the client's range names a keyspace
+}
+
+func (g Gate) read(call string, span wire.Span, named bool) *rangeRead {
+	return &rangeRead{passage: passage{Gate: g, call: call}, span: span, named: named && span.NamesKeyspace()}
+}
+
+// hides returns the region of a key if the result must leave it out, and otherwise the zero region.
+func (r *rangeRead) hides(ctx context.Context, key []byte) (region, error) {
+	in, err := r.regionOf(ctx, key)
+	if in.exists() && r.named {
+		return region{}, r.reach(in.name, false, r.span)
+	}
+	return in, err
+}
+
+// FilterPage implements serve.Fence.
+func (g Gate) FilterPage(ctx context.Context, op *wire.Op, a wire.Answer) wire.Answer {
+	page := a
+	var stamps []byte
+	if op.Flags&wire.FlagStamps != 0 {
+		stamps = page.CutStamps().Append(nil)
+	}
+	found, next := page.Page()
+	read := g.read(op.Code.CallName(), wire.Span{Start: op.Key, End: op.Value}, op.Named)
+	var shown []byte
+	var row wire.Row
+	var hidden region // of the last row
+	for rest := found; len(rest) > 0; {
+		after, err := wire.DecodeRow(rest, &row)
+		if err == nil {
+			hidden, err = read.hides(ctx, row.Key)
+		}
+		if err != nil {
+			return refusal(err)
+		}
+		if !hidden.exists() {
+			shown = append(shown, rest[:len(rest)-len(after)]...)
+		}
+		rest = after
+	}
+	if len(shown) == len(found) {
+		return a
+	}
+	if hidden.exists() && a.Flags&wire.FlagMore != 0 {
+		next = behind(hidden, row.Key, next, op.Flags&wire.FlagReverse != 0)
+		if !read.span.Contains(next) {
+			next, a.Flags = nil, a.Flags&^wire.FlagMore
+		}
+	}
+	a.Flags, a.Arg, a.Payload = a.Flags&^wire.FlagNext, uint64(len(next)), slices.Concat(shown, next, stamps)
+	if len(next) > 0 {
+		a.Flags |= wire.FlagNext
+	}
+	return a
+}
+
+// behind returns the key at which a page ends whose last row lies in a region; see wire.Answer.Page. next is that key so far, or nil.
+func behind(r region, last, next []byte, reverse bool) []byte {
+	if reverse {
+		if next != nil && bytes.Compare(next, r.Start) < 0 {
+			return next
+		}
+		return r.Start
+	}
+	return slices.MaxFunc([][]byte{append(slices.Clip(r.Start), 0xff), last, next}, bytes.Compare)
+}
+
+// statusOf returns the status of a call that the fence has stopped.
+func statusOf(err error) error {
+	if denied, ok := errors.AsType[deniedError](err); ok {
+		return transport.WithOutcome(codes.PermissionDenied, transport.NotDone, denied.Error())
+	}
+	return transport.WithOutcome(codes.Unavailable, transport.NotDone, lookUpFailed(err))
+}
+
+// Unary runs a call that reads or writes keys. Read snapshots do not use the router, so it fences their reads itself.
+func (g Gate) Unary(ctx context.Context, req any, next grpc.UnaryHandler) (any, error) {
+	switch req := req.(type) {
+	case *pb.GetInViewRequest:
+		if err := g.checkViewKeys(ctx, req.Keys); err != nil {
+			return nil, statusOf(err)
+		}
+		return next(ctx, req)
+	case *pb.ScanViewRequest:
+		resp, err := next(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		if err := g.filterViewPage(ctx, req, resp.(*pb.ScanViewResponse)); err != nil {
+			return nil, statusOf(err)
+		}
+		return resp, nil
+	}
+	return next(serve.WithFence(ctx, g), req)
+}
+
+func (g Gate) checkViewKeys(ctx context.Context, keys [][]byte) error {
+	w := &rewriter{passage: passage{Gate: g, call: "GetInView"}}
+	for _, key := range keys {
+		if !base.IsKeyspaceRow(key) {
+			continue
+		}
+		if err := w.checkKey(ctx, &wire.Sub{Code: wire.OpGet, Key: base.UserKey(key)}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// userSpan returns the routing keys of a range of user keys. An empty end is the end of the key space.
+func userSpan(start, end []byte) wire.Span {
+	if len(end) == 0 {
+		return wire.Span{Start: base.UserKey(start), End: base.UserEnd()}
+	}
+	return wire.Span{Start: base.UserKey(start), End: base.UserKey(end)}
+}
+
+func (g Gate) filterViewPage(ctx context.Context, req *pb.ScanViewRequest, page *pb.ScanViewResponse) (err error) {
+	read := g.read("ScanView", userSpan(req.Start, req.End), true)
+	var hidden region // of the last row
+	shown := page.Rows[:0]
+	for _, row := range page.Rows {
+		hidden = region{}
+		if base.IsKeyspaceRow(row.Key) {
+			hidden, err = read.hides(ctx, base.UserKey(row.Key))
+		}
+		if err != nil {
+			return err
+		}
+		if !hidden.exists() {
+			shown = append(shown, row)
+		}
+	}
+	page.Rows = shown
+	if !hidden.exists() || len(page.Next) == 0 {
+		return nil
+	}
+	left := wire.Span{Start: base.UserKey(page.Next), End: read.span.End}
+	left, more := left.Within(hidden.End, left.End)
+	page.Next = left.Start[1:]
+	if req.Reverse {
+		left, more = read.span.Within(read.span.Start, hidden.Start)
+		page.Next = left.End[1:]
+	}
+	if !more {
+		page.Next = nil
+	}
+	return nil
+}
+
+// Watch is the fence as one watch meets it. It implements watch.Fence.
+type Watch struct{ read *rangeRead }
+
+// Watch returns the fence of a watch of user keys.
+func (g Gate) Watch(start, end []byte) Watch {
+	return Watch{g.read("Watch", userSpan(start, end), true)}
+}
+
+// Skipped implements watch.Fence.
+func (w Watch) Skipped(ctx context.Context) (spans []wire.Span, _ error) {
+	l, _ := w.read.survey(ctx, w.read.span, rows.AnyAge) // Hides covers the keyspaces that are missing after an error
+	for _, r := range l.keyspaces {
+		if w.read.named {
+			if err := w.read.reach(r.name, false, w.read.span); err != nil {
+				return nil, statusOf(err)
+			}
+			continue
+		}
+		spans = append(spans, r.Span)
+	}
+	return spans, nil
+}
+
+// Hides implements watch.Fence.
+func (w Watch) Hides(ctx context.Context, keys wire.Span) (bool, error) {
+	hidden, err := w.read.hides(ctx, wire.SpanOf(keys.Start).End)
+	if err != nil {
+		return false, statusOf(err)
+	}
+	return hidden.exists() && bytes.Compare(keys.End, hidden.End) <= 0, nil
+}
