@@ -31,8 +31,8 @@ changes nothing in the directory, and rejects a directory that another process h
 
 Standard error lists the key ranges that are in doubt, with a reason for each. In those ranges, a row may be missing, may
 have an outdated value, or may reappear although it was deleted. All other rows are exactly as the node stored them. Rows
-keep their expiry times. Versions, the access document and the cluster settings are not exported. See
-docs/runbooks/salvage.md for the full procedure.
+keep their expiry times. The file includes the keyspaces, which the import brings back. Versions, request ids, the access
+document and the cluster settings are not exported. See docs/runbooks/salvage.md for the full procedure.
 
 Exit codes: 0 no keys are in doubt, 13 some keys are in doubt or DIR holds no store, 10 the directory is in use,
 15 the data was written by a newer version.`,

@@ -54,7 +54,9 @@ and "value_base64". CSV also uses base64 for text with control characters, and f
 as a formula. A row with a TTL has its expiry time under "shardd_expires".
 
 The export reads page by page while the cluster keeps serving. Each page is consistent, but the file as a whole is not
-a snapshot. To continue an interrupted export after the last row in the file, pass --resume.`,
+a snapshot. To continue an interrupted export after the last row in the file, pass --resume.
+
+The rows of keyspaces are left out. To copy a keyspace, use "shardctl backup" or "etcdctl snapshot save".`,
 		Example: "  shardctl export all.jsonl\n  shardctl export all.jsonl --resume\n  shardctl export user/ --prefix --format csv | gzip > users.csv.gz",
 		Args:    cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {

@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -87,7 +88,11 @@ expired is skipped.
 
 Existing keys are overwritten. If the file has the same key twice, the last row wins. Rows are checked in chunks, and
 a chunk with a bad row is not written. An interrupted import prints the --from-line flag that resumes it. It is also
-safe to start over.`,
+safe to start over.
+
+A file from "shardd debug salvage" also has the rows of keyspaces. If the cluster has no keyspace of that name, the
+import writes the rows, checks them and activates the keyspace, which needs an admin. A keyspace that the cluster already
+has stays as it is.`,
 		Example: "  shardctl import all.jsonl\n  shardctl import users.csv --key Mail --value Name --dry-run\n  zcat all.jsonl.gz | shardctl import -",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -114,10 +119,17 @@ safe to start over.`,
 				return errors.Join(im.read(in, args[0]), im.done.end(o.JSON()))
 			}
 			return o.WithDBNoDeadline(c, func(ctx context.Context, db *client.DB) error {
+				a, err := o.OpenAdmin()
+				if err != nil {
+					return err
+				}
+				defer a.Close()
 				im := &importer{flags: &f, ctx: ctx, db: db, done: newRowProgress(c, "imported")}
-				err := im.read(in, args[0])
+				im.keyspaces = fileKeyspaces{admin: a, timeout: o.Timeout}
+				err = im.read(in, args[0])
 				if err == nil {
-					return im.done.end(o.JSON())
+					err = im.keyspaces.activate(ctx, im.done)
+					return cmp.Or(im.done.end(o.JSON()), err)
 				}
 				err = o.Explain(ctx, err)
 				if e := new(cli.Error); errors.As(err, &e) && im.stored > 0 {
@@ -165,6 +177,8 @@ type importer struct {
 	db    *client.DB // nil: only check
 	done  *rowProgress
 
+	keyspaces fileKeyspaces
+
 	rows   []importRow
 	bytes  int
 	line   int   // of the last row in rows
@@ -183,10 +197,15 @@ func (im *importer) add(line int, row importRow) error {
 	if err := row.check(); err != nil {
 		return err
 	}
-	// Single rows would damage a keyspace that exists, and an export need not be a consistent snapshot of one.
 	if base.IsKeyspaceRow(row.key) {
-		im.done.ofKeyspaces++
-		return nil
+		write, leftOut, err := im.keyspaces.take(im.ctx, row.key)
+		if leftOut {
+			im.done.ofKeyspaces++
+		}
+		if !write {
+			im.failed = err
+			return err
+		}
 	}
 	if row.expiry != nil {
 		im.done.expiring++

@@ -31,6 +31,8 @@ type rowProgress struct {
 	ofKeyspaces          int64 // left out
 	leases               int64 // of an import into a keyspace
 	keyspace             *sharddv1.KeyspaceInfo
+	activated            []*sharddv1.KeyspaceInfo // whose rows a file had
+	kept                 []string                 // keyspaces whose rows were left out, because the cluster has them
 	badRows              []map[string]any
 	revision             int64 // of an etcd that is read
 	hashChecked          *bool // of its file
@@ -82,7 +84,7 @@ func (p *rowProgress) end(asJSON bool) error {
 		{p.expired, "expired", "left out, expired already"},
 		{p.leased, "leased", "left out, with a lease"},
 		{p.leases, "leases", "leases"},
-		{p.ofKeyspaces, "keyspace_rows", "left out, rows of keyspaces (copy a keyspace with `shardctl backup` or `etcdctl snapshot save`)"},
+		{p.ofKeyspaces, "keyspace_rows", "left out, rows of keyspaces"},
 		{p.bad, "bad", "rows that are too large"},
 	} {
 		if n.value != 0 {
@@ -94,6 +96,16 @@ func (p *rowProgress) end(asJSON bool) error {
 	}
 	if k := p.keyspace; k != nil {
 		out["keyspace"], lines = map[string]any{"name": k.Name, "revision": k.Revision}, append(lines, activeText(k))
+	}
+	var activated []map[string]any
+	for _, k := range p.activated {
+		activated, lines = append(activated, map[string]any{"name": k.Name, "revision": k.Revision}), append(lines, activeText(k))
+		out["keyspaces"] = activated
+	}
+	for _, name := range p.kept {
+		out["keyspaces_kept"] = p.kept
+		lines = append(lines, fmt.Sprintf("keyspace %[1]s exists and stays as it is; to take it from the file, run "+
+			"`shardctl keyspace delete %[1]s` and import again", name))
 	}
 	if p.hashChecked != nil {
 		out["hash_checked"] = *p.hashChecked
