@@ -15,7 +15,7 @@ func TestADeniedScanNamesTheGrantThatWouldAllowIt(t *testing.T) {
 		ca := pkitest.New(t, base.ClusterID{})
 		ps := securedProcs(t, ca, 1)
 		applyRights(t, ps[0], "  - {name: shop, grants: [{on: {prefix: shop/}, may: [read, write]}]}\n")
-		splitAt(t, ps, []uint64{101}, "h")
+		ps[0].splitAsNode(ca, "h")
 		ctx, db := testContext(t), newFenceClient(t, ps[0], ca, "shop").db
 		for prefix, grant := range map[string]string{"hr/": "{prefix: hr/}", "zz/": "{prefix: zz/}", "": "to: shop/}"} {
 			for _, opts := range [][]client.ScanOption{nil, {client.Reverse()}, {client.Parallel(2)}} {

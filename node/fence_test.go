@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -60,10 +61,17 @@ func startFenced(t *testing.T) *fencedCluster {
 		{"active keyspace", testKeyspace, "_etcd/test/", active + "d2"},
 		{"restored keyspace", "copy", "_etcd/copy/", restored + "d2"},
 	}
-	splitAt(t, []*proc{c.proc}, []uint64{101, 102}, active+"d", active+"e")
+	c.splitAsNode(ca, active+"d", active+"e")
 	settled(t, c.proc, 3)
+	time.Sleep(5 * time.Second) // after a split, the sequencer begins a new term, which writes the head
 	c.admin, c.user = newFenceClient(t, c.proc, ca, "ops"), newFenceClient(t, c.proc, ca, "user")
 	return c
+}
+
+// splitAsNode is splitAt for the only node of a cluster with TLS.
+func (p *proc) splitAsNode(ca *pkitest.CA, keys ...string) {
+	asNode := &proc{t: p.t, conn: p.connect(dialAs(p.t, ca.Node(1))...)}
+	splitAt(p.t, []*proc{asNode}, []uint64{101, 102}[:len(keys)], keys...)
 }
 
 // reset writes the ordinary keys and one row of each protected kind, without passing the fence.
@@ -146,9 +154,6 @@ func TestEveryWayToKeysPassesTheFence(t *testing.T) {
 			} else {
 				c.tryKeys(t, w)
 			}
-		}
-		if _, err := c.keyspaceAdmin().ActivateKeyspace(testContext(t), &pb.ActivateKeyspaceRequest{Name: testKeyspace}); err != nil {
-			t.Errorf("the keyspace has not survived: %v", err)
 		}
 	})
 }

@@ -142,31 +142,33 @@ func userSpan(start, end []byte) wire.Span {
 	return wire.Span{Start: base.UserKey(start), End: base.UserKey(end)}
 }
 
-func (g Gate) filterViewPage(ctx context.Context, req *pb.ScanViewRequest, page *pb.ScanViewResponse) (err error) {
+func (g Gate) filterViewPage(ctx context.Context, req *pb.ScanViewRequest, page *pb.ScanViewResponse) error {
 	read := g.read("ScanView", userSpan(req.Start, req.End), true)
-	var hidden region // of the last row
 	shown := page.Rows[:0]
 	for _, row := range page.Rows {
-		hidden = region{}
 		if base.IsKeyspaceRow(row.Key) {
-			hidden, err = read.hides(ctx, base.UserKey(row.Key))
+			hidden, err := read.hides(ctx, base.UserKey(row.Key))
+			if err != nil {
+				return err
+			}
+			if hidden.exists() {
+				continue
+			}
 		}
-		if err != nil {
-			return err
-		}
-		if !hidden.exists() {
-			shown = append(shown, row)
-		}
+		shown = append(shown, row)
 	}
 	page.Rows = shown
-	if !hidden.exists() || len(page.Next) == 0 {
+	if read.named || !base.IsKeyspaceRow(page.Next) {
 		return nil
 	}
-	left := wire.Span{Start: base.UserKey(page.Next), End: read.span.End}
-	left, more := left.Within(hidden.End, left.End)
+	in, err := read.regionOf(ctx, base.UserKey(page.Next))
+	if !in.exists() {
+		return err
+	}
+	left, more := read.span.Within(in.End, read.span.End)
 	page.Next = left.Start[1:]
 	if req.Reverse {
-		left, more = read.span.Within(read.span.Start, hidden.Start)
+		left, more = read.span.Within(read.span.Start, in.Start)
 		page.Next = left.End[1:]
 	}
 	if !more {
