@@ -37,33 +37,41 @@ const (
 	SequencerCall_KIND_CONFIGURE SequencerCall_Kind = 8
 	// FollowRequest and FollowResponse.
 	SequencerCall_KIND_FOLLOW SequencerCall_Kind = 9
+	// Like KIND_RENEW, but it never waits for writes. The TTL in the response is -1 if the renewal needs KIND_RENEW.
+	SequencerCall_KIND_RENEW_AT_ONCE SequencerCall_Kind = 10
+	// LeaseSilencesRequest and LeaseSilencesResponse. The node need not be the sequencer any more.
+	SequencerCall_KIND_LEASE_SILENCES SequencerCall_Kind = 11
 )
 
 // Enum value maps for SequencerCall_Kind.
 var (
 	SequencerCall_Kind_name = map[int32]string{
-		0: "KIND_UNSPECIFIED",
-		1: "KIND_TXN",
-		2: "KIND_COMPACT",
-		3: "KIND_GRANT",
-		4: "KIND_REVOKE",
-		5: "KIND_RENEW",
-		6: "KIND_TIME_TO_LIVE",
-		7: "KIND_LEASES",
-		8: "KIND_CONFIGURE",
-		9: "KIND_FOLLOW",
+		0:  "KIND_UNSPECIFIED",
+		1:  "KIND_TXN",
+		2:  "KIND_COMPACT",
+		3:  "KIND_GRANT",
+		4:  "KIND_REVOKE",
+		5:  "KIND_RENEW",
+		6:  "KIND_TIME_TO_LIVE",
+		7:  "KIND_LEASES",
+		8:  "KIND_CONFIGURE",
+		9:  "KIND_FOLLOW",
+		10: "KIND_RENEW_AT_ONCE",
+		11: "KIND_LEASE_SILENCES",
 	}
 	SequencerCall_Kind_value = map[string]int32{
-		"KIND_UNSPECIFIED":  0,
-		"KIND_TXN":          1,
-		"KIND_COMPACT":      2,
-		"KIND_GRANT":        3,
-		"KIND_REVOKE":       4,
-		"KIND_RENEW":        5,
-		"KIND_TIME_TO_LIVE": 6,
-		"KIND_LEASES":       7,
-		"KIND_CONFIGURE":    8,
-		"KIND_FOLLOW":       9,
+		"KIND_UNSPECIFIED":    0,
+		"KIND_TXN":            1,
+		"KIND_COMPACT":        2,
+		"KIND_GRANT":          3,
+		"KIND_REVOKE":         4,
+		"KIND_RENEW":          5,
+		"KIND_TIME_TO_LIVE":   6,
+		"KIND_LEASES":         7,
+		"KIND_CONFIGURE":      8,
+		"KIND_FOLLOW":         9,
+		"KIND_RENEW_AT_ONCE":  10,
+		"KIND_LEASE_SILENCES": 11,
 	}
 )
 
@@ -505,6 +513,97 @@ func (x *FollowResponse) GetTerm() uint64 {
 	return 0
 }
 
+// LeaseSilencesRequest waits for the end of a term in which the node was the sequencer.
+type LeaseSilencesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Term          uint64                 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseSilencesRequest) Reset() {
+	*x = LeaseSilencesRequest{}
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseSilencesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseSilencesRequest) ProtoMessage() {}
+
+func (x *LeaseSilencesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseSilencesRequest.ProtoReflect.Descriptor instead.
+func (*LeaseSilencesRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *LeaseSilencesRequest) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+// LeaseSilencesResponse may leave out any lease. It is empty if the node does not remember the term.
+type LeaseSilencesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For each lease id, how long the keyspace was available without a renewal of that lease.
+	SilenceMs     map[int64]int64 `protobuf:"bytes,1,rep,name=silence_ms,json=silenceMs,proto3" json:"silence_ms,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseSilencesResponse) Reset() {
+	*x = LeaseSilencesResponse{}
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseSilencesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseSilencesResponse) ProtoMessage() {}
+
+func (x *LeaseSilencesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseSilencesResponse.ProtoReflect.Descriptor instead.
+func (*LeaseSilencesResponse) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *LeaseSilencesResponse) GetSilenceMs() map[int64]int64 {
+	if x != nil {
+		return x.SilenceMs
+	}
+	return nil
+}
+
 var File_shardd_v1_keyspace_peer_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
@@ -513,7 +612,7 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x0fSequenceRequest\x12.\n" +
 	"\x05calls\x18\x01 \x03(\v2\x18.shardd.v1.SequencerCallR\x05calls\"G\n" +
 	"\x10SequenceResponse\x123\n" +
-	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\xfa\x02\n" +
+	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\xab\x03\n" +
 	"\rSequencerCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.shardd.v1.SequencerCall.KindR\x04kind\x12\x1a\n" +
@@ -521,7 +620,7 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x05birth\x18\x04 \x01(\x04R\x05birth\x12\x18\n" +
 	"\arequest\x18\x05 \x01(\fR\arequest\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\"\xba\x01\n" +
+	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\"\xeb\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TXN\x10\x01\x12\x10\n" +
@@ -534,7 +633,10 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x11KIND_TIME_TO_LIVE\x10\x06\x12\x0f\n" +
 	"\vKIND_LEASES\x10\a\x12\x12\n" +
 	"\x0eKIND_CONFIGURE\x10\b\x12\x0f\n" +
-	"\vKIND_FOLLOW\x10\t\"\x8f\x01\n" +
+	"\vKIND_FOLLOW\x10\t\x12\x16\n" +
+	"\x12KIND_RENEW_AT_ONCE\x10\n" +
+	"\x12\x17\n" +
+	"\x13KIND_LEASE_SILENCES\x10\v\"\x8f\x01\n" +
 	"\x0eSequencerReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bresponse\x18\x02 \x01(\fR\bresponse\x12\x12\n" +
@@ -552,7 +654,15 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x0eFollowResponse\x12\x18\n" +
 	"\achanges\x18\x01 \x01(\fR\achanges\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term2^\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"*\n" +
+	"\x14LeaseSilencesRequest\x12\x12\n" +
+	"\x04term\x18\x01 \x01(\x04R\x04term\"\xa5\x01\n" +
+	"\x15LeaseSilencesResponse\x12N\n" +
+	"\n" +
+	"silence_ms\x18\x01 \x03(\v2/.shardd.v1.LeaseSilencesResponse.SilenceMsEntryR\tsilenceMs\x1a<\n" +
+	"\x0eSilenceMsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012^\n" +
 	"\x13KeyspacePeerService\x12G\n" +
 	"\bSequence\x12\x1a.shardd.v1.SequenceRequest\x1a\x1b.shardd.v1.SequenceResponse(\x010\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
@@ -569,28 +679,32 @@ func file_shardd_v1_keyspace_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_keyspace_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_keyspace_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_shardd_v1_keyspace_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_shardd_v1_keyspace_peer_proto_goTypes = []any{
-	(SequencerCall_Kind)(0),  // 0: shardd.v1.SequencerCall.Kind
-	(*SequenceRequest)(nil),  // 1: shardd.v1.SequenceRequest
-	(*SequenceResponse)(nil), // 2: shardd.v1.SequenceResponse
-	(*SequencerCall)(nil),    // 3: shardd.v1.SequencerCall
-	(*SequencerReply)(nil),   // 4: shardd.v1.SequencerReply
-	(*KeyspaceLimits)(nil),   // 5: shardd.v1.KeyspaceLimits
-	(*FollowRequest)(nil),    // 6: shardd.v1.FollowRequest
-	(*FollowResponse)(nil),   // 7: shardd.v1.FollowResponse
+	(SequencerCall_Kind)(0),       // 0: shardd.v1.SequencerCall.Kind
+	(*SequenceRequest)(nil),       // 1: shardd.v1.SequenceRequest
+	(*SequenceResponse)(nil),      // 2: shardd.v1.SequenceResponse
+	(*SequencerCall)(nil),         // 3: shardd.v1.SequencerCall
+	(*SequencerReply)(nil),        // 4: shardd.v1.SequencerReply
+	(*KeyspaceLimits)(nil),        // 5: shardd.v1.KeyspaceLimits
+	(*FollowRequest)(nil),         // 6: shardd.v1.FollowRequest
+	(*FollowResponse)(nil),        // 7: shardd.v1.FollowResponse
+	(*LeaseSilencesRequest)(nil),  // 8: shardd.v1.LeaseSilencesRequest
+	(*LeaseSilencesResponse)(nil), // 9: shardd.v1.LeaseSilencesResponse
+	nil,                           // 10: shardd.v1.LeaseSilencesResponse.SilenceMsEntry
 }
 var file_shardd_v1_keyspace_peer_proto_depIdxs = []int32{
-	3, // 0: shardd.v1.SequenceRequest.calls:type_name -> shardd.v1.SequencerCall
-	4, // 1: shardd.v1.SequenceResponse.replies:type_name -> shardd.v1.SequencerReply
-	0, // 2: shardd.v1.SequencerCall.kind:type_name -> shardd.v1.SequencerCall.Kind
-	1, // 3: shardd.v1.KeyspacePeerService.Sequence:input_type -> shardd.v1.SequenceRequest
-	2, // 4: shardd.v1.KeyspacePeerService.Sequence:output_type -> shardd.v1.SequenceResponse
-	4, // [4:5] is the sub-list for method output_type
-	3, // [3:4] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	3,  // 0: shardd.v1.SequenceRequest.calls:type_name -> shardd.v1.SequencerCall
+	4,  // 1: shardd.v1.SequenceResponse.replies:type_name -> shardd.v1.SequencerReply
+	0,  // 2: shardd.v1.SequencerCall.kind:type_name -> shardd.v1.SequencerCall.Kind
+	10, // 3: shardd.v1.LeaseSilencesResponse.silence_ms:type_name -> shardd.v1.LeaseSilencesResponse.SilenceMsEntry
+	1,  // 4: shardd.v1.KeyspacePeerService.Sequence:input_type -> shardd.v1.SequenceRequest
+	2,  // 5: shardd.v1.KeyspacePeerService.Sequence:output_type -> shardd.v1.SequenceResponse
+	5,  // [5:6] is the sub-list for method output_type
+	4,  // [4:5] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_keyspace_peer_proto_init() }
@@ -605,7 +719,7 @@ func file_shardd_v1_keyspace_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_keyspace_peer_proto_rawDesc), len(file_shardd_v1_keyspace_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   7,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
