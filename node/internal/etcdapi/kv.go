@@ -71,24 +71,12 @@ func (s *Server) LeaseRevoke(ctx context.Context, r *etcdpb.LeaseRevokeRequest) 
 func (s *Server) LeaseKeepAlive(stream etcdpb.Lease_LeaseKeepAliveServer) error {
 	c := callOf(stream.Context())
 	return serveStream(stream.Context(), &s.receivers, stream.Recv, func(ctx context.Context, requests <-chan *etcdpb.LeaseKeepAliveRequest) error {
-		for {
-			select {
-			case req, open := <-requests:
-				if !open {
-					return nil
-				}
-				// A bad request must not cancel the renewal before it.
-				resp, err := c.keyspaces.LeaseRenew(stream.Context(), c.name, req)
-				if err == nil {
-					err = stream.Send(resp)
-				}
-				if err != nil {
-					return err
-				}
-			case <-ctx.Done():
-				return ctx.Err()
-			}
+		r := renewalStream{leases: c.keyspaces, name: c.name, send: stream.Send}
+		// The renewals use the context of the stream, because a bad request must not cancel the renewals before it.
+		if err := r.serve(stream.Context(), requests, ctx.Done()); err != nil {
+			return err
 		}
+		return ctx.Err()
 	})
 }
 

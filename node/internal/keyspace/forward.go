@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -35,7 +36,7 @@ func messagesOf(k kind) (request, response proto.Message) {
 		return &etcdpb.LeaseGrantRequest{}, &etcdpb.LeaseGrantResponse{}
 	case pb.SequencerCall_KIND_REVOKE:
 		return &etcdpb.LeaseRevokeRequest{}, &etcdpb.LeaseRevokeResponse{}
-	case pb.SequencerCall_KIND_RENEW:
+	case pb.SequencerCall_KIND_RENEW, pb.SequencerCall_KIND_RENEW_AT_ONCE:
 		return &etcdpb.LeaseKeepAliveRequest{}, &etcdpb.LeaseKeepAliveResponse{}
 	case pb.SequencerCall_KIND_TIME_TO_LIVE:
 		return &etcdpb.LeaseTimeToLiveRequest{}, &etcdpb.LeaseTimeToLiveResponse{}
@@ -45,8 +46,14 @@ func messagesOf(k kind) (request, response proto.Message) {
 		return &pb.KeyspaceLimits{}, &pb.KeyspaceLimits{}
 	case pb.SequencerCall_KIND_FOLLOW:
 		return &pb.FollowRequest{}, &pb.FollowResponse{}
+	case pb.SequencerCall_KIND_LEASE_SILENCES:
+		return &pb.LeaseSilencesRequest{}, &pb.LeaseSilencesResponse{}
 	}
 	return nil, nil
+}
+
+func isRenewal(k kind) bool {
+	return k == pb.SequencerCall_KIND_RENEW || k == pb.SequencerCall_KIND_RENEW_AT_ONCE
 }
 
 const (
@@ -110,7 +117,7 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 		return k.forward(ctx, to, kind, req)
 	}
 	done := make(chan struct{})
-	r := &request{message: req, size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
+	r := &request{kind: kind, message: req, size: size, memory: memory, timeout: timeoutOf(ctx), done: func(r *request) {
 		r.memory.Release()
 		close(done)
 	}}
@@ -123,10 +130,10 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 	}
 }
 
-// reserveCall reserves the memory of a request. Renewals and requests for changes are exempt, because a backlog of writes must
-// neither end leases nor stop watches. A stream has only one of them in flight.
+// reserveCall reserves the memory of a request. The calls that time leases or ask for changes are exempt, because a backlog of
+// writes must neither disturb leases nor stop watches. A stream has at most two of them in flight.
 func (k *Keyspace) reserveCall(r *budget.Reservation, kind kind, bytes int) error {
-	if kind == pb.SequencerCall_KIND_RENEW || kind == pb.SequencerCall_KIND_FOLLOW {
+	if isRenewal(kind) || kind == pb.SequencerCall_KIND_FOLLOW || kind == pb.SequencerCall_KIND_LEASE_SILENCES {
 		return nil
 	}
 	return r.Take(k.memory, bytes)
@@ -153,17 +160,20 @@ func (k *Keyspace) forward(ctx context.Context, to base.StoreID, kind kind, req 
 	// write waits a little longer, because after a transfer of the leadership its reply is probably on the way.
 	strikes := 0
 	deposed := func() bool {
+		if kind == pb.SequencerCall_KIND_LEASE_SILENCES { // it is meant for a node that no longer leads
+			return false
+		}
 		if k.localLeader() == 0 {
 			_, _ = k.head(ctx) // teaches the router who leads; after an error the next check tries again
 		}
 		strikes += int(rows.Flag(k.leader(ctx) != to))
-		return strikes > 2 || strikes > 0 && kind == pb.SequencerCall_KIND_RENEW
+		return strikes > 2 || strikes > 0 && isRenewal(kind)
 	}
 	reply, err := k.service.linkTo(to).call(ctx, deposed, &pb.SequencerCall{
 		Kind: kind, Keyspace: k.name, Birth: k.birth, Request: encoded, TimeoutMs: uint32(min(timeoutOf(ctx).Milliseconds(), math.MaxUint32)),
 	})
 	switch {
-	case errors.Is(err, errLinkBroken) && kind == pb.SequencerCall_KIND_RENEW: // a second renewal does no harm
+	case errors.Is(err, errLinkBroken) && isRenewal(kind): // a second renewal does no harm
 		return nil, errNotSequencer
 	case err != nil:
 		return nil, err
@@ -204,8 +214,41 @@ type link struct {
 	mu     sync.Mutex
 	ended  bool
 	lastID uint64
-	queue  []*pendingCall          // not sent yet
+	queue  callQueue[*pendingCall] // not sent yet
 	sent   map[uint64]*pendingCall // by id
+}
+
+// callQueue holds the calls or replies that wait for a stream between two nodes. Renewals overtake the others, because a slow link may
+// take seconds to carry a backlog of writes.
+type callQueue[T any] struct{ renewals, others []T }
+
+func (q *callQueue[T]) push(k kind, item T) {
+	if isRenewal(k) {
+		q.renewals = append(q.renewals, item)
+	} else {
+		q.others = append(q.others, item)
+	}
+}
+
+func (q *callQueue[T]) pop() (item T, ok bool) {
+	from := &q.renewals
+	if len(*from) == 0 {
+		from = &q.others
+	}
+	if len(*from) == 0 {
+		return item, false
+	}
+	item = (*from)[0]
+	clear((*from)[:1])
+	*from = (*from)[1:]
+	return item, true
+}
+
+// drain empties the queue, and returns what it held.
+func (q *callQueue[T]) drain() []T {
+	all := slices.Concat(q.renewals, q.others)
+	*q = callQueue[T]{}
+	return all
 }
 
 type pendingCall struct {
@@ -259,7 +302,7 @@ func (l *link) call(ctx context.Context, giveUp func() bool, call *pb.SequencerC
 	}
 	l.lastID++
 	call.Id = l.lastID
-	l.queue = append(l.queue, p)
+	l.queue.push(call.Kind, p)
 	l.mu.Unlock()
 	ctxutil.Poke(l.wake)
 	check := time.NewTicker(deposedCheck)
@@ -331,8 +374,12 @@ func (l *link) nextFrame() *pb.SequenceRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	frame := &pb.SequenceRequest{}
-	for size := 0; len(l.queue) > 0 && size < frameBytes; l.queue[0], l.queue = nil, l.queue[1:] {
-		if p := l.queue[0]; !p.abandoned {
+	for size := 0; size < frameBytes; {
+		p, ok := l.queue.pop()
+		if !ok {
+			break
+		}
+		if !p.abandoned {
 			frame.Calls, size = append(frame.Calls, p.call), size+len(p.call.Request)
 			l.sent[p.call.Id] = p
 		}
@@ -344,11 +391,11 @@ func (l *link) nextFrame() *pb.SequenceRequest {
 func (l *link) end() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	for _, p := range l.queue {
+	for _, p := range l.queue.drain() {
 		p.finish(nil, errNotSequencer)
 	}
 	for _, p := range l.sent {
 		p.finish(nil, errLinkBroken)
 	}
-	l.ended, l.queue, l.sent = true, nil, nil
+	l.ended, l.sent = true, nil
 }

@@ -360,6 +360,6 @@ func (g *group) publish() {
 	for key, changes := range g.byKey {
 		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}
-	g.s.leases.apply(g.leases, g.s.now())
+	g.s.leases.apply(g.leases)
 	k.feed.Publish(g.s.head.Revision, g.head.Revision, g.head.Term, g.changes)
 }

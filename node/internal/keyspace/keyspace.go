@@ -45,6 +45,7 @@ type Keyspace struct {
 		sequencer *sequencer // nil unless this node runs one
 		nextRead  *headRead  // the read that new callers wait for; it has not been sent yet
 		reading   bool
+		handovers [2]*handover // of the last two terms that this node has tried to begin, the later one first
 	}
 }
 

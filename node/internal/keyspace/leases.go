@@ -17,24 +17,28 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
-// The sequencer times leases in memory, on the boot clock. A new sequencer does not know when a lease was last renewed, so it
-// gives a short lease its full TTL. Changes of the sequencer could keep a long lease alive for ever in that way. The grant and
-// each renewal of a long lease therefore store its end on the lease clock. That clock is in the head, and runs only while the
-// keyspace has a sequencer, so an outage never uses up a lease.
+// The sequencer times leases in memory, in running time (stalls.go). A new sequencer gives a short lease its full TTL, up to a limit
+// that it learns from its predecessor (handover.go). A crash loses that knowledge, which would prolong a long lease by too much. The
+// grant and each renewal of a long lease therefore store its end on the lease clock. That clock is in the head, and runs only while
+// the keyspace has a sequencer, so an outage never uses up a lease.
 
 const (
 	// leaseClockInterval is how often an idle sequencer stores the lease clock while there are long leases.
 	leaseClockInterval = 10 * time.Second
 	// maxLeases bounds the leases of a keyspace, which take about 100 bytes each in the sequencer's memory.
 	maxLeases = base.KeyspaceMaxLeases
-	// expiriesPerGroup leaves room in a group for the requests of clients.
-	expiriesPerGroup = 64
+	// A group ends up to expiriesPerGroup leases, which leaves room for the requests of clients. It ends as many more for each second
+	// by which the first of them is late, up to maxExpiriesPerGroup, so that expiries keep up with grants when groups are slow.
+	expiriesPerGroup, maxExpiriesPerGroup = 64, 1024
+	// ttlNeedsQueue is the TTL in the response to KIND_RENEW_AT_ONCE if the renewal has to wait in the queue.
+	ttlNeedsQueue = -1
 )
 
 var errTooManyLeases = status.Errorf(codes.ResourceExhausted,
@@ -42,7 +46,10 @@ var errTooManyLeases = status.Errorf(codes.ResourceExhausted,
 
 type lease struct {
 	id, ttl int64
-	expiry  time.Duration // on the boot clock
+	expiry  time.Duration // in running time
+	heard   time.Duration // when the holder was last heard of, at the latest; in running time
+	// loaded says that the holder has not been heard of in this term.
+	loaded bool
 	// ending says that a group has revoked the lease. That group may have been committed, so only the queue may renew the lease.
 	ending bool
 }
@@ -60,6 +67,9 @@ type leaseTable struct {
 	byID    map[int64]lease
 	ordered *btree.BTreeG[lease]
 	long    int
+
+	clock     runningClock
+	available time.Duration // the last running time at which the term is known to have been the latest
 }
 
 func (t *leaseTable) get(id int64) (lease, bool) {
@@ -93,17 +103,34 @@ func (t *leaseTable) markEnding(id int64) {
 	}
 }
 
+// markHeard notes that a client is granting a lease with the id of one that it has just revoked.
+func (t *leaseTable) markHeard(id int64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l, ok := t.byID[id]; ok {
+		l.heard, l.loaded = t.clock.now(), false
+		t.setLocked(l)
+	}
+}
+
+func (t *leaseTable) count() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.byID)
+}
+
 func (t *leaseTable) hasLong() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.long > 0
 }
 
+// nextExpiry returns when the next lease expires, on the boot clock.
 func (t *leaseTable) nextExpiry() time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if first, ok := t.ordered.Min(); ok {
-		return first.expiry
+		return t.clock.toBoot(first.expiry)
 	}
 	return rows.Never
 }
@@ -112,6 +139,7 @@ func (t *leaseTable) end() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.term = 0
+	t.watchStallsLocked()
 }
 
 // leaseUpdate is the grant, renewal or revocation of a lease in a group.
@@ -124,15 +152,20 @@ type leaseUpdate struct {
 // lease returns the lease after the update.
 func (u leaseUpdate) lease(now time.Duration) lease {
 	if u.expired {
-		return lease{id: u.id, ttl: u.ttl, expiry: now}
+		return lease{id: u.id, ttl: u.ttl, expiry: now, heard: now}
 	}
-	return lease{id: u.id, ttl: u.ttl, expiry: rows.After(now, u.ttl)}
+	return lease{id: u.id, ttl: u.ttl, expiry: rows.After(now, u.ttl), heard: now}
 }
 
 // apply takes the updates of a committed group.
-func (t *leaseTable) apply(updates []leaseUpdate, now time.Duration) {
+func (t *leaseTable) apply(updates []leaseUpdate) {
+	if len(updates) == 0 {
+		return
+	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	defer t.watchStallsLocked()
+	now := t.clock.now()
 	for _, u := range updates {
 		if u.ttl == 0 {
 			t.removeLocked(u.id)
@@ -156,14 +189,15 @@ func (s *sequencer) loadLeases() error {
 			return err
 		}
 	}
-	t, now := &s.leases, s.now()
-	s.clockOffset = s.head.LeaseClock - now
+	t := &s.leases
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	now := t.clock.now()
+	s.clockOffset, t.available = s.head.LeaseClock-now, now
 	t.term, t.byID = s.head.Term, make(map[int64]lease, len(stored))
 	t.ordered = btree.NewG(16, func(a, b lease) bool { return byExpiry(a, b) < 0 })
 	for id, row := range stored {
-		l := lease{id: id, ttl: row.TTL, expiry: rows.After(now, row.TTL)}
+		l := lease{id: id, ttl: row.TTL, expiry: rows.After(now, row.TTL), heard: now, loaded: true}
 		if row.Ends == 0 {
 			l.expiry = now
 		} else if l.long() {
@@ -171,6 +205,7 @@ func (s *sequencer) loadLeases() error {
 		}
 		t.setLocked(l)
 	}
+	t.watchStallsLocked()
 	return nil
 }
 
@@ -179,15 +214,18 @@ func (s *sequencer) expiries() (requests []*request) {
 	t := &s.leases
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now := s.now()
+	now, limit := t.clock.now(), 0
 	t.ordered.Ascend(func(l lease) bool {
 		if l.expiry > now {
 			return false
 		}
+		if limit == 0 {
+			limit = min(expiriesPerGroup*int(1+(now-l.expiry)/time.Second), maxExpiriesPerGroup)
+		}
 		requests = append(requests, &request{
 			message: &etcdpb.LeaseRevokeRequest{ID: l.id}, expiry: true, done: func(r *request) { r.memory.Release() },
 		})
-		return len(requests) < expiriesPerGroup
+		return len(requests) < limit
 	})
 	return requests
 }
@@ -201,21 +239,72 @@ func (s *sequencer) expiryFailed(err error) {
 	s.expiryAfter = s.now() + expiryRetry
 }
 
+// LeaseRenewAtOnce is like LeaseRenew, but never waits for writes. It returns nil if the caller has to use LeaseRenew, which is the
+// case for a lease that is long, unknown or ending.
+func (s *Service) LeaseRenewAtOnce(ctx context.Context, name string, r *etcdpb.LeaseKeepAliveRequest) (
+	*etcdpb.LeaseKeepAliveResponse, error) {
+	resp, err := sequence[*etcdpb.LeaseKeepAliveResponse](ctx, s, name, pb.SequencerCall_KIND_RENEW_AT_ONCE, r)
+	if resp.GetTTL() == ttlNeedsQueue || status.Code(err) == codes.Unimplemented { // the sequencer may run an older release
+		return nil, nil
+	}
+	return resp, err
+}
+
+// submitRenewal serves a renewal of either kind. It does not block.
+func (s *sequencer) submitRenewal(r *request) {
+	id := r.message.(*etcdpb.LeaseKeepAliveRequest).ID
+	switch {
+	case s.holdUntilLoaded(r), s.renewAtOnce(r, id):
+	case r.kind == pb.SequencerCall_KIND_RENEW_AT_ONCE:
+		r.finish(&etcdpb.LeaseKeepAliveResponse{Header: s.k.header(0, 0), ID: id, TTL: ttlNeedsQueue}, nil)
+	default:
+		s.enqueue(r)
+	}
+}
+
+// holdUntilLoaded takes a renewal that arrives before the leases are loaded. In the queue, it would wait behind all the writes that
+// have piled up during the failover.
+func (s *sequencer) holdUntilLoaded(r *request) (taken bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mu.loaded || s.mu.ended || len(s.mu.held) >= maxQueue {
+		return false
+	}
+	s.mu.held = append(s.mu.held, r)
+	return true
+}
+
+// releaseHeld serves the renewals that holdUntilLoaded has taken.
+func (s *sequencer) releaseHeld() {
+	s.mu.Lock()
+	held := s.mu.held
+	s.mu.held, s.mu.loaded = nil, true
+	s.mu.Unlock()
+	for _, r := range held {
+		s.submitRenewal(r)
+	}
+}
+
 // renewAtOnce renews a short lease without the queue, so that a backlog of writes cannot make it expire. It finishes the request
 // only after it has confirmed the term: a later sequencer then starts its timers after this renewal. It returns false if the
-// request has to go through the queue.
+// request has to go through the queue. Even then it restarts the timer, so that the lease does not expire while the request waits.
 func (s *sequencer) renewAtOnce(r *request, id int64) bool {
 	revision, _ := s.k.feed.Position() // no later than the renewal, so that it never covers the lease's end
 	t := &s.leases
 	t.mu.Lock()
 	l, ok := t.byID[id]
-	now, term := s.now(), t.term
-	if ok = ok && term != 0 && !l.long() && !l.ending && now < l.expiry; ok {
-		l.expiry = rows.After(now, l.ttl)
+	now, term := t.clock.now(), t.term
+	alive := ok && term != 0 && now < l.expiry
+	if alive {
+		l.expiry, l.heard, l.loaded = rows.After(now, l.ttl), now, false
 		t.setLocked(l)
 	}
 	t.mu.Unlock()
-	return ok && s.k.service.tasks.start(func() {
+	if term == 0 {
+		r.finish(nil, errNotSequencer)
+		return true
+	}
+	return alive && !l.long() && !l.ending && s.k.service.tasks.start(func() {
 		if s.confirm(s.k.ctx, term) != nil {
 			r.finish(nil, errNotSequencer)
 		} else {
@@ -231,7 +320,7 @@ func (g *group) lease(id int64) (l lease, exists bool) {
 	}
 	for _, u := range slices.Backward(g.leases) {
 		if u.id == id {
-			return u.lease(g.s.now()), u.ttl > 0
+			return u.lease(g.s.leases.now()), u.ttl > 0
 		}
 	}
 	return g.s.leases.get(id)
@@ -257,18 +346,15 @@ func (g *group) writeLeases(b *rows.Batch) {
 
 func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
 	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, rows.MinLeaseTTL)
-	t := &g.s.leases
-	t.mu.Lock()
-	count := len(t.byID)
-	t.mu.Unlock()
 	switch _, exists := g.lease(id); {
 	case g.head.Full():
 		return nil, rpctypes.ErrGRPCNoSpace
 	case exists:
 		return nil, rpctypes.ErrGRPCLeaseExist
-	case count >= maxLeases:
+	case g.s.leases.count() >= maxLeases:
 		return nil, errTooManyLeases
 	}
+	g.s.leases.markHeard(id) // the group may be committed although this sequencer never learns of it
 	g.updateLease(leaseUpdate{id: id, ttl: ttl})
 	return &etcdpb.LeaseGrantResponse{Header: g.header(), ID: id, TTL: ttl}, nil
 }
@@ -328,7 +414,8 @@ func (g *group) revoke(ctx context.Context, v *view, id int64, expiry bool) (*et
 		}
 		g.delete(key, &e.Meta)
 	}
-	if g.s.leases.markEnding(id); whole {
+	g.s.leases.markEnding(id)
+	if whole {
 		g.updateLease(leaseUpdate{id: id})
 	} else {
 		g.updateLease(leaseUpdate{id: id, ttl: l.ttl, expired: true})
@@ -343,7 +430,7 @@ func (g *group) renew(ctx context.Context, v *view, id int64) (*etcdpb.LeaseKeep
 	switch {
 	case !exists:
 		l.ttl = 0
-	case l.expiry > g.s.now():
+	case l.expiry > g.s.leases.now():
 		g.updateLease(leaseUpdate{id: id, ttl: l.ttl})
 	default:
 		if _, err := g.revoke(ctx, v, id, true); err != nil {
@@ -361,7 +448,7 @@ func (g *group) timeToLive(ctx context.Context, v *view, r *etcdpb.LeaseTimeToLi
 	if !exists {
 		return resp, nil
 	}
-	resp.GrantedTTL, resp.TTL = l.ttl, int64(max(l.expiry-g.s.now(), 0)/time.Second)
+	resp.GrantedTTL, resp.TTL = l.ttl, int64(max(l.expiry-g.s.leases.now(), 0)/time.Second)
 	whole := true
 	if r.Keys {
 		resp.Keys, whole, err = g.attached(ctx, v, r.ID)

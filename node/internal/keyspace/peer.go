@@ -60,7 +60,7 @@ func awaitMore(ctx context.Context, wake <-chan struct{}) {
 func (s *Service) serveCall(ctx context.Context, call *pb.SequencerCall, out *outbox) {
 	id := call.Id
 	r := &request{
-		size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
+		kind: call.Kind, size: len(call.Request), timeout: time.Duration(call.TimeoutMs) * time.Millisecond,
 		done: func(r *request) { out.add(id, r) },
 	}
 	if r.message, _ = messagesOf(call.Kind); r.message == nil || proto.Unmarshal(call.Request, r.message) != nil {
@@ -92,7 +92,7 @@ type outbox struct {
 
 	mu     sync.Mutex
 	closed bool
-	queue  []finishedCall
+	queue  callQueue[finishedCall]
 }
 
 type finishedCall struct {
@@ -107,17 +107,14 @@ func (o *outbox) add(id uint64, r *request) {
 		r.memory.Release()
 		return
 	}
-	o.queue = append(o.queue, finishedCall{id, r})
+	o.queue.push(r.kind, finishedCall{id, r})
 	ctxutil.Poke(o.wake)
 }
 
 func (o *outbox) pop() (c finishedCall, ok bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if ok = len(o.queue) > 0; ok {
-		c, o.queue[0], o.queue = o.queue[0], finishedCall{}, o.queue[1:]
-	}
-	return c, ok
+	return o.queue.pop()
 }
 
 func (o *outbox) nextFrame() *pb.SequenceResponse {
@@ -152,8 +149,8 @@ func (c finishedCall) reply() *pb.SequencerReply {
 func (o *outbox) close() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for _, c := range o.queue {
+	for _, c := range o.queue.drain() {
 		c.memory.Release()
 	}
-	o.closed, o.queue = true, nil
+	o.closed = true
 }

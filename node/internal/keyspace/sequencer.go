@@ -19,13 +19,15 @@ import (
 )
 
 const (
-	// maxQueue bounds the requests that wait for one sequencer.
+	// maxQueue bounds the requests that wait for one sequencer. Renewals may take as many places again.
 	maxQueue = 10_000
 	// commitTimeout bounds one batch.
 	commitTimeout = 7 * time.Second
 	// confirmInterval is how often an idle sequencer checks that it has not been deposed. A node that wrongly believed that it
 	// leads may have taken over for a moment, and granted leases that this sequencer does not know.
 	confirmInterval = 5 * time.Second
+	// firstConfirmInterval is how often it checks at the start of a term, if there are leases. See nextConfirmation.
+	firstConfirmInterval = 250 * time.Millisecond
 	// expiryRetry is how long expiries wait after one of them could not be evaluated.
 	expiryRetry = time.Second
 	// failurePause is how long the sequencer's own work waits after a failure.
@@ -34,6 +36,7 @@ const (
 
 // request is one request to a sequencer.
 type request struct {
+	kind    kind // unspecified for the sequencer's own requests
 	message proto.Message
 	size    int
 	timeout time.Duration // how long the caller waits; 0 means no limit
@@ -62,13 +65,17 @@ type sequencer struct {
 
 	mu struct {
 		sync.Mutex
-		queue []*request
-		ended bool
+		queue  []*request
+		held   []*request // renewals that wait until the leases are loaded
+		loaded bool
+		ended  bool
 	}
 
 	// The fields below belong to the goroutine of run. Times are on the boot clock.
 	head        rows.Head     // as it is stored
-	clockOffset time.Duration // the lease clock minus the boot clock
+	handover    *handover     // nil until the sequencer has tried to write the head
+	began       time.Duration // when the leases were loaded
+	clockOffset time.Duration // the lease clock minus the running time
 	confirmed   time.Duration // when the head was last read or written
 	written     time.Duration // when the head was last written
 	pausedUntil time.Duration // the sequencer starts no work of its own before then
@@ -86,6 +93,7 @@ func (k *Keyspace) localSequencer() *sequencer {
 	defer k.mu.Unlock()
 	if k.mu.sequencer == nil && k.ctx.Err() == nil && k.leads() {
 		s := &sequencer{k: k, serial: k.service.serials.Add(1), wake: make(chan struct{}, 1)}
+		s.leases.clock = runningClock{source: k.service.cfg.Clock, due: rows.Never}
 		if k.service.tasks.start(s.run) {
 			k.mu.sequencer = s
 		}
@@ -105,42 +113,53 @@ func (k *Keyspace) leaderMayHaveChanged() {
 
 // submit hands a request to the local sequencer, or finishes it with an error. It does not block.
 func (k *Keyspace) submit(r *request) {
+	if m, ok := r.message.(*pb.LeaseSilencesRequest); ok { // it is for a sequencer that has been deposed
+		if !k.service.tasks.start(func() { r.finish(k.awaitSilences(m.Term), nil) }) {
+			r.finish(nil, errNotSequencer)
+		}
+		return
+	}
 	s := k.localSequencer()
 	if s == nil {
 		r.finish(nil, errNotSequencer)
 		return
+	}
+	if r.timeout > 0 {
+		r.deadline = s.now() + r.timeout
 	}
 	switch m := r.message.(type) {
 	case *pb.FollowRequest:
 		if !k.service.tasks.start(func() { r.finish(k.feed.Await(m.After), nil) }) {
 			r.finish(nil, errNotSequencer)
 		}
-		return
 	case *etcdpb.LeaseKeepAliveRequest:
-		if s.renewAtOnce(r, m.ID) {
-			return
-		}
-	}
-	if r.timeout > 0 {
-		r.deadline = s.now() + r.timeout
-	}
-	if err := s.enqueue(r); err != nil {
-		r.finish(nil, err)
+		s.submitRenewal(r)
+	default:
+		s.enqueue(r)
 	}
 }
 
-func (s *sequencer) enqueue(r *request) error {
+// enqueue adds a request to the queue, or finishes it with an error.
+func (s *sequencer) enqueue(r *request) {
+	limit := maxQueue
+	if isRenewal(r.kind) { // a refusal would end the client's stream, which carries the renewals of its other leases too
+		limit *= 2
+	}
+	var err error
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	switch {
 	case s.mu.ended:
-		return errNotSequencer
-	case len(s.mu.queue) >= maxQueue:
-		return errTooManyRequests
+		err = errNotSequencer
+	case len(s.mu.queue) >= limit:
+		err = errTooManyRequests
+	default:
+		s.mu.queue = append(s.mu.queue, r)
+		ctxutil.Poke(s.wake)
 	}
-	s.mu.queue = append(s.mu.queue, r)
-	ctxutil.Poke(s.wake)
-	return nil
+	s.mu.Unlock()
+	if err != nil {
+		r.finish(nil, err)
+	}
 }
 
 // dequeue takes about as many requests as one group can hold.
@@ -167,6 +186,7 @@ func (s *sequencer) run() {
 	k := s.k
 	began := k.service.leadershipOf(k.rows)
 	err := s.takeOver()
+	ended := s.startHandover()
 	for err == nil && k.ctx.Err() == nil {
 		// If this node was elected again, clients could not renew their leases in between. A new term gives that time back.
 		if now := k.service.leadershipOf(k.rows); now.Leader != k.service.cfg.Node || now.Shard != began.Shard || now.Term != began.Term {
@@ -184,9 +204,10 @@ func (s *sequencer) run() {
 	k.mu.sequencer = nil
 	k.mu.Unlock()
 	s.leases.end()
+	ended()
 	s.mu.Lock()
-	waiting := s.mu.queue
-	s.mu.queue, s.mu.ended = nil, true
+	waiting := slices.Concat(s.mu.held, s.mu.queue)
+	s.mu.held, s.mu.queue, s.mu.ended = nil, nil, true
 	s.mu.Unlock()
 	for _, r := range waiting {
 		r.finish(nil, whyNotServed(err))
@@ -213,6 +234,7 @@ func (s *sequencer) takeOver() error {
 	if err != nil {
 		return err
 	}
+	s.handover = k.newHandover(h)
 	s.head = *h
 	s.head.Term++
 	s.head.Sequencer = uint64(k.service.cfg.Node)
@@ -227,15 +249,26 @@ func (s *sequencer) takeOver() error {
 	if err := s.loadLeases(); err != nil {
 		return err
 	}
-	s.confirmed, s.written = s.now(), s.now()
+	s.began = s.now()
+	s.confirmed, s.written = s.began, s.began
 	k.feed.CatchUp(k.ctx, &s.head)
+	s.releaseHeld()
 	return nil
 }
 
 // nextDuty returns when the sequencer next has work of its own.
 func (s *sequencer) nextDuty() time.Duration {
-	next := min(s.confirmed+confirmInterval, max(s.leases.nextExpiry(), s.expiryAfter), s.nextSweep())
+	next := min(s.nextConfirmation(), max(s.leases.nextExpiry(), s.expiryAfter), s.nextSweep())
 	return max(next, s.pausedUntil)
+}
+
+// nextConfirmation returns when an idle sequencer next checks its term. Only the time up to the last check counts as the silence of
+// a lease, so checks are frequent at first. Most of a term thus counts, however short it is.
+func (s *sequencer) nextConfirmation() time.Duration {
+	if s.leases.count() == 0 {
+		return s.confirmed + confirmInterval
+	}
+	return s.confirmed + min(max((s.confirmed-s.began)/4, firstConfirmInterval), confirmInterval)
 }
 
 // poll commits one group, if there is anything to do. An error ends the term.
@@ -256,10 +289,12 @@ func (s *sequencer) poll() (worked bool, err error) {
 	served, rest := g.evaluate(s.k.ctx, requests)
 	s.requeue(slices.DeleteFunc(rest, func(r *request) bool { return r.expiry }))
 
+	before := s.leases.now()
 	err = s.commit(g)
 	outcome := err
 	switch {
 	case err == nil:
+		s.leases.markAvailable(before)
 	case g.decided || errors.Is(err, router.ErrAmbiguous):
 		outcome = rpctypes.ErrGRPCTimeout
 	case errors.Is(err, router.ErrOverloaded), errors.Is(err, router.ErrDiskFull), errors.Is(err, router.ErrUnavailable):
@@ -302,7 +337,7 @@ func (s *sequencer) commit(g *group) error {
 		}
 		return err
 	}
-	g.head.LeaseClock = began + s.clockOffset
+	g.head.LeaseClock = s.leases.now() + s.clockOffset
 	var err error
 	if g.large {
 		err = g.commitLarge(s.k.ctx)
