@@ -235,7 +235,8 @@ func (d *Registry) note(f CorruptFile) bool {
 	return true
 }
 
-// Run locates and reports the damaged files, one at a time, until the store closes.
+// Run locates and reports the damaged files, one at a time, until the store closes. It records the files that are still queued
+// then, because the next start would otherwise not salvage them.
 func (d *Registry) Run() {
 	for {
 		select {
@@ -243,6 +244,8 @@ func (d *Registry) Run() {
 			for d.poll() {
 			}
 		case <-d.State.Closing():
+			for !d.State.Stopped() && d.poll() {
+			}
 			return
 		}
 	}
