@@ -229,8 +229,25 @@ func (t *table) run(ctx context.Context) {
 			return
 		}
 		t.kept = t.cfg.Engine.KeptBytes()
+		last := t.cfg.Clock.Boot()
 		for more := true; more && ctxutil.Sleep(ctx, sweepEvery); {
-			more = t.sweep()
+			now := t.cfg.Clock.Boot()
+			if stall := now - last - 2*sweepEvery; stall > 0 {
+				t.postpone(now, stall)
+			}
+			last, more = now, t.sweep()
+		}
+	}
+}
+
+// postpone gives the views back the time of a stall, in which the node could not receive renewals. A part of every stall still
+// counts, so repeated stalls do not keep an abandoned view for ever.
+func (t *table) postpone(now, stall time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, e := range t.mu.entries {
+		if e.plan != nil {
+			e.expires = min(e.expires+stall, now+time.Duration(e.plan.TtlMs)*time.Millisecond)
 		}
 	}
 }
