@@ -15,6 +15,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/clienttest"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // Each case has a prefix of its own, with shards that begin at its keys "h" and "p".
@@ -204,11 +205,13 @@ func testALoserGetsItsTurn(t *testing.T, c txnCase) {
 func testCrossingBatchesAllHappen(t *testing.T, c txnCase) {
 	keys := [][]byte{c.key("a"), c.key("i"), c.key("z")}
 	var wg sync.WaitGroup
-	for range 12 {
+	seed := uint64(seeds.One(t))
+	for writer := range uint64(12) {
+		rnd := rand.New(rand.NewPCG(seed, writer))
 		wg.Go(func() {
 			for range 10 {
 				b := client.NewBatch()
-				for _, i := range rand.Perm(len(keys)) {
+				for _, i := range rnd.Perm(len(keys)) {
 					b.Put(keys[i], nil)
 				}
 				_, err := c.Batch(t.Context(), b)

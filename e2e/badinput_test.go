@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func TestBadOperationsAreRefusedByNameAndHarmNothing(t *testing.T) {
@@ -321,8 +322,7 @@ func TestGarbageOnEveryPortHarmsNothing(t *testing.T) {
 	parallel(t)
 	c := newCluster(t)
 	db := c.DB()
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
+	seed := uint64(seeds.One(t))
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	random := make([]byte, 64<<10)
 	for i := range random {

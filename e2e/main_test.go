@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 const modeEnv = "SHARDD_E2E"
@@ -90,6 +91,7 @@ func pause(clients int) time.Duration {
 // newRegisters is workload.NewRegisters, paced in the short run.
 func newRegisters(t *testing.T, db *client.DB, shards, roamers int) *workload.Registers {
 	l := workload.NewRegisters(t, db, shards, roamers)
+	l.Seed = uint64(seeds.One(t))
 	l.Pause = pause(shards + roamers)
 	return l
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 const (
@@ -146,7 +147,7 @@ func TestRandomMovesWithKillsLoseNothing(t *testing.T) {
 func movesUnderLoad(c *harness.Cluster, l *workload.Registers, round int) movesRound {
 	t := c.T()
 	t.Helper()
-	r := movesRound{Round: round, Seed: rand.Uint64(), Errors: map[string]int{}}
+	r := movesRound{Round: round, Seed: uint64(seeds.One(t)) + uint64(round), Errors: map[string]int{}}
 	t.Logf("round %d with seed %d", round, r.Seed)
 	rnd := rand.New(rand.NewPCG(r.Seed, 0))
 	before, from := l.Counts(), time.Now()

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 const (
@@ -84,8 +85,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	const span = time.Hour
 	today, releases := binaries(t), harness.Releases(t)
 	first := harness.Release(t, today, releases[len(releases)-1])
-	seed := rand.Uint64()
-	t.Logf("nemesis with seed %d", seed)
+	seed := uint64(seeds.One(t))
 	n := &nemesis{t: t, c: harness.New(t, today, nemesisNodes), rnd: rand.New(rand.NewPCG(seed, 0)),
 		count: map[string]int{}, jobsDone: map[string]int{}, worst: map[string]time.Duration{}}
 	n.rotten = n.victim()

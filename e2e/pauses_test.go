@@ -12,6 +12,7 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // leaseLength is the default of the time for which stores promise each other support.
@@ -104,7 +105,7 @@ func TestAPausedLeaderAnswersNothingStale(t *testing.T) {
 func pauseGroup(c *harness.Cluster, l *workload.Registers, group, pauses int) pausesOfOne {
 	t := c.T()
 	t.Helper()
-	g := pausesOfOne{Group: group, Seed: rand.Uint64(), Errors: map[string]int{}}
+	g := pausesOfOne{Group: group, Seed: uint64(seeds.One(t)) + uint64(group), Errors: map[string]int{}}
 	t.Logf("group %d with seed %d", group, g.Seed)
 	rnd := rand.New(rand.NewPCG(g.Seed, 0))
 	c.WaitHealthy()

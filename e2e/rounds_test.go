@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // splitMergeRounds is the result of many rounds of {split, write, merge}; a run that was interrupted goes on after the
@@ -116,7 +117,7 @@ func longResult(t *testing.T, dir, name string) string {
 func splitMergeGroup(c *harness.Cluster, links []*harness.Proxy, l *workload.Registers, group, rounds int) splitMergeJudged {
 	t := c.T()
 	t.Helper()
-	g := splitMergeJudged{Group: group, Seed: rand.Uint64(), Errors: map[string]int{}}
+	g := splitMergeJudged{Group: group, Seed: uint64(seeds.One(t)) + uint64(group), Errors: map[string]int{}}
 	t.Logf("group %d with seed %d", group, g.Seed)
 	rnd := rand.New(rand.NewPCG(g.Seed, 0))
 	before, from := l.Counts(), time.Now()

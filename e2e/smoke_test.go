@@ -8,6 +8,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // This smoke test is the only one that runs without SHARDD_E2E. It shows that the real binaries work together.
@@ -27,6 +28,7 @@ func TestThreeProcessesServeAndOutliveAKill(t *testing.T) {
 	ctl(append([]string{"init", "--split", "01", "--split", "02"}, c.Addrs()...)...)
 	c.WaitHealthy()
 	l := workload.NewRegisters(t, c.DB(client.WithTimeout(harness.Patience)), shards, 3)
+	l.Seed = uint64(seeds.One(t))
 	l.Pause = pause(shards + 3)
 	stop := l.Run(1)
 	var keys []string

@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/e2e/harness"
 	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // counter is a key that one client counts up, and when which value was acknowledged.
@@ -69,10 +70,11 @@ func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
 		counters[i] = &counter{key: fmt.Appendf(nil, "%02d/count", i)}
 		clients.Go(func() { counters[i].count(ctx, db) })
 	}
+	seed := uint64(seeds.One(t))
 	var reads, old, failed atomic.Int64
 	for i := range 8 {
 		clients.Go(func() {
-			rnd := rand.New(rand.NewPCG(uint64(i), rand.Uint64()))
+			rnd := rand.New(rand.NewPCG(uint64(i), seed))
 			for ; ctx.Err() == nil; time.Sleep(pause(4)) {
 				k := counters[rnd.IntN(len(counters))]
 				d := []time.Duration{20, 100, 400, 1500, 5000}[rnd.IntN(5)] * time.Millisecond
@@ -95,8 +97,6 @@ func TestStaleReadsKeepTheirBoundWhileNodesArePaused(t *testing.T) {
 			}
 		})
 	}
-	seed := rand.Uint64()
-	t.Logf("faults with seed %d", seed)
 	faults := rand.New(rand.NewPCG(seed, seed))
 	for round := range scale(6, 200) {
 		victim := faults.IntN(len(c.Nodes))

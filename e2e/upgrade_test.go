@@ -3,7 +3,6 @@ package e2e
 import (
 	"bytes"
 	"context"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
@@ -16,6 +15,7 @@ import (
 	"github.com/shardd/shardd/e2e/workload"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // A cluster of each release is upgraded node by node under load, one of the nodes goes back in between, a shard is split and
@@ -59,7 +59,7 @@ func upgradeUnderLoad(t *testing.T, old, today harness.Binaries) {
 	l := newRegisters(t, c.DB(client.WithTimeout(20*time.Second)), shards, 3)
 	stop, finishTxns := l.Run(1), func() {}
 	if before >= clusterversion.V2 {
-		finishTxns = workload.NewTransactions(t, c.DB(), c.DB(client.WithoutSessions()), rand.Uint64()).Run(1)
+		finishTxns = workload.NewTransactions(t, c.DB(), c.DB(client.WithoutSessions()), uint64(seeds.One(t))).Run(1)
 	}
 	change := func(i int, bin harness.Binaries, what string) {
 		t.Helper()

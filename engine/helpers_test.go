@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -23,22 +22,15 @@ import (
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 const testDir = "data"
 
-// seeded returns a random source and logs its seed, which TEST_SEED sets.
+// seeded returns a random source and its seed.
 func seeded(t testing.TB) (*rand.Rand, int64) {
 	t.Helper()
-	seed := time.Now().UnixNano()
-	if s := os.Getenv("TEST_SEED"); s != "" {
-		n, err := strconv.ParseInt(s, 10, 64)
-		if err != nil {
-			t.Fatalf("TEST_SEED: %v", err)
-		}
-		seed = n
-	}
-	t.Logf("seed %d: run again with TEST_SEED=%d", seed, seed)
+	seed := seeds.One(t)
 	return rand.New(rand.NewPCG(uint64(seed), 1)), seed
 }
 

@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // fillRange puts rows with values of random bytes, which do not compress.
@@ -225,7 +226,7 @@ func TestHalvesAreStrictlyInsideOfEvenSizeAndCutNoGroup(t *testing.T) {
 	e := newEngine(t)
 	rng, _ := seeded(t)
 	lo, hi := base.UserStart(), base.UserEnd()
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		keys := drawKeys(t, rapid.Bool().Draw(t, "deep"))
 		var groups []KeyGroup
 		for range rapid.IntRange(0, 2).Draw(t, "rules") {

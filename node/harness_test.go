@@ -21,6 +21,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/testcluster"
 	"github.com/shardd/shardd/transport"
 )
@@ -71,19 +72,8 @@ type proc struct {
 	conn *grpc.ClientConn
 }
 
-// startSeed returns SHARDD_SEED or a fresh seed, and prints it if the test fails.
-func startSeed(t *testing.T) int64 {
-	s := rand.Int64() // virtual time always starts at the same moment
-	if v, err := strconv.ParseInt(os.Getenv("SHARDD_SEED"), 10, 64); err == nil {
-		s = v
-	}
-	t.Cleanup(func() {
-		if t.Failed() {
-			t.Logf("repeat with SHARDD_SEED=%d", s)
-		}
-	})
-	return s
-}
+// startSeed returns the seed of a test, and prints it if the test fails.
+func startSeed(t *testing.T) int64 { return seeds.One(t) }
 
 func newProc(t *testing.T, name string) *proc {
 	return &proc{Machine: clusterOf(t).Add(name), t: t, name: name}

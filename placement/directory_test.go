@@ -4,32 +4,16 @@ import (
 	"bytes"
 	"errors"
 	"math/rand/v2"
-	"os"
 	"reflect"
-	"strconv"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
-// seed returns SHARDD_SEED or a fresh seed, and prints it if the test fails.
-func seed(t *testing.T) uint64 {
-	s := uint64(time.Now().UnixNano())
-	if v, err := strconv.ParseUint(os.Getenv("SHARDD_SEED"), 10, 64); err == nil {
-		s = v
-	}
-	t.Cleanup(func() {
-		if t.Failed() {
-			t.Logf("repeat with SHARDD_SEED=%d", s)
-		}
-	})
-	return s
-}
-
 func TestIDsNeverRepeatUnderRacesLostAnswersAndLeaderChanges(t *testing.T) {
-	s := seed(t)
+	s := uint64(seeds.One(t))
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
 	kv.chaos = rand.New(rand.NewPCG(s, 1))
 	var mu sync.Mutex
@@ -75,7 +59,7 @@ func TestIDsNeverRepeatUnderRacesLostAnswersAndLeaderChanges(t *testing.T) {
 
 func TestRepeatedJoinGetsTheSameID(t *testing.T) {
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
-	kv.chaos = rand.New(rand.NewPCG(seed(t), 1))
+	kv.chaos = rand.New(rand.NewPCG(uint64(seeds.One(t)), 1))
 	ids := map[string]base.StoreID{}
 	for range 50 {
 		for _, nonce := range []string{"nonce-of-a", "nonce-of-b"} {
@@ -133,7 +117,7 @@ func TestLookupFindsTheShardOfEveryKey(t *testing.T) {
 	d := NewDirectory(newMemKV(f.Contents()...))
 	meta, shards := f.Descriptors()
 	all := append(shards, meta)
-	rng := rand.New(rand.NewPCG(seed(t), 1))
+	rng := rand.New(rand.NewPCG(uint64(seeds.One(t)), 1))
 	keys := [][]byte{base.UserStart(), base.SystemStart(), base.UserKey([]byte("b\x00"))}
 	for _, s := range all {
 		keys = append(keys, s.Start)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // simShard is a shard whose nodes fail and return, whose leader changes, and whose changes are lost, delayed and
@@ -328,7 +329,7 @@ func simSpec(s *simShard) *Job {
 // TestRandomFaultsLeaveAValidConfiguration runs jobs on shards that lose, delay and repeat changes. Runners are
 // replaced, and a replaced runner acts once more.
 func TestRandomFaultsLeaveAValidConfiguration(t *testing.T) {
-	rng := seeded(t)
+	rng := seeds.Rand(t)
 	ends := map[string]int{}
 	rounds := 1000
 	if testing.Short() {

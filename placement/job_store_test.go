@@ -4,31 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"os"
 	"slices"
-	"strconv"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
-
-// seeded returns a source of randomness whose seed is printed if the test fails.
-func seeded(t *testing.T) *rand.Rand {
-	t.Helper()
-	seed := uint64(time.Now().UnixNano())
-	if v, err := strconv.ParseUint(os.Getenv("SHARDD_SEED"), 10, 64); err == nil {
-		seed = v
-	}
-	t.Cleanup(func() {
-		if t.Failed() {
-			t.Logf("repeat with SHARDD_SEED=%d", seed)
-		}
-	})
-	return rand.New(rand.NewPCG(seed, 3))
-}
 
 func jobDirectory(t *testing.T) (*Directory, *memKV) {
 	t.Helper()
@@ -146,7 +128,7 @@ func TestOnlyTheLatestCopyOfAJobCanBeSaved(t *testing.T) {
 func TestAJobCanBeSavedAgainAfterALostAnswer(t *testing.T) {
 	ctx := context.Background()
 	d, kv := jobDirectory(t)
-	rng := seeded(t)
+	rng := seeds.Rand(t)
 	for range 50 {
 		kv.chaos = nil
 		j := mustCreate(t, d, moveJob(2))

@@ -5,15 +5,20 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/seeds"
 )
+
+// nonces makes each call of joinAs that of another process.
+var nonces atomic.Int64
 
 func joinAs(t *testing.T, d *Directory, id base.StoreID, addr string) error {
 	t.Helper()
-	got, err := d.JoinAs(t.Context(), fmt.Appendf(nil, "nonce %d %d", id, rand.Uint64()), Node{ID: id, Address: addr}, clusterversion.Own)
+	got, err := d.JoinAs(t.Context(), fmt.Appendf(nil, "nonce %d %d", id, nonces.Add(1)), Node{ID: id, Address: addr}, clusterversion.Own)
 	if err == nil && got != id {
 		t.Errorf("%s got %s", id, got)
 	}
@@ -68,7 +73,7 @@ func TestANumberIsKeptUntilItsNodeHasReported(t *testing.T) {
 
 func TestNoNumberIsGivenTwiceUnderRacesAndLostAnswers(t *testing.T) {
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
-	rnd := rand.New(rand.NewPCG(seed(t), 3))
+	rnd := rand.New(rand.NewPCG(uint64(seeds.One(t)), 3))
 	kv.chaos = rnd
 	owner := map[base.StoreID]string{1: "", 2: "", 3: "", 4: ""}
 	for i := range 300 {

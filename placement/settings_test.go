@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func sampleBalance() Balance {
@@ -194,7 +195,7 @@ func TestOnlyTheDriverOfTheLatestTermStartsOperators(t *testing.T) {
 }
 
 func TestDriverTokenIsTakenAfterALostAnswer(t *testing.T) {
-	rng := seeded(t)
+	rng := seeds.Rand(t)
 	kv := newMemKV(sampleBootstrap(t).Contents()...)
 	kv.chaos = rng
 	d := NewDirectory(kv)

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"testing"
-	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func key(i int) []byte { return base.UserKey(fmt.Appendf(nil, "%04d", i)) }
@@ -77,7 +77,7 @@ func TestCacheKeepsTheNewestOfWhatOverlapsInAnyOrderOfArrival(t *testing.T) {
 	if testing.Short() {
 		t.Skip("slow; not with -short")
 	}
-	seed := uint64(time.Now().UnixNano())
+	seed := uint64(seeds.One(t))
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	for round := range 200 {
 		const keys = 60

@@ -11,6 +11,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -30,7 +31,7 @@ func collect(t *testing.T, r *Router, lo, hi []byte, o ScanOptions) (out []strin
 
 func TestScanAgreesWithAModelWhileShardsSplitAndMergeBetweenPages(t *testing.T) {
 	defer goleak.VerifyNone(t)
-	seed := uint64(time.Now().UnixNano())
+	seed := uint64(seeds.One(t))
 	rnd := rand.New(rand.NewPCG(seed, 0))
 	for round := range 300 {
 		const keys = 80

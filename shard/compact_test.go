@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -363,8 +364,7 @@ func TestTheStoreCapLowersTheLargestLogsFirst(t *testing.T) {
 }
 
 func TestLevelIsTheHighestThatKeepsTheSumWithinTheLimit(t *testing.T) {
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
+	seed := uint64(seeds.One(t))
 	rng := rand.New(rand.NewPCG(seed, 3))
 	sum := func(sizes []uint64, level uint64) (n uint64) {
 		for _, s := range sizes {

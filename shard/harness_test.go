@@ -3,7 +3,6 @@ package shard
 import (
 	"flag"
 	"fmt"
-	"math/rand/v2"
 	"runtime"
 	"slices"
 	"sync"
@@ -17,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/liveness"
 	"github.com/shardd/shardd/transport/simnet"
@@ -86,8 +86,7 @@ func newPlainCluster(t *testing.T, stores int, tune func(*Config)) *cluster {
 
 func makeCluster(t *testing.T, stores int, tune func(*Config), live bool) *cluster {
 	t.Helper()
-	seed := rand.Int64()
-	t.Logf("simnet seed %d", seed)
+	seed := seeds.One(t)
 	c := &cluster{
 		t: t, clock: &manualClock{}, net: simnet.New(seed), tune: tune, nodes: map[base.StoreID]*testNode{}, live: live,
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/golden"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -449,8 +450,7 @@ func TestABadConfContextIsRefusedAndALaterLayoutFaults(t *testing.T) {
 // Random changes, most of them nonsense: what is accepted keeps the descriptor and raft's configuration in step and
 // never gives an id out twice.
 func TestRandomConfChangesKeepDescriptorAndConfigurationInStep(t *testing.T) {
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
+	seed := uint64(seeds.One(t))
 	rng := rand.New(rand.NewPCG(seed, 1))
 	accepted := 0
 	for range 300 {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // damage replaces a part's data by a copy with one byte changed.
@@ -237,7 +238,7 @@ func TestTheReceiverStopsInTheMiddle(t *testing.T) {
 
 // TestEveryDoneIsCalledOnce has snapshots of many shards broken, damaged, declined, replaced and restarted at random.
 func TestEveryDoneIsCalledOnce(t *testing.T) {
-	r := seeded(t)
+	r := seeds.Rand(t)
 	p := newPair(t, options{config: func(c *Config) {
 		c.MaxSending, c.MaxReceiving, c.MaxWaiting = 4, 2, 3
 		c.Timeouts = Timeouts{

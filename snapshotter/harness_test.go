@@ -8,9 +8,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"net"
-	"os"
 	"slices"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -35,20 +33,6 @@ const (
 
 // limit ends a test that hangs; nothing is measured with it.
 const limit = 20 * time.Second
-
-func seeded(t testing.TB) *rand.Rand {
-	t.Helper()
-	seed := time.Now().UnixNano()
-	if s := os.Getenv("TEST_SEED"); s != "" {
-		n, err := strconv.ParseInt(s, 10, 64)
-		if err != nil {
-			t.Fatalf("TEST_SEED: %v", err)
-		}
-		seed = n
-	}
-	t.Logf("seed %d: run again with TEST_SEED=%d", seed, seed)
-	return rand.New(rand.NewPCG(uint64(seed), 1))
-}
 
 func waitFor(t testing.TB, what string, cond func() bool) {
 	t.Helper()

@@ -15,6 +15,7 @@ import (
 	sharddv1 "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func TestTheWholeStateArrives(t *testing.T) {
@@ -97,7 +98,7 @@ func TestWritesDuringTheStreamAreNotInIt(t *testing.T) {
 
 // TestABrokenStreamGoesOnBehindWhatIsStaged breaks streams at random parts and looks at where the next one starts.
 func TestABrokenStreamGoesOnBehindWhatIsStaged(t *testing.T) {
-	r := seeded(t)
+	r := seeds.Rand(t)
 	p := newPair(t, options{})
 	d := p.testShard(10, 8000, 500) // over 60 chunks, so that the streams that break cannot bring all of them
 	want := contents(t, p.from.engine, d)

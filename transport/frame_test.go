@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/raftwire"
 	"github.com/shardd/shardd/internal/rpc"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -70,7 +71,7 @@ func build(msgs []raftwire.RaftMessage, min int) (frame []byte, packed int) {
 }
 
 func TestFrameRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		msgs := rapid.SliceOfN(rapid.Custom(drawMessage), 1, 6).Draw(t, "messages")
 		plain, err := AppendFrame(nil, msgs)
 		if err != nil {

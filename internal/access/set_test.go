@@ -7,7 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
+
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func mustParse(t testing.TB, text string) *Document {
@@ -152,7 +153,7 @@ func covered(p *Principal, v Verb, on Keys) bool {
 }
 
 func TestRandomGrantsAllowWhatTheyCover(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
+	seed := uint64(seeds.One(t))
 	rng := rand.New(rand.NewPCG(seed, 0))
 	allowed := 0
 	for range 20_000 {
@@ -194,7 +195,7 @@ func TestRandomGrantsAllowWhatTheyCover(t *testing.T) {
 }
 
 func TestCanonicalTextSaysTheSame(t *testing.T) {
-	seed := uint64(time.Now().UnixNano())
+	seed := uint64(seeds.One(t))
 	rng := rand.New(rand.NewPCG(seed, 0))
 	for range 2000 {
 		d := randomDocument(rng)

@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func sample() *Descriptor {
@@ -60,7 +61,7 @@ func drawDescriptor(t *rapid.T) *Descriptor {
 }
 
 func TestDescriptorRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		d := drawDescriptor(t)
 		tail := rapid.SliceOf(rapid.Byte()).Draw(t, "tail")
 		enc := d.Append(nil)

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func TestPrefixEndTable(t *testing.T) {
@@ -25,7 +27,7 @@ func TestPrefixEndTable(t *testing.T) {
 func TestPrefixEndBoundsExactlyThePrefix(t *testing.T) {
 	// Few distinct bytes make prefixes and carries likely.
 	key := rapid.SliceOfN(rapid.SampledFrom([]byte{0, 1, 0x7f, 0xfe, 0xff}), 0, 5)
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		p, k := key.Draw(t, "prefix"), key.Draw(t, "key")
 		before := bytes.Clone(p)
 		end := PrefixEnd(p)
@@ -40,7 +42,7 @@ func TestPrefixEndBoundsExactlyThePrefix(t *testing.T) {
 }
 
 func TestUserKeysStayInTheirSpaceAndOrder(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		a, b := rapid.SliceOf(rapid.Byte()).Draw(t, "a"), rapid.SliceOf(rapid.Byte()).Draw(t, "b")
 		ka, kb := UserKey(a), UserKey(b)
 		if bytes.Compare(a, b) != bytes.Compare(ka, kb) {

@@ -12,10 +12,11 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func TestAMapEqualsAnArray(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		var want [16]int
 		key := func(i int) string { return string([]byte{byte(i)}) }
 		m := Map[int]{{Start: key(0), End: key(len(want))}}

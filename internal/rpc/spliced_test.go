@@ -9,11 +9,13 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func TestASplicedMessageIsThePlainOneOnTheWire(t *testing.T) {
 	const field = 4
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		var parts [][]byte
 		for i, size := range rapid.SliceOfN(rapid.IntRange(0, 4*splicedPart), 0, 8).Draw(t, "sizes") {
 			parts = append(parts, bytes.Repeat([]byte{byte(i)}, size))

@@ -1,4 +1,6 @@
-// Package seeds runs a randomized test with fresh seeds. Only tests import it.
+// Package seeds gives randomized tests their seeds. Only tests import it.
+//
+// By default, a test gets the same seeds in every run. SHARDD_SEED names another seed, and SHARDD_TORTURE asks for new ones.
 //
 // A randomized test usually requires that enough happened during a run to prove something. Some seeds miss that requirement by
 // chance, which is not a bug. Such a run is checked like any other, but does not count, and another seed is drawn. A seed that
@@ -6,7 +8,9 @@
 package seeds
 
 import (
+	"flag"
 	"fmt"
+	"hash/fnv"
 	"math/rand/v2"
 	"os"
 	"strconv"
@@ -22,6 +26,57 @@ const spare = 10
 // testing.T of its own.
 var uneventful sync.Map
 
+// One returns the seed of a test, and prints it if the test fails. It is SHARDD_SEED if that is set, a new seed under SHARDD_TORTURE,
+// and otherwise a positive number that depends only on the name of the test.
+func One(t testing.TB) int64 {
+	t.Helper()
+	seed := first(t, t.Name())
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Logf("repeat with SHARDD_SEED=%d", seed)
+		}
+	})
+	return seed
+}
+
+// Rand returns a generator with the seed of One.
+func Rand(t testing.TB) *rand.Rand {
+	t.Helper()
+	return rand.New(rand.NewPCG(uint64(One(t)), 1))
+}
+
+var seedRapid sync.Once
+
+// Rapid makes package rapid choose its seed as One does, and returns t. Write rapid.Check(seeds.Rapid(t), ...). That package has one
+// seed for the whole process, and prints the seed of a failing case itself.
+func Rapid(t *testing.T) *testing.T {
+	t.Helper()
+	seedRapid.Do(func() {
+		if f := flag.Lookup("rapid.seed"); f.Value.String() == "0" {
+			_ = f.Value.Set(strconv.FormatUint(uint64(first(t, "rapid")), 10)) // it takes any uint64
+		}
+	})
+	return t
+}
+
+// first returns the first seed for a name.
+func first(t testing.TB, name string) int64 {
+	t.Helper()
+	if s := os.Getenv("SHARDD_SEED"); s != "" {
+		seed, err := strconv.ParseInt(s, 10, 64)
+		if err != nil {
+			t.Fatalf("SHARDD_SEED: %v", err)
+		}
+		return seed
+	}
+	if os.Getenv("SHARDD_TORTURE") != "" {
+		return rand.Int64N(1<<40) + 1
+	}
+	h := fnv.New32a()
+	_, _ = h.Write([]byte(name)) // a hash never fails
+	return int64(h.Sum32()) + 1
+}
+
 // Uneventful notes that too little has happened under the seed of t, which Each has given out.
 func Uneventful(t *testing.T, format string, args ...any) {
 	t.Helper()
@@ -30,8 +85,8 @@ func Uneventful(t *testing.T, format string, args ...any) {
 	uneventful.Store(t.Name(), why)
 }
 
-// Each calls f in subtests with seeds: SHARDD_SEED alone, or n fresh ones that count, or as many as fit into SHARDD_TORTURE
-// minutes. With -short one seed is enough.
+// Each calls f in subtests with seeds: SHARDD_SEED alone, or n fixed ones that count, or as many new ones as fit into
+// SHARDD_TORTURE minutes. With -short one seed is enough.
 func Each(t *testing.T, n int, f func(t *testing.T, seed int64)) {
 	t.Helper()
 	if testing.Short() {
@@ -43,11 +98,8 @@ func Each(t *testing.T, n int, f func(t *testing.T, seed int64)) {
 // Until is like Each, but does not lower n with -short. It goes on while lacks names something that none of the seeds has brought about.
 func Until(t *testing.T, n int, lacks func() string, f func(t *testing.T, seed int64)) {
 	t.Helper()
-	if s := os.Getenv("SHARDD_SEED"); s != "" {
-		seed, err := strconv.ParseInt(s, 10, 64)
-		if err != nil {
-			t.Fatalf("SHARDD_SEED: %v", err)
-		}
+	seed := first(t, t.Name())
+	if os.Getenv("SHARDD_SEED") != "" {
 		run(t, seed, f)
 		return
 	}
@@ -59,7 +111,7 @@ func Until(t *testing.T, n int, lacks func() string, f func(t *testing.T, seed i
 		}
 		end = time.Now().Add(time.Duration(minutes * float64(time.Minute)))
 	}
-	if why := draw(n, end, lacks, func(seed int64) (string, bool) { return run(t, seed, f) }); why != "" {
+	if why := draw(seed, n, end, lacks, func(seed int64) (string, bool) { return run(t, seed, f) }); why != "" {
 		t.Errorf("too little happens to prove anything, even with %d more seeds: %s", spare, why)
 	}
 }
@@ -78,10 +130,10 @@ func run(t *testing.T, seed int64, f func(t *testing.T, seed int64)) (why string
 	return why, passed
 }
 
-// draw returns what is still missing when the spare seeds are used up.
-func draw(n int, end time.Time, lacks func() string, try func(seed int64) (why string, passed bool)) string {
+// draw tries the seeds from seed upwards. It returns what is still missing when the spare seeds are used up.
+func draw(seed int64, n int, end time.Time, lacks func() string, try func(seed int64) (why string, passed bool)) string {
 	for drawn, counted := 1, 0; ; drawn++ {
-		why, passed := try(rand.Int64N(1<<40) + 1)
+		why, passed := try(seed + int64(drawn-1))
 		if !passed {
 			return ""
 		}

@@ -1,6 +1,7 @@
 package seeds
 
 import (
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -26,6 +27,25 @@ func TestASeedThatDoesNotCountIsReplaced(t *testing.T) {
 	}
 }
 
+func TestSeedsAreFixedUnlessTheEnvironmentAsksForOthers(t *testing.T) {
+	t.Setenv("SHARDD_SEED", "")
+	t.Setenv("SHARDD_TORTURE", "")
+	fixed := One(t)
+	var given []int64
+	Until(t, 2, func() string { return "" }, func(_ *testing.T, seed int64) { given = append(given, seed) })
+	if again := One(t); again != fixed || !slices.Equal(given, []int64{fixed, fixed + 1}) {
+		t.Errorf("the seeds are %d, then %d, and %d for subtests", fixed, again, given)
+	}
+	t.Setenv("SHARDD_TORTURE", "1")
+	if a, b := One(t), One(t); a == b {
+		t.Errorf("under SHARDD_TORTURE, the seed is %d twice", a)
+	}
+	t.Setenv("SHARDD_SEED", "7")
+	if named := One(t); named != 7 {
+		t.Errorf("with SHARDD_SEED=7, the seed is %d", named)
+	}
+}
+
 func TestDrawingEnds(t *testing.T) {
 	for _, c := range []struct {
 		name, why, lacks string
@@ -39,7 +59,7 @@ func TestDrawingEnds(t *testing.T) {
 		{"when all seeds together lack something", "", "no merge", true, 3 + spare, "no merge"},
 	} {
 		runs := 0
-		got := draw(3, time.Time{}, func() string { return c.lacks }, func(int64) (string, bool) { runs++; return c.why, c.passed })
+		got := draw(1, 3, time.Time{}, func() string { return c.lacks }, func(int64) (string, bool) { runs++; return c.why, c.passed })
 		if runs != c.runs || got != c.want {
 			t.Errorf("%s: %d runs and %q, want %d and %q", c.name, runs, got, c.runs, c.want)
 		}

@@ -8,10 +8,11 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func TestEntryRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		h := EntryHeader{
 			Kind: EntryData, Count: rapid.Uint32().Draw(t, "count"),
 			Proposal: rapid.Uint64().Draw(t, "proposal"), Stamp: rapid.Uint64().Draw(t, "stamp"),
@@ -48,7 +49,7 @@ func TestEntryThatIsNotKnownIsRefused(t *testing.T) {
 }
 
 func TestVerifyRoundTripAndRefusals(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		v := Verify{ID: rapid.Uint64().Draw(t, "id"), BytesPerSecond: rapid.Uint64().Draw(t, "rate")}
 		h := EntryHeader{Kind: EntryVerify, Proposal: 7}
 		got, body, err := DecodeEntry(v.Append(h.Append(nil)))

@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 var shortBytes = rapid.SliceOfN(rapid.Byte(), 0, 64)
@@ -38,7 +39,7 @@ func equalOp(a, b Op) bool {
 }
 
 func TestFrameOfOperationsRoundTrips(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		ops := rapid.SliceOfN(rapid.Custom(drawOp), 1, 8).Draw(t, "ops")
 		var frame []byte
 		for i := range ops {
@@ -277,7 +278,7 @@ func TestAStaleReadWithoutAMaxAgeIsRefused(t *testing.T) {
 }
 
 func TestScanArgRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		rows, size := rapid.Uint32().Draw(t, "rows"), rapid.Uint32().Draw(t, "bytes")
 		if r, s := SplitScanArg(ScanArg(rows, size)); r != rows || s != size {
 			t.Fatalf("got %d, %d, want %d, %d", r, s, rows, size)
@@ -286,7 +287,7 @@ func TestScanArgRoundTrip(t *testing.T) {
 }
 
 func TestBatchStepsRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		steps := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Sub {
 			return Sub{
 				Code: OpCode(rapid.Byte().Draw(t, "code")), Arg: rapid.Uint64().Draw(t, "arg"),
@@ -328,7 +329,7 @@ func TestBatchStepsRoundTrip(t *testing.T) {
 }
 
 func TestFrameOfAnswersRoundTrips(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		want := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Answer {
 			return Answer{
 				Code: Code(rapid.Byte().Draw(t, "code")), Flags: rapid.Byte().Draw(t, "flags"),
@@ -384,7 +385,7 @@ func TestAnswerLengthIsChecked(t *testing.T) {
 }
 
 func TestRowsRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		want := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) Row {
 			return Row{
 				Key: shortBytes.Draw(t, "key"), Value: shortBytes.Draw(t, "value"), Version: rapid.Uint64().Draw(t, "version"),

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -184,8 +183,8 @@ func (f fixture) batchesAreWhole(t *testing.T) {
 	var acknowledged [writers]atomic.Uint64
 	for w := range writers {
 		wg.Go(func() {
-			for ctx.Err() == nil {
-				b, value := client.NewBatch(), fmt.Append(nil, rand.Int())
+			for n := 0; ctx.Err() == nil; n++ {
+				b, value := client.NewBatch(), fmt.Append(nil, n)
 				for _, prefix := range "abcd" {
 					b.Put(fmt.Appendf(nil, "%c%d", prefix, w), value)
 				}

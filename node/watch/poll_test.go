@@ -13,6 +13,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard/changelog"
 )
@@ -31,7 +32,7 @@ func chunkOf(events []feed.Event) *changelog.Chunk {
 
 func TestAChunkIsSharedOnlyWithReadersThatLackAllOfIt(t *testing.T) {
 	all := testBudget(1<<20, nil)
-	rapid.Check(t, func(rt *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(rt *rapid.T) {
 		var events []feed.Event
 		for i := range uint64(rapid.IntRange(1, 4).Draw(rt, "events")) {
 			e := feed.Event{Kind: feed.Put, Key: []byte{rapid.ByteRange('b', 'x').Draw(rt, "key")}, Stamp: 5 + i}

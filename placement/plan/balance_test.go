@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // newTestView returns a view of stores with labels, and of shards with three voters. choose returns the stores of a
@@ -82,7 +83,7 @@ func runUntilRest(t interface {
 // more happens. Then the counts must be even, no shard may be placed worse than before, and a hundred further rounds
 // must propose nothing. No replica may return to a store that it left for balance.
 func TestBalanceComesToRest(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		stores := rapid.IntRange(3, 9).Draw(t, "stores")
 		nz := rapid.SampledFrom([]int{1, 3}).Draw(t, "zones")
 		if nz == 3 {

@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // evenView puts all shards on the first three stores.
@@ -140,7 +141,7 @@ func TestTheJournalStaysWithinItsBytes(t *testing.T) {
 // TestPlansDoNotDependOnThePlannersMemory changes a cluster at random. After each change the needs that the
 // incremental checks found must equal those of a view in which every shard is checked again.
 func TestPlansDoNotDependOnThePlannersMemory(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		rng := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 1))
 		n := rapid.IntRange(3, 8).Draw(t, "stores")
 		v := newTestView(zones(n, 3), 40, func(int) ([]base.StoreID, uint64, Load) {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // desc returns a descriptor whose replica i+1 is on the i-th store.
@@ -187,7 +188,7 @@ func TestEventBytesAreGolden(t *testing.T) {
 // TestIndexesFollowRandomReports reports random splits, merges and moves in any order. After each report the indexes
 // must equal those of a walk over everything.
 func TestIndexesFollowRandomReports(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		v := NewView()
 		cfg := Config{}.WithDefaults()
 		type store struct {

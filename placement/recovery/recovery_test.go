@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // desc is a descriptor over user keys [start, end) with voters of ids 1..n on the stores.
@@ -212,7 +213,7 @@ func TestPlans(t *testing.T) {
 			}
 			shuffled := in
 			shuffled.Replicas = slices.Clone(in.Replicas)
-			rand.Shuffle(len(shuffled.Replicas), func(i, j int) {
+			seeds.Rand(t).Shuffle(len(shuffled.Replicas), func(i, j int) {
 				shuffled.Replicas[i], shuffled.Replicas[j] = shuffled.Replicas[j], shuffled.Replicas[i]
 			})
 			if again := Make(shuffled); planText(again) != got || again.Token(in) != p.Token(in) {
@@ -252,8 +253,8 @@ func TestTheTokenChangesWithWhatWasConfirmed(t *testing.T) {
 // TestEveryRecoveryPlanCoversTheKeysOnce draws a random history of splits and merges. Each store has seen a part of
 // it.
 func TestEveryRecoveryPlanCoversTheKeysOnce(t *testing.T) {
-	for range 2000 {
-		seed := rand.Uint64()
+	first := uint64(seeds.One(t))
+	for seed := first; seed < first+2000; seed++ {
 		rnd := rand.New(rand.NewPCG(seed, 1))
 		next := base.ShardID(3)
 		shards := []*base.Descriptor{desc(2, "", "", 1, 1, 2, 3, 4, 5)}

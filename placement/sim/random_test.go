@@ -9,15 +9,15 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/placement/plan"
 	"github.com/shardd/shardd/placement/rules"
 	"github.com/shardd/shardd/placement/sim"
 )
 
 var (
-	seeds = flag.Int("seeds", 12, "random clusters to run")
-	first = flag.Uint64("seed", 1, "the first seed")
-	lines = flag.Int("lines", 60, "lines that are shown of a random cluster that failed")
+	clusters = flag.Int("seeds", 12, "random clusters to run")
+	lines    = flag.Int("lines", 60, "lines that are shown of a random cluster that failed")
 )
 
 // TestRandomClustersKeepTheirInvariantsAndComeToRest applies random events to random clusters. No step may reduce the
@@ -25,12 +25,12 @@ var (
 // of the settings. When the events are over and all nodes are back, every shard must comply with its rule, the
 // replicas must be spread evenly, and the planner must propose nothing more.
 func TestRandomClustersKeepTheirInvariantsAndComeToRest(t *testing.T) {
-	n := *seeds
+	n, first := *clusters, uint64(seeds.One(t))
 	if testing.Short() {
 		n = min(n, 4)
 	}
-	for seed := *first; seed < *first+uint64(n); seed++ {
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) { randomCluster(t, seed) })
+	for seed := first; seed < first+uint64(n); seed++ {
+		t.Run(fmt.Sprintf("SHARDD_SEED=%d", seed), func(t *testing.T) { randomCluster(t, seed) })
 	}
 }
 

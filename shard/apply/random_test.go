@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"reflect"
 	"sort"
 	"strings"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -314,30 +316,22 @@ func (m *model) dump() string {
 	return b.String()
 }
 
-// Package variables of a test binary only: how many logs to try, and which one to repeat.
-var (
-	metamorphicLogs = flag.Int("metamorphic-logs", 60, "random logs to apply under random cuts and crashes")
-	metamorphicSeed = flag.Uint64("metamorphic-seed", 0, "repeat the log of one seed (0: draw)")
-)
+// A package variable of a test binary only: how many logs to try.
+var metamorphicLogs = flag.Int("metamorphic-logs", 60, "random logs to apply under random cuts and crashes")
 
 // TestCutsAndCrashesDoNotShow is rule S4: one log, applied under random cuts into calls and with crashes that lose an
 // unsynced tail, gives the bytes and answers of the model that applies one operation at a time.
 func TestCutsAndCrashesDoNotShow(t *testing.T) {
-	seeds := []uint64{*metamorphicSeed}
-	if *metamorphicSeed == 0 {
-		seeds = seeds[:0]
-		n := *metamorphicLogs
-		if testing.Short() {
-			n = min(n, 10)
-		}
-		for range n {
-			seeds = append(seeds, rand.Uint64()|1)
-		}
+	first, n, named := uint64(seeds.One(t)), *metamorphicLogs, os.Getenv("SHARDD_SEED") != ""
+	if named {
+		n = 1
+	} else if testing.Short() {
+		n = min(n, 10)
 	}
 	codes := map[wire.Code]int{}
 	crashes, lost := 0, 0
-	for _, seed := range seeds {
-		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
+	for seed := first; seed < first+uint64(n); seed++ {
+		t.Run(fmt.Sprintf("SHARDD_SEED=%d", seed), func(t *testing.T) {
 			g := newGenerator(seed)
 			log := make([]item, 80+g.rng.IntN(160))
 			for i := range log {
@@ -356,7 +350,7 @@ func TestCutsAndCrashesDoNotShow(t *testing.T) {
 	}
 	// The test must have been about something.
 	t.Logf("answers %v, %d crashes, %d entries lost and applied again", codes, crashes, lost)
-	if *metamorphicSeed == 0 {
+	if !named {
 		for _, c := range []wire.Code{wire.OK, wire.ConditionFailed, wire.EpochMismatch, wire.Invalid} {
 			if codes[c] == 0 {
 				t.Errorf("no answer was %s", c)
@@ -432,8 +426,7 @@ func (s *store) applyItems(items []item, sync bool) {
 
 // Who waits for answers must not change what is stored.
 func TestSinkDoesNotShow(t *testing.T) {
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
+	seed := uint64(seeds.One(t))
 	g := newGenerator(seed)
 	s := newStore(t)
 	for range 200 {

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -19,7 +20,7 @@ func TestAHistoryHasExactlyItsChangesAboveItsFloor(t *testing.T) {
 		start := rapid.ByteRange(1, 20).Draw(t, "start")
 		return wire.Span{Start: []byte{start}, End: []byte{start + rapid.ByteRange(1, 8).Draw(t, "length")}}
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		const limit = 8 << 10
 		l := New(limit, time.Hour)
 		watched, changed := rapid.SliceOfN(spans, 1, 12).Draw(t, "watched"), rapid.SliceOfN(spans, 20, 60).Draw(t, "changed")

@@ -2,7 +2,6 @@ package leasemodel
 
 import (
 	"math/rand"
-	randv2 "math/rand/v2"
 	"os"
 	"runtime/debug"
 	"strconv"
@@ -13,6 +12,8 @@ import (
 	_ "unsafe" // for linkname
 
 	_ "go.etcd.io/etcd/raft/v3" // globalRand
+
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // lockedRand has the layout of raft's type of that name.
@@ -113,12 +114,9 @@ func TestLeasesAreSafeAndComeBack(t *testing.T) {
 	if testing.Short() {
 		n = 60
 	}
-	if s := os.Getenv("SHARDD_SEED"); s != "" {
-		seed, err := strconv.ParseInt(s, 10, 64)
-		if err != nil {
-			t.Fatalf("SHARDD_SEED: %v", err)
-		}
-		if w := run(seed, 0, false); w.breach != "" {
+	first := seeds.One(t)
+	if os.Getenv("SHARDD_SEED") != "" {
+		if w := run(first, 0, false); w.breach != "" {
 			fails(t, w)
 		}
 		return
@@ -135,7 +133,7 @@ func TestLeasesAreSafeAndComeBack(t *testing.T) {
 	var sum stats
 	done := 0
 	for ; done < n || time.Now().Before(end); done++ {
-		w := run(randv2.Int64N(1<<40)+1, 0, false)
+		w := run(first+int64(done), 0, false)
 		if w.breach != "" {
 			fails(t, w)
 		}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/golden"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 func goldenBodies() map[string]body {
@@ -64,7 +65,7 @@ func drawBody(t *rapid.T) body {
 }
 
 func TestBodyRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		m := drawBody(t)
 		b := m.append(nil)
 		got, err := parseBody(b)
@@ -87,7 +88,7 @@ func TestARateSurvivesItsEncoding(t *testing.T) {
 			t.Errorf("%d bytes a second are sent as %x, want %04x", rate, b[2:4], code)
 		}
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		rate := rapid.Uint64Range(1, 1<<40).Draw(t, "rate")
 		if got := decodeRate(encodeRate(rate)); max(got, rate)-min(got, rate) > rate/1000 {
 			t.Fatalf("%d became %d", rate, got)

@@ -2,13 +2,14 @@ package overlap
 
 import (
 	"math/rand"
-	randv2 "math/rand/v2"
 	"os"
 	"strconv"
 	"sync"
 	"testing"
 	"time"
 	_ "unsafe" // for linkname
+
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 // part names a part of the rule that a run goes without.
@@ -68,14 +69,15 @@ func TestNoCrashTakesAnythingBack(t *testing.T) {
 		}
 		return w.counts
 	}
-	if seed := envNumber(t, "SHARDD_SEED"); seed != 0 {
-		check(int64(seed))
+	first := seeds.One(t)
+	if os.Getenv("SHARDD_SEED") != "" {
+		check(first)
 		return
 	}
 	end := time.Now().Add(time.Duration(envNumber(t, "SHARDD_TORTURE") * float64(time.Minute)))
 	sum, runs := counts{}, 0
 	for ; runs < 200 || time.Now().Before(end); runs++ {
-		for what, n := range check(randv2.Int64N(1<<40) + 1) {
+		for what, n := range check(first + int64(runs)) {
 			sum[what] += n
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -31,7 +32,7 @@ func TestRetriesWithoutAQuorumGrowNoLogWithoutBound(t *testing.T) {
 		c.Limits.GroupUncommitted, c.Limits.GroupQueue = limit, limit
 		c.RequestTimeout = 500 * time.Millisecond
 	}
-	simulate(t, rand.Int64(), 3, tune, func(s *sim) {
+	simulate(t, seeds.One(t), 3, tune, func(s *sim) {
 		s.create(desc(7, "", "", 1, 2, 3), true)
 		s.mustPut(7, "a", "1")
 		before, _ := s.leader(7).store.Status(7)
@@ -80,7 +81,7 @@ func TestRetriesWithoutAQuorumGrowNoLogWithoutBound(t *testing.T) {
 // etcd#12762: reads without a quorum are bounded, and end.
 func TestReadsWithoutAQuorumAreBoundedAndEnd(t *testing.T) {
 	const limit = 20
-	simulate(t, rand.Int64(), 3, func(c *shard.Config) { c.Limits.GroupReads = limit }, func(s *sim) {
+	simulate(t, seeds.One(t), 3, func(c *shard.Config) { c.Limits.GroupReads = limit }, func(s *sim) {
 		s.create(desc(7, "", "", 1, 2, 3), true)
 		s.mustPut(7, "a", "1")
 		lead := s.leader(7)
@@ -119,7 +120,7 @@ func TestReadsWithoutAQuorumAreBoundedAndEnd(t *testing.T) {
 func TestAfterOneFailedSyncAStoreAcknowledgesNothingAnyMore(t *testing.T) {
 	for _, who := range []string{"leader", "follower"} {
 		t.Run(who, func(t *testing.T) {
-			simulate(t, rand.Int64(), 3, nil, func(s *sim) {
+			simulate(t, seeds.One(t), 3, nil, func(s *sim) {
 				s.create(desc(7, "", "", 1, 2, 3), true)
 				s.mustPut(7, "a", "1")
 				s.settle()
@@ -174,8 +175,7 @@ func TestAfterOneFailedSyncAStoreAcknowledgesNothingAnyMore(t *testing.T) {
 
 // cockroach#68319: a crash during open left a node that never starts again.
 func TestCrashesWhileAStoreOpensLeaveAStoreThatOpens(t *testing.T) {
-	seed := rand.Int64()
-	t.Logf("seed %d", seed)
+	seed := seeds.One(t)
 	rng := rand.New(rand.NewPCG(uint64(seed), 5))
 	obs := newObserver(t)
 	disks := []*engine.FS{engine.NewMemFS(), engine.NewMemFS(), engine.NewMemFS()}
@@ -258,8 +258,7 @@ func TestRepeatedPowerLossOfAllStoresKeepsEveryAcknowledgedWrite(t *testing.T) {
 }
 
 func powerLosses(t *testing.T, leases bool) {
-	seed := rand.Int64()
-	t.Logf("seed %d", seed)
+	seed := seeds.One(t)
 	rng := rand.New(rand.NewPCG(uint64(seed), 6))
 	simulateWith(t, seed, 3, leases, nil, func(s *sim) {
 		replay := newReplayer(t)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -26,8 +27,7 @@ func everyPartition(t *testing.T, leases bool) {
 	// Raft draws each time-out from 10 to 19 ticks.
 	const timeout, most, splits = 19, 3, 6
 	links := []link{{1, 2}, {2, 1}, {1, 3}, {3, 1}, {2, 3}, {3, 2}}
-	seed := rand.Int64()
-	t.Logf("seed %d", seed)
+	seed := seeds.One(t)
 	rng := rand.New(rand.NewPCG(uint64(seed), 8))
 	worst, worstAt := 0, ""
 	for pattern := range 1 << len(links) {

@@ -3,7 +3,6 @@ package simnet_test
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"reflect"
 	"slices"
 	"testing"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/seeds"
 	"github.com/shardd/shardd/transport"
 	"github.com/shardd/shardd/transport/simnet"
 )
@@ -117,8 +117,7 @@ func play(seed int64) []string {
 }
 
 func TestSameSeedGivesSameTrace(t *testing.T) {
-	seed := rand.Int64()
-	t.Logf("seed %d", seed)
+	seed := seeds.One(t)
 	first := play(seed)
 	if !slices.Equal(first, play(seed)) {
 		t.Error("two runs of one seed differ")

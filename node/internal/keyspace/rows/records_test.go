@@ -10,6 +10,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/seeds"
 )
 
 var (
@@ -91,7 +92,7 @@ func TestVersionRowsAreInTheOrderOfKeysAndThenPositions(t *testing.T) {
 	positions := rapid.Custom(func(t *rapid.T) Position {
 		return Position{rapid.Int64Min(0).Draw(t, "revision"), rapid.Uint32().Draw(t, "step")}
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	rapid.Check(seeds.Rapid(t), func(t *rapid.T) {
 		a, b, p, q := keys.Draw(t, "a"), keys.Draw(t, "b"), positions.Draw(t, "p"), positions.Draw(t, "q")
 		want := bytes.Compare(a, b)
 		if want == 0 {
