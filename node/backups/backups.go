@@ -140,7 +140,7 @@ func (s *Service) poll(ctx context.Context) time.Duration {
 	err := s.update(ctx, func(c catalog) error {
 		r := s.time.read()
 		c.forgetFuture(r)
-		wait = c.queueDue(r.now, time.Time{})
+		wait = c.queueDue(r.Now, time.Time{})
 		next = c.claim(s.cfg.Node, s.nowMS())
 		return nil
 	})

@@ -276,7 +276,7 @@ func (j *job) expire(ctx context.Context, st backup.Storage) error {
 		return err
 	}
 	now := j.s.time.read()
-	for _, id := range expired(madeSince(list, timeOf(cluster.CreatedMS), now.now), j.s.cfg.Cluster.String(), sc, now) {
+	for _, id := range expired(madeSince(list, timeOf(cluster.CreatedMS), now.Now), j.s.cfg.Cluster.String(), sc, now) {
 		if err := backup.DeleteManifest(ctx, st, id); err != nil {
 			return err
 		}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clock"
 )
 
 // nextRun returns when a schedule is due after t.
@@ -33,23 +34,23 @@ func overdueAt(sc *pb.BackupSchedule) time.Time {
 
 // forgetFuture corrects the times that a clock has left behind when it was ahead (B6). Otherwise no backup, no full backup and no
 // alert would come until the true time has caught up.
-func (c catalog) forgetFuture(r reading) {
-	nowMS := unixMS(r.now)
+func (c catalog) forgetFuture(r clock.Reading) {
+	nowMS := unixMS(r.Now)
 	for _, sc := range c.Schedules {
-		if timeOf(sc.NextMs).After(nextRun(sc, r.now.Add(clockTolerance))) {
-			sc.NextMs = unixMS(nextRun(sc, r.now))
+		if timeOf(sc.NextMs).After(nextRun(sc, r.Now.Add(clock.Tolerance))) {
+			sc.NextMs = unixMS(nextRun(sc, r.Now))
 		}
 		for _, ms := range []*uint64{&sc.CreatedMs, &sc.LastGoodMs} {
-			if isFuture(timeOf(*ms), r.now) {
+			if clock.IsFuture(timeOf(*ms), r.Now) {
 				*ms = nowMS
 			}
 		}
-		if isFuture(timeOf(sc.LastFullMs), r.now) {
+		if clock.IsFuture(timeOf(sc.LastFullMs), r.Now) {
 			sc.LastFullMs = 0
 		}
 	}
 	// No scheduled backup would repair this one if it is the present time that is wrong.
-	if isFuture(timeOf(c.LastGoodMs), r.now) && r.confirms(clockSettles) {
+	if clock.IsFuture(timeOf(c.LastGoodMs), r.Now) && r.Confirms(clock.Settles) {
 		c.LastGoodMs = nowMS
 	}
 }

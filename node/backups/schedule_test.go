@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/clock"
 )
 
 func TestAScheduleMakesOneBackupForEachTimeAndAFullOneWeekly(t *testing.T) {
@@ -44,7 +45,7 @@ func TestRetentionTouchesOnlyTheSchedulesOwnBackups(t *testing.T) {
 			&pb.BackupInfo{ClusterId: "c", Schedule: "s", EndKey: []byte("m")})
 	}
 	for keepMS, want := range map[uint64]string{0: "[1 0]", 10: "[0]", 11: "[]"} {
-		if got := expired(list, "c", &pb.BackupSchedule{Name: "s", Spec: &pb.BackupSpec{}, Keep: 2, KeepMs: keepMS}, reading{timeOf(10), time.Hour}); fmt.Sprint(got) != want {
+		if got := expired(list, "c", &pb.BackupSchedule{Name: "s", Spec: &pb.BackupSpec{}, Keep: 2, KeepMs: keepMS}, clock.Reading{Now: timeOf(10), Steady: time.Hour}); fmt.Sprint(got) != want {
 			t.Errorf("keep for %d ms: %v expire, want %s", keepMS, got, want)
 		}
 	}
@@ -96,7 +97,7 @@ func TestAScheduleForgetsTheTimesOfAClockThatWasAhead(t *testing.T) {
 	j.State, j.Progress.MomentMs = done, unixMS(ahead)
 	c.noteEnd(j)
 
-	c.forgetFuture(reading{now, clockSettles})
+	c.forgetFuture(clock.Reading{Now: now, Steady: clock.Settles})
 	midnight := now.Add(12 * time.Hour)
 	if sc.NextMs != unixMS(midnight) || !overdueAt(sc).Equal(midnight.AddDate(0, 0, 1)) || c.LastGoodMs != unixMS(now) {
 		t.Errorf("after the jump: %v", c)
@@ -105,7 +106,7 @@ func TestAScheduleForgetsTheTimesOfAClockThatWasAhead(t *testing.T) {
 	if next := c.claim(1, 0); next == nil || next.Spec.Incremental || next.Id <= j.Id {
 		t.Errorf("at midnight: %v", c)
 	}
-	c.forgetFuture(reading{now: midnight.Add(-time.Second)})
+	c.forgetFuture(clock.Reading{Now: midnight.Add(-time.Second)})
 	if sc.NextMs != unixMS(midnight.AddDate(0, 0, 1)) {
 		t.Errorf("a coordinator whose clock is a second behind repeats the backup: %v", sc)
 	}

@@ -15,6 +15,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/backup"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -103,7 +104,7 @@ func (s *Service) idFloor(ctx context.Context, url string) (floor time.Time, err
 	err = s.withStorage(url, func(st backup.Storage) error {
 		ids, err := backup.IDs(ctx, st)
 		for _, id := range ids {
-			if t, _ := backup.ParseID(id); isFuture(t, s.cfg.Clock.Wall()) && t.Year() < 9999 { // ids end with that year
+			if t, _ := backup.ParseID(id); clock.IsFuture(t, s.cfg.Clock.Wall()) && t.Year() < 9999 { // ids end with that year
 				floor = t
 			}
 		}

@@ -146,7 +146,7 @@ func TestAClockThatIsAheadOnceTrimsNoHistory(t *testing.T) {
 		kept  bool
 	}{{far, true}, {0, true}, {far, true}, {far, false}} {
 		wall.ahead = trim.ahead
-		w.trimmed = 0 // as if an hour had passed
+		wall.passed += trimInterval
 		w.writeHistory()
 		if history, err := dir.Life(ctx, merged, 10); err != nil || (len(history) > 0) != trim.kept {
 			t.Fatalf("trim %d: the history is %v: %v", i, history, err)
@@ -178,10 +178,11 @@ func TestTheMetaLeaderSendsTheLargestSplitSizeOfAllRules(t *testing.T) {
 
 type skewedClock struct {
 	clock.Clock
-	ahead time.Duration
+	passed, ahead time.Duration
 }
 
-func (c *skewedClock) Wall() time.Time { return c.Clock.Wall().Add(c.ahead) }
+func (c *skewedClock) Boot() time.Duration { return c.Clock.Boot() + c.passed }
+func (c *skewedClock) Wall() time.Time     { return c.Clock.Wall().Add(c.passed + c.ahead) }
 
 // memKV is a meta shard with a single writer, so it need not check conditions.
 type memKV map[string]placement.Row

@@ -108,8 +108,9 @@ type leadership struct {
 	wg           sync.WaitGroup  // for the operators that are starting, and the leader transfers
 	bootstrapped bool            // the creation of the cluster has finished
 	trimmed      time.Duration   // Boot time of the last trim of the shard histories
-	trimWall     int64           // wall time at the end of the last complete trim, in Unix milliseconds
 	trimAt       base.ShardID    // where an incomplete trim continues
+
+	timekeeper clock.Timekeeper // for the age of the shard histories
 }
 
 // lead runs rounds until this node no longer leads in term. It waits for the goroutines that it has started.

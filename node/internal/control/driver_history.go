@@ -16,7 +16,7 @@ import (
 const (
 	// maxEvents bounds the shards with events that wait to be written.
 	maxEvents = 10_000
-	// historyRetention is how long the history of a shard is kept after the shard was merged away, by the wall clock.
+	// historyRetention is how long the history of a shard is kept after the shard was merged away.
 	historyRetention = 7 * 24 * time.Hour
 	trimInterval     = time.Hour
 )
@@ -67,14 +67,14 @@ func (w *leadership) writeHistory() {
 	if w.trimmed != 0 && now-w.trimmed < trimInterval && w.trimAt == 0 {
 		return
 	}
-	// Use the earlier of two clock readings, so that a clock that is briefly ahead deletes nothing too early.
-	wall := w.cfg.Clock.Wall().UnixMilli()
-	before := min(wall, w.trimWall) - historyRetention.Milliseconds()
-	next, err := w.cfg.Dir.TrimLives(ctx, f, uint64(max(before, 0)), w.trimAt)
+	cutoff, confirmed := w.timekeeper.Read(w.cfg.Clock).Cutoff(historyRetention)
+	if !confirmed {
+		w.trimmed, w.trimAt = now, 0
+		return
+	}
+	next, err := w.cfg.Dir.TrimLives(ctx, f, uint64(max(cutoff.UnixMilli(), 0)), w.trimAt)
 	if err == nil {
-		if w.trimmed, w.trimAt = now, next; next == 0 {
-			w.trimWall = wall
-		}
+		w.trimmed, w.trimAt = now, next
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
 )
@@ -118,8 +119,7 @@ func (d *driverState) adopt(jobs []*placement.Job, cfg *plan.Config, now time.Du
 			continue
 		}
 		f := &runningOperator{Operator: ops[len(ops)-1]}
-		age := wall.Sub(time.UnixMilli(int64(j.Started)))
-		f.Created = now - max(age, 0)
+		f.Created = now - clock.ApparentAge(time.UnixMilli(int64(j.Started)), wall)
 		f.Deadline += 2 * time.Duration(float64(f.Bytes)/float64(max(cfg.SnapshotRate, 1))*float64(time.Second))
 		d.running[f.ID] = f
 	}

@@ -102,7 +102,7 @@ func (ls *Locks) OfNode(req *pb.ListLocksRequest) *pb.ListLocksResponse {
 		}
 		for _, p := range s.Parts.Locked() {
 			// The timestamp of an attempt is in the future if a clock was ahead.
-			age := max(now.Sub(wire.TimeOf(p.ID.Born())), ls.Batches.SeenFor(p.ID))
+			age := max(clock.ApparentAge(wire.TimeOf(p.ID.Born()), now), ls.Batches.SeenFor(p.ID))
 			add(&pb.Lock{
 				State: "held", Operation: wire.OpBatch.String(), AgeMs: uint64(age.Milliseconds()),
 				BatchId: batchID(p), Coordinator: uint64(p.Coordinator), Client: strings.ToValidUTF8(p.Client, "?"),
