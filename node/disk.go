@@ -23,7 +23,7 @@ func (m *member) spaceLoop(ctx context.Context) {
 	}
 }
 
-// spareBytes returns how many bytes of Raft entries a store may still accept when free space is critical. The entries may use half
+// spareBytes returns how many bytes of Raft entries a store may still accept when it is short of space. The entries must leave half
 // of the critical reserve. Each entry takes several times its size until a compaction: in the write-ahead log, in a table as a Raft
 // entry, and in a table as data.
 func spareBytes(free, critical uint64) int64 {
@@ -31,7 +31,7 @@ func spareBytes(free, critical uint64) int64 {
 	if free <= critical/2 {
 		return 0
 	}
-	return int64(min((free-critical/2)/copies, critical))
+	return int64((free - critical/2) / copies)
 }
 
 // diskLevel returns ok, low or critical.

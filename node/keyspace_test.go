@@ -199,11 +199,11 @@ func TestSpaceReturnsAndTheAlarmEndsAfterACompaction(t *testing.T) {
 		p, ctx := startEtcd(t, 1, nil)[0], testContext(t)
 		p.mustPut("kept", "v", 0)
 		small := p.keyspaceInfo().Bytes
-		if _, err := p.keyspaces().Configure(ctx, testKeyspace, &pb.KeyspaceLimits{QuotaBytes: new(int64(400_000))}); err != nil {
-			t.Fatal(err)
-		}
 		for range 2 {
 			p.putMany(1000, func(i int) string { return fmt.Sprint("old", i) }, strings.Repeat("v", 100), 0)
+		}
+		if _, err := p.keyspaces().Configure(ctx, testKeyspace, &pb.KeyspaceLimits{QuotaBytes: new(int64(200_000))}); err != nil {
+			t.Fatal(err) // the live keys alone exceed this quota
 		}
 		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("more")}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
 			t.Fatalf("a put at the quota gets %v", err)

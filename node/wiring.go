@@ -16,6 +16,7 @@ import (
 	"github.com/shardd/shardd/node/internal/control"
 	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/health"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/membership"
 	"github.com/shardd/shardd/node/internal/recovery"
 	"github.com/shardd/shardd/node/internal/report"
@@ -137,7 +138,7 @@ func (m *member) storeConfig(sender shard.Sender) shard.Config {
 			ShardCapBytes: uint64(s.LogShardCapBytes), StoreCapBytes: uint64(s.LogStoreCapBytes),
 		},
 
-		MayLead: m.reporter.MayLead, OnLeader: m.onLeader,
+		MayLead: m.reporter.MayLead, OnLeader: m.onLeader, Upkeep: rows.Upkeep,
 		OnVerify:        func(run shard.VerifyRun) { m.shards.Checksums.Add(run) },
 		OnMissingTables: func(set engine.TableSet, leader base.StoreID) { m.restores.OnMissingTables(set, leader) },
 		OnSplit:         func(*base.Descriptor, []*base.Descriptor, bool) { m.onRangeChange() },

@@ -178,6 +178,11 @@ type Config struct {
 	// or one short of space may not. It is called by workers and must not block. Nil means that every store may.
 	MayLead func(base.StoreID) bool
 
+	// Upkeep recognizes the writes that have to store a little in order to free space. It gets the encoded steps of a write, and
+	// returns how many bytes they add. Such writes are still accepted where other puts are refused for lack of space, within the
+	// limit of SetSpare. It must not block. Nil means that there are no such writes.
+	Upkeep func(steps []byte) (bytes int64, ok bool)
+
 	// OnSplit is called for every split that is applied here, once both sides are visible. It gets the descriptors
 	// after the split, and whether this store led the shard. It must not block.
 	OnSplit func(left *base.Descriptor, rights []*base.Descriptor, leads bool)

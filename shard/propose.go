@@ -209,6 +209,9 @@ func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (a wire.Answer, 
 	if r.size.bytes() < limit || limit == 0 || r.shard == base.MetaShard || !addsBytes(op) || !r.lead.Load().leads {
 		return a, true
 	}
+	if _, ok := s.space.upkeepOf(op); ok { // it counts as a delete
+		return a, true
+	}
 	if r.size.age(now) >= fullAge || !sameRange(r.size.desc.Load(), r.desc.Load()) {
 		r.size.measure(s, &r.desc, now)
 	}

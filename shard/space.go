@@ -68,8 +68,11 @@ func (s *Store) OnDisk(store base.StoreID, level uint8) {
 }
 
 // SetSpare says how many more bytes of entries this store may take in critical need of space, for shards that have no
-// quorum without it. Small entries are always taken.
-func (s *Store) SetSpare(bytes int64) { s.space.spare.Store(bytes) }
+// quorum without it. Small entries are always taken. The writes that Config.Upkeep recognizes count against the same limit.
+func (s *Store) SetSpare(bytes int64) {
+	s.space.spare.Store(bytes)
+	s.space.fullSpare.Store(bytes)
+}
 
 // DiskLevel returns the level that SetSpace was told last, for liveness.Config.Disk.
 func (s *Store) DiskLevel() uint8 { return uint8(s.space.level()) }
@@ -90,9 +93,13 @@ type space struct {
 	live  *liveness.Monitor
 	gate  *clusterversion.Gate
 
+	upkeep func(steps []byte) (bytes int64, ok bool) // see Config.Upkeep
+
 	own              atomic.Uint32          // engine.SpaceLevel of this store's disk
 	declineSnapshots atomic.Pointer[string] // why this store takes no snapshots; nil: it does
 	spare            atomic.Int64           // bytes of entries that may still be taken in critical need of space
+	fullSpare        atomic.Int64           // what SetSpare was told last
+	borrowed         atomic.Int64           // bytes of upkeep that the full disks of other stores had to take
 	tight            atomic.Bool            // any disk is short of space: the one flag that writes look at
 
 	others struct {
@@ -128,6 +135,9 @@ func (g *space) setOther(store base.StoreID, level engine.SpaceLevel) {
 		delete(next, store)
 	}
 	g.others.short.Store(&next)
+	if !slices.Contains(slices.Collect(maps.Values(next)), engine.SpaceCritical) {
+		g.borrowed.Store(0)
+	}
 	g.others.Unlock()
 	g.updateTight()
 }
@@ -306,6 +316,56 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 	if !g.tight.Load() || r.shard == base.MetaShard || !addsBytes(op) || !r.lead.Load().leads {
 		return wire.Answer{}, true
 	}
+	refusal, ok := g.refuseGrowth(r)
+	if ok {
+		return wire.Answer{}, true
+	}
+	size, ok := g.upkeepOf(op)
+	switch {
+	case !ok:
+		return refusal, false
+	case size == 0 || op.Code == wire.OpClaim:
+		return wire.Answer{}, true
+	}
+	return g.admitUpkeep(r, size)
+}
+
+// upkeepOf reports whether Config.Upkeep recognizes a write, and how many bytes the write adds.
+func (g *space) upkeepOf(op *wire.Op) (bytes int64, ok bool) {
+	steps := op.Steps()
+	if g.upkeep == nil || len(steps) == 0 || op.RecordsValue() {
+		return 0, false
+	}
+	return g.upkeep(steps)
+}
+
+// maxBorrowed bounds the upkeep that a store's leaders impose on the full disks of other stores, until those have room again. A
+// leader knows only the level of such a disk, and its followers take small entries however little space is left.
+const maxBorrowed = 4 << 20
+
+// admitUpkeep counts the bytes of upkeep on a disk that is short of space, or refuses them if they do not fit.
+func (g *space) admitUpkeep(r *replica, size int64) (a wire.Answer, ok bool) {
+	a = answerText(wire.DiskFull, "too little disk space is left even to record a deletion. Free disk space or add nodes")
+	borrows := g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
+		return o == g.self || g.diskOf(o) != engine.SpaceCritical && g.answers(o)
+	})
+	if size > g.fullSpare.Load() || borrows && g.borrowed.Load()+size > maxBorrowed {
+		a.Arg = wire.DiskFullForGood
+		return a, false
+	}
+	left := g.spare.Add(-size)
+	if left < 0 { // the next measurement of the disk may allow it
+		g.spare.Add(size)
+		return a, false
+	}
+	if borrows {
+		g.borrowed.Add(size)
+	}
+	return wire.Answer{}, true
+}
+
+// refuseGrowth returns the answer to a write that adds bytes, if a leader has no room for it.
+func (g *space) refuseGrowth(r *replica) (a wire.Answer, ok bool) {
 	d := r.desc.Load()
 	refuse := func(arg uint64, format string, args ...any) (wire.Answer, bool) {
 		a := answerText(wire.DiskFull, fmt.Sprintf(format, args...)+"; reads and deletes still work. Free disk space or add nodes")

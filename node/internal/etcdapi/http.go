@@ -112,7 +112,8 @@ func (s *Server) probes() map[string]transport.Probe {
 	return map[string]transport.Probe{"/livez": s.cfg.Livez, "/readyz": s.cfg.Readyz, "/health": s.health}
 }
 
-// health serves /health in etcd's format. At a port that is bound to a keyspace, it also reads that keyspace.
+// health serves /health in etcd's format. At a port that is bound to a keyspace, it also reads that keyspace. At another
+// port, it reports only what holds for all keyspaces.
 func (s *Server) health(r *http.Request) (code int, text string) {
 	var page struct {
 		Health string `json:"health"`
@@ -131,20 +132,25 @@ func (s *Server) whyUnhealthy(r *http.Request) string {
 	if err != nil {
 		return status.Convert(err).Message()
 	}
+	ctx, cancel := context.WithTimeout(s.stopped, healthTimeout)
+	defer cancel()
+	const noSpace = "ALARM NOSPACE"
+	alarms := !slices.Contains(r.URL.Query()["exclude"], "NOSPACE")
 	if s.cfg.Port.Keyspace == "" {
 		if code, text := s.cfg.Readyz(r); code != http.StatusOK {
 			return strings.TrimSpace(text)
 		}
+		if alarms && m.Keyspaces.Catalog().AllDisksAreFull(ctx) {
+			return noSpace
+		}
 		return ""
 	}
-	ctx, cancel := context.WithTimeout(s.stopped, healthTimeout)
-	defer cancel()
-	info, err := m.Keyspaces.Status(ctx, s.cfg.Port.Keyspace)
+	info, err := statusWithDisks(ctx, m.Keyspaces, s.cfg.Port.Keyspace)
 	switch {
 	case err != nil:
 		return status.Convert(err).Message()
-	case info.Full() && !slices.Contains(r.URL.Query()["exclude"], "NOSPACE"):
-		return "ALARM NOSPACE"
+	case alarms && info.NoSpace():
+		return noSpace
 	}
 	return ""
 }

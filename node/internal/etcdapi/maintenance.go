@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
@@ -15,9 +16,18 @@ func headerOf(node base.StoreID, info *catalog.Info) *etcdpb.ResponseHeader {
 	return &etcdpb.ResponseHeader{ClusterId: info.ClusterID, MemberId: uint64(node), Revision: info.Revision, RaftTerm: info.Term}
 }
 
+// statusWithDisks describes a keyspace, including whether its disks are full.
+func statusWithDisks(ctx context.Context, keyspaces *keyspace.Service, name string) (catalog.Info, error) {
+	info, err := keyspaces.Status(ctx, name)
+	if err == nil {
+		keyspaces.Catalog().CheckDisks(ctx, &info)
+	}
+	return info, err
+}
+
 // alarmsOf returns the alarms of a keyspace. They belong to no single member, so each member reports them as its own.
 func alarmsOf(node base.StoreID, info *catalog.Info) []*etcdpb.AlarmMember {
-	if !info.Full() {
+	if !info.NoSpace() {
 		return nil
 	}
 	return []*etcdpb.AlarmMember{{MemberID: uint64(node), Alarm: etcdpb.AlarmType_NOSPACE}}
@@ -26,7 +36,7 @@ func alarmsOf(node base.StoreID, info *catalog.Info) []*etcdpb.AlarmMember {
 // Status implements etcd's Maintenance service. The leader is the keyspace's sequencer, and the Raft index is the revision.
 func (s *Server) Status(ctx context.Context, _ *etcdpb.StatusRequest) (*etcdpb.StatusResponse, error) {
 	c := callOf(ctx)
-	info, err := c.keyspaces.Status(ctx, c.name)
+	info, err := statusWithDisks(ctx, c.keyspaces, c.name)
 	if err != nil {
 		return nil, err
 	}
@@ -41,14 +51,14 @@ func (s *Server) Status(ctx context.Context, _ *etcdpb.StatusRequest) (*etcdpb.S
 	return resp, nil
 }
 
-// Alarm implements etcd's Maintenance service. The only alarm is NOSPACE, and it follows the size of the keyspace.
+// Alarm implements etcd's Maintenance service. The only alarm is NOSPACE, and it lasts while the keyspace rejects puts.
 func (s *Server) Alarm(ctx context.Context, r *etcdpb.AlarmRequest) (*etcdpb.AlarmResponse, error) {
 	c := callOf(ctx)
 	if r.Action != etcdpb.AlarmRequest_GET && r.Action != etcdpb.AlarmRequest_DEACTIVATE {
 		return nil, status.Error(codes.Unimplemented, "a client cannot raise an alarm: to stop the writes to a keyspace, "+
 			"take away the grants (`shardctl access apply`)")
 	}
-	info, err := c.keyspaces.Status(ctx, c.name)
+	info, err := statusWithDisks(ctx, c.keyspaces, c.name)
 	if err != nil {
 		return nil, err
 	}
@@ -56,9 +66,8 @@ func (s *Server) Alarm(ctx context.Context, r *etcdpb.AlarmRequest) (*etcdpb.Ala
 	noSpace := r.Alarm == etcdpb.AlarmType_NOSPACE
 	if r.Action == etcdpb.AlarmRequest_GET && (noSpace || r.Alarm == etcdpb.AlarmType_NONE) {
 		resp.Alarms = alarmsOf(c.node, &info)
-	} else if noSpace && info.Full() {
-		return nil, status.Errorf(codes.FailedPrecondition, "the alarm ends by itself once keyspace %s is below its quota: "+
-			"delete keys and compact, or raise the quota (`shardctl keyspace set`)", c.name)
+	} else if noSpace && info.NoSpace() {
+		return nil, status.Errorf(codes.FailedPrecondition, "the alarm ends by itself once there is room; %s", info.Problem())
 	}
 	return resp, nil
 }

@@ -45,6 +45,8 @@
 //	large.go      a change that needs several batches
 //	leases.go     leases and their timers
 //	sweep.go      compaction, and the deletion of compacted rows
+//	history.go    the compactions that a keyspace makes itself, for the history age and for the quota
+//	full.go       what a keyspace serves at its quota and on a full disk
 //	metrics.go    the metrics
 //
 // Lock order: Service.mu, Keyspace.mu, and then any one of the other locks. No lock is held while a goroutine waits.

@@ -33,7 +33,7 @@ const (
 type group struct {
 	s    *sequencer
 	head rows.Head // as it will be stored; its revision excludes the request that is being evaluated
-	unix int64
+	unix int64     // the timestamp of the changes
 
 	stored  map[string]rows.Meta      // the current rows that the group has read
 	changes []*rows.Change            // in order
@@ -45,6 +45,10 @@ type group struct {
 	large   bool // the group is one request, and needs several batches
 	decided bool // the large change has been or will be completed
 	swept   sweepResult
+
+	evaluated []evaluated // one for each request that evaluate has served
+	probed    bool        // the group has asked the shards whether they have room
+	shortens  bool        // the group compacts the history for the quota
 }
 
 // currentID identifies a current row in the node's cache.
@@ -55,7 +59,7 @@ type currentID struct {
 
 func (s *sequencer) newGroup() *group {
 	return &group{
-		s: s, head: s.head, unix: s.k.service.cfg.Clock.Wall().Unix(),
+		s: s, head: s.head, unix: s.history.timeline.Now(),
 		stored: map[string]rows.Meta{}, byKey: map[string][]*rows.Change{},
 	}
 }
@@ -84,6 +88,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 		g.s.pausedUntil = g.s.now() + failurePause
 		return nil, nil
 	}
+	g.evaluated = make([]evaluated, 0, len(requests))
 	for i, r := range requests {
 		if g.bytes >= groupBytes {
 			return served, requests[i:]
@@ -93,8 +98,9 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			continue
 		}
 		before, reserved := g.mark(), r.memory.Size()
-		if r.response, r.err = g.serve(ctx, r); r.err == nil {
-			r.err = g.checkSize(r)
+		r.response, r.err = g.serve(ctx, r)
+		if r.err == nil {
+			r.err = cmp.Or(g.checkSize(r), g.checkDisk(ctx, r))
 		}
 		switch {
 		case r.err != nil:
@@ -109,6 +115,7 @@ func (g *group) evaluate(ctx context.Context, requests []*request) (served, rest
 			g.s.deferred = !r.expiry
 			return served, requests[i:]
 		}
+		g.evaluated = append(g.evaluated, evaluated{reserved, r.err == nil && g.addsData(r)})
 		g.head.Revision, g.steps = g.revision(), 0
 		g.large = g.bytes > batchBytes
 		served = append(served, r)
@@ -148,7 +155,7 @@ func (g *group) serve(ctx context.Context, r *request) (proto.Message, error) {
 		err := g.compact(m.Revision)
 		return &etcdpb.CompactionResponse{Header: g.header()}, err
 	case *etcdpb.LeaseGrantRequest:
-		return g.grant(m)
+		return g.grant(ctx, m)
 	case *etcdpb.LeaseRevokeRequest:
 		return g.revoke(ctx, v, m.ID, r.expiry)
 	case *etcdpb.LeaseKeepAliveRequest:
@@ -171,7 +178,7 @@ func (g *group) configure(l *pb.KeyspaceLimits) *pb.KeyspaceLimits {
 	}
 	if l.HistoryAgeMs != nil {
 		g.head.HistoryAge = time.Duration(*l.HistoryAgeMs) * time.Millisecond
-		g.s.sweeper.nextAgeCheck = 0
+		g.s.history.nextAgeCheck = 0
 	}
 	return &pb.KeyspaceLimits{QuotaBytes: new(g.head.Quota), HistoryAgeMs: new(g.head.HistoryAge.Milliseconds())}
 }
@@ -337,6 +344,11 @@ func (g *group) write(b *rows.Batch) {
 	if len(g.changes) > 0 {
 		b.RequireNewRevision(&g.s.head)
 	}
+	for _, u := range g.leases {
+		if _, stored := g.s.leases.get(u.id); !stored {
+			b.RequireNewLease(u.id)
+		}
+	}
 	g.markReplaced()
 	// The engine inserts a row faster if it lies just after the previous one. The changes of one key keep their order.
 	sorted := slices.Clone(g.changes)
@@ -357,6 +369,7 @@ func (g *group) write(b *rows.Batch) {
 func (g *group) publish() {
 	k := g.s.k
 	g.s.sweeper.committed(g)
+	g.s.history.committed(g)
 	for key, changes := range g.byKey {
 		g.s.cacheCurrent(key, changes[len(changes)-1].Meta)
 	}

@@ -255,14 +255,14 @@ func (g *group) writeLeases(b *rows.Batch) {
 	}
 }
 
-func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
+func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
 	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, rows.MinLeaseTTL)
 	t := &g.s.leases
 	t.mu.Lock()
 	count := len(t.byID)
 	t.mu.Unlock()
 	switch _, exists := g.lease(id); {
-	case g.head.Full():
+	case g.atQuota(ctx):
 		return nil, rpctypes.ErrGRPCNoSpace
 	case exists:
 		return nil, rpctypes.ErrGRPCLeaseExist

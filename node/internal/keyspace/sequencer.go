@@ -76,6 +76,8 @@ type sequencer struct {
 	warned      time.Duration // when a failed expiry was last logged
 	deferred    bool          // the first request in the queue needs a group of its own
 	sweeper     sweeper
+	history     history
+	shortage    shortage
 }
 
 func (s *sequencer) now() time.Duration { return s.k.service.cfg.Clock.Boot() }
@@ -222,6 +224,9 @@ func (s *sequencer) takeOver() error {
 	if err := k.rows.SettleLargeChange(k.ctx, &s.head); err != nil {
 		return err
 	}
+	if err := s.resumeHistory(); err != nil {
+		return err
+	}
 	k.figures.show(&s.head)
 	k.figures.terms.Add(1)
 	if err := s.loadLeases(); err != nil {
@@ -257,6 +262,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 	s.requeue(slices.DeleteFunc(rest, func(r *request) bool { return r.expiry }))
 
 	err = s.commit(g)
+	served = g.retryOnFullDisk(err, served)
 	outcome := err
 	switch {
 	case err == nil:

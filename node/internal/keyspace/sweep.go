@@ -24,15 +24,12 @@ const (
 	sweepAhead = 1024
 	// sweepPause is the pause between the batches of a sequencer that has no requests. It leaves most of the node to others.
 	sweepPause = 10 * time.Millisecond
-	// maxAgeCheck bounds the time between two searches for revisions that are older than the history age.
-	maxAgeCheck = 5 * time.Minute
 )
 
 // sweeper is the state of the sweep in a sequencer. Times are on the boot clock.
 type sweeper struct {
-	ahead        []*rows.Change // the next change rows, from cursor() on
-	nextBatch    time.Duration
-	nextAgeCheck time.Duration
+	ahead     []*rows.Change // the next change rows, from cursor() on
+	nextBatch time.Duration
 }
 
 // sweepResult is what the sweep has done in a group.
@@ -57,17 +54,15 @@ func (s *sequencer) nextSweep() time.Duration {
 	if _, ok := s.head.Cursor(); ok {
 		return s.sweeper.nextBatch
 	}
-	if s.head.HistoryAge > 0 && s.head.Revision > max(s.head.Compacted, s.head.Origin) {
-		return s.sweeper.nextAgeCheck
-	}
-	return rows.Never
+	return s.nextCompaction()
 }
 
-// sweep compacts what is older than the history age, and adds deletions to the group's batch. It takes more changes than the
-// group adds, so it keeps up with any load. It works from the stored head, because the group's own changes have no rows yet.
-// After an error it has changed nothing.
+// sweep compacts the history for its age and for the quota, and adds deletions to the group's batch. It takes more changes than
+// the group adds, so it keeps up with any load. It works from the stored head, because the group's own changes have no rows yet.
+// After an error it has added no deletions.
 func (g *group) sweep(ctx context.Context, b *rows.Batch) error {
 	s, w := g.s, &g.s.sweeper
+	g.compactForQuota()
 	if err := g.compactByAge(ctx); err != nil {
 		return err
 	}
@@ -155,40 +150,4 @@ func (w *sweeper) committed(g *group) {
 	if g.swept.changes > 0 {
 		w.nextBatch = g.s.now() + sweepPause
 	}
-}
-
-// compactByAge compacts to the last revision that is older than the history age. It finds that revision by a binary search, since
-// every revision above the compacted one has a change at step 0.
-func (g *group) compactByAge(ctx context.Context) error {
-	s, age := g.s, g.head.HistoryAge
-	if age == 0 || s.now() < s.sweeper.nextAgeCheck {
-		return nil
-	}
-	cutoff := g.unix - int64((age+time.Second-1)/time.Second)
-	first := max(g.head.Compacted, g.head.Origin)
-	old, young := first, s.head.Revision+1
-	for young-old > 1 {
-		middle := old + (young-old)/2
-		if old == first {
-			middle = old + 1 // usually nothing is old enough, and one read shows that
-		}
-		found, err := s.k.rows.Get(ctx, rows.AtLeader, s.k.rows.ChangeKey(rows.Position{Rev: middle}))
-		if err != nil {
-			return err
-		}
-		c, err := rows.DecodeChange(found[0].Value)
-		if err != nil {
-			return err
-		}
-		if c.Unix < cutoff {
-			old = middle
-		} else {
-			young = middle
-		}
-	}
-	if old > first {
-		g.head.Compacted = old
-	}
-	s.sweeper.nextAgeCheck = s.now() + min(max(age/10, time.Second), maxAgeCheck)
-	return nil
 }

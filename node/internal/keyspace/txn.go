@@ -226,7 +226,7 @@ func (v *view) decide(ctx context.Context, t *etcdpb.TxnRequest) (resp *etcdpb.T
 }
 
 func (v *view) checkPut(ctx context.Context, p *etcdpb.PutRequest) error {
-	if v.group.head.Full() {
+	if v.group.atQuota(ctx) {
 		return rpctypes.ErrGRPCNoSpace
 	}
 	if _, exists := v.group.lease(p.Lease); p.Lease != 0 && !exists {

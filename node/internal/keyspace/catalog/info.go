@@ -15,7 +15,7 @@ import (
 type Limits struct {
 	// QuotaBytes bounds the size of all versions. At the quota, the keyspace refuses puts and new leases. With 0, there is no quota.
 	QuotaBytes int64
-	// HistoryAge is the age at which revisions are compacted. With 0, only clients compact.
+	// HistoryAge is the age at which revisions are compacted. With 0, nothing is compacted for its age.
 	HistoryAge time.Duration
 }
 
@@ -33,6 +33,8 @@ type Info struct {
 	// Sequencer is the node that last took over the keyspace, and Term counts such changes.
 	Sequencer base.StoreID
 	Term      uint64
+	// DiskFull says that a shard of the keyspace refuses new data. Describe and CheckDisks set it.
+	DiskFull bool
 
 	inactive error // why State is not Active
 	damaged  bool
@@ -50,9 +52,12 @@ func (i *Info) Problem() string {
 		return status.Convert(i.inactive).Message()
 	case i.damaged:
 		return fmt.Sprintf("keyspace %s has damaged rows, and requests that need them fail: see `shardctl keyspace check %[1]s`", i.Name)
+	case i.DiskFull:
+		return fmt.Sprintf("keyspace %s rejects puts, because disks that hold its shards are full: see `shardctl nodes list`, and free disk "+
+			"space, add nodes, or delete keys and compact the history", i.Name)
 	case i.Full():
 		return fmt.Sprintf("keyspace %s has reached its quota and rejects puts: raise the quota with `shardctl keyspace set %[1]s --quota SIZE`, "+
-			"or delete keys and compact the history", i.Name)
+			"or delete keys", i.Name)
 	}
 	return ""
 }
@@ -75,6 +80,7 @@ func (s *Catalog) Describe(ctx context.Context, name string) (Info, error) {
 	if info.damaged = k.Catalog.Damaged; info.State != rows.Active {
 		info.inactive, info.Sequencer = k.ErrInactive(), 0
 	}
+	s.CheckDisks(ctx, &info)
 	return info, nil
 }
 

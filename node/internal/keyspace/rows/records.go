@@ -73,7 +73,7 @@ type Head struct {
 
 	Bytes      int64         // of all versions, see StoredSize
 	Quota      int64         // 0: none
-	HistoryAge time.Duration // 0: only clients compact
+	HistoryAge time.Duration // 0: no compaction by age
 
 	Sequencer  uint64 // the node
 	Term       uint64 // rises with each new sequencer
@@ -172,7 +172,7 @@ type Change struct {
 	PrevAt    Position
 	PrevSize  uint32
 	PrevLease int64
-	Unix      int64 // when the change was made, in seconds
+	Unix      int64 // when the change was made, in seconds on a clock.Timeline
 	// Replaced says that a later change of the same group writes the key's current row.
 	Replaced bool
 }

@@ -1,0 +1,111 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+
+	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/router"
+)
+
+// At its quota and on a full disk, a keyspace rejects puts and new leases, and serves everything else.
+//
+// The shards decide whether a disk is full. They still accept the batch of a group that adds no data (see rows.Upkeep), but one put
+// makes them refuse the whole group. The sequencer then evaluates the other requests of that group again. From then on it rejects
+// requests that add data before they join a group, until the shards say that they have room.
+
+// shortage is what a sequencer knows about a lack of space.
+type shortage struct {
+	disk bool // a shard has refused a batch, and has not had room since
+
+	// tombstones is the size of the deletions at the revision tombstonesAt.
+	tombstones, tombstonesAt int64
+}
+
+// evaluated is a request that has joined a group.
+type evaluated struct {
+	reserved int64 // the request's memory before it was evaluated
+	addsData bool
+}
+
+// atQuota reports whether the quota forbids puts and new leases.
+//
+// The deletions of the compacted revision stay until a later revision is compacted. If they alone fill the quota, no later revision
+// could ever come. So they do not count while theirs is the only revision.
+func (g *group) atQuota(ctx context.Context) bool {
+	h, known := &g.head, &g.s.shortage
+	if !h.Full() {
+		return false
+	}
+	if _, sweeping := h.Cursor(); sweeping || h.Revision != h.Compacted {
+		return true
+	}
+	if known.tombstonesAt != h.Revision {
+		size := int64(0)
+		for c, err := range g.s.k.rows.ScanChanges(ctx, rows.Position{Rev: h.Revision}, h.Revision, 0) {
+			if err != nil {
+				return true
+			}
+			if !c.Live() {
+				size += rows.StoredSize(c.Key, 0)
+			}
+		}
+		known.tombstones, known.tombstonesAt = size, h.Revision
+	}
+	return h.Bytes-known.tombstones >= h.Quota
+}
+
+// addsData reports whether the request that has just been evaluated puts a key or grants a lease.
+func (g *group) addsData(r *request) bool {
+	for _, c := range g.changes[len(g.changes)-int(g.steps):] {
+		if c.Live() {
+			return true
+		}
+	}
+	_, grants := r.message.(*etcdpb.LeaseGrantRequest)
+	return grants
+}
+
+// checkDisk refuses a request that adds data while a disk is full. It asks the shards at most once for each group.
+func (g *group) checkDisk(ctx context.Context, r *request) error {
+	known := &g.s.shortage
+	if !known.disk || !g.addsData(r) {
+		return nil
+	}
+	if !g.probed {
+		known.disk, g.probed = g.s.k.rows.DiskIsFull(ctx), true
+	}
+	if known.disk {
+		return rpctypes.ErrGRPCNoSpace
+	}
+	return nil
+}
+
+// retryOnFullDisk handles a group whose batch a shard has refused for lack of space. It returns the requests that have to fail, and
+// puts the others back into the queue. After any other outcome it returns all requests.
+func (g *group) retryOnFullDisk(err error, served []*request) (finished []*request) {
+	s := g.s
+	if !errors.Is(err, router.ErrDiskFull) || g.decided {
+		return served
+	}
+	s.shortage.disk = true
+	var again []*request
+	grew := false
+	for i, r := range served {
+		if e := g.evaluated[i]; e.addsData || r.expiry {
+			finished, grew = append(finished, r), grew || e.addsData
+		} else {
+			r.memory.Resize(e.reserved)
+			again = append(again, r)
+		}
+	}
+	if !grew { // not even tombstones fit, so the sweep needs groups without expiries
+		s.expiryAfter = s.now() + expiryRetry
+		return served
+	}
+	s.requeue(again)
+	return finished
+}

@@ -1,0 +1,55 @@
+package shard
+
+import (
+	"testing"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+func TestUpkeepOnFullDisksIsBounded(t *testing.T) {
+	// The value of the only step says how many MiB a write counts as.
+	c := newLiveCluster(t, 3, func(cfg *Config) {
+		cfg.Upkeep = func(steps []byte) (int64, bool) { return int64(steps[len(steps)-1]) << 20, true }
+	})
+	c.create(desc(7, "", "", 1, 2, 3))
+	c.put(7, "a", "1")
+	leader := c.leader(7)
+	setLevels := func(own, others engine.SpaceLevel) {
+		for _, id := range []base.StoreID{1, 2, 3} {
+			if n := c.nodes[id]; n == leader {
+				n.store.SetSpace(own)
+			} else {
+				n.store.SetSpace(others)
+			}
+		}
+		c.tick()
+		c.tick() // the heartbeats tell the leader
+	}
+	want := func(what string, mib byte, code wire.Code, arg uint64) {
+		t.Helper()
+		step := wire.Sub{Code: wire.OpPut, Key: base.UserKey([]byte("a")), Value: []byte{mib}}
+		write := op(wire.OpBatch, 7, "a", string(step.Append(nil)))
+		if a, _ := leader.store.space.refuseWrite(leader.store.replicas.lookup(7), &write); a.Code != code || a.Arg != arg {
+			t.Errorf("%s: %s with %d, want %s with %d", what, a.Code, a.Arg, code, arg)
+		}
+	}
+
+	setLevels(engine.SpaceOK, engine.SpaceCritical)
+	leader.store.SetSpare(1 << 40)
+	want("on the disks of followers", 3, wire.OK, 0)
+	want("beyond what followers have to take", 3, wire.DiskFull, wire.DiskFullForGood)
+	setLevels(engine.SpaceOK, engine.SpaceOK)
+	setLevels(engine.SpaceOK, engine.SpaceCritical)
+	want("after the followers had room", 3, wire.OK, 0)
+
+	setLevels(engine.SpaceOK, engine.SpaceLow)
+	leader.store.SetSpace(engine.SpaceLow)
+	leader.store.SetSpare(10 << 20)
+	want("within the spare bytes", 6, wire.OK, 0)
+	want("beyond the rest of them", 6, wire.DiskFull, 0)
+	want("beyond all of them", 11, wire.DiskFull, wire.DiskFullForGood)
+	leader.store.SetSpare(0)
+	want("without new bytes", 0, wire.OK, 0)
+}
