@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -208,6 +209,7 @@ func TestHealthAndMetricsShowAFullKeyspace(t *testing.T) {
 			}
 		}
 		setQuota(90)
+		time.Sleep(time.Second) // the keyspace compacts and sweeps its history, in three groups
 		if _, err := p.Put(ctx, &etcdpb.PutRequest{Key: []byte("b")}); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
 			t.Errorf("a put at the quota: %v", err)
 		}
@@ -216,7 +218,7 @@ func TestHealthAndMetricsShowAFullKeyspace(t *testing.T) {
 		}
 		got := p.keyspaceMetrics()
 		for name, want := range map[string]float64{
-			"revision": 2, "bytes": 100, "quota_bytes": 90, "leases": 1, "watchers": 2, "groups_total": 3, "sequencer_changes_total": 1,
+			"revision": 2, "bytes": 100, "quota_bytes": 90, "leases": 1, "watchers": 2, "groups_total": 6, "sequencer_changes_total": 1,
 			"refused_requests_total no_space": 1, "refused_requests_total busy": 0,
 		} {
 			if value, ok := got[name]; !ok || value != want {

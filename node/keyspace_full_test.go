@@ -263,6 +263,26 @@ func TestTombstonesLeaveTheLastOfADiskAlone(t *testing.T) {
 	})
 }
 
+func TestALargeDeletionOnAFullDiskBeginsOnlyIfAllOfItFits(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		ps := startEtcd(t, 1, smallDiskLimits)
+		p, ctx := ps[0], testContext(t)
+		p.putMany(300, func(i int) string { return fmt.Sprintf("%03000d", i) }, "", 0)
+		setFreeSpace(ps, 15<<20, engine.SpaceCritical) // there is room for each batch, but not for all three rows of each key
+		term, all := p.keyspaceInfo().Term, &etcdpb.DeleteRangeRequest{Key: allKeys, RangeEnd: allKeys}
+		if _, err := p.DeleteRange(ctx, all); !errors.Is(err, rpctypes.ErrGRPCNoSpace) {
+			t.Errorf("the deletion of all keys gets %v", err)
+		}
+		half := &etcdpb.DeleteRangeRequest{Key: allKeys, RangeEnd: fmt.Appendf(nil, "%03000d", 150)}
+		if resp, err := p.DeleteRange(ctx, half); err != nil || resp.Deleted != 150 {
+			t.Errorf("the deletion of half of the keys gets %v, %v", resp, err)
+		}
+		if now := p.keyspaceInfo().Term; now != term {
+			t.Errorf("the term has changed from %d to %d, which prolongs all leases", term, now)
+		}
+	})
+}
+
 func TestAnUnboundPortReportsThatAllDisksAreFull(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps := startEtcd(t, 1, func(c *Config) {

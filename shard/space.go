@@ -324,10 +324,10 @@ func (g *space) refuseWrite(r *replica, op *wire.Op) (a wire.Answer, ok bool) {
 	switch {
 	case !ok:
 		return refusal, false
-	case size == 0 || op.Code == wire.OpClaim:
+	case size == 0:
 		return wire.Answer{}, true
 	}
-	return g.admitUpkeep(r, size)
+	return g.admitUpkeep(r, op, size)
 }
 
 // upkeepOf reports whether Config.Upkeep recognizes a write, and how many bytes the write adds.
@@ -344,7 +344,7 @@ func (g *space) upkeepOf(op *wire.Op) (bytes int64, ok bool) {
 const maxBorrowed = 4 << 20
 
 // admitUpkeep counts the bytes of upkeep on a disk that is short of space, or refuses them if they do not fit.
-func (g *space) admitUpkeep(r *replica, size int64) (a wire.Answer, ok bool) {
+func (g *space) admitUpkeep(r *replica, op *wire.Op, size int64) (a wire.Answer, ok bool) {
 	a = answerText(wire.DiskFull, "too little disk space is left even to record a deletion. Free disk space or add nodes")
 	borrows := g.isStrained(r) || !base.HasQuorum(r.desc.Load(), func(o base.StoreID) bool {
 		return o == g.self || g.diskOf(o) != engine.SpaceCritical && g.answers(o)
@@ -352,6 +352,9 @@ func (g *space) admitUpkeep(r *replica, size int64) (a wire.Answer, ok bool) {
 	if size > g.fullSpare.Load() || borrows && g.borrowed.Load()+size > maxBorrowed {
 		a.Arg = wire.DiskFullForGood
 		return a, false
+	}
+	if op.Code == wire.OpClaim { // it only announces a write
+		return wire.Answer{}, true
 	}
 	left := g.spare.Add(-size)
 	if left < 0 { // the next measurement of the disk may allow it

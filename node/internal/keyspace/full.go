@@ -25,7 +25,7 @@ type shortage struct {
 	tombstones, tombstonesAt int64
 }
 
-// evaluated is a request that has joined a group.
+// evaluated is what a group remembers about a request, in case it has to be evaluated again.
 type evaluated struct {
 	reserved int64 // the request's memory before it was evaluated
 	addsData bool
@@ -69,10 +69,18 @@ func (g *group) addsData(r *request) bool {
 	return grants
 }
 
-// checkDisk refuses a request that adds data while a disk is full. It asks the shards at most once for each group.
+// checkDisk refuses a request that adds data while a disk is full. It asks the shards about that at most once for each group.
+//
+// A change that needs several batches begins only if all of it fits. Once it is decided, nothing else can be written before it.
 func (g *group) checkDisk(ctx context.Context, r *request) error {
-	known := &g.s.shortage
-	if !known.disk || !g.addsData(r) {
+	known, large := &g.s.shortage, g.bytes > batchBytes
+	if !known.disk && !large {
+		return nil
+	}
+	if !g.addsData(r) {
+		if large && g.steps > 0 && !g.s.k.rows.HasRoomToDelete(ctx, g.changes[len(g.changes)-int(g.steps):]) {
+			return rpctypes.ErrGRPCNoSpace
+		}
 		return nil
 	}
 	if !g.probed {

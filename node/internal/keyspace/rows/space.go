@@ -29,6 +29,8 @@ func Upkeep(steps []byte) (size int64, ok bool) {
 			replaced = s.Key
 		case s.Code == wire.OpCheckAbsent && table == TableLeases: // see RequireNewLease
 			return 0, false
+		case s.Code == wire.OpPutFor && s.Arg != 0 && len(s.Value) == 0 && base.IsKeyspaceRow(s.Key[1:]): // see refusals
+			size += int64(s.Size()) + int64(s.Arg)
 		case s.Modifies():
 			return 0, false
 		case s.Code != wire.OpPut:
@@ -74,16 +76,22 @@ const (
 
 // Refusals returns how many shards a span of routing keys has, and how many of them refuse new data for lack of disk space. A shard
 // that does not respond in time does not count as refusing.
+func Refusals(ctx context.Context, r *router.Router, span wire.Span) (refusing, shards int) {
+	return refusals(ctx, r, span, 0)
+}
+
+// refusals asks about so many bytes of upkeep, or with 0 about new data.
 //
 // It asks each leader for a claim on a key. A claim meets the same check as the write that it announces, but it changes no row, and
-// an idle shard grants it without a log entry.
-func Refusals(ctx context.Context, r *router.Router, span wire.Span) (refusing, shards int) {
+// an idle shard grants it without a log entry. The announced write is of a kind that keyspaces never make, so its argument is free
+// to carry the number of bytes.
+func refusals(ctx context.Context, r *router.Router, span wire.Span, upkeep int64) (refusing, shards int) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	var probes []wire.Op
 	for start := span.Start; bytes.Compare(start, span.End) < 0; {
 		key := wire.SpanOf(start).End // a shard may begin with a row that is written often
-		write := wire.Sub{Code: wire.OpPutFor, Key: key}
+		write := wire.Sub{Code: wire.OpPutFor, Key: key, Arg: uint64(upkeep)}
 		probes = append(probes, wire.Op{Code: wire.OpClaim, Key: key, Arg: probeOwner, Value: wire.ClaimValue(0, write.Append(nil))})
 		route, err := r.Locate(ctx, start)
 		if err != nil {
@@ -99,6 +107,19 @@ func Refusals(ctx context.Context, r *router.Router, span wire.Span) (refusing, 
 
 // DiskIsFull reports whether any shard of the keyspace refuses new data for lack of disk space.
 func (r Tables) DiskIsFull(ctx context.Context) bool {
-	refusing, _ := Refusals(ctx, r.Router, wire.Span{Start: r.Prefix, End: base.PrefixEnd(r.Prefix)})
+	refusing, _ := refusals(ctx, r.Router, r.span(), 0)
 	return refusing > 0
 }
+
+// HasRoomToDelete reports whether every shard of the keyspace would accept all rows of some deletions.
+func (r Tables) HasRoomToDelete(ctx context.Context, deletions []*Change) bool {
+	const rowsPerDeletion, maxNumberBytes = 3, 64 // the numbers are those in the key and the value of a row
+	size := int64(0)
+	for _, c := range deletions {
+		size += rowsPerDeletion * int64(wire.SubHeaderSize+len(r.Prefix)+len(c.Key)+maxNumberBytes)
+	}
+	refusing, _ := refusals(ctx, r.Router, r.span(), size)
+	return refusing == 0
+}
+
+func (r Tables) span() wire.Span { return wire.Span{Start: r.Prefix, End: base.PrefixEnd(r.Prefix)} }
