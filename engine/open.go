@@ -72,6 +72,7 @@ func Open(o Options) (*Engine, error) {
 		return nil, err
 	}
 	e.scheduler.SetPaused(false)
+	e.sizes.followTables(e.db.Metrics())
 	e.space.Poll()
 	e.syncs = wal.StartSyncWaiter(e.wal, e.witness)
 	e.checkpoints.Start()
@@ -102,6 +103,7 @@ func assemble(o Options) *Engine {
 	e.checkpoints = wal.NewCheckpoints(e.wal, e.flushes, e.witness, e.sizes)
 	e.space = space.NewMonitor(space.Config{
 		Dir: e.dir, Disk: o.FS, State: e.state, Events: e.events, WAL: e.wal, Limits: o.spaceLimits(), RetryWait: o.spaceWait,
+		CompactionBytes: e.sizes.compactionBytes.Load,
 	})
 	e.damage = damage.New(damage.Config{
 		Dir: storefs.Dir{FS: storefs.Raw(o.FS), Path: o.Dir}, State: e.state, Events: e.events, Hold: o.damageHold,

@@ -69,10 +69,11 @@ type Options struct {
 	ScrubInterval time.Duration
 
 	// LowSpaceBytes is the free space on the disk below which Space says SpaceLow, in bytes; default 3 % of the disk,
-	// at least 512 MiB and at most 8 GiB. Raise it if operators need more time to react.
+	// at least 512 MiB and at most 8 GiB. The default rises with the size of the tables, so that one compaction fits above
+	// CriticalSpaceBytes. Raise it if operators need more time to react.
 	LowSpaceBytes int64
 	// CriticalSpaceBytes is the free space below which Space says SpaceCritical, in bytes; default a quarter of
-	// LowSpaceBytes. It must fit the writes in flight: a few memtables.
+	// LowSpaceBytes before that rise. It must fit the writes in flight: a few memtables.
 	CriticalSpaceBytes int64
 	// ReserveBytes is the size of the file that is kept to be freed when the store starts on a full disk, in bytes;
 	// default what a replay of the write-ahead log needs, and at least 1 % of the disk or 256 MiB, whichever is less.

@@ -65,6 +65,7 @@ type sizes struct {
 	releaseCache func() // ends the reservation of the unused part
 
 	memTableBytes, cacheBytes atomic.Int64
+	compactionBytes           atomic.Uint64 // the disk space that one compaction may need
 }
 
 func newSizes(o Options, depth *compactsched.BlobDepth) *sizes {
@@ -87,7 +88,12 @@ func (s *sizes) begin(po *pebble.Options, storeBytes, diskBytes int64) {
 // Follow adapts the sizes to the store that m describes.
 func (s *sizes) Follow(m *pebble.Metrics) {
 	s.depth.Follow(m)
+	s.followTables(m)
 	s.resize(compactsched.StoreBytes(m), int64(m.MemTable.Size+m.MemTable.ZombieSize))
+}
+
+func (s *sizes) followTables(m *pebble.Metrics) {
+	s.compactionBytes.Store(compactsched.CompactionBytes(m))
 }
 
 func (s *sizes) resize(storeBytes, inMemTables int64) {

@@ -324,9 +324,9 @@ func Table(c *Config) []*Setting {
 
 		{Name: "disk-low", Value: bytesVar(nil, 0), Field: "LowSpaceBytes", Doc: "Free disk space below which leaders on the node " +
 			"reject writes that add data, and no replicas are moved to the node. 0 means 3% of the disk, but between 512MiB and " +
-			"8GiB."},
+			"8GiB, or more if one compaction needs more."},
 		{Name: "disk-critical", Value: bytesVar(nil, 0), Field: "CriticalSpaceBytes", Doc: "Free disk space below which followers " +
-			"on the node also reject new Raft entries. 0 means a quarter of disk-low."},
+			"on the node also reject new Raft entries. 0 means a quarter of disk-low, without what that adds for a compaction."},
 		{Name: "disk-reserve", Value: bytesVar(&c.ReserveBytes, 0), Field: "ReserveBytes", Doc: "Size of a placeholder file that " +
 			"the node deletes when it starts on a full disk, to free space for recovery. With 0, the file starts at 1% of the " +
 			"disk or 256MiB, whichever is less, and grows to the space needed to replay the write-ahead log. -1 disables the file."},

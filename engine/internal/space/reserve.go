@@ -133,7 +133,7 @@ func (s *Monitor) PrepareStart(found *precheck.Result) (short bool, err error) {
 		return false, err
 	}
 	free, total, known := storefs.Usage(r.cfg.Disk, r.cfg.Dir.Path)
-	low, critical := r.cfg.thresholds(total)
+	low, critical := s.Thresholds(total)
 	var plan startPlan
 	if known {
 		if plan, err = PlanStart(r.cfg.Dir, found, free); err != nil {

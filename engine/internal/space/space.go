@@ -23,6 +23,9 @@ import (
 //	critical <= free < low   SpaceLow       writes that add bytes are refused, leaderships and moves go elsewhere
 //	free < critical          SpaceCritical  only what frees space or is tiny may be written
 //
+// By default, low also leaves room for one compaction above critical. Otherwise a large store could not compact at the very time
+// when it has to drop deleted rows.
+//
 // The level improves only when the free space is an eighth above the threshold, so that the level does not flap.
 const (
 	lowFraction   = 0.03
@@ -76,12 +79,14 @@ type Limits struct {
 // Config is what a Monitor needs. All fields are required.
 type Config struct {
 	Limits
-	Dir       storefs.Dir
-	Disk      *storefs.FS // the file system below the guard
-	State     *lifecycle.State
-	Events    *eventlog.Log
-	WAL       *wal.Log      // the reserve grows with it
-	RetryWait time.Duration // between polls while the creation of tables is paused
+	Dir    storefs.Dir
+	Disk   *storefs.FS // the file system below the guard
+	State  *lifecycle.State
+	Events *eventlog.Log
+	WAL    *wal.Log // the reserve grows with it
+	// CompactionBytes returns the space that one compaction may need.
+	CompactionBytes func() uint64
+	RetryWait       time.Duration // between polls while the creation of tables is paused
 }
 
 // NewMonitor returns a Monitor that has not polled the disk yet.
@@ -100,7 +105,8 @@ func (s *Monitor) Space() (level SpaceLevel, free, low, critical uint64) {
 func (s *Monitor) DiskCapacity() uint64 { return s.total.Load() }
 
 // thresholds returns the free bytes below which space is low and critical, on a disk of total bytes, 0 if unknown.
-func (l *Limits) thresholds(total uint64) (low, critical uint64) {
+// compaction is the space that one compaction may need.
+func (l *Limits) thresholds(total, compaction uint64) (low, critical uint64) {
 	low = min(max(uint64(lowFraction*float64(total)), minLowSpace), maxLowSpace)
 	if l.LowBytes > 0 {
 		low = uint64(l.LowBytes)
@@ -108,6 +114,9 @@ func (l *Limits) thresholds(total uint64) (low, critical uint64) {
 	critical = low / criticalOfLow
 	if l.CriticalBytes > 0 {
 		critical = min(uint64(l.CriticalBytes), low)
+	}
+	if l.LowBytes == 0 {
+		low = max(low, critical+compaction)
 	}
 	return low, critical
 }
@@ -130,14 +139,16 @@ func levelOf(old SpaceLevel, free, low, critical uint64) SpaceLevel {
 }
 
 // Thresholds returns the free bytes below which space is low and critical on a disk of total bytes.
-func (s *Monitor) Thresholds(total uint64) (low, critical uint64) { return s.cfg.thresholds(total) }
+func (s *Monitor) Thresholds(total uint64) (low, critical uint64) {
+	return s.cfg.thresholds(total, s.cfg.CompactionBytes())
+}
 
 // Poll reads the free space, updates the level and grows the reserve.
 func (s *Monitor) Poll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	free, total, known := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
-	low, critical := s.cfg.thresholds(total)
+	low, critical := s.Thresholds(total)
 	old := SpaceLevel(s.level.Load())
 	level := SpaceOK
 	if known {
@@ -167,7 +178,7 @@ func (s *Monitor) Poll() {
 // IsLow looks at the disk, and reports whether less than the low threshold is free.
 func (s *Monitor) IsLow() bool {
 	free, total, _ := storefs.Usage(s.cfg.Disk, s.cfg.Dir.Path)
-	low, _ := s.cfg.thresholds(total)
+	low, _ := s.Thresholds(total)
 	return free < low
 }
 

@@ -18,7 +18,7 @@ func TestThresholdsOfFreeSpaceFollowTheDiskWithinTheirBounds(t *testing.T) {
 		{Limits{LowBytes: 1000, CriticalBytes: 900, ReserveBytes: -1}, 1 << 40, 1000, 900, 0},
 		{Limits{CriticalBytes: 1 << 40}, 1 << 30, 512 * MiB, 512 * MiB, 1 << 30 / 100},
 	} {
-		low, critical := c.o.thresholds(c.total)
+		low, critical := c.o.thresholds(c.total, 0)
 		if r := c.o.reserveBytes(c.total); low != c.low && low-c.low > 1 || critical != c.critical || r != c.reserve {
 			t.Errorf("%+v, %d bytes: low %d, critical %d, reserve %d, want %d, %d, %d",
 				c.o, c.total, low, critical, r, c.low, c.critical, c.reserve)
