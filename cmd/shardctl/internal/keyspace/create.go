@@ -66,7 +66,7 @@ type limitFlags struct {
 
 func (f *limitFlags) add(c *cobra.Command) {
 	c.Flags().Var(&f.quota, "quota", "reject puts once the keys and their history have this size; none for no quota")
-	c.Flags().Var(&f.age, "history-age", "compact revisions at this age; none leaves compaction to the clients")
+	c.Flags().Var(&f.age, "history-age", "compact revisions at this age; none compacts only on request and near the quota")
 }
 
 func (f *limitFlags) ageMS() int64 { return time.Duration(f.age).Milliseconds() }
@@ -112,7 +112,8 @@ func newSet(o *env.Conn) *cobra.Command {
 		Use:   "set KEYSPACE",
 		Short: "Change the quota or the history age of a keyspace",
 		Long: `Change the quota or the history age of a keyspace. A limit that you do not name keeps its value. The change applies to
-the next request. A quota below the present size deletes nothing, but makes the keyspace reject puts.`,
+the next request. A quota below the present size deletes no key, but compacts the history. If the keys
+alone exceed it, the keyspace rejects puts.`,
 		Example: `  shardctl keyspace set prod --quota 20GiB
   shardctl keyspace set prod --history-age none`,
 		Args: oneName,
