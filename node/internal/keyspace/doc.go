@@ -47,6 +47,8 @@
 //	stalls.go     the time in which leases run, which leaves out freezes of the process
 //	handover.go   what a sequencer tells its successor about leases
 //	sweep.go      compaction, and the deletion of compacted rows
+//	history.go    the compactions that a keyspace makes itself, for the history age and for the quota
+//	full.go       what a keyspace serves at its quota and on a full disk
 //	metrics.go    the metrics
 //
 // Lock order: Service.mu, Keyspace.mu, and then any one of the other locks. No lock is held while a goroutine waits.

@@ -344,10 +344,10 @@ func (g *group) writeLeases(b *rows.Batch) {
 	}
 }
 
-func (g *group) grant(r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
+func (g *group) grant(ctx context.Context, r *etcdpb.LeaseGrantRequest) (*etcdpb.LeaseGrantResponse, error) {
 	id, ttl := cmp.Or(r.ID, rand.Int64N(math.MaxInt64)+1), max(r.TTL, rows.MinLeaseTTL)
 	switch _, exists := g.lease(id); {
-	case g.head.Full():
+	case g.atQuota(ctx):
 		return nil, rpctypes.ErrGRPCNoSpace
 	case exists:
 		return nil, rpctypes.ErrGRPCLeaseExist

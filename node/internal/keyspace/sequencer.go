@@ -83,6 +83,8 @@ type sequencer struct {
 	warned      time.Duration // when a failed expiry was last logged
 	deferred    bool          // the first request in the queue needs a group of its own
 	sweeper     sweeper
+	history     history
+	shortage    shortage
 }
 
 func (s *sequencer) now() time.Duration { return s.k.service.cfg.Clock.Boot() }
@@ -244,6 +246,9 @@ func (s *sequencer) takeOver() error {
 	if err := k.rows.SettleLargeChange(k.ctx, &s.head); err != nil {
 		return err
 	}
+	if err := s.resumeHistory(); err != nil {
+		return err
+	}
 	k.figures.show(&s.head)
 	k.figures.terms.Add(1)
 	if err := s.loadLeases(); err != nil {
@@ -291,6 +296,7 @@ func (s *sequencer) poll() (worked bool, err error) {
 
 	before := s.leases.now()
 	err = s.commit(g)
+	served = g.retryOnFullDisk(err, served)
 	outcome := err
 	switch {
 	case err == nil:
