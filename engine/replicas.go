@@ -7,6 +7,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/replicas"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/wire"
 )
 
 // LoadReplicas returns the state of every replica on the store, ordered by shard. It reads a few records per replica and no
@@ -43,6 +44,10 @@ func (e *Engine) Sessions(shard base.ShardID) (out []Session, err error) {
 
 // RequestGenerations is the number of generations in which the results of writes with request ids are stored.
 const RequestGenerations = layout.RequestGenerations
+
+// RequestSpans returns, for each generation, the stored keys of the request records that belong to the range [lo, hi). They can be
+// passed to ApproxBytes and CountBytes.
+func RequestSpans(lo, hi []byte) [RequestGenerations]wire.Span { return layout.RequestSpans(lo, hi) }
 
 // RequestReader reads the results of writes with request ids, which Batch.PutRequest stores.
 type RequestReader = replicas.RequestReader

@@ -483,7 +483,7 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	grown := s.feeds.record(run)
 	st := r.machine.Applied()
 	r.state.Lock()
-	before := r.state.applied.Stats
+	before, rotations := r.state.applied.Stats, r.state.applied.Atomic.Rotations
 	r.state.applied = st
 	r.state.Unlock()
 	if d := r.machine.Descriptor(); d != r.desc.Load() {
@@ -514,7 +514,10 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 		h.Wake()
 	}
 	s.countApplied(r, run.ents, took, now)
-	r.size.countWritten(s, &r.desc, &before, &st.Stats, now)
+	if st.Atomic.Rotations != rotations {
+		r.size.forget()
+	}
+	r.size.countWritten(r, &before, &st.Stats, r.machine.TakeRequestBytes(), now)
 	if isVerify(&run.ents[0]) {
 		s.openVerify(r, &run.ents[0])
 	}

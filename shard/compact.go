@@ -174,7 +174,7 @@ func (c *logCompactor) budget(r *replica) uint64 {
 	if c.w.store.space.level() != engine.SpaceOK {
 		return min(cfg.FloorBytes, c.logLevel)
 	}
-	r.size.sizeNow(r.store, &r.desc, c.w.now)
+	r.size.sizeNow(r, c.w.now)
 	// Only the tables count: a few keys that are written over and over are no reason for a longer log.
 	return min(max(cfg.FloorBytes, min(r.size.tables.Load(), cfg.ShardCapBytes)*cfg.Factor), cfg.ShardCapBytes, c.logLevel)
 }

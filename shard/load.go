@@ -171,20 +171,23 @@ func (l *load) absorb(from *load, now time.Duration) {
 // before shareLoad.
 func (s *Store) inheritLoad(r *replica, left *replica, part float64) {
 	r.load.inherit(&left.load, s.clock.Boot(), part)
-	r.size.takeUnflushed(&left.size, part, s.engine.FlushEpoch())
+	r.size.rows.takeUnflushed(&left.size.rows, part, s.engine.FlushEpoch())
+	r.size.requests.takeUnflushed(&left.size.requests, part, s.engine.FlushEpoch())
 }
 
 // shareLoad leaves the left side of a split a part of its load. Its new descriptor is published.
 func (s *Store) shareLoad(r *replica, part float64) {
 	r.load.share(s.clock.Boot(), part)
-	r.size.shareUnflushed(part)
+	r.size.rows.shareUnflushed(part)
+	r.size.requests.shareUnflushed(part)
 	r.size.forget()
 }
 
 // absorbLoad adds the load of a shard that was merged into this one. The new descriptor is published.
 func (s *Store) absorbLoad(r *replica, right *replica) {
 	r.load.absorb(&right.load, s.clock.Boot())
-	r.size.takeUnflushed(&right.size, 1, s.engine.FlushEpoch())
+	r.size.rows.takeUnflushed(&right.size.rows, 1, s.engine.FlushEpoch())
+	r.size.requests.takeUnflushed(&right.size.requests, 1, s.engine.FlushEpoch())
 	r.size.forget()
 }
 
@@ -367,9 +370,13 @@ func (s *Store) leading(shard base.ShardID) (*replica, error) {
 // the last writes, since compactions follow them. The time between two measurements doubles each time, up to an hour.
 // Nothing walks over all shards to measure them. Sizes are those of this store's disk and never replicated (S4).
 //
+// The size includes the request records, whose number has no other bound. It leaves out the records of sessions and of batches.
+// Package apply limits those to a few dozen MiB, and a split would not divide them.
+//
 // A shard that is not split in time must not outgrow what can be moved. At twice the size at which shards split, its
 // leader refuses writes that add bytes, and still takes deletes. The refusal ends once the shard has a smaller range or
-// less data on disk. Such a shard is measured every second.
+// less data on disk. Such a shard is measured every second. Request records count only against writes that add another
+// record, because nobody can delete them early; see sizeAgainst.
 
 const (
 	// sizeFraction is the part of the size that may be written before the shard is measured again.
@@ -387,17 +394,23 @@ const (
 
 // shardSize is a replica's estimate of the size of its data.
 type shardSize struct {
-	measured atomic.Uint64 // at the last measurement: tables and memtables
-	tables   atomic.Uint64 // of it in tables
-	written  atomic.Uint64 // since
-	at       atomic.Int64  // of the last measurement, on Clock.Boot; 0 never
-	due      atomic.Int64  // when to measure again if somebody asks
-	stale    atomic.Bool   // deletions, or another range: what was measured may be far too much
-	later    bool          // in Store.changes.later; belongs to the caller of Changed
-	desc     atomic.Pointer[base.Descriptor]
+	rows, requests sizePart
+
+	tables atomic.Uint64 // of both parts in tables, at the last measurement
+	at     atomic.Int64  // of the last measurement, on Clock.Boot; 0 never
+	due    atomic.Int64  // when to measure again if somebody asks
+	stale  atomic.Bool   // deletions, or another range: what was measured may be far too much
+	later  bool          // in Store.changes.later; belongs to the caller of Changed
+	desc   atomic.Pointer[base.Descriptor]
 
 	measuring sync.Mutex
 	wait      time.Duration // until due; guarded by measuring
+}
+
+// sizePart is the size of a shard's rows, or of its request records.
+type sizePart struct {
+	measured atomic.Uint64 // at the last measurement: tables and memtables
+	written  atomic.Uint64 // since
 
 	mem struct { // bytes in memtables, the two youngest apart
 		sync.Mutex
@@ -409,7 +422,7 @@ type shardSize struct {
 type memBytes struct{ epoch, bytes uint64 }
 
 // wrote counts bytes that went into the memtable of an epoch.
-func (s *shardSize) wrote(n uint64, e engine.FlushEpoch) {
+func (s *sizePart) wrote(n uint64, e engine.FlushEpoch) {
 	s.written.Add(n)
 	m := &s.mem
 	m.Lock()
@@ -427,7 +440,7 @@ func (s *shardSize) wrote(n uint64, e engine.FlushEpoch) {
 }
 
 // unflushed returns the bytes that are in no table yet.
-func (s *shardSize) unflushed(e engine.FlushEpoch) (n uint64) {
+func (s *sizePart) unflushed(e engine.FlushEpoch) (n uint64) {
 	m := &s.mem
 	m.Lock()
 	defer m.Unlock()
@@ -440,12 +453,12 @@ func (s *shardSize) unflushed(e engine.FlushEpoch) (n uint64) {
 }
 
 // takeUnflushed adds a part of another shard's bytes in memtables, since a part of its range comes here.
-func (s *shardSize) takeUnflushed(from *shardSize, part float64, e engine.FlushEpoch) {
+func (s *sizePart) takeUnflushed(from *sizePart, part float64, e engine.FlushEpoch) {
 	s.wrote(uint64(float64(from.unflushed(e))*part), e)
 }
 
 // shareUnflushed keeps a part of the bytes in memtables.
-func (s *shardSize) shareUnflushed(part float64) {
+func (s *sizePart) shareUnflushed(part float64) {
 	m := &s.mem
 	m.Lock()
 	defer m.Unlock()
@@ -453,39 +466,104 @@ func (s *shardSize) shareUnflushed(part float64) {
 	m.old.bytes = uint64(float64(m.old.bytes) * part)
 }
 
+func (s *sizePart) bytes() uint64 { return s.measured.Load() + s.written.Load() }
+
+// sizeReading is a measurement of a sizePart that is not recorded yet.
+type sizeReading struct {
+	spans                  []wire.Span
+	written, tables, total uint64
+}
+
+// read estimates the size of the spans that hold the part.
+func (s *sizePart) read(e *engine.Engine, spans []wire.Span) sizeReading {
+	// Read before the tables: what is flushed in the meantime may be counted twice, but is never missed.
+	epoch := e.FlushEpoch()
+	m := sizeReading{spans: spans, written: s.written.Load()}
+	if len(spans) == 0 {
+		return m
+	}
+	mem := s.unflushed(epoch)
+	for _, span := range spans {
+		m.tables += e.ApproxBytes(span.Start, span.End)
+	}
+	m.total = m.tables + mem
+	return m
+}
+
+// count lowers the estimate to the exact size, if the spans have few keys.
+func (m *sizeReading) count(e *engine.Engine) {
+	var sum uint64
+	for _, span := range m.spans {
+		n, whole := e.CountBytes(span.Start, span.End, countedKeys)
+		if !whole {
+			return
+		}
+		sum += n
+	}
+	m.total = min(m.total, sum)
+}
+
+func (s *sizePart) record(m sizeReading) {
+	s.measured.Store(m.total)
+	s.written.Add(-m.written)
+}
+
+// requestSpans returns the stored keys of those generations of a shard's request records that are in use.
+func requestSpans(d *base.Descriptor, generations uint8) (out []wire.Span) {
+	if generations == 0 {
+		return nil
+	}
+	for g, span := range engine.RequestSpans(d.Start, d.End) {
+		if generations&(1<<g) != 0 {
+			out = append(out, span)
+		}
+	}
+	return out
+}
+
 // bytes returns the size without a new measurement.
-func (s *shardSize) bytes() uint64 { return s.measured.Load() + s.written.Load() }
+func (s *shardSize) bytes() uint64 { return s.rows.bytes() + s.requests.bytes() }
+
+// written returns the bytes that were written since the last measurement.
+func (s *shardSize) written() uint64 { return s.rows.written.Load() + s.requests.written.Load() }
+
+// sizeAgainst returns the size of the parts to which an operation adds. The leader compares it with the limit.
+func (s *shardSize) sizeAgainst(op *wire.Op) (n uint64) {
+	if addsBytes(op) {
+		n += s.rows.bytes()
+	}
+	if op.HasRequestID() {
+		n += s.requests.bytes()
+	}
+	return n
+}
 
 // age returns the time since the last measurement.
 func (s *shardSize) age(now time.Duration) time.Duration { return now - time.Duration(s.at.Load()) }
 
-// measure measures the shard whose descriptor is at desc. If another goroutine is measuring it, measure does nothing.
-func (s *shardSize) measure(store *Store, desc *atomic.Pointer[base.Descriptor], now time.Duration) {
+// measure measures the shard of r. If another goroutine is measuring it, measure does nothing.
+func (s *shardSize) measure(r *replica, now time.Duration) {
 	if !s.measuring.TryLock() {
 		return
 	}
 	defer s.measuring.Unlock()
-	d := desc.Load()
-	if s.stale.Swap(false) || s.written.Load() > 0 || s.wait == 0 {
+	store, d := r.store, r.desc.Load()
+	if s.stale.Swap(false) || s.written() > 0 || s.wait == 0 {
 		s.wait = remeasureFirst
 	} else {
 		s.wait = min(2*s.wait, remeasureLast)
 	}
-	// Read before the tables: what is flushed in the meantime may be counted twice, but is never missed.
-	epoch := store.engine.FlushEpoch()
-	written := s.written.Load()
-	mem := s.unflushed(epoch)
-	tables := store.engine.ApproxBytes(d.Start, d.End)
-	total := tables + mem
+	rows := s.rows.read(store.engine, []wire.Span{{Start: d.Start, End: d.End}})
+	requests := s.requests.read(store.engine, requestSpans(d, r.appliedState().Atomic.Generations))
+	total := rows.total + requests.total
 	if limit := store.splitLimits().Bytes; limit > 0 && total+total/sizeFraction > uint64(limit) {
 		// The shard refuses writes, or may be split before it is measured again. If it has few keys, an exact count is worth its cost.
-		if n, whole := store.engine.CountBytes(d.Start, d.End, countedKeys); whole {
-			total = min(total, n)
-		}
+		rows.count(store.engine)
+		requests.count(store.engine)
 	}
-	s.tables.Store(tables)
-	s.measured.Store(total)
-	s.written.Add(-written)
+	s.tables.Store(rows.tables + requests.tables)
+	s.rows.record(rows)
+	s.requests.record(requests)
 	s.desc.Store(d)
 	s.at.Store(max(int64(now), 1))
 	s.due.Store(int64(now + s.wait))
@@ -493,15 +571,13 @@ func (s *shardSize) measure(store *Store, desc *atomic.Pointer[base.Descriptor],
 }
 
 // sizeNow returns the size. It measures the shard first if that is due.
-func (s *shardSize) sizeNow(
-	store *Store, desc *atomic.Pointer[base.Descriptor], now time.Duration,
-) (bytes uint64, age time.Duration) {
-	d := desc.Load()
+func (s *shardSize) sizeNow(r *replica, now time.Duration) (bytes uint64, age time.Duration) {
+	store, d := r.store, r.desc.Load()
 	if d == nil {
 		return 0, 0
 	}
 	if s.at.Load() == 0 || int64(now) >= s.due.Load() || !sameRange(s.desc.Load(), d) {
-		s.measure(store, desc, now)
+		s.measure(r, now)
 	}
 	bytes = s.bytes()
 	// Another goroutine may still be measuring the new range. The size of the old one must not cause a split.
@@ -543,20 +619,23 @@ func followCompactions(ctx context.Context, s *Store) {
 }
 
 // countWritten counts what a committed run of apply has changed.
-func (s *shardSize) countWritten(
-	store *Store, desc *atomic.Pointer[base.Descriptor], before, after *engine.Stats, now time.Duration,
-) {
+func (s *shardSize) countWritten(r *replica, before, after *engine.Stats, requestBytes uint64, now time.Duration) {
 	if after.DeleteOps != before.DeleteOps && !s.stale.Swap(true) {
 		// Compactions free the space later. A measurement soon, and those after it, will see that.
 		s.due.Store(min(s.due.Load(), int64(now+remeasureFirst)))
 	}
 	n := after.PutBytes - before.PutBytes
-	if n == 0 {
+	if n == 0 && requestBytes == 0 {
 		return
 	}
-	s.wrote(n, store.engine.FlushEpoch())
-	if s.at.Load() != 0 && s.written.Load() >= max(s.measured.Load(), uint64(store.splitLimits().sizeUnit()))/sizeFraction {
-		s.measure(store, desc, now)
+	epoch := r.store.engine.FlushEpoch()
+	s.rows.wrote(n, epoch)
+	if requestBytes > 0 {
+		s.requests.wrote(requestBytes, epoch)
+	}
+	measured := s.rows.measured.Load() + s.requests.measured.Load()
+	if s.at.Load() != 0 && s.written() >= max(measured, uint64(r.store.splitLimits().sizeUnit()))/sizeFraction {
+		s.measure(r, now)
 	}
 }
 

@@ -105,7 +105,7 @@ func BenchmarkCountedApply(b *testing.B) {
 		began := s.clock.Boot()
 		now := s.clock.Boot()
 		r.store.countApplied(r, ents, now-began, now)
-		r.size.countWritten(r.store, &r.desc, &before, &after, now)
+		r.size.countWritten(r, &before, &after, 0, now)
 	}
 }
 

@@ -199,8 +199,8 @@ func TestTheSidesOfASplitStartWithTheirPartOfLoadAndSize(t *testing.T) {
 	s := c.nodes[1].store
 	left, right := s.replicas.lookup(7), s.replicas.lookup(8)
 	left.load.writes.Add(1000)
-	left.size.wrote(1<<20, s.engine.FlushEpoch())
-	whole, _ := left.size.sizeNow(left.store, &left.desc, c.clock.Boot())
+	left.size.rows.wrote(1<<20, s.engine.FlushEpoch())
+	whole, _ := left.size.sizeNow(left, c.clock.Boot())
 	c.clock.pass(10 * time.Second)
 	all := left.store.foldLoad(left, c.clock.Boot()).Writes
 	right.store.inheritLoad(right, left, 0.4)
@@ -209,15 +209,15 @@ func TestTheSidesOfASplitStartWithTheirPartOfLoadAndSize(t *testing.T) {
 		!near(r, 0.4*all, 0.01) {
 		t.Errorf("%f and %f of %f", l, r, all)
 	}
-	size, age := left.size.sizeNow(left.store, &left.desc, c.clock.Boot())
+	size, age := left.size.sizeNow(left, c.clock.Boot())
 	if !near(float64(size), 0.6*float64(whole), 0.01) || age != 0 {
 		t.Errorf("%d bytes of %d as of %s ago", size, whole, age)
 	}
-	if size, _ := right.size.sizeNow(right.store, &right.desc, c.clock.Boot()); !near(float64(size), 0.4*float64(whole), 0.01) {
+	if size, _ := right.size.sizeNow(right, c.clock.Boot()); !near(float64(size), 0.4*float64(whole), 0.01) {
 		t.Errorf("%d bytes of %d on the right", size, whole)
 	}
 	left.store.absorbLoad(left, right)
-	if size, _ := left.size.sizeNow(left.store, &left.desc, c.clock.Boot()); !near(float64(size), float64(whole), 0.01) {
+	if size, _ := left.size.sizeNow(left, c.clock.Boot()); !near(float64(size), float64(whole), 0.01) {
 		t.Errorf("%d bytes of %d after the merge", size, whole)
 	}
 	if l := left.store.foldLoad(left, c.clock.Boot()).Writes; !near(l, all, 0.01) {

@@ -206,17 +206,22 @@ func (s *Store) busy(limit string, ms uint64) wire.Answer {
 func (r *replica) refuseForSize(op *wire.Op, now time.Duration) (a wire.Answer, ok bool) {
 	s := r.store
 	limit := s.splitLimits().fullBytes()
-	if r.size.bytes() < limit || limit == 0 || r.shard == base.MetaShard || !addsBytes(op) || !r.lead.Load().leads {
+	if r.size.bytes() < limit || limit == 0 || r.shard == base.MetaShard || r.size.sizeAgainst(op) < limit || !r.lead.Load().leads {
 		return a, true
 	}
 	if r.size.age(now) >= fullAge || !sameRange(r.size.desc.Load(), r.desc.Load()) {
-		r.size.measure(s, &r.desc, now)
+		r.size.measure(r, now)
 	}
-	size := r.size.bytes()
+	size := r.size.sizeAgainst(op)
 	if size < limit {
 		return a, true
 	}
 	a = s.busy("shard-size", busySizeMs)
+	if !addsBytes(op) || r.size.rows.bytes() < limit {
+		a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes with its records of request ids, and its limit is %d; until it is "+
+			"split or those records expire, it rejects writes that have a request id", r.shard, r.size.bytes(), limit)
+		return a, false
+	}
 	a.Payload = fmt.Appendf(nil, "shard-size: %s has %d bytes and its limit is %d; until it is split, it accepts only reads "+
 		"and deletes",
 		r.shard, size, limit)

@@ -250,7 +250,7 @@ func TestTheMetaShardIsNeverRefusedForItsSize(t *testing.T) {
 }
 
 func TestBytesInMemtablesAreForgottenOnceTheyAreFlushed(t *testing.T) {
-	var s shardSize
+	var s sizePart
 	e := func(now, flushed uint64) engine.FlushEpoch { return engine.FlushEpoch{Now: now, Flushed: flushed} }
 	s.wrote(10, e(1, 0))
 	s.wrote(20, e(1, 0))

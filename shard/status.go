@@ -86,7 +86,7 @@ func (s *Store) summary(r *replica) Summary {
 		out.Lease = out.Applied >= lease.first
 	}
 	out.Asleep = r.quiesced.Load()
-	out.SizeBytes, out.SizeAge = r.size.sizeNow(s, &r.desc, now)
+	out.SizeBytes, out.SizeAge = r.size.sizeNow(r, now)
 	out.Load = s.foldLoad(r, now)
 	if sm := r.load.sampler.Load(); sm != nil && l.leads {
 		v := sm.Divide(out.Desc, nil, now)

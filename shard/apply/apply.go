@@ -581,6 +581,8 @@ type Machine struct {
 	removals     []Removal // by the last call of Apply, until they are taken
 	removalFloor uint64    // every removal above this stamp is in removals, or was taken
 
+	requestBytes uint64 // of the request records that were written, until they are taken
+
 	skips     *Skips
 	writeTerm uint64 // of the last entry that has raised the stamp
 

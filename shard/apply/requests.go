@@ -85,6 +85,14 @@ func (r *run) recordRequest(anchor []byte, s wire.Session, a wire.Answer) {
 	q.index[s.RequestID()] = len(q.added)
 	q.added = append(q.added, requestRecord{g, anchor, s.RequestID(), data})
 	r.m.state.Atomic.Generations |= 1 << g
+	r.m.requestBytes += uint64(len(anchor) + len(wire.RequestID{}) + len(data))
+}
+
+// TakeRequestBytes returns the size of the request records that were written since the last call. It is no part of the state.
+func (m *Machine) TakeRequestBytes() uint64 {
+	n := m.requestBytes
+	m.requestBytes = 0
+	return n
 }
 
 // rotate deletes the older generation, unless the shard has rotated since the leader decided to.

@@ -36,6 +36,21 @@ func appendRequestBound(dst []byte, generation uint8, key []byte) []byte {
 	return dst
 }
 
+// RequestAnchor returns the anchor in the key of a request record. For a prefix of such a key, it returns a prefix of the anchor.
+func RequestAnchor(key []byte) (anchor []byte) {
+	for i := 3; i < len(key); i++ {
+		c := key[i]
+		if c == 0x00 {
+			i++
+			if i == len(key) || key[i] != 0xff {
+				break
+			}
+		}
+		anchor = append(anchor, c)
+	}
+	return anchor
+}
+
 // RequestSpans returns, for each generation, the keys of the request records whose anchors lie in [lo, hi). The spans ascend.
 func RequestSpans(lo, hi []byte) (spans [RequestGenerations]wire.Span) {
 	for g := range uint8(RequestGenerations) {

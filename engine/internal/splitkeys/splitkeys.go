@@ -46,6 +46,8 @@ type SplitOptions struct {
 	MaxKeys int
 	// SizeBytes is the size of the range including memtables, if the caller knows it, and otherwise 0.
 	SizeBytes uint64
+	// RequestBytes is the part of SizeBytes that request records take. If they take more than the rows, they decide the keys.
+	RequestBytes uint64
 	// Groups say which keys must stay together.
 	Groups []KeyGroup
 	// ScanBytesPerSecond limits a scan of the keys; default 64 MiB. Values in blob files are not read.
@@ -97,6 +99,17 @@ func find(ctx context.Context, db *pebble.DB, lo, hi []byte, o SplitOptions) (Di
 			return Division{}, errors.New("a key group needs a delimiter and a count of at least 1")
 		}
 	}
+	if o.RequestBytes > o.SizeBytes/2 {
+		out, err := byRequests(ctx, db, lo, hi, o)
+		if err != nil || out.Keys != nil {
+			return out, err
+		}
+	}
+	return divideSpan(ctx, db, lo, hi, o)
+}
+
+// divideSpan divides the keys that the database has in [lo, hi).
+func divideSpan(ctx context.Context, db *pebble.DB, lo, hi []byte, o SplitOptions) (Division, error) {
 	s := &splitter{db: db, lo: lo, hi: hi, o: &o}
 	total := lsm.ApproxBytes(db, lo, hi)
 	if total >= bisectBytes && total >= o.SizeBytes/2 {
@@ -292,7 +305,10 @@ func (s *splitter) place(key, first []byte, target uint64) ([]byte, error) {
 }
 
 func (s *splitter) groupStart(key []byte) []byte {
-	start, _ := GroupStart(key, s.o.Groups)
+	start, ok := GroupStart(key, s.o.Groups)
+	if !ok {
+		return key // of a request record
+	}
 	return start
 }
 
