@@ -32,8 +32,9 @@ type Config struct {
 	// same list, at every start. They create the cluster once all of them run. A node that has lost its data directory joins the
 	// others as a new node.
 	//
-	// If both Peers and Join are empty, a node with an empty directory creates a cluster of its own. Once other nodes have joined it,
-	// set its Join to their addresses. Otherwise it creates a second cluster if it loses its directory.
+	// If both Peers and Join are empty, a node with an empty directory creates a cluster of its own. If it has a fixed address, it
+	// first waits 3 s, and creates none if a running cluster expects a member at that address. Once other nodes have joined it, set
+	// its Join to their addresses, so that it rejoins them if it loses its directory.
 	Peers []string
 	// Join lists addresses of an existing cluster. A node with an empty directory joins it, and never creates a cluster.
 	Join []string

@@ -13,6 +13,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/node/internal/membership"
 )
 
 // Embedding describes a node that runs inside another program, where no operator calls init. Package embed fills it in.
@@ -43,17 +44,24 @@ func (n *Node) reportJoinFailure(err error) {
 	n.reportStartup(err)
 }
 
-// checkAlone implements Embedding.Alone.
+// checkAlone implements Embedding.Alone. It also warns a single founder whose cluster has grown.
 func (n *Node) checkAlone() error {
-	if e := n.cfg.Embedding; e == nil || !e.Alone {
+	e := n.cfg.Embedding
+	if e == nil || !e.Alone && len(e.Founders) != 1 {
 		return nil
 	}
 	id, _ := n.eng.Ident()
 	for _, p := range id.Peers {
-		if p.Store != id.Store && !slices.ContainsFunc(id.Fences, func(f engine.Fence) bool { return f.Store == p.Store }) {
+		if p.Store == id.Store || slices.ContainsFunc(id.Fences, func(f engine.Fence) bool { return f.Store == p.Store }) {
+			continue
+		}
+		if e.Alone {
 			return fmt.Errorf("the data directory %s belongs to a cluster with other nodes, such as %s at %s: "+
 				"set Listen, so that they can reach this node", n.cfg.DataDir, p.Store, p.Addr)
 		}
+		n.log.Warn("other nodes have joined this node: set its Join to their addresses, so that it rejoins them if it loses its "+
+			"directory", "peer", p.Addr)
+		break
 	}
 	return nil
 }
@@ -61,11 +69,17 @@ func (n *Node) checkAlone() error {
 // found creates the cluster of Embedding.Founders if that is this node's job. It retries until the node has an ident or ctx ends.
 //
 // The attempt fails while any other founder belongs to a cluster or does not respond. The node then becomes a member by Config.Join
-// instead. So a second cluster can result only if all founders have lost their disks.
+// instead. A single founder has nobody to ask, so it relies on the calls of its former cluster.
 func (n *Node) found(ctx context.Context) {
 	e := n.cfg.Embedding
 	if e == nil || len(e.Founders) == 0 || slices.Min(e.Founders) != n.addr {
 		return
+	}
+	if len(e.Founders) == 1 && !e.Alone && n.cfg.Advertise != "" { // no cluster can know a port that the system has just picked
+		allowed := n.mayFoundAlone(ctx)
+		if !allowed {
+			return
+		}
 	}
 	for last := codes.OK; ; {
 		err := n.enroller.Found(ctx, e.Founders)
@@ -90,6 +104,22 @@ func (n *Node) found(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// mayFoundAlone waits for as long as a running cluster needs to call a member that has lost its data, and reports whether none has
+// called. After such a call this process never creates a cluster, because a cluster that falls silent may only be down.
+func (n *Node) mayFoundAlone(ctx context.Context) bool {
+	n.reportStartup(errors.New("the directory is empty, so the node first checks that no running cluster expects it"))
+	if !ctxutil.Sleep(ctx, membership.ExpectedWithin) {
+		return false
+	}
+	if !n.enroller.Expected() {
+		return true
+	}
+	n.reportStartup(fmt.Errorf("the directory is empty, but a running cluster expects one of its members at %s, so the node creates no "+
+		"second cluster: set Join to other nodes of that cluster, or remove the old member from it (shardctl nodes remove --dead) and "+
+		"restart to create a new cluster", n.addr))
+	return false
 }
 
 // announceReady calls Embedding.OnStartup until the node is ready.

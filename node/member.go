@@ -208,6 +208,7 @@ func (m *member) loops() []func(context.Context) {
 			m.backups.Run(views.WithCaller(ctx, views.Caller{Name: "backup", Admin: true}))
 		},
 		m.driver.Run,
+		m.roster.CallAbsent,
 		m.keyspaces.Run,
 		m.background.Run,
 		m.liveness.TrackPeers,

@@ -155,10 +155,11 @@ func TestAddressesThatNobodyCanReachAreRefused(t *testing.T) {
 // stranger makes a cluster of one node at the address of a node that is down.
 func stranger(t *testing.T, of *proc) *proc {
 	t.Helper()
-	s := newProc(t, "stranger")
+	s := newProc(t, "stranger").start()
+	initAll(t, s, []*proc{s}, 2) // init is refused at an address where a cluster expects a member
+	s.halt()
 	s.SetAddr(of.Addr())
 	s.start()
-	initAll(t, s, []*proc{s}, 2)
 	settled(t, s, 2)
 	return s
 }

@@ -49,8 +49,16 @@ func (n *Node) interceptors() ([]grpc.UnaryServerInterceptor, []grpc.StreamServe
 	door := &transport.Doorman{
 		Addr: n.addr, Self: n.identity, Refused: n.metrics.misdirected.WithLabelValues("server").Inc,
 	}
-	return []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, door.Unary, n.auth.Unary, n.requests.Unary},
-		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, door.Stream, n.auth.Stream}
+	doorUnary := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		n.enroller.NoteCall(info.FullMethod)
+		return door.Unary(ctx, req, info, next)
+	}
+	doorStream := func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+		n.enroller.NoteCall(info.FullMethod)
+		return door.Stream(srv, ss, info, next)
+	}
+	return []grpc.UnaryServerInterceptor{serve.RepeatOutcomes, n.auth.CertificateUnary, doorUnary, n.auth.Unary, n.requests.Unary},
+		[]grpc.StreamServerInterceptor{n.auth.CertificateStream, doorStream, n.auth.Stream}
 }
 
 // grpcServer is a gRPC server that bounds the memory of decoded requests, for every service that is registered with it.

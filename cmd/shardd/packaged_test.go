@@ -100,6 +100,9 @@ func TestContainersStartNodesWithSettingsThatExist(t *testing.T) {
 	for name, s := range compose.Services {
 		if len(s.Entrypoint) == 0 {
 			checkStart(t, "compose.yaml: "+name, s.Command)
+			if !strings.Contains(strings.Join(s.Command, " "), "--join=") {
+				t.Errorf("compose.yaml: %s cannot return to its cluster after it has lost its volume", name)
+			}
 			if !s.Init {
 				t.Errorf("compose.yaml: %s runs as process 1, which a crash ends with exit code 2", name)
 			}

@@ -58,6 +58,8 @@ type Enroller struct {
 	enrolled chan struct{}
 	founding atomic.Bool // Init holds the token
 	founder  atomic.Pointer[caller.Identity]
+
+	expectedAt atomic.Pointer[time.Duration] // Boot time of the last call that was meant for a member; see NoteCall
 }
 
 // NewEnroller returns the Enroller of a node, which may have an ident already.
@@ -82,6 +84,11 @@ func (e *Enroller) Waiting() string {
 	}
 	if e.founding.Load() {
 		return "making a cluster"
+	}
+	if e.Expected() {
+		// The text differs from WaitingText, so no other node creates a cluster with this one either.
+		return WaitingText + ", but a running cluster expects one of its members at this address (if the node has lost its data, " +
+			"start it with --join)"
 	}
 	return WaitingText
 }

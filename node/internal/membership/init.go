@@ -84,6 +84,11 @@ func (e *Enroller) bootstrap(ctx context.Context, nodes []string, splits [][]byt
 	if err != nil {
 		return false, err
 	}
+	if e.Expected() {
+		return false, status.Errorf(codes.FailedPrecondition, "a running cluster expects one of its members at %s, so init would "+
+			"create a second cluster. If this node has lost its data, start it with --join. To create a new cluster here, stop the old "+
+			"cluster or remove the old member from it (shardctl nodes remove --dead), and wait %s", e.cfg.Node.Address, expectedFor)
+	}
 	c := placement.Cluster{ID: e.cfg.Certificate().Cluster, CreatedMS: uint64(e.cfg.Clock.Wall().UnixMilli())}
 	if c.ID.IsZero() {
 		rand.Read(c.ID[:]) // never fails
@@ -124,8 +129,9 @@ func (e *Enroller) preflight(ctx context.Context, nodes []string) ([]placement.N
 		}
 		if st.ClusterId != "" {
 			return nil, 0, status.Errorf(codes.FailedPrecondition,
-				"node %s belongs to cluster %s and cannot join another cluster (exit code %d): use an empty data directory",
-				addr, st.ClusterId, engine.ExitOtherCluster)
+				"node %s belongs to cluster %s and cannot join another cluster (exit code %d): to add %s to that cluster, "+
+					"start it with --join %[1]s; to create a new cluster, list only empty nodes",
+				addr, st.ClusterId, engine.ExitOtherCluster, e.cfg.Node.Address)
 		}
 		if st.Waiting != WaitingText {
 			return nil, 0, status.Errorf(codes.Aborted, "node %s is %s: try again", addr, st.Waiting)

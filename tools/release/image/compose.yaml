@@ -17,19 +17,19 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   ulimits: {nofile: 1048576}
 
-services:
+services: # with --join, a node that has lost its volume returns as a new node
   n1:
     <<: *node
-    command: [start, --advertise=n1:7400]
+    command: [start, --advertise=n1:7400, "--join=n2:7400,n3:7400"]
     ports: ["127.0.0.1:7400:7400", "127.0.0.1:7410:7410"]
     volumes: ["n1:/data"]
   n2:
     <<: *node
-    command: [start, --advertise=n2:7400]
+    command: [start, --advertise=n2:7400, "--join=n1:7400,n3:7400"]
     volumes: ["n2:/data"]
   n3:
     <<: *node
-    command: [start, --advertise=n3:7400]
+    command: [start, --advertise=n3:7400, "--join=n1:7400,n2:7400"]
     volumes: ["n3:/data"]
   init: # creates the cluster and exits; running it again changes nothing
     image: shardd:0.2.0

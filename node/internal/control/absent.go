@@ -1,0 +1,58 @@
+package control
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/node/internal/cluster"
+	"github.com/shardd/shardd/placement"
+)
+
+// absentInterval is how often the meta leader calls the members that do not report.
+const absentInterval = time.Second
+
+// CallAbsent calls the members that do not report, whenever this node is the meta leader, until ctx ends. An empty node at such an
+// address learns from the call that it must not create a cluster (membership.Enroller.NoteCall). Nobody else calls a lost node
+// once its replicas have been replaced.
+func (ro *Roster) CallAbsent(ctx context.Context) {
+	for ctxutil.Sleep(ctx, clock.UntilAligned(absentInterval)) {
+		if _, leads := ro.Meta.Leads(); leads {
+			ro.callAbsent(ctx)
+		}
+	}
+}
+
+func (ro *Roster) callAbsent(ctx context.Context) {
+	stores, absent := ro.Reports.Stores(), ro.Peers.Book.All()
+	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
+		st, reported := stores[id]
+		return id == ro.Peers.Self.Store || reported && st.LastSeen <= 2*ro.ReportInterval
+	})
+	if len(absent) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, absentInterval*3/4)
+	defer cancel()
+	marks, err := ro.Jobs.Marks.All(ctx, ro.Dir, ro.Clock.Boot())
+	if err != nil {
+		return
+	}
+	maps.DeleteFunc(absent, func(id base.StoreID, _ string) bool {
+		return marks.Commissions[id] == placement.Decommissioned || marks.Commissions[id] == placement.Removed
+	})
+	addrs := slices.Collect(maps.Values(absent))
+	_ = cluster.InParallel(len(addrs), func(i int) error { // the responses do not matter
+		// Peers.To would not send the call to a node that is not the member.
+		cc, err := ro.Peers.Conns.To(addrs[i])
+		if err == nil {
+			_, err = pb.NewInternalServiceClient(cc).Ping(ctx, &pb.PingRequest{ClusterId: ro.Peers.Self.Cluster[:]})
+		}
+		return err
+	})
+}
