@@ -47,6 +47,8 @@ func newBackups(m *member) *backups.Service {
 			_, leads := m.meta.Leads()
 			return leads
 		},
+		LeaderMeta: placement.LeaderKV{KV: cluster.MetaKV{Router: m.router}, Leads: m.meta.Leads},
+
 		Peers: m.peers.IDs, Dial: m.peers.Dial, LastRestore: restore.LastActive, Yield: m.store.Yield,
 		Clock: m.clock, Logger: m.log, Registerer: m.n.reg,
 	})

@@ -69,3 +69,29 @@ func (d *Directory) CreateDriverJob(ctx context.Context, f DriverToken, j *Job) 
 	j.Owner, j.Spec.Origin = f.Term, OriginDriver
 	return d.createJob(ctx, j, &f)
 }
+
+// LeaderKV is the meta shard for work that only its leader may do. A write succeeds only if this node leads, and if the leader of no
+// later term has taken its DriverToken. Otherwise Apply fails with ErrStale.
+type LeaderKV struct {
+	KV
+	Leads func() (term uint64, ok bool)
+}
+
+// Apply implements KV. It also returns ErrConflict if another leader takes over during the call.
+func (kv LeaderKV) Apply(ctx context.Context, steps []wire.Sub) error {
+	term, ok := kv.Leads()
+	if !ok {
+		return fmt.Errorf("this node no longer leads the meta shard: %w", ErrStale)
+	}
+	token, err := NewDirectory(kv.KV).TakeDriverToken(ctx, term)
+	if err != nil {
+		return err
+	}
+	return kv.KV.Apply(ctx, append([]wire.Sub{checkVersion(driverKey(), token.version)}, steps...))
+}
+
+// CancelDriverJob is CancelJob for the driver. ErrStale means that another meta leader drives by now.
+func (d *Directory) CancelDriverJob(ctx context.Context, f DriverToken, id JobID) error {
+	_, err := NewDirectory(LeaderKV{d.kv, func() (uint64, bool) { return f.Term, true }}).CancelJob(ctx, id)
+	return err
+}

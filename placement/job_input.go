@@ -115,6 +115,10 @@ type JobInput struct {
 	// was made for the ConfVer RefusedAt. If the shard has another ConfVer now, the refusal no longer counts.
 	Refused   string
 	RefusedAt uint64
+	// TargetDown says that the node To has stopped reporting, and TargetRemoved that it was removed from the cluster. VoterDown is
+	// another node with a voter of the shard that has stopped reporting, or 0.
+	TargetDown, TargetRemoved bool
+	VoterDown                 base.StoreID
 	// Trouble says why the last attempt at the present step failed. It is only shown to people.
 	Trouble string
 	Limits  Limits
@@ -128,6 +132,8 @@ type Limits struct {
 	StallRate uint64 // bytes per second
 	// Joint is how long a shard may stay in a joint configuration before the job transfers its leadership (5 s).
 	Joint time.Duration
+	// Down is how long a job may make no progress while its target is down, if the shard needs no repair (1 min).
+	Down time.Duration
 	// Disk is how long a job waits for a node that does not answer to delete its replica (30 s).
 	Disk time.Duration
 	// Settle is how long a job that is being undone waits for a change that it may have begun (3 s).
@@ -140,6 +146,7 @@ func (l Limits) withDefaults() Limits {
 	l.Stall = cmp.Or(max(l.Stall, 0), 10*time.Minute)
 	l.StallRate = cmp.Or(l.StallRate, 1<<20)
 	l.Joint = cmp.Or(max(l.Joint, 0), 5*time.Second)
+	l.Down = cmp.Or(max(l.Down, 0), time.Minute)
 	l.Disk = cmp.Or(max(l.Disk, 0), 30*time.Second)
 	l.Settle = cmp.Or(max(l.Settle, 0), 3*time.Second)
 	l.Lag = cmp.Or(l.Lag, 512)

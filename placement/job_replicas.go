@@ -180,9 +180,12 @@ func (r *replicaChange) forward() Action {
 		at.Amount = r.to.Match
 	}
 	r.stuck = r.w.stuck(at)
+	lost := r.whyLost(at.Phase)
 	switch {
 	case r.w.Refused != "":
 		return r.fail(at, r.refused(at.Phase))
+	case lost != "":
+		return r.fail(at, lost)
 	case r.stuck >= r.w.stall() && at.Phase < phaseDone && !(at.Phase == phaseLeave && r.hasQuorums()):
 		return r.fail(at, r.stalled(at.Phase))
 	}
@@ -236,6 +239,27 @@ func (r *replicaChange) forward() Action {
 		return r.wait(at, "")
 	}
 	return r.end(at, JobDone, "")
+}
+
+// whyLost says why the job must stop waiting for a node that is gone. It is empty if the job may go on.
+//
+// A job holds the lock of its shard, so nothing can repair or split the shard while the job waits. The job therefore waits only
+// for about as long as a restart takes, and not at all if the shard lacks a voter. Nor does a job of the driver wait, because the
+// driver can choose another node.
+func (r *replicaChange) whyLost(phase int) string {
+	to, shard := r.j.Spec.To, r.now.Desc.Shard
+	switch {
+	case phase > phaseJoint:
+		return ""
+	case r.adds && r.w.TargetRemoved:
+		return to.String() + " was removed from the cluster: choose another node"
+	case r.adds && r.w.TargetDown && (r.w.VoterDown != 0 || r.j.Spec.Origin == OriginDriver || r.stuck >= r.w.Limits.Down):
+		return fmt.Sprintf("%s went down before its replica of %s was ready: start %[1]s and try again, or choose another node",
+			to, shard)
+	case phase == phaseJoint && r.w.VoterDown != 0:
+		return r.whyUnsafe(r.voterChanges())
+	}
+	return ""
 }
 
 // leave waits until the shard has left the joint configuration. The shard does that by itself; if it takes too long,
@@ -312,7 +336,8 @@ func (r *replicaChange) undo() Action {
 			return r.wait(at, "waiting for a change that may still be in flight")
 		}
 	case phaseUndo + phaseGone:
-		if r.w.Disk == DiskHolds && !over || r.w.Disk != DiskGone && r.w.Disk != DiskHolds && r.stuck < r.w.Limits.Disk {
+		unknown := r.w.Disk == DiskUnknown || r.w.Disk == DiskSilent // a node that is down deletes the learner when it restarts
+		if r.w.Disk == DiskHolds && !over || unknown && r.stuck < r.w.Limits.Disk {
 			return r.wait(at, "waiting for the learner to be deleted from "+r.j.Spec.To.String())
 		}
 	}

@@ -137,8 +137,8 @@ func (d *Directory) takeLocks(ctx context.Context, j, old *Job) ([]wire.Sub, err
 
 // PutJob saves a running job and raises its Rev. It takes and releases locks as the Moves require. A job that has
 // ended releases all locks and goes into the history. ErrStale means that the saved job has changed or ended since j
-// was read. *BusyError means that the shard of a new move is locked. After any other error the job may or may not have
-// been saved, and the call can be repeated.
+// was read, or has a later Owner. *BusyError means that the shard of a new move is locked. After any other error the job
+// may or may not have been saved, and the call can be repeated.
 func (d *Directory) PutJob(ctx context.Context, j *Job) error {
 	if err := j.Validate(); err != nil {
 		return fmt.Errorf("save job: %w: %w", err, ErrInvalid)
@@ -163,6 +163,9 @@ func (d *Directory) PutJob(ctx context.Context, j *Job) error {
 		}
 		if old.Rev != j.Rev {
 			return nil, fmt.Errorf("the update is based on revision %d, but revision %d is stored: %w", j.Rev, old.Rev, ErrStale)
+		}
+		if old.Owner > j.Owner {
+			return nil, fmt.Errorf("this node has term %d, but the meta leader of term %d runs the job: %w", j.Owner, old.Owner, ErrStale)
 		}
 		steps, err := d.takeLocks(ctx, &next, old)
 		if err != nil {

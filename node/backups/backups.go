@@ -13,6 +13,7 @@
 package backups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io/fs"
@@ -66,6 +67,8 @@ type Config struct {
 	// Leader returns the leader of the meta shard as far as it is known, and Leads whether this node is it.
 	Leader func() base.StoreID
 	Leads  func() bool
+	// LeaderMeta is Meta as a placement.LeaderKV, so that a deposed leader cannot claim a job. If it is nil, Meta is used.
+	LeaderMeta placement.KV
 	// LastRestore is restore.LastActive.
 	LastRestore func(context.Context, placement.KV) (time.Time, error)
 	// Yield is shard.Store.Yield. If it is nil, backups never pause for foreground writes.
@@ -137,7 +140,7 @@ func (s *Service) Run(ctx context.Context) {
 func (s *Service) poll(ctx context.Context) time.Duration {
 	var next *pb.BackupJob
 	var wait time.Duration
-	err := s.update(ctx, func(c catalog) error {
+	err := s.updateIn(ctx, cmp.Or(s.cfg.LeaderMeta, s.cfg.Meta), func(c catalog) error {
 		r := s.time.read()
 		c.forgetFuture(r)
 		wait = c.queueDue(r.now, time.Time{})

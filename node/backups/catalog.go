@@ -57,11 +57,15 @@ type catalog struct{ *pb.BackupCatalog }
 
 // update reads the catalog, and writes it if change has altered it. change runs again if another one was quicker.
 func (s *Service) update(ctx context.Context, change func(catalog) error) error {
+	return s.updateIn(ctx, s.cfg.Meta, change)
+}
+
+func (s *Service) updateIn(ctx context.Context, meta placement.KV, change func(catalog) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 	key := placement.BackupsKey()
 	for {
-		value, version, err := s.cfg.Meta.Get(ctx, key)
+		value, version, err := meta.Get(ctx, key)
 		if err != nil {
 			return status.Errorf(codes.Unavailable, "read the catalog of backups: %v", err)
 		}
@@ -81,7 +85,7 @@ func (s *Service) update(ctx context.Context, change func(catalog) error) error 
 		if version == 0 {
 			check.Code = wire.OpCheckAbsent
 		}
-		if err := s.cfg.Meta.Apply(ctx, []wire.Sub{check, {Code: wire.OpPut, Key: key, Value: value}}); err == nil {
+		if err := meta.Apply(ctx, []wire.Sub{check, {Code: wire.OpPut, Key: key, Value: value}}); err == nil {
 			s.show(after)
 			return nil
 		} else if !errors.Is(err, placement.ErrConflict) {

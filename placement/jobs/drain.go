@@ -94,11 +94,6 @@ func (d *drainTask) stepMove(ctx context.Context, m *placement.Move) {
 		m.State = placement.JobCancelling
 		d.touch(true)
 	}
-	if m.State == placement.JobRunning && d.isRemoved(ctx, m.To) {
-		// The move would wait for that node until it stalls, and its lock would keep the shard from being repaired.
-		m.State, m.Error = placement.JobCancelling, m.To.String()+" was removed from the cluster"
-		d.touch(true)
-	}
 	j := placement.MoveJob(d.job, m)
 	a := d.look(ctx, j, mv)
 	if !slices.Equal(m.Steps, a.Steps) {
@@ -118,14 +113,6 @@ func (d *drainTask) stepMove(ctx context.Context, m *placement.Move) {
 			d.act(ctx, j, mv, a)
 		}
 	}
-}
-
-// isRemoved reports whether a node is known to have been removed from the cluster.
-func (d *drainTask) isRemoved(ctx context.Context, id base.StoreID) bool {
-	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
-	defer cancel()
-	marks, err := d.r.Marks.All(ctx, d.r.dir, d.r.clock.Boot())
-	return err == nil && marks.Commissions[id] == placement.Removed
 }
 
 // plan looks at all shards of the node: which are left, which may begin to move, and what blocks them.

@@ -21,7 +21,8 @@ import (
 //
 // After a crash or a change of the leader, the next leader loads the records and goes on from the state of the shards.
 // The old leader may have sent a change. Of two changes for the same ConfVer, the shard takes only one. The old leader
-// can no longer save the job, because the new one has first saved the record under its own term.
+// can no longer save the job, because the new one has first saved the record under its own term. PutJob rejects a lower
+// term, so the old leader cannot take the job back either.
 
 // Pauses of the runner.
 const (
@@ -122,11 +123,11 @@ func (r *Runner) leadsAt(term uint64) bool {
 	return ok && t == term
 }
 
-// adopt starts the goroutine of a job that has none.
+// adopt starts the goroutine of a job that has none, unless the leader of a later term runs the job.
 func (r *Runner) adopt(ctx context.Context, wg *sync.WaitGroup, term uint64, j *placement.Job) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if _, ok := r.mu.tasks[j.ID]; ok {
+	if _, ok := r.mu.tasks[j.ID]; ok || j.Owner > term {
 		return
 	}
 	t := &task{r: r, term: term, job: j, poked: make(chan struct{}, 1)}
@@ -189,6 +190,21 @@ func (r *Runner) settling(nodes map[base.StoreID]placement.NodeStatus) bool {
 		}
 	}
 	return false
+}
+
+// downNodes returns the nodes that have stopped reporting. It returns none if that is unknown.
+func (r *Runner) downNodes(ctx context.Context) map[base.StoreID]bool {
+	nodes, err := r.cluster.Nodes(ctx)
+	if err != nil {
+		return nil
+	}
+	settling, down := r.settling(nodes), make(map[base.StoreID]bool)
+	for id, n := range nodes {
+		if !n.Alive && (n.Heard || !settling) {
+			down[id] = true
+		}
+	}
+	return down
 }
 
 // metrics tell of the jobs that this node runs while it leads the meta shard.

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/placement"
 )
@@ -18,6 +19,9 @@ const (
 	transferTimeout = 10 * time.Second
 	// backoff is the pause of a job after a refused or failed call.
 	backoff = time.Second
+	// downCheckAfter is how long a job makes no progress before it asks which nodes are down, and downCheckEvery how often it asks.
+	downCheckAfter = 3 * time.Second
+	downCheckEvery = time.Second
 )
 
 // task is one running job on the meta leader. Its goroutine owns all fields but poked and shown.
@@ -32,6 +36,7 @@ type task struct {
 	busy     func(*placement.BusyError) // a shard that a save was to lock is locked by another job
 	saved    time.Duration              // Boot time of the last save
 	looked   time.Duration              // Boot time of the last look at the record
+	claimed  bool                       // the record was saved under this term
 	unsaved  bool
 	stateful bool // the change that is not saved is more than figures
 }
@@ -44,14 +49,16 @@ type mover struct {
 	trouble   string        // why the last try was not done
 	phase     int           // that of trouble
 	rest      time.Duration // Boot time before which nothing is done again
+
+	down   map[base.StoreID]bool // the nodes that were down at downAt
+	downAt time.Duration         // Boot time
 }
 
 func (t *task) show() { t.shown.Store(t.job.Clone()) }
 
 // run steps the job until it has ended, ctx ends, or another node runs it.
 func (t *task) run(ctx context.Context) {
-	t.job.Owner = t.term
-	t.touch(true)
+	t.claim(t.job)
 	t.logf("running the job on this node", "kind", t.job.Spec.Kind.String(), "state", t.job.State.String())
 	step := t.stepReplicas
 	switch t.job.Spec.Kind {
@@ -80,6 +87,13 @@ func (t *task) run(ctx context.Context) {
 			t.rest(ctx)
 		}
 	}
+}
+
+// claim makes a stored record the task's job. The task takes no step before it has saved that job under its own term.
+func (t *task) claim(stored *placement.Job) {
+	t.job = stored
+	t.job.Owner = t.term
+	t.touch(true)
 }
 
 // rest waits until it is time to look again.
@@ -153,7 +167,7 @@ func (t *task) put(ctx context.Context) error {
 		return err
 	}
 	t.job.Rev, t.job.Updated, t.job.Ended = next.Rev, next.Updated, next.Ended
-	t.saved, t.unsaved, t.stateful = t.r.clock.Boot(), false, false
+	t.saved, t.claimed, t.unsaved, t.stateful = t.r.clock.Boot(), true, false, false
 	t.show()
 	return nil
 }
@@ -177,11 +191,16 @@ func (t *task) reload(ctx context.Context) error {
 		t.unsaved, t.stateful = false, false
 		t.show()
 		return nil
-	case stored.State.Ended(), stored.Owner > t.term, stored.Owner != t.term && t.saved > 0:
+	case stored.State.Ended(), stored.Owner > t.term, stored.Owner != t.term && t.claimed:
 		return errNotMine
 	}
 	t.looked = t.r.clock.Boot()
 	if stored.Rev == t.job.Rev {
+		return nil
+	}
+	if !t.claimed {
+		// The previous leader has saved the job since this node read it, and may have begun moves that the old copy lacks.
+		t.claim(stored)
 		return nil
 	}
 	t.job.Rev = stored.Rev
@@ -284,6 +303,9 @@ func (t *task) look(ctx context.Context, j *placement.Job, mv *mover) placement.
 	if at, ask := placement.AskDisk(j, w); ask {
 		w.Disk = t.r.cluster.Disk(look, at, j.Spec.Shard)
 	}
+	if w.Shard != nil && j.State == placement.JobRunning {
+		t.noteLostNodes(ctx, j, mv, &w)
+	}
 	w.Now = t.r.clock.Boot()
 	a := placement.Next(j, w)
 	mv.watch = mv.watch.See(a.At, w.Now)
@@ -294,6 +316,27 @@ func (t *task) look(ctx context.Context, j *placement.Job, mv *mover) placement.
 		mv.phase, mv.trouble = a.At.Phase, ""
 	}
 	return a
+}
+
+// noteLostNodes adds to w which nodes of a replica change are down or removed.
+func (t *task) noteLostNodes(ctx context.Context, j *placement.Job, mv *mover, w *placement.JobInput) {
+	ctx, cancel := context.WithTimeout(ctx, lookTimeout)
+	defer cancel()
+	now := t.r.clock.Boot()
+	marks, err := t.r.Marks.All(ctx, t.r.dir, now)
+	w.TargetRemoved = err == nil && marks.Commissions[j.Spec.To] == placement.Removed
+	if !mv.watch.Seen || now-mv.watch.Since < downCheckAfter {
+		return
+	}
+	if now-mv.downAt >= downCheckEvery {
+		mv.down, mv.downAt = t.r.downNodes(ctx), now
+	}
+	w.TargetDown = mv.down[j.Spec.To]
+	for _, r := range w.Shard.Desc.Replicas {
+		if r.Role != base.RoleLearner && mv.down[r.Store] {
+			w.VoterDown = r.Store
+		}
+	}
 }
 
 // act carries out a step. Its outcome proves nothing, except for a refusal that stands: the next look at the shard shows

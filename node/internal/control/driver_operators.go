@@ -133,8 +133,12 @@ func (d *Driver) jobEnded(j *placement.Job) {
 }
 
 // cancelOverdue cancels the jobs of operators that are past their deadline. A cancelled job leaves its shard in a valid
-// configuration.
+// configuration. The runner notices the cancellation at its next look at the record.
 func (w *leadership) cancelOverdue(now time.Duration) {
+	token, ok := w.heldToken()
+	if !ok {
+		return
+	}
 	var overdue []*runningOperator
 	w.cfg.View.inTerm(w.term, func(st *driverState) {
 		for _, f := range st.running {
@@ -147,7 +151,8 @@ func (w *leadership) cancelOverdue(now time.Duration) {
 	for _, f := range overdue {
 		id := placement.JobID(f.ID)
 		ctx, cancel := context.WithTimeout(w.ctx, metaTimeout)
-		if _, err := w.cfg.Jobs.Cancel(ctx, id); err != nil && !errors.Is(err, placement.ErrEnded) {
+		err := w.cfg.Dir.CancelDriverJob(ctx, token, id)
+		if err != nil && !errors.Is(err, placement.ErrEnded) {
 			w.cfg.Logger.Warn("cannot cancel an operator that has timed out", "job", id.String(), "err", err)
 			w.cfg.View.inTerm(w.term, func(*driverState) { f.late = false }) // retry in the next round
 		}
