@@ -155,7 +155,7 @@ func TestANemesisOfAllFaultsLosesNothing(t *testing.T) {
 	}
 	n.healthy("at the end")
 	if len(n.flipped) > 0 { // the comparison reads all rows, and so meets damage that nothing has met since it came about
-		for _, found := range n.c.Compare() {
+		for _, found := range n.c.Compare().GetFindings() {
 			if strings.Contains(found, "differs") {
 				t.Error(found)
 			}

@@ -669,8 +669,9 @@ func testReplicaOverADamagedFileStopsAndIsReplaced(t *testing.T) {
 	}
 	l.put(t, sick, 10, shards)
 	l.check(t, ps[0])
-	if f := ps[0].verified(2, 0); len(f) != 1 {
-		t.Errorf("verify: %q", f)
+	f, err := ps[0].member().shards.Verify(testContext(t), 2, 0, nil)
+	if len(f) > 0 || err == nil || !strings.Contains(err.Error(), "the replica has stopped") {
+		t.Errorf("verify: %q, %v", f, err)
 	}
 	eventually(t, "the cluster knows", func(ctx context.Context) error {
 		st, err := ps[0].admin().ClusterStatus(ctx, &pb.ClusterStatusRequest{})

@@ -89,9 +89,9 @@ func testVerifySaysWhichReplicaCannotAnswer(t *testing.T) {
 	if err := ps[2].term(); err != nil {
 		t.Fatal(err)
 	}
-	f := ps[0].verified(2, 0)
-	if len(f) != 1 || !strings.Contains(f[0], "on n") || !strings.Contains(f[0], "cannot be compared: no progress for 30s") {
-		t.Errorf("findings %q", f)
+	f, err := ps[0].member().shards.Verify(testContext(t), 2, 0, nil)
+	if len(f) > 0 || err == nil || !strings.Contains(err.Error(), "on n3: no progress for 30s") {
+		t.Errorf("findings %q, error %v", f, err)
 	}
 }
 

@@ -140,23 +140,23 @@ func (c *Cluster) Shards() []*sharddv1.ShardInfo {
 // Verify compares all replicas of all shards; the test fails on a difference.
 func (c *Cluster) Verify() {
 	c.t.Helper()
-	if found := c.Compare(); len(found) > 0 {
-		c.t.Fatalf("verify: findings %q", found)
+	if j := c.Compare(); j.GetState() != admin.JobDone || len(j.GetFindings()) > 0 {
+		c.t.Fatalf("verify: %s, findings %q", Steps(j), j.GetFindings())
 	}
 }
 
-// Compare compares all replicas of all shards, row by row, and returns what it found.
-func (c *Cluster) Compare() []string {
+// Compare compares all replicas of all shards, row by row, and returns the job. It has failed if a replica could not be compared.
+func (c *Cluster) Compare() *sharddv1.Job {
 	c.t.Helper()
 	id, err := c.Begin(c.t.Context(), &sharddv1.JobSpec{Kind: admin.KindVerify, BytesPerSecond: 1 << 30})
 	if err != nil {
 		c.t.Fatalf("begin verify: %v", err)
 	}
 	j, err := c.Await(c.t.Context(), id, 2*Patience)
-	if err != nil || j.GetState() != admin.JobDone {
+	if err != nil {
 		c.t.Fatalf("verify: %v, %s, findings %q", err, Steps(j), j.GetFindings())
 	}
-	return j.GetFindings()
+	return j
 }
 
 // StartWithBackups starts a cluster whose nodes keep backups in dir.

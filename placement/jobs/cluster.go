@@ -49,7 +49,7 @@ type Cluster interface {
 	Transfer(ctx context.Context, id base.ShardID, to base.StoreID) error
 	// Disk says whether a node has anything of a shard.
 	Disk(ctx context.Context, at base.StoreID, id base.ShardID) placement.DiskState
-	// Verify compares the replicas of a shard.
+	// Verify compares the replicas of a shard and returns their differences. An error means that not all replicas were compared.
 	Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) ([]string, error)
 	// Nodes returns what is known of all registered nodes.
 	Nodes(ctx context.Context) (map[base.StoreID]placement.NodeStatus, error)

@@ -289,9 +289,9 @@ func TestAVerifyComparesAllShardsAndListsDifferences(t *testing.T) {
 	}
 	r, _ := b.runner(4)
 	j := b.await(b.start(r, placement.JobSpec{Kind: placement.JobVerify, Rate: 5}).ID, placement.JobDone)
-	want := "s3: n1 and n2 differ from key g; s4 could not be compared: no leader"
-	if got := strings.Join(j.Findings, "; "); got != want {
-		t.Errorf("findings %q", got)
+	want := "s3: n1 and n2 differ from key g"
+	if got := strings.Join(j.Findings, "; "); got != want || j.Steps[1].Detail != "s4: no leader" {
+		t.Errorf("findings %q, steps %v", got, j.Steps)
 	}
 	slices.Sort(asked) // several are compared at the same time
 	if !slices.Equal(asked, []base.ShardID{1, 2, 3, 4}) || j.Done != 4 || j.Total != 4 {

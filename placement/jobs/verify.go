@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -14,6 +15,9 @@ import (
 
 // verifyTask compares the shards in the order of their keys, several small ones at a time. The record contains the key up
 // to which all are done, and a new runner continues there.
+//
+// The findings of the job are differences and nothing else, because they tell an operator to replace a replica. The shards that
+// could not be compared fully are recorded in a second step. They make the job fail, unless it has found differences.
 type verifyTask struct {
 	*task
 	queue   []*base.Descriptor
@@ -48,7 +52,13 @@ type verified struct {
 	err      error
 }
 
-const stepVerify = "compare replicas"
+const (
+	stepVerify = "compare replicas"
+	// stepIncomplete has the number of shards that were not compared fully as its Total, and the first reasons as its Detail.
+	stepIncomplete = "shards not fully compared"
+	// maxIncompleteText bounds that Detail, so that the job's error has room for it.
+	maxIncompleteText = 700
+)
 
 // step goes on for as long as other jobs rest between two looks at the cluster.
 func (v *verifyTask) step(ctx context.Context) {
@@ -66,7 +76,7 @@ func (v *verifyTask) step(ctx context.Context) {
 		if ended {
 			v.job.Total = v.job.Done
 			v.showProgress(placement.StepDone, fmt.Sprintf("%d findings", len(v.job.Findings)))
-			v.finish(placement.JobDone, "")
+			v.finish(v.outcome())
 			return
 		}
 		if trouble == "" && len(v.window) > 0 {
@@ -84,6 +94,39 @@ func (v *verifyTask) step(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// outcome returns the final state and the error of a job that has tried all shards.
+func (v *verifyTask) outcome() (placement.JobState, string) {
+	s := v.incomplete()
+	if s.Total == 0 || len(v.job.Findings) > 0 {
+		return placement.JobDone, ""
+	}
+	return placement.JobFailed, fmt.Sprintf("no difference was found, but %d of %d shards could not be compared fully (%s): "+
+		"verify again when shardctl health passes", s.Total, v.job.Total, s.Detail)
+}
+
+// incomplete returns the step that records the shards which were not compared fully. Its Total is 0 if there are none.
+func (v *verifyTask) incomplete() placement.Step {
+	for _, s := range v.job.Steps {
+		if s.Name == stepIncomplete {
+			return s
+		}
+	}
+	return placement.Step{Name: stepIncomplete, State: placement.StepSkipped}
+}
+
+// noteIncomplete records a shard that was not compared fully.
+func (v *verifyTask) noteIncomplete(id base.ShardID, why error) {
+	s, line := v.incomplete(), fmt.Sprintf("%s: %v", id, why)
+	s.Total++
+	switch {
+	case s.Detail == "":
+		s.Detail = strings.ToValidUTF8(line[:min(len(line), maxIncompleteText)], "")
+	case len(s.Detail)+len(line) < maxIncompleteText:
+		s.Detail += "; " + line
+	}
+	v.steps([]placement.Step{v.job.Steps[0], s})
 }
 
 // collect takes the results in and moves the record over the shards that are done.
@@ -105,7 +148,7 @@ func (v *verifyTask) collect() {
 			v.job.AddFinding(f)
 		}
 		if c.got.err != nil && !errors.Is(c.got.err, placement.ErrNotFound) {
-			v.job.AddFinding(fmt.Sprintf("%s could not be compared: %s", c.desc.Shard, c.got.err.Error()))
+			v.noteIncomplete(c.desc.Shard, c.got.err)
 		}
 		v.job.Done++
 		v.job.Cursor = c.desc.End
@@ -224,7 +267,7 @@ func (v *verifyTask) pick(ctx context.Context) (*base.Descriptor, error) {
 	return d, nil
 }
 
-// showProgress updates the one step of the job.
+// showProgress updates the first step of the job.
 func (v *verifyTask) showProgress(state placement.StepState, detail string) {
 	s := placement.Step{
 		Name: stepVerify, State: state, Detail: detail, Done: v.job.Done, Total: max(v.job.Total, v.job.Done),
@@ -234,5 +277,9 @@ func (v *verifyTask) showProgress(state placement.StepState, detail string) {
 			s.BytesDone, s.Bytes = s.BytesDone+c.done.Load(), s.Bytes+c.total.Load()
 		}
 	}
-	v.steps([]placement.Step{s})
+	steps := []placement.Step{s}
+	if rest := v.incomplete(); rest.Total > 0 {
+		steps = append(steps, rest)
+	}
+	v.steps(steps)
 }

@@ -26,10 +26,12 @@ import (
 //	collect  the client polls the members until each has a result or stops making progress
 //	compare  the client compares the checksums, span by span in key order
 //
-// A replica that receives a Raft snapshot meanwhile skips the entry. The verification then starts again.
+// Only two checksums that disagree are a difference. A replica without a checksum proves nothing. If it may have one the next time,
+// the verification starts again. That is the case for a replica that a split has not created yet, and for one that has skipped the
+// entry because of a Raft snapshot. A learner that has not received its data yet has nothing to compare.
 
 const (
-	verifyAttempts = 2
+	verifyAttempts = 3
 	// The interval between polls doubles from minVerifyPoll to maxVerifyPoll, so that a small shard finishes quickly.
 	minVerifyPoll = 5 * time.Millisecond
 	maxVerifyPoll = 100 * time.Millisecond
@@ -38,13 +40,15 @@ const (
 	skippedAfterPolls = 5
 	// verifyStallTimeout is how long a replica may make no progress.
 	verifyStallTimeout = 30 * time.Second
+	// missingTimeout is how long one attempt waits for a node to create its replica.
+	missingTimeout = 10 * time.Second
 )
 
-// Verify compares all replicas of a shard. It returns a line for each difference, and for each replica that delivers no
-// checksum. rate limits the bytes per second that each replica reads; 0 selects the default. If report is not nil, it
-// receives the progress in bytes, summed over all replicas. Verify fails only if it finds no leader or ctx ends.
+// Verify compares all replicas of a shard, and returns a line for each difference. If some replica could not be compared, it
+// returns an error that says why, together with the differences between the others. rate limits the bytes per second that each
+// replica reads; 0 selects the default. If report is not nil, it receives the progress in bytes, summed over all replicas.
 func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, report func(done, total uint64)) (
-	findings []string, err error) {
+	differences []string, err error) {
 	for attempt := 1; ; attempt++ {
 		run, err := c.startVerification(ctx, id, rate)
 		if err != nil {
@@ -53,21 +57,22 @@ func (c *Client) Verify(ctx context.Context, id base.ShardID, rate uint64, repor
 		if err := run.collect(ctx, report); err != nil {
 			return nil, err
 		}
-		if len(run.compare()) == 0 {
-			return nil, nil
+		if run.incomplete() == nil {
+			return run.compare(), nil
 		}
-		// Ignore replicas that have left the shard. A replica that received a Raft snapshot may succeed in the next attempt.
+		// Ignore the replicas that have left the shard meanwhile.
 		now, err := c.Status(ctx, id)
 		if err != nil {
-			return nil, err
+			return run.compare(), err
 		}
 		run.members = slices.DeleteFunc(run.members, func(p *verifiedReplica) bool {
 			_, listed := now.Desc.Replica(p.replica.Replica)
 			return !listed
 		})
-		again := slices.ContainsFunc(run.members, func(p *verifiedReplica) bool { return p.skipped })
-		if !again || attempt == verifyAttempts {
-			return run.compare(), nil
+		differences = run.compare()
+		again := slices.ContainsFunc(run.members, func(p *verifiedReplica) bool { return p.again })
+		if !again || len(differences) > 0 || attempt == verifyAttempts {
+			return differences, run.incomplete()
 		}
 	}
 }
@@ -105,7 +110,8 @@ type verifiedReplica struct {
 	replica base.ReplicaDesc
 	resp    *pb.ChecksumResponse
 	why     string // why the replica has no checksum
-	skipped bool   // the replica passed the index without computing a checksum
+	again   bool   // another attempt may get a checksum
+	empty   bool   // the replica is a learner without data
 	over    bool   // the replica needs no more polls
 
 	moved   time.Duration // Boot time of the last progress
@@ -174,12 +180,17 @@ func (v *verification) collect(ctx context.Context, report func(done, total uint
 func (v *verification) poll(ctx context.Context, p *verifiedReplica) {
 	resp, err := v.checksumAt(ctx, p.replica.Store)
 	now := v.shards.Peers.Clock.Boot()
-	if err != nil {
+	missing := status.Code(err) == codes.NotFound || err == nil && resp.Applied == 0
+	switch {
+	case missing && p.replica.Role == base.RoleLearner:
+		p.over, p.empty = true, true
+	case missing && now-p.moved > missingTimeout:
+		p.over, p.again, p.why = true, true, "the node has not received the shard's data yet"
+	case status.Code(err) == codes.FailedPrecondition:
+		p.over, p.why = true, status.Convert(err).Message()
+	case err != nil:
 		p.lastErr = status.Convert(err).Message()
-		if c := status.Code(err); c == codes.NotFound || c == codes.FailedPrecondition {
-			p.over, p.why = true, p.lastErr
-		}
-	} else {
+	default:
 		if p.resp == nil || p.resp.State != resp.State || p.resp.Bytes != resp.Bytes || p.resp.Applied != resp.Applied ||
 			resp.State == "waiting" { // the node is reading other shards first
 			p.moved = now
@@ -195,7 +206,7 @@ func (v *verification) poll(ctx context.Context, p *verifiedReplica) {
 				p.unknown++
 			}
 			if p.unknown >= skippedAfterPolls {
-				p.over, p.skipped = true, true
+				p.over, p.again = true, true
 				p.why = fmt.Sprintf("the replica has no checksum, because it restarted or received a Raft snapshot past index %d",
 					v.index)
 			}
@@ -220,13 +231,25 @@ func (v *verification) checksumAt(ctx context.Context, at base.StoreID) (*pb.Che
 	return callNode(ctx, v.shards.Peers, at, req, v.shards.Checksums.Checksum, pb.InternalServiceClient.Checksum)
 }
 
-// compare groups the replicas with equal checksums. It returns a line for each replica without a checksum, and a line for
-// each group other than the largest.
+// incomplete returns an error that names the replicas which have data but no checksum, or nil if there are none.
+func (v *verification) incomplete() error {
+	var reasons []string
+	for _, p := range v.members {
+		if p.why != "" {
+			reasons = append(reasons, fmt.Sprintf("%s: %s", p, p.why))
+		}
+	}
+	if reasons == nil {
+		return nil
+	}
+	return errors.New(strings.Join(reasons, ", and "))
+}
+
+// compare groups the replicas with equal checksums. It returns a line for each group other than the largest.
 func (v *verification) compare() (findings []string) {
 	var groups [][]*verifiedReplica
 	for _, p := range v.members {
-		if p.why != "" || p.resp == nil {
-			findings = append(findings, fmt.Sprintf("%s: %s cannot be compared: %s", v.shard, p, p.why))
+		if p.why != "" || p.empty {
 			continue
 		}
 		equal := func(g []*verifiedReplica) bool { return firstDifference(g[0].resp.Spans, p.resp.Spans) < 0 }
@@ -246,11 +269,15 @@ func (v *verification) compare() (findings []string) {
 		if i == best {
 			continue
 		}
+		var tie string
+		if len(g) == len(groups[best]) {
+			tie = "; no majority shows which side is right"
+		}
 		a, b := groups[best][0].resp.Spans, g[0].resp.Spans
 		at := firstDifference(a, b)
 		if (at == len(a) || a[at].Rows == 0) && (at == len(b) || b[at].Rows == 0) {
-			findings = append(findings, fmt.Sprintf("%s at index %d: %s differs from %s in its sessions or locks; the rows are equal",
-				v.shard, v.index, names(g), names(groups[best])))
+			findings = append(findings, fmt.Sprintf("%s at index %d: %s differs from %s in its sessions or locks; the rows are equal%s",
+				v.shard, v.index, names(g), names(groups[best]), tie))
 			continue
 		}
 		lo, hi := v.desc.Start, v.desc.End
@@ -264,9 +291,9 @@ func (v *verification) compare() (findings []string) {
 			}
 		}
 		findings = append(findings, fmt.Sprintf(
-			"%s at index %d: %s differs from %s, first in the key range %s to %s (%d rows versus %d in total)",
+			"%s at index %d: %s differs from %s, first in the key range %s to %s (%d rows versus %d in total)%s",
 			v.shard, v.index, names(g), names(groups[best]), keyText(lo), keyText(hi), g[0].resp.Rows,
-			groups[best][0].resp.Rows))
+			groups[best][0].resp.Rows, tie))
 	}
 	return findings
 }

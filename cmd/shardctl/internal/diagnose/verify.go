@@ -18,7 +18,8 @@ func newVerify(o *env.Conn) *cobra.Command {
 		Long: `Check that the replicas of each shard, or of one shard, hold the same data. Each replica computes a checksum of its
 data at the same applied Raft index, and keeps serving meanwhile. If replicas differ, the output names the shard, the
 replicas and the first key range that differs.` + jobs.Help + `
-Exits with 4 if a difference was found.`,
+Exits with 4 if a difference was found. A replica that is unreachable, stopped or far behind is no difference. If such a
+replica could not be compared and the others agree, the job fails and the command exits with 1.`,
 		Example: `  shardctl verify --wait
   shardctl verify --shard s12 --rate 16MiB --wait`,
 	}

@@ -210,8 +210,7 @@ func Result(j *sharddv1.Job) error {
 		return cli.Fail(cli.ExitFailed, fmt.Sprintf("`shardctl jobs show %s` shows which step failed.", name),
 			"job %s failed%s", name, because(j.GetError()))
 	case j.GetState() == admin.JobDone && len(j.GetFindings()) > 0:
-		return cli.Fail(cli.ExitUnhealthy, "Replace the replica that differs: run `shardctl shards remove-replica` and then "+
-			"`shardctl shards add-replica`.", "job %s found differences: %d", name, len(j.GetFindings()))
+		return verifyResult(name, j.GetFindings())
 	case j.GetState() == admin.JobDone:
 		return nil
 	}
