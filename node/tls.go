@@ -151,7 +151,7 @@ func (s *security) watch(ctx context.Context) {
 	for {
 		if detail, soon, _ := health.CertificateExpiry(s.own, time.Now()); soon && time.Since(s.warned) > 24*time.Hour {
 			s.warned = time.Now()
-			s.log.Warn("the node's certificate expires soon", "detail", detail)
+			s.log.Warn("the node's certificate or its CA expires soon", "detail", detail)
 		}
 		select {
 		case <-ctx.Done():

@@ -169,8 +169,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires soon"
-          description: "The certificate expires within a week (or within a tenth of a short lifetime), or renewed files could not be loaded. After it expires, other nodes and clients reject the node."
+          summary: "The certificate of {{ $labels.instance }} or a CA above it expires soon"
+          description: "The node's certificate or a CA above it expires within a week (or within a tenth of a short lifetime), or renewed files could not be loaded. After that, other nodes and clients reject the node. `shardctl health` names the certificate. If it is a CA, renew the CA first."
           runbook_url: https://github.com/shardd/shardd/blob/main/docs/runbooks/alerts.md#sharddcertificate
 
       - alert: SharddClock

@@ -148,11 +148,8 @@ func (c *Credentials) Serial() string {
 // Expires returns when the certificate ends, or the CA that it depends on, if that is earlier.
 func (c *Credentials) Expires() time.Time { return c.present.Load().expires }
 
-// Valid returns from when on the certificate is valid, and Expires. Without one both are those of the CAs.
-func (c *Credentials) Valid() (from, until time.Time) {
-	l := c.present.Load()
-	return l.begins, l.expires
-}
+// Chain returns a node's certificate, followed by the CAs above it. It is empty without Options.Node. The caller must not change it.
+func (c *Credentials) Chain() []Link { return c.present.Load().links }
 
 // ServerConfig returns the configuration of a listener: TLS 1.3, and a client's certificate, if it shows one, must chain to
 // the CA and name somebody of this cluster. Whether there has to be one is for the caller to decide after the handshake

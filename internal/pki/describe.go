@@ -54,37 +54,45 @@ func Describe(file, ca string, now time.Time) ([]Description, error) {
 		}
 		return nil, err
 	}
-	var trusted *x509.CertPool
+	var trusted *trust
 	if ca != "" {
 		b, err := readFile(ca)
 		if err != nil {
 			return nil, err
 		}
-		cas, err := (Files{CA: ca}).parseCAs(b, now)
-		if err != nil {
+		if trusted, err = parseTrust(ca, b, now); err != nil {
 			return nil, err
 		}
-		trusted = x509.NewCertPool()
-		for _, c := range cas {
-			trusted.AddCert(c)
-		}
 	}
-	var out []Description
+	first := slices.IndexFunc(certs, isLeaf) // -1: the file has only CAs
+	out := make([]Description, len(certs))
 	for i, c := range certs {
-		d := describe(c, now)
+		d := &out[i]
+		*d = describe(c)
 		d.File = file
-		if !d.CA {
-			d.checkChain(slices.Concat(certs[i:], certs[:i]), trusted, ca, now)
+		switch {
+		case isLeaf(c):
+			d.checkChain(chain{trusted, file, slices.Concat(certs[i:], certs[:i]), d.Identity}, now)
+		case first < 0:
+			d.checkTime(howToRenewRoot(c), now)
+		default:
+			d.checkTime(howToRenewIntermediate(file), now)
+			if trusted != nil { // the chain has been judged as a whole, and may not need this CA
+				d.Problems, d.Notes = nil, append(d.Notes, d.Problems...)
+			}
 		}
-		if i == 0 {
-			d.checkKey(certs)
-		}
-		out = append(out, d)
 	}
+	out[max(first, 0)].checkKey(certs)
 	return out, nil
 }
 
-func describe(c *x509.Certificate, now time.Time) Description {
+// isLeaf reports whether a process may present a certificate as its own. A node does not mind if its certificate is also a CA.
+func isLeaf(c *x509.Certificate) bool {
+	id, _ := IdentityOf(c) // a bad identity names no node
+	return !isCA(c) || id.Node != 0
+}
+
+func describe(c *x509.Certificate) Description {
 	d := Description{CA: isCA(c), From: c.NotBefore, Until: c.NotAfter, Serial: Serial(c)}
 	var err error
 	if d.Identity, err = IdentityOf(c); err != nil {
@@ -124,15 +132,19 @@ func describe(c *x509.Certificate, now time.Time) Description {
 	if why := unfitForTLS(c.PublicKey); why != "" && !d.CA {
 		d.Problems = append(d.Problems, why)
 	}
-	switch left := c.NotAfter.Sub(now); {
-	case left < 0:
-		d.Problems = append(d.Problems, "it expired on "+day(c.NotAfter)+"; "+howToRenew(d.Identity))
-	case now.Before(c.NotBefore):
-		d.Problems = append(d.Problems, "it is valid only from "+day(c.NotBefore)+" on; is the clock of this machine right?")
-	case left < soon:
-		d.Notes = append(d.Notes, "it expires soon; "+howToRenew(d.Identity))
-	}
 	return d
+}
+
+// checkTime looks at the period in which the certificate is valid. remedy says how to renew it.
+func (d *Description) checkTime(remedy string, now time.Time) {
+	switch left := d.Until.Sub(now); {
+	case left < 0:
+		d.Problems = append(d.Problems, "it expired on "+day(d.Until)+"; "+remedy)
+	case now.Before(d.From):
+		d.Problems = append(d.Problems, "it is valid only from "+day(d.From)+" on; is the clock of this machine right?")
+	case left < soon:
+		d.Notes = append(d.Notes, "it expires soon; "+remedy)
+	}
 }
 
 func howToRenew(id Identity) string {
@@ -180,37 +192,33 @@ func usesOf(c *x509.Certificate) (text string, server, client bool) {
 	return strings.Join(words, " "), server, client
 }
 
-// checkChain says whether the CA has signed the first certificate, which others may stand behind.
-func (d *Description) checkChain(certs []*x509.Certificate, trusted *x509.CertPool, ca string, now time.Time) {
-	if trusted == nil {
+// checkChain says whether a node accepts a certificate, and until when. c.trust is nil if no CA file is given.
+func (d *Description) checkChain(c chain, now time.Time) {
+	remedy := howToRenew(d.Identity)
+	switch {
+	case c.trust == nil:
 		d.Notes = append(d.Notes, "the signature was not checked against the cluster's CA, because no CA file was given")
-		return
-	}
-	if now.After(d.Until) || now.Before(d.From) {
-		return // that is said
-	}
-	// As in a handshake, the CAs above the certificate have to allow each use too.
-	uses := []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
-	if d.Identity.Node != 0 {
-		uses = append(uses, x509.ExtKeyUsageServerAuth)
-	}
-	var until time.Time
-	for _, use := range uses {
-		chains, err := verify(trusted, certs, now, use)
-		if err == nil {
-			_, err = new(loaded).whoIs(certs[0], chains)
+	case now.After(d.Until):
+		if err := c.expiredCA(now); err != nil {
+			remedy = err.Error()
 		}
+	case now.Before(d.From) || len(d.Problems) > 0: // the reason for a rejection is known
+	default:
+		path, err := c.check(now)
 		if err != nil {
-			if len(d.Problems) == 0 {
-				d.Problems = append(d.Problems, fmt.Sprintf("nodes and clients that trust %s will reject it: %v", ca, err))
-			}
+			d.Problems = append(d.Problems, fmt.Sprintf("nodes and clients that trust %s will reject it: %v", c.file, err))
+			break
+		}
+		// Of certificates that expire together, the highest has to be renewed first.
+		links := c.links(path)
+		slices.Reverse(links)
+		if first := slices.MinFunc(links, func(a, b Link) int { return a.Until.Compare(b.Until) }); first.CA {
+			d.Notes = append(d.Notes, fmt.Sprintf("it is accepted only until %s, when a CA in its chain expires: %s; %s",
+				day(first.Until), first.Name, first.Remedy))
 			return
 		}
-		until = validUntil(chains)
 	}
-	if until.Before(d.Until) {
-		d.Notes = append(d.Notes, "it is accepted only until "+day(until)+", when a CA in its chain expires")
-	}
+	d.checkTime(remedy, now)
 }
 
 // checkKey looks at the private key beside the certificate, if there is one.

@@ -22,8 +22,8 @@ type loaded struct {
 	id      Identity
 	cluster base.ClusterID // that others have to be of; zero: the files do not say
 	pool    *x509.CertPool
-	begins  time.Time
 	expires time.Time
+	links   []Link // of a node only
 }
 
 // read returns what is in the files. What is no plain file, such as a pipe, can be read only once: last has it.
@@ -56,17 +56,11 @@ func (f Files) parse(texts [3][]byte, o Options) (*loaded, error) {
 		return nil, errors.New("no certificate is given: a node needs one; create it with `shardctl certs node`")
 	}
 	now := o.Now()
-	cas, err := f.parseCAs(texts[0], now)
+	trusted, err := parseTrust(f.CA, texts[0], now)
 	if err != nil {
 		return nil, err
 	}
-	l := &loaded{pool: x509.NewCertPool(), cluster: clusterOf(cas)}
-	for _, c := range cas {
-		l.pool.AddCert(c)
-		if c.NotAfter.After(l.expires) {
-			l.begins, l.expires = c.NotBefore, c.NotAfter
-		}
-	}
+	l := &loaded{pool: trusted.pool, cluster: clusterOf(trusted.valid), expires: slices.MaxFunc(trusted.valid, byExpiry).NotAfter}
 	if f.Cert == "" {
 		l.id.Cluster = l.cluster
 		return l, nil
@@ -86,47 +80,30 @@ func (f Files) parse(texts [3][]byte, o Options) (*loaded, error) {
 	if !l.id.Cluster.IsZero() {
 		l.cluster = l.id.Cluster
 	}
+	own := chain{trusted, f.Cert, certs, l.id}
 	switch {
 	case now.After(leaf.NotAfter):
+		if err := own.expiredCA(now); err != nil { // it has to be renewed first
+			return nil, err
+		}
 		return nil, f.expired(leaf, l.id)
 	case now.Before(leaf.NotBefore):
 		return nil, &FileError{File: f.Cert, Cause: "the certificate of " + l.id.String() + " is valid only from " +
 			day(leaf.NotBefore) + " on", Remedy: "is the clock of this machine right?"}
 	}
-	l.begins, l.expires = leaf.NotBefore, leaf.NotAfter
+	l.expires = leaf.NotAfter
 	if o.Node {
-		if l.expires, err = f.checkNode(l, certs, now); err != nil {
+		path, err := own.check(now)
+		if err != nil {
 			return nil, err
 		}
+		l.expires, l.links = slices.MinFunc(path, byExpiry).NotAfter, own.links(path)
 	}
 	l.cert = &tls.Certificate{PrivateKey: key, Leaf: leaf}
 	for _, c := range certs {
 		l.cert.Certificate = append(l.cert.Certificate, c.Raw)
 	}
 	return l, nil
-}
-
-// parseCAs returns the CAs that are still valid.
-func (f Files) parseCAs(text []byte, now time.Time) ([]*x509.Certificate, error) {
-	all, err := parseCerts(f.CA, text)
-	if err != nil {
-		return nil, err
-	}
-	var valid []*x509.Certificate
-	for _, c := range all {
-		if !isCA(c) {
-			return nil, &FileError{File: f.CA, Cause: "holds the certificate of " + whose(c) + ", which is not a CA",
-				Remedy: "name the certificate of the CA that signs the others (ca.crt)"}
-		}
-		if now.Before(c.NotAfter) {
-			valid = append(valid, c)
-		}
-	}
-	if len(valid) == 0 {
-		return nil, &FileError{File: f.CA, Cause: "the CA expired on " + day(all[0].NotAfter),
-			Remedy: "`shardctl certs ca --renew` renews it, if shardctl created it"}
-	}
-	return valid, nil
 }
 
 // isCA reports whether crypto/x509 lets a certificate sign others. Those of version 1 cannot say it, and are CAs if they
@@ -195,38 +172,6 @@ func (f Files) owner(leaf *x509.Certificate, node bool) (Identity, error) {
 func (f Files) expired(leaf *x509.Certificate, id Identity) error {
 	return &FileError{File: f.Cert, Cause: "the certificate of " + id.String() + " expired on " + day(leaf.NotAfter),
 		Remedy: howToRenew(id)}
-}
-
-// checkNode verifies a node's own certificate as the other nodes will, and returns when they stop to accept it.
-func (f Files) checkNode(l *loaded, certs []*x509.Certificate, now time.Time) (until time.Time, err error) {
-	for _, use := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
-		chains, err := verify(l.pool, certs, now, use)
-		if err == nil {
-			_, err = l.whoIs(certs[0], chains)
-		}
-		var invalid x509.CertificateInvalidError
-		switch {
-		case errors.As(err, &invalid) && invalid.Reason == x509.IncompatibleUsage:
-			return until, &FileError{File: f.Cert, Cause: "a node's certificate must be valid for both server and client " +
-				"authentication", Err: err,
-				Remedy: "issue it with the extended key usages serverAuth and clientAuth"}
-		case err != nil:
-			return until, &FileError{File: f.Cert, Cause: "no node will accept it with the CA in " + f.CA + ": " + err.Error(),
-				Remedy: "have it signed by that CA, or use the CA that signed it", Err: err}
-		}
-		until = validUntil(chains)
-	}
-	return until, nil
-}
-
-// validUntil returns when the last of the chains loses a certificate.
-func validUntil(chains [][]*x509.Certificate) (until time.Time) {
-	for _, chain := range chains {
-		if end := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }); end.NotAfter.After(until) {
-			until = end.NotAfter
-		}
-	}
-	return until
 }
 
 // unfitForTLS says why no handshake can be signed with a key, "" if one can. Such a key is valid in a certificate.

@@ -15,31 +15,62 @@ const (
 	renewNow  = 7 * 24 * time.Hour  // the check fails
 )
 
-// CertificateExpiry describes when the node's certificate expires, and reports whether that is within the margins above.
+// CertificateExpiry describes when the node's certificate or a CA above it expires, and reports whether that is within the margins
+// above. Each certificate has the margins of its own lifetime. It names a CA that is more urgent than the certificates below it,
+// or that expires no later than they do, because renewing those would gain nothing.
 func CertificateExpiry(own *pki.Credentials, now time.Time) (detail string, soon, late bool) {
-	from, until := own.Valid()
-	lifetime, left := until.Sub(from), until.Sub(now)
-	soon, late = left < min(renewSoon, lifetime/3), left < min(renewNow, lifetime/10)
-	detail = "valid until " + until.UTC().Format("2006-01-02 15:04 UTC")
-	if left <= 0 {
-		detail = "the certificate has expired, so other nodes reject this node; it was " + detail
+	const (
+		isFine = iota
+		isSoon
+		isLate
+		isOver
+	)
+	state := func(l pki.Link) int {
+		switch lifetime, left := l.Until.Sub(l.From), l.Until.Sub(now); {
+		case left <= 0:
+			return isOver
+		case left < min(renewNow, lifetime/10):
+			return isLate
+		case left < min(renewSoon, lifetime/3):
+			return isSoon
+		}
+		return isFine
 	}
-	if soon || late {
+	chain := own.Chain()
+	due, worst := chain[0], state(chain[0])
+	for _, ca := range chain[1:] {
+		if !ca.Until.After(due.Until) || state(ca) > worst {
+			due, worst = ca, max(worst, state(ca))
+		}
+	}
+	detail = "valid until " + due.Until.UTC().Format("2006-01-02 15:04 UTC")
+	switch {
+	case worst == isOver:
+		detail = due.Name + " has expired, so other nodes reject this node; it was " + detail
+	case due.CA:
+		detail = due.Name + " is " + detail
+	}
+	switch {
+	case worst == isFine:
+	case due.CA:
+		detail += "; " + due.Remedy + ". No restart is needed"
+	default:
 		detail += fmt.Sprintf("; if shardctl issued it, renew it with `shardctl certs node %d --renew`. No restart is needed",
 			own.Identity().Node)
 	}
-	return detail, soon, late
+	return detail, worst >= isSoon, worst >= isLate
 }
 
-// Certificate fails if the node's certificate is about to expire, or if its replacement is invalid. own is nil without TLS.
+// Certificate fails if the node's certificate or a CA above it is about to expire, or if its replacement is invalid. own is nil
+// without TLS.
 func Certificate(own *pki.Credentials) Result {
 	if own == nil {
 		return Result{}
 	}
-	detail, _, late := CertificateExpiry(own, time.Now())
 	if err := own.Look(); err != nil {
 		return Fail("the new certificate files were rejected, and the old certificate stays in use: %v", err)
 	}
+	detail, _, late := CertificateExpiry(own, time.Now())
 	return Result{OK: !late, Detail: detail}
 }
 

@@ -306,5 +306,8 @@ func (m *making) issue(c *cobra.Command, asJSON bool, stem string, id pki.Identi
 	if err := m.save(cert, p.CertPEM(), key, p); err != nil {
 		return err
 	}
+	if p.Cert.NotAfter.Equal(ca.Cert.NotAfter) {
+		next += "\nThe certificate expires together with its CA. For a longer validity, first run \"shardctl certs ca --renew\".\n"
+	}
 	return made(c, asJSON, cert, key, next)
 }
