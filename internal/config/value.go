@@ -160,7 +160,7 @@ func floatVar(at *float64, def, lo, hi float64) Value {
 func durationVar(at *time.Duration, def time.Duration) Value {
 	return &value[time.Duration]{at: slot(at, def), typ: "duration", show: time.Duration.String,
 		parse: func(s string) (time.Duration, error) {
-			d, err := time.ParseDuration(strings.ToLower(strings.Join(strings.Fields(s), ""))) // also "10 s" and "5M"
+			d, err := ParseDuration(strings.ToLower(strings.Join(strings.Fields(s), ""))) // also "10 s" and "5M"
 			if err != nil {
 				return 0, fmt.Errorf("%q is not a duration (such as 500ms, 10s or 2m)", s)
 			}

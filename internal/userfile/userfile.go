@@ -5,11 +5,13 @@ package userfile
 import (
 	"bufio"
 	"bytes"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
 	"os"
 
+	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 )
@@ -60,22 +62,57 @@ func Text(r io.Reader) *bufio.Reader {
 	return bufio.NewReaderSize(decode(bufio.NewReaderSize(r, size)), size)
 }
 
+// ErrBadUTF16 says that a text looks like UTF-16, but is not valid.
+var ErrBadUTF16 = errors.New("the text begins like UTF-16, but has an incomplete character: save it as UTF-8")
+
+// Decode is Text for bytes that are already in memory, such as the body of a request. It does not copy UTF-8. It returns ErrBadUTF16
+// where Text would replace a character.
+func Decode(b []byte) ([]byte, error) {
+	utf16, mark := detect(b)
+	b = b[mark:]
+	if utf16 == nil {
+		return b, nil
+	}
+	text, err := utf16.NewDecoder().Bytes(b)
+	if err != nil {
+		return nil, ErrBadUTF16
+	}
+	if bytes.Contains(text, []byte("\ufffd")) { // the original may have had that character too
+		if again, err := utf16.NewEncoder().Bytes(text); err != nil || !bytes.Equal(again, b) {
+			return nil, ErrBadUTF16
+		}
+	}
+	return text, nil
+}
+
 func decode(r *bufio.Reader) io.Reader {
 	head, _ := r.Peek(4) // the next read meets the error again
-	fromUTF16 := func(order unicode.Endianness) io.Reader {
-		return transform.NewReader(r, unicode.UTF16(order, unicode.UseBOM).NewDecoder())
+	utf16, mark := detect(head)
+	_, _ = r.Discard(mark) // they are buffered
+	if utf16 == nil {
+		return r
 	}
+	return transform.NewReader(r, utf16.NewDecoder())
+}
+
+// detect returns the encoding of a text, or nil for UTF-8, and the length of its byte order mark.
+func detect(head []byte) (utf16 encoding.Encoding, mark int) {
 	// Without a mark, UTF-16 shows in the zero bytes of its first two characters.
 	zeros := func(at int) bool {
-		return len(head) == 4 && head[at] == 0 && head[at+2] == 0 && head[1-at] != 0 && head[3-at] != 0
+		return len(head) >= 4 && head[at] == 0 && head[at+2] == 0 && head[1-at] != 0 && head[3-at] != 0
 	}
+	in := func(order unicode.Endianness) encoding.Encoding { return unicode.UTF16(order, unicode.IgnoreBOM) }
 	switch {
 	case bytes.HasPrefix(head, []byte("\xef\xbb\xbf")):
-		_, _ = r.Discard(3) // they are buffered
-	case bytes.HasPrefix(head, []byte("\xff\xfe")), zeros(1):
-		return fromUTF16(unicode.LittleEndian)
-	case bytes.HasPrefix(head, []byte("\xfe\xff")), zeros(0):
-		return fromUTF16(unicode.BigEndian)
+		return nil, 3
+	case bytes.HasPrefix(head, []byte("\xff\xfe")):
+		return in(unicode.LittleEndian), 2
+	case bytes.HasPrefix(head, []byte("\xfe\xff")):
+		return in(unicode.BigEndian), 2
+	case zeros(1):
+		return in(unicode.LittleEndian), 0
+	case zeros(0):
+		return in(unicode.BigEndian), 0
 	}
-	return r
+	return nil, 0
 }

@@ -1,8 +1,10 @@
 package console
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
+	"io"
 	"mime"
 	"net/http"
 	"strings"
@@ -12,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/userfile"
 )
 
 // action is a button of the page.
@@ -61,8 +64,15 @@ func (c *Console) serveAction(w http.ResponseWriter, r *http.Request, v Viewer) 
 	if kind, _, _ := mime.ParseMediaType(r.Header.Get("Content-Type")); kind != "application/json" {
 		return invalid("an action needs Content-Type: application/json")
 	}
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, maxActionBytes))
+	if err == nil {
+		body, err = userfile.Decode(body)
+	}
+	if err != nil {
+		return invalid("read the body: %v", err)
+	}
 	var req actionRequest
-	in := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxActionBytes))
+	in := json.NewDecoder(bytes.NewReader(body))
 	in.DisallowUnknownFields() // a mistyped dry_run must not act
 	if err := in.Decode(&req); err != nil {
 		return invalid(`%v: want a body such as {"action": "drain", "args": {"node": "n2"}, "dry_run": true}`, err)

@@ -21,6 +21,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/verdict"
 )
 
@@ -71,7 +72,7 @@ func parseQuery(view string, values url.Values) (q query, err error) {
 		if q.by = cmp.Or(values.Get("by"), "requests"); !slices.Contains([]string{"requests", "bytes", "cpu"}, q.by) {
 			return q, invalid("by %.32q: want requests, bytes or cpu", q.by)
 		}
-		q.back, err = time.ParseDuration(cmp.Or(values.Get("back"), "15m"))
+		q.back, err = config.ParseDuration(cmp.Or(values.Get("back"), "15m"))
 		if err != nil || q.back < time.Minute || q.back > 168*time.Hour {
 			return q, invalid("back %.32q: want a time from 1m to 168h", values.Get("back"))
 		}
@@ -97,7 +98,7 @@ func parseQuery(view string, values url.Values) (q query, err error) {
 
 // parseID reads an id such as s12, with or without its letter.
 func parseID(what, letter, text string) (uint64, error) {
-	id, err := strconv.ParseUint(strings.TrimPrefix(text, letter), 10, 64)
+	id, err := strconv.ParseUint(strings.TrimPrefix(strings.ToLower(text), letter), 10, 64)
 	if err != nil || id == 0 {
 		return 0, invalid("%s %.32q: want an id such as %s2", what, text, letter)
 	}

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"strconv"
 	"strings"
 	"time"
 
@@ -118,15 +117,7 @@ type Lifetime time.Duration
 
 // Set implements pflag.Value.
 func (l *Lifetime) Set(s string) error {
-	d, err := time.ParseDuration(s)
-	for unit, size := range map[string]time.Duration{"d": 24 * time.Hour, "y": 365 * 24 * time.Hour} {
-		if digits, ok := strings.CutSuffix(s, unit); ok {
-			var n uint64
-			if n, err = strconv.ParseUint(digits, 10, 16); err == nil && n <= 100*365 {
-				d = time.Duration(n) * size
-			}
-		}
-	}
+	d, err := config.ParseDuration(s)
 	if err != nil || d <= 0 || d > 100*365*24*time.Hour {
 		return errors.New("want a time span of at most 100 years, such as 12h, 90d or 2y")
 	}
@@ -162,10 +153,7 @@ func (f *TTL) String() string {
 }
 
 func (f *TTL) Set(s string) error {
-	d, err := time.ParseDuration(s)
-	if days, dayErr := strconv.ParseUint(strings.TrimSuffix(s, "d"), 10, 16); dayErr == nil && strings.HasSuffix(s, "d") {
-		d, err = time.Duration(days)*24*time.Hour, nil
-	}
+	d, err := config.ParseDuration(s)
 	if err != nil || d < time.Millisecond || d > wire.MaxTTL {
 		return fmt.Errorf("%.48q is not a TTL: want a time with its unit, such as 90s, 12h or 30d, from 1ms to 100 years", s)
 	}
