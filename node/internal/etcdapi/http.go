@@ -23,6 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -60,7 +61,9 @@ func (s *Server) newHTTP() (*http.Server, error) {
 	for _, prefix := range []string{"/v3/", "/v3beta/"} {
 		mux.HandleFunc(prefix, func(w http.ResponseWriter, r *http.Request) {
 			r.URL.Path = "/v3/" + strings.TrimPrefix(r.URL.Path, prefix)
-			s.serveJSON(api, w, r)
+			if err := s.serveJSON(api, w, r); err != nil {
+				writeError(w, r, err)
+			}
 		})
 	}
 	mux.HandleFunc("GET /version", func(w http.ResponseWriter, _ *http.Request) {
@@ -86,7 +89,7 @@ func (s *Server) newHTTP() (*http.Server, error) {
 				_ = rc.SetReadDeadline(time.Now().Add(transferTimeout))
 			}
 			if err := connOf(r.Context()).refusal; err != nil {
-				writeError(w, status.Error(codes.ResourceExhausted, err.Error()))
+				writeError(w, r, status.Error(codes.ResourceExhausted, err.Error()))
 				return
 			}
 			mux.ServeHTTP(w, r)
@@ -154,19 +157,16 @@ var (
 	errWebSocket   = status.Error(codes.Unimplemented, "this port does not serve WebSockets: use POST, and read the streamed response")
 )
 
-// serveJSON passes a request to the gateway, within the limits for its body.
-func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Request) {
+// serveJSON passes a request to the gateway, within the limits for its body. It returns an error only if it has sent nothing.
+func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Request) error {
 	switch path := r.URL.Path; {
 	case len(r.Header["Origin"]) > 0:
 		// A browser sends an Origin with every POST. It may well be this host, if a page has pointed its own name at it.
-		writeError(w, errFromBrowser)
-		return
+		return errFromBrowser
 	case strings.EqualFold(r.Header.Get("Upgrade"), "websocket"):
-		writeError(w, errWebSocket)
-		return
+		return errWebSocket
 	case strings.HasPrefix(path, "/v3/lock/"), strings.HasPrefix(path, "/v3/election/"):
-		writeError(w, errUnknownMethod)
-		return
+		return errUnknownMethod
 	}
 	rc := http.NewResponseController(w)
 	streamed := r.URL.Path == "/v3/watch" || r.URL.Path == "/v3/lease/keepalive"
@@ -181,14 +181,12 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 		defer counted.release()
 		whole, err := counted.readAll(r.ContentLength)
 		if err != nil {
-			writeError(w, bodyError(err))
-			return
+			return bodyError(err)
 		}
 		if !streamed { // the messages of a stream are small
 			release, err := s.admitJSON(r, whole)
 			if err != nil {
-				writeError(w, err)
-				return
+				return err
 			}
 			defer release()
 		}
@@ -206,6 +204,7 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	}
 	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end}, r)
 	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
+	return nil
 }
 
 // admitJSON applies the limit on decoded requests to a body, before the gateway decodes it.
@@ -219,16 +218,14 @@ func (s *Server) admitJSON(r *http.Request, body []byte) (release func(), err er
 }
 
 // writeError responds as the gateway does, and closes the connection, because the body may be unread.
-func writeError(w http.ResponseWriter, err error) {
+func writeError(w http.ResponseWriter, r *http.Request, err error) {
 	s := status.Convert(err)
-	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(transferTimeout)) // reading may have used up the time
-	w.Header().Set("Content-Type", "application/json")
-	w.Header().Set("Connection", "close")
-	w.WriteHeader(gateway.HTTPStatusFromCode(s.Code()))
-	_ = json.NewEncoder(w).Encode(struct { // it fails only if the client has gone
+	response, _ := json.Marshal(struct { // a number and a string cannot fail
 		Code    codes.Code `json:"code"`
 		Message string     `json:"message"`
 	}{s.Code(), s.Message()})
+	w.Header().Set("Content-Type", "application/json")
+	intake.Reject(w, r, gateway.HTTPStatusFromCode(s.Code()), append(response, '\n'))
 }
 
 // bodyError returns the status for a body that cannot be read or decoded.
