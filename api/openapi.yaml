@@ -10,7 +10,7 @@ info:
     instead of `NAME`. Unknown parameters and fields in a request are rejected. Later releases may add fields to responses.
 
     With TLS, a caller needs a client certificate of the cluster or a bearer token. Without TLS, only callers on the node's machine get
-    in, unless the node runs with `--console open`.
+    in, unless the node runs with `--http-data open`. With `--http-data off`, nobody does. That setting follows `--console` by default.
 servers:
   - url: http://127.0.0.1:7480
 security:
@@ -23,7 +23,9 @@ paths:
       - name: key
         in: path
         required: true
-        description: The rest of the path, percent-decoded. It may contain slashes, and is never cleaned.
+        description: |
+          The rest of the path, percent-decoded. It may contain slashes, and is never cleaned. A key whose `..` segments would lead out of
+          `/v1/kv/` is rejected with 400. Use a batch or a scan for such a key.
         schema: {type: string, minLength: 1}
     get:
       operationId: get
@@ -95,7 +97,7 @@ paths:
       summary: Change a counter, or renew a TTL
       description: |
         Give exactly one of `add`, `max`, `min` and `touch`. A counter is stored as decimal text, and an absent key is set to the operand.
-        Only `touch` takes a condition.
+        With a condition, the response has no `number`.
       parameters:
         - {name: add, in: query, description: Add this number., schema: {type: integer, format: int64}}
         - {name: max, in: query, description: Keep the larger number., schema: {type: integer, format: int64}}
@@ -109,6 +111,7 @@ paths:
           description: The key expires after this time. It keeps its value, and gets a new version.
           schema: {$ref: "#/components/schemas/Duration"}
         - $ref: "#/components/parameters/ifMatch"
+        - $ref: "#/components/parameters/ifNoneMatch"
         - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/priority"
       responses:
@@ -123,6 +126,7 @@ paths:
       description: Deleting an absent key succeeds.
       parameters:
         - $ref: "#/components/parameters/ifMatch"
+        - $ref: "#/components/parameters/ifNoneMatch"
         - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/priority"
       responses:
@@ -188,7 +192,9 @@ paths:
     post:
       operationId: batch
       summary: Run conditions and writes atomically
-      description: The steps run in order, and their keys may be in any shards. The JSON may have 8 MiB, and its keys and values 4 MiB.
+      description: |
+        The steps run in order, and their keys may be in any shards. The JSON may have 8 MiB, and its keys and values 4 MiB. It may be
+        UTF-8 or UTF-16, with or without a byte order mark.
       parameters:
         - $ref: "#/components/parameters/idempotencyKey"
         - $ref: "#/components/parameters/priority"
@@ -253,7 +259,7 @@ paths:
       description: A cursor grows with the number of shards in the range. The URL and the headers of a request may have 64 KiB.
       requestBody:
         required: true
-        description: The cursor.
+        description: The cursor, in UTF-8 or UTF-16. White space around it is ignored.
         content:
           text/plain:
             schema: {type: string}
@@ -311,13 +317,14 @@ components:
     ifMatch:
       name: If-Match
       in: header
-      description: Write only if the key has this ETag or version, or with `*` only if the key exists.
-      schema: {type: string, pattern: '^(\*|[0-9]+|"[0-9]+")$'}
+      description: |
+        Write only if the key has one of these ETags or versions, or with `*` only if the key exists. A weak ETag never matches.
+      schema: {type: string, minLength: 1}
     ifNoneMatch:
       name: If-None-Match
       in: header
-      description: Write only if the key does not exist.
-      schema: {type: string, enum: ["*"]}
+      description: Write only if the key has none of these ETags, or with `*` only if the key does not exist.
+      schema: {type: string, minLength: 1}
     idempotencyKey:
       name: Idempotency-Key
       in: header
@@ -408,7 +415,8 @@ components:
       description: An unsigned 64-bit number. A key's version grows with each write.
     Duration:
       type: string
-      pattern: "^([0-9.]+(ns|us|ms|s|m|h))+$"
+      pattern: "^(([0-9.]+(ns|us|ms|s|m|h))+|[0-9]+[dy])$"
+      description: A time with units. A day has 24 hours, and a year has 365 days.
       example: 30s
     Written:
       type: object
@@ -418,7 +426,7 @@ components:
         number:
           type: string
           pattern: "^-?[0-9]+$"
-          description: The counter's new value, if the request was a single `add`, `max` or `min`.
+          description: The counter's new value, if the request was a single `add`, `max` or `min` without a condition.
     Row:
       type: object
       required: [version]

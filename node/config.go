@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/shardd/shardd/engine"
@@ -31,12 +32,15 @@ type Config struct {
 	Dial func(ctx context.Context, addr string) (net.Conn, error)
 	// Advertise is the host:port at which other nodes and clients reach this node. Default: the bound address.
 	Advertise string
-	// HTTP is the host:port of the web console, /metrics, /livez and /readyz. Default: no HTTP server.
+	// HTTP is the host:port of the API for data, the web console, /metrics, /livez and /readyz. Default: no HTTP server.
 	HTTP string
 	// HTTPListener replaces HTTP in tests. The node closes the listener.
 	HTTPListener net.Listener
 	// Console says who may open the web console. Default: callers with a certificate or a token, and callers on this machine.
 	Console Console
+	// HTTPData says who may read and write keys at the HTTP address. "auto", "open" and "off" have the same meaning as in
+	// Console.Mode. Default "console": the callers that Console admits.
+	HTTPData string
 	// Etcd configures the port for etcd's clients. Default: no such port.
 	Etcd Etcd
 	// Join lists addresses of the cluster that an empty node asks for membership. A node that is already a member uses them
@@ -268,6 +272,9 @@ func (c Config) Validate() error {
 	if err := c.Console.validate(); err != nil {
 		errs = append(errs, err)
 	}
+	if !slices.Contains([]string{"", "console", "auto", "open", "off"}, c.HTTPData) {
+		bad("http-data %q: want console, auto, open or off", c.HTTPData)
+	}
 	s := c.Settings.withDefaults()
 	switch {
 	case s.Tick < time.Millisecond:
@@ -305,6 +312,14 @@ func (c Config) Validate() error {
 		Dir: c.DataDir, MemTableBytes: s.MemTableBytes, LowSpaceBytes: s.LowSpaceBytes, CriticalSpaceBytes: s.CriticalSpaceBytes,
 		MaxMemTableBytes: s.MaxMemTableBytes, MaxCompactions: s.MaxCompactions,
 	}.Validate())...)
+}
+
+// httpDataMode returns who may use the HTTP API for data, as a value of Console.Mode.
+func (c Config) httpDataMode() string {
+	if c.HTTPData == "" || c.HTTPData == "console" {
+		return c.Console.Mode
+	}
+	return c.HTTPData
 }
 
 // samePort reports whether two listen addresses conflict.

@@ -13,13 +13,14 @@ import (
 	"github.com/shardd/shardd/node/internal/cluster"
 )
 
-// Console configures who may use the web console and the API for data on the HTTP address. The access document applies in every mode.
+// Console configures who may use the web console. It also applies to the API for data, unless Config.HTTPData is set. The access
+// document applies in every mode.
 type Console struct {
 	// Mode is "auto", "open" or "off". With auto, the default, a caller needs a certificate or a token unless it is on this
 	// machine. With open, callers on other machines need none either.
 	Mode string
-	// Host is an extra host name under which an open console is served. IP addresses, localhost and the node's own host names
-	// always work.
+	// Host is an extra host name under which an open console or API for data is served. IP addresses, localhost and the
+	// node's own host names always work.
 	Host string
 }
 
@@ -39,7 +40,7 @@ const maxViewers = 16
 func newConsole(n *Node) *console.Console {
 	cfg := n.cfg.Console
 	if cfg.Mode == "open" && n.httpLis != nil && n.secure.tls == nil {
-		n.log.Warn("the console is open: anybody who can reach this address can read and write all data, and change the cluster",
+		n.log.Warn("the console is open: anybody who can reach this address can change the cluster",
 			"address", n.HTTPAddr(), "remedy", "use --console auto, or keep the address private")
 	}
 	return console.New(console.Config{
@@ -48,7 +49,7 @@ func newConsole(n *Node) *console.Console {
 			Backups:   n.servedByMember(pb.BackupService_ServiceDesc, func(m *member) any { return m.backups }, nil, nil),
 			Routes:    n.servedByMember(pb.RouteService_ServiceDesc, func(m *member) any { return cluster.RouteService{Routes: m.routes} }, nil, nil),
 			Dial:      func(addr string) (grpc.ClientConnInterface, error) { return n.conns.To(addr) },
-			Anonymous: n.anonymousHTTP(),
+			Anonymous: n.anonymousHTTP(cfg.Mode),
 		},
 		// Streams and other requests each get this many, which leaves half of the connections to probes and scrapes.
 		MaxViewers: min(n.files.http/4, maxViewers),

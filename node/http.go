@@ -3,6 +3,7 @@ package node
 import (
 	"bytes"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"net/http"
@@ -66,20 +67,22 @@ func (n *Node) ConsoleURL() string {
 	return "http://" + n.publicHTTP() + console.Path
 }
 
-// anonymousHTTP says which callers without credentials may use the console and the API for data.
-func (n *Node) anonymousHTTP() console.Anonymous {
-	cfg := n.cfg.Console
-	return console.Anonymous{Remote: cfg.Mode == "open", Hosts: []string{cfg.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)}}
+// anonymousHTTP says which callers without credentials get in, for a mode of the console or of the API for data.
+func (n *Node) anonymousHTTP(mode string) console.Anonymous {
+	return console.Anonymous{Remote: mode == "open", Hosts: []string{n.cfg.Console.Host, caller.HostOf(n.addr), caller.HostOf(n.cfg.HTTP)}}
 }
 
 // newDataAPI creates the HTTP API for data, with the handlers and interceptors of the gRPC server.
 func newDataAPI(n *Node) *httpapi.Server {
+	mode := n.cfg.httpDataMode()
+	if mode == "open" && n.httpLis != nil && n.secure.tls == nil {
+		n.log.Warn("the HTTP API for data is open: anybody who can reach this address can read and write all data",
+			"address", n.HTTPAddr(), "remedy", "use --http-data auto or --http-data off, or keep the address private")
+	}
 	unary, stream := n.interceptors()
 	api := httpapi.New(httpapi.Config{
-		Gate: authz.DataGate{Authorizer: n.auth, Anonymous: n.anonymousHTTP(), Off: n.cfg.Console.Mode == "off"},
-		Slot: func(from, principal string) (*intake.Slot, error) {
-			return n.intake.Adopt(n.httpIntake, from, principal)
-		},
+		Gate:     authz.DataGate{Authorizer: n.auth, Anonymous: n.anonymousHTTP(mode), Off: mode == "off"},
+		Slot:     func(from, principal string) (*intake.Slot, error) { return n.httpIntake.Adopt(from, principal) },
 		Decoding: n.server.limitOf(pb.KVService_Batch_FullMethodName),
 		Unary:    unary, Stream: stream,
 	})
@@ -97,7 +100,11 @@ func (n *Node) newHTTP() *http.Server {
 	for _, p := range n.pages() {
 		mux.HandleFunc(p.pattern, p.serve)
 	}
-	pages := withTimeout(n.auth.Pages(mux), responseTimeout)
+	authorized := withTimeout(n.auth.Pages(mux), responseTimeout)
+	pages := withBody(func(w http.ResponseWriter, r *http.Request) {
+		defer n.httpIntake.Serving(r.RemoteAddr)()
+		authorized.ServeHTTP(w, r)
+	})
 	return &http.Server{
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if httpapi.Serves(r) { // not through mux, which would clean the path and so change the key
@@ -106,7 +113,8 @@ func (n *Node) newHTTP() *http.Server {
 				pages.ServeHTTP(w, r)
 			}
 		}),
-		ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeaderBytes,
+		// The first timeout includes the time for which a pool keeps a new connection unused. Waiting connections block nobody.
+		ReadHeaderTimeout: time.Minute, IdleTimeout: time.Minute, MaxHeaderBytes: maxHeaderBytes,
 		ConnContext: n.secure.tls.ConnContext,
 		ErrorLog:    slog.NewLogLogger(n.log.Handler(), slog.LevelDebug),
 	}
@@ -179,6 +187,46 @@ func withTimeout(h http.Handler, most time.Duration) http.Handler {
 	})
 }
 
+// maxPageBody bounds the body of a request for a page. It has room for the largest action of the console.
+const maxPageBody = 32 << 10
+
+// withBody reads the body of a request before it calls a page. A page can then respond without reading the body, and the client
+// still gets the response.
+func withBody(page http.HandlerFunc) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		if r.ContentLength == 0 {
+			page(w, r)
+			return
+		}
+		// The server lifts the read deadline at the end of the body. These fail only if the connection is lost.
+		control, deadline := http.NewResponseController(w), time.Now().Add(responseTimeout)
+		_, _ = control.SetReadDeadline(deadline), control.SetWriteDeadline(deadline)
+		if r.URL.Path == profiles.Path+"symbol" { // its body may be larger, and is read only for admins
+			page(w, r)
+			return
+		}
+		var body []byte
+		var err error
+		if r.ContentLength <= maxPageBody {
+			body, err = io.ReadAll(io.LimitReader(r.Body, maxPageBody+1))
+		}
+		reject := func(code int, format string, args ...any) {
+			w.Header().Set("Content-Type", "text/plain; charset=utf-8")
+			intake.Reject(w, r, code, fmt.Appendf(nil, format+"\n", args...))
+		}
+		switch {
+		case err != nil:
+			reject(http.StatusBadRequest, "the body is incomplete: %v", err)
+		case r.ContentLength > maxPageBody || len(body) > maxPageBody:
+			reject(http.StatusRequestEntityTooLarge, "the body has more than %d bytes, which is the limit outside /v1/", maxPageBody)
+		default:
+			read := *r // the server looks at the original body after the handler
+			read.Body = io.NopCloser(bytes.NewReader(body))
+			page(w, &read)
+		}
+	}
+}
+
 // buffered sends the response only after the handler has ended.
 func buffered(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -208,9 +256,6 @@ func (k *bufferedResponse) WriteHeader(code int) {
 // limitHTTPConnections bounds the connections to the HTTP address. Once a connection is used for data, it counts among the
 // client connections of the gRPC address instead.
 func (n *Node) limitHTTPConnections() {
-	n.httpIntake = intake.Listen(n.httpLis, intake.Config{
-		Conns: n.files.http, Node: func(string) bool { return false }, Remedy: "close the HTTP clients that do not read their responses; " + filesRemedy,
-		Logger: n.log.With("listener", "http"),
-	})
+	n.httpIntake = intake.NewLobby(n.httpLis, intake.LobbyConfig{Main: n.intake, Conns: n.files.http, Logger: n.log.With("listener", "http")})
 	n.httpLis = n.httpIntake
 }

@@ -75,8 +75,8 @@ type Node struct {
 	traffic  *traffic.Meter // counts those of clients
 	console  *console.Console
 
-	dataAPI    *httpapi.Server  // serves reads and writes at the HTTP address
-	httpIntake *intake.Listener // httpLis, as the HTTP server sees it
+	dataAPI    *httpapi.Server // serves reads and writes at the HTTP address
+	httpIntake *intake.Lobby   // httpLis, as the HTTP server sees it
 
 	recentLog redact.Log // for `shardctl debug zip`
 

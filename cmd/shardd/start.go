@@ -107,7 +107,7 @@ func nodeConfig(cfg *config.Config, table []*config.Setting) node.Config {
 		Etcd:   node.Etcd{Listen: cfg.EtcdListen, Keyspace: cfg.EtcdKeyspace},
 		Labels: cfg.Labels, Name: cfg.Name, Version: cli.ReadVersion().String(), PProf: cfg.PProf,
 		StopTimeout: cfg.StopTimeout, Settings: nodeSettings(table), TLS: nodeTLS(cfg), Audit: nodeAudit(cfg),
-		Console: node.Console{Mode: cfg.Console, Host: cfg.ConsoleHost},
+		Console: node.Console{Mode: cfg.Console, Host: cfg.ConsoleHost}, HTTPData: cfg.HTTPData,
 		Tracing: node.Tracing{
 			Endpoint: cfg.TraceEndpoint, Protocol: cfg.TraceProtocol, SampleRatio: cfg.TraceSampleRatio, RateLimit: cfg.TraceRateLimit,
 		},

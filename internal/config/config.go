@@ -31,6 +31,7 @@ type Config struct {
 
 	Console     string
 	ConsoleHost string
+	HTTPData    string
 
 	EtcdListen, EtcdKeyspace string
 
@@ -127,11 +128,14 @@ func Table(c *Config) []*Setting {
 			"Set it if --listen is a wildcard address or is behind NAT."},
 		{Name: "http", Value: addrVar(&c.HTTP, ""), Doc: "Address of the HTTP API for data, the web console, /metrics, /livez and " +
 			"/readyz. If empty, the node serves no HTTP."},
-		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console and the " +
-			"HTTP API for data. auto: callers with a certificate or a token, and any caller on this machine. open: without TLS, " +
-			"everyone who can reach the HTTP address, with admin rights. off: no one."},
+		{Name: "console", Value: enumVar(&c.Console, "auto", "auto", "open", "off"), Doc: "Who may use the web console. auto: " +
+			"callers with a certificate or a token, and any caller on this machine. open: without TLS, everyone who can reach the " +
+			"HTTP address, with admin rights. off: no one. Unless http-data is set, this also applies to the HTTP API for data."},
+		{Name: "http-data", Value: enumVar(&c.HTTPData, "console", "console", "auto", "open", "off"), Doc: "Who may read and write " +
+			"keys at the HTTP address. console: the callers that the setting console admits. auto, open and off have the same " +
+			"meaning as in that setting. Use off if a proxy on this machine forwards only metrics or the console."},
 		{Name: "console-host", Value: stringVar(&c.ConsoleHost, ""), Doc: "Host name that clients use to reach the HTTP address when " +
-			"console is set to open. Set it if it differs from the host in --http and --advertise."},
+			"console or http-data is set to open. Set it if it differs from the host in --http and --advertise."},
 		{Name: "etcd-listen", Value: addrVar(&c.EtcdListen, ""), Doc: "Address at which the node serves etcd's v3 API, for programs " +
 			"that were written for etcd. If empty, the node does not serve it."},
 		{Name: "etcd-keyspace", Value: stringVar(&c.EtcdKeyspace, ""), Doc: "Keyspace that all callers at etcd-listen use. If empty, " +
@@ -401,8 +405,10 @@ func (c *Config) Validate() error {
 		return fmt.Errorf("gc-slack is %d: give bytes, or 0 to let gc-percent alone control the GC", c.GCSlack)
 	case c.Console == "open" && c.HTTP == "":
 		return fmt.Errorf("the console needs an HTTP address: give --http HOST:PORT")
-	case c.ConsoleHost != "" && c.Console != "open":
-		return fmt.Errorf("console-host is for an open console: give --console open, or remove console-host")
+	case c.HTTPData == "open" && c.HTTP == "":
+		return fmt.Errorf("http-data needs an HTTP address: give --http HOST:PORT")
+	case c.ConsoleHost != "" && c.Console != "open" && c.HTTPData != "open":
+		return fmt.Errorf("console-host is for an open console or data API: give --console open or --http-data open, or remove console-host")
 	case strings.ContainsAny(c.ConsoleHost, ":/, "):
 		return fmt.Errorf("console-host is %q: give one host name, without scheme or port", c.ConsoleHost)
 	case c.PProf && c.HTTP == "":

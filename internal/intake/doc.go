@@ -17,4 +17,8 @@
 //
 // When intake closes a connection, the caller has either received nothing or been told that none of its requests was processed.
 // So the caller can safely try another node.
+//
+// # HTTP
+//
+// The HTTP address shares these limits through a Lobby. Reject ends an HTTP request whose body is not wanted.
 package intake

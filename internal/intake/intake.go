@@ -90,6 +90,7 @@ type Listener struct {
 		logged         time.Time
 		unlogged       int
 	}
+	lobby    *Lobby   // borrows the free client slots; may be nil
 	open     sync.Map // *conn by the address of its other end, as text
 	messages messages
 	metrics  metrics
@@ -130,6 +131,9 @@ func (l *Listener) Accept() (net.Conn, error) {
 			l.turnedAway()
 			raw.Close() // it has nothing to lose
 			continue
+		}
+		if l.lobby != nil {
+			l.lobby.makeRoom(0, 0) // it may have borrowed this slot
 		}
 		SetUserTimeout(raw, l.cfg.UserTimeout)
 		return c, nil
@@ -310,8 +314,6 @@ type conn struct {
 	isNode  atomic.Bool
 	wrote   atomic.Int64 // when the last bytes got away, in nanoseconds since born; of clients only
 
-	slot atomic.Pointer[Slot] // set, under Listener.mu, once another Listener has adopted the connection
-
 	once sync.Once
 	err  error
 }
@@ -384,9 +386,6 @@ func (c *conn) leave() {
 	c.l.mu.Unlock()
 	c.l.open.CompareAndDelete(c.Conn.RemoteAddr().String(), c)
 	c.large.close()
-	if s := c.slot.Load(); s != nil {
-		s.leave(c)
-	}
 	c.err = c.Conn.Close()
 }
 

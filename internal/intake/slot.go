@@ -3,11 +3,11 @@ package intake
 import (
 	"fmt"
 	"net"
+	"time"
 )
 
-// Slot is the place among the clients of one Listener that a connection of another Listener has taken. It lasts until the
-// connection is closed. The HTTP address has few connections of its own, for probes and scrapes. Its data clients take slots of the
-// gRPC address, so that both protocols have the same limits, and probes always find room.
+// Slot is the place among the clients of the main Listener that a connection of a Lobby has taken. It lasts until the connection is
+// closed. Data clients of the HTTP address thus have the same limits as those of gRPC.
 type Slot struct {
 	l     *Listener
 	place *conn // stands for the connection in the accounts of l
@@ -21,43 +21,43 @@ type slotAddr string
 func (slotAddr) Network() string  { return "tcp" }
 func (a slotAddr) String() string { return string(a) }
 
-// Adopt moves the connection that other has accepted from an address into a client slot of l, and counts it for a principal. If the
+// Adopt moves the connection from an address into a client slot of the main Listener, and counts it for a principal. If the
 // connection already has a slot, Adopt returns that. The error says why there is no room. Calls for one connection must not overlap.
-func (l *Listener) Adopt(other *Listener, from, principal string) (*Slot, error) {
-	v, ok := other.open.Load(from)
+func (l *Lobby) Adopt(from, principal string) (*Slot, error) {
+	v, ok := l.open.Load(from)
 	if !ok {
 		return nil, net.ErrClosed
 	}
-	c := v.(*conn)
-	if s := c.slot.Load(); s != nil {
+	g, main := v.(*guest), l.cfg.Main
+	if s := g.slot.Load(); s != nil {
 		return s, nil
 	}
-	s := &Slot{l: l, place: &conn{Conn: c.Conn, other: Other{Principal: principal}}, addr: slotAddr(from + "/adopted")}
-	s.place.large.all, s.place.large.owner.principal = &l.messages, principal
-	l.mu.Lock()
-	ok = l.enterLocked(s.place)
-	l.mu.Unlock()
+	s := &Slot{l: main, place: &conn{Conn: g.Conn, born: time.Now(), other: Other{Principal: principal}}, addr: slotAddr(from + "/adopted")}
+	s.place.large.all, s.place.large.owner.principal = &main.messages, principal
+	main.mu.Lock()
+	ok = main.enterLocked(s.place)
+	main.mu.Unlock()
 	switch why := s.place.over; {
 	case why != nil:
-		l.cfg.Accounts.Refused(why, 0)
+		main.cfg.Accounts.Refused(why, 0)
 		return nil, why
 	case !ok:
-		l.turnedAway()
-		return nil, fmt.Errorf("%w; %s", errTurnedAway, l.cfg.Remedy)
+		main.turnedAway()
+		return nil, fmt.Errorf("%w; %s", errTurnedAway, main.cfg.Remedy)
 	}
-	l.open.Store(s.addr.String(), c)
-	other.mu.Lock()
-	closed := c.kind == gone
+	main.open.Store(s.addr.String(), s.place)
+	l.mu.Lock()
+	closed := g.in == nil
 	if !closed {
-		other.leaveLocked(c)
-		c.slot.Store(s)
+		g.leaveLocked()
+		g.slot.Store(s)
 	}
-	other.mu.Unlock()
+	l.mu.Unlock()
 	if closed {
-		s.leave(c)
+		s.leave()
 		return nil, net.ErrClosed
 	}
-	SetUserTimeout(c.Conn, l.cfg.UserTimeout)
+	SetUserTimeout(g.Conn, main.cfg.UserTimeout)
 	return s, nil
 }
 
@@ -71,10 +71,10 @@ func (s *Slot) Reserve(n int64) bool { return n <= FreeMessage || s.place.large.
 func (s *Slot) Release() { s.place.large.give(0) }
 
 // leave frees the slot of a connection that is closed.
-func (s *Slot) leave(c *conn) {
+func (s *Slot) leave() {
 	s.l.mu.Lock()
 	s.l.leaveLocked(s.place)
 	s.l.mu.Unlock()
-	s.l.open.CompareAndDelete(s.addr.String(), c)
+	s.l.open.CompareAndDelete(s.addr.String(), s.place)
 	s.place.large.close()
 }

@@ -2,18 +2,18 @@ package authz
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/node/console"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/transport"
 )
 
-// DataGate decides who may use the HTTP API for data. It admits the same callers as the console, because many operators expose the
-// HTTP address for its metrics alone. The call of an admitted request is then authorized like that of a gRPC client.
+// DataGate decides who may use the HTTP API for data. It has the same modes as the console, because many operators expose the HTTP
+// address for its metrics alone. The call of an admitted request is then authorized like that of a gRPC client.
 type DataGate struct {
 	Authorizer *Authorizer
 	Anonymous  console.Anonymous // which callers without credentials get in
@@ -26,15 +26,18 @@ func (g DataGate) Admit(ctx context.Context, r *http.Request, method string) (_ 
 	switch {
 	case g.Off:
 		err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
-			"the node runs with --console off, so its HTTP address serves no data: use gRPC, or start the node with --console auto")
+			"the node runs with --http-data off or --console off, so its HTTP address serves no data: use gRPC, or start the node "+
+				"with --http-data auto")
 	case p.who.Encrypted && p.who.Serial == "" && caller.Token(ctx) == "":
 		err = transport.WithOutcome(codes.Unauthenticated, transport.NotDone,
 			`a certificate of the cluster or a token is needed: give curl --cert and --key, or -H "Authorization: Bearer TOKEN"`)
-	case err == nil && p.who.Anonymous():
-		if err = g.Anonymous.Check(r); err != nil {
-			err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone,
-				"data is served to the same callers as the console; "+status.Convert(err).Message())
+	case err == nil && p.who.Anonymous() && g.Anonymous.Check(r) != nil:
+		why := "without certificates, data is served only to localhost, and not through a proxy: use ssh -L or kubectl port-forward, " +
+			"or start the node with --http-data open, which gives all data to anyone who can reach this address"
+		if g.Anonymous.Remote {
+			why = fmt.Sprintf("the node does not know the host %.64q: use its IP address, or start it with --console-host NAME", r.Host)
 		}
+		err = transport.WithOutcome(codes.PermissionDenied, transport.NotDone, why)
 	}
 	if err != nil {
 		g.Authorizer.audit.refused(p.who, method, err)

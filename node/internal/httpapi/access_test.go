@@ -29,7 +29,7 @@ func TestDataIsOpenToTheSameCallersAsTheConsole(t *testing.T) {
 						if i < admitted {
 							s.do(line, "", header).want(200)
 						} else {
-							s.do(line, "", header).want(403, "--console")
+							s.do(line, "", header).want(403, "start")
 						}
 					}
 					for path, want := range map[string]bool{"/console/api/session": i < admitted, "/metrics": true} {

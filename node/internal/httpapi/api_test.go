@@ -48,7 +48,7 @@ func TestKeysAndValuesArriveUnchanged(t *testing.T) {
 	run(t, options{}, func(t *testing.T, s *server) {
 		want := map[string]string{}
 		for path, key := range map[string]string{
-			"a/b": "a/b", "a//b": "a//b", "a/b/": "a/b/", "/a": "/a", "a/../b": "a/../b", "..": "..", "./a": "./a", "../../metrics": "../../metrics",
+			"a/b": "a/b", "a//b": "a//b", "a/b/": "a/b/", "/a": "/a", "a/../b": "a/../b", "..a": "..a", "./a": "./a", "a%2F..%2Fc": "a/../c",
 			"a%2Fc": "a/c", "a%252Fc": "a%2Fc", "100%25": "100%", "a+b": "a+b", "a%20b": "a b", "%3F%23": "?#", "a;b=c": "a;b=c",
 			"%FF%00%0A": "\xff\x00\n", "é": "é", "page.html": "page.html",
 			strings.Repeat("%FE", base.MaxKeySize): strings.Repeat("\xfe", base.MaxKeySize),
@@ -202,10 +202,11 @@ func TestMistakesAreRejectedAndChangeNothing(t *testing.T) {
 			{"PUT /v1/kv/a?ttl=1s&ttl=2s", "2", "", 400, "give it once"},
 			{"PUT /v1/kv/a?ttl=1s;x=1", "2", "", 400, "malformed"},
 			{"PUT /v1/kv/a", "2", "If-Macth: 1", 400, "use If-Match"},
-			{"PUT /v1/kv/a", "2", "If-Match: ", 400, "one ETag"},
-			{"PUT /v1/kv/a", "2", `If-Match: "0"`, 400, "one ETag"},
-			{"PUT /v1/kv/a", "2", "If-Match: W/" + version, 400, "one ETag"},
-			{"PUT /v1/kv/a", "2", `If-None-Match: "1"`, 400, "must be *"},
+			{"PUT /v1/kv/a", "2", "If-Match: ", 400, "list of ETags"},
+			{"PUT /v1/kv/a", "2", "If-Match: 0", 400, "If-None-Match: *"},
+			{"PUT /v1/kv/a", "2", `If-Match: *, "1"`, 400, "list of ETags"},
+			{"PUT /v1/kv/a", "2", `If-None-Match: "1`, 400, "list of ETags"},
+			{"PUT /v1/kv/a", "2", "If-Unmodified-Since: Sat, 01 Jan 2000 00:00:00 GMT", 400, "use If-Match"},
 			{"PUT /v1/kv/a", "2", "Content-Range: bytes 0-0/9", 400, "whole value"},
 			{"PUT /v1/kv/a", "2", "Content-Encoding: gzip", 415, "as it is"},
 			{"PUT /v1/kv/a", "2", "Idempotency-Key: ", 400, "1 to 128"},
@@ -219,7 +220,6 @@ func TestMistakesAreRejectedAndChangeNothing(t *testing.T) {
 			{"POST /v1/kv/a", "", "", 400, "needs an operation"},
 			{"POST /v1/kv/a?add=1.5", "", "", 400, "whole number"},
 			{"POST /v1/kv/a?add=1&max=5", "", "", 400, "cannot be combined"},
-			{"POST /v1/kv/a?add=1", "", "If-Match: *", 400, "use a batch"},
 			{"DELETE /v1/kv/a?prefix=true", "", "", 400, "takes no parameters"},
 			{"DELETE /v1/kv/", "", "", 400, "the key is empty"},
 			{"DELETE /v1/kv", "", "", 400, "not empty"},

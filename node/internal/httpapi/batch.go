@@ -29,7 +29,7 @@ func (x *exchange) batch() error {
 	if x.params.err != nil {
 		return x.params.err
 	}
-	body, err := x.readBody("the batch", maxBatchJSON)
+	body, err := x.readText("the batch", maxBatchJSON)
 	if err != nil {
 		return err
 	}
@@ -172,6 +172,9 @@ func readFields(in *json.Decoder) (params, error) {
 				return p, invalid("%s is not standard base64: %v", field, err)
 			}
 			text = string(decoded)
+		}
+		if name == "op" { // as in `shardctl txn`
+			text = strings.ToLower(text)
 		}
 		p.values[name] = text
 	}

@@ -89,8 +89,10 @@ func FuzzParseRequest(f *testing.F) {
 			if err == nil && !c.given() {
 				t.Fatalf("%s: %q is no condition", name, text)
 			}
-			if name == "If-Match" && c.version != nil && !strings.Contains(text, strconv.FormatUint(*c.version, 10)) {
-				t.Fatalf("%q is read as the version %d", text, *c.version)
+			for _, v := range append(c.match.versions, c.noneMatch.versions...) {
+				if !strings.Contains(text, strconv.FormatUint(v, 10)) {
+					t.Fatalf("%q is read as the version %d", text, v)
+				}
 			}
 		}
 		if p, err := parseParams(text, rangeParams); err == nil {

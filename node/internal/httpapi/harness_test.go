@@ -135,6 +135,11 @@ func (s *server) start(tune func(*node.Config)) {
 		if tune != nil {
 			tune(&cfg)
 		}
+		if cfg.Etcd.Listen != "" {
+			if cfg.Etcd.Listener, err = env.ListenAt(cfg.Etcd.Listen); err != nil {
+				return nil, err
+			}
+		}
 		s.node, err = node.New(cfg)
 		return s.node, err
 	}))
@@ -411,12 +416,27 @@ type rawConn struct {
 // sendHead opens a connection, and sends a request without its body.
 func (s *server) sendHead(line string, headers ...string) rawConn {
 	s.t.Helper()
-	c, err := s.c.Dial(s.t.Context(), s.node.HTTPAddr())
+	return s.dial(s.node.HTTPAddr()).sendHead(line, headers...)
+}
+
+func (s *server) dial(addr string) rawConn {
+	s.t.Helper()
+	c, err := s.c.Dial(s.t.Context(), addr)
 	must(s.t, err)
 	s.t.Cleanup(func() { c.Close() })
-	_, err = io.WriteString(c, strings.Join(append([]string{line + " HTTP/1.1", "Host: localhost"}, headers...), "\r\n")+"\r\n\r\n")
-	must(s.t, err)
 	return rawConn{c, s.t, bufio.NewReader(c)}
+}
+
+func (c rawConn) sendHead(line string, headers ...string) rawConn {
+	c.t.Helper()
+	return c.send(strings.Join(append([]string{line + " HTTP/1.1", "Host: localhost"}, headers...), "\r\n") + "\r\n\r\n")
+}
+
+func (c rawConn) send(text string) rawConn {
+	c.t.Helper()
+	_, err := io.WriteString(c, text)
+	must(c.t, err)
+	return c
 }
 
 func (c rawConn) read() response {

@@ -48,10 +48,11 @@ func (x *exchange) get() error {
 	if row.ExpiresUnixMs != 0 {
 		h.Set("Shardd-Expires", formatTime(row.ExpiresUnixMs))
 	}
-	if tags := x.r.Header["If-Match"]; tags != nil && !listsVersion(tags, row.Version, false) {
+	cond, _ := parseCondition(x.r.Header) // a malformed tag matches nothing
+	if cond.match.given && !cond.match.match(row.Version) {
 		return withStatus(http.StatusPreconditionFailed, notDone(codes.FailedPrecondition, "the key has version %d", row.Version))
 	}
-	if tags := x.r.Header["If-None-Match"]; tags != nil && listsVersion(tags, row.Version, true) {
+	if cond.noneMatch.match(row.Version) {
 		x.extendDeadline()
 		x.w.WriteHeader(http.StatusNotModified)
 		return nil
@@ -74,11 +75,11 @@ func (x *exchange) put() error {
 		return err
 	}
 	var resp interface{ GetVersion() uint64 }
-	if ttl != 0 || cond.present { // only a batch can express these
+	if c, exact := cond.firstCheck(); ttl != 0 || c.present || !exact { // only a batch can express these
 		resp, err = x.writeIf(cond, key, id, modifyStep(&pb.ModifyStep{Key: key, TtlMs: ttl, Operation: &pb.ModifyStep_Put{Put: value}}))
 	} else {
 		resp, err = call[*pb.PutResponse](x, pb.KVService_Put_FullMethodName,
-			&pb.PutRequest{Key: key, Value: value, IfVersion: cond.version, RequestId: id})
+			&pb.PutRequest{Key: key, Value: value, IfVersion: c.version, RequestId: id})
 	}
 	if err != nil {
 		return keyError(err, cond)
@@ -93,11 +94,11 @@ func (x *exchange) delete() (err error) {
 		return x.params.err
 	}
 	var resp interface{ GetVersion() uint64 }
-	if cond.present {
+	if c, exact := cond.firstCheck(); c.present || !exact {
 		resp, err = x.writeIf(cond, key, id, deleteStep(key))
 	} else {
 		resp, err = call[*pb.DeleteResponse](x, pb.KVService_Delete_FullMethodName,
-			&pb.DeleteRequest{Key: key, IfVersion: cond.version, RequestId: id})
+			&pb.DeleteRequest{Key: key, IfVersion: c.version, RequestId: id})
 	}
 	if err != nil {
 		return keyError(err, cond)
@@ -119,9 +120,6 @@ func (x *exchange) modify() error {
 		p.oneOf("touch", "ttl")
 		step.TtlMs, step.Operation = p.ttl("touch"), &pb.ModifyStep_Touch{Touch: true}
 	default:
-		if cond.given() { // a batch returns the number only for a step that is alone
-			p.reject("%s takes no condition: use a batch with a step such as if-version", op)
-		}
 		step = numberStep(op, key, p.integer(op), p.ttl("ttl"))
 	}
 	if p.err != nil {
@@ -135,20 +133,7 @@ func (x *exchange) modify() error {
 		return keyError(err, cond)
 	}
 	x.setETag(resp.Version)
-	return x.sendBatch(resp, op != "touch")
-}
-
-// writeIf runs a write of one key as a batch, after the check of its condition.
-func (x *exchange) writeIf(cond condition, key []byte, id string, write *pb.BatchStep) (*pb.BatchResponse, error) {
-	req := &pb.BatchRequest{RequestId: id}
-	switch {
-	case cond.present:
-		req.Steps = append(req.Steps, checkStep(&pb.CheckStep{Key: key, Condition: &pb.CheckStep_Present{Present: true}}))
-	case cond.version != nil:
-		req.Steps = append(req.Steps, versionStep(key, *cond.version))
-	}
-	req.Steps = append(req.Steps, write)
-	return call[*pb.BatchResponse](x, pb.KVService_Batch_FullMethodName, req)
+	return x.sendBatch(resp, op != "touch" && !cond.given()) // a batch returns the number only for a step that is alone
 }
 
 var stepPrefix = regexp.MustCompile(`^step \d+( does not hold)?: `)

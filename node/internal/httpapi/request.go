@@ -17,7 +17,9 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/config"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/userfile"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -77,17 +79,21 @@ func (p *params) oneOf(names ...string) (given string) {
 	return given
 }
 
-// flag is true for ?name and ?name=true.
+// flag is true for ?name, and for the texts that make a flag of shardctl true.
 func (p *params) flag(name string) bool {
 	text, given := p.values[name]
-	if given && text != "" && text != "true" && text != "false" {
+	if text == "" {
+		return given
+	}
+	on, err := strconv.ParseBool(text)
+	if err != nil {
 		p.reject("%s is %.64q, but must be true or false", name, text)
 	}
-	return given && text != "false"
+	return on
 }
 
 func (p *params) integer(name string) int64 {
-	n, err := strconv.ParseInt(p.values[name], 10, 64)
+	n, err := strconv.ParseInt(strings.TrimPrefix(p.values[name], " "), 10, 64) // a query turns the sign of +1 into a space
 	if err != nil {
 		p.reject("%s is %.64q, but must be a whole number of at most 64 bits", name, p.values[name])
 	}
@@ -107,9 +113,9 @@ func (p *params) millis(name string, most time.Duration) uint64 {
 	if !p.has(name) {
 		return 0
 	}
-	d, err := time.ParseDuration(p.values[name])
+	d, err := config.ParseDuration(p.values[name])
 	if err != nil || d <= 0 || d > most {
-		p.reject("%s is %.64q, but must be a duration with a unit (ms, s, m or h), such as 30s, above 0 and up to %.0fh",
+		p.reject("%s is %.64q, but must be a duration with a unit (ms, s, m, h, d or y), such as 30s, above 0 and up to %.0fh",
 			name, p.values[name], most.Hours())
 		return 0
 	}
@@ -158,19 +164,25 @@ func (x *exchange) checkHeaders() error {
 		case name == "Content-Range":
 			return invalid("Content-Range is not supported: send the whole value")
 		case !strings.HasPrefix(name, "If-"):
+		case name == "If-Modified-Since", name == "If-Range", name == "If-Unmodified-Since" && x.r.Header["If-Match"] != nil:
+			// RFC 9110 says that a write ignores these.
 		case x.route.Path != keyPath:
 			return invalid("%.64s applies only to one key: use a batch with a step such as if-version", name)
 		case name != "If-Match" && name != "If-None-Match":
 			return invalid("the condition %.64s is not supported: use If-Match or If-None-Match", name)
 		}
 	}
-	switch method := x.r.Method; {
-	case !x.unread || method == http.MethodPut || method == http.MethodPost && x.route.Path != keyPath:
+	method := x.r.Method
+	if method == http.MethodPut || method == http.MethodPost && x.route.Path != keyPath {
 		return nil
+	}
+	switch has, err := x.hasBody(); {
+	case !has:
+		return err
 	case method == http.MethodPost:
 		return invalid("POST to a key takes no body: %s", modifyHint)
 	}
-	return invalid("%s takes no body: put the parameters in the URL (curl -G)", x.r.Method)
+	return invalid("%s takes no body: put the parameters in the URL (curl -G)", method)
 }
 
 // maxRequestID is the limit of request_id in kv.proto.
@@ -188,59 +200,52 @@ func (x *exchange) requestID() string {
 	return values[0]
 }
 
-// condition is what a write requires of its key. The zero value requires nothing.
-type condition struct {
-	version *uint64 // 0: the key is absent
-	present bool
+// expectBody gives the client its time to send the body.
+func (x *exchange) expectBody() {
+	// The server lifts the read deadline at the end of the body. These fail only if the connection is lost.
+	deadline := time.Now().Add(transferTimeout)
+	_ = x.control.SetReadDeadline(deadline)
+	_ = x.control.SetWriteDeadline(deadline) // for "100 Continue"
 }
 
-func (c condition) given() bool { return c != condition{} }
-
-// parseCondition reads the If-Match and If-None-Match headers of a write. The quotes around a version are optional, because shells
-// remove them.
-func parseCondition(h http.Header) (condition, error) {
-	match, noneMatch := h["If-Match"], h["If-None-Match"]
-	switch {
-	case len(match)+len(noneMatch) == 0:
-		return condition{}, nil
-	case len(match)+len(noneMatch) > 1:
-		return condition{}, invalid("a write takes one If-Match or one If-None-Match header")
-	case len(noneMatch) == 1 && noneMatch[0] == "*":
-		return condition{version: new(uint64)}, nil
-	case len(noneMatch) == 1:
-		return condition{}, invalid("If-None-Match is %.64q, but in a write it must be *", noneMatch[0])
-	case match[0] == "*":
-		return condition{present: true}, nil
+// hasBody reports whether the request has content. It reads the first byte of a chunked body, because proxies and libraries also use
+// that encoding for no content.
+func (x *exchange) hasBody() (bool, error) {
+	if x.r.ContentLength >= 0 {
+		return x.r.ContentLength > 0, nil
 	}
-	v, err := strconv.ParseUint(unquote(match[0]), 10, 64)
-	if err != nil || v == 0 {
-		return condition{}, invalid("If-Match is %.64q, but must be * or one ETag of the key; for a key that must be absent, "+
-			"send If-None-Match: *", match[0])
+	x.expectBody()
+	switch _, err := io.ReadFull(x.r.Body, make([]byte, 1)); err {
+	case nil:
+		return true, nil
+	case io.EOF:
+		x.unread = false
+		return false, nil
+	default:
+		return false, bodyError(err)
 	}
-	return condition{version: &v}, nil
 }
 
-func unquote(tag string) string {
-	if len(tag) >= 2 && tag[0] == '"' && tag[len(tag)-1] == '"' {
-		return tag[1 : len(tag)-1]
+// bodyError returns the status for a body that could not be read.
+func bodyError(err error) error {
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return withStatus(http.StatusRequestTimeout, notDone(codes.DeadlineExceeded, "the body did not arrive within %s", transferTimeout))
 	}
-	return tag
+	// InvalidArgument would say that no attempt with this Idempotency-Key can have succeeded.
+	return withStatus(http.StatusBadRequest, notDone(codes.Canceled, "the body is incomplete: %v", err))
 }
 
-// listsVersion reports whether the values of an If-Match or If-None-Match header match a version. weak also accepts weak tags.
-func listsVersion(values []string, version uint64, weak bool) bool {
-	want := strconv.FormatUint(version, 10)
-	for _, value := range values {
-		for tag := range strings.SplitSeq(value, ",") {
-			if tag = strings.TrimSpace(tag); weak {
-				tag = strings.TrimPrefix(tag, "W/")
-			}
-			if tag == "*" || unquote(tag) == want {
-				return true
-			}
-		}
+// readText is readBody for a body that is text. It accepts the same encodings as shardctl does in a file, and returns UTF-8.
+func (x *exchange) readText(what string, most int64) ([]byte, error) {
+	body, err := x.readBody(what, most)
+	if err != nil {
+		return nil, err
 	}
-	return false
+	text, err := userfile.Decode(body)
+	if err != nil {
+		return nil, invalid("read %s: %v", what, err)
+	}
+	return text, nil
 }
 
 // readBody returns the body, whatever its Content-Type. A large body counts against the node's memory for messages, from before it
@@ -256,10 +261,7 @@ func (x *exchange) readBody(what string, most int64) ([]byte, error) {
 	if size > most {
 		return nil, tooLarge()
 	}
-	// The server lifts the read deadline at the end of the body. These fail only if the connection is lost.
-	deadline := time.Now().Add(transferTimeout)
-	_ = x.control.SetReadDeadline(deadline)
-	_ = x.control.SetWriteDeadline(deadline) // for "100 Continue"
+	x.expectBody()
 
 	var body []byte
 	var err error
@@ -280,10 +282,8 @@ func (x *exchange) readBody(what string, most int64) ([]byte, error) {
 		_, err = io.ReadFull(x.r.Body, body)
 	}
 	switch {
-	case errors.Is(err, os.ErrDeadlineExceeded):
-		return nil, withStatus(http.StatusRequestTimeout, notDone(codes.DeadlineExceeded, "the body did not arrive within %s", transferTimeout))
-	case err != nil: // not InvalidArgument, which would say that no attempt with this Idempotency-Key can have succeeded
-		return nil, withStatus(http.StatusBadRequest, notDone(codes.Canceled, "the body is incomplete: %v", err))
+	case err != nil:
+		return nil, bodyError(err)
 	case int64(len(body)) > most:
 		return nil, tooLarge()
 	}

@@ -18,6 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -63,7 +64,7 @@ func (x *exchange) write(b []byte) error {
 
 // encoder writes JSON in pieces. Escapes can make a value six times as long, and the node counts only its original size.
 type encoder struct {
-	x      *exchange
+	x      *exchange // nil: nothing is sent, and buf keeps the whole text
 	buf    bytes.Buffer
 	quoter *json.Encoder // writes to buf
 	empty  bool          // the open object has no field yet
@@ -91,7 +92,8 @@ func (e *encoder) flush() {
 }
 
 func (e *encoder) raw(text string) {
-	if e.buf.WriteString(text); e.buf.Len() >= piece {
+	e.buf.WriteString(text)
+	if e.buf.Len() >= piece && e.x != nil {
 		e.flush()
 	}
 }
@@ -210,9 +212,6 @@ var httpStatuses = map[codes.Code]int{
 	codes.Canceled:           http.StatusServiceUnavailable,
 }
 
-// lingerTimeout is how long the server discards the rest of a rejected body, so that the client can read the response.
-const lingerTimeout = time.Second
-
 // fail sends an error as the whole response.
 func (x *exchange) fail(err error) {
 	httpStatus := cmp.Or(httpStatuses[status.Code(err)], http.StatusInternalServerError)
@@ -237,15 +236,17 @@ func (x *exchange) fail(err error) {
 		httpStatus == http.StatusGatewayTimeout && repeatable:
 		h.Set("Retry-After", "1")
 	}
-	if x.unread {
-		_ = x.control.SetReadDeadline(time.Now().Add(lingerTimeout)) // it fails only if the connection is lost
-	}
-	if x.unread || x.slot == nil { // without a slot, the connection would keep one of the few places for probes and scrapes
-		h.Set("Connection", "close")
-	}
-	out := x.beginJSON()
-	x.w.WriteHeader(httpStatus)
+	h["Content-Type"] = typeJSON
+	out := &encoder{}
+	out.beginObject()
 	out.status(err)
 	out.word("outcome", outcome)
-	out.endResponse()
+	out.endLine()
+	if x.unread || x.slot == nil { // a connection without a slot is of no use for data
+		x.finish() // the rest of the body takes no memory
+		intake.Reject(x.w, x.r, httpStatus, out.buf.Bytes())
+		return
+	}
+	x.w.WriteHeader(httpStatus)
+	_ = x.write(out.buf.Bytes()) // it fails only if the client has gone
 }

@@ -3,13 +3,15 @@
 // The package only translates. Each request becomes one call of KVService or WatchService, which passes the interceptors and the
 // handler of the gRPC server. So grants, quotas, priorities, the audit log and the memory for responses are those of gRPC.
 //
-//	server.go    routes and admits a request, and makes its call
-//	request.go   parameters, conditions and bodies
-//	keys.go      the operations on one key
-//	ranges.go    scans and deletions of ranges
-//	batch.go     the JSON form of a batch
-//	watch.go     watches as lines of JSON
-//	response.go  JSON and errors
+//	server.go     routes and admits a request, and makes its call
+//	path.go       paths that a proxy would read differently
+//	request.go    parameters and bodies
+//	condition.go  If-Match and If-None-Match
+//	keys.go       the operations on one key
+//	ranges.go     scans and deletions of ranges
+//	batch.go      the JSON form of a batch
+//	watch.go      watches as lines of JSON
+//	response.go   JSON and errors
 //
 // Three libraries do not fit. http.ServeMux redirects a path with // or .., which would change the key. grpc-gateway and protojson
 // write all keys and values as base64, which is unusable with curl. And json.Unmarshal accepts repeated fields and replaces invalid
@@ -17,7 +19,6 @@
 package httpapi
 
 import (
-	"cmp"
 	"context"
 	"net"
 	"net/http"
@@ -173,12 +174,6 @@ var routes = []Route{
 // Routes returns all operations of the API.
 func Routes() []Route { return slices.Clone(routes) }
 
-// sentPath returns the path of a request in a form in which an escaped slash is not a slash.
-func sentPath(r *http.Request) string { return cmp.Or(r.URL.RawPath, r.URL.Path) }
-
-// Serves reports whether a request is for the API.
-func Serves(r *http.Request) bool { return strings.HasPrefix(sentPath(r), root) }
-
 // exchange is one request and its response.
 type exchange struct {
 	s       *Server
@@ -215,6 +210,9 @@ func (x *exchange) serve(ctx context.Context) (err error) {
 	if err := x.admit(ctx); err != nil {
 		return err
 	}
+	if x.route.Path == keyPath && leavesKeys(sentPath(x.r)[len(keyRoot):]) {
+		return errLeavesKeys
+	}
 	if x.params, err = parseParams(x.r.URL.RawQuery, x.route.Params); err != nil {
 		return err
 	}
@@ -224,9 +222,11 @@ func (x *exchange) serve(ctx context.Context) (err error) {
 	return x.route.serve(x)
 }
 
+// finish frees the memory that is counted for the exchange. It may be called twice.
 func (x *exchange) finish() {
 	if x.release != nil {
 		x.release()
+		x.release = nil
 	}
 	if x.slot != nil {
 		x.slot.Release()

@@ -41,7 +41,7 @@ func (x *exchange) watchRequest() (*pb.WatchRequest, error) {
 		return req, p.err
 	}
 	// The cursor of a range with many shards is too long for a URL.
-	cursor, err := x.readBody("the cursor", feed.MaxCursorText)
+	cursor, err := x.readText("the cursor", feed.MaxCursorText)
 	req.From = &pb.WatchRequest_Cursor{Cursor: string(cursor)}
 	return req, err
 }

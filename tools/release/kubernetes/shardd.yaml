@@ -90,6 +90,7 @@ spec:
             - --data-dir=/data
             - --listen=0.0.0.0:7400
             - --advertise=$(POD_NAME).shardd.$(POD_NAMESPACE).svc:7400
+            # Without TLS, only callers in the pod get data here. If the pod has a proxy, add --http-data=off.
             - --http=0.0.0.0:7410
             # Used by nodes that are added later, and by a node that has lost its volume.
             - --join=shardd-0.shardd:7400,shardd-1.shardd:7400

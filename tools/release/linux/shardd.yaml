@@ -12,8 +12,11 @@ listen: 127.0.0.1:7400
 # The address that other nodes and clients should use, if it differs from listen (0.0.0.0, NAT):
 #   advertise: db1.example.com:7400
 
-# The address that serves /metrics, /livez and /readyz:
+# The address that serves /metrics, /livez, /readyz, the web console and the HTTP API for data:
 http: 127.0.0.1:7410
+
+# If a proxy on this machine forwards metrics or the console, keep it from reading and writing keys:
+#   http-data: off
 
 # Nodes of the cluster to join. Without this setting, a new node waits for `shardctl init`.
 #   join: 10.0.0.1:7400,10.0.0.2:7400
