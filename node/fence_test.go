@@ -267,6 +267,22 @@ func TestTransactionsConflictWithOrdinaryKeysButNotWithKeyspaces(t *testing.T) {
 	})
 }
 
+func TestADeletionAcrossKeyspacesSeesTheEarlierStepsOfItsBatch(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startFenced(t)
+		mustWrite(t, c.user.kv(), &pb.BatchRequest{Steps: []*pb.BatchStep{
+			putKeyStep([]byte("_etcd/before")), deleteRangeStep([]byte("_"), []byte("a")), putKeyStep([]byte("_etcd/behind")),
+		}})
+		if rows := c.stored("_etcd/be"); len(rows) != 1 || rows["_etcd/behind"] == "" {
+			t.Errorf("the batch has left %q", rows)
+		}
+		// This key would make the condition fail that the fence adds to a deletion from _etcd/.
+		if _, err := c.admin.kv().Put(testContext(t), &pb.PutRequest{Key: []byte("_etcd/\x00\x00anchor")}); status.Code(err) != codes.InvalidArgument {
+			t.Errorf("a put of an anchor: %v", err)
+		}
+	})
+}
+
 // The second attempt finds other own keys than the first, so the fence rewrites it differently.
 func TestARepeatedDeletionAcrossKeyspacesHasOneEffect(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {

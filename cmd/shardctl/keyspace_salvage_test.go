@@ -1,6 +1,7 @@
 package main
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -44,6 +45,15 @@ func TestAnImportOfSalvagedRowsBringsKeyspacesBack(t *testing.T) {
 			u.run("get _etcd/backup/20261227/config", 0, "mine")
 			u.run("health", 0, "")
 		}
+
+		// An import that is resumed behind the rows of a keyspace still activates it.
+		u.run("keyspace delete --yes a", 0, "")
+		var filler strings.Builder
+		for i := range 16 << 10 { // the rows before a bad line are stored in parts of this size
+			fmt.Fprintf(&filler, `{"key": "row/%d", "value": ""}`+"\n", i)
+		}
+		u.run("import", cli.ExitUsage, "line", file(catalog+rows+filler.String()+"bad\n"))
+		u.run("import", 0, "keyspace a is active", file(catalog+rows+own), "--from-line", fmt.Sprint(strings.Count(catalog+rows, "\n")+1))
 
 		// The import does not end well while a keyspace is missing or damaged.
 		u.run("keyspace delete --yes a", 0, "")

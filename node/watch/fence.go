@@ -14,8 +14,8 @@ import (
 type Fence interface {
 	// Skipped returns the spans of the keyspaces that the watch leaves out. It may miss some.
 	Skipped(context.Context) ([]wire.Span, error)
-	// Hides reports whether the watch leaves out an event about these keys.
-	Hides(ctx context.Context, keys wire.Span) (bool, error)
+	// Filter returns a function for the events of one response. It reports whether the watch leaves out an event about these keys.
+	Filter(context.Context) func(keys wire.Span) (hidden bool, _ error)
 }
 
 func (w *watcher) isFenced() bool { return w.caller.Fence != nil && w.span.MeetsKeyspaceRoot() }
@@ -44,7 +44,7 @@ func (w *watcher) withoutKeyspaces(ctx context.Context, ev events) (events, erro
 	}
 	ctx, cancel := context.WithTimeout(ctx, stallAfter)
 	defer cancel()
-	shown := events{count: ev.count, held: ev.held}
+	shown, hides := events{count: ev.count, held: ev.held}, w.caller.Fence.Filter(ctx)
 	keep := func(part []byte) {
 		if len(part) > 0 {
 			shown.parts, shown.bytes = append(shown.parts, part), shown.bytes+len(part)
@@ -65,7 +65,7 @@ func (w *watcher) withoutKeyspaces(ctx context.Context, ev events) (events, erro
 			if e.IsRange() {
 				keys.End = e.Value
 			}
-			hidden, err := w.caller.Fence.Hides(ctx, keys)
+			hidden, err := hides(keys)
 			if err != nil {
 				return shown, err
 			}

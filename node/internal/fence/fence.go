@@ -1,4 +1,4 @@
-// Package fence keeps clients away from the rows in which keyspaces are stored (docs/design/keyspaces.md#the-fence). Every read and
+// Package fence keeps clients away from the rows in which keyspaces are stored (rule K8 in docs/design/rules.md). Every read and
 // write of a client that has keys below base.KeyspaceRoot passes it, whichever protocol it came by. The operations of nodes do not.
 //
 //   - A range that merely contains the rows of keyspaces skips them.
@@ -165,6 +165,9 @@ func (e deniedError) Error() string {
 func refusal(err error) wire.Answer {
 	if denied, ok := errors.AsType[deniedError](err); ok {
 		return wire.Answer{Code: wire.Invalid, Flags: wire.FlagDenied, Payload: []byte(denied.Error())}
+	}
+	if errors.Is(err, errAnchorKey) {
+		return wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}
 	}
 	return wire.Answer{Code: wire.TimedOut, Payload: []byte(lookUpFailed(err))}
 }

@@ -187,7 +187,7 @@ func (g Gate) Watch(start, end []byte) Watch {
 
 // Skipped implements watch.Fence.
 func (w Watch) Skipped(ctx context.Context) (spans []wire.Span, _ error) {
-	l, _ := w.read.survey(ctx, w.read.span, rows.AnyAge) // Hides covers the keyspaces that are missing after an error
+	l, _ := w.read.survey(ctx, w.read.span, rows.AnyAge) // Filter covers the keyspaces that are missing after an error
 	for _, r := range l.keyspaces {
 		if w.read.named {
 			if err := w.read.reach(r.name, false, w.read.span); err != nil {
@@ -200,11 +200,14 @@ func (w Watch) Skipped(ctx context.Context) (spans []wire.Span, _ error) {
 	return spans, nil
 }
 
-// Hides implements watch.Fence.
-func (w Watch) Hides(ctx context.Context, keys wire.Span) (bool, error) {
-	hidden, err := w.read.hides(ctx, wire.SpanOf(keys.Start).End)
-	if err != nil {
-		return false, statusOf(err)
+// Filter implements watch.Fence.
+func (w Watch) Filter(ctx context.Context) func(wire.Span) (bool, error) {
+	w.read.last = region{} // own keys may have become a keyspace since the last response
+	return func(keys wire.Span) (bool, error) {
+		hidden, err := w.read.hides(ctx, wire.SpanOf(keys.Start).End)
+		if err != nil {
+			return false, statusOf(err)
+		}
+		return hidden.exists() && bytes.Compare(keys.End, hidden.End) <= 0, nil
 	}
-	return hidden.exists() && bytes.Compare(keys.End, hidden.End) <= 0, nil
 }

@@ -3,6 +3,7 @@ package fence
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/shardd/shardd/internal/base"
@@ -31,14 +32,15 @@ type rewriter struct {
 	origins []uint32 // of each step, the index of the client's step that it stands for
 	changed bool
 
-	free []byte // the prefix of a keyspace name that was found not to be in the catalog
+	own  []wire.Span // the own keys below base.KeyspaceRoot that earlier steps store
+	free []byte      // the prefix of a keyspace name that was found not to be in the catalog
 }
 
 func (w *rewriter) rewrite(ctx context.Context) error {
 	op := w.op
 	switch op.Code {
 	case wire.OpGet, wire.OpPut, wire.OpDelete:
-		return w.checkKey(ctx, &wire.Sub{Code: op.Code, Key: op.Key})
+		return w.checkKey(ctx, &wire.Sub{Code: op.Code, Key: op.Key, Value: op.Value})
 	case wire.OpDeleteRange:
 		err := w.add(ctx, 0, wire.Sub{Code: op.Code, Key: op.Key, Value: op.Value})
 		if err == nil && w.changed {
@@ -87,22 +89,37 @@ func (w *rewriter) add(ctx context.Context, i uint32, s wire.Sub) error {
 	return nil
 }
 
+// anchorSuffix ends the keys of anchors. The fence refuses to store such keys.
+const anchorSuffix = "\x00\x00anchor"
+
+var errAnchorKey = fmt.Errorf("keys below %s that end with %q are reserved: use another key", base.KeyspaceRoot, anchorSuffix)
+
 // anchorAt returns a condition that always holds, on a key just behind the given one. The shard of a batch's lowest key keeps its
 // session record (A4). The anchor keeps that shard the same for all attempts, however each of them is rewritten.
 func anchorAt(key []byte) wire.Sub {
-	const suffix = "\x00\x00anchor"
-	return wire.Sub{Code: wire.OpCheckAbsent, Key: slices.Concat(key[:min(len(key), base.MaxKeySize-len(suffix))], []byte(suffix))}
+	key = key[:min(len(key), base.MaxKeySize-len(anchorSuffix))]
+	return wire.Sub{Code: wire.OpCheckAbsent, Key: slices.Concat(key, []byte(anchorSuffix))}
 }
 
 // checkKey decides a step on one key.
 func (w *rewriter) checkKey(ctx context.Context, s *wire.Sub) error {
+	if !s.Span().MeetsKeyspaceRoot() {
+		return nil
+	}
+	stores := s.IsWrite() && s.Code != wire.OpDelete
 	in, err := w.regionOf(ctx, s.Key)
 	switch {
 	case err != nil:
 		return err
+	case stores && bytes.HasSuffix(s.Key, []byte(anchorSuffix)):
+		return errAnchorKey
 	case in.exists():
 		return w.reach(in.name, s.IsWrite(), s.Span())
-	case !s.IsWrite() || s.Code == wire.OpDelete || w.who.IsAdmin():
+	case !stores:
+		return nil
+	}
+	w.own = append(w.own, oneKey(s.Key))
+	if w.who.IsAdmin() {
 		return nil
 	}
 	reserved, err := w.isReserved(ctx, s.Key)
@@ -151,8 +168,13 @@ func (w *rewriter) replaceRange(ctx context.Context, s wire.Sub) ([]wire.Sub, er
 		}
 	case s.Code == wire.OpDeleteRange:
 		// The deletion covers only the own keys that exist, so it also spares a keyspace that is created while it is in flight.
-		root := []region{{Span: wire.KeyspaceRoot()}}
-		parts = wire.Union(append(around(span, root), l.own...))
+		parts = append(around(span, []region{{Span: wire.KeyspaceRoot()}}), l.own...)
+		for _, key := range w.own {
+			if span.Contains(key.Start) {
+				parts = append(parts, key)
+			}
+		}
+		parts = wire.Union(parts)
 	}
 	var steps []wire.Sub
 	for _, part := range parts {

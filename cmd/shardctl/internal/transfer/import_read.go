@@ -17,6 +17,7 @@ import (
 
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/cmd/shardctl/internal/input"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/cli"
 	"github.com/shardd/shardd/internal/etcd"
 	"github.com/shardd/shardd/internal/userfile"
@@ -92,6 +93,11 @@ func parseTime(text string) (time.Time, bool) {
 func (im *importer) jsonLines(text *bufio.Reader, name string) error {
 	lines, n := input.ScanLines(text, input.MaxLine), 1
 	for ; lines.Scan(); n++ {
+		if n < im.flags.from && bytes.Contains(lines.Bytes(), []byte(base.KeyspaceRoot)) {
+			if err := im.noteSkipped(lines.Bytes()); err != nil {
+				return err
+			}
+		}
 		if n < im.flags.from || len(bytes.TrimSpace(lines.Bytes())) == 0 {
 			continue
 		}

@@ -52,6 +52,14 @@ func (f *fileKeyspaces) take(ctx context.Context, key []byte) (write, leftOut bo
 	return !leftOut && !inCatalog, leftOut, nil
 }
 
+// noteSkipped looks at a line before --from-line, because the interrupted import has not activated its keyspaces.
+func (im *importer) noteSkipped(line []byte) error {
+	if row, _, err := parseRow(line); err == nil && base.IsKeyspaceRow(row.key) {
+		_, _, im.failed = im.keyspaces.take(im.ctx, row.key)
+	}
+	return im.failed
+}
+
 // lookUp asks the cluster about a name, once.
 func (f *fileKeyspaces) lookUp(ctx context.Context, name string) (*fileKeyspace, error) {
 	if k := f.byName[name]; k != nil {
