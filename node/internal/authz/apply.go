@@ -154,5 +154,5 @@ func accessWarnings(old, next *access.Document, who caller.Identity) (out []stri
 			out = append(out, fmt.Sprintf("principal %s has no grants, so it may do nothing", p.Name))
 		}
 	}
-	return append(out, access.Doubts(old, next)...)
+	return slices.Concat(out, keyspaceWarnings(old, next), access.Doubts(old, next))
 }

@@ -148,23 +148,59 @@ func (k *KeyspaceCaller) Deny(call, keyspace string, lacks access.Verb) error {
 // OnlyKeyspace returns the keyspace that holds all of the caller's grants on keyspaces, or "". It looks only at the access
 // document, so creating or deleting a keyspace never sends a client to another one.
 func (k *KeyspaceCaller) OnlyKeyspace() string {
+	name, _ := onlyKeyspace(k.rights)
+	return name
+}
+
+// onlyKeyspace is OnlyKeyspace for any rights, which may be nil. It also reports whether they have any grant on keyspaces.
+func onlyKeyspace(rights *access.Rights) (only string, some bool) {
 	root := []byte(base.KeyspaceRoot)
-	hull, some := k.rights.Hull(access.Keys{From: root, To: base.PrefixEnd(root)})
+	hull, some := rights.Hull(access.Keys{From: root, To: base.PrefixEnd(root)})
 	name, _, found := bytes.Cut(bytes.TrimPrefix(hull.From, root), []byte("/"))
 	if !some || !found || base.CheckKeyspaceName(string(name)) != nil ||
 		bytes.Compare(hull.To, base.PrefixEnd(base.KeyspacePrefix(string(name)))) > 0 {
-		return ""
+		return "", some
 	}
-	return string(name)
+	return string(name), true
+}
+
+// keyspaceWarnings names the principals whose callers the next document sends elsewhere, if they use a plain host name or an IP
+// address. old may be nil.
+func keyspaceWarnings(old, next *access.Document) (out []string) {
+	if old == nil {
+		return nil
+	}
+	const who = "callers that use a plain host name or an IP address at an etcd port without --etcd-keyspace"
+	before, after := old.Compile(), next.Compile()
+	for _, p := range next.Principals {
+		was, hadSome := onlyKeyspace(before.Of(p.Name))
+		is, hasSome := onlyKeyspace(after.Of(p.Name))
+		switch {
+		case was == is || !hadSome:
+		case !hasSome:
+			out = append(out, fmt.Sprintf("principal %s loses its only keyspace, %s: its callers at the etcd ports will be denied",
+				p.Name, was))
+		case is == "":
+			out = append(out, fmt.Sprintf("principal %s gets a second keyspace, so its grants no longer choose %s: its %s will "+
+				"fail; first give them a host name that begins with \"%[2]s.\"", p.Name, was, who))
+		case was == "":
+			out = append(out, fmt.Sprintf("principal %s keeps only the keyspace %s: its %s will reach %[2]s from now on",
+				p.Name, is, who))
+		default:
+			out = append(out, fmt.Sprintf("principal %s moves from the keyspace %s to %s: its %s will read and write %[3]s without "+
+				"any error", p.Name, was, is, who))
+		}
+	}
+	return out
 }
 
 // DenyWithoutGrants is Deny for a caller whose call names no keyspace. It returns nil if the caller has a grant on any keyspace.
 func (k *KeyspaceCaller) DenyWithoutGrants(call string) error {
-	root := []byte(base.KeyspaceRoot)
-	if _, some := k.rights.Hull(access.Keys{From: root, To: base.PrefixEnd(root)}); some || k.unrestricted() {
+	if _, some := onlyKeyspace(k.rights); some || k.unrestricted() {
 		return nil
 	}
-	k.denied(call, fmt.Sprintf("%s has no grant on any keyspace: add one on the prefix %sNAME/ (shardctl access apply)", k.who, root))
+	k.denied(call, fmt.Sprintf("%s has no grant on any keyspace: add one on the prefix %sNAME/ (shardctl access apply)",
+		k.who, base.KeyspaceRoot))
 	return ErrDenied
 }
 
