@@ -347,7 +347,7 @@ func TestAnEtcdPortThatRequiresTLSServesOnlyProbesWithoutIt(t *testing.T) {
 		foreign.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &foreign.Certificates[0], nil }
 		wantPortError(t, "a certificate of another CA", dialPort(t, p.etcdAddr, foreign).readKey(ctx), codes.Unavailable, "")
 
-		// A client that could use HTTP/2 for JSON, like curl, is told to use HTTP/1.1.
+		// A client that could use HTTP/2 for JSON, like curl, is served.
 		web = webClient(t, p.tlsWith(p.ca.Client("ops")))
 		web.Transport.(*http.Transport).ForceAttemptHTTP2 = true
 		wantHTTP(t, sendHTTP(t, web, "https://"+p.etcdAddr+"/v3/kv/range", strings.NewReader(`{"key":"aw=="}`)), 200, `"header"`)
@@ -374,7 +374,6 @@ func TestCredentialsChooseTheKeyspace(t *testing.T) {
 		}
 		host := func(label string) grpc.DialOption { return grpc.WithAuthority(label + ".db1.example.com") }
 		wantKeyspace(p.as("app"), testKeyspace)
-		wantKeyspace(p.as("app", host("www")), testKeyspace)
 		wantKeyspace(p.as("both", host("other")), "other")
 		wantEtcdError(t, "the host of another keyspace", p.as("app", host("other")).readKey(ctx), rpctypes.ErrGRPCPermissionDenied)
 		wantEtcdError(t, "no grant", p.as("shop").readKey(ctx), rpctypes.ErrGRPCPermissionDenied)

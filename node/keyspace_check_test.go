@@ -20,7 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/memnet"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 
@@ -40,7 +40,7 @@ func (p *proc) activateKeyspace(name string, repair bool) (*pb.ActivateKeyspaceR
 // contents returns the keys of a keyspace with the first bytes of their values.
 func (p *proc) contents(name string) map[string]string {
 	p.t.Helper()
-	var held budget.Reservation
+	var held keyspace.Output
 	defer held.Release()
 	resp, err := p.n.member.Load().keyspaces.Range(testContext(p.t), name, &etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys}, &held)
 	if err != nil {

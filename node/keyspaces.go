@@ -20,7 +20,8 @@ func newKeyspaces(m *member) *keyspace.Service {
 		Node: m.self, Router: m.router, Dial: m.peers.Dial, Leaders: m.leaderships,
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile,
 		RequestBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache, MaxWatchers: n.memory.keyspaceWatchers,
-		Clock: m.clock, Logger: m.log,
+		MaxResponseBytes: n.memory.keyspaceResponse,
+		Clock:            m.clock, Logger: m.log,
 	})
 	n.reg.MustRegister(s.Collector())
 	return s

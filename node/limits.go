@@ -2,6 +2,7 @@ package node
 
 import (
 	"fmt"
+	"math"
 	"syscall"
 	"time"
 
@@ -36,8 +37,9 @@ type memoryLimits struct {
 	store     shard.Limits
 	pass      int // one write batch of the store; below half a memtable, or Pebble gives the batch its own memtable
 
-	keyspaceCache    int // each of the caches that all keyspaces share
-	keyspaceWatchers int // the number of watches of etcd's clients
+	keyspaceCache    int   // each of the caches that all keyspaces share
+	keyspaceWatchers int   // the number of watches of etcd's clients
+	keyspaceResponse int64 // one response to etcd's clients; gRPC sends no larger message
 }
 
 func divideMemory(total, memTable int64) memoryLimits {
@@ -61,6 +63,7 @@ func divideMemory(total, memTable int64) memoryLimits {
 		pass: int(min(max(memTable/4, mib), 16*mib)),
 
 		keyspaceCache: int(part(256, 4*mib, 32*mib)), keyspaceWatchers: int(part(64<<10, 4096, 250_000)),
+		keyspaceResponse: math.MaxInt32,
 	}
 	if total < 2<<10*mib {
 		u.buffer = 32 << 10

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -113,6 +114,10 @@ func CallerOf(ctx context.Context) Remote {
 type opening struct {
 	net.Conn
 	first []byte
+
+	// The TLS handshake sets these.
+	offered []string          // the protocols that the client has offered
+	shown   *x509.Certificate // the certificate that the client was shown
 }
 
 // Read returns the first bytes again.
@@ -164,6 +169,7 @@ func (t *TLS) greet(c net.Conn, protocols []string, probe func(*opening) bool, t
 			return nil, err
 		}
 		now.NextProtos = protocols
+		in.offered, in.shown = h.SupportedProtos, now.Certificates[0].Leaf
 		verify := now.VerifyConnection
 		now.VerifyConnection = func(cs tls.ConnectionState) error {
 			if err := verify(cs); err != nil || len(cs.PeerCertificates) == 0 {

@@ -1,8 +1,10 @@
 package transport
 
 import (
+	"crypto/x509"
 	"io"
 	"net"
+	"slices"
 
 	"github.com/shardd/shardd/internal/intake"
 	"github.com/shardd/shardd/internal/rpc"
@@ -16,6 +18,11 @@ type Accepted struct {
 	ServerName string
 	// HTTP2 reports whether the client has begun with the preface of HTTP/2, as gRPC does.
 	HTTP2 bool
+	// OffersHTTP1 reports whether the client has offered HTTP/1.1 in the TLS handshake. If it has also offered h2, it has got h2,
+	// and may send other requests than gRPC's.
+	OffersHTTP1 bool
+	// Certificate is the one that the client was shown in the TLS handshake, if any.
+	Certificate *x509.Certificate
 }
 
 // needsHTTPS is the error for a gRPC client that connects to such a port without TLS.
@@ -28,14 +35,14 @@ func (t *TLS) Accept(c net.Conn, probes map[string]Probe) (*Accepted, error) {
 	a, who := &Accepted{Conn: c}, rpc.PlainInfo
 	open := func(c net.Conn) (_ net.Conn, _ intake.Other, err error) {
 		if t.Mode() != TLSOff {
-			// gRPC offers only h2. A client that also offers HTTP/1.1 is not gRPC's, so that comes first.
-			c, who, err = t.greet(c, []string{"http/1.1", "h2"}, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
+			c, who, err = t.greet(c, []string{"h2", "http/1.1"}, (&webListener{probes: probes}).answerProbe, answerPlainMixed)
 			if err != nil {
 				return nil, intake.Other{}, err
 			}
 		}
 		if s, ok := c.(*rpc.Sealed); ok {
-			a.ServerName = s.ConnectionState().ServerName
+			hello := s.NetConn().(*opening)
+			a.ServerName, a.OffersHTTP1, a.Certificate = s.ConnectionState().ServerName, slices.Contains(hello.offered, "http/1.1"), hello.shown
 		}
 		c, a.HTTP2, err = sniff(c)
 		// Without TLS, intake gives all callers one budget, as it does at the port for nodes.

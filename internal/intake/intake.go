@@ -151,7 +151,7 @@ func (l *Listener) Gone(from string, still time.Duration) bool {
 	return true
 }
 
-// Confirm is for an accepted connection that carries another protocol than HTTP/2, whose first request the Listener cannot see. It
+// Confirm is for an accepted connection that carries other requests than gRPC's, and that nobody reads yet. It
 // returns why the client may not have the connection. The server then tells the client, and closes the connection.
 func (l *Listener) Confirm(accepted net.Conn) error {
 	c := accepted.(*conn)
@@ -159,6 +159,7 @@ func (l *Listener) Confirm(accepted net.Conn) error {
 		return nil
 	}
 	l.giveUp(c)
+	c.frames.off = true // Read would refuse a request over HTTP/2 in the manner of gRPC, which is with the HTTP status 200
 	l.mu.Lock()
 	why := c.over
 	l.mu.Unlock()

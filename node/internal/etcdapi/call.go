@@ -18,7 +18,7 @@ import (
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/caller"
 	"github.com/shardd/shardd/node/internal/keyspace"
-	"github.com/shardd/shardd/node/internal/keyspace/budget"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
 
 // call is a call that the interceptors have admitted. It is also the context of the handler, which saves an allocation.
@@ -31,8 +31,8 @@ type call struct {
 	// A public RPC does not have these.
 	node      base.StoreID
 	keyspaces *keyspace.Service
-	name      string             // of the keyspace
-	memory    budget.Reservation // of the response to a unary call; the interceptor releases it
+	name      string          // of the keyspace
+	output    keyspace.Output // what the response to a unary call holds; the interceptor releases it
 }
 
 type callKey struct{}
@@ -78,7 +78,7 @@ func (s *Server) authorize(c *call, m *method, req proto.Message) error {
 	if err := c.caller.Admit(m.call); err != nil {
 		return denial(err)
 	}
-	r, err := s.routeOf(c, member.Keyspaces)
+	r, err := s.routeOf(c, member)
 	if isNoKeyspace(err) {
 		return cmp.Or(denial(c.caller.DenyWithoutGrants(m.call)), err)
 	} else if err != nil {
@@ -157,7 +157,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 		return nil, err
 	}
 	defer c.done()
-	defer c.memory.Release()
+	defer c.output.Release()
 	resp, err := handler(c, req)
 	if m.audited {
 		compaction, _ := req.(*etcdpb.CompactionRequest)
@@ -165,6 +165,11 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	}
 	if err != nil {
 		return nil, err
+	}
+	if spilled := c.output.Spilled; spilled != nil {
+		c.output.Spilled = nil
+		sendUncompressed(ctx)
+		return s.holdSpilled(c, spilled), nil
 	}
 	return s.holdResponse(c, resp.(proto.Message)), nil
 }
@@ -187,7 +192,8 @@ func (s *Server) stream(service any, ss grpc.ServerStream, info *grpc.StreamServ
 	if !m.public {
 		defer c.caller.WhileAllowed(m.call, c.name, m.needs, func(why error) { end(endOfRights(why)) })()
 	}
-	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx}
+	out := &admittedStream{ServerStream: ss, server: s, call: c, ctx: ctx, mixed: mixedCallOf(c)}
+	sendUncompressed(c)
 	if m.audited {
 		// The record precedes the data, because the node may not see the end of the stream.
 		c.caller.Record(m.call, c.name, 0, nil)
@@ -207,7 +213,8 @@ type admittedStream struct {
 	server *Server
 	call   *call
 	ctx    context.Context
-	begun  bool // a message was received
+	mixed  *mixedCall // may be nil
+	begun  bool       // a message was received
 }
 
 // Context implements grpc.ServerStream.
@@ -218,6 +225,7 @@ func (s *admittedStream) RecvMsg(m any) error {
 	if err := s.ServerStream.RecvMsg(m); err != nil {
 		return err
 	}
+	s.mixed.taken()
 	if s.begun { // the first message was counted with the stream
 		s.call.caller.Pace(s.ctx)
 	}
@@ -227,6 +235,9 @@ func (s *admittedStream) RecvMsg(m any) error {
 
 // SendMsg implements grpc.ServerStream.
 func (s *admittedStream) SendMsg(m any) error {
+	if spilled, ok := m.(*spill.Message); ok {
+		return s.sendSpilled(spilled)
+	}
 	if s.ctx.Err() != nil {
 		return context.Cause(s.ctx)
 	}
@@ -235,4 +246,12 @@ func (s *admittedStream) SendMsg(m any) error {
 		return err
 	}
 	return s.ServerStream.SendMsg(held)
+}
+
+func (s *admittedStream) sendSpilled(m *spill.Message) error {
+	if s.ctx.Err() != nil {
+		m.Close()
+		return context.Cause(s.ctx)
+	}
+	return s.ServerStream.SendMsg(s.server.holdSpilled(s.call, m))
 }

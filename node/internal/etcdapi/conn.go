@@ -20,7 +20,7 @@ import (
 )
 
 // The first bytes of a connection decide who serves it. gRPC thus runs on its own HTTP/2 server, which is much faster than that of
-// net/http.
+// net/http. mixed.go describes the exception.
 
 const (
 	// openTimeout bounds the TLS handshake and the wait for the first bytes.
@@ -64,7 +64,10 @@ func (c *conn) Close() error {
 
 func connOf(ctx context.Context) *conn {
 	p, _ := peer.FromContext(ctx)
-	return p.AuthInfo.(*conn)
+	if c, ok := p.AuthInfo.(*conn); ok {
+		return c
+	}
+	return mixedCallOf(ctx).conn
 }
 
 // accept passes each new connection to start, until the server drains.
@@ -95,7 +98,7 @@ func (s *Server) open(raw net.Conn, toGRPC, toWeb *handover) {
 	if err == nil {
 		c.Accepted, err = s.cfg.TLS.Accept(raw, s.probes())
 	}
-	if err == nil && c.HTTP2 {
+	if err == nil && c.HTTP2 && !c.OffersHTTP1 {
 		err = s.awaitStart(c.ctx)
 	}
 	if stop(); err != nil {
@@ -105,8 +108,11 @@ func (s *Server) open(raw net.Conn, toGRPC, toWeb *handover) {
 	_ = raw.SetDeadline(time.Time{}) // if the connection is closed, its server finds out
 	c.auth = s.cfg.Authorizer.KeyspaceConn(c.Remote, raw.RemoteAddr())
 	to := toGRPC
-	if !c.HTTP2 {
+	if !c.HTTP2 || c.OffersHTTP1 {
 		to, c.refusal = toWeb, s.intake.Confirm(raw)
+	}
+	if c.refusal != nil { // no limit counts the connection any more, and HTTP/2 would keep it open without a request
+		time.AfterFunc(openTimeout, c.end)
 	}
 	select {
 	case to.conns <- c:

@@ -39,10 +39,13 @@ const (
 	healthTimeout = 3 * time.Second
 )
 
+// jsonFormat is the format of etcd's JSON responses.
+var jsonFormat = protojson.MarshalOptions{UseProtoNames: true}
+
 // newHTTP builds the HTTP server. The gateway is etcd's generated code, with etcd's options.
 func (s *Server) newHTTP() (*http.Server, error) {
 	codec := jsonCodec{&gateway.JSONPb{
-		MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
+		MarshalOptions:   jsonFormat,
 		UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 	}}
 	api, local := gateway.NewServeMux(gateway.WithMarshalerOption(gateway.MIMEWildcard, codec)), localConn{s}
@@ -173,7 +176,9 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	body := r.Body
 	if streamed && r.ContentLength < 0 {
 		// The client may go on sending while it reads. The gateway reads on after this handler, so the connection has to end.
-		w.Header().Set("Connection", "close")
+		if r.ProtoMajor == 1 {
+			w.Header().Set("Connection", "close")
+		}
 		_ = rc.EnableFullDuplex() // HTTP/1.1 supports it
 		defer rc.SetReadDeadline(time.Unix(1, 0))
 	} else {
@@ -195,6 +200,7 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 		body = io.NopCloser(bytes.NewReader(whole))
 	}
 	_ = rc.SetReadDeadline(time.Time{})
+	_ = rc.SetWriteDeadline(time.Time{}) // responseWriter sets it for each write
 
 	x := &exchange{authority: r.Host}
 	defer x.finish()
@@ -204,7 +210,7 @@ func (s *Server) serveJSON(api http.Handler, w http.ResponseWriter, r *http.Requ
 	if r.Body = body; streamed {
 		r.Body = &streamBody{ReadCloser: body, fail: end}
 	}
-	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end}, r)
+	api.ServeHTTP(&responseWriter{ResponseWriter: w, control: rc, fail: end, exchange: x}, r)
 	_ = rc.SetWriteDeadline(time.Now().Add(transferTimeout)) // for the end of a response that was idle
 }
 
@@ -320,25 +326,52 @@ func (c jsonCodec) NewDecoder(r io.Reader) gateway.Decoder {
 // responseWriter ends a request whose client does not read. It reports no error, because the gateway would print it to stderr.
 type responseWriter struct {
 	http.ResponseWriter
-	control *http.ResponseController
-	fail    func(error)
+	control  *http.ResponseController
+	fail     func(error)
+	exchange *exchange
 }
 
 // Write implements http.ResponseWriter.
 func (w *responseWriter) Write(b []byte) (int, error) {
-	for chunk := range slices.Chunk(b, writeChunk) {
-		_ = w.control.SetWriteDeadline(time.Now().Add(transferTimeout)) // if it fails, so does Write
-		if _, err := w.ResponseWriter.Write(chunk); err != nil {
-			w.fail(err)
-			break
-		}
+	var err error
+	if out := (timedWriter{w}); w.exchange.spilled != nil {
+		err = w.exchange.fillIn(out, b)
+	} else {
+		_, err = out.Write(b)
+	}
+	if err != nil {
+		w.fail(err)
 	}
 	return len(b), nil
 }
 
 // Flush implements http.Flusher.
 func (w *responseWriter) Flush() {
-	if err := w.control.Flush(); err != nil {
+	if err := w.timed(w.control.Flush); err != nil {
 		w.fail(err)
 	}
+}
+
+// timed bounds the time of one write. It then removes the deadline, which in HTTP/2 would also end an idle stream.
+func (w *responseWriter) timed(write func() error) error {
+	_ = w.control.SetWriteDeadline(time.Now().Add(transferTimeout)) // if it fails, so does the write
+	defer w.control.SetWriteDeadline(time.Time{})
+	return write()
+}
+
+// timedWriter writes to the client, and reports errors.
+type timedWriter struct{ w *responseWriter }
+
+// Write implements io.Writer.
+func (t timedWriter) Write(b []byte) (int, error) {
+	for chunk := range slices.Chunk(b, writeChunk) {
+		err := t.w.timed(func() error {
+			_, err := t.w.ResponseWriter.Write(chunk)
+			return err
+		})
+		if err != nil {
+			return 0, err
+		}
+	}
+	return len(b), nil
 }

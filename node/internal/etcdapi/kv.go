@@ -12,7 +12,7 @@ import (
 // Range implements etcd's KV service.
 func (s *Server) Range(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
 	c := callOf(ctx)
-	return c.keyspaces.Range(ctx, c.name, r, &c.memory)
+	return c.keyspaces.Range(ctx, c.name, r, &c.output)
 }
 
 // RangeStream implements etcd's KV service.
@@ -26,7 +26,7 @@ func (s *Server) RangeStream(r *etcdpb.RangeRequest, stream etcdpb.KV_RangeStrea
 // Txn implements etcd's KV service.
 func (s *Server) Txn(ctx context.Context, r *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
 	c := callOf(ctx)
-	return c.keyspaces.Txn(ctx, c.name, r, &c.memory)
+	return c.keyspaces.Txn(ctx, c.name, r, &c.output)
 }
 
 // Put implements etcd's KV service.
@@ -38,7 +38,7 @@ func (s *Server) Put(ctx context.Context, r *etcdpb.PutRequest) (*etcdpb.PutResp
 // DeleteRange implements etcd's KV service.
 func (s *Server) DeleteRange(ctx context.Context, r *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
 	c := callOf(ctx)
-	return c.keyspaces.DeleteRange(ctx, c.name, r)
+	return c.keyspaces.DeleteRange(ctx, c.name, r, &c.output)
 }
 
 // Compact implements etcd's KV service.
@@ -51,7 +51,7 @@ func (s *Server) Compact(ctx context.Context, r *etcdpb.CompactionRequest) (*etc
 func (s *Server) Watch(stream etcdpb.Watch_WatchServer) error {
 	c := callOf(stream.Context())
 	return serveStream(stream.Context(), &s.receivers, stream.Recv, func(ctx context.Context, requests <-chan *etcdpb.WatchRequest) error {
-		return c.keyspaces.Watch(ctx, c.name, requests, stream.Send)
+		return c.keyspaces.Watch(ctx, c.name, requests, stream)
 	})
 }
 

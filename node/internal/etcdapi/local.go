@@ -1,6 +1,7 @@
 package etcdapi
 
 import (
+	"bytes"
 	"context"
 	"io"
 	"sync"
@@ -21,6 +22,10 @@ type exchange struct {
 	authority string
 	unread    func() // releases the memory of the last response; may be nil
 	handler   sync.WaitGroup
+
+	// If the last response is in a file, the gateway has got an empty message of the type spilledKind instead.
+	spilled     *spilledResponse
+	spilledKind protoreflect.MessageType
 }
 
 type exchangeKey struct{}
@@ -28,16 +33,36 @@ type exchangeKey struct{}
 // deliver moves a response to the gateway's message. The gateway has written the response before it by now.
 func (x *exchange) deliver(from, to any) {
 	x.release()
-	if held, ok := from.(*transport.Held); ok {
-		from, x.unread = held.Message, held.Gone
+	switch from := from.(type) {
+	case *spilledResponse:
+		x.spilled, x.spilledKind, x.unread = from, to.(proto.Message).ProtoReflect().Type(), from.unread.gone
+	case *transport.Held:
+		x.unread = from.Gone
+		share(from.Message, to)
+	default:
+		share(from, to)
 	}
-	share(from, to)
+}
+
+// fillIn writes what the gateway has made of an empty message, with the spilled response in the place of that message.
+func (x *exchange) fillIn(w io.Writer, text []byte) error {
+	response := x.spilled
+	x.spilled = nil
+	before, after, _ := bytes.Cut(text, []byte("{}"))
+	_, err := w.Write(before)
+	if err == nil {
+		err = response.writeJSON(w, x.spilledKind)
+	}
+	if err == nil {
+		_, err = w.Write(after)
+	}
+	return err
 }
 
 func (x *exchange) release() {
 	if x.unread != nil {
 		x.unread()
-		x.unread = nil
+		x.unread, x.spilled = nil, nil
 	}
 }
 
@@ -159,19 +184,20 @@ func (serverEnd) SetTrailer(metadata.MD)       {}
 
 // SendMsg copies the message, because a handler may reuse it once Send has returned.
 func (p serverEnd) SendMsg(m any) error {
-	held, isHeld := m.(*transport.Held)
-	if isHeld {
-		held.Message = proto.Clone(held.Message)
-	} else {
+	gone := func() {}
+	switch response := m.(type) {
+	case *spilledResponse:
+		gone = response.unread.gone
+	case *transport.Held:
+		gone, response.Message = response.Gone, proto.Clone(response.Message)
+	default:
 		m = proto.Clone(m.(proto.Message))
 	}
 	select {
 	case p.responses <- m:
 		return nil
 	case <-p.ctx.Done():
-		if isHeld {
-			held.Gone()
-		}
+		gone()
 		return p.ctx.Err()
 	}
 }

@@ -114,7 +114,7 @@ func (s *Server) MemberList(ctx context.Context, r *etcdpb.MemberListRequest) (*
 	if err := s.authorize(c, s.methods[etcdpb.Cluster_MemberList_FullMethodName], r); err != nil {
 		return nil, err
 	}
-	route, err := s.routeOf(c, m.Keyspaces)
+	route, err := s.routeOf(c, m)
 	if err != nil {
 		return nil, err
 	}

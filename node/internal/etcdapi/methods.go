@@ -123,7 +123,7 @@ type method struct {
 	stream  grpc.StreamHandler
 }
 
-// register registers all services with the gRPC server. It fails if an RPC has no policy.
+// register registers all services with the gRPC servers. It fails if an RPC has no policy.
 func (s *Server) register() (err error) {
 	s.methods = map[string]*method{}
 	s.unknown = &method{policy: policy{refusal: errUnknownMethod}, metrics: s.metrics.of("unknown")}
@@ -150,7 +150,9 @@ func (s *Server) register() (err error) {
 		for _, m := range service.desc.Streams {
 			add(m.StreamName, &method{stream: m.Handler})
 		}
-		s.grpc.RegisterService(decoding.Bound(service.desc, s.limitOf), service.impl)
+		bounded := decoding.Bound(service.desc, s.limitOf)
+		s.grpc.RegisterService(bounded, service.impl)
+		s.mixed.RegisterService(bounded, service.impl)
 	}
 	return err
 }

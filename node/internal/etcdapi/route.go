@@ -14,7 +14,6 @@ import (
 	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/authz"
-	"github.com/shardd/shardd/node/internal/keyspace"
 )
 
 // choice is what has chosen a keyspace.
@@ -39,44 +38,60 @@ type route struct {
 }
 
 // routeOf returns the route of a call whose caller is admitted.
-func (s *Server) routeOf(c *call, keyspaces *keyspace.Service) (_ *route, err error) {
-	authority := ""
-	if s.cfg.Port.Keyspace == "" {
-		authority = authorityOf(c)
-	}
+func (s *Server) routeOf(c *call, m Member) (_ *route, err error) {
+	authority := authorityOf(c)
 	if r := c.conn.route.Load(); r != nil && r.caller == c.caller && r.authority == authority {
 		return r, nil
 	}
-	r := &route{caller: c.caller, authority: authority, name: s.cfg.Port.Keyspace}
-	if r.name == "" {
-		if r.name, r.chosen, err = choose(c, keyspaces, hostOf(authority, c.conn)); err != nil {
-			return nil, err
-		}
+	r := &route{caller: c.caller, authority: authority}
+	r.name, r.chosen, err = s.choose(c, m, strings.TrimSuffix(hostOf(authority, c.conn), "."))
+	if err != nil {
+		return nil, err
 	}
 	r.rights, r.requests = c.caller.Rights(r.name), s.metrics.ofKeyspace(r.name)
 	c.conn.route.Store(r)
 	return r, nil
 }
 
-// choose finds the keyspace of a call at a port that is not bound to one. A host name that names an existing keyspace wins even if
-// the caller has no right to that keyspace. Otherwise a client with the wrong credentials would quietly use another one.
-func choose(c *call, keyspaces *keyspace.Service, host string) (name string, chosen choice, err error) {
+// choose finds the keyspace of a call. A host name that means a keyspace wins even if the caller has no right to that keyspace.
+// Otherwise a client with the wrong credentials would quietly use another one.
+func (s *Server) choose(c *call, m Member, host string) (name string, chosen choice, err error) {
 	label, _, _ := strings.Cut(host, ".")
+	names := s.hostNames(c.conn, m)
+	if bound := s.cfg.Port.Keyspace; bound != "" {
+		if label != bound && names.kindByNodes(host) == keyspaceHost {
+			return "", 0, status.Errorf(codes.NotFound, "the host name begins with %.63q, but this port serves only the keyspace %s: "+
+				"leave that label out, or start the node without --etcd-keyspace", label, bound)
+		}
+		return bound, byPort, nil
+	}
+	granted, kind := c.caller.OnlyKeyspace(), unknownHost
+	if granted != "" && granted != label {
+		kind = names.kind(host, granted)
+	}
+	if kind == plainHost {
+		return granted, byGrant, nil
+	}
 	if base.CheckKeyspaceName(label) == nil {
-		switch _, err := keyspaces.Status(c, label); status.Code(err) {
+		switch _, err := m.Keyspaces.Status(c, label); status.Code(err) {
 		case codes.OK, codes.FailedPrecondition: // it exists, even if it is not active
 			return label, byHost, nil
 		case codes.NotFound:
 		default:
 			return "", 0, err
 		}
-	} else {
+	} else if kind == unknownHost {
 		label = ""
 	}
-	if name = c.caller.OnlyKeyspace(); name != "" {
-		return name, byGrant, nil
+	switch {
+	case granted == "":
+		return "", 0, noKeyspaceError{label}
+	case kind == keyspaceHost:
+		return "", 0, status.Errorf(codes.NotFound, "the host name begins with %.63q, but no keyspace has that name (see `shardctl "+
+			"keyspace list`): create it, or reach the keyspace %s by a host name that begins with %[2]s, by the node's own name or by "+
+			"its IP address", label, granted)
 	}
-	return "", 0, noKeyspaceError{label}
+	return granted, byGrant, nil
 }
 
 // noKeyspaceError means that nothing has chosen a keyspace.

@@ -4,10 +4,13 @@
 //
 //	server.go       the life cycle of the port
 //	conn.go         accepting a connection, and handing it to the gRPC or the HTTP server
+//	mixed.go        connections that carry both gRPC and JSON
 //	methods.go      the table of all RPCs: the rights that each needs, or why it is refused
 //	call.go         the interceptors, which every call passes
 //	route.go        the choice of the keyspace
+//	hosts.go        which host names mean a keyspace
 //	unread.go       the memory of responses that the client has not read yet
+//	spilled.go      sending a response that is in a temporary file
 //	kv.go           the KV, Watch and Lease services
 //	maintenance.go  Status, Alarm, Defragment and authentication
 //	hash.go         HashKV
@@ -24,6 +27,7 @@ import (
 	"math"
 	"net"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -35,6 +39,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/intake"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/node/internal/authz"
 	"github.com/shardd/shardd/node/internal/decoding"
@@ -116,10 +121,12 @@ type Server struct {
 	etcdpb.UnimplementedClusterServer
 	etcdpb.UnimplementedAuthServer
 
-	cfg     Config
-	intake  *intake.Listener
-	grpc    *grpc.Server
-	web     *http.Server
+	cfg    Config
+	intake *intake.Listener
+	grpc   *grpc.Server
+	web    *http.Server
+	// mixed serves the gRPC calls that web receives. It is a server of its own, because GracefulStop would cut those calls off.
+	mixed   *grpc.Server
 	methods map[string]*method // by full name
 	unknown *method
 	metrics *metrics
@@ -148,13 +155,15 @@ func New(cfg Config) (*Server, error) {
 		MessageBytes: cfg.Limits.MessageBytes, MaxMessage: maxMessageBytes, UserTimeout: transport.ClientUserTimeout,
 		Node: func(string) bool { return false }, Logger: cfg.Logger, Registerer: cfg.Registerer, Subsystem: "etcd",
 	})
-	s.grpc = grpc.NewServer(append(transport.ServerOptions(),
+	options := slices.Clip(append(transport.ServerOptions(),
 		grpc.Creds(opened{}), grpc.UnaryInterceptor(s.unary), grpc.StreamInterceptor(s.stream),
 		grpc.UnknownServiceHandler(func(any, grpc.ServerStream) error { return errUnknownMethod }),
 		grpc.MaxRecvMsgSize(maxMessageBytes), grpc.MaxSendMsgSize(math.MaxInt32), grpc.MaxHeaderListSize(maxHeaderBytes),
 		grpc.MaxConcurrentStreams(cfg.Limits.Calls), grpc.InitialWindowSize(streamWindow),
-		grpc.ReadBufferSize(ioBuffer), grpc.WriteBufferSize(ioBuffer), grpc.NumStreamWorkers(workers), grpc.WaitForHandlers(true),
-	)...)
+		grpc.ReadBufferSize(ioBuffer), grpc.WriteBufferSize(ioBuffer), grpc.WaitForHandlers(true),
+		grpc.ForceServerCodecV2(portCodec{rpc.NewCodec()}),
+	))
+	s.grpc, s.mixed = grpc.NewServer(append(options, grpc.NumStreamWorkers(workers))...), grpc.NewServer(options...)
 	err := s.register()
 	if err == nil {
 		s.web, err = s.newHTTP()
@@ -162,8 +171,10 @@ func New(cfg Config) (*Server, error) {
 	if err != nil {
 		s.stop()
 		s.grpc.Stop()
+		s.mixed.Stop()
 		return nil, err
 	}
+	s.serveMixed(s.web)
 	return s, nil
 }
 
@@ -201,6 +212,7 @@ func (s *Server) Stop() {
 	_ = s.intake.Close() // Drain may have closed it
 	s.grpc.Stop()
 	_ = s.web.Close() // closing a handover cannot fail
+	s.mixed.Stop()
 	s.webConns.Wait()
 	s.receivers.Wait()
 }

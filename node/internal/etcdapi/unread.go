@@ -45,8 +45,8 @@ func (s *Server) holdResponse(c *call, resp proto.Message) any {
 	if size <= smallResponse || c.keyspaces == nil {
 		return resp
 	}
-	memory := c.memory
-	c.memory = budget.Reservation{}
+	memory := c.output.Memory
+	c.output.Memory = budget.Reservation{}
 	c.keyspaces.Retain(c.name, &memory, size)
 	return s.hold(c, resp, memory.Release)
 }
@@ -78,13 +78,18 @@ func (s *Server) holdMessage(ctx context.Context, c *call, m proto.Message) (any
 
 // hold wraps a response so that release is called once the response is written or the connection is closed.
 func (s *Server) hold(c *call, m proto.Message, release func()) *transport.Held {
+	return &transport.Held{Message: m, Gone: s.track(c, release).gone, Call: c.Context}
+}
+
+// track begins to watch a response that waits for its client.
+func (s *Server) track(c *call, release func()) *unreadResponse {
 	u := &unreadResponse{budget: s.unread, conn: c.conn, keyspaces: c.keyspaces, name: c.name, release: release}
 	u.shortages = c.keyspaces.Shortages(c.name)
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	u.timer = time.AfterFunc(unreadTimeout, u.check)
 	u.detach = context.AfterFunc(c.conn.ctx, u.gone)
-	return &transport.Held{Message: m, Gone: u.gone, Call: c.Context}
+	return u
 }
 
 // unreadResponse is a large response that waits for its client.
@@ -95,6 +100,10 @@ type unreadResponse struct {
 	name      string // of the keyspace
 	shortages uint64 // the count when the response was ready
 
+	// Only a response in a file sets these.
+	progressed atomic.Bool // the client has read a part since the last check
+	abandoned  atomic.Bool // the call ended during the send, so gRPC may never free the response
+
 	mu      sync.Mutex
 	release func() // nil once it was called
 	timer   *time.Timer
@@ -104,8 +113,13 @@ type unreadResponse struct {
 func (u *unreadResponse) check() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	progressed := u.progressed.Swap(false)
 	switch {
 	case u.release == nil:
+	case progressed:
+		u.timer.Reset(unreadTimeout)
+	case u.abandoned.Load():
+		u.releaseLocked()
 	case u.budget.waiting.Load() > 0 || u.keyspaces.Shortages(u.name) != u.shortages:
 		u.conn.end()
 	default:
@@ -116,6 +130,10 @@ func (u *unreadResponse) check() {
 func (u *unreadResponse) gone() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	u.releaseLocked()
+}
+
+func (u *unreadResponse) releaseLocked() {
 	if u.release != nil {
 		u.timer.Stop()
 		u.detach()

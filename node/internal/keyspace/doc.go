@@ -23,6 +23,7 @@
 //	rows      the keys and values of the rows, and access to them
 //	budget    the memory of requests and responses, and caches
 //	versions  reading the keys of a revision, and their values
+//	spill     temporary files for responses and sorts that do not fit in memory
 //	catalog   finding a keyspace, and its state
 //	watch     the recent changes on this node, and the streams of watches
 //	export    snapshot files and hashes, as etcd makes them
@@ -37,6 +38,8 @@
 //	errors.go     etcd's errors
 //	txn.go        etcd's rules for ranges, comparisons and transactions
 //	view.go       the keys at one revision
+//	scan.go       reading a range of any size in parts
+//	spilled.go    responses that are built in a temporary file
 //	gets.go       concurrent gets, which read their rows together
 //	forward.go    the way from any node to the sequencer
 //	peer.go       the calls that other nodes forward to this one

@@ -19,6 +19,8 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
+	"github.com/shardd/shardd/node/internal/keyspace/watch"
 )
 
 // The methods in this file serve the RPCs of the same names for the named keyspace. They may keep a request, and a response may
@@ -49,28 +51,40 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 	return result, err
 }
 
-// Range reads keys. A serializable request is served like a linearizable one. The caller releases memory once it has sent the
-// response, even after an error.
-func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, memory *budget.Reservation) (*etcdpb.RangeResponse, error) {
+// Range reads keys. A serializable request is served like a linearizable one. A large response is in out.
+func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, out *Output) (*etcdpb.RangeResponse, error) {
 	if err := validateRange(r); err != nil {
 		return nil, err
 	}
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) {
-		memory.Release()
-		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *view) (*etcdpb.RangeResponse, error) {
-			resp, err := v.readRange(ctx, r)
-			if err == nil {
-				resp.Header = k.header(v.head.Revision, v.head.Term)
-			}
-			return resp, err
-		})
-		if err == nil && resp.More && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
-			last := len(resp.Kvs) - 1
-			rest := rows.KeyRange{Key: slices.Clone(resp.Kvs[last].Key), End: r.RangeEnd}
-			k.counts.remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
+		resp, err := readAnySize(ctx, k, keyOfGet(r), out,
+			func(v *view) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) },
+			func(s *spiller) (*spill.Message, error) { return s.fillRange(ctx, r, s.v.header(), true) })
+		if err == nil {
+			k.rememberCount(r, resp)
 		}
 		return resp, err
 	})
+}
+
+func (v *view) header() *etcdpb.ResponseHeader { return v.k.header(v.head.Revision, v.head.Term) }
+
+// serveRange is readRange with a complete header.
+func (v *view) serveRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.RangeResponse, error) {
+	resp, err := v.readRange(ctx, r)
+	if err == nil {
+		resp.Header = v.header()
+	}
+	return resp, err
+}
+
+// rememberCount saves the next page of a list from counting the keys again. resp may be nil.
+func (k *Keyspace) rememberCount(r *etcdpb.RangeRequest, resp *etcdpb.RangeResponse) {
+	if resp.GetMore() && inKeyOrder(r) && r.SortTarget == etcdpb.RangeRequest_KEY && !hasFilters(r) {
+		last := len(resp.Kvs) - 1
+		rest := rows.KeyRange{Key: slices.Clone(resp.Kvs[last].Key), End: r.RangeEnd}
+		k.counts.remember(rows.KeyRange{Key: r.Key, End: r.RangeEnd}, countAt{rest, revisionRead(r, resp), resp.Count - int64(last)})
+	}
 }
 
 func revisionRead(r *etcdpb.RangeRequest, resp *etcdpb.RangeResponse) int64 {
@@ -99,7 +113,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 		if page.Limit = pageKeys; r.Limit > 0 {
 			page.Limit = min(pageKeys, r.Limit-sent)
 		}
-		resp, err := s.Range(ctx, name, page, &memory)
+		resp, err := with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) { return k.readPart(ctx, page, &memory) })
 		if err != nil {
 			return err
 		}
@@ -113,38 +127,64 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 			return err
 		}
 		page.Key, page.Revision = slices.Concat(resp.Kvs[len(resp.Kvs)-1].Key, []byte{0}), revisionRead(page, resp)
-		pageKeys = max(1, min(4*pageKeys, pageKeys*MaxRequestBytes/int64(proto.Size(resp))))
+		pageKeys = max(1, min(4*page.Limit, page.Limit*MaxRequestBytes/int64(proto.Size(resp))))
 	}
 }
 
-// Txn runs a transaction. Any node serves one that has no writes. The caller releases memory as for Range.
-func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, memory *budget.Reservation) (*etcdpb.TxnResponse, error) {
+// readPart reads one part of a RangeStream. It lowers the limit of the request until the part fits in memory.
+func (k *Keyspace) readPart(ctx context.Context, r *etcdpb.RangeRequest, memory *budget.Reservation) (*etcdpb.RangeResponse, error) {
+	for {
+		memory.Release()
+		memory.Spillable = r.Limit > 1
+		resp, err := read(ctx, k, keyOfGet(r), memory, func(v *view) (*etcdpb.RangeResponse, error) { return v.serveRange(ctx, r) })
+		if err == nil {
+			k.rememberCount(r, resp)
+		}
+		if err != budget.ErrSpill {
+			return resp, err
+		}
+		r.Limit = max(1, r.Limit/4)
+	}
+}
+
+// Txn runs a transaction. Any node serves one that has no writes. A large response is in out.
+func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, out *Output) (*etcdpb.TxnResponse, error) {
 	if err := validateTxn(t); err != nil {
 		return nil, err
 	}
 	if Writes(t) {
-		return sequence[*etcdpb.TxnResponse](ctx, s, name, pb.SequencerCall_KIND_TXN, t)
+		return s.writeAnySize(ctx, name, t, out, func(s *spiller, outline *etcdpb.TxnResponse) (*spill.Message, error) {
+			return s.fillTxn(ctx, t, outline)
+		})
 	}
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.TxnResponse, error) {
-		memory.Release()
-		return read(ctx, k, nil, memory, func(v *view) (*etcdpb.TxnResponse, error) {
-			resp, err := v.runTxn(ctx, t)
-			if err == nil {
-				resp.Header = k.header(v.head.Revision, v.head.Term)
+		inMemory := func(v *view) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
+		return readAnySize(ctx, k, nil, out, inMemory, func(s *spiller) (*spill.Message, error) {
+			outline, err := s.v.serveTxn(ctx, outlineOf(t))
+			if err != nil {
+				return nil, err
 			}
-			return resp, err
+			return s.fillTxn(ctx, t, outline)
 		})
 	})
 }
 
-// writeOne runs one operation as a transaction.
-func (s *Service) writeOne(ctx context.Context, name string, op *etcdpb.RequestOp) (*etcdpb.TxnResponse, error) {
-	return s.Txn(ctx, name, &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{op}}, nil)
+// serveTxn is runTxn for a reader, with a complete header.
+func (v *view) serveTxn(ctx context.Context, t *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+	resp, err := v.runTxn(ctx, t)
+	if err == nil {
+		resp.Header = v.header()
+	}
+	return resp, err
 }
 
 // Put writes a key.
 func (s *Service) Put(ctx context.Context, name string, p *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
-	txn, err := s.writeOne(ctx, name, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestPut{RequestPut: p}})
+	if err := validatePut(p); err != nil {
+		return nil, err
+	}
+	t := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestPut{RequestPut: p}}}}
+	txn, err := sequence[*etcdpb.TxnResponse](ctx, s, name, pb.SequencerCall_KIND_TXN, t)
 	if err != nil {
 		return nil, err
 	}
@@ -153,15 +193,25 @@ func (s *Service) Put(ctx context.Context, name string, p *etcdpb.PutRequest) (*
 	return resp, nil
 }
 
-// DeleteRange deletes keys in one revision.
-func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
-	txn, err := s.writeOne(ctx, name, &etcdpb.RequestOp{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}})
-	if err != nil {
+// DeleteRange deletes keys in one revision. A large response is in out.
+func (s *Service) DeleteRange(ctx context.Context, name string, d *etcdpb.DeleteRangeRequest, out *Output) (
+	*etcdpb.DeleteRangeResponse, error) {
+	t := &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}}}
+	if err := validateTxn(t); err != nil {
 		return nil, err
 	}
-	resp := txn.Responses[0].GetResponseDeleteRange()
-	resp.Header = txn.Header
-	return resp, nil
+	unwrap := func(txn *etcdpb.TxnResponse) *etcdpb.DeleteRangeResponse {
+		resp := txn.Responses[0].GetResponseDeleteRange()
+		resp.Header = txn.Header
+		return resp
+	}
+	txn, err := s.writeAnySize(ctx, name, t, out, func(s *spiller, outline *etcdpb.TxnResponse) (*spill.Message, error) {
+		return s.fillDeleteRange(ctx, d, unwrap(outline))
+	})
+	if err != nil || txn == nil {
+		return nil, err
+	}
+	return unwrap(txn), nil
 }
 
 // sweepPoll is how often a physical compaction looks whether the sweep has ended.
@@ -248,10 +298,10 @@ func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVReque
 }
 
 // Watch serves a stream of etcd's Watch RPC until it fails or ctx ends. The watches go on after requests is closed.
-func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
+func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, client watch.Client) error {
 	k, h, err := s.openAtHead(ctx, name)
 	if err == nil {
-		err = k.feed.Serve(ctx, h, requests, send)
+		err = k.feed.Serve(ctx, h, requests, client)
 	}
 	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
 	err = toStatus(ctx, err)

@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/export"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
 	"github.com/shardd/shardd/router"
@@ -37,8 +38,10 @@ type Config struct {
 	HasLocalRows func() bool
 	Recoveries   catalog.Recoveries
 	Dial         func(base.StoreID) (grpc.ClientConnInterface, error)
-	// NewScratchFile creates the file in which an export sorts many keys.
-	NewScratchFile func() (export.ScratchFile, error)
+	// NewScratchFile creates the file in which many keys are sorted, or a large response waits for its client.
+	NewScratchFile func() (spill.ScratchFile, error)
+	// MaxResponseBytes bounds one response.
+	MaxResponseBytes int64
 
 	// RequestBytes bounds the requests and responses in flight, of all keyspaces together. Watch responses may take as much again.
 	RequestBytes int64
@@ -216,7 +219,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Sequencer: remoteSequencer{k},
-		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock,
+		Open: k.ctx, WhyClosed: k.whyClosed, Go: s.tasks.start, Clock: s.cfg.Clock, Spill: k.spillSpace(),
 		Memory: k.memory, Watchers: s.watchers, RecentBytes: func() int { return s.cfg.CacheBytes / int(max(s.opened.Load(), 1)) },
 	})
 	k.exporter = export.New(export.Config{

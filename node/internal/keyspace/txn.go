@@ -53,27 +53,18 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 		resp.Count, err = v.count(ctx, keys, rev)
 		return resp, err
 	}
-	// Like etcd, a request with a sort target but no order takes the first keys, and sorts only those.
-	var limit int64
-	if r.Limit > 0 && r.Limit < math.MaxInt64 && inKeyOrder(r) && !hasFilters(r) {
-		limit = r.Limit + 1
-	}
-	entries, err := v.collect(ctx, keys, rev, limit, &resp.Count)
+	entries, err := v.collect(ctx, keys, rev, keysToCollect(r), &resp.Count)
 	if err != nil {
 		return nil, err
 	}
-	if hasFilters(r) {
-		entries = slices.DeleteFunc(entries, func(e *rows.Entry) bool {
-			return outside(e.At.Rev, r.MinModRevision, r.MaxModRevision) || outside(e.Create, r.MinCreateRevision, r.MaxCreateRevision)
-		})
-	}
+	entries = filter(r, entries)
 	byValue := r.SortTarget == etcdpb.RangeRequest_VALUE
 	if byValue {
 		if err := v.load(ctx, entries); err != nil {
 			return nil, err
 		}
 	}
-	sortEntries(entries, r.SortTarget, r.SortOrder == etcdpb.RangeRequest_DESCEND)
+	sortEntries(r, entries)
 	if resp.More = r.Limit > 0 && int64(len(entries)) > r.Limit; resp.More {
 		entries = entries[:r.Limit]
 	}
@@ -82,15 +73,50 @@ func (v *view) readRange(ctx context.Context, r *etcdpb.RangeRequest) (*etcdpb.R
 			return nil, err
 		}
 	}
-	resp.Kvs = keyValues(entries)
-	if r.KeysOnly {
-		for _, kv := range resp.Kvs {
-			if kv.Value = nil; !byValue {
-				kv.Lease = 0 // etcd reports the lease only if it has read the value
-			}
+	resp.Kvs = responseKeys(r, entries)
+	return resp, nil
+}
+
+// keysWithNext returns the limit of a range plus one key, which tells whether there are more. It returns 0 if there is no limit.
+func keysWithNext(r *etcdpb.RangeRequest) int64 {
+	if r.Limit <= 0 || r.Limit == math.MaxInt64 {
+		return 0
+	}
+	return r.Limit + 1
+}
+
+// keysToCollect returns how many of the first keys of a range decide its response, or 0 if all do. Like etcd, a request with a sort
+// target but no order takes the first keys, and sorts only those.
+func keysToCollect(r *etcdpb.RangeRequest) int64 {
+	if !inKeyOrder(r) || hasFilters(r) {
+		return 0
+	}
+	return keysWithNext(r)
+}
+
+// filter removes the entries that fail the revision filters of a range.
+func filter(r *etcdpb.RangeRequest, entries []*rows.Entry) []*rows.Entry {
+	if !hasFilters(r) {
+		return entries
+	}
+	return slices.DeleteFunc(entries, func(e *rows.Entry) bool {
+		return outside(e.At.Rev, r.MinModRevision, r.MaxModRevision) || outside(e.Create, r.MinCreateRevision, r.MaxCreateRevision)
+	})
+}
+
+// responseKeys returns entries as the response to a range has them.
+func responseKeys(r *etcdpb.RangeRequest, entries []*rows.Entry) []*mvccpb.KeyValue {
+	kvs := keyValues(entries)
+	if !r.KeysOnly {
+		return kvs
+	}
+	for _, kv := range kvs {
+		kv.Value = nil
+		if r.SortTarget != etcdpb.RangeRequest_VALUE {
+			kv.Lease = 0 // etcd reports the lease only if it has read the value
 		}
 	}
-	return resp, nil
+	return kvs
 }
 
 // outside reports whether a revision fails a filter. A bound of 0 is not set.
@@ -99,9 +125,18 @@ func outside(rev, least, most int64) bool {
 }
 
 // sortEntries sorts entries that are in key order.
-func sortEntries(entries []*rows.Entry, target etcdpb.RangeRequest_SortTarget, descending bool) {
-	var compare func(a, b *rows.Entry) int
-	switch target {
+func sortEntries(r *etcdpb.RangeRequest, entries []*rows.Entry) {
+	switch {
+	case r.SortTarget != etcdpb.RangeRequest_KEY:
+		slices.SortFunc(entries, orderOf(r))
+	case r.SortOrder == etcdpb.RangeRequest_DESCEND:
+		slices.Reverse(entries)
+	}
+}
+
+// orderOf returns the order of the keys in the response to a range.
+func orderOf(r *etcdpb.RangeRequest) (compare func(a, b *rows.Entry) int) {
+	switch r.SortTarget {
 	case etcdpb.RangeRequest_VERSION:
 		compare = func(a, b *rows.Entry) int { return cmp.Compare(a.Version, b.Version) }
 	case etcdpb.RangeRequest_CREATE:
@@ -111,16 +146,13 @@ func sortEntries(entries []*rows.Entry, target etcdpb.RangeRequest_SortTarget, d
 	case etcdpb.RangeRequest_VALUE:
 		compare = func(a, b *rows.Entry) int { return bytes.Compare(a.Value, b.Value) }
 	default:
-		if descending {
-			slices.Reverse(entries)
-		}
-		return
+		compare = func(a, b *rows.Entry) int { return bytes.Compare(a.Key, b.Key) }
 	}
-	if descending {
-		slices.SortFunc(entries, func(a, b *rows.Entry) int { return compare(b, a) })
-	} else {
-		slices.SortFunc(entries, compare)
+	if r.SortOrder != etcdpb.RangeRequest_DESCEND {
+		return compare
 	}
+	ascending := compare
+	return func(a, b *rows.Entry) int { return ascending(b, a) }
 }
 
 func keyValues(entries []*rows.Entry) []*mvccpb.KeyValue {
@@ -134,14 +166,37 @@ func keyValues(entries []*rows.Entry) []*mvccpb.KeyValue {
 // holds evaluates a comparison. It must hold for every key in its range. An empty range counts as one key whose numbers are 0,
 // and whose value fails every comparison.
 func (v *view) holds(ctx context.Context, c *etcdpb.Compare) (bool, error) {
-	entries, err := v.collect(ctx, rows.KeyRange{Key: c.Key, End: c.RangeEnd}, v.revision(), 0, nil)
-	if err == nil && c.Target == etcdpb.Compare_VALUE {
-		err = v.load(ctx, entries)
+	keys, byValue := rows.KeyRange{Key: c.Key, End: c.RangeEnd}, c.Target == etcdpb.Compare_VALUE
+	ifEmpty := !byValue && satisfies(&rows.Entry{}, c)
+	if keys.Single() {
+		defer v.memory.Resize(v.memory.Size()) // the response does not keep the key
+		entries, err := v.collect(ctx, keys, v.revision(), 0, nil)
+		if err == nil && byValue {
+			err = v.load(ctx, entries)
+		}
+		if err != nil || len(entries) == 0 {
+			return ifEmpty, err
+		}
+		return satisfies(entries[0], c), nil
 	}
-	if err != nil || len(entries) == 0 {
-		return c.Target != etcdpb.Compare_VALUE && satisfies(&rows.Entry{}, c), err
+	s, all := scanner{v: v}, true
+	defer s.close()
+	check := func(part []*rows.Entry) error {
+		all = all && !slices.ContainsFunc(part, func(e *rows.Entry) bool { return !satisfies(e, c) })
+		return nil
 	}
-	return !slices.ContainsFunc(entries, func(e *rows.Entry) bool { return !satisfies(e, c) }), nil
+	count, err := s.scan(ctx, keys, v.revision(), nil, false, func(part []*rows.Entry) (_ bool, err error) {
+		if byValue {
+			err = s.withValues(ctx, part, check)
+		} else {
+			err = check(part)
+		}
+		return all, err
+	})
+	if count == 0 {
+		return ifEmpty, err
+	}
+	return all, err
 }
 
 func satisfies(e *rows.Entry, c *etcdpb.Compare) bool {

@@ -7,6 +7,9 @@ import (
 	"slices"
 	"sync"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
@@ -170,11 +173,17 @@ func (v *view) count(ctx context.Context, keys rows.KeyRange, rev int64) (n int6
 	return n, err
 }
 
+var errTooManyValues = status.Errorf(codes.ResourceExhausted, "an operation of a write may read at most %d MiB of values: read the "+
+	"keys in a separate request, or delete them without prev_kv", maxReplyBytes>>20)
+
 // load reserves memory for the values of entries, and reads them. The entries must belong to the caller.
 func (v *view) load(ctx context.Context, entries []*rows.Entry) error {
 	size := 0
 	for _, e := range entries {
 		size += int(e.Size)
+	}
+	if v.group != nil && size > maxReplyBytes { // all writes would wait while the sequencer reads them
+		return errTooManyValues
 	}
 	if err := v.memory.Take(v.k.memory, size); err != nil {
 		return err

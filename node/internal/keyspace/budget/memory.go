@@ -1,9 +1,12 @@
 // Package budget bounds the memory that keyspaces use on one node. It has the budget for requests and responses in flight, of which
-// each keyspace has an account, and a cache of a fixed size. It never waits for memory.
+// each keyspace has an account, and a cache of a fixed size. It also bounds the temporary files of large responses. It never waits for
+// memory.
 package budget
 
 import (
 	"cmp"
+	"errors"
+	"strings"
 	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -17,8 +20,12 @@ type pool uint8
 const (
 	requestPool pool = iota
 	watchPool
+	filePool // counts bytes on disk
 	pools
 )
+
+// fileBytes bounds the temporary files of all responses. The share of one keyspace has room for three of the largest gRPC messages.
+const fileBytes = 8 << 30
 
 // watchAllowance is the size of a watch response that needs no reservation. A stream has one response at a time, and gRPC
 // buffers as much for it anyway. A watcher that keeps up therefore does not depend on what other watchers hold.
@@ -27,7 +34,7 @@ const watchAllowance = 64 << 10
 // Budget bounds the memory of the requests and responses that are in flight on a node. A keyspace may hold three times as much as
 // it leaves free, so a busy keyspace cannot starve the others.
 type Budget struct {
-	limit int64 // of each pool
+	limit int64 // of each pool of memory
 	used  [pools]atomic.Int64
 
 	shortages atomic.Uint64 // the requests that found no room because other keyspaces held most of it
@@ -36,13 +43,15 @@ type Budget struct {
 // New returns a budget that has so many bytes for requests, and as many for watches.
 func New(bytes int64) *Budget { return &Budget{limit: bytes} }
 
-// Reserved returns the bytes that are in use, in all pools.
-func (b *Budget) Reserved() (bytes int64) {
-	for i := range b.used {
-		bytes += b.used[i].Load()
+func (b *Budget) limitOf(p pool) int64 {
+	if p == filePool {
+		return fileBytes
 	}
-	return bytes
+	return b.limit
 }
+
+// Reserved returns the bytes of memory that are in use.
+func (b *Budget) Reserved() int64 { return b.used[requestPool].Load() + b.used[watchPool].Load() }
 
 // Account is the part of the budget that one keyspace holds.
 type Account struct {
@@ -71,7 +80,17 @@ type Reservation struct {
 	account *Account
 	bytes   int64
 	pool    pool
+
+	// Spillable says that the owner can use a temporary file instead. Take then fails with ErrSpill above a quarter of the budget,
+	// because a larger request would have to wait until the node is nearly idle.
+	Spillable bool
 }
+
+// ErrSpill means that a response should be built in a temporary file.
+var ErrSpill = errors.New("the response is too large for memory")
+
+// ForFile returns an empty reservation for the bytes of a temporary file.
+func ForFile() Reservation { return Reservation{pool: filePool} }
 
 // ForWatch returns an empty reservation for a response of a watch.
 func ForWatch() Reservation { return Reservation{pool: watchPool} }
@@ -94,14 +113,20 @@ func (r *Reservation) Resize(bytes int64) bool {
 		return true
 	}
 	b := r.account.budget
-	return r.account.held[r.pool].Add(delta) <= 3*(b.limit-b.used[r.pool].Add(delta))
+	return r.account.held[r.pool].Add(delta) <= 3*(b.limitOf(r.pool)-b.used[r.pool].Add(delta))
 }
 
 // Take adds to the reservation. If there is no room, it fails at once and leaves the reservation as it was.
 func (r *Reservation) Take(a *Account, bytes int) error {
 	r.account = a
-	before, most := r.bytes, a.Limit()*3/4
-	if before+int64(bytes) > most {
+	before, most := r.bytes, a.budget.limitOf(r.pool)*3/4
+	switch after := before + int64(bytes); {
+	case r.Spillable && after > a.Limit()/4:
+		return ErrSpill
+	case after > most && r.pool == filePool:
+		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d GiB of temporary files: read the keys in "+
+			"smaller parts", most>>30)
+	case after > most:
 		return status.Errorf(codes.ResourceExhausted, "the request needs more than %d MiB of memory at this node: read or delete the "+
 			"keys in smaller parts, or give the node more memory", most>>20)
 	}
@@ -114,6 +139,13 @@ func (r *Reservation) Take(a *Account, bytes int) error {
 		return rpctypes.ErrGRPCRequestTooManyRequests
 	}
 	return nil
+}
+
+// NeverFits reports whether a request was refused for its size, and not because the node is busy or the keyspace is full. It relies
+// on the status alone, because the error may come from another node.
+func NeverFits(err error) bool {
+	s := status.Convert(err)
+	return s.Code() == codes.ResourceExhausted && !strings.HasPrefix(s.Message(), "etcdserver:")
 }
 
 // Release frees the memory.

@@ -23,6 +23,7 @@ import (
 	"github.com/shardd/shardd/internal/etcd/snapfile"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
 
@@ -62,7 +63,7 @@ type Config struct {
 
 	Memory         *budget.Account
 	Limit          *Limit // shared by all keyspaces of the node
-	NewScratchFile func() (ScratchFile, error)
+	NewScratchFile func() (spill.ScratchFile, error)
 }
 
 // Exporter computes the snapshots and hashes of one keyspace. It is safe for concurrent use.
@@ -83,11 +84,12 @@ func (e *Exporter) run(ctx context.Context, h *rows.Head, f func(*export) error)
 	}
 	var memory budget.Reservation
 	defer memory.Release()
-	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: sorter{
-		limit: int(min(e.cfg.Memory.Limit()/8, maxSortBytes)), create: e.cfg.NewScratchFile,
-		reserve: func(bytes int) error { return memory.Take(e.cfg.Memory, bytes) },
+	x := &export{ctx: ctx, cfg: &e.cfg, head: h, keys: spill.Sorter{
+		Compare:     func(a, b *rows.Entry) int { return a.At.Compare(b.At) },
+		MemoryBytes: int(min(e.cfg.Memory.Limit()/8, maxSortBytes)), Create: e.cfg.NewScratchFile,
+		Reserve: func(bytes int) error { return memory.Take(e.cfg.Memory, bytes) },
 	}}
-	defer x.keys.close()
+	defer x.keys.Close()
 	return f(x)
 }
 
@@ -96,7 +98,7 @@ type export struct {
 	ctx  context.Context
 	cfg  *Config
 	head *rows.Head
-	keys sorter
+	keys spill.Sorter
 }
 
 // eachKey calls visit with the keys that exist at a revision, until visit returns false. If a key has changed since, its entry may
@@ -126,7 +128,7 @@ func (x *export) sortKeys(rev, from int64) error {
 	var failure error
 	add := func(e *rows.Entry) {
 		if failure == nil && e.At.Rev < from {
-			failure = x.keys.add(e)
+			failure = x.keys.Add(e)
 		}
 	}
 	resolve := func() {
@@ -150,13 +152,13 @@ func (x *export) sortKeys(rev, from int64) error {
 	if err = cmp.Or(err, failure); err != nil {
 		return err
 	}
-	return x.keys.finish()
+	return x.keys.Finish()
 }
 
 // versions iterates over the sorted versions, and then over all changes in [from, through]. The entries have no values.
 func (x *export) versions(from, through int64) iter.Seq2[*rows.Entry, error] {
 	return func(yield func(*rows.Entry, error) bool) {
-		for e, err := range x.keys.sorted() {
+		for e, err := range x.keys.Sorted() {
 			if !yield(e, err) || err != nil {
 				return
 			}

@@ -1,5 +1,6 @@
 // Package watch serves etcd's watches for one keyspace on one node. A Feed holds the recent changes (feed.go), and serves the streams
-// of watches (watch.go). It writes no rows, and it never queues events for a slow client.
+// of watches (watch.go), whose largest responses pass through a temporary file (spilled.go). It writes no rows, and it never
+// queues events for a slow client.
 package watch
 
 import (
@@ -20,6 +21,7 @@ import (
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
 	"github.com/shardd/shardd/node/internal/keyspace/versions"
 )
 
@@ -60,6 +62,7 @@ type Config struct {
 	Clock clock.Clock
 
 	Memory   *budget.Account
+	Spill    spill.Space
 	Watchers *Limit // shared by all keyspaces of the node
 	// RecentBytes returns how many bytes of changes the feed may keep.
 	RecentBytes func() int
@@ -251,12 +254,27 @@ func (errCompacted) Error() string { return rpctypes.ErrCompacted.Error() }
 // changes.
 func (f *Feed) readChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, memory *budget.Reservation) (
 	changes []*rows.Change, through int64, err error) {
-	var entries []*rows.Entry
+	through, err = f.scanChanges(ctx, from, to, wanted, func(c *rows.Change) error {
+		changes = append(changes, c)
+		return memory.Take(f.cfg.Memory, sizeInMemory(c)+int(c.Size))
+	})
+	if err == nil {
+		err = f.loadValues(ctx, changes)
+	}
+	if err = f.checkNotSwept(ctx, from, err); err != nil {
+		return nil, 0, err
+	}
+	return changes, through, nil
+}
+
+// scanChanges visits the changes that readChanges returns, without their values. The caller must then call checkNotSwept.
+func (f *Feed) scanChanges(ctx context.Context, from, to int64, wanted func(*rows.Change) bool, visit func(*rows.Change) error) (
+	through int64, err error) {
 	size, next, whole := 0, rows.Position{Rev: from}, true
 	through = to
 	for c, err := range f.cfg.Rows.ScanChanges(ctx, next, to, 0) {
 		if err != nil {
-			return nil, 0, err
+			return 0, err
 		}
 		if whole = c.At == next || next.Step > 0 && c.At == (rows.Position{Rev: next.Rev + 1}); !whole {
 			break
@@ -266,29 +284,42 @@ func (f *Feed) readChanges(ctx context.Context, from, to int64, wanted func(*row
 			break
 		}
 		// Changes that are not wanted count a little, so that a watcher that is far behind does not hold up its stream.
-		if next, size = c.At.Next(), size+16; wanted(c) {
-			if err := memory.Take(f.cfg.Memory, sizeInMemory(c)+int(c.Size)); err != nil {
-				return nil, 0, err
-			}
-			changes, entries = append(changes, c), append(entries, &c.Entry)
+		next, size = c.At.Next(), size+16
+		if wanted(c) {
 			size += sizeInMemory(c) + int(c.Size) + int(c.PrevSize)
+			if err := visit(c); err != nil {
+				return 0, err
+			}
 		}
 	}
 	if !whole || next.Rev != through || next.Step == 0 {
-		err = rows.Damage("the changes of revision %d or the next are missing", next.Rev)
-	} else {
-		err = f.cfg.Versions.LoadValues(ctx, entries)
+		return 0, rows.Damage("the changes of revision %d or the next are missing", next.Rev)
 	}
-	if err != nil && !rows.IsDamage(err) {
-		return nil, 0, err
+	return through, nil
+}
+
+func (f *Feed) loadValues(ctx context.Context, changes []*rows.Change) error {
+	entries := make([]*rows.Entry, len(changes))
+	for i, c := range changes {
+		entries[i] = &c.Entry
 	}
-	// The sweep may have deleted rows during the read.
-	if h, err := f.cfg.Head(ctx); err != nil {
-		return nil, 0, err
-	} else if from < h.Compacted {
-		return nil, 0, errCompacted{h.Compacted}
+	return f.cfg.Versions.LoadValues(ctx, entries)
+}
+
+// checkNotSwept returns errCompacted if the sweep may have deleted rows during a read of the changes from a revision on. Otherwise it
+// returns the error of that read.
+func (f *Feed) checkNotSwept(ctx context.Context, from int64, readErr error) error {
+	if readErr != nil && !rows.IsDamage(readErr) {
+		return readErr
 	}
-	return changes, through, err
+	h, err := f.cfg.Head(ctx)
+	switch {
+	case err != nil:
+		return err
+	case from < h.Compacted:
+		return errCompacted{h.Compacted}
+	}
+	return readErr
 }
 
 // CatchUp brings the feed to the revision of a head. It reads a few missing changes once for all watchers. Any others are left

@@ -19,6 +19,7 @@ import (
 	"github.com/shardd/shardd/internal/quota"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/spill"
 )
 
 const (
@@ -76,13 +77,20 @@ func (w *watcher) wants(c *rows.Change) bool {
 	return w.keys.Contains(c.Key) && (c.Live() && !w.noPut || !c.Live() && !w.noDelete)
 }
 
+// Client is the sending side of a stream of etcd's Watch RPC.
+type Client interface {
+	Send(*etcdpb.WatchResponse) error
+	// SendMsg must accept a *spill.Message that holds a WatchResponse, and must close it sooner or later, even after an error.
+	SendMsg(any) error
+}
+
 // watchStream serves the watchers of one stream on one goroutine.
 type watchStream struct {
-	feed *Feed
-	send func(*etcdpb.WatchResponse) error
-	ctx  context.Context
-	end  context.CancelCauseFunc
-	wake chan struct{}
+	feed   *Feed
+	client Client
+	ctx    context.Context
+	end    context.CancelCauseFunc
+	wake   chan struct{}
 
 	watchers map[int64]*watcher
 	nextID   int64
@@ -94,11 +102,11 @@ type watchStream struct {
 }
 
 // Serve serves a stream until it fails or ctx ends. h is the present head. The watches go on after requests is closed.
-func (f *Feed) Serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, send func(*etcdpb.WatchResponse) error) error {
+func (f *Feed) Serve(ctx context.Context, h *rows.Head, requests <-chan *etcdpb.WatchRequest, client Client) error {
 	if !f.takeWatcher() {
 		return errTooManyWatchers
 	}
-	s := &watchStream{feed: f, send: send, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
+	s := &watchStream{feed: f, client: client, wake: make(chan struct{}, 1), watchers: map[int64]*watcher{}}
 	s.ctx, s.end = context.WithCancelCause(ctx)
 	f.addStream(s, h)
 	defer s.close()
@@ -222,7 +230,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 		resp.CancelReason = status.Convert(errTooManyWatchers).Message()
 	}
 	if resp.Canceled = resp.CancelReason != ""; resp.Canceled {
-		return s.send(resp)
+		return s.client.Send(resp)
 	}
 	// Bounds beyond the longest key make no difference, and would only take memory.
 	w.keys = rows.KeyRange{Key: shorten(w.keys.Key), End: shorten(w.keys.End)}
@@ -242,7 +250,7 @@ func (s *watchStream) create(r *etcdpb.WatchCreateRequest) error {
 	resp.WatchId, s.watchers[w.id] = w.id, w
 	w.next = max(w.next, h.Origin+1)
 	s.feed.addWatcher(w)
-	if err := s.send(resp); err != nil {
+	if err := s.client.Send(resp); err != nil {
 		return err
 	}
 	if w.start != 0 && w.start < h.Compacted {
@@ -270,7 +278,7 @@ func (s *watchStream) cancel(w *watcher, resp *etcdpb.WatchResponse) error {
 	s.remove(w)
 	rev, _ := s.feed.Position()
 	resp.Header, resp.WatchId, resp.Canceled = s.header(max(rev, w.created)), w.id, true
-	return s.send(resp)
+	return s.client.Send(resp)
 }
 
 // deliver gives each watcher that is due one response, and answers a progress request once all watchers have reached its revision.
@@ -313,15 +321,20 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 	if w.next > upTo {
 		return upTo, nil
 	}
-	changes, _, ok := s.feed.recentFrom(w.next)
-	if ok {
-		changes, through = firstRevisions(changes[:indexOf(changes, upTo+1)], upTo, w.wants)
-	} else {
-		changes, through, err = s.feed.readChanges(s.ctx, w.next, upTo, w.wants, &memory)
+	memory.Spillable = true
+	events, through, err := s.nextEvents(w, upTo, &memory)
+	var spilled *spilledEvents
+	if err == budget.ErrSpill {
+		memory.Release()
+		memory.Spillable = false
+		spilled, through, err = s.spillEvents(w, upTo, &memory)
 	}
-	var events []*mvccpb.Event
-	if err == nil {
-		events, err = s.events(w, changes, &memory)
+	if noDisk, ok := errors.AsType[spill.DiskError](err); ok { // the events may still fit in the keyspace's share of the memory
+		memory.Release()
+		events, through, err = s.nextEvents(w, upTo, &memory)
+		if budget.NeverFits(err) {
+			err = noDisk
+		}
 	}
 	switch compacted, isCompacted := errors.AsType[errCompacted](err); {
 	case isCompacted:
@@ -332,11 +345,28 @@ func (s *watchStream) advance(w *watcher, upTo int64) (through int64, err error)
 		return w.next - 1, nil
 	case status.Code(err) == codes.ResourceExhausted, rows.IsDamage(err):
 		return upTo, s.cancel(w, &etcdpb.WatchResponse{CancelReason: status.Convert(err).Message()})
-	case err != nil || len(events) == 0:
+	case err != nil || len(events) == 0 && spilled == nil:
 		return through, err
 	}
 	w.told, w.quiet = through, 0
-	return through, s.sendEvents(w, through, events)
+	if spilled != nil {
+		return through, s.sendSpilled(w, through, spilled, &memory)
+	}
+	return through, s.sendEvents(w, through, events, true)
+}
+
+// nextEvents returns the next events of a watcher up to a revision, and the last revision that they cover.
+func (s *watchStream) nextEvents(w *watcher, upTo int64, memory *budget.Reservation) (events []*mvccpb.Event, through int64, err error) {
+	changes, _, ok := s.feed.recentFrom(w.next)
+	if ok {
+		changes, through = firstRevisions(changes[:indexOf(changes, upTo+1)], upTo, w.wants)
+	} else {
+		changes, through, err = s.feed.readChanges(s.ctx, w.next, upTo, w.wants, memory)
+	}
+	if err == nil {
+		events, err = s.events(w, changes, memory)
+	}
+	return events, through, err
 }
 
 // events turns changes into events. The previous value of an event is the one before its revision.
@@ -382,9 +412,14 @@ func (s *watchStream) events(w *watcher, changes []*rows.Change, memory *budget.
 	return events, err
 }
 
-// sendEvents sends whole revisions in one response, or in fragments if the watcher allows them.
-func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Event) error {
-	header := s.header(max(through, w.created)) // the feed may be behind the revision that the creation has reported
+// eventsHeader returns the header of a response with events. The feed may be behind the revision that the creation has reported.
+func (s *watchStream) eventsHeader(w *watcher, through int64) *etcdpb.ResponseHeader {
+	return s.header(max(through, w.created))
+}
+
+// sendEvents sends events in one response, or in fragments if the watcher allows them. Unless last is set, further fragments follow.
+func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Event, last bool) error {
+	header := s.eventsHeader(w, through)
 	for len(events) > 0 {
 		n := len(events)
 		if w.fragment {
@@ -395,8 +430,8 @@ func (s *watchStream) sendEvents(w *watcher, through int64, events []*mvccpb.Eve
 				}
 			}
 		}
-		resp := &etcdpb.WatchResponse{Header: header, WatchId: w.id, Events: events[:n], Fragment: n < len(events)}
-		if err := s.send(resp); err != nil {
+		resp := &etcdpb.WatchResponse{Header: header, WatchId: w.id, Events: events[:n], Fragment: n < len(events) || !last}
+		if err := s.client.Send(resp); err != nil {
 			return err
 		}
 		events = events[n:]
@@ -420,7 +455,7 @@ func (s *watchStream) answerProgressRequest(rev int64) error {
 	if silent {
 		return nil
 	}
-	return s.send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: noWatch})
+	return s.client.Send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: noWatch})
 }
 
 // notifyProgress sends the periodic progress notifications.
@@ -437,7 +472,7 @@ func (s *watchStream) notifyProgress() error {
 			continue
 		}
 		w.told, w.quiet = rev, 1
-		if err := s.send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: w.id}); err != nil {
+		if err := s.client.Send(&etcdpb.WatchResponse{Header: s.header(rev), WatchId: w.id}); err != nil {
 			return err
 		}
 	}

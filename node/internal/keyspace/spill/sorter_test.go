@@ -1,4 +1,4 @@
-package export
+package spill
 
 import (
 	"bytes"
@@ -43,14 +43,17 @@ const (
 func keyAt(rev int) []byte { return fmt.Appendf(nil, "%08d", rev) }
 
 // sortRevisions adds the revisions from 0 to n-1 in a random order.
-func sortRevisions(n int, file *memoryFile) (*sorter, error) {
-	s := &sorter{limit: testSorterBytes, reserve: func(int) error { return nil }, create: func() (ScratchFile, error) { return file, nil }}
+func sortRevisions(n int, file *memoryFile) (*Sorter, error) {
+	s := &Sorter{
+		Compare:     func(a, b *rows.Entry) int { return a.At.Compare(b.At) },
+		MemoryBytes: testSorterBytes, Reserve: func(int) error { return nil }, Create: func() (ScratchFile, error) { return file, nil },
+	}
 	for _, rev := range rand.New(rand.NewPCG(1, 2)).Perm(n) {
-		if err := s.add(&rows.Entry{Key: keyAt(rev), Meta: rows.Meta{At: rows.Position{Rev: int64(rev)}}}); err != nil {
+		if err := s.Add(&rows.Entry{Key: keyAt(rev), Meta: rows.Meta{At: rows.Position{Rev: int64(rev)}}}); err != nil {
 			return s, err
 		}
 	}
-	return s, s.finish()
+	return s, s.Finish()
 }
 
 func TestASorterWritesEachEntryOnceAndStaysWithinItsMemory(t *testing.T) {
@@ -62,7 +65,7 @@ func TestASorterWritesEachEntryOnceAndStaysWithinItsMemory(t *testing.T) {
 		}
 		for range 2 {
 			next := 0
-			for e, err := range s.sorted() {
+			for e, err := range s.Sorted() {
 				if err != nil || e.At.Rev != int64(next) || !bytes.Equal(e.Key, keyAt(next)) {
 					t.Fatalf("entry %d of %d is %+v, %v", next, n, e, err)
 				}
@@ -72,7 +75,7 @@ func TestASorterWritesEachEntryOnceAndStaysWithinItsMemory(t *testing.T) {
 				t.Fatalf("got %d of %d entries", next, n)
 			}
 		}
-		if s.close(); file.closed != (n > entriesPerRun) || s.reserved > testSorterBytes+runBuffer {
+		if s.Close(); file.closed != (n > entriesPerRun) || s.reserved > testSorterBytes+runBuffer {
 			t.Errorf("%d entries: the file is closed: %t, and the sorter has reserved %d bytes", n, file.closed, s.reserved)
 		}
 	}
@@ -88,7 +91,7 @@ func TestASorterReportsAFullDiskAndADamagedFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	file.data[len(file.data)-1]++
-	for _, err = range s.sorted() {
+	for _, err = range s.Sorted() {
 	}
 	if err == nil || !strings.Contains(err.Error(), "damaged") {
 		t.Errorf("a damaged key: %v", err)
