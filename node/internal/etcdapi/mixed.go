@@ -33,9 +33,9 @@ func (s *Server) serveMixed(web *http.Server) {
 		case !strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc"):
 			others.ServeHTTP(w, r)
 		case r.ProtoMajor != 2:
-			writeError(w, errNeedsHTTP2)
+			writeError(w, r, errNeedsHTTP2)
 		case len(r.Header["Origin"]) > 0: // browsers offer both protocols too
-			writeError(w, errFromBrowser)
+			writeError(w, r, errFromBrowser)
 		default:
 			s.serveMixedCall(w, r)
 		}
