@@ -30,10 +30,12 @@ const (
 	// first shards on copysets. Writes have request ids, whose records are stored and sent in snapshots. The meta shard
 	// has an event log.
 	V4 Version = 4
+	// V5 brings records in the meta shard of the revisions that keyspaces have reached. A restore can replace a keyspace.
+	V5 Version = 5
 
 	// Oldest and Latest are the range that this binary speaks.
 	Oldest = V1
-	Latest = V4
+	Latest = V5
 )
 
 // String returns the number.

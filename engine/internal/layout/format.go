@@ -35,6 +35,7 @@ var PebbleFormats = [...]pebble.FormatMajorVersion{
 	pebble.FormatValueSeparation, // V2
 	pebble.FormatValueSeparation, // V3
 	pebble.FormatValueSeparation, // V4
+	pebble.FormatValueSeparation, // V5
 }
 
 // PebbleFormat is the format of a store whose cluster is at v.
