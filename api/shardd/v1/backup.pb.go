@@ -1293,7 +1293,9 @@ type VerifyBackupResponse struct {
 	// Where to go on, unless it equals backup.files.
 	NextFile uint32 `protobuf:"varint,2,opt,name=next_file,json=nextFile,proto3" json:"next_file,omitempty"`
 	// One line for each damaged file.
-	Problems      []string `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
+	Problems []string `protobuf:"bytes,3,rep,name=problems,proto3" json:"problems,omitempty"`
+	// Why a restore may fail although the files are intact: another node cannot see them. Only the last response has it.
+	Warning       string `protobuf:"bytes,4,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1347,6 +1349,13 @@ func (x *VerifyBackupResponse) GetProblems() []string {
 		return x.Problems
 	}
 	return nil
+}
+
+func (x *VerifyBackupResponse) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 type SetBackupScheduleRequest struct {
@@ -2041,11 +2050,12 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x1d\n" +
 	"\n" +
-	"first_file\x18\x03 \x01(\rR\tfirstFile\"~\n" +
+	"first_file\x18\x03 \x01(\rR\tfirstFile\"\x98\x01\n" +
 	"\x14VerifyBackupResponse\x12-\n" +
 	"\x06backup\x18\x01 \x01(\v2\x15.shardd.v1.BackupInfoR\x06backup\x12\x1b\n" +
 	"\tnext_file\x18\x02 \x01(\rR\bnextFile\x12\x1a\n" +
-	"\bproblems\x18\x03 \x03(\tR\bproblems\"Q\n" +
+	"\bproblems\x18\x03 \x03(\tR\bproblems\x12\x18\n" +
+	"\awarning\x18\x04 \x01(\tR\awarning\"Q\n" +
 	"\x18SetBackupScheduleRequest\x125\n" +
 	"\bschedule\x18\x01 \x01(\v2\x19.shardd.v1.BackupScheduleR\bschedule\"R\n" +
 	"\x19SetBackupScheduleResponse\x125\n" +

@@ -500,8 +500,10 @@ func (x *SetKeyspaceLimitsRequest) GetHistoryAgeMs() int64 {
 }
 
 type SetKeyspaceLimitsResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      *KeyspaceInfo          `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Keyspace *KeyspaceInfo          `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	// The keyspace just before the change.
+	Previous      *KeyspaceInfo `protobuf:"bytes,2,opt,name=previous,proto3" json:"previous,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -539,6 +541,13 @@ func (*SetKeyspaceLimitsResponse) Descriptor() ([]byte, []int) {
 func (x *SetKeyspaceLimitsResponse) GetKeyspace() *KeyspaceInfo {
 	if x != nil {
 		return x.Keyspace
+	}
+	return nil
+}
+
+func (x *SetKeyspaceLimitsResponse) GetPrevious() *KeyspaceInfo {
+	if x != nil {
+		return x.Previous
 	}
 	return nil
 }
@@ -887,7 +896,9 @@ func (x *DeleteKeyspaceRequest) GetName() string {
 }
 
 type DeleteKeyspaceResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keyspace just before the deletion.
+	Keyspace      *KeyspaceInfo `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -920,6 +931,13 @@ func (x *DeleteKeyspaceResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use DeleteKeyspaceResponse.ProtoReflect.Descriptor instead.
 func (*DeleteKeyspaceResponse) Descriptor() ([]byte, []int) {
 	return file_shardd_v1_keyspace_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *DeleteKeyspaceResponse) GetKeyspace() *KeyspaceInfo {
+	if x != nil {
+		return x.Keyspace
+	}
+	return nil
 }
 
 var File_shardd_v1_keyspace_proto protoreflect.FileDescriptor
@@ -962,9 +980,10 @@ const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"quotaBytes\x88\x01\x01\x12)\n" +
 	"\x0ehistory_age_ms\x18\x03 \x01(\x03H\x01R\fhistoryAgeMs\x88\x01\x01B\x0e\n" +
 	"\f_quota_bytesB\x11\n" +
-	"\x0f_history_age_ms\"P\n" +
+	"\x0f_history_age_ms\"\x85\x01\n" +
 	"\x19SetKeyspaceLimitsResponse\x123\n" +
-	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\"*\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace\x123\n" +
+	"\bprevious\x18\x02 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bprevious\"*\n" +
 	"\x14CheckKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"G\n" +
 	"\x15CheckKeyspaceResponse\x12.\n" +
@@ -985,8 +1004,9 @@ const file_shardd_v1_keyspace_proto_rawDesc = "" +
 	"\tactivated\x18\x02 \x01(\bR\tactivated\x12.\n" +
 	"\x05check\x18\x03 \x01(\v2\x18.shardd.v1.KeyspaceCheckR\x05check\"+\n" +
 	"\x15DeleteKeyspaceRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x18\n" +
-	"\x16DeleteKeyspaceResponse2\x81\x05\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\"M\n" +
+	"\x16DeleteKeyspaceResponse\x123\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x17.shardd.v1.KeyspaceInfoR\bkeyspace2\x81\x05\n" +
 	"\x0fKeyspaceService\x12U\n" +
 	"\x0eCreateKeyspace\x12 .shardd.v1.CreateKeyspaceRequest\x1a!.shardd.v1.CreateKeyspaceResponse\x12R\n" +
 	"\rListKeyspaces\x12\x1f.shardd.v1.ListKeyspacesRequest\x1a .shardd.v1.ListKeyspacesResponse\x12[\n" +
@@ -1032,28 +1052,30 @@ var file_shardd_v1_keyspace_proto_depIdxs = []int32{
 	0,  // 1: shardd.v1.ListKeyspacesResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
 	0,  // 2: shardd.v1.DescribeKeyspaceResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
 	0,  // 3: shardd.v1.SetKeyspaceLimitsResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
-	11, // 4: shardd.v1.CheckKeyspaceResponse.check:type_name -> shardd.v1.KeyspaceCheck
-	0,  // 5: shardd.v1.ActivateKeyspaceResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
-	11, // 6: shardd.v1.ActivateKeyspaceResponse.check:type_name -> shardd.v1.KeyspaceCheck
-	1,  // 7: shardd.v1.KeyspaceService.CreateKeyspace:input_type -> shardd.v1.CreateKeyspaceRequest
-	3,  // 8: shardd.v1.KeyspaceService.ListKeyspaces:input_type -> shardd.v1.ListKeyspacesRequest
-	5,  // 9: shardd.v1.KeyspaceService.DescribeKeyspace:input_type -> shardd.v1.DescribeKeyspaceRequest
-	7,  // 10: shardd.v1.KeyspaceService.SetKeyspaceLimits:input_type -> shardd.v1.SetKeyspaceLimitsRequest
-	9,  // 11: shardd.v1.KeyspaceService.CheckKeyspace:input_type -> shardd.v1.CheckKeyspaceRequest
-	12, // 12: shardd.v1.KeyspaceService.ActivateKeyspace:input_type -> shardd.v1.ActivateKeyspaceRequest
-	14, // 13: shardd.v1.KeyspaceService.DeleteKeyspace:input_type -> shardd.v1.DeleteKeyspaceRequest
-	2,  // 14: shardd.v1.KeyspaceService.CreateKeyspace:output_type -> shardd.v1.CreateKeyspaceResponse
-	4,  // 15: shardd.v1.KeyspaceService.ListKeyspaces:output_type -> shardd.v1.ListKeyspacesResponse
-	6,  // 16: shardd.v1.KeyspaceService.DescribeKeyspace:output_type -> shardd.v1.DescribeKeyspaceResponse
-	8,  // 17: shardd.v1.KeyspaceService.SetKeyspaceLimits:output_type -> shardd.v1.SetKeyspaceLimitsResponse
-	10, // 18: shardd.v1.KeyspaceService.CheckKeyspace:output_type -> shardd.v1.CheckKeyspaceResponse
-	13, // 19: shardd.v1.KeyspaceService.ActivateKeyspace:output_type -> shardd.v1.ActivateKeyspaceResponse
-	15, // 20: shardd.v1.KeyspaceService.DeleteKeyspace:output_type -> shardd.v1.DeleteKeyspaceResponse
-	14, // [14:21] is the sub-list for method output_type
-	7,  // [7:14] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	0,  // 4: shardd.v1.SetKeyspaceLimitsResponse.previous:type_name -> shardd.v1.KeyspaceInfo
+	11, // 5: shardd.v1.CheckKeyspaceResponse.check:type_name -> shardd.v1.KeyspaceCheck
+	0,  // 6: shardd.v1.ActivateKeyspaceResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
+	11, // 7: shardd.v1.ActivateKeyspaceResponse.check:type_name -> shardd.v1.KeyspaceCheck
+	0,  // 8: shardd.v1.DeleteKeyspaceResponse.keyspace:type_name -> shardd.v1.KeyspaceInfo
+	1,  // 9: shardd.v1.KeyspaceService.CreateKeyspace:input_type -> shardd.v1.CreateKeyspaceRequest
+	3,  // 10: shardd.v1.KeyspaceService.ListKeyspaces:input_type -> shardd.v1.ListKeyspacesRequest
+	5,  // 11: shardd.v1.KeyspaceService.DescribeKeyspace:input_type -> shardd.v1.DescribeKeyspaceRequest
+	7,  // 12: shardd.v1.KeyspaceService.SetKeyspaceLimits:input_type -> shardd.v1.SetKeyspaceLimitsRequest
+	9,  // 13: shardd.v1.KeyspaceService.CheckKeyspace:input_type -> shardd.v1.CheckKeyspaceRequest
+	12, // 14: shardd.v1.KeyspaceService.ActivateKeyspace:input_type -> shardd.v1.ActivateKeyspaceRequest
+	14, // 15: shardd.v1.KeyspaceService.DeleteKeyspace:input_type -> shardd.v1.DeleteKeyspaceRequest
+	2,  // 16: shardd.v1.KeyspaceService.CreateKeyspace:output_type -> shardd.v1.CreateKeyspaceResponse
+	4,  // 17: shardd.v1.KeyspaceService.ListKeyspaces:output_type -> shardd.v1.ListKeyspacesResponse
+	6,  // 18: shardd.v1.KeyspaceService.DescribeKeyspace:output_type -> shardd.v1.DescribeKeyspaceResponse
+	8,  // 19: shardd.v1.KeyspaceService.SetKeyspaceLimits:output_type -> shardd.v1.SetKeyspaceLimitsResponse
+	10, // 20: shardd.v1.KeyspaceService.CheckKeyspace:output_type -> shardd.v1.CheckKeyspaceResponse
+	13, // 21: shardd.v1.KeyspaceService.ActivateKeyspace:output_type -> shardd.v1.ActivateKeyspaceResponse
+	15, // 22: shardd.v1.KeyspaceService.DeleteKeyspace:output_type -> shardd.v1.DeleteKeyspaceResponse
+	16, // [16:23] is the sub-list for method output_type
+	9,  // [9:16] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_keyspace_proto_init() }

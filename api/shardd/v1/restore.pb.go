@@ -33,8 +33,16 @@ type RestoreRequest struct {
 	ToPrefix []byte `protobuf:"bytes,4,opt,name=to_prefix,json=toPrefix,proto3,oneof" json:"to_prefix,omitempty"`
 	// Most bytes of keys and values per second; 0 means no limit.
 	BytesPerSecond uint64 `protobuf:"varint,5,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
-	// Only check the manifest and the target.
-	DryRun        bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// Only check the manifest, the target, and that the nodes can find the files of the backup.
+	DryRun bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// If a keyspace of the backup exists in the cluster, replace it. It serves requests until its replacement has passed a check, and
+	// a failure leaves it as it was. This needs cluster version 5.
+	ReplaceKeyspaces bool `protobuf:"varint,7,opt,name=replace_keyspaces,json=replaceKeyspaces,proto3" json:"replace_keyspaces,omitempty"`
+	// If a keyspace of the backup exists in the cluster, leave it as it is and restore the rest. Without this field or
+	// replace_keyspaces, such a keyspace fails the call with ALREADY_EXISTS.
+	KeepKeyspaces bool `protobuf:"varint,8,opt,name=keep_keyspaces,json=keepKeyspaces,proto3" json:"keep_keyspaces,omitempty"`
+	// Restore only the rows of keyspaces, and ignore all other keys in the backup and in the target.
+	OnlyKeyspaces bool `protobuf:"varint,9,opt,name=only_keyspaces,json=onlyKeyspaces,proto3" json:"only_keyspaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -111,6 +119,27 @@ func (x *RestoreRequest) GetDryRun() bool {
 	return false
 }
 
+func (x *RestoreRequest) GetReplaceKeyspaces() bool {
+	if x != nil {
+		return x.ReplaceKeyspaces
+	}
+	return false
+}
+
+func (x *RestoreRequest) GetKeepKeyspaces() bool {
+	if x != nil {
+		return x.KeepKeyspaces
+	}
+	return false
+}
+
+func (x *RestoreRequest) GetOnlyKeyspaces() bool {
+	if x != nil {
+		return x.OnlyKeyspaces
+	}
+	return false
+}
+
 type RestoreResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	BackupId string                 `protobuf:"bytes,1,opt,name=backup_id,json=backupId,proto3" json:"backup_id,omitempty"`
@@ -133,7 +162,13 @@ type RestoreResponse struct {
 	// Why something is being tried again.
 	Detail string `protobuf:"bytes,12,opt,name=detail,proto3" json:"detail,omitempty"`
 	// The keyspaces that were restored. One that could not be activated has only a name and a problem.
-	Keyspaces     []*KeyspaceInfo `protobuf:"bytes,13,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	Keyspaces []*KeyspaceInfo `protobuf:"bytes,13,rep,name=keyspaces,proto3" json:"keyspaces,omitempty"`
+	// The keyspaces that were replaced, as they were just before. In a dry run, those that would be replaced.
+	ReplacedKeyspaces []*KeyspaceInfo `protobuf:"bytes,14,rep,name=replaced_keyspaces,json=replacedKeyspaces,proto3" json:"replaced_keyspaces,omitempty"`
+	// The keyspaces in the target that are left as they are.
+	KeptKeyspaces []string `protobuf:"bytes,15,rep,name=kept_keyspaces,json=keptKeyspaces,proto3" json:"kept_keyspaces,omitempty"`
+	// What the operator has to know or do after the restore.
+	Notes         []string `protobuf:"bytes,16,rep,name=notes,proto3" json:"notes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -255,6 +290,27 @@ func (x *RestoreResponse) GetDetail() string {
 func (x *RestoreResponse) GetKeyspaces() []*KeyspaceInfo {
 	if x != nil {
 		return x.Keyspaces
+	}
+	return nil
+}
+
+func (x *RestoreResponse) GetReplacedKeyspaces() []*KeyspaceInfo {
+	if x != nil {
+		return x.ReplacedKeyspaces
+	}
+	return nil
+}
+
+func (x *RestoreResponse) GetKeptKeyspaces() []string {
+	if x != nil {
+		return x.KeptKeyspaces
+	}
+	return nil
+}
+
+func (x *RestoreResponse) GetNotes() []string {
+	if x != nil {
+		return x.Notes
 	}
 	return nil
 }
@@ -681,16 +737,19 @@ var File_shardd_v1_restore_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\xca\x01\n" +
+	"\x17shardd/v1/restore.proto\x12\tshardd.v1\x1a\x18shardd/v1/keyspace.proto\"\xc5\x02\n" +
 	"\x0eRestoreRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x1b\n" +
 	"\tbackup_id\x18\x02 \x01(\tR\bbackupId\x12\x16\n" +
 	"\x06prefix\x18\x03 \x01(\fR\x06prefix\x12 \n" +
 	"\tto_prefix\x18\x04 \x01(\fH\x00R\btoPrefix\x88\x01\x01\x12(\n" +
 	"\x10bytes_per_second\x18\x05 \x01(\x04R\x0ebytesPerSecond\x12\x17\n" +
-	"\adry_run\x18\x06 \x01(\bR\x06dryRunB\f\n" +
+	"\adry_run\x18\x06 \x01(\bR\x06dryRun\x12+\n" +
+	"\x11replace_keyspaces\x18\a \x01(\bR\x10replaceKeyspaces\x12%\n" +
+	"\x0ekeep_keyspaces\x18\b \x01(\bR\rkeepKeyspaces\x12%\n" +
+	"\x0eonly_keyspaces\x18\t \x01(\bR\ronlyKeyspacesB\f\n" +
 	"\n" +
-	"_to_prefix\"\x8a\x03\n" +
+	"_to_prefix\"\x8f\x04\n" +
 	"\x0fRestoreResponse\x12\x1b\n" +
 	"\tbackup_id\x18\x01 \x01(\tR\bbackupId\x12\x1b\n" +
 	"\tmoment_ms\x18\x02 \x01(\x03R\bmomentMs\x12\x14\n" +
@@ -707,7 +766,10 @@ const file_shardd_v1_restore_proto_rawDesc = "" +
 	"\vtotal_bytes\x18\v \x01(\x04R\n" +
 	"totalBytes\x12\x16\n" +
 	"\x06detail\x18\f \x01(\tR\x06detail\x125\n" +
-	"\tkeyspaces\x18\r \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\"\xce\x01\n" +
+	"\tkeyspaces\x18\r \x03(\v2\x17.shardd.v1.KeyspaceInfoR\tkeyspaces\x12F\n" +
+	"\x12replaced_keyspaces\x18\x0e \x03(\v2\x17.shardd.v1.KeyspaceInfoR\x11replacedKeyspaces\x12%\n" +
+	"\x0ekept_keyspaces\x18\x0f \x03(\tR\rkeptKeyspaces\x12\x14\n" +
+	"\x05notes\x18\x10 \x03(\tR\x05notes\"\xce\x01\n" +
 	"\x10StageRowsRequest\x12\x19\n" +
 	"\bshard_id\x18\x01 \x01(\x04R\ashardId\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\x12\x10\n" +
@@ -770,20 +832,21 @@ var file_shardd_v1_restore_proto_goTypes = []any{
 }
 var file_shardd_v1_restore_proto_depIdxs = []int32{
 	9, // 0: shardd.v1.RestoreResponse.keyspaces:type_name -> shardd.v1.KeyspaceInfo
-	8, // 1: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
-	0, // 2: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
-	2, // 3: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
-	4, // 4: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
-	6, // 5: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
-	1, // 6: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
-	3, // 7: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
-	5, // 8: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
-	7, // 9: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
-	6, // [6:10] is the sub-list for method output_type
-	2, // [2:6] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	9, // 1: shardd.v1.RestoreResponse.replaced_keyspaces:type_name -> shardd.v1.KeyspaceInfo
+	8, // 2: shardd.v1.CopyRowsResponse.rows:type_name -> shardd.v1.StagedRow
+	0, // 3: shardd.v1.RestoreService.Restore:input_type -> shardd.v1.RestoreRequest
+	2, // 4: shardd.v1.RestorePeerService.StageRows:input_type -> shardd.v1.StageRowsRequest
+	4, // 5: shardd.v1.RestorePeerService.IngestRows:input_type -> shardd.v1.IngestRowsRequest
+	6, // 6: shardd.v1.RestorePeerService.CopyRows:input_type -> shardd.v1.CopyRowsRequest
+	1, // 7: shardd.v1.RestoreService.Restore:output_type -> shardd.v1.RestoreResponse
+	3, // 8: shardd.v1.RestorePeerService.StageRows:output_type -> shardd.v1.StageRowsResponse
+	5, // 9: shardd.v1.RestorePeerService.IngestRows:output_type -> shardd.v1.IngestRowsResponse
+	7, // 10: shardd.v1.RestorePeerService.CopyRows:output_type -> shardd.v1.CopyRowsResponse
+	7, // [7:11] is the sub-list for method output_type
+	3, // [3:7] is the sub-list for method input_type
+	3, // [3:3] is the sub-list for extension type_name
+	3, // [3:3] is the sub-list for extension extendee
+	0, // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_restore_proto_init() }
