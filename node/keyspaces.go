@@ -8,6 +8,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/node/internal/keyspace"
 	"github.com/shardd/shardd/node/internal/keyspace/manage"
 )
@@ -29,7 +30,10 @@ func newKeyspaces(m *member) *keyspace.Service {
 // keyspaceManager returns the administration of keyspaces, which has no state of its own.
 func (m *member) keyspaceManager() *manage.Manager {
 	return manage.New(manage.Config{
-		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Clock: m.clock, Logger: m.log,
+		Router: m.router, Catalog: m.keyspaces.Catalog(), Views: m.views, Served: m.keyspaces, Gate: m.gate, Clock: m.clock, Logger: m.log,
+		Event: func(summary, detail string) {
+			m.addEvent(&pb.ClusterEvent{Topic: eventlog.Cluster, Summary: summary, Detail: detail})
+		},
 	})
 }
 

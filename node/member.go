@@ -209,6 +209,7 @@ func (m *member) loops() []func(context.Context) {
 		},
 		m.driver.Run,
 		m.keyspaces.Run,
+		func(ctx context.Context) { m.keyspaceManager().Tidy(ctx, n.hasKeyspaceRows) },
 		m.background.Run,
 		m.liveness.TrackPeers,
 		n.rollback.RunCounter,

@@ -55,12 +55,14 @@ func newBackups(m *member) *backups.Service {
 func newRestores(m *member) *restore.Service {
 	n := m.n
 	c := control.RestoreCluster{Jobs: m.jobCluster, Peers: m.peers, StartJob: m.admin.StartJob}
+	keyspaces := manage.Restorer{Manager: m.keyspaceManager()}
 	return restore.New(restore.Config{
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate,
 		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
 		Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,
-		Activate: func(ctx context.Context, req *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error) {
-			return manage.Admin{Manager: m.keyspaceManager(), Gate: m.gate}.ActivateKeyspace(ctx, req)
+		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces,
+		Replace: func(ctx context.Context, name string, head []byte) (restore.Replacement, error) {
+			return keyspaces.BeginReplacement(ctx, name, head)
 		},
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
 	})
@@ -89,7 +91,7 @@ func (m *member) restore(ctx context.Context, req *pb.RestoreRequest, report fun
 		return report(p)
 	})
 	if last != nil && !req.DryRun {
-		m.addEvent(eventlog.Restored(req.Url, last, err))
+		m.addEvent(eventlog.Restored(req, last, err))
 	}
 	return err
 }

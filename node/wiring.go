@@ -111,10 +111,10 @@ func newMember(n *Node) (*member, error) {
 	m.served = serve.Member{Cluster: id.Cluster, Node: id.Store, Store: m.store, Router: m.router, Batches: m.batches, Gate: n.gate}
 	m.wireShardOps()
 	m.wireControl()
-	m.restores = newRestores(m)
 	m.access = newAccessDistributor(m)
 	m.wireMembership()
 	m.keyspaces = newKeyspaces(m)
+	m.restores = newRestores(m)
 	m.wireInternalService()
 	m.wireAdmin()
 	return m, nil

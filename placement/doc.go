@@ -22,6 +22,7 @@
 //	'g'             term of the meta leader that runs the placement driver
 //	'i' kind        next free id
 //	'j' nonce       node id given to a join, so that a repeated join gets the same id
+//	'k' name        highest known revision of the keyspaces of that name (node/internal/keyspace/manage)
 //	'l' 's' shard   id of the running job that may change the shard's replicas
 //	'l' 'n' node    id of the running drain of the node
 //	'm' node        name of the node

@@ -85,7 +85,7 @@ func (c *copier) load(ctx context.Context, st backup.Storage) error {
 	if err := backup.Begin(ctx, st, id, cluster); err != nil {
 		return err
 	}
-	if err := c.s.checkNodes(ctx, spec.Url, id); err != nil {
+	if err := c.s.CheckNodes(ctx, spec.Url, id); err != nil {
 		return err
 	}
 	m, err := backup.ReadProgress(ctx, st, id)

@@ -60,8 +60,9 @@ func (s *Service) change(ctx context.Context, f func(catalog) error) error {
 	return nil
 }
 
-// checkNodes asks all nodes whether they can use a location. Those that do not answer check it when they get a shard.
-func (s *Service) checkNodes(ctx context.Context, url, id string) error {
+// CheckNodes asks all nodes whether they can use a location, and see the backup with this id unless the id is empty. Those that do
+// not answer check it when they get a shard.
+func (s *Service) CheckNodes(ctx context.Context, url, id string) error {
 	req := &pb.CheckBackupLocationRequest{Url: url, Id: id}
 	if _, err := s.CheckBackupLocation(ctx, req); err != nil {
 		return atNode(s.cfg.Node, err)
@@ -94,7 +95,33 @@ func (s *Service) checkSpec(ctx context.Context, spec *pb.BackupSpec) error {
 	case spec.Rate != 0 && spec.Rate < minRate:
 		return invalid("the rate is %d bytes a second, but must be at least 16KiB, or 0 for no limit", spec.Rate)
 	}
-	return s.checkNodes(ctx, spec.Url, "")
+	if err := s.CheckNodes(ctx, spec.Url, ""); err != nil {
+		return err
+	}
+	return s.checkNewest(ctx, spec.Url)
+}
+
+// checkNewest fails if another node cannot see the newest backup that this node sees at a location. If there is none, only a job
+// can tell whether the location is shared, because that takes a write.
+func (s *Service) checkNewest(ctx context.Context, url string) error {
+	newest := func() (id string) {
+		_ = s.withStorage(url, func(st backup.Storage) error { // a job reports what is wrong with the location
+			m, err := backup.ReadManifest(ctx, st, "")
+			if err == nil {
+				id = m.ID
+			}
+			return err
+		})
+		return id
+	}
+	id := newest()
+	if id == "" {
+		return nil
+	}
+	if err := s.CheckNodes(ctx, url, id); isFinal(err) && newest() == id { // otherwise it has just been deleted
+		return err
+	}
+	return nil
 }
 
 // idFloor returns the time of the highest id at a URL if that lies in the future, and otherwise the zero time. The highest id
@@ -205,6 +232,11 @@ func (s *Service) VerifyBackup(ctx context.Context, req *pb.VerifyBackupRequest)
 		resp, err = backup.Verify(ctx, st, req.Id, req.FirstFile)
 		return err
 	})
+	if err == nil && resp.NextFile >= resp.Backup.Files {
+		if unseen := s.CheckNodes(ctx, req.Url, resp.Backup.Id); isFinal(unseen) {
+			resp.Warning = "a restore in this cluster may fail: " + textOf(unseen)
+		}
+	}
 	return resp, err
 }
 

@@ -55,6 +55,9 @@ func (s *Service) CheckBackupLocation(ctx context.Context, req *pb.CheckBackupLo
 // checkShared fails unless this node sees what the coordinator has written.
 func checkShared(ctx context.Context, st backup.Storage, id string) error {
 	_, err := backup.Owner(ctx, st, id)
+	if errors.Is(err, fs.ErrNotExist) { // a backup that was copied may lack that file, and a restore does not need it
+		_, err = backup.ReadManifest(ctx, st, id)
+	}
 	if errors.Is(err, fs.ErrNotExist) {
 		return invalid("%s is not shared: this node cannot see a file that another node wrote there. Mount the same directory as "+
 			"backup-dir on all nodes, or give them the same S3 service", st.URL())

@@ -18,7 +18,7 @@ type plan struct {
 	from, to []byte // prefixes of user keys
 	target   wire.Span
 	files    []plannedFile // in key order
-	pieces   []wire.Span   // cover the target; each becomes a shard
+	pieces   []wire.Span   // cover what is restored of the target; each becomes a shard
 }
 
 type plannedFile struct {

@@ -31,7 +31,7 @@ import (
 // Check: earlier calls' work is found, and the rest of the target must be empty. Split: each piece becomes a shard. Ingest:
 // piece.go. Each ingestion is recorded in the meta shard before it is proposed, and has happened if its span has a row of its
 // version. So the coordinator may die anywhere. The records go once the caller has been told of the end.
-// Activate: keyspaces.go.
+// Keyspaces: keyspaces.go and replace.go.
 
 const (
 	recordTag = 't' // in the meta shard; package placement lists all tags
@@ -44,20 +44,26 @@ const (
 	workerRate = 32 << 20
 )
 
-// job is one call of Restore.
+// job fills one target. A call of Restore has one job, and one more for each keyspace that it replaces.
 type job struct {
 	*Service
 	*plan
-	req     *pb.RestoreRequest
-	log     *slog.Logger
-	rules   SplitRules
-	records []byte // the prefix of their keys
-	floor   uint64 // the versions that the source had given out
-	workers int
+	*meter
+	manifest *backup.Manifest
+	req      *pb.RestoreRequest
+	log      *slog.Logger
+	rules    SplitRules
+	records  []byte // the prefix of their keys
+	floor    uint64 // the versions that the source had given out
+	workers  int
 
+	done wire.Spans // restored or left out; guarded by meter.mu
+}
+
+// meter is the progress of one call, to which all its jobs add.
+type meter struct {
 	mu struct {
 		sync.Mutex
-		done     wire.Spans
 		progress *pb.RestoreResponse
 	}
 }
@@ -79,7 +85,7 @@ func (s *Service) Restore(ctx context.Context, req *pb.RestoreRequest, report fu
 	defer s.running.Dec()
 	j.log.Info("restore started", "pieces", len(j.pieces), "bytes", j.progress().TotalBytes, "dry run", req.DryRun)
 	ended := make(chan error, 1)
-	go func() { ended <- j.run(ctx) }()
+	go func() { ended <- j.explain(ctx, j.run(ctx)) }()
 	for {
 		select {
 		case <-time.After(time.Second):
@@ -98,6 +104,8 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	switch {
 	case max(len(req.Prefix), len(to)) > base.MaxKeySize:
 		return nil, status.Errorf(codes.InvalidArgument, "a prefix has at most %d bytes", base.MaxKeySize)
+	case req.ReplaceKeyspaces && req.KeepKeyspaces:
+		return nil, status.Error(codes.InvalidArgument, "a restore can either replace or keep the keyspaces that exist: choose one")
 	case !s.cfg.Gate.Allows(clusterversion.V2):
 		return nil, status.Error(codes.FailedPrecondition, "a restore needs cluster version 2: see `shardctl upgrade status`")
 	}
@@ -114,7 +122,10 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if err != nil {
 		return nil, statusOf(err)
 	}
-	j := &job{Service: s, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID), workers: max(s.cfg.Nodes(), stagers)}
+	j := &job{
+		Service: s, meter: &meter{}, manifest: m, req: req, log: s.cfg.Logger.With("url", storage.URL(), "backup", m.ID),
+		workers: max(s.cfg.Nodes(), stagers),
+	}
 	if j.floor = max(m.MaxVersion, wire.StampAt(m.Moment)); j.floor > math.MaxInt64 {
 		return nil, status.Errorf(codes.DataLoss,
 			"backup %s has version %d, which is too high to assign newer versions to the restored rows", m.ID, j.floor)
@@ -174,13 +185,56 @@ func chooseBackup(ctx context.Context, storage backup.Storage, id string, own pl
 }
 
 func (j *job) run(ctx context.Context) error {
+	var s *survey
+	err := j.retry(ctx, func() (err error) {
+		s, err = j.surveyKeyspaces(ctx)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	j.exclude(s)
 	if err := j.retry(ctx, func() error { return j.check(ctx, j.target) }); err != nil {
 		return err
 	}
-	j.update(func(p *pb.RestoreResponse) { p.Phase, p.ResumedRows, p.ResumedBytes = "splitting", p.Rows, p.Bytes })
+	j.update(func(p *pb.RestoreResponse) { p.ResumedRows, p.ResumedBytes = p.Rows, p.Bytes })
 	if j.req.DryRun {
-		return nil
+		return j.retry(ctx, func() error { return j.rehearse(ctx, s) })
 	}
+	if err := j.reserveKeyspaces(ctx, s.added); err != nil {
+		return err
+	}
+	if err := j.fill(ctx); err != nil || len(s.added)+len(s.replacing) == 0 {
+		return err
+	}
+	var prepared []*replacing
+	for _, k := range s.replacing {
+		r, err := j.beginReplacement(ctx, k)
+		if err != nil {
+			return err
+		}
+		defer r.end(ctx)
+		if err := r.prepare(ctx); err != nil {
+			return err
+		}
+		prepared = append(prepared, r)
+	}
+	// The restore must not be resumed from here on. It would ingest a piece again if clients had deleted all rows of that piece.
+	j.update(func(p *pb.RestoreResponse) { p.Phase = "activating" })
+	if err := j.retry(ctx, func() error { return j.deleteRecords(ctx) }); err != nil {
+		return err
+	}
+	for _, r := range prepared {
+		if err := r.commit(ctx); err != nil {
+			return err
+		}
+	}
+	return j.activateKeyspaces(ctx, s.added)
+}
+
+// fill ingests all pieces.
+func (j *job) fill(ctx context.Context) error {
+	j.update(func(p *pb.RestoreResponse) { p.Phase = "splitting" })
 	if err := j.presplit(ctx); err != nil {
 		return err
 	}
@@ -190,10 +244,7 @@ func (j *job) run(ctx context.Context) error {
 	for _, span := range j.pieces {
 		group.Go(func() error { return (&piece{job: j, span: span, above: j.floor}).restore(ingesting) })
 	}
-	if err := group.Wait(); err != nil {
-		return err
-	}
-	return j.activateKeyspaces(ctx)
+	return group.Wait()
 }
 
 func (j *job) finish(ctx context.Context, err error, report func(*pb.RestoreResponse) error) error {
@@ -238,13 +289,13 @@ func (j *job) progress() *pb.RestoreResponse {
 func (j *job) todo(span wire.Span) []wire.Span {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return without(span, j.mu.done)
+	return without(span, j.done)
 }
 
 func (j *job) markDone(cmd *wire.Ingest) {
 	j.update(func(p *pb.RestoreResponse) {
-		if len(without(cmd.Span, j.mu.done)) > 0 {
-			j.mu.done = wire.Union(append(j.mu.done, cmd.Span))
+		if len(without(cmd.Span, j.done)) > 0 {
+			j.done = wire.Union(append(j.done, cmd.Span))
 			p.Rows, p.Bytes, p.Detail = p.Rows+cmd.Rows, p.Bytes+cmd.Bytes, ""
 		}
 	})
@@ -330,16 +381,16 @@ func (j *job) findRow(ctx context.Context, span wire.Span, version uint64) ([]by
 
 // presplit makes the shards of all pieces, and spreads them while they are empty and cheap to move.
 func (j *job) presplit(ctx context.Context) error {
-	keys := [][]byte{j.target.Start}
+	var keys [][]byte
 	for _, span := range j.pieces {
-		keys = append(keys, span.End)
+		keys = append(keys, span.Start, span.End)
 	}
-	for some := range slices.Chunk(keys, splitAtOnce) {
+	for some := range slices.Chunk(slices.CompactFunc(keys, bytes.Equal), splitAtOnce) {
 		if err := j.retry(ctx, func() error { return j.split(ctx, some...) }); err != nil {
 			return err
 		}
 	}
-	if len(j.pieces) > 1 && j.progress().Rows == 0 {
+	if len(j.pieces) > 1 && j.progress().ResumedRows == 0 {
 		ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(len(j.pieces))*time.Second)
 		defer cancel()
 		if err := j.cfg.Scatter(ctx, j.target); err != nil {

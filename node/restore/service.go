@@ -2,7 +2,8 @@
 //
 // The node that receives the request is the coordinator. It divides the target range into pieces. For each piece, the replicas
 // stage the rows, and then their leader proposes one Raft log entry. Rows never pass through the coordinator. Each shard decides
-// whether it accepts the rows, so this package cannot overwrite or delete a row.
+// whether it accepts the rows, so an ingestion cannot overwrite or delete a row. Only the replacement of a keyspace deletes rows,
+// and only on request.
 package restore
 
 import (
@@ -62,8 +63,11 @@ type Config struct {
 	Split    func(ctx context.Context, d *base.Descriptor, keys [][]byte) error
 	// Scatter spreads the shards of a span over the nodes, and waits for that.
 	Scatter func(context.Context, wire.Span) error
-	// Activate makes a restored keyspace serve requests.
-	Activate func(context.Context, *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error)
+	// CheckNodes fails if a node that responds cannot see a backup.
+	CheckNodes func(ctx context.Context, url, id string) error
+	Keyspaces  Keyspaces
+	// Replace begins to replace a keyspace with one that has this head row.
+	Replace func(ctx context.Context, name string, head []byte) (Replacement, error)
 
 	Clock      clock.Clock
 	Logger     *slog.Logger

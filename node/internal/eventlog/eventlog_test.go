@@ -141,6 +141,7 @@ var errUnknown = errors.New("the outcome is unknown")
 
 func TestEachChangeOfANodeIsOneEvent(t *testing.T) {
 	w := newWorld(t, 2)
+	w.log.Gate = clusterversion.NewGate(clusterversion.V4) // the golden head names the version
 	r, ctx := w.leader(1, 5), t.Context()
 	w.run(r, 60)
 	if w.writes != 1 {

@@ -187,14 +187,29 @@ func backupEvent(j *pb.BackupJob) *pb.ClusterEvent {
 }
 
 // Restored returns the event of a restore that has ended, given its last progress and its error.
-func Restored(url string, p *pb.RestoreResponse, err error) *pb.ClusterEvent {
-	if p.Phase == "done" { // an error only says that the caller did not get this progress
-		return &pb.ClusterEvent{Topic: Backups, Summary: fmt.Sprintf("Restored %s from backup %s", plural(p.Rows, "row"), p.BackupId), Detail: url}
+func Restored(req *pb.RestoreRequest, p *pb.RestoreResponse, err error) *pb.ClusterEvent {
+	e := &pb.ClusterEvent{Topic: Backups, Summary: fmt.Sprintf("Restored %s from backup %s", plural(p.Rows, "row"), p.BackupId), Detail: req.Url}
+	if p.Phase != "done" { // otherwise an error only says that the caller did not get this progress
+		e.Summary, e.Warning = fmt.Sprintf("The restore of backup %s stopped after %s", p.BackupId, plural(p.Rows, "row")), true
+		e.Detail = join(e.Detail, redact.Secrets(status.Convert(err).Message()))
 	}
-	return &pb.ClusterEvent{
-		Topic: Backups, Summary: fmt.Sprintf("The restore of backup %s stopped after %s", p.BackupId, plural(p.Rows, "row")), Warning: true,
-		Detail: join(url, redact.Secrets(status.Convert(err).Message())),
+	if req.ToPrefix != nil {
+		e.Detail = join(e.Detail, fmt.Sprintf("prefix %.80q as %.80q", req.Prefix, req.ToPrefix))
+	} else if len(req.Prefix) > 0 {
+		e.Detail = join(e.Detail, fmt.Sprintf("prefix %.80q", req.Prefix))
 	}
+	for _, k := range p.Keyspaces {
+		i := slices.IndexFunc(p.ReplacedKeyspaces, func(old *pb.KeyspaceInfo) bool { return old.Name == k.Name })
+		switch {
+		case i >= 0:
+			e.Detail = join(e.Detail, fmt.Sprintf("keyspace %s was replaced at revision %d and continues at %d", k.Name, p.ReplacedKeyspaces[i].Revision, k.Revision))
+		case k.State == "active":
+			e.Detail = join(e.Detail, fmt.Sprintf("keyspace %s continues at revision %d", k.Name, k.Revision))
+		default:
+			e.Detail, e.Warning = join(e.Detail, "keyspace "+k.Name+" is not active"), true
+		}
+	}
+	return e
 }
 
 // Recovered returns the event of a recovery from the loss of quorums.

@@ -26,7 +26,7 @@
 //	catalog   finding a keyspace, and its state
 //	watch     the recent changes on this node, and the streams of watches
 //	export    snapshot files and hashes, as etcd makes them
-//	manage    create, delete, check, activate, repair and import; package node builds it beside the Service
+//	manage    create, delete, check, activate, repair, replace and import; package node builds it beside the Service
 //
 // # Files
 //

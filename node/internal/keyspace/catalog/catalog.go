@@ -3,10 +3,8 @@
 package catalog
 
 import (
-	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"slices"
 	"strconv"
@@ -113,37 +111,7 @@ func (s *Catalog) NoteDamage(ctx context.Context, c Row, damaged bool) {
 	}
 }
 
-// Children returns the distinct names that follow a prefix of user keys and end with a slash. It reads one row for each.
-func (s *Catalog) Children(ctx context.Context, prefix []byte) (names []string, err error) {
-	span := rows.PrefixSpan(prefix)
-	for more := true; more; {
-		more = false
-		for row, err := range s.cfg.Router.Scan(ctx, span.Start, span.End, router.ScanOptions{Limit: 1, KeysOnly: true}) {
-			if err != nil {
-				return nil, err
-			}
-			name, _, ok := bytes.Cut(row.Key[1+len(prefix):], []byte("/"))
-			if span.Start = append(bytes.Clone(row.Key), 0); ok {
-				names, span.Start = append(names, string(name)), base.PrefixEnd(row.Key[:1+len(prefix)+len(name)+1])
-			}
-			more = bytes.Compare(span.Start, span.End) < 0
-		}
-	}
-	return names, nil
-}
-
-// IdsOf returns the ids that have rows below the prefix of a name.
-func (s *Catalog) IdsOf(ctx context.Context, name string) (ids []uint64, err error) {
-	children, err := s.Children(ctx, base.KeyspacePrefix(name))
-	for _, text := range children {
-		if id, err := strconv.ParseUint(text, 16, 32); err == nil && text == fmt.Sprintf("%08x", id) {
-			ids = append(ids, id)
-		}
-	}
-	return ids, err
-}
-
-// Location is a keyspace in any state. A restore brings the rows of a keyspace without its catalog row.
+// Location is a keyspace in any state. Rows that were copied into the cluster may lack their catalog row.
 type Location struct {
 	Name    string
 	Id      uint64
@@ -169,13 +137,22 @@ func (s *Catalog) Locate(ctx context.Context, name string) (k Location, err erro
 		return err
 	}
 	if listed {
-		if err := read(c.Id); !errors.Is(err, rows.ErrNoHead) {
+		err := read(c.Id)
+		headless := errors.Is(err, rows.ErrNoHead)
+		if !headless && (err != nil || k.Head.State != rows.Incomplete) {
 			return k, err
 		}
 		if now, _, err := s.ReadRow(ctx, name); err != nil {
 			return k, err
-		} else if now.Version != c.Version { // a deletion has come between the two reads
+		} else if now.Version != c.Version { // a deletion or a replacement has come between the two reads
 			return s.Locate(ctx, name)
+		}
+		if !headless {
+			return k, nil
+		}
+		k.Head.State = rows.Damaged
+		if found, err := HasRows(ctx, k.Rows); err != nil || found {
+			return k, err
 		}
 	}
 	ids, err := s.IdsOf(ctx, name)
@@ -183,7 +160,7 @@ func (s *Catalog) Locate(ctx context.Context, name string) (k Location, err erro
 	case err != nil:
 		return k, err
 	case listed && (len(ids) == 0 || slices.Contains(ids, c.Id)):
-		k.Head.State, k.Empty = rows.Damaged, len(ids) == 0
+		k.Empty = len(ids) == 0
 		return k, nil
 	case len(ids) == 0:
 		return k, ErrNotFound(name)
@@ -199,7 +176,8 @@ func (s *Catalog) Locate(ctx context.Context, name string) (k Location, err erro
 	} else if now.Version != c.Version { // a creation or an activation has come between the reads
 		return s.Locate(ctx, name)
 	}
-	if k.Several = len(ids) > 1; k.Several {
+	k.Several = len(ids) > 1
+	if k.Several {
 		k.Head = rows.Head{State: rows.Damaged}
 	} else if k.Head.State == rows.Active {
 		k.Head.State = rows.Restored

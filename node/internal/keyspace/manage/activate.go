@@ -86,15 +86,14 @@ func claim(ctx context.Context, k *catalog.Location, repair bool) (rows.Head, er
 }
 
 // activate raises the revision of a keyspace and makes it active. Clients may have seen later revisions than the rows have, so
-// the keyspace continues far above them, and compacts everything before. The clock keeps two activations of one backup apart.
-// Every watcher is thus told to list again, and no revision is used twice.
+// the keyspace continues above them.
 func (s *Manager) activate(ctx context.Context, name string, r rows.Tables, h rows.Head) error {
 	if err := r.SettleLargeChange(ctx, &h); err != nil {
 		return err
 	}
-	h.Revision = h.NextOrigin(s.cfg.Clock.Wall())
-	h.Compacted = h.Revision
-	h.Term++
+	if err := s.advance(ctx, name, &h, 0); err != nil {
+		return err
+	}
 	return s.giveBirth(ctx, name, r, h)
 }
 

@@ -3,6 +3,7 @@ package manage
 import (
 	"context"
 	"errors"
+	"fmt"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -72,6 +73,18 @@ func infoToProto(i *catalog.Info) *pb.KeyspaceInfo {
 	}
 }
 
+// limitsText describes the limits of a keyspace for an event.
+func limitsText(k *pb.KeyspaceInfo) string {
+	quota, age := "none", "none"
+	if k.QuotaBytes > 0 {
+		quota = fmt.Sprintf("%d bytes", k.QuotaBytes)
+	}
+	if k.HistoryAgeMs > 0 {
+		age = (time.Duration(k.HistoryAgeMs) * time.Millisecond).String()
+	}
+	return "quota " + quota + ", history age " + age
+}
+
 func (a Admin) describe(ctx context.Context, name string) (*pb.KeyspaceInfo, error) {
 	info, err := a.Manager.cfg.Catalog.Describe(ctx, name)
 	if err != nil {
@@ -103,6 +116,9 @@ func (a Admin) CreateKeyspace(ctx context.Context, req *pb.CreateKeyspaceRequest
 	case !created && (k.QuotaBytes != req.QuotaBytes || k.HistoryAgeMs != req.HistoryAgeMs):
 		return nil, status.Errorf(codes.AlreadyExists, "keyspace %s exists already with other limits: change them with `shardctl keyspace set %[1]s`", req.Name)
 	}
+	if created {
+		a.Manager.cfg.Event("A keyspace was created", k.Name+": "+limitsText(k))
+	}
 	return &pb.CreateKeyspaceResponse{Keyspace: k, Created: created}, nil
 }
 
@@ -111,11 +127,18 @@ func (a Admin) SetKeyspaceLimits(ctx context.Context, req *pb.SetKeyspaceLimitsR
 	if _, err := NewLimits(req.GetQuotaBytes(), req.GetHistoryAgeMs()); err != nil {
 		return nil, err
 	}
+	previous, err := a.describe(ctx, req.Name)
+	if err != nil {
+		return nil, err
+	}
 	if _, err := a.Manager.cfg.Served.Configure(ctx, req.Name, &pb.KeyspaceLimits{QuotaBytes: req.QuotaBytes, HistoryAgeMs: req.HistoryAgeMs}); err != nil {
 		return nil, err
 	}
 	k, err := a.describe(ctx, req.Name)
-	return &pb.SetKeyspaceLimitsResponse{Keyspace: k}, err
+	if err == nil && limitsText(k) != limitsText(previous) {
+		a.Manager.cfg.Event("The limits of a keyspace were changed", fmt.Sprintf("%s: %s; before: %s", k.Name, limitsText(k), limitsText(previous)))
+	}
+	return &pb.SetKeyspaceLimitsResponse{Keyspace: k, Previous: previous}, err
 }
 
 // ListKeyspaces implements KeyspaceService.
@@ -158,10 +181,25 @@ func (a Admin) ActivateKeyspace(ctx context.Context, req *pb.ActivateKeyspaceReq
 		return nil, adminStatus(ctx, err)
 	}
 	k, err := a.describe(ctx, req.Name)
+	if err == nil && activated {
+		summary, detail := "A keyspace was activated", fmt.Sprintf("%s: continues at revision %d", k.Name, k.Revision)
+		if report.ProblemCount > 0 {
+			summary, detail = "A keyspace was repaired", fmt.Sprintf("%s; problems found: %d", detail, report.ProblemCount)
+		}
+		a.Manager.cfg.Event(summary, detail)
+	}
 	return &pb.ActivateKeyspaceResponse{Keyspace: k, Activated: activated, Check: report}, err
 }
 
 // DeleteKeyspace implements KeyspaceService.
 func (a Admin) DeleteKeyspace(ctx context.Context, req *pb.DeleteKeyspaceRequest) (*pb.DeleteKeyspaceResponse, error) {
-	return &pb.DeleteKeyspaceResponse{}, adminStatus(ctx, a.Manager.Delete(ctx, req.Name))
+	k, err := a.describe(ctx, req.Name)
+	if err != nil { // a keyspace whose head cannot be read can still be deleted
+		k = &pb.KeyspaceInfo{Name: req.Name}
+	}
+	if err := a.Manager.Delete(ctx, req.Name); err != nil {
+		return nil, adminStatus(ctx, err)
+	}
+	a.Manager.cfg.Event("A keyspace was deleted", fmt.Sprintf("%s: %d bytes at revision %d", k.Name, k.Bytes, k.Revision))
+	return &pb.DeleteKeyspaceResponse{Keyspace: k}, nil
 }

@@ -3,6 +3,7 @@ package manage
 import (
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -233,5 +234,9 @@ func (im Importer) FinishKeyspaceImport(ctx context.Context, req *pb.FinishKeysp
 		return nil, adminStatus(ctx, err)
 	}
 	info, err := Admin{Manager: im.Manager}.describe(ctx, req.Name)
+	if err == nil && h.State != rows.Active {
+		im.Manager.cfg.Event("A keyspace was imported",
+			fmt.Sprintf("%s: %d bytes, continues at revision %d, %s", info.Name, info.Bytes, info.Revision, limitsText(info)))
+	}
 	return &pb.FinishKeyspaceImportResponse{Keyspace: info}, err
 }

@@ -1,11 +1,15 @@
 // Package manage administers keyspaces. It keeps no state, and it changes the head of an active keyspace only through the sequencer,
-// except to repair or delete the keyspace.
+// except to repair, replace or delete the keyspace.
 //
-//	manage.go    create, list and delete, and the health check
+//	manage.go    create and list, and the health check
+//	delete.go    deletion of a keyspace, and of rows that no keyspace uses
 //	admin.go     the RPCs of shardctl keyspace
 //	check.go     the check that the rows agree with each other
 //	snapshot.go  reading all rows as they were at one moment
 //	activate.go  activation after a restore or a recovery, and repair
+//	origin.go    the revision at which an activation continues
+//	restore.go   the other parts of a restore
+//	replace.go   replacing the rows of a keyspace with those of a backup
 //	import.go    filling a new keyspace from etcd
 package manage
 
@@ -26,6 +30,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -40,6 +45,9 @@ type Config struct {
 	// Views opens the snapshots in which a whole keyspace is read.
 	Views  pb.ViewServiceServer
 	Served servedKeyspaces
+	Gate   *clusterversion.Gate
+	// Event adds an event for the console. Every principal may read the summary, so only the detail may name a keyspace.
+	Event  func(summary, detail string)
 	Clock  clock.Clock
 	Logger *slog.Logger
 }
@@ -48,7 +56,7 @@ type Config struct {
 type servedKeyspaces interface {
 	// Configure changes the limits of a keyspace through its sequencer, and returns all its limits.
 	Configure(ctx context.Context, name string, limits *pb.KeyspaceLimits) (*pb.KeyspaceLimits, error)
-	// Deleted tells the node that the keyspace whose rows have this prefix has lost its head.
+	// Deleted tells the node that the keyspace whose rows have this prefix has been retired.
 	Deleted(name string, prefix []byte)
 	// LeadsCatalog reports whether this node leads the shard of the catalog.
 	LeadsCatalog() bool
@@ -101,17 +109,33 @@ func (s *Manager) beginAs(ctx context.Context, name string, limits catalog.Limit
 	if _, err := s.cfg.Catalog.Locate(ctx, name); status.Code(err) != codes.NotFound {
 		return rows.Tables{}, rows.Head{}, cmp.Or(err, exists)
 	}
-	id := uint64(rand.Uint32())
+	if err := s.dropHighWatermark(ctx, name); err != nil {
+		return rows.Tables{}, rows.Head{}, err
+	}
+	id, err := s.unusedId(ctx, name)
+	if err != nil {
+		return rows.Tables{}, rows.Head{}, err
+	}
 	r := rows.New(s.cfg.Router, name, id)
 	h := rows.Head{State: state, Revision: 1, Compacted: -1, Quota: limits.QuotaBytes, HistoryAge: limits.HistoryAge, Term: 1}
 	b := r.NewBatch(&h)
 	b.Add(wire.Sub{Code: wire.OpCheckAbsent, Key: catalog.Key(name)})
 	b.Put(catalog.Key(name), catalog.Row{Id: id}.Encode())
-	err := b.Commit(ctx, &h)
+	err = b.Commit(ctx, &h)
 	if errors.Is(err, rows.ErrRowExists) {
 		err = exists
 	}
 	return r, h, err
+}
+
+// unusedId draws an id whose prefix has no keys, so that a keyspace never adopts the keys of a user.
+func (s *Manager) unusedId(ctx context.Context, name string) (uint64, error) {
+	for {
+		id := uint64(rand.Uint32())
+		if used, err := catalog.HasRows(ctx, rows.New(s.cfg.Router, name, id)); !used {
+			return id, err
+		}
+	}
 }
 
 // giveBirth makes a keyspace active with the given head, which is not active. The head has to name the version of the birth row,
@@ -121,7 +145,7 @@ func (s *Manager) giveBirth(ctx context.Context, name string, r rows.Tables, h r
 	if err != nil {
 		return err
 	}
-	h.Origin, h.Birth = h.Revision, 0 // the old birth does not tell the time of the new origin
+	h.Origin = h.Revision
 	b := r.NewBatch(&h)
 	b.Put(r.BirthKey(), nil)
 	if err := b.Commit(ctx, &h); err != nil {
@@ -136,44 +160,13 @@ func (s *Manager) giveBirth(ctx context.Context, name string, r rows.Tables, h r
 	return err
 }
 
-// Delete deletes a keyspace in any state with all its rows. It writes no row, so it works on a full disk. If it fails, another
-// call completes the deletion.
-func (s *Manager) Delete(ctx context.Context, name string) error {
-	c, listed, err := s.cfg.Catalog.ReadRow(ctx, name)
-	if err != nil {
-		return err
-	}
-	ids, err := s.cfg.Catalog.IdsOf(ctx, name)
-	if err != nil {
-		return err
-	}
-	if !listed && len(ids) == 0 {
-		return catalog.ErrNotFound(name)
-	}
-	// The catalog row goes first, because a catalog row without a head means damage.
-	b := &rows.Batch{Rows: rows.New(s.cfg.Router, name, c.Id)}
-	b.Require(catalog.Key(name), c.Version)
-	b.Delete(catalog.Key(name))
-	if _, err := b.Run(ctx); err != nil {
-		return err
-	}
-	for _, id := range ids {
-		// The head goes next, so that no reader takes a half-deleted keyspace for one with fewer keys. That also stops the sequencer.
-		r := rows.New(s.cfg.Router, name, id)
-		if _, err := s.cfg.Router.Do(ctx, wire.Op{Code: wire.OpDelete, Key: r.HeadKey()}); err != nil {
-			return err
-		}
-		s.cfg.Served.Deleted(name, r.Prefix)
-		if _, err := s.cfg.Router.DeleteRange(ctx, r.Prefix, base.PrefixEnd(r.Prefix)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // List describes all keyspaces in the order of their names, including restored keyspaces that are not in the catalog yet. After an
 // error, it returns those that it could describe.
 func (s *Manager) List(ctx context.Context) ([]catalog.Info, error) {
+	return s.list(ctx, func(string) bool { return true })
+}
+
+func (s *Manager) list(ctx context.Context, wanted func(name string) bool) ([]catalog.Info, error) {
 	names, err := s.cfg.Catalog.Children(ctx, []byte(base.KeyspaceRoot))
 	if err != nil || len(names) == 0 {
 		return nil, err
@@ -182,7 +175,7 @@ func (s *Manager) List(ctx context.Context) ([]catalog.Info, error) {
 	if err != nil {
 		return nil, err
 	}
-	names = slices.DeleteFunc(append(names, listed...), func(name string) bool { return base.CheckKeyspaceName(name) != nil })
+	names = slices.DeleteFunc(append(names, listed...), func(name string) bool { return base.CheckKeyspaceName(name) != nil || !wanted(name) })
 	slices.Sort(names)
 	names = slices.Compact(names)
 	all := make([]catalog.Info, len(names))

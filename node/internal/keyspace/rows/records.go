@@ -10,8 +10,6 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-
-	"github.com/shardd/shardd/internal/wire"
 )
 
 // The values of rows are sequences of signed varints. A key or a value of etcd follows them, without a length.
@@ -39,7 +37,7 @@ const (
 	Active State = iota + 1
 	// Loading is a keyspace that is being imported.
 	Loading
-	// Incomplete is a keyspace that has rows, but neither a head nor a catalog row. It is being deleted or restored.
+	// Incomplete is a keyspace that is being deleted or restored. Its head says so, or it has neither a head nor a catalog row.
 	Incomplete
 	// Restored is a keyspace whose rows were copied, for example from a backup. It needs to be activated.
 	Restored
@@ -337,21 +335,3 @@ func (h *Head) Cursor() (at Position, ok bool) {
 
 // ErrVersionMissing means that a version row is absent. Unless the sweep has deleted it, the keyspace is damaged.
 var ErrVersionMissing = Damage("a version row is missing")
-
-// revisionGap is how far an activation raises the revision at least if the clock is behind the revision.
-const revisionGap = 1_000_000_000
-
-// NextOrigin returns the revision of an activation, which is the clock in microseconds. No keyspace makes a million revisions a
-// second, so that is above every revision of every earlier activation, whichever backup the head comes from. If the keyspace was
-// ahead of the clock at its last activation, it keeps that lead.
-func (h *Head) NextOrigin(now time.Time) int64 {
-	next := now.UnixMicro()
-	if h.Birth != 0 { // the version of the birth row tells when the keyspace was at its origin
-		next = max(next, h.Origin+now.Sub(wire.TimeOf(h.Birth)).Microseconds())
-	}
-	if next > h.Revision {
-		return next
-	}
-	// The clock is behind. Whole gaps are added to it, so that two activations of one head still differ.
-	return next + ((h.Revision-next)/revisionGap+2)*revisionGap
-}

@@ -279,6 +279,9 @@ func (b *Batch) Require(key []byte, version uint64) {
 func (b *Batch) Put(key, value []byte) { b.Add(wire.Sub{Code: wire.OpPut, Key: key, Value: value}) }
 func (b *Batch) Delete(key []byte)     { b.Add(wire.Sub{Code: wire.OpDelete, Key: key}) }
 
+// PutHead writes the head of other tables than those of the batch.
+func (b *Batch) PutHead(of Tables, h *Head) { b.Put(of.HeadKey(), h.encode()) }
+
 func (b *Batch) PutCurrent(e *Entry) {
 	b.scratch = e.Meta.Append(b.scratch[:0])
 	b.Put(b.Rows.CurrentKey(e.Key), b.scratch)

@@ -1,0 +1,138 @@
+package restore
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"slices"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/backup"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// The coordinator itself reads the backup only to find keyspaces, and for a dry run.
+
+// withStorage runs f on the location of the backup, and returns a status for retry.
+func (j *job) withStorage(f func(backup.Storage) error) error {
+	storage, err := backup.Open(j.req.Url, j.cfg.Storage)
+	if err == nil {
+		defer storage.Close()
+		err = f(storage)
+	}
+	if err == nil {
+		return nil
+	}
+	st := status.Convert(statusOf(err))
+	failure := status.Errorf(st.Code(), "%s: %s", j.cfg.Node, st.Message())
+	if st.Code() == codes.Unknown || errors.Is(err, backup.ErrAuthentication) { // the keys may be in rotation
+		return failure
+	}
+	return finalError{failure}
+}
+
+// readBackup passes the rows that go to a span to visit, with their new routing keys. It reads only the files that are wanted.
+func (j *job) readBackup(ctx context.Context, span wire.Span, wanted func(plannedFile) bool, visit func(key []byte, row backup.Row) error) error {
+	return j.withStorage(func(storage backup.Storage) error {
+		key := base.UserKey(j.to)
+		for _, f := range j.files {
+			if _, overlaps := f.target.Within(span.Start, span.End); !overlaps || !wanted(f) {
+				continue
+			}
+			err := backup.ReadFile(ctx, storage, f.File, func(row backup.Row) error {
+				rest, ok := bytes.CutPrefix(row.Key, j.from)
+				key = append(key[:1+len(j.to)], rest...)
+				if !ok || !span.Contains(key) {
+					return nil
+				}
+				return visit(key, row)
+			})
+			if err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// rehearse is the part of a dry run that finds out what the restore itself would only learn by reading the rows.
+func (j *job) rehearse(ctx context.Context, s *survey) error {
+	if len(s.added) > 0 && !j.cfg.Gate.Allows(clusterversion.V4) {
+		return finalError{status.Errorf(codes.FailedPrecondition, "keyspace %s could not be activated below cluster version %s: "+
+			"see `shardctl upgrade status`", s.added[0].name, clusterversion.V4)}
+	}
+	if err := j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID); err != nil {
+		return finalUnlessTransient(err)
+	}
+	if err := j.withStorage(func(storage backup.Storage) error { return j.findFiles(ctx, storage) }); err != nil {
+		return err
+	}
+	// Only the first and the last file can be without a row that has the prefix.
+	if len(j.from) == 0 || len(j.files) > 2 {
+		return nil
+	}
+	found := false
+	err := j.readBackup(ctx, j.target, func(plannedFile) bool { return !found }, func([]byte, backup.Row) error {
+		found = true
+		return nil
+	})
+	if err == nil && !found {
+		j.update(func(p *pb.RestoreResponse) { p.TotalRows, p.TotalBytes = 0, 0 })
+	}
+	return err
+}
+
+// findFiles checks that the files with the rows exist and have their sizes.
+func (j *job) findFiles(ctx context.Context, storage backup.Storage) error {
+	byDir := map[string][]backup.Object{}
+	var dirs []string
+	for _, f := range j.files {
+		for _, o := range []backup.Object{f.Data, f.Diff} {
+			if dir := path.Dir(o.Path); o.Path != "" {
+				dirs, byDir[dir] = append(dirs, dir), append(byDir[dir], o)
+			}
+		}
+	}
+	slices.Sort(dirs)
+	for _, dir := range slices.Compact(dirs) {
+		entries, err := storage.List(ctx, dir)
+		if err != nil {
+			return err
+		}
+		sizes := make(map[string]int64, len(entries))
+		for _, e := range entries {
+			sizes[e.Name] = e.Size
+		}
+		for _, o := range byDir[dir] {
+			if size, ok := sizes[path.Base(o.Path)]; !ok || size != o.Size {
+				return fmt.Errorf("%s is %w: it is missing, or does not have %d bytes; run `shardctl backup verify`", o.Path, backup.ErrDamaged, o.Size)
+			}
+		}
+	}
+	return nil
+}
+
+// explain replaces the error about a file that a node lacks, if the cause is that the node does not see the backup at all.
+func (j *job) explain(ctx context.Context, err error) error {
+	if code := status.Code(err); code != codes.DataLoss && code != codes.NotFound {
+		return err
+	}
+	// If the backup has been deleted meanwhile, no node sees it.
+	if j.withStorage(func(storage backup.Storage) error {
+		_, err := backup.ReadManifest(ctx, storage, j.manifest.ID)
+		return err
+	}) != nil {
+		return err
+	}
+	if cause := j.cfg.CheckNodes(ctx, j.req.Url, j.manifest.ID); status.Code(cause) == codes.InvalidArgument {
+		return status.Error(status.Code(err), status.Convert(cause).Message())
+	}
+	return err
+}
