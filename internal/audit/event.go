@@ -135,9 +135,11 @@ func (l *Log) request(e *Event) map[string]any {
 // are shown.
 var (
 	textFields = map[protoreflect.Name]bool{
-		"kind": true, "split_by": true, "action": true, "nodes": true, "pause": true, "resume": true,
+		"kind": true, "split_by": true, "action": true, "nodes": true, "pause": true, "resume": true, "name": true,
 	}
-	keyFields = map[protoreflect.Name]bool{"splits": true, "keys": true, "start": true, "end": true, "start_key": true, "end_key": true}
+	keyFields = map[protoreflect.Name]bool{
+		"splits": true, "keys": true, "start": true, "end": true, "start_key": true, "end_key": true, "prefix": true, "to_prefix": true,
+	}
 )
 
 // maxList bounds the elements of a list that are shown.
@@ -198,7 +200,8 @@ func (l *Log) show(f protoreflect.FieldDescriptor, v protoreflect.Value) any {
 			return nil
 		}
 		key := v.Bytes()
-		if name != "splits" && !strings.HasSuffix(string(name), "_key") && len(key) > 0 { // a routing key, which begins with the key space
+		userKey := name == "splits" || strings.HasSuffix(string(name), "_key") || strings.HasSuffix(string(name), "prefix")
+		if !userKey && len(key) > 0 { // a routing key, which begins with the key space
 			key = key[1:]
 		}
 		if len(key) == 0 { // an end of the key space

@@ -118,7 +118,8 @@ func (a *Authorizer) AdmitWatch(stream context.Context, req *pb.WatchRequest) (w
 }
 
 // RunRestore runs a restore for as long as its caller is allowed to. The Stream interceptor audits only denials, so RunRestore
-// records the call itself: when the restore begins, because the node may not see its end, and again if it fails.
+// records the call itself: when the restore begins, because the node may not see its end, and again if it has restored
+// keyspaces or fails.
 func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_RestoreServer,
 	restore func(context.Context, *pb.RestoreRequest, func(*pb.RestoreResponse) error) error) error {
 	const method = pb.RestoreService_Restore_FullMethodName
@@ -127,16 +128,19 @@ func (a *Authorizer) RunRestore(req *pb.RestoreRequest, out pb.RestoreService_Re
 	if err != nil {
 		return err
 	}
-	recorded := false
+	var last *pb.RestoreResponse
 	err = a.whileAllowed(ctx, method, func(ctx context.Context) error {
 		return restore(caller.WithRequester(ctx, p.who), req, func(progress *pb.RestoreResponse) error {
-			if !recorded {
+			if last == nil {
 				a.audit.called(ctx, p.who, method, req, progress, nil, time.Since(began))
-				recorded = true
 			}
+			last = progress
 			return out.Send(progress)
 		})
 	})
+	if len(last.GetKeyspaces()) > 0 { // only now is it known which keyspaces the restore has changed
+		a.audit.called(ctx, p.who, method, req, last, nil, time.Since(began))
+	}
 	if err != nil && backup.CheckURL(req.Url) == nil { // a rejected URL may hold a secret
 		a.audit.called(ctx, p.who, method, req, nil, err, time.Since(began))
 	}

@@ -106,17 +106,17 @@ var table = map[string]Policy{
 	pb.WatchService_ListWatches_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.WatchPeerService_PollChanges_FullMethodName: {Allow: Nodes},
 
-	pb.KeyspaceService_CreateKeyspace_FullMethodName:    {Allow: Admins, retry: idempotent},
+	pb.KeyspaceService_CreateKeyspace_FullMethodName:    {Allow: Admins, retry: idempotent, AuditResult: keyspaceResult},
 	pb.KeyspaceService_ListKeyspaces_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.KeyspaceService_DescribeKeyspace_FullMethodName:  {Allow: Admins, retry: readOnly},
-	pb.KeyspaceService_SetKeyspaceLimits_FullMethodName: {Allow: Admins, retry: idempotent},
+	pb.KeyspaceService_SetKeyspaceLimits_FullMethodName: {Allow: Admins, retry: idempotent, AuditResult: limitsResult},
 	pb.KeyspaceService_CheckKeyspace_FullMethodName:     {Allow: Admins, retry: readOnly},
 	pb.KeyspaceService_ActivateKeyspace_FullMethodName:  {Allow: Admins, retry: idempotent, AuditResult: activationResult},
-	pb.KeyspaceService_DeleteKeyspace_FullMethodName:    {Allow: Admins, retry: never},
+	pb.KeyspaceService_DeleteKeyspace_FullMethodName:    {Allow: Admins, retry: never, AuditResult: keyspaceResult},
 
 	pb.KeyspaceImportService_BeginKeyspaceImport_FullMethodName:  {Allow: Admins, retry: idempotent},
 	pb.KeyspaceImportService_LoadKeyspace_FullMethodName:         {Allow: Admins, retry: idempotent},
-	pb.KeyspaceImportService_FinishKeyspaceImport_FullMethodName: {Allow: Admins, retry: idempotent},
+	pb.KeyspaceImportService_FinishKeyspaceImport_FullMethodName: {Allow: Admins, retry: idempotent, AuditResult: keyspaceResult},
 
 	pb.KeyspacePeerService_Sequence_FullMethodName: {Allow: Nodes},
 
@@ -225,7 +225,35 @@ func scheduleResult(_, resp any) map[string]any {
 }
 
 func restoreResult(req, resp any) map[string]any {
-	return map[string]any{"backup_id": resp.(*pb.RestoreResponse).BackupId, "url": req.(*pb.RestoreRequest).Url}
+	r := resp.(*pb.RestoreResponse)
+	result := map[string]any{"backup_id": r.BackupId, "url": req.(*pb.RestoreRequest).Url}
+	for field, keyspaces := range map[string][]*pb.KeyspaceInfo{"keyspaces": r.Keyspaces, "replaced_keyspaces": r.ReplacedKeyspaces} {
+		var list []map[string]any
+		for _, k := range keyspaces {
+			list = append(list, keyspaceFields(k))
+		}
+		if list != nil {
+			result[field] = list
+		}
+	}
+	return result
+}
+
+func keyspaceFields(k *pb.KeyspaceInfo) map[string]any {
+	return map[string]any{
+		"name": k.GetName(), "state": k.GetState(), "revision": k.GetRevision(), "bytes": k.GetBytes(),
+		"quota_bytes": k.GetQuotaBytes(), "history_age_ms": k.GetHistoryAgeMs(),
+	}
+}
+
+func keyspaceResult(_, resp any) map[string]any {
+	return keyspaceFields(resp.(interface{ GetKeyspace() *pb.KeyspaceInfo }).GetKeyspace())
+}
+
+func limitsResult(req, resp any) map[string]any {
+	result, previous := keyspaceResult(req, resp), resp.(*pb.SetKeyspaceLimitsResponse).Previous
+	result["previous_quota_bytes"], result["previous_history_age_ms"] = previous.GetQuotaBytes(), previous.GetHistoryAgeMs()
+	return result
 }
 
 func activationResult(_, resp any) map[string]any {
