@@ -178,10 +178,11 @@ the command verifies the newest backup. The exit code is 1 if anything is damage
 				backupJSON
 				OK       bool     `json:"ok"`
 				Problems []string `json:"problems,omitempty"`
-			}{toBackupJSON(resp.Backup), len(resp.Problems) == 0, resp.Problems}
+				Warning  string   `json:"warning,omitempty"`
+			}{toBackupJSON(resp.Backup), len(resp.Problems) == 0, resp.Problems, resp.Warning}
 			if out.OK {
-				return c.print(out, "backup %s is intact: %s, %s in %s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
-					cli.Count(out.Files, "file"))
+				return c.print(out, "backup %s is intact: %s, %s in %s%s", out.ID, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes),
+					cli.Count(out.Files, "file"), render.Either(out.Warning == "", "", "\nwarning: "+out.Warning))
 			}
 			err = cli.Fail(cli.ExitFailed, "Create a new backup without --incremental. Other backups may share these files, so verify them too.",
 				"backup %s is damaged in %d of %s", out.ID, len(out.Problems), cli.Count(out.Files, "file"))

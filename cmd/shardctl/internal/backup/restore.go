@@ -33,10 +33,15 @@ should not use the target range until the command has finished. If the restore i
 and it resumes where it stopped.
 
 At its end, the restore activates the keyspaces that it has restored. They continue at a much higher revision and
-without their history. With --keyspace, it restores one keyspace from a backup of the cluster or of that keyspace.`,
+without their history. With --keyspace, it restores one keyspace from a backup of the cluster or of that keyspace.
+
+If a keyspace of the backup exists already, the restore needs --replace-keyspaces or --keep-keyspaces. A keyspace that
+is replaced serves its clients until the restored rows have passed a check, and then switches to them in one step. It
+loses all writes since the backup. If the restore fails or is interrupted before that step, the keyspace stays as it is.`,
 		Example: `  shardctl backup restore s3://backups/prod
   shardctl backup restore nightly orders/ --prefix --to-prefix orders-monday/ --rate 32MiB
-  shardctl backup restore nightly --keyspace prod --to-keyspace prod-monday`,
+  shardctl backup restore nightly --keyspace prod --to-keyspace prod-monday
+  shardctl backup restore nightly --keyspace prod --replace-keyspaces`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			if req.Url = args[0]; len(args) > 1 {
@@ -69,8 +74,10 @@ without their history. With --keyspace, it restores one keyspace from a backup o
 	fl.StringVar(&toPrefix, "to-prefix", "", "replace the prefix KEY with this text; without --prefix, prepend this text to each key")
 	fl.StringVar(&keyspace, "keyspace", "", "restore only this keyspace")
 	fl.StringVar(&toKeyspace, "to-keyspace", "", "give the keyspace of --keyspace this name (default: the name in the backup)")
+	fl.BoolVar(&req.ReplaceKeyspaces, "replace-keyspaces", false, "replace the keyspaces that exist with those of the backup")
+	fl.BoolVar(&req.KeepKeyspaces, "keep-keyspaces", false, "leave the keyspaces that exist as they are, and restore the rest")
 	fl.StringVar(&rate, "rate", "", "maximum bytes of rows per second, such as 32MiB (default: no limit)")
-	fl.BoolVar(&req.DryRun, "dry-run", false, "check the manifest and that the target is empty, but restore nothing")
+	fl.BoolVar(&req.DryRun, "dry-run", false, "check the target, and that the nodes find the files, but restore nothing")
 	enc.Add(c)
 	return c
 }
@@ -81,11 +88,14 @@ func chooseKeyspace(c *cobra.Command, req *sharddv1.RestoreRequest, from, to str
 	switch chooses := c.Flags().Changed("keyspace"); {
 	case !chooses && renames:
 		return cli.Usagef("--to-keyspace needs --keyspace, which names the keyspace in the backup")
+	case req.KeepKeyspaces && (chooses || req.ReplaceKeyspaces):
+		return cli.Usagef("--keep-keyspaces cannot be combined with --keyspace or --replace-keyspaces")
 	case !chooses:
 		return nil
 	case len(req.Prefix) > 0 || req.ToPrefix != nil:
 		return cli.Usagef("give --keyspace, or --prefix and --to-prefix, but not both")
 	}
+	req.OnlyKeyspaces = true
 	if req.Prefix, err = keyspacePrefix("keyspace", from); err == nil && renames {
 		req.ToPrefix, err = keyspacePrefix("to-keyspace", to)
 	}
@@ -109,6 +119,9 @@ type restoreJSON struct {
 	TookMS      int64     `json:"took_ms"`
 	render.RangeJSON
 	Keyspaces []restoredKeyspaceJSON `json:"keyspaces,omitempty"`
+	Replaced  []string               `json:"replaced_keyspaces,omitempty"`
+	Kept      []string               `json:"kept_keyspaces,omitempty"`
+	Notes     []string               `json:"notes,omitempty"`
 }
 
 func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
@@ -121,13 +134,13 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		show(uint32(100*p.Bytes/max(p.TotalBytes, 1)), 100, meter.describe(p))
 	})
 	if erase(); err != nil {
-		return explainRestore(c, o, p, activating, err)
+		return explainRestore(c, o, req, p, activating, err)
 	}
 	keyspace, _ := c.Flags().GetString("keyspace")
 	if keyspace != "" && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
 		return cli.Fail(cli.ExitNotFound, "Check --keyspace, and the ID of the backup.", "backup %s has no keyspace %s", p.BackupId, keyspace)
 	}
-	if len(req.Prefix) > 0 && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
+	if len(req.Prefix) > 0 && !req.KeepKeyspaces && (p.TotalRows == 0 || !req.DryRun && p.Rows == 0) {
 		return cli.Fail(cli.ExitNotFound, "Check --prefix, and the ID of the backup.", "backup %s has no row that begins with %s",
 			p.BackupId, cli.Quote(req.Prefix))
 	}
@@ -135,6 +148,7 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	out := restoreJSON{
 		Backup: p.BackupId, Moment: time.UnixMilli(p.MomentMs).UTC(), DryRun: req.DryRun, Rows: p.Rows, Bytes: p.Bytes,
 		ResumedRows: p.ResumedRows, TookMS: took.Milliseconds(), RangeJSON: render.ToRangeJSON(p.Start, p.End),
+		Kept: p.KeptKeyspaces, Notes: p.Notes,
 	}
 	verb, rest := "restored", " in "+render.Duration(took)
 	if req.DryRun {
@@ -142,6 +156,13 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	}
 	if p.ResumedRows > 0 {
 		rest += fmt.Sprintf("; an earlier run has restored %d of them", p.ResumedRows)
+	}
+	for _, k := range p.ReplacedKeyspaces {
+		out.Replaced = append(out.Replaced, k.Name)
+		rest += fmt.Sprintf("\nkeyspace %s %s replaced at revision %d", k.Name, render.Either(req.DryRun, "would be", "was"), k.Revision)
+	}
+	for _, name := range p.KeptKeyspaces {
+		rest += "\nkeyspace " + name + " is left as it is"
 	}
 	var inactive []string
 	for _, k := range p.Keyspaces {
@@ -152,6 +173,9 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 			rest, inactive = rest+fmt.Sprintf("\nkeyspace %s is not active: %s", k.Name, k.Problem), append(inactive, k.Name)
 		}
 	}
+	for _, note := range p.Notes {
+		rest += "\nnote: " + note
+	}
 	err = c.print(out, "%s %s (%s) of backup %s into %s%s", verb, cli.Count(out.Rows, "row"), cli.Bytes(out.Bytes), out.Backup,
 		render.UserRange(p.Start, p.End), rest)
 	switch {
@@ -159,22 +183,27 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 		return cli.Fail(cli.ExitFailed, "Do not repeat the restore. Fix the cause, and run `shardctl keyspace activate NAME`.",
 			"all rows are restored, but these keyspaces are not active: %s", strings.Join(inactive, ", "))
 	case keyspace != "" && !req.DryRun && len(p.Keyspaces) == 0:
-		return cli.Fail(cli.ExitFailed, "Delete the restored rows, and restore a backup that covers the whole keyspace.",
+		return cli.Fail(cli.ExitFailed, "Run `shardctl keyspace delete NAME`, and restore a backup that covers the whole keyspace.",
 			"keyspace %s was not activated: the backup covers only a part of it, or the node runs an older release", keyspace)
 	}
 	return err
 }
 
 // explainRestore says how to go on from the last progress, which may be nil.
-func explainRestore(c backupCall, o *env.Conn, p *sharddv1.RestoreResponse, activating bool, err error) error {
+func explainRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest, p *sharddv1.RestoreResponse, activating bool, err error) error {
 	err = o.Explain(c.long, err)
 	switch e, ok := errors.AsType[*cli.Error](err); {
 	case !ok || p == nil:
+	case activating && req.ReplaceKeyspaces:
+		e.Next = "Each keyspace is either replaced or as it was. In `shardctl keyspace list`, a replaced one has a much higher revision. " +
+			"Restore the others with --keyspace."
 	case activating:
 		e.Next = "All rows are restored. Run `shardctl keyspace activate NAME` for each restored keyspace."
-	case p.Phase == "checking" && e.Code == cli.ExitConflict && c.Flags().Changed("keyspace"):
-		e.Next = "The keyspace exists. Choose another name with --to-keyspace, or remove it with `shardctl keyspace delete NAME`. " +
+	case p.Phase == "checking" && e.Code == cli.ExitConflict && req.OnlyKeyspaces && !req.ReplaceKeyspaces:
+		e.Next = "Replace the keyspace with --replace-keyspaces, or choose another name with --to-keyspace. " +
 			"If an earlier restore of it was interrupted at its end, run `shardctl keyspace activate NAME`."
+	case p.Phase != "checking" && req.ReplaceKeyspaces:
+		e.Next = strings.TrimSpace(e.Next + " No keyspace was replaced. To try again, run the same command with the ID " + p.BackupId + ".")
 	case p.Phase != "checking":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
 			"the ID %s.",

@@ -1,0 +1,69 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/testcluster"
+	"github.com/shardd/shardd/node"
+)
+
+func TestARestoreReplacesOrKeepsAKeyspaceOnlyOnRequest(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		u := newKeyspaceUser(t, 1)
+		a := u.create("a")
+		a.put("key", "1", 0)
+		want, _ := a.state()
+		u.run("put plain row", 0, "")
+		u.run("backup create all", 0, "")
+		old := a.put("key", "2", 0)
+		u.run("del plain", 0, "")
+
+		u.run("backup restore all", cli.ExitConflict, "(?s)keyspace a exists.*--replace-keyspaces.*--keep-keyspaces")
+		u.run("backup restore all --keep-keyspaces --replace-keyspaces", cli.ExitUsage, "cannot be combined")
+		u.run("backup restore all --keep-keyspaces", 0, "(?s)restored 1 row.*keyspace a is left as it is")
+		u.run("backup restore all --keyspace typo --dry-run", cli.ExitNotFound, "has no keyspace typo")
+		u.run("backup restore all --keyspace a --replace-keyspaces --dry-run", 0, "keyspace a would be replaced at revision 3")
+		u.run("backup restore all --keyspace a --replace-keyspaces", 0, `keyspace a was replaced at revision 3\nkeyspace a is active at revision \d{1,14}\n`)
+		got, _ := a.state()
+		requireSame(t, "the replaced keyspace", got, want)
+		a.requireCompacted(old)
+	})
+}
+
+func TestNoCommandPromisesWhatANodeWithoutTheBackupsCannotDo(t *testing.T) {
+	testcluster.Run(t, func(t *testing.T) {
+		dir := t.TempDir()
+		u := newBackupUser(t, func(cfg *node.Config) { cfg.Settings.Backup.Dir = dir })
+		u.run("put a 1", 0, "")
+		u.run("backup create prod", 0, "")
+		const dryRun = "backup restore prod --to-prefix z/ --dry-run"
+		u.run(dryRun, 0, "would restore")
+		u.run("backup restore prod --prefix=ab --dry-run", cli.ExitNotFound, "has no row")
+
+		files, _ := filepath.Glob(filepath.Join(dir, "prod", "*", "data", "*.rows"))
+		if err := os.Rename(files[0], files[0]+".away"); err != nil {
+			t.Fatal(err)
+		}
+		u.run(dryRun, cli.ExitFailed, "is missing")
+		if err := os.Rename(files[0]+".away", files[0]); err != nil {
+			t.Fatal(err)
+		}
+
+		third, empty := u.site.Machines()[2], t.TempDir()
+		if err := third.Stop(); err != nil {
+			t.Fatal(err)
+		}
+		u.site.start(third, func(cfg *node.Config) { cfg.Settings.Backup.Dir = empty })
+		u.run("health --wait 60s", 0, "")
+		u.endpoints = u.site.Machines()[0].Addr()
+		const notShared = "n3: .* is not shared"
+		u.run(dryRun, cli.ExitUsage, notShared)
+		u.run("backup restore prod --to-prefix z/", cli.ExitFailed, notShared)
+		u.run("backup verify prod", 0, "(?s)is intact.*warning: .*"+notShared)
+		u.run("backup create prod --wait=false", cli.ExitUsage, notShared)
+		u.run("backup schedule set nightly prod --cron @daily", cli.ExitUsage, notShared)
+	})
+}
