@@ -8,6 +8,8 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
+
+	etcdapi "github.com/shardd/shardd/internal/etcd/api"
 )
 
 // What an element takes once it is decoded, in bytes. The figures include the spare capacity of a growing slice.
@@ -44,7 +46,12 @@ type shapes map[protoreflect.FullName]*shape
 
 // ofRequest returns the shape of the request of an RPC. It returns nil if the request needs no limit, or is not protobuf.
 func (known shapes) ofRequest(service, method string) *shape {
-	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service + "." + method))
+	// etcd's API comes first, because a program that embeds the node may have registered another version of it globally.
+	name := protoreflect.FullName(service + "." + method)
+	d, err := etcdapi.Files.FindDescriptorByName(name)
+	if err != nil {
+		d, err = protoregistry.GlobalFiles.FindDescriptorByName(name)
+	}
 	if m, ok := d.(protoreflect.MethodDescriptor); err == nil && ok && known.of(m.Input()).repeats {
 		return known.of(m.Input())
 	}
@@ -57,7 +64,11 @@ func (known shapes) of(d protoreflect.MessageDescriptor) *shape {
 	}
 	s := &shape{bytes: mapEntryBytes, repeats: true} // that is what a field of the same type finds
 	known[d.FullName()] = s
-	if t, err := protoregistry.GlobalTypes.FindMessageByName(d.FullName()); err == nil {
+	t, err := etcdapi.Types.FindMessageByName(d.FullName())
+	if err != nil {
+		t, err = protoregistry.GlobalTypes.FindMessageByName(d.FullName())
+	}
+	if err == nil {
 		s.bytes = int64(reflect.TypeOf(t.Zero().Interface()).Elem().Size()) + messageOverhead
 	}
 	repeats := false
