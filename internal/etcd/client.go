@@ -43,6 +43,7 @@ type Config struct {
 // Client calls one member of an etcd cluster, and the next when that one fails.
 type Client struct {
 	cfg     Config
+	tls     *tls.Config
 	conns   []*grpc.ClientConn
 	current atomic.Int64           // index in conns
 	cluster atomic.Uint64          // the id in the first answer
@@ -55,7 +56,7 @@ func NewClient(cfg Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Client{cfg: cfg}
+	c := &Client{cfg: cfg, tls: secure}
 	for _, address := range cfg.URLs {
 		conn, err := cfg.dial(address, secure)
 		if err != nil {

@@ -153,5 +153,19 @@ func (f *etcdExport) run(ctx context.Context, c *cobra.Command, db *client.DB, w
 	if err := w.Flush(ctx); err != nil {
 		return err
 	}
+	if done.rows+done.bad+done.expired == 0 {
+		fmt.Fprintln(c.ErrOrStderr(), "warning:", f.whyNoRows())
+	}
 	return done.end(f.asJSON)
+}
+
+func (f *etcdExport) whyNoRows() string {
+	const keyspaces = "A keyspace moves to etcd with `etcdctl snapshot save` instead."
+	switch {
+	case f.after != nil:
+		return "no row follows the position in --from"
+	case f.prefix != "":
+		return fmt.Sprintf("no row begins with %s\nWithout --prefix, all ordinary rows are copied. %s", cli.Quote([]byte(f.prefix)), keyspaces)
+	}
+	return "the cluster has no ordinary rows\n" + keyspaces
 }

@@ -40,7 +40,8 @@ func newImportEtcd(o *env.Conn) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "etcd FILE|URL[,URL...] [KEY --prefix]",
 		Short: "Import keys from an etcd snapshot file or a running etcd",
-		Long: `Import the keys of etcd 3 as they were at one revision. History, users and roles are not copied.
+		Long: `Import the keys of etcd 3 as they were at one revision. History, users, roles and the keys of etcd's v2 API are
+not copied.
 
   FILE   a file from "etcdctl snapshot save", whose hash is verified, or member/snap/db of a stopped member
   URL    http://HOST:PORT or https://HOST:PORT of one or more members; the import never writes to etcd
@@ -101,8 +102,10 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 		return cli.Fail(cli.ExitUsage, "Change these rows in etcd, or skip them with --skip-bad.",
 			"%s cannot be stored in Shardd; nothing was written", cli.Count(done.bad, "row"))
 	}
-	if err == nil && f.prefix != "" && f.from == "" && done.rows+done.bad+done.leased+done.expired+done.ofKeyspaces == 0 {
-		return f.noKeyWithPrefix(name)
+	if err == nil && done.rows+done.bad+done.leased+done.expired+done.ofKeyspaces == 0 {
+		if err := f.explainNoKeys(c, name); err != nil {
+			return err
+		}
 	}
 	if err == nil && db != nil {
 		done, err = f.pass(ctx, c, db)
@@ -122,9 +125,28 @@ func (f *etcdImport) run(ctx context.Context, o *env.Conn, c *cobra.Command, db 
 	return err
 }
 
-func (f *etcdImport) noKeyWithPrefix(name string) error {
-	return cli.Fail(cli.ExitNotFound, "Keys in etcd often begin with a slash. Without --prefix, all keys are copied.",
-		"no key in %s begins with %s", name, cli.Quote([]byte(f.prefix)))
+const v2Advice = "The import cannot read keys that were written with etcd's v2 API, and a snapshot file does not contain them. " +
+	"Convert them first, with `etcdctl migrate` of etcd 3.4."
+
+// explainNoKeys says why the source has given no keys. A prefix that matches nothing is an error. An empty source gets only a warning,
+// because a script may move many clusters of which some are unused.
+func (f *etcdImport) explainNoKeys(c *cobra.Command, name string) error {
+	const unused = "nothing was ever written to it with etcd's v3 API"
+	switch revision, prefix := f.source.Revision(), cli.Quote([]byte(f.prefix)); { // etcd's first write has revision 2
+	case f.from != "":
+		fmt.Fprintf(c.ErrOrStderr(), "warning: no key in %s follows the position in --from\n", name)
+	case f.prefix != "" && revision <= 1:
+		return cli.Fail(cli.ExitNotFound, v2Advice, "no key in %s begins with %s: %s", name, prefix, unused)
+	case f.prefix != "":
+		return cli.Fail(cli.ExitNotFound, "Keys in etcd often begin with a slash. Without --prefix, all keys are copied.",
+			"no key in %s begins with %s", name, prefix)
+	case revision <= 1:
+		fmt.Fprintf(c.ErrOrStderr(), "warning: %s has no keys: %s\n%s\n", name, unused, v2Advice)
+	default:
+		fmt.Fprintf(c.ErrOrStderr(), "warning: %s has no keys at revision %d: any that it had were deleted, or their leases have expired\n%s\n",
+			name, revision, v2Advice)
+	}
+	return nil
 }
 
 // progress returns the progress of a pass over the source.
@@ -168,6 +190,10 @@ func (f *etcdImport) open(ctx context.Context, o *env.Conn, c *cobra.Command, na
 		if f.source, err = cluster.At(ctx, []byte(f.prefix), revision); err != nil {
 			cluster.Close()
 			return nil, err
+		}
+		if cluster.HasV2Keys(ctx) {
+			fmt.Fprintf(c.ErrOrStderr(), "warning: %s has keys in its v2 store, which the import does not copy: "+
+				"`ETCDCTL_API=2 etcdctl ls --recursive` lists them\n", name)
 		}
 		return cluster.Close, nil
 	}

@@ -107,14 +107,15 @@ func (im *keyspaceImport) check(ctx context.Context, name string) (done *rowProg
 		maps.DeleteFunc(im.leases, func(id int64, _ etcd.Lease) bool { return !used[id] })
 	}
 	done.leases = int64(len(im.leases))
+	if err == nil && done.rows+done.bad+done.leased == 0 {
+		err = im.explainNoKeys(im.c, name)
+	}
 	switch quota, _ := im.limits(); {
 	case err != nil:
 		return nil, err
 	case done.bad > 0 && !im.skipBad:
 		return nil, errors.Join(done.end(im.asJSON), cli.Fail(cli.ExitUsage, "Change these keys in etcd, or skip them with --skip-bad.",
 			"%s cannot be stored in a keyspace; nothing was written", cli.Count(done.bad, "key")))
-	case im.prefix != "" && done.rows+done.bad+done.leased == 0:
-		return nil, im.noKeyWithPrefix(name)
 	case quota > 0 && im.size >= quota:
 		return nil, cli.Fail(cli.ExitUsage, "Pass a larger --quota, with room for the history of later writes.",
 			"the keys take %s, but the quota is %s; nothing was written", cli.Bytes(uint64(im.size)), cli.Bytes(uint64(quota)))
