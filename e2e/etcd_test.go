@@ -5,11 +5,11 @@ import (
 	"fmt"
 	"testing"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/shardd/shardd/e2e/harness"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // After `shardd start --etcd-listen ADDR --etcd-keyspace NAME`, `shardctl init` and `shardctl keyspace create NAME`, a client of

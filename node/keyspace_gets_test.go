@@ -6,8 +6,9 @@ import (
 	"sync"
 	"testing"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // Concurrent gets read their rows together. A get at a given revision reads alone, and is the reference.

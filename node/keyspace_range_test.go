@@ -3,9 +3,10 @@ package node
 import (
 	"testing"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // A sort target without an order means ascending order. A stream in key order would be the wrong response.

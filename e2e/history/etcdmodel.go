@@ -7,8 +7,8 @@ import (
 	"slices"
 	"sort"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 )
 
 // This file is a model of etcd's key-value store. It shares no code with the product. It has no sorting, no filters by revision,

@@ -8,10 +8,10 @@ import (
 	"sync"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
 	"github.com/shardd/shardd/e2e/history"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // The keys of a Keyspace are in three ranges, in this order: large keys and values, keys that only leases use, and a few keys that

@@ -15,11 +15,11 @@ import (
 
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/shardd/shardd/internal/cli"
+	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 )
 
 const (

@@ -11,9 +11,10 @@ import (
 	"io"
 	"iter"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 )
 
 // Record is a put or a deletion. A deletion has version 0.

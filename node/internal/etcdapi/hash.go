@@ -3,7 +3,7 @@ package etcdapi
 import (
 	"context"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // HashKV implements etcd's Maintenance service.

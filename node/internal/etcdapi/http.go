@@ -15,14 +15,14 @@ import (
 	"time"
 
 	gateway "github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	etcdgw "go.etcd.io/etcd/api/v3/etcdserverpb/gw"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	etcdgw "github.com/shardd/shardd/internal/etcd/api/etcdserverpb/gw"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 	"github.com/shardd/shardd/transport"
 )
 

@@ -6,7 +6,7 @@ import (
 	"io"
 	"sync"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // Range implements etcd's KV service.

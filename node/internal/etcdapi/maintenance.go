@@ -3,11 +3,11 @@ package etcdapi
 import (
 	"context"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/shardd/shardd/internal/base"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 )
 

@@ -10,10 +10,9 @@ import (
 	"sync"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // Some clients replace their endpoints by the member list, so it must name only addresses that lead the same caller to the same

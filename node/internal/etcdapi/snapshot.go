@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // snapshotBlobBytes bounds the bytes of one response.

@@ -6,9 +6,10 @@ import (
 	"cmp"
 	"sync/atomic"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 // pool names one of the node's budgets. Watches have their own, so that a client that does not read its events cannot stop writes.

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 func TestACacheStaysWithinItsBytesAndKeepsWhatIsUsed(t *testing.T) {
