@@ -5,12 +5,12 @@ import (
 	"strings"
 	"testing"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 func TestAHostNameOfAnotherKeyspaceNeverLeadsToTheGrantedOne(t *testing.T) {

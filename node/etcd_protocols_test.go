@@ -13,11 +13,12 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/proto"
+
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 // offeringBoth returns the configuration of a client that offers both HTTP/1.1 and h2.

@@ -5,9 +5,8 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 func TestTheHistoryAgeHoldsWhateverTheClocksDo(t *testing.T) {

@@ -10,12 +10,12 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/engine"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 func (p *etcdProc) setKeyspaceLimits(limits *pb.KeyspaceLimits) {

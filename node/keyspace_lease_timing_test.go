@@ -8,9 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/memnet"
 )
 

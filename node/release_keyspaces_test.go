@@ -12,11 +12,11 @@ import (
 	"testing"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/wire"
 )
 

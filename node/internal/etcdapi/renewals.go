@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // A client sends the renewals of all its leases on one stream. Most renewals are served at once. That of a long or unknown lease

@@ -8,9 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/shardd/shardd/internal/ctxutil"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // slowQueue renews the leases from firstLong on only in its queue, which takes delay. The revision of a response counts such renewals.

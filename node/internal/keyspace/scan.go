@@ -5,8 +5,7 @@ import (
 	"context"
 	"slices"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )

@@ -7,9 +7,10 @@ import (
 	"math"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 )
 
 // The values of rows are sequences of signed varints. A key or a value of etcd follows them, without a length.

@@ -6,10 +6,10 @@ import (
 	"strings"
 	"testing"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/mvccpb"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 )
 

@@ -1,8 +1,7 @@
 package watch
 
 import (
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
