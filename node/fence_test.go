@@ -20,6 +20,7 @@ import (
 	"github.com/shardd/shardd/internal/pki/pkitest"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/httpapi"
+	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/rpcpolicy"
 )
 
@@ -54,18 +55,27 @@ func startFenced(t *testing.T) *fencedCluster {
 	mustCreateKeyspace(c.etcdProc, testKeyspace)
 	c.putRows(renamed(c.rowsBelow(base.KeyspacePrefix(testKeyspace)), "copy")...)
 
+	partial := "_etcd/partial/0000beef/"
+	c.putRows(wire.Row{Key: []byte(partial + "ckey"), Value: currentRow()})
+
 	active := string(c.keyspaceInfo().Prefix)
 	restored := strings.Replace(active, testKeyspace, "copy", 1)
 	c.protected = []protectedRows{
 		{"catalog", "-", "_etcd/-/", "_etcd/-/no name"},
 		{"active keyspace", testKeyspace, "_etcd/test/", active + "d2"},
 		{"restored keyspace", "copy", "_etcd/copy/", restored + "d2"},
+		{"keyspace whose import has not reached the head", "partial", "_etcd/partial/", partial + "d2"},
 	}
 	c.splitAsNode(ca, active+"d", active+"e")
 	settled(t, c.proc, 3)
 	time.Sleep(5 * time.Second) // after a split, the sequencer begins a new term, which writes the head
 	c.admin, c.user = newFenceClient(t, c.proc, ca, "ops"), newFenceClient(t, c.proc, ca, "user")
 	return c
+}
+
+// currentRow returns a value that only a keyspace writes.
+func currentRow() []byte {
+	return (&rows.Meta{At: rows.Position{Rev: 2}, Create: 2, Version: 1}).Append(nil)
 }
 
 // splitAsNode is splitAt for the only node of a cluster with TLS.
@@ -166,9 +176,8 @@ func (c *fencedCluster) tryKeys(t *testing.T, w way) {
 		c.try(t, w, c.user, p.key, "", nil)
 		c.tryAsAdmin(t, w, p, p.key, "", []string{p.key})
 	}
-	if w.stores { // beside the rows of a keyspace, and as the head of a new one
+	if w.stores { // beside the rows of a keyspace
 		c.try(t, w, c.user, "_etcd/test/extra", "", nil)
-		c.try(t, w, c.user, "_etcd/backup/20261227/z", "", nil)
 	}
 }
 
@@ -279,6 +288,16 @@ func TestADeletionAcrossKeyspacesSeesTheEarlierStepsOfItsBatch(t *testing.T) {
 		// This key would make the condition fail that the fence adds to a deletion from _etcd/.
 		if _, err := c.admin.kv().Put(testContext(t), &pb.PutRequest{Key: []byte("_etcd/\x00\x00anchor")}); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("a put of an anchor: %v", err)
+		}
+	})
+}
+
+func TestOnlyAnAdminCanMakeOwnKeysLookLikeAKeyspace(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startFenced(t)
+		_, err := c.user.kv().Put(testContext(t), &pb.PutRequest{Key: []byte("_etcd/backup/20261227/config"), Value: currentRow()})
+		if !isDenied(err) {
+			t.Errorf("got %v, want a denial", err)
 		}
 	})
 }

@@ -85,7 +85,7 @@ func candidate(key []byte) region {
 }
 
 // isKeyspace reports whether a candidate region holds a keyspace. A user's own keys can have the same form, such as
-// _etcd/backup/20261227/config, but then the catalog does not name their prefix, and there is no head row beside them.
+// _etcd/backup/20261227/config, but then the catalog does not name their prefix, and they lack the contents of such rows.
 func (f *Fence) isKeyspace(ctx context.Context, c region) (bool, error) {
 	f.mu.Lock()
 	_, known := f.mu.known[string(c.Start)]
@@ -106,21 +106,19 @@ func (f *Fence) isKeyspace(ctx context.Context, c region) (bool, error) {
 	return true, nil
 }
 
-// lookUp is isKeyspace without the cache. It asks the nearest replica first, so that stale reads need no leader.
+// lookUp is isKeyspace without the cache. It first asks the nearest replica for the head, so that stale reads need no leader.
 func (f *Fence) lookUp(ctx context.Context, c region) (bool, error) {
 	r, keyspaces := f.member()
 	tables := rows.Tables{Router: r, Prefix: c.Start}
-	for _, mode := range []router.ReadMode{rows.AnyAge, rows.AtLeader} {
-		head, err := tables.Get(ctx, mode, tables.HeadKey())
-		if err != nil {
-			return false, err
-		}
-		if _, err := rows.DecodeHead(head[0].Value, head[0].Version); head[0].Version != 0 && err == nil {
-			return true, nil
-		}
+	head, err := tables.Get(ctx, rows.AnyAge, tables.HeadKey())
+	if err != nil || catalog.Recognize(tables.HeadKey()[len(c.Start):], head[0].Value) {
+		return err == nil, err
 	}
 	row, listed, err := keyspaces.ReadRow(ctx, c.name)
-	return listed && bytes.Equal(rows.New(r, row.Name, row.Id).Prefix, c.Start), err
+	if err != nil || listed && bytes.Equal(rows.New(r, row.Name, row.Id).Prefix, c.Start) {
+		return err == nil, err
+	}
+	return keyspaces.Recognizes(ctx, tables)
 }
 
 // Caller is a client of the node.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
-	"github.com/shardd/shardd/node/internal/keyspace/rows"
+	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/router"
 )
 
@@ -122,7 +122,7 @@ func (w *rewriter) checkKey(ctx context.Context, s *wire.Sub) error {
 	if w.who.IsAdmin() {
 		return nil
 	}
-	reserved, err := w.isReserved(ctx, s.Key)
+	reserved, err := w.isReserved(ctx, s.Key, s.Value)
 	if reserved {
 		return w.reach(nameOf(s.Key), true, s.Span())
 	}
@@ -130,10 +130,10 @@ func (w *rewriter) checkKey(ctx context.Context, s *wire.Sub) error {
 }
 
 // isReserved reports whether only admins may store a key that is not the row of a keyspace. Such a key would either pass the quota
-// of a keyspace, or be the head row that makes its neighbours a keyspace.
-func (w *rewriter) isReserved(ctx context.Context, key []byte) (bool, error) {
+// of a keyspace, or make its neighbours look like a keyspace.
+func (w *rewriter) isReserved(ctx context.Context, key, value []byte) (bool, error) {
 	prefix := base.KeyspaceOf(key)
-	if c := candidate(key); c.exists() && bytes.Equal(key, rows.Tables{Prefix: c.Start}.HeadKey()) {
+	if c := candidate(key); c.exists() && catalog.Recognize(key[len(c.Start):], value) {
 		return true, nil
 	}
 	if prefix == nil || bytes.Equal(prefix, w.free) || base.CheckKeyspaceName(nameOf(key)) != nil {

@@ -64,6 +64,11 @@ func (s *Catalog) IdsOf(ctx context.Context, name string) (ids []uint64, err err
 	return ids, err
 }
 
+// Recognizes reports whether the rows of some tables are recognized as those of a keyspace. It ignores the catalog.
+func (s *Catalog) Recognizes(ctx context.Context, r rows.Tables) (bool, error) {
+	return recognizeAny(ctx, s.newSeeker(r.Prefix[1:]), r)
+}
+
 // recognizeAny tests the first row of each table that Recognize knows.
 func recognizeAny(ctx context.Context, keys *seeker, r rows.Tables) (bool, error) {
 	for _, table := range []byte{rows.TableCurrent, rows.TableVersions, rows.TableChanges, headTable} {
