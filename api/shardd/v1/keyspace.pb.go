@@ -37,7 +37,7 @@ type KeyspaceInfo struct {
 	Bytes int64 `protobuf:"varint,7,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// 0 means no quota.
 	QuotaBytes int64 `protobuf:"varint,8,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	// Revisions are compacted at this age. 0 means that only clients compact.
+	// Revisions are compacted at this age. 0 means that nothing is compacted for its age.
 	HistoryAgeMs int64 `protobuf:"varint,9,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
 	// The node that last took over the ordering of writes, or 0.
 	SequencerNode uint64 `protobuf:"varint,10,opt,name=sequencer_node,json=sequencerNode,proto3" json:"sequencer_node,omitempty"`
@@ -151,7 +151,7 @@ type CreateKeyspaceRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// 0 means no quota.
 	QuotaBytes int64 `protobuf:"varint,2,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
-	// 0 means that only clients compact. Otherwise it is at least a second.
+	// 0 means that nothing is compacted for its age. Otherwise it is at least a second.
 	HistoryAgeMs  int64 `protobuf:"varint,3,opt,name=history_age_ms,json=historyAgeMs,proto3" json:"history_age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
