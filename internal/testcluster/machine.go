@@ -223,14 +223,17 @@ const uptime = time.Minute
 
 // Clock is the clock of one machine. It follows Go's clock, which is virtual inside Run. It is safe for concurrent use.
 type Clock struct {
-	started time.Time
-	offset  atomic.Int64 // of the wall clock, in nanoseconds
+	started   time.Time
+	offset    atomic.Int64 // of the wall clock, in nanoseconds
+	suspended atomic.Int64 // the sum of all suspensions, in nanoseconds
 }
 
 func newClock() *Clock { return &Clock{started: time.Now()} }
 
 // Boot implements clock.Clock.
-func (c *Clock) Boot() time.Duration { return uptime + time.Since(c.started) }
+func (c *Clock) Boot() time.Duration {
+	return uptime + time.Since(c.started) + time.Duration(c.suspended.Load())
+}
 
 // Wall implements clock.Clock.
 func (c *Clock) Wall() time.Time {
@@ -240,3 +243,10 @@ func (c *Clock) Wall() time.Time {
 
 // SetOffset makes the wall clock jump, so that it is ahead of the true time by d, or behind it if d is negative.
 func (c *Clock) SetOffset(d time.Duration) { c.offset.Store(int64(d)) }
+
+// Suspend makes the clock show what a machine sees when it resumes after a suspension of d: the boot time and the wall time have
+// advanced by d, but Go's timers have not. The wall clock stays ahead until the next SetOffset.
+func (c *Clock) Suspend(d time.Duration) {
+	c.suspended.Add(int64(d))
+	c.offset.Add(int64(d))
+}
