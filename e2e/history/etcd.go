@@ -94,8 +94,8 @@ type etcdChecker struct {
 // each call on the state before its revision, which must yield the call's response and exactly the events of that revision. Each
 // remaining revision must be the effect of an ambiguous call or the expiry of a lease. The time is about linear in the calls and
 // the events, for a given number of keys.
-func CheckEtcd(calls []*EtcdCall, watches []*EtcdWatch) error {
-	c := &etcdChecker{calls: calls, store: etcdStore{}, writer: map[int64]*EtcdCall{}, compactions: newCompactions(calls)}
+func CheckEtcd(calls []*EtcdCall, watches []*EtcdWatch, limits EtcdLimits) error {
+	c := &etcdChecker{calls: calls, store: etcdStore{}, writer: map[int64]*EtcdCall{}}
 	if err := c.collectEvents(watches); err != nil {
 		return err
 	}
@@ -103,6 +103,7 @@ func CheckEtcd(calls []*EtcdCall, watches []*EtcdWatch) error {
 		return err
 	}
 	c.collectLeases()
+	c.collectCompactions(limits)
 	for _, call := range calls {
 		if err := c.checkCall(call); err != nil {
 			return fmt.Errorf("%w\nthe call: %s", err, call)
@@ -274,22 +275,27 @@ func operations(req proto.Message) (ops []*etcdpb.RequestOp) {
 	return ops
 }
 
-// checkError fails unless an error was true at some moment during its call. checkLeases does that for "lease not found".
-func (c *etcdChecker) checkError(call *EtcdCall) error {
-	var named []int64 // the revisions that the request needs
-	compacted := c.compactions.possibleAt(call.Return)
-	if req, ok := call.Request.(*etcdpb.CompactionRequest); ok {
-		named, compacted = []int64{req.Revision}, compacted+1
-	}
+// pastRevisions returns the revisions that the ranges of a call name.
+func pastRevisions(call *EtcdCall) (named []int64) {
 	for _, op := range operations(call.Request) {
 		if rev := op.GetRequestRange().GetRevision(); rev > 0 {
 			named = append(named, rev)
 		}
 	}
+	return named
+}
+
+// checkError fails unless an error was true at some moment during its call. checkLeases does that for "lease not found".
+func (c *etcdChecker) checkError(call *EtcdCall) error {
+	named := pastRevisions(call) // the revisions that the request needs
+	compacted := c.compactions.possibleAt(call.Return)
+	if req, ok := call.Request.(*etcdpb.CompactionRequest); ok {
+		named, compacted = []int64{req.Revision}, compacted+1
+	}
 	switch {
 	case errors.Is(call.Err, rpctypes.ErrGRPCCompacted):
 		if len(named) == 0 || slices.Min(named) >= compacted {
-			return errors.New("a revision is said to be compacted, but no client has compacted it")
+			return errors.New("a revision is said to be compacted, but neither a client nor a limit explains that")
 		}
 	case errors.Is(call.Err, rpctypes.ErrGRPCFutureRev):
 		if len(named) == 0 || c.seenAt(slices.Max(named)) < call.Call {
@@ -396,45 +402,3 @@ func withoutPrevious(events []*mvccpb.Event) (out []*mvccpb.Event) {
 	}
 	return out
 }
-
-// compactions bounds the compacted revision at any time.
-type compactions struct{ possible, certain risingRevision }
-
-// risingRevision is a revision that rises with time.
-type risingRevision []timedRevision
-
-type timedRevision struct {
-	from time.Duration
-	rev  int64
-}
-
-func newCompactions(calls []*EtcdCall) (c compactions) {
-	for _, call := range calls {
-		if req, ok := call.Request.(*etcdpb.CompactionRequest); ok && EtcdOutcome(call.Err) != Aborted {
-			if c.possible = append(c.possible, timedRevision{call.Call, req.Revision}); call.Err == nil {
-				c.certain = append(c.certain, timedRevision{call.Return, req.Revision})
-			}
-		}
-	}
-	for _, r := range []risingRevision{c.possible, c.certain} {
-		slices.SortFunc(r, func(a, b timedRevision) int { return cmp.Compare(a.from, b.from) })
-		for i := 1; i < len(r); i++ {
-			r[i].rev = max(r[i].rev, r[i-1].rev)
-		}
-	}
-	return c
-}
-
-func (r risingRevision) at(t time.Duration) int64 {
-	n, _ := slices.BinarySearchFunc(r, t, func(r timedRevision, t time.Duration) int { return cmp.Compare(r.from, t) })
-	if n == 0 {
-		return 0
-	}
-	return r[n-1].rev
-}
-
-// possibleAt returns the highest revision to which a client may have compacted before a time, or 0.
-func (c compactions) possibleAt(t time.Duration) int64 { return c.possible.at(t) }
-
-// certainAt returns the highest revision whose compaction was acknowledged before a time, or 0.
-func (c compactions) certainAt(t time.Duration) int64 { return c.certain.at(t) }

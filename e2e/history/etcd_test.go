@@ -16,6 +16,7 @@ import (
 type etcdExample struct {
 	calls    map[string]*EtcdCall
 	all, ofA *EtcdWatch
+	limits   EtcdLimits
 }
 
 func header(rev int64) *etcdpb.ResponseHeader { return &etcdpb.ResponseHeader{Revision: rev} }
@@ -106,7 +107,7 @@ func (e *etcdExample) check() error {
 		calls = append(calls, call)
 	}
 	slices.SortFunc(calls, func(a, b *EtcdCall) int { return int(a.Call - b.Call) })
-	return CheckEtcd(calls, []*EtcdWatch{e.all, e.ofA})
+	return CheckEtcd(calls, []*EtcdWatch{e.all, e.ofA}, e.limits)
 }
 
 func (e *etcdExample) appendEvent(event *mvccpb.Event) {

@@ -64,7 +64,7 @@ func (c *etcdChecker) checkWatch(w *EtcdWatch) error {
 			err = errors.New("a watch was canceled")
 		case r.Canceled:
 			if r.CompactRevision <= next || r.CompactRevision > c.compactions.possibleAt(r.At) {
-				err = fmt.Errorf("revision %d is said to be compacted, but no client has compacted it", next)
+				err = fmt.Errorf("revision %d is said to be compacted, but neither a client nor a limit explains that", next)
 			}
 		case r.Created:
 			next = cmp.Or(w.Request.StartRevision, rev+1)

@@ -56,7 +56,10 @@ type member struct {
 
 	capacity uint64 // of the disk; 0 if it reports none
 
+	httpAddr string
 	etcdAddr string // empty if the seed has no keyspace
+	// boundTo is the only keyspace that the etcd port serves. If it is empty, the host name of a call selects the keyspace.
+	boundTo string
 	// leadershipClaims counts the faults that make the node believe that it leads the head of the keyspace.
 	leadershipClaims atomic.Int32
 
@@ -128,6 +131,10 @@ func (c *cluster) addMember() *member {
 	if c.scenario.keyspace {
 		m.etcdAddr = c.machines.Net.NewAddr()
 	}
+	if c.added == 2 {
+		m.boundTo = keyspaceName
+	}
+	m.httpAddr = c.machines.Net.NewAddr()
 	c.network.addHost(m.Host)
 	c.members = append(c.members, m)
 	return m
@@ -149,6 +156,13 @@ func (c *cluster) all() []*member {
 func (c *cluster) addrs() (addrs []string) {
 	for _, m := range c.all() {
 		addrs = append(addrs, m.Addr())
+	}
+	return addrs
+}
+
+func (c *cluster) httpAddrs() (addrs []string) {
+	for _, m := range c.all() {
+		addrs = append(addrs, m.httpAddr)
 	}
 	return addrs
 }
@@ -220,13 +234,17 @@ func (c *cluster) launch(m *member) error {
 			if err != nil {
 				return nil, err
 			}
-			etcd = node.Etcd{Listener: etcdListener{lis, m}, Keyspace: keyspaceName}
+			etcd = node.Etcd{Listener: etcdListener{lis, m}, Keyspace: m.boundTo}
+		}
+		web, err := env.ListenAt(m.httpAddr)
+		if err != nil {
+			return nil, err
 		}
 		m.fatal = fatal
 		m.node, err = node.New(node.Config{
 			DataDir: dataDir, FS: env.FS, Listen: env.Listen, Listener: env.Listener, Dial: env.Dial, Clock: env.Clock,
 			Join: join, Settings: settings, Version: "simulated", Logger: c.nodeLog.With("machine", m.Machine.String()),
-			Etcd: etcd, Fatal: func(err error) { fatal <- err },
+			Etcd: etcd, HTTPListener: web, Fatal: func(err error) { fatal <- err },
 		})
 		return m.node, err
 	})

@@ -23,14 +23,17 @@ import (
 	"github.com/shardd/shardd/internal/memnet"
 )
 
-const keyspaceName = "simulated"
+// The clients of the first keyspace use all of etcd's API. The second one has a quota and a history age.
+const keyspaceName, limitedName = "simulated", "limited"
 
-// hasKeyspace reports whether a seed runs a keyspace beside the other workloads.
+// hasKeyspace reports whether a seed runs keyspaces beside the other workloads.
 func hasKeyspace(seed int64) bool { return seed%3 == 1 }
 
-// keyspace is the keyspace of a simulation, with its clients.
+// keyspace is the main keyspace of a simulation, with its clients and the workloads that run beside them.
 type keyspace struct {
 	*workload.Keyspace
+	limited *workload.LimitedKeyspace
+	wide    *workload.WideRanges
 	cluster *cluster
 	prefix  []byte // of its rows
 	dice    dice   // belongs to the goroutine of the test
@@ -40,14 +43,18 @@ type keyspace struct {
 	takeovers atomic.Int64
 	// Large requests cost much CPU time, so each kind takes place once in a simulation.
 	hadLargeValue, hadLargeChange atomic.Bool
+	// trials has the trial of each round, or nil.
+	trials   []func()
+	salvaged int // the keyspaces that were salvaged
 
 	mu    sync.Mutex
 	conns map[etcdRoute]*grpc.ClientConn
 }
 
 type etcdRoute struct {
-	from *memnet.Host
-	to   *member
+	from     *memnet.Host
+	to       *member
+	keyspace string
 }
 
 // etcdListener is the listener of a node's etcd port. The node asks it whether to believe that it leads the heads of all keyspaces.
@@ -59,7 +66,7 @@ type etcdListener struct {
 // ClaimsLeadership makes the node run a sequencer, whoever leads the shard of the head.
 func (l etcdListener) ClaimsLeadership() bool { return l.member.leadershipClaims.Load() > 0 }
 
-// startKeyspace creates the keyspace. It draws from dice of its own, so the rest of a seed's scenario does not depend on it.
+// startKeyspace creates the keyspaces. It draws from dice of its own, so the rest of a seed's scenario does not depend on it.
 func (s *simulation) startKeyspace(seed int64) *keyspace {
 	k := &keyspace{cluster: s.cluster, dice: newDice(^uint64(seed)), conns: map[etcdRoute]*grpc.ClientConn{}}
 	for _, name := range []string{"etcd-client1", "etcd-client2"} {
@@ -85,26 +92,49 @@ func (s *simulation) startKeyspace(seed int64) *keyspace {
 	k.Keyspace = workload.NewKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, func(rnd *rand.Rand) grpc.ClientConnInterface {
 		return k.connect(dice{rnd}, pick(dice{rnd}, s.all()...))
 	})
+	s.await("the limited keyspace is created", servedWithin, func(ctx context.Context) error {
+		_, err := s.admin.CreateKeyspace(ctx, &pb.CreateKeyspaceRequest{
+			Name: limitedName, QuotaBytes: workload.LimitedQuota, HistoryAgeMs: workload.LimitedHistoryAge.Milliseconds(),
+		})
+		return err
+	})
+	k.limited = workload.NewLimitedKeyspace(s.timeline, k.dice.Uint64(), s.rhythm.wait, func(rnd *rand.Rand) grpc.ClientConnInterface {
+		unbound := slices.DeleteFunc(s.all(), func(m *member) bool { return m.boundTo != "" })
+		return k.connectTo(dice{rnd}, pick(dice{rnd}, unbound...), limitedName)
+	})
+	k.wide = workload.NewWideRanges(s.timeline, s.db, s.ports(), s.rhythm.wait, k.dice.Uint64())
+	k.trials = make([]func(), rounds)
+	copy(k.trials, []func(){s.tryBacklog, s.tryFullDisks})
+	k.trials = shuffled(k.dice, k.trials)
 	return k
 }
 
-// connect returns a connection from one of the clients' hosts to the etcd port of a node.
+// connect returns a connection from one of the clients' hosts to the main keyspace at a node.
 func (k *keyspace) connect(d dice, m *member) *grpc.ClientConn {
+	return k.connectTo(d, m, keyspaceName)
+}
+
+func (k *keyspace) connectTo(d dice, m *member, name string) *grpc.ClientConn {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	route := etcdRoute{pick(d, k.hosts...), m}
+	route := etcdRoute{pick(d, k.hosts...), m, name}
 	if k.conns[route] == nil {
-		conn, err := grpc.NewClient("passthrough:///"+m.etcdAddr, grpc.WithContextDialer(route.from.Dial),
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
-			grpc.WithConnectParams(grpc.ConnectParams{
-				Backoff: backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, MaxDelay: 3 * time.Second}, MinConnectTimeout: 5 * time.Second,
-			}))
-		if err != nil {
-			panic(err) // the options are constant
-		}
-		k.conns[route] = conn
+		k.conns[route] = dialEtcd(route.from, m.etcdAddr, name)
 	}
 	return k.conns[route]
+}
+
+// dialEtcd returns a connection to an etcd port, with a host name that selects a keyspace.
+func dialEtcd(from *memnet.Host, addr, name string) *grpc.ClientConn {
+	conn, err := grpc.NewClient("passthrough:///"+addr, grpc.WithContextDialer(from.Dial), grpc.WithAuthority(name+".test"),
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff: backoff.Config{BaseDelay: time.Second, Multiplier: 1.6, MaxDelay: 3 * time.Second}, MinConnectTimeout: 5 * time.Second,
+		}))
+	if err != nil {
+		panic(err) // the options are constant
+	}
+	return conn
 }
 
 func (k *keyspace) disconnect() {
@@ -121,9 +151,12 @@ func (k *keyspace) run(round int) (finish func()) {
 	if k == nil {
 		return func() {}
 	}
-	finishWorkload := k.Run(round)
+	finishMain, finishLimited, finishWide := k.Run(round), k.limited.Run(round), k.wide.Run()
 	return func() {
-		finishWorkload()
+		finishWide()
+		k.cluster.must("wide ranges", nil)
+		finishMain()
+		finishLimited()
 		k.check()
 		k.disconnect()
 	}
@@ -131,28 +164,36 @@ func (k *keyspace) run(round int) (finish func()) {
 
 // check does what `shardctl keyspace check` does.
 func (k *keyspace) check() {
-	k.cluster.await("the keyspace can be checked", servedWithin, func(ctx context.Context) error {
-		result, err := k.cluster.admin.CheckKeyspace(ctx, keyspaceName)
-		if result.GetProblemCount() > 0 {
-			k.cluster.timeline.Errorf("the check of the keyspace finds %d problems: %q", result.GetProblemCount(), result.GetProblems())
-		}
-		return err
-	})
+	for _, name := range []string{keyspaceName, limitedName} {
+		k.cluster.await("keyspace "+name+" can be checked", servedWithin, func(ctx context.Context) error {
+			result, err := k.cluster.admin.CheckKeyspace(ctx, name)
+			if result.GetProblemCount() > 0 {
+				k.cluster.timeline.Errorf("the check of keyspace %s finds %d problems: %q", name, result.GetProblemCount(), result.GetProblems())
+			}
+			return err
+		})
+	}
 }
 
-// finishKeyspace checks that a keyspace without clients keeps nothing but its live keys, and that its deletion leaves nothing.
+// finishKeyspace runs the trials that change the clocks. It then checks that a keyspace without clients keeps nothing but its live
+// keys, that it can be salvaged, and that its deletion leaves nothing.
 func (s *simulation) finishKeyspace() {
 	k := s.keyspace
+	s.tryFreezes()
+	s.tryClockJumps()
 	live := k.Finish()
+	limitedKeys, limitedRevision := k.limited.Keys()
 	k.disconnect()
 	k.check()
 	s.checkOnlyLiveRowsRemain(live)
-	s.await("the idle keyspace has only one goroutine", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(1) })
-	s.await("the keyspace is deleted", servedWithin, func(ctx context.Context) error {
-		if all, err := s.admin.ListKeyspaces(ctx); err != nil || len(all) == 0 {
-			return err
+	s.await("each idle keyspace has only one goroutine", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(2) })
+	s.checkSalvage(keyspaceContent{keyspaceName, live, k.Revision()}, keyspaceContent{limitedName, limitedKeys, limitedRevision})
+	s.await("the keyspaces are deleted", servedWithin, func(ctx context.Context) error {
+		all, err := s.admin.ListKeyspaces(ctx)
+		for _, info := range all {
+			err = errors.Join(err, s.admin.DeleteKeyspace(ctx, info.GetName()), errors.New(info.GetName()+" was still listed"))
 		}
-		return errors.Join(s.admin.DeleteKeyspace(ctx, keyspaceName), errors.New("it was still listed"))
+		return err
 	})
 	s.await("the deleted keyspace has no rows and no goroutines", time.Minute, func(ctx context.Context) error {
 		rows, err := s.countKeyspaceRows(ctx)

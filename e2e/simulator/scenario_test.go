@@ -23,7 +23,7 @@ type scenario struct {
 	nodes    int
 	splits   [][]byte
 	settings node.Settings
-	keyspace bool // whether the nodes have etcd ports and serve a keyspace
+	keyspace bool // whether the nodes have etcd ports and serve keyspaces
 
 	maxNodes   int
 	capacities []uint64 // of the machines' disks, in turn; empty if they report none
@@ -128,8 +128,11 @@ func (s *scenario) enlarge(d dice) {
 	s.capacities = shuffled(d, []uint64{2 * freeBytes, 2 * freeBytes, pick[uint64](d, 3, 4, 8) * freeBytes})
 }
 
-// addKeyspace adds a keyspace, whose clients take part in half of the pulses.
-func (s *scenario) addKeyspace() { s.keyspace, s.workloads[workload.KeyspaceName] = true, 0.5 }
+// addKeyspaces adds the keyspaces, and the workloads that need them.
+func (s *scenario) addKeyspaces() {
+	s.keyspace = true
+	s.workloads[workload.KeyspaceName], s.workloads[workload.LimitedKeyspaceName], s.workloads[workload.WideRangesName] = 0.5, 0.2, 0.05
+}
 
 // writeTime is about how long a write takes without faults.
 func (s *scenario) writeTime() time.Duration { return s.syncTime + 4*(s.latency+memnet.BaseLatency) }

@@ -10,9 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client"
 	"github.com/shardd/shardd/client/admin"
@@ -45,7 +42,7 @@ type simulation struct {
 	registers    *workload.Registers
 	transactions *workload.Transactions
 	transfers    *workload.TransferLedger
-	additions    *workload.Additions
+	requestIDs   *workload.RequestIDs
 	keyspace     *keyspace // nil if the seed has none
 	result       result
 }
@@ -58,7 +55,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		scenario.enlarge(d)
 	}
 	if hasKeyspace(seed) {
-		scenario.addKeyspace()
+		scenario.addKeyspaces()
 	}
 	tl.Logf("seed %d\n%s", seed, scenario)
 	s := &simulation{cluster: startCluster(t, seed, scenario, tl, nodeLog), dice: d, rhythm: newRhythm(d.fork(), scenario.workloads)}
@@ -66,7 +63,7 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 	s.repair()
 
 	stopTransfers := s.startWorkloads()
-	s.additions = s.newAdditions(seed)
+	s.requestIDs = &workload.RequestIDs{Ports: s.ports(), Pace: s.rhythm.wait, Seed: uint64(seed)}
 	if scenario.keyspace {
 		s.keyspace = s.startKeyspace(seed)
 	}
@@ -90,12 +87,15 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 
 	s.result.ClusterTime, s.result.Operations = time.Since(began), s.transactions.Succeeded()
 	s.result.Operations["registers: write"] = s.registers.Counts().Acked
-	s.result.Operations["additions: with a request id"] = s.additions.Acked()
+	maps.Copy(s.result.Operations, s.requestIDs.Succeeded())
 	for _, n := range s.transfers.Counts() {
 		s.result.Operations["transfers: batch"] += int(n)
 	}
 	if scenario.keyspace {
 		maps.Copy(s.result.Operations, s.keyspace.Succeeded())
+		maps.Copy(s.result.Operations, s.keyspace.limited.Succeeded())
+		maps.Copy(s.result.Operations, s.keyspace.wide.Succeeded())
+		s.result.Operations["keyspace: salvage"] = s.keyspace.salvaged
 		if scenario.nodes > 1 {
 			s.result.Operations["keyspace: takeover between two sequencers"] = int(s.keyspace.takeovers.Load())
 		}
@@ -122,20 +122,16 @@ func (s *simulation) startWorkloads() (stopTransfers func()) {
 	return s.transfers.Start(s.timeline, s.db, 0)
 }
 
-// newAdditions returns the unary workload. It runs on the host of a client, so the faults of the network strike it too.
-func (s *simulation) newAdditions(seed int64) *workload.Additions {
-	hosts := s.network.hostsExcept(hostsOf(s.all()))
-	return &workload.Additions{
-		Addrs: s.addrs, Pace: s.rhythm.wait, Seed: uint64(seed),
-		Dial: []grpc.DialOption{grpc.WithContextDialer(hosts[0].Dial), grpc.WithTransportCredentials(insecure.NewCredentials())},
-	}
+// ports returns the nodes' ports as the host of a client reaches them, so the faults of the network strike those calls too.
+func (s *simulation) ports() workload.Ports {
+	return workload.Ports{GRPC: s.addrs, HTTP: s.httpAddrs, Dial: s.network.hostsExcept(hostsOf(s.all()))[0].Dial}
 }
 
 // runRound runs a storm under load, and then checks progress and safety.
 func (s *simulation) runRound(round int) {
 	s.timeline.Logf("---- round %d", round)
 	stopRegisters, finishTransactions := s.registers.Run(round), s.transactions.Run(round)
-	finishKeyspace, finishAdditions := s.keyspace.run(round), s.additions.Run(s.timeline, round)
+	finishKeyspace, finishRequestIDs := s.keyspace.run(round), s.requestIDs.Run(s.timeline, round)
 	storm := &storm{cluster: s.cluster, round: round, rhythm: s.rhythm, registers: s.registers, transfers: s.transfers, keyspace: s.keyspace}
 	began := time.Now()
 	storm.run(s.dice.fork())
@@ -158,6 +154,9 @@ func (s *simulation) runRound(round int) {
 	s.repair()
 	s.checkEveryKeyIsServed(s.db)
 	s.timeline.Logf("the cluster is healthy, and its replicas are equal")
+	if s.keyspace != nil {
+		s.runTrialOf(round)
+	}
 
 	stopPulses := every(s.dice.fork(), 2*time.Second, s.rhythm.pulseAll)
 	defer stopPulses()
@@ -175,7 +174,7 @@ func (s *simulation) runRound(round int) {
 	stopRegisters()
 	finishTransactions()
 	finishKeyspace()
-	finishAdditions()
+	finishRequestIDs()
 	s.timeline.Logf("%d operations on registers were checked", s.registers.Judge(round))
 	workload.CheckFill(s.timeline, s.db, round%registerPrefixes, fillBytes)
 	workload.Fill(s.timeline, s.db, round%registerPrefixes, fillBytes)

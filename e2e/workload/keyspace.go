@@ -23,12 +23,14 @@ import (
 const KeyspaceName = "keyspace"
 
 // Keyspace is a workload that uses etcd's API, and checks all that its clients see with history.CheckEtcd. It must be the only
-// client of a new keyspace that has no history age. One of its watchers records every revision, and the workload never compacts
+// client of a new keyspace that has no limits. One of its watchers records every revision, and the workload never compacts
 // beyond that watcher, so the checker has the whole history.
 type Keyspace struct {
 	t       testing.TB
+	name    string // for the Pacer, and in messages
 	pace    Pacer
 	connect func(*rand.Rand) grpc.ClientConnInterface
+	limits  history.EtcdLimits
 	*stopwatch
 
 	serials  atomic.Int64 // makes values and the ids of leases unique
@@ -46,7 +48,7 @@ type Keyspace struct {
 // NewKeyspace returns a workload that is not running. connect returns a connection to the etcd port of a random node.
 func NewKeyspace(t testing.TB, seed uint64, pace Pacer, connect func(*rand.Rand) grpc.ClientConnInterface) *Keyspace {
 	k := &Keyspace{
-		t: t, pace: pace, connect: connect, stopwatch: newStopwatch(), seeds: rand.New(rand.NewPCG(seed, 0)), latest: 1,
+		t: t, name: KeyspaceName, pace: pace, connect: connect, stopwatch: newStopwatch(), seeds: rand.New(rand.NewPCG(seed, 0)), latest: 1,
 		succeeded: map[string]int{},
 	}
 	k.recorder, k.watchers = newEtcdWatchers()
@@ -93,10 +95,10 @@ func (k *Keyspace) check(c *etcdClient, watchers []*etcdWatcher) {
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if err := history.CheckEtcd(k.calls, k.watches); err != nil {
-		k.t.Fatalf("the keyspace: %v", err)
+	if err := history.CheckEtcd(k.calls, k.watches, k.limits); err != nil {
+		k.t.Fatalf("the %s: %v", k.name, err)
 	}
-	k.t.Logf("the keyspace: %d calls, %d watches and %d revisions were checked", len(k.calls), len(k.watches), k.latest)
+	k.t.Logf("the %s: %d calls, %d watches and %d revisions were checked", k.name, len(k.calls), len(k.watches), k.latest)
 }
 
 // Finish waits until all leases have expired, deletes the large keys, and compacts physically to a last revision that has one put.
@@ -119,14 +121,22 @@ func (k *Keyspace) Finish() (live []*mvccpb.KeyValue) {
 		c.catchUp(k.recorder)
 		return c.compact(k.recorder.reached(), true).Err
 	})
+	live = c.readAll()
+	k.check(c, nil)
+	return live
+}
+
+func (c *etcdClient) readAll() (live []*mvccpb.KeyValue) {
 	c.until("all keys are read", Patience, func() error {
 		call := c.one("range", rangeOp(&etcdpb.RangeRequest{Key: allKeys, RangeEnd: allKeys}))
 		live = rangeOf(call).GetKvs()
 		return call.Err
 	})
-	k.check(c, nil)
 	return live
 }
+
+// Skip tells the workload that d has passed for the whole cluster, although Go's clock has not advanced.
+func (k *Keyspace) Skip(d time.Duration) { k.skipped.Add(int64(d)) }
 
 // Succeeded returns how often each kind of operation has succeeded, among those that were tried.
 func (k *Keyspace) Succeeded() map[string]int {
@@ -138,7 +148,7 @@ func (k *Keyspace) Succeeded() map[string]int {
 func (k *Keyspace) count(name string, succeeded bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	name = KeyspaceName + ": " + name
+	name = k.name + ": " + name
 	if k.succeeded[name] += 0; succeeded {
 		k.succeeded[name]++
 	}
@@ -175,7 +185,7 @@ func (k *Keyspace) clientAt(conn grpc.ClientConnInterface) *etcdClient {
 }
 
 func (c *etcdClient) reconnect()       { c.conn = c.connect(c.rnd) }
-func (c *etcdClient) wait() bool       { return c.pace.wait(c.ctx, KeyspaceName) }
+func (c *etcdClient) wait() bool       { return c.pace.wait(c.ctx, c.name) }
 func (c *etcdClient) oneIn(n int) bool { return c.rnd.IntN(n) == 0 }
 
 func oneOf[T any](rnd *rand.Rand, choices ...T) T { return choices[rnd.IntN(len(choices))] }
@@ -192,7 +202,7 @@ func (c *etcdClient) until(what string, limit time.Duration, try func() error) {
 		if cancel(); err == nil {
 			return
 		} else if time.Since(began) > limit {
-			c.t.Fatalf("the keyspace: expected that %s within %s: %v", what, limit, err)
+			c.t.Fatalf("the %s: expected that %s within %s: %v", c.name, what, limit, err)
 		}
 		time.Sleep(pause)
 	}

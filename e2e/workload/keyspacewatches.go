@@ -80,16 +80,19 @@ func (c *etcdClient) follow(w *etcdWatcher) {
 // catchUp returns once a watcher has covered all revisions that clients have seen.
 func (c *etcdClient) catchUp(w *etcdWatcher) {
 	goal := c.Revision()
+	c.until("a watcher catches up", Patience, func() error { return c.watchThrough(w, goal) })
+}
+
+// watchThrough makes one attempt to let a watcher cover a revision.
+func (c *etcdClient) watchThrough(w *etcdWatcher, goal int64) error {
 	isDone := func(w *etcdWatch) bool { return w.next.Load() > goal }
 	behind := func() []*etcdWatch { return slices.DeleteFunc(slices.Clone(w.watches), isDone) }
-	c.until("a watcher catches up", Patience, func() error {
-		if len(behind()) == 0 {
-			return nil
-		}
-		return c.stream(behind(), func() bool { return len(behind()) == 0 }, func(ctx context.Context, requestProgress func()) {
-			requestProgress()
-			ctxutil.Sleep(ctx, 10*time.Second)
-		})
+	if len(behind()) == 0 {
+		return nil
+	}
+	return c.stream(behind(), func() bool { return len(behind()) == 0 }, func(ctx context.Context, requestProgress func()) {
+		requestProgress()
+		ctxutil.Sleep(ctx, 10*time.Second)
 	})
 }
 
@@ -163,7 +166,7 @@ func deletesAllLongKeys(events []*mvccpb.Event) bool {
 
 func (c *etcdClient) watchEnded(err error) error {
 	if !history.EtcdExcused(err) {
-		c.t.Errorf("the keyspace: no fault explains the end of a watch stream: %v", err)
+		c.t.Errorf("the %s: no fault explains the end of a watch stream: %v", c.name, err)
 	}
 	return fmt.Errorf("the watch stream has ended: %w", err)
 }

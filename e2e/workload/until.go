@@ -46,8 +46,9 @@ func mustUntil(t testing.TB, what string, try func(ctx context.Context) error) {
 // stopwatch gives the times of a history. No two readings are equal. In virtual time a call can follow a return at the same
 // instant, and the checkers would take the two operations for concurrent.
 type stopwatch struct {
-	start time.Time
-	last  atomic.Int64
+	start   time.Time
+	last    atomic.Int64
+	skipped atomic.Int64 // time that has passed without Go's clock
 }
 
 func newStopwatch() *stopwatch { return &stopwatch{start: time.Now()} }
@@ -55,7 +56,7 @@ func newStopwatch() *stopwatch { return &stopwatch{start: time.Now()} }
 func (s *stopwatch) now() time.Duration {
 	for {
 		last := s.last.Load()
-		if now := max(last+1, int64(time.Since(s.start))); s.last.CompareAndSwap(last, now) {
+		if now := max(last+1, int64(time.Since(s.start))+s.skipped.Load()); s.last.CompareAndSwap(last, now) {
 			return time.Duration(now)
 		}
 	}
@@ -65,7 +66,7 @@ func (s *stopwatch) now() time.Duration {
 // the client is to go on, or when ctx ends.
 type Pacer func(ctx context.Context, workload string)
 
-// Names returns the names that a Pacer is called with.
+// Names returns the names that a Pacer is called with, except by the workloads that need a keyspace.
 func Names() []string {
 	return []string{"registers", "transfers", "bank", "index", "lists", "long snapshots", "expiry", "single keys", "watches"}
 }
