@@ -42,17 +42,22 @@ func (s *simulation) tryBacklog() {
 	})
 }
 
-// tryFullDisks leaves all disks so little space that the nodes refuse puts.
+// tryFullDisks leaves all disks so little space that the nodes refuse puts. The space is low or critical, but never so short that
+// a node could not even record a deletion.
 func (s *simulation) tryFullDisks() {
-	setFree := func(free uint64) {
-		s.timeline.Logf("all disks have %d MiB of free space", free>>20)
+	s.keyspace.AbandonLockOnFullDisks(func() {
+		percent := pick[uint64](s.keyspace.dice, 50, 20)
+		s.timeline.Logf("the free space of all disks is %d %% of the low threshold", percent)
 		for _, m := range s.all() {
-			m.Disk().SetFree(free)
+			low := min(max(m.capacity*3/100, 512<<20), 8<<30) // the default of disk-low
+			m.Disk().SetFree(low * percent / 100)
 		}
-	}
-	s.keyspace.AbandonLockOnFullDisks(func() { setFree(pick[uint64](s.keyspace.dice, lowBytes, 1<<20)) })
+	})
 	s.awaitAlarm(true)
-	setFree(freeBytes)
+	s.timeline.Logf("all disks have space again")
+	for _, m := range s.all() {
+		m.Disk().SetFree(freeBytes)
+	}
 	s.awaitAlarm(false)
 }
 
