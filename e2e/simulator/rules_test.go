@@ -5,7 +5,7 @@ type edit struct{ file, old, new string }
 
 // removedRule describes the product without one of its safety rules.
 type removedRule struct {
-	code  string // of docs/design/rules.md, such as "R1"
+	code  string // of docs/design/rules.md, such as "R1", or a name without spaces
 	what  string // one sentence: what the product does without the rule
 	edits []edit
 }
@@ -207,6 +207,67 @@ func removedRules() []removedRule {
 			what: "A read of a keyspace does not check whether the sweep has overtaken it.",
 			edits: []edit{
 				{"node/internal/keyspace/kv.go", "v.oldest == 0", "true"},
+			},
+		},
+		{
+			code: "fenced-deletions",
+			what: "A range deletion also deletes the rows of the keyspaces that its range contains.",
+			edits: []edit{
+				{"node/internal/fence/writes.go", "case s.Span().MeetsKeyspaceRoot():", "case s.Code != wire.OpDeleteRange && s.Span().MeetsKeyspaceRoot():"},
+			},
+		},
+		{
+			code: "fenced-reads",
+			what: "A scan returns the rows of the keyspaces that its range contains.",
+			edits: []edit{
+				{"node/internal/fence/reads.go", "if len(shown) == len(found) {", "if true {"},
+			},
+		},
+		{
+			code: "quota",
+			what: "A keyspace does not shorten its history near its quota.",
+			edits: []edit{
+				{"node/internal/keyspace/history.go", "case h.Quota == 0 ||", "case true || h.Quota == 0 ||"},
+			},
+		},
+		{
+			code: "upkeep",
+			what: "A shard on a full disk refuses the batch that ends a lease.",
+			edits: []edit{
+				{"node/internal/keyspace/rows/space.go", "return size, true", "return size, size == 0"},
+			},
+		},
+		{
+			code: "alarm",
+			what: "A keyspace has no alarm and looks healthy, although a full disk makes it refuse puts.",
+			edits: []edit{
+				{"node/internal/keyspace/catalog/space.go", "return i.Full() || i.DiskFull", "return i.Full()"},
+			},
+		},
+		{
+			code: "renewals",
+			what: "The renewal of a long lease holds up the other renewals on its stream.",
+			edits: []edit{
+				{"node/internal/etcdapi/renewals.go", "orderTimeout = 250 * time.Millisecond", "orderTimeout = time.Hour"},
+			},
+		},
+		{
+			code: "stalls",
+			what: "The time for which a node was frozen uses up the leases.",
+			edits: []edit{
+				{"node/internal/keyspace/stalls.go", "c.stalled += boot - c.due", ""},
+			},
+		},
+		{
+			code: "timeline",
+			what: "A keyspace takes the age of a revision from the wall clock.",
+			edits: []edit{
+				{"node/internal/keyspace/history.go", "c := s.k.service.cfg.Clock", "c := wallOnly{s.k.service.cfg.Clock}"},
+				{
+					"node/internal/keyspace/history.go", "type history struct {",
+					"type wallOnly struct{ clock.Clock }\n" +
+						"func (c wallOnly) Boot() time.Duration { return time.Duration(c.Wall().UnixNano()) }\ntype history struct {",
+				},
 			},
 		},
 		{
