@@ -186,7 +186,7 @@ func (s *simulation) finishKeyspace() {
 	k.disconnect()
 	k.check()
 	s.checkOnlyLiveRowsRemain(live)
-	s.await("each idle keyspace has only one goroutine", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(2) })
+	s.await("each idle keyspace has only its sequencer", time.Minute, func(context.Context) error { return checkKeyspaceGoroutines(2) })
 	s.checkSalvage(keyspaceContent{keyspaceName, live, k.Revision()}, keyspaceContent{limitedName, limitedKeys, limitedRevision})
 	s.await("the keyspaces are deleted", servedWithin, func(ctx context.Context) error {
 		all, err := s.admin.ListKeyspaces(ctx)
@@ -237,22 +237,24 @@ func (s *simulation) checkOnlyLiveRowsRemain(live []*mvccpb.KeyValue) {
 	})
 }
 
-// checkKeyspaceGoroutines fails unless so many sequencers run, and nothing else works for a keyspace. Each node keeps the loop that
-// starts sequencers, and its streams to other nodes.
+// checkKeyspaceGoroutines fails unless so many sequencers run, and nothing else works for a keyspace. A sequencer may have a
+// goroutine that waits to hand its leases over. Each node keeps the loop that starts sequencers, and its streams to other nodes.
 func checkKeyspaceGoroutines(sequencers int) error {
-	running := 0
+	running, handovers := 0, 0
 	for _, stack := range goroutineStacks() {
 		has := func(function string) bool { return strings.Contains(stack, "/node/internal/keyspace."+function) }
 		switch frames, _, _ := strings.Cut(stack, "\ncreated by "); {
 		case !strings.Contains(frames, "/node/internal/keyspace."):
 		case has("(*sequencer).run("):
 			running++
+		case has("(*sequencer).startHandover."):
+			handovers++
 		case !slices.ContainsFunc([]string{"(*Service).Run(", "(*Service).Sequence", "(*link).run"}, has):
 			return fmt.Errorf("this one is left: %s", stack)
 		}
 	}
-	if running != sequencers {
-		return fmt.Errorf("%d sequencers run, want %d", running, sequencers)
+	if running != sequencers || handovers > sequencers {
+		return fmt.Errorf("%d sequencers and %d handovers run, want %d sequencers", running, handovers, sequencers)
 	}
 	return nil
 }
