@@ -44,8 +44,7 @@ type keyspace struct {
 	// Large requests cost much CPU time, so each kind takes place once in a simulation.
 	hadLargeValue, hadLargeChange atomic.Bool
 	// trials has the trial of each round, or nil.
-	trials   []func()
-	salvaged int // the keyspaces that were salvaged
+	trials []func()
 
 	mu    sync.Mutex
 	conns map[etcdRoute]*grpc.ClientConn

@@ -58,6 +58,7 @@ func (s *simulation) checkSalvage(keyspaces ...keyspaceContent) {
 	defer cancel()
 	machine := s.machines.Add("salvage")
 	s.must("the cluster with the salvaged rows", errors.Join(s.reviveKeyspaces(ctx, machine, keyspaces, rows), machine.Kill()))
+	s.result.Faults["keyspace: salvage"]++
 	s.repair()
 }
 
@@ -128,7 +129,6 @@ func (s *simulation) reviveKeyspaces(ctx context.Context, machine *testcluster.M
 		if err := errors.Join(k.checkCopy(ctx, etcdpb.NewKVClient(conn)), conn.Close()); err != nil {
 			return fmt.Errorf("keyspace %s: %w", k.name, err)
 		}
-		s.keyspace.salvaged++
 	}
 	return nil
 }

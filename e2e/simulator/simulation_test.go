@@ -95,7 +95,6 @@ func simulate(t *testing.T, seed int64, nodeLog *slog.Logger) result {
 		maps.Copy(s.result.Operations, s.keyspace.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.limited.Succeeded())
 		maps.Copy(s.result.Operations, s.keyspace.wide.Succeeded())
-		s.result.Operations["keyspace: salvage"] = s.keyspace.salvaged
 		if scenario.nodes > 1 {
 			s.result.Operations["keyspace: takeover between two sequencers"] = int(s.keyspace.takeovers.Load())
 		}

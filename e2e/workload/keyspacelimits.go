@@ -51,12 +51,12 @@ func NewLimitedKeyspace(t testing.TB, seed uint64, pace Pacer, connect func(*ran
 	return &LimitedKeyspace{k: k, oldest: 1}
 }
 
-// Run starts the writer and a watcher. In even rounds, the values are so large that the quota bounds the history. Call finish once
+// Run starts the writer and a watcher. In even rounds, it writes so much that the quota bounds the history. Call finish once
 // all faults have ended. It stops the clients, checks that the quota does not refuse the writer for long, and checks the history.
 func (l *LimitedKeyspace) Run(round int) (finish func()) {
-	padding := 0
+	padding, longestBurst := 0, 3
 	if round%2 == 0 {
-		padding = paddedBytes
+		padding, longestBurst = paddedBytes, 10
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var clients sync.WaitGroup
@@ -69,9 +69,11 @@ func (l *LimitedKeyspace) Run(round int) (finish func()) {
 	clients.Go(func() {
 		for writer.wait() {
 			writer.reconnect()
-			if l.write(writer, padding) == nil {
-				_ = l.findOldest(writer) // the checker judges the errors
+			var err error
+			for n := 1 + writer.rnd.IntN(longestBurst); n > 0 && err == nil; n-- {
+				err = l.write(writer, padding)
 			}
+			_ = l.findOldest(writer) // the checker judges the errors
 		}
 	})
 	clients.Go(func() { watcher.follow(l.k.watchers[0]) })
