@@ -13,7 +13,7 @@ import (
 
 // EtcdLimits says when a keyspace may compact its own history. With the zero value, only clients compact.
 type EtcdLimits struct {
-	// Quota is in bytes. A keyspace may compact once the versions that it has to keep take half of its quota.
+	// Quota is in bytes. A keyspace may compact once the versions that it has to keep take three quarters of it.
 	Quota int64
 	// HistoryAge is the age from which a keyspace may compact a revision. It is in true time, so a wrong clock excuses nothing.
 	HistoryAge time.Duration
@@ -62,7 +62,7 @@ func (c *etcdChecker) ownCompactions(limits EtcdLimits, certain risingRevision) 
 		if limits.HistoryAge > 0 {
 			possible = append(possible, timedRevision{written[rev] + limits.HistoryAge, rev})
 		}
-		if limits.Quota > 0 && c.storedBytes(certain.at(written[rev]), rev) >= limits.Quota/2 {
+		if limits.Quota > 0 && c.storedBytes(certain.at(written[rev]), rev) >= limits.Quota*3/4 {
 			possible = append(possible, timedRevision{written[rev], rev})
 		}
 	}

@@ -13,7 +13,9 @@ import (
 func TestOnlyItsLimitsLetAKeyspaceCompactItself(t *testing.T) {
 	const unexplained = "neither a client nor a limit"
 	refuseRead := func(e *etcdExample, at float64, rev int64) {
-		e.calls[fmt.Sprint("refused read of ", rev)] = &EtcdCall{Call: second(at), Return: second(at + 0.1), Request: txnOf(rangeAt(rev)), Err: rpctypes.ErrGRPCCompacted}
+		e.calls[fmt.Sprint("refused read of ", rev)] = &EtcdCall{
+			Call: second(at), Return: second(at + 0.1), Request: txnOf(rangeAt(rev)), Err: rpctypes.ErrGRPCCompacted,
+		}
 	}
 	for _, c := range []struct {
 		name   string
@@ -24,10 +26,10 @@ func TestOnlyItsLimitsLetAKeyspaceCompactItself(t *testing.T) {
 		{name: "no limits", want: unexplained},
 		{name: "an old revision", limits: EtcdLimits{HistoryAge: second(6)}},
 		{name: "a young revision", limits: EtcdLimits{HistoryAge: second(7)}, want: unexplained},
-		{name: "half of the quota", limits: EtcdLimits{Quota: 8 * 98}},
-		{name: "far from the quota", limits: EtcdLimits{Quota: 14 * 98}, want: unexplained},
+		{name: "near the quota", limits: EtcdLimits{Quota: 5 * 98}},
+		{name: "far from the quota", limits: EtcdLimits{Quota: 10 * 98}, want: unexplained},
 		{
-			name: "the quota counts no version that is known to be compacted", limits: EtcdLimits{Quota: 8 * 98}, want: unexplained,
+			name: "the quota counts no version that is known to be compacted", limits: EtcdLimits{Quota: 5 * 98}, want: unexplained,
 			change: func(e *etcdExample) {
 				refuseRead(e, 20.5, 5)
 				refuseRead(e, 23, 6)

@@ -129,6 +129,15 @@ func (l *LimitedKeyspace) CheckHistoryAge(setClocks func(offset time.Duration), 
 	const moment = LimitedHistoryAge / 8
 	c := l.k.newClient(l.k.t.Context())
 	write := func() { c.until("a put succeeds", Patience, func() error { return l.write(c, 0) }) }
+	awaitCompaction := func() {
+		c.until("the old revisions are compacted", agedWithin, func() error {
+			if err := l.findOldest(c); err != nil || l.oldest == c.Revision() {
+				return err
+			}
+			return fmt.Errorf("revision %d of %d can still be read", l.oldest, c.Revision())
+		})
+	}
+	awaitCompaction() // while the history is large, the quota explains any compaction
 	for _, offset := range offsets {
 		write()
 		setClocks(offset)
@@ -138,12 +147,7 @@ func (l *LimitedKeyspace) CheckHistoryAge(setClocks func(offset time.Duration), 
 		setClocks(0)
 		time.Sleep(moment)
 		write()
-		c.until("the old revisions are compacted", agedWithin, func() error {
-			if err := l.findOldest(c); err != nil || l.oldest == c.Revision() {
-				return err
-			}
-			return fmt.Errorf("revision %d of %d can still be read", l.oldest, c.Revision())
-		})
+		awaitCompaction()
 		l.k.check(c, nil)
 	}
 }

@@ -168,7 +168,8 @@ func (w *WideRanges) read(r rangeReader, s span) bool {
 	want := maps.Clone(w.rows)
 	maps.DeleteFunc(want, func(key, _ string) bool { return !s.contains(key) || w.mayVanish && got[key] == "" })
 	if !maps.Equal(got, want) {
-		w.t.Errorf("%s: the %s from %q to %q should find %q, but finds %.600s", WideRangesName, r.name, s.start, s.end, want, fmt.Sprintf("%.60q", got))
+		w.t.Errorf("%s: the %s from %q to %q should find %q, but finds %.600s",
+			WideRangesName, r.name, s.start, s.end, want, fmt.Sprintf("%.60q", got))
 	}
 	return !w.t.Failed()
 }
