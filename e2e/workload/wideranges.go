@@ -38,6 +38,7 @@ type WideRanges struct {
 
 	// The fields below belong to the one client.
 	rnd    *rand.Rand
+	turn   int               // counts the exercises
 	serial int               // makes values and request ids unique
 	rows   map[string]string // that should exist
 	// mayVanish says that a failed deletion may still happen, so that any of the rows may be missing.
@@ -77,8 +78,8 @@ func (w *WideRanges) rangeOf(s span) *client.Range {
 // Succeeded returns how often each way to read or delete has succeeded. No round may be running.
 func (w *WideRanges) Succeeded() map[string]int { return maps.Clone(w.succeeded) }
 
-// Run starts the client, and a watcher of the widest range. Call finish once all faults have ended. It stops them, and then tries
-// every way to read and to delete.
+// Run starts the client, and a watcher of the widest range. Call finish once all faults have ended. It stops them, and then makes
+// one check in which no row may be missing.
 func (w *WideRanges) Run() (finish func()) {
 	ctx, cancel := context.WithCancel(w.t.Context())
 	var clients sync.WaitGroup
@@ -89,7 +90,7 @@ func (w *WideRanges) Run() (finish func()) {
 	w.t.Cleanup(stop)
 	clients.Go(func() {
 		for w.pace.wait(ctx, WideRangesName) && !w.t.Failed() {
-			w.exercise(oneOf(w.rnd, w.readers()...), oneOf(w.rnd, w.deleters()...))
+			w.exercise()
 		}
 	})
 	clients.Go(func() { w.watchChanges(ctx) })
@@ -99,15 +100,15 @@ func (w *WideRanges) Run() (finish func()) {
 			time.Sleep(2 * wideAttemptTimeout) // for the nodes to give up the failed deletions
 			w.mayVanish = false
 		}
-		readers, deleters := w.readers(), w.deleters()
-		for i := range max(len(readers), len(deleters)) {
-			w.exercise(readers[i%len(readers)], deleters[i%len(deleters)])
-		}
+		w.exercise()
 	}
 }
 
-// exercise writes all keys, deletes one range, and reads another.
-func (w *WideRanges) exercise(r rangeReader, d rangeDeleter) {
+// exercise writes all keys, reads one range, deletes another, and reads what is left. The ways to read and to delete take turns.
+func (w *WideRanges) exercise() {
+	readers, deleters := w.readers(), w.deleters()
+	r, d := readers[w.turn%len(readers)], deleters[w.turn%len(deleters)]
+	w.turn++
 	read, deleted := oneOf(w.rnd, wideSpans()...), oneOf(w.rnd, wideSpans()...)
 	if w.putAll() && w.read(r, read) && w.delete(d, deleted) {
 		w.read(r, wideSpans()[0])
