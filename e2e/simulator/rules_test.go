@@ -157,7 +157,7 @@ func removedRules() []removedRule {
 			code: "B7",
 			what: "Retention believes a clock that has just jumped.",
 			edits: []edit{
-				{"node/backups/retention.go", "return r.steady >= min(d, clockSettles)", "return true"},
+				{"internal/clock/ages.go", "return r.Steady >= min(d, Settles)", "return true"},
 			},
 		},
 		{
