@@ -16,6 +16,7 @@ import (
 	"time"
 
 	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
@@ -134,6 +135,35 @@ func (p *proc) dropKeyspace(name string) {
 	}
 }
 
+// keepPutting puts the key "busy" until stop is called, which returns the number of puts. No put may stall, and the revisions must
+// rise. Only the put that is in flight when a keyspace is switched may have an unknown outcome.
+func (p *etcdProc) keepPutting(pause time.Duration) (stop func() int) {
+	writing, cancel := context.WithCancel(p.t.Context())
+	var writer sync.WaitGroup
+	var puts int
+	writer.Go(func() {
+		var last int64
+		for unknown := false; ctxutil.Sleep(writing, pause); {
+			began := time.Now()
+			resp, err := p.Put(testContext(p.t), &etcdpb.PutRequest{Key: []byte("busy")})
+			switch took := time.Since(began); {
+			case took < 2*time.Second && !unknown && errors.Is(err, rpctypes.ErrGRPCTimeout):
+				unknown = true
+			case took >= 2*time.Second || err != nil || resp.Header.Revision <= last:
+				p.t.Errorf("the put after revision %d took %s: %v, %v", last, took, resp, err)
+				return
+			default:
+				last, puts = resp.Header.Revision, puts+1
+			}
+		}
+	})
+	return func() int {
+		cancel()
+		writer.Wait()
+		return puts
+	}
+}
+
 func TestAKeyspaceServesUntilItIsReplaced(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		ps, _ := startWithBackups(t, 3)
@@ -143,33 +173,17 @@ func TestAKeyspaceServesUntilItIsReplaced(t *testing.T) {
 		p.backUpAll("b")
 		p.mustPut("later", "1", 0)
 
-		writing, stop := context.WithCancel(t.Context())
-		var writer sync.WaitGroup
-		var revisions []int64
-		writer.Go(func() {
-			for ctxutil.Sleep(writing, time.Second) {
-				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-				resp, err := ps[1].Put(ctx, &etcdpb.PutRequest{Key: []byte("busy")})
-				cancel()
-				if err != nil {
-					t.Errorf("a put during the replacement: %v", err)
-					return
-				}
-				revisions = append(revisions, resp.Header.Revision)
-			}
-		})
-		began := time.Now()
+		stop, began := ps[1].keepPutting(time.Second), time.Now()
 		last, err := p.tryRestore(slowly(ofKeyspace("b")))
-		stop()
-		writer.Wait()
+		puts := stop()
 		if err != nil || len(last.ReplacedKeyspaces) != 1 || len(last.Keyspaces) != 1 || last.Keyspaces[0].State != "active" {
 			t.Fatalf("the restore ends with %v, %v", last, err)
 		}
 		if took := time.Since(began); took < 270*time.Second {
 			t.Errorf("the restore took %s, which does not show that its rows are kept while it runs", took)
 		}
-		if len(revisions) < 200 || !slices.IsSorted(revisions) {
-			t.Errorf("the revisions of the puts are %v", revisions)
+		if puts < 200 {
+			t.Errorf("only %d puts have succeeded meanwhile", puts)
 		}
 		if next := ps[2].mustPut("busy", "", 0); next <= last.Keyspaces[0].Revision || next >= 1e14 {
 			t.Errorf("the keyspace continues at revision %d, after %v", next, last)
@@ -190,24 +204,11 @@ func TestABusyKeyspaceOnSeveralShardsIsReplaced(t *testing.T) {
 		want := p.contents(testKeyspace)
 		splitKeyspace(t, ps)
 		p.backUpAll("b")
-		writing, stop := context.WithCancel(t.Context())
-		var writers sync.WaitGroup
-		for _, at := range ps {
-			writers.Go(func() {
-				var last int64
-				for ctxutil.Sleep(writing, time.Millisecond) {
-					resp, err := at.Put(testContext(t), &etcdpb.PutRequest{Key: []byte("busy")})
-					if err != nil || resp.Header.Revision <= last {
-						t.Errorf("the put after revision %d: %v, %v", last, resp, err)
-						return
-					}
-					last = resp.Header.Revision
-				}
-			})
-		}
+		stopFirst, stopSecond := ps[0].keepPutting(time.Millisecond), ps[1].keepPutting(time.Millisecond)
 		_, err := p.tryRestore(ofKeyspace("b"))
-		stop()
-		writers.Wait()
+		if puts := stopFirst() + stopSecond(); puts == 0 {
+			t.Error("no put has succeeded meanwhile")
+		}
 		if err != nil {
 			t.Fatal(err)
 		}
