@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 // In the example, the put of revision 3 begins at 2 s, and a read that returns at 8.5 s finds revision 2 compacted. The four versions

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 )
 
 // A trial is a fault that strikes a healthy cluster alone. In a storm, another fault could excuse whatever happens to a lease, an

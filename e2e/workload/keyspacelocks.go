@@ -8,10 +8,9 @@ import (
 	"sync"
 	"time"
 
-	etcdpb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"github.com/shardd/shardd/internal/ctxutil"
+	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
+	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
 )
 
 // A lock is a key with a short lease. The checks in this file say when a lock must last and when it must end, so they need a cluster
