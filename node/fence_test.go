@@ -302,6 +302,23 @@ func TestOnlyAnAdminCanMakeOwnKeysLookLikeAKeyspace(t *testing.T) {
 	})
 }
 
+// The node holds a large response in its memory budget, and the fence gets it in that form.
+func TestALargePageOfAReadSnapshotPassesTheFence(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		c := startFenced(t)
+		c.putRows(wire.Row{Key: []byte("A"), Value: make([]byte, 512<<10)})
+		ctx, db := testContext(t), c.user.db
+		s, err := db.Snapshot(ctx, db.All())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Close()
+		if got, err := keysIn(s.Scan(ctx, db.All())); err != nil || !slices.Equal(got, []string{"A"}) {
+			t.Errorf("got %q, %v", got, err)
+		}
+	})
+}
+
 // The second attempt finds other own keys than the first, so the fence rewrites it differently.
 func TestARepeatedDeletionAcrossKeyspacesHasOneEffect(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {

@@ -113,7 +113,12 @@ func (g Gate) Unary(ctx context.Context, req any, next grpc.UnaryHandler) (any, 
 		if err != nil {
 			return nil, err
 		}
-		if err := g.filterViewPage(ctx, req, resp.(*pb.ScanViewResponse)); err != nil {
+		page, release := resp, func() {}
+		if held, ok := resp.(*transport.Held); ok { // a large page counts against the budget of responses
+			page, release = held.Message, held.Gone
+		}
+		if err := g.filterViewPage(ctx, req, page.(*pb.ScanViewResponse)); err != nil {
+			release()
 			return nil, statusOf(err)
 		}
 		return resp, nil
