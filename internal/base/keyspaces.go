@@ -13,6 +13,15 @@ const KeyspaceRoot = "_etcd/"
 // KeyspacePrefix returns the prefix of all user keys of a keyspace. Grants, backups and placement rules name a keyspace by it.
 func KeyspacePrefix(name string) []byte { return []byte(KeyspaceRoot + name + "/") }
 
+// KeyspaceOfRange returns the name of the keyspace whose prefix covers exactly a range of user keys, or "" if there is none.
+func KeyspaceOfRange(start, end []byte) string {
+	name := string(bytes.TrimSuffix(bytes.TrimPrefix(start, []byte(KeyspaceRoot)), []byte("/")))
+	if CheckKeyspaceName(name) != nil || !bytes.Equal(start, KeyspacePrefix(name)) || !bytes.Equal(end, PrefixEnd(start)) {
+		return ""
+	}
+	return name
+}
+
 // KeyspaceOf returns the routing key with which all rows of the key's keyspace begin, or nil if the routing key belongs to no
 // keyspace. The catalog of keyspaces counts as one. The result shares memory with the key.
 func KeyspaceOf(key []byte) []byte {

@@ -179,6 +179,9 @@ func backupEvent(j *pb.BackupJob) *pb.ClusterEvent {
 		return nil
 	}
 	where := j.GetSpec().GetUrl() // a URL with credentials or parameters is rejected before it gets into the catalog
+	if name := base.KeyspaceOfRange(j.GetSpec().GetStartKey(), j.GetSpec().GetEndKey()); name != "" {
+		where += ", keyspace " + name
+	}
 	if j.Schedule != "" {
 		where += ", schedule " + j.Schedule
 	}

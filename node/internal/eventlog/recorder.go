@@ -207,11 +207,12 @@ func (o *observation) compare(old *state) (*state, []*pb.ClusterEvent) {
 	if next.Access != old.Access {
 		events.add(Cluster, "The access document changed to version %d", next.Access)
 	}
-	if paused := next.Paused &^ old.Paused; paused != 0 {
-		events.add(Cluster, "The placement driver was paused: %s", strings.Join(paused.Names(), ", "))
-	}
+	// The pause comes last, so that the newest event does not say "resumed" if some activities gave way to a pause of all.
 	if resumed := old.Paused &^ next.Paused; resumed != 0 {
 		events.add(Cluster, "The placement driver was resumed: %s", strings.Join(resumed.Names(), ", "))
+	}
+	if paused := next.Paused &^ old.Paused; paused != 0 {
+		events.add(Cluster, "The placement driver was paused: %s", strings.Join(paused.Names(), ", "))
 	}
 	next.Nodes = make(map[base.StoreID]nodeState, len(o.records))
 	maps.Copy(next.Nodes, old.Nodes) // the cached records may lack the newest node
