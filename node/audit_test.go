@@ -142,11 +142,12 @@ func testTheAuditLogSaysWhoDidWhat(t *testing.T) {
 
 	text, lines := auditLines(t, paths[at])
 	cluster, node := ca.Cluster.String(), fmt.Sprintf("n%d", at+1)
+	applied := map[string]any{"version": 2, "changes": []string{"+ principal shop", "+ shop may read"}}
 	for name, want := range map[string]map[string]any{
 		"start":      {"call": "start", "outcome": "ok"},
 		"stop":       {"call": "stop", "outcome": "ok", "cluster": cluster, "node": node},
 		"job":        {"call": "StartJob", "who": "ops", "host": "127.0.0.1", "outcome": "ok", "result": map[string]any{"job_id": job}},
-		"access":     {"call": "ApplyAccess", "who": "ops", "outcome": "ok", "result": map[string]any{"version": 2}},
+		"access":     {"call": "ApplyAccess", "who": "ops", "outcome": "ok", "result": applied},
 		"cancel":     {"call": "CancelJob", "who": "shop", "outcome": "denied", "cluster": cluster, "node": node},
 		"connection": {"call": "connect", "host": "127.0.0.1", "outcome": "denied"},
 	} {

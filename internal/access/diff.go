@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 )
 
 // Diff says for people what changes from one document to the next: a line for each right that is given (+) or taken (-). It
@@ -23,6 +24,17 @@ func Diff(old, next *Document) []string {
 		default:
 			was, is = was[1:], is[1:]
 		}
+	}
+	return out
+}
+
+// WithoutKeys returns the lines of a Diff without the keys that their grants name, for the audit log.
+func WithoutKeys(diff []string) (out []string) {
+	for _, line := range diff {
+		if right, _, _ := strings.Cut(line, ": "); strings.Contains(line, " may ") {
+			line = right
+		}
+		out = append(out, line)
 	}
 	return out
 }

@@ -125,3 +125,19 @@ func flow(n *yaml.Node) string {
 	}
 	return n.Value
 }
+
+// WithoutKeys returns the lines of a Diff without prefixes, delimiters and split keys, for the audit log. It drops the indentation.
+func WithoutKeys(diff []string) (out []string) {
+	for _, line := range diff {
+		line = strings.TrimSpace(line)
+		if strings.HasPrefix(line, "splits at ") {
+			continue
+		}
+		field, _, _ := strings.Cut(line, ": ")
+		if _, name, _ := strings.Cut(field, " "); name == "prefix" || name == "split" || name == "split.delimiter" {
+			line = field
+		}
+		out = append(out, line)
+	}
+	return out
+}

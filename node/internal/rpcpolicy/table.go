@@ -2,15 +2,18 @@ package rpcpolicy
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/access"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/node/internal/eventlog"
 	"github.com/shardd/shardd/placement"
+	"github.com/shardd/shardd/placement/rules"
 )
 
 // ClientStream is the full method name of the stream on which clients send their operations.
@@ -84,7 +87,7 @@ var table = map[string]Policy{
 	pb.AdminService_RecommissionNode_FullMethodName:  {Allow: Admins, retry: idempotent},
 	pb.AdminService_RemoveNode_FullMethodName:        {Allow: Admins, retry: idempotent},
 	pb.AdminService_RecoverQuorum_FullMethodName:     {Allow: Admins, retry: recoverQuorumRetry},
-	pb.AdminService_SetClusterVersion_FullMethodName: {Allow: Admins, retry: idempotent},
+	pb.AdminService_SetClusterVersion_FullMethodName: {Allow: Admins, retry: idempotent, AuditResult: versionResult},
 	pb.AdminService_Diagnose_FullMethodName:          {Allow: Admins, BeforeJoin: true, retry: readOnly},
 	pb.AdminService_DebugInfo_FullMethodName:         {Allow: Admins, BeforeJoin: true, retry: readOnly},
 
@@ -216,17 +219,30 @@ func jobResult(_, resp any) map[string]any {
 // backupResult takes the URL from the response, because the URL of a rejected request may hold a secret.
 func backupResult(_, resp any) map[string]any {
 	j := resp.(interface{ GetJob() *pb.BackupJob }).GetJob()
-	return map[string]any{"backup_id": cmp.Or(j.GetDeletes(), j.GetId()), "url": j.GetSpec().GetUrl()}
+	result := map[string]any{"backup_id": cmp.Or(j.GetDeletes(), j.GetId()), "url": j.GetSpec().GetUrl()}
+	addKeyspace(result, "keyspace", j.GetSpec().GetStartKey(), j.GetSpec().GetEndKey())
+	return result
 }
 
 func scheduleResult(_, resp any) map[string]any {
 	s := resp.(interface{ GetSchedule() *pb.BackupSchedule }).GetSchedule()
-	return map[string]any{"schedule": s.GetName(), "cron": s.GetCron(), "url": s.GetSpec().GetUrl()}
+	result := map[string]any{"schedule": s.GetName(), "cron": s.GetCron(), "url": s.GetSpec().GetUrl()}
+	addKeyspace(result, "keyspace", s.GetSpec().GetStartKey(), s.GetSpec().GetEndKey())
+	return result
+}
+
+// addKeyspace sets a field to the name of the keyspace that a range selects, if any. The request has only hashes of the keys.
+func addKeyspace(result map[string]any, field string, start, end []byte) {
+	if name := base.KeyspaceOfRange(start, end); name != "" {
+		result[field] = name
+	}
 }
 
 func restoreResult(req, resp any) map[string]any {
-	r := resp.(*pb.RestoreResponse)
-	result := map[string]any{"backup_id": r.BackupId, "url": req.(*pb.RestoreRequest).Url}
+	asked, r := req.(*pb.RestoreRequest), resp.(*pb.RestoreResponse)
+	result := map[string]any{"backup_id": r.BackupId, "url": asked.Url}
+	addKeyspace(result, "keyspace", asked.Prefix, base.PrefixEnd(asked.Prefix))
+	addKeyspace(result, "to_keyspace", asked.ToPrefix, base.PrefixEnd(asked.ToPrefix))
 	for field, keyspaces := range map[string][]*pb.KeyspaceInfo{"keyspaces": r.Keyspaces, "replaced_keyspaces": r.ReplacedKeyspaces} {
 		var list []map[string]any
 		for _, k := range keyspaces {
@@ -266,11 +282,29 @@ func joinResult(_, resp any) map[string]any {
 }
 
 func accessResult(_, resp any) map[string]any {
-	return map[string]any{"version": resp.(*pb.ApplyAccessResponse).Version}
+	r := resp.(*pb.ApplyAccessResponse)
+	return map[string]any{"version": r.Version, "changes": firstChanges(access.WithoutKeys(r.Diff))}
 }
 
 func zonesResult(_, resp any) map[string]any {
-	return map[string]any{"revision": resp.(*pb.ApplyZonesResponse).Revision}
+	r := resp.(*pb.ApplyZonesResponse)
+	return map[string]any{"revision": r.Revision, "changes": firstChanges(rules.WithoutKeys(r.Diff))}
+}
+
+// maxChanges bounds the changes to a document that one audit line lists.
+const maxChanges = 100
+
+// firstChanges returns at most maxChanges lines, and then the number of the others. It never returns nil, which JSON shows as null.
+func firstChanges(lines []string) []string {
+	out := append([]string{}, lines[:min(len(lines), maxChanges)]...)
+	if more := len(lines) - maxChanges; more > 0 {
+		out = append(out, fmt.Sprintf("%d more", more))
+	}
+	return out
+}
+
+func versionResult(_, resp any) map[string]any {
+	return map[string]any{"cluster_version": resp.(*pb.SetClusterVersionResponse).GetState().GetCluster()}
 }
 
 // The Redact column.
