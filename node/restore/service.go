@@ -42,7 +42,7 @@ const (
 	callTimeout    = 15 * time.Second
 )
 
-// Config is what a Service needs of its node. All fields are required.
+// Config is what a Service needs of its node. All fields but Activate are required.
 type Config struct {
 	Node    base.StoreID
 	Store   *shard.Store
@@ -68,6 +68,10 @@ type Config struct {
 	Keyspaces  Keyspaces
 	// Replace begins to replace a keyspace with one that has this head row.
 	Replace func(ctx context.Context, name string, head []byte) (Replacement, error)
+	// Activate makes a restored keyspace serve requests. It is used only if Keyspaces is nil.
+	//
+	// Deprecated: Set Keyspaces, with which a restore also spares existing keyspaces.
+	Activate func(context.Context, *pb.ActivateKeyspaceRequest) (*pb.ActivateKeyspaceResponse, error)
 
 	Clock      clock.Clock
 	Logger     *slog.Logger
@@ -96,7 +100,7 @@ type Service struct {
 func New(cfg Config) *Service {
 	f := promutil.With(cfg.Registerer)
 	return &Service{
-		cfg: cfg, staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
+		cfg: cfg.withDeprecated(), staging: make(chan struct{}, stagers), staged: make(chan struct{}, 1), missing: make(chan missingTables),
 		calls:   semaphore.NewWeighted(math.MaxInt64),
 		running: f.Gauge("shardd_restore_running", "Restores that this node coordinates."),
 		stagedBytes: f.Counter("shardd_restore_staged_bytes_total",
