@@ -41,6 +41,8 @@ const (
 	SequencerCall_KIND_RENEW_AT_ONCE SequencerCall_Kind = 10
 	// LeaseSilencesRequest and LeaseSilencesResponse. The node need not be the sequencer any more.
 	SequencerCall_KIND_LEASE_SILENCES SequencerCall_Kind = 11
+	// HistoryHold, in both directions.
+	SequencerCall_KIND_HOLD_HISTORY SequencerCall_Kind = 12
 )
 
 // Enum value maps for SequencerCall_Kind.
@@ -58,6 +60,7 @@ var (
 		9:  "KIND_FOLLOW",
 		10: "KIND_RENEW_AT_ONCE",
 		11: "KIND_LEASE_SILENCES",
+		12: "KIND_HOLD_HISTORY",
 	}
 	SequencerCall_Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -72,6 +75,7 @@ var (
 		"KIND_FOLLOW":         9,
 		"KIND_RENEW_AT_ONCE":  10,
 		"KIND_LEASE_SILENCES": 11,
+		"KIND_HOLD_HISTORY":   12,
 	}
 )
 
@@ -604,6 +608,61 @@ func (x *LeaseSilencesResponse) GetSilenceMs() map[int64]int64 {
 	return nil
 }
 
+// HistoryHold keeps the sequencer from compacting beyond a revision for the quota. It ends with the term, or after a bounded time.
+type HistoryHold struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number that the caller has chosen.
+	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	// 0 releases the hold.
+	Revision      int64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HistoryHold) Reset() {
+	*x = HistoryHold{}
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryHold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryHold) ProtoMessage() {}
+
+func (x *HistoryHold) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_keyspace_peer_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryHold.ProtoReflect.Descriptor instead.
+func (*HistoryHold) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_keyspace_peer_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *HistoryHold) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *HistoryHold) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
 var File_shardd_v1_keyspace_peer_proto protoreflect.FileDescriptor
 
 const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
@@ -612,7 +671,7 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x0fSequenceRequest\x12.\n" +
 	"\x05calls\x18\x01 \x03(\v2\x18.shardd.v1.SequencerCallR\x05calls\"G\n" +
 	"\x10SequenceResponse\x123\n" +
-	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\xab\x03\n" +
+	"\areplies\x18\x01 \x03(\v2\x19.shardd.v1.SequencerReplyR\areplies\"\xc2\x03\n" +
 	"\rSequencerCall\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x121\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x1d.shardd.v1.SequencerCall.KindR\x04kind\x12\x1a\n" +
@@ -620,7 +679,7 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\x05birth\x18\x04 \x01(\x04R\x05birth\x12\x18\n" +
 	"\arequest\x18\x05 \x01(\fR\arequest\x12\x1d\n" +
 	"\n" +
-	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\"\xeb\x01\n" +
+	"timeout_ms\x18\x06 \x01(\rR\ttimeoutMs\"\x82\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\f\n" +
 	"\bKIND_TXN\x10\x01\x12\x10\n" +
@@ -636,7 +695,8 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"\vKIND_FOLLOW\x10\t\x12\x16\n" +
 	"\x12KIND_RENEW_AT_ONCE\x10\n" +
 	"\x12\x17\n" +
-	"\x13KIND_LEASE_SILENCES\x10\v\"\x8f\x01\n" +
+	"\x13KIND_LEASE_SILENCES\x10\v\x12\x15\n" +
+	"\x11KIND_HOLD_HISTORY\x10\f\"\x8f\x01\n" +
 	"\x0eSequencerReply\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
 	"\bresponse\x18\x02 \x01(\fR\bresponse\x12\x12\n" +
@@ -662,7 +722,10 @@ const file_shardd_v1_keyspace_peer_proto_rawDesc = "" +
 	"silence_ms\x18\x01 \x03(\v2/.shardd.v1.LeaseSilencesResponse.SilenceMsEntryR\tsilenceMs\x1a<\n" +
 	"\x0eSilenceMsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x012^\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"9\n" +
+	"\vHistoryHold\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1a\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision2^\n" +
 	"\x13KeyspacePeerService\x12G\n" +
 	"\bSequence\x12\x1a.shardd.v1.SequenceRequest\x1a\x1b.shardd.v1.SequenceResponse(\x010\x01B1Z/github.com/shardd/shardd/api/shardd/v1;sharddv1b\x06proto3"
 
@@ -679,7 +742,7 @@ func file_shardd_v1_keyspace_peer_proto_rawDescGZIP() []byte {
 }
 
 var file_shardd_v1_keyspace_peer_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_shardd_v1_keyspace_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_shardd_v1_keyspace_peer_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_shardd_v1_keyspace_peer_proto_goTypes = []any{
 	(SequencerCall_Kind)(0),       // 0: shardd.v1.SequencerCall.Kind
 	(*SequenceRequest)(nil),       // 1: shardd.v1.SequenceRequest
@@ -691,13 +754,14 @@ var file_shardd_v1_keyspace_peer_proto_goTypes = []any{
 	(*FollowResponse)(nil),        // 7: shardd.v1.FollowResponse
 	(*LeaseSilencesRequest)(nil),  // 8: shardd.v1.LeaseSilencesRequest
 	(*LeaseSilencesResponse)(nil), // 9: shardd.v1.LeaseSilencesResponse
-	nil,                           // 10: shardd.v1.LeaseSilencesResponse.SilenceMsEntry
+	(*HistoryHold)(nil),           // 10: shardd.v1.HistoryHold
+	nil,                           // 11: shardd.v1.LeaseSilencesResponse.SilenceMsEntry
 }
 var file_shardd_v1_keyspace_peer_proto_depIdxs = []int32{
 	3,  // 0: shardd.v1.SequenceRequest.calls:type_name -> shardd.v1.SequencerCall
 	4,  // 1: shardd.v1.SequenceResponse.replies:type_name -> shardd.v1.SequencerReply
 	0,  // 2: shardd.v1.SequencerCall.kind:type_name -> shardd.v1.SequencerCall.Kind
-	10, // 3: shardd.v1.LeaseSilencesResponse.silence_ms:type_name -> shardd.v1.LeaseSilencesResponse.SilenceMsEntry
+	11, // 3: shardd.v1.LeaseSilencesResponse.silence_ms:type_name -> shardd.v1.LeaseSilencesResponse.SilenceMsEntry
 	1,  // 4: shardd.v1.KeyspacePeerService.Sequence:input_type -> shardd.v1.SequenceRequest
 	2,  // 5: shardd.v1.KeyspacePeerService.Sequence:output_type -> shardd.v1.SequenceResponse
 	5,  // [5:6] is the sub-list for method output_type
@@ -719,7 +783,7 @@ func file_shardd_v1_keyspace_peer_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_keyspace_peer_proto_rawDesc), len(file_shardd_v1_keyspace_peer_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
