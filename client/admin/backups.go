@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -176,10 +177,22 @@ func (c *Client) restoreOnce(ctx context.Context, req *sharddv1.RestoreRequest, 
 	if err == io.EOF || call.Err() != nil && ctx.Err() == nil {
 		err = status.Error(codes.Unavailable, "the node reports no progress")
 	}
-	e := newError("restore", at.endpoints, status.Code(err), errors.New(status.Convert(err).Message()))
+	return restoreError(req, at.endpoints, status.Convert(err))
+}
+
+// restoreError adds the remedy to the status with which a restore has ended.
+func restoreError(req *sharddv1.RestoreRequest, endpoints []string, s *status.Status) *Error {
+	e := newError("restore", endpoints, s.Code(), errors.New(s.Message()))
 	switch e.Code {
 	case codes.AlreadyExists:
-		e.Remedy = "delete the existing rows in the target range, or restore under another prefix (--to-prefix)"
+		switch {
+		case strings.Contains(s.Message(), "--replace-keyspaces"): // a keyspace exists, and the node has named the remedy
+			e.Remedy = ""
+		case req.OnlyKeyspaces:
+			e.Remedy = "restore the keyspace under another name (--to-keyspace)"
+		default:
+			e.Remedy = "delete the existing rows in the target range, or restore under another prefix (--to-prefix)"
+		}
 	case codes.DataLoss:
 		e.Remedy = "check that all nodes see the same files, and run `shardctl backup verify`"
 	case codes.ResourceExhausted:

@@ -189,21 +189,24 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	return err
 }
 
-// explainRestore says how to go on from the last progress, which may be nil.
+const replacedOrNot = "Each keyspace is either replaced or as it was. In `shardctl keyspace list`, a replaced one has a much higher revision."
+
+// explainRestore says how to go on from the last progress, which may be nil. That progress does not show that no keyspace was
+// replaced: the node may have gone on after it, and the client repeats a call whose stream has broken.
 func explainRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest, p *sharddv1.RestoreResponse, activating bool, err error) error {
 	err = o.Explain(c.long, err)
 	switch e, ok := errors.AsType[*cli.Error](err); {
 	case !ok || p == nil:
 	case activating && req.ReplaceKeyspaces:
-		e.Next = "Each keyspace is either replaced or as it was. In `shardctl keyspace list`, a replaced one has a much higher revision. " +
-			"Restore the others with --keyspace."
+		e.Next = replacedOrNot + " Restore the others with --keyspace."
+	case req.ReplaceKeyspaces && !req.DryRun && (p.Phase != "checking" || e.Code != cli.ExitConflict && e.Code != cli.ExitUsage):
+		e.Next = strings.TrimSpace(e.Next + " " + replacedOrNot + " If none is replaced, run the same command with the ID " + p.BackupId +
+			". Otherwise restore the others with --keyspace.")
 	case activating:
 		e.Next = "All rows are restored. Run `shardctl keyspace activate NAME` for each restored keyspace."
 	case p.Phase == "checking" && e.Code == cli.ExitConflict && req.OnlyKeyspaces && !req.ReplaceKeyspaces:
 		e.Next = "Replace the keyspace with --replace-keyspaces, or choose another name with --to-keyspace. " +
 			"If an earlier restore of it was interrupted at its end, run `shardctl keyspace activate NAME`."
-	case p.Phase != "checking" && req.ReplaceKeyspaces:
-		e.Next = strings.TrimSpace(e.Next + " No keyspace was replaced. To try again, run the same command with the ID " + p.BackupId + ".")
 	case p.Phase != "checking":
 		e.Next = strings.TrimSpace(fmt.Sprintf("%s The restore is incomplete (%d of %d rows). To resume it, run the same command with "+
 			"the ID %s.",
