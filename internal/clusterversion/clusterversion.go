@@ -30,7 +30,8 @@ const (
 	// first shards on copysets. Writes have request ids, whose records are stored and sent in snapshots. The meta shard
 	// has an event log.
 	V4 Version = 4
-	// V5 brings records in the meta shard of the revisions that keyspaces have reached. A restore can replace a keyspace.
+	// V5 means that every node records in the meta shard which revisions keyspaces have reached, so activations can use lower ones.
+	// The times of a keyspace's changes may lag behind the wall clock. A restore can replace a keyspace.
 	V5 Version = 5
 
 	// Oldest and Latest are the range that this binary speaks.
