@@ -31,18 +31,24 @@ func (e *Engine) NewScratchFile() (ScratchFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, space: e.Space}, nil
+	return &scratchFile{File: file, remove: func() error { return fs.Remove(path) }, room: e.ScratchRoom}, nil
+}
+
+// ScratchRoom returns how many more bytes temporary files may take. They may use half of the space between the two thresholds, so
+// that data can still be exported from a disk that is low on space.
+func (e *Engine) ScratchRoom() uint64 {
+	_, free, low, critical := e.Space()
+	return free - min(free, low/2+critical/2)
 }
 
 type scratchFile struct {
 	vfs.File
 	remove func() error
-	space  func() (level SpaceLevel, free, low, critical uint64)
+	room   func() uint64
 }
 
-// Write may use half of the space between the two thresholds, so that data can still be exported from a disk that is low on space.
 func (f *scratchFile) Write(p []byte) (int, error) {
-	if _, free, low, critical := f.space(); free < low/2+critical/2+uint64(len(p)) {
+	if f.room() < uint64(len(p)) {
 		return 0, ErrNoRoom
 	}
 	return f.File.Write(p)

@@ -48,6 +48,8 @@ func messagesOf(k kind) (request, response proto.Message) {
 		return &pb.FollowRequest{}, &pb.FollowResponse{}
 	case pb.SequencerCall_KIND_LEASE_SILENCES:
 		return &pb.LeaseSilencesRequest{}, &pb.LeaseSilencesResponse{}
+	case pb.SequencerCall_KIND_HOLD_HISTORY:
+		return &pb.HistoryHold{}, &pb.HistoryHold{}
 	}
 	return nil, nil
 }
@@ -131,9 +133,11 @@ func (k *Keyspace) attempt(ctx context.Context, kind kind, req proto.Message, si
 }
 
 // reserveCall reserves the memory of a request. The calls that time leases or ask for changes are exempt, because a backlog of
-// writes must neither disturb leases nor stop watches. A stream has at most two of them in flight.
+// writes must neither disturb leases nor stop watches. A stream has at most two of them in flight. Holds of the history are exempt
+// too, because puts may depend on their release.
 func (k *Keyspace) reserveCall(r *budget.Reservation, kind kind, bytes int) error {
-	if isRenewal(kind) || kind == pb.SequencerCall_KIND_FOLLOW || kind == pb.SequencerCall_KIND_LEASE_SILENCES {
+	if isRenewal(kind) || kind == pb.SequencerCall_KIND_FOLLOW || kind == pb.SequencerCall_KIND_LEASE_SILENCES ||
+		kind == pb.SequencerCall_KIND_HOLD_HISTORY {
 		return nil
 	}
 	return r.Take(k.memory, bytes)

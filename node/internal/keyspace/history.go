@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 )
 
@@ -33,11 +34,13 @@ type history struct {
 // oldestKept returns the revision above which every revision has its changes.
 func oldestKept(h *rows.Head) int64 { return max(h.Compacted, h.Origin) }
 
-// resumeHistory continues the timeline of the changes at the beginning of a term (K5).
+// resumeHistory continues the timeline of the changes at the beginning of a term (K5). Below cluster version 5, the timeline
+// begins at the wall clock instead. A sequencer of an older release takes the timestamps for wall times, so the lag of a continued
+// timeline would make it compact too early.
 func (s *sequencer) resumeHistory() error {
 	c := s.k.service.cfg.Clock
 	s.history = history{timeline: clock.NewTimeline(c), inherited: s.head.Revision, smallest: s.head.Bytes}
-	if s.head.Revision <= oldestKept(&s.head) {
+	if s.head.Revision <= oldestKept(&s.head) || !s.k.service.cfg.Gate.Allows(clusterversion.V5) {
 		return nil
 	}
 	newest, err := s.timestampOf(s.k.ctx, s.head.Revision)
@@ -97,13 +100,17 @@ func (s *sequencer) nextShortening() time.Duration {
 	h, smallest := &s.head, s.history.smallest
 	limit := min(max(h.Quota-h.Quota/quotaMargin, smallest+(h.Quota-smallest)/2), h.Quota)
 	_, sweeping := h.Cursor()
+	var due time.Duration
 	switch {
 	case h.Quota == 0 || h.Bytes < limit || sweeping || h.Revision <= oldestKept(h):
 		return rows.Never
 	case smallest >= h.Quota:
-		return s.history.shortened + shortenPause
+		due = s.history.shortened + shortenPause
 	}
-	return 0
+	if held := s.holds.oldest(s.now()); held.revision <= oldestKept(h) {
+		return max(due, held.until)
+	}
+	return due
 }
 
 // compactForQuota compacts the older half of the revisions if that is due (K6). Kubernetes cannot do so at the quota, because it
@@ -115,7 +122,9 @@ func (g *group) compactForQuota() {
 		return
 	}
 	oldest := oldestKept(&s.head)
-	g.head.Compacted, g.shortens = oldest+(s.head.Revision-oldest+1)/2, true
+	if to := min(oldest+(s.head.Revision-oldest+1)/2, s.holds.oldest(s.now()).revision); to > oldest {
+		g.head.Compacted, g.shortens = to, true
+	}
 }
 
 // committed notes a committed group.

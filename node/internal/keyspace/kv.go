@@ -29,7 +29,11 @@ import (
 // read runs f on a view of the present, and again if the sweep has overtaken it. A request for a revision that is swept in the
 // meantime then fails as compacted. The memory of the result stays in the reservation. If f reads just the present value
 // of one key, the caller should name that key, and otherwise nil.
+//
+// Near the quota, the sweep could overtake every attempt. So each further attempt holds the history.
 func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Reservation, f func(*view) (T, error)) (result T, err error) {
+	hold := historyHold{k: k}
+	defer hold.release()
 	h, known, err := k.headAndKey(ctx, key)
 	for ; err == nil; known = nil {
 		v := &view{k: k, head: h, known: known, memory: memory}
@@ -47,6 +51,8 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 			break
 		}
 		memory.Release()
+		_ = hold.take(ctx, h.Revision) // the attempt may succeed without it
+		h, err = k.head(ctx)
 	}
 	return result, err
 }

@@ -62,6 +62,7 @@ type sequencer struct {
 	serial uint64 // tells its entries in the node's cache of current rows from those of other terms
 	wake   chan struct{}
 	leases leaseTable
+	holds  holds
 
 	mu struct {
 		sync.Mutex
@@ -136,6 +137,8 @@ func (k *Keyspace) submit(r *request) {
 		}
 	case *etcdpb.LeaseKeepAliveRequest:
 		s.submitRenewal(r)
+	case *pb.HistoryHold:
+		r.finish(m, s.setHold(m, r.timeout))
 	default:
 		s.enqueue(r)
 	}

@@ -16,6 +16,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
@@ -32,6 +33,7 @@ import (
 type Config struct {
 	Node   base.StoreID
 	Router *router.Router
+	Gate   *clusterversion.Gate
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
 	Leaders func(wire.Span) []Leadership
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
@@ -40,6 +42,8 @@ type Config struct {
 	Dial         func(base.StoreID) (grpc.ClientConnInterface, error)
 	// NewScratchFile creates the file in which many keys are sorted, or a large response waits for its client.
 	NewScratchFile func() (spill.ScratchFile, error)
+	// ScratchRoom returns how many more bytes such files may take.
+	ScratchRoom func() uint64
 	// MaxResponseBytes bounds one response.
 	MaxResponseBytes int64
 

@@ -33,8 +33,8 @@ import (
 //	Outline: It runs without returning any keys. That chooses its branches, and commits its writes if it has any.
 //	Fill:    Each chosen operation reads its keys from the revision before the writes, with the earlier writes replayed on top.
 //
-// The sequencer sees only the outline, which is an ordinary transaction. If the second step fails after a write, the error says that
-// the write has happened.
+// The sequencer sees only the outline, which is an ordinary transaction. Before a write, the node checks that its disk has room,
+// and holds the history. If the second step fails all the same, the error says that the write has happened.
 
 // Output holds what a response keeps until it is sent. The caller of a request releases it afterwards, even after an error.
 type Output struct {
@@ -127,6 +127,15 @@ func (s *Service) writeAnySize(ctx context.Context, name string, t *etcdpb.TxnRe
 	if proto.Equal(reduced, t) {
 		return nil, err
 	}
+	var hold historyHold
+	defer hold.release()
+	_, err = with(ctx, s, name, func(k *Keyspace) (struct{}, error) {
+		hold.k = k
+		return struct{}{}, k.prepareFill(ctx, t, &hold)
+	})
+	if err != nil {
+		return nil, err
+	}
 	outline, err := sequence[*etcdpb.TxnResponse](ctx, s, name, pb.SequencerCall_KIND_TXN, reduced)
 	if err != nil {
 		return nil, err
@@ -155,6 +164,61 @@ func (s *Service) writeAnySize(ctx context.Context, name string, t *etcdpb.TxnRe
 			"read: %s", outline.Header.Revision, status.Convert(err).Message())
 	}
 	return nil, err
+}
+
+// prepareFill runs before the outline of a write is committed. It refuses the write if the disk may lack the room for its response,
+// and holds the history from which that response will be read.
+func (k *Keyspace) prepareFill(ctx context.Context, t *etcdpb.TxnRequest, hold *historyHold) error {
+	h, err := k.head(ctx)
+	if err != nil {
+		return err
+	}
+	if room := k.service.cfg.ScratchRoom(); room < 2*uint64(k.service.cfg.MaxResponseBytes) { // a sort needs a second file
+		need, err := (&view{k: k, head: h}).estimateFill(ctx, t)
+		if err != nil {
+			return err
+		}
+		if need > room {
+			return status.Errorf(codes.ResourceExhausted, "nothing was written, because the response may need a temporary file of %d MiB, "+
+				"and the disk of this node has no room for it: delete the keys in smaller parts or without prev_kv, read them in a "+
+				"separate request, or free some disk space", need>>20+1)
+		}
+	}
+	return hold.take(ctx, h.Revision)
+}
+
+// estimateFill estimates the disk space that a transaction and its spilled response take. It reads no values. It errs on the high
+// side, because it ignores limits and filters, and takes the larger branch.
+func (v *view) estimateFill(ctx context.Context, t *etcdpb.TxnRequest) (most uint64, err error) {
+	for _, branch := range [][]*etcdpb.RequestOp{t.Success, t.Failure} {
+		var sum uint64
+		add := func(key, end []byte, keyCopies, valueCopies int) error {
+			return v.each(ctx, rows.KeyRange{Key: key, End: end}, v.revision(), 0, func(e *rows.Entry) bool {
+				sum += uint64(keyCopies*(len(e.Key)+budget.ItemOverhead) + valueCopies*int(e.Size))
+				return true
+			})
+		}
+		for _, op := range branch {
+			switch r, p, d := op.GetRequestRange(), op.GetRequestPut(), op.GetRequestDeleteRange(); {
+			case r != nil && !r.CountOnly:
+				sortsValues := r.SortTarget == etcdpb.RangeRequest_VALUE
+				err = add(r.Key, r.RangeEnd, 2, int(rows.Flag(!r.KeysOnly)+rows.Flag(sortsValues)))
+			case p.GetPrevKv():
+				err = add(p.Key, nil, 1, 1)
+			case d.GetPrevKv(): // each deletion also writes three rows, to the log and to the tables
+				err = add(d.Key, d.RangeEnd, 7, 1)
+			case op.GetRequestTxn() != nil:
+				var nested uint64
+				nested, err = v.estimateFill(ctx, op.GetRequestTxn())
+				sum += nested
+			}
+			if err != nil {
+				return 0, err
+			}
+		}
+		most = max(most, sum)
+	}
+	return most, nil
 }
 
 // outlineOf returns a transaction that has the same comparisons, effects and errors as t, but returns no keys.
