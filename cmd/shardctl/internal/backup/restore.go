@@ -189,7 +189,8 @@ func runRestore(c backupCall, o *env.Conn, req *sharddv1.RestoreRequest) error {
 	return err
 }
 
-const replacedOrNot = "Each keyspace is either replaced or as it was. In `shardctl keyspace list`, a replaced one has a much higher revision."
+const replacedOrNot = "Each keyspace is either replaced or as it was. " +
+	"In `shardctl keyspace list`, a replaced one has a much higher revision."
 
 // explainRestore says how to go on from the last progress, which may be nil. That progress does not show that no keyspace was
 // replaced: the node may have gone on after it, and the client repeats a call whose stream has broken.
