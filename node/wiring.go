@@ -237,6 +237,12 @@ func (m *member) wireControl() {
 	m.recorder = eventlog.NewRecorder(eventlog.RecorderConfig{
 		Log: m.events, Self: m.self, Leads: m.meta.Leads, Interval: s.PlanInterval, Reports: m.reports.Latest, Nodes: m.reports.Nodes,
 		Marks: &m.jobs.Marks, Policy: m.rules.Recorded, AccessVersion: func() uint64 { return n.auth.Version() },
+		Documents: func() (d eventlog.Documents) {
+			policy := m.rules.Cached()
+			d.Rules, d.RulesRevision = policy.Set, policy.Revision
+			d.Access, d.AccessVersion = n.auth.InForce()
+			return d
+		},
 	})
 	m.driver = control.NewDriver(control.DriverConfig{
 		Meta: m.meta, Dir: m.dir, View: m.plan, Policy: m.rules, Reports: m.reports, Jobs: m.jobs, Shards: m.shards,

@@ -64,6 +64,14 @@ func (a *Authorizer) Version() uint64 {
 	return 0
 }
 
+// InForce returns the access document in force and its version, or nil if the node has none. The caller must not modify it.
+func (a *Authorizer) InForce() (*access.Document, uint64) {
+	if d := a.doc.Load(); d != nil {
+		return d.Set.Document(), d.Record.Version
+	}
+	return nil, 0
+}
+
 // loadDocument enforces the document on disk. If that is corrupt, everything is denied until another node sends the document.
 func (a *Authorizer) loadDocument() {
 	encoded := a.cfg.Engine.Access()

@@ -44,7 +44,7 @@ type nodeState struct {
 
 const maxRelease = 64 // bytes
 
-// RecorderConfig has the dependencies of a Recorder. All fields are required.
+// RecorderConfig has the dependencies of a Recorder. All fields but Documents are required.
 type RecorderConfig struct {
 	Log      *Log
 	Self     base.StoreID
@@ -57,6 +57,7 @@ type RecorderConfig struct {
 	Marks         *jobs.Marks
 	Policy        func() (paused placement.Part, rules uint64)
 	AccessVersion func() uint64
+	Documents     func() Documents
 }
 
 // Recorder writes the events that the meta leader observes.
@@ -65,7 +66,8 @@ type Recorder struct {
 	wake chan struct{} // capacity 1
 
 	// The rest belongs to the goroutine of Run.
-	recorded *state // nil: not known
+	recorded *state    // nil: not known
+	known    Documents // as they were when the recorded state was last up to date
 	term     uint64
 	looked   time.Duration                  // Boot time of the last comparison
 	watched  map[base.StoreID]time.Duration // Boot time since which a report of each node would have been received
@@ -107,6 +109,7 @@ func (r *Recorder) record(ctx context.Context) error {
 		return err
 	}
 	if _, events := seen.compare(r.recorded); len(events) == 0 {
+		r.known = seen.documents
 		return nil
 	}
 	recorded, err := log.update(ctx, func(ctx context.Context, old *state) (_ *state, _ []*pb.ClusterEvent, err error) {
@@ -122,10 +125,12 @@ func (r *Recorder) record(ctx context.Context) error {
 		next, events := seen.compare(old)
 		return next, events, nil
 	})
-	if r.recorded = recorded; err != nil {
+	if err != nil {
 		r.recorded = nil // the write may or may not have happened
+		return err
 	}
-	return err
+	r.recorded, r.known = recorded, seen.documents
+	return nil
 }
 
 // observation is the cluster as the meta leader sees it.
@@ -135,6 +140,8 @@ type observation struct {
 	marks   jobs.NodeMarks
 	reports map[base.StoreID]placement.StoreState
 	silent  map[base.StoreID]bool // the nodes that have sent no report for placement.AliveFor
+
+	earlier, documents Documents
 }
 
 func (r *Recorder) observe(ctx context.Context, term uint64) (_ *observation, err error) {
@@ -144,6 +151,9 @@ func (r *Recorder) observe(ctx context.Context, term uint64) (_ *observation, er
 		silent: map[base.StoreID]bool{},
 	}
 	o.Paused, o.Rules = r.cfg.Policy()
+	if r.cfg.Documents != nil {
+		o.earlier, o.documents = r.known, r.cfg.Documents()
+	}
 	if o.records, err = r.cfg.Nodes(ctx); err != nil {
 		return nil, err
 	}
@@ -202,10 +212,12 @@ func (o *observation) compare(old *state) (*state, []*pb.ClusterEvent) {
 		events.add(Cluster, "The cluster was upgraded from version %s to %s", old.Version, next.Version)
 	}
 	if next.Rules != old.Rules {
-		events.add(Cluster, "The placement rules changed to revision %d", next.Rules)
+		e := events.add(Cluster, "The placement rules changed to revision %d", next.Rules)
+		e.Detail = rulesChanges(o.earlier, o.documents, old.Rules, next.Rules)
 	}
 	if next.Access != old.Access {
-		events.add(Cluster, "The access document changed to version %d", next.Access)
+		e := events.add(Cluster, "The access document changed to version %d", next.Access)
+		e.Detail = accessChanges(o.earlier, o.documents, old.Access, next.Access)
 	}
 	// The pause comes last, so that the newest event does not say "resumed" if some activities gave way to a pause of all.
 	if resumed := old.Paused &^ next.Paused; resumed != 0 {
