@@ -233,6 +233,9 @@ func (s *transcript) addWrites(p *etcdProc) {
 
 // The tests against etcd itself cover the responses that are built in memory.
 func TestANodeWithLittleMemoryGivesTheSameLargeResponses(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs responses that do not fit in memory")
+	}
 	run := func(name string, nodes int, limit func(*memoryLimits)) (lines []string) {
 		t.Run(name, func(t *testing.T) {
 			inVirtualTime(t, func(t *testing.T) {
@@ -257,6 +260,9 @@ func TestANodeWithLittleMemoryGivesTheSameLargeResponses(t *testing.T) {
 }
 
 func TestKeysThatDoNotFitInMemoryAreListedSortedAndWatched(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs more keys than fit in memory")
+	}
 	inVirtualTime(t, func(t *testing.T) {
 		const count = 3200
 		p, ctx := startWithSecrets(t, 1, littleMemory), testContext(t)

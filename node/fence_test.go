@@ -158,6 +158,9 @@ func (c *fencedCluster) try(t *testing.T, w way, as *fenceClient, lo, hi string,
 func TestEveryWayToKeysPassesTheFence(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		c := startFenced(t)
+		if testing.Short() {
+			c.protected = c.protected[:2]
+		}
 		for _, w := range ways() {
 			if w.onRange {
 				c.tryRanges(t, w)

@@ -72,6 +72,9 @@ func TestALargeListCompletesWhileTheKeyspaceCompactsForItsQuota(t *testing.T) {
 }
 
 func TestALargeDeletionAtTheQuotaReturnsItsValues(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs a response that does not fit in memory")
+	}
 	for _, at := range []string{"the sequencer", "another node"} {
 		runInVirtualTime(t, at, func(t *testing.T) {
 			p, far := startWithFarNode(t)

@@ -165,6 +165,9 @@ func (p *etcdProc) keepPutting(pause time.Duration) (stop func() int) {
 }
 
 func TestAKeyspaceServesUntilItIsReplaced(t *testing.T) {
+	if testing.Short() {
+		t.Skip("runs a restore of several minutes")
+	}
 	inVirtualTime(t, func(t *testing.T) {
 		ps, _ := startWithBackups(t, 3)
 		p := ps[0]

@@ -51,6 +51,9 @@ func withEachFeatureFixture(t *testing.T, test func(*testing.T, *featureFixture)
 	if err != nil || len(archives) == 0 {
 		t.Fatalf("no fixture found: %v", err)
 	}
+	if testing.Short() {
+		archives = archives[:1]
+	}
 	for _, archive := range archives {
 		runInVirtualTime(t, filepath.Base(filepath.Dir(archive)), func(t *testing.T) {
 			f := &featureFixture{t: t, dir: unpack(t, archive)}

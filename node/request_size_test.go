@@ -53,6 +53,9 @@ func TestRequestRecordsMakeAShardSplit(t *testing.T) {
 }
 
 func TestRequestRecordsHaveALimitThatSparesOtherWrites(t *testing.T) {
+	if testing.Short() {
+		t.Skip("fills a shard with request records")
+	}
 	inVirtualTime(t, func(t *testing.T) {
 		p, record := recordHeavyShards(t, false)
 		var refusal error
