@@ -126,7 +126,7 @@ func (r *localRead) Complete(_ uint64, a wire.Answer) {
 func (r *localRead) run() {
 	// The size of the answer is not known. Growing a new buffer would copy a page of a scan several times.
 	size := getBuffer
-	if r.op.Code == wire.OpScan {
+	if r.op.Code == wire.OpScan && r.op.Flags&wire.FlagKeysOnly == 0 { // most scans of keys look for only a few
 		_, pageBytes := wire.SplitScanArg(r.op.Arg)
 		size += int(min(pageBytes, maxPageBuffer))
 	}
