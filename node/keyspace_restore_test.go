@@ -245,7 +245,18 @@ func TestAFailedReplacementLeavesTheKeyspaceAsItWas(t *testing.T) {
 			p.awaitEvent("The restore of backup")
 		},
 		"the node dies": func(t *testing.T, p *etcdProc, _ string) {
-			_, _ = p.restoreUntil(slowly(ofKeyspace("b")), func(r *pb.RestoreResponse) bool { return isIngesting(r) && p.Kill() == nil })
+			_, err := p.restoreUntil(slowly(ofKeyspace("b")), func(*pb.RestoreResponse) bool {
+				if p.idsInUse() != 2 {
+					return false
+				}
+				// A killed node of a test runs on for a moment, in which the restore would delete its rows. So the disk goes first.
+				p.SetDisk(p.Disk().PowerOff(100, 1))
+				_ = p.Kill() // the node may have noticed that its disk is gone
+				return true
+			})
+			if !errors.Is(err, context.Canceled) {
+				t.Fatalf("the restore has ended before the node died: %v", err)
+			}
 			p.start()
 			eventually(t, "the keyspace serves", func(ctx context.Context) error {
 				_, err := p.Range(ctx, &etcdpb.RangeRequest{Key: []byte("a")})
