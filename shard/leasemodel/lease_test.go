@@ -121,7 +121,7 @@ func (r *replica) tick() {
 			r.rn.Tick()
 		}
 		return
-	case r.asleep:
+	case r.asleep || r.steady():
 		return
 	}
 	r.rn.Tick()
@@ -256,6 +256,22 @@ func (r *replica) refresh() {
 		w.stats.leases++
 	}
 	r.lease = l
+}
+
+// steady is V11: a leader with a lease goes without its tick while it writes, and its live followers keep up.
+func (r *replica) steady() bool {
+	last, _ := r.disk.log.LastIndex()
+	skips := last > r.awaited && r.deadline == 0 && r.stays() && len(r.m.conf.VotersOutgoing) == 0 && r.lease.holds(r.st.live)
+	r.rn.WithProgress(func(id uint64, _ raft.ProgressType, pr tracker.Progress) {
+		if held := r.st.live.held(storeOf(id)); id != r.id && held != 0 {
+			skips = skips && r.stamps[id].epoch == held && pr.Match >= r.awaited
+		}
+	})
+	r.awaited = last
+	if skips {
+		r.st.w.stats.skips++
+	}
+	return skips
 }
 
 // sleep is V9.

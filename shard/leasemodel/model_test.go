@@ -142,7 +142,7 @@ func TestLeasesAreSafeAndComeBack(t *testing.T) {
 	t.Logf("%d runs in %s: %+v", done, time.Since(start).Round(time.Millisecond), sum)
 	for what, n := range map[string]int{"answers by lease": sum.answered, "splits": sum.splits,
 		"conf changes": sum.changes, "transfers": sum.transfers, "restarts": sum.restarts, "lapses": sum.lapses,
-		"leaders asleep": sum.sleeps} {
+		"leaders asleep": sum.sleeps, "ticks that steady leaders skipped": sum.skips} {
 		if n < done/4 {
 			t.Errorf("%d %s in %d runs: the model does not test what it is for", n, what, done)
 		}

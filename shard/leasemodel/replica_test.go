@@ -99,6 +99,7 @@ type replica struct {
 	first     uint64           // index of that term's first entry
 	givenUp   uint64           // term for whose rest the lease is given up (V4)
 	deadline  int              // ticks until a transfer without a result ends the leadership; 0: no transfer
+	awaited   uint64           // the last index at the previous tick
 	asleep    bool
 	destroyed bool
 }

@@ -45,7 +45,7 @@ type world struct {
 
 // stats shows that runs do what they are for.
 type stats struct {
-	events, elections, leases, reads, answered, transfers, changes, splits, restarts, lapses, sleeps, fresh int
+	events, elections, leases, reads, answered, transfers, changes, splits, restarts, lapses, sleeps, skips, fresh int
 }
 
 func (s *stats) add(o stats) {
@@ -60,6 +60,7 @@ func (s *stats) add(o stats) {
 	s.restarts += o.restarts
 	s.lapses += o.lapses
 	s.sleeps += o.sleeps
+	s.skips += o.skips
 	s.fresh += o.fresh
 }
 
