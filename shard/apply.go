@@ -501,7 +501,9 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 			p.trace.applied.set(now)
 		}
 	}
-	s.admissions.noteApplied(r, run.ents, run.waits, now)
+	if len(run.waits) > 0 {
+		r.measureDelay(run.waits, now)
+	}
 	for i := range run.answers {
 		a := &run.answers[i]
 		a.waiter.Complete(a.req, a.answer)

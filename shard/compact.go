@@ -14,8 +14,8 @@ import (
 	"github.com/shardd/shardd/internal/defaults"
 )
 
-// Log compaction. Every replica decides by itself, on its ticks, when to truncate its log (L4). A log over its budget
-// is cut down to half of it, so that one truncation pays for many entries. A truncation never goes above what is
+// Log compaction. Every replica decides by itself, on its ticks or looks, when to truncate its log (L4). A log over its budget
+// is cut down to half of it or less, so that one truncation pays for many entries. A truncation never goes above what is
 // applied, nor above what a snapshot has pinned (catchup.go) or what a follower can get more cheaply from the log than by a
 // snapshot. The deletes of a pass go into one batch without a sync; the engine's log orders them behind the applied
 // state that allows them. After a crash before they are durable, the log is longer.
@@ -36,7 +36,7 @@ type Compaction struct {
 	FloorBytes    uint64 // every log may have so much: 1 MiB
 	ShardCapBytes uint64 // no log has more, except for a snapshot and the catch-up after it: 64 MiB
 	StoreCapBytes uint64 // nor have all together: 1 GiB
-	SpareBytes    uint64 // of all logs that are written to together, if nobody is known to need more: 16 MiB
+	SpareBytes    uint64 // of all logs that are written to together, if nobody is known to need more: 32 MiB
 	Factor        uint64 // log bytes per byte of the shard: 4. More feeds longer outages from the log
 	// PinTimeout is for how long a snapshot in flight keeps the log above its index. A snapshot that takes longer is
 	// useless if the log has been truncated by then. 0: until it ends, since a large shard may need any time.
@@ -59,6 +59,7 @@ type logCompactor struct {
 	truncations *engine.Batch // of the pass at hand; nil: none
 	logLevel    uint64        // budget that the store's cap leaves to each log
 	spareLevel  uint64        // budget for what no member needs
+	spareAge    int           // ticks since spareLevel was calculated
 	total       uint64        // bytes of the logs of all replicas
 }
 
@@ -72,8 +73,8 @@ type compaction struct {
 	ingested    uint64 // an applied entry that followers may be unable to take; see noteIngestsSent
 }
 
-// compact truncates the replica's log if it is over its budget. The group has no Ready in flight.
-func (c *logCompactor) compact(r *replica, ticks int) {
+// compact truncates the replica's log if it is over its budget. It returns false if a Ready in flight prevents that.
+func (c *logCompactor) compact(r *replica, ticks int) (done bool) {
 	rw := &r.worker
 	rw.compaction.follow(rw.leads, rw.term, ticks)
 	rw.compaction.age(r.applied.Load(), ticks, c.w.store.cfg.ElectionTick)
@@ -81,14 +82,14 @@ func (c *logCompactor) compact(r *replica, ticks int) {
 		c.movePins(r)
 	}
 	first, to, at := c.cut(r)
-	if at == nil {
-		return
+	if at == nil || rw.readyInFlight() {
+		return at == nil
 	}
 	bytes := rw.log.Bytes()
 	term, err := rw.log.Term(to)
 	if err != nil {
 		c.w.store.faults.fault(r, "truncate Raft log: "+err.Error(), nil)
-		return
+		return false
 	}
 	if c.truncations == nil {
 		c.truncations = c.w.store.engine.NewBatch()
@@ -99,10 +100,11 @@ func (c *logCompactor) compact(r *replica, ticks int) {
 	m.truncations.Inc()
 	m.truncatedEntries.Add(float64(to - first + 1))
 	m.truncatedBytes.Add(float64(bytes - rw.log.Bytes()))
+	return true
 }
 
 // cut returns where the replica's log would be truncated now: from first to to, with the configuration at to. conf is
-// nil if the log stays as it is. The group has no Ready in flight.
+// nil if the log stays as it is.
 func (c *logCompactor) cut(r *replica) (first, to uint64, conf *raftpb.ConfState) {
 	rw, cfg := &r.worker, &c.w.store.cfg
 	if first, _ = rw.log.Bounds(); rw.compaction.ingested >= first {
@@ -132,7 +134,11 @@ func (c *logCompactor) cutTo(r *replica, budget uint64, spare bool) (first, to u
 	rw := &r.worker
 	bytes := rw.log.Bytes()
 	first, last := rw.log.Bounds()
-	to = last - min(last-first+1, entriesOf(budget/2, bytes, last-first+1)) // keep so many
+	keep := budget / 2
+	if spare {
+		keep = budget / 4
+	}
+	to = last - min(last-first+1, entriesOf(keep, bytes, last-first+1))
 	limit := c.mayTruncate(r, first, last, bytes, budget, spare)
 	at, known := rw.history.at(to)
 	if !known && bytes > 2*budget {
@@ -274,17 +280,25 @@ func (c *logCompactor) levelLogs() {
 	}
 }
 
-// levelSpare finds how much a log may keep that nobody is known to need. The awake replicas of this worker share its
-// part of SpareBytes. The logs of quiesced replicas stay as they are, since nobody writes to them.
+// levelSpare finds how much a log may keep that nobody is known to need. The awake and steady replicas of this worker share
+// its part of SpareBytes. The logs of quiesced replicas stay as they are, since nobody writes to them.
 func (c *logCompactor) levelSpare() {
 	cfg := &c.w.store.cfg.Compaction
-	if c.w.turns%spareTicks != 0 && c.spareLevel > 0 {
+	logs := len(c.w.awake) + len(c.w.steady.list)
+	if c.spareAge++; c.spareAge < spareTicks+logs/spareLogsPerTick && c.spareLevel > 0 {
 		return
 	}
-	sizes, total := make([]uint64, 0, len(c.w.awake)), uint64(0)
+	c.spareAge = 0
+	sizes, total := make([]uint64, 0, logs), uint64(0)
+	add := func(r *replica) {
+		bytes := r.logBytes()
+		sizes, total = append(sizes, bytes), total+bytes
+	}
 	for _, r := range c.w.awake {
-		sizes = append(sizes, r.logBytes())
-		total += r.logBytes()
+		add(r)
+	}
+	for _, e := range c.w.steady.list {
+		add(e.r)
 	}
 	c.spareLevel = cfg.ShardCapBytes
 	if limit := cfg.SpareBytes / uint64(len(c.w.store.workers)); total > limit {
@@ -293,8 +307,9 @@ func (c *logCompactor) levelSpare() {
 }
 
 const (
-	// spareTicks is the number of ticks between two calculations of levelSpare.
-	spareTicks = 5
+	// spareTicks is the number of ticks between two calculations of levelSpare. One is added for every spareLogsPerTick logs.
+	spareTicks       = 5
+	spareLogsPerTick = 512
 	// leastSpare is what a log may keep in any case. Less would not be worth a truncation.
 	leastSpare = 8 << 10
 )

@@ -75,13 +75,14 @@ func (c *cluster) checkLogs(shard base.ShardID) {
 	})
 }
 
-func counted(t *testing.T, c prometheus.Counter) float64 {
+// counted returns the value of a counter, or the sum of a histogram.
+func counted(t *testing.T, c prometheus.Metric) float64 {
 	t.Helper()
 	var m dto.Metric
 	if err := c.Write(&m); err != nil {
 		t.Fatal(err)
 	}
-	return m.GetCounter().GetValue()
+	return m.GetCounter().GetValue() + m.GetHistogram().GetSampleSum()
 }
 
 func TestALongRunOfWritesKeepsTheLogBounded(t *testing.T) {

@@ -81,7 +81,7 @@ type Config struct {
 
 	// Liveness is this store's end of store liveness. Without it there are no leases, and nothing quiesces.
 	Liveness *liveness.Monitor
-	// NoSleep keeps replicas awake that could quiesce. Their leaders send heartbeats less often instead (quiesce.go).
+	// NoSleep keeps replicas awake that could quiesce. Their leaders send heartbeats less often instead (steady.go).
 	NoSleep bool
 	// NoAdmission lets writes in however far compactions are behind, here or on the stores of followers (admit.go). It also turns
 	// off load shedding (overload.go) and priorities (priority.go).
@@ -126,11 +126,13 @@ type Config struct {
 	InlineBytes int64
 
 	// BusyBytes is the amount of entries, 64 KiB, that a worker must commit within one tick to count as busy during the next. The
-	// followers of a busy worker apply several entries together (deferred.go). With a negative value they never do.
+	// followers of a busy worker apply several entries together (deferred.go), and its leaders wait longer before they tell
+	// followers of a commit (steady.go). With a negative value no worker is ever busy.
 	BusyBytes int64
 
 	// CommitNotice is for how long a leader may delay telling followers of a commit if it has nothing else to tell
 	// them, 250 ms. An append or heartbeat that leaves sooner tells them too. With a negative value nothing is delayed.
+	// A busy worker may delay it for up to 20 ticks (BusyBytes).
 	CommitNotice time.Duration
 	// WatchHistoryBytes bounds the recent changes that are kept for watches. Default 64 MiB.
 	WatchHistoryBytes int64

@@ -12,11 +12,11 @@ import (
 // Deferred apply. Each time that a replica applies entries, it also writes its applied state and the records of the client
 // sessions. With one or two writes in an entry, that costs as much as the rows do. A leader has to apply at once, because its
 // clients wait. Usually nobody waits for a follower. So on a busy worker, a follower leaves committed Puts and Deletes in its
-// apply queue until it has deferBytes of them, or for about one tick. It then applies them together.
+// apply queue until it has deferBytes of them, or for a little less than the settle time (steady.go). It then applies them together.
 //
 // To the rest of the store this looks like a slow apply worker, so no rule depends on it. Whatever waits for the follower ends
 // the delay at once: a read, a view, a request to park the replica, and any entry of another kind, such as the first entry of
-// a new leader. Watched shards are never deferred. There is no timer, because a replica with queued entries gets ticks.
+// a new leader. Watched shards are never deferred. There is no timer, because the worker gets ticks while a replica has queued entries.
 
 // deferBytes is the amount of committed entries at which a follower applies them without further delay.
 const deferBytes = 64 << 10
@@ -35,10 +35,12 @@ type deferredApply struct {
 	since time.Duration
 }
 
-// tick decides whether the worker is busy until the next tick.
-func (d *deferredApplies) tick() {
+// tick decides whether the worker is busy until the next tick. It returns the bytes committed since the last one.
+func (d *deferredApplies) tick() (committed int64) {
 	limit := d.w.store.cfg.BusyBytes
-	d.busy, d.committed = limit > 0 && d.committed >= limit, 0
+	committed, d.committed = d.committed, 0
+	d.busy = limit > 0 && committed >= limit
+	return committed
 }
 
 // accepts counts a task that is about to be queued, and reports whether it may be applied later.
@@ -71,15 +73,16 @@ func (d *deferredApplies) add(r *replica, entries int) {
 	}
 }
 
-// releaseDue has the entries applied that have waited for a tick. It takes those that are nearly due as well, so that the apply
+// releaseDue has the entries applied that have waited long enough. It takes those that are nearly due as well, so that the apply
 // workers wake up only a few times per tick.
 func (d *deferredApplies) releaseDue() {
-	delay := d.w.store.cfg.Tick
+	tick := d.w.store.cfg.Tick
+	delay := time.Duration(d.w.steady.settle-1) * tick
 	if len(d.queue) == 0 || d.busy && d.w.now-d.queue[0].since < delay {
 		return
 	}
 	n := 0
-	for ; n < len(d.queue) && (!d.busy || d.w.now-d.queue[n].since >= delay-delay/8); n++ {
+	for ; n < len(d.queue) && (!d.busy || d.w.now-d.queue[n].since >= delay-tick/8); n++ {
 		r := d.queue[n].r
 		if r.applyQueue.listed = false; r.applyQueue.deferred.Swap(false) {
 			d.keys = append(d.keys, uint64(r.shard))

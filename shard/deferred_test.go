@@ -40,16 +40,18 @@ func wantLocal(c *cluster, f *testNode, want string) {
 	}
 }
 
-func TestABusyFollowerAppliesItsEntriesTogetherWithinATick(t *testing.T) {
+func TestABusyFollowerAppliesItsEntriesTogetherWithinTheSettleTime(t *testing.T) {
 	c, f := busyFollower(t)
-	for i := range 20 { // enough to stay busy
+	const ticks = maxSettleTicks - 1
+	for i := range ticks {
+		wantLocal(c, f, "old")
 		deferPut(c, f, fmt.Sprint(i))
+		c.put(7, "load", strings.Repeat("x", 1<<10)) // enough to stay busy
+		c.tick()
 	}
-	wantLocal(c, f, "old")
-	c.tick()
-	wantLocal(c, f, "19")
-	if n := counted(t, f.store.metrics.deferred); n != 20 {
-		t.Errorf("%g entries were deferred, want 20", n)
+	wantLocal(c, f, fmt.Sprint(ticks-1))
+	if n := counted(t, f.store.metrics.deferred); n != 2*ticks {
+		t.Errorf("%g entries were deferred, want %d", n, 2*ticks)
 	}
 	c.tick() // a tick without writes ends the delays
 	c.put(7, "k", "calm")

@@ -25,7 +25,8 @@
 //	feeds.go                          rows and changes for watches                          feeds
 //	expiry.go                         removal of expired rows                               sweeper
 //	requests.go                       removal of old request records                        rotator
-//	lease.go, election.go, quiesce.go leader leases, elections, idle groups
+//	lease.go, election.go             leader leases, elections
+//	quiesce.go, steady.go             which replicas get ticks; writes without them
 //	liveness.go                       heartbeats between stores                             peerStores
 //	transfer.go, membership.go        leadership transfers, configuration changes
 //	lifecycle.go, uninitialised.go    creation and replacement of replicas                  lifecycle
@@ -90,7 +91,8 @@
 //	follower   step a leader's message --lease grant--> not ticked, shown no vote, answers stamped
 //	           --epoch ends, release--> queued for an election --its turn--> candidate
 //	leader     stamped answers --quorum--> lease: local reads --vote, later term, transfer--> withdrawn, followers released
-//	both       idle, grant active or lease valid, no follower lags --> quiesced --any activity--> awake
+//	both       awake --grant active or lease valid, no follower lags--> steady --idle--> quiesced --any visit--> steady
+//	           steady --a lost message, or anything but writes--> awake
 //
 // Rules V1 to V13 in docs/design/rules.md give details. Without Config.Liveness there are no leases, and nothing quiesces.
 //

@@ -135,12 +135,12 @@ func (q *wakeQueue) cancelElection(r *replica) {
 	}
 }
 
-// addWake has a quiesced or slowly ticked replica woken when its turn comes, if there still is a reason then: a
+// addWake has a quiesced or steady replica woken when its turn comes, if there still is a reason then: a
 // follower on the given store, or any reason if store is 0.
 func (q *wakeQueue) addWake(r *replica, store base.StoreID) {
 	rw := &r.worker
 	switch {
-	case rw.awake && !rw.slowTicks:
+	case rw.awake:
 	case !rw.waking:
 		rw.waking, rw.wakeFor = true, store
 		q.wakes = append(q.wakes, r)
@@ -305,7 +305,7 @@ func shardTurn(shard base.ShardID, n int) int {
 func (q *wakeQueue) mustWake(r *replica, store base.StoreID) bool {
 	rw := &r.worker
 	switch {
-	case rw.disposed || rw.rn == nil || rw.awake && !rw.slowTicks:
+	case rw.disposed || rw.rn == nil || rw.awake:
 		return false
 	case store == 0:
 		return true

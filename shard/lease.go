@@ -98,6 +98,11 @@ type leading struct {
 	again  bool   // another transfer was tried since
 	since  int32  // ticks since then
 	shed   uint64 // last index when the leadership was last to be given away, see transfers.shed
+
+	// The progress of all live followers, as of the last look or tick (steady.go).
+	acknowledged uint64 // they have the entries up to this index
+	awaited      uint64 // they must have this entry at the next look
+	replicated   bool   // they have the whole log
 }
 
 // takeStamp records that a follower has answered, and the lease grant that the answer carries.
@@ -459,6 +464,7 @@ func (w *worker) grantLease(r *replica, m *inMessage) {
 	if old != nil && old.term == m.msg.Term && old.store == m.store && r.activeGrant(w.now) != nil {
 		return
 	}
+	r.worker.unusual = true
 	st := r.worker.rn.BasicStatus()
 	if st.Term != m.msg.Term || st.RaftState != raft.StateFollower || st.Lead != m.msg.From {
 		return // raft has not followed it
@@ -558,8 +564,8 @@ func (r *replica) mayChange() bool {
 	return found > applied
 }
 
-// tickRaft gives the group its ticks. A leader always gets them, since only heartbeats and their answers repeat lost
-// messages (V11).
+// tickRaft gives the group its ticks. A leader gets them even if it has a lease, since only heartbeats and their
+// answers repeat lost messages (V11).
 func (w *worker) tickRaft(r *replica, ticks int) {
 	rw := &r.worker
 	rn := rw.rn
@@ -569,13 +575,6 @@ func (w *worker) tickRaft(r *replica, ticks int) {
 	case state == raft.StateLeader:
 		if rw.yielded {
 			return // no heartbeats: the followers are to elect
-		}
-		if rw.slowTicks && rw.idle >= idleTicks {
-			if !rw.heartbeatDue {
-				return
-			}
-			rw.heartbeatDue = false
-			ticks = w.store.cfg.HeartbeatTick
 		}
 	case w.store.live != nil && r.activeGrant(w.now) != nil:
 		r.silent.Store(0) // the leader's store is there

@@ -716,7 +716,7 @@ func TestWhatKeepsALeaderAwake(t *testing.T) {
 	c.untilAsleep(7)
 	w, r := lead.on()
 	rw := &r.worker
-	rests := func() bool { return w.mayQuiesce(r) }
+	rests := func() bool { return w.maySkipTicks(r) && w.mayQuiesce(r) }
 	third := func() *followerStamp {
 		for i := range rw.leading.stamps {
 			if rw.leading.stamps[i].replica == 3 {
@@ -777,7 +777,7 @@ func TestWhatKeepsAFollowerAwake(t *testing.T) {
 		"a promise to another":          {&leaseGrant{good.store, good.replica + 1, good.term, good.epoch}, false},
 		"a promise to one of before":    {&leaseGrant{good.store, good.replica, good.term - 1, good.epoch}, false},
 	} {
-		if r.grant.Store(tc.p); w.mayQuiesce(r) != tc.want {
+		if r.grant.Store(tc.p); w.maySkipTicks(r) != tc.want {
 			t.Errorf("with %s it may sleep: %t", what, !tc.want)
 		}
 	}

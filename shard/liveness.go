@@ -215,7 +215,7 @@ func (q *wakeQueue) takeEvents(events []liveEvent) {
 			q.each(func(r *replica) {
 				switch {
 				case e.kind != wakeAll && (!r.worker.leads || !r.livesOn(e.store)):
-				case e.kind == storeSupports && r.worker.awake && !r.worker.slowTicks:
+				case e.kind == storeSupports && r.worker.awake:
 					q.w.heartbeatNow(r, e.store)
 				default:
 					q.addWake(r, e.store)
@@ -228,7 +228,7 @@ func (q *wakeQueue) takeEvents(events []liveEvent) {
 	}
 }
 
-// each calls f for all replicas that have neither ended nor are uninitialised: first those that are awake, each part in
+// each calls f for all replicas that have neither ended nor are uninitialised: first those that are not quiesced, each part in
 // random order.
 func (q *wakeQueue) each(f func(*replica)) {
 	all := make([]*replica, 0, len(q.w.replicas))
@@ -245,7 +245,7 @@ func (q *wakeQueue) each(f func(*replica)) {
 }
 
 func awakeFirst(r *replica) int {
-	if r.worker.awake {
+	if !r.quiesced.Load() {
 		return 0
 	}
 	return 1

@@ -13,6 +13,7 @@ import (
 // metrics are the store's; none has a label that grows with the data.
 type metrics struct {
 	passes       prometheus.Counter
+	readies      prometheus.Counter
 	passGroups   prometheus.Histogram
 	commits      prometheus.Counter
 	commitGroups prometheus.Histogram
@@ -72,6 +73,7 @@ func newMetrics(s *Store, reg prometheus.Registerer) *metrics {
 	m := &metrics{
 		passes:       f.Counter("passes_total", "Passes that the Raft workers made over their groups."),
 		passGroups:   f.Histogram("pass_groups", "Raft groups visited per worker pass.", counts),
+		readies:      f.Counter("readies_total", "Raft Ready batches processed. Each has new entries, commits or messages of one group."),
 		commits:      f.Counter("commits_total", "Synced writes of the Raft logs to disk."),
 		commitGroups: f.Histogram("commit_groups", "Raft groups per synced write to disk.", counts),
 		commitWrites: f.Histogram("commit_writes", "Client writes proposed on this store per synced write to disk.",

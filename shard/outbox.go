@@ -134,9 +134,9 @@ func superseded(m *raftpb.Message, later []raftpb.Message) bool {
 // Commit notices. When an acknowledgement commits an entry, raft tells each follower at once, by an append without
 // entries. After a lone write that costs two more messages, two answers, a pass at each follower and two passes at the
 // leader, although the next append will say the same. So such a notice is held for Config.CommitNotice, and dropped if
-// an append or heartbeat with the same or a higher commit index leaves for that follower in the meantime. The time is
-// longer than the one between two heartbeats: with a thousand shards, writes to each are too rare for the next append
-// to come soon, but the next heartbeat does. To raft a held notice looks like a message that took long to arrive.
+// an append or heartbeat with the same or a higher commit index leaves for that follower in the meantime. A steady
+// leader on a busy worker holds its notices without a time limit, since a heartbeat follows its last write after the settle
+// time (steady.go). To raft a held notice looks like a message that took long to arrive.
 //
 // Some notices are not held, since others wait for them: those of splits, merges, changes of members and the first
 // entry of a term, and all notices of a group that is held for a view, or once another store has asked for its read index.
@@ -194,6 +194,10 @@ func (o *outbox) holdNotice(r *replica, m *raftpb.Message) {
 		rw.notices[at] = notice{Message: *m}
 	}
 	r.hasNotices.Store(true)
+	if !rw.awake && o.w.deferred.busy {
+		rw.noticeDue = never
+		return
+	}
 	rw.noticeDue = o.w.now + o.w.store.cfg.CommitNotice
 	if !rw.noticeQueued {
 		rw.noticeQueued = true
@@ -252,12 +256,15 @@ func (o *outbox) sendDueNotices() {
 	for ; n < len(o.noticed) && o.noticed[n].due <= o.w.now; n++ {
 		r := o.noticed[n].r
 		rw := &r.worker
-		if len(rw.notices) > 0 && o.w.now < rw.noticeDue { // newer notices have replaced those that the group was queued for
+		switch {
+		case rw.noticeDue == never:
+			rw.noticeQueued = false
+		case len(rw.notices) > 0 && o.w.now < rw.noticeDue: // newer notices have replaced those that the group was queued for
 			o.noticed = append(o.noticed, heldNotices{r, rw.noticeDue})
-			continue
+		default:
+			rw.noticeQueued = false
+			o.endNotices(r, false)
 		}
-		rw.noticeQueued = false
-		o.endNotices(r, false)
 	}
 	o.noticed = slices.Delete(o.noticed, 0, n)
 	o.armNotices()

@@ -76,12 +76,8 @@ func (g *admissions) hint(r *replica, p *proposal, now time.Duration) wire.Entry
 	return wire.HintNone
 }
 
-// noteApplied learns from applied entries. proposed are those that this store has proposed.
-func (g *admissions) noteApplied(r *replica, ents []raftpb.Entry, proposed []*proposal, now time.Duration) {
-	if len(proposed) > 0 {
-		r.measureDelay(proposed, now)
-		return
-	}
+// noteHints learns from the entries that a follower appends. It may apply them much later.
+func (g *admissions) noteHints(r *replica, ents []raftpb.Entry, now time.Duration) {
 	if r.shard == base.MetaShard || !g.store.cfg.Gate.Allows(clusterversion.V4) {
 		return
 	}

@@ -119,25 +119,18 @@ func TestAGroupThatSleepsKeepsNoEntriesInMemory(t *testing.T) {
 
 // Otherwise its worker would read them from the disk to apply them, while all its other groups wait.
 func TestAFollowerThatSleepsBeforeItsCommitNoticeKeepsItsEntriesCached(t *testing.T) {
-	c, _ := liveShard(t, func(cfg *Config) { cfg.CommitNotice, cfg.HeartbeatTick = time.Hour, 3 })
-	met := 0
-	for i := range 6 { // between heartbeats in all ways
-		c.put(7, fmt.Sprint("k", i), "v")
-		for range 4 {
-			c.tick()
-			c.each(func(n *testNode) {
-				r := n.store.replicas.lookup(7)
-				if !r.quiesced.Load() || r.applied.Load() == r.lastIndexInLog() {
-					return
-				}
-				if met++; n.eng.EntryCacheBytes() == 0 {
-					t.Errorf("%s has dropped an entry that it has yet to apply", n.id)
-				}
-			})
-		}
+	c, lead := liveShard(t, nil)
+	c.untilAsleep(7)
+	c.put(7, "k", "v")
+	lead.filter(func(*raftwire.RaftMessage) bool { return false })
+	n := c.nodes[2]
+	r := n.store.replicas.lookup(7)
+	c.until("the follower sleeps", r.quiesced.Load)
+	if r.applied.Load() == r.lastIndexInLog() {
+		t.Fatal("it knows of the commit")
 	}
-	if met == 0 {
-		t.Error("no follower slept before it knew of the commit")
+	if n.eng.EntryCacheBytes() == 0 {
+		t.Error("it has dropped an entry that it has yet to apply")
 	}
 }
 
@@ -534,7 +527,7 @@ func TestEachReasonToWakeALeaderCounts(t *testing.T) {
 	}
 }
 
-// A leader may fall asleep right behind a heartbeat: if the answers woke it, it would send the next one, for ever.
+// A leader may fall asleep right behind a heartbeat: if the answers made it send the next one, that would never end.
 // Rule V9.
 func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 	c, lead := liveShard(t, nil)
@@ -559,9 +552,12 @@ func TestAHeartbeatAndItsAnswerWakeNoQuiescedReplica(t *testing.T) {
 	for range 3 {
 		c.nodes[2].store.Step([]raftwire.RaftMessage{beat})
 		c.settle()
-		if !c.asleep(7) {
-			t.Fatal("a replica was woken")
-		}
+		c.each(func(n *testNode) {
+			if n.store.replicas.lookup(7).worker.awake {
+				t.Fatalf("the replica on %s was woken", n.id)
+			}
+		})
+		c.untilAsleep(7)
 	}
 	if *answers != 3 || others != 0 {
 		t.Fatalf("%d answers and %d other messages, want 3 and none", *answers, others)
@@ -577,7 +573,7 @@ func (c *cluster) rests(shard base.ShardID) bool {
 	all := true
 	c.each(func(n *testNode) {
 		if r := n.store.replicas.lookup(shard); r != nil {
-			all = all && r.worker.slowTicks
+			all = all && r.worker.steadyAt != 0 && n.store.workerOf(shard).mayQuiesce(r)
 		}
 	})
 	return all
@@ -613,8 +609,7 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 			}
 		})
 	}
-	// Raft's check of its quorum costs one beat more, about every hundred ticks.
-	if want := 2 * ticks / slowHeartbeatEvery; beats < want-2 || beats > want*3/2 || others > 0 {
+	if want := 2 * ticks / slowHeartbeatEvery; beats < want-2 || beats > want+2 || others > 0 {
 		t.Fatalf("%d beats and %d other messages in %d ticks, want about %d and none", beats, others, ticks, want)
 	}
 	if got := c.termOf(lead, 7); got != term || c.leader(7) != lead {
@@ -625,8 +620,8 @@ func TestAnIdleGroupThatMayNotSleepBeatsSeldom(t *testing.T) {
 	c.everywhere(7, "a", "2")
 }
 
-// Most of what a tick costs is the look at the replica.
-func TestAGroupThatRestsIsSeldomLookedAt(t *testing.T) {
+// Most of what a tick costs is the visit of the replica.
+func TestAGroupThatRestsIsVisitedOnlyForItsHeartbeats(t *testing.T) {
 	c, lead := restingShard(t)
 	r := lead.store.replicas.lookup(7)
 	visits, last := 0, r.worker.visited
@@ -637,8 +632,8 @@ func TestAGroupThatRestsIsSeldomLookedAt(t *testing.T) {
 			visits, last = visits+1, r.worker.visited
 		}
 	}
-	if visits < ticks/slowTickEvery || visits > 2*ticks/slowTickEvery {
-		t.Fatalf("looked at in %d of %d ticks", visits, ticks)
+	if visits != ticks/slowHeartbeatEvery {
+		t.Fatalf("visited in %d of %d ticks", visits, ticks)
 	}
 }
 
@@ -648,7 +643,7 @@ func TestAnEventMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 	c, lead := restingShard(t)
 	r := lead.store.replicas.lookup(7)
 	w := lead.store.workerOf(7)
-	c.until("its beat is far", func() bool { return w.turnOf(r)%slowHeartbeatEvery == 1 && r.worker.slowTicks })
+	c.until("its beat is far", func() bool { return w.slowHeartbeatPhase(7) == 1 && c.rests(7) })
 	beats := c.count(isBeat)
 	for i := range r.worker.leading.stamps {
 		if s := &r.worker.leading.stamps[i]; s.replica == 3 {
@@ -668,11 +663,7 @@ func TestBeatsOfGroupsThatRestAreSpread(t *testing.T) {
 	w := &worker{store: &Store{workers: make([]*worker, 1)}}
 	at := map[uint64]int{}
 	for i := range 10 * slowHeartbeatEvery {
-		r := &replica{shard: shardID(i)}
-		for w.turns = 0; !w.slowHeartbeatDue(r); w.turns++ {
-		}
-		if !w.slowTickDue(r) {
-			t.Fatal("a beat is due at a tick at which the replica is not looked at")
+		for w.turns = 0; w.slowHeartbeatPhase(shardID(i)) != 0; w.turns++ {
 		}
 		at[w.turns]++
 	}
@@ -708,7 +699,7 @@ func TestAnIgnoredVoteMakesASlowlyTickedLeaderSendAHeartbeat(t *testing.T) {
 	for turn := range 3 {
 		c.until("it rests", func() bool { return c.rests(7) })
 		w := lead.store.workerOf(7)
-		c.until("its beat is far", func() bool { return w.turnOf(lead.store.replicas.lookup(7))%slowHeartbeatEvery == 1 })
+		c.until("its beat is far", func() bool { return w.slowHeartbeatPhase(7) == 1 })
 		beats := c.count(isBeat)
 		lead.store.Step([]raftwire.RaftMessage{msgBetween(7, 2, 1, raftpb.Message{
 			Type: raftpb.MsgPreVote, Term: c.termOf(lead, 7) + 1, Index: 1000, LogTerm: 1,
@@ -762,32 +753,6 @@ func TestALeaderThatRestsStepsDownWhenItsQuorumIsGone(t *testing.T) {
 	}
 	c.net.HealAll()
 	c.until("they rest", func() bool { return c.rests(7) })
-}
-
-// With a write at each tick, or with none while it is still awake, a leader sends a heartbeat with every second tick.
-func TestABusyLeaderSendsItsHeartbeatsInTime(t *testing.T) {
-	c, lead := liveShard(t, nil)
-	beats := 0
-	lead.tap(func(_ base.StoreID, msgs []raftwire.RaftMessage) {
-		for i := range msgs {
-			if msgs[i].Shard == 7 && msgs[i].Msg.Type == raftpb.MsgHeartbeat {
-				beats++
-			}
-		}
-	})
-	const ticks = 40
-	for range ticks {
-		c.put(7, "k", "v")
-		c.tick()
-	}
-	if want := 2 * ticks / lead.store.cfg.HeartbeatTick; beats < want-4 || beats > want+4 {
-		t.Errorf("%d heartbeats to two followers in %d ticks, %d expected", beats, ticks, want)
-	}
-	if c.leased(7) != lead {
-		t.Error("the leader has changed")
-	}
-	c.everywhere(7, "k", "v")
-	c.untilAsleep(7)
 }
 
 // countingClock counts its readings.

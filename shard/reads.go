@@ -188,6 +188,7 @@ func (r *replica) completeReads(reqs []ReadRequest, a wire.Answer) {
 // term, since raft would keep the question in a queue of its own before that (R5).
 func (w *worker) askIndex(r *replica) {
 	rw := &r.worker
+	rw.unusual = true
 	st := rw.rn.BasicStatus()
 	if st.RaftState != raft.StateLeader || rw.nonvoter { // V13: raft would answer it, alone
 		r.refuseReads(r.notLeader())

@@ -58,7 +58,7 @@ type replica struct {
 	skips      atomic.Pointer[apply.Skips]   // stamps that the shard never had; stored before a higher one shows
 	silent     atomic.Int64                  // ticks since the last word from a leader, or since this one led
 	newer      atomic.Bool                   // messages for a newer replica of the shard have come to this store
-	quiesced   atomic.Bool                   // it is not ticked
+	quiesced   atomic.Bool                   // it is neither ticked nor looked at
 	hasNotices atomic.Bool                   // worker.notices is not empty
 	changed    atomic.Bool                   // in Store.changes.list
 	suspected  atomic.Bool                   // in Store.suspects.list
@@ -102,14 +102,16 @@ type replicaWorker struct {
 	retired     bool
 	starting    bool // loaded when the store started; quiesced until a message arrives
 
-	// Ticks and quiescence (quiesce.go).
-	awake        bool   // receives ticks
-	listed       bool   // in worker.awake
-	slowTicks    bool   // awake but idle, so it is ticked rarely
-	heartbeatDue bool   // with slowTicks: the next visit sends a heartbeat
-	ticks        int    // not yet given to Raft
-	idle         int    // ticks since the last activity
-	visited      uint64 // number of the pass that last picked the replica up
+	// Ticks and quiescence (quiesce.go, steady.go).
+	awake    bool   // receives ticks
+	listed   bool   // in worker.awake
+	unusual  bool   // the visit at hand does more than replicate writes, so the replica may have to wake
+	steadyAt int32  // position in worker.steady, plus 1; 0 unless it is steady
+	awakeFor int32  // ticks since it was last woken, up to wakeTicks
+	ticks    int    // not yet given to Raft
+	activeAt uint64 // worker.turns when it last had an entry or was woken
+	tidiedAt uint64 // worker.turns when a look last truncated its log, or when it became steady
+	visited  uint64 // number of the pass that last picked the replica up
 
 	// The Ready in flight, and outgoing messages (worker.go, outbox.go).
 	ready        inflightReady
@@ -117,7 +119,7 @@ type replicaWorker struct {
 	run          *applyRun        // entries that the worker applies itself at the end of this pass
 	held         []raftpb.Message // messages that wait for a sync, in order
 	notices      []notice         // delayed commit notices
-	noticeDue    time.Duration    // when notices must be sent
+	noticeDue    time.Duration    // when notices must be sent; may be never
 	noticeQueued bool             // in outbox.noticed
 	awaitsSync   bool
 	inflight     bool // an exclusive Ready waits for the group's syncs, or for its conf change

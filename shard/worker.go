@@ -14,6 +14,7 @@ import (
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/shard/overlap"
 )
 
 // worker owns the groups of the shards with shard % W == index, and runs passes over them.
@@ -38,11 +39,12 @@ type worker struct {
 	// Everything below belongs to process and needs no lock.
 	replicas     []*replica // sorted by shard
 	byShard      map[uint64]*replica
-	awake        []*replica // those that are ticked; some may have quiesced since the last tick
+	awake        []*replica // those that are ticked; some may have become steady since the last tick
 	active       []*replica // of the pass at hand
 	awaitingSync []*replica // wait for a sync to finish
 	onParked     []func()   // called at the end of the pass, once replicas are parked
 	passes       uint64
+	readies      int           // of the pass at hand
 	pass         *pass         // being built, nil until a group has something to sync
 	syncing      int           // passes whose sync is under way
 	syncMoved    time.Duration // when the oldest of them became the oldest
@@ -60,6 +62,7 @@ type worker struct {
 	strains      strains
 	holds        heldLeaders
 	deferred     deferredApplies
+	steady       steadyReplicas
 
 	msgs     []inMessage // scratch of step
 	free     []*pass
@@ -92,6 +95,7 @@ func newWorker(s *Store, i int) *worker {
 		orphanLimit: max(2*s.cfg.ElectionTick, int(orphanTime/s.cfg.Tick)),
 	}
 	w.logs.w, w.out.w, w.transfers.w, w.strains.w, w.holds.w, w.deferred.w = w, w, w, w, w, w
+	w.steady = steadyReplicas{w: w, settle: ackTicks}
 	w.queue = wakeQueue{w: w, wakeBatch: wakeBatch, electionDue: never}
 	return w
 }
@@ -108,9 +112,6 @@ func (w *worker) process(keys []uint64) {
 	w.deferred.releaseDue()
 	for _, k := range keys {
 		if r := w.byShard[k]; r != nil {
-			if !r.worker.awake && !r.staysQuiesced() {
-				w.wake(r)
-			}
 			w.activate(r)
 		}
 	}
@@ -134,9 +135,6 @@ func (w *worker) process(keys []uint64) {
 	}
 	for i, r := range w.active {
 		w.visit(r)
-		if !r.worker.awake {
-			w.wakeUnlessDone(r)
-		}
 		if w.out.bytes >= s.cfg.PassBytes {
 			w.out.flush(s.cfg.Sender) // many followers may catch up at once; the queues of the peers are bounded and drop messages (L2)
 		}
@@ -149,6 +147,8 @@ func (w *worker) process(keys []uint64) {
 		}
 	}
 	s.metrics.passes.Inc()
+	s.metrics.readies.Add(float64(w.readies))
+	w.readies = 0
 	s.metrics.passGroups.Observe(float64(len(w.active)))
 	w.logs.commitTruncations()
 	w.out.sendDueNotices()
@@ -166,7 +166,8 @@ func (w *worker) process(keys []uint64) {
 
 // noteIdle tells the store's ticker whether the worker needs ticks.
 func (w *worker) noteIdle() {
-	idle := len(w.awake)+len(w.queue.elections)+len(w.queue.wakes)+len(w.awaitingSync)+w.syncing == 0 && !w.transfers.stalled
+	idle := len(w.awake)+len(w.steady.list)+len(w.queue.elections)+len(w.queue.wakes)+len(w.awaitingSync)+w.syncing == 0 &&
+		!w.transfers.stalled
 	if idle {
 		w.store.pool.SetYield(w.index, false)
 	}
@@ -267,6 +268,9 @@ func (w *worker) activate(r *replica) {
 	if r.worker.visited != w.passes && (!r.worker.disposed || r.in.parking.Load()) {
 		r.worker.visited = w.passes
 		w.active = append(w.active, r)
+		if !r.worker.awake {
+			w.steady.touch(r)
+		}
 	}
 }
 
@@ -352,9 +356,13 @@ func (w *worker) finishPass(p *pass) {
 	}
 	p.traces = p.traces[:0]
 	for _, g := range p.groups {
-		g.r.worker.disk.Synced(g.last)
+		rw := &g.r.worker
+		rw.disk.Synced(g.last)
+		waits := rw.inflight || rw.withheld // all else that waits for the sync is in awaitingSync
 		w.finishSynced(g.r)
-		w.activate(g.r)
+		if waits || rw.awake || g.r.faulted.Load() != nil {
+			w.activate(g.r)
+		}
 	}
 	p.batch.Close()
 	p.batch = nil
@@ -368,8 +376,19 @@ func (w *worker) visit(r *replica) {
 	defer w.recoverFault(r)
 	if w.gathering {
 		w.stepDuringSync(r)
-		return
+	} else {
+		w.stepWhole(r)
 	}
+	if rw := &r.worker; rw.unusual {
+		rw.unusual = false
+		if !rw.awake && !w.maySkipTicks(r) {
+			w.wake(r)
+		}
+	}
+}
+
+// stepWhole is the visit of a pass that may start a sync.
+func (w *worker) stepWhole(r *replica) {
 	if r.worker.parked {
 		return // it belongs to the caller of park
 	}
@@ -399,8 +418,8 @@ func (w *worker) visit(r *replica) {
 	w.step(r)
 	r.worker.stepping = false
 	w.ready(r)
-	if ticked || r.worker.slowTicks {
-		w.tryQuiesce(r)
+	if ticked && r.worker.awake {
+		w.trySteady(r)
 	}
 }
 
@@ -442,6 +461,7 @@ func (w *worker) step(r *replica) {
 	w.msgs, in.msgs = in.msgs, w.msgs[:0]
 	bytes := in.msgBytes
 	in.msgBytes = 0
+	r.worker.unusual = r.worker.unusual || in.rare != nil || in.campaign
 	seldom, campaign := in.takeRareLocked(), in.campaign
 	in.campaign = false
 	// They are kept in the replica, so that their callers get an answer even if raft panics below.
@@ -462,7 +482,7 @@ func (w *worker) step(r *replica) {
 		r.worker.reportSnapshots(rn, r.worker.ticks)
 	}
 	if r.worker.ticks > 0 {
-		r.worker.idle += r.worker.ticks
+		r.worker.awakeFor = min(r.worker.awakeFor+int32(r.worker.ticks), wakeTicks)
 		w.tickRaft(r, r.worker.ticks)
 	}
 	if r.worker.transfer != nil {
@@ -504,8 +524,8 @@ func (w *worker) stepMessages(r *replica) {
 	for i := range w.msgs {
 		m := &w.msgs[i]
 		r.learnPeer(base.ReplicaID(m.msg.From), m.store)
-		if m.msg.Type == raftpb.MsgVote || m.msg.Type == raftpb.MsgPreVote {
-			r.worker.idle = 0 // V12: a replica that looks for a leader gets a heartbeat
+		if m.msg.Reject || m.msg.Term != r.worker.term || !overlap.Replicates(m.msg.Type) {
+			w.wake(r) // among other things, a replica that looks for a leader then gets a heartbeat (V12)
 		}
 		if w.store.live != nil && !w.mayStep(r, m) {
 			continue
@@ -536,6 +556,7 @@ func (w *worker) ready(r *replica) bool {
 		return false
 	}
 	rd := rw.rn.Ready()
+	w.readies++
 	if !raft.IsEmptySnap(rd.Snapshot) {
 		panic("Raft accepted a snapshot that is not on disk") // the install puts it on disk before raft hears of it
 	}
@@ -554,13 +575,22 @@ func (w *worker) ready(r *replica) bool {
 		r.commit.Store(rw.disk.Commit(rd.Commit, r.commit.Load(), exclusive))
 	}
 	if len(rd.Entries)+len(rd.CommittedEntries)+len(rd.ReadStates) > 0 {
-		rw.idle = 0
+		rw.activeAt = w.turns
+	}
+	rw.unusual = rw.unusual || termOrVote || rd.SoftState != nil
+	if rw.leads && len(rd.CommittedEntries) > 0 && !plain(rd.CommittedEntries) {
+		w.wake(r) // others wait for such entries, so a lost commit notice must be repeated soon
 	}
 	writes := w.bind(r, rd.Entries)
 	if len(rw.tracked) > 0 {
 		rw.bindTracked(r.shard, rd.Entries)
 	}
 	w.publishLeader(r, &rd)
+	if rw.leads && len(rd.Entries) > 0 {
+		w.steady.await(r, last)
+	} else if len(rd.Entries) > 0 {
+		w.store.admissions.noteHints(r, rd.Entries, w.now)
+	}
 	if rw.leading.first != 0 && slices.ContainsFunc(rd.Messages, isTimeoutNow) {
 		r.giveUpLease() // V4: before the order to campaign leaves
 	}

@@ -27,7 +27,7 @@ const (
 	LogFloorBytes     = 1 << 20
 	LogShardCapBytes  = 64 << 20
 	LogStoreCapBytes  = 1 << 30
-	LogSpareBytes     = 16 << 20
+	LogSpareBytes     = 32 << 20
 )
 
 // The storage engine.

@@ -68,11 +68,11 @@ func (d *Disk) MayStep(m *raftpb.Message, term uint64) bool {
 	if m.Type == raftpb.MsgAppResp && (m.Reject || !d.has(m.Index)) {
 		return false
 	}
-	return m.Term == term && replicates(m.Type)
+	return m.Term == term && Replicates(m.Type)
 }
 
-// replicates reports whether a type of message is one of those that pass between a settled leader and its followers.
-func replicates(t raftpb.MessageType) bool {
+// Replicates reports whether a type of message is one of those that pass between a settled leader and its followers.
+func Replicates(t raftpb.MessageType) bool {
 	return t == raftpb.MsgApp || t == raftpb.MsgAppResp || t == raftpb.MsgHeartbeat || t == raftpb.MsgHeartbeatResp
 }
 
@@ -86,7 +86,7 @@ func (d *Disk) Exclusive(rd *raft.Ready, termOrVote, led bool) bool {
 		return true
 	}
 	for i := range rd.Messages {
-		if !replicates(rd.Messages[i].Type) {
+		if !Replicates(rd.Messages[i].Type) {
 			return true
 		}
 	}

@@ -1,0 +1,248 @@
+package shard
+
+import (
+	"go.etcd.io/etcd/raft/v3"
+
+	"github.com/shardd/shardd/engine"
+	"github.com/shardd/shardd/internal/base"
+)
+
+// Steady replicas (rule V11). Ticks and heartbeats have three jobs: they find a lost leader, repeat lost messages, and tell
+// followers the last commit index. Store liveness does the first job for a leader with a lease and for its followers. So these
+// replicas replicate writes without ticks, and a look at them does the other two jobs. A look reads the state of a replica,
+// and is much cheaper than a visit.
+//
+// A leader is looked at ackTicks after it has written an entry. It wakes if a live follower has not acknowledged that entry.
+// When no entry has come for the settle time, the leader sends one heartbeat to tell the commit index, and the group
+// quiesces. The settle time is short, unless the worker is busy. The next write to a shard then usually comes first, and
+// brings the commit index along.
+//
+// With Config.NoSleep, a replica that could quiesce stays steady, and its leader sends a heartbeat every slowHeartbeatEvery
+// ticks.
+
+const (
+	// ackTicks is the time within which the followers of a steady leader acknowledge an entry. It is also the shortest settle
+	// time.
+	ackTicks = 2
+	// maxSettleTicks is the longest settle time.
+	maxSettleTicks = 20
+	// settleBytes bounds what a store commits within the settle time. An entry that is not applied keeps alive the frame that
+	// it came in, so a longer time would cost memory.
+	settleBytes = 16 << 20
+	// slowHeartbeatEvery is the number of ticks between two heartbeats of an idle leader that may not quiesce.
+	slowHeartbeatEvery = 40
+)
+
+// steadyReplicas lists the steady replicas of a worker. A tick reads only this list to find those that are due.
+type steadyReplicas struct {
+	w      *worker
+	list   []steadyReplica
+	settle uint64     // the settle time, in ticks
+	due    []*replica // scratch of lookAtDue
+}
+
+type steadyReplica struct {
+	r    *replica
+	turn uint64 // of the next look
+}
+
+// pace sets the settle time from the bytes that the worker has committed during the last tick.
+func (s *steadyReplicas) pace(committed int64) {
+	s.settle = ackTicks
+	if s.w.deferred.busy {
+		share := settleBytes / int64(len(s.w.store.workers))
+		s.settle = uint64(min(max(share/committed, ackTicks), maxSettleTicks))
+	}
+}
+
+// lookAt sets the turn of a replica's next look. It adds the replica to the list if necessary.
+func (s *steadyReplicas) lookAt(r *replica, turn uint64) {
+	rw := &r.worker
+	if rw.steadyAt != 0 {
+		s.list[rw.steadyAt-1].turn = turn
+		return
+	}
+	s.list = append(s.list, steadyReplica{r, turn})
+	rw.steadyAt, rw.tidiedAt = int32(len(s.list)), s.w.turns
+	if r.quiesced.Load() {
+		r.unquiesce()
+		s.w.store.changes.mark(r)
+	}
+}
+
+// touch is called before each visit of a replica that is not awake. A leader may have requests with deadlines, so it is looked
+// at soon.
+func (s *steadyReplicas) touch(r *replica) {
+	rw := &r.worker
+	switch turn := s.w.turns + ackTicks; {
+	case rw.disposed:
+	case rw.leads && (rw.steadyAt == 0 || turn < s.list[rw.steadyAt-1].turn):
+		s.lookAt(r, turn)
+	case rw.steadyAt == 0:
+		s.lookAt(r, s.w.turns+s.settle)
+	}
+}
+
+// await notes that a leader has written entries up to last. The next look checks that its followers have them.
+func (s *steadyReplicas) await(r *replica, last uint64) {
+	rw := &r.worker
+	if !rw.leading.replicated {
+		return // an earlier entry is awaited
+	}
+	rw.leading.replicated, rw.leading.awaited = false, last
+	if !rw.awake {
+		s.lookAt(r, s.w.turns+ackTicks)
+	}
+}
+
+func (s *steadyReplicas) remove(r *replica) {
+	at, last := r.worker.steadyAt, len(s.list)-1
+	if at == 0 {
+		return
+	}
+	s.list[at-1] = s.list[last]
+	s.list[at-1].r.worker.steadyAt = at
+	s.list[last] = steadyReplica{}
+	s.list, r.worker.steadyAt = s.list[:last], 0
+}
+
+// lookAtDue looks at the replicas whose turn it is.
+func (s *steadyReplicas) lookAtDue() {
+	for _, e := range s.list {
+		if e.turn <= s.w.turns {
+			s.due = append(s.due, e.r)
+		}
+	}
+	for _, r := range s.due {
+		s.look(r)
+	}
+	clear(s.due)
+	s.due = s.due[:0]
+}
+
+// look does for a steady replica what its ticks would have done.
+func (s *steadyReplicas) look(r *replica) {
+	w, rw := s.w, &r.worker
+	defer w.recoverFault(r)
+	if rw.disposed {
+		w.logs.count(r)
+		s.remove(r)
+		return
+	}
+	if !w.maySkipTicks(r) || !w.followersKeepUp(r) || !s.tidy(r) {
+		w.wake(r)
+		return
+	}
+	if r.hasRequests() {
+		w.sweep(r)
+	}
+	if len(rw.writes)+len(rw.reads) > 0 {
+		w.activate(r) // nothing announces that a hold has run out, or that other groups have made room
+	}
+	if s.schedule(r) {
+		rw.ticks = w.store.cfg.HeartbeatTick
+		w.activate(r)
+	}
+}
+
+// tidy truncates a replica's log and drops cached entries, at most once in the settle time. It returns false if the truncation
+// has to wait for a sync (R1), which only an awake replica can do.
+func (s *steadyReplicas) tidy(r *replica) bool {
+	w, rw := s.w, &r.worker
+	ticks := w.turns - rw.tidiedAt
+	if ticks < s.settle {
+		return true
+	}
+	rw.tidiedAt = w.turns
+	done := w.logs.compact(r, int(ticks))
+	w.logs.count(r)
+	if applied := r.applied.Load(); rw.leads {
+		rw.log.UncacheTo(min(applied, rw.leading.acknowledged))
+	} else {
+		rw.log.UncacheTo(applied)
+	}
+	return done
+}
+
+// schedule sets the next look at a steady replica, or lets the replica quiesce. It reports whether a leader's heartbeat is due.
+func (s *steadyReplicas) schedule(r *replica) (heartbeat bool) {
+	w, rw := s.w, &r.worker
+	switch {
+	case rw.leads && (!rw.leading.replicated || r.hasRequests()):
+		s.lookAt(r, w.turns+ackTicks)
+	case w.turns < rw.activeAt+s.settle:
+		s.lookAt(r, rw.activeAt+s.settle)
+	case w.mayQuiesce(r):
+		w.quiesceNow(r)
+		if w.store.cfg.NoSleep {
+			phase := w.slowHeartbeatPhase(r.shard)
+			s.lookAt(r, w.turns+slowHeartbeatEvery-phase)
+			return rw.leads && phase == 0
+		}
+	case rw.leads:
+		s.lookAt(r, w.turns+ackTicks)
+		return true
+	default:
+		s.lookAt(r, w.turns+s.settle)
+	}
+	return false
+}
+
+// slowHeartbeatPhase returns the ticks since a shard's last slow heartbeat was due. It spreads the heartbeats of different shards
+// over time.
+func (w *worker) slowHeartbeatPhase(shard base.ShardID) uint64 {
+	return (w.turns + uint64(shard)/uint64(len(w.store.workers))) % slowHeartbeatEvery
+}
+
+// trySteady ends the ticks of an awake replica that no longer needs them. It is called at the end of a visit that has ticked the
+// replica.
+func (w *worker) trySteady(r *replica) {
+	rw := &r.worker
+	if !w.maySkipTicks(r) || !w.followersKeepUp(r) || rw.awakeFor < wakeTicks {
+		return
+	}
+	rw.awake = false                                                    // the next tick removes it from the list
+	rw.compaction.follow(rw.leads, rw.term, w.store.cfg.ElectionTick+1) // every live follower has answered
+	w.steady.schedule(r)
+}
+
+// maySkipTicks reports whether a replica does nothing but replicate writes, in a group that a lease keeps together.
+func (w *worker) maySkipTicks(r *replica) bool {
+	rw, s := &r.worker, w.store
+	switch {
+	case s.live == nil || s.live.Promise() == 0,
+		rw.parked || rw.disposed || r.uninitialised() || r.in.parking.Load() || r.faulted.Load() != nil,
+		rw.confs > 0 || rw.election.queued || rw.campaign != noCampaign || rw.transfer != nil || rw.change != nil,
+		len(rw.tracked)+len(rw.asked)+len(rw.calls)+len(rw.reads)+len(rw.indexes)+len(rw.sending)+len(rw.catching)+len(rw.reports) > 0:
+		return false
+	}
+	st := rw.rn.BasicStatus()
+	if !rw.leads {
+		p := r.activeGrant(w.now)
+		return p != nil && st.RaftState == raft.StateFollower && st.Lead == uint64(p.replica) && st.Term == p.term &&
+			len(rw.writes)+len(rw.pending) == 0
+	}
+	switch {
+	case r.frozen.Load() != nil || rw.freezing || rw.thaw != nil || isJoint(r.desc.Load()) || rw.confEntry > r.applied.Load(),
+		s.paused.Load() || s.stalled.Load() || s.space.level() != engine.SpaceOK,
+		s.space.isStrained(r) && w.turns < rw.activeAt+wakeTicks: // only ticks renew the strain
+		return false
+	}
+	return st.RaftState == raft.StateLeader && st.LeadTransferee == 0 && r.leaseAt(w.now) != nil
+}
+
+// followersKeepUp reports whether the entry that a leader awaits is committed, and all its live followers have it. If so, the
+// leader awaits its last entry next.
+func (w *worker) followersKeepUp(r *replica) bool {
+	if !r.worker.leads {
+		return true
+	}
+	ld := &r.worker.leading
+	awaited := max(ld.awaited, ld.first)
+	if r.commit.Load() < awaited || !w.allLiveFollowers(r, func(match, _ uint64) bool { return match >= awaited }) {
+		return false
+	}
+	_, last := r.worker.log.Bounds()
+	ld.acknowledged, ld.awaited, ld.replicated = awaited, last, last == awaited
+	return true
+}

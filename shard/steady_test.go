@@ -1,0 +1,211 @@
+package shard
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.etcd.io/etcd/raft/v3/raftpb"
+
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/raftwire"
+	"github.com/shardd/shardd/internal/wire"
+)
+
+// alwaysBusy makes a worker busy in each tick that follows a commit.
+func alwaysBusy(cfg *Config) { cfg.BusyBytes = 1 }
+
+// steadyShard is shard 7, led by store 1, on stores that another shard keeps busy. tick writes to that shard and ticks.
+func steadyShard(t *testing.T) (c *cluster, lead *testNode, tick func()) {
+	t.Helper()
+	c = newLiveCluster(t, 3, alwaysBusy)
+	c.create(desc(7, "a", "m", 1, 2, 3))
+	c.create(desc(8, "m", "", 1, 2, 3))
+	lead = c.leased(7)
+	c.untilAsleep(7)
+	tick = func() {
+		c.put(8, "x", "y")
+		c.tick()
+	}
+	tick()
+	tick()
+	return c, lead, tick
+}
+
+func (c *cluster) wantNoneAwake(shard base.ShardID) {
+	c.t.Helper()
+	c.each(func(n *testNode) {
+		if n.store.replicas.lookup(shard).worker.awake {
+			c.t.Fatalf("the replica of %s on %s is awake", shard, n.id)
+		}
+	})
+}
+
+// Rule V11.
+func TestAGroupThatIsWrittenSendsOnlyAppendsAndAcknowledgements(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	sent := c.count(func(m *raftwire.RaftMessage) bool { return m.Shard == 7 })
+	const writes = 10
+	for i := range writes {
+		c.put(7, "a", fmt.Sprint(i))
+		for range maxSettleTicks - 1 {
+			tick()
+			c.wantNoneAwake(7)
+		}
+	}
+	if *sent != 4*writes {
+		t.Errorf("%d messages for %d writes, want four for each", *sent, writes)
+	}
+	c.mustReadNow(lead, 7, "a", "9")
+	for range 2*maxSettleTicks + ackTicks {
+		tick()
+		c.wantNoneAwake(7)
+	}
+	if *sent != 4*writes+4 || !c.asleep(7) {
+		t.Errorf("after the last write: %d messages, asleep %t; want one round of heartbeats, and sleep", *sent-4*writes, c.asleep(7))
+	}
+	c.each(func(n *testNode) {
+		if v, _ := c.local(n, 7, "a"); v != "9" {
+			t.Errorf("%s sleeps with %q", n.id, v)
+		}
+	})
+}
+
+// Rule V11.
+func TestASteadyLeaderRepeatsALostAppendSoon(t *testing.T) {
+	for name, lostTo := range map[string]func(base.StoreID) bool{
+		"to one follower":  func(s base.StoreID) bool { return s == 3 },
+		"to all followers": func(base.StoreID) bool { return true },
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, lead, tick := steadyShard(t)
+			lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 || !lostTo(m.ToStore) })
+			a := newAnswers(t)
+			req := c.write(lead, op(wire.OpPut, 7, "a", "1"), a, 0)
+			c.settle()
+			lead.filter(nil)
+			for range ackTicks + lead.store.cfg.HeartbeatTick {
+				tick()
+			}
+			if ans, ok := a.of(req); !ok || ans.Code != wire.OK {
+				t.Errorf("answered %t, with %s", ok, ans.Code)
+			}
+			c.each(func(n *testNode) {
+				if got, want := n.store.replicas.lookup(7).lastIndexInLog(), lead.store.replicas.lookup(7).lastIndexInLog(); got != want {
+					t.Errorf("the log of %s ends at %d, want %d", n.id, got, want)
+				}
+			})
+		})
+	}
+}
+
+// Raft stops sending when too many appends are in flight. The follower then rejects nothing, and only a heartbeat ends that.
+// Rule V11.
+func TestALeaderThatIsNeverIdleFeedsAFollowerThatLostAllAppends(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 || m.ToStore != 3 })
+	for i := range lead.store.cfg.MaxInflightMsgs + 1 {
+		c.put(7, "a", fmt.Sprint(i))
+	}
+	lead.filter(nil)
+	for range 2*ackTicks + lead.store.cfg.HeartbeatTick {
+		c.put(7, "a", "later")
+		tick()
+	}
+	if got, want := c.nodes[3].store.replicas.lookup(7).lastIndexInLog(), lead.store.replicas.lookup(7).lastIndexInLog(); got != want {
+		t.Errorf("the log of the follower ends at %d, want %d", got, want)
+	}
+}
+
+func TestAWriteThatWaitsAtASteadyLeaderEndsAtItsDeadline(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 || m.Msg.Type != raftpb.MsgApp })
+	a := newAnswers(t)
+	req := c.write(lead, op(wire.OpPut, 7, "a", "1"), a, 150*time.Millisecond)
+	c.settle()
+	for range ackTicks {
+		tick()
+	}
+	if ans, ok := a.of(req); !ok || ans.Code != wire.Ambiguous {
+		t.Errorf("answered %t, with %s", ok, ans.Code)
+	}
+}
+
+func TestASteadyGroupWritesOnWithoutAFollowerAndElectsWithoutItsLeader(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	three := c.nodes[3]
+	c.crash(three, 100)
+	c.until("its support is over", func() bool { return lead.live.Held(3).Until <= lead.Boot() })
+	for i := range 10 {
+		c.put(7, "a", fmt.Sprint(i))
+		tick()
+		c.wantNoneAwake(7)
+	}
+	c.start(three)
+	c.everywhere(7, "a", "9")
+	tick()
+	c.put(7, "a", "only the leader knows that this is committed")
+	c.crash(lead, 100)
+	c.everywhere(7, "a", "only the leader knows that this is committed")
+}
+
+// work sums what all stores have done so far.
+func (c *cluster) work() map[string]float64 {
+	sums := map[string]float64{}
+	c.each(func(n *testNode) {
+		m := n.store.metrics
+		for name, metric := range map[string]prometheus.Metric{"visits": m.passGroups, "Readies": m.readies, "truncations": m.truncations} {
+			sums[name] += counted(c.t, metric)
+		}
+	})
+	return sums
+}
+
+// A cluster that makes 10,000 updates a second writes to each of 1,024 shards about once per tick, and to each of 8,192 shards
+// about once in eight ticks. This test has fewer shards with the same rates and the same share of spare log. Each write is an
+// entry of its own, which takes five visits and four Readies: one at each follower, and two at the leader.
+func TestAShardCostsOnlyWhatItsWritesCost(t *testing.T) {
+	const shards = 32
+	for _, tc := range []struct {
+		standsFor, writesPerTick, ticks int
+		most                            map[string]float64 // per write, summed over three stores
+	}{
+		{1024, shards, 100, map[string]float64{"visits": 5.5, "Readies": 4.1, "heartbeat messages": 0.01, "truncations": 0.12}},
+		{8192, shards / 8, 400, map[string]float64{"visits": 6, "Readies": 4.6, "heartbeat messages": 0.5, "truncations": 0.6}},
+	} {
+		t.Run(fmt.Sprint(tc.standsFor, " shards"), func(t *testing.T) {
+			c := newLiveCluster(t, 3, func(cfg *Config) {
+				alwaysBusy(cfg)
+				cfg.Compaction.SpareBytes = Compaction{}.withDefaults().SpareBytes * shards / uint64(tc.standsFor)
+			})
+			for i := range shards {
+				c.create(desc(shardID(10+i), fmt.Sprintf("%02d", i), fmt.Sprintf("%02d", i+1), 1, 2, 3))
+			}
+			random, value := rand.New(rand.NewPCG(1, 2)), strings.Repeat("v", 1024)
+			run := func() {
+				for range tc.ticks {
+					for range tc.writesPerTick {
+						i := random.IntN(shards)
+						c.put(shardID(10+i), fmt.Sprintf("%02d", i), value)
+					}
+					c.tick()
+				}
+			}
+			run() // until the logs have their usual size
+			beats := c.count(func(m *raftwire.RaftMessage) bool { return isBeat(m) || m.Msg.Type == raftpb.MsgHeartbeatResp })
+			before := c.work()
+			run()
+			after := c.work()
+			after["heartbeat messages"] = float64(*beats)
+			for name, most := range tc.most {
+				got := (after[name] - before[name]) / float64(tc.ticks*tc.writesPerTick)
+				if t.Logf("%.3f %s per write", got, name); got > most {
+					t.Errorf("too many %s: want at most %g", name, most)
+				}
+			}
+		})
+	}
+}
