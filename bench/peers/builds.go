@@ -107,29 +107,13 @@ func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 
 // compareBuilds measures one cell of both builds, in turns.
 func compareBuilds(ctx context.Context, pair [2]*system, spec cellSpec, sizes config, turns int) error {
-	p, err := properties(spec, sizes)
+	cells, err := inTurns(ctx, pair[:], spec, sizes, turns)
 	if err != nil {
 		return err
 	}
-	var cells [2][]cell
-	var ratios []float64
-	for turn := range turns + 1 {
-		order := []int{turn % 2, 1 - turn%2}
-		for _, i := range order {
-			c, err := measureCell(ctx, pair[i], spec, p)
-			if err != nil {
-				return err
-			}
-			if n := c.Report.Total.ErrorCount; n > 0 {
-				return fmt.Errorf("%d operations failed", n)
-			}
-			if turn > 0 { // the first one warms both up
-				cells[i] = append(cells[i], *c)
-			}
-		}
-		if turn > 0 {
-			ratios = append(ratios, cells[1][turn-1].Report.Total.OpsPerSec/cells[0][turn-1].Report.Total.OpsPerSec)
-		}
+	ratios := make([]float64, turns)
+	for i := range ratios {
+		ratios[i] = throughput(cells[1][i]) / throughput(cells[0][i])
 	}
 	slices.Sort(ratios)
 	a, b := sum(cells[0]), sum(cells[1])

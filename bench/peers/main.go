@@ -3,7 +3,7 @@
 // A B A B. It is a module of its own, so that those systems stay out of the product.
 //
 //	peers run --dir DIR            measures what is missing in DIR, then writes table.md and results.json there
-//	peers shards --dir DIR         updates per second with 16, 128 and 1,024 shards, in turn, then table.md and results.json
+//	peers shards                   updates per second with 16, 1,024 and 8,192 shards, in turns with etcd
 //	peers big --dir DIR            a load and YCSB A and C on more data than memory, minute by minute, then table.md
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM

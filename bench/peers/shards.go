@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,62 +13,34 @@ import (
 	"github.com/shardd/shardd/bench/ycsb"
 )
 
-// The same updates on more and more shards. A repeat is one fresh cluster and load for each number of shards, in turn and
-// in another order each time; each is a file, so that a run that was interrupted goes on.
+// The same updates on more and more shards. For each number of shards, a new cluster gets the load in turns with one etcd
+// cluster, and with a cluster of another build if one is given.
 
 // shardsConfig is what such a run covers.
 type shardsConfig struct {
-	Dir      string        `json:"-"`
-	Work     string        `json:"-"`
-	Programs programs      `json:"-"`
-	Repeats  int           `json:"repeats"`
-	Records  int           `json:"records"`
-	Clients  int           `json:"clients"`
-	Counts   []int         `json:"shards"`
-	Duration time.Duration `json:"duration_ns"`
-	Warmup   time.Duration `json:"warmup_ns"`
-	Flags    []string      `json:"shardd_flags,omitempty"`
-}
-
-// shardsFile is one cluster.
-type shardsFile struct {
-	Config  shardsConfig `json:"config"`
-	Shards  int          `json:"shard_count"`
-	Repeat  int          `json:"repeat"`
-	Version string       `json:"version"`
-	Started time.Time    `json:"started"`
-	Made    float64      `json:"cluster_made_seconds"`
-	Cell    cell         `json:"cell"`
-}
-
-// shardsRow sums up one number of shards.
-type shardsRow struct {
-	Shards int `json:"shards"`
-	figures
-	// Ratio is to the first number of shards: of the medians, and the least and largest of a repeat.
-	Ratio stat `json:"throughput_ratio"`
-}
-
-type shardsResults struct {
-	Machine ycsb.Machine `json:"machine"`
-	Config  shardsConfig `json:"config"`
-	Version string       `json:"version"`
-	Date    string       `json:"date"`
-	Rows    []shardsRow  `json:"rows"`
+	Work     string
+	Programs programs
+	Baseline string
+	Turns    int
+	Turn     time.Duration
+	Records  int
+	Clients  int
+	Counts   []int
+	Flags    []string
 }
 
 func shardsCommand() *cobra.Command {
 	cfg := shardsConfig{}
-	c := &cobra.Command{Use: "shards", Short: "Updates per second with more and more shards", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "shards", Short: "Updates per second with more and more shards, beside etcd", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runShards(cmd.Context(), cfg) }}
 	f := c.Flags()
-	f.StringVar(&cfg.Dir, "dir", "../results/shards", "directory for the results")
-	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats of each number of shards")
-	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB")
+	f.IntVar(&cfg.Turns, "turns", 7, "turns of each cluster with each number of shards")
+	f.DurationVar(&cfg.Turn, "turn", 3*time.Second, "measured time of a turn")
+	f.IntVar(&cfg.Records, "records", 50_000, "records of 1 KiB")
 	f.IntVar(&cfg.Clients, "clients", 256, "concurrent clients")
-	f.IntSliceVar(&cfg.Counts, "shards", []int{16, 128, 1024}, "numbers of shards; ratios are to the first")
-	f.DurationVar(&cfg.Duration, "duration", 15*time.Second, "measured time")
-	f.DurationVar(&cfg.Warmup, "warmup", 5*time.Second, "warm-up time before each measurement")
+	f.IntSliceVar(&cfg.Counts, "shards", []int{16, 1024, 8192}, "numbers of shards")
+	f.StringVar(&cfg.Baseline, "baseline", "", "another shardd binary to compare with")
+	f.StringVar(&cfg.Programs.Bin, "bin", "", "a directory that the command servers has filled (default: build etcd)")
 	// The number of shards is what is measured: none may split by its load, nor merge.
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", []string{"--balance=false"}, "a flag of shardd start; repeatable")
 	cfg.Programs.sharddFlag(c)
@@ -78,126 +48,109 @@ func shardsCommand() *cobra.Command {
 	return c
 }
 
-func runShards(ctx context.Context, cfg shardsConfig) error {
-	if len(cfg.Counts) == 0 {
-		return errors.New("--shards: give at least one number")
-	}
-	if err := os.MkdirAll(cfg.Dir, 0o755); err != nil {
-		return err
+func runShards(ctx context.Context, cfg shardsConfig) (err error) {
+	if len(cfg.Counts) == 0 || cfg.Turns < 1 {
+		return errors.New("--shards needs at least one number, and --turns must be at least 1")
 	}
 	work, err := scratch(cfg.Work)
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(work)
-	binary, err := cfg.Programs.find(ctx, "shardd", work)
+	shardd, err := cfg.Programs.find(ctx, "shardd", work)
 	if err != nil {
 		return err
 	}
-	for repeat := 1; repeat <= cfg.Repeats; repeat++ {
-		order := slices.Clone(cfg.Counts)
-		if repeat%2 == 0 {
-			slices.Reverse(order)
+	etcdnode, err := cfg.Programs.find(ctx, "etcd", work)
+	if err != nil {
+		return err
+	}
+	load, err := properties(cellSpec{"a", 64}, cfg.sizes())
+	if err != nil {
+		return err
+	}
+	etcd, err := startEtcd(ctx, etcdnode, work)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, etcd.close()) }()
+	if err := etcd.load(ctx, load); err != nil {
+		return err
+	}
+	binaries := []string{shardd}
+	if cfg.Baseline != "" {
+		binaries = append(binaries, cfg.Baseline)
+	}
+	fmt.Printf("%s; build %s; updates by %d clients, %d records of 1 KiB, %d turns of %s each\n\n", ycsb.DescribeMachine(),
+		cfg.Programs.revision(ctx, shardd), cfg.Clients, cfg.Records, cfg.Turns, cfg.Turn)
+	fmt.Println("| shards | system | updates/s | of etcd | p50 | p99 | server CPU us/op | Shardd's CPU time, of this | memory MiB |")
+	fmt.Println("|--:|---|--:|--:|--:|--:|--:|--:|--:|")
+	for _, n := range cfg.Counts {
+		if err := inScratch(work, func(dir string) error { return cfg.measure(ctx, etcd, binaries, dir, n, load) }); err != nil {
+			return fmt.Errorf("%d shards: %w", n, err)
 		}
-		for _, n := range order {
-			path := filepath.Join(cfg.Dir, fmt.Sprintf("s%d-%d.json", n, repeat))
-			f := &shardsFile{Config: cfg, Shards: n, Repeat: repeat, Started: time.Now().UTC().Truncate(time.Second)}
-			var old shardsFile
-			if ok, err := readJSON(path, &old); err != nil {
-				return err
-			} else if ok {
-				old.Config.Repeats = cfg.Repeats
-				if fmt.Sprint(old.Config.sizes()) != fmt.Sprint(cfg.sizes()) {
-					return fmt.Errorf("%s was measured with %+v, not with %+v: remove it or choose another --dir", path, old.Config, cfg)
-				}
-				continue
-			}
-			fmt.Printf("repeat %d of %d: %d shards\n", repeat, cfg.Repeats, n)
-			if err := inScratch(work, func(dir string) error { return f.measure(ctx, binary, dir) }); err != nil {
-				return fmt.Errorf("%d shards, repeat %d: %w", n, repeat, err)
-			}
-			if err := writeJSON(path, f); err != nil {
-				return err
-			}
-		}
 	}
-	return reportShards(cfg)
-}
-
-// sizes is what two runs must have in common.
-func (c shardsConfig) sizes() []any {
-	return []any{c.Records, c.Clients, c.Duration, c.Warmup, c.Flags}
-}
-
-func (f *shardsFile) measure(ctx context.Context, binary, dir string) error {
-	sizes := config{Records: f.Config.Records, Duration: f.Config.Duration, Warmup: f.Config.Warmup}
-	load, err := properties(cellSpec{"a", 64}, sizes)
-	if err != nil {
-		return err
-	}
-	f.Version = f.Config.Programs.revision(ctx, binary)
-	began := time.Now()
-	s, err := startShardd(ctx, binary, dir, f.Shards, load, f.Config.Flags, nil)
-	if err != nil {
-		return err
-	}
-	defer s.close()
-	f.Made = time.Since(began).Seconds()
-	if err := s.load(ctx, load); err != nil {
-		return err
-	}
-	spec := cellSpec{"update", f.Config.Clients}
-	p, err := properties(spec, sizes)
-	if err != nil {
-		return err
-	}
-	c, err := measureCell(ctx, s, spec, p)
-	if err != nil {
-		return err
-	}
-	c.Repeat = f.Repeat
-	f.Cell = *c
-	c.print()
 	return nil
 }
 
-func reportShards(cfg shardsConfig) error {
-	paths, err := filepath.Glob(filepath.Join(cfg.Dir, "s*-*.json"))
+func (cfg shardsConfig) sizes() config {
+	return config{Records: cfg.Records, Duration: cfg.Turn, Warmup: cfg.Turn / 6}
+}
+
+// measure prints the rows of one number of shards.
+func (cfg shardsConfig) measure(ctx context.Context, etcd *system, binaries []string, dir string, shards int, load ycsb.Properties) (err error) {
+	systems := []*system{etcd}
+	for i, binary := range binaries {
+		own := filepath.Join(dir, fmt.Sprint(i))
+		if err := os.Mkdir(own, 0o755); err != nil {
+			return err
+		}
+		var s *system
+		if s, err = startShardd(ctx, binary, own, shards, load, cfg.Flags, nil); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, s.close()) }()
+		if err := s.load(ctx, load); err != nil {
+			return err
+		}
+		systems = append(systems, s)
+	}
+	cells, err := inTurns(ctx, systems, cellSpec{"update", cfg.Clients}, cfg.sizes(), cfg.Turns)
 	if err != nil {
 		return err
 	}
-	res := &shardsResults{Machine: ycsb.DescribeMachine(), Config: cfg}
-	byCount := map[int][]cell{}
-	for _, path := range paths {
-		var f shardsFile
-		if _, err := readJSON(path, &f); err != nil {
-			return err
-		}
-		byCount[f.Shards] = append(byCount[f.Shards], f.Cell)
-		res.Version, res.Date = f.Version, f.Started.Format("2006-01-02")
+	for i, name := range []string{"etcd", "Shardd", "baseline"}[:len(systems)] {
+		all, rate := sum(cells[i]), ratio(cells[0], cells[i], throughput)
+		cpu := ratio(cells[i], cells[1], func(c cell) float64 { return c.ServerCPU })
+		fmt.Printf("| %d | %s | %.0f | %.2f (%.2f-%.2f) | %.1f ms | %.1f ms | %.0f | %.2f (%.2f-%.2f) | %.0f |\n", shards, name,
+			all.OpsPerSec.Median, rate.Median, rate.Min, rate.Max, all.P50.Median/1000, all.P99.Median/1000, all.ServerCPU.Median,
+			cpu.Median, cpu.Min, cpu.Max, all.RSSMiB.Median)
 	}
-	for _, n := range cfg.Counts {
-		res.Rows = append(res.Rows, shardsRow{Shards: n, figures: sum(byCount[n]),
-			Ratio: ratio(byCount[cfg.Counts[0]], byCount[n], throughput)})
-	}
-	if err := writeJSON(filepath.Join(cfg.Dir, "results.json"), res); err != nil {
-		return err
-	}
-	return writeTable(cfg.Dir, res.table())
+	return nil
 }
 
-func (r *shardsResults) table() string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "Updates only: three processes, durable, and %d clients on %s. %d records of 1 KiB, %s a cell after %s, %d "+
-		"alternating repeats with a fresh cluster and load each; flags %s; %s, %s. Figures are medians; the ratio is to %d shards, of "+
-		"the medians, with the least and largest of any repeat.\n\n", r.Config.Clients, r.Machine, r.Config.Records, r.Config.Duration,
-		r.Config.Warmup, r.Config.Repeats, strings.Join(r.Config.Flags, " "), r.Version, r.Date, r.Config.Counts[0])
-	b.WriteString("| shards | updates/s | ratio | p50 | p99 | server CPU us/op | client CPU us/op | memory MiB | errors |\n")
-	b.WriteString("|--:|--:|--:|--:|--:|--:|--:|--:|--:|\n")
-	for _, w := range r.Rows {
-		fmt.Fprintf(&b, "| %d | %.0f | %.2f (%.2f-%.2f) | %.2f ms | %.2f ms | %.1f | %.1f | %.0f | %d |\n", w.Shards,
-			w.OpsPerSec.Median, w.Ratio.Median, w.Ratio.Min, w.Ratio.Max, w.P50.Median/1000, w.P99.Median/1000,
-			w.ServerCPU.Median, w.ClientCPU.Median, w.RSSMiB.Median, w.Errors)
+// inTurns gives the load of a cell to one system after the other, in an order that rotates. It returns the turns of each system.
+func inTurns(ctx context.Context, systems []*system, spec cellSpec, sizes config, turns int) ([][]cell, error) {
+	p, err := properties(spec, sizes)
+	if err != nil {
+		return nil, err
 	}
-	return b.String()
+	cells := make([][]cell, len(systems))
+	for turn := range turns + 1 {
+		for place := range systems {
+			i := (turn + place) % len(systems)
+			c, err := measureCell(ctx, systems[i], spec, p)
+			if err != nil {
+				return nil, err
+			}
+			if n := c.Report.Total.ErrorCount; n > 0 {
+				return nil, fmt.Errorf("%s: %d operations failed", systems[i].name, n)
+			}
+			c.Repeat = turn
+			if turn > 0 { // the first turn warms the system up
+				cells[i] = append(cells[i], *c)
+			}
+		}
+	}
+	return cells, nil
 }
