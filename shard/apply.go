@@ -63,6 +63,7 @@ func (w *worker) overApply(r *replica) bool {
 		return false
 	}
 	r.applyQueue.wakeWorker.Store(true)
+	r.applyDeferred()
 	return over() // checked again, since apply may have finished just before wakeWorker was set
 }
 

@@ -47,7 +47,7 @@ func (d *deferredApplies) tick() (committed int64) {
 func (d *deferredApplies) accepts(r *replica, t *applyTask) bool {
 	s := d.w.store
 	d.committed += t.bytes
-	if !d.busy || r.worker.leads || r.worker.run != nil || len(t.waits) > 0 || r.in.readCount.Load() > 0 || !plain(t.ents) ||
+	if !d.busy || r.worker.leads || r.worker.run != nil || len(t.waits) > 0 || r.readsNeedApply() || !plain(t.ents) ||
 		r.applyQueue.bytes.Load()+t.bytes >= min(deferBytes, s.cfg.Limits.GroupApply) || s.used.apply.Load() > s.cfg.Limits.StoreApply/4 {
 		return false
 	}
@@ -59,6 +59,12 @@ func (d *deferredApplies) accepts(r *replica, t *applyTask) bool {
 	return !s.feeds.watched(r)
 }
 
+// readsNeedApply reports whether reads wait for a replica, or stale reads will soon need an index that the leader has confirmed.
+func (r *replica) readsNeedApply() bool {
+	fresh := r.followerReads.fresh.Load()
+	return r.in.readCount.Load() > 0 || fresh != nil && fresh.latest.index > r.applied.Load()
+}
+
 // add notes that a replica has queued a task without waking an apply worker.
 func (d *deferredApplies) add(r *replica, entries int) {
 	q := &r.applyQueue
@@ -68,7 +74,7 @@ func (d *deferredApplies) add(r *replica, entries int) {
 		q.listed = true
 		d.queue = append(d.queue, deferredApply{r, d.w.now})
 	}
-	if r.in.readCount.Load() > 0 { // checked again, since a read may have come just before deferred was set
+	if r.readsNeedApply() { // checked again, since a read may have come just before deferred was set
 		r.applyDeferred()
 	}
 }

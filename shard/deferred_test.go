@@ -66,6 +66,10 @@ func TestWhateverWaitsForAFollowerEndsItsDelay(t *testing.T) {
 				c.t.Fatalf("the read got %s", got)
 			}
 		},
+		"an index that is asked ahead of need": func(c *cluster, f *testNode) {
+			r := f.store.replicas.lookup(7)
+			f.store.asks.answer(&ask{r: r, at: f.Boot()}, wire.Answer{Code: wire.OK, Arg: r.commit.Load()}, nil)
+		},
 		"many bytes": func(c *cluster, _ *testNode) { c.put(7, "large", strings.Repeat("x", deferBytes)) },
 		"an entry that reads": func(c *cluster, _ *testNode) {
 			o := op(wire.OpPut, 7, "absent", "v")

@@ -235,6 +235,7 @@ func (k *asks) answer(q *ask, a wire.Answer, err error) {
 	k.store.metrics.indexAsks.WithLabelValues(a.Code.String()).Inc()
 	if a.Code == wire.OK {
 		r.followerReads.noteFresh(a.Arg, q.at, &r.applied) // the answer counts even if nobody waits for it any more
+		r.applyDeferred()
 	}
 	reqs := k.end(q, a.Code != wire.OK)
 	if a.Code != wire.OK {

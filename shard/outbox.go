@@ -226,8 +226,14 @@ func (o *outbox) dropNotice(r *replica, m *raftpb.Message) {
 	}
 }
 
-// sendNotices sends a group's held notices now, since another store waits for them.
-func (o *outbox) sendNotices(r *replica) { o.endNotices(r, true) }
+// sendNotices sends a group's held notices now, since another store waits for them. The leader wakes, so that a heartbeat
+// follows in case they are lost.
+func (o *outbox) sendNotices(r *replica) {
+	if len(r.worker.notices) > 0 {
+		o.w.wake(r)
+		o.endNotices(r, true)
+	}
+}
 
 // endNotices sends a group's held notices. Those that a heartbeat has made superfluous are sent only if asked is true.
 func (o *outbox) endNotices(r *replica, asked bool) {

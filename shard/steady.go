@@ -129,8 +129,13 @@ func (s *steadyReplicas) look(r *replica) {
 		s.remove(r)
 		return
 	}
-	if !w.maySkipTicks(r) || !w.followersKeepUp(r) || !s.tidy(r) {
+	if !w.maySkipTicks(r) || !s.tidy(r) {
 		w.wake(r)
+		return
+	}
+	if !w.followersKeepUp(r) {
+		w.wake(r)
+		rw.ticks = w.store.cfg.HeartbeatTick - 1 // with the present tick, a heartbeat is due
 		return
 	}
 	if r.hasRequests() {

@@ -87,7 +87,7 @@ func TestASteadyLeaderRepeatsALostAppendSoon(t *testing.T) {
 			req := c.write(lead, op(wire.OpPut, 7, "a", "1"), a, 0)
 			c.settle()
 			lead.filter(nil)
-			for range ackTicks + lead.store.cfg.HeartbeatTick {
+			for range ackTicks {
 				tick()
 			}
 			if ans, ok := a.of(req); !ok || ans.Code != wire.OK {
@@ -119,6 +119,26 @@ func TestALeaderThatIsNeverIdleFeedsAFollowerThatLostAllAppends(t *testing.T) {
 		t.Errorf("the log of the follower ends at %d, want %d", got, want)
 	}
 }
+
+func TestALostCommitNoticeThatAReadWaitsForIsRepeatedSoon(t *testing.T) {
+	c, lead, tick := steadyShard(t)
+	c.put(7, "a", "1")
+	lead.filter(func(m *raftwire.RaftMessage) bool { return m.Shard != 7 })
+	lead.store.ReadIndex([]ReadRequest{{Shard: 7, IndexOnly: true, Waiter: unheard{}}})
+	c.settle()
+	lead.filter(nil)
+	for range lead.store.cfg.HeartbeatTick {
+		tick()
+	}
+	if got, want := c.nodes[2].store.replicas.lookup(7).commit.Load(), lead.store.replicas.lookup(7).commit.Load(); got != want {
+		t.Errorf("the follower knows the commit index %d, want %d", got, want)
+	}
+}
+
+// unheard is a Waiter that ignores its answers.
+type unheard struct{}
+
+func (unheard) Complete(uint64, wire.Answer) {}
 
 func TestAWriteThatWaitsAtASteadyLeaderEndsAtItsDeadline(t *testing.T) {
 	c, lead, tick := steadyShard(t)
