@@ -5217,8 +5217,10 @@ type BalanceLimits struct {
 	MergeAgeMs uint64 `protobuf:"varint,7,opt,name=merge_age_ms,json=mergeAgeMs,proto3" json:"merge_age_ms,omitempty"`
 	// Requests per second above which a shard splits by load.
 	SplitRequests float64 `protobuf:"fixed64,8,opt,name=split_requests,json=splitRequests,proto3" json:"split_requests,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Why split_bytes has its value, as text for people. It is ignored in a request.
+	SplitBytesReason string `protobuf:"bytes,9,opt,name=split_bytes_reason,json=splitBytesReason,proto3" json:"split_bytes_reason,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *BalanceLimits) Reset() {
@@ -5307,15 +5309,24 @@ func (x *BalanceLimits) GetSplitRequests() float64 {
 	return 0
 }
 
+func (x *BalanceLimits) GetSplitBytesReason() string {
+	if x != nil {
+		return x.SplitBytesReason
+	}
+	return ""
+}
+
 type SetBalanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Parts of the driver to pause or resume: all, split, merge, replicas, leaders, hot, repair. Empty: none.
 	Pause  []string `protobuf:"bytes,1,rep,name=pause,proto3" json:"pause,omitempty"`
 	Resume []string `protobuf:"bytes,2,rep,name=resume,proto3" json:"resume,omitempty"`
 	// Fields that are not 0 are set.
-	Limits        *BalanceLimits `protobuf:"bytes,3,opt,name=limits,proto3" json:"limits,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Limits *BalanceLimits `protobuf:"bytes,3,opt,name=limits,proto3" json:"limits,omitempty"`
+	// Removes the split size that was set for the cluster, before the limits are applied.
+	ResetSplitBytes bool `protobuf:"varint,4,opt,name=reset_split_bytes,json=resetSplitBytes,proto3" json:"reset_split_bytes,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *SetBalanceRequest) Reset() {
@@ -5367,6 +5378,13 @@ func (x *SetBalanceRequest) GetLimits() *BalanceLimits {
 		return x.Limits
 	}
 	return nil
+}
+
+func (x *SetBalanceRequest) GetResetSplitBytes() bool {
+	if x != nil {
+		return x.ResetSplitBytes
+	}
+	return false
 }
 
 type SetBalanceResponse struct {
@@ -9798,7 +9816,7 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"\x10scattered_shards\x18\x10 \x01(\x04R\x0fscatteredShards\"1\n" +
 	"\x05Count\x12\x12\n" +
 	"\x04what\x18\x01 \x01(\tR\x04what\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\x04R\x05count\"\xaa\x02\n" +
+	"\x05count\x18\x02 \x01(\x04R\x05count\"\xd8\x02\n" +
 	"\rBalanceLimits\x12\x1c\n" +
 	"\toperators\x18\x01 \x01(\rR\toperators\x12%\n" +
 	"\x0enode_snapshots\x18\x02 \x01(\rR\rnodeSnapshots\x12%\n" +
@@ -9810,11 +9828,13 @@ const file_shardd_v1_admin_proto_rawDesc = "" +
 	"mergeBytes\x12 \n" +
 	"\fmerge_age_ms\x18\a \x01(\x04R\n" +
 	"mergeAgeMs\x12%\n" +
-	"\x0esplit_requests\x18\b \x01(\x01R\rsplitRequests\"s\n" +
+	"\x0esplit_requests\x18\b \x01(\x01R\rsplitRequests\x12,\n" +
+	"\x12split_bytes_reason\x18\t \x01(\tR\x10splitBytesReason\"\x9f\x01\n" +
 	"\x11SetBalanceRequest\x12\x14\n" +
 	"\x05pause\x18\x01 \x03(\tR\x05pause\x12\x16\n" +
 	"\x06resume\x18\x02 \x03(\tR\x06resume\x120\n" +
-	"\x06limits\x18\x03 \x01(\v2\x18.shardd.v1.BalanceLimitsR\x06limits\"^\n" +
+	"\x06limits\x18\x03 \x01(\v2\x18.shardd.v1.BalanceLimitsR\x06limits\x12*\n" +
+	"\x11reset_split_bytes\x18\x04 \x01(\bR\x0fresetSplitBytes\"^\n" +
 	"\x12SetBalanceResponse\x120\n" +
 	"\x06limits\x18\x01 \x01(\v2\x18.shardd.v1.BalanceLimitsR\x06limits\x12\x16\n" +
 	"\x06paused\x18\x02 \x03(\tR\x06paused\"\x84\x01\n" +

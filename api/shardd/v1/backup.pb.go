@@ -1702,9 +1702,13 @@ type BackUpShardRequest struct {
 	// The shard as in a manifest, with the state and the files that an earlier backup has of its keys.
 	ShardJson []byte `protobuf:"bytes,4,opt,name=shard_json,json=shardJson,proto3" json:"shard_json,omitempty"`
 	// The view that all those files are of, if there is one.
-	BaseViewId    string `protobuf:"bytes,5,opt,name=base_view_id,json=baseViewId,proto3" json:"base_view_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	BaseViewId string `protobuf:"bytes,5,opt,name=base_view_id,json=baseViewId,proto3" json:"base_view_id,omitempty"`
+	// The shard stands for a run of adjacent shards, and already has its new state. This needs cluster version 5.
+	Joined bool `protobuf:"varint,6,opt,name=joined,proto3" json:"joined,omitempty"`
+	// The shards of that run for which the files are up to date.
+	UnchangedShardIds []uint64 `protobuf:"varint,7,rep,packed,name=unchanged_shard_ids,json=unchangedShardIds,proto3" json:"unchanged_shard_ids,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *BackUpShardRequest) Reset() {
@@ -1770,6 +1774,20 @@ func (x *BackUpShardRequest) GetBaseViewId() string {
 		return x.BaseViewId
 	}
 	return ""
+}
+
+func (x *BackUpShardRequest) GetJoined() bool {
+	if x != nil {
+		return x.Joined
+	}
+	return false
+}
+
+func (x *BackUpShardRequest) GetUnchangedShardIds() []uint64 {
+	if x != nil {
+		return x.UnchangedShardIds
+	}
+	return nil
 }
 
 type TrackWritesRequest struct {
@@ -2069,7 +2087,7 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\x1aCheckBackupLocationRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\"\x1d\n" +
-	"\x1bCheckBackupLocationResponse\"\x8b\x01\n" +
+	"\x1bCheckBackupLocationResponse\"\xd3\x01\n" +
 	"\x12BackUpShardRequest\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
@@ -2077,7 +2095,9 @@ const file_shardd_v1_backup_proto_rawDesc = "" +
 	"\n" +
 	"shard_json\x18\x04 \x01(\fR\tshardJson\x12 \n" +
 	"\fbase_view_id\x18\x05 \x01(\tR\n" +
-	"baseViewId\"\x91\x01\n" +
+	"baseViewId\x12\x16\n" +
+	"\x06joined\x18\x06 \x01(\bR\x06joined\x12.\n" +
+	"\x13unchanged_shard_ids\x18\a \x03(\x04R\x11unchangedShardIds\"\x91\x01\n" +
 	"\x12TrackWritesRequest\x12-\n" +
 	"\x06target\x18\x01 \x01(\v2\x15.shardd.v1.BackupSpecR\x06target\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\x12\x17\n" +

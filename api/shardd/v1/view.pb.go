@@ -1835,10 +1835,14 @@ func (x *FetchPlanResponse) GetPlan() *ViewPlan {
 }
 
 // One of the two is set.
+// ReadCopyRequest has one of its fields. Walk and describe need cluster version 5.
 type ReadCopyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Get           *GetInViewRequest      `protobuf:"bytes,1,opt,name=get,proto3" json:"get,omitempty"`
-	Scan          *ScanViewRequest       `protobuf:"bytes,2,opt,name=scan,proto3" json:"scan,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Get   *GetInViewRequest      `protobuf:"bytes,1,opt,name=get,proto3" json:"get,omitempty"`
+	Scan  *ScanViewRequest       `protobuf:"bytes,2,opt,name=scan,proto3" json:"scan,omitempty"`
+	// Reads a page of one shard's rows as they are stored. Only the view and the range count.
+	Walk          *ScanViewRequest     `protobuf:"bytes,3,opt,name=walk,proto3" json:"walk,omitempty"`
+	Describe      *DescribeCopyRequest `protobuf:"bytes,4,opt,name=describe,proto3" json:"describe,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1887,10 +1891,29 @@ func (x *ReadCopyRequest) GetScan() *ScanViewRequest {
 	return nil
 }
 
+func (x *ReadCopyRequest) GetWalk() *ScanViewRequest {
+	if x != nil {
+		return x.Walk
+	}
+	return nil
+}
+
+func (x *ReadCopyRequest) GetDescribe() *DescribeCopyRequest {
+	if x != nil {
+		return x.Describe
+	}
+	return nil
+}
+
 type ReadCopyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Get           *GetInViewResponse     `protobuf:"bytes,1,opt,name=get,proto3" json:"get,omitempty"`
-	Scan          *ScanViewResponse      `protobuf:"bytes,2,opt,name=scan,proto3" json:"scan,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Get   *GetInViewResponse     `protobuf:"bytes,1,opt,name=get,proto3" json:"get,omitempty"`
+	Scan  *ScanViewResponse      `protobuf:"bytes,2,opt,name=scan,proto3" json:"scan,omitempty"`
+	// The response to walk. If more rows follow, next is the user key of the first one.
+	Rows []*CopiedRow `protobuf:"bytes,3,rep,name=rows,proto3" json:"rows,omitempty"`
+	Next []byte       `protobuf:"bytes,4,opt,name=next,proto3" json:"next,omitempty"`
+	// The response to describe. It omits the shards of which the node has no copy or no replica.
+	Shards        []*CopiedShard `protobuf:"bytes,5,rep,name=shards,proto3" json:"shards,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1939,6 +1962,211 @@ func (x *ReadCopyResponse) GetScan() *ScanViewResponse {
 	return nil
 }
 
+func (x *ReadCopyResponse) GetRows() []*CopiedRow {
+	if x != nil {
+		return x.Rows
+	}
+	return nil
+}
+
+func (x *ReadCopyResponse) GetNext() []byte {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
+func (x *ReadCopyResponse) GetShards() []*CopiedShard {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+type CopiedRow struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A routing key.
+	Key           []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Value         []byte `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	Version       uint64 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"`
+	Expiry        uint64 `protobuf:"varint,4,opt,name=expiry,proto3" json:"expiry,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopiedRow) Reset() {
+	*x = CopiedRow{}
+	mi := &file_shardd_v1_view_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopiedRow) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopiedRow) ProtoMessage() {}
+
+func (x *CopiedRow) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_view_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopiedRow.ProtoReflect.Descriptor instead.
+func (*CopiedRow) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *CopiedRow) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *CopiedRow) GetValue() []byte {
+	if x != nil {
+		return x.Value
+	}
+	return nil
+}
+
+func (x *CopiedRow) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *CopiedRow) GetExpiry() uint64 {
+	if x != nil {
+		return x.Expiry
+	}
+	return 0
+}
+
+type DescribeCopyRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	ViewId string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
+	// Positions in the plan's list of shards.
+	Positions     []uint32 `protobuf:"varint,2,rep,packed,name=positions,proto3" json:"positions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeCopyRequest) Reset() {
+	*x = DescribeCopyRequest{}
+	mi := &file_shardd_v1_view_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeCopyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeCopyRequest) ProtoMessage() {}
+
+func (x *DescribeCopyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_view_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeCopyRequest.ProtoReflect.Descriptor instead.
+func (*DescribeCopyRequest) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *DescribeCopyRequest) GetViewId() string {
+	if x != nil {
+		return x.ViewId
+	}
+	return ""
+}
+
+func (x *DescribeCopyRequest) GetPositions() []uint32 {
+	if x != nil {
+		return x.Positions
+	}
+	return nil
+}
+
+type CopiedShard struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Position uint32                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	// Equal in two views only if the shard's rows are. Empty if that cannot be told.
+	State string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	// An estimate of the shard's size on disk.
+	SizeBytes     uint64 `protobuf:"varint,3,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CopiedShard) Reset() {
+	*x = CopiedShard{}
+	mi := &file_shardd_v1_view_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CopiedShard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CopiedShard) ProtoMessage() {}
+
+func (x *CopiedShard) ProtoReflect() protoreflect.Message {
+	mi := &file_shardd_v1_view_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CopiedShard.ProtoReflect.Descriptor instead.
+func (*CopiedShard) Descriptor() ([]byte, []int) {
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *CopiedShard) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *CopiedShard) GetState() string {
+	if x != nil {
+		return x.State
+	}
+	return ""
+}
+
+func (x *CopiedShard) GetSizeBytes() uint64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
 type RenewCopyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ViewId        string                 `protobuf:"bytes,1,opt,name=view_id,json=viewId,proto3" json:"view_id,omitempty"`
@@ -1948,7 +2176,7 @@ type RenewCopyRequest struct {
 
 func (x *RenewCopyRequest) Reset() {
 	*x = RenewCopyRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[34]
+	mi := &file_shardd_v1_view_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1960,7 +2188,7 @@ func (x *RenewCopyRequest) String() string {
 func (*RenewCopyRequest) ProtoMessage() {}
 
 func (x *RenewCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[34]
+	mi := &file_shardd_v1_view_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1973,7 +2201,7 @@ func (x *RenewCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewCopyRequest.ProtoReflect.Descriptor instead.
 func (*RenewCopyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{34}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *RenewCopyRequest) GetViewId() string {
@@ -1991,7 +2219,7 @@ type RenewCopyResponse struct {
 
 func (x *RenewCopyResponse) Reset() {
 	*x = RenewCopyResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[35]
+	mi := &file_shardd_v1_view_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2003,7 +2231,7 @@ func (x *RenewCopyResponse) String() string {
 func (*RenewCopyResponse) ProtoMessage() {}
 
 func (x *RenewCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[35]
+	mi := &file_shardd_v1_view_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2016,7 +2244,7 @@ func (x *RenewCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RenewCopyResponse.ProtoReflect.Descriptor instead.
 func (*RenewCopyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{35}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{38}
 }
 
 type DropCopyRequest struct {
@@ -2030,7 +2258,7 @@ type DropCopyRequest struct {
 
 func (x *DropCopyRequest) Reset() {
 	*x = DropCopyRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[36]
+	mi := &file_shardd_v1_view_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2042,7 +2270,7 @@ func (x *DropCopyRequest) String() string {
 func (*DropCopyRequest) ProtoMessage() {}
 
 func (x *DropCopyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[36]
+	mi := &file_shardd_v1_view_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2055,7 +2283,7 @@ func (x *DropCopyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropCopyRequest.ProtoReflect.Descriptor instead.
 func (*DropCopyRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{36}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *DropCopyRequest) GetViewId() string {
@@ -2081,7 +2309,7 @@ type DropCopyResponse struct {
 
 func (x *DropCopyResponse) Reset() {
 	*x = DropCopyResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[37]
+	mi := &file_shardd_v1_view_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2321,7 @@ func (x *DropCopyResponse) String() string {
 func (*DropCopyResponse) ProtoMessage() {}
 
 func (x *DropCopyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[37]
+	mi := &file_shardd_v1_view_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2334,7 @@ func (x *DropCopyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropCopyResponse.ProtoReflect.Descriptor instead.
 func (*DropCopyResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{37}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DropCopyResponse) GetHeldUs() uint64 {
@@ -2124,7 +2352,7 @@ type ListCopiesRequest struct {
 
 func (x *ListCopiesRequest) Reset() {
 	*x = ListCopiesRequest{}
-	mi := &file_shardd_v1_view_proto_msgTypes[38]
+	mi := &file_shardd_v1_view_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2364,7 @@ func (x *ListCopiesRequest) String() string {
 func (*ListCopiesRequest) ProtoMessage() {}
 
 func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[38]
+	mi := &file_shardd_v1_view_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2377,7 @@ func (x *ListCopiesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesRequest.ProtoReflect.Descriptor instead.
 func (*ListCopiesRequest) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{38}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{41}
 }
 
 type ListCopiesResponse struct {
@@ -2161,7 +2389,7 @@ type ListCopiesResponse struct {
 
 func (x *ListCopiesResponse) Reset() {
 	*x = ListCopiesResponse{}
-	mi := &file_shardd_v1_view_proto_msgTypes[39]
+	mi := &file_shardd_v1_view_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2173,7 +2401,7 @@ func (x *ListCopiesResponse) String() string {
 func (*ListCopiesResponse) ProtoMessage() {}
 
 func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_shardd_v1_view_proto_msgTypes[39]
+	mi := &file_shardd_v1_view_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2186,7 +2414,7 @@ func (x *ListCopiesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListCopiesResponse.ProtoReflect.Descriptor instead.
 func (*ListCopiesResponse) Descriptor() ([]byte, []int) {
-	return file_shardd_v1_view_proto_rawDescGZIP(), []int{39}
+	return file_shardd_v1_view_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListCopiesResponse) GetViews() []*ViewInfo {
@@ -2319,13 +2547,31 @@ const file_shardd_v1_view_proto_rawDesc = "" +
 	"\x10FetchPlanRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\"<\n" +
 	"\x11FetchPlanResponse\x12'\n" +
-	"\x04plan\x18\x01 \x01(\v2\x13.shardd.v1.ViewPlanR\x04plan\"p\n" +
+	"\x04plan\x18\x01 \x01(\v2\x13.shardd.v1.ViewPlanR\x04plan\"\xdc\x01\n" +
 	"\x0fReadCopyRequest\x12-\n" +
 	"\x03get\x18\x01 \x01(\v2\x1b.shardd.v1.GetInViewRequestR\x03get\x12.\n" +
-	"\x04scan\x18\x02 \x01(\v2\x1a.shardd.v1.ScanViewRequestR\x04scan\"s\n" +
+	"\x04scan\x18\x02 \x01(\v2\x1a.shardd.v1.ScanViewRequestR\x04scan\x12.\n" +
+	"\x04walk\x18\x03 \x01(\v2\x1a.shardd.v1.ScanViewRequestR\x04walk\x12:\n" +
+	"\bdescribe\x18\x04 \x01(\v2\x1e.shardd.v1.DescribeCopyRequestR\bdescribe\"\xe1\x01\n" +
 	"\x10ReadCopyResponse\x12.\n" +
 	"\x03get\x18\x01 \x01(\v2\x1c.shardd.v1.GetInViewResponseR\x03get\x12/\n" +
-	"\x04scan\x18\x02 \x01(\v2\x1b.shardd.v1.ScanViewResponseR\x04scan\"+\n" +
+	"\x04scan\x18\x02 \x01(\v2\x1b.shardd.v1.ScanViewResponseR\x04scan\x12(\n" +
+	"\x04rows\x18\x03 \x03(\v2\x14.shardd.v1.CopiedRowR\x04rows\x12\x12\n" +
+	"\x04next\x18\x04 \x01(\fR\x04next\x12.\n" +
+	"\x06shards\x18\x05 \x03(\v2\x16.shardd.v1.CopiedShardR\x06shards\"e\n" +
+	"\tCopiedRow\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\fR\x05value\x12\x18\n" +
+	"\aversion\x18\x03 \x01(\x04R\aversion\x12\x16\n" +
+	"\x06expiry\x18\x04 \x01(\x04R\x06expiry\"L\n" +
+	"\x13DescribeCopyRequest\x12\x17\n" +
+	"\aview_id\x18\x01 \x01(\tR\x06viewId\x12\x1c\n" +
+	"\tpositions\x18\x02 \x03(\rR\tpositions\"^\n" +
+	"\vCopiedShard\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x12\x14\n" +
+	"\x05state\x18\x02 \x01(\tR\x05state\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\x03 \x01(\x04R\tsizeBytes\"+\n" +
 	"\x10RenewCopyRequest\x12\x17\n" +
 	"\aview_id\x18\x01 \x01(\tR\x06viewId\"\x13\n" +
 	"\x11RenewCopyResponse\"G\n" +
@@ -2370,7 +2616,7 @@ func file_shardd_v1_view_proto_rawDescGZIP() []byte {
 	return file_shardd_v1_view_proto_rawDescData
 }
 
-var file_shardd_v1_view_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_shardd_v1_view_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_shardd_v1_view_proto_goTypes = []any{
 	(*ViewRange)(nil),             // 0: shardd.v1.ViewRange
 	(*OpenViewRequest)(nil),       // 1: shardd.v1.OpenViewRequest
@@ -2406,24 +2652,27 @@ var file_shardd_v1_view_proto_goTypes = []any{
 	(*FetchPlanResponse)(nil),     // 31: shardd.v1.FetchPlanResponse
 	(*ReadCopyRequest)(nil),       // 32: shardd.v1.ReadCopyRequest
 	(*ReadCopyResponse)(nil),      // 33: shardd.v1.ReadCopyResponse
-	(*RenewCopyRequest)(nil),      // 34: shardd.v1.RenewCopyRequest
-	(*RenewCopyResponse)(nil),     // 35: shardd.v1.RenewCopyResponse
-	(*DropCopyRequest)(nil),       // 36: shardd.v1.DropCopyRequest
-	(*DropCopyResponse)(nil),      // 37: shardd.v1.DropCopyResponse
-	(*ListCopiesRequest)(nil),     // 38: shardd.v1.ListCopiesRequest
-	(*ListCopiesResponse)(nil),    // 39: shardd.v1.ListCopiesResponse
-	nil,                           // 40: shardd.v1.OpenViewResponse.PhaseUsEntry
-	nil,                           // 41: shardd.v1.ViewInfo.KeptBytesEntry
-	(*Row)(nil),                   // 42: shardd.v1.Row
+	(*CopiedRow)(nil),             // 34: shardd.v1.CopiedRow
+	(*DescribeCopyRequest)(nil),   // 35: shardd.v1.DescribeCopyRequest
+	(*CopiedShard)(nil),           // 36: shardd.v1.CopiedShard
+	(*RenewCopyRequest)(nil),      // 37: shardd.v1.RenewCopyRequest
+	(*RenewCopyResponse)(nil),     // 38: shardd.v1.RenewCopyResponse
+	(*DropCopyRequest)(nil),       // 39: shardd.v1.DropCopyRequest
+	(*DropCopyResponse)(nil),      // 40: shardd.v1.DropCopyResponse
+	(*ListCopiesRequest)(nil),     // 41: shardd.v1.ListCopiesRequest
+	(*ListCopiesResponse)(nil),    // 42: shardd.v1.ListCopiesResponse
+	nil,                           // 43: shardd.v1.OpenViewResponse.PhaseUsEntry
+	nil,                           // 44: shardd.v1.ViewInfo.KeptBytesEntry
+	(*Row)(nil),                   // 45: shardd.v1.Row
 }
 var file_shardd_v1_view_proto_depIdxs = []int32{
 	0,  // 0: shardd.v1.OpenViewRequest.ranges:type_name -> shardd.v1.ViewRange
-	40, // 1: shardd.v1.OpenViewResponse.phase_us:type_name -> shardd.v1.OpenViewResponse.PhaseUsEntry
-	42, // 2: shardd.v1.GetInViewResponse.rows:type_name -> shardd.v1.Row
-	42, // 3: shardd.v1.ScanViewResponse.rows:type_name -> shardd.v1.Row
+	43, // 1: shardd.v1.OpenViewResponse.phase_us:type_name -> shardd.v1.OpenViewResponse.PhaseUsEntry
+	45, // 2: shardd.v1.GetInViewResponse.rows:type_name -> shardd.v1.Row
+	45, // 3: shardd.v1.ScanViewResponse.rows:type_name -> shardd.v1.Row
 	13, // 4: shardd.v1.ListViewsResponse.views:type_name -> shardd.v1.ViewInfo
 	0,  // 5: shardd.v1.ViewInfo.ranges:type_name -> shardd.v1.ViewRange
-	41, // 6: shardd.v1.ViewInfo.kept_bytes:type_name -> shardd.v1.ViewInfo.KeptBytesEntry
+	44, // 6: shardd.v1.ViewInfo.kept_bytes:type_name -> shardd.v1.ViewInfo.KeptBytesEntry
 	0,  // 7: shardd.v1.SurveyShardsRequest.ranges:type_name -> shardd.v1.ViewRange
 	16, // 8: shardd.v1.SurveyShardsResponse.shards:type_name -> shardd.v1.HeldShard
 	17, // 9: shardd.v1.HeldShard.parts:type_name -> shardd.v1.HeldPart
@@ -2438,46 +2687,50 @@ var file_shardd_v1_view_proto_depIdxs = []int32{
 	25, // 18: shardd.v1.FetchPlanResponse.plan:type_name -> shardd.v1.ViewPlan
 	3,  // 19: shardd.v1.ReadCopyRequest.get:type_name -> shardd.v1.GetInViewRequest
 	5,  // 20: shardd.v1.ReadCopyRequest.scan:type_name -> shardd.v1.ScanViewRequest
-	4,  // 21: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
-	6,  // 22: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
-	13, // 23: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
-	1,  // 24: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
-	3,  // 25: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
-	5,  // 26: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
-	7,  // 27: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
-	9,  // 28: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
-	11, // 29: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
-	14, // 30: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
-	18, // 31: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
-	21, // 32: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
-	23, // 33: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
-	28, // 34: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
-	30, // 35: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
-	32, // 36: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
-	34, // 37: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
-	36, // 38: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
-	38, // 39: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
-	2,  // 40: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
-	4,  // 41: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
-	6,  // 42: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
-	8,  // 43: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
-	10, // 44: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
-	12, // 45: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
-	15, // 46: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
-	19, // 47: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
-	22, // 48: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
-	24, // 49: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
-	29, // 50: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
-	31, // 51: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
-	33, // 52: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
-	35, // 53: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
-	37, // 54: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
-	39, // 55: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
-	40, // [40:56] is the sub-list for method output_type
-	24, // [24:40] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	5,  // 21: shardd.v1.ReadCopyRequest.walk:type_name -> shardd.v1.ScanViewRequest
+	35, // 22: shardd.v1.ReadCopyRequest.describe:type_name -> shardd.v1.DescribeCopyRequest
+	4,  // 23: shardd.v1.ReadCopyResponse.get:type_name -> shardd.v1.GetInViewResponse
+	6,  // 24: shardd.v1.ReadCopyResponse.scan:type_name -> shardd.v1.ScanViewResponse
+	34, // 25: shardd.v1.ReadCopyResponse.rows:type_name -> shardd.v1.CopiedRow
+	36, // 26: shardd.v1.ReadCopyResponse.shards:type_name -> shardd.v1.CopiedShard
+	13, // 27: shardd.v1.ListCopiesResponse.views:type_name -> shardd.v1.ViewInfo
+	1,  // 28: shardd.v1.ViewService.OpenView:input_type -> shardd.v1.OpenViewRequest
+	3,  // 29: shardd.v1.ViewService.GetInView:input_type -> shardd.v1.GetInViewRequest
+	5,  // 30: shardd.v1.ViewService.ScanView:input_type -> shardd.v1.ScanViewRequest
+	7,  // 31: shardd.v1.ViewService.RenewView:input_type -> shardd.v1.RenewViewRequest
+	9,  // 32: shardd.v1.ViewService.CloseView:input_type -> shardd.v1.CloseViewRequest
+	11, // 33: shardd.v1.ViewService.ListViews:input_type -> shardd.v1.ListViewsRequest
+	14, // 34: shardd.v1.ViewPeerService.SurveyShards:input_type -> shardd.v1.SurveyShardsRequest
+	18, // 35: shardd.v1.ViewPeerService.HoldShards:input_type -> shardd.v1.HoldShardsRequest
+	21, // 36: shardd.v1.ViewPeerService.PinShards:input_type -> shardd.v1.PinShardsRequest
+	23, // 37: shardd.v1.ViewPeerService.ReleaseShards:input_type -> shardd.v1.ReleaseShardsRequest
+	28, // 38: shardd.v1.ViewPeerService.PublishPlan:input_type -> shardd.v1.PublishPlanRequest
+	30, // 39: shardd.v1.ViewPeerService.FetchPlan:input_type -> shardd.v1.FetchPlanRequest
+	32, // 40: shardd.v1.ViewPeerService.ReadCopy:input_type -> shardd.v1.ReadCopyRequest
+	37, // 41: shardd.v1.ViewPeerService.RenewCopy:input_type -> shardd.v1.RenewCopyRequest
+	39, // 42: shardd.v1.ViewPeerService.DropCopy:input_type -> shardd.v1.DropCopyRequest
+	41, // 43: shardd.v1.ViewPeerService.ListCopies:input_type -> shardd.v1.ListCopiesRequest
+	2,  // 44: shardd.v1.ViewService.OpenView:output_type -> shardd.v1.OpenViewResponse
+	4,  // 45: shardd.v1.ViewService.GetInView:output_type -> shardd.v1.GetInViewResponse
+	6,  // 46: shardd.v1.ViewService.ScanView:output_type -> shardd.v1.ScanViewResponse
+	8,  // 47: shardd.v1.ViewService.RenewView:output_type -> shardd.v1.RenewViewResponse
+	10, // 48: shardd.v1.ViewService.CloseView:output_type -> shardd.v1.CloseViewResponse
+	12, // 49: shardd.v1.ViewService.ListViews:output_type -> shardd.v1.ListViewsResponse
+	15, // 50: shardd.v1.ViewPeerService.SurveyShards:output_type -> shardd.v1.SurveyShardsResponse
+	19, // 51: shardd.v1.ViewPeerService.HoldShards:output_type -> shardd.v1.HoldShardsResponse
+	22, // 52: shardd.v1.ViewPeerService.PinShards:output_type -> shardd.v1.PinShardsResponse
+	24, // 53: shardd.v1.ViewPeerService.ReleaseShards:output_type -> shardd.v1.ReleaseShardsResponse
+	29, // 54: shardd.v1.ViewPeerService.PublishPlan:output_type -> shardd.v1.PublishPlanResponse
+	31, // 55: shardd.v1.ViewPeerService.FetchPlan:output_type -> shardd.v1.FetchPlanResponse
+	33, // 56: shardd.v1.ViewPeerService.ReadCopy:output_type -> shardd.v1.ReadCopyResponse
+	38, // 57: shardd.v1.ViewPeerService.RenewCopy:output_type -> shardd.v1.RenewCopyResponse
+	40, // 58: shardd.v1.ViewPeerService.DropCopy:output_type -> shardd.v1.DropCopyResponse
+	42, // 59: shardd.v1.ViewPeerService.ListCopies:output_type -> shardd.v1.ListCopiesResponse
+	44, // [44:60] is the sub-list for method output_type
+	28, // [28:44] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_shardd_v1_view_proto_init() }
@@ -2492,7 +2745,7 @@ func file_shardd_v1_view_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shardd_v1_view_proto_rawDesc), len(file_shardd_v1_view_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   42,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
