@@ -85,8 +85,9 @@ func (r *Range) write(ctx context.Context, name string, key []byte, op wire.Op) 
 	return a.Arg, nil
 }
 
-// DeleteAll removes every key of the Range, one shard at a time. It is atomic only within a shard. After any error, even a
-// definite one, the keys in the shards before the failed shard have already been removed.
+// DeleteAll removes every key of the Range, shard by shard. It is atomic only within a shard. After any error, even a definite
+// one, the keys in the shards before the failed shard have already been removed. From the ninth shard on it works on several
+// shards at a time, so some shards after the failed one may be empty too.
 //
 // Each shard gives its deletion a version of its own. For an atomic deletion with one version, use Batch.DeleteRange.
 func (r *Range) DeleteAll(ctx context.Context) (err error) {

@@ -24,6 +24,8 @@ type Unresolved struct {
 	session wire.Session
 	anchor  []byte // its lowest key, whose shard has the session record (A4)
 	partial bool   // it is a piece of a DeleteRange, and not the last one
+
+	others []*Unresolved // further pieces of that DeleteRange, which were in flight at the same time
 }
 
 // unresolved returns what Resolve needs to know of a write, or nil if it has no session of this Router.
@@ -48,6 +50,13 @@ func (r *Router) Resolve(ctx context.Context, w *Unresolved) (a wire.Answer, app
 	if r.cfg.Cluster == nil || r.cfg.Cluster() != w.cluster {
 		return a, false, &Error{Op: wire.OpBatch, Key: w.anchor, Kind: ErrAmbiguous, Unresolved: w,
 			Reason: fmt.Errorf("the write went to cluster %s: resolve it with a client of that cluster", w.cluster)}
+	}
+	for _, other := range w.others {
+		_, _, err := r.Resolve(ctx, other)
+		if e, failed := errors.AsType[*Error](err); failed {
+			e.Unresolved = w
+			return a, false, e
+		}
 	}
 	// One key never has two rows. Unlike other conditions, this one fails without telling anything about the key.
 	never := wire.CheckRange(w.anchor, wire.ShortBound(wire.SpanOf(w.anchor).End), 2, 0)

@@ -230,34 +230,6 @@ func walk(payload []byte, most int) (rows, lastKey []byte, n int, err error) {
 // successor returns the smallest routing key above k that the limits allow.
 func successor(k []byte) []byte { return wire.ShortBound(wire.SpanOf(k).End) }
 
-// DeleteRange removes every key of [lo, hi), one shard after the other, and returns how many shards took part. It is
-// atomic within a shard only; on error the shards before the failed one are done.
-func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, err error) {
-	span, ok := wire.Span{Start: lo, End: hi}.Shortened()
-	if !ok {
-		return 0, nil
-	}
-	for lo, hi = span.Start, span.End; ; {
-		req := request{clip: true, lo: lo, hi: hi}
-		r.prepare(ctx, &req, wire.Op{Code: wire.OpDeleteRange, Key: lo, Value: hi, Named: span.NamesKeyspace()})
-		r.run(ctx, &req)
-		if lo = req.call.op.Value; !req.clip { // it was sent again as a Batch
-			lo = req.hi
-		}
-		r.release(&req)
-		if req.err != nil {
-			if e, ok := req.err.(*Error); ok && e.Unresolved != nil {
-				e.Unresolved.partial = bytes.Compare(lo, hi) < 0
-			}
-			return shards, req.err
-		}
-		shards++
-		if bytes.Compare(lo, hi) >= 0 {
-			return shards, nil
-		}
-	}
-}
-
 // Shards returns the shards that overlap [lo, hi) in key order, as the Directory knows them.
 func (r *Router) Shards(ctx context.Context, lo, hi []byte) ([]Route, error) {
 	var out []Route

@@ -1,0 +1,120 @@
+package router
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+
+	"github.com/shardd/shardd/internal/wire"
+)
+
+const (
+	// deleteAtOnce is the most shards on which one DeleteRange works at the same time. Their entries share the syncs.
+	deleteAtOnce = 64
+	// deleteRamp is how many shards must be done for each one in flight, so that a small range is deleted strictly in order.
+	deleteRamp = 4
+)
+
+// deletion is a part of a DeleteRange, normally one shard.
+type deletion struct {
+	span   wire.Span // what is not known to be done
+	shards int       // that are done
+	err    error
+}
+
+// DeleteRange removes every key of [lo, hi), and returns how many shards took part. It is atomic within a shard only. On error the
+// shards before the failed one are done, and shards is their number. From the ninth shard on it works on several shards at a time,
+// so some later shards may be done too. The error is ambiguous if the outcome in any shard is unknown.
+func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, err error) {
+	left, ok := wire.Span{Start: lo, End: hi}.Shortened()
+	if !ok {
+		return 0, nil
+	}
+	named := left.NamesKeyspace()
+	for {
+		var parts []*deletion
+		var wg sync.WaitGroup
+		for len(parts)+1 < min(shards/deleteRamp, deleteAtOnce) {
+			end := r.endOfShard(ctx, left)
+			if bytes.Compare(end, left.End) >= 0 {
+				break
+			}
+			d := &deletion{span: wire.Span{Start: left.Start, End: end}}
+			parts, left.Start = append(parts, d), end
+			wg.Go(func() {
+				for d.err == nil && !d.exhausted() { // the shard may have split
+					r.deleteFirstShard(ctx, d, named)
+				}
+			})
+		}
+		last := &deletion{span: left}
+		r.deleteFirstShard(ctx, last, named)
+		wg.Wait()
+		parts, left = append(parts, last), last.span
+		for _, d := range parts {
+			shards += d.shards
+			if d.err != nil {
+				return shards, deletionError(parts)
+			}
+		}
+		if last.exhausted() {
+			return shards, nil
+		}
+	}
+}
+
+// exhausted reports whether all keys of the span have been sent to their shards.
+func (d *deletion) exhausted() bool { return bytes.Compare(d.span.Start, d.span.End) >= 0 }
+
+// endOfShard returns where the first shard of a span ends, or the end of the span if that is not known.
+func (r *Router) endOfShard(ctx context.Context, span wire.Span) []byte {
+	req := request{clip: true, lo: span.Start, hi: span.End}
+	r.prepare(ctx, &req, wire.Op{Code: wire.OpScan, Key: span.Start, Value: span.End})
+	defer r.release(&req)
+	if req.over || r.route(ctx, &req) != nil {
+		return span.End
+	}
+	return req.call.op.Value
+}
+
+// deleteFirstShard deletes what the first shard has of a deletion's span, and takes those keys off the span, also after an error.
+func (r *Router) deleteFirstShard(ctx context.Context, d *deletion, named bool) {
+	req := request{clip: true, lo: d.span.Start, hi: d.span.End}
+	r.prepare(ctx, &req, wire.Op{Code: wire.OpDeleteRange, Key: d.span.Start, Value: d.span.End, Named: named})
+	r.run(ctx, &req)
+	d.span.Start = req.call.op.Value
+	if !req.clip { // it was sent again as a Batch
+		d.span.Start = req.hi
+	}
+	r.release(&req)
+	d.err = req.err
+	if d.err == nil {
+		d.shards++
+	}
+}
+
+// deletionError returns the error of parts that ran at the same time, of which at least one has failed. A part with an unknown
+// outcome may still be applied. So its error comes first, and resolving that error settles all such parts.
+func deletionError(parts []*deletion) error {
+	failed := slices.DeleteFunc(slices.Clone(parts), func(d *deletion) bool { return d.err == nil })
+	var unknown []*Error
+	for _, d := range failed {
+		if e, ok := errors.AsType[*Error](d.err); ok && errors.Is(e, ErrAmbiguous) {
+			unknown = append(unknown, e)
+		}
+	}
+	if len(unknown) == 0 {
+		return failed[0].err
+	}
+	if i := slices.IndexFunc(unknown, func(e *Error) bool { return e.Unresolved == nil }); i >= 0 {
+		return unknown[i] // nothing can settle it
+	}
+	w := unknown[0].Unresolved
+	w.partial = len(failed) > 1 || !failed[0].exhausted() || !parts[len(parts)-1].exhausted()
+	for _, e := range unknown[1:] {
+		w.others = append(w.others, e.Unresolved)
+	}
+	return unknown[0]
+}
