@@ -34,6 +34,8 @@ const (
 	// maxStarts bounds the shards that one poll begins with, and rowsTime the time in which it opens pages.
 	maxStarts = 16
 	rowsTime  = 50 * time.Millisecond
+	// maxStartPolls raises maxStarts for a watch of thousands of shards, because each poll costs time for all of them.
+	maxStartPolls = 128
 
 	served      = pb.WatchPiece_OUTCOME_SERVED
 	later       = pb.WatchPiece_OUTCOME_LATER
@@ -180,7 +182,7 @@ func (p *poll) confirm(ctx context.Context, sources []source) []source {
 		src := &sources[i]
 		if now, _ := src.Position(); src.reader.Phase == feed.Following && src.reader.Stamp <= now.Stamp {
 			src.caughtUp = src.CatchUp(maxLag)
-		} else if starts++; starts <= maxStarts {
+		} else if starts++; starts <= max(maxStarts, len(sources)/maxStartPolls) {
 			src.caughtUp = src.CatchUp(0)
 		}
 	}
