@@ -25,6 +25,7 @@ type verifyTask struct {
 	window  []*verifying  // in key order, from the first that is not done
 	changed chan struct{} // capacity 1: one of them is done, or knows its size
 	all     bool          // no shard is left to begin with
+	small   int           // how many shards in a row were small, up to the last one that is done
 }
 
 const (
@@ -150,6 +151,10 @@ func (v *verifyTask) collect() {
 		if c.got.err != nil && !errors.Is(c.got.err, placement.ErrNotFound) {
 			v.noteIncomplete(c.desc.Shard, c.got.err)
 		}
+		v.small++
+		if c.got.err != nil || c.total.Load() > verifySmall/verifyAtOnce {
+			v.small = 0
+		}
 		v.job.Done++
 		v.job.Cursor = c.desc.End
 		v.touch(len(c.got.findings) > 0 || c.got.err != nil)
@@ -190,7 +195,8 @@ func (v *verifyTask) room() bool {
 		if c.got != nil {
 			continue
 		}
-		if !c.sized.Load() {
+		// To learn a size takes a round of consensus. After many small shards, the next ones are taken to be small too.
+		if !c.sized.Load() && v.small < verifyAtOnce {
 			return false
 		}
 		running++

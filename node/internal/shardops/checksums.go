@@ -32,6 +32,8 @@ const (
 	// maxKeptChecksums and checksumLifetime bound the results that are kept.
 	maxKeptChecksums = 256
 	checksumLifetime = 10 * time.Minute
+	// maxKeptSpans bounds the spans of those results, because a large shard has thousands.
+	maxKeptSpans = 128 << 10
 	// defaultVerifyRate is the number of bytes per second that a node reads if the verification sets no rate.
 	defaultVerifyRate = 32 << 20
 )
@@ -132,22 +134,27 @@ func (v *Checksums) Checksum(_ context.Context, req *pb.ChecksumRequest) (*pb.Ch
 	}, nil
 }
 
-// expireLocked drops the results that are too old, and the oldest result if there are too many.
+// expireLocked drops the results that are too old, and then the oldest ones while they are too many or too large.
 func (v *Checksums) expireLocked(now time.Duration) {
-	var oldest sumKey
-	for k, s := range v.mu.sums {
-		if s.state != "done" && s.state != "failed" {
-			continue
+	for {
+		var oldest sumKey
+		spans := 0
+		for k, s := range v.mu.sums {
+			if s.state != "done" && s.state != "failed" {
+				continue
+			}
+			if now-s.at > checksumLifetime {
+				delete(v.mu.sums, k)
+				continue
+			}
+			spans += len(s.spans)
+			if o := v.mu.sums[oldest]; o == nil || s.at < o.at {
+				oldest = k
+			}
 		}
-		if now-s.at > checksumLifetime {
-			delete(v.mu.sums, k)
-			continue
+		if v.mu.sums[oldest] == nil || len(v.mu.sums) < maxKeptChecksums && spans <= maxKeptSpans {
+			return
 		}
-		if o := v.mu.sums[oldest]; o == nil || s.at < o.at {
-			oldest = k
-		}
-	}
-	if len(v.mu.sums) >= maxKeptChecksums {
 		delete(v.mu.sums, oldest)
 	}
 }
