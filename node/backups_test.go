@@ -38,13 +38,23 @@ func (c *backupCluster) check(err error) {
 }
 
 func startBackupCluster(t *testing.T) *backupCluster {
+	c := startBackupClusterOf(t, 3, backupShards)
+	for i := range backupShards {
+		c.put(i, "large", strings.Repeat("x", 4<<10))
+		c.put(i, "small", "first")
+	}
+	return c
+}
+
+// startBackupClusterOf starts a cluster without rows.
+func startBackupClusterOf(t *testing.T, nodes, shards int) *backupCluster {
 	c := &backupCluster{t: t, dir: t.TempDir(), rows: make(map[string]string)}
-	for i := range 3 {
+	for i := range nodes {
 		p := newProc(t, fmt.Sprint("p", i))
 		p.tune = func(cfg *Config) { cfg.Settings.Backup.Dir = c.dir }
 		c.procs = append(c.procs, p.start())
 	}
-	initAll(t, c.procs[0], c.procs, backupShards)
+	initAll(t, c.procs[0], c.procs, shards)
 	var err error
 	c.admin, err = admin.Open(addrs(c.procs), inMemory(t))
 	c.check(err)
@@ -52,10 +62,6 @@ func startBackupCluster(t *testing.T) *backupCluster {
 	c.db, err = openDB(testContext(t), t, addrs(c.procs))
 	c.check(err)
 	t.Cleanup(func() { c.db.Close() })
-	for i := range backupShards {
-		c.put(i, "large", strings.Repeat("x", 4<<10))
-		c.put(i, "small", "first")
-	}
 	return c
 }
 

@@ -42,7 +42,7 @@ func (n *Node) warnS3Endpoint() {
 func newBackups(m *member) *backups.Service {
 	return backups.New(backups.Config{
 		Cluster: m.cluster, Node: m.self, Access: m.n.cfg.Settings.Backup, Meta: cluster.MetaKV{Router: m.router},
-		Views: m.views, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
+		Views: m.views, Describe: m.views.Describe, Gate: m.gate, Engine: m.n.eng, Leader: m.meta.Leader,
 		Leads: func() bool {
 			_, leads := m.meta.Leads()
 			return leads

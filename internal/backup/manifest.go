@@ -75,7 +75,7 @@ func (t *Totals) add(o Totals) {
 	*t = Totals{t.Rows + o.Rows, t.Bytes + o.Bytes, max(t.MaxVersion, o.MaxVersion)}
 }
 
-// Shard is what a backup has of one shard.
+// Shard is what a backup has of one shard, or of a run of small shards (runs.go). A run has the ID of its first shard.
 type Shard struct {
 	ID uint64 `json:"shard"`
 	Span

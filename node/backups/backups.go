@@ -6,10 +6,11 @@
 //	retention.go  which backups are kept, with protection against a wrong clock
 //	job.go        the life cycle of a job, on the meta shard's leader
 //	copy.go       the copy stage, which assigns the shards of a view to the nodes
-//	shard.go      how a node writes one shard
+//	tasks.go      how small shards are joined into runs
+//	shard.go      how a node writes one shard or run
 //	track.go      which keys were written since the last backup
 //
-// Rows go from each node directly to the storage, never through the coordinator.
+// Each node writes directly to the storage. It fetches rows from other nodes only for the small shards of a run.
 package backups
 
 import (
@@ -73,6 +74,8 @@ type Config struct {
 	LastRestore func(context.Context, placement.KV) (time.Time, error)
 	// Yield is shard.Store.Yield. If it is nil, backups never pause for foreground writes.
 	Yield func(ctx context.Context, worked time.Duration)
+	// Describe is views.Service.Describe. If it is nil, each shard gets files of its own.
+	Describe func(context.Context, *pb.ViewPlan) []*pb.CopiedShard
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)

@@ -1,7 +1,6 @@
 package backups
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -43,13 +42,6 @@ type copier struct {
 	nextCheckpoint time.Duration
 }
 
-// task is a shard to be written.
-type task struct {
-	shard backup.Shard // with the state and the files that are known of its keys
-	since string       // the view that all those files are of, if there is one
-	nodes []uint64     // with a copy
-}
-
 // copy is one try. When it returns nil, progress.json is the whole manifest.
 func (c *copier) copy(ctx context.Context, st backup.Storage) error {
 	if !c.loaded {
@@ -65,7 +57,7 @@ func (c *copier) copy(ctx context.Context, st backup.Storage) error {
 	defer every(ctx, renewEvery, func(ctx context.Context) {
 		_, _ = c.s.cfg.Views.RenewView(ctx, &pb.RenewViewRequest{ViewId: plan.ViewId}) // who needs a lost copy will say so
 	})()
-	if err := c.dispatch(ctx, st, c.tasks(plan)); err != nil {
+	if err := c.dispatch(ctx, st, c.tasks(ctx, plan)); err != nil {
 		return err
 	}
 	if present, err := backup.Present(ctx, st, c.known); err != nil {
@@ -150,53 +142,7 @@ func (c *copier) overlapping(span backup.Span) (from, to int) {
 	return from, to
 }
 
-// tasks returns the shards of a view that are not done, and counts the others.
-func (c *copier) tasks(plan *pb.ViewPlan) (todo []*task) {
-	var finished []backup.Shard
-	for _, vs := range plan.Shards {
-		sh := backup.Shard{ID: vs.ShardId, View: plan.ViewId, Span: spanOf(c.claimed.Spec)}
-		if start := vs.Start[1:]; sh.Contains(start) {
-			sh.Start = start
-		}
-		if end := vs.End[1:]; !bytes.Equal(vs.End, base.UserEnd()) && sh.Contains(end) {
-			sh.End = end
-		}
-		from, to := c.overlapping(sh.Span)
-		if from < to && c.known[from].View == plan.ViewId {
-			finished = append(finished, c.known[from])
-			continue
-		}
-		var since string
-		if from < to && !slices.ContainsFunc(c.known[from:to], func(old backup.Shard) bool { return old.View != c.known[from].View }) {
-			since = c.known[from].View
-		}
-		for _, old := range c.known[from:to] {
-			if sh.Files = append(sh.Files, old.Files...); old.Equal(sh.Span) {
-				sh.State = old.State
-			}
-		}
-		todo = append(todo, &task{sh, since, vs.Nodes})
-	}
-	c.note(func(p *pb.BackupProgress) {
-		p.Shards, p.ShardsDone, p.ShardsUnchanged, p.Rows, p.Bytes = uint32(len(plan.Shards)), 0, 0, 0, 0
-		for _, sh := range finished {
-			count(p, sh)
-		}
-	})
-	return todo
-}
-
-func count(p *pb.BackupProgress, sh backup.Shard) {
-	if p.ShardsDone++; sh.Unchanged {
-		p.ShardsUnchanged++
-	}
-	for _, f := range sh.Files {
-		p.Rows += uint64(f.Rows)
-		p.Bytes += uint64(f.Bytes)
-	}
-}
-
-// dispatch gives each node one shard after the other, so a quicker node does more. It fails if no node is left for a shard.
+// dispatch gives each node one task after the other, so a quicker node does more. It fails if no node is left for a task.
 func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) (failure error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -224,7 +170,7 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 		r := <-results
 		if delete(busy, r.node); r.err == nil {
 			failures[r.node] = 0
-			c.accept(ctx, st, r.written)
+			c.accept(ctx, st, r.task, r.written)
 			continue
 		}
 		todo, failure = append(todo, r.task), atNode(base.StoreID(r.node), r.err)
@@ -243,8 +189,8 @@ func (c *copier) dispatch(ctx context.Context, st backup.Storage, todo []*task) 
 	return cmp.Or(context.Cause(ctx), failure, errors.New("no node has a copy of a shard in the backup's view"))
 }
 
-// accept takes a shard that a node has written.
-func (c *copier) accept(ctx context.Context, st backup.Storage, sh backup.Shard) {
+// accept takes what a node has written for a task.
+func (c *copier) accept(ctx context.Context, st backup.Storage, t *task, sh backup.Shard) {
 	from, to := c.overlapping(sh.Span)
 	c.known = slices.Replace(c.known, from, to, sh)
 	if began := c.s.cfg.Clock.Boot(); began >= c.nextCheckpoint && !sh.Unchanged {
@@ -253,7 +199,7 @@ func (c *copier) accept(ctx context.Context, st backup.Storage, sh backup.Shard)
 		}
 		c.nextCheckpoint = began + max(checkpointEvery, 20*(c.s.cfg.Clock.Boot()-began)) // a large one must not take all the time
 	}
-	c.note(func(p *pb.BackupProgress) { count(p, sh) })
+	c.note(func(p *pb.BackupProgress) { count(p, sh, t.members, len(t.unchanged)) })
 	c.tried(nil)
 }
 
@@ -268,6 +214,7 @@ func (c *copier) manifest() *backup.Manifest {
 // writeAt has a node write a shard.
 func (c *copier) writeAt(ctx context.Context, node base.StoreID, t *task) (written backup.Shard, err error) {
 	req := &pb.BackUpShardRequest{Url: c.claimed.Spec.Url, Id: c.claimed.Id, Rate: c.claimed.Spec.Rate, BaseViewId: t.since}
+	req.Joined, req.UnchangedShardIds = t.members > 1, t.unchanged
 	if req.ShardJson, err = json.Marshal(t.shard); err != nil {
 		return written, err
 	}

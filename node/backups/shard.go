@@ -88,7 +88,7 @@ func (s *Service) backUpShard(ctx context.Context, req *pb.BackUpShardRequest, s
 	return send(last)
 }
 
-// shardWriter writes one shard from this node's copy of a view.
+// shardWriter writes one shard of a view, or one run of shards.
 type shardWriter struct {
 	s       *Service
 	req     *pb.BackUpShardRequest
@@ -109,11 +109,16 @@ func (w *shardWriter) news() *pb.BackUpShardResponse {
 
 func (w *shardWriter) write(ctx context.Context) error {
 	sh := &w.shard
-	state, err := w.s.cfg.Views.State(sh.View, sh.Start, sh.End)
-	if sh.Unchanged = state != "" && state == sh.State; err != nil || sh.Unchanged {
-		return err
+	if !w.req.Joined { // the coordinator has compared the states of a run
+		state, err := w.s.cfg.Views.State(sh.View, sh.Start, sh.End)
+		if err != nil {
+			return err
+		}
+		sh.State, sh.Unchanged = state, state != "" && state == sh.State
 	}
-	sh.State = state
+	if sh.Unchanged {
+		return nil
+	}
 	select {
 	case w.s.writing <- struct{}{}:
 		defer func() { <-w.s.writing }()

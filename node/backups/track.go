@@ -1,9 +1,11 @@
 package backups
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"slices"
+	"sort"
 	"sync"
 	"time"
 
@@ -155,32 +157,49 @@ func (c *copier) openTracked(ctx context.Context, req *pb.OpenViewRequest) (*pb.
 	return opened, err
 }
 
-// changes returns the parts of the shard that may differ from its earlier files. That is all of it if this node cannot tell.
+// changes returns the parts of the shard or run that may differ from its earlier files. That includes all of a changed shard if
+// this node cannot tell.
 func (w *shardWriter) changes(ctx context.Context) ([]backup.Span, error) {
 	sh := &w.shard
 	if len(sh.Files) == 0 {
 		return nil, nil
 	}
-	var written wire.Spans
-	span, ok := routingSpan(sh.Span), false
-	if t := w.s.trackers.named(w.req.BaseViewId); t != nil {
-		written, ok = t.Written(span)
-	}
-	if !ok {
-		w.s.metrics.untracked.Inc()
-		w.s.cfg.Logger.Info("backup reads a changed shard in full: this node has not tracked the writes since the previous backup",
-			"job", w.req.Id, "shard", base.ShardID(sh.ID).String())
-		return []backup.Span{sh.Span}, nil
-	}
-	// Open batches that count are not written yet. Those of the earlier view are by now, or still count.
 	plan, err := w.s.cfg.Views.Plan(ctx, sh.View)
 	if err != nil {
 		return nil, err
 	}
-	for _, part := range find(plan.Shards, func(vs *pb.ViewShard) bool { return vs.ShardId == sh.ID }).GetParts() {
-		if s, ok := span.Within(part.Start, part.End); ok {
-			written = append(written, s)
+	var written wire.Spans
+	whole, tracked, untracked := routingSpan(sh.Span), false, 0
+	if t := w.s.trackers.named(w.req.BaseViewId); t != nil {
+		written, tracked = t.Written(whole)
+	}
+	unchanged := slices.Sorted(slices.Values(w.req.UnchangedShardIds))
+	first := sort.Search(len(plan.Shards), func(i int) bool { return bytes.Compare(plan.Shards[i].End, whole.Start) > 0 })
+	for _, vs := range plan.Shards[first:] {
+		span, ok := whole.Within(vs.Start, vs.End)
+		if !ok {
+			break
 		}
+		if _, skip := slices.BinarySearch(unchanged, vs.ShardId); skip {
+			continue
+		}
+		if !slices.Contains(vs.Nodes, uint64(w.s.cfg.Node)) { // this store may not have seen the writes (B4)
+			written = append(written, span)
+		} else if !tracked {
+			written = append(written, span)
+			untracked++
+		}
+		// Open batches that count are not written yet. Those of the earlier view are by now, or still count.
+		for _, part := range vs.Parts {
+			if s, ok := span.Within(part.Start, part.End); ok {
+				written = append(written, s)
+			}
+		}
+	}
+	if untracked > 0 {
+		w.s.metrics.untracked.Add(float64(untracked))
+		w.s.cfg.Logger.Info("backup reads a changed shard in full: this node has not tracked the writes since the previous backup",
+			"job", w.req.Id, "shard", base.ShardID(sh.ID).String(), "shards", untracked)
 	}
 	var changed []backup.Span
 	for _, s := range wire.Union(written) {

@@ -19,7 +19,20 @@ type openBatch struct{ Views }
 
 func (openBatch) Plan(context.Context, string) (*pb.ViewPlan, error) {
 	part := &pb.CountedPart{Start: base.UserKey([]byte("m")), End: base.UserKey([]byte("p"))}
-	return &pb.ViewPlan{Shards: []*pb.ViewShard{{ShardId: 2, Parts: []*pb.CountedPart{part}}}}, nil
+	return &pb.ViewPlan{Shards: []*pb.ViewShard{
+		{ShardId: 2, Start: base.UserStart(), End: base.UserEnd(), Nodes: []uint64{0}, Parts: []*pb.CountedPart{part}},
+	}}, nil
+}
+
+func newTrackingService(t *testing.T) *Service {
+	e, err := engine.Open(engine.Options{Dir: "data", FS: engine.NewMemFS(), Fatal: func(err error) { t.Error(err) }})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { e.Close() })
+	s := New(Config{Engine: e, Views: openBatch{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
+	t.Cleanup(func() { s.trackers.drop(func(*tracker) bool { return true }) })
+	return s
 }
 
 func TestWhatANodeTakesForChanged(t *testing.T) {
@@ -29,11 +42,8 @@ func TestWhatANodeTakesForChanged(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	e, err := engine.Open(engine.Options{Dir: "data", FS: engine.NewMemFS(), Fatal: func(err error) { t.Error(err) }})
-	check(err)
-	defer e.Close()
-	s := New(Config{Engine: e, Views: openBatch{}, Logger: slog.New(slog.DiscardHandler), Registerer: prometheus.NewRegistry()})
-	defer s.trackers.drop(func(*tracker) bool { return true })
+	s := newTrackingService(t)
+	e := s.cfg.Engine
 	track := func(url, token, view string, keep ...string) {
 		_, err := s.TrackWrites(t.Context(), &pb.TrackWritesRequest{Target: &pb.BackupSpec{Url: url}, Token: token, ViewId: view, KeepViews: keep})
 		check(err)

@@ -173,20 +173,26 @@ func (s *Service) FetchPlan(_ context.Context, req *pb.FetchPlanRequest) (*pb.Fe
 }
 
 // ReadCopy implements ViewPeerService.
-func (s *Service) ReadCopy(_ context.Context, req *pb.ReadCopyRequest) (*pb.ReadCopyResponse, error) {
+func (s *Service) ReadCopy(ctx context.Context, req *pb.ReadCopyRequest) (*pb.ReadCopyResponse, error) {
 	if err := s.enter(); err != nil {
 		return nil, err
 	}
 	defer s.running.Done()
-	c, err := s.table.copyOf(req.Get.GetViewId() + req.Scan.GetViewId())
+	id := cmp.Or(req.Get.GetViewId(), req.Scan.GetViewId(), req.Walk.GetViewId(), req.Describe.GetViewId())
+	c, err := s.table.copyOf(id)
 	if err != nil {
 		return nil, err
 	}
 	resp := &pb.ReadCopyResponse{}
-	if len(req.Get.GetKeys()) > 0 {
+	switch {
+	case len(req.Get.GetKeys()) > 0:
 		resp.Get, err = c.get(req.Get.Keys)
-	} else if req.Scan != nil {
+	case req.Scan != nil:
 		resp.Scan, err = c.scan(req.Scan)
+	case req.Walk != nil:
+		resp.Rows, resp.Next, err = c.walkPage(spanOf(req.Walk.Start, req.Walk.End), func() error { return s.mayGoOn(ctx, id) })
+	case req.Describe != nil:
+		resp.Shards, err = s.describeCopy(c, req.Describe.Positions)
 	}
 	return resp, err
 }

@@ -66,10 +66,15 @@ type viewCopy struct {
 	work engine.Work
 }
 
+const notCopied = "the node's copy of the view does not include the shard"
+
+// has reports whether the copy has a shard at the index of the view.
+func (c *viewCopy) has(sh *pb.ViewShard) bool { return slices.Contains(sh.GetNodes(), uint64(c.node)) }
+
 // check refuses a shard that the copy has at another index, or not at all.
 func (c *viewCopy) check(sh *pb.ViewShard) error {
-	if !slices.Contains(sh.GetNodes(), uint64(c.node)) {
-		return status.Error(codeNoCopy, "the node's copy of the view does not include the shard")
+	if !c.has(sh) {
+		return status.Error(codeNoCopy, notCopied)
 	}
 	return nil
 }

@@ -10,7 +10,7 @@
 //	table.go    a node's plans and copies, with their lifetimes and limits
 //	serve.go    the readers' RPCs, which any node forwards to a node with a copy
 //	read.go     gets and scans in a copy
-//	walk.go     reads of whole shards in a copy
+//	walk.go     reads of whole shards, for backups
 //	calls.go    concurrent calls to many nodes
 //
 // The package writes nothing to disk, and runs no timer while the node has no view.

@@ -4,17 +4,29 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
 
+	"google.golang.org/grpc/status"
+
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement/recovery"
 )
 
-// Reading whole shards from this node's own copy, as backups do.
+// Reading whole shards, as backups do.
+
+const (
+	// describeAtOnce bounds the shards of one call, so that a slow node responds in time.
+	describeAtOnce = 1024
+	// A size below coarseBytes is corrected by one estimate for measuredTogether shards.
+	coarseBytes      = 4 << 20
+	measuredTogether = 128
+)
 
 // Plan returns the plan of a view. It must not be changed.
 func (s *Service) Plan(ctx context.Context, id string) (*pb.ViewPlan, error) {
@@ -25,33 +37,101 @@ func (s *Service) Plan(ctx context.Context, id string) (*pb.ViewPlan, error) {
 	return p.ViewPlan, nil
 }
 
-// inCopy calls f if this node's copy has the shard in which span begins.
-func (s *Service) inCopy(id string, span wire.Span, f func(*viewCopy, *pb.ViewShard) error) error {
+// State names the state of the shard with a range of user keys. If two views have the same one, they have the same rows
+// there: whatever changes a row raises the shard's stamp. It is empty if open batches lie over the rows (B2).
+func (s *Service) State(id string, start, end []byte) (string, error) {
 	if err := s.enter(); err != nil {
-		return err
+		return "", err
 	}
 	defer s.running.Done()
 	c, err := s.table.copyOf(id)
 	if err != nil {
-		return err
+		return "", err
 	}
-	sh := c.plan.first(span, false)
+	sh := c.plan.first(spanOf(start, end), false)
 	if err := c.check(sh); err != nil {
-		return err
+		return "", err
 	}
-	return f(c, sh)
+	return s.stateIn(c, sh)
 }
 
-// State names the state of the shard with a range of user keys. If two views have the same one, they have the same rows
-// there: whatever changes a row raises the shard's stamp. It is empty if open batches lie over the rows (B2).
-func (s *Service) State(id string, start, end []byte) (state string, err error) {
-	err = s.inCopy(id, spanOf(start, end), func(c *viewCopy, sh *pb.ViewShard) (err error) {
-		if state, err = c.state(sh); state != "" {
-			state += s.recoveriesOf(base.ShardID(sh.ShardId))
-		}
-		return err
-	})
+func (s *Service) stateIn(c *viewCopy, sh *pb.ViewShard) (string, error) {
+	state, err := c.state(sh)
+	if state != "" {
+		state += s.recoveriesOf(base.ShardID(sh.ShardId))
+	}
 	return state, err
+}
+
+// Describe returns the State and the size of each shard of a plan, in the plan's order. An element is nil if no node with a copy
+// of that shard has responded. Nodes below cluster version 5 describe nothing.
+func (s *Service) Describe(ctx context.Context, p *pb.ViewPlan) []*pb.CopiedShard {
+	out := make([]*pb.CopiedShard, len(p.Shards))
+	others := slices.DeleteFunc(newPlan(p).nodes, func(node base.StoreID) bool { return node == s.cfg.Node })
+	for _, node := range slices.Insert(others, 0, s.cfg.Node) {
+		var missing []uint32
+		for i, sh := range p.Shards {
+			if out[i] == nil && slices.Contains(sh.Nodes, uint64(node)) {
+				missing = append(missing, uint32(i))
+			}
+		}
+		for some := range slices.Chunk(missing, describeAtOnce) {
+			attempt, cancel := context.WithTimeout(ctx, callTimeout)
+			resp, err := bind(s, s.ReadCopy, peerClient.ReadCopy)(attempt, node,
+				&pb.ReadCopyRequest{Describe: &pb.DescribeCopyRequest{ViewId: p.ViewId, Positions: some}})
+			cancel()
+			if err != nil {
+				s.cfg.Logger.Debug("a node cannot describe its copy of a view", "view", p.ViewId, "err", err)
+				break
+			}
+			for _, sh := range resp.Shards {
+				if int(sh.Position) < len(out) {
+					out[sh.Position] = sh
+				}
+			}
+		}
+	}
+	return out
+}
+
+// describeCopy is a node's side of Describe.
+func (s *Service) describeCopy(c *viewCopy, positions []uint32) (out []*pb.CopiedShard, err error) {
+	for _, at := range positions {
+		if int(at) >= len(c.plan.Shards) || !c.has(c.plan.Shards[at]) {
+			continue
+		}
+		sh := c.plan.Shards[at]
+		now, ok := s.cfg.Store.Summary(base.ShardID(sh.ShardId))
+		if !ok {
+			continue
+		}
+		state, err := s.stateIn(c, sh)
+		if err != nil {
+			return nil, err
+		}
+		out = append(out, &pb.CopiedShard{Position: at, State: state, SizeBytes: now.SizeBytes})
+	}
+	for some := range slices.Chunk(out, measuredTogether) {
+		hull := wire.Span{Start: c.plan.Shards[some[0].Position].Start, End: c.plan.Shards[some[len(some)-1].Position].End}
+		if bytes.Compare(hull.Start, hull.End) < 0 {
+			scaleDown(some, s.cfg.Engine.ApproxBytes(hull.Start, hull.End))
+		}
+	}
+	return out, nil
+}
+
+// scaleDown lowers the sizes of small shards, given the size of a range that holds them all. The estimate of a range counts whole
+// blocks with their separated values, so that of a tiny shard can be 40 times too high.
+func scaleDown(shards []*pb.CopiedShard, together uint64) {
+	var sum uint64
+	for _, sh := range shards {
+		sum += sh.SizeBytes
+	}
+	for _, sh := range shards {
+		if together < sum && sh.SizeBytes < coarseBytes {
+			sh.SizeBytes = sh.SizeBytes * together / sum
+		}
+	}
 }
 
 // recoveriesOf returns what tells the states of a shard before and after a recovery of its quorum apart. A recovery may take the
@@ -74,16 +154,104 @@ func (c *viewCopy) state(sh *pb.ViewShard) (string, error) {
 	return fmt.Sprintf("%s@%d", base.ShardID(sh.ShardId), stamp), nil
 }
 
-// Walk passes to visit the rows of a range of user keys within one shard. A row has a routing key, and is valid during the
-// call. Walk fails with NotFound or Aborted once the copy is gone, so a slow reader keeps no files past an eviction.
+// Walk passes to visit the rows of a range of user keys. A row has a routing key, and is valid during the call. This node must have
+// a copy of the view. It fetches the shards that its copy lacks from other nodes, which needs cluster version 5. Walk fails with
+// NotFound or Aborted once the copy is gone, so a slow reader keeps no files past an eviction.
 func (s *Service) Walk(ctx context.Context, id string, start, end []byte, visit func(wire.Row) error) error {
-	span := spanOf(start, end)
-	return s.inCopy(id, span, func(c *viewCopy, sh *pb.ViewShard) error {
-		return c.walk(sh, span, visit, func() error {
-			_, err := s.table.copyOf(id)
-			return cmp.Or(ctx.Err(), s.ctx.Err(), err)
-		})
-	})
+	if err := s.enter(); err != nil {
+		return err
+	}
+	defer s.running.Done()
+	c, err := s.table.copyOf(id)
+	if err != nil {
+		return err
+	}
+	for left := spanOf(start, end); err == nil && bytes.Compare(left.Start, left.End) < 0; {
+		sh, span := c.nextStretch(left)
+		switch {
+		case sh == nil:
+			return c.check(sh)
+		case c.has(sh):
+			err = c.walk(sh, span, visit, func() error { return s.mayGoOn(ctx, id) })
+		default:
+			err = s.walkElsewhere(ctx, c.plan, sh, span, visit)
+		}
+		left.Start = span.End
+	}
+	return err
+}
+
+// mayGoOn returns why a walk has to end, or nil.
+func (s *Service) mayGoOn(ctx context.Context, id string) error {
+	_, err := s.table.copyOf(id)
+	return cmp.Or(ctx.Err(), s.ctx.Err(), err)
+}
+
+// nextStretch returns the first shard of a span, and the keys that can be read together with it. Adjacent shards share one
+// iterator if the copy has them and no open batch lies over them. The shard is nil if the view does not have all of the span.
+func (c *viewCopy) nextStretch(span wire.Span) (*pb.ViewShard, wire.Span) {
+	first := c.plan.first(span, false)
+	if first == nil {
+		return nil, span
+	}
+	plain := func(sh *pb.ViewShard) bool { return c.has(sh) && len(sh.Parts) == 0 }
+	last := first
+	for plain(last) && bytes.Compare(last.End, span.End) < 0 {
+		next := c.plan.first(wire.Span{Start: last.End, End: span.End}, false)
+		if !plain(next) {
+			break
+		}
+		last = next
+	}
+	span, _ = span.Within(first.Start, last.End)
+	return first, span
+}
+
+// walkElsewhere reads a span of one shard from the copies of other nodes.
+func (s *Service) walkElsewhere(ctx context.Context, p *plan, sh *pb.ViewShard, span wire.Span, visit func(wire.Row) error) error {
+	if !s.cfg.Gate.Allows(clusterversion.V5) {
+		return status.Error(codeNoCopy, notCopied)
+	}
+	for from := span.Start[1:]; ; {
+		resp, err := s.read(ctx, p, sh, &pb.ReadCopyRequest{Walk: &pb.ScanViewRequest{ViewId: p.ViewId, Start: from, End: span.End[1:]}})
+		if err != nil {
+			return err
+		}
+		for _, r := range resp.Rows {
+			if err := visit(wire.Row{Key: r.Key, Value: r.Value, Version: r.Version, Expiry: r.Expiry}); err != nil {
+				return err
+			}
+		}
+		if len(resp.Next) == 0 {
+			return nil
+		}
+		from = resp.Next
+	}
+}
+
+var errPageFull = errors.New("the page is full")
+
+// walkPage is the other node's side of walkElsewhere.
+func (c *viewCopy) walkPage(span wire.Span, mayGoOn func() error) (rows []*pb.CopiedRow, next []byte, err error) {
+	sh := c.plan.first(span, false)
+	if err := c.check(sh); err != nil {
+		return nil, nil, err
+	}
+	span, _ = span.Within(sh.Start, sh.End)
+	size := 0
+	err = c.walk(sh, span, func(r wire.Row) error {
+		if size >= pageBytes {
+			next = bytes.Clone(r.Key[1:])
+			return errPageFull
+		}
+		rows = append(rows, &pb.CopiedRow{Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value), Version: r.Version, Expiry: r.Expiry})
+		size += rowOverhead + len(r.Key) + len(r.Value)
+		return nil
+	}, mayGoOn)
+	if errors.Is(err, errPageFull) {
+		err = nil
+	}
+	return rows, next, err
 }
 
 // walk asks mayGoOn whenever the work of a page is used up.
