@@ -174,7 +174,7 @@ type Settings struct {
 	ScrubInterval time.Duration
 	// SplitBytes is the size at which a shard splits. SplitLoadRequests and SplitLoadBytes are the requests and the bytes per
 	// second at which a shard splits by load. A negative value turns that kind of split off. Cluster-wide settings override the
-	// first two fields. Default: see shard.SplitLimits.
+	// first two fields. By default the size grows with the stores; for the others, see shard.SplitLimits.
 	SplitBytes        int64
 	SplitLoadRequests float64
 	SplitLoadBytes    float64

@@ -5,6 +5,7 @@ import (
 	"context"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/node/internal/report"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/shard"
@@ -45,9 +46,17 @@ func (m *member) describeNode() *pb.ReportRequest {
 	return req
 }
 
-// splitLimits returns the split limits of this node's settings. They apply until the meta leader sends those of the cluster.
+// splitLimits returns the split limits of this node's settings. The meta leader overrides them with those of the cluster.
 func (s *Settings) splitLimits() shard.SplitLimits {
 	return shard.SplitLimits{Bytes: s.SplitBytes, Requests: s.SplitLoadRequests, RequestBytes: s.SplitLoadBytes}
+}
+
+// firstSplitLimits returns the split limits with which the store starts. If the size is automatic, the node does not know it yet,
+// and its shards must not reject writes for their size while the meta shard is unavailable (L3).
+func (s *Settings) firstSplitLimits() shard.SplitLimits {
+	l := s.splitLimits()
+	l.Bytes = cmp.Or(l.Bytes, defaults.MaxSplitBytes)
+	return l
 }
 
 // applySplitLimits applies the split limits from the meta leader. They are nil if the leader has not read them yet.

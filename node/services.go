@@ -56,12 +56,12 @@ func newBackups(m *member) *backups.Service {
 
 func newRestores(m *member) *restore.Service {
 	n := m.n
-	c := control.RestoreCluster{Jobs: m.jobCluster, Peers: m.peers, StartJob: m.admin.StartJob}
+	c := control.RestoreCluster{Engine: n.eng, Jobs: m.jobCluster, Peers: m.peers, StartJob: m.admin.StartJob}
 	keyspaces := manage.Restorer{Manager: m.keyspaceManager()}
 	return restore.New(restore.Config{
 		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Meta: cluster.MetaKV{Router: m.router}, Gate: m.gate,
 		Storage: n.cfg.Settings.Backup, Nodes: c.Nodes, Dial: m.peers.Dial, Locate: c.Locate, AtLeader: m.routes.AtLeader,
-		Rules: c.Rules, Split: c.Split, Scatter: c.Scatter,
+		Rules: c.Rules, RulesAfter: c.RulesAfter, Split: c.Split, Scatter: c.Scatter,
 		CheckNodes: m.backups.CheckNodes, Keyspaces: keyspaces,
 		Replace: func(ctx context.Context, name string, head []byte) (restore.Replacement, error) {
 			return keyspaces.BeginReplacement(ctx, name, head)

@@ -131,7 +131,7 @@ func (m *member) storeConfig(sender shard.Sender) shard.Config {
 
 		Tick: s.Tick, ElectionTick: s.ElectionTick, HeartbeatTick: s.HeartbeatTick, MergeTimeout: shardops.MergeTicks * s.Tick,
 		Workers: s.Workers, ApplyWorkers: s.ApplyWorkers, NoSleep: s.NoSleep, NoOverlap: s.NoOverlap, NoAdmission: s.NoAdmission,
-		Limits: n.memory.store, PassBytes: n.memory.pass, BusyBytes: s.BusyBytes, Split: s.splitLimits(),
+		Limits: n.memory.store, PassBytes: n.memory.pass, BusyBytes: s.BusyBytes, Split: s.firstSplitLimits(),
 		WatchHistoryBytes: history, RecentChangesBytes: history / 4,
 		Compaction: shard.Compaction{
 			Factor: uint64(s.LogFactor), FloorBytes: uint64(s.LogFloorBytes), SpareBytes: uint64(s.LogSpareBytes),
@@ -212,7 +212,7 @@ func (m *member) wireControl() {
 	m.plan = &control.View{}
 	m.rules = control.NewPolicyCache(m.dir, m.clock, control.NodeSettings{
 		NoBalance: s.NoBalance, DownAfter: s.DownAfter, MergeAge: s.MergeAge, MergeBytes: s.MergeBytes, Split: s.splitLimits(),
-		SnapshotSendBytes: s.SnapshotSendBytes,
+		SnapshotSendBytes: s.SnapshotSendBytes, Gate: m.gate,
 	})
 	m.index = control.NewIndexWriter(m.meta, m.dir, func() { m.driver.Poke() }, n.metrics.indexed, m.log)
 	m.jobCluster = &control.JobCluster{
