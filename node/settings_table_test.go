@@ -53,7 +53,7 @@ func TestTheTableHasTheDefaultsOfAZeroConfig(t *testing.T) {
 		t.Errorf("StopTimeout is %s, and %s in the table", zero.StopTimeout, flags.StopTimeout)
 	}
 	s, split := zero.Settings, shard.SplitLimits{}.WithDefaults()
-	s.SplitBytes, s.SplitLoadRequests, s.SplitLoadBytes = split.Bytes, split.Requests, split.RequestBytes
+	s.SplitLoadRequests, s.SplitLoadBytes = split.Requests, split.RequestBytes
 	for _, row := range config.Table(new(config.Config)) {
 		if row.Field == "" || strings.HasPrefix(row.Field, "Backup.") || slices.Contains(checkedBelow, row.Field) {
 			continue

@@ -383,6 +383,9 @@ func (f *fakeCluster) SetBalance(_ context.Context, r *sharddv1.SetBalanceReques
 	if r.GetLimits() != nil {
 		f.driver.set = r.GetLimits()
 	}
+	if r.GetResetSplitBytes() {
+		f.driver.set = &sharddv1.BalanceLimits{SplitBytesReason: "automatic"}
+	}
 	return &sharddv1.SetBalanceResponse{Limits: f.balanceLimits(), Paused: f.driver.paused}, nil
 }
 

@@ -76,7 +76,7 @@ type Config struct {
 	ReserveBytes  int64
 	ScrubInterval time.Duration
 
-	SplitBytes     int64 // -1: never by size
+	SplitBytes     int64 // 0: grows with the stores; -1: never by size
 	SplitLoadBytes int64 // a second; -1: never by their bytes
 
 	Balance   bool
@@ -338,9 +338,10 @@ func Table(c *Config) []*Setting {
 			Doc: "Period in which the node reads all its data files once, to find corruption while other replicas are still " +
 				"intact. The first scrub begins one minute after the node starts. 0 disables scrubbing."},
 
-		{Name: "split-size", Value: bytesVar(&c.SplitBytes, defaults.SplitBytes), Field: "SplitBytes",
+		{Name: "split-size", Value: bytesVar(&c.SplitBytes, 0), Field: "SplitBytes",
 			Doc: "Size on disk at which a shard is split. At twice that size, the shard rejects writes that add data until the " +
-				"split is done. Smaller shards move and recover faster, but there are more shards to manage. -1 disables splits " +
+				"split is done. Smaller shards move and recover faster, but there are more shards to manage. With 0, the size is " +
+				"256MiB until the largest store has 192GiB, and then doubles with that store up to 4GiB. -1 disables splits " +
 				"by size. `shardctl balance limits` and placement rules override this setting for the cluster."},
 		{Name: "split-load-requests", Value: intVar(nil, defaults.SplitLoadRequests, 0, 1<<30), Field: "SplitLoadRequests", ZeroIsOff: true,
 			Doc: "Number of reads and writes per second at which a shard is split, unless most requests go to a single key. The " +
@@ -357,7 +358,8 @@ func Table(c *Config) []*Setting {
 				"redundancy sooner, but may copy data for a node that is only restarting. `shardctl balance limits` overrides " +
 				"this setting for the cluster."},
 		{Name: "merge-size", Value: bytesVar(nil, 0), Field: "MergeBytes", Doc: "Size up to which neighbouring shards with little " +
-			"load are merged; at most a quarter of the split size. 0 means a tenth of the split size, and -1 disables merges."},
+			"load are merged; at most a quarter of the split size. 0 means a tenth of the split size, or a quarter once that " +
+			"size has grown with the stores. -1 disables merges."},
 		{Name: "merge-age", Value: durationVar(&c.MergeAge, defaults.MergeAge), Field: "MergeAge", Doc: "Time after a split or " +
 			"merge during which a shard is not merged. It prevents repeated splitting and merging."},
 
@@ -433,8 +435,9 @@ func (c *Config) Validate() error {
 		return fmt.Errorf("stop-timeout is %s: it must be above 0", c.StopTimeout)
 	case c.DownAfter < 10*time.Second:
 		return fmt.Errorf("down-after is %s: it must be at least 10s, because nodes report only once per second", c.DownAfter)
-	case c.SplitBytes < 1<<20 && c.SplitBytes != -1:
-		return fmt.Errorf("split-size is %s: it must be at least 1MiB, or -1 for no splits by size", FormatBytes(c.SplitBytes))
+	case c.SplitBytes < 1<<20 && c.SplitBytes != -1 && c.SplitBytes != 0:
+		return fmt.Errorf("split-size is %s: it must be at least 1MiB, or -1 for no splits by size, or 0 to follow the stores",
+			FormatBytes(c.SplitBytes))
 	case c.SplitLoadBytes < 1 && c.SplitLoadBytes != -1:
 		return fmt.Errorf("split-load-bytes is %d: it must be above 0, or -1 for no splits by bytes", c.SplitLoadBytes)
 	case c.RowCacheBytes < 1<<20 && c.RowCacheBytes != -1:

@@ -45,10 +45,11 @@ func PerTwoCPUs(cpus int) int { return max(1, cpus/2) }
 
 // Splits, merges and repairs.
 const (
-	SplitBytes        = 256 << 20
-	SplitLoadRequests = 2500     // per second
-	SplitLoadBytes    = 32 << 20 // per second
-	SplitCPUMicros    = 500_000  // per second; not a setting
+	SplitBytes        = 256 << 20 // until the stores are large
+	MaxSplitBytes     = 4 << 30   // up to which the split size grows by itself
+	SplitLoadRequests = 2500      // per second
+	SplitLoadBytes    = 32 << 20  // per second
+	SplitCPUMicros    = 500_000   // per second; not a setting
 	DownAfter         = 5 * time.Minute
 	MergeAge          = 10 * time.Minute
 )

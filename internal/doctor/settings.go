@@ -55,7 +55,7 @@ func unsafeSettings(_ *Cluster, n *Node) Result {
 		{!c.Balance, "balance is off: lost replicas are not replaced", "--balance=true"},
 		{c.DownAfter < time.Minute, fmt.Sprintf("down-after %s: a reboot makes the cluster copy all of the node's data", c.DownAfter),
 			fmt.Sprintf("--down-after %gm", defaults.DownAfter.Minutes())},
-		{c.SplitBytes < 0, "split-size -1: shards grow until they cannot be moved", "--split-size " + config.FormatBytes(defaults.SplitBytes)},
+		{c.SplitBytes < 0, "split-size -1: shards grow until they cannot be moved", "--split-size 0"},
 		{c.ReserveBytes < 0, "disk-reserve -1: the node may not start on a full disk", "--disk-reserve 0"},
 		{c.MemoryLimit < 0, "memory-limit -1: the Go garbage collector ignores the available memory", "--memory-limit 0"},
 	} {

@@ -30,7 +30,7 @@ const (
 	maxLead = 10 * time.Minute
 )
 
-// piece is a span that is being restored. It takes one ingestion, or one for each shard if the cluster had split it before.
+// piece is a span that is being restored. It takes one ingestion, or several if it is large or the cluster had split it before.
 type piece struct {
 	*job
 	span   wire.Span
@@ -63,6 +63,7 @@ func (p *piece) step(ctx context.Context) error {
 	}
 	cmd := &wire.Ingest{ID: rand.Uint64(), Version: p.nextVersion()}
 	cmd.Span, _ = gaps[0].Within(d.Start, d.End)
+	cmd.Span = p.firstIngestion(cmd.Span)
 	began := p.cfg.Clock.Boot()
 	if err = p.stage(ctx, d, cmd); err == nil {
 		err = p.commit(ctx, d.Shard, cmd)

@@ -10,8 +10,8 @@ import (
 	"github.com/shardd/shardd/internal/wire"
 )
 
-// maxPieceBytes bounds what one failed try costs where shards are very large.
-const maxPieceBytes = 256 << 20
+// maxIngestBytes bounds what one failed try costs. A larger piece takes several ingestions.
+const maxIngestBytes = 256 << 20
 
 // plan says where the rows of a backup go. Its spans are of routing keys in this cluster.
 type plan struct {
@@ -26,16 +26,23 @@ type plannedFile struct {
 	target wire.Span
 }
 
-// newPlan keeps the shards of the backup, which tell of the load too, and cuts those that would soon be split. It returns nil
-// if the backup does not cover any key with the prefix.
-func newPlan(m *backup.Manifest, from, to []byte, rules SplitRules) *plan {
+// newPlan keeps the shards of the backup, which tell of the load too, and cuts those that would soon be split. If there are many
+// small shards, it joins them as a backup does. It returns nil if the backup does not cover any key with the prefix.
+func newPlan(m *backup.Manifest, from, to []byte, rulesAfter func(restored uint64) SplitRules) *plan {
 	p := &plan{from: from, to: to}
 	var ok bool
 	if p.target, ok = p.translate(m.Span); !ok {
 		return nil
 	}
-	start, size := p.target.Start, uint64(0)
-	for _, sh := range m.Shards {
+	shards := slices.DeleteFunc(slices.Clone(m.Shards), func(sh backup.Shard) bool {
+		_, ok := p.translate(sh.Span)
+		return !ok || len(sh.Files) == 0
+	})
+	start, rules := p.target.Start, rulesAfter(0)
+	var size, restored uint64 // of the last piece, and of those before it
+	members := 0              // shards that begin in the last piece
+	for _, sh := range shards {
+		apart := members >= backup.RunLength(len(shards)) || size+storedBytes(sh.Files...) > backup.RunBytes
 		for i, f := range sh.Files {
 			span, ok := p.translate(f.Span)
 			if !ok {
@@ -50,12 +57,14 @@ func newPlan(m *backup.Manifest, from, to []byte, rules SplitRules) *plan {
 					cut, limit = base.KeyspaceSplitKey(cut), splitBytes
 				}
 			}
-			if size > 0 && bytes.Compare(cut, start) > 0 && (i == 0 || size+storedBytes(f) > min(limit, maxPieceBytes)) {
+			if size > 0 && bytes.Compare(cut, start) > 0 && (i == 0 && apart || size+storedBytes(f) > limit) {
 				p.pieces = append(p.pieces, wire.Span{Start: start, End: cut})
-				start, size = cut, 0
+				restored += size
+				start, size, members, rules = cut, 0, 0, rulesAfter(restored)
 			}
 			p.files, size = append(p.files, plannedFile{f, span}), size+storedBytes(f)
 		}
+		members++
 	}
 	p.pieces = append(p.pieces, wire.Span{Start: start, End: p.target.End})
 	return p
@@ -78,13 +87,31 @@ func (p *plan) translate(s backup.Span) (wire.Span, bool) {
 	return wire.Span{Start: move(span.Start), End: move(span.End)}, ok
 }
 
-// filesOf returns the files that may have rows for a span.
+// overlapping returns the files that may have rows for a span.
+func (p *plan) overlapping(span wire.Span) []plannedFile {
+	from := sort.Search(len(p.files), func(i int) bool { return bytes.Compare(p.files[i].target.End, span.Start) > 0 })
+	rest := p.files[from:]
+	return rest[:sort.Search(len(rest), func(i int) bool { return bytes.Compare(rest[i].target.Start, span.End) >= 0 })]
+}
+
+// filesOf is overlapping, without the targets.
 func (p *plan) filesOf(span wire.Span) (files []backup.File) {
-	i := sort.Search(len(p.files), func(i int) bool { return bytes.Compare(p.files[i].target.End, span.Start) > 0 })
-	for ; i < len(p.files) && bytes.Compare(p.files[i].target.Start, span.End) < 0; i++ {
-		files = append(files, p.files[i].File)
+	for _, f := range p.overlapping(span) {
+		files = append(files, f.File)
 	}
 	return files
+}
+
+// firstIngestion returns as much of the beginning of a span as one ingestion takes.
+func (p *plan) firstIngestion(span wire.Span) wire.Span {
+	var size uint64
+	for i, f := range p.overlapping(span) {
+		size += storedBytes(f.File)
+		if i > 0 && size > maxIngestBytes {
+			return wire.Span{Start: span.Start, End: f.target.Start}
+		}
+	}
+	return span
 }
 
 // storedBytes estimates the size of files as tables, which are compressed much like them.

@@ -19,7 +19,7 @@ func TestPiecesFollowTheSizeOfShardsAndTheGroupsOfKeys(t *testing.T) {
 		"x:2 xa/2:2 xa/4:2 xc/1:1 ": func(key []byte) ([]byte, uint64) { return key, 100 },
 		"x:1 xa/:5 xb/:3 ":          func(key []byte) ([]byte, uint64) { return bytes.TrimRight(key, "1234"), 100 },
 	} {
-		p, got := newPlan(m, nil, []byte("x"), rules), ""
+		p, got := newPlan(m, nil, []byte("x"), func(uint64) SplitRules { return rules }), ""
 		for _, piece := range p.pieces {
 			got += fmt.Sprintf("%s:%d ", piece.Start[1:], len(p.filesOf(piece)))
 		}

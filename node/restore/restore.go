@@ -133,7 +133,8 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	if j.rules, err = s.cfg.Rules(ctx); err != nil {
 		return nil, status.Error(codes.Unavailable, err.Error())
 	}
-	if j.plan = newPlan(m, req.Prefix, to, j.rules); j.plan == nil {
+	j.plan = newPlan(m, req.Prefix, to, j.rulesAfter)
+	if j.plan == nil {
 		return nil, status.Errorf(codes.InvalidArgument,
 			"backup %s covers the keys from %q to %q, and the prefix %q is outside that range",
 			m.ID, m.Start, m.End, req.Prefix)
@@ -153,6 +154,14 @@ func (s *Service) newJob(ctx context.Context, req *pb.RestoreRequest) (*job, err
 	}
 	j.mu.progress = p
 	return j, nil
+}
+
+// rulesAfter is Config.RulesAfter with its default.
+func (j *job) rulesAfter(restored uint64) SplitRules {
+	if j.cfg.RulesAfter == nil {
+		return j.rules
+	}
+	return j.cfg.RulesAfter(restored)
 }
 
 // chooseBackup takes the newest backup for an empty id, unless recent ones are of other keys or clusters: then the newest may

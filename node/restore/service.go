@@ -42,7 +42,7 @@ const (
 	callTimeout    = 15 * time.Second
 )
 
-// Config is what a Service needs of its node. All fields but Activate are required.
+// Config is what a Service needs of its node. All fields but RulesAfter and Activate are required.
 type Config struct {
 	Node    base.StoreID
 	Store   *shard.Store
@@ -60,7 +60,10 @@ type Config struct {
 	// AtLeader calls the replicas of a shard, the likely leader first, until the answer is not Unavailable.
 	AtLeader func(ctx context.Context, id base.ShardID, call func(base.StoreID) error) error
 	Rules    func(context.Context) (SplitRules, error)
-	Split    func(ctx context.Context, d *base.Descriptor, keys [][]byte) error
+	// RulesAfter returns the rules as they will be once a restore has added so many bytes to the cluster, because the split
+	// size may grow with the stores. If it is nil, the result of Rules stays in force.
+	RulesAfter func(restored uint64) SplitRules
+	Split      func(ctx context.Context, d *base.Descriptor, keys [][]byte) error
 	// Scatter spreads the shards of a span over the nodes, and waits for that.
 	Scatter func(context.Context, wire.Span) error
 	// CheckNodes fails if a node that responds cannot see a backup.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/defaults"
 )
 
 // Planner holds what planning remembers from round to round: which shards pause after a failure, where searches
@@ -218,10 +219,17 @@ func (p *Planner) dropBackoffs(v *View) {
 	}
 }
 
-// deadline returns how long an operator may take: a fixed time, and twice the time that its bytes take at the lowest
-// expected speed.
+// CopyTime returns how long a copy of so many bytes may take: twice their time at the lowest expected speed. Where shards are
+// large, even a small copy waits long for those before it, so the time of one large shard is added.
+func (c *Config) CopyTime(bytes uint64) time.Duration {
+	if c.SplitBytes > defaults.SplitBytes {
+		bytes += min(c.SplitBytes, defaults.MaxSplitBytes)
+	}
+	return 2 * time.Duration(float64(bytes)/float64(max(c.SnapshotRate, 1))*float64(time.Second))
+}
+
+// deadline returns how long an operator may take: a fixed time, and the time to copy its bytes.
 func deadline(op *Operator, cfg *Config) time.Duration {
-	copying := 2 * time.Duration(float64(op.Bytes)/float64(cfg.SnapshotRate)*float64(time.Second))
 	switch op.Kind {
 	case OpTransfer:
 		return 30 * time.Second
@@ -230,7 +238,7 @@ func deadline(op *Operator, cfg *Config) time.Duration {
 	case OpMerge:
 		return 10 * time.Minute
 	}
-	return 5*time.Minute + copying
+	return 5*time.Minute + cfg.CopyTime(op.Bytes)
 }
 
 // A store may refuse a replica for want of disk space, whatever free space it has reported. The planner then avoids

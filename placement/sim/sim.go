@@ -40,6 +40,8 @@ type Options struct {
 	// FailOneIn makes one of this many steps fail. The operator then ends and leaves behind what it has done. 0 means
 	// that no step fails.
 	FailOneIn int
+	// GrowSplitSize makes the split size and the merge size follow the stores, as in a cluster where nobody has set them.
+	GrowSplitSize bool
 	// NoDigests makes stores send no digests. That saves the memory for their last reports.
 	NoDigests bool
 	// Stopwatch is the clock with which TimedStep measures the planner. The default is the wall clock.
@@ -75,6 +77,7 @@ type Cluster struct {
 
 	view    *plan.View
 	planner *plan.Planner
+	sizes   plan.Growth
 	last    *plan.Round
 	took    time.Duration // by the last round, by the stopwatch
 	// driverStarts is when the present driver starts. Until then nobody receives the reports.
@@ -165,7 +168,7 @@ func (c *Cluster) logf(format string, args ...any) {
 // operators that are jobs in the meta shard. Transfers of leadership are forgotten.
 func (c *Cluster) Takeover(pause time.Duration) {
 	c.driverStarts = c.now + pause
-	c.view, c.planner = plan.NewView(), plan.NewPlanner(c.driverStarts)
+	c.view, c.planner, c.sizes = plan.NewView(), plan.NewPlanner(c.driverStarts), plan.Growth{}
 	c.running = slices.DeleteFunc(c.running, func(r *runningOperator) bool { return !r.op.Kind.Job() })
 	for _, s := range c.order {
 		s.full = true
@@ -213,7 +216,12 @@ func (c *Cluster) Round() {
 		ops[i] = &r.op
 	}
 	began := c.opt.Stopwatch()
+	if c.opt.GrowSplitSize {
+		c.sizes.Observe(c.view, c.now)
+		c.cfg.SplitBytes, c.cfg.MergeBytes = c.sizes.Sizes()
+	}
 	round := c.planner.Round(c.view, c.cfg, c.now, ops)
+	c.sizes.Settle(round)
 	c.last, c.took = round, c.opt.Stopwatch()-began
 	c.stats.Rounds++
 	c.stats.Quiet++

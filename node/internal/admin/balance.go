@@ -74,6 +74,9 @@ func (s *Balance) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*p
 			b.Paused = 0
 		}
 		b.Paused = b.Paused&^resume | pause
+		if req.ResetSplitBytes {
+			b.SplitBytes = 0
+		}
 		b.BalanceLimits = placement.BalanceLimits{
 			Operators: l.GetOperators(), NodeSnapshots: l.GetNodeSnapshots(), NodeTransfers: l.GetNodeTransfers(),
 			DownAfter: millis(l.GetDownAfterMs()), SplitBytes: l.GetSplitBytes(), MergeBytes: l.GetMergeBytes(),
@@ -89,10 +92,9 @@ func (s *Balance) SetBalance(ctx context.Context, req *pb.SetBalanceRequest) (*p
 		return nil, cluster.DirectoryStatus(err)
 	}
 	s.Driver.Poke()
-	cfg := p.PlanConfig()
 	s.Logger.Info("placement driver settings changed", "pause", pause.Names(), "resume", resume.Names(), "paused", set.Paused.Names(),
-		"limits", control.LimitsProto(&cfg).String())
-	return &pb.SetBalanceResponse{Limits: control.LimitsProto(&cfg), Paused: set.Paused.Names()}, nil
+		"limits", p.Limits().String())
+	return &pb.SetBalanceResponse{Limits: p.Limits(), Paused: set.Paused.Names()}, nil
 }
 
 func millis(ms uint64) time.Duration { return time.Duration(ms) * time.Millisecond }

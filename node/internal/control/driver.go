@@ -94,6 +94,7 @@ func (d *Driver) Run(ctx context.Context) {
 			d.cfg.Reports.EnterTerm(term)
 			d.lead(ctx, term)
 			d.metrics.idle()
+			d.cfg.Policy.setGrowth(plan.Growth{})
 			continue // this node may already lead again, and lead has consumed that signal
 		}
 		ctxutil.SleepOrWake(ctx, clock.UntilAligned(driverPoll), d.turned)
@@ -208,7 +209,6 @@ func (w *leadership) round() {
 // the driver waits.
 func (w *leadership) plan(p *Policy, blocked error) []*runningOperator {
 	c := w.cfg.View
-	cfg := p.PlanConfig()
 	began := time.Now()
 	now := w.cfg.Clock.Boot()
 	c.mu.Lock()
@@ -231,11 +231,16 @@ func (w *leadership) plan(p *Policy, blocked error) []*runningOperator {
 		st.active = now
 	}
 	st.heat.Observe(c.view, now)
+	st.growth.Observe(c.view, now)
+	p.growth = st.growth
+	cfg := p.PlanConfig()
 	st.adopt(jobs, &cfg, now, w.cfg.Clock.Wall())
 	running := st.operators(jobs, now)
 	st.dropReported(c.view, running, now)
 	running = st.withUnreported(running)
 	r := st.planner.Round(c.view, cfg, now, running)
+	st.growth.Settle(r)
+	w.cfg.Policy.setGrowth(st.growth)
 	st.rounds++
 	st.took = time.Since(began)
 	w.metrics.round(c.view, st, r)

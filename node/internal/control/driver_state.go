@@ -48,6 +48,7 @@ type driverState struct {
 	events  map[base.ShardID][]placement.LifeEvent // not yet written to the shard histories
 	changed map[base.ShardID]time.Duration         // Boot time of the last split or merge
 	heat    plan.HotHistory
+	growth  plan.Growth
 }
 
 // runningOperator is an operator that has started and not yet ended.
@@ -120,7 +121,7 @@ func (d *driverState) adopt(jobs []*placement.Job, cfg *plan.Config, now time.Du
 		}
 		f := &runningOperator{Operator: ops[len(ops)-1]}
 		f.Created = now - clock.ApparentAge(time.UnixMilli(int64(j.Started)), wall)
-		f.Deadline += 2 * time.Duration(float64(f.Bytes)/float64(max(cfg.SnapshotRate, 1))*float64(time.Second))
+		f.Deadline += cfg.CopyTime(f.Bytes)
 		d.running[f.ID] = f
 	}
 }

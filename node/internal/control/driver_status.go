@@ -38,7 +38,7 @@ func (d *Driver) Status(ctx context.Context, _ *pb.BalanceStatusRequest) (*pb.Ba
 	c.enterLocked(term)
 	st := c.driverState
 	resp := &pb.BalanceStatusResponse{
-		Term: term, Rounds: st.rounds, LastRoundMicros: uint64(st.took.Microseconds()), Limits: LimitsProto(&cfg),
+		Term: term, Rounds: st.rounds, LastRoundMicros: uint64(st.took.Microseconds()), Limits: p.Limits(),
 		ReplicaSpread: uint32(max(st.last.ReplicaSpread, 0)), LeaderSpread: uint32(max(st.last.LeaderSpread, 0)),
 		QuietRounds: st.quiet, Paused: p.balance.Paused.Names(),
 	}
@@ -134,12 +134,13 @@ func operatorProto(op *plan.Operator) *pb.Operator {
 	}
 }
 
-// LimitsProto returns the limits in a planner's configuration as a message.
-func LimitsProto(c *plan.Config) *pb.BalanceLimits {
+// Limits returns the limits in force as a message.
+func (p *Policy) Limits() *pb.BalanceLimits {
+	c := p.PlanConfig()
 	return &pb.BalanceLimits{
 		Operators: uint32(c.Operators), NodeSnapshots: uint32(c.StoreSnapshots), NodeTransfers: uint32(c.StoreTransfers),
 		DownAfterMs: uint64(c.DownAfter.Milliseconds()), SplitBytes: c.SplitBytes, MergeBytes: c.MergeBytes,
-		MergeAgeMs: uint64(c.MergeAge.Milliseconds()), SplitRequests: float64(c.SplitRequests),
+		MergeAgeMs: uint64(c.MergeAge.Milliseconds()), SplitRequests: float64(c.SplitRequests), SplitBytesReason: p.splitReason(),
 	}
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/shardd/shardd/engine"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/defaults"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/plan"
@@ -31,6 +32,7 @@ type NodeSettings struct {
 	MergeBytes          int64
 	Split               shard.SplitLimits
 	SnapshotSendBytes   uint64
+	Gate                *clusterversion.Gate
 }
 
 // Policy is an immutable copy of the balance settings and the placement rules of the cluster.
@@ -41,6 +43,7 @@ type Policy struct {
 
 	node    NodeSettings
 	balance placement.Balance
+	growth  plan.Growth    // of this node's driver; the zero value on other nodes
 	forPlan *rules.Planner // Set in the planner's form; use it only under the lock of the View
 }
 
@@ -108,8 +111,35 @@ func (b *PolicyCache) Reload(ctx context.Context) (Policy, error) {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	next.growth = b.policy.growth
 	b.policy, b.read, b.at = next, true, now
 	return next, nil
+}
+
+// setGrowth publishes the automatic split size that the driver has chosen.
+func (b *PolicyCache) setGrowth(g plan.Growth) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.policy.growth = g
+}
+
+// grows reports whether the split size follows the stores. A driver of an older release would split the large shards again, so
+// that needs cluster version 5.
+func (p *Policy) grows() bool {
+	return p.balance.SplitBytes == 0 && p.node.Split.Bytes == 0 && p.node.Gate.Allows(clusterversion.V5)
+}
+
+// splitReason says where the split size comes from.
+func (p *Policy) splitReason() string {
+	switch {
+	case p.grows():
+		return p.growth.String()
+	case p.balance.SplitBytes != 0:
+		return "set for the cluster; --set split-bytes=auto removes it"
+	case p.node.Split.Bytes != 0:
+		return "the setting split-size of the meta shard's leader"
+	}
+	return "the default, which grows with the stores from cluster version 5 on"
 }
 
 // splitLimits returns the split size and request rate that the meta leader sends to all nodes. 0 means no limit, and nil
@@ -124,6 +154,9 @@ func (b *PolicyCache) splitLimits() (size *uint64, requests *float64) {
 	}
 	cfg := p.PlanConfig()
 	bytes, rate := cfg.SplitBytes, float64(cfg.SplitRequests)
+	if p.grows() && !p.growth.Settled() {
+		bytes = defaults.MaxSplitBytes // the largest store may not have reported yet
+	}
 	for i := range p.Set.Rules {
 		bytes = max(bytes, uint64(p.Set.Rule(i).SplitSize))
 	}
@@ -161,6 +194,10 @@ func (p *Policy) limits() placement.BalanceLimits {
 	own.SplitBytes, own.SplitRequests = uint64(neverIfNegative(float64(lim.Bytes))), neverIfNegative(lim.Requests)
 	if lim.Bytes < 0 && own.MergeBytes == 0 {
 		own.MergeBytes = plan.Config{}.WithDefaults().MergeBytes // the default would be a tenth of neverSplit
+	}
+	if p.grows() {
+		split, merge := p.growth.Sizes()
+		own.SplitBytes, own.MergeBytes = split, cmp.Or(own.MergeBytes, merge)
 	}
 	return p.balance.BalanceLimits.Or(own)
 }

@@ -14,13 +14,15 @@ import (
 	"github.com/shardd/shardd/node/restore"
 	"github.com/shardd/shardd/placement"
 	"github.com/shardd/shardd/placement/jobs"
+	"github.com/shardd/shardd/placement/plan"
 )
 
 // RestoreCluster gives a restore the operations on shards that it needs. Its methods serve as the functions of
 // restore.Config, which documents them.
 type RestoreCluster struct {
-	Jobs  *JobCluster
-	Peers *cluster.Peers
+	Jobs   *JobCluster
+	Peers  *cluster.Peers
+	Engine *engine.Engine
 	// StartJob starts a job on the meta leader.
 	StartJob func(context.Context, *pb.StartJobRequest) (*pb.StartJobResponse, error)
 }
@@ -50,16 +52,27 @@ func (c RestoreCluster) Locate(ctx context.Context, key []byte) (*base.Descripto
 
 func (c RestoreCluster) Rules(ctx context.Context) (restore.SplitRules, error) {
 	_, err := c.Jobs.Policy.Current(ctx)
+	return c.RulesAfter(0), err
+}
+
+// RulesAfter estimates the automatic split size from this node's store and its share of three replicas. Only the meta leader knows
+// the other stores. If the estimate is wrong, the driver splits or merges the restored shards later.
+func (c RestoreCluster) RulesAfter(restored uint64) restore.SplitRules {
+	_, used := c.Engine.DiskStats()
+	grown := plan.GrownSplitBytes(used + restored*3/uint64(max(c.Nodes(), 3)))
 	return func(key []byte) ([]byte, uint64) {
 		p := c.Jobs.Policy.Cached()
 		size, group := p.splitTarget(key)
+		if p.grows() && p.Effective(key).SplitSize == 0 {
+			size = max(size, grown)
+		}
 		var groups []engine.KeyGroup
 		if group.Count > 0 {
 			groups = append(groups, group)
 		}
 		start, _ := engine.GroupStart(key, groups)
 		return start, size
-	}, err
+	}
 }
 
 func (c RestoreCluster) Split(ctx context.Context, d *base.Descriptor, keys [][]byte) error {

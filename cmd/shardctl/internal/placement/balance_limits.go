@@ -26,12 +26,15 @@ type limitsOfBalance struct {
 	MergeBytes    uint64  `json:"merge_bytes"`
 	MergeAgeMS    uint64  `json:"merge_age_ms"`
 	SplitRequests float64 `json:"split_requests_per_second"`
+
+	SplitBytesReason string `json:"split_bytes_reason,omitempty"`
 }
 
 func toLimitsJSON(l *sharddv1.BalanceLimits) limitsOfBalance {
 	return limitsOfBalance{Operators: l.GetOperators(), NodeSnapshots: l.GetNodeSnapshots(),
 		NodeTransfers: l.GetNodeTransfers(), DownAfterMS: l.GetDownAfterMs(), SplitBytes: l.GetSplitBytes(),
-		MergeBytes: l.GetMergeBytes(), MergeAgeMS: l.GetMergeAgeMs(), SplitRequests: l.GetSplitRequests()}
+		MergeBytes: l.GetMergeBytes(), MergeAgeMS: l.GetMergeAgeMs(), SplitRequests: l.GetSplitRequests(),
+		SplitBytesReason: l.GetSplitBytesReason()}
 }
 
 // balanceLimit describes one limit: its name for --set, its meaning, and how to print and parse it.
@@ -119,17 +122,21 @@ func newBalanceLimits(o *env.Conn) *cobra.Command {
 		Use:   "limits [--set NAME=VALUE ...]",
 		Short: "Show or set the limits of the placement driver",
 		Long: `Show or set the limits of the placement driver. The cluster stores the limits, and the driver applies them from its next
-round. To limit the transfer rate of replica moves, use "shardctl snapshots limits". The limits are:
+round. To limit the transfer rate of replica moves, use "shardctl snapshots limits".
+
+Unless it is set here or by the node setting split-size, split-bytes grows with the largest store. The value "auto" removes
+a split-bytes that was set here. The limits are:
 
 ` + strings.TrimRight(help.String(), "\n"),
 		Example: `  shardctl balance limits
   shardctl balance limits --set split-bytes=512MiB --set down-after=10m`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			limits, err := readLimits(sets)
+			others := slices.DeleteFunc(slices.Clone(sets), func(s string) bool { return strings.ReplaceAll(s, "_", "-") == "split-bytes=auto" })
+			limits, err := readLimits(others)
 			if err != nil {
 				return err
 			}
-			return setBalance(o, c, &sharddv1.SetBalanceRequest{Limits: limits}, limitTable)
+			return setBalance(o, c, &sharddv1.SetBalanceRequest{Limits: limits, ResetSplitBytes: len(others) < len(sets)}, limitTable)
 		},
 	}
 	c.Flags().StringArrayVar(&sets, "set", nil, "set a limit, such as split-bytes=512MiB; may be repeated")
@@ -159,9 +166,13 @@ func readLimits(sets []string) (*sharddv1.BalanceLimits, error) {
 }
 
 func limitTable(c *cobra.Command, r *sharddv1.SetBalanceResponse) error {
-	return render.Columns[balanceLimit]{
+	err := render.Columns[balanceLimit]{
 		{Header: "LIMIT", Value: func(l balanceLimit) string { return l.name }},
 		{Header: "VALUE", Value: func(l balanceLimit) string { return l.show(r.GetLimits()) }},
 		{Header: "", Value: func(l balanceLimit) string { return l.means }},
 	}.Print(c.OutOrStdout(), balanceLimits())
+	if why := r.GetLimits().GetSplitBytesReason(); err == nil && why != "" { // an older release gives no reason
+		return render.Writef(c.OutOrStdout(), "\nsplit-bytes: %s\n", render.Printable(why))
+	}
+	return err
 }

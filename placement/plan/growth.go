@@ -1,0 +1,92 @@
+package plan
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/shardd/shardd/internal/defaults"
+)
+
+// Unless an operator has chosen a split size, the size follows the largest store, so that no node has many more than a thousand
+// replicas. It only doubles or halves, because each change makes the planner check all shards again.
+
+const (
+	// growAt is how many times the split size a store may hold before that size doubles. A shard has between half and all of
+	// the split size, so such a store has 768 to 1,536 replicas.
+	growAt = 768
+	// shrinkAt takes the place of growAt for a size that has been reached. The gap keeps the size from flapping.
+	shrinkAt = growAt * 3 / 4
+	// shrinkAfter is how long the stores must be too small for the size before it halves. A shard rejects writes at twice the
+	// split size, so the splits of one halving must be done before the next one.
+	shrinkAfter = 10 * time.Minute
+)
+
+// GrownSplitBytes returns the split size that a cluster has reached once its largest store has grown to so many bytes.
+func GrownSplitBytes(storeBytes uint64) uint64 { return splitBytesFor(storeBytes, growAt) }
+
+func splitBytesFor(storeBytes, factor uint64) uint64 {
+	size := uint64(defaults.SplitBytes)
+	for size < defaults.MaxSplitBytes && storeBytes > factor*size {
+		size *= 2
+	}
+	return size
+}
+
+// Growth chooses the split size from the reports of the stores. A new driver begins with the zero value. Nothing is stored.
+type Growth struct {
+	size       uint64
+	storeBytes uint64        // of the largest store
+	justified  time.Duration // when the stores were last large enough for size
+	settled    bool
+}
+
+// Observe updates the size. Call it before each round of a planner, and Settle after it.
+//
+// It uses the disk usage of the stores instead of the sizes of the shards, because a store reports that even while its shards have
+// no leaders.
+func (g *Growth) Observe(v *View, now time.Duration) {
+	g.storeBytes = 0
+	for _, s := range v.order {
+		if s.Commission != Removed {
+			g.storeBytes = max(g.storeBytes, s.DiskBytes)
+		}
+	}
+	most := splitBytesFor(g.storeBytes, shrinkAt)
+	if g.settled {
+		g.size = max(g.size, GrownSplitBytes(g.storeBytes))
+	} else {
+		g.size = max(g.size, most) // the previous driver may have used this size, and a lower one would split its shards
+	}
+	if g.size <= most {
+		g.justified = now
+	} else if now-g.justified >= shrinkAfter {
+		g.size, g.justified = g.size/2, now
+	}
+}
+
+// Settle notes the result of a round. Once the planner no longer waits for reports, the size is settled.
+func (g *Growth) Settle(r *Round) { g.settled = g.settled || r.Waiting == "" }
+
+// Settled reports whether the stores have had their time to report. Until then the size may be too low.
+func (g Growth) Settled() bool { return g.settled }
+
+// Sizes returns the split size, and the merge size that goes with it. Once the split size has grown, the merge size is the highest
+// that Config allows. Otherwise the shards from the time when the store was small would stay for ever.
+func (g Growth) Sizes() (split, merge uint64) {
+	if g.size <= defaults.SplitBytes {
+		return defaults.SplitBytes, defaults.SplitBytes / 10
+	}
+	return g.size, g.size / 4
+}
+
+// String says why the split size is what it is.
+func (g Growth) String() string {
+	size, _ := g.Sizes()
+	switch {
+	case !g.settled:
+		return "automatic; the driver is still waiting for reports"
+	case size == defaults.MaxSplitBytes:
+		return fmt.Sprintf("automatic; the largest store has %s, and this is the highest automatic size", formatBytes(g.storeBytes))
+	}
+	return fmt.Sprintf("automatic; the largest store has %s, and the size doubles above %s", formatBytes(g.storeBytes), formatBytes(growAt*size))
+}
