@@ -1,11 +1,20 @@
 package figures
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"errors"
+	"os"
+	"strconv"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/shardd/shardd/e2e/harness"
+	"github.com/shardd/shardd/e2e/workload"
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // repairRun is a cluster with one node down, in which the replica of a large shard is rebuilt again and again.
@@ -78,4 +87,57 @@ func (r *repairRun) repair(loaded bool) {
 		r.beside = append(r.beside, median(beside))
 	}
 	r.job(remove.GetKind(), func(ctx context.Context) (uint64, error) { return r.c.Begin(ctx, remove) })
+}
+
+// One shard of the size that a large store has is moved, repaired after the loss of a node, compared, backed up, restored and split.
+//
+//	SHARDD_SHARD_MIB   its size; 1024
+func TestFiguresOfALargeShard(t *testing.T) {
+	begin(t)
+	size, err := strconv.Atoi(cmp.Or(os.Getenv("SHARDD_SHARD_MIB"), sized("2", "1024")))
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := newForegroundRun(t, &foreground{ShardMiB: size, Records: 100, Clients: 1}, "--split-size=4GiB", "--backup-dir", t.TempDir())
+	c := r.c
+	timed := func(what string, work func()) {
+		began := time.Now()
+		work()
+		t.Logf("%s of %d MiB: %.1f s", what, size, time.Since(began).Seconds())
+	}
+	// The shard takes writes during each copy, so the leader must keep its Raft log until the new replica has caught up.
+	copyReplica := func(from, to uint64) {
+		ctx, cancel := context.WithCancel(t.Context())
+		var writer sync.WaitGroup
+		defer writer.Wait()
+		defer cancel()
+		writer.Go(func() {
+			for value := make([]byte, 64<<10); ctxutil.Sleep(ctx, 10*time.Millisecond); {
+				_, _ = r.db.All().Put(ctx, []byte("0"), value) // it may fail while a node is lost
+			}
+		})
+		c.Do(harness.Move(r.big, from, to))
+	}
+	first, lost := c.ID(0), c.ID(1)
+	timed("move", func() { copyReplica(first, r.extra) })
+	c.Kill(1)
+	timed("repair", func() { copyReplica(lost, first) })
+	c.Start(1)
+	c.WaitHealthy()
+	timed("verify", func() { c.MustCtl("verify", "--shard", base.ShardID(r.big).String(), "--rate", "1GiB", "--wait") })
+	timed("backup", func() { c.Backup("create", "large", "--rate", "0") })
+	if err := r.db.Prefix([]byte("00/")).DeleteAll(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	timed("restore", func() { c.Backup("restore", "large", "00/", "--prefix") })
+	c.WaitTiles()
+	whole := c.ShardOf([]byte("00/fill/000000"))
+	timed("split", func() { c.Do(harness.Split(whole.GetShardId())) })
+	c.Until("the shard index shows the split", func(context.Context) error {
+		if left := c.ShardOf(whole.GetStart()[1:]); bytes.Equal(left.GetEnd(), whole.GetEnd()) {
+			return errors.New("the shard has its old range")
+		}
+		return nil
+	})
+	workload.CheckFill(t, r.db, 0, size*mib)
 }
