@@ -21,6 +21,8 @@ const (
 type deletion struct {
 	span   wire.Span // what is not known to be done
 	shards int       // that are done
+	exact  bool      // the span is meant to be one whole shard
+	stale  bool      // it was not, so the part must run again
 	err    error
 }
 
@@ -36,22 +38,31 @@ func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, er
 	for {
 		var parts []*deletion
 		var wg sync.WaitGroup
-		for len(parts)+1 < min(shards/deleteRamp, deleteAtOnce) {
+		for n := min(shards/deleteRamp, deleteAtOnce); n > 1 && len(parts) < n; {
 			end := r.endOfShard(ctx, left)
 			if bytes.Compare(end, left.End) >= 0 {
 				break
 			}
-			d := &deletion{span: wire.Span{Start: left.Start, End: end}}
+			d := &deletion{span: wire.Span{Start: left.Start, End: end}, exact: true}
 			parts, left.Start = append(parts, d), end
-			wg.Go(func() {
-				for d.err == nil && !d.exhausted() { // the shard may have split
-					r.deleteFirstShard(ctx, d, named)
-				}
-			})
+			wg.Go(func() { r.deleteFirstShard(ctx, d, named) })
 		}
-		last := &deletion{span: left}
-		r.deleteFirstShard(ctx, last, named)
 		wg.Wait()
+		last := &deletion{span: left}
+		parts = joinStale(parts)
+		n := len(parts)
+		alone := n == 0 || parts[n-1].stale // the last shard of a stale part may reach beyond it
+		if alone && n > 0 {
+			last.span.Start, parts = parts[n-1].span.Start, parts[:n-1]
+		}
+		for _, d := range parts {
+			for d.stale && d.err == nil && !d.exhausted() {
+				r.deleteFirstShard(ctx, d, named)
+			}
+		}
+		if alone {
+			r.deleteFirstShard(ctx, last, named)
+		}
 		parts, left = append(parts, last), last.span
 		for _, d := range parts {
 			shards += d.shards
@@ -63,6 +74,18 @@ func (r *Router) DeleteRange(ctx context.Context, lo, hi []byte) (shards int, er
 			return shards, nil
 		}
 	}
+}
+
+// joinStale joins adjacent stale parts. Their shards may have merged, and a shard must get its deletion in one piece.
+func joinStale(parts []*deletion) (joined []*deletion) {
+	for _, d := range parts {
+		if n := len(joined); d.stale && n > 0 && joined[n-1].stale {
+			joined[n-1].span.End = d.span.End
+		} else {
+			joined = append(joined, d)
+		}
+	}
+	return joined
 }
 
 // exhausted reports whether all keys of the span have been sent to their shards.
@@ -81,14 +104,18 @@ func (r *Router) endOfShard(ctx context.Context, span wire.Span) []byte {
 
 // deleteFirstShard deletes what the first shard has of a deletion's span, and takes those keys off the span, also after an error.
 func (r *Router) deleteFirstShard(ctx context.Context, d *deletion, named bool) {
-	req := request{clip: true, lo: d.span.Start, hi: d.span.End}
+	req := request{clip: true, exact: d.exact, lo: d.span.Start, hi: d.span.End}
 	r.prepare(ctx, &req, wire.Op{Code: wire.OpDeleteRange, Key: d.span.Start, Value: d.span.End, Named: named})
+	defer r.release(&req)
 	r.run(ctx, &req)
+	if req.exact && req.clip && req.unsure == nil && errors.Is(req.err, ErrCrossShard) {
+		d.exact, d.stale = false, true
+		return
+	}
 	d.span.Start = req.call.op.Value
 	if !req.clip { // it was sent again as a Batch
 		d.span.Start = req.hi
 	}
-	r.release(&req)
 	d.err = req.err
 	if d.err == nil {
 		d.shards++

@@ -53,6 +53,24 @@ func TestDeleteRangeWorksOnManyShardsAtATime(t *testing.T) {
 	}
 }
 
+func TestDeleteRangeDeletesEachShardInOnePieceAfterMergesThatItHasNotSeen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const shards = 64
+		r, w := oneKeyPerShard(shards, func(*wire.Op) *wire.Answer { return nil })
+		for i := range shards {
+			if _, err := r.Do(t.Context(), wire.Op{Code: wire.OpGet, Key: key(i)}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		for i := 9; i < shards-2; i += 3 {
+			w.mergeLocked(key(i))
+		}
+		if n, err := r.DeleteRange(t.Context(), base.UserStart(), base.UserEnd()); n != len(w.shards) || len(w.rows) != 0 || err != nil {
+			t.Errorf("%d deletions in %d shards, with %d rows left: %v", n, len(w.shards), len(w.rows), err)
+		}
+	})
+}
+
 func TestResolvingADeleteRangeSettlesAllItsUnknownParts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex

@@ -41,6 +41,7 @@ type request struct {
 	call     *call
 	lo, hi   []byte // what clip cuts from
 	clip     bool   // a scan page or a piece of a DeleteRange: cut to the shard that is found
+	exact    bool   // with clip: fail unless the shard has exactly this range
 	reverse  bool
 	start    time.Time
 	deadline time.Time

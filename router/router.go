@@ -227,6 +227,8 @@ func (r *Router) route(ctx context.Context, req *request) error {
 		return nil
 	case (op.Code == wire.OpPrepare || op.Code == wire.OpClaim) && outside(op, e.desc) != nil:
 		return errStaleCut
+	case req.clip && req.exact && (!bytes.Equal(req.lo, e.desc.Start) || !bytes.Equal(req.hi, e.desc.End)):
+		return errStaleCut
 	}
 	if req.clip {
 		op.Key, op.Value = req.lo, req.hi

@@ -471,5 +471,5 @@ func partlyDone(shards int, err error) error {
 	}
 	s := status.Convert(statusOf(err))
 	return transport.WithOutcome(codes.Unknown, transport.PartlyDone,
-		fmt.Sprintf("the first %d shards of the range are done, but the next shard failed: %s", shards, s.Message()))
+		fmt.Sprintf("the first %d shards of the range are done, but the next shard failed (some later shards may be done too): %s", shards, s.Message()))
 }
