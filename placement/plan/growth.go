@@ -16,8 +16,7 @@ const (
 	growAt = 768
 	// shrinkAt takes the place of growAt for a size that has been reached. The gap keeps the size from flapping.
 	shrinkAt = growAt * 3 / 4
-	// shrinkAfter is how long the stores must be too small for the size before it halves. A shard rejects writes at twice the
-	// split size, so the splits of one halving must be done before the next one.
+	// shrinkAfter is how long the stores must be too small for the size before it halves.
 	shrinkAfter = 10 * time.Minute
 )
 
@@ -38,6 +37,7 @@ type Growth struct {
 	storeBytes uint64        // of the largest store
 	justified  time.Duration // when the stores were last large enough for size
 	settled    bool
+	excess     uint64 // the size of the largest shard from the time of a higher split size, or 0
 }
 
 // Observe updates the size. Call it before each round of a planner, and Settle after it.
@@ -56,19 +56,34 @@ func (g *Growth) Observe(v *View, now time.Duration) {
 		g.size = max(g.size, GrownSplitBytes(g.storeBytes))
 	} else {
 		g.size = max(g.size, most) // the previous driver may have used this size, and a lower one would split its shards
+		g.excess = defaults.MaxSplitBytes
 	}
 	if g.size <= most {
 		g.justified = now
 	} else if now-g.justified >= shrinkAfter {
+		g.excess = max(g.excess, g.size)
 		g.size, g.justified = g.size/2, now
+	}
+	if g.excess > g.size {
+		largest := uint64(0)
+		for _, s := range v.shards {
+			largest = max(largest, s.Size)
+		}
+		g.excess = min(g.excess, largest)
 	}
 }
 
 // Settle notes the result of a round. Once the planner no longer waits for reports, the size is settled.
 func (g *Growth) Settle(r *Round) { g.settled = g.settled || r.Waiting == "" }
 
-// Settled reports whether the stores have had their time to report. Until then the size may be too low.
-func (g Growth) Settled() bool { return g.settled }
+// NodeBytes returns the split size to send to the nodes, whose shards reject writes at twice that size. It stays high until the
+// stores have had their time to report, and until the shards from the time of a higher size have been split.
+func (g Growth) NodeBytes() uint64 {
+	if !g.settled {
+		return defaults.MaxSplitBytes
+	}
+	return max(g.size, g.excess)
+}
 
 // Sizes returns the split size, and the merge size that goes with it. Once the split size has grown, the merge size is the highest
 // that Config allows. Otherwise the shards from the time when the store was small would stay for ever.

@@ -42,6 +42,36 @@ func TestTheSplitSizeFollowsTheLargestStoreWithoutFlapping(t *testing.T) {
 	}
 }
 
+func TestShardsTakeWritesUntilTheyAreSplitToALowerSize(t *testing.T) {
+	var g Growth
+	v, now := NewView(), time.Hour
+	large := &Shard{Size: 2 << 30}
+	v.shards[7] = large
+	for i, step := range []struct {
+		storeGiB, shardMiB, wantMiB uint64
+		newDriver                   bool
+	}{
+		{storeGiB: 1024, shardMiB: 2000, wantMiB: 2048},
+		{storeGiB: 1, shardMiB: 2000, wantMiB: 2000},
+		{storeGiB: 1, shardMiB: 2000, wantMiB: 2000},
+		{storeGiB: 1, shardMiB: 2000, wantMiB: 2000, newDriver: true},
+		{storeGiB: 1, shardMiB: 3000, wantMiB: 2000},
+		{storeGiB: 1, shardMiB: 200, wantMiB: 256},
+		{storeGiB: 1, shardMiB: 1000, wantMiB: 256},
+	} {
+		if step.newDriver {
+			g = Growth{}
+		}
+		now += shrinkAfter
+		v.ensureStore(1).DiskBytes, large.Size = step.storeGiB<<30, step.shardMiB<<20
+		g.Observe(v, now)
+		g.Settle(&Round{})
+		if got := g.NodeBytes() >> 20; got != step.wantMiB {
+			t.Errorf("step %d: the nodes get %d MiB, want %d", i, got, step.wantMiB)
+		}
+	}
+}
+
 func TestASmallCopyMayWaitForALargeOne(t *testing.T) {
 	small, large := Config{}.WithDefaults(), Config{SplitBytes: 2 << 30}.WithDefaults()
 	move := &Operator{Kind: OpMove, Bytes: 4 << 20}

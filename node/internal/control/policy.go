@@ -154,8 +154,8 @@ func (b *PolicyCache) splitLimits() (size *uint64, requests *float64) {
 	}
 	cfg := p.PlanConfig()
 	bytes, rate := cfg.SplitBytes, float64(cfg.SplitRequests)
-	if p.grows() && !p.growth.Settled() {
-		bytes = defaults.MaxSplitBytes // the largest store may not have reported yet
+	if p.grows() {
+		bytes = max(bytes, p.growth.NodeBytes())
 	}
 	for i := range p.Set.Rules {
 		bytes = max(bytes, uint64(p.Set.Rule(i).SplitSize))

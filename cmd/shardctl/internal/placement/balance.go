@@ -3,6 +3,7 @@ package placement
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -226,6 +227,9 @@ func setBalance(o *env.Conn, c *cobra.Command, req *sharddv1.SetBalanceRequest,
 		r, err := a.SetBalance(ctx, req)
 		if err != nil {
 			return err
+		}
+		if req.GetResetSplitBytes() && r.GetLimits().GetSplitBytesReason() == "" {
+			return errors.New("split-bytes is unchanged, because the meta shard's leader runs an older release: upgrade all nodes first")
 		}
 		if o.JSON() {
 			return cli.JSON(c.OutOrStdout(), map[string]any{"paused": append([]string{}, r.GetPaused()...),
