@@ -20,6 +20,7 @@
 //	              storefs       the file system: the guard against failed syncs, retries, injected faults
 //	              lsm, sst      the tables of a database; building and verifying single tables
 //	Writing       batch         Batch, and the steps that create, split, merge and remove replicas
+//	              late          applied states and session records that have not entered the memtable yet
 //	              wal           the write-ahead log: syncs, checkpoints and replay
 //	              raftlog       raft.Storage for each replica, and the entry cache
 //	Reading       read          gets, iterators, pages, views and pins

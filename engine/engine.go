@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/expiry"
 	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/raftlog"
@@ -45,6 +46,7 @@ type Engine struct {
 
 	// Writing.
 	batches     *batch.Pool
+	late        *late.Records
 	wal         *wal.Log
 	syncs       *wal.SyncWaiter
 	probe       *wal.Probe

@@ -71,6 +71,8 @@ func (m *engineMetrics) init() {
 	counter(&m.chunkBytesStaged, "chunk_staged_bytes_total", "Bytes of incoming Raft snapshots written to the staging directory.")
 	counter(&m.installs, "snapshots_installed_total", "Raft snapshots installed.")
 	counter(&m.installSeconds, "snapshot_install_seconds_total", "Time spent installing Raft snapshots.")
+	counter(&m.wal.MemTableKeys, "memtable_keys_total",
+		"Keys that commits and checkpoints have inserted into the memtable: rows, deletions, records of replicas and old Raft entries.")
 	counter(&m.wal.Checkpoints, "wal_checkpoints_total", "Checkpoints, each of which frees the oldest segments of the write-ahead log.")
 	counter(&m.wal.SpilledBytes, "wal_spilled_bytes_total",
 		"Bytes of Raft entries moved from the write-ahead log to tables. If this grows almost as fast as wal_bytes_total, look for a "+

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/expiry"
 	"github.com/shardd/shardd/engine/internal/identity"
 	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/precheck"
@@ -30,6 +31,9 @@ import (
 	"github.com/shardd/shardd/engine/internal/wal"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
+
+// lateShare is the part of a memtable's size that late records may take. The default of 8 MiB is enough for 20,000 written shards.
+const lateShare = 4
 
 // Open opens or creates the store in Options.Dir.
 //
@@ -237,10 +241,12 @@ func (e *Engine) openDB() (err error) {
 	if e.db, err = e.openPebble(po); err != nil {
 		return precheck.OptionsError(fs, dir, err)
 	}
+	e.late = late.New(e.db, e.state, int(e.opts.MemTableBytes/lateShare), e.metrics.wal.MemTableKeys)
 	e.batches = batch.NewPool(e.db, e.rows, e.opts.Gate, e.state)
-	e.checkpoints.Attach(e.db)
+	e.checkpoints.Attach(e.db, e.late)
 	e.logs = raftlog.NewLogs(e.db, e.wal, e.opts.EntryCacheBytes, e.metrics.entryCache)
 	e.reader = read.NewReader(e.db, e.rows, &e.gaps, e.state, e.damage.ReadError)
+	e.batches.Late, e.reader.Late = e.late, e.late
 	e.expiries = expiry.NewIndex(e.db, e.reader, e.batches, e.Commit)
 	e.reclaimer.DB = e.db
 	e.assembleTransfers()

@@ -14,6 +14,9 @@ import (
 // Raft log. It fails with ExitCorrupt if the records are inconsistent: a replica lacks its mark or part of its state, a log is
 // truncated beyond the applied index, or two replicas overlap.
 func (e *Engine) LoadReplicas() ([]ReplicaState, error) {
+	if err := e.late.DrainAll(); err != nil {
+		return nil, err
+	}
 	states, err := replicas.Load(e.db)
 	if err != nil {
 		return nil, storeerr.Classify(e.opts.Dir, fmt.Errorf("load replicas: %w", err))
@@ -29,16 +32,26 @@ func (e *Engine) Mark(shard base.ShardID) (m ReplicaMark, ok bool, err error) {
 // ReplicaState reads the state of one replica. ok is false if the shard has no replica here. The caller must prevent concurrent
 // writes to the replica. It fails with ErrCorrupt for records that LoadReplicas would refuse.
 func (e *Engine) ReplicaState(shard base.ShardID) (st ReplicaState, ok bool, err error) {
+	if err := e.late.Drain(shard); err != nil {
+		return st, false, err
+	}
 	return replicas.State(e.db, shard)
 }
 
 // Session reads one session record of a shard.
 func (e *Engine) Session(shard base.ShardID, id uint64) (s Session, ok bool, err error) {
+	if key, value, ok := e.late.Session(shard, id); ok {
+		s, err = layout.DecodeSession(key, value)
+		return s, err == nil, err
+	}
 	return replicas.Session(e.db, shard, id)
 }
 
 // Sessions reads the session records of a shard, ordered by id.
 func (e *Engine) Sessions(shard base.ShardID) (out []Session, err error) {
+	if err := e.late.Drain(shard); err != nil {
+		return nil, err
+	}
 	return replicas.Sessions(e.db, shard)
 }
 

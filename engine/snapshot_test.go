@@ -27,6 +27,9 @@ type row struct {
 // rowsIn returns everything stored in [lo, hi).
 func rowsIn(t testing.TB, e *Engine, lo, hi []byte) (rows []row) {
 	t.Helper()
+	if err := e.late.DrainAll(); err != nil {
+		t.Fatal(err)
+	}
 	it, err := e.db.NewIter(&pebble.IterOptions{LowerBound: lo, UpperBound: hi})
 	if err != nil {
 		t.Fatal(err)

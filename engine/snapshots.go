@@ -67,7 +67,7 @@ func (e *Engine) assembleTransfers() {
 	}
 	e.snapshots = &snapshot.Receiver{
 		DB: e.db, Dir: e.dir, State: e.state, Logger: o.Logger, Gate: o.Gate, Quota: &e.staged, Ingester: e.ingester,
-		Trackers: e.trackers, Expiries: expiries, Batches: e.batches, Commit: e.Commit, Space: e.Space,
+		Trackers: e.trackers, Expiries: expiries, Batches: e.batches, Late: e.late, Commit: e.Commit, Space: e.Space,
 		BatchBytes: uint64(max(o.batchInstall, 0)),
 		Chunks:     m.chunksStaged, ChunkBytes: m.chunkBytesStaged, Installs: m.installs, InstallSeconds: m.installSeconds,
 	}

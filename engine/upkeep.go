@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -101,7 +102,8 @@ func LocalShards(lo, hi []byte) (first, last base.ShardID, ok bool) {
 func (e *Engine) Salvage() (lost int, err error) {
 	defer e.identity.Pause()()
 	err = e.damage.Salvage(func() (err error) {
-		if err = e.checkpoints.SpillAll(); err == nil { // or the copy of the local space would lack the recent Raft entries
+		// The copy of the local space must have the recent Raft entries and the late records (rule D7).
+		if err = errors.Join(e.checkpoints.SpillAll(), e.late.DrainAll()); err == nil {
 			lost, err = salvage.Run(salvage.Config{
 				DB: e.db, Dir: e.dir, Events: e.events, Ingest: e.ingester.Ingest, Known: e.damage.Known, Lost: e.metrics.salvaged,
 				Version: e.opts.Gate.Active(), HasExpiries: e.version.marked >= clusterversion.V2,

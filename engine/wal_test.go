@@ -31,7 +31,7 @@ func smallWAL(o Options) Options {
 	return o
 }
 
-const walShards = 3
+const walShards, walSessions = 3, 4
 
 // walModel drives a store with random commits, and knows what it must hold after each.
 type walModel struct {
@@ -62,7 +62,12 @@ func digestOf(rows map[string][]byte, logs [walShards][]raftpb.Entry) uint64 {
 	return h.Sum64()
 }
 
-// storedDigest reads rows and logs as a start would.
+// recordName names a session record among the rows of the model. Session 0 stands for the applied index.
+func recordName(shard base.ShardID, session uint64) string {
+	return fmt.Sprintf("%s %d", shard, session)
+}
+
+// storedDigest reads rows, records and logs as a start would.
 func storedDigest(t *testing.T, e *Engine) uint64 {
 	t.Helper()
 	rows := make(map[string][]byte)
@@ -78,7 +83,18 @@ func storedDigest(t *testing.T, e *Engine) uint64 {
 	}
 	var logs [walShards][]raftpb.Entry
 	for i := range logs {
-		l := mustLog(t, e, loadReplica(t, e, base.ShardID(i+1)))
+		st := loadReplica(t, e, base.ShardID(i+1))
+		sessions, err := e.Sessions(st.Shard)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, s := range sessions {
+			rows[recordName(st.Shard, s.ID)] = s.Data
+		}
+		if st.Applied.Index != InitialIndex {
+			rows[recordName(st.Shard, 0)] = fmt.Append(nil, st.Applied.Index)
+		}
+		l := mustLog(t, e, st)
 		if first, last := l.Bounds(); last >= first {
 			if logs[i], err = l.Entries(first, last+1, math.MaxUint64); err != nil {
 				t.Fatal(err)
@@ -146,6 +162,14 @@ func (m *walModel) step() {
 			m.rows[string(key)] = e.Data[m.rng.IntN(len(e.Data))/4:]
 			b.PutFrom(shard, e, key, ValueHeader{Version: 1}, m.rows[string(key)])
 			b.SetApplied(shard, &AppliedState{Index: e.Index, Term: e.Term})
+			m.rows[recordName(shard, 0)] = fmt.Append(nil, e.Index)
+			if id := 1 + e.Index%walSessions; len(e.Data)%8 == 0 {
+				b.DeleteSession(shard, id)
+				delete(m.rows, recordName(shard, id))
+			} else {
+				m.rows[recordName(shard, id)] = e.Data[:len(e.Data)/8]
+				b.PutSession(shard, Session{ID: id, Data: m.rows[recordName(shard, id)]})
+			}
 			m.next[i]++
 		}
 		synced = false
@@ -162,6 +186,9 @@ func (m *walModel) step() {
 		b.RemoveReplica(Removal{Shard: shard, Mark: ReplicaMark{NextReplicaID: 1}, Desc: d})
 		b.CreateReplica(d, 1, 1, nil)
 		maps.DeleteFunc(m.rows, func(k string, _ []byte) bool { return d.Contains([]byte(k)) })
+		for id := range uint64(1 + walSessions) {
+			delete(m.rows, recordName(shard, id))
+		}
 		m.ents[i], m.next[i], recreated = nil, 0, true
 	default:
 		m.ingest(i)

@@ -11,6 +11,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/replicas"
@@ -32,6 +33,9 @@ type Batch struct{ w Writes }
 
 // Pool makes and recycles the batches of one database.
 type Pool struct {
+	// Late holds the late records of the database. If it is nil, batches have none. Set it before the first Get.
+	Late *late.Records
+
 	db    *pebble.DB
 	rows  *rowcache.Cache
 	gate  *clusterversion.Gate
@@ -54,11 +58,13 @@ func (b *Batch) Len() int {
 	if b.w.Keys == nil {
 		return b.w.LogBytes
 	}
-	return b.w.LogBytes + b.w.Keys.Len()
+	return b.w.LogBytes + b.w.Keys.Len() + len(b.w.Late)
 }
 
 // Empty reports whether nothing has been written to the batch.
-func (b *Batch) Empty() bool { return len(b.w.LogOps) == 0 && (b.w.Keys == nil || b.w.Keys.Empty()) }
+func (b *Batch) Empty() bool {
+	return len(b.w.LogOps) == 0 && len(b.w.Late) == 0 && (b.w.Keys == nil || b.w.Keys.Empty())
+}
 
 // Err returns the first invalid write.
 func (b *Batch) Err() error { return b.w.Err }
@@ -67,6 +73,10 @@ func (b *Batch) Err() error { return b.w.Err }
 func (b *Batch) Reset() {
 	b.w.Err, b.w.Deleted, b.w.Expired, b.w.Earliest = nil, 0, nil, 0
 	b.w.DeletesRange, b.w.HasRoom = false, false
+	b.w.Late, b.w.LateCount, b.w.Direct = b.w.Late[:0], 0, b.w.Direct[:0]
+	if cap(b.w.Late) > batchRetainedBytes/8 {
+		b.w.Late = nil
+	}
 	b.w.Changed.Reset()
 	clear(b.w.LogOps)
 	b.w.LogOps, b.w.LogBytes, b.w.Refs = b.w.LogOps[:0], 0, b.w.Refs[:0]
@@ -157,7 +167,7 @@ func (b *Batch) SetApplied(shard base.ShardID, a *layout.AppliedState) {
 		older.EndSince = 0
 		a = &older
 	}
-	k, v := b.w.Set(layout.ShardKeyLen, layout.AppliedLen(a))
+	k, v := b.w.setLate(shard, layout.ShardKeyLen, layout.AppliedLen(a))
 	layout.PutShardKey(k, layout.SpanApplied, shard)
 	layout.PutApplied(v, a)
 }
@@ -180,6 +190,7 @@ func (b *Batch) SetDescriptor(d *base.Descriptor) {
 		return
 	}
 	enc := d.Append(make([]byte, 0, 128)) // rare: splits, merges and conf changes
+	b.w.direct(d.Shard)                   // so that the tables never have a descriptor without its applied state
 	k, v := b.w.Set(layout.ShardKeyLen, len(enc))
 	layout.PutShardKey(k, layout.SpanDesc, d.Shard)
 	copy(v, enc)
@@ -216,7 +227,7 @@ func (b *Batch) Expired(shard base.ShardID, x layout.Expiring, valueBytes int) {
 
 // PutSession stores a client's session record in a shard.
 func (b *Batch) PutSession(shard base.ShardID, s layout.Session) {
-	k, v := b.w.Set(layout.SessionKeyLen, layout.SessionLen(s))
+	k, v := b.w.setLate(shard, layout.SessionKeyLen, layout.SessionLen(s))
 	layout.PutSessionKey(k, shard, s.ID)
 	layout.PutSession(v, s)
 }
@@ -225,6 +236,7 @@ func (b *Batch) PutSession(shard base.ShardID, s layout.Session) {
 func (b *Batch) DeleteSession(shard base.ShardID, id uint64) {
 	var k [layout.SessionKeyLen]byte
 	layout.PutSessionKey(k[:], shard, id)
+	b.w.direct(shard)
 	b.w.DeleteLocal(k[:])
 }
 
@@ -246,6 +258,11 @@ func (b *Batch) CopySessions(from, to base.ShardID) { b.copySessions(from, to, 0
 
 // copySessions skips the sessions that were born at or below floor, unless floor is 0.
 func (b *Batch) copySessions(from, to base.ShardID, floor uint64) {
+	b.w.direct(to)
+	if err := b.w.pool.Late.Drain(from); err != nil {
+		b.w.Invalid(err)
+		return
+	}
 	err := replicas.EachSession(b.w.pool.db, from, func(key, value []byte) error {
 		if floor > 0 {
 			if s, err := layout.DecodeSession(key, value); err != nil || s.Born <= floor {

@@ -128,6 +128,10 @@ func (b *Batch) MergeReplica(from, into base.ShardID) {
 
 // moveSessions copies the records of one shard that win over the other's. The originals go with everything else.
 func (b *Batch) moveSessions(from, into base.ShardID) error {
+	b.w.direct(into)
+	if err := b.w.pool.Late.Drain(from, into); err != nil {
+		return err
+	}
 	return replicas.EachSession(b.w.pool.db, from, func(key, value []byte) error {
 		own := bytes.Clone(key)
 		layout.PutShardKey(own, layout.SpanSession, into)

@@ -8,6 +8,7 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"go.etcd.io/etcd/raft/v3/raftpb"
 
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/rowcache"
 	"github.com/shardd/shardd/internal/base"
@@ -26,6 +27,11 @@ type Writes struct {
 	LogOps   []LogOp          // changes of Raft logs, which take effect after all other writes
 	LogBytes int              // the size of the entries in LogOps, including the keys that they would have in Pebble
 	Refs     []ValueRef       // in ascending order of position
+
+	// A batch has either late records or direct ones, so the order of its writes to one record is kept.
+	Late      late.List      // applied states and session records that are logged with Keys, and enter the memtable later
+	LateCount uint32         // of the records in Late
+	Direct    []base.ShardID // the shards whose applied state or session records Keys may change
 
 	DeletesRange bool // the batch deletes a range of keys, other than to shorten a Raft log
 	HasRoom      bool // the caller has waited for room in the write-ahead log, so the commit does not
@@ -105,6 +111,34 @@ func (w *Writes) Set(keyLen, valueLen int) (key, value []byte) {
 	return key, value
 }
 
+// setLate is Set for the applied state or a session record of a shard.
+func (w *Writes) setLate(shard base.ShardID, keyLen, valueLen int) (key, value []byte) {
+	if len(w.Direct) > 0 || w.pool.Late == nil {
+		w.direct(shard)
+		return w.Set(keyLen, valueLen)
+	}
+	w.Pebble() // the log needs its header
+	w.LateCount++
+	return w.Late.Add(keyLen, valueLen)
+}
+
+// direct must be called before Keys changes the applied state or a session record of a shard (rule D7).
+func (w *Writes) direct(shard base.ShardID) {
+	w.WriteThrough()
+	if n := len(w.Direct); n == 0 || w.Direct[n-1] != shard {
+		w.Direct = append(w.Direct, shard)
+	}
+}
+
+// WriteThrough moves the late records to Keys.
+func (w *Writes) WriteThrough() {
+	for key, value := range w.Late.All() {
+		w.Direct = append(w.Direct, late.ShardOf(key))
+		w.SetRecord(key, value)
+	}
+	w.Late, w.LateCount = w.Late[:0], 0
+}
+
 // DeleteLocal deletes a key without telling the row cache.
 func (w *Writes) DeleteLocal(key []byte) {
 	op := w.Pebble().DeleteDeferred(len(key))
@@ -142,6 +176,7 @@ func (w *Writes) SetRecord(key, value []byte) {
 // ClearLocal deletes all records of a shard except its mark. The descriptor and the applied state are deleted as single keys,
 // because range tombstones in their spans would slow down every start.
 func (w *Writes) ClearLocal(shard base.ShardID) {
+	w.direct(shard)
 	w.DeleteLocal(layout.ShardKey(layout.SpanApplied, shard))
 	lo, hi := layout.ShardSpan(layout.SpanSession, shard)
 	w.DeleteRange(lo, hi)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cockroachdb/pebble/v2"
 
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/rowcache"
@@ -22,6 +23,9 @@ import (
 
 // Reader reads the current state of one database. It is safe for concurrent use.
 type Reader struct {
+	// Late holds the records that Pebble lacks. It may be nil. Set it before the first read.
+	Late *late.Records
+
 	Heads *scanskip.Heads // the commit path reports deletions to it
 
 	db         *pebble.DB
@@ -377,8 +381,12 @@ func (r *Reader) NewStampedPage(shard base.ShardID, lo, hi []byte, w Work) (_ *I
 			err = fmt.Errorf("page of %s: %w", shard, storeerr.FromPebble(err))
 		}
 	}()
-	state, err := r.db.NewIter(&pebble.IterOptions{LowerBound: layout.ShardKey(layout.SpanApplied, shard),
-		UpperBound: layout.ShardKey(layout.SpanApplied, shard+1)})
+	var state *pebble.Iterator
+	err = r.Late.Pinned(shard, func() (err error) {
+		state, err = r.db.NewIter(&pebble.IterOptions{LowerBound: layout.ShardKey(layout.SpanApplied, shard),
+			UpperBound: layout.ShardKey(layout.SpanApplied, shard+1)})
+		return err
+	})
 	if err != nil {
 		return nil, 0, err
 	}

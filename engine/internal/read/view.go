@@ -35,7 +35,7 @@ var ErrViewClosed = errors.New("the view is closed")
 // view may be opened over the range meanwhile, and a flush makes the open views independent of the memtable.
 type View struct {
 	views   *Views
-	shard   base.ShardID
+	shard   base.ShardID      // 0 in a MultiView
 	data    []pebble.KeyRange // ascending
 	es      *pebble.EventuallyFileOnlySnapshot
 	desc    *base.Descriptor
@@ -125,16 +125,18 @@ func (s *Views) open(d *base.Descriptor) (*View, error) {
 
 // pin fixes the state of a view's data and of some records, and makes the view known to excises.
 func (s *Views) pin(v *View, records []pebble.KeyRange) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for x := range s.mu.excises {
-		if v.overlaps(*x) {
-			return ErrViewLost
+	return s.r.Late.Pinned(v.shard, func() error {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		for x := range s.mu.excises {
+			if v.overlaps(*x) {
+				return ErrViewLost
+			}
 		}
-	}
-	v.es = s.r.db.NewEventuallyFileOnlySnapshot(append(records, v.data...))
-	s.mu.open[v] = struct{}{}
-	return nil
+		v.es = s.r.db.NewEventuallyFileOnlySnapshot(append(records, v.data...))
+		s.mu.open[v] = struct{}{}
+		return nil
+	})
 }
 
 // AnyOpen reports whether any view is open.

@@ -81,6 +81,13 @@ func (rc *Receiver) install(in *Install, st *layout.ReplicaState) error {
 	if err := in.check(); err != nil {
 		return err
 	}
+	shards := []base.ShardID{st.Shard}
+	for _, r := range in.Subsume {
+		shards = append(shards, r.Shard)
+	}
+	if err := rc.Late.Drain(shards...); err != nil { // rule D7
+		return err
+	}
 	old, _, err := replicas.State(rc.DB, st.Shard)
 	if err != nil {
 		return err
@@ -94,7 +101,7 @@ func (rc *Receiver) install(in *Install, st *layout.ReplicaState) error {
 	if rc.fitsBatch(in.Staging, replaced) {
 		return rc.commit(in, st, outside(st.Desc, replaced))
 	}
-	return rc.ingest(in, st, &old, outside(st.Desc, replaced))
+	return rc.ingest(in, st, &old, shards, outside(st.Desc, replaced))
 }
 
 func (in *Install) check() error {
@@ -138,16 +145,13 @@ func outside(d *base.Descriptor, replaced []*base.Descriptor) wire.Spans {
 	return wire.Union(parts)
 }
 
-// ingest installs a snapshot by its tables. stale is the old data outside the snapshot's range.
-func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, stale wire.Spans) error {
+// ingest installs a snapshot by its tables. It replaces the records of shards. stale is the old data outside the snapshot's range.
+func (rc *Receiver) ingest(in *Install, st, old *layout.ReplicaState, shards []base.ShardID, stale wire.Spans) error {
 	s := in.Staging
 	files := slices.Clone(s.files)
 	data := pebble.KeyRange{Start: bytes.Clone(st.Desc.Start), End: bytes.Clone(st.Desc.End)}
 	sessions, sessionsEnd := layout.ShardSpan(layout.SpanSession, st.Shard)
-	extent := ingest.Extent{Shards: []base.ShardID{st.Shard}}
-	for _, r := range in.Subsume {
-		extent.Shards = append(extent.Shards, r.Shard)
-	}
+	extent := ingest.Extent{Shards: shards}
 	if old.Hard.Term == st.Hard.Term && old.Hard.Vote == st.Hard.Vote && old.Hard.Commit <= st.Hard.Commit {
 		st.Hard = old.Hard // a commit index below the applied index counts as the applied index (rule R3)
 	}

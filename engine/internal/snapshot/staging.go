@@ -22,6 +22,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/chunk"
 	"github.com/shardd/shardd/engine/internal/ingest"
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/lifecycle"
 	"github.com/shardd/shardd/engine/internal/lsm"
@@ -63,6 +64,7 @@ type Receiver struct {
 	Trackers *tracker.Set
 	Expiries ingest.Expiries
 	Batches  *batch.Pool
+	Late     *late.Records
 	Commit   func(b *batch.Batch, sync bool) error
 	Space    func() (level space.SpaceLevel, free, low, critical uint64)
 

@@ -15,6 +15,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/shardd/shardd/engine/internal/compactsched"
+	"github.com/shardd/shardd/engine/internal/late"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
 	"github.com/shardd/shardd/engine/internal/storefs"
@@ -25,7 +26,8 @@ import (
 // A checkpoint frees the oldest segments (rule D2). It has five stages:
 //
 //   - Spill: the Raft entries that are still live in those segments are written to Pebble's memtable, without logging.
-//   - Mark: the end of the log and Pebble's sequence number are noted while no commit is in progress.
+//   - Mark: while no commit is in progress, the late records enter the memtable (rule D7), and then the end of the log and
+//     Pebble's sequence number are noted.
 //   - Flush: Pebble flushes that sequence number to tables, usually because the memtable is full.
 //   - Record: the CHECKPOINT file is overwritten and synced.
 //   - Release: the segment files are reused or deleted.
@@ -40,6 +42,7 @@ const spillBytes = 256 << 10
 type Checkpoints struct {
 	cfg     *Config
 	db      *pebble.DB
+	late    *late.Records
 	wal     *Log
 	flushes *Flushes
 	witness *Witness
@@ -85,7 +88,9 @@ func NewCheckpoints(log *Log, flushes *Flushes, witness *Witness, sizes Sizes) *
 }
 
 // Attach supplies the database once Pebble has opened it. Until then only Begin, Secure and the event hooks may be called.
-func (c *Checkpoints) Attach(db *pebble.DB) { c.db, c.flushes.db = db, db }
+func (c *Checkpoints) Attach(db *pebble.DB, records *late.Records) {
+	c.db, c.flushes.db, c.late = db, db, records
+}
 
 // Wait returns when the goroutine has ended, which it does when the engine closes or fails.
 func (c *Checkpoints) Wait() { <-c.joined }
@@ -260,7 +265,9 @@ func (c *Checkpoints) run() {
 			if aged = nil; limits.kept > keptSegments {
 				aged = time.After(keptTime)
 			}
-			err = c.poll(&forced, limits, filled)
+			// Only the last mark before a flush counts, and each mark inserts the late records.
+			early := m.WAL.Size < uint64(c.cfg.MemTableBytes/3) && c.late.Bytes() > 0
+			err = c.poll(&forced, limits, early, filled)
 		} else if filled && c.mayForce(&forced) {
 			forced.done, err = c.db.AsyncFlush()
 		}
@@ -282,9 +289,9 @@ func (c *Checkpoints) mayForce(forced *forcedFlush) bool {
 	return forced.done == nil && !c.FlushesAreBehind() && !c.cfg.State.IsClosing()
 }
 
-// poll adds a mark, which leaves behind the segments that have grown old, and records the marks that have been flushed. It forces
-// a flush if the log is too long, or if the memtable is filled to its current size.
-func (c *Checkpoints) poll(forced *forcedFlush, limits length, filled bool) (err error) {
+// poll adds a mark, which leaves behind the segments that have grown old, and records the marks that have been flushed. It adds no
+// mark if it is too early for one. It forces a flush if the log is too long, or if the memtable is filled to its current size.
+func (c *Checkpoints) poll(forced *forcedFlush, limits length, early, filled bool) (err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	current := Pos(c.wal.synced.Load()).Segment()
@@ -293,7 +300,7 @@ func (c *Checkpoints) poll(forced *forcedFlush, limits length, filled bool) (err
 	c.file.Unlock()
 	behind := c.FlushesAreBehind() // the end of a flush brings another poll
 	entries := max(posOf(current-min(current, limits.kept), 0), from, c.mu.newest.entries)
-	if !behind && (entries > c.mu.newest.entries || c.wal.End() > c.mu.newest.redo) {
+	if !behind && !early && (entries > c.mu.newest.entries || c.wal.End() > c.mu.newest.redo) {
 		if err := c.markLocked(entries); err != nil {
 			return err
 		}
@@ -340,7 +347,7 @@ func (c *Checkpoints) emptyLog() error {
 	if empty {
 		return nil
 	}
-	need := StartBytes + WithSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes())
+	need := StartBytes + WithSlack(c.db.Metrics().MemTable.Size+c.wal.recentBytes()+uint64(c.late.Bytes()))
 	if free, _, _ := storefs.Usage(c.cfg.Disk, c.cfg.Dir.Path); free < need {
 		return fmt.Errorf("the checkpoint may need %d MiB, and only %d MiB are free", WholeMiB(need), free>>20)
 	}
@@ -369,6 +376,9 @@ func (c *Checkpoints) emptyLog() error {
 		c.wal.syncTo(c.wal.End())
 		end := Pos(c.wal.synced.Load())
 		if err := c.spill(end, pace); err != nil {
+			return err
+		}
+		if err := pace(); err != nil { // the mark writes the late records
 			return err
 		}
 		if err := c.markLocked(end); err != nil {
@@ -438,10 +448,16 @@ func (c *Checkpoints) markThenLocked(entries Pos, then func(*checkpointMark) err
 	if c.cfg.State.Stopped() {
 		return c.cfg.State.StopErr()
 	}
+	if err := c.late.DrainAll(); err != nil { // most of the work, while commits go on
+		return err
+	}
 	b := c.db.NewBatch()
 	defer b.Close()
 	c.wal.Commits.Lock()
 	defer c.wal.Commits.Unlock()
+	if err := c.late.DrainAll(); err != nil {
+		return err
+	}
 	// A batch without keys is given the next sequence number, and does not use it up.
 	if err := errors.Join(b.LogData(nil, nil), c.db.Apply(b, pebble.NoSync)); err != nil {
 		return err
@@ -520,6 +536,7 @@ func (c *Checkpoints) spill(pos Pos, ready func() error) error {
 			return err
 		}
 		c.cfg.Metrics.SpilledBytes.Add(float64(b.Len()))
+		c.cfg.Metrics.MemTableKeys.Add(float64(b.Count()))
 		if err := c.db.Apply(b, pebble.NoSync); err != nil {
 			return err
 		}

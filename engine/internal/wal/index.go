@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/cockroachdb/pebble/v2/batchrepr"
+
 	"github.com/shardd/shardd/engine/internal/batch"
 	"github.com/shardd/shardd/engine/internal/layout"
 	"github.com/shardd/shardd/engine/internal/storeerr"
@@ -106,11 +108,13 @@ func (w *Log) appendLogOpLocked(b *batch.Writes, op *batch.LogOp) error {
 	return nil
 }
 
-// appendReprLocked logs the batch's writes to Pebble. It replaces a value by a reference if the index has an entry with the same
-// index and term, because Raft guarantees that such an entry has the same bytes.
+// appendReprLocked logs the batch's writes to Pebble and its late records, as one Pebble batch. It replaces a value by a reference
+// if the index has an entry with the same index and term, because Raft guarantees that such an entry has the same bytes.
 func (w *Log) appendReprLocked(b *batch.Writes) {
 	f, repr := &w.mu.open, b.Keys.Repr()
-	f.buf = f.grow(len(repr) + partOverhead) // a reference is shorter than its value
+	batchrepr.SetCount(repr, b.Keys.Count()+b.LateCount)
+	defer batchrepr.SetCount(repr, b.Keys.Count())
+	f.buf = f.grow(len(repr) + len(b.Late) + 2*partOverhead) // a reference is shorter than its value
 	done, saved := 0, 0
 	literal := func(to int) {
 		f.buf = append(binary.AppendUvarint(append(f.buf, partBytes), uint64(to-done)), repr[done:to]...)
@@ -127,6 +131,9 @@ func (w *Log) appendReprLocked(b *batch.Writes) {
 		done, saved = r.At+r.Length, saved+r.Length
 	}
 	literal(len(repr))
+	if b.LateCount > 0 {
+		f.buf = append(binary.AppendUvarint(append(f.buf, partBytes), uint64(len(b.Late))), b.Late...)
+	}
 	w.cfg.Metrics.ReferencedBytes.Add(float64(saved))
 }
 

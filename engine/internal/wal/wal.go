@@ -55,6 +55,7 @@ type Config struct {
 type Metrics struct {
 	SyncSeconds, CommitSeconds                 prometheus.Histogram
 	Checkpoints, SpilledBytes, ReferencedBytes prometheus.Counter
+	MemTableKeys                               prometheus.Counter
 }
 
 // Estimates of the space that the log needs when it is written to tables.
@@ -97,7 +98,7 @@ type Log struct {
 	framing framing
 
 	// Commits is held shared from the moment a batch is logged until Pebble has applied it. While it is held exclusively, Pebble
-	// and the log contain the same batches.
+	// with the late records contains the same batches as the log.
 	Commits sync.RWMutex
 	// readers is held shared over reads of segments, so that none is reused meanwhile.
 	readers sync.RWMutex
@@ -178,7 +179,7 @@ func (w *Log) Append(b *batch.Writes) (end Pos, due bool, err error) {
 			return 0, false, err
 		}
 	}
-	if b.HasKeys() {
+	if b.HasKeys() || b.LateCount > 0 {
 		w.appendReprLocked(b)
 	}
 	f.buf = append(f.grow(1), partEndOfRecord)
