@@ -46,6 +46,7 @@ func TestAnApplyInsertsOnlyItsRowIntoTheMemTable(t *testing.T) {
 		for i := range shards {
 			commit(t, e, false, func(b *Batch) { b.CreateReplica(desc(i), 1, 1, nil) })
 		}
+		synctest.Wait() // a checkpoint that began while there were no late records would drain the first ones
 		before := counted(e.metrics.wal.MemTableKeys)
 		for n := range shards * rounds {
 			applyOne(t, e, desc(n%shards), uint64(100+n))

@@ -22,6 +22,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/prometheus/client_golang/prometheus"
@@ -91,19 +92,19 @@ func (l List) find(key []byte) (from, to int) {
 func ShardOf(key []byte) base.ShardID { return base.ShardID(layout.U64At(key, 2)) }
 
 // Records holds the late records of a store. It is safe for concurrent use, but the commits of one shard must not overlap.
-// A nil *Records is empty, and supports Drain and Pinned.
+// A nil *Records is empty, and supports Drain, DrainAll and Pinned.
 type Records struct {
 	db       *pebble.DB
 	state    *lifecycle.State
 	maxBytes int
 	inserted prometheus.Counter
+	bytes    atomic.Int64 // changes under mu
 
 	// commits is held shared from before a batch's rows become visible until its late records are here.
 	commits sync.RWMutex
 	mu      struct { // held over a drain, so that each record is always here or in Pebble
 		sync.Mutex
 		byShard map[base.ShardID]List
-		bytes   int
 	}
 }
 
@@ -141,7 +142,7 @@ func (r *Records) put(l List) (full bool, err error) {
 		err = r.putLocked(key, l[:size])
 		l = l[size:]
 	}
-	return r.mu.bytes > r.maxBytes, err
+	return r.Bytes() > r.maxBytes, err
 }
 
 func (r *Records) putLocked(key, record []byte) error {
@@ -154,26 +155,22 @@ func (r *Records) putLocked(key, record []byte) error {
 	}
 	l := slices.Replace(old, from, to, record...)
 	r.mu.byShard[shard] = l
-	r.mu.bytes += memoryOf(l) - memoryOf(old)
+	r.bytes.Add(memoryOf(l) - memoryOf(old))
 	if len(l) > maxListBytes {
 		return r.drainLocked([]base.ShardID{shard})
 	}
 	return nil
 }
 
-func memoryOf(l List) int {
+func memoryOf(l List) int64 {
 	if l == nil {
 		return 0
 	}
-	return cap(l) + shardOverhead
+	return int64(cap(l) + shardOverhead)
 }
 
-// Bytes returns the memory that the records take.
-func (r *Records) Bytes() int {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.mu.bytes
-}
+// Bytes returns the memory that the records take. It does not wait for a drain, which a write stall may block.
+func (r *Records) Bytes() int { return int(r.bytes.Load()) }
 
 // Session returns a late session record. If there is none, Pebble has the newest value.
 func (r *Records) Session(shard base.ShardID, id uint64) (key, value []byte, ok bool) {
@@ -240,7 +237,7 @@ func (r *Records) drainLocked(shards []base.ShardID) error {
 		return fmt.Errorf("write applied states and session records to the memtable: %w", err)
 	}
 	for _, shard := range shards {
-		r.mu.bytes -= memoryOf(r.mu.byShard[shard])
+		r.bytes.Add(-memoryOf(r.mu.byShard[shard]))
 		delete(r.mu.byShard, shard)
 	}
 	return nil
