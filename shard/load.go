@@ -129,6 +129,17 @@ func (l *load) fold(now time.Duration) Load {
 	return k.now
 }
 
+// unfolded reports whether requests have been counted that the rates do not show yet.
+func (l *load) unfolded() bool {
+	l.rates.Lock()
+	defer l.rates.Unlock()
+	var counted Load
+	if k := l.rates.known; k != nil {
+		counted = k.counted
+	}
+	return l.totals() != counted
+}
+
 // share keeps a part of the rates, as the left side of a split does. The samples are dropped, since they are of another
 // range.
 func (l *load) share(now time.Duration, part float64) {
@@ -191,7 +202,7 @@ func (s *Store) absorbLoad(r *replica, right *replica) {
 	r.size.forget()
 }
 
-// foldLoad returns the replica's rates and decides whether its requests are sampled.
+// foldLoad returns the replica's rates. It decides whether the replica's requests are sampled, and whether its load is urgent news.
 func (s *Store) foldLoad(r *replica, now time.Duration) Load {
 	rate := r.load.fold(now)
 	lim := s.splitLimits()
@@ -201,6 +212,10 @@ func (s *Store) foldLoad(r *replica, now time.Duration) Load {
 		r.load.sampler.CompareAndSwap(nil, loadstats.New(uint64(r.shard), now))
 	case sm != nil && !lim.watched(rate, 2): // half, or it would come and go
 		r.load.sampler.CompareAndSwap(sm, nil)
+	}
+	busy := rate.Requests() >= urgentRequests || rate.Bytes() >= urgentBytes || r.load.sampler.Load() != nil
+	if busy && r.lead.Load().leads {
+		s.changes.markUrgent(r)
 	}
 	return rate
 }
@@ -227,6 +242,7 @@ func (s *Store) countApplied(r *replica, ents []raftpb.Entry, took, now time.Dur
 	l.writes.Add(ops)
 	l.writeBytes.Add(bytes)
 	l.nanos.Add(uint64(max(took, 0)))
+	s.changes.mark(r)
 	if now-time.Duration(l.folded.Load()) >= foldAfter {
 		s.foldLoad(r, now)
 	}
@@ -368,6 +384,7 @@ func (s *Store) leading(shard base.ShardID) (*replica, error) {
 // not flushed. Bytes written later are added, so the size is never far too low. A shard is measured again by the apply
 // worker once the writes make up a sixteenth of the size, and, if somebody asks, after deletions and some time after
 // the last writes, since compactions follow them. The time between two measurements doubles each time, up to an hour.
+// It also doubles, up to a few minutes, while a shard gets only a trickle of writes.
 // Nothing walks over all shards to measure them. Sizes are those of this store's disk and never replicated (S4).
 //
 // The size includes the request records, whose number has no other bound. It leaves out the records of sessions and of batches.
@@ -384,6 +401,10 @@ const (
 	// remeasureFirst and remeasureLast bound the time between looks at a shard that nobody writes to.
 	remeasureFirst = 10 * time.Second
 	remeasureLast  = time.Hour
+	// A shard that gets less than 1/trickleFraction of sizeUnit between two measurements, 256 KiB by default, is measured less and
+	// less often, but at least every remeasureTrickle. Its size is too high by at most what it has got in that time.
+	trickleFraction  = 256
+	remeasureTrickle = 160 * time.Second
 	// countedKeys is the most keys that are counted one by one in a shard that seems too large, which takes some 50 ms.
 	// A shard with more keys has small values, which stand in the blocks of the tables, so the size of the tables is
 	// exact enough.
@@ -401,6 +422,7 @@ type shardSize struct {
 	due    atomic.Int64  // when to measure again if somebody asks
 	stale  atomic.Bool   // deletions, or another range: what was measured may be far too much
 	later  bool          // in Store.changes.later; belongs to the caller of Changed
+	urgent bool          // in Store.changes.urgent; guarded by its lock
 	desc   atomic.Pointer[base.Descriptor]
 
 	measuring sync.Mutex
@@ -548,9 +570,13 @@ func (s *shardSize) measure(r *replica, now time.Duration) {
 	}
 	defer s.measuring.Unlock()
 	store, d := r.store, r.desc.Load()
-	if s.stale.Swap(false) || s.written() > 0 || s.wait == 0 {
+	stale, written := s.stale.Swap(false), s.written()
+	switch {
+	case stale || s.wait == 0 || written >= uint64(store.splitLimits().sizeUnit())/trickleFraction:
 		s.wait = remeasureFirst
-	} else {
+	case written > 0:
+		s.wait = min(2*s.wait, remeasureTrickle)
+	default:
 		s.wait = min(2*s.wait, remeasureLast)
 	}
 	rows := s.rows.read(store.engine, []wire.Span{{Start: d.Start, End: d.End}})
@@ -636,6 +662,7 @@ func (s *shardSize) countWritten(r *replica, before, after *engine.Stats, reques
 	measured := s.rows.measured.Load() + s.requests.measured.Load()
 	if s.at.Load() != 0 && s.written() >= max(measured, uint64(r.store.splitLimits().sizeUnit()))/sizeFraction {
 		s.measure(r, now)
+		r.store.changes.markUrgent(r)
 	}
 }
 

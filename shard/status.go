@@ -221,28 +221,70 @@ func (s *Store) SyncHealthy() (ok bool, detail string) {
 	return true, ""
 }
 
-// Changed tells what is new on this store without a walk over all replicas. Whatever may change the summary of a
-// replica puts the replica on a list: its creation, a wake-up, a read, a fault. Changed takes the list and looks only
-// at the replicas on it. A replica that is quiesced and does nothing leaves the list. If it has data, it comes back
-// when its size has to be measured again (load.go).
+// Changed tells what is new on this store without a walk over all replicas. A change has one of two priorities.
+//
+// An urgent change is examined by the next call: a new replica, descriptor, leadership, freeze or fault, a size that has grown by a
+// large step, and the load of a busy leader. The code that publishes such a change must call markUrgent afterwards.
+//
+// Any other read or write changes only the size and the load, and only a little. It puts the replica into a queue, of which each
+// call examines a fixed number. So thousands of rarely used shards cost a report no more than a few hundred do. A replica stays in
+// the queue until its load has faded. If it has data, it comes back when its size has to be measured again (load.go).
 
-// changes lists the replicas that the next call of Changed must examine.
+const (
+	// queuedPerCall is how many replicas each call of Changed takes from the queue. With a report a second, the sizes and loads of
+	// 10,000 replicas are at most 40 s old.
+	queuedPerCall = 256
+	// From these rates on, the load of a leader is urgent. Few shards of a store can have such a load at the same time.
+	urgentRequests = 20
+	urgentBytes    = 256 << 10
+)
+
+// changes lists the replicas that Changed must examine.
 type changes struct {
 	sync.Mutex
-	list []*replica
-	gone []base.ShardID
+	urgent []*replica
+	queue  []*replica // oldest first
+	gone   []base.ShardID
 
 	later laterHeap // belongs to the caller of Changed
 }
 
-// mark has Changed look at a replica.
+// mark has Changed look at a replica when its turn comes.
 func (c *changes) mark(r *replica) {
 	if r.changed.Load() || r.changed.Swap(true) {
 		return
 	}
 	c.Lock()
-	c.list = append(c.list, r)
+	c.queue = append(c.queue, r)
 	c.Unlock()
+}
+
+// markUrgent has the next call of Changed look at a replica.
+func (c *changes) markUrgent(r *replica) {
+	c.Lock()
+	defer c.Unlock()
+	if !r.size.urgent {
+		r.size.urgent = true
+		c.urgent = append(c.urgent, r)
+	}
+}
+
+// take removes and returns the urgent replicas, the next part of the queue, and the removed shards. A replica may be listed twice.
+// It clears the flags before the caller looks at the replicas, so that a later change lists them again.
+func (c *changes) take() (list []*replica, removed []base.ShardID) {
+	c.Lock()
+	defer c.Unlock()
+	for _, r := range c.urgent {
+		r.size.urgent = false
+	}
+	turn := c.queue[:min(len(c.queue), queuedPerCall)]
+	for _, r := range turn {
+		r.changed.Store(false)
+	}
+	list, removed = append(c.urgent, turn...), c.gone
+	clear(turn)
+	c.urgent, c.queue, c.gone = nil, c.queue[len(turn):], nil
+	return list, removed
 }
 
 // markRemoved has Changed report that a replica is no longer here.
@@ -253,34 +295,29 @@ func (c *changes) markRemoved(id base.ShardID) {
 }
 
 // Changed returns the summaries of the replicas that may have changed since the last call, by shard, and the shards
-// whose replica has gone since then. The first call returns all replicas. A value that changes only with time, such as
-// SizeAge, does not count as a change. Only one caller may use Changed.
+// whose replica has gone since then. The first call returns all replicas. If hundreds of replicas have small changes of their size
+// or load, some of them are returned by later calls. A value that changes only with time, such as SizeAge, does not count as a
+// change, and neither do Lease and Asleep. Only one caller may use Changed.
 func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 	now := s.clock.Boot()
 	n := &s.changes
-	n.Lock()
-	list, removed := n.list, n.gone
-	n.list, n.gone = nil, nil
-	n.Unlock()
 	for len(n.later) > 0 && n.later[0].due <= now {
 		if r := s.replicas.lookup(heap.Pop(&n.later).(laterItem).shard); r != nil {
 			r.size.later = false
-			if !r.changed.Swap(true) {
-				list = append(list, r)
-			}
+			n.mark(r)
 		}
 	}
+	list, removed := n.take()
+	list = slices.DeleteFunc(list, func(r *replica) bool { return s.replicas.lookup(r.shard) != r }) // removed or replaced
+	slices.SortFunc(list, func(a, b *replica) int { return cmp.Compare(a.shard, b.shard) })
+	list = slices.Compact(list)
+	sums = slices.Grow(sums, len(list))
 	for _, r := range list {
-		r.changed.Store(false) // before the look, so that a later change puts the replica on the list again
-		if s.replicas.lookup(r.shard) != r {
-			continue // removed, or another object has its place
-		}
-		asleep := r.quiesced.Load()
 		sum := s.summary(r)
 		sums = append(sums, sum)
 		switch {
-		case !asleep || !sum.isStable():
-			s.changes.mark(r)
+		case r.load.unfolded() || !sum.isStable():
+			n.mark(r)
 		case sum.SizeBytes > 0 && !r.size.later:
 			r.size.later = true
 			heap.Push(&n.later, laterItem{shard: r.shard, due: time.Duration(r.size.due.Load())})
@@ -292,7 +329,6 @@ func (s *Store) Changed() (sums []Summary, gone []base.ShardID) {
 			gone = append(gone, id)
 		}
 	}
-	slices.SortFunc(sums, func(a, b Summary) int { return int(a.Shard) - int(b.Shard) })
 	return sums, gone
 }
 
@@ -302,7 +338,7 @@ const (
 	stableBytes    = 10
 )
 
-// isStable reports whether the summary of a quiesced replica stays as it is until something happens to the replica.
+// isStable reports whether the summary of a replica stays as it is until something happens to the replica.
 func (s *Summary) isStable() bool {
 	return s.Load.Requests() < stableRequests && s.Load.Bytes() < stableBytes && s.HotKey == nil && s.LoadSplitKey == nil
 }
@@ -370,7 +406,7 @@ func (s *Store) leaseless() (n int) {
 	return n
 }
 
-// laterItem schedules the next size measurement of a quiesced shard. It holds no pointer to the replica, which may be removed or
+// laterItem schedules the next size measurement of an idle shard. It holds no pointer to the replica, which may be removed or
 // replaced in the meantime.
 type laterItem struct {
 	shard base.ShardID

@@ -15,6 +15,8 @@ import (
 const (
 	// recheckBatch is how many unchanged replicas each report rechecks, to find changes that the store did not announce.
 	recheckBatch = 16
+	// exactBatch is how many replicas each report reads at most, only to send a small change of their size.
+	exactBatch = 256
 	// dropInterval is how often the store's list of changes is dropped while no meta leader accepts reports.
 	dropInterval = time.Second
 )
@@ -56,9 +58,9 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 		seen[sums[i].Shard] = true
 		s.current.lead(&sums[i])
 	}
-	// Also read the unchanged replicas whose followers have changed, whose recheck is due, or that are still open.
+	// Also read the unchanged replicas whose followers have changed, whose recheck is due, or that are open and due.
 	again := append(s.followers.check(ctx, from, s.current.ledShards()), s.nextRechecks()...)
-	again = slices.AppendSeq(again, maps.Keys(s.open))
+	again = s.appendOpen(again, now)
 	for _, id := range again {
 		if seen[id] || s.current.all[id] == nil {
 			continue
@@ -128,6 +130,21 @@ func (s *delta) addReplicas(ctx context.Context, from replicaSource, req *pb.Rep
 			s.open = nil // a map never shrinks
 		}
 	}
+}
+
+// appendOpen appends the open replicas that have to be read again: all whose last report got no response, and some whose small
+// change of size has waited for exactSizeAfter.
+func (s *delta) appendOpen(ids []base.ShardID, now time.Duration) []base.ShardID {
+	exact := 0
+	for id, unsure := range s.open {
+		if unsure {
+			ids = append(ids, id)
+		} else if old := s.acked[id]; exact < exactBatch && old != nil && now-old.at >= exactSizeAfter {
+			ids = append(ids, id)
+			exact++
+		}
+	}
+	return ids
 }
 
 // nextRechecks returns the next batch of replicas to recheck.
