@@ -488,6 +488,7 @@ func (aw *applyWorker) publish(run *applyRun, took, now time.Duration) {
 	r.state.Unlock()
 	if d := r.machine.Descriptor(); d != r.desc.Load() {
 		r.desc.Store(d)
+		s.changes.markUrgent(r)
 		s.peerStores.changed()
 		s.feeds.histories.Wake(d.Start, d.End) // so that a new replica stands by before its snapshot comes
 	}

@@ -293,6 +293,7 @@ func (h *halt) publish(out *boundaryOutcome) {
 			h.store.suspects.add(r)
 		}
 		r.applied.Store(st.Index)
+		s.changes.markUrgent(r)
 	}
 	if out.publish != nil {
 		out.publish(own)

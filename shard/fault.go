@@ -32,7 +32,7 @@ func (f *faults) fault(r *replica, reason string, stack []byte) {
 	if !r.faulted.CompareAndSwap(nil, &reason) {
 		return
 	}
-	s.changes.mark(r)
+	s.changes.markUrgent(r)
 	s.suspects.add(r)
 	s.metrics.faults.Inc()
 	attrs := []any{"replica", r.String(), "reason", reason, "applied", r.applied.Load(), "commit", r.commit.Load()}
@@ -100,7 +100,7 @@ func (r *replica) dispose(code wire.Code, reason string, err error) {
 
 	r.unquiesce()
 	old := r.lead.Swap(&leadership{term: rw.term})
-	s.changes.mark(r) // Changed may have looked at the replica between the fault and this
+	s.changes.markUrgent(r) // Changed may have looked at the replica between the fault and this
 	r.lease.Store(nil)
 	if rw.leads {
 		s.peerStores.release(r, old.term)

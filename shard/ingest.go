@@ -158,7 +158,6 @@ func (c *ingestCommand) run(h *halt) {
 			ownLocked()
 		}
 		r.size.forget()
-		s.changes.mark(r)
 		s.log.Info("rows ingested", "replica", r.String(), "index", next.Index, "rows", c.cmd.Rows, "bytes", c.cmd.Bytes)
 	}
 	s.lifecycle.post(h.decide)

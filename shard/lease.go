@@ -346,6 +346,7 @@ func (w *worker) announce(r *replica, old *leadership, l leadership) {
 	s := w.store
 	fresh := l // l itself stays on the stack for the many calls that end above
 	r.lead.Store(&fresh)
+	s.changes.markUrgent(r)
 	lost := old.leads && (!l.leads || l.term != old.term)
 	if lost {
 		a := r.notLeader()

@@ -400,7 +400,7 @@ func (l *lifecycle) publishLocked(r, old *replica, reason string) {
 	s.replicas.byShard[r.shard] = r
 	s.replicas.ranges.add(r)
 	s.peerStores.changed()
-	s.changes.mark(r)
+	s.changes.markUrgent(r)
 	if s.suspects.isSuspect(r, s.suspects.silence()) {
 		s.suspects.add(r)
 	}

@@ -60,7 +60,7 @@ type replica struct {
 	newer      atomic.Bool                   // messages for a newer replica of the shard have come to this store
 	quiesced   atomic.Bool                   // it is not ticked
 	hasNotices atomic.Bool                   // worker.notices is not empty
-	changed    atomic.Bool                   // in Store.changes.list
+	changed    atomic.Bool                   // in Store.changes.queue
 	suspected  atomic.Bool                   // in Store.suspects.list
 	dataGoing  atomic.Bool                   // its data is being removed or replaced, so reads now prove nothing
 	strained   atomic.Uint32                 // second of Clock.Boot, plus 1, in which it last needed a full disk
