@@ -11,6 +11,7 @@
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
 //	peers overload                 goodput of puts as the offered load rises above the capacity
 //	peers priority                 latency of small puts alone and beside a bulk import
+//	peers failover                 time until puts succeed again after one of three slow nodes is killed
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
 // A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another. Every
@@ -33,7 +34,7 @@ func main() {
 	root := &cobra.Command{Use: "peers", Short: "Measure Shardd beside other stores and the limits of the machine", SilenceUsage: true}
 	root.AddCommand(runCommand(), shardsCommand(), bigCommand(), buildsCommand(), atomicCommand(), serversCommand())
 	root.AddCommand(scaleCommand(), keyspacesCommand())
-	root.AddCommand(overloadCommand(), priorityCommand())
+	root.AddCommand(overloadCommand(), priorityCommand(), failoverCommand())
 	if err := root.ExecuteContext(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(1)
