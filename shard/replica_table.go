@@ -56,6 +56,33 @@ func (t *replicaTable) find(id base.ShardID) (*replica, error) {
 	return r, nil
 }
 
+// DescriptorsFrom returns up to limit descriptors of local replicas that follow each other without a gap. The first one holds key.
+// In reverse, the first one holds the largest key below key, and the others lie below it.
+func (s *Store) DescriptorsFrom(key []byte, limit int, reverse bool) (out []*base.Descriptor) {
+	s.replicas.RLock()
+	defer s.replicas.RUnlock()
+	for len(out) < limit {
+		var d *base.Descriptor
+		s.replicas.ranges.tree.DescendLessOrEqual(rangeItem{start: key}, func(i rangeItem) bool {
+			if reverse && bytes.Equal(i.start, key) {
+				return true
+			}
+			d = i.r.desc.Load()
+			return false
+		})
+		switch {
+		case d != nil && !reverse && d.Contains(key):
+			key = d.End
+		case d != nil && reverse && bytes.Compare(key, d.End) <= 0:
+			key = d.Start
+		default:
+			return out
+		}
+		out = append(out, d)
+	}
+	return out
+}
+
 // ranges finds replicas by the keys that they own. The lock of replicaTable guards it. A shard's start key never changes, so an
 // entry stays valid while its replica is published. The end of the range is in the replica's descriptor.
 type ranges struct {

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -188,7 +187,7 @@ func (rt *Routes) lookup(ctx context.Context, key []byte, limit int, reverse, fo
 	if _, leads := rt.cfg.Meta.Leads(); !leads && !forwarded {
 		lead, asked := rt.cfg.Meta.Leader(), rt.cfg.Peers.Clock.Boot()
 		if rt.unresponsive.is(lead, asked) {
-			if local := rt.localDescs(key, limit, reverse); len(local) > 0 {
+			if local := rt.cfg.Store.DescriptorsFrom(key, limit, reverse); len(local) > 0 {
 				return rt.withLeaders(local), nil
 			}
 		}
@@ -208,7 +207,7 @@ func (rt *Routes) lookup(ctx context.Context, key []byte, limit int, reverse, fo
 		}
 		return rt.withLeaders(descs), nil
 	}
-	if local := rt.localDescs(key, limit, reverse); len(local) > 0 {
+	if local := rt.cfg.Store.DescriptorsFrom(key, limit, reverse); len(local) > 0 {
 		return rt.withLeaders(local), nil
 	}
 	return nil, err
@@ -257,40 +256,6 @@ func (rt *Routes) forwardLookup(ctx context.Context, lead base.StoreID, key []by
 		out = append(out, router.Route{Desc: d, Leader: base.StoreID(r.Leader)})
 	}
 	return out, nil
-}
-
-// localDescs returns the descriptors of local replicas that follow the key without a gap.
-func (rt *Routes) localDescs(key []byte, limit int, reverse bool) []*base.Descriptor {
-	var all []*base.Descriptor
-	for _, s := range rt.cfg.Store.Summaries() {
-		if s.Desc != nil {
-			all = append(all, s.Desc)
-		}
-	}
-	slices.SortFunc(all, func(a, b *base.Descriptor) int { return bytes.Compare(a.Start, b.Start) })
-	if reverse {
-		slices.Reverse(all)
-	}
-	var out []*base.Descriptor
-	for _, d := range all {
-		var follows bool
-		switch {
-		case len(out) == 0 && !reverse:
-			follows = d.Contains(key)
-		case len(out) == 0:
-			follows = bytes.Compare(d.Start, key) < 0 && bytes.Compare(key, d.End) <= 0
-		case !reverse:
-			follows = bytes.Equal(out[len(out)-1].End, d.Start)
-		default:
-			follows = bytes.Equal(out[len(out)-1].Start, d.End)
-		}
-		if follows && len(out) < limit {
-			out = append(out, d)
-		} else if len(out) > 0 {
-			break
-		}
-	}
-	return out
 }
 
 // unresponsiveMeta remembers briefly that a lookup at the meta leader has timed out. During that time, lookups are served from
