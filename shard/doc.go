@@ -26,6 +26,7 @@
 //	expiry.go                         removal of expired rows                               sweeper
 //	requests.go                       removal of old request records                        rotator
 //	lease.go, election.go, quiesce.go leader leases, elections, idle groups
+//	pacing.go                         how many elections run at once, and which go first
 //	liveness.go                       heartbeats between stores                             peerStores
 //	transfer.go, membership.go        leadership transfers, configuration changes
 //	lifecycle.go, uninitialised.go    creation and replacement of replicas                  lifecycle

@@ -133,6 +133,7 @@ func (k *asks) read(r *replica, req *ReadRequest, now time.Duration) bool {
 		a = r.notLeader()
 	default:
 		// A descriptor older than the caller's is no reason to refuse: the newer one may be applied by the time of the read.
+		r.wantLeader()
 		k.ask(r, req, now)
 		return true
 	}

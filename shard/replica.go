@@ -62,6 +62,7 @@ type replica struct {
 	hasNotices atomic.Bool                   // worker.notices is not empty
 	changed    atomic.Bool                   // in Store.changes.list
 	suspected  atomic.Bool                   // in Store.suspects.list
+	wanted     atomic.Bool                   // its worker has yet to learn that a request needs a leader
 	dataGoing  atomic.Bool                   // its data is being removed or replaced, so reads now prove nothing
 	strained   atomic.Uint32                 // second of Clock.Boot, plus 1, in which it last needed a full disk
 
@@ -379,10 +380,11 @@ func (r *replica) openRaft(applied uint64) (err error) {
 // maxCommittedPerReady is the most that one Ready reads from the log for apply, in bytes.
 const maxCommittedPerReady = 2 << 20
 
-// notLeader is the answer that sends a client to the leader.
+// notLeader is the answer that sends a client to the leader. If that leader is lost, the election of the next becomes urgent.
 func (r *replica) notLeader() wire.Answer {
 	a := wire.Answer{Code: wire.NotLeader}
-	if l := r.lead.Load(); !l.leads && l.leader != r.id { // V13: a leader that is no voter serves nobody
+	down := r.wantLeader()
+	if l := r.lead.Load(); !l.leads && l.leader != r.id && !down { // V13: a leader that is no voter serves nobody
 		a.Arg = uint64(l.store)
 	}
 	return a
