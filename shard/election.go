@@ -18,10 +18,10 @@ import (
 //
 // The Monitor reports three events: this store no longer supports another store, another store begins to support this
 // one, or another store no longer leads some groups. Each worker looks through its replicas and queues those that an
-// event concerns. With the event and at each tick, the worker takes at most wakeBatch replicas from its queues: first
-// those that were awake, then the others in random order. It checks again whether there still is a reason, since much
-// may have changed in the meantime. Then a follower that has lost its leader's store campaigns, and a leader sends a
-// heartbeat.
+// event concerns. The worker takes replicas from its queues as earlier ones finish (pacing.go), and at most wakeBatch per
+// tick: first those that were awake, then the others in random order. It checks again whether there still is a reason,
+// since much may have changed in the meantime. Then a follower that has lost its leader's store campaigns, and a leader
+// sends a heartbeat.
 //
 // All followers of a leader lose its store at about the same time. Their turns come one after the other, so that they
 // do not split the votes. The order differs from shard to shard, so that the leaderships of a lost store spread evenly
@@ -47,10 +47,11 @@ const (
 // modified in place, so that a replica is queued at most once.
 type pendingElection struct {
 	queued       bool
+	urgent       bool             // a request or another candidate waits for it
+	ignoresRank  bool             // its turn comes at since, whatever its rank
 	term         uint64           // raft's term when it was queued
 	lost         base.StoreID     // store of the lost leader, or 0
 	since        time.Duration    // its first turn
-	ignoresRank  bool             // its turn comes at since, whatever its rank
 	deferredTo   []base.ReplicaID // candidates of deferredTerm for which it has waited
 	deferredTerm uint64           // the latest term that a candidate has asked for
 }
@@ -67,6 +68,11 @@ type wakeQueue struct {
 	woken         int           // since the last tick
 	wakeBatch     int           // the constant; tests change it
 	wakeLess      int           // by how much wakeBatch is lowered, since the worker is late
+
+	urgent         []*replica    // those of elections that are urgent, and some that no longer are
+	inFlight       []startedWake // elections and wake-ups that have not finished
+	urgentInFlight int           // how many of them are urgent
+	widened        int           // by how much the window exceeds leastWindow
 }
 
 // takeLeaderRelease handles the word of a store that it no longer leads the group in a term. It ends the lease grant
@@ -122,6 +128,9 @@ func (q *wakeQueue) addElectionAt(r *replica, lost base.StoreID, since time.Dura
 		rw.inElections = true
 		q.elections = append(q.elections, r)
 	}
+	if r.shard == base.MetaShard { // lookups of all other shards wait for it
+		q.hurry(r)
+	}
 }
 
 // cancelElection ends a replica's wait for its turn. startDueElections removes the replica from the queue later.
@@ -168,16 +177,23 @@ const (
 	paceSteps = 16
 )
 
-// mayWakeMore reports whether the worker may wake one more replica before the next tick.
-func (q *wakeQueue) mayWakeMore() bool { return q.woken < q.wakeBatch-q.wakeLess }
+// mayWakeMore reports whether the worker may wake one more replica now.
+func (q *wakeQueue) mayWakeMore() bool {
+	return q.woken < q.wakeBatch-q.wakeLess && q.room() > 0
+}
 
-// wakeDue starts the elections that are due and wakes the replicas whose turn it is, as many as the tick's batch
-// allows.
+// wakeDue starts the elections that are due and wakes the replicas whose turn it is, as many as the window and the tick's
+// batch allow.
 func (q *wakeQueue) wakeDue() {
+	q.collectFinished()
+	q.startUrgentElections()
+	if q.room() < q.window()/2 {
+		return // a look through the long queues is not worth it for a few
+	}
 	if len(q.elections) > 0 && q.electionDue <= q.w.now && q.mayWakeMore() {
 		q.startDueElections()
 	}
-	if len(q.wakes) == 0 {
+	if len(q.wakes) == 0 || !q.mayWakeMore() {
 		return
 	}
 	waiting := q.wakes[:0]
@@ -188,7 +204,7 @@ func (q *wakeQueue) wakeDue() {
 		}
 		r.worker.waking = false
 		if q.mustWake(r, r.worker.wakeFor) {
-			q.woken++
+			q.noteStart(r, r.worker.wakeFor, false)
 			q.w.wake(r)
 			if r.worker.leads { // a heartbeat at once
 				r.worker.ticks = max(r.worker.ticks, q.w.store.cfg.HeartbeatTick)
@@ -207,11 +223,10 @@ func (q *wakeQueue) startDueElections() {
 	for _, r := range q.elections {
 		if !q.mayWakeMore() {
 			keep = append(keep, r)
-			due = q.w.now // at the next tick
+			due = q.w.now // once there is room again
 			continue
 		}
-		at, waits, cost := q.startElectionIfDue(r)
-		q.woken += cost
+		at, waits := q.startElectionIfDue(r)
 		if waits {
 			keep = append(keep, r)
 			due = min(due, at)
@@ -225,36 +240,42 @@ func (q *wakeQueue) startDueElections() {
 
 // startElectionIfDue looks at one queued follower. If waits is true the follower stays in the queue, and its turn comes
 // at the time at. Otherwise it has had its turn, or the reason for one is gone.
-func (q *wakeQueue) startElectionIfDue(r *replica) (at time.Duration, waits bool, cost int) {
+func (q *wakeQueue) startElectionIfDue(r *replica) (at time.Duration, waits bool) {
 	rw := &r.worker
 	if rw.disposed || rw.rn == nil || !rw.election.queued {
 		q.cancelElection(r)
-		return 0, false, 0
+		return 0, false
 	}
 	if !q.electionStillDue(r) {
 		q.cancelElection(r)
 		q.w.wake(r) // whatever it is about, it goes on by its own clock
-		return 0, false, 0
+		return 0, false
 	}
 	if at = rw.election.since; q.w.now < at {
-		return at, true, 0
+		return at, true
 	}
 	rank, ok := q.rank(r, rw.election.lost)
 	if ok && !rw.election.ignoresRank {
-		if at += time.Duration(rank) * q.rankDelay(); q.w.now < at {
-			return at, true, 0
+		delay := q.rankDelay()
+		if rw.election.urgent {
+			delay = rankTicks * q.w.store.cfg.Tick // the length of the queue does not matter to it
+		}
+		at += time.Duration(rank) * delay
+		if q.w.now < at {
+			return at, true
 		}
 	}
-	q.cancelElection(r)
 	rw.campaign = campaignNow
 	if !ok || q.w.leavesElection(r) {
 		rw.campaign = voteOnly
 	}
+	q.noteStart(r, 0, rw.election.urgent)
+	q.cancelElection(r)
 	rw.retries, rw.retryIn = 0, 0
 	q.w.store.metrics.elections.Inc()
 	q.w.wake(r)
 	q.w.activate(r)
-	return 0, false, 1
+	return 0, false
 }
 
 // electionStillDue reports whether a queued replica still has a reason to campaign. Support, term and leader may have
@@ -469,6 +490,7 @@ func (q *wakeQueue) bringForward(r *replica, from base.ReplicaID) {
 	if !ok {
 		return
 	}
+	q.hurry(r)
 	at := max(q.w.now, o.since) + time.Duration(max(rank-1, 0)*rankTicks)*q.w.store.cfg.Tick
 	if at < o.since+time.Duration(rank)*q.rankDelay() {
 		o.ignoresRank, o.since = true, at

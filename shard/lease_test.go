@@ -840,14 +840,18 @@ func TestAQueuedElectionStartsOnlyIfItIsStillNeeded(t *testing.T) {
 		r.grant.Store(nil)
 		w.queue.addElection(r, 1)
 		undo := f()
-		_, waits, cost := w.queue.startElectionIfDue(r)
+		before := w.queue.woken
+		_, waits := w.queue.startElectionIfDue(r)
+		cost := w.queue.woken - before
 		if undo(); waits || cost > 0 || rw.election.queued || rw.campaign != noCampaign {
 			t.Errorf("%s: waits %t, stands %d", what, waits, rw.campaign)
 		}
 	}
 	r.grant.Store(nil)
 	w.queue.addElection(r, 1)
-	if _, waits, cost := w.queue.startElectionIfDue(r); waits || cost != 1 || rw.campaign != campaignNow {
+	before := w.queue.woken
+	_, waits := w.queue.startElectionIfDue(r)
+	if cost := w.queue.woken - before; waits || cost != 1 || rw.campaign != campaignNow {
 		t.Errorf("with reason: waits %t, stands %d", waits, rw.campaign)
 	}
 	rw.campaign = noCampaign

@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"cmp"
 	"maps"
 	"math/rand/v2"
 	"slices"
@@ -17,10 +16,11 @@ import (
 
 // liveEvent is a liveness event about another store, which may affect many groups.
 type liveEvent struct {
-	kind   liveEventKind
-	store  base.StoreID
-	epoch  uint64
-	groups []liveness.Group // released: those of this worker
+	kind    liveEventKind
+	store   base.StoreID
+	epoch   uint64
+	groups  []liveness.Group // released: those of this worker
+	replica *replica         // leaderWanted
 }
 
 type liveEventKind uint8
@@ -30,7 +30,8 @@ const (
 	storeSupports                      // it begins to support this store
 	storeLost                          // it no longer supports this store
 	groupsReleased
-	wakeAll // all quiesced replicas have to check whether there is something to do
+	leaderWanted // a request waits for the election of one group
+	wakeAll      // all quiesced replicas have to check whether there is something to do
 )
 
 // Liveness hands a message of another store's Monitor to this store's. The transport calls it.
@@ -204,49 +205,45 @@ func (q *wakeQueue) takeEvents(events []liveEvent) {
 					q.takeLeaderRelease(r, e.store, &g)
 				}
 			}
-			continue
+		case leaderWanted:
+			q.takeWanted(e.replica)
 		case storeLapsed:
-			q.each(func(r *replica) {
-				if p := r.grant.Load(); p != nil && p.store == e.store && p.epoch == e.epoch {
-					q.addElection(r, e.store)
-				}
-			})
+			for _, r := range q.matching(func(r *replica) bool {
+				p := r.grant.Load()
+				return p != nil && p.store == e.store && p.epoch == e.epoch
+			}) {
+				q.addElection(r, e.store)
+			}
 		default:
-			q.each(func(r *replica) {
-				switch {
-				case e.kind != wakeAll && (!r.worker.leads || !r.livesOn(e.store)):
-				case e.kind == storeSupports && r.worker.awake && !r.worker.slowTicks:
+			for _, r := range q.matching(func(r *replica) bool { return e.kind == wakeAll || r.worker.leads && r.livesOn(e.store) }) {
+				if e.kind == storeSupports && r.worker.awake && !r.worker.slowTicks {
 					q.w.heartbeatNow(r, e.store)
-				default:
+				} else {
 					q.addWake(r, e.store)
 				}
-			})
+			}
 		}
 	}
-	if len(events) > 0 {
+	if len(events)+len(q.inFlight) > 0 {
 		q.wakeDue()
 	}
 }
 
-// each calls f for all replicas that have neither ended nor are uninitialised: first those that are awake, each part in
-// random order.
-func (q *wakeQueue) each(f func(*replica)) {
-	all := make([]*replica, 0, len(q.w.replicas))
+// matching returns the replicas that match and have neither ended nor are uninitialised: first those that are awake, each
+// part in random order.
+func (q *wakeQueue) matching(match func(*replica) bool) []*replica {
+	var awake, quiesced []*replica
 	for _, r := range q.w.replicas {
-		if !r.worker.disposed && !r.uninitialised() {
-			all = append(all, r)
+		switch {
+		case r.worker.disposed || r.uninitialised() || !match(r):
+		case r.worker.awake:
+			awake = append(awake, r)
+		default:
+			quiesced = append(quiesced, r)
 		}
 	}
-	rand.Shuffle(len(all), func(i, j int) { all[i], all[j] = all[j], all[i] })
-	slices.SortStableFunc(all, func(a, b *replica) int { return cmp.Compare(awakeFirst(a), awakeFirst(b)) })
-	for _, r := range all {
-		f(r)
+	for _, part := range [][]*replica{awake, quiesced} {
+		rand.Shuffle(len(part), func(i, j int) { part[i], part[j] = part[j], part[i] })
 	}
-}
-
-func awakeFirst(r *replica) int {
-	if r.worker.awake {
-		return 0
-	}
-	return 1
+	return append(awake, quiesced...)
 }
