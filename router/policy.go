@@ -134,13 +134,22 @@ func denied(err error) bool {
 }
 
 // pacer gives the pauses between the attempts of one operation: the first repair is tried at once, the rest back off
-// exponentially with jitter. A full node is never asked again without a pause.
+// exponentially with jitter. A full node is never asked again without a pause. A leader that is named after an election is asked
+// at once, since the pauses have grown long by then.
 type pacer struct {
-	used bool
-	exp  *backoff
+	used     bool
+	electing bool // a replica has known no leader, and none has been named since
+	exp      *backoff
 }
 
 func (p *pacer) next(act action, a *wire.Answer, cfg *Config) time.Duration {
+	if act == follow {
+		elected := p.electing && a.Arg != 0
+		p.electing = a.Arg == 0
+		if elected {
+			return 0
+		}
+	}
 	if act != waitFor && !p.used {
 		p.used = true
 		return 0
