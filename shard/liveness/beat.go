@@ -171,7 +171,7 @@ func (m *Monitor) check(store base.StoreID) {
 func (m *Monitor) sendLocked(p *peer, now time.Duration, healthy bool) {
 	p.sent++
 	p.sentAt[p.sent%sentRing] = sentBody{p.sent, now}
-	p.lastSent, p.beaten, p.urgent = now, true, false
+	p.lastSent, p.beaten, p.urgent, p.answered = now, true, false, false
 	b := body{
 		disk: m.mu.disk, margin: m.margin, from: m.cfg.Incarnation, to: p.incarnation, seq: p.sent, heard: p.seq,
 		releasesTaken: p.releasesTaken, questionsTaken: p.questionsTaken,
@@ -261,8 +261,22 @@ func (m *Monitor) takeLocked(from base.StoreID, incarnation uint64, b *body, now
 		} else {
 			ctxutil.Poke(m.wake)
 		}
+	} else if b.asks {
+		m.answerSlowLocked(p, now, healthy)
 	}
 	return taken
+}
+
+// answerSlowLocked answers a request at once if it shows that bodies are slow. An answer that waited for the next beat might come
+// after the last support has ended. There is at most one such answer between two beats, and it does not move the next beat: stores
+// that beat in step bear longer delays.
+func (m *Monitor) answerSlowLocked(p *peer, now time.Duration, healthy bool) {
+	if p.answered || now-p.heardUs <= m.cfg.Interval+m.cfg.Interval/slackShare {
+		return
+	}
+	beat := p.lastSent
+	m.sendLocked(p, now, healthy)
+	p.lastSent, p.answered = beat, true
 }
 
 // newLifeLocked forgets what was between us and an earlier incarnation of a store: it holds no leases any more, and its

@@ -204,6 +204,7 @@ type peer struct {
 	lastSent  time.Duration
 	beaten    bool          // lastSent is set
 	urgent    bool          // something should not wait for the next beat
+	answered  bool          // answerSlowLocked has sent a body since lastSent
 	heardUs   time.Duration // when the latest body left that it has received
 	hasHeard  bool
 	nextCheck time.Duration
