@@ -1,6 +1,6 @@
 # Short names for the longer commands of this repository. Everything here also runs without make.
 
-.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
+.PHONY: test simulate test-console test-s3 test-etcd-programs test-etcd test-languages ci release release-check bench bench-micro bench-micro-baseline bench-peers bench-peers-short bench-shards bench-scale bench-failover bench-big bench-large bench-release bench-secure bench-overload bench-priority bench-atomic bench-keyspaces bench-http bench-figures
 
 test: ## all tests but the long end-to-end ones
 	go test ./...
@@ -76,6 +76,9 @@ bench-shards: ## updates per second with 16, 128 and 1,024 shards, resumable; ab
 
 bench-scale: ## updates per second on 3 to 12 nodes with a CPU limit each; needs the right to create cgroups; about 3 minutes
 	cd bench/peers && go run . scale $(ARGS)
+
+bench-failover: ## time until puts succeed again after a kill, on slow nodes with 8,192 shards; needs the right to create cgroups; about 3 minutes
+	cd bench/peers && go run . failover $(ARGS)
 
 bench-big: ## YCSB A and C on 10 GiB for 10 minutes each, resumable; about an hour and 50 GiB of disk
 	cd bench/peers && go run . big $(ARGS)

@@ -21,12 +21,12 @@ import (
 )
 
 // Failover on slow nodes. A fresh cluster is set up at full speed. Its nodes then get a CPU limit, clients update random keys,
-// and one node is killed. Twice a second, a probe of ten puts begins beside that load. Each probe has a new client, which has
-// to look its shards up as a command of shardctl does.
+// and one node is killed. Every second, a probe of ten puts begins beside that load. Each of them has a new client, which has
+// to look its shard up as a command of shardctl does.
 
 const (
 	probePuts     = 10
-	probeInterval = 500 * time.Millisecond
+	probeInterval = time.Second
 	probeDeadline = 2 * time.Second
 )
 
@@ -202,19 +202,19 @@ func killOne(ctx context.Context, cfg failoverConfig, binary, work string, victi
 	return t, err
 }
 
-// probe opens a client, runs probePuts puts at once, and returns how many have succeeded within probeDeadline.
+// probe runs probePuts puts at once, each with a new client, and returns how many have succeeded within probeDeadline.
 func probe(ctx context.Context, endpoints []string, put func(context.Context, *client.DB) bool) int {
 	ctx, cancel := context.WithTimeout(ctx, probeDeadline)
 	defer cancel()
-	db, err := client.Open(ctx, endpoints)
-	if err != nil {
-		return 0
-	}
-	defer db.Close()
 	var succeeded atomic.Int64
 	var puts sync.WaitGroup
 	for range probePuts {
 		puts.Go(func() {
+			db, err := client.Open(ctx, endpoints)
+			if err != nil {
+				return
+			}
+			defer db.Close()
 			if put(ctx, db) {
 				succeeded.Add(1)
 			}
