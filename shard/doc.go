@@ -27,6 +27,7 @@
 //	requests.go                       removal of old request records                        rotator
 //	lease.go, election.go             leader leases, elections
 //	quiesce.go, steady.go             which replicas get ticks; writes without them
+//	pacing.go                         how many elections run at once, and which go first
 //	liveness.go                       heartbeats between stores                             peerStores
 //	transfer.go, membership.go        leadership transfers, configuration changes
 //	lifecycle.go, uninitialised.go    creation and replacement of replicas                  lifecycle
