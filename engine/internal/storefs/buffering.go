@@ -1,8 +1,11 @@
 package storefs
 
 import (
+	"errors"
+	"runtime"
 	"sync"
 	"sync/atomic"
+	"syscall"
 
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
@@ -90,18 +93,22 @@ const (
 type readahead struct {
 	vfs.File
 	last     atomic.Int64 // where the last read has ended
+	inOrder  atomic.Bool  // the last read has continued the one before it
 	from, to atomic.Int64 // what was asked for last
 }
 
 func (f *readahead) ReadAt(p []byte, off int64) (int, error) {
 	end := off + int64(len(p))
 	last := f.last.Swap(end)
+	inOrder := last > 0 && off >= last && off-last <= readaheadGap
+	// One get in a few hundred continues the previous one by chance, and a prefetch reads as much as forty gets do.
+	twice := f.inOrder.Swap(inOrder) && inOrder
 	switch from, to := f.from.Load(), f.to.Load(); {
 	case off < to && off >= from-readaheadBytes:
-		if off >= from && off-last <= readaheadGap && off >= last {
+		if off >= from && inOrder {
 			f.fetch(to)
 		}
-	case last > 0 && off >= last && off-last <= readaheadGap:
+	case twice:
 		f.fetch(off)
 	}
 	return f.File.ReadAt(p, off)
@@ -111,4 +118,33 @@ func (f *readahead) fetch(from int64) {
 	f.from.Store(from)
 	f.to.Store(from + readaheadBytes)
 	_ = f.Prefetch(from, readaheadBytes) // advice
+}
+
+// yielding lets other goroutines run while the disk reads a block. A blocking read keeps its thread and, until the Go runtime
+// notices, its CPU, so each read from the disk would cost several switches between threads. If the page cache lacks a block,
+// yielding therefore only starts the read, and yields. The other gets start their reads in the same way, and the block has usually
+// arrived when this goroutine runs again.
+//
+// Use it only for files that are opened for random reads. Its prefetches would replace the kernel's readahead of other files.
+type yielding struct {
+	vfs.File
+	readCached  func(fd uintptr, p []byte, off int64) (int, error) // fails with EAGAIN instead of waiting for the disk
+	unsupported atomic.Bool                                        // readCached does not work for this file
+}
+
+// ReadAt leaves all errors, and the end of the file, to the ordinary read.
+func (f *yielding) ReadAt(p []byte, off int64) (int, error) {
+	if f.unsupported.Load() {
+		return f.File.ReadAt(p, off)
+	}
+	switch n, err := f.readCached(f.Fd(), p, off); {
+	case err == nil && n == len(p):
+		return n, nil
+	case err == nil || errors.Is(err, syscall.EAGAIN) || errors.Is(err, syscall.EINTR):
+		_ = f.Prefetch(off, int64(len(p))) // advice
+		runtime.Gosched()
+	default:
+		f.unsupported.Store(true)
+	}
+	return f.File.ReadAt(p, off)
 }

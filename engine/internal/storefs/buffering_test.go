@@ -105,7 +105,7 @@ func TestOnlyReadsInOrderAreFetchedAhead(t *testing.T) {
 	const block = 8 << 10
 	disk, p := &prefetches{}, make([]byte, block)
 	f := &readahead{File: disk}
-	for _, off := range []int64{90, 10, 50, 30, 300, 200} {
+	for _, off := range []int64{90, 10, 12, 50, 30, 31, 300, 200} { // some follow each other by chance
 		_, _ = f.ReadAt(p, off*block)
 	}
 	if len(disk.at) > 0 {
@@ -114,7 +114,7 @@ func TestOnlyReadsInOrderAreFetchedAhead(t *testing.T) {
 	for off := int64(0); off < 2*readaheadBytes; off += 2 * block { // every other block is dead
 		_, _ = f.ReadAt(p, off)
 	}
-	if want := []int64{2 * block, 2*block + readaheadBytes, 2*block + 2*readaheadBytes}; !slices.Equal(disk.at, want) {
+	if want := []int64{4 * block, 4*block + readaheadBytes, 4*block + 2*readaheadBytes}; !slices.Equal(disk.at, want) {
 		t.Errorf("fetched %v, want %v", disk.at, want)
 	}
 }

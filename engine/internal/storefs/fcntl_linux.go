@@ -32,3 +32,8 @@ func setDirect(fd uintptr, on bool) bool {
 	_, err = unix.FcntlInt(fd, unix.F_SETFL, flags)
 	return err == nil
 }
+
+// readCached reads as much of p as the page cache has. It fails with EAGAIN if that is nothing.
+func readCached(fd uintptr, p []byte, off int64) (int, error) {
+	return unix.Preadv2(int(fd), [][]byte{p}, off, unix.RWF_NOWAIT)
+}

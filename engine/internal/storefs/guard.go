@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -195,6 +196,9 @@ func (g *guardFS) Open(name string, opts ...vfs.OpenOption) (file vfs.File, err 
 			return nil, fmt.Errorf("%v: %w", err, storeerr.ErrCorrupt) // without the system's error, which Pebble looks for
 		}
 		return nil, err
+	}
+	if g.fs.mem == nil && slices.Contains(opts, vfs.RandomReadsOption) {
+		file = &yielding{File: file, readCached: readCached}
 	}
 	if g.isPebblesTable(name) {
 		file = g.hooks.TableOpened(name, file)
