@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/shardd/shardd/bench/ycsb"
 )
@@ -82,21 +81,5 @@ func TestTheTableRelatesEachSystemToEtcd(t *testing.T) {
 	}
 	if strings.Contains(table, "dragonboat") {
 		t.Errorf("a system that was not measured is in\n%s", table)
-	}
-}
-
-func TestAnIntervalHoldsOnlyItsOwnOperations(t *testing.T) {
-	start := time.Now()
-	line := newTimeline(start)
-	for i := range 100 {
-		line.record(time.Duration(i+1)*10*time.Microsecond, nil)
-	}
-	line.record(time.Second, errors.New("refused"))
-	first := line.cut(start.Add(10 * time.Second))
-	line.record(time.Microsecond, nil)
-	got := []interval{first, line.cut(start.Add(12 * time.Second))}
-	want := []interval{{Seconds: 10, OpsPerSec: 10, P99: 990, Max: 1000, Errors: 1}, {Seconds: 2, OpsPerSec: 0.5, P99: 1, Max: 1}}
-	if !slices.Equal(got, want) {
-		t.Errorf("got %#v, want %#v", got, want)
 	}
 }
