@@ -62,7 +62,7 @@ bench-figures: ## the figures of docs/performance.md, from this checkout, into b
 	$(MAKE) bench-peers-short ARGS='--dir ../results/peers'
 	SHARDD_E2E=figures go test -count 1 -timeout 1h -v -run '^TestFiguresOf(Failover|IdleShards)$$' ./bench/figures
 
-# ARGS goes to the program of each target below: make bench-big ARGS='--gib 2 --dir /tmp/big'.
+# ARGS goes to the program of each target below: make bench-big ARGS='--gib 4 --dir /tmp/big'.
 bench-peers: ## Shardd beside etcd, NATS KV, dragonboat and the limits of the machine, resumable; about 90 minutes
 	cd bench/peers && go run . run $(ARGS)
 
@@ -77,7 +77,7 @@ bench-shards: ## updates per second with 16, 128 and 1,024 shards, resumable; ab
 bench-scale: ## updates per second on 3 to 12 nodes with a CPU limit each; needs the right to create cgroups; about 3 minutes
 	cd bench/peers && go run . scale $(ARGS)
 
-bench-big: ## YCSB A and C on 10 GiB for 10 minutes each, resumable; about an hour and 50 GiB of disk
+bench-big: ## YCSB A and C on eight times the memory, beside etcd; needs the right to create cgroups; about 12 minutes and 25 GiB of disk
 	cd bench/peers && go run . big $(ARGS)
 
 bench-large: ## a random load of a store scaled down from 1 TiB, fast writes to a follower, and many Raft snapshots; about 3 minutes

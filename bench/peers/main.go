@@ -4,7 +4,7 @@
 //
 //	peers run --dir DIR            measures what is missing in DIR, then writes table.md and results.json there
 //	peers shards --dir DIR         updates per second with 16, 128 and 1,024 shards, in turn, then table.md and results.json
-//	peers big --dir DIR            a load and YCSB A and C on more data than memory, minute by minute, then table.md
+//	peers big --dir DIR            YCSB A and C on more data than memory, beside etcd, then table.md and results.json
 //	peers builds --old A --new B   two builds or two settings of shardd, in short turns
 //	peers atomic                   sessions, batches over shards, and transfers beside etcd's STM
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
