@@ -29,6 +29,7 @@ type buildsConfig struct {
 	Flags    []string
 	Own      [2][]string // flags of the old and of the new side alone
 	Secure   bool
+	Profiles string
 	Work     string
 }
 
@@ -47,6 +48,7 @@ func buildsCommand() *cobra.Command {
 	f.StringArrayVar(&cfg.Own[0], "old-flag", nil, "a further flag of shardd start for --old alone; repeatable")
 	f.StringArrayVar(&cfg.Own[1], "new-flag", nil, "a further flag of shardd start for --new alone; repeatable")
 	f.BoolVar(&cfg.Secure, "secure", false, "give the --new cluster TLS and an access document")
+	f.StringVar(&cfg.Profiles, "profiles", "", "directory for CPU profiles of the --new nodes, taken in one further turn of each cell")
 	f.StringSliceVar(&cfg.Only, "only", []string{"update-c256", "c-c256", "update-c64", "c-c64", "update-c1", "c-c1"},
 		"the cells to measure")
 	workFlag(c, &cfg.Work)
@@ -59,6 +61,12 @@ func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 	}
 	if err := checkCells("--only", cfg.Only); err != nil {
 		return err
+	}
+	if cfg.Profiles != "" {
+		if cfg.Secure {
+			return errors.New("--profiles cannot be used with --secure, because profiles are fetched without TLS")
+		}
+		cfg.Own[1] = append(cfg.Own[1], "--pprof")
 	}
 	work, err := scratch(cfg.Work)
 	if err != nil {
@@ -101,8 +109,26 @@ func runBuilds(ctx context.Context, cfg buildsConfig) (err error) {
 		if err := compareBuilds(ctx, pair, spec, sizes, cfg.Turns); err != nil {
 			return fmt.Errorf("cell %s: %w", spec, err)
 		}
+		if cfg.Profiles == "" {
+			continue
+		}
+		if err := profileCell(ctx, pair[1], spec, sizes, cfg.Profiles); err != nil {
+			return fmt.Errorf("profile of cell %s: %w", spec, err)
+		}
 	}
 	return nil
+}
+
+// profileCell runs one turn of a cell, and writes a CPU profile of each node to dir.
+func profileCell(ctx context.Context, s *system, spec cellSpec, sizes config, dir string) error {
+	p, err := properties(spec, sizes)
+	if err != nil {
+		return err
+	}
+	profiled := make(chan error)
+	go func() { profiled <- s.profile(ctx, dir, spec.String(), sizes.Duration) }()
+	_, err = measureCell(ctx, s, spec, p)
+	return errors.Join(err, <-profiled)
 }
 
 // compareBuilds measures one cell of both builds, in turns.

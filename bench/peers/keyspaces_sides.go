@@ -183,7 +183,7 @@ func (s *side) settle(ctx context.Context) (time.Duration, error) {
 }
 
 // profile writes a CPU profile of each node.
-func (s *side) profile(ctx context.Context, dir, name string, d time.Duration) error {
+func (s *system) profile(ctx context.Context, dir, name string, d time.Duration) error {
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
