@@ -650,7 +650,8 @@ func (l *lifecycle) newReplica(st engine.ReplicaState) (*replica, error) {
 	r.state.applied = st.Applied
 	r.setFrozen(st.Applied.Freeze)
 	rw := &r.worker
-	rw.term, rw.vote = st.Hard.Term, st.Hard.Vote
+	rw.term = st.Hard.Term
+	r.vote.Store(st.Hard.Vote)
 	conf := st.Applied.Conf // not all of st
 	rw.conf = &conf
 	rw.nonvoter = !votes(rw.conf, uint64(r.id))

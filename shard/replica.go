@@ -44,6 +44,7 @@ type replica struct {
 	desc       atomic.Pointer[base.Descriptor] // nil: this object is uninitialised, and stays so
 	leaseDesc  atomic.Pointer[base.Descriptor] // of the configuration that worker and lease go by; may be older than desc
 	lead       atomic.Pointer[leadership]
+	vote       atomic.Uint64 // of the last hard state that was logged
 	commit     atomic.Uint64
 	applied    atomic.Uint64
 	faulted    atomic.Pointer[string]        // reason; set once
@@ -92,7 +93,6 @@ type replicaWorker struct {
 	log           *engine.Log
 	disk          overlap.Disk // how much of log is durable
 	term          uint64
-	vote          uint64
 	keptCommit    uint64 // the commit index that is on disk or being written
 	committedTerm uint64 // highest term of a committed entry; reads wait until it equals term
 

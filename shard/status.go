@@ -50,6 +50,7 @@ type Summary struct {
 // Status is a Summary with the state of the log and of the queues.
 type Status struct {
 	Summary
+	Vote        uint64 // the replica that this one has voted for in its term, or 0
 	Commit      uint64
 	FirstIndex  uint64
 	LastIndex   uint64
@@ -106,7 +107,7 @@ func (s *Store) Status(shard base.ShardID) (Status, bool) {
 	}
 	st := r.appliedState()
 	out := Status{
-		Summary: s.summary(r), Commit: r.commit.Load(), Stamp: st.Stamp, Conf: st.Conf,
+		Summary: s.summary(r), Vote: r.vote.Load(), Commit: r.commit.Load(), Stamp: st.Stamp, Conf: st.Conf,
 		QueuedBytes: r.in.writeBytes.Load(), ApplyBytes: r.applyQueue.bytes.Load(), Reads: r.in.readCount.Load(),
 	}
 	if r.worker.log != nil { // set once, before this object is published

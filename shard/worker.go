@@ -561,7 +561,7 @@ func (w *worker) ready(r *replica) bool {
 		panic("Raft accepted a snapshot that is not on disk") // the install puts it on disk before raft hears of it
 	}
 	hard := !raft.IsEmptyHardState(rd.HardState)
-	termOrVote := hard && (rd.Term != rw.term || rd.Vote != rw.vote)
+	termOrVote := hard && (rd.Term != rw.term || rd.Vote != r.vote.Load())
 	stores, last := termOrVote || len(rd.Entries) > 0, uint64(0)
 	if stores {
 		last = rw.disk.Write(rd.Entries)
@@ -635,11 +635,12 @@ func (w *worker) write(r *replica, rd *raft.Ready, termOrVote bool) {
 		w.pass = w.newPass()
 	}
 	if termOrVote {
-		rw.term, rw.vote = rd.Term, rd.Vote
+		rw.term = rd.Term
+		r.vote.Store(rd.Vote)
 	}
 	if commit := max(rd.Commit, r.commit.Load()); rw.keepsCommit(rd.Entries, commit, r.applied.Load()) || termOrVote {
 		rw.keptCommit = commit
-		w.pass.batch.SetHardState(r.shard, raftpb.HardState{Term: rw.term, Vote: rw.vote, Commit: commit})
+		w.pass.batch.SetHardState(r.shard, raftpb.HardState{Term: rw.term, Vote: r.vote.Load(), Commit: commit})
 	}
 	if len(rd.Entries) > 0 {
 		rw.log.Append(w.pass.batch, rd.Entries)
