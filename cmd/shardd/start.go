@@ -60,6 +60,7 @@ func start(c *cobra.Command, cfg *config.Config, table []*config.Setting) error 
 	logMemory(c.Context(), log, mem, cfg, table)
 	stopTuning := limitMemory(cfg, log, table)
 	defer stopTuning()
+	relaxTimers()
 	nc := nodeConfig(cfg, table)
 	nc.Logger, nc.Settings.MemoryBytes, nc.SettingsText = log, mem.bytes, make(map[string]string)
 	for _, s := range table {
