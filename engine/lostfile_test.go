@@ -24,6 +24,7 @@ import (
 	"github.com/shardd/shardd/engine/internal/lsm"
 	"github.com/shardd/shardd/engine/internal/storefs"
 	"github.com/shardd/shardd/engine/internal/wal"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 )
 
@@ -173,12 +174,14 @@ func (s *agedStore) startsWhole(t *testing.T, fs *FS, what string) bool {
 func (s *agedStore) salvagesWhole(t *testing.T, fs *FS, what string) bool {
 	rows, losses := salvageAll(t, fs)
 	losses = slices.DeleteFunc(losses, func(l Loss) bool { return strings.Contains(l.Reason, "had not applied") }) // the model has not either
+	want := maps.Clone(s.rows)
+	maps.DeleteFunc(want, func(k string, _ []byte) bool { return k[0] != base.SpaceUser }) // a salvage returns no records
 	for k, v := range rows {
 		if !s.written[k+string(v)] {
 			t.Errorf("%s: %q is salvaged with a value that it never had", what, k)
 		}
 	}
-	checkSalvaged(t, what, rows, s.rows, losses)
+	checkSalvaged(t, what, rows, want, losses)
 	return len(losses) == 0
 }
 
