@@ -219,7 +219,7 @@ func (s *bigSide) turn(ctx context.Context, cfg bigConfig, workload string, repe
 	}
 	p["seed"] = strconv.FormatInt(time.Now().UnixNano(), 10) // a turn that repeated the keys of the last would find them cached
 	before, beforeErr := s.diskRead()
-	c, err := measureCell(ctx, s.system, cellSpec{workload, cfg.Clients}, p)
+	c, err := measureTurn(ctx, s.system, cellSpec{workload, cfg.Clients}, p)
 	after, afterErr := s.diskRead()
 	if err := errors.Join(s.checkKills(), beforeErr, err, afterErr); err != nil {
 		return err

@@ -18,7 +18,6 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/client/admin"
 	"github.com/shardd/shardd/internal/base"
-	"github.com/shardd/shardd/internal/ctxutil"
 )
 
 // progressInterval is the time between the progress notifications of a keyspace. etcd is set to the same.
@@ -29,8 +28,6 @@ type side struct {
 	*system
 	tenants []tenant
 	admin   *admin.Client // nil for etcd
-	// background says that the load never ends, so that there is no rest to wait for between two turns.
-	background bool
 }
 
 // pair holds the baseline, and then Shardd.
@@ -159,27 +156,6 @@ func (s *side) shards(ctx context.Context) (n int, err error) {
 		}
 	}
 	return n, nil
-}
-
-// settle waits until the servers are nearly idle, so that their compactions do not slow down the turn of the other side. It returns
-// the CPU time that they have used by then.
-func (s *side) settle(ctx context.Context) (time.Duration, error) {
-	const step, limit = 200 * time.Millisecond, time.Minute
-	cpu, _, err := s.use()
-	for waited := time.Duration(0); err == nil && !s.background; waited += step {
-		if waited >= limit {
-			note("%s is still busy %s after its turn", s.name, limit)
-			break
-		}
-		if !ctxutil.Sleep(ctx, step) {
-			return 0, ctx.Err()
-		}
-		before := cpu
-		if cpu, _, err = s.use(); cpu-before <= step/10 {
-			break
-		}
-	}
-	return cpu, err
 }
 
 // profile writes a CPU profile of each node.

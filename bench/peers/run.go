@@ -348,10 +348,30 @@ func measureCellWith(ctx context.Context, s *system, cfg ycsb.Config, spec cellS
 	if err != nil {
 		return nil, err
 	}
-	// The warm-up costs processor time and is not counted: its operations are taken to have come at the same rate.
-	ops := max(1, float64(rep.Total.Count+rep.Total.ErrorCount)*(rep.Warmup+rep.Seconds)/max(rep.Seconds, 1e-9))
+	ops := operations(rep)
 	return &cell{System: s.name, Workload: spec.Workload, Clients: spec.Clients, Report: rep, RSS: rss,
 		ServerCPU: float64((after - cpu).Microseconds()) / ops, ClientCPU: float64((ownCPU() - own).Microseconds()) / ops}, nil
+}
+
+// operations returns how many operations have cost CPU time. Those of the warm-up are taken to have come at the measured rate.
+func operations(rep *ycsb.Report) float64 {
+	return max(1, float64(rep.Total.Count+rep.Total.ErrorCount)*(rep.Warmup+rep.Seconds)/max(rep.Seconds, 1e-9))
+}
+
+// measureTurn is measureCell for a system that takes turns with others. It also waits for the work that the servers leave for
+// afterwards, and counts its CPU time.
+func measureTurn(ctx context.Context, s *system, spec cellSpec, p ycsb.Properties) (*cell, error) {
+	before, _, err := s.use()
+	if err != nil {
+		return nil, err
+	}
+	c, err := measureCell(ctx, s, spec, p)
+	if err != nil {
+		return nil, err
+	}
+	after, err := s.settle(ctx)
+	c.ServerCPU = float64((after - before).Microseconds()) / operations(c.Report)
+	return c, err
 }
 
 func readJSON(path string, into any) (bool, error) {

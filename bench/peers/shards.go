@@ -139,7 +139,7 @@ func inTurns(ctx context.Context, systems []*system, spec cellSpec, sizes config
 	for turn := range turns + 1 {
 		for place := range systems {
 			i := (turn + place) % len(systems)
-			c, err := measureCell(ctx, systems[i], spec, p)
+			c, err := measureTurn(ctx, systems[i], spec, p)
 			if err != nil {
 				return nil, err
 			}

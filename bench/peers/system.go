@@ -32,6 +32,8 @@ type system struct {
 	shardd    *client.DB         // nil for others
 	endpoints []string           // for clients, of shardd and etcd
 	etcd      []*clientv3.Client // nil for others
+	// background says that the load never ends, so that there is no rest to wait for between two turns.
+	background bool
 }
 
 // loadClients is how many insert at once: enough for every system to fill its batches.
@@ -248,4 +250,25 @@ func (c contender) start(ctx context.Context, binary, dir string, cfg config, lo
 // shardOf is the number of the range that holds a key; splits are the first keys of all ranges but the first, ascending.
 func shardOf(splits [][]byte, key []byte) int {
 	return sort.Search(len(splits), func(i int) bool { return bytes.Compare(splits[i], key) > 0 })
+}
+
+// settle waits until the servers are nearly idle, so that their compactions do not slow down the turn of another system. It returns
+// the CPU time that they have used by then.
+func (s *system) settle(ctx context.Context) (time.Duration, error) {
+	const step, limit = 200 * time.Millisecond, time.Minute
+	cpu, _, err := s.use()
+	for waited := time.Duration(0); err == nil && !s.background; waited += step {
+		if waited >= limit {
+			note("%s is still busy %s after its turn", s.name, limit)
+			break
+		}
+		if !ctxutil.Sleep(ctx, step) {
+			return 0, ctx.Err()
+		}
+		before := cpu
+		if cpu, _, err = s.use(); cpu-before <= step/10 {
+			break
+		}
+	}
+	return cpu, err
 }
