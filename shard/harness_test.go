@@ -47,6 +47,7 @@ type testNode struct {
 	id     base.StoreID
 	fs     *engine.FS
 	eng    *engine.Engine
+	counts *prometheus.Registry // of eng
 	store  *Store
 	life   uint64
 	sender Sender
@@ -124,7 +125,8 @@ func (c *cluster) ids() []base.StoreID {
 
 func (c *cluster) start(n *testNode) {
 	c.t.Helper()
-	eng, err := engine.Open(engine.Options{Dir: "data", FS: n.fs, Fatal: func(error) { n.fatal.Store(true) }})
+	n.counts = prometheus.NewRegistry()
+	eng, err := engine.Open(engine.Options{Dir: "data", FS: n.fs, Registerer: n.counts, Fatal: func(error) { n.fatal.Store(true) }})
 	if err != nil {
 		c.t.Fatal(err)
 	}

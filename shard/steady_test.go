@@ -180,21 +180,31 @@ func (c *cluster) work() map[string]float64 {
 		for name, metric := range map[string]prometheus.Metric{"visits": m.passGroups, "Readies": m.readies, "truncations": m.truncations} {
 			sums[name] += counted(c.t, metric)
 		}
+		families, err := n.counts.Gather()
+		if err != nil {
+			c.t.Fatal(err)
+		}
+		for _, f := range families {
+			if f.GetName() == "shardd_engine_memtable_keys_total" {
+				sums["keys"] += f.Metric[0].GetCounter().GetValue()
+			}
+		}
 	})
 	return sums
 }
 
 // A cluster that makes 10,000 updates a second writes to each of 1,024 shards about once per tick, and to each of 8,192 shards
 // about once in eight ticks. This test has fewer shards with the same rates and the same share of spare log. Each write is an
-// entry of its own, which takes five visits and four Readies: one at each follower, and two at the leader.
+// entry of its own, which takes four Readies: one at each follower, and two at the leader. It takes four to six visits, depending on
+// whether the leader's sync ends before the acknowledgements arrive.
 func TestAShardCostsOnlyWhatItsWritesCost(t *testing.T) {
 	const shards = 32
 	for _, tc := range []struct {
 		standsFor, writesPerTick, ticks int
 		most                            map[string]float64 // per write, summed over three stores
 	}{
-		{1024, shards, 100, map[string]float64{"visits": 5.5, "Readies": 4.1, "heartbeat messages": 0.01, "truncations": 0.12}},
-		{8192, shards / 8, 400, map[string]float64{"visits": 6, "Readies": 4.6, "heartbeat messages": 0.5, "truncations": 0.6}},
+		{1024, shards, 100, map[string]float64{"visits": 6.1, "Readies": 4.1, "heartbeat messages": 0.01, "truncations": 0.12, "keys": 3.3}},
+		{8192, shards / 8, 400, map[string]float64{"visits": 6.7, "Readies": 4.6, "heartbeat messages": 0.5, "truncations": 0.65, "keys": 4}},
 	} {
 		t.Run(fmt.Sprint(tc.standsFor, " shards"), func(t *testing.T) {
 			c := newLiveCluster(t, 3, func(cfg *Config) {
@@ -209,7 +219,7 @@ func TestAShardCostsOnlyWhatItsWritesCost(t *testing.T) {
 				for range tc.ticks {
 					for range tc.writesPerTick {
 						i := random.IntN(shards)
-						c.put(shardID(10+i), fmt.Sprintf("%02d", i), value)
+						c.put(shardID(10+i), fmt.Sprintf("%02d/%d", i, random.Uint32()), value)
 					}
 					c.tick()
 				}
