@@ -190,15 +190,21 @@ func (q *wakeQueue) wakeDue() {
 	if q.room() < q.window()/2 {
 		return // a look through the long queues is not worth it for a few
 	}
+	q.startWakes(q.room() / 2) // or elections that cannot finish would take all the room for a long time
 	if len(q.elections) > 0 && q.electionDue <= q.w.now && q.mayWakeMore() {
 		q.startDueElections()
 	}
+	q.startWakes(0)
+}
+
+// startWakes wakes queued replicas until the window has only so much room left.
+func (q *wakeQueue) startWakes(roomLeft int) {
 	if len(q.wakes) == 0 || !q.mayWakeMore() {
 		return
 	}
 	waiting := q.wakes[:0]
 	for _, r := range q.wakes {
-		if !q.mayWakeMore() {
+		if !q.mayWakeMore() || q.room() <= roomLeft {
 			waiting = append(waiting, r)
 			continue
 		}

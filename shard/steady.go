@@ -129,6 +129,13 @@ func (s *steadyReplicas) look(r *replica) {
 		s.remove(r)
 		return
 	}
+	if rw.election.queued && !rw.leads && w.mayQuiesce(r) {
+		w.quiesceNow(r) // the election queue wakes it in its turn
+		if w.store.cfg.NoSleep {
+			s.lookAt(r, w.turns+slowHeartbeatEvery)
+		}
+		return
+	}
 	if !w.maySkipTicks(r) || !s.tidy(r) {
 		w.wake(r)
 		return
@@ -172,11 +179,15 @@ func (s *steadyReplicas) tidy(r *replica) bool {
 // schedule sets the next look at a steady replica, or lets the replica quiesce. It reports whether a leader's heartbeat is due.
 func (s *steadyReplicas) schedule(r *replica) (heartbeat bool) {
 	w, rw := s.w, &r.worker
+	settle := s.settle
+	if settle > ackTicks && rw.leads && w.store.feeds.watched(r) {
+		settle = ackTicks // a watch at a follower waits if the last commit notice was lost
+	}
 	switch {
 	case rw.leads && (!rw.leading.replicated || r.hasRequests()):
 		s.lookAt(r, w.turns+ackTicks)
-	case w.turns < rw.activeAt+s.settle:
-		s.lookAt(r, rw.activeAt+s.settle)
+	case w.turns < rw.activeAt+settle:
+		s.lookAt(r, rw.activeAt+settle)
 	case w.mayQuiesce(r):
 		w.quiesceNow(r)
 		if w.store.cfg.NoSleep {
