@@ -18,7 +18,8 @@ const (
 //
 // A node works in thousands of short bursts a second. Each burst wakes the monitor thread of Go's runtime, which then polls every
 // 20 µs. With few clients, those polls are more than half of the node's context switches. Go has no setting for the interval, but
-// the timer slack lengthens it. Waiting for the network, the disk or a lock takes no longer than before.
+// the timer slack lengthens it. The price is that the runtime may take up to a millisecond to put an idle or blocked processor
+// back to work.
 func relaxTimers() {
 	slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0)
 	if err != nil || time.Duration(slack) != kernelTimerSlack {
