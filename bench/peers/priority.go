@@ -24,6 +24,8 @@ import (
 
 // priorityConfig is what such a run covers.
 type priorityConfig struct {
+	scansConfig
+	Only               []string
 	Programs           programs
 	Shardctl, Work     string
 	Repeats, Shards    int
@@ -35,14 +37,21 @@ type priorityConfig struct {
 
 func priorityCommand() *cobra.Command {
 	cfg := priorityConfig{}
-	c := &cobra.Command{Use: "priority", Short: "Latency of small puts alone and beside a bulk import", Args: cobra.NoArgs,
+	c := &cobra.Command{Use: "priority", Short: "Small puts beside a bulk import, and gets beside full scans", Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return runPriority(cmd.Context(), cfg) }}
 	f := c.Flags()
+	f.StringSliceVar(&cfg.Only, "only", []string{"import", "scans"}, "the bulk loads to measure")
+	f.StringVar(&cfg.Baseline, "baseline", "", "another shardd binary, on which the gets and scans are measured in turns")
+	f.IntVar(&cfg.Records, "records", 100_000, "records of 1 KiB for the gets and scans")
+	f.Float64Var(&cfg.GetRate, "get-rate", 1000, "gets per second; 0 for one client that never pauses")
+	f.BoolVar(&cfg.SameClient, "same-client", false, "scan in the process and on the connections of the gets")
+	cfg.addFlags(c)
+	c.AddCommand(scannerCommand())
 	f.StringVar(&cfg.Shardctl, "shardctl", "shardctl", "path of the shardctl binary that imports")
 	f.IntVar(&cfg.Repeats, "repeats", 5, "alternating repeats")
 	f.IntVar(&cfg.Shards, "shards", 12, "number of shards")
 	f.Float64Var(&cfg.Rate, "rate", 500, "small puts per second")
-	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts; the import runs alone for a quarter of it")
+	f.DurationVar(&cfg.Duration, "duration", 8*time.Second, "measured time of the puts or gets; the bulk load runs alone for a part of it")
 	f.DurationVar(&cfg.Warmup, "warmup", time.Second, "warm-up time before each measurement")
 	f.BoolVar(&cfg.Admission, "admission", false,
 		"use small memtables, and import until admission control limits writes before each measurement beside the import")
@@ -64,12 +73,15 @@ type priorityRun struct {
 	limited                 int       // measurements beside the import that began under a write rate limit
 }
 
-func runPriority(ctx context.Context, cfg priorityConfig) (err error) {
-	if cfg.Repeats < 1 || cfg.Shards < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 {
-		return errors.New("--repeats, --shards, --rate and --duration must be above 0")
+func runPriority(ctx context.Context, cfg priorityConfig) error {
+	if min(cfg.Repeats, cfg.Shards, cfg.Records, cfg.Scans) < 1 || cfg.Rate <= 0 || cfg.Duration <= 0 || cfg.GetRate < 0 {
+		return errors.New("--repeats, --shards, --records, --scans, --rate and --duration must be above 0, and --get-rate at least 0")
 	}
-	if _, err := exec.LookPath(cfg.Shardctl); err != nil {
-		return fmt.Errorf("%w; name the binary with --shardctl", err)
+	runs := map[string]func(ctx context.Context, cfg priorityConfig, binary, work string) error{"import": runImport, "scans": runScans}
+	for _, name := range cfg.Only {
+		if runs[name] == nil {
+			return fmt.Errorf("--only: %q is neither import nor scans", name)
+		}
 	}
 	work, err := scratch(cfg.Work)
 	if err != nil {
@@ -79,6 +91,19 @@ func runPriority(ctx context.Context, cfg priorityConfig) (err error) {
 	binary, err := cfg.Programs.find(ctx, "shardd", work)
 	if err != nil {
 		return err
+	}
+	for _, name := range cfg.Only {
+		if err := runs[name](ctx, cfg, binary, work); err != nil {
+			return err
+		}
+		fmt.Println()
+	}
+	return nil
+}
+
+func runImport(ctx context.Context, cfg priorityConfig, binary, work string) (err error) {
+	if _, err := exec.LookPath(cfg.Shardctl); err != nil {
+		return fmt.Errorf("%w; name the binary with --shardctl", err)
 	}
 	ports, err := freePorts(6)
 	if err != nil {
@@ -148,11 +173,11 @@ func (r *priorityRun) writeRate(ctx context.Context, f func()) (float64, error) 
 	return (after - before) / float64(len(r.procs)) / (1 << 20) / time.Since(began).Seconds(), err
 }
 
-// awaitRest waits until the nodes use almost no CPU time, so that the puts alone do not meet the compactions of the last import.
-func (r *priorityRun) awaitRest(ctx context.Context) error {
+// awaitRest waits until the nodes use almost no CPU time, so that a measurement does not meet the compactions of the last load.
+func (s *system) awaitRest(ctx context.Context) error {
 	const step = 500 * time.Millisecond
 	for last := -time.Hour; ; {
-		cpu, _, err := r.use()
+		cpu, _, err := s.use()
 		if err != nil || cpu-last < step/5 {
 			return err
 		}
