@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"github.com/spf13/cobra"
 
 	"github.com/shardd/shardd/bench/ycsb"
@@ -23,7 +23,8 @@ import (
 // would. The nodes still share the disk, the CPU caches and the kernel. The largest cluster is therefore compared with as many
 // nodes in independent clusters of three, which are loaded at the same time and suffer from that sharing equally.
 //
-// All clusters run all the time, and the load goes to one setup after the other. The nodes place the shards themselves.
+// Each cluster grows to its size before the measurement (scale_growth.go). Then all clusters run all the time, and the load goes to
+// one setup after the other. The quota is so small that the largest setup leaves the machine idle for a good part of the time.
 
 // scaleConfig is what such a run covers.
 type scaleConfig struct {
@@ -31,6 +32,7 @@ type scaleConfig struct {
 	Work             string
 	Nodes            []int
 	Independent      bool
+	Settle           time.Duration
 	Repeats          int
 	Duration, Warmup time.Duration
 	Quota, Period    time.Duration
@@ -50,10 +52,11 @@ func scaleCommand() *cobra.Command {
 	f.DurationVar(&cfg.Duration, "duration", 4*time.Second, "measured time of a repeat")
 	f.DurationVar(&cfg.Warmup, "warmup", time.Second, "warm-up time before each measurement")
 	f.DurationVar(&cfg.Quota, "quota", 1200*time.Microsecond, "CPU time that a node may use in each period")
-	f.DurationVar(&cfg.Period, "period", 10*time.Millisecond, "period of the CPU limit")
-	f.IntVar(&cfg.Shards, "shards", 4, "shards per node")
+	f.DurationVar(&cfg.Period, "period", 20*time.Millisecond, "period of the CPU limit")
+	f.IntVar(&cfg.Shards, "shards", 4, "shards per node, roughly: it sets the split size, which is at least 1 MiB")
+	f.DurationVar(&cfg.Settle, "settle", 10*time.Second, "time without a split or move after which a step of growth is over")
 	f.IntVar(&cfg.Clients, "clients", 64, "concurrent clients per node")
-	f.IntVar(&cfg.Records, "records", 2000, "records of 1 KiB per node")
+	f.IntVar(&cfg.Records, "records", 4000, "records of 1 KiB per node")
 	f.StringArrayVar(&cfg.Flags, "shardd-flag", nil, "an extra flag of shardd start, to try a setting; repeatable")
 	cfg.Programs.sharddFlag(c)
 	workFlag(c, &cfg.Work)
@@ -84,6 +87,7 @@ type scaleTurn struct {
 	rate          float64    // updates per second of all clusters
 	p50, p99      float64    // in microseconds; the mean of the clusters
 	cpu           float64    // microseconds of all nodes per update
+	machine       float64    // the share of the time of all cores in which the machine was busy
 	busy          [2]float64 // the least and the largest share of its quota that a node has used
 	waiting       [2]float64 // the least and the largest mean number of clients that waited for the shards that one node leads
 	lapses, terms float64
@@ -118,27 +122,22 @@ func runScale(ctx context.Context, cfg scaleConfig) (err error) {
 		}
 	}()
 	var setups []*scaleSetup
-	add := func(name string, sizes ...int) error {
+	add := func(name string, sizes ...int) {
 		s := &scaleSetup{name: name}
 		for _, n := range sizes {
-			c, err := startLimited(ctx, cfg, binary, filepath.Join(work, strconv.Itoa(len(all))), n)
-			if err != nil {
-				return fmt.Errorf("start a cluster of %d nodes: %w", n, err)
-			}
+			c := &limitedCluster{system: &system{}, cfg: cfg, nodes: n}
 			all, s.clusters = append(all, c), append(s.clusters, c)
 		}
 		setups = append(setups, s)
-		return nil
 	}
 	for _, n := range cfg.Nodes {
-		if err := add(strconv.Itoa(n), n); err != nil {
-			return err
-		}
+		add(strconv.Itoa(n), n)
 	}
 	if n := slices.Max(cfg.Nodes) / 3; cfg.Independent {
-		if err := add(fmt.Sprintf("%d x 3", n), slices.Repeat([]int{3}, n)...); err != nil {
-			return err
-		}
+		add(fmt.Sprintf("%d x 3", n), slices.Repeat([]int{3}, n)...)
+	}
+	if err := growAll(ctx, all, binary, work); err != nil {
+		return err
 	}
 	for i, c := range all {
 		if err := c.limit(ctx, fmt.Sprintf("shardd-peers-%d-%d", os.Getpid(), i)); err != nil {
@@ -166,15 +165,21 @@ func runScale(ctx context.Context, cfg scaleConfig) (err error) {
 // measure loads all clusters of the setup at the same time, and records the turn.
 func (s *scaleSetup) measure(ctx context.Context) (scaleTurn, error) {
 	turns, errs := make([]scaleTurn, len(s.clusters)), make([]error, len(s.clusters))
+	busyBefore, allBefore, err := machineTimes()
+	if err != nil {
+		return scaleTurn{}, err
+	}
 	var wg sync.WaitGroup
 	for i, c := range s.clusters {
 		wg.Go(func() { turns[i], errs[i] = c.measure(ctx) })
 	}
 	wg.Wait()
-	if err := errors.Join(errs...); err != nil {
+	busy, all, err := machineTimes()
+	if err := errors.Join(append(errs, err)...); err != nil {
 		return scaleTurn{}, err
 	}
 	sum, n := scaleTurn{busy: turns[0].busy, waiting: turns[0].waiting}, float64(len(turns))
+	sum.machine = (busy - busyBefore) / (all - allBefore)
 	for i, t := range turns {
 		lapses, terms, err := s.clusters[i].disruptions(ctx)
 		if err != nil {
@@ -191,10 +196,23 @@ func (s *scaleSetup) measure(ctx context.Context) (scaleTurn, error) {
 	return sum, nil
 }
 
+// machineTimes returns the seconds that all cores together have spent on work or have lost to other guests, and their whole time.
+func machineTimes() (busy, all float64, err error) {
+	fs, err := procfs.NewDefaultFS()
+	if err != nil {
+		return 0, 0, err
+	}
+	stat, err := fs.Stat()
+	t := stat.CPUTotal
+	busy = t.User + t.Nice + t.System + t.IRQ + t.SoftIRQ + t.Steal
+	return busy, busy + t.Idle + t.Iowait, err
+}
+
 // limitedCluster is a cluster whose nodes each have a CPU cgroup.
 type limitedCluster struct {
 	*system
 	cfg     scaleConfig
+	nodes   int // to which it grows
 	admin   *admin.Client
 	groups  []cpuGroup
 	updates ycsb.Properties
@@ -211,14 +229,21 @@ type shardLayout struct {
 	terms   float64 // sum of the Raft terms, including the meta shard's
 }
 
-// startLimited starts and loads a cluster. Its nodes have no CPU limit yet.
+// updatesOf returns the workload of a cluster with so many nodes.
+func (c *scaleConfig) updatesOf(nodes int) (ycsb.Properties, error) {
+	p, err := properties(cellSpec{"update", nodes * c.Clients}, config{Records: nodes * c.Records, Duration: c.Duration, Warmup: c.Warmup})
+	if err == nil {
+		p["requestdistribution"] = "uniform"
+	}
+	return p, err
+}
+
+// startLimited starts and loads a cluster that has all its nodes and shards from the beginning. Its nodes have no CPU limit yet.
 func startLimited(ctx context.Context, cfg scaleConfig, binary, dir string, nodes int) (*limitedCluster, error) {
-	p, err := properties(cellSpec{"update", nodes * cfg.Clients},
-		config{Records: nodes * cfg.Records, Duration: cfg.Duration, Warmup: cfg.Warmup})
+	p, err := cfg.updatesOf(nodes)
 	if err != nil {
 		return nil, err
 	}
-	p["requestdistribution"] = "uniform"
 	splits, err := ycsb.Splits(p, nodes*cfg.Shards)
 	if err != nil {
 		return nil, err
@@ -388,26 +413,26 @@ func (s *scaleSetup) values(get func(scaleTurn) float64) (out []float64) {
 }
 
 func reportScale(cfg scaleConfig, setups []*scaleSetup) {
-	fmt.Printf("\n%s. Each node has %s of CPU time in %s, GOMAXPROCS=1, %d shards and %d clients. Uniform updates of 1 KiB, %d "+
-		"alternating repeats of %s after %s. Lapses of store liveness, leader changes and errors are totals, and the other figures are "+
-		"medians. The last two columns give the least and the most of any node: how much of its CPU quota it used, and how many clients "+
-		"waited for the shards that it leads.\n\n",
-		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Shards, cfg.Clients, cfg.Repeats, cfg.Duration, cfg.Warmup)
-	fmt.Println("| nodes | copysets | updates/s | of the first row | CPU us/update | p50 ms | p99 ms | p99/p50 | lapses | leader changes | " +
-		"errors | quota used | waiting clients |")
-	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
+	fmt.Printf("\n%s. Each cluster has grown from three nodes. Each node has %s of CPU time in %s, GOMAXPROCS=1, %d records and %d "+
+		"clients. Uniform updates of 1 KiB, %d alternating repeats of %s after %s. Lapses of store liveness, leader changes and errors are "+
+		"totals, and the other figures are medians. The last two columns give the least and the most of any node: how much of its CPU "+
+		"quota it used, and how many clients waited for the shards that it leads.\n\n",
+		ycsb.DescribeMachine(), cfg.Quota, cfg.Period, cfg.Records, cfg.Clients, cfg.Repeats, cfg.Duration, cfg.Warmup)
+	fmt.Println("| nodes | shards | copysets | updates/s | of the first row | CPU us/update | p50 ms | p99 ms | p99/p50 | lapses | " +
+		"leader changes | errors | machine busy | quota used | waiting clients |")
+	fmt.Println("|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|")
 	rate := func(t scaleTurn) float64 { return t.rate }
 	for _, s := range setups {
-		sets := 0
+		shards, sets := 0, 0
 		for _, c := range s.clusters {
-			sets += c.layout.sets
+			shards, sets = shards+len(c.layout.leaders), sets+c.layout.sets
 		}
 		p50, p99 := s.median(func(t scaleTurn) float64 { return t.p50 }), s.median(func(t scaleTurn) float64 { return t.p99 })
-		fmt.Printf("| %s | %d | %.0f | %.2f | %.0f | %.0f | %.0f | %.1f | %.0f | %.0f | %.0f | %.2f-%.2f | %.0f-%.0f |\n", s.name, sets,
-			s.median(rate), s.median(rate)/setups[0].median(rate), s.median(func(t scaleTurn) float64 { return t.cpu }),
+		fmt.Printf("| %s | %d | %d | %.0f | %.2f | %.0f | %.0f | %.0f | %.1f | %.0f | %.0f | %.0f | %.2f | %.2f-%.2f | %.0f-%.0f |\n",
+			s.name, shards, sets, s.median(rate), s.median(rate)/setups[0].median(rate), s.median(func(t scaleTurn) float64 { return t.cpu }),
 			p50/1000, p99/1000, p99/p50,
 			s.total(func(t scaleTurn) float64 { return t.lapses }), s.total(func(t scaleTurn) float64 { return t.terms }),
-			s.total(func(t scaleTurn) float64 { return float64(t.errors) }),
+			s.total(func(t scaleTurn) float64 { return float64(t.errors) }), s.median(func(t scaleTurn) float64 { return t.machine }),
 			s.median(func(t scaleTurn) float64 { return t.busy[0] }), s.median(func(t scaleTurn) float64 { return t.busy[1] }),
 			s.median(func(t scaleTurn) float64 { return t.waiting[0] }), s.median(func(t scaleTurn) float64 { return t.waiting[1] }))
 	}
