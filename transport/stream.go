@@ -28,6 +28,8 @@ type BatchService struct {
 	Priorities bool
 	// Fence says that operations may have the flag for wire.Op.Named.
 	Fence bool
+	// ScanTags says that scans may name their owner and priority.
+	ScanTags bool
 }
 
 // Register adds the service to a server made with ServerOptions.
@@ -41,6 +43,9 @@ func (b BatchService) Register(r grpc.ServiceRegistrar) {
 	}
 	if b.Fence {
 		header.Set(rpc.FenceHeader, "1")
+	}
+	if b.ScanTags {
+		header.Set(rpc.ScanTagsHeader, "1")
 	}
 	handler := func(class Class) grpc.StreamHandler {
 		return func(_ any, ss grpc.ServerStream) error {

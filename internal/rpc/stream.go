@@ -94,6 +94,15 @@ const PrioritiesHeader = "shardd-priorities"
 // TakesPriorities reports, on the dialling side, whether the node knows the priorities of writes.
 func (s *Stream) TakesPriorities() bool { return s.announces(PrioritiesHeader) }
 
+// PriorityKey is the metadata with which a caller sets the priority of a call, or of all operations of a stream.
+const PriorityKey = "shardd-priority"
+
+// ScanTagsHeader is the header by which a node says that it knows the tags of scans; see wire.Op.AppendScanTag.
+const ScanTagsHeader = "shardd-scan-tags"
+
+// TakesScanTags reports, on the dialling side, whether the node knows the tags of scans.
+func (s *Stream) TakesScanTags() bool { return s.announces(ScanTagsHeader) }
+
 // FenceHeader is the header by which a node says that it knows the flag for wire.Op.Named. A node that does not send it would reject
 // operations with that flag.
 const FenceHeader = "shardd-fence"
