@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/rpc"
@@ -99,11 +100,13 @@ func (o *options) security() ([]grpc.DialOption, error) {
 	return append(opts, o.token...), nil
 }
 
-// LowPriority returns a context whose writes yield to other writes. Use it for bulk loads and other background work. The writes
-// run at full speed while the nodes that they go to have no other writes. Otherwise they wait for a turn, and fail with
-// ErrOverloaded if they get none before their deadline. They always keep a small share of each node. Reads are not affected, and
-// nodes of releases without priorities treat the writes like any others.
-func LowPriority(ctx context.Context) context.Context { return router.WithLowPriority(ctx) }
+// LowPriority returns a context for bulk loads, exports and other background work. Its writes run at full speed while the nodes that
+// they go to have no other writes. Otherwise they wait for a turn, and fail with ErrOverloaded if they get none before their deadline.
+// Its scans, including those of snapshots and the initial rows of watches, yield to gets, writes and other scans. Both always keep a
+// small share of each node. Gets are not affected, and nodes of releases without priorities treat the requests like any others.
+func LowPriority(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(router.WithLowPriority(ctx), rpc.PriorityKey, "low")
+}
 
 // DB is a connection to a cluster. It is safe for concurrent use.
 type DB struct {

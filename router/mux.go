@@ -208,6 +208,7 @@ type stream struct {
 	traces bool          // its node takes trace contexts
 	lows   bool          // its node takes wire.FlagLowPriority
 	fence  bool          // its node takes the flag for wire.Op.Named
+	tags   bool          // its node takes the tags of scans
 	ended  chan struct{} // closed when its receiver has returned
 }
 
@@ -318,6 +319,9 @@ func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 	if op.Trace != nil {
 		size += wire.TraceContextSize
 	}
+	if op.NeedsScanTag() {
+		size += wire.ScanTagSize
+	}
 	op.Req = l.newSlotLocked(done)
 	first := len(l.mu.frames) == 0
 	last := len(l.mu.frames) - 1
@@ -335,7 +339,10 @@ func (l *link) queueLocked(op *wire.Op, done func(wire.Answer, error)) {
 		l.mu.traced++
 	}
 	at := len(l.mu.frames[last])
-	if l.mu.frames[last] = op.Append(l.mu.frames[last]); op.Low {
+	l.mu.frames[last] = op.Append(l.mu.frames[last])
+	if op.NeedsScanTag() {
+		l.mu.frames[last] = op.AppendScanTag(l.mu.frames[last], at)
+	} else if op.Low {
 		wire.MarkLow(l.mu.frames[last][at:])
 	}
 	if op.Named {
@@ -479,7 +486,7 @@ func (l *link) ensure() (*stream, error) {
 	l.redial.succeeded()
 	s = &stream{
 		FrameStream: fs, cancel: cancel, ended: make(chan struct{}),
-		traces: takesTraceContext(fs), lows: takesPriorities(fs), fence: hasFence(fs),
+		traces: takesTraceContext(fs), lows: takesPriorities(fs), fence: hasFence(fs), tags: takesScanTags(fs),
 	}
 	l.mu.Lock()
 	l.mu.stream, l.mu.down, l.mu.opening = s, nil, time.Time{}
@@ -501,7 +508,11 @@ func (l *link) take(s *stream) [][]byte {
 		frames = l.compactLocked(frames, s.traces)
 	}
 	ops := -l.mu.traced // the loop counts their records too
-	for _, f := range frames {
+	for i, f := range frames {
+		if !s.tags {
+			f = wire.RemoveScanTags(f)
+			frames[i] = f
+		}
 		for at := 0; at < len(f); at += int(binary.BigEndian.Uint32(f[at:])) {
 			l.mu.slots[uint32(binary.BigEndian.Uint64(f[at+reqOffset:]))].state = slotSent
 			ops++

@@ -85,6 +85,9 @@ func (r *Router) prepare(ctx context.Context, req *request, op wire.Op) {
 	req.call = r.calls.Get().(*call)
 	req.call.op = op
 	req.call.op.Low = op.Code.HasPriority() && isLowPriority(ctx)
+	if op.Code == wire.OpScan {
+		req.call.op.Owner, req.call.op.Low = ScanOwner(ctx)
+	}
 	if op.Code == wire.OpBatch {
 		req.call.op.Named = wire.StepsNameKeyspace(op.Value)
 	}

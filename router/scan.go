@@ -24,6 +24,26 @@ type ScanOptions struct {
 	ReadMode
 }
 
+type scanOwnerKey struct{}
+
+// WithScanOwner returns the context in which a node scans for a client. The scans use the share of the CPU that belongs to name. A
+// node takes other scans of nodes for the cluster's own work, and ignores the owner that a client names.
+func WithScanOwner(ctx context.Context, name string) context.Context {
+	return context.WithValue(ctx, scanOwnerKey{}, wire.OwnerOf(name))
+}
+
+// ScanOwner returns the owner of the scans of a context, or 0, and whether they have low priority.
+func ScanOwner(ctx context.Context) (owner uint32, low bool) {
+	owner, _ = ctx.Value(scanOwnerKey{}).(uint32)
+	return owner, isLowPriority(ctx)
+}
+
+// takesScanTags reports whether the node at the other end of a stream knows the tags of scans.
+func takesScanTags(s FrameStream) bool {
+	t, ok := s.(interface{ TakesScanTags() bool })
+	return ok && t.TakesScanTags()
+}
+
 // Scan iterates over the rows of [lo, hi) in order, shard by shard in pages. Each row is linearizable as of its page;
 // all together are not one snapshot. Rows are never reused, but rows of one page share memory: clone what is kept for
 // long. After an error, which is an *Error, the iteration ends. When it ends, by itself or because the caller has

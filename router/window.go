@@ -282,7 +282,7 @@ func (req *request) leaveWindow() {
 
 type lowPriorityKey struct{}
 
-// WithLowPriority returns a context whose writes yield to other writes.
+// WithLowPriority returns a context whose writes yield to other writes, and whose scans yield to all other requests.
 func WithLowPriority(ctx context.Context) context.Context {
 	return context.WithValue(ctx, lowPriorityKey{}, true)
 }

@@ -81,7 +81,9 @@ type Op struct {
 	Trace *TraceContext
 	// Began is the stamp at which a read first met an expired row at this node, or 0. It is no part of the encoding either.
 	Began uint64
-	// Low says that the write has low priority. Append does not encode it; see FlagLowPriority.
+	// Owner says whose share of the CPU a scan uses, and is 0 for the cluster's own scans. Append does not encode it; see AppendScanTag.
+	Owner uint32
+	// Low says that the write or scan has low priority. Append does not encode it; see FlagLowPriority and AppendScanTag.
 	Low bool
 	// Named says that the range which the caller has asked for names a keyspace; see Span.NamesKeyspace. The operation cannot show
 	// that by its keys, because it may be one shard's part of a wider range. Append does not encode it; see MarkNamed.

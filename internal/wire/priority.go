@@ -10,7 +10,7 @@ const FlagLowPriority uint8 = 1 << 4
 // writes in flight to it.
 const FlagOverloaded uint8 = 1 << 7
 
-// HasPriority reports whether the request can have low priority.
+// HasPriority reports whether the request is a write that can have low priority.
 func (c OpCode) HasPriority() bool { return c.Throttled() || c == OpTransact }
 
 // Sheddable reports whether the write may be delayed or rejected under overload without keeping other writers waiting: it holds

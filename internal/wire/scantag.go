@@ -1,0 +1,66 @@
+package wire
+
+import (
+	"encoding/binary"
+	"hash/crc32"
+)
+
+// A scan may carry a tag that says for whom it reads and with which priority. The tag ends the value section:
+//
+//	u32 Op.Owner | u8 1 for low priority, or 0
+//
+// Like FlagLowPriority, it exists only on streams to nodes that have announced support for it, and the node removes it on arrival.
+const (
+	// flagScanTag shares its bit with FlagResent.
+	flagScanTag uint8 = 1 << 6
+	// ScanTagSize is the encoded size of a tag, in bytes.
+	ScanTagSize = 5
+)
+
+// OwnerOf returns the Op.Owner for the name of a principal, a host or a keyspace. It is never 0.
+func OwnerOf(name string) uint32 { return max(1, crc32.ChecksumIEEE([]byte(name))) }
+
+// NeedsScanTag reports whether the operation is a scan with an owner or with low priority.
+func (o *Op) NeedsScanTag() bool { return o.Code == OpScan && (o.Owner != 0 || o.Low) }
+
+// AppendScanTag adds the tag to the operation, which is encoded in buf[at:].
+func (o *Op) AppendScanTag(buf []byte, at int) []byte {
+	buf = append(binary.BigEndian.AppendUint32(buf, o.Owner), 0)
+	if o.Low {
+		buf[len(buf)-1] = 1
+	}
+	flipScanTag(buf[at:], ScanTagSize)
+	return buf
+}
+
+// flipScanTag flips the flag in the header at the front of b, and changes the lengths there by delta.
+func flipScanTag(b []byte, delta int32) {
+	b[5] ^= flagScanTag
+	binary.BigEndian.PutUint32(b, binary.BigEndian.Uint32(b)+uint32(delta))
+	binary.BigEndian.PutUint32(b[40:], binary.BigEndian.Uint32(b[40:])+uint32(delta))
+}
+
+// RemoveScanTags removes all tags from a well-formed frame, in place.
+func RemoveScanTags(frame []byte) []byte {
+	kept := frame[:0]
+	for len(frame) > 0 {
+		op := frame[:binary.BigEndian.Uint32(frame)]
+		frame = frame[len(op):]
+		if OpCode(op[4]) == OpScan && op[5]&flagScanTag != 0 {
+			flipScanTag(op, -ScanTagSize)
+			op = op[:len(op)-ScanTagSize]
+		}
+		kept = append(kept, op...)
+	}
+	return kept
+}
+
+// TakeScanTag moves the tag of a decoded scan into Owner and Low. If the tag is cut short, the flag stays, and Validate rejects it.
+func (o *Op) TakeScanTag() {
+	end := len(o.Value) - ScanTagSize
+	if o.Code != OpScan || o.Flags&flagScanTag == 0 || end < 0 {
+		return
+	}
+	o.Owner, o.Low = binary.BigEndian.Uint32(o.Value[end:]), o.Value[end+4] != 0
+	o.Flags, o.Value = o.Flags&^flagScanTag, o.Value[:end:end]
+}
