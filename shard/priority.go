@@ -197,6 +197,9 @@ func (s *Store) AwaitLowTurn(op *wire.Op, deadline time.Duration, done func(wire
 	done(wire.Answer{Code: wire.OK})
 }
 
+// HasForegroundWrites reports whether the store has lately led or followed a write of normal priority.
+func (s *Store) HasForegroundWrites() bool { return s.admissions.foreground.present.at(s.clock.Boot()) }
+
 // suffering reports whether foreground writes to this store's replicas are slow or limited.
 func (g *admissions) suffering(now time.Duration) bool {
 	f := &g.foreground
