@@ -1,0 +1,251 @@
+package scanqueue
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/shardd/shardd/internal/ctxutil"
+)
+
+const fullPage = 256 << 10
+
+// load is a queue with clients that run until the test ends.
+type load struct {
+	*Queue
+	ctx     context.Context
+	clients sync.WaitGroup
+	writes  atomic.Bool
+	scans   int
+}
+
+func withLoad(t *testing.T, noYield bool, test func(*testing.T, *load)) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		l := &load{ctx: ctx}
+		l.Queue = New(Config{Workers: 4, NoYield: noYield, Writes: l.writes.Load, Registerer: prometheus.NewRegistry()})
+		test(t, l)
+		cancel()
+		l.clients.Wait()
+		time.Sleep(time.Minute) // the queue drops the pages that nobody waits for
+	})
+}
+
+func (l *load) get() {
+	l.NoteGet()
+	l.clients.Go(func() {
+		for ctxutil.Sleep(l.ctx, 100*time.Millisecond) {
+			l.NoteGet()
+		}
+	})
+}
+
+// scanned is what some scans have read.
+type scanned struct{ pages, bytes atomic.Int64 }
+
+// scan starts n endless scans. Reading takes 4 ns for each byte.
+func (l *load) scan(c Caller, n int) *scanned {
+	s := &scanned{}
+	for range n {
+		l.scans++
+		id := l.scans
+		l.clients.Go(func() {
+			for i := 0; l.ctx.Err() == nil; i++ {
+				_ = l.Do(l.ctx, Page{Caller: c, From: fmt.Appendf(nil, "%d/%d\x00", id, i), Read: func(maxBytes int) Result {
+					if maxBytes == 0 {
+						maxBytes = fullPage
+					}
+					time.Sleep(4 * time.Duration(maxBytes))
+					s.pages.Add(1)
+					s.bytes.Add(int64(maxBytes))
+					return Result{Rows: 1, Bytes: maxBytes, Next: fmt.Appendf(nil, "%d/%d", id, i+1)}
+				}})
+			}
+		})
+	}
+	return s
+}
+
+// rates returns the bytes that scans read in a second, once they have settled.
+func rates(all ...*scanned) (out []float64) {
+	time.Sleep(time.Second)
+	for _, s := range all {
+		s.pages.Store(0)
+		s.bytes.Store(0)
+	}
+	time.Sleep(time.Second)
+	for _, s := range all {
+		out = append(out, float64(s.bytes.Load()))
+	}
+	return out
+}
+
+func wantAbout(t *testing.T, what string, got, want float64) {
+	t.Helper()
+	if got < 0.8*want || got > 1.2*want {
+		t.Errorf("%s: %.3g, want about %.3g", what, got, want)
+	}
+}
+
+const (
+	fullSpeed = 4 * 1e9 / 4     // four workers, and 4 ns for a byte
+	yielding  = 0.1 * 1e9 / 5.6 // a tenth of a core, with the estimated cost of a small page added
+)
+
+func TestLongScansYieldOnlyWhileThereAreGets(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
+		s := l.scan(Caller{Owner: 1}, 64)
+		l.writes.Store(true)
+		wantAbout(t, "without gets", rates(s)[0], fullSpeed)
+		l.NoteGet()
+		wantAbout(t, "a second after a get", rates(s)[0], fullSpeed)
+		l.get()
+		wantAbout(t, "beside gets", rates(s)[0], yielding)
+	})
+}
+
+func TestWithoutAdmissionControlNothingYields(t *testing.T) {
+	withLoad(t, true, func(t *testing.T, l *load) {
+		l.get()
+		wantAbout(t, "low priority beside gets", rates(l.scan(Caller{Owner: 1, Low: true}, 8))[0], fullSpeed)
+	})
+}
+
+func TestOwnersGetEqualSharesHoweverManyScansTheyHave(t *testing.T) {
+	for _, gets := range []bool{false, true} {
+		withLoad(t, false, func(t *testing.T, l *load) {
+			many := l.scan(Caller{Owner: 1}, 64)
+			if gets {
+				l.get()
+			}
+			time.Sleep(time.Second)
+			r := rates(many, l.scan(Caller{Owner: 2}, 4), l.scan(Caller{Owner: 3}, 16))
+			wantAbout(t, fmt.Sprint("4 scans of 64; gets: ", gets), r[1]/r[0], 1)
+			wantAbout(t, fmt.Sprint("16 scans of 64; gets: ", gets), r[2]/r[0], 1)
+		})
+	}
+}
+
+func TestLowPriorityScansYieldToEverythingElse(t *testing.T) {
+	for name, other := range map[string]func(*load){
+		"gets":   (*load).get,
+		"writes": func(l *load) { l.writes.Store(true) },
+		"scans":  func(l *load) { l.scan(Caller{Owner: 2}, 1) },
+	} {
+		withLoad(t, false, func(t *testing.T, l *load) {
+			s := l.scan(Caller{Owner: 1, Low: true}, 8)
+			l.scan(Caller{}, 1)
+			wantAbout(t, "beside the cluster's own scans", rates(s)[0], fullSpeed)
+			other(l)
+			wantAbout(t, "beside "+name, rates(s)[0], yielding/lowFactor)
+		})
+	}
+}
+
+func TestOnlyLongPagesWaitBehindLongPages(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
+		l.get()
+		l.scan(Caller{Owner: 1}, 64)
+		time.Sleep(time.Second)
+		own := Caller{Owner: 1}
+		for _, c := range []struct {
+			name   string
+			page   Page
+			result Result
+			waits  bool
+		}{
+			{"a scan of the cluster", Page{Wide: true}, Result{}, false},
+			{"a first page", Page{Caller: own, From: []byte("a")}, Result{Rows: 9, Next: []byte("b")}, false},
+			{"the page after it", Page{Caller: own, From: []byte("b\x00")}, Result{}, true},
+			{"that page again, now that it is known to be the last", Page{Caller: own, From: []byte("b\x00")}, Result{}, false},
+			{"a few rows", Page{Caller: own, From: []byte("c"), Limit: 9, Wide: true}, Result{Rows: 9, Next: []byte("d")}, false},
+			{"the next few rows", Page{Caller: own, From: []byte("d"), Limit: 9}, Result{}, false},
+			{"a whole shard", Page{Caller: own, From: []byte("e"), Wide: true}, Result{}, true},
+		} {
+			began := time.Now()
+			c.page.Read = func(int) Result { return c.result }
+			if err := l.Do(l.ctx, c.page); err != nil {
+				t.Fatal(err)
+			}
+			if took := time.Since(began); (took > 10*time.Millisecond) != c.waits {
+				t.Errorf("%s has waited for %s", c.name, took)
+			}
+		}
+	})
+}
+
+func TestEveryScanMakesProgressAndAFloodLeavesOthersTheirShare(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
+		l.get()
+		const scans = 1000
+		flood := l.scan(Caller{Owner: 1}, scans)
+		r := rates(flood, l.scan(Caller{Owner: 2}, 2))
+		if n := flood.pages.Load(); n < scans {
+			t.Errorf("%d scans have read only %d pages in a second", scans, n)
+		}
+		wantAbout(t, "another owner", r[1], yielding)
+
+		ctx, cancel := context.WithTimeout(l.ctx, 100*time.Millisecond)
+		defer cancel()
+		if err := l.Do(ctx, Page{Caller: Caller{Owner: 1}, Wide: true, Read: func(int) Result { return Result{} }}); err != nil {
+			t.Errorf("a page with little time: %v", err)
+		}
+	})
+}
+
+// countedRoom has room for so many pages.
+type countedRoom struct{ atomic.Int64 }
+
+func (r *countedRoom) Full() bool { return r.Load() == 0 }
+func (r *countedRoom) Take()      { r.Add(-1) }
+
+func TestAReceiverWithoutRoomHoldsNoTurn(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
+		room, read := &countedRoom{}, make(chan int, 10)
+		for i := range cap(read) {
+			l.Submit(Page{Caller: Caller{Owner: 1}, Wide: true, Room: room, Read: func(int) Result {
+				read <- i
+				return Result{}
+			}})
+		}
+		wantAbout(t, "other scans of the owner", rates(l.scan(Caller{Owner: 1}, 8))[0], fullSpeed)
+		var order []int
+		for range cap(read) {
+			if len(read) > 0 {
+				t.Fatal("a page was read without room")
+			}
+			room.Add(1)
+			l.Wake()
+			order = append(order, <-read)
+			synctest.Wait()
+		}
+		if !slices.IsSorted(order) {
+			t.Errorf("the pages were read in the order %v", order)
+		}
+	})
+}
+
+func TestAPageIsNotReadAfterItsCallerHasLeft(t *testing.T) {
+	withLoad(t, false, func(t *testing.T, l *load) {
+		room := &countedRoom{}
+		ctx, cancel := context.WithTimeout(l.ctx, time.Second)
+		defer cancel()
+		err := l.Do(ctx, Page{Room: room, Read: func(int) Result {
+			t.Error("the page was read")
+			return Result{}
+		}})
+		if !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got %v", err)
+		}
+		room.Add(1)
+		l.Wake()
+	})
+}
