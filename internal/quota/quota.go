@@ -132,6 +132,14 @@ type Account struct {
 	open [Streams + 1]int64 // connections and streams; guarded by Table.mu
 }
 
+// Name returns the principal of the account, or else its host. It is empty for a nil account.
+func (a *Account) Name() string {
+	if a == nil {
+		return ""
+	}
+	return cmp.Or(a.who.Principal, a.who.Host)
+}
+
 // accountLocked returns the account of a caller, a new one if there is none.
 func (t *Table) accountLocked(who Who) *Account {
 	a := t.mu.accounts[who]

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/transport"
 )
 
@@ -29,6 +30,9 @@ import (
 // leader, gives its room back until a result comes (parked). A client that does not read its answer loses its connection.
 //
 // One principal gets at most three quarters of the budget. Its further reads wait for that share, not in the queue of all.
+//
+// A scan holds its room while its pages wait for their turns, which must not keep gets waiting. So scans leave an eighth of the
+// budget free, in total and in each share. While they hold more than a quarter of it, other reads overtake those that wait.
 type answerBudget struct {
 	limit int64
 	// gone reports whether the connection from an address is closed. It closes a connection on which nothing could be
@@ -39,6 +43,7 @@ type answerBudget struct {
 	mu struct {
 		sync.Mutex
 		used    int64
+		scans   int64     // the part of used that long scans hold until their responses are built
 		waiting list.List // of *held, first come first served
 		holding list.List // of *held
 		shares  map[string]*answerShare
@@ -76,6 +81,7 @@ const (
 type heldAnswer struct {
 	all       *answerBudget
 	bytes     int64 // wanted, or had
+	scan      int64 // what it adds to answers.mu.scans while it has room; 0 unless it may be a long scan
 	from      string
 	principal string // "": it has no share
 	since     time.Time
@@ -140,7 +146,7 @@ func (a *answerBudget) admit(ctx context.Context, h *heldAnswer) error {
 
 func (a *answerBudget) enqueueLocked(h *heldAnswer) {
 	if h.principal == "" {
-		h.queued = a.mu.waiting.PushBack(h)
+		h.queued = a.pushLocked(&a.mu.waiting, h)
 		return
 	}
 	if h.share = a.mu.shares[h.principal]; h.share == nil {
@@ -150,21 +156,36 @@ func (a *answerBudget) enqueueLocked(h *heldAnswer) {
 		h.share = new(answerShare)
 		a.mu.shares[h.principal] = h.share
 	}
-	h.queued = h.share.waiting.PushBack(h)
+	h.queued = a.pushLocked(&h.share.waiting, h)
 	a.promoteLocked(h.share)
+}
+
+func (a *answerBudget) pushLocked(queue *list.List, h *heldAnswer) *list.Element {
+	if h.scan == 0 && a.mu.scans > a.limit/4 {
+		return queue.PushFront(h)
+	}
+	return queue.PushBack(h)
+}
+
+// needs returns how much room must be free before a read is admitted.
+func (h *heldAnswer) needs() int64 {
+	if h.scan > 0 {
+		return h.bytes + h.all.limit/8
+	}
+	return h.bytes
 }
 
 // promoteLocked moves the reads that fit into a share to the queue of all.
 func (a *answerBudget) promoteLocked(s *answerShare) {
 	for e := s.waiting.Front(); e != nil; e = s.waiting.Front() {
 		h := e.Value.(*heldAnswer)
-		if s.used+h.bytes > a.shareLimit() && s.used > 0 {
+		if s.used+h.needs() > a.shareLimit() && s.used > 0 {
 			s.next.Store(h)
 			return
 		}
 		s.waiting.Remove(e)
 		s.used += h.bytes
-		h.inShare, h.queued = true, a.mu.waiting.PushBack(h)
+		h.inShare, h.queued = true, a.pushLocked(&a.mu.waiting, h)
 	}
 	s.next.Store(nil)
 }
@@ -182,12 +203,13 @@ func (a *answerBudget) leaveShareLocked(h *heldAnswer) {
 func (a *answerBudget) admitWaitingLocked() {
 	for e := a.mu.waiting.Front(); e != nil; e = a.mu.waiting.Front() {
 		h := e.Value.(*heldAnswer)
-		if a.mu.used+h.bytes > a.limit && a.mu.used > 0 {
+		if a.mu.used+h.needs() > a.limit && a.mu.used > 0 {
 			a.next.Store(h)
 			return
 		}
 		a.mu.waiting.Remove(e)
 		a.mu.used += h.bytes
+		a.mu.scans += h.scan
 		h.at, h.since = a.mu.holding.PushBack(h), time.Now()
 		close(h.granted)
 	}
@@ -221,6 +243,7 @@ func (a *answerBudget) dropStalled() {
 func (a *answerBudget) removeLocked(h *heldAnswer) {
 	if h.at != nil {
 		a.mu.used -= h.bytes
+		a.mu.scans -= h.scan
 		a.mu.holding.Remove(h.at)
 		h.at = nil
 		a.leaveShareLocked(h)
@@ -276,7 +299,8 @@ func (h *heldAnswer) shrink(n int64) {
 			h.share.used += n - h.bytes
 			a.promoteLocked(h.share)
 		}
-		h.bytes, h.sent = n, true
+		a.mu.scans -= h.scan
+		h.bytes, h.scan, h.sent = n, 0, true
 	}
 	a.admitWaitingLocked()
 }
@@ -319,6 +343,9 @@ func (a *answerBudget) unary(ctx context.Context, req any, info *grpc.UnaryServe
 		return next(ctx, req)
 	}
 	h := &heldAnswer{all: a, bytes: min(most, a.limit)}
+	if scan, ok := req.(interface{ GetLimit() uint32 }); ok && (scan.GetLimit() == 0 || scan.GetLimit() > scanqueue.FewRows) {
+		h.scan = h.bytes
+	}
 	h.principal, _ = ctx.Value(principalKey{}).(string)
 	if p, ok := peer.FromContext(ctx); ok {
 		h.from = p.Addr.String()

@@ -96,7 +96,7 @@ func (k *kvService) Commit(ctx context.Context, req *pb.CommitRequest) (*pb.Comm
 	}
 	resp := &pb.CommitResponse{RequestIds: req.RequestId != ""}
 	if readsAgain(req) || len(reads)+len(req.Steps) == 0 {
-		return resp, confirm(ctx, m.Router, reads, k.s.cfg.FirstKeys)
+		return resp, confirm(withScanOwner(ctx), m.Router, reads, k.s.cfg.FirstKeys)
 	}
 	steps, err := appendSteps(reads.Conditions(nil), req.Steps)
 	if err != nil {

@@ -4,13 +4,11 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"slices"
 	"time"
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
-	"github.com/shardd/shardd/transport"
 )
 
 // An operation of a client enters a node in one of two places: on a stream, or from a unary call through the node's router. Both
@@ -148,35 +146,13 @@ func (st *opStream) needsFilter(op *wire.Op, encoded []byte) bool {
 	return mayShowKeyspaces(&a)
 }
 
-// filterPage passes the encoded response to a scan through the fence, and returns what replaces it. If no rows are left and the
-// client does not understand an empty page, it reads on.
-func (st *opStream) filterPage(op wire.Op, encoded []byte, end shard.PageEnd) []byte {
-	ctx, cancel := fenceContext(st.s.Context(), &op)
+// filterPage passes the encoded response to a scan through the fence, and returns what replaces it.
+func (st *opStream) filterPage(op *wire.Op, encoded []byte) []byte {
+	ctx, cancel := fenceContext(st.s.Context(), op)
 	defer cancel()
-	for st.needsFilter(&op, encoded) {
-		var a wire.Answer
-		_, _ = wire.DecodeAnswer(bytes.Clone(encoded), &a) // encoded here
-		a = st.fence.FilterPage(ctx, &op, a)
-		a.Req = op.Req
-		if st.early || a.Flags&wire.FlagNext == 0 || a.Code != wire.OK {
-			return a.Append(encoded[:0])
-		}
-		rows, next := a.Page()
-		rest := wire.ShortBound(wire.SpanOf(slices.Clip(next)).End)
-		if op.Flags&wire.FlagReverse != 0 {
-			op.Value = rest
-		} else {
-			op.Key = rest
-		}
-		a.Flags, a.Arg, a.Payload = a.Flags&^wire.FlagNext, 0, rows
-		if bytes.Compare(op.Key, op.Value) >= 0 {
-			a.Flags &^= wire.FlagMore
-		}
-		if len(rows) > 0 || a.Flags&wire.FlagMore == 0 {
-			return a.Append(encoded[:0])
-		}
-		transport.PutBuffer(encoded)
-		encoded = st.shown(st.m.Store.ReadPage(&op, transport.GetBuffer(readBuffer), end), 0)
-	}
-	return encoded
+	var a wire.Answer
+	_, _ = wire.DecodeAnswer(bytes.Clone(encoded), &a) // encoded here
+	a = st.fence.FilterPage(ctx, op, a)
+	a.Req = op.Req
+	return a.Append(encoded[:0])
 }

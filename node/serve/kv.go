@@ -311,6 +311,7 @@ func (k *kvService) Scan(ctx context.Context, req *pb.ScanRequest) (*pb.ScanResp
 	if err != nil {
 		return nil, err
 	}
+	ctx = withScanOwner(ctx)
 	if req.Read.GetTrack() {
 		return scanTracked(ctx, m.Router, lo, hi, router.ScanOptions{Reverse: req.Reverse, KeysOnly: req.KeysOnly, Limit: limit})
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
@@ -24,6 +25,8 @@ type Sender struct {
 	Tracer *Tracer
 	// Batches is set before the first Send too.
 	Batches Coordinator
+	// Scans schedules the scans of clients, and is set before the first Send too. If it is nil, they run at once.
+	Scans *scanqueue.Queue
 
 	self  base.StoreID
 	store *shard.Store
@@ -42,6 +45,9 @@ func (l *Sender) Wait() { l.reads.running.Wait() }
 
 // Send implements router.Sender.
 func (l *Sender) Send(ctx context.Context, to base.StoreID, op *wire.Op, done func(wire.Answer, error)) {
+	if isClientGet(op) {
+		l.Scans.NoteGet()
+	}
 	if f := fenceOf(ctx, op); f != nil {
 		l.sendFenced(ctx, f, to, op, done)
 		return
@@ -79,6 +85,12 @@ func (l *Sender) send(ctx context.Context, to base.StoreID, op *wire.Op, done fu
 		done(wire.Answer{Code: wire.Invalid, Payload: []byte(err.Error())}, nil)
 		return
 	}
+	if op.Owner != 0 && l.Scans != nil {
+		r.op.Owner, r.op.Low = op.Owner, op.Low
+		page := pageOf(l.store, &r.op, timeout)
+		page.Recoded, page.Read = true, r.runInTurn
+		r.page = &page
+	}
 	req := readRequest(&r.op, 0, deadline, r)
 	req.Trace = stages
 	l.store.ReadIndex([]shard.ReadRequest{req})
@@ -110,6 +122,7 @@ func (w localWrite) Complete(_ uint64, a wire.Answer) { w(a, nil) }
 type localRead struct {
 	l        *Sender
 	op       wire.Op
+	page     *scanqueue.Page // nil for a get, and for a scan of the cluster itself
 	deadline time.Duration
 	done     func(wire.Answer, error)
 }
@@ -120,17 +133,36 @@ func (r *localRead) Complete(_ uint64, a wire.Answer) {
 		r.done(a, nil)
 		return
 	}
-	r.l.reads.add(r)
+	if r.page == nil {
+		r.l.reads.add(r)
+		return
+	}
+	r.l.reads.running.Add(1)
+	r.l.Scans.Submit(*r.page)
+}
+
+func (r *localRead) runInTurn(maxBytes int) scanqueue.Result {
+	defer r.l.reads.running.Done()
+	if r.l.clock.Boot() >= r.deadline {
+		r.done(wire.Answer{Code: wire.TimedOut, Payload: []byte(scanTimedOut)}, nil)
+		return scanqueue.Result{}
+	}
+	buf, result := readPage(r.l.store, r.op, maxBytes)
+	r.respond(buf)
+	return result
 }
 
 func (r *localRead) run() {
-	// The size of the answer is not known. Growing a new buffer would copy a page of a scan several times.
-	size := getBuffer
-	if r.op.Code == wire.OpScan && r.op.Flags&wire.FlagKeysOnly == 0 { // most scans of keys look for only a few
-		_, pageBytes := wire.SplitScanArg(r.op.Arg)
-		size += int(min(pageBytes, maxPageBuffer))
+	if r.op.Code == wire.OpScan {
+		buf, _ := readPage(r.l.store, r.op, 0)
+		r.respond(buf)
+		return
 	}
-	buf := r.l.store.ReadPage(&r.op, transport.GetBuffer(size), shard.PageEnd{Early: true})
+	r.respond(r.l.store.Read(&r.op, transport.GetBuffer(getBuffer)))
+}
+
+// respond ends the read with an encoded response, or has it run again once a lock or an expired row is gone. It does not block.
+func (r *localRead) respond(buf []byte) {
 	var out wire.Answer
 	if _, err := wire.DecodeAnswer(bytes.Clone(buf), &out); err != nil {
 		out = wire.Answer{Code: wire.Failed, Payload: []byte(err.Error())}
@@ -146,9 +178,6 @@ func (r *localRead) run() {
 		r.done(out, nil)
 	}
 }
-
-// maxPageBuffer bounds the first size of a buffer for a page of a local scan.
-const maxPageBuffer = 256 << 10
 
 // readQueue runs confirmed reads. A new goroutine for each read would spend more time on growing its stack than on reading a cached
 // row, so a goroutine that has finished a read takes the next one.

@@ -21,7 +21,6 @@ type metrics struct {
 	ops     *prometheus.CounterVec // by class
 	refused *prometheus.CounterVec // by reason
 	streams prometheus.Gauge
-	scans   prometheus.Gauge
 	latency *latencies
 
 	parallelGets prometheus.Counter
@@ -36,7 +35,6 @@ func newMetrics(reg prometheus.Registerer) *metrics {
 		refused: f.CounterVec("shardd_node_refused_operations_total", "Operations that the node rejected before they reached the "+
 			"store, by reason.", "reason"),
 		streams: f.Gauge("shardd_node_operation_streams", "Open batched operation streams."),
-		scans:   f.Gauge("shardd_node_waiting_scans", "Scans that wait for a scan worker."),
 		parallelGets: f.Counter("shardd_node_parallel_gets_total",
 			"Gets that ran in parallel with the other operations of their stream, because many recent gets had to wait for the disk."),
 		repeats: f.Counter("shardd_request_repeats_total",

@@ -8,27 +8,25 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/shardd/shardd/internal/clock"
+	"github.com/shardd/shardd/internal/rpc"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 )
 
-// priorityHeader is the metadata with which a caller sets the priority of a unary call, or of all writes of a stream.
-const priorityHeader = "shardd-priority"
-
 // asksLowPriority reports whether the metadata of a call or stream asks for low priority.
 func asksLowPriority(ctx context.Context) (bool, error) {
-	switch v := metadata.ValueFromIncomingContext(ctx, priorityHeader); {
+	switch v := metadata.ValueFromIncomingContext(ctx, rpc.PriorityKey); {
 	case len(v) == 0 || v[0] == "normal":
 		return false, nil
 	case v[0] == "low":
 		return true, nil
 	default:
-		return false, invalid("the metadata %s is %.32q, but must be low or normal", priorityHeader, v[0])
+		return false, invalid("the metadata %s is %.32q, but must be low or normal", rpc.PriorityKey, v[0])
 	}
 }
 
-// withPriority gives the writes of a unary call the priority that its caller asks for.
+// withPriority gives the writes and scans of a unary call the priority that its caller asks for.
 func withPriority(ctx context.Context) (context.Context, error) {
 	low, err := asksLowPriority(ctx)
 	if low {

@@ -1,59 +1,169 @@
 package serve
 
 import (
+	"bytes"
+	"cmp"
+	"context"
+	"net"
+	"slices"
 	"sync"
+	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
+	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
+	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 	"github.com/shardd/shardd/transport"
 )
 
-// longScanWorkers bounds how many scans over deleted rows go on at the same time for clients that do not understand an
-// empty page.
-const longScanWorkers = 2
+// Scans. Queue: a confirmed scan waits in the node's scanqueue.Queue, and holds no memory meanwhile. Read: in its turn, it reads one
+// page, whose work is bounded. Finish: the page passes the fence after the turn, because the fence may wait for other shards.
 
-// scan runs on a scan worker. The work for one page is bounded, so that scans over deleted rows leave workers to others.
-// A client that does not understand an empty page has to wait for rows, or for the end of the range; the workers for long
-// scans go on with such a page.
-func (st *opStream) scan(id uint64) {
-	op, wanted := st.wanted(id)
-	if !wanted {
-		st.giveUp(id)
-		return
+const (
+	// maxPageBuffer bounds the first size of a buffer for a page.
+	maxPageBuffer = 256 << 10
+	scanTimedOut  = "the scan timed out waiting for its turn"
+)
+
+// withScanOwner returns the context for the scans of a unary call. They belong to its principal, or else to its host.
+func withScanOwner(ctx context.Context) context.Context {
+	principal, _ := ctx.Value(principalKey{}).(string)
+	host, _, _ := net.SplitHostPort(clientOf(ctx))
+	return router.WithScanOwner(ctx, cmp.Or(principal, host))
+}
+
+// isClientGet reports whether long scans yield to an operation. Nodes also send gets, but only for the rows of the cluster and of
+// keyspaces. Those do not count, or a list of a keyspace would yield to its own gets.
+func isClientGet(op *wire.Op) bool {
+	return op.Code == wire.OpGet && len(op.Key) > 1 && op.Key[0] == base.SpaceUser && !op.MeetsKeyspaceRoot()
+}
+
+// pageOf describes the next page of a scan to the queue.
+func pageOf(store *shard.Store, op *wire.Op, timeout time.Duration) scanqueue.Page {
+	rows, _ := wire.SplitScanArg(op.Arg)
+	p := scanqueue.Page{Caller: scanqueue.Caller{Owner: op.Owner, Low: op.Low}, From: op.Key, Limit: int(rows), Timeout: timeout}
+	if op.Flags&wire.FlagReverse != 0 {
+		p.From = op.Value
 	}
-	first := true
-	end := shard.PageEnd{Early: st.early, GoOn: func() bool { first = false; return false }}
-	buf := st.shown(st.m.Store.ReadPage(&op, transport.GetBuffer(readBuffer), end), 0)
+	if d, ok := store.Descriptor(op.Shard); ok && d != nil {
+		p.Wide = bytes.Equal(op.Key, d.Start) && bytes.Equal(op.Value, d.End)
+	}
+	return p
+}
+
+// readPage returns the encoded response to a scan, in a buffer of the transport. maxBytes limits the page, unless it is 0.
+func readPage(store *shard.Store, op wire.Op, maxBytes int) ([]byte, scanqueue.Result) {
+	rows, size := wire.SplitScanArg(op.Arg)
+	if maxBytes > 0 && (size == 0 || int64(size) > int64(maxBytes)) {
+		size = uint32(maxBytes)
+		op.Arg = wire.ScanArg(rows, size)
+	}
+	// The size of the response is not known. Growing a new buffer would copy the page several times.
+	room := getBuffer
 	switch {
-	case !first:
-		transport.PutBuffer(buf)
-		st.srv.longScans.submit(func() { st.scanLong(id) })
-	case st.needsFilter(&op, buf): // the fence may wait for other shards, which must not stop all scans
-		st.srv.longScans.submit(func() { st.push(finished{slot: id, encoded: st.filterPage(op, buf, st.untilRows(id))}) })
+	case op.Flags&wire.FlagKeysOnly != 0: // most scans of keys look for only a few
+	case size == 0 || rows > 0 && rows <= scanqueue.FewRows:
+		room = answerFrame
 	default:
-		st.push(finished{slot: id, encoded: buf})
+		room += int(min(size, maxPageBuffer))
 	}
+	buf := store.ReadPage(&op, transport.GetBuffer(room), shard.PageEnd{Early: true})
+
+	var a wire.Answer
+	_, _ = wire.DecodeAnswer(buf, &a) // encoded here
+	if a.Code != wire.OK {
+		return buf, scanqueue.Result{}
+	}
+	if op.Flags&wire.FlagStamps != 0 {
+		a.CutStamps()
+	}
+	page, next := a.Page()
+	result := scanqueue.Result{Bytes: len(page)}
+	var row wire.Row
+	for ; len(page) > 0; result.Rows++ {
+		page, _ = wire.DecodeRow(page, &row) // encoded here
+	}
+	if next == nil {
+		next = row.Key
+	}
+	if a.Flags&wire.FlagMore != 0 {
+		result.Next = bytes.Clone(next)
+	}
+	return buf, result
 }
 
-// untilRows makes a page go on until it has rows, for as long as the client waits for it.
-func (st *opStream) untilRows(id uint64) shard.PageEnd {
-	return shard.PageEnd{GoOn: func() bool { _, wanted := st.wanted(id); return wanted }}
+// queueScan queues the next page of the scan in a slot.
+func (st *opStream) queueScan(id uint64) {
+	st.mu.Lock()
+	op, until := st.mu.slots[id].op, st.mu.slots[id].until
+	st.mu.Unlock()
+	p := pageOf(st.m.Store, &op, until-st.srv.cfg.Clock.Boot())
+	p.Recoded, p.Room = st.class == transport.ClassNode, &st.pages
+	p.Read = func(maxBytes int) scanqueue.Result {
+		defer st.srv.readers.Done()
+		return st.scan(id, maxBytes)
+	}
+	st.srv.readers.Add(1)
+	st.srv.scans.Submit(p)
 }
 
-// scanLong runs on a worker for long scans, as long as the client waits for the page.
-func (st *opStream) scanLong(id uint64) {
+// scan runs in the turn of a page.
+func (st *opStream) scan(id uint64, maxBytes int) scanqueue.Result {
 	op, wanted := st.wanted(id)
 	if !wanted {
-		st.giveUp(id)
-		return
+		a := wire.Answer{Code: wire.TimedOut, Req: op.Req, Payload: []byte(scanTimedOut)}
+		st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
+		return scanqueue.Result{}
 	}
-	buf := st.shown(st.m.Store.ReadPage(&op, transport.GetBuffer(readBuffer), st.untilRows(id)), 0)
-	st.push(finished{slot: id, encoded: st.filterPage(op, buf, st.untilRows(id))})
+	buf, result := readPage(st.m.Store, op, maxBytes)
+	buf = st.shown(buf, 0)
+	if st.needsFilter(&op, buf) {
+		st.srv.readers.Go(func() { st.finishPage(id, &op, st.filterPage(&op, buf)) })
+	} else {
+		st.finishPage(id, &op, buf)
+	}
+	return result
 }
 
-// wanted returns a scan, and whether its client still waits.
+// finishPage passes a page to the answer loop. A client that does not understand a page that ends early gets only its rows. If there
+// are none, the scan goes on with the rest of its range in another turn.
+func (st *opStream) finishPage(id uint64, op *wire.Op, encoded []byte) {
+	var a wire.Answer
+	_, _ = wire.DecodeAnswer(encoded, &a) // encoded here
+	if st.early || a.Code != wire.OK || a.Flags&wire.FlagNext == 0 {
+		st.push(finished{slot: id, encoded: encoded})
+		return
+	}
+	defer transport.PutBuffer(encoded)
+	payload := a.Payload
+	if op.Flags&wire.FlagStamps != 0 {
+		a.CutStamps()
+	}
+	stamps := payload[len(a.Payload):]
+	rows, next := a.Page()
+	rest := bytes.Clone(wire.ShortBound(wire.SpanOf(next).End))
+	if op.Flags&wire.FlagReverse != 0 {
+		op.Value = rest
+	} else {
+		op.Key = rest
+	}
+	if bytes.Compare(op.Key, op.Value) >= 0 {
+		a.Flags &^= wire.FlagMore
+	}
+	if len(rows) > 0 || a.Flags&wire.FlagMore == 0 {
+		a.Flags, a.Arg, a.Payload = a.Flags&^wire.FlagNext, 0, slices.Concat(rows, stamps)
+		st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
+		return
+	}
+	st.mu.Lock()
+	st.mu.slots[id].op = *op
+	st.mu.Unlock()
+	st.pages.release(false)
+	st.queueScan(id)
+}
+
+// wanted returns the operation in a slot, and whether its client still waits.
 func (st *opStream) wanted(id uint64) (wire.Op, bool) {
 	st.mu.Lock()
 	defer st.mu.Unlock()
@@ -61,61 +171,47 @@ func (st *opStream) wanted(id uint64) (wire.Op, bool) {
 	return s.op, !st.mu.dead && st.srv.cfg.Clock.Boot() < s.until
 }
 
-// giveUp answers a scan whose caller has gone or was promised an answer before now.
-func (st *opStream) giveUp(id uint64) {
-	st.mu.Lock()
-	a := wire.Answer{Code: wire.TimedOut, Req: st.mu.slots[id].op.Req, Payload: []byte("the scan timed out waiting for a worker")}
-	st.mu.Unlock()
-	st.push(finished{slot: id, encoded: a.Append(transport.GetBuffer(a.Size()))})
+// pageRoom counts the pages of a stream that are being read or wait to be sent. A stream always gets one page, and more while all
+// streams together hold few enough. So the scans of a client that reads nothing get no further turns.
+type pageRoom struct {
+	srv *Server
+
+	mu      sync.Mutex
+	held    int64
+	awaited bool // a scan has found it full since the last release
+	closed  bool // the stream has ended, so its scans need no room
 }
 
-// scanWorkers runs the scans of all streams on at most max goroutines, in the order of their arrival. Long scans
-// therefore take neither the answer loops nor all processors. The goroutines exist only while there is work. submit never
-// blocks, because the streams bound what they submit.
-type scanWorkers struct {
-	max     int
-	waiting prometheus.Gauge
-
-	mu struct {
-		sync.Mutex
-		queue   []func()
-		running int
-	}
-	wg sync.WaitGroup
+// Full implements scanqueue.Room.
+func (r *pageRoom) Full() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	full := r.held >= streamScans || r.held > 0 && r.srv.pages.Load() >= r.srv.cfg.Pages
+	r.awaited = r.awaited || full
+	return full
 }
 
-func newScanWorkers(max int, waiting prometheus.Gauge) *scanWorkers {
-	return &scanWorkers{max: max, waiting: waiting}
-}
-
-func (w *scanWorkers) submit(f func()) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.mu.queue = append(w.mu.queue, f)
-	w.waiting.Inc()
-	if w.mu.running < w.max {
-		w.mu.running++
-		w.wg.Go(w.run)
+// Take implements scanqueue.Room.
+func (r *pageRoom) Take() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.closed {
+		r.held++
+		r.srv.pages.Add(1)
 	}
 }
 
-func (w *scanWorkers) run() {
-	for {
-		w.mu.Lock()
-		if len(w.mu.queue) == 0 {
-			w.mu.running--
-			w.mu.queue = nil
-			w.mu.Unlock()
-			return
-		}
-		f := w.mu.queue[0]
-		w.mu.queue[0] = nil
-		w.mu.queue = w.mu.queue[1:]
-		w.mu.Unlock()
-		w.waiting.Dec()
-		f()
+// release frees the room of one page, or that of all pages if the stream has ended.
+func (r *pageRoom) release(ended bool) {
+	r.mu.Lock()
+	n, wake := min(r.held, 1), r.awaited
+	if ended {
+		n, r.closed = r.held, true
+	}
+	r.held, r.awaited = r.held-n, false
+	r.srv.pages.Add(-n)
+	r.mu.Unlock()
+	if wake {
+		r.srv.scans.Wake()
 	}
 }
-
-// wait joins the workers; nothing is submitted any more.
-func (w *scanWorkers) wait() { w.wg.Wait() }

@@ -3,7 +3,7 @@
 //
 //	stream.go     one batched stream: passes frames of operations to the store, and sends the responses
 //	gets.go       runs a stream's Gets concurrently when they wait for the disk
-//	scans.go      runs the scans of streams on a bounded number of workers
+//	scans.go      passes scans through the node's queue of range reads
 //	kv.go         KVService: each call goes through the node's router to the leader
 //	commit.go     transactions in KVService
 //	requestid.go  request ids, which make the writes of KVService idempotent
@@ -34,6 +34,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/traffic"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
@@ -63,8 +64,10 @@ type Config struct {
 	// StreamOps bounds the operations of one stream that have no answer yet, StreamBytes their bytes. More are answered
 	// Busy.
 	StreamOps, StreamBytes int
-	// ScanWorkers bounds the scans of streams that run at the same time.
+	// ScanWorkers bounds the pages of each class of scans that are read at the same time.
 	ScanWorkers int
+	// NoAdmission keeps scans from yielding to other requests.
+	NoAdmission bool
 	// Pages bounds the pages of scans that all streams hold together, beyond one each.
 	Pages int64
 	// AnswerBytes bounds the answers to unary reads together, until clients have read them.
@@ -111,27 +114,32 @@ type Server struct {
 	calls   calls
 	answers answerBudget
 	pages   atomic.Int64   // of scans of streams until they are sent, and of Gets that run beside a stream or are large
-	readers sync.WaitGroup // of streams, and what runs their Gets
+	readers sync.WaitGroup // of streams, and what runs their Gets and scans
 	gets    coldness
 	refuse  chan struct{}
-
-	scans     *scanWorkers
-	longScans *scanWorkers // of clients that do not understand a page without rows, and for pages that pass the fence
+	scans   *scanqueue.Queue
 }
 
 // New returns a Server. It has no goroutines while there are no requests.
 func New(cfg Config) *Server {
-	m := newMetrics(cfg.Registerer)
+	writes := func() bool {
+		m, err := cfg.Member()
+		return err == nil && m.Store.HasForegroundWrites()
+	}
 	return &Server{
-		cfg: cfg, metrics: m, refuse: make(chan struct{}), answers: answerBudget{limit: cfg.AnswerBytes, gone: cfg.Gone},
-		scans: newScanWorkers(cfg.ScanWorkers, m.scans), longScans: newScanWorkers(longScanWorkers, m.scans),
+		cfg: cfg, metrics: newMetrics(cfg.Registerer), refuse: make(chan struct{}),
+		answers: answerBudget{limit: cfg.AnswerBytes, gone: cfg.Gone},
+		scans:   scanqueue.New(scanqueue.Config{Workers: cfg.ScanWorkers, NoYield: cfg.NoAdmission, Writes: writes, Registerer: cfg.Registerer}),
 	}
 }
+
+// Scans returns the queue that all range reads of the node have to pass.
+func (s *Server) Scans() *scanqueue.Queue { return s.scans }
 
 // Register adds the services to a gRPC server, which needs Unary among its interceptors.
 func (s *Server) Register(r grpc.ServiceRegistrar) {
 	pb.RegisterKVServiceServer(r, &kvService{s: s})
-	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil, Priorities: true, Fence: true}.Register(r)
+	transport.BatchService{Accept: s.acceptStream, TraceContext: s.cfg.Tracer != nil, Priorities: true, Fence: true, ScanTags: true}.Register(r)
 }
 
 // Unary is the interceptor of all calls of the node's gRPC server. It counts them, and bounds the memory of their answers.
@@ -160,11 +168,7 @@ func (s *Server) Refuse() { close(s.refuse) }
 func (s *Server) Idle() <-chan struct{} { return s.calls.wait() }
 
 // Wait waits for the goroutines of streams, after the gRPC server has ended.
-func (s *Server) Wait() {
-	s.readers.Wait()
-	s.scans.wait()
-	s.longScans.wait()
-}
+func (s *Server) Wait() { s.readers.Wait() }
 
 // Pages returns how many pages the streams hold now.
 func (s *Server) Pages() int64 { return s.pages.Load() }

@@ -29,8 +29,6 @@ const (
 	answerFrame = 64 << 10
 	// streamScans bounds the scans of one stream that run or whose pages wait to be sent, since each holds a page.
 	streamScans = 8
-	// readBuffer is the first size of a buffer for one scan page, in bytes.
-	readBuffer = 64 << 10
 	// defaultOpTimeout is the life of an operation that names none.
 	defaultOpTimeout = 10 * time.Second
 	// noSlot marks an answer to an operation that took no slot.
@@ -42,7 +40,7 @@ const (
 //	reader     frame -> validated operations -> Gets that need no one else are answered at once (Store.ReadNow), in one frame
 //	           for the rest one Store.Write and one Store.ReadIndex per frame
 //	Complete   (store workers) -> done
-//	answers    done -> frame; confirmed Gets run here, Scans on the node's scan workers; sent at 64 KiB or when nothing
+//	answers    done -> frame; confirmed Gets run here, Scans in the node's scan queue; sent at 64 KiB or when nothing
 //	           is pending
 //
 // While Gets wait for the disk, neither loop runs them (gets.go).
@@ -65,6 +63,7 @@ type opStream struct {
 	reading atomic.Bool
 
 	early bool // the other side understands pages of scans that end early
+	pages pageRoom
 
 	nextTrace time.Duration // the reader's: when a request is followed again
 	nextLook  time.Duration // the same, of Gets that are answered at once
@@ -75,7 +74,7 @@ type opStream struct {
 		free    []uint64
 		open    int                       // slots in use
 		bytes   int                       // of their operations
-		low     struct{ open, bytes int } // the part of both that low-priority writes take
+		low     struct{ open, bytes int } // the part of both that low-priority operations take
 		done    []finished
 		gets    getQueue
 		direct  int   // of done: answers without a slot
@@ -87,8 +86,6 @@ type opStream struct {
 		buf      []byte
 		batch    []finished
 		released []uint64
-		scans    []uint64 // slots of scans that wait for their turn
-		running  int
 		followed []followed // in buf
 	}
 }
@@ -125,6 +122,7 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 	st := &opStream{
 		srv: s, m: m, class: class, s: ts, wake: make(chan struct{}, 1),
 		early: ts.EarlyPages(), taken: make(chan struct{}, 1), sent: s.metrics.frames.WithLabelValues("out"),
+		pages: pageRoom{srv: s},
 	}
 	if class == transport.ClassClient {
 		st.guard, st.share = s.cfg.Guard(ts.Context()), s.cfg.Account(ts.Context())
@@ -136,6 +134,7 @@ func (s *Server) serveStream(m *Member, class transport.Class, ts *transport.Str
 		st.spans = newStreamSpans(s.cfg.Tracer, st)
 		defer st.spans.close()
 	}
+	defer st.pages.release(true)
 	defer st.abandon()
 	s.metrics.streams.Inc()
 	defer s.metrics.streams.Dec()
@@ -158,6 +157,9 @@ func (st *opStream) read() error {
 		return err
 	}
 	in := inbound{low: low}
+	if st.class == transport.ClassClient {
+		in.owner = wire.OwnerOf(st.share.Name())
+	}
 	for {
 		frame, err := st.s.Recv()
 		if err != nil {
@@ -170,6 +172,9 @@ func (st *opStream) read() error {
 		}
 		st.deny(&in)
 		st.charge(&in)
+		if in.gets {
+			st.srv.scans.NoteGet()
+		}
 		ops.Add(float64(len(in.ops)))
 		if werr := st.awaitTaken(); werr != nil {
 			return werr
@@ -357,8 +362,8 @@ func (st *opStream) submit(in *inbound) error {
 	return nil
 }
 
-// fullLocked reports whether the stream has no room for an operation. Low-priority writes may wait for a long time, so together
-// they get only half of the room.
+// fullLocked reports whether the stream has no room for an operation. Low-priority operations may wait for a long time, so
+// together they get only half of the room.
 func (st *opStream) fullLocked(p *parsed) bool {
 	mu, ops, bytes := &st.mu, st.srv.cfg.StreamOps, st.srv.cfg.StreamBytes
 	return mu.open >= ops || mu.bytes+len(p.raw) > bytes && mu.open > 0 ||
@@ -443,7 +448,6 @@ func (st *opStream) signal() {
 // answer is the answer loop. It returns when the stream is broken. It also returns when everything is answered and the
 // other side has closed the stream, or the node drains.
 func (st *opStream) answer() error {
-	defer func() { st.srv.pages.Add(-int64(st.answers.running)) }() // no answer loop takes them any more
 	ctx, drain := st.s.Context(), st.srv.cfg.Drain
 	for {
 		select {
@@ -570,14 +574,11 @@ func (st *opStream) encodeSlot(f *finished) {
 		a.buf, took = append(st.room(len(f.encoded)), f.encoded...), f.took
 		transport.PutBuffer(f.encoded)
 	case f.encoded != nil:
-		a.running--
-		st.srv.pages.Add(-1)
 		a.buf = append(st.room(len(f.encoded)), f.encoded...)
 		transport.PutBuffer(f.encoded)
-		st.startScans()
+		st.pages.release(false)
 	case read && code == wire.OpScan:
-		a.scans = append(a.scans, f.slot)
-		st.startScans()
+		st.queueScan(f.slot)
 		return // the slot stays until the page is there
 	case read && trace != nil:
 		from := st.srv.cfg.Clock.Boot()
@@ -648,19 +649,6 @@ func (st *opStream) flush() error {
 	return nil
 }
 
-// startScans gives waiting scans to the scan workers. A stream always gets one worker, and more while all streams
-// together hold few enough pages.
-func (st *opStream) startScans() {
-	a := &st.answers
-	for a.running < streamScans && len(a.scans) > 0 && (a.running == 0 || st.srv.pages.Load() < st.srv.cfg.Pages) {
-		id := a.scans[0]
-		a.scans = a.scans[1:]
-		a.running++
-		st.srv.pages.Add(1)
-		st.srv.scans.submit(func() { st.scan(id) })
-	}
-}
-
 func isClosed(c <-chan struct{}) bool {
 	select {
 	case <-c:
@@ -685,7 +673,9 @@ type inbound struct {
 	reads  []shard.ReadRequest
 
 	tooMany, tooLarge excess
-	low               bool // all writes of the stream have low priority
+	low               bool   // all writes and scans of the stream have low priority
+	owner             uint32 // of all scans of a client's stream; 0 on a node's stream, where each scan names its own
+	gets              bool   // the frame has a get to which long scans yield
 }
 
 // parsed is one operation of a frame; key, value and raw point into it.
@@ -705,7 +695,7 @@ const maxRetained = 4096
 // parse decodes a frame into in.ops. It marks an invalid operation as refused and goes on with the next. An error means
 // that the rest of the frame cannot be decoded, which ends the stream.
 func (in *inbound) parse(frame []byte, class transport.Class) error {
-	in.ops = in.ops[:0]
+	in.ops, in.gets = in.ops[:0], false
 	for len(frame) > 0 {
 		var p parsed
 		raw, rest, err := wire.DecodeOp(frame, &p.op)
@@ -730,6 +720,12 @@ func (in *inbound) parse(frame []byte, class transport.Class) error {
 			p.op.Low = wire.UnmarkLow(raw) || in.low
 			p.op.Flags &^= wire.FlagLowPriority
 		}
+		if p.op.Code == wire.OpScan {
+			p.op.TakeScanTag()
+			p.op.Owner = cmp.Or(in.owner, p.op.Owner)
+			p.op.Low = p.op.Owner != 0 && (p.op.Low || in.low) // the cluster's own scans never yield
+		}
+		in.gets = in.gets || isClientGet(&p.op)
 		p.op.TakeNamed(raw)
 		if err := check(&p.op, class); err != nil {
 			p.refused = err.Error()
@@ -747,7 +743,7 @@ func (in *inbound) release() {
 	in.tooMany.end()
 	in.tooLarge.end()
 	if cap(in.ops) > maxRetained {
-		*in = inbound{low: in.low}
+		*in = inbound{low: in.low, owner: in.owner}
 	}
 }
 

@@ -8,9 +8,11 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/shard"
 )
@@ -173,7 +175,7 @@ func (s *Service) FetchPlan(_ context.Context, req *pb.FetchPlanRequest) (*pb.Fe
 }
 
 // ReadCopy implements ViewPeerService.
-func (s *Service) ReadCopy(_ context.Context, req *pb.ReadCopyRequest) (*pb.ReadCopyResponse, error) {
+func (s *Service) ReadCopy(ctx context.Context, req *pb.ReadCopyRequest) (*pb.ReadCopyResponse, error) {
 	if err := s.enter(); err != nil {
 		return nil, err
 	}
@@ -184,9 +186,30 @@ func (s *Service) ReadCopy(_ context.Context, req *pb.ReadCopyRequest) (*pb.Read
 	}
 	resp := &pb.ReadCopyResponse{}
 	if len(req.Get.GetKeys()) > 0 {
+		s.cfg.Scans.NoteGet()
 		resp.Get, err = c.get(req.Get.Keys)
 	} else if req.Scan != nil {
-		resp.Scan, err = c.scan(req.Scan)
+		resp.Scan, err = s.scanInTurn(ctx, c, req.Scan)
+	}
+	return resp, err
+}
+
+// scanInTurn reads one page of a copy once the node's queue of range reads allows it.
+func (s *Service) scanInTurn(ctx context.Context, c *viewCopy, req *pb.ScanViewRequest) (resp *pb.ScanViewResponse, err error) {
+	p := scanqueue.Page{Caller: scanqueue.CallerOf(ctx), From: req.Start, Limit: int(req.Limit), Recoded: true}
+	if req.Reverse {
+		p.From = req.End
+	}
+	asked := spanOf(req.Start, req.End)
+	if sh := c.plan.first(asked, req.Reverse); sh != nil {
+		p.Wide = wire.Spans{asked}.Covers(wire.Span{Start: sh.Start, End: sh.End})
+	}
+	p.Read = func(maxBytes int) scanqueue.Result {
+		resp, err = c.scan(req, cmp.Or(maxBytes, pageBytes))
+		return scanqueue.Result{Rows: len(resp.GetRows()), Bytes: proto.Size(resp), Next: resp.GetNext()}
+	}
+	if ended := s.cfg.Scans.Do(ctx, p); ended != nil {
+		return nil, status.FromContextError(ended).Err()
 	}
 	return resp, err
 }

@@ -127,6 +127,7 @@ func (o *overlay) hides(key []byte) bool {
 type page struct {
 	rows     []*pb.Row
 	bytes    int
+	maxBytes int
 	limit    uint32 // of rows; 0: none
 	keysOnly bool
 	expiry   bool
@@ -149,13 +150,13 @@ func (p *page) add(r wire.Row) {
 }
 
 func (p *page) full() bool {
-	return p.bytes >= pageBytes || p.limit > 0 && uint32(len(p.rows)) >= p.limit
+	return p.bytes >= p.maxBytes || p.limit > 0 && uint32(len(p.rows)) >= p.limit
 }
 
 // get reads one or more user keys, until the answer is full or the copy lacks one.
 func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 	hull := spanOf(slices.MinFunc(keys, bytes.Compare), wire.SpanOf(slices.MaxFunc(keys, bytes.Compare)).End)
-	var out page
+	out := page{maxBytes: pageBytes}
 	var at *pb.ViewShard
 	var over *overlay
 	n := 0
@@ -186,7 +187,7 @@ func (c *viewCopy) get(keys [][]byte) (_ *pb.GetInViewResponse, err error) {
 }
 
 // scan reads one page, which ends with its shard at the latest.
-func (c *viewCopy) scan(req *pb.ScanViewRequest) (*pb.ScanViewResponse, error) {
+func (c *viewCopy) scan(req *pb.ScanViewRequest, maxBytes int) (*pb.ScanViewResponse, error) {
 	asked := spanOf(req.Start, req.End)
 	sh := c.plan.first(asked, req.Reverse)
 	if err := c.check(sh); err != nil {
@@ -204,7 +205,7 @@ func (c *viewCopy) scan(req *pb.ScanViewRequest) (*pb.ScanViewResponse, error) {
 	if err != nil {
 		return nil, err
 	}
-	out := page{limit: req.Limit, keysOnly: req.KeysOnly, expiry: req.WithExpiry}
+	out := page{maxBytes: maxBytes, limit: req.Limit, keysOnly: req.KeysOnly, expiry: req.WithExpiry}
 	seen := out.merge(it, over, span, req.Reverse)
 	if err := it.Close(); err != nil {
 		return nil, err

@@ -118,7 +118,7 @@ func TestReadsLayCountedPartsOverTheRows(t *testing.T) {
 			req := &pb.ScanViewRequest{Start: key(lo)[1:], End: key(hi)[1:], Reverse: reverse, Limit: rng.Uint32N(4)}
 			var got []string
 			for pages := 0; req.Start != nil && req.End != nil; pages++ {
-				resp := must(c.scan(req))
+				resp := must(c.scan(req, pageBytes))
 				if pages > 3*keys || req.Limit > 0 && len(resp.Rows) > int(req.Limit) {
 					t.Fatalf("round %d: page %d of %v is %v", round, pages, req, resp)
 				}

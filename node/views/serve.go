@@ -13,6 +13,7 @@ import (
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/base"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -113,6 +114,7 @@ func (s *Service) ScanView(ctx context.Context, req *pb.ScanViewRequest) (*pb.Sc
 		return nil, status.Errorf(codes.OutOfRange, "[%.64q, %.64q) extends outside the ranges of view %s",
 			req.Start, req.End, p.ViewId)
 	}
+	ctx = scanqueue.Forward(ctx, callerOf(ctx).Name)
 	resp, err := s.read(ctx, p, p.first(span, req.Reverse), &pb.ReadCopyRequest{Scan: req})
 	return resp.GetScan(), err
 }

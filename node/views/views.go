@@ -33,12 +33,13 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/promutil"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node views are served. All fields but MaxKeptBytes are required.
+// Config says for which node views are served. All fields but Scans and MaxKeptBytes are required.
 type Config struct {
 	Node   base.StoreID
 	Store  *shard.Store
@@ -46,6 +47,7 @@ type Config struct {
 	Router *router.Router
 	Gate   *clusterversion.Gate
 	Seal   SealFunc
+	Scans  *scanqueue.Queue
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.
 	Peers func() []base.StoreID
 	Dial  func(base.StoreID) (grpc.ClientConnInterface, error)

@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +14,7 @@ import (
 	pb "github.com/shardd/shardd/api/shardd/v1"
 	"github.com/shardd/shardd/internal/ctxutil"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/placement/recovery"
 	"github.com/shardd/shardd/shard"
@@ -101,7 +103,10 @@ func (s *Service) pollHere(ctx context.Context, req *pb.PollChangesRequest, r *r
 		p := &poll{resp: &pb.PollChangesResponse{}, builder: builder{room: r, most: int(req.MaxBytes)}}
 		if len(req.Pieces) > 0 {
 			changed = history.Changed()
-			p.readRows(p.readChanges(history, p.confirm(ctx, p.cut(s.cfg.Store, req.Pieces))))
+			needRows := p.readChanges(history, p.confirm(ctx, p.cut(s.cfg.Store, req.Pieces)))
+			if err := p.readRowsInTurn(ctx, s.cfg.Scans, needRows); err != nil {
+				return nil, status.FromContextError(err).Err()
+			}
 		}
 		if wait == 0 || p.urgent || p.resp.More || p.count > 0 {
 			p.resp.Events, p.resp.NeedBytes = p.count, uint32(p.need)
@@ -344,10 +349,30 @@ func eachNew(c *changelog.Chunk, own feed.Map[feed.Position], visit func(*feed.E
 	}
 }
 
-// readRows reads a page of each source while there is room. It comes after readChanges, so a page has all that lies before
-// p.offset.
-func (p *poll) readRows(sources []source) {
-	began, limit := time.Now(), p.bytes+pollBytes
+// readRowsInTurn is readRows once the node's queue of range reads allows it. Changes never wait in that queue by themselves.
+func (p *poll) readRowsInTurn(ctx context.Context, scans *scanqueue.Queue, sources []source) error {
+	if len(sources) == 0 {
+		return nil
+	}
+	first := sources[0]
+	page := scanqueue.Page{Caller: scanqueue.CallerOf(ctx), From: first.Span.Start}
+	page.Wide = len(sources) > 1 || wire.Spans{first.Span}.Covers(wire.Span{Start: first.Desc.Start, End: first.Desc.End})
+	page.Read = func(maxBytes int) scanqueue.Result {
+		rows, size, answered := p.count, p.bytes, len(p.resp.Pieces)
+		p.readRows(sources, cmp.Or(maxBytes, pollBytes))
+		result := scanqueue.Result{Rows: int(p.count - rows), Bytes: p.bytes - size}
+		if i := slices.IndexFunc(p.resp.Pieces[answered:], func(piece *pb.WatchPiece) bool { return piece.Outcome == later }); i >= 0 {
+			result.Next = p.resp.Pieces[answered+i].Start
+		}
+		return result
+	}
+	return scans.Do(ctx, page)
+}
+
+// readRows reads a page of each source while there is room, up to maxBytes in all. It comes after readChanges, so a page has all
+// that lies before p.offset.
+func (p *poll) readRows(sources []source, maxBytes int) {
+	began, limit := time.Now(), p.bytes+maxBytes
 	for i, src := range sources {
 		if p.need > 0 || i > 0 && (p.bytes >= limit || time.Since(began) > rowsTime) {
 			p.answer(src, later, nil)

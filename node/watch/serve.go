@@ -17,6 +17,7 @@ import (
 	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/feed"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 )
 
@@ -62,7 +63,7 @@ func (s *Service) Watch(req *pb.WatchRequest, stream grpc.ServerStreamingServer[
 	if err != nil {
 		return err
 	}
-	ctx, end := context.WithCancelCause(stream.Context())
+	ctx, end := context.WithCancelCause(scanqueue.Forward(stream.Context(), caller.Name))
 	defer end(nil)
 	w := &watcher{s: s, req: req, span: span, origin: begin.origin, caller: caller, began: time.Now(), moved: true,
 		share: s.forClients.shareOf(caller.Principal), peers: make(map[base.StoreID]*peer), results: make(chan func() error)}

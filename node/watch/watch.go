@@ -30,11 +30,12 @@ import (
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/promutil"
 	"github.com/shardd/shardd/internal/quota"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/router"
 	"github.com/shardd/shardd/shard"
 )
 
-// Config says for which node watches are served. All fields are required.
+// Config says for which node watches are served. All fields but Scans are required.
 type Config struct {
 	Cluster base.ClusterID
 	Node    base.StoreID
@@ -42,6 +43,7 @@ type Config struct {
 	Router  *router.Router
 	Gate    *clusterversion.Gate
 	Clock   clock.Clock
+	Scans   *scanqueue.Queue
 	// CreatedMS returns the time of the cluster's init from its record, in Unix milliseconds.
 	CreatedMS func(context.Context) (uint64, error)
 	// Peers returns the other nodes of the cluster, and Dial the connection to one.

@@ -13,14 +13,17 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/shardd/shardd/api/shardd/v1"
+	"github.com/shardd/shardd/internal/base"
 	"github.com/shardd/shardd/internal/ctxutil"
 	etcdpb "github.com/shardd/shardd/internal/etcd/api/etcdserverpb"
 	"github.com/shardd/shardd/internal/etcd/api/v3rpc/rpctypes"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
 	"github.com/shardd/shardd/node/internal/keyspace/spill"
 	"github.com/shardd/shardd/node/internal/keyspace/watch"
+	"github.com/shardd/shardd/router"
 )
 
 // The methods in this file serve the RPCs of the same names for the named keyspace. They may keep a request, and a response may
@@ -57,10 +60,24 @@ func read[T any](ctx context.Context, k *Keyspace, key []byte, memory *budget.Re
 	return result, err
 }
 
+// withScanOwner returns the context for a client's range reads, which use the keyspace's share of the CPU. The sequencer, the leases
+// and the sweep read in other contexts, and so never wait for clients.
+func withScanOwner(ctx context.Context, name string) context.Context {
+	if scanqueue.AsksLowPriority(ctx) {
+		ctx = router.WithLowPriority(ctx)
+	}
+	return router.WithScanOwner(ctx, base.KeyspaceRoot+name)
+}
+
 // Range reads keys. A serializable request is served like a linearizable one. A large response is in out.
 func (s *Service) Range(ctx context.Context, name string, r *etcdpb.RangeRequest, out *Output) (*etcdpb.RangeResponse, error) {
 	if err := validateRange(r); err != nil {
 		return nil, err
+	}
+	if len(r.RangeEnd) == 0 {
+		s.cfg.Scans.NoteGet()
+	} else {
+		ctx = withScanOwner(ctx, name)
 	}
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.RangeResponse, error) {
 		resp, err := readAnySize(ctx, k, keyOfGet(r), out,
@@ -110,6 +127,7 @@ func (s *Service) RangeStream(ctx context.Context, name string, r *etcdpb.RangeR
 	case hasFilters(r):
 		return status.Error(codes.Unimplemented, "RangeStream does not support revision filters")
 	}
+	ctx = withScanOwner(ctx, name)
 	var memory budget.Reservation
 	defer memory.Release()
 	var header *etcdpb.ResponseHeader
@@ -163,6 +181,7 @@ func (s *Service) Txn(ctx context.Context, name string, t *etcdpb.TxnRequest, ou
 			return s.fillTxn(ctx, t, outline)
 		})
 	}
+	ctx = withScanOwner(ctx, name)
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.TxnResponse, error) {
 		inMemory := func(v *view) (*etcdpb.TxnResponse, error) { return v.serveTxn(ctx, t) }
 		return readAnySize(ctx, k, nil, out, inMemory, func(s *spiller) (*spill.Message, error) {
@@ -295,11 +314,12 @@ func (s *Service) Snapshot(ctx context.Context, name string, begin func(size int
 	if err != nil {
 		return err
 	}
-	return toStatus(ctx, k.exporter.Snapshot(ctx, h, begin))
+	return toStatus(ctx, k.exporter.Snapshot(withScanOwner(ctx, name), h, begin))
 }
 
 // HashKV returns the hash that etcd returns for the same history and the same compacted revision.
 func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVRequest) (*etcdpb.HashKVResponse, error) {
+	ctx = withScanOwner(ctx, name)
 	return with(ctx, s, name, func(k *Keyspace) (*etcdpb.HashKVResponse, error) { return k.exporter.HashKV(ctx, r) })
 }
 
@@ -307,7 +327,7 @@ func (s *Service) HashKV(ctx context.Context, name string, r *etcdpb.HashKVReque
 func (s *Service) Watch(ctx context.Context, name string, requests <-chan *etcdpb.WatchRequest, client watch.Client) error {
 	k, h, err := s.openAtHead(ctx, name)
 	if err == nil {
-		err = k.feed.Serve(ctx, h, requests, client)
+		err = k.feed.Serve(withScanOwner(ctx, name), h, requests, client)
 	}
 	// etcd's client gives up its watches after "no leader" or "too many requests", but resumes them after a timeout.
 	err = toStatus(ctx, err)

@@ -18,6 +18,7 @@ import (
 	"github.com/shardd/shardd/internal/clock"
 	"github.com/shardd/shardd/internal/clusterversion"
 	"github.com/shardd/shardd/internal/ctxutil"
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/catalog"
@@ -34,6 +35,7 @@ type Config struct {
 	Node   base.StoreID
 	Router *router.Router
 	Gate   *clusterversion.Gate
+	Scans  *scanqueue.Queue
 	// Leaders describes the local replicas that overlap a span of routing keys, in key order. It must be quick.
 	Leaders func(wire.Span) []Leadership
 	// HasLocalRows reports whether the local store may have rows below base.KeyspaceRoot.
@@ -219,7 +221,7 @@ func (s *Service) open(ctx context.Context, name string) (*Keyspace, error) {
 		return k, nil
 	}
 	k := &Keyspace{service: s, name: name, birth: h.Birth, rows: r, memory: s.memory.NewAccount()}
-	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1))
+	k.versions = versions.NewReader(r, s.versions, s.serials.Add(1), s.cfg.Scans)
 	k.ctx, k.close = context.WithCancel(s.ctx)
 	k.feed = watch.NewFeed(&h, watch.Config{
 		Node: s.cfg.Node, Rows: r, Versions: k.versions, Head: k.head, Header: k.header, Sequencer: remoteSequencer{k},

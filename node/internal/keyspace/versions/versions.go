@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/shardd/shardd/internal/scanqueue"
 	"github.com/shardd/shardd/internal/wire"
 	"github.com/shardd/shardd/node/internal/keyspace/budget"
 	"github.com/shardd/shardd/node/internal/keyspace/rows"
@@ -32,11 +33,12 @@ type Reader struct {
 	rows   rows.Tables
 	cache  *Cache
 	serial uint64
+	scans  *scanqueue.Queue
 }
 
 // NewReader returns a reader. No other reader of the cache may ever have the same serial number.
-func NewReader(r rows.Tables, c *Cache, serial uint64) *Reader {
-	return &Reader{r, c, serial}
+func NewReader(r rows.Tables, c *Cache, serial uint64, scans *scanqueue.Queue) *Reader {
+	return &Reader{r, c, serial, scans}
 }
 
 // maxCachedValue keeps one value from displacing many.
@@ -92,12 +94,14 @@ const (
 // fails with rows.ErrVersionMissing if the sweep has deleted one of the versions.
 func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 	var missing []*rows.Entry
+	var unscanned scanqueue.Result
 	for _, e := range entries {
 		if e.Loaded {
 			continue
 		}
 		if hit, ok := r.Cached(e.At); ok {
 			*e = *hit
+			unscanned.Rows, unscanned.Bytes = unscanned.Rows+1, unscanned.Bytes+int(e.Size)
 		} else {
 			missing = append(missing, e)
 		}
@@ -107,6 +111,14 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 		if err := r.scanVersions(ctx, missing); err != nil {
 			return err
 		}
+	}
+	for _, e := range missing {
+		if !e.Loaded {
+			unscanned.Rows, unscanned.Bytes = unscanned.Rows+1, unscanned.Bytes+int(e.Size)
+		}
+	}
+	if err := r.awaitTurn(ctx, unscanned); err != nil {
+		return err
 	}
 	// A version never changes, so the nearest replica may serve it however far behind it is. The leader has the rest.
 	for _, mode := range []router.ReadMode{rows.AnyAge, rows.AtLeader} {
@@ -126,6 +138,18 @@ func (r *Reader) LoadValues(ctx context.Context, entries []*rows.Entry) error {
 		}
 	}
 	return nil
+}
+
+// awaitTurn charges a range read for values that come from the cache or from gets, as if it scanned them. A sorted range would
+// otherwise pay only for its keys.
+func (r *Reader) awaitTurn(ctx context.Context, values scanqueue.Result) error {
+	owner, low := router.ScanOwner(ctx)
+	if owner == 0 || values.Rows <= scanqueue.FewRows {
+		return nil
+	}
+	return r.scans.Do(ctx, scanqueue.Page{
+		Caller: scanqueue.Caller{Owner: owner, Low: low}, Wide: true, Recoded: true, Read: func(int) scanqueue.Result { return values },
+	})
 }
 
 func (r *Reader) getVersions(ctx context.Context, mode router.ReadMode, entries []*rows.Entry) error {
