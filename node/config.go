@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"runtime"
 	"slices"
 	"time"
 
@@ -140,7 +141,8 @@ type Settings struct {
 	// MessageBytes bounds the total announced size of the large client messages that are being received or await a response.
 	// Default: an eighth of MemoryBytes, at most 1 GiB.
 	MessageBytes int64
-	// ScanWorkers bounds the scans from batched streams that run concurrently. Default 4.
+	// ScanWorkers bounds the pages of each class of range reads that are read concurrently. It also sets the share of the CPU that
+	// long scans get beside gets (docs/design/admission.md#scans). The default is twice GOMAXPROCS, and at least 4.
 	ScanWorkers int
 	// SnapshotSendBytes and SnapshotReceiveBytes limit the total rate of outgoing and of incoming Raft snapshots, in bytes per
 	// second. The RPC SetSnapshotLimits overrides them until the next start. By default the rates adapt to the load.
@@ -218,7 +220,7 @@ func (s Settings) withDefaults() Settings {
 	s.ReportInterval = cmp.Or(s.ReportInterval, time.Second)
 	s.PlanInterval = cmp.Or(s.PlanInterval, time.Second)
 	s.StreamOps = cmp.Or(s.StreamOps, 16384)
-	s.ScanWorkers = cmp.Or(s.ScanWorkers, 4)
+	s.ScanWorkers = cmp.Or(s.ScanWorkers, max(4, 2*runtime.GOMAXPROCS(0)))
 	u := divideMemory(s.MemoryBytes, s.MemTableBytes)
 	s.StreamBytes = cmp.Or(s.StreamBytes, u.stream)
 	s.MessageBytes = cmp.Or(s.MessageBytes, u.messages)

@@ -18,7 +18,7 @@ import (
 func newKeyspaces(m *member) *keyspace.Service {
 	n := m.n
 	s := keyspace.New(keyspace.Config{
-		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships,
+		Node: m.self, Router: m.router, Gate: m.gate, Dial: m.peers.Dial, Leaders: m.leaderships, Scans: n.requests.Scans(),
 		HasLocalRows: n.hasKeyspaceRows, Recoveries: m.recoverer, NewScratchFile: n.eng.NewScratchFile, ScratchRoom: n.eng.ScratchRoom,
 		RequestBytes: n.memory.answers, CacheBytes: n.memory.keyspaceCache, MaxWatchers: n.memory.keyspaceWatchers,
 		MaxResponseBytes: n.memory.keyspaceResponse,

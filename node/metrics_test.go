@@ -47,7 +47,7 @@ var metricSections = []struct{ title, when, names string }{
 	{"Requests", "The rate and latency of requests. Look here when clients are slow; `shardctl debug latency` " +
 		"shows the stages as a table.",
 		`shardd_node_latency shardd_node_operation shardd_node_frames shardd_node_refused_operations shardd_node_waiting_scans
-		shardd_request_`},
+		shardd_node_scan_ shardd_request_`},
 	{"Connections of clients", "Look here when clients are refused or cannot connect.",
 		`shardd_node_connections shardd_node_limit shardd_node_refused shardd_node_unfinished shardd_tls_ shardd_audit_ shardd_console_`},
 	{"The port for etcd's clients", "[etcd's API](etcd-api.md), on nodes that have `etcd-listen`. Look here when its clients are " +

@@ -23,7 +23,7 @@ import (
 func newViews(m *member) *views.Service {
 	n := m.n
 	return views.New(views.Config{
-		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Gate: m.gate, Seal: m.batches.Seal,
+		Node: m.self, Store: m.store, Engine: n.eng, Router: m.router, Gate: m.gate, Seal: m.batches.Seal, Scans: n.requests.Scans(),
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		MaxViews: n.cfg.Settings.MaxViews, MaxKeptBytes: n.cfg.Settings.ViewDiskBytes,
 		Clock: m.clock, Logger: m.log, Registerer: n.reg,
@@ -104,7 +104,7 @@ func newWatches(m *member) *watch.Service {
 		Peers: m.peers.IDs, Dial: m.peers.Dial,
 		// A watch keeps an RPC open on the connection to each peer. Half of the streams there are left for other RPCs.
 		MaxWatches: int(min(m.n.memory.calls/2, 10_000)), MaxUnsentBytes: m.n.memory.answers / 4,
-		Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
+		Scans: m.n.requests.Scans(), Gone: m.n.intake.Gone, Logger: m.log, Registerer: m.n.reg,
 	})
 }
 

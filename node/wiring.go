@@ -98,7 +98,7 @@ func newMember(n *Node) (*member, error) {
 	late.to = m.transport
 	m.liveness.Attach(m.store, m.transport)
 	m.local = serve.NewSender(id.Store, m.store, m.mux, n.cfg.Clock)
-	m.local.Tracer = n.tracers.requests
+	m.local.Tracer, m.local.Scans = n.tracers.requests, n.requests.Scans()
 	m.router = router.New(router.Config{
 		Directory: m.routes, Sender: m.local, Logger: log, Registerer: n.reg, Near: m.routes.Nearness, Tracer: n.tracers.router,
 		Sessions: true, CrossShard: true,
