@@ -21,7 +21,8 @@ const (
 )
 
 // flood writes to one shard in an open loop, with both priorities and with short and long deadlines. Each write also adds its own
-// byte to a row, which therefore shows whether a rejected write has happened, or an acknowledged one has not.
+// byte to a row, which therefore shows whether a rejected write has happened, or an acknowledged one has not. After each
+// acknowledged write, a scan with the same priority must see it.
 func (in *incident) flood() {
 	db, log := in.storm.registers.DBs[0].All(), fmt.Appendf(nil, "%s/%d", floodKey, in.dice.Uint64())
 	outcomes := make([]error, floodWrites)
@@ -34,6 +35,14 @@ func (in *incident) flood() {
 		writes.Go(func() {
 			defer cancel()
 			_, outcomes[i] = db.Batch(ctx, client.NewBatch().Put([]byte(floodKey), make([]byte, floodBytes)).Append(log, []byte{byte(i)}))
+			if outcomes[i] != nil {
+				return
+			}
+			for row, err := range in.storm.registers.DBs[0].Prefix([]byte(floodKey)).Scan(ctx) {
+				if err == nil && bytes.Equal(row.Key, log) && !bytes.Contains(row.Value, []byte{byte(i)}) {
+					in.timeline.Errorf("a scan after write %d of a flood does not show that write", i)
+				}
+			}
 		})
 		time.Sleep(floodPause)
 	}
