@@ -158,6 +158,7 @@ paths:
         - $ref: "#/components/parameters/withExpiry"
         - $ref: "#/components/parameters/atFollower"
         - $ref: "#/components/parameters/maxStaleness"
+        - $ref: "#/components/parameters/priority"
       responses:
         "200":
           description: The rows in key order.
@@ -248,6 +249,7 @@ paths:
           in: query
           description: Resume after a line of an earlier watch of the same range.
           schema: {type: string}
+        - $ref: "#/components/parameters/priority"
       responses:
         "200": {$ref: "#/components/responses/Events"}
         "410": {$ref: "#/components/responses/Lost"}
@@ -335,7 +337,7 @@ components:
     priority:
       name: Shardd-Priority
       in: header
-      description: A write with low priority yields to other writes.
+      description: A write with low priority yields to other writes. A scan with low priority yields to gets, writes and other scans.
       schema: {type: string, enum: [normal, low]}
 
   headers:
