@@ -74,7 +74,7 @@ bench-peers-short: ## the same systems on fewer and shorter cells, into build/pe
 bench-shards: ## updates per second with 16, 128 and 1,024 shards, resumable; about 12 minutes
 	cd bench/peers && go run . shards $(ARGS)
 
-bench-scale: ## updates per second on 3 to 12 nodes with a CPU limit each; needs the right to create cgroups; about 3 minutes
+bench-scale: ## updates per second on clusters grown from 3 to 12 nodes with a CPU limit each; needs the right to create cgroups
 	cd bench/peers && go run . scale $(ARGS)
 
 bench-big: ## YCSB A and C on 10 GiB for 10 minutes each, resumable; about an hour and 50 GiB of disk
@@ -104,7 +104,7 @@ bench-http: ## gets and puts over HTTP beside unary gRPC, in turns; about a minu
 bench-overload: ## goodput of puts at 0.5 to 3 times the capacity; as root, for the CPU limits; about 2 minutes
 	cd bench/peers && go run . overload $(ARGS)
 
-bench-priority: ## small puts alone and beside a bulk import; about 2 minutes
+bench-priority: ## small puts alone and beside a bulk import, and gets alone and beside full scans; about 4 minutes
 	CGO_ENABLED=0 go build -o build/shardctl ./cmd/shardctl
 	cd bench/peers && go run . priority --shardctl ../../build/shardctl $(ARGS)
 

@@ -10,7 +10,7 @@
 //	peers keyspaces                keyspaces beside etcd, both through etcd's own client
 //	peers scale                    updates per second on 3 to 12 nodes with a CPU limit each, beside independent clusters
 //	peers overload                 goodput of puts as the offered load rises above the capacity
-//	peers priority                 latency of small puts alone and beside a bulk import
+//	peers priority                 latency of small puts beside a bulk import, and of gets beside full scans
 //	peers servers DIR              builds the servers of the other systems, for run --bin DIR
 //
 // A repeat of a system is one fresh cluster, one load and a fixed number of updates; then its cells follow one another. Every
