@@ -80,20 +80,22 @@ func (c *limitedCluster) grow(ctx context.Context, binary, dir string, ports []s
 			}
 			s.http = append(s.http, http)
 		}
-		if err := c.rebalance(ctx, nodes); err != nil {
+		spread, err := c.rebalance(ctx, nodes)
+		if err != nil {
 			return err
 		}
 		if _, _, err := c.disruptions(ctx); err != nil {
 			return err
 		}
-		fmt.Printf("%2d of %2d nodes: %d shards after %.0f s\n", nodes, c.nodes, len(c.layout.leaders), time.Since(began).Seconds())
+		fmt.Printf("%2d of %2d nodes after %.0f s: %d shards; %s\n", nodes, c.nodes, time.Since(began).Seconds(), len(c.layout.leaders), spread)
 	}
 	return nil
 }
 
 // rebalance lowers the split size until the placement driver has nothing left to do. The split size is large at other times, because
-// a load would outrun the splits of such small shards, and updates would make them seem to grow.
-func (c *limitedCluster) rebalance(ctx context.Context, nodes int) error {
+// a load would outrun the splits of such small shards, and updates would make them seem to grow. The result describes
+// how the shards are spread.
+func (c *limitedCluster) rebalance(ctx context.Context, nodes int) (spread string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, growthTimeout)
 	defer cancel()
 	limit := func(splitBytes int) error {
@@ -103,22 +105,24 @@ func (c *limitedCluster) rebalance(ctx context.Context, nodes int) error {
 	}
 	// On average, a shard has two thirds of the split size.
 	if err := limit(max(1<<20, c.cfg.Records*1500/c.cfg.Shards)); err != nil {
-		return err
+		return "", err
 	}
 	for began := time.Now(); ; {
 		st, statusErr := c.admin.BalanceStatus(ctx)
 		members, err := c.admin.ListNodes(ctx)
-		leading := 0
+		var replicas, leaders []uint32
 		for _, n := range members {
-			leading += min(int(n.GetLeaders()), 1)
+			replicas, leaders = append(replicas, n.GetReplicas()), append(leaders, n.GetLeaders())
 		}
+		spread = fmt.Sprintf("replicas %v, leaders %v, problems %v", replicas, leaders, st.GetProblems())
+		// The driver accepts small differences, so a node may lead nothing if there are only a few shards for each.
 		quiet := min(time.Duration(st.GetQuietMs())*time.Millisecond, time.Since(began))
-		if leading == nodes && len(st.GetRunning()) == 0 && quiet >= c.cfg.Settle {
-			return limit(1 << 30)
+		if len(members) == nodes && slices.Min(replicas) > 0 && len(st.GetRunning()) == 0 && quiet >= c.cfg.Settle {
+			return spread, limit(1 << 30)
 		}
 		if !ctxutil.Sleep(ctx, 500*time.Millisecond) {
-			return errors.Join(fmt.Errorf("%d of %d nodes lead shards, and the placement driver runs %d operators: %w",
-				leading, nodes, len(st.GetRunning()), ctx.Err()), statusErr, err)
+			return "", errors.Join(fmt.Errorf("the placement driver is %s, and has been quiet for %s; %s: %w",
+				st.GetState(), quiet, spread, ctx.Err()), statusErr, err)
 		}
 	}
 }
