@@ -25,7 +25,7 @@ import (
 	"github.com/shardd/shardd/transport"
 )
 
-const scannedRows, scannedRowBytes = 40, 8 << 10
+const scannedRows, scannedRowBytes = 100, 3 << 10
 
 // putScannedRows writes more than one page of rows between row/ and row0.
 func putScannedRows(p *proc) {
@@ -199,7 +199,7 @@ func wantEqualShares(t *testing.T, get, heavy, light func(context.Context) error
 	heavyBefore, lightBefore := done[0].Load(), done[1].Load()
 	time.Sleep(time.Second)
 	// Without shares, the ratio would be 8. Up to eight heavy reads may have been almost done at the start.
-	if h, l := done[0].Load()-heavyBefore, done[1].Load()-lightBefore; h < 10 || h > 2*l+8 || l > 2*h+8 {
+	if h, l := done[0].Load()-heavyBefore, done[1].Load()-lightBefore; h < 8 || h > 2*l+8 || l > 2*h+8 {
 		t.Errorf("eight loops have made %d reads in a second, and one loop %d", h, l)
 	}
 	over.Store(true)

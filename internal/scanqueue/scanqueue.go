@@ -45,7 +45,7 @@ const (
 	lowFactor = 4
 
 	// smallPage is the size of a page while its class yields. A get waits for at most one such page on its connection.
-	smallPage = 32 << 10
+	smallPage = 16 << 10
 	// FewRows is the highest row limit with which the first page of a scan is short, whatever its range.
 	FewRows = 128
 

@@ -97,7 +97,7 @@ func wantAbout(t *testing.T, what string, got, want float64) {
 
 const (
 	fullSpeed = 4 * 1e9 / 4     // four workers, and 4 ns for a byte
-	yielding  = 0.1 * 1e9 / 5.6 // a tenth of a core, with the estimated cost of a small page added
+	yielding  = 0.1 * 1e9 / 6.2 // a tenth of a core, with the estimated cost of a small page added
 )
 
 func TestLongScansYieldOnlyWhileThereAreGets(t *testing.T) {
